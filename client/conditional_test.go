@@ -14,6 +14,7 @@ import (
 	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/services/rpc/codec"
+	"github.com/malachilog/malachi/storage"
 )
 
 // conditionalFunc is a ConditionalService for requests with one record.
@@ -28,7 +29,7 @@ func (f conditionalFunc) ProduceIf(
 // openConditional returns a client whose ProduceIf calls go to handle, without a network.
 func openConditional(t *testing.T, handle conditionalFunc) *Client {
 	g, s := &fakeGroup{fake: newFake(0)}, connect.NewServer()
-	g.level = stateLevel
+	g.level = uint32(storage.LevelConditionalAppends)
 	malachiv1connect.RegisterProduceServiceHandler(s, g)
 	malachiv1connect.RegisterConditionalServiceHandler(s, handle)
 	connecthttp.Mount(&g.mux, s, connecthttp.WithCodecs(codec.New()))
@@ -105,13 +106,13 @@ func TestCanceledConditionalAppendIsUnknownAndUsesUpItsSequence(t *testing.T) {
 
 func TestTombstonesWaitForTheirFeatureLevel(t *testing.T) {
 	f := newFake(0)
-	f.level = stateLevel - 1
+	f.level = uint32(storage.LevelBatchV2) - 1
 	c := open(t, f.serve(t), nil)
 	r := Record{Key: []byte("k"), Tombstone: true}
 	if err := c.Produce(t.Context(), "t", r); !errors.Is(err, ErrConflict) || len(f.sent()) > 0 {
 		t.Errorf("below the level: %v", err)
 	}
-	f.set(func() { f.level = stateLevel })
+	f.set(func() { f.level = uint32(storage.LevelBatchV2) })
 	for _, bad := range []Record{{Key: r.Key, Value: r.Key, Tombstone: true}, {ToPartition: new(int32(-1))}} {
 		if err := c.Produce(t.Context(), "t", bad); !errors.Is(err, ErrInvalid) {
 			t.Errorf("%+v: %v", bad, err)

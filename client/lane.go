@@ -94,7 +94,7 @@ func (l *lane) addRecord(r *Record, e entry) error {
 		return errLaneSplit
 	}
 	now := time.Now()
-	b := l.scratch.convertRecord(r, now, c.level.Load() >= placeLevel)
+	b := l.scratch.convertRecord(r, now, c.hasLevel(storage.LevelNulls))
 	p := l.openBatch(now)
 	aged := now.Sub(p.opened) > max(c.cfg.DeliveryTimeout/16, c.cfg.Linger) // r would extend its deadline
 	if p.builder.Records() > 0 && (aged || p.builder.Bytes()+b.Bytes() > c.cfg.MaxBatchBytes) {

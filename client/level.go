@@ -7,24 +7,19 @@ import (
 	"connectrpc.com/connect/v2"
 
 	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/storage"
 )
 
-const (
-	// stateLevel is the feature level of tombstones and conditional appends.
-	stateLevel = 11
-	// placeLevel is that of named partitions, null header values, and tombstones without a key.
-	placeLevel = 16
-	// pipelineLevel is that of several batches in flight for a lane.
-	pipelineLevel = 21
-)
+// hasLevel reports whether a broker has reported that the cluster has reached a feature level.
+func (c *Client) hasLevel(level storage.Level) bool { return storage.Level(c.level.Load()) >= level }
 
 // requireLevel fails unless the cluster has reached a feature level. It asks again before it fails,
 // because the cluster may have been upgraded.
-func (c *Client) requireLevel(ctx context.Context, topic string, level uint32, feature string) error {
-	if c.level.Load() >= level {
+func (c *Client) requireLevel(ctx context.Context, topic string, level storage.Level, feature string) error {
+	if c.hasLevel(level) {
 		return nil
 	}
-	if _, err := c.fetchRoutes(ctx, topic); err != nil || c.level.Load() >= level {
+	if _, err := c.fetchRoutes(ctx, topic); err != nil || c.hasLevel(level) {
 		return err
 	}
 	return &Error{
@@ -38,11 +33,11 @@ func (c *Client) requireLevel(ctx context.Context, topic string, level uint32, f
 func (c *Client) requireFeatures(ctx context.Context, topic string, r *Record) error {
 	switch {
 	case r.ToPartition != nil:
-		return c.requireLevel(ctx, topic, placeLevel, "named partitions")
+		return c.requireLevel(ctx, topic, storage.LevelPartitioners, "named partitions")
 	case r.Tombstone && r.Key == nil:
-		return c.requireLevel(ctx, topic, placeLevel, "tombstones without a key")
+		return c.requireLevel(ctx, topic, storage.LevelNulls, "tombstones without a key")
 	case r.Tombstone:
-		return c.requireLevel(ctx, topic, stateLevel, "tombstones")
+		return c.requireLevel(ctx, topic, storage.LevelBatchV2, "tombstones")
 	}
 	return nil
 }

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/storage"
 )
 
 // While a lane waits for a large batch, it sends the next large batches ahead, to the same broker.
@@ -70,7 +71,7 @@ func (l *lane) isLarge(p *pendingBatch) bool {
 // mayPipeline reports whether a batch can have a flight. An older broker would ignore the
 // predecessor.
 func (l *lane) mayPipeline(p *pendingBatch) bool {
-	return l.isLarge(p) && l.topic.client.level.Load() >= pipelineLevel
+	return l.isLarge(p) && l.topic.client.hasLevel(storage.LevelPipelining)
 }
 
 // startChain sends the oldest batch. If others may follow, they must all reach one broker.

@@ -1,5 +1,6 @@
-// Package storage defines Malachi's core types: IDs, keyspace positions, offsets, limits, and the
-// errors that cross package boundaries. It does no I/O and imports no other Malachi package.
+// Package storage defines Malachi's core types: IDs, keyspace positions, offsets, limits, feature
+// levels, and the errors that cross package boundaries. It does no I/O and imports no other Malachi
+// package.
 //
 // All types are values. They are safe to copy, to compare with == where comparable, and to use from
 // any goroutine.
@@ -239,25 +240,6 @@ func ParseClusterID(s string) (ClusterID, error) {
 // Boot counts a broker's process starts. It is incremented and fsynced before the broker serves
 // requests.
 type Boot uint64
-
-// Level is a feature level: the version of the cluster's commands and formats. A process rejects
-// data written at a level it does not support.
-type Level uint32
-
-const (
-	// FirstLevel is the level of version 0.1.0, and of data directories that have not joined a
-	// cluster.
-	FirstLevel Level = 1
-	// LevelBatchV2 allows version 2 of the batch format, which has tombstones.
-	LevelBatchV2 Level = 11
-	// LevelKafkaProducers allows batches of Kafka producers, and version 2 of the producer table.
-	LevelKafkaProducers Level = 13
-	// LevelLargeRecords allows version 3 of the batch format, and the settings that lead to it.
-	LevelLargeRecords Level = 21
-	// CurrentLevel is the highest level this build supports, and the level of clusters it
-	// bootstraps. In an older cluster, the build writes at that cluster's level.
-	CurrentLevel Level = 21
-)
 
 // ProducerID names a producer's stream: 128 random bits for unnamed ones. The zero value means
 // none.

@@ -11,10 +11,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// LevelACLs is the feature level that introduced ACLs.
-const LevelACLs storage.Level = 21
-
-// Limits of ACLs, which are frozen with LevelACLs.
+// Limits of ACLs, which are frozen with storage.LevelACLs.
 const (
 	MaxACLs    = 4096 // of one principal
 	MaxACLName = 1024 // bytes of a resource's name

@@ -4,8 +4,6 @@ import (
 	"slices"
 	"strings"
 	"unicode/utf8"
-
-	"github.com/malachilog/malachi/storage"
 )
 
 // An OIDC condition has one of two forms:
@@ -21,9 +19,6 @@ const (
 	andSign    = " && "
 	issuerTerm = "iss="
 )
-
-// LevelAllOf is the feature level that introduced conditions of the second form.
-const LevelAllOf storage.Level = 7
 
 func isAllOf(condition string) bool {
 	name, _, _ := strings.Cut(condition, "=")

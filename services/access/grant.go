@@ -12,8 +12,6 @@ import (
 	"strings"
 
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/schema"
-	"github.com/malachilog/malachi/storage/transaction"
 )
 
 // Action is what a grant allows. The values are stored and must not change.
@@ -33,9 +31,6 @@ const (
 	Transaction // the use of a transactional ID, which is cluster-wide too
 	Subject     // changes of a subject in the schema registry
 )
-
-// LevelGroup is the feature level that introduced the Group action.
-const LevelGroup storage.Level = 15
 
 // String returns the name of the action as users type it.
 func (a Action) String() string {
@@ -231,13 +226,13 @@ func (gs Grants) Meet(n Need) bool {
 func (gs Grants) GroupsLevel() storage.Level {
 	switch {
 	case slices.ContainsFunc(gs, func(g Grant) bool { return g.Action == Subject }):
-		return schema.Level
+		return storage.LevelSchemas
 	case slices.ContainsFunc(gs, func(g Grant) bool { return g.Action == Transaction }):
-		return transaction.Level
+		return storage.LevelTransactions
 	case slices.ContainsFunc(gs, Grant.hasFreeGroup):
-		return LevelFreeGroups
+		return storage.LevelGroupNameGrants
 	case slices.ContainsFunc(gs, func(g Grant) bool { return g.Action == Group }):
-		return LevelGroup
+		return storage.LevelGroupGrants
 	}
 	return 0
 }

@@ -1,10 +1,15 @@
 package access
 
-import "testing"
+import (
+	"testing"
+
+	"github.com/malachilog/malachi/storage"
+)
 
 func TestGroupGrantIsSeparateAndNeedsItsLevel(t *testing.T) {
 	g, err := ParseGrant(Group, "app-*")
-	if u := (&User{Grants: Grants{g}}); err != nil || g.String() != "group app-*" || u.Level() != LevelGroup {
+	u := &User{Grants: Grants{g}}
+	if err != nil || g.String() != "group app-*" || u.Level() != storage.LevelGroupGrants {
 		t.Fatalf("%v at level %d: %v", g, u.Level(), err)
 	}
 	need := Need{Actions: []Action{Group}, Name: "app-1"}
@@ -25,7 +30,7 @@ func TestAPatternCanNameAnyGroup(t *testing.T) {
 	} {
 		for action, prefix := range map[Action]string{Group: "", Consume: "t/"} {
 			g, err := ParseGrant(action, prefix+pattern)
-			if level := (&User{Grants: Grants{g}}).Level(); err != nil || level != LevelFreeGroups {
+			if level := (&User{Grants: Grants{g}}).Level(); err != nil || level != storage.LevelGroupNameGrants {
 				t.Errorf("%s needs level %d: %v", g, level, err)
 			}
 			for i, name := range names {

@@ -10,9 +10,6 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// LevelFreeGroups is the feature level from which a pattern can name any Kafka group.
-const LevelFreeGroups storage.Level = 18
-
 // EscapeGroup returns the pattern that matches exactly one group. It writes the characters that a
 // pattern reserves, spaces, quotes and unprintable characters as %XX.
 func EscapeGroup(name string) string {

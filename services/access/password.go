@@ -19,15 +19,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// LevelKafkaCredentials is the feature level that introduced passwords, certificates, and the user
-// names that only Kafka allowed.
-const LevelKafkaCredentials storage.Level = 18
-
-// LevelPlain is the feature level that introduced User.Plain.
-const LevelPlain storage.Level = 21
-
-// Limits of a password, which are frozen with LevelKafkaCredentials. Those of the iterations are
-// Kafka's, and bound the work that a PLAIN sign-in causes.
+// Limits of a password, which are frozen with storage.LevelKafkaCredentials. Those of the
+// iterations are Kafka's, and bound the work that a PLAIN sign-in causes.
 const (
 	MinIterations = 4096
 	MaxIterations = 16384

@@ -9,9 +9,6 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Level is the feature level that introduced access control.
-const Level storage.Level = 6
-
 // Mode says whether grants are checked. The values are stored and must not change.
 type Mode uint8
 
@@ -98,12 +95,12 @@ type Change struct {
 
 // Level returns the feature level that the change requires.
 func (c Change) Level() storage.Level {
-	level := Level
+	level := storage.LevelAccessControl
 	if c.Put != nil {
 		level = c.Put.Level()
 	}
 	if len(c.CreateACLs)+len(c.DeleteACLs) > 0 {
-		level = max(level, LevelACLs)
+		level = max(level, storage.LevelACLs)
 	}
 	return level
 }

@@ -41,12 +41,10 @@ type Token struct {
 	Expires storage.Time
 	Subject string
 	Scope   Grants
-	// KeyLimit, if not nil, limits the records that the token can read. It needs LevelKeyLimit.
+	// KeyLimit, if not nil, limits the records that the token can read. It needs
+	// storage.LevelKeyLimits.
 	KeyLimit *KeyLimit
 }
-
-// LevelKeyLimit is the feature level from which a token can have a KeyLimit.
-const LevelKeyLimit storage.Level = 10
 
 // KeyLimit is one record key, or all keys with a prefix.
 type KeyLimit struct {

@@ -8,7 +8,6 @@ import (
 	"strings"
 
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/partition"
 )
 
 // Limits of the state. Replicas must agree on them, so a change needs a new feature level.
@@ -47,9 +46,6 @@ type Key struct {
 	Hash    KeyHash
 	Expires storage.Time // 0: never
 }
-
-// LevelRanges is the feature level that introduced Limits.Ranges.
-const LevelRanges storage.Level = 7
 
 // Limits apply to a user on each broker. 0 means unlimited.
 type Limits struct {
@@ -112,8 +108,8 @@ func (u *User) Validate() error {
 	return u.Grants.validate(MaxGrants)
 }
 
-// isUserName reports whether a name is valid at LevelKafkaCredentials. Its first character keeps it
-// from looking like a flag, a path or AdminKeyUser.
+// isUserName reports whether a name is valid at storage.LevelKafkaCredentials. Its first character
+// keeps it from looking like a flag, a path or AdminKeyUser.
 func isUserName(s string) bool {
 	return s != "" && len(s) <= MaxUserName && (isName(s[:1], 1, "") || s[0] == '_' || s[0] == '$') &&
 		!strings.ContainsFunc(s, func(r rune) bool { return r < ' ' || r > '~' }) &&
@@ -124,19 +120,19 @@ func isUserName(s string) bool {
 func (u *User) Level() storage.Level {
 	switch {
 	case u.Plain != 0:
-		return LevelPlain
+		return storage.LevelPlainPassword
 	case len(u.Passwords)+len(u.Certificates) > 0, isUserName(u.Name) && !isName(u.Name, MaxUserName, "._-@"):
-		return max(LevelKafkaCredentials, u.Grants.GroupsLevel())
+		return max(storage.LevelKafkaCredentials, u.Grants.GroupsLevel())
 	case u.Grants.GroupsLevel() > 0:
 		return u.Grants.GroupsLevel()
 	case slices.ContainsFunc(u.Grants, Grant.hasLeadingUnderscore):
-		return partition.Level
+		return storage.LevelPartitions
 	case u.Limits.Ranges > 0:
-		return LevelRanges
+		return storage.LevelRangeLimits
 	case slices.ContainsFunc(u.Claims, isAllOf):
-		return LevelAllOf
+		return storage.LevelMultipleClaims
 	}
-	return Level
+	return storage.LevelAccessControl
 }
 
 // sorted returns a copy in the form in which users are stored.

@@ -56,9 +56,6 @@ func (b Buckets) Allow(url string) error {
 		"bucket %s is not allowed: see allowed_buckets in the broker's configuration", url)
 }
 
-// levelClouds is the feature level from which every broker can open gs: and az: URLs.
-const levelClouds storage.Level = 12
-
 // allowBucket rejects a bucket that is not on the allowlist, or that an older broker of this
 // cluster could not open.
 func (s *Service) allowBucket(ctx context.Context, url string) error {
@@ -69,8 +66,8 @@ func (s *Service) allowBucket(ctx context.Context, url string) error {
 		return nil
 	}
 	st, err := s.deps.Cluster.ReadState(ctx)
-	if err == nil && st.Level < levelClouds {
-		return &controlplane.LevelError{Needs: levelClouds, Cluster: st.Level}
+	if err == nil && st.Level < storage.LevelCloudBuckets {
+		return &controlplane.LevelError{Needs: storage.LevelCloudBuckets, Cluster: st.Level}
 	}
 	return err
 }

@@ -36,7 +36,7 @@ func (c clusterAtLevel) ReadState(context.Context) (*root.State, error) {
 }
 
 func TestCloudBucketsAreRefusedWhileOlderBrokersMayRun(t *testing.T) {
-	ctx, s := t.Context(), New(Deps{Cluster: clusterAtLevel{level: levelClouds - 1}})
+	ctx, s := t.Context(), New(Deps{Cluster: clusterAtLevel{level: storage.LevelCloudBuckets - 1}})
 	for _, url := range []string{"gs://logs", "az://logs"} {
 		settings := &v1.PolicySettings{TieringBucket: &url}
 		_, create := s.CreatePolicy(ctx, &v1.CreatePolicyRequest{Name: "p", Settings: settings})
@@ -48,7 +48,8 @@ func TestCloudBucketsAreRefusedWhileOlderBrokersMayRun(t *testing.T) {
 				t.Errorf("%s, call %d: %v", url, i, err)
 			}
 		}
-		if err := New(Deps{Cluster: clusterAtLevel{level: levelClouds}}).allowBucket(ctx, url); err != nil {
+		upgraded := New(Deps{Cluster: clusterAtLevel{level: storage.LevelCloudBuckets}})
+		if err := upgraded.allowBucket(ctx, url); err != nil {
 			t.Error(err)
 		}
 	}

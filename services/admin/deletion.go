@@ -90,7 +90,7 @@ func (s *Service) flushBeforeDeletion(
 		whyNot = s.deps.Tier.FlushBeforeDeletion(ctx, t)
 	}
 	saved := s.deps.Tier.FindSaved(ctx, t)
-	hasOlderBrokers := s.deps.ControlPlane.CachedState().Level < metadata.LevelSaved
+	hasOlderBrokers := s.deps.ControlPlane.CachedState().Level < storage.LevelSavedDeletions
 	if hasOlderBrokers && whyNot != "" && saved != metadata.SavedNothing {
 		saved = metadata.SavedUnknown // the bucket may lack a trim, and an undelete could not tell
 	}

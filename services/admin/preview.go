@@ -14,7 +14,6 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering"
-	"github.com/malachilog/malachi/tiering/keep"
 )
 
 // maxPreviewWarnings limits the warnings about the policies that inherit a change.
@@ -98,7 +97,7 @@ func (s *Service) previewBinding(ctx context.Context, p *preview) error {
 	}
 	bound := *t
 	bound.Policy = p.req.GetName()
-	if p.After.Level >= keep.Level {
+	if p.After.Level >= storage.LevelHolds {
 		bound.Hold = cmp.Or(p.HoldAfter(t, &bound, p.req.GetConfirmDeletion()), t.Hold)
 	}
 	p.out.Warnings = listTopicWarnings(p.After, &bound)

@@ -13,7 +13,6 @@ import (
 	"github.com/malachilog/malachi/services/bootstrap"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/raft"
-	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/machine"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/datadir"
@@ -57,7 +56,7 @@ func (b *Broker) watchRecoveries(ctx context.Context) {
 		online := map[start]bool{}
 		for _, m := range b.members.Members() {
 			peer := start{m.ID, m.Boot}
-			if online[peer] = settled[peer] || m.Self || m.Level < root.LevelNumbers; online[peer] {
+			if online[peer] = settled[peer] || m.Self || m.Level < storage.LevelReplicaNumbers; online[peer] {
 				continue
 			}
 			err := b.compareHistory(ctx, m.ID)

@@ -6,6 +6,7 @@ import (
 
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/storage"
 )
 
 // ChangeAccess durably applies the change that plan derives from the current access state, and
@@ -17,7 +18,7 @@ func (c *Core) ChangeAccess(
 ) (*access.State, error) {
 	ctx, cancel := c.host.WithCommandTimeout(ctx)
 	defer cancel()
-	if err := c.checkFeatureLevel(ctx, access.Level); err != nil {
+	if err := c.checkFeatureLevel(ctx, storage.LevelAccessControl); err != nil {
 		return nil, fmt.Errorf("access control: %w", err)
 	}
 	for {

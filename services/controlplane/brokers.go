@@ -127,7 +127,7 @@ func (c Brokers) skipGenerations(ctx context.Context, id storage.BrokerID, least
 		st := c.core.CachedState()
 		b, known := st.Broker(id)
 		retire := &root.RetireReplicas{ID: id, ExpectGeneration: b.Generation}
-		if st.Level >= root.LevelSkipGenerations {
+		if st.Level >= storage.LevelSkippedGenerations {
 			retire.To = max(least, root.MaxGeneration)
 		}
 		if !known || b.Boot > 0 || b.Generation >= max(retire.To, root.MaxGeneration) {

@@ -23,10 +23,10 @@ func (c ConsumerGroups) ChangeGroup(ctx context.Context, change metadata.GroupCh
 		change.Time = c.core.now()
 	}
 	level := c.core.CachedState().Level
-	if level < metadata.LevelShares {
+	if level < storage.LevelGroupShares {
 		change.Owner = 0
 	}
-	if level < group.LevelReplaced {
+	if level < storage.LevelReplacedOffsets {
 		change.Replaced = nil
 	}
 	res, err := c.core.applyRangeCommand(ctx, change.TopicName, &metadata.ChangeGroups{

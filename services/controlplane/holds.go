@@ -31,9 +31,9 @@ func (c Consent) checkCanHold(st *root.State, topic string) error {
 	switch {
 	case c.Confirmed:
 		return nil
-	case st.Level < keep.Level:
+	case st.Level < storage.LevelHolds:
 		return fmt.Errorf("the change can delete records of the protected topic %s: confirm it (--yes in the CLI), "+
-			"or let the cluster hold the deletion for a day: %w", topic, &LevelError{keep.Level, st.Level})
+			"or let the cluster hold the deletion for a day: %w", topic, &LevelError{storage.LevelHolds, st.Level})
 	case c.ClockFault != "":
 		return fmt.Errorf("the deletion in the protected topic %s cannot be held, because this broker distrusts "+
 			"its clock (%s): use another broker, or confirm the change: %w", topic, c.ClockFault, storage.ErrUnavailable)
@@ -99,7 +99,7 @@ func (c TopicCache) CachedHolds() (out []root.Reduction) {
 // initialHold returns the hold of a new topic, which exempts it from earlier changes of policies. A
 // stale version only holds the topic needlessly.
 func (c Topics) initialHold(protected bool) keep.Hold {
-	if st := c.core.CachedState(); protected && st.Level >= keep.Level {
+	if st := c.core.CachedState(); protected && st.Level >= storage.LevelHolds {
 		return keep.Hold{PolicyVersion: st.PolicyVersion}
 	}
 	return keep.Hold{}
@@ -120,7 +120,7 @@ func (c Topics) addHold(ctx context.Context, u TopicUpdate, t *metadata.Topic, c
 	if hold.End != 0 {
 		err = u.checkCanHold(st, t.Name)
 	}
-	if st.Level >= keep.Level {
+	if st.Level >= storage.LevelHolds {
 		cmd.Hold = hold
 	}
 	return err

@@ -20,7 +20,7 @@ import (
 // storage.ErrOutcomeUnknown.
 func (c ConsumerGroups) PutKafkaGroup(ctx context.Context, cmd metadata.PutKafkaGroup) error {
 	cmd.Record.Time = c.core.now()
-	if c.core.CachedState().Level < metadata.LevelShares {
+	if c.core.CachedState().Level < storage.LevelGroupShares {
 		cmd.Owner = 0
 	}
 	return c.core.applyCommand(ctx, cmd.Name, &cmd)

@@ -12,7 +12,6 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering"
-	"github.com/malachilog/malachi/tiering/keep"
 )
 
 func TestDowngradeWorksUntilFeatureLevelIsRaised(t *testing.T) {
@@ -104,7 +103,9 @@ func TestPreviewRejectsSettingsAboveFeatureLevel(t *testing.T) {
 func TestChangeThatCannotBeHeldIsRefused(t *testing.T) {
 	inv.Covers(t, "INV-F1", "INV-T12")
 	t.Parallel()
-	for level, consent := range map[storage.Level]Consent{keep.Level - 1: {}, keep.Level: {ClockFault: "skew"}} {
+	for level, consent := range map[storage.Level]Consent{
+		storage.LevelHolds - 1: {}, storage.LevelHolds: {ClockFault: "skew"},
+	} {
 		n := newNode(t)
 		n.deps.Level = level
 		c := n.start()

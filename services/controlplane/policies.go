@@ -7,7 +7,6 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/tiering/keep"
 )
 
 // Policies creates, changes, looks up and deletes policies.
@@ -34,7 +33,7 @@ func (u PolicyUpdate) command(st *root.State, now storage.Time) *root.UpdatePoli
 	cmd := &root.UpdatePolicy{
 		Name: u.Name, Create: u.Create, Change: u.Settings, Unset: u.Unset, ExpectVersion: st.PolicyVersion,
 	}
-	if st.Level >= keep.Level && u.MayDelete() {
+	if st.Level >= storage.LevelHolds && u.MayDelete() {
 		cmd.Confirmed = u.Confirmed
 		if u.ClockFault == "" { // a wrong time could end other holds
 			cmd.Time = now

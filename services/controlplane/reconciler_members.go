@@ -249,7 +249,7 @@ func (rc *Reconciler) probeReplica(ctx context.Context, shard uint64, r voters.R
 		return false
 	}
 	if boot == 0 { // an older version reports only its identity
-		return known && b.Ready() && b.AdvertisedLevel < root.LevelNumbers
+		return known && b.Ready() && b.AdvertisedLevel < storage.LevelReplicaNumbers
 	}
 	return known && boot == b.Boot
 }
@@ -258,7 +258,7 @@ func (rc *Reconciler) probeReplica(ctx context.Context, shard uint64, r voters.R
 func (rc *Reconciler) buildPlanInput(r raft.LocalReplica, self voters.Replica, st *root.State) voters.Observation {
 	health := placement.ByID(rc.core.deps.Brokers())
 	s := voters.Observation{
-		Leader: self, Removed: st.WasRemoved, Numbered: st.Level >= root.LevelNumbers,
+		Leader: self, Removed: st.WasRemoved, Numbered: st.Level >= storage.LevelReplicaNumbers,
 		IsRunning: func(o voters.Replica) bool { return rc.isAlive(o.Broker) },
 		IsOverdue: func(b storage.BrokerID) bool { return health[b].Absent && health[b].Overdue },
 		SpreadBy:  st.Policy.SpreadBy, Key: placement.KeyOfGroup(r.Shard),
@@ -272,7 +272,7 @@ func (rc *Reconciler) buildPlanInput(r raft.LocalReplica, self voters.Replica, s
 			Free:       leaving && rc.canLeaveGroup(r, b.ID),
 			Expected:   b.Boot == 0,
 			MinNumber:  b.Generation,
-			Fixed:      b.AdvertisedLevel < root.LevelNumbers,
+			Fixed:      b.AdvertisedLevel < storage.LevelReplicaNumbers,
 			Settling:   !health[b.ID].Stable(),
 			Attributes: b.Attributes,
 		})

@@ -280,7 +280,7 @@ func TestRecoverAtLevelOne(t *testing.T) {
 	}
 	cl.start(left)
 	cl.agree(topics)
-	if st := left.cp.CachedState(); st.Level != root.LevelNumbers || len(st.Brokers) != 1 {
+	if st := left.cp.CachedState(); st.Level != storage.LevelReplicaNumbers || len(st.Brokers) != 1 {
 		t.Fatalf("level %d, %+v", st.Level, st.Brokers)
 	}
 }

@@ -7,7 +7,6 @@ import (
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/schema"
 	"github.com/malachilog/malachi/storage/schema/registry"
 )
 
@@ -36,7 +35,7 @@ func (c Schemas) ReadSchemas(ctx context.Context) (*registry.Table, error) {
 // is the same. plan is called again whenever another change came first. That can be this one, if
 // its proposal was repeated. Errors: those of plan, *LevelError, storage.ErrOutcomeUnknown.
 func (c Schemas) ChangeSchemas(ctx context.Context, plan func(*registry.Table) (*registry.Table, error)) error {
-	if err := c.core.checkFeatureLevel(ctx, schema.Level); err != nil {
+	if err := c.core.checkFeatureLevel(ctx, storage.LevelSchemas); err != nil {
 		return fmt.Errorf("the schema registry: %w", err)
 	}
 	for {

@@ -301,7 +301,7 @@ func TestRetriedSplitAddsOneVnode(t *testing.T) {
 func TestSplitNeedsItsFeatureLevel(t *testing.T) {
 	t.Parallel()
 	cl := newCluster(t)
-	cl.level = metadata.LevelSplit - 1
+	cl.level = storage.LevelShardSplits - 1
 	p := cl.add()
 	cl.start(p)
 	_, startErr := p.cp.Splitter.Start(t.Context(), SplitRequest{Nonce: metadata.Nonce{1}})

@@ -34,7 +34,7 @@ type SplitStatus struct {
 // storage.ErrConflict (the feature level is too low, or the nonce belongs to a different or
 // canceled split), storage.ErrUnavailable, storage.ErrOutcomeUnknown (retry with the same nonce).
 func (s *Splitter) Start(ctx context.Context, req SplitRequest) (SplitStatus, error) {
-	if err := s.core.checkFeatureLevel(ctx, metadata.LevelSplit); err != nil {
+	if err := s.core.checkFeatureLevel(ctx, storage.LevelShardSplits); err != nil {
 		return SplitStatus{}, err
 	}
 	for {

@@ -33,7 +33,7 @@ func (c Tiering) ScrubRaftLogs(ctx context.Context) error {
 	for _, vnode := range c.core.Vnodes() {
 		r := c.core.replicaOf(vnode)
 		// This changes nothing. It brings the replica up to date, and is the entry that stays.
-		_, err := c.core.proposeVnode(ctx, r, &metadata.AdoptLevel{Level: metadata.LevelAdopt}, storage.RangeID{})
+		_, err := c.core.proposeVnode(ctx, r, &metadata.AdoptLevel{Level: storage.LevelAdoption}, storage.RangeID{})
 		if err == nil {
 			err = c.core.host.TruncateLog(ctx, r.shard)
 		}

@@ -144,7 +144,9 @@ func (c Topics) createTopic(ctx context.Context, n NewTopic) (*metadata.Topic, e
 		func() (*metadata.Topic, error) { return c.claimName(ctx, n.Name, cmd.Nonce, cmd) })
 }
 
-func (c Topics) hasChoices() bool { return c.core.CachedState().Level >= partition.LevelChoice }
+func (c Topics) hasChoices() bool {
+	return c.core.CachedState().Level >= storage.LevelPartitionerChoice
+}
 
 // AssumePartitioner gives a topic a partitioner if its choice is still open, and returns the
 // topic. Errors as UpdateTopic.
@@ -424,8 +426,8 @@ func (c Topics) CheckPartitions(ctx context.Context, name string, n int) error {
 	switch {
 	case err != nil:
 		return err
-	case state.Level < partition.Level:
-		return &LevelError{Needs: partition.Level, Cluster: state.Level}
+	case state.Level < storage.LevelPartitions:
+		return &LevelError{Needs: storage.LevelPartitions, Cluster: state.Level}
 	case n == 1: // it takes no split
 		return nil
 	}

@@ -156,7 +156,7 @@ func (c *Coordinator) buildOpenCommand(
 	}
 	id := storage.SegmentID{Range: r.ID, Seq: r.NextSegment}
 	h := segment.Header{ID: id, Topic: t.Name, Slice: r.Slice, Base: base.Next(), CreateTime: at}
-	h.IndexesTimes = c.deps.ControlPlane.CachedState().Level >= metadata.LevelTimeIndex
+	h.IndexesTimes = c.deps.ControlPlane.CachedState().Level >= storage.LevelTimeIndex
 	for _, p := range r.Parents {
 		h.Lineage = append(h.Lineage, segment.Parent(p))
 	}

@@ -86,7 +86,7 @@ func TestRejectedSplitSealsNothing(t *testing.T) {
 		topic := w.AddTopic("orders")
 		whole := topic.Owners()[0].ID
 		open := w.AddOpen(topic, 2, brokerA, brokerB, brokerC)
-		w.ReplaceErr = &controlplane.LevelError{Needs: metadata.LevelReplace, Cluster: 1}
+		w.ReplaceErr = &controlplane.LevelError{Needs: storage.LevelRangeSplits, Cluster: 1}
 		var level *controlplane.LevelError
 		if _, err := w.coordinator().Replace(t.Context(), whole); !errors.As(err, &level) {
 			t.Errorf("below its level: %v", err)

@@ -547,7 +547,7 @@ func (p *sealRun) proposeSeal(ctx context.Context, out replication.Outcome) erro
 	case v.End != out.End: // its count is not that of the sealed segment
 	case r.Partition.Copied:
 		cmd.Unused = v.Controls
-	case c.deps.ControlPlane.CachedState().Level >= metadata.LevelControls:
+	case c.deps.ControlPlane.CachedState().Level >= storage.LevelControlCounts:
 		cmd.Controls = uint8(min(v.Controls, metadata.MaxControls))
 	}
 	if p.hook != nil && len(p.gone) == 0 {

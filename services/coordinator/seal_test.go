@@ -732,7 +732,9 @@ func TestBrokersDeclaredLostDoNotBlockSeals(t *testing.T) {
 }
 
 func TestSealRecordsControlBatchesFromTheirLevel(t *testing.T) {
-	for level, want := range map[storage.Level]uint64{metadata.LevelControls - 1: 0, metadata.LevelControls: 2} {
+	for level, want := range map[storage.Level]uint64{
+		storage.LevelControlCounts - 1: 0, storage.LevelControlCounts: 2,
+	} {
 		bubble(t, func(t *testing.T) {
 			w := newWorld(t, brokerA, brokerB, brokerC)
 			w.State.Level = level

@@ -9,10 +9,6 @@ import (
 	"github.com/malachilog/malachi/tiering"
 )
 
-// levelFallingTimes is the feature level from which append times may fall between segments. Older
-// versions would forget the producers after such a fall, and compact across it, which breaks seeks.
-const levelFallingTimes storage.Level = 21
-
 // clocks is one reading of this broker's clock, and of the time on which most brokers agree.
 type clocks struct {
 	own, agreed time.Time
@@ -21,7 +17,7 @@ type clocks struct {
 
 func (c *Coordinator) readClocks() clocks {
 	now := clocks{own: c.deps.Now()}
-	if c.deps.AgreedTime != nil && c.deps.ControlPlane.CachedState().Level >= levelFallingTimes {
+	if c.deps.AgreedTime != nil && c.deps.ControlPlane.CachedState().Level >= storage.LevelFallingTimes {
 		now.agreed, now.hasMajority = c.deps.AgreedTime()
 	}
 	return now

@@ -19,9 +19,7 @@ import (
 	"github.com/malachilog/malachi/services/gate"
 	"github.com/malachilog/malachi/services/kafka/internal/pipeline"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/group/consumer"
 	"github.com/malachilog/malachi/storage/mirror"
-	"github.com/malachilog/malachi/storage/transaction"
 )
 
 // maxFieldBytes is the default limit of a request, and that of any request without its opaque
@@ -195,7 +193,7 @@ func (s *Server) listVersions(
 // isAdvertised hides the consumer protocol while a group's coordinator may be too old for it.
 // franz-go would choose it by one broker's response, and then stall at that coordinator.
 func isAdvertised(key kmsg.Key, level storage.Level, client library) bool {
-	if level >= consumer.Level {
+	if level >= storage.LevelConsumerProtocol {
 		return true
 	}
 	// Without this entry, a librdkafka that is set to the consumer protocol waits forever.
@@ -212,8 +210,8 @@ func advertiseFeatures(res *kmsg.ApiVersionsResponse, level storage.Level) {
 		version int16
 		level   storage.Level
 	}{
-		{"transaction.version", 2, transaction.Level}, // KIP-890
-		{"group.version", 1, consumer.Level},          // KIP-848
+		{"transaction.version", 2, storage.LevelTransactions}, // KIP-890
+		{"group.version", 1, storage.LevelConsumerProtocol},   // KIP-848
 	} {
 		if level < f.level {
 			continue

@@ -8,7 +8,6 @@ import (
 
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/group/consumer"
 )
 
 // leveled is noQuorum at a feature level.
@@ -26,9 +25,9 @@ func TestConsumerProtocolIsAdvertisedFromItsLevel(t *testing.T) {
 		client string
 		want   []kmsg.Key
 	}{
-		{consumer.Level - 1, "kgo", nil},
-		{consumer.Level - 1, "librdkafka", []kmsg.Key{heartbeat}},
-		{consumer.Level, "kgo", []kmsg.Key{heartbeat, describe}},
+		{storage.LevelConsumerProtocol - 1, "kgo", nil},
+		{storage.LevelConsumerProtocol - 1, "librdkafka", []kmsg.Key{heartbeat}},
+		{storage.LevelConsumerProtocol, "kgo", []kmsg.Key{heartbeat, describe}},
 	} {
 		s := newServer()
 		s.deps.ControlPlane, s.apis[heartbeat], s.apis[describe] = leveled{level: c.level}, &API{Max: 1}, &API{Max: 1}

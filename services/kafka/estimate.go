@@ -12,7 +12,7 @@ import (
 	"github.com/malachilog/malachi/storage/partition"
 )
 
-// Below metadata.LevelTimeIndex, searches are estimates. An exact search would need the footer of
+// Below storage.LevelTimeIndex, searches are estimates. An exact search would need the footer of
 // every earlier segment, and so the bucket, and older brokers do not serve footers.
 
 const (

@@ -20,7 +20,6 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/partition"
 )
 
 const (
@@ -226,7 +225,7 @@ func (s *Server) findOrCreateTopic(ctx context.Context, c *Call, name string, cr
 		return nil, err
 	}
 	req := &v1.CreateTopicRequest{Name: name, IfNotExists: true}
-	if s.deps.ControlPlane.CachedState().Level >= partition.Level {
+	if s.deps.ControlPlane.CachedState().Level >= storage.LevelPartitions {
 		req.KafkaPartitions = s.cfg.DefaultPartitions
 	}
 	if _, err := CallNative(ctx, c, malachiv1connect.AdminServiceCreateTopicProcedure, s.deps.Admin.CreateTopic,

@@ -139,7 +139,7 @@ func readsRecords(p kmsg.ListOffsetsRequestTopicPartition) bool {
 
 func (s *search) findOffset(ctx context.Context, l *lookup) error {
 	p, err := FindPartition(l.topic, l.response.Partition)
-	isIndexed := s.server.deps.ControlPlane.CachedState().Level >= metadata.LevelTimeIndex
+	isIndexed := s.server.deps.ControlPlane.CachedState().Level >= storage.LevelTimeIndex
 	switch err = cmp.Or(err, ctx.Err()); {
 	case err != nil:
 	case l.millis == earliest:

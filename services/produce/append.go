@@ -16,13 +16,8 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
-	"github.com/malachilog/malachi/storage/partition"
 	"github.com/malachilog/malachi/storage/space"
 )
-
-// levelScopedProducers is the feature level from which a token has producer names of its own, and
-// so cannot fence its backend. Brokers that disagreed about that would store a retry twice.
-const levelScopedProducers storage.Level = 7
 
 // Request is what to append: batches, records or a transcoded batch.
 type Request struct {
@@ -150,7 +145,7 @@ func (j *job) admit(ctx context.Context, topic string) (err error) {
 		return err
 	}
 	scope := j.ticket.ProducerScope()
-	if scope != "" && !j.req.BrokerNamed && s.deps.Level() >= levelScopedProducers {
+	if scope != "" && !j.req.BrokerNamed && s.deps.Level() >= storage.LevelScopedProducers {
 		j.req.scope = scope
 	}
 	j.topic, err = s.findWritable(ctx, topic)
@@ -342,9 +337,9 @@ func (s *Service) checkFeatures(ctx context.Context, t *metadata.Topic, req *Req
 	if req.conditional == nil {
 		return nil
 	}
-	level := levelConditions
+	level := storage.LevelConditionalAppends
 	if t.IsPinned() { // an older primary does not look for the key in pinned batches
-		level = partition.LevelPartitioner
+		level = storage.LevelPartitioners
 	}
 	if err := s.requireLevel(ctx, level); err != nil {
 		return fmt.Errorf("conditional append: %w", err)

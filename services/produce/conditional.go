@@ -18,15 +18,10 @@ import (
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
-	"github.com/malachilog/malachi/tiering/override"
 )
 
-const (
-	// levelConditions is the feature level from which every primary can check a condition.
-	levelConditions storage.Level = 11
-	// idMemory estimates an ID in the response, with its encoded form.
-	idMemory = 160
-)
+// idMemory estimates an ID in the response, with its encoded form.
+const idMemory = 160
 
 // plausibleID matches all record IDs, which are at least 11 bytes in URL-safe base64.
 var plausibleID = regexp.MustCompile(`^[\w-]{15,128}$`)
@@ -121,7 +116,7 @@ func parseConditional(req *v1.ProduceIfRequest) (key []byte, _ error) {
 // elastic range seals that segment first.
 func (s *Service) readTrims(ctx context.Context, t *metadata.Topic, cond *conditional) (err error) {
 	cond.current = t
-	if t.IsPinned() && s.deps.Cluster.CachedState().Level >= metadata.LevelExactTrim {
+	if t.IsPinned() && s.deps.Cluster.CachedState().Level >= storage.LevelExactTrims {
 		cond.current, err = s.deps.Topics.ReadTopic(ctx, t.Name)
 	}
 	return err
@@ -199,7 +194,7 @@ func (s *Service) requireKeyIndex(ctx context.Context, t *metadata.Topic) error 
 	}
 	policy := cmp.Or(t.Policy, root.DefaultPolicy)
 	command := "policy update " + policy + " --key-index on"
-	if state.Level >= override.LevelKafka44 {
+	if state.Level >= storage.LevelKafka44Settings {
 		command = "topic override " + t.Name + " key.index=true"
 	} else if !exists {
 		command = "policy create " + policy + " --key-index on"

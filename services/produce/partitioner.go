@@ -84,9 +84,10 @@ func (s *Service) settlePartitioner(
 }
 
 // refusesGuesses reports whether writes that could miss their key's value are refused. A user
-// accepts them by naming the partitioner, which is not recorded below partition.LevelChoice.
+// accepts them by naming the partitioner, which is not recorded below
+// storage.LevelPartitionerChoice.
 func (s *Service) refusesGuesses(t *metadata.Topic) bool {
-	return t.Partitions.IsGuessed() && s.deps.Cluster.CachedState().Level >= partition.LevelChoice
+	return t.Partitions.IsGuessed() && s.deps.Cluster.CachedState().Level >= storage.LevelPartitionerChoice
 }
 
 // doubtRefusal gives the refusal of an idempotent request an unknown outcome. The searches precede

@@ -66,7 +66,7 @@ func (s *Service) checkNamed(ctx context.Context, t *metadata.Topic, req *Reques
 	if highest < 0 {
 		return t, nil
 	}
-	err := s.requireLevel(ctx, partition.LevelPartitioner)
+	err := s.requireLevel(ctx, storage.LevelPartitioners)
 	if err == nil && int(highest) >= t.Partitions.Count {
 		t, err = s.deps.Topics.ReadTopic(ctx, t.Name)
 	}

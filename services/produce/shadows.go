@@ -31,7 +31,7 @@ func (s *Service) deleteInherited(
 	}
 	state := s.deps.Cluster.CachedState()
 	t, _ := s.deps.Topics.CachedActiveTopic(uid) // it has the ranges that took the writes, or is deleted
-	if t == nil || state.Level < partition.LevelShadows || !t.IsRepartitioned() {
+	if t == nil || state.Level < storage.LevelShadowTombstones || !t.IsRepartitioned() {
 		return "", nil
 	}
 	deleted, notAtHome := listStoredTombstones(req, writes)

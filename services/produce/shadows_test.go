@@ -49,7 +49,9 @@ func TestStoredPartOfAFailedBatchGetsShadowTombstones(t *testing.T) {
 // shadowCluster has the feature level of shadow tombstones, and the key index.
 type shadowCluster struct{ staleCluster }
 
-func (shadowCluster) CachedState() *root.State { return &root.State{Level: partition.LevelShadows} }
+func (shadowCluster) CachedState() *root.State {
+	return &root.State{Level: storage.LevelShadowTombstones}
+}
 
 // newConvertedWorld has two partitions, and returns a segment from before the conversion.
 func newConvertedWorld(t *testing.T) (*world, *metadata.Segment) {
@@ -76,7 +78,7 @@ func TestRetryOfAForgottenProducerGetsItsShadowTombstone(t *testing.T) {
 	w.append = func(a appending) error { shadows++; a.done(nil); return nil }
 	s := New(Deps{
 		Self: self, Topics: w, Heads: w, Router: w,
-		Cluster: shadowCluster{staleCluster{partition.LevelShadows, true}},
+		Cluster: shadowCluster{staleCluster{storage.LevelShadowTombstones, true}},
 		Scan: func(
 			_ context.Context, _ *metadata.Topic, r *metadata.Range, _ storage.Offset, _ []storage.Position,
 			visit func([]byte, storage.End, bool) bool,
@@ -121,7 +123,7 @@ func (e endlessTopic) deleteKey(t *testing.T) (appended int, res *v1.ProduceResp
 		for (partition.Topic{Count: 2}).HomeOf([]byte(other)) != 1 {
 			other += "r"
 		}
-		data, cluster := w.batch("v", other), staleCluster{partition.LevelShadows, true}
+		data, cluster := w.batch("v", other), staleCluster{storage.LevelShadowTombstones, true}
 		w.append = func(a appending) error { appended++; a.done(nil); return nil }
 		s := New(Deps{
 			Self: self, Topics: w, Heads: w, Router: w, Cluster: currentLevel{cluster},

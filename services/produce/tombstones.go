@@ -11,6 +11,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/produce/holders"
 	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/partition"
 	"github.com/malachilog/malachi/storage/space"
@@ -66,7 +67,8 @@ func (s *Service) findDeleted(
 // deletesInheritedOpenly reports whether inherited values get ordinary tombstones, because the
 // cluster cannot write shadow tombstones yet. With XXHash, they then get none.
 func (s *Service) deletesInheritedOpenly(t *metadata.Topic) bool {
-	return t.Partitions.Partitioner != partition.XXHash && s.deps.Cluster.CachedState().Level < partition.LevelShadows
+	return t.Partitions.Partitioner != partition.XXHash &&
+		s.deps.Cluster.CachedState().Level < storage.LevelShadowTombstones
 }
 
 // listDeleted returns the keys of the tombstones that name no partition, and the keys that have a

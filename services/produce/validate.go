@@ -12,7 +12,6 @@ import (
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
-	"github.com/malachilog/malachi/storage/schema"
 )
 
 // policyTimeout bounds the lookups of NewEncoder, whose context lasts for a whole request.
@@ -109,7 +108,7 @@ func (s *Service) findValidation(t *metadata.Topic) (_ root.Policy, isKnown bool
 	if !isKnown {
 		_, isKnown = s.unbound.Load(binding{t.UID, t.Policy})
 	}
-	return p, isKnown || state.Level < schema.Level
+	return p, isKnown || state.Level < storage.LevelSchemas
 }
 
 // binding is a topic and the name of its policy.

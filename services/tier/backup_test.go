@@ -10,7 +10,6 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	. "github.com/malachilog/malachi/services/tier/internal/tiertest"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/schema"
 	"github.com/malachilog/malachi/storage/schema/registry"
 	"github.com/malachilog/malachi/tiering/objectstore"
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
@@ -21,7 +20,7 @@ var backupKinds = []string{"/s1/", "/m1/", "/m1/cluster/", "/g1/", "/BROKERS", "
 
 // backUpEverything starts a cluster whose bucket has each kind of backup.
 func backUpEverything(t *testing.T, w *World) {
-	w.Root.Level, w.ScrubEvery = schema.Level, 20*time.Minute
+	w.Root.Level, w.ScrubEvery = storage.LevelSchemas, 20*time.Minute
 	topic, _ := w.FlushedTopic(t)
 	Pass(2 * time.Minute) // so that the groups are due at another time than the manifest
 	reset(w, topic, "readers", 1)

@@ -115,7 +115,7 @@ func TestStagingTopicDoesNotKeepTheDefaultPolicyFromARestore(t *testing.T) {
 		w.KillAll()
 		n := newTarget(w)
 		defer n.KillAll()
-		n.MustApply(&metadata.AdoptLevel{Level: transaction.Level})
+		n.MustApply(&metadata.AdoptLevel{Level: storage.LevelTransactions})
 		n.CreateTopic(transaction.StagingTopic, 1)
 		n.StartAll()
 		did, err := n.Brokers[BrokerA].Service.Restore.Policies(t.Context(), "mem:/old", ClusterID)

@@ -104,7 +104,7 @@ type Trimmed struct {
 	Open int // only in a dry run; their offsets are counted, their bytes are not
 }
 
-// Trim deletes records from the front of a topic's ranges. Below metadata.LevelExactTrim, it takes
+// Trim deletes records from the front of a topic's ranges. Below storage.LevelExactTrims, it takes
 // only whole sealed segments, and compares a time with their seals. On success the topic's buckets
 // record that, so a restore does not undo it. A range in which the bound cannot be found still
 // loses the segments that are known to precede it, and the call then fails. It is safe to repeat.
@@ -200,7 +200,7 @@ func (s *Service) sealOrSpare(
 // After an error the bound is still safe, but selects too little.
 func (s *Service) resolveBound(ctx context.Context, t *metadata.Topic, trim Trim) (retention.Bound, error) {
 	bound := retention.Bound{
-		IsExact: s.Topics.CachedState().Level >= metadata.LevelExactTrim, IsKafka: trim.KafkaOffsets != nil,
+		IsExact: s.Topics.CachedState().Level >= storage.LevelExactTrims, IsKafka: trim.KafkaOffsets != nil,
 	}
 	if !bound.IsExact && !bound.IsKafka {
 		bound.Time = trim.Before

@@ -21,7 +21,7 @@ func (s *Service) GuardLayout(
 	ctx context.Context, t *metadata.Topic, add func(ctx context.Context, unlessUpdatedAfter uint64) error,
 ) error {
 	var version uint64
-	if s.cp.CachedState().Level >= metadata.LevelLayoutFence {
+	if s.cp.CachedState().Level >= storage.LevelLayoutFence {
 		version = t.MetaVersion
 	}
 	if !t.Transactions.Has(topicconfig.Output) {
@@ -54,8 +54,8 @@ func (s *Service) GuardConversion(
 	if err != nil {
 		return err
 	}
-	if state.Level < metadata.LevelLayoutFence { // older brokers ignore the lock
-		return &controlplane.LevelError{Needs: metadata.LevelLayoutFence, Cluster: state.Level}
+	if state.Level < storage.LevelLayoutFence { // older brokers ignore the lock
+		return &controlplane.LevelError{Needs: storage.LevelLayoutFence, Cluster: state.Level}
 	}
 	if err := s.EnsureStaging(ctx); err != nil { // a restore brings back only the role
 		return err

@@ -112,7 +112,7 @@ func earlier(a, b storage.Time) storage.Time {
 func (s *Service) CreateToken(ctx context.Context, req *v1.CreateTokenRequest) (*v1.CreateTokenResponse, error) {
 	scope, limit, err := gate.ParseTokenScope(req)
 	if err == nil && limit != nil {
-		err = s.checkLevel(ctx, access.LevelKeyLimit)
+		err = s.checkLevel(ctx, storage.LevelKeyLimits)
 	}
 	if err == nil && scope.GroupsLevel() > 0 {
 		err = s.checkLevel(ctx, scope.GroupsLevel())
@@ -196,8 +196,9 @@ func (s *Service) PutUser(ctx context.Context, req *v1.PutUserRequest) (*v1.PutU
 	st, err := s.change(ctx, func(st *access.State) (*access.Change, error) {
 		old := st.User(user.Name)
 		keepOmitted(user, old, req.GetUser())
-		user.Plain = plain                                                // an earlier attempt may have chosen another
-		if s.deps.ControlPlane.CachedState().Level >= access.LevelPlain { // the change has just read it
+		user.Plain = plain // an earlier attempt may have chosen another
+		// The change has just read the level.
+		if s.deps.ControlPlane.CachedState().Level >= storage.LevelPlainPassword {
 			user.Plain = user.ChoosePlain(old)
 		}
 		if old != nil && old.Equal(user) {

@@ -7,8 +7,6 @@ import (
 )
 
 const (
-	// LevelMarkers is the feature level from which the markers of new erasures can expire.
-	LevelMarkers storage.Level = 21
 	// MaxMarkers limits the expiring markers of a topic. Further ones are kept.
 	MaxMarkers = 1 << 16
 	// MaxMarkerSets allows one set that ages and one that grows. Frequent erasures therefore cost
@@ -19,7 +17,7 @@ const (
 // MarkerState says what becomes of an erasure's marker. The numbers are stored.
 type MarkerState uint32
 
-// All states but MarkerKept need LevelMarkers.
+// All states but MarkerKept need storage.LevelExpiringMarkers.
 const (
 	MarkerKept MarkerState = iota // like any other tombstone
 	MarkerNone                    // the erasure ends at a batch without a key
@@ -73,7 +71,7 @@ func (t *Topic) CountMarkers() (n int) {
 	return n
 }
 
-// NeedsLevelMarkers reports whether t has any state of LevelMarkers.
+// NeedsLevelMarkers reports whether t has any state of storage.LevelExpiringMarkers.
 func (t *Topic) NeedsLevelMarkers() bool {
 	return len(t.Markers) > 0 ||
 		slices.ContainsFunc(t.Erasures, func(e Erasure) bool { return e.MarkerState != MarkerKept })

@@ -14,10 +14,6 @@ import (
 )
 
 const (
-	// Level is the feature level that introduced compaction and erasure.
-	Level storage.Level = 12
-	// LevelReplacedBytes is the feature level that introduced Segment.ReplacedBytes.
-	LevelReplacedBytes storage.Level = 16
 	// FirstAttempt is the lowest upload attempt of a compacted segment. Other segments stay below
 	// it, so an object's key tells its kind.
 	FirstAttempt = 1 << 31
@@ -150,5 +146,5 @@ type Segment struct {
 	ReplacedBytes uint64
 }
 
-// HasReplacedBytes reports whether s, which may be nil, needs LevelReplacedBytes.
+// HasReplacedBytes reports whether s, which may be nil, needs storage.LevelReplacedBytes.
 func (s *Segment) HasReplacedBytes() bool { return s != nil && s.ReplacedBytes > 0 }

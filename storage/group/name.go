@@ -8,11 +8,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// LevelNames is the feature level from which a Kafka group can have any name that CheckKafkaName
-// accepts.
-const LevelNames storage.Level = 18
-
-// MaxKafkaName limits the name of a Kafka group, in bytes. It is frozen with LevelNames.
+// MaxKafkaName limits the name of a Kafka group, in bytes. It is frozen with
+// storage.LevelKafkaGroupNames.
 const MaxKafkaName = 1024
 
 // CheckKafkaName returns storage.ErrInvalid unless a Kafka group can have the name.
@@ -24,7 +21,8 @@ func CheckKafkaName(name string) error {
 	return nil
 }
 
-// NeedsLevelNames reports whether a name is valid only for a Kafka group, from LevelNames.
+// NeedsLevelNames reports whether a name is valid only for a Kafka group, from
+// storage.LevelKafkaGroupNames.
 func NeedsLevelNames(name string) bool {
 	const plain = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789._-"
 	return CheckKafkaName(name) == nil &&

@@ -11,12 +11,6 @@ import (
 	"github.com/malachilog/malachi/storage/partition"
 )
 
-// LevelKafka is the feature level that introduced Kafka groups.
-const LevelKafka storage.Level = 15
-
-// LevelReplaced is the feature level that introduced Change.Replaced.
-const LevelReplaced storage.Level = 18
-
 // Limits of the metadata of one offset, and of all that a group has in a topic, in bytes.
 const (
 	MaxMetadata      = 4 << 10

@@ -10,9 +10,6 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 )
 
-// LevelPlaced is the first feature level whose journals may hold KindPlaced.
-const LevelPlaced storage.Level = 9
-
 const placedHeaderSize = 40
 
 // Span is the byte range [From, To) of a segment file.

@@ -1,20 +1,13 @@
 package partition
 
-import (
-	"slices"
-
-	"github.com/malachilog/malachi/storage"
-)
-
-// LevelChoice is the feature level that introduced Choice, FNV1a, and the times of a topic's
-// changes.
-const LevelChoice storage.Level = 21
+import "slices"
 
 // Choice says how a topic has got its partitioner. Its values are stored.
 type Choice uint32
 
 const (
-	// Assumed means that a broker has picked it, or that the topic predates LevelChoice.
+	// Assumed means that a broker has picked it, or that the topic predates
+	// storage.LevelPartitionerChoice.
 	Assumed Choice = iota
 	// Open means that it has placed no key yet, so that another one moves none. A broker ends this
 	// state before it places a key.
@@ -30,8 +23,8 @@ func (c Choice) IsValid() bool { return c <= Chosen }
 // Its Kafka producers can then have put a key into any partition.
 func (t Topic) HasDefaultPartitioner() bool { return t.Partitioner == XXHash && t.Choice != Chosen }
 
-// IsGuessed reports whether no user has named the partitioner. Below LevelChoice, only users set
-// one, and that left no time.
+// IsGuessed reports whether no user has named the partitioner. Below
+// storage.LevelPartitionerChoice, only users set one, and that left no time.
 func (t Topic) IsGuessed() bool {
 	return t.HasDefaultPartitioner() || (t.Choice != Chosen && t.PartitionerTime != 0)
 }

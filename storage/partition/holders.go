@@ -3,13 +3,7 @@ package partition
 import (
 	"maps"
 	"slices"
-
-	"github.com/malachilog/malachi/storage"
 )
-
-// LevelShadows is the feature level that introduced shadow tombstones. They take care of inherited
-// records, so a search then finds no inherited trace.
-const LevelShadows storage.Level = 17
 
 // Trace is the last record of a key in a partition other than its home, which is the partition that
 // the topic's partitioner chooses.

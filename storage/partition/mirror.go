@@ -1,16 +1,9 @@
 package partition
 
-import (
-	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
-	"github.com/malachilog/malachi/storage"
-)
+import intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 
-const (
-	// LevelMirror is the feature level that introduced mirrors.
-	LevelMirror storage.Level = 21
-	// MaxSourceID limits the bytes of a source's cluster ID, and of its topic ID.
-	MaxSourceID = 255
-)
+// MaxSourceID limits the bytes of a source's cluster ID, and of its topic ID.
+const MaxSourceID = 255
 
 // MirrorState is the stage of a mirror's life. It only ever rises. The values are stored.
 type MirrorState uint32

@@ -14,8 +14,6 @@ import (
 )
 
 const (
-	// Level is the feature level that introduced partitioned topics, and names that start with _.
-	Level storage.Level = 14
 	// Max limits the partitions of a topic.
 	Max = 2048
 	// MaxOffset bounds the offsets that conversions and restores assign. The rest is for appends.
@@ -46,20 +44,21 @@ type Topic struct {
 	// Choice says how the topic has got its partitioner.
 	Choice Choice
 	// ResizeTime and PartitionerTime date the last changes of Count and of Partitioner, from
-	// LevelChoice on. Every change raises its time, so that one which was undone still shows.
+	// storage.LevelPartitionerChoice on. Every change raises its time, so that one which was undone
+	// still shows.
 	ResizeTime, PartitionerTime storage.Time
 	// Mirror is set if the topic was created as a mirror.
 	Mirror Mirror
 }
 
-// NeedsLevelChoice reports whether t has anything that LevelChoice has introduced. That is also
-// LevelMirror.
+// NeedsLevelChoice reports whether t has anything that storage.LevelPartitionerChoice has
+// introduced. That is also storage.LevelMirrors.
 func (t Topic) NeedsLevelChoice() bool {
 	hasTimes := t.ResizeTime != 0 || t.PartitionerTime != 0
 	return t.Choice != Assumed || t.Partitioner == FNV1a || hasTimes || t.Mirror != Mirror{}
 }
 
-// UsesPartitioner reports whether t needs LevelPartitioner.
+// UsesPartitioner reports whether t needs storage.LevelPartitioners.
 func (t Topic) UsesPartitioner() bool { return t.Partitioner != XXHash || t.PartitionerChanged }
 
 // Range is the place of a range in a partition.

@@ -12,10 +12,6 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// LevelPartitioner is the feature level that introduced Kafka's partitioners, and native records
-// that name their partition.
-const LevelPartitioner storage.Level = 16
-
 // Partitioner chooses the partition of a key. Its values are stored.
 type Partitioner uint32
 

@@ -7,7 +7,6 @@ import (
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/journal"
 	"github.com/malachilog/malachi/storage/vfs"
 	"github.com/malachilog/malachi/storage/vfs/faultfs"
 )
@@ -48,7 +47,7 @@ func (c *script) startWrite() {
 
 // openForPlacing opens two segments that end shortly before their second block.
 func (c *script) openForPlacing() {
-	c.s.SetLevel(journal.LevelPlaced)
+	c.s.SetLevel(storage.LevelDirectAppends)
 	for _, id := range []storage.SegmentID{segA, segB} {
 		c.create(id, 0)
 		c.extendTo(id, vfs.BlockSize-300)

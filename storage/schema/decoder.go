@@ -9,9 +9,6 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 )
 
-// Level is the feature level that introduced the registry, its grant, and validation.
-const Level storage.Level = 20
-
 // StepBytes is what a step counts against a user's rate of bytes.
 const StepBytes = 8
 

@@ -29,9 +29,6 @@ import (
 	"github.com/malachilog/malachi/storage/group"
 )
 
-// Level is the feature level that introduced transactions.
-const Level storage.Level = 19
-
 // maxEpoch is the highest epoch that a Kafka producer is given.
 const maxEpoch = 1<<15 - 2
 

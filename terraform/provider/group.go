@@ -19,6 +19,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/values"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/storage"
 )
 
 type groupModel struct {
@@ -136,7 +137,7 @@ func (g *group) planCreate(ctx context.Context, m groupModel, diags *diag.Diagno
 	case m.isListedIn(resp):
 		m.reportNameTaken(diags)
 	default:
-		g.cluster.requireLevel(ctx, metadata.LevelGroups, diags)
+		g.cluster.requireLevel(ctx, storage.LevelConsumerGroups, diags)
 	}
 }
 

@@ -14,7 +14,7 @@ import (
 	"github.com/hashicorp/terraform-plugin-framework/tfsdk"
 	"github.com/hashicorp/terraform-plugin-framework/types"
 
-	"github.com/malachilog/malachi/storage/partition"
+	"github.com/malachilog/malachi/storage"
 )
 
 // The overrides that decide what a topic keeps. The provider passes all others to the broker
@@ -148,7 +148,7 @@ func (t *topic) planOverrides(ctx context.Context, config tfsdk.Config, now, nex
 		diags.AddAttributeWarning(at,
 			fmt.Sprintf("the overrides of topic %s are known after the apply: data loss was not checked", name), "")
 	case len(changes) > 0 && !next.Policy.IsUnknown(): // an unknown policy has its own warning
-		t.cluster.requireLevel(ctx, partition.Level, diags)
+		t.cluster.requireLevel(ctx, storage.LevelPartitions, diags)
 		found, err := t.describeWithRetry(ctx, name)
 		if err != nil {
 			diags.AddError(errorText(err), "")

@@ -13,6 +13,7 @@ import (
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/partition"
 )
 
@@ -46,7 +47,7 @@ func (t *topic) planPartitioner(ctx context.Context, next topicModel, diags *dia
 		return
 	}
 	if hasKafkaPartitioner(next) {
-		t.cluster.requireLevel(ctx, partition.LevelPartitioner, diags)
+		t.cluster.requireLevel(ctx, storage.LevelPartitioners, diags)
 	}
 	found, err := t.describeWithRetry(ctx, next.Name.ValueString())
 	if now := found.GetTopic(); err != nil {
@@ -75,7 +76,7 @@ func (t *topic) planPartitions(ctx context.Context, next topicModel, diags *diag
 	case isMirror(found.GetTopic()) && n != has:
 		refuseResizingMirror(at, found.GetTopic(), diags)
 	case n > has:
-		t.cluster.requireLevel(ctx, partition.Level, diags)
+		t.cluster.requireLevel(ctx, storage.LevelPartitions, diags)
 		if n > 1 {
 			warnOfMovedKeys(at, name, diags)
 		}

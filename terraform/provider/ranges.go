@@ -11,7 +11,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/storage"
 )
 
 // importedRanges is a key of the private state. It is set while ranges holds the number that an
@@ -62,7 +62,7 @@ func (t *topic) planRanges(ctx context.Context, now, next topicModel, private pr
 			"import merges none: to merge them, run malachi topic update %[1]s --ranges %[3]s", name, has, next.Ranges), "")
 		return
 	}
-	t.cluster.requireLevel(ctx, metadata.LevelReplace, diags)
+	t.cluster.requireLevel(ctx, storage.LevelRangeSplits, diags)
 }
 
 // splitConcurrency limits the concurrent splits of a topic.

@@ -105,7 +105,7 @@ func (s *subject) checkPlan(ctx context.Context, m subjectModel, isNew bool, dia
 	if !answered {
 		return
 	}
-	s.cluster.requireLevel(ctx, schema.Level, diags)
+	s.cluster.requireLevel(ctx, storage.LevelSchemas, diags)
 	if diags.HasError() {
 		return
 	}

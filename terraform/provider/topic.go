@@ -26,7 +26,7 @@ import (
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
-	"github.com/malachilog/malachi/storage/partition"
+	"github.com/malachilog/malachi/storage"
 )
 
 type topicModel struct {
@@ -199,9 +199,9 @@ func (t *topic) planCreate(ctx context.Context, next topicModel, diags *diag.Dia
 		}
 	}
 	if hasKafkaPartitioner(next) {
-		t.cluster.requireLevel(ctx, partition.LevelPartitioner, diags)
+		t.cluster.requireLevel(ctx, storage.LevelPartitioners, diags)
 	} else if next.KafkaPartitions.ValueInt64() > 0 || len(next.Overrides.Elements()) > 0 {
-		t.cluster.requireLevel(ctx, partition.Level, diags)
+		t.cluster.requireLevel(ctx, storage.LevelPartitions, diags)
 	}
 	if next.Name.IsUnknown() {
 		return

@@ -18,10 +18,8 @@ import (
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/storage"
 )
-
-// usersLevel is the feature level that introduced users.
-const usersLevel = 6
 
 // user manages a user with all its grants, key hashes and limits.
 type user struct{ managed }
@@ -156,7 +154,7 @@ func (u *user) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, r
 			planned.Grants = append(planned.Grants, access.Grant{Action: action})
 		}
 	}
-	if planned.Level() > usersLevel {
+	if planned.Level() > storage.LevelAccessControl {
 		u.cluster.requireLevel(ctx, planned.Level(), &resp.Diagnostics)
 	}
 	if resp.Diagnostics.HasError() || next.IsUnknown() || u.cluster.isManaged("user", next.ValueString()) {
@@ -169,7 +167,7 @@ func (u *user) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, r
 	case err == nil:
 		reportUserExists(next.ValueString(), &resp.Diagnostics)
 	case reasonOf(err) == v1.Reason_USER_NOT_FOUND:
-		u.cluster.requireLevel(ctx, usersLevel, &resp.Diagnostics)
+		u.cluster.requireLevel(ctx, storage.LevelAccessControl, &resp.Diagnostics)
 	default:
 		resp.Diagnostics.AddError(errorText(err), "")
 	}

@@ -8,9 +8,6 @@ import (
 	"github.com/malachilog/malachi/tiering"
 )
 
-// Level is the feature level from which the metadata stores holds.
-const Level storage.Level = 16
-
 // HoldDuration is how long a protected topic keeps its records after an unconfirmed change.
 const HoldDuration = 24 * time.Hour
 

@@ -3,17 +3,12 @@ package manifest
 import (
 	"encoding/binary"
 	"hash/crc32"
-
-	"github.com/malachilog/malachi/storage"
 )
-
-// LevelChunks is the feature level from which groups may be written in chunks.
-const LevelChunks storage.Level = 4
 
 const (
 	chunkedVersion = 2
 	offsetsVersion = 3 // of a file or chunk that has a Kafka group
-	namesVersion   = 4 // of one that has a name of group.LevelNames
+	namesVersion   = 4 // of one that has a name of storage.LevelKafkaGroupNames
 	// maxChunkedBytes exceeds what the metadata accepts: 100,000 groups with
 	// 2,048 positions each take less than half of it.
 	maxChunkedBytes = 16 << 30

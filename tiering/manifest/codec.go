@@ -14,10 +14,6 @@ import (
 	"github.com/malachilog/malachi/storage/compaction"
 	"github.com/malachilog/malachi/storage/frontier"
 	"github.com/malachilog/malachi/storage/partition"
-	"github.com/malachilog/malachi/storage/schema"
-	"github.com/malachilog/malachi/storage/transaction"
-	"github.com/malachilog/malachi/tiering/keep"
-	"github.com/malachilog/malachi/tiering/override"
 	"github.com/malachilog/malachi/tiering/page"
 	"github.com/malachilog/malachi/tiering/topicconfig"
 )
@@ -116,17 +112,17 @@ func settingsVersion(level storage.Level) uint16 {
 	switch level {
 	case storage.FirstLevel:
 		return formatVersion
-	case partition.Level:
+	case storage.LevelPartitions:
 		return partitionedVersion
-	case keep.Level:
+	case storage.LevelHolds:
 		return partitionerVersion
-	case override.LevelDeclared:
+	case storage.LevelDeclaredSettings:
 		return declaredVersion
-	case transaction.Level:
+	case storage.LevelTransactions:
 		return transactedVersion
-	case schema.Level:
+	case storage.LevelSchemas:
 		return validatedVersion
-	case override.LevelKafka44:
+	case storage.LevelKafka44Settings:
 		return level21Version
 	}
 	panic(fmt.Sprintf("manifest: settingsVersion has no case for feature level %d", level))

@@ -31,7 +31,7 @@ type GroupPosition struct {
 	Committed storage.Time  // time of the last commit
 	Offsets   group.Offsets // of a Kafka group, whose frontier has no positions
 	// Transactional means that transactions commit positions in the topic, so it is the same for
-	// all groups of a backup. It needs watermark.Level.
+	// all groups of a backup. It needs storage.LevelWatermarks.
 	Transactional bool
 }
 

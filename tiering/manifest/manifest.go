@@ -276,7 +276,7 @@ func (t *Topic) layoutVersion() uint16 {
 	return formatVersion
 }
 
-// HasReplacedBytes reports whether a segment needs compaction.LevelReplacedBytes.
+// HasReplacedBytes reports whether a segment needs storage.LevelReplacedBytes.
 func (t *Topic) HasReplacedBytes() bool {
 	return slices.ContainsFunc(t.Ranges, func(r Range) bool {
 		return slices.ContainsFunc(r.Segments, func(s Segment) bool { return s.Compacted.HasReplacedBytes() })

@@ -13,13 +13,6 @@ import (
 	"github.com/malachilog/malachi/tiering"
 )
 
-// LevelDeclared is the feature level that introduced Declared.
-const LevelDeclared storage.Level = 18
-
-// LevelKafka44 is the feature level that introduced NameKeyIndex, NameChangelog, the settings of
-// Kafka 4.4, NameMaxCompactionLag, and the limits on timestamps.
-const LevelKafka44 storage.Level = 21
-
 // maxDeclaredBytes limits the declared settings of a topic.
 const maxDeclaredBytes = 2 << 10
 
@@ -68,7 +61,7 @@ func (d Declared) Bool(name string, inherited bool) bool {
 
 // Level returns the feature level that d requires, unless it is empty.
 func (d Declared) Level() storage.Level {
-	level := LevelDeclared
+	level := storage.LevelDeclaredSettings
 	for name, value := range d.All {
 		s, _ := FindSetting(name)
 		level = max(level, s.LevelOf(value))

@@ -58,7 +58,8 @@ func TestEveryDefaultIsValidAndNeedsNoNewLevel(t *testing.T) {
 			continue
 		}
 		s, err := Set{}.With(map[string]string{setting.Name: setting.Default})
-		if err != nil || s.Declared.ListWarnings() != nil || s.Declared.Level() != max(setting.level, LevelDeclared) {
+		if err != nil || s.Declared.ListWarnings() != nil ||
+			s.Declared.Level() != max(setting.level, storage.LevelDeclaredSettings) {
 			t.Errorf("%s: %v, %q, level %d", setting.Name, err, s.Declared.ListWarnings(), s.Declared.Level())
 		}
 	}
@@ -85,7 +86,7 @@ func TestMaximumCompactionLag(t *testing.T) {
 		if got := s.Declared.MaxCompactionLag(); err != nil || got != want {
 			t.Errorf("%s: %v, %v", value, got, err)
 		}
-		if isNew := s.Declared.Level() == LevelKafka44; isNew != (want > 0) {
+		if isNew := s.Declared.Level() == storage.LevelKafka44Settings; isNew != (want > 0) {
 			t.Errorf("%s needs level %d", value, s.Declared.Level())
 		}
 		if unmet := s.Declared.ListShortfalls(Guarantees{UploadDelay: time.Hour}); (len(unmet) > 0) != (value == "1") {

@@ -1,7 +1,7 @@
 // Package override defines the retention and compaction settings that a topic can have in place of
 // those of its policy. They have the names and the meaning of Kafka's topic configuration. The
-// package is pure, and the metadata stores its values from feature level 14. From LevelDeclared, a
-// topic also keeps the rest of that configuration.
+// package is pure, and the metadata stores its values from feature level 14. From
+// storage.LevelDeclaredSettings, a topic also keeps the rest of that configuration.
 package override
 
 import (

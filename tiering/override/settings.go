@@ -7,7 +7,6 @@ import (
 	"strings"
 
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/schema"
 )
 
 // The names of the declared settings that Malachi interprets.
@@ -26,7 +25,7 @@ const (
 	NameInSync     = "min.insync.replicas"
 	NameTombstones = "delete.retention.ms"
 
-	// These two replace the policy's validate_keys and validate_values, from schema.Level.
+	// These two replace the policy's validate_keys and validate_values, from storage.LevelSchemas.
 	NameValidateKeys   = "confluent.key.schema.validation"
 	NameValidateValues = "confluent.value.schema.validation"
 
@@ -89,9 +88,10 @@ type Setting struct {
 	// isLenient means that an invalid value is stored with a warning, and has no effect. Released
 	// versions accept any value for the setting, and so must this one.
 	isLenient bool
-	// level is set if the name needs more than LevelDeclared.
+	// level is set if the name needs more than storage.LevelDeclaredSettings.
 	level storage.Level
-	// isLimit means that every value but Unlimited needs LevelKafka44, from which it is enforced.
+	// isLimit means that every value but Unlimited needs storage.LevelKafka44Settings, from which
+	// it is enforced.
 	isLimit bool
 }
 
@@ -122,13 +122,19 @@ var applied = []Setting{
 	{Name: NameTimestampBefore, Type: Long, Default: Unlimited, Synonym: "log." + NameTimestampBefore, isLimit: true},
 	{Name: NameTimestampAfter, Type: Long, Default: Unlimited, Synonym: "log." + NameTimestampAfter, isLimit: true},
 	{Name: NameTimestampDifference, Type: Long, Scope: Optional, isLimit: true},
-	{Name: NameValidateKeys, Type: Boolean, Scope: Optional, values: booleans, level: schema.Level},
-	{Name: NameValidateValues, Type: Boolean, Scope: Optional, values: booleans, level: schema.Level},
-	{Name: "confluent.key.subject.name.strategy", Scope: Optional, values: nameStrategy, level: LevelKafka44},
-	{Name: "confluent.value.subject.name.strategy", Scope: Optional, values: nameStrategy, level: LevelKafka44},
+	{Name: NameValidateKeys, Type: Boolean, Scope: Optional, values: booleans, level: storage.LevelSchemas},
+	{Name: NameValidateValues, Type: Boolean, Scope: Optional, values: booleans, level: storage.LevelSchemas},
+	{
+		Name: "confluent.key.subject.name.strategy", Scope: Optional, values: nameStrategy,
+		level: storage.LevelKafka44Settings,
+	},
+	{
+		Name: "confluent.value.subject.name.strategy", Scope: Optional, values: nameStrategy,
+		level: storage.LevelKafka44Settings,
+	},
 	{Name: NameReplicas, Type: Int, Scope: Native, least: 1},
-	{Name: NameKeyIndex, Type: Boolean, Scope: Native, values: booleans, level: LevelKafka44},
-	{Name: NameChangelog, Type: Boolean, Scope: Native, values: booleans, level: LevelKafka44},
+	{Name: NameKeyIndex, Type: Boolean, Scope: Native, values: booleans, level: storage.LevelKafka44Settings},
+	{Name: NameChangelog, Type: Boolean, Scope: Native, values: booleans, level: storage.LevelKafka44Settings},
 }
 
 // inert lists the settings that are only stored, with Kafka's lowest values. The defaults are
@@ -138,7 +144,7 @@ var inert = []Setting{
 	{Name: "compression.gzip.level", Type: Int, Default: "-1", Synonym: "compression.gzip.level", least: -1},
 	{Name: "compression.lz4.level", Type: Int, Default: "9", Synonym: "compression.lz4.level", least: 1},
 	{Name: "compression.zstd.level", Type: Int, Default: "3", Synonym: "compression.zstd.level", least: -131072},
-	{Name: "errors.deadletterqueue.group.enable", Type: Boolean, Default: "false", level: LevelKafka44},
+	{Name: "errors.deadletterqueue.group.enable", Type: Boolean, Default: "false", level: storage.LevelKafka44Settings},
 	{Name: "file.delete.delay.ms", Type: Long, Default: "60000", Synonym: "log.segment.delete.delay.ms"},
 	{Name: "flush.messages", Type: Long, Default: "1", Synonym: "log.flush.interval.messages", least: 1},
 	{Name: "flush.ms", Type: Long, Default: Unlimited, Synonym: "log.flush.interval.ms"},
@@ -149,7 +155,7 @@ var inert = []Setting{
 	{Name: "local.retention.ms", Type: Long, Default: "-2", Synonym: "log.local.retention.ms", least: -2},
 	{
 		Name: "max.decompressed.message.bytes", Type: Int, Default: strconv.Itoa(storage.MaxBatchBytes),
-		Synonym: "max.decompressed.message.bytes", least: 1, level: LevelKafka44,
+		Synonym: "max.decompressed.message.bytes", least: 1, level: storage.LevelKafka44Settings,
 	},
 	{Name: "message.downconversion.enable", Type: Boolean, Scope: Optional},
 	{Name: "message.format.version", Scope: Optional},
@@ -157,11 +163,11 @@ var inert = []Setting{
 	{Name: "preallocate", Type: Boolean, Default: "false", Synonym: "log.preallocate"},
 	{
 		Name: "remote.copy.lag.bytes", Type: Long, Default: "-1", Synonym: "log.remote.copy.lag.bytes", least: -1,
-		level: LevelKafka44,
+		level: storage.LevelKafka44Settings,
 	},
 	{
 		Name: "remote.copy.lag.ms", Type: Long, Default: "0", Synonym: "log.remote.copy.lag.ms", least: -1,
-		level: LevelKafka44,
+		level: storage.LevelKafka44Settings,
 	},
 	{Name: "remote.log.copy.disable", Type: Boolean, Default: "false"},
 	{Name: "remote.log.delete.on.disable", Type: Boolean, Default: "false"},
@@ -204,9 +210,9 @@ func FindSetting(name string) (Setting, bool) {
 // LevelOf returns the feature level that declaring a value requires.
 func (s Setting) LevelOf(value string) storage.Level {
 	if s.isLimit && value != Unlimited {
-		return LevelKafka44
+		return storage.LevelKafka44Settings
 	}
-	return max(s.level, LevelDeclared)
+	return max(s.level, storage.LevelDeclaredSettings)
 }
 
 // describeWanted returns what a valid value looks like, or "" if the value is valid.

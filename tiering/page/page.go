@@ -13,9 +13,6 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Level is the feature level from which pages may be written.
-const Level storage.Level = 5
-
 // Limits of a page.
 const (
 	MaxEntries = 2048

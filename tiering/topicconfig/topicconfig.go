@@ -10,9 +10,6 @@ import (
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/partition"
-	"github.com/malachilog/malachi/storage/schema"
-	"github.com/malachilog/malachi/storage/transaction"
 	"github.com/malachilog/malachi/tiering/keep"
 	"github.com/malachilog/malachi/tiering/override"
 )
@@ -86,16 +83,16 @@ func Level(s Settings) storage.Level {
 	switch { // highest level first
 	case s.Overrides.KafkaSizes:
 		return storage.LevelLargeRecords
-	case s.Overrides.Declared.Level() >= schema.Level:
+	case s.Overrides.Declared.Level() >= storage.LevelSchemas:
 		return s.Overrides.Declared.Level()
 	case s.Transactions != 0:
-		return transaction.Level
+		return storage.LevelTransactions
 	case s.Overrides.Declared != "":
-		return override.LevelDeclared
+		return storage.LevelDeclaredSettings
 	case !s.Hold.IsZero():
-		return keep.Level
+		return storage.LevelHolds
 	case !s.Overrides.IsZero():
-		return partition.Level
+		return storage.LevelPartitions
 	}
 	return storage.FirstLevel
 }
@@ -106,16 +103,16 @@ func UpdateLevel(u Update) storage.Level {
 	switch { // highest level first
 	case u.Overrides != nil && u.Overrides.KafkaSizes:
 		return storage.LevelLargeRecords
-	case u.Overrides != nil && u.Overrides.Declared.Level() >= schema.Level:
+	case u.Overrides != nil && u.Overrides.Declared.Level() >= storage.LevelSchemas:
 		return u.Overrides.Declared.Level()
 	case u.Transactions != 0:
-		return transaction.Level
+		return storage.LevelTransactions
 	case u.Overrides != nil && u.Overrides.Declared != "":
-		return override.LevelDeclared
+		return storage.LevelDeclaredSettings
 	case !u.Hold.IsZero():
-		return keep.Level
+		return storage.LevelHolds
 	case u.Overrides != nil:
-		return partition.Level
+		return storage.LevelPartitions
 	}
 	return storage.FirstLevel
 }

@@ -21,9 +21,6 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Level is the feature level from which a cluster writes watermarks.
-const Level storage.Level = 21
-
 // Watermark is immutable once it is taken.
 type Watermark struct {
 	Time   storage.Time

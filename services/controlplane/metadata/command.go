@@ -54,7 +54,7 @@ type UpdateTopic struct {
 	Nonce         Nonce
 	ExpectVersion uint64
 	Partitioner   *partition.Partitioner
-	// Choice and Time accompany a Partitioner from partition.LevelChoice on.
+	// Choice and Time accompany a Partitioner from storage.LevelPartitionerChoice on.
 	Choice partition.Choice
 	Time   storage.Time
 	topicconfig.Update
@@ -124,7 +124,8 @@ type SealSegment struct {
 	Gone []storage.BrokerID
 	// Unused is the number of offsets without a record, in a copied range.
 	Unused uint64
-	// Controls is the number of control batches, or 0 if it is unknown. It requires LevelControls.
+	// Controls is the number of control batches, or 0 if it is unknown. It requires
+	// storage.LevelControlCounts.
 	Controls uint8
 }
 

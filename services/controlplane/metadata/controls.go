@@ -8,18 +8,15 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// LevelControls is the feature level from which a seal records the number of control batches.
-const LevelControls storage.Level = 10
-
 // MaxControls is the highest recorded number of control batches in a segment: enough for 63 GiB.
 const MaxControls = math.MaxUint8
 
 func (c *SealSegment) hasControls() bool { return c.Controls > 0 }
 
 // CountControls returns how many offsets of a sealed or folded entry are control batches. It is 0
-// for segments that were restored, or sealed below LevelControls, and an estimate after an Unfold.
-// The removed records of a compacted segment, and the unused offsets of a mirror, count as well.
-// Use it only for statistics.
+// for segments that were restored, or sealed below storage.LevelControlCounts, and an estimate
+// after an Unfold. The removed records of a compacted segment, and the unused offsets of a mirror,
+// count as well. Use it only for statistics.
 func (s *Segment) CountControls() uint64 {
 	if unused := s.sharedDetails().Unused; unused > 0 { // a copied range has no control batches
 		return unused

@@ -55,7 +55,7 @@ func TestControlCountsRequireTheirLevel(t *testing.T) {
 	for controls := range uint8(2) {
 		s := &SealSegment{Controls: controls}
 		for _, c := range []Command{s, &ReplaceRanges{Seals: []*SealSegment{{}, s}}} {
-			if level := LevelOf(c); (level == LevelControls) != (controls > 0) {
+			if level := LevelOf(c); (level == storage.LevelControlCounts) != (controls > 0) {
 				t.Errorf("%T with %d control batches has level %d", c, controls, level)
 			}
 		}

@@ -38,10 +38,6 @@ const (
 	SavedNothing Saved = "untiered"
 )
 
-// LevelSaved is the level from which no broker makes a tombstone manifest of an outdated state
-// without raising its version above FinalVersion: see manifest.EnsureTombstone.
-const LevelSaved storage.Level = 21
-
 const halfNonce = len(Nonce{}) / 2
 
 // Mark returns the nonce of a deletion that has saved s.

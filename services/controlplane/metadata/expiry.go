@@ -7,9 +7,6 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// LevelExpiry is the level that introduced ExpireGroups.
-const LevelExpiry storage.Level = 4
-
 // ExpireGroups marks a topic's memberless groups as idle since Time, and deletes
 // those that were marked at least MaxIdle before it. Every change of a group
 // clears its mark, so a group that is used concurrently is never deleted.

@@ -12,12 +12,6 @@ import (
 // leaves a floor under its name, and the offsets of every later topic of that name start there
 // (INV-W1). Floors are kept forever, because a client can store an offset anywhere.
 
-// LevelFloors is the feature level from which deleted topics leave floors.
-const LevelFloors storage.Level = 16
-
-// LevelChosenFloor is the feature level that introduced CreateTopic.Floor.
-const LevelChosenFloor storage.Level = 21
-
 // maxChosenFloor keeps the floor of a name, which outlasts its topic, far from partition.MaxFloor.
 const maxChosenFloor = 1<<53 - 1
 
@@ -35,7 +29,7 @@ func (s *state) floorOf(name string) int64 {
 
 // leaveFloor records the floor of a topic that is being deleted.
 func (s *state) leaveFloor(t *Topic, lostHistory bool) {
-	if s.level < LevelFloors || t.Partitions.Epoch == 0 { // Kafka clients have never read it
+	if s.level < storage.LevelOffsetFloors || t.Partitions.Epoch == 0 { // Kafka clients have never read it
 		return
 	}
 	used, extent := t.Partitions, t.measureExtent()

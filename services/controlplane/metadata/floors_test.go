@@ -62,7 +62,7 @@ func TestSuccessorStartsAboveTheDeletedTopic(t *testing.T) {
 	cut := func(t *testing.T, m *Machine) (rest, part *Machine) {
 		must(t, m, &GiveArc{Target: 4, Arc: Arc{0, HashName("orders")}, RingVersion: 8})
 		part = New(storage.CurrentLevel)
-		must(t, part, &AdoptLevel{Level: LevelFloors})
+		must(t, part, &AdoptLevel{Level: storage.LevelOffsetFloors})
 		for _, c := range chunksOf(t, m.View().Outgoing()) {
 			must(t, part, c)
 		}
@@ -100,7 +100,7 @@ func TestSuccessorStartsAboveTheDeletedTopic(t *testing.T) {
 		}, three},
 	} {
 		t.Run(name, func(t *testing.T) {
-			m := withDeletedOrders(t, LevelFloors)
+			m := withDeletedOrders(t, storage.LevelOffsetFloors)
 			if c.before != nil {
 				m = c.before(t, m)
 			}
@@ -123,7 +123,7 @@ func TestSuccessorStartsAboveTheDeletedTopic(t *testing.T) {
 
 func TestRestoredSuccessorKeepsItsGroupsAtTheirRecords(t *testing.T) {
 	inv.Covers(t, "INV-W1")
-	m, c := withDeletedOrders(t, LevelFloors), importTopic(10)
+	m, c := withDeletedOrders(t, storage.LevelOffsetFloors), importTopic(10)
 	c.Topic.Partitions = partition.Topic{Count: 1, Epoch: 1, Floor: partition.Jump}
 	c.Ranges[0].Partition = partition.Range{Pinned: true}
 	c.Ranges[1].Partition = partition.Range{Pinned: true, Base: partition.Jump}
@@ -151,7 +151,7 @@ func TestDeletionThatARecoveryFindsLeavesAFloor(t *testing.T) {
 	m := newMachine(t)
 	must(t, m, createPartitioned("orders", 1, 1))
 	topic, _ := m.View().Topic("orders")
-	deleted, b := *topic, m.View().Rebuild(LevelFloors)
+	deleted, b := *topic, m.View().Rebuild(storage.LevelOffsetFloors)
 	deleted.State, deleted.DeleteNonce = TopicDeleting, nonce(2)
 	b.Put(&deleted)
 	if b.st.floorOf("orders") < partition.Jump {
@@ -162,15 +162,15 @@ func TestDeletionThatARecoveryFindsLeavesAFloor(t *testing.T) {
 func TestOtherTopicsStartAtZero(t *testing.T) {
 	inv.Covers(t, "INV-M1")
 	neverWritten := newMachine(t)
-	must(t, neverWritten, &AdoptLevel{Level: LevelFloors})
+	must(t, neverWritten, &AdoptLevel{Level: storage.LevelOffsetFloors})
 	must(t, neverWritten, createPartitioned("orders", 9, 1))
 	removeTopic(t, neverWritten, "orders", 9)
 	for what, c := range map[string]struct {
 		m    *Machine
 		name string
 	}{
-		"another name":        {withDeletedOrders(t, LevelFloors), "bills"},
-		"an earlier level":    {withDeletedOrders(t, LevelFloors-1), "orders"},
+		"another name":        {withDeletedOrders(t, storage.LevelOffsetFloors), "bills"},
+		"an earlier level":    {withDeletedOrders(t, storage.LevelOffsetFloors-1), "orders"},
 		"no offset was taken": {neverWritten, "orders"},
 	} {
 		must(t, c.m, createPartitioned(c.name, 1, 1))

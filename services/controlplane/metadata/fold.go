@@ -10,9 +10,6 @@ import (
 	"github.com/malachilog/malachi/tiering/page"
 )
 
-// LevelFold is the feature level that introduced folded entries.
-const LevelFold = page.Level
-
 // Fold replaces consecutive entries, plain or folded, by one folded entry. Its page must already be
 // stored. Plain entries must be Foldable. A retry of a successful command conflicts.
 type Fold struct {

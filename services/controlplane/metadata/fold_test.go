@@ -175,10 +175,11 @@ func TestOlderBuildStopsAtFoldedEntries(t *testing.T) {
 	m, _ := evictedLog(t)
 	fold, _ := foldOf(t, ordersRange(m).Closed[:4]...)
 	must(t, m, fold)
-	if err := New(LevelFold - 1).Restore(bytes.NewReader(snapshot(t, m))); !errors.Is(err, storage.ErrNewerFormat) {
+	older := New(storage.LevelFolding - 1)
+	if err := older.Restore(bytes.NewReader(snapshot(t, m))); !errors.Is(err, storage.ErrNewerFormat) {
 		t.Errorf("snapshot: %v", err)
 	}
-	if got := LevelOf(&ImportSegments{Segments: []*Segment{fold.Entry}}); got != LevelFold {
+	if got := LevelOf(&ImportSegments{Segments: []*Segment{fold.Entry}}); got != storage.LevelFolding {
 		t.Errorf("an import of a folded entry has level %d", got)
 	}
 }

@@ -16,7 +16,6 @@ import (
 	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/storage/mirror"
 	"github.com/malachilog/malachi/storage/partition"
-	"github.com/malachilog/malachi/storage/transaction"
 )
 
 // Consumer groups are versioned separately from their topic, so a commit does not wake the topic's
@@ -68,12 +67,6 @@ func (r Result) ChangedGroups() []GroupID {
 	}
 	return changed
 }
-
-// LevelGroups is the level that introduced ChangeGroups.
-const LevelGroups storage.Level = 3
-
-// LevelCrashes is the level from which groups count the crashes of their members.
-const LevelCrashes storage.Level = 8
 
 func (*ChangeGroups) isCommand() {}
 
@@ -132,7 +125,7 @@ func (s *state) planGroupChange(c *GroupChange, apply func(old, next groupEntry)
 	if t == nil {
 		return GroupResult{Outcome: refused.Outcome, Detail: refused.Detail}
 	}
-	rules := rulesOf(max(s.level, LevelGroups)) // the vnode may not have adopted the level yet
+	rules := rulesOf(max(s.level, storage.LevelConsumerGroups)) // the vnode may not have adopted the level yet
 	if err := s.checkGroupName(rules, c.Group, len(c.Offsets) > 0 || c.Kind == group.Delete); err != nil {
 		return GroupResult{Outcome: OutcomeInvalid, Detail: err.Error()}
 	}
@@ -156,7 +149,7 @@ func (s *state) planGroupChange(c *GroupChange, apply func(old, next groupEntry)
 		}
 	}
 	change := c.Change
-	change.CountCrashes, change.SetsOrigin = s.level >= LevelCrashes, s.level >= transaction.Level
+	change.CountCrashes, change.SetsOrigin = s.level >= storage.LevelCrashCounts, s.level >= storage.LevelTransactions
 	now, err := s.applyToGroup(t, old.group, &change)
 	if err != nil {
 		out := GroupResult{Outcome: groupOutcome(err)}

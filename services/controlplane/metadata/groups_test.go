@@ -142,7 +142,8 @@ func goldenCrashCommands() []Command {
 	}
 	return []Command{
 		initCommand(everything), create("bills", 1), open("bills", 1, 0, 0, 10), joining(1), joining(2),
-		&AdoptLevel{Level: LevelCrashes}, joining(3), attempt(3), attempt(3), joining(4), attempt(4), joining(5),
+		&AdoptLevel{Level: storage.LevelCrashCounts},
+		joining(3), attempt(3), attempt(3), joining(4), attempt(4), joining(5),
 		attempt(5),
 	}
 }

@@ -57,7 +57,7 @@ type kafkaEntry struct {
 }
 
 func (s *state) putKafkaGroup(c *PutKafkaGroup) Result {
-	rules := rulesOf(max(s.level, group.LevelKafka))
+	rules := rulesOf(max(s.level, storage.LevelKafkaGroups))
 	old, exists := s.kafkaGroups.Get(kafkaEntry{name: c.Name})
 	record, invalid := c.applyTo(old.record)
 	next := kafkaEntry{c.Name, record, c.Owner}
@@ -89,14 +89,14 @@ func (s *state) putKafkaGroup(c *PutKafkaGroup) Result {
 
 // checkGroupName returns storage.ErrInvalid for a name that a group of this kind cannot have.
 func (s *state) checkGroupName(r *rules, name string, kafka bool) error {
-	if kafka && s.level >= group.LevelNames {
+	if kafka && s.level >= storage.LevelKafkaGroupNames {
 		return group.CheckKafkaName(name)
 	}
 	return r.validName("group", name)
 }
 
 // hasFreeGroupName reports whether a command stores a Kafka group whose name needs
-// group.LevelNames. Machine.Apply checks it against the rules of that level.
+// storage.LevelKafkaGroupNames. Machine.Apply checks it against the rules of that level.
 func hasFreeGroupName(cmd Command) bool {
 	switch c := cmd.(type) {
 	case *PutKafkaGroup:
@@ -112,23 +112,23 @@ func hasFreeGroupName(cmd Command) bool {
 // groupsLevel returns the feature level that names, owners, tables and replaced offsets require.
 func groupsLevel(cmd Command) (level storage.Level) {
 	if hasFreeGroupName(cmd) {
-		level = group.LevelNames
+		level = storage.LevelKafkaGroupNames
 	}
 	switch c := cmd.(type) {
 	case *PutKafkaGroup:
 		if c.Owner != 0 {
-			level = max(level, LevelShares)
+			level = max(level, storage.LevelGroupShares)
 		}
 		if c.Table != nil {
-			level = max(level, consumer.Level)
+			level = max(level, storage.LevelConsumerProtocol)
 		}
 	case *ChangeGroups:
 		for _, g := range c.Changes {
 			if g.Owner != 0 {
-				level = max(level, LevelShares)
+				level = max(level, storage.LevelGroupShares)
 			}
 			if len(g.Replaced) > 0 {
-				level = max(level, group.LevelReplaced)
+				level = max(level, storage.LevelReplacedOffsets)
 			}
 		}
 	}
@@ -203,13 +203,10 @@ func (t *Topic) FindUncommitted(r *Range, committed group.Offsets) (storage.Offs
 	return storage.Offset(max(next, r.Partition.Base) - r.Partition.Base), next >= 0
 }
 
-// LevelUnjoined is the feature level from which a group's first consumer decides its kind.
-const LevelUnjoined storage.Level = 21
-
 // ShowToKafka returns g, which may be nil, as Kafka clients see it at a feature level. The position
 // of a group that was only ever reset becomes their offsets.
 func (t *Topic) ShowToKafka(g *group.Group, level storage.Level) *group.Group {
-	if level < LevelUnjoined || t.Partitions.Count == 0 || !g.IsUnjoined() {
+	if level < storage.LevelUnjoinedGroups || t.Partitions.Count == 0 || !g.IsUnjoined() {
 		return g
 	}
 	f := frontier.Frontier{Topic: t.UID}

@@ -8,12 +8,8 @@ import (
 	"github.com/malachilog/malachi/storage/keyindex"
 )
 
-const (
-	// LevelKeyRuns is the feature level that introduced SetKeyRuns.
-	LevelKeyRuns storage.Level = 10
-	// MaxKeyRuns limits the runs of one range.
-	MaxKeyRuns = 256
-)
+// MaxKeyRuns limits the runs of one range.
+const MaxKeyRuns = 256
 
 // KeyRuns is the part of a range's key index that is in a bucket. It is derived data, so manifests
 // omit it.

@@ -7,8 +7,6 @@ import (
 
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/compaction"
-	"github.com/malachilog/malachi/storage/group"
-	"github.com/malachilog/malachi/storage/partition"
 	"github.com/malachilog/malachi/storage/schema/registry"
 	"github.com/malachilog/malachi/storage/transaction"
 	"github.com/malachilog/malachi/tiering/topicconfig"
@@ -19,9 +17,6 @@ import (
 type AdoptLevel struct{ Level storage.Level }
 
 func (*AdoptLevel) isCommand() {}
-
-// LevelAdopt is the feature level that introduced AdoptLevel.
-const LevelAdopt storage.Level = 2
 
 // LevelOf returns the feature level that a command requires, which is stored in its log entry.
 // Fields and values added later require their own level, because an older version would ignore or
@@ -46,14 +41,14 @@ func markersLevel(cmd Command) storage.Level {
 		}
 	}
 	if isNeeded {
-		return compaction.LevelMarkers
+		return storage.LevelExpiringMarkers
 	}
 	return storage.FirstLevel
 }
 
 func conditionLevel(cmd Command) storage.Level {
 	if c, ok := cmd.(*ReplaceRanges); ok && c.UnlessUpdatedAfter != 0 {
-		return LevelLayoutFence
+		return storage.LevelLayoutFence
 	}
 	return storage.FirstLevel
 }
@@ -79,28 +74,28 @@ func commandLevel(cmd Command) storage.Level {
 		return registry.LevelOf(c.Edit)
 	}
 	if needsMirrorLevel(cmd) {
-		return partition.LevelMirror
+		return storage.LevelMirrors
 	}
 	if c, ok := cmd.(*ImportTopic); ok && slices.ContainsFunc(c.Ranges, (*Range).hidesRecords) {
-		return LevelExactTrim
+		return storage.LevelExactTrims
 	}
 	if c, ok := cmd.(*CreateTopic); ok && c.Floor != 0 {
-		return LevelChosenFloor
+		return storage.LevelChosenFloor
 	}
 	if needsChoiceLevel(cmd) {
-		return partition.LevelChoice
+		return storage.LevelPartitionerChoice
 	}
 	if needsTransactionLevel(cmd) {
-		return transaction.Level
+		return storage.LevelTransactions
 	}
 	if needsPartitionerLevel(cmd) {
-		return partition.LevelPartitioner
+		return storage.LevelPartitioners
 	}
 	if needsKafkaGroupLevel(cmd) {
-		return group.LevelKafka
+		return storage.LevelKafkaGroups
 	}
 	if needsPartitionLevel(cmd) {
-		return partition.Level
+		return storage.LevelPartitions
 	}
 	switch c := cmd.(type) {
 	case *InitVnode, *CreateTopic, *UpdateTopic, *DeleteTopic, *ForgetTopic, *OpenSegment,
@@ -109,51 +104,51 @@ func commandLevel(cmd Command) storage.Level {
 		return storage.FirstLevel
 	case *Compact:
 		if step, ok := c.Step.(ReplaceSegments); ok && step.Entry != nil && step.Entry.hasReplacedBytes() {
-			return compaction.LevelReplacedBytes
+			return storage.LevelReplacedBytes
 		}
-		return compaction.Level
+		return storage.LevelCompaction
 	case *ImportTopic:
 		if c.Topic != nil && c.Topic.Compaction.Attempt > 0 { // its segments follow it in the log
-			return compaction.Level
+			return storage.LevelCompaction
 		}
 		return storage.FirstLevel
 	case *ImportSegments:
 		if slices.ContainsFunc(c.Segments, (*Segment).hasReplacedBytes) {
-			return compaction.LevelReplacedBytes
+			return storage.LevelReplacedBytes
 		}
 		if slices.ContainsFunc(c.Segments, (*Segment).needsPageLevel) {
-			return LevelFold
+			return storage.LevelFolding
 		}
 		return storage.FirstLevel
 	case *Fold, *Unfold:
-		return LevelFold
+		return storage.LevelFolding
 	case *SealSegment:
 		if c.hasControls() {
-			return LevelControls
+			return storage.LevelControlCounts
 		}
 		return storage.FirstLevel
 	case *ReplaceRanges:
 		if slices.ContainsFunc(c.Seals, (*SealSegment).hasControls) {
-			return LevelControls
+			return storage.LevelControlCounts
 		}
-		return LevelReplace
+		return storage.LevelRangeSplits
 	case *ChangeGroups:
 		if slices.ContainsFunc(c.Changes, announcesAttempt) {
-			return LevelCrashes
+			return storage.LevelCrashCounts
 		}
-		return LevelGroups
+		return storage.LevelConsumerGroups
 	case *AddTimeMarks:
-		return LevelTimeIndex
+		return storage.LevelTimeIndex
 	case *TrimRange:
-		return LevelExactTrim
+		return storage.LevelExactTrims
 	case *SetKeyRuns:
-		return LevelKeyRuns
+		return storage.LevelKeyRuns
 	case *ExpireGroups:
-		return LevelExpiry
+		return storage.LevelGroupExpiry
 	case splitCommand:
-		return LevelSplit
+		return storage.LevelShardSplits
 	case *AdoptLevel:
-		return max(c.Level, LevelAdopt)
+		return max(c.Level, storage.LevelAdoption)
 	}
 	panic(fmt.Sprintf("metadata: no level of %T", cmd))
 }

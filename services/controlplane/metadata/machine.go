@@ -10,8 +10,6 @@ import (
 	"github.com/google/btree"
 
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/group"
-	"github.com/malachilog/malachi/storage/partition"
 	"github.com/malachilog/malachi/storage/schema/registry"
 	"github.com/malachilog/malachi/storage/transaction"
 )
@@ -176,11 +174,11 @@ func (m *Machine) Apply(entry []byte) (Result, error) {
 		return Result{Outcome: OutcomeInvalid, Detail: "malformed command", RingVersion: m.st.ringVersion}, nil
 	}
 	before := m.st.level
-	if level >= partition.Level && needsPartitionLevel(cmd) { // the vnode may not have adopted the level yet
-		m.st.level = max(m.st.level, partition.Level)
+	if level >= storage.LevelPartitions && needsPartitionLevel(cmd) { // the vnode may not have adopted the level yet
+		m.st.level = max(m.st.level, storage.LevelPartitions)
 	}
-	if level >= group.LevelNames && hasFreeGroupName(cmd) {
-		m.st.level = max(m.st.level, group.LevelNames)
+	if level >= storage.LevelKafkaGroupNames && hasFreeGroupName(cmd) {
+		m.st.level = max(m.st.level, storage.LevelKafkaGroupNames)
 	}
 	r := m.st.apply(cmd)
 	if r.Outcome == OutcomeOK && !r.Already {

@@ -145,7 +145,7 @@ func (s *state) promoteMirror(c *PromoteMirror) Result {
 	return topicResult(&next, false)
 }
 
-// needsMirrorLevel reports whether a command has anything that partition.LevelMirror introduced.
+// needsMirrorLevel reports whether a command has anything that storage.LevelMirrors introduced.
 // Other commands can have such fields only for a topic that one of these has created.
 func needsMirrorLevel(cmd Command) bool {
 	switch c := cmd.(type) {

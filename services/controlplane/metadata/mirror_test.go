@@ -22,7 +22,7 @@ func createMirror(bases ...int64) *CreateTopic {
 // first partition.
 func withMirror(t *testing.T) *Machine {
 	m := newMachine(t)
-	must(t, m, &AdoptLevel{Level: partition.LevelMirror})
+	must(t, m, &AdoptLevel{Level: storage.LevelMirrors})
 	must(t, m, createMirror(5000, 70))
 	must(t, m, open("orders", 1, 0, 0, 10))
 	return m
@@ -86,7 +86,7 @@ func TestLossOfUnknownSizeInterruptsAMirror(t *testing.T) {
 
 func TestMirrorOnlyGainsCopiedPartitions(t *testing.T) {
 	m := newMachine(t)
-	must(t, m, &AdoptLevel{Level: partition.LevelMirror})
+	must(t, m, &AdoptLevel{Level: storage.LevelMirrors})
 	must(t, m, createMirror(5000))
 	resize := func(partitions uint32) *ReplaceRanges {
 		return &ReplaceRanges{
@@ -109,7 +109,7 @@ func TestMirrorOnlyGainsCopiedPartitions(t *testing.T) {
 
 func TestMirrorReusesOffsetsOnlyWithConsent(t *testing.T) {
 	inv.Covers(t, "INV-W1")
-	m := withDeletedOrders(t, partition.LevelMirror)
+	m := withDeletedOrders(t, storage.LevelMirrors)
 	c := createMirror(10)
 	refused(t, m, c, OutcomeConflict)
 	c.ReuseOffsets = true

@@ -31,7 +31,8 @@ func (t *Topic) LastConversionSeal() (last storage.Time) {
 	return last
 }
 
-// HasUndatedMoves reports whether the topic can have keys that moved below partition.LevelChoice.
+// HasUndatedMoves reports whether the topic can have keys that moved below
+// storage.LevelPartitionerChoice.
 func (t *Topic) HasUndatedMoves() bool {
 	p := t.Partitions
 	return (p.ResizeTime == 0 && t.IsRepartitioned()) || (p.PartitionerTime == 0 && p.PartitionerChanged)
@@ -65,7 +66,8 @@ func (t *Topic) ListLaterHomes(r *Range, key []byte, appended storage.Time, foll
 	isAway := p.Count > 0 && p.HomeOf(key) != r.Partition.Number
 	hasOtherPartitioner := p.PartitionerChanged && (isAway || predates(p.PartitionerTime))
 	hasOtherCount := t.hasOtherLayout(r) || (predates(p.ResizeTime) && !t.wasConvertedEmpty())
-	// Growth below partition.LevelChoice has no time, and can move a key without splitting r.
+	// Growth below storage.LevelPartitionerChoice has no time, and can move a key without splitting
+	// r.
 	mayHaveLeft := p.ResizeTime == 0 && follows && isAway && t.listHomes(key)[r.Partition.Number]
 	if !hasOtherCount && !hasOtherPartitioner && !mayHaveLeft {
 		return nil

@@ -5,9 +5,7 @@ import (
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/partition"
 	"github.com/malachilog/malachi/tiering"
-	"github.com/malachilog/malachi/tiering/keep"
 	"github.com/malachilog/malachi/tiering/override"
 )
 
@@ -54,7 +52,7 @@ func TestOverridesNeedTheirFeatureLevel(t *testing.T) {
 	for _, cmd := range []Command{
 		&CreateTopic{Overrides: set}, &UpdateTopic{Overrides: &set}, &ImportTopic{Topic: &Topic{Overrides: set}},
 	} {
-		if LevelOf(cmd) != partition.Level {
+		if LevelOf(cmd) != storage.LevelPartitions {
 			t.Errorf("%T has level %d", cmd, LevelOf(cmd))
 		}
 	}
@@ -67,7 +65,7 @@ func TestHoldRaisesTheLevelOfARebuiltVnode(t *testing.T) {
 	held, b := *topic, m.View().Rebuild(storage.FirstLevel)
 	held.Hold.End = 1
 	b.Put(&held)
-	if b.st.level != keep.Level {
-		t.Errorf("level %d, want %d", b.st.level, keep.Level)
+	if b.st.level != storage.LevelHolds {
+		t.Errorf("level %d, want %d", b.st.level, storage.LevelHolds)
 	}
 }

@@ -112,7 +112,8 @@ func needsPartitionerLevel(cmd Command) bool {
 	return false
 }
 
-// needsChoiceLevel reports whether a command has anything that partition.LevelChoice introduced.
+// needsChoiceLevel reports whether a command has anything that storage.LevelPartitionerChoice
+// introduced.
 func needsChoiceLevel(cmd Command) bool {
 	switch c := cmd.(type) {
 	case *CreateTopic:
@@ -143,7 +144,7 @@ func (t *Topic) setPartitioner(c *UpdateTopic) {
 }
 
 // dateChange returns a time after that of the previous change, whatever the proposers' clocks say.
-// now is 0 below partition.LevelChoice.
+// now is 0 below storage.LevelPartitionerChoice.
 func dateChange(previous, now storage.Time) storage.Time {
 	if now == 0 {
 		return previous

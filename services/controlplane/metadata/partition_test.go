@@ -32,7 +32,9 @@ func goldenPartitionCommands() []Command {
 // An earlier version refused the name, so a replay of its log must too.
 func TestLeadingUnderscoreDependsOnTheLevelOfTheEntry(t *testing.T) {
 	inv.Covers(t, "INV-M1")
-	for level, want := range map[storage.Level]Outcome{storage.FirstLevel: OutcomeInvalid, partition.Level: OutcomeOK} {
+	for level, want := range map[storage.Level]Outcome{
+		storage.FirstLevel: OutcomeInvalid, storage.LevelPartitions: OutcomeOK,
+	} {
 		m := New(storage.CurrentLevel)
 		first, _ := Encode(initCommand(everything))
 		entry, _ := Encode(create("_schemas", 1))
@@ -71,7 +73,7 @@ func TestPartitionerNeedsItsLevelAndSurvivesEncoding(t *testing.T) {
 			t.Fatal(err)
 		}
 		got, level, err := decode(b, storage.CurrentLevel, &state{})
-		if err != nil || level != partition.LevelPartitioner || LevelOf(got) != level {
+		if err != nil || level != storage.LevelPartitioners || LevelOf(got) != level {
 			t.Errorf("%+v is decoded as %+v: %v", cmd, got, err)
 		}
 	}

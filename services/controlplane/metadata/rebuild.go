@@ -6,14 +6,9 @@ import (
 	"slices"
 
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/compaction"
 	"github.com/malachilog/malachi/storage/group"
-	"github.com/malachilog/malachi/storage/partition"
 	"github.com/malachilog/malachi/tiering/topicconfig"
 )
-
-// LevelSealing is the level from which a snapshot may hold sealing ranges.
-const LevelSealing storage.Level = 4
 
 // Rebuild edits a vnode's state outside its Raft log. Only a cluster recovery
 // may do that: the result is the snapshot from which the group restarts with
@@ -83,33 +78,33 @@ func (b *Rebuild) Put(t *Topic) {
 		b.st.leaveFloor(t, true)
 	}
 	if slices.ContainsFunc(t.owners, func(r *Range) bool { return r.State == RangeSealing }) {
-		b.st.level = max(b.st.level, LevelSealing)
+		b.st.level = max(b.st.level, storage.LevelSealingRanges)
 	}
 	b.st.level = max(b.st.level, topicconfig.Level(t.Settings))
 	if t.needsPartitionLevel() {
-		b.st.level = max(b.st.level, partition.Level)
+		b.st.level = max(b.st.level, storage.LevelPartitions)
 	}
 	if t.Partitions.NeedsLevelChoice() {
-		b.st.level = max(b.st.level, partition.LevelChoice)
+		b.st.level = max(b.st.level, storage.LevelPartitionerChoice)
 	}
 	if t.Partitions.UsesPartitioner() {
-		b.st.level = max(b.st.level, partition.LevelPartitioner)
+		b.st.level = max(b.st.level, storage.LevelPartitioners)
 	}
 	if t.Compaction.NeedsLevelMarkers() {
-		b.st.level = max(b.st.level, compaction.LevelMarkers)
+		b.st.level = max(b.st.level, storage.LevelExpiringMarkers)
 	}
 	if t.Compaction.Attempt > 0 {
-		b.st.level = max(b.st.level, compaction.Level)
+		b.st.level = max(b.st.level, storage.LevelCompaction)
 	}
 	for _, r := range t.ranges {
 		if r.hidesRecords() {
-			b.st.level = max(b.st.level, LevelExactTrim)
+			b.st.level = max(b.st.level, storage.LevelExactTrims)
 		}
 		if slices.ContainsFunc(r.Closed, func(s *Segment) bool { return s.State == SegmentFolded }) {
-			b.st.level = max(b.st.level, LevelFold)
+			b.st.level = max(b.st.level, storage.LevelFolding)
 		}
 		if slices.ContainsFunc(r.Closed, (*Segment).hasReplacedBytes) {
-			b.st.level = max(b.st.level, compaction.LevelReplacedBytes)
+			b.st.level = max(b.st.level, storage.LevelReplacedBytes)
 		}
 	}
 }
@@ -124,12 +119,12 @@ func (b *Rebuild) PutGroup(id GroupID, restore *group.Change) error {
 		g.Origin = old.group.Origin // a committed transaction can still store its position
 	}
 	b.st.storeGroup(groupEntry{GroupID: id, group: g})
-	b.st.level = max(b.st.level, LevelGroups)
+	b.st.level = max(b.st.level, storage.LevelConsumerGroups)
 	if g.IsKafka() {
-		b.st.level = max(b.st.level, group.LevelKafka)
+		b.st.level = max(b.st.level, storage.LevelKafkaGroups)
 	}
 	if group.NeedsLevelNames(id.Name) {
-		b.st.level = max(b.st.level, group.LevelNames)
+		b.st.level = max(b.st.level, storage.LevelKafkaGroupNames)
 	}
 	return nil
 }

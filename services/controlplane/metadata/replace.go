@@ -22,21 +22,15 @@ type ReplaceRanges struct {
 	// UpdateTopic has been applied since, which lets transactions fence a delayed split. Other
 	// changes, such as seals, do not count, so a busy topic can still be split.
 	UnlessUpdatedAfter uint64
-	// Time accompanies Partitions from partition.LevelChoice on.
+	// Time accompanies Partitions from storage.LevelPartitionerChoice on.
 	Time storage.Time
 }
-
-// LevelLayoutFence is the level that introduced ReplaceRanges.UnlessUpdatedAfter.
-const LevelLayoutFence storage.Level = 21
 
 // IsOvertaken reports whether t violates UnlessUpdatedAfter. That is final, because a topic always
 // remembers its last update.
 func (c *ReplaceRanges) IsOvertaken(t *Topic) bool {
 	return c.UnlessUpdatedAfter != 0 && len(t.updates) > 0 && t.updates[len(t.updates)-1].version > c.UnlessUpdatedAfter
 }
-
-// LevelReplace is the level that introduced ReplaceRanges.
-const LevelReplace storage.Level = 3
 
 func (*ReplaceRanges) isCommand() {}
 
@@ -55,7 +49,7 @@ func (s *state) replaceRanges(c *ReplaceRanges) Result {
 	no := func(o Outcome, detail string) Result {
 		return Result{Outcome: o, UID: t.UID, MetaVersion: t.MetaVersion, Detail: detail}
 	}
-	rules := rulesOf(max(s.level, LevelReplace)) // the vnode may not have adopted the level yet
+	rules := rulesOf(max(s.level, storage.LevelRangeSplits)) // the vnode may not have adopted the level yet
 	into, detail := successorSlices(old)
 	if c.Converts() {
 		into, detail = []storage.Slice{old[0].Slice}, ""

@@ -35,11 +35,11 @@ func TestSchemasSurviveSnapshotsAndSplits(t *testing.T) {
 		t,
 		m.View(),
 	); !proto.Equal(again.View().Schemas().ToProto(), edit) ||
-		m.View().Level() != schema.Level {
+		m.View().Level() != storage.LevelSchemas {
 		t.Fatal("a restored snapshot differs")
 	}
 	must(t, m, &GiveArc{Target: 4, Arc: Arc{1, math.MaxUint64}, RingVersion: 8})
-	must(t, target, &AdoptLevel{Level: schema.Level})
+	must(t, target, &AdoptLevel{Level: storage.LevelSchemas})
 	for _, c := range chunksOf(t, m.View().Outgoing()) {
 		must(t, target, c)
 	}

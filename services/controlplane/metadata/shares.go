@@ -15,10 +15,6 @@ const (
 	KafkaOffsetBytes = 32
 )
 
-// LevelShares is the feature level from which each user gets only a share of a shard's room for
-// groups.
-const LevelShares storage.Level = 18
-
 // shareFactor is how many times more a user may hold than stays free. One user can thus take three
 // quarters of what the others have left.
 const shareFactor = 3
@@ -78,7 +74,7 @@ func (e groupEntry) measure() usage {
 // checkRoom returns the owner of an entry that replaces old, and why the shard or that owner has no
 // room for it, or "". The owner of next is the user that asks for the change.
 func (s *state) checkRoom(old, next usage) (_ Owner, refusal string) {
-	limits := rulesOf(max(s.level, group.LevelKafka))
+	limits := rulesOf(max(s.level, storage.LevelKafkaGroups))
 	moreBytes, moreGroups := next.kafkaBytes-old.kafkaBytes, next.groups-old.groups
 	freeBytes, freeGroups := limits.maxKafkaBytes-s.kafkaBytes-moreBytes, limits.maxGroups-s.groups.Len()-moreGroups
 	switch {

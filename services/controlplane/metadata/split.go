@@ -12,9 +12,6 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// LevelSplit is the feature level that introduced vnode splits.
-const LevelSplit storage.Level = 5
-
 // chunkBytes is the size of the data in one TakeArc.
 var chunkBytes = sizes.Get("metadata.chunk-bytes", 256<<10)
 
@@ -88,7 +85,7 @@ func (s *state) cut(c *GiveArc) (rest, part state) {
 	rest.vnode, rest.arcs = s.vnode, subtractArc(s.arcs, c.Arc)
 	part.vnode, part.arcs = c.Target, []Arc{c.Arc}
 	for _, half := range []*state{&rest, &part} {
-		half.level = max(s.level, LevelSplit)
+		half.level = max(s.level, storage.LevelShardSplits)
 		half.cluster = s.cluster
 		half.ringVersion = c.RingVersion
 	}
@@ -164,7 +161,7 @@ func (c *TakeArc) applyTo(s *state) Result {
 		return Result{Outcome: OutcomeOK}
 	}
 	// The limit is the vnode's level and not the binary's, so that all replicas decide alike.
-	loaded, err := loadArc(s.incoming, max(s.level, LevelSplit))
+	loaded, err := loadArc(s.incoming, max(s.level, storage.LevelShardSplits))
 	s.incoming = nil // the chunks are dropped even if they are invalid
 	if err != nil {
 		return reject(OutcomeInvalid, "the chunks are not a valid snapshot of an arc")

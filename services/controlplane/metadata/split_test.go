@@ -31,7 +31,7 @@ func TestHalvesAnswerLikeTheUncutMachine(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		whole, target := New(storage.CurrentLevel), New(storage.CurrentLevel)
 		applyTo(t, whole, initCommand(everything))
-		applyTo(t, whole, &AdoptLevel{Level: LevelSplit})
+		applyTo(t, whole, &AdoptLevel{Level: storage.LevelShardSplits})
 		w := &world{t: t, m: whole}
 		var sent []Command
 		next := func() Command {

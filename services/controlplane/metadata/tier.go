@@ -5,7 +5,6 @@ import (
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/partition"
 	"github.com/malachilog/malachi/storage/timeindex"
 )
 
@@ -177,7 +176,7 @@ func (s *state) advanceStart(c *AdvanceStart) Result {
 			break
 		}
 		reached = seg.End.Next() == c.Start
-		if r.Partition.Pinned && s.level >= partition.LevelChoice && seg.End.Holds(seg.Base) {
+		if r.Partition.Pinned && s.level >= storage.LevelPartitionerChoice && seg.End.Holds(seg.Base) {
 			next.ExpiredUntil = seg.SealTime
 		}
 		if d := seg.Details(); d.DeleteTime == 0 {

@@ -6,8 +6,6 @@ import (
 )
 
 const (
-	// LevelTimeIndex is the feature level that introduced AddTimeMarks, and timestamps in footers.
-	LevelTimeIndex storage.Level = 21
 	// maxTimeMarks limits the marks of one range. It is frozen with the level.
 	maxTimeMarks = 4096
 	// SegmentsPerMark is how many folded segments share a mark. It is frozen with the level.

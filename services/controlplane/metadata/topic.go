@@ -330,7 +330,7 @@ type Range struct {
 	Start    storage.Offset // first stored offset, at which a segment begins
 	Trimmed  storage.Offset // 0, or above Start: see TrimRange and FirstVisible
 	// ExpiredUntil is the seal time of the segment before Start, in a pinned range. It is 0 if that
-	// is unknown, as below partition.LevelChoice: see BoundExpired.
+	// is unknown, as below storage.LevelPartitionerChoice: see BoundExpired.
 	ExpiredUntil storage.Time
 	// Restored means that a restore sealed the range, and any later records are lost.
 	Restored bool

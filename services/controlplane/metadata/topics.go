@@ -22,7 +22,7 @@ func (s *state) createTopic(c *CreateTopic) Result {
 	if c.Nonce.IsZero() || c.UID.IsZero() {
 		return reject(OutcomeInvalid, "no nonce or uid")
 	}
-	isStaging := c.Name == transaction.StagingTopic && s.level >= transaction.Level
+	isStaging := c.Name == transaction.StagingTopic && s.level >= storage.LevelTransactions
 	if err := s.rules().validName("topic", c.Name); err != nil && !isStaging {
 		return reject(OutcomeInvalid, err.Error())
 	}

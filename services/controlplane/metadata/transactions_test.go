@@ -19,7 +19,7 @@ func stagingCommands() []Command {
 	bills, staging := create("bills", 1), create(name, 2)
 	bills.Partitions, staging.Partitions = 1, 2
 	return []Command{
-		initCommand(everything), &AdoptLevel{Level: transaction.Level}, bills, staging, open(name, 2, 0, 0, 10),
+		initCommand(everything), &AdoptLevel{Level: storage.LevelTransactions}, bills, staging, open(name, 2, 0, 0, 10),
 		seal(name, 2, 0, 10, 10),
 	}
 }
@@ -123,7 +123,7 @@ func TestTransactionsSurviveSnapshotsAndSplits(t *testing.T) {
 	}
 
 	must(t, m, &GiveArc{Target: 4, Arc: Arc{1, math.MaxUint64}, RingVersion: 8})
-	must(t, target, &AdoptLevel{Level: transaction.Level})
+	must(t, target, &AdoptLevel{Level: storage.LevelTransactions})
 	for _, c := range chunksOf(t, m.View().Outgoing()) {
 		must(t, target, c)
 	}

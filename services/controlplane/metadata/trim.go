@@ -2,9 +2,6 @@ package metadata
 
 import "github.com/malachilog/malachi/storage"
 
-// LevelExactTrim is the feature level that introduced TrimRange.
-const LevelExactTrim storage.Level = 21
-
 // TrimRange hides the records of a range before an offset, and frees no storage. It is idempotent.
 //
 // The offset can be in the open segment, but must not be past its committed end, which only the

@@ -44,7 +44,7 @@ func TestOlderVersionsRefuseAccessCommands(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if _, err := New(access.Level - 1).Apply(entry); !errors.Is(err, storage.ErrNewerFormat) {
+		if _, err := New(storage.LevelAccessControl - 1).Apply(entry); !errors.Is(err, storage.ErrNewerFormat) {
 			t.Errorf("%T: %v", c, err)
 		}
 	}

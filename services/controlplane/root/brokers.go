@@ -10,9 +10,6 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// levelDirectDecommission is the feature level from which a draining broker can be decommissioned.
-const levelDirectDecommission storage.Level = 21
-
 func removedResult(id storage.BrokerID) Result {
 	return Result{
 		Outcome: OutcomeRemoved,
@@ -48,7 +45,7 @@ func (s *State) setBrokerState(c *SetBrokerState) (*State, Result) {
 		return s, Result{Outcome: OutcomeInvalid, Detail: "malformed change of a broker's state"}
 	}
 	b, known := s.Broker(c.ID)
-	isDirect := s.Level >= levelDirectDecommission && b.State == BrokerDraining && c.To == BrokerDecommissioning
+	isDirect := s.Level >= storage.LevelDirectDecommission && b.State == BrokerDraining && c.To == BrokerDecommissioning
 	switch {
 	case s.WasRemoved(c.ID):
 		return s, removedResult(c.ID)

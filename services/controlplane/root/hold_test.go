@@ -21,7 +21,7 @@ const day = storage.Time(24 * time.Hour)
 
 func foundAtHoldLevel() Command {
 	found := founding(1)
-	found.Level = keep.Level
+	found.Level = storage.LevelHolds
 	return found
 }
 

@@ -5,16 +5,8 @@ import (
 	"slices"
 
 	"github.com/malachilog/malachi/services/access"
-	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/tiering/keep"
 )
-
-// LevelNumbers is the feature level from which replica numbers are per Raft group.
-const LevelNumbers storage.Level = 2
-
-// LevelSkipGenerations is the feature level that introduced RetireReplicas.To.
-const LevelSkipGenerations storage.Level = 21
 
 // LevelOf returns the feature level that a command requires, which is stored in its log entry.
 // Fields, values and settings added later require their own level, because an older version would
@@ -24,7 +16,7 @@ func LevelOf(cmd Command) storage.Level {
 	case *UpdatePolicy:
 		level := storage.FirstLevel
 		if c.Time != 0 || c.Confirmed {
-			level = keep.Level
+			level = storage.LevelHolds
 		}
 		for _, f := range settings {
 			if f.has(&c.Change) || slices.Contains(c.Unset, f.name) {
@@ -33,19 +25,19 @@ func LevelOf(cmd Command) storage.Level {
 		}
 		return level
 	case splitCommand:
-		return metadata.LevelSplit
+		return storage.LevelShardSplits
 	case *RetireReplicas:
 		if c.To != 0 {
-			return LevelSkipGenerations
+			return storage.LevelSkippedGenerations
 		}
 		return storage.FirstLevel
 	case *GiveUpBrokers:
-		return 2
+		return storage.LevelLostBrokers
 	case *ChangeAccess:
 		return c.Level()
 	case *Found:
 		if c.AccessSecret != (access.Secret{}) {
-			return access.Level
+			return storage.LevelAccessControl
 		}
 		return storage.FirstLevel
 	case *ConfirmVnode, *RegisterBroker, *RefreshBroker, *SetLevel, *AdmitBroker, *SetBrokerState,

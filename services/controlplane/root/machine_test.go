@@ -442,7 +442,7 @@ func neverFalls(t *rapid.T, before, after *State) {
 		if after.WasRemoved(b.ID) {
 			continue
 		}
-		isDirect := before.Level >= levelDirectDecommission && b.State == BrokerDraining
+		isDirect := before.Level >= storage.LevelDirectDecommission && b.State == BrokerDraining
 		if now.Generation < b.Generation || now.StateVersion < b.StateVersion ||
 			(!isDirect && b.State+now.State == BrokerDraining+BrokerDecommissioning &&
 				b.State != now.State && b.State != BrokerActive && now.State != BrokerActive) {
@@ -498,12 +498,12 @@ func FuzzRestore(f *testing.F) {
 }
 
 func TestGenerationIsSkippedOnlyUpwardsAndWithinItsLimit(t *testing.T) {
-	s := &State{Level: LevelSkipGenerations, Brokers: []Broker{{ID: broker, Generation: MaxGeneration}}}
+	s := &State{Level: storage.LevelSkippedGenerations, Brokers: []Broker{{ID: broker, Generation: MaxGeneration}}}
 	for to, outcome := range map[uint32]Outcome{
 		1: OutcomeInvalid, MaxSkippedGeneration: OutcomeOK, MaxSkippedGeneration + 1: OutcomeInvalid,
 	} {
 		cmd := &RetireReplicas{ID: broker, ExpectGeneration: MaxGeneration, To: to}
-		if _, res := s.retireReplicas(cmd); res.Outcome != outcome || LevelOf(cmd) != LevelSkipGenerations {
+		if _, res := s.retireReplicas(cmd); res.Outcome != outcome || LevelOf(cmd) != storage.LevelSkippedGenerations {
 			t.Errorf("to %d: %+v, at level %d", to, res, LevelOf(cmd))
 		}
 	}

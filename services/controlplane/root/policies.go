@@ -81,13 +81,10 @@ const (
 	StagingSegmentAge   = 10 * time.Minute
 )
 
-// levelReplicatedStaging is the feature level from which all brokers agree on replicateStaging.
-const levelReplicatedStaging storage.Level = 21
-
 // replicateStaging gives staging a quorum of two if any policy has replicas. Otherwise the loss of
 // one disk could tear a commit to replicated topics. It never needs more brokers than that policy.
 func (s *State) replicateStaging(p Policy) Policy {
-	if p.Quorum() == 1 && s.mostReplicas > 1 && s.Level >= levelReplicatedStaging {
+	if p.Quorum() == 1 && s.mostReplicas > 1 && s.Level >= storage.LevelReplicatedStaging {
 		p.ReplicationFactor, p.MinReplicas, p.Acks = min(s.mostReplicas, 3), 0, AcksQuorum
 	}
 	return p

@@ -254,7 +254,7 @@ type AdmitBroker struct {
 
 // SetBrokerState changes a broker's state if its state version is ExpectVersion. A retry with the
 // same nonce succeeds until the next change. A broker must become active between draining and
-// decommissioning, except as levelDirectDecommission allows.
+// decommissioning, except as storage.LevelDirectDecommission allows.
 type SetBrokerState struct {
 	ID            storage.BrokerID
 	ExpectVersion uint64
@@ -283,7 +283,8 @@ type BrokerReady struct {
 type RetireReplicas struct {
 	ID               storage.BrokerID
 	ExpectGeneration uint32
-	// To, if not 0, is the new generation instead of the next one. It needs LevelSkipGenerations.
+	// To, if not 0, is the new generation instead of the next one. It needs
+	// storage.LevelSkippedGenerations.
 	To uint32
 }
 

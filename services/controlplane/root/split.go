@@ -85,7 +85,7 @@ func (r Ring) NextID() uint32 { return max(r.lastSplit+1, uint32(len(r.Vnodes)))
 // SkipVnodeIDs returns a state in which the next n vnode IDs count as those of canceled splits.
 // Only a cluster recovery may use it.
 func (s *State) SkipVnodeIDs(n uint32) *State {
-	if s.Level < metadata.LevelSplit { // older versions would refuse the snapshot
+	if s.Level < storage.LevelShardSplits { // older versions would refuse the snapshot
 		return s
 	}
 	next := *s

@@ -130,7 +130,7 @@ func measureGroup(t *metadata.Topic, g *group.Group, ends wire.Ends) *lagReport 
 // awaitsKafka reports whether g, which may be nil, is no Kafka group yet, but gives Kafka consumers
 // their offsets.
 func (s *Service) awaitsKafka(t *metadata.Topic, g *group.Group) bool {
-	return g.IsUnjoined() && t.Partitions.Count > 0 && s.deps.Level() >= metadata.LevelUnjoined
+	return g.IsUnjoined() && t.Partitions.Count > 0 && s.deps.Level() >= storage.LevelUnjoinedGroups
 }
 
 // checkStopped fails if a Kafka group has consumers of the topic.

@@ -73,13 +73,13 @@ func (s service) plan(
 			c[override.NameCleanupText] = override.Inherit
 		}
 	}
-	if needs := set.Declared.Level(); needs > override.LevelDeclared && state.Level < needs {
+	if needs := set.Declared.Level(); needs > storage.LevelDeclaredSettings && state.Level < needs {
 		tooLow := &controlplane.LevelError{Needs: needs, Cluster: state.Level}
 		return set, kafka.Fail(kerr.InvalidConfig, "one of the settings: %v", tooLow)
 	}
-	if state.Level < override.LevelDeclared { // the other settings are then ignored
+	if state.Level < storage.LevelDeclaredSettings { // the other settings are then ignored
 		if set.Declared.CompactionLag() > 0 || set.Declared.ShowsAppendTime() {
-			tooLow := &controlplane.LevelError{Needs: override.LevelDeclared, Cluster: state.Level}
+			tooLow := &controlplane.LevelError{Needs: storage.LevelDeclaredSettings, Cluster: state.Level}
 			return set, kafka.Fail(kerr.InvalidConfig, "a compaction lag or LogAppendTime: %v", tooLow)
 		}
 		maps.DeleteFunc(c, func(name, _ string) bool {

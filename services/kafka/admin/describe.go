@@ -14,6 +14,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/kafka"
+	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/override"
 )
 
@@ -167,7 +168,7 @@ func listDefaults(state *root.State, t *metadata.Topic) map[string]string {
 	}
 	for _, setting := range override.ListSettings() {
 		// Some tools write back all that they have read, so the level must allow it.
-		isWritable := setting.LevelOf(setting.Default) <= max(state.Level, override.LevelDeclared)
+		isWritable := setting.LevelOf(setting.Default) <= max(state.Level, storage.LevelDeclaredSettings)
 		if setting.Scope == override.Standard && isWritable {
 			defaults[setting.Name] = cmp.Or(defaults[setting.Name], setting.Default)
 		}

@@ -14,7 +14,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/kafka"
-	"github.com/malachilog/malachi/tiering/override"
+	"github.com/malachilog/malachi/storage"
 )
 
 // logDirName stands for a broker's storage. Tools expect an absolute path.
@@ -87,8 +87,8 @@ func (s service) reassignTopic(
 			"a reassignment can only change their number, for all partitions; to empty a broker, decommission it")
 	case !mayChangeFactor:
 		return kerr.InvalidReplicationFactor
-	case state.Level < override.LevelDeclared:
-		return &controlplane.LevelError{Needs: override.LevelDeclared, Cluster: state.Level}
+	case state.Level < storage.LevelDeclaredSettings:
+		return &controlplane.LevelError{Needs: storage.LevelDeclaredSettings, Cluster: state.Level}
 	}
 	changes := changes{}
 	changes.setReplicas(state, t, len(asked[0].Replicas))

@@ -123,16 +123,16 @@ func (s *Service) admitChange(
 
 // checkLevel fails with the code on which franz-go and admin clients use the classic protocol.
 func (s *Service) checkLevel(ctx context.Context, c *kafka.Call) error {
-	if s.deps.ControlPlane.CachedState().Level >= consumer.Level {
+	if s.deps.ControlPlane.CachedState().Level >= storage.LevelConsumerProtocol {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, metadataTimeout)
 	defer cancel()
 	state, err := s.deps.ControlPlane.ReadState(ctx)
-	if err != nil || state.Level >= consumer.Level {
+	if err != nil || state.Level >= storage.LevelConsumerProtocol {
 		return err
 	}
-	tooLow := &controlplane.LevelError{Needs: consumer.Level, Cluster: state.Level}
+	tooLow := &controlplane.LevelError{Needs: storage.LevelConsumerProtocol, Cluster: state.Level}
 	c.Warn(ctx, "refused a Kafka client with group.protocol=consumer", "error", tooLow)
 	return kafka.Fail(kerr.UnsupportedVersion, "group.protocol=consumer: %v; or set group.protocol=classic", tooLow)
 }

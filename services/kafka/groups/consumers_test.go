@@ -18,13 +18,15 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/kafka"
 	"github.com/malachilog/malachi/services/placement"
-	"github.com/malachilog/malachi/storage/group/consumer"
+	"github.com/malachilog/malachi/storage"
 )
 
 // outdated is the control plane of a cluster whose level has not been raised.
 type outdated struct{ ControlPlane }
 
-func (outdated) CachedState() *root.State { return &root.State{Level: consumer.Level - 1} }
+func (outdated) CachedState() *root.State {
+	return &root.State{Level: storage.LevelConsumerProtocol - 1}
+}
 
 func (o outdated) ReadState(context.Context) (*root.State, error) { return o.CachedState(), nil }
 

@@ -11,7 +11,6 @@ import (
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/storage/group/classic"
 	"github.com/malachilog/malachi/storage/group/consumer"
 	"github.com/malachilog/malachi/storage/group/membership"
@@ -34,7 +33,7 @@ func (s *Service) now() storage.Time { return storage.Time(time.Since(s.started)
 func (s *Service) locate(name string) storage.BrokerID {
 	store, nodes := s.deps.ControlPlane, s.deps.Server.Nodes()
 	leader, ok := store.LeaderOfName(name)
-	if !ok || store.CheckContact(name) != nil || store.CachedState().Level < group.LevelKafka {
+	if !ok || store.CheckContact(name) != nil || store.CachedState().Level < storage.LevelKafkaGroups {
 		return 0
 	}
 	if _, listens := nodes.Find(leader); listens {

@@ -155,14 +155,14 @@ func (s *Service) require(ctx context.Context, c *kafka.Call, name string, actio
 
 func (s *Service) checkName(ctx context.Context, c *kafka.Call, name string) error {
 	invalid := group.CheckKafkaName(name)
-	if s.deps.ControlPlane.CachedState().Level < group.LevelNames && group.NeedsLevelNames(name) {
+	if s.deps.ControlPlane.CachedState().Level < storage.LevelKafkaGroupNames && group.NeedsLevelNames(name) {
 		state, err := s.deps.ControlPlane.ReadState(ctx)
 		if err != nil {
 			return err
 		}
-		if state.Level < group.LevelNames {
+		if state.Level < storage.LevelKafkaGroupNames {
 			invalid = fmt.Errorf("a group.id that is not a valid topic name: %w",
-				&controlplane.LevelError{Needs: group.LevelNames, Cluster: state.Level})
+				&controlplane.LevelError{Needs: storage.LevelKafkaGroupNames, Cluster: state.Level})
 		}
 	}
 	if invalid == nil {

@@ -17,7 +17,6 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/kafka"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/storage/group/classic"
 	"github.com/malachilog/malachi/storage/group/consumer"
 	"github.com/malachilog/malachi/storage/group/membership"
@@ -59,8 +58,8 @@ func (s *Service) describeCoordinator(
 	node, ok := c.Nodes().Find(broker)
 	switch level := s.deps.ControlPlane.CachedState().Level; {
 	case err != nil && !isTransient(err):
-	case level < group.LevelKafka:
-		tooLow := &controlplane.LevelError{Needs: group.LevelKafka, Cluster: level}
+	case level < storage.LevelKafkaGroups:
+		tooLow := &controlplane.LevelError{Needs: storage.LevelKafkaGroups, Cluster: level}
 		err = kafka.Fail(kerr.CoordinatorNotAvailable, "%v", tooLow)
 		c.Warn(ctx, "a Kafka client is waiting to use a consumer group", "error", err)
 	case err != nil || broker == 0:

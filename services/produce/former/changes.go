@@ -113,7 +113,7 @@ func (l *Loader) observe(t *metadata.Topic) placement {
 }
 
 // inferPlacement dates the changes from before the broker first saw a topic. Below
-// partition.LevelChoice, only a change of the number of partitions can leave a time.
+// storage.LevelPartitionerChoice, only a change of the number of partitions can leave a time.
 func (l *Loader) inferPlacement(t *metadata.Topic) (p placement) {
 	date := func(at storage.Time) change {
 		if at == 0 || t.Segments() == 0 {

@@ -11,8 +11,8 @@
 //
 // An attempt with a former placement is therefore in those tables, or will never be stored.
 //
-// The metadata dates the changes only from partition.LevelChoice on, so each broker also notes
-// those that it sees (changes.go). All other state is in memory. match.go does no I/O.
+// The metadata dates the changes only from storage.LevelPartitionerChoice on, so each broker also
+// notes those that it sees (changes.go). All other state is in memory. match.go does no I/O.
 package former
 
 import (

@@ -3,6 +3,7 @@ package rest
 import (
 	"testing"
 
+	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/schema"
 	"github.com/malachilog/malachi/storage/schema/registry"
 )
@@ -19,7 +20,7 @@ func TestImportedGUIDFindsItsSchemaAndNoOther(t *testing.T) {
 	f.expect("GET /schemas/guids/"+derived, "", `…"id":7,…`)
 
 	backup, err := registry.NewTable().ApplyEdit(f.current.ToProto())
-	if err != nil || registry.LevelOf(backup.ToProto()) != registry.LevelImportedGUID {
+	if err != nil || registry.LevelOf(backup.ToProto()) != storage.LevelImportedGUIDs {
 		t.Fatal("the backup lacks the GUID:", err)
 	}
 	parsed, _ := schema.ParseGUID(guid)

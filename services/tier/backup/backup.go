@@ -156,7 +156,7 @@ func (s *Service) warn(ctx context.Context, err error) {
 }
 
 func (s *Service) isEnabled() bool {
-	return s.deps.ReadServedEnds != nil && s.topics.CachedState().Level >= watermark.Level
+	return s.deps.ReadServedEnds != nil && s.topics.CachedState().Level >= storage.LevelWatermarks
 }
 
 // findHome returns the URL of the bucket that gets a topic's watermarks, or "".

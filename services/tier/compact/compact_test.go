@@ -433,7 +433,7 @@ func TestRequestsAreRefusedWithTheirRemedy(t *testing.T) {
 	for remedy, breakIt := range map[string]func(*fixture){
 		"--tiering on":        func(f *fixture) { f.Policy.Tiering = false },
 		"tiering resume":      func(f *fixture) { f.Root.TieringPaused = true },
-		"upgrade all brokers": func(f *fixture) { f.Root.Level = compaction.Level - 1 },
+		"upgrade all brokers": func(f *fixture) { f.Root.Level = storage.LevelCompaction - 1 },
 	} {
 		t.Run(remedy, func(t *testing.T) {
 			bubble(t, func(t *testing.T, f *fixture) {

@@ -94,7 +94,7 @@ func (s *Service) appendMarkers(
 ) ([]compaction.Erasure, error) {
 	ranges := listCandidates(t, key)
 	erasures := make([]compaction.Erasure, len(ranges))
-	expires := s.topics.CachedState().Level >= compaction.LevelMarkers
+	expires := s.topics.CachedState().Level >= storage.LevelExpiringMarkers
 	endAt := func(i int, r storage.RangeID, o storage.Offset, state compaction.MarkerState) {
 		erasures[i] = compaction.Erasure{
 			Key:      compaction.DigestOf(key),
@@ -261,7 +261,7 @@ func (s *Service) Purge(ctx context.Context, req *intrav1.CompactedTopic) (*intr
 
 // scrubRaftLogs removes the digests of the erased keys, which only old commands and snapshots have.
 func (s *Service) scrubRaftLogs(ctx context.Context, t *metadata.Topic) error {
-	if s.topics.CachedState().Level < compaction.LevelMarkers {
+	if s.topics.CachedState().Level < storage.LevelExpiringMarkers {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, purgeTimeout)

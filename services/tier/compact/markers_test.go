@@ -114,11 +114,11 @@ func TestOnlyMarkersOfRecordedErasuresAtTheLevelExpire(t *testing.T) {
 	inv.Covers(t, "INV-K3")
 	bubble(t, func(t *testing.T, f *fixture) {
 		f.expireMarkersAfter(1)
-		f.Root.Level = compaction.LevelMarkers - 1
+		f.Root.Level = storage.LevelExpiringMarkers - 1
 		f.StartAll()
 		f.write("old", "a", "failed", "b")
 		f.erase("old")
-		f.Do(func() { f.Root.Level = compaction.LevelMarkers })
+		f.Do(func() { f.Root.Level = storage.LevelExpiringMarkers })
 		f.erase("a")
 		_, _, err := f.AppendMarker(t.Context(), f.topic(), f.topic().Owners()[0], []byte("failed"))
 		f.must(err)

@@ -32,7 +32,7 @@ func (f *fixture) recreate(n int) {
 	})
 }
 
-// repartition leaves no time, as below partition.LevelChoice.
+// repartition leaves no time, as below storage.LevelPartitionerChoice.
 func (f *fixture) repartition(n int) { f.repartitionAt(n, time.Unix(0, 0)) }
 
 func (f *fixture) repartitionAt(n int, at time.Time) {
@@ -191,7 +191,9 @@ func findKey(layout partition.Topic, homes ...int32) string {
 }
 
 // dateDeletions raises the shard's level, as a broker does before its next command.
-func (f *fixture) dateDeletions() { f.MustApply(&metadata.AdoptLevel{Level: partition.LevelChoice}) }
+func (f *fixture) dateDeletions() {
+	f.MustApply(&metadata.AdoptLevel{Level: storage.LevelPartitionerChoice})
+}
 
 func (f *fixture) trimPartition(number int32) {
 	_, err := f.Brokers[BrokerA].Service.Trim(f.T.Context(),

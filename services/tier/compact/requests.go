@@ -11,7 +11,6 @@ import (
 	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/compaction"
 	"github.com/malachilog/malachi/tiering/topicconfig"
 )
 
@@ -60,9 +59,9 @@ func (s *Service) readRewritable(ctx context.Context, name string, uid storage.T
 		return nil, err
 	}
 	why := s.findObstacleInSettings(t)
-	if s.topics.CachedState().Level < compaction.Level {
+	if s.topics.CachedState().Level < storage.LevelCompaction {
 		why = fmt.Sprintf("the cluster is below feature level %d: upgrade all brokers, and run "+
-			"`malachi cluster level %[1]d`", compaction.Level)
+			"`malachi cluster level %[1]d`", storage.LevelCompaction)
 	}
 	if why != "" {
 		return nil, fmt.Errorf("cannot rewrite topic %s, because %s: %w", name, why, storage.ErrConflict)

@@ -209,7 +209,7 @@ func (p *pass) writeObject(
 	first, last := from[0], from[len(from)-1]
 	key := tiering.Name{Segment: first.ID, Base: first.Base, Attempt: p.number}.Key(p.deps.Buckets.Cluster)
 	header := p.deps.Buckets.HeaderOf(first)
-	header.IndexesTimes = p.topics.CachedState().Level >= metadata.LevelTimeIndex
+	header.IndexesTimes = p.topics.CachedState().Level >= storage.LevelTimeIndex
 	var tally *segment.Tally
 	options := objectstore.PutOptions{IfAbsent: true, StorageClass: p.plan.policy.StorageClass}
 	size, err := objectstore.Stream(ctx, b, key, options, func(out io.Writer) error {
@@ -245,7 +245,7 @@ func (p *pass) writeObject(
 	}
 	details := metadata.Details{Compacted: &compaction.Segment{Pass: p.number, Records: tally.DataRecords}}
 	if replaced := countRetained(p.plan.topic, slices.Values(from)); replaced < uint64(size) {
-		if p.topics.CachedState().Level >= compaction.LevelReplacedBytes {
+		if p.topics.CachedState().Level >= storage.LevelReplacedBytes {
 			details.Compacted.ReplacedBytes = replaced
 		} else if err := p.checkRoom(ctx, uint64(size)-replaced); err != nil {
 			return nil, err
@@ -287,7 +287,7 @@ func (p *pass) checkRoom(ctx context.Context, growth uint64) error {
 		countRetained(t, topics.SealedSegments(t))+growth > limit.Value {
 		return fmt.Errorf("the rewritten segments are larger, so the size limit would delete records of other keys: "+
 			"upgrade all brokers and run `malachi cluster level %d`, or raise the topic's size limit: %w",
-			compaction.LevelReplacedBytes, storage.ErrTooLarge)
+			storage.LevelReplacedBytes, storage.ErrTooLarge)
 	}
 	return nil
 }

@@ -9,8 +9,8 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/root"
 	. "github.com/malachilog/malachi/services/tier/internal/tiertest"
 	"github.com/malachilog/malachi/services/tier/topics"
+	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
-	"github.com/malachilog/malachi/storage/compaction"
 	"github.com/malachilog/malachi/tiering"
 )
 
@@ -102,12 +102,12 @@ func TestSegmentThatAnErasureSealsCountsLater(t *testing.T) {
 func TestErasureWaitsWhileItsGrowthCannotBeRecorded(t *testing.T) {
 	inv.Covers(t, "INV-F6")
 	bubble(t, func(_ *testing.T, f *fixture) {
-		f.Root.Level = compaction.LevelReplacedBytes - 1
+		f.Root.Level = storage.LevelReplacedBytes - 1
 		f.fillToLimit()
 		f.erase("k1")
 		f.expectNothingExpired()
 		f.expectActivity("the size limit would delete records of other keys")
-		f.Do(func() { f.Root.Level = compaction.LevelReplacedBytes })
+		f.Do(func() { f.Root.Level = storage.LevelReplacedBytes })
 		f.awaitRequests()
 		f.expectNothingExpired()
 	})

@@ -203,7 +203,7 @@ func TestQuietTopicRequests(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			w := NewWorld(t)
 			defer w.KillAll()
-			w.Root.Level, w.Grace, w.SweepEvery = metadata.LevelFold, 24*time.Hour, time.Hour
+			w.Root.Level, w.Grace, w.SweepEvery = storage.LevelFolding, 24*time.Hour, time.Hour
 			for i := range topics {
 				topic := w.CreateTopic(fmt.Sprint("t", i, "-"), 1)
 				for range 2*benchRun + i*benchRun/topics { // the topics fold at evenly spread times

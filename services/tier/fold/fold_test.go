@@ -55,7 +55,7 @@ func put(w *World, key string, content []byte) {
 func TestNothingIsFoldedOrEvictedBelowTheLevel(t *testing.T) {
 	inv.Covers(t, "INV-M10")
 	FoldingBubble(t, func(t *testing.T, w *World) {
-		w.Root.Level = metadata.LevelFold - 1
+		w.Root.Level = storage.LevelFolding - 1
 		evicted := w.CreateTopic("evicted", 1)
 		for range 5 {
 			w.Seal(evicted, 0, 1, BrokerA)
@@ -74,10 +74,10 @@ func TestNothingIsFoldedOrEvictedBelowTheLevel(t *testing.T) {
 			return n
 		}
 		if pages := ListKeys(t, w.Store, page.Prefix(ClusterID)); len(pages) > 0 || local() != 6 ||
-			w.View().Level() >= metadata.LevelFold {
+			w.View().Level() >= storage.LevelFolding {
 			t.Fatalf("%d pages, %d local copies, metadata at level %d", len(pages), local(), w.View().Level())
 		}
-		w.Do(func() { w.Root.Level = metadata.LevelFold })
+		w.Do(func() { w.Root.Level = storage.LevelFolding })
 		w.Await("folded", func() bool { return w.CountFolded(evicted) == 4 && w.CountFolded(kept) == 4 })
 		Pass(3 * time.Minute)
 		if local() != 2 {

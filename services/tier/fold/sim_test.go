@@ -398,7 +398,7 @@ func (s *foldSim) compareRestores() {
 			s.t.Fatal(err)
 		}
 		n := w.WithSource()
-		n.Root.Level = metadata.LevelFold
+		n.Root.Level = storage.LevelFolding
 		b := n.Brokers[BrokerA]
 		b.Start()
 		defer b.Kill()

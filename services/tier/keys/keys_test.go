@@ -107,7 +107,9 @@ func (w *world) injectFault(random *rand.Rand) {
 	case fault == 6:
 		lose := random.IntN(3) == 0
 		w.Do(func() {
-			w.LoseResponse = func(c metadata.Command) bool { return lose && metadata.LevelOf(c) == metadata.LevelKeyRuns }
+			w.LoseResponse = func(c metadata.Command) bool {
+				return lose && metadata.LevelOf(c) == storage.LevelKeyRuns
+			}
 		})
 	case fault == 7:
 		w.setIndex(random.IntN(4) > 0)

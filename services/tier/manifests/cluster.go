@@ -12,7 +12,6 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/tier/buckets"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/schema"
 	"github.com/malachilog/malachi/tiering"
 	"github.com/malachilog/malachi/tiering/manifest"
 	"github.com/malachilog/malachi/tiering/objectstore"
@@ -205,7 +204,7 @@ func (s *Service) WriteCluster(ctx context.Context, url string) error {
 	if err != nil {
 		return err
 	}
-	if err := s.putCluster(ctx, b, st); err != nil || st.Level < schema.Level {
+	if err := s.putCluster(ctx, b, st); err != nil || st.Level < storage.LevelSchemas {
 		return err
 	}
 	t, err := s.deps.ControlPlane.ReadSchemas(ctx)

@@ -20,7 +20,6 @@ import (
 	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/tiering/manifest"
 	"github.com/malachilog/malachi/tiering/topicconfig"
-	"github.com/malachilog/malachi/tiering/watermark"
 )
 
 // groupBackupInterval is the minimum time between backups of a topic's consumer groups. Each backup
@@ -181,7 +180,7 @@ func (s *Service) putGroups(
 		if err == nil && len(groups) > 0 && !b.ManifestRanges.HasRoles(groups[0].Topic) {
 			err = s.updateManifest(ctx, b, t)
 		}
-		if len(out) > 0 && s.topics.CachedState().Level >= watermark.Level {
+		if len(out) > 0 && s.topics.CachedState().Level >= storage.LevelWatermarks {
 			for i := range out { // a copy of the bucket can receive the manifest later
 				out[i].Transactional = groups[0].Topic.Transactions.Has(topicconfig.Input)
 			}
@@ -232,8 +231,8 @@ func (s *Service) readGroupPositions(
 		}
 		out = append(out, at)
 	}
-	if level := s.topics.CachedState().Level; level < manifest.LevelChunks && manifest.NeedsChunks(out) {
-		tooLow := &controlplane.LevelError{Needs: manifest.LevelChunks, Cluster: level}
+	if level := s.topics.CachedState().Level; level < storage.LevelGroupChunks && manifest.NeedsChunks(out) {
+		tooLow := &controlplane.LevelError{Needs: storage.LevelGroupChunks, Cluster: level}
 		return nil, nil, fmt.Errorf("back up %d consumer groups of topic %s: %w", len(out), t.Name, tooLow)
 	}
 	return groups, out, nil

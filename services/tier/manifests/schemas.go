@@ -9,7 +9,6 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/tier/buckets"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/schema"
 	"github.com/malachilog/malachi/storage/schema/registry"
 	"github.com/malachilog/malachi/tiering/manifest"
 )
@@ -21,7 +20,7 @@ const registryPatience = 2 * time.Second
 // segment was sealed (INV-Y2). While the registry's shard is unavailable, it takes those that this
 // broker knows: the uploads of all other shards must not stop with it.
 func (s *Service) ensureSchemas(ctx context.Context, b *buckets.Bucket) error {
-	if s.topics.CachedState().Level < schema.Level {
+	if s.topics.CachedState().Level < storage.LevelSchemas {
 		return nil
 	}
 	hasty, cancel := context.WithTimeout(ctx, registryPatience)

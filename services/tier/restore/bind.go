@@ -13,7 +13,6 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/partition"
 	"github.com/malachilog/malachi/tiering"
 	"github.com/malachilog/malachi/tiering/keep"
 	"github.com/malachilog/malachi/tiering/manifest"
@@ -52,9 +51,9 @@ func (src sourcePolicies) continueHold(st *root.State, m *manifest.Topic, now st
 	switch {
 	case k.HoldEnd == 0:
 		return keep.Hold{}, nil
-	case st.Level < keep.Level:
+	case st.Level < storage.LevelHolds:
 		return m.Hold, fmt.Errorf("its deletion is held in the source: %w",
-			&controlplane.LevelError{Needs: keep.Level, Cluster: st.Level})
+			&controlplane.LevelError{Needs: storage.LevelHolds, Cluster: st.Level})
 	}
 	return keep.Hold{Rules: k.Enforced, End: k.HoldEnd}, nil
 }
@@ -90,7 +89,7 @@ func (src sourcePolicies) keepAsInSource(st *root.State, m *manifest.Topic) (_ o
 	}
 	source, known := src.rulesOf(t)
 	intended := st
-	if st.Level >= partition.Level {
+	if st.Level >= storage.LevelPartitions {
 		// A default that was skipped only because of other topics is not the operator's.
 		unused, _ := target{state: st}.withPolicies(src, src.named(root.DefaultPolicy))
 		intended = unused.state
@@ -98,11 +97,11 @@ func (src sourcePolicies) keepAsInSource(st *root.State, m *manifest.Topic) (_ o
 	t.Overrides = overridesFor(st, t, source.Union(rulesOf(intended, &t)))
 	var notices []string
 	if t.Overrides != m.Overrides {
-		if st.Level < partition.Level {
+		if st.Level < storage.LevelPartitions {
 			return m.Overrides, "", fmt.Errorf("under policy %s of this cluster it would keep only %v: "+
 				"change the policy, or let the restore override it: %w", cmp.Or(t.Policy, root.DefaultPolicy),
 				rulesOf(st, &metadata.Topic{Policy: m.Policy}),
-				&controlplane.LevelError{Needs: partition.Level, Cluster: st.Level})
+				&controlplane.LevelError{Needs: storage.LevelPartitions, Cluster: st.Level})
 		}
 		why := "to keep what it kept in the source"
 		if !known {

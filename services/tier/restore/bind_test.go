@@ -103,7 +103,7 @@ func TestRandomRestoresKeepWhatWasKept(t *testing.T) {
 		was := rulesOf(source, restored)
 		var err error
 		if restored.Overrides, _, err = src.keepAsInSource(after.state, m); err != nil {
-			if low, ok := errors.AsType[*controlplane.LevelError](err); !ok || low.Cluster >= partition.Level {
+			if low, ok := errors.AsType[*controlplane.LevelError](err); !ok || low.Cluster >= storage.LevelPartitions {
 				t.Fatalf("seed %d: %v", seed, err)
 			}
 			continue
@@ -112,7 +112,7 @@ func TestRandomRestoresKeepWhatWasKept(t *testing.T) {
 		// An override rounds a limit up.
 		same := now.Compaction == was.Compaction && now.Age.On == was.Age.On && now.Bytes.On == was.Bytes.On &&
 			now.Age.Value-was.Age.Value < time.Millisecond && now.Bytes.Value-was.Bytes.Value < 3
-		exact := isNew && isBackedUp && len(did.Failed) == 0 && after.state.Level >= partition.Level
+		exact := isNew && isBackedUp && len(did.Failed) == 0 && after.state.Level >= storage.LevelPartitions
 		if now.LessThan(was) || (exact && !same) {
 			t.Fatalf("seed %d: the topic kept %+v, and keeps %+v with %+v", seed, was, now, restored.Overrides)
 		}

@@ -17,7 +17,6 @@ import (
 	"github.com/malachilog/malachi/tiering/manifest"
 	"github.com/malachilog/malachi/tiering/objectstore"
 	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
-	"github.com/malachilog/malachi/tiering/watermark"
 )
 
 // concurrentPlans is the number of topics that a preview reads at a time.
@@ -206,7 +205,7 @@ func (s *Service) Summarize(
 	}
 	if err == nil {
 		// A copy of the bucket that lacks the cluster's manifest can lack the watermarks too.
-		out.HasWatermarks = src.state.Level >= watermark.Level || len(src.all) == 0
+		out.HasWatermarks = src.state.Level >= storage.LevelWatermarks || len(src.all) == 0
 		err = s.summarizeWatermarks(ctx, url, cluster, want, whole && want.Topic == "", &out)
 	}
 	if err == nil && !whole && want.Topic != "" {

@@ -46,14 +46,10 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/compaction"
 	"github.com/malachilog/malachi/storage/group"
-	"github.com/malachilog/malachi/storage/partition"
-	"github.com/malachilog/malachi/storage/schema"
 	"github.com/malachilog/malachi/storage/schema/registry"
-	"github.com/malachilog/malachi/storage/transaction"
 	"github.com/malachilog/malachi/tiering/manifest"
 	"github.com/malachilog/malachi/tiering/objectstore"
 	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
-	"github.com/malachilog/malachi/tiering/override"
 	"github.com/malachilog/malachi/tiering/topicconfig"
 	"github.com/malachilog/malachi/tiering/watermark"
 )
@@ -304,8 +300,8 @@ func (s *Service) planGathered(
 		}
 	}
 	m.Transactions |= findRoles(in)
-	if level := s.topics.CachedState().Level; m.Transactions != 0 && level < transaction.Level && !out.Deleted {
-		out.Why = (&controlplane.LevelError{Needs: transaction.Level, Cluster: level}).Error()
+	if level := s.topics.CachedState().Level; m.Transactions != 0 && level < storage.LevelTransactions && !out.Deleted {
+		out.Why = (&controlplane.LevelError{Needs: storage.LevelTransactions, Cluster: level}).Error()
 		return out, nil
 	}
 	if out.Plan, err = Plan(in); err != nil {
@@ -328,23 +324,23 @@ func levelOfTopic(m *manifest.Topic) storage.Level {
 	case m.Overrides.KafkaSizes:
 		return max(storage.LevelLargeRecords, m.Overrides.Declared.Level())
 	case slices.ContainsFunc(m.Ranges, func(r manifest.Range) bool { return r.Trimmed > 0 }):
-		return max(metadata.LevelExactTrim, m.Overrides.Declared.Level())
+		return max(storage.LevelExactTrims, m.Overrides.Declared.Level())
 	case m.Compaction.NeedsLevelMarkers():
-		return max(compaction.LevelMarkers, m.Overrides.Declared.Level())
+		return max(storage.LevelExpiringMarkers, m.Overrides.Declared.Level())
 	case m.Partitions.NeedsLevelChoice():
-		return max(partition.LevelChoice, m.Overrides.Declared.Level())
-	case m.Overrides.Declared.Level() >= schema.Level:
+		return max(storage.LevelPartitionerChoice, m.Overrides.Declared.Level())
+	case m.Overrides.Declared.Level() >= storage.LevelSchemas:
 		return m.Overrides.Declared.Level()
 	case m.Transactions != 0:
-		return transaction.Level
+		return storage.LevelTransactions
 	case m.Overrides.Declared != "":
-		return override.LevelDeclared
+		return storage.LevelDeclaredSettings
 	case m.Partitions.UsesPartitioner():
-		return partition.LevelPartitioner
+		return storage.LevelPartitioners
 	case m.HasReplacedBytes():
-		return compaction.LevelReplacedBytes
+		return storage.LevelReplacedBytes
 	case hasLiveFolded(m):
-		return metadata.LevelFold
+		return storage.LevelFolding
 	}
 	return 0
 }

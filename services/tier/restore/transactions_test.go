@@ -60,7 +60,7 @@ func TestTransactedTopicNeedsItsLevelAndNamesGroupsOnlyAsInput(t *testing.T) {
 		if got := plan(t, in).Transacted(); got.Roles != roles || fmt.Sprint(got.Groups) != want {
 			t.Errorf("roles %d: %+v", roles, got)
 		}
-		if got := levelOfTopic(in.Manifest); got != transaction.Level {
+		if got := levelOfTopic(in.Manifest); got != storage.LevelTransactions {
 			t.Errorf("roles %d need level %d", roles, got)
 		}
 	}
@@ -77,7 +77,7 @@ func TestRecoveryListsTransactionsAndMergesStaging(t *testing.T) {
 	put := func(id string, state transaction.State) metadata.Command {
 		return &metadata.PutTransaction{Record: transaction.Record{ID: id, Stamp: 1, Native: true, State: state}}
 	}
-	shard := shardAfter(t, &metadata.AdoptLevel{Level: transaction.Level},
+	shard := shardAfter(t, &metadata.AdoptLevel{Level: storage.LevelTransactions},
 		create(staging, transaction.StagingTopic, transaction.KafkaPartitions+transaction.NativePartitions, 0),
 		create(orders, "orders", 1, topicconfig.Input), create(storage.TopicUID{4}, "plain", 0, 0),
 		&metadata.ChangeGroups{Changes: []metadata.GroupChange{{

@@ -327,7 +327,7 @@ func readDeletedState(
 	ctx context.Context, b objectstore.Bucket, final manifest.Ref, saved metadata.Saved,
 ) (*manifest.Topic, error) {
 	m, err := manifest.ReadTopic(ctx, b, final)
-	if !errors.Is(err, objectstore.ErrNotFound) || saved == metadata.SavedUnknown { // see metadata.LevelSaved
+	if !errors.Is(err, objectstore.ErrNotFound) || saved == metadata.SavedUnknown { // see storage.LevelSavedDeletions
 		return m, err
 	}
 	versions, err := manifest.Versions(ctx, b, final)

@@ -102,7 +102,7 @@ func (h *history) findLevel() storage.Level {
 	if h == nil || !h.needsLevel {
 		return 0
 	}
-	return watermark.Level
+	return storage.LevelWatermarks
 }
 
 func isUnusable(err error) bool {

@@ -139,7 +139,7 @@ func TestTrimByKafkaOffsetWritesEachManifestOnce(t *testing.T) {
 func TestTrimOfAllKeepsTheRecordsThatArriveDuringIt(t *testing.T) {
 	Bubble(t, func(t *testing.T, w *World) {
 		const committed = 7 // in every open segment of a World
-		w.Root.Level = metadata.LevelExactTrim
+		w.Root.Level = storage.LevelExactTrims
 		topic := w.CreateTopic("orders", 1)
 		w.LeaveOpen(topic, topic.Ranges()[0], w.BuildBatch(batch.Options{}, make([]batch.Record, committed)...))
 		w.StartAll()
@@ -159,7 +159,7 @@ func TestTrimOfAllKeepsTheRecordsThatArriveDuringIt(t *testing.T) {
 
 func TestTrimFreesOlderSegmentsOfARangeThatCannotBeSearched(t *testing.T) {
 	FoldingBubble(t, func(t *testing.T, w *World) {
-		w.Root.Level = metadata.LevelExactTrim
+		w.Root.Level = storage.LevelExactTrims
 		w.StartAll()
 		topic := w.FoldedTopic("orders", 4)
 		last, s := topic.Ranges()[0].LastWithData(), w.Restart().Service
@@ -190,7 +190,7 @@ func TestHiddenSegmentIsDeletedWhenItsProducersHaveExpired(t *testing.T) {
 
 func TestKafkaTrimNeedsNoBucket(t *testing.T) {
 	FoldingBubble(t, func(t *testing.T, w *World) {
-		w.Root.Level = metadata.LevelExactTrim
+		w.Root.Level = storage.LevelExactTrims
 		w.StartAll()
 		topic := w.FoldedTopic("orders", 4)
 		convert(w, topic, 1)
@@ -216,7 +216,7 @@ func TestKafkaTrimNeedsNoBucket(t *testing.T) {
 func TestRangesAreTrimmedConcurrentlyAfterTheirParents(t *testing.T) {
 	Bubble(t, func(t *testing.T, w *World) {
 		const ranges = 64
-		w.Root.Level = metadata.LevelExactTrim
+		w.Root.Level = storage.LevelExactTrims
 		w.Policy.Tiering = false
 		topic := w.CreateTopic("orders", ranges)
 		parent := w.Seal(topic, 0, 1, BrokerA).ID.Range
@@ -243,7 +243,7 @@ func TestRangesAreTrimmedConcurrentlyAfterTheirParents(t *testing.T) {
 func TestTrimNeverEndsInTheOpenSegmentOfAnElasticRange(t *testing.T) {
 	inv.Covers(t, "INV-K2")
 	Bubble(t, func(t *testing.T, w *World) {
-		w.Root.Level = metadata.LevelExactTrim
+		w.Root.Level = storage.LevelExactTrims
 		topic := w.CreateTopic("orders", 1)
 		w.LeaveOpen(topic, topic.Ranges()[0], w.BuildBatch(batch.Options{}, make([]batch.Record, 7)...))
 		w.StartAll()
@@ -263,7 +263,7 @@ func TestTrimNeverEndsInTheOpenSegmentOfAnElasticRange(t *testing.T) {
 
 func TestTrimOfAllFreesSpaceWithoutOnePrimary(t *testing.T) {
 	Bubble(t, func(t *testing.T, w *World) {
-		w.Root.Level = metadata.LevelExactTrim
+		w.Root.Level = storage.LevelExactTrims
 		topic := w.CreateTopic("orders", 2)
 		w.Unreachable = w.Seal(topic, 0, 3, BrokerA).ID.Range
 		w.Seal(topic, 1, 3, BrokerA)
@@ -278,7 +278,7 @@ func TestTrimOfAllFreesSpaceWithoutOnePrimary(t *testing.T) {
 
 func TestOnlyAHungBucketIsSkippedByLaterTrims(t *testing.T) {
 	Bubble(t, func(t *testing.T, w *World) {
-		w.Root.Level = metadata.LevelExactTrim
+		w.Root.Level = storage.LevelExactTrims
 		topic := w.CreateTopic("orders", 1)
 		w.Seal(topic, 0, 3, BrokerB)
 		convert(w, topic, 1)

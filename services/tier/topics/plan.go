@@ -22,7 +22,7 @@ func (v *View) Plan(t *metadata.Topic, terse bool) tiering.Plan {
 // Input returns the planner's input for a topic under policy p.
 func (v *View) Input(t *metadata.Topic, p tiering.Policy) tiering.Input {
 	in := tiering.Input{Now: v.Now(), ClockTrusted: v.ClockFault() == "", Policy: p, Ranges: Ranges(t, nil)}
-	if v.CachedState().Level >= metadata.LevelFold {
+	if v.CachedState().Level >= storage.LevelFolding {
 		policy, _ := v.CachedState().PolicyOf(t)
 		in.KeepSmall, in.SegmentMaxAge = v.KeepSmall, policy.SegmentMaxAge
 	}

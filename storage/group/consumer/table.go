@@ -8,9 +8,6 @@ import (
 	"github.com/malachilog/malachi/storage/group/classic"
 )
 
-// Level is the feature level from which a group can have a Table.
-const Level storage.Level = 21
-
 // MaxTopics limits the topics of a group. The limits of classic groups apply too.
 const MaxTopics = 16 << 10
 

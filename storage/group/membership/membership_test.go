@@ -99,7 +99,7 @@ func TestTableSurvivesASnapshotButNotARecovery(t *testing.T) {
 	if got := restored.View().KafkaGroup("g"); !reflect.DeepEqual(got, w.stored()) {
 		t.Errorf("got %+v, want %+v", got, w.stored())
 	}
-	if level := restored.View().Level(); level != consumer.Level {
+	if level := restored.View().Level(); level != storage.LevelConsumerProtocol {
 		t.Errorf("the shard has the feature level %d", level)
 	}
 	recovered, err := restored.View().Rebuild(storage.CurrentLevel).Finish()

@@ -11,18 +11,15 @@ import (
 	"github.com/malachilog/malachi/storage/schema"
 )
 
-// LevelImportedGUID is the feature level that introduced Entry.ImportedGUID.
-const LevelImportedGUID storage.Level = 21
-
 // LevelOf returns the feature level that an edit needs.
 func LevelOf(edit *intrav1.SchemaEdit) storage.Level {
 	if slices.ContainsFunc(
 		edit.GetEntries(),
 		func(e *intrav1.SchemaEntry) bool { return len(e.GetImportedGuid()) > 0 },
 	) {
-		return LevelImportedGUID
+		return storage.LevelImportedGUIDs
 	}
-	return schema.Level
+	return storage.LevelSchemas
 }
 
 // GUID returns the one that clients are given. That of the digest always finds the schema too.

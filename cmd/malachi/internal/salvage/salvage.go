@@ -24,9 +24,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
-	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/partition"
 	"github.com/malachilog/malachi/storage/schema/registry"
 	"github.com/malachilog/malachi/tiering/override"
 )
@@ -200,9 +198,9 @@ func (j *job) chooseFirstOffset(ctx context.Context, topic string) (int64, error
 	if err != nil {
 		return 0, err
 	}
-	if storage.Level(status.GetLevel()) < metadata.LevelChosenFloor {
+	if storage.Level(status.GetLevel()) < storage.LevelChosenFloor {
 		terminal.Say(j.std.Out, "topic %s: below feature level %d, its Kafka offsets restart: reset its consumers",
-			topic, metadata.LevelChosenFloor)
+			topic, storage.LevelChosenFloor)
 		return 0, nil
 	}
 	return time.Now().UnixMicro(), nil
@@ -245,7 +243,7 @@ func (j *job) mayKeepPartitions(ctx context.Context, t *v1.Topic) (bool, error) 
 	if err != nil {
 		return false, exit.Explain(j.session.Server, err)
 	}
-	return routes.GetLevel() >= uint32(partition.LevelPartitioner), nil
+	return routes.GetLevel() >= uint32(storage.LevelPartitioners), nil
 }
 
 // disableValidation lets a new topic take records although no subject has its name.

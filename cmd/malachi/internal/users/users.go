@@ -19,6 +19,7 @@ import (
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/storage"
 )
 
 // maxConflicts bounds the retries of an update that races with other admins.
@@ -86,7 +87,7 @@ func putUser(ctx context.Context, s *session.Session, op string, req *v1.PutUser
 	resp, err := session.AskAccess(ctx, s, op, api.PutUser, req)
 	if err == nil && countKafkaCredentials(req.GetUser()) > 0 && countKafkaCredentials(resp.GetUser()) == 0 {
 		return nil, fmt.Errorf("%s: the broker stored the user without its password and certificates, which need "+
-			"feature level %d: upgrade all brokers: %w", op, access.LevelKafkaCredentials, exit.ErrPartly)
+			"feature level %d: upgrade all brokers: %w", op, storage.LevelKafkaCredentials, exit.ErrPartly)
 	}
 	return resp, err
 }

@@ -1,0 +1,246 @@
+package storage
+
+// This file declares every feature level, in order. Each feature has a constant of its own, so that
+// code names the feature that it depends on, and several constants can have the same value.
+//
+// The value of a released constant is part of stored formats and must never change. A new feature
+// joins the newest level until that is released. See "Adding a feature level" in CONTRIBUTING.md.
+
+// Level is a feature level: the version of the cluster's commands and formats. A process rejects
+// data written at a level it does not support.
+type Level uint32
+
+// CurrentLevel is the highest level this build supports, and the level of clusters it bootstraps.
+// In an older cluster, the build writes at that cluster's level.
+const CurrentLevel Level = 21
+
+// Level 1, first written by 0.1.0.
+const (
+	// FirstLevel has the base feature set. It is also the level of data directories that have not
+	// joined a cluster.
+	FirstLevel Level = 1
+)
+
+// Level 2, first written by 0.2.0.
+const (
+	// LevelAdoption lets a metadata shard adopt the cluster's level (metadata.AdoptLevel). From
+	// this level, a shard also compacts the tombstones of deleted topics.
+	LevelAdoption Level = 2
+	// LevelReplicaNumbers numbers Raft replicas within each group, which lets votes move.
+	LevelReplicaNumbers Level = 2
+	// LevelLostBrokers allows declaring brokers lost (root.GiveUpBrokers).
+	LevelLostBrokers Level = 2
+)
+
+// Level 3, first written by 0.2.0.
+const (
+	// LevelRangeSplits allows splits and merges of ranges (metadata.ReplaceRanges).
+	LevelRangeSplits Level = 3
+	// LevelConsumerGroups allows native consumer groups (metadata.ChangeGroups).
+	LevelConsumerGroups Level = 3
+)
+
+// Level 4, first written by 0.3.0.
+const (
+	// LevelGroupExpiry allows deleting idle consumer groups (metadata.ExpireGroups).
+	LevelGroupExpiry Level = 4
+	// LevelGroupChunks allows writing the backup of a topic's consumer groups in chunks.
+	LevelGroupChunks Level = 4
+	// LevelSealingRanges allows sealing ranges in the snapshot of a metadata shard.
+	LevelSealingRanges Level = 4
+)
+
+// Level 5, first written by 0.3.0.
+const (
+	// LevelShardSplits allows splitting a metadata shard.
+	LevelShardSplits Level = 5
+	// LevelFolding allows folded entries in the metadata, and their pages in a bucket.
+	LevelFolding Level = 5
+)
+
+// Level 6, first written by 0.3.0.
+const (
+	// LevelAccessControl allows users, grants and access modes.
+	LevelAccessControl Level = 6
+)
+
+// Level 7, first written by 0.4.0.
+const (
+	// LevelMultipleClaims allows OIDC conditions of the form "CLAIM == VALUE && ...".
+	LevelMultipleClaims Level = 7
+	// LevelRangeLimits allows a limit on a user's ranges (access.Limits.Ranges).
+	LevelRangeLimits Level = 7
+	// LevelScopedProducers gives a token producer names of its own, so that it cannot fence its
+	// backend. Brokers that disagreed about the names would store a retry twice.
+	LevelScopedProducers Level = 7
+)
+
+// Level 8, first written by 0.4.0.
+const (
+	// LevelCrashCounts makes consumer groups count the crashes of their members.
+	LevelCrashCounts Level = 8
+)
+
+// Level 9, first written by 0.4.0.
+const (
+	// LevelDirectAppends allows writing a large append only to its segment file. The journal then
+	// holds an entry of journal.KindPlaced instead of the data.
+	LevelDirectAppends Level = 9
+)
+
+// Level 10, first written by 0.4.0.
+const (
+	// LevelKeyLimits allows limiting a token to a record key or prefix (access.KeyLimit).
+	LevelKeyLimits Level = 10
+	// LevelKeyRuns allows storing the key index in a bucket (metadata.SetKeyRuns).
+	LevelKeyRuns Level = 10
+	// LevelControlCounts makes a seal record the segment's number of control batches.
+	LevelControlCounts Level = 10
+)
+
+// Level 11, first written by 0.4.0.
+const (
+	// LevelBatchV2 allows version 2 of the batch format, which has tombstones.
+	LevelBatchV2 Level = 11
+	// LevelConditionalAppends allows conditional appends: every primary can check a condition.
+	LevelConditionalAppends Level = 11
+)
+
+// Level 12, first written by 0.4.0.
+const (
+	// LevelCompaction allows compaction and erasure.
+	LevelCompaction Level = 12
+	// LevelCloudBuckets allows gs: and az: bucket URLs, which every broker can then open.
+	LevelCloudBuckets Level = 12
+)
+
+// Level 13, first written by 0.4.0.
+const (
+	// LevelKafkaProducers allows batches of Kafka producers, and version 2 of the producer table.
+	LevelKafkaProducers Level = 13
+)
+
+// Level 14, first written by 0.4.0.
+const (
+	// LevelPartitions allows partitioned topics, a topic's overrides of its policy, and topic and
+	// group names that start with _.
+	LevelPartitions Level = 14
+)
+
+// Level 15, first written by 0.4.0.
+const (
+	// LevelKafkaGroups allows Kafka consumer groups.
+	LevelKafkaGroups Level = 15
+	// LevelGroupGrants allows grants with the action access.Group.
+	LevelGroupGrants Level = 15
+)
+
+// Level 16, first written by 0.5.0.
+const (
+	// LevelHolds lets the metadata store holds, which delay deletions in protected topics.
+	LevelHolds Level = 16
+	// LevelPartitioners allows Kafka's partitioners, native records that name their partition, and
+	// conditional appends in partitioned topics.
+	LevelPartitioners Level = 16
+	// LevelNulls lets the SDKs write null header values, and tombstones without a key.
+	LevelNulls Level = 16
+	// LevelOffsetFloors makes a deleted topic leave a floor for the Kafka offsets of its name.
+	LevelOffsetFloors Level = 16
+	// LevelReplacedBytes lets a compacted segment record the size of the segments that it has
+	// replaced (compaction.Segment.ReplacedBytes).
+	LevelReplacedBytes Level = 16
+)
+
+// Level 17, first written by 0.5.0.
+const (
+	// LevelShadowTombstones allows shadow tombstones, which delete a key in its former partitions.
+	// They cover inherited records, so a search for a key's holders then finds no inherited trace.
+	LevelShadowTombstones Level = 17
+)
+
+// Level 18, first written by 0.5.0.
+const (
+	// LevelKafkaGroupNames allows a Kafka group any name that group.CheckKafkaName accepts.
+	LevelKafkaGroupNames Level = 18
+	// LevelGroupNameGrants lets the pattern of a grant name any Kafka group.
+	LevelGroupNameGrants Level = 18
+	// LevelGroupShares gives each user only a share of a metadata shard's room for groups.
+	LevelGroupShares Level = 18
+	// LevelReplacedOffsets lets a Kafka commit name the offsets that it replaces, so that it fails
+	// if another commit has overtaken it (group.Change.Replaced).
+	LevelReplacedOffsets Level = 18
+	// LevelDeclaredSettings lets a topic store its Kafka settings (override.Declared).
+	LevelDeclaredSettings Level = 18
+	// LevelKafkaCredentials allows passwords, client certificates, and the user names that only
+	// Kafka allowed.
+	LevelKafkaCredentials Level = 18
+)
+
+// Level 19, first written by 0.5.0.
+const (
+	// LevelTransactions allows transactions and their grant.
+	LevelTransactions Level = 19
+)
+
+// Level 20, first written by 0.5.0.
+const (
+	// LevelSchemas allows the schema registry, its grant, and the validation of records.
+	LevelSchemas Level = 20
+)
+
+// Level 21, first written by 0.6.0.
+const (
+	// LevelLargeRecords allows version 3 of the batch format, and the settings that lead to it.
+	LevelLargeRecords Level = 21
+	// LevelPipelining lets the SDKs keep several batches of a lane in flight.
+	LevelPipelining Level = 21
+	// LevelTimeIndex allows timestamps in segment footers, and a range's timestamp marks
+	// (metadata.AddTimeMarks).
+	LevelTimeIndex Level = 21
+	// LevelFallingTimes lets append times fall between segments. Older versions would forget the
+	// producers after such a fall, and compact across it, which breaks seeks.
+	LevelFallingTimes Level = 21
+	// LevelExactTrims allows a trim to end within a segment (metadata.TrimRange).
+	LevelExactTrims Level = 21
+	// LevelExpiringMarkers lets the markers of new erasures expire.
+	LevelExpiringMarkers Level = 21
+	// LevelWatermarks makes a cluster write watermarks to its buckets.
+	LevelWatermarks Level = 21
+	// LevelSavedDeletions guarantees that no broker makes a tombstone manifest of an outdated state
+	// without raising its version above metadata.Deletion.FinalVersion: see
+	// manifest.EnsureTombstone.
+	LevelSavedDeletions Level = 21
+	// LevelChosenFloor lets a new topic name its lowest Kafka offset (metadata.CreateTopic.Floor).
+	LevelChosenFloor Level = 21
+	// LevelPartitionerChoice allows the partitioner FNV-1a. It also records how a topic's
+	// partitioner was chosen, and when its partitioner or its number of partitions last changed.
+	LevelPartitionerChoice Level = 21
+	// LevelMirrors allows mirrors of Kafka topics.
+	LevelMirrors Level = 21
+	// LevelKafka44Settings allows declaring the topic settings of Kafka 4.4, key.index,
+	// transaction.changelog, max.compaction.lag.ms, and the limits on timestamps.
+	LevelKafka44Settings Level = 21
+	// LevelConsumerProtocol allows Kafka groups with group.protocol=consumer (consumer.Table).
+	LevelConsumerProtocol Level = 21
+	// LevelUnjoinedGroups lets a group's first consumer decide whether it is a native or a Kafka
+	// group.
+	LevelUnjoinedGroups Level = 21
+	// LevelLayoutFence lets transactions fence a delayed change of a topic's ranges
+	// (metadata.ReplaceRanges.UnlessUpdatedAfter).
+	LevelLayoutFence Level = 21
+	// LevelReplicatedStaging gives the staging topic of transactions a quorum of at least two if
+	// any policy has more than one replica.
+	LevelReplicatedStaging Level = 21
+	// LevelImportedGUIDs lets an imported schema keep its GUID (registry.Entry.ImportedGUID).
+	LevelImportedGUIDs Level = 21
+	// LevelACLs allows Kafka ACLs.
+	LevelACLs Level = 21
+	// LevelPlainPassword lets a user name the only password that SASL PLAIN accepts
+	// (access.User.Plain).
+	LevelPlainPassword Level = 21
+	// LevelSkippedGenerations lets a broker's Raft replicas skip generations
+	// (root.RetireReplicas.To).
+	LevelSkippedGenerations Level = 21
+	// LevelDirectDecommission allows decommissioning a draining broker without activating it first.
+	LevelDirectDecommission Level = 21
+)
