@@ -1,4 +1,5 @@
-// Package arch enforces the repository's rules for imports, conditions, comments, pages and checks.
+// Package arch enforces the repository's rules for imports, conditions, feature levels, comments,
+// pages and checks.
 package arch
 
 import (
