@@ -354,14 +354,7 @@ func (s *Service) checkFeatures(ctx context.Context, t *metadata.Topic, req *Req
 }
 
 func (s *Service) requireLevel(ctx context.Context, level storage.Level) error {
-	if s.deps.Cluster.CachedState().Level >= level {
-		return nil
-	}
-	state, err := s.deps.Cluster.ReadState(ctx) // it may just have been raised
-	if err == nil && state.Level < level {
-		return &controlplane.LevelError{Needs: level, Cluster: state.Level}
-	}
-	return err
+	return controlplane.CheckLevel(ctx, level, s.deps.Cluster.CachedState(), s.deps.Cluster.ReadState)
 }
 
 // CheckTopic returns the error that Append would return for a missing or read-only topic.

@@ -158,14 +158,7 @@ func (s *Service) CreateToken(ctx context.Context, req *v1.CreateTokenRequest) (
 
 // checkLevel fails if the cluster is below a feature level. It needs a quorum only to fail.
 func (s *Service) checkLevel(ctx context.Context, needs storage.Level) error {
-	if s.deps.ControlPlane.CachedState().Level >= needs {
-		return nil
-	}
-	st, err := s.deps.ControlPlane.ReadState(ctx)
-	if err == nil && st.Level < needs {
-		return &controlplane.LevelError{Needs: needs, Cluster: st.Level}
-	}
-	return err
+	return controlplane.CheckLevel(ctx, needs, s.deps.ControlPlane.CachedState(), s.deps.ControlPlane.ReadState)
 }
 
 // change is ControlPlane.ChangeAccess, and gives the cluster its token secret with the first one.
