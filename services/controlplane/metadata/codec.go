@@ -9,7 +9,6 @@ import (
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/compaction"
-	"github.com/malachilog/malachi/storage/partition"
 	"github.com/malachilog/malachi/tiering/topicconfig"
 )
 
@@ -18,106 +17,19 @@ var deterministic = proto.MarshalOptions{Deterministic: true}
 // Encode serializes a command as a log entry. It returns storage.ErrTooLarge above MaxCommandBytes.
 func Encode(cmd Command) ([]byte, error) {
 	p := &intrav1.MetadataCommand{Level: uint32(LevelOf(cmd))}
-	switch c := cmd.(type) {
-	case *InitVnode:
-		p.Body = &intrav1.MetadataCommand_InitVnode{InitVnode: &intrav1.InitVnode{
-			Vnode: c.Vnode, RingVersion: c.RingVersion, Arcs: arcsToProto(c.Arcs), ClusterId: c.Cluster[:]}}
-	case splitCommand:
-		c.encodeTo(p)
-	case *CreateTopic:
-		create := &intrav1.CreateTopic{Nonce: c.Nonce[:], Uid: c.UID[:], Name: c.Name, Time: int64(c.Time),
-			InitialRanges: uint32(c.InitialRanges), Partitions: uint32(c.Partitions),
-			Partitioner: uint32(c.Partitioner), Choice: uint32(c.Choice), Floor: c.Floor,
-			Mirror: c.Mirror.ToProto(), Bases: c.Bases, ReuseOffsets: c.ReuseOffsets}
-		topicconfig.ToProto(c.Settings, create)
-		p.Body = &intrav1.MetadataCommand_CreateTopic{CreateTopic: create}
-	case *UpdateTopic:
-		u := &intrav1.UpdateTopic{Name: c.Name, Uid: c.UID[:], Nonce: c.Nonce[:], ExpectVersion: c.ExpectVersion,
-			Partitioner: (*uint32)(c.Partitioner), Choice: uint32(c.Choice), Time: int64(c.Time)}
-		topicconfig.UpdateToProto(c.Update, u)
-		p.Body = &intrav1.MetadataCommand_UpdateTopic{UpdateTopic: u}
-	case *DeleteTopic:
-		p.Body = &intrav1.MetadataCommand_DeleteTopic{
-			DeleteTopic: &intrav1.DeleteTopic{Name: c.Name, Uid: optionalUID(c.UID),
-				Nonce: c.Nonce[:], ExpectVersion: c.ExpectVersion, Time: int64(c.Time)},
-		}
-	case *PromoteMirror:
-		p.Body = &intrav1.MetadataCommand_PromoteMirror{PromoteMirror: c.toProto()}
-	case *ForgetTopic:
-		p.Body = &intrav1.MetadataCommand_ForgetTopic{ForgetTopic: &intrav1.ForgetTopic{Name: c.Name, Uid: c.UID[:]}}
-	case *OpenSegment:
-		p.Body = &intrav1.MetadataCommand_OpenSegment{OpenSegment: openToProto(c)}
-	case *SealSegment:
-		p.Body = &intrav1.MetadataCommand_SealSegment{SealSegment: sealToProto(c)}
-	case *UpdateReplicas:
-		p.Body = &intrav1.MetadataCommand_UpdateReplicas{UpdateReplicas: &intrav1.UpdateReplicas{TopicName: c.TopicName,
-			TopicUid: c.Topic[:], Segment: &intrav1.SegmentKey{Range: rangeKey(c.Segment.Range), Seq: c.Segment.Seq},
-			ExpectVersion: c.ExpectVersion, Change: intrav1.ReplicaChange(c.Change), Broker: uint64(c.Broker),
-			Boot: uint64(c.Boot),
-			Gone: c.Gone, Wanted: uint32(c.Wanted)}}
-	case *ResolveSegment:
-		p.Body = &intrav1.MetadataCommand_ResolveSegment{ResolveSegment: &intrav1.ResolveSegment{TopicName: c.TopicName,
-			TopicUid: c.Topic[:], Segment: &intrav1.SegmentKey{Range: rangeKey(c.Segment.Range), Seq: c.Segment.Seq},
-			ExpectVersion: c.ExpectVersion, Nonce: c.Nonce[:], LostFrom: uint64(c.LostFrom), DataBytes: c.DataBytes,
-			Digest: uint64(c.Digest), Time: int64(c.Time), Places: placesToProto(c.Places)}}
-	case *ReplaceRanges:
-		p.Body = &intrav1.MetadataCommand_ReplaceRanges{ReplaceRanges: replaceToProto(c)}
-	case *ChangeGroups:
-		p.Body = &intrav1.MetadataCommand_ChangeGroups{ChangeGroups: groupsToProto(c)}
-	case *ExpireGroups:
-		p.Body = &intrav1.MetadataCommand_ExpireGroups{ExpireGroups: expiryToProto(c)}
-	case *PutKafkaGroup:
-		p.Body = &intrav1.MetadataCommand_PutKafkaGroup{PutKafkaGroup: &intrav1.PutKafkaGroup{
-			Name: c.Name, Expect: c.Expect, Record: c.Record.ToProto(), Owner: uint64(c.Owner), Table: c.Table,
-		}}
-	case *Compact:
-		p.Body = &intrav1.MetadataCommand_Compact{Compact: compactToProto(c)}
-	case *EditSchemas:
-		p.Body = &intrav1.MetadataCommand_EditSchemas{EditSchemas: c.Edit}
-	case *AdoptLevel:
-		p.Body = &intrav1.MetadataCommand_AdoptLevel{AdoptLevel: &intrav1.AdoptLevel{}}
-	default:
-		if !tierToProto(cmd, p) && !importToProto(cmd, p) && !foldToProto(cmd, p) && !transactionsToProto(cmd, p) {
-			panic(fmt.Sprintf("metadata: no encoding of %T", cmd))
-		}
-	}
+	cmd.encodeTo(p)
 	b, err := deterministic.Marshal(p)
 	if err != nil {
 		return nil, fmt.Errorf("encode %T: %w: %w", cmd, storage.ErrInvalid, err)
 	}
 	most := MaxCommandBytes
-	if p.GetPutKafkaGroup() != nil {
-		most = maxFrame // it becomes one frame of a snapshot
-	}
-	switch cmd.(type) {
-	case *ImportTopic, *Compact, *EditSchemas: // they can list every range or schema
-		most = maxImportBytes
+	if c, ok := cmd.(largeCommand); ok {
+		most = c.maxBytes()
 	}
 	if len(b) > most {
 		return nil, fmt.Errorf("encode %T: %d bytes, at most %d: %w", cmd, len(b), most, storage.ErrTooLarge)
 	}
 	return b, nil
-}
-
-func openToProto(c *OpenSegment) *intrav1.OpenSegment {
-	return &intrav1.OpenSegment{TopicName: c.TopicName, TopicUid: c.Topic[:], Range: rangeKey(c.Range), Seq: c.Seq,
-		Base: uint64(c.Base), Nonce: c.Nonce[:], Replicas: brokersToProto(c.Replicas), Quorum: uint32(c.Quorum),
-		ReplicationFactor: uint32(c.ReplicationFactor), PrimaryBoot: uint64(c.PrimaryBoot), Header: c.Header,
-		Time: int64(c.Time)}
-}
-
-func sealToProto(c *SealSegment) *intrav1.SealSegment {
-	p := &intrav1.SealSegment{TopicName: c.TopicName, TopicUid: c.Topic[:],
-		Segment: &intrav1.SegmentKey{Range: rangeKey(c.Segment.Range), Seq: c.Segment.Seq}, Nonce: c.Nonce[:],
-		End:       uint64(c.End),
-		DataBytes: c.DataBytes, Digest: uint64(c.Digest), ProducerTableDigest: uint64(c.ProducerTableDigest),
-		ProducerTableBytes: c.ProducerTableBytes, Votes: brokersToProto(c.Votes), Time: int64(c.Time),
-		Reason: intrav1.SealReason(c.Reason), Gone: brokersToProto(c.Gone), Controls: uint32(c.Controls),
-		Unused: c.Unused}
-	if c.Next != nil {
-		p.Next = openToProto(c.Next)
-	}
-	return p
 }
 
 // decode parses a log entry. It returns storage.ErrNewerFormat for an unsupported level or command,
@@ -135,86 +47,98 @@ func decode(entry []byte, understood storage.Level, st *state) (Command, storage
 			storage.ErrNewerFormat)
 	}
 	d := decoder{interner: st.interner, allowed: allowedAt(st.level)}
-	var cmd Command
-	switch b := p.Body.(type) {
-	case *intrav1.MetadataCommand_InitVnode:
-		c := b.InitVnode
-		cmd = &InitVnode{Cluster: storage.ClusterID(d.id(c.ClusterId)), Vnode: c.Vnode, RingVersion: c.RingVersion,
-			Arcs: arcsFromProto(c.Arcs)}
-	case *intrav1.MetadataCommand_GiveArc, *intrav1.MetadataCommand_TakeArc, *intrav1.MetadataCommand_DropArc:
-		cmd = decodeSplitCommand(&p)
-	case *intrav1.MetadataCommand_CreateTopic:
-		c := b.CreateTopic
-		cmd = &CreateTopic{Nonce: Nonce(d.id(c.Nonce)), UID: storage.TopicUID(d.id(c.Uid)), Name: c.Name,
-			InitialRanges: int(c.InitialRanges), Partitions: int(c.Partitions), Time: storage.Time(c.Time),
-			Partitioner: partition.Partitioner(c.Partitioner), Choice: partition.Choice(c.Choice), Floor: c.Floor,
-			Mirror: partition.MirrorFromProto(c.Mirror), Bases: c.Bases, ReuseOffsets: c.ReuseOffsets,
-			Settings: d.checkSettings(topicconfig.FromProto(c))}
-	case *intrav1.MetadataCommand_UpdateTopic:
-		c := b.UpdateTopic
-		update, ok := topicconfig.UpdateFromProto(c)
-		d.bad = d.bad || !ok
-		cmd = &UpdateTopic{Name: c.Name, UID: storage.TopicUID(d.id(c.Uid)), Nonce: Nonce(d.id(c.Nonce)),
-			ExpectVersion: c.ExpectVersion, Partitioner: (*partition.Partitioner)(c.Partitioner), Update: update,
-			Choice: partition.Choice(c.Choice), Time: storage.Time(c.Time)}
-	case *intrav1.MetadataCommand_DeleteTopic:
-		c := b.DeleteTopic
-		cmd = &DeleteTopic{
-			Name: c.Name, UID: d.optionalUID(c.Uid), Nonce: Nonce(d.id(c.Nonce)), ExpectVersion: c.ExpectVersion,
-			Time: storage.Time(c.Time),
-		}
-	case *intrav1.MetadataCommand_PromoteMirror:
-		cmd = d.decodePromote(b.PromoteMirror)
-	case *intrav1.MetadataCommand_ForgetTopic:
-		cmd = &ForgetTopic{Name: b.ForgetTopic.Name, UID: storage.TopicUID(d.id(b.ForgetTopic.Uid))}
-	case *intrav1.MetadataCommand_OpenSegment:
-		cmd = d.decodeOpen(b.OpenSegment)
-	case *intrav1.MetadataCommand_SealSegment:
-		cmd = d.decodeSeal(b.SealSegment)
-	case *intrav1.MetadataCommand_UpdateReplicas:
-		cmd = d.decodeUpdateReplicas(b.UpdateReplicas)
-	case *intrav1.MetadataCommand_ResolveSegment:
-		c := b.ResolveSegment
-		cmd = &ResolveSegment{
-			TopicName: c.TopicName, Topic: storage.TopicUID(d.id(c.TopicUid)), Segment: d.segmentID(c.Segment),
-			ExpectVersion: c.ExpectVersion, Nonce: Nonce(d.id(c.Nonce)), LostFrom: storage.Offset(c.LostFrom),
-			DataBytes: c.DataBytes,
-			Digest:    storage.Digest(c.Digest), Time: storage.Time(c.Time), Places: placesFromProto(c.Places),
-		}
-	case *intrav1.MetadataCommand_Compact:
-		cmd = d.decodeCompact(b.Compact)
-	case *intrav1.MetadataCommand_Fold:
-		cmd = d.decodeFold(b.Fold)
-	case *intrav1.MetadataCommand_Unfold:
-		cmd = d.decodeUnfold(b.Unfold)
-	case *intrav1.MetadataCommand_ReplaceRanges:
-		cmd = d.decodeReplace(b.ReplaceRanges)
-	case *intrav1.MetadataCommand_AdoptLevel:
-		cmd = &AdoptLevel{Level: level}
-	case *intrav1.MetadataCommand_ChangeGroups:
-		cmd = d.decodeGroups(b.ChangeGroups)
-	case *intrav1.MetadataCommand_ExpireGroups:
-		cmd = d.decodeExpiry(b.ExpireGroups)
-	case *intrav1.MetadataCommand_PutKafkaGroup:
-		cmd = putKafkaGroupFromProto(b.PutKafkaGroup)
-	case *intrav1.MetadataCommand_EditSchemas:
-		cmd = &EditSchemas{b.EditSchemas}
-	default:
-		if cmd = d.decodeTierCommand(b); cmd != nil {
-			break
-		}
-		if cmd = d.decodeImport(b); cmd != nil {
-			break
-		}
-		if cmd = d.decodeTransactions(&p, st); cmd != nil {
-			break
-		}
+	cmd := d.decodeBody(&p, st)
+	if cmd == nil {
 		return nil, level, fmt.Errorf("unknown metadata command at feature level %d: %w", level, storage.ErrNewerFormat)
 	}
 	if d.bad {
 		return nil, level, nil
 	}
 	return cmd, level, nil
+}
+
+// decodeBody returns the command of a log entry, or nil if this version does not know it. A test
+// checks that it has a case for every body in the protobuf definition.
+func (d *decoder) decodeBody(p *intrav1.MetadataCommand, st *state) Command {
+	switch b := p.Body.(type) {
+	case *intrav1.MetadataCommand_InitVnode:
+		return d.decodeInitVnode(b.InitVnode)
+	case *intrav1.MetadataCommand_GiveArc:
+		return d.decodeGiveArc(b.GiveArc)
+	case *intrav1.MetadataCommand_TakeArc:
+		return d.decodeTakeArc(b.TakeArc)
+	case *intrav1.MetadataCommand_DropArc:
+		return d.decodeDropArc(b.DropArc)
+	case *intrav1.MetadataCommand_CreateTopic:
+		return d.decodeCreateTopic(b.CreateTopic)
+	case *intrav1.MetadataCommand_UpdateTopic:
+		return d.decodeUpdateTopic(b.UpdateTopic)
+	case *intrav1.MetadataCommand_DeleteTopic:
+		return d.decodeDeleteTopic(b.DeleteTopic)
+	case *intrav1.MetadataCommand_ForgetTopic:
+		return d.decodeForgetTopic(b.ForgetTopic)
+	case *intrav1.MetadataCommand_OpenSegment:
+		return d.decodeOpenSegment(b.OpenSegment)
+	case *intrav1.MetadataCommand_SealSegment:
+		return d.decodeSealSegment(b.SealSegment)
+	case *intrav1.MetadataCommand_UpdateReplicas:
+		return d.decodeUpdateReplicas(b.UpdateReplicas)
+	case *intrav1.MetadataCommand_ResolveSegment:
+		return d.decodeResolveSegment(b.ResolveSegment)
+	case *intrav1.MetadataCommand_RaiseAttempt:
+		return d.decodeRaiseAttempt(b.RaiseAttempt)
+	case *intrav1.MetadataCommand_MarkTiered:
+		return d.decodeMarkTiered(b.MarkTiered)
+	case *intrav1.MetadataCommand_ForgetObject:
+		return d.decodeForgetObject(b.ForgetObject)
+	case *intrav1.MetadataCommand_DropLocal:
+		return d.decodeDropLocal(b.DropLocal)
+	case *intrav1.MetadataCommand_AdvanceStart:
+		return d.decodeAdvanceStart(b.AdvanceStart)
+	case *intrav1.MetadataCommand_ForgetSegments:
+		return d.decodeForgetSegments(b.ForgetSegments)
+	case *intrav1.MetadataCommand_ImportTopic:
+		return d.decodeImportTopic(b.ImportTopic)
+	case *intrav1.MetadataCommand_ImportSegments:
+		return d.decodeImportSegments(b.ImportSegments)
+	case *intrav1.MetadataCommand_FinishImport:
+		return d.decodeFinishImport(b.FinishImport)
+	case *intrav1.MetadataCommand_CorrectTimes:
+		return d.decodeCorrectTimes(b.CorrectTimes)
+	case *intrav1.MetadataCommand_AdoptLevel:
+		return d.decodeAdoptLevel(p)
+	case *intrav1.MetadataCommand_ReplaceRanges:
+		return d.decodeReplaceRanges(b.ReplaceRanges)
+	case *intrav1.MetadataCommand_ChangeGroups:
+		return d.decodeChangeGroups(b.ChangeGroups)
+	case *intrav1.MetadataCommand_ExpireGroups:
+		return d.decodeExpireGroups(b.ExpireGroups)
+	case *intrav1.MetadataCommand_Fold:
+		return d.decodeFold(b.Fold)
+	case *intrav1.MetadataCommand_Unfold:
+		return d.decodeUnfold(b.Unfold)
+	case *intrav1.MetadataCommand_SetKeyRuns:
+		return d.decodeSetKeyRuns(b.SetKeyRuns)
+	case *intrav1.MetadataCommand_Compact:
+		return d.decodeCompact(b.Compact)
+	case *intrav1.MetadataCommand_PutKafkaGroup:
+		return d.decodePutKafkaGroup(b.PutKafkaGroup)
+	case *intrav1.MetadataCommand_PutTransaction:
+		return d.decodePutTransaction(b.PutTransaction, st)
+	case *intrav1.MetadataCommand_ExpireTransactions:
+		return d.decodeExpireTransactions(b.ExpireTransactions)
+	case *intrav1.MetadataCommand_StorePositions:
+		return d.decodeStorePositions(b.StorePositions)
+	case *intrav1.MetadataCommand_EditSchemas:
+		return d.decodeEditSchemas(b.EditSchemas)
+	case *intrav1.MetadataCommand_TrimRange:
+		return d.decodeTrimRange(b.TrimRange)
+	case *intrav1.MetadataCommand_AddTimeMarks:
+		return d.decodeAddTimeMarks(b.AddTimeMarks)
+	case *intrav1.MetadataCommand_PromoteMirror:
+		return d.decodePromoteMirror(b.PromoteMirror)
+	}
+	return nil
 }
 
 // decoder converts protobuf messages and records whether any field was malformed.
@@ -252,51 +176,8 @@ func (d *decoder) checkSettings(s topicconfig.Settings, ok bool) topicconfig.Set
 	return s
 }
 
-func (d *decoder) decodeOpen(c *intrav1.OpenSegment) *OpenSegment {
-	return &OpenSegment{
-		TopicName: c.TopicName, Topic: storage.TopicUID(d.id(c.TopicUid)), Range: d.rangeID(c.Range), Seq: c.Seq,
-		Base: storage.Offset(c.Base), Nonce: Nonce(d.id(c.Nonce)), Replicas: brokersFromProto(c.Replicas),
-		Quorum:            int(c.Quorum),
-		ReplicationFactor: int(c.ReplicationFactor), PrimaryBoot: storage.Boot(c.PrimaryBoot), Header: c.Header,
-		Time: storage.Time(c.Time),
-	}
-}
-
 func (d *decoder) segmentID(k *intrav1.SegmentKey) storage.SegmentID {
 	return storage.SegmentID{Range: d.rangeID(k.GetRange()), Seq: k.GetSeq()}
-}
-
-func (d *decoder) decodeUpdateReplicas(c *intrav1.UpdateReplicas) *UpdateReplicas {
-	if c.Change < 0 || c.Change > 255 {
-		d.bad = true
-	}
-	return &UpdateReplicas{
-		TopicName: c.TopicName, Topic: storage.TopicUID(d.id(c.TopicUid)), Segment: d.segmentID(c.Segment),
-		ExpectVersion: c.ExpectVersion, Change: ReplicaChange(c.Change), Broker: storage.BrokerID(c.Broker),
-		Boot: storage.Boot(c.Boot),
-		Gone: c.Gone, Wanted: int(c.Wanted),
-	}
-}
-
-func (d *decoder) decodeSeal(c *intrav1.SealSegment) *SealSegment {
-	s := &SealSegment{TopicName: c.TopicName, Topic: storage.TopicUID(d.id(c.TopicUid)),
-		Segment: storage.SegmentID{Range: d.rangeID(c.Segment.GetRange()), Seq: c.Segment.GetSeq()},
-		Nonce:   Nonce(d.id(c.Nonce)),
-		End:     storage.End(c.End), DataBytes: c.DataBytes, Digest: storage.Digest(c.Digest),
-		ProducerTableDigest: storage.Digest(c.ProducerTableDigest), ProducerTableBytes: c.ProducerTableBytes,
-		Votes: brokersFromProto(c.Votes), Time: storage.Time(c.Time), Reason: SealReason(c.Reason)}
-	s.Controls = uint8(min(c.Controls, MaxControls))
-	s.Unused = c.Unused
-	if len(c.Gone) > 0 {
-		s.Gone = brokersFromProto(c.Gone)
-	}
-	if c.Reason < 0 || c.Reason > 255 {
-		d.bad = true
-	}
-	if c.Next != nil {
-		s.Next = d.decodeOpen(c.Next)
-	}
-	return s
 }
 
 // encode serializes a Raft result.
@@ -488,27 +369,15 @@ func rangeKey(id storage.RangeID) *intrav1.RangeKey {
 	return &intrav1.RangeKey{Topic: id.Topic[:], Timeline: uint64(id.Timeline), Seq: id.Seq}
 }
 
+func segmentKey(id storage.SegmentID) *intrav1.SegmentKey {
+	return &intrav1.SegmentKey{Range: rangeKey(id.Range), Seq: id.Seq}
+}
+
 func optionalUID(u storage.TopicUID) []byte {
 	if u.IsZero() {
 		return nil
 	}
 	return u[:]
-}
-
-func arcsToProto(arcs []Arc) []*intrav1.HashArc {
-	out := make([]*intrav1.HashArc, len(arcs))
-	for i, a := range arcs {
-		out[i] = &intrav1.HashArc{First: a.First, Last: a.Last}
-	}
-	return out
-}
-
-func arcsFromProto(arcs []*intrav1.HashArc) []Arc {
-	out := make([]Arc, len(arcs))
-	for i, a := range arcs {
-		out[i] = Arc{First: a.GetFirst(), Last: a.GetLast()}
-	}
-	return out
 }
 
 func brokersToProto(ids []storage.BrokerID) []uint64 {

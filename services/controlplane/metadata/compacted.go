@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"slices"
 
+	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/compaction"
 )
@@ -46,6 +47,21 @@ type ReplaceSegments struct {
 	Purged bool
 	// RemovedMarkers means that it lacks some markers of the topic's oldest set.
 	RemovedMarkers bool
+}
+
+func (c ReplaceSegments) requiredLevel() storage.Level {
+	return max(
+		storage.LevelCompaction,
+		levelIf(c.Entry.hasReplacedBytes(), storage.LevelReplacedBytes),
+		levelIf(c.RemovedMarkers, storage.LevelExpiringMarkers),
+	)
+}
+
+func (c ReplaceSegments) encodeTo(p *intrav1.Compact) {
+	p.Step = &intrav1.Compact_ReplaceSegments{ReplaceSegments: &intrav1.ReplaceSegments{
+		Range: rangeKey(c.Entry.ID.Range), Entry: segmentToProto(c.Entry), Purged: c.Purged,
+		RemovedMarkers: c.RemovedMarkers,
+	}}
 }
 
 // compactedVersion is above the replica version of any other segment, so that no delayed command

@@ -17,60 +17,57 @@ type Compact struct {
 	Step      CompactStep
 }
 
-func (*Compact) isCommand() {}
+func (c *Compact) requiredLevel() storage.Level { return c.Step.requiredLevel() }
+
+func (c *Compact) routingName() (string, bool) { return c.TopicName, true }
 
 // Of implements TierCommand.
-func (c *Compact) Of() (string, storage.RangeID) { return c.TopicName, storage.RangeID{Topic: c.Topic} }
-
-// CompactStep is one of the following types. All but BeginPass are idempotent.
-type CompactStep interface {
-	// applyTo modifies an unpublished copy of the topic, whose ranges are still shared.
-	applyTo(t *Topic, now storage.Time) Result
-	encodeTo(*intrav1.Compact)
+func (c *Compact) Of() (string, storage.RangeID) {
+	return c.TopicName, storage.RangeID{Topic: c.Topic}
 }
 
-// RequestPass asks for a pass over all sealed segments.
-type RequestPass struct{}
+// maxBytes leaves room for a step that lists every range.
+func (*Compact) maxBytes() int { return maxImportBytes }
 
-// RequestErasure adds an erasure. Only its key and the location and state of its marker are used.
-type RequestErasure struct{ compaction.Erasure }
-
-// BeginPass gives out the number Pass, which fences all earlier passes. A retry conflicts, so no
-// two passes have the same number.
-type BeginPass struct {
-	Pass uint32
-	// GraceEnded is the time until which replaced objects have had their grace period.
-	GraceEnded storage.Time
+func (c *Compact) encodeTo(p *intrav1.MetadataCommand) {
+	body := &intrav1.Compact{TopicName: c.TopicName, TopicUid: c.Topic[:], Time: int64(c.Time)}
+	c.Step.encodeTo(body)
+	p.Body = &intrav1.MetadataCommand_Compact{Compact: body}
 }
 
-// FinishPass records that a pass has made all of its replacements.
-type FinishPass struct {
-	Pass   uint32
-	Ranges []FinishedRange
-	Erased uint64 // the ID of the last erasure that the pass has applied, or 0
-	// RemovedMarkers means that the pass has removed the oldest set of markers, except those that
-	// may hide a value. KeptMarkers has the IDs of their erasures, if the topic still lists them.
-	RemovedMarkers bool
-	KeptMarkers    []uint64
+func (d *decoder) decodeCompact(p *intrav1.Compact) *Compact {
+	c := &Compact{TopicName: p.TopicName, Topic: storage.TopicUID(d.id(p.TopicUid)), Time: storage.Time(p.Time)}
+	switch s := p.Step.(type) {
+	case *intrav1.Compact_RequestPass:
+		c.Step = RequestPass{}
+	case *intrav1.Compact_RequestErasure:
+		c.Step = RequestErasure{compaction.ErasureFromProto(s.RequestErasure)}
+	case *intrav1.Compact_BeginPass:
+		c.Step = BeginPass{s.BeginPass.Pass, storage.Time(s.BeginPass.GraceEnded)}
+	case *intrav1.Compact_ReplaceSegments:
+		if entry := d.decodeSegment(s.ReplaceSegments.Entry, d.rangeID(s.ReplaceSegments.Range)); entry != nil {
+			c.Step = ReplaceSegments{entry, s.ReplaceSegments.Purged, s.ReplaceSegments.RemovedMarkers}
+		}
+	case *intrav1.Compact_FinishPass:
+		step := FinishPass{
+			Pass: s.FinishPass.Pass, Erased: s.FinishPass.Erased,
+			RemovedMarkers: s.FinishPass.RemovedMarkers, KeptMarkers: s.FinishPass.KeptMarkers,
+		}
+		for _, r := range s.FinishPass.Ranges {
+			step.Ranges = append(step.Ranges,
+				FinishedRange{d.rangeID(r.Range), storage.Offset(r.Clean), storage.Offset(r.Tombstones), r.Purged})
+		}
+		c.Step = step
+	case *intrav1.Compact_CompleteErasures:
+		c.Step = CompleteErasures{s.CompleteErasures.Through, compaction.Remains{
+			KeptObjects: s.CompleteErasures.KeptObjects, UnreachedBuckets: s.CompleteErasures.UnreachedBuckets,
+		}}
+	}
+	d.bad = d.bad || c.Step == nil
+	return c
 }
 
-// FinishedRange is a range that a pass has compacted up to Clean.
-type FinishedRange struct {
-	Range storage.RangeID
-	Clean storage.Offset
-	// Tombstones is the offset after the last tombstone below Clean, or 0. Purged means that none
-	// of the aging ones is left.
-	Tombstones storage.Offset
-	Purged     bool
-}
-
-// CompleteErasures records that no copy is left of the rewritten erasures up to an ID.
-type CompleteErasures struct {
-	Through uint64
-	compaction.Remains
-}
-
-func (s *state) compact(c *Compact) Result {
+func (c *Compact) apply(s *state) Result {
 	t := s.topic(c.Topic)
 	switch {
 	case t == nil || t.State != TopicActive:
@@ -92,6 +89,16 @@ func (s *state) compact(c *Compact) Result {
 	return res
 }
 
+// CompactStep is a change that Compact makes: ReplaceSegments, or one of the following types. All
+// but BeginPass are idempotent. A new step also needs a case in decodeCompact.
+type CompactStep interface {
+	// requiredLevel and encodeTo are like those of Command.
+	requiredLevel() storage.Level
+	encodeTo(*intrav1.Compact)
+	// applyTo modifies an unpublished copy of the topic, whose ranges are still shared.
+	applyTo(t *Topic, now storage.Time) Result
+}
+
 // editRange replaces a range of an unpublished topic by a copy, and returns that, or nil.
 func (t *Topic) editRange(id storage.RangeID) *Range {
 	i, ok := t.rangeIndex(id)
@@ -100,6 +107,15 @@ func (t *Topic) editRange(id storage.RangeID) *Range {
 	}
 	t.ranges[i] = new(*t.ranges[i])
 	return t.ranges[i]
+}
+
+// RequestPass asks for a pass over all sealed segments.
+type RequestPass struct{}
+
+func (RequestPass) requiredLevel() storage.Level { return storage.LevelCompaction }
+
+func (RequestPass) encodeTo(p *intrav1.Compact) {
+	p.Step = &intrav1.Compact_RequestPass{RequestPass: true}
 }
 
 func (RequestPass) applyTo(t *Topic, _ storage.Time) Result {
@@ -119,6 +135,17 @@ func (t *Topic) WantsPass() bool {
 
 // FirstDirty returns the first retained offset that no pass has compacted.
 func (r *Range) FirstDirty() storage.Offset { return max(r.Compaction.Clean, r.Start) }
+
+// RequestErasure adds an erasure. Only its key and the location and state of its marker are used.
+type RequestErasure struct{ compaction.Erasure }
+
+func (c RequestErasure) requiredLevel() storage.Level {
+	return max(storage.LevelCompaction, levelIf(c.MarkerState != compaction.MarkerKept, storage.LevelExpiringMarkers))
+}
+
+func (c RequestErasure) encodeTo(p *intrav1.Compact) {
+	p.Step = &intrav1.Compact_RequestErasure{RequestErasure: c.ToProto()}
+}
 
 func (c RequestErasure) applyTo(t *Topic, now storage.Time) Result {
 	id, all := c.Range(t.UID), t.Compaction.Erasures
@@ -160,6 +187,20 @@ const (
 	noMarkers  = "the topic has no such erase markers"
 )
 
+// BeginPass gives out the number Pass, which fences all earlier passes. A retry conflicts, so no
+// two passes have the same number.
+type BeginPass struct {
+	Pass uint32
+	// GraceEnded is the time until which replaced objects have had their grace period.
+	GraceEnded storage.Time
+}
+
+func (BeginPass) requiredLevel() storage.Level { return storage.LevelCompaction }
+
+func (c BeginPass) encodeTo(p *intrav1.Compact) {
+	p.Step = &intrav1.Compact_BeginPass{BeginPass: &intrav1.BeginPass{Pass: c.Pass, GraceEnded: int64(c.GraceEnded)}}
+}
+
 func (c BeginPass) applyTo(t *Topic, _ storage.Time) Result {
 	switch {
 	case t.Compaction.Attempt >= math.MaxUint32-1:
@@ -174,6 +215,43 @@ func (c BeginPass) applyTo(t *Topic, _ storage.Time) Result {
 		}
 	}
 	return Result{Outcome: OutcomeOK}
+}
+
+// FinishPass records that a pass has made all of its replacements.
+type FinishPass struct {
+	Pass   uint32
+	Ranges []FinishedRange
+	Erased uint64 // the ID of the last erasure that the pass has applied, or 0
+	// RemovedMarkers means that the pass has removed the oldest set of markers, except those that
+	// may hide a value. KeptMarkers has the IDs of their erasures, if the topic still lists them.
+	RemovedMarkers bool
+	KeptMarkers    []uint64
+}
+
+// FinishedRange is a range that a pass has compacted up to Clean.
+type FinishedRange struct {
+	Range storage.RangeID
+	Clean storage.Offset
+	// Tombstones is the offset after the last tombstone below Clean, or 0. Purged means that none
+	// of the aging ones is left.
+	Tombstones storage.Offset
+	Purged     bool
+}
+
+func (c FinishPass) requiredLevel() storage.Level {
+	return max(storage.LevelCompaction, levelIf(c.RemovedMarkers, storage.LevelExpiringMarkers))
+}
+
+func (c FinishPass) encodeTo(p *intrav1.Compact) {
+	step := &intrav1.FinishPass{
+		Pass: c.Pass, Erased: c.Erased, RemovedMarkers: c.RemovedMarkers, KeptMarkers: c.KeptMarkers,
+	}
+	for _, r := range c.Ranges {
+		step.Ranges = append(step.Ranges, &intrav1.FinishedRange{
+			Range: rangeKey(r.Range), Clean: uint64(r.Clean), Tombstones: uint64(r.Tombstones), Purged: r.Purged,
+		})
+	}
+	p.Step = &intrav1.Compact_FinishPass{FinishPass: step}
 }
 
 func (c FinishPass) applyTo(t *Topic, now storage.Time) Result {
@@ -223,6 +301,20 @@ func (f FinishedRange) applyTo(r *Range, pass uint32, now storage.Time) {
 			state.Aging = compaction.Mark{Before: f.Tombstones, Pass: pass, Time: now}
 		}
 	}
+}
+
+// CompleteErasures records that no copy is left of the rewritten erasures up to an ID.
+type CompleteErasures struct {
+	Through uint64
+	compaction.Remains
+}
+
+func (CompleteErasures) requiredLevel() storage.Level { return storage.LevelCompaction }
+
+func (c CompleteErasures) encodeTo(p *intrav1.Compact) {
+	p.Step = &intrav1.Compact_CompleteErasures{CompleteErasures: &intrav1.CompleteErasures{
+		Through: c.Through, KeptObjects: c.KeptObjects, UnreachedBuckets: c.UnreachedBuckets,
+	}}
 }
 
 func (c CompleteErasures) applyTo(t *Topic, now storage.Time) Result {

@@ -11,8 +11,6 @@ import (
 // MaxControls is the highest recorded number of control batches in a segment: enough for 63 GiB.
 const MaxControls = math.MaxUint8
 
-func (c *SealSegment) hasControls() bool { return c.Controls > 0 }
-
 // CountControls returns how many offsets of a sealed or folded entry are control batches. It is 0
 // for segments that were restored, or sealed below storage.LevelControlCounts, and an estimate
 // after an Unfold. The removed records of a compacted segment, and the unused offsets of a mirror,

@@ -9,6 +9,8 @@
 // keep a deleted topic's nonces for at least a month, so a delayed create cannot revive it and a
 // delayed delete cannot hit a new topic of the same name.
 //
+// Each command is declared with its methods in the file of its subject: see Command.
+//
 // State consists of immutable values in copy-on-write trees. A Machine has one writer. A View is
 // taken in constant time and can be read without locks.
 package metadata

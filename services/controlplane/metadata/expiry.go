@@ -20,7 +20,56 @@ type ExpireGroups struct {
 	Abandoned []string
 }
 
-func (*ExpireGroups) isCommand() {}
+func (c *ExpireGroups) requiredLevel() storage.Level {
+	return max(storage.LevelGroupExpiry, levelIf(len(c.Abandoned) > 0, storage.LevelKafkaGroups))
+}
+
+func (c *ExpireGroups) routingName() (string, bool) { return c.TopicName, true }
+
+func (c *ExpireGroups) encodeTo(p *intrav1.MetadataCommand) {
+	p.Body = &intrav1.MetadataCommand_ExpireGroups{ExpireGroups: &intrav1.ExpireGroups{
+		TopicName: c.TopicName,
+		TopicUid:  c.Topic[:],
+		Policy:    c.Policy,
+		Time:      int64(c.Time),
+		MaxIdle:   int64(c.MaxIdle),
+		Abandoned: c.Abandoned,
+	}}
+}
+
+func (d *decoder) decodeExpireGroups(p *intrav1.ExpireGroups) *ExpireGroups {
+	return &ExpireGroups{
+		TopicName: p.TopicName,
+		Topic:     storage.TopicUID(d.id(p.TopicUid)),
+		Policy:    p.Policy,
+		Time:      storage.Time(p.Time),
+		MaxIdle:   storage.Time(p.MaxIdle),
+		Abandoned: p.Abandoned,
+	}
+}
+
+func (c *ExpireGroups) apply(s *state) Result {
+	t, refused := s.findActiveTopic(c.TopicName, c.Topic)
+	switch {
+	case t == nil:
+		return refused
+	case c.Time <= 0 || c.MaxIdle <= 0:
+		return reject(OutcomeInvalid, "no time or idle limit")
+	case t.Policy != c.Policy:
+		return reject(OutcomeConflict, "the topic is bound to another policy")
+	}
+	unmarked, expired, _ := s.findIdleGroups(c)
+	for _, e := range unmarked {
+		e.idleSince = c.Time
+		s.storeGroup(e)
+	}
+	r := Result{Outcome: OutcomeOK, Already: len(unmarked)+len(expired) == 0}
+	for _, e := range expired {
+		s.dropGroup(e)
+		r.Expired = append(r.Expired, e.GroupID)
+	}
+	return r
+}
 
 // PreviewExpiry counts the groups that c would mark and delete.
 func (v *View) PreviewExpiry(c *ExpireGroups) (marked, deleted int) {
@@ -52,37 +101,4 @@ func (s *state) findIdleGroups(c *ExpireGroups) (unmarked, expired []groupEntry,
 		return true
 	})
 	return unmarked, expired, kept
-}
-
-func (s *state) expireGroups(c *ExpireGroups) Result {
-	t, refused := s.findActiveTopic(c.TopicName, c.Topic)
-	switch {
-	case t == nil:
-		return refused
-	case c.Time <= 0 || c.MaxIdle <= 0:
-		return reject(OutcomeInvalid, "no time or idle limit")
-	case t.Policy != c.Policy:
-		return reject(OutcomeConflict, "the topic is bound to another policy")
-	}
-	unmarked, expired, _ := s.findIdleGroups(c)
-	for _, e := range unmarked {
-		e.idleSince = c.Time
-		s.storeGroup(e)
-	}
-	r := Result{Outcome: OutcomeOK, Already: len(unmarked)+len(expired) == 0}
-	for _, e := range expired {
-		s.dropGroup(e)
-		r.Expired = append(r.Expired, e.GroupID)
-	}
-	return r
-}
-
-func expiryToProto(c *ExpireGroups) *intrav1.ExpireGroups {
-	return &intrav1.ExpireGroups{TopicName: c.TopicName, TopicUid: c.Topic[:], Policy: c.Policy,
-		Time: int64(c.Time), MaxIdle: int64(c.MaxIdle), Abandoned: c.Abandoned}
-}
-
-func (d *decoder) decodeExpiry(p *intrav1.ExpireGroups) *ExpireGroups {
-	return &ExpireGroups{TopicName: p.TopicName, Topic: storage.TopicUID(d.id(p.TopicUid)), Policy: p.Policy,
-		Time: storage.Time(p.Time), MaxIdle: storage.Time(p.MaxIdle), Abandoned: p.Abandoned}
 }

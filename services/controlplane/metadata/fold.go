@@ -10,42 +10,6 @@ import (
 	"github.com/malachilog/malachi/tiering/page"
 )
 
-// Fold replaces consecutive entries, plain or folded, by one folded entry. Its page must already be
-// stored. Plain entries must be Foldable. A retry of a successful command conflicts.
-type Fold struct {
-	TopicName string
-	Topic     storage.TopicUID
-	Range     storage.RangeID
-	// Expect is HashEntries of the entries to replace: those that Entry covers. The topic's version
-	// cannot serve, because it changes constantly on a busy topic.
-	Expect EntriesHash
-	Entry  *Segment
-}
-
-// Unfold replaces the unexpired folded entry that begins at Seq by Entries, which must cover its
-// offsets exactly. They can be plain entries without replicas, and folded entries for any stored
-// page: see Page.At and Page.Slice. A retry of a successful command conflicts.
-type Unfold struct {
-	TopicName string
-	Topic     storage.TopicUID
-	Range     storage.RangeID
-	Seq       uint32
-	Expect    EntriesHash // of the folded entry
-	Entries   []*Segment
-}
-
-// MaxUnfolded is the number of entries that always fit in one Unfold command.
-const MaxUnfolded = 256
-
-func (*Fold) isCommand()   {}
-func (*Unfold) isCommand() {}
-
-// Of implements TierCommand.
-func (c *Fold) Of() (string, storage.RangeID) { return c.TopicName, c.Range }
-
-// Of implements TierCommand.
-func (c *Unfold) Of() (string, storage.RangeID) { return c.TopicName, c.Range }
-
 // EntriesHash identifies the content of consecutive entries.
 type EntriesHash [sha256.Size]byte
 
@@ -81,7 +45,44 @@ func (s *state) findLiveRange(name string, uid storage.TopicUID, id storage.Rang
 	return t, r, res
 }
 
-func (s *state) fold(c *Fold) Result {
+// Fold replaces consecutive entries, plain or folded, by one folded entry. Its page must already be
+// stored. Plain entries must be Foldable. A retry of a successful command conflicts.
+type Fold struct {
+	TopicName string
+	Topic     storage.TopicUID
+	Range     storage.RangeID
+	// Expect is HashEntries of the entries to replace: those that Entry covers. The topic's version
+	// cannot serve, because it changes constantly on a busy topic.
+	Expect EntriesHash
+	Entry  *Segment
+}
+
+func (*Fold) requiredLevel() storage.Level { return storage.LevelFolding }
+
+func (c *Fold) routingName() (string, bool) { return c.TopicName, true }
+
+// Of implements TierCommand.
+func (c *Fold) Of() (string, storage.RangeID) { return c.TopicName, c.Range }
+
+func (c *Fold) encodeTo(p *intrav1.MetadataCommand) {
+	p.Body = &intrav1.MetadataCommand_Fold{Fold: &intrav1.Fold{
+		TopicName: c.TopicName,
+		TopicUid:  c.Topic[:],
+		Range:     rangeKey(c.Range),
+		Expect:    c.Expect[:],
+		Entry:     segmentToProto(c.Entry),
+	}}
+}
+
+func (d *decoder) decodeFold(p *intrav1.Fold) *Fold {
+	c := &Fold{TopicName: p.TopicName, Topic: storage.TopicUID(d.id(p.TopicUid)), Range: d.rangeID(p.Range)}
+	c.Entry = d.decodeSegment(p.Entry, c.Range)
+	d.bad = d.bad || c.Entry == nil || len(p.Expect) != len(c.Expect)
+	copy(c.Expect[:], p.Expect)
+	return c
+}
+
+func (c *Fold) apply(s *state) Result {
 	t, r, res := s.findLiveRange(c.TopicName, c.Topic, c.Range)
 	if t == nil {
 		return res
@@ -111,7 +112,55 @@ func (s *state) fold(c *Fold) Result {
 	return s.replaceEntries(t, r.withJoinedMarks(old), from, to, shareControls(old, c.Entry)...)
 }
 
-func (s *state) unfold(c *Unfold) Result {
+// Unfold replaces the unexpired folded entry that begins at Seq by Entries, which must cover its
+// offsets exactly. They can be plain entries without replicas, and folded entries for any stored
+// page: see Page.At and Page.Slice. A retry of a successful command conflicts.
+type Unfold struct {
+	TopicName string
+	Topic     storage.TopicUID
+	Range     storage.RangeID
+	Seq       uint32
+	Expect    EntriesHash // of the folded entry
+	Entries   []*Segment
+}
+
+// MaxUnfolded is the number of entries that always fit in one Unfold command.
+const MaxUnfolded = 256
+
+func (*Unfold) requiredLevel() storage.Level { return storage.LevelFolding }
+
+func (c *Unfold) routingName() (string, bool) { return c.TopicName, true }
+
+// Of implements TierCommand.
+func (c *Unfold) Of() (string, storage.RangeID) { return c.TopicName, c.Range }
+
+func (c *Unfold) encodeTo(p *intrav1.MetadataCommand) {
+	body := &intrav1.Unfold{
+		TopicName: c.TopicName,
+		TopicUid:  c.Topic[:],
+		Range:     rangeKey(c.Range),
+		Seq:       c.Seq,
+		Expect:    c.Expect[:],
+	}
+	for _, seg := range c.Entries {
+		body.Entries = append(body.Entries, segmentToProto(seg))
+	}
+	p.Body = &intrav1.MetadataCommand_Unfold{Unfold: body}
+}
+
+func (d *decoder) decodeUnfold(p *intrav1.Unfold) *Unfold {
+	c := &Unfold{
+		TopicName: p.TopicName, Topic: storage.TopicUID(d.id(p.TopicUid)), Range: d.rangeID(p.Range), Seq: p.Seq,
+	}
+	for _, e := range p.Entries {
+		c.Entries = append(c.Entries, d.decodeSegment(e, c.Range))
+	}
+	d.bad = d.bad || slices.Contains(c.Entries, nil) || len(p.Expect) != len(c.Expect)
+	copy(c.Expect[:], p.Expect)
+	return c
+}
+
+func (c *Unfold) apply(s *state) Result {
 	t, r, res := s.findLiveRange(c.TopicName, c.Topic, c.Range)
 	if t == nil {
 		return res
@@ -165,48 +214,6 @@ func (r *Range) findObsoletePage(last uint32) string {
 		return ""
 	}
 	return "its segments have expired"
-}
-
-// foldToProto sets the body of p if cmd is a Fold or an Unfold, and reports whether it was.
-func foldToProto(cmd Command, p *intrav1.MetadataCommand) bool {
-	switch c := cmd.(type) {
-	case *Fold:
-		p.Body = &intrav1.MetadataCommand_Fold{Fold: &intrav1.Fold{
-			TopicName: c.TopicName, TopicUid: c.Topic[:], Range: rangeKey(c.Range), Expect: c.Expect[:],
-			Entry: segmentToProto(c.Entry),
-		}}
-	case *Unfold:
-		b := &intrav1.Unfold{
-			TopicName: c.TopicName, TopicUid: c.Topic[:], Range: rangeKey(c.Range), Seq: c.Seq, Expect: c.Expect[:],
-		}
-		for _, seg := range c.Entries {
-			b.Entries = append(b.Entries, segmentToProto(seg))
-		}
-		p.Body = &intrav1.MetadataCommand_Unfold{Unfold: b}
-	default:
-		return false
-	}
-	return true
-}
-
-func (d *decoder) decodeFold(p *intrav1.Fold) *Fold {
-	c := &Fold{TopicName: p.TopicName, Topic: storage.TopicUID(d.id(p.TopicUid)), Range: d.rangeID(p.Range)}
-	c.Entry = d.decodeSegment(p.Entry, c.Range)
-	d.bad = d.bad || c.Entry == nil || len(p.Expect) != len(c.Expect)
-	copy(c.Expect[:], p.Expect)
-	return c
-}
-
-func (d *decoder) decodeUnfold(p *intrav1.Unfold) *Unfold {
-	c := &Unfold{
-		TopicName: p.TopicName, Topic: storage.TopicUID(d.id(p.TopicUid)), Range: d.rangeID(p.Range), Seq: p.Seq,
-	}
-	for _, e := range p.Entries {
-		c.Entries = append(c.Entries, d.decodeSegment(e, c.Range))
-	}
-	d.bad = d.bad || slices.Contains(c.Entries, nil) || len(p.Expect) != len(c.Expect)
-	copy(c.Expect[:], p.Expect)
-	return c
 }
 
 func foldedToProto(s *Segment) *intrav1.SegmentRecord {

@@ -68,10 +68,117 @@ func (r Result) ChangedGroups() []GroupID {
 	return changed
 }
 
-func (*ChangeGroups) isCommand() {}
+func (c *ChangeGroups) requiredLevel() storage.Level {
+	level := max(
+		storage.LevelConsumerGroups,
+		levelIf(c.needsPartitionLevel(), storage.LevelPartitions),
+		levelIf(c.hasFreeGroupName(), storage.LevelKafkaGroupNames),
+	)
+	for _, g := range c.Changes {
+		level = max(
+			level,
+			levelIf(announcesAttempt(g), storage.LevelCrashCounts),
+			levelIf(len(g.Offsets) > 0, storage.LevelKafkaGroups),
+			levelIf(g.Owner != 0, storage.LevelGroupShares),
+			levelIf(len(g.Replaced) > 0, storage.LevelReplacedOffsets),
+			levelIf(g.Copies, storage.LevelMirrors),
+		)
+	}
+	return level
+}
+
+func (c *ChangeGroups) needsPartitionLevel() bool {
+	return slices.ContainsFunc(c.Changes, func(g GroupChange) bool { return strings.HasPrefix(g.Group, "_") })
+}
+
+func (c *ChangeGroups) hasFreeGroupName() bool {
+	return slices.ContainsFunc(c.Changes, func(g GroupChange) bool {
+		return len(g.Offsets) > 0 && group.NeedsLevelNames(g.Group)
+	})
+}
 
 func announcesAttempt(c GroupChange) bool {
 	return slices.ContainsFunc(c.Worked, func(w group.Worked) bool { return w.Attempt })
+}
+
+// routingName reports none, because each change has its own topic, which planGroupChange checks.
+func (*ChangeGroups) routingName() (string, bool) { return "", false }
+
+func (c *ChangeGroups) encodeTo(p *intrav1.MetadataCommand) {
+	body := &intrav1.ChangeGroups{}
+	for i := range c.Changes {
+		g := &c.Changes[i]
+		out := &intrav1.GroupChange{
+			TopicName:  g.TopicName,
+			TopicUid:   optionalUID(g.Topic),
+			Group:      g.Group,
+			Kind:       intrav1.GroupChangeKind(g.Kind),
+			Time:       int64(g.Time),
+			Name:       g.Name,
+			SessionMs:  g.SessionMS,
+			Generation: g.Generation,
+			Beats:      g.Beats,
+			Force:      g.Force,
+			Copies:     g.Copies,
+			Offsets:    g.Offsets.ToProto(),
+			Replaced:   g.Replaced.ToProto(),
+			Owner:      uint64(g.Owner),
+
+			FollowsPromotion: g.FollowsPromotion,
+		}
+		if !g.Member.IsZero() {
+			out.Member = g.Member[:]
+		}
+		for _, at := range g.Start {
+			out.Start = append(out.Start, frontier.PositionToProto(at))
+		}
+		for _, w := range g.Worked {
+			out.Worked = append(out.Worked, &intrav1.WorkedPosition{
+				At: frontier.PositionToProto(w.Position), Idle: w.Idle, Attempt: w.Attempt,
+			})
+		}
+		body.Changes = append(body.Changes, out)
+	}
+	p.Body = &intrav1.MetadataCommand_ChangeGroups{ChangeGroups: body}
+}
+
+func (d *decoder) decodeChangeGroups(p *intrav1.ChangeGroups) *ChangeGroups {
+	c := &ChangeGroups{}
+	for _, g := range p.Changes {
+		topic := d.optionalUID(g.GetTopicUid())
+		out := GroupChange{
+			TopicName: g.GetTopicName(),
+			Topic:     topic,
+			Group:     g.GetGroup(),
+			Owner:     Owner(g.GetOwner()),
+			Change: group.Change{Kind: group.Kind(min(max(g.GetKind(), 0), 255)),
+				Time: storage.Time(g.GetTime()), Name: g.GetName(), SessionMS: g.GetSessionMs(),
+				Generation: g.GetGeneration(), Beats: g.GetBeats(), Force: g.GetForce(), Copies: g.GetCopies(),
+				Offsets: group.OffsetsFromProto(g.GetOffsets()), Replaced: group.OffsetsFromProto(g.GetReplaced())},
+		}
+		out.FollowsPromotion = g.GetFollowsPromotion()
+		if len(g.GetMember()) > 0 {
+			out.Member = group.MemberID(d.id(g.GetMember()))
+		}
+		for _, at := range g.GetStart() {
+			out.Start = append(out.Start, d.decodePosition(at, topic))
+		}
+		for _, w := range g.GetWorked() {
+			out.Worked = append(out.Worked, group.Worked{
+				Position: d.decodePosition(w.GetAt(), topic), Idle: w.GetIdle(), Attempt: w.GetAttempt(),
+			})
+		}
+		c.Changes = append(c.Changes, out)
+	}
+	return c
+}
+
+func (c *ChangeGroups) apply(s *state) Result {
+	r := Result{Outcome: OutcomeOK, Groups: make([]GroupResult, len(c.Changes))}
+	for i := range c.Changes {
+		r.Groups[i] = s.changeGroup(&c.Changes[i])
+	}
+	return r
 }
 
 type groupEntry struct {
@@ -87,14 +194,6 @@ func lessGroups(a, b groupEntry) bool {
 		return c < 0
 	}
 	return a.Name < b.Name
-}
-
-func (s *state) changeGroups(c *ChangeGroups) Result {
-	r := Result{Outcome: OutcomeOK, Groups: make([]GroupResult, len(c.Changes))}
-	for i := range c.Changes {
-		r.Groups[i] = s.changeGroup(&c.Changes[i])
-	}
-	return r
 }
 
 func (s *state) changeGroup(c *GroupChange) GroupResult {
@@ -245,75 +344,6 @@ func (v *View) GroupsOf(topic storage.TopicUID, prefix, after string, yield func
 		}
 		return strings.HasPrefix(e.Name, prefix) && yield(e.Name, e.group)
 	})
-}
-
-func groupsToProto(c *ChangeGroups) *intrav1.ChangeGroups {
-	p := &intrav1.ChangeGroups{}
-	for i := range c.Changes {
-		g := &c.Changes[i]
-		out := &intrav1.GroupChange{
-			TopicName:  g.TopicName,
-			TopicUid:   optionalUID(g.Topic),
-			Group:      g.Group,
-			Kind:       intrav1.GroupChangeKind(g.Kind),
-			Time:       int64(g.Time),
-			Name:       g.Name,
-			SessionMs:  g.SessionMS,
-			Generation: g.Generation,
-			Beats:      g.Beats,
-			Force:      g.Force,
-			Copies:     g.Copies,
-			Offsets:    g.Offsets.ToProto(),
-			Replaced:   g.Replaced.ToProto(),
-			Owner:      uint64(g.Owner),
-
-			FollowsPromotion: g.FollowsPromotion,
-		}
-		if !g.Member.IsZero() {
-			out.Member = g.Member[:]
-		}
-		for _, at := range g.Start {
-			out.Start = append(out.Start, frontier.PositionToProto(at))
-		}
-		for _, w := range g.Worked {
-			out.Worked = append(out.Worked, &intrav1.WorkedPosition{
-				At: frontier.PositionToProto(w.Position), Idle: w.Idle, Attempt: w.Attempt,
-			})
-		}
-		p.Changes = append(p.Changes, out)
-	}
-	return p
-}
-
-func (d *decoder) decodeGroups(p *intrav1.ChangeGroups) *ChangeGroups {
-	c := &ChangeGroups{}
-	for _, g := range p.Changes {
-		topic := d.optionalUID(g.GetTopicUid())
-		out := GroupChange{
-			TopicName: g.GetTopicName(),
-			Topic:     topic,
-			Group:     g.GetGroup(),
-			Owner:     Owner(g.GetOwner()),
-			Change: group.Change{Kind: group.Kind(min(max(g.GetKind(), 0), 255)),
-				Time: storage.Time(g.GetTime()), Name: g.GetName(), SessionMS: g.GetSessionMs(),
-				Generation: g.GetGeneration(), Beats: g.GetBeats(), Force: g.GetForce(), Copies: g.GetCopies(),
-				Offsets: group.OffsetsFromProto(g.GetOffsets()), Replaced: group.OffsetsFromProto(g.GetReplaced())},
-		}
-		out.FollowsPromotion = g.GetFollowsPromotion()
-		if len(g.GetMember()) > 0 {
-			out.Member = group.MemberID(d.id(g.GetMember()))
-		}
-		for _, at := range g.GetStart() {
-			out.Start = append(out.Start, d.decodePosition(at, topic))
-		}
-		for _, w := range g.GetWorked() {
-			out.Worked = append(out.Worked, group.Worked{
-				Position: d.decodePosition(w.GetAt(), topic), Idle: w.GetIdle(), Attempt: w.GetAttempt(),
-			})
-		}
-		c.Changes = append(c.Changes, out)
-	}
-	return c
 }
 
 func (d *decoder) decodePosition(p *intrav1.CursorPosition, topic storage.TopicUID) frontier.Position {

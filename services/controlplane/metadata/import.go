@@ -17,30 +17,45 @@ type ImportTopic struct {
 	Ranges []*Range
 }
 
-// ImportSegments appends sealed or folded entries to a range that currently has Have entries. It is
-// idempotent.
-type ImportSegments struct {
-	TopicName string
-	Topic     storage.TopicUID
-	Range     storage.RangeID
-	Have      int
-	Segments  []*Segment
+func (c *ImportTopic) requiredLevel() storage.Level {
+	hidesRecords := slices.ContainsFunc(c.Ranges, (*Range).hidesRecords)
+	return max(c.Topic.requiredLevel(), levelIf(hidesRecords, storage.LevelExactTrims))
 }
 
-// FinishImport activates an imported topic if its ranges are complete and its name is free. Abort
-// discards it instead. Nonce identifies the import.
-type FinishImport struct {
-	TopicName string
-	Topic     storage.TopicUID
-	Nonce     Nonce
-	Abort     bool
+func (c *ImportTopic) needsPartitionLevel() bool { return c.Topic.needsPartitionLevel() }
+
+func (c *ImportTopic) routingName() (string, bool) { return c.Topic.Name, true }
+
+// maxBytes leaves room for all ranges of a topic.
+func (*ImportTopic) maxBytes() int { return maxImportBytes }
+
+func (c *ImportTopic) encodeTo(p *intrav1.MetadataCommand) {
+	t := *c.Topic
+	t.State, t.ranges = TopicImporting, nil
+	body := &intrav1.ImportTopic{Topic: topicToProto(&t)}
+	for _, r := range c.Ranges {
+		body.Ranges = append(body.Ranges, rangeToProto(r))
+	}
+	p.Body = &intrav1.MetadataCommand_ImportTopic{ImportTopic: body}
 }
 
-func (*ImportTopic) isCommand()    {}
-func (*ImportSegments) isCommand() {}
-func (*FinishImport) isCommand()   {}
+func (d *decoder) decodeImportTopic(p *intrav1.ImportTopic) *ImportTopic {
+	if p.Topic == nil {
+		d.bad = true
+		return &ImportTopic{}
+	}
+	c := &ImportTopic{Topic: d.decodeTopic(p.Topic)}
+	for _, r := range p.Ranges {
+		if r == nil {
+			d.bad = true
+			break
+		}
+		c.Ranges = append(c.Ranges, d.decodeRange(r, c.Topic.UID))
+	}
+	return c
+}
 
-func (s *state) importTopic(c *ImportTopic) Result {
+func (c *ImportTopic) apply(s *state) Result {
 	t := c.Topic
 	if t.Nonce.IsZero() || t.UID.IsZero() {
 		return reject(OutcomeInvalid, "no nonce or uid")
@@ -153,7 +168,56 @@ func (s *state) findImport(name string, uid storage.TopicUID) (*Topic, Result) {
 	return t, Result{UID: t.UID, MetaVersion: t.MetaVersion}
 }
 
-func (s *state) importSegments(c *ImportSegments) Result {
+// ImportSegments appends sealed or folded entries to a range that currently has Have entries. It is
+// idempotent.
+type ImportSegments struct {
+	TopicName string
+	Topic     storage.TopicUID
+	Range     storage.RangeID
+	Have      int
+	Segments  []*Segment
+}
+
+func (c *ImportSegments) requiredLevel() storage.Level {
+	return max(
+		levelIf(slices.ContainsFunc(c.Segments, (*Segment).needsPageLevel), storage.LevelFolding),
+		levelIf(slices.ContainsFunc(c.Segments, (*Segment).hasReplacedBytes), storage.LevelReplacedBytes),
+	)
+}
+
+func (c *ImportSegments) routingName() (string, bool) { return c.TopicName, true }
+
+func (c *ImportSegments) encodeTo(p *intrav1.MetadataCommand) {
+	body := &intrav1.ImportSegments{
+		TopicName: c.TopicName,
+		TopicUid:  c.Topic[:],
+		Range:     rangeKey(c.Range),
+		Have:      uint32(c.Have),
+	}
+	for _, seg := range c.Segments {
+		body.Segments = append(body.Segments, segmentToProto(seg))
+	}
+	p.Body = &intrav1.MetadataCommand_ImportSegments{ImportSegments: body}
+}
+
+func (d *decoder) decodeImportSegments(p *intrav1.ImportSegments) *ImportSegments {
+	c := &ImportSegments{
+		TopicName: p.TopicName,
+		Topic:     storage.TopicUID(d.id(p.TopicUid)),
+		Range:     d.rangeID(p.Range),
+		Have:      int(p.Have),
+	}
+	for _, seg := range p.Segments {
+		if seg == nil {
+			d.bad = true
+			break
+		}
+		c.Segments = append(c.Segments, d.decodeSegment(seg, c.Range))
+	}
+	return c
+}
+
+func (c *ImportSegments) apply(s *state) Result {
 	t, res := s.findImport(c.TopicName, c.Topic)
 	if t == nil {
 		return res
@@ -209,7 +273,38 @@ func checkImportedSegment(r *Range, seg *Segment) string {
 	return ""
 }
 
-func (s *state) finishImport(c *FinishImport) Result {
+// FinishImport activates an imported topic if its ranges are complete and its name is free. Abort
+// discards it instead. Nonce identifies the import.
+type FinishImport struct {
+	TopicName string
+	Topic     storage.TopicUID
+	Nonce     Nonce
+	Abort     bool
+}
+
+func (*FinishImport) requiredLevel() storage.Level { return storage.FirstLevel }
+
+func (c *FinishImport) routingName() (string, bool) { return c.TopicName, true }
+
+func (c *FinishImport) encodeTo(p *intrav1.MetadataCommand) {
+	p.Body = &intrav1.MetadataCommand_FinishImport{FinishImport: &intrav1.FinishImport{
+		TopicName: c.TopicName,
+		TopicUid:  c.Topic[:],
+		Nonce:     c.Nonce[:],
+		Abort:     c.Abort,
+	}}
+}
+
+func (d *decoder) decodeFinishImport(p *intrav1.FinishImport) *FinishImport {
+	return &FinishImport{
+		TopicName: p.TopicName,
+		Topic:     storage.TopicUID(d.id(p.TopicUid)),
+		Nonce:     Nonce(d.id(p.Nonce)),
+		Abort:     p.Abort,
+	}
+}
+
+func (c *FinishImport) apply(s *state) Result {
 	t, res := s.findImport(c.TopicName, c.Topic)
 	if t == nil && c.Abort && res.Outcome == OutcomeNotFound {
 		return Result{Outcome: OutcomeOK, Already: true, UID: c.Topic}
@@ -256,80 +351,4 @@ func (s *state) finishImport(c *FinishImport) Result {
 	s.put(&next)
 	s.nonces.ReplaceOrInsert(nonceEntry{name: t.Name, nonce: t.Nonce, uid: t.UID})
 	return topicResult(&next, false)
-}
-
-// importToProto encodes the commands of this file.
-func importToProto(cmd Command, p *intrav1.MetadataCommand) bool {
-	switch c := cmd.(type) {
-	case *ImportTopic:
-		t := *c.Topic
-		t.State, t.ranges = TopicImporting, nil
-		b := &intrav1.ImportTopic{Topic: topicToProto(&t)}
-		for _, r := range c.Ranges {
-			b.Ranges = append(b.Ranges, rangeToProto(r))
-		}
-		p.Body = &intrav1.MetadataCommand_ImportTopic{ImportTopic: b}
-	case *ImportSegments:
-		b := &intrav1.ImportSegments{
-			TopicName: c.TopicName, TopicUid: c.Topic[:], Range: rangeKey(c.Range), Have: uint32(c.Have),
-		}
-		for _, seg := range c.Segments {
-			b.Segments = append(b.Segments, segmentToProto(seg))
-		}
-		p.Body = &intrav1.MetadataCommand_ImportSegments{ImportSegments: b}
-	case *FinishImport:
-		p.Body = &intrav1.MetadataCommand_FinishImport{
-			FinishImport: &intrav1.FinishImport{
-				TopicName: c.TopicName, TopicUid: c.Topic[:], Nonce: c.Nonce[:], Abort: c.Abort,
-			},
-		}
-	default:
-		return false
-	}
-	return true
-}
-
-// decodeImport decodes the import commands, and returns nil for any other.
-func (d *decoder) decodeImport(body any) Command {
-	switch b := body.(type) {
-	case *intrav1.MetadataCommand_ImportTopic:
-		if b.ImportTopic.Topic == nil {
-			d.bad = true
-			return &ImportTopic{}
-		}
-		c := &ImportTopic{Topic: d.decodeTopic(b.ImportTopic.Topic)}
-		for _, r := range b.ImportTopic.Ranges {
-			if r == nil {
-				d.bad = true
-				break
-			}
-			c.Ranges = append(c.Ranges, d.decodeRange(r, c.Topic.UID))
-		}
-		return c
-	case *intrav1.MetadataCommand_ImportSegments:
-		c := b.ImportSegments
-		out := &ImportSegments{
-			TopicName: c.TopicName,
-			Topic:     storage.TopicUID(d.id(c.TopicUid)),
-			Range:     d.rangeID(c.Range),
-			Have:      int(c.Have),
-		}
-		for _, p := range c.Segments {
-			if p == nil {
-				d.bad = true
-				break
-			}
-			out.Segments = append(out.Segments, d.decodeSegment(p, out.Range))
-		}
-		return out
-	case *intrav1.MetadataCommand_FinishImport:
-		c := b.FinishImport
-		return &FinishImport{
-			TopicName: c.TopicName,
-			Topic:     storage.TopicUID(d.id(c.TopicUid)),
-			Nonce:     Nonce(d.id(c.Nonce)),
-			Abort:     c.Abort,
-		}
-	}
-	return nil
 }

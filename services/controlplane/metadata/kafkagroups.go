@@ -2,7 +2,6 @@ package metadata
 
 import (
 	"errors"
-	"slices"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/storage"
@@ -28,38 +27,46 @@ type PutKafkaGroup struct {
 	Table *consumer.Change
 }
 
-// applyTo returns the membership that replaces old. Errors: those of consumer.Table.Apply.
-func (c *PutKafkaGroup) applyTo(old membership.Record) (next membership.Record, err error) {
-	next.Record = c.Record
-	if c.Table == nil || c.Record.Stamp == 0 {
-		return next, nil
-	}
-	if len(c.Record.Members) > 0 {
-		return next, storage.ErrInvalid
-	}
-	next.Table, err = old.Table.Apply(c.Table)
-	return next, err
+func (c *PutKafkaGroup) requiredLevel() storage.Level {
+	return max(
+		storage.LevelKafkaGroups,
+		levelIf(c.hasFreeGroupName(), storage.LevelKafkaGroupNames),
+		levelIf(c.Owner != 0, storage.LevelGroupShares),
+		levelIf(c.Table != nil, storage.LevelConsumerProtocol),
+	)
 }
 
-func putKafkaGroupFromProto(p *intrav1.PutKafkaGroup) *PutKafkaGroup {
+func (c *PutKafkaGroup) hasFreeGroupName() bool { return group.NeedsLevelNames(c.Name) }
+
+func (c *PutKafkaGroup) routingName() (string, bool) { return c.Name, true }
+
+// maxBytes is the size of a frame, because the command becomes one frame of a snapshot.
+func (*PutKafkaGroup) maxBytes() int { return maxFrame }
+
+func (c *PutKafkaGroup) encodeTo(p *intrav1.MetadataCommand) {
+	p.Body = &intrav1.MetadataCommand_PutKafkaGroup{PutKafkaGroup: &intrav1.PutKafkaGroup{
+		Name:   c.Name,
+		Expect: c.Expect,
+		Record: c.Record.ToProto(),
+		Owner:  uint64(c.Owner),
+		Table:  c.Table,
+	}}
+}
+
+func (d *decoder) decodePutKafkaGroup(p *intrav1.PutKafkaGroup) *PutKafkaGroup {
 	return &PutKafkaGroup{
-		Name: p.GetName(), Expect: p.GetExpect(), Record: classic.RecordFromProto(p.GetRecord()),
-		Owner: Owner(p.GetOwner()), Table: p.GetTable(),
+		Name:   p.GetName(),
+		Expect: p.GetExpect(),
+		Record: classic.RecordFromProto(p.GetRecord()),
+		Owner:  Owner(p.GetOwner()),
+		Table:  p.GetTable(),
 	}
 }
 
-func (*PutKafkaGroup) isCommand() {}
-
-type kafkaEntry struct {
-	name   string
-	record membership.Record
-	owner  Owner
-}
-
-func (s *state) putKafkaGroup(c *PutKafkaGroup) Result {
+func (c *PutKafkaGroup) apply(s *state) Result {
 	rules := rulesOf(max(s.level, storage.LevelKafkaGroups))
 	old, exists := s.kafkaGroups.Get(kafkaEntry{name: c.Name})
-	record, invalid := c.applyTo(old.record)
+	record, invalid := c.nextRecord(old.record)
 	next := kafkaEntry{c.Name, record, c.Owner}
 	owner, refusal := s.checkRoom(old.measure(), next.measure())
 	switch {
@@ -87,64 +94,31 @@ func (s *state) putKafkaGroup(c *PutKafkaGroup) Result {
 	return Result{Outcome: OutcomeOK}
 }
 
+// nextRecord returns the membership that replaces old. Errors: those of consumer.Table.Apply.
+func (c *PutKafkaGroup) nextRecord(old membership.Record) (next membership.Record, err error) {
+	next.Record = c.Record
+	if c.Table == nil || c.Record.Stamp == 0 {
+		return next, nil
+	}
+	if len(c.Record.Members) > 0 {
+		return next, storage.ErrInvalid
+	}
+	next.Table, err = old.Table.Apply(c.Table)
+	return next, err
+}
+
+type kafkaEntry struct {
+	name   string
+	record membership.Record
+	owner  Owner
+}
+
 // checkGroupName returns storage.ErrInvalid for a name that a group of this kind cannot have.
 func (s *state) checkGroupName(r *rules, name string, kafka bool) error {
 	if kafka && s.level >= storage.LevelKafkaGroupNames {
 		return group.CheckKafkaName(name)
 	}
 	return r.validName("group", name)
-}
-
-// hasFreeGroupName reports whether a command stores a Kafka group whose name needs
-// storage.LevelKafkaGroupNames. Machine.Apply checks it against the rules of that level.
-func hasFreeGroupName(cmd Command) bool {
-	switch c := cmd.(type) {
-	case *PutKafkaGroup:
-		return group.NeedsLevelNames(c.Name)
-	case *ChangeGroups:
-		return slices.ContainsFunc(c.Changes, func(g GroupChange) bool {
-			return len(g.Offsets) > 0 && group.NeedsLevelNames(g.Group)
-		})
-	}
-	return false
-}
-
-// groupsLevel returns the feature level that names, owners, tables and replaced offsets require.
-func groupsLevel(cmd Command) (level storage.Level) {
-	if hasFreeGroupName(cmd) {
-		level = storage.LevelKafkaGroupNames
-	}
-	switch c := cmd.(type) {
-	case *PutKafkaGroup:
-		if c.Owner != 0 {
-			level = max(level, storage.LevelGroupShares)
-		}
-		if c.Table != nil {
-			level = max(level, storage.LevelConsumerProtocol)
-		}
-	case *ChangeGroups:
-		for _, g := range c.Changes {
-			if g.Owner != 0 {
-				level = max(level, storage.LevelGroupShares)
-			}
-			if len(g.Replaced) > 0 {
-				level = max(level, storage.LevelReplacedOffsets)
-			}
-		}
-	}
-	return level
-}
-
-func needsKafkaGroupLevel(cmd Command) bool {
-	switch c := cmd.(type) {
-	case *PutKafkaGroup:
-		return true
-	case *ChangeGroups:
-		return slices.ContainsFunc(c.Changes, func(g GroupChange) bool { return len(g.Offsets) > 0 })
-	case *ExpireGroups:
-		return len(c.Abandoned) > 0
-	}
-	return false
 }
 
 // KafkaGroup returns the membership of a Kafka group, which is zero if none is stored.
@@ -282,7 +256,8 @@ func (r *frameReader) readKafkaGroups(st *state, n uint64) error {
 		if err := r.readFrame(frameKafkaGroup, &p); err != nil {
 			return err
 		}
-		record, err := putKafkaGroupFromProto(&p).applyTo(membership.Record{})
+		d := decoder{}
+		record, err := d.decodePutKafkaGroup(&p).nextRecord(membership.Record{})
 		isRepeated := st.storeMembers(kafkaEntry{p.Name, record, Owner(p.Owner)})
 		if err != nil || isRepeated || record.Stamp == 0 {
 			return corrupt("Kafka group %.40q", p.Name)

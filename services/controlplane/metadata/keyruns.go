@@ -40,12 +40,26 @@ type SetKeyRuns struct {
 	Keys      KeyRuns
 }
 
-func (*SetKeyRuns) isCommand() {}
+func (*SetKeyRuns) requiredLevel() storage.Level { return storage.LevelKeyRuns }
+
+func (c *SetKeyRuns) routingName() (string, bool) { return c.TopicName, true }
 
 // Of implements TierCommand.
 func (c *SetKeyRuns) Of() (string, storage.RangeID) { return c.TopicName, c.Range }
 
-func (s *state) setKeyRuns(c *SetKeyRuns) Result {
+func (c *SetKeyRuns) encodeTo(p *intrav1.MetadataCommand) {
+	p.Body = &intrav1.MetadataCommand_SetKeyRuns{SetKeyRuns: &intrav1.SetKeyRuns{
+		TopicName: c.TopicName,
+		Range:     rangeKey(c.Range),
+		Keys:      keyRunsToProto(c.Keys),
+	}}
+}
+
+func (d *decoder) decodeSetKeyRuns(p *intrav1.SetKeyRuns) *SetKeyRuns {
+	return &SetKeyRuns{TopicName: p.TopicName, Range: d.rangeID(p.Range), Keys: decodeKeyRuns(p.Keys)}
+}
+
+func (c *SetKeyRuns) apply(s *state) Result {
 	t, r, refused := s.findRange(c.TopicName, c.Range.Topic, c.Range)
 	if t == nil {
 		return refused

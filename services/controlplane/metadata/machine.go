@@ -2,8 +2,6 @@ package metadata
 
 import (
 	"bytes"
-	"fmt"
-	"slices"
 	"strings"
 
 	"github.com/cespare/xxhash/v2"
@@ -174,10 +172,12 @@ func (m *Machine) Apply(entry []byte) (Result, error) {
 		return Result{Outcome: OutcomeInvalid, Detail: "malformed command", RingVersion: m.st.ringVersion}, nil
 	}
 	before := m.st.level
-	if level >= storage.LevelPartitions && needsPartitionLevel(cmd) { // the vnode may not have adopted the level yet
+	// The vnode may not have adopted the level whose rules allow the command's names. An entry with
+	// a lower level predates those rules, and must keep its result.
+	if c, ok := cmd.(partitionCommand); ok && level >= storage.LevelPartitions && c.needsPartitionLevel() {
 		m.st.level = max(m.st.level, storage.LevelPartitions)
 	}
-	if level >= storage.LevelKafkaGroupNames && hasFreeGroupName(cmd) {
+	if c, ok := cmd.(kafkaGroupCommand); ok && level >= storage.LevelKafkaGroupNames && c.hasFreeGroupName() {
 		m.st.level = max(m.st.level, storage.LevelKafkaGroupNames)
 	}
 	r := m.st.apply(cmd)
@@ -194,161 +194,10 @@ func (m *Machine) Apply(entry []byte) (Result, error) {
 func (m *Machine) Stopped() error { return m.stopped }
 
 func (s *state) apply(cmd Command) Result {
-	switch c := cmd.(type) {
-	case *InitVnode:
-		return s.initVnode(c)
-	case splitCommand:
-		return c.applyTo(s)
-	case *AdoptLevel:
-		return s.adoptLevel(c)
-	case *ChangeGroups:
-		return s.changeGroups(c)
-	}
-	if !s.owns(topicName(cmd)) {
+	if name, isRouted := cmd.routingName(); isRouted && !s.owns(name) {
 		return Result{Outcome: OutcomeStaleRoute, Detail: "the topic name belongs to another metadata shard"}
 	}
-	switch c := cmd.(type) {
-	case *CreateTopic:
-		return s.createTopic(c)
-	case *UpdateTopic:
-		return s.updateTopic(c)
-	case *DeleteTopic:
-		return s.deleteTopic(c)
-	case *PromoteMirror:
-		return s.promoteMirror(c)
-	case *ForgetTopic:
-		return s.forgetTopic(c)
-	case *OpenSegment:
-		return s.openSegment(c)
-	case *SealSegment:
-		return s.sealSegment(c)
-	case *ReplaceRanges:
-		return s.replaceRanges(c)
-	case *UpdateReplicas:
-		return s.updateReplicas(c)
-	case *ResolveSegment:
-		return s.resolveSegment(c)
-	case *RaiseAttempt:
-		return s.raiseAttempt(c)
-	case *MarkTiered:
-		return s.markTiered(c)
-	case *ForgetObject:
-		return s.forgetObject(c)
-	case *DropLocal:
-		return s.dropLocal(c)
-	case *AdvanceStart:
-		return s.advanceStart(c)
-	case *AddTimeMarks:
-		return s.addTimeMarks(c)
-	case *TrimRange:
-		return s.trimRange(c)
-	case *ForgetSegments:
-		return s.forgetSegments(c)
-	case *SetKeyRuns:
-		return s.setKeyRuns(c)
-	case *CorrectTimes:
-		return s.correctTimes(c)
-	case *Compact:
-		return s.compact(c)
-	case *Fold:
-		return s.fold(c)
-	case *Unfold:
-		return s.unfold(c)
-	case *ImportTopic:
-		return s.importTopic(c)
-	case *ImportSegments:
-		return s.importSegments(c)
-	case *FinishImport:
-		return s.finishImport(c)
-	case *ExpireGroups:
-		return s.expireGroups(c)
-	case *PutKafkaGroup:
-		return s.putKafkaGroup(c)
-	case *PutTransaction:
-		return s.putTransaction(c)
-	case *ExpireTransactions:
-		return s.expireTransactions(c)
-	case *StorePositions:
-		return s.storePositions(c)
-	case *EditSchemas:
-		return s.editSchemas(c)
-	}
-	panic(fmt.Sprintf("metadata: no application of %T", cmd))
-}
-
-func topicName(cmd Command) string {
-	switch c := cmd.(type) {
-	case *CreateTopic:
-		return c.Name
-	case *UpdateTopic:
-		return c.Name
-	case *DeleteTopic:
-		return c.Name
-	case *PromoteMirror:
-		return c.Name
-	case *ForgetTopic:
-		return c.Name
-	case *OpenSegment:
-		return c.TopicName
-	case *SealSegment:
-		return c.TopicName
-	case *ReplaceRanges:
-		return c.TopicName
-	case *UpdateReplicas:
-		return c.TopicName
-	case *ResolveSegment:
-		return c.TopicName
-	case TierCommand:
-		name, _ := c.Of()
-		return name
-	case *ImportTopic:
-		return c.Topic.Name
-	case *ImportSegments:
-		return c.TopicName
-	case *FinishImport:
-		return c.TopicName
-	case *ExpireGroups:
-		return c.TopicName
-	case *PutKafkaGroup:
-		return c.Name
-	case *PutTransaction, *ExpireTransactions:
-		return transaction.StagingTopic
-	case *StorePositions:
-		return c.Positions[0].Name
-	case *EditSchemas:
-		return SchemasName
-	}
-	return ""
-}
-
-func (s *state) initVnode(c *InitVnode) Result {
-	if len(s.arcs) > 0 {
-		if s.vnode == c.Vnode && s.cluster == c.Cluster && s.ringVersion == c.RingVersion &&
-			slices.Equal(s.arcs, c.Arcs) {
-			return Result{Outcome: OutcomeOK, Already: true}
-		}
-		return Result{Outcome: OutcomeConflict, Detail: "the shard was initialized with different values"}
-	}
-	if err := validArcs(c.Arcs); err != "" || c.Cluster.IsZero() || c.RingVersion == 0 {
-		return Result{Outcome: OutcomeInvalid, Detail: "malformed arcs, cluster or ring version: " + err}
-	}
-	s.vnode, s.cluster, s.ringVersion, s.arcs = c.Vnode, c.Cluster, c.RingVersion, slices.Clone(c.Arcs)
-	return Result{Outcome: OutcomeOK}
-}
-
-// maxArcs bounds the arcs of a vnode.
-const maxArcs = 4096
-
-func validArcs(arcs []Arc) string {
-	if len(arcs) == 0 || len(arcs) > maxArcs {
-		return "no arcs or too many"
-	}
-	for i, a := range arcs {
-		if a.Last < a.First || (i > 0 && arcs[i-1].Last >= a.First) {
-			return "arcs are not sorted or overlap"
-		}
-	}
-	return ""
+	return cmd.apply(s)
 }
 
 // View is an immutable state, safe for concurrent use. Single-topic lookups do not allocate.

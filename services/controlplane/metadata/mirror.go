@@ -12,22 +12,12 @@ import (
 // A mirror's records are in copied ranges, which accept only the source's batches. Other ranges
 // accept none of those. A promotion replaces each copied range through the seal protocol, so no
 // copier can append after the topic's first record of its own (INV-B5).
+//
+// Some fields for mirrors, such as SealSegment.Unused, do not raise the level of their command.
+// They occur only for a mirror, whose creation has required storage.LevelMirrors.
 
 // MaxCopiedSpan bounds the offsets of one segment of a mirror, as lostOffsetGap requires.
 const MaxCopiedSpan = lostOffsetGap - 1
-
-// PromoteMirror makes a mirror an ordinary topic. Each copied range is replaced now, or when its
-// open segment is sealed. It is idempotent.
-type PromoteMirror struct {
-	Name string
-	UID  storage.TopicUID
-	// LostTimeline, if not 0, means that the source may have had more records. The ranges then end
-	// as in a cluster recovery, and their successors get this timeline.
-	LostTimeline storage.Timeline
-	Time         storage.Time
-}
-
-func (*PromoteMirror) isCommand() {}
 
 // IsMirror reports whether the topic is a mirror that has not been promoted. Only true can be
 // outdated.
@@ -100,7 +90,38 @@ func (t *Topic) startMirror(c *CreateTopic) {
 	}
 }
 
-func (s *state) promoteMirror(c *PromoteMirror) Result {
+// PromoteMirror makes a mirror an ordinary topic. Each copied range is replaced now, or when its
+// open segment is sealed. It is idempotent.
+type PromoteMirror struct {
+	Name string
+	UID  storage.TopicUID
+	// LostTimeline, if not 0, means that the source may have had more records. The ranges then end
+	// as in a cluster recovery, and their successors get this timeline.
+	LostTimeline storage.Timeline
+	Time         storage.Time
+}
+
+func (*PromoteMirror) requiredLevel() storage.Level { return storage.LevelMirrors }
+
+func (c *PromoteMirror) routingName() (string, bool) { return c.Name, true }
+
+func (c *PromoteMirror) encodeTo(p *intrav1.MetadataCommand) {
+	p.Body = &intrav1.MetadataCommand_PromoteMirror{PromoteMirror: &intrav1.PromoteMirror{
+		Name:         c.Name,
+		Uid:          c.UID[:],
+		LostTimeline: uint64(c.LostTimeline),
+		Time:         int64(c.Time),
+	}}
+}
+
+func (d *decoder) decodePromoteMirror(p *intrav1.PromoteMirror) *PromoteMirror {
+	return &PromoteMirror{
+		Name: p.GetName(), UID: storage.TopicUID(d.id(p.GetUid())),
+		LostTimeline: storage.Timeline(p.GetLostTimeline()), Time: storage.Time(p.GetTime()),
+	}
+}
+
+func (c *PromoteMirror) apply(s *state) Result {
 	if c.UID.IsZero() {
 		return reject(OutcomeInvalid, "no uid")
 	}
@@ -143,31 +164,4 @@ func (s *state) promoteMirror(c *PromoteMirror) Result {
 	next.owners = ownersOf(next.ranges)
 	s.put(&next)
 	return topicResult(&next, false)
-}
-
-// needsMirrorLevel reports whether a command has anything that storage.LevelMirrors introduced.
-// Other commands can have such fields only for a topic that one of these has created.
-func needsMirrorLevel(cmd Command) bool {
-	switch c := cmd.(type) {
-	case *PromoteMirror:
-		return true
-	case *CreateTopic:
-		return c.Mirror != partition.Mirror{} || len(c.Bases) > 0 || c.ReuseOffsets
-	case *ChangeGroups:
-		return slices.ContainsFunc(c.Changes, func(g GroupChange) bool { return g.Copies })
-	}
-	return false
-}
-
-func (c *PromoteMirror) toProto() *intrav1.PromoteMirror {
-	return &intrav1.PromoteMirror{
-		Name: c.Name, Uid: c.UID[:], LostTimeline: uint64(c.LostTimeline), Time: int64(c.Time),
-	}
-}
-
-func (d *decoder) decodePromote(p *intrav1.PromoteMirror) *PromoteMirror {
-	return &PromoteMirror{
-		Name: p.GetName(), UID: storage.TopicUID(d.id(p.GetUid())),
-		LostTimeline: storage.Timeline(p.GetLostTimeline()), Time: storage.Time(p.GetTime()),
-	}
 }

@@ -99,36 +99,6 @@ func (t *Topic) LastResizeSeal() (last storage.Time) {
 	return last
 }
 
-// needsPartitionerLevel reports whether a command has a partitioner.
-func needsPartitionerLevel(cmd Command) bool {
-	switch c := cmd.(type) {
-	case *CreateTopic:
-		return c.Partitioner != partition.XXHash
-	case *UpdateTopic:
-		return c.Partitioner != nil
-	case *ImportTopic:
-		return c.Topic != nil && c.Topic.Partitions.UsesPartitioner()
-	}
-	return false
-}
-
-// needsChoiceLevel reports whether a command has anything that storage.LevelPartitionerChoice
-// introduced.
-func needsChoiceLevel(cmd Command) bool {
-	switch c := cmd.(type) {
-	case *CreateTopic:
-		return c.Choice != partition.Assumed || c.Partitioner == partition.FNV1a
-	case *UpdateTopic:
-		return c.Choice != partition.Assumed || c.Time != 0 ||
-			(c.Partitioner != nil && *c.Partitioner == partition.FNV1a)
-	case *ReplaceRanges:
-		return c.Time != 0
-	case *ImportTopic:
-		return c.Topic != nil && c.Topic.Partitions.NeedsLevelChoice()
-	}
-	return false
-}
-
 // setPartitioner applies the partitioner of an update to an unpublished topic.
 func (t *Topic) setPartitioner(c *UpdateTopic) {
 	p := &t.Partitions

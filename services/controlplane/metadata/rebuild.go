@@ -7,7 +7,6 @@ import (
 
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/group"
-	"github.com/malachilog/malachi/tiering/topicconfig"
 )
 
 // Rebuild edits a vnode's state outside its Raft log. Only a cluster recovery
@@ -80,22 +79,7 @@ func (b *Rebuild) Put(t *Topic) {
 	if slices.ContainsFunc(t.owners, func(r *Range) bool { return r.State == RangeSealing }) {
 		b.st.level = max(b.st.level, storage.LevelSealingRanges)
 	}
-	b.st.level = max(b.st.level, topicconfig.Level(t.Settings))
-	if t.needsPartitionLevel() {
-		b.st.level = max(b.st.level, storage.LevelPartitions)
-	}
-	if t.Partitions.NeedsLevelChoice() {
-		b.st.level = max(b.st.level, storage.LevelPartitionerChoice)
-	}
-	if t.Partitions.UsesPartitioner() {
-		b.st.level = max(b.st.level, storage.LevelPartitioners)
-	}
-	if t.Compaction.NeedsLevelMarkers() {
-		b.st.level = max(b.st.level, storage.LevelExpiringMarkers)
-	}
-	if t.Compaction.Attempt > 0 {
-		b.st.level = max(b.st.level, storage.LevelCompaction)
-	}
+	b.st.level = max(b.st.level, t.requiredLevel())
 	for _, r := range t.ranges {
 		if r.hidesRecords() {
 			b.st.level = max(b.st.level, storage.LevelExactTrims)

@@ -32,9 +32,53 @@ func (c *ReplaceRanges) IsOvertaken(t *Topic) bool {
 	return c.UnlessUpdatedAfter != 0 && len(t.updates) > 0 && t.updates[len(t.updates)-1].version > c.UnlessUpdatedAfter
 }
 
-func (*ReplaceRanges) isCommand() {}
+func (c *ReplaceRanges) requiredLevel() storage.Level {
+	return max(
+		storage.LevelRangeSplits,
+		levelIf(slices.ContainsFunc(c.Seals, (*SealSegment).hasControls), storage.LevelControlCounts),
+		levelIf(c.needsPartitionLevel(), storage.LevelPartitions),
+		levelIf(c.Time != 0, storage.LevelPartitionerChoice),
+		levelIf(c.UnlessUpdatedAfter != 0, storage.LevelLayoutFence),
+	)
+}
 
-func (s *state) replaceRanges(c *ReplaceRanges) Result {
+func (c *ReplaceRanges) needsPartitionLevel() bool { return c.Partitions != nil }
+
+func (c *ReplaceRanges) routingName() (string, bool) { return c.TopicName, true }
+
+func (c *ReplaceRanges) encodeTo(p *intrav1.MetadataCommand) {
+	body := &intrav1.ReplaceRanges{
+		TopicName:          c.TopicName,
+		TopicUid:           c.Topic[:],
+		AtMost:             c.AtMost,
+		Partitions:         c.Partitions,
+		UnlessUpdatedAfter: c.UnlessUpdatedAfter,
+		Time:               int64(c.Time),
+	}
+	for _, id := range c.Ranges {
+		body.Ranges = append(body.Ranges, rangeKey(id))
+	}
+	for _, seal := range c.Seals {
+		body.Seals = append(body.Seals, seal.toProto())
+	}
+	p.Body = &intrav1.MetadataCommand_ReplaceRanges{ReplaceRanges: body}
+}
+
+func (d *decoder) decodeReplaceRanges(p *intrav1.ReplaceRanges) *ReplaceRanges {
+	c := &ReplaceRanges{
+		TopicName: p.TopicName, Topic: storage.TopicUID(d.id(p.TopicUid)), AtMost: p.AtMost, Partitions: p.Partitions,
+		UnlessUpdatedAfter: p.UnlessUpdatedAfter, Time: storage.Time(p.Time),
+	}
+	for _, id := range p.Ranges {
+		c.Ranges = append(c.Ranges, d.rangeID(id))
+	}
+	for _, seal := range p.Seals {
+		c.Seals = append(c.Seals, d.decodeSealSegment(seal))
+	}
+	return c
+}
+
+func (c *ReplaceRanges) apply(s *state) Result {
 	if len(c.Ranges) < 1 || len(c.Ranges) > 2 {
 		return reject(OutcomeInvalid, "want one or two ranges")
 	}
@@ -201,36 +245,4 @@ func withChildren(ranges []*Range) {
 			return comparePositions(at[a].Slice.First(), at[b].Slice.First())
 		})
 	}
-}
-
-func replaceToProto(c *ReplaceRanges) *intrav1.ReplaceRanges {
-	p := &intrav1.ReplaceRanges{
-		TopicName:          c.TopicName,
-		TopicUid:           c.Topic[:],
-		AtMost:             c.AtMost,
-		Partitions:         c.Partitions,
-		UnlessUpdatedAfter: c.UnlessUpdatedAfter,
-		Time:               int64(c.Time),
-	}
-	for _, id := range c.Ranges {
-		p.Ranges = append(p.Ranges, rangeKey(id))
-	}
-	for _, seal := range c.Seals {
-		p.Seals = append(p.Seals, sealToProto(seal))
-	}
-	return p
-}
-
-func (d *decoder) decodeReplace(p *intrav1.ReplaceRanges) *ReplaceRanges {
-	c := &ReplaceRanges{
-		TopicName: p.TopicName, Topic: storage.TopicUID(d.id(p.TopicUid)), AtMost: p.AtMost, Partitions: p.Partitions,
-		UnlessUpdatedAfter: p.UnlessUpdatedAfter, Time: storage.Time(p.Time),
-	}
-	for _, id := range p.Ranges {
-		c.Ranges = append(c.Ranges, d.rangeID(id))
-	}
-	for _, seal := range p.Seals {
-		c.Seals = append(c.Seals, d.decodeSeal(seal))
-	}
-	return c
 }

@@ -5,12 +5,74 @@ import (
 	"math"
 	"slices"
 
+	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/storage"
 )
 
-// decodeUpdateReplicas changes the replica set of a sealed segment. A broker that is neither a
-// replica nor incoming may delete its files.
-func (s *state) updateReplicas(c *UpdateReplicas) Result {
+// ReplicaChange is a step in the lifecycle of a sealed segment's replica.
+type ReplicaChange uint8
+
+// Replica changes. Incoming records the target before any data is sent. Confirm turns a verified
+// target into a replica. Drop removes either, after which its files may be deleted.
+const (
+	ReplicaIncoming ReplicaChange = 1
+	ReplicaConfirm  ReplicaChange = 2
+	ReplicaDrop     ReplicaChange = 3
+)
+
+// UpdateReplicas applies one ReplicaChange to a sealed segment whose replica version is
+// ExpectVersion. A replica is dropped only if Wanted replicas remain (fewer after eviction). With
+// Gone, set for a decommissioned or removed broker, one is enough. An immediate retry succeeds.
+type UpdateReplicas struct {
+	TopicName     string
+	Topic         storage.TopicUID
+	Segment       storage.SegmentID
+	ExpectVersion uint64
+	Change        ReplicaChange
+	Broker        storage.BrokerID
+	Boot          storage.Boot // for Confirm; stored only in the log
+	Gone          bool
+	Wanted        int // for Drop: the policy's current replication factor, or 0 for the segment's own
+}
+
+func (*UpdateReplicas) requiredLevel() storage.Level { return storage.FirstLevel }
+
+func (c *UpdateReplicas) routingName() (string, bool) { return c.TopicName, true }
+
+func (c *UpdateReplicas) encodeTo(p *intrav1.MetadataCommand) {
+	p.Body = &intrav1.MetadataCommand_UpdateReplicas{UpdateReplicas: &intrav1.UpdateReplicas{
+		TopicName:     c.TopicName,
+		TopicUid:      c.Topic[:],
+		Segment:       segmentKey(c.Segment),
+		ExpectVersion: c.ExpectVersion,
+		Change:        intrav1.ReplicaChange(c.Change),
+		Broker:        uint64(c.Broker),
+		Boot:          uint64(c.Boot),
+		Gone:          c.Gone,
+		Wanted:        uint32(c.Wanted),
+	}}
+}
+
+func (d *decoder) decodeUpdateReplicas(p *intrav1.UpdateReplicas) *UpdateReplicas {
+	if p.Change < 0 || p.Change > 255 {
+		d.bad = true
+	}
+	return &UpdateReplicas{
+		TopicName:     p.TopicName,
+		Topic:         storage.TopicUID(d.id(p.TopicUid)),
+		Segment:       d.segmentID(p.Segment),
+		ExpectVersion: p.ExpectVersion,
+		Change:        ReplicaChange(p.Change),
+		Broker:        storage.BrokerID(p.Broker),
+		Boot:          storage.Boot(p.Boot),
+		Gone:          p.Gone,
+		Wanted:        int(p.Wanted),
+	}
+}
+
+// apply changes the replica set of a sealed segment. A broker that is neither a replica nor
+// incoming may delete its files.
+func (c *UpdateReplicas) apply(s *state) Result {
 	t, r, seg, refused := s.findSealedSegment(c.TopicName, c.Topic, c.Segment)
 	if seg == nil {
 		return refused
@@ -80,7 +142,57 @@ func (s *state) updateReplicas(c *UpdateReplicas) Result {
 	return s.replaceSealed(t, r, s.interner.withDetails(next, d))
 }
 
-func (s *state) resolveSegment(c *ResolveSegment) Result {
+// ResolveSegment records an operator's decision that a sealed segment has lost Places and
+// everything from LostFrom, with the length and digest of the remainder. A loss can only grow.
+// LostFrom is past the end if only Places are lost.
+type ResolveSegment struct {
+	TopicName     string
+	Topic         storage.TopicUID
+	Segment       storage.SegmentID
+	ExpectVersion uint64
+	Nonce         Nonce
+	LostFrom      storage.Offset
+	DataBytes     uint64
+	Digest        storage.Digest
+	Time          storage.Time
+	Places        []LostPlace // including those already recorded
+}
+
+func (*ResolveSegment) requiredLevel() storage.Level { return storage.FirstLevel }
+
+func (c *ResolveSegment) routingName() (string, bool) { return c.TopicName, true }
+
+func (c *ResolveSegment) encodeTo(p *intrav1.MetadataCommand) {
+	p.Body = &intrav1.MetadataCommand_ResolveSegment{ResolveSegment: &intrav1.ResolveSegment{
+		TopicName:     c.TopicName,
+		TopicUid:      c.Topic[:],
+		Segment:       segmentKey(c.Segment),
+		ExpectVersion: c.ExpectVersion,
+		Nonce:         c.Nonce[:],
+		LostFrom:      uint64(c.LostFrom),
+		DataBytes:     c.DataBytes,
+		Digest:        uint64(c.Digest),
+		Time:          int64(c.Time),
+		Places:        placesToProto(c.Places),
+	}}
+}
+
+func (d *decoder) decodeResolveSegment(p *intrav1.ResolveSegment) *ResolveSegment {
+	return &ResolveSegment{
+		TopicName:     p.TopicName,
+		Topic:         storage.TopicUID(d.id(p.TopicUid)),
+		Segment:       d.segmentID(p.Segment),
+		ExpectVersion: p.ExpectVersion,
+		Nonce:         Nonce(d.id(p.Nonce)),
+		LostFrom:      storage.Offset(p.LostFrom),
+		DataBytes:     p.DataBytes,
+		Digest:        storage.Digest(p.Digest),
+		Time:          storage.Time(p.Time),
+		Places:        placesFromProto(p.Places),
+	}
+}
+
+func (c *ResolveSegment) apply(s *state) Result {
 	t, r, seg, refused := s.findSealedSegment(c.TopicName, c.Topic, c.Segment)
 	if seg == nil {
 		return refused

@@ -6,6 +6,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/schema/registry"
 )
 
@@ -15,19 +16,20 @@ const SchemasName = ".schemas"
 // EditSchemas is registry.Table.ApplyEdit.
 type EditSchemas struct{ Edit *intrav1.SchemaEdit }
 
-func (*EditSchemas) isCommand() {}
+func (c *EditSchemas) requiredLevel() storage.Level { return registry.LevelOf(c.Edit) }
 
-// Schemas returns the registry, which is empty in all shards but the owner of SchemasName.
-func (v *View) Schemas() *registry.Table { return v.st.schemas }
+func (*EditSchemas) routingName() (string, bool) { return SchemasName, true }
 
-// SetSchemas replaces the registry, if this shard owns it.
-func (b *Rebuild) SetSchemas(t *registry.Table) {
-	if b.st.owns(SchemasName) {
-		b.st.schemas = t
-	}
+// maxBytes leaves room for an edit that lists every schema.
+func (*EditSchemas) maxBytes() int { return maxImportBytes }
+
+func (c *EditSchemas) encodeTo(p *intrav1.MetadataCommand) {
+	p.Body = &intrav1.MetadataCommand_EditSchemas{EditSchemas: c.Edit}
 }
 
-func (s *state) editSchemas(c *EditSchemas) Result {
+func (d *decoder) decodeEditSchemas(p *intrav1.SchemaEdit) *EditSchemas { return &EditSchemas{p} }
+
+func (c *EditSchemas) apply(s *state) Result {
 	next, err := s.schemas.ApplyEdit(c.Edit)
 	switch {
 	case errors.Is(err, registry.ErrOvertaken):
@@ -37,6 +39,16 @@ func (s *state) editSchemas(c *EditSchemas) Result {
 	}
 	s.schemas = next
 	return Result{Outcome: OutcomeOK, Unwatched: true}
+}
+
+// Schemas returns the registry, which is empty in all shards but the owner of SchemasName.
+func (v *View) Schemas() *registry.Table { return v.st.schemas }
+
+// SetSchemas replaces the registry, if this shard owns it.
+func (b *Rebuild) SetSchemas(t *registry.Table) {
+	if b.st.owns(SchemasName) {
+		b.st.schemas = t
+	}
 }
 
 // writeSchemas gives each schema and subject a frame of its own, which their limits keep small.

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"slices"
 
+	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -28,7 +29,67 @@ func (s *state) findRange(name string, uid storage.TopicUID, id storage.RangeID)
 	return t, r, Result{}
 }
 
-func (s *state) openSegment(c *OpenSegment) Result {
+// OpenSegment opens the next segment of a range. It is rejected if a segment is open, Seq is not
+// the next one, or Base is not the sealed end. A retry with the same nonce returns the segment,
+// even if it has since been sealed.
+type OpenSegment struct {
+	TopicName         string
+	Topic             storage.TopicUID
+	Range             storage.RangeID
+	Seq               uint32
+	Base              storage.Offset
+	Nonce             Nonce
+	Replicas          []storage.BrokerID
+	Quorum            int
+	ReplicationFactor int
+	PrimaryBoot       storage.Boot
+	Header            []byte
+	Time              storage.Time
+}
+
+func (*OpenSegment) requiredLevel() storage.Level { return storage.FirstLevel }
+
+func (c *OpenSegment) routingName() (string, bool) { return c.TopicName, true }
+
+func (c *OpenSegment) encodeTo(p *intrav1.MetadataCommand) {
+	p.Body = &intrav1.MetadataCommand_OpenSegment{OpenSegment: c.toProto()}
+}
+
+func (c *OpenSegment) toProto() *intrav1.OpenSegment {
+	return &intrav1.OpenSegment{
+		TopicName:         c.TopicName,
+		TopicUid:          c.Topic[:],
+		Range:             rangeKey(c.Range),
+		Seq:               c.Seq,
+		Base:              uint64(c.Base),
+		Nonce:             c.Nonce[:],
+		Replicas:          brokersToProto(c.Replicas),
+		Quorum:            uint32(c.Quorum),
+		ReplicationFactor: uint32(c.ReplicationFactor),
+		PrimaryBoot:       uint64(c.PrimaryBoot),
+		Header:            c.Header,
+		Time:              int64(c.Time),
+	}
+}
+
+func (d *decoder) decodeOpenSegment(p *intrav1.OpenSegment) *OpenSegment {
+	return &OpenSegment{
+		TopicName:         p.TopicName,
+		Topic:             storage.TopicUID(d.id(p.TopicUid)),
+		Range:             d.rangeID(p.Range),
+		Seq:               p.Seq,
+		Base:              storage.Offset(p.Base),
+		Nonce:             Nonce(d.id(p.Nonce)),
+		Replicas:          brokersFromProto(p.Replicas),
+		Quorum:            int(p.Quorum),
+		ReplicationFactor: int(p.ReplicationFactor),
+		PrimaryBoot:       storage.Boot(p.PrimaryBoot),
+		Header:            p.Header,
+		Time:              storage.Time(p.Time),
+	}
+}
+
+func (c *OpenSegment) apply(s *state) Result {
 	t, r, refused := s.findRange(c.TopicName, c.Topic, c.Range)
 	if t == nil {
 		return refused
@@ -117,7 +178,99 @@ func (r *rules) malformedOpen(c *OpenSegment) string {
 	return ""
 }
 
-func (s *state) sealSegment(c *SealSegment) Result {
+// SealSegment permanently records the end of an open segment; an empty segment becomes abandoned.
+// Only the seal protocol proposes it. Next atomically opens the following segment. If the segment
+// is already sealed, the result carries it, with OutcomeConflict unless the nonce matches.
+type SealSegment struct {
+	TopicName           string
+	Topic               storage.TopicUID
+	Segment             storage.SegmentID
+	Nonce               Nonce
+	End                 storage.End
+	DataBytes           uint64
+	Digest              storage.Digest
+	ProducerTableDigest storage.Digest
+	ProducerTableBytes  uint32
+	Votes               []storage.BrokerID // stored only in the log
+	Time                storage.Time
+	Reason              SealReason
+	Next                *OpenSegment
+	// Gone lists replicas that an operator declared lost (SealOperator only). Each counts as a vote
+	// for the base, and a possible loss after the end is recorded.
+	Gone []storage.BrokerID
+	// Unused is the number of offsets without a record, in a copied range.
+	Unused uint64
+	// Controls is the number of control batches, or 0 if it is unknown. It requires
+	// storage.LevelControlCounts.
+	Controls uint8
+}
+
+func (c *SealSegment) requiredLevel() storage.Level {
+	return levelIf(c.hasControls(), storage.LevelControlCounts)
+}
+
+func (c *SealSegment) hasControls() bool { return c.Controls > 0 }
+
+func (c *SealSegment) routingName() (string, bool) { return c.TopicName, true }
+
+func (c *SealSegment) encodeTo(p *intrav1.MetadataCommand) {
+	p.Body = &intrav1.MetadataCommand_SealSegment{SealSegment: c.toProto()}
+}
+
+func (c *SealSegment) toProto() *intrav1.SealSegment {
+	p := &intrav1.SealSegment{
+		TopicName:           c.TopicName,
+		TopicUid:            c.Topic[:],
+		Segment:             segmentKey(c.Segment),
+		Nonce:               c.Nonce[:],
+		End:                 uint64(c.End),
+		DataBytes:           c.DataBytes,
+		Digest:              uint64(c.Digest),
+		ProducerTableDigest: uint64(c.ProducerTableDigest),
+		ProducerTableBytes:  c.ProducerTableBytes,
+		Votes:               brokersToProto(c.Votes),
+		Time:                int64(c.Time),
+		Reason:              intrav1.SealReason(c.Reason),
+		Gone:                brokersToProto(c.Gone),
+		Controls:            uint32(c.Controls),
+		Unused:              c.Unused,
+	}
+	if c.Next != nil {
+		p.Next = c.Next.toProto()
+	}
+	return p
+}
+
+func (d *decoder) decodeSealSegment(p *intrav1.SealSegment) *SealSegment {
+	c := &SealSegment{
+		TopicName:           p.TopicName,
+		Topic:               storage.TopicUID(d.id(p.TopicUid)),
+		Segment:             d.segmentID(p.Segment),
+		Nonce:               Nonce(d.id(p.Nonce)),
+		End:                 storage.End(p.End),
+		DataBytes:           p.DataBytes,
+		Digest:              storage.Digest(p.Digest),
+		ProducerTableDigest: storage.Digest(p.ProducerTableDigest),
+		ProducerTableBytes:  p.ProducerTableBytes,
+		Votes:               brokersFromProto(p.Votes),
+		Time:                storage.Time(p.Time),
+		Reason:              SealReason(p.Reason),
+		Controls:            uint8(min(p.Controls, MaxControls)),
+		Unused:              p.Unused,
+	}
+	if len(p.Gone) > 0 {
+		c.Gone = brokersFromProto(p.Gone)
+	}
+	if p.Reason < 0 || p.Reason > 255 {
+		d.bad = true
+	}
+	if p.Next != nil {
+		c.Next = d.decodeOpenSegment(p.Next)
+	}
+	return c
+}
+
+func (c *SealSegment) apply(s *state) Result {
 	t, r, refused := s.findRange(c.TopicName, c.Topic, c.Segment.Range)
 	if t == nil {
 		return refused

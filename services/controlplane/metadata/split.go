@@ -12,15 +12,11 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
+// GiveArc, TakeArc and DropArc are the steps of a vnode split. Package split decides their order.
+// All are idempotent.
+
 // chunkBytes is the size of the data in one TakeArc.
 var chunkBytes = sizes.Get("metadata.chunk-bytes", 256<<10)
-
-// splitCommand is a step of a vnode split. Package split decides their order. All are idempotent.
-type splitCommand interface {
-	Command
-	applyTo(*state) Result
-	encodeTo(*intrav1.MetadataCommand)
-}
 
 // GiveArc ends the source's ownership of an arc. The arc's state is frozen as View.Outgoing, and
 // commands and lookups for its names return OutcomeStaleRoute.
@@ -30,22 +26,21 @@ type GiveArc struct {
 	RingVersion uint64
 }
 
-// TakeArc carries one chunk of the snapshot of an outgoing arc to an uninitialized vnode, which
-// owns the arc after the last chunk. A first chunk of another snapshot restarts the transfer.
-type TakeArc struct {
-	Checksum, Size uint64 // of the whole snapshot
-	Offset         uint64
-	Data           []byte
+func (*GiveArc) requiredLevel() storage.Level { return storage.LevelShardSplits }
+
+func (*GiveArc) routingName() (string, bool) { return "", false }
+
+func (c *GiveArc) encodeTo(p *intrav1.MetadataCommand) {
+	p.Body = &intrav1.MetadataCommand_GiveArc{GiveArc: &intrav1.GiveArc{
+		Target: c.Target, Arc: &intrav1.HashArc{First: c.Arc.First, Last: c.Arc.Last}, RingVersion: c.RingVersion,
+	}}
 }
 
-// DropArc discards the outgoing arc, if it is Target's.
-type DropArc struct{ Target uint32 }
+func (d *decoder) decodeGiveArc(p *intrav1.GiveArc) *GiveArc {
+	return &GiveArc{Target: p.Target, Arc: Arc{p.Arc.GetFirst(), p.Arc.GetLast()}, RingVersion: p.RingVersion}
+}
 
-func (*GiveArc) isCommand() {}
-func (*TakeArc) isCommand() {}
-func (*DropArc) isCommand() {}
-
-func (c *GiveArc) applyTo(s *state) Result {
+func (c *GiveArc) apply(s *state) Result {
 	switch {
 	case s.outgoing != nil && s.outgoing.Vnode() == c.Target:
 		return Result{Outcome: OutcomeOK, Already: true}
@@ -141,7 +136,31 @@ func (s *state) copyTopics(ownerOf func(name string) *state) {
 	})
 }
 
-func (c *TakeArc) applyTo(s *state) Result {
+// TakeArc carries one chunk of the snapshot of an outgoing arc to an uninitialized vnode, which
+// owns the arc after the last chunk. A first chunk of another snapshot restarts the transfer.
+type TakeArc struct {
+	Checksum, Size uint64 // of the whole snapshot
+	Offset         uint64
+	Data           []byte
+}
+
+func (*TakeArc) requiredLevel() storage.Level { return storage.LevelShardSplits }
+
+func (*TakeArc) routingName() (string, bool) { return "", false }
+
+func (c *TakeArc) encodeTo(p *intrav1.MetadataCommand) {
+	p.Body = &intrav1.MetadataCommand_TakeArc{TakeArc: c.toProto()}
+}
+
+func (c *TakeArc) toProto() *intrav1.TakeArc {
+	return &intrav1.TakeArc{Checksum: c.Checksum, Size: c.Size, Offset: c.Offset, Data: c.Data}
+}
+
+func (d *decoder) decodeTakeArc(p *intrav1.TakeArc) *TakeArc {
+	return &TakeArc{Checksum: p.Checksum, Size: p.Size, Offset: p.Offset, Data: p.Data}
+}
+
+func (c *TakeArc) apply(s *state) Result {
 	if len(s.arcs) > 0 { // loading again would undo the commands applied since
 		return Result{Outcome: OutcomeOK, Already: true}
 	}
@@ -200,7 +219,22 @@ func loadArc(chunks []*TakeArc, level storage.Level) (state, error) {
 	return st, err
 }
 
-func (c *DropArc) applyTo(s *state) Result {
+// DropArc discards the outgoing arc, if it is Target's.
+type DropArc struct{ Target uint32 }
+
+func (*DropArc) requiredLevel() storage.Level { return storage.LevelShardSplits }
+
+func (*DropArc) routingName() (string, bool) { return "", false }
+
+func (c *DropArc) encodeTo(p *intrav1.MetadataCommand) {
+	p.Body = &intrav1.MetadataCommand_DropArc{DropArc: &intrav1.DropArc{Target: c.Target}}
+}
+
+func (d *decoder) decodeDropArc(p *intrav1.DropArc) *DropArc {
+	return &DropArc{Target: p.GetTarget()}
+}
+
+func (c *DropArc) apply(s *state) Result {
 	if s.outgoing == nil || s.outgoing.Vnode() != c.Target {
 		return Result{Outcome: OutcomeOK, Already: true}
 	}
@@ -256,44 +290,12 @@ func CheckChunks(chunks []*TakeArc, level storage.Level) error {
 	return err
 }
 
-func (c *GiveArc) encodeTo(p *intrav1.MetadataCommand) {
-	p.Body = &intrav1.MetadataCommand_GiveArc{GiveArc: &intrav1.GiveArc{
-		Target: c.Target, Arc: &intrav1.HashArc{First: c.Arc.First, Last: c.Arc.Last}, RingVersion: c.RingVersion,
-	}}
-}
-
-func (c *TakeArc) encodeTo(p *intrav1.MetadataCommand) {
-	p.Body = &intrav1.MetadataCommand_TakeArc{TakeArc: chunkToProto(c)}
-}
-
-func (c *DropArc) encodeTo(p *intrav1.MetadataCommand) {
-	p.Body = &intrav1.MetadataCommand_DropArc{DropArc: &intrav1.DropArc{Target: c.Target}}
-}
-
-func chunkToProto(c *TakeArc) *intrav1.TakeArc {
-	return &intrav1.TakeArc{Checksum: c.Checksum, Size: c.Size, Offset: c.Offset, Data: c.Data}
-}
-
-func chunkFromProto(p *intrav1.TakeArc) *TakeArc {
-	return &TakeArc{Checksum: p.Checksum, Size: p.Size, Offset: p.Offset, Data: p.Data}
-}
-
-func decodeSplitCommand(p *intrav1.MetadataCommand) Command {
-	if c := p.GetGiveArc(); c != nil {
-		return &GiveArc{Target: c.Target, Arc: Arc{c.Arc.GetFirst(), c.Arc.GetLast()}, RingVersion: c.RingVersion}
-	}
-	if c := p.GetTakeArc(); c != nil {
-		return chunkFromProto(c)
-	}
-	return &DropArc{Target: p.GetDropArc().GetTarget()}
-}
-
 func (w *frameWriter) writeSplit(st *state) {
 	if st.outgoing != nil {
 		w.writeState(&st.outgoing.st)
 	}
 	for _, c := range st.incoming {
-		w.writeFrame(frameChunk, chunkToProto(c))
+		w.writeFrame(frameChunk, c.toProto())
 	}
 }
 
@@ -314,7 +316,8 @@ func (r *frameReader) readSplit(st *state, h *intrav1.MetadataSnapshotHeader) er
 		if err := r.readFrame(frameChunk, &p); err != nil {
 			return err
 		}
-		st.incoming = append(st.incoming, chunkFromProto(&p))
+		d := decoder{}
+		st.incoming = append(st.incoming, d.decodeTakeArc(&p))
 	}
 	return nil
 }

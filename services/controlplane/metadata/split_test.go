@@ -56,7 +56,7 @@ func TestHalvesAnswerLikeTheUncutMachine(t *testing.T) {
 		for range 50 {
 			cmd := next()
 			owner, other := source, target
-			if target.st.owns(topicName(cmd)) {
+			if name, _ := cmd.routingName(); target.st.owns(name) {
 				owner, other = target, source
 			}
 			want, got := applyTo(t, whole, cmd), applyTo(t, owner, cmd)

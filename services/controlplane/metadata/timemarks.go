@@ -1,6 +1,7 @@
 package metadata
 
 import (
+	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/timeindex"
 )
@@ -20,15 +21,32 @@ type AddTimeMarks struct {
 	Marks     timeindex.Marks
 }
 
-func (*AddTimeMarks) isCommand() {}
+func (*AddTimeMarks) requiredLevel() storage.Level { return storage.LevelTimeIndex }
+
+func (c *AddTimeMarks) routingName() (string, bool) { return c.TopicName, true }
 
 // Of implements TierCommand.
 func (c *AddTimeMarks) Of() (string, storage.RangeID) { return c.TopicName, c.Range }
 
-// FirstUnmarked returns the offset at which the next mark of Times must begin.
-func (r *Range) FirstUnmarked() storage.Offset { return max(r.Start, r.Times.End().Next()) }
+func (c *AddTimeMarks) encodeTo(p *intrav1.MetadataCommand) {
+	p.Body = &intrav1.MetadataCommand_AddTimeMarks{AddTimeMarks: &intrav1.AddTimeMarks{
+		TopicName: c.TopicName,
+		Range:     rangeKey(c.Range),
+		From:      uint64(c.From),
+		Marks:     c.Marks.ToProto(),
+	}}
+}
 
-func (s *state) addTimeMarks(c *AddTimeMarks) Result {
+func (d *decoder) decodeAddTimeMarks(p *intrav1.AddTimeMarks) *AddTimeMarks {
+	return &AddTimeMarks{
+		TopicName: p.TopicName,
+		Range:     d.rangeID(p.Range),
+		From:      storage.Offset(p.From),
+		Marks:     timeindex.FromProto(p.Marks),
+	}
+}
+
+func (c *AddTimeMarks) apply(s *state) Result {
 	t, r, res := s.findLiveRange(c.TopicName, c.Range.Topic, c.Range)
 	if t == nil {
 		return res
@@ -50,6 +68,9 @@ func (s *state) addTimeMarks(c *AddTimeMarks) Result {
 	s.put(t)
 	return topicResult(t, false)
 }
+
+// FirstUnmarked returns the offset at which the next mark of Times must begin.
+func (r *Range) FirstUnmarked() storage.Offset { return max(r.Start, r.Times.End().Next()) }
 
 // withJoinedMarks returns r with fewer marks for entries that are being folded. Until then each
 // segment has its own mark, so that a search for a local record reads nothing from the bucket.

@@ -41,7 +41,26 @@ func (s *state) addTombstone(t *Tombstone) {
 	s.tombstonesByAge.ReplaceOrInsert(t)
 }
 
-func (s *state) forgetTopic(c *ForgetTopic) Result {
+// ForgetTopic replaces a deleting topic with a tombstone once all its replicas are deleted. From
+// level 2 it also compacts old tombstones. It is idempotent.
+type ForgetTopic struct {
+	Name string
+	UID  storage.TopicUID
+}
+
+func (*ForgetTopic) requiredLevel() storage.Level { return storage.FirstLevel }
+
+func (c *ForgetTopic) routingName() (string, bool) { return c.Name, true }
+
+func (c *ForgetTopic) encodeTo(p *intrav1.MetadataCommand) {
+	p.Body = &intrav1.MetadataCommand_ForgetTopic{ForgetTopic: &intrav1.ForgetTopic{Name: c.Name, Uid: c.UID[:]}}
+}
+
+func (d *decoder) decodeForgetTopic(p *intrav1.ForgetTopic) *ForgetTopic {
+	return &ForgetTopic{Name: p.Name, UID: storage.TopicUID(d.id(p.Uid))}
+}
+
+func (c *ForgetTopic) apply(s *state) Result {
 	t := s.topic(c.UID)
 	if t == nil && s.compacted.Has(c.UID) {
 		return Result{Outcome: OutcomeOK, Already: true, UID: c.UID}

@@ -4,10 +4,13 @@ import (
 	"encoding/binary"
 	"math/bits"
 	"slices"
+	"strings"
 
 	"github.com/cespare/xxhash/v2"
 
+	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/partition"
 	"github.com/malachilog/malachi/storage/transaction"
 	"github.com/malachilog/malachi/tiering/topicconfig"
 )
@@ -18,7 +21,85 @@ func topicResult(t *Topic, already bool) Result {
 	return Result{Outcome: OutcomeOK, Already: already, UID: t.UID, MetaVersion: t.MetaVersion}
 }
 
-func (s *state) createTopic(c *CreateTopic) Result {
+// CreateTopic creates a topic with InitialRanges equal slices. A retry with the same nonce and
+// settings returns the original result, or OutcomeNotFound if the topic has since been deleted.
+// Otherwise a name in use returns OutcomeExists.
+type CreateTopic struct {
+	Nonce         Nonce
+	UID           storage.TopicUID
+	Name          string
+	InitialRanges int
+	Partitions    int // if not 0, the topic has that many partitions instead
+	Partitioner   partition.Partitioner
+	Choice        partition.Choice
+	Floor         int64 // the lowest Kafka offset, unless the floor of the name is higher
+	Time          storage.Time
+	topicconfig.Settings
+	// Mirror makes the topic a mirror, whose partitions start at Bases. A name with a floor is
+	// refused, unless ReuseOffsets is set.
+	Mirror       partition.Mirror
+	Bases        []int64
+	ReuseOffsets bool
+}
+
+func (c *CreateTopic) requiredLevel() storage.Level {
+	needsChoice := c.Choice != partition.Assumed || c.Partitioner == partition.FNV1a
+	hasMirrorFields := c.Mirror != partition.Mirror{} || len(c.Bases) > 0 || c.ReuseOffsets
+	return max(
+		topicconfig.Level(c.Settings),
+		levelIf(c.needsPartitionLevel(), storage.LevelPartitions),
+		levelIf(c.Partitioner != partition.XXHash, storage.LevelPartitioners),
+		levelIf(c.Name == transaction.StagingTopic, storage.LevelTransactions),
+		levelIf(needsChoice, storage.LevelPartitionerChoice),
+		levelIf(c.Floor != 0, storage.LevelChosenFloor),
+		levelIf(hasMirrorFields, storage.LevelMirrors),
+	)
+}
+
+func (c *CreateTopic) needsPartitionLevel() bool {
+	return c.Partitions > 0 || !c.Overrides.IsZero() || strings.HasPrefix(c.Name, "_")
+}
+
+func (c *CreateTopic) routingName() (string, bool) { return c.Name, true }
+
+func (c *CreateTopic) encodeTo(p *intrav1.MetadataCommand) {
+	body := &intrav1.CreateTopic{
+		Nonce:         c.Nonce[:],
+		Uid:           c.UID[:],
+		Name:          c.Name,
+		Time:          int64(c.Time),
+		InitialRanges: uint32(c.InitialRanges),
+		Partitions:    uint32(c.Partitions),
+		Partitioner:   uint32(c.Partitioner),
+		Choice:        uint32(c.Choice),
+		Floor:         c.Floor,
+		Mirror:        c.Mirror.ToProto(),
+		Bases:         c.Bases,
+		ReuseOffsets:  c.ReuseOffsets,
+	}
+	topicconfig.ToProto(c.Settings, body)
+	p.Body = &intrav1.MetadataCommand_CreateTopic{CreateTopic: body}
+}
+
+func (d *decoder) decodeCreateTopic(p *intrav1.CreateTopic) *CreateTopic {
+	return &CreateTopic{
+		Nonce:         Nonce(d.id(p.Nonce)),
+		UID:           storage.TopicUID(d.id(p.Uid)),
+		Name:          p.Name,
+		Time:          storage.Time(p.Time),
+		InitialRanges: int(p.InitialRanges),
+		Partitions:    int(p.Partitions),
+		Partitioner:   partition.Partitioner(p.Partitioner),
+		Choice:        partition.Choice(p.Choice),
+		Floor:         p.Floor,
+		Mirror:        partition.MirrorFromProto(p.Mirror),
+		Bases:         p.Bases,
+		ReuseOffsets:  p.ReuseOffsets,
+		Settings:      d.checkSettings(topicconfig.FromProto(p)),
+	}
+}
+
+func (c *CreateTopic) apply(s *state) Result {
 	if c.Nonce.IsZero() || c.UID.IsZero() {
 		return reject(OutcomeInvalid, "no nonce or uid")
 	}
@@ -117,7 +198,73 @@ func (s *state) findActiveTopic(name string, uid storage.TopicUID) (*Topic, Resu
 	return e.topic, Result{}
 }
 
-func (s *state) updateTopic(c *UpdateTopic) Result {
+// UpdateTopic applies the fields that are set, if the topic has this UID and ExpectVersion. The UID
+// is required because versions restart when a name is reused. A retry with the same nonce returns
+// the original version.
+type UpdateTopic struct {
+	Name          string
+	UID           storage.TopicUID
+	Nonce         Nonce
+	ExpectVersion uint64
+	Partitioner   *partition.Partitioner
+	// Choice and Time accompany a Partitioner from storage.LevelPartitionerChoice on.
+	Choice partition.Choice
+	Time   storage.Time
+	topicconfig.Update
+}
+
+// ApplyTo returns a copy of t with the settings that are set.
+func (c *UpdateTopic) ApplyTo(t *Topic) *Topic {
+	next := *t
+	next.Settings = topicconfig.Apply(t.Settings, c.Update)
+	return &next
+}
+
+func (c *UpdateTopic) requiredLevel() storage.Level {
+	setsFNV1a := c.Partitioner != nil && *c.Partitioner == partition.FNV1a
+	needsChoice := c.Choice != partition.Assumed || c.Time != 0 || setsFNV1a
+	return max(
+		topicconfig.UpdateLevel(c.Update),
+		levelIf(c.needsPartitionLevel(), storage.LevelPartitions),
+		levelIf(c.Partitioner != nil, storage.LevelPartitioners),
+		levelIf(needsChoice, storage.LevelPartitionerChoice),
+	)
+}
+
+func (c *UpdateTopic) needsPartitionLevel() bool { return c.Overrides != nil }
+
+func (c *UpdateTopic) routingName() (string, bool) { return c.Name, true }
+
+func (c *UpdateTopic) encodeTo(p *intrav1.MetadataCommand) {
+	body := &intrav1.UpdateTopic{
+		Name:          c.Name,
+		Uid:           c.UID[:],
+		Nonce:         c.Nonce[:],
+		ExpectVersion: c.ExpectVersion,
+		Partitioner:   (*uint32)(c.Partitioner),
+		Choice:        uint32(c.Choice),
+		Time:          int64(c.Time),
+	}
+	topicconfig.UpdateToProto(c.Update, body)
+	p.Body = &intrav1.MetadataCommand_UpdateTopic{UpdateTopic: body}
+}
+
+func (d *decoder) decodeUpdateTopic(p *intrav1.UpdateTopic) *UpdateTopic {
+	update, ok := topicconfig.UpdateFromProto(p)
+	d.bad = d.bad || !ok
+	return &UpdateTopic{
+		Name:          p.Name,
+		UID:           storage.TopicUID(d.id(p.Uid)),
+		Nonce:         Nonce(d.id(p.Nonce)),
+		ExpectVersion: p.ExpectVersion,
+		Partitioner:   (*partition.Partitioner)(p.Partitioner),
+		Choice:        partition.Choice(p.Choice),
+		Time:          storage.Time(p.Time),
+		Update:        update,
+	}
+}
+
+func (c *UpdateTopic) apply(s *state) Result {
 	// The UID is required because versions restart when a name is reused.
 	if c.Nonce.IsZero() || c.ExpectVersion == 0 || c.UID.IsZero() {
 		return reject(OutcomeInvalid, "no nonce, expected version or uid")
@@ -164,7 +311,41 @@ func (s *state) updateTopic(c *UpdateTopic) Result {
 	return topicResult(next, false)
 }
 
-func (s *state) deleteTopic(c *DeleteTopic) Result {
+// DeleteTopic frees the name and marks the topic as deleting. A zero UID or ExpectVersion matches
+// any.
+type DeleteTopic struct {
+	Name          string
+	UID           storage.TopicUID
+	Nonce         Nonce
+	ExpectVersion uint64
+	Time          storage.Time
+}
+
+func (*DeleteTopic) requiredLevel() storage.Level { return storage.FirstLevel }
+
+func (c *DeleteTopic) routingName() (string, bool) { return c.Name, true }
+
+func (c *DeleteTopic) encodeTo(p *intrav1.MetadataCommand) {
+	p.Body = &intrav1.MetadataCommand_DeleteTopic{DeleteTopic: &intrav1.DeleteTopic{
+		Name:          c.Name,
+		Uid:           optionalUID(c.UID),
+		Nonce:         c.Nonce[:],
+		ExpectVersion: c.ExpectVersion,
+		Time:          int64(c.Time),
+	}}
+}
+
+func (d *decoder) decodeDeleteTopic(p *intrav1.DeleteTopic) *DeleteTopic {
+	return &DeleteTopic{
+		Name:          p.Name,
+		UID:           d.optionalUID(p.Uid),
+		Nonce:         Nonce(d.id(p.Nonce)),
+		ExpectVersion: p.ExpectVersion,
+		Time:          storage.Time(p.Time),
+	}
+}
+
+func (c *DeleteTopic) apply(s *state) Result {
 	if c.Nonce.IsZero() {
 		return reject(OutcomeInvalid, "no nonce")
 	}

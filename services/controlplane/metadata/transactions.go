@@ -13,29 +13,6 @@ import (
 // The shard of the staging topic stores the records of all transactional IDs. Package transaction
 // has their rules.
 
-// PutTransaction is transaction.Table.Put.
-type PutTransaction struct {
-	Expect uint64
-	Record transaction.Record
-}
-
-// ExpireTransactions is transaction.Table.Expire.
-type ExpireTransactions struct{ Records []transaction.Stamped }
-
-// StorePositions stores the positions that a commit has in one topic, unless it has done so before.
-// No limit refuses them. Result.Groups has the outcome of each: a group that was reset or is of the
-// other kind is skipped.
-type StorePositions struct {
-	Commit    transaction.Commit
-	Time      storage.Time
-	Owner     Owner
-	Positions []transaction.Position // at least one
-}
-
-func (*PutTransaction) isCommand()     {}
-func (*ExpireTransactions) isCommand() {}
-func (*StorePositions) isCommand()     {}
-
 // IsStaging reports whether t is the internal topic in which transactions stage their batches.
 func (t *Topic) IsStaging() bool { return t.Name == transaction.StagingTopic }
 
@@ -67,7 +44,28 @@ func (s *state) findStaging() *Topic {
 // Transactions returns the table of transactional IDs, which is empty in all shards but one.
 func (v *View) Transactions() *transaction.Table { return v.st.transactions }
 
-func (s *state) putTransaction(c *PutTransaction) Result {
+// PutTransaction is transaction.Table.Put.
+type PutTransaction struct {
+	Expect uint64
+	Record transaction.Record
+}
+
+func (*PutTransaction) requiredLevel() storage.Level { return storage.LevelTransactions }
+
+func (*PutTransaction) routingName() (string, bool) { return transaction.StagingTopic, true }
+
+func (c *PutTransaction) encodeTo(p *intrav1.MetadataCommand) {
+	p.Body = &intrav1.MetadataCommand_PutTransaction{PutTransaction: &intrav1.PutTransaction{
+		Expect: c.Expect,
+		Record: c.Record.ToProto(),
+	}}
+}
+
+func (d *decoder) decodePutTransaction(p *intrav1.PutTransaction, st *state) *PutTransaction {
+	return &PutTransaction{Expect: p.GetExpect(), Record: d.decodeTransaction(p.GetRecord(), st)}
+}
+
+func (c *PutTransaction) apply(s *state) Result {
 	t := s.findStaging()
 	if t == nil {
 		return reject(OutcomeNotFound, "the staging topic does not exist")
@@ -90,7 +88,30 @@ func (s *state) putTransaction(c *PutTransaction) Result {
 	return Result{Outcome: OutcomeOK, Already: already, Unwatched: true}
 }
 
-func (s *state) expireTransactions(c *ExpireTransactions) Result {
+// ExpireTransactions is transaction.Table.Expire.
+type ExpireTransactions struct{ Records []transaction.Stamped }
+
+func (*ExpireTransactions) requiredLevel() storage.Level { return storage.LevelTransactions }
+
+func (*ExpireTransactions) routingName() (string, bool) { return transaction.StagingTopic, true }
+
+func (c *ExpireTransactions) encodeTo(p *intrav1.MetadataCommand) {
+	body := &intrav1.ExpireTransactions{}
+	for _, r := range c.Records {
+		body.Records = append(body.Records, &intrav1.TransactionStamp{Id: r.ID, Stamp: r.Stamp})
+	}
+	p.Body = &intrav1.MetadataCommand_ExpireTransactions{ExpireTransactions: body}
+}
+
+func (d *decoder) decodeExpireTransactions(p *intrav1.ExpireTransactions) *ExpireTransactions {
+	c := &ExpireTransactions{}
+	for _, r := range p.GetRecords() {
+		c.Records = append(c.Records, transaction.Stamped{ID: r.GetId(), Stamp: r.GetStamp()})
+	}
+	return c
+}
+
+func (c *ExpireTransactions) apply(s *state) Result {
 	if s.transactions != nil {
 		s.transactions = s.transactions.Expire(c.Records)
 	}
@@ -103,7 +124,41 @@ type marksEntry struct {
 	marks transaction.Marks
 }
 
-func (s *state) storePositions(c *StorePositions) Result {
+// StorePositions stores the positions that a commit has in one topic, unless it has done so before.
+// No limit refuses them. Result.Groups has the outcome of each: a group that was reset or is of the
+// other kind is skipped.
+type StorePositions struct {
+	Commit    transaction.Commit
+	Time      storage.Time
+	Owner     Owner
+	Positions []transaction.Position // at least one
+}
+
+func (*StorePositions) requiredLevel() storage.Level { return storage.LevelTransactions }
+
+func (c *StorePositions) routingName() (string, bool) { return c.Positions[0].Name, true }
+
+func (c *StorePositions) encodeTo(p *intrav1.MetadataCommand) {
+	p.Body = &intrav1.MetadataCommand_StorePositions{StorePositions: &intrav1.StorePositions{
+		Commit:    c.Commit.ToProto(),
+		Time:      int64(c.Time),
+		Owner:     uint64(c.Owner),
+		Positions: transaction.PositionsToProto(c.Positions),
+	}}
+}
+
+func (d *decoder) decodeStorePositions(p *intrav1.StorePositions) *StorePositions {
+	positions, ok := transaction.PositionsFromProto(p.GetPositions())
+	d.bad = d.bad || !ok || len(positions) == 0
+	return &StorePositions{
+		Commit:    transaction.CommitFromProto(p.GetCommit()),
+		Time:      storage.Time(p.GetTime()),
+		Owner:     Owner(p.GetOwner()),
+		Positions: positions,
+	}
+}
+
+func (c *StorePositions) apply(s *state) Result {
 	t, refused := s.findActiveTopic(c.Positions[0].Name, c.Positions[0].Topic)
 	if t == nil {
 		return refused
@@ -146,52 +201,6 @@ func (s *state) storePosition(t *Topic, c *StorePositions, p *transaction.Positi
 	}
 	s.storeGroup(next)
 	return GroupResult{Outcome: OutcomeOK, Changed: id}
-}
-
-// transactionsToProto reports whether cmd is a command of this file.
-func transactionsToProto(cmd Command, p *intrav1.MetadataCommand) bool {
-	switch c := cmd.(type) {
-	case *PutTransaction:
-		p.Body = &intrav1.MetadataCommand_PutTransaction{
-			PutTransaction: &intrav1.PutTransaction{Expect: c.Expect, Record: c.Record.ToProto()},
-		}
-	case *ExpireTransactions:
-		body := &intrav1.ExpireTransactions{}
-		for _, r := range c.Records {
-			body.Records = append(body.Records, &intrav1.TransactionStamp{Id: r.ID, Stamp: r.Stamp})
-		}
-		p.Body = &intrav1.MetadataCommand_ExpireTransactions{ExpireTransactions: body}
-	case *StorePositions:
-		p.Body = &intrav1.MetadataCommand_StorePositions{StorePositions: &intrav1.StorePositions{
-			Commit: c.Commit.ToProto(), Time: int64(c.Time), Owner: uint64(c.Owner),
-			Positions: transaction.PositionsToProto(c.Positions),
-		}}
-	default:
-		return false
-	}
-	return true
-}
-
-// decodeTransactions returns nil for other commands.
-func (d *decoder) decodeTransactions(p *intrav1.MetadataCommand, st *state) Command {
-	switch b := p.Body.(type) {
-	case *intrav1.MetadataCommand_PutTransaction:
-		return &PutTransaction{b.PutTransaction.GetExpect(), d.decodeTransaction(b.PutTransaction.GetRecord(), st)}
-	case *intrav1.MetadataCommand_ExpireTransactions:
-		c := &ExpireTransactions{}
-		for _, r := range b.ExpireTransactions.GetRecords() {
-			c.Records = append(c.Records, transaction.Stamped{ID: r.GetId(), Stamp: r.GetStamp()})
-		}
-		return c
-	case *intrav1.MetadataCommand_StorePositions:
-		in := b.StorePositions
-		positions, ok := transaction.PositionsFromProto(in.GetPositions())
-		d.bad = d.bad || !ok || len(positions) == 0
-		return &StorePositions{
-			transaction.CommitFromProto(in.GetCommit()), storage.Time(in.GetTime()), Owner(in.GetOwner()), positions,
-		}
-	}
-	return nil
 }
 
 func (d *decoder) decodeTransaction(p *intrav1.TransactionRecord, st *state) transaction.Record {

@@ -1,6 +1,9 @@
 package metadata
 
-import "github.com/malachilog/malachi/storage"
+import (
+	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/storage"
+)
 
 // TrimRange hides the records of a range before an offset, and frees no storage. It is idempotent.
 //
@@ -12,24 +15,26 @@ type TrimRange struct {
 	Before    storage.Offset
 }
 
-func (*TrimRange) isCommand() {}
+func (*TrimRange) requiredLevel() storage.Level { return storage.LevelExactTrims }
+
+func (c *TrimRange) routingName() (string, bool) { return c.TopicName, true }
 
 // Of implements TierCommand.
 func (c *TrimRange) Of() (string, storage.RangeID) { return c.TopicName, c.Range }
 
-// FirstVisible returns the offset at which the range begins for readers. Code that manages stored
-// bytes uses Start instead: hidden records must still be repaired, uploaded and erased.
-func (r *Range) FirstVisible() storage.Offset {
-	first := max(r.Start, r.Trimmed)
-	if r.Open == nil { // a restore can lack the segment in which the trim ended
-		return min(first, r.SealedEnd.Next())
-	}
-	return first
+func (c *TrimRange) encodeTo(p *intrav1.MetadataCommand) {
+	p.Body = &intrav1.MetadataCommand_TrimRange{TrimRange: &intrav1.TrimRange{
+		TopicName: c.TopicName,
+		Range:     rangeKey(c.Range),
+		Before:    uint64(c.Before),
+	}}
 }
 
-func (r *Range) hidesRecords() bool { return r.Trimmed > 0 }
+func (d *decoder) decodeTrimRange(p *intrav1.TrimRange) *TrimRange {
+	return &TrimRange{TopicName: p.TopicName, Range: d.rangeID(p.Range), Before: storage.Offset(p.Before)}
+}
 
-func (s *state) trimRange(c *TrimRange) Result {
+func (c *TrimRange) apply(s *state) Result {
 	t, r, res := s.findLiveRange(c.TopicName, c.Range.Topic, c.Range)
 	switch {
 	case t == nil:
@@ -47,3 +52,15 @@ func (s *state) trimRange(c *TrimRange) Result {
 	s.put(t)
 	return topicResult(t, false)
 }
+
+// FirstVisible returns the offset at which the range begins for readers. Code that manages stored
+// bytes uses Start instead: hidden records must still be repaired, uploaded and erased.
+func (r *Range) FirstVisible() storage.Offset {
+	first := max(r.Start, r.Trimmed)
+	if r.Open == nil { // a restore can lack the segment in which the trim ended
+		return min(first, r.SealedEnd.Next())
+	}
+	return first
+}
+
+func (r *Range) hidesRecords() bool { return r.Trimmed > 0 }
