@@ -3,6 +3,7 @@ package root
 import (
 	"errors"
 
+	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/storage"
 )
@@ -11,9 +12,19 @@ import (
 // duplicate returns OutcomeConflict, after which the caller compares the state with its goal.
 type ChangeAccess struct{ access.Change }
 
-func (*ChangeAccess) isCommand() {}
+func (c *ChangeAccess) requiredLevel() storage.Level { return c.Level() }
 
-func (s *State) changeAccess(c *ChangeAccess) (*State, Result) {
+func (c *ChangeAccess) encodeTo(p *intrav1.RootCommand) {
+	p.Body = &intrav1.RootCommand_ChangeAccess{ChangeAccess: c.Record()}
+}
+
+func (d *decoder) decodeChangeAccess(p *intrav1.ChangeAccess) *ChangeAccess {
+	change, err := access.ChangeOf(p)
+	d.bad = d.bad || err != nil
+	return &ChangeAccess{change}
+}
+
+func (c *ChangeAccess) apply(s *State) (*State, Result) {
 	changed, err := s.Access.Apply(c.Change)
 	switch {
 	case errors.Is(err, storage.ErrConflict):

@@ -7,6 +7,8 @@ import (
 	"slices"
 	"unicode/utf8"
 
+	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -17,7 +19,43 @@ func removedResult(id storage.BrokerID) Result {
 	}
 }
 
-func (s *State) admitBroker(c *AdmitBroker) (*State, Result) {
+// AdmitBroker adds a broker so that its Raft replicas can join. It is a no-op for a known broker,
+// returns OutcomeRemoved for a removed one, and conflicts if the broker does not support the
+// cluster's feature level.
+type AdmitBroker struct {
+	ID              storage.BrokerID
+	Nonce           metadata.Nonce
+	Addresses       map[string]string
+	Attributes      map[string]string
+	AdvertisedLevel storage.Level
+	Time            storage.Time
+}
+
+func (*AdmitBroker) requiredLevel() storage.Level { return storage.FirstLevel }
+
+func (c *AdmitBroker) encodeTo(p *intrav1.RootCommand) {
+	p.Body = &intrav1.RootCommand_AdmitBroker{AdmitBroker: &intrav1.AdmitBroker{
+		Id:              uint64(c.ID),
+		Nonce:           c.Nonce[:],
+		Addresses:       addressesToProto(c.Addresses),
+		Attributes:      attributesToProto(c.Attributes),
+		AdvertisedLevel: uint32(c.AdvertisedLevel),
+		Time:            int64(c.Time),
+	}}
+}
+
+func (d *decoder) decodeAdmitBroker(p *intrav1.AdmitBroker) *AdmitBroker {
+	return &AdmitBroker{
+		ID:              storage.BrokerID(p.Id),
+		Nonce:           metadata.Nonce(d.id(p.Nonce)),
+		Addresses:       d.addresses(p.Addresses),
+		Attributes:      d.attributes(p.Attributes),
+		AdvertisedLevel: storage.Level(p.AdvertisedLevel),
+		Time:            storage.Time(p.Time),
+	}
+}
+
+func (c *AdmitBroker) apply(s *State) (*State, Result) {
 	if c.ID == 0 || c.Nonce.IsZero() || c.AdvertisedLevel < 1 {
 		return s, Result{Outcome: OutcomeInvalid, Detail: "malformed admission"}
 	}
@@ -40,7 +78,37 @@ func (s *State) admitBroker(c *AdmitBroker) (*State, Result) {
 		AdvertisedLevel: c.AdvertisedLevel, AdmitTime: c.Time, admitNonce: c.Nonce}), Result{Outcome: OutcomeOK}
 }
 
-func (s *State) setBrokerState(c *SetBrokerState) (*State, Result) {
+// SetBrokerState changes a broker's state if its state version is ExpectVersion. A retry with the
+// same nonce succeeds until the next change. A broker must become active between draining and
+// decommissioning, except as storage.LevelDirectDecommission allows.
+type SetBrokerState struct {
+	ID            storage.BrokerID
+	ExpectVersion uint64
+	To            BrokerState
+	Nonce         metadata.Nonce
+}
+
+func (*SetBrokerState) requiredLevel() storage.Level { return storage.FirstLevel }
+
+func (c *SetBrokerState) encodeTo(p *intrav1.RootCommand) {
+	p.Body = &intrav1.RootCommand_SetBrokerState{SetBrokerState: &intrav1.SetBrokerState{
+		Id:            uint64(c.ID),
+		ExpectVersion: c.ExpectVersion,
+		To:            intrav1.BrokerState(c.To),
+		Nonce:         c.Nonce[:],
+	}}
+}
+
+func (d *decoder) decodeSetBrokerState(p *intrav1.SetBrokerState) *SetBrokerState {
+	return &SetBrokerState{
+		ID:            storage.BrokerID(p.Id),
+		ExpectVersion: p.ExpectVersion,
+		To:            d.brokerState(p.To),
+		Nonce:         metadata.Nonce(d.id(p.Nonce)),
+	}
+}
+
+func (c *SetBrokerState) apply(s *State) (*State, Result) {
 	if c.Nonce.IsZero() || c.To > BrokerDecommissioning {
 		return s, Result{Outcome: OutcomeInvalid, Detail: "malformed change of a broker's state"}
 	}
@@ -74,7 +142,21 @@ func (s *State) setBrokerState(c *SetBrokerState) (*State, Result) {
 	return s.withBroker(b), Result{Outcome: OutcomeOK}
 }
 
-func (s *State) removeBroker(c *RemoveBroker) (*State, Result) {
+// RemoveBroker permanently removes a decommissioning broker, unless it is the last one or a vnode
+// split is in progress.
+type RemoveBroker struct{ ID storage.BrokerID }
+
+func (*RemoveBroker) requiredLevel() storage.Level { return storage.FirstLevel }
+
+func (c *RemoveBroker) encodeTo(p *intrav1.RootCommand) {
+	p.Body = &intrav1.RootCommand_RemoveBroker{RemoveBroker: &intrav1.RemoveBroker{Id: uint64(c.ID)}}
+}
+
+func (d *decoder) decodeRemoveBroker(p *intrav1.RemoveBroker) *RemoveBroker {
+	return &RemoveBroker{ID: storage.BrokerID(p.Id)}
+}
+
+func (c *RemoveBroker) apply(s *State) (*State, Result) {
 	b, known := s.Broker(c.ID)
 	switch {
 	case s.WasRemoved(c.ID):
@@ -113,7 +195,21 @@ func insertSorted(list []storage.BrokerID, id storage.BrokerID) []storage.Broker
 	return slices.Insert(slices.Clone(list), at, id)
 }
 
-func (s *State) declareLost(c *GiveUpBrokers) (*State, Result) {
+// GiveUpBrokers permanently removes brokers that an operator declared lost, even if they still hold
+// replicas. At least one broker must remain. It is idempotent.
+type GiveUpBrokers struct{ IDs []storage.BrokerID }
+
+func (*GiveUpBrokers) requiredLevel() storage.Level { return storage.LevelLostBrokers }
+
+func (c *GiveUpBrokers) encodeTo(p *intrav1.RootCommand) {
+	p.Body = &intrav1.RootCommand_GiveUpBrokers{GiveUpBrokers: &intrav1.GiveUpBrokers{Ids: idsToProto(c.IDs)}}
+}
+
+func (d *decoder) decodeGiveUpBrokers(p *intrav1.GiveUpBrokers) *GiveUpBrokers {
+	return &GiveUpBrokers{IDs: d.ids(p.Ids)}
+}
+
+func (c *GiveUpBrokers) apply(s *State) (*State, Result) {
 	next := s
 	for _, id := range c.IDs {
 		switch _, known := s.Broker(id); {
@@ -132,7 +228,29 @@ func (s *State) declareLost(c *GiveUpBrokers) (*State, Result) {
 	return next, Result{Outcome: OutcomeOK, Already: next == s}
 }
 
-func (s *State) brokerReady(c *BrokerReady) (*State, Result) {
+// BrokerReady records that all of a broker's Raft replicas have caught up. It has no effect for a
+// stale boot or generation.
+type BrokerReady struct {
+	ID         storage.BrokerID
+	Boot       storage.Boot
+	Generation uint32
+}
+
+func (*BrokerReady) requiredLevel() storage.Level { return storage.FirstLevel }
+
+func (c *BrokerReady) encodeTo(p *intrav1.RootCommand) {
+	p.Body = &intrav1.RootCommand_BrokerReady{BrokerReady: &intrav1.BrokerReady{
+		Id:         uint64(c.ID),
+		Boot:       uint64(c.Boot),
+		Generation: c.Generation,
+	}}
+}
+
+func (d *decoder) decodeBrokerReady(p *intrav1.BrokerReady) *BrokerReady {
+	return &BrokerReady{ID: storage.BrokerID(p.Id), Boot: storage.Boot(p.Boot), Generation: p.Generation}
+}
+
+func (c *BrokerReady) apply(s *State) (*State, Result) {
 	b, known := s.Broker(c.ID)
 	switch {
 	case s.WasRemoved(c.ID):
@@ -153,7 +271,36 @@ func (s *State) brokerReady(c *BrokerReady) (*State, Result) {
 	return s.withBroker(b), Result{Outcome: OutcomeOK}
 }
 
-func (s *State) retireReplicas(c *RetireReplicas) (*State, Result) {
+// RetireReplicas starts a new generation of Raft replicas for a broker at ExpectGeneration after a
+// long outage. Its old replicas are removed from their groups, and it rejoins when it returns.
+type RetireReplicas struct {
+	ID               storage.BrokerID
+	ExpectGeneration uint32
+	// To, if not 0, is the new generation instead of the next one. It needs
+	// storage.LevelSkippedGenerations.
+	To uint32
+}
+
+func (c *RetireReplicas) requiredLevel() storage.Level {
+	if c.To != 0 {
+		return storage.LevelSkippedGenerations
+	}
+	return storage.FirstLevel
+}
+
+func (c *RetireReplicas) encodeTo(p *intrav1.RootCommand) {
+	p.Body = &intrav1.RootCommand_RetireReplicas{RetireReplicas: &intrav1.RetireReplicas{
+		Id:               uint64(c.ID),
+		ExpectGeneration: c.ExpectGeneration,
+		To:               c.To,
+	}}
+}
+
+func (d *decoder) decodeRetireReplicas(p *intrav1.RetireReplicas) *RetireReplicas {
+	return &RetireReplicas{ID: storage.BrokerID(p.Id), ExpectGeneration: p.ExpectGeneration, To: p.To}
+}
+
+func (c *RetireReplicas) apply(s *State) (*State, Result) {
 	next := cmp.Or(c.To, c.ExpectGeneration+1)
 	b, known := s.Broker(c.ID)
 	switch {
@@ -178,8 +325,49 @@ func (s *State) retireReplicas(c *RetireReplicas) (*State, Result) {
 	return s.withBroker(b), Result{Outcome: OutcomeOK}
 }
 
-// registerBroker records a broker's start. It rejects removed, cloned and rolled-back brokers.
-func (s *State) registerBroker(c *RegisterBroker) (*State, Result) {
+// RegisterBroker records a broker start. It returns OutcomeCloneOrRollback unless the boot number
+// has increased and the journal reaches the recorded group. A retry with the same nonce succeeds.
+type RegisterBroker struct {
+	ID              storage.BrokerID
+	Boot            storage.Boot
+	JournalGroup    uint64
+	Nonce           metadata.Nonce
+	Addresses       map[string]string
+	Attributes      map[string]string
+	AdvertisedLevel storage.Level
+	Time            storage.Time
+}
+
+func (*RegisterBroker) requiredLevel() storage.Level { return storage.FirstLevel }
+
+func (c *RegisterBroker) encodeTo(p *intrav1.RootCommand) {
+	p.Body = &intrav1.RootCommand_RegisterBroker{RegisterBroker: &intrav1.RegisterBroker{
+		Id:              uint64(c.ID),
+		Boot:            uint64(c.Boot),
+		JournalGroup:    c.JournalGroup,
+		Nonce:           c.Nonce[:],
+		Addresses:       addressesToProto(c.Addresses),
+		Attributes:      attributesToProto(c.Attributes),
+		AdvertisedLevel: uint32(c.AdvertisedLevel),
+		Time:            int64(c.Time),
+	}}
+}
+
+func (d *decoder) decodeRegisterBroker(p *intrav1.RegisterBroker) *RegisterBroker {
+	return &RegisterBroker{
+		ID:              storage.BrokerID(p.Id),
+		Boot:            storage.Boot(p.Boot),
+		JournalGroup:    p.JournalGroup,
+		Nonce:           metadata.Nonce(d.id(p.Nonce)),
+		Addresses:       d.addresses(p.Addresses),
+		Attributes:      d.attributes(p.Attributes),
+		AdvertisedLevel: storage.Level(p.AdvertisedLevel),
+		Time:            storage.Time(p.Time),
+	}
+}
+
+// apply rejects removed, cloned and rolled-back brokers.
+func (c *RegisterBroker) apply(s *State) (*State, Result) {
 	if c.ID == 0 || c.Boot == 0 || c.Nonce.IsZero() || c.AdvertisedLevel < 1 {
 		return s, Result{Outcome: OutcomeInvalid, Detail: "malformed registration"}
 	}
@@ -212,7 +400,29 @@ func (s *State) registerBroker(c *RegisterBroker) (*State, Result) {
 	return s.withBroker(b), Result{Outcome: OutcomeOK}
 }
 
-func (s *State) refreshBroker(c *RefreshBroker) (*State, Result) {
+// RefreshBroker advances the journal group of a running broker. It returns OutcomeStaleBoot if
+// another process has registered with the same identity.
+type RefreshBroker struct {
+	ID           storage.BrokerID
+	Boot         storage.Boot
+	JournalGroup uint64
+}
+
+func (*RefreshBroker) requiredLevel() storage.Level { return storage.FirstLevel }
+
+func (c *RefreshBroker) encodeTo(p *intrav1.RootCommand) {
+	p.Body = &intrav1.RootCommand_RefreshBroker{RefreshBroker: &intrav1.RefreshBroker{
+		Id:           uint64(c.ID),
+		Boot:         uint64(c.Boot),
+		JournalGroup: c.JournalGroup,
+	}}
+}
+
+func (d *decoder) decodeRefreshBroker(p *intrav1.RefreshBroker) *RefreshBroker {
+	return &RefreshBroker{ID: storage.BrokerID(p.Id), Boot: storage.Boot(p.Boot), JournalGroup: p.JournalGroup}
+}
+
+func (c *RefreshBroker) apply(s *State) (*State, Result) {
 	b, known := s.Broker(c.ID)
 	switch {
 	case s.WasRemoved(c.ID):

@@ -4,10 +4,68 @@ import (
 	"slices"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering"
 )
 
-func (s *State) claimBucket(c *ClaimBucket) (*State, Result) {
+// PauseTiering pauses or resumes uploads, eviction and retention if TieringVersion is
+// ExpectVersion. It is idempotent.
+type PauseTiering struct {
+	ExpectVersion uint64
+	Paused        bool
+}
+
+func (*PauseTiering) requiredLevel() storage.Level { return storage.FirstLevel }
+
+func (c *PauseTiering) encodeTo(p *intrav1.RootCommand) {
+	p.Body = &intrav1.RootCommand_PauseTiering{PauseTiering: &intrav1.PauseTiering{
+		ExpectVersion: c.ExpectVersion,
+		Paused:        c.Paused,
+	}}
+}
+
+func (d *decoder) decodePauseTiering(p *intrav1.PauseTiering) *PauseTiering {
+	return &PauseTiering{ExpectVersion: p.ExpectVersion, Paused: p.Paused}
+}
+
+func (c *PauseTiering) apply(s *State) (*State, Result) {
+	switch {
+	case c.ExpectVersion > s.TieringVersion:
+		return s, Result{Outcome: OutcomeInvalid, Detail: "that version does not exist yet"}
+	case s.TieringPaused == c.Paused:
+		return s, Result{Outcome: OutcomeOK, Already: true}
+	case s.TieringVersion != c.ExpectVersion:
+		return s, Result{Outcome: OutcomeConflict, Detail: "it was modified concurrently"}
+	}
+	next := *s
+	next.TieringPaused, next.TieringVersion = c.Paused, s.TieringVersion+1
+	return &next, Result{Outcome: OutcomeOK}
+}
+
+// ClaimBucket replaces a bucket's claim if the current one is Last. With SameAs, it instead makes
+// an unclaimed URL an alias that shares another's claim. It is idempotent.
+type ClaimBucket struct {
+	URL        string
+	Last, Next tiering.Claim
+	SameAs     string
+}
+
+func (*ClaimBucket) requiredLevel() storage.Level { return storage.FirstLevel }
+
+func (c *ClaimBucket) encodeTo(p *intrav1.RootCommand) {
+	p.Body = &intrav1.RootCommand_ClaimBucket{ClaimBucket: &intrav1.ClaimBucket{
+		Url:    c.URL,
+		Last:   claimToProto(c.Last),
+		Next:   claimToProto(c.Next),
+		SameAs: c.SameAs,
+	}}
+}
+
+func (d *decoder) decodeClaimBucket(p *intrav1.ClaimBucket) *ClaimBucket {
+	return &ClaimBucket{URL: p.Url, Last: d.decodeClaim(p.Last), Next: d.decodeClaim(p.Next), SameAs: p.SameAs}
+}
+
+func (c *ClaimBucket) apply(s *State) (*State, Result) {
 	if c.SameAs != "" {
 		return s.sameBucket(c)
 	}

@@ -125,12 +125,12 @@ func TestDrainingBrokerIsDecommissionedInOneStep(t *testing.T) {
 		s := *m.State()
 		s.Level = level
 		leave := &SetBrokerState{ID: broker, ExpectVersion: 1, To: BrokerDecommissioning, Nonce: nonce(2)}
-		if _, res := s.setBrokerState(leave); res.Outcome != outcome {
+		if _, res := leave.apply(&s); res.Outcome != outcome {
 			t.Errorf("level %d: %+v", level, res)
 		}
 		drained, _ := s.Broker(broker)
 		s.Brokers = []Broker{drained}
-		if next, res := s.setBrokerState(leave); res.Outcome != OutcomeConflict || next != &s {
+		if next, res := leave.apply(&s); res.Outcome != OutcomeConflict || next != &s {
 			t.Errorf("level %d, with too few other brokers: %+v", level, res)
 		}
 	}

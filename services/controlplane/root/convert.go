@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"slices"
 	"strings"
-	"time"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -36,36 +35,6 @@ func nonceToProto(n metadata.Nonce, always bool) []byte {
 		return nil
 	}
 	return n[:]
-}
-
-func policyUpdateToProto(c *UpdatePolicy) *intrav1.UpdatePolicy {
-	p := &intrav1.UpdatePolicy{
-		Nonce: nonceToProto(c.Nonce, false), ExpectVersion: c.ExpectVersion, Name: c.Name, Create: c.Create,
-		Unset: c.Unset, Time: int64(c.Time), Confirmed: c.Confirmed,
-	}
-	for f := range c.Change.PairWith(p) {
-		switch v := f.Setting.(type) {
-		case **bool:
-			*f.Proto.(**bool) = *v
-		case **string:
-			*f.Proto.(**string) = *v
-		case **uint64:
-			*f.Proto.(**uint64) = *v
-		case **int:
-			*f.Proto.(**uint32) = optionalUint32(*v)
-		case **time.Duration:
-			*f.Proto.(**int64) = (*int64)(*v)
-		case **Acks:
-			*f.Proto.(*intrav1.PolicyAcks) = intrav1.PolicyAcks(enumToProto(*v))
-		case **Placement:
-			*f.Proto.(*intrav1.PolicyPlacement) = intrav1.PolicyPlacement(enumToProto(*v))
-		case **tiering.Limit[time.Duration]:
-			*f.Proto.(**intrav1.PolicyBound) = boundToProto(*v)
-		case **tiering.Limit[uint64]:
-			*f.Proto.(**intrav1.PolicyBound) = boundToProto(*v)
-		}
-	}
-	return p
 }
 
 // enumToProto returns 0 for an unset value.
@@ -215,7 +184,7 @@ func (d *decoder) decodePolicies(p *intrav1.RootSnapshot, st *State) *State {
 			return st
 		}
 		all = append(all, NamedPolicy{
-			Name: r.Name, Settings: d.policyUpdate(r.Settings).Change, Policy: Policy{Version: r.Version},
+			Name: r.Name, Settings: d.decodeUpdatePolicy(r.Settings).Change, Policy: Policy{Version: r.Version},
 		})
 		all[i].SetHeld(r.Held)
 	}
@@ -252,7 +221,7 @@ func (p *NamedPolicy) SetHeld(records []*intrav1.HeldChange) {
 	p.held = nil
 	for _, r := range records {
 		var d decoder
-		undo := d.policyUpdate(cmp.Or(r.Undo, &intrav1.UpdatePolicy{}))
+		undo := d.decodeUpdatePolicy(cmp.Or(r.Undo, &intrav1.UpdatePolicy{}))
 		p.held = append(p.held, heldChange{
 			max(r.Version, 1), storage.Time(r.EndTime), undo.Change, undo.Unset, r.KeepsAll || d.bad || r.Undo == nil,
 		})
@@ -269,36 +238,6 @@ func enumFromProto[T Acks | Placement](d *decoder, n int32, last T) *T {
 		return nil
 	}
 	return new(T(n))
-}
-
-func (d *decoder) policyUpdate(p *intrav1.UpdatePolicy) *UpdatePolicy {
-	c := &UpdatePolicy{
-		Nonce: d.optionalNonce(p.Nonce), ExpectVersion: p.ExpectVersion, Name: p.Name, Create: p.Create, Unset: p.Unset,
-		Time: storage.Time(p.Time), Confirmed: p.Confirmed,
-	}
-	for f := range c.Change.PairWith(p) {
-		switch v := f.Setting.(type) {
-		case **bool:
-			*v = *f.Proto.(**bool)
-		case **string:
-			*v = *f.Proto.(**string)
-		case **uint64:
-			*v = *f.Proto.(**uint64)
-		case **int:
-			*v = optionalInt(*f.Proto.(**uint32))
-		case **time.Duration:
-			*v = (*time.Duration)(*f.Proto.(**int64))
-		case **Acks:
-			*v = enumFromProto(d, int32(*f.Proto.(*intrav1.PolicyAcks)), AcksAll)
-		case **Placement:
-			*v = enumFromProto(d, int32(*f.Proto.(*intrav1.PolicyPlacement)), PlacementHard)
-		case **tiering.Limit[time.Duration]:
-			*v = boundFromProto[time.Duration](*f.Proto.(**intrav1.PolicyBound))
-		case **tiering.Limit[uint64]:
-			*v = boundFromProto[uint64](*f.Proto.(**intrav1.PolicyBound))
-		}
-	}
-	return c
 }
 
 func optionalInt(u *uint32) *int {

@@ -3,4 +3,6 @@
 //
 // Like package metadata, it is deterministic. Each Apply produces an immutable State that can be
 // read without locks.
+//
+// Each command is declared with its methods in the file of its subject: see Command.
 package root

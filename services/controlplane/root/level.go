@@ -4,46 +4,68 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/malachilog/malachi/services/access"
+	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/storage"
 )
 
 // LevelOf returns the feature level that a command requires, which is stored in its log entry.
 // Fields, values and settings added later require their own level, because an older version would
 // ignore or reject them.
-func LevelOf(cmd Command) storage.Level {
-	switch c := cmd.(type) {
-	case *UpdatePolicy:
-		level := storage.FirstLevel
-		if c.Time != 0 || c.Confirmed {
-			level = storage.LevelHolds
-		}
-		for _, f := range settings {
-			if f.has(&c.Change) || slices.Contains(c.Unset, f.name) {
-				level = max(level, f.since)
-			}
-		}
-		return level
-	case splitCommand:
-		return storage.LevelShardSplits
-	case *RetireReplicas:
-		if c.To != 0 {
-			return storage.LevelSkippedGenerations
-		}
-		return storage.FirstLevel
-	case *GiveUpBrokers:
-		return storage.LevelLostBrokers
-	case *ChangeAccess:
-		return c.Level()
-	case *Found:
-		if c.AccessSecret != (access.Secret{}) {
-			return storage.LevelAccessControl
-		}
-		return storage.FirstLevel
-	case *ConfirmVnode, *RegisterBroker, *RefreshBroker, *SetLevel, *AdmitBroker, *SetBrokerState,
-		*RemoveBroker, *BrokerReady,
-		*DeletePolicy, *PauseTiering, *ClaimBucket, *MoveBucket:
-		return storage.FirstLevel
+func LevelOf(cmd Command) storage.Level { return cmd.requiredLevel() }
+
+// SetLevel raises the cluster's level, if it is Expect and every registered broker has advertised
+// To.
+type SetLevel struct{ Expect, To storage.Level }
+
+func (*SetLevel) requiredLevel() storage.Level { return storage.FirstLevel }
+
+func (c *SetLevel) levelAfter(s *State) storage.Level {
+	if !s.raisesLevel(c) {
+		return 0
 	}
-	panic(fmt.Sprintf("root: no level of %T", cmd))
+	return c.To
+}
+
+func (c *SetLevel) encodeTo(p *intrav1.RootCommand) {
+	p.Body = &intrav1.RootCommand_SetLevel{SetLevel: &intrav1.SetLevel{Expect: uint32(c.Expect), To: uint32(c.To)}}
+}
+
+func (d *decoder) decodeSetLevel(p *intrav1.SetLevel) *SetLevel {
+	return &SetLevel{Expect: storage.Level(p.Expect), To: storage.Level(p.To)}
+}
+
+func (c *SetLevel) apply(s *State) (*State, Result) {
+	switch {
+	case s.Level == c.To:
+		return s, Result{Outcome: OutcomeOK, Already: true}
+	case s.Level != c.Expect:
+		return s, Result{Outcome: OutcomeConflict, Detail: fmt.Sprintf("the cluster is at level %d", s.Level)}
+	case c.To < c.Expect:
+		return s, Result{Outcome: OutcomeInvalid, Detail: "the feature level cannot be lowered"}
+	case !s.raisesLevel(c):
+		return s, Result{
+			Outcome: OutcomeConflict, Detail: fmt.Sprintf("not every registered broker has advertised level %d", c.To),
+		}
+	}
+	raised := *s
+	raised.Level = c.To
+	// The version names the cluster's manifest, which has the level.
+	next := raised.withPolicies(slices.Clone(s.Policies), s.PolicyVersion+1)
+	if o, detail := s.validateChangedPolicies(next, ""); o != OutcomeOK {
+		return s, Result{Outcome: OutcomeConflict, Detail: fmt.Sprintf("at level %d %s", c.To, detail)}
+	}
+	return next, Result{Outcome: OutcomeOK}
+}
+
+// raisesLevel reports whether c would raise the level of the cluster.
+func (s *State) raisesLevel(c *SetLevel) bool {
+	if !s.Bootstrapped() || s.Level != c.Expect || c.To <= c.Expect {
+		return false
+	}
+	for _, b := range s.Brokers {
+		if b.AdvertisedLevel < c.To {
+			return false
+		}
+	}
+	return true
 }

@@ -503,7 +503,7 @@ func TestGenerationIsSkippedOnlyUpwardsAndWithinItsLimit(t *testing.T) {
 		1: OutcomeInvalid, MaxSkippedGeneration: OutcomeOK, MaxSkippedGeneration + 1: OutcomeInvalid,
 	} {
 		cmd := &RetireReplicas{ID: broker, ExpectGeneration: MaxGeneration, To: to}
-		if _, res := s.retireReplicas(cmd); res.Outcome != outcome || LevelOf(cmd) != storage.LevelSkippedGenerations {
+		if _, res := cmd.apply(s); res.Outcome != outcome || LevelOf(cmd) != storage.LevelSkippedGenerations {
 			t.Errorf("to %d: %+v, at level %d", to, res, LevelOf(cmd))
 		}
 	}

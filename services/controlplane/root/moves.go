@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"slices"
 
+	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering"
 )
 
@@ -14,7 +16,7 @@ type Place struct {
 	Moves uint32
 }
 
-// Place resolves a bucket URL to its current location. Redirects never chain; see moveBucket.
+// Place resolves a bucket URL to its current location. Redirects never chain; see MoveBucket.
 func (s *State) Place(url string) Place {
 	i, ok := s.bucketIndex(url)
 	if ok && s.Buckets[i].MovedTo != "" {
@@ -27,9 +29,32 @@ func (s *State) Place(url string) Place {
 	return Place{url, s.Buckets[i].Moves}
 }
 
-// moveBucket redirects From, and every URL that resolves to it, to To. To may itself be redirected
-// only to the bucket being moved, which undoes a move. This rules out chains and cycles.
-func (s *State) moveBucket(c *MoveBucket) (*State, Result) {
+// MoveBucket redirects From to To. Tiering must be paused and TieringVersion must match. KeepClaim
+// keeps the claim of To instead of carrying over that of From. It is idempotent.
+type MoveBucket struct {
+	From, To      string
+	ExpectVersion uint64
+	KeepClaim     bool
+}
+
+func (*MoveBucket) requiredLevel() storage.Level { return storage.FirstLevel }
+
+func (c *MoveBucket) encodeTo(p *intrav1.RootCommand) {
+	p.Body = &intrav1.RootCommand_MoveBucket{MoveBucket: &intrav1.MoveBucket{
+		From:          c.From,
+		To:            c.To,
+		ExpectVersion: c.ExpectVersion,
+		KeepClaim:     c.KeepClaim,
+	}}
+}
+
+func (d *decoder) decodeMoveBucket(p *intrav1.MoveBucket) *MoveBucket {
+	return &MoveBucket{From: p.From, To: p.To, ExpectVersion: p.ExpectVersion, KeepClaim: p.KeepClaim}
+}
+
+// apply redirects From, and every URL that resolves to it, to To. To may itself be redirected only
+// to the bucket being moved, which undoes a move. This rules out chains and cycles.
+func (c *MoveBucket) apply(s *State) (*State, Result) {
 	from, to := s.Place(c.From).URL, s.Place(c.To).URL
 	switch {
 	case c.From == "" || c.To == "" || len(c.From) > s.rules().maxURL || len(c.To) > s.rules().maxMoveURL ||

@@ -6,8 +6,10 @@ import (
 	"strings"
 	"time"
 
+	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/tiering"
 	"github.com/malachilog/malachi/tiering/override"
 )
 
@@ -297,10 +299,99 @@ func (s *State) withPolicyChange(all []NamedPolicy, n metadata.Nonce) *State {
 	return next
 }
 
-// DryRun returns the state and result that a command would produce, without applying it.
-func (s *State) DryRun(c Command) (*State, Result) { return s.apply(c) }
+// UpdatePolicy creates or updates a policy if PolicyVersion is ExpectVersion. A retry with the same
+// nonce succeeds. It is rejected if any policy would become invalid or unsatisfiable.
+type UpdatePolicy struct {
+	Name          string // empty: "default"
+	Create        bool   // if set, the policy must not exist; otherwise it must
+	Nonce         metadata.Nonce
+	ExpectVersion uint64
+	Change        Settings
+	Unset         []string // settings that revert to their inherited values
+	// Time, if not 0, starts the hold of the change. Confirmed instead ends the holds of the
+	// settings that the update names.
+	Time      storage.Time
+	Confirmed bool
+}
 
-func (s *State) updatePolicy(c *UpdatePolicy) (*State, Result) {
+func (c *UpdatePolicy) requiredLevel() storage.Level {
+	level := storage.FirstLevel
+	if c.Time != 0 || c.Confirmed {
+		level = storage.LevelHolds
+	}
+	for _, f := range settings {
+		if f.has(&c.Change) || slices.Contains(c.Unset, f.name) {
+			level = max(level, f.since)
+		}
+	}
+	return level
+}
+
+func (c *UpdatePolicy) encodeTo(p *intrav1.RootCommand) {
+	p.Body = &intrav1.RootCommand_UpdatePolicy{UpdatePolicy: policyUpdateToProto(c)}
+}
+
+func policyUpdateToProto(c *UpdatePolicy) *intrav1.UpdatePolicy {
+	p := &intrav1.UpdatePolicy{
+		Nonce: nonceToProto(c.Nonce, false), ExpectVersion: c.ExpectVersion, Name: c.Name, Create: c.Create,
+		Unset: c.Unset, Time: int64(c.Time), Confirmed: c.Confirmed,
+	}
+	for f := range c.Change.PairWith(p) {
+		switch v := f.Setting.(type) {
+		case **bool:
+			*f.Proto.(**bool) = *v
+		case **string:
+			*f.Proto.(**string) = *v
+		case **uint64:
+			*f.Proto.(**uint64) = *v
+		case **int:
+			*f.Proto.(**uint32) = optionalUint32(*v)
+		case **time.Duration:
+			*f.Proto.(**int64) = (*int64)(*v)
+		case **Acks:
+			*f.Proto.(*intrav1.PolicyAcks) = intrav1.PolicyAcks(enumToProto(*v))
+		case **Placement:
+			*f.Proto.(*intrav1.PolicyPlacement) = intrav1.PolicyPlacement(enumToProto(*v))
+		case **tiering.Limit[time.Duration]:
+			*f.Proto.(**intrav1.PolicyBound) = boundToProto(*v)
+		case **tiering.Limit[uint64]:
+			*f.Proto.(**intrav1.PolicyBound) = boundToProto(*v)
+		}
+	}
+	return p
+}
+
+func (d *decoder) decodeUpdatePolicy(p *intrav1.UpdatePolicy) *UpdatePolicy {
+	c := &UpdatePolicy{
+		Nonce: d.optionalNonce(p.Nonce), ExpectVersion: p.ExpectVersion, Name: p.Name, Create: p.Create, Unset: p.Unset,
+		Time: storage.Time(p.Time), Confirmed: p.Confirmed,
+	}
+	for f := range c.Change.PairWith(p) {
+		switch v := f.Setting.(type) {
+		case **bool:
+			*v = *f.Proto.(**bool)
+		case **string:
+			*v = *f.Proto.(**string)
+		case **uint64:
+			*v = *f.Proto.(**uint64)
+		case **int:
+			*v = optionalInt(*f.Proto.(**uint32))
+		case **time.Duration:
+			*v = (*time.Duration)(*f.Proto.(**int64))
+		case **Acks:
+			*v = enumFromProto(d, int32(*f.Proto.(*intrav1.PolicyAcks)), AcksAll)
+		case **Placement:
+			*v = enumFromProto(d, int32(*f.Proto.(*intrav1.PolicyPlacement)), PlacementHard)
+		case **tiering.Limit[time.Duration]:
+			*v = boundFromProto[time.Duration](*f.Proto.(**intrav1.PolicyBound))
+		case **tiering.Limit[uint64]:
+			*v = boundFromProto[uint64](*f.Proto.(**intrav1.PolicyBound))
+		}
+	}
+	return c
+}
+
+func (c *UpdatePolicy) apply(s *State) (*State, Result) {
 	if r, done := s.checkPolicyChange(c.Nonce, c.ExpectVersion); done {
 		return s, r
 	}
@@ -340,7 +431,29 @@ func (s *State) updatePolicy(c *UpdatePolicy) (*State, Result) {
 	return next, Result{Outcome: OutcomeOK}
 }
 
-func (s *State) deletePolicy(c *DeletePolicy) (*State, Result) {
+// DeletePolicy deletes a policy if PolicyVersion is ExpectVersion. A retry with the same nonce
+// succeeds. It does not check whether topics use the policy.
+type DeletePolicy struct {
+	Name          string
+	Nonce         metadata.Nonce
+	ExpectVersion uint64
+}
+
+func (*DeletePolicy) requiredLevel() storage.Level { return storage.FirstLevel }
+
+func (c *DeletePolicy) encodeTo(p *intrav1.RootCommand) {
+	p.Body = &intrav1.RootCommand_DeletePolicy{DeletePolicy: &intrav1.DeletePolicy{
+		Name:          c.Name,
+		Nonce:         nonceToProto(c.Nonce, false),
+		ExpectVersion: c.ExpectVersion,
+	}}
+}
+
+func (d *decoder) decodeDeletePolicy(p *intrav1.DeletePolicy) *DeletePolicy {
+	return &DeletePolicy{Name: p.Name, Nonce: d.optionalNonce(p.Nonce), ExpectVersion: p.ExpectVersion}
+}
+
+func (c *DeletePolicy) apply(s *State) (*State, Result) {
 	if r, done := s.checkPolicyChange(c.Nonce, c.ExpectVersion); done {
 		return s, r
 	}

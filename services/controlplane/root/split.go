@@ -10,6 +10,9 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
+// StartSplit, CancelSplit and FinishSplit are the steps of a vnode split. Package split decides
+// their order. All are idempotent.
+
 // Split records the split that added a vnode. It is immutable.
 type Split struct {
 	Source   uint32
@@ -17,32 +20,6 @@ type Split struct {
 	Nonce    metadata.Nonce
 	Finished bool
 }
-
-// splitCommand is a step of a vnode split. Package split decides their order. All are idempotent.
-type splitCommand interface {
-	Command
-	applyTo(*State) (*State, Result)
-	encodeTo(*intrav1.RootCommand)
-}
-
-// StartSplit adds vnode Target for the part of Source's arc up to and including Token. Target must
-// be Ring.NextID. Only Founder may bootstrap the new Raft group.
-type StartSplit struct {
-	Source, Target uint32
-	Token          uint64
-	Founder        storage.BrokerID
-	Nonce          metadata.Nonce
-}
-
-// CancelSplit undoes StartSplit, unless ConfirmVnode was applied. The ID is never reused.
-type CancelSplit struct{ Target uint32 }
-
-// FinishSplit records that Target owns its arc and that the source has discarded it.
-type FinishSplit struct{ Target uint32 }
-
-func (*StartSplit) isCommand()  {}
-func (*CancelSplit) isCommand() {}
-func (*FinishSplit) isCommand() {}
 
 // Arc returns the vnode's part of the ring. Neither a bootstrap nor a split assigns more than one.
 func (v *Vnode) Arc() metadata.Arc { return v.Arcs[0] }
@@ -99,6 +76,33 @@ func (r Ring) WasCanceled(id uint32) bool {
 	return r.lastSplit > 0 && id <= r.lastSplit && r.Vnode(id) == nil
 }
 
+// StartSplit adds vnode Target for the part of Source's arc up to and including Token. Target must
+// be Ring.NextID. Only Founder may bootstrap the new Raft group.
+type StartSplit struct {
+	Source, Target uint32
+	Token          uint64
+	Founder        storage.BrokerID
+	Nonce          metadata.Nonce
+}
+
+func (*StartSplit) requiredLevel() storage.Level { return storage.LevelShardSplits }
+
+func (c *StartSplit) encodeTo(p *intrav1.RootCommand) {
+	p.Body = &intrav1.RootCommand_StartSplit{StartSplit: &intrav1.StartSplit{
+		Source: c.Source, Target: c.Target, Token: c.Token, Founder: uint64(c.Founder), Nonce: c.Nonce[:],
+	}}
+}
+
+func (d *decoder) decodeStartSplit(p *intrav1.StartSplit) *StartSplit {
+	return &StartSplit{
+		Source:  p.Source,
+		Target:  p.Target,
+		Token:   p.Token,
+		Founder: storage.BrokerID(p.Founder),
+		Nonce:   metadata.Nonce(d.id(p.Nonce)),
+	}
+}
+
 // Check returns the result that applying c would have.
 func (c *StartSplit) Check(s *State) Result {
 	refuse := func(o Outcome, format string, args ...any) Result {
@@ -151,7 +155,7 @@ func (s *State) withNextRing() *State {
 	return &next
 }
 
-func (c *StartSplit) applyTo(s *State) (*State, Result) {
+func (c *StartSplit) apply(s *State) (*State, Result) {
 	if res := c.Check(s); res.Outcome != OutcomeOK || res.Already {
 		return s, res
 	}
@@ -167,7 +171,20 @@ func (c *StartSplit) applyTo(s *State) (*State, Result) {
 	return next, Result{Outcome: OutcomeOK}
 }
 
-func (c *CancelSplit) applyTo(s *State) (*State, Result) {
+// CancelSplit undoes StartSplit, unless ConfirmVnode was applied. The ID is never reused.
+type CancelSplit struct{ Target uint32 }
+
+func (*CancelSplit) requiredLevel() storage.Level { return storage.LevelShardSplits }
+
+func (c *CancelSplit) encodeTo(p *intrav1.RootCommand) {
+	p.Body = &intrav1.RootCommand_CancelSplit{CancelSplit: &intrav1.CancelSplit{Target: c.Target}}
+}
+
+func (d *decoder) decodeCancelSplit(p *intrav1.CancelSplit) *CancelSplit {
+	return &CancelSplit{Target: p.Target}
+}
+
+func (c *CancelSplit) apply(s *State) (*State, Result) {
 	target := s.Ring.Vnode(c.Target)
 	switch {
 	case s.Ring.WasCanceled(c.Target):
@@ -190,7 +207,20 @@ func (c *CancelSplit) applyTo(s *State) (*State, Result) {
 	return next, Result{Outcome: OutcomeOK}
 }
 
-func (c *FinishSplit) applyTo(s *State) (*State, Result) {
+// FinishSplit records that Target owns its arc and that the source has discarded it.
+type FinishSplit struct{ Target uint32 }
+
+func (*FinishSplit) requiredLevel() storage.Level { return storage.LevelShardSplits }
+
+func (c *FinishSplit) encodeTo(p *intrav1.RootCommand) {
+	p.Body = &intrav1.RootCommand_FinishSplit{FinishSplit: &intrav1.FinishSplit{Target: c.Target}}
+}
+
+func (d *decoder) decodeFinishSplit(p *intrav1.FinishSplit) *FinishSplit {
+	return &FinishSplit{Target: p.GetTarget()}
+}
+
+func (c *FinishSplit) apply(s *State) (*State, Result) {
 	target := s.Ring.Vnode(c.Target)
 	switch {
 	case target == nil || target.Split == nil || !target.Confirmed:
@@ -203,31 +233,6 @@ func (c *FinishSplit) applyTo(s *State) (*State, Result) {
 	next := s.withNextRing()
 	next.Ring.Vnode(c.Target).Split = &finished
 	return next, Result{Outcome: OutcomeOK}
-}
-
-func (c *StartSplit) encodeTo(p *intrav1.RootCommand) {
-	p.Body = &intrav1.RootCommand_StartSplit{StartSplit: &intrav1.StartSplit{
-		Source: c.Source, Target: c.Target, Token: c.Token, Founder: uint64(c.Founder), Nonce: c.Nonce[:],
-	}}
-}
-
-func (c *CancelSplit) encodeTo(p *intrav1.RootCommand) {
-	p.Body = &intrav1.RootCommand_CancelSplit{CancelSplit: &intrav1.CancelSplit{Target: c.Target}}
-}
-
-func (c *FinishSplit) encodeTo(p *intrav1.RootCommand) {
-	p.Body = &intrav1.RootCommand_FinishSplit{FinishSplit: &intrav1.FinishSplit{Target: c.Target}}
-}
-
-func (d *decoder) decodeSplitCommand(p *intrav1.RootCommand) Command {
-	if c := p.GetStartSplit(); c != nil {
-		return &StartSplit{Source: c.Source, Target: c.Target, Token: c.Token, Founder: storage.BrokerID(c.Founder),
-			Nonce: metadata.Nonce(d.id(c.Nonce))}
-	}
-	if c := p.GetCancelSplit(); c != nil {
-		return &CancelSplit{Target: c.Target}
-	}
-	return &FinishSplit{Target: p.GetFinishSplit().GetTarget()}
 }
 
 func splitToProto(s *Split) *intrav1.SplitRecord {
