@@ -60,8 +60,8 @@ type history struct {
 	newest *watermark.Watermark
 	// chosen is the watermark of Options.CompleteTime, or nil.
 	chosen *watermark.Watermark
-	// needsLevel means that the source has reached watermark.Level. It is only exact if this
-	// cluster has not.
+	// needsLevel means that the source has reached the level of watermarks. It is only exact if
+	// this cluster has not.
 	needsLevel bool
 	// isCopy means that this cluster copies one of its own topics.
 	isCopy bool
@@ -78,13 +78,13 @@ func (s *Service) readHistory(
 		return nil, err
 	}
 	h.needsLevel = len(h.refs) > 0
-	if !h.needsLevel && s.topics.CachedState().Level < watermark.Level {
+	if !h.needsLevel && s.topics.CachedState().Level < storage.LevelWatermarks {
 		// The source may have been lost before its first watermark, or this is a copy that lags.
 		source, err := s.readPolicies(ctx, url, cluster)
 		if err != nil && !isUnusable(err) {
 			return nil, err
 		}
-		h.needsLevel = err == nil && source.state.Level >= watermark.Level
+		h.needsLevel = err == nil && source.state.Level >= storage.LevelWatermarks
 	}
 	acceptAny := func(*watermark.Watermark) bool { return true }
 	h.newest, err = h.findNewest(ctx, storage.Never, acceptAny)
