@@ -122,7 +122,7 @@ func violations(all []pkg) (out []string) {
 		"tiering/override", "tiering/keep", "tiering/topicconfig", "storage/transaction", "storage/space",
 		"storage/schema", "storage/schema/registry", "storage/timeindex", "services/broker/departure",
 		"storage/group/consumer", "storage/group/membership", "storage/mirror",
-		"storage/mirror/copier",
+		"storage/mirror/copier", "internal/fairshare",
 	}
 	impure := []string{"os", "net", "net/http", "time", "math/rand", "math/rand/v2", "crypto/rand", "sync", "context"}
 	// batch and condition pool codecs. root uses durations, and a separate test checks that it

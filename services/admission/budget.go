@@ -6,6 +6,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/malachilog/malachi/internal/fairshare"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -13,12 +14,16 @@ const (
 	// smallUsageLimit is the most that an owner can hold and still use a budget's reserve. It also
 	// is the most memory of a small page.
 	smallUsageLimit = 256 << 10
-	// An owner, and the readers of a topic, may hold fairFactor times what they leave to others.
-	// Small pages may go further, so that a replay does not delay the readers at a topic's tail.
-	// Pages that overtake are in between.
-	fairFactor       = 3
-	overtakingFactor = 7
-	smallPageFactor  = 15
+
+	// ownerQuota applies to all calls of an owner, and tokensQuota also to those with its tokens.
+	ownerQuota  = fairshare.ThreeQuarters
+	tokensQuota = fairshare.Half
+	// readersQuota limits the readers of a topic, within the room of their owner. Small pages may
+	// go further, so that a replay does not delay the readers at a topic's tail. Pages that
+	// overtake are in between.
+	readersQuota    = fairshare.ThreeQuarters
+	overtakingQuota = fairshare.SevenEighths
+	smallPageQuota  = fairshare.FifteenSixteenths
 )
 
 // Account is who holds memory.
@@ -88,20 +93,20 @@ func (b *budget) reserved() int64 {
 func (b *budget) findRoom(who Account) int64 {
 	holds := b.held[Account{Owner: who.Owner}]
 	outsideReserve := max(b.free-b.size/8, smallUsageLimit-holds)
-	room := min(findFairShare(holds, b.free, fairFactor), outsideReserve)
+	room := min(ownerQuota.Room(holds, b.free), outsideReserve)
 	if who.Tokens {
-		room = min(room, findFairShare(b.held[Account{Owner: who.Owner, Tokens: true}], b.free, 1))
+		room = min(room, tokensQuota.Room(b.held[Account{Owner: who.Owner, Tokens: true}], b.free))
 	}
 	holdsPages := b.pages[who.readers]
 	switch {
 	case holdsPages == 0:
 		return room
 	case who.isSmall:
-		return findFairShare(holdsPages, room, smallPageFactor)
+		return smallPageQuota.Room(holdsPages, room)
 	case who.overtakes:
-		return findFairShare(holdsPages, room, overtakingFactor)
+		return overtakingQuota.Room(holdsPages, room)
 	}
-	return findFairShare(holdsPages, room, fairFactor)
+	return readersQuota.Room(holdsPages, room)
 }
 
 // findCapacity returns the most that an account can hold of an unused budget.
@@ -127,11 +132,6 @@ func (b *budget) overdraw(who Account, n int64) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.add(who, n)
-}
-
-// findFairShare returns the largest n for which held+n is at most factor times available-n.
-func findFairShare(held, available, factor int64) int64 {
-	return (factor*available - held) / (factor + 1)
 }
 
 // tryAcquire reserves n bytes and reports whether it succeeded.

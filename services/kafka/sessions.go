@@ -8,6 +8,8 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/malachilog/malachi/internal/fairshare"
 )
 
 const (
@@ -16,6 +18,8 @@ const (
 	// maxSessionEntries limits the topics and partitions of all fetch sessions on a broker. One
 	// session has at most maxListed. A consumer without a session lists its partitions each time.
 	maxSessionEntries = 200_000
+	// sessionQuota limits the entries of one user's fetch sessions.
+	sessionQuota = fairshare.Half
 	// maxSessionName is the longest topic name that a session keeps. Longer ones are invalid.
 	maxSessionName = 255
 )
@@ -37,8 +41,7 @@ type slotKey struct {
 	number int32
 }
 
-// sessionBudget counts the entries of fetch sessions. A user may have half of what the others
-// leave.
+// sessionBudget counts the entries of fetch sessions, in total and for each user.
 type sessionBudget struct {
 	mu      sync.Mutex
 	total   int
@@ -50,7 +53,8 @@ func (b *sessionBudget) resize(s *fetchSession, n int) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	own, more := b.byOwner[s.owner], n-s.entries
-	if more > 0 && (n > maxListed || own+more > (maxSessionEntries-(b.total-own))/2) {
+	free := maxSessionEntries - b.total
+	if more > 0 && (n > maxListed || !sessionQuota.Allows(own+more, free-more)) {
 		return false
 	}
 	if b.byOwner == nil {

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/malachilog/malachi/internal/fairshare"
 	"github.com/malachilog/malachi/internal/sizes"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/producers"
@@ -19,8 +20,8 @@ import (
 const (
 	// MaxDelayed is the number of delayed commits at which a topic refuses new transactions.
 	MaxDelayed = 4
-	// laneShareFactor is how many times more lanes stay free than the commits of one topic take.
-	laneShareFactor = 3
+	// topicLaneQuota limits the lanes of the commits of one topic.
+	topicLaneQuota = fairshare.Quarter
 )
 
 // usableLanes is the number of commits that can be published at the same time.
@@ -98,8 +99,8 @@ func (t *Table) CheckLaneShare(r *Record) error {
 		return nil
 	}
 	free := usableLanes - t.total.lanes
-	if laneShareFactor*t.total.lanes < free {
-		return nil
+	if topicLaneQuota.AllowsOneMore(t.total.lanes, free) {
+		return nil // even a topic that held all taken lanes would be below its quota
 	}
 	held := map[use]int{}
 	for other := range t.Unfinished("") {
@@ -112,7 +113,7 @@ func (t *Table) CheckLaneShare(r *Record) error {
 		}
 	}
 	for _, u := range r.listUses() {
-		if laneShareFactor*held[u] >= free {
+		if !topicLaneQuota.AllowsOneMore(held[u], free) {
 			return fmt.Errorf("topic %s: %w", u.name, ErrNoLane)
 		}
 	}

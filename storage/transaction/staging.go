@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"slices"
 
+	"github.com/malachilog/malachi/internal/fairshare"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/partition"
@@ -20,6 +21,9 @@ const (
 	KafkaPartitions  = 256
 	NativePartitions = 64
 )
+
+// userPartitionQuota limits the KafkaPartitions that one user's producers occupy.
+const userPartitionQuota = fairshare.Half
 
 // ByKey stands for the partition of a batch whose records are routed by key when it is published.
 const ByKey int32 = -1
@@ -87,8 +91,8 @@ func (t *Table) MayBeFor(h *batch.Header, topic storage.TopicUID) bool {
 // ChoosePartition returns the staging partition for the next epoch of a Kafka producer. Sharing one
 // slows publications and counts toward the size of transactions, so it avoids the partitions that
 // other users have used within an hour, then those that are in use, then those of idle IDs,
-// and then those that are not near. A user takes no more partitions than stay unused. isNear may be
-// nil.
+// and then those that are not near. A user that has reached userPartitionQuota shares its own
+// partitions instead of taking unused ones. isNear may be nil.
 func (t *Table) ChoosePartition(r *Record, now storage.Time, random uint64, isNear func(int32) bool) int32 {
 	const inUse, spread = storage.Time(10e9), 16
 	const far, idle, busy, foreign = 1, 2, 1 << 20, 1 << 40
@@ -122,7 +126,7 @@ func (t *Table) ChoosePartition(r *Record, now storage.Time, random uint64, isNe
 			costs[n] += far
 		}
 	}
-	if r.Owner != 0 && held >= len(unused) && held > 0 {
+	if r.Owner != 0 && !userPartitionQuota.AllowsOneMore(held, len(unused)) && held > 0 {
 		for _, n := range unused {
 			costs[n] = foreign - 1
 		}

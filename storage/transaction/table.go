@@ -12,6 +12,7 @@ import (
 
 	"github.com/google/btree"
 
+	"github.com/malachilog/malachi/internal/fairshare"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/producers"
 )
@@ -20,8 +21,10 @@ import (
 const (
 	// MaxBytes limits the sizes of all records.
 	MaxBytes = 16 << 20
-	// shareFactor is how many times more bytes a user may hold than stay free.
-	shareFactor = 3
+	// userByteQuota limits the sizes of one user's records.
+	userByteQuota = fairshare.ThreeQuarters
+	// userLaneQuota limits the lanes of one user's commits.
+	userLaneQuota = fairshare.Half
 	// headroom is left by new IDs, so that the transactions of existing ones can still begin.
 	headroom = MaxBytes / 8
 )
@@ -210,17 +213,17 @@ func (t *Table) checkRoom(old, next *Record) error {
 	case more <= 0:
 	case next.Size() > LimitRecord.Max:
 		return LimitRecord.Exceeded(next.Size())
-	case free < 0 || (next.Owner != 0 && held > shareFactor*free):
+	case free < 0 || (next.Owner != 0 && !userByteQuota.Allows(held, free)):
 		return errNoRoom
 	}
 	return nil
 }
 
-// assignCommit takes the lowest free lane, so that ranges have few to remember. A user gets no more
-// lanes than stay free, so its stuck transactions cannot block those of others.
+// assignCommit takes the lowest free lane, so that ranges have few to remember. A user gets only
+// its quota of the lanes, so its stuck transactions cannot block those of others.
 func (t *Table) assignCommit(r *Record) error {
 	free := usableLanes - t.total.lanes
-	if free == 0 || (r.Owner != 0 && t.owners[r.Owner].lanes >= free) {
+	if free == 0 || (r.Owner != 0 && !userLaneQuota.AllowsOneMore(t.owners[r.Owner].lanes, free)) {
 		return ErrNoLane
 	}
 	if t.last.Generation == 0 || t.last.Number == maxNumber {

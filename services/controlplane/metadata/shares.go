@@ -1,6 +1,7 @@
 package metadata
 
 import (
+	"github.com/malachilog/malachi/internal/fairshare"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/storage/group/membership"
@@ -15,9 +16,8 @@ const (
 	KafkaOffsetBytes = 32
 )
 
-// shareFactor is how many times more a user may hold than stays free. One user can thus take three
-// quarters of what the others have left.
-const shareFactor = 3
+// userQuota applies both to the number of a user's groups, and to the bytes of its Kafka groups.
+const userQuota = fairshare.ThreeQuarters
 
 const noShare = "the user's groups have reached its share of this metadata shard: delete some"
 
@@ -87,8 +87,8 @@ func (s *state) checkRoom(old, next usage) (_ Owner, refusal string) {
 	if old.owner != next.owner {
 		old = usage{}
 	}
-	if (moreBytes > 0 && held.kafkaBytes+next.kafkaBytes-old.kafkaBytes > shareFactor*freeBytes) ||
-		(moreGroups > 0 && held.groups+moreGroups > shareFactor*freeGroups) {
+	if (moreBytes > 0 && !userQuota.Allows(held.kafkaBytes+next.kafkaBytes-old.kafkaBytes, freeBytes)) ||
+		(moreGroups > 0 && !userQuota.Allows(held.groups+moreGroups, freeGroups)) {
 		return 0, noShare // INV-O11
 	}
 	return next.owner, ""

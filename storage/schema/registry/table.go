@@ -11,6 +11,7 @@ import (
 
 	"github.com/google/btree"
 
+	"github.com/malachilog/malachi/internal/fairshare"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/schema"
 )
@@ -18,8 +19,8 @@ import (
 const (
 	// MaxBytes limits all schemas and subjects, because every broker holds them.
 	MaxBytes = 16 << 20
-	// shareFactor is how many times more bytes a user may hold than stay free.
-	shareFactor = 3
+	// userQuota limits the bytes of one user's schemas and subjects.
+	userQuota = fairshare.ThreeQuarters
 	// An ID counts forever, and a version until its permanent deletion.
 	idBytes, versionBytes = 96, 48
 )
@@ -158,7 +159,7 @@ func (t *Table) getEntry(id schema.ID) *Entry {
 // checkRoom refuses the growth from t to next, if it leaves too little for other users.
 func (t *Table) checkRoom(next *Table, owner uint64) (*Table, error) {
 	free := MaxBytes - next.bytes
-	if next.bytes > t.bytes && (free < 0 || (owner != 0 && next.owners[owner] > shareFactor*free)) {
+	if next.bytes > t.bytes && (free < 0 || (owner != 0 && !userQuota.Allows(next.owners[owner], free))) {
 		return nil, errNoRoom
 	}
 	return next, nil
