@@ -142,7 +142,7 @@ func New(deps Deps) *Service {
 		deps.Now = time.Now
 	}
 	return &Service{
-		deps: deps, lastSlots: slots.New(), loadSlots: make(chan struct{}, maxTailLoads),
+		deps: deps, lastSlots: slots.NewForScans(), loadSlots: make(chan struct{}, maxTailLoads),
 	}
 }
 

@@ -8,6 +8,7 @@ import (
 
 	"github.com/malachilog/malachi/internal/lru"
 	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/services/internal/slots"
 	"github.com/malachilog/malachi/storage/schema"
 	"github.com/malachilog/malachi/storage/schema/formats"
 	"github.com/malachilog/malachi/storage/schema/registry"
@@ -25,7 +26,7 @@ const (
 
 // compiledCache holds the recently used schemas, and the errors of those that cannot be compiled.
 type compiledCache struct {
-	running *slots
+	running *slots.Pool
 
 	mu      sync.Mutex
 	entries lru.Map[registry.Digest, *compiledEntry]
@@ -79,9 +80,9 @@ func (c *compiledCache) load(ctx context.Context, k *Known, fill filler) *compil
 	if e := c.get(k.Digest); e != nil {
 		return e
 	}
-	release := c.running.acquire(ctx)
-	if release == nil {
-		return &compiledEntry{err: errBusy}
+	release, err := acquireSlot(ctx, c.running)
+	if err != nil {
+		return &compiledEntry{err: err}
 	}
 	defer release()
 	e := c.get(k.Digest)

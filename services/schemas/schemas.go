@@ -21,6 +21,7 @@ import (
 
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/services/internal/slots"
 	"github.com/malachilog/malachi/storage/schema"
 	"github.com/malachilog/malachi/storage/schema/registry"
 )
@@ -65,15 +66,16 @@ type Service struct {
 	builtIn  *builtIn
 	registry Registry
 	compiled compiledCache
-	large    *slots // for records
-	changes  *slots
+	large    *slots.Pool // for records
+	changes  *slots.Pool
 }
 
 // New returns a service.
 func New(deps Deps) *Service {
 	s := &Service{deps: deps, builtIn: newBuiltIn(deps.Store), registry: deps.Outside}
-	s.compiled.running, s.large = newSlots(maxCompilations), newSlots(2*runtime.GOMAXPROCS(0))
-	s.changes = newSlots(2)
+	s.compiled.running = slots.New(maxCompilations, errBusy)
+	s.large = slots.New(2*runtime.GOMAXPROCS(0), errBusy)
+	s.changes = slots.New(2, errBusy)
 	if s.registry == nil {
 		s.registry = s.builtIn
 	}

@@ -16,6 +16,7 @@ import (
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/internal/fakecluster"
+	"github.com/malachilog/malachi/services/internal/slots"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/schema"
@@ -113,7 +114,7 @@ func TestCallThatHasEndedGetsNoSlot(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	for range 100 {
-		if newSlots(2).acquire(ctx) != nil {
+		if _, err := acquireSlot(ctx, slots.New(2, errBusy)); err == nil {
 			t.Fatal("it has got one")
 		}
 	}
@@ -143,14 +144,14 @@ func TestLargeRecordsWaitForASlotOfTheirUser(t *testing.T) {
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			s, _, prefix := newService(t, c.text)
-			s.large = newSlots(2)
+			s.large = slots.New(2, errBusy)
 			decode := func(ctx context.Context, payload []byte) error {
 				_, _, err := s.NewDecoder(ctx).AppendJSON(nil, append(prefix, payload...), nil, schema.ValueHeader)
 				return err
 			}
 			reader := &fakecluster.Caller{Grants: access.Grants{{Action: access.Read, Name: "t"}}}
 			busy, other := admit(t, reader, "a"), admit(t, reader, "b")
-			release := s.large.acquire(busy)
+			release, _ := acquireSlot(busy, s.large)
 			if err := errors.Join(decode(busy, []byte{0}), decode(other, c.payload)); err != nil {
 				t.Errorf("%s: a small record or another user is refused: %v", name, err)
 			}

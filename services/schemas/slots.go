@@ -2,10 +2,10 @@ package schemas
 
 import (
 	"context"
-	"crypto/sha256"
 	"fmt"
 
 	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/services/internal/slots"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/schema"
 	"github.com/malachilog/malachi/storage/schema/shape"
@@ -13,88 +13,52 @@ import (
 
 var errBusy = fmt.Errorf("the broker is busy with other schemas or large records: %w", storage.ErrOverloaded)
 
-// UserGroups is how many shares of a limited resource there are. Users rarely have the same.
-const UserGroups = 64
-
-// GroupUser returns the caller's share.
-func GroupUser(ctx context.Context) int {
-	return int(sha256.Sum256([]byte(admission.From(ctx).Owner()))[0]) % UserGroups
-}
-
-// slots bounds the work that runs at a time, and so its memory. A user gets at most half of them.
-type slots struct {
-	all    chan struct{}
-	byUser [UserGroups]chan struct{}
-}
-
-func newSlots(count int) *slots {
-	s := &slots{all: make(chan struct{}, max(count, 2))}
-	for i := range s.byUser {
-		s.byUser[i] = make(chan struct{}, cap(s.all)/2)
+// acquireSlot waits for a slot that counts against the caller's quota. It returns errBusy once ctx
+// has ended.
+func acquireSlot(ctx context.Context, pool *slots.Pool) (release func(), _ error) {
+	if ctx.Err() != nil { // the pool could still grant a free slot
+		return nil, errBusy
 	}
-	return s
-}
-
-// acquire waits for a slot of the caller. It returns nil once ctx has ended.
-func (s *slots) acquire(ctx context.Context) (release func()) {
-	if ctx.Err() != nil { // a select would choose at random
-		return nil
-	}
-	own := s.byUser[GroupUser(ctx)]
-	select {
-	case own <- struct{}{}:
-	case <-ctx.Done():
-		return nil
-	}
-	select {
-	case s.all <- struct{}{}:
-		return func() { <-s.all; <-own }
-	case <-ctx.Done():
-		<-own
-		return nil
-	}
+	return pool.Acquire(ctx, admission.From(ctx).Owner())
 }
 
 // AwaitTurn admits a change of the built-in registry. Of concurrent changes only one is applied,
 // and the others are planned again, so their work would grow with the square of their number.
 // Errors: storage.ErrOverloaded.
 func (s *Service) AwaitTurn(ctx context.Context) (release func(), _ error) {
-	if release = s.changes.acquire(ctx); release == nil {
-		return nil, errBusy
-	}
-	return release, nil
+	return acquireSlot(ctx, s.changes)
 }
 
 // gated is a schema whose large records need a slot (INV-Y6). It is for one goroutine.
 type gated struct {
 	schema.Schema
-	acquire func() (release func())
+	acquire func() (release func(), _ error)
 
-	release  func()
-	hasEnded bool // the call that waited
+	// These are the results of acquire for the current record. Both are nil if it needed no slot.
+	release func()
+	waitErr error
 }
 
 // gate makes the records of a schema count against the slots of the caller.
 func (s *Service) gate(ctx context.Context, c schema.Compiled) schema.Compiled {
-	c.Schema = &gated{Schema: c.Schema, acquire: func() func() { return s.large.acquire(ctx) }}
+	c.Schema = &gated{Schema: c.Schema, acquire: func() (func(), error) { return acquireSlot(ctx, s.large) }}
 	return c
 }
 
 // Pass implements schema.Gate.
 func (g *gated) Pass() bool {
-	g.release = g.acquire()
-	g.hasEnded = g.release == nil
-	return !g.hasEnded
+	g.release, g.waitErr = g.acquire()
+	return g.waitErr == nil
 }
 
 func (g *gated) run(input []byte, b *schema.Budget, work func() error) (err error) {
 	defer func() {
 		if g.release != nil {
 			g.release()
-		} else if g.hasEnded {
-			err = errBusy
+		} else if g.waitErr != nil {
+			err = g.waitErr
 		}
-		g.release, g.hasEnded = nil, false
+		g.release, g.waitErr = nil, nil
 	}()
 	b.Gate = g
 	if len(input) > schema.SmallBytes {

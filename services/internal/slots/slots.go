@@ -1,4 +1,5 @@
-// Package slots limits the concurrent scans of one kind on a broker, and those of each account.
+// Package slots limits how much work of one kind runs on a broker at a time, and so its memory. One
+// user gets at most half of the slots of a pool.
 package slots
 
 import (
@@ -6,43 +7,66 @@ import (
 	"fmt"
 	"hash/maphash"
 
+	"github.com/malachilog/malachi/internal/fairshare"
 	"github.com/malachilog/malachi/storage"
 )
 
-// Concurrent scans per broker, and per account. A scan holds its slot for a second or more.
+const userQuota = fairshare.Half
+
+// Pool is a fixed number of slots. It hashes users into sets, each of which has one quota, so that
+// it keeps nothing for each user. It is safe for concurrent use.
+type Pool struct {
+	all     chan struct{}
+	bySet   []chan struct{}
+	findSet func(user string) int
+	errBusy error
+}
+
+// New returns a pool of size slots, which must be at least two. Its sets of users are those of
+// fairshare.FindUserSet. errBusy is the error of Acquire.
+func New(size int, errBusy error) *Pool {
+	return newPool(size, fairshare.UserSets, fairshare.FindUserSet, errBusy)
+}
+
 const (
-	maxScans        = 16
-	maxAccountScans = 8
+	maxScans     = 16
+	scanUserSets = 256
 )
 
-// Pool limits concurrent scans so that one account cannot take all slots.
-type Pool struct {
-	all       chan struct{}
-	seed      maphash.Seed
-	byAccount [256]chan struct{} // by hash, so that nothing is kept per account
+var errTooManyScans = fmt.Errorf("too many concurrent searches: %w", storage.ErrOverloaded)
+
+// NewForScans returns a pool for scans of a topic's records, which hold their slots for a second or
+// more. It has more sets of users than New, and they differ from pool to pool. Its Acquire fails
+// with storage.ErrOverloaded.
+func NewForScans() *Pool {
+	seed := maphash.MakeSeed()
+	findSet := func(user string) int { return int(maphash.String(seed, user) % scanUserSets) }
+	return newPool(maxScans, scanUserSets, findSet, errTooManyScans)
 }
 
-// New returns a pool whose slots are all free.
-func New() *Pool {
-	s := &Pool{all: make(chan struct{}, maxScans), seed: maphash.MakeSeed()}
-	for i := range s.byAccount {
-		s.byAccount[i] = make(chan struct{}, maxAccountScans)
+func newPool(size, sets int, findSet func(user string) int, errBusy error) *Pool {
+	p := &Pool{all: make(chan struct{}, size), bySet: make([]chan struct{}, sets), findSet: findSet, errBusy: errBusy}
+	for i := range p.bySet {
+		p.bySet[i] = make(chan struct{}, userQuota.OfTotal(size))
 	}
-	return s
+	return p
 }
 
-// Acquire waits for a slot until ctx ends.
-func (s *Pool) Acquire(ctx context.Context, owner string) (release func(), _ error) {
-	own := s.byAccount[uint8(maphash.String(s.seed, owner))]
+// Acquire waits for a slot, and fails if ctx ends first. If ctx has already ended and a slot is
+// free, either result is possible. After a success, the caller must call release once.
+func (p *Pool) Acquire(ctx context.Context, user string) (release func(), _ error) {
+	// The quota comes first, so that calls beyond it hold no slot while they wait.
+	own := p.bySet[p.findSet(user)]
 	select {
 	case own <- struct{}{}:
-		select {
-		case s.all <- struct{}{}:
-			return func() { <-s.all; <-own }, nil
-		case <-ctx.Done():
-			<-own
-		}
 	case <-ctx.Done():
+		return nil, p.errBusy
 	}
-	return nil, fmt.Errorf("too many concurrent searches: %w", storage.ErrOverloaded)
+	select {
+	case p.all <- struct{}{}:
+		return func() { <-p.all; <-own }, nil
+	case <-ctx.Done():
+		<-own
+		return nil, p.errBusy
+	}
 }

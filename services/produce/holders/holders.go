@@ -64,7 +64,7 @@ type rangeLayout struct {
 // New returns a finder.
 func New(scan Scan) *Finder {
 	return &Finder{
-		scan: scan, slots: slots.New(),
+		scan: scan, slots: slots.NewForScans(),
 		orderly: map[rangeLayout]storage.Offset{}, watched: map[topicLayout]*watched{},
 	}
 }

@@ -17,9 +17,11 @@ import (
 
 	"golang.org/x/sync/singleflight"
 
+	"github.com/malachilog/malachi/internal/fairshare"
 	"github.com/malachilog/malachi/internal/locks"
 	"github.com/malachilog/malachi/internal/lru"
 	"github.com/malachilog/malachi/internal/panics"
+	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/machine"
 	"github.com/malachilog/malachi/services/schemas"
 	"github.com/malachilog/malachi/storage"
@@ -31,9 +33,11 @@ const (
 	lookupTimeout = 5 * time.Second
 	// After a failure, lookups fail at once for downTime.
 	downTime = 5 * time.Second
-	// A lookup starts every lookupInterval on average, and lookupBurst can start at once. One
-	// user gets half of that.
-	lookupInterval, lookupBurst = 20 * time.Millisecond, 100
+	// A lookup starts every lookupInterval on average, and lookupBurst can start at once.
+	lookupsPerSecond, lookupBurst = 50, 100
+	lookupInterval                = time.Second / lookupsPerSecond
+	// userQuota applies to both the rate and the burst.
+	userQuota = fairshare.Half
 	// maxAge is how long the subjects of a schema are believed, if the registry answers.
 	maxAge = time.Minute
 
@@ -54,7 +58,7 @@ type Registry struct {
 	bytes     int
 	downUntil time.Time
 	all       pace
-	byUser    [schemas.UserGroups]pace
+	byUser    [fairshare.UserSets]pace
 }
 
 // pace is when the next lookup would start if there were no burst.
@@ -152,7 +156,8 @@ func (r *Registry) FindVersion(ctx context.Context, subject string, number int32
 // ask runs requests within the rate limit, unless the registry has just failed. ctx must not end
 // with a caller, who could otherwise make the registry count as failed.
 func (r *Registry) ask(ctx context.Context, requests func(context.Context) error) error {
-	if err := r.admit(time.Now(), schemas.GroupUser(ctx)); err != nil {
+	userSet := fairshare.FindUserSet(admission.From(ctx).Owner())
+	if err := r.admit(time.Now(), userSet); err != nil {
 		return err
 	}
 	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
@@ -172,17 +177,17 @@ func (r *Registry) ask(ctx context.Context, requests func(context.Context) error
 	return errDown
 }
 
-func (r *Registry) admit(now time.Time, user int) error {
+func (r *Registry) admit(now time.Time, userSet int) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	switch {
 	case now.Before(r.downUntil):
 		return errDown
-	case r.all.isAhead(now), r.byUser[user].isAhead(now):
+	case r.all.isAhead(now), r.byUser[userSet].isAhead(now):
 		return fmt.Errorf("too many lookups in the schema registry: %w", storage.ErrUnavailable)
 	}
 	r.all.advance(now, lookupInterval)
-	r.byUser[user].advance(now, 2*lookupInterval)
+	r.byUser[userSet].advance(now, time.Second/time.Duration(userQuota.OfTotal(lookupsPerSecond)))
 	return nil
 }
 

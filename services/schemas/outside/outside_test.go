@@ -18,7 +18,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/e2e/sim/memnet"
-	"github.com/malachilog/malachi/services/schemas"
+	"github.com/malachilog/malachi/internal/fairshare"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/schema"
 	"github.com/malachilog/malachi/storage/schema/registry"
@@ -245,7 +245,7 @@ func TestRefusedLookupIsNeitherAMissNorAnOutage(t *testing.T) {
 	withRegistry(t, func(f *fixture) {
 		f.expect(1, nil)
 		f.addSchema(2, `"long"`)
-		for user := range schemas.UserGroups {
+		for user := range fairshare.UserSets {
 			for f.admit(time.Now(), user) == nil {
 				continue
 			}
