@@ -273,7 +273,7 @@ func limitsPage(*testing.T) string {
 		{"members of a consumer group", group.MaxMembers, v1.Reason_LIMIT_EXCEEDED},
 		{"bytes in a member name", groups.MaxMemberName, v1.Reason_INVALID_ARGUMENT},
 		{"session timeout in seconds", group.MaxSessionMS / 1000, v1.Reason_INVALID_ARGUMENT},
-		{"bytes of metadata of all transactional IDs; a user gets three quarters of what the others leave",
+		{"bytes of metadata of all transactional IDs; each user has a [quota](resources.md#quotas-of-a-user)",
 			transaction.MaxBytes, v1.Reason_LIMIT_EXCEEDED},
 		{"users", access.MaxUsers, v1.Reason_LIMIT_EXCEEDED},
 		{"bytes of all users and ACLs together", access.MaxStateBytes, v1.Reason_LIMIT_EXCEEDED},
