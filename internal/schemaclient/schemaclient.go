@@ -1,5 +1,9 @@
 // Package schemaclient calls Confluent's REST API for schema registries, which the built-in
 // registry also speaks. It keeps no state, and leaves credentials, TLS and retries to its Doer.
+//
+// The CLI and the Terraform provider use the typed methods. A broker that reads from an outside
+// registry uses Client.Get with the paths and types of this package, because it must tell a missing
+// schema from an outage by its own rules.
 package schemaclient
 
 import (
@@ -25,8 +29,8 @@ type Doer interface {
 	Do(*http.Request) (*http.Response, error)
 }
 
-// Client is safe for concurrent use. Its methods return an *Error if the registry refuses a call,
-// and wrap the errors of the Doer.
+// Client is safe for concurrent use. Except for Get, its methods return an *Error if the registry
+// refuses a call, and wrap the errors of the Doer.
 type Client struct {
 	doer Doer
 	base string
@@ -74,19 +78,34 @@ func HasCode(err error, codes ...int) bool {
 	return ok && slices.Contains(codes, e.Code)
 }
 
-// call sends body as JSON unless it is nil, and returns the decoded response.
-func call[T any](ctx context.Context, c *Client, method, path string, body any) (result T, _ error) {
+// Response is a response of any status, with the body that was read.
+type Response struct {
+	StatusCode int
+	// Status is the code with the server's text, such as "404 Not Found".
+	Status string
+	Body   []byte
+}
+
+// Get requests a path, and reads at most limit bytes of the body. It is for a caller that has its
+// own rules for statuses and sizes, so it returns every response as it is, and wraps no error.
+func (c *Client) Get(ctx context.Context, path string, limit int64) (*Response, error) {
+	return c.send(ctx, http.MethodGet, path, nil, limit)
+}
+
+// send makes one request, with body as JSON unless it is nil. If the response arrives but its body
+// cannot be read, it returns both the response and the error.
+func (c *Client) send(ctx context.Context, method, path string, body any, limit int64) (*Response, error) {
 	var content io.Reader
 	if body != nil {
 		text, err := json.Marshal(body)
 		if err != nil {
-			return result, err
+			return nil, err
 		}
 		content = bytes.NewReader(text)
 	}
 	req, err := http.NewRequestWithContext(ctx, method, c.base+path, content)
 	if err != nil {
-		return result, err
+		return nil, err
 	}
 	req.Header.Set("Accept", contentType+", application/json")
 	if body != nil {
@@ -94,18 +113,26 @@ func call[T any](ctx context.Context, c *Client, method, path string, body any) 
 	}
 	res, err := c.doer.Do(req)
 	if err != nil {
-		return result, err
+		return nil, err
 	}
-	defer func() { _ = res.Body.Close() }()
-	text, err := io.ReadAll(io.LimitReader(res.Body, maxResponseBytes))
+	defer func() { _ = res.Body.Close() }() // it was only read
+	text, err := io.ReadAll(io.LimitReader(res.Body, limit))
+	return &Response{StatusCode: res.StatusCode, Status: res.Status, Body: text}, err
+}
+
+// call sends body as JSON unless it is nil, and returns the decoded response.
+func call[T any](ctx context.Context, c *Client, method, path string, body any) (result T, _ error) {
+	res, err := c.send(ctx, method, path, body, maxResponseBytes)
 	switch {
+	case res == nil:
+		return result, err
 	case err != nil:
 		return result, fmt.Errorf("read the response to %s %s: %w", method, path, err)
 	case res.StatusCode/100 != 2:
 		refusal := &Error{Status: res.StatusCode}
-		_ = json.Unmarshal(text, refusal) // a proxy can respond with anything
+		_ = json.Unmarshal(res.Body, refusal) // a proxy can respond with anything
 		return result, refusal
-	case res.StatusCode != http.StatusNoContent && json.Unmarshal(text, &result) != nil:
+	case res.StatusCode != http.StatusNoContent && json.Unmarshal(res.Body, &result) != nil:
 		return result, fmt.Errorf("the response to %s %s is not that of a schema registry: check the URL", method, path)
 	}
 	return result, nil

@@ -5,11 +5,7 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
-	"fmt"
 	"net/http"
-	"net/url"
-	"strconv"
-	"strings"
 )
 
 // Latest stands for the highest version, and All for every version of a subject.
@@ -48,33 +44,6 @@ type Version struct {
 	Warnings []string `json:"warnings,omitempty"`
 }
 
-// escape returns a subject as one segment of a path.
-func escape(subject string) string {
-	if subject == "." || subject == ".." {
-		return strings.Repeat("%2E", len(subject))
-	}
-	return url.PathEscape(subject)
-}
-
-func subjectPath(subject string) string { return "/subjects/" + escape(subject) }
-
-func versionPath(subject string, number int32) string {
-	switch number {
-	case All:
-		return subjectPath(subject) + "/versions"
-	case Latest:
-		return subjectPath(subject) + "/versions/latest"
-	}
-	return subjectPath(subject) + "/versions/" + strconv.Itoa(int(number))
-}
-
-func option(name string, on bool) string {
-	if on {
-		return "?" + name + "=true"
-	}
-	return ""
-}
-
 // ListSubjects returns the subjects that the caller may see. deleted adds the soft-deleted ones.
 func (c *Client) ListSubjects(ctx context.Context, deleted bool) ([]string, error) {
 	return call[[]string](ctx, c, http.MethodGet, "/subjects"+option("deleted", deleted), nil)
@@ -82,12 +51,12 @@ func (c *Client) ListSubjects(ctx context.Context, deleted bool) ([]string, erro
 
 // ListVersions returns the numbers of a subject's versions. deleted adds the soft-deleted ones.
 func (c *Client) ListVersions(ctx context.Context, subject string, deleted bool) ([]int32, error) {
-	return call[[]int32](ctx, c, http.MethodGet, versionPath(subject, All)+option("deleted", deleted), nil)
+	return call[[]int32](ctx, c, http.MethodGet, versionsPath(subject)+option("deleted", deleted), nil)
 }
 
 // GetVersion returns a version by its number or Latest. deleted also finds a soft-deleted one.
 func (c *Client) GetVersion(ctx context.Context, subject string, number int32, deleted bool) (Version, error) {
-	return c.callVersion(ctx, http.MethodGet, versionPath(subject, number)+option("deleted", deleted), nil)
+	return c.callVersion(ctx, http.MethodGet, selectionPath(subject, number)+option("deleted", deleted), nil)
 }
 
 // GetRegistered returns the text of a version as it was registered, so a Protobuf descriptor stays
@@ -96,7 +65,7 @@ func (c *Client) GetRegistered(ctx context.Context, v *Version) (string, error) 
 	if v.Type != "PROTOBUF" {
 		return v.Text, nil
 	}
-	path := versionPath(v.Subject, v.Number) + "?deleted=true&format=registered"
+	path := selectionPath(v.Subject, v.Number) + "?deleted=true&format=registered"
 	got, err := c.callVersion(ctx, http.MethodGet, path, nil)
 	e, isAnswer := errors.AsType[*Error](err)
 	if isAnswer && e.Status <= http.StatusNotImplemented && e.Status != http.StatusTooManyRequests {
@@ -107,7 +76,7 @@ func (c *Client) GetRegistered(ctx context.Context, v *Version) (string, error) 
 
 // GetSchema returns the schema with an ID.
 func (c *Client) GetSchema(ctx context.Context, id int32) (Schema, error) {
-	v, err := c.callVersion(ctx, http.MethodGet, fmt.Sprint("/schemas/ids/", id), nil)
+	v, err := c.callVersion(ctx, http.MethodGet, SchemaPath(id), nil)
 	return v.Schema, err
 }
 
@@ -125,14 +94,14 @@ func (c *Client) callVersion(ctx context.Context, method, path string, body any)
 // Register adds a schema to a subject, unless it has it already, and returns its ID. Lookup then
 // returns its version.
 func (c *Client) Register(ctx context.Context, subject string, s Schema) (id int32, _ error) {
-	v, err := call[Version](ctx, c, http.MethodPost, versionPath(subject, All), s)
+	v, err := call[Version](ctx, c, http.MethodPost, versionsPath(subject), s)
 	return v.ID, err
 }
 
 // Import adds a version with its ID, GUID and number, and returns the GUID that it then has. The
 // subject must be in the mode IMPORT.
 func (c *Client) Import(ctx context.Context, v Version) (guid string, _ error) {
-	path := versionPath(v.Subject, All)
+	path := versionsPath(v.Subject)
 	v.Subject = ""
 	stored, err := call[Version](ctx, c, http.MethodPost, path, v)
 	return stored.GUID, err
@@ -148,7 +117,7 @@ type Verdict struct {
 
 // Check compares a schema with one version, or for All with those that a registration would.
 func (c *Client) Check(ctx context.Context, subject string, number int32, s Schema) (Verdict, error) {
-	path := "/compatibility" + versionPath(subject, number) + "?verbose=true&warnings=true"
+	path := "/compatibility" + selectionPath(subject, number) + "?verbose=true&warnings=true"
 	return call[Verdict](ctx, c, http.MethodPost, path, s)
 }
 
@@ -159,7 +128,7 @@ func (c *Client) Delete(ctx context.Context, subject string, number int32, perma
 	if number == All {
 		return call[[]int32](ctx, c, http.MethodDelete, subjectPath(subject)+query, nil)
 	}
-	deleted, err := call[int32](ctx, c, http.MethodDelete, versionPath(subject, number)+query, nil)
+	deleted, err := call[int32](ctx, c, http.MethodDelete, selectionPath(subject, number)+query, nil)
 	if err != nil {
 		return nil, err
 	}

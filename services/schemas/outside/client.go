@@ -6,13 +6,13 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
 	"net"
 	"net/http"
 	"net/url"
 	"strings"
 	"time"
 
+	"github.com/malachilog/malachi/internal/schemaclient"
 	"github.com/malachilog/malachi/internal/secretfile"
 	"github.com/malachilog/malachi/services/machine"
 	"github.com/malachilog/malachi/storage"
@@ -67,13 +67,14 @@ func (c Config) Check() error {
 	return nil
 }
 
+// client reads schemas with their references, within a broker's limits.
 type client struct {
-	cfg  Config
+	api  *schemaclient.Client
 	http *http.Client
 }
 
 func newClient(cfg Config, dial machine.DialFunc) client {
-	return client{cfg, &http.Client{
+	httpClient := &http.Client{
 		Transport: &http.Transport{
 			// A connection attempt outlives its request, and counts against maxConnections. Without
 			// timeouts of their own, hanging ones would prevent all further lookups.
@@ -90,52 +91,40 @@ func newClient(cfg Config, dial machine.DialFunc) client {
 		},
 		// A broker opens only the address that its operator has named.
 		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
-	}}
+	}
+	return client{api: schemaclient.New(authenticator{cfg, httpClient}, cfg.URL), http: httpClient}
 }
 
-// document is a schema, or a version of a subject, in the API.
-type document struct {
-	ID         schema.ID
-	Subject    string
-	Version    int32
-	SchemaType schema.Type
-	Schema     string
-	References []reference
+// authenticator adds the credentials to the requests of a schemaclient.Client.
+type authenticator struct {
+	cfg  Config
+	http *http.Client
 }
 
-type reference struct {
-	Name, Subject string
-	Version       int32
+// Do implements schemaclient.Doer.
+func (a authenticator) Do(req *http.Request) (*http.Response, error) {
+	user, password, err := a.cfg.readCredentials()
+	if err != nil {
+		return nil, err
+	}
+	if user+password != "" {
+		req.SetBasicAuth(user, password)
+	}
+	return a.http.Do(req)
 }
 
 // get decodes the answer for a path. Errors: registry.ErrSchemaNotFound, *storage.LimitError,
 // storage.ErrUnavailable.
 func (c client) get(ctx context.Context, path string, into any) error {
 	fail := func(cause any) error { return fmt.Errorf("GET %.300s: %v: %w", path, cause, storage.ErrUnavailable) }
-	req, err := http.NewRequestWithContext(ctx, http.MethodGet, strings.TrimRight(c.cfg.URL, "/")+path, nil)
+	res, err := c.api.Get(ctx, path, maxAnswerBytes+1)
 	if err != nil {
 		return fail(err)
 	}
-	req.Header.Set("Accept", "application/vnd.schemaregistry.v1+json, application/json")
-	user, password, err := c.cfg.readCredentials()
-	if err != nil {
-		return fail(err)
-	}
-	if user+password != "" {
-		req.SetBasicAuth(user, password)
-	}
-	res, err := c.http.Do(req)
-	if err != nil {
-		return fail(err)
-	}
-	defer func() { _ = res.Body.Close() }() // it was only read
-	body, err := io.ReadAll(io.LimitReader(res.Body, maxAnswerBytes+1))
 	switch status := res.StatusCode; {
-	case err != nil:
-		return fail(err)
 	// A proxy without a backend must not make a schema count as deleted. Only this route tells:
 	// a registry can lack the others, and a proxy can refuse the name of a subject.
-	case status == http.StatusNotFound && isPathOfID(path) && !json.Valid(body):
+	case status == http.StatusNotFound && schemaclient.IsSchemaPath(path) && !json.Valid(res.Body):
 		return fail("status 404 does not come from a schema registry: check the URL")
 	// These concern one name, which a tenant can choose, so they must not count as an outage.
 	case status == http.StatusNotFound, status == http.StatusForbidden, status == http.StatusBadRequest,
@@ -143,31 +132,26 @@ func (c client) get(ctx context.Context, path string, into any) error {
 		return registry.ErrSchemaNotFound
 	case status != http.StatusOK:
 		return fail(res.Status)
-	case len(body) > maxAnswerBytes:
+	case len(res.Body) > maxAnswerBytes:
 		return schema.LimitBytes.Exceeded(0)
 	}
-	err = json.Unmarshal(body, into)
-	if d, isDocument := into.(*document); err != nil || (isDocument && d.Schema == "") {
+	err = json.Unmarshal(res.Body, into)
+	if v, isVersion := into.(*schemaclient.Version); err != nil || (isVersion && v.Text == "") {
 		return fail("the answer is not that of a schema registry")
 	}
 	return nil
 }
 
-func isPathOfID(path string) bool {
-	id, found := strings.CutPrefix(path, "/schemas/ids/")
-	return found && !strings.Contains(id, "/")
-}
-
-func (c client) getVersion(ctx context.Context, subject string, number int32, query string) (d document, _ error) {
+// getVersion returns a version by its number or registry.Latest, which equals schemaclient.Latest.
+// deleted also finds a soft-deleted version.
+func (c client) getVersion(
+	ctx context.Context, subject string, number int32, deleted bool,
+) (v schemaclient.Version, _ error) {
 	if strings.Trim(subject, ".") == "" || len(subject) > registry.LimitSubject.Max { // no segment of a path
-		return d, registry.ErrSchemaNotFound
+		return v, registry.ErrSchemaNotFound
 	}
-	version := fmt.Sprint(number)
-	if number == registry.Latest {
-		version = "latest"
-	}
-	err := c.get(ctx, "/subjects/"+url.PathEscape(subject)+"/versions/"+version+query, &d)
-	return d, err
+	err := c.get(ctx, schemaclient.VersionPath(subject, number, deleted), &v)
+	return v, err
 }
 
 // fetched is a schema with its references and its subjects.
@@ -180,42 +164,41 @@ type fetched struct {
 }
 
 func (c client) fetch(ctx context.Context, name schema.Name) (*fetched, error) {
-	if g := name.GUID; name.ID == 0 {
-		var ids []document
-		path := fmt.Sprintf("/schemas/guids/%x-%x-%x-%x-%x/ids", g[:4], g[4:6], g[6:8], g[8:10], g[10:])
-		if err := c.get(ctx, path, &ids); err != nil || len(ids) == 0 {
+	if name.ID == 0 {
+		var ids []struct{ ID schema.ID }
+		if err := c.get(ctx, schemaclient.IDsPath(name.GUID), &ids); err != nil || len(ids) == 0 {
 			return nil, cmp.Or(err, registry.ErrSchemaNotFound)
 		}
 		name.ID = ids[0].ID
 	}
-	var d document
-	path := fmt.Sprint("/schemas/ids/", name.ID)
-	if err := c.get(ctx, path, &d); err != nil {
+	var v schemaclient.Version
+	if err := c.get(ctx, schemaclient.SchemaPath(int32(name.ID)), &v); err != nil {
 		return nil, err
 	}
-	f := &fetched{id: name.ID, bytes: len(d.Schema), named: map[string]bool{}}
-	f.source = schema.Source{Type: cmp.Or(d.SchemaType, schema.Avro), Text: d.Schema}
+	f := &fetched{id: name.ID, bytes: len(v.Text), named: map[string]bool{}}
+	f.source = schema.Source{Type: cmp.Or(schema.Type(v.Type), schema.Avro), Text: v.Text}
 	if err := f.source.Check(); err != nil {
 		return nil, err
 	}
-	if err := c.collect(ctx, f, d.References); err != nil {
+	if err := c.collect(ctx, f, v.References); err != nil {
 		return nil, err
 	}
-	return f, c.listUses(ctx, f, path+"/versions")
+	return f, c.listUses(ctx, f)
 }
 
 // listUses adds the versions that have a schema. Only a second list shows which are deleted.
-func (c client) listUses(ctx context.Context, f *fetched, path string) error {
-	listed := map[reference]bool{}
-	for _, query := range []string{"", "?deleted=true"} {
-		var versions []reference
-		if err := c.get(ctx, path+query, &versions); err != nil && !errors.Is(err, registry.ErrSchemaNotFound) {
+func (c client) listUses(ctx context.Context, f *fetched) error {
+	listed := map[schemaclient.Reference]bool{}
+	for _, deleted := range []bool{false, true} {
+		var versions []schemaclient.Reference
+		err := c.get(ctx, schemaclient.UsesPath(int32(f.id), deleted), &versions)
+		if err != nil && !errors.Is(err, registry.ErrSchemaNotFound) {
 			return err
 		}
 		for _, v := range versions {
 			if !listed[v] {
 				listed[v] = true
-				version := registry.Version{Number: v.Version, ID: f.id, Deleted: query != ""}
+				version := registry.Version{Number: v.Version, ID: f.id, Deleted: deleted}
 				f.uses = append(f.uses, registry.Use{Subject: v.Subject, Version: version})
 				f.bytes += 64 + len(v.Subject)
 			}
@@ -225,7 +208,7 @@ func (c client) listUses(ctx context.Context, f *fetched, path string) error {
 }
 
 // collect adds references to a source, each after its own.
-func (c client) collect(ctx context.Context, f *fetched, references []reference) error {
+func (c client) collect(ctx context.Context, f *fetched, references []schemaclient.Reference) error {
 	for _, r := range references {
 		if f.named[r.Name] {
 			continue
@@ -234,19 +217,19 @@ func (c client) collect(ctx context.Context, f *fetched, references []reference)
 		if len(f.named) > schema.LimitReferences.Max {
 			return schema.LimitReferences.Exceeded(0)
 		}
-		d, err := c.getVersion(ctx, r.Subject, r.Version, "?deleted=true")
+		v, err := c.getVersion(ctx, r.Subject, r.Version, true)
 		if errors.Is(err, registry.ErrSchemaNotFound) {
 			return fmt.Errorf("the registry lacks its reference %.200q: %w", r.Name, storage.ErrInvalid)
 		} else if err != nil {
 			return err
 		}
-		if f.bytes += len(r.Name) + len(d.Schema); f.bytes > schema.LimitBytes.Max {
+		if f.bytes += len(r.Name) + len(v.Text); f.bytes > schema.LimitBytes.Max {
 			return schema.LimitBytes.Exceeded(0)
 		}
-		if err := c.collect(ctx, f, d.References); err != nil {
+		if err := c.collect(ctx, f, v.References); err != nil {
 			return err
 		}
-		f.source.References = append(f.source.References, schema.Reference{Name: r.Name, Text: d.Schema})
+		f.source.References = append(f.source.References, schema.Reference{Name: r.Name, Text: v.Text})
 	}
 	return nil
 }

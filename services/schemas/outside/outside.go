@@ -143,8 +143,8 @@ func (r *Registry) startLookup(ctx context.Context, name schema.Name) <-chan sin
 // FindVersion implements schemas.Registry.
 func (r *Registry) FindVersion(ctx context.Context, subject string, number int32) (v registry.Version, _ error) {
 	err := r.ask(context.WithoutCancel(ctx), func(ctx context.Context) error {
-		d, err := r.client.getVersion(ctx, subject, number, "")
-		v = registry.Version{Number: d.Version, ID: d.ID}
+		found, err := r.client.getVersion(ctx, subject, number, false)
+		v = registry.Version{Number: found.Number, ID: schema.ID(found.ID)}
 		return err
 	})
 	if errors.Is(err, registry.ErrSchemaNotFound) {
