@@ -13,7 +13,6 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/internal/bench"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
@@ -162,17 +161,14 @@ func (f *benchFlags) resolveConnection(cmd *cobra.Command) error {
 	if _, err := session.ParseServer("--server", f.Server, "http"); err != nil { // a list is not allowed
 		return err
 	}
-	s, err := session.Open(cmd, client.Config{})
-	if err != nil {
+	return session.With(cmd, func(s *session.Session) (err error) {
+		f.Connection, f.Server = s.Config(), s.Servers()[0]
+		if f.Ops != "" {
+			scheme, _, _ := strings.Cut(f.Server, "://")
+			f.Ops, err = session.ParseServer("--ops", f.Ops, scheme)
+		}
 		return err
-	}
-	defer s.Quit()
-	f.Connection, f.Server = s.Config(), s.Servers()[0]
-	if f.Ops != "" {
-		scheme, _, _ := strings.Cut(f.Server, "://")
-		f.Ops, err = session.ParseServer("--ops", f.Ops, scheme)
-	}
-	return err
+	})
 }
 
 // benchOnce starts a broker if needed, measures the baseline while it is idle, and runs the load.

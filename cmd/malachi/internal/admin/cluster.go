@@ -120,7 +120,7 @@ UNDER-REPLICATED OPEN counts open segments with too few current replicas.`,
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		req := &v1.GetClusterStatusRequest{IncludeHealth: true}
-		resp, err := session.Call(cmd, "cluster status", api.GetClusterStatus, req)
+		resp, err := session.CallAdmin(cmd, "cluster status", api.GetClusterStatus, req)
 		if err != nil {
 			return err
 		}
@@ -172,7 +172,7 @@ func healthTable(status *v1.GetClusterStatusResponse, row func(...any)) {
 }
 
 func clusterStatus(cmd *cobra.Command) (*v1.GetClusterStatusResponse, error) {
-	return session.Call(cmd, "cluster status", api.GetClusterStatus, &v1.GetClusterStatusRequest{})
+	return session.CallAdmin(cmd, "cluster status", api.GetClusterStatus, &v1.GetClusterStatusRequest{})
 }
 
 func brokerTable(brokers []*v1.Broker) func(row func(...any)) {
@@ -220,7 +220,7 @@ versions without that level.`,
 		if err != nil || n == 0 {
 			return exit.Usage("level %q: want a positive integer", args[0])
 		}
-		_, err = session.Call(cmd, "raise level", api.RaiseLevel, &v1.RaiseLevelRequest{Level: n})
+		_, err = session.CallAdmin(cmd, "raise level", api.RaiseLevel, &v1.RaiseLevelRequest{Level: n})
 		if err == nil {
 			terminal.Say(std.Err, "the cluster is at feature level %d", n)
 		}
@@ -234,7 +234,7 @@ func newBroker(std terminal.Streams) *cobra.Command {
 		cmd := &cobra.Command{Use: use + " BROKER", Short: short, Long: long, Args: flags.OneArg("broker")}
 		out := flags.MessageOutput(cmd)
 		cmd.RunE = func(cmd *cobra.Command, args []string) error {
-			resp, err := session.Call(cmd, use+" broker", api.SetBrokerState,
+			resp, err := session.CallAdmin(cmd, use+" broker", api.SetBrokerState,
 				&v1.SetBrokerStateRequest{Broker: args[0], State: to})
 			if err != nil {
 				return err
@@ -301,7 +301,8 @@ accepts writes.`,
 		Args: flags.OneArg("broker"),
 	}
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		_, err := session.Call(cmd, "clear failed storage", api.ClearFailed, &v1.ClearFailedRequest{Broker: args[0]})
+		_, err := session.CallAdmin(cmd, "clear failed storage", api.ClearFailed,
+			&v1.ClearFailedRequest{Broker: args[0]})
 		if err == nil {
 			terminal.Say(std.Err, "broker %s is recovering its data directory: check /readyz", args[0])
 		}

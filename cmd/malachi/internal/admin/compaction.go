@@ -40,18 +40,13 @@ The pass continues if the command is interrupted.`,
 	}
 	wait := cmd.Flags().Bool("wait", false, "wait until the records are compacted")
 	out := flags.Output(cmd, "output format", "none", "json", "yaml")
-	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		s, err := session.Open(cmd, client.Config{})
-		if err != nil {
-			return err
-		}
-		defer s.Quit()
-		resp, err := session.Invoke(cmd.Context(), s, sealTimeout, "compact topic", s.Compaction().CompactTopic,
+	cmd.RunE = session.RunE(func(ctx context.Context, s *session.Session, args []string) error {
+		resp, err := session.CallWithTimeout(ctx, s, sealTimeout, "compact topic", s.Compaction().CompactTopic,
 			&v1.CompactTopicRequest{Topic: args[0]})
 		if err != nil {
 			return err
 		}
-		st, err := awaitCompaction(cmd.Context(), s, std, &v1.GetCompactionRequest{Topic: args[0], Uid: resp.GetUid()},
+		st, err := awaitCompaction(ctx, s, std, &v1.GetCompactionRequest{Topic: args[0], Uid: resp.GetUid()},
 			func(st *v1.GetCompactionResponse) bool { return !*wait || !st.GetPassRequested() || !st.GetEnabled() })
 		switch {
 		case err != nil:
@@ -68,7 +63,7 @@ The pass continues if the command is interrupted.`,
 			return nil
 		}
 		return terminal.Show(std.Out, out.Value, st, nil)
-	}
+	})
 	return cmd
 }
 
@@ -83,7 +78,7 @@ func awaitCompaction(
 	defer showElapsed(std, func() string { return cmp.Or(describePass(latest.Load()), "waiting") })()
 	reported := ""
 	for {
-		st, err := session.Invoke(ctx, s, session.CallTimeout, "read the progress", s.Compaction().GetCompaction, req)
+		st, err := session.Call(ctx, s, "read the progress", s.Compaction().GetCompaction, req)
 		obstacle := cmp.Or(st.GetError(), st.GetWaitsFor())
 		if e, ok := errors.AsType[*client.Error](err); ok && e.Temporary() && latest.Load() != nil {
 			obstacle = "the cluster does not respond"
@@ -114,7 +109,7 @@ func describePass(st *v1.GetCompactionResponse) string {
 // addCompactionRows adds nothing for a topic without compaction or erasures.
 func addCompactionRows(ctx context.Context, s *session.Session, topic string, row func(...any)) {
 	// The caller may lack the grant, and older brokers the call.
-	st, _ := session.Invoke(ctx, s, statusTimeout, "describe compaction", s.Compaction().GetCompaction,
+	st, _ := session.CallWithTimeout(ctx, s, statusTimeout, "describe compaction", s.Compaction().GetCompaction,
 		&v1.GetCompactionRequest{Topic: topic})
 	if !st.GetEnabled() && st.GetLastPassTime() == nil && len(st.GetErasures()) == 0 {
 		return
@@ -159,7 +154,7 @@ func confirmCompaction(ctx context.Context, std terminal.Streams, yes bool, of s
 // inheritance.
 func confirmCompactionUpdate(cmd *cobra.Command, std terminal.Streams, yes bool, name string, on, inherits bool) error {
 	describe := func(name string) (*v1.DescribePolicyResponse, error) {
-		return session.Call(cmd, "describe policy", malachiv1connect.AdminServiceClient.DescribePolicy,
+		return session.CallAdmin(cmd, "describe policy", malachiv1connect.AdminServiceClient.DescribePolicy,
 			&v1.DescribePolicyRequest{Name: name})
 	}
 	if inherits && name != "default" {

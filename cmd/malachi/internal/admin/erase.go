@@ -13,7 +13,6 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/internal/codec"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
@@ -71,31 +70,28 @@ cannot reach.`,
 		if err := flags.MustConfirm(std, *yes); err != nil {
 			return err
 		}
-		s, err := session.Open(cmd, client.Config{})
-		if err != nil {
-			return err
-		}
-		defer s.Quit()
-		if err := s.Check(cmd.Context(), args[0], session.CallTimeout); err != nil { // a scan retries for minutes
-			return err
-		}
-		e := &eraser{
-			session: s, std: std, topic: args[0], key: key, keyType: *keyType, acceptUndecoded: *acceptUndecoded,
-			scan: *scan || *keyType != "",
-		}
-		forms, err := e.findForms(cmd.Context(), *text == "")
-		if err != nil {
-			return err
-		}
-		started, err := e.start(cmd.Context(), forms, *yes)
-		if err != nil {
-			return err
-		}
-		st, err := e.await(cmd.Context(), started, *wait)
-		if err == nil && out.Value != "none" {
-			err = terminal.Show(std.Out, out.Value, st, nil)
-		}
-		return cmp.Or(err, checkReached(st))
+		return session.With(cmd, func(s *session.Session) error {
+			if err := s.Check(cmd.Context(), args[0], session.CallTimeout); err != nil { // a scan retries for minutes
+				return err
+			}
+			e := &eraser{
+				session: s, std: std, topic: args[0], key: key, keyType: *keyType, acceptUndecoded: *acceptUndecoded,
+				scan: *scan || *keyType != "",
+			}
+			forms, err := e.findForms(cmd.Context(), *text == "")
+			if err != nil {
+				return err
+			}
+			started, err := e.start(cmd.Context(), forms, *yes)
+			if err != nil {
+				return err
+			}
+			st, err := e.await(cmd.Context(), started, *wait)
+			if err == nil && out.Value != "none" {
+				err = terminal.Show(std.Out, out.Value, st, nil)
+			}
+			return cmp.Or(err, checkReached(st))
+		})
 	}
 	return cmd
 }
@@ -201,7 +197,7 @@ func (e *eraser) start(ctx context.Context, forms []codec.Form, yes bool) (start
 		if len(f.Headers) > 0 {
 			header = f.Headers[len(f.Headers)-1].Value
 		}
-		resp, err := session.Invoke(ctx, e.session, sealTimeout, "erase key", e.session.Compaction().EraseKey,
+		resp, err := session.CallWithTimeout(ctx, e.session, sealTimeout, "erase key", e.session.Compaction().EraseKey,
 			&v1.EraseKeyRequest{
 				Topic: e.topic, Uid: uid, Key: &v1.Payload{Form: &v1.Payload_Data{Data: f.Key}}, DryRun: dryRun,
 				KeySchemaHeader: header,

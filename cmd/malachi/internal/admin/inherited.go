@@ -33,7 +33,7 @@ func refuseInheritedLoss(cmd *cobra.Command, topic string, p *v1.Policy) error {
 	if len(inherited) == 0 {
 		return nil
 	}
-	described, err := session.Call(cmd, "describe topic", api.DescribeTopic,
+	described, err := session.CallAdmin(cmd, "describe topic", api.DescribeTopic,
 		&v1.DescribeTopicRequest{Name: topic, Page: &v1.PageRequest{PageSize: 1}})
 	if err != nil {
 		return err
@@ -44,7 +44,7 @@ func refuseInheritedLoss(cmd *cobra.Command, topic string, p *v1.Policy) error {
 	}) {
 		return nil // the topic has these limits already
 	}
-	resp, err := session.Call(cmd, "preview the change", api.PreviewPolicy,
+	resp, err := session.CallAdmin(cmd, "preview the change", api.PreviewPolicy,
 		&v1.PreviewPolicyRequest{Name: p.GetName(), Topic: topic, OnlyReductions: true})
 	if err != nil {
 		return err

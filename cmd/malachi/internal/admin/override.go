@@ -53,7 +53,7 @@ A change that can delete records needs confirmation or --yes.`,
 			"Change which records topic "+args[0]+" keeps? Deleted records cannot be recovered."); err != nil {
 			return err
 		}
-		resp, err := session.Call(cmd, "override policy", api.UpdateTopic, req)
+		resp, err := session.CallAdmin(cmd, "override policy", api.UpdateTopic, req)
 		if err != nil {
 			return err
 		}
@@ -108,13 +108,8 @@ func addOverrideRows(t *v1.Topic, row func(...any)) {
 // addValidationRows names the subjects that a topic's policy and overrides require. A caller that
 // may not see the policy gets only those of the overrides.
 func addValidationRows(ctx context.Context, s *session.Session, t *v1.Topic, row func(...any)) {
-	resp, _ := session.Ask(
-		ctx,
-		s,
-		"describe policy",
-		api.DescribePolicy,
-		&v1.DescribePolicyRequest{Name: t.GetPolicy()},
-	)
+	resp, _ := session.Call(ctx, s, "describe policy", s.Admin().DescribePolicy,
+		&v1.DescribePolicyRequest{Name: t.GetPolicy()})
 	policy := resp.GetPolicy().GetEffective()
 	var parts []string
 	add := func(part, name string, inherited bool) {

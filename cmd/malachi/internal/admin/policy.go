@@ -8,7 +8,6 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
@@ -70,7 +69,7 @@ func newPolicyCreate(std terminal.Streams) *cobra.Command {
 		if err != nil {
 			return err
 		}
-		resp, err := session.Call(cmd, "create policy", api.CreatePolicy, &v1.CreatePolicyRequest{
+		resp, err := session.CallAdmin(cmd, "create policy", api.CreatePolicy, &v1.CreatePolicyRequest{
 			Name: args[0], Settings: set, ConfirmDeletion: confirmed,
 		})
 		if err == nil {
@@ -96,17 +95,15 @@ func newPolicyCreate(std terminal.Streams) *cobra.Command {
 
 // listPolicies returns the policies of all pages.
 func listPolicies(ctx context.Context, s *session.Session) (*v1.ListPoliciesResponse, error) {
-	all, page := &v1.ListPoliciesResponse{}, &v1.PageRequest{PageSize: listPage}
-	for {
-		resp, err := session.Ask(ctx, s, "list policies", api.ListPolicies, &v1.ListPoliciesRequest{Page: page})
+	all := &v1.ListPoliciesResponse{}
+	req := &v1.ListPoliciesRequest{Page: &v1.PageRequest{PageSize: listPage}}
+	for page, err := range session.Pages(ctx, s, "list policies", s.Admin().ListPolicies, req) {
 		if err != nil {
 			return nil, err
 		}
-		all.Policies = append(all.Policies, resp.GetPolicies()...)
-		if page.PageToken = resp.GetNextPageToken(); page.PageToken == "" {
-			return all, nil
-		}
+		all.Policies = append(all.Policies, page.GetPolicies()...)
 	}
+	return all, nil
 }
 
 func newPolicyList(std terminal.Streams) *cobra.Command {
@@ -114,13 +111,8 @@ func newPolicyList(std terminal.Streams) *cobra.Command {
 		Use: "list", Aliases: []string{"ls"}, Short: "List policies and their explicit settings", Args: flags.NoArgs,
 	}
 	out := flags.MessageOutput(cmd)
-	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		s, err := session.Open(cmd, client.Config{})
-		if err != nil {
-			return err
-		}
-		defer s.Quit()
-		all, err := listPolicies(cmd.Context(), s)
+	cmd.RunE = session.RunE(func(ctx context.Context, s *session.Session, _ []string) error {
+		all, err := listPolicies(ctx, s)
 		if err != nil {
 			return err
 		}
@@ -139,7 +131,7 @@ func newPolicyList(std terminal.Streams) *cobra.Command {
 				row(p.GetName(), p.GetVersion(), strings.Join(sets, ","))
 			}
 		})
-	}
+	})
 	return cmd
 }
 
@@ -161,7 +153,7 @@ func newPolicyDescribe(std terminal.Streams) *cobra.Command {
 }
 
 func describePolicy(cmd *cobra.Command, name string) (*v1.DescribePolicyResponse, error) {
-	return session.Call(cmd, "describe policy", api.DescribePolicy, &v1.DescribePolicyRequest{Name: name})
+	return session.CallAdmin(cmd, "describe policy", api.DescribePolicy, &v1.DescribePolicyRequest{Name: name})
 }
 
 func newPolicyUpdate(std terminal.Streams) *cobra.Command {
@@ -212,7 +204,7 @@ key. Both always need confirmation or --yes.`,
 		if err != nil {
 			return err
 		}
-		resp, err := session.Call(cmd, "update policy", api.UpdatePolicy, &v1.UpdatePolicyRequest{
+		resp, err := session.CallAdmin(cmd, "update policy", api.UpdatePolicy, &v1.UpdatePolicyRequest{
 			Name: args[0], ExpectVersion: version, Settings: set, Unset: unset, ConfirmDeletion: confirmed,
 		})
 		if err == nil {
@@ -296,7 +288,7 @@ estimated from a sample of each topic.`,
 		if err != nil {
 			return err
 		}
-		resp, err := session.Call(cmd, "preview policy", api.PreviewPolicy, &v1.PreviewPolicyRequest{
+		resp, err := session.CallAdmin(cmd, "preview policy", api.PreviewPolicy, &v1.PreviewPolicyRequest{
 			Name: args[0], Settings: set, Unset: unset, Topic: *topic,
 		})
 		if err != nil {
@@ -342,7 +334,7 @@ refuse writes.`,
 	var expect uint64
 	cmd.Flags().Var(flags.Count(&expect, 0), "expect-version", "fail unless the policy has this version; 0 for any")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		_, err := session.Call(cmd, "delete policy", api.DeletePolicy, &v1.DeletePolicyRequest{
+		_, err := session.CallAdmin(cmd, "delete policy", api.DeletePolicy, &v1.DeletePolicyRequest{
 			Name: args[0], ExpectVersion: expect, Force: *force,
 		})
 		if err == nil {
@@ -358,13 +350,12 @@ func completePolicy(cmd *cobra.Command, args []string, word string) ([]cobra.Com
 	if len(args) > 0 {
 		return nil, cobra.ShellCompDirectiveNoFileComp
 	}
-	s, err := session.Open(cmd, client.Config{})
-	if err != nil {
-		return nil, cobra.ShellCompDirectiveError
-	}
-	defer s.Quit()
-	s.Tell = nil // completion must not wait for a starting broker
-	all, err := listPolicies(cmd.Context(), s)
+	var all *v1.ListPoliciesResponse
+	err := session.With(cmd, func(s *session.Session) (err error) {
+		s.Tell = nil // completion must not wait for a starting broker
+		all, err = listPolicies(cmd.Context(), s)
+		return err
+	})
 	if err != nil {
 		return nil, cobra.ShellCompDirectiveError
 	}

@@ -6,7 +6,6 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
@@ -53,24 +52,21 @@ list may be incomplete.`,
 		case len(args) == 0:
 			return listBlocked(cmd, std, out.Value)
 		}
-		s, err := session.Open(cmd, client.Config{})
-		if err != nil {
-			return err
-		}
-		defer s.Quit()
-		resp, err := describeTopic(cmd.Context(), s, args[0])
-		if err != nil {
-			return err
-		}
-		if *blocked {
-			if err := markBlocked(cmd, resp.GetRanges()); err != nil {
+		return session.With(cmd, func(s *session.Session) error {
+			resp, err := describeTopic(cmd.Context(), s, args[0])
+			if err != nil {
 				return err
 			}
-		}
-		resp.Ranges = slices.DeleteFunc(resp.GetRanges(), func(r *v1.Range) bool {
-			return (!*all && r.GetState() == v1.Range_SEALED) || (*blocked && r.GetBlockedBy() == "")
+			if *blocked {
+				if err := markBlocked(cmd, resp.GetRanges()); err != nil {
+					return err
+				}
+			}
+			resp.Ranges = slices.DeleteFunc(resp.GetRanges(), func(r *v1.Range) bool {
+				return (!*all && r.GetState() == v1.Range_SEALED) || (*blocked && r.GetBlockedBy() == "")
+			})
+			return terminal.Show(std.Out, out.Value, resp, rangeTable(resp.GetRanges()...))
 		})
-		return terminal.Show(std.Out, out.Value, resp, rangeTable(resp.GetRanges()...))
 	}
 	return cmd
 }
@@ -78,7 +74,7 @@ list may be incomplete.`,
 // markBlocked fills in BlockedBy from all coordinators. DescribeTopic has only the responding
 // broker's view.
 func markBlocked(cmd *cobra.Command, ranges []*v1.Range) error {
-	resp, err := session.Call(cmd, "list blocked ranges", api.ListBlockedRanges, &v1.ListBlockedRangesRequest{})
+	resp, err := session.CallAdmin(cmd, "list blocked ranges", api.ListBlockedRanges, &v1.ListBlockedRangesRequest{})
 	for _, b := range resp.GetRanges() {
 		if i := slices.IndexFunc(ranges, func(r *v1.Range) bool { return r.GetId() == b.GetRange() }); i >= 0 {
 			ranges[i].BlockedBy = b.GetBy()
@@ -88,7 +84,7 @@ func markBlocked(cmd *cobra.Command, ranges []*v1.Range) error {
 }
 
 func listBlocked(cmd *cobra.Command, std terminal.Streams, format string) error {
-	resp, err := session.Call(cmd, "list blocked ranges", api.ListBlockedRanges, &v1.ListBlockedRangesRequest{})
+	resp, err := session.CallAdmin(cmd, "list blocked ranges", api.ListBlockedRanges, &v1.ListBlockedRangesRequest{})
 	if err != nil {
 		return err
 	}
@@ -121,7 +117,7 @@ SEQ is the number from "malachi range list". The command is idempotent.`,
 	}
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		resp, err := session.Call(cmd, "split range", api.SplitRange, &v1.SplitRangeRequest{
+		resp, err := session.CallAdmin(cmd, "split range", api.SplitRange, &v1.SplitRangeRequest{
 			Topic: args[0], Range: args[1],
 		})
 		if err != nil {
@@ -147,7 +143,7 @@ and 11/2.`,
 	}
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		resp, err := session.Call(cmd, "merge ranges", api.MergeRanges, &v1.MergeRangesRequest{
+		resp, err := session.CallAdmin(cmd, "merge ranges", api.MergeRanges, &v1.MergeRangesRequest{
 			Topic: args[0], Ranges: args[1:],
 		})
 		if err != nil {

@@ -23,7 +23,7 @@ func confirmReductions(cmd *cobra.Command, std terminal.Streams, yes bool, req *
 		return yes, nil
 	}
 	req.ConfirmDeletion, req.OnlyReductions = true, true
-	resp, err := session.Call(cmd, "preview the change", api.PreviewPolicy, req)
+	resp, err := session.CallAdmin(cmd, "preview the change", api.PreviewPolicy, req)
 	if err != nil || resp.GetReductions().GetCount() == 0 {
 		return false, err
 	}
@@ -95,7 +95,7 @@ func confirmUnprotect(cmd *cobra.Command, std terminal.Streams, yes bool, topic 
 	if yes || !terminal.Is(std.In) {
 		return nil
 	}
-	resp, err := session.Call(cmd, "describe topic", api.DescribeTopic,
+	resp, err := session.CallAdmin(cmd, "describe topic", api.DescribeTopic,
 		&v1.DescribeTopicRequest{Name: topic, Page: &v1.PageRequest{PageSize: 1}})
 	if err != nil || resp.GetTopic().GetHoldEndTime() == nil {
 		return err

@@ -80,7 +80,9 @@ Restored topics read from the source bucket until --adopt or
 			return exit.Usage("--uid selects one of the topics of a name: add --topic")
 		}
 		f.from = bucketurl.Absolute(f.from)
-		return runRestore(cmd, f, out.Value, std)
+		return session.With(cmd, func(s *session.Session) error {
+			return runRestore(cmd.Context(), s, f, out.Value, std)
+		})
 	}
 	cmd.AddCommand(newRestoreAdopt(std))
 	return cmd
@@ -94,14 +96,9 @@ Everyone who can reach it could read and delete the restored topics. To protect 
      or create the users and keys again.
   4. Run "malachi access set enforce".`
 
-func runRestore(cmd *cobra.Command, f restoreFlags, format string, std terminal.Streams) error {
-	s, err := session.Open(cmd, client.Config{})
-	if err != nil {
-		return err
-	}
-	defer s.Quit()
-	watch := watchBuckets(cmd.Context(), s, &std)
-	plan, err := planWithRisks(cmd.Context(), s, f, std)
+func runRestore(ctx context.Context, s *session.Session, f restoreFlags, format string, std terminal.Streams) error {
+	watch := watchBuckets(ctx, s, &std)
+	plan, err := planWithRisks(ctx, s, f, std)
 	watch.stop() // so that nothing interrupts the plan and the question
 	if err != nil {
 		return err
@@ -128,13 +125,13 @@ func runRestore(cmd *cobra.Command, f restoreFlags, format string, std terminal.
 	if err != nil || f.plan {
 		return err
 	}
-	if err := flags.Confirm(cmd.Context(), std, f.yes, question); err != nil {
+	if err := flags.Confirm(ctx, std, f.yes, question); err != nil {
 		return err
 	}
-	defer watchBuckets(cmd.Context(), s, &std).stop()
+	defer watchBuckets(ctx, s, &std).stop()
 	var faults []error
 	if f.topic == "" {
-		resp, err := session.Ask(cmd.Context(), s, "restore policies", api.RestorePolicies, &v1.RestorePoliciesRequest{
+		resp, err := session.Call(ctx, s, "restore policies", s.Admin().RestorePolicies, &v1.RestorePoliciesRequest{
 			From: f.from, Cluster: plan.GetCluster(),
 		})
 		if err != nil {
@@ -152,7 +149,7 @@ func runRestore(cmd *cobra.Command, f restoreFlags, format string, std terminal.
 			faults = append(faults, fmt.Errorf("policy %s was not restored: %s", p.GetName(), p.GetWhy()))
 		}
 	}
-	faults = append(faults, restoreTopics(cmd.Context(), s, f, plan, std)...)
+	faults = append(faults, restoreTopics(ctx, s, f, plan, std)...)
 	return reportProblems(plan, faults, std)
 }
 
@@ -364,14 +361,9 @@ func newRestoreAdopt(std terminal.Streams) *cobra.Command {
 		Args:              flags.ArgsBetween(0, 1),
 		ValidArgsFunction: session.CompleteTopic,
 	}
-	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		s, err := session.Open(cmd, client.Config{})
-		if err != nil {
-			return err
-		}
-		defer s.Quit()
+	cmd.RunE = session.RunE(func(ctx context.Context, s *session.Session, args []string) error {
 		if len(args) == 0 { // all topics, regardless of their policies
-			all, err := listTopics(cmd.Context(), s)
+			all, err := listTopics(ctx, s, "")
 			if err != nil {
 				return err
 			}
@@ -379,7 +371,7 @@ func newRestoreAdopt(std terminal.Streams) *cobra.Command {
 				args = append(args, t.GetName())
 			}
 		}
-		return adoptTopics(cmd.Context(), s, std, args)
-	}
+		return adoptTopics(ctx, s, std, args)
+	})
 	return cmd
 }

@@ -45,7 +45,7 @@ func planRestore(
 		stop := terminal.ShowProgress(std.Err, func() string {
 			return fmt.Sprintf("planning, %v", time.Since(began).Round(time.Second))
 		})
-		page, err := session.AskFor(ctx, s, session.LongCall, "plan restore", api.PlanRestore, req)
+		page, err := session.CallWithTimeout(ctx, s, session.LongCall, "plan restore", s.Admin().PlanRestore, req)
 		stop()
 		if err != nil {
 			return nil, err
@@ -101,8 +101,8 @@ func restoreTopic(
 	ctx context.Context, s *session.Session, f restoreFlags, plan *v1.PlanRestoreResponse, t *v1.RestorableTopic,
 ) (_ *v1.RestoreTopicResponse, err error) {
 	if !t.GetAlreadyRestored() || t.GetNotice() != "" { // the notice says that schemas are missing
-		resp, err := session.AskFor(ctx, s, session.LongCall, "restore topic "+t.GetName(), api.RestoreTopic,
-			&v1.RestoreTopicRequest{
+		resp, err := session.CallWithTimeout(ctx, s, session.LongCall, "restore topic "+t.GetName(),
+			s.Admin().RestoreTopic, &v1.RestoreTopicRequest{
 				From: f.from, Cluster: plan.GetCluster(), Uid: t.GetUid(), As: f.as,
 				WithoutUnreachable: f.withoutUnreachable, IgnoreSchemaConflicts: f.ignoreSchemas,
 				CompleteTime: plan.GetCompleteTime(), RewindGroups: f.rewindGroups,
@@ -114,7 +114,7 @@ func restoreTopic(
 		}
 	}
 	if f.as != "" {
-		_, err = session.AskFor(ctx, s, session.LongCall, "adopt topic "+f.as, api.AdoptTopic,
+		_, err = session.CallWithTimeout(ctx, s, session.LongCall, "adopt topic "+f.as, s.Admin().AdoptTopic,
 			&v1.AdoptTopicRequest{Topic: f.as})
 	}
 	return &v1.RestoreTopicResponse{Topic: t}, err
@@ -190,7 +190,7 @@ func adoptTopics(ctx context.Context, s *session.Session, std terminal.Streams, 
 	running.SetLimit(concurrentAdoptions)
 	for i, name := range names {
 		running.Go(func() error {
-			resp, err := session.AskFor(ctx, s, session.LongCall, "adopt topic "+name, api.AdoptTopic,
+			resp, err := session.CallWithTimeout(ctx, s, session.LongCall, "adopt topic "+name, s.Admin().AdoptTopic,
 				&v1.AdoptTopicRequest{Topic: name})
 			faults[i] = err
 			if resp.GetSegments() > 0 {

@@ -6,7 +6,6 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 	"github.com/malachilog/malachi/cmd/malachi/internal/offline"
@@ -86,23 +85,21 @@ func targetReplicasText(g *v1.Segment) string {
 }
 
 func listClusterSegments(cmd *cobra.Command, topic string) (*v1.ListSegmentsResponse, error) {
-	s, err := session.Open(cmd, client.Config{})
+	all := &v1.ListSegmentsResponse{}
+	req := &v1.ListSegmentsRequest{Topic: topic, Page: &v1.PageRequest{PageSize: listPage}}
+	err := session.With(cmd, func(s *session.Session) error {
+		for page, err := range session.Pages(cmd.Context(), s, "list segments", s.Admin().ListSegments, req) {
+			if err != nil {
+				return err
+			}
+			all.Segments = append(all.Segments, page.GetSegments()...)
+		}
+		return nil
+	})
 	if err != nil {
 		return nil, err
 	}
-	defer s.Quit()
-	all, page := &v1.ListSegmentsResponse{}, &v1.PageRequest{PageSize: listPage}
-	for {
-		resp, err := session.Ask(cmd.Context(), s, "list segments",
-			api.ListSegments, &v1.ListSegmentsRequest{Topic: topic, Page: page})
-		if err != nil {
-			return nil, err
-		}
-		all.Segments = append(all.Segments, resp.GetSegments()...)
-		if page.PageToken = resp.GetNextPageToken(); page.PageToken == "" {
-			return all, nil
-		}
-	}
+	return all, nil
 }
 
 func newSegmentResolve(std terminal.Streams) *cobra.Command {
@@ -141,7 +138,7 @@ broker, or decommission it if its disk is permanently lost.`,
 		if cmd.Flags().Changed("lost-from") {
 			req.LostFrom = &lostFrom
 		}
-		resp, err := session.Call(cmd, "resolve segment", api.ResolveSegment, req)
+		resp, err := session.CallAdmin(cmd, "resolve segment", api.ResolveSegment, req)
 		if err != nil {
 			return err
 		}

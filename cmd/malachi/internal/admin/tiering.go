@@ -32,7 +32,7 @@ func newTieringStatus(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{Use: "status", Short: "Show the upload backlog and bucket health", Args: flags.NoArgs}
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		resp, err := session.Call(cmd, "tiering status", api.GetTieringStatus, &v1.GetTieringStatusRequest{})
+		resp, err := session.CallAdmin(cmd, "tiering status", api.GetTieringStatus, &v1.GetTieringStatusRequest{})
 		if err != nil {
 			return err
 		}
@@ -100,8 +100,13 @@ func explainOldBackup(cmd *cobra.Command, status *v1.GetTieringStatusResponse) s
 	if isRecent || len(status.GetBuckets()) == 0 {
 		return ""
 	}
-	cluster, _ := session.CallFor(cmd, timeout, "cluster status", api.GetClusterStatus,
-		&v1.GetClusterStatusRequest{IncludeHealth: true}) // the rest of the status is useful without it
+	var cluster *v1.GetClusterStatusResponse
+	// The rest of the status is useful even if this call fails.
+	_ = session.With(cmd, func(s *session.Session) (err error) {
+		cluster, err = session.CallWithTimeout(cmd.Context(), s, timeout, "cluster status", s.Admin().GetClusterStatus,
+			&v1.GetClusterStatusRequest{IncludeHealth: true})
+		return err
+	})
 	for _, cause := range cluster.GetHealth().GetCauses() {
 		if cause.GetAlert() == "MalachiBackupIncomplete" {
 			return cause.GetDetail()
@@ -135,30 +140,27 @@ Exit code 6 means that --timeout expired, or that a topic made no progress for
 			ctx, cancel = context.WithTimeout(ctx, most)
 			defer cancel()
 		}
-		s, err := session.Open(cmd, client.Config{})
-		if err != nil {
-			return err
-		}
-		defer s.Quit()
-		defer watchBuckets(ctx, s, &std).stop()
-		names, left := args, error(nil) // one failing topic does not stop the others
-		if len(args) == 0 {
-			if names, left, err = tieredTopics(ctx, s); err != nil {
-				return err
+		return session.With(cmd, func(s *session.Session) (err error) {
+			defer watchBuckets(ctx, s, &std).stop()
+			names, left := args, error(nil) // one failing topic does not stop the others
+			if len(args) == 0 {
+				if names, left, err = tieredTopics(ctx, s); err != nil {
+					return err
+				}
 			}
-		}
-		done, failed, err := flushTopics(ctx, s, std, names)
-		left = errors.Join(left, failed)
-		if err != nil {
-			return errors.Join(left, err)
-		}
-		if len(args) == 0 {
-			left = errors.Join(left, flushMetadata(ctx, s, std))
-		}
-		if done > 0 || left == nil {
-			terminal.Say(std.Err, "flushed %s", terminal.Count(done, "topic"))
-		}
-		return left
+			done, failed, err := flushTopics(ctx, s, std, names)
+			left = errors.Join(left, failed)
+			if err != nil {
+				return errors.Join(left, err)
+			}
+			if len(args) == 0 {
+				left = errors.Join(left, flushMetadata(ctx, s, std))
+			}
+			if done > 0 || left == nil {
+				terminal.Say(std.Err, "flushed %s", terminal.Count(done, "topic"))
+			}
+			return left
+		})
 	}
 	return cmd
 }
@@ -252,24 +254,22 @@ func (p *progress) isStalled(said string, now time.Time) bool {
 	return now.Sub(p.at) >= stallTimeout
 }
 
-// listTopics returns the topics of all pages.
-func listTopics(ctx context.Context, s *session.Session) (all []*v1.Topic, err error) {
-	for page := (&v1.PageRequest{PageSize: listPage}); ; {
-		resp, err := session.Ask(ctx, s, "list topics", api.ListTopics, &v1.ListTopicsRequest{Page: page})
+// listTopics returns the topics whose names start with prefix.
+func listTopics(ctx context.Context, s *session.Session, prefix string) (all []*v1.Topic, _ error) {
+	req := &v1.ListTopicsRequest{Prefix: prefix, Page: &v1.PageRequest{PageSize: listPage}}
+	for page, err := range session.Pages(ctx, s, "list topics", s.Admin().ListTopics, req) {
 		if err != nil {
 			return nil, err
 		}
-		all = append(all, resp.GetTopics()...)
-		if page.PageToken = resp.GetNextPageToken(); page.PageToken == "" {
-			return all, nil
-		}
+		all = append(all, page.GetTopics()...)
 	}
+	return all, nil
 }
 
 // tieredTopics returns the topics with tiering enabled. The error left names those whose policy is
 // missing.
 func tieredTopics(ctx context.Context, s *session.Session) (names []string, left, err error) {
-	all, err := listTopics(ctx, s)
+	all, err := listTopics(ctx, s, "")
 	if err != nil {
 		return nil, nil, err
 	}
@@ -277,7 +277,7 @@ func tieredTopics(ctx context.Context, s *session.Session) (names []string, left
 	for _, t := range all {
 		name := t.GetPolicy()
 		if _, known := tiered[name]; !known {
-			p, err := session.Ask(ctx, s, "describe policy "+name, api.DescribePolicy,
+			p, err := session.Call(ctx, s, "describe policy "+name, s.Admin().DescribePolicy,
 				&v1.DescribePolicyRequest{Name: name})
 			tiered[name] = p.GetPolicy().GetEffective().GetTiering()
 			if missing[name] = exit.Code(err) == exit.NotFound; err != nil && !missing[name] {
@@ -306,17 +306,17 @@ during a test of disk snapshots.
 The command is refused if the clone is still running or has uploaded its own
 records. In the latter case, configure another bucket or prefix.`,
 	}
-	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+	cmd.RunE = session.RunE(func(ctx context.Context, s *session.Session, args []string) error {
 		req := &v1.ReclaimBucketRequest{}
 		if len(args) > 0 {
 			req.Url = bucketurl.Absolute(args[0])
 		}
-		_, err := session.CallFor(cmd, session.LongCall, "reclaim bucket", api.ReclaimBucket, req)
+		_, err := session.CallWithTimeout(ctx, s, session.LongCall, "reclaim bucket", s.Admin().ReclaimBucket, req)
 		if err == nil {
 			terminal.Say(std.Err, "reclaimed the bucket")
 		}
 		return err
-	}
+	})
 	return cmd
 }
 
@@ -338,9 +338,9 @@ undo the move, swap the URLs.`,
 	cmd.Flags().BoolVar(&req.WithoutMissing, "without-missing", false,
 		"accept missing objects; those without a local copy become unreadable")
 	out := flags.MessageOutput(cmd)
-	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+	cmd.RunE = session.RunE(func(ctx context.Context, s *session.Session, args []string) error {
 		req.From, req.To = args[0], bucketurl.Absolute(args[1])
-		resp, err := session.CallFor(cmd, session.LongCall, "move bucket", api.MoveBucket, req)
+		resp, err := session.CallWithTimeout(ctx, s, session.LongCall, "move bucket", s.Admin().MoveBucket, req)
 		if err != nil {
 			return err
 		}
@@ -363,7 +363,7 @@ undo the move, swap the URLs.`,
 				exit.ErrPartly, terminal.Count(missing.GetCount(), "object"), req.GetTo())
 		}
 		return nil
-	}
+	})
 	return cmd
 }
 
@@ -373,7 +373,7 @@ func newTieringPause(std terminal.Streams, pause bool) *cobra.Command {
 		cmd.Use, cmd.Short = "pause", "Pause uploads, evictions and retention in the whole cluster"
 	}
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		_, err := session.Call(cmd, cmd.Use+" tiering", api.SetTieringPaused,
+		_, err := session.CallAdmin(cmd, cmd.Use+" tiering", api.SetTieringPaused,
 			&v1.SetTieringPausedRequest{Paused: pause})
 		switch {
 		case err != nil:
@@ -428,15 +428,10 @@ Objects that the metadata does not mention are listed but never deleted.`,
 	}
 	cmd.Flags().BoolVar(&dry, "dry-run", false, "list objects without deleting them")
 	out := flags.MessageOutput(cmd)
-	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		s, err := session.Open(cmd, client.Config{})
-		if err != nil {
-			return err
-		}
-		defer s.Quit()
-		watch := watchBuckets(cmd.Context(), s, &std)
+	cmd.RunE = session.RunE(func(ctx context.Context, s *session.Session, _ []string) error {
+		watch := watchBuckets(ctx, s, &std)
 		stop := showElapsed(std, func() string { return "sweeping" })
-		resp, err := session.AskFor(cmd.Context(), s, session.LongCall, "sweep", api.SweepBuckets,
+		resp, err := session.CallWithTimeout(ctx, s, session.LongCall, "sweep", s.Admin().SweepBuckets,
 			&v1.SweepBucketsRequest{DryRun: dry})
 		stop()
 		watch.stop()
@@ -475,6 +470,6 @@ Objects that the metadata does not mention are listed but never deleted.`,
 			}
 		}
 		return cmp.Or(err, fault)
-	}
+	})
 	return cmd
 }

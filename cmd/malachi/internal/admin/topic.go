@@ -15,7 +15,6 @@ import (
 	"github.com/spf13/cobra"
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
@@ -27,7 +26,7 @@ import (
 	"github.com/malachilog/malachi/storage/partition"
 )
 
-// api has the methods of AdminService, for session.Call.
+// api has the methods of AdminService, for session.CallAdmin.
 type api = malachiv1connect.AdminServiceClient
 
 // listPage is the page size of list calls.
@@ -116,7 +115,7 @@ func newTopicCreate(std terminal.Streams) *cobra.Command {
 			IfNotExists:        ifNotExists,
 			Overrides:          parseOverrides(overrides),
 		}
-		resp, err := session.Call(cmd, "create topic", api.CreateTopic, req)
+		resp, err := session.CallAdmin(cmd, "create topic", api.CreateTopic, req)
 		if err != nil {
 			return err
 		}
@@ -185,7 +184,7 @@ func topicTableWithVnode(resp *v1.DescribeTopicResponse) func(row func(...any)) 
 }
 
 func describeTopic(ctx context.Context, s *session.Session, name string) (*v1.DescribeTopicResponse, error) {
-	return session.Ask(ctx, s, "describe topic", api.DescribeTopic, &v1.DescribeTopicRequest{Name: name})
+	return session.Call(ctx, s, "describe topic", s.Admin().DescribeTopic, &v1.DescribeTopicRequest{Name: name})
 }
 
 func newTopicDescribe(std terminal.Streams) *cobra.Command {
@@ -201,13 +200,8 @@ partitions with their leaders, and its settings as Kafka's tools see them;
 		ValidArgsFunction: session.CompleteTopic,
 	}
 	out := addWideOutput(cmd)
-	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		s, err := session.Open(cmd, client.Config{})
-		if err != nil {
-			return err
-		}
-		defer s.Quit()
-		resp, err := session.Ask(cmd.Context(), s, "describe topic", api.DescribeTopic,
+	cmd.RunE = session.RunE(func(ctx context.Context, s *session.Session, args []string) error {
+		resp, err := session.Call(ctx, s, "describe topic", s.Admin().DescribeTopic,
 			&v1.DescribeTopicRequest{Name: args[0], WithKafka: true})
 		if err != nil {
 			return err
@@ -223,15 +217,15 @@ partitions with their leaders, and its settings as Kafka's tools see them;
 			addPartitionRows(resp, row)
 			addSettingRows(resp, row)
 			addKeepingRows(resp.GetTopic(), row)
-			addValidationRows(cmd.Context(), s, resp.GetTopic(), row)
-			_ = addStats(cmd.Context(), s, []*v1.Topic{resp.GetTopic()}) // older brokers have none
+			addValidationRows(ctx, s, resp.GetTopic(), row)
+			_ = addStats(ctx, s, []*v1.Topic{resp.GetTopic()}) // older brokers have none
 			if stats := resp.GetTopic().GetStats(); stats != nil && stats.UnindexedOffsets != nil {
 				row()
 				row("Key index: " + describeIndexProgress(stats.GetUnindexedOffsets(), stats.GetRecords()))
 			}
-			addCompactionRows(cmd.Context(), s, args[0], row)
+			addCompactionRows(ctx, s, args[0], row)
 		})
-	}
+	})
 	return cmd
 }
 
@@ -315,40 +309,37 @@ topic's Kafka producers do. Existing records stay in their partitions.`,
 			return exit.Usage("nothing to change: pass --ranges, --kafka-partitions, --partitioner, " +
 				"--label, --unset-label or --deletion-protection")
 		}
-		s, err := session.Open(cmd, client.Config{})
-		if err != nil {
-			return err
-		}
-		defer s.Quit()
-		if err := checkMovedKeys(cmd.Context(), s, req, *moveKeys); err != nil {
-			return err
-		}
-		most := session.CallTimeout
-		if resizes {
-			most = session.LongCall
-		}
-		resp, err := updateWithLabels(req, set, unset, func() (*v1.DescribeTopicResponse, error) {
-			return describeTopic(cmd.Context(), s, req.GetName())
-		}, func() (*v1.UpdateTopicResponse, error) {
-			return session.AskFor(cmd.Context(), s, most, "update topic", api.UpdateTopic, req)
+		return session.With(cmd, func(s *session.Session) error {
+			if err := checkMovedKeys(cmd.Context(), s, req, *moveKeys); err != nil {
+				return err
+			}
+			most := session.CallTimeout
+			if resizes {
+				most = session.LongCall
+			}
+			resp, err := updateWithLabels(req, set, unset, func() (*v1.DescribeTopicResponse, error) {
+				return describeTopic(cmd.Context(), s, req.GetName())
+			}, func() (*v1.UpdateTopicResponse, error) {
+				return session.CallWithTimeout(cmd.Context(), s, most, "update topic", s.Admin().UpdateTopic, req)
+			})
+			if err != nil {
+				return err
+			}
+			if resp.GetTopic().GetKafkaPartitions() < partitions {
+				return errNoPartitions
+			}
+			if err := checkPartitioner(resp.GetTopic(), *partitioner); err != nil {
+				return err
+			}
+			if warning := resp.GetOrderWarning(); warning != "" {
+				terminal.Say(std.Err, "malachi: warning: %s", warning)
+			}
+			if req.Ranges != nil {
+				terminal.Say(std.Err, "%s", describeResize(resp))
+			}
+			reportReductions(std, resp.GetReductions(), "will keep")
+			return terminal.Show(std.Out, out.Value, resp, topicTable(resp.GetTopic()))
 		})
-		if err != nil {
-			return err
-		}
-		if resp.GetTopic().GetKafkaPartitions() < partitions {
-			return errNoPartitions
-		}
-		if err := checkPartitioner(resp.GetTopic(), *partitioner); err != nil {
-			return err
-		}
-		if warning := resp.GetOrderWarning(); warning != "" {
-			terminal.Say(std.Err, "malachi: warning: %s", warning)
-		}
-		if req.Ranges != nil {
-			terminal.Say(std.Err, "%s", describeResize(resp))
-		}
-		reportReductions(std, resp.GetReductions(), "will keep")
-		return terminal.Show(std.Out, out.Value, resp, topicTable(resp.GetTopic()))
 	}
 	return cmd
 }
@@ -368,7 +359,7 @@ func checkMovedKeys(ctx context.Context, s *session.Session, req *v1.UpdateTopic
 		return nil
 	}
 	// The caller may lack the grant for this call, but sees the overrides.
-	status, _ := session.Invoke(ctx, s, session.CallTimeout, "describe compaction", s.Compaction().GetCompaction,
+	status, _ := session.Call(ctx, s, "describe compaction", s.Compaction().GetCompaction,
 		&v1.GetCompactionRequest{Topic: req.GetName()})
 	if !status.GetEnabled() && !strings.Contains(d.GetTopic().GetOverrides()["cleanup.policy"], "compact") {
 		return nil
@@ -453,7 +444,7 @@ A policy with compaction or a retention of 0 always needs confirmation or --yes.
 				return err
 			}
 		}
-		resp, err := session.Call(cmd, "bind topic", api.UpdateTopic, &v1.UpdateTopicRequest{
+		resp, err := session.CallAdmin(cmd, "bind topic", api.UpdateTopic, &v1.UpdateTopicRequest{
 			Name: args[0], Policy: &args[1], ConfirmDeletion: confirmed,
 		})
 		if err != nil {
@@ -535,38 +526,37 @@ ends. The deletion of any other topic cannot be undone.`,
 		if err := flags.MustConfirm(std, yes); err != nil {
 			return err
 		}
-		s, err := session.Open(cmd, client.Config{})
-		if err != nil {
-			return err
-		}
-		defer s.Quit()
-		found, err := describeTopic(cmd.Context(), s, args[0])
-		if err != nil {
-			return err
-		}
-		name := found.GetTopic().GetName()
-		if found.GetTopic().GetDeletionProtection() {
-			return fmt.Errorf("topic %s is protected: to delete it, "+
-				"run malachi topic update %s --deletion-protection=false first: %w", name, name, storage.ErrConflict)
-		}
-		if err := flags.Confirm(cmd.Context(), std, yes,
-			"Delete topic "+name+" and all its records? Only records in a bucket can be undeleted."); err != nil {
-			return err
-		}
-		// The UID protects a topic that was created with this name after the confirmation prompt.
-		req := &v1.DeleteTopicRequest{Name: name, ExpectMetaVersion: expect, Uid: found.GetTopic().GetUid()}
-		if *now {
-			req.FlushTimeout = durationpb.New(0)
-		}
-		resp, err := session.Ask(cmd.Context(), s, "delete topic", api.DeleteTopic, req)
-		if err != nil {
-			return err
-		}
-		reportDeletion(std, name, resp)
-		if out.Value == "none" {
-			return nil
-		}
-		return terminal.Show(std.Out, out.Value, resp, nil)
+		return session.With(cmd, func(s *session.Session) error {
+			found, err := describeTopic(cmd.Context(), s, args[0])
+			if err != nil {
+				return err
+			}
+			name := found.GetTopic().GetName()
+			if found.GetTopic().GetDeletionProtection() {
+				return fmt.Errorf("topic %s is protected: to delete it, "+
+					"run malachi topic update %s --deletion-protection=false first: %w",
+					name, name, storage.ErrConflict)
+			}
+			if err := flags.Confirm(cmd.Context(), std, yes,
+				"Delete topic "+name+" and all its records? Only records in a bucket can be undeleted."); err != nil {
+				return err
+			}
+			// The UID protects a topic that was created with this name after the confirmation
+			// prompt.
+			req := &v1.DeleteTopicRequest{Name: name, ExpectMetaVersion: expect, Uid: found.GetTopic().GetUid()}
+			if *now {
+				req.FlushTimeout = durationpb.New(0)
+			}
+			resp, err := session.Call(cmd.Context(), s, "delete topic", s.Admin().DeleteTopic, req)
+			if err != nil {
+				return err
+			}
+			reportDeletion(std, name, resp)
+			if out.Value == "none" {
+				return nil
+			}
+			return terminal.Show(std.Out, out.Value, resp, nil)
+		})
 	}
 	return cmd
 }

@@ -9,7 +9,6 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
@@ -38,25 +37,16 @@ the topics that have KAFKA PARTITIONS. -o wide adds IDs, versions and labels.`,
 	noStats := cmd.Flags().Bool("no-stats", false, "omit sizes and rates, which are slower to list")
 	deleted := cmd.Flags().Bool("deleted", false, "list the deletions that are recent enough for an undelete")
 	out := addWideOutput(cmd)
-	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		s, err := session.Open(cmd, client.Config{})
+	cmd.RunE = session.RunE(func(ctx context.Context, s *session.Session, _ []string) error {
+		format, isWide := splitWide(out.Value)
+		if *deleted {
+			return listDeletedTopics(ctx, s, std, prefix, format)
+		}
+		topics, err := listTopics(ctx, s, prefix)
 		if err != nil {
 			return err
 		}
-		defer s.Quit()
-		format, isWide := splitWide(out.Value)
-		if *deleted {
-			return listDeletedTopics(cmd.Context(), s, std, prefix, format)
-		}
-		all, page := &v1.ListTopicsResponse{}, &v1.PageRequest{PageSize: listPage}
-		for more := true; more; more = page.PageToken != "" {
-			resp, err := session.Ask(cmd.Context(), s, "list topics",
-				api.ListTopics, &v1.ListTopicsRequest{Page: page, Prefix: prefix})
-			if err != nil {
-				return err
-			}
-			all.Topics, page.PageToken = append(all.Topics, resp.GetTopics()...), resp.GetNextPageToken()
-		}
+		all := &v1.ListTopicsResponse{Topics: topics}
 		table := shortTopicTable(all.GetTopics())
 		if isWide {
 			table = topicTable(all.GetTopics()...)
@@ -64,13 +54,13 @@ the topics that have KAFKA PARTITIONS. -o wide adds IDs, versions and labels.`,
 		if *noStats {
 			return terminal.Show(std.Out, format, all, table)
 		}
-		if err := addStats(cmd.Context(), s, all.GetTopics()); cmd.Context().Err() != nil {
+		if err := addStats(ctx, s, all.GetTopics()); ctx.Err() != nil {
 			return cmp.Or(err, exit.ErrInterrupted)
 		} else if err != nil {
 			terminal.Say(std.Err, "warning: sizes and rates are incomplete: %s", exit.Message(err))
 		}
 		return terminal.Show(std.Out, format, all, withStats(table, all.GetTopics()))
-	}
+	})
 	return cmd
 }
 
@@ -111,7 +101,7 @@ func addStats(ctx context.Context, s *session.Session, topics []*v1.Topic) (part
 		for _, t := range page {
 			req.Topics = append(req.Topics, t.GetName())
 		}
-		resp, err := session.Ask(ctx, s, "get topic statistics", api.GetTopicStats, req)
+		resp, err := session.Call(ctx, s, "get topic statistics", s.Admin().GetTopicStats, req)
 		if err != nil {
 			return err
 		}

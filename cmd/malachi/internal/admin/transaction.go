@@ -9,7 +9,6 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
@@ -38,24 +37,14 @@ segments. CAUSE says why a committing transaction is not published yet.`,
 	cmd.Flags().BoolVar(&req.All, "all", false, "include the idle IDs")
 	cmd.Flags().StringVar(&req.Prefix, "prefix", "", "list only IDs that start with this `TEXT`")
 	out := flags.MessageOutput(cmd)
-	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		s, err := session.Open(cmd, client.Config{})
-		if err != nil {
-			return err
-		}
-		defer s.Quit()
+	cmd.RunE = session.RunE(func(ctx context.Context, s *session.Session, _ []string) error {
 		all := &v1.ListTransactionsResponse{}
-		for req.Page = (&v1.PageRequest{PageSize: listPage}); ; {
-			resp, err := session.Invoke(cmd.Context(), s, session.CallTimeout, "list transactions",
-				s.Transactions().ListTransactions, req)
+		req.Page = &v1.PageRequest{PageSize: listPage}
+		for page, err := range session.Pages(ctx, s, "list transactions", s.Transactions().ListTransactions, req) {
 			if err != nil {
 				return err
 			}
-			all.Transactions = append(all.Transactions, resp.GetTransactions()...)
-			req.Page.PageToken = resp.GetNextPageToken()
-			if req.Page.GetPageToken() == "" {
-				break
-			}
+			all.Transactions = append(all.Transactions, page.GetTransactions()...)
 		}
 		return terminal.Show(std.Out, out.Value, all, func(row func(...any)) {
 			row("ID", "API", "STATE", "AGE", "STAGED", "TOPICS", "GROUPS", "CAUSE")
@@ -64,7 +53,7 @@ segments. CAUSE says why a committing transaction is not published yet.`,
 					strings.Join(t.GetTopics(), ","), strings.Join(t.GetGroups(), ","), t.GetCause())
 			}
 		})
-	}
+	})
 	return cmd
 }
 
@@ -88,24 +77,19 @@ transactional.id of a Kafka producer. Quote an ID that starts with ~.`,
 		Example: "  malachi transaction describe billing-0",
 	}
 	out := flags.MessageOutput(cmd)
-	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		s, err := session.Open(cmd, client.Config{})
-		if err != nil {
-			return err
-		}
-		defer s.Quit()
-		resp, err := getTransaction(cmd.Context(), s, args[0])
+	cmd.RunE = session.RunE(func(ctx context.Context, s *session.Session, args []string) error {
+		resp, err := getTransaction(ctx, s, args[0])
 		if err != nil {
 			return err
 		}
 		return terminal.Show(std.Out, out.Value, resp, transactionTable(resp.GetTransaction()))
-	}
+	})
 	return cmd
 }
 
 // getTransaction fails for an unknown ID, which the API reports as idle.
 func getTransaction(ctx context.Context, s *session.Session, id string) (*v1.GetTransactionResponse, error) {
-	resp, err := session.Invoke(ctx, s, session.CallTimeout, "get transaction", s.Transactions().GetTransaction,
+	resp, err := session.Call(ctx, s, "get transaction", s.Transactions().GetTransaction,
 		&v1.GetTransactionRequest{Id: id})
 	if err == nil && resp.GetTransaction().GetChangeTime() == nil {
 		err = fmt.Errorf("transactional ID %q: %w: see malachi transaction list --all", id, exit.ErrNothingHere)
@@ -146,7 +130,7 @@ func newTransactionAbort(std terminal.Streams) *cobra.Command {
 		state: v1.Transaction_OPEN, verb: "Abort", done: "aborted",
 		warning: "its records are discarded. If Flink has prepared it for a checkpoint, they are permanently lost",
 		call: func(ctx context.Context, s *session.Session, t *v1.Transaction) error {
-			_, err := session.Invoke(ctx, s, session.CallTimeout, "abort transaction",
+			_, err := session.Call(ctx, s, "abort transaction",
 				s.Transactions().AbortTransaction, &v1.AbortTransactionRequest{Id: t.GetId(), Serial: t.GetSerial()})
 			return err
 		},
@@ -166,7 +150,7 @@ func newTransactionGiveUp(std terminal.Streams) *cobra.Command {
 		state: v1.Transaction_COMMITTING, verb: "Give up", done: "gave up",
 		warning: "its published records stay, the others are permanently lost, and its positions may not be committed",
 		call: func(ctx context.Context, s *session.Session, t *v1.Transaction) error {
-			_, err := session.Invoke(ctx, s, session.CallTimeout, "give up transaction",
+			_, err := session.Call(ctx, s, "give up transaction",
 				s.Transactions().GiveUpTransaction, &v1.GiveUpTransactionRequest{Id: t.GetId(), Serial: t.GetSerial()})
 			return err
 		},
@@ -198,36 +182,34 @@ func (e ending) attach(std terminal.Streams, cmd *cobra.Command) *cobra.Command 
 		if err := flags.MustConfirm(std, *yes); err != nil {
 			return err
 		}
-		s, err := session.Open(cmd, client.Config{})
-		if err != nil {
-			return err
-		}
-		defer s.Quit()
-		resp, err := getTransaction(cmd.Context(), s, args[0])
-		if err != nil {
-			return err
-		}
-		t := resp.GetTransaction()
-		if t.GetState() != e.state {
-			return fmt.Errorf("transaction %q is %s, not %s: abort ends an open one, and give-up a committing one: %w",
-				t.GetId(), t.GetState(), e.state, storage.ErrConflict)
-		}
-		if err := terminal.ShowTable(std.Err, transactionTable(t)); err != nil {
-			return err
-		}
-		terminal.Say(std.Err, "warning: %s", e.warning)
-		question := fmt.Sprintf("%s transaction %q? This cannot be undone.", e.verb, t.GetId())
-		if err := flags.Confirm(cmd.Context(), std, *yes, question); err != nil {
-			return err
-		}
-		if err := e.call(cmd.Context(), s, t); err != nil {
-			return err
-		}
-		terminal.Say(std.Err, "%s transaction %q", e.done, t.GetId())
-		if out.Value == "none" {
-			return nil
-		}
-		return terminal.Show(std.Out, out.Value, resp, nil)
+		return session.With(cmd, func(s *session.Session) error {
+			resp, err := getTransaction(cmd.Context(), s, args[0])
+			if err != nil {
+				return err
+			}
+			t := resp.GetTransaction()
+			if t.GetState() != e.state {
+				return fmt.Errorf("transaction %q is %s, not %s: "+
+					"abort ends an open one, and give-up a committing one: %w",
+					t.GetId(), t.GetState(), e.state, storage.ErrConflict)
+			}
+			if err := terminal.ShowTable(std.Err, transactionTable(t)); err != nil {
+				return err
+			}
+			terminal.Say(std.Err, "warning: %s", e.warning)
+			question := fmt.Sprintf("%s transaction %q? This cannot be undone.", e.verb, t.GetId())
+			if err := flags.Confirm(cmd.Context(), std, *yes, question); err != nil {
+				return err
+			}
+			if err := e.call(cmd.Context(), s, t); err != nil {
+				return err
+			}
+			terminal.Say(std.Err, "%s transaction %q", e.done, t.GetId())
+			if out.Value == "none" {
+				return nil
+			}
+			return terminal.Show(std.Out, out.Value, resp, nil)
+		})
 	}
 	return cmd
 }

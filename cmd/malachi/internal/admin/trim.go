@@ -1,6 +1,7 @@
 package admin
 
 import (
+	"context"
 	"fmt"
 	"time"
 
@@ -28,14 +29,9 @@ records. Empty segments stay open. Producers and consumers keep running.`,
 		ValidArgsFunction: session.CompleteTopic,
 	}
 	out := flags.Output(cmd, "output format", "none", "json", "yaml")
-	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		resp, err := session.CallFor(
-			cmd,
-			sealTimeout,
-			"roll topic",
-			api.RollTopic,
-			&v1.RollTopicRequest{Topic: args[0]},
-		)
+	cmd.RunE = session.RunE(func(ctx context.Context, s *session.Session, args []string) error {
+		resp, err := session.CallWithTimeout(ctx, s, sealTimeout, "roll topic", s.Admin().RollTopic,
+			&v1.RollTopicRequest{Topic: args[0]})
 		if err != nil {
 			return err
 		}
@@ -44,7 +40,7 @@ records. Empty segments stay open. Producers and consumers keep running.`,
 			return nil
 		}
 		return terminal.Show(std.Out, out.Value, resp, nil)
-	}
+	})
 	return cmd
 }
 
@@ -94,7 +90,7 @@ Below feature level 21, a trim deletes only whole sealed segments.`,
 				return err
 			}
 		}
-		resp, err := session.CallFor(cmd, sealTimeout, "trim topic", api.TrimTopic, &req)
+		resp, err := callTrim(cmd, &req)
 		if err != nil {
 			return err
 		}
@@ -120,7 +116,7 @@ func confirmTrim(cmd *cobra.Command, std terminal.Streams, req *v1.TrimTopicRequ
 	if err := flags.MustConfirm(std, false); err != nil {
 		return err
 	}
-	plan, err := session.CallFor(cmd, sealTimeout, "trim topic", api.TrimTopic, &v1.TrimTopicRequest{
+	plan, err := callTrim(cmd, &v1.TrimTopicRequest{
 		Topic: req.GetTopic(), Before: req.GetBefore(), All: req.GetAll(), DryRun: true,
 	})
 	if err != nil {
@@ -128,6 +124,14 @@ func confirmTrim(cmd *cobra.Command, std terminal.Streams, req *v1.TrimTopicRequ
 	}
 	req.Uid = plan.GetUid()
 	return flags.Confirm(cmd.Context(), std, false, "Delete "+describeTrim(req, plan)+"? This cannot be undone.")
+}
+
+func callTrim(cmd *cobra.Command, req *v1.TrimTopicRequest) (resp *v1.TrimTopicResponse, err error) {
+	err = session.With(cmd, func(s *session.Session) (err error) {
+		resp, err = session.CallWithTimeout(cmd.Context(), s, sealTimeout, "trim topic", s.Admin().TrimTopic, req)
+		return err
+	})
+	return resp, err
 }
 
 func describeTrim(req *v1.TrimTopicRequest, resp *v1.TrimTopicResponse) string {

@@ -28,15 +28,13 @@ func reportDeletion(std terminal.Streams, name string, resp *v1.DeleteTopicRespo
 }
 
 func listDeletedTopics(ctx context.Context, s *session.Session, std terminal.Streams, prefix, format string) error {
-	all, page := &v1.ListDeletedTopicsResponse{}, &v1.PageRequest{PageSize: listPage}
-	for more := true; more; more = page.PageToken != "" {
-		resp, err := session.Ask(ctx, s, "list deleted topics", api.ListDeletedTopics,
-			&v1.ListDeletedTopicsRequest{Page: page, Prefix: prefix})
+	all := &v1.ListDeletedTopicsResponse{}
+	req := &v1.ListDeletedTopicsRequest{Prefix: prefix, Page: &v1.PageRequest{PageSize: listPage}}
+	for page, err := range session.Pages(ctx, s, "list deleted topics", s.Admin().ListDeletedTopics, req) {
 		if err != nil {
 			return err
 		}
-		all.Topics = append(all.Topics, resp.GetTopics()...)
-		page.PageToken = resp.GetNextPageToken()
+		all.Topics = append(all.Topics, page.GetTopics()...)
 	}
 	return terminal.Show(std.Out, format, all, func(row func(...any)) {
 		row("NAME", "UID", "DELETED", "UNDELETE UNTIL", "UNDELETED AS")
@@ -72,44 +70,48 @@ incomplete.`,
 				return exit.Usage("--%s is empty: give it a value, or omit it", name)
 			}
 		}
-		s, err := session.Open(cmd, client.Config{})
-		if err != nil {
-			return err
-		}
-		defer s.Quit()
-		resp, err := session.AskFor(cmd.Context(), s, session.LongCall, "undelete topic", api.UndeleteTopic,
-			&v1.UndeleteTopicRequest{Name: args[0], Uid: *uid, As: *as})
-		if e, ok := errors.AsType[*client.Error](err); ok && e.Reason == v1.Reason_TOPIC_NOT_FOUND {
-			return exit.Failed(cmd.Context(), "", "undelete topic", exit.Advise(e, "see malachi topic list --deleted"))
-		}
-		if err != nil {
-			return err
-		}
-		problems := reportUndelete(std, resp)
-		if *uid != "" {
-			terminal.Say(std.Err, "warning: erasures in later topics of this name do not apply to it: repeat them")
-		}
-		if out.Value != "none" {
-			if err := terminal.Show(std.Out, out.Value, resp, nil); err != nil {
-				return err
-			}
-		}
-		name := resp.GetTopic().GetName()
-		stop := showElapsed(std, func() string { return "copying its objects" })
-		_, err = session.AskFor(cmd.Context(), s, session.LongCall, "adopt topic "+name, api.AdoptTopic,
-			&v1.AdoptTopicRequest{Topic: name})
-		stop()
-		if err != nil {
-			problems++
-			terminal.Say(std.Err, "%s is usable, but still reads the deleted topic's objects; repeat the command: %s",
-				name, exit.Message(err))
-		}
-		if problems > 0 {
-			return fmt.Errorf("%w: %s above", exit.ErrPartly, terminal.Count(problems, "problem"))
-		}
-		return nil
+		req := &v1.UndeleteTopicRequest{Name: args[0], Uid: *uid, As: *as}
+		return session.With(cmd, func(s *session.Session) error {
+			return undeleteTopic(cmd.Context(), s, std, req, out.Value)
+		})
 	}
 	return cmd
+}
+
+// undeleteTopic restores a topic, and then copies the deleted topic's objects for it.
+func undeleteTopic(
+	ctx context.Context, s *session.Session, std terminal.Streams, req *v1.UndeleteTopicRequest, format string,
+) error {
+	resp, err := session.CallWithTimeout(ctx, s, session.LongCall, "undelete topic", s.Admin().UndeleteTopic, req)
+	if e, ok := errors.AsType[*client.Error](err); ok && e.Reason == v1.Reason_TOPIC_NOT_FOUND {
+		return exit.Failed(ctx, "", "undelete topic", exit.Advise(e, "see malachi topic list --deleted"))
+	}
+	if err != nil {
+		return err
+	}
+	problems := reportUndelete(std, resp)
+	if req.GetUid() != "" {
+		terminal.Say(std.Err, "warning: erasures in later topics of this name do not apply to it: repeat them")
+	}
+	if format != "none" {
+		if err := terminal.Show(std.Out, format, resp, nil); err != nil {
+			return err
+		}
+	}
+	name := resp.GetTopic().GetName()
+	stop := showElapsed(std, func() string { return "copying its objects" })
+	_, err = session.CallWithTimeout(ctx, s, session.LongCall, "adopt topic "+name, s.Admin().AdoptTopic,
+		&v1.AdoptTopicRequest{Topic: name})
+	stop()
+	if err != nil {
+		problems++
+		terminal.Say(std.Err, "%s is usable, but still reads the deleted topic's objects; repeat the command: %s",
+			name, exit.Message(err))
+	}
+	if problems > 0 {
+		return fmt.Errorf("%w: %s above", exit.ErrPartly, terminal.Count(problems, "problem"))
+	}
+	return nil
 }
 
 // reportUndelete describes an undeleted topic, and counts what it may lack.

@@ -63,7 +63,7 @@ its arc, from FIRST HASH to TOKEN. The new vnode of a split is "preparing", then
 	}
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		resp, err := session.Call(cmd, "list vnodes", api.ListVnodes, &v1.ListVnodesRequest{})
+		resp, err := session.CallAdmin(cmd, "list vnodes", api.ListVnodes, &v1.ListVnodesRequest{})
 		if err != nil {
 			return err
 		}
@@ -98,7 +98,7 @@ It needs feature level 5.`,
 		if err != nil {
 			return nil, err
 		}
-		resp, err := askAgain(ctx, s, "split vnode", api.SplitVnode,
+		resp, err := askAgain(ctx, s, "split vnode", s.Admin().SplitVnode,
 			&v1.SplitVnodeRequest{Vnode: &id, Token: *token, Nonce: rand.Text()})
 		return resp.GetVnode(), err
 	})
@@ -112,7 +112,7 @@ See "malachi vnode split".`,
 		Args: flags.NoArgs,
 	}
 	return withSplit(std, cmd, func(ctx context.Context, s *session.Session, _ []string) (*v1.Vnode, error) {
-		resp, err := askAgain(ctx, s, "add vnode", api.AddVnode, &v1.AddVnodeRequest{Nonce: rand.Text()})
+		resp, err := askAgain(ctx, s, "add vnode", s.Admin().AddVnode, &v1.AddVnodeRequest{Nonce: rand.Text()})
 		return resp.GetVnode(), err
 	})
 }
@@ -125,28 +125,23 @@ func withSplit(
 ) *cobra.Command {
 	noWait := cmd.Flags().Bool("no-wait", false, "return as soon as the split has started")
 	out := flags.MessageOutput(cmd)
-	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		s, err := session.Open(cmd, client.Config{})
-		if err != nil {
-			return err
-		}
-		defer s.Quit()
-		added, err := start(cmd.Context(), s, args)
+	cmd.RunE = session.RunE(func(ctx context.Context, s *session.Session, args []string) error {
+		added, err := start(ctx, s, args)
 		if err == nil && !*noWait {
 			terminal.Say(std.Err, "splitting vnode %d into vnode %d", added.GetSource(), added.GetId())
-			added, err = awaitSplit(cmd.Context(), s, std, added.GetId())
+			added, err = awaitSplit(ctx, s, std, added.GetId())
 		}
 		if err != nil {
 			return err
 		}
 		return terminal.Show(std.Out, out.Value, &v1.SplitVnodeResponse{Vnode: added}, vnodeTable(added))
-	}
+	})
 	return cmd
 }
 
 func awaitSplit(ctx context.Context, s *session.Session, std terminal.Streams, id int32) (*v1.Vnode, error) {
 	for reported := ""; ; _ = pause.For(ctx, splitPollInterval) {
-		resp, err := askAgain(ctx, s, "list vnodes", api.ListVnodes, &v1.ListVnodesRequest{})
+		resp, err := askAgain(ctx, s, "list vnodes", s.Admin().ListVnodes, &v1.ListVnodesRequest{})
 		if err != nil {
 			terminal.Say(std.Err, "the split continues: do not repeat it, see malachi vnode list")
 			return nil, err
@@ -169,10 +164,10 @@ func awaitSplit(ctx context.Context, s *session.Session, std terminal.Streams, i
 
 // askAgain repeats an idempotent call after a lost quorum or an unknown outcome.
 func askAgain[Req, Resp any](
-	ctx context.Context, s *session.Session, op string, method session.Method[Req, Resp], req *Req,
-) (resp *Resp, err error) {
+	ctx context.Context, s *session.Session, op string, method session.Method[Req, Resp], req Req,
+) (resp Resp, err error) {
 	for range splitCallAttempts {
-		resp, err = session.Ask(ctx, s, op, method, req)
+		resp, err = session.Call(ctx, s, op, method, req)
 		e, ok := errors.AsType[*client.Error](err)
 		if !ok || ctx.Err() != nil ||
 			(!e.OutcomeUnknown && (e.Code != connect.CodeUnavailable || e.Reason == v1.Reason_REASON_UNSPECIFIED)) {
@@ -193,7 +188,8 @@ the new vnode, the command is idempotent and never cancels a later split.`,
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		id, err := chooseSplit(cmd, args)
 		if err == nil {
-			_, err = session.Call(cmd, "cancel split", api.CancelVnodeSplit, &v1.CancelVnodeSplitRequest{Vnode: id})
+			_, err = session.CallAdmin(cmd, "cancel split", api.CancelVnodeSplit,
+				&v1.CancelVnodeSplitRequest{Vnode: id})
 		}
 		if err == nil {
 			terminal.Say(std.Out, "canceled the split into vnode %d", id)
@@ -208,7 +204,7 @@ func chooseSplit(cmd *cobra.Command, args []string) (int32, error) {
 	if len(args) > 0 {
 		return parseVnodeID(args[0])
 	}
-	resp, err := session.Call(cmd, "list vnodes", api.ListVnodes, &v1.ListVnodesRequest{})
+	resp, err := session.CallAdmin(cmd, "list vnodes", api.ListVnodes, &v1.ListVnodesRequest{})
 	if err != nil {
 		return 0, err
 	}

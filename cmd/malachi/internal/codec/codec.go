@@ -44,7 +44,7 @@ func toSchemaName(name schema.Name) *v1.SchemaName {
 func fetchSource(
 	ctx context.Context, s *session.Session, name *v1.SchemaName,
 ) (*schema.Source, *v1.GetSchemaResponse, error) {
-	res, err := session.Invoke(ctx, s, session.CallTimeout, "get schema", s.Schemas().GetSchema,
+	res, err := session.Call(ctx, s, "get schema", s.Schemas().GetSchema,
 		&v1.GetSchemaRequest{Schema: name})
 	if err != nil {
 		return nil, nil, err

@@ -146,16 +146,19 @@ func formatFilter(f *client.Filter) string {
 }
 
 func (o *options) run(cmd *cobra.Command, std terminal.Streams, topic string) error {
-	ctx, now := cmd.Context(), time.Now()
+	now := time.Now()
 	cfg, err := o.parse(now)
 	if err != nil {
 		return err
 	}
-	s, err := session.Open(cmd, client.Config{})
-	if err != nil {
-		return err
-	}
-	defer s.Quit()
+	return session.With(cmd, func(s *session.Session) error { return o.exportTopic(cmd, s, std, topic, cfg, now) })
+}
+
+// exportTopic runs an export whose options are valid. Relative times in the flags refer to now.
+func (o *options) exportTopic(
+	cmd *cobra.Command, s *session.Session, std terminal.Streams, topic string, cfg client.ConsumeConfig, now time.Time,
+) (err error) {
+	ctx := cmd.Context()
 	if err := s.Check(ctx, topic, session.CallTimeout); err != nil {
 		return err
 	}

@@ -17,7 +17,6 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -203,8 +202,8 @@ func checkCopyTarget(
 		s    *session.Session
 		name string
 	}{{target, to}, {source, from}} {
-		r, err := session.Ask(ctx, t.s, "find topic",
-			malachiv1connect.AdminServiceClient.DescribeTopic, &v1.DescribeTopicRequest{Name: t.name})
+		r, err := session.Call(ctx, t.s, "find topic",
+			t.s.Admin().DescribeTopic, &v1.DescribeTopicRequest{Name: t.name})
 		topics[i] = r.GetTopic()
 		if i == 0 && errors.Is(err, client.ErrUnauthenticated) {
 			return nil, nil, fmt.Errorf(

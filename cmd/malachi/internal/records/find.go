@@ -162,11 +162,18 @@ func (f *finder) run(
 	if err != nil {
 		return 0, err
 	}
-	s, err := session.Open(cmd, client.Config{})
-	if err != nil {
-		return 0, err
-	}
-	defer s.Quit()
+	err = session.With(cmd, func(s *session.Session) (err error) {
+		n, err = f.printMatches(cmd, s, format, find)
+		return err
+	})
+	return n, err
+}
+
+// printMatches is the part of run that needs a session.
+func (f *finder) printMatches(
+	cmd *cobra.Command, s *session.Session, format recordFormat,
+	find func(context.Context, *session.Session) iter.Seq2[client.Record, error],
+) (n int, err error) {
 	ctx := cmd.Context()
 	if err := s.Check(ctx, f.topic, session.CallTimeout); err != nil {
 		return 0, err

@@ -17,14 +17,10 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/internal/shell"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/partition"
 )
-
-// groupAPI has the methods of GroupService.
-type groupAPI = malachiv1connect.GroupServiceClient
 
 func newGroup(std terminal.Streams) *cobra.Command {
 	return flags.Group("group", "Manage consumer groups",
@@ -47,27 +43,24 @@ func newGroupList(std terminal.Streams) *cobra.Command {
 		if len(args) > 0 && topic == "" {
 			return exit.Usage("the topic name is empty: omit it to list the groups of all topics")
 		}
-		for token := ""; ; {
-			resp, err := session.CallGroups(cmd, "list groups", groupAPI.ListGroups, &v1.ListGroupsRequest{
-				Topic: topic, Prefix: *prefix, WithLag: true, Page: &v1.PageRequest{PageToken: token},
-			})
-			if err != nil {
-				return err
-			}
-			all.Groups = append(all.Groups, resp.GetGroups()...)
-			if token = resp.GetNextPageToken(); token == "" {
-				break
-			}
-		}
-		return terminal.Show(std.Out, out.Value, all, func(row func(...any)) {
-			row("GROUP", "MEMBERS", "LAST COMMIT", "TOPIC", "LAG", "OLDEST")
-			for _, g := range all.GetGroups() {
-				oldest := ""
-				if g.GetLag() > 0 && g.LagMs != nil {
-					oldest = (time.Duration(g.GetLagMs()) * time.Millisecond).Round(time.Second).String()
+		return session.With(cmd, func(s *session.Session) error {
+			req := &v1.ListGroupsRequest{Topic: topic, Prefix: *prefix, WithLag: true, Page: &v1.PageRequest{}}
+			for page, err := range session.Pages(cmd.Context(), s, "list groups", s.Groups().ListGroups, req) {
+				if err != nil {
+					return err
 				}
-				row(g.GetName(), g.GetMembers(), g.GetCommitTime(), cmp.Or(g.GetTopic(), topic), g.Lag, oldest)
+				all.Groups = append(all.Groups, page.GetGroups()...)
 			}
+			return terminal.Show(std.Out, out.Value, all, func(row func(...any)) {
+				row("GROUP", "MEMBERS", "LAST COMMIT", "TOPIC", "LAG", "OLDEST")
+				for _, g := range all.GetGroups() {
+					oldest := ""
+					if g.GetLag() > 0 && g.LagMs != nil {
+						oldest = (time.Duration(g.GetLagMs()) * time.Millisecond).Round(time.Second).String()
+					}
+					row(g.GetName(), g.GetMembers(), g.GetCommitTime(), cmp.Or(g.GetTopic(), topic), g.Lag, oldest)
+				}
+			})
 		})
 	}
 	return cmd
@@ -94,35 +87,36 @@ members, and of records that expired before the group committed them.`,
 		if len(args) == 1 {
 			return describeKafkaGroup(cmd, std, out.Value, args[0])
 		}
-		resp, err := session.CallGroups(cmd, "describe group", groupAPI.DescribeGroup, &v1.DescribeGroupRequest{
-			Topic: args[0], Group: args[1],
-		})
-		if err != nil {
-			return err
-		}
-		err = terminal.Show(std.Out, out.Value, resp, func(row func(...any)) {
-			if resp.GetKafka() {
-				row("PARTITION", "OFFSET", "LAG", "MEMBER", "HOST")
-				for _, p := range resp.GetPositions() {
-					row(p.GetKafkaPartition(), p.GetKafkaOffset(), p.Lag, memberText(resp, p.GetMember()),
-						findMember(resp, p.GetMember()).GetHost())
+		return session.With(cmd, func(s *session.Session) error {
+			resp, err := session.Call(cmd.Context(), s, "describe group", s.Groups().DescribeGroup,
+				&v1.DescribeGroupRequest{Topic: args[0], Group: args[1]})
+			if err != nil {
+				return err
+			}
+			err = terminal.Show(std.Out, out.Value, resp, func(row func(...any)) {
+				if resp.GetKafka() {
+					row("PARTITION", "OFFSET", "LAG", "MEMBER", "HOST")
+					for _, p := range resp.GetPositions() {
+						row(p.GetKafkaPartition(), p.GetKafkaOffset(), p.Lag, memberText(resp, p.GetMember()),
+							findMember(resp, p.GetMember()).GetHost())
+					}
+					return
 				}
-				return
+				row("RANGE", "OFFSET", "LAG", "MEMBER", "NEXT")
+				for _, p := range resp.GetPositions() {
+					row(p.GetRange(), p.GetOffset(), p.Lag, memberText(resp, p.GetMember()),
+						memberText(resp, p.GetNextMember()))
+				}
+			})
+			if err != nil || out.Value != "table" {
+				return err
 			}
-			row("RANGE", "OFFSET", "LAG", "MEMBER", "NEXT")
-			for _, p := range resp.GetPositions() {
-				row(p.GetRange(), p.GetOffset(), p.Lag, memberText(resp, p.GetMember()),
-					memberText(resp, p.GetNextMember()))
+			terminal.Say(std.Err, "%s; %s", terminal.Count(len(resp.GetMembers()), "member"), lagText(resp))
+			for _, warning := range listWarnings(resp) {
+				terminal.Say(std.Err, "warning: %s", warning)
 			}
+			return nil
 		})
-		if err != nil || out.Value != "table" {
-			return err
-		}
-		terminal.Say(std.Err, "%s; %s", terminal.Count(len(resp.GetMembers()), "member"), lagText(resp))
-		for _, warning := range listWarnings(resp) {
-			terminal.Say(std.Err, "warning: %s", warning)
-		}
-		return nil
 	}
 	return cmd
 }
@@ -210,8 +204,11 @@ func completeGroup(cmd *cobra.Command, args []string, word string) ([]cobra.Comp
 	if len(args) != 1 {
 		return session.CompleteTopic(cmd, args, word)
 	}
-	resp, err := session.CallGroups(cmd, "list groups", groupAPI.ListGroups, &v1.ListGroupsRequest{
-		Topic: args[0], Prefix: word,
+	var resp *v1.ListGroupsResponse
+	err := session.With(cmd, func(s *session.Session) (err error) {
+		resp, err = session.Call(cmd.Context(), s, "list groups", s.Groups().ListGroups,
+			&v1.ListGroupsRequest{Topic: args[0], Prefix: word})
+		return err
 	})
 	if err != nil {
 		return nil, cobra.ShellCompDirectiveNoFileComp
@@ -278,36 +275,33 @@ The command that undoes the reset is printed, and is in the broker's log.`,
 			}
 			flags.ReportAppendTime(std.Err, "--to", to, now)
 		}
-		s, err := session.Open(cmd, client.Config{})
-		if err != nil {
-			return err
-		}
-		defer s.Quit()
-		if byTimestamp {
-			if reset.To, err = s.FindTimestamp(ctx, args[0], timestamp); err != nil {
+		return session.With(cmd, func(s *session.Session) error {
+			if byTimestamp {
+				if reset.To, err = s.FindTimestamp(ctx, args[0], timestamp); err != nil {
+					return exit.Failed(ctx, s.Server, "reset group", err)
+				}
+			}
+			var skipped client.Record
+			if skips { // the reset names an offset, so its retries skip nothing more
+				if skipped, err = readUncommitted(ctx, s, std, args[0], args[1], skip); err != nil {
+					return explainReadError(ctx, s, "skip record", err)
+				}
+				reset.To = client.AtOffset(skip, skipped.Offset+1)
+			}
+			resp, err := s.ResetGroup(ctx, args[0], args[1], reset)
+			if err != nil {
 				return exit.Failed(ctx, s.Server, "reset group", err)
 			}
-		}
-		var skipped client.Record
-		if skips { // the reset names an offset, so its retries skip nothing more
-			if skipped, err = readUncommitted(ctx, s, std, args[0], args[1], skip); err != nil {
-				return explainReadError(ctx, s, "skip record", err)
+			if skips && reset.DryRun {
+				terminal.Say(std.Err, "would skip the record at %d@%d", skip, skipped.Offset)
+			} else if skips {
+				terminal.Say(std.Err, "skipped the record at %d@%d", skip, skipped.Offset)
 			}
-			reset.To = client.AtOffset(skip, skipped.Offset+1)
-		}
-		resp, err := s.ResetGroup(ctx, args[0], args[1], reset)
-		if err != nil {
-			return exit.Failed(ctx, s.Server, "reset group", err)
-		}
-		if skips && reset.DryRun {
-			terminal.Say(std.Err, "would skip the record at %d@%d", skip, skipped.Offset)
-		} else if skips {
-			terminal.Say(std.Err, "skipped the record at %d@%d", skip, skipped.Offset)
-		}
-		reportUndo(std, resp.GetUndoCommand())
-		return terminal.Show(std.Out, out.Value, resp, func(row func(...any)) {
-			row("GROUP", "LAG", "CURSOR")
-			row(args[1], resp.Lag, resp.GetCursor())
+			reportUndo(std, resp.GetUndoCommand())
+			return terminal.Show(std.Out, out.Value, resp, func(row func(...any)) {
+				row("GROUP", "LAG", "CURSOR")
+				row(args[1], resp.Lag, resp.GetCursor())
+			})
 		})
 	}
 	return cmd
@@ -325,7 +319,7 @@ func reportUndo(std terminal.Streams, command string) {
 func readUncommitted(
 	ctx context.Context, s *session.Session, std terminal.Streams, topic, group string, number int32,
 ) (none client.Record, _ error) {
-	g, err := session.Invoke(ctx, s, session.CallTimeout, "describe group", s.Groups().DescribeGroup,
+	g, err := session.Call(ctx, s, "describe group", s.Groups().DescribeGroup,
 		&v1.DescribeGroupRequest{Topic: topic, Group: group})
 	if err != nil {
 		return none, err
@@ -374,8 +368,8 @@ The command that undoes the deletion is printed, and is in the broker's log.`,
 		ValidArgsFunction: completeGroup,
 	}
 	force := cmd.Flags().Bool("force", false, "delete the group even if it has members")
-	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		resp, err := session.CallGroups(cmd, "delete group", groupAPI.DeleteGroup, &v1.DeleteGroupRequest{
+	cmd.RunE = session.RunE(func(ctx context.Context, s *session.Session, args []string) error {
+		resp, err := session.Call(ctx, s, "delete group", s.Groups().DeleteGroup, &v1.DeleteGroupRequest{
 			Topic: args[0], Group: args[1], Force: *force,
 		})
 		if err != nil {
@@ -384,6 +378,6 @@ The command that undoes the deletion is printed, and is in the broker's log.`,
 		terminal.Say(std.Err, "deleted group %s of %s", args[1], args[0])
 		reportUndo(std, resp.GetUndoCommand())
 		return nil
-	}
+	})
 	return cmd
 }

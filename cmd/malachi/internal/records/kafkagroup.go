@@ -23,8 +23,7 @@ type kafkaGroup []*v1.DescribeGroupResponse
 
 func readKafkaGroup(ctx context.Context, s *session.Session, name string) (all kafkaGroup, _ error) {
 	req := &v1.ListGroupsRequest{Prefix: name, Page: &v1.PageRequest{}}
-	for more := true; more; more = req.GetPage().GetPageToken() != "" {
-		listed, err := session.Invoke(ctx, s, session.CallTimeout, "list groups", s.Groups().ListGroups, req)
+	for listed, err := range session.Pages(ctx, s, "list groups", s.Groups().ListGroups, req) {
 		if err != nil {
 			return nil, err
 		}
@@ -32,7 +31,7 @@ func readKafkaGroup(ctx context.Context, s *session.Session, name string) (all k
 			if g.GetName() != name || !g.GetKafka() { // a native group of that name is another one
 				continue
 			}
-			described, err := session.Invoke(ctx, s, session.CallTimeout, "describe group", s.Groups().DescribeGroup,
+			described, err := session.Call(ctx, s, "describe group", s.Groups().DescribeGroup,
 				&v1.DescribeGroupRequest{Topic: g.GetTopic(), Group: name})
 			if e, ok := errors.AsType[*client.Error](err); ok && e.Code == connect.CodeNotFound {
 				continue // it has left the topic since the list
@@ -42,7 +41,6 @@ func readKafkaGroup(ctx context.Context, s *session.Session, name string) (all k
 			}
 			all = append(all, described)
 		}
-		req.Page.PageToken = listed.GetNextPageToken()
 	}
 	return all, nil
 }
@@ -101,31 +99,28 @@ func describeKafkaGroup(cmd *cobra.Command, std terminal.Streams, format, name s
 	if name == "" {
 		return exit.Usage("the group's name is empty: see malachi group list")
 	}
-	s, err := session.Open(cmd, client.Config{})
-	if err != nil {
-		return err
-	}
-	defer s.Quit()
-	all, err := readKafkaGroup(cmd.Context(), s, name)
-	if err != nil {
-		return err
-	}
-	if len(all) == 0 {
-		return fmt.Errorf("no Kafka group is named %q: see malachi group list; for a native group, name the topic "+
-			"and the group: %w", name, exit.ErrNothingHere)
-	}
-	if format != "table" {
-		text, err := all.encode(name)
+	return session.With(cmd, func(s *session.Session) error {
+		all, err := readKafkaGroup(cmd.Context(), s, name)
 		if err != nil {
-			return fmt.Errorf("encode response: %w", err)
+			return err
 		}
-		return terminal.ShowJSON(std.Out, format, text)
-	}
-	if err := terminal.ShowTable(std.Out, all.addRows); err != nil {
-		return err
-	}
-	all.summarize(std)
-	return nil
+		if len(all) == 0 {
+			return fmt.Errorf("no Kafka group is named %q: see malachi group list; for a native group, name the topic "+
+				"and the group: %w", name, exit.ErrNothingHere)
+		}
+		if format != "table" {
+			text, err := all.encode(name)
+			if err != nil {
+				return fmt.Errorf("encode response: %w", err)
+			}
+			return terminal.ShowJSON(std.Out, format, text)
+		}
+		if err := terminal.ShowTable(std.Out, all.addRows); err != nil {
+			return err
+		}
+		all.summarize(std)
+		return nil
+	})
 }
 
 func (all kafkaGroup) addRows(row func(...any)) {

@@ -37,7 +37,7 @@ func (j *job) findChanges(ctx context.Context, topic string) (changes, error) {
 	if err != nil || len(c.byKey) == 0 {
 		return c, err
 	}
-	state, err := session.Invoke(ctx, j.session, session.CallTimeout, "describe compaction",
+	state, err := session.Call(ctx, j.session, "describe compaction",
 		j.session.Compaction().GetCompaction, &v1.GetCompactionRequest{Topic: topic})
 	if err != nil {
 		return c, err

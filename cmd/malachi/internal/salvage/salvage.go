@@ -23,13 +23,10 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/subjects"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/schema/registry"
 	"github.com/malachilog/malachi/tiering/override"
 )
-
-type api = malachiv1connect.AdminServiceClient
 
 // New returns the cluster salvage command.
 func New(std terminal.Streams) *cobra.Command {
@@ -128,7 +125,7 @@ func (j *job) report(done, planned, format string, args ...any) {
 }
 
 func (j *job) restorePolicy(ctx context.Context, saved *v1.Policy) error {
-	now, err := session.Ask(ctx, j.session, "describe policy", api.DescribePolicy,
+	now, err := session.Call(ctx, j.session, "describe policy", j.session.Admin().DescribePolicy,
 		&v1.DescribePolicyRequest{Name: saved.GetName()})
 	if exit.Code(err) != exit.NotFound {
 		if err == nil && !proto.Equal(now.GetPolicy().GetSettings(), saved.GetSettings()) {
@@ -138,7 +135,7 @@ func (j *job) restorePolicy(ctx context.Context, saved *v1.Policy) error {
 	}
 	if !j.plan {
 		req := &v1.CreatePolicyRequest{Name: saved.GetName(), Settings: saved.GetSettings(), Nonce: rand.Text()}
-		if _, err := session.Ask(ctx, j.session, "create policy", api.CreatePolicy, req); err != nil {
+		if _, err := session.Call(ctx, j.session, "create policy", j.session.Admin().CreatePolicy, req); err != nil {
 			return err
 		}
 	}
@@ -158,7 +155,8 @@ func (j *job) restoreSchemas(ctx context.Context) error {
 
 // findTopic returns nil if the cluster has no topic of that name.
 func (j *job) findTopic(ctx context.Context, name string) (*v1.Topic, error) {
-	res, err := session.Ask(ctx, j.session, "describe topic", api.DescribeTopic, &v1.DescribeTopicRequest{Name: name})
+	res, err := session.Call(ctx, j.session, "describe topic", j.session.Admin().DescribeTopic,
+		&v1.DescribeTopicRequest{Name: name})
 	if exit.Code(err) == exit.NotFound {
 		return nil, nil
 	}
@@ -193,7 +191,7 @@ func (j *job) restoreTopic(ctx context.Context, saved *v1.Topic) error {
 // does not have. The time in microseconds exceeds the jumps of many restores, and the offsets of a
 // topic that an earlier salvage has created.
 func (j *job) chooseFirstOffset(ctx context.Context, topic string) (int64, error) {
-	status, err := session.Ask(ctx, j.session, "read the feature level", api.GetClusterStatus,
+	status, err := session.Call(ctx, j.session, "read the feature level", j.session.Admin().GetClusterStatus,
 		&v1.GetClusterStatusRequest{})
 	if err != nil {
 		return 0, err
@@ -223,7 +221,7 @@ func requestLike(t *v1.Topic) *v1.CreateTopicRequest {
 func (j *job) createTopic(ctx context.Context, req *v1.CreateTopicRequest) (err error) {
 	req.Nonce = rand.Text()
 	if !j.plan {
-		_, err = session.Ask(ctx, j.session, "create topic", api.CreateTopic, req)
+		_, err = session.Call(ctx, j.session, "create topic", j.session.Admin().CreateTopic, req)
 	}
 	return err
 }
@@ -248,7 +246,7 @@ func (j *job) mayKeepPartitions(ctx context.Context, t *v1.Topic) (bool, error) 
 
 // disableValidation lets a new topic take records although no subject has its name.
 func (j *job) disableValidation(ctx context.Context, req *v1.CreateTopicRequest) error {
-	res, err := session.Ask(ctx, j.session, "describe policy", api.DescribePolicy,
+	res, err := session.Call(ctx, j.session, "describe policy", j.session.Admin().DescribePolicy,
 		&v1.DescribePolicyRequest{Name: cmp.Or(req.GetPolicy(), "default")})
 	if err != nil {
 		return err
@@ -273,7 +271,7 @@ func (j *job) produceAnySize(ctx context.Context, topic string, r client.Record,
 		return err
 	}
 	highest := map[string]string{override.NameMessageBytes: strconv.Itoa(client.MaxLargeRecordBytes)}
-	_, err = session.Ask(ctx, j.session, "raise the size limit", api.UpdateTopic,
+	_, err = session.Call(ctx, j.session, "raise the size limit", j.session.Admin().UpdateTopic,
 		&v1.UpdateTopicRequest{Name: topic, Overrides: highest})
 	if err != nil {
 		return err

@@ -1,6 +1,9 @@
 // Package session connects a command to the cluster selected by flags, the environment or a
 // profile. Its calls fail over between brokers, and wait for a broker that is starting.
 //
+// A command gets its session from With or RunE, which also close it. It then uses Call for one call
+// and Pages for a list. A command that makes just one call of AdminService can use CallAdmin.
+//
 // The profiles file is replaced atomically.
 package session
 
@@ -14,24 +17,19 @@ import (
 	"log/slog"
 	"net"
 	"net/http"
-	"net/url"
 	"os"
 	"slices"
 	"strings"
 	"syscall"
 	"time"
 
-	"connectrpc.com/connect/v2"
 	"github.com/spf13/cobra"
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
-	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/internal/values"
-	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/services/transport"
 )
 
@@ -195,8 +193,26 @@ type Session struct {
 	Tell io.Writer
 }
 
+// With opens a session with the client's default settings, calls run, and closes the session. Check
+// a command's arguments before With, so that a mistake is reported without connecting.
+func With(cmd *cobra.Command, run func(s *Session) error) error {
+	s, err := Open(cmd, client.Config{})
+	if err != nil {
+		return err
+	}
+	defer s.Quit()
+	return run(s)
+}
+
+// RunE returns a value for cobra.Command.RunE that calls run inside With.
+func RunE(run func(ctx context.Context, s *Session, args []string) error) func(*cobra.Command, []string) error {
+	return func(cmd *cobra.Command, args []string) error {
+		return With(cmd, func(s *Session) error { return run(cmd.Context(), s, args) })
+	}
+}
+
 // Open creates a session, and sets the connection settings and the credential of cfg from the
-// command line. The caller must close it.
+// command line. The caller must call Quit. Most commands use With instead.
 func Open(cmd *cobra.Command, cfg client.Config) (*Session, error) {
 	at, err := resolveTarget(cmd)
 	if err != nil {
@@ -360,157 +376,6 @@ func summarizeConnectError(err error) string {
 	return exit.Message(err)
 }
 
-// Method is a method of AdminService, such as malachiv1connect.AdminServiceClient.ListTopics.
-type Method[Req, Resp any] func(malachiv1connect.AdminServiceClient, context.Context, *Req) (*Resp, error)
-
-// Call makes one AdminService call in a temporary session.
-func Call[Req, Resp any](cmd *cobra.Command, op string, method Method[Req, Resp], req *Req) (*Resp, error) {
-	return CallFor(cmd, CallTimeout, op, method, req)
-}
-
-// CallFor is Call with a custom timeout.
-func CallFor[Req, Resp any](
-	cmd *cobra.Command, most time.Duration, op string, method Method[Req, Resp], req *Req,
-) (*Resp, error) {
-	s, err := Open(cmd, client.Config{})
-	if err != nil {
-		return nil, err
-	}
-	defer s.Quit()
-	return AskFor(cmd.Context(), s, most, op, method, req)
-}
-
-// Ask makes one AdminService call in an existing session.
-func Ask[Req, Resp any](ctx context.Context, s *Session, op string, method Method[Req, Resp], req *Req) (*Resp, error) {
-	return AskFor(ctx, s, CallTimeout, op, method, req)
-}
-
-// GroupMethod is a method of GroupService.
-type GroupMethod[Req, Resp any] func(malachiv1connect.GroupServiceClient, context.Context, *Req) (*Resp, error)
-
-// CallGroups makes one GroupService call in a temporary session.
-func CallGroups[Req, Resp any](
-	cmd *cobra.Command, op string, method GroupMethod[Req, Resp], req *Req,
-) (resp *Resp, err error) {
-	s, err := Open(cmd, client.Config{})
-	if err != nil {
-		return nil, err
-	}
-	defer s.Quit()
-	err = s.callWithRetry(cmd.Context(), CallTimeout, op, func(ctx context.Context) (err error) {
-		resp, err = method(s.Groups(), ctx, req)
-		return err
-	})
-	return resp, err
-}
-
-// AskAccess makes one AccessService call in an existing session.
-func AskAccess[Req, Resp any](
-	ctx context.Context, s *Session, op string,
-	method func(malachiv1connect.AccessServiceClient, context.Context, *Req) (*Resp, error), req *Req,
-) (resp *Resp, err error) {
-	err = s.callWithRetry(ctx, CallTimeout, op, func(ctx context.Context) (err error) {
-		resp, err = method(s.Access(), ctx, req)
-		return err
-	})
-	return resp, err
-}
-
-// Invoke makes one call of any service, such as s.Compaction().EraseKey.
-func Invoke[Req, Resp any](
-	ctx context.Context, s *Session, most time.Duration, op string,
-	method func(context.Context, *Req) (*Resp, error), req *Req,
-) (resp *Resp, err error) {
-	err = s.callWithRetry(ctx, most, op, func(ctx context.Context) (err error) {
-		resp, err = method(ctx, req)
-		return err
-	})
-	return resp, err
-}
-
-// AskFor is Ask with a custom timeout.
-func AskFor[Req, Resp any](
-	ctx context.Context, s *Session, most time.Duration, op string, method Method[Req, Resp], req *Req,
-) (resp *Resp, err error) {
-	err = s.callWithRetry(ctx, most, op, func(ctx context.Context) (err error) {
-		resp, err = method(s.Admin(), ctx, req)
-		return err
-	})
-	return resp, err
-}
-
-// callWithRetry tries each broker in turn while the call has had no effect, and waits for brokers
-// that are starting and for rate limits.
-func (s *Session) callWithRetry(
-	ctx context.Context, most time.Duration, op string, call func(context.Context) error,
-) error {
-	began, notified := time.Now(), false
-	var before error
-	for tries := 1; ; tries++ {
-		bounded, cancel := context.WithTimeout(ctx, most)
-		err := exit.Failed(ctx, s.Server, op, call(bounded))
-		cancel()
-		if e, ok := errors.AsType[*client.Error](err); ok && e.Is(client.ErrOverloaded) && !e.OutcomeUnknown &&
-			s.Tell != nil && e.RetryDelay > 0 && time.Since(began)+e.RetryDelay < min(most, CallTimeout) {
-			_ = pause.For(ctx, max(e.RetryDelay, startupPollInterval)) // the next call reports a cancellation
-			continue
-		}
-		if isSafeToRetry(err) && isBrokerError(before) && !isBrokerError(err) {
-			err = before // a broker's error is more informative than a connection failure
-		}
-		before = err
-		if tries < len(s.cfg.Servers) && isSafeToRetry(err) {
-			continue // with the next broker
-		}
-		if waited := time.Since(began); waited >= min(s.startupWait(err), most) {
-			return err
-		} else if waited > time.Second && !notified {
-			notified = true
-			terminal.Say(s.Tell, "waiting for the broker at %s: %s", s.Server, exit.Message(err))
-		}
-		_ = pause.For(ctx, startupPollInterval) // the next call reports a cancellation
-	}
-}
-
-// isBrokerError reports whether err came from a broker.
-func isBrokerError(err error) bool {
-	e, ok := errors.AsType[*client.Error](err)
-	return ok && e.Reason != v1.Reason_REASON_UNSPECIFIED
-}
-
-// isSafeToRetry reports whether the call had no effect and may succeed on another broker.
-func isSafeToRetry(err error) bool {
-	e, ok := errors.AsType[*client.Error](err)
-	return ok && !e.OutcomeUnknown && e.Code == connect.CodeUnavailable
-}
-
-const (
-	// startWait is how long to wait for a broker that reports that it is starting.
-	startWait = 30 * time.Second
-	// dialWait is how long to wait for a local broker to listen. A script may have just started it.
-	dialWait            = time.Second
-	startupPollInterval = 50 * time.Millisecond
-)
-
-// startupWait returns how long to retry err, or 0 if it does not indicate a starting broker.
-func (s *Session) startupWait(err error) time.Duration {
-	e, ok := errors.AsType[*client.Error](err)
-	if !ok || s.Tell == nil {
-		return 0
-	}
-	if e.Metadata[rpc.Starting] != "" {
-		return startWait
-	}
-	local := func(server string) bool {
-		u, err := url.Parse(server)
-		return err == nil && transport.IsLoopback(u.Hostname())
-	}
-	if errors.Is(e, syscall.ECONNREFUSED) && slices.ContainsFunc(s.cfg.Servers, local) {
-		return dialWait
-	}
-	return 0
-}
-
 // Quit closes a session with no records in flight.
 func (s *Session) Quit() {
 	_ = s.Close(context.Background()) // Close only returns the context's error
@@ -519,8 +384,8 @@ func (s *Session) Quit() {
 // Check fails fast if no broker responds or the topic does not exist; the client would retry for
 // minutes. It leaves permission errors to the actual call.
 func (s *Session) Check(ctx context.Context, topic string, patience time.Duration) error {
-	_, err := AskFor(ctx, s, min(patience, CallTimeout), "find topic",
-		malachiv1connect.AdminServiceClient.DescribeTopic, &v1.DescribeTopicRequest{Name: topic})
+	_, err := CallWithTimeout(ctx, s, min(patience, CallTimeout), "find topic",
+		s.Admin().DescribeTopic, &v1.DescribeTopicRequest{Name: topic})
 	if exit.Code(err) == exit.Denied && !errors.Is(err, client.ErrUnauthenticated) {
 		return nil
 	}
@@ -533,19 +398,16 @@ func CompleteTopic(cmd *cobra.Command, args []string, word string) ([]cobra.Comp
 	if len(args) > 0 {
 		return nil, cobra.ShellCompDirectiveNoFileComp
 	}
-	s, err := Open(cmd, client.Config{})
+	err := With(cmd, func(s *Session) error {
+		s.Tell = nil // completion must not wait for a starting broker
+		resp, err := Call(cmd.Context(), s, "list topics", s.Admin().ListTopics, &v1.ListTopicsRequest{Prefix: word})
+		for _, t := range resp.GetTopics() {
+			names = append(names, t.GetName())
+		}
+		return err
+	})
 	if err != nil {
 		return nil, cobra.ShellCompDirectiveError
-	}
-	defer s.Quit()
-	s.Tell = nil // completion must not wait for a starting broker
-	resp, err := Ask(cmd.Context(), s, "list topics",
-		malachiv1connect.AdminServiceClient.ListTopics, &v1.ListTopicsRequest{Prefix: word})
-	if err != nil {
-		return nil, cobra.ShellCompDirectiveError
-	}
-	for _, t := range resp.GetTopics() {
-		names = append(names, t.GetName())
 	}
 	return names, cobra.ShellCompDirectiveNoFileComp
 }

@@ -11,7 +11,6 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/internal/codec"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
@@ -33,14 +32,9 @@ func New(std terminal.Streams) *cobra.Command {
 func withRegistry(
 	run func(ctx context.Context, registry *schemaclient.Client, args []string) error,
 ) func(*cobra.Command, []string) error {
-	return func(cmd *cobra.Command, args []string) error {
-		s, err := session.Open(cmd, client.Config{})
-		if err != nil {
-			return err
-		}
-		defer s.Quit()
-		return explainRefusal(run(cmd.Context(), s.Registry(), args))
-	}
+	return session.RunE(func(ctx context.Context, s *session.Session, args []string) error {
+		return explainRefusal(run(ctx, s.Registry(), args))
+	})
 }
 
 // refusal gives an error the exit code of a sentinel, without its text.

@@ -28,7 +28,6 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 )
 
 const (
@@ -228,8 +227,7 @@ func (b *archive) addCluster(ctx context.Context, s *session.Session, config str
 		defer cancel()
 		return getPage(ctx, address, path, maxPart)
 	}
-	status := addResponse(ctx, b, s, "cluster.json", malachiv1connect.AdminServiceClient.GetClusterStatus,
-		&v1.GetClusterStatusRequest{})
+	status := addResponse(ctx, b, s, "cluster.json", s.Admin().GetClusterStatus, &v1.GetClusterStatusRequest{})
 	if status == nil {
 		b.clusterError = b.missing[len(b.missing)-1]
 		if cfg, err := server.ReadConfig(config); config != "" && err == nil {
@@ -238,16 +236,10 @@ func (b *archive) addCluster(ctx context.Context, s *session.Session, config str
 		}
 		return
 	}
-	addResponse(ctx, b, s, "blocked-ranges.json", malachiv1connect.AdminServiceClient.ListBlockedRanges,
-		&v1.ListBlockedRangesRequest{})
-	addResponse(ctx, b, s, "policies.json", malachiv1connect.AdminServiceClient.ListPolicies, &v1.ListPoliciesRequest{})
-	addResponse(ctx, b, s, "tiering.json", malachiv1connect.AdminServiceClient.GetTieringStatus,
-		&v1.GetTieringStatusRequest{})
-	addResponse(ctx, b, s, "transactions.json", func(
-		_ malachiv1connect.AdminServiceClient, ctx context.Context, req *v1.ListTransactionsRequest,
-	) (*v1.ListTransactionsResponse, error) {
-		return s.Transactions().ListTransactions(ctx, req)
-	}, &v1.ListTransactionsRequest{})
+	addResponse(ctx, b, s, "blocked-ranges.json", s.Admin().ListBlockedRanges, &v1.ListBlockedRangesRequest{})
+	addResponse(ctx, b, s, "policies.json", s.Admin().ListPolicies, &v1.ListPoliciesRequest{})
+	addResponse(ctx, b, s, "tiering.json", s.Admin().GetTieringStatus, &v1.GetTieringStatusRequest{})
+	addResponse(ctx, b, s, "transactions.json", s.Transactions().ListTransactions, &v1.ListTransactionsRequest{})
 	b.addTopics(ctx, s)
 	addresses := map[string]string{}
 	for _, broker := range status.GetBrokers() {
@@ -284,15 +276,14 @@ func (b *archive) addBrokers(addresses map[string]string, read func(address, pat
 func (b *archive) addTopics(ctx context.Context, s *session.Session) {
 	req, began := &v1.ListTopicsRequest{}, time.Now()
 	for page := 1; ; page++ {
-		got := addResponse(ctx, b, s, fmt.Sprintf("topics-%d.json", page),
-			malachiv1connect.AdminServiceClient.ListTopics, req)
+		got := addResponse(ctx, b, s, fmt.Sprintf("topics-%d.json", page), s.Admin().ListTopics, req)
 		for _, t := range got.GetTopics() {
 			if time.Since(began) > topicsTimeout {
 				b.addResult("ranges/"+t.GetName()+".json and all after it", nil,
 					fmt.Errorf("skipped: earlier topics took more than %v", topicsTimeout))
 				return
 			}
-			addResponse(ctx, b, s, "ranges/"+t.GetName()+".json", malachiv1connect.AdminServiceClient.DescribeTopic,
+			addResponse(ctx, b, s, "ranges/"+t.GetName()+".json", s.Admin().DescribeTopic,
 				&v1.DescribeTopicRequest{Name: t.GetName()})
 		}
 		if got.GetNextPageToken() == "" {
@@ -303,19 +294,19 @@ func (b *archive) addTopics(ctx context.Context, s *session.Session) {
 }
 
 // addResponse makes an API call and adds its response. It returns the response, or nil on failure.
-func addResponse[Req any, Resp any, M interface {
-	*Resp
-	proto.Message
-}](ctx context.Context, b *archive, s *session.Session, name string, method session.Method[Req, Resp], req *Req) *Resp {
-	got, err := session.AskFor(ctx, s, requestTimeout, name, method, req)
+func addResponse[Req any, Resp proto.Message](
+	ctx context.Context, b *archive, s *session.Session, name string, method session.Method[Req, Resp], req Req,
+) Resp {
+	var none Resp
+	got, err := session.CallWithTimeout(ctx, s, requestTimeout, name, method, req)
 	if errors.Is(err, client.ErrTopicNotFound) { // deleted since it was listed
-		return nil
+		return none
 	}
 	if err != nil {
 		b.addResult(name, nil, err)
-		return nil
+		return none
 	}
-	text, err := protojson.MarshalOptions{Multiline: true}.Marshal(M(got))
+	text, err := protojson.MarshalOptions{Multiline: true}.Marshal(got)
 	b.addResult(name, text, err)
 	return got
 }

@@ -16,13 +16,11 @@ import (
 	"github.com/spf13/cobra"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 )
 
 const clearScreen = "\x1b[H\x1b[2J"
@@ -48,38 +46,35 @@ The command needs access to the brokers' operations ports.`,
 		if every < 100*time.Millisecond {
 			return exit.Usage("--interval %v: want at least 100ms", every)
 		}
-		s, err := session.Open(cmd, client.Config{})
-		if err != nil {
-			return err
-		}
-		defer s.Quit()
-		live := terminal.Is(std.Out) && out.Value == "table"
-		if rounds == 0 && !live {
-			rounds = 1
-		}
-		before, err := takeSample(cmd.Context(), s, 0)
-		for n := 0; err == nil && (rounds == 0 || n < rounds); n++ {
-			select {
-			case <-cmd.Context().Done():
+		return session.With(cmd, func(s *session.Session) error {
+			live := terminal.Is(std.Out) && out.Value == "table"
+			if rounds == 0 && !live {
+				rounds = 1
+			}
+			before, err := takeSample(cmd.Context(), s, 0)
+			for n := 0; err == nil && (rounds == 0 || n < rounds); n++ {
+				select {
+				case <-cmd.Context().Done():
+					return exit.ErrInterrupted
+				case <-time.After(every):
+				}
+				now, failure := takeSample(cmd.Context(), s, len(before.brokers)-1)
+				switch {
+				case failure == nil:
+					err = printView(std, out.Value, live, now.ratesSince(before, rows))
+					before = now
+				case n+1 == rounds || cmd.Context().Err() != nil:
+					err = failure
+				default:
+					terminal.Say(std.Err, "malachi: no sample at %s: %s",
+						time.Now().Format(time.TimeOnly), exit.Message(failure))
+				}
+			}
+			if cmd.Context().Err() != nil {
 				return exit.ErrInterrupted
-			case <-time.After(every):
 			}
-			now, failure := takeSample(cmd.Context(), s, len(before.brokers)-1)
-			switch {
-			case failure == nil:
-				err = printView(std, out.Value, live, now.ratesSince(before, rows))
-				before = now
-			case n+1 == rounds || cmd.Context().Err() != nil:
-				err = failure
-			default:
-				terminal.Say(std.Err, "malachi: no sample at %s: %s",
-					time.Now().Format(time.TimeOnly), exit.Message(failure))
-			}
-		}
-		if cmd.Context().Err() != nil {
-			return exit.ErrInterrupted
-		}
-		return err
+			return err
+		})
 	}
 	return cmd
 }
@@ -163,7 +158,7 @@ const (
 
 func takeSample(ctx context.Context, s *session.Session, retries int) (*sample, error) {
 	readStatus := func() (*v1.GetClusterStatusResponse, error) {
-		return session.Ask(ctx, s, "top", malachiv1connect.AdminServiceClient.GetClusterStatus,
+		return session.Call(ctx, s, "top", s.Admin().GetClusterStatus,
 			&v1.GetClusterStatusRequest{IncludeHealth: true})
 	}
 	st, err := readStatus()

@@ -45,7 +45,7 @@ confirm the change.`,
 		Example: "  malachi access set audit",
 	}
 	yes := cmd.Flags().BoolP("yes", "y", false, "skip the confirmation")
-	cmd.RunE = withSession(func(ctx context.Context, s *session.Session, args []string) error {
+	cmd.RunE = session.RunE(func(ctx context.Context, s *session.Session, args []string) error {
 		if !slices.Contains(modes, strings.ToLower(args[0])) {
 			return exit.Usage("mode %q%s", args[0], flags.DidYouMean(args[0], modes, "want open, audit or enforce"))
 		}
@@ -55,7 +55,7 @@ confirm the change.`,
 				return err
 			}
 		}
-		resp, err := session.AskAccess(ctx, s, "set access mode", api.SetAccess, &v1.SetAccessRequest{Mode: mode})
+		resp, err := session.Call(ctx, s, "set access mode", s.Access().SetAccess, &v1.SetAccessRequest{Mode: mode})
 		if err != nil {
 			return err
 		}
@@ -67,7 +67,7 @@ confirm the change.`,
 
 // confirmEnforce asks if enforcing would refuse callers that were active recently.
 func confirmEnforce(ctx context.Context, s *session.Session, std terminal.Streams) error {
-	status, err := session.AskAccess(ctx, s, "access status", api.GetAccessStatus, &v1.GetAccessStatusRequest{})
+	status, err := session.Call(ctx, s, "access status", s.Access().GetAccessStatus, &v1.GetAccessStatusRequest{})
 	if err != nil || status.GetMode() == v1.AccessMode_ENFORCE {
 		return err
 	}
@@ -99,8 +99,8 @@ would allow them, and the last use of each key. Brokers keep these in memory, so
 they cover the time since each broker started.`,
 	}
 	out := flags.MessageOutput(cmd)
-	cmd.RunE = withSession(func(ctx context.Context, s *session.Session, _ []string) error {
-		status, err := session.AskAccess(ctx, s, "access status", api.GetAccessStatus, &v1.GetAccessStatusRequest{})
+	cmd.RunE = session.RunE(func(ctx context.Context, s *session.Session, _ []string) error {
+		status, err := session.Call(ctx, s, "access status", s.Access().GetAccessStatus, &v1.GetAccessStatusRequest{})
 		if err != nil {
 			return err
 		}
@@ -183,11 +183,12 @@ logins keep working. Exit code 7 means that some brokers did not confirm the
 change.`,
 	}
 	yes := cmd.Flags().BoolP("yes", "y", false, "skip the confirmation")
-	cmd.RunE = withSession(func(ctx context.Context, s *session.Session, _ []string) error {
+	cmd.RunE = session.RunE(func(ctx context.Context, s *session.Session, _ []string) error {
 		if err := flags.Confirm(ctx, std, *yes, "Revoke the tokens of all users?"); err != nil {
 			return err
 		}
-		resp, err := session.AskAccess(ctx, s, "revoke tokens", api.SetAccess, &v1.SetAccessRequest{RevokeTokens: true})
+		resp, err := session.Call(ctx, s, "revoke tokens", s.Access().SetAccess,
+			&v1.SetAccessRequest{RevokeTokens: true})
 		if err != nil {
 			return err
 		}

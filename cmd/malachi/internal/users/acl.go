@@ -41,13 +41,11 @@ func parsePrincipal(word string) (string, error) {
 // listACLs returns the ACLs of a principal, or all if it is empty.
 func listACLs(ctx context.Context, s *session.Session, principal string) (all []*v1.Acl, _ error) {
 	req := &v1.ListAclsRequest{Principal: principal, Page: &v1.PageRequest{PageSize: aclPage}}
-	for more := true; more; more = req.GetPage().GetPageToken() != "" {
-		resp, err := session.AskAccess(ctx, s, "list ACLs", api.ListAcls, req)
+	for page, err := range session.Pages(ctx, s, "list ACLs", s.Access().ListAcls, req) {
 		if err != nil {
 			return nil, err
 		}
-		all = append(all, resp.GetAcls()...)
-		req.Page.PageToken = resp.GetNextPageToken()
+		all = append(all, page.GetAcls()...)
 	}
 	return all, nil
 }
@@ -78,7 +76,7 @@ func readBackup(ctx context.Context, s *session.Session) (*v1.ListUsersResponse,
 // createACLs creates any number of ACLs. It makes no call for none, which an older broker refuses.
 func createACLs(ctx context.Context, s *session.Session, all []*v1.Acl) error {
 	for some := range slices.Chunk(all, aclPage) {
-		_, err := session.AskAccess(ctx, s, "create ACLs", api.ChangeAcls, &v1.ChangeAclsRequest{Create: some})
+		_, err := session.Call(ctx, s, "create ACLs", s.Access().ChangeAcls, &v1.ChangeAclsRequest{Create: some})
 		if err != nil {
 			return err
 		}
@@ -124,7 +122,7 @@ that have no user yet. Each allows its operation from any host.`,
 		Example: "  malachi acl list\n  malachi acl list User:billing",
 	}
 	out := flags.MessageOutput(cmd)
-	cmd.RunE = withSession(func(ctx context.Context, s *session.Session, args []string) (err error) {
+	cmd.RunE = session.RunE(func(ctx context.Context, s *session.Session, args []string) (err error) {
 		principal := ""
 		if len(args) > 0 {
 			if principal, err = parsePrincipal(args[0]); err != nil {
@@ -152,7 +150,7 @@ Exit code 7 means that some brokers did not confirm the change.`,
 	name := cmd.Flags().String("name", "", "delete only the ACLs with this resource `NAME` or prefix")
 	operation := cmd.Flags().String("operation", "", "delete only the ACLs with this `OPERATION`, such as read")
 	yes := cmd.Flags().BoolP("yes", "y", false, "skip the confirmation")
-	cmd.RunE = withSession(func(ctx context.Context, s *session.Session, args []string) error {
+	cmd.RunE = session.RunE(func(ctx context.Context, s *session.Session, args []string) error {
 		principal, err := parsePrincipal(args[0])
 		if err != nil {
 			return err
@@ -179,7 +177,7 @@ Exit code 7 means that some brokers did not confirm the change.`,
 		if err := flags.Confirm(ctx, std, *yes, "Delete "+count+"?"); err != nil {
 			return err
 		}
-		resp, err := session.AskAccess(ctx, s, "delete ACLs", api.ChangeAcls, &v1.ChangeAclsRequest{Delete: all})
+		resp, err := session.Call(ctx, s, "delete ACLs", s.Access().ChangeAcls, &v1.ChangeAclsRequest{Delete: all})
 		if err != nil {
 			return err
 		}

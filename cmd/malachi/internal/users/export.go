@@ -28,7 +28,7 @@ atomically, and gets mode 0600, because the verifier of a password allows
 guessing it.`,
 		Example: "  malachi user export users.json",
 	}
-	cmd.RunE = withSession(func(ctx context.Context, s *session.Session, args []string) error {
+	cmd.RunE = session.RunE(func(ctx context.Context, s *session.Session, args []string) error {
 		if args[0] == "-" || strings.HasPrefix(args[0], "/dev/") {
 			return exit.Usage("want the path of a file; to print the users, run malachi user list -o json")
 		}

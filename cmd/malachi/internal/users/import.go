@@ -45,7 +45,7 @@ they are.`,
 		Example: "  malachi user import users.json",
 	}
 	replace := cmd.Flags().Bool("replace", false, "overwrite existing users")
-	cmd.RunE = withSession(func(ctx context.Context, s *session.Session, args []string) error {
+	cmd.RunE = session.RunE(func(ctx context.Context, s *session.Session, args []string) error {
 		backup, err := readExport(args[0], std.In)
 		if err != nil {
 			return fmt.Errorf("%s: %w", args[0], err)
@@ -89,7 +89,7 @@ they are.`,
 				terminal.Count(skipped, "Kafka ACL"), exit.ErrPartly)
 		}
 		terminal.Say(std.Err, "imported %s", terminal.Count(imported, "user"))
-		me, err := session.AskAccess(ctx, s, "read the access mode", api.WhoAmI, &v1.WhoAmIRequest{})
+		me, err := session.Call(ctx, s, "read the access mode", s.Access().WhoAmI, &v1.WhoAmIRequest{})
 		if err == nil && me.GetMode() != v1.AccessMode_ENFORCE {
 			terminal.Say(std.Err, "malachi: their grants are not enforced until you run `malachi access set enforce`")
 		}

@@ -102,7 +102,7 @@ To rotate a key, create a second one, deploy it, and revoke the first.`,
 	cmd.Flags().Var(flags.Path(&path, ""), "out", "write the key to this new `FILE`; - is stdout")
 	given := cmd.Flags().String("hash", "", "register the existing key with this `HASH`")
 	expires := cmd.Flags().String("expires", "", "expire after a duration, or at a `TIME` (default: never)")
-	cmd.RunE = withSession(func(ctx context.Context, s *session.Session, args []string) error {
+	cmd.RunE = session.RunE(func(ctx context.Context, s *session.Session, args []string) error {
 		if (path == "") == (*given == "") {
 			return exit.Usage("pass either --out FILE for a new key, or --hash for an existing one")
 		}
@@ -183,7 +183,7 @@ func newKeyRevoke(std terminal.Streams) *cobra.Command {
 hash, or by its ID from "malachi key list". Exit code 7 means that some brokers
 did not confirm the change.`,
 		Example: "  malachi key revoke billing 3f9a01c2",
-		RunE: withSession(func(ctx context.Context, s *session.Session, args []string) error {
+		RunE: session.RunE(func(ctx context.Context, s *session.Session, args []string) error {
 			name, id := args[0], args[1]
 			if hash, err := access.HashKey(id); err == nil {
 				return exit.Usage("this is a secret key: name it by its ID, %s", hash.ID())
@@ -213,7 +213,7 @@ func newKeyList(std terminal.Streams) *cobra.Command {
 admin_keys. "malachi access status" shows when each key was last used.`,
 	}
 	out := flags.MessageOutput(cmd)
-	cmd.RunE = withSession(func(ctx context.Context, s *session.Session, args []string) (err error) {
+	cmd.RunE = session.RunE(func(ctx context.Context, s *session.Session, args []string) (err error) {
 		users := make([]*v1.User, 1)
 		if len(args) == 1 {
 			users[0], err = readUser(ctx, s, args[0])

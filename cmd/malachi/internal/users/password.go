@@ -43,7 +43,7 @@ some brokers did not confirm the change.`,
 	}
 	var path string
 	cmd.Flags().Var(flags.Path(&path, "-"), "file", "read the password from this `FILE`; - is stdin")
-	cmd.RunE = withSession(func(ctx context.Context, s *session.Session, args []string) error {
+	cmd.RunE = session.RunE(func(ctx context.Context, s *session.Session, args []string) error {
 		if err := session.CheckInput(cmd, path); err != nil {
 			return err
 		}
@@ -83,7 +83,7 @@ func newPasswordRemove(std terminal.Streams) *cobra.Command {
 		SuggestFor: []string{"delete", "revoke"},
 		Long: `Remove a user's password, and close the connections that used it. Exit code 7
 means that some brokers did not confirm the change.`,
-		RunE: withSession(func(ctx context.Context, s *session.Session, args []string) error {
+		RunE: session.RunE(func(ctx context.Context, s *session.Session, args []string) error {
 			resp, err := updateUser(ctx, s, args[0], func(u *v1.User) error {
 				if u.GetPasswords() == nil {
 					return fmt.Errorf("the user %s has no password: %w", args[0], exit.ErrNothingHere)

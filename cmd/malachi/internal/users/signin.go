@@ -29,8 +29,8 @@ variables are ignored.`,
 		Example: "  malachi whoami --key-file billing.key",
 	}
 	out := flags.MessageOutput(cmd)
-	cmd.RunE = withSession(func(ctx context.Context, s *session.Session, _ []string) error {
-		me, err := session.AskAccess(ctx, s, "whoami", api.WhoAmI, &v1.WhoAmIRequest{})
+	cmd.RunE = session.RunE(func(ctx context.Context, s *session.Session, _ []string) error {
+		me, err := session.Call(ctx, s, "whoami", s.Access().WhoAmI, &v1.WhoAmIRequest{})
 		if err != nil {
 			return err
 		}
@@ -115,7 +115,7 @@ func signIn(ctx context.Context, s *session.Session, std terminal.Streams) error
 	if err != nil {
 		return err
 	}
-	me, err := session.AskAccess(ctx, s, "login", api.WhoAmI, &v1.WhoAmIRequest{})
+	me, err := session.Call(ctx, s, "login", s.Access().WhoAmI, &v1.WhoAmIRequest{})
 	switch {
 	case err != nil:
 		return err
@@ -137,7 +137,7 @@ func signIn(ctx context.Context, s *session.Session, std terminal.Streams) error
 		return err
 	}
 	defer signedIn.Quit()
-	if me, err = session.AskAccess(ctx, signedIn, "login", api.WhoAmI, &v1.WhoAmIRequest{}); err != nil {
+	if me, err = session.Call(ctx, signedIn, "login", signedIn.Access().WhoAmI, &v1.WhoAmIRequest{}); err != nil {
 		return err
 	}
 	if err := store.Save(ctx, l); err != nil {

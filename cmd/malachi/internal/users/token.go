@@ -39,7 +39,7 @@ key, because a token cannot send batches.
 	cmd.Flags().String("record-key", "", "limit --read to records with this `KEY`")
 	cmd.Flags().String("record-key-prefix", "", "limit --read to records whose key starts with this `TEXT`")
 	out := flags.MessageOutput(cmd)
-	cmd.RunE = withSession(func(ctx context.Context, s *session.Session, _ []string) error {
+	cmd.RunE = session.RunE(func(ctx context.Context, s *session.Session, _ []string) error {
 		grants, err := f.parse()
 		switch {
 		case err != nil:
@@ -55,7 +55,7 @@ key, because a token cannot send batches.
 			return err
 		}
 		req.Lifetime = durationpb.New(lifetime)
-		resp, err := session.AskAccess(ctx, s, "create token", api.CreateToken, req)
+		resp, err := session.Call(ctx, s, "create token", s.Access().CreateToken, req)
 		if err != nil {
 			return err
 		}

@@ -32,7 +32,7 @@ func showsUser(
 ) *cobra.Command {
 	out := flags.MessageOutput(cmd)
 	cmd.Args = flags.OneArg("user")
-	cmd.RunE = withSession(func(ctx context.Context, s *session.Session, args []string) error {
+	cmd.RunE = session.RunE(func(ctx context.Context, s *session.Session, args []string) error {
 		resp, err := change(ctx, s, args[0])
 		if err == nil {
 			resp.User = gate.HideVerifiers(resp.GetUser())
@@ -247,7 +247,7 @@ func newUserList(std terminal.Streams) *cobra.Command {
 secret. For a backup, use "malachi user export".`,
 	}
 	out := flags.MessageOutput(cmd)
-	cmd.RunE = withSession(func(ctx context.Context, s *session.Session, _ []string) error {
+	cmd.RunE = session.RunE(func(ctx context.Context, s *session.Session, _ []string) error {
 		backup, err := readBackup(ctx, s)
 		if err != nil {
 			return err
@@ -272,7 +272,7 @@ func newUserDescribe(std terminal.Streams) *cobra.Command {
 		Args: flags.OneArg("user"), SuggestFor: []string{"show", "get"},
 	}
 	out := flags.MessageOutput(cmd)
-	cmd.RunE = withSession(func(ctx context.Context, s *session.Session, args []string) error {
+	cmd.RunE = session.RunE(func(ctx context.Context, s *session.Session, args []string) error {
 		u, err := readUser(ctx, s, args[0])
 		if err != nil {
 			return err
@@ -302,7 +302,7 @@ certificates. Exit code 7 means that some brokers did not confirm the change.`,
 		Args: flags.OneArg("user"),
 	}
 	yes := cmd.Flags().BoolP("yes", "y", false, "skip the confirmation")
-	cmd.RunE = withSession(func(ctx context.Context, s *session.Session, args []string) error {
+	cmd.RunE = session.RunE(func(ctx context.Context, s *session.Session, args []string) error {
 		u, err := readUser(ctx, s, args[0])
 		if err == nil {
 			with := terminal.Count(len(u.GetKeys()), "key")
@@ -314,7 +314,7 @@ certificates. Exit code 7 means that some brokers did not confirm the change.`,
 		if err != nil {
 			return err
 		}
-		resp, err := session.AskAccess(ctx, s, "delete user", api.DeleteUser,
+		resp, err := session.Call(ctx, s, "delete user", s.Access().DeleteUser,
 			&v1.DeleteUserRequest{Name: u.GetName()})
 		if err != nil {
 			return err

@@ -16,7 +16,6 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/storage"
@@ -24,8 +23,6 @@ import (
 
 // maxConflicts bounds the retries of an update that races with other admins.
 const maxConflicts = 20
-
-type api = malachiv1connect.AccessServiceClient
 
 // Commands returns the top-level commands of this package.
 func Commands(std terminal.Streams) []*cobra.Command {
@@ -35,27 +32,13 @@ func Commands(std terminal.Streams) []*cobra.Command {
 	}
 }
 
-// withSession adapts a function that needs a session to cobra.
-func withSession(
-	run func(ctx context.Context, s *session.Session, args []string) error,
-) func(*cobra.Command, []string) error {
-	return func(cmd *cobra.Command, args []string) error {
-		s, err := session.Open(cmd, client.Config{})
-		if err != nil {
-			return err
-		}
-		defer s.Quit()
-		return run(cmd.Context(), s, args)
-	}
-}
-
 // readUser returns a stored user. The user anonymous always exists, with version 0 until it is
 // first changed.
 func readUser(ctx context.Context, s *session.Session, name string) (*v1.User, error) {
 	if err := (&access.User{Name: name}).Validate(); err != nil { // an empty name would list all users
 		return nil, err
 	}
-	resp, err := session.AskAccess(ctx, s, "read user", api.ListUsers, &v1.ListUsersRequest{Name: name})
+	resp, err := session.Call(ctx, s, "read user", s.Access().ListUsers, &v1.ListUsersRequest{Name: name})
 	switch {
 	case errors.Is(err, client.ErrUserNotFound) && name == access.Anonymous:
 		return &v1.User{Name: name}, nil
@@ -69,22 +52,19 @@ func readUser(ctx context.Context, s *session.Session, name string) (*v1.User, e
 
 func listUsers(ctx context.Context, s *session.Session) ([]*v1.User, error) {
 	var all []*v1.User
-	for page := (&v1.PageRequest{}); ; {
-		resp, err := session.AskAccess(ctx, s, "list users", api.ListUsers, &v1.ListUsersRequest{Page: page})
+	req := &v1.ListUsersRequest{Page: &v1.PageRequest{}}
+	for page, err := range session.Pages(ctx, s, "list users", s.Access().ListUsers, req) {
 		if err != nil {
 			return nil, err
 		}
-		all = append(all, resp.GetUsers()...)
-		page.PageToken = resp.GetNextPageToken()
-		if page.GetPageToken() == "" {
-			return all, nil
-		}
+		all = append(all, page.GetUsers()...)
 	}
+	return all, nil
 }
 
 // putUser is PutUser, but fails if an older broker has ignored a password or a certificate.
 func putUser(ctx context.Context, s *session.Session, op string, req *v1.PutUserRequest) (*v1.PutUserResponse, error) {
-	resp, err := session.AskAccess(ctx, s, op, api.PutUser, req)
+	resp, err := session.Call(ctx, s, op, s.Access().PutUser, req)
 	if err == nil && countKafkaCredentials(req.GetUser()) > 0 && countKafkaCredentials(resp.GetUser()) == 0 {
 		return nil, fmt.Errorf("%s: the broker stored the user without its password and certificates, which need "+
 			"feature level %d: upgrade all brokers: %w", op, storage.LevelKafkaCredentials, exit.ErrPartly)
