@@ -198,7 +198,7 @@ const flushCallTimeout = session.CallTimeout + 5*time.Second
 func flushTopic(ctx context.Context, s *session.Session, std terminal.Streams, topic string) error {
 	req := &v1.FlushTopicRequest{Topic: topic}
 	return repeatFlush(ctx, std, func() error {
-		_, err := session.AskFor(ctx, s, flushCallTimeout, "flush topic "+topic, api.FlushTopic, req)
+		_, err := session.CallWithTimeout(ctx, s, flushCallTimeout, "flush topic "+topic, s.Admin().FlushTopic, req)
 		if e, ok := errors.AsType[*client.Error](err); ok && e.Metadata["cursor"] != "" {
 			req.Cursor = e.Metadata["cursor"] // do not wait for newer records
 		}
@@ -209,7 +209,7 @@ func flushTopic(ctx context.Context, s *session.Session, std terminal.Streams, t
 func flushMetadata(ctx context.Context, s *session.Session, std terminal.Streams) error {
 	return repeatFlush(ctx, std, func() error {
 		req := &v1.FlushMetadataRequest{}
-		_, err := session.AskFor(ctx, s, flushCallTimeout, "flush the deletions", api.FlushMetadata, req)
+		_, err := session.CallWithTimeout(ctx, s, flushCallTimeout, "flush the deletions", s.Admin().FlushMetadata, req)
 		if e, ok := errors.AsType[*client.Error](err); ok && e.Code == connect.CodeUnimplemented {
 			terminal.Say(std.Err, "the broker is older than 0.5.0, so the bucket may still lack deletions of topics")
 			return nil

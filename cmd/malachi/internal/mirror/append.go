@@ -51,7 +51,7 @@ func buildCopyRequest(chunks []*chunk) *v1.CopyBatchesRequest {
 }
 
 func (r *runner) send(ctx context.Context, sent *call) {
-	res, err := session.Invoke(ctx, r.here, session.CallTimeout, "copy batches", r.here.Mirrors().CopyBatches,
+	res, err := session.Call(ctx, r.here, "copy batches", r.here.Mirrors().CopyBatches,
 		buildCopyRequest(sent.chunks))
 	if ctx.Err() != nil {
 		return

@@ -57,7 +57,7 @@ func (c *clusters) copyGroups(
 			req.Groups = append(req.Groups, g)
 			names = names[1:]
 		}
-		res, err := session.Invoke(ctx, c.here, session.CallTimeout, "copy groups", c.here.Mirrors().CopyGroups, req)
+		res, err := session.Call(ctx, c.here, "copy groups", c.here.Mirrors().CopyGroups, req)
 		if err != nil {
 			return nil, err
 		}
@@ -68,7 +68,7 @@ func (c *clusters) copyGroups(
 
 // readOffsetsHere returns a group's offsets in this cluster, by partition.
 func (c *clusters) readOffsetsHere(ctx context.Context, topic, name string) (map[int32]int64, error) {
-	described, err := session.Invoke(ctx, c.here, session.CallTimeout, "describe group", c.here.Groups().DescribeGroup,
+	described, err := session.Call(ctx, c.here, "describe group", c.here.Groups().DescribeGroup,
 		&v1.DescribeGroupRequest{Topic: topic, Group: name})
 	if err != nil && findReason(err) != v1.Reason_GROUP_NOT_FOUND {
 		return nil, err

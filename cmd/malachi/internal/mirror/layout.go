@@ -100,7 +100,8 @@ func (r *runner) noteLayoutResult(ctx context.Context, name, effect string, err 
 }
 
 func (r *runner) addPartitions(ctx context.Context, t *topic, count int) error {
-	_, err := session.Invoke(ctx, r.here, layoutTimeout, "add partitions", r.here.Mirrors().AddMirrorPartitions,
+	_, err := session.CallWithTimeout(ctx, r.here, layoutTimeout, "add partitions",
+		r.here.Mirrors().AddMirrorPartitions,
 		&v1.AddMirrorPartitionsRequest{Topic: t.name, Uid: t.uid, Partitions: int32(count)})
 	return err
 }
@@ -120,7 +121,7 @@ func (r *runner) create(ctx context.Context, name string, cluster *source.Cluste
 		}
 		req.StartOffsets = append(req.StartOffsets, b.Start)
 	}
-	_, err := session.Invoke(ctx, r.here, layoutTimeout, "create mirror", r.here.Mirrors().CreateMirror, req)
+	_, err := session.CallWithTimeout(ctx, r.here, layoutTimeout, "create mirror", r.here.Mirrors().CreateMirror, req)
 	return err
 }
 

@@ -165,17 +165,13 @@ func (c *clusters) describeSource(
 // listMirrors returns all mirrors, or the one with a name.
 func (c *clusters) listMirrors(ctx context.Context, topic string) (all []*v1.Mirror, _ error) {
 	req := &v1.ListMirrorsRequest{Topic: topic, Page: &v1.PageRequest{}}
-	for {
-		page, err := session.Invoke(ctx, c.here, session.CallTimeout, "list mirrors", c.here.Mirrors().ListMirrors, req)
+	for page, err := range session.Pages(ctx, c.here, "list mirrors", c.here.Mirrors().ListMirrors, req) {
 		if err != nil {
 			return nil, err
 		}
 		all = append(all, page.GetMirrors()...)
-		if page.GetNextPageToken() == "" {
-			return all, nil
-		}
-		req.Page.PageToken = page.GetNextPageToken()
 	}
+	return all, nil
 }
 
 // findMirrors returns the named mirrors, or all if there is no name.

@@ -99,11 +99,11 @@ func (r *runner) followSettings(ctx context.Context, t *topic, read source.Confi
 	if isUnchanged {
 		return
 	}
-	described, err := session.Invoke(ctx, r.here, session.CallTimeout, "describe topic", r.here.Admin().DescribeTopic,
+	described, err := session.Call(ctx, r.here, "describe topic", r.here.Admin().DescribeTopic,
 		&v1.DescribeTopicRequest{Name: t.name})
 	raised, others := compareOverrides(chooseOverrides(read), described.GetTopic().GetOverrides())
 	if err == nil && len(raised) > 0 {
-		_, err = session.Invoke(ctx, r.here, session.CallTimeout, "update topic", r.here.Admin().UpdateTopic,
+		_, err = session.Call(ctx, r.here, "update topic", r.here.Admin().UpdateTopic,
 			&v1.UpdateTopicRequest{Name: t.name, Uid: t.uid, Overrides: raised})
 	}
 	if err != nil {

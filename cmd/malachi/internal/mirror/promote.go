@@ -159,7 +159,7 @@ func (p *promoter) promote(ctx context.Context) (copiedEnds, error) {
 		m := p.mirrors[i]
 		req := &v1.PromoteMirrorRequest{Topic: m.GetTopic(), Uid: m.GetUid()}
 		req.SourceLost = p.source == nil && !isPromoted(m)
-		results[i], errs[i] = session.Invoke(ctx, p.here, layoutTimeout, "promote "+m.GetTopic(),
+		results[i], errs[i] = session.CallWithTimeout(ctx, p.here, layoutTimeout, "promote "+m.GetTopic(),
 			p.here.Mirrors().PromoteMirror, req)
 	})
 	ends := copiedEnds{}

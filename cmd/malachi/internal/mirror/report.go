@@ -101,7 +101,7 @@ func (r *runner) reportTopic(ctx context.Context, t *topic, reports []mirror.Rep
 			StopOffset: report.StopOffset, Lag: durationpb.New(measureLag(report.CaughtUp)),
 		})
 	}
-	_, err := session.Invoke(ctx, r.here, session.CallTimeout, "report progress", r.here.Mirrors().ReportMirror, req)
+	_, err := session.Call(ctx, r.here, "report progress", r.here.Mirrors().ReportMirror, req)
 	reason := findReason(err)
 	if reason == v1.Reason_CONFLICT || reason == v1.Reason_TOPIC_NOT_FOUND {
 		r.refresh.raise() // it says why the topic is no longer copied

@@ -21,7 +21,7 @@ func (c *clusters) trim(ctx context.Context, topic, uid string, starts map[int32
 	if len(starts) == 0 {
 		return nil
 	}
-	_, err := session.Invoke(ctx, c.here, layoutTimeout, "trim topic", c.here.Admin().TrimTopic,
+	_, err := session.CallWithTimeout(ctx, c.here, layoutTimeout, "trim topic", c.here.Admin().TrimTopic,
 		&v1.TrimTopicRequest{Topic: topic, Uid: uid, BeforeKafkaOffsets: starts, BucketOptional: true})
 	code := exit.Code(err)
 	if code == exit.Conflict || code == exit.Denied {

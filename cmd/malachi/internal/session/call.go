@@ -80,22 +80,6 @@ func Pages[Req listRequest, Resp listResponse](
 	}
 }
 
-// Ask is Call for a method expression of AdminService.
-func Ask[Req, Resp any](
-	ctx context.Context, s *Session, op string,
-	method func(malachiv1connect.AdminServiceClient, context.Context, Req) (Resp, error), req Req,
-) (Resp, error) {
-	bound := func(ctx context.Context, req Req) (Resp, error) { return method(s.Admin(), ctx, req) }
-	return Call(ctx, s, op, bound, req)
-}
-
-// Invoke is CallWithTimeout.
-func Invoke[Req, Resp any](
-	ctx context.Context, s *Session, timeout time.Duration, op string, method Method[Req, Resp], req Req,
-) (Resp, error) {
-	return CallWithTimeout(ctx, s, timeout, op, method, req)
-}
-
 // callWithRetry tries each broker in turn while the call has had no effect, and waits for brokers
 // that are starting and for rate limits.
 func (s *Session) callWithRetry(
