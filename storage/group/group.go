@@ -139,8 +139,8 @@ type Change struct {
 	// Replaced has the offsets that the proposer read before it checked the committer's generation
 	// (Store). The change fails if another one has overtaken it in one of these partitions.
 	Replaced Offsets
-	// Copies means that the offsets come from the source of a mirror (Store). Without Force, they
-	// never replace what was committed in this cluster.
+	// Copies means that the change comes from the source of a mirror (Store, Delete, Restore). Only
+	// a Restore then replaces what was committed in this cluster.
 	Copies bool
 }
 
@@ -173,6 +173,9 @@ func Apply(g *Group, c *Change, v frontier.View) (*Group, error) {
 		return nil, ErrNoGroup
 	}
 	if c.Kind == Delete {
+		if c.Copies && !g.Copied {
+			return nil, ErrMoved
+		}
 		if len(g.Members) > 0 && !c.Force {
 			return nil, ErrMembers
 		}

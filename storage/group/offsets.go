@@ -105,10 +105,8 @@ func storeOffsets(g *Group, c *Change) (*Group, error) {
 		return nil, fmt.Errorf("offsets in a change of kind %d: %w", c.Kind, storage.ErrInvalid)
 	case g == nil || c.Kind == Restore:
 		g = &Group{}
-	case c.Copies && !g.Copied && !c.Force:
-		return nil, ErrMoved
 	case c.Copies && !g.Copied:
-		g = &Group{Version: g.Version}
+		return nil, ErrMoved
 	case !g.IsKafka():
 		return nil, ErrOtherKind
 	}

@@ -15,7 +15,7 @@ import (
 
 // ReportGroup is the Kafka group in which a mirror keeps its copiers' reports. A group is stored
 // apart from its topic, so a report neither wakes the topic's watchers nor causes a manifest. Lists
-// of groups leave it out.
+// of groups leave it out, and clients cannot change it.
 const ReportGroup = "__malachi_mirror"
 
 // SoftwareName identifies a copier to its source. A Malachi source then never substitutes a new

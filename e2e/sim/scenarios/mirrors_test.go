@@ -254,10 +254,16 @@ func TestRestoredMirrorIsOnlyReadOrPromoted(t *testing.T) {
 	simulate(t, setup{bucket: true}, func(f *fixture) {
 		m := f.createMirror(5000)
 		m.copy(0, 5000, 6000, copied(5001, "a", "1"), copied(5500, "b", "2"))
+		if reason := m.copyOffset(5500); reason != 0 {
+			f.t.Fatal(reason)
+		}
 		f.run("tiering", "flush")
 		next, result := f.restoreElsewhere(func(*fixture) {})
 		next.requireExit(result, 0, "")
 		m.fixture = next
+		if offsets, moved := next.showGroup("g"), m.describe().GetMovedGroups(); offsets != "0@5500" || len(moved) > 0 {
+			f.t.Errorf("the copied group has the offsets %s, and the moved groups are %v", offsets, moved)
+		}
 		next.requireSameRecords(next.fetchAll(1), m.records)
 		m.requireCount(2)
 		end := m.describe().GetPartitions()[0].GetEndOffset()
@@ -268,7 +274,9 @@ func TestRestoredMirrorIsOnlyReadOrPromoted(t *testing.T) {
 		mirrors := api.NewMirrorServiceClient(next.connectTo(next.Running()[0]))
 		_, err := mirrors.PromoteMirror(f.ctx, &v1.PromoteMirrorRequest{Topic: topic, Uid: m.uid})
 		next.requireReason(err, v1.Reason_CONFLICT)
-		m.promote(true)
+		if ends := m.promote(true); len(ends) > 0 {
+			f.t.Errorf("a restored topic, which may be renumbered, has the copied ends %v", ends)
+		}
 		f.must(next.Client.Produce(f.ctx, topic, client.Record{}))
 	})
 }

@@ -2,6 +2,7 @@ package mirrors
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 
@@ -118,7 +119,7 @@ func describeError(err error) *v1.ProduceError {
 	return &v1.ProduceError{Code: code.String(), Message: text, Detail: detail}
 }
 
-// CopyGroups stores the offsets of the source's groups.
+// CopyGroups stores or deletes the offsets of the source's groups.
 func (s *Service) CopyGroups(ctx context.Context, req *v1.CopyGroupsRequest) (*v1.CopyGroupsResponse, error) {
 	groups := req.GetGroups()
 	if len(groups) > maxGroups {
@@ -146,8 +147,8 @@ func (s *Service) CopyGroups(ctx context.Context, req *v1.CopyGroupsRequest) (*v
 	return out, nil
 }
 
-// copyGroup stores the offsets that differ. They are not limited to the mirror's end: a consumer
-// that moves early waits there, and repeats nothing.
+// copyGroup deletes a group, or stores the offsets that differ. They are not limited to the
+// mirror's end: a consumer that moves early waits there, and repeats nothing.
 func (s *Service) copyGroup(
 	ctx context.Context, t *metadata.Topic, change metadata.GroupChange, g *v1.CopiedGroup,
 ) error {
@@ -165,15 +166,17 @@ func (s *Service) copyGroup(
 	}
 	isInvalid := func(o group.Offset) bool { return o.Partition < 0 || int(o.Partition) >= t.Partitions.Count }
 	switch {
-	case stored != nil && !stored.Copied:
+	case g.GetDeleted() && len(g.GetOffsets()) > 0:
+		return fmt.Errorf("a deleted group must have no offsets: %w", storage.ErrInvalid)
+	case stored != nil && !stored.Copied: // the state machine checks this again, atomically
 		return group.ErrMoved
-	case len(changed) == 0:
+	case g.GetDeleted() && stored == nil, !g.GetDeleted() && len(changed) == 0:
 		return nil
 	case len(changed) > t.Partitions.Count || slices.ContainsFunc(changed, isInvalid):
 		return fmt.Errorf("topic %s has only %d partitions so far: %w", t.Name, t.Partitions.Count, storage.ErrInvalid)
 	}
 	// A member here has fetched the stored offset. If it restarts before its first commit, a newer
-	// one would make it skip records.
+	// one would make it skip records, and so could the lack of one.
 	members, err := s.cp.ReadKafkaGroup(ctx, name)
 	if err != nil {
 		return err
@@ -184,6 +187,12 @@ func (s *Service) copyGroup(
 	}
 	change.Group = name
 	change.Change = group.Change{Kind: group.Store, Offsets: changed, Copies: true}
+	if g.GetDeleted() {
+		change.Kind = group.Delete
+	}
 	_, err = s.cp.ChangeGroup(ctx, change)
+	if errors.Is(err, group.ErrNoGroup) { // a concurrent or repeated deletion
+		return nil
+	}
 	return err
 }

@@ -11,6 +11,7 @@ import (
 	"crypto/sha256"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
@@ -171,11 +172,23 @@ func (s *Service) PromoteMirror(ctx context.Context, req *v1.PromoteMirrorReques
 	if err != nil && !errors.Is(err, group.ErrNoGroup) {
 		return nil, fmt.Errorf("topic %s is promoted, but its reports remain: repeat the call: %w", t.Name, err)
 	}
-	out := &v1.PromoteMirrorResponse{}
-	for number := range int32(t.Partitions.Count) {
-		out.CopiedEndOffsets = append(out.CopiedEndOffsets, findCopiedEnd(t.Partition(number)))
+	return &v1.PromoteMirrorResponse{CopiedEndOffsets: listCopiedEnds(t)}, nil
+}
+
+// listCopiedEnds returns nil if the records of a promoted topic may have other offsets than they
+// had in the source. A conversion renumbers them, and so does a restore under a name with a floor.
+func listCopiedEnds(t *metadata.Topic) (ends []int64) {
+	if t.Partitions.Epoch > 1 {
+		return nil
 	}
-	return out, nil
+	for number := range int32(t.Partitions.Count) { // an elastic topic has none
+		p := t.Partition(number)
+		if slices.ContainsFunc(p, func(r *metadata.Range) bool { return r.Restored }) {
+			return nil
+		}
+		ends = append(ends, findCopiedEnd(p))
+	}
+	return ends
 }
 
 // awaitSeals returns a promoted topic once its copied ranges have their final ends.

@@ -41,7 +41,7 @@ func (s *Service) ReportMirror(ctx context.Context, req *v1.ReportMirrorRequest)
 	if n := len(req.GetReports()); n < 1 || n > t.Partitions.Count {
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "%d reports: want 1 to %d", n, t.Partitions.Count)
 	}
-	change := group.Change{Kind: group.Store, Copies: true, Force: true}
+	change := group.Change{Kind: group.Store, Copies: true}
 	for _, r := range req.GetReports() {
 		lag := storage.Time(r.GetLag().AsDuration())
 		hasPartition := r.GetPartition() >= 0 && int(r.GetPartition()) < t.Partitions.Count

@@ -228,10 +228,8 @@ func (s *state) planGroupChange(c *GroupChange, apply func(old, next groupEntry)
 	if err := s.checkGroupName(rules, c.Group, len(c.Offsets) > 0 || c.Kind == group.Delete); err != nil {
 		return GroupResult{Outcome: OutcomeInvalid, Detail: err.Error()}
 	}
-	// A promotion fences running copiers, so only the command that has made it can follow (INV-B6).
-	followsPromotion := c.FollowsPromotion && t.Partitions.Mirror.State == partition.Promoted
-	if c.Copies && !followsPromotion && t.ExplainNotCopying() != "" {
-		return GroupResult{Outcome: OutcomeConflict, Detail: t.ExplainNotCopying()}
+	if refusal := t.checkMirrorGroup(c); refusal.Outcome != OutcomeOK {
+		return refusal
 	}
 	id := GroupID{t.UID, c.Group}
 	old, _ := s.groups.Get(groupEntry{GroupID: id})
@@ -249,6 +247,8 @@ func (s *state) planGroupChange(c *GroupChange, apply func(old, next groupEntry)
 	}
 	change := c.Change
 	change.CountCrashes, change.SetsOrigin = s.level >= storage.LevelCrashCounts, s.level >= storage.LevelTransactions
+	// A backup does not say which groups had moved, and most groups of a mirror have not.
+	change.Copies = c.Copies || (c.Kind == group.Restore && t.IsMirror())
 	now, err := s.applyToGroup(t, old.group, &change)
 	if err != nil {
 		out := GroupResult{Outcome: groupOutcome(err)}

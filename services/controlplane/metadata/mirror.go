@@ -6,6 +6,7 @@ import (
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/mirror"
 	"github.com/malachilog/malachi/storage/partition"
 )
 
@@ -63,6 +64,23 @@ func (t *Topic) ExplainNotCopying() string {
 		return fmt.Sprintf("mirror %s has been promoted", t.Name)
 	}
 	return fmt.Sprintf("topic %s is not a mirror", t.Name)
+}
+
+// checkMirrorGroup applies the rules of mirrors to a change of one of the topic's groups.
+func (t *Topic) checkMirrorGroup(c *GroupChange) GroupResult {
+	// A promotion fences running copiers, so only the command that has made it can follow (INV-B6).
+	followsPromotion := c.FollowsPromotion && t.Partitions.Mirror.State == partition.Promoted
+	switch {
+	case c.Copies && !followsPromotion && t.ExplainNotCopying() != "":
+		return GroupResult{Outcome: OutcomeConflict, Detail: t.ExplainNotCopying()}
+	case !c.Copies && c.Group == mirror.ReportGroup && t.IsMirror():
+		// Only the stored reports tell the next copier that the source has lost records (INV-B5).
+		return GroupResult{
+			Outcome: OutcomeInvalid,
+			Detail:  fmt.Sprintf("group %s holds the reports of mirror %s: use another group", c.Group, t.Name),
+		}
+	}
+	return GroupResult{Outcome: OutcomeOK}
 }
 
 // checkNewMirror returns why a command's mirror is invalid, or "".

@@ -177,3 +177,73 @@ func TestUnusedOffsetsOutlastFolding(t *testing.T) {
 			folded[0].CountControls(), parts[0].CountControls(), parts[1].CountControls())
 	}
 }
+
+// changeMirrorGroup applies a change to a group of the topic of withMirror.
+func changeMirrorGroup(t *testing.T, m *Machine, name string, c group.Change) Outcome {
+	t.Helper()
+	changes := []GroupChange{{TopicName: "orders", Topic: uid(1), Group: name, Change: c}}
+	return must(t, m, &ChangeGroups{Changes: changes}).Groups[0].Outcome
+}
+
+func TestCopierDeletesOnlyCopiedGroups(t *testing.T) {
+	inv.Covers(t, "INV-B6")
+	m := withMirror(t)
+	for name, copies := range map[string]bool{"copied": true, "late": true, "moved": false} {
+		commit := group.Change{Kind: group.Store, Offsets: group.Offsets{{Next: 1}}, Copies: copies}
+		changeMirrorGroup(t, m, name, commit)
+	}
+	deletion := group.Change{Kind: group.Delete, Copies: true}
+	if got := changeMirrorGroup(t, m, "copied", deletion); got != OutcomeOK {
+		t.Errorf("the deletion of a copied group gives %v", got)
+	}
+	if got := changeMirrorGroup(t, m, "moved", deletion); got != OutcomeConflict {
+		t.Errorf("the deletion of a group that has committed here gives %v", got)
+	}
+	must(t, m, &PromoteMirror{Name: "orders", UID: uid(1)})
+	if got := changeMirrorGroup(t, m, "late", deletion); got != OutcomeConflict {
+		t.Errorf("a deletion after the promotion gives %v", got)
+	}
+}
+
+func TestClientsCannotChangeAMirrorsReports(t *testing.T) {
+	inv.Covers(t, "INV-B5")
+	m := withMirror(t)
+	commit := group.Change{Kind: group.Store, Offsets: group.Offsets{{Next: 1}}}
+	report, deletion := commit, group.Change{Kind: group.Delete, Force: true}
+	report.Copies = true
+	for i, c := range []struct {
+		change group.Change
+		want   Outcome
+	}{{commit, OutcomeInvalid}, {report, OutcomeOK}, {commit, OutcomeInvalid}, {deletion, OutcomeInvalid}} {
+		if got := changeMirrorGroup(t, m, mirror.ReportGroup, c.change); got != c.want {
+			t.Errorf("change %d gives %v, want %v", i, got, c.want)
+		}
+	}
+	must(t, m, &PromoteMirror{Name: "orders", UID: uid(1)})
+	if got := changeMirrorGroup(t, m, mirror.ReportGroup, deletion); got != OutcomeOK {
+		t.Errorf("after the promotion, the deletion gives %v", got)
+	}
+}
+
+func TestRecoveryKeepsWhichGroupsHaveMoved(t *testing.T) {
+	m := withMirror(t)
+	offsets := group.Offsets{{Next: 1}}
+	changeMirrorGroup(t, m, "copied", group.Change{Kind: group.Store, Offsets: offsets, Copies: true})
+	changeMirrorGroup(t, m, "moved", group.Change{Kind: group.Store, Offsets: offsets})
+	want := map[string]bool{"copied": true, "moved": false, "only-in-the-backup": true}
+	b := m.View().Rebuild(partition.LevelMirror)
+	for name := range want {
+		if err := b.PutGroup(GroupID{uid(1), name}, &group.Change{Kind: group.Restore, Offsets: offsets}); err != nil {
+			t.Fatal(err)
+		}
+	}
+	v, err := b.Finish()
+	if err != nil {
+		t.Fatal(err)
+	}
+	for name, isCopied := range want {
+		if got := v.Group(GroupID{uid(1), name}).Copied; got != isCopied {
+			t.Errorf("group %s: Copied is %v", name, got)
+		}
+	}
+}

@@ -95,12 +95,15 @@ func (b *Rebuild) Put(t *Topic) {
 
 // PutGroup replaces a consumer group by the result of a group.Restore.
 func (b *Rebuild) PutGroup(id GroupID, restore *group.Change) error {
-	g, err := group.Apply(nil, restore, Lineage{b.st.topic(id.Topic)})
+	t := b.st.topic(id.Topic)
+	g, err := group.Apply(nil, restore, Lineage{t})
 	if err != nil {
 		return err
 	}
+	g.Copied = g.IsKafka() && t.IsMirror() // as in an import
 	if old, ok := b.st.groups.Get(groupEntry{GroupID: id}); ok {
 		g.Origin = old.group.Origin // a committed transaction can still store its position
+		g.Copied = g.Copied && old.group.Copied
 	}
 	b.st.storeGroup(groupEntry{GroupID: id, group: g})
 	b.st.level = max(b.st.level, storage.LevelConsumerGroups)

@@ -872,7 +872,9 @@ type CopiedGroup struct {
 	// Group name.
 	Group string `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
 	// At most one for each partition.
-	Offsets       []*CopiedOffset `protobuf:"bytes,2,rep,name=offsets,proto3" json:"offsets,omitempty"`
+	Offsets []*CopiedOffset `protobuf:"bytes,2,rep,name=offsets,proto3" json:"offsets,omitempty"`
+	// Delete all of the group's offsets in the topic, if it has any. `offsets` must be empty.
+	Deleted       bool `protobuf:"varint,3,opt,name=deleted,proto3" json:"deleted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -919,6 +921,13 @@ func (x *CopiedGroup) GetOffsets() []*CopiedOffset {
 		return x.Offsets
 	}
 	return nil
+}
+
+func (x *CopiedGroup) GetDeleted() bool {
+	if x != nil {
+		return x.Deleted
+	}
+	return false
 }
 
 type CopyGroupsRequest struct {
@@ -1304,7 +1313,8 @@ func (x *PromoteMirrorRequest) GetSourceLost() bool {
 
 type PromoteMirrorResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// By partition, the offset after the last copied one.
+	// By partition, the offset after the last copied one. It is empty once the topic has been made
+	// elastic or restored, because its records may no longer have the source's offsets.
 	CopiedEndOffsets []int64 `protobuf:"varint,1,rep,packed,name=copied_end_offsets,json=copiedEndOffsets,proto3" json:"copied_end_offsets,omitempty"`
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
@@ -1426,10 +1436,11 @@ const file_malachi_v1_mirror_proto_rawDesc = "" +
 	"\fCopiedOffset\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\x05R\tpartition\x12\x16\n" +
 	"\x06offset\x18\x02 \x01(\x03R\x06offset\x12\x1a\n" +
-	"\bmetadata\x18\x03 \x01(\fR\bmetadata\"W\n" +
+	"\bmetadata\x18\x03 \x01(\fR\bmetadata\"q\n" +
 	"\vCopiedGroup\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x122\n" +
-	"\aoffsets\x18\x02 \x03(\v2\x18.malachi.v1.CopiedOffsetR\aoffsets\"\x95\x01\n" +
+	"\aoffsets\x18\x02 \x03(\v2\x18.malachi.v1.CopiedOffsetR\aoffsets\x12\x18\n" +
+	"\adeleted\x18\x03 \x01(\bR\adeleted\"\x95\x01\n" +
 	"\x11CopyGroupsRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\tR\x03uid\x12/\n" +

@@ -62,7 +62,8 @@ class MirrorService(Protocol):
 
     async def copy_groups(self, request: CopyGroupsRequest, ctx: RequestContext[CopyGroupsRequest, CopyGroupsResponse], /) -> CopyGroupsResponse:
         """
-        CopyGroups stores the committed offsets of the source's consumer groups.
+        CopyGroups stores the committed offsets of the source's consumer groups, or deletes the offsets
+        that the source no longer has.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -286,7 +287,8 @@ class MirrorServiceClient(ConnectClient):
         timeout_ms: int | None = None,
     ) -> CopyGroupsResponse:
         """
-        CopyGroups stores the committed offsets of the source's consumer groups.
+        CopyGroups stores the committed offsets of the source's consumer groups, or deletes the offsets
+        that the source no longer has.
         """
         return await self.execute_unary(
             request=request,
@@ -406,7 +408,8 @@ class MirrorServiceSync(Protocol):
 
     def copy_groups(self, request: CopyGroupsRequest, ctx: RequestContext[CopyGroupsRequest, CopyGroupsResponse], /) -> CopyGroupsResponse:
         """
-        CopyGroups stores the committed offsets of the source's consumer groups.
+        CopyGroups stores the committed offsets of the source's consumer groups, or deletes the offsets
+        that the source no longer has.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -628,7 +631,8 @@ class MirrorServiceClientSync(ConnectClientSync):
         timeout_ms: int | None = None,
     ) -> CopyGroupsResponse:
         """
-        CopyGroups stores the committed offsets of the source's consumer groups.
+        CopyGroups stores the committed offsets of the source's consumer groups, or deletes the offsets
+        that the source no longer has.
         """
         return self.execute_unary(
             request=request,

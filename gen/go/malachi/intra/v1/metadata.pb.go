@@ -1620,7 +1620,7 @@ type GroupChange struct {
 	Replaced []*KafkaOffset `protobuf:"bytes,15,rep,name=replaced,proto3" json:"replaced,omitempty"`
 	// The user that the group's growth counts against; from level 18.
 	Owner uint64 `protobuf:"fixed64,16,opt,name=owner,proto3" json:"owner,omitempty"`
-	// The offsets of a STORE come from the source of a mirror; from level 21.
+	// A STORE or a DELETE comes from the source of a mirror; from level 21.
 	Copies bool `protobuf:"varint,17,opt,name=copies,proto3" json:"copies,omitempty"`
 	// Allows `copies` in a promoted mirror.
 	FollowsPromotion bool `protobuf:"varint,18,opt,name=follows_promotion,json=followsPromotion,proto3" json:"follows_promotion,omitempty"`

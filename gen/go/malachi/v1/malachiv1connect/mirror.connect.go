@@ -106,7 +106,8 @@ type MirrorServiceClient interface {
 	// partition's next offset, and otherwise fails with CONFLICT. A repeated call thus stores nothing
 	// twice. After any error, continue at the partition's `end_offset`.
 	CopyBatches(context.Context, *v1.CopyBatchesRequest) (*v1.CopyBatchesResponse, error)
-	// CopyGroups stores the committed offsets of the source's consumer groups.
+	// CopyGroups stores the committed offsets of the source's consumer groups, or deletes the offsets
+	// that the source no longer has.
 	CopyGroups(context.Context, *v1.CopyGroupsRequest) (*v1.CopyGroupsResponse, error)
 	// AddMirrorPartitions raises a mirror's number of partitions. New ones start at offset 0. After an
 	// error, some may have been added, and a repeated call continues.
@@ -136,7 +137,8 @@ type MirrorServiceHandler interface {
 	// partition's next offset, and otherwise fails with CONFLICT. A repeated call thus stores nothing
 	// twice. After any error, continue at the partition's `end_offset`.
 	CopyBatches(context.Context, *v1.CopyBatchesRequest) (*v1.CopyBatchesResponse, error)
-	// CopyGroups stores the committed offsets of the source's consumer groups.
+	// CopyGroups stores the committed offsets of the source's consumer groups, or deletes the offsets
+	// that the source no longer has.
 	CopyGroups(context.Context, *v1.CopyGroupsRequest) (*v1.CopyGroupsResponse, error)
 	// AddMirrorPartitions raises a mirror's number of partitions. New ones start at offset 0. After an
 	// error, some may have been added, and a repeated call continues.
