@@ -28,10 +28,11 @@ func (f *fixture) writeProperties() string {
 }
 
 // startCopier runs `mirror run` until stop, which returns its result.
-func (f *fixture) startCopier(from string) (stop func() world.Result) {
+func (f *fixture) startCopier(from string, flags ...string) (stop func() world.Result) {
 	ctx, cancel := context.WithCancel(f.ctx)
 	done := make(chan world.Result, 1)
-	go func() { done <- f.RunCommand(ctx, "mirror", "run", "--from", from, "--topics", "t*") }()
+	args := append([]string{"mirror", "run", "--from", from, "--topics", "t*"}, flags...)
+	go func() { done <- f.RunCommand(ctx, args...) }()
 	return sync.OnceValue(func() world.Result {
 		cancel()
 		return <-done

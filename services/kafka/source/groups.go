@@ -76,6 +76,36 @@ func (c Commits) add(g kmsg.OffsetFetchResponseGroup, selectsTopic func(string) 
 	return cmp.Or(kerr.ErrorForCode(g.ErrorCode), failure)
 }
 
+// HasCommits reports whether a group has an offset in a topic. ReadCommits cannot prove that it has
+// none, because lists silently omit what the user may not see, and the groups of an offline broker.
+// This call names the group and each partition to the coordinator, so those causes are errors.
+func (c *Client) HasCommits(ctx context.Context, name, topic string, partitions int) (bool, error) {
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	defer cancel()
+	asked := kmsg.OffsetFetchRequestGroupTopic{Topic: topic}
+	for number := range int32(partitions) {
+		asked.Partitions = append(asked.Partitions, number)
+	}
+	g, req := kmsg.NewOffsetFetchRequestGroup(), kmsg.NewPtrOffsetFetchRequest()
+	g.Group, g.Topics = name, []kmsg.OffsetFetchRequestGroupTopic{asked}
+	req.Groups = append(req.Groups, g)
+	op := "read the offsets of group " + name
+	res, err := req.RequestWith(ctx, c.kafka)
+	if err == nil && len(res.Groups) != 1 {
+		err = errNoResult
+	}
+	if err != nil {
+		return false, explain(op, err)
+	}
+	found, result := Commits{}, res.Groups[0]
+	err = found.add(result, func(string) bool { return true })
+	isComplete := len(result.Topics) == 1 && len(result.Topics[0].Partitions) == partitions
+	if err == nil && !isComplete && result.ErrorCode != kerr.GroupIDNotFound.Code {
+		err = errNoResult
+	}
+	return len(found) > 0, explain(op, err)
+}
+
 func (c *Client) listGroups(ctx context.Context) (names []string, failure error) {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()

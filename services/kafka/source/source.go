@@ -3,7 +3,8 @@
 // with Close.
 //
 //   - properties.go, settings.go and tls.go read a client's properties file.
-//   - topics.go and groups.go read metadata, offsets and settings.
+//   - topics.go and groups.go read metadata, offsets and settings, and version.go refuses a source
+//     that is too old.
 //   - fetch.go reads batches, and convert.go makes sparse batches of them.
 package source
 
@@ -14,6 +15,7 @@ import (
 	"fmt"
 	"net"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
@@ -35,18 +37,26 @@ const (
 	idleTimeout = 5 * time.Minute
 	// lastOffsetFetchByName is the last version of OffsetFetch whose responses name their topics.
 	lastOffsetFetchByName = 9
+	softwareVersion       = "1"
 )
 
 // Errors that waiting does not end. All others wrap storage.ErrUnavailable.
 var (
 	ErrHandshake = errors.New("cannot connect to the source with these settings")
 	ErrDenied    = errors.New("the source denies access")
+	ErrTooOld    = fmt.Errorf("the source is a Malachi cluster below feature level 21: upgrade it to 0.6.0 or "+
+		"later, and raise its feature level: %w", storage.ErrConflict)
 )
+
+// ErrOutOfRange is a cause of a failed fetch: the offset is outside the source's log.
+var ErrOutOfRange error = kerr.OffsetOutOfRange
 
 // Client reads one cluster.
 type Client struct {
 	kafka       *kgo.Client
 	connections *connections
+	// supportedID is the ID of the last cluster that has passed checkVersion.
+	supportedID atomic.Pointer[string]
 }
 
 // connections counts the connections that each broker has accepted.
@@ -77,7 +87,7 @@ func New(s *Settings, dial machine.DialFunc) (*Client, error) {
 		kgo.SeedBrokers(s.Servers...), kgo.ClientID(s.clientID), kgo.Dialer(s.secure(dial)),
 		kgo.MaxVersions(versions), kgo.WithHooks(c.connections), kgo.DisableClientMetrics(),
 		kgo.ConnIdleTimeout(idleTimeout), kgo.RequestTimeoutOverhead(fetchTimeout),
-		kgo.SoftwareNameAndVersion(mirror.SoftwareName, "1"),
+		kgo.SoftwareNameAndVersion(mirror.SoftwareName, softwareVersion),
 		kgo.RequestRetries(2), // callers repeat requests, and say so
 	}
 	if s.sasl != nil {

@@ -64,6 +64,9 @@ func (c *Client) Describe(ctx context.Context, expected []string) (*Cluster, err
 	if err := c.describe(ctx, nil, out); err != nil {
 		return nil, err
 	}
+	if err := c.checkVersion(ctx, out.ID); err != nil {
+		return nil, err
+	}
 	var missing []kmsg.MetadataRequestTopic
 	for _, name := range expected {
 		if _, isListed := out.Topics[name]; !isListed {

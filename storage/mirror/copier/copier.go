@@ -60,6 +60,7 @@ type Machine struct {
 
 	acceptsGap    bool  // until the first fetch with a result
 	acceptedStart int64 // offsets below it may be missing
+	acceptedLag   bool  // see TakeAcceptedLag
 
 	caughtUp       storage.Time
 	hasCaughtUp    bool
@@ -257,6 +258,7 @@ func (m *Machine) SetFetched(step Step, f Fetched) Span {
 			return Span{}
 		}
 		m.caughtUp = f.Sent // it is reported, so a later run does not stop for the same lag
+		m.acceptedLag = true
 	}
 	m.hasChecked = true
 	// A fetch can be empty only because other partitions have filled the response.
@@ -272,6 +274,14 @@ func (m *Machine) SetFetched(step Step, f Fetched) Span {
 		m.halt(v1.MirrorReport_RECORD_REFUSED, max(f.End, m.next))
 	}
 	return m.extend(f.End)
+}
+
+// TakeAcceptedLag reports whether AcceptGap has let the copy continue, since the last call,
+// although it may have missed tombstones.
+func (m *Machine) TakeAcceptedLag() bool {
+	accepted := m.acceptedLag
+	m.acceptedLag = false
+	return accepted
 }
 
 // verify reports whether the source still has the history that was copied, as far as it can tell.
@@ -351,9 +361,13 @@ func (m *Machine) IsSettled() bool {
 	return ok && (m.hasCaughtUp || (r.Stop != Running && m.pending == 0))
 }
 
+// IsFollowing reports whether the partition is being copied from a source that has been checked
+// since its last failure.
+func (m *Machine) IsFollowing() bool {
+	r, ok := m.Report()
+	return ok && r.Stop == Running && m.isVerified
+}
+
 // CanTrim reports whether the mirror may follow the source's log start. A stopped mirror may hold
 // the only copy of its records, and so may one that the start has passed.
-func (m *Machine) CanTrim(sourceStart int64) bool {
-	r, ok := m.Report()
-	return ok && r.Stop == Running && m.isVerified && sourceStart <= m.end
-}
+func (m *Machine) CanTrim(sourceStart int64) bool { return m.IsFollowing() && sourceStart <= m.end }

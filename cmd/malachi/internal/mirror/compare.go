@@ -4,13 +4,17 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"io"
 	"maps"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
+	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/kafka/source"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
@@ -67,8 +71,18 @@ func (c *clusters) findLast(ctx context.Context, at place, span copier.Span) (co
 	return last, nil
 }
 
-// listSource returns the source's next records, and the offset after them.
+// listSource returns the next records of a partition's source, and the offset after them.
 func (c *clusters) listSource(
+	ctx context.Context, m *v1.Mirror, number int32, from int64, size int,
+) (entries []source.Entry, next int64, _ error) {
+	err := c.retryPartition(ctx, m, number, func(p source.Partition) (err error) {
+		entries, next, err = c.listAtLeader(ctx, p, from, size)
+		return err
+	})
+	return entries, next, err
+}
+
+func (c *clusters) listAtLeader(
 	ctx context.Context, p source.Partition, from int64, size int,
 ) (entries []source.Entry, next int64, err error) {
 	limits := source.Limits{Bytes: size, PartitionBytes: size, Wait: longWait}
@@ -98,31 +112,69 @@ type sides interface {
 // partitionSides implements sides.
 type partitionSides struct {
 	clusters *clusters
-	at       source.Partition
+	mirror   *v1.Mirror
+	at       place
+	progress *progress
 }
 
 func (s partitionSides) listTheirs(ctx context.Context, from int64) ([]source.Entry, int64, error) {
-	return s.clusters.listSource(ctx, s.at, from, comparePageBytes)
+	return s.clusters.listSource(ctx, s.mirror, s.at.number, from, comparePageBytes)
 }
 
 func (s partitionSides) scanOurs(ctx context.Context, span copier.Span, visit func(source.Entry)) error {
-	return s.clusters.scanMirror(ctx, place{s.at.Topic, s.at.Number}, span, visit)
+	defer s.progress.advance(span.To - span.From)
+	return s.clusters.scanMirror(ctx, s.at, span, visit)
 }
 
 func (s partitionSides) readExtent(ctx context.Context) (copier.Span, error) {
-	theirs := s.clusters.source.ReadBounds(ctx, []source.Partition{s.at})[0]
-	if theirs.Err != nil {
-		return copier.Span{}, theirs.Err
+	var theirs source.Bounds
+	err := s.clusters.retryPartition(ctx, s.mirror, s.at.number, func(p source.Partition) error {
+		theirs = s.clusters.source.ReadBounds(ctx, []source.Partition{p})[0]
+		return theirs.Err
+	})
+	if err != nil {
+		return copier.Span{}, err
 	}
-	found, err := s.clusters.findMirrors(ctx, []string{s.at.Topic})
+	found, err := s.clusters.findMirrors(ctx, []string{s.at.topic})
 	if err != nil {
 		return copier.Span{}, err
 	}
 	ours := found[0].GetPartitions()
-	if int(s.at.Number) >= len(ours) {
+	if int(s.at.number) >= len(ours) {
 		return copier.Span{}, fmt.Errorf("the mirror has been replaced: compare again: %w", storage.ErrConflict)
 	}
-	return copier.Span{From: max(theirs.Start, ours[s.at.Number].GetStartOffset()), To: theirs.High}, nil
+	return copier.Span{From: max(theirs.Start, ours[s.at.number].GetStartOffset()), To: theirs.High}, nil
+}
+
+// progress prints how far the comparison of a topic is, at most once per progressInterval. It is
+// safe for concurrent use.
+type progress struct {
+	w           io.Writer
+	mu          sync.Mutex
+	topic       string
+	done, total int64 // offsets
+	shownAt     time.Time
+}
+
+// begin keeps the time, so that many small topics show progress too.
+func (p *progress) begin(topic string, offsets int64) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.topic, p.done, p.total = topic, 0, offsets
+}
+
+func (p *progress) advance(offsets int64) {
+	p.mu.Lock()
+	p.done = min(p.done+offsets, p.total) // some offsets are read twice
+	text := fmt.Sprintf("comparing topic %s: %d of %d offsets", p.topic, p.done, p.total)
+	isDue := time.Since(p.shownAt) >= progressInterval
+	if isDue {
+		p.shownAt = time.Now()
+	}
+	p.mu.Unlock()
+	if isDue {
+		terminal.Say(p.w, "%s", text)
+	}
 }
 
 // tally counts the records of a comparison.

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
@@ -45,30 +46,52 @@ type round struct {
 // readLeader reads the partitions of one source broker, so that no other can delay them.
 func (r *runner) readLeader(ctx context.Context, leader int32) {
 	mayBeOversized := true // until a fetch has shown the size of its batches
-	readRound := func() (idleUntil <-chan struct{}) {
-		if mayBeOversized {
-			r.oversized <- struct{}{} // each holder's requests end with ctx
-			defer func() { <-r.oversized }()
-		}
+	for ctx.Err() == nil {
 		var work round
 		changed := r.view(func() { work = r.planRound(leader) })
 		if len(work.bounds) == 0 && len(work.fetches) == 0 {
-			return changed
+			await(ctx, changed, 100*time.Millisecond)
+			continue
 		}
 		if len(work.bounds) > 0 {
 			r.readBounds(ctx, work.bounds)
 		}
-		if len(work.fetches) > 0 {
-			mayBeOversized = r.fetch(ctx, work) > work.limits.Bytes
+		if len(work.fetches) == 0 {
+			continue
 		}
-		return nil
-	}
-	for ctx.Err() == nil {
-		idleUntil := readRound()
-		if idleUntil != nil {
-			await(ctx, idleUntil, 100*time.Millisecond)
+		began, spacing := time.Now(), minRound
+		var size int
+		if mayBeOversized {
+			work, size = r.fetchOversized(ctx, leader)
+		} else {
+			size = r.fetch(ctx, work)
+		}
+		switch {
+		case len(work.fetches) == 0:
+			continue
+		case size > 0: // a failed or empty fetch says nothing about the batches
+			mayBeOversized = size > work.limits.Bytes
+		case mayBeOversized: // it waits here instead of in the source, where it would hold a token
+			spacing = max(spacing, work.limits.Wait)
+		}
+		if size < smallFetch {
+			await(ctx, nil, spacing-time.Since(began))
 		}
 	}
+}
+
+// fetchOversized is fetch under a token, for a leader whose batches may exceed the limits. It
+// plans the round again, because the earlier holders of the token may have filled the queue.
+func (r *runner) fetchOversized(ctx context.Context, leader int32) (work round, size int) {
+	r.oversized <- struct{}{} // each holder's request ends with ctx
+	defer func() { <-r.oversized }()
+	r.view(func() { work = r.planRound(leader) })
+	if len(work.fetches) == 0 {
+		return work, 0
+	}
+	brief := work
+	brief.limits.Wait = shortWait
+	return work, r.fetch(ctx, brief)
 }
 
 // planRound needs the mutex. A stale step is harmless, because its machine ignores the result.
@@ -123,6 +146,7 @@ func (r *runner) readBounds(ctx context.Context, tasks []task) {
 		partitions[i] = t.at
 	}
 	results := r.source.ReadBounds(ctx, partitions)
+	r.confirmGaps(ctx, tasks, results)
 	var failure error
 	var notes []string
 	r.update(func() {
@@ -143,6 +167,23 @@ func (r *runner) readBounds(ctx context.Context, tasks []task) {
 		}
 	})
 	r.tellResults(ctx, tasks[0].at.Leader, failure, notes)
+}
+
+// confirmGaps fails each result that starts past its mirror, unless the source still has the same
+// topic afterwards. Offsets are listed by name, so the start could be that of a new topic, and the
+// unused offsets of a gap cannot be taken back.
+func (r *runner) confirmGaps(ctx context.Context, tasks []task, results []source.Bounds) {
+	describe := sync.OnceValues(func() (*source.Cluster, error) { return r.source.Describe(ctx, nil) })
+	for i, t := range tasks {
+		if results[i].Err != nil || results[i].Start <= t.step.From {
+			continue
+		}
+		cluster, err := describe()
+		if err == nil && !isSource(cluster, t.part.topic, t.part.owner.origin) {
+			err = fmt.Errorf("the source no longer shows the same topic: %w", storage.ErrUnavailable)
+		}
+		results[i].Err = err
+	}
 }
 
 func (r *runner) tellResults(ctx context.Context, leader int32, failure error, notes []string) {
@@ -174,6 +215,9 @@ func (r *runner) fetch(ctx context.Context, work round) int {
 	}
 	began := time.Now()
 	pages := r.source.Fetch(ctx, positions, work.limits)
+	if ctx.Err() != nil { // not the source's failure, which would keep finish from copying its deletions
+		return 0
+	}
 	converted := r.convert(pages, tasks, storage.Time(began.UnixNano()))
 	size := 0
 	var failure error
@@ -191,9 +235,6 @@ func (r *runner) fetch(ctx context.Context, work round) int {
 		r.chargeRate(began, size)
 	})
 	r.tellResults(ctx, tasks[0].at.Leader, failure, notes)
-	if size < smallFetch {
-		await(ctx, nil, minRound-time.Since(began))
-	}
 	return size
 }
 
@@ -229,6 +270,10 @@ func (r *runner) takeFetched(t task, c source.Converted) (notes []string) {
 		p.served = r.turn
 	}
 	span := p.machine.SetFetched(t.step, c.Fetched)
+	if p.machine.TakeAcceptedLag() {
+		notes = append(notes, fmt.Sprintf("partition %s: the copy has lagged for longer than the source's "+
+			"delete.retention.ms, and continues at offset %d although it may lack tombstones", p.place, t.step.From))
+	}
 	if !span.IsEmpty() {
 		r.enqueue(p, span, c.Batches, c.Records)
 		for _, left := range c.Skipped {

@@ -82,8 +82,8 @@ func (c *clusters) readOffsetsHere(ctx context.Context, topic, name string) (map
 	return offsets, nil
 }
 
-// followGroups copies group offsets, and after them the log starts, so that a trim does not pass a
-// group that has read the deleted records in the source.
+// followGroups copies group offsets, and after them the deletions of groups and records, so that a
+// trim does not pass a group that has read the deleted records in the source.
 func (r *runner) followGroups(ctx context.Context) {
 	stored := source.Commits{}
 	allAt, startsAt := time.Now(), time.Now()
@@ -96,6 +96,7 @@ func (r *runner) followGroups(ctx context.Context) {
 		r.log.warn(ctx, "some groups are not copied yet", r.copyGroupsOnce(ctx, stored))
 		if time.Since(startsAt) >= startsInterval {
 			startsAt = time.Now()
+			r.log.warn(ctx, "the source's deletions of groups are not copied yet", r.deleteStaleGroupsOnce(ctx))
 			r.copyStartsOnce(ctx)
 		}
 		await(ctx, nil, interval)

@@ -17,10 +17,11 @@ import (
 	"github.com/malachilog/malachi/storage/group"
 )
 
-// copyLastGroups copies the groups before the promotion, and asks before it leaves any out.
+// copyLastGroups copies the groups before the promotion, and asks before it leaves any out. It then
+// deletes the groups that the source has deleted.
 func (p *promoter) copyLastGroups(ctx context.Context) error {
 	pending := p.listPending()
-	commits, err := p.readCommits(ctx, listNames(pending))
+	commits, err := p.retryCommits(ctx, pending, listNames(pending))
 	if err != nil {
 		return err
 	}
@@ -36,7 +37,17 @@ func (p *promoter) copyLastGroups(ctx context.Context) error {
 	for _, note := range notes {
 		terminal.Say(p.std.Err, "malachi: %s", note)
 	}
-	return flags.Confirm(ctx, p.std, p.yes || len(notes) == 0, "Promote without the source's offsets of these groups?")
+	err = flags.Confirm(ctx, p.std, p.yes || len(notes) == 0, "Promote without the source's offsets of these groups?")
+	if err != nil {
+		return err
+	}
+	each.Run(len(pending), concurrency, func(i int) {
+		m := pending[i]
+		errs[i] = p.retrySource(ctx, []*v1.Mirror{m}, func(*source.Cluster) error {
+			return p.deleteStaleGroups(ctx, m, commits[m.GetTopic()])
+		})
+	})
+	return cmp.Or(errs...)
 }
 
 // copyGroupsOf describes each group that keeps other offsets than it has in the source.
@@ -78,8 +89,12 @@ func (p *promoter) copyGroupsAgain(
 		m := mirrors[i]
 		// A topic that was promoted and written to earlier is left alone: its groups may have been
 		// deleted on purpose.
-		if isPromoted(m) && !endsAt(m, ends[m.GetTopic()]) {
-			return
+		if isPromoted(m) {
+			isUnchanged, err := p.checkUnchanged(ctx, m, ends[m.GetTopic()])
+			if !isUnchanged {
+				errs[i] = err
+				return
+			}
 		}
 		refused, err := p.copyGroups(ctx, m.GetTopic(), m.GetUid(), commits[m.GetTopic()], true)
 		for _, name := range slices.Sorted(maps.Keys(refused)) {
@@ -94,10 +109,32 @@ func (p *promoter) copyGroupsAgain(
 	return cmp.Or(errs...)
 }
 
-func endsAt(m *v1.Mirror, ends []int64) bool {
-	return slices.EqualFunc(m.GetPartitions(), ends, func(listed *v1.MirrorPartition, end int64) bool {
-		return listed.GetEndOffset() == end
-	})
+// checkUnchanged reports whether a promoted topic still ends where its copy did, and says so if it
+// does not. It lists the topic again, because the first listing can precede the promotion's seals.
+func (p *promoter) checkUnchanged(ctx context.Context, m *v1.Mirror, ends []int64) (bool, error) {
+	found, err := p.findMirrors(ctx, []string{m.GetTopic()})
+	if err != nil {
+		return false, err
+	}
+	isUnchanged, err := endsAt(found[0], ends)
+	if err == nil && !isUnchanged {
+		p.log.tell("topic "+m.GetTopic(), "its group offsets are not copied again, because it has been written to "+
+			"since its promotion: check them with `malachi group list "+m.GetTopic()+"`")
+	}
+	return isUnchanged, err
+}
+
+// endsAt fails if the end of a partition is unknown.
+func endsAt(m *v1.Mirror, ends []int64) (bool, error) {
+	var listed []int64
+	for number := range int32(len(m.GetPartitions())) {
+		end, err := findListedEnd(m, place{m.GetTopic(), number})
+		if err != nil {
+			return false, err
+		}
+		listed = append(listed, end)
+	}
+	return slices.Equal(listed, ends), nil
 }
 
 func (p *promoter) copyLastStarts(ctx context.Context) error {

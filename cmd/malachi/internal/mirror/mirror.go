@@ -6,11 +6,13 @@
 //   - follow.go, layout.go and overrides.go follow topics, partitions and settings, and plan.go
 //     previews that.
 //   - fetch.go, queue.go and append.go move the records, and last.go finds where to compare them.
-//   - groups.go and starts.go copy group offsets and log starts.
+//   - groups.go and starts.go copy group offsets and log starts, and stale.go deletes the groups
+//     that the source has deleted.
 //   - report.go and metrics.go report the progress.
 //   - promote.go promotes mirrors, ready.go waits until it may, and handover.go copies the last
 //     group offsets and log starts.
-//   - status.go and compare.go show and compare mirrors.
+//   - status.go and compare.go show and compare mirrors, and drift.go compares their settings.
+//   - retry.go repeats the reads of a promotion or a comparison after a change of leaders.
 package mirror
 
 import (
@@ -23,6 +25,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -107,6 +110,10 @@ type clusters struct {
 	converters *source.Converters
 	groups     patterns
 	log        *notices
+	// described is the last result of describeSource.
+	described atomic.Pointer[source.Cluster]
+	// mayRetry allows retrySource to repeat reads.
+	mayRetry atomic.Bool
 }
 
 // open does no network I/O with the source. The caller must close the result.
@@ -154,8 +161,11 @@ func (c *clusters) describeSource(
 			return nil, fmt.Errorf("read the source: %w", exit.ErrInterrupted)
 		case errors.Is(err, source.ErrHandshake), errors.Is(err, source.ErrDenied):
 			return nil, fmt.Errorf("%w: %w", err, exit.ErrDenied)
-		case err == nil, patience > 0 && time.Since(began) >= patience:
-			return found, err
+		case err == nil:
+			c.described.Store(found)
+			return found, nil
+		case errors.Is(err, source.ErrTooOld), patience > 0 && time.Since(began) >= patience:
+			return nil, err
 		}
 		c.log.warn(ctx, "waiting for the source at "+strings.Join(c.settings.Servers, ", "), err)
 		_ = pause.For(ctx, retryPause) // the next round reports a cancellation

@@ -64,24 +64,28 @@ func chooseOverrides(settings source.Configs) map[string]string {
 }
 
 // compareOverrides returns the source's settings that only keep or allow more than the mirror's,
-// and describes the other differences.
-func compareOverrides(wanted, current map[string]string) (raised map[string]string, others []string) {
-	raised = map[string]string{}
-	for _, name := range slices.Sorted(maps.Keys(wanted)) {
+// and the others that differ.
+func compareOverrides(wanted, current map[string]string) (raised, others map[string]string) {
+	raised, others = map[string]string{}, map[string]string{}
+	for name := range wanted {
 		want, isNumber := parseLimit(wanted[name])
 		have, hasNumber := parseLimit(current[name])
-		isSameSet := slices.Equal(slices.Sorted(strings.SplitSeq(wanted[name], ",")),
-			slices.Sorted(strings.SplitSeq(current[name], ",")))
+		isSameSet := slices.Equal(parseSet(wanted[name]), parseSet(current[name]))
 		mayRise := name == override.NameMillis || name == override.NameMessageBytes
 		switch {
 		case isSameSet, name == override.NameBytes:
 		case mayRise && isNumber && hasNumber && want > have:
 			raised[name] = wanted[name]
 		default:
-			others = append(others, name+"="+wanted[name])
+			others[name] = wanted[name]
 		}
 	}
 	return raised, others
+}
+
+// parseSet returns the distinct words of a list such as "delete, compact", in order.
+func parseSet(list string) []string {
+	return slices.Compact(slices.Sorted(strings.FieldsSeq(strings.ReplaceAll(list, ",", " "))))
 }
 
 // followSettings takes newly read settings. It keeps the last ones if they could not be read.
@@ -116,7 +120,7 @@ func (r *runner) followSettings(ctx context.Context, t *topic, read source.Confi
 	}
 	if len(others) > 0 {
 		r.log.tell(subject, fmt.Sprintf("the source's differ, and are not copied: to apply them, run "+
-			"`malachi topic override %s %s`", t.name, strings.Join(others, " ")))
+			"`malachi topic override %s %s`", t.name, formatSettings(others)))
 	}
 }
 

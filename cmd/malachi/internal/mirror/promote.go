@@ -48,8 +48,11 @@ func newPromote(std terminal.Streams, network machine.Network) *cobra.Command {
 
 Stop the source's producers, and leave the copier running. With --from, the
 command waits until all named mirrors are complete and their sources have not
-grown for five seconds. It exits with 7 if a source has grown afterwards. Name
-the topics of a transaction together. Repeat the command if it is interrupted.
+grown for five seconds. It asks before it accepts other settings or group
+offsets than the source's. Name the topics of a transaction together.
+
+Exit code 7 means that a source has grown afterwards, or that a step has failed.
+After a failure or an interrupt, repeat the command before producers start here.
 
 With --source-lost, records that were not copied are lost, and new records get
 far higher offsets.`,
@@ -87,6 +90,7 @@ func (p *promoter) run(ctx context.Context, names []string) error {
 	if p.source == nil {
 		return p.promoteWithoutSource(ctx)
 	}
+	p.mayRetry.Store(true)
 	if err := p.prepare(ctx); err != nil {
 		return fmt.Errorf("nothing was promoted: %w", err)
 	}
@@ -96,7 +100,7 @@ func (p *promoter) run(ctx context.Context, names []string) error {
 	}
 	// The commits are read before the source's ends. If those have not moved, no commit can be of a
 	// record that was not copied.
-	commits, groupsErr := p.readCommits(ctx, listNames(p.mirrors))
+	commits, groupsErr := p.readLastCommits(ctx)
 	complete, endsErr := p.checkEnds(ctx, ends)
 	groupsErr = cmp.Or(groupsErr, p.copyGroupsAgain(ctx, complete, ends, commits))
 	if groupsErr != nil {
@@ -105,6 +109,15 @@ func (p *promoter) run(ctx context.Context, names []string) error {
 	}
 	p.showSizeLimits(ctx)
 	return errors.Join(endsErr, groupsErr)
+}
+
+// readLastCommits describes the source first, which a repeated promotion has not done yet.
+func (p *promoter) readLastCommits(ctx context.Context) (source.Commits, error) {
+	names := listNames(p.mirrors)
+	if _, err := p.describeSource(ctx, names, promotePatience); err != nil {
+		return nil, err
+	}
+	return p.retryCommits(ctx, p.listPending(), names)
 }
 
 // selectMirrors finds the named mirrors. Without names, it finds all, or with --from all of that
@@ -178,32 +191,39 @@ func (p *promoter) promote(ctx context.Context) (copiedEnds, error) {
 
 // checkEnds is needed because nothing can fence the source's producers. Even with an error, it
 // returns the mirrors that end where their sources do.
-func (p *promoter) checkEnds(ctx context.Context, ends copiedEnds) (complete []*v1.Mirror, failure error) {
-	if err := p.readSource(ctx, p.mirrors); err != nil {
+func (p *promoter) checkEnds(ctx context.Context, ends copiedEnds) (complete []*v1.Mirror, _ error) {
+	_, err := p.describeSource(ctx, listNames(p.mirrors), promotePatience)
+	if err == nil {
+		err = p.retrySource(ctx, p.listPending(), func(cluster *source.Cluster) error {
+			return p.readBounds(ctx, cluster, p.mirrors)
+		})
+	}
+	if err != nil {
 		return nil, fmt.Errorf("promoted, but the source's ends are not checked: repeat the command: %w: %w", err,
 			exit.ErrPartly)
 	}
 	moved := 0
 	for _, m := range p.mirrors {
-		err := checkIdentity(p.cluster, m)
-		switch {
-		case err != nil && isPromoted(m):
-			p.log.tell("topic "+m.GetTopic(), "it was promoted before, and its source can no longer be checked")
-		case err != nil:
-			failure = fmt.Errorf("promoted, but the source's ends are not checked: %w: %w", err, exit.ErrPartly)
-		default:
-			n := p.showMovedEnds(m.GetTopic(), ends[m.GetTopic()])
-			if n == 0 {
-				complete = append(complete, m)
-			}
-			moved += n
+		subject, copied := "topic "+m.GetTopic(), ends[m.GetTopic()]
+		// Only an earlier promotion leaves time for a change of either side's topic.
+		if len(copied) == 0 || checkIdentity(p.cluster, m) != nil {
+			p.log.tell(subject, "it was promoted before, and its source can no longer be checked, so its group "+
+				"offsets are not copied again")
+			continue
 		}
+		n := p.showMovedEnds(m.GetTopic(), copied)
+		if n == 0 {
+			complete = append(complete, m)
+		} else {
+			p.log.tell(subject, "its group offsets are not copied again, because its source has changed")
+		}
+		moved += n
 	}
 	if moved > 0 {
-		failure = errors.Join(failure, fmt.Errorf("promoted, but the source has changed in %s: stop its producers, "+
-			"and produce the missing records here: %w", terminal.Count(moved, "partition"), exit.ErrPartly))
+		return complete, fmt.Errorf("promoted, but the source has changed in %s: stop its producers, and produce the "+
+			"missing records here: %w", terminal.Count(moved, "partition"), exit.ErrPartly)
 	}
-	return complete, failure
+	return complete, nil
 }
 
 // showMovedEnds names and counts the partitions whose source does not end at the copied end.

@@ -5,9 +5,12 @@ import (
 	"context"
 	"fmt"
 	"math"
+	"slices"
 	"time"
 
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
+	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
+	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/services/kafka/source"
@@ -31,6 +34,9 @@ func (p *promoter) prepare(ctx context.Context) error {
 	if err := p.checkLastRecords(ctx); err != nil {
 		return err
 	}
+	if err := p.confirmSettings(ctx); err != nil {
+		return err
+	}
 	if err := p.copyLastGroups(ctx); err != nil {
 		return err
 	}
@@ -41,14 +47,24 @@ func (p *promoter) prepare(ctx context.Context) error {
 }
 
 // readSource reads the bounds of the mirrors' sources.
-func (p *promoter) readSource(ctx context.Context, mirrors []*v1.Mirror) (err error) {
-	p.cluster, err = p.describeSource(ctx, listNames(mirrors), promotePatience)
+func (p *promoter) readSource(ctx context.Context, mirrors []*v1.Mirror) error {
+	cluster, err := p.describeSource(ctx, listNames(mirrors), promotePatience)
 	if err != nil {
 		return err
 	}
+	return p.readBounds(ctx, cluster, mirrors)
+}
+
+// readBounds sets p.cluster and p.bounds.
+func (p *promoter) readBounds(ctx context.Context, cluster *source.Cluster, mirrors []*v1.Mirror) (err error) {
+	p.cluster = cluster
 	var partitions []source.Partition
 	for _, m := range mirrors {
-		partitions = append(partitions, p.cluster.Topics[m.GetTopic()].Partitions...)
+		found := cluster.Topics[m.GetTopic()]
+		partitions = append(partitions, found.Partitions...)
+		if isTemporary(found.Err) { // the topic must not count as deleted
+			err = found.Err
+		}
 	}
 	p.bounds = map[string][]source.Bounds{}
 	for i, b := range p.source.ReadBounds(ctx, partitions) {
@@ -168,7 +184,9 @@ func explainVerdict(v copier.Verdict, at place) string {
 	case copier.Moving:
 		return fmt.Sprintf("the source of partition %s is still growing: stop its producers", at)
 	case copier.InTransaction:
-		return fmt.Sprintf("the source of partition %s has an open transaction: end it, or let it time out", at)
+		return fmt.Sprintf("the source of partition %s has an open transaction: let its producer end it. Aborting a "+
+			"Flink sink's transaction, or letting it time out, loses records: resume that job, and stop it with "+
+			"`flink stop`", at)
 	case copier.Lagging:
 		return fmt.Sprintf("partition %s is behind its source: keep `malachi mirror run` running", at)
 	}
@@ -196,11 +214,10 @@ func checkPromotable(cluster *source.Cluster, m *v1.Mirror) error {
 func (p *promoter) checkLastRecords(ctx context.Context) error {
 	var checks []func() error
 	for _, m := range p.listPending() {
-		for i, from := range p.cluster.Topics[m.GetTopic()].Partitions {
-			listed := m.GetPartitions()[i]
-			span := copier.Span{From: max(listed.GetStartOffset(), p.bounds[from.Topic][i].Start),
+		for i, listed := range m.GetPartitions() {
+			span := copier.Span{From: max(listed.GetStartOffset(), p.bounds[m.GetTopic()][i].Start),
 				To: listed.GetEndOffset()}
-			checks = append(checks, func() error { return p.checkLastRecord(ctx, from, span) })
+			checks = append(checks, func() error { return p.checkLastRecord(ctx, m, int32(i), span) })
 		}
 	}
 	errs := make([]error, len(checks))
@@ -208,17 +225,42 @@ func (p *promoter) checkLastRecords(ctx context.Context) error {
 	return cmp.Or(errs...)
 }
 
-func (p *promoter) checkLastRecord(ctx context.Context, from source.Partition, span copier.Span) error {
-	at := place{from.Topic, from.Number}
+func (p *promoter) checkLastRecord(ctx context.Context, m *v1.Mirror, number int32, span copier.Span) error {
+	at := place{m.GetTopic(), number}
 	last, err := p.findLast(ctx, at, span)
 	if err != nil || last == copier.NoMark {
 		return err
 	}
-	theirs, _, err := p.listSource(ctx, from, last.Offset, minFetchBytes)
+	theirs, _, err := p.listSource(ctx, m, number, last.Offset, minFetchBytes)
 	sourceHasIt := len(theirs) > 0 && theirs[0].Offset == last.Offset // unless it has compacted it
 	if sourceHasIt && !theirs[0].Matches(last) {
 		return refuse("partition %s: %s", at, mirror.ExplainStop(at.topic, at.number, v1.MirrorReport_DIVERGED,
 			last.Offset))
 	}
 	return err
+}
+
+// confirmSettings asks before it promotes a mirror that keeps other records than its source.
+func (p *promoter) confirmSettings(ctx context.Context) error {
+	pending := p.listPending()
+	settings, err := p.retryConfigs(ctx, pending...)
+	if err != nil {
+		return err
+	}
+	notes := make([][]string, len(pending))
+	errs := make([]error, len(pending))
+	each.Run(len(pending), concurrency, func(i int) {
+		name := pending[i].GetTopic()
+		notes[i], errs[i] = p.describeDrift(ctx, pending[i], settings[name], p.bounds[name])
+	})
+	if err := cmp.Or(errs...); err != nil {
+		return err
+	}
+	for i, m := range pending {
+		for _, note := range notes[i] {
+			terminal.Say(p.std.Err, "malachi: topic %s: %s", m.GetTopic(), note)
+		}
+	}
+	isSame := len(slices.Concat(notes...)) == 0
+	return flags.Confirm(ctx, p.std, p.yes || isSame, "Promote although these topics differ from their sources?")
 }

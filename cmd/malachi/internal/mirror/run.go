@@ -192,6 +192,9 @@ func (r *runner) isSettled() bool {
 // finish ends --exit-at-end.
 func (r *runner) finish(ctx context.Context) error {
 	groupsErr := r.copyGroupsOnce(ctx, source.Commits{})
+	if groupsErr == nil {
+		groupsErr = r.deleteStaleGroupsOnce(ctx)
+	}
 	r.copyStartsOnce(ctx)
 	r.report(ctx, true)
 	totals := r.sum()

@@ -22,6 +22,7 @@ import (
 	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/services/kafka/source"
 	"github.com/malachilog/malachi/services/machine"
+	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/storage/mirror"
 	"github.com/malachilog/malachi/storage/mirror/copier"
 )
@@ -71,7 +72,8 @@ func newStatus(std terminal.Streams, network machine.Network) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "status [TOPIC...]", Short: "Show the lag of mirrors, and why partitions have stopped",
 		Long: `Show mirrors as their copier last reported them. With --from, also read the
-source's ends, and the offsets of its groups on both sides.
+source's ends, the offsets of its groups on both sides, and the settings that
+differ.
 
 --compare reads all records that both sides should have, and exits with 8 if any
 differ. It allows for those that retention or compaction has removed.`,
@@ -147,12 +149,18 @@ func (t *topicStatus) sumLag() {
 
 // addSource adds what the source says now. It goes on after an error, and returns one of them.
 func (c *clusters) addSource(ctx context.Context, mirrors []*v1.Mirror, all []topicStatus, compares bool) error {
+	patience := session.CallTimeout
+	if compares { // a plain status shows an outage instead of waiting for its end
+		patience = retryPatience
+		c.mayRetry.Store(true)
+	}
+	compared := &progress{w: c.log.w, shownAt: time.Now()}
 	names := listNames(mirrors)
-	cluster, err := c.describeSource(ctx, names, session.CallTimeout)
+	cluster, err := c.describeSource(ctx, names, patience)
 	if err != nil {
 		return err
 	}
-	commits, failure := c.readCommits(ctx, names)
+	commits, failure := c.retryCommits(ctx, nil, names)
 	for i, m := range mirrors {
 		t := &all[i]
 		if m.GetOrigin().GetState() != v1.TopicMirror_COPYING {
@@ -168,31 +176,48 @@ func (c *clusters) addSource(ctx context.Context, mirrors []*v1.Mirror, all []to
 			}
 			continue
 		}
-		partitions := cluster.Topics[t.Topic].Partitions
-		if n := len(partitions); n > len(t.Partitions) {
+		if n := len(cluster.Topics[t.Topic].Partitions); n > len(t.Partitions) {
 			t.Problems = append(t.Problems, fmt.Sprintf("the source has %d partitions: run the copier to add them", n))
 		}
-		bounds := c.source.ReadBounds(ctx, partitions[:len(t.Partitions)])
-		for number, b := range bounds {
-			t.Partitions[number].SourceEnd, failure = nil, cmp.Or(failure, b.Err)
-			if b.Err == nil {
-				t.Partitions[number].SourceEnd = &b.High
-			}
+		bounds, boundsErr := c.retryBounds(ctx, m)
+		t.addEnds(bounds)
+		groupsErr := c.addGroups(ctx, t, commits[t.Topic])
+		settings, settingsErr := c.retryConfigs(ctx, m)
+		failure = cmp.Or(failure, boundsErr, groupsErr, settingsErr)
+		if bounds == nil || settingsErr != nil {
+			continue
 		}
-		t.sumLag()
-		for _, name := range slices.Sorted(maps.Keys(commits[t.Topic])) {
-			here, err := c.readOffsetsHere(ctx, t.Topic, name)
-			failure = cmp.Or(failure, err)
-			for _, o := range commits[t.Topic][name] {
-				g := groupStatus{Group: name, Partition: o.Partition, SourceOffset: o.Next}
-				if offset, ok := here[o.Partition]; ok {
-					g.Offset = &offset
-				}
-				t.Groups = append(t.Groups, g)
-			}
-		}
+		notes, err := c.describeDrift(ctx, m, settings[t.Topic], bounds)
+		t.Problems = append(t.Problems, notes...)
+		failure = cmp.Or(failure, err)
 		if compares {
-			failure = errors.Join(failure, c.compareTopic(ctx, t, partitions, bounds))
+			failure = errors.Join(failure, c.compareTopic(ctx, m, t, settings[t.Topic], bounds, compared))
+		}
+	}
+	return failure
+}
+
+func (t *topicStatus) addEnds(bounds []source.Bounds) {
+	for number, b := range bounds {
+		t.Partitions[number].SourceEnd = nil
+		if b.Err == nil {
+			t.Partitions[number].SourceEnd = &b.High
+		}
+	}
+	t.sumLag()
+}
+
+// addGroups goes on after an error, and returns the first.
+func (c *clusters) addGroups(ctx context.Context, t *topicStatus, commits map[string][]group.Offset) (failure error) {
+	for _, name := range slices.Sorted(maps.Keys(commits)) {
+		here, err := c.readOffsetsHere(ctx, t.Topic, name)
+		failure = cmp.Or(failure, err)
+		for _, o := range commits[name] {
+			g := groupStatus{Group: name, Partition: o.Partition, SourceOffset: o.Next}
+			if offset, ok := here[o.Partition]; ok {
+				g.Offset = &offset
+			}
+			t.Groups = append(t.Groups, g)
 		}
 	}
 	return failure
@@ -211,13 +236,18 @@ func checkIdentity(cluster *source.Cluster, m *v1.Mirror) error {
 }
 
 func (c *clusters) compareTopic(
-	ctx context.Context, t *topicStatus, partitions []source.Partition, bounds []source.Bounds,
+	ctx context.Context, m *v1.Mirror, t *topicStatus, settings source.Configs, bounds []source.Bounds,
+	compared *progress,
 ) error {
-	settings := c.source.ReadConfigs(ctx, []string{t.Topic})[t.Topic]
-	if settings.Err != nil {
-		return settings.Err
-	}
 	isCompacted, _ := findCompaction(settings)
+	deletedEarly := listDeletedEarly(m, settings, bounds)
+	spans, offsets := make([]copier.Span, len(bounds)), int64(0)
+	for i, listed := range m.GetPartitions() {
+		spans[i].From = max(listed.GetStartOffset(), bounds[i].Start)
+		spans[i].To = min(listed.GetEndOffset(), bounds[i].Stable)
+		offsets += max(spans[i].To-spans[i].From, 0)
+	}
+	compared.begin(t.Topic, offsets)
 	errs := make([]error, len(t.Partitions))
 	each.Run(len(errs), source.MaxConverters, func(i int) {
 		p, b, at := &t.Partitions[i], bounds[i], place{t.Topic, int32(i)}
@@ -225,19 +255,22 @@ func (c *clusters) compareTopic(
 			errs[i] = cmp.Or(b.Err, fmt.Errorf("partition %s is not compared: its primary does not respond", at))
 			return
 		}
-		span := copier.Span{From: max(p.Start, b.Start), To: min(*p.End, b.Stable)}
-		result, err := compare(ctx, partitionSides{c, partitions[i]}, span, isCompacted)
+		result, err := compare(ctx, partitionSides{c, m, at, compared}, spans[i], isCompacted)
 		if err != nil {
 			errs[i] = fmt.Errorf("compare partition %s: %w", at, err)
 			return
 		}
 		p.Compared = &comparedStatus{result.equal, result.removed, result.unverified, result.different, nil}
-		if result.different > 0 {
+		switch {
+		case result.different > 0:
 			p.Compared.FirstDifference = &result.first
 			errs[i] = fmt.Errorf("partition %s differs from its source at offset %d: %w", at, result.first,
 				exit.ErrCheck)
-		} else if *p.End > b.High {
+		case *p.End > b.High:
 			errs[i] = fmt.Errorf("partition %s ends past its source: %w", at, exit.ErrCheck)
+		case slices.Contains(deletedEarly, i):
+			errs[i] = fmt.Errorf("partition %s lacks the offsets %d to %d, which its source keeps: %w", at, b.Start,
+				p.Start-1, exit.ErrCheck)
 		}
 	})
 	// A difference decides the exit code, even if another partition could not be read.

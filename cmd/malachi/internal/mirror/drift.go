@@ -1,0 +1,61 @@
+package mirror
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/malachilog/malachi/cmd/malachi/internal/session"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/kafka/source"
+	"github.com/malachilog/malachi/tiering/override"
+)
+
+// describeDrift returns notes on a mirror whose settings differ from those of its source, or that
+// has deleted records because they did. bounds has an entry for each of the mirror's partitions.
+func (c *clusters) describeDrift(
+	ctx context.Context, m *v1.Mirror, settings source.Configs, bounds []source.Bounds,
+) (notes []string, _ error) {
+	described, err := session.Invoke(ctx, c.here, session.CallTimeout, "describe topic", c.here.Admin().DescribeTopic,
+		&v1.DescribeTopicRequest{Name: m.GetTopic()})
+	if err != nil {
+		return nil, err
+	}
+	current := described.GetTopic().GetOverrides()
+	differing, others := compareOverrides(chooseOverrides(settings), current)
+	maps.Copy(differing, others)
+	if len(differing) > 0 {
+		var here []string
+		for _, name := range slices.Sorted(maps.Keys(differing)) {
+			value, isSet := current[name]
+			if !isSet {
+				value = override.Inherit
+			}
+			here = append(here, name+"="+value)
+		}
+		notes = append(notes, fmt.Sprintf("its settings differ from the source's (%s here): to apply the source's, "+
+			"run `malachi topic override %s %s`", strings.Join(here, " "), m.GetTopic(), formatSettings(differing)))
+	}
+	if early := listDeletedEarly(m, settings, bounds); len(early) > 0 {
+		notes = append(notes, fmt.Sprintf("it has deleted records that the source keeps, in the partitions %v: "+
+			"delete the topic, and copy it again with --reuse-offsets", early))
+	}
+	return notes, nil
+}
+
+// listDeletedEarly returns the partitions that start after a source without a retention time. With
+// one, a later start is normal, because the two sides delete whole segments at different times.
+func listDeletedEarly(m *v1.Mirror, settings source.Configs, bounds []source.Bounds) (numbers []int) {
+	wanted := chooseOverrides(settings)
+	if wanted[override.NameMillis] != "-1" && wanted[override.NameCleanup] != "compact" {
+		return nil
+	}
+	for number, listed := range m.GetPartitions() {
+		if bounds[number].Err == nil && listed.GetStartOffset() > bounds[number].Start {
+			numbers = append(numbers, number)
+		}
+	}
+	return numbers
+}

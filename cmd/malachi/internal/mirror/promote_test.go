@@ -1,0 +1,27 @@
+package mirror
+
+import (
+	"errors"
+	"strings"
+	"testing"
+
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/mirror/copier"
+)
+
+func TestUnknownEndIsNeitherEqualNorDifferent(t *testing.T) {
+	m := &v1.Mirror{Topic: "t", Partitions: []*v1.MirrorPartition{{EndOffset: new(int64(5))}, {}}}
+	for _, ends := range [][]int64{{5, 0}, {5, 7}} {
+		if isEqual, err := endsAt(m, ends); isEqual || !errors.Is(err, storage.ErrUnavailable) {
+			t.Errorf("the ends %v give %v, %v", ends, isEqual, err)
+		}
+	}
+}
+
+func TestAdviceOnAnOpenTransactionWarnsOfFlinksLoss(t *testing.T) {
+	advice := explainVerdict(copier.InTransaction, place{"t", 0})
+	if !strings.Contains(advice, "loses records") || !strings.Contains(advice, "flink stop") {
+		t.Error(advice)
+	}
+}

@@ -1,0 +1,215 @@
+package scenarios
+
+import (
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/malachilog/malachi/e2e/inv"
+)
+
+func (f *fixture) requireRecordsAt(want ...int64) {
+	f.t.Helper()
+	var got []int64
+	for _, r := range f.fetchAll(1) {
+		got = append(got, r.Offset)
+	}
+	if !slices.Equal(got, want) {
+		f.t.Fatalf("the records are at %v, want %v", got, want)
+	}
+}
+
+func TestRecordThatCannotBeStoredIsSkippedOnlyWithConsent(t *testing.T) {
+	inv.Covers(t, "INV-B5")
+	simulateFakeSource(t, 1, func(k *fakeKafka, s *standby) {
+		k.change(func(state *fakeState) { state.millis[1] = -5 })
+		s.catchUp(7, "--skip t/0@0", "offset 1 cannot be stored", "--skip t/0@1")
+		s.requireRecordsAt(0)
+		s.expect(5, "mirror promote t --yes"+s.from, "--skip t/0@1")
+		s.catchUp(0, "--skip t/0@1", "--skip leaves out the offsets 1 to 1")
+		s.requireRecordsAt(0, 2)
+		s.expect(8, "mirror status --compare"+s.from, "first differs at offset 1")
+		s.expect(0, "mirror promote t"+s.from)
+	})
+}
+
+func TestAcceptedLossOfTombstonesIsLogged(t *testing.T) {
+	simulateFakeSource(t, 1, func(k *fakeKafka, s *standby) {
+		const note = "continues at offset 3 although it may lack tombstones"
+		k.change(func(state *fakeState) {
+			state.settings = map[string]string{"cleanup.policy": "compact", "delete.retention.ms": "20000"}
+		})
+		if out := s.catchUp(0, "--accept-gap t"); strings.Contains(out, "tombstones") {
+			s.t.Error(out)
+		}
+		k.change(func(state *fakeState) { state.millis = append(state.millis, 4, 5) })
+		s.Sleep(30 * time.Second)
+		s.catchUp(7, "", "may have missed tombstones")
+		if out := s.catchUp(0, "--accept-gap t", note); strings.Count(out, "tombstones") != 1 {
+			s.t.Error(out)
+		}
+	})
+}
+
+// The topic is replaced between the copier's look at its ID, and that at its offsets.
+func TestGapIsNotCrossedIntoAnotherTopic(t *testing.T) {
+	inv.Covers(t, "INV-B5")
+	simulateFakeSource(t, 1, func(k *fakeKafka, s *standby) {
+		s.catchUp(0, "")
+		k.change(func(state *fakeState) { state.start, state.millis = 50, make([]int64, 50) })
+		k.intercept(func(req kmsg.Request, _ kmsg.Response) {
+			if req.Key() == kmsg.ListOffsets.Int16() {
+				k.change(func(state *fakeState) { state.topicID = [16]byte{2} })
+			}
+		})
+		s.catchUp(7, "--accept-gap t", "another cluster ID or topic ID")
+		if end := s.findOffset(0, latest); end != 3 {
+			s.t.Errorf("the mirror ends at %d", end)
+		}
+	})
+}
+
+func TestMalachiSourceBelowItsFeatureLevelIsRefused(t *testing.T) {
+	simulateFakeSource(t, 1, func(k *fakeKafka, s *standby) {
+		k.change(func(state *fakeState) { state.clusterID = strings.Repeat("5a", 16) })
+		s.catchUp(5, "", "upgrade it to 0.6.0")
+		k.intercept(func(_ kmsg.Request, res kmsg.Response) { // Apache Kafka can have such an ID too
+			if versions, ok := res.(*kmsg.ApiVersionsResponse); ok {
+				versions.ApiKeys = append(versions.ApiKeys,
+					kmsg.ApiVersionsResponseApiKey{ApiKey: kmsg.OffsetForLeaderEpoch.Int16()})
+			}
+		})
+		s.catchUp(0, "")
+	})
+}
+
+func TestGroupThatIsMerelyUnlistedIsNotDeleted(t *testing.T) {
+	inv.Covers(t, "INV-B6")
+	simulateFakeSource(t, 1, func(k *fakeKafka, s *standby) {
+		k.change(func(state *fakeState) { state.offsets["g"] = 2 })
+		s.catchUp(0, "")
+		// hideGroup omits the group from lists, and changes the response to a request for it.
+		hideGroup := func(edit func(*kmsg.OffsetFetchResponseGroup)) {
+			k.intercept(func(_ kmsg.Request, res kmsg.Response) {
+				switch res := res.(type) {
+				case *kmsg.ListGroupsResponse:
+					res.Groups = nil
+				case *kmsg.OffsetFetchResponse:
+					edit(&res.Groups[0])
+				}
+			})
+		}
+		refuse := func(cause *kerr.Error) func(*kmsg.OffsetFetchResponseGroup) {
+			return func(g *kmsg.OffsetFetchResponseGroup) { g.ErrorCode, g.Topics = cause.Code, nil }
+		}
+		for _, c := range []struct {
+			edit func(*kmsg.OffsetFetchResponseGroup)
+			code int
+			text string
+		}{
+			{func(*kmsg.OffsetFetchResponseGroup) {}, 0, ""},
+			{refuse(kerr.GroupAuthorizationFailed), 0, "group g keeps its offsets"},
+			{refuse(kerr.CoordinatorNotAvailable), 7, "COORDINATOR_NOT_AVAILABLE"},
+			{func(g *kmsg.OffsetFetchResponseGroup) { g.Topics = nil }, 7, "no result"},
+			{func(g *kmsg.OffsetFetchResponseGroup) { // the source is restored during the request
+				g.Topics[0].Partitions[0].Offset = -1
+				k.change(func(state *fakeState) { state.millis = state.millis[:2] })
+			}, 7, "may have lost groups too"},
+		} {
+			hideGroup(c.edit)
+			s.catchUp(c.code, "", c.text)
+			s.requireOffsets("g", "0@2")
+		}
+	})
+}
+
+func TestComparisonAndPromotionRepeatFailedReads(t *testing.T) {
+	simulateFakeSource(t, 1, func(k *fakeKafka, s *standby) {
+		k.change(func(state *fakeState) { state.offsets["g"] = 2 })
+		s.catchUp(0, "")
+		var fetches, commits, ends atomic.Int32
+		k.intercept(func(_ kmsg.Request, res kmsg.Response) {
+			switch res := res.(type) {
+			case *kmsg.FetchResponse:
+				s.Sleep(3 * time.Second)
+				if fetches.Add(1)%2 == 1 {
+					res.Topics[0].Partitions[0].ErrorCode = kerr.NotLeaderForPartition.Code
+				}
+			case *kmsg.OffsetFetchResponse:
+				if commits.Add(1)%2 == 1 {
+					res.Groups[0].Topics[0].Partitions[0].ErrorCode = kerr.UnstableOffsetCommit.Code
+				}
+				ends.Store(0)
+			case *kmsg.ListOffsetsResponse:
+				if ends.Add(1) == 1 { // the first after each read of the commits
+					res.Topics[0].Partitions[0].ErrorCode = kerr.NotLeaderForPartition.Code
+				}
+			}
+		})
+		s.expect(0, "mirror status --compare"+s.from, "3 equal", "comparing topic t: 2 of 3 offsets")
+		s.expect(0, "mirror promote t"+s.from)
+	})
+}
+
+func TestRepeatedReadsEndForALostOrReplacedSource(t *testing.T) {
+	simulateFakeSource(t, 1, func(k *fakeKafka, s *standby) {
+		s.catchUp(0, "")
+		failFetches := func(topicID [16]byte) {
+			k.intercept(func(_ kmsg.Request, res kmsg.Response) {
+				if fetched, ok := res.(*kmsg.FetchResponse); ok {
+					fetched.Topics[0].Partitions[0].ErrorCode = kerr.NotLeaderForPartition.Code
+					k.change(func(state *fakeState) { state.topicID = topicID })
+				}
+			})
+		}
+		failFetches([16]byte{1})
+		s.expect(6, "mirror status --compare"+s.from, "NOT_LEADER")
+		failFetches([16]byte{2})
+		s.expect(5, "mirror promote t"+s.from, "nothing was promoted", "another cluster ID or topic ID")
+	})
+}
+
+func TestOnlyFetchesOfUnknownSizeTakeTurns(t *testing.T) {
+	const leaders, turns = 6, 4
+	simulateFakeSource(t, leaders, func(k *fakeKafka, s *standby) {
+		k.change(func(state *fakeState) { state.millis = nil })
+		s.catchUp(0, "")
+		var mu sync.Mutex
+		active, most := map[int16]int{}, map[int16]int{}
+		count := func(key int16, change int) {
+			mu.Lock()
+			defer mu.Unlock()
+			active[key] += change
+			most[key] = max(most[key], active[key])
+		}
+		k.intercept(func(req kmsg.Request, _ kmsg.Response) {
+			if req.Key() == kmsg.Fetch.Int16() || req.Key() == kmsg.ListOffsets.Int16() {
+				count(req.Key(), 1)
+				defer count(req.Key(), -1)
+				s.Sleep(2 * time.Second)
+			}
+		})
+		stop := s.startCopier(s.properties)
+		defer stop()
+		requireMost := func(key kmsg.Key, want int) {
+			s.t.Helper()
+			mu.Lock()
+			defer mu.Unlock()
+			if got := most[key.Int16()]; got != want {
+				s.t.Errorf("%d leaders have had a %s at a time, want %d", got, key.Name(), want)
+			}
+		}
+		s.Sleep(30 * time.Second)
+		requireMost(kmsg.ListOffsets, leaders)
+		requireMost(kmsg.Fetch, turns) // all were empty
+		k.change(func(state *fakeState) { state.millis = []int64{1} })
+		s.Sleep(30 * time.Second)
+		requireMost(kmsg.Fetch, leaders)
+	})
+}

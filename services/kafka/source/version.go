@@ -1,0 +1,49 @@
+package source
+
+import (
+	"context"
+	"slices"
+
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/mirror"
+)
+
+// levelFeature is a feature of Kafka that Malachi lists from feature level 21.
+const levelFeature = "group.version"
+
+// checkVersion returns ErrTooOld for a Malachi cluster that may have brokers before 0.6.0. Those
+// answer a fetch for a deleted topic's ID with the records of the next topic of that name. The
+// feature level covers all brokers and never falls, so one check of one broker is enough.
+func (c *Client) checkVersion(ctx context.Context, clusterID string) error {
+	supported := c.supportedID.Load()
+	_, otherFormat := storage.ParseClusterID(clusterID)
+	if otherFormat != nil || (supported != nil && *supported == clusterID) {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	defer cancel()
+	req := kmsg.NewPtrApiVersionsRequest()
+	req.ClientSoftwareName, req.ClientSoftwareVersion = mirror.SoftwareName, softwareVersion
+	res, err := req.RequestWith(ctx, c.kafka)
+	if err == nil {
+		err = kerr.ErrorForCode(res.ErrorCode)
+	}
+	if err != nil {
+		return explain("read the versions", err)
+	}
+	// Kafka can be given an ID of Malachi's format, but every version since 0.11 has this API.
+	isKafka := slices.ContainsFunc(res.ApiKeys, func(api kmsg.ApiVersionsResponseApiKey) bool {
+		return api.ApiKey == kmsg.OffsetForLeaderEpoch.Int16()
+	})
+	hasLevel := slices.ContainsFunc(res.FinalizedFeatures, func(f kmsg.ApiVersionsResponseFinalizedFeature) bool {
+		return f.Name == levelFeature
+	})
+	if !isKafka && !hasLevel {
+		return ErrTooOld
+	}
+	c.supportedID.Store(&clusterID)
+	return nil
+}
