@@ -15,7 +15,6 @@ import (
 	"github.com/malachilog/malachi/storage/frontier"
 	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/storage/mirror"
-	"github.com/malachilog/malachi/storage/partition"
 )
 
 // Consumer groups are versioned separately from their topic, so a commit does not wake the topic's

@@ -231,7 +231,7 @@ func TestRecoveryKeepsWhichGroupsHaveMoved(t *testing.T) {
 	changeMirrorGroup(t, m, "copied", group.Change{Kind: group.Store, Offsets: offsets, Copies: true})
 	changeMirrorGroup(t, m, "moved", group.Change{Kind: group.Store, Offsets: offsets})
 	want := map[string]bool{"copied": true, "moved": false, "only-in-the-backup": true}
-	b := m.View().Rebuild(partition.LevelMirror)
+	b := m.View().Rebuild(storage.LevelMirrors)
 	for name := range want {
 		if err := b.PutGroup(GroupID{uid(1), name}, &group.Change{Kind: group.Restore, Offsets: offsets}); err != nil {
 			t.Fatal(err)

@@ -18,7 +18,7 @@ import (
 func (c *clusters) describeDrift(
 	ctx context.Context, m *v1.Mirror, settings source.Configs, bounds []source.Bounds,
 ) (notes []string, _ error) {
-	described, err := session.Invoke(ctx, c.here, session.CallTimeout, "describe topic", c.here.Admin().DescribeTopic,
+	described, err := session.Call(ctx, c.here, "describe topic", c.here.Admin().DescribeTopic,
 		&v1.DescribeTopicRequest{Name: m.GetTopic()})
 	if err != nil {
 		return nil, err

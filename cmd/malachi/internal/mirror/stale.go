@@ -101,7 +101,7 @@ func (c *clusters) findStaleGroups(
 func (c *clusters) listKafkaGroupsHere(ctx context.Context, topic string) (names []string, _ error) {
 	req := &v1.ListGroupsRequest{Topic: topic, Page: &v1.PageRequest{}}
 	for {
-		page, err := session.Invoke(ctx, c.here, session.CallTimeout, "list groups", c.here.Groups().ListGroups, req)
+		page, err := session.Call(ctx, c.here, "list groups", c.here.Groups().ListGroups, req)
 		if err != nil {
 			return nil, err
 		}
@@ -157,7 +157,7 @@ func (c *clusters) deleteGroup(ctx context.Context, m *v1.Mirror, name string) e
 	}
 	subject := fmt.Sprintf("group %s in topic %s, which the source no longer has", name, m.GetTopic())
 	undo := shell.FormatGroupCommand("reset", m.GetTopic(), name, "--to", strings.Join(cursors, ","))
-	res, err := session.Invoke(ctx, c.here, session.CallTimeout, "delete group", c.here.Mirrors().CopyGroups,
+	res, err := session.Call(ctx, c.here, "delete group", c.here.Mirrors().CopyGroups,
 		&v1.CopyGroupsRequest{
 			Topic: m.GetTopic(), Uid: m.GetUid(), Groups: []*v1.CopiedGroup{{Group: name, Deleted: true}},
 		})
