@@ -113,11 +113,11 @@ func getSegmentID(b []byte) (id storage.SegmentID) {
 }
 
 // Encode returns the checkpoint as entry data.
-func (n Checkpoint) Encode() []byte {
-	b := make([]byte, checkpointHeaderSize, checkpointHeaderSize+len(n.Segments)*checkpointSegmentSize)
-	binary.LittleEndian.PutUint64(b, n.From)
-	binary.LittleEndian.PutUint32(b[8:], uint32(len(n.Segments)))
-	for _, s := range n.Segments {
+func (c Checkpoint) Encode() []byte {
+	b := make([]byte, checkpointHeaderSize, checkpointHeaderSize+len(c.Segments)*checkpointSegmentSize)
+	binary.LittleEndian.PutUint64(b, c.From)
+	binary.LittleEndian.PutUint32(b[8:], uint32(len(c.Segments)))
+	for _, s := range c.Segments {
 		var e [checkpointSegmentSize]byte
 		putSegmentID(e[:], s.ID)
 		binary.LittleEndian.PutUint64(e[32:], uint64(s.End))
@@ -138,16 +138,16 @@ func parseCheckpoint(b []byte) (Checkpoint, error) {
 	if len(b) < checkpointHeaderSize {
 		return Checkpoint{}, fmt.Errorf("checkpoint of %d bytes: %w", len(b), storage.ErrCorrupt)
 	}
-	n := Checkpoint{From: binary.LittleEndian.Uint64(b)}
+	c := Checkpoint{From: binary.LittleEndian.Uint64(b)}
 	count := int(binary.LittleEndian.Uint32(b[8:]))
 	if len(b) != checkpointHeaderSize+count*checkpointSegmentSize || binary.LittleEndian.Uint32(b[12:]) != 0 ||
-		n.From == 0 {
+		c.From == 0 {
 		return Checkpoint{}, fmt.Errorf("checkpoint of %d bytes for %d segments: %w", len(b), count, storage.ErrCorrupt)
 	}
-	n.Segments = make([]SegmentCheckpoint, count)
-	for i := range n.Segments {
+	c.Segments = make([]SegmentCheckpoint, count)
+	for i := range c.Segments {
 		e := b[checkpointHeaderSize+i*checkpointSegmentSize:][:checkpointSegmentSize]
-		n.Segments[i] = SegmentCheckpoint{
+		c.Segments[i] = SegmentCheckpoint{
 			ID:      getSegmentID(e),
 			End:     storage.End(binary.LittleEndian.Uint64(e[32:])),
 			Pos:     int64(binary.LittleEndian.Uint64(e[40:])),
@@ -155,11 +155,11 @@ func parseCheckpoint(b []byte) (Checkpoint, error) {
 			Fenced:  e[56]&flagFenced != 0,
 			Damaged: e[56]&flagDamaged != 0,
 		}
-		if binary.LittleEndian.Uint64(e[56:]) > flagFenced|flagDamaged || n.Segments[i].Pos < 0 {
-			return Checkpoint{}, fmt.Errorf("checkpoint of segment %s: %w", n.Segments[i].ID, storage.ErrCorrupt)
+		if binary.LittleEndian.Uint64(e[56:]) > flagFenced|flagDamaged || c.Segments[i].Pos < 0 {
+			return Checkpoint{}, fmt.Errorf("checkpoint of segment %s: %w", c.Segments[i].ID, storage.ErrCorrupt)
 		}
 	}
-	return n, nil
+	return c, nil
 }
 
 // EncodeCut is the data of KindCut.
@@ -215,8 +215,9 @@ func parseFileHeader(b []byte) (id ID, size int64, err error) {
 	}
 	copy(id[:], b[16:])
 	size = int64(binary.LittleEndian.Uint64(b[32:]))
-	if !validFileBytes(size) || binary.LittleEndian.Uint16(b[8:]) == 0 ||
-		b[10]|b[11]|b[12]|b[13]|b[14]|b[15]|b[40]|b[41]|b[42]|b[43] != 0 {
+	hasVersion := binary.LittleEndian.Uint16(b[8:]) != 0
+	areReservedBytesZero := b[10]|b[11]|b[12]|b[13]|b[14]|b[15]|b[40]|b[41]|b[42]|b[43] == 0
+	if !validFileBytes(size) || !hasVersion || !areReservedBytesZero {
 		return ID{}, 0, fmt.Errorf("journal file header: inconsistent fields: %w", storage.ErrCorrupt)
 	}
 	return id, size, nil
@@ -263,11 +264,14 @@ func parseGroup(b []byte, id ID) (g parsedGroup, ok bool) {
 	if len(b) < groupHeaderSize || binary.LittleEndian.Uint64(b) != groupMagic {
 		return g, false
 	}
+	// Recovery tries to parse every block, including old record data in a recycled file. Clients
+	// never see the journal's ID, so their data cannot pass for a group (INV-R10).
 	if ID(b[16:32]) != id {
 		return g, false
 	}
-	if binary.LittleEndian.Uint16(b[8:]) != formatVersion || binary.LittleEndian.Uint16(b[10:]) != 0 ||
-		binary.LittleEndian.Uint64(b[44:]) != 0 || binary.LittleEndian.Uint64(b[52:]) != 0 {
+	areReservedBytesZero := binary.LittleEndian.Uint16(b[10:]) == 0 &&
+		binary.LittleEndian.Uint64(b[44:]) == 0 && binary.LittleEndian.Uint64(b[52:]) == 0
+	if binary.LittleEndian.Uint16(b[8:]) != formatVersion || !areReservedBytesZero {
 		return g, false
 	}
 	n := int(binary.LittleEndian.Uint32(b[40:]))
@@ -292,8 +296,8 @@ func putEntryHeader(b []byte, k Kind, id storage.SegmentID, n int) {
 	putSegmentID(b[8:], id)
 }
 
-// forEachEntry calls fn for every entry of a verified group. Entries that do not parse although the
-// CRC holds were written by a faulty writer: corrupt.
+// forEachEntry calls fn for every entry of a verified group. The group's CRC is valid, so an entry
+// that does not parse is not a torn write, and is reported as storage.ErrCorrupt.
 func (g parsedGroup) forEachEntry(fn func(Kind, storage.SegmentID, []byte) error) error {
 	b, n := g.payload, 0
 	for len(b) > 0 {

@@ -212,21 +212,27 @@ func (j *Journal) Append(e Entry) error {
 	if j.closed {
 		return fmt.Errorf("journal: %w", storage.ErrClosed)
 	}
-	if e.Kind == KindAppend && j.pending > 0 && j.pending+int64(len(e.Data)) > j.cfg.MaxPending {
+	// Backpressure applies only to client appends, so that an overloaded broker can still fence and
+	// seal. An append is always accepted if nothing is pending, whatever its size.
+	exceedsPendingLimit := j.pending > 0 && j.pending+int64(len(e.Data)) > j.cfg.MaxPending
+	if e.Kind == KindAppend && exceedsPendingLimit {
 		return fmt.Errorf("%d bytes wait to be written to segment files: %w", j.pending, storage.ErrOverloaded)
 	}
-	need := entryHeaderSize + len(e.Data)
-	if limit := j.cfg.FileBytes - blockSize - groupHeaderSize; int64(need) > limit {
-		return fmt.Errorf("journal entry of %d bytes in files of %d: %w", need, j.cfg.FileBytes, storage.ErrTooLarge)
+	entrySize := entryHeaderSize + len(e.Data)
+	if limit := j.cfg.FileBytes - blockSize - groupHeaderSize; int64(entrySize) > limit {
+		return fmt.Errorf("journal entry of %d bytes in files of %d: %w",
+			entrySize, j.cfg.FileBytes, storage.ErrTooLarge)
 	}
-	g := j.queue.findTailWithRoom(need)
-	size := need
+	// The room must be checked before the entry is queued. The writer cannot refuse an entry later:
+	// if it runs out of files, the journal fails permanently.
+	g := j.queue.findTailWithRoom(entrySize)
+	groupSize := entrySize
 	if g != nil {
-		size += g.maxSize
+		groupSize += g.maxSize
 	} else {
-		size += groupHeaderSize
+		groupSize += groupHeaderSize
 	}
-	if !j.hasRoom(g, roundUp(size), e.Kind) {
+	if !j.hasRoom(g, roundUp(groupSize), e.Kind) {
 		j.signal(j.prep)
 		if j.prepErr != nil {
 			return fmt.Errorf("journal: %w", j.prepErr)
@@ -277,18 +283,22 @@ func (j *Journal) hasRoom(tail *group, size int, kind Kind) bool {
 	if j.current != nil && !j.rotating {
 		room = j.cfg.FileBytes - j.current.pos
 	}
-	files := len(j.free)
+	freeFiles := len(j.free)
 	if kind == KindAppend {
-		if files--; files < 0 {
+		// Set the spare file aside.
+		if freeFiles--; freeFiles < 0 {
 			return false
 		}
 		if j.usedBytes() > j.cfg.MaxBytes-j.cfg.FileBytes {
-			files = 0 // at the cap: what is left of the current file, and no more
+			// Another file would exceed MaxBytes, so only the rest of the current file counts.
+			freeFiles = 0
 		}
 	}
-	take := func(n int64) bool { // mirrors chooseFile
+	// fit assigns space to a group of n bytes as chooseFile will. A group never spans two files, so
+	// the rest of a file stays unused if the group does not fit there.
+	fit := func(n int64) bool {
 		if n > room {
-			if files--; files < 0 {
+			if freeFiles--; freeFiles < 0 {
 				return false
 			}
 			room = j.cfg.FileBytes - blockSize
@@ -297,14 +307,16 @@ func (j *Journal) hasRoom(tail *group, size int, kind Kind) bool {
 		return room >= 0
 	}
 	for _, g := range j.queue.groups {
-		if g != tail && !take(int64(roundUp(g.maxSize))) {
+		if g != tail && !fit(int64(roundUp(g.maxSize))) {
 			return false
 		}
 	}
-	if !take(int64(size)) {
+	if !fit(int64(size)) {
 		return false
 	}
-	return kind == KindAppend || kind == KindCheckpoint || files > 0 || room >= j.cfg.FileBytes/4
+	// A client append has left the whole spare file, and a checkpoint may use all remaining space.
+	leavesRoomForCheckpoint := freeFiles > 0 || room >= j.cfg.FileBytes/4
+	return kind == KindAppend || kind == KindCheckpoint || leavesRoomForCheckpoint
 }
 
 func (j *Journal) usedBytes() int64 { return int64(len(j.inUse)) * j.cfg.FileBytes }
@@ -398,6 +410,8 @@ func (j *Journal) WriteGroup() (bool, error) {
 		return false, nil
 	}
 	j.writing = true
+	// Building a group fsyncs its placed bodies. The group is written only afterwards, so a placed
+	// entry on disk always implies a durable body.
 	err := j.awaitOldestBuild()
 	if err == nil {
 		err = j.chooseFile(j.queue.groups[0].size)
@@ -409,7 +423,10 @@ func (j *Journal) WriteGroup() (bool, error) {
 	f, pos, number := j.current, j.current.pos, j.seq+1
 	g, joined, size := j.queue.takeBuilt(int(j.cfg.FileBytes - pos))
 	size = roundUp(size)
-	f.pos += int64(size) // now, so that Append does not count the blocks as free during the write
+	// Advance the position before the lock is released, so that Append does not count these blocks
+	// as free during the write. The size is a whole number of blocks, so the next group never
+	// rewrites a block of this one (INV-D13).
+	f.pos += int64(size)
 	if g.hasRecords() || slices.ContainsFunc(joined, (*group).hasRecords) {
 		f.used = max(f.used, f.pos)
 	}
@@ -422,7 +439,10 @@ func (j *Journal) WriteGroup() (bool, error) {
 		g.join(next)
 	}
 	sealGroup(g.buf, g.size, j.id, number, len(g.entries), g.crc)
+	// A scrub may still be writing zeros to this file, which could overwrite the group.
 	f.awaitZeroing()
+	// A failed write is never retried, because an fsync can succeed after the kernel has dropped
+	// the data (INV-D8). A crash here can tear this group, which has not been acknowledged.
 	if err := j.writeDurably(f, g.buf[:size], pos); err != nil {
 		return false, j.fail(err, g)
 	}
@@ -430,6 +450,8 @@ func (j *Journal) WriteGroup() (bool, error) {
 	if j.onWritten != nil {
 		j.onWritten(g.buildTime + took)
 	}
+
+	// The group is now durable, so its entries may be acknowledged (INV-D3).
 	j.mu.Lock()
 	j.seq = number
 	j.queue.noteWrite(took)
@@ -438,7 +460,9 @@ func (j *Journal) WriteGroup() (bool, error) {
 	for _, next := range joined {
 		j.recycleBuffer(next)
 	}
-	lend := j.lent < maxLent || (4*g.size >= len(g.buf) && j.lentBytes < 4*GatherBytes)
+	isBufferWellUsed := 4*g.size >= len(g.buf)
+	isConsumerLagging := j.lentBytes >= 4*GatherBytes
+	lend := j.lent < maxLent || (isBufferWellUsed && !isConsumerLagging)
 	if lend {
 		j.lent, j.lentBytes = j.lent+1, j.lentBytes+len(g.buf)
 	}
@@ -571,7 +595,7 @@ func (j *Journal) publishGroup(g *group, number uint64, lend bool) {
 // consuming can overlap. Called with mu held.
 func (j *Journal) recycleBuffer(g *group) {
 	g.reset()
-	if most := roundUp(j.cfg.GroupBytes); len(g.buf) <= most && j.spareBytes+len(g.buf) <= (maxLent+1)*most {
+	if limit := roundUp(j.cfg.GroupBytes); len(g.buf) <= limit && j.spareBytes+len(g.buf) <= (maxLent+1)*limit {
 		j.spare, j.spareBytes = append(j.spare, g), j.spareBytes+len(g.buf)
 	}
 }
@@ -610,15 +634,19 @@ func (j *Journal) SyncRecovered() error {
 	return nil
 }
 
-// Checkpoint queues a checkpoint. Once it is durable, files that hold only groups before n.From are
-// recycled and done is called. The caller must have fsynced the state that n describes.
-func (j *Journal) Checkpoint(n Checkpoint, done func(error)) error {
-	if most := j.MaxCheckpointSegments(); len(n.Segments) > most {
-		return fmt.Errorf("checkpoint of %d live segments, limit %d: %w", len(n.Segments), most, storage.ErrTooLarge)
+// Checkpoint queues a checkpoint. Once it is durable, files that hold only groups before
+// checkpoint.From are recycled and done is called. The caller must have fsynced the state that the
+// checkpoint describes.
+func (j *Journal) Checkpoint(checkpoint Checkpoint, done func(error)) error {
+	if limit := j.MaxCheckpointSegments(); len(checkpoint.Segments) > limit {
+		return fmt.Errorf("checkpoint of %d live segments, limit %d: %w",
+			len(checkpoint.Segments), limit, storage.ErrTooLarge)
 	}
-	err := j.Append(Entry{Kind: KindCheckpoint, Data: n.Encode(), Done: func(err error) {
+	err := j.Append(Entry{Kind: KindCheckpoint, Data: checkpoint.Encode(), Done: func(err error) {
+		// Until this checkpoint is durable, recovery starts from the previous checkpoint and needs
+		// the older files.
 		if err == nil {
-			j.reclaimFiles(n.From)
+			j.reclaimFiles(checkpoint.From)
 		}
 		if done != nil {
 			done(err)

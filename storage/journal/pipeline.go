@@ -28,7 +28,7 @@ const (
 type pipeline struct {
 	groupBytes int      // Config.GroupBytes
 	groups     []*group // oldest first
-	started    int      // so many of them are being built, or are built
+	started    int      // the number of leading groups that are built or being built
 	building   int
 
 	hasWritten   bool
@@ -72,8 +72,9 @@ func (p *pipeline) canStartEarly() bool {
 		return false
 	}
 	g, isFull := p.groups[p.started], p.started < len(p.groups)-1
-	// Smaller groups need more fsyncs, which cost CPU time. A group must be larger for each build
-	// that it overlaps, and also to overlap the write, unless that is long.
+	// An early start makes groups smaller, and smaller groups need more fsyncs, which cost CPU
+	// time. The minimum size therefore grows with each build in progress. The journal write counts
+	// like another build, unless the disk is slow.
 	overlaps := p.building
 	if p.fastestWrite < slowBarrier {
 		overlaps++
@@ -108,13 +109,14 @@ func (p *pipeline) takeBuilt(room int) (first *group, joined []*group, size int)
 		if !g.built {
 			break
 		}
-		// Append has found room for separate groups. Joined ones need no more, unless they would
-		// leave the end of a file unused.
+		// Append has checked that the groups fit if they are written separately. A joined group
+		// needs no more space than that, provided that it fits in the current file.
 		grown := size + g.size - groupHeaderSize
 		if grown > room || grown > p.groupBytes {
 			break
 		}
-		// An empty group exists to be a separate predecessor or successor.
+		// An empty group must stay separate. It lets recovery distinguish corruption of a
+		// neighboring group from a torn write or a new journal: see CloseGroup and leaveStaleFile.
 		if len(first.entries) == 0 || len(g.entries) == 0 {
 			break
 		}

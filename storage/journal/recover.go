@@ -85,12 +85,15 @@ func (j *Journal) open(mustExist bool) (*Recovered, error) {
 		return nil, fmt.Errorf("journal %s is missing from an initialized data directory: %w",
 			j.dir, storage.ErrCorrupt)
 	}
-	// Steps 1 to 4 come before anything is changed.
+	// Read and verify everything before the first change, so that a corrupt journal or a newer
+	// format leaves the directory as it was (INV-R11).
 	r, err := j.readFiles(names, func(name string) (vfs.File, bool, error) { return j.fs.OpenDirect(name) })
 	if err != nil {
 		return nil, err
 	}
-	j.cfg.FileBytes = r.fileBytes // a setting changes only new journals: files are recycled among each other
+	// All files of a journal have the same size, so the configured size applies only to a new
+	// journal.
+	j.cfg.FileBytes = r.fileBytes
 	j.cfg.MaxBytes = max(j.cfg.MaxBytes, 4*r.fileBytes)
 	j.cfg.GroupBytes = int(min(int64(j.cfg.GroupBytes), r.fileBytes-blockSize))
 	j.queue.groupBytes = j.cfg.GroupBytes
@@ -100,16 +103,20 @@ func (j *Journal) open(mustExist bool) (*Recovered, error) {
 	if err := j.fs.SyncDir(path.Dir(j.dir)); err != nil {
 		return nil, fmt.Errorf("sync parent of %s: %w", j.dir, err)
 	}
-	for _, name := range temps { // never renamed, so never a journal file
+	// A file gets its final name before the first group is written to it, so these hold no entries.
+	for _, name := range temps {
 		if err := j.fs.Remove(path.Join(j.dir, name)); err != nil {
 			return nil, fmt.Errorf("remove %s: %w", name, err)
 		}
 	}
-	for len(j.free) < 2 { // one to write and the spare one
+	// The writer needs one free file, and the spare file is the second.
+	for len(j.free) < 2 {
 		err := j.addFile()
 		if errors.Is(err, vfs.ErrNoSpace) && len(names) > 0 {
+			// A full disk must not prevent a restart. hasRoom has kept enough space in the existing
+			// files for the recovery checkpoint.
 			j.prepErr = fmt.Errorf("no room for another journal file: %w", storage.ErrDiskFull)
-			break // the space reserved for a checkpoint is enough to finish recovery
+			break
 		}
 		if err != nil {
 			return nil, err
@@ -198,11 +205,13 @@ func (j *Journal) openFiles(
 	return files, nil
 }
 
-// scanGroups finds every group that verifies, the newest checkpoint among them, and what is to be
-// replayed (steps 2 to 4).
+// scanGroups finds every valid group, the newest checkpoint among them, and the groups to replay
+// (recovery steps 2 to 4 in FORMAT.md).
 func (r *Recovered) scanGroups(files []*file) error {
-	var noteAt, newest uint64
+	var checkpointGroup, newest uint64
 	win := window{buf: vfs.AlignedBuffer(int(min(r.fileBytes, maxGroupBytes)))}
+	// Files are recycled in any order and keep their old groups, so only the group numbers give the
+	// order. Every file is therefore scanned to its end.
 	for _, f := range files {
 		win.f, win.n = f.f, 0
 		for pos := int64(blockSize); pos < r.fileBytes; {
@@ -213,7 +222,9 @@ func (r *Recovered) scanGroups(files []*file) error {
 			g, ok := parseGroup(b, r.id)
 			if !ok {
 				pos += blockSize
-				if !isZero(b[:min(len(b), blockSize)]) { // torn or partly overwritten
+				// The remains of a torn or partly overwritten group can hold records, which Scrub
+				// must erase.
+				if !isZero(b[:min(len(b), blockSize)]) {
 					f.used = pos
 				}
 				continue
@@ -223,23 +234,28 @@ func (r *Recovered) scanGroups(files []*file) error {
 			}
 			r.locations[g.number] = groupLocation{f, pos, g.size}
 			newest = max(newest, g.number)
-			if g.number > noteAt {
-				if err := r.loadCheckpoint(g, &noteAt); err != nil {
+			if g.number > checkpointGroup {
+				if err := r.loadCheckpoint(g, &checkpointGroup); err != nil {
 					return err
 				}
 			}
 			pos += int64(g.size)
 		}
 	}
+	// Replay covers the consecutive groups from the checkpoint's starting point.
 	r.First = r.Checkpoint.From
 	r.Last = r.First - 1
 	for r.locations[r.Last+1].file != nil {
 		r.Last++
 	}
+	// A group is written only after its predecessor is durable, so only the last group can be torn.
+	// If a valid group follows the missing one, the missing group was acknowledged and has been
+	// corrupted since. Discarding it as a torn write would lose data (INV-R2).
 	if newest > r.Last {
 		return &DamageError{Missing: r.Last + 1, Newest: newest}
 	}
-	for n := range r.locations { // groups before First are of no use
+	// The checkpoint covers the groups before First.
+	for n := range r.locations {
 		if n < r.First {
 			delete(r.locations, n)
 		}
@@ -281,21 +297,22 @@ func (w *window) readAt(pos int64, n int) ([]byte, error) {
 	return w.buf[:got], nil
 }
 
-// loadCheckpoint adopts the checkpoint in g, if there is one.
-func (r *Recovered) loadCheckpoint(g parsedGroup, noteAt *uint64) error {
+// loadCheckpoint adopts the checkpoint in g, if there is one, and stores g's number in
+// checkpointGroup.
+func (r *Recovered) loadCheckpoint(g parsedGroup, checkpointGroup *uint64) error {
 	return g.forEachEntry(func(k Kind, _ storage.SegmentID, data []byte) error {
 		if k != KindCheckpoint {
 			return nil
 		}
-		n, err := parseCheckpoint(data)
-		if err == nil && n.From > g.number {
+		checkpoint, err := parseCheckpoint(data)
+		if err == nil && checkpoint.From > g.number {
 			err = fmt.Errorf("checkpoint in group %d says that replay begins at %d: %w",
-				g.number, n.From, storage.ErrCorrupt)
+				g.number, checkpoint.From, storage.ErrCorrupt)
 		}
 		if err != nil {
 			return err
 		}
-		r.Checkpoint, *noteAt = n, g.number
+		r.Checkpoint, *checkpointGroup = checkpoint, g.number
 		return nil
 	})
 }
@@ -398,25 +415,29 @@ func (j *Journal) prepareLoop(ctx context.Context) {
 	}
 }
 
-// Prepare makes one more free file if there should be one, and reports whether it did and more may
-// be needed.
+// Prepare adds a free file if the journal needs one. It reports whether it added a file, in which
+// case the caller should call it again.
 func (j *Journal) Prepare() bool {
 	j.mu.Lock()
 	total := int64(len(j.inUse) + len(j.free))
-	want := len(j.free) < aheadFiles && j.failed == nil && !j.closed
-	want = want && total*j.cfg.FileBytes < j.cfg.MaxBytes+j.cfg.FileBytes // the spare file comes on top
-	spare := len(j.free) == 0
-	if !want {
+	isWritable := j.failed == nil && !j.closed
+	isBelowCap := total*j.cfg.FileBytes < j.cfg.MaxBytes+j.cfg.FileBytes // MaxBytes excludes the spare file
+	isNeeded := len(j.free) < aheadFiles && isWritable && isBelowCap
+	isSpare := len(j.free) == 0
+	if !isNeeded {
 		j.prepErr = nil
 	}
 	j.mu.Unlock()
-	if !want {
+	if !isNeeded {
 		return false
 	}
+	// Only the spare file may use the disk reserve, because fences and seals depend on that file.
 	err := vfs.ErrNoSpace
-	if spare || j.leavesReserve() {
+	if isSpare || j.leavesReserve() {
 		err = j.addFile()
 	}
+	// A lack of disk space or file descriptors is temporary, and the new file holds no entries yet,
+	// so neither fails the journal (INV-R15).
 	exhausted := errors.Is(err, vfs.ErrExhausted)
 	if err != nil && !exhausted && !errors.Is(err, vfs.ErrNoSpace) {
 		j.Fail(err)
@@ -427,7 +448,7 @@ func (j *Journal) Prepare() bool {
 	switch {
 	case err == nil:
 		j.prepErr = nil
-	case exhausted: // tried again with the next entry that finds no room
+	case exhausted: // the next Append that finds no room triggers a retry
 		j.prepErr = fmt.Errorf("cannot add a journal file: %w", err)
 	default:
 		j.prepErr = fmt.Errorf("no room for another journal file: %w", storage.ErrDiskFull)
@@ -448,9 +469,9 @@ func (j *Journal) leavesReserve() bool {
 	return err != nil || free >= j.cfg.Reserve+j.keepFree.Load()+uint64(j.cfg.FileBytes)
 }
 
-// addFile writes a new file in full, makes it and its name durable, and adds it to the free ones. A
-// failure leaves nothing that recovery could take for a journal file. A full disk is not final: no
-// entry was in it.
+// addFile writes a new file in full, makes it and its name durable, and adds it to the free files.
+// The file has a temporary name until it is complete, so recovery never finds a partial journal
+// file. The caller may retry after a full disk, because the file holds no entries.
 func (j *Journal) addFile() (err error) {
 	// Calls are sequential: first Open, then prepareLoop. The rename consumes the file number, so
 	// an earlier failure leaves no gap. After a transient later failure, such as EMFILE, the next

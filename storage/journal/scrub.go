@@ -27,6 +27,7 @@ func (j *Journal) Scrub(ctx context.Context, checkpoint func() error) error {
 		return ctx.Err()
 	}
 	j.mu.Lock()
+	// Mark the records that exist now as stale. Later appends do not prolong the scrub.
 	for _, f := range slices.Concat(j.inUse, j.free) {
 		f.stale, f.used = max(f.stale, f.used), 0
 	}
@@ -41,6 +42,8 @@ func (j *Journal) Scrub(ctx context.Context, checkpoint func() error) error {
 		case <-ctx.Done():
 			return ctx.Err()
 		}
+		// Recovery may need the files that are in use, so they cannot be zeroed yet. Move the
+		// writer off a stale file, and let a checkpoint free the files for the next round.
 		if err := cmp.Or(j.leaveStaleFile(), checkpoint()); err != nil {
 			return err
 		}
@@ -68,6 +71,8 @@ func (j *Journal) zeroFreeFiles(ctx context.Context) (done bool, _ error) {
 			return done, err
 		}
 		f := j.free[i]
+		// Zero one chunk, from the end of the stale part. The writer may take the file as soon as
+		// the lock is released, and then waits on f.zeroed before it writes.
 		from, to := max(blockSize, f.stale-int64(len(zeros))), f.stale
 		f.stale, f.zeroed = from, make(chan struct{})
 		j.mu.Unlock()
