@@ -36,7 +36,7 @@ func (s *Store) Create(header []byte, done func(error)) error {
 	if s.diskFull.Load() {
 		return fmt.Errorf("open replica: %w", storage.ErrDiskFull)
 	}
-	if most := s.j.MaxCheckpointSegments(); s.liveCount() >= most-most/16 {
+	if limit := s.j.MaxCheckpointSegments(); s.liveCount() >= limit-limit/16 {
 		// Leave room for the stubs that Fence creates.
 		return fmt.Errorf("open replica: %w", s.tooManySegmentsError())
 	}
@@ -73,6 +73,8 @@ func (s *Store) create(header []byte, reserve int64, done func(error)) error {
 	if err := s.initFile(r, max(reserve, int64(len(raw)))); err != nil {
 		return fmt.Errorf("open replica %s: %w", h.ID, err)
 	}
+	// The replica exists only once its open entry is durable, and recovery recreates the file from
+	// that entry. An earlier crash leaves at most a file with a header, which reuseFile accepts.
 	if err := s.queueOpen(r, done); err != nil {
 		return fmt.Errorf("open replica %s: %w", h.ID, errors.Join(err, s.discardUnopened(r)))
 	}
@@ -328,6 +330,7 @@ func (s *Store) tryAppendBatch(
 		return 0, err
 	}
 	if step != replication.StepQueue {
+		// This is a retry, and the original may still be waiting for its fsync (INV-D15).
 		r.whenDurable(end, done)
 		return 0, nil
 	}
@@ -344,9 +347,15 @@ func (s *Store) tryAppendBatch(
 	switch {
 	case from == replication.FromSealer:
 		e.Kind = journal.KindRecovered
-	case s.placing.Load() && r.m.OpenDurable(): // data in a file that recovery does not know would count as damage
+	case s.placing.Load() && r.m.OpenDurable():
+		// An extent allows the journal to write the batch directly to the segment file. That must
+		// wait until the open entry is durable: after a crash, data in a file that the journal does
+		// not know would count as damage.
 		e.Extent = journal.Extent{Span: journal.Span{From: r.queuedPos, To: pos}, End: end, Digest: digest}
 	}
+	// r.mu is held from CheckAppend until the state is updated, so batches enter the journal in
+	// offset order, and no fence can come between the check and the entry. The state changes only
+	// if the journal accepts the entry.
 	if err := s.j.Append(e); err != nil {
 		return 0, err
 	}
@@ -403,45 +412,48 @@ type reservation struct {
 }
 
 // awaitReservation preallocates up to need, or waits for the preallocation in progress. It returns
-// storage.ErrOverloaded once that has taken ReserveTimeout. While another one is that late, it
-// waits only briefly, so that the waits of a request with many segments do not add up.
+// storage.ErrOverloaded once the preallocation has taken ReserveTimeout. While any preallocation is
+// past its timeout, it waits only briefly, so that the waits of a request with many segments do not
+// add up.
 func (s *Store) awaitReservation(r *replica, need int64) error {
 	r.mu.Lock()
-	g := r.reservation
-	if g == nil {
-		g = &reservation{began: time.Now(), done: make(chan struct{})}
-		r.reservation = g
+	pending := r.reservation
+	if pending == nil {
+		pending = &reservation{began: time.Now(), done: make(chan struct{})}
+		r.reservation = pending
 		go func() { // outlives the call only if the disk hangs, which cannot be canceled
-			g.err = s.reserveUpTo(r, need)
+			pending.err = s.reserveUpTo(r, need)
 			r.mu.Lock()
 			r.reservation = nil
-			if g.late {
+			if pending.late {
 				s.lateReservations.Add(-1)
 			}
 			r.mu.Unlock()
-			close(g.done)
+			close(pending.done)
 		}()
 	}
 	r.mu.Unlock()
-	patience := cmp.Or(s.cfg.ReserveTimeout, 2*time.Second)
-	hung := s.lateReservations.Load() > 0
-	if hung {
-		patience /= 200
+	timeout := cmp.Or(s.cfg.ReserveTimeout, 2*time.Second)
+	isDiskHung := s.lateReservations.Load() > 0
+	if isDiskHung {
+		timeout /= 200
 	}
-	late := time.NewTimer(time.Until(g.began.Add(patience)))
-	defer late.Stop()
+	timer := time.NewTimer(time.Until(pending.began.Add(timeout)))
+	defer timer.Stop()
 	select {
-	case <-g.done:
-		return g.err
-	case <-late.C:
+	case <-pending.done:
+		return pending.err
+	case <-timer.C:
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.reservation == g && !g.late && !hung {
-		g.late = true
+	// The preallocation counts as late until it returns. A shortened timeout is no evidence of a
+	// hung disk, so it does not count.
+	if r.reservation == pending && !pending.late && !isDiskHung {
+		pending.late = true
 		s.lateReservations.Add(1)
 	}
-	return fmt.Errorf("disk space allocation timed out after %v: %w", patience, storage.ErrOverloaded)
+	return fmt.Errorf("disk space allocation timed out after %v: %w", timeout, storage.ErrOverloaded)
 }
 
 // reserveUpTo preallocates at least need bytes, in doubling steps, so that a full disk fails here
@@ -475,9 +487,9 @@ func (s *Store) reserveUpTo(r *replica, need int64) error {
 // disk can fill gigabytes between periodic checks.
 func (s *Store) allocate(r *replica, have, want int64) error {
 	r.mu.Lock()
-	client := r.m.State() == replication.StateOpen
+	isClientAppend := r.m.State() == replication.StateOpen
 	r.mu.Unlock()
-	if client {
+	if isClientAppend {
 		n := want - have
 		defer s.reserving.Add(-n)
 		s.reserving.Add(n) // leavesReserve counts this allocation and concurrent ones

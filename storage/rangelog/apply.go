@@ -120,6 +120,7 @@ func (s *Store) applyEntries(groups []journal.Group) error {
 			return err
 		}
 	}
+	// Release the groups only now, because the gathered entries pointed into their buffers.
 	for _, g := range groups {
 		s.applied = g.Number
 		s.j.Applied(g)
@@ -141,6 +142,8 @@ func (s *Store) applyEntry(e *journal.Entry, touched *[]*replica) error {
 		return fmt.Errorf("journal refers to unknown segment %s: %w", e.Segment, storage.ErrCorrupt)
 	}
 	if e.Kind != journal.KindAppend && e.Kind != journal.KindRecovered {
+		// A segment's entries must take effect in journal order, so its gathered appends come
+		// first.
 		if err := s.applyBatches(r); err != nil {
 			return err
 		}
@@ -299,19 +302,21 @@ func (s *Store) applyControlEntry(r *replica, e journal.Entry) error {
 // leaves the file unchanged.
 func (s *Store) applyCut(r *replica, end storage.End) error {
 	r.mu.Lock()
-	t := r.cutTo
+	tally := r.cutTo
 	r.mu.Unlock()
 	var err error
-	if t == nil || t.End != end { // at replay
+	// truncateForSeal has normally computed the tally at end. During replay, it must be read from
+	// the file.
+	if tally == nil || tally.End != end {
 		var found segment.Tally
 		err = s.retryWhileOutOfDescriptors(func() (err error) {
 			found, err = r.tallyAt(end)
 			return err
 		})
-		t = &found
+		tally = &found
 	}
 	if err == nil {
-		err = s.retryWhileOutOfDescriptors(func() error { return r.truncateFile(t) })
+		err = s.retryWhileOutOfDescriptors(func() error { return r.truncateFile(tally) })
 	} else if errors.Is(err, storage.ErrCorrupt) {
 		s.markDamaged(r, fmt.Errorf("truncate to %d: %w", end, err))
 		err = nil
@@ -336,8 +341,8 @@ func (s *Store) markDamaged(r *replica, err error) {
 	r.notifyWatchers()
 }
 
-// tallyAt reads the file from the front and gives the tally of the batches below end, all verified.
-// storage.ErrCorrupt if one does not verify, or if end lies inside a batch or not in the file.
+// tallyAt reads and verifies the batches below end, and returns their tally. It returns
+// storage.ErrCorrupt if a batch is invalid, or if no batch of the file ends at end.
 func (r *replica) tallyAt(end storage.End) (segment.Tally, error) {
 	r.mu.Lock()
 	limit := r.tally.Pos

@@ -40,6 +40,7 @@ func (s *Store) checkpointLoop(ctx context.Context, due <-chan struct{}) {
 		} else if !ok {
 			continue
 		}
+		// Wait until the checkpoint is durable. The next one cannot start before that.
 		select {
 		case <-done: //nolint:errcheck // a failure is final: Run returns it
 		case <-ctx.Done():
@@ -56,19 +57,23 @@ func (s *Store) Checkpoint(done func(error)) (bool, error) {
 	if err := s.Failed(); err != nil { // an fsync after a failed one cannot be trusted (INV-D8)
 		return false, err
 	}
-	if n, most := s.liveCount(), s.j.MaxCheckpointSegments(); n > most { // fail before the expensive fsyncs
-		return false, fmt.Errorf("checkpoint of %d open segments, limit %d: %w", n, most, storage.ErrTooLarge)
+	if n, limit := s.liveCount(), s.j.MaxCheckpointSegments(); n > limit { // fail before the expensive fsyncs
+		return false, fmt.Errorf("checkpoint of %d open segments, limit %d: %w", n, limit, storage.ErrTooLarge)
 	}
 	if s.checkpointing.Swap(true) {
 		return false, nil
 	}
-	note, work := s.captureCheckpoint()
+	// Capture the state first, and fsync afterwards, so that the fsyncs cover everything that the
+	// checkpoint describes. Appends that are applied in the meantime belong to groups from
+	// checkpoint.From on, which recovery replays (INV-D14).
+	checkpoint, work := s.captureCheckpoint()
 	if work == nil {
 		s.checkpointing.Store(false)
 		return false, nil
 	}
 	err := s.syncWork(work)
 	if err != nil && isOutOfDescriptors(err) {
+		// The fsync did not run, so no data was lost and the next checkpoint can repeat the work.
 		s.requeueUnsynced(work)
 		s.checkpointing.Store(false)
 		return false, fmt.Errorf("checkpoint: %w", err)
@@ -78,16 +83,21 @@ func (s *Store) Checkpoint(done func(error)) (bool, error) {
 		s.fail(err)
 		return false, fmt.Errorf("checkpoint: %w: %w", storage.ErrStorageFailed, err)
 	}
-	for _, r := range work.files { // their directories were in this checkpoint's work or an earlier one's
+	// The directories of these files were fsynced by this checkpoint or an earlier one.
+	for _, r := range work.files {
 		r.nameDurable.Store(true)
 	}
-	err = s.j.Checkpoint(note, func(err error) {
+	// The segment files now hold everything before checkpoint.From durably, so the journal may
+	// recycle those groups.
+	err = s.j.Checkpoint(checkpoint, func(err error) {
 		s.checkpointing.Store(false)
 		if done != nil {
 			done(err)
 		}
 	})
 	if err != nil {
+		// The checkpoint was not queued. The fsyncs remain valid, but the next call must write a
+		// checkpoint even if nothing else changes.
 		s.checkpointing.Store(false)
 		s.applyMu.Lock()
 		s.changedSinceCheckpoint = true
@@ -116,16 +126,16 @@ func (s *Store) captureCheckpoint() (journal.Checkpoint, *unsynced) {
 	defer s.applyMu.Unlock()
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	note := journal.Checkpoint{From: s.applied + 1}
+	checkpoint := journal.Checkpoint{From: s.applied + 1}
 	if !s.changedSinceCheckpoint {
-		return note, nil
+		return checkpoint, nil
 	}
 	s.changedSinceCheckpoint = false
 	work := &unsynced{}
 	for _, r := range s.replicas {
 		r.mu.Lock()
 		if r.live {
-			note.Segments = append(note.Segments, r.checkpointState())
+			checkpoint.Segments = append(checkpoint.Segments, r.checkpointState())
 		}
 		if r.dirty {
 			r.dirty = false
@@ -137,10 +147,10 @@ func (s *Store) captureCheckpoint() (journal.Checkpoint, *unsynced) {
 		work.dirs = append(work.dirs, d)
 	}
 	clear(s.unsyncedDirs)
-	sortCheckpointSegments(note.Segments)
+	sortCheckpointSegments(checkpoint.Segments)
 	sort.Slice(work.files, func(a, b int) bool { return work.files[a].name < work.files[b].name })
 	sort.Strings(work.dirs)
-	return note, work
+	return checkpoint, work
 }
 
 // requeueUnsynced defers the fsyncs of a failed checkpoint to the next one.
@@ -170,6 +180,8 @@ func (r *replica) checkpointState() journal.SegmentCheckpoint {
 // since the last successful one can be trusted.
 func (s *Store) syncWork(w *unsynced) error {
 	if len(w.files)+len(w.dirs) > openfiles.SyncEach {
+		// One sync of the file system is cheaper than this many fsyncs. It may miss writes that
+		// follow its start, so only the changes that are counted beforehand are marked as durable.
 		changes := make([]uint64, len(w.files))
 		for i, r := range w.files {
 			changes[i] = r.liveFile().Changes()
@@ -181,7 +193,9 @@ func (s *Store) syncWork(w *unsynced) error {
 			}
 			return nil
 		}
-		if !errors.Is(err, errors.ErrUnsupported) { // if unsupported, the now cheap per-file fsyncs report errors
+		// If the sync is unsupported or cannot report write errors, the fsyncs below take its
+		// place.
+		if !errors.Is(err, errors.ErrUnsupported) {
 			return fmt.Errorf("sync file system: %w", err)
 		}
 	}
@@ -191,7 +205,8 @@ func (s *Store) syncWork(w *unsynced) error {
 		}
 	}
 	for _, d := range w.dirs {
-		if err := s.syncDir(d); err != nil && !vfs.IsNotExist(err) { // dropped since
+		// A missing directory was removed along with its last segment, and needs no fsync.
+		if err := s.syncDir(d); err != nil && !vfs.IsNotExist(err) {
 			return err
 		}
 	}

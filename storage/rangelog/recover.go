@@ -77,40 +77,44 @@ func Open(cfg Config, deps Deps) (*Store, error) {
 // findTerminalEntries returns the 1-based index of each segment's last sealed or dropped entry.
 // Replay skips the segment's entries up to that index; later ones belong to a recreated replica.
 func findTerminalEntries(found *journal.Recovered) (map[storage.SegmentID]uint64, error) {
-	ends, n := map[storage.SegmentID]uint64{}, uint64(0)
+	lastTerminal, n := map[storage.SegmentID]uint64{}, uint64(0)
 	err := found.Replay(func(_ uint64, k journal.Kind, id storage.SegmentID, _ []byte) error {
 		n++
 		if k == journal.KindSealed || k == journal.KindDropped {
-			ends[id] = n
+			lastTerminal[id] = n
 		}
 		return nil
 	})
-	return ends, err
+	return lastTerminal, err
 }
 
 // replay rebuilds the live replicas from the latest checkpoint and the commit groups after it. It
 // reads the headers of all checkpointed files before changing any.
 func (s *Store) replay(found *journal.Recovered) error {
-	ends, err := findTerminalEntries(found)
+	lastTerminal, err := findTerminalEntries(found)
 	if err != nil {
 		return err
 	}
-	noted := slices.DeleteFunc(slices.Clone(found.Checkpoint.Segments), func(n journal.SegmentCheckpoint) bool {
-		return ends[n.ID] > 0
-	})
-	for _, n := range noted {
-		s.replicas[n.ID] = &replica{
-			admin: make(chan struct{}, 1), id: n.ID, name: layout.FileName(n.ID), live: true, fenceApplied: n.Fenced,
+	// A segment that was sealed or dropped after the checkpoint is not recovered. Its file is
+	// final, removed, or replaced by a repair, and replay must not change it (INV-S13, INV-R14).
+	hasEnded := func(c journal.SegmentCheckpoint) bool { return lastTerminal[c.ID] > 0 }
+	checkpointed := slices.DeleteFunc(slices.Clone(found.Checkpoint.Segments), hasEnded)
+	for _, c := range checkpointed {
+		s.replicas[c.ID] = &replica{
+			admin: make(chan struct{}, 1), id: c.ID, name: layout.FileName(c.ID), live: true, fenceApplied: c.Fenced,
 		}
 	}
-	err = forEachParallel(len(noted), func(i int) error { return s.recoverReplica(s.replicas[noted[i].ID], noted[i]) })
+	err = forEachParallel(len(checkpointed), func(i int) error {
+		return s.recoverReplica(s.replicas[checkpointed[i].ID], checkpointed[i])
+	})
 	if err != nil {
 		return err
 	}
+	// n counts the entries as findTerminalEntries does.
 	n := uint64(0)
 	err = found.Replay(func(group uint64, k journal.Kind, id storage.SegmentID, data []byte) error {
 		n++
-		if k == journal.KindCheckpoint || n <= ends[id] {
+		if k == journal.KindCheckpoint || n <= lastTerminal[id] {
 			return nil
 		}
 		if err := s.replayEntry(k, id, data); err != nil {
@@ -123,6 +127,7 @@ func (s *Store) replay(found *journal.Recovered) error {
 	s.applied = found.Last
 	for id, r := range s.replicas {
 		s.index.add(id)
+		// The file is shorter than checkpointed, and no replayed truncation explains that.
 		if r.missing != nil {
 			s.markDamaged(r, r.missing)
 		}
@@ -138,23 +143,23 @@ func (s *Store) replay(found *journal.Recovered) error {
 // recoverReplica opens the file of a checkpointed segment. Bytes past the checkpoint are ignored,
 // because replay rewrites or locates those that were acknowledged. If the file contradicts the
 // checkpoint, it is preserved and the replica is marked as damaged.
-func (s *Store) recoverReplica(r *replica, n journal.SegmentCheckpoint) error {
-	if err := r.openCheckpointedFile(s.fs, s.files, n); err != nil {
+func (s *Store) recoverReplica(r *replica, checkpoint journal.SegmentCheckpoint) error {
+	if err := r.openCheckpointedFile(s.fs, s.files, checkpoint); err != nil {
 		if !errors.Is(err, storage.ErrCorrupt) && !vfs.IsNotExist(err) {
-			return fmt.Errorf("segment %s: %w", n.ID, err)
+			return fmt.Errorf("segment %s: %w", checkpoint.ID, err)
 		}
 		s.markDamaged(r, err)
 	}
-	if n.Damaged && r.m.Damaged() == nil {
+	if checkpoint.Damaged && r.m.Damaged() == nil {
 		s.markDamaged(r, layout.ErrKnownDamage)
 	}
-	r.tally.End = n.End
-	r.tally.Pos = n.Pos
-	r.tally.Digest = n.Digest
+	r.tally.End = checkpoint.End
+	r.tally.Pos = checkpoint.Pos
+	r.tally.Digest = checkpoint.Digest
 	return nil
 }
 
-func (r *replica) openCheckpointedFile(fsys vfs.FS, files *openfiles.Pool, n journal.SegmentCheckpoint) error {
+func (r *replica) openCheckpointedFile(fsys vfs.FS, files *openfiles.Pool, checkpoint journal.SegmentCheckpoint) error {
 	f, err := files.Open(fsys.OpenWrite, r.name)
 	if err != nil {
 		return err
@@ -165,12 +170,12 @@ func (r *replica) openCheckpointedFile(fsys vfs.FS, files *openfiles.Pool, n jou
 		return err
 	}
 	r.tally = segment.NewTally(r.header, len(r.raw))
-	if r.header.ID != n.ID {
+	if r.header.ID != checkpoint.ID {
 		return fmt.Errorf("file %s holds segment %s: %w", r.name, r.header.ID, storage.ErrCorrupt)
 	}
-	if r.size, err = r.file.Size(); err == nil && r.size < n.Pos {
+	if r.size, err = r.file.Size(); err == nil && r.size < checkpoint.Pos {
 		r.missing = fmt.Errorf("file %s has %d bytes, but the checkpoint has %d: %w",
-			r.name, r.size, n.Pos, storage.ErrCorrupt)
+			r.name, r.size, checkpoint.Pos, storage.ErrCorrupt)
 	}
 	return err
 }
@@ -181,6 +186,8 @@ func (r *replica) matchesCheckpoint() bool {
 	return r.size <= r.tally.Pos && r.liveFile().Changes() == 0
 }
 
+// replayEntry applies one journal entry during recovery. It writes only to the positions that the
+// entry had originally, so a recovery that crashes can be repeated.
 func (s *Store) replayEntry(k journal.Kind, id storage.SegmentID, data []byte) error {
 	r := s.replicas[id]
 	switch {
@@ -191,6 +198,8 @@ func (s *Store) replayEntry(k journal.Kind, id storage.SegmentID, data []byte) e
 	case r == nil:
 		return fmt.Errorf("segment has no open entry and is not in the checkpoint: %w", storage.ErrCorrupt)
 	case k == journal.KindFence:
+		// This precedes the check for damage, because a damaged replica must stay fenced too
+		// (INV-S5).
 		r.fenceApplied = true
 		return nil
 	case r.m.Damaged() != nil:
@@ -203,11 +212,14 @@ func (s *Store) replayEntry(k journal.Kind, id storage.SegmentID, data []byte) e
 		if err := s.applyCut(r, end); err != nil {
 			return err
 		}
-		if r.tally.Pos <= r.size { // the file is shorter than checkpointed because it was truncated before the crash
+		// If the file holds everything below the new end, it was shorter than checkpointed only
+		// because this truncation had been applied before the crash.
+		if r.tally.Pos <= r.size {
 			r.missing = nil
 		}
 		return nil
 	case k != journal.KindRecovered && r.fenceApplied:
+		// Only the seal protocol extends a fenced replica.
 		return fmt.Errorf("append after the fence: %w", storage.ErrCorrupt)
 	case k == journal.KindPlaced:
 		return r.replayPlaced(data)
@@ -268,6 +280,7 @@ func (r *replica) checkLostJournalTail() error {
 	if r.file == nil || r.m.Damaged() != nil || r.matchesCheckpoint() {
 		return nil
 	}
+	// A partial or invalid batch proves nothing, so only a complete batch with valid CRCs counts.
 	b := make([]byte, batch.HeaderSize)
 	if n, err := readAt(r.file, b, r.tally.Pos); err != nil || n < len(b) {
 		return nil // no complete batch; the first fence detects an unreadable file
@@ -303,18 +316,19 @@ func readAt(f vfs.File, b []byte, pos int64) (int, error) {
 func (s *Store) recoveryCheckpoint(found *journal.Recovered) error {
 	// The checkpoint's commit group directly follows the replayed ones, so the next replay starts
 	// there.
-	note, work := journal.Checkpoint{From: found.Last + 1}, &unsynced{}
+	checkpoint, work := journal.Checkpoint{From: found.Last + 1}, &unsynced{}
 	dirs := map[string]struct{}{".": {}}
 	all := slices.Collect(maps.Values(s.replicas))
+	// Check all files before truncating any. If the journal has lost groups, the bytes past the
+	// recovered ends were acknowledged, and must be preserved (INV-R2).
 	for _, step := range []func(*replica) error{(*replica).checkLostJournalTail, (*replica).truncateToEnd} {
-		// Check all files before truncating any.
 		if err := forEachParallel(len(all), func(i int) error { return step(all[i]) }); err != nil {
 			return err
 		}
 	}
 	for _, r := range all {
 		r.mu.Lock()
-		note.Segments = append(note.Segments, r.checkpointState())
+		checkpoint.Segments = append(checkpoint.Segments, r.checkpointState())
 		r.mu.Unlock()
 		if r.liveFile().Changes() == 0 {
 			continue
@@ -329,15 +343,18 @@ func (s *Store) recoveryCheckpoint(found *journal.Recovered) error {
 	}
 	sort.Slice(work.files, func(a, b int) bool { return work.files[a].name < work.files[b].name })
 	sort.Strings(work.dirs)
-	sortCheckpointSegments(note.Segments)
+	sortCheckpointSegments(checkpoint.Segments)
+	// The files must be durable before the checkpoint is, because it ends the replay of their
+	// entries.
 	if err := s.syncWork(work); err != nil {
 		return err
 	}
-	if len(note.Segments) > s.j.MaxCheckpointSegments() {
-		s.finishWithoutCheckpoint(len(note.Segments))
+	if len(checkpoint.Segments) > s.j.MaxCheckpointSegments() {
+		s.finishWithoutCheckpoint(len(checkpoint.Segments))
 		return nil
 	}
-	if err := s.j.Checkpoint(note, nil); err != nil {
+	// Run has not started yet, so recovery itself writes and applies the checkpoint's group.
+	if err := s.j.Checkpoint(checkpoint, nil); err != nil {
 		return err
 	}
 	if _, err := s.j.WriteGroup(); err != nil {
@@ -369,7 +386,8 @@ func (s *Store) markCheckpointed() {
 	}
 }
 
-// truncateToEnd truncates a recovered file to its end, unread.
+// truncateToEnd removes the unacknowledged bytes after a recovered file's end. It does not verify
+// the remaining data: verifyRestarted does so before the replica is used.
 func (r *replica) truncateToEnd() error {
 	if r.file == nil || r.m.Damaged() != nil {
 		return nil
@@ -389,10 +407,10 @@ func (r *replica) truncateToEnd() error {
 	return nil
 }
 
-func sortCheckpointSegments(n []journal.SegmentCheckpoint) {
-	key := make(map[storage.SegmentID]string, len(n))
-	for _, s := range n {
+func sortCheckpointSegments(segments []journal.SegmentCheckpoint) {
+	key := make(map[storage.SegmentID]string, len(segments))
+	for _, s := range segments {
 		key[s.ID] = s.ID.String()
 	}
-	sort.Slice(n, func(a, b int) bool { return key[n[a].ID] < key[n[b].ID] })
+	sort.Slice(segments, func(a, b int) bool { return key[segments[a].ID] < key[segments[b].ID] })
 }

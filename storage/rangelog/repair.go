@@ -125,7 +125,7 @@ func (s *Store) Install(ctx context.Context, id storage.SegmentID, want Recorded
 	}
 	defer s.unlockName(id)
 	if s.VerifyReplica(id, want, nil) == nil {
-		// An earlier call may have failed before this step.
+		// An earlier call may have renamed the file, and then failed to make its name durable.
 		return s.handleIOError(s.syncParentDirs(layout.FileName(id)))
 	}
 	if err := s.install(ctx, id, want, fill); err != nil {
@@ -194,6 +194,8 @@ func (s *Store) writeVerifiedFile(
 	if err := fill(tempFile{f, s}); err != nil {
 		return err
 	}
+	// Read the data back and compare it with the metadata. Valid CRCs are not enough, because a
+	// truncated source has them too (INV-R4).
 	h, raw, err := segment.ReadHeader(f)
 	if err != nil {
 		return layout.AsFileDamage(temp, err)
@@ -210,6 +212,7 @@ func (s *Store) writeVerifiedFile(
 				t.End, uint64(t.Digest), want.End, uint64(want.Digest)),
 		}
 	}
+	// The footer is computed from the verified batches, so it is identical on all replicas.
 	footer := t.Footer()
 	if _, err := f.WriteAt(footer, want.Bytes); err != nil {
 		return s.handleIOError(err)
@@ -224,35 +227,37 @@ func (s *Store) writeVerifiedFile(
 // fault explains a shorter prefix. It writes nothing and does not exclude concurrent changes.
 // Errors: storage.ErrUnknownSegment if no file has a valid header for the segment; any other error
 // is a failed read and implies nothing about the content.
-func (s *Store) ValidPrefix(id storage.SegmentID, limit storage.End) (have Recorded, fault error, err error) {
+func (s *Store) ValidPrefix(id storage.SegmentID, limit storage.End) (prefix Recorded, fault error, err error) {
 	name := layout.FileName(id)
 	f, err := s.fs.Open(name)
 	if vfs.IsNotExist(err) {
-		return have, nil, fmt.Errorf("prefix of %s: %w", id, storage.ErrUnknownSegment)
+		return prefix, nil, fmt.Errorf("prefix of %s: %w", id, storage.ErrUnknownSegment)
 	}
 	if err != nil {
-		return have, nil, fmt.Errorf("prefix of %s: %w", id, err)
+		return prefix, nil, fmt.Errorf("prefix of %s: %w", id, err)
 	}
 	defer func() { _ = f.Close() }() // opened for reading only
 	h, raw, err := segment.ReadHeader(f)
 	if errors.Is(err, storage.ErrCorrupt) || (err == nil && h.ID != id) {
-		return have, nil, fmt.Errorf("prefix of %s: its header does not verify: %w", id, storage.ErrUnknownSegment)
+		return prefix, nil, fmt.Errorf("prefix of %s: its header does not verify: %w", id, storage.ErrUnknownSegment)
 	}
 	if err != nil {
-		return have, nil, fmt.Errorf("prefix of %s: %w", id, err)
+		return prefix, nil, fmt.Errorf("prefix of %s: %w", id, err)
 	}
 	size, err := f.Size()
 	if err != nil {
-		return have, nil, fmt.Errorf("prefix of %s: %w", id, err)
+		return prefix, nil, fmt.Errorf("prefix of %s: %w", id, err)
 	}
 	t := segment.NewTally(h, len(raw))
-	have = Recorded{t.End, t.Pos, t.Digest}
+	prefix = Recorded{t.End, t.Pos, t.Digest}
 	reached := errors.New("reached the limit")
+	// Scan adds each batch to t before the callback. A batch that ends past limit must not count,
+	// so prefix is updated separately.
 	err = segment.Scan(f, &t, size, func(*batch.Header, []byte) error {
 		if t.End > limit {
 			return reached
 		}
-		have = Recorded{t.End, t.Pos, t.Digest}
+		prefix = Recorded{t.End, t.Pos, t.Digest}
 		if t.End == limit {
 			return reached
 		}
@@ -260,14 +265,16 @@ func (s *Store) ValidPrefix(id storage.SegmentID, limit storage.End) (have Recor
 	})
 	var d *segment.Damage
 	switch {
-	case have.End == limit, errors.Is(err, reached):
-		return have, nil, nil
+	case prefix.End == limit, errors.Is(err, reached):
+		return prefix, nil, nil
 	case errors.As(err, &d):
-		return have, layout.AsFileDamage(name, err), nil
+		// Only invalid bytes end the prefix. A failed read says nothing about them, and is an
+		// error.
+		return prefix, layout.AsFileDamage(name, err), nil
 	case err != nil:
-		return have, nil, fmt.Errorf("prefix of %s: %w", id, err)
+		return prefix, nil, fmt.Errorf("prefix of %s: %w", id, err)
 	}
-	return have, &layout.FileDamage{Path: name, Pos: size, Reason: fmt.Errorf("the file ends at %d", have.End)}, nil
+	return prefix, &layout.FileDamage{Path: name, Pos: size, Reason: fmt.Errorf("the file ends at %d", prefix.End)}, nil
 }
 
 // InstallOwn replaces a sealed segment's file with its own prefix, if that matches want. It is used

@@ -53,6 +53,8 @@ func (s *Store) Fence(ctx context.Context, id storage.SegmentID, header []byte) 
 }
 
 func (s *Store) fence(ctx context.Context, r *replica) (Vote, error) {
+	// The fence must be durable before the end is reported. Otherwise the replica could restart,
+	// accept more appends, and let the old primary commit past the sealed end (INV-S2, INV-S5).
 	if err := s.await(ctx, func(done func(error)) error { return s.queueFence(r, done) }); err != nil {
 		return Vote{}, err
 	}
@@ -91,7 +93,7 @@ func (s *Store) fenceResponse(r *replica) (Vote, error) {
 }
 
 func (s *Store) queueFence(r *replica, done func(error)) error {
-	defer s.markChanged(r) // afterwards, so that its taker sees the fence
+	defer s.markChanged(r) // deferred, so that the caller of TakeChanged sees the fence
 	r.mu.Lock()
 	queue, err := r.m.Fence()
 	if err != nil || !queue {
@@ -138,8 +140,8 @@ func (s *Store) await(ctx context.Context, queue func(done func(error)) error) e
 	}
 }
 
-// waitFor waits until cond, which is asked with r.mu held whenever the replica changes. It ends
-// early when the storage fails.
+// waitFor waits until cond returns true, ctx is done or the storage fails. It calls cond with r.mu
+// held, whenever the replica changes.
 func (s *Store) waitFor(ctx context.Context, r *replica, cond func() bool) error {
 	wake := make(chan struct{}, 1)
 	defer s.watch(r, tasks.Signal(wake))()
@@ -177,7 +179,8 @@ func (r *replica) unlockAdmin() { <-r.admin }
 // replicas reject changes.
 func (s *Store) verifyRestarted(r *replica) error {
 	r.mu.Lock()
-	skip, want := !r.m.Unverified() || r.m.Damaged() != nil || r.m.State() == replication.StateDropped, r.tally
+	skip := !r.m.Unverified() || r.m.Damaged() != nil || r.m.State() == replication.StateDropped
+	want := r.tally
 	r.mu.Unlock()
 	if skip {
 		return nil
@@ -233,11 +236,11 @@ func (s *Store) seal(ctx context.Context, r *replica, end storage.End, digest st
 	if err := s.verifyRestarted(r); err != nil {
 		return err
 	}
-	again, err := r.beginSeal(end, digest)
+	alreadySealed, err := r.beginSeal(end, digest)
 	if err != nil {
 		return err
 	}
-	if again {
+	if alreadySealed {
 		return s.closeWhenApplied(ctx, r)
 	}
 	queued := false
@@ -252,6 +255,9 @@ func (s *Store) seal(ctx context.Context, r *replica, end storage.End, digest st
 	if err != nil {
 		return err
 	}
+	// The file must be complete and durable before the sealed entry is written, because recovery
+	// skips all of a segment's entries once it finds that entry. After a crash between the two
+	// steps, recovery removes the footer, and the replica is fenced and can be sealed again.
 	if err := s.writeFooter(r, &t); err != nil {
 		return err
 	}
@@ -281,16 +287,16 @@ func (s *Store) queueSealed(r *replica, end storage.End, digest storage.Digest, 
 }
 
 // beginSeal checks that the replica can be sealed at end and blocks further recovered batches.
-// again reports that it is already sealed with these values.
-func (r *replica) beginSeal(end storage.End, digest storage.Digest) (again bool, err error) {
+// alreadySealed reports that the replica is already sealed with these values.
+func (r *replica) beginSeal(end storage.End, digest storage.Digest) (alreadySealed bool, err error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	again, err = r.m.BeginSeal(end)
-	if again && (r.m.Queued() != end || r.queuedDigest != digest) {
+	alreadySealed, err = r.m.BeginSeal(end)
+	if alreadySealed && (r.m.Queued() != end || r.queuedDigest != digest) {
 		return false, fmt.Errorf("it is sealed at %d with %016x: %w",
 			r.m.Queued(), uint64(r.queuedDigest), storage.ErrConflict)
 	}
-	return again, err
+	return alreadySealed, err
 }
 
 // truncateForSeal waits until all entries are applied, checks the digest at end, and truncates the
@@ -298,8 +304,10 @@ func (r *replica) beginSeal(end storage.End, digest storage.Digest) (again bool,
 func (s *Store) truncateForSeal(
 	ctx context.Context, r *replica, end storage.End, digest storage.Digest,
 ) (segment.Tally, error) {
-	done := func() bool { return r.m.Damaged() != nil || (!r.m.Cutting() && r.tally.End == r.m.Queued()) }
-	if err := s.waitFor(ctx, r, done); err != nil {
+	isAppliedOrDamaged := func() bool {
+		return r.m.Damaged() != nil || (!r.m.Cutting() && r.tally.End == r.m.Queued())
+	}
+	if err := s.waitFor(ctx, r, isAppliedOrDamaged); err != nil {
 		return segment.Tally{}, err
 	}
 	r.mu.Lock()
@@ -308,8 +316,8 @@ func (s *Store) truncateForSeal(
 	if damaged != nil {
 		return t, fmt.Errorf("%w: %w", storage.ErrDamaged, damaged)
 	}
-	longer := t.End > end
-	if longer { // verify the remaining data before journaling the truncation
+	needsTruncation := t.End > end
+	if needsTruncation { // verify the remaining data before journaling the truncation
 		var err error
 		if t, err = r.tallyAt(end); err != nil {
 			return t, err
@@ -318,13 +326,15 @@ func (s *Store) truncateForSeal(
 	if t.End != end || t.Digest != digest {
 		return t, fmt.Errorf("replica has end %d and digest %016x: %w", t.End, uint64(t.Digest), storage.ErrCorrupt)
 	}
-	if !longer {
+	if !needsTruncation {
 		return t, nil
 	}
+	// The applier truncates the file only after the entry is durable. Recovery can therefore
+	// distinguish this truncation from a file that has lost data.
 	if err := s.await(ctx, func(done func(error)) error { return s.queueCut(r, t, done) }); err != nil {
 		return t, err
 	}
-	return t, s.waitFor(ctx, r, done)
+	return t, s.waitFor(ctx, r, isAppliedOrDamaged)
 }
 
 // queueCut journals a truncation to t.End.
@@ -442,6 +452,8 @@ func (s *Store) drop(ctx context.Context, id storage.SegmentID) error {
 		} else if err != nil {
 			return err
 		}
+		// The segment is not live, but the journal may still have its sealed entry. Without a
+		// dropped entry after that, layout.Verify would report the removed file as missing.
 		err := s.await(ctx, func(done func(error)) error {
 			return s.j.Append(journal.Entry{Kind: journal.KindDropped, Segment: id, Done: done})
 		})
@@ -454,6 +466,8 @@ func (s *Store) drop(ctx context.Context, id storage.SegmentID) error {
 		return err
 	}
 	defer r.unlockAdmin()
+	// The dropped entry must be durable before the file is removed. Otherwise recovery would miss
+	// the file, and report the replica as damaged.
 	if err := s.dropLive(ctx, r); err != nil {
 		return err
 	}
@@ -495,8 +509,8 @@ func (s *Store) removeWithEmptyParents(name string) error {
 	}
 	d := path.Dir(name)
 	for d != layout.SegmentsDir {
-		left, err := s.fs.List(d)
-		if err == nil && len(left) > 0 {
+		entries, err := s.fs.List(d)
+		if err == nil && len(entries) > 0 {
 			break
 		}
 		if err == nil {

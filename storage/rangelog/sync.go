@@ -24,17 +24,21 @@ type syncBatch struct {
 // a failover needs a few syncs of the file system instead of several fsyncs for each segment.
 func (s *Store) syncSealed(r *replica) error {
 	s.mu.Lock()
-	b, leads := s.nextSealSync, s.nextSealSync == nil
-	if leads {
+	// The first caller creates the batch and syncs it. Others join while it waits for a slot.
+	b := s.nextSealSync
+	isLeader := b == nil
+	if isLeader {
 		b = &syncBatch{done: make(chan struct{})}
 		s.nextSealSync = b
 	}
 	b.files = append(b.files, r)
 	s.mu.Unlock()
-	if leads {
+	if isLeader {
 		s.sealSyncs <- struct{}{}
 		s.mu.Lock()
-		s.nextSealSync = nil // before the sync, which may miss what is written after it has begun
+		// Close the batch before the sync starts. A later caller's writes might not be covered by
+		// it.
+		s.nextSealSync = nil
 		s.mu.Unlock()
 		b.err = s.syncWithNames(b.files)
 		<-s.sealSyncs

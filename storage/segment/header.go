@@ -153,16 +153,19 @@ func ParseHeader(b []byte) (Header, int, error) {
 		Slice:        storage.Slice{Prefix: le.Uint32(b[64:]), Depth: b[68]},
 		IndexesTimes: le.Uint16(b[8:]) == timesVersion,
 	}
-	name := int(le.Uint16(b[72:]))
+	nameBytes := int(le.Uint16(b[72:]))
 	parents := int(le.Uint16(b[74:]))
-	table := int(le.Uint32(b[76:]))
-	bad := le.Uint16(b[8:]) == 0 || name == 0 || name > storage.MaxTopicName || parents > maxLineage ||
-		len(b) != headerFixed+name+parents*lineageEntry+table
-	if bad || !h.Slice.Valid() || h.Base > storage.MaxOffset || le.Uint16(b[10:]) != 0 || b[69]|b[70]|b[71] != 0 {
+	tableBytes := int(le.Uint32(b[76:]))
+	hasVersion := le.Uint16(b[8:]) != 0
+	areLengthsValid := nameBytes > 0 && nameBytes <= storage.MaxTopicName && parents <= maxLineage &&
+		len(b) == headerFixed+nameBytes+parents*lineageEntry+tableBytes
+	isPositionValid := h.Slice.Valid() && h.Base <= storage.MaxOffset
+	areReservedBytesZero := le.Uint16(b[10:]) == 0 && b[69]|b[70]|b[71] == 0
+	if !hasVersion || !areLengthsValid || !isPositionValid || !areReservedBytesZero {
 		return Header{}, 0, fmt.Errorf("segment header: inconsistent fields: %w", storage.ErrCorrupt)
 	}
-	h.Topic = string(b[headerFixed : headerFixed+name])
-	rest := b[headerFixed+name:]
+	h.Topic = string(b[headerFixed : headerFixed+nameBytes])
+	rest := b[headerFixed+nameBytes:]
 	for range parents {
 		p := Parent{
 			Range: storage.RangeID{

@@ -88,6 +88,8 @@ func (t *Tally) Add(h *batch.Header, raw []byte) error {
 	if h.Base != t.End.Next() {
 		return fmt.Errorf("batch at offset %d, end is %d: %w", h.Base, t.End, storage.ErrGap)
 	}
+	// The first batch that starts in each step of the file gets an index entry. This depends only
+	// on the batches, so all replicas compute the same footer.
 	if t.Batches == 0 || t.Index[len(t.Index)-1].Pos/indexStep != t.Pos/indexStep {
 		t.Index = append(t.Index, IndexEntry{Pos: t.Pos, Offset: h.Base, Time: h.AppendTime, previousMax: t.lastMax})
 		if t.indexesTimes {
@@ -209,11 +211,11 @@ func FooterLength(trailer []byte) (int, error) {
 
 // ParseFooter reads a complete footer. Errors: storage.ErrCorrupt, storage.ErrNewerFormat.
 func ParseFooter(b []byte, headerBytes int64) (Tally, error) {
-	bad := func(what string) (Tally, error) {
-		return Tally{}, fmt.Errorf("segment footer: %s: %w", what, storage.ErrCorrupt)
+	corrupt := func(reason string) (Tally, error) {
+		return Tally{}, fmt.Errorf("segment footer: %s: %w", reason, storage.ErrCorrupt)
 	}
 	if len(b) < footerFixed+trailerBytes {
-		return bad("truncated")
+		return corrupt("truncated")
 	}
 	le := binary.LittleEndian
 	n, err := FooterLength(b[len(b)-trailerBytes:])
@@ -221,20 +223,26 @@ func ParseFooter(b []byte, headerBytes int64) (Tally, error) {
 		return Tally{}, err
 	}
 	if n != len(b) || le.Uint32(b[n-12:]) != crc32.Checksum(b[:n-12], castagnoli) || le.Uint64(b) != footerMagic {
-		return bad("CRC")
+		return corrupt("CRC")
 	}
-	if v := le.Uint16(b[8:]); v > formatVersion {
+	// The version is checked after the CRC, so that a bit flip is reported as corruption and not as
+	// a newer format.
+	version := le.Uint16(b[8:])
+	if version > formatVersion {
 		return Tally{}, fmt.Errorf("segment footer format %d, this build supports %d: %w",
-			v, formatVersion, storage.ErrNewerFormat)
+			version, formatVersion, storage.ErrNewerFormat)
 	}
 	count := int(le.Uint32(b[12:]))
-	indexesTimes := le.Uint16(b[8:]) == timesVersion
+	indexesTimes := version == timesVersion
+	sparseFlag, transactionalFlag := b[10], b[11]
+	// Version 1 has neither the transactional flag nor the padding.
+	areFlagsValid := sparseFlag <= 1 && (transactionalFlag == 0 || (transactionalFlag == 1 && indexesTimes))
 	isPadded := le.Uint32(b[n-trailerBytes-timesPadding:]) == 0
-	if le.Uint16(b[8:]) == 0 || b[10] > 1 || b[11] > 1 || (b[11] == 1 && !indexesTimes) || (indexesTimes && !isPadded) {
-		return bad("reserved bytes")
+	if version == 0 || !areFlagsValid || (indexesTimes && !isPadded) {
+		return corrupt("reserved bytes")
 	}
 	if n != measureFooter(count, indexesTimes) {
-		return bad("index length")
+		return corrupt("index length")
 	}
 	t := Tally{
 		End: storage.End(le.Uint64(b[16:])), Pos: int64(le.Uint64(b[24:])), Digest: storage.Digest(le.Uint64(b[32:])),
@@ -242,7 +250,8 @@ func ParseFooter(b []byte, headerBytes int64) (Tally, error) {
 		FirstAppend: storage.Time(le.Uint64(b[56:])), LastAppend: storage.Time(le.Uint64(b[64:])),
 		MinTime: storage.Time(le.Uint64(b[72:])), MaxTime: storage.Time(le.Uint64(b[80:])),
 		Base: storage.Offset(le.Uint64(b[88:])), HeaderBytes: headerBytes,
-		Index: make([]IndexEntry, count), Sparse: b[10] == 1, Transactional: b[11] == 1, indexesTimes: indexesTimes,
+		Index: make([]IndexEntry, count), indexesTimes: indexesTimes,
+		Sparse: sparseFlag == 1, Transactional: transactionalFlag == 1,
 	}
 	for i := range t.Index {
 		e := b[footerFixed+i*indexEntry:]
@@ -252,13 +261,16 @@ func ParseFooter(b []byte, headerBytes int64) (Tally, error) {
 		if indexesTimes {
 			t.lastMax = storage.Time(le.Uint64(b[footerFixed+count*indexEntry+i*timeEntry:]))
 		}
-		if p := t.Index[i]; p.Pos < headerBytes || p.Pos >= t.Pos ||
-			(i > 0 && (p.Pos <= t.Index[i-1].Pos || p.Offset <= t.Index[i-1].Offset)) {
-			return bad("index order")
+		// Seek relies on a sorted index whose entries point at batches.
+		entry := t.Index[i]
+		isWithinData := entry.Pos >= headerBytes && entry.Pos < t.Pos
+		isAscending := i == 0 || (entry.Pos > t.Index[i-1].Pos && entry.Offset > t.Index[i-1].Offset)
+		if !isWithinData || !isAscending {
+			return corrupt("index order")
 		}
 	}
 	if t.End < storage.EndBefore(t.Base) || t.Pos < headerBytes || (count == 0) != (t.Batches == 0) {
-		return bad("counts")
+		return corrupt("counts")
 	}
 	return t, nil
 }

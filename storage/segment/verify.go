@@ -53,6 +53,9 @@ func Scan(f io.ReaderAt, t *Tally, limit int64, fn func(h *batch.Header, raw []b
 	var buf []byte
 	at := t.Pos // position of buf[0]
 	for t.Pos < limit {
+		// Each iteration either consumes one batch from the buffer, or refills the buffer from
+		// t.Pos. need is the size of a header at first, and the batch's size once its header is
+		// known.
 		rest := buf[t.Pos-at:]
 		need := batch.HeaderSize
 		if len(rest) >= need {
@@ -143,11 +146,11 @@ func Verify(f io.ReaderAt, size int64, fn func(h *batch.Header, raw []byte) erro
 		return Header{}, Tally{}, &Damage{0, err}
 	}
 	t := NewTally(h, len(raw))
-	said, err := ReadFooter(f, size, int64(len(raw)))
+	footer, err := ReadFooter(f, size, int64(len(raw)))
 	if err != nil {
 		return h, t, &Damage{size, err}
 	}
-	if err := Scan(f, &t, said.Pos, fn); err != nil {
+	if err := Scan(f, &t, footer.Pos, fn); err != nil {
 		return h, t, err
 	}
 	if err := checkFooter(f, &t, size); err != nil {
@@ -200,6 +203,9 @@ func RebuildFooter(f io.ReaderAt, size int64, want *Tally) (pos int64, footer []
 	if scanErr != nil && !errors.As(scanErr, &damage) {
 		return 0, nil, scanErr
 	}
+	// Without the metadata, a corrupt batch looks like the start of a corrupt footer. Sealing the
+	// shorter prefix would silently drop records, so the remaining bytes must fit the footer
+	// (INV-R3).
 	footer = t.Footer()
 	if t.Pos+int64(len(footer)) != size && !isTruncatedFooter(f, t.Pos, size, footer) {
 		return 0, nil, &Damage{
@@ -216,9 +222,9 @@ func isTruncatedFooter(f io.ReaderAt, pos, size int64, footer []byte) bool {
 	if size < pos+footerProof || size > pos+int64(len(footer)) {
 		return false
 	}
-	left := make([]byte, size-pos)
-	n, _ := f.ReadAt(left, pos) // a failed read proves nothing
-	return n == len(left) && bytes.HasPrefix(footer, left)
+	tail := make([]byte, size-pos)
+	n, _ := f.ReadAt(tail, pos) // a failed read proves nothing
+	return n == len(tail) && bytes.HasPrefix(footer, tail)
 }
 
 // FirstBatch locates the first batch of a segment with an unreadable header. It returns the index

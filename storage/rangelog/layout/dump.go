@@ -43,8 +43,8 @@ func Dump(fsys vfs.FS, id storage.SegmentID, fn func(Piece) error) (err error) {
 		return err
 	}
 	limit := size
-	footer, ferr := segment.ReadFooter(f, size, int64(len(raw)))
-	if ferr == nil {
+	footer, footerErr := segment.ReadFooter(f, size, int64(len(raw)))
+	if footerErr == nil {
 		limit = footer.Pos
 	}
 	t := segment.NewTally(h, len(raw))
@@ -54,7 +54,7 @@ func Dump(fsys vfs.FS, id storage.SegmentID, fn func(Piece) error) (err error) {
 	if errors.Is(err, storage.ErrCorrupt) && awaitsReplay(fsys, id, f, t.Pos) {
 		return nil
 	}
-	if err != nil || ferr != nil {
+	if err != nil || footerErr != nil {
 		return AsFileDamage(name, err)
 	}
 	return fn(Piece{Pos: footer.Pos, Footer: &footer})
@@ -63,8 +63,11 @@ func Dump(fsys vfs.FS, id storage.SegmentID, fn func(Piece) error) (err error) {
 // awaitsReplay reports whether recovery will complete or truncate the file from pos on.
 func awaitsReplay(fsys vfs.FS, id storage.SegmentID, f vfs.File, pos int64) bool {
 	v := &verifier{fs: fsys, want: map[storage.SegmentID]*expected{}}
-	_, err := v.readJournal()
+	if _, err := v.readJournal(); err != nil {
+		return false
+	}
 	w := v.want[id]
-	return err == nil && w != nil && !w.sealed && !w.dropped && pos >= w.checkpoint.Pos &&
-		w.verifyPlaced(FileName(id), f) == nil
+	isLive := w != nil && !w.sealed && !w.dropped
+	// Replay cannot restore checkpointed data or placed bodies, so corruption in either is real.
+	return isLive && pos >= w.checkpoint.Pos && w.verifyPlaced(FileName(id), f) == nil
 }

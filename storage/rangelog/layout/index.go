@@ -30,22 +30,28 @@ func RebuildIndex(fsys vfs.FS, id storage.SegmentID) (bool, error) {
 // sealed segment. It returns the segments that it repaired, also on error. The report's Damage
 // lists the files that are still damaged, which is not an error. If the journal is damaged, nothing
 // is written, because only the journal shows which segments are open.
-func RebuildIndexes(fsys vfs.FS, fn func(name string, so Report)) (rebuilt []storage.SegmentID, r Report, err error) {
+func RebuildIndexes(
+	fsys vfs.FS, fn func(name string, progress Report),
+) (rebuilt []storage.SegmentID, r Report, err error) {
 	v := &verifier{fs: fsys, fn: fn, want: map[storage.SegmentID]*expected{}}
+	// Continue only if verification ran to its end and found damaged segment files. Any other
+	// error, such as a damaged journal, is not in r.Damage.
 	if r, err = v.run(); len(r.Damage) == 0 || !errors.Is(err, r.Damage[0]) {
 		return nil, r, err
 	}
 	v.r.Damage = nil
 	for _, d := range r.Damage {
-		done := false
-		id, named := parseSegmentPath(d.Path)
-		if w := v.want[id]; named && (w == nil || w.sealed) {
-			done, err = RebuildSealedIndex(fsys, id)
+		isRebuilt := false
+		id, isSegmentFile := parseSegmentPath(d.Path)
+		// A segment that the journal does not mention is not live. A live segment must not get a
+		// footer.
+		if w := v.want[id]; isSegmentFile && (w == nil || w.sealed) {
+			isRebuilt, err = RebuildSealedIndex(fsys, id)
 			if err != nil && !errors.Is(err, storage.ErrCorrupt) && !errors.Is(err, storage.ErrUnknownSegment) {
 				return rebuilt, r, err
 			}
 		}
-		if !done {
+		if !isRebuilt {
 			v.r.Damage = append(v.r.Damage, d)
 			continue
 		}
@@ -60,7 +66,7 @@ func RebuildIndexes(fsys vfs.FS, fn func(name string, so Report)) (rebuilt []sto
 
 // RebuildSealedIndex is RebuildIndex without the journal check. The caller guarantees that the
 // segment is sealed and that it has exclusive access to the file name.
-func RebuildSealedIndex(fsys vfs.FS, id storage.SegmentID) (done bool, err error) {
+func RebuildSealedIndex(fsys vfs.FS, id storage.SegmentID) (rebuilt bool, err error) {
 	name := FileName(id)
 	f, err := fsys.Open(name)
 	if vfs.IsNotExist(err) {

@@ -75,7 +75,7 @@ type expected struct {
 // verifier is one run of Verify.
 type verifier struct {
 	fs   vfs.FS
-	fn   func(name string, so Report)
+	fn   func(name string, progress Report)
 	want map[storage.SegmentID]*expected
 	r    Report
 }
@@ -85,12 +85,12 @@ type verifier struct {
 // segment must match the latest checkpoint and the placed entries; other bytes are ignored. fn, if
 // not nil, is called after each file. The report is valid even on error and lists the damage of
 // each file. Errors: the first *FileDamage, read errors, storage.ErrNewerFormat.
-func Verify(fsys vfs.FS, fn func(name string, so Report)) (Report, error) {
+func Verify(fsys vfs.FS, fn func(name string, progress Report)) (Report, error) {
 	return (&verifier{fs: fsys, fn: fn, want: map[storage.SegmentID]*expected{}}).run()
 }
 
 func (v *verifier) run() (Report, error) {
-	here, err := v.readJournal()
+	hasJournal, err := v.readJournal()
 	if err == nil {
 		err = v.verifyDir(SegmentsDir)
 	}
@@ -100,24 +100,24 @@ func (v *verifier) run() (Report, error) {
 	if err == nil && len(v.r.Damage) > 0 {
 		err = v.r.Damage[0]
 	}
-	v.r.Nothing = err == nil && !here && v.r.Files == 0
+	v.r.Nothing = err == nil && !hasJournal && v.r.Files == 0
 	return v.r, err
 }
 
-// readJournal reads the groups and learns what each live file must hold.
-func (v *verifier) readJournal() (here bool, err error) {
-	i, err := journal.Inspect(v.fs, JournalDir)
+// readJournal verifies the journal, and records in v.want what each segment's file must hold.
+func (v *verifier) readJournal() (hasJournal bool, err error) {
+	inspection, err := journal.Inspect(v.fs, JournalDir)
 	if vfs.IsNotExist(err) {
 		return false, nil
 	}
 	if err != nil {
 		return true, AsFileDamage(JournalDir, err)
 	}
-	defer func() { err = errors.Join(err, i.Close()) }()
-	for _, n := range i.Checkpoint.Segments {
+	defer func() { err = errors.Join(err, inspection.Close()) }()
+	for _, n := range inspection.Checkpoint.Segments {
 		v.want[n.ID] = &expected{checkpointed: true, checkpoint: n, keep: n.End}
 	}
-	err = i.Replay(func(group uint64, k journal.Kind, id storage.SegmentID, data []byte) error {
+	err = inspection.Replay(func(group uint64, k journal.Kind, id storage.SegmentID, data []byte) error {
 		v.r.JournalEntries++
 		if err := v.verifyEntry(k, id, data); err != nil {
 			return fmt.Errorf("group %d, %s of segment %s: %w", group, k, id, err)
@@ -242,15 +242,18 @@ func (v *verifier) verifyFile(name string) (err error) {
 	if err != nil {
 		return fmt.Errorf("verify %s: %w", name, err)
 	}
-	id, named := parseSegmentPath(name)
+	id, isSegmentFile := parseSegmentPath(name)
+	// w is nil if the journal does not mention the segment, as for one that was sealed before the
+	// latest checkpoint.
 	w := v.want[id]
-	if named && w != nil {
+	if isSegmentFile && w != nil {
 		w.seen = true
 		if err := w.verifyPlaced(name, f); err != nil {
 			return err
 		}
 		if w.dropped || (!w.sealed && !w.checkpointed) {
-			// Dropped, or opened after the checkpoint, so that the journal holds the rest.
+			// The file of a dropped segment does not matter. If the segment was opened after the
+			// checkpoint, recovery rewrites all other bytes from the journal.
 			return nil
 		}
 	}
@@ -258,7 +261,7 @@ func (v *verifier) verifyFile(name string) (err error) {
 	if err != nil {
 		return AsFileDamage(name, err)
 	}
-	if !named || h.ID != id {
+	if !isSegmentFile || h.ID != id {
 		return &FileDamage{name, 0, fmt.Errorf("file name does not match its segment %s", h.ID)}
 	}
 	v.r.Files++
@@ -306,8 +309,10 @@ func (v *verifier) verifyLive(name string, f vfs.File, t segment.Tally, w *expec
 	if err != nil && !errors.Is(err, reached) {
 		return AsFileDamage(name, err)
 	}
-	if t.End != w.keep ||
-		(w.keep == w.checkpoint.End && (t.Digest != w.checkpoint.Digest || t.Pos != w.checkpoint.Pos)) {
+	// The checkpoint's digest and length do not apply if the segment was truncated below its end.
+	isTruncated := w.keep != w.checkpoint.End
+	matchesCheckpoint := t.Digest == w.checkpoint.Digest && t.Pos == w.checkpoint.Pos
+	if t.End != w.keep || (!isTruncated && !matchesCheckpoint) {
 		return &FileDamage{
 			name, t.Pos, fmt.Errorf("batches end at %d with digest %016x, but the checkpoint has %d and %016x",
 				t.End, uint64(t.Digest), w.keep, uint64(w.checkpoint.Digest)),
@@ -335,7 +340,10 @@ func (v *verifier) verifySealed(name string, f vfs.File, size int64, w *expected
 func (v *verifier) reportMissingFiles() {
 	var names []string
 	for id, w := range v.want {
-		if !w.seen && !w.dropped && (w.checkpointed || w.sealed || len(w.placed) > 0) {
+		// In these cases the file was fsynced. Otherwise a crash may lose it, and recovery
+		// recreates it.
+		isFileDurable := w.checkpointed || w.sealed || len(w.placed) > 0
+		if !w.seen && !w.dropped && isFileDurable {
 			names = append(names, FileName(id))
 		}
 	}

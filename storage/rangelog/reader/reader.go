@@ -69,8 +69,10 @@ func (h *Hints) Read(
 ) ([]Batch, error) {
 	t := &src.Tally
 	limit = min(limit, t.End)
+	// A read exactly at the end is valid, and returns nothing.
+	isPastEnd := !t.End.Holds(from) && storage.EndBefore(from) != t.End
 	switch {
-	case from < t.Base || (!t.End.Holds(from) && storage.EndBefore(from) != t.End):
+	case from < t.Base || isPastEnd:
 		return nil, fmt.Errorf("read %s at %d: it holds %d to %d: %w", id, from, t.Base, t.End, storage.ErrBeyondEnd)
 	case !limit.Holds(from):
 		return nil, nil
@@ -86,6 +88,8 @@ func (h *Hints) Read(
 	if buf == nil {
 		return nil, fmt.Errorf("read %s: no memory for a page: %w", id, storage.ErrOverloaded)
 	}
+	// The index is sparse, so pos can be several batches before from. Read on until a buffer
+	// contains a wanted batch, and enlarge the buffer if a single batch does not fit.
 	for {
 		got, next, need, err := readBatches(src.File, t, pos, from, limit, buf, nil)
 		if err != nil {
@@ -148,11 +152,11 @@ func readBatches(
 
 // stopAtDamage returns the batches read before a corrupt one, or the error if there are none. The
 // next read then reports it.
-func stopAtDamage(out []Batch, pos int64, why error) ([]Batch, int64, int, error) {
+func stopAtDamage(out []Batch, pos int64, cause error) ([]Batch, int64, int, error) {
 	if len(out) > 0 {
 		return out, pos, 0, nil
 	}
-	return nil, pos, 0, &segment.Damage{Pos: pos, Reason: why}
+	return nil, pos, 0, &segment.Damage{Pos: pos, Reason: cause}
 }
 
 // OffsetAt returns the first offset whose batch was appended at or after at, or the end. It reads
