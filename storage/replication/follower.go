@@ -123,7 +123,7 @@ type Follower struct {
 	opened         bool
 	paused         bool
 	behind         bool
-	gone           error
+	failure        error
 	head, n        int
 	marks          [followerMarks]mark // a ring, oldest first from head
 }
@@ -173,7 +173,7 @@ func (f *Follower) newestMark() mark { return f.marks[(f.head+f.n+followerMarks-
 // flight, or the follower is paused or gone. It changes no state; the caller reports what it sent
 // with Sent.
 func (f *Follower) Send() (from storage.Offset, to storage.End, ok bool) {
-	if f.gone != nil || f.paused || f.calls >= f.limits.Calls || f.cursor >= f.next {
+	if f.failure != nil || f.paused || f.calls >= f.limits.Calls || f.cursor >= f.next {
 		return 0, 0, false
 	}
 	return f.cursor.Next(), f.next, true
@@ -193,59 +193,70 @@ func (f *Follower) Sent(from storage.Offset, end storage.End) Call {
 // and counts toward the quorum.
 func (f *Follower) Answer(c Call, a Answer) Verdict {
 	f.calls--
-	if f.gone != nil {
+	if f.failure != nil {
 		return VerdictGone
 	}
-	current := c.attempt == f.attempt
-	// A refusal confirms nothing. Resend the call even if the replica already has its batches.
+	// A call from before the last rewind must not rewind again, because its batches are already
+	// being resent.
+	isCurrentAttempt := c.attempt == f.attempt
+	// In a refusal, a.End is the replica's queued end, which may not be durable. The call is
+	// therefore resent even if the replica already has its batches, so that an AnswerOK confirms
+	// them.
 	resend := min(a.End, c.from)
 	switch a.Kind {
 	case AnswerOK:
 		f.opened = true
+		// Responses can arrive out of order, so the confirmed end only rises.
 		f.confirmed = max(f.confirmed, a.End)
 		if f.cursor < f.confirmed {
-			// An end beyond next stops the primary; there is nothing to ship in any case.
+			// Skip what the replica already has. If its end is beyond next, Primary.Confirm stops
+			// the primary.
 			f.cursor = min(f.confirmed, f.next)
 		}
-		if current && a.End < c.end {
+		// The replica has confirmed only a part of the call, so the rest is resent.
+		if isCurrentAttempt && a.End < c.end {
 			f.rewind(a.End)
 		}
 		f.updateLag()
 		return VerdictCount
 	case AnswerGap:
 		f.opened = true
-		if a.End < c.confirmed { // the replica has lost data that it confirmed before this call
+		// The replica has lost data that it had confirmed. The comparison uses the confirmed end
+		// from when the call was sent, because a later call may have overtaken this response.
+		if a.End < c.confirmed {
 			return f.failPermanently(fmt.Errorf("replica is at %d and had confirmed %d: %w",
 				a.End, c.confirmed, storage.ErrConflict))
 		}
-		if current {
+		if isCurrentAttempt {
 			f.rewind(resend)
 		}
 		return VerdictShip
 	case AnswerBusy:
 		f.opened = true
-		if current {
+		if isCurrentAttempt {
 			f.rewind(resend)
 		}
 		f.paused = true
 		return VerdictPause
 	case AnswerUnknown:
+		// If the replica has responded before, it has dropped the segment. Otherwise the open
+		// request may still arrive.
 		if f.opened {
 			return f.failPermanently(storage.ErrUnknownSegment)
 		}
-		return f.handleLostCall(current)
+		return f.handleLostCall(isCurrentAttempt)
 	}
 	if err := a.permanentError(); err != nil {
 		return f.failPermanently(err)
 	}
-	return f.handleLostCall(current)
+	return f.handleLostCall(isCurrentAttempt)
 }
 
 // Lost records that a call got no response, so its outcome is unknown. After Resume, replication
 // restarts from the confirmed end.
 func (f *Follower) Lost(c Call) Verdict {
 	f.calls--
-	if f.gone != nil {
+	if f.failure != nil {
 		return VerdictGone
 	}
 	return f.handleLostCall(c.attempt == f.attempt)
@@ -255,7 +266,7 @@ func (f *Follower) Lost(c Call) Verdict {
 // means that the replica exists and may accept data.
 func (f *Follower) Probed(a Answer) Verdict {
 	switch {
-	case f.gone != nil:
+	case f.failure != nil:
 		return VerdictGone
 	case a.Kind == AnswerOK:
 		return VerdictShip
@@ -267,8 +278,8 @@ func (f *Follower) Probed(a Answer) Verdict {
 	return VerdictPause
 }
 
-func (f *Follower) handleLostCall(current bool) Verdict {
-	if current {
+func (f *Follower) handleLostCall(isCurrentAttempt bool) Verdict {
+	if isCurrentAttempt {
 		f.rewind(f.confirmed)
 		f.paused = true
 	}
@@ -285,8 +296,8 @@ func (f *Follower) rewind(end storage.End) {
 	f.attempt++
 }
 
-func (f *Follower) failPermanently(why error) Verdict {
-	f.gone = why
+func (f *Follower) failPermanently(cause error) Verdict {
+	f.failure = cause
 	return VerdictGone
 }
 
@@ -319,14 +330,14 @@ func (f *Follower) updateLag() {
 // RetainFrom returns the first offset that the primary must keep in memory for this follower, or
 // false if it is behind or gone.
 func (f *Follower) RetainFrom() (storage.Offset, bool) {
-	return f.confirmed.Next(), f.gone == nil && !f.behind
+	return f.confirmed.Next(), f.failure == nil && !f.behind
 }
 
 // Paused reports whether nothing is shipped until Resume.
-func (f *Follower) Paused() bool { return f.gone == nil && f.paused }
+func (f *Follower) Paused() bool { return f.failure == nil && f.paused }
 
 // Gone returns the error that permanently stopped replication, or nil.
-func (f *Follower) Gone() error { return f.gone }
+func (f *Follower) Gone() error { return f.failure }
 
 // Lag is how many bytes are appended and not confirmed, rounded up by at most 1/32 of Limits.Live.
 func (f *Follower) Lag() int64 { return f.pos - f.confirmedBytes }

@@ -236,7 +236,7 @@ func TestFencedReplicaReportsNoEnd(t *testing.T) {
 }
 
 // Behind reports whether the follower has left the live path and catches up from the log.
-func (f *Follower) Behind() bool { return f.gone == nil && f.behind }
+func (f *Follower) Behind() bool { return f.failure == nil && f.behind }
 
 // Over reports whether the protocol has ended.
 func (p *Sealer) Over() bool { return p.phase == phaseOver }

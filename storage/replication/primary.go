@@ -23,11 +23,11 @@ import (
 // open that this process carried out, and never for one found after a restart.
 type Primary struct {
 	set       []storage.BrokerID
-	q         int
+	q         int // the write quorum
 	next      storage.Offset
 	ends      []storage.End // what each member of set has confirmed to an append of this segment
 	committed storage.End
-	gone      []error // each member's permanent failure, or nil
+	failures  []error // each member's permanent failure, or nil
 	late      bool    // the oldest append that is not committed is older than the produce deadline
 	stopped   error
 	rules     rules
@@ -50,7 +50,7 @@ func newPrimary(
 		return nil, fmt.Errorf("quorum of %d in a set of %d: %w", q, len(set), storage.ErrInvalid)
 	}
 	p := &Primary{set: set, q: q, next: base, committed: storage.EndBefore(base), ends: make([]storage.End, len(set)),
-		gone: make([]error, len(set)), rules: r}
+		failures: make([]error, len(set)), rules: r}
 	for i := range p.ends {
 		p.ends[i] = p.committed
 	}
@@ -96,6 +96,8 @@ func (p *Primary) Confirm(member storage.BrokerID, end storage.End) storage.End 
 		return p.committed
 	}
 	p.ends[i] = max(p.ends[i], end)
+	// In ascending order, the end at index n-q is the highest that a quorum has confirmed.
+	// Members confirm only durable data, so everything below that end is committed.
 	sorted := append(make([]storage.End, 0, 8), p.ends...) // on the stack
 	slices.Sort(sorted)
 	k := len(sorted) - p.q
@@ -110,9 +112,9 @@ func (p *Primary) Confirm(member storage.BrokerID, end storage.End) storage.End 
 
 // MarkFailed records that a member, possibly this broker, has permanently failed. Its earlier
 // acknowledgements still count. The first error is kept.
-func (p *Primary) MarkFailed(member storage.BrokerID, why error) {
-	if i := slices.Index(p.set, member); i >= 0 && p.gone[i] == nil {
-		p.gone[i] = why
+func (p *Primary) MarkFailed(member storage.BrokerID, cause error) {
+	if i := slices.Index(p.set, member); i >= 0 && p.failures[i] == nil {
+		p.failures[i] = cause
 	}
 }
 
@@ -127,16 +129,16 @@ func (p *Primary) MarkLate() {
 
 // SealDue reports whether and why the segment should be sealed. If urgent, no append can commit;
 // otherwise the quorum is intact and the segment can be rolled later.
-func (p *Primary) SealDue() (why Reason, urgent, due bool) {
-	left := 0
-	for _, g := range p.gone {
+func (p *Primary) SealDue() (reason Reason, urgent, due bool) {
+	healthy := 0
+	for _, failure := range p.failures {
 		switch {
-		case g == nil:
-			left++
-		case errors.Is(g, storage.ErrFenced), errors.Is(g, storage.ErrSealed):
-			why = ReasonFenced
-		case why == "":
-			why = ReasonFailed
+		case failure == nil:
+			healthy++
+		case errors.Is(failure, storage.ErrFenced), errors.Is(failure, storage.ErrSealed):
+			reason = ReasonFenced
+		case reason == "":
+			reason = ReasonFailed
 		}
 	}
 	switch {
@@ -144,12 +146,12 @@ func (p *Primary) SealDue() (why Reason, urgent, due bool) {
 		return ReasonFailed, true, true
 	case p.stopped != nil: // fenced locally, or there is another writer
 		return ReasonFenced, true, true
-	case left < p.q:
-		return why, true, true
+	case healthy < p.q:
+		return reason, true, true
 	case p.late:
 		return ReasonNoQuorum, true, true
 	}
-	return why, false, why != ""
+	return reason, false, reason != ""
 }
 
 // Stop makes later AssignOffsets calls fail with err. The first error is kept.

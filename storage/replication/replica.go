@@ -119,9 +119,9 @@ func (r *Replica) Rejoin() error {
 
 // Damage permanently marks the replica as corrupt, which excludes it from appends, seal quorums and
 // repair. The first error is kept.
-func (r *Replica) Damage(why error) {
+func (r *Replica) Damage(cause error) {
 	if r.damaged == nil {
-		r.damaged = why
+		r.damaged = cause
 	}
 }
 
@@ -160,11 +160,13 @@ func (r *Replica) CheckAppend(from Origin, first storage.Offset, end storage.End
 		return 0, err
 	}
 	switch {
-	case from == FromPrimary && r.state == StateFenced: // only with the rule off
+	case from == FromPrimary && r.state == StateFenced: // reached only if a test disables ruleFencedSaysNoEnd
 		return r.Replayed(r.queued), nil
 	case first == r.queued.Next():
 		return StepQueue, nil
 	}
+	// The batches do not start at the replica's end. If they end at or below it, they are a retry.
+	// Otherwise they would leave a gap or overlap stored data (INV-D7).
 	if end > r.queued {
 		return 0, fmt.Errorf("batch at %d, end is %d: %w", first, r.queued, storage.ErrGap)
 	}
@@ -179,6 +181,9 @@ func (r *Replica) Replayed(end storage.End) Step {
 	return StepNow
 }
 
+// checkWritable returns nil if the replica accepts batches from the given origin. Permanent
+// refusals are checked first, so that a primary does not keep retrying a replica that will never
+// accept its batches.
 func (r *Replica) checkWritable(from Origin) error {
 	switch {
 	case r.state == StateAbsent, r.state == StateDropped:
@@ -188,12 +193,16 @@ func (r *Replica) checkWritable(from Origin) error {
 	case r.damaged != nil:
 		return fmt.Errorf("%w: %w", storage.ErrDamaged, r.damaged)
 	case from == FromPrimary && r.state == StateFenced && !r.rules.off(ruleFencedSaysNoEnd):
+		// The fence keeps a deposed primary from reaching a quorum (INV-S5, INV-S8).
 		return storage.ErrFenced
 	case r.recovering && !r.rules.off(ruleCheckpointFirst):
+		// A power loss could still discard the replayed data (INV-D12).
 		return fmt.Errorf("replica is being recovered: %w", storage.ErrUnavailable)
 	case from == FromPrimary && r.restarted:
+		// A follower must call Rejoin first. A restarted primary never does (INV-D5).
 		return storage.ErrStaleBoot
 	case from == FromSealer && r.state != StateFenced:
+		// Without a fence, the primary could be appending at the same offsets.
 		return fmt.Errorf("replica is not fenced: %w", storage.ErrConflict)
 	case r.unverified:
 		return fmt.Errorf("replica was not verified since the restart: %w", storage.ErrStaleBoot)
@@ -257,10 +266,10 @@ func (r *Replica) Vote() error {
 }
 
 // BeginSeal blocks recovered batches in preparation for sealing at end. EndSeal or AbortSeal must
-// follow. If again is true, the replica is already sealed and the caller compares the values.
+// follow. If alreadySealed is true, the caller must compare the sealed values with its own.
 // Errors: storage.ErrUnknownSegment, ErrDamaged, ErrConflict (not durably fenced), ErrUnavailable
 // (concurrent seal, or recovering), ErrGap (shorter than end).
-func (r *Replica) BeginSeal(end storage.End) (again bool, err error) {
+func (r *Replica) BeginSeal(end storage.End) (alreadySealed bool, err error) {
 	switch {
 	case r.state == StateAbsent, r.state == StateDropped:
 		return false, storage.ErrUnknownSegment

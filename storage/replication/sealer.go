@@ -98,7 +98,7 @@ const (
 // Concurrent or later runs do not depend on its state.
 type Sealer struct {
 	set    []storage.BrokerID // n = len(set)
-	q      int
+	q      int                // the write quorum
 	reason Reason
 
 	phase         phase
@@ -140,8 +140,8 @@ func (p *Sealer) WaitForMore() { p.waitForMore = true }
 // contact them. Data that only they held is lost. The outcome is the highest end among the others,
 // or base if there are none. All others must respond, because an offline replica may hold
 // acknowledged data. Call it before Begin.
-func (p *Sealer) DeclareLost(gone []storage.BrokerID, base storage.Offset) {
-	p.declaredLost, p.base = gone, Vote{End: storage.EndBefore(base)}
+func (p *Sealer) DeclareLost(lost []storage.BrokerID, base storage.Offset) {
+	p.declaredLost, p.base = lost, Vote{End: storage.EndBefore(base)}
 }
 
 // requiredResponses returns how many surviving replicas must respond.
@@ -165,6 +165,8 @@ func (p *Sealer) Begin() []Order {
 	p.answered, p.votes = map[storage.BrokerID]bool{}, map[storage.BrokerID]Vote{}
 	p.failedSources, p.holders = map[storage.BrokerID]bool{}, map[storage.BrokerID]bool{}
 	p.faults = nil
+	// Routine seals skip the probe, and assume that all replicas are reachable. chooseEnd still
+	// requires a seal quorum of fence responses.
 	if p.reason == ReasonSize || p.reason == ReasonAge || p.reason == ReasonFlush {
 		for _, b := range p.set {
 			p.answered[b] = true
@@ -281,12 +283,12 @@ func (p *Sealer) Voted(b storage.BrokerID, v Vote) []Order {
 
 // NoVote handles a fence response from a damaged or failed replica, which does not count toward the
 // quorum (INV-S17).
-func (p *Sealer) NoVote(b storage.BrokerID, why error) []Order {
+func (p *Sealer) NoVote(b storage.BrokerID, cause error) []Order {
 	if p.phase != phaseFence || !p.waiting[b] {
 		return nil
 	}
 	delete(p.waiting, b)
-	p.faults = append(p.faults, fmt.Sprintf("%s: %v", b, why))
+	p.faults = append(p.faults, fmt.Sprintf("%s: %v", b, cause))
 	if p.rules.off(ruleDamagedNoVote) {
 		p.votes[b] = Vote{}
 	}
@@ -350,7 +352,8 @@ func (p *Sealer) canSkipStragglers() bool {
 	return p.overdue && len(p.votes) >= max(p.requiredResponses(), min(p.q, len(p.survivors())))
 }
 
-// outranks reports whether v is a better choice for the end than other.
+// outranks reports whether v is a better choice for the end than other. A sealed replica wins even
+// if it is shorter: see Vote.Sealed.
 func (v Vote) outranks(other Vote) bool {
 	if v.Sealed != other.Sealed {
 		return v.Sealed
@@ -358,8 +361,8 @@ func (v Vote) outranks(other Vote) bool {
 	return v.End > other.End
 }
 
-// holds reports whether the replica has all data below the chosen end. One that is longer than a
-// sealed replica is truncated when it is sealed locally.
+// holds reports whether the replica has all data below the chosen end. If that end comes from a
+// sealed replica, a longer replica also counts, and is truncated when it is sealed locally.
 func (v Vote) holds(chosen Vote) bool {
 	return (v.End == chosen.End && v.Digest == chosen.Digest) || (chosen.Sealed && v.End > chosen.End)
 }
@@ -379,13 +382,19 @@ func (p *Sealer) chooseEnd() []Order {
 		}
 	}
 	p.outcome.Votes = votes
+	// Any seal quorum shares a replica with the write quorum of every acknowledged record, so the
+	// highest end includes all of those records (INV-S1). It also leaves too few unfenced replicas
+	// for another write quorum.
 	if votes < p.requiredResponses() {
 		return p.block(fmt.Sprintf("%d of %d replicas confirmed the fence, %d are needed %v",
 			votes, len(p.set), p.requiredResponses(), p.faults))
 	}
 	if votes == 0 {
+		// All replicas were declared lost, so the segment is sealed as empty.
 		p.outcome.Vote = p.base
 	}
+	// The chosen end can include records that only one replica has. They become readable with the
+	// seal, so they are first copied to the shorter replicas (INV-S12).
 	p.holders = map[storage.BrokerID]bool{}
 	p.waiting = map[storage.BrokerID]bool{}
 	p.phase = phaseExtend
@@ -401,6 +410,7 @@ func (p *Sealer) chooseEnd() []Order {
 			out = append(out, Order{Kind: OrderExtend, Broker: b, Holder: p.outcome.Holder, Outcome: p.outcome})
 		}
 	}
+	// If enough replicas already hold the data, the seal does not wait for any copy.
 	if done := p.maybeSeal(); done != nil {
 		return done
 	}
@@ -438,6 +448,8 @@ func (p *Sealer) NotExtended(b, holder storage.BrokerID, holderFailed bool) []Or
 	return p.maybeSeal()
 }
 
+// maybeSeal requests the seal command once min(q, fence responses) replicas hold all data below the
+// chosen end (INV-S12). It blocks the attempt if no copy in progress could still achieve that.
 func (p *Sealer) maybeSeal() []Order {
 	if len(p.holders) >= min(p.q, p.outcome.Votes) {
 		p.phase = phaseSeal
@@ -456,10 +468,10 @@ func (p *Sealer) maybeSeal() []Order {
 		len(p.holders), p.outcome.End, min(p.q, p.outcome.Votes), p.faults))
 }
 
-func (p *Sealer) block(by string) []Order {
+func (p *Sealer) block(reason string) []Order {
 	p.phase = phaseWait
 	p.waiting = nil
-	return []Order{{Kind: OrderWait, Blocked: by}}
+	return []Order{{Kind: OrderWait, Blocked: reason}}
 }
 
 // Retry starts over after OrderWait, because earlier responses may be stale.

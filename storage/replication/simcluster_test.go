@@ -181,7 +181,7 @@ func (s *session) ship(i int) bool {
 				case VerdictPause:
 					w.branch("follower paused")
 				}
-				if f.gone == nil && f.calls == 0 && f.cursor >= f.next && f.confirmed < f.next {
+				if f.failure == nil && f.calls == 0 && f.cursor >= f.next && f.confirmed < f.next {
 					w.violates("INV-S10", "segment %d: nothing will confirm %d on broker %d", s.seg, f.next, member)
 				}
 			})

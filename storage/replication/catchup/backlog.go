@@ -55,7 +55,8 @@ type Task[S any] struct {
 // Next returns the next task, and counts it as started.
 func (b *Backlog[S]) Next(now time.Time) Task[S] {
 	if len(b.queue)+len(b.parked) == 0 && b.calls == 0 && !b.probing {
-		// Nothing would end these states, so the next append finds out whether they still hold.
+		// The backlog is idle, so no probe would ever clear these flags. The next append finds out
+		// whether the follower is still offline or refusing.
 		b.offline, b.refused, b.probeAt = false, false, time.Time{}
 	}
 	switch scheduled := !b.probing && !b.probeAt.IsZero(); {
