@@ -71,6 +71,7 @@ func (c *Chain) End(sequence uint64, stored bool) {
 func (c *Chain) TurnAfter(predecessor uint64, to storage.SegmentID) Turn {
 	switch i := c.findActive(predecessor); {
 	case predecessor <= c.stored:
+		// This includes a predecessor of 0. A higher sequence is stored only after the lower ones.
 		return Proceed
 	case i < 0 && predecessor <= c.ended:
 		return Broken

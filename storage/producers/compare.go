@@ -13,22 +13,22 @@ import (
 // The stored batch may have more, because a resend can be split differently. Times are not
 // compared: a broker gives a record without one the time of each attempt.
 func Contains(stored, resent []byte) (bool, error) {
-	var have, want batch.Decoder
-	if _, err := have.Open(stored); err != nil {
+	var storedRecords, resentRecords batch.Decoder
+	if _, err := storedRecords.Open(stored); err != nil {
 		return false, err
 	}
-	if _, err := want.Open(resent); err != nil {
+	if _, err := resentRecords.Open(resent); err != nil {
 		return false, err
 	}
 	var a, b batch.Record
-	for want.Next(&b) {
+	for resentRecords.Next(&b) {
 		for found := false; !found; found = sameContent(&a, &b) {
-			if !have.Next(&a) {
-				return false, have.Err()
+			if !storedRecords.Next(&a) {
+				return false, storedRecords.Err()
 			}
 		}
 	}
-	return want.Err() == nil, want.Err()
+	return resentRecords.Err() == nil, resentRecords.Err()
 }
 
 // Digest identifies what Contains compares of a record.
@@ -51,9 +51,13 @@ func DigestRecords(b []byte) (out []Digest, _ error) {
 }
 
 func sameContent(a, b *batch.Record) bool {
-	return (a.Key == nil) == (b.Key == nil) && bytes.Equal(a.Key, b.Key) && bytes.Equal(a.Value, b.Value) &&
-		a.Tombstone == b.Tombstone && a.Erase == b.Erase &&
-		slices.EqualFunc(a.Headers, b.Headers, func(x, y batch.RecordHeader) bool {
-			return bytes.Equal(x.Key, y.Key) && bytes.Equal(x.Value, y.Value) && x.Null == y.Null
-		})
+	// A missing key differs from an empty key, which bytes.Equal does not detect.
+	hasSameKey := (a.Key == nil) == (b.Key == nil) && bytes.Equal(a.Key, b.Key)
+	hasSameFlags := a.Tombstone == b.Tombstone && a.Erase == b.Erase
+	return hasSameKey && bytes.Equal(a.Value, b.Value) && hasSameFlags &&
+		slices.EqualFunc(a.Headers, b.Headers, sameHeader)
+}
+
+func sameHeader(a, b batch.RecordHeader) bool {
+	return bytes.Equal(a.Key, b.Key) && bytes.Equal(a.Value, b.Value) && a.Null == b.Null
 }

@@ -39,7 +39,7 @@ func sizeOfMark(version byte) int {
 
 // Encode returns the control batch that holds the table, for a range of this slice. It is not
 // stamped yet.
-func (t *Table) Encode(of storage.Slice) ([]byte, error) {
+func (t *Table) Encode(slice storage.Slice) ([]byte, error) {
 	v := t.chooseVersion()
 	value := append(make([]byte, 0, len(magic)+1+t.Len()*sizeOfMark(v)), magic...)
 	value = append(value, v)
@@ -66,10 +66,10 @@ func (t *Table) Encode(of storage.Slice) ([]byte, error) {
 		}
 	}
 	var b batch.Builder
-	if err := b.Add(&batch.Record{Value: value}, of.First()); err != nil {
+	if err := b.Add(&batch.Record{Value: value}, slice.First()); err != nil {
 		return nil, fmt.Errorf("encode producer table: %w", err)
 	}
-	out, err := b.Build(nil, batch.Options{Kind: batch.KindControl, Codec: batch.CodecS2, Slice: of})
+	out, err := b.Build(nil, batch.Options{Kind: batch.KindControl, Codec: batch.CodecS2, Slice: slice})
 	if err != nil {
 		return nil, fmt.Errorf("encode producer table: %w", err)
 	}
@@ -77,11 +77,11 @@ func (t *Table) Encode(of storage.Slice) ([]byte, error) {
 }
 
 // Read updates the table from a stored batch. A data batch updates its producer's marks. A table
-// snapshot replaces the table and sets whole. Other control batches are ignored. Errors:
+// snapshot replaces the table and sets isSnapshot. Other control batches are ignored. Errors:
 // storage.ErrNewerFormat, storage.ErrInvalid, and batch decoding errors.
-func (t *Table) Read(of storage.RangeID, h *batch.Header, raw []byte) (whole bool, err error) {
+func (t *Table) Read(rangeID storage.RangeID, h *batch.Header, raw []byte) (isSnapshot bool, err error) {
 	if h.Kind != batch.KindControl {
-		t.Record(of, h)
+		t.Record(rangeID, h)
 		return false, nil
 	}
 	var d batch.Decoder
@@ -96,13 +96,13 @@ func (t *Table) Read(of storage.RangeID, h *batch.Header, raw []byte) (whole boo
 	switch {
 	case !ok:
 		return false, nil
-	case len(value) == 0 || value[0] == 0 || (value[0] <= version && len(value)%sizeOfMark(value[0]) != 1) ||
-		len(value) > 1+Max*sizeOfMark(value[0]):
+	case !isWellFormed(value):
 		return false, fmt.Errorf("producer table of %d bytes: %w", len(value), storage.ErrInvalid)
 	case value[0] > version:
 		return false, fmt.Errorf("producer table version %d, this build supports %d: %w",
 			value[0], version, storage.ErrNewerFormat)
 	}
+	// Decode into a new table, so that an invalid snapshot leaves t unchanged.
 	next := NewTable()
 	for b := value[1:]; len(b) > 0; b = b[sizeOfMark(value[0]):] {
 		le := binary.LittleEndian
@@ -113,7 +113,7 @@ func (t *Table) Read(of storage.RangeID, h *batch.Header, raw []byte) (whole boo
 			Slice:    storage.Slice{Depth: b[28] &^ fence, Prefix: le.Uint32(b[29:])},
 			Location: Location{
 				Range: storage.RangeID{
-					Topic: of.Topic, Timeline: storage.Timeline(le.Uint64(b[33:])), Seq: le.Uint32(b[41:]),
+					Topic: rangeID.Topic, Timeline: storage.Timeline(le.Uint64(b[33:])), Seq: le.Uint32(b[41:]),
 				},
 				Last: storage.Offset(le.Uint64(b[45:])), AppendTime: storage.Time(le.Uint64(b[53:])),
 			},
@@ -130,4 +130,15 @@ func (t *Table) Read(of storage.RangeID, h *batch.Header, raw []byte) (whole boo
 	}
 	*t = *next
 	return true, nil
+}
+
+// isWellFormed reports whether value is a version byte followed by at most Max whole marks. The
+// size of a mark is unknown for a newer version, so only the limit is checked then.
+func isWellFormed(value []byte) bool {
+	if len(value) == 0 || value[0] == 0 {
+		return false
+	}
+	markSize := sizeOfMark(value[0])
+	hasPartialMark := value[0] <= version && len(value)%markSize != 1
+	return !hasPartialMark && len(value) <= 1+Max*markSize
 }

@@ -24,8 +24,10 @@ func (s *stream) classifyKafka(h *batch.Header) (Verdict, Location) {
 	case h.Epoch < epoch:
 		return Fenced, Location{}
 	case h.Epoch > epoch && h.Pinned && h.Sequence&kafkaSequenceMask != 0:
+		// A new epoch starts at sequence 0 in each partition, so the batch follows a gap.
 		return OutOfOrder, Location{}
 	case h.Epoch > epoch, s.marks[0].Fence:
+		// The table has no sequence of this epoch to compare with.
 		return New, Location{}
 	case h.Pinned:
 		return s.classifyPinned(h)
@@ -50,7 +52,7 @@ func (s *stream) classifyPinned(h *batch.Header) (Verdict, Location) {
 // classifyElastic allows gaps, because a range receives only the batches that have its keys. It
 // accepts a late batch as long as the absence of a mark proves that it is not stored.
 func (s *stream) classifyElastic(h *batch.Header) (v Verdict, _ Location) {
-	sharesKeys := func(m *Mark) bool { return m.Slice.First() <= h.Highest && h.Lowest <= m.Slice.Last() }
+	sharesKeys := func(m *Mark) bool { return m.sharesKeysWith(h) }
 	for i := range s.marks {
 		switch m := &s.marks[i]; {
 		case m.Sequence != h.Sequence || !sharesKeys(m):
@@ -60,17 +62,18 @@ func (s *stream) classifyElastic(h *batch.Header) (v Verdict, _ Location) {
 			v = PartialDuplicate
 		}
 	}
+	// The mark of such an old batch may have been dropped, so the batch could be a duplicate.
 	if v == New && isOutsideWindow(h.Sequence, s.marks, sharesKeys) {
 		v = OutOfOrder
 	}
 	return v, Location{}
 }
 
-// isOutsideWindow reports whether the marks that count have kafkaWindow distinct later sequences.
-func isOutsideWindow(sequence uint64, marks []Mark, counts func(*Mark) bool) bool {
+// isOutsideWindow reports whether the relevant marks have kafkaWindow distinct later sequences.
+func isOutsideWindow(sequence uint64, marks []Mark, isRelevant func(*Mark) bool) bool {
 	later := make([]uint64, 0, kafkaWindow)
 	for i := 0; i < len(marks) && len(later) < kafkaWindow; i++ {
-		if m := &marks[i]; isLater(m.Sequence, sequence) && counts(m) && !slices.Contains(later, m.Sequence) {
+		if m := &marks[i]; isLater(m.Sequence, sequence) && isRelevant(m) && !slices.Contains(later, m.Sequence) {
 			later = append(later, m.Sequence)
 		}
 	}

@@ -36,13 +36,16 @@ func LaneID(generation uint64, lane uint16) (id storage.ProducerID) {
 // IsLane reports whether an ID is reserved for lanes.
 func IsLane(id storage.ProducerID) bool { return string(id[:len(lanePrefix)]) == lanePrefix }
 
-// classifyLane ignores the epoch. The location of a lower sequence is zero, since it is durable.
+// classifyLane is Classify for a batch of a lane. It ignores the epoch. A batch with a lower
+// sequence than the lane's marks is known to be durable, and is reported without a location.
 func classifyLane(marks []Mark, h *batch.Header) (v Verdict, _ Location) {
 	for i := range marks {
 		switch m := &marks[i]; {
 		case m.Sequence > h.Sequence:
+			// The lane sent m only after all of its lower sequences were stored, in every range.
 			return Duplicate, Location{}
-		case m.Sequence < h.Sequence || m.Fence || m.Slice.First() > h.Highest || m.Slice.Last() < h.Lowest:
+		case m.Sequence < h.Sequence || m.Fence || !m.sharesKeysWith(h):
+			// This mark says nothing about the batch.
 		case h.FitsIn(m.Slice):
 			return Duplicate, m.Location
 		default:

@@ -54,6 +54,11 @@ type Mark struct {
 	Location
 }
 
+// sharesKeysWith reports whether the mark's slice overlaps the span of the batch's keys.
+func (m *Mark) sharesKeysWith(h *batch.Header) bool {
+	return m.Slice.First() <= h.Highest && h.Lowest <= m.Slice.Last()
+}
+
 // Verdict is the result of a duplicate check.
 type Verdict int
 
@@ -143,27 +148,34 @@ func (t *Table) Classify(h *batch.Header) (v Verdict, at Location) {
 	if s != nil && h.Kafka {
 		return s.classifyKafka(h)
 	}
+	// A complete table proves that this Kafka producer has never written to the partition, so it
+	// must start at sequence 0. If a later batch were accepted, the first could never be stored.
 	if t.complete && h.Kafka && h.Pinned && h.Sequence&kafkaSequenceMask != 0 {
-		return OutOfOrder, Location{} // its first batch could never be stored afterwards
+		return OutOfOrder, Location{}
 	}
+	// All marks of a producer have the same epoch, and sequences of different epochs are unrelated.
 	if s == nil || h.Producer.IsZero() || s.marks[0].Epoch < h.Epoch {
 		return New, Location{}
 	}
 	if s.marks[0].Epoch > h.Epoch {
 		return Fenced, Location{}
 	}
+	// A batch that was split has one mark for each part. A newer sequence for any of its keys makes
+	// it stale, so a match does not end the loop.
 	for i := range s.marks {
 		m := &s.marks[i]
-		if m.Fence || m.Slice.First() > h.Highest || m.Slice.Last() < h.Lowest {
+		if m.Fence || !m.sharesKeysWith(h) {
 			continue // the mark covers none of the batch's keys
 		}
 		switch {
 		case m.Sequence > h.Sequence:
 			return Stale, m.Location
 		case m.Sequence < h.Sequence:
+			// The mark belongs to an earlier batch.
 		case h.FitsIn(m.Slice):
 			v, at = Duplicate, m.Location
 		case v == New:
+			// The mark covers only some of the keys, so the other records may be missing.
 			v = PartialDuplicate
 		}
 	}
@@ -172,12 +184,12 @@ func (t *Table) Classify(h *batch.Header) (v Verdict, at Location) {
 
 // Record adds the stamped header of an appended batch. The mark covers only the slice that the
 // batch was split for, because other parts may be missing from the range.
-func (t *Table) Record(of storage.RangeID, h *batch.Header) {
+func (t *Table) Record(rangeID storage.RangeID, h *batch.Header) {
 	if h.Kind != batch.KindData || h.Producer.IsZero() {
 		return
 	}
 	m := Mark{Slice: h.Slice, Epoch: h.Epoch, Sequence: h.Sequence,
-		Location: Location{Range: of, Last: h.Base + storage.Offset(h.Records) - 1, AppendTime: h.AppendTime}}
+		Location: Location{Range: rangeID, Last: h.Base + storage.Offset(h.Records) - 1, AppendTime: h.AppendTime}}
 	if h.Kafka {
 		m.KafkaRecords = h.Records
 	}
@@ -198,17 +210,24 @@ func (t *Table) addMark(id storage.ProducerID, m Mark) {
 		t.unlink(s)
 	}
 	t.pushNewest(s)
-	if len(s.marks) > 0 && (s.marks[0].Epoch > m.Epoch || (s.marks[0].Epoch == m.Epoch && m.Fence)) {
-		return // an old epoch, or a redundant fence
+	if len(s.marks) > 0 {
+		epoch := s.marks[0].Epoch
+		isRedundantFence := m.Fence && m.Epoch == epoch
+		if m.Epoch < epoch || isRedundantFence {
+			return
+		}
 	}
 	t.marks -= len(s.marks)
-	// A newer batch for the same keys supersedes the older one, unless a Kafka producer sent it.
-	s.marks = slices.DeleteFunc(s.marks, func(o Mark) bool {
-		superseded := o.Sequence == m.Sequence || (o.Sequence < m.Sequence && m.KafkaRecords == 0)
-		if superseded && o.Sequence < m.Sequence && m.Slice.Covers(o.Slice) {
-			t.keepReplaced(s, o)
+	// A native batch supersedes an older batch for the same keys: see Chain. A Kafka producer can
+	// resend any batch of its window, so its older marks stay until dropOutsideWindow removes them.
+	// An old mark also stays if m covers only a part of its slice, because it still protects the
+	// rest.
+	s.marks = slices.DeleteFunc(s.marks, func(old Mark) bool {
+		superseded := old.Sequence == m.Sequence || (old.Sequence < m.Sequence && m.KafkaRecords == 0)
+		if superseded && old.Sequence < m.Sequence && m.Slice.Covers(old.Slice) {
+			t.keepReplaced(s, old)
 		}
-		return o.Epoch < m.Epoch || o.Fence || (m.Slice.Covers(o.Slice) && superseded)
+		return old.Epoch < m.Epoch || old.Fence || (m.Slice.Covers(old.Slice) && superseded)
 	})
 	if len(s.marks) == maxMarksPerProducer {
 		s.marks = slices.Delete(s.marks, 0, 1)
@@ -274,14 +293,17 @@ func orderEntries(entries []inheritedMark) {
 
 // Join builds the initial table for a range with the given slice, from the tables of its parents or
 // previous segment. The inputs are unchanged.
-func Join(of storage.Slice, tables ...*Table) *Table {
+func Join(slice storage.Slice, tables ...*Table) *Table {
 	var all []inheritedMark
 	out := NewTable()
 	for _, t := range tables {
 		first := len(all)
 		for id, m := range t.All() {
-			if m.Fence = m.Fence || !m.Slice.Overlaps(of); m.Fence || m.Slice.Covers(of) {
-				m.Slice = of // otherwise no batch of this range could supersede it
+			// A mark for other keys says nothing about this range's batches, but its epoch still
+			// fences older instances of the producer.
+			m.Fence = m.Fence || !m.Slice.Overlaps(slice)
+			if m.Fence || m.Slice.Covers(slice) {
+				m.Slice = slice // otherwise no batch of this range could supersede it
 			}
 			if IsLane(id) { // even a fence shows that the lower sequences are stored
 				out.addLaneMark(id, m)
@@ -294,17 +316,21 @@ func Join(of storage.Slice, tables ...*Table) *Table {
 	if len(tables) > 1 { // each table is in this order already
 		slices.SortStableFunc(all, func(a, b inheritedMark) int { return int(min(max(a.order-b.order, -1), 1)) })
 	}
+	// Idle time is measured from the newest mark and not by a clock, so that the result depends
+	// only on the tables.
 	newest := storage.Time(0)
 	for _, e := range all {
 		newest = max(newest, e.order)
 	}
 	for i, e := range all {
-		if len(all)-i <= minInheritedMarks || newest-e.AppendTime <= idleExpiry {
+		isAmongNewest := len(all)-i <= minInheritedMarks
+		isActive := newest-e.AppendTime <= idleExpiry
+		if isAmongNewest || isActive {
 			out.addMark(e.id, e.Mark)
 		}
 	}
 	for _, t := range tables {
-		out.inheritReplaced(t, of, newest)
+		out.inheritReplaced(t, slice, newest)
 	}
 	return out
 }

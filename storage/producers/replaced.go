@@ -70,13 +70,13 @@ func (t *Table) shrinkReplaced() {
 }
 
 // inheritReplaced adds the replaced marks of another table that concern a slice.
-func (t *Table) inheritReplaced(from *Table, of storage.Slice, now storage.Time) {
+func (t *Table) inheritReplaced(from *Table, slice storage.Slice, now storage.Time) {
 	for old := from.oldest; old != nil; old = old.newer {
 		for _, m := range old.replaced {
-			if m.Slice.Covers(of) {
-				m.Slice = of // like the mark that replaced it, which must do so again in Read
+			if m.Slice.Covers(slice) {
+				m.Slice = slice // like the mark that replaced it, which must do so again in Read
 			}
-			if s := t.byProducer[old.id]; s != nil && of.Covers(m.Slice) && now-m.AppendTime <= replacedExpiry {
+			if s := t.byProducer[old.id]; s != nil && slice.Covers(m.Slice) && now-m.AppendTime <= replacedExpiry {
 				t.keepReplaced(s, m)
 			}
 		}
