@@ -9,8 +9,9 @@ import (
 	"github.com/malachilog/malachi/storage/frontier"
 )
 
-// Whoever takes over a position must first wait for the transactions that have recorded it, and
-// only then read it. Later ones fail their check of the group's member (INV-X4).
+// The next owner of a position must first wait for the transactions that have recorded the
+// position, and only then read it. A transaction that records it later fails the check of its group
+// member (INV-X4).
 
 // Barrier selects the transactions to wait for.
 type Barrier func(*Record) bool
@@ -61,10 +62,14 @@ func (c Coordinator) Await(ctx context.Context, selects Barrier) error {
 	}
 	for n := 0; ; n++ {
 		table := c.CachedTable()
-		if pending = slices.DeleteFunc(pending, func(was *Record) bool {
-			now := table.Find(was.ID)
-			return table != nil && (now.Serial != was.Serial || !selects(&now))
-		}); len(pending) == 0 {
+		// The cache is at least as new as the read above, so it can only report an end too late. A
+		// later transaction of the same ID has another serial, and is not waited for.
+		hasEnded := func(before *Record) bool {
+			current := table.Find(before.ID)
+			return table != nil && (current.Serial != before.Serial || !selects(&current))
+		}
+		pending = slices.DeleteFunc(pending, hasEnded)
+		if len(pending) == 0 {
 			return nil
 		}
 		if c.Pause(ctx, n) != nil {

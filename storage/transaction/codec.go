@@ -77,8 +77,12 @@ func RecordFromProto(p *intrav1.TransactionRecord, staging storage.TopicUID) (r 
 		uid, valid := parseUID(t.GetTopicUid())
 		r.Targets, ok = append(r.Targets, Target{uid, t.GetTopicName(), t.GetPartitions()}), ok && valid
 	}
-	return r, ok && r.Stamp != 0 && p.GetState() <= uint32(Committing) && r.Commit.Lane < producers.Lanes &&
-		r.Partition >= 0 && r.Partition < KafkaPartitions
+	isStateKnown := p.GetState() <= uint32(Committing)
+	// The table uses the lane and the partition as array indexes.
+	isLaneValid := r.Commit.Lane < producers.Lanes
+	isPartitionValid := r.Partition >= 0 && r.Partition < KafkaPartitions
+	areFieldsValid := r.Stamp != 0 && isStateKnown && isLaneValid && isPartitionValid
+	return r, ok && areFieldsValid
 }
 
 func parseUID(b []byte) (uid storage.TopicUID, ok bool) {

@@ -40,43 +40,51 @@ type Coordinator struct {
 	Self storage.BrokerID
 }
 
-// change stores the result of step, and returns it without the fields that the Table assigns. If
-// step returns an error or errUnchanged, change returns the record that it was given.
+// change applies step to the record of an ID, and stores the result by compare-and-swap. It calls
+// step again after a conflict. It returns the new record, without the fields that the Table
+// assigns. If step returns an error or errUnchanged, change returns the record that step was given.
 //
-// The first attempt uses the cache, because the swap fails if that is stale. Any other result rests
-// on a linearizable read. A repeated attempt never changes a later transaction than the first did.
+// The first attempt uses the cache. That is safe for a write, because the swap fails if the cache
+// is stale. An error or errUnchanged involves no swap, so it is returned only after a linearizable
+// read has confirmed it.
 func (c Coordinator) change(ctx context.Context, id string, step func(Record) (Record, error)) (Record, error) {
-	table, fresh := c.CachedTable(), false
-	var serial *uint64
+	table, isLinearizable := c.CachedTable(), false
+	var serial *uint64 // of the transaction that an earlier swap tried to change
 	wait := laneWait{began: c.Now()}
 	for conflicts := 0; ; {
-		seen := table.Find(id)
-		next, err := step(seen)
+		current := table.Find(id)
+		next, err := step(current)
 		switch {
-		case err == nil && serial != nil && *serial != seen.Serial:
-			return seen, ErrBusy
+		case err == nil && serial != nil && *serial != current.Serial:
+			// That transaction has ended since. The request was not meant for a later transaction
+			// of the same ID, and must not change it.
+			return current, ErrBusy
 		case err == nil:
+			// The stamp is never 0, which stands for a missing record.
 			next.ID, next.Stamp, next.Time = id, c.Random()|1, c.Now()
-			if err = c.Put(ctx, seen.Stamp, next); !errors.Is(err, ErrOvertaken) && !errors.Is(err, ErrNoLane) {
+			err = c.Put(ctx, current.Stamp, next)
+			isRetryable := errors.Is(err, ErrOvertaken) || errors.Is(err, ErrNoLane)
+			if !isRetryable {
 				return next, wait.explain(ctx, err, c.Now())
 			}
 			if ctx.Err() == nil { // otherwise it may have waited behind commits that lack a quorum
 				wait.refusal, wait.refused = err, c.Now()
 			}
-			serial = &seen.Serial
+			serial = &current.Serial
+			// The first conflict can be due to a stale cache, so it is retried without a pause.
 			if conflicts > 0 && c.Pause(ctx, conflicts-1) != nil {
-				return seen, fmt.Errorf("%s: %w", storage.Text(err), ErrBusy)
+				return current, fmt.Errorf("%s: %w", storage.Text(err), ErrBusy)
 			}
 			conflicts++
-		case fresh && errors.Is(err, errUnchanged):
-			return seen, nil
-		case fresh:
-			return seen, wait.explain(ctx, err, c.Now())
+		case isLinearizable && errors.Is(err, errUnchanged):
+			return current, nil
+		case isLinearizable:
+			return current, wait.explain(ctx, err, c.Now())
 		}
 		if table, err = c.ReadTable(ctx); err != nil {
-			return seen, wait.explain(ctx, err, c.Now())
+			return current, wait.explain(ctx, err, c.Now())
 		}
-		fresh = true
+		isLinearizable = true
 	}
 }
 
@@ -98,9 +106,9 @@ func (c Coordinator) changeWhenPublished(
 	}
 }
 
-// Init starts a Kafka producer, and fences the previous one. That one's transaction is published or
-// aborted first. former is the identity that the producer has had, or zero. Errors: ErrFenced,
-// ErrOtherKind, ErrBusy.
+// Init starts a Kafka producer, and fences the previous producer, whose transaction is published or
+// aborted first. former is the identity that the producer had before the call, or zero for a new
+// producer. Errors: ErrFenced, ErrOtherKind, ErrBusy.
 func (c Coordinator) Init(
 	ctx context.Context, id string, former Identity, timeoutMS int32, owner uint64,
 ) (Identity, error) {
@@ -109,9 +117,12 @@ func (c Coordinator) Init(
 		case r.Native:
 			return r, ErrOtherKind
 		case resumes && former != r.Identity && former == r.LastBy && r.State == Idle:
-			return r, errUnchanged // a retry, or its transaction has timed out
+			// The epoch was already raised for this producer: this call is a retry, or its
+			// transaction has timed out. It gets the current identity.
+			return r, errUnchanged
 		case resumes && former != r.Identity:
-			return r, ErrFenced // otherwise it would fence its successor
+			// Another producer has taken over, and must not be fenced by its predecessor.
+			return r, ErrFenced
 		case r.State == Committing:
 			return r, errCommitting
 		}
@@ -119,9 +130,9 @@ func (c Coordinator) Init(
 		if r.Producer == 0 {
 			next.Identity = newIdentity(c.Random())
 		}
-		next.LastBy = former
+		next.LastBy = former // so that a retry is recognized above
 		if r.State == Idle {
-			next.Last = 0
+			next.Last = 0 // there was no transaction to abort
 		}
 		next.TimeoutMS, next.Owner, next.Bumps = timeoutMS, owner, false
 		next.Partition = c.CachedTable().ChoosePartition(&next, c.Now(), c.Random(), nil)
@@ -147,9 +158,11 @@ const moveEvery = 8
 
 // Add returns the open transaction of a Kafka producer, with the addition. Errors: ErrFenced,
 // ErrUnknownProducer, ErrState, ErrDoomed, ErrBusy, storage.ErrTooLarge.
-func (c Coordinator) Add(ctx context.Context, id string, who Identity, a Addition) (Record, error) {
+func (c Coordinator) Add(ctx context.Context, id string, producer Identity, a Addition) (Record, error) {
+	// step validates the addition and applies it to a copy of the record. It does not open the
+	// transaction, and has no side effects.
 	step := func(r Record) (Record, error) {
-		if err := r.checkIdentity(who); err != nil {
+		if err := r.checkIdentity(producer); err != nil {
 			return r, err
 		}
 		changed, err := r.addTargets(a.Targets)
@@ -163,7 +176,7 @@ func (c Coordinator) Add(ctx context.Context, id string, who Identity, a Additio
 		case r.Doomed && len(a.Positions) > 0:
 			return r, ErrDoomed
 		case r.State == Open && !changed && len(a.Positions) == 0:
-			return r, errUnchanged
+			return r, errUnchanged // the transaction already has all targets
 		}
 		r.addOffsets(a.Positions)
 		for _, p := range r.Positions {
@@ -173,7 +186,9 @@ func (c Coordinator) Add(ctx context.Context, id string, who Identity, a Additio
 		}
 		return r, nil
 	}
-	// If each transaction has its own epoch, the cache cannot mistake an earlier one for it.
+	// Skip the linearizable read if the cache already shows these targets. That is safe only if
+	// each transaction has its own epoch. Otherwise a stale cache could show the producer's
+	// previous transaction, and the targets would be missing from this one.
 	if r := c.CachedTable().Find(id); r.Bumps && a.Begins {
 		if _, err := step(r); errors.Is(err, errUnchanged) {
 			return r, nil
@@ -183,24 +198,29 @@ func (c Coordinator) Add(ctx context.Context, id string, who Identity, a Additio
 		r, err := step(r)
 		if err == nil && r.State == Idle {
 			r.State, r.Began, r.Last, r.LastBy = Open, c.Now(), 0, Identity{}
-			// Only a new epoch can move, because the partition checks the sequences of an epoch.
+			// The producer can move to another staging partition only with a new epoch, because a
+			// partition checks that the sequences of an epoch are consecutive.
 			if r.Bumps && a.IsNear != nil && !a.IsNear(r.Partition) && c.Random()%moveEvery == 0 {
-				// It repeats its choices, because a partition that it leaves stays open.
+				// The producer ID replaces the random number, so that a producer keeps choosing the
+				// same partitions. Each partition that it leaves keeps an open segment.
 				r.Partition = c.CachedTable().ChoosePartition(&r, c.Now(), uint64(r.Producer>>1), a.IsNear)
 			}
-			r.Span, err = c.ReadEnd(ctx, r.Partition) // after the batches of the last transaction
+			// The span starts after the batches of the producer's previous transaction, which can
+			// have the same epoch and must not be published with this one.
+			r.Span, err = c.ReadEnd(ctx, r.Partition)
 		}
 		return r, err
 	})
 }
 
 // AddPositions is Add, followed by a linearizable check that the producer's group member may commit
-// them. In that order, the member's successor finds them, or the check fails (INV-X4). If check
-// refuses them, the transaction can only be aborted.
+// the positions. With this order, either the member's successor finds the positions and waits for
+// the transaction, or the check fails (INV-X4). If check refuses the positions, the transaction can
+// only be aborted.
 func (c Coordinator) AddPositions(
-	ctx context.Context, id string, who Identity, a Addition, check func(context.Context) (refusal, err error),
+	ctx context.Context, id string, producer Identity, a Addition, check func(context.Context) (refusal, err error),
 ) error {
-	added, err := c.Add(ctx, id, who, a)
+	added, err := c.Add(ctx, id, producer, a)
 	if err != nil {
 		return err
 	}
@@ -221,23 +241,32 @@ func (c Coordinator) AddPositions(
 	return refusal
 }
 
-// End commits or aborts the transaction of a Kafka producer, and returns its identity for the next
-// one. That is a new one if bumps is set. A commit returns when its records are readable: otherwise
-// the transaction of another ID could overtake it (INV-X3). A repeated call has the same result.
-// Errors: ErrFenced, ErrUnknownProducer, ErrState, ErrDoomed, ErrStagingLost, ErrBusy.
-func (c Coordinator) End(ctx context.Context, id string, who Identity, commit, bumps bool) (Identity, error) {
+// End commits or aborts the transaction of a Kafka producer. It returns the producer's identity for
+// the next transaction, which has a new epoch if bumpsEpoch is set. A commit returns only when its
+// records are readable, because the transaction of another ID could otherwise overtake it (INV-X3).
+// A repeated call has the same result. Errors: ErrFenced, ErrUnknownProducer, ErrState, ErrDoomed,
+// ErrStagingLost, ErrBusy.
+func (c Coordinator) End(
+	ctx context.Context, id string, producer Identity, commit, bumpsEpoch bool,
+) (Identity, error) {
 	wanted := Aborted
 	if commit {
 		wanted = Committed
 	}
 	r, err := c.change(ctx, id, func(r Record) (Record, error) {
-		switch ended := r.State == Idle && r.LastBy == who && !r.Native; {
-		case ended && r.Last == wanted, ended && r.Last == TimedOut && !commit && bumps: // that gives it its new epoch
-			return r, errUnchanged
-		case ended && r.Last == Committed:
-			return r, ErrState
+		// Check for a transaction that has already ended before checking the identity, because its
+		// end may have raised the epoch.
+		hasEnded := r.State == Idle && r.LastBy == producer && !r.Native
+		abortsAfterTimeout := r.Last == TimedOut && !commit && bumpsEpoch
+		switch {
+		case hasEnded && r.Last == wanted:
+			return r, errUnchanged // a retry
+		case hasEnded && abortsAfterTimeout:
+			return r, errUnchanged // the abort succeeds, and gives the producer its new epoch
+		case hasEnded && r.Last == Committed:
+			return r, ErrState // a commit cannot be aborted
 		}
-		switch err := r.checkIdentity(who); {
+		switch err := r.checkIdentity(producer); {
 		case err != nil:
 			return r, err
 		case commit && r.State == Idle:
@@ -245,26 +274,32 @@ func (c Coordinator) End(ctx context.Context, id string, who Identity, commit, b
 		case !commit && r.State == Committing:
 			return r, ErrState
 		case r.State == Committing:
-			return r, errUnchanged
+			return r, errUnchanged // a retry of the commit, which waits for the publication below
 		case commit && r.Doomed:
 			return r, ErrDoomed
 		case !commit:
-			r.Bumps = bumps
-			return r.finish(Aborted, bumps), nil
+			// Staged batches are only published by a commit, so an abort has nothing to undo.
+			r.Bumps = bumpsEpoch
+			return r.finish(Aborted, bumpsEpoch), nil
 		}
+		// The span must include every batch that was acknowledged before this request. The
+		// transaction is committed once the resulting record is stored.
 		end, err := c.ReadEnd(ctx, r.Partition)
-		r.Span.End, r.Bumps = max(r.Span.Start, end.End), bumps
+		r.Span.End, r.Bumps = max(r.Span.Start, end.End), bumpsEpoch
 		return c.decide(r), err
 	})
 	if errors.Is(err, ErrStagingLost) {
+		// The transaction can never commit, because some of its batches are gone.
 		_, failure := c.Abort(ctx, id, r.Serial, Aborted)
-		return who, errors.Join(err, failure)
+		return producer, errors.Join(err, failure)
 	}
 	if err != nil || r.State == Idle {
 		return r.Identity, err
 	}
 	completed, err := c.awaitPublication(ctx, r)
-	if err == nil && !completed { // a repetition here could commit the producer's next transaction
+	if err == nil && !completed {
+		// The outcome is unknown here, so the producer must ask again. Repeating the change instead
+		// could commit the producer's next transaction.
 		err = fmt.Errorf("another broker has ended the transaction: retry for its outcome: %w", ErrBusy)
 	}
 	return r.finish(Committed, r.Bumps).Identity, err
@@ -279,7 +314,9 @@ func (c Coordinator) decide(r Record) Record {
 	return r
 }
 
-// awaitPublication is Env.Publish for a result of change.
+// awaitPublication is Env.Publish for a result of change. That result lacks the lane and the commit
+// number, which the Table assigns, so the record is taken from the cache. The cache reflects this
+// broker's own commands.
 func (c Coordinator) awaitPublication(ctx context.Context, decided Record) (completed bool, _ error) {
 	r := c.CachedTable().Find(decided.ID)
 	if r.State != Committing || r.Serial != decided.Serial {
@@ -294,7 +331,8 @@ func (c Coordinator) Abort(ctx context.Context, id string, serial uint64, outcom
 	return c.endByForce(ctx, id, serial, Open, outcome)
 }
 
-// GiveUp is Abort for a committing transaction, which it tears.
+// GiveUp is Abort for a committing transaction. The records that are already published remain, and
+// the others may never be published.
 func (c Coordinator) GiveUp(ctx context.Context, id string, serial uint64) (Record, error) {
 	return c.endByForce(ctx, id, serial, Committing, GivenUp)
 }
@@ -305,7 +343,7 @@ func (c Coordinator) endByForce(
 	_, err = c.change(ctx, id, func(r Record) (Record, error) {
 		switch {
 		case r.State == Idle && r.Serial == serial+1 && r.Last == outcome:
-			return r, errUnchanged
+			return r, errUnchanged // a retry
 		case r.State != state || r.Serial != serial:
 			return r, ErrState
 		}
@@ -328,16 +366,16 @@ func (c Coordinator) Publish(ctx context.Context, p *Publication, log Log) error
 const maxCauseBytes = 500
 
 // Explain stores why a publication is delayed, so that every broker can show it.
-func (c Coordinator) Explain(ctx context.Context, of *Record, cause string) error {
-	return c.changeCommitting(ctx, of, func(r Record) Record {
+func (c Coordinator) Explain(ctx context.Context, committing *Record, cause string) error {
+	return c.changeCommitting(ctx, committing, func(r Record) Record {
 		r.Cause = strings.ToValidUTF8(cause[:min(len(cause), maxCauseBytes)], "")
 		return r
 	})
 }
 
-func (c Coordinator) changeCommitting(ctx context.Context, of *Record, edit func(Record) Record) error {
-	_, err := c.change(ctx, of.ID, func(r Record) (Record, error) {
-		if r.State != Committing || r.Commit != of.Commit {
+func (c Coordinator) changeCommitting(ctx context.Context, committing *Record, edit func(Record) Record) error {
+	_, err := c.change(ctx, committing.ID, func(r Record) (Record, error) {
+		if r.State != Committing || r.Commit != committing.Commit {
 			return r, errUnchanged
 		}
 		return edit(r), nil

@@ -11,13 +11,13 @@ import (
 )
 
 // A native transaction that has placed its keys in partitions must be published before a partition
-// is added. Otherwise a key that has moved lands behind the split in its old partition, where it
-// has no order with its later records (INV-X3).
+// is added. Otherwise a key that has moved would be written to its old partition after the split,
+// where it is not ordered with the key's later records (INV-X3).
 //
-// Whoever adds a partition stores a lock, and then waits for such transactions. A transaction
-// stores its targets, and then checks for a lock and reads the topic again. So one of them sees the
-// other. A lock is an open transaction without records, which brokers of all versions abort at its
-// timeout.
+// A broker that adds a partition stores a lock, and then waits for such transactions. A transaction
+// stores its targets, and then checks for a lock and reads the topic again. At least one of the two
+// therefore sees the other. A lock is an open transaction without records, which brokers of all
+// versions abort at its timeout.
 //
 // The split is a command of another metadata shard, and can be delayed for any time. So a lock ends
 // only when its split is applied, is refused permanently, or has been fenced in that shard.
@@ -44,19 +44,19 @@ func (c Coordinator) WithLayoutLock(ctx context.Context, topic Target, count int
 
 // withLock stores a lock, and then calls change if admit allows it.
 func (c Coordinator) withLock(ctx context.Context, prefix string, topic Target, change, admit func() error) error {
-	id, who := fmt.Sprintf("%s%x", prefix, c.Random()), newIdentity(c.Random())
+	id, holder := fmt.Sprintf("%s%x", prefix, c.Random()), newIdentity(c.Random())
 	inDoubt := false // the change can still be applied, so the lock stays until its timeout
 	defer func() {
 		if !inDoubt {
-			c.Detach(func(ctx context.Context) { c.abandon(ctx, id, who, 0) })
+			c.Detach(func(ctx context.Context) { c.abandon(ctx, id, holder, 0) })
 		}
 	}()
-	take := func(r Record) (Record, error) {
-		r.Native, r.Identity, r.State, r.TimeoutMS = true, who, Open, NativeTimeoutMS
+	acquire := func(r Record) (Record, error) {
+		r.Native, r.Identity, r.State, r.TimeoutMS = true, holder, Open, NativeTimeoutMS
 		r.Unfinished = Unfinished{Began: c.Now(), Targets: []Target{{Topic: topic.Topic, Name: topic.Name}}}
 		return r, nil
 	}
-	if _, err := c.change(ctx, id, take); err != nil {
+	if _, err := c.change(ctx, id, acquire); err != nil {
 		return err
 	}
 	err := admit()

@@ -40,15 +40,15 @@ var errSuperseded = fmt.Errorf("the attempt has timed out, or another has replac
 
 // checkSequence returns nil if a request is the next one of an ID, and none is being published.
 func (r *Record) checkSequence(req Request) error {
-	switch same := r.Sequence == req.Sequence && r.Digest == req.Digest; {
+	switch isSameRequest := r.Sequence == req.Sequence && r.Digest == req.Digest; {
 	case r.Stamp != 0 && !r.Native:
 		return ErrOtherKind
 	case r.State == Committing:
 		return errCommitting
-	case same && r.Last == GivenUp:
+	case isSameRequest && r.Last == GivenUp:
 		return fmt.Errorf("an operator gave up this transaction, so only some of its records may be stored: %w: %w",
 			storage.ErrStaleSequence, storage.ErrOutcomeUnknown)
-	case same:
+	case isSameRequest:
 		return errRepeated
 	case r.Sequence != 0 && req.Sequence != r.Sequence+1:
 		return fmt.Errorf("the producer's last transaction has sequence %d, so the next must have %d; if that is "+
@@ -63,7 +63,7 @@ func (r *Record) checkSequence(req Request) error {
 func (c Coordinator) Transact(
 	ctx context.Context, req Request, prepare func(context.Context) (Plan, error),
 ) (duplicate bool, err error) {
-	// A refusal must not hide an earlier attempt that has committed.
+	// readSequence checks the request against a linearizable read, and changes nothing.
 	readSequence := func() error {
 		_, err := c.changeWhenPublished(ctx, req.ID, func(r Record) (Record, error) {
 			if err := r.checkSequence(req); err != nil {
@@ -73,17 +73,23 @@ func (c Coordinator) Transact(
 		})
 		return err
 	}
+	// The cache can be stale, so its refusal must be confirmed. Its approval needs no confirmation,
+	// because the commit checks the sequence again.
 	if cached := c.CachedTable().Find(req.ID); cached.checkSequence(req) != nil {
 		err = readSequence()
 	}
 	if err == nil {
 		var plan Plan
 		if plan, err = prepare(ctx); err != nil {
+			// An earlier attempt may have committed. The caller must then learn of that commit, and
+			// not of this refusal.
 			if earlier := readSequence(); earlier != nil {
 				err = earlier
 			}
 		} else {
-			for err = ErrStagingLost; errors.Is(err, ErrStagingLost); { // a trim has overtaken the commit
+			// A native transaction holds no span before its commit, so a trim can remove its staged
+			// batches. The commit then fails, and a new attempt stages them again.
+			for err = ErrStagingLost; errors.Is(err, ErrStagingLost); {
 				err = c.attempt(ctx, req, plan)
 			}
 		}
@@ -94,46 +100,55 @@ func (c Coordinator) Transact(
 	return false, err
 }
 
-// attempt needs one command before the publication, or two with a check.
+// attempt stages, commits and publishes a request under a new identity. That identity keeps its
+// staged batches apart from the batches of other attempts.
 func (c Coordinator) attempt(ctx context.Context, req Request, plan Plan) error {
-	who := newIdentity(c.Random())
+	identity := newIdentity(c.Random())
 	begin := func(r Record) (Record, error) {
 		if err := r.checkSequence(req); err != nil {
 			return r, err
 		}
-		if r.State == Open && r.Identity == who {
+		if r.State == Open && r.Identity == identity {
 			return r, errUnchanged
 		}
 		if r.State == Open {
+			// Replace the open attempt. It can no longer commit, and the new serial tells the
+			// barriers that wait for it that it has ended.
 			r.Serial++
 		}
-		r.Native, r.Identity, r.Owner, r.State, r.TimeoutMS = true, who, req.Owner, Open, NativeTimeoutMS
+		r.Native, r.Identity, r.Owner, r.State, r.TimeoutMS = true, identity, req.Owner, Open, NativeTimeoutMS
 		r.Unfinished = Unfinished{Began: c.Now(), Targets: plan.Targets, Positions: plan.Positions}
 		return r, nil
 	}
 	if plan.Check == nil {
-		return c.commitAttempt(ctx, req, plan, who, begin)
+		// Without a check, a single command opens and commits the transaction.
+		return c.commitAttempt(ctx, req, plan, identity, begin)
 	}
+	// Record the positions and targets first, and check them afterwards. A concurrent rebalance or
+	// addition of a partition then either waits for this transaction, or fails the check: see
+	// AddPositions and layout.go.
 	_, err := c.changeWhenPublished(ctx, req.ID, begin)
 	if err == nil {
-		err = plan.Check(ctx) // after the positions are recorded: see AddPositions
+		err = plan.Check(ctx)
 	}
 	if err == nil {
-		err = c.commitAttempt(ctx, req, plan, who, func(r Record) (Record, error) {
+		err = c.commitAttempt(ctx, req, plan, identity, func(r Record) (Record, error) {
 			if err := r.checkSequence(req); err != nil {
 				return r, err
 			}
-			if r.State != Open || r.Identity != who {
+			if r.State != Open || r.Identity != identity {
 				return r, errSuperseded
 			}
 			return r, nil
 		})
 	}
 	if errors.Is(err, ErrLayoutChanging) {
-		c.abandon(ctx, req.ID, who, Aborted) // a later abort could conflict with the retry
+		// The request will be retried. Abort now, because a detached abort could conflict with the
+		// retry.
+		c.abandon(ctx, req.ID, identity, Aborted)
 	}
 	if err != nil {
-		c.Detach(func(ctx context.Context) { c.abandon(ctx, req.ID, who, Aborted) })
+		c.Detach(func(ctx context.Context) { c.abandon(ctx, req.ID, identity, Aborted) })
 	}
 	return err
 }
@@ -151,9 +166,9 @@ func (c Coordinator) abandon(ctx context.Context, id string, attempt Identity, o
 
 // commitAttempt stages and commits. open returns the record with the attempt as its transaction.
 func (c Coordinator) commitAttempt(
-	ctx context.Context, req Request, plan Plan, who Identity, open func(Record) (Record, error),
+	ctx context.Context, req Request, plan Plan, identity Identity, open func(Record) (Record, error),
 ) error {
-	span, err := plan.Stage(ctx, who)
+	span, err := plan.Stage(ctx, identity)
 	if err != nil {
 		return err
 	}
@@ -163,8 +178,8 @@ func (c Coordinator) commitAttempt(
 			r.Span, r.Sequence, r.Digest = span, req.Sequence, req.Digest
 			return c.decide(r), err
 		})
-		if errors.Is(err, errRepeated) && r.Identity == who {
-			return nil
+		if errors.Is(err, errRepeated) && r.Identity == identity {
+			return nil // this attempt made the commit, so it is not a duplicate
 		}
 		if err != nil {
 			return err
@@ -176,5 +191,7 @@ func (c Coordinator) commitAttempt(
 		case completed:
 			return nil
 		}
+		// Another broker has ended the transaction. The next iteration reads the outcome, because
+		// checkSequence now recognizes the request.
 	}
 }

@@ -49,7 +49,7 @@ type Log interface {
 	// Append returns when all batches are stored, except those of deleted topics.
 	Append(context.Context, []Output) error
 	// StorePositions stores a commit's positions in one topic, unless that was done before.
-	StorePositions(ctx context.Context, of *Record, positions []Position) error
+	StorePositions(ctx context.Context, committing *Record, positions []Position) error
 }
 
 // Publication copies the records of a committing transaction to their topics, and then stores its
@@ -80,6 +80,9 @@ func NewPublication(r Record) *Publication {
 }
 
 func (p *Publication) run(ctx context.Context, log Log) error {
+	// A round must be stored completely before the next begins. A range keeps only the highest
+	// sequence of a lane, so it would drop a late batch of an earlier round as a duplicate
+	// (INV-X2).
 	for p.next < p.record.Span.End {
 		outputs, next, err := p.cutRound(ctx, log)
 		if err == nil {
@@ -90,13 +93,15 @@ func (p *Publication) run(ctx context.Context, log Log) error {
 		}
 		p.round, p.next = p.round+1, next
 	}
+	// Store the positions only after all records, so that a group never advances past input whose
+	// output is missing. Each call covers one topic.
 	for rest := slices.Clone(p.record.Positions); len(rest) > 0; {
 		topic := rest[0].Topic
-		others := func(o Position) bool { return o.Topic != topic }
-		if err := log.StorePositions(ctx, &p.record, slices.DeleteFunc(slices.Clone(rest), others)); err != nil {
+		isOtherTopic := func(o Position) bool { return o.Topic != topic }
+		if err := log.StorePositions(ctx, &p.record, slices.DeleteFunc(slices.Clone(rest), isOtherTopic)); err != nil {
 			return err
 		}
-		rest = slices.DeleteFunc(rest, func(o Position) bool { return !others(o) })
+		rest = slices.DeleteFunc(rest, func(o Position) bool { return !isOtherTopic(o) })
 	}
 	return nil
 }
@@ -120,7 +125,7 @@ type part struct {
 // cutRound returns the batches of the current round, and where the next one starts. The rounds
 // depend on the staged batches alone. In particular, those of a deleted topic count too.
 func (p *Publication) cutRound(ctx context.Context, log Log) (_ []Output, next storage.Offset, err error) {
-	r, c := &p.record, round{byDestination: map[Destination]*part{}}
+	r, current := &p.record, round{byDestination: map[Destination]*part{}}
 	options := batch.Options{
 		Producer: producers.LaneID(r.Commit.Generation, r.Commit.Lane), Sequence: r.Commit.Number<<roundBits | p.round,
 	}
@@ -135,29 +140,37 @@ func (p *Publication) cutRound(ctx context.Context, log Log) (_ []Output, next s
 			}
 		}
 		h := &page[0].Header
+		// A gap may have held batches of this transaction, so the publication must not skip it.
 		if h.Base != next || h.Kind == batch.KindLost {
 			return nil, 0, fmt.Errorf("at offset %d: %w", next, ErrStagingLost)
 		}
-		if to, ours := r.findDestination(h); ours && !p.isRepeat(to, h) {
-			if c.records > 0 &&
-				(c.bytes+int(h.PlainBytes) > p.maxBytes || c.records+int(h.Records) > roundRecords) {
+		// The span also has the batches of other transactions that share the staging partition.
+		if to, isOurs := r.findDestination(h); isOurs && !p.isRepeat(to, h) {
+			exceedsBytes := current.bytes+int(h.PlainBytes) > p.maxBytes
+			exceedsRecords := current.records+int(h.Records) > roundRecords
+			// A round always takes its first batch, however large that is.
+			if current.records > 0 && (exceedsBytes || exceedsRecords) {
 				break
 			}
 			if err := log.Reserve(3 * int(h.PlainBytes)); err != nil { // decoded, collected and encoded
 				return nil, 0, err
 			}
-			if err := c.add(to, page[0], batch.KeylessPosition(options.Producer, options.Sequence)); err != nil {
+			// Records without a key must go to the same range when the round is repeated.
+			keyless := batch.KeylessPosition(options.Producer, options.Sequence)
+			if err := current.add(to, page[0], keyless); err != nil {
 				return nil, 0, fmt.Errorf("staged batch at offset %d: %w", next, err)
 			}
 		}
 		next = h.End().Next()
 	}
-	outputs, err := c.build(r, options)
+	outputs, err := current.build(r, options)
 	return outputs, next, err
 }
 
 // isRepeat reports whether an earlier batch in the span has the same sequence.
 func (p *Publication) isRepeat(to Destination, h *batch.Header) bool {
+	// A batch is examined again if it starts the next round, or if its round is retried. It must
+	// get the same result then, instead of matching its own sequence.
 	if !h.Kafka || h.Base < p.scanned {
 		return p.repeats[h.Base]
 	}

@@ -245,13 +245,13 @@ func (r *Record) HoldsSpan() bool {
 }
 
 // checkIdentity returns nil if a Kafka producer is the current one.
-func (r *Record) checkIdentity(who Identity) error {
+func (r *Record) checkIdentity(producer Identity) error {
 	switch {
-	case r.Native || r.Producer == 0 || (who.Producer != r.Producer && who != r.LastBy):
+	case r.Native || r.Producer == 0 || (producer.Producer != r.Producer && producer != r.LastBy):
 		return ErrUnknownProducer
-	case who != r.Identity && who == r.LastBy && r.Last == TimedOut:
+	case producer != r.Identity && producer == r.LastBy && r.Last == TimedOut:
 		return fmt.Errorf("the transaction was aborted after its timeout of %d ms: %w", r.TimeoutMS, ErrFenced)
-	case who != r.Identity:
+	case producer != r.Identity:
 		return ErrFenced
 	}
 	return nil
@@ -285,15 +285,18 @@ func (r Record) afterRecovery() Record {
 func (r *Record) addTargets(more []Target) (changed bool, _ error) {
 	for _, t := range more {
 		known := r.FindTarget(t.Topic)
+		wasRoutedByKey := known != nil && len(known.Partitions) == 0
+		wasPartitioned := known != nil && len(known.Partitions) > 0
 		switch {
-		case known != nil && len(known.Partitions) == 0 && len(t.Partitions) > 0:
+		case wasRoutedByKey && len(t.Partitions) > 0:
 			// One range could get two batches of a round, and would drop the second.
 			return false, fmt.Errorf("topic %s got partitions during the transaction: abort it: %w", t.Name, ErrState)
-		case known != nil && len(known.Partitions) > 0 && len(t.Partitions) == 0:
+		case wasPartitioned && len(t.Partitions) == 0:
 			return false, ErrPartitionsGone // the publication would leave out the batches
 		case known != nil && !slices.ContainsFunc(t.Partitions, func(n int32) bool { return !known.Has(n) }):
-			continue
+			continue // all of these partitions are known
 		case !changed:
+			// The slice is shared with the immutable table, so copy it before the first change.
 			r.Targets, changed = slices.Clone(r.Targets), true
 		}
 		if known == nil {

@@ -57,9 +57,13 @@ func (r *Record) findDestination(h *batch.Header) (_ Destination, ok bool) {
 	target, number := -1, ByKey
 	switch {
 	case h.Kind != batch.KindData || h.Kafka == r.Native:
+		// The batch is a control batch, or comes from the other kind of producer.
 	case r.Native && h.Sequence == uint64(r.Producer):
+		// This reverses NativeOptions.
 		target, number = int(h.Epoch>>16), int32(uint16(h.Epoch))-1
 	case !r.Native && h.Epoch == uint32(r.Epoch):
+		// This reverses KafkaProducer. Batches of another epoch belong to another transaction or to
+		// a fenced producer, and must not be published (INV-X1).
 		number = int32(binary.BigEndian.Uint16(h.Producer[14:])) - 1
 		target = slices.IndexFunc(r.Targets, func(t Target) bool {
 			return h.Producer == KafkaProducer(r.Producer, Destination{t.Topic, number})
@@ -88,18 +92,24 @@ func (t *Table) MayBeFor(h *batch.Header, topic storage.TopicUID) bool {
 	return true
 }
 
-// ChoosePartition returns the staging partition for the next epoch of a Kafka producer. Sharing one
-// slows publications and counts toward the size of transactions, so it avoids the partitions that
-// other users have used within an hour, then those that are in use, then those of idle IDs,
-// and then those that are not near. A user that has reached userPartitionQuota shares its own
-// partitions instead of taking unused ones. isNear may be nil.
+// ChoosePartition returns the staging partition for the next epoch of a Kafka producer. Sharing a
+// partition slows publications and counts toward the size of transactions. In order of importance,
+// it therefore avoids partitions that:
+//
+//  1. another user has used within an hour,
+//  2. another ID of this user is using,
+//  3. an idle ID of this user has, or
+//  4. are not near. isNear may be nil.
 func (t *Table) ChoosePartition(r *Record, now storage.Time, random uint64, isNear func(int32) bool) int32 {
 	const inUse, spread = storage.Time(10e9), 16
+	// A partition's cost is the sum of these weights, which are far enough apart to give that
+	// order.
 	const far, idle, busy, foreign = 1, 2, 1 << 20, 1 << 40
 	var costs [KafkaPartitions]int64
-	var own [KafkaPartitions]bool
+	var isOwn [KafkaPartitions]bool
 	for other := range t.All("") {
-		if other.Native || other.ID == r.ID || (other.State == Idle && now-other.Time > hour) {
+		isLongIdle := other.State == Idle && now-other.Time > hour
+		if other.Native || other.ID == r.ID || isLongIdle {
 			continue
 		}
 		n := other.Partition
@@ -107,7 +117,7 @@ func (t *Table) ChoosePartition(r *Record, now storage.Time, random uint64, isNe
 			costs[n] += foreign
 			continue
 		}
-		own[n] = true
+		isOwn[n] = true
 		if other.State != Idle || now-other.Time < inUse {
 			costs[n] += busy
 		} else {
@@ -115,10 +125,10 @@ func (t *Table) ChoosePartition(r *Record, now storage.Time, random uint64, isNe
 		}
 	}
 	var unused []int32
-	held := 0
+	ownCount := 0
 	for n := range int32(KafkaPartitions) {
-		if own[n] {
-			held++
+		if isOwn[n] {
+			ownCount++
 		} else if costs[n] == 0 {
 			unused = append(unused, n)
 		}
@@ -126,7 +136,10 @@ func (t *Table) ChoosePartition(r *Record, now storage.Time, random uint64, isNe
 			costs[n] += far
 		}
 	}
-	if r.Owner != 0 && !userPartitionQuota.AllowsOneMore(held, len(unused)) && held > 0 {
+	// Leave unused partitions for other users. A user who has reached userPartitionQuota
+	// shares its own partitions instead of taking another.
+	hasFairShare := ownCount > 0 && !userPartitionQuota.AllowsOneMore(ownCount, len(unused))
+	if r.Owner != 0 && hasFairShare {
 		for _, n := range unused {
 			costs[n] = foreign - 1
 		}
@@ -135,7 +148,9 @@ func (t *Table) ChoosePartition(r *Record, now storage.Time, random uint64, isNe
 	if r.Stamp != 0 && costs[r.Partition] == lowest {
 		return r.Partition
 	}
-	var best []int32 // few, so that few segments are open, but enough for concurrent choices to differ
+	// Pick among the first few of the cheapest partitions. That keeps few segments open, and still
+	// lets concurrent choices differ.
+	var best []int32
 	for n := int32(0); n < KafkaPartitions && len(best) < spread; n++ {
 		if costs[n] == lowest {
 			best = append(best, n)
@@ -150,16 +165,16 @@ const sequenceMask = 1<<31 - 1
 // Estimate predicts the offsets of a Kafka producer's records in one partition. The zero value
 // knows nothing.
 type Estimate struct {
-	who    Identity
-	serial uint64
-	first  uint64 // a sequence of the transaction
-	base   int64  // the partition's end when that was staged
+	identity Identity
+	serial   uint64
+	first    uint64 // a sequence of the transaction
+	base     int64  // the partition's end when that was staged
 }
 
 // Next returns the offset to acknowledge for a staged batch of an open transaction. It is never
 // above the real one (INV-X7). readEnd returns a lower bound of the partition's end.
 func (e *Estimate) Next(r *Record, h *batch.Header, duplicate bool, readEnd func() int64) int64 {
-	if e.who != r.Identity || e.serial != r.Serial { // the records of an aborted transaction take no offsets
+	if e.identity != r.Identity || e.serial != r.Serial { // the records of an aborted transaction take no offsets
 		if duplicate { // it can be of an earlier transaction
 			return readEnd()
 		}

@@ -168,6 +168,7 @@ func (t *Table) Put(expect uint64, next Record, staging Staging) (*Table, error)
 	case next.Stamp == 0 || next.State > Committing:
 		return nil, fmt.Errorf("malformed transaction: %w", storage.ErrInvalid)
 	case old.Stamp == next.Stamp:
+		// The command was applied before. Stamps are random, so no other change has the same stamp.
 		return t, nil
 	case old.Stamp != expect:
 		return nil, ErrOvertaken
@@ -178,8 +179,12 @@ func (t *Table) Put(expect uint64, next Record, staging Staging) (*Table, error)
 	}
 	switch {
 	case next.State == Committing && old.State == Committing:
+		// A publication keeps its lane and number, or ranges would not recognize its repeated
+		// rounds.
 		next.Commit = old.Commit
 	case next.State == Committing:
+		// This is the commit point. It cannot be undone, so all staged batches must still exist.
+		// FindFirstHeld protects them from trims until the publication ends.
 		if !staging.IsIntact(next.Span) {
 			return nil, ErrStagingLost
 		}
@@ -187,6 +192,9 @@ func (t *Table) Put(expect uint64, next Record, staging Staging) (*Table, error)
 			return nil, err
 		}
 	case next.hasSpan() && !old.hasSpan():
+		// A Kafka transaction begins. Its span was read before this command, so the range may have
+		// been trimmed since, or may no longer be active. ErrOvertaken makes the coordinator read
+		// the span again.
 		start, active := staging.FindStart(next.Span.Range)
 		if !active {
 			return nil, ErrOvertaken
@@ -197,23 +205,24 @@ func (t *Table) Put(expect uint64, next Record, staging Staging) (*Table, error)
 	return c, nil
 }
 
-// checkRoom never refuses to end a transaction, because that does not make its record grow.
+// checkRoom returns an error if replacing old by next exceeds a size limit. It never refuses to end
+// a transaction, because that does not make the record grow.
 func (t *Table) checkRoom(old, next *Record) error {
-	more, held := next.Size()-old.Size(), t.owners[next.Owner].bytes+next.Size()
+	growth, ownerBytes := next.Size()-old.Size(), t.owners[next.Owner].bytes+next.Size()
 	if old.Owner == next.Owner {
-		held -= old.Size()
+		ownerBytes -= old.Size()
 	} else {
-		more = max(more, 1)
+		growth = max(growth, 1) // the new owner's share must be checked even if the record shrinks
 	}
-	free := MaxBytes - t.total.bytes - more
+	free := MaxBytes - t.total.bytes - growth
 	if old.Stamp == 0 {
 		free -= headroom
 	}
 	switch {
-	case more <= 0:
+	case growth <= 0:
 	case next.Size() > LimitRecord.Max:
 		return LimitRecord.Exceeded(next.Size())
-	case free < 0 || (next.Owner != 0 && !userByteQuota.Allows(held, free)):
+	case free < 0 || (next.Owner != 0 && !userByteQuota.Allows(ownerBytes, free)):
 		return errNoRoom
 	}
 	return nil
@@ -290,29 +299,32 @@ const (
 // default, Flink takes such an ID for each subtask and checkpoint.
 func (r *Record) isDisposable() bool { return !r.Native && r.Serial == 2 && r.Last == Committed }
 
-// ListExpired returns up to limit records that are due for Expire. While room is short, those are
-// also the oldest of the user who has most.
+// ListExpired returns up to limit records that are due for Expire. While the table is more than
+// half full, it also returns the oldest idle records of the user who holds the most bytes.
 func (t *Table) ListExpired(now storage.Time, limit int) (expired []Stamped) {
 	if t == nil || t.all.Len() == 0 {
 		return nil
 	}
-	largest := slices.MaxFunc(slices.Sorted(maps.Keys(t.owners)), func(a, b uint64) int {
+	largestOwner := slices.MaxFunc(slices.Sorted(maps.Keys(t.owners)), func(a, b uint64) int {
 		return cmp.Compare(t.owners[a].bytes, t.owners[b].bytes)
 	})
-	var due, early []*Record
+	var due, candidates []*Record
 	excess := t.total.bytes - MaxBytes/2
 	for r := range t.All("") {
-		switch idle := now - r.Time; {
-		case r.State != Idle, idle <= minIdleIfDisposable, idle <= minIdle && !r.isDisposable():
+		idle := now - r.Time
+		isRecent := idle <= minIdleIfDisposable || (idle <= minIdle && !r.isDisposable())
+		switch {
+		case r.State != Idle, isRecent:
+			// A retry may still need the record to learn its outcome.
 		case idle > maxIdle || strings.HasPrefix(r.ID, PrivatePrefix):
 			due, excess = append(due, r), excess-r.Size()
-		case excess > 0 && r.Owner == largest:
-			early = append(early, r)
+		case excess > 0 && r.Owner == largestOwner:
+			candidates = append(candidates, r)
 		}
 	}
-	slices.SortStableFunc(early, func(a, b *Record) int { return cmp.Compare(a.Time, b.Time) })
-	for ; len(early) > 0 && excess > 0; early = early[1:] {
-		due, excess = append(due, early[0]), excess-early[0].Size()
+	slices.SortStableFunc(candidates, func(a, b *Record) int { return cmp.Compare(a.Time, b.Time) })
+	for ; len(candidates) > 0 && excess > 0; candidates = candidates[1:] {
+		due, excess = append(due, candidates[0]), excess-candidates[0].Size()
 	}
 	for _, r := range due[:min(len(due), limit)] {
 		expired = append(expired, Stamped{r.ID, r.Stamp})
