@@ -18,7 +18,7 @@ type Suspicion struct {
 	Crashes uint32
 }
 
-// release records that the owner gave the position up in good order.
+// release records that the owner released the position without a crash.
 func (s *Suspicion) release() { *s = Suspicion{Crashes: s.Crashes} }
 
 // recordCrash marks the positions of a member that is about to be removed without having left.
@@ -48,11 +48,11 @@ func IsInterrupted(g *Group, m MemberID) bool {
 	})
 }
 
-// ListAttempt is ListCommits for a member that announces the record at a position of done. It
-// announces nothing if the member has lost that position, or has committed more since.
-func ListAttempt(g *Group, done Place, at frontier.Position, v frontier.View) []Worked {
-	out := ListCommits(g, done, v)
-	if owned := done.ownedFrontier(g, v); owned.Contains(at) {
+// ListAttempt is ListCommits for a member that announces that it will process the record at a
+// position. It announces nothing if the member has lost that position, or has committed more since.
+func ListAttempt(g *Group, processed Place, at frontier.Position, v frontier.View) []Worked {
+	out := ListCommits(g, processed, v)
+	if owned := processed.ownedFrontier(g, v); owned.Contains(at) {
 		out = append(out, Worked{Position: at, Attempt: true})
 	}
 	return out

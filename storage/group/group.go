@@ -164,6 +164,8 @@ func Apply(g *Group, c *Change, v frontier.View) (*Group, error) {
 	case g.IsKafka() && c.Kind != Delete:
 		return nil, ErrOtherKind
 	case g != nil:
+		// Edit a copy, so that readers of g are unaffected, and a change that fails halfway has no
+		// effect.
 		next := *g
 		next.Members, next.Positions = slices.Clone(g.Members), slices.Clone(g.Positions)
 		g = &next
@@ -185,6 +187,8 @@ func Apply(g *Group, c *Change, v frontier.View) (*Group, error) {
 	if err := e.applyChange(c); err != nil {
 		return nil, err
 	}
+	// A new origin makes Advance refuse the transactions that checked their member before this
+	// change.
 	if c.SetsOrigin && (g.Version == 0 || c.Kind == Reset) {
 		g.Origin = c.Time
 	}
@@ -232,6 +236,9 @@ func (e *edit) applyToMember(c *Change) error {
 		return ErrNoMember
 	}
 	if c.Kind == Evict {
+		// A heartbeat can be applied between the proposal of an eviction and this point. That
+		// heartbeat has renewed the member's lease, so its ranges must not go to another member
+		// (INV-G1).
 		if e.Members[i].Beats != c.Beats {
 			return ErrMemberAlive
 		}
@@ -314,18 +321,19 @@ func (e *edit) reset(c *Change) error {
 	return e.setFrontier(c.Start)
 }
 
-// removeMember removes member i. Its positions go to heir, which may be zero.
-func (e *edit) removeMember(i int, heir MemberID) {
-	gone := e.Members[i].ID
+// removeMember removes member i. Each of its positions goes to the member that is waiting for it,
+// or else to successor, which may be zero.
+func (e *edit) removeMember(i int, successor MemberID) {
+	removed := e.Members[i].ID
 	e.Members = slices.Delete(e.Members, i, i+1)
 	for i := range e.Positions {
 		p := &e.Positions[i]
-		if p.Next == gone {
-			p.Next, e.reassigned = heir, true
+		if p.Next == removed {
+			p.Next, e.reassigned = successor, true
 		}
-		if p.Owner == gone {
+		if p.Owner == removed {
 			if p.Next.IsZero() {
-				p.Next = heir
+				p.Next = successor
 			}
 			e.transferOwnership(p)
 		}
@@ -358,7 +366,7 @@ func SameAssignment(a, b *Group, m MemberID) bool {
 	if a == nil || b == nil {
 		return a == b
 	}
-	part := func(g *Group) (out []Position) {
+	listOwned := func(g *Group) (out []Position) {
 		for _, p := range g.Positions {
 			if p.Owner == m {
 				out = append(out, Position{Position: frontier.Position{Slice: p.Slice}, Next: p.Next})
@@ -366,21 +374,34 @@ func SameAssignment(a, b *Group, m MemberID) bool {
 		}
 		return out
 	}
-	there := func(g *Group) bool { return slices.ContainsFunc(g.Members, func(o Member) bool { return o.ID == m }) }
-	return a == b || (there(a) == there(b) &&
-		((a.Generation == b.Generation && len(a.Positions) == len(b.Positions)) || slices.Equal(part(a), part(b))))
+	isMember := func(g *Group) bool { return slices.ContainsFunc(g.Members, func(o Member) bool { return o.ID == m }) }
+	if a == b {
+		return true
+	}
+	if isMember(a) != isMember(b) {
+		return false
+	}
+	// Assigning or revoking a position raises the generation, but moving on to the children of a
+	// range need not.
+	isUnchanged := a.Generation == b.Generation && len(a.Positions) == len(b.Positions)
+	return isUnchanged || slices.Equal(listOwned(a), listOwned(b))
 }
 
 // commit advances a position of the member, and releases it if it is revoked and idle.
 func (e *edit) commit(c *Change, w Worked) error {
-	one := frontier.Frontier{Topic: w.Range.Topic, Positions: []frontier.Position{w.Position}}
-	if err := one.Fit(e.topic); err != nil {
+	single := frontier.Frontier{Topic: w.Range.Topic, Positions: []frontier.Position{w.Position}}
+	if err := single.Fit(e.topic); err != nil {
 		return err
 	}
 	i, end := findOverlap(e.Positions, w.Slice)
-	same := i < end && e.Positions[i].Range == w.Range && e.Positions[i].Slice == w.Slice
+	isSamePosition := i < end && e.Positions[i].Range == w.Range && e.Positions[i].Slice == w.Slice
+	// The member must have owned the position since the generation of its cursor. A delayed commit
+	// from an earlier ownership is thus refused, even if the member has got the position back
+	// (INV-G3).
 	switch {
-	case !same:
+	case !isSamePosition:
+		// The member and the group are on different sides of a split or merge, so the commit can
+		// affect several positions.
 		if !areOwnedSince(e.Positions[i:end], c.Member, c.Generation) {
 			return fmt.Errorf("range %s: %w", w.Range, ErrNotOwner)
 		}
@@ -388,9 +409,12 @@ func (e *edit) commit(c *Change, w Worked) error {
 	case !e.Positions[i].isOwnedSince(c.Member, c.Generation):
 		return fmt.Errorf("range %s: %w", w.Range, ErrNotOwner)
 	case w.Offset > e.Positions[i].Offset:
+		// A repeated or delayed commit has no higher offset, and never moves the position back.
 		e.Positions[i].Offset, e.Committed = w.Offset, c.Time
 		e.Positions[i].Suspicion = Suspicion{}
 	}
+	// advance may have replaced the positions, so search again. A release or an announcement counts
+	// only at exactly the committed position.
 	if i, end = findOverlap(e.Positions, w.Slice); i < end {
 		switch p := &e.Positions[i]; {
 		case p.Position != w.Position:
@@ -438,9 +462,9 @@ func findOverlap(ps []Position, s storage.Slice) (from, to int) {
 
 // inheritOwners gives each new position the owner of the old positions that it
 // replaces. A position that replaces those of several owners has none.
-func (e *edit) inheritOwners(old []Position, now []frontier.Position) []Position {
-	out := make([]Position, len(now))
-	for i, p := range now {
+func (e *edit) inheritOwners(old []Position, next []frontier.Position) []Position {
+	out := make([]Position, len(next))
+	for i, p := range next {
 		n := Position{Position: p}
 		first := true
 		from, to := findOverlap(old, p.Slice)
@@ -462,7 +486,8 @@ func (e *edit) inheritOwners(old []Position, now []frontier.Position) []Position
 				e.reassigned = true
 			default:
 				n.Since = max(n.Since, o.Since)
-				if o.Next != n.Next { // who gives up a part gives up the whole
+				// If a part is revoked, the whole merged position is revoked.
+				if o.Next != n.Next {
 					e.reassigned = true
 					if n.Next.IsZero() {
 						n.Next = o.Next

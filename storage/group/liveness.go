@@ -6,10 +6,10 @@ const livenessGeneration = 1 << 15
 // Liveness tells a member that is about to exit whether another one may have crashed before it
 // started. The ranges of such a member would stay unread. It uses a group's version as its clock,
 // and forgetting a member only delays the answer. The zero value is ready for use.
-type Liveness struct{ young, old map[MemberID]sighting }
+type Liveness struct{ young, old map[MemberID]heartbeatHistory }
 
-// sighting is what has been observed of a member.
-type sighting struct {
+// heartbeatHistory is what has been observed of a member.
+type heartbeatHistory struct {
 	first, last uint64 // versions of the group
 	beats       uint64 // at last
 	aliveAfter  uint64 // the member has sent a heartbeat after this version
@@ -35,14 +35,14 @@ func (l *Liveness) Observe(g *Group, m MemberID) (othersAlive bool) {
 	return false
 }
 
-func (l *Liveness) record(m Member, version uint64) sighting {
+func (l *Liveness) record(m Member, version uint64) heartbeatHistory {
 	seen, known := l.young[m.ID]
 	if !known {
 		seen, known = l.old[m.ID]
 	}
 	switch {
 	case !known:
-		seen = sighting{first: version, last: version, beats: m.Beats}
+		seen = heartbeatHistory{first: version, last: version, beats: m.Beats}
 	case version <= seen.last: // concurrent calls can arrive out of order
 	case m.Beats != seen.beats:
 		seen.aliveAfter, seen.last, seen.beats = seen.last, version, m.Beats
@@ -50,7 +50,7 @@ func (l *Liveness) record(m Member, version uint64) sighting {
 		seen.last = version
 	}
 	if l.young == nil || len(l.young) >= livenessGeneration {
-		l.young, l.old = map[MemberID]sighting{}, l.young
+		l.young, l.old = map[MemberID]heartbeatHistory{}, l.young
 	}
 	l.young[m.ID] = seen
 	return seen

@@ -25,6 +25,10 @@ func CheckKafkaName(name string) error {
 // storage.LevelKafkaGroupNames.
 func NeedsLevelNames(name string) bool {
 	const plain = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789._-"
-	return CheckKafkaName(name) == nil &&
-		(len(name) > storage.MaxTopicName || name[0] == '.' || name[0] == '-' || strings.TrimLeft(name, plain) != "")
+	if CheckKafkaName(name) != nil {
+		return false
+	}
+	startsWithPunctuation := name[0] == '.' || name[0] == '-'
+	hasOtherCharacters := strings.TrimLeft(name, plain) != ""
+	return len(name) > storage.MaxTopicName || startsWithPunctuation || hasOtherCharacters
 }

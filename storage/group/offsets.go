@@ -87,8 +87,9 @@ func (all Offsets) CountMetadata() (n int) {
 // Check returns storage.ErrInvalid or storage.ErrTooLarge unless a group can have these offsets.
 func (all Offsets) Check() error {
 	for i, o := range all {
-		if o.Partition < 0 || o.Partition >= partition.Max || (i > 0 && all[i-1].Partition >= o.Partition) ||
-			len(o.Metadata) > MaxMetadata {
+		isPartitionValid := o.Partition >= 0 && o.Partition < partition.Max
+		isAscending := i == 0 || all[i-1].Partition < o.Partition
+		if !isPartitionValid || !isAscending || len(o.Metadata) > MaxMetadata {
 			return fmt.Errorf("offset of partition %d: %w", o.Partition, storage.ErrInvalid)
 		}
 	}
@@ -106,23 +107,26 @@ func storeOffsets(g *Group, c *Change) (*Group, error) {
 	case g == nil || c.Kind == Restore:
 		g = &Group{}
 	case c.Copies && !g.Copied:
+		// The group has committed in this cluster, and a mirror's offsets must not overwrite that.
 		return nil, ErrMoved
 	case !g.IsKafka():
 		return nil, ErrOtherKind
 	}
-	all := g.Offsets.With(c.Offsets)
-	// A later generation commits only after the proposer's check, and so after its read (INV-W7). A
-	// change that is applied twice finds its own offsets.
+	next := g.Offsets.With(c.Offsets)
+	// The proposer read the offsets in c.Replaced before it checked the committer's generation. A
+	// commit of a later generation can only follow that check, so it shows up here as a changed
+	// offset, and must not be overwritten (INV-W7). A change that is applied twice finds its own
+	// offsets, and succeeds again.
 	for _, expected := range c.Replaced {
 		number := expected.Partition
-		if now := g.Offsets.Find(number).Next; now != expected.Next && now != all.Find(number).Next {
+		if current := g.Offsets.Find(number).Next; current != expected.Next && current != next.Find(number).Next {
 			return nil, ErrOvertaken
 		}
 	}
-	if err := all.Check(); err != nil {
+	if err := next.Check(); err != nil {
 		return nil, err
 	}
-	return &Group{Version: g.Version + 1, Committed: c.Time, Offsets: all, Copied: c.Copies}, nil
+	return &Group{Version: g.Version + 1, Committed: c.Time, Offsets: next, Copied: c.Copies}, nil
 }
 
 // ToProto returns the stored form.

@@ -27,39 +27,39 @@ type PollPlan struct {
 	Unconfirmed bool
 }
 
-// PlanPoll plans the poll of a member that has fetched up to read and processed up to worked.
-func PlanPoll(g *Group, read, worked Place, v frontier.View) PollPlan {
-	s := PollPlan{}
-	at, done := read.ownedFrontier(g, v), worked.ownedFrontier(g, v)
-	leaving := func(p frontier.Position) bool {
+// PlanPoll plans the poll of a member that has fetched up to read and processed up to processed.
+func PlanPoll(g *Group, read, processed Place, v frontier.View) PollPlan {
+	plan := PollPlan{}
+	fetched, finished := read.ownedFrontier(g, v), processed.ownedFrontier(g, v)
+	isRevoked := func(p frontier.Position) bool {
 		return g.anyOverlaps(p.Slice, func(r Position) bool { return !r.Next.IsZero() })
 	}
-	for _, p := range done.Positions {
+	for _, p := range finished.Positions {
 		// Release only revoked positions: a delayed command could otherwise release one from which
 		// the member has fetched more.
-		w := Worked{Position: p, Idle: leaving(p) && at.Contains(p)}
+		w := Worked{Position: p, Idle: isRevoked(p) && fetched.Contains(p)}
 		// An older cursor may be that of a delayed request, whose retry fetched
 		// more records of the range before the range was reassigned.
 		if w.Idle && read.Generation != g.Generation {
 			w.Idle = false
-			s.Unconfirmed = true
+			plan.Unconfirmed = true
 		}
 		if w.Idle || !g.hasPosition(p) {
-			s.Worked = append(s.Worked, w)
+			plan.Worked = append(plan.Worked, w)
 		}
 	}
-	s.Read.Topic, s.Read.Rotation = at.Topic, read.Rotation
-	for _, p := range at.Positions {
-		if leaving(p) {
-			s.Held = append(s.Held, p)
+	plan.Read.Topic, plan.Read.Rotation = fetched.Topic, read.Rotation
+	for _, p := range fetched.Positions {
+		if isRevoked(p) {
+			plan.Held = append(plan.Held, p)
 		} else {
-			s.Read.Positions = append(s.Read.Positions, p)
+			plan.Read.Positions = append(plan.Read.Positions, p)
 		}
 	}
-	if int(s.Read.Rotation) >= len(s.Read.Positions) {
-		s.Read.Rotation = 0
+	if int(plan.Read.Rotation) >= len(plan.Read.Positions) {
+		plan.Read.Rotation = 0
 	}
-	return s
+	return plan
 }
 
 // anyOverlaps reports whether a position that overlaps s matches.
@@ -84,11 +84,11 @@ func (s *PollPlan) ReadsWithin(f frontier.Frontier) bool {
 	})
 }
 
-// ListCommits returns the positions of done that the group has yet to record.
-// None is released, because the member may have fetched more.
-func ListCommits(g *Group, done Place, v frontier.View) []Worked {
+// ListCommits returns the processed positions that the group has yet to record. None is released,
+// because the member may have fetched more.
+func ListCommits(g *Group, processed Place, v frontier.View) []Worked {
 	var out []Worked
-	for _, p := range done.ownedFrontier(g, v).Positions {
+	for _, p := range processed.ownedFrontier(g, v).Positions {
 		if !g.hasPosition(p) {
 			out = append(out, Worked{Position: p})
 		}

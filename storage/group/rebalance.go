@@ -11,71 +11,77 @@ func (e *edit) rebalance() {
 	if len(e.Members) == 0 {
 		return
 	}
-	to := make([]MemberID, len(e.Positions)) // target owner of each position
-	has := map[MemberID]int{}
+	// Start from the assignment that will hold once all revoked positions are released.
+	targets := make([]MemberID, len(e.Positions))
+	counts := map[MemberID]int{}
 	for i, p := range e.Positions {
-		if to[i] = p.Next; to[i].IsZero() {
-			to[i] = p.Owner
+		if targets[i] = p.Next; targets[i].IsZero() {
+			targets[i] = p.Owner
 		}
-		has[to[i]]++
+		counts[targets[i]]++
 	}
-	room := e.computeQuotas(has)
+	quotas := e.computeQuotas(counts)
 	var free []int
-	for i := range to {
-		if to[i].IsZero() {
+	for i := range targets {
+		if targets[i].IsZero() {
 			free = append(free, i)
 		}
 	}
-	// Take from overloaded members: first their pending positions, then their last ones.
-	for _, reading := range []bool{false, true} {
-		for i := len(to) - 1; i >= 0; i-- {
-			if m := to[i]; !m.IsZero() && room[m] < 0 && (e.Positions[i].Owner == m) == reading {
-				room[m]++
-				to[i] = MemberID{}
+	// Take positions from members that have too many. First take those that a member is still
+	// waiting for, because moving them interrupts no consumer.
+	for _, isOwner := range []bool{false, true} {
+		for i := len(targets) - 1; i >= 0; i-- {
+			if m := targets[i]; !m.IsZero() && quotas[m] < 0 && (e.Positions[i].Owner == m) == isOwner {
+				quotas[m]++
+				targets[i] = MemberID{}
 				free = append(free, i)
 			}
 		}
 	}
 	slices.Sort(free)
-	for _, i := range free { // prefer the current owner
-		if m := e.Positions[i].Owner; !m.IsZero() && room[m] > 0 {
-			room[m]--
-			to[i] = m
+	// Return a free position to its current owner if that has room, which cancels a revocation.
+	for _, i := range free {
+		if m := e.Positions[i].Owner; !m.IsZero() && quotas[m] > 0 {
+			quotas[m]--
+			targets[i] = m
 		}
 	}
+	// Give the rest to the members that have room, in the order in which they joined. The quotas
+	// add up to the number of unassigned positions, so there always is such a member.
 	next := 0
 	for _, i := range free {
-		if !to[i].IsZero() {
+		if !targets[i].IsZero() {
 			continue
 		}
-		for room[e.Members[next].ID] <= 0 {
+		for quotas[e.Members[next].ID] <= 0 {
 			next++
 		}
-		to[i] = e.Members[next].ID
-		room[to[i]]--
+		targets[i] = e.Members[next].ID
+		quotas[targets[i]]--
 	}
 	for i := range e.Positions {
-		e.setTarget(&e.Positions[i], to[i])
+		e.setTarget(&e.Positions[i], targets[i])
 	}
 }
 
 // computeQuotas returns how many positions each member must gain, or lose if negative. The
 // remainder goes to the members that already have most.
-func (e *edit) computeQuotas(has map[MemberID]int) map[MemberID]int {
+func (e *edit) computeQuotas(counts map[MemberID]int) map[MemberID]int {
 	order := slices.Clone(e.Members)
-	slices.SortStableFunc(order, func(a, b Member) int { return cmp.Compare(has[b.ID], has[a.ID]) })
-	room := make(map[MemberID]int, len(order))
-	each, over := len(e.Positions)/len(order), len(e.Positions)%len(order)
+	slices.SortStableFunc(order, func(a, b Member) int { return cmp.Compare(counts[b.ID], counts[a.ID]) })
+	quotas := make(map[MemberID]int, len(order))
+	perMember, remainder := len(e.Positions)/len(order), len(e.Positions)%len(order)
 	for i, m := range order {
-		room[m.ID] = each - has[m.ID]
-		if i < over {
-			room[m.ID]++
+		quotas[m.ID] = perMember - counts[m.ID]
+		if i < remainder {
+			quotas[m.ID]++
 		}
 	}
-	return room
+	return quotas
 }
 
-// setTarget records that p should belong to m.
+// setTarget records that p should belong to m. If p has another owner, it is only revoked: m gets
+// it when that owner releases it or is removed (INV-G1).
 func (e *edit) setTarget(p *Position, m MemberID) {
 	next := m
 	if m == p.Owner {

@@ -15,7 +15,7 @@ type observation struct {
 // when this observer first saw the member's heartbeat count, and margin is added for clock drift.
 func (s *SessionTracker) FindExpired(
 	groups func(yield func(*Group) bool), now, margin storage.Time,
-) (silent []Change, of []*Group) {
+) (evictions []Change, inGroups []*Group) {
 	next := make(map[MemberID]observation, len(s.seen))
 	for g := range groups {
 		for _, m := range g.Members {
@@ -25,10 +25,11 @@ func (s *SessionTracker) FindExpired(
 			}
 			next[m.ID] = at
 			if now-at.since > storage.Time(m.SessionMS)*1e6+margin {
-				silent, of = append(silent, Change{Kind: Evict, Member: m.ID, Beats: m.Beats}), append(of, g)
+				evictions = append(evictions, Change{Kind: Evict, Member: m.ID, Beats: m.Beats})
+				inGroups = append(inGroups, g)
 			}
 		}
 	}
 	s.seen = next
-	return silent, of
+	return evictions, inGroups
 }

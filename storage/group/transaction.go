@@ -15,16 +15,16 @@ import (
 // ErrReset means that a group was reset or deleted after a transaction had checked its member.
 var ErrReset = errors.New("the group was reset or deleted")
 
-// ListAdvances returns the positions of done that are ahead of the group. Unlike ListCommits, it
-// leaves none out. Errors: ErrNotOwner.
-func ListAdvances(g *Group, done Place, v frontier.View) (ahead []frontier.Position, _ error) {
-	for _, at := range done.Positions {
+// ListAdvances returns the processed positions that are ahead of the group. Unlike ListCommits, it
+// does not omit positions that the member no longer owns, but fails with ErrNotOwner.
+func ListAdvances(g *Group, processed Place, v frontier.View) (ahead []frontier.Position, _ error) {
+	for _, at := range processed.Positions {
 		from, to := findOverlap(g.Positions, at.Slice)
 		if f := toFrontier(g.Positions[from:to]); !g.hasPosition(at) && f.Advance(at, v) {
 			ahead = append(ahead, at)
 		}
 	}
-	return ahead, CheckOwned(g, done, ahead)
+	return ahead, CheckOwned(g, processed, ahead)
 }
 
 // CheckOwned returns ErrNotOwner unless a member has owned positions since its cursor was issued.
@@ -56,8 +56,8 @@ func Advance(
 	next.Positions = slices.Clone(g.Positions)
 	e := edit{Group: &next, topic: v}
 	for _, at := range positions {
-		one := frontier.Frontier{Topic: at.Range.Topic, Positions: []frontier.Position{at}}
-		if err := one.Fit(v); err != nil {
+		single := frontier.Frontier{Topic: at.Range.Topic, Positions: []frontier.Position{at}}
+		if err := single.Fit(v); err != nil {
 			return nil, err
 		}
 		e.advance(at, now)

@@ -74,8 +74,8 @@ type delivery struct {
 
 type session struct {
 	Member
-	heard  storage.Time
-	waiter Waiter // of a join while Joining, and of a sync while Syncing
+	lastHeartbeat storage.Time
+	waiter        Waiter // of a join while Joining, and of a sync while Syncing
 }
 
 // Group is a group at its coordinator. It is for one goroutine. Call Flush after each other method,
@@ -104,7 +104,7 @@ func Load(r Record, now storage.Time) *Group {
 	}
 	for _, m := range r.Members {
 		g.state = Stable
-		g.members = append(g.members, &session{Member: m, heard: now})
+		g.members = append(g.members, &session{Member: m, lastHeartbeat: now})
 	}
 	if r.Unassigned {
 		g.beginJoining(now)
@@ -141,7 +141,7 @@ func (g *Group) NeedsStore() bool { return g.unsaved != nil }
 // must not be used afterwards.
 func (g *Group) Close() {
 	for _, m := range g.members {
-		g.answer(m, Reply{}, 0)
+		g.respond(m, Reply{}, 0)
 	}
 	cause := ErrClosed
 	if errors.Is(g.failure, ErrFull) {
@@ -171,17 +171,17 @@ func (g *Group) Describe() Record {
 	return r
 }
 
-// answer replies to the member's waiting request, if any. Its session runs again from then.
-func (g *Group) answer(m *session, r Reply, now storage.Time) {
+// respond replies to the member's waiting request, if any, and restarts its session.
+func (g *Group) respond(m *session, r Reply, now storage.Time) {
 	if m.waiter != nil {
 		g.outbox = append(g.outbox, delivery{m.waiter, r})
-		m.waiter, m.heard = nil, now
+		m.waiter, m.lastHeartbeat = nil, now
 	}
 }
 
 // await makes w the member's waiting request. The client has given up on an earlier one.
 func (g *Group) await(m *session, w Waiter, now storage.Time) {
-	g.answer(m, Reply{Err: ErrRebalancing, MemberID: m.ID}, now)
+	g.respond(m, Reply{Err: ErrRebalancing, MemberID: m.ID}, now)
 	m.waiter = w
 }
 
@@ -213,7 +213,7 @@ func (g *Group) renewSession(c Caller, now storage.Time) (*session, error) {
 	if c.Generation != g.generation {
 		return nil, ErrGeneration
 	}
-	m.heard = now
+	m.lastHeartbeat = now
 	return m, nil
 }
 
@@ -243,11 +243,11 @@ func (g *Group) Leave(id, instance string, now storage.Time) error {
 		delete(g.offered, id)
 		return nil
 	}
-	gone, err := g.find(id, instance)
-	if gone == nil || (err != nil && id != "") {
+	leaving, err := g.find(id, instance)
+	if leaving == nil || (err != nil && id != "") {
 		return err
 	}
-	g.remove(func(m *session) bool { return m == gone }, now)
+	g.remove(func(m *session) bool { return m == leaving }, now)
 	g.finishJoining(false, now)
 	return nil
 }
@@ -270,18 +270,20 @@ func (g *Group) Tick(now storage.Time) (expired []string) {
 		return nil
 	}
 	g.nextExpiry = math.MaxInt64
-	overdue := g.state != Stable && !slices.ContainsFunc(g.members, func(m *session) bool {
+	// A rebalance may take as long as the longest rebalance timeout of any member.
+	isRebalanceOverdue := g.state != Stable && !slices.ContainsFunc(g.members, func(m *session) bool {
 		return now-g.began < storage.Time(m.RebalanceMS)*millisecond
 	})
-	joining := g.state == Joining
+	isJoining := g.state == Joining
 	expired = g.remove(func(m *session) bool {
-		expiry := m.heard + storage.Time(m.SessionMS)*millisecond
+		expiry := m.lastHeartbeat + storage.Time(m.SessionMS)*millisecond
 		g.nextExpiry = min(g.nextExpiry, expiry)
 		// A static member that is restarting keeps its place for its whole session.
-		late := overdue && (m.Instance == "" || !joining)
-		return m.waiter == nil && (now > expiry || late)
+		missedRebalance := isRebalanceOverdue && (m.Instance == "" || !isJoining)
+		// A member with a waiting request is alive, although it cannot send heartbeats meanwhile.
+		return m.waiter == nil && (now > expiry || missedRebalance)
 	}, now)
-	g.finishJoining(overdue && joining, now)
+	g.finishJoining(isRebalanceOverdue && isJoining, now)
 	return expired
 }
 
@@ -291,7 +293,7 @@ func (g *Group) remove(isGone func(*session) bool, now storage.Time) (ids []stri
 			return false
 		}
 		ids = append(ids, m.ID)
-		g.answer(m, Reply{Err: ErrUnknownMember}, now)
+		g.respond(m, Reply{Err: ErrUnknownMember}, now)
 		return true
 	})
 	if len(ids) > 0 {

@@ -34,6 +34,7 @@ func (g *Group) Join(j Join, w Waiter, now storage.Time) {
 	isNew := j.ID == ""
 	if err == nil && isNew {
 		j.ID = j.NewID
+		// The client must join again with this ID before it becomes a member: see ConfirmsID.
 		if j.Instance == "" && j.ConfirmsID {
 			g.offered[j.ID], err = now+OfferTime, ErrIDRequired
 		}
@@ -45,15 +46,17 @@ func (g *Group) Join(j Join, w Waiter, now storage.Time) {
 	if m == nil {
 		m = g.addMember(j, now)
 	}
-	was := m.Member
+	previous := m.Member
 	if isNew {
-		g.answer(m, Reply{Err: ErrFenced}, now)
+		// A restarted static member replaces its predecessor, whose waiting request is fenced.
+		g.respond(m, Reply{Err: ErrFenced}, now)
 	}
-	j.Instance, j.Assignment = was.Instance, was.Assignment
+	j.Instance, j.Assignment = previous.Instance, previous.Assignment
 	j.RebalanceMS = min(j.RebalanceMS, MaxRebalanceMS)
-	m.Member, m.heard = j.Member, now
-	g.nextExpiry = 0 // only a join can bring it forward
-	if g.protocolType != j.ProtocolType || g.needsRebalance(m, was) {
+	m.Member, m.lastHeartbeat = j.Member, now
+	// The member's session may now end before nextExpiry, so Tick must check all sessions again.
+	g.nextExpiry = 0
+	if g.protocolType != j.ProtocolType || g.needsRebalance(m, previous) {
 		g.protocolType = j.ProtocolType
 		g.beginJoining(now)
 		g.await(m, w, now)
@@ -62,10 +65,13 @@ func (g *Group) Join(j Join, w Waiter, now storage.Time) {
 	}
 	reply := g.describeGeneration(m)
 	if isNew {
-		// Otherwise the next coordinator would fence the new ID, which is fatal for a client.
+		// A static member has restarted without a rebalance. Its new ID must be stored before the
+		// reply, or the next coordinator would fence that ID, which is fatal for a client.
 		g.unsaved = new(g.Describe())
-		if m == g.members[0] && !j.SkipsAssignment { // as a follower, it computes no assignment
-			reply.Leader, reply.Members, reply.Assigned = was.ID, nil, false
+		// An older client would compute new assignments as the leader. Name its previous ID as the
+		// leader instead, so that it acts as a follower.
+		if m == g.members[0] && !j.SkipsAssignment {
+			reply.Leader, reply.Members, reply.Assigned = previous.ID, nil, false
 		}
 	}
 	g.outbox = append(g.outbox, delivery{w, reply})
@@ -74,7 +80,7 @@ func (g *Group) Join(j Join, w Waiter, now storage.Time) {
 // checkJoin returns the member that a join updates or replaces, or nil if it adds one.
 func (g *Group) checkJoin(j Join) (*session, error) {
 	m, err := g.find(j.ID, j.Instance)
-	_, offered := g.offered[j.ID]
+	_, isOffered := g.offered[j.ID]
 	size, others := j.Size()+len(cmp.Or(j.ID, j.NewID))-len(j.ID), 0
 	for _, o := range g.members {
 		if o == m {
@@ -84,17 +90,22 @@ func (g *Group) checkJoin(j Join) (*session, error) {
 			others++
 		}
 	}
+	// An ID that the group does not know is valid only if it was offered, which is never the case
+	// for a static member.
+	hasInvalidID := err != nil && j.ID != "" && (!isOffered || j.Instance != "")
+	isTypeValid := j.ProtocolType != "" && len(j.ProtocolType) <= MaxName
+	matchesGroupType := others == 0 || j.ProtocolType == g.protocolType
+	hasTooManyOffers := j.ID == "" && len(g.offered) >= 2*MaxMembers
 	switch {
 	case j.SessionMS < MinSessionMS || j.SessionMS > MaxSessionMS:
 		return nil, ErrSession
 	case len(j.Instance) > MaxInstance:
 		return nil, ErrInstance
-	case err != nil && j.ID != "" && (!offered || j.Instance != ""):
+	case hasInvalidID:
 		return nil, err
-	case j.ProtocolType == "", len(j.ProtocolType) > MaxName, others > 0 && j.ProtocolType != g.protocolType,
-		len(j.Protocols) > MaxProtocols, len(g.listShared(j.Protocols, m)) == 0:
+	case !isTypeValid, !matchesGroupType, len(j.Protocols) > MaxProtocols, len(g.listShared(j.Protocols, m)) == 0:
 		return nil, ErrProtocol
-	case size > MaxBytes, others >= MaxMembers, j.ID == "" && len(g.offered) >= 2*MaxMembers:
+	case size > MaxBytes, others >= MaxMembers, hasTooManyOffers:
 		return nil, ErrFull
 	}
 	return m, nil
@@ -112,15 +123,15 @@ func (g *Group) addMember(j Join, now storage.Time) *session {
 }
 
 // needsRebalance reports whether the current generation cannot answer a member's join.
-func (g *Group) needsRebalance(m *session, was Member) bool {
+func (g *Group) needsRebalance(m *session, previous Member) bool {
 	switch {
 	case g.state == Joining:
 		return true
-	case m.ID != was.ID: // while Syncing, the leader assigns to the old ID
-		return g.state == Syncing || g.electProtocol() != g.protocol || g.hasOtherTopics(m.Member, was)
+	case m.ID != previous.ID: // while Syncing, the leader assigns to the old ID
+		return g.state == Syncing || g.electProtocol() != g.protocol || g.hasOtherTopics(m.Member, previous)
 	}
 	// The leader joins when it sees new partitions.
-	return !slices.Equal(m.Protocols, was.Protocols) || (g.state == Stable && m == g.members[0])
+	return !slices.Equal(m.Protocols, previous.Protocols) || (g.state == Stable && m == g.members[0])
 }
 
 // hasOtherTopics reports whether two subscriptions name different topics. Their bytes differ after
@@ -164,7 +175,7 @@ func (g *Group) beginJoining(now storage.Time) {
 	g.state, g.began = Joining, now
 	for _, m := range g.members {
 		m.Assignment = ""
-		g.answer(m, Reply{Err: ErrRebalancing}, now)
+		g.respond(m, Reply{Err: ErrRebalancing}, now)
 	}
 }
 
@@ -187,10 +198,11 @@ func (g *Group) finishJoining(overdue bool, now storage.Time) {
 	g.members[0], g.members[leader] = g.members[leader], g.members[0]
 	g.state, g.began = Syncing, now
 	g.generation, g.protocol = advance(g.generation, 1), g.electProtocol()
-	// A coordinator that reused this number could accept assignments for the wrong members.
+	// Flush stores the generation before any member learns it. Another coordinator could otherwise
+	// reuse the number, and accept assignments for the wrong members (INV-W5).
 	g.unsaved = new(g.Describe())
 	for _, m := range g.members {
-		g.answer(m, g.describeGeneration(m), now)
+		g.respond(m, g.describeGeneration(m), now)
 	}
 }
 
@@ -232,7 +244,7 @@ func (g *Group) Sync(s Sync, w Waiter, now storage.Time) {
 	}
 	g.await(m, w, now)
 	if g.state == Stable {
-		g.answer(m, g.describeGeneration(m), now)
+		g.respond(m, g.describeGeneration(m), now)
 	}
 }
 
@@ -249,7 +261,7 @@ func (g *Group) assign(assignments map[string]string, now storage.Time) error {
 	g.state = Stable
 	g.unsaved = new(g.Describe())
 	for _, m := range g.members {
-		g.answer(m, g.describeGeneration(m), now)
+		g.respond(m, g.describeGeneration(m), now)
 	}
 	return nil
 }

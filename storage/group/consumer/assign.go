@@ -120,8 +120,8 @@ func divideIntoRanges(p plan, subscribers [][]ref) {
 	}
 }
 
-// place identifies a partition in a table.
-type place struct {
+// partitionRef identifies a partition in a table.
+type partitionRef struct {
 	topic  ref
 	number int
 }
@@ -133,7 +133,7 @@ type balancer struct {
 	loads []int // by member
 }
 
-func (b *balancer) give(at place, member ref) {
+func (b *balancer) give(at partitionRef, member ref) {
 	if old := b.plan[at.topic][at.number]; old != 0 {
 		b.loads[old]--
 	}
@@ -151,9 +151,9 @@ func (b *balancer) keep(previous plan) {
 		for number := range b.plan[r] {
 			planned, o := previous.at(r, number), topic.owners[number]
 			if b.mayRead(planned, r) {
-				b.give(place{r, number}, planned)
+				b.give(partitionRef{r, number}, planned)
 			} else if !o.isRevoked && b.mayRead(o.member, r) {
-				b.give(place{r, number}, o.member)
+				b.give(partitionRef{r, number}, o.member)
 			}
 		}
 	}
@@ -171,7 +171,7 @@ func (b *balancer) fill(subscribers [][]ref) {
 	for _, topic := range order {
 		for number, member := range b.plan[topic] {
 			if member == 0 {
-				b.give(place{topic, number}, slices.MinFunc(subscribers[topic], byLoad))
+				b.give(partitionRef{topic, number}, slices.MinFunc(subscribers[topic], byLoad))
 			}
 		}
 	}
@@ -202,8 +202,8 @@ func (b *balancer) level() (hasMoved bool) {
 
 // offer lists a member's partitions in the order in which it gives them away.
 type offer struct {
-	places []place
-	// skipped counts, by subscription, the first places that its members cannot take.
+	partitions []partitionRef
+	// skipped counts, by subscription, the leading partitions that its members cannot take.
 	skipped map[ref]int
 }
 
@@ -216,20 +216,20 @@ func (b *balancer) listOffers() []*offer {
 			if offers[member] == nil {
 				offers[member] = &offer{skipped: map[ref]int{}}
 			}
-			offers[member].places = append(offers[member].places, place{ref(topic), number})
+			offers[member].partitions = append(offers[member].partitions, partitionRef{ref(topic), number})
 		}
 	}
 	for member, o := range offers {
 		if o == nil {
 			continue
 		}
-		cost := func(at place) int {
+		cost := func(at partitionRef) int {
 			if now := b.table.topics[at.topic].owners[at.number]; now.member == ref(member) && !now.isRevoked {
 				return 1
 			}
 			return 0
 		}
-		slices.SortFunc(o.places, func(x, y place) int {
+		slices.SortFunc(o.partitions, func(x, y partitionRef) int {
 			return cmp.Or(cost(x)-cost(y), y.number-x.number, int(x.topic-y.topic))
 		})
 	}
@@ -239,24 +239,24 @@ func (b *balancer) listOffers() []*offer {
 // donate moves one partition to the least loaded member that can take any, if that narrows a gap.
 func (b *balancer) donate(donor ref, o *offer) bool {
 	var recipient ref
-	var gift place
+	var moved partitionRef
 	limit := b.loads[donor] - 1
 	for r, m := range b.table.members.all {
 		if b.loads[r] >= limit {
 			continue
 		}
 		i := o.skipped[m.subscription]
-		for ; i < len(o.places); i++ {
-			at := o.places[i]
+		for ; i < len(o.partitions); i++ {
+			at := o.partitions[i]
 			if b.plan[at.topic][at.number] == donor && b.mayRead(r, at.topic) {
-				recipient, gift, limit = r, at, b.loads[r]
+				recipient, moved, limit = r, at, b.loads[r]
 				break
 			}
 		}
 		o.skipped[m.subscription] = i
 	}
 	if recipient != 0 {
-		b.give(gift, recipient)
+		b.give(moved, recipient)
 	}
 	return recipient != 0
 }

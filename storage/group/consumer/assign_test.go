@@ -14,7 +14,7 @@ import (
 
 // joinWith adds a member without taking any step towards the plan.
 func joinWith(t interface{ Fatal(...any) }, g *Group, id, assignor string, topics ...Topic) {
-	r, _ := g.seat(0)
+	r, _ := g.chooseRef(0)
 	err := g.update(r, Member{ID: id, Assignor: assignor}, Subscription{Topics: topics}, 0)
 	if err != nil {
 		t.Fatal(err)
@@ -84,7 +84,7 @@ func TestUniformMovesOnlyThePartitionsOfWhoJoinsOrLeaves(t *testing.T) {
 				_ = g.Leave(m.ID, "")
 				_ = g.Flush(discard, 0)
 			} else {
-				r, _ = g.seat(0)
+				r, _ = g.chooseRef(0)
 				joinWith(t, g, fmt.Sprint(i), "", topics...)
 				loads = countLoads(g)
 			}

@@ -97,9 +97,9 @@ func (t *Table) Apply(c *Change) (*Table, error) {
 	if t != nil {
 		next = t.clone()
 	}
-	isWellFormed := remove(&next.members, c.GetRemovedMembers()) &&
-		remove(&next.subscriptions, c.GetRemovedSubscriptions()) && remove(&next.topics, c.GetRemovedTopics()) &&
-		next.putEntries(c) && next.putOwners(c) && next.isConsistent()
+	// Each step edits next, and relies on the previous steps. A failure discards the partly edited
+	// copy.
+	isWellFormed := next.removeEntries(c) && next.putEntries(c) && next.putOwners(c) && next.isConsistent()
 	if !isWellFormed {
 		return nil, fmt.Errorf("the table of a Kafka group is malformed: %w", storage.ErrInvalid)
 	}
@@ -107,6 +107,12 @@ func (t *Table) Apply(c *Change) (*Table, error) {
 		return nil, classic.ErrFull
 	}
 	return next, nil
+}
+
+func (t *Table) removeEntries(c *Change) (ok bool) {
+	return remove(&t.members, c.GetRemovedMembers()) &&
+		remove(&t.subscriptions, c.GetRemovedSubscriptions()) &&
+		remove(&t.topics, c.GetRemovedTopics())
 }
 
 func remove[E any](l *list[E], refs []int32) (ok bool) {
@@ -119,6 +125,8 @@ func remove[E any](l *list[E], refs []int32) (ok bool) {
 	return true
 }
 
+// putEntries adds or replaces the members, subscriptions and topics of a change. It checks each ref
+// and count before using it, because both decide how much memory is allocated.
 func (t *Table) putEntries(c *Change) (ok bool) {
 	for _, m := range c.GetMembers() {
 		if m.GetRef() < 1 || m.GetRef() > classic.MaxMembers {
@@ -138,8 +146,8 @@ func (t *Table) putEntries(c *Change) (ok bool) {
 		partitions += int(in.GetPartitions())
 		hasValidCount := in.GetPartitions() >= 0 && in.GetPartitions() <= partition.Max &&
 			partitions*partitionBytes <= classic.MaxBytes
-		if in.GetRef() < 1 || in.GetRef() > maxTopicRefs || len(in.GetUid()) != len(storage.TopicUID{}) ||
-			!hasValidCount {
+		hasValidRef := in.GetRef() >= 1 && in.GetRef() <= maxTopicRefs
+		if !hasValidRef || len(in.GetUid()) != len(storage.TopicUID{}) || !hasValidCount {
 			return false
 		}
 		next := &topic{Topic: Topic{in.GetName(), storage.TopicUID(in.GetUid()), in.GetPartitions()}}

@@ -45,7 +45,7 @@ const Reconciling classic.State = "Reconciling"
 const millisecond storage.Time = 1e6
 
 type session struct {
-	heard storage.Time
+	lastHeartbeat storage.Time
 	// asked is when the member was asked to release partitions or to join again, if isAsked.
 	asked   storage.Time
 	isAsked bool
@@ -99,7 +99,7 @@ func (g *Group) revert(now storage.Time) {
 	for r := range g.table.members.all {
 		sessions[r] = g.sessions[r]
 		if sessions[r] == nil {
-			sessions[r] = &session{heard: now}
+			sessions[r] = &session{lastHeartbeat: now}
 		}
 	}
 	g.sessions = sessions
@@ -177,9 +177,9 @@ func (g *Group) editTopic(r ref) *topic {
 	return t.topics[r]
 }
 
-// seat returns the ref for a joining member: that of the member that it replaces, or a free one.
-// Errors: classic.ErrFull.
-func (g *Group) seat(replaced ref) (ref, error) {
+// chooseRef returns the ref for a joining member: the ref of the member that it replaces, or a free
+// ref. Errors: classic.ErrFull.
+func (g *Group) chooseRef(replaced ref) (ref, error) {
 	if replaced != 0 {
 		return replaced, nil
 	}
@@ -209,7 +209,7 @@ func (g *Group) remove(member ref) {
 	for r, t := range g.table.topics.all {
 		for number, o := range t.owners {
 			if o.member == member {
-				g.setOwner(place{r, number}, owner{})
+				g.setOwner(partitionRef{r, number}, owner{})
 			}
 		}
 	}
@@ -233,7 +233,7 @@ func (g *Group) Tick(now storage.Time) (expired []string) {
 	}
 	for r, m := range g.table.members.all {
 		s := g.sessions[r]
-		isSilent := now-s.heard > storage.Time(m.SessionMS)*millisecond
+		isSilent := now-s.lastHeartbeat > storage.Time(m.SessionMS)*millisecond
 		isOverdue := s.isAsked && now-s.asked > storage.Time(m.RebalanceMS)*millisecond
 		if isSilent || isOverdue {
 			expired = append(expired, m.ID)

@@ -87,7 +87,7 @@ func (g *Group) adopt(partitions classic.Partitions, o owner, catalog Catalog) (
 				continue
 			}
 			if current := g.table.topics[r].owners[number].member; current == 0 {
-				g.setOwner(place{r, int(number)}, o)
+				g.setOwner(partitionRef{r, int(number)}, o)
 			} else if current != o.member {
 				isExclusive = false
 			}

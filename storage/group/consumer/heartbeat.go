@@ -22,8 +22,9 @@ const (
 	maxIntervalMS = 3000
 	// heartbeatsPerSession lets a session outlast many lost heartbeats.
 	heartbeatsPerSession = 10
-	// hurry is how many times more often a member sends heartbeats while it waits for a partition.
-	hurry = 6
+	// waitingHeartbeatFactor is how many times more often a member sends heartbeats while it waits
+	// for a partition.
+	waitingHeartbeatFactor = 6
 )
 
 func intervalOf(m *Member) int32 { return min(m.SessionMS/heartbeatsPerSession, maxIntervalMS) }
@@ -81,7 +82,7 @@ func (t *Table) IsChangedBy(h *Heartbeat) bool {
 func (g *Group) Renew(c classic.Caller, now storage.Time) {
 	r, err := g.table.find(c.ID, c.Instance)
 	if err == nil && !g.table.members[r].IsAway {
-		g.sessions[r].heard, g.sessions[r].asked = now, now
+		g.sessions[r].lastHeartbeat, g.sessions[r].asked = now, now
 	}
 }
 
@@ -113,22 +114,27 @@ func (g *Group) Heartbeat(h *Heartbeat, now storage.Time) (Reply, error) {
 	case m.IsClassic():
 		return Reply{}, classic.ErrUnknownMember
 	case h.Generation < 0:
+		// LeaveEpoch or AwayEpoch. A member that leaves does not send its own epoch.
 		g.leave(r, h.Generation, now)
 		return Reply{Epoch: h.Generation}, nil
 	case m.IsAway, !isCurrent && h.Generation != m.PreviousEpoch:
+		// Only the previous epoch can be explained by a lost response.
 		return Reply{}, ErrFencedEpoch
 	}
-	g.sessions[r].heard = now
+	g.sessions[r].lastHeartbeat = now
+	// The caller resolved the subscription, and decided whether to charge the request, from a table
+	// that may have changed since. In that case the member must retry.
 	isResolved := h.Amend(g.table.subscriptionOf(r).Interest).Equal(h.Resolved.Interest)
 	if !isResolved || (h.IsFree && g.table.IsChangedBy(h)) {
-		return Reply{}, ErrBusy // it was resolved and charged by an older table
+		return Reply{}, ErrBusy
 	}
 	err = g.update(r, h.amendSettings(m), h.Resolved, now)
 	if err != nil {
 		return Reply{}, err
 	}
-	// A member in its previous epoch has missed a response. Its report can predate a partition that
-	// it is about to read, so it only gets that response again.
+	// Only the current epoch proves that the member has seen all revocations (INV-W11). A member in
+	// its previous epoch has missed a response, and its report may omit a partition that it is
+	// about to read. It therefore only gets that response again.
 	if isCurrent {
 		hasReleased := h.Owned != nil && g.release(r, g.parseReport(h.Owned))
 		hasAdvanced := g.advance(r, now)
@@ -158,11 +164,11 @@ func (g *Group) parseReport(owned map[storage.TopicUID][]int32) func(Topic, int3
 }
 
 func (g *Group) reply(r ref, h *Heartbeat, now storage.Time) Reply {
-	m, s := g.table.members[r], g.survey(r)
+	m, s := g.table.members[r], g.compareWithPlan(r)
 	g.sessions[r].ask(len(s.revoked) > 0, now)
 	out := Reply{Epoch: m.Epoch, IntervalMS: intervalOf(m)}
 	if s.awaited > 0 {
-		out.IntervalMS /= hurry
+		out.IntervalMS /= waitingHeartbeatFactor
 	}
 	// Clients report their partitions after an error, which can have been a lost assignment.
 	if h.Generation != m.Epoch || h.Owned != nil || len(s.revoked) > 0 {
@@ -175,8 +181,8 @@ func (g *Group) reply(r ref, h *Heartbeat, now storage.Time) Reply {
 // gets back those that the plan leaves to it.
 func (g *Group) join(h *Heartbeat, now storage.Time) (Reply, error) {
 	replaced, err := g.table.find(h.ID, h.Instance)
-	namesake, _ := g.table.find(h.ID, "")
-	if namesake != 0 && (namesake != replaced || g.table.members[namesake].IsClassic()) {
+	sameID, _ := g.table.find(h.ID, "")
+	if sameID != 0 && (sameID != replaced || g.table.members[sameID].IsClassic()) {
 		return Reply{}, classic.ErrUnknownMember // the client must choose another ID
 	}
 	if errors.Is(err, classic.ErrFenced) {
@@ -186,7 +192,7 @@ func (g *Group) join(h *Heartbeat, now storage.Time) (Reply, error) {
 			return Reply{}, ErrUnreleased
 		}
 	}
-	r, err := g.seat(replaced)
+	r, err := g.chooseRef(replaced)
 	if err != nil {
 		return Reply{}, err
 	}
@@ -197,8 +203,8 @@ func (g *Group) join(h *Heartbeat, now storage.Time) (Reply, error) {
 	if err != nil {
 		return Reply{}, err
 	}
-	g.sessions[r] = &session{heard: now}
-	s := g.survey(r)
+	g.sessions[r] = &session{lastHeartbeat: now}
+	s := g.compareWithPlan(r)
 	for _, at := range slices.Concat(s.revoked, s.surplus) {
 		g.setOwner(at, owner{})
 	}
@@ -215,7 +221,7 @@ func (g *Group) leave(r ref, epoch int32, now storage.Time) {
 	}
 	if epoch == AwayEpoch && g.table.members[r].Instance != "" {
 		g.editMember(r).IsAway = true
-		g.sessions[r] = &session{heard: now}
+		g.sessions[r] = &session{lastHeartbeat: now}
 	} else {
 		g.remove(r)
 	}

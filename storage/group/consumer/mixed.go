@@ -26,7 +26,7 @@ func (g *Group) JoinClassic(j classic.Join, resolved Subscription, now storage.T
 	}
 	var r ref
 	if err == nil {
-		r, err = g.seat(replaced)
+		r, err = g.chooseRef(replaced)
 	}
 	if err == nil {
 		err = g.update(r, g.describeJoiner(j, r, isNew), resolved, now)
@@ -40,14 +40,15 @@ func (g *Group) JoinClassic(j classic.Join, resolved Subscription, now storage.T
 	}
 	// Claims only delay the release of partitions that the table gives to this member. They never
 	// add any, so a member that was removed starts with nothing.
-	g.sessions[r].heard, g.sessions[r].claims = now, claims
-	g.sessions[r].ask(true, now) // to sync
+	g.sessions[r].lastHeartbeat, g.sessions[r].claims = now, claims
+	g.sessions[r].ask(true, now) // the member must sync within its rebalance timeout
 	hasAdvanced := g.advance(r, now)
-	if isNew || hasAdvanced || len(g.survey(r).revoked) > 0 {
+	if isNew || hasAdvanced || len(g.compareWithPlan(r).revoked) > 0 {
 		g.raiseEpoch(r)
 	} else {
-		// See IsReadyForClassic. It is stored even if it is unchanged, so that a former coordinator
-		// cannot return the member to an old assignment.
+		// The member catches up with the group's epoch, as IsReadyForClassic requires. This is
+		// stored even if nothing changes. The compare-and-swap then fails on a former coordinator,
+		// which could otherwise return the member to an old assignment.
 		g.editMember(r).Epoch = g.epoch
 	}
 	return classic.Reply{
@@ -62,16 +63,22 @@ func (g *Group) checkJoin(j classic.Join) (replaced ref, claims classic.Partitio
 	_, isOffered := g.offered[j.ID]
 	holder := g.table.members.at(replaced)
 	isOtherKind := holder != nil && !holder.IsClassic()
+	// An ID that the group does not know is valid only if it was offered, which is never the case
+	// for a static member.
+	hasInvalidID := j.ID != "" && err != nil && (!isOffered || j.Instance != "")
 	switch {
 	case j.SessionMS < classic.MinSessionMS || j.SessionMS > classic.MaxSessionMS:
 		return 0, nil, classic.ErrSession
 	case len(j.Instance) > classic.MaxInstance:
 		return 0, nil, classic.ErrInstance
-	case j.ID != "" && err != nil && (!isOffered || j.Instance != ""):
+	case hasInvalidID:
 		return 0, nil, err
 	case isOtherKind && !errors.Is(err, classic.ErrFenced):
+		// The ID belongs to a member of the consumer protocol.
 		return 0, nil, classic.ErrUnknownMember
-	case isOtherKind && !holder.IsAway: // classic clients know no ErrUnreleased
+	case isOtherKind && !holder.IsAway:
+		// A running member of the consumer protocol has this instance. Classic clients do not know
+		// ErrUnreleased, so the join is retried instead.
 		return 0, nil, ErrBusy
 	case j.ID == "" && len(g.offered) >= 2*classic.MaxMembers:
 		return 0, nil, classic.ErrFull
@@ -82,6 +89,7 @@ func (g *Group) checkJoin(j classic.Join) (replaced ref, claims classic.Partitio
 	if !ok {
 		return 0, nil, classic.ErrProtocol
 	}
+	// Nil claims mean that the member has synced, so a join must never return nil.
 	if subscription.Owned == nil {
 		subscription.Owned = classic.Partitions{}
 	}
@@ -125,7 +133,7 @@ func (g *Group) renewSession(c classic.Caller, now storage.Time) (ref, error) {
 	case c.Generation != g.table.members[r].Epoch:
 		return 0, classic.ErrGeneration
 	}
-	g.sessions[r].heard = now
+	g.sessions[r].lastHeartbeat = now
 	return r, nil
 }
 
@@ -146,7 +154,7 @@ func (g *Group) SyncClassic(in classic.Sync, now storage.Time) classic.Reply {
 		g.release(r, func(t Topic, number int32) bool { return slices.Contains(claims[t.Name], number) })
 	}
 	session.claims = nil
-	s := g.survey(r)
+	s := g.compareWithPlan(r)
 	// Joining again does not extend the time that a member has for a revocation.
 	session.ask(len(s.revoked) > 0, now)
 	return classic.Reply{
@@ -168,7 +176,7 @@ func (g *Group) HeartbeatClassic(c classic.Caller, resolved *Subscription, now s
 			return err
 		}
 	}
-	s, session := g.survey(r), g.sessions[r]
+	s, session := g.compareWithPlan(r), g.sessions[r]
 	isUnsynced := session.claims != nil
 	isBehind := g.table.members[r].Epoch != g.epoch && g.table.isAllClassic() && g.State() == classic.Stable
 	session.ask(s.needsStep() || isUnsynced || isBehind, now)

@@ -14,44 +14,44 @@ func (g *Group) reassign() {
 		for number, o := range t.owners {
 			mustMove := o.isRevoked || o.member != g.plan.at(r, number)
 			if o.member != 0 && mustMove && g.table.members[o.member].IsAway {
-				g.setOwner(place{r, number}, owner{})
+				g.setOwner(partitionRef{r, number}, owner{})
 			}
 		}
 	}
 	g.dropUnused()
 }
 
-func (g *Group) setOwner(at place, o owner) {
+func (g *Group) setOwner(at partitionRef, o owner) {
 	t := g.editTopic(at.topic)
 	t.owners[at.number] = o
 	t.fitOwners()
 }
 
-// standing compares a member's partitions with the plan.
-type standing struct {
-	assigned []Share // what it owns and has not been told to release
-	revoked  []place // what it has been told to release
-	surplus  []place // what it is assigned, but should not own
-	free     []place // what it should own, and nobody does
-	awaited  int     // how many it should own that another member does
+// memberStatus compares a member's partitions with the plan.
+type memberStatus struct {
+	assigned []Share        // what it owns and has not been told to release
+	revoked  []partitionRef // what it has been told to release
+	surplus  []partitionRef // what it is assigned, but should not own
+	free     []partitionRef // what it should own, and nobody does
+	awaited  int            // how many it should own that another member does
 }
 
-func (s *standing) needsStep() bool { return len(s.revoked)+len(s.surplus)+len(s.free) > 0 }
+func (s *memberStatus) needsStep() bool { return len(s.revoked)+len(s.surplus)+len(s.free) > 0 }
 
-func (g *Group) survey(member ref) (s standing) {
+func (g *Group) compareWithPlan(member ref) (s memberStatus) {
 	for r, t := range g.table.topics.all {
 		for number, o := range t.owners {
 			isPlanned := g.plan.at(r, number) == member
 			switch {
 			case o.member == member && o.isRevoked:
-				s.revoked = append(s.revoked, place{r, number})
+				s.revoked = append(s.revoked, partitionRef{r, number})
 			case o.member == member:
 				s.assigned = addShare(s.assigned, t, number)
 				if !isPlanned {
-					s.surplus = append(s.surplus, place{r, number})
+					s.surplus = append(s.surplus, partitionRef{r, number})
 				}
 			case isPlanned && o.member == 0:
-				s.free = append(s.free, place{r, number})
+				s.free = append(s.free, partitionRef{r, number})
 			case isPlanned:
 				s.awaited++
 			}
@@ -63,7 +63,7 @@ func (g *Group) survey(member ref) (s standing) {
 // release frees the revoked partitions that the member no longer reads, and reports whether there
 // were any. The caller must know that the member has seen their revocation.
 func (g *Group) release(member ref, isReading func(t Topic, number int32) bool) (hasReleased bool) {
-	for _, at := range g.survey(member).revoked {
+	for _, at := range g.compareWithPlan(member).revoked {
 		if !isReading(g.table.topics[at.topic].Topic, int32(at.number)) {
 			g.setOwner(at, owner{})
 			hasReleased = true
@@ -78,7 +78,7 @@ func (g *Group) release(member ref, isReading func(t Topic, number int32) bool) 
 // advance takes the member's next step towards the plan, and reports whether there was one. The
 // caller must then call raiseEpoch. As in Kafka, a member releases partitions before it gets any.
 func (g *Group) advance(member ref, now storage.Time) (hasChanged bool) {
-	s := g.survey(member)
+	s := g.compareWithPlan(member)
 	switch {
 	case len(s.revoked) > 0:
 		return false

@@ -19,6 +19,8 @@ func (g *Group) update(r ref, m Member, s Subscription, now storage.Time) error 
 		return classic.ErrFull
 	}
 	old := g.table.members.at(r)
+	// If the member's interest is unchanged, any added topic is one that it has just discovered.
+	// The other members need time to discover it too: see holdHeartbeats.
 	isDiscovery := old != nil && g.table.subscriptionOf(r).Equal(s.Interest) && g.table.CountMembers() > 1
 	topics, added := g.putTopics(s.Topics)
 	m.subscription = g.putSubscription(subscription{s.Interest, topics})
@@ -43,12 +45,14 @@ func (g *Group) update(r ref, m Member, s Subscription, now storage.Time) error 
 }
 
 func (m *Member) equal(o *Member) bool {
-	hasSameClient := m.ID == o.ID && m.Instance == o.Instance && m.Rack == o.Rack && m.ClientID == o.ClientID &&
-		m.Host == o.Host
-	hasSameSettings := m.Assignor == o.Assignor && m.SessionMS == o.SessionMS && m.RebalanceMS == o.RebalanceMS &&
-		slices.Equal(m.Protocols, o.Protocols) && m.subscription == o.subscription
+	hasSameIdentity := m.ID == o.ID && m.Instance == o.Instance
+	hasSameClient := m.Rack == o.Rack && m.ClientID == o.ClientID && m.Host == o.Host
+	hasSameTimeouts := m.SessionMS == o.SessionMS && m.RebalanceMS == o.RebalanceMS
+	hasSameSettings := hasSameTimeouts && m.Assignor == o.Assignor && slices.Equal(m.Protocols, o.Protocols) &&
+		m.subscription == o.subscription
 	hasSameEpochs := m.Epoch == o.Epoch && m.PreviousEpoch == o.PreviousEpoch && m.JoinEpoch == o.JoinEpoch
-	return hasSameClient && hasSameSettings && hasSameEpochs && m.IsAway == o.IsAway
+	hasSameState := hasSameEpochs && m.IsAway == o.IsAway
+	return hasSameIdentity && hasSameClient && hasSameSettings && hasSameState
 }
 
 // putTopics brings the table's topics up to date. It returns the sorted refs of those that have

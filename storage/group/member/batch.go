@@ -44,5 +44,7 @@ func (s *State) BatchEnd() Mark { return s.batch.end }
 // isBatchDue reports whether the batch must be delivered. A rebalance cannot wait for it to fill.
 func (s *State) isBatchDue(now Clock) bool {
 	b := &s.batch
-	return b.items > 0 && (b.full || (b.onePage && !s.inPage) || now.Monotonic >= b.due || s.urgent || s.atEnd)
+	isComplete := b.full || (b.onePage && !s.inPage)
+	cannotWait := now.Monotonic >= b.due || s.urgent || s.atEnd
+	return b.items > 0 && (isComplete || cannotWait)
 }

@@ -66,22 +66,30 @@ func (s *State) Next(now Clock) Step {
 	return step
 }
 
+// chooseStep returns the next step. Its cases are in order of priority.
 func (s *State) chooseStep(now Clock) Step {
-	due := s.urgent || s.atEnd || now.Monotonic-s.lastCommit >= s.commitDelay
+	isCommitDue := s.urgent || s.atEnd || now.Monotonic-s.lastCommit >= s.commitDelay
+	// With manual commits, the application is asked to flush only if the commit is urgent and it
+	// supports that.
+	isFlushDue := (isCommitDue && !s.cfg.Manual) || (s.urgent && s.cfg.CanFlush)
 	switch {
 	case s.lost != nil:
 		return Rejoin
 	case s.id != "" && !s.HoldsLease(now):
+		// The member may have been evicted, so it delivers nothing until a broker has confirmed
+		// that it still owns its ranges (INV-G1).
 		return Heartbeat
 	case s.isBatchDue(now):
 		return DeliverBatch
-	case s.unflushed && ((due && !s.cfg.Manual) || (s.urgent && s.cfg.CanFlush)):
+	case s.unflushed && isFlushDue:
+		// A commit carries only the flushed position, so the flush comes first (INV-G13).
 		return Flush
-	case due && s.committed < s.serial:
+	case isCommitDue && s.committed < s.serial:
 		return Commit
 	case s.atEnd:
 		return Stop
 	case s.resuming || s.canRelease():
+		// Drop the undelivered records, so that the next poll starts at the flushed position.
 		return Rewind
 	case s.mustAbandon(now):
 		return Abandon
@@ -93,15 +101,27 @@ func (s *State) chooseStep(now Clock) Step {
 	return Wait
 }
 
-// canRelease reports whether only undelivered records keep a revoked range here.
+// canRelease reports whether only undelivered records keep the member from releasing a revoked
+// range.
 func (s *State) canRelease() bool {
-	return s.assignment.Revoked && s.released != s.assignment.Generation && !s.unflushed && (s.inPage || s.polling)
+	hasUndelivered := s.inPage || s.polling
+	return s.isReleasePending() && !s.unflushed && hasUndelivered
 }
 
+// isReleasePending reports whether a range is revoked, and the member may still hold records of it.
+func (s *State) isReleasePending() bool {
+	return s.assignment.Revoked && s.released != s.assignment.Generation
+}
+
+// mustAbandon reports whether the application has kept other members waiting for a whole session,
+// and cannot be made to commit.
 func (s *State) mustAbandon(now Clock) bool {
-	overdue := s.blocking && now.Monotonic-s.blockStart > s.cfg.Session
-	// Before a merge, the others need the rest of the page processed anyway.
-	return overdue && s.cfg.Manual && !s.cfg.CanFlush && (s.assignment.Revoked || !s.inPage)
+	isOverdue := s.blocking && now.Monotonic-s.blockStart > s.cfg.Session
+	cannotForceCommit := s.cfg.Manual && !s.cfg.CanFlush
+	// If no range is revoked, the other members are waiting for a merge. They need the rest of the
+	// page to be processed anyway, so abandoning the page would not help them.
+	wouldHelp := s.assignment.Revoked || !s.inPage
+	return isOverdue && cannotForceCommit && wouldHelp
 }
 
 // WaitLimit is how long a Wait step may last.

@@ -55,7 +55,7 @@ func (s *State) SetTaskWorking(t *Task, now Clock, working bool) {
 
 // mustDrain reports whether the member is about to give up ranges in which it may have tasks.
 func (s *State) mustDrain() bool {
-	mustRelease := s.assignment.Revoked && s.released != s.assignment.Generation
+	mustRelease := s.isReleasePending()
 	return len(s.tasks) > 0 && s.lost == nil && (s.atEnd || mustRelease)
 }
 
