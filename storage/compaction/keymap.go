@@ -71,9 +71,9 @@ func (m *keyMap) containsValue(key []byte, matches func(uint32) bool) bool {
 // findSlot passes over tombstones, unless ignored is tombstoneBit.
 func (m *keyMap) findSlot(key []byte, matches func(uint32) bool, ignored byte) ([]byte, [sumBytes]byte) {
 	m.salted = append(m.salted[:saltBytes], key...)
-	whole := sha256.Sum256(m.salted)
-	whole[sumBytes-1] &^= tombstoneBit
-	sum := [sumBytes]byte(whole[:])
+	digest := sha256.Sum256(m.salted)
+	digest[sumBytes-1] &^= tombstoneBit
+	sum := [sumBytes]byte(digest[:])
 	return m.probe(sum, matches, ignored), sum
 }
 

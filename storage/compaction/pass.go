@@ -142,6 +142,9 @@ func (r *RangePass) Scan(key []byte, o storage.Offset, bytes float64) {
 		return
 	}
 	r.to = o
+	// If the record does not fit in the key map, the scan ends before it. It must not count as
+	// scanned, because the range would then be marked clean although older records of its key
+	// remain.
 	if n := r.numberOf(o); key != nil && (n > math.MaxUint32 || !p.newest.put(key, uint32(n), bytes, r.isRelatedTo)) {
 		p.full = true
 		return
@@ -208,20 +211,28 @@ func (r *RangePass) Judge(h *batch.Header, rec *batch.Record, o storage.Offset) 
 	case rec.Key == nil:
 		return Keep
 	case r.isErased(rec.Key, o):
+		// An erasure does not depend on the scan, so it also removes records that were not scanned.
 		return Erased
-	case rec.Tombstone && r.isExpired(o): // a marker with headers lacks the flag Erase
+	case rec.Tombstone && r.isExpired(o):
+		// The check uses Tombstone, because a marker with headers lacks the flag Erase.
 		return Expired
 	case o >= r.to:
+		// The scan stopped before this record, so the key map cannot tell whether it is the newest.
 		return Keep
-	case h.IsShadow() && r.hasValueElsewhere(rec.Key): // a Kafka consumer could read it last, and lose the row
+	case h.IsShadow() && r.hasValueElsewhere(rec.Key):
+		// The key has a value in another partition. A Kafka consumer could read this shadow
+		// tombstone after that value, and would then delete the key.
 		return Superseded
 	}
-	// A clean record is older than every scanned one of its key, because the ancestors of its range
-	// are clean as well.
-	supersedes := func(n uint32) bool { return (o < r.from || r.numberOf(o) < uint64(n)) && r.isRelatedTo(n) }
+	// A record below r.from is clean, and has no number. It is older than every scanned record of
+	// its key, because the ancestors of its range are clean as well.
+	isClean := o < r.from
+	supersedes := func(n uint32) bool { return (isClean || r.numberOf(o) < uint64(n)) && r.isRelatedTo(n) }
 	if r.pass.newest.contains(rec.Key, supersedes) {
 		return Superseded
 	}
+	// A tombstone must outlive the values that it deletes. Below purgeBefore, an earlier pass has
+	// removed those values, so this pass can stop anywhere without bringing a value back (INV-K3).
 	if r.MayPurge(h, rec) && o < r.purgeBefore && !r.hidesValue(h, rec) {
 		return Purged
 	}

@@ -29,7 +29,12 @@ func RetireAll(at storage.Time) Retired {
 
 // With returns a list that also has o.
 func (r Retired) With(o RetiredObjects) Retired {
-	if n := len(r) - 1; n+1 == maxRetired || (n >= 0 && r[n].Time == o.Time && r[n].MinAttempt == o.MinAttempt) {
+	// Merging o into the last entry can only make an object seem to be replaced later, which delays
+	// its deletion and is therefore safe.
+	n := len(r) - 1
+	isFull := len(r) == maxRetired
+	continuesLast := n >= 0 && r[n].Time == o.Time && r[n].MinAttempt == o.MinAttempt
+	if isFull || continuesLast {
 		o = RetiredObjects{
 			min(o.First, r[n].First), max(o.Last, r[n].Last),
 			min(o.MinAttempt, r[n].MinAttempt), max(o.MaxAttempt, r[n].MaxAttempt), max(o.Time, r[n].Time),

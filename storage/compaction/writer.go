@@ -39,9 +39,10 @@ func NewWriter(out io.Writer, h segment.Header, rules *RangePass) (*Writer, erro
 	return &Writer{out: out, rules: rules, slice: h.Slice, tally: tally, end: tally.End}, err
 }
 
-// Add copies what the pass keeps of the next batch. A lost batch stays one. It calls yield before
-// each record.
+// Add copies the records of the next batch that the pass keeps. A lost batch is written as a lost
+// batch again, so that consumers still get its gap. Add calls yield before each record.
 func (w *Writer) Add(h *batch.Header, raw []byte, yield func()) error {
+	// The pending sparse batch must end before a lost batch, and before it covers too many offsets.
 	if h.Kind == batch.KindLost || h.End()-w.tally.End > batch.MaxSpan {
 		if err := w.flush(); err != nil {
 			return err
@@ -53,7 +54,8 @@ func (w *Writer) Add(h *batch.Header, raw []byte, yield func()) error {
 		if w.rules.Judge(h, rec, d.Offset()) != Keep {
 			return nil
 		}
-		if h.IsShadow() { // native consumers would see it in a sparse batch
+		// A shadow tombstone keeps its own batch. Native consumers would see it in a sparse batch.
+		if h.IsShadow() {
 			if err := w.flush(); err != nil {
 				return err
 			}
@@ -74,6 +76,7 @@ func (w *Writer) Add(h *batch.Header, raw []byte, yield func()) error {
 		}
 		return err
 	})
+	// The output covers the offsets of removed records too, so that the segment has no holes.
 	w.end, w.appended = h.End(), h.AppendTime
 	if h.Kind == batch.KindLost {
 		return w.writeBatch(batch.Lost(h.Base, h.Records, h.AppendTime, batch.HeaderSize+1))
