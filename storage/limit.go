@@ -54,8 +54,8 @@ var (
 )
 
 // WithMax returns the limit with another maximum.
-func (l Limit) WithMax(most int) Limit {
-	l.Max = most
+func (l Limit) WithMax(maximum int) Limit {
+	l.Max = maximum
 	return l
 }
 

@@ -58,32 +58,32 @@ func (r RangeID) String() string {
 // ParseRangeID parses the output of RangeID.String. It rejects anything else, including path
 // traversal.
 func ParseRangeID(s string) (RangeID, error) {
-	bad := func() (RangeID, error) {
+	invalid := func() (RangeID, error) {
 		return RangeID{}, fmt.Errorf("range id %.80q: want <uid>/<timeline>-<seq>", s)
 	}
 	topic, rest, ok := strings.Cut(s, "/")
 	if !ok {
-		return bad()
+		return invalid()
 	}
 	uid, err := ParseTopicUID(topic)
 	if err != nil {
-		return bad()
+		return invalid()
 	}
 	tl, seq, ok := strings.Cut(rest, "-")
 	if !ok || len(tl) != 16 {
-		return bad()
+		return invalid()
 	}
 	t, err := strconv.ParseUint(tl, 16, 64)
 	if err != nil {
-		return bad()
+		return invalid()
 	}
 	n, err := strconv.ParseUint(seq, 10, 32)
 	if err != nil {
-		return bad()
+		return invalid()
 	}
 	id := RangeID{Topic: uid, Timeline: Timeline(t), Seq: uint32(n)}
 	if id.String() != s { // accept only the canonical form
-		return bad()
+		return invalid()
 	}
 	return id, nil
 }

@@ -259,10 +259,13 @@ func ParseHeader(b []byte) (Header, error) {
 // check validates the header fields. The value receiver keeps h from escaping to the heap through
 // the errors.
 func (h Header) check() error {
-	smallest := uint64(minRecordBytes)
+	minBytesPerRecord := uint64(minRecordBytes)
 	if h.Version > 1 {
-		smallest = minTombstoneBytes
+		minBytesPerRecord = minTombstoneBytes
 	}
+	hasVersion2Fields := h.Kind == KindSparse || h.Kafka || h.Pinned || h.Kept != 0
+	// A valid CRC does not make a header trustworthy, because clients compute it. Decoders allocate
+	// memory and primaries assign offsets by these fields, so each is bounded here.
 	switch {
 	case h.Kind < KindData || h.Kind > KindSparse:
 		return fmt.Errorf("batch kind %d: %w", h.Kind, storage.ErrInvalid)
@@ -272,15 +275,17 @@ func (h Header) check() error {
 		return storage.LimitBatch.Exceeded(HeaderSize + int(h.PayloadBytes))
 	case uint64(h.PlainBytes) > storage.MaxBatchBytes-HeaderSize:
 		return storage.LimitBatch.Exceeded(HeaderSize + int(h.PlainBytes))
-	case h.Version == 1 && (h.Kind == KindSparse || h.Kafka || h.Pinned || h.Kept != 0):
+	case h.Version == 1 && hasVersion2Fields:
 		return fmt.Errorf("version 1 batch has header fields of version 2: %w", storage.ErrInvalid)
 	case h.Records > storage.MaxBatchRecords && (h.Version == 1 || !h.isSpan()):
+		// From version 2, a sparse or lost batch may span more offsets: see checkVersion2.
 		return storage.LimitRecords.Exceeded(int(h.Records))
 	case h.Records == 0:
 		return fmt.Errorf("batch without a record: %w", storage.ErrInvalid) // it would take no offset
 	case h.Kind == KindControl && h.Records != 1:
 		return fmt.Errorf("control batch of %d records: %w", h.Records, storage.ErrInvalid)
-	case uint64(h.Stored())*smallest > uint64(h.PlainBytes):
+	case uint64(h.Stored())*minBytesPerRecord > uint64(h.PlainBytes):
+		// The payload is too short for this many records, even if they are all empty.
 		return fmt.Errorf("batch of %d records in %d bytes: %w", h.Stored(), h.PlainBytes, storage.ErrInvalid)
 	case h.PayloadBytes == 0:
 		return fmt.Errorf("batch without a payload: %w", storage.ErrInvalid)
@@ -295,6 +300,7 @@ func (h Header) check() error {
 		return fmt.Errorf("batch times: first %d is after the latest %d: %w",
 			h.FirstTime, h.MaxTime, storage.ErrInvalid)
 	case h.Base > storage.MaxOffset || storage.MaxOffset-h.Base < storage.Offset(h.Records-1):
+		// The last offset would exceed MaxOffset. Subtracting avoids an overflow.
 		return fmt.Errorf("batch of %d records at offset %d: %w", h.Records, h.Base, storage.ErrInvalid)
 	case h.Version > 1:
 		return h.checkVersion2()
@@ -302,10 +308,12 @@ func (h Header) check() error {
 	return nil
 }
 
+// checkVersion2 validates the fields that versions 2 and later add. See FORMAT.md for the rules.
 func (h Header) checkVersion2() error {
 	var fault string
 	switch sparse := h.Kind == KindSparse; {
 	case h.Kind == KindControl && !h.HasLargeRecord():
+		// Only the shadow tombstone of a large key needs a later version.
 		fault = "must have version 1"
 	case h.HasLargeRecord() && !h.HasData() && !h.IsShadow():
 		fault = "cannot have a large record"
@@ -316,6 +324,7 @@ func (h Header) checkVersion2() error {
 	case (h.Kafka || h.Pinned) && h.Kind != KindData:
 		fault = "has the flags of a data batch"
 	case h.Kafka && (h.Producer.IsZero() || h.Sequence&(1<<31) != 0):
+		// The low 32 bits hold Kafka's base sequence, which is never negative.
 		fault = "has an invalid Kafka producer id or sequence"
 	case h.Pinned && h.Lowest != h.Highest:
 		fault = "is pinned to more than one position"

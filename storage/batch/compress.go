@@ -114,20 +114,20 @@ func decompress(buf, payload []byte, codec Codec) error {
 // checkFrame checks, without decompressing, that p is exactly one zstd frame that declares want
 // bytes.
 func checkFrame(p []byte, want int) error {
-	bad := func(what string) error { return fmt.Errorf("batch payload: zstd %s: %w", what, storage.ErrInvalid) }
+	invalid := func(reason string) error { return fmt.Errorf("batch payload: zstd %s: %w", reason, storage.ErrInvalid) }
 	var f zstd.Header
 	rest, err := f.DecodeAndStrip(p)
 	switch {
 	case err != nil || f.Skippable:
-		return bad("frame header is missing")
+		return invalid("frame header is missing")
 	case f.DictionaryID != 0:
-		return bad("frame needs a dictionary")
+		return invalid("frame needs a dictionary")
 	case !f.HasFCS || f.FrameContentSize != uint64(want):
-		return bad("frame does not declare the batch's uncompressed length")
+		return invalid("frame does not declare the batch's uncompressed length")
 	}
 	for last := false; !last; {
 		if len(rest) < 3 {
-			return bad("frame is truncated")
+			return invalid("frame is truncated")
 		}
 		head := uint32(rest[0]) | uint32(rest[1])<<8 | uint32(rest[2])<<16
 		last = head&1 != 0
@@ -136,18 +136,18 @@ func checkFrame(p []byte, want int) error {
 			size = 1
 		}
 		if size > len(rest)-3 {
-			return bad("block is truncated")
+			return invalid("block is truncated")
 		}
 		rest = rest[3+size:]
 	}
 	if f.HasCheckSum {
 		if len(rest) < 4 {
-			return bad("frame is truncated")
+			return invalid("frame is truncated")
 		}
 		rest = rest[4:]
 	}
 	if len(rest) != 0 {
-		return bad("frame has trailing data")
+		return invalid("frame has trailing data")
 	}
 	return nil
 }

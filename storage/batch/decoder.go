@@ -152,6 +152,8 @@ type recordOrigin struct {
 	id     []byte
 }
 
+// checkRecords decodes every record of an uncompressed payload, and verifies what the header claims
+// about them. Routing and deduplication later rely on the header alone.
 func checkRecords(h Header, plain []byte, allowed byte, checkOrigin func(recordOrigin) error) error {
 	var r Record
 	var d Decoder
@@ -160,10 +162,12 @@ func checkRecords(h Header, plain []byte, allowed byte, checkOrigin func(recordO
 	w.allowed &= allowed
 	lacksLarge := h.HasLargeRecord()
 	w.keep = lacksLarge // IsLarge needs the headers
+	// In version 1, a tombstone takes one more byte, for the length of its empty value. A data
+	// batch must still fit after it is converted for an older consumer.
 	sizeV1 := HeaderSize + len(plain)
 	low, high := ^storage.Position(0), storage.Position(0)
 	latest, keyless := h.FirstTime, h.KeylessPosition()
-	free := false // has records whose position only the builder knew
+	hasUnknownPositions := false // only the builder knew the position of some records
 	for i := range h.Stored() {
 		if h.Kind == KindSparse {
 			err := d.readOrigin()
@@ -187,7 +191,7 @@ func checkRecords(h Header, plain []byte, allowed byte, checkOrigin func(recordO
 		lacksLarge = lacksLarge && !r.IsLarge()
 		latest = max(latest, r.Time)
 		if r.Key == nil && h.Producer.IsZero() {
-			free = true
+			hasUnknownPositions = true
 			continue
 		}
 		p := keyless
@@ -199,7 +203,9 @@ func checkRecords(h Header, plain []byte, allowed byte, checkOrigin func(recordO
 	if err := w.checkEnd(); err != nil && h.Stored() > 0 {
 		return err
 	}
-	if lacksLarge { // it would stop older consumers, also in a topic that allows no large records
+	// An unnecessary version would stop older consumers, even in a topic that allows no large
+	// records.
+	if lacksLarge {
 		return fmt.Errorf("batch of version %d without a large record: %w", h.Version, storage.ErrInvalid)
 	}
 	if sizeV1 > storage.MaxBatchBytes && h.Kind == KindData {
@@ -214,7 +220,10 @@ func checkRecords(h Header, plain []byte, allowed byte, checkOrigin func(recordO
 	}
 	// Without a producer ID, the builder chooses the position of keyless records. The header's
 	// bounds may then be wider than those of the keys, but not narrower.
-	if exact := low == h.Lowest && high == h.Highest; !exact && (!free || low < h.Lowest || high > h.Highest) {
+	areBoundsExact := low == h.Lowest && high == h.Highest
+	areKeysWithinBounds := low >= h.Lowest && high <= h.Highest
+	areBoundsValid := areBoundsExact || (hasUnknownPositions && areKeysWithinBounds)
+	if !areBoundsValid {
 		return fmt.Errorf("record positions do not match the batch header: %w", storage.ErrInvalid)
 	}
 	if !h.FitsIn(h.Slice) {

@@ -56,12 +56,12 @@ func (b *Builder) addVersion1(r Record, from *Header) error {
 	return b.add(&r, from.positionOf(&r))
 }
 
-func (b *Builder) buildStamped(like *Header) ([]byte, error) {
+func (b *Builder) buildStamped(template *Header) ([]byte, error) {
 	out, err := b.View(new([]byte), Options{
-		Codec: like.Codec, Producer: like.Producer, Epoch: like.Epoch, Sequence: like.Sequence,
+		Codec: template.Codec, Producer: template.Producer, Epoch: template.Epoch, Sequence: template.Sequence,
 	})
 	if err == nil {
-		Stamp(out, like.Base, like.AppendTime, like.Slice)
+		Stamp(out, template.Base, template.AppendTime, template.Slice)
 	}
 	return out, err
 }

@@ -223,28 +223,29 @@ func (w *recordReader) next(r *Record) error {
 		return err
 	}
 	size := len(r.Key) + len(r.Value)
-	n, ok := w.readUvarint()
+	headerCount, ok := w.readUvarint()
 	if !ok {
 		return errVarint()
 	}
-	if r.Erase && (flags != flagKey|flagTombstone|flagErase || n > 0) {
+	// An erase marker is a tombstone with a key, and has no other flags and no headers.
+	if r.Erase && (flags != flagKey|flagTombstone|flagErase || headerCount > 0) {
 		return errMarker()
 	}
-	if nulls := flags&flagNulls != 0; n > 0 || nulls {
-		more, err := w.readHeaders(r, n, nulls)
+	if nulls := flags&flagNulls != 0; headerCount > 0 || nulls {
+		headerBytes, err := w.readHeaders(r, headerCount, nulls)
 		if err != nil {
 			return err
 		}
-		size += more
+		size += headerBytes
 	}
 	if size > w.bounds.record.Max {
 		return w.bounds.record.Exceeded(size)
 	}
-	z, ok := w.readUvarint()
+	timeDelta, ok := w.readUvarint()
 	if !ok {
 		return errVarint()
 	}
-	r.Time = w.first + unzigzag(z)
+	r.Time = w.first + unzigzag(timeDelta)
 	return nil
 }
 

@@ -81,6 +81,8 @@ type Dir struct {
 // format or level (also storage.ErrNewerFormat), or a marker that does not verify. On error nothing
 // but the lock file was changed.
 func Open(fs vfs.FS, rand io.Reader) (*Dir, error) {
+	// Check the directory before locking it, because the lock creates a file. A directory that is
+	// not Malachi's must stay unchanged (INV-R16).
 	marker, found, err := loadMarker(fs)
 	if err != nil {
 		return nil, err
@@ -207,22 +209,22 @@ func loadMarker(fs vfs.FS) (m Marker, found bool, err error) {
 
 // Parse decodes a marker. It reports a newer format before validating any other field.
 func Parse(b []byte) (Marker, error) {
-	bad := func(what string) (Marker, error) {
-		return Marker{}, fmt.Errorf("%w: marker file %s: %s", storage.ErrDataDirRefused, markerName, what)
+	invalid := func(reason string) (Marker, error) {
+		return Marker{}, fmt.Errorf("%w: marker file %s: %s", storage.ErrDataDirRefused, markerName, reason)
 	}
 	body, sum, ok := strings.Cut(string(b), "\n")
 	if !ok {
-		return bad("it is truncated")
+		return invalid("it is truncated")
 	}
 	if sum != fmt.Sprintf("crc32c %08x\n", crc32.Checksum([]byte(body), castagnoli)) {
-		return bad("its checksum is wrong")
+		return invalid("its checksum is wrong")
 	}
 	var v struct {
 		Format int           `json:"format"`
 		Level  storage.Level `json:"level"`
 	}
 	if err := json.Unmarshal([]byte(body), &v); err != nil {
-		return bad("it is not JSON")
+		return invalid("it is not JSON")
 	}
 	if v.Format > Format || v.Level > storage.CurrentLevel {
 		return Marker{}, fmt.Errorf("%w: %w: format %d, feature level %d; this build supports %d and %d",
@@ -231,14 +233,14 @@ func Parse(b []byte) (Marker, error) {
 	}
 	var m Marker
 	if err := json.Unmarshal([]byte(body), &m); err != nil {
-		return bad("invalid field types")
+		return invalid("invalid field types")
 	}
 	if _, err := storage.ParseBrokerID(m.Broker); err != nil || m.Format < 1 {
-		return bad("invalid broker id or format")
+		return invalid("invalid broker id or format")
 	}
 	if m.Cluster != "" {
 		if _, err := storage.ParseTopicUID(m.Cluster); err != nil { // the same 32 digits
-			return bad("invalid cluster id")
+			return invalid("invalid cluster id")
 		}
 	}
 	return m, nil

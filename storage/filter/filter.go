@@ -58,13 +58,11 @@ func (f *Filter) Check() error {
 
 // Match reports whether r meets all conditions.
 func (f *Filter) Match(r *batch.Record) bool {
-	switch {
-	case f == nil:
+	if f == nil {
 		return true
-	case f.Key != nil && (r.Key == nil || !bytes.Equal(r.Key, f.Key)),
-		f.KeyPrefix != nil && (r.Key == nil || !bytes.HasPrefix(r.Key, f.KeyPrefix)),
-		f.From != nil && r.Time < *f.From,
-		f.Until != nil && r.Time >= *f.Until:
+	}
+	// The cheap conditions come first, because MatchKey and Decode can be expensive.
+	if !f.matchesRawKey(r.Key) || !f.matchesTime(r.Time) {
 		return false
 	}
 	for _, want := range f.Headers {
@@ -82,6 +80,18 @@ func (f *Filter) Match(r *batch.Record) bool {
 		text = f.Decode(r)
 	}
 	return bytes.Contains(text, f.Contains) || (f.UnescapeJSON && containsUnescaped(text, f.Contains))
+}
+
+// matchesRawKey checks Key and KeyPrefix.
+func (f *Filter) matchesRawKey(key []byte) bool {
+	if key == nil {
+		return f.Key == nil && f.KeyPrefix == nil
+	}
+	return (f.Key == nil || bytes.Equal(key, f.Key)) && bytes.HasPrefix(key, f.KeyPrefix)
+}
+
+func (f *Filter) matchesTime(t storage.Time) bool {
+	return (f.From == nil || t >= *f.From) && (f.Until == nil || t < *f.Until)
 }
 
 func (f *Filter) isSpent() bool { return f != nil && f.IsSpent != nil && f.IsSpent() }

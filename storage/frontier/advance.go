@@ -10,6 +10,8 @@ import (
 // is already past p or does not cover p's slice. Both must fit v.
 func (f *Frontier) Advance(p Position, v View) bool {
 	first, end := f.FindOverlap(p.Slice)
+	// The positions that p replaces must cover its slice without a hole, and p must be ahead of
+	// each of them. next is the first keyspace position that is not covered yet.
 	next := p.Slice.First()
 	for _, at := range f.Positions[first:end] {
 		if at == p {
@@ -20,7 +22,8 @@ func (f *Frontier) Advance(p Position, v View) bool {
 		}
 		next = at.Slice.Last() + 1
 	}
-	if first == end || (next <= p.Slice.Last() && next != 0) {
+	isCovered := next > p.Slice.Last() || next == 0 // next wraps to 0 at the end of the keyspace
+	if first == end || !isCovered {
 		return false
 	}
 	moved := []Position{p}
@@ -45,8 +48,8 @@ func isAhead(p, at Position, v View) bool {
 	}
 	r, ok := v.Range(at.Range)
 	if !ok || r.Gone {
-		now, ok := v.Range(p.Range)
-		return ok && !now.Gone
+		target, ok := v.Range(p.Range)
+		return ok && !target.Gone
 	}
 	return descendsFrom(p.Range, at.Range, v)
 }

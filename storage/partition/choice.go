@@ -53,11 +53,11 @@ func (f *Fit) Add(keys [][]byte, number int32, counts []int) {
 // Best returns the first partitioner that explains the most keys, or XXHash if that leaves over a
 // quarter of them unexplained.
 func (f *Fit) Best() Partitioner {
-	most := slices.Max(f.matches[:])
-	if 4*most < 3*f.Keys {
+	maxMatches := slices.Max(f.matches[:])
+	if 4*maxMatches < 3*f.Keys {
 		return XXHash
 	}
-	return Partitioner(slices.Index(f.matches[:], most))
+	return Partitioner(slices.Index(f.matches[:], maxMatches))
 }
 
 // IsTied reports whether no partitioner explains more keys than each of the others.

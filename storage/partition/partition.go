@@ -213,9 +213,18 @@ func (t Topic) Allows(r Range, slice storage.Slice, sealed bool) bool {
 	case r.Copied && t.Mirror == Mirror{}:
 		return false
 	case t.Epoch == 0:
+		// The topic has never had partitions, so only its partitioner settings may be set.
 		return t == Topic{Partitioner: t.Partitioner, Choice: t.Choice} && r == Range{}
 	case t.Count > Max || min(t.Floor, r.Base, int64(r.Number)) < 0 || max(t.Floor, r.Base) >= MaxOffset:
 		return false
 	}
-	return t.Count == 0 || (int(r.Number) < t.Count && (sealed || (r.Pinned && slice == SliceOf(r.Number, t.Count))))
+	if t.Count == 0 {
+		return true // the topic is elastic again, so the range's number does not apply
+	}
+	if int(r.Number) >= t.Count {
+		return false
+	}
+	// A sealed range can predate the conversion or the addition of partitions. Any other range must
+	// be exactly its partition.
+	return sealed || (r.Pinned && slice == SliceOf(r.Number, t.Count))
 }

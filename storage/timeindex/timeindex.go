@@ -46,10 +46,10 @@ func (m Marks) From(o storage.Offset) Marks {
 	return m[sort.Search(len(m), func(i int) bool { return m[i].End.Holds(o) }):]
 }
 
-// Skip extends a mark over the following ones, until one can have a timestamp of least or more.
-func (m Marks) Skip(passed Mark, least storage.Time) Mark {
+// Skip extends a mark over the following marks, until one can have a timestamp of minTime or later.
+func (m Marks) Skip(passed Mark, minTime storage.Time) Mark {
 	for _, next := range m.From(passed.End.Next()) {
-		if next.Max >= least {
+		if next.Max >= minTime {
 			break
 		}
 		passed = Mark{next.End, max(passed.Max, next.Max)}

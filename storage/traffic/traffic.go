@@ -66,10 +66,10 @@ func (m *Meter) Estimate() Volume {
 	if m.both.Records[0] == 0 {
 		return m.halves
 	}
-	of := Volume{Bytes: [2]uint64{1, 1}, Records: [2]uint64{1, 1}}
+	shares := Volume{Bytes: [2]uint64{1, 1}, Records: [2]uint64{1, 1}}
 	var d batch.Decoder
 	if h, err := d.Open(m.sample); err == nil {
-		of = Volume{}
+		shares = Volume{}
 		var r batch.Record
 		for d.Next(&r) {
 			half, at := 0, h.KeylessPosition()
@@ -79,15 +79,15 @@ func (m *Meter) Estimate() Volume {
 			if at >= m.upper {
 				half = 1
 			}
-			of.Bytes[half] += uint64(r.Bytes()) + 1 // an empty record also takes space
-			of.Records[half]++
+			shares.Bytes[half] += uint64(r.Bytes()) + 1 // an empty record also takes space
+			shares.Records[half]++
 		}
 	}
-	share := func(n uint64, of [2]uint64) [2]uint64 {
-		low := uint64(float64(n) * float64(of[0]) / float64(of[0]+of[1]))
+	share := func(n uint64, shares [2]uint64) [2]uint64 {
+		low := uint64(float64(n) * float64(shares[0]) / float64(shares[0]+shares[1]))
 		return [2]uint64{low, n - low}
 	}
 	return m.halves.Plus(Volume{
-		Bytes: share(m.both.Bytes[0], of.Bytes), Records: share(m.both.Records[0], of.Records),
+		Bytes: share(m.both.Bytes[0], shares.Bytes), Records: share(m.both.Records[0], shares.Records),
 	})
 }

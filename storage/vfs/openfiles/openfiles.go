@@ -94,21 +94,21 @@ func (o *Pool) Open(call func(name string) (vfs.File, error), name string) (vfs.
 		return f, err
 	}
 	o.mu.Lock()
-	fewer := o.used.Len() - 1
+	target := o.used.Len() - 1
 	o.mu.Unlock()
-	if err := o.evictDownTo(max(fewer, 0)); err != nil {
+	if err := o.evictDownTo(max(target, 0)); err != nil {
 		return nil, err
 	}
 	return call(name)
 }
 
-// evictDownTo closes idle files until no more than most are open or none is idle.
-func (o *Pool) evictDownTo(most int) error {
+// evictDownTo closes idle files until at most limit files are open, or none is idle.
+func (o *Pool) evictDownTo(limit int) error {
 	o.evicting <- struct{}{}
 	defer func() { <-o.evicting }()
 	for {
 		o.mu.Lock()
-		s := o.pickVictim(most)
+		s := o.pickVictim(limit)
 		if s == nil {
 			o.mu.Unlock()
 			return nil
@@ -165,9 +165,9 @@ func (o *Pool) syncBeforeEvict(s *File) error {
 }
 
 // pickVictim returns a least recently used idle file, preferring a synced one, or nil if no more
-// than most are open. Called with mu held.
-func (o *Pool) pickVictim(most int) (first *File) {
-	if o.used.Len() <= most {
+// than limit are open. Called with mu held.
+func (o *Pool) pickVictim(limit int) (first *File) {
+	if o.used.Len() <= limit {
 		return nil
 	}
 	seen := 0
