@@ -13,7 +13,7 @@ func CheckKey(op, key string) error {
 	case len(key) > MaxKey:
 		return failf(op, key[:40]+"…", ErrInvalid, "the key has %d bytes, at most %d are allowed", len(key), MaxKey)
 	}
-	if c, bad := findInvalidChar(key); bad {
+	if c, isInvalid := findInvalidChar(key); isInvalid {
 		return failf(op, key, ErrInvalid, "%q is not allowed in a key (letters, digits and -_.=/ are)", c)
 	}
 	for el := range strings.SplitSeq(key, "/") {
@@ -33,7 +33,9 @@ func CheckKey(op, key string) error {
 // findInvalidChar returns the first character of s that is not allowed in a key.
 func findInvalidChar(s string) (rune, bool) {
 	for _, c := range s {
-		if (c < 'a' || c > 'z') && (c < 'A' || c > 'Z') && (c < '0' || c > '9') && !strings.ContainsRune("-_.=/", c) {
+		isLetter := (c >= 'a' && c <= 'z') || (c >= 'A' && c <= 'Z')
+		isDigit := c >= '0' && c <= '9'
+		if !isLetter && !isDigit && !strings.ContainsRune("-_.=/", c) {
 			return c, true
 		}
 	}
@@ -82,7 +84,9 @@ func CheckRange(key string, r Range) error {
 	if err := CheckKey("get", key); err != nil {
 		return err
 	}
-	if r.Offset < 0 || r.Length < -1 || r.Length == 0 || r.Offset > 1<<62 || r.Length > 1<<62 {
+	isOffsetValid := r.Offset >= 0 && r.Offset <= 1<<62
+	isLengthValid := r.Length == -1 || (r.Length > 0 && r.Length <= 1<<62) // -1 reads to the end
+	if !isOffsetValid || !isLengthValid {
 		return failf("get", key, ErrInvalid, "range of %d bytes from %d", r.Length, r.Offset)
 	}
 	return nil
@@ -147,10 +151,10 @@ func CheckUpload(op, key, id string) error {
 	if err := CheckKey(op, key); err != nil {
 		return err
 	}
-	for el := range strings.SplitSeq(id, "/") {
-		if len(id) > 1024 || el == "" || el == "." || el == ".." || strings.ContainsFunc(el, func(c rune) bool {
-			return c <= ' ' || c > '~' || c == '\\'
-		}) {
+	isUnsafe := func(c rune) bool { return c <= ' ' || c > '~' || c == '\\' }
+	for element := range strings.SplitSeq(id, "/") {
+		isSpecial := element == "" || element == "." || element == ".."
+		if len(id) > 1024 || isSpecial || strings.ContainsFunc(element, isUnsafe) {
 			return failf(op, key, ErrNoUpload, "%.40q can't be the id of an upload", id)
 		}
 	}

@@ -50,14 +50,14 @@ func (c Content) Reader() *io.SectionReader {
 	return io.NewSectionReader(c.Bytes, 0, c.Size)
 }
 
-// Check reads the content and returns ErrCorrupt if it does not match Size and CRC32C. also, if not
-// nil, receives the bytes in order and must not retain them.
-func (c Content) Check(ctx context.Context, also func(p []byte)) error {
+// Check reads the content and returns ErrCorrupt if it does not match Size and CRC32C. observe, if
+// not nil, receives the bytes in order and must not retain them.
+func (c Content) Check(ctx context.Context, observe func(p []byte)) error {
 	var sum uint32
 	err := c.forEachChunk(ctx, func(p []byte) {
 		sum = crc32.Update(sum, castagnoli, p)
-		if also != nil {
-			also(p)
+		if observe != nil {
+			observe(p)
 		}
 	})
 	switch {

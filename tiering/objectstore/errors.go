@@ -79,21 +79,21 @@ func (e *Error) Error() string {
 		b.WriteString(" " + strconv.Quote(e.Key))
 	}
 	fmt.Fprintf(&b, ": %v", e.Kind)
-	var said []string
+	var details []string
 	if e.Status != 0 {
-		said = append(said, strconv.Itoa(e.Status))
+		details = append(details, strconv.Itoa(e.Status))
 	}
 	if e.Code != "" {
-		said = append(said, e.Code)
+		details = append(details, e.Code)
 	}
 	if e.RequestID != "" {
-		said = append(said, "request "+e.RequestID)
+		details = append(details, "request "+e.RequestID)
 	}
 	if e.Attempts > 1 {
-		said = append(said, strconv.Itoa(e.Attempts)+" attempts")
+		details = append(details, strconv.Itoa(e.Attempts)+" attempts")
 	}
-	if len(said) > 0 {
-		fmt.Fprintf(&b, " (%s)", strings.Join(said, ", "))
+	if len(details) > 0 {
+		fmt.Fprintf(&b, " (%s)", strings.Join(details, ", "))
 	}
 	if e.Err != nil {
 		fmt.Fprintf(&b, ": %v", e.Err)

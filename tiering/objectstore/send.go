@@ -43,13 +43,13 @@ func Send(ctx context.Context, b Bucket, key string, c Content, opts SendOptions
 	}
 	for conflicts := 0; ; conflicts++ {
 		info, up, err := sendUpload(ctx, b, key, c, opts)
-		again := isCompleteConflict(err) && conflicts < maxConflicts
+		shouldRestart := isCompleteConflict(err) && conflicts < maxConflicts
 		if up != nil && err != nil && ctx.Err() == nil {
-			if aerr := up.Abort(ctx); aerr != nil {
-				return info, errors.Join(err, aerr)
+			if abortErr := up.Abort(ctx); abortErr != nil {
+				return info, errors.Join(err, abortErr)
 			}
 		}
-		if !again {
+		if !shouldRestart {
 			return info, err
 		}
 	}

@@ -36,8 +36,8 @@ func (*Store) Versioned(context.Context) (bool, error) {
 
 // PutDamaged implements objectstore.Prober.
 func (s *Store) PutDamaged(ctx context.Context, key string) error {
-	meant := md5.Sum([]byte("what was meant"))
+	expected := md5.Sum([]byte("what was meant"))
 	_, err := s.client.NewBlockBlobClient(key).Upload(ctx, streaming.NopCloser(strings.NewReader("what is sent")),
-		&blockblob.UploadOptions{TransactionalValidation: blob.TransferValidationTypeMD5(meant[:])})
+		&blockblob.UploadOptions{TransactionalValidation: blob.TransferValidationTypeMD5(expected[:])})
 	return mapError(ctx, "put", key, err)
 }

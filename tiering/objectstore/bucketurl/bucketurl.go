@@ -234,12 +234,21 @@ func (t *Target) parseS3(u *url.URL, o *options) {
 	if u.Port() != "" || net.ParseIP(u.Hostname()) != nil || strings.HasSuffix(u.Host, ".amazonaws.com") {
 		o.addErrorf("%s is a server, not a bucket: %s", u.Host, endpointHint("https", u))
 	}
-	if e, err := url.Parse(t.S3.Endpoint); err == nil && u.Host != "" &&
-		(strings.Trim(e.Path, "/") == u.Host ||
-			(strings.HasPrefix(e.Host, u.Host+".") && strings.HasSuffix(e.Host, ".amazonaws.com"))) {
+	if includesBucket(t.S3.Endpoint, u.Host) {
 		o.addErrorf("endpoint: remove the bucket name %s from it", u.Host)
 	}
 	o.checkBucketName(u.Host)
+}
+
+// includesBucket reports whether an endpoint has the bucket's name as its path, or as the first
+// label of an AWS host name.
+func includesBucket(endpoint, bucket string) bool {
+	e, err := url.Parse(endpoint)
+	if err != nil || bucket == "" {
+		return false
+	}
+	isVirtualHost := strings.HasPrefix(e.Host, bucket+".") && strings.HasSuffix(e.Host, ".amazonaws.com")
+	return strings.Trim(e.Path, "/") == bucket || isVirtualHost
 }
 
 // endpointHint suggests the correct form of a URL that has a server in place of the bucket. AWS

@@ -9,7 +9,11 @@ import (
 func SameLocation(a, b string) bool {
 	x, errX := Parse(a)
 	y, errY := Parse(b)
-	return (errX == nil && errY == nil && x.Contains(y) && y.Contains(x)) || (a == b && a != "")
+	if errX == nil && errY == nil && x.Contains(y) && y.Contains(x) {
+		return true
+	}
+	// Identical URLs name the same location, even if they cannot be parsed.
+	return a == b && a != ""
 }
 
 // Contains reports whether other is t or is located within it. Options such as region,

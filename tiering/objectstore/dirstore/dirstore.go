@@ -107,7 +107,7 @@ func Open(ctx context.Context, f vfs.FS, cfg Config) (*Store, error) {
 		}
 	}
 	if err := s.ensurePrepared(ctx); err != nil {
-		if _, gone := f.Stat(marker); gone != nil || s.failed.Load() || ctx.Err() != nil {
+		if _, statErr := f.Stat(marker); statErr != nil || s.failed.Load() || ctx.Err() != nil {
 			return nil, s.mapError("open", "", err)
 		}
 	}

@@ -79,11 +79,12 @@ func copyTo(ctx context.Context, f vfs.File, off int64, c objectstore.Content) (
 func (s *Store) renameIntoPlace(ctx context.Context, tmp, key string, ifAbsent bool) (err error) {
 	defer func() {
 		if err != nil {
-			if rerr := s.fs.Remove(tmp); rerr != nil && !vfs.IsNotExist(rerr) {
-				err = errors.Join(err, rerr)
+			if removeErr := s.fs.Remove(tmp); removeErr != nil && !vfs.IsNotExist(removeErr) {
+				err = errors.Join(err, removeErr)
 			}
 		}
 	}()
+	// A rename overwrites its target, so only this lock makes the check for ifAbsent atomic.
 	unlock, err := s.lockKey(ctx, key)
 	if err != nil {
 		return err
@@ -271,8 +272,9 @@ func (w *walk) listDir(ctx context.Context, base string) error {
 		}
 		if e.Dir {
 			name += "/"
-			below := strings.HasPrefix(name, w.prefix) || strings.HasPrefix(w.prefix, name)
-			if !below || (name < w.after && !strings.HasPrefix(w.after, name)) { // all of it is before after
+			canMatchPrefix := strings.HasPrefix(name, w.prefix) || strings.HasPrefix(w.prefix, name)
+			isAlreadyListed := name < w.after && !strings.HasPrefix(w.after, name) // all its keys precede after
+			if !canMatchPrefix || isAlreadyListed {
 				continue
 			}
 			if err := w.listDir(ctx, name); err != nil || w.page.More {

@@ -197,8 +197,8 @@ func (u *upload) PutPart(ctx context.Context, number int, c objectstore.Content)
 	}
 	if err := u.s.fs.Rename(tmp, path.Join(u.dir(), p.Tag)); err != nil {
 		err = errors.Join(err, u.s.fs.Remove(tmp))
-		if gone := u.checkExists("put part"); gone != nil { // completed or aborted meanwhile
-			return objectstore.Part{}, gone
+		if existsErr := u.checkExists("put part"); existsErr != nil { // completed or aborted meanwhile
+			return objectstore.Part{}, existsErr
 		}
 		return objectstore.Part{}, u.s.mapError("put part", u.key, err)
 	}
@@ -215,10 +215,10 @@ func (u *upload) PutPart(ctx context.Context, number int, c objectstore.Content)
 	return p, nil
 }
 
-func (u *upload) removeParts(which func(objectstore.Part) bool) error {
+func (u *upload) removeParts(shouldRemove func(objectstore.Part) bool) error {
 	parts, err := u.listParts()
 	for _, p := range parts {
-		if err == nil && which(p) {
+		if err == nil && shouldRemove(p) {
 			if err = u.s.fs.Remove(path.Join(u.dir(), p.Tag)); vfs.IsNotExist(err) {
 				err = nil
 			}
@@ -308,8 +308,8 @@ func (u *upload) concatParts(ctx context.Context, parts []objectstore.Part) (tmp
 	}
 	tmp, err = u.s.writeTemp(ctx, contents)
 	if vfs.IsNotExist(err) {
-		if gone := u.checkExists("complete"); gone != nil {
-			return "", 0, gone
+		if existsErr := u.checkExists("complete"); existsErr != nil {
+			return "", 0, existsErr
 		}
 		return "", 0, fmt.Errorf("%w: a part is missing: %w", objectstore.ErrInvalid, err)
 	}

@@ -38,10 +38,10 @@ func mapResponse(r *googleapi.Error) *objectstore.Error {
 	e := &objectstore.Error{
 		Kind: s3code.Kind(r.Code, reason), Status: r.Code, Code: reason, Err: s3code.MessageError(reason, message),
 	}
-	says := func(text string) bool { return strings.Contains(strings.ToLower(reason+" "+message), text) }
+	mentions := func(text string) bool { return strings.Contains(strings.ToLower(reason+" "+message), text) }
 	switch r.Code {
 	case http.StatusBadRequest:
-		if says("crc32c") {
+		if mentions("crc32c") {
 			e.Kind = objectstore.ErrCorrupt
 		}
 	case http.StatusUnauthorized:
@@ -49,11 +49,11 @@ func mapResponse(r *googleapi.Error) *objectstore.Error {
 		e.Advice = "the store does not accept the credentials: " + credentialsAdvice
 	case http.StatusForbidden:
 		switch {
-		case says("ratelimitexceeded"):
+		case mentions("ratelimitexceeded"):
 			e.Kind = objectstore.ErrThrottled
-		case says("storage.objects."):
+		case mentions("storage.objects."):
 			e.Advice = "a permission is missing: grant roles/storage.objectUser on the bucket"
-		case says("scope"):
+		case mentions("scope"):
 			e.Advice = "this machine's access scopes are too narrow: give it the cloud-platform scope"
 		}
 	case http.StatusNotFound:
@@ -64,8 +64,8 @@ func mapResponse(r *googleapi.Error) *objectstore.Error {
 			e.Advice = "there is no such bucket: create it, or correct its name in the URL"
 		}
 	case http.StatusPreconditionFailed:
-		e.Kind = objectstore.ErrDenied                        // unless confirmExists finds the object
-		if reason == conditionNotMet && !says("constraint") { // organization policies use this status too
+		e.Kind = objectstore.ErrDenied                            // unless confirmExists finds the object
+		if reason == conditionNotMet && !mentions("constraint") { // organization policies use this status too
 			e.Advice = "a federated identity, such as that of a GKE pod, needs uniform bucket-level access: " +
 				"enable it on the bucket"
 		}

@@ -57,18 +57,21 @@ func convertDeleteRule(name string, c *gcs.BucketLifecycleRuleCondition) (rules 
 	if c.CustomTimeBefore != "" || c.DaysSinceCustomTime > 0 { // Malachi sets no custom time
 		return nil
 	}
-	noncurrent := (c.IsLive != nil && !*c.IsLive) || c.NumNewerVersions > 0 || c.DaysSinceNoncurrentTime > 0 ||
-		c.NoncurrentTimeBefore != ""
+	excludesLive := c.IsLive != nil && !*c.IsLive
+	hasVersionCondition := c.NumNewerVersions > 0 || c.DaysSinceNoncurrentTime > 0 || c.NoncurrentTimeBefore != ""
+	noncurrent := excludesLive || hasVersionCondition
+	hasFixedDate := c.NoncurrentTimeBefore != "" || c.CreatedBefore != ""
+	hasObjectFilter := len(c.MatchesSuffix) > 0 || len(c.MatchesStorageClass) > 0
 	// A deleted object has no newer version, and a fixed date does not cover later objects.
-	all := c.NumNewerVersions == 0 && c.NoncurrentTimeBefore == "" && c.CreatedBefore == "" &&
-		len(c.MatchesSuffix) == 0 && len(c.MatchesStorageClass) == 0
+	matchesAll := c.NumNewerVersions == 0 && !hasFixedDate && !hasObjectFilter
 	prefixes := c.MatchesPrefix
 	if len(prefixes) == 0 {
 		prefixes = []string{""}
 	}
 	for _, prefix := range prefixes {
 		rules = append(rules, s3code.Rule{
-			ID: name, Status: "Enabled", Prefix: prefix, Expires: !noncurrent, ExpiresNoncurrent: noncurrent && all,
+			ID: name, Status: "Enabled", Prefix: prefix,
+			Expires: !noncurrent, ExpiresNoncurrent: noncurrent && matchesAll,
 		})
 	}
 	return rules
@@ -82,7 +85,7 @@ func (s *Store) Versioned(ctx context.Context) (bool, error) {
 
 // PutDamaged implements objectstore.Prober.
 func (s *Store) PutDamaged(ctx context.Context, key string) error {
-	meant := objectstore.ContentOf([]byte("what was meant"))
-	_, err := s.insertObject(ctx, key, strings.NewReader("what is stored"), meant.CRC32C, objectstore.PutOptions{})
+	expected := objectstore.ContentOf([]byte("what was meant"))
+	_, err := s.insertObject(ctx, key, strings.NewReader("what is stored"), expected.CRC32C, objectstore.PutOptions{})
 	return err
 }

@@ -151,9 +151,12 @@ func (m metadataTokens) Token(ctx context.Context) (*auth.Token, error) {
 // classifyTokenError returns ErrDenied if the issuer refused, and otherwise ErrUnavailable.
 func classifyTokenError(err error) error {
 	_, noAccount := errors.AsType[metadata.NotDefinedError](err)
+	if noAccount {
+		return objectstore.ErrDenied
+	}
 	e, ok := errors.AsType[*auth.Error](err)
-	if noAccount ||
-		(ok && e.Response != nil && e.Response.StatusCode < http.StatusInternalServerError && !e.Temporary()) {
+	hasResponse := ok && e.Response != nil
+	if hasResponse && e.Response.StatusCode < http.StatusInternalServerError && !e.Temporary() {
 		return objectstore.ErrDenied
 	}
 	return objectstore.ErrUnavailable

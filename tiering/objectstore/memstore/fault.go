@@ -128,8 +128,9 @@ func (s *Store) Reveal() {
 // matchFault returns the fault for a request, if any. Called with mu held.
 func (s *Store) matchFault(op Op, key string) *activeFault {
 	for _, f := range s.faults {
-		if (f.Op != Any && f.Op != op) || !strings.HasPrefix(key, f.Prefix) ||
-			(f.Times > 0 && f.hits == f.Skip+f.Times) {
+		matchesRequest := (f.Op == Any || f.Op == op) && strings.HasPrefix(key, f.Prefix)
+		isUsedUp := f.Times > 0 && f.hits == f.Skip+f.Times
+		if !matchesRequest || isUsedUp {
 			continue
 		}
 		f.hits++

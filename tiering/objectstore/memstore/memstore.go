@@ -233,7 +233,7 @@ func readContent(ctx context.Context, op Op, key string, c objectstore.Content) 
 func (s *Store) storeObject(
 	op Op, key string, data []byte, sum objectstore.Checksum, opts objectstore.PutOptions, fault *activeFault,
 ) (objectstore.Info, error) {
-	if _, there := s.objects[key]; there && opts.IfAbsent && fault.kind() != Unconditional {
+	if _, exists := s.objects[key]; exists && opts.IfAbsent && fault.kind() != Unconditional {
 		return objectstore.Info{}, responseError(op, key, objectstore.ErrExists, 412, "PreconditionFailed")
 	}
 	if err := s.charge(op, key, int64(len(data)-len(s.objects[key].data))); err != nil {

@@ -125,7 +125,7 @@ func (s *Store) Delete(ctx context.Context, keys []string) []error {
 	if !ok || len(keys) == 0 {
 		return errs
 	}
-	said := map[string]error{}
+	errsByKey := map[string]error{}
 	all := func(err error) []error {
 		for i, key := range keys {
 			errs[i] = s.mapError(ctx, "delete", key, err)
@@ -147,13 +147,13 @@ func (s *Store) Delete(ctx context.Context, keys []string) []error {
 			return all(r.Err)
 		}
 		if err := s.mapError(ctx, "delete", r.ObjectName, r.Err); !errors.Is(err, objectstore.ErrNotFound) {
-			said[r.ObjectName] = err
+			errsByKey[r.ObjectName] = err
 		} else {
-			said[r.ObjectName] = nil
+			errsByKey[r.ObjectName] = nil
 		}
 	}
 	for i, key := range keys {
-		if answer, ok := said[key]; ok {
+		if answer, ok := errsByKey[key]; ok {
 			errs[i] = answer
 		} else if errs[i] = s.mapError(ctx, "delete", key, context.Cause(ctx)); errs[i] == nil {
 			errs[i] = objectstore.Fail("delete", key, objectstore.ErrUnavailable,

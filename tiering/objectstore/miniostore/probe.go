@@ -12,7 +12,7 @@ var _ objectstore.Prober = (*Store)(nil)
 
 // Rules implements objectstore.Prober.
 func (s *Store) Rules(ctx context.Context, prefix string) (objectstore.Rules, error) {
-	life, err := s.core.GetBucketLifecycle(ctx, s.cfg.Bucket)
+	lifecycle, err := s.core.GetBucketLifecycle(ctx, s.cfg.Bucket)
 	if parseResponse(err).Code == s3code.NoLifecycle {
 		return objectstore.Rules{}, nil
 	}
@@ -20,7 +20,7 @@ func (s *Store) Rules(ctx context.Context, prefix string) (objectstore.Rules, er
 		return objectstore.Rules{}, s.mapError(ctx, "lifecycle", "", err)
 	}
 	var rules []s3code.Rule
-	for _, r := range life.Rules {
+	for _, r := range lifecycle.Rules {
 		f, old := r.RuleFilter, r.NoncurrentVersionExpiration
 		rules = append(rules, s3code.Rule{
 			ID:     r.ID,

@@ -26,7 +26,7 @@ import (
 type Driver struct {
 	// Open returns an empty bucket for the exclusive use of one test, and one like it that does not
 	// exist.
-	Open func(t *testing.T) (there, missing objectstore.Bucket)
+	Open func(t *testing.T) (existing, missing objectstore.Bucket)
 	// Small leaves out the object of more than MaxPut bytes: for stores in memory, and where
 	// another run of the suite has it.
 	Small bool
@@ -74,7 +74,7 @@ func skipExpiringUploads(t *testing.T, b objectstore.Bucket) {
 // requireNoUploads fails if there are unfinished uploads.
 func requireNoUploads(t *testing.T, b objectstore.Bucket) {
 	t.Helper()
-	if _, untold := b.(noUploadListBucket); untold {
+	if _, cannotListUploads := b.(noUploadListBucket); cannotListUploads {
 		return
 	}
 	page, err := b.ListUploads(testContext(t), "", "", 0)
@@ -603,7 +603,7 @@ func testPrefixIsolation(t *testing.T, b objectstore.Bucket) {
 	requireErrorIs(t, "empty key", err, objectstore.ErrInvalid)
 	up, err := one.StartUpload(testContext(t), "u", objectstore.PutOptions{})
 	requireOK(t, err)
-	if _, untold := b.(noUploadListBucket); !untold && !hasExpiringUploads(t, one) {
+	if _, cannotListUploads := b.(noUploadListBucket); !cannotListUploads && !hasExpiringUploads(t, one) {
 		page, err := one.ListUploads(testContext(t), "", "", 0)
 		requireOK(t, err)
 		if len(page.Uploads) != 1 || page.Uploads[0].Key != "u" || up.Key() != "u" {

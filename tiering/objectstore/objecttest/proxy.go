@@ -156,7 +156,7 @@ func Cut(http.ResponseWriter, *http.Request, *http.Response) { panic(http.ErrAbo
 
 // Body sends the headers and the modified body, then aborts or, if hang is set, stalls until the
 // client disconnects.
-func Body(spoil func([]byte) []byte, hang bool) Reply {
+func Body(corrupt func([]byte) []byte, hang bool) Reply {
 	return func(w http.ResponseWriter, r *http.Request, resp *http.Response) {
 		data, err := io.ReadAll(resp.Body)
 		if err != nil {
@@ -166,7 +166,7 @@ func Body(spoil func([]byte) []byte, hang bool) Reply {
 			w.Header()[k] = v
 		}
 		w.WriteHeader(resp.StatusCode)
-		_, _ = w.Write(spoil(data))
+		_, _ = w.Write(corrupt(data))
 		if hang {
 			_ = http.NewResponseController(w).Flush()
 			<-r.Context().Done()
@@ -176,7 +176,7 @@ func Body(spoil func([]byte) []byte, hang bool) Reply {
 }
 
 // Whole is like Body for a body of unchanged length, and ends the response normally.
-func Whole(spoil func([]byte) []byte) Reply {
+func Whole(corrupt func([]byte) []byte) Reply {
 	return func(w http.ResponseWriter, _ *http.Request, resp *http.Response) {
 		data, err := io.ReadAll(resp.Body)
 		if err != nil {
@@ -186,7 +186,7 @@ func Whole(spoil func([]byte) []byte) Reply {
 			w.Header()[k] = v
 		}
 		w.WriteHeader(resp.StatusCode)
-		_, _ = w.Write(spoil(data))
+		_, _ = w.Write(corrupt(data))
 	}
 }
 

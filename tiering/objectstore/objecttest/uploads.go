@@ -154,12 +154,12 @@ func testUploadWrongParts(t *testing.T, b objectstore.Bucket) {
 	_, err = up.PutPart(testContext(t), objectstore.MaxParts+1, objectstore.ContentOf(data))
 	requireErrorIs(t, "part beyond the last", err, objectstore.ErrInvalid)
 
-	ghost := parts[1]
-	ghost.Number = 5
+	unknownPart := parts[1]
+	unknownPart.Number = 5
 	for what, list := range map[string][]objectstore.Part{
 		"no parts":               {},
 		"parts in another order": {parts[1], parts[0]},
-		"part that is not there": {parts[0], ghost},
+		"part that is not there": {parts[0], unknownPart},
 	} {
 		_, err := up.Complete(testContext(t), list, objectstore.PutOptions{})
 		requireErrorIs(t, what, err, objectstore.ErrInvalid)
@@ -234,7 +234,7 @@ func testUploadForeign(t *testing.T, b objectstore.Bucket) {
 
 func testListUploads(t *testing.T, b objectstore.Bucket) {
 	skipExpiringUploads(t, b)
-	if _, untold := b.(noUploadListBucket); untold {
+	if _, cannotListUploads := b.(noUploadListBucket); cannotListUploads {
 		t.Skip("the store tells none")
 	}
 	var want []string
@@ -268,7 +268,7 @@ func testListUploads(t *testing.T, b objectstore.Bucket) {
 			t.Errorf("by %d: got %v, want %v", size, got, want)
 		}
 	}
-	twin, err := b.StartUpload(testContext(t), "u1/3", objectstore.PutOptions{})
+	sameKey, err := b.StartUpload(testContext(t), "u1/3", objectstore.PutOptions{})
 	requireOK(t, err)
 	page, err := b.ListUploads(testContext(t), "u1/", "", 2) // the page must not split key 3's uploads
 	requireOK(t, err)
@@ -280,7 +280,7 @@ func testListUploads(t *testing.T, b objectstore.Bucket) {
 	if len(page.Uploads) != 2 || page.Uploads[0].Key != "u1/3" || page.Uploads[1].Key != "u1/3" {
 		t.Errorf("page of both uploads of one key: %+v", page)
 	}
-	requireOK(t, twin.Abort(testContext(t)))
+	requireOK(t, sameKey.Abort(testContext(t)))
 	for key, id := range ids {
 		requireOK(t, b.ResumeUpload(key, id).Abort(testContext(t)))
 	}
@@ -319,9 +319,9 @@ func testSendLarge(t *testing.T, b objectstore.Bucket) {
 	v := patternReader{size: objectstore.MaxPut + 4321}
 	c, err := objectstore.SumContent(testContext(t), v, 0, v.size)
 	requireOK(t, err)
-	lie := c
-	lie.CRC32C ^= 1
-	_, err = objectstore.Send(testContext(t), b, "large", lie, objectstore.SendOptions{})
+	mismatched := c
+	mismatched.CRC32C ^= 1
+	_, err = objectstore.Send(testContext(t), b, "large", mismatched, objectstore.SendOptions{})
 	requireErrorIs(t, "send of other bytes than promised", err, objectstore.ErrCorrupt)
 	requireAbsent(t, b, "large")
 

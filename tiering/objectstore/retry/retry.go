@@ -260,36 +260,36 @@ func (b *Bucket) List(ctx context.Context, prefix, after string, limit int) (pag
 // Delete implements objectstore.Bucket. It retries only the keys with retryable errors.
 func (b *Bucket) Delete(ctx context.Context, keys []string) []error {
 	errs := make([]error, len(keys))
-	left := make([]int, len(keys)) // into keys
-	for i := range left {
-		left[i] = i
+	pending := make([]int, len(keys)) // into keys
+	for i := range pending {
+		pending[i] = i
 	}
 	c := call{op: "delete", idleTimeout: b.cfg.IdleTimeout}
 	var refused error
 	_ = b.doWithRetry(ctx, c, func(ctx context.Context, _ func()) error { // results are in errs
-		if len(left) == 0 { // the keys have had their retry
+		if len(pending) == 0 { // the keys have had their retry
 			return refused
 		}
-		batch := make([]string, len(left))
-		for i, k := range left {
+		batch := make([]string, len(pending))
+		for i, k := range pending {
 			batch[i] = keys[k]
 		}
 		c.failed++
 		var retried error
-		var again []int
+		var toRetry []int
 		before, renewed := c.retriedOnce, false
 		for i, err := range b.inner.Delete(ctx, batch) {
-			errs[left[i]] = withAttempts(err, c.failed)
+			errs[pending[i]] = withAttempts(err, c.failed)
 			c.retriedOnce = before // the single retry applies to every key of the request
 			if err != nil && c.shouldRetry(err) {
-				again, retried = append(again, left[i]), err
+				toRetry, retried = append(toRetry, pending[i]), err
 			} else if err != nil {
 				refused = err
 			}
 			renewed = renewed || c.retriedOnce
 		}
 		c.retriedOnce = before || renewed
-		left = again
+		pending = toRetry
 		return cmp.Or(retried, refused) // a refusal ends the retries, but the observer must see it
 	})
 	if c.failed == 0 { // never tried: ctx ended while it waited

@@ -210,22 +210,22 @@ func CheckClass(op, key, class string) error {
 // ContentRange parses a Content-Range header ("bytes 0-9/100") for request r, and returns the
 // object's size and the body's length. Errors: ErrRange if r does not fit, ErrInvalid if the store
 // does not support ranges.
-func ContentRange(key string, r objectstore.Range, said string) (size, n int64, err error) {
-	span, total, ok := strings.Cut(strings.TrimPrefix(said, "bytes "), "/")
+func ContentRange(key string, r objectstore.Range, header string) (size, n int64, err error) {
+	span, total, ok := strings.Cut(strings.TrimPrefix(header, "bytes "), "/")
 	first, last, dash := strings.Cut(span, "-")
 	size, err1 := strconv.ParseInt(total, 10, 64)
 	from, err2 := strconv.ParseInt(first, 10, 64)
 	to, err3 := strconv.ParseInt(last, 10, 64)
 	if !ok || !dash || errors.Join(err1, err2, err3) != nil {
 		return 0, 0, objectstore.Fail("get", key, objectstore.ErrInvalid,
-			fmt.Errorf("the store does not support range requests: it returned content range %q", said))
+			fmt.Errorf("the store does not support range requests: it returned content range %q", header))
 	}
 	if n, err = r.Within(key, size); err != nil {
 		return 0, 0, err
 	}
 	if from != r.Offset || to-from+1 != n {
 		return 0, 0, objectstore.Fail("get", key, objectstore.ErrUnavailable,
-			fmt.Errorf("requested %d bytes at %d, but the store returned %q", n, r.Offset, said))
+			fmt.Errorf("requested %d bytes at %d, but the store returned %q", n, r.Offset, header))
 	}
 	return size, n, nil
 }

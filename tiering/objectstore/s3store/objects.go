@@ -268,16 +268,16 @@ func (s *Store) deleteMany(ctx context.Context, keys []string, errs []error) {
 	out, err := s.client.DeleteObjects(ctx, &s3.DeleteObjectsInput{
 		Bucket: &s.cfg.Bucket, Delete: &types.Delete{Objects: ids}, ChecksumAlgorithm: types.ChecksumAlgorithmCrc32c,
 	})
-	said := map[string]error{}
+	results := map[string]error{}
 	if err == nil {
 		for _, d := range out.Deleted {
-			said[aws.ToString(d.Key)] = nil
+			results[aws.ToString(d.Key)] = nil
 		}
 		for _, d := range out.Errors {
 			key, code := aws.ToString(d.Key), s3code.Code(aws.ToString(d.Code))
-			said[key] = nil
+			results[key] = nil
 			if kind := s3code.Kind(0, code); !errors.Is(kind, objectstore.ErrNotFound) {
-				said[key] = &objectstore.Error{
+				results[key] = &objectstore.Error{
 					Op:     "delete",
 					Key:    key,
 					Kind:   kind,
@@ -289,7 +289,7 @@ func (s *Store) deleteMany(ctx context.Context, keys []string, errs []error) {
 		}
 	}
 	for i, key := range keys {
-		answer, ok := said[key]
+		answer, ok := results[key]
 		switch {
 		case err != nil:
 			errs[i] = s.mapError(ctx, "delete", key, err)

@@ -17,7 +17,7 @@ var _ objectstore.Prober = (*Store)(nil)
 
 // Rules implements objectstore.Prober.
 func (s *Store) Rules(ctx context.Context, prefix string) (objectstore.Rules, error) {
-	life, err := s.client.GetBucketLifecycleConfiguration(ctx,
+	lifecycle, err := s.client.GetBucketLifecycleConfiguration(ctx,
 		&s3.GetBucketLifecycleConfigurationInput{Bucket: &s.cfg.Bucket})
 	if parseResponse(err).Code == s3code.NoLifecycle {
 		return objectstore.Rules{}, nil
@@ -25,12 +25,12 @@ func (s *Store) Rules(ctx context.Context, prefix string) (objectstore.Rules, er
 	if err != nil {
 		return objectstore.Rules{}, s.mapError(ctx, "lifecycle", "", err)
 	}
-	if len(life.Rules) == 0 { // the SDK decodes any other document as an empty configuration
+	if len(lifecycle.Rules) == 0 { // the SDK decodes any other document as an empty configuration
 		return objectstore.Rules{}, objectstore.Fail("lifecycle", "", objectstore.ErrInvalid,
 			errors.New("the response has neither rules nor the error "+s3code.NoLifecycle))
 	}
 	var rules []s3code.Rule
-	for _, r := range life.Rules {
+	for _, r := range lifecycle.Rules {
 		rules = append(rules, convertRule(r))
 	}
 	return s3code.SummarizeRules(rules, prefix), nil

@@ -64,17 +64,23 @@ type Config struct {
 	StorageClass string
 }
 
+func isValidEndpoint(endpoint string) bool {
+	u, err := url.Parse(endpoint)
+	if err != nil {
+		return false
+	}
+	isHTTP := u.Scheme == "http" || u.Scheme == "https"
+	return isHTTP && u.Host != "" && u.User == nil
+}
+
 // Validate reports all invalid settings as ErrInvalid.
 func (c Config) Validate() error {
 	var errs []error
 	if c.Bucket == "" || strings.ContainsAny(c.Bucket, "/ ?#") {
 		errs = append(errs, fmt.Errorf("bucket %q: want a bucket's name", c.Bucket))
 	}
-	if c.Endpoint != "" {
-		u, err := url.Parse(c.Endpoint)
-		if err != nil || (u.Scheme != "http" && u.Scheme != "https") || u.Host == "" || u.User != nil {
-			errs = append(errs, fmt.Errorf("endpoint: want http://host:port or https://host:port, without credentials"))
-		}
+	if c.Endpoint != "" && !isValidEndpoint(c.Endpoint) {
+		errs = append(errs, fmt.Errorf("endpoint: want http://host:port or https://host:port, without credentials"))
 	}
 	switch c.Checksums {
 	case "", CRC32C, MD5, NoChecksums:
