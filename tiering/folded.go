@@ -29,16 +29,17 @@ func isOlder(a, b *Segment) bool {
 		(a.retentionStart() == b.retentionStart() && a.SealTime < b.SealTime)
 }
 
-// findSizeCutoff returns the oldest of the newest entries that fill the size limit, or nil for a
-// limit of zero. While those remain, size-based retention expires every older segment, so a folded
-// entry that is older throughout needs no page.
+// findSizeCutoff adds up the entries from the newest until they fill the size limit, and returns
+// the last entry that it added, or nil for a limit of zero. While those entries remain, size-based
+// retention expires every older segment. A folded entry whose segments are all older than the
+// cutoff can therefore expire without reading its page.
 func (p *planner) findSizeCutoff() (oldest *Segment) {
-	kept := uint64(0)
+	keptBytes := uint64(0)
 	for _, l := range slices.Backward(p.live) {
-		if kept >= p.in.Policy.RetentionBytes.Value {
+		if keptBytes >= p.in.Policy.RetentionBytes.Value {
 			break
 		}
-		oldest, kept = l.s, kept+l.s.Bytes
+		oldest, keptBytes = l.s, keptBytes+l.s.Bytes
 	}
 	return oldest
 }

@@ -51,28 +51,31 @@ func (n Name) Key(c storage.ClusterID) string {
 
 // ParseKey is the strict inverse of Key. Objects whose keys do not parse must not be deleted.
 func ParseKey(c storage.ClusterID, key string) (Name, error) {
-	bad := fmt.Errorf("object %.200q is not a segment of cluster %x: %w", key, c[:], storage.ErrInvalid)
+	errInvalid := fmt.Errorf("object %.200q is not a segment of cluster %x: %w", key, c[:], storage.ErrInvalid)
 	rest, ok := strings.CutPrefix(key, SegmentPrefix(c))
 	at := strings.LastIndexByte(rest, '/')
 	if !ok || at < 0 {
-		return Name{}, bad
+		return Name{}, errInvalid
 	}
 	r, err := storage.ParseRangeID(rest[:at])
 	if err != nil {
-		return Name{}, bad
+		return Name{}, errInvalid
 	}
 	parts := strings.Split(strings.TrimSuffix(rest[at+1:], ".seg"), "-")
 	if len(parts) != 3 {
-		return Name{}, bad
+		return Name{}, errInvalid
 	}
-	base, err1 := strconv.ParseUint(parts[0], 10, 64)
-	seq, err2 := strconv.ParseUint(parts[1], 10, 32)
-	attempt, err3 := strconv.ParseUint(parts[2], 10, 32)
+	base, baseErr := strconv.ParseUint(parts[0], 10, 64)
+	seq, seqErr := strconv.ParseUint(parts[1], 10, 32)
+	attempt, attemptErr := strconv.ParseUint(parts[2], 10, 32)
 	n := Name{
 		Segment: storage.SegmentID{Range: r, Seq: uint32(seq)}, Base: storage.Offset(base), Attempt: uint32(attempt),
 	}
-	if err1 != nil || err2 != nil || err3 != nil || attempt == 0 || n.Key(c) != key {
-		return Name{}, bad
+	areNumbersValid := baseErr == nil && seqErr == nil && attemptErr == nil && attempt != 0
+	// Comparing with Key rejects other spellings, such as extra zeros or a missing suffix. Malachi
+	// did not write such an object.
+	if !areNumbersValid || n.Key(c) != key {
+		return Name{}, errInvalid
 	}
 	return n, nil
 }

@@ -3,10 +3,10 @@ package tiering
 // partitionFloor keeps a size limit from taking a partition below Input.PartitionBytes, so that a
 // busy partition cannot displace the records of a quiet one. Its maps are nil if there is no floor.
 type partitionFloor struct {
-	least uint64
-	left  map[int32]uint64
-	// reached has the partitions whose oldest segment stays. So must all their later ones, also in
-	// other ranges.
+	minBytes  uint64
+	remaining map[int32]uint64
+	// reached has the partitions whose oldest segment is kept. All their later segments must then
+	// be kept too, including those in other ranges.
 	reached map[int32]bool
 }
 
@@ -16,14 +16,14 @@ func (p *planner) newPartitionFloor() partitionFloor {
 	}
 	f := partitionFloor{p.in.PartitionBytes, map[int32]uint64{}, map[int32]bool{}}
 	for _, l := range p.live {
-		f.left[p.in.Ranges[l.r].Partition] += l.s.Bytes
+		f.remaining[p.in.Ranges[l.r].Partition] += l.s.Bytes
 	}
 	return f
 }
 
 // allows reports whether a partition can give up this many bytes.
 func (f partitionFloor) allows(partition int32, bytes uint64) bool {
-	return f.least == 0 || (!f.reached[partition] && f.left[partition] >= f.least+bytes)
+	return f.minBytes == 0 || (!f.reached[partition] && f.remaining[partition] >= f.minBytes+bytes)
 }
 
 // allowsPartOf reports whether a partition can give up an average segment of a folded entry. A full
@@ -33,7 +33,7 @@ func (f partitionFloor) allowsPartOf(partition int32, s *Segment) bool {
 }
 
 func (f partitionFloor) subtract(partition int32, bytes uint64) {
-	if f.least > 0 {
-		f.left[partition] -= min(bytes, f.left[partition])
+	if f.minBytes > 0 {
+		f.remaining[partition] -= min(bytes, f.remaining[partition])
 	}
 }

@@ -171,7 +171,7 @@ type segmentRef struct {
 func Make(in Input) Plan {
 	in.Ranges = slices.Clone(in.Ranges) // for expandFront
 	p := planner{
-		in: in, why: map[storage.SegmentID]string{}, last: make([]*Segment, len(in.Ranges)), next: storage.Never,
+		in: in, reasons: map[storage.SegmentID]string{}, last: make([]*Segment, len(in.Ranges)), next: storage.Never,
 	}
 	for i := range in.Ranges {
 		for k := range in.Ranges[i].Segments {
@@ -185,29 +185,29 @@ func Make(in Input) Plan {
 	p.planExpiry()
 	p.planUploads()
 	p.planEvictions()
-	return Plan{p.out, p.why, p.totals, p.next}
+	return Plan{p.out, p.reasons, p.totals, p.next}
 }
 
 type planner struct {
-	in      Input
-	live    []segmentRef // sealed, oldest first
-	last    []*Segment   // the newest sealed one of each range
-	expired map[storage.SegmentID]bool
-	totals  map[storage.RangeID]Total
-	forFold map[*Segment]bool
-	pages   int // read so far
-	next    storage.Time
-	out     []Action
-	why     map[storage.SegmentID]string
+	in             Input
+	live           []segmentRef // sealed, oldest first
+	last           []*Segment   // the newest sealed one of each range
+	expired        map[storage.SegmentID]bool
+	totals         map[storage.RangeID]Total
+	foldCandidates map[*Segment]bool
+	pages          int // read so far
+	next           storage.Time
+	out            []Action
+	reasons        map[storage.SegmentID]string
 }
 
 func (p *planner) segmentID(l segmentRef) storage.SegmentID {
 	return storage.SegmentID{Range: p.in.Ranges[l.r].ID, Seq: l.s.Seq}
 }
 
-func (p *planner) setReason(id storage.SegmentID, why string) {
+func (p *planner) setReason(id storage.SegmentID, reason string) {
 	if !p.in.Terse {
-		p.why[id] = why
+		p.reasons[id] = reason
 	}
 }
 
@@ -248,20 +248,25 @@ func (p *planner) inRestoreGrace(s *Segment) bool {
 
 // planExpiry advances range start offsets over a prefix of whole sealed segments, never over an
 // open one (INV-T5).
+//
+// The size limit applies to the whole topic, so segments expire oldest first across all ranges.
+// Each iteration takes the oldest segment at the front of any range, and either expires it, ends
+// the expiry of its range, or replaces a folded entry by its segments.
 func (p *planner) planExpiry() {
 	p.expired = map[storage.SegmentID]bool{}
-	pol := p.in.Policy
-	if !pol.Resolved || !p.in.ClockTrusted {
+	policy := p.in.Policy
+	// Expiry cannot be undone, so it needs a known policy and a trusted clock (INV-T5, INV-T12).
+	if !policy.Resolved || !p.in.ClockTrusted {
 		return
 	}
-	if !pol.RetentionAge.On && !pol.RetentionBytes.On {
+	if !policy.RetentionAge.On && !policy.RetentionBytes.On {
 		return
 	}
-	total, newer := uint64(0), uint64(0)
+	totalBytes, bytesOutsideGrace := uint64(0), uint64(0)
 	for _, l := range p.live {
-		total += l.s.Bytes
+		totalBytes += l.s.Bytes
 		if !p.inRestoreGrace(l.s) {
-			newer += l.s.Bytes
+			bytesOutsideGrace += l.s.Bytes
 		}
 	}
 	front := make([]int, len(p.in.Ranges)) // index of each range's oldest segment that stays
@@ -271,7 +276,11 @@ func (p *planner) planExpiry() {
 		p.skipEmpty(i, front)
 	}
 	p.totals = map[storage.RangeID]Total{}
-	bySize := pol.RetentionBytes.On && newer > pol.RetentionBytes.Value
+	// Recently restored segments cannot trigger expiry by size: see RestoreGrace. Once the other
+	// segments trigger it, all segments count.
+	expiresBySize := policy.RetentionBytes.On && bytesOutsideGrace > policy.RetentionBytes.Value
+	// The entries from cutoff on fill the size limit by themselves. cutoffHolds is true as long as
+	// only older entries have expired, so that those entries are all still there.
 	cutoff, cutoffHolds := p.findSizeCutoff(), true
 	floor := p.newPartitionFloor()
 	for {
@@ -280,36 +289,47 @@ func (p *planner) planExpiry() {
 			break
 		}
 		s := &p.in.Ranges[r].Segments[front[r]]
-		tooMuch := bySize && total > pol.RetentionBytes.Value
-		if !p.isTooOld(s) && !tooMuch {
+		exceedsSize := expiresBySize && totalBytes > policy.RetentionBytes.Value
+		isTooOld := p.isTooOld(s)
+		if !isTooOld && !exceedsSize {
 			break // the rest is newer and within the size limit
 		}
 		partition := p.in.Ranges[r].Partition
-		tooMuch = tooMuch && floor.allows(partition, s.Bytes)
-		if !p.isTooOld(s) && !tooMuch && !floor.allowsPartOf(partition, s) {
+		exceedsSize = exceedsSize && floor.allows(partition, s.Bytes)
+		if !isTooOld && !exceedsSize && !floor.allowsPartOf(partition, s) {
+			// The partition is at its floor. Skip the rest of this range, and continue with the
+			// other ranges.
 			floor.reached[partition], front[r] = true, len(p.in.Ranges[r].Segments)
 			continue
 		}
+		// A folded entry can expire as a whole only if its newest segment would expire too: that
+		// segment is too old, or the newer entries fill the size limit without it. Otherwise the
+		// entry's page is read, and its segments are judged one by one.
 		cutoffWouldHold := cutoffHolds && (cutoff == nil || isOlder(s.newest(), cutoff))
-		if s.Folded.Segments > 0 && !p.isTooOld(s.newest()) && (!tooMuch || !cutoffWouldHold) {
-			// Without the page, the order of the remaining segments across ranges is unknown.
-			bySize = p.expandFront(r, front) && bySize
+		isAllBeyondSizeLimit := exceedsSize && cutoffWouldHold
+		if s.Folded.Segments > 0 && !p.isTooOld(s.newest()) && !isAllBeyondSizeLimit {
+			// If the page is unavailable, the order of the remaining segments across ranges is
+			// unknown. Expiry by size then stops, or it could delete newer segments in their place.
+			expiresBySize = p.expandFront(r, front) && expiresBySize
 			continue
 		}
+
+		// The segment expires.
 		cutoffHolds = cutoffWouldHold
 		p.expired[p.segmentID(segmentRef{r, s})] = true
-		sum, begun := p.totals[p.in.Ranges[r].ID]
-		if !begun {
+		sum, hasAdvanced := p.totals[p.in.Ranges[r].ID]
+		if !hasAdvanced {
 			advanced = append(advanced, r)
 		}
 		p.totals[p.in.Ranges[r].ID] = Total{sum.Segments + max(1, s.Folded.Segments), sum.Bytes + s.DataBytes}
-		total -= s.Bytes
+		totalBytes -= s.Bytes
 		floor.subtract(partition, s.Bytes)
 		start[r] = s.End.Next()
 		front[r]++
 		p.skipEmpty(r, front)
 	}
-	// If only some of the actions are applied, a range has not lost records before its ancestors.
+	// The actions are in the order of age, which puts a range after its ancestors. If only the
+	// first actions are applied, no range loses records while an ancestor keeps older ones.
 	for _, r := range advanced {
 		p.out = append(p.out, Action{Kind: Advance, Range: p.in.Ranges[r].ID, Start: start[r]})
 	}
@@ -328,7 +348,8 @@ func (p *planner) skipEmpty(r int, front []int) {
 	}
 }
 
-// oldestFront is the range whose oldest segment was sealed first.
+// oldestFront returns the range with the oldest front segment, among the ranges whose front segment
+// may expire.
 func (p *planner) oldestFront(front []int) (best int, ok bool) {
 	for i, at := range front {
 		segs := p.in.Ranges[i].Segments
@@ -366,48 +387,51 @@ func (p *planner) planUploads() {
 
 // planEvictions evicts uploaded segments that exceed local retention or whose space is needed.
 func (p *planner) planEvictions() {
-	p.forFold = p.findFoldCandidates()
-	local, room := uint64(0), p.in.Room
+	p.foldCandidates = p.findFoldCandidates()
+	localBytes, bytesToFree := uint64(0), p.in.Room
 	for _, l := range p.live {
 		if !p.expired[p.segmentID(l)] && l.s.Local > 0 {
-			local += l.s.Bytes
+			localBytes += l.s.Bytes
 		}
 	}
 	for _, l := range p.live {
 		id := p.segmentID(l)
+		// Without a recorded object, the local replicas are the only copies (INV-T2).
 		if p.expired[id] || l.s.Local == 0 || !l.s.Tiered {
 			continue
 		}
-		why := p.reasonToKeepLocal(l, local, room)
-		if why != "" {
-			p.setReason(id, why)
+		reason := p.reasonToKeepLocal(l, localBytes, bytesToFree)
+		if reason != "" {
+			p.setReason(id, reason)
 			continue
 		}
-		local -= l.s.Bytes
-		room -= min(room, l.s.Bytes)
+		localBytes -= l.s.Bytes
+		bytesToFree -= min(bytesToFree, l.s.Bytes)
 		p.out = append(p.out, Action{Kind: Evict, Segment: id})
 	}
 }
 
 // reasonToKeepLocal returns why an uploaded segment keeps its local replicas, or "" if it can be
 // evicted.
-func (p *planner) reasonToKeepLocal(l segmentRef, local, room uint64) string {
-	pol := p.in.Policy
+func (p *planner) reasonToKeepLocal(l segmentRef, localBytes, bytesToFree uint64) string {
+	policy := p.in.Policy
 	switch {
 	case l.s.Pinned:
 		return "in use by a read or an upload"
-	case l.s.HasLanes, p.last[l.r] == l.s && !p.hasElapsed(l.s.SealTime, pol.ProducerExpiry):
+	case l.s.HasLanes, p.last[l.r] == l.s && !p.hasElapsed(l.s.SealTime, policy.ProducerExpiry):
 		return "the newest of its range: needed for producer deduplication"
-	case room > 0:
+	case bytesToFree > 0:
+		// A full disk overrides the checks below. The data stays in the bucket, so an eviction is
+		// safe even if the policy or the clock is unknown.
 		return ""
-	case !pol.Resolved:
+	case !policy.Resolved:
 		return "its policy is unresolved: tiering is suspended"
 	case !p.in.ClockTrusted:
 		return "clock_skew: nothing is expired"
-	case pol.LocalAge.On && p.hasElapsed(l.s.SealTime, pol.LocalAge.Value),
-		pol.LocalBytes.On && local > pol.LocalBytes.Value:
+	case policy.LocalAge.On && p.hasElapsed(l.s.SealTime, policy.LocalAge.Value),
+		policy.LocalBytes.On && localBytes > policy.LocalBytes.Value:
 		return ""
-	case p.forFold[l.s]:
+	case p.foldCandidates[l.s]:
 		return ""
 	}
 	return "within local retention"

@@ -150,8 +150,9 @@ type Object struct {
 // check bounds what is fetched for a footer: an index has at most one entry for each 64 KiB.
 func (o *Object) check() error {
 	footer := o.Bytes - o.Data
-	if o.Key == "" || o.Data <= 0 || footer <= 0 || footer > footerFixed+footerEntry*(o.Data/footerStep+1) ||
-		!o.End.Holds(o.Base) {
+	hasData := o.Data > 0 && o.End.Holds(o.Base)
+	isFooterPlausible := footer > 0 && footer <= footerFixed+footerEntry*(o.Data/footerStep+1)
+	if o.Key == "" || !hasData || !isFooterPlausible {
 		return fmt.Errorf("segment %s with offsets %d to %d in object %q of %d bytes, %d of data: %w",
 			o.ID, o.Base, o.End, o.Key, o.Bytes, o.Data, storage.ErrInvalid)
 	}

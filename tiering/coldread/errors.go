@@ -53,12 +53,12 @@ func (d *Damage) Error() string {
 // Unwrap gives storage.ErrCorrupt.
 func (d *Damage) Unwrap() error { return storage.ErrCorrupt }
 
-// damageError wraps why in a *Damage, unless it is storage.ErrNewerFormat.
-func damageError(key string, pos int64, why error) error {
-	if errors.Is(why, storage.ErrNewerFormat) {
-		return fmt.Errorf("object %q at byte %d: %w", key, pos, why)
+// damageError wraps cause in a *Damage, unless it is storage.ErrNewerFormat.
+func damageError(key string, pos int64, cause error) error {
+	if errors.Is(cause, storage.ErrNewerFormat) {
+		return fmt.Errorf("object %q at byte %d: %w", key, pos, cause)
 	}
-	return &Damage{Key: key, Pos: pos, Reason: why}
+	return &Damage{Key: key, Pos: pos, Reason: cause}
 }
 
 func damagef(key string, pos int64, format string, args ...any) error {

@@ -70,12 +70,12 @@ func (r *Reader) getChunk(ctx context.Context, o *Object, t *segment.Tally, n, l
 	}
 	lock = locks.Acquire(&r.mu)
 	s.f.waiters--
-	landed := s.completed
-	if !landed && s.f.waiters == 0 {
+	isCompleted := s.completed
+	if !isCompleted && s.f.waiters == 0 {
 		r.cancelFlight(s.f)
 	}
 	lock.Release()
-	if !landed {
+	if !isCompleted {
 		return nil, fmt.Errorf("read segment %s: %w", o.ID, context.Cause(ctx))
 	}
 	panics.Raise(s.err)
@@ -119,6 +119,8 @@ func (r *Reader) startFlight(o *Object, t *segment.Tally, n, last, upto int64) *
 		return nil
 	}
 	f := &flight{o: *o, t: t}
+	// One GET covers consecutive chunks. It always includes n, and ends before a chunk that is
+	// cached or already being fetched.
 	for c := n; c == n || c < min(upto, n+r.cfg.GetBytes/r.cfg.ChunkBytes); c++ {
 		id := chunkID{r, o.Key, c}
 		if c > n && (r.cache.has(id) || r.inFlight[id] != nil) {
@@ -149,14 +151,17 @@ func (r *Reader) startFlight(o *Object, t *segment.Tally, n, last, upto int64) *
 			f.weight = scanBuffer + o.Bytes - o.Data
 		}
 	}
+	// The cap lets a flight that is larger than the whole budget run alone, instead of never.
 	f.weight = min(f.weight, r.cfg.InFlightBytes)
 	if len(f.slots) == 0 {
 		return nil
 	}
-	held := f.slots[0].ahead
-	if held && !r.budget.TryAcquire(f.weight) {
+	// Read-ahead takes its budget now or does not start, so it never queues ahead of a reader. A
+	// flight that a reader needs waits for its budget in fetchSlots, without the lock.
+	hasBudget := f.slots[0].ahead
+	if hasBudget && !r.budget.TryAcquire(f.weight) {
 		for _, s := range f.slots {
-			r.markRequested(s)
+			r.markRequested(s) // undoes the addition to r.ahead
 		}
 		return nil
 	}
@@ -166,7 +171,7 @@ func (r *Reader) startFlight(o *Object, t *segment.Tally, n, last, upto int64) *
 	f.ctx, f.cancel = context.WithCancelCause(r.ctx)
 	r.stats.Gets++
 	r.stats.Flights++
-	r.work.Go(func() { r.runFlight(f, held) })
+	r.work.Go(func() { r.runFlight(f, hasBudget) })
 	return f.slots[0]
 }
 
@@ -192,9 +197,9 @@ func (r *Reader) deliverSlot(s *slot, b *block, err error) {
 }
 
 // runFlight performs a GET and fails any slots that it did not complete.
-func (r *Reader) runFlight(f *flight, held bool) {
+func (r *Reader) runFlight(f *flight, hasBudget bool) {
 	var err error
-	if caught := panics.Catch(func() { err = r.fetchSlots(f, held) }); caught != nil {
+	if caught := panics.Catch(func() { err = r.fetchSlots(f, hasBudget) }); caught != nil {
 		err = caught // getChunk raises it in each reader
 	}
 	f.cancel(nil)
@@ -226,15 +231,15 @@ func (r *Reader) completeSlot(s *slot, b *block, err error) {
 
 // fetchSlots reserves the budget, issues the GET and completes slots as they arrive. Its error
 // applies to the remaining slots.
-func (r *Reader) fetchSlots(f *flight, held bool) error {
-	patience := time.AfterFunc(r.cfg.StallTimeout, func() { f.cancel(errStalled) })
-	defer patience.Stop()
-	if !held {
+func (r *Reader) fetchSlots(f *flight, hasBudget bool) error {
+	stallTimer := time.AfterFunc(r.cfg.StallTimeout, func() { f.cancel(errStalled) })
+	defer stallTimer.Stop()
+	if !hasBudget {
 		if err := r.budget.Acquire(f.ctx, f.weight); err != nil {
 			return fmt.Errorf("read segment %s: too many bytes in flight: %w: %w",
 				f.o.ID, storage.ErrUnavailable, context.Cause(f.ctx))
 		}
-		patience.Reset(r.cfg.StallTimeout)
+		stallTimer.Reset(r.cfg.StallTimeout)
 	}
 	defer r.budget.Release(f.weight)
 	from, total := f.o.Bytes, int64(0)
@@ -247,16 +252,16 @@ func (r *Reader) fetchSlots(f *flight, held bool) error {
 		return mapStoreError(&f.o, from, err)
 	}
 	defer func() { _ = body.Close() }() // a close error cannot affect data already read
-	return r.readSlots(f, body, info, patience)
+	return r.readSlots(f, body, info, stallTimer)
 }
 
-func (r *Reader) readSlots(f *flight, body io.Reader, info objectstore.Info, patience *time.Timer) error {
+func (r *Reader) readSlots(f *flight, body io.Reader, info objectstore.Info, stallTimer *time.Timer) error {
 	if info.Size > f.o.Bytes || info.Size < f.o.Data { // without its footer, or part of it, it still has all records
 		return damagef(f.o.Key, min(info.Size, f.o.Bytes), "the object has %d bytes, but the metadata has %d",
 			info.Size, f.o.Bytes)
 	}
 	if f.slots[0].id.n == scanChunk {
-		return r.rebuildFooter(f, body, func() { patience.Reset(r.cfg.StallTimeout) })
+		return r.rebuildFooter(f, body, func() { stallTimer.Reset(r.cfg.StallTimeout) })
 	}
 	if f.t == nil && len(f.slots) > 1 {
 		return r.readSmallObject(f, body)
@@ -266,7 +271,7 @@ func (r *Reader) readSlots(f *flight, body io.Reader, info objectstore.Info, pat
 		if err != nil {
 			return err
 		}
-		patience.Reset(r.cfg.StallTimeout)
+		stallTimer.Reset(r.cfg.StallTimeout)
 		b, err := validateChunk(f, s, buf)
 		r.deliverSlot(s, b, err) // a bad chunk does not affect later ones
 	}

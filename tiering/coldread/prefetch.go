@@ -47,7 +47,7 @@ const (
 )
 
 // advance returns the state after the reader reaches chunk n.
-func (l prefetchState) advance(n int64, most Pace, now time.Time) prefetchState {
+func (l prefetchState) advance(n int64, limit Pace, now time.Time) prefetchState {
 	took := now.Sub(l.since)
 	switch {
 	case l.ahead == 0:
@@ -59,7 +59,7 @@ func (l prefetchState) advance(n int64, most Pace, now time.Time) prefetchState 
 	case took >= shrinkAfter:
 		l.ahead /= 2
 	}
-	l.ahead = min(max(l.ahead, 1), most)
+	l.ahead = min(max(l.ahead, 1), limit)
 	return prefetchState{l.ahead, n + int64(l.ahead), now}
 }
 

@@ -83,9 +83,9 @@ func (r *Reader) ReadTimes(ctx context.Context, o Object) (marks timeindex.Marks
 // because they may have been corrupted in transit or in memory. If whole is set, the first attempt
 // fetches the data with the footer.
 func (r *Reader) withRetryOnDamage(ctx context.Context, o *Object, whole bool, f func(v *view) error) error {
-	for again := false; ; again = true {
-		v := &view{r: r, o: o, isRetry: again, at: -1}
-		err := v.loadFooter(ctx, whole && !again)
+	for isRetry := false; ; isRetry = true {
+		v := &view{r: r, o: o, isRetry: isRetry, at: -1}
+		err := v.loadFooter(ctx, whole && !isRetry)
 		if err == nil {
 			err = f(v)
 		}
@@ -94,7 +94,7 @@ func (r *Reader) withRetryOnDamage(ctx context.Context, o *Object, whole bool, f
 			return err
 		}
 		r.dropDamaged(v)
-		if again {
+		if isRetry {
 			return err
 		}
 	}
@@ -342,24 +342,24 @@ func (v *view) splitPage(
 	return out, at, nil
 }
 
-func (v *view) offsetAt(ctx context.Context, when storage.Time) (storage.Offset, error) {
+func (v *view) offsetAt(ctx context.Context, target storage.Time) (storage.Offset, error) {
 	switch {
-	case when <= v.t.FirstAppend:
+	case target <= v.t.FirstAppend:
 		return v.t.Base, nil
-	case when > v.t.LastAppend:
+	case target > v.t.LastAppend:
 		return v.t.End.Next(), nil
 	}
-	e := v.t.SeekTime(when)
+	e := v.t.SeekTime(target)
 	at := batchPosition{e.Pos, e.Offset}
 	for {
-		if i := entryAt(v.t, at.pos); i < len(v.t.Index) && v.t.Index[i].Pos == at.pos && v.t.Index[i].Time >= when {
+		if i := entryAt(v.t, at.pos); i < len(v.t.Index) && v.t.Index[i].Pos == at.pos && v.t.Index[i].Time >= target {
 			return v.t.Index[i].Offset, nil // its chunk need not be fetched
 		}
 		h, err := v.readHeader(ctx, at)
 		if err != nil {
 			return 0, err
 		}
-		if h.AppendTime >= when {
+		if h.AppendTime >= target {
 			return h.Base, nil
 		}
 		at = batchPosition{at.pos + int64(h.Size()), h.End().Next()}

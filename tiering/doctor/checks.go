@@ -290,13 +290,13 @@ func (p *checker) checkClock(ctx context.Context) (string, error) {
 	if info.Modified.IsZero() {
 		return "", warn("not checked, because the store reports no modification times: compare the clocks manually")
 	}
-	skew, way := p.from.Sub(info.Modified), "behind"
+	skew, direction := p.from.Sub(info.Modified), "behind"
 	if ahead := info.Modified.Sub(p.to); ahead > skew {
-		skew, way = ahead, "ahead of"
+		skew, direction = ahead, "ahead of"
 	}
 	if skew > MaxSkew {
 		return "", fault("the store's clock is %v %s this machine's: synchronize both with NTP; "+
-			"stores reject all requests beyond 15 minutes", skew.Round(time.Second), way)
+			"stores reject all requests beyond 15 minutes", skew.Round(time.Second), direction)
 	}
 	return "the store's clock agrees with this machine's", nil
 }

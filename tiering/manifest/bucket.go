@@ -75,13 +75,13 @@ func ParseKey(c storage.ClusterID, key string) (Ref, error) {
 	if !groups {
 		rest, _ = strings.CutPrefix(key, Prefix(c))
 	}
-	of, version, _ := strings.Cut(rest, "/")
-	var err1, err2 error
-	if groups || of != clusterDir {
-		r.Topic, err1 = storage.ParseTopicUID(of)
+	dir, version, _ := strings.Cut(rest, "/")
+	var topicErr, versionErr error
+	if groups || dir != clusterDir {
+		r.Topic, topicErr = storage.ParseTopicUID(dir)
 	}
-	r.Version, err2 = strconv.ParseUint(strings.TrimSuffix(version, r.suffix()), 10, 64)
-	if err1 != nil || err2 != nil || r.Version == 0 || r.Key() != key { // accept only the canonical form
+	r.Version, versionErr = strconv.ParseUint(strings.TrimSuffix(version, r.suffix()), 10, 64)
+	if topicErr != nil || versionErr != nil || r.Version == 0 || r.Key() != key { // accept only the canonical form
 		return Ref{}, fmt.Errorf("object %.200q is not a manifest of cluster %s: %w", key, c, storage.ErrInvalid)
 	}
 	return r, nil
@@ -117,14 +117,15 @@ func Write(ctx context.Context, b objectstore.Bucket, m Manifest) error {
 	case !objectstore.Exists(err):
 		return fmt.Errorf("write manifest: %w", err)
 	}
-	there, err := readFile(ctx, b, key)
+	// The object may be the result of this writer's own earlier attempt, so its content decides.
+	existing, err := readFile(ctx, b, key)
 	if err != nil {
 		return fmt.Errorf("read existing manifest %s: %w", key, err)
 	}
-	if bytes.Equal(there, file) {
+	if bytes.Equal(existing, file) {
 		return nil
 	}
-	same, err := sameContent(there, m, file)
+	same, err := sameContent(existing, m, file)
 	switch {
 	case err != nil:
 		return fmt.Errorf("manifest %s exists but is unreadable: %w", key, err)
@@ -162,21 +163,21 @@ func replaceFile(ctx context.Context, b objectstore.Bucket, key string, file []b
 
 // sameContent compares after re-encoding, because another build may encode the same content
 // differently.
-func sameContent(there []byte, m Manifest, file []byte) (bool, error) {
-	var again Manifest
+func sameContent(existing []byte, m Manifest, file []byte) (bool, error) {
+	var decoded Manifest
 	var err error
 	switch r := m.Ref(); {
 	case r.Groups:
-		again, err = DecodeGroups(there)
+		decoded, err = DecodeGroups(existing)
 	case r.Topic.IsZero():
-		again, err = DecodeCluster(there)
+		decoded, err = DecodeCluster(existing)
 	default:
-		again, err = DecodeTopic(there)
+		decoded, err = DecodeTopic(existing)
 	}
 	if err != nil {
 		return false, err
 	}
-	b, err := again.Encode()
+	b, err := decoded.Encode()
 	return err == nil && bytes.Equal(b, file), err
 }
 
@@ -291,17 +292,17 @@ func HighestAbove(ctx context.Context, b objectstore.Bucket, r Ref) (uint64, err
 // Topics lists the topics that have a manifest, in UID order, and any unparsable keys.
 func Topics(
 	ctx context.Context, b objectstore.Bucket, c storage.ClusterID,
-) (topics []storage.TopicUID, strange []string, err error) {
+) (topics []storage.TopicUID, unparsable []string, err error) {
 	err = listKeys(ctx, b, Prefix(c), func(key string) {
 		r, err := ParseKey(c, key)
 		switch {
 		case err != nil:
-			strange = append(strange, key)
+			unparsable = append(unparsable, key)
 		case !r.Topic.IsZero() && (len(topics) == 0 || topics[len(topics)-1] != r.Topic):
 			topics = append(topics, r.Topic)
 		}
 	})
-	return topics, strange, err
+	return topics, unparsable, err
 }
 
 // errPageFull ends a listing early.

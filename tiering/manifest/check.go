@@ -62,9 +62,12 @@ func (t *Topic) Check() error {
 
 func (t *Topic) checkCompaction() error {
 	c := &t.Compaction
-	if (c.Attempt < compaction.FirstAttempt && (c.Attempt > 0 || c.FinishTime != 0 || len(c.Erasures) > 0)) ||
-		c.Finished > c.Attempt || len(c.Erasures) > compaction.MaxErasures+compaction.RememberedErasures ||
-		slices.ContainsFunc(c.Erasures, func(e compaction.Erasure) bool { return t.Range(e.Range(t.UID)) == nil }) {
+	// Attempt is 0 in a topic without compaction state, and otherwise at least FirstAttempt.
+	hasState := c.Attempt > 0 || c.FinishTime != 0 || len(c.Erasures) > 0
+	areAttemptsValid := (!hasState || c.Attempt >= compaction.FirstAttempt) && c.Finished <= c.Attempt
+	hasTooManyErasures := len(c.Erasures) > compaction.MaxErasures+compaction.RememberedErasures
+	isInUnknownRange := func(e compaction.Erasure) bool { return t.Range(e.Range(t.UID)) == nil }
+	if !areAttemptsValid || hasTooManyErasures || slices.ContainsFunc(c.Erasures, isInUnknownRange) {
 		return invalid("malformed compaction state")
 	}
 	isUnsorted := func(r compaction.RangeMarkers) bool { return !slices.IsSorted(r.Offsets) }
@@ -73,14 +76,18 @@ func (t *Topic) checkCompaction() error {
 			return invalid("malformed erase markers")
 		}
 	}
-	malformed := func(s Segment) bool {
-		return s.Compacted != nil && (s.State != SegmentSealed || s.Compacted.Last < s.Seq ||
-			s.Compacted.Pass < compaction.FirstAttempt || s.Compacted.Pass > c.Attempt)
+	isMalformed := func(s Segment) bool {
+		if s.Compacted == nil {
+			return false
+		}
+		isPassValid := s.Compacted.Pass >= compaction.FirstAttempt && s.Compacted.Pass <= c.Attempt
+		return s.State != SegmentSealed || s.Compacted.Last < s.Seq || !isPassValid
 	}
 	for i := range t.Ranges {
-		if r := &t.Ranges[i]; (c.Attempt == 0 && r.Compaction != (compaction.Range{})) ||
-			max(r.Compaction.Clean, r.Compaction.Wanted) > r.SealedEnd.Next() ||
-			slices.ContainsFunc(r.Segments, malformed) {
+		r := &t.Ranges[i]
+		hasStateWithoutPass := c.Attempt == 0 && r.Compaction != (compaction.Range{})
+		isPastEnd := max(r.Compaction.Clean, r.Compaction.Wanted) > r.SealedEnd.Next()
+		if hasStateWithoutPass || isPastEnd || slices.ContainsFunc(r.Segments, isMalformed) {
 			return invalid("range %s: malformed compaction state", r.ID)
 		}
 	}
@@ -108,28 +115,32 @@ func (r *Range) check() error {
 		return invalid("range %s: a stub with segments", r.ID)
 	}
 	// Deleted segments may have been removed from the front. The rest must be contiguous.
-	at := r.SealedEnd
+	previousEnd := r.SealedEnd
 	if len(r.Segments) > 0 {
-		at = storage.EndBefore(r.Segments[0].Base)
+		previousEnd = storage.EndBefore(r.Segments[0].Base)
 	}
-	boundary := r.SealedEnd == storage.EndBefore(r.Start) // Start is where a segment begins, or the end
+	// Start must be where a segment begins, or at the sealed end.
+	startsAtBoundary := r.SealedEnd == storage.EndBefore(r.Start)
 	for i := range r.Segments {
 		s := &r.Segments[i]
-		boundary = boundary || s.Base == r.Start
+		startsAtBoundary = startsAtBoundary || s.Base == r.Start
 		switch {
 		case (i > 0 && r.Segments[i-1].LastSeq() >= s.Seq) || s.LastSeq() >= r.NextSegment:
 			return invalid("range %s: segment %d is out of order", r.ID, s.Seq)
-		case storage.EndBefore(s.Base) != at:
-			return invalid("range %s: segment %d begins at %d, the one before ends at %d", r.ID, s.Seq, s.Base, at)
+		case storage.EndBefore(s.Base) != previousEnd:
+			return invalid("range %s: segment %d begins at %d, the one before ends at %d",
+				r.ID, s.Seq, s.Base, previousEnd)
 		case s.State == SegmentOpen && (i < len(r.Segments)-1 || r.State.Closed()):
 			return invalid("range %s: segment %d is open but is not the last segment of an unsealed range", r.ID, s.Seq)
 		}
 		if err := s.check(); err != nil {
 			return invalid("range %s: segment %d: %v", r.ID, s.Seq, err)
 		}
-		at = s.End
+		previousEnd = s.End
 	}
-	if at != r.SealedEnd || !boundary || (len(r.Segments) > 0 && r.Segments[0].Base > r.Start) {
+	// A restore relies on the segments for every offset from Start to SealedEnd (INV-T14).
+	lacksFirstSegments := len(r.Segments) > 0 && r.Segments[0].Base > r.Start
+	if previousEnd != r.SealedEnd || !startsAtBoundary || lacksFirstSegments {
 		return invalid("range %s: its segments do not reach from %d to %d", r.ID, r.Start, r.SealedEnd)
 	}
 	return nil
@@ -137,6 +148,8 @@ func (r *Range) check() error {
 
 func (s *Segment) check() error {
 	end, dataBytes, _ := s.Remaining()
+	isEmpty := s.End == storage.EndBefore(s.Base)
+	hasSealFields := s.Bytes != 0 || s.Digest != 0 || s.Loss != nil || s.Object != nil
 	switch {
 	case s.Base > storage.MaxOffset || s.End > storage.EndAfter(storage.MaxOffset, 1) ||
 		s.End < storage.EndBefore(s.Base):
@@ -145,10 +158,9 @@ func (s *Segment) check() error {
 		return invalid("state %d", s.State)
 	case s.State == SegmentFolded:
 		return s.checkFolded()
-	case s.State != SegmentSealed && (s.End != storage.EndBefore(s.Base) || s.Bytes != 0 || s.Digest != 0 ||
-		s.Loss != nil || s.Object != nil):
+	case s.State != SegmentSealed && (!isEmpty || hasSealFields):
 		return invalid("unsealed segment has seal fields")
-	case s.State == SegmentSealed && s.End == storage.EndBefore(s.Base):
+	case s.State == SegmentSealed && isEmpty:
 		return invalid("sealed and empty")
 	case s.Loss != nil && (end < storage.EndBefore(s.Base) || end > s.End):
 		return invalid("lost from %d", s.Loss.From)
@@ -161,16 +173,19 @@ func (s *Segment) check() error {
 	}
 	switch {
 	case !s.HasData() || o.Bytes <= dataBytes || o.Bytes > 1<<62:
+		// An object is the segment's data followed by a footer, so it must be larger than the data.
 		return invalid("an object of %d bytes for %d bytes of data", o.Bytes, dataBytes)
 	case o.Attempt == 0 || (o.Origin.IsZero() && o.Attempt > s.Attempt):
+		// An object with an origin was uploaded for another topic, which counted its own attempts.
 		return invalid("an object under attempt %d of %d", o.Attempt, s.Attempt)
 	}
 	return checkPlace(o.Bucket, o.Origin)
 }
 
 func (s *Segment) checkFolded() error {
-	if !s.Folded.Valid(s.Seq, s.End > storage.EndBefore(s.Base)) || s.Digest != 0 || s.Attempt != 0 ||
-		s.Loss != nil || s.Object != nil {
+	hasData := s.End > storage.EndBefore(s.Base)
+	hasSingleSegmentFields := s.Digest != 0 || s.Attempt != 0 || s.Loss != nil || s.Object != nil
+	if !s.Folded.Valid(s.Seq, hasData) || hasSingleSegmentFields {
 		return invalid("malformed folded entry")
 	}
 	return checkPlace(s.Folded.Bucket, s.Folded.Origin)
@@ -193,21 +208,23 @@ func hasCredentials(s string) bool {
 	return err == nil && u.User != nil
 }
 
-// checkLineage validates the parent-child relations between ranges.
+// checkLineage validates the parent-child relations between ranges. Consumers get the order of a
+// key by following them from parent to child, so they must leave no part of the keyspace without a
+// path, or with two (INV-C5, INV-C6).
 func (t *Topic) checkLineage() error {
 	byID := make(map[storage.RangeID]*Range, len(t.Ranges))
 	for i := range t.Ranges {
 		byID[t.Ranges[i].ID] = &t.Ranges[i]
 	}
 	children := map[storage.RangeID][]storage.Slice{}
-	var roots, owners []storage.Slice
+	var roots, unsealed []storage.Slice
 	for i := range t.Ranges {
 		r := &t.Ranges[i]
 		if len(r.Parents) == 0 {
 			roots = append(roots, r.Slice)
 		}
 		if !r.State.Closed() {
-			owners = append(owners, r.Slice)
+			unsealed = append(unsealed, r.Slice)
 		}
 		for k, p := range r.Parents {
 			parent := byID[p.Range]
@@ -215,8 +232,10 @@ func (t *Topic) checkLineage() error {
 				return invalid("range %s: parent %s is not a sealed range of the topic with this slice and end",
 					r.ID, p.Range)
 			}
-			if (len(r.Parents) == 2 && (!r.Slice.Covers(p.Slice) || r.Parents[1-k].Range == p.Range)) ||
-				!parent.Slice.Overlaps(r.Slice) {
+			// A merged range covers two different parents. The child of a split is within its
+			// parent.
+			isInvalidMerge := len(r.Parents) == 2 && (!r.Slice.Covers(p.Slice) || r.Parents[1-k].Range == p.Range)
+			if isInvalidMerge || !parent.Slice.Overlaps(r.Slice) {
 				return invalid("range %s: slice %s is not that of parent %s", r.ID, r.Slice, p.Range)
 			}
 			if len(r.Parents) == 1 && !p.Slice.Covers(r.Slice) {
@@ -231,7 +250,7 @@ func (t *Topic) checkLineage() error {
 	if err := checkAcyclic(t.Ranges); err != nil || t.State == TopicDeleting {
 		return err // a deleted topic's heads were sealed and have no children
 	}
-	if !coversExactly(storage.Slice{}, owners) {
+	if !coversExactly(storage.Slice{}, unsealed) {
 		return invalid("the unsealed ranges do not cover the keyspace exactly once")
 	}
 	for i := range t.Ranges {
@@ -244,25 +263,26 @@ func (t *Topic) checkLineage() error {
 
 // checkAcyclic reports a range that is among its own ancestors.
 func checkAcyclic(ranges []Range) error {
-	waits := make(map[storage.RangeID]int, len(ranges)) // for how many parents
-	next := map[storage.RangeID][]storage.RangeID{}
+	// Visit each range after all of its parents. A range that is never reached depends on a cycle.
+	pendingParents := make(map[storage.RangeID]int, len(ranges))
+	children := map[storage.RangeID][]storage.RangeID{}
 	var ready []storage.RangeID
 	for i := range ranges {
 		r := &ranges[i]
-		waits[r.ID] = len(r.Parents)
+		pendingParents[r.ID] = len(r.Parents)
 		if len(r.Parents) == 0 {
 			ready = append(ready, r.ID)
 		}
 		for _, p := range r.Parents {
-			next[p.Range] = append(next[p.Range], r.ID)
+			children[p.Range] = append(children[p.Range], r.ID)
 		}
 	}
 	done := 0
 	for ; len(ready) > 0; done++ {
 		id := ready[len(ready)-1]
 		ready = ready[:len(ready)-1]
-		for _, child := range next[id] {
-			if waits[child]--; waits[child] == 0 {
+		for _, child := range children[id] {
+			if pendingParents[child]--; pendingParents[child] == 0 {
 				ready = append(ready, child)
 			}
 		}
@@ -305,7 +325,8 @@ func (t *Topic) checkGroups() error {
 	}
 	for i := range t.Groups {
 		g := &t.Groups[i]
-		if !isValidText(g.Name, 1, MaxName) || (i > 0 && t.Groups[i-1].Name >= g.Name) || g.Frontier.Topic != t.UID {
+		isOutOfOrder := i > 0 && t.Groups[i-1].Name >= g.Name
+		if !isValidText(g.Name, 1, MaxName) || isOutOfOrder || g.Frontier.Topic != t.UID {
 			return invalid("group %.40q has no name, is out of order, or belongs to another topic", g.Name)
 		}
 		if err := g.Frontier.Check(); err != nil {
@@ -313,7 +334,8 @@ func (t *Topic) checkGroups() error {
 		}
 		for _, p := range g.Frontier.Positions {
 			r := byID[p.Range]
-			if r == nil || !r.Slice.Covers(p.Slice) || (r.State.Closed() && storage.EndBefore(p.Offset) > r.SealedEnd) {
+			isPastEnd := r != nil && r.State.Closed() && storage.EndBefore(p.Offset) > r.SealedEnd
+			if r == nil || !r.Slice.Covers(p.Slice) || isPastEnd {
 				return invalid("group %.40q has an invalid position in range %s", g.Name, p.Range)
 			}
 		}
@@ -331,8 +353,8 @@ func (c *Cluster) Check() error {
 	}
 	for i := range c.Policies {
 		p := &c.Policies[i]
-		if !isValidText(p.Name, 1, MaxName) || (i > 0 && c.Policies[i-1].Name >= p.Name) ||
-			len(p.Settings) > MaxSettings {
+		isOutOfOrder := i > 0 && c.Policies[i-1].Name >= p.Name
+		if !isValidText(p.Name, 1, MaxName) || isOutOfOrder || len(p.Settings) > MaxSettings {
 			return invalid("policy %.40q has no name, is out of order, or has more than %d settings",
 				p.Name, MaxSettings)
 		}

@@ -51,9 +51,12 @@ func (g *Groups) encodeChunked() ([]byte, error) {
 // isChunked reports whether b is an undamaged file of chunked groups.
 func isChunked(b []byte) bool {
 	le, n := binary.LittleEndian, len(b)
-	return n >= headBytes+4 && le.Uint64(b) == magic && le.Uint16(b[8:]) == chunkedVersion &&
-		le.Uint16(b[10:]) == kindGroups && le.Uint32(b[12:]) == uint32(n) &&
-		le.Uint32(b[n-4:]) == crc32.Checksum(b[:n-4], castagnoli)
+	if n < headBytes+4 || le.Uint64(b) != magic {
+		return false
+	}
+	hasChunkedHeader := le.Uint16(b[8:]) == chunkedVersion && le.Uint16(b[10:]) == kindGroups
+	isComplete := le.Uint32(b[12:]) == uint32(n)
+	return hasChunkedHeader && isComplete && le.Uint32(b[n-4:]) == crc32.Checksum(b[:n-4], castagnoli)
 }
 
 func decodeChunked(b []byte) (all *Groups, err error) {

@@ -228,20 +228,20 @@ func corrupt(format string, args ...any) error {
 
 // interner assigns 1-based indexes to values in order of first use.
 type interner[T comparable] struct {
-	of   map[T]uint32
-	list []T
+	indexes map[T]uint32
+	list    []T
 }
 
 func (t *interner[T]) intern(v T) uint32 {
-	if n, ok := t.of[v]; ok {
+	if n, ok := t.indexes[v]; ok {
 		return n
 	}
-	if t.of == nil {
-		t.of = map[T]uint32{}
+	if t.indexes == nil {
+		t.indexes = map[T]uint32{}
 	}
 	t.list = append(t.list, v)
-	t.of[v] = uint32(len(t.list))
-	return t.of[v]
+	t.indexes[v] = uint32(len(t.list))
+	return t.indexes[v]
 }
 
 func topicToProto(t *Topic) (*intrav1.TopicManifest, error) {
@@ -330,11 +330,11 @@ func groupsToProto(groups []Group) *intrav1.GroupFrontiers {
 }
 
 // decoder converts protobuf messages and records whether any field was invalid.
-type decoder struct{ bad bool }
+type decoder struct{ hasInvalidField bool }
 
 func (d *decoder) id(b []byte) (out [16]byte) {
 	if len(b) != len(out) {
-		d.bad = true
+		d.hasInvalidField = true
 		return out
 	}
 	return [16]byte(b)
@@ -342,14 +342,14 @@ func (d *decoder) id(b []byte) (out [16]byte) {
 
 func (d *decoder) slice(prefix, depth uint32) storage.Slice {
 	s := storage.Slice{Prefix: prefix, Depth: uint8(min(depth, 255))}
-	d.bad = d.bad || !s.Valid()
+	d.hasInvalidField = d.hasInvalidField || !s.Valid()
 	return s
 }
 
 // lookupInterned returns the value with a 1-based index.
 func lookupInterned[T any](d *decoder, list []T, number uint32) (v T) {
 	if number == 0 || int64(number) > int64(len(list)) {
-		d.bad = true
+		d.hasInvalidField = true
 		return v
 	}
 	return list[number-1]
@@ -357,7 +357,7 @@ func lookupInterned[T any](d *decoder, list []T, number uint32) (v T) {
 
 func topicFromProto(p *intrav1.TopicManifest) (*Topic, error) {
 	settings, ok := topicconfig.FromProto(p)
-	d := &decoder{bad: !ok}
+	d := &decoder{hasInvalidField: !ok}
 	t := &Topic{
 		Cluster:       d.id(p.ClusterId),
 		UID:           d.id(p.Uid),
@@ -384,7 +384,7 @@ func topicFromProto(p *intrav1.TopicManifest) (*Topic, error) {
 		}
 		t.Ranges = append(t.Ranges, r)
 	}
-	if d.bad {
+	if d.hasInvalidField {
 		return nil, corrupt("malformed")
 	}
 	if p.Groups == nil {
@@ -401,7 +401,7 @@ func topicFromProto(p *intrav1.TopicManifest) (*Topic, error) {
 	for _, g := range groups.Groups {
 		t.Groups = append(t.Groups, d.group(g, t.UID))
 	}
-	if d.bad || p.Groups.Version == 0 || len(t.Groups) == 0 {
+	if d.hasInvalidField || p.Groups.Version == 0 || len(t.Groups) == 0 {
 		return nil, corrupt("malformed groups")
 	}
 	return t, nil
@@ -469,7 +469,7 @@ func (d *decoder) segment(p *intrav1.ManifestSegment, buckets []string, origins 
 			Bucket: lookupInterned(d, buckets, f.Bucket),
 			Origin: d.origin(origins, f.Origin),
 		}
-		d.bad = d.bad || !ok
+		d.hasInvalidField = d.hasInvalidField || !ok
 	}
 	return s
 }
@@ -477,7 +477,7 @@ func (d *decoder) segment(p *intrav1.ManifestSegment, buckets []string, origins 
 func (d *decoder) origin(origins []Origin, number uint32) (o Origin) {
 	if number != 0 {
 		o = lookupInterned(d, origins, number)
-		d.bad = d.bad || o.IsZero()
+		d.hasInvalidField = d.hasInvalidField || o.IsZero()
 	}
 	return o
 }
@@ -488,7 +488,7 @@ func (d *decoder) group(p *intrav1.GroupFrontier, topic storage.TopicUID) Group 
 		Generation: p.Generation,
 		Frontier:   frontier.Frontier{Topic: topic, Rotation: p.Frontier.GetRotation()},
 	}
-	d.bad = d.bad || len(p.Frontier.GetTopicUid()) != 0
+	d.hasInvalidField = d.hasInvalidField || len(p.Frontier.GetTopicUid()) != 0
 	for _, pos := range p.Frontier.GetPositions() {
 		g.Frontier.Positions = append(g.Frontier.Positions, frontier.Position{
 			Slice: d.slice(pos.Prefix, pos.Depth), Offset: storage.Offset(pos.Offset),
@@ -526,12 +526,12 @@ func clusterFromProto(p *intrav1.ClusterManifest) (*Cluster, error) {
 		for _, sp := range pp.Settings {
 			s := Setting{Key: sp.Key, Text: sp.GetText(), Off: sp.GetOff()}
 			_, off := sp.Value.(*intrav1.ManifestSetting_Off)
-			d.bad = d.bad || sp.Value == nil || (off && !s.Off)
+			d.hasInvalidField = d.hasInvalidField || sp.Value == nil || (off && !s.Off)
 			pol.Settings = append(pol.Settings, s)
 		}
 		c.Policies = append(c.Policies, pol)
 	}
-	if d.bad {
+	if d.hasInvalidField {
 		return nil, corrupt("malformed")
 	}
 	return c, nil

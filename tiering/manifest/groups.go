@@ -141,7 +141,7 @@ func decodeChunk(b []byte) (*Groups, error) {
 			Transactional: binary.LittleEndian.Uint16(b[8:]) == transactionalGroupsVersion,
 		})
 	}
-	if d.bad || binary.LittleEndian.Uint16(b[8:]) != chooseChunkVersion(g.Groups) {
+	if d.hasInvalidField || binary.LittleEndian.Uint16(b[8:]) != chooseChunkVersion(g.Groups) {
 		return nil, corrupt("malformed groups")
 	}
 	return g, nil

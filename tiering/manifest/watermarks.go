@@ -137,11 +137,11 @@ func decodeWatermark(c storage.ClusterID, file []byte) (*watermark.Watermark, er
 		for _, r := range topic.Ranges {
 			id := storage.RangeID{Topic: t.UID, Timeline: storage.Timeline(r.Timeline), Seq: r.Seq}
 			t.Ranges = append(t.Ranges, watermark.Range{ID: id, End: storage.End(r.End), Floor: storage.End(r.Floor)})
-			d.bad = d.bad || r.Floor > r.End
+			d.hasInvalidField = d.hasInvalidField || r.Floor > r.End
 		}
 		w.Topics = append(w.Topics, t)
 	}
-	if d.id(p.ClusterId) != c || d.bad || w.Time <= 0 {
+	if d.id(p.ClusterId) != c || d.hasInvalidField || w.Time <= 0 {
 		return nil, corrupt("malformed watermark")
 	}
 	return w, nil

@@ -126,9 +126,9 @@ func (d Declared) with(name, value string) (Declared, error) {
 
 // checkTogether checks the rules that span several settings.
 func (d Declared) checkTogether() error {
-	least, most := d.Number(NameCompactionLag), d.Limit(NameMaxCompactionLag)
-	if least > most {
-		return invalid("%s is %d: want at most the %s of %d", NameCompactionLag, least, NameMaxCompactionLag, most)
+	minLag, maxLag := d.Number(NameCompactionLag), d.Limit(NameMaxCompactionLag)
+	if minLag > maxLag {
+		return invalid("%s is %d: want at most the %s of %d", NameCompactionLag, minLag, NameMaxCompactionLag, maxLag)
 	}
 	return nil
 }

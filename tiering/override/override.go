@@ -217,9 +217,10 @@ func (s Set) Apply(p tiering.Policy, partitions int, segmentBytes uint64) tierin
 // limit can, because partitions can be added.
 func (s Set) Extends(p tiering.Policy) bool {
 	own := s.Apply(p, 1, 0)
-	return (p.Compaction && (!own.Compaction || s.Declared.CompactionLag() > 0)) ||
-		(p.RetentionAge.On && (!own.RetentionAge.On || own.RetentionAge.Value > p.RetentionAge.Value)) ||
-		(p.RetentionBytes.On && (!own.RetentionBytes.On || s.Bytes.IsSet))
+	weakensCompaction := p.Compaction && (!own.Compaction || s.Declared.CompactionLag() > 0)
+	extendsAge := p.RetentionAge.On && (!own.RetentionAge.On || own.RetentionAge.Value > p.RetentionAge.Value)
+	extendsSize := p.RetentionBytes.On && (!own.RetentionBytes.On || s.Bytes.IsSet)
+	return weakensCompaction || extendsAge || extendsSize
 }
 
 // ToProto returns the stored form, which is nil for the zero value.

@@ -82,9 +82,9 @@ type Setting struct {
 	// IsInert means that the setting never has an effect.
 	IsInert bool
 
-	// values, unless it is nil, are the only valid ones. least is the lowest valid number.
-	values []string
-	least  int64
+	// values, unless it is nil, are the only valid ones. minimum is the lowest valid number.
+	values  []string
+	minimum int64
 	// isLenient means that an invalid value is stored with a warning, and has no effect. Released
 	// versions accept any value for the setting, and so must this one.
 	isLenient bool
@@ -107,12 +107,12 @@ var applied = []Setting{
 	{Name: NameMillis, Type: Long, Synonym: "log.retention.ms"},
 	{Name: NameBytes, Type: Long, Synonym: "log.retention.bytes"},
 	{Name: NameMessageBytes, Type: Int, Synonym: "message.max.bytes", isLenient: true},
-	{Name: NameInSync, Type: Int, Synonym: NameInSync, least: 1},
+	{Name: NameInSync, Type: Int, Synonym: NameInSync, minimum: 1},
 	{Name: NameTombstones, Type: Long, Synonym: "log.cleaner.delete.retention.ms"},
 	{Name: NameCompactionLag, Type: Long, Default: "0", Synonym: "log.cleaner.min.compaction.lag.ms"},
 	{
 		Name: NameMaxCompactionLag, Type: Long, Default: Unlimited, Synonym: "log.cleaner.max.compaction.lag.ms",
-		least: 1, isLimit: true,
+		minimum: 1, isLimit: true,
 	},
 	{Name: NameCompression, Default: "producer", Synonym: NameCompression, values: compressions, isLenient: true},
 	{
@@ -132,7 +132,7 @@ var applied = []Setting{
 		Name: "confluent.value.subject.name.strategy", Scope: Optional, values: nameStrategy,
 		level: storage.LevelKafka44Settings,
 	},
-	{Name: NameReplicas, Type: Int, Scope: Native, least: 1},
+	{Name: NameReplicas, Type: Int, Scope: Native, minimum: 1},
 	{Name: NameKeyIndex, Type: Boolean, Scope: Native, values: booleans, level: storage.LevelKafka44Settings},
 	{Name: NameChangelog, Type: Boolean, Scope: Native, values: booleans, level: storage.LevelKafka44Settings},
 }
@@ -141,41 +141,41 @@ var applied = []Setting{
 // Kafka's too, unless those would misdescribe what Malachi does.
 var inert = []Setting{
 	{Name: NameCleanupText, Scope: Native},
-	{Name: "compression.gzip.level", Type: Int, Default: "-1", Synonym: "compression.gzip.level", least: -1},
-	{Name: "compression.lz4.level", Type: Int, Default: "9", Synonym: "compression.lz4.level", least: 1},
-	{Name: "compression.zstd.level", Type: Int, Default: "3", Synonym: "compression.zstd.level", least: -131072},
+	{Name: "compression.gzip.level", Type: Int, Default: "-1", Synonym: "compression.gzip.level", minimum: -1},
+	{Name: "compression.lz4.level", Type: Int, Default: "9", Synonym: "compression.lz4.level", minimum: 1},
+	{Name: "compression.zstd.level", Type: Int, Default: "3", Synonym: "compression.zstd.level", minimum: -131072},
 	{Name: "errors.deadletterqueue.group.enable", Type: Boolean, Default: "false", level: storage.LevelKafka44Settings},
 	{Name: "file.delete.delay.ms", Type: Long, Default: "60000", Synonym: "log.segment.delete.delay.ms"},
-	{Name: "flush.messages", Type: Long, Default: "1", Synonym: "log.flush.interval.messages", least: 1},
+	{Name: "flush.messages", Type: Long, Default: "1", Synonym: "log.flush.interval.messages", minimum: 1},
 	{Name: "flush.ms", Type: Long, Default: Unlimited, Synonym: "log.flush.interval.ms"},
 	{Name: "follower.replication.throttled.replicas", Type: List},
 	{Name: "index.interval.bytes", Type: Int, Default: "4096", Synonym: "log.index.interval.bytes"},
 	{Name: "leader.replication.throttled.replicas", Type: List},
-	{Name: "local.retention.bytes", Type: Long, Default: "-2", Synonym: "log.local.retention.bytes", least: -2},
-	{Name: "local.retention.ms", Type: Long, Default: "-2", Synonym: "log.local.retention.ms", least: -2},
+	{Name: "local.retention.bytes", Type: Long, Default: "-2", Synonym: "log.local.retention.bytes", minimum: -2},
+	{Name: "local.retention.ms", Type: Long, Default: "-2", Synonym: "log.local.retention.ms", minimum: -2},
 	{
 		Name: "max.decompressed.message.bytes", Type: Int, Default: strconv.Itoa(storage.MaxBatchBytes),
-		Synonym: "max.decompressed.message.bytes", least: 1, level: storage.LevelKafka44Settings,
+		Synonym: "max.decompressed.message.bytes", minimum: 1, level: storage.LevelKafka44Settings,
 	},
 	{Name: "message.downconversion.enable", Type: Boolean, Scope: Optional},
 	{Name: "message.format.version", Scope: Optional},
 	{Name: "min.cleanable.dirty.ratio", Type: Ratio, Default: "0.5", Synonym: "log.cleaner.min.cleanable.ratio"},
 	{Name: "preallocate", Type: Boolean, Default: "false", Synonym: "log.preallocate"},
 	{
-		Name: "remote.copy.lag.bytes", Type: Long, Default: "-1", Synonym: "log.remote.copy.lag.bytes", least: -1,
+		Name: "remote.copy.lag.bytes", Type: Long, Default: "-1", Synonym: "log.remote.copy.lag.bytes", minimum: -1,
 		level: storage.LevelKafka44Settings,
 	},
 	{
-		Name: "remote.copy.lag.ms", Type: Long, Default: "0", Synonym: "log.remote.copy.lag.ms", least: -1,
+		Name: "remote.copy.lag.ms", Type: Long, Default: "0", Synonym: "log.remote.copy.lag.ms", minimum: -1,
 		level: storage.LevelKafka44Settings,
 	},
 	{Name: "remote.log.copy.disable", Type: Boolean, Default: "false"},
 	{Name: "remote.log.delete.on.disable", Type: Boolean, Default: "false"},
 	{Name: "remote.storage.enable", Type: Boolean, Default: "false"},
-	{Name: "segment.bytes", Type: Int, Synonym: "log.segment.bytes", least: 1},
-	{Name: "segment.index.bytes", Type: Int, Default: "10485760", Synonym: "log.index.size.max.bytes", least: 4},
+	{Name: "segment.bytes", Type: Int, Synonym: "log.segment.bytes", minimum: 1},
+	{Name: "segment.index.bytes", Type: Int, Default: "10485760", Synonym: "log.index.size.max.bytes", minimum: 4},
 	{Name: "segment.jitter.ms", Type: Long, Default: "0", Synonym: "log.roll.jitter.ms"},
-	{Name: "segment.ms", Type: Long, Synonym: "log.roll.ms", least: 1},
+	{Name: "segment.ms", Type: Long, Synonym: "log.roll.ms", minimum: 1},
 	{
 		Name: "unclean.leader.election.enable", Type: Boolean, Default: "false",
 		Synonym: "unclean.leader.election.enable",
@@ -229,8 +229,8 @@ func (s Setting) describeWanted(value string) string {
 		}
 	case s.Type == Int || s.Type == Long:
 		n, err := strconv.ParseInt(trimmed, 10, 64)
-		if err != nil || n < s.least {
-			return "a whole number of at least " + strconv.FormatInt(s.least, 10)
+		if err != nil || n < s.minimum {
+			return "a whole number of at least " + strconv.FormatInt(s.minimum, 10)
 		}
 	case s.Type == Ratio:
 		ratio, err := strconv.ParseFloat(trimmed, 64)

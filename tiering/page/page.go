@@ -94,13 +94,16 @@ func (p *Page) findFault() string {
 	}
 	for i := range p.Entries {
 		e := &p.Entries[i]
+		followsPrevious := i == 0 || (e.Seq > p.Entries[i-1].Seq && e.Base == p.Entries[i-1].End.Next())
+		// An object is the segment's data followed by a footer, so it must be larger than the data.
+		hasValidObject := e.Attempt != 0 && e.DataBytes != 0 && e.ObjectBytes > e.DataBytes && e.ObjectBytes <= 1<<50
 		switch {
-		case i > 0 && (e.Seq <= p.Entries[i-1].Seq || e.Base != p.Entries[i-1].End.Next()):
+		case !followsPrevious:
 			return fmt.Sprintf("segment %d does not follow the one before", e.Seq)
 		case e.Base > storage.MaxOffset || e.End > storage.EndAfter(storage.MaxOffset, 1) ||
 			e.End < storage.EndBefore(e.Base):
 			return fmt.Sprintf("segment %d: offsets from %d to %d", e.Seq, e.Base, e.End)
-		case e.HasData() && (e.Attempt == 0 || e.DataBytes == 0 || e.ObjectBytes <= e.DataBytes || e.ObjectBytes > 1<<50):
+		case e.HasData() && !hasValidObject:
 			return fmt.Sprintf("segment %d has records but no valid object", e.Seq)
 		case !e.HasData() && (e.Attempt != 0 || e.DataBytes != 0 || e.ObjectBytes != 0):
 			return fmt.Sprintf("segment %d is empty but has an object", e.Seq)
@@ -111,8 +114,8 @@ func (p *Page) findFault() string {
 
 // Encode serializes the page deterministically. Errors: storage.ErrInvalid.
 func (p *Page) Encode() ([]byte, Ref, error) {
-	if why := p.findFault(); why != "" {
-		return nil, Ref{}, fmt.Errorf("page of range %s: %s: %w", p.Range, why, storage.ErrInvalid)
+	if fault := p.findFault(); fault != "" {
+		return nil, Ref{}, fmt.Errorf("page of range %s: %s: %w", p.Range, fault, storage.ErrInvalid)
 	}
 	le, n := binary.LittleEndian, len(p.Entries)
 	b := le.AppendUint64(make([]byte, 0, headBytes+n*entryBytes), magic)
@@ -152,8 +155,8 @@ func Decode(b []byte, ref Ref) (*Page, error) {
 		p.Entries[i] = decodeEntry(b[headBytes+i*entryBytes:], base)
 		base = p.Entries[i].End.Next()
 	}
-	if why := p.findFault(); why != "" {
-		return nil, corrupt(why)
+	if fault := p.findFault(); fault != "" {
+		return nil, corrupt(fault)
 	}
 	if p.Entries[0].Seq != ref.First || p.Entries[len(p.Entries)-1].Seq != ref.Last {
 		return nil, corrupt("its segments do not match its name")
@@ -161,7 +164,7 @@ func Decode(b []byte, ref Ref) (*Page, error) {
 	return p, nil
 }
 
-func corrupt(why string) error { return fmt.Errorf("%s: %w", why, storage.ErrCorrupt) }
+func corrupt(fault string) error { return fmt.Errorf("%s: %w", fault, storage.ErrCorrupt) }
 
 // Error reports a page that is missing, corrupt or not the one that the metadata names. It matches
 // only storage.ErrCorrupt. It never means that the page's segments are absent.

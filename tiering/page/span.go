@@ -24,9 +24,11 @@ type Span struct {
 
 // Valid reports whether the span is consistent with a folded entry that begins at seq first.
 func (s *Span) Valid(first uint32, hasData bool) bool {
-	return s.Page.First <= first && first <= s.Last && s.Last <= s.Page.Last &&
-		s.Entries > 0 && s.Entries <= MaxEntries && s.Entries-1 <= s.Last-first &&
-		s.Segments <= s.Entries && hasData == (s.Segments > 0) && s.Shift >= 0
+	isWithinPage := s.Page.First <= first && first <= s.Last && s.Last <= s.Page.Last
+	// Each entry has its own seq from first to Last, but some seqs can be unused.
+	areEntriesValid := s.Entries > 0 && s.Entries <= MaxEntries && s.Entries-1 <= s.Last-first
+	areSegmentsValid := s.Segments <= s.Entries && hasData == (s.Segments > 0)
+	return isWithinPage && areEntriesValid && areSegmentsValid && s.Shift >= 0
 }
 
 // Select returns the span's entries in its page p. first is the folded entry's seq. The entries are
