@@ -85,6 +85,9 @@ func (p *primary) probeFollowers(ctx context.Context) error {
 	if closed {
 		return fmt.Errorf("segment %s: %w", p.id, storage.ErrFenced)
 	}
+	// A seal fences enough replicas to overlap every quorum, and a fenced follower refuses the
+	// probe. If a quorum accepts it, no successor can have committed a record before the probe
+	// began.
 	with := 0
 	if p.s.deps.Store.Failed() == nil {
 		with++

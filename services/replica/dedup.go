@@ -140,9 +140,12 @@ func (p *primary) loadTableAndResume(ctx context.Context) {
 	}
 	p.mu.Lock()
 	p.adoptTable(table)
+	// This makes the table due, so that it is written before the first batch of this segment.
 	p.dedup.sinceTable = p.s.cfg.TableEvery
 	p.mu.Unlock()
-	for cut := false; ; {
+	// holding stays set until the queue is empty, so new appends line up after the held ones
+	// although mu is released for each append.
+	for mustSplit := false; ; {
 		p.mu.Lock()
 		next := p.dedup.takeHeld(min(1, len(p.dedup.held)))
 		if len(next) == 0 {
@@ -151,14 +154,17 @@ func (p *primary) loadTableAndResume(ctx context.Context) {
 			return
 		}
 		p.mu.Unlock()
+		// The table is nil if a fence or a shutdown has canceled the load.
 		err := fmt.Errorf("segment %s: %w", p.id, storage.ErrFenced)
 		switch {
-		case cut: // it could overtake the parts of a split batch with the same keys
+		case mustSplit:
+			// An earlier batch will be resent in parts. This batch may have the same keys, and
+			// would overtake those parts.
 			err = fmt.Errorf("an earlier batch must be split first: %w", storage.ErrStaleRoute)
 		case table != nil:
 			err = p.append(next[0], true)
 		}
-		cut = cut || errors.Is(err, storage.ErrResplit)
+		mustSplit = mustSplit || errors.Is(err, storage.ErrResplit)
 		if err != nil {
 			next[0].done(wire.Appended{}, err)
 		}
@@ -175,7 +181,9 @@ func (p *primary) checkSequence(
 	case producers.OutOfOrder:
 		refusal := fmt.Errorf("sequence %d: %w, or skipped one", uint32(h.Sequence), storage.ErrStaleSequence)
 		if !p.s.work.Start(func(ctx context.Context) {
-			if err := p.s.Contact(ctx, p.id); err != nil { // a successor may have the missing batches
+			// If this primary has been replaced without knowing it, its successor may have the
+			// missing batches. The refusal is final, so a quorum must first confirm this primary.
+			if err := p.s.Contact(ctx, p.id); err != nil {
 				refusal = fmt.Errorf("%s: %w", storage.Text(err), storage.ErrUnavailable)
 			}
 			done(wire.Appended{}, refusal)
@@ -206,19 +214,30 @@ func (p *primary) ackDuplicate(
 		OriginalRange: at.Range,
 	}
 	here, quorum := p.holds(at), p.open.Quorum
-	verify := func(ctx context.Context) { // not on this goroutine: it reads, and done may take the lock
+	// verify runs on another goroutine, because it reads records, and because done may take mu.
+	verify := func(ctx context.Context) {
 		var err error
+		// An original in this segment is committed by now. An earlier segment can have been sealed
+		// with fewer replicas than a quorum, so its durability must be checked (INV-P8). The
+		// location is zero for an older batch of a transaction lane, which is known to be durable.
 		if !here && at != (producers.Location{}) {
 			err = p.s.history.CheckDurable(ctx, at, quorum)
 		}
-		if err == nil && !isLane { // a lane never reuses a sequence, and a trim must not block it
+		// A producer that has reused a sequence for other records must get an error, or those
+		// records would be dropped silently (INV-P13). A transaction lane never reuses a sequence.
+		// It is exempt, so that a trim of the original cannot block its publication.
+		if err == nil && !isLane {
 			err = p.compareWithOriginal(ctx, b, at, here)
 		}
+		// A publication retries until it succeeds, so an original that was declared lost would
+		// block it permanently.
 		if isLane && errors.Is(err, history.ErrDeclaredLost) {
 			err = nil
 		}
+		// A Kafka batch needs no comparison with a removed original, because its sequence includes
+		// the checksum of its records.
 		if isKafka && errors.Is(err, history.ErrOriginalRemoved) {
-			err = nil // the sequence includes the checksum of the records
+			err = nil
 		}
 		if err != nil {
 			a = wire.Appended{}
@@ -262,6 +281,9 @@ func (p *primary) verifyAfterCommit(
 		}
 		return nil
 	}
+	// The batch is still in flight, and a failover can discard it, so the response must wait for
+	// its commit (INV-P4). The waiters are ordered by end, because a commit completes a prefix of
+	// them.
 	i := slices.IndexFunc(p.waiters, func(w waiter) bool { return w.a.End > end })
 	if i < 0 {
 		i = len(p.waiters)

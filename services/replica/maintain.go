@@ -113,6 +113,8 @@ func (p *primary) hasDeadline() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	_, urgent, _ := p.machine.SealDue()
-	return urgent || len(p.waiters) > 0 || len(p.recent) > 0 || len(p.tailCache.batches) > 0 ||
-		p.dedup.holding || !p.stalledSince.IsZero() || !p.rejectingSince.IsZero()
+	hasWaitingAppends := len(p.waiters) > 0 || p.dedup.holding
+	hasBufferedBatches := len(p.recent) > 0 || len(p.tailCache.batches) > 0
+	diskMayHang := !p.stalledSince.IsZero() || !p.rejectingSince.IsZero()
+	return urgent || hasWaitingAppends || hasBufferedBatches || diskMayHang
 }

@@ -274,6 +274,9 @@ type noSpaceError struct{ size int }
 
 func (*noSpaceError) Error() string { return rangelog.ErrNoRoom.Error() }
 
+// tryAppend checks a batch, and then appends, holds or deduplicates it. All of that happens under
+// mu, so no other batch can come between a check and the append. first is set for a held batch
+// whose turn has come.
 func (p *primary) tryAppend(a pendingAppend, first bool) error {
 	h, b, done := a.h, a.data, a.done
 	p.mu.Lock()
@@ -286,6 +289,9 @@ func (p *primary) tryAppend(a pendingAppend, first bool) error {
 	if err := p.checkOffsets(&h); err != nil {
 		return err
 	}
+	// A retry cannot be recognized until the producer table has loaded (INV-P1), so batches are
+	// held until then. While any are still held, a new batch queues after them, or it would
+	// overtake them.
 	if p.dedup.table == nil || (p.dedup.holding && !first) {
 		return p.holdAppend(now, a)
 	}
@@ -295,13 +301,16 @@ func (p *primary) tryAppend(a pendingAppend, first bool) error {
 	if appendIt, err := p.checkSequence(now, &h, b, done); !appendIt {
 		return err
 	}
-	// Write the table first, so that any log that has the batch also has the table.
+	// The table comes first. A segment only loses a suffix, so a replica that has the batch also
+	// has the table, and the next primary can load it from there.
 	if err := p.maybeWriteTable(now); err != nil {
 		return err
 	}
 	if err := p.writeBatch(now, &h, b, done); err != nil {
 		return err
 	}
+	// The table learns of the batch before it is committed, so that an early retry is not appended
+	// again. That retry waits for the commit of this batch: see ackDuplicate.
 	p.dedup.table.Record(p.id.Range, &h)
 	p.checks.Record(a.check, &h, b)
 	p.dedup.sinceTable += int64(len(b))
@@ -320,6 +329,8 @@ func (p *primary) writeBatch(now time.Time, h *batch.Header, b []byte, done func
 	if err != nil {
 		return err
 	}
+	// The wall clock was read once, when the segment was opened. Append times within a segment thus
+	// never decrease, even if that clock is set back.
 	at := max(p.clock+storage.Time(now.Sub(p.opened)), p.last)
 	covered := p.slice
 	if p.slice.Covers(h.Slice) { // never widen the slice of a split part
@@ -333,6 +344,8 @@ func (p *primary) writeBatch(now time.Time, h *batch.Header, b []byte, done func
 	a := wire.Appended{Base: base, End: h.End(), AppendTime: at}
 	err = p.s.deps.Store.QueueInRoom(p.id, h, b, func(err error) { p.onLocalSync(a.End, err) })
 	if err != nil {
+		// Neither the journal nor a follower has the batch, so the next batch can take its offsets.
+		// Otherwise the segment would have a hole (INV-D4).
 		p.machine.ReleaseOffsets(base)
 		p.handleStoreError(now, err)
 		if errors.Is(err, rangelog.ErrNoRoom) {
@@ -351,6 +364,9 @@ func (p *primary) writeBatch(now time.Time, h *batch.Header, b []byte, done func
 	if h.Kind == batch.KindControl && len(p.dedup.written) < maxListedControls {
 		p.dedup.written = append(p.dedup.written, base)
 	}
+	// The followers get the batch before the local fsync has finished. If this broker crashes and
+	// loses it, no other record can take its offsets in this segment, because a restarted primary
+	// never serves the segment again (INV-D5).
 	p.queueForFollowers(shipped{base: base, end: a.End, data: b})
 	p.tailCache.add(shipped{base: base, end: a.End, data: b})
 	return nil
@@ -433,7 +449,9 @@ func (p *primary) trimRecent() {
 	keep := p.machine.Next()
 	for _, f := range p.feeds {
 		if from, ok := f.RetainFrom(); ok {
-			if f.to.offline.Load() { // it will catch up from the log, but appends may be waiting for it
+			// An offline follower catches up on committed batches from the log. The uncommitted
+			// batches stay in memory, because their quorum may depend on this follower.
+			if f.to.offline.Load() {
 				from = max(from, p.machine.Committed().Next())
 			}
 			keep = min(keep, from)
@@ -453,13 +471,18 @@ func (p *primary) trimRecent() {
 func (p *primary) onLocalSync(end storage.End, err error) {
 	p.mu.Lock()
 	if err != nil {
+		// A failed fsync is never retried (INV-D8), so this primary assigns no more offsets.
 		p.machine.MarkFailed(p.s.cfg.Self, err)
 		p.machine.Stop(err)
-		if len(p.feeds) == 0 { // no other replica can have it
+		if len(p.feeds) == 0 {
+			// Without followers, nothing can commit the waiting appends. They may have reached the
+			// disk all the same, so their outcome is unknown.
 			p.mu.Unlock()
 			p.failWaiters(fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, err))
 			return
 		}
+		// The appends keep waiting. Either the followers commit them, or the sealed end decides
+		// them.
 		p.mu.Unlock()
 		p.maybeRequestSeal()
 		return
@@ -467,6 +490,7 @@ func (p *primary) onLocalSync(end storage.End, err error) {
 	if p.tailCache.bytes > smallTailCacheBytes {
 		p.trimTailCache()
 	}
+	// The disk has made progress. It can be stalled from now on only if more batches wait for it.
 	p.stalledSince = p.s.deps.Now()
 	if end == storage.EndBefore(p.machine.Next()) {
 		p.stalledSince = time.Time{}
@@ -611,7 +635,8 @@ func (p *primary) checkTimeouts(now time.Time, failed error) {
 	if failed != nil {
 		p.machine.Stop(failed)
 	}
-	long, why := p.dedup.takeExpired(now, p.s.cfg.ProduceDeadline)
+	// Held appends have no offsets yet, so they can be rejected as not stored.
+	expired, why := p.dedup.takeExpired(now, p.s.cfg.ProduceDeadline)
 	var old []waiter
 	if len(p.waiters) > 0 {
 		switch age := now.Sub(p.waiters[0].since); {
@@ -626,9 +651,10 @@ func (p *primary) checkTimeouts(now time.Time, failed error) {
 		}
 	}
 	p.mu.Unlock()
-	for _, w := range long {
+	for _, w := range expired {
 		w.done(wire.Appended{}, why)
 	}
+	// These appends are in the log, and a late quorum or a seal can still commit them.
 	for _, w := range old {
 		w.done(wire.Appended{}, fmt.Errorf("no quorum: %w", storage.ErrOutcomeUnknown))
 	}

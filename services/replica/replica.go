@@ -281,6 +281,9 @@ func (s *Service) Open(ctx context.Context, o wire.Open) error {
 	isPrimary := len(o.Set) > 0 && o.Set[0] == s.cfg.Self
 	var machine *replication.Primary
 	if isPrimary {
+		// This fails if the segment was assigned to an earlier boot. Followers can have records
+		// that this broker lost when it restarted, and it would give their offsets to other records
+		// (INV-D5).
 		if machine, err = replication.NewPrimary(o.Set, o.Quorum, h.Base, s.cfg.Boot, o.Boot); err != nil {
 			return fmt.Errorf("open replica %s: %w", h.ID, err)
 		}
@@ -296,6 +299,7 @@ func (s *Service) Open(ctx context.Context, o wire.Open) error {
 		}
 		defer s.markOpening(h.ID)()
 	}
+	// The coordinator counts a successful open toward the quorum, so wait until it is durable.
 	done := make(chan error, 1)
 	if err := s.deps.Store.Create(o.Header, func(err error) { done <- err }); err != nil {
 		return err
@@ -315,12 +319,17 @@ func (s *Service) Open(ctx context.Context, o wire.Open) error {
 	if err != nil {
 		return err
 	}
-	if info.State != "open" || info.End != storage.EndBefore(h.Base) {
+	// Create also succeeds if the replica exists. A new primary assigns offsets from the segment's
+	// base, so it must not serve a replica that is fenced or already has records.
+	isUnused := info.State == "open" && info.End == storage.EndBefore(h.Base)
+	if !isUnused {
 		return fmt.Errorf("open replica %s: it is %s with end %d: %w", h.ID, info.State, info.End, storage.ErrStaleBoot)
 	}
 	p := s.newPrimary(&h, machine, o, isCopied)
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	// If a concurrent open has finished first, its primary stays, because it may have assigned
+	// offsets.
 	if s.primaries[h.ID] == nil {
 		p.meter.WantsSample = s.busy[h.ID.Range]
 		s.primaries[h.ID] = p

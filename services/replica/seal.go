@@ -73,7 +73,9 @@ func (s *Service) Drain(ctx context.Context, id storage.SegmentID) error {
 // error; see rangelog.Store.Fence.
 func (s *Service) Fence(ctx context.Context, id storage.SegmentID, header []byte) (rangelog.Vote, error) {
 	v, err := s.deps.Store.Fence(ctx, id, header)
-	if err == nil || s.Fenced(id) { // the fence holds even if the caller has gone
+	// A fence can take effect although the call fails, as when the caller has timed out. The
+	// primary must stop in that case too.
+	if err == nil || s.Fenced(id) {
 		s.stopServing(id)
 	}
 	return v, err
@@ -100,7 +102,9 @@ func (s *Service) fencePrimary(id storage.SegmentID) *primary {
 	}
 	delete(s.primaries, id)
 	waiting, table := p.stopAppends()
-	if waiting { // for the sealed end
+	// Only the sealed end can tell whether the waiting appends are stored, so the primary is kept
+	// until resolveWaiters gets that end.
+	if waiting {
 		s.fenced[id] = p
 	}
 	if table != nil {
@@ -204,7 +208,9 @@ func (s *Service) extend(
 			return 0, 0, fmt.Errorf("extend %s: %w", id, err)
 		}
 	}
-	v, err := s.deps.Store.Fence(ctx, id, nil) // already fenced: this waits for the fsync and gets the digest
+	// The replica is already fenced. Repeating the fence waits for its fsync, and returns its
+	// durable end and digest.
+	v, err := s.deps.Store.Fence(ctx, id, nil)
 	if err != nil {
 		return 0, 0, fmt.Errorf("extend %s: %w", id, err)
 	}

@@ -99,12 +99,15 @@ func (s *tails) pollLoop(ctx context.Context, seg *metadata.Segment, t *tail) {
 func (s *tails) publishEnd(ctx context.Context, id storage.SegmentID, t *tail, end storage.End, err error) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	lost, watched := t.known && err != nil, len(t.waiting) > 0
+	// An unreachable primary wakes the watchers only once, when contact is lost. They retry on
+	// their own, and would spin if every failed poll woke them.
+	lostContact := t.known && err != nil
+	failedOtherwise := err != nil && !errors.Is(err, storage.ErrUnavailable)
+	watched := len(t.waiting) > 0
 	t.end, t.known = end, err == nil
 	for c, beyond := range t.waiting {
-		// Signal an unreachable primary only once. Watchers retry on their own and would otherwise
-		// spin.
-		if (t.known && end > beyond) || lost || (err != nil && !errors.Is(err, storage.ErrUnavailable)) {
+		hasGrown := t.known && end > beyond
+		if hasGrown || lostContact || failedOtherwise {
 			c.Wake()
 			delete(t.waiting, c) // or the polls would continue for an idle fetch session
 		}
