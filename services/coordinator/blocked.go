@@ -30,8 +30,9 @@ func (c *Coordinator) Blocked(id storage.RangeID) string {
 		}
 		by = "its last segment must be sealed after " + event + ": " + cmp.Or(by, "the seal is pending")
 	}
-	if by == "" || r == nil || r.State == metadata.RangeSealed || !c.isCoordinatorOf(id.Topic) ||
-		c.isCacheStale(id.Topic) {
+	mayBeBlocked := by != "" && r != nil && r.State != metadata.RangeSealed
+	// The reason is outdated if another broker has taken over, or may have.
+	if !mayBeBlocked || !c.isCoordinatorOf(id.Topic) || c.isCacheStale(id.Topic) {
 		return ""
 	}
 	if r.Open != nil {

@@ -61,9 +61,13 @@ func (c *Coordinator) explainNotOpen(id storage.RangeID) error {
 	return fmt.Errorf("range %s has no open segment yet: %w", id, storage.ErrUnavailable)
 }
 
+// openOrReplaceSegment returns an open segment that its primary serves. Each round takes the
+// range's open segment, or adds one to the metadata, and opens its replicas. A segment that cannot
+// be served is sealed, and never just dropped, because it may have acknowledged records.
 func (c *Coordinator) openOrReplaceSegment(ctx context.Context, id storage.RangeID) (*metadata.Segment, error) {
 	c.prioritize(id)
-	c.awaitRange(ctx, id, func(r *metadata.Range) bool { return r != nil }) // the caller may be ahead
+	// The caller can know of a new range before the cache of this broker does.
+	c.awaitRange(ctx, id, func(r *metadata.Range) bool { return r != nil })
 	refreshed := false
 	for passes := 0; passes < maxSealsPerOpen; {
 		c.awaitReplacement(ctx, id)
@@ -73,14 +77,19 @@ func (c *Coordinator) openOrReplaceSegment(ctx context.Context, id storage.Range
 		}
 		seg, why := r.Open, replication.ReasonRestart
 		if seg == nil {
+			// The metadata comes first, because a broker creates a replica only for a segment that
+			// is listed as open. After a crash in between, the next call finds the segment and
+			// opens its replicas.
 			seg, err = c.proposeOpen(ctx, t, r)
-			if errors.Is(err, storage.ErrPolicyUnresolved) && !refreshed { // a final error, so the cache is not enough
+			// Clients do not retry this error, so it must not be caused by a stale cache (INV-C15).
+			if errors.Is(err, storage.ErrPolicyUnresolved) && !refreshed {
 				refreshed = true
 				if err = c.refreshCache(ctx, t); err == nil {
 					continue
 				}
 			}
-			if errors.Is(err, storage.ErrConflict) { // an earlier open has committed but is not in the cache yet
+			if errors.Is(err, storage.ErrConflict) {
+				// An earlier open has committed, but is not in the cache yet.
 				if pause.For(ctx, openRetryDelay/10) != nil {
 					return nil, fmt.Errorf("range %s: %w: %w", id, storage.ErrUnavailable, err)
 				}
@@ -90,6 +99,8 @@ func (c *Coordinator) openOrReplaceSegment(ctx context.Context, id storage.Range
 				return nil, err
 			}
 		}
+		// A primary that has restarted never serves the segment again (INV-D5). The segment then
+		// goes straight to the seal, with ReasonRestart.
 		if c.bootOf(seg.Primary()) == seg.PrimaryBoot() {
 			if why, err = c.openReplicas(ctx, seg); err == nil {
 				return seg, nil
@@ -98,13 +109,15 @@ func (c *Coordinator) openOrReplaceSegment(ctx context.Context, id storage.Range
 				return nil, err
 			}
 			if why == replication.ReasonUnconfirmed && !c.shouldRelocate(r, seg) {
+				// Some replicas have not confirmed the open. Unless a new placement would be
+				// better, retry them: another segment would only add load to slow disks.
 				if errors.Is(err, storage.ErrDiskFull) {
 					return nil, err
 				}
 				if pause.For(ctx, openRetryDelay) != nil {
 					return nil, err
 				}
-				continue // let the pending opens finish
+				continue
 			}
 		}
 		if err := c.sealSegment(ctx, seg.ID, why); err != nil {
@@ -139,6 +152,7 @@ func (c *Coordinator) shouldRelocate(r *metadata.Range, seg *metadata.Segment) b
 	if !betterPrimary && failed(next) >= failed(seg.Replicas) {
 		return false
 	}
+	// The timeout doubles for each segment that was abandoned directly before this one.
 	patience := openTimeout
 	for _, old := range slices.Backward(r.Closed) {
 		if old.State != metadata.SegmentAbandoned || patience >= maxOpenTimeout {
@@ -206,6 +220,8 @@ func (c *Coordinator) openSet(ctx context.Context, seg *metadata.Segment) (why r
 			return "", storage.ErrClosed
 		}
 	}
+	// The primary is counted in advance. It accepts appends as soon as it is opened, so it is
+	// opened last, when enough followers exist to commit them.
 	have, responded := 1, 0
 	var late []storage.BrokerID
 	var faults []error
@@ -222,7 +238,10 @@ func (c *Coordinator) openSet(ctx context.Context, seg *metadata.Segment) (why r
 	}
 	if have < int(seg.Quorum) {
 		c.avoidBrokers(seg.ID.Range, late...)
-		if !slices.ContainsFunc(faults, func(err error) bool { return !errors.Is(err, storage.ErrDiskFull) }) {
+		hasOtherError := slices.ContainsFunc(faults, func(err error) bool {
+			return !errors.Is(err, storage.ErrDiskFull)
+		})
+		if !hasOtherError {
 			return replication.ReasonUnconfirmed,
 				fmt.Errorf("segment %s: %d replicas have disk space, %d are needed: %w",
 					seg.ID, have, seg.Quorum, storage.ErrDiskFull)

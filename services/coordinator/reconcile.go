@@ -305,9 +305,11 @@ func (c *Coordinator) rollDueSegments(ctx context.Context) time.Duration {
 			c.RequestSeal(l.Segment, replication.ReasonAge)
 			continue
 		}
-		isSmall := uint64(l.Bytes) < leastBytes/2 // and thus below RollBytes
-		if l.Empty || (isSmall && now.Sub(l.Opened) < leastAge-maxRollDelay) {
-			continue // it is not due before the next check under any policy
+		// The lowest limits of all policies rule out most segments without a lookup of their topic.
+		isSmall := uint64(l.Bytes) < leastBytes/2            // and thus below RollBytes
+		isYoung := now.Sub(l.Opened) < leastAge-maxRollDelay // even at the next check
+		if l.Empty || (isSmall && isYoung) {
+			continue
 		}
 		t, ok := c.deps.ControlPlane.CachedTopicByUID(l.Segment.Range.Topic)
 		if !ok {
@@ -315,6 +317,7 @@ func (c *Coordinator) rollDueSegments(ctx context.Context) time.Duration {
 		}
 		jobs.Try(ctx, jobs.Topic(t.UID), func() {
 			policy, _ := c.deps.ControlPlane.CachedPolicyOf(t)
+			// Only sealed segments are uploaded, so a backup interval lowers the maximum age.
 			if 0 < interval && interval < policy.SegmentMaxAge && c.deps.Backup.MaySeal(t, l.Segment) {
 				policy.SegmentMaxAge = min(policy.SegmentMaxAge, c.deps.Backup.IntervalOf(t))
 			}

@@ -36,7 +36,8 @@ func (c *Coordinator) startRemove(uid storage.TopicUID) {
 			if !ok || !c.isCoordinatorOf(uid) {
 				return
 			}
-			// An offline broker must not block the record, nor a bucket outage the drops.
+			// The last manifest is written while the replicas are dropped. An offline broker then
+			// does not delay the manifest, and a bucket outage does not delay the drops.
 			var recording each.ErrGroup
 			if !recorded {
 				recording.Go(func() error { return c.deps.BeforeTopicRemoval(ctx, t) })
@@ -46,6 +47,8 @@ func (c *Coordinator) startRemove(uid storage.TopicUID) {
 			if recorded = recordErr == nil; !recorded {
 				err = errors.Join(err, fmt.Errorf("last manifest of topic %s: %w", t.Name, recordErr))
 			}
+			// The topic is forgotten last. Its entry is the fact that permits the drops (INV-R8),
+			// and lets another coordinator resume them after a crash.
 			if err == nil {
 				err = c.forgetTopic(ctx, t)
 			}
@@ -145,6 +148,7 @@ func (c *Coordinator) fenceSegment(ctx context.Context, seg *metadata.Segment) e
 			fenced <- b
 		})
 	}
+	// A commit needs a quorum of unfenced replicas, so the remaining replicas need not respond.
 	for left := slices.Clone(seg.Replicas); len(left) >= int(seg.Quorum); {
 		select {
 		case b := <-fenced:

@@ -160,13 +160,19 @@ func (c *Coordinator) replaceOnce(
 			open = append(open, r.Open.ID)
 		}
 	}
-	// Try without seals first, so that an invalid request seals nothing.
+	// Try without seals first, so that an invalid request seals nothing. If the request is valid
+	// and a range has an open segment, the result is a conflict.
 	next, err = c.deps.ControlPlane.ReplaceRanges(ctx, cmd)
 	var level *controlplane.LevelError
-	if err == nil || final || !errors.Is(err, storage.ErrConflict) || errors.As(err, &level) || len(open) == 0 {
-		return next, final || level != nil, err
+	isRetriable := !final && errors.Is(err, storage.ErrConflict)
+	lacksLevel := isRetriable && errors.As(err, &level)
+	needsSeals := isRetriable && !lacksLevel && len(open) > 0
+	if !needsSeals {
+		return next, final || lacksLevel, err
 	}
 	defer c.markReplacing(ids)()
+	// This fences the segments. Their seals go into the command that replaces the ranges. No
+	// segment can thus be opened in an old range between its seal and its replacement.
 	found, err := c.sealTogether(ctx, open)
 	for _, f := range found {
 		defer close(f.recorded) // after a panic, the seal learns that it was not recorded
@@ -175,6 +181,7 @@ func (c *Coordinator) replaceOnce(
 	if err == nil {
 		next, err = c.deps.ControlPlane.ReplaceRanges(ctx, cmd)
 	}
+	// After a failure, each seal is proposed on its own, so that its range accepts writes again.
 	for _, f := range found {
 		f.recorded <- err == nil
 	}

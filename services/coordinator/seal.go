@@ -111,7 +111,8 @@ type sealOptions struct {
 	needed func() bool
 }
 
-// runSealProtocol drives the seal state machine for one segment.
+// runSealProtocol seals one segment. It stores no progress: fences are durable and idempotent, and
+// a single metadata command records the end. After a crash, any coordinator can start again.
 func (c *Coordinator) runSealProtocol(
 	ctx context.Context, id storage.SegmentID, why replication.Reason, opts sealOptions,
 ) error {
@@ -119,6 +120,8 @@ func (c *Coordinator) runSealProtocol(
 	if err != nil {
 		return fmt.Errorf("topic %s: %w", id.Range.Topic, err)
 	}
+	// The cache may still list a sealed segment as open. That costs only a needless run, because
+	// the metadata accepts one seal for each segment (INV-S4).
 	seg := t.Segment(id)
 	if seg == nil || seg.State != metadata.SegmentOpen {
 		return nil // already sealed
@@ -135,6 +138,8 @@ func (c *Coordinator) runSealProtocol(
 	defer cancel() // abort calls that are still in flight
 	defer c.sealQueue.ClearPriority(id.Range)
 	defer c.restartQueue.ClearPriority(id.Range)
+	// The replicas and the quorum come from the segment, and not from the current policy. The
+	// fences must overlap the quorums that have acknowledged its records (INV-D11).
 	p := &sealRun{
 		c:       c,
 		topic:   t,
@@ -151,7 +156,8 @@ func (c *Coordinator) runSealProtocol(
 	if err := p.acquireSlot(ctx); err != nil {
 		return err
 	}
-	if c.isSealed(id) { // while it waited
+	// The wait for a slot can be long, so check again that the seal is needed.
+	if c.isSealed(id) {
 		return nil
 	}
 	if opts.needed != nil && !opts.needed() {
@@ -161,6 +167,12 @@ func (c *Coordinator) runSealProtocol(
 	if len(gone) > 0 {
 		p.machine.DeclareLost(gone, seg.Base)
 	}
+	return p.driveMachine(ctx)
+}
+
+// driveMachine executes the orders of the state machine, and passes their results back to it, until
+// the seal ends. Calls run concurrently, but only this goroutine changes the machine.
+func (p *sealRun) driveMachine(ctx context.Context) error {
 	orders := p.machine.Begin()
 	for {
 		if slices.ContainsFunc(orders, func(o replication.Order) bool { return o.Kind == replication.OrderFence }) {
@@ -173,11 +185,13 @@ func (c *Coordinator) runSealProtocol(
 			}
 		}
 		if p.pending == 0 {
-			return fmt.Errorf("seal of %s stalled without a next step: %w", seg.ID, storage.ErrUnavailable)
+			return fmt.Errorf("seal of %s stalled without a next step: %w", p.seg.ID, storage.ErrUnavailable)
 		}
 		select {
 		case event := <-p.events:
 			p.pending--
+			// A run releases its slot while it waits, so that a blocked seal does not delay other
+			// seals.
 			if err := p.acquireSlot(ctx); err != nil {
 				return err
 			}
@@ -199,7 +213,9 @@ func (p *sealRun) canSkipUnhealthy(brokers map[storage.BrokerID]placement.Broker
 		}
 	}
 	quorum := int(p.seg.Quorum)
-	return healthy >= p.seg.N()-quorum+1 && healthy+spare >= quorum
+	overlapsEveryQuorum := healthy >= p.seg.N()-quorum+1
+	canRegainQuorum := healthy+spare >= quorum
+	return overlapsEveryQuorum && canRegainQuorum
 }
 
 // afterTimeout calls expire after the usual timeout of a call to brokers, unless ctx is done. If
@@ -280,6 +296,8 @@ func (c *Coordinator) listLostReplicas(seg *metadata.Segment) (gone []storage.Br
 			gone = append(gone, b)
 		}
 	}
+	// If the other replicas overlap every write quorum, an ordinary seal finds all acknowledged
+	// records, and no loss has to be declared.
 	if seg.N()-len(gone) >= seg.N()-int(seg.Quorum)+1 {
 		return nil
 	}
@@ -309,7 +327,9 @@ func (p *sealRun) executeOrder(ctx context.Context, o replication.Order) (done b
 	case replication.OrderSeal:
 		return true, p.proposeSeal(ctx, o.Outcome)
 	case replication.OrderWait:
-		if p.c.isSealed(p.seg.ID) { // a concurrent seal won, and its replicas can no longer be fenced
+		// If a concurrent seal has won, the replicas are sealed and refuse every fence, so this run
+		// would stay blocked.
+		if p.c.isSealed(p.seg.ID) {
 			return true, nil
 		}
 		p.c.setBlocked(p.seg.ID.Range, o.Blocked)
@@ -340,7 +360,9 @@ func (p *sealRun) executeOrder(ctx context.Context, o replication.Order) (done b
 				event = p.callReplica(ctx, o)
 			}
 		})
-		if caught != nil { // it ends the seal, which would otherwise wait for this event
+		// The seal waits for an event from this goroutine. Raising the panic in that event ends the
+		// seal.
+		if caught != nil {
 			event = func() []replication.Order { panic(caught) }
 		}
 		select {
@@ -475,7 +497,9 @@ func (p *sealRun) fenceReplica(
 		defer cancel()
 		v, err = w.Fence(ctx, p.seg.ID, p.seg.Header())
 	}
-	// In any other range, the metadata has that seal, and the cache is about to show it.
+	// A replica that is already sealed matters only in a sealing range, where a cluster recovery
+	// can have lost that seal. In any other range the metadata has the seal, and the cache is about
+	// to show it.
 	if errors.Is(err, storage.ErrSealed) && p.topic.Range(p.seg.ID.Range).State == metadata.RangeSealing {
 		return p.readSealedReplica(ctx, w, b)
 	}
@@ -486,6 +510,7 @@ func (p *sealRun) fenceReplica(
 			return m.Voted(b, replication.Vote{End: v.End, Bytes: v.Pos, Digest: v.Digest})
 		}
 	case errors.Is(err, storage.ErrDamaged), errors.Is(err, storage.ErrStorageFailed):
+		// This replica may have lost acknowledged records, so its end must not count (INV-S17).
 		p.c.avoidBrokers(p.seg.ID.Range, b)
 		return func() []replication.Order { return m.NoVote(b, err) }
 	}
@@ -524,6 +549,7 @@ func (p *sealRun) readSealedReplica(ctx context.Context, w Replicas, b storage.B
 // same command opens the next segment if it can be placed.
 func (p *sealRun) proposeSeal(ctx context.Context, out replication.Outcome) error {
 	c := p.c
+	// The nonce lets the metadata tell a repetition of this command from a competing seal.
 	nonce, err := c.deps.ControlPlane.NewNonce()
 	if err != nil {
 		return err
@@ -544,12 +570,16 @@ func (p *sealRun) proposeSeal(ctx context.Context, out replication.Outcome) erro
 		Gone:      p.gone,
 	}
 	switch v := p.votes[out.Holder]; {
-	case v.End != out.End: // its count is not that of the sealed segment
+	case v.End != out.End:
+	// No fence response has counted the offsets up to this end, as when the end comes from a
+	// replica that was already sealed.
 	case r.Partition.Copied:
 		cmd.Unused = v.Controls
 	case c.deps.ControlPlane.CachedState().Level >= storage.LevelControlCounts:
 		cmd.Controls = uint8(min(v.Controls, metadata.MaxControls))
 	}
+	// A split or merge commits this seal in its own command. If that command fails, the seal is
+	// proposed below, because the replicas are fenced and the range accepts no writes until then.
 	if p.hook != nil && len(p.gone) == 0 {
 		p.releaseSlot()
 		if p.hook(ctx, &cmd) {
@@ -563,12 +593,16 @@ func (p *sealRun) proposeSeal(ctx context.Context, out replication.Outcome) erro
 				"topic", p.topic.Name, "range", r.ID.String(), "error", err)
 		}
 	}
+	// Until this command commits, the segment is fenced but open in the metadata, and its replicas
+	// keep requesting a seal. A conflict is not an error: another run has sealed the segment by the
+	// same protocol, so its end also includes every acknowledged record.
 	sealed, err := c.deps.ControlPlane.SealSegment(ctx, cmd)
 	if err != nil && !errors.Is(err, storage.ErrConflict) {
 		return fmt.Errorf("commit seal of %s: %w", p.seg.ID, err)
 	}
 	p.machine.Finish()
 	p.logSealed(ctx, sealed.Segment)
+	// The seal is committed. If the next segment cannot be opened now, the open is retried later.
 	if sealed.Next != nil {
 		if why, err := c.openReplicas(ctx, sealed.Next); err != nil {
 			c.log.InfoContext(ctx, "the next segment is not served yet",

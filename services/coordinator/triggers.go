@@ -23,6 +23,8 @@ type sealInputs struct {
 func (s *sealInputs) findSealReason(seg *metadata.Segment) replication.Reason {
 	primary := s.brokers[seg.Primary()]
 	there, writable := placement.CountAvailable(seg.Replicas, s.brokers)
+	// In these cases the segment appears unable to commit, so a seal starts even if no successor
+	// can be placed.
 	switch {
 	case s.boot != seg.PrimaryBoot():
 		return replication.ReasonRestart
@@ -33,7 +35,9 @@ func (s *sealInputs) findSealReason(seg *metadata.Segment) replication.Reason {
 	case there < int(seg.Quorum): // an idle primary does not notice this
 		return replication.ReasonPrimaryGone
 	}
-	impaired, draining := !primary.Writable() || writable < int(seg.Quorum), false
+	// The remaining reasons only move the range, so they depend on where its next segment would go.
+	impaired := !primary.Writable() || writable < int(seg.Quorum)
+	draining := false
 	for _, b := range seg.Replicas {
 		draining = draining || s.brokers[b].Draining
 	}
@@ -48,7 +52,9 @@ func (s *sealInputs) findSealReason(seg *metadata.Segment) replication.Reason {
 	switch {
 	case draining, impaired && writable >= policy.Quorum() && s.brokers[next[0]].Writable():
 		return replication.ReasonDrain
-	case s.resize && !canImprove(next, policy, s.brokers): // or it would be rolled again and again
+	case s.resize && !canImprove(next, policy, s.brokers):
+		// The next replica set must be as redundant as the brokers allow. Otherwise its segment
+		// would be rolled again, without end.
 		return replication.ReasonUnderReplicated
 	}
 	return ""
