@@ -55,6 +55,8 @@ func (h *inventory) assessLoss(seg *metadata.Segment) verdict {
 		return intactWithObject
 	case together:
 		return intactTogether
+	// The data is incomplete or does not match. Each further case is a reason why it may not be
+	// lost.
 	case len(h.offline) > 0:
 		return brokersOffline
 	case len(h.listMismatched(seg)) > 0:
@@ -66,6 +68,7 @@ func (h *inventory) assessLoss(seg *metadata.Segment) verdict {
 	case h.err != nil && !errors.Is(h.err, storage.ErrCorrupt):
 		return copiesChange
 	case slices.ContainsFunc(h.copies, func(c replicaState) bool { return c.Found && c.End.Next() > from }):
+		// A replica that verifies past the first lost offset contradicts the combined result.
 		return copiesChange
 	}
 	return dataLost

@@ -206,9 +206,14 @@ func dropsReplica(seg *metadata.Segment, cmd *metadata.UpdateReplicas) bool {
 }
 
 // planReplicaChange returns the next change that brings a segment's replicas in line with the
-// current policy, or nil.
+// current policy, or nil. incomingBytes is what the replicas that are being built count toward
+// maxIncoming.
+//
+// It plans from the cache. That is safe because the command names the version of the replica set,
+// and fails if the set has changed. The drop of a confirmed replica is proposed only if
+// verifyOtherReplicas agrees (INV-R1).
 func (s *Service) planReplicaChange(
-	t *metadata.Topic, seg *metadata.Segment, brokers brokerMap, under uint64,
+	t *metadata.Topic, seg *metadata.Segment, brokers brokerMap, incomingBytes uint64,
 ) *metadata.UpdateReplicas {
 	stay, leave := s.partitionReplicas(seg, brokers)
 	policy := s.effectivePolicy(t, seg, len(stay))
@@ -223,9 +228,11 @@ func (s *Service) planReplicaChange(
 			Wanted:        policy.ReplicationFactor,
 		}
 	}
+	// Cancel an incoming replica that will not complete, or is no longer needed. It does not count
+	// as a replica yet, so that loses nothing.
 	for _, b := range seg.Incoming() {
 		if s.shouldEvacuate(b, brokers) || s.deps.Absent(b) > incomingTimeout || seg.DeleteTime() != 0 {
-			return step(metadata.ReplicaDrop, b) // it will not complete
+			return step(metadata.ReplicaDrop, b)
 		}
 	}
 	if seg.DeleteTime() != 0 { // expired, so add no replicas
@@ -234,15 +241,8 @@ func (s *Service) planReplicaChange(
 		}
 		return nil
 	}
-	wanted := seg.WantedReplicas(policy.ReplicationFactor)
-	quorum := min(wanted, int(seg.Quorum))
-	if len(stay) < wanted { // a degraded broker may never finish, so another competes, and the slower is dropped
-		wanted += len(placement.Select(seg.Incoming(), brokers, func(b placement.Broker) bool { return b.Degraded }))
-	}
 	urgent := isUrgent(seg)
-	if urgent {
-		wanted = max(wanted, quorum+countUnhealthy(slices.Concat(stay, seg.Incoming()), brokers))
-	}
+	wanted := countTargetReplicas(seg, policy, stay, brokers, urgent)
 	choose := func(n int) []storage.BrokerID {
 		set, err := placement.Choose(
 			placement.KeyOfSegment(seg.ID),
@@ -257,9 +257,12 @@ func (s *Service) planReplicaChange(
 		}
 		return set
 	}
+	// The order of the cases adds a replacement before it drops the replica that is replaced.
 	switch have := len(stay) + len(seg.Incoming()); {
 	case have < wanted && countSpareBrokers(seg, brokers) > 0:
-		if under >= maxIncoming && !urgent {
+		// There are too few replicas. An urgent segment is exempt from the limit, because producers
+		// wait for it.
+		if incomingBytes >= maxIncoming && !urgent {
 			return nil
 		}
 		for _, b := range choose(min(wanted, have+countSpareBrokers(seg, brokers))) {
@@ -268,28 +271,55 @@ func (s *Service) planReplicaChange(
 			}
 		}
 	case have > wanted && len(seg.Incoming()) > 0:
+		// More replicas are being built than are needed. One extra replica may complete if it
+		// improves the spread: once it is confirmed, the case for a surplus drops another.
 		incoming := placement.Select(seg.Incoming(), brokers, placement.Broker.Writable)
 		if _, ok := improveSpread(seg, policy, stay, brokers, slices.Values(incoming)); ok && have == wanted+1 {
-			return nil // the surplus case drops a replica once this one is confirmed
+			return nil
 		}
-		return step(metadata.ReplicaDrop, seg.Incoming()[len(seg.Incoming())-1]) // the target count has dropped
+		return step(metadata.ReplicaDrop, seg.Incoming()[len(seg.Incoming())-1])
 	case len(leave) > 0 && wanted == 0 && s.deps.Absent(leave[0]) == 0:
-		return nil // an online broker evicts its own replica
+		// The segment is evicted, and an online broker evicts its own replica.
+		return nil
 	case len(leave) > 0 && len(stay) >= wanted:
+		// Enough confirmed replicas stay. Incoming replicas do not count here.
 		return step(metadata.ReplicaDrop, leave[0])
-	case len(stay) > max(wanted, policy.ReplicationFactor): // brokers handle a surplus from eviction themselves
+	case len(stay) > max(wanted, policy.ReplicationFactor):
+		// There is a surplus above the replication factor. A surplus that eviction has caused is
+		// left to the brokers that hold it.
 		keep := choose(policy.ReplicationFactor)
 		for _, b := range slices.Backward(stay) {
 			if !slices.Contains(keep, b) {
 				return step(metadata.ReplicaDrop, b)
 			}
 		}
-	case have == wanted && under < maxIncoming:
+	case have == wanted && incomingBytes < maxIncoming:
+		// The number is right, but another broker may spread the replicas over more failure
+		// domains.
 		if b, ok := improveSpread(seg, policy, stay, brokers, placement.Where(brokers, placement.Broker.Stable)); ok {
 			return step(metadata.ReplicaIncoming, b)
 		}
 	}
 	return nil
+}
+
+// countTargetReplicas returns how many replicas a segment should have, including incoming ones.
+// That can exceed the replication factor while some of them are on unhealthy brokers.
+func countTargetReplicas(
+	seg *metadata.Segment, policy root.Policy, stay []storage.BrokerID, brokers brokerMap, urgent bool,
+) int {
+	wanted := seg.WantedReplicas(policy.ReplicationFactor)
+	quorum := min(wanted, int(seg.Quorum))
+	// A degraded broker may never finish its replica. Another broker builds one too, and the slower
+	// of the two is dropped.
+	if len(stay) < wanted {
+		wanted += len(placement.Select(seg.Incoming(), brokers, func(b placement.Broker) bool { return b.Degraded }))
+	}
+	// A producer's retry waits for a quorum of healthy replicas, so unhealthy ones do not count.
+	if urgent {
+		wanted = max(wanted, quorum+countUnhealthy(slices.Concat(stay, seg.Incoming()), brokers))
+	}
+	return wanted
 }
 
 // improveSpread returns a spare broker that would spread a complete replica set over more failure
@@ -354,6 +384,8 @@ func (s *Service) verifyOtherReplicas(ctx context.Context, seg *metadata.Segment
 			proved++
 		}
 	}
+	// Even an evicted segment needs one intact replica here, because its object could not be
+	// verified.
 	if proved < max(wanted, 1) {
 		s.log.DebugContext(ctx, "keeping a surplus replica: too few others are verified",
 			"segment", seg.ID.String(), "proved", proved, "wanted", wanted)

@@ -16,8 +16,10 @@ import (
 func (s *Service) findReleasable(
 	t *metadata.Topic, seg *metadata.Segment, planned *metadata.UpdateReplicas, brokers brokerMap,
 ) (storage.BrokerID, bool) {
-	if planned.Change != metadata.ReplicaIncoming || seg.Object == nil || seg.Outdated() ||
-		len(seg.Incoming()) > 0 || isRecent(seg) || isLastWithData(t, seg) {
+	// An outdated object predates a recorded loss, so it cannot stand in for a replica.
+	hasCurrentObject := seg.Object != nil && !seg.Outdated()
+	startsRebuild := planned.Change == metadata.ReplicaIncoming && len(seg.Incoming()) == 0
+	if !startsRebuild || !hasCurrentObject || isRecent(seg) || isLastWithData(t, seg) {
 		return 0, false
 	}
 	_, leave := s.partitionReplicas(seg, brokers)
@@ -51,6 +53,9 @@ func (s *Service) releaseReplica(
 	if err := s.deps.CheckObject(ctx, seg); err != nil {
 		return err
 	}
+	// The metadata refuses a drop that leaves fewer replicas than the target, so the target is
+	// lowered first. Each command names the version that it expects, and fails after a concurrent
+	// change.
 	lowered, err := s.deps.ControlPlane.Tier(ctx, &metadata.DropLocal{
 		TopicName: planned.TopicName, Topic: planned.Topic, Segment: seg.ID, ExpectVersion: planned.ExpectVersion,
 		Wanted: len(seg.Replicas) - 1,

@@ -83,6 +83,8 @@ func (s *Service) resolveLocally(
 ) (Resolution, error) {
 	ctx, cancel := context.WithTimeout(ctx, resolveTimeout)
 	defer cancel()
+	// Declaring a loss is final, so it must not rest on a stale cache (INV-C15). The two
+	// linearizable reads bring the cache up to date, and the topic is then looked up again.
 	t, err := s.deps.ControlPlane.CachedActiveTopic(id.Range.Topic)
 	if err == nil {
 		_, err = s.deps.ControlPlane.ReadTopic(ctx, t.Name)

@@ -45,8 +45,9 @@ func (c *Copies) assemble(ctx context.Context, seg *metadata.Segment, w io.Write
 	from := c.openSources(ctx, seg)
 	defer func() { have.Unreachable = from.unreachable }()
 	h, raw, err := from.readHeader()
+	// A new replica needs the header. A report does not, because the records can be read from the
+	// object without it.
 	if w == nil && errors.Is(err, storage.ErrCorrupt) {
-		// The records are readable from the object without the header.
 		var at int
 		if at, err = from.findFirstBatch(err); err == nil {
 			h, raw = segment.Header{Base: seg.Base}, make([]byte, at)
@@ -64,6 +65,8 @@ func (c *Copies) assemble(ctx context.Context, seg *metadata.Segment, w io.Write
 	for t.End < limit {
 		batches, err := from.readBatchesAt(t.Pos, t.End, limit)
 		if err == nil && len(batches) == 0 && w == nil {
+			// No source has this batch. A report notes the gap and continues after it. A repair
+			// stops, because only an operator may accept a loss.
 			batches, err = from.markLost(&t, boundary{int64(size), limit})
 		}
 		if err == nil && len(batches) > 0 {
@@ -221,6 +224,7 @@ func (f *sources) readBatchesAt(pos int64, end, limit storage.End) (out []reader
 	if known { // an accepted loss is final, even if the data has reappeared
 		return makePlaceholder(f.lost[next])
 	}
+	// Stop before the next gap, so that it gets its placeholder even if this source has the data.
 	upto := int64(math.MaxInt64)
 	if next < len(f.lost) {
 		upto = f.lost[next].Pos
@@ -235,11 +239,15 @@ func (f *sources) readBatchesAt(pos int64, end, limit storage.End) (out []reader
 			if f.ctx.Err() != nil {
 				return nil, f.ctx.Err()
 			}
+			// An unavailable object may have the data, so an empty result would claim a loss too
+			// early (INV-R5). readSource has noted an unreachable broker for the same reason.
 			if c.object && errors.Is(err, storage.ErrUnavailable) {
 				return nil, err
 			}
 			continue
 		}
+		// Take batches while they are complete, continue the offsets and pass their checksums. A
+		// replica can be longer than the sealed end, so limit applies too (INV-S9).
 		for at, from := end, pos; len(data) >= batch.HeaderSize && from < upto; {
 			h, err := batch.ParseHeader(data)
 			if err != nil || h.Size() > len(data) || storage.EndBefore(h.Base) != at || h.End() > limit {

@@ -140,7 +140,8 @@ func (c *Copies) Heal(ctx context.Context, seg *metadata.Segment) error {
 // blocksWrites reports whether producers can be waiting for more replicas of a segment.
 func blocksWrites(seg *metadata.Segment) bool { return seg.Thin && seg.Object == nil }
 
-// copyReplica is the part of Heal that needs other sources.
+// copyReplica is the part of Heal that needs other sources. No source has to be trusted: install
+// compares each attempt with the metadata before it replaces the local file (INV-R13).
 func (c *Copies) copyReplica(ctx context.Context, seg *metadata.Segment, want rangelog.Recorded) error {
 	var errs []error
 	var failed storage.BrokerID // it is not waited for again
@@ -158,6 +159,7 @@ func (c *Copies) copyReplica(ctx context.Context, seg *metadata.Segment, want ra
 				"segment", seg.ID.String(), "from", from, "bytes", want.Bytes)
 			return nil
 		}
+		// Another source cannot help with a local failure.
 		if errors.Is(err, storage.ErrDiskFull) || errors.Is(err, storage.ErrStorageFailed) || ctx.Err() != nil {
 			return err
 		}
@@ -183,6 +185,7 @@ func (c *Copies) copyReplica(ctx context.Context, seg *metadata.Segment, want ra
 		}
 		errs = append(errs, fmt.Errorf("from its object: %w", err))
 	}
+	// No single source is intact, but they may be corrupt in different places.
 	err := c.install(ctx, seg, func(w io.WriterAt) error {
 		_, err := c.assemble(ctx, seg, w)
 		return err

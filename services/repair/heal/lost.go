@@ -113,8 +113,11 @@ type intactBatch struct {
 
 // findResumePoint returns the first batch boundary after a lost batch, or last if there is none.
 func (f *sources) findResumePoint(at, last boundary) (boundary, error) {
-	for _, c := range f.copies { // usually only the payload is damaged
+	// Usually only the payload is corrupt, and the header in some source gives the size of the
+	// batch.
+	for _, c := range f.copies {
 		data, err := f.readSource(c, at.pos, batch.HeaderSize)
+		// An unavailable object may have the data, so it must not lead to a loss (INV-R5).
 		if c.object && errors.Is(err, storage.ErrUnavailable) {
 			return last, err
 		}
@@ -126,7 +129,9 @@ func (f *sources) findResumePoint(at, last boundary) (boundary, error) {
 	if err != nil {
 		return last, err
 	}
-	// Beyond MaxLostPlaces the whole tail would be lost. Without the index, close gaps become one.
+	// No source has a valid header here, so search for the next one. A segment can record only
+	// MaxLostPlaces gaps, after which its whole tail is lost. When half of them are used, the index
+	// is ignored, which merges gaps that are close together.
 	if len(f.lost) >= metadata.MaxLostPlaces/2 {
 		indexed = nil
 	}
@@ -203,8 +208,11 @@ func (f *sources) readFull(c source, pos, n int64) (out []byte, err error) {
 func nextBoundary(data []byte, at, last boundary) (boundary, bool) {
 	h, err := batch.ParseHeader(data)
 	next := boundary{at.pos + int64(h.Size()), h.End()}
-	return next, err == nil && storage.EndBefore(h.Base) == at.end && next.pos <= last.pos && next.end <= last.end &&
-		(next.pos == last.pos) == (next.end == last.end)
+	continuesOffsets := err == nil && storage.EndBefore(h.Base) == at.end
+	isWithinSegment := next.pos <= last.pos && next.end <= last.end
+	// The segment's bytes and its offsets must run out at the same batch.
+	endsConsistently := (next.pos == last.pos) == (next.end == last.end)
+	return next, continuesOffsets && isWithinSegment && endsConsistently
 }
 
 // searchBoundary finds the first batch boundary within searchStep bytes of data, which starts at

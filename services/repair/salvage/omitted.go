@@ -47,6 +47,8 @@ func findOmitted(t *metadata.Topic, held rangelog.Info) (from storage.Offset, om
 		}
 		at = seg.End.Next()
 	}
-	// The range can have ended without room for a loss.
-	return at, r.Restored && r.State == metadata.RangeSealed && !r.SealedEnd.Holds(at) && held.End.Holds(at)
+	// A restored range can end before the replica does, without a segment that could record the
+	// loss.
+	endsEarlier := r.Restored && r.State == metadata.RangeSealed && !r.SealedEnd.Holds(at)
+	return at, endsEarlier && held.End.Holds(at)
 }

@@ -102,6 +102,8 @@ func (u *Upkeep) finishReplicas(ctx context.Context, ids []storage.SegmentID) (u
 }
 
 func (u *Upkeep) finishReplica(ctx context.Context, id storage.SegmentID) (finished bool) {
+	// The cache is enough here. This function truncates or drops a replica only because of a seal,
+	// which is final, and leaves it alone if the cache lacks its segment (INV-R8).
 	t, ok := u.deps.ControlPlane.CachedTopicByUID(id.Range.Topic)
 	if !ok || t.State == metadata.TopicDeleting {
 		return true
@@ -115,11 +117,15 @@ func (u *Upkeep) finishReplica(ctx context.Context, id storage.SegmentID) (finis
 	case metadata.SegmentSealed:
 		err = u.sealReplica(ctx, seg)
 	case metadata.SegmentAbandoned:
-		u.deps.Local.ResolveAsUnknown(id, seg.End) // it is empty, so waiting appends are rejected and retried
+		// The segment was sealed empty, so all waiting appends are past its end. They are rejected,
+		// and their producers retry them.
+		u.deps.Local.ResolveAsUnknown(id, seg.End)
 		err = u.deps.Own.Drop(ctx, id)
 	case metadata.SegmentOpen:
 		switch {
-		case u.deps.Local.Fenced(id): // the seal is in progress or was interrupted
+		case u.deps.Local.Fenced(id):
+			// A seal is in progress, or its coordinator has crashed. The replica never accepts an
+			// append again, so keep requesting the seal until the metadata has it (INV-S10).
 			u.deps.RequestSeal(id, replication.ReasonFenced)
 			return false
 		case seg.Primary() != u.deps.Self && slices.Contains(seg.Replicas, u.deps.Self):
@@ -146,6 +152,8 @@ func (u *Upkeep) finishReplica(ctx context.Context, id storage.SegmentID) (finis
 // sealReplica seals the local replica at the end in the metadata. If necessary, it first fences the
 // replica and fetches missing data from another one.
 func (u *Upkeep) sealReplica(ctx context.Context, seg *metadata.Segment) error {
+	// The steps below truncate or drop the replica, so first save any records that a cluster
+	// recovery left out.
 	if err := u.deps.Keeper.Protect(seg.ID); err != nil {
 		return err
 	}
@@ -153,11 +161,14 @@ func (u *Upkeep) sealReplica(ctx context.Context, seg *metadata.Segment) error {
 	if !seg.HasData() { // all of it was declared lost
 		return u.deps.Own.Drop(ctx, seg.ID)
 	}
+	// Seal acknowledges the waiting appends within the end. After these seals, fewer replicas than
+	// a quorum may have them, so they get an unknown outcome instead.
 	if seg.Thin || seg.SealReason == metadata.SealOperator {
 		u.deps.Local.ResolveAsUnknown(seg.ID, end)
 	}
 	err := u.deps.Own.Seal(ctx, seg.ID, end, digest)
 	if errors.Is(err, storage.ErrConflict) {
+		// The replica may have missed the fence, because a seal does not need all replicas.
 		if _, ferr := u.deps.Own.Fence(ctx, seg.ID, nil); ferr != nil {
 			return ferr
 		}
@@ -166,12 +177,15 @@ func (u *Upkeep) sealReplica(ctx context.Context, seg *metadata.Segment) error {
 	if !errors.Is(err, storage.ErrGap) {
 		return err
 	}
+	// The replica is shorter than the sealed end. After a restart, the fence verifies its file
+	// before anything is appended to it.
 	if _, ferr := u.deps.Own.Fence(ctx, seg.ID, nil); ferr != nil {
-		// It verifies a restarted replica before it is extended.
 		return ferr
 	}
 	u.catchUps <- struct{}{} // every holder returns when ctx is done
 	defer func() { <-u.catchUps }()
+	// Any other replica may supply the rest, because Seal compares the result with the digest in
+	// the metadata.
 	for _, b := range seg.Replicas {
 		if b == u.deps.Self {
 			continue

@@ -131,7 +131,9 @@ func (u *Upkeep) Heal(ctx context.Context, topics watch.Changes) HealResult {
 		if isPlanned {
 			return
 		}
-		for id := range damaged { // after an error or a panic; they will not be reported again
+		// The scan has ended early, with an error or a panic. These replicas will not be reported
+		// as damaged again, so keep them for the next scan.
+		for id := range damaged {
 			u.suspects.retryLater(id)
 		}
 	}()
@@ -148,20 +150,29 @@ func (u *Upkeep) Heal(ctx context.Context, topics watch.Changes) HealResult {
 	for _, id := range here {
 		held[id] = true
 	}
+	// found collects the replicas that the next scan must visit again.
 	var found []storage.SegmentID
 	if !u.collectOmitted(ctx, held) {
 		found = here
 	}
 	var repairs []repair
+	// The loop visits segments in the metadata, and not files, so it never deletes a replica only
+	// because the metadata does not mention it (INV-R8).
 	for t, seg := range listSealed(due.Topics(topics, u.deps.ControlPlane, u.deps.Topics), topics) {
-		mine, comes := slices.Contains(seg.Replicas, u.deps.Self), slices.Contains(seg.Incoming(), u.deps.Self)
+		isListed := slices.Contains(seg.Replicas, u.deps.Self)
+		isIncoming := slices.Contains(seg.Incoming(), u.deps.Self)
+		needsRebuild := isListed && (!held[seg.ID] || damaged[seg.ID])
 		switch {
-		case seg.DeleteTime() != 0: // retention deletes it
-		case mine && !comes && !damaged[seg.ID] && u.deps.Store.IsLive(seg.ID): // Finish handles it
-		case mine && (!held[seg.ID] || damaged[seg.ID]), comes:
-			repairs = append(repairs, repair{t, seg, comes})
+		case seg.DeleteTime() != 0:
+		// Retention deletes the replicas of an expired segment, so a repair must not bring one
+		// back.
+		case isListed && !isIncoming && !damaged[seg.ID] && u.deps.Store.IsLive(seg.ID):
+		// The replica is not sealed locally yet. Finish completes it.
+		case needsRebuild, isIncoming:
+			repairs = append(repairs, repair{t, seg, isIncoming})
 			found = append(found, seg.ID)
-		case !mine && held[seg.ID]:
+		case !isListed && held[seg.ID]:
+			// The cache says that the replica has moved away. A deletion needs a linearizable read.
 			found = append(found, seg.ID)
 			jobs.Try(ctx, jobs.Topic(t.UID), func() {
 				if u.confirmReassigned(ctx, t, seg.ID) {
@@ -243,10 +254,15 @@ type repair struct {
 	incoming bool
 }
 
-// runRepairs reports whether a replica arrived. Thin segments come first, then the others without
-// an object. The rest are safe already and may wait for a bucket that hangs, so they get a time
-// slice. A round can take long, so new urgent repairs run beside it. Other small ones yield to live
-// writes.
+// runRepairs rebuilds replicas, and reports whether one was completed. The order follows the risk:
+//
+// A thin segment without an object starts at once, in a pool of its own, because producers wait for
+// it. A round can take long, so urgent is polled for more of these until the round ends.
+//
+// The other segments without an object come next, because only their replicas protect them.
+//
+// Uploaded segments come last. They are safe already, and their repair may wait for a bucket that
+// hangs, so they may only start during a limited time.
 func (u *Upkeep) runRepairs(ctx context.Context, repairs []repair, urgent func() []repair) (busy bool) {
 	var arrived atomic.Bool
 	pool, urgentPool := NewPool(), NewPool()
@@ -254,6 +270,7 @@ func (u *Upkeep) runRepairs(ctx context.Context, repairs []repair, urgent func()
 	defer urgentPool.Wait()
 	start := func(admit context.Context, pool *Pool, r repair) {
 		size := min(SizeOf(r.seg), largeReplica)
+		// Small repairs that are not urgent yield to live writes. The repair rate paces large ones.
 		yields := !isUrgent(r.seg) && size < largeReplica
 		if yields && u.deps.Pacer.Busy() {
 			size = PoolSize * slotBytes // it runs alone
@@ -293,8 +310,8 @@ func (u *Upkeep) runRepairs(ctx context.Context, repairs []repair, urgent func()
 	defer watcher.Wait()
 	defer endRound()
 	watcher.Go(func() {
-		// Waiting for one pool, and skipping the other's segments, keeps the repairs of one
-		// replica from overlapping.
+		// Two repairs of one replica must not overlap. The urgent pool is therefore drained before
+		// each poll, and the segments of the other pool are skipped.
 		urgentPool.Wait()
 		for pause.For(round, minHealInterval) == nil {
 			for _, r := range urgent() {
@@ -337,6 +354,8 @@ func (u *Upkeep) confirmReassigned(ctx context.Context, t *metadata.Topic, id st
 func (u *Upkeep) healReplica(ctx context.Context, t *metadata.Topic, seg *metadata.Segment, comes bool) bool {
 	work, cancel := context.WithTimeout(ctx, healTimeout+time.Duration(SizeOf(seg)/minHealRate)*time.Second)
 	defer cancel()
+	// The repair can replace the local file, so first save any records that a cluster recovery left
+	// out.
 	err := u.deps.Keeper.Protect(seg.ID)
 	if err == nil {
 		err = u.deps.Copies.Heal(work, seg)
@@ -352,6 +371,8 @@ func (u *Upkeep) healReplica(ctx context.Context, t *metadata.Topic, seg *metada
 	if !comes {
 		return true
 	}
+	// The replica is verified and durable, so it may now count (INV-R12). After a crash before this
+	// command, it is still incoming, and the next scan verifies and confirms it.
 	_, err = u.deps.ControlPlane.UpdateReplicas(ctx, metadata.UpdateReplicas{
 		TopicName:     t.Name,
 		Topic:         t.UID,
