@@ -163,9 +163,11 @@ func (c *call) finish(ctx context.Context) {
 	}
 	c.lookups.Wait() // they end with ctx, and report why the range is blocked
 	c.drainResults()
+	// No primary has appended these writes, so they can be rejected.
 	for _, w := range c.retries {
 		c.rejectWrite(w, wrapBlocked(wrapTimeout(w.err)))
 	}
+	// A write that still has no outcome can be at a primary, which may yet commit it.
 	for _, whole := range c.writes {
 		for _, w := range whole.leafWrites() {
 			if w.state < written {
@@ -358,8 +360,9 @@ func (c *call) replaceWithParts(w *write, parts []*write) {
 }
 
 // wouldOvertake reports whether a write submitted now could be appended before an in-flight write
-// to the same range or a predecessor. Order is guaranteed only among writes to the same segment on
-// this broker.
+// to the same range or a predecessor. An in-flight write can fail and be resent later. That is
+// harmless only if the new write follows it into the same segment on this broker, because that
+// segment cannot keep the new write without it.
 func (c *call) wouldOvertake(r *metadata.Range, to *metadata.Segment) bool {
 	for _, first := range c.inFlight {
 		switch id := first.to.Range; {

@@ -167,6 +167,8 @@ func (j *job) runChained(ctx context.Context, predecessor uint64) ([]Result, err
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil,
 			"after_sequence needs a producer or one valid batch with a producer id, and a higher sequence")
 	}
+	// Only this broker's memory knows the predecessor. A request for another broker would wait for
+	// it in vain.
 	if want := j.req.broker; want != 0 && want != j.s.deps.Self {
 		return nil, fmt.Errorf("a request for broker %s has reached broker %s: %w", want, j.s.deps.Self, errOutOfTurn)
 	}
@@ -175,6 +177,8 @@ func (j *job) runChained(ctx context.Context, predecessor uint64) ([]Result, err
 		isCongested: j.s.deps.IsCongested,
 	}
 	j.req.link, j.req.Order = l, l
+	// The successors of this request may proceed only if all of it is stored. The deferred call
+	// reports a failure in every other case, including a panic.
 	stored := false
 	l.updateState(func(c *producers.Chain) { c.Begin(sequence) })
 	defer l.updateState(func(c *producers.Chain) { c.End(sequence, stored) })
@@ -184,7 +188,8 @@ func (j *job) runChained(ctx context.Context, predecessor uint64) ([]Result, err
 		// With a fast disk, smaller batches would cost more CPU time than they save in waiting.
 		results[0].overlaps = l.overlaps && j.s.deps.IsDiskSlow != nil && j.s.deps.IsDiskSlow()
 	}
-	if l.missedTurn && results == nil && !errors.Is(err, storage.ErrOutcomeUnknown) { // no part is stored
+	// This refusal promises that nothing is stored, so it is used only if no part can be.
+	if l.missedTurn && results == nil && !errors.Is(err, storage.ErrOutcomeUnknown) {
 		return nil, l.newRefusal(errOutOfTurn)
 	}
 	return results, err

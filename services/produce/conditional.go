@@ -210,12 +210,14 @@ func (c *call) appendIf(ctx context.Context, r *metadata.Range, w *write) (*intr
 	req := &intrav1.AppendIfRequest{
 		Segment: rpc.SegmentKey(w.segment.ID), Batch: w.data, Key: cond.key, LastId: cond.lastID,
 	}
+	// The primary must not compare the condition with a trimmed record: see readTrims.
 	if now := cond.current.Range(r.ID); now != nil {
 		req.Trimmed = uint64(max(r.Trimmed, now.Trimmed))
 	}
 	for {
 		res, err := c.s.deps.AppendIf(ctx, w.segment, req)
 		if err != nil {
+			// If this attempt may be stored, a later refusal can be caused by its own records.
 			cond.retry = cond.retry || errors.Is(err, storage.ErrOutcomeUnknown)
 			return nil, err
 		}
@@ -225,6 +227,9 @@ func (c *call) appendIf(ctx context.Context, r *metadata.Range, w *write) (*intr
 			cond.ids, err = listIDs(w.data, outcome.Appended, r.Slice)
 			return outcome.Appended, err
 		case *intrav1.AppendIfResponse_LastId:
+			// The condition is false. It can be false because an earlier attempt of this request is
+			// stored, and the range has since forgotten the producer. That is a success, and must
+			// not be refused (INV-K2).
 			if !w.header.Producer.IsZero() {
 				stored := &intrav1.ForwardAnswer{Duplicate: true}
 				ids, err := listIDs(w.data, stored, r.Slice)
@@ -239,6 +244,9 @@ func (c *call) appendIf(ctx context.Context, r *metadata.Range, w *write) (*intr
 			cond.refusal = newRefusal(outcome.LastId, res.GetLastIsTombstone() || outcome.LastId == cond.tombstoneID)
 			return nil, cond.refusal
 		case *intrav1.AppendIfResponse_HistoryEnd:
+			// The primary has not found the key in its open segment. Look up the key's last record,
+			// and send the request again. The primary then searches only from HistoryEnd on, which
+			// covers every record that this lookup can have missed.
 			req.History = &intrav1.KeyHistory{End: outcome.HistoryEnd}
 			if req.History.LastId, err = c.readLastID(ctx); err != nil {
 				return nil, err

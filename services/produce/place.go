@@ -67,6 +67,8 @@ func (s *Service) checkNamed(ctx context.Context, t *metadata.Topic, req *Reques
 		return t, nil
 	}
 	err := s.requireLevel(ctx, storage.LevelPartitioners)
+	// The partition may be too new for the cache. The refusal is final, so it needs a linearizable
+	// read (INV-C15).
 	if err == nil && int(highest) >= t.Partitions.Count {
 		t, err = s.deps.Topics.ReadTopic(ctx, t.Name)
 	}
@@ -129,6 +131,8 @@ func (s *Service) placeWrites(
 			return "", err
 		}
 	}
+	// A conditional append needs no tombstones elsewhere: requireOnePlace refuses a key that has
+	// values in other partitions.
 	var deletes deletions
 	if t.Partitions.Count > 1 && req.conditional == nil {
 		if deletes, err = s.deleteElsewhere(ctx, ticket, t, req, writes); err != nil {

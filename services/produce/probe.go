@@ -98,8 +98,13 @@ func judgeProbes(probes []*write, coversAll bool, refusal error) error {
 			isStale := errors.Is(p.err, storage.ErrStaleSequence)
 			switch {
 			case errors.Is(p.err, errNotStored), errors.Is(p.err, storage.ErrTopicNotFound):
-			case isStale && p.header.Kafka: // it follows a gap, or has overtaken its predecessor
-			case p.state == written, isStale: // the original can lack tombstones that went elsewhere
+			// This part is not stored.
+			case isStale && p.header.Kafka:
+			// Neither is this one: it follows a gap in the sequences, or has overtaken its
+			// predecessor.
+			case p.state == written, isStale:
+				// A stale sequence can be this very write. Its stored form can differ from the
+				// probe, because tombstones that went to other partitions are missing from it.
 				someStored = true
 			default:
 				failure = cmp.Or(failure, p.err)
@@ -111,7 +116,9 @@ func judgeProbes(probes []*write, coversAll bool, refusal error) error {
 		return nil
 	case failure != nil:
 		return failure
-	case someStored: // the rest stays refused, because nothing shows that it was ever valid
+	case someStored:
+		// The rest stays refused, because nothing shows that it was ever valid. A plain refusal
+		// would claim that no record is stored.
 		doubt := rpc.Annotate(refusal, "an earlier attempt may have stored some of the records", "retried", "true")
 		doubt.OutcomeUnknown = true
 		return doubt

@@ -40,15 +40,18 @@ type Result struct {
 	overlaps bool // ProduceResult.overlaps
 }
 
-// collectResults returns what Append does.
+// collectResults returns the results and the error of Append, and reports each write to the
+// metrics.
 func (s *Service) collectResults(
 	topic storage.TopicUID, writes []*write, strict bool, began time.Time,
 ) ([]Result, error) {
 	results := make([]Result, len(writes))
-	some, maybe := false, false // whether any record is, or may be, stored
+	anyStored, anyMaybeStored := false, false
 	for i, w := range writes {
 		r, someStored := w.summarize()
-		results[i], some, maybe = r, some || someStored, maybe || r.MaybeStored
+		results[i] = r
+		anyStored = anyStored || someStored
+		anyMaybeStored = anyMaybeStored || r.MaybeStored
 		if r.Err == nil && s.deps.Trace != nil {
 			s.deps.Trace(topic, w.data, began, r.AppendTime)
 		}
@@ -56,17 +59,20 @@ func (s *Service) collectResults(
 			s.deps.Observe(topic, r.Records, len(w.data), nameOutcome(r.Err), time.Since(began))
 		}
 	}
+	// A strict caller has not asked for partial results, so any record that is not stored must fail
+	// the call (INV-P10).
 	if strict {
-		if err := requireAllStored(writes, maybe); err != nil {
+		if err := requireAllStored(writes, anyMaybeStored); err != nil {
 			return results, err
 		}
 	}
-	if some || (maybe && writes[0].indexes == nil) {
+	if anyStored || (anyMaybeStored && writes[0].indexes == nil) {
 		return results, nil
 	}
-	// A client that sends plain records checks only the status of the call.
+	// No record is known to be stored. A client that sends plain records checks only the status of
+	// the call, so the call fails even if their outcome is unknown.
 	err := results[0].Err
-	if maybe {
+	if anyMaybeStored {
 		err = fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, err)
 	}
 	return nil, err
@@ -130,7 +136,9 @@ func (w *write) summarize() (r Result, someStored bool) {
 		someStored = someStored || p.state == written
 		r.MaybeStored = r.MaybeStored || p.state != rejected
 		r.Duplicate = r.Duplicate && p.duplicate
-		if r.Err == nil || isSuperseded(p.err) { // which is evidence about all parts
+		// The first error is kept, unless a part was superseded. That error proves to a pipelining
+		// producer that all parts are stored, so it takes precedence.
+		if r.Err == nil || isSuperseded(p.err) {
 			r.Err = p.err
 		}
 	}

@@ -32,13 +32,17 @@ func (c *call) sendWrite(ctx context.Context, w *write) {
 		err = c.checkPlacement(t)
 	}
 	if err == nil && ctx.Err() != nil {
-		err = wrapBlocked(wrapTimeout(w.err)) // the caller would never learn the outcome
+		// The caller would never learn the outcome of an append that starts now. Unsent, the write
+		// is certainly not stored.
+		err = wrapBlocked(wrapTimeout(w.err))
 	}
 	if err != nil {
 		c.rejectWrite(w, err)
 		return
 	}
 	if !r.Slice.Holds(w.header.Highest) {
+		// The write has keys of several ranges, as after a split. The parts have no key in common,
+		// so they can be stored in any order.
 		parts, err := splitWrite(w, slicesOf(w, t.Owners()))
 		if err != nil {
 			c.rejectWrite(w, err)
@@ -51,31 +55,30 @@ func (c *call) sendWrite(ctx context.Context, w *write) {
 		return
 	}
 	w.rangeID = r.ID
-	head, sure := r.Open, false
-	if w.nextSegment != nil && c.placedBy != nil && t.Segment(w.nextSegment.ID) == nil {
-		w.nextSegment = nil // it can belong to a later placement
-	}
-	if w.nextSegment != nil && w.nextSegment.ID.Range == r.ID && (head == nil || w.nextSegment.ID.Seq >= head.ID.Seq) {
-		head, sure = w.nextSegment, true
-	}
-	w.nextSegment = nil
-	if w.state == needsRetry && errors.Is(w.err, errBusy) { // its segment is served, so it only pauses
+	head, isServed := c.takeSegment(t, r, w)
+	if w.state == needsRetry && errors.Is(w.err, errBusy) {
+		// The primary is overloaded but serves its segment, so the write only pauses.
 		w.state = waiting
 		c.startSegmentLookup(ctx, r, w, false)
 		return
 	}
-	if !sure && (head == nil || (w.state == needsRetry && w.segment.ID == head.ID)) {
-		// EnsureHead checks whether that segment is served again.
+	// The cache can still list the segment that has just refused the write. Sending it there again
+	// would spin, so the coordinator must first confirm that segment, or open another.
+	wasRefusedThere := head != nil && !isServed && w.state == needsRetry && w.segment.ID == head.ID
+	if head == nil || wasRefusedThere {
 		c.startSegmentLookup(ctx, r, w, true)
 		return
 	}
+	// Only a whole batch is redirected. If it was split, another part may be stored already.
 	if c.direct && w.parent == nil && head.Primary() != c.s.deps.Self {
 		c.redirect = c.s.newRedirect(head.Primary())
 		c.rejectWrite(w, c.redirect)
 		return
 	}
+	// The write may follow an uncommitted batch of an earlier request only into the same segment. A
+	// segment only loses a suffix, so it cannot keep this write without that batch.
 	if c.order != nil && !c.order.IsReady(head.ID) {
-		if c.sharesGoroutine {
+		if c.sharesGoroutine { // waiting here would delay the other calls
 			c.queueRetry(w)
 			return
 		}
@@ -84,9 +87,31 @@ func (c *call) sendWrite(ctx context.Context, w *write) {
 			return
 		}
 	}
+	// After an error nothing was appended, so a retry cannot store the write twice. If the primary
+	// does not serve a segment that came from the cache, the retry asks the coordinator. Otherwise
+	// it waits for the range to change.
 	if err := c.appendToPrimary(ctx, r, head, w); err != nil && c.handleFailure(w, err, stageSubmit) {
-		c.startSegmentLookup(ctx, r, w, !sure && isNotServed(err))
+		c.startSegmentLookup(ctx, r, w, !isServed && isNotServed(err))
 	}
+}
+
+// takeSegment returns the segment that a write should go to, or nil if the range has no open
+// segment. It prefers the result of the write's last lookup, which the cache may not have yet, and
+// uses that result only once. isServed means that the coordinator has confirmed the segment.
+func (c *call) takeSegment(t *metadata.Topic, r *metadata.Range, w *write) (_ *metadata.Segment, isServed bool) {
+	next := w.nextSegment
+	w.nextSegment = nil
+	switch {
+	case next == nil || next.ID.Range != r.ID:
+		return r.Open, false
+	case c.placedBy != nil && t.Segment(next.ID) == nil:
+		// checkPlacement has only checked t. A newer segment can belong to a later placement.
+		return r.Open, false
+	case r.Open != nil && next.ID.Seq < r.Open.ID.Seq:
+		// The cache has moved past the lookup.
+		return r.Open, false
+	}
+	return next, true
 }
 
 // findRange finds the range that owns the first key of a write.
@@ -152,12 +177,15 @@ func (w *write) mapRecordIndexes(within []uint32) []int32 {
 func (c *call) appendToPrimary(ctx context.Context, r *metadata.Range, head *metadata.Segment, w *write) error {
 	c.drainResults()
 	for !c.unordered && c.wouldOvertake(r, head) {
+		// The earlier write may only be queued, and would then not complete during this wait.
 		c.s.deps.Flush()
 		if !c.awaitResult(ctx) {
 			return errEarlierBatchPending
 		}
 	}
 	w.segment, w.state = head, waiting
+	// The wait can have turned an earlier write into a retry. This write must not overtake it, or
+	// the records of a key would be reordered (INV-P9).
 	if c.hasEarlierRetry(w) {
 		c.retryElsewhere(w)
 		return nil
@@ -188,6 +216,8 @@ func (c *call) appendToPrimary(ctx context.Context, r *metadata.Range, head *met
 	}
 	if err == nil {
 		c.markInFlight(w, r)
+		// If the batch has its offsets on this broker, its place in the segment is fixed, and the
+		// next request need not wait for its commit.
 		if c.order != nil && w.parent == nil && c.s.deps.IsUncommitted(head.ID, w.data) {
 			c.reportAppended(w, head.ID)
 		}
@@ -277,7 +307,10 @@ func (c *call) awaitRangeChange(ctx context.Context, r *metadata.Range) {
 	// The caller rechecks in any case.
 	_, _ = c.s.deps.Topics.Await(wait, c.topic, func(t *metadata.Topic) bool {
 		now := t.Range(r.ID)
-		return now == nil || now.State != r.State || (now.Open == nil) != (r.Open == nil) ||
-			(now.Open != nil && now.Open.ID != r.Open.ID)
+		if now == nil || now.State != r.State {
+			return true
+		}
+		isOpenedOrSealed := (now.Open == nil) != (r.Open == nil)
+		return isOpenedOrSealed || (now.Open != nil && now.Open.ID != r.Open.ID)
 	})
 }

@@ -110,6 +110,8 @@ func (s *Service) deleteElsewhere(
 	out.notAtHome, out.warning = map[string]bool{}, describeSearch(t, found)
 	targets := map[string][]int32{}
 	for key, h := range found.Keys {
+		// A value in the same request goes to the key's home, so the home then needs the tombstone
+		// too.
 		h.NotAtHome = h.NotAtHome && !valued[key]
 		home, others := h.PlanTombstone()
 		targets[key] = others
@@ -119,6 +121,9 @@ func (s *Service) deleteElsewhere(
 	}
 	var copies []*write
 	for _, w := range writes {
+		// An earlier attempt stored these tombstones in a partition that has since become their
+		// home. The home would not recognize them under its own producer ID, and would store them
+		// twice.
 		for key := range w.resend.copied {
 			out.notAtHome[key] = !valued[key]
 		}
@@ -136,9 +141,13 @@ func (s *Service) deleteElsewhere(
 		}
 		copies, w.copied = append(copies, parts...), len(parts) > 0
 	}
+	// The copies have producer IDs that are derived from the request's, so their partitions
+	// deduplicate the retry of an idempotent request.
 	c := newCall(s, t, copies, req.isStrict())
 	c.claim = space.Plain
 	c.run(ctx)
+	// If a copy has failed, the request's own writes are not sent. Other copies may be stored, and
+	// the outcome is then unknown.
 	if i := slices.IndexFunc(copies, func(w *write) bool { return w.state != written }); i >= 0 {
 		failure := rpc.Annotate(
 			copies[i].err,

@@ -87,24 +87,7 @@ func (s *Service) Divide(
 	case t.IsPinned() && t.Partitions.Count == 0:
 		return nil, "", newBecomingElasticError(t)
 	}
-	now, parsed := storage.Time(s.deps.Now().UnixNano()), make([]batch.Record, len(records))
-	for i := range parsed {
-		var err error
-		if parsed[i], err = req.Records.At(i, now); err != nil {
-			return nil, "", rpc.InRecord(i, err)
-		}
-	}
-	if err := s.checkRecordSizes(ctx, t, parsed); err != nil {
-		return nil, "", err
-	}
-	err := s.validate(ctx, t, len(parsed), func(check recordCheck) error {
-		for i := range parsed {
-			if err := check(&parsed[i]); err != nil {
-				return rpc.InRecord(i, err)
-			}
-		}
-		return nil
-	})
+	parsed, err := s.parseValidRecords(ctx, t, req, len(records))
 	if err != nil {
 		return nil, "", err
 	}
@@ -120,12 +103,14 @@ func (s *Service) Divide(
 	// values.
 	deletes := slices.ContainsFunc(parsed, func(r batch.Record) bool { return isKeyedTombstone(&r) })
 	pins := req.pinsRecords(t) || (deletes && t.Partitions.Count > 0)
-	builders, keyless, one := map[int32]*batch.Builder{}, s.chooseKeyless(t, ticket.Zone()), []int32{transaction.ByKey}
+	builders, keyless := map[int32]*batch.Builder{}, s.chooseKeyless(t, ticket.Zone())
+	one := []int32{transaction.ByKey} // the destination of a record that has only one
 	for i := range parsed {
 		r, numbers := &parsed[i], one
 		if pins {
 			one[0] = choosePartition(t, req.namedAt(i), r.Key, keyless)
 		}
+		// A tombstone goes to every partition that holds its key, unless it names a partition.
 		if holding, ok := deleted[string(r.Key)]; ok && isKeyedTombstone(r) && req.namedAt(i) == nil {
 			numbers = holding
 		}
@@ -142,6 +127,35 @@ func (s *Service) Divide(
 		ticket.Charge(builders[number].Bytes())
 	}
 	return parts, warning, nil
+}
+
+// parseValidRecords returns the first n records of a request, if the topic's size limits and
+// schemas allow all of them.
+func (s *Service) parseValidRecords(
+	ctx context.Context, t *metadata.Topic, req *Request, n int,
+) ([]batch.Record, error) {
+	now, parsed := storage.Time(s.deps.Now().UnixNano()), make([]batch.Record, n)
+	for i := range parsed {
+		var err error
+		if parsed[i], err = req.Records.At(i, now); err != nil {
+			return nil, rpc.InRecord(i, err)
+		}
+	}
+	if err := s.checkRecordSizes(ctx, t, parsed); err != nil {
+		return nil, err
+	}
+	err := s.validate(ctx, t, len(parsed), func(check recordCheck) error {
+		for i := range parsed {
+			if err := check(&parsed[i]); err != nil {
+				return rpc.InRecord(i, err)
+			}
+		}
+		return nil
+	})
+	if err != nil {
+		return nil, err
+	}
+	return parsed, nil
 }
 
 // agreeOnKeys applies settlePartitioner and checkAgreement to records, and returns the topic.
@@ -194,6 +208,8 @@ func (s *Service) placeTombstones(
 	}
 	targets = map[string][]int32{}
 	for key, h := range found.Keys {
+		// A value in the same transaction goes to the key's home, so the home then needs the
+		// tombstone too.
 		h.NotAtHome = h.NotAtHome && !valued[key]
 		home, others := h.PlanTombstone()
 		targets[key] = others

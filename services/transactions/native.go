@@ -40,6 +40,9 @@ func (s *Service) Transact(ctx context.Context, req *v1.TransactRequest) (*v1.Tr
 	if err != nil {
 		return nil, err
 	}
+	// A call without a producer or a position still needs a transactional ID, and borrows one. The
+	// ID is put back only if its state is known, so that no other call inherits an attempt that may
+	// still commit.
 	anonymous := request.ID == ""
 	if anonymous {
 		s.spares.take(&request)
@@ -58,14 +61,18 @@ func (s *Service) Transact(ctx context.Context, req *v1.TransactRequest) (*v1.Tr
 		}
 		return &v1.TransactResponse{Duplicate: duplicate, Warning: n.warning}, nil
 	case anonymous && errors.Is(err, storage.ErrStaleSequence) && !errors.Is(err, storage.ErrOutcomeUnknown):
+		// The caller has not chosen this sequence, so its retry, with another ID, can succeed.
 		return nil, fmt.Errorf("a cluster recovery has reset the transactional IDs: %w", storage.ErrUnavailable)
 	case anonymous && errors.Is(err, transaction.ErrLayoutChanging):
 		request.Sequence-- // the refusal precedes the commit, so the sequence is still unused
 		s.spares.put(request)
 		return nil, err
-	case anonymous && errors.Is(err, transaction.ErrBlocked): // it has no earlier attempt
+	case anonymous && errors.Is(err, transaction.ErrBlocked):
+		// This attempt was refused before its commit, and a borrowed ID has no earlier attempt.
 		return nil, err
-	case rpc.Retryable(err): // this attempt, or an earlier one, can still be published
+	case rpc.Retryable(err):
+		// This attempt, or an earlier one with the same sequence, may be committed and can still be
+		// published.
 		failure := rpc.Annotate(err, "", "producer", req.GetProducer())
 		failure.OutcomeUnknown = true
 		return nil, failure
@@ -160,7 +167,10 @@ type native struct {
 	pinned []transaction.Target
 }
 
-// prepare reads the topics linearizably: a publication would skip a deleted topic of the same name.
+// prepare validates the request and places its records. It stages and commits nothing.
+//
+// It reads the topics linearizably. The cache could still have a deleted topic of the same name,
+// and the publication would then skip the records of that topic.
 func (n *native) prepare(ctx context.Context) (plan transaction.Plan, _ error) {
 	writes := n.req.GetWrites()
 	topics := make([]*metadata.Topic, len(writes))
@@ -194,6 +204,8 @@ func (n *native) prepare(ctx context.Context) (plan transaction.Plan, _ error) {
 		}
 		plan.Targets, n.parts = append(plan.Targets, target), append(n.parts, parts)
 		n.warning = cmp.Or(n.warning, warning)
+		// These records get their partitions now, and the layout can change before the commit.
+		// check reads these topics again once the transaction has recorded its targets.
 		if len(target.Partitions) > 0 {
 			n.pinned = append(n.pinned, target)
 		}
@@ -205,7 +217,9 @@ func (n *native) prepare(ctx context.Context) (plan transaction.Plan, _ error) {
 	if err := n.s.cp.CachedTransactions().CheckBlocked(&planned); err != nil {
 		return plan, err
 	}
-	for _, t := range topics { // last, because a refused request should leave no role
+	// The role keeps a topic from forgetting its lanes, so it must precede the publication
+	// (INV-X2). It is given last, so that a refused request leaves no role behind.
+	for _, t := range topics {
 		if err := n.s.EnsureRole(ctx, t, topicconfig.Output); err != nil {
 			return plan, err
 		}

@@ -96,6 +96,8 @@ func (p *publisher) run(ctx context.Context) bool {
 	publication := transaction.NewPublication(p.record)
 	backoff := pause.Backoff{First: 5 * time.Millisecond, Most: time.Second}
 	explainAt, explained := time.Now().Add(explainAfter), ""
+	// The transaction is committed, so a failed attempt is always retried. A repeated round has the
+	// same producer and sequence, and is deduplicated (INV-X2).
 	for p.isCurrent() {
 		err := jobs.ErrPanicked
 		publish := func() { err = p.s.Coordinator.Publish(ctx, publication, p) }

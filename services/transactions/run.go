@@ -70,6 +70,12 @@ func (s *Service) leads(staging *metadata.Topic) bool {
 	return known && leader == s.cfg.Self && s.cp.CheckContact(staging.Name) == nil
 }
 
+// visit does the work of one tick. Every broker resumes its own publications. The leader of the
+// staging topic's shard also takes over publications, aborts overdue transactions, trims the
+// staging topic and expires idle IDs.
+//
+// The cached table and the leadership can be stale. That is safe, because the shard checks each
+// command against its current state, and a publication can be repeated.
 func (s *Service) visit(ctx context.Context, staging *metadata.Topic, w *watch, elapsed time.Duration) {
 	table, leads, before := s.cp.CachedTransactions(), s.leads(staging), w.ages
 	w.ages = map[phase]time.Duration{}
@@ -87,14 +93,19 @@ func (s *Service) visit(ctx context.Context, staging *metadata.Topic, w *watch, 
 		case r.State == transaction.Open && leads && age > time.Duration(r.TimeoutMS)*time.Millisecond:
 			overdue = append(overdue, r)
 		case r.State == transaction.Open:
+		// It is within its timeout, or that is for the leader to decide.
 		case r.Publisher == s.cfg.Self, leads && (age > takeOverAfter || s.deps.Impaired(r.Publisher)):
+			// It is committed. The previous publisher may still be running, but both cut the same
+			// rounds with the same sequences, so the ranges drop the duplicates (INV-X2).
 			s.startPublisher(r)
 		}
 	}
 	if !leads {
 		return
 	}
-	if s.trimming.CompareAndSwap(false, true) { // a blocked partition must not delay the timeouts
+	// The trim runs in the background, so that a blocked staging partition does not delay the
+	// timeouts.
+	if s.trimming.CompareAndSwap(false, true) {
 		s.startTask("transaction-trim", func(ctx context.Context) {
 			defer s.trimming.Store(false)
 			jobs.Try(ctx, jobs.Subject{}, func() { s.trim(ctx, staging, table, &w.trimmer) })
@@ -105,8 +116,11 @@ func (s *Service) visit(ctx context.Context, staging *metadata.Topic, w *watch, 
 	for i := 0; i < len(overdue) && ctx.Err() == nil; i++ {
 		jobs.Try(ctx, jobs.Subject{Name: overdue[i].ID}, func() { s.timeOut(ctx, overdue[i]) })
 	}
+	// An expired ID no longer deduplicates retries, so a broker with a wrong clock must not expire
+	// any.
 	if time.Since(w.expiredAt) > expireEvery && s.deps.ClockFault() == "" {
 		expired := table.ListExpired(now(), maxExpired)
+		// After an error or a full command, the next tick continues.
 		if len(expired) == 0 || (s.cp.ExpireTransactions(ctx, expired) == nil && len(expired) < maxExpired) {
 			w.expiredAt = time.Now()
 		}

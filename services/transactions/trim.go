@@ -28,6 +28,9 @@ func (s *Service) trim(ctx context.Context, staging *metadata.Topic, table *tran
 			continue
 		}
 		t.sealedEnds[r.ID] = r.SealedEnd
+		// A native transaction stages its batches before a span holds them. Only segments that were
+		// already sealed at the previous trim are deleted, which gives it time to commit. If a trim
+		// overtakes it anyway, its commit fails, and it stages the batches again.
 		err := s.trimRange(ctx, staging, r, min(before[r.ID].Next(), table.FindFirstHeld(r.ID)))
 		if !errors.Is(err, storage.ErrConflict) {
 			s.warn(ctx, "failed to delete staged records of transactions; will retry", err)
@@ -35,6 +38,8 @@ func (s *Service) trim(ctx context.Context, staging *metadata.Topic, table *tran
 	}
 }
 
+// trimRange takes one step: it deletes the sealed segments that end at or before limit, or else
+// removes the entries of segments that are already deleted.
 func (s *Service) trimRange(ctx context.Context, t *metadata.Topic, r *metadata.Range, limit storage.Offset) error {
 	start, trimmed := r.Start, 0
 	for i, seg := range r.Closed {
@@ -45,8 +50,13 @@ func (s *Service) trimRange(ctx context.Context, t *metadata.Topic, r *metadata.
 			start = seg.End.Next()
 		}
 	}
-	if last := r.LastWithData(); last != nil && last.End.Next() <= start && start > r.Start &&
-		r.Partition.Number < transaction.KafkaPartitions && now()-last.SealTime < tableAge {
+	last := r.LastWithData()
+	trimsLastSegment := last != nil && last.End.Next() <= start && start > r.Start
+	isForKafka := r.Partition.Number < transaction.KafkaPartitions
+	if trimsLastSegment && isForKafka && now()-last.SealTime < tableAge {
+		// The last segment has the newest producer table, without which a Kafka producer's retry
+		// would be staged twice. The table is written again before the segment is deleted. The
+		// segment stays if that fails, or if it holds nothing but the table.
 		if last.HasOnlyControls() || s.deps.SaveProducers(ctx, t, r, last.End.Next()) != nil {
 			start = last.Base
 		}
