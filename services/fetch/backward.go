@@ -130,6 +130,7 @@ func (b *backwardReader) findNewest(ctx context.Context, wanted int) (*rangeTail
 		for _, t := range b.tails {
 			switch {
 			case t.exhausted() && b.hidesParents(t.r):
+				// The key's history ends here: see hidesParents.
 				return nil, nil
 			case t.exhausted():
 				exhausted++
@@ -139,12 +140,16 @@ func (b *backwardReader) findNewest(ctx context.Context, wanted int) (*rangeTail
 				newest = t
 			}
 		}
+		// A parent can only become readable when another tail has been exhausted.
 		if exhausted != b.settled && b.enterParents() {
 			b.settled = 0
 			continue
 		}
 		b.settled = exhausted
-		if newest != nil { // a range that was sealed earlier need not be read yet
+		// A tail need not be loaded yet if its segment was sealed before the newest known record
+		// was appended. Any other could have a newer record, so it is loaded before the choice is
+		// made.
+		if newest != nil {
 			unloaded = slices.DeleteFunc(unloaded, func(t *rangeTail) bool {
 				return t.latestTime() < newest.nextTime()
 			})

@@ -229,10 +229,10 @@ func (s *Service) readPage(
 	r := &b.opts
 	ctx, cancel := context.WithTimeout(ctx, r.Wait+grace)
 	defer cancel()
-	waiting, over := time.NewTimer(r.Wait), time.Now().Add(r.Wait)
+	waiting, deadline := time.NewTimer(r.Wait), time.Now().Add(r.Wait)
 	defer waiting.Stop()
-	patient := false // a range is blocked, and its grace has begun
-	rest := pause.Backoff{First: time.Millisecond, Most: blockedPause}
+	inGrace := false // a range was blocked, and the wait has been extended to blockedGrace
+	backoff := pause.Backoff{First: time.Millisecond, Most: blockedPause}
 	// A watch of a remote range costs a call for each commit. A consumer of many busy ranges never
 	// waits, so it watches only after a pass has found nothing.
 	watchLater := r.Wait > 0 && len(f.Positions) > 1 && !s.allRangesNotify(t, b.selectPositions(t, f))
@@ -240,7 +240,7 @@ func (s *Service) readPage(
 	// wake it.
 	for waited := r.Wait >= pollInterval; ; watchLater = false {
 		// Watch before reading: what arrives in between wakes the wait.
-		w, t, err := s.watchLatest(t, b.selectPositions(t, f), (r.Wait > 0 && !watchLater) || patient)
+		w, t, err := s.watchLatest(t, b.selectPositions(t, f), (r.Wait > 0 && !watchLater) || inGrace)
 		if err != nil {
 			return err
 		}
@@ -259,38 +259,45 @@ func (s *Service) readPage(
 			if err != nil {
 				return err
 			}
-			f.Resolve(metadata.Lineage{Topic: t}) // so that the next page need not
+			f.Resolve(metadata.Lineage{Topic: t}) // or the next page would have to return only a cursor
 			s.finishPage(t, f, b)
 			return nil
 		}
-		// A scan that has advanced does not extend its wait for a range that was blocked.
-		if r.Part.reachedEnd(t, f) || (patient && blocked == nil && b.scanned > 0 && time.Until(over) <= 0) {
+		// Once no range is blocked, a scan that has advanced returns its progress, and does not use
+		// the rest of the grace.
+		scanIsOverdue := inGrace && blocked == nil && b.scanned > 0 && time.Until(deadline) <= 0
+		if r.Part.reachedEnd(t, f) || scanIsOverdue {
 			w.cancel()
 			return s.emptyPage(ctx, t, f, b)
 		}
-		// Without the leader, "no new records" may only mean "no new metadata".
+		// A broker without contact to the metadata leader would not learn of new segments, and
+		// would return empty pages without end (INV-C15).
 		if err := s.deps.Topics.CheckContact(t.Name); err != nil {
 			w.cancel()
 			return err
 		}
-		if blocked != nil && !patient {
-			patient = true
-			waiting.Reset(max(time.Until(over), blockedGrace))
+		// A range is briefly blocked between two segments. Even a fetch without a wait reads again,
+		// with watches, before it reports that.
+		if blocked != nil && !inGrace {
+			inGrace = true
+			waiting.Reset(max(time.Until(deadline), blockedGrace))
 			w.cancel()
 			continue
 		}
 		if watchLater {
+			// This pass had no watches, so it must be repeated with them before the wait.
 			continue
 		}
 		// A watch fires at once while its segment has records that this page cannot take.
 		if blocked != nil && len(w.records) > 0 {
-			_ = pause.For(ctx, rest.Next())
+			_ = pause.For(ctx, backoff.Next())
 		}
-		look := maxWait
+		// Poll if a range could become readable without firing a watch.
+		recheckAfter := maxWait
 		if blocked != nil || !s.allRangesNotify(t, b.selectPositions(t, f)) {
-			look = pollInterval
+			recheckAfter = pollInterval
 		}
-		more, err := s.waitForChange(ctx, &r.Part, w, waiting, look)
+		more, err := s.waitForChange(ctx, &r.Part, w, waiting, recheckAfter)
 		w.cancel()
 		waited = true
 		if err != nil {

@@ -175,9 +175,12 @@ func (p *lastPage) fill(
 			}
 			out.ScannedTo = rpc.Timestamp(appended)
 		}
+		// An erase marker hides all earlier records of the key, even those that are still stored.
 		if newest.found.Erased && newest.found.Last() == nil {
 			out.HasOlder, p.ended = false, true
 		}
+		// The cursor and the gaps are updated together, so that a gap is reported with the page
+		// whose cursor passes it.
 		if len(p.records) > had || p.full() {
 			start, out.Gaps = new(walk.frontier()), walk.gaps
 		}
@@ -219,8 +222,13 @@ func (s *Service) resolveLastEnd(
 // addNewest adds the matches of a tail that have its next append time, newest first, while they
 // fit. It moves the tail back over them.
 func (p *lastPage) addNewest(ctx context.Context, walk *backwardReader, t *rangeTail) error {
+	// oldest is the oldest append time that this call may add. No other tail has a newer record, so
+	// the matches from that time on are in order. The records of a sparse batch keep their own
+	// append times, and can be older.
 	oldest, exhausted := t.nextTime(), false
-	sharesKey := walk.key != nil && t.r.KeySlice() != t.r.Slice // with other partitions
+	// If the range is one of several partitions, the key can also be in the others.
+	sharesKey := walk.key != nil && t.r.KeySlice() != t.r.Slice
+	// Scan the last batch, unless matches are left from an earlier scan.
 	if h := &t.last().Header; t.found.Last() == nil {
 		t.found = filter.Suffix{From: max(h.Base, t.r.FirstVisible())}
 		if p.scanner.MayMatch(h) {
@@ -242,6 +250,7 @@ func (p *lastPage) addNewest(ctx context.Context, walk *backwardReader, t *range
 			p.ticket.ChargeWork(scanCost(p.scanner, h))
 			return nil
 		}
+		// Older matches wait while other tails are scanned, which reuses the scanner's buffer.
 		if h.Kind == batch.KindSparse {
 			p.held += t.found.Detach()
 		}
@@ -249,9 +258,14 @@ func (p *lastPage) addNewest(ctx context.Context, walk *backwardReader, t *range
 		p.scanned += cost
 		exhausted = p.filter != nil && (p.budget.spend(cost) || p.decoding.isSpent())
 	}
+	// A page that ends without a record would leave the cursor before the same matches, and the
+	// next page would repeat the scan. So it takes them, even at the cost of the order between
+	// ranges. A read by key keeps that order if it can advance anyway, because its first record
+	// counts as the key's last value.
 	advancesInOrder := sharesKey && t.nextTime() >= oldest
-	if (exhausted || p.full()) && len(p.records) == 0 && !advancesInOrder {
-		oldest = math.MinInt64 // paging must advance, even at the cost of the order between ranges
+	endsEmpty := (exhausted || p.full()) && len(p.records) == 0
+	if endsEmpty && !advancesInOrder {
+		oldest = math.MinInt64
 	}
 	for m := t.found.Last(); m != nil && m.AppendTime >= oldest && len(p.records) < p.count; m = t.found.Last() {
 		isHidden, err := p.checkMoved(ctx, walk, t.r, m)
@@ -262,7 +276,8 @@ func (p *lastPage) addNewest(ctx context.Context, walk *backwardReader, t *range
 			t.found.DropLast()
 			continue
 		}
-		if err := p.checkCopied(ctx, walk, t.r, m); err != nil { // its batch is sparse, so m is detached
+		// checkCopied reuses the scanner. A mirror's batches are sparse, so m was detached above.
+		if err := p.checkCopied(ctx, walk, t.r, m); err != nil {
 			return err
 		}
 		if err := p.addRecord(m, placeOf(walk.topic, t.r)); err != nil {
@@ -273,6 +288,8 @@ func (p *lastPage) addNewest(ctx context.Context, walk *backwardReader, t *range
 		t.found.DropLast()
 	}
 	p.ended = p.ended || exhausted
+	// The tail stops after the newest match that is not on the page, so the next page resumes
+	// there.
 	walk.moveTo(t, t.found.End())
 	return nil
 }

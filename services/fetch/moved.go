@@ -36,9 +36,11 @@ func (p *lastPage) checkMoved(
 	case err != nil || r == nil:
 		return false, err
 	case p.count > 1 || !isDated:
+		// The caller gets the value, with a gap that says that a later record may be missing.
 		walk.gaps = append(walk.gaps, &v1.Gap{Kind: v1.Gap_TRIMMED, Range: r.ID.String()})
 		return false, nil
 	case walk.isDue(m.AppendTime):
+		// Retention is about to delete this value too, so the lookup can treat it as absent.
 		return true, nil
 	}
 	advice := ""

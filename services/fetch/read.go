@@ -150,8 +150,9 @@ func (s *Service) seekSegments(
 	ctx context.Context, t *metadata.Topic, segs []*metadata.Segment, p *frontier.Position, at storage.Time,
 ) (found bool, _ error) {
 	for _, seg := range segs {
-		most := storage.MaxOffset
+		limit := storage.MaxOffset
 		expired := seg.DeleteTime() != 0 // its entry outlives its replicas
+		// Skip a sealed segment that ends before the time, has expired or is empty.
 		if seg.State != metadata.SegmentOpen && (seg.SealTime < at || expired || !seg.End.Holds(seg.Base)) {
 			p.Offset = seg.End.Next()
 			continue
@@ -175,13 +176,15 @@ func (s *Service) seekSegments(
 				p.Offset = seg.Base
 				return true, nil
 			}
-			most = end.Next()
+			limit = end.Next()
 		}
 		o, err := s.offsetAt(ctx, seg, at)
 		if err != nil {
 			return false, s.confirmMissingObject(ctx, t, seg, err)
 		}
-		p.Offset = min(o, most) // uncommitted records may be discarded and their offsets reused
+		// The position must not pass the committed end. A failover can discard uncommitted records
+		// and reuse their offsets, and the consumer would then skip the new records.
+		p.Offset = min(o, limit)
 		if seg.State == metadata.SegmentOpen || seg.End.Holds(o) {
 			return true, nil
 		}
@@ -222,9 +225,11 @@ func (s *Service) confirmMissingObject(ctx context.Context, t *metadata.Topic, s
 	if readErr != nil {
 		return readErr
 	}
-	if same == nil || same.ID != seg.ID || same.Object == nil || same.Object.Attempt != seg.Object.Attempt ||
-		same.Object.Bucket != seg.Object.Bucket ||
-		!slices.Equal(same.Replicas, seg.Replicas) {
+	// The object may have been deleted because it was replaced, moved or expired, or a replica may
+	// have appeared. Data is missing only if the current metadata names the same sources (INV-C15).
+	hasObject := same != nil && same.ID == seg.ID && same.Object != nil
+	hasSameObject := hasObject && same.Object.Attempt == seg.Object.Attempt && same.Object.Bucket == seg.Object.Bucket
+	if !hasSameObject || !slices.Equal(same.Replicas, seg.Replicas) {
 		return err
 	}
 	return rpc.Fail(v1.Reason_DATA_CORRUPT, map[string]string{"segment": seg.ID.String(), "object": gone.Key},
@@ -349,8 +354,11 @@ func (s *Service) readRanges(
 	if err := b.reportRestoreGaps(t, f); err != nil {
 		return nil, err
 	}
+	// A page may have records only of the ranges that the preceding cursor names: see
+	// advanceByDelivered. A cursor that has entered other ranges is therefore returned first,
+	// without records.
 	if moved := f.Resolve(metadata.Lineage{Topic: t}) || len(b.result.Gaps) > told; moved {
-		b.moved = true // a page may contain only ranges of the preceding cursor; see advanceByDelivered
+		b.moved = true
 		return nil, nil
 	}
 	if b.skipOtherKeys(t, f) {
@@ -359,7 +367,7 @@ func (s *Service) readRanges(
 	}
 	n := len(f.Positions)
 	first := int(f.Rotation)
-	gathered := 0 // the turn at which b.tails ends
+	gathered := 0 // b.tails covers the turns before this one
 	// The next pass must ask again, and a waiting fetch should hold little memory.
 	defer func() { b.tails = nil }()
 	for k := range n {
@@ -367,8 +375,10 @@ func (s *Service) readRanges(
 		if b.scanner != nil && !mayMatchAt(b.scanner, t, f.Positions[i]) {
 			continue
 		}
-		// The first remote range asks for the later ones too, unless the page fills before it.
-		if k >= gathered && k < n-1 && s.deps.Tails != nil && s.findRemote(t, f.Positions[i], b) != nil {
+		// At the first remote range, ask for the ends of the later ranges too, with one call to
+		// each primary. That is not done earlier, because local ranges may fill the page.
+		mayGather := k >= gathered && k < n-1 && s.deps.Tails != nil
+		if mayGather && s.findRemote(t, f.Positions[i], b) != nil {
 			gathered = min(k+tailsPerRound, n)
 			s.gatherTails(ctx, t, f, i, gathered-k, b)
 		}
@@ -381,6 +391,8 @@ func (s *Service) readRanges(
 		switch {
 		case err == nil:
 		case errors.As(err, &gap) && gap.Reason == v1.Reason_RANGE_BLOCKED:
+			// The other ranges continue. The caller must still learn of this one, or an empty page
+			// would claim that it has no records (INV-C1).
 			blocked = err
 		case b.hasScanned && b.memory.LacksMemory():
 			b.scanEnded = true // an error would discard the progress of the scan
@@ -388,11 +400,14 @@ func (s *Service) readRanges(
 		case b.empty():
 			return nil, err
 		default:
-			return nil, nil // return the partial page; the next fetch reports the error
+			// The cursor has passed only what is on the page, so the page is valid. The next fetch
+			// meets the failure again.
+			return nil, nil
 		}
 		if b.full() {
 			break
 		}
+		// A slow pass ends early, unless the end of the next range is already known.
 		if !b.empty() && time.Since(b.began) > maxPassTime && !s.isGathered(t, f.Positions[(i+1)%n], b) {
 			f.Rotation = uint32((i + 1) % n)
 			break
@@ -408,7 +423,9 @@ func (s *Service) readRanges(
 // errNotApplied means that committed records have not been applied to the segment file yet.
 var errNotApplied = errors.New("committed records are not readable yet")
 
-// readPosition adds what one range has from p on, segment by segment.
+// readPosition adds the committed records of one range to the page, from p on and segment by
+// segment. It moves p past what the page has taken, and past deleted or lost records only together
+// with a gap (INV-C4).
 func (s *Service) readPosition(
 	ctx context.Context, t *metadata.Topic, f *frontier.Frontier, p *frontier.Position, b *pageBuilder,
 ) error {
@@ -420,19 +437,8 @@ func (s *Service) readPosition(
 		b.opts.EnterRange(t, r)
 	}
 	end := b.opts.Part.endOffset(t, *p)
-	if p.Offset < min(r.FirstVisible(), end) {
-		if b.opts.FailOnGap {
-			return rpc.Fail(v1.Reason_DATA_TRIMMED, map[string]string{"range": r.ID.String()},
-				"%d offsets of range %s were removed by retention or a trim", r.FirstVisible()-p.Offset, r.ID)
-		}
-		skipped := uint64(r.FirstVisible() - p.Offset)
-		b.result.Gaps = append(b.result.Gaps, &v1.Gap{Kind: v1.Gap_TRIMMED, Offsets: &skipped, Range: r.ID.String()})
-		p.Offset = r.FirstVisible()
-	}
-	if p.Offset < end && r.Compaction.MayMissDelete(p.Offset, f.Since) {
-		if err := b.reportMissedDeletes(t, f, r); err != nil {
-			return err
-		}
+	if err := b.skipDeleted(t, f, r, p, end); err != nil {
+		return err
 	}
 	for !b.full() && p.Offset < end {
 		if s.skipByIndex(ctx, b, r, p, end) {
@@ -443,22 +449,19 @@ func (s *Service) readPosition(
 			return s.asBlockedError(r, err)
 		}
 		if seg == nil {
+			// No segment has the offset. Either p is at the end of the range, or the cache is
+			// stale, or the cursor is past the end. checkEnd tells these apart.
 			return s.checkEnd(ctx, t, f, p, r.SealedEnd)
 		}
-		if seg.Loss() != nil && p.Offset >= seg.Loss().From {
-			if err := b.skipLostTail(r, seg, p); err != nil {
-				return err
-			}
+		skipped, err := b.skipDeclaredLoss(r, seg, p)
+		if err != nil {
+			return err
+		}
+		if skipped {
 			continue
 		}
-		if seg.Loss() != nil { // the replicas and object may not have the placeholder batch yet
-			if place, ok := seg.Loss().At(p.Offset); ok {
-				if err := b.skipLostSpan(storage.EndAfter(place.Base, uint64(place.Records)), p); err != nil {
-					return err
-				}
-				continue
-			}
-		}
+		// A long poll skips an open segment whose watch has reported no new records, which saves a
+		// call to its primary. That watch wakes the poll if records arrive.
 		_, isKnown := b.tails[seg.ID]
 		if !isKnown && b.onlyGrown && seg.State == metadata.SegmentOpen && !s.deps.Replicas.Grown(seg, p.Offset) {
 			return nil
@@ -471,7 +474,9 @@ func (s *Service) readPosition(
 		if !limit.Holds(p.Offset) {
 			return s.checkEnd(ctx, t, f, p, limit)
 		}
-		if len(got) == 0 { // committed but not yet applied; the watch will wake the fetch
+		if len(got) == 0 {
+			// The offset is committed, but has not reached the segment file yet. This must not look
+			// like the end of the range. The watch wakes the fetch once the records are readable.
 			return &rpc.Error{
 				Reason: v1.Reason_RANGE_BLOCKED,
 				Text:   fmt.Sprintf("range %s", r.ID),
@@ -479,8 +484,10 @@ func (s *Service) readPosition(
 				Cause:  errNotApplied,
 			}
 		}
+		// More records can commit during each read. Stop at the first end that was seen, or a busy
+		// range would keep its turn.
 		if seg.State == metadata.SegmentOpen {
-			end = min(end, limit.Next()) // more can commit during each read, so do not chase the end
+			end = min(end, limit.Next())
 		}
 		for _, e := range got {
 			if b.full() || e.Header.Base >= end {
@@ -492,6 +499,45 @@ func (s *Service) readPosition(
 		}
 	}
 	return nil
+}
+
+// skipDeleted moves p past the records that retention or a trim has deleted, and reports them as a
+// gap. It also reports unread tombstones that compaction has removed. The read stops at end.
+func (b *pageBuilder) skipDeleted(
+	t *metadata.Topic, f *frontier.Frontier, r *metadata.Range, p *frontier.Position, end storage.Offset,
+) error {
+	if p.Offset < min(r.FirstVisible(), end) {
+		if b.opts.FailOnGap {
+			return rpc.Fail(v1.Reason_DATA_TRIMMED, map[string]string{"range": r.ID.String()},
+				"%d offsets of range %s were removed by retention or a trim", r.FirstVisible()-p.Offset, r.ID)
+		}
+		skipped := uint64(r.FirstVisible() - p.Offset)
+		b.result.Gaps = append(b.result.Gaps, &v1.Gap{Kind: v1.Gap_TRIMMED, Offsets: &skipped, Range: r.ID.String()})
+		p.Offset = r.FirstVisible()
+	}
+	if p.Offset < end && r.Compaction.MayMissDelete(p.Offset, f.Since) {
+		return b.reportMissedDeletes(t, f, r)
+	}
+	return nil
+}
+
+// skipDeclaredLoss reports a gap and moves p past it, if the metadata says that the record at p is
+// lost. It goes by the metadata, because the replicas and the object may not have the placeholder
+// batch yet.
+func (b *pageBuilder) skipDeclaredLoss(
+	r *metadata.Range, seg *metadata.Segment, p *frontier.Position,
+) (skipped bool, _ error) {
+	loss := seg.Loss()
+	if loss == nil {
+		return false, nil
+	}
+	if p.Offset >= loss.From {
+		return true, b.skipLostTail(r, seg, p)
+	}
+	if place, ok := loss.At(p.Offset); ok {
+		return true, b.skipLostSpan(storage.EndAfter(place.Base, uint64(place.Records)), p)
+	}
+	return false, nil
 }
 
 func (s *Service) chooseReplicas(ticket *admission.Ticket) Replicas {
@@ -608,7 +654,9 @@ func (b *pageBuilder) skipLostSpan(end storage.End, p *frontier.Position) error 
 // addBatch puts one batch on the page, from p.Offset on, and moves p past what the sink took.
 func (b *pageBuilder) addBatch(e *reader.Batch, p *frontier.Position, end storage.Offset) (err error) {
 	h := &e.Header
-	if h.Kind == batch.KindSparse && h.End().Holds(end) { // end may have been between two batches
+	// end can fall inside a sparse batch, as when compaction has merged two batches. The records
+	// from end on must not be delivered, so cut the batch there.
+	if h.Kind == batch.KindSparse && h.End().Holds(end) {
 		if !b.buffers.ReserveResponse(int(h.PlainBytes)) {
 			return fmt.Errorf("no memory to decode the next batch: %w", storage.ErrOverloaded)
 		}
@@ -620,6 +668,9 @@ func (b *pageBuilder) addBatch(e *reader.Batch, p *frontier.Position, end storag
 	if h.Kind == batch.KindLost {
 		return b.skipLostSpan(h.End(), p)
 	}
+	// A batch without records for consumers only moves the cursor. A shadow tombstone is delivered
+	// only to a reader that asks for its epoch: a native consumer could read it after the next
+	// value of its key.
 	if !h.HasData() && (!h.IsShadow() || h.Epoch != b.opts.Part.ShadowEpoch) {
 		p.Offset, b.moved = h.End().Next(), true
 		return nil

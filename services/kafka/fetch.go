@@ -146,7 +146,9 @@ func (f *fetchCall) findSource(ctx context.Context, from *source, version int16)
 func (f *fetchCall) listRemoteSegments(slots []*slot) (remote []*metadata.Segment) {
 	for _, l := range slots {
 		t := l.topic.Topic
-		if t == nil || t.Partitions.Count == 0 || checkNumber(t, l.number) != nil || (l.read != nil && l.read.atEnd) {
+		hasPartition := t != nil && t.Partitions.Count != 0 && checkNumber(t, l.number) == nil
+		isAtEnd := l.read != nil && l.read.atEnd
+		if !hasPartition || isAtEnd {
 			continue
 		}
 		if open := t.RangeAt(partition.PositionOf(l.number)).Open; open != nil && open.Primary() != f.server.cfg.Self {
@@ -171,9 +173,12 @@ func (f *fetchCall) poll(ctx context.Context, minBytes int, deadline time.Time) 
 		if isTransient(r.err) {
 			blocked = true
 		} else if r.err != nil || r.filled || r.response.PreferredReadReplica >= 0 {
+			// The client must act on a final error or a redirect, and a filled page cannot grow.
 			complete = true
 		}
-		if r.err != nil || r.next < r.end { // no watch announces that a retry can succeed
+		// No watch fires when an error ends, or for records that are already there, so the
+		// partition must stay due.
+		if r.err != nil || r.next < r.end {
 			l.makeDue()
 		}
 	}
@@ -265,7 +270,10 @@ func (f *fetchCall) readPartition(ctx context.Context, r *read) error {
 	if err != nil {
 		return err
 	}
-	if p.Predates(r.next) { // after an error, the client could reset to the end and skip unread records
+	if p.Predates(r.next) {
+		// The offset is from an earlier numbering of the partition. After OFFSET_OUT_OF_RANGE, the
+		// client could reset to the end and skip unread records, so it continues at the start
+		// instead.
 		r.next = p.Start()
 	}
 	if r.response.LogStartOffset = p.Start(); r.next < r.response.LogStartOffset {
@@ -275,6 +283,7 @@ func (f *fetchCall) readPartition(ctx context.Context, r *read) error {
 		r.stopWatching()
 	} else {
 		_, at := metadata.Partition{r.head}.Locate(r.next)
+		// The watch precedes the read, so that a commit in between wakes the request.
 		r.watch(r.head.Open, at)
 		if r.atEnd && r.next >= p.SealedEnd() && !deps.Replicas.Grown(r.head.Open, at) {
 			return nil
@@ -282,23 +291,31 @@ func (f *fetchCall) readPartition(ctx context.Context, r *read) error {
 	}
 	r.atEnd = false
 	r.end, err = askForEnd(ctx, p, f.primaries.readEnd)
-	if err == nil && r.next > r.end && r.topic.confirmed { // a deposed primary has an old end
+	if err == nil && r.next > r.end && r.topic.confirmed {
+		// The offset is about to be refused. The end may come from a primary that has been
+		// replaced, so a quorum must confirm it first (INV-W4).
 		r.end, err = askForEnd(ctx, p, deps.Replicas.Latest)
 	}
 	switch {
-	case err == nil && r.next <= r.end && f.redirect(r): // a client asks its leader to confirm any error
+	case err == nil && r.next <= r.end && f.redirect(r):
+		// Only a valid offset is redirected, because a client asks its leader to confirm any error.
 		return nil
-	case r.next < r.end: // sealed segments are readable without the primary
+	case r.next < r.end:
+		// This applies even if the primary has not responded: sealed segments are readable without
+		// it.
 		return f.fillPage(ctx, r, p)
 	case err != nil:
 		return err
-	case r.next > r.end && !r.head.Partition.Copied: // a mirror's source can have that offset already
+	case r.next > r.end && !r.head.Partition.Copied:
+		// A mirror's consumer waits instead, because the source can already have that offset.
 		return kerr.OffsetOutOfRange
 	}
+	// There is nothing to read. That proves the end only if the topic still exists, and this broker
+	// would learn of a new segment.
 	if _, err := deps.ControlPlane.CachedActiveTopic(t.UID); err != nil {
 		return err
 	}
-	err = deps.ControlPlane.CheckContact(t.Name) // or "no new records" may only mean "no new metadata"
+	err = deps.ControlPlane.CheckContact(t.Name)
 	r.atEnd = err == nil
 	return err
 }
@@ -416,10 +433,13 @@ func (f *fetchCall) finish(ctx context.Context, version int16) {
 		free = free[r.bytes:]
 		isTooLarge := r.filled && len(data) == 0 && err == nil
 		if isTooLarge && f.conn.passedOver == (pipeline.Partition{}) {
+			// The batch of this partition did not fit. The next response reads it first, so that it
+			// is not starved.
 			f.conn.passedOver = r.identify()
 		}
-		// Without a marker, the client would never reach the end offset (INV-W3).
 		if len(r.batches) == 0 && r.next > r.offset && f.markers {
+			// The read has passed only offsets without records. A marker at the last of them moves
+			// the client on, which would otherwise never reach the end offset (INV-W3).
 			data = records.AppendMarker(nil, r.next-1, storage.Time(time.Now().UnixNano()))
 		}
 		overdue := errors.Is(r.err, errOverdue) // an error would make some clients pause all partitions
@@ -428,7 +448,9 @@ func (f *fetchCall) finish(ctx context.Context, version int16) {
 		}
 		f.ResponseBytes += len(data)
 		r.response.RecordBatches = data
-		if len(data) == 0 { // otherwise the next request gets the error
+		// A partition has either records or an error. If it has records, the next request meets the
+		// error again.
+		if len(data) == 0 {
 			r.response.RecordBatches = []byte{}
 			r.response.ErrorCode = f.reportRead(ctx, r.topic.name, cmp.Or(err, r.err), ErrElastic)
 		}
@@ -466,12 +488,15 @@ func (f *fetchCall) respond(res *kmsg.FetchResponse, incremental bool) {
 	}
 	for _, r := range f.reads {
 		p := &r.response
-		if !incremental || len(p.RecordBatches) > 0 || p.ErrorCode != 0 || p.PreferredReadReplica >= 0 ||
-			p.HighWatermark != r.toldEnd || p.LogStartOffset != r.toldStart {
+		hasResult := len(p.RecordBatches) > 0 || p.ErrorCode != 0 || p.PreferredReadReplica >= 0
+		hasNewBounds := p.HighWatermark != r.toldEnd || p.LogStartOffset != r.toldStart
+		if !incremental || hasResult || hasNewBounds {
 			entries := entriesOf(r.topic)
 			*entries, f.ResponseBytes = append(*entries, *p), f.ResponseBytes+entryBytes
 		}
 		r.read, r.toldStart, r.toldEnd = nil, p.LogStartOffset, p.HighWatermark
+		// A client that discards these records keeps its offset, and its next incremental request
+		// does not name the partition. The slot stays due, so that they are sent again.
 		if !r.atEnd || r.next != r.offset {
 			r.makeDue()
 		}

@@ -101,14 +101,19 @@ func (s *Server) findTransaction(
 		return r, err
 	}
 	cached := coordinator.CachedTable().Find(id)
+	// The first attempt may use cached topics. A final error must not come from a stale cache, so
+	// it causes a second attempt with linearizable reads (INV-W4).
 	for _, fresh := range []bool{false, true} {
 		addition := transaction.Addition{Begins: req.Version >= implicitProduceVersion, IsNear: s.isNearStaging}
+		// Each run of writes to one topic becomes one target.
 		for start, end := 0, 0; start < len(writes); start = end {
 			var numbers []int32
 			for end = start; end < len(writes) && writes[end].topic == writes[start].topic; end++ {
 				numbers = append(numbers, writes[end].response.Partition)
 			}
 			t := writes[start].target
+			// The cache could have a deleted topic of the same name, whose records the publication
+			// would skip. A topic that this transaction has named was already read.
 			if fresh || cached.Identity != who || cached.FindTarget(t.UID) == nil {
 				if t, err = s.ReadTopic(ctx, t.Name); err != nil {
 					return r, err

@@ -58,16 +58,22 @@ func (s *Server) listTransactions(
 		return slices.Contains(stateNames, name)
 	})
 	slices.Sort(req.ProducerIDFilters)
-	visible := admission.ListFilter(ctx)
-	for r := range table.All("") {
+	// An empty filter, or a negative duration, matches every transaction.
+	matchesFilters := func(r *transaction.Record) bool {
 		_, hasState := slices.BinarySearch(states, nameState(r))
 		_, hasProducer := slices.BinarySearch(req.ProducerIDFilters, r.Producer)
-		if r.Native || r.Producer == 0 || (!hasState && len(states) > 0) ||
-			(!hasProducer && len(req.ProducerIDFilters) > 0) ||
-			(req.DurationFilterMillis >= 0 &&
-				(r.Began == 0 || time.Now().UnixMilli()-toMillis(r.Began) <= req.DurationFilterMillis)) ||
-			c.findCoordinator(r.ID) != s.cfg.Self ||
-			!visible(r.ID, "") {
+		matchesState := hasState || len(states) == 0
+		matchesProducer := hasProducer || len(req.ProducerIDFilters) == 0
+		if !matchesState || !matchesProducer {
+			return false
+		}
+		minMillis := req.DurationFilterMillis
+		return minMillis < 0 || (r.Began != 0 && time.Now().UnixMilli()-toMillis(r.Began) > minMillis)
+	}
+	visible := admission.ListFilter(ctx)
+	for r := range table.All("") {
+		isKafka := !r.Native && r.Producer != 0
+		if !isKafka || !matchesFilters(r) || c.findCoordinator(r.ID) != s.cfg.Self || !visible(r.ID, "") {
 			continue
 		}
 		if err := c.ReserveEntries(1, len(r.ID)); err != nil {

@@ -80,8 +80,9 @@ func (s *Service) addUncommitted(
 	}
 	last := controlplane.NamedGroup{Name: after, Topic: &metadata.Topic{Name: afterTopic}}
 	for _, g := range s.listUncommitted() {
-		if (req.GetTopic() == "" || req.GetTopic() == g.Topic.Name) && strings.HasPrefix(g.Name, req.GetPrefix()) &&
-			compare(g, last) > 0 && visible(g.Topic.Name, g.Name) {
+		isInTopic := req.GetTopic() == "" || req.GetTopic() == g.Topic.Name
+		isRequested := isInTopic && strings.HasPrefix(g.Name, req.GetPrefix())
+		if isRequested && compare(g, last) > 0 && visible(g.Topic.Name, g.Name) {
 			page = append(page, g)
 		}
 	}

@@ -204,6 +204,8 @@ func (s *Service) DeleteGroup(ctx context.Context, req *v1.DeleteGroupRequest) (
 	} else if err == nil && g == nil {
 		err = s.explainUncommitted(ctx, t, req.GetGroup())
 	}
+	// A transaction in progress could store offsets for the group after its deletion, so wait for
+	// it.
 	if err == nil && isKafka {
 		err = s.AwaitOffsets(ctx, t, req.GetGroup())
 	}
@@ -211,7 +213,8 @@ func (s *Service) DeleteGroup(ctx context.Context, req *v1.DeleteGroupRequest) (
 		return nil, err
 	}
 	was := g
-	if isKafka { // the awaited transactions may have committed offsets
+	// Read the group again, with the offsets that those transactions have stored.
+	if isKafka {
 		if _, was, err = s.deps.Records.ReadGroup(ctx, t.Name, req.GetGroup()); err != nil {
 			return nil, err
 		}

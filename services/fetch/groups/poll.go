@@ -55,7 +55,11 @@ func (s *Service) Poll(ctx context.Context, req *v1.PollRequest) (*v1.PollRespon
 	return out, nil
 }
 
+// servePoll is Poll after its validation. A poll commits first, then takes over any new ranges, and
+// only then reads.
 func (s *Service) servePoll(ctx context.Context, req *v1.PollRequest, page *v1.FetchRequest) (*v1.PollResponse, error) {
+	// A join returns a cursor and no records. A member can commit part of a page only if it has the
+	// cursor before that page.
 	if req.GetMember() == "" {
 		if req.GetCursor() != "" || req.GetWorked() != "" || len(req.GetDelivered()) > 0 {
 			return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil,
@@ -85,6 +89,8 @@ func (s *Service) servePoll(ctx context.Context, req *v1.PollRequest, page *v1.F
 	if err != nil {
 		return nil, err
 	}
+	// read is how far the member has fetched, and worked how far it has processed. Unless it says
+	// otherwise, it has processed all that it has fetched.
 	worked := read
 	if req.GetWorked() != "" || len(req.GetDelivered()) > 0 {
 		if worked, err = s.parseCommit(ctx, m, req.GetWorked(), req); err != nil {
@@ -98,12 +104,16 @@ func (s *Service) servePoll(ctx context.Context, req *v1.PollRequest, page *v1.F
 			return nil, err
 		}
 	}
+	// The commit also renews the session, and releases the revoked ranges that the member has
+	// finished.
 	err = s.commitWithRetry(ctx, m, group.Act, func() []group.Worked {
 		return group.PlanPoll(m.group, read, worked, m.lineage()).Worked
 	})
 	if err != nil {
 		return nil, err
 	}
+	// A transaction of the previous owner can still move the position of a new range (INV-X4).
+	// Until that is settled, the member keeps its cursor, and so reads nothing of that range.
 	if settled, err := s.awaitGained(ctx, m, read); err != nil {
 		return nil, err
 	} else if !settled {
@@ -111,6 +121,7 @@ func (s *Service) servePoll(ctx context.Context, req *v1.PollRequest, page *v1.F
 		cursor, err := read.MemberToken(m.id, read.Generation)
 		return newPollResponse(m, &v1.FetchResponse{Cursor: cursor}), err
 	}
+	// Plan again, because the commit and the wait can have changed the assignment.
 	plan := group.PlanPoll(m.group, read, worked, m.lineage())
 	if plan.NeedsNewCursor(read) {
 		return s.emptyPollResponse(m, &plan)

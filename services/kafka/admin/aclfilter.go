@@ -27,10 +27,14 @@ func (f aclFilter) validate() error {
 
 func (f aclFilter) matches(a access.ACL) bool {
 	is := func(filter *string, value string) bool { return filter == nil || *filter == value }
-	return f.matchesName(a) && is(f.Principal, a.Principal) && is(f.Host, anyHost) &&
-		(f.ResourceType == kmsg.ACLResourceTypeAny || f.ResourceType == kmsg.ACLResourceType(a.Resource)) &&
-		(f.Operation == kmsg.ACLOperationAny || f.Operation == kmsg.ACLOperation(a.Operation)) &&
-		(f.PermissionType == kmsg.ACLPermissionTypeAny || f.PermissionType == kmsg.ACLPermissionTypeAllow)
+	matchesCaller := is(f.Principal, a.Principal) && is(f.Host, anyHost)
+	matchesType := f.ResourceType == kmsg.ACLResourceTypeAny || f.ResourceType == kmsg.ACLResourceType(a.Resource)
+	matchesResource := matchesType && f.matchesName(a)
+	matchesOperation := f.Operation == kmsg.ACLOperationAny || f.Operation == kmsg.ACLOperation(a.Operation)
+	// Every stored ACL allows its operation.
+	matchesPermission := f.PermissionType == kmsg.ACLPermissionTypeAny ||
+		f.PermissionType == kmsg.ACLPermissionTypeAllow
+	return matchesResource && matchesCaller && matchesOperation && matchesPermission
 }
 
 func (f aclFilter) matchesName(a access.ACL) bool {

@@ -67,6 +67,8 @@ func (s service) plan(
 	if err != nil {
 		return set, err
 	}
+	// A tool must read back the text that it has set. Its spelling is stored separately if it is
+	// not the standard one, as with "delete,compact".
 	if text, given := c[override.NameCleanup]; given {
 		c[override.NameCleanupText] = text
 		if text == set.Cleanup.String() {
@@ -77,7 +79,9 @@ func (s service) plan(
 		tooLow := &controlplane.LevelError{Needs: needs, Cluster: state.Level}
 		return set, kafka.Fail(kerr.InvalidConfig, "one of the settings: %v", tooLow)
 	}
-	if state.Level < storage.LevelDeclaredSettings { // the other settings are then ignored
+	// Below this level, only the cleanup policy and the retention can be stored. A compaction lag
+	// and LogAppendTime are refused, and the other settings are ignored.
+	if state.Level < storage.LevelDeclaredSettings {
 		if set.Declared.CompactionLag() > 0 || set.Declared.ShowsAppendTime() {
 			tooLow := &controlplane.LevelError{Needs: storage.LevelDeclaredSettings, Cluster: state.Level}
 			return set, kafka.Fail(kerr.InvalidConfig, "a compaction lag or LogAppendTime: %v", tooLow)
@@ -86,6 +90,7 @@ func (s service) plan(
 			return name != override.NameCleanup && name != override.NameMillis && name != override.NameBytes
 		})
 	}
+	// The steps above can have changed c, so apply it again.
 	if set, err = c.applyTo(t.Overrides); err != nil {
 		return set, err
 	}
@@ -100,10 +105,12 @@ func (s service) plan(
 			"and declare it again with `malachi topic override`",
 			"topic", t.Name, "needs_level", storage.LevelLargeRecords)
 	}
+	// A setting must not promise more than the topic's policy gives, such as more replicas.
 	policy, _ := state.PolicyOf(t)
 	for _, short := range set.Declared.ListShortfalls(policy.Guarantees()) {
 		switch {
-		case set.Declared.Find(short.Name) == t.Overrides.Declared.Find(short.Name): // `topic describe` warns
+		case set.Declared.Find(short.Name) == t.Overrides.Declared.Find(short.Name):
+			// This request has not changed the setting. `malachi topic describe` warns about it.
 		case s.cfg.IgnoreGuarantees:
 			call.Warn(ctx, "accepted a topic setting that a broker without kafka_ignore_guarantees would refuse",
 				"topic", t.Name, "cause", short.Text)
@@ -202,6 +209,8 @@ func (s service) alterTopic(
 			}
 			e.Value = new(override.Inherit)
 		} else if e.Op != kmsg.IncrementalAlterConfigOpSet {
+			// An append or a subtraction starts from the current value, so the update must fail if
+			// the topic has changed since it was read.
 			update.ExpectMetaVersion = t.MetaVersion
 			if e.Value, err = editCleanup(state, t, e); err != nil {
 				return err
@@ -212,8 +221,13 @@ func (s service) alterTopic(
 		}
 	}
 	set, err := s.plan(ctx, c, state, t, changes)
-	if err != nil || set == t.Overrides || (dryRun && set.KeepsLike(t.Overrides)) { // MirrorMaker repeats its changes
+	if err != nil {
 		return err
+	}
+	// MirrorMaker repeats its changes, which then need no update. A dry run has more to check only
+	// if the change affects which records the topic keeps.
+	if set == t.Overrides || (dryRun && set.KeepsLike(t.Overrides)) {
+		return nil
 	}
 	if dryRun {
 		if err := gate.AuthorizeOverrides(ctx, s.ControlPlane, t.Policy, set); err != nil {
@@ -222,7 +236,9 @@ func (s service) alterTopic(
 		return gate.CheckProtection(ctx, s.ControlPlane, t, t.Policy, set)
 	}
 	_, err = kafka.CallNative(ctx, c, api.AdminServiceUpdateTopicProcedure, s.Native.UpdateTopic, update)
-	if err != nil && update.ExpectMetaVersion != 0 { // a new segment raises the version too
+	// The version also rises for unrelated changes, such as a new segment, so start again from the
+	// current topic.
+	if err != nil && update.ExpectMetaVersion != 0 {
 		if now, _ := s.Server.ReadTopic(ctx, t.Name); now != nil && now.UID == t.UID &&
 			now.MetaVersion != t.MetaVersion {
 			return s.alterTopic(ctx, c, arrived, asked, dryRun)

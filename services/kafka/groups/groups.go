@@ -231,9 +231,11 @@ func explain(ctx context.Context, c *kafka.Call, name string, err error) (int16,
 }
 
 func isTransient(err error) bool {
-	_, coded := errors.AsType[*kerr.Error](err)
-	return err != nil && !coded && (rpc.Retryable(err) || errors.Is(err, storage.ErrOutcomeUnknown) ||
-		errors.Is(err, context.DeadlineExceeded) || errors.Is(err, context.Canceled))
+	if _, hasKafkaCode := errors.AsType[*kerr.Error](err); err == nil || hasKafkaCode {
+		return false
+	}
+	isInterrupted := errors.Is(err, context.DeadlineExceeded) || errors.Is(err, context.Canceled)
+	return rpc.Retryable(err) || errors.Is(err, storage.ErrOutcomeUnknown) || isInterrupted
 }
 
 func orEmpty(s *string) string {

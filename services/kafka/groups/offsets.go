@@ -208,8 +208,9 @@ func checkOffset(t *metadata.Topic, number int32, note *string) error {
 	return nil
 }
 
-// storeOffsets stores the valid offsets of one topic atomically, unless they have changed from
-// before.
+// storeOffsets stores the valid offsets of one topic atomically. before has the offsets that were
+// read before the committer's generation was checked. The command fails if they have changed since,
+// so that it cannot overwrite the commit of a later generation (INV-W7).
 func (s *Service) storeOffsets(
 	ctx context.Context, c *kafka.Call, name string, w *topicWork, before group.Offsets,
 	partitions []kmsg.OffsetCommitRequestTopicPartition,
@@ -225,6 +226,7 @@ func (s *Service) storeOffsets(
 			change.Replaced = append(change.Replaced, replaced)
 		}
 	}
+	// Idle consumers repeat their commits, which need no Raft command.
 	if len(change.Offsets) == 0 || (!changed && !s.needsRenewal(w)) {
 		return nil
 	}
@@ -237,6 +239,8 @@ func (s *Service) storeOffsets(
 	if errors.Is(err, storage.ErrConflict) {
 		return group.ErrOvertaken
 	}
+	// A tool can have reset the group with this commit. Log how to undo that, even if it is unknown
+	// whether the commit was stored.
 	mayBeStored := err == nil || errors.Is(err, storage.ErrOutcomeUnknown)
 	if w.isFromOutside && changed && mayBeStored && mayBeReset(c, name, w, change.Offsets) {
 		s.deps.LogReset(ctx, w.topic, name, w.stored, change, err)
@@ -304,11 +308,15 @@ func (s *Service) fetchOffsets(
 	return nil
 }
 
+// fetchGroupOffsets serves one group of an OffsetFetch request. A failure must never look like a
+// group without an offset, because the consumer would then reset its position (INV-W4).
 func (s *Service) fetchGroupOffsets(
 	ctx context.Context, c *kafka.Call, req *kmsg.OffsetFetchRequest, asked kmsg.OffsetFetchRequestGroup,
 	readAll func() (*metadata.Catalog, error),
 ) (res kmsg.OffsetFetchResponseGroup, _ error) {
-	name, listsAll, version, read := asked.Group, asked.Topics == nil, req.Version, s.readTopic
+	name, version := asked.Group, req.Version
+	listsAll := asked.Topics == nil
+	read := s.readTopic
 	if req.RequireStable {
 		read = s.readStable
 	}
@@ -317,6 +325,7 @@ func (s *Service) fetchGroupOffsets(
 		refusal = kerr.CoordinatorLoadInProgress
 	}
 	if refusal == nil && listsAll {
+		// These topics are listed by name, even if the request would name topics by ID.
 		version = min(version, topicIDVersion-1)
 		asked.Topics, refusal = listCommitted(ctx, name, readAll)
 	}
@@ -328,11 +337,12 @@ func (s *Service) fetchGroupOffsets(
 	}
 	runEach(ctx, topics, func(ctx context.Context, i int) error { return read(ctx, name, &topics[i]) })
 	for i, w := range topics {
+		// A topic that does not exist really has no offsets. Every other error is reported.
 		if errors.Is(w.err, storage.ErrTopicNotFound) {
 			w.err = nil
 		}
 		out, code := kmsg.OffsetFetchResponseGroupTopic{Topic: w.name, TopicID: w.id}, report(ctx, c, name, w.err)
-		// Clients expect no other error in a partition.
+		// Clients expect only these two errors in a partition, so any other fails the whole group.
 		if code != 0 && code != kerr.TopicAuthorizationFailed.Code && code != kerr.UnknownTopicID.Code {
 			res.ErrorCode = code
 		}
@@ -352,6 +362,7 @@ func (s *Service) fetchGroupOffsets(
 				Partition: number, Offset: o.Next, LeaderEpoch: -1, Metadata: &o.Metadata, ErrorCode: code,
 			}
 			if code == 0 && w.unstable.Has(number) {
+				// A transaction can still move this offset, so the client must retry (INV-X4).
 				entry.Offset, entry.ErrorCode = -1, report(ctx, c, name, kerr.UnstableOffsetCommit)
 			}
 			out.Partitions = append(out.Partitions, entry)
