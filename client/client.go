@@ -227,8 +227,9 @@ func (c Config) Validate() error {
 	}
 	for _, s := range c.Servers {
 		u, err := url.Parse(c.baseURL(s))
-		if err != nil || (u.Scheme != "http" && u.Scheme != "https") || u.Host == "" || u.RawQuery != "" ||
-			u.Fragment != "" {
+		isHTTP := err == nil && (u.Scheme == "http" || u.Scheme == "https")
+		isBaseURL := isHTTP && u.Host != "" && u.RawQuery == "" && u.Fragment == ""
+		if !isBaseURL {
 			bad("client config: server %.200q: want host:port, http://host:port or https://host:port", s)
 		} else if c.Credential != nil && !c.mayCarryCredential(u.String()) {
 			errs = append(errs, fmt.Errorf("client config: server %.200q: %w: %w", s, ErrPlaintext, ErrInvalid))

@@ -342,7 +342,8 @@ func (c *Consumer) choosePageSize(large bool) (records, bytes int32) {
 }
 
 // fetchPage fetches one page. With ExitAtEnd, it polls until there is progress or the end is
-// confirmed.
+// confirmed. Every retry sends the same cursor, so a failed attempt neither skips nor repeats a
+// record.
 func (c *Consumer) fetchPage(ctx context.Context, cursor string, large bool) page {
 	req := &malachiv1.FetchRequest{
 		Topic:        c.topic,
@@ -374,9 +375,12 @@ func (c *Consumer) fetchPage(ctx context.Context, cursor string, large bool) pag
 			}
 			return err
 		})
+		// Move to the broker that the response recommends, unless a fetch has failed recently: see
+		// failoverHold.
 		if at := c.failedAt.Load(); resp.GetServer() != "" && (at == nil || time.Since(*at) > failoverHold) {
 			c.preferred.Store(c.client.brokers.findHealthy(resp.GetServer()))
 		}
+		hasProgress := len(resp.GetBatches()) > 0 || len(resp.GetGaps()) > 0 || resp.GetCursor() != cursor
 		switch {
 		case large && isPageTooLarge(err):
 			return c.fetchPage(ctx, cursor, false)
@@ -390,8 +394,7 @@ func (c *Consumer) fetchPage(ctx context.Context, cursor string, large bool) pag
 					Op: "fetch", Code: connect.CodeInternal, Message: "the broker returned no cursor", local: true,
 				},
 			}
-		case !c.cfg.ExitAtEnd || len(resp.GetBatches()) > 0 || len(resp.GetGaps()) > 0 || resp.GetAtTail() ||
-			resp.GetCursor() != cursor:
+		case !c.cfg.ExitAtEnd || hasProgress || resp.GetAtTail():
 			return page{FetchResponse: resp}
 		}
 		// The page is empty, but the broker could not confirm the end of the topic.

@@ -163,7 +163,8 @@ func parseToken(token string) (cursor string, done progress, err error) {
 		depth, err2 := strconv.ParseUint(f[1], 10, 8)
 		offset, err3 := strconv.ParseUint(f[2], 10, 64)
 		s := storage.Slice{Prefix: uint32(prefix), Depth: uint8(depth)}
-		if _, twice := done[s]; err1 != nil || err2 != nil || err3 != nil || twice || !s.Valid() {
+		isNumeric := err1 == nil && err2 == nil && err3 == nil
+		if _, repeated := done[s]; !isNumeric || repeated || !s.Valid() {
 			return "", nil, fmt.Errorf("cursor: %.60q is not prefix.depth.offset: %w", part, storage.ErrInvalid)
 		}
 		done[s] = storage.Offset(offset)

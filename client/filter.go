@@ -36,8 +36,10 @@ type Filter struct {
 
 // IsZero reports whether the filter has no condition.
 func (f *Filter) IsZero() bool {
-	return f.Key == nil && f.KeyPrefix == nil && len(f.Headers) == 0 && len(f.Contains) == 0 &&
-		f.DecodedKey == nil && f.TimeFrom.IsZero() && f.TimeUntil.IsZero()
+	selectsKeys := f.Key != nil || f.KeyPrefix != nil || f.DecodedKey != nil
+	selectsContent := len(f.Headers) > 0 || len(f.Contains) > 0
+	selectsTimes := !f.TimeFrom.IsZero() || !f.TimeUntil.IsZero()
+	return !selectsKeys && !selectsContent && !selectsTimes
 }
 
 // Matcher returns a function that applies the filter in this process, for example to the records

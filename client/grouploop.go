@@ -129,7 +129,9 @@ func (l *groupLoop) prepareReading(ctx context.Context) error {
 	return nil
 }
 
-// performStep gives the application appCtx, and uses ctx for its own calls.
+// performStep performs the one step that the state machine asks for. The machine decides when to
+// flush and commit. The application's handlers get appCtx, and the loop's own calls use ctx, which
+// Stop cancels.
 func (l *groupLoop) performStep(appCtx, ctx context.Context, m *membership) error {
 	var err error
 	switch queryState(m, func(s *member.State) member.Step { return s.Next(m.readClock()) }) {
@@ -144,6 +146,8 @@ func (l *groupLoop) performStep(appCtx, ctx context.Context, m *membership) erro
 	case member.Drain:
 		return l.workers.drain()
 	case member.Flush:
+		// A record that has failed is lost output, so the loop must end before its input is
+		// committed. After any other error, the flush is retried.
 		if err = l.flushOutput(m); errors.Is(err, ErrRecordFailed) {
 			return err
 		} else if err != nil {
@@ -161,7 +165,9 @@ func (l *groupLoop) performStep(appCtx, ctx context.Context, m *membership) erro
 		l.abandonUncommitted(ctx, m)
 	case member.Rejoin:
 		l.polls.drop()
-		if err := l.workers.drain(); err != nil { // or a redelivery could overlap its original
+		// The next membership gets the uncommitted records again. The workers must finish first, or
+		// a record could be processed twice at the same time.
+		if err := l.workers.drain(); err != nil {
 			return err
 		}
 		return l.rejoinGroup(ctx, m)
@@ -172,7 +178,8 @@ func (l *groupLoop) performStep(appCtx, ctx context.Context, m *membership) erro
 		l.reader.end = "" // the next iteration has an end of its own
 		return errLoopDone
 	}
-	if queryState(m, (*member.State).Lost) != nil { // the next step handles it
+	// If the membership is lost, the next step decides whether to rejoin or to fail.
+	if queryState(m, (*member.State).Lost) != nil {
 		return nil
 	}
 	return err

@@ -96,7 +96,9 @@ func (l *lane) addRecord(r *Record, e entry) error {
 	now := time.Now()
 	b := l.scratch.convertRecord(r, now, c.hasLevel(storage.LevelNulls))
 	p := l.openBatch(now)
-	aged := now.Sub(p.opened) > max(c.cfg.DeliveryTimeout/16, c.cfg.Linger) // r would extend its deadline
+	// The deadline of a batch counts from its newest record. An old batch takes no more records, or
+	// its first record would wait far longer than DeliveryTimeout.
+	aged := now.Sub(p.opened) > max(c.cfg.DeliveryTimeout/16, c.cfg.Linger)
 	if p.builder.Records() > 0 && (aged || p.builder.Bytes()+b.Bytes() > c.cfg.MaxBatchBytes) {
 		p.filled = !aged
 		l.sealBatch(p)
@@ -286,6 +288,8 @@ func (l *lane) completeBatch(p *pendingBatch, r Result) {
 	over := len(l.queue) == 0
 	l.mu.Unlock()
 	if children != nil && over {
+		// The last batch of this lane has its result, so the children can send without overtaking
+		// an older record of their keys (INV-C5).
 		children[0].unblock()
 		children[1].unblock()
 	}
@@ -332,7 +336,9 @@ func (l *lane) beginDelivery(ctx context.Context, p *pendingBatch) (*server, err
 	if p.flight != nil {
 		l.awaitFlight(ctx, p)
 	}
-	if f := p.flight; f != nil { // it may be stored, even if the client has closed or the time is over
+	if f := p.flight; f != nil {
+		// The batch has been sent and may be stored. It must not fail as unsent below, even if the
+		// client has closed or its deadline has passed.
 		if f.abandoned && f.err != nil {
 			l.recordFailure(p, withUnknownOutcome(f.err))
 			p.flight = nil
@@ -357,14 +363,17 @@ func (l *lane) beginDelivery(ctx context.Context, p *pendingBatch) (*server, err
 	}
 	if l.mayPipeline(p) {
 		l.startChain(ctx, to, p)
-		if redirected := l.awaitFlight(ctx, p); redirected { // only once, because the next flight is not direct
+		// This recurses at most once, because the flight after a redirect is not direct.
+		if redirected := l.awaitFlight(ctx, p); redirected {
 			return l.beginDelivery(ctx, p)
 		}
 	}
 	return to, nil
 }
 
-// sendWithRetries sends p until it is stored, fails permanently or times out.
+// sendWithRetries sends p until it is stored, fails permanently or times out. Every attempt has the
+// same producer ID and sequence, so a retry cannot store the records twice (INV-P1). The lane
+// resends no later batch meanwhile, which keeps the order of each key.
 func (l *lane) sendWithRetries(ctx context.Context, p *pendingBatch) Result {
 	to, err := l.beginDelivery(ctx, p)
 	if err != nil {
@@ -419,11 +428,14 @@ func (l *lane) sendOnce(ctx context.Context, s *server, p *pendingBatch, deadlin
 		l.topic.client.reportWarning(r.GetWarning())
 		err = checkResult(r, len(p.entries))
 	}
+	// This comes before any error is handled, because the proof arrives as an error.
 	if appended, ok := p.findProof(r, err); ok {
 		return Result{Duplicate: true, AppendTime: appended}, nil
 	}
 	if err == nil && r.GetError() != nil {
 		if len(r.GetParts()) > 0 {
+			// The broker has split the batch, and some parts may be stored. Their records are
+			// completed, and only the others stay in p.
 			return l.applyPartResults(p, r.GetParts())
 		}
 		err = batchError(r.GetError())

@@ -21,8 +21,14 @@ var errLaneSplit = errors.New("another lane has the key")
 // maybeSplit moves the lane's keys to two children if its batches span ranges. The lane's goroutine
 // calls it with mu held.
 func (l *lane) maybeSplit() {
-	if !l.spansRanges || l.hadUnknownOutcome || l.children.Load() != nil ||
-		int(l.slice.Depth) >= bits.Len(maxLanes-1) || l.topic.client.closed.Load() {
+	// A request with an unknown outcome may still arrive, after the children have stored newer
+	// records of its keys.
+	if !l.spansRanges || l.hadUnknownOutcome {
+		return
+	}
+	isSplit := l.children.Load() != nil
+	isAtMaxDepth := int(l.slice.Depth) >= bits.Len(maxLanes-1)
+	if isSplit || isAtMaxDepth || l.topic.client.closed.Load() {
 		return
 	}
 	if n := len(l.queue); n > 0 && !l.queue[n-1].full {

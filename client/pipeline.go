@@ -116,15 +116,21 @@ func (l *lane) awaitFlight(ctx context.Context, p *pendingBatch) (redirected boo
 	}
 	refused := f.isRefused()
 	if refused && f.direct && f.err.Metadata["server"] != "" {
+		// The broker has named the range's primary, and has stored nothing. The batches that were
+		// sent ahead cannot be stored without this one, so they all move there in order.
 		l.preferred = l.topic.client.brokers.findHealthy(f.err.Metadata["server"])
 		l.redirected, p.flight = true, nil
 		l.recallFlights()
 		return true
 	}
-	if refused && l.window.size() > 1 { // nothing has failed before, so it has reached another broker
+	if refused && l.window.size() > 1 {
+		// No earlier batch has failed, so this one was refused because it has reached another
+		// broker than its predecessor, as behind a load balancer.
 		l.abandonFlights()
 	}
 	wentWell := f.err == nil && f.result.GetError() == nil && f.took < l.topic.client.quickResponse()
+	// If different brokers respond at one address, batches that are sent ahead can be separated, so
+	// the window must not grow.
 	if id := f.result.GetBroker(); id != 0 {
 		last := f.to.broker.Swap(id)
 		wentWell = wentWell && (last == 0 || last == id)

@@ -152,6 +152,7 @@ func (c *Client) sendTransaction(ctx context.Context, req *malachiv1.TransactReq
 		}
 	}
 	began := time.Now().Round(0) // the wall clock also counts while the machine is suspended
+	// unknown stays set once any attempt may have committed, whatever later attempts return.
 	unknown := false
 	err := c.retry(ctx, "transact", c.cfg.RequestTimeout, func(ctx context.Context, s *server) error {
 		if unknown && time.Since(began) > deduplicationWindow {

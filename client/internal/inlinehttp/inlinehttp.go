@@ -79,7 +79,10 @@ func (t *Transport) RoundTrip(r *http.Request) (*http.Response, error) {
 	}
 	stop := context.AfterFunc(ctx, c.abort)
 	res, err := c.exchange(r, request.Bytes())
-	if stop() && err == nil && !res.Close && c.in.Buffered() == 0 && t.put(c) {
+	isAborted := !stop()
+	// Bytes after the response would be taken for the start of the next response.
+	isReusable := !isAborted && err == nil && !res.Close && c.in.Buffered() == 0
+	if isReusable && t.put(c) {
 		return res, nil
 	}
 	// The connection is not kept for another request, whether or not this one has succeeded.
