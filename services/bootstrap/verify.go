@@ -48,7 +48,11 @@ type verification struct {
 func (n *Node) VerifyStart(ctx context.Context) (generation uint32, err error) {
 	for patience := firstVerifyTimeout; ; patience *= 2 {
 		j := n.verifyWithAll(ctx, patience)
-		if j.err != nil || j.accepted || !j.timedOut || patience >= maxVerifyTimeout || ctx.Err() != nil {
+		isDecided := j.err != nil || j.accepted
+		// A peer that listens but has not responded may be the one that would refuse a clone, so it
+		// gets more time.
+		mayStillRespond := j.timedOut && patience < maxVerifyTimeout
+		if isDecided || !mayStillRespond || ctx.Err() != nil {
 			return j.generation, j.err
 		}
 	}
@@ -67,8 +71,9 @@ func (n *Node) verifyWithAll(ctx context.Context, patience time.Duration) (j ver
 		j.registered = j.registered || one.registered
 		j.err, j.legacyErr = cmp.Or(j.err, one.err), cmp.Or(j.legacyErr, one.legacyErr)
 	})
+	// An older peer may be objecting to the registration of this very start. Its objection counts
+	// only if no peer has registered the start, and no unresponsive peer will be asked again.
 	if j.err == nil && !j.registered && (!j.timedOut || patience >= maxVerifyTimeout) {
-		// An unresponsive peer may have registered it.
 		j.err = j.legacyErr
 	}
 	return j

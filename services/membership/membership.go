@@ -84,8 +84,10 @@ func (c Config) Validate() error {
 			continue
 		}
 		host, port, err := net.SplitHostPort(a.addr)
-		if n, perr := strconv.ParseUint(port, 10, 16); err != nil || host == "" || perr != nil ||
-			(n == 0 && a.name != "gossip") {
+		n, portErr := strconv.ParseUint(port, 10, 16)
+		// Only the listener may leave the choice of its port to the system.
+		hasValidPort := portErr == nil && (n != 0 || a.name == "gossip")
+		if err != nil || host == "" || !hasValidPort {
 			fault("%s address %q: want host:port", a.name, a.addr)
 		}
 	}

@@ -273,8 +273,10 @@ func (m *Membership) Learn(id storage.BrokerID, boot storage.Boot, rpc, raft, go
 	if old != nil {
 		old.registered = gossip
 	}
-	if id == 0 || id == m.cfg.Self || (old == nil && len(m.addressBook) >= maxKnownBrokers) ||
-		(old != nil && boot <= old.Boot) {
+	isOtherBroker := id != 0 && id != m.cfg.Self
+	hasNoRoom := old == nil && len(m.addressBook) >= maxKnownBrokers
+	isAlreadyKnown := old != nil && boot <= old.Boot
+	if !isOtherBroker || hasNoRoom || isAlreadyKnown {
 		return
 	}
 	e := entry{Boot: boot, RPC: rpc, Raft: raft, Gossip: gossip, registered: gossip}

@@ -317,7 +317,11 @@ func (c *chooser) swapForNewDomain() bool {
 	}
 	out := -1
 	for i, b := range c.chosen {
-		if (c.domains[b.domain] > 1 || b.domain == "") && (out < 0 || !b.kept || c.chosen[out].kept) {
+		// Removing the broker must not lose a domain. A broker without a domain counts toward none.
+		isRedundant := c.domains[b.domain] > 1 || b.domain == ""
+		// Take the last such broker, but never a current holder instead of a new broker.
+		isPreferred := out < 0 || !b.kept || c.chosen[out].kept
+		if isRedundant && isPreferred {
 			out = i
 		}
 	}

@@ -200,12 +200,14 @@ func decideWithoutIntent(self LocalState, answers []Response) Decision {
 	return v
 }
 
+// decideList is the rule for a bootstrap with a founders list. See Decide for why it is safe.
 func decideList(self LocalState, answers []Response) Decision {
 	list := self.Intent.List
 	owner := map[storage.BrokerID]string{}
 	for _, address := range list {
 		i := slices.IndexFunc(answers, func(a Response) bool { return a.Asked == address })
-		if i < 0 { // not queried
+		if i < 0 {
+			// A founder that was not queried counts as unreachable.
 			answers = append(slices.Clip(answers), Response{Asked: address})
 			continue
 		}
@@ -229,6 +231,8 @@ func decideList(self LocalState, answers []Response) Decision {
 		}
 		owner[a.Broker] = address
 	}
+	// Founders with the same list also want to bootstrap. They are not rivals, because they all
+	// leave the bootstrap to the lowest address.
 	if v, ok := findObstacle(self, answers, func(a Response) bool {
 		return slices.Contains(list, a.Asked) || slices.Equal(a.List, list)
 	}); ok {
@@ -260,6 +264,7 @@ func findObstacle(self LocalState, answers []Response, pass func(Response) bool)
 	for _, a := range answers {
 		switch {
 		case !a.Reached, a.Shared:
+			// A host that has not responded may belong to a cluster, or be about to create one.
 			silent = append(silent, a)
 		case a.Broker == self.Broker:
 		case a.Joining:
@@ -278,6 +283,8 @@ func findObstacle(self LocalState, answers []Response, pass func(Response) bool)
 	}
 	v := waitBecause("no response from %s, so it is unknown whether a cluster exists", formatUnreachable(silent))
 	v.Unreachable, v.InitAt = true, self.Address
+	// If the lowest founder responds, the command must run there, because that founder is a rival
+	// of every other broker.
 	if list := self.Intent.List; slices.ContainsFunc(answers, func(a Response) bool {
 		return len(list) > 0 && a.Reached && a.Address == list[0]
 	}) {

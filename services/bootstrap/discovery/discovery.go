@@ -77,8 +77,9 @@ func (c Config) Validate() error {
 		faults = append(faults, fmt.Errorf("%s: %w", fmt.Sprintf(format, args...), storage.ErrInvalid))
 	}
 	for _, a := range slices.Concat([]string{c.RPC}, c.List, c.Seeds) {
-		if host, port, err := net.SplitHostPort(a); err != nil || host == "" || port == "" || port == "0" ||
-			len(a) > maxAddress {
+		host, port, err := net.SplitHostPort(a)
+		hasHostAndPort := err == nil && host != "" && port != "" && port != "0"
+		if !hasHostAndPort || len(a) > maxAddress {
 			fault("rpc address %.80q: want host:port", a)
 		}
 	}

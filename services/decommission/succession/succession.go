@@ -67,8 +67,11 @@ type Machine struct {
 
 // NeedsCounts reports whether the next step depends on the counts of an observation.
 func (m *Machine) NeedsCounts(peers []Peer) bool {
-	return (!m.ready && m.waited) || slices.ContainsFunc(peers, func(p Peer) bool {
-		return !p.Responds && !m.seenRunning[p.ID] && (!m.ready || (p.Offline && p.Succeeded))
+	isWaiting := !m.ready && m.waited
+	return isWaiting || slices.ContainsFunc(peers, func(p Peer) bool {
+		isPredecessor := !p.Responds && !m.seenRunning[p.ID]
+		mayDecommission := p.Offline && p.Succeeded
+		return isPredecessor && (!m.ready || mayDecommission)
 	})
 }
 
@@ -97,14 +100,18 @@ func (m *Machine) Step(o Observation) (d Decision) {
 // planState returns the state that a peer should be given.
 func (m *Machine) planState(p Peer, fresh bool) (root.BrokerState, bool) {
 	if m.seenRunning[p.ID] {
-		// It has returned, or two brokers were given one slot. A later decommission is an
-		// operator's.
+		// The peer has returned, or two brokers were given one slot. Undo a decommission by this
+		// process. Once that is undone, a later decommission is an operator's, and stays.
 		undo := m.decommissioned[p.ID] && p.State == root.BrokerDecommissioning
 		m.decommissioned[p.ID] = undo
 		return root.BrokerActive, undo
 	}
+	isReplaced := p.Offline && p.Succeeded
+	// Records that exist only on a decommissioned broker can be declared lost. Linearizable reads
+	// must therefore show that the peer holds nothing (INV-Z3).
+	holdsNothing := fresh && p.Critical+p.Replicas == 0
 	switch {
-	case !p.Offline || !p.Succeeded || !fresh || p.Critical+p.Replicas > 0 || p.State == root.BrokerDecommissioning:
+	case !isReplaced || !holdsNothing || p.State == root.BrokerDecommissioning:
 		return 0, false
 	case p.State == root.BrokerDraining: // below level 21, the only way to decommissioning
 		return root.BrokerActive, true
