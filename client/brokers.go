@@ -129,15 +129,15 @@ func (s *server) ping(ctx context.Context, timeout time.Duration) error {
 
 func (b *brokers) pickLocked(n uint32) *server {
 	now := time.Now()
-	var refusing, silent *server // fallbacks, used in rotation
+	var refusing, unresponsive *server // fallbacks, used in rotation
 	for _, group := range [][]*server{b.all[:b.configured], b.all[b.configured:]} {
 		for i := range group {
 			s := group[(uint64(n)+uint64(i))%uint64(len(group))]
 			switch {
 			case s.failures > 0:
 				b.maybeProbeLocked(s)
-				if silent == nil || s.nextProbe.Before(silent.nextProbe) {
-					silent = s
+				if unresponsive == nil || s.nextProbe.Before(unresponsive.nextProbe) {
+					unresponsive = s
 				}
 			case now.Before(s.avoidUntil):
 				if refusing == nil || s.avoidUntil.Before(refusing.avoidUntil) {
@@ -151,7 +151,7 @@ func (b *brokers) pickLocked(n uint32) *server {
 	if refusing != nil {
 		return refusing
 	}
-	return silent
+	return unresponsive
 }
 
 // findHealthy returns the broker at an advertised URL, or nil if it is unhealthy or not allowed.

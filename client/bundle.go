@@ -33,10 +33,10 @@ const (
 type bundler struct {
 	inFlight atomic.Int32 // batches, bundled or not
 
-	mu          sync.Mutex
-	open        *bundle
-	works       bool // the last bundle succeeded
-	pausedUntil time.Time
+	mu            sync.Mutex
+	open          *bundle
+	lastSucceeded bool // the last bundle succeeded
+	pausedUntil   time.Time
 }
 
 // bundle is one ProduceMany call.
@@ -56,7 +56,7 @@ type bundledResult struct {
 func (c *Client) joinBundle(s *server, topicName string, batch []byte) <-chan bundledResult {
 	s.bundler.mu.Lock()
 	defer s.bundler.mu.Unlock()
-	if !s.bundler.works {
+	if !s.bundler.lastSucceeded {
 		// An empty bundle goes first. Earlier versions and proxies refuse the call in ways that
 		// look like an outage with an unknown outcome.
 		if now := time.Now(); now.After(s.bundler.pausedUntil) {
@@ -87,11 +87,11 @@ func (c *Client) sendBundle(ctx context.Context, s *server, b *bundle) {
 	}
 	s.bundler.mu.Unlock()
 
-	dog := watchdog{brokers: c.brokers}
-	err := AsError("produce", dog.callWithin(ctx, s, 0, c.cfg.RequestTimeout, b.exchange))
+	guard := watchdog{brokers: c.brokers}
+	err := AsError("produce", guard.callWithin(ctx, s, 0, c.cfg.RequestTimeout, b.exchange))
 	if err == nil || err.blamesBroker() {
 		s.bundler.mu.Lock()
-		s.bundler.works, s.bundler.pausedUntil = err == nil, time.Now().Add(bundlePause)
+		s.bundler.lastSucceeded, s.bundler.pausedUntil = err == nil, time.Now().Add(bundlePause)
 		s.bundler.mu.Unlock()
 	}
 	for _, done := range b.lanes {

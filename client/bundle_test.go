@@ -46,7 +46,7 @@ func (s *bundlingServer) openBusy(t *testing.T) *Client {
 	s.fake = newFake(0)
 	c := open(t, s.serveAs(t, s), func(cfg *Config) { cfg.DeliveryTimeout = time.Hour })
 	c.brokers.all[0].bundler.inFlight.Store(bundleAbove)
-	c.brokers.all[0].bundler.works = true
+	c.brokers.all[0].bundler.lastSucceeded = true
 	return c
 }
 
@@ -62,7 +62,7 @@ func TestBatchOfAFailedBundleIsResentAlone(t *testing.T) {
 		if got := readAll(t, c)["k"]; err != nil || len(got) != 1 || s.bundles.Load() != 1 {
 			t.Errorf("%s: %d records after %d bundles: %v", name, len(got), s.bundles.Load(), err)
 		}
-		if paused := !c.brokers.all[0].bundler.works; paused != (name != "overloaded") {
+		if paused := !c.brokers.all[0].bundler.lastSucceeded; paused != (name != "overloaded") {
 			t.Errorf("%s: bundles paused: %v", name, paused)
 		}
 	}

@@ -338,14 +338,14 @@ func New(cfg Config) (*Client, error) {
 		hc, c.close = &http.Client{Transport: codec.CoalesceWrites(diagnosingTransport{t})}, t.CloseIdleConnections
 	}
 	c.brokers = newBrokers(cfg, hc, c.start)
-	answering := connect.NewClient(renewingTransport{failoverTransport{c.brokers}, c})
-	c.admin = malachiv1connect.NewAdminServiceClient(answering)
-	c.groups = malachiv1connect.NewGroupServiceClient(answering)
-	c.access = malachiv1connect.NewAccessServiceClient(answering)
-	c.compact = malachiv1connect.NewCompactionServiceClient(answering)
-	c.mirrors = malachiv1connect.NewMirrorServiceClient(answering)
-	c.schemas = malachiv1connect.NewSchemaServiceClient(answering)
-	c.transactions = malachiv1connect.NewTransactionServiceClient(answering)
+	withFailover := connect.NewClient(renewingTransport{failoverTransport{c.brokers}, c})
+	c.admin = malachiv1connect.NewAdminServiceClient(withFailover)
+	c.groups = malachiv1connect.NewGroupServiceClient(withFailover)
+	c.access = malachiv1connect.NewAccessServiceClient(withFailover)
+	c.compact = malachiv1connect.NewCompactionServiceClient(withFailover)
+	c.mirrors = malachiv1connect.NewMirrorServiceClient(withFailover)
+	c.schemas = malachiv1connect.NewSchemaServiceClient(withFailover)
+	c.transactions = malachiv1connect.NewTransactionServiceClient(withFailover)
 	return c, nil
 }
 

@@ -169,12 +169,12 @@ const deduplicationWindow = 30 * time.Minute
 
 // explainConditional converts the last error of a call. unknown says whether the outcome of any
 // attempt was unknown. Only a timely refusal proves that such an attempt was not stored.
-func explainConditional(e *Error, unknown bool, took time.Duration) error {
+func explainConditional(e *Error, unknown bool, elapsed time.Duration) error {
 	switch {
 	case e.Reason != malachiv1.Reason_CONDITION_FAILED:
 		e.OutcomeUnknown = unknown
 		return e
-	case unknown && took > deduplicationWindow:
+	case unknown && elapsed > deduplicationWindow:
 		return &Error{
 			Op: "produce", Code: connect.CodeDeadlineExceeded, OutcomeUnknown: true, local: true,
 			Message: "the retry came too late to tell whether the records were stored: read the key",

@@ -53,12 +53,12 @@ func ReadKeyFile(path string) (string, error) {
 	return key, nil
 }
 
-func readPrefix(path string, most int64) ([]byte, error) {
+func readPrefix(path string, limit int64) ([]byte, error) {
 	f, err := os.Open(path)
 	if err != nil {
 		return nil, err
 	}
-	text, err := io.ReadAll(io.LimitReader(f, most))
+	text, err := io.ReadAll(io.LimitReader(f, limit))
 	return text, errors.Join(err, f.Close())
 }
 

@@ -313,24 +313,24 @@ func (e *Error) blamesBroker() bool {
 // wait sleeps before the next attempt, at least as long as the server asked. It reports whether
 // there is time for one more before the deadline. The last failure may be nil.
 func (b *backoff) wait(ctx context.Context, last *Error, deadline time.Time) bool {
-	var asked time.Duration
+	var retryAfter time.Duration
 	if last != nil {
-		asked = last.RetryDelay
+		retryAfter = last.RetryDelay
 		b.logLongRetry(last)
 	}
 	// An attempt that is cut off immediately would only make the outcome unknown.
 	left := time.Until(deadline) - min(b.Most, b.client.cfg.DeliveryTimeout/16)
-	if left <= asked {
+	if left <= retryAfter {
 		return false
 	}
-	return pause.For(ctx, min(max(b.Next(), asked), left)) == nil
+	return pause.For(ctx, min(max(b.Next(), retryAfter), left)) == nil
 }
 
 func (b *backoff) logLongRetry(last *Error) {
 	if b.since.IsZero() {
 		b.since = time.Now()
-	} else if took := time.Since(b.since); took > longRetry {
-		b.client.warnings.retries.add(1, "for", took.Round(time.Second), "error", last)
+	} else if elapsed := time.Since(b.since); elapsed > longRetry {
+		b.client.warnings.retries.add(1, "for", elapsed.Round(time.Second), "error", last)
 	}
 }
 

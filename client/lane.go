@@ -285,9 +285,9 @@ func (l *lane) completeBatch(p *pendingBatch, r Result) {
 	done := p.done
 	l.maybeSplit()
 	children := l.children.Load()
-	over := len(l.queue) == 0
+	isDrained := len(l.queue) == 0
 	l.mu.Unlock()
-	if children != nil && over {
+	if children != nil && isDrained {
 		// The last batch of this lane has its result, so the children can send without overtaking
 		// an older record of their keys (INV-C5).
 		children[0].unblock()
@@ -467,11 +467,11 @@ func storedResult(at *timestamppb.Timestamp, duplicate bool) Result {
 
 // callProduce sends a request and returns its single result.
 func (c *Client) callProduce(
-	ctx context.Context, dog *watchdog, s *server, req *malachiv1.ProduceRequest, deadline time.Time,
+	ctx context.Context, guard *watchdog, s *server, req *malachiv1.ProduceRequest, deadline time.Time,
 ) (*malachiv1.ProduceResult, *Error) {
 	var resp *malachiv1.ProduceResponse
 	timeout := min(c.cfg.RequestTimeout, time.Until(deadline))
-	err := dog.callWithin(ctx, s, 0, timeout, func(ctx context.Context, s *server) (err error) {
+	err := guard.callWithin(ctx, s, 0, timeout, func(ctx context.Context, s *server) (err error) {
 		resp, err = s.produce.Produce(ctx, req)
 		return err
 	})

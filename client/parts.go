@@ -19,21 +19,21 @@ func (p *pendingBatch) recordFailure(err *Error) {
 		others = new(*err)
 		others.OtherRecord = true
 	}
-	unsure := withUnknownOutcome(others)
+	unknownErr := withUnknownOutcome(others)
 	for i := range p.entries {
 		if others != err && i == culprit {
 			p.entries[i].recordFailure(err, withUnknownOutcome(err))
 		} else {
-			p.entries[i].recordFailure(others, unsure)
+			p.entries[i].recordFailure(others, unknownErr)
 		}
 	}
 }
 
-// recordFailure records err. If an earlier attempt had an unknown outcome it records unsure, which
-// is err with OutcomeUnknown set.
-func (e *entry) recordFailure(err, unsure *Error) {
+// recordFailure records err. If an earlier attempt had an unknown outcome it records unknownErr,
+// which is err with OutcomeUnknown set.
+func (e *entry) recordFailure(err, unknownErr *Error) {
 	if e.failed != nil && e.failed.OutcomeUnknown {
-		err = unsure
+		err = unknownErr
 	}
 	e.failed = err
 }

@@ -57,9 +57,9 @@ type flight struct {
 	abandoned bool          // see abandonFlights
 	done      chan struct{} // closed when the rest is set, and the batch's bytes are no longer read
 
-	result *malachiv1.ProduceResult
-	err    *Error
-	took   time.Duration
+	result  *malachiv1.ProduceResult
+	err     *Error
+	elapsed time.Duration
 }
 
 // isLarge reports whether a batch is worth a flight. Keyless batches that are not full already
@@ -97,7 +97,7 @@ func (l *lane) startFlight(ctx context.Context, p *pendingBatch, f *flight) {
 		defer close(f.done)
 		defer f.cancel()
 		f.result, f.err = c.callProduce(ctx, &watchdog{brokers: c.brokers}, f.to, req, l.deadlineOf(p))
-		f.took = time.Since(began)
+		f.elapsed = time.Since(began)
 	})
 }
 
@@ -128,14 +128,14 @@ func (l *lane) awaitFlight(ctx context.Context, p *pendingBatch) (redirected boo
 		// broker than its predecessor, as behind a load balancer.
 		l.abandonFlights()
 	}
-	wentWell := f.err == nil && f.result.GetError() == nil && f.took < l.topic.client.quickResponse()
+	storedQuickly := f.err == nil && f.result.GetError() == nil && f.elapsed < l.topic.client.quickResponse()
 	// If different brokers respond at one address, batches that are sent ahead can be separated, so
 	// the window must not grow.
 	if id := f.result.GetBroker(); id != 0 {
 		last := f.to.broker.Swap(id)
-		wentWell = wentWell && (last == 0 || last == id)
+		storedQuickly = storedQuickly && (last == 0 || last == id)
 	}
-	l.window.observe(f.after > 0 || refused, wentWell)
+	l.window.observe(f.after > 0 || refused, storedQuickly)
 	l.overlaps, l.redirected = f.result.GetOverlaps(), false
 	if refused {
 		p.flight = nil

@@ -49,9 +49,9 @@ type pageCall[T any] struct {
 	requested bool
 	cancel    context.CancelFunc
 
-	done   chan struct{} // closed when the rest is set
-	result T
-	took   time.Duration
+	done    chan struct{} // closed when the rest is set
+	result  T
+	elapsed time.Duration
 }
 
 // request makes the page at cursor the next one. The channel is closed when take does not block.
@@ -97,7 +97,7 @@ func (r *readAhead[T]) startLocked(ctx context.Context, cursor string, fetch fet
 		defer close(call.done)
 		defer call.cancel()
 		call.result = fetch(ctx, cursor, large)
-		call.took = time.Since(began)
+		call.elapsed = time.Since(began)
 	})
 }
 
@@ -124,7 +124,7 @@ func (r *readAhead[T]) take(wasReady bool) T {
 	defer r.mu.Unlock()
 	r.calls = slices.Delete(r.calls, 0, 1)
 	switch {
-	case call.took > r.quick: // calls that share a slow link would all time out
+	case call.elapsed > r.quick: // calls that share a slow link would all time out
 		r.extra = 0
 	case wasReady: // more pages would only take memory
 		r.extra = max(r.extra-1, 0)

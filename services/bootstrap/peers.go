@@ -92,12 +92,12 @@ const peerTimeout = time.Second
 // callAllPeers calls f concurrently for every configured or previously seen peer address, and waits
 // for all calls.
 func (n *Node) callAllPeers(
-	ctx context.Context, patience time.Duration, f func(ctx context.Context, at string, c *connect.Client),
+	ctx context.Context, timeout time.Duration, f func(ctx context.Context, at string, c *connect.Client),
 ) {
 	self := n.cfg.RPC
 	addresses := slices.Concat(n.cfg.Seeds, n.cfg.List, n.deps.KnownPeers())
 	slices.Sort(addresses)
-	ctx, cancel := context.WithTimeout(ctx, patience)
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	var group each.Group
 	defer group.Wait()
@@ -120,25 +120,25 @@ func (n *Node) identifyPeer(ctx context.Context, c *connect.Client) *intrav1.Hel
 }
 
 // FetchReplicaNumbers asks all peers for this broker's replica number in each Raft group, and waits
-// up to patience for each. Numbers never decrease, so the highest wins.
-func (n *Node) FetchReplicaNumbers(ctx context.Context, patience time.Duration) (controlplane.Assignment, error) {
+// up to timeout for each. Numbers never decrease, so the highest wins.
+func (n *Node) FetchReplicaNumbers(ctx context.Context, timeout time.Duration) (controlplane.Assignment, error) {
 	var mu sync.Mutex // guards the next two variables
-	assignment, answers := controlplane.Assignment{Numbers: map[uint64]uint32{}}, 0
-	n.callAllPeers(ctx, patience, func(ctx context.Context, _ string, c *connect.Client) {
+	assignment, responses := controlplane.Assignment{Numbers: map[uint64]uint32{}}, 0
+	n.callAllPeers(ctx, timeout, func(ctx context.Context, _ string, c *connect.Client) {
 		one, err := n.fetchAssignment(ctx, c)
 		if err != nil {
 			return
 		}
 		mu.Lock()
 		defer mu.Unlock()
-		answers++
+		responses++
 		assignment.Removed = assignment.Removed || one.Removed
 		assignment.Recoveries = append(assignment.Recoveries, one.Recoveries...)
 		for group, number := range one.Numbers {
 			assignment.Numbers[group] = max(assignment.Numbers[group], number)
 		}
 	})
-	if answers == 0 {
+	if responses == 0 {
 		return assignment, fmt.Errorf("no other broker responded: %w", storage.ErrUnavailable)
 	}
 	return assignment, nil
@@ -182,8 +182,8 @@ func (n *Node) ProbeBroker(ctx context.Context, id storage.BrokerID) error {
 		return rpc.PeerCallError(ctx, id, err)
 	}
 	cluster := n.marker.Cluster()
-	if who := storage.BrokerID(res.GetBroker()); who != id || !bytes.Equal(res.GetClusterId(), cluster[:]) {
-		return fmt.Errorf("broker %s responds at the address of broker %s: %w", who, id, storage.ErrUnavailable)
+	if responder := storage.BrokerID(res.GetBroker()); responder != id || !bytes.Equal(res.GetClusterId(), cluster[:]) {
+		return fmt.Errorf("broker %s responds at the address of broker %s: %w", responder, id, storage.ErrUnavailable)
 	}
 	return nil
 }

@@ -46,22 +46,22 @@ type verification struct {
 // If no peer can verify, as when all brokers start together, the start continues. The groups may
 // need this broker for their quorum, and the root group verifies it as soon as it has one.
 func (n *Node) VerifyStart(ctx context.Context) (generation uint32, err error) {
-	for patience := firstVerifyTimeout; ; patience *= 2 {
-		j := n.verifyWithAll(ctx, patience)
+	for timeout := firstVerifyTimeout; ; timeout *= 2 {
+		j := n.verifyWithAll(ctx, timeout)
 		isDecided := j.err != nil || j.accepted
 		// A peer that listens but has not responded may be the one that would refuse a clone, so it
 		// gets more time.
-		mayStillRespond := j.timedOut && patience < maxVerifyTimeout
+		mayStillRespond := j.timedOut && timeout < maxVerifyTimeout
 		if isDecided || !mayStillRespond || ctx.Err() != nil {
 			return j.generation, j.err
 		}
 	}
 }
 
-func (n *Node) verifyWithAll(ctx context.Context, patience time.Duration) (j verification) {
+func (n *Node) verifyWithAll(ctx context.Context, timeout time.Duration) (j verification) {
 	m := n.deps.Dir.Marker()
 	var mu sync.Mutex // guards j
-	n.callAllPeers(ctx, patience, func(ctx context.Context, at string, c *connect.Client) {
+	n.callAllPeers(ctx, timeout, func(ctx context.Context, at string, c *connect.Client) {
 		one := n.verifyWithPeer(ctx, at, c, strings.Fields(m.GivenUp), m.Proof)
 		mu.Lock()
 		defer mu.Unlock()
@@ -73,7 +73,7 @@ func (n *Node) verifyWithAll(ctx context.Context, patience time.Duration) (j ver
 	})
 	// An older peer may be objecting to the registration of this very start. Its objection counts
 	// only if no peer has registered the start, and no unresponsive peer will be asked again.
-	if j.err == nil && !j.registered && (!j.timedOut || patience >= maxVerifyTimeout) {
+	if j.err == nil && !j.registered && (!j.timedOut || timeout >= maxVerifyTimeout) {
 		j.err = j.legacyErr
 	}
 	return j
@@ -87,19 +87,19 @@ func (n *Node) verifyWithPeer(
 		return verification{err: fmt.Errorf("%w: %s", storage.ErrDataDirRefused, fmt.Sprintf(format, args...))}
 	}
 	h := n.identifyPeer(ctx, c)
-	who := storage.BrokerID(h.GetBroker())
+	peer := storage.BrokerID(h.GetBroker())
 	switch {
 	case h == nil: // a broker of another cluster must not be asked
 		return verification{timedOut: ctx.Err() != nil}
-	case who == n.cfg.Self && len(h.GetStart()) > 0 && !bytes.Equal(h.GetStart(), n.cfg.Start[:]):
-		return refused("clone_or_rollback: broker %s is running at %s, so this data directory is a clone", who, at)
-	case who == n.cfg.Self:
+	case peer == n.cfg.Self && len(h.GetStart()) > 0 && !bytes.Equal(h.GetStart(), n.cfg.Start[:]):
+		return refused("clone_or_rollback: broker %s is running at %s, so this data directory is a clone", peer, at)
+	case peer == n.cfg.Self:
 		return verification{}
-	case slices.Contains(givenUp, who.String()):
+	case slices.Contains(givenUp, peer.String()):
 		return refused("broker %s is running at %s, but a cluster recovery declared it lost, and it may hold "+
 			"records that this broker lacks: if this broker has not run since the recovery, reverse that with "+
 			"`malachi cluster recover --undo --config FILE`; to keep the recovery, stop the other broker and move "+
-			"its data directory away; then start this broker", who, at)
+			"its data directory away; then start this broker", peer, at)
 	}
 	return n.registerStart(ctx, c, proof)
 }

@@ -179,18 +179,18 @@ type Coordinator struct {
 	sealLog      sealLog
 	sealFailed   atomic.Bool // a background seal has left its segment open since the last full pass
 
-	mu          sync.Mutex
-	group       *jobs.Group     // of Run; nil before it
-	ctx         context.Context // of Run
-	blocked     map[storage.RangeID]string
-	busy        map[string]bool                   // names of the running spawnOne tasks
-	changes     map[storage.RangeID]chan struct{} // closed when the range's split or merge ends
-	eagerOpens  chan struct{}                     // limits concurrent background opens
-	avoid       map[storage.RangeID]map[storage.BrokerID]avoidance
-	stopping    map[storage.BrokerID]avoidance  // avoided for all ranges
-	asked       map[storage.SegmentID]time.Time // time of the last seal request
-	askedPruned time.Time
-	changedAt   time.Time // see noteChange
+	mu               sync.Mutex
+	group            *jobs.Group     // of Run; nil before it
+	ctx              context.Context // of Run
+	blocked          map[storage.RangeID]string
+	busy             map[string]bool                   // names of the running spawnOne tasks
+	changes          map[storage.RangeID]chan struct{} // closed when the range's split or merge ends
+	eagerOpens       chan struct{}                     // limits concurrent background opens
+	avoid            map[storage.RangeID]map[storage.BrokerID]avoidance
+	stopping         map[storage.BrokerID]avoidance  // avoided for all ranges
+	sealRequestedAt  map[storage.SegmentID]time.Time // time of the last seal request
+	requestsPrunedAt time.Time
+	changedAt        time.Time // see noteChange
 
 	unconfirmed  map[storage.SegmentID]string   // why the replicas of an open segment could not be opened
 	failingSince map[storage.BrokerID]time.Time // since when a broker has failed to open any replica
@@ -205,24 +205,24 @@ func New(cfg Config, deps Deps) *Coordinator {
 		deps.Now = time.Now
 	}
 	c := &Coordinator{
-		cfg:          cfg,
-		deps:         deps,
-		log:          deps.Logger,
-		sealQueue:    sealqueue.New(cfg.Workers),
-		restartQueue: sealqueue.New(min(cfg.Workers, maxRestartSeals)),
-		opens:        make(chan struct{}, cfg.Workers),
-		extends:      make(chan struct{}, maxExtends),
-		running:      make(chan struct{}),
-		blocked:      map[storage.RangeID]string{},
-		eagerOpens:   make(chan struct{}, cfg.Workers),
-		busy:         map[string]bool{},
-		changes:      map[storage.RangeID]chan struct{}{},
-		avoid:        map[storage.RangeID]map[storage.BrokerID]avoidance{},
-		stopping:     map[storage.BrokerID]avoidance{},
-		asked:        map[storage.SegmentID]time.Time{},
-		unconfirmed:  map[storage.SegmentID]string{},
-		failingSince: map[storage.BrokerID]time.Time{},
-		lateOpens:    map[storage.BrokerID]map[storage.SegmentID]wire.Open{},
+		cfg:             cfg,
+		deps:            deps,
+		log:             deps.Logger,
+		sealQueue:       sealqueue.New(cfg.Workers),
+		restartQueue:    sealqueue.New(min(cfg.Workers, maxRestartSeals)),
+		opens:           make(chan struct{}, cfg.Workers),
+		extends:         make(chan struct{}, maxExtends),
+		running:         make(chan struct{}),
+		blocked:         map[storage.RangeID]string{},
+		eagerOpens:      make(chan struct{}, cfg.Workers),
+		busy:            map[string]bool{},
+		changes:         map[storage.RangeID]chan struct{}{},
+		avoid:           map[storage.RangeID]map[storage.BrokerID]avoidance{},
+		stopping:        map[storage.BrokerID]avoidance{},
+		sealRequestedAt: map[storage.SegmentID]time.Time{},
+		unconfirmed:     map[storage.SegmentID]string{},
+		failingSince:    map[storage.BrokerID]time.Time{},
+		lateOpens:       map[storage.BrokerID]map[storage.SegmentID]wire.Open{},
 	}
 	return c
 }

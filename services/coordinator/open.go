@@ -69,7 +69,7 @@ func (c *Coordinator) openOrReplaceSegment(ctx context.Context, id storage.Range
 	// The caller can know of a new range before the cache of this broker does.
 	c.awaitRange(ctx, id, func(r *metadata.Range) bool { return r != nil })
 	refreshed := false
-	for passes := 0; passes < maxSealsPerOpen; {
+	for seals := 0; seals < maxSealsPerOpen; {
 		c.awaitReplacement(ctx, id)
 		t, r, err := c.findActiveRange(id)
 		if err != nil {
@@ -123,7 +123,7 @@ func (c *Coordinator) openOrReplaceSegment(ctx context.Context, id storage.Range
 		if err := c.sealSegment(ctx, seg.ID, why); err != nil {
 			return nil, err
 		}
-		passes++
+		seals++
 	}
 	return nil, fmt.Errorf("range %s: segments are sealed as fast as they are opened: %w", id, storage.ErrUnavailable)
 }
@@ -153,15 +153,15 @@ func (c *Coordinator) shouldRelocate(r *metadata.Range, seg *metadata.Segment) b
 		return false
 	}
 	// The timeout doubles for each segment that was abandoned directly before this one.
-	patience := openTimeout
+	timeout := openTimeout
 	for _, old := range slices.Backward(r.Closed) {
-		if old.State != metadata.SegmentAbandoned || patience >= maxOpenTimeout {
+		if old.State != metadata.SegmentAbandoned || timeout >= maxOpenTimeout {
 			break
 		}
-		patience *= 2
+		timeout *= 2
 	}
 	now := c.readClocks()
-	return now.isAhead(seg.CreateTime) || time.Duration(now.chooseTime()-seg.CreateTime) >= patience
+	return now.isAhead(seg.CreateTime) || time.Duration(now.chooseTime()-seg.CreateTime) >= timeout
 }
 
 func (c *Coordinator) findActiveRange(id storage.RangeID) (*metadata.Topic, *metadata.Range, error) {
@@ -210,11 +210,11 @@ func (c *Coordinator) openSet(ctx context.Context, seg *metadata.Segment) (why r
 	c.opens <- struct{}{} // every holder has a timeout of a few seconds
 	defer func() { <-c.opens }()
 	o := wire.Open{Header: seg.Header(), Set: seg.Replicas, Quorum: int(seg.Quorum), Boot: seg.PrimaryBoot()}
-	answers := make(chan openResult, len(seg.Replicas))
+	results := make(chan openResult, len(seg.Replicas))
 	for _, b := range seg.Replicas[1:] {
 		if !c.spawn(func(ctx context.Context) {
 			err := errPanicked
-			defer func() { answers <- openResult{b, err} }()
+			defer func() { results <- openResult{b, err} }()
 			err = c.openReplica(ctx, b, o)
 		}) {
 			return "", storage.ErrClosed
@@ -222,38 +222,38 @@ func (c *Coordinator) openSet(ctx context.Context, seg *metadata.Segment) (why r
 	}
 	// The primary is counted in advance. It accepts appends as soon as it is opened, so it is
 	// opened last, when enough followers exist to commit them.
-	have, responded := 1, 0
+	confirmed, responded := 1, 0
 	var late []storage.BrokerID
-	var faults []error
-	for ; responded < len(seg.Replicas)-1 && have < int(seg.Quorum); responded++ {
-		a := <-answers
+	var errs []error
+	for ; responded < len(seg.Replicas)-1 && confirmed < int(seg.Quorum); responded++ {
+		a := <-results
 		switch {
 		case a.err == nil:
-			have++
+			confirmed++
 			continue
 		case isFencedOrSealed(a.err):
 			return replication.ReasonFenced, a.err
 		}
-		late, faults = append(late, a.b), append(faults, a.err)
+		late, errs = append(late, a.b), append(errs, a.err)
 	}
-	if have < int(seg.Quorum) {
+	if confirmed < int(seg.Quorum) {
 		c.avoidBrokers(seg.ID.Range, late...)
-		hasOtherError := slices.ContainsFunc(faults, func(err error) bool {
+		hasOtherError := slices.ContainsFunc(errs, func(err error) bool {
 			return !errors.Is(err, storage.ErrDiskFull)
 		})
 		if !hasOtherError {
 			return replication.ReasonUnconfirmed,
 				fmt.Errorf("segment %s: %d replicas have disk space, %d are needed: %w",
-					seg.ID, have, seg.Quorum, storage.ErrDiskFull)
+					seg.ID, confirmed, seg.Quorum, storage.ErrDiskFull)
 		}
 		return replication.ReasonUnconfirmed,
-			fmt.Errorf("segment %s: %d replicas confirmed the open, %d are needed: %w: %w", seg.ID, have, seg.Quorum,
-				storage.ErrUnavailable, errors.Join(faults...))
+			fmt.Errorf("segment %s: %d replicas confirmed the open, %d are needed: %w: %w",
+				seg.ID, confirmed, seg.Quorum, storage.ErrUnavailable, errors.Join(errs...))
 	}
 	err = c.openReplica(ctx, seg.Primary(), o)
 	switch {
 	case err == nil:
-		c.retryLateFollowers(seg, o, late, answers, len(seg.Replicas)-1-responded)
+		c.retryLateFollowers(seg, o, late, results, len(seg.Replicas)-1-responded)
 		return "", nil
 	case isFencedOrSealed(err):
 		return replication.ReasonFenced, err
@@ -304,9 +304,9 @@ func (c *Coordinator) isStuckOpening(b storage.BrokerID) bool {
 }
 
 // retryLateFollowers has the idempotent open retried until all followers have confirmed or the
-// segment is sealed. late have already failed, and pending more results will arrive on answers.
+// segment is sealed. late have already failed, and pending more will arrive on results.
 func (c *Coordinator) retryLateFollowers(
-	seg *metadata.Segment, o wire.Open, late []storage.BrokerID, answers <-chan openResult, pending int,
+	seg *metadata.Segment, o wire.Open, late []storage.BrokerID, results <-chan openResult, pending int,
 ) {
 	for _, b := range late {
 		c.addLateOpen(b, seg.ID, o)
@@ -316,7 +316,7 @@ func (c *Coordinator) retryLateFollowers(
 	}
 	c.spawn(func(context.Context) {
 		for range pending {
-			if a := <-answers; a.err != nil {
+			if a := <-results; a.err != nil {
 				c.addLateOpen(a.b, seg.ID, o)
 			}
 		}

@@ -172,7 +172,7 @@ func (c *Coordinator) reconcileTopic(t *metadata.Topic, brokers map[storage.Brok
 			continue
 		}
 		if why, placed := c.findSealReason(r, brokers); why != "" {
-			c.startFoundSeal(r.Open.ID, why)
+			c.startSealForReason(r.Open.ID, why)
 		} else if !placed && len(healthy) < maxHealthySets {
 			healthy = append(healthy, r.Open)
 		}
@@ -194,7 +194,7 @@ func (c *Coordinator) reconcileRange(r *metadata.Range, brokers map[storage.Brok
 		return busy
 	}
 	if why, _ := c.findSealReason(r, brokers); why != "" {
-		c.startFoundSeal(r.Open.ID, why)
+		c.startSealForReason(r.Open.ID, why)
 	}
 	return false
 }
@@ -239,9 +239,10 @@ func (c *Coordinator) startOpen(id storage.RangeID) {
 	})
 }
 
-// startFoundSeal is startSeal for a result of findSealReason. A segment that still works is checked
-// again when its turn comes, or a broker that was degraded for a second would lose all primaries.
-func (c *Coordinator) startFoundSeal(id storage.SegmentID, why replication.Reason) {
+// startSealForReason is startSeal for a result of findSealReason. A segment that still works is
+// checked again when its turn comes, or a broker that was degraded for a second would lose all
+// primaries.
+func (c *Coordinator) startSealForReason(id storage.SegmentID, why replication.Reason) {
 	c.startSealIf(id, why, func() bool {
 		_, r, err := c.findActiveRange(id.Range)
 		if why != replication.ReasonDrain || err != nil || r.Open == nil {
@@ -293,11 +294,11 @@ func (c *Coordinator) rollDueSegments(ctx context.Context) time.Duration {
 	times := c.readClocks()
 	now, serving := times.own, c.deps.Local.Serving()
 	wait := min(time.Duration(len(serving))*rollDelayPerSegment, maxRollDelay)
-	leastBytes, leastAge := findLowestLimits(c.deps.ControlPlane.CachedState())
+	minBytes, minAge := findLowestLimits(c.deps.ControlPlane.CachedState())
 	var interval time.Duration
 	if c.deps.Backup != nil {
 		if interval = c.deps.Backup.Interval(); interval > 0 {
-			leastAge = min(leastAge, interval)
+			minAge = min(minAge, interval)
 		}
 	}
 	for _, l := range serving {
@@ -306,8 +307,8 @@ func (c *Coordinator) rollDueSegments(ctx context.Context) time.Duration {
 			continue
 		}
 		// The lowest limits of all policies rule out most segments without a lookup of their topic.
-		isSmall := uint64(l.Bytes) < leastBytes/2            // and thus below RollBytes
-		isYoung := now.Sub(l.Opened) < leastAge-maxRollDelay // even at the next check
+		isSmall := uint64(l.Bytes) < minBytes/2            // and thus below RollBytes
+		isYoung := now.Sub(l.Opened) < minAge-maxRollDelay // even at the next check
 		if l.Empty || (isSmall && isYoung) {
 			continue
 		}

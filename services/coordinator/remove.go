@@ -87,11 +87,11 @@ func (c *Coordinator) dropReplicas(ctx context.Context, t *metadata.Topic) error
 	if err := errors.Join(slices.Collect(maps.Values(failed))...); err != nil {
 		return err
 	}
-	here, err := c.deps.Store.ListTopic(t.UID)
+	local, err := c.deps.Store.ListTopic(t.UID)
 	if err != nil {
 		return err
 	}
-	for _, id := range here {
+	for _, id := range local {
 		if err := c.deps.Replicas(c.cfg.Self).Drop(ctx, id); err != nil {
 			return err
 		}

@@ -192,9 +192,9 @@ func (c *Coordinator) replaceOnce(
 	return next, final, err
 }
 
-// markReplacing makes opens and seals of the ranges wait until over is called. Otherwise each
+// markReplacing makes opens and seals of the ranges wait until unmark is called. Otherwise each
 // rejected producer would seal the segment itself and open another in the old range.
-func (c *Coordinator) markReplacing(ids []storage.RangeID) (over func()) {
+func (c *Coordinator) markReplacing(ids []storage.RangeID) (unmark func()) {
 	done := make(chan struct{})
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -239,7 +239,7 @@ func (c *Coordinator) sealTogether(ctx context.Context, open []storage.SegmentID
 	if len(open) > 1 {
 		why = replication.ReasonMerge
 	}
-	held, over := make(chan pendingSeal), make(chan error, len(open))
+	held, results := make(chan pendingSeal), make(chan error, len(open))
 	done := make(chan struct{}) // closed when held has no receiver
 	defer close(done)
 	for _, id := range open {
@@ -254,7 +254,7 @@ func (c *Coordinator) sealTogether(ctx context.Context, open []storage.SegmentID
 		}
 		if !c.spawn(func(ctx context.Context) {
 			err := errPanicked
-			defer func() { over <- err }()
+			defer func() { results <- err }()
 			err = c.runSealProtocol(ctx, id, why, sealOptions{hook: hold})
 		}) {
 			return nil, storage.ErrClosed
@@ -266,7 +266,7 @@ func (c *Coordinator) sealTogether(ctx context.Context, open []storage.SegmentID
 		case f := <-held:
 			all = append(all, f)
 			late = time.After(mergePartnerWait)
-		case err := <-over:
+		case err := <-results:
 			return all, errors.Join(fmt.Errorf("a segment was sealed concurrently: %w", storage.ErrConflict), err)
 		case <-late:
 			return all, fmt.Errorf("timed out sealing the other range of the merge: %w", storage.ErrUnavailable)
@@ -280,18 +280,18 @@ func (c *Coordinator) sealTogether(ctx context.Context, open []storage.SegmentID
 // openFirstSegments opens the first segments of new ranges, so that no write has to wait. After a
 // failure, the first write retries.
 func (c *Coordinator) openFirstSegments(ctx context.Context, ids []storage.RangeID) {
-	over := make(chan error, len(ids))
+	results := make(chan error, len(ids))
 	for _, id := range ids {
 		if !c.spawn(func(ctx context.Context) {
 			err := errPanicked
-			defer func() { over <- err }()
+			defer func() { results <- err }()
 			_, err = c.ensureOpenLocally(ctx, id)
 		}) {
 			return
 		}
 	}
 	for _, id := range ids {
-		if err := <-over; err != nil {
+		if err := <-results; err != nil {
 			c.log.InfoContext(ctx, "a new range has no open segment yet", "range", id.String(), "error", err)
 		}
 	}

@@ -34,8 +34,8 @@ func (c *Coordinator) EnsureHead(
 		}
 		// Either the coordinator has changed, or the range was replaced and the cache is behind.
 		c.awaitRange(ctx, id, func(r *metadata.Range) bool { return r == nil || r.State != metadata.RangeActive })
-		if _, _, gone := c.findActiveRange(id); gone != nil {
-			return nil, gone
+		if _, _, rangeErr := c.findActiveRange(id); rangeErr != nil {
+			return nil, rangeErr
 		}
 	}
 }
@@ -152,18 +152,18 @@ func (c *Coordinator) RequestSeal(id storage.SegmentID, why replication.Reason) 
 	lock := locks.Acquire(&c.mu)
 	defer lock.Release()
 	now := c.deps.Now()
-	if now.Sub(c.asked[id]) < sealRequestInterval {
+	if now.Sub(c.sealRequestedAt[id]) < sealRequestInterval {
 		lock.Release()
 		return
 	}
-	if now.Sub(c.askedPruned) >= sealRequestInterval {
-		c.askedPruned = now
+	if now.Sub(c.requestsPrunedAt) >= sealRequestInterval {
+		c.requestsPrunedAt = now
 		maps.DeleteFunc(
-			c.asked,
+			c.sealRequestedAt,
 			func(_ storage.SegmentID, at time.Time) bool { return now.Sub(at) >= sealRequestInterval },
 		)
 	}
-	c.asked[id] = now
+	c.sealRequestedAt[id] = now
 	lock.Release()
 	c.spawn(func(ctx context.Context) {
 		if err := c.sendSealRequest(ctx, id, why); err != nil && ctx.Err() == nil {

@@ -89,24 +89,24 @@ var errNotNeeded = errors.New("the seal is no longer needed")
 
 // sealRun is one execution of the seal protocol.
 type sealRun struct {
-	c       *Coordinator
-	topic   *metadata.Topic
-	seg     *metadata.Segment
-	why     replication.Reason
-	gone    []storage.BrokerID
-	hook    sealHook // optional
-	machine *replication.Sealer
-	votes   map[storage.BrokerID]rangelog.Vote
-	events  chan func() []replication.Order // results of orders, run by the goroutine that owns machine
-	pending int
-	waits   int  // retries while blocked
-	hasSlot bool // in the seal queue
+	c           *Coordinator
+	topic       *metadata.Topic
+	seg         *metadata.Segment
+	why         replication.Reason
+	lostBrokers []storage.BrokerID
+	hook        sealHook // optional
+	machine     *replication.Sealer
+	votes       map[storage.BrokerID]rangelog.Vote
+	events      chan func() []replication.Order // results of orders, run by the goroutine that owns machine
+	pending     int
+	waits       int  // retries while blocked
+	hasSlot     bool // in the seal queue
 }
 
 // sealOptions are the optional inputs of a seal.
 type sealOptions struct {
-	gone []storage.BrokerID // the brokers that an operator has declared lost
-	hook sealHook
+	lostBrokers []storage.BrokerID // the brokers that an operator has declared lost
+	hook        sealHook
 	// needed is called when the seal's turn comes. If it returns false, the segment stays open.
 	needed func() bool
 }
@@ -126,12 +126,12 @@ func (c *Coordinator) runSealProtocol(
 	if seg == nil || seg.State != metadata.SegmentOpen {
 		return nil // already sealed
 	}
-	gone := opts.gone
-	if len(gone) == 0 {
-		if gone = c.listLostReplicas(seg); len(gone) > 0 {
+	lostBrokers := opts.lostBrokers
+	if len(lostBrokers) == 0 {
+		if lostBrokers = c.listLostReplicas(seg); len(lostBrokers) > 0 {
 			why = replication.ReasonOperator
 			c.log.WarnContext(ctx, "sealing a segment without the replicas that were declared lost",
-				"topic", t.Name, "segment", id.String(), "brokers", fmt.Sprint(gone))
+				"topic", t.Name, "segment", id.String(), "brokers", fmt.Sprint(lostBrokers))
 		}
 	}
 	ctx, cancel := context.WithCancel(ctx)
@@ -141,15 +141,15 @@ func (c *Coordinator) runSealProtocol(
 	// The replicas and the quorum come from the segment, and not from the current policy. The
 	// fences must overlap the quorums that have acknowledged its records (INV-D11).
 	p := &sealRun{
-		c:       c,
-		topic:   t,
-		seg:     seg,
-		why:     why,
-		gone:    gone,
-		hook:    opts.hook,
-		machine: replication.NewSealer(seg.Replicas, int(seg.Quorum), why),
-		votes:   map[storage.BrokerID]rangelog.Vote{},
-		events:  make(chan func() []replication.Order, 4*len(seg.Replicas)),
+		c:           c,
+		topic:       t,
+		seg:         seg,
+		why:         why,
+		lostBrokers: lostBrokers,
+		hook:        opts.hook,
+		machine:     replication.NewSealer(seg.Replicas, int(seg.Quorum), why),
+		votes:       map[storage.BrokerID]rangelog.Vote{},
+		events:      make(chan func() []replication.Order, 4*len(seg.Replicas)),
 	}
 	defer c.setBlocked(id.Range, "")
 	defer p.releaseSlot()
@@ -164,8 +164,8 @@ func (c *Coordinator) runSealProtocol(
 		return errNotNeeded
 	}
 	p.machine.WaitForMore()
-	if len(gone) > 0 {
-		p.machine.DeclareLost(gone, seg.Base)
+	if len(lostBrokers) > 0 {
+		p.machine.DeclareLost(lostBrokers, seg.Base)
 	}
 	return p.driveMachine(ctx)
 }
@@ -289,19 +289,19 @@ func (p *sealRun) releaseSlot() {
 
 // listLostReplicas returns the replicas on disks that a cluster recovery declared lost, if the
 // others are too few to seal the segment.
-func (c *Coordinator) listLostReplicas(seg *metadata.Segment) (gone []storage.BrokerID) {
+func (c *Coordinator) listLostReplicas(seg *metadata.Segment) (lostBrokers []storage.BrokerID) {
 	st := c.deps.ControlPlane.CachedState()
 	for _, b := range seg.Replicas {
 		if st.WasDeclaredLost(b) {
-			gone = append(gone, b)
+			lostBrokers = append(lostBrokers, b)
 		}
 	}
 	// If the other replicas overlap every write quorum, an ordinary seal finds all acknowledged
 	// records, and no loss has to be declared.
-	if seg.N()-len(gone) >= seg.N()-int(seg.Quorum)+1 {
+	if seg.N()-len(lostBrokers) >= seg.N()-int(seg.Quorum)+1 {
 		return nil
 	}
-	return gone
+	return lostBrokers
 }
 
 // isSealed reports whether the cached metadata no longer lists a segment as open. It also considers
@@ -389,17 +389,17 @@ func (p *sealRun) awaitQuorum(ctx context.Context) {
 			return
 		}
 		_ = pause.For(ctx, sealRetryDelay)
-		there := 0
+		responding := 0
 		for _, b := range p.seg.Replicas {
 			if w, err := p.c.replicaClient(b); err == nil {
 				call, cancel := context.WithTimeout(ctx, pingTimeout)
 				if w.Ping(call, p.seg.ID) == nil {
-					there++
+					responding++
 				}
 				cancel()
 			}
 		}
-		if there >= int(p.seg.Quorum) {
+		if responding >= int(p.seg.Quorum) {
 			return
 		}
 	}
@@ -529,19 +529,19 @@ func (p *sealRun) fenceReplica(
 func (p *sealRun) readSealedReplica(ctx context.Context, w Replicas, b storage.BrokerID) func() []replication.Order {
 	ctx, cancel := context.WithTimeout(ctx, extendTimeout)
 	defer cancel()
-	var have wire.Prefix
+	var prefix wire.Prefix
 	end, err := w.SealedAt(ctx, p.seg.ID)
 	if err == nil {
-		have, err = w.Prefix(ctx, p.seg.ID, end)
+		prefix, err = w.Prefix(ctx, p.seg.ID, end)
 	}
-	if err == nil && (!end.Holds(p.seg.Base) || have.End != end) {
+	if err == nil && (!end.Holds(p.seg.Base) || prefix.End != end) {
 		err = fmt.Errorf("its sealed replica does not verify: %w", storage.ErrDamaged)
 	}
 	if err != nil {
 		return func() []replication.Order { return p.machine.NoVote(b, err) }
 	}
 	return func() []replication.Order {
-		return p.machine.Voted(b, replication.Vote{End: end, Bytes: have.Bytes, Digest: have.Digest, Sealed: true})
+		return p.machine.Voted(b, replication.Vote{End: end, Bytes: prefix.Bytes, Digest: prefix.Digest, Sealed: true})
 	}
 }
 
@@ -567,7 +567,7 @@ func (p *sealRun) proposeSeal(ctx context.Context, out replication.Outcome) erro
 		Votes:     out.Holders,
 		Time:      at,
 		Reason:    sealReasons[p.why],
-		Gone:      p.gone,
+		Gone:      p.lostBrokers,
 	}
 	switch v := p.votes[out.Holder]; {
 	case v.End != out.End:
@@ -580,7 +580,7 @@ func (p *sealRun) proposeSeal(ctx context.Context, out replication.Outcome) erro
 	}
 	// A split or merge commits this seal in its own command. If that command fails, the seal is
 	// proposed below, because the replicas are fenced and the range accepts no writes until then.
-	if p.hook != nil && len(p.gone) == 0 {
+	if p.hook != nil && len(p.lostBrokers) == 0 {
 		p.releaseSlot()
 		if p.hook(ctx, &cmd) {
 			p.machine.Finish()
@@ -638,6 +638,6 @@ func (p *sealRun) logSealed(ctx context.Context, seg *metadata.Segment) {
 
 // SealWithout seals an open segment without the replicas on brokers that an operator has declared
 // lost. Records that only those replicas held are lost.
-func (c *Coordinator) SealWithout(ctx context.Context, id storage.SegmentID, lost []storage.BrokerID) error {
-	return c.runSealProtocol(ctx, id, replication.ReasonOperator, sealOptions{gone: lost})
+func (c *Coordinator) SealWithout(ctx context.Context, id storage.SegmentID, declaredLost []storage.BrokerID) error {
+	return c.runSealProtocol(ctx, id, replication.ReasonOperator, sealOptions{lostBrokers: declaredLost})
 }

@@ -22,7 +22,7 @@ type sealInputs struct {
 // placed. The primary reports size, age and a lost quorum through RequestSeal.
 func (s *sealInputs) findSealReason(seg *metadata.Segment) replication.Reason {
 	primary := s.brokers[seg.Primary()]
-	there, writable := placement.CountAvailable(seg.Replicas, s.brokers)
+	available, writable := placement.CountAvailable(seg.Replicas, s.brokers)
 	// In these cases the segment appears unable to commit, so a seal starts even if no successor
 	// can be placed.
 	switch {
@@ -32,7 +32,7 @@ func (s *sealInputs) findSealReason(seg *metadata.Segment) replication.Reason {
 		return replication.ReasonPrimaryGone
 	case primary.Failed:
 		return replication.ReasonFailed
-	case there < int(seg.Quorum): // an idle primary does not notice this
+	case available < int(seg.Quorum): // an idle primary does not notice this
 		return replication.ReasonPrimaryGone
 	}
 	// The remaining reasons only move the range, so they depend on where its next segment would go.

@@ -88,19 +88,19 @@ func (s *Service) replicationFactorOf(t *metadata.Topic) int {
 func countUnplaceable(
 	id storage.BrokerID, topics []*metadata.Topic, brokers []placement.Broker, copies func(*metadata.Topic) int,
 ) (n int) {
-	able := 0
+	eligible := 0
 	for _, b := range brokers {
 		if b.ID != id && b.Fit() {
-			able++
+			eligible++
 		}
 	}
 	for _, t := range topics {
 		for _, rng := range t.Ranges() {
-			if rng.Open != nil && slices.Contains(rng.Open.Replicas, id) && copies(t) > able {
+			if rng.Open != nil && slices.Contains(rng.Open.Replicas, id) && copies(t) > eligible {
 				n++
 			}
 			for _, seg := range rng.Closed {
-				if seg.HasData() && slices.Contains(seg.Replicas, id) && seg.WantedReplicas(copies(t)) > able {
+				if seg.HasData() && slices.Contains(seg.Replicas, id) && seg.WantedReplicas(copies(t)) > eligible {
 					n++
 				}
 			}

@@ -16,13 +16,13 @@ import (
 // advanceByDelivered advances a cursor by the records delivered from the page that follows it. That
 // page has only ranges of the cursor, so a slice identifies its range even after a later split. A
 // batch's slice may be narrower than its range's.
-func advanceByDelivered(t *metadata.Topic, f *frontier.Frontier, had []*v1.Delivered) error {
-	if len(had) > frontier.MaxPositions {
-		return fmt.Errorf("%d ranges were delivered from: %w", len(had), frontier.ErrMalformed)
+func advanceByDelivered(t *metadata.Topic, f *frontier.Frontier, delivered []*v1.Delivered) error {
+	if len(delivered) > frontier.MaxPositions {
+		return fmt.Errorf("%d ranges were delivered from: %w", len(delivered), frontier.ErrMalformed)
 	}
 	// A range lost in a restore is reported at any offset.
-	gone := slices.ContainsFunc(f.Positions, func(p frontier.Position) bool { return t.Range(p.Range) == nil })
-	for _, d := range had {
+	hasLostRange := slices.ContainsFunc(f.Positions, func(p frontier.Position) bool { return t.Range(p.Range) == nil })
+	for _, d := range delivered {
 		key := d.GetSlice()
 		named := storage.Slice{Prefix: key.GetPrefix(), Depth: uint8(min(key.GetDepth(), math.MaxUint8))}
 		var from, to int
@@ -36,7 +36,7 @@ func advanceByDelivered(t *metadata.Topic, f *frontier.Frontier, had []*v1.Deliv
 		switch {
 		case i >= 0:
 			f.Positions[from+i].Offset = max(f.Positions[from+i].Offset, storage.Offset(d.GetOffset()))
-		case !gone:
+		case !hasLostRange:
 			return fmt.Errorf("delivered slice %s matches no range of the cursor: %w", named, frontier.ErrMalformed)
 		}
 	}
@@ -50,9 +50,9 @@ func advanceByDelivered(t *metadata.Topic, f *frontier.Frontier, had []*v1.Deliv
 // the end would skip later records. The check has a timeout, so that an unavailable range cannot
 // prevent saving a position.
 func (s *Service) applyDelivered(
-	ctx context.Context, t *metadata.Topic, f *frontier.Frontier, had []*v1.Delivered,
+	ctx context.Context, t *metadata.Topic, f *frontier.Frontier, delivered []*v1.Delivered,
 ) error {
-	if err := advanceByDelivered(t, f, had); err != nil {
+	if err := advanceByDelivered(t, f, delivered); err != nil {
 		return badCursor(err)
 	}
 	ctx, cancel := context.WithTimeout(ctx, unresponsiveAfter)

@@ -120,9 +120,9 @@ type Deps struct {
 	// Closing is closed when the broker drains: waits and streams end.
 	Closing <-chan struct{}
 	Now     func() time.Time
-	// Observe, if not nil, is called for each page or failed fetch. For pages with records, took
+	// Observe, if not nil, is called for each page or failed fetch. For pages with records, elapsed
 	// excludes the long-poll wait.
-	Observe func(topic storage.TopicUID, records, bytes int, took time.Duration, err error)
+	Observe func(topic storage.TopicUID, records, bytes int, elapsed time.Duration, err error)
 	// Trace, if not nil, is called with the first batch of each page that has one. It must not keep
 	// the batch.
 	Trace func(topic storage.TopicUID, b []byte, began time.Time)
@@ -154,14 +154,14 @@ type request struct {
 	batchVersion uint32 // the newest that a RAW client can read
 }
 
-func parseLimit(name string, v int32, def, most int) (int, error) {
+func parseLimit(name string, v int32, def, limit int) (int, error) {
 	switch {
 	case v == 0:
 		return def, nil
-	case v < 0 || int(v) > most:
+	case v < 0 || int(v) > limit:
 		return 0, rpc.Fail(v1.Reason_INVALID_ARGUMENT,
-			map[string]string{"limit": name, "limit_value": fmt.Sprint(most)}, "%s %d: want 1 to %d, or 0 for %d",
-			name, v, most, def)
+			map[string]string{"limit": name, "limit_value": fmt.Sprint(limit)}, "%s %d: want 1 to %d, or 0 for %d",
+			name, v, limit, def)
 	}
 	return int(v), nil
 }
@@ -170,11 +170,11 @@ func (s *Service) parseRequest(ctx context.Context, req *v1.FetchRequest) (r req
 	if r.records, err = parseLimit("max_records", req.GetMaxRecords(), defaultRecords, maxRecords); err != nil {
 		return r, err
 	}
-	most := maxBytes
+	limit := maxBytes
 	if req.GetEncoding() == v1.Encoding_RAW {
-		most = maxRawBytes
+		limit = maxRawBytes
 	}
-	if r.MaxBytes, err = parseLimit("max_bytes", req.GetMaxBytes(), defaultBytes, most); err != nil {
+	if r.MaxBytes, err = parseLimit("max_bytes", req.GetMaxBytes(), defaultBytes, limit); err != nil {
 		return r, err
 	}
 	wait, err := parseLimit("wait_ms", req.GetWaitMs(), 0, int(maxWait/time.Millisecond))
@@ -345,8 +345,8 @@ func (s *Service) awaitApplied(ctx context.Context, t *metadata.Topic, f *fronti
 	var w watches
 	s.watchSegments(&w, t, b.selectPositions(t, f))
 	defer w.cancel()
-	over := time.NewTimer(applyGrace)
-	defer over.Stop()
+	timeout := time.NewTimer(applyGrace)
+	defer timeout.Stop()
 	for {
 		blocked, err := s.readRanges(ctx, t, f, b)
 		if err != nil || !errors.Is(blocked, errNotApplied) || b.full() {
@@ -354,7 +354,7 @@ func (s *Service) awaitApplied(ctx context.Context, t *metadata.Topic, f *fronti
 		}
 		select {
 		case <-w.records:
-		case <-over.C: // the page is valid, and the cursor resumes after it
+		case <-timeout.C: // the page is valid, and the cursor resumes after it
 			return nil
 		case <-ctx.Done():
 			return ctx.Err()
@@ -364,17 +364,17 @@ func (s *Service) awaitApplied(ctx context.Context, t *metadata.Topic, f *fronti
 
 // waitForChange blocks until there may be new data (true) or the wait is over (false).
 func (s *Service) waitForChange(
-	ctx context.Context, part *Part, w watches, waiting *time.Timer, again time.Duration,
+	ctx context.Context, part *Part, w watches, waiting *time.Timer, recheckAfter time.Duration,
 ) (bool, error) {
-	look := time.NewTimer(again)
-	defer look.Stop()
+	recheck := time.NewTimer(recheckAfter)
+	defer recheck.Stop()
 	for {
 		select {
 		case <-w.records:
 			return true, nil
 		case <-w.topic:
 			return true, nil
-		case <-look.C:
+		case <-recheck.C:
 			return true, nil
 		case <-part.Wake:
 			if part.Changed() {
@@ -575,14 +575,14 @@ func (s *Service) Subscribe(
 	if err != nil {
 		return err
 	}
-	beat, err := parseLimit("heartbeat_ms", req.GetHeartbeatMs(), int(defaultHeartbeat/time.Millisecond),
+	heartbeat, err := parseLimit("heartbeat_ms", req.GetHeartbeatMs(), int(defaultHeartbeat/time.Millisecond),
 		int(maxWait/time.Millisecond))
 	if err != nil {
 		return err
 	}
-	if r.Wait = time.Duration(beat) * time.Millisecond; r.Wait < minHeartbeat {
+	if r.Wait = time.Duration(heartbeat) * time.Millisecond; r.Wait < minHeartbeat {
 		return rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "heartbeat_ms %d: want at least %d",
-			beat, minHeartbeat/time.Millisecond)
+			heartbeat, minHeartbeat/time.Millisecond)
 	}
 	t, f, err := s.resolveStart(ctx, req.GetTopic(), req.GetCursor(), req.GetStart())
 	if err != nil {

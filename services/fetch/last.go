@@ -165,7 +165,7 @@ func (p *lastPage) fill(
 		if !out.HasOlder || p.full() {
 			return start, nil
 		}
-		appended, had := newest.nextTime(), len(p.records)
+		appended, recordsBefore := newest.nextTime(), len(p.records)
 		if err := p.addNewest(ctx, walk, newest); err != nil {
 			return nil, err
 		}
@@ -181,7 +181,7 @@ func (p *lastPage) fill(
 		}
 		// The cursor and the gaps are updated together, so that a gap is reported with the page
 		// whose cursor passes it.
-		if len(p.records) > had || p.full() {
+		if len(p.records) > recordsBefore || p.full() {
 			start, out.Gaps = new(walk.frontier()), walk.gaps
 		}
 		if p.filter != nil && p.full() { // a lookup must not wait for, or fail on, data that it does not need

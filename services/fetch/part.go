@@ -59,11 +59,11 @@ func (s *Service) ResolveStart(
 }
 
 // AdvanceByDelivered advances f by the records delivered from the page that follows it.
-func (s *Service) AdvanceByDelivered(t *metadata.Topic, f *frontier.Frontier, had []*v1.Delivered) error {
-	if len(had) == 0 {
+func (s *Service) AdvanceByDelivered(t *metadata.Topic, f *frontier.Frontier, delivered []*v1.Delivered) error {
+	if len(delivered) == 0 {
 		return nil
 	}
-	return badCursor(advanceByDelivered(t, f, had))
+	return badCursor(advanceByDelivered(t, f, delivered))
 }
 
 // BadCursor attaches the API Reason to a cursor error.

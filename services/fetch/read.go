@@ -209,8 +209,8 @@ func (s *Service) offsetAt(ctx context.Context, seg *metadata.Segment, at storag
 // confirmMissingObject rereads the metadata after a missing-object error. If the segment is
 // unchanged, it returns a non-retryable DATA_CORRUPT; otherwise it returns err.
 func (s *Service) confirmMissingObject(ctx context.Context, t *metadata.Topic, seg *metadata.Segment, err error) error {
-	var gone *coldread.Missing
-	if !errors.As(err, &gone) || errors.Is(err, storage.ErrUnavailable) {
+	var missing *coldread.Missing
+	if !errors.As(err, &missing) || errors.Is(err, storage.ErrUnavailable) {
 		return err
 	}
 	now, readErr := s.rereadTopic(ctx, t)
@@ -232,9 +232,9 @@ func (s *Service) confirmMissingObject(ctx context.Context, t *metadata.Topic, s
 	if !hasSameObject || !slices.Equal(same.Replicas, seg.Replicas) {
 		return err
 	}
-	return rpc.Fail(v1.Reason_DATA_CORRUPT, map[string]string{"segment": seg.ID.String(), "object": gone.Key},
+	return rpc.Fail(v1.Reason_DATA_CORRUPT, map[string]string{"segment": seg.ID.String(), "object": missing.Key},
 		"segment %s cannot be read: object %q is missing from its bucket %s, and no broker has a readable replica",
-		seg.ID, gone.Key, seg.Object.Bucket)
+		seg.ID, missing.Key, seg.Object.Bucket)
 }
 
 // asBlockedError converts a transient read error to RANGE_BLOCKED with an explanation.
@@ -245,9 +245,9 @@ func (s *Service) asBlockedError(r *metadata.Range, err error) error {
 	} {
 		if errors.Is(err, e) {
 			why := s.deps.Blocked(r.ID)
-			if away := (*coldread.UnreachableError)(nil); errors.As(err, &away) {
+			if unreachable := (*coldread.UnreachableError)(nil); errors.As(err, &unreachable) {
 				why = fmt.Sprintf("bucket %s, which holds its records, is unreachable; if it has moved, "+
-					"run `malachi tiering move`", away.Bucket)
+					"run `malachi tiering move`", unreachable.Bucket)
 			} else if why == "" {
 				why = "its open segment is being sealed, or its replicas are unreachable"
 			}
@@ -350,14 +350,14 @@ func (b *pageBuilder) progress() int {
 func (s *Service) readRanges(
 	ctx context.Context, t *metadata.Topic, f *frontier.Frontier, b *pageBuilder,
 ) (blocked, err error) {
-	told := len(b.result.Gaps)
+	gapsBefore := len(b.result.Gaps)
 	if err := b.reportRestoreGaps(t, f); err != nil {
 		return nil, err
 	}
 	// A page may have records only of the ranges that the preceding cursor names: see
 	// advanceByDelivered. A cursor that has entered other ranges is therefore returned first,
 	// without records.
-	if moved := f.Resolve(metadata.Lineage{Topic: t}) || len(b.result.Gaps) > told; moved {
+	if moved := f.Resolve(metadata.Lineage{Topic: t}) || len(b.result.Gaps) > gapsBefore; moved {
 		b.moved = true
 		return nil, nil
 	}
@@ -619,14 +619,14 @@ func (b *pageBuilder) reportMissedDeletes(t *metadata.Topic, f *frontier.Frontie
 // skipLostTail reports the lost remainder of a segment as a gap and moves p past it.
 func (b *pageBuilder) skipLostTail(r *metadata.Range, seg *metadata.Segment, p *frontier.Position) error {
 	gap := &v1.Gap{Kind: v1.Gap_LOST, Range: r.ID.String()}
-	many := "an unknown number of"
+	count := "an unknown number of"
 	if seg.LossKnown() {
 		n := uint64(seg.End.Next() - p.Offset)
-		gap.Offsets, many = &n, fmt.Sprint(n)
+		gap.Offsets, count = &n, fmt.Sprint(n)
 	}
 	if b.opts.FailOnGap {
 		return rpc.Fail(v1.Reason_DATA_LOST, map[string]string{"range": r.ID.String()},
-			"%s offsets of range %s were lost", many, r.ID)
+			"%s offsets of range %s were lost", count, r.ID)
 	}
 	b.result.Gaps = append(b.result.Gaps, gap)
 	p.Offset = seg.End.Next()

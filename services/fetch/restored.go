@@ -36,9 +36,9 @@ func (b *pageBuilder) reportRestoreGaps(t *metadata.Topic, f *frontier.Frontier)
 			f.Positions[i].Offset = r.SealedEnd.Next()
 			continue
 		}
-		goesOn := resumePositions(t, p)
-		f.Positions = slices.Replace(f.Positions, i, i+1, goesOn...)
-		i += len(goesOn) - 1
+		resumed := resumePositions(t, p)
+		f.Positions = slices.Replace(f.Positions, i, i+1, resumed...)
+		i += len(resumed) - 1
 	}
 	f.Join()
 	return nil
@@ -47,8 +47,8 @@ func (b *pageBuilder) reportRestoreGaps(t *metadata.Topic, f *frontier.Frontier)
 // resumePositions returns the ends of the restored ranges that overlap p, whose own range was not
 // restored.
 func resumePositions(t *metadata.Topic, p frontier.Position) (out []frontier.Position) {
-	gone, _ := metadata.Lineage{Topic: t}.Range(p.Range)
-	for _, id := range gone.Cut {
+	lost, _ := metadata.Lineage{Topic: t}.Range(p.Range)
+	for _, id := range lost.Cut {
 		r := t.Range(id)
 		at := frontier.Position{Range: id, Slice: r.Slice, Offset: r.SealedEnd.Next()}
 		if r.Slice.Covers(p.Slice) {

@@ -51,7 +51,7 @@ func (s *Service) ScanRange(
 				break
 			}
 		}
-		was := at
+		previous := at
 		at, _, err = s.ReadRange(
 			ctx,
 			admission.Internal(),
@@ -60,7 +60,7 @@ func (s *Service) ScanRange(
 			o,
 			sink,
 		)
-		if errors.Is(err, errNotApplied) || (err == nil && at == was) {
+		if errors.Is(err, errNotApplied) || (err == nil && at == previous) {
 			err = pause.For(ctx, applyPollInterval)
 		} else if err == nil {
 			err = ctx.Err()

@@ -27,7 +27,7 @@ import (
 // A search by timestamp moves through a range from its start, and passes an offset only with a
 // proof that it has no match. From cheapest to dearest, a proof is the result of an earlier search,
 // a mark of the range, a mark of a segment's footer, or the record itself. A missing index
-// therefore makes a search slower, but never wrong. See passLost for the one exception.
+// therefore makes a search slower, but never wrong. See skipLostSegment for the one exception.
 
 // TimeQuery asks for the first record whose timestamp is at least Least.
 type TimeQuery struct {
@@ -76,7 +76,7 @@ type timeSearch struct {
 	topic  *metadata.Topic
 	r      *metadata.Range
 	ticket *admission.Ticket
-	// proven, if not nil, is how far the search had come before passLost.
+	// proven, if not nil, is how far the search had come before skipLostSegment.
 	proven *timeindex.Mark
 }
 
@@ -120,7 +120,7 @@ func (ts *timeSearch) searchSegment(ctx context.Context, seg *metadata.Segment, 
 	}
 	marks, err := ts.s.deps.Replicas.ReadTimes(ctx, seg)
 	if err != nil {
-		return ts.passLost(ctx, seg, err)
+		return ts.skipLostSegment(ctx, seg, err)
 	}
 	for err == nil && !ts.Found {
 		if ts.Passed = marks.Skip(ts.Passed, ts.Least); ts.Passed.End >= end {
@@ -136,10 +136,10 @@ func (ts *timeSearch) searchSegment(ctx context.Context, seg *metadata.Segment, 
 	return err
 }
 
-// passLost returns nil if a segment went missing or became corrupt before it was indexed, and it
-// was sealed before the wanted time. Nobody can read its records, and only timestamps from its
-// future could match, so it must not fail every search of its range.
-func (ts *timeSearch) passLost(ctx context.Context, seg *metadata.Segment, failure error) error {
+// skipLostSegment returns nil if a segment went missing or became corrupt before it was indexed,
+// and it was sealed before the wanted time. Nobody can read its records, and only timestamps from
+// its future could match, so it must not fail every search of its range.
+func (ts *timeSearch) skipLostSegment(ctx context.Context, seg *metadata.Segment, failure error) error {
 	err := ts.s.confirmMissingObject(ctx, ts.topic, seg, failure)
 	marks := ts.r.Times.From(ts.Passed.End.Next())
 	isIndexed := len(marks) > 0 && marks[0].Max != timeindex.Unknown
@@ -232,11 +232,11 @@ type searchKey struct {
 	shadows bool
 }
 
-func (c *searchCache) findFurthest(key searchKey, least storage.Time) (best timeindex.Mark) {
+func (c *searchCache) findFurthest(key searchKey, minTime storage.Time) (best timeindex.Mark) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, m := range c.ranges.Get(key) {
-		if m.Max < least && m.End > best.End {
+		if m.Max < minTime && m.End > best.End {
 			best = m
 		}
 	}
@@ -281,9 +281,9 @@ func (s *Service) getCursorByTimestamp(ctx context.Context, req *v1.GetCursorReq
 	return out, nil
 }
 
-// seekTimestamp moves f as far as it can without passing a timestamp of least or more.
+// seekTimestamp moves f as far as it can without passing a timestamp of minTime or more.
 func (s *Service) seekTimestamp(
-	ctx context.Context, t *metadata.Topic, f *frontier.Frontier, least storage.Time,
+	ctx context.Context, t *metadata.Topic, f *frontier.Frontier, minTime storage.Time,
 ) (err error) {
 	ctx, cancel := context.WithTimeout(ctx, maxSearchTime)
 	defer cancel()
@@ -295,7 +295,7 @@ func (s *Service) seekTimestamp(
 			if searched[p.Range] {
 				return nil
 			}
-			result, err := s.SearchRange(ctx, ticket, t, t.Range(p.Range), TimeQuery{Least: least})
+			result, err := s.SearchRange(ctx, ticket, t, t.Range(p.Range), TimeQuery{Least: minTime})
 			scanned.Add(int64(result.Scanned))
 			p.Offset = result.Passed.End.Next()
 			return err

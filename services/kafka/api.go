@@ -80,15 +80,15 @@ type Call struct {
 	// ResponseBytes may be set to the size of a large response, so that it is allocated once.
 	ResponseBytes int
 
-	conn     *conn
-	turn     *pipeline.Request                 // nil unless it is a Produce request
-	size     int                               // of the request
-	failure  *kerr.Error                       // the first one in the response
-	messages int                               // of errors in the response
-	readAll  func() (*metadata.Catalog, error) // see NameTopic
-	silent   bool                              // send no response
-	hangUp   bool                              // close the connection after the response
-	releases []func()
+	conn       *conn
+	turn       *pipeline.Request                 // nil unless it is a Produce request
+	size       int                               // of the request
+	failure    *kerr.Error                       // the first one in the response
+	messages   int                               // of errors in the response
+	readAll    func() (*metadata.Catalog, error) // see NameTopic
+	noResponse bool                              // send no response
+	hangUp     bool                              // close the connection after the response
+	releases   []func()
 }
 
 // borrow returns a buffer that is valid until the response is encoded.

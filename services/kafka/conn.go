@@ -213,9 +213,9 @@ func (c *conn) readPrefix() (f frame, _ error) {
 	return f, err
 }
 
-func limitRequest(name string, most int) storage.Limit {
+func limitRequest(name string, maxBytes int) storage.Limit {
 	limit := storage.LimitRequest
-	limit.Subject, limit.Max = name+" request", most
+	limit.Subject, limit.Max = name+" request", maxBytes
 	return limit
 }
 
@@ -330,7 +330,7 @@ func (c *conn) serveAdmitted(ctx context.Context, call *Call, f frame) error {
 	}
 	response := f.request.ResponseKind()
 	err := f.api.serve(ctx, call, f.request, response)
-	if err == nil && !call.silent {
+	if err == nil && !call.noResponse {
 		err = c.writeResponse(ctx, call, f.correlation, response)
 	}
 	if err == nil && call.hangUp {

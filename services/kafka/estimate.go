@@ -71,8 +71,8 @@ func (w *window) isNeeded() bool { return w.slack == firstSlack || w.lead >= w.s
 
 // searchWindow scans or samples a window, and then moves its end back.
 func (s *search) searchWindow(ctx context.Context, l *lookup, r *metadata.Range, w *window) error {
-	least := storage.Time(l.millis) * millisecond
-	from, err := s.server.deps.Fetch.SeekRange(ctx, l.topic, r, least-w.slack)
+	minTime := storage.Time(l.millis) * millisecond
+	from, err := s.server.deps.Fetch.SeekRange(ctx, l.topic, r, minTime-w.slack)
 	if err != nil {
 		return err
 	}
@@ -81,13 +81,13 @@ func (s *search) searchWindow(ctx context.Context, l *lookup, r *metadata.Range,
 			w.lead = max(w.lead, b.Header.MaxTime-b.Header.AppendTime)
 		}
 		found := false
-		err := l.visitRecords(batches, least, func(offset int64, at storage.Time) bool {
+		err := l.visitRecords(batches, minTime, func(offset int64, at storage.Time) bool {
 			l.answer(offset, at)
 			found = true
 			return false
 		})
 		if s.hasSpent(1) {
-			least = math.MinInt64
+			minTime = math.MinInt64
 		}
 		return !found && (w.isNeeded() || (l.scanned < sampleBytes && !s.hasSpent(2))), err
 	})

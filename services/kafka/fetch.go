@@ -55,7 +55,7 @@ type fetchCall struct {
 	markers   bool    // the client skips them
 	zone      string  // of the client, or ""
 	primaries primaries
-	rest      pause.Backoff // between polls while a partition is blocked
+	backoff   pause.Backoff // between polls while a partition is blocked
 }
 
 // read is what a request has read of a slot.
@@ -92,10 +92,10 @@ func (s *Server) fetch(ctx context.Context, c *Call, req *kmsg.FetchRequest, res
 	c.Ticket.SetZone(req.Rack)
 	f := &fetchCall{
 		Call: c, subscription: subscribed, server: s, zone: c.Ticket.Zone(),
-		rest: pause.Backoff{First: time.Millisecond, Most: blockedInterval},
+		backoff: pause.Backoff{First: time.Millisecond, Most: blockedInterval},
 	}
 	entries := f.findSources(ctx, req.Version)
-	f.primaries.server, f.primaries.patient = s, subscribed.size == 1
+	f.primaries.server, f.primaries.isSinglePartition = s, subscribed.size == 1
 	// kafka-go delivers a marker as a record. Other clients need it, or retention can overtake
 	// them.
 	f.markers = req.Version > lastKafkaGoVersion || subscribed.size > 1 || c.conn.library != nameless
@@ -109,7 +109,7 @@ func (s *Server) fetch(ctx context.Context, c *Call, req *kmsg.FetchRequest, res
 		}
 	}
 	f.finish(ctx, res.Version)
-	f.sendAway(ctx)
+	f.redirectRefusals(ctx)
 	f.respond(res, incremental)
 	return nil
 }
@@ -192,7 +192,7 @@ func (f *fetchCall) poll(ctx context.Context, minBytes int, deadline time.Time) 
 	}
 	// A watch fires at once while its segment has records that cannot be read.
 	if blocked && len(f.changed) > 0 {
-		_ = pause.For(ctx, min(f.rest.Next(), wait))
+		_ = pause.For(ctx, min(f.backoff.Next(), wait))
 	}
 	select {
 	case <-f.changed:
@@ -334,9 +334,9 @@ func (f *fetchCall) redirect(r *read) bool {
 	return found
 }
 
-// sendAway adds another broker to the refusals of one that does not serve. A consumer with a zone
-// may have been redirected here, and franz-go then stays for half an hour despite any error.
-func (f *fetchCall) sendAway(ctx context.Context) {
+// redirectRefusals adds another broker to the refusals of one that does not serve. A consumer with
+// a zone may have been redirected here, and franz-go then stays for half an hour despite any error.
+func (f *fetchCall) redirectRefusals(ctx context.Context) {
 	if f.zone == "" {
 		return
 	}
@@ -372,13 +372,13 @@ func (f *fetchCall) fillPage(ctx context.Context, r *read, p metadata.Partition)
 			continue
 		}
 		r.base = in.Partition.Base
-		had := r.bytes
+		bytesBefore := r.bytes
 		r.room, r.leads = f.room, f.taken == 0
 		next, result, err := f.server.deps.Fetch.ReadRange(ctx, f.Ticket, r.topic.Topic,
 			frontier.Position{Range: in.ID, Slice: in.Slice, Offset: at},
 			fetch.Options{MaxBytes: r.maxBytes - r.bytes}, &r.page)
 		r.next = in.Partition.OffsetOf(next)
-		f.room, f.taken = f.room-(r.bytes-had), f.taken+r.bytes-had
+		f.room, f.taken = f.room-(r.bytes-bytesBefore), f.taken+r.bytes-bytesBefore
 		if r.filled && r.bytes == 0 { // or each further partition could read a batch in vain
 			f.room = 0
 		}
@@ -489,12 +489,12 @@ func (f *fetchCall) respond(res *kmsg.FetchResponse, incremental bool) {
 	for _, r := range f.reads {
 		p := &r.response
 		hasResult := len(p.RecordBatches) > 0 || p.ErrorCode != 0 || p.PreferredReadReplica >= 0
-		hasNewBounds := p.HighWatermark != r.toldEnd || p.LogStartOffset != r.toldStart
+		hasNewBounds := p.HighWatermark != r.reportedEnd || p.LogStartOffset != r.reportedStart
 		if !incremental || hasResult || hasNewBounds {
 			entries := entriesOf(r.topic)
 			*entries, f.ResponseBytes = append(*entries, *p), f.ResponseBytes+entryBytes
 		}
-		r.read, r.toldStart, r.toldEnd = nil, p.LogStartOffset, p.HighWatermark
+		r.read, r.reportedStart, r.reportedEnd = nil, p.LogStartOffset, p.HighWatermark
 		// A client that discards these records keeps its offset, and its next incremental request
 		// does not name the partition. The slot stays due, so that they are sent again.
 		if !r.atEnd || r.next != r.offset {

@@ -89,7 +89,7 @@ type Deps struct {
 	// Brokers returns the registered brokers with their health.
 	Brokers func() []placement.Broker
 	// Observe is called for each request, with the name of its first error code.
-	Observe func(api, code string, took time.Duration)
+	Observe func(api, code string, elapsed time.Duration)
 	Logger  *slog.Logger
 	// SetIdle, if not nil, learns whether a connection has no request in progress. It must not
 	// block.
@@ -100,22 +100,22 @@ type Deps struct {
 
 // Server serves the Kafka listeners of one broker.
 type Server struct {
-	cfg         Config
-	deps        Deps
-	apis        map[kmsg.Key]*API
-	decoders    decompress.Pool
-	compressors records.Compressors
-	listeners   map[string]*listener // by name; read-only
-	connections atomic.Int64
-	jumps       atomic.Uint64
-	keyless     atomic.Uint64
-	warnings    pause.Limiter
-	latencies   sync.Map       // *latency by storage.BrokerID
-	asking      sync.WaitGroup // the calls to primaries, which can outlast their requests
-	sessions    sessionBudget
-	topicSeed   maphash.Seed
-	estimates   estimates
-	blocked     sync.Map // the set of pipeline.Partition that writes do not wait for
+	cfg          Config
+	deps         Deps
+	apis         map[kmsg.Key]*API
+	decoders     decompress.Pool
+	compressors  records.Compressors
+	listeners    map[string]*listener // by name; read-only
+	connections  atomic.Int64
+	jumps        atomic.Uint64
+	keyless      atomic.Uint64
+	warnings     pause.Limiter
+	latencies    sync.Map       // *latency by storage.BrokerID
+	primaryCalls sync.WaitGroup // the calls to primaries, which can outlast their requests
+	sessions     sessionBudget
+	topicSeed    maphash.Seed
+	estimates    estimates
+	blocked      sync.Map // the set of pipeline.Partition that writes do not wait for
 
 	draining   context.Context
 	startDrain context.CancelFunc
@@ -154,7 +154,7 @@ func New(cfg Config, deps Deps) *Server {
 func (s *Server) Run(ctx context.Context, sockets map[string]net.Listener) {
 	defer close(s.stopped)
 	defer context.AfterFunc(ctx, s.startDrain)()
-	defer s.asking.Wait()
+	defer s.primaryCalls.Wait()
 	var serving sync.WaitGroup
 	for name, l := range sockets {
 		serving.Go(func() { s.serveListener(ctx, name, l) })

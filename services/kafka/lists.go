@@ -35,7 +35,7 @@ func boundLists(request kmsg.Request) error {
 	case *kmsg.DescribeConfigsRequest:
 		type resource = kmsg.DescribeConfigsRequestResource
 		r.Resources = mergeRepeats(r.Resources,
-			func(into *resource, more resource) { into.ConfigNames = unite(into.ConfigNames, more.ConfigNames) },
+			func(into *resource, more resource) { into.ConfigNames = union(into.ConfigNames, more.ConfigNames) },
 			func(e resource) string { return string(rune(e.ResourceType)) + e.ResourceName })
 	case *kmsg.OffsetFetchRequest:
 		mergeOffsetFetch(r)
@@ -72,7 +72,7 @@ func mergeOffsetFetch(r *kmsg.OffsetFetchRequest) {
 			r.Groups[0].Topics[i] = topic{Topic: t.Topic, Partitions: t.Partitions}
 		}
 	}
-	r.Groups = mergeRepeats(r.Groups, func(into *group, more group) { into.Topics = unite(into.Topics, more.Topics) },
+	r.Groups = mergeRepeats(r.Groups, func(into *group, more group) { into.Topics = union(into.Topics, more.Topics) },
 		func(g group) string { return g.Group })
 	for i, g := range r.Groups {
 		topics := mergeRepeats(g.Topics,
@@ -85,8 +85,8 @@ func mergeOffsetFetch(r *kmsg.OffsetFetchRequest) {
 	}
 }
 
-// unite joins two lists in which nil stands for everything.
-func unite[T any](a, b []T) []T {
+// union joins two lists in which nil stands for everything.
+func union[T any](a, b []T) []T {
 	if a == nil || b == nil {
 		return nil
 	}

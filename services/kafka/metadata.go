@@ -92,34 +92,35 @@ func (s *Server) describeTopics(
 		return c.addPartitioned(ctx, res, nodes)
 	}
 	names, failures := make([]string, len(req.Topics)), make([]error, len(req.Topics))
-	for i, asked := range req.Topics {
-		names[i] = *cmp.Or(asked.Topic, new(""))
-		if isByID(asked) {
-			names[i], failures[i] = c.NameTopic(ctx, asked.TopicID)
+	for i, requested := range req.Topics {
+		names[i] = *cmp.Or(requested.Topic, new(""))
+		if isByID(requested) {
+			names[i], failures[i] = c.NameTopic(ctx, requested.TopicID)
 		}
 	}
 	stale := s.refreshTopics(ctx, len(names), func(i int) string { return names[i] })
-	for i, asked := range req.Topics {
+	for i, requested := range req.Topics {
 		var t *metadata.Topic
 		err := failures[i]
 		if err == nil {
-			create := !isByID(asked) && (req.AllowAutoTopicCreation || req.Version < 4)
+			create := !isByID(requested) && (req.AllowAutoTopicCreation || req.Version < 4)
 			t, err = s.findOrCreateTopic(ctx, c, names[i], create)
 		}
-		if isByID(asked) && (errors.Is(err, storage.ErrTopicNotFound) || (err == nil && t.UID != asked.TopicID)) {
+		if isByID(requested) &&
+			(errors.Is(err, storage.ErrTopicNotFound) || (err == nil && t.UID != requested.TopicID)) {
 			err = kerr.UnknownTopicID
 		} else if err != nil && rpc.Retryable(err) {
 			err = kerr.LeaderNotAvailable
 		}
 		out := kmsg.NewMetadataResponseTopic()
-		out.Topic, out.TopicID = asked.Topic, asked.TopicID
+		out.Topic, out.TopicID = requested.Topic, requested.TopicID
 		if req.Version < 12 {
 			out.Topic = cmp.Or(out.Topic, new("")) // it cannot be null
 		}
 		out.ErrorCode, _ = c.Report(ctx, err)
 		if err != nil {
 			res.Topics = append(res.Topics, out)
-		} else if err := c.addTopic(res, nodes, t, stale[i] && !isByID(asked)); err != nil {
+		} else if err := c.addTopic(res, nodes, t, stale[i] && !isByID(requested)); err != nil {
 			return err
 		}
 	}

@@ -118,10 +118,10 @@ func isChangelog(t *metadata.Topic) bool {
 // awaitChangelog waits, until waiting ends, for the transactions that the ends of some partitions
 // must include (INV-X6). It then returns those that are pending.
 func (s *Server) awaitChangelog(
-	ctx, waiting context.Context, t *metadata.Topic, asked []kmsg.ListOffsetsRequestTopicPartition,
+	ctx, waiting context.Context, t *metadata.Topic, requested []kmsg.ListOffsetsRequestTopicPartition,
 ) ([]*transaction.Record, error) {
 	var numbers []int32
-	for _, p := range asked {
+	for _, p := range requested {
 		if p.Timestamp == latest {
 			numbers = append(numbers, p.Partition)
 		}

@@ -127,9 +127,9 @@ func (r *portionReader) reserveEntries(ctx context.Context) error {
 	if !trial.isDone() && (isTruncated || isStuck) {
 		return fmt.Errorf("kafka/Produce: %w", ErrMalformed)
 	}
-	most := min(maxFieldBytes, int(r.call.Ticket.MaxSize()))
-	if trial.fieldBytes > most {
-		return limitRequest("list of a", most).Exceeded(trial.fieldBytes)
+	limit := min(maxFieldBytes, int(r.call.Ticket.MaxSize()))
+	if trial.fieldBytes > limit {
+		return limitRequest("list of a", limit).Exceeded(trial.fieldBytes)
 	}
 	added := trial.fieldBytes - r.reserved
 	r.reserved = trial.fieldBytes

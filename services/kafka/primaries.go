@@ -14,8 +14,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// minPatience is the least time that a request for several partitions waits for a primary.
-const minPatience = 100 * time.Millisecond
+// minPrimaryWait is the least time that a request for several partitions waits for a primary.
+const minPrimaryWait = 100 * time.Millisecond
 
 var errOverdue = fmt.Errorf("the primary has not responded yet: %w", storage.ErrUnavailable)
 
@@ -28,9 +28,9 @@ type latency struct {
 // primaries reads the committed ends of open segments for one request.
 type primaries struct {
 	server *Server
-	// patient means that the request has no other partition to serve in the meantime.
-	patient    bool
-	prefetched wire.Ends
+	// isSinglePartition means that the request has no other partition to serve in the meantime.
+	isSinglePartition bool
+	prefetched        wire.Ends
 }
 
 // prefetch reads the ends of remote segments, with one concurrent call to each primary. Each result
@@ -59,7 +59,7 @@ func (p *primaries) readEnd(ctx context.Context, seg *metadata.Segment) (storage
 	switch {
 	case found:
 		delete(p.prefetched, seg.ID)
-	case p.patient || seg.Primary() == p.server.cfg.Self:
+	case p.isSinglePartition || seg.Primary() == p.server.cfg.Self:
 		return p.server.deps.Replicas.Committed(ctx, seg)
 	default:
 		end = p.askPrimary([]*metadata.Segment{seg})[seg.ID]
@@ -69,7 +69,7 @@ func (p *primaries) readEnd(ctx context.Context, seg *metadata.Segment) (storage
 
 // askPrimary returns the ends of segments with the same primary. It waits only twice as long as
 // that took before, and not at all while an earlier call is overdue. A frozen primary thus delays
-// other partitions by minPatience for each call that times out, and a slow one is still read.
+// other partitions by minPrimaryWait for each call that times out, and a slow one is still read.
 func (p *primaries) askPrimary(segments []*metadata.Segment) wire.Ends {
 	s := p.server
 	found, _ := s.latencies.LoadOrStore(segments[0].Primary(), new(latency))
@@ -78,7 +78,7 @@ func (p *primaries) askPrimary(segments []*metadata.Segment) wire.Ends {
 		return markOverdue(segments)
 	}
 	done, began := make(chan wire.Ends, 1), time.Now()
-	s.asking.Go(func() {
+	s.primaryCalls.Go(func() {
 		ctx, cancel := context.WithTimeout(s.draining, readTimeout)
 		defer cancel()
 		var ends wire.Ends
@@ -94,10 +94,10 @@ func (p *primaries) askPrimary(segments []*metadata.Segment) wire.Ends {
 	select {
 	case ends := <-done:
 		return ends
-	case <-time.After(max(minPatience, 2*time.Duration(known.last.Load()))):
+	case <-time.After(max(minPrimaryWait, 2*time.Duration(known.last.Load()))):
 	}
 	known.overdue.Add(1)
-	s.asking.Go(func() {
+	s.primaryCalls.Go(func() {
 		<-done
 		known.overdue.Add(-1)
 	})

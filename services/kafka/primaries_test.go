@@ -40,7 +40,7 @@ func TestAFrozenPrimaryDelaysOneFetchAndASlowOneIsRead(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const frozen, healthy, slow = fakecluster.BrokerB, fakecluster.BrokerC, storage.BrokerID(77)
 		s, calls := newServer(), new(atomic.Int32)
-		defer s.asking.Wait()
+		defer s.primaryCalls.Wait()
 		s.deps.Replicas = slowPrimaries{calls: calls, delays: map[storage.BrokerID]time.Duration{
 			frozen: time.Hour, healthy: time.Millisecond, slow: time.Second,
 		}}
@@ -62,7 +62,7 @@ func TestAFrozenPrimaryDelaysOneFetchAndASlowOneIsRead(t *testing.T) {
 			}
 			return found, time.Since(began)
 		}
-		for i, limit := range []time.Duration{2 * minPatience, 2 * time.Millisecond} {
+		for i, limit := range []time.Duration{2 * minPrimaryWait, 2 * time.Millisecond} {
 			if found, took := readAll(100, frozen); found != 10 || took > limit {
 				t.Errorf("request %d found %d ends in %v of simulated time", i, found, took)
 			}
@@ -83,7 +83,7 @@ func TestEndIsUnknownAfterAPanic(t *testing.T) {
 	s.deps.Supervisor = jobs.NewSupervisor(jobs.Config{}, jobs.Deps{Logger: slog.New(slog.DiscardHandler)})
 	seg := &metadata.Segment{Replicas: []storage.BrokerID{fakecluster.BrokerC}}
 	_, err := (&primaries{server: s}).readEnd(t.Context(), seg)
-	s.asking.Wait()
+	s.primaryCalls.Wait()
 	if got := s.deps.Supervisor.ListJobs(); err == nil || len(got) != 1 {
 		t.Errorf("got %v, and reported %+v", err, got)
 	}

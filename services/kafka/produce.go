@@ -30,9 +30,9 @@ const (
 	// The bounds of a request's timeout. The upper one lets a client hear of a blocked range before
 	// its own usual timeout of 30 s.
 	minProduceTimeout, maxProduceTimeout = time.Second, 20 * time.Second
-	// franzGoPatience is half the time in which franz-go must have sent a request. It would
+	// franzGoTimeout is half the time in which franz-go must have sent a request. It would
 	// otherwise send all of it again, and might never get further on a slow cluster.
-	franzGoPatience = 5 * time.Second
+	franzGoTimeout = 5 * time.Second
 	// A write waits up to failoverWait for a blocked partition. If that fails, no write waits for
 	// it during blockedMemory, because each wait delays the other partitions of its connection.
 	failoverWait, blockedMemory = 5 * time.Second, time.Minute
@@ -118,7 +118,7 @@ func (s *Server) produce(ctx context.Context, c *Call, req *kmsg.ProduceRequest,
 	if req.Acks < -1 || req.Acks > 1 {
 		p.refusal = kerr.InvalidRequiredAcks
 	}
-	c.silent = req.Acks == 0
+	c.noResponse = req.Acks == 0
 	for !portions.isDone() {
 		topics, err := portions.next(ctx)
 		if err != nil {
@@ -167,12 +167,12 @@ func (p *produceCall) runStep(ctx context.Context, step func(context.Context)) {
 	defer cancel()
 	step(ctx)
 	p.busy += time.Since(began)
-	patience := maxProduceTimeout
+	timeout := maxProduceTimeout
 	if p.conn.library == franzGo {
-		patience = franzGoPatience
+		timeout = franzGoTimeout
 	}
-	isLong := p.busy >= patience || p.decoded > maxDecodedBytes
-	if isLong && !p.silent { // without acks, a refused batch is never sent again
+	isLong := p.busy >= timeout || p.decoded > maxDecodedBytes
+	if isLong && !p.noResponse { // without acks, a refused batch is never sent again
 		p.refusal = cmp.Or(p.refusal, errLongRequest)
 	}
 }
@@ -266,9 +266,9 @@ func (p *produceCall) appendBatches(ctx context.Context, all []*write) {
 		writes, items = append(writes, w), append(items, produce.Item{Topic: w.topic, Request: request})
 	}
 	s.deps.Produce.AppendEach(ctx, p.Ticket.Prepaid(), items, func(finished []int) {
-		took := time.Since(began)
+		elapsed := time.Since(began)
 		for _, i := range finished {
-			p.recordOutcome(writes[i], &items[i], took)
+			p.recordOutcome(writes[i], &items[i], elapsed)
 		}
 	})
 }
@@ -293,10 +293,10 @@ func (w *write) checkRange(t *metadata.Topic, r *metadata.Range) error {
 	return nil
 }
 
-func (p *produceCall) recordOutcome(w *write, item *produce.Item, took time.Duration) {
+func (p *produceCall) recordOutcome(w *write, item *produce.Item, elapsed time.Duration) {
 	s, id := p.server, w.order.partition
 	if w.err = item.Err; w.err != nil {
-		if took-w.order.waited < failoverWait {
+		if elapsed-w.order.waited < failoverWait {
 			return
 		}
 		p.waitedInVain = true

@@ -53,7 +53,7 @@ func (c *Call) reportFailure(ctx context.Context, w *write) {
 	}
 	isFinal := !kerr.TypedErrorForCode(w.response.ErrorCode).Retriable
 	switch {
-	case c.silent: // without acks, only a disconnect signals a failure
+	case c.noResponse: // without acks, only a disconnect signals a failure
 		c.hangUp = true
 	case !w.idempotent:
 	case errors.Is(w.err, kerr.InvalidProducerEpoch): // the later batches are fenced too

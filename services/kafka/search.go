@@ -32,13 +32,13 @@ type search struct {
 	maxBytes int64
 }
 
-// findFirst answers with the first record whose timestamp is at least the given one. If there is
+// findFirst answers with the first record whose timestamp is at least minTime. If there is
 // none, it returns an earlier time that no record exceeds.
 func (s *search) findFirst(
-	ctx context.Context, l *lookup, p metadata.Partition, least storage.Time,
+	ctx context.Context, l *lookup, p metadata.Partition, minTime storage.Time,
 ) (ceiling storage.Time, _ error) {
 	ceiling = timeindex.None
-	query := fetch.TimeQuery{Least: least, Shadows: true}
+	query := fetch.TimeQuery{Least: minTime, Shadows: true}
 	for _, r := range p {
 		result, err := s.server.deps.Fetch.SearchRange(ctx, s.Ticket, l.topic, r, query)
 		s.scanned.Add(int64(result.Scanned))
@@ -57,27 +57,27 @@ func (s *search) findFirst(
 // findHighest answers with the first record that has the highest timestamp. The second attempt
 // finds it, unless the index still counts records that have been deleted.
 func (s *search) findHighest(ctx context.Context, l *lookup, p metadata.Partition) error {
-	for least := storage.Time(math.MaxInt64); ; {
-		ceiling, err := s.findFirst(ctx, l, p, least)
-		if err != nil || l.response.Offset >= 0 || least == timeindex.None {
+	for minTime := storage.Time(math.MaxInt64); ; {
+		ceiling, err := s.findFirst(ctx, l, p, minTime)
+		if err != nil || l.response.Offset >= 0 || minTime == timeindex.None {
 			return err
 		}
-		if least = ceiling - ceiling%millisecond; least <= 0 { // clients see all of these as 0
-			least = timeindex.None
+		if minTime = ceiling - ceiling%millisecond; minTime <= 0 { // clients see all of these as 0
+			minTime = timeindex.None
 		}
 	}
 }
 
 // findFirstAppended is findFirst for a topic whose timestamps are its append times.
-func (s *search) findFirstAppended(ctx context.Context, l *lookup, p metadata.Partition, least storage.Time) error {
+func (s *search) findFirstAppended(ctx context.Context, l *lookup, p metadata.Partition, minTime storage.Time) error {
 	for _, r := range p {
-		from, err := s.server.deps.Fetch.SeekRange(ctx, l.topic, r, least)
+		from, err := s.server.deps.Fetch.SeekRange(ctx, l.topic, r, minTime)
 		if err != nil {
 			return err
 		}
 		found, end := false, storage.Offset(partition.MaxOffset)
 		err = s.scanRecords(ctx, l, r, from, end, func(offset int64, at storage.Time) bool {
-			if found = at >= least; found {
+			if found = at >= minTime; found {
 				l.answer(offset, at)
 			}
 			return !found
@@ -178,13 +178,13 @@ func (l *lookup) latestTimeOf(h *batch.Header) storage.Time {
 	return h.MaxTime
 }
 
-// visitRecords visits the records whose timestamp is at least the given one, until visit returns
+// visitRecords visits the records whose timestamp is at least minTime, until visit returns
 // false.
-func (l *lookup) visitRecords(batches []pageBatch, least storage.Time, visit func(int64, storage.Time) bool) error {
+func (l *lookup) visitRecords(batches []pageBatch, minTime storage.Time, visit func(int64, storage.Time) bool) error {
 	var d batch.Decoder
 	showsAppendTime := l.showsAppendTime()
 	for _, b := range batches {
-		if l.latestTimeOf(&b.Header) < least {
+		if l.latestTimeOf(&b.Header) < minTime {
 			continue
 		}
 		_, _ = d.Open(b.Data) // Err reports a failure
@@ -192,7 +192,7 @@ func (l *lookup) visitRecords(batches []pageBatch, least storage.Time, visit fun
 			if showsAppendTime {
 				r.Time = d.AppendTime()
 			}
-			if d.Offset() >= b.from && r.Time >= least && !visit(b.base+int64(d.Offset()), r.Time) {
+			if d.Offset() >= b.from && r.Time >= minTime && !visit(b.base+int64(d.Offset()), r.Time) {
 				return nil
 			}
 		}

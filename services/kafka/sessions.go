@@ -171,7 +171,7 @@ func (s *fetchSession) update(req *kmsg.FetchRequest) {
 
 // forget removes partitions, and the topics that have none left.
 func (s *fetchSession) forget(topics []kmsg.FetchRequestForgottenTopic) {
-	had := s.size
+	sizeBefore := s.size
 	for _, topic := range topics {
 		from := s.sources[topicKey{topic.Topic, topic.TopicID}]
 		for _, number := range topic.Partitions {
@@ -183,7 +183,7 @@ func (s *fetchSession) forget(topics []kmsg.FetchRequestForgottenTopic) {
 			}
 		}
 	}
-	if s.size == had {
+	if s.size == sizeBefore {
 		return
 	}
 	s.topics = slices.DeleteFunc(s.topics, func(from *source) bool {

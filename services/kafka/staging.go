@@ -57,11 +57,11 @@ func (w *write) destination() transaction.Destination {
 // stageBatches stages the writes of a transactional Produce request that have no error yet.
 func (p *produceCall) stageBatches(ctx context.Context, space *workspace, all []*write) {
 	s, req := p.server, p.request
-	var who transaction.Identity
+	var identity transaction.Identity
 	writes := slices.DeleteFunc(slices.Clone(all), func(w *write) bool {
 		producer, epoch, ok := records.ReadTransactional(w.batch)
-		if sender := IdentityOf(producer, epoch); ok && w.err == nil && sender == cmp.Or(who, sender) {
-			who = sender
+		if sender := IdentityOf(producer, epoch); ok && w.err == nil && sender == cmp.Or(identity, sender) {
+			identity = sender
 			return false
 		}
 		w.err = cmp.Or(w.err, Fail(kerr.InvalidRecord, "a request with a transactional ID needs transactional "+
@@ -71,7 +71,7 @@ func (p *produceCall) stageBatches(ctx context.Context, space *workspace, all []
 	if len(writes) == 0 {
 		return
 	}
-	r, err := s.findTransaction(ctx, p.Call, req, who, writes)
+	r, err := s.findTransaction(ctx, p.Call, req, identity, writes)
 	if err == nil {
 		topics := make([]storage.TopicUID, len(writes))
 		for i, w := range writes {
@@ -94,7 +94,7 @@ func (p *produceCall) stageBatches(ctx context.Context, space *workspace, all []
 // findTransaction returns the open transaction that has the partitions of the writes. It uses their
 // cached topics only if the transaction has named those already.
 func (s *Server) findTransaction(
-	ctx context.Context, c *Call, req *kmsg.ProduceRequest, who transaction.Identity, writes []*write,
+	ctx context.Context, c *Call, req *kmsg.ProduceRequest, identity transaction.Identity, writes []*write,
 ) (r transaction.Record, err error) {
 	id, coordinator := *req.TransactionID, s.deps.Transactions.Coordinator
 	if err := c.AuthorizeTransaction(ctx, id); err != nil {
@@ -114,7 +114,7 @@ func (s *Server) findTransaction(
 			t := writes[start].target
 			// The cache could have a deleted topic of the same name, whose records the publication
 			// would skip. A topic that this transaction has named was already read.
-			if fresh || cached.Identity != who || cached.FindTarget(t.UID) == nil {
+			if fresh || cached.Identity != identity || cached.FindTarget(t.UID) == nil {
 				if t, err = s.ReadTopic(ctx, t.Name); err != nil {
 					return r, err
 				}
@@ -128,7 +128,7 @@ func (s *Server) findTransaction(
 			}
 			addition.Targets = append(addition.Targets, target)
 		}
-		if r, err = coordinator.Add(ctx, id, who, addition); err == nil || isTransient(err) {
+		if r, err = coordinator.Add(ctx, id, identity, addition); err == nil || isTransient(err) {
 			break
 		}
 	}

@@ -55,8 +55,8 @@ type slot struct {
 	number int32
 	limit  int32 // of its bytes in a response
 	offset int64 // that the client asked for
-	// toldStart and toldEnd are the partition's offsets in the last response.
-	toldStart, toldEnd int64
+	// reportedStart and reportedEnd are the partition's offsets in the last response.
+	reportedStart, reportedEnd int64
 
 	read      *read           // nil unless the current request has read it
 	head      *metadata.Range // as of the last read
@@ -76,7 +76,7 @@ func (b *subscription) addTopic(key topicKey) *source {
 }
 
 func (s *source) addSlot(l *slot, number int32) {
-	l.topic, l.number, l.toldStart, l.toldEnd = s, number, -1, -1
+	l.topic, l.number, l.reportedStart, l.reportedEnd = s, number, -1, -1
 	s.slots = append(s.slots, l)
 	s.of.size++
 }

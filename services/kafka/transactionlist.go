@@ -133,13 +133,14 @@ func (s *Server) describeProducers(
 	ctx context.Context, c *Call, req *kmsg.DescribeProducersRequest, res *kmsg.DescribeProducersResponse,
 ) error {
 	table, failure := s.readTransactions(ctx, kerr.NotLeaderForPartition)
-	for _, asked := range req.Topics {
-		t, err := c.FindTopic(ctx, asked.Topic, access.Read, access.Write, access.Manage, access.View, access.TopicRead)
+	for _, requested := range req.Topics {
+		t, err := c.FindTopic(ctx, requested.Topic,
+			access.Read, access.Write, access.Manage, access.View, access.TopicRead)
 		if err = cmp.Or(err, failure); err == nil {
 			t, err = s.ReadTopic(ctx, t.Name)
 		}
-		out := kmsg.DescribeProducersResponseTopic{Topic: asked.Topic}
-		for _, number := range asked.Partitions {
+		out := kmsg.DescribeProducersResponseTopic{Topic: requested.Topic}
+		for _, number := range requested.Partitions {
 			entry, refusal := kmsg.DescribeProducersResponseTopicPartition{Partition: number}, err
 			if err == nil {
 				if refusal = checkNumber(t, number); refusal == nil {

@@ -159,24 +159,24 @@ func (s *Server) initTransactions(
 ) error {
 	id, timeout := *req.TransactionalID, time.Duration(req.TransactionTimeoutMillis)*time.Millisecond
 	return s.coordinate(ctx, c, id, req.Version >= 4, func(ctx context.Context) error {
-		if most := s.deps.Transactions.MaxTimeout(); timeout <= 0 || timeout > most {
+		if limit := s.deps.Transactions.MaxTimeout(); timeout <= 0 || timeout > limit {
 			c.Warn(
 				ctx,
 				"refused the transaction.timeout.ms of a Kafka producer: lower it, or raise transaction_max_timeout",
 				"timeout",
 				timeout,
 				"transaction_max_timeout",
-				most,
+				limit,
 			)
 			return kerr.InvalidTransactionTimeout
 		}
 		if err := s.ensureStaging(ctx, c); err != nil {
 			return err
 		}
-		who, err := s.deps.Transactions.Coordinator.Init(ctx, id, IdentityOf(req.ProducerID, req.ProducerEpoch),
+		identity, err := s.deps.Transactions.Coordinator.Init(ctx, id, IdentityOf(req.ProducerID, req.ProducerEpoch),
 			req.TransactionTimeoutMillis, uint64(metadata.OwnerOf(c.Ticket.User())))
 		if err == nil {
-			res.ProducerID, res.ProducerEpoch = who.Producer, who.Epoch
+			res.ProducerID, res.ProducerEpoch = identity.Producer, identity.Epoch
 		}
 		return err
 	})
@@ -189,13 +189,13 @@ func (s *Server) addPartitions(
 	failures := make([]error, len(req.Topics))
 	err := s.coordinate(ctx, c, req.TransactionalID, req.Version >= 2, func(ctx context.Context) error {
 		addition := transaction.Addition{Targets: make([]transaction.Target, len(req.Topics)), Begins: true}
-		for i, asked := range req.Topics {
-			t, err := c.FindTopic(ctx, asked.Topic, access.ToWrite...)
+		for i, requested := range req.Topics {
+			t, err := c.FindTopic(ctx, requested.Topic, access.ToWrite...)
 			if err == nil {
 				t, err = s.ReadTopic(ctx, t.Name) // a publication would skip a deleted topic of this name
 			}
 			if err == nil {
-				addition.Targets[i], err = s.prepareTarget(ctx, t, asked.Partitions)
+				addition.Targets[i], err = s.prepareTarget(ctx, t, requested.Partitions)
 			}
 			if isTransient(err) {
 				return err
@@ -209,10 +209,10 @@ func (s *Server) addPartitions(
 			IdentityOf(req.ProducerID, req.ProducerEpoch), addition)
 		return err
 	})
-	for i, asked := range req.Topics {
-		out := kmsg.AddPartitionsToTxnResponseTopic{Topic: asked.Topic}
+	for i, requested := range req.Topics {
+		out := kmsg.AddPartitionsToTxnResponseTopic{Topic: requested.Topic}
 		code, _ := c.Report(ctx, cmp.Or(failures[i], err))
-		for _, number := range asked.Partitions {
+		for _, number := range requested.Partitions {
 			out.Partitions = append(out.Partitions,
 				kmsg.AddPartitionsToTxnResponseTopicPartition{Partition: number, ErrorCode: code})
 		}
@@ -270,14 +270,14 @@ func (s *Server) addOffsets(
 func (s *Server) endTransaction(ctx context.Context, c *Call, req *kmsg.EndTxnRequest, res *kmsg.EndTxnResponse) error {
 	res.ErrorCode, _ = c.Report(ctx, s.coordinate(ctx, c, req.TransactionalID, req.Version >= 2,
 		func(ctx context.Context) error {
-			who, bumps := IdentityOf(req.ProducerID, req.ProducerEpoch), req.Version >= bumpingEndVersion
-			next, err := s.deps.Transactions.Coordinator.End(ctx, req.TransactionalID, who, req.Commit, bumps)
+			identity, bumps := IdentityOf(req.ProducerID, req.ProducerEpoch), req.Version >= bumpingEndVersion
+			next, err := s.deps.Transactions.Coordinator.End(ctx, req.TransactionalID, identity, req.Commit, bumps)
 			switch {
 			case err == nil:
 				res.ProducerID, res.ProducerEpoch = next.Producer, next.Epoch
-			case errors.Is(err, transaction.ErrNotBegun) && bumps && c.conn.earlyCommit != who:
+			case errors.Is(err, transaction.ErrNotBegun) && bumps && c.conn.earlyCommit != identity:
 				// Java can send a commit ahead of its batches. A retry follows them.
-				c.conn.earlyCommit, err = who, transaction.ErrBusy
+				c.conn.earlyCommit, err = identity, transaction.ErrBusy
 			case errors.Is(err, transaction.ErrUnknownProducer): // with its own code, Flink would fail every restart
 				err = fmt.Errorf("%s: %w", storage.Text(err), transaction.ErrState)
 			}

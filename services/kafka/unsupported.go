@@ -49,13 +49,13 @@ func refuseCall(ctx context.Context, c *Call, req kmsg.Request, res kmsg.Respons
 
 // fillRefusal gives a response an entry with the error for each entry of its request. It relies on
 // kmsg, which gives the fields that identify an entry the same names in both.
-func fillRefusal(asked, out reflect.Value, text *string) {
+func fillRefusal(request, out reflect.Value, text *string) {
 	for field, value := range out.Fields() {
 		var source reflect.Value
-		if asked.Kind() == reflect.Struct {
-			source = asked.FieldByName(field.Name)
-		} else if field.Name != "ErrorCode" && field.Type == asked.Type() { // a number or a name in a list
-			source = asked
+		if request.Kind() == reflect.Struct {
+			source = request.FieldByName(field.Name)
+		} else if field.Name != "ErrorCode" && field.Type == request.Type() { // a number or a name in a list
+			source = request
 		}
 		switch isList := value.Kind() == reflect.Slice && field.Type.Elem().Kind() == reflect.Struct; {
 		case field.Name == "ErrorCode":
@@ -63,8 +63,8 @@ func fillRefusal(asked, out reflect.Value, text *string) {
 		case field.Name == "ErrorMessage" && field.Type == reflect.TypeOf(text):
 			value.Set(reflect.ValueOf(text))
 		case isList:
-			if !source.IsValid() && asked.Kind() == reflect.Struct && !out.FieldByName("ErrorCode").IsValid() {
-				source = findList(asked) // such as Creations for Results
+			if !source.IsValid() && request.Kind() == reflect.Struct && !out.FieldByName("ErrorCode").IsValid() {
+				source = findList(request) // such as Creations for Results
 			}
 			if source.Kind() == reflect.Slice {
 				value.Set(reflect.MakeSlice(field.Type, source.Len(), source.Len()))
@@ -78,8 +78,8 @@ func fillRefusal(asked, out reflect.Value, text *string) {
 	}
 }
 
-func findList(asked reflect.Value) reflect.Value {
-	for _, value := range asked.Fields() {
+func findList(request reflect.Value) reflect.Value {
+	for _, value := range request.Fields() {
 		if value.Kind() == reflect.Slice {
 			return value
 		}

@@ -127,7 +127,7 @@ func (m *Membership) clearView() {
 	m.delegate.retired = true
 	for _, n := range m.nodes {
 		if e := m.addressBook[n.id]; e != nil {
-			e.gone = time.Now()
+			e.downSince = time.Now()
 		}
 	}
 	clear(m.nodes)

@@ -153,7 +153,7 @@ func (d *delegate) NotifyLeave(n *memberlist.Node) {
 	switch e := d.addressBook[p.id]; {
 	case e == nil:
 	case left == nil:
-		e.gone = time.Now()
+		e.downSince = time.Now()
 	default: // use the remaining process's addresses, even if a rejected clone had a higher boot
 		e.Boot = 0
 		d.recordAddresses(left)
@@ -182,8 +182,8 @@ func (d *delegate) NotifyPingComplete(n *memberlist.Node, rtt time.Duration, pay
 	}
 	p.seen, d.lastAck = now, now
 	if len(payload) == 8 && rtt >= 0 {
-		theirs := time.Unix(0, int64(binary.LittleEndian.Uint64(payload)))
-		p.skew, p.skewAt = theirs.Sub(now.Add(-rtt/2).Round(0)), now
+		peerTime := time.Unix(0, int64(binary.LittleEndian.Uint64(payload)))
+		p.skew, p.skewAt = peerTime.Sub(now.Add(-rtt/2).Round(0)), now
 	}
 	h := d.current[p.id]
 	rival := h != p && now.Sub(h.since) > duplicateAfter

@@ -73,9 +73,9 @@ type Config struct {
 
 // Validate reports all invalid settings as storage.ErrInvalid.
 func (c Config) Validate() error {
-	var faults []error
-	fault := func(format string, args ...any) {
-		faults = append(faults, fmt.Errorf("%s: %w", fmt.Sprintf(format, args...), storage.ErrInvalid))
+	var errs []error
+	invalid := func(format string, args ...any) {
+		errs = append(errs, fmt.Errorf("%s: %w", fmt.Sprintf(format, args...), storage.ErrInvalid))
 	}
 	for _, a := range append([]struct{ name, addr string }{
 		{"gossip", c.Bind}, {"gossip advertise", c.Advertise},
@@ -88,22 +88,22 @@ func (c Config) Validate() error {
 		// Only the listener may leave the choice of its port to the system.
 		hasValidPort := portErr == nil && (n != 0 || a.name == "gossip")
 		if err != nil || host == "" || !hasValidPort {
-			fault("%s address %q: want host:port", a.name, a.addr)
+			invalid("%s address %q: want host:port", a.name, a.addr)
 		}
 	}
 	if c.Cluster.IsZero() {
-		fault("gossip needs a cluster id")
+		invalid("gossip needs a cluster id")
 	}
 	if c.Self == 0 {
-		fault("gossip needs a broker id")
+		invalid("gossip needs a broker id")
 	}
 	if c.Rejoin < 0 {
-		fault("gossip rejoin %v is negative", c.Rejoin)
+		invalid("gossip rejoin %v is negative", c.Rejoin)
 	}
 	if err := checkKeys(c.Keys); err != nil {
-		faults = append(faults, err)
+		errs = append(errs, err)
 	}
-	return errors.Join(faults...)
+	return errors.Join(errs...)
 }
 
 func seedFields(seeds []string) (out []struct{ name, addr string }) {

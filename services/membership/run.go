@@ -33,14 +33,14 @@ type attempt struct {
 func (m *Membership) Run(ctx context.Context) error {
 	tick := time.NewTicker(m.cfg.Rejoin)
 	defer tick.Stop()
-	asked := map[string]attempt{}
+	attempts := map[string]attempt{}
 	var lastBook, lastSeeds time.Time
 	for round := true; ; {
 		if round {
 			if err := m.followOwnName(ctx); err != nil {
 				return err
 			}
-			m.rejoin(ctx, asked, &lastSeeds)
+			m.rejoin(ctx, attempts, &lastSeeds)
 		}
 		m.sendMeta()
 		if round || time.Since(lastBook) >= bookEvery {
@@ -60,9 +60,9 @@ func (m *Membership) Run(ctx context.Context) error {
 }
 
 // rejoin contacts missing brokers and seeds that are due.
-func (m *Membership) rejoin(ctx context.Context, asked map[string]attempt, lastSeeds *time.Time) {
+func (m *Membership) rejoin(ctx context.Context, attempts map[string]attempt, lastSeeds *time.Time) {
 	now := time.Now()
-	missing, alone, there := m.missingBrokers()
+	missing, alone, live := m.missingBrokers()
 	targets := missing
 	if alone || now.Sub(*lastSeeds) >= seedsEvery {
 		*lastSeeds = now
@@ -71,21 +71,21 @@ func (m *Membership) rejoin(ctx context.Context, asked map[string]attempt, lastS
 			targets = append(targets, m.deps.Discover(ctx)...)
 		}
 	}
-	for k := range asked {
+	for k := range attempts {
 		if !slices.Contains(targets, k) {
-			delete(asked, k)
+			delete(attempts, k)
 		}
 	}
-	slices.SortStableFunc(targets, func(a, b string) int { return asked[a].next.Compare(asked[b].next) })
+	slices.SortStableFunc(targets, func(a, b string) int { return attempts[a].next.Compare(attempts[b].next) })
 	done := 0
 	var failed []string
 	for _, t := range slices.Compact(targets) {
-		a := asked[t]
+		a := attempts[t]
 		if ctx.Err() != nil || done == maxJoinsPerRound || now.Before(a.next) {
 			break
 		}
 		done++
-		err := m.join(ctx, t, there)
+		err := m.join(ctx, t, live)
 		backoff := pause.Backoff{First: m.cfg.Rejoin, Most: m.longestDelay(len(targets))}
 		a.delay = backoff.After(a.delay)
 		if err == nil {
@@ -94,7 +94,7 @@ func (m *Membership) rejoin(ctx context.Context, asked map[string]attempt, lastS
 			failed = append(failed, t+" ("+oneLine(err)+")")
 		}
 		a.next = time.Now().Add(a.delay)
-		asked[t] = a
+		attempts[t] = a
 	}
 	if _, alone, _ := m.missingBrokers(); alone && len(failed) > 0 && ctx.Err() == nil &&
 		m.warnings.Allow("alone") {
@@ -110,12 +110,12 @@ func (m *Membership) longestDelay(of int) time.Duration {
 
 // missingBrokers returns the gossip addresses of known brokers that are down, whether this broker
 // has no peers, and the addresses of live nodes.
-func (m *Membership) missingBrokers() (addresses []string, alone bool, there map[string]bool) {
+func (m *Membership) missingBrokers() (addresses []string, alone bool, live map[string]bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	there = map[string]bool{}
+	live = map[string]bool{}
 	for _, n := range m.nodes {
-		there[n.gossip] = true
+		live[n.gossip] = true
 	}
 	alone = true
 	for id, e := range m.addressBook {
@@ -129,11 +129,11 @@ func (m *Membership) missingBrokers() (addresses []string, alone bool, there map
 		}
 	}
 	slices.Sort(addresses)
-	return slices.DeleteFunc(slices.Compact(addresses), func(a string) bool { return a == "" }), alone, there
+	return slices.DeleteFunc(slices.Compact(addresses), func(a string) bool { return a == "" }), alone, live
 }
 
 // join exchanges member lists with target, trying each address that it resolves to.
-func (m *Membership) join(ctx context.Context, target string, there map[string]bool) error {
+func (m *Membership) join(ctx context.Context, target string, live map[string]bool) error {
 	ctx, cancel := context.WithTimeout(ctx, streamTimeout)
 	defer cancel()
 	ips, port, err := m.lookUp(ctx, target)
@@ -142,7 +142,7 @@ func (m *Membership) join(ctx context.Context, target string, there map[string]b
 	}
 	for _, ip := range ips[:min(len(ips), maxJoinsPerRound)] {
 		a := (&net.TCPAddr{IP: ip, Port: port}).String()
-		if there[a] {
+		if live[a] {
 			continue
 		}
 		if _, jerr := m.list.Join([]string{a}); jerr != nil {

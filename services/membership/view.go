@@ -41,12 +41,12 @@ func (n *node) skewNow(now time.Time) time.Duration {
 
 // entry holds a broker's last known addresses, from its highest boot.
 type entry struct {
-	Boot   storage.Boot
-	API    string
-	RPC    string
-	Raft   string
-	Gossip string
-	gone   time.Time // when it went down; zero while alive
+	Boot      storage.Boot
+	API       string
+	RPC       string
+	Raft      string
+	Gossip    string
+	downSince time.Time // when it went down; zero while alive
 	// returns counts its recoveries after being down.
 	returns uint64
 	// registered is the gossip address given to Learn. Unlike a gossiped one, it can be a name.
@@ -137,10 +137,10 @@ func (m *Membership) recordAddresses(n *node) {
 		e = &entry{}
 		m.addressBook[n.id] = e
 	}
-	if !e.gone.IsZero() {
+	if !e.downSince.IsZero() {
 		e.returns++
 	}
-	e.gone = time.Time{}
+	e.downSince = time.Time{}
 	if m.current[n.id] != n || n.boot < e.Boot || n.meta.RPC+n.meta.Raft == "" {
 		return
 	}
@@ -258,8 +258,8 @@ func (m *Membership) Absent(id storage.BrokerID) time.Duration {
 		return 0
 	}
 	since := m.opened
-	if e := m.addressBook[id]; e != nil && e.gone.After(since) {
-		since = e.gone
+	if e := m.addressBook[id]; e != nil && e.downSince.After(since) {
+		since = e.downSince
 	}
 	return max(time.Since(since), 1)
 }
@@ -281,7 +281,7 @@ func (m *Membership) Learn(id storage.BrokerID, boot storage.Boot, rpc, raft, go
 	}
 	e := entry{Boot: boot, RPC: rpc, Raft: raft, Gossip: gossip, registered: gossip}
 	if old != nil {
-		e.gone, e.returns = old.gone, old.returns
+		e.downSince, e.returns = old.downSince, old.returns
 	}
 	m.addressBook[id] = &e
 	m.dirty = true

@@ -189,11 +189,11 @@ func (s *Shortage) Unwrap() error { return storage.ErrUnavailable }
 // be the primary. Brokers are identified by id alone, and their order does not matter. Errors:
 // *Shortage, storage.ErrInvalid (n below 1, a broker twice).
 func Choose(key uint64, brokers []Broker, n int, rules Rules) ([]storage.BrokerID, error) {
-	least := max(rules.Min, 1)
-	if n < least {
-		return nil, fmt.Errorf("placement of %d brokers is below the minimum of %d: %w", n, least, storage.ErrInvalid)
+	minimum := max(rules.Min, 1)
+	if n < minimum {
+		return nil, fmt.Errorf("placement of %d brokers is below the minimum of %d: %w", n, minimum, storage.ErrInvalid)
 	}
-	c := chooser{rules: rules, short: Shortage{Wanted: least, SpreadBy: rules.SpreadBy}}
+	c := chooser{rules: rules, short: Shortage{Wanted: minimum, SpreadBy: rules.SpreadBy}}
 	if err := c.scoreCandidates(key, brokers); err != nil {
 		return nil, err
 	}
@@ -208,7 +208,7 @@ func Choose(key uint64, brokers []Broker, n int, rules Rules) ([]storage.BrokerI
 	if _, unknown := c.domains[""]; unknown {
 		c.short.Domains--
 	}
-	if len(c.fit) < least {
+	if len(c.fit) < minimum {
 		return nil, &c.short
 	}
 	c.selectBrokers(n)

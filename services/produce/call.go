@@ -379,8 +379,8 @@ func (c *call) wouldOvertake(r *metadata.Range, to *metadata.Segment) bool {
 // retry. If so, w must wait too.
 func (c *call) hasEarlierRetry(w *write) bool {
 	return slices.ContainsFunc(c.retries, func(other *write) bool {
-		meet := other.header.Lowest <= w.header.Highest && w.header.Lowest <= other.header.Highest
-		return other.index < w.index && (meet || other.rangeID == w.rangeID)
+		mayShareKeys := other.header.Lowest <= w.header.Highest && w.header.Lowest <= other.header.Highest
+		return other.index < w.index && (mayShareKeys || other.rangeID == w.rangeID)
 	})
 }
 

@@ -13,9 +13,9 @@ import (
 	"github.com/malachilog/malachi/storage/space"
 )
 
-// copyPatience is how long a copy waits for a blocked range. The copier's other partitions wait for
-// the same response, and it retries this one by itself.
-const copyPatience = 2 * time.Second
+// copyBlockedTimeout is how long a copy waits for a blocked range. The copier's other partitions
+// wait for the same response, and it retries this one by itself.
+const copyBlockedTimeout = 2 * time.Second
 
 // Copy is a batch for a partition of a mirror. The primary can keep and change Data.
 type Copy struct {
@@ -45,7 +45,7 @@ func (s *Service) AppendCopies(ctx context.Context, copies []Copy) []error {
 			continue
 		}
 		c := newCall(s, copies[i].Topic, byRange[w.rangeID], true)
-		c.claim, c.waitUntil, c.checkRange = space.Copied, began.Add(copyPatience), requireRange(w.rangeID)
+		c.claim, c.waitUntil, c.checkRange = space.Copied, began.Add(copyBlockedTimeout), requireRange(w.rangeID)
 		calls = append(calls, c)
 		// Only the first batch of each range is sent now, so that no range waits for another.
 		c.sharesGoroutine = true

@@ -119,9 +119,9 @@ func judgeProbes(probes []*write, coversAll bool, refusal error) error {
 	case someStored:
 		// The rest stays refused, because nothing shows that it was ever valid. A plain refusal
 		// would claim that no record is stored.
-		doubt := rpc.Annotate(refusal, "an earlier attempt may have stored some of the records", "retried", "true")
-		doubt.OutcomeUnknown = true
-		return doubt
+		unknownErr := rpc.Annotate(refusal, "an earlier attempt may have stored some of the records", "retried", "true")
+		unknownErr.OutcomeUnknown = true
+		return unknownErr
 	}
 	return refusal
 }

@@ -120,7 +120,7 @@ type Deps struct {
 	Now   func() time.Time
 	// Observe, if not nil, is called per batch with its topic, records, bytes, outcome ("ok" or a
 	// Reason), and how long its request took.
-	Observe func(topic storage.TopicUID, records, bytes int, outcome string, took time.Duration)
+	Observe func(topic storage.TopicUID, records, bytes int, outcome string, elapsed time.Duration)
 	// ObserveCondition, if not nil, is called per conditional append with its outcome, and whether
 	// it read beyond the open segment.
 	ObserveCondition func(outcome string, readHistory bool)

@@ -68,7 +68,7 @@ func fromBatches(batches [][]byte) ([]*write, error) {
 				"batch %d has a producer id that is reserved for transactions: use a random one", i)
 		}
 		if seen != nil && !h.Producer.IsZero() {
-			if other, twice := seen[h.Producer]; twice {
+			if other, isDuplicate := seen[h.Producer]; isDuplicate {
 				return nil, rpc.Fail(v1.Reason_INVALID_BATCH, nil,
 					"batches %d and %d have the same producer id: send one batch per producer at a time", other, i)
 			}

@@ -145,12 +145,12 @@ func slicesOf(w *write, owners []*metadata.Range) []storage.Slice {
 
 // splitWrite splits a write by slice, in keyspace order.
 func splitWrite(w *write, into []storage.Slice) ([]*write, error) {
-	cut, err := batch.Split(w.data, into)
+	pieces, err := batch.Split(w.data, into)
 	if err != nil {
 		return nil, wrapBatchError(w.index, err)
 	}
-	parts := make([]*write, 0, len(cut))
-	for _, p := range cut {
+	parts := make([]*write, 0, len(pieces))
+	for _, p := range pieces {
 		h, err := batch.ParseHeader(p.Data)
 		if err != nil {
 			return nil, err

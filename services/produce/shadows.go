@@ -134,8 +134,8 @@ func buildShadows(
 }
 
 func (s *Service) appendShadows(ctx context.Context, t *metadata.Topic, shadows []*write, strict bool) error {
-	for some := range slices.Chunk(shadows, maxShadowsInFlight) {
-		c := newCall(s, t, some, strict)
+	for chunk := range slices.Chunk(shadows, maxShadowsInFlight) {
+		c := newCall(s, t, chunk, strict)
 		c.unordered = true
 		c.checkRange = func(now *metadata.Topic, _ *metadata.Range) error {
 			if now.Partitions != t.Partitions { // the partition may have become the key's home
@@ -144,8 +144,8 @@ func (s *Service) appendShadows(ctx context.Context, t *metadata.Topic, shadows 
 			return nil
 		}
 		c.run(ctx)
-		if i := slices.IndexFunc(some, func(w *write) bool { return w.state != written }); i >= 0 {
-			return some[i].err
+		if i := slices.IndexFunc(chunk, func(w *write) bool { return w.state != written }); i >= 0 {
+			return chunk[i].err
 		}
 	}
 	return nil

@@ -73,8 +73,8 @@ func (s *Service) deletesInheritedOpenly(t *metadata.Topic) bool {
 
 // listDeleted returns the keys of the tombstones that name no partition, and the keys that have a
 // value in the same batches.
-func listDeleted(req *Request, writes []*write) (keys [][]byte, valued map[string]bool) {
-	valued, seen := map[string]bool{}, map[string]bool{}
+func listDeleted(req *Request, writes []*write) (keys [][]byte, hasValue map[string]bool) {
+	hasValue, seen := map[string]bool{}, map[string]bool{}
 	var d batch.Decoder
 	for _, w := range writes {
 		if !w.mayDelete {
@@ -85,13 +85,13 @@ func listDeleted(req *Request, writes []*write) (keys [][]byte, valued map[strin
 			switch {
 			case r.Key == nil:
 			case !r.Tombstone:
-				valued[string(r.Key)] = true
+				hasValue[string(r.Key)] = true
 			case req.namedPartition(w, i) == nil && !w.resend.isStored(i) && !seen[string(r.Key)]:
 				seen[string(r.Key)], keys = true, append(keys, slices.Clone(r.Key))
 			}
 		}
 	}
-	return keys, valued
+	return keys, hasValue
 }
 
 // deleteElsewhere stores a request's tombstones in the other partitions that hold their keys. It
@@ -99,7 +99,7 @@ func listDeleted(req *Request, writes []*write) (keys [][]byte, valued map[strin
 func (s *Service) deleteElsewhere(
 	ctx context.Context, ticket *admission.Ticket, t *metadata.Topic, req *Request, writes []*write,
 ) (out deletions, _ error) {
-	keys, valued := listDeleted(req, writes)
+	keys, hasValue := listDeleted(req, writes)
 	if len(keys) == 0 {
 		return out, nil
 	}
@@ -112,7 +112,7 @@ func (s *Service) deleteElsewhere(
 	for key, h := range found.Keys {
 		// A value in the same request goes to the key's home, so the home then needs the tombstone
 		// too.
-		h.NotAtHome = h.NotAtHome && !valued[key]
+		h.NotAtHome = h.NotAtHome && !hasValue[key]
 		home, others := h.PlanTombstone()
 		targets[key] = others
 		if !home {
@@ -125,7 +125,7 @@ func (s *Service) deleteElsewhere(
 		// home. The home would not recognize them under its own producer ID, and would store them
 		// twice.
 		for key := range w.resend.copied {
-			out.notAtHome[key] = !valued[key]
+			out.notAtHome[key] = !hasValue[key]
 		}
 		if len(targets) == 0 || w.header.Pinned {
 			continue

@@ -198,9 +198,9 @@ func (s *Service) placeTombstones(
 			"added, so a tombstone in a transaction must name its partition: set to_partition, or delete the key "+
 			"with Produce")
 	}
-	valued := map[string]bool{}
+	hasValue := map[string]bool{}
 	for i := range records {
-		valued[string(records[i].Key)] = valued[string(records[i].Key)] || !records[i].Tombstone
+		hasValue[string(records[i].Key)] = hasValue[string(records[i].Key)] || !records[i].Tombstone
 	}
 	found, err := s.findDeleted(ctx, ticket, t, keys)
 	if err != nil {
@@ -210,7 +210,7 @@ func (s *Service) placeTombstones(
 	for key, h := range found.Keys {
 		// A value in the same transaction goes to the key's home, so the home then needs the
 		// tombstone too.
-		h.NotAtHome = h.NotAtHome && !valued[key]
+		h.NotAtHome = h.NotAtHome && !hasValue[key]
 		home, others := h.PlanTombstone()
 		targets[key] = others
 		if home {

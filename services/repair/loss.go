@@ -47,13 +47,13 @@ const (
 func (h *inventory) assessLoss(seg *metadata.Segment) verdict {
 	from, lost := h.measureLoss(seg)
 	// After a restore, the digest may cover placeholders that the metadata does not list.
-	together := h.recoverable.Recorded == heal.Recorded(seg) && lost == 0
+	isComplete := h.recoverable.Recorded == heal.Recorded(seg) && lost == 0
 	switch {
 	case len(h.listIntact(seg)) > 0:
 		return copyIntact
-	case together && seg.Object != nil:
+	case isComplete && seg.Object != nil:
 		return intactWithObject
-	case together:
+	case isComplete:
 		return intactTogether
 	// The data is incomplete or does not match. Each further case is a reason why it may not be
 	// lost.
@@ -99,10 +99,10 @@ func (h *inventory) formatAdvice(seg *metadata.Segment, v verdict) string {
 		return "the replicas changed while they were being read: retry"
 	}
 	from, lost := h.measureLoss(seg)
-	behind := uint64(heal.Recorded(seg).End.Next()-from) - lost
+	later := uint64(heal.Recorded(seg).End.Next()-from) - lost
 	return fmt.Sprintf("%d offsets, starting at %d, are corrupt or missing in every replica and in the bucket; "+
 		"%d later offsets are intact. Restore an intact replica, or accept the loss with --lost-from %d",
-		lost, from, behind, from)
+		lost, from, later, from)
 }
 
 // buildResolution converts an inventory to the report for the operator.
@@ -166,16 +166,16 @@ func (h *inventory) measureLoss(seg *metadata.Segment) (from storage.Offset, n u
 
 // canDeclareLost decides whether an open segment may be sealed without its decommissioned replicas,
 // and explains why.
-func canDeclareLost(seg *metadata.Segment, there, away, gone []storage.BrokerID) (may bool, advice string) {
+func canDeclareLost(seg *metadata.Segment, online, offline, lost []storage.BrokerID) (may bool, advice string) {
 	switch {
-	case len(there) >= seg.N()-int(seg.Quorum)+1:
+	case len(online) >= seg.N()-int(seg.Quorum)+1:
 		return false, "nothing is lost: enough replicas are online to seal the segment"
-	case len(away) > 0:
-		return false, "broker " + joinBrokerIDs(away) +
+	case len(offline) > 0:
+		return false, "broker " + joinBrokerIDs(offline) +
 			" is unreachable and may hold more data: restart it, or decommission it if its disk is permanently lost"
 	}
 	return true, fmt.Sprintf("%d of its %d replicas are permanently lost: "+
-		"--give-up discards the records that only they held", len(gone), seg.N())
+		"--give-up discards the records that only they held", len(lost), seg.N())
 }
 
 func joinBrokerIDs(brokers []storage.BrokerID) string {

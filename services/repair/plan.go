@@ -62,7 +62,7 @@ func listSealedByRisk(topics iter.Seq[*metadata.Topic]) iter.Seq2[*metadata.Topi
 // addReplicas assigns new replicas to sealed segments that could be more redundant, and cancels
 // assignments that will not complete. It reports whether it found work.
 func (s *Service) addReplicas(ctx context.Context, topics iter.Seq[*metadata.Topic]) (busy bool) {
-	brokers, under := s.brokersByID(), uint64(0)
+	brokers, incomingBytes := s.brokersByID(), uint64(0)
 	admit, stop := context.WithCancel(ctx)
 	defer stop()
 	pool := upkeep.NewPool() // concurrent commands share a Raft round
@@ -70,10 +70,10 @@ func (s *Service) addReplicas(ctx context.Context, topics iter.Seq[*metadata.Top
 	for t, seg := range listSealedByRisk(topics) {
 		for _, b := range seg.Incoming() {
 			if !brokers[b].Degraded { // its replicas may never complete, and would block all others
-				under += weighIncoming(seg)
+				incomingBytes += weighIncoming(seg)
 			}
 		}
-		cmd := s.tryPlan(ctx, t, seg, brokers, under)
+		cmd := s.tryPlan(ctx, t, seg, brokers, incomingBytes)
 		if cmd == nil || dropsReplica(seg, cmd) {
 			continue
 		}
@@ -82,7 +82,7 @@ func (s *Service) addReplicas(ctx context.Context, topics iter.Seq[*metadata.Top
 		}
 		busy = true
 		if cmd.Change == metadata.ReplicaIncoming {
-			under += weighIncoming(seg)
+			incomingBytes += weighIncoming(seg)
 		}
 		if !pool.Start(admit, 0, func() { s.updateReplicas(ctx, cmd, stop) }) {
 			break
@@ -377,10 +377,10 @@ func (s *Service) verifyOtherReplicas(ctx context.Context, seg *metadata.Segment
 	if wanted == 0 && seg.Object != nil && s.deps.CheckObject(ctx, seg) == nil {
 		return true
 	}
-	whole, proved := heal.Recorded(seg), 0
+	recorded, proved := heal.Recorded(seg), 0
 	for _, b := range stay {
-		have, err := s.verifyPrefix(ctx, b, seg.ID, whole.End)
-		if err == nil && have.Found && have.Recorded == whole {
+		prefix, err := s.verifyPrefix(ctx, b, seg.ID, recorded.End)
+		if err == nil && prefix.Found && prefix.Recorded == recorded {
 			proved++
 		}
 	}
@@ -442,8 +442,8 @@ func (s *Service) CountBytesToCopy() (bytes uint64) {
 		}
 		stay, _ := s.partitionReplicas(seg, brokers)
 		copies := len(seg.Incoming())
-		if lacking := seg.WantedReplicas(s.effectivePolicy(t, seg, 0).ReplicationFactor) - len(stay); lacking > copies {
-			copies = min(lacking, copies+countSpareBrokers(seg, brokers))
+		if missing := seg.WantedReplicas(s.effectivePolicy(t, seg, 0).ReplicationFactor) - len(stay); missing > copies {
+			copies = min(missing, copies+countSpareBrokers(seg, brokers))
 		}
 		bytes += uint64(copies) * upkeep.SizeOf(seg)
 	}
@@ -455,8 +455,8 @@ func (s *Service) CountUnderReplicated(ledOnly bool) (sum UnderReplication) {
 	brokers := s.brokersByID()
 	for t, seg := range upkeep.Sealed(s.listTopics(ledOnly)) {
 		_, size, _ := seg.Remaining()
-		there, _ := placement.CountAvailable(seg.Replicas, brokers)
-		if short := seg.WantedReplicas(s.effectivePolicy(t, seg, 0).ReplicationFactor) - there; short > 0 &&
+		available, _ := placement.CountAvailable(seg.Replicas, brokers)
+		if short := seg.WantedReplicas(s.effectivePolicy(t, seg, 0).ReplicationFactor) - available; short > 0 &&
 			seg.DeleteTime() == 0 {
 			sum.Segments++
 			sum.Missing += int64(short) * int64(size)
@@ -469,8 +469,8 @@ func (s *Service) CountUnderReplicated(ledOnly bool) (sum UnderReplication) {
 			if r.Open == nil {
 				continue
 			}
-			there, _ := placement.CountAvailable(r.Open.Replicas, brokers)
-			if policy, err := s.deps.Coordinator.NextPolicy(r); err == nil && there < policy.ReplicationFactor {
+			available, _ := placement.CountAvailable(r.Open.Replicas, brokers)
+			if policy, err := s.deps.Coordinator.NextPolicy(r); err == nil && available < policy.ReplicationFactor {
 				sum.Open++
 			}
 		}

@@ -174,14 +174,14 @@ func (s *Service) resolveSealed(
 // they and the object hold in combination.
 func (s *Service) inspectReplicas(ctx context.Context, seg *metadata.Segment) (h inventory) {
 	for _, b := range slices.Concat(seg.Replicas, seg.Incoming()) {
-		have, err := s.verifyPrefix(ctx, b, seg.ID, heal.Recorded(seg).End)
+		prefix, err := s.verifyPrefix(ctx, b, seg.ID, heal.Recorded(seg).End)
 		if err != nil {
-			have = wire.Prefix{Fault: err.Error()}
+			prefix = wire.Prefix{Fault: err.Error()}
 			if !s.isDecommissioned(b) {
 				h.offline = append(h.offline, b)
 			}
 		}
-		h.copies = append(h.copies, replicaState{b, err == nil, have})
+		h.copies = append(h.copies, replicaState{b, err == nil, prefix})
 	}
 	if len(h.listIntact(seg)) > 0 {
 		return h
@@ -256,23 +256,23 @@ func (s *Service) FindIncomplete(ctx context.Context) (out []Incomplete) {
 
 // resolveOpen reports on an open segment, and with giveUp seals it without its lost replicas.
 func (s *Service) resolveOpen(ctx context.Context, seg *metadata.Segment, giveUp bool) (out Resolution, err error) {
-	var there, away, gone []storage.BrokerID
+	var online, offline, lost []storage.BrokerID
 	for _, b := range seg.Replicas {
 		state := CopyState{Broker: b}
 		switch err := s.pingReplica(ctx, b, seg.ID); {
 		case err == nil:
 			state.Reached = true
-			there = append(there, b)
+			online = append(online, b)
 		case s.isDecommissioned(b):
 			state.Fault = err.Error()
-			gone = append(gone, b)
+			lost = append(lost, b)
 		default:
 			state.Fault = err.Error()
-			away = append(away, b)
+			offline = append(offline, b)
 		}
 		out.Copies = append(out.Copies, state)
 	}
-	may, advice := canDeclareLost(seg, there, away, gone)
+	may, advice := canDeclareLost(seg, online, offline, lost)
 	out.Advice = advice
 	if !giveUp {
 		return out, nil
@@ -280,10 +280,10 @@ func (s *Service) resolveOpen(ctx context.Context, seg *metadata.Segment, giveUp
 	if !may {
 		return out, fmt.Errorf("resolve %s: %s: %w", seg.ID, advice, storage.ErrConflict)
 	}
-	if err := s.deps.Coordinator.SealWithout(ctx, seg.ID, gone); err != nil {
+	if err := s.deps.Coordinator.SealWithout(ctx, seg.ID, lost); err != nil {
 		return out, err
 	}
-	s.log.WarnContext(ctx, "operator declared replicas lost", "segment", seg.ID.String(), "brokers", fmt.Sprint(gone))
+	s.log.WarnContext(ctx, "operator declared replicas lost", "segment", seg.ID.String(), "brokers", fmt.Sprint(lost))
 	out.Advice = "the segment is sealed with the remaining data, and consumers will see a gap"
 	return out, nil
 }

@@ -58,15 +58,15 @@ func (sh *shipper) probe(ctx context.Context, feeds []*feed) {
 	for i, f := range feeds {
 		appends[i] = &intrav1.SegmentAppend{Segment: &f.p.key.segment}
 	}
-	answers, err := sh.link.Call(ctx, wire.ShipTimeout, appends...)
+	responses, err := sh.link.Call(ctx, wire.ShipTimeout, appends...)
 	var unopened []*feed
 	for i, f := range feeds {
 		f.p.mu.Lock()
 		verdict := replication.VerdictPause
 		if err == nil {
-			answer, _ := wire.Answer(answers[i])
-			verdict = f.Probed(answer)
-			if verdict == replication.VerdictPause && answer.Kind == replication.AnswerUnknown {
+			response, _ := wire.Answer(responses[i])
+			verdict = f.Probed(response)
+			if verdict == replication.VerdictPause && response.Kind == replication.AnswerUnknown {
 				unopened = append(unopened, f)
 			}
 		}
@@ -118,17 +118,17 @@ func (sh *shipper) sendBacklog(ctx context.Context, window catchup.Window) {
 			parts, size = append(parts, p), size+p.size
 		}
 	}
-	var answers []*intrav1.SegmentAnswer
+	var responses []*intrav1.SegmentAnswer
 	outcome, began := catchup.OutcomeNone, time.Now()
 	if len(parts) > 0 {
 		var err error
-		answers, err = sh.link.Call(ctx, window.Timeout(size), (&request{parts: parts}).listAppends()...)
-		outcome = wire.Outcome(answers, err)
+		responses, err = sh.link.Call(ctx, window.Timeout(size), (&request{parts: parts}).listAppends()...)
+		outcome = wire.Outcome(responses, err)
 	}
-	took := time.Since(began)
+	elapsed := time.Since(began)
 	for i, p := range parts {
 		p.f.p.mu.Lock()
-		verdict, end := p.applyAnswer(answers, i)
+		verdict, end := p.applyResponse(responses, i)
 		if verdict == replication.VerdictCount && p.last && !p.f.Paused() {
 			p.f.leaveBacklog()
 		} else {
@@ -136,7 +136,7 @@ func (sh *shipper) sendBacklog(ctx context.Context, window catchup.Window) {
 		}
 		p.f.unlockAndApply(verdict, end)
 	}
-	sh.updateBacklog(func(now time.Time) { sh.backlog.Sent(outcome, size, took, now) })
+	sh.updateBacklog(func(now time.Time) { sh.backlog.Sent(outcome, size, elapsed, now) })
 }
 
 // takeBacklog returns the feed's next batches, from memory or from the log. If there are none, it
@@ -226,9 +226,9 @@ func (f *feed) leaveBacklog() {
 	f.enqueueIfPending(true)
 }
 
-// behindAfter is how long a follower must be off the live path to count as behind. A single refused
-// request does not count.
-const behindAfter = time.Second
+// laggingAfter is how long a follower must be off the live path to count as behind. A single
+// refused request does not count.
+const laggingAfter = time.Second
 
 // Behind returns the segments served here of which a follower is catching up, is unreachable or has
 // failed. Its cost grows only with their number. It ignores the offline followers, which are behind
@@ -243,7 +243,7 @@ func (s *Service) Behind(offline ...storage.BrokerID) map[storage.SegmentID]bool
 		}
 		withLock(&sh.mu, func() {
 			for f, since := range sh.behind {
-				if time.Since(since) >= behindAfter {
+				if time.Since(since) >= laggingAfter {
 					out[f.p.id] = true
 				}
 			}

@@ -21,7 +21,7 @@ type contact struct {
 }
 
 type round struct {
-	over chan struct{}
+	done chan struct{}
 	err  error
 }
 
@@ -42,7 +42,7 @@ func (s *Service) Contact(ctx context.Context, id storage.SegmentID) error {
 	var r *round
 	withLock(&p.mu, func() {
 		if p.contact.next == nil {
-			p.contact.next = &round{over: make(chan struct{})}
+			p.contact.next = &round{done: make(chan struct{})}
 		}
 		r = p.contact.next
 		if !p.contact.running {
@@ -50,7 +50,7 @@ func (s *Service) Contact(ctx context.Context, id storage.SegmentID) error {
 		}
 	})
 	select {
-	case <-r.over:
+	case <-r.done:
 		return r.err
 	case <-ctx.Done():
 		return fmt.Errorf("segment %s: no quorum of replicas responded: %w: %w", id, storage.ErrUnavailable, ctx.Err())
@@ -70,7 +70,7 @@ func (p *primary) runContactRounds(ctx context.Context) {
 		}
 		p.mu.Unlock()
 		r.err = p.probeFollowers(ctx)
-		close(r.over)
+		close(r.done)
 	}
 }
 
@@ -88,19 +88,19 @@ func (p *primary) probeFollowers(ctx context.Context) error {
 	// A seal fences enough replicas to overlap every quorum, and a fenced follower refuses the
 	// probe. If a quorum accepts it, no successor can have committed a record before the probe
 	// began.
-	with := 0
+	accepting := 0
 	if p.s.deps.Store.Failed() == nil {
-		with++
+		accepting++
 	}
-	with += p.countAccepting(ctx, quorum-with)
+	accepting += p.countAccepting(ctx, quorum-accepting)
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	switch {
 	case p.fenced: // another primary may have taken over
 		return fmt.Errorf("segment %s: %w", p.id, storage.ErrFenced)
-	case with < quorum:
+	case accepting < quorum:
 		return fmt.Errorf("segment %s: %d replicas responded, %d are needed: %w",
-			p.id, with, quorum, storage.ErrUnavailable)
+			p.id, accepting, quorum, storage.ErrUnavailable)
 	}
 	return nil
 }
@@ -108,11 +108,11 @@ func (p *primary) probeFollowers(ctx context.Context) error {
 // countAccepting probes followers until wanted of them accept appends, and returns how many do.
 // Those known to be unreachable are asked only if the others are too few.
 func (p *primary) countAccepting(ctx context.Context, wanted int) (accepting int) {
-	answers, pending := make(chan bool, len(p.feeds)), 0
+	results, pending := make(chan bool, len(p.feeds)), 0
 	ask := func(f *feed) {
 		if p.s.work.Start(func(context.Context) {
 			a, err := f.to.link.Call(ctx, wire.ShipTimeout, &intrav1.SegmentAppend{Segment: &p.key.segment})
-			answers <- err == nil && a[0].GetRefusal() == intrav1.Refusal_REFUSAL_UNSPECIFIED
+			results <- err == nil && a[0].GetRefusal() == intrav1.Refusal_REFUSAL_UNSPECIFIED
 		}) {
 			pending++
 		}
@@ -136,7 +136,7 @@ func (p *primary) countAccepting(ctx context.Context, wanted int) (accepting int
 			break
 		}
 		pending--
-		if <-answers {
+		if <-results {
 			accepting++
 		}
 	}

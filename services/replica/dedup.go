@@ -213,21 +213,21 @@ func (p *primary) ackDuplicate(
 		Base: end.Next() - storage.Offset(h.Records), End: end, AppendTime: at.AppendTime, Duplicate: true,
 		OriginalRange: at.Range,
 	}
-	here, quorum := p.holds(at), p.open.Quorum
+	inThisSegment, quorum := p.holds(at), p.open.Quorum
 	// verify runs on another goroutine, because it reads records, and because done may take mu.
 	verify := func(ctx context.Context) {
 		var err error
 		// An original in this segment is committed by now. An earlier segment can have been sealed
 		// with fewer replicas than a quorum, so its durability must be checked (INV-P8). The
 		// location is zero for an older batch of a transaction lane, which is known to be durable.
-		if !here && at != (producers.Location{}) {
+		if !inThisSegment && at != (producers.Location{}) {
 			err = p.s.history.CheckDurable(ctx, at, quorum)
 		}
 		// A producer that has reused a sequence for other records must get an error, or those
 		// records would be dropped silently (INV-P13). A transaction lane never reuses a sequence.
 		// It is exempt, so that a trim of the original cannot block its publication.
 		if err == nil && !isLane {
-			err = p.compareWithOriginal(ctx, b, at, here)
+			err = p.compareWithOriginal(ctx, b, at, inThisSegment)
 		}
 		// A publication retries until it succeeds, so an original that was declared lost would
 		// block it permanently.
@@ -259,9 +259,9 @@ func (p *primary) refuseSuperseded(
 ) error {
 	appended := cmp.Or(producers.FindAppendTime(p.dedup.table.ListRecent(h.Producer), h), newer.AppendTime)
 	refusal := fmt.Errorf("sequence %d: %w", h.Sequence, &storage.SupersededError{AppendTime: appended})
-	here, quorum := p.holds(newer), p.open.Quorum
+	inThisSegment, quorum := p.holds(newer), p.open.Quorum
 	return p.verifyAfterCommit(now, newer, func(ctx context.Context) {
-		if !here {
+		if !inThisSegment {
 			refusal = cmp.Or(p.s.history.CheckDurable(ctx, newer, quorum), refusal)
 		}
 		done(wire.Appended{}, refusal)
@@ -274,8 +274,8 @@ func (p *primary) verifyAfterCommit(
 	now time.Time, at producers.Location, verify func(context.Context), done func(wire.Appended, error),
 ) error {
 	end := storage.EndAfter(at.Last, 1)
-	a, here := wire.Appended{End: end}, p.holds(at)
-	if !here || end <= p.machine.Committed() {
+	a, inThisSegment := wire.Appended{End: end}, p.holds(at)
+	if !inThisSegment || end <= p.machine.Committed() {
 		if !p.s.work.Start(verify) {
 			return storage.ErrClosed
 		}
@@ -300,12 +300,12 @@ func (p *primary) verifyAfterCommit(
 }
 
 // compareWithOriginal returns nil if all records of b are in the committed batch at a location.
-// here means that it is in this primary's segment.
-func (p *primary) compareWithOriginal(ctx context.Context, b []byte, at producers.Location, here bool) error {
+// inThisSegment means that it is in this primary's segment.
+func (p *primary) compareWithOriginal(ctx context.Context, b []byte, at producers.Location, inThisSegment bool) error {
 	ctx, cancel := context.WithTimeout(ctx, p.s.cfg.ProduceDeadline)
 	defer cancel()
 	slots := p.s.sealedComparisons // a slow peer or bucket must not delay the others
-	if here {
+	if inThisSegment {
 		slots = p.s.localComparisons
 	}
 	select {
@@ -316,7 +316,7 @@ func (p *primary) compareWithOriginal(ctx context.Context, b []byte, at producer
 	}
 	alloc := func(n int) []byte { return make([]byte, n) }
 	var got []reader.Batch
-	if here { // if the segment has been sealed since, the history has the batch
+	if inThisSegment { // if the segment has been sealed since, the history has the batch
 		got, _, _ = p.s.ReadCommitted(p.id, at.Last, storage.EndAfter(at.Last, 1), 1, alloc)
 	}
 	if len(got) == 0 {

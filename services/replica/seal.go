@@ -264,12 +264,12 @@ func (s *Service) readFrom(
 
 // readWritten reads the local replica, waiting for journaled data to reach the segment file.
 func (s *Service) readWritten(
-	ctx context.Context, id storage.SegmentID, from storage.Offset, limit storage.End, most int,
+	ctx context.Context, id storage.SegmentID, from storage.Offset, limit storage.End, maxBytes int,
 ) ([]reader.Batch, error) {
 	wake := make(chan struct{}, 1)
 	defer s.deps.Store.Watch(id, tasks.Signal(wake))()
 	for {
-		got, err := s.deps.Store.Read(id, from, limit, most, nil)
+		got, err := s.deps.Store.Read(id, from, limit, maxBytes, nil)
 		if err != nil || len(got) > 0 || !limit.Holds(from) {
 			return got, err
 		}
@@ -291,14 +291,14 @@ func (s *Service) readWritten(
 // Prefix verifies the local replica from its start up to limit, and returns the valid prefix. An
 // error does not imply that data is missing.
 func (s *Service) Prefix(_ context.Context, id storage.SegmentID, limit storage.End) (wire.Prefix, error) {
-	have, fault, err := s.deps.Store.ValidPrefix(id, limit)
+	valid, fault, err := s.deps.Store.ValidPrefix(id, limit)
 	switch {
 	case errors.Is(err, storage.ErrUnknownSegment):
 		return wire.Prefix{Fault: err.Error()}, nil
 	case err != nil:
 		return wire.Prefix{}, err
 	}
-	out := wire.Prefix{Found: true, Recorded: have}
+	out := wire.Prefix{Found: true, Recorded: valid}
 	if fault != nil {
 		out.Fault = fault.Error()
 	}

@@ -51,27 +51,27 @@ func (v *Server) Ship(ctx context.Context, req *intrav1.ShipRequest) (*intrav1.S
 
 // queueAppends is wire.Receiver.Queue.
 func (s *Service) queueAppends(req *intrav1.ShipRequest, durable *sync.WaitGroup) *intrav1.ShipResponse {
-	answers := make([]intrav1.SegmentAnswer, len(req.GetAppends()))
-	out := &intrav1.ShipResponse{Answers: make([]*intrav1.SegmentAnswer, len(answers))}
-	var mu sync.Mutex // of answers
+	responses := make([]intrav1.SegmentAnswer, len(req.GetAppends()))
+	out := &intrav1.ShipResponse{Answers: make([]*intrav1.SegmentAnswer, len(responses))}
+	var mu sync.Mutex // guards responses
 	done := func(err error) {
 		defer durable.Done()
 		if err != nil { // the storage has failed, for all segments
 			mu.Lock()
 			defer mu.Unlock()
-			for i := range answers {
-				wire.Refuse(&answers[i], err, 0)
+			for i := range responses {
+				wire.Refuse(&responses[i], err, 0)
 			}
 		}
 	}
 	for i, a := range req.GetAppends() {
 		end, err := s.appendAsFollower(a, durable, done)
 		mu.Lock()
-		out.Answers[i] = &answers[i]
+		out.Answers[i] = &responses[i]
 		if err != nil {
-			wire.Refuse(&answers[i], err, end)
-		} else if answers[i].Refusal == intrav1.Refusal_REFUSAL_UNSPECIFIED {
-			answers[i].End = uint64(end)
+			wire.Refuse(&responses[i], err, end)
+		} else if responses[i].Refusal == intrav1.Refusal_REFUSAL_UNSPECIFIED {
+			responses[i].End = uint64(end)
 		}
 		mu.Unlock()
 	}
@@ -202,13 +202,13 @@ func (v *Server) OpenReplica(
 
 // withSegmentID parses the segment id of a request and calls the handler.
 func withSegmentID[R any](
-	req interface{ GetSegment() *intrav1.SegmentKey }, answer func(id storage.SegmentID) (*R, error),
+	req interface{ GetSegment() *intrav1.SegmentKey }, respond func(id storage.SegmentID) (*R, error),
 ) (*R, error) {
 	id, err := rpc.ParseSegmentKey(req.GetSegment())
 	if err != nil {
 		return nil, err
 	}
-	res, err := answer(id)
+	res, err := respond(id)
 	if err != nil {
 		return nil, err
 	}
@@ -272,18 +272,18 @@ func (v *Server) Read(ctx context.Context, req *intrav1.ReadRequest) (*intrav1.R
 	if err != nil {
 		return nil, err
 	}
-	most, limit := int(min(req.GetMaxBytes(), uint32(maxPage))), storage.End(req.GetLimit())
+	maxBytes, limit := int(min(req.GetMaxBytes(), uint32(maxPage))), storage.End(req.GetLimit())
 	var (
 		end     storage.End
 		batches []reader.Batch
 	)
 	if req.GetOpen() {
-		batches, end, err = v.s.ReadCommitted(id, storage.Offset(req.GetFrom()), limit, most, nil)
+		batches, end, err = v.s.ReadCommitted(id, storage.Offset(req.GetFrom()), limit, maxBytes, nil)
 	} else {
-		batches, err = v.s.deps.Store.Read(id, storage.Offset(req.GetFrom()), limit, most, nil)
+		batches, err = v.s.deps.Store.Read(id, storage.Offset(req.GetFrom()), limit, maxBytes, nil)
 	}
 	if err == nil && len(batches) == 0 && req.GetFenced() { // during a seal, wait for journaled data to reach the file
-		batches, err = v.s.readWritten(ctx, id, storage.Offset(req.GetFrom()), limit, most)
+		batches, err = v.s.readWritten(ctx, id, storage.Offset(req.GetFrom()), limit, maxBytes)
 	}
 	if err != nil {
 		return nil, err

@@ -180,8 +180,8 @@ func (sh *shipper) sendQueued() {
 		r.users.Store(2)
 		size := sh.collectParts(r)
 		withLock(&sh.mu, func() { sh.inFlightBytes += size })
-		done := func(answers []*intrav1.SegmentAnswer, err error) {
-			sh.handleAnswers(r.parts, answers, err)
+		done := func(responses []*intrav1.SegmentAnswer, err error) {
+			sh.handleResponses(r.parts, responses, err)
 			sh.release(r)
 			sh.leaveWindow(size)
 		}
@@ -282,11 +282,11 @@ func (f *feed) newPart(from storage.Offset, end storage.End, batches [][]byte) p
 	return out
 }
 
-// handleAnswers passes each result of a live request to its feed.
-func (sh *shipper) handleAnswers(parts []part, answers []*intrav1.SegmentAnswer, err error) {
+// handleResponses passes each result of a live request to its feed.
+func (sh *shipper) handleResponses(parts []part, responses []*intrav1.SegmentAnswer, err error) {
 	for i, p := range parts {
 		p.f.p.mu.Lock()
-		verdict, end := p.applyAnswer(answers, i)
+		verdict, end := p.applyResponse(responses, i)
 		if verdict == replication.VerdictPause {
 			p.f.joinBacklog()
 		}
@@ -297,12 +297,12 @@ func (sh *shipper) handleAnswers(parts []part, answers []*intrav1.SegmentAnswer,
 	}
 }
 
-// applyAnswer passes the i-th answer of a request to the follower's machine. answers is nil if the
-// call failed. The caller must hold the primary's mu.
-func (p part) applyAnswer(answers []*intrav1.SegmentAnswer, i int) (replication.Verdict, storage.End) {
-	if answers != nil {
-		if answer, ok := wire.Answer(answers[i]); ok {
-			return p.f.Answer(p.call, answer), answer.End
+// applyResponse passes the i-th response of a request to the follower's machine. responses is nil
+// if the call failed. The caller must hold the primary's mu.
+func (p part) applyResponse(responses []*intrav1.SegmentAnswer, i int) (replication.Verdict, storage.End) {
+	if responses != nil {
+		if response, ok := wire.Answer(responses[i]); ok {
+			return p.f.Answer(p.call, response), response.End
 		}
 	}
 	return p.f.Lost(p.call), 0

@@ -62,13 +62,13 @@ func (r *Router) readCommittedEnd(ctx context.Context, seg *metadata.Segment, co
 }
 
 func (r *Router) askForEnd(ctx context.Context, seg *metadata.Segment, contact bool) wire.End {
-	there, err := wire.NewRemote(r.deps.Peers, seg.Primary())
+	remote, err := wire.NewRemote(r.deps.Peers, seg.Primary())
 	if err != nil {
 		return wire.End{Err: err}
 	}
 	ctx, cancel := context.WithTimeout(ctx, r.chooseTimeout(seg.Primary()))
 	defer cancel()
-	return there.ReadEnd(ctx, seg.ID, contact)
+	return remote.ReadEnd(ctx, seg.ID, contact)
 }
 
 // ReadEnds is Committed for any number of open segments, with one concurrent call to each primary.
@@ -118,7 +118,7 @@ func (r *Router) ReadServedEnds(ctx context.Context, open []*metadata.Segment) w
 
 // readRemoteEnds returns the ends of segments that have the same primary.
 func (r *Router) readRemoteEnds(ctx context.Context, segments []*metadata.Segment) []wire.End {
-	there, err := wire.NewRemote(r.deps.Peers, segments[0].Primary())
+	remote, err := wire.NewRemote(r.deps.Peers, segments[0].Primary())
 	if err != nil {
 		return slices.Repeat([]wire.End{{Err: err}}, len(segments))
 	}
@@ -128,7 +128,7 @@ func (r *Router) readRemoteEnds(ctx context.Context, segments []*metadata.Segmen
 	for i, seg := range segments {
 		ids[i] = seg.ID
 	}
-	ends := there.ReadEnds(ctx, ids)
+	ends := remote.ReadEnds(ctx, ids)
 	for i, seg := range segments {
 		r.reportPrimaryFailure(seg.ID, ends[i].Err)
 	}

@@ -149,13 +149,13 @@ func (f *forwarder) sendLoop(ctx context.Context) {
 // bypassSlowRequest frees the slot of an overdue request, and moves the queued batches of its
 // segments to isolated forwarders.
 func (f *forwarder) bypassSlowRequest(late []forwardedBatch) {
-	apart := f.router.isolateSegments(f.to, late)
+	isolated := f.router.isolateSegments(f.to, late)
 	lock := locks.Acquire(&f.mu)
 	defer lock.Release()
 	f.inFlight--
 	var moved []forwardedBatch
 	f.queue = slices.DeleteFunc(f.queue, func(b forwardedBatch) bool {
-		if apart[b.id] == nil {
+		if isolated[b.id] == nil {
 			return false
 		}
 		moved = append(moved, b)
@@ -167,7 +167,7 @@ func (f *forwarder) bypassSlowRequest(late []forwardedBatch) {
 	}
 	lock.Release()
 	for _, b := range moved {
-		if err := apart[b.id].enqueueBatch(b); err != nil {
+		if err := isolated[b.id].enqueueBatch(b); err != nil {
 			b.done(wire.Appended{}, err)
 		}
 	}

@@ -102,7 +102,7 @@ const theObject storage.BrokerID = 0
 // orderSources returns the replicas of a segment with this broker first, and then those in its
 // zone. The object precedes impaired brokers, because each read would wait for their timeout.
 func (r *Router) orderSources(seg *metadata.Segment) []storage.BrokerID {
-	far := func(b storage.BrokerID) int {
+	distance := func(b storage.BrokerID) int {
 		switch {
 		case b == theObject:
 			return 3
@@ -119,7 +119,7 @@ func (r *Router) orderSources(seg *metadata.Segment) []storage.BrokerID {
 	if seg.Object != nil && r.deps.Cold != nil {
 		all = append(all, theObject)
 	}
-	slices.SortStableFunc(all, func(a, b storage.BrokerID) int { return cmp.Compare(far(a), far(b)) })
+	slices.SortStableFunc(all, func(a, b storage.BrokerID) int { return cmp.Compare(distance(a), distance(b)) })
 	return all
 }
 
@@ -156,14 +156,14 @@ func (r *Router) readSource(
 func (r *Router) readRemote(
 	ctx context.Context, b storage.BrokerID, req *intrav1.ReadRequest,
 ) ([]reader.Batch, storage.End, error) {
-	there, err := wire.NewRemote(r.deps.Peers, b)
+	remote, err := wire.NewRemote(r.deps.Peers, b)
 	if err != nil {
 		return nil, 0, err
 	}
 	ctx, cancel := context.WithTimeout(ctx, r.chooseTimeout(b))
 	defer cancel()
 	defer r.awaitTurn(ctx, b, max(int64(req.GetMaxBytes()), usualBatchBytes))()
-	return there.Read(ctx, req)
+	return remote.Read(ctx, req)
 }
 
 func (r *Router) readOpen(
@@ -215,13 +215,13 @@ func (r *Router) offsetAt(
 	if b == r.cfg.Self {
 		return r.deps.Local.OffsetAt(seg.ID, at)
 	}
-	there, err := wire.NewRemote(r.deps.Peers, b)
+	remote, err := wire.NewRemote(r.deps.Peers, b)
 	if err != nil {
 		return 0, err
 	}
 	ctx, cancel := context.WithTimeout(ctx, r.chooseTimeout(b))
 	defer cancel()
-	return there.OffsetAt(ctx, seg.ID, at)
+	return remote.OffsetAt(ctx, seg.ID, at)
 }
 
 // ReadTimes returns a segment's timestamp index, which can end before or after its readable end.
@@ -233,13 +233,13 @@ func (r *Router) ReadTimes(ctx context.Context, seg *metadata.Segment) (timeinde
 		case r.cfg.Self:
 			return r.deps.Local.ReadTimes(seg.ID)
 		}
-		there, err := wire.NewRemote(r.deps.Peers, b)
+		remote, err := wire.NewRemote(r.deps.Peers, b)
 		if err != nil {
 			return nil, err
 		}
 		ctx, cancel := context.WithTimeout(ctx, r.chooseTimeout(b))
 		defer cancel()
-		marks, err := there.ReadTimes(ctx, seg.ID)
+		marks, err := remote.ReadTimes(ctx, seg.ID)
 		if err == nil && len(marks) == 0 && seg.State != metadata.SegmentOpen { // a search would read it all
 			err = fmt.Errorf("broker %s serves no timestamp index: upgrade it: %w", b, storage.ErrUnavailable)
 		}
@@ -270,13 +270,13 @@ func (r *Router) Grown(seg *metadata.Segment, at storage.Offset) bool {
 func (r *Router) pollPrimary(
 	ctx context.Context, seg *metadata.Segment, beyond storage.End, wait time.Duration,
 ) (storage.End, error) {
-	there, err := wire.NewRemote(r.deps.Peers, seg.Primary())
+	remote, err := wire.NewRemote(r.deps.Peers, seg.Primary())
 	if err != nil {
 		return 0, err
 	}
 	call, cancel := context.WithTimeout(ctx, wait+wire.ReadTimeout)
 	defer cancel()
-	end, err := there.Tail(call, &intrav1.TailRequest{
+	end, err := remote.Tail(call, &intrav1.TailRequest{
 		Segment: rpc.SegmentKey(seg.ID), Beyond: uint64(beyond), WaitMs: uint32(wait / time.Millisecond),
 	})
 	if ctx.Err() == nil {

@@ -57,18 +57,18 @@ func (d *drain) await(ctx context.Context) error {
 // to seal those that are open.
 func (d *drain) sealRemains(ctx context.Context, t *metadata.Topic) (remains bool) {
 	table := d.s.cp.CachedTransactions()
-	for _, was := range d.before.Ranges() {
-		r := t.Range(was.ID)
+	for _, earlier := range d.before.Ranges() {
+		r := t.Range(earlier.ID)
 		if r == nil { // a recovery has lost it
 			continue
 		}
-		if r.Open != nil && r.Open.ID.Seq < was.NextSegment {
+		if r.Open != nil && r.Open.ID.Seq < earlier.NextSegment {
 			d.s.deps.RequestSeal(r.Open.ID)
 			remains = true
 		}
 		for _, seg := range r.Closed {
 			hasRecords := seg.DeleteTime() == 0 && seg.HasData() && !seg.HasOnlyControls()
-			if remains || !hasRecords || seg.ID.Seq >= was.NextSegment {
+			if remains || !hasRecords || seg.ID.Seq >= earlier.NextSegment {
 				continue
 			}
 			isHeld := seg.End.Holds(table.FindFirstHeld(r.ID)) // the others are about to be trimmed

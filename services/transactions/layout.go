@@ -69,9 +69,9 @@ const maxConfirmed = 8192
 
 // confirmation identifies a target of a Kafka transaction.
 type confirmation struct {
-	who    transaction.Identity
-	serial uint64
-	topic  storage.TopicUID
+	identity transaction.Identity
+	serial   uint64
+	topic    storage.TopicUID
 }
 
 // ConfirmPartitions must succeed before an open Kafka transaction stages records for some of its

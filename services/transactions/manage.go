@@ -125,11 +125,11 @@ func (s *Service) AbortTransaction(
 func (s *Service) GiveUpTransaction(
 	ctx context.Context, req *v1.GiveUpTransactionRequest,
 ) (*v1.GiveUpTransactionResponse, error) {
-	was, err := s.Coordinator.GiveUp(ctx, req.GetId(), req.GetSerial())
+	previous, err := s.Coordinator.GiveUp(ctx, req.GetId(), req.GetSerial())
 	if err != nil {
 		return nil, explainState(err, req.GetId(), "committing")
 	}
-	described := s.describe(&was)
+	described := s.describe(&previous)
 	s.deps.Logger.WarnContext(
 		ctx,
 		"an operator has given up a committed transaction, so some of its records may be lost",

@@ -83,8 +83,8 @@ func (s *Service) visit(ctx context.Context, staging *metadata.Topic, w *watch, 
 	var overdue []*transaction.Record
 	for r := range table.Unfinished("") {
 		key, age := phase{r.ID, r.Serial, r.State}, time.Duration(0)
-		if was, seen := before[key]; seen {
-			age = was + elapsed
+		if previousAge, seen := before[key]; seen {
+			age = previousAge + elapsed
 		}
 		if leads {
 			w.ages[key] = age

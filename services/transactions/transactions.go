@@ -203,8 +203,8 @@ func (e env) Detach(step func(context.Context)) {
 }
 
 func (env) Pause(ctx context.Context, n int) error {
-	const most = 128 * time.Millisecond
-	wait := min(time.Millisecond<<min(n, 10), most)
+	const limit = 128 * time.Millisecond
+	wait := min(time.Millisecond<<min(n, 10), limit)
 	return pause.For(ctx, wait/2+rand.N(wait/2))
 }
 

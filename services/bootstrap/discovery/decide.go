@@ -61,9 +61,9 @@ type Response struct {
 }
 
 // ResponseOf returns the response of a broker in state s.
-func ResponseOf(asked string, s LocalState) Response {
+func ResponseOf(address string, s LocalState) Response {
 	a := Response{
-		Asked: asked, Reached: true, Broker: s.Broker, Address: s.Address, Cluster: s.Cluster, Joining: s.Joining,
+		Asked: address, Reached: true, Broker: s.Broker, Address: s.Address, Cluster: s.Cluster, Joining: s.Joining,
 	}
 	if s.Cluster.IsZero() {
 		a.Wants, a.HasAdminKeys = s.Intent.wantsBootstrap(), s.Intent.HasAdminKeys
@@ -109,7 +109,7 @@ func waitBecause(format string, args ...any) Decision {
 }
 
 // Decide is the pure bootstrap rule. self has no cluster, and published its intent before this
-// round began. answers holds this round's response for each founder, seed and address from the
+// round began. responses holds this round's response for each founder, seed and address from the
 // bucket. before holds the previous round's responses if that ended in Confirm, and is nil
 // otherwise.
 //
@@ -128,22 +128,22 @@ func waitBecause(format string, args ...any) Decision {
 //
 // A cluster is not detected if neither the configuration nor the bucket names any of its surviving
 // brokers.
-func Decide(self LocalState, before, answers []Response) Decision {
+func Decide(self LocalState, before, responses []Response) Decision {
 	for _, recorded := range []bool{false, true} { // configured addresses take precedence over those from the bucket
-		if v, ok := findCluster(answers, recorded); ok {
+		if v, ok := findCluster(responses, recorded); ok {
 			return v
 		}
 	}
 	var v Decision
 	switch {
 	case self.Intent.Alone:
-		v = decideAlone(self, answers)
+		v = decideAlone(self, responses)
 	case len(self.Intent.List) > 0:
-		v = decideList(self, answers)
+		v = decideList(self, responses)
 	default:
-		return decideWithoutIntent(self, answers)
+		return decideWithoutIntent(self, responses)
 	}
-	if v.Do == Bootstrap && !sameResponders(before, answers) {
+	if v.Do == Bootstrap && !sameResponders(before, responses) {
 		return Decision{Do: Confirm}
 	}
 	if v.Do == Bootstrap && self.BucketFault != "" && !self.Intent.Manual {
@@ -155,11 +155,11 @@ func Decide(self LocalState, before, answers []Response) Decision {
 }
 
 // sameResponders reports whether the same brokers responded as in the previous round.
-func sameResponders(before, answers []Response) bool {
+func sameResponders(before, responses []Response) bool {
 	if before == nil {
 		return false
 	}
-	return !slices.ContainsFunc(answers, func(a Response) bool {
+	return !slices.ContainsFunc(responses, func(a Response) bool {
 		return !slices.ContainsFunc(before, func(b Response) bool {
 			return b.Asked == a.Asked && b.Broker == a.Broker
 		})
@@ -168,9 +168,9 @@ func sameResponders(before, answers []Response) bool {
 
 // findCluster looks for an existing cluster among the configured addresses, or with recorded among
 // those from the bucket.
-func findCluster(answers []Response, recorded bool) (Decision, bool) {
+func findCluster(responses []Response, recorded bool) (Decision, bool) {
 	v := Decision{Do: Join}
-	for _, a := range answers {
+	for _, a := range responses {
 		if !a.Reached || a.Cluster.IsZero() || a.Of.IsZero() == recorded {
 			continue
 		}
@@ -185,41 +185,41 @@ func findCluster(answers []Response, recorded bool) (Decision, bool) {
 }
 
 // decideWithoutIntent explains what a broker that may only join is waiting for.
-func decideWithoutIntent(self LocalState, answers []Response) Decision {
+func decideWithoutIntent(self LocalState, responses []Response) Decision {
 	reached := 0
-	for _, a := range answers {
+	for _, a := range responses {
 		if a.Reached && a.Broker != self.Broker {
 			reached++
 		}
 	}
-	v := waitBecause("%d of %d seeds respond, but none belongs to a cluster yet", reached, len(answers))
+	v := waitBecause("%d of %d seeds respond, but none belongs to a cluster yet", reached, len(responses))
 	if reached == 0 {
-		v = waitBecause("no seed responds (%d queried)", len(answers))
+		v = waitBecause("no seed responds (%d queried)", len(responses))
 	}
 	v.InitAt = self.Address
 	return v
 }
 
 // decideList is the rule for a bootstrap with a founders list. See Decide for why it is safe.
-func decideList(self LocalState, answers []Response) Decision {
+func decideList(self LocalState, responses []Response) Decision {
 	list := self.Intent.List
 	owner := map[storage.BrokerID]string{}
 	for _, address := range list {
-		i := slices.IndexFunc(answers, func(a Response) bool { return a.Asked == address })
+		i := slices.IndexFunc(responses, func(a Response) bool { return a.Asked == address })
 		if i < 0 {
 			// A founder that was not queried counts as unreachable.
-			answers = append(slices.Clip(answers), Response{Asked: address})
+			responses = append(slices.Clip(responses), Response{Asked: address})
 			continue
 		}
-		if !answers[i].Reached {
+		if !responses[i].Reached {
 			continue // findObstacle handles it
 		}
-		a := answers[i]
-		switch other, twice := owner[a.Broker]; {
+		a := responses[i]
+		switch other, isDuplicate := owner[a.Broker]; {
 		case a.HasAdminKeys && !self.Intent.HasAdminKeys && list[0] == self.Address:
 			return waitBecause("%s has admin_keys, but this broker has none, so the cluster would be open: "+
 				"set admin_keys on all founders", address)
-		case twice:
+		case isDuplicate:
 			return waitBecause("%s and %s in founders are the same broker, %s: "+
 				"check for a cloned data directory or two names for one address", other, address, a.Broker)
 		case address == self.Address && a.Broker != self.Broker:
@@ -233,7 +233,7 @@ func decideList(self LocalState, answers []Response) Decision {
 	}
 	// Founders with the same list also want to bootstrap. They are not rivals, because they all
 	// leave the bootstrap to the lowest address.
-	if v, ok := findObstacle(self, answers, func(a Response) bool {
+	if v, ok := findObstacle(self, responses, func(a Response) bool {
 		return slices.Contains(list, a.Asked) || slices.Equal(a.List, list)
 	}); ok {
 		return v
@@ -246,9 +246,9 @@ func decideList(self LocalState, answers []Response) Decision {
 
 // decideAlone is the rule for a single-broker bootstrap. Of the peers with the same founders list,
 // only the lowest is a rival.
-func decideAlone(self LocalState, answers []Response) Decision {
+func decideAlone(self LocalState, responses []Response) Decision {
 	list := self.Intent.List
-	v, ok := findObstacle(self, answers, func(a Response) bool {
+	v, ok := findObstacle(self, responses, func(a Response) bool {
 		return len(list) > 0 && slices.Equal(a.List, list) && a.Address != list[0]
 	})
 	if ok {
@@ -258,18 +258,18 @@ func decideAlone(self LocalState, answers []Response) Decision {
 }
 
 // findObstacle looks for a reason not to bootstrap. It ignores the intent of the peers for which
-// pass returns true.
-func findObstacle(self LocalState, answers []Response, pass func(Response) bool) (Decision, bool) {
-	var silent []Response
-	for _, a := range answers {
+// isExempt returns true.
+func findObstacle(self LocalState, responses []Response, isExempt func(Response) bool) (Decision, bool) {
+	var unreachable []Response
+	for _, a := range responses {
 		switch {
 		case !a.Reached, a.Shared:
 			// A host that has not responded may belong to a cluster, or be about to create one.
-			silent = append(silent, a)
+			unreachable = append(unreachable, a)
 		case a.Broker == self.Broker:
 		case a.Joining:
 			return waitBecause("%s is about to join a cluster", a.Asked), true
-		case a.Wants && !pass(a):
+		case a.Wants && !isExempt(a):
 			if len(a.List) > 0 && slices.Equal(a.List, self.Intent.List) {
 				return waitBecause("%s, the lowest address in founders, must bootstrap the cluster: "+
 					"run the command there", a.Asked), true
@@ -278,14 +278,14 @@ func findObstacle(self LocalState, answers []Response, pass func(Response) bool)
 				"or use bootstrap_expect and founders", a.Asked), true
 		}
 	}
-	if len(silent) == 0 || self.Intent.IgnoreUnreachable {
+	if len(unreachable) == 0 || self.Intent.IgnoreUnreachable {
 		return Decision{}, false
 	}
-	v := waitBecause("no response from %s, so it is unknown whether a cluster exists", formatUnreachable(silent))
+	v := waitBecause("no response from %s, so it is unknown whether a cluster exists", formatUnreachable(unreachable))
 	v.Unreachable, v.InitAt = true, self.Address
 	// If the lowest founder responds, the command must run there, because that founder is a rival
 	// of every other broker.
-	if list := self.Intent.List; slices.ContainsFunc(answers, func(a Response) bool {
+	if list := self.Intent.List; slices.ContainsFunc(responses, func(a Response) bool {
 		return len(list) > 0 && a.Reached && a.Address == list[0]
 	}) {
 		v.InitAt = list[0]
@@ -296,9 +296,9 @@ func findObstacle(self LocalState, answers []Response, pass func(Response) bool)
 // maxNamed limits the addresses in one message.
 const maxNamed = 8
 
-func formatUnreachable(silent []Response) string {
+func formatUnreachable(unreachable []Response) string {
 	var words []string
-	named := silent[:min(len(silent), maxNamed)]
+	named := unreachable[:min(len(unreachable), maxNamed)]
 	for i, a := range named {
 		word := a.Asked
 		if a.Reached {
@@ -309,7 +309,7 @@ func formatUnreachable(silent []Response) string {
 		}
 		words = append(words, word)
 	}
-	if more := len(silent) - maxNamed; more > 0 {
+	if more := len(unreachable) - maxNamed; more > 0 {
 		words = append(words, fmt.Sprintf("%d more", more))
 	}
 	return strings.Join(words, ", ")

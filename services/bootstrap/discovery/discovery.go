@@ -72,40 +72,40 @@ type Config struct {
 
 // Validate reports all errors, each wrapping storage.ErrInvalid.
 func (c Config) Validate() error {
-	var faults []error
-	fault := func(format string, args ...any) {
-		faults = append(faults, fmt.Errorf("%s: %w", fmt.Sprintf(format, args...), storage.ErrInvalid))
+	var errs []error
+	invalid := func(format string, args ...any) {
+		errs = append(errs, fmt.Errorf("%s: %w", fmt.Sprintf(format, args...), storage.ErrInvalid))
 	}
 	for _, a := range slices.Concat([]string{c.RPC}, c.List, c.Seeds) {
 		host, port, err := net.SplitHostPort(a)
 		hasHostAndPort := err == nil && host != "" && port != "" && port != "0"
 		if !hasHostAndPort || len(a) > maxAddress {
-			fault("rpc address %.80q: want host:port", a)
+			invalid("rpc address %.80q: want host:port", a)
 		}
 	}
 	if c.Self == 0 {
-		fault("bootstrap needs a broker id")
+		invalid("bootstrap needs a broker id")
 	}
 	if c.Alone && len(c.List) > 0 {
-		fault("set either bootstrap or founders, not both")
+		invalid("set either bootstrap or founders, not both")
 	}
 	if c.Expect != len(c.List) {
-		fault("bootstrap-expect is %d and its list has %d addresses", c.Expect, len(c.List))
+		invalid("bootstrap-expect is %d and its list has %d addresses", c.Expect, len(c.List))
 	}
 	if len(c.List) > maxList || len(c.Seeds) > maxList {
-		fault("more than %d addresses in founders or join", maxList)
+		invalid("more than %d addresses in founders or join", maxList)
 	}
 	if len(c.List) > 0 && !slices.Contains(c.List, c.RPC) && !c.Member {
-		fault("founders does not include this broker's own address %s: add it, or set advertise to the listed host",
+		invalid("founders does not include this broker's own address %s: add it, or set advertise to the listed host",
 			c.RPC)
 	}
 	if sorted := slices.Sorted(slices.Values(c.List)); len(slices.Compact(sorted)) != len(c.List) {
-		fault("founders lists an address twice")
+		invalid("founders lists an address twice")
 	}
 	if c.Every < 0 {
-		fault("pause %v is negative", c.Every)
+		invalid("pause %v is negative", c.Every)
 	}
-	return errors.Join(faults...)
+	return errors.Join(errs...)
 }
 
 // Marker stores the broker's cluster id on disk. Implementations must be safe for concurrent use.
@@ -361,13 +361,13 @@ func (s *Service) runRound(ctx context.Context, order *initRequest) (out Outcome
 		s.readBucket(ctx)
 	}
 	for before, n := []Response(nil), 0; ; n++ {
-		answers := s.queryPeers(ctx)
+		responses := s.queryPeers(ctx)
 		if ctx.Err() != nil {
 			return out, Decision{Why: "stopping"}, nil
 		}
 		self := s.localState()
 		self.BucketFault = s.bucketFault
-		if v = Decide(self, before, answers); v.Do != Confirm {
+		if v = Decide(self, before, responses); v.Do != Confirm {
 			break
 		}
 		if n == maxConfirmRounds {
@@ -378,7 +378,7 @@ func (s *Service) runRound(ctx context.Context, order *initRequest) (out Outcome
 		if order == nil || s.bucketFault == "" { // an operator does not wait for another timeout
 			s.readBucket(ctx)
 		}
-		before = answers
+		before = responses
 	}
 	switch v.Do {
 	case Bootstrap:
@@ -448,10 +448,10 @@ func (s *Service) setInit(o *initRequest) {
 // queryPeers concurrently queries the founders, the seeds and the brokers from the bucket, for up
 // to helloTimeout.
 func (s *Service) queryPeers(ctx context.Context) []Response {
-	answers := []Response{} // nil would mean that there was no round
+	responses := []Response{} // nil would mean that there was no round
 	ask := func(address string, of storage.ClusterID) {
-		if !slices.ContainsFunc(answers, func(a Response) bool { return a.Asked == address }) {
-			answers = append(answers, Response{Asked: address, Of: of})
+		if !slices.ContainsFunc(responses, func(a Response) bool { return a.Asked == address }) {
+			responses = append(responses, Response{Asked: address, Of: of})
 		}
 	}
 	for _, a := range slices.Concat(s.list, s.cfg.Seeds) {
@@ -468,20 +468,20 @@ func (s *Service) queryPeers(ctx context.Context) []Response {
 	defer cancel()
 	var group each.ErrGroup
 	alone := s.localState().Intent.Alone
-	for i, a := range answers {
+	for i, a := range responses {
 		if a.Asked == s.cfg.RPC && len(s.list) == 1 { // a single founder cannot be confused with another
-			answers[i] = ResponseOf(a.Asked, s.localState())
+			responses[i] = ResponseOf(a.Asked, s.localState())
 			continue
 		}
 		group.Go(func() error {
 			shared := alone && a.Of.IsZero() && !slices.Contains(s.list, a.Asked) && s.resolvesToMany(ctx, a.Asked)
-			answers[i] = s.queryPeer(ctx, a.Asked)
-			answers[i].Of, answers[i].Shared = a.Of, shared
+			responses[i] = s.queryPeer(ctx, a.Asked)
+			responses[i].Of, responses[i].Shared = a.Of, shared
 			return nil
 		})
 	}
 	_ = group.Wait() // failures are recorded in the responses
-	return answers
+	return responses
 }
 
 // resolvesToMany reports whether a host name has several IPv4 or several IPv6 addresses, as a

@@ -57,23 +57,23 @@ func (g *Splitter) Run(ctx context.Context) {
 }
 
 // sampleTraffic processes the traffic since the last sample, and requests the splits that are due.
-func (g *Splitter) sampleTraffic(took time.Duration) {
+func (g *Splitter) sampleTraffic(elapsed time.Duration) {
 	busy := make(map[storage.RangeID]bool, len(g.busy))
 	for id := range g.busy {
 		busy[id] = true
 	}
 	traffic := g.deps.Traffic(busy)
 	for id, t := range traffic {
-		if g.busy[id] == nil && g.deps.Rates(id.Topic).exceededBy(t, took) {
+		if g.busy[id] == nil && g.deps.Rates(id.Topic).exceededBy(t, elapsed) {
 			g.busy[id] = &history{}
 		}
 	}
 	for id, h := range g.busy {
-		split, over := h.addSample(traffic[id], took, g.after, g.deps.Rates(id.Topic))
+		split, ended := h.addSample(traffic[id], elapsed, g.after, g.deps.Rates(id.Topic))
 		if split {
 			g.deps.Split(id)
 		}
-		if over {
+		if ended {
 			delete(g.busy, id)
 		}
 	}

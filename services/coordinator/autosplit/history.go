@@ -23,46 +23,46 @@ const (
 
 // history is the traffic of a range since it became busy.
 type history struct {
-	whole, last sample // the completed windows, and the current one
-	busy        int    // number of completed windows, all above a threshold
+	completed, last sample // the completed windows, and the current one
+	busy            int    // number of completed windows, all above a threshold
 }
 
 // sample is the traffic over a duration.
 type sample struct {
 	traffic.Volume
-	took time.Duration
+	elapsed time.Duration
 }
 
-func (p sample) plus(t traffic.Volume, took time.Duration) sample {
-	return sample{p.Plus(t), p.took + took}
+func (p sample) plus(t traffic.Volume, elapsed time.Duration) sample {
+	return sample{p.Plus(t), p.elapsed + elapsed}
 }
 
-// addSample adds traffic to the history. over means that the observation has ended. split means
+// addSample adds traffic to the history. ended means that the observation has ended. split means
 // that the range was busy throughout and its halves would share the load.
-func (h *history) addSample(t traffic.Volume, took, after time.Duration, r Rates) (split, over bool) {
-	h.last = h.last.plus(t, took)
-	if h.last.took < after/windows {
+func (h *history) addSample(t traffic.Volume, elapsed, after time.Duration, r Rates) (split, ended bool) {
+	h.last = h.last.plus(t, elapsed)
+	if h.last.elapsed < after/windows {
 		return false, false
 	}
-	if !r.exceededBy(h.last.Volume, h.last.took) {
+	if !r.exceededBy(h.last.Volume, h.last.elapsed) {
 		return false, true
 	}
-	h.whole, h.last = h.whole.plus(h.last.Volume, h.last.took), sample{}
+	h.completed, h.last = h.completed.plus(h.last.Volume, h.last.elapsed), sample{}
 	if h.busy++; h.busy < windows {
 		return false, false
 	}
-	w := h.whole
-	return (exceedsRate(r.Bytes, w.Bytes, w.took) && isBalanced(w.Bytes)) ||
-		(exceedsRate(r.Records, w.Records, w.took) && isBalanced(w.Records)), true
+	w := h.completed
+	return (exceedsRate(r.Bytes, w.Bytes, w.elapsed) && isBalanced(w.Bytes)) ||
+		(exceedsRate(r.Records, w.Records, w.elapsed) && isBalanced(w.Records)), true
 }
 
 // exceededBy reports whether the traffic is above either threshold.
-func (r Rates) exceededBy(t traffic.Volume, took time.Duration) bool {
-	return exceedsRate(r.Bytes, t.Bytes, took) || exceedsRate(r.Records, t.Records, took)
+func (r Rates) exceededBy(t traffic.Volume, elapsed time.Duration) bool {
+	return exceedsRate(r.Bytes, t.Bytes, elapsed) || exceedsRate(r.Records, t.Records, elapsed)
 }
 
-func exceedsRate(rate tiering.Limit[uint64], n [2]uint64, took time.Duration) bool {
-	return rate.On && float64(n[0]+n[1]) > float64(rate.Value)*took.Seconds()
+func exceedsRate(rate tiering.Limit[uint64], n [2]uint64, elapsed time.Duration) bool {
+	return rate.On && float64(n[0]+n[1]) > float64(rate.Value)*elapsed.Seconds()
 }
 
 func isBalanced(n [2]uint64) bool { return min(n[0], n[1])*maxSkewRatio >= n[0]+n[1] }

@@ -38,8 +38,8 @@ func New(places int) *Queue {
 	return &Queue{free: places, wanted: map[storage.RangeID]bool{}}
 }
 
-// Acquire waits for a slot. again marks the retry of a blocked seal.
-func (d *Queue) Acquire(ctx context.Context, id storage.RangeID, again bool) error {
+// Acquire waits for a slot. isRetry marks the retry of a blocked seal.
+func (d *Queue) Acquire(ctx context.Context, id storage.RangeID, isRetry bool) error {
 	d.mu.Lock()
 	if d.free > 0 {
 		d.free--
@@ -48,7 +48,7 @@ func (d *Queue) Acquire(ctx context.Context, id storage.RangeID, again bool) err
 	}
 	line := priorityNormal
 	switch {
-	case again:
+	case isRetry:
 		line = priorityRetry
 	case d.wanted[id]:
 		line = priorityHigh
@@ -63,14 +63,14 @@ func (d *Queue) Acquire(ctx context.Context, id storage.RangeID, again bool) err
 	}
 	lock := locks.Acquire(&d.mu)
 	defer lock.Release()
-	there := false
+	wasQueued := false
 	for i, l := range d.waiting {
 		if at := slices.Index(l, v); at >= 0 {
-			d.waiting[i], there = slices.Delete(l, at, at+1), true
+			d.waiting[i], wasQueued = slices.Delete(l, at, at+1), true
 		}
 	}
 	lock.Release()
-	if !there { // it was admitted meanwhile
+	if !wasQueued { // it was admitted meanwhile
 		d.Release()
 	}
 	return ctx.Err()

@@ -219,9 +219,11 @@ const MaxMemberName = 250
 
 // commitWithRetry runs commitAndHeartbeat, reloading the group and retrying on ErrNotOwner. A
 // command can be applied twice, and the second time its range may already be reassigned.
-func (s *Service) commitWithRetry(ctx context.Context, m *member, kind group.Kind, worked func() []group.Worked) error {
+func (s *Service) commitWithRetry(
+	ctx context.Context, m *member, kind group.Kind, commits func() []group.Worked,
+) error {
 	for tries := 1; ; tries++ {
-		err := s.commitAndHeartbeat(ctx, m, kind, worked())
+		err := s.commitAndHeartbeat(ctx, m, kind, commits())
 		if !errors.Is(err, group.ErrNotOwner) || tries == 3 {
 			return err
 		}
@@ -233,14 +235,14 @@ func (s *Service) commitWithRetry(ctx context.Context, m *member, kind group.Kin
 
 // commitAndHeartbeat writes a member's commits and heartbeat to the metadata. It skips the write if
 // there is nothing to commit and no heartbeat is due.
-func (s *Service) commitAndHeartbeat(ctx context.Context, m *member, kind group.Kind, worked []group.Worked) error {
+func (s *Service) commitAndHeartbeat(ctx context.Context, m *member, kind group.Kind, commits []group.Worked) error {
 	arrived := s.deps.Now()
 	var due bool
-	if m.alive, due = s.heartbeats.remainingSession(m, arrived); len(worked) == 0 && !due && kind == group.Act {
+	if m.alive, due = s.heartbeats.remainingSession(m, arrived); len(commits) == 0 && !due && kind == group.Act {
 		return nil
 	}
 	g, err := s.deps.Records.ChangeGroup(ctx, m.newChange(group.Change{
-		Kind: kind, Worked: worked, Generation: m.group.Generation,
+		Kind: kind, Worked: commits, Generation: m.group.Generation,
 	}))
 	if err != nil {
 		return fmt.Errorf("member %s of group %s: %w", m.id, m.name, err)

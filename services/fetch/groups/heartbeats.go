@@ -13,8 +13,8 @@ const heartbeatGenerationSize = 1 << 15
 // heartbeatCache remembers each member's last recorded heartbeat, so that frequent polls do not
 // each write to the metadata. It is only an optimization: a miss records a heartbeat.
 type heartbeatCache struct {
-	mu         sync.Mutex
-	young, old map[group.MemberID]heartbeatTime
+	mu          sync.Mutex
+	recent, old map[group.MemberID]heartbeatTime
 }
 
 // heartbeatTime is a heartbeat's arrival time on both clocks, because the monotonic clock stops
@@ -26,7 +26,7 @@ func (b *heartbeatCache) remainingSession(m *member, arrived time.Time) (alive t
 	session := time.Duration(m.info.SessionMS) * time.Millisecond
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	at, known := b.young[m.id]
+	at, known := b.recent[m.id]
 	if !known {
 		at, known = b.old[m.id]
 	}
@@ -38,16 +38,16 @@ func (b *heartbeatCache) remainingSession(m *member, arrived time.Time) (alive t
 func (b *heartbeatCache) recordHeartbeat(m *member, arrived time.Time) (alive time.Duration) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if len(b.young) >= heartbeatGenerationSize || b.young == nil {
-		b.young, b.old = map[group.MemberID]heartbeatTime{}, b.young
+	if len(b.recent) >= heartbeatGenerationSize || b.recent == nil {
+		b.recent, b.old = map[group.MemberID]heartbeatTime{}, b.recent
 	}
-	b.young[m.id] = heartbeatTime{arrived, arrived.Round(0)}
+	b.recent[m.id] = heartbeatTime{arrived, arrived.Round(0)}
 	return time.Duration(m.info.SessionMS) * time.Millisecond
 }
 
 func (b *heartbeatCache) forget(m *member) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	delete(b.young, m.id)
+	delete(b.recent, m.id)
 	delete(b.old, m.id)
 }

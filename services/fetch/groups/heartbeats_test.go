@@ -18,9 +18,9 @@ func TestSuspendCountsTowardSession(t *testing.T) {
 	if alive, due := b.remainingSession(m, woken); alive != 29*time.Second || due {
 		t.Errorf("after a second: alive for %v, due %v", alive, due)
 	}
-	at := b.young[m.id]
+	at := b.recent[m.id]
 	at.wall = at.wall.Add(-20 * time.Second)
-	b.young[m.id] = at
+	b.recent[m.id] = at
 	if alive, due := b.remainingSession(m, woken); alive != 9*time.Second || !due {
 		t.Errorf("after a sleep: alive for %v, due %v; want 9s, true", alive, due)
 	}

@@ -163,11 +163,11 @@ func (s *Service) applyReset(
 		}
 	}
 	// This read sees the offsets of the transactions that were awaited.
-	now, was, err := s.deps.Records.ReadGroup(ctx, t.Name, req.GetGroup())
+	now, previous, err := s.deps.Records.ReadGroup(ctx, t.Name, req.GetGroup())
 	if err != nil {
 		return err
 	}
-	out.UndoCommand = formatUndo(now, req.GetGroup(), was, c)
+	out.UndoCommand = formatUndo(now, req.GetGroup(), previous, c)
 	_, err = s.deps.Records.ChangeGroup(ctx, metadata.GroupChange{
 		TopicName: t.Name, Topic: t.UID, Group: req.GetGroup(), Change: c,
 		Owner: metadata.OwnerOf(admission.From(ctx).User()),
@@ -212,14 +212,14 @@ func (s *Service) DeleteGroup(ctx context.Context, req *v1.DeleteGroupRequest) (
 	if err != nil {
 		return nil, err
 	}
-	was := g
+	previous := g
 	// Read the group again, with the offsets that those transactions have stored.
 	if isKafka {
-		if _, was, err = s.deps.Records.ReadGroup(ctx, t.Name, req.GetGroup()); err != nil {
+		if _, previous, err = s.deps.Records.ReadGroup(ctx, t.Name, req.GetGroup()); err != nil {
 			return nil, err
 		}
 	}
-	undo := formatUndo(t, req.GetGroup(), was, group.Change{Kind: group.Delete})
+	undo := formatUndo(t, req.GetGroup(), previous, group.Change{Kind: group.Delete})
 	_, err = s.deps.Records.ChangeGroup(ctx, metadata.GroupChange{
 		TopicName: t.Name,
 		Topic:     t.UID,

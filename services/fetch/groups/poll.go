@@ -36,8 +36,8 @@ func (s *Service) Poll(ctx context.Context, req *v1.PollRequest) (*v1.PollRespon
 		WantAtTail:   req.GetWantAtTail(),
 		Decode:       req.GetDecode(),
 	}
-	if most := int32(maxWait / time.Millisecond); page.WaitMs < 0 || page.WaitMs > most {
-		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "wait_ms %d: want 0 to %d", page.WaitMs, most)
+	if limit := int32(maxWait / time.Millisecond); page.WaitMs < 0 || page.WaitMs > limit {
+		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "wait_ms %d: want 0 to %d", page.WaitMs, limit)
 	}
 	if err := s.deps.Fetch.ValidateRequest(ctx, page); err != nil { // validate before joining
 		return nil, err
@@ -89,11 +89,11 @@ func (s *Service) servePoll(ctx context.Context, req *v1.PollRequest, page *v1.F
 	if err != nil {
 		return nil, err
 	}
-	// read is how far the member has fetched, and worked how far it has processed. Unless it says
-	// otherwise, it has processed all that it has fetched.
-	worked := read
+	// read is how far the member has fetched, and processed how far it has processed. Unless it
+	// says otherwise, it has processed all that it has fetched.
+	processed := read
 	if req.GetWorked() != "" || len(req.GetDelivered()) > 0 {
-		if worked, err = s.parseCommit(ctx, m, req.GetWorked(), req); err != nil {
+		if processed, err = s.parseCommit(ctx, m, req.GetWorked(), req); err != nil {
 			return nil, err
 		}
 	}
@@ -107,7 +107,7 @@ func (s *Service) servePoll(ctx context.Context, req *v1.PollRequest, page *v1.F
 	// The commit also renews the session, and releases the revoked ranges that the member has
 	// finished.
 	err = s.commitWithRetry(ctx, m, group.Act, func() []group.Worked {
-		return group.PlanPoll(m.group, read, worked, m.lineage()).Worked
+		return group.PlanPoll(m.group, read, processed, m.lineage()).Worked
 	})
 	if err != nil {
 		return nil, err
@@ -122,7 +122,7 @@ func (s *Service) servePoll(ctx context.Context, req *v1.PollRequest, page *v1.F
 		return newPollResponse(m, &v1.FetchResponse{Cursor: cursor}), err
 	}
 	// Plan again, because the commit and the wait can have changed the assignment.
-	plan := group.PlanPoll(m.group, read, worked, m.lineage())
+	plan := group.PlanPoll(m.group, read, processed, m.lineage())
 	if plan.NeedsNewCursor(read) {
 		return s.emptyPollResponse(m, &plan)
 	}

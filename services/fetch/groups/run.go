@@ -84,7 +84,7 @@ func (s *Service) dueChanges(
 	add := func(g controlplane.NamedGroup, c group.Change) {
 		out = append(out, metadata.GroupChange{TopicName: g.Topic.Name, Topic: g.Topic.UID, Group: g.Name, Change: c})
 	}
-	silent, who := seen.sessions.FindExpired(func(yield func(*group.Group) bool) {
+	evictions, affected := seen.sessions.FindExpired(func(yield func(*group.Group) bool) {
 		for _, g := range seen.groups.listLed() {
 			jobs.Try(ctx, jobs.Topic(g.Topic.UID), func() {
 				if seen.arranged[g.Group] != g.Topic &&
@@ -101,8 +101,8 @@ func (s *Service) dueChanges(
 		}
 	}, now, storage.Time(clockDriftMargin))
 	seen.arranged = arranged
-	for i, c := range silent {
-		add(of[who[i]], c)
+	for i, c := range evictions {
+		add(of[affected[i]], c)
 	}
 	return out
 }

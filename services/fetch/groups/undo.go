@@ -15,13 +15,13 @@ import (
 	"github.com/malachilog/malachi/storage/partition"
 )
 
-// formatUndo returns the shell command that undoes an operator's change of a group. was is nil if
-// it did not exist. It returns "" if a deleted group had no position.
-func formatUndo(t *metadata.Topic, name string, was *group.Group, c group.Change) string {
-	position := formatPosition(t, was)
+// formatUndo returns the shell command that undoes an operator's change of a group. previous is nil
+// if it did not exist. It returns "" if a deleted group had no position.
+func formatUndo(t *metadata.Topic, name string, previous *group.Group, c group.Change) string {
+	position := formatPosition(t, previous)
 	// No reset removes the offset of a partition, or makes a Kafka group a native one.
-	needsDeletion := was == nil ||
-		slices.ContainsFunc(c.Offsets, func(o group.Offset) bool { return was.Offsets.Find(o.Partition).Next < 0 })
+	needsDeletion := previous == nil ||
+		slices.ContainsFunc(c.Offsets, func(o group.Offset) bool { return previous.Offsets.Find(o.Partition).Next < 0 })
 	var commands []string
 	if needsDeletion && c.Kind != group.Delete {
 		commands = append(commands, shell.FormatGroupCommand("delete", t.Name, name))
@@ -31,7 +31,7 @@ func formatUndo(t *metadata.Topic, name string, was *group.Group, c group.Change
 		for _, o := range c.Offsets {
 			named[o.Partition] = true
 		}
-		for _, o := range was.Offsets {
+		for _, o := range previous.Offsets {
 			if named[o.Partition] {
 				changed.Offsets = append(changed.Offsets, o)
 			}
@@ -82,9 +82,9 @@ func parseOffsets(cursor string) (all []partition.Cursor, _ error) {
 
 // LogReset logs the command that undoes a Kafka client's change of a group.
 func (s *Service) LogReset(
-	ctx context.Context, t *metadata.Topic, name string, was *group.Group, c group.Change, outcome error,
+	ctx context.Context, t *metadata.Topic, name string, previous *group.Group, c group.Change, outcome error,
 ) {
-	s.logUndo(ctx, t.Name, name, formatUndo(t, name, was, c), outcome)
+	s.logUndo(ctx, t.Name, name, formatUndo(t, name, previous, c), outcome)
 }
 
 // logUndo logs the command that undoes a change. It also does so if the outcome is unknown, because

@@ -119,22 +119,22 @@ func (s service) describeACLs(
 
 // parseCreation refuses an ACL that Malachi cannot honor. Storing a part of it, such as an ACL
 // without its host, would allow more than it does in Kafka.
-func parseCreation(asked kmsg.CreateACLsRequestCreation) (access.ACL, error) {
+func parseCreation(requested kmsg.CreateACLsRequestCreation) (access.ACL, error) {
 	a := access.ACL{
-		Principal: asked.Principal, Resource: access.Resource(asked.ResourceType), Name: asked.ResourceName,
-		Prefixed:  asked.ResourcePatternType == kmsg.ACLResourcePatternTypePrefixed,
-		Operation: access.Operation(asked.Operation),
+		Principal: requested.Principal, Resource: access.Resource(requested.ResourceType), Name: requested.ResourceName,
+		Prefixed:  requested.ResourcePatternType == kmsg.ACLResourcePatternTypePrefixed,
+		Operation: access.Operation(requested.Operation),
 	}
 	switch {
-	case asked.PermissionType != kmsg.ACLPermissionTypeAllow:
+	case requested.PermissionType != kmsg.ACLPermissionTypeAllow:
 		return a, kafka.Fail(kerr.InvalidRequest, "permission %s: ACLs in Malachi only allow: "+
-			"narrow the ALLOW ACLs of the principal instead", asked.PermissionType)
-	case asked.Host != anyHost:
+			"narrow the ALLOW ACLs of the principal instead", requested.PermissionType)
+	case requested.Host != anyHost:
 		return a, kafka.Fail(kerr.InvalidRequest, "host %s: ACLs in Malachi apply to every host: "+
-			"use *, and restrict addresses with a firewall", access.Quote(asked.Host))
-	case !a.Prefixed && asked.ResourcePatternType != kmsg.ACLResourcePatternTypeLiteral:
+			"use *, and restrict addresses with a firewall", access.Quote(requested.Host))
+	case !a.Prefixed && requested.ResourcePatternType != kmsg.ACLResourcePatternTypeLiteral:
 		return a, kafka.Fail(kerr.InvalidRequest, "pattern type %s: want LITERAL or PREFIXED",
-			asked.ResourcePatternType)
+			requested.ResourcePatternType)
 	}
 	if err := a.Validate(); err != nil {
 		return a, kafka.Fail(kerr.InvalidRequest, "%s", storage.Text(err))
@@ -150,11 +150,12 @@ func (s service) createACLs(
 	defer cancel()
 	var valid []access.ACL
 	refusals, denied := make([]error, len(req.Creations)), map[string]bool{}
-	for _, asked := range req.Creations {
-		denied[asked.Principal] = denied[asked.Principal] || asked.PermissionType == kmsg.ACLPermissionTypeDeny
+	for _, requested := range req.Creations {
+		denied[requested.Principal] = denied[requested.Principal] ||
+			requested.PermissionType == kmsg.ACLPermissionTypeDeny
 	}
-	for i, asked := range req.Creations {
-		a, err := parseCreation(asked)
+	for i, requested := range req.Creations {
+		a, err := parseCreation(requested)
 		if err == nil && (denied[a.Principal] || denied[access.PrincipalPrefix+"*"]) {
 			err = kafka.Fail(kerr.InvalidRequest, "the request also has a DENY ACL for the principal, which "+
 				"Malachi refuses, and this ACL could allow too much without it: remove the DENY ACL")

@@ -127,11 +127,11 @@ type arrival struct {
 
 // noteArrival runs after admission. If that was slow, only a topic's age shows that it existed on
 // arrival. The age is from another broker's clock.
-func noteArrival[T any](s service, c *kafka.Call, asked []T, nameOf func(T) string) arrival {
+func noteArrival[T any](s service, c *kafka.Call, requested []T, nameOf func(T) string) arrival {
 	a := arrival{c.Began, map[string]storage.TopicUID{}}
 	wasQuick := time.Since(c.Began) <= shortAdmission
 	certain := storage.Time(c.Began.Add(-tiering.MaxSkew).UnixNano())
-	for _, each := range asked {
+	for _, each := range requested {
 		t, ok := s.ControlPlane.CachedTopic(nameOf(each))
 		if ok && (wasQuick || max(t.CreateTime, t.RestoreTime) < certain) {
 			a.uids[t.Name] = t.UID

@@ -139,11 +139,11 @@ func (s service) alterConfigs(
 	defer cancel()
 	arrived := noteArrival(s, c, req.Resources,
 		func(r kmsg.IncrementalAlterConfigsRequestResource) string { return r.ResourceName })
-	for _, asked := range req.Resources {
+	for _, requested := range req.Resources {
 		out := kmsg.IncrementalAlterConfigsResponseResource{
-			ResourceType: asked.ResourceType, ResourceName: asked.ResourceName,
+			ResourceType: requested.ResourceType, ResourceName: requested.ResourceName,
 		}
-		out.ErrorCode, out.ErrorMessage = report(ctx, c, s.alterTopic(ctx, c, arrived, asked, req.ValidateOnly))
+		out.ErrorCode, out.ErrorMessage = report(ctx, c, s.alterTopic(ctx, c, arrived, requested, req.ValidateOnly))
 		res.Resources = append(res.Resources, out)
 	}
 	return nil
@@ -158,12 +158,12 @@ func (s service) replaceConfigs(
 	arrived := noteArrival(s, c, req.Resources,
 		func(r kmsg.AlterConfigsRequestResource) string { return r.ResourceName })
 	type entry = kmsg.IncrementalAlterConfigsRequestResourceConfig
-	for _, asked := range req.Resources {
+	for _, requested := range req.Resources {
 		all := kmsg.IncrementalAlterConfigsRequestResource{
-			ResourceType: asked.ResourceType,
-			ResourceName: asked.ResourceName,
+			ResourceType: requested.ResourceType,
+			ResourceName: requested.ResourceName,
 		}
-		for _, e := range asked.Configs {
+		for _, e := range requested.Configs {
 			if e.Value != nil {
 				all.Configs = append(all.Configs, entry{Name: e.Name, Value: e.Value})
 			}
@@ -174,7 +174,9 @@ func (s service) replaceConfigs(
 				all.Configs = append(all.Configs, entry{Name: setting.Name, Op: kmsg.IncrementalAlterConfigOpDelete})
 			}
 		}
-		out := kmsg.AlterConfigsResponseResource{ResourceType: asked.ResourceType, ResourceName: asked.ResourceName}
+		out := kmsg.AlterConfigsResponseResource{
+			ResourceType: requested.ResourceType, ResourceName: requested.ResourceName,
+		}
 		out.ErrorCode, out.ErrorMessage = report(ctx, c, s.alterTopic(ctx, c, arrived, all, req.ValidateOnly))
 		res.Resources = append(res.Resources, out)
 	}
@@ -183,15 +185,16 @@ func (s service) replaceConfigs(
 
 // alterTopic applies all of a resource's changes, or none.
 func (s service) alterTopic(
-	ctx context.Context, c *kafka.Call, arrived arrival, asked kmsg.IncrementalAlterConfigsRequestResource, dryRun bool,
+	ctx context.Context, c *kafka.Call, arrived arrival,
+	requested kmsg.IncrementalAlterConfigsRequestResource, dryRun bool,
 ) error {
-	if asked.ResourceType != kmsg.ConfigResourceTypeTopic {
+	if requested.ResourceType != kmsg.ConfigResourceTypeTopic {
 		return kafka.Fail(
 			kerr.InvalidRequest,
 			"only topics can be configured: for defaults, run `malachi policy update`",
 		)
 	}
-	t, err := s.readTopicToChange(ctx, c, arrived, asked.ResourceName, access.TopicAlterConfigs)
+	t, err := s.readTopicToChange(ctx, c, arrived, requested.ResourceName, access.TopicAlterConfigs)
 	if err != nil {
 		return err
 	}
@@ -201,7 +204,7 @@ func (s service) alterTopic(
 	}
 	changes := changes{}
 	update := &v1.UpdateTopicRequest{Name: t.Name, Uid: t.UID.String(), Overrides: changes}
-	for _, e := range asked.Configs {
+	for _, e := range requested.Configs {
 		if e.Op == kmsg.IncrementalAlterConfigOpDelete {
 			// MirrorMaker resets every setting of its source, and each Kafka release adds some.
 			if _, isKnown := override.FindSetting(e.Name); !isKnown {
@@ -241,7 +244,7 @@ func (s service) alterTopic(
 	if err != nil && update.ExpectMetaVersion != 0 {
 		if now, _ := s.Server.ReadTopic(ctx, t.Name); now != nil && now.UID == t.UID &&
 			now.MetaVersion != t.MetaVersion {
-			return s.alterTopic(ctx, c, arrived, asked, dryRun)
+			return s.alterTopic(ctx, c, arrived, requested, dryRun)
 		}
 	}
 	return err

@@ -45,15 +45,17 @@ func (s service) describeConfigs(
 ) error {
 	ctx, cancel := withTimeout(ctx, 0)
 	defer cancel()
-	for _, asked := range req.Resources {
-		out := kmsg.DescribeConfigsResponseResource{ResourceType: asked.ResourceType, ResourceName: asked.ResourceName}
+	for _, requested := range req.Resources {
+		out := kmsg.DescribeConfigsResponseResource{
+			ResourceType: requested.ResourceType, ResourceName: requested.ResourceName,
+		}
 		var all []config
 		err := errResponseFull
 		if c.ResponseBytes < maxResponseBytes {
-			all, err = s.readConfigs(ctx, c, asked)
+			all, err = s.readConfigs(ctx, c, requested)
 		}
 		out.ErrorCode, out.ErrorMessage = report(ctx, c, err)
-		out.Configs = selectConfigs(c, all, asked.ConfigNames, req.IncludeSynonyms)
+		out.Configs = selectConfigs(c, all, requested.ConfigNames, req.IncludeSynonyms)
 		if err := reserveConfigs(c, out.Configs); err != nil {
 			return err
 		}
@@ -93,19 +95,19 @@ func reserveConfigs(c *kafka.Call, configs []config) error {
 
 // readConfigs shows values of a policy, so it needs a grant that DescribePolicy accepts.
 func (s service) readConfigs(
-	ctx context.Context, c *kafka.Call, asked kmsg.DescribeConfigsRequestResource,
+	ctx context.Context, c *kafka.Call, requested kmsg.DescribeConfigsRequestResource,
 ) ([]config, error) {
-	if asked.ResourceType == kmsg.ConfigResourceTypeBroker {
+	if requested.ResourceType == kmsg.ConfigResourceTypeBroker {
 		actions := []access.Action{access.Manage, access.View, access.ClusterDescribeConfigs}
 		if err := c.Ticket.Require(ctx, access.Need{Actions: actions, AnyName: true}); err != nil {
 			return nil, err
 		}
-		return s.listBrokerConfigs(c, asked.ResourceName), nil
+		return s.listBrokerConfigs(c, requested.ResourceName), nil
 	}
-	if asked.ResourceType != kmsg.ConfigResourceTypeTopic {
+	if requested.ResourceType != kmsg.ConfigResourceTypeTopic {
 		return nil, kafka.Fail(kerr.InvalidRequest, "only topics and brokers have a configuration")
 	}
-	t, err := s.readTopic(ctx, c, asked.ResourceName, access.ToDescribeConfigs...)
+	t, err := s.readTopic(ctx, c, requested.ResourceName, access.ToDescribeConfigs...)
 	if err != nil {
 		return nil, err
 	}

@@ -82,9 +82,9 @@ func (p passwords) describe(
 	ctx, cancel := withTimeout(ctx, 0)
 	defer cancel()
 	var names []string
-	asked, only := map[string]int{}, ""
+	requested, only := map[string]int{}, ""
 	for _, u := range req.Users {
-		if asked[u.Name]++; asked[u.Name] == 1 {
+		if requested[u.Name]++; requested[u.Name] == 1 {
 			names = append(names, u.Name)
 		}
 	}
@@ -98,7 +98,7 @@ func (p passwords) describe(
 			found[u.GetName()] = append(found[u.GetName()],
 				info{Mechanism: int8(v.GetMechanism()), Iterations: int32(v.GetIterations())})
 		}
-		if len(asked) == 0 && found[u.GetName()] != nil {
+		if len(requested) == 0 && found[u.GetName()] != nil {
 			names = append(names, u.GetName())
 		}
 	})
@@ -107,7 +107,7 @@ func (p passwords) describe(
 	}
 	for _, name := range names {
 		r := kmsg.DescribeUserSCRAMCredentialsResponseResult{User: name}
-		if asked[name] > 1 {
+		if requested[name] > 1 {
 			r.ErrorCode, r.ErrorMessage = c.Report(ctx, kafka.Fail(kerr.DuplicateResource, "the user is named twice"))
 		} else if r.CredentialInfos = found[name]; r.CredentialInfos == nil {
 			r.ErrorCode, r.ErrorMessage = c.Report(ctx, kafka.Fail(kerr.ResourceNotFound, "the user has no password"))

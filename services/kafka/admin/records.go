@@ -26,10 +26,11 @@ func (s service) deleteRecords(
 	ctx, cancel := withTimeout(ctx, req.TimeoutMillis)
 	defer cancel()
 	arrived := noteArrival(s, c, req.Topics, func(t kmsg.DeleteRecordsRequestTopic) string { return t.Topic })
-	for _, asked := range req.Topics {
-		out, refusals := kmsg.DeleteRecordsResponseTopic{Topic: asked.Topic}, make([]error, len(asked.Partitions))
-		t, topicErr := s.trimTopic(ctx, c, arrived, asked, refusals)
-		for i, p := range asked.Partitions {
+	for _, requested := range req.Topics {
+		out := kmsg.DeleteRecordsResponseTopic{Topic: requested.Topic}
+		refusals := make([]error, len(requested.Partitions))
+		t, topicErr := s.trimTopic(ctx, c, arrived, requested, refusals)
+		for i, p := range requested.Partitions {
 			result := kmsg.DeleteRecordsResponseTopicPartition{Partition: p.Partition, LowWatermark: -1}
 			var trimmed metadata.Partition
 			err := cmp.Or(refusals[i], topicErr)
@@ -40,7 +41,7 @@ func (s service) deleteRecords(
 			if err == nil {
 				result.LowWatermark = trimmed.Start()
 			} else if result.ErrorCode == kerr.PolicyViolation.Code { // the response has no message
-				c.Warn(ctx, "refused to delete records for a Kafka client", "topic", asked.Topic, "error", err)
+				c.Warn(ctx, "refused to delete records for a Kafka client", "topic", requested.Topic, "error", err)
 			}
 			out.Partitions = append(out.Partitions, result)
 		}
@@ -52,9 +53,9 @@ func (s service) deleteRecords(
 // trimTopic returns the topic after the trim, and stores the errors of single partitions in
 // refusals.
 func (s service) trimTopic(
-	ctx context.Context, c *kafka.Call, arrived arrival, asked kmsg.DeleteRecordsRequestTopic, refusals []error,
+	ctx context.Context, c *kafka.Call, arrived arrival, requested kmsg.DeleteRecordsRequestTopic, refusals []error,
 ) (*metadata.Topic, error) {
-	t, err := s.readTopicToChange(ctx, c, arrived, asked.Topic, access.TopicDelete)
+	t, err := s.readTopicToChange(ctx, c, arrived, requested.Topic, access.TopicDelete)
 	if err != nil {
 		return nil, err
 	}
@@ -65,11 +66,11 @@ func (s service) trimTopic(
 	if completeOverrides(state, t).Cleanup&override.Delete == 0 {
 		return nil, kafka.Fail(kerr.PolicyViolation, "the topic is compacted: add delete to its cleanup.policy")
 	}
-	offsets, resolved := map[int32]int64{}, make([]int64, len(asked.Partitions))
+	offsets, resolved := map[int32]int64{}, make([]int64, len(requested.Partitions))
 	each.Run(len(resolved), maxConcurrentEnds, func(i int) {
-		resolved[i], refusals[i] = s.resolveOffset(ctx, t, asked.Partitions[i])
+		resolved[i], refusals[i] = s.resolveOffset(ctx, t, requested.Partitions[i])
 	})
-	for i, p := range asked.Partitions {
+	for i, p := range requested.Partitions {
 		if refusals[i] == nil {
 			offsets[p.Partition] = resolved[i]
 		}
@@ -87,17 +88,17 @@ func (s service) trimTopic(
 // resolveOffset replaces -1 by the end. It refuses an offset past the end, which may belong to
 // another topic of this name.
 func (s service) resolveOffset(
-	ctx context.Context, t *metadata.Topic, asked kmsg.DeleteRecordsRequestTopicPartition,
+	ctx context.Context, t *metadata.Topic, requested kmsg.DeleteRecordsRequestTopicPartition,
 ) (int64, error) {
-	if p := t.Partition(asked.Partition); p != nil && asked.Offset >= 0 && asked.Offset <= p.SealedEnd() {
-		return asked.Offset, nil
+	if p := t.Partition(requested.Partition); p != nil && requested.Offset >= 0 && requested.Offset <= p.SealedEnd() {
+		return requested.Offset, nil
 	}
-	end, err := s.Server.ReadEnd(ctx, t, asked.Partition)
-	if err != nil || asked.Offset == -1 {
+	end, err := s.Server.ReadEnd(ctx, t, requested.Partition)
+	if err != nil || requested.Offset == -1 {
 		return end, err
 	}
-	if asked.Offset < 0 || asked.Offset > end {
+	if requested.Offset < 0 || requested.Offset > end {
 		return 0, kerr.OffsetOutOfRange
 	}
-	return asked.Offset, nil
+	return requested.Offset, nil
 }

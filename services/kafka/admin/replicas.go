@@ -38,13 +38,13 @@ func (s service) reassignPartitions(
 	res.AllowReplicationFactorChange = req.AllowReplicationFactorChange
 	arrived := noteArrival(s, c, req.Topics,
 		func(t kmsg.AlterPartitionAssignmentsRequestTopic) string { return t.Topic })
-	for _, asked := range req.Topics {
-		t, err := s.readTopicToChange(ctx, c, arrived, asked.Topic, access.ClusterAlter)
+	for _, requested := range req.Topics {
+		t, err := s.readTopicToChange(ctx, c, arrived, requested.Topic, access.ClusterAlter)
 		if err == nil {
-			err = s.reassignTopic(ctx, c, t, asked.Partitions, req.AllowReplicationFactorChange)
+			err = s.reassignTopic(ctx, c, t, requested.Partitions, req.AllowReplicationFactorChange)
 		}
-		out := kmsg.AlterPartitionAssignmentsResponseTopic{Topic: asked.Topic}
-		for _, p := range asked.Partitions {
+		out := kmsg.AlterPartitionAssignmentsResponseTopic{Topic: requested.Topic}
+		for _, p := range requested.Partitions {
 			result := kmsg.AlterPartitionAssignmentsResponseTopicPartition{Partition: p.Partition}
 			result.ErrorCode, result.ErrorMessage = report(ctx, c, err)
 			out.Partitions = append(out.Partitions, result)
@@ -57,7 +57,8 @@ func (s service) reassignPartitions(
 // reassignTopic declares the number of replicas that all partitions ask for. It refuses to move
 // replicas, because an operator would rely on that to empty a broker.
 func (s service) reassignTopic(
-	ctx context.Context, c *kafka.Call, t *metadata.Topic, asked []kmsg.AlterPartitionAssignmentsRequestTopicPartition,
+	ctx context.Context, c *kafka.Call, t *metadata.Topic,
+	requested []kmsg.AlterPartitionAssignmentsRequestTopicPartition,
 	mayChangeFactor bool,
 ) error {
 	state, err := s.ControlPlane.ReadState(ctx)
@@ -66,7 +67,7 @@ func (s service) reassignTopic(
 	}
 	nodes, current := c.Nodes(), kafka.CountReplicas(state, t)
 	factors, numbers, moves := map[int]bool{}, map[int32]bool{}, false
-	for _, p := range asked {
+	for _, p := range requested {
 		if _, err := kafka.FindPartition(t, p.Partition); err != nil {
 			return err
 		}
@@ -91,7 +92,7 @@ func (s service) reassignTopic(
 		return &controlplane.LevelError{Needs: storage.LevelDeclaredSettings, Cluster: state.Level}
 	}
 	changes := changes{}
-	changes.setReplicas(state, t, len(asked[0].Replicas))
+	changes.setReplicas(state, t, len(requested[0].Replicas))
 	if _, err := s.plan(ctx, c, state, t, changes); err != nil {
 		return err
 	}
@@ -113,12 +114,12 @@ func (s service) describeLogDirs(
 		return nil
 	}
 	wanted, visible := map[string]map[int32]bool{}, admission.ListFilter(ctx)
-	for _, asked := range req.Topics {
-		if wanted[asked.Topic] == nil {
-			wanted[asked.Topic] = map[int32]bool{}
+	for _, requested := range req.Topics {
+		if wanted[requested.Topic] == nil {
+			wanted[requested.Topic] = map[int32]bool{}
 		}
-		for _, number := range asked.Partitions {
-			wanted[asked.Topic][number] = true
+		for _, number := range requested.Partitions {
+			wanted[requested.Topic][number] = true
 		}
 	}
 	topics, _ := s.Server.ListTopics(ctx)

@@ -41,18 +41,18 @@ func (s service) createTopics(
 	started := map[string]bool{}
 	var creations each.ErrGroup
 	creations.SetLimit(concurrentChanges)
-	for i, asked := range req.Topics {
-		if started[asked.Topic] {
+	for i, requested := range req.Topics {
+		if started[requested.Topic] {
 			_ = creations.Wait() // so that the topic's first entry is the one that succeeds
 		}
 		entry := &all[i]
-		entry.topic, entry.changes, entry.err = s.planTopic(ctx, c, asked)
+		entry.topic, entry.changes, entry.err = s.planTopic(ctx, c, requested)
 		switch {
 		case entry.err != nil:
 		case req.ValidateOnly:
 			entry.err = gate.AuthorizeOverrides(ctx, s.ControlPlane, entry.topic.Policy, entry.topic.Overrides)
 		default:
-			started[asked.Topic] = true
+			started[requested.Topic] = true
 			creations.Go(func() error {
 				entry.err = s.createTopic(ctx, c, entry.topic, entry.changes)
 				return nil
@@ -105,20 +105,21 @@ func (s service) createTopic(ctx context.Context, c *kafka.Call, t *metadata.Top
 // planTopic checks an entry, and returns the topic that it describes. The policy decides on the
 // replicas, so an assignment gives only the numbers of partitions and replicas.
 func (s service) planTopic(
-	ctx context.Context, c *kafka.Call, asked kmsg.CreateTopicsRequestTopic,
+	ctx context.Context, c *kafka.Call, requested kmsg.CreateTopicsRequestTopic,
 ) (*metadata.Topic, changes, error) {
-	if _, err := s.readTopic(ctx, c, asked.Topic, access.ToCreateTopic...); !errors.Is(err, storage.ErrTopicNotFound) {
-		return nil, nil, cmp.Or(err, kafka.Fail(kerr.TopicAlreadyExists, "topic %s already exists", asked.Topic))
+	_, err := s.readTopic(ctx, c, requested.Topic, access.ToCreateTopic...)
+	if !errors.Is(err, storage.ErrTopicNotFound) {
+		return nil, nil, cmp.Or(err, kafka.Fail(kerr.TopicAlreadyExists, "topic %s already exists", requested.Topic))
 	}
-	count := asked.NumPartitions
+	count := requested.NumPartitions
 	if count == -1 {
-		count = cmp.Or(int32(len(asked.ReplicaAssignment)), s.Server.DefaultPartitions())
+		count = cmp.Or(int32(len(requested.ReplicaAssignment)), s.Server.DefaultPartitions())
 	}
 	if count < 1 || count > partition.Max {
 		return nil, nil, kafka.Fail(kerr.InvalidPartitions, "%d partitions: want 1 to %d", count, partition.Max)
 	}
-	t, changes := &metadata.Topic{Name: asked.Topic, Partitions: partition.Topic{Count: int(count)}}, changes{}
-	for _, e := range asked.Configs {
+	t, changes := &metadata.Topic{Name: requested.Topic, Partitions: partition.Topic{Count: int(count)}}, changes{}
+	for _, e := range requested.Configs {
 		if err := changes.add(e.Name, e.Value); err != nil {
 			return nil, nil, err
 		}
@@ -127,8 +128,8 @@ func (s service) planTopic(
 	if err != nil {
 		return nil, nil, err
 	}
-	factor := int(asked.ReplicationFactor)
-	for _, assigned := range asked.ReplicaAssignment {
+	factor := int(requested.ReplicationFactor)
+	for _, assigned := range requested.ReplicaAssignment {
 		factor = max(factor, len(assigned.Replicas))
 	}
 	if factor > 0 {
@@ -154,10 +155,10 @@ func (s service) deleteTopics(
 	started := map[storage.TopicUID]bool{}
 	var deletions each.ErrGroup
 	deletions.SetLimit(concurrentChanges)
-	for i, asked := range req.Topics {
+	for i, requested := range req.Topics {
 		out := &res.Topics[i]
-		out.Topic, out.TopicID = asked.Topic, asked.TopicID
-		t, err := s.findTopicToDelete(ctx, c, arrived, asked)
+		out.Topic, out.TopicID = requested.Topic, requested.TopicID
+		t, err := s.findTopicToDelete(ctx, c, arrived, requested)
 		if err != nil {
 			errs[i] = err
 			continue
@@ -183,14 +184,14 @@ func (s service) deleteTopics(
 }
 
 func (s service) findTopicToDelete(
-	ctx context.Context, c *kafka.Call, arrived arrival, asked kmsg.DeleteTopicsRequestTopic,
+	ctx context.Context, c *kafka.Call, arrived arrival, requested kmsg.DeleteTopicsRequestTopic,
 ) (*metadata.Topic, error) {
-	id := storage.TopicUID(asked.TopicID)
-	if asked.Topic != nil {
+	id := storage.TopicUID(requested.TopicID)
+	if requested.Topic != nil {
 		if !id.IsZero() {
 			return nil, kafka.Fail(kerr.InvalidRequest, "give either the name or the ID of a topic")
 		}
-		return s.readTopicToChange(ctx, c, arrived, *asked.Topic, access.TopicDelete)
+		return s.readTopicToChange(ctx, c, arrived, *requested.Topic, access.TopicDelete)
 	}
 	name, err := c.NameTopic(ctx, id)
 	if err != nil {
@@ -209,20 +210,20 @@ func (s service) createPartitions(
 	ctx, cancel := withTimeout(ctx, req.TimeoutMillis)
 	defer cancel()
 	arrived := noteArrival(s, c, req.Topics, func(t kmsg.CreatePartitionsRequestTopic) string { return t.Topic })
-	for _, asked := range req.Topics {
-		t, err := s.readTopicToChange(ctx, c, arrived, asked.Topic, access.TopicAlter)
+	for _, requested := range req.Topics {
+		t, err := s.readTopicToChange(ctx, c, arrived, requested.Topic, access.TopicAlter)
 		switch {
 		case err != nil:
 		case t.Partitions.Count == 0: // some frameworks add partitions whenever they start
 			err = kafka.ErrElastic
-		case int(asked.Count) <= t.Partitions.Count || asked.Count > partition.Max:
+		case int(requested.Count) <= t.Partitions.Count || requested.Count > partition.Max:
 			err = kafka.Fail(kerr.InvalidPartitions, "%d partitions: want more than the current %d, and at most %d",
-				asked.Count, t.Partitions.Count, partition.Max)
+				requested.Count, t.Partitions.Count, partition.Max)
 		case !req.ValidateOnly:
 			_, err = kafka.CallNative(ctx, c, api.AdminServiceUpdateTopicProcedure, s.Native.UpdateTopic,
-				&v1.UpdateTopicRequest{Name: t.Name, Uid: t.UID.String(), KafkaPartitions: &asked.Count})
+				&v1.UpdateTopicRequest{Name: t.Name, Uid: t.UID.String(), KafkaPartitions: &requested.Count})
 		}
-		out := kmsg.CreatePartitionsResponseTopic{Topic: asked.Topic}
+		out := kmsg.CreatePartitionsResponseTopic{Topic: requested.Topic}
 		out.ErrorCode, out.ErrorMessage = report(ctx, c, err)
 		res.Topics = append(res.Topics, out)
 	}

@@ -139,26 +139,26 @@ func (s *Service) checkLevel(ctx context.Context, c *kafka.Call) error {
 
 func validateHeartbeat(req *kmsg.ConsumerGroupHeartbeatRequest) error {
 	isJoin := req.MemberEpoch == consumer.JoinEpoch
-	var fault string
+	var problem string
 	switch {
 	case req.MemberID == "" || len(req.MemberID) > classic.MaxName:
-		fault = "a member ID must have 1 to 255 bytes"
+		problem = "a member ID must have 1 to 255 bytes"
 	case req.InstanceID != nil && (*req.InstanceID == "" || len(*req.InstanceID) > classic.MaxInstance):
-		fault = "group.instance.id must have 1 to 249 bytes"
+		problem = "group.instance.id must have 1 to 249 bytes"
 	case len(orEmpty(req.RackID)) > classic.MaxName:
-		fault = "client.rack is limited to 255 bytes"
+		problem = "client.rack is limited to 255 bytes"
 	case req.MemberEpoch < consumer.AwayEpoch:
-		fault = "a member epoch must be at least -2"
+		problem = "a member epoch must be at least -2"
 	case isJoin && req.RebalanceTimeoutMillis <= 0:
-		fault = "a member that joins must send its rebalance timeout"
+		problem = "a member that joins must send its rebalance timeout"
 	case isJoin && req.SubscribedTopicNames == nil && req.SubscribedTopicRegex == nil:
-		fault = "a member that joins must send its topics or a pattern"
+		problem = "a member that joins must send its topics or a pattern"
 	case isJoin && len(req.Topics) > 0:
-		fault = "a member that joins must own no partitions"
+		problem = "a member that joins must own no partitions"
 	default:
 		return nil
 	}
-	return kafka.Fail(kerr.InvalidRequest, "%s", fault)
+	return kafka.Fail(kerr.InvalidRequest, "%s", problem)
 }
 
 func (s *Service) parseHeartbeat(c *kafka.Call, req *kmsg.ConsumerGroupHeartbeatRequest) *consumer.Heartbeat {

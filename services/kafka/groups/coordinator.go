@@ -44,17 +44,17 @@ func (s *Service) locate(name string) storage.BrokerID {
 	return nodes.Leader(key, 0)
 }
 
-// apply runs a step on a group that this broker coordinates, and stores what that changes. who may
-// be zero. Errors: the step's, classic.ErrClosed, classic.ErrFull, and retryable ones.
+// apply runs a step on a group that this broker coordinates, and stores what that changes. caller
+// may be zero. Errors: the step's, classic.ErrClosed, classic.ErrFull, and retryable ones.
 func (s *Service) apply(
-	ctx context.Context, name string, who classic.Caller, step func(*membership.Group) error,
+	ctx context.Context, name string, caller classic.Caller, step func(*membership.Group) error,
 ) error {
-	return s.applyAs(ctx, name, who, 0, step)
+	return s.applyAs(ctx, name, caller, 0, step)
 }
 
 // applyAs is apply for a step whose growth counts against an owner.
 func (s *Service) applyAs(
-	ctx context.Context, name string, who classic.Caller, owner metadata.Owner, step func(*membership.Group) error,
+	ctx context.Context, name string, caller classic.Caller, owner metadata.Owner, step func(*membership.Group) error,
 ) error {
 	ctx, cancel := context.WithTimeout(ctx, metadataTimeout)
 	defer cancel()
@@ -65,7 +65,7 @@ func (s *Service) applyAs(
 	keep := false
 	defer func() { s.endTurn(held, keep) }()
 	// Fencing ends a client, so it must not rest on what a former coordinator remembers.
-	if held.group == nil || held.group.IsFenced(who) {
+	if held.group == nil || held.group.IsFenced(caller) {
 		record, err := s.deps.ControlPlane.ReadKafkaGroup(ctx, name)
 		if err != nil {
 			return err

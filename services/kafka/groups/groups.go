@@ -88,7 +88,7 @@ type Deps struct {
 	Transactions *transactions.Service
 	// AwaitOffsets and LogReset are those of the native group service.
 	AwaitOffsets func(ctx context.Context, t *metadata.Topic, name string) error
-	LogReset     func(_ context.Context, _ *metadata.Topic, name string, was *group.Group, _ group.Change, _ error)
+	LogReset     func(_ context.Context, _ *metadata.Topic, name string, previous *group.Group, _ group.Change, _ error)
 	Logger       *slog.Logger
 }
 

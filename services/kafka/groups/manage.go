@@ -135,7 +135,7 @@ func (s *Service) newTopicLister(ctx context.Context, names []string) topicListe
 			topics[name] = nil
 		}
 		for name, topic := range all.KafkaGroupTopics {
-			if found, asked := topics[name]; asked {
+			if found, isCached := topics[name]; isCached {
 				topics[name] = append(found, topic)
 			}
 		}
@@ -278,19 +278,20 @@ func (s *Service) deleteOffsets(
 		err = classic.ErrNotEmpty
 	}
 	for i := 0; i < len(req.Topics) && err == nil; i++ {
-		asked := req.Topics[i]
-		w := topicWork{name: asked.Topic}
-		failure := requireOffsets(ctx, c, asked.Topic, req.Group, access.Consume, access.Manage, access.OffsetsDelete)
-		if failure == nil && len(r.ListConsumers(asked.Topic)) > 0 {
+		requested := req.Topics[i]
+		w := topicWork{name: requested.Topic}
+		failure := requireOffsets(ctx, c, requested.Topic, req.Group,
+			access.Consume, access.Manage, access.OffsetsDelete)
+		if failure == nil && len(r.ListConsumers(requested.Topic)) > 0 {
 			failure = kerr.GroupSubscribedToTopic
 		} else if failure == nil {
-			failure = s.forgetOffsets(ctx, c, req.Group, &w, asked.Partitions)
+			failure = s.forgetOffsets(ctx, c, req.Group, &w, requested.Partitions)
 		}
 		if isTransient(failure) { // clients retry only the whole request
 			err = failure
 		}
-		out, code := kmsg.OffsetDeleteResponseTopic{Topic: asked.Topic}, report(ctx, c, req.Group, failure)
-		for _, p := range asked.Partitions {
+		out, code := kmsg.OffsetDeleteResponseTopic{Topic: requested.Topic}, report(ctx, c, req.Group, failure)
+		for _, p := range requested.Partitions {
 			if failure == nil {
 				_, missing := kafka.FindPartition(w.topic, p.Partition)
 				code = report(ctx, c, req.Group, missing)
@@ -307,7 +308,7 @@ func (s *Service) deleteOffsets(
 // forgetOffsets deletes a group's offsets in some partitions, and with the last one the group in
 // that topic.
 func (s *Service) forgetOffsets(
-	ctx context.Context, c *kafka.Call, name string, w *topicWork, asked []kmsg.OffsetDeleteRequestTopicPartition,
+	ctx context.Context, c *kafka.Call, name string, w *topicWork, requested []kmsg.OffsetDeleteRequestTopicPartition,
 ) error {
 	if err := s.readTopic(ctx, name, w); err != nil {
 		return err
@@ -316,7 +317,7 @@ func (s *Service) forgetOffsets(
 		return err
 	}
 	named := map[int32]bool{}
-	for _, p := range asked {
+	for _, p := range requested {
 		named[p.Partition] = int(p.Partition) < w.topic.Partitions.Count
 	}
 	change, remaining := group.Change{Kind: group.Store}, false

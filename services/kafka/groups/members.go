@@ -22,8 +22,8 @@ import (
 	"github.com/malachilog/malachi/storage/group/membership"
 )
 
-// memberPatience is how long a member waits for its user's write rate. Any session is longer.
-const memberPatience = 250 * time.Millisecond
+// memberChargeTimeout is how long a member waits for its user's write rate. Any session is longer.
+const memberChargeTimeout = 250 * time.Millisecond
 
 func (s *Service) findCoordinator(
 	ctx context.Context, c *kafka.Call, req *kmsg.FindCoordinatorRequest, res *kmsg.FindCoordinatorResponse,
@@ -79,17 +79,17 @@ func (s *Service) describeCoordinator(
 
 // await starts an authorized join or sync that stores up to size bytes, and waits for its reply.
 func (s *Service) await(
-	ctx context.Context, c *kafka.Call, name string, who classic.Caller, size int,
+	ctx context.Context, c *kafka.Call, name string, caller classic.Caller, size int,
 	start func(*membership.Group, classic.Waiter),
 ) classic.Reply {
 	connected, stop := c.WhileConnected(ctx) // not for apply, whose failure affects all members
 	defer stop()
 	c.Ticket.Shrink(size) // the decoded request is not needed any more
-	if err := s.chargeMember(connected, c, name, who, size); err != nil {
+	if err := s.chargeMember(connected, c, name, caller, size); err != nil {
 		return classic.Reply{Err: err}
 	}
 	replied := make(chan classic.Reply, 1)
-	if err := s.applyAs(ctx, name, who, metadata.OwnerOf(c.Ticket.User()), func(g *membership.Group) error {
+	if err := s.applyAs(ctx, name, caller, metadata.OwnerOf(c.Ticket.User()), func(g *membership.Group) error {
 		start(g, func(r classic.Reply) { replied <- r })
 		return nil
 	}); err != nil {
@@ -108,27 +108,29 @@ func (s *Service) await(
 
 // chargeMember counts what a request stores against its user's write rate. A member of a group with
 // a table waits only briefly for that, because its session would end meanwhile.
-func (s *Service) chargeMember(ctx context.Context, c *kafka.Call, name string, who classic.Caller, bytes int) error {
+func (s *Service) chargeMember(
+	ctx context.Context, c *kafka.Call, name string, caller classic.Caller, bytes int,
+) error {
 	table := s.deps.ControlPlane.CachedKafkaGroup(name).Table
-	if table == nil || !table.HasMember(who.ID, who.Instance) {
+	if table == nil || !table.HasMember(caller.ID, caller.Instance) {
 		return c.ChargeStored(ctx, bytes)
 	}
-	brief, cancel := context.WithTimeout(ctx, memberPatience)
+	callCtx, cancel := context.WithTimeout(ctx, memberChargeTimeout)
 	defer cancel()
-	err := c.ChargeStored(brief, bytes)
+	err := c.ChargeStored(callCtx, bytes)
 	if err != nil {
 		c.Warn(ctx, "a member of a Kafka group must wait for its user's write rate before it joins or changes",
 			"group", access.Redact(name), "error", err)
-		return s.postpone(ctx, name, who)
+		return s.postpone(ctx, name, caller)
 	}
 	return nil
 }
 
 // postpone renews a member's session, and returns the error on which it repeats its whole request.
-func (s *Service) postpone(ctx context.Context, name string, who classic.Caller) error {
+func (s *Service) postpone(ctx context.Context, name string, caller classic.Caller) error {
 	// A client that disconnects must not make the step fail, which would affect all members.
 	return s.apply(context.WithoutCancel(ctx), name, classic.Caller{}, func(g *membership.Group) error {
-		g.Renew(who, s.now())
+		g.Renew(caller, s.now())
 		return consumer.ErrBusy
 	})
 }
@@ -222,23 +224,23 @@ func (s *Service) sync(
 func (s *Service) heartbeat(
 	ctx context.Context, c *kafka.Call, req *kmsg.HeartbeatRequest, res *kmsg.HeartbeatResponse,
 ) error {
-	who := classic.Caller{ID: req.MemberID, Instance: orEmpty(req.InstanceID), Generation: req.Generation}
+	caller := classic.Caller{ID: req.MemberID, Instance: orEmpty(req.InstanceID), Generation: req.Generation}
 	err := s.authorize(ctx, c, req.Group)
 	if err == nil {
-		err = s.renewClassic(ctx, c, req.Group, who)
+		err = s.renewClassic(ctx, c, req.Group, caller)
 	}
 	res.ErrorCode = report(ctx, c, req.Group, err)
 	return nil
 }
 
 // renewClassic also looks for new topics and changed grants, if the coordinator assigns partitions.
-func (s *Service) renewClassic(ctx context.Context, c *kafka.Call, name string, who classic.Caller) error {
-	r := s.newResolver(c, name, who)
+func (s *Service) renewClassic(ctx context.Context, c *kafka.Call, name string, caller classic.Caller) error {
+	r := s.newResolver(c, name, caller)
 	if !r.isMember {
-		return s.apply(ctx, name, who, func(g *membership.Group) error { return g.Heartbeat(who, nil, s.now()) })
+		return s.apply(ctx, name, caller, func(g *membership.Group) error { return g.Heartbeat(caller, nil, s.now()) })
 	}
 	return r.apply(ctx, r.current.Interest, func(g *membership.Group, resolved consumer.Subscription) error {
-		return g.Heartbeat(who, &resolved, s.now())
+		return g.Heartbeat(caller, &resolved, s.now())
 	})
 }
 
@@ -255,20 +257,20 @@ func (s *Service) awaitJoin(ctx context.Context, c *kafka.Call, name string, j c
 	}
 	r := s.newResolver(c, name, classic.Caller{ID: j.ID, Instance: j.Instance})
 	try := func(resolved *consumer.Subscription) classic.Reply {
-		return s.await(ctx, c, name, r.who, size,
+		return s.await(ctx, c, name, r.caller, size,
 			func(g *membership.Group, w classic.Waiter) { g.Join(j, resolved, w, s.now()) })
 	}
 	if r.table == nil {
 		return try(nil)
 	}
-	var asked classic.Subscription
+	var requested classic.Subscription
 	if len(j.Protocols) > 0 {
-		asked, _ = classic.ParseSubscription(j.Protocols[0].Metadata)
+		requested, _ = classic.ParseSubscription(j.Protocols[0].Metadata)
 	}
-	if len(asked.Topics) > consumer.MaxTopics {
+	if len(requested.Topics) > consumer.MaxTopics {
 		return classic.Reply{Err: classic.ErrFull}
 	}
-	resolved := r.resolve(ctx, consumer.InterestIn(asked.Topics))
+	resolved := r.resolve(ctx, consumer.InterestIn(requested.Topics))
 	size += r.measureTopics(resolved)
 	reply.Err = r.fit(ctx, resolved, func(attempt consumer.Subscription) error {
 		reply = try(&attempt)

@@ -156,8 +156,8 @@ func (s *Service) tryCommit(ctx context.Context, c *kafka.Call, req *kmsg.Offset
 		return err
 	})
 	if refusal == nil {
-		who := classic.Caller{ID: req.MemberID, Instance: orEmpty(req.InstanceID), Generation: req.Generation}
-		refusal = s.checkCommitter(ctx, req.Group, who, listPartitions(req, topics))
+		caller := classic.Caller{ID: req.MemberID, Instance: orEmpty(req.InstanceID), Generation: req.Generation}
+		refusal = s.checkCommitter(ctx, req.Group, caller, listPartitions(req, topics))
 	}
 	for i := range topics {
 		topics[i].err = cmp.Or(refusal, topics[i].err)
@@ -186,14 +186,16 @@ func listPartitions(req *kmsg.OffsetCommitRequest, topics []topicWork) consumer.
 // checkCommitter returns nil if the caller may commit by a membership that is as new as the call. A
 // deposed coordinator learns from the read that its group in memory is not current.
 func (s *Service) checkCommitter(
-	ctx context.Context, name string, who classic.Caller, partitions consumer.Committed,
+	ctx context.Context, name string, caller classic.Caller, partitions consumer.Committed,
 ) error {
 	reading, cancel := context.WithTimeout(ctx, metadataTimeout)
 	defer cancel()
 	if _, err := s.deps.ControlPlane.ReadKafkaGroup(reading, name); err != nil {
 		return err
 	}
-	return s.apply(ctx, name, who, func(g *membership.Group) error { return g.CheckCommit(who, partitions, s.now()) })
+	return s.apply(ctx, name, caller, func(g *membership.Group) error {
+		return g.CheckCommit(caller, partitions, s.now())
+	})
 }
 
 func checkOffset(t *metadata.Topic, number int32, note *string) error {
@@ -288,8 +290,8 @@ func (s *Service) fetchOffsets(
 	ctx, cancel := context.WithTimeout(ctx, manageTimeout)
 	defer cancel()
 	readAll := sync.OnceValues(func() (*metadata.Catalog, error) { return s.deps.ControlPlane.ReadAll(ctx) })
-	for _, asked := range req.Groups {
-		out, err := s.fetchGroupOffsets(ctx, c, req, asked, readAll)
+	for _, requested := range req.Groups {
+		out, err := s.fetchGroupOffsets(ctx, c, req, requested, readAll)
 		if err != nil {
 			return err
 		}
@@ -311,11 +313,11 @@ func (s *Service) fetchOffsets(
 // fetchGroupOffsets serves one group of an OffsetFetch request. A failure must never look like a
 // group without an offset, because the consumer would then reset its position (INV-W4).
 func (s *Service) fetchGroupOffsets(
-	ctx context.Context, c *kafka.Call, req *kmsg.OffsetFetchRequest, asked kmsg.OffsetFetchRequestGroup,
+	ctx context.Context, c *kafka.Call, req *kmsg.OffsetFetchRequest, requested kmsg.OffsetFetchRequestGroup,
 	readAll func() (*metadata.Catalog, error),
 ) (res kmsg.OffsetFetchResponseGroup, _ error) {
-	name, version := asked.Group, req.Version
-	listsAll := asked.Topics == nil
+	name, version := requested.Group, req.Version
+	listsAll := requested.Topics == nil
 	read := s.readTopic
 	if req.RequireStable {
 		read = s.readStable
@@ -327,11 +329,11 @@ func (s *Service) fetchGroupOffsets(
 	if refusal == nil && listsAll {
 		// These topics are listed by name, even if the request would name topics by ID.
 		version = min(version, topicIDVersion-1)
-		asked.Topics, refusal = listCommitted(ctx, name, readAll)
+		requested.Topics, refusal = listCommitted(ctx, name, readAll)
 	}
 	res.Group, res.ErrorCode = name, report(ctx, c, name, refusal)
-	topics := make([]topicWork, len(asked.Topics))
-	for i, t := range asked.Topics {
+	topics := make([]topicWork, len(requested.Topics))
+	for i, t := range requested.Topics {
 		topics[i] = prepareTopic(ctx, c, version, topicWork{name: t.Topic, id: t.TopicID, err: refusal}, name,
 			access.Manage, access.View, access.OffsetsDescribe)
 	}
@@ -346,7 +348,7 @@ func (s *Service) fetchGroupOffsets(
 		if code != 0 && code != kerr.TopicAuthorizationFailed.Code && code != kerr.UnknownTopicID.Code {
 			res.ErrorCode = code
 		}
-		numbers := asked.Topics[i].Partitions
+		numbers := requested.Topics[i].Partitions
 		for _, o := range w.stored.Offsets {
 			// Tools would fail to read the end of a partition that a conversion has removed.
 			if listsAll && o.Next >= 0 && int(o.Partition) < w.topic.Partitions.Count {

@@ -30,7 +30,7 @@ type resolver struct {
 	service *Service
 	call    *kafka.Call
 	group   string
-	who     classic.Caller
+	caller  classic.Caller
 
 	table    *consumer.Table // nil for a classic group
 	isMember bool
@@ -40,11 +40,11 @@ type resolver struct {
 	hasRead bool
 }
 
-func (s *Service) newResolver(c *kafka.Call, name string, who classic.Caller) *resolver {
-	r := &resolver{service: s, call: c, group: name, who: who}
+func (s *Service) newResolver(c *kafka.Call, name string, caller classic.Caller) *resolver {
+	r := &resolver{service: s, call: c, group: name, caller: caller}
 	r.table = s.deps.ControlPlane.CachedKafkaGroup(name).Table
 	if r.table != nil {
-		r.current, r.isMember = r.table.FindSubscription(who.ID, who.Instance)
+		r.current, r.isMember = r.table.FindSubscription(caller.ID, caller.Instance)
 	}
 	return r
 }
@@ -54,7 +54,7 @@ func (r *resolver) apply(
 	ctx context.Context, interest consumer.Interest, step func(*membership.Group, consumer.Subscription) error,
 ) error {
 	return r.fit(ctx, r.resolve(ctx, interest), func(attempt consumer.Subscription) error {
-		return r.service.applyAs(ctx, r.group, r.who, metadata.OwnerOf(r.call.Ticket.User()),
+		return r.service.applyAs(ctx, r.group, r.caller, metadata.OwnerOf(r.call.Ticket.User()),
 			func(g *membership.Group) error { return step(g, attempt) })
 	})
 }
@@ -64,21 +64,21 @@ func (r *resolver) checkPattern(ctx context.Context, pattern string) error {
 	if pattern == "" || pattern == r.current.Pattern {
 		return nil
 	}
-	brief, cancel := context.WithTimeout(ctx, resolveTimeout)
+	callCtx, cancel := context.WithTimeout(ctx, resolveTimeout)
 	defer cancel()
-	err := r.service.patterns.check(brief, pattern)
+	err := r.service.patterns.check(callCtx, pattern)
 	if errors.Is(err, context.DeadlineExceeded) {
-		return r.service.postpone(ctx, r.group, r.who)
+		return r.service.postpone(ctx, r.group, r.caller)
 	}
 	return err
 }
 
 func (r *resolver) mapCurrent() map[string]consumer.Topic {
-	had := make(map[string]consumer.Topic, len(r.current.Topics))
+	previous := make(map[string]consumer.Topic, len(r.current.Topics))
 	for _, t := range r.current.Topics {
-		had[t.Name] = t
+		previous[t.Name] = t
 	}
-	return had
+	return previous
 }
 
 // resolve returns the subscription for an interest. It leaves out the topics that do not exist, and
@@ -90,9 +90,9 @@ func (r *resolver) resolve(ctx context.Context, interest consumer.Interest) cons
 	if r.table != nil {
 		stored = r.table.MapTopics()
 	}
-	had, out := r.mapCurrent(), consumer.Subscription{Interest: interest}
+	previous, out := r.mapCurrent(), consumer.Subscription{Interest: interest}
 	for _, name := range r.listCandidates(ctx, interest) {
-		_, isHeld := had[name]
+		_, isHeld := previous[name]
 		_, isNamed := slices.BinarySearch(interest.Names, name)
 		if !r.mayConsume(ctx, name, isHeld) {
 			continue
@@ -189,8 +189,8 @@ func (r *resolver) findTopic(ctx context.Context, name string, stored consumer.T
 	cached, _ := r.service.deps.ControlPlane.CachedTopic(name)
 	t := showTopic(cached, stored, isNamed)
 	t.Name = name
-	takesAway := stored.Partitions > 0 && (t.UID != stored.UID || t.Partitions < stored.Partitions)
-	if !takesAway {
+	removesPartitions := stored.Partitions > 0 && (t.UID != stored.UID || t.Partitions < stored.Partitions)
+	if !removesPartitions {
 		return t
 	}
 	all := r.readAll(ctx)

@@ -65,13 +65,14 @@ func (s *Service) commitInTransaction(
 // preparePosition returns the valid offsets of one topic. It applies the limits of OffsetCommit,
 // because none may refuse them after the commit.
 func (s *Service) preparePosition(
-	ctx context.Context, c *kafka.Call, name string, w *topicWork, asked []kmsg.TxnOffsetCommitRequestTopicPartition,
+	ctx context.Context, c *kafka.Call, name string, w *topicWork,
+	requested []kmsg.TxnOffsetCommitRequestTopicPartition,
 ) (none transaction.Position, _ error) {
 	if err := s.readTopic(ctx, name, w); err != nil {
 		return none, err
 	}
 	var offsets group.Offsets
-	for _, p := range asked {
+	for _, p := range requested {
 		if checkOffset(w.topic, p.Partition, p.Metadata) == nil {
 			offsets = append(
 				offsets,
@@ -101,7 +102,7 @@ func (s *Service) preparePosition(
 func (s *Service) addPositions(
 	ctx context.Context, c *kafka.Call, req *kmsg.TxnOffsetCommitRequest, positions []transaction.Position,
 ) error {
-	who := classic.Caller{ID: req.MemberID, Instance: orEmpty(req.InstanceID), Generation: req.Generation}
+	caller := classic.Caller{ID: req.MemberID, Instance: orEmpty(req.InstanceID), Generation: req.Generation}
 	err := s.deps.Transactions.Coordinator.AddPositions(ctx, req.TransactionalID,
 		kafka.IdentityOf(req.ProducerID, req.ProducerEpoch),
 		transaction.Addition{Positions: positions, Begins: req.Version >= implicitCommitVersion},
@@ -110,7 +111,7 @@ func (s *Service) addPositions(
 			if err != nil {
 				return nil, err
 			}
-			return record.CheckTransaction(who, listPositions(positions)), nil
+			return record.CheckTransaction(caller, listPositions(positions)), nil
 		})
 	if errors.Is(err, transaction.ErrDoomed) { // a retry of the refused request
 		return classic.ErrGeneration

@@ -198,9 +198,9 @@ func (s *search) precedes(r *metadata.Range, number int32) bool {
 	return !s.current[r.ID] || r.Slice.Holds(partition.PositionOf(number))
 }
 
-// isAway reports whether a record of a key in r is outside the key's home. Unless the query asks
-// for them, the records that the home has inherited are at home.
-func (s *search) isAway(r *metadata.Range, key []byte) bool {
+// isOutsideHome reports whether a record of a key in r is outside the key's home. Unless the query
+// asks for them, the records that the home has inherited are at home.
+func (s *search) isOutsideHome(r *metadata.Range, key []byte) bool {
 	home := s.topic.Partitions.HomeOf(key)
 	return r.Partition.Number != home && (s.Inherited || !s.precedes(r, home))
 }
@@ -209,7 +209,7 @@ func (s *search) isAway(r *metadata.Range, key []byte) bool {
 func (s *search) findTraces(ctx context.Context, r *metadata.Range) error {
 	wanted, id := map[string]bool{}, rangeLayout{r.ID, s.topic.Partitions}
 	for _, key := range s.Keys {
-		if s.isAway(r, key) {
+		if s.isOutsideHome(r, key) {
 			wanted[string(key)] = true
 		}
 	}
@@ -218,7 +218,7 @@ func (s *search) findTraces(ctx context.Context, r *metadata.Range) error {
 		if origin.shadow {
 			return
 		}
-		if orderly && s.isAway(r, rec.Key) {
+		if orderly && s.isOutsideHome(r, rec.Key) {
 			orderly = false
 			s.sawStray.Store(true)
 		}

@@ -181,7 +181,7 @@ func TestLargeHistoryDoesNotDelayEveryTombstone(t *testing.T) {
 		expect(false, true)
 		expect(false, false)
 		expect(true, true)
-		<-time.After(giveUpFor)
+		<-time.After(searchBackoff)
 		expect(false, true)
 	})
 }

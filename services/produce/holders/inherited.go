@@ -10,9 +10,9 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 )
 
-// giveUpFor is how long FindInherited leaves a topic alone that is too large to search without the
-// key index. Otherwise each of its tombstones would wait for the whole time limit.
-const giveUpFor = time.Minute
+// searchBackoff is how long FindInherited leaves a topic alone that is too large to search without
+// the key index. Otherwise each of its tombstones would wait for the whole time limit.
+const searchBackoff = time.Minute
 
 // Inherited is the result of FindInherited.
 type Inherited struct {
@@ -28,7 +28,7 @@ type Inherited struct {
 // record in another partition. Native consumers read them before the home, but Kafka consumers in
 // any order. indexed says whether the topic has a key index. It fails as Find does.
 func (f *Finder) FindInherited(ctx context.Context, t *metadata.Topic, q Query, indexed bool) (Inherited, error) {
-	if !indexed && f.update(t, func(w *watched) bool { return time.Since(w.gaveUp) < giveUpFor }) {
+	if !indexed && f.update(t, func(w *watched) bool { return time.Since(w.gaveUp) < searchBackoff }) {
 		return Inherited{}, nil
 	}
 	limited, cancel := context.WithTimeout(ctx, q.Limit)

@@ -39,11 +39,11 @@ func (c *Copies) Assemble(ctx context.Context, seg *metadata.Segment) (Assembled
 
 // assemble implements Assemble. If w is not nil, it also writes the data there, and stops at the
 // first gap that is not in the metadata.
-func (c *Copies) assemble(ctx context.Context, seg *metadata.Segment, w io.WriterAt) (have Assembled, err error) {
+func (c *Copies) assemble(ctx context.Context, seg *metadata.Segment, w io.WriterAt) (assembled Assembled, err error) {
 	limit, size, _ := seg.Remaining()
-	have.End = storage.EndBefore(seg.Base)
+	assembled.End = storage.EndBefore(seg.Base)
 	from := c.openSources(ctx, seg)
-	defer func() { have.Unreachable = from.unreachable }()
+	defer func() { assembled.Unreachable = from.unreachable }()
 	h, raw, err := from.readHeader()
 	// A new replica needs the header. A report does not, because the records can be read from the
 	// object without it.
@@ -54,12 +54,12 @@ func (c *Copies) assemble(ctx context.Context, seg *metadata.Segment, w io.Write
 		}
 	}
 	if err != nil {
-		return have, err
+		return assembled, err
 	}
 	t := segment.NewTally(h, len(raw))
 	if w != nil {
 		if _, err := w.WriteAt(raw, 0); err != nil {
-			return have, err
+			return assembled, err
 		}
 	}
 	for t.End < limit {
@@ -73,13 +73,14 @@ func (c *Copies) assemble(ctx context.Context, seg *metadata.Segment, w io.Write
 			err = tallyBatches(&t, batches, w)
 		}
 		if err != nil || len(batches) == 0 {
-			have.Recorded, have.Lost = rangelog.Recorded{End: t.End, Bytes: t.Pos, Digest: t.Digest},
-				from.lostBefore(t.Pos)
-			return have, err
+			assembled.Recorded = rangelog.Recorded{End: t.End, Bytes: t.Pos, Digest: t.Digest}
+			assembled.Lost = from.lostBefore(t.Pos)
+			return assembled, err
 		}
 	}
-	have.Recorded, have.Lost = rangelog.Recorded{End: t.End, Bytes: t.Pos, Digest: t.Digest}, from.lostBefore(t.Pos)
-	return have, nil
+	assembled.Recorded = rangelog.Recorded{End: t.End, Bytes: t.Pos, Digest: t.Digest}
+	assembled.Lost = from.lostBefore(t.Pos)
+	return assembled, nil
 }
 
 // tallyBatches adds batches to a tally, and writes them to w, if that is not nil.
@@ -169,7 +170,7 @@ func (c *Copies) openSources(ctx context.Context, seg *metadata.Segment) *source
 
 // readHeader returns the segment header from the first source in which it is valid.
 func (f *sources) readHeader() (segment.Header, []byte, error) {
-	var faults []string
+	var problems []string
 	for _, c := range f.copies {
 		data, err := f.readSource(c, 0, pageBytes)
 		if err == nil {
@@ -184,10 +185,10 @@ func (f *sources) readHeader() (segment.Header, []byte, error) {
 		if c.object && errors.Is(err, storage.ErrUnavailable) {
 			return segment.Header{}, nil, err
 		}
-		faults = append(faults, fmt.Sprintf("%s: %v", c.name, err))
+		problems = append(problems, fmt.Sprintf("%s: %v", c.name, err))
 	}
 	return segment.Header{}, nil, fmt.Errorf("no source has a valid header of %s: %w: %s",
-		f.seg.ID, storage.ErrCorrupt, cmp.Or(strings.Join(faults, "\n"), "it has no replica or object"))
+		f.seg.ID, storage.ErrCorrupt, cmp.Or(strings.Join(problems, "\n"), "it has no replica or object"))
 }
 
 // findFirstBatch returns the position of the first batch in any source, or the error why.
@@ -208,11 +209,11 @@ func (c *Copies) readRaw(
 	if b == c.deps.Self {
 		return c.deps.Store.ReadRaw(id, pos, n)
 	}
-	there, err := c.deps.Peer(b)
+	peer, err := c.deps.Peer(b)
 	if err != nil {
 		return nil, 0, err
 	}
-	return there.ReadRaw(ctx, id, pos, n)
+	return peer.ReadRaw(ctx, id, pos, n)
 }
 
 // readBatchesAt returns the verified batches at a file position from the first source that has
@@ -225,9 +226,9 @@ func (f *sources) readBatchesAt(pos int64, end, limit storage.End) (out []reader
 		return makePlaceholder(f.lost[next])
 	}
 	// Stop before the next gap, so that it gets its placeholder even if this source has the data.
-	upto := int64(math.MaxInt64)
+	nextGap := int64(math.MaxInt64)
 	if next < len(f.lost) {
-		upto = f.lost[next].Pos
+		nextGap = f.lost[next].Pos
 	}
 	for _, c := range f.copies {
 		data, err := f.readSource(c, pos, pageBytes)
@@ -248,7 +249,7 @@ func (f *sources) readBatchesAt(pos int64, end, limit storage.End) (out []reader
 		}
 		// Take batches while they are complete, continue the offsets and pass their checksums. A
 		// replica can be longer than the sealed end, so limit applies too (INV-S9).
-		for at, from := end, pos; len(data) >= batch.HeaderSize && from < upto; {
+		for at, from := end, pos; len(data) >= batch.HeaderSize && from < nextGap; {
 			h, err := batch.ParseHeader(data)
 			if err != nil || h.Size() > len(data) || storage.EndBefore(h.Base) != at || h.End() > limit {
 				break

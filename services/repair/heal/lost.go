@@ -57,8 +57,8 @@ func (f *sources) markLost(t *segment.Tally, last boundary) ([]reader.Batch, err
 	size, records := next.pos-at.pos, uint64(next.end-at.end)
 	// Use as many placeholders as the batch limits require. The lost batches obeyed those limits,
 	// so each gets at least one byte and one record.
-	most := uint64(metadata.MaxLostRecords(f.isSparse))
-	n := max((size+storage.MaxBatchBytes-1)/storage.MaxBatchBytes, int64((records+most-1)/most))
+	limit := uint64(metadata.MaxLostRecords(f.isSparse))
+	n := max((size+storage.MaxBatchBytes-1)/storage.MaxBatchBytes, int64((records+limit-1)/limit))
 	var out []reader.Batch
 	for ; n > 0; n-- {
 		p := metadata.LostPlace{
@@ -233,9 +233,9 @@ func searchBoundary(data []byte, from int64, at, last boundary, indexed map[boun
 		first := boundary{from + int64(i), storage.EndBefore(h.Base)}
 		next, ok := first, true
 		for ok && next.pos < last.pos && !indexed[next] {
-			was := next.pos
+			previous := next.pos
 			next, ok = nextBoundary(data[min(next.pos-from, int64(len(data))):], next, last)
-			if ok && was-first.pos > longestRecord {
+			if ok && previous-first.pos > longestRecord {
 				return first, true
 			}
 		}

@@ -141,19 +141,19 @@ func (u *Upkeep) Heal(ctx context.Context, topics watch.Changes) HealResult {
 	if !topics.All && len(topics.Topics) == 0 {
 		return HealResult{}
 	}
-	here, err := due.ListReplicas(topics, u.deps.Store)
+	onDisk, err := due.ListReplicas(topics, u.deps.Store)
 	if err != nil {
 		u.deps.Logger.WarnContext(ctx, "failed to list local replicas", "error", err)
 		return HealResult{Left: topics}
 	}
-	held := make(map[storage.SegmentID]bool, len(here))
-	for _, id := range here {
+	held := make(map[storage.SegmentID]bool, len(onDisk))
+	for _, id := range onDisk {
 		held[id] = true
 	}
 	// found collects the replicas that the next scan must visit again.
 	var found []storage.SegmentID
 	if !u.collectOmitted(ctx, held) {
-		found = here
+		found = onDisk
 	}
 	var repairs []repair
 	// The loop visits segments in the metadata, and not files, so it never deletes a replica only
@@ -186,7 +186,7 @@ func (u *Upkeep) Heal(ctx context.Context, topics watch.Changes) HealResult {
 	}
 	found = append(found, u.dropFolded(ctx, held)...)
 	isPlanned = true
-	return HealResult{len(here), describeAsChanges(slices.Values(found)), u.runRepairs(ctx, repairs, u.listUrgent)}
+	return HealResult{len(onDisk), describeAsChanges(slices.Values(found)), u.runRepairs(ctx, repairs, u.listUrgent)}
 }
 
 // describeAsChanges returns changes that make the ranges of segments due.
@@ -351,7 +351,7 @@ func (u *Upkeep) confirmReassigned(ctx context.Context, t *metadata.Topic, id st
 
 // healReplica rebuilds one replica, and confirms it in the metadata if it is incoming. It reports
 // success.
-func (u *Upkeep) healReplica(ctx context.Context, t *metadata.Topic, seg *metadata.Segment, comes bool) bool {
+func (u *Upkeep) healReplica(ctx context.Context, t *metadata.Topic, seg *metadata.Segment, isIncoming bool) bool {
 	work, cancel := context.WithTimeout(ctx, healTimeout+time.Duration(SizeOf(seg)/minHealRate)*time.Second)
 	defer cancel()
 	// The repair can replace the local file, so first save any records that a cluster recovery left
@@ -368,7 +368,7 @@ func (u *Upkeep) healReplica(ctx context.Context, t *metadata.Topic, seg *metada
 		u.suspects.retryLater(seg.ID)
 		return false
 	}
-	if !comes {
+	if !isIncoming {
 		return true
 	}
 	// The replica is verified and durable, so it may now count (INV-R12). After a crash before this

@@ -111,13 +111,13 @@ func (h *History) askPrimary(ctx context.Context, seg *metadata.Segment, end sto
 	if len(seg.Replicas) == 0 || seg.Primary() == h.cfg.Self || !slices.Contains(planned, seg.SealReason) {
 		return nil
 	}
-	there, err := wire.NewRemote(h.deps.Peers, seg.Primary())
+	remote, err := wire.NewRemote(h.deps.Peers, seg.Primary())
 	if err != nil {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, askTableTimeout)
 	defer cancel()
-	table, _ := there.Producers(ctx, seg.ID, end) // the segment itself has the same information
+	table, _ := remote.Producers(ctx, seg.ID, end) // the segment itself has the same information
 	return table
 }
 
@@ -245,20 +245,20 @@ func (h *History) readTable(
 	}
 	for {
 		span = min(span, offsets)
-		table, whole, err := h.scanProducers(ctx, seg, end.Next()-storage.Offset(span), end, expired)
-		if err != nil || whole || span == offsets {
+		table, isComplete, err := h.scanProducers(ctx, seg, end.Next()-storage.Offset(span), end, expired)
+		if err != nil || isComplete || span == offsets {
 			return table, err
 		}
 		span *= 2
 	}
 }
 
-// scanProducers builds a table from the batches between from and end. whole reports whether they
-// included a stored table.
+// scanProducers builds a table from the batches between from and end. isComplete reports whether
+// they included a stored table.
 func (h *History) scanProducers(
 	ctx context.Context, seg *metadata.Segment, from storage.Offset, end storage.End,
 	expired bool,
-) (table *producers.Table, whole bool, err error) {
+) (table *producers.Table, isComplete bool, err error) {
 	table = producers.NewTable()
 	var room []byte
 	alloc := func(n int) []byte {
@@ -288,10 +288,10 @@ func (h *History) scanProducers(
 			if err != nil {
 				return nil, false, fmt.Errorf("segment %s at %d: %w", seg.ID, b.Header.Base, err)
 			}
-			whole, from = whole || isTable, b.Header.End().Next()
+			isComplete, from = isComplete || isTable, b.Header.End().Next()
 		}
 	}
-	return table, whole, nil
+	return table, isComplete, nil
 }
 
 // ErrDeclaredLost is a result of CheckDurable.
@@ -320,14 +320,15 @@ func (h *History) CheckDurable(ctx context.Context, at producers.Location, quoru
 	case seg.Place() != nil, !seg.Thin && seg.SealReason != metadata.SealOperator:
 		return nil
 	}
-	whole := 0
+	intact := 0
 	for _, b := range seg.Replicas {
 		if h.isReplicaIntact(ctx, b, seg.ID, end) {
-			whole++
+			intact++
 		}
 	}
-	if whole < min(quorum, int(seg.Quorum)) {
-		return fmt.Errorf("the batch was written, but only to %d replicas so far: %w", whole, storage.ErrOutcomeUnknown)
+	if intact < min(quorum, int(seg.Quorum)) {
+		return fmt.Errorf("the batch was written, but only to %d replicas so far: %w",
+			intact, storage.ErrOutcomeUnknown)
 	}
 	return nil
 }
@@ -340,12 +341,12 @@ func (h *History) isReplicaIntact(
 		info, err := h.deps.Store.Info(id)
 		return err == nil && info.State == "sealed" && info.End == end && info.Damaged == nil
 	}
-	there, err := wire.NewRemote(h.deps.Peers, b)
+	remote, err := wire.NewRemote(h.deps.Peers, b)
 	if err != nil {
 		return false
 	}
 	ctx, cancel := context.WithTimeout(ctx, intactTimeout)
 	defer cancel()
-	sealed, err := there.SealedAt(ctx, id)
+	sealed, err := remote.SealedAt(ctx, id)
 	return err == nil && sealed == end
 }

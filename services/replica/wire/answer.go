@@ -47,11 +47,11 @@ func Answer(a *intrav1.SegmentAnswer) (_ replication.Answer, ok bool) {
 }
 
 // Outcome summarizes the response to a catch-up request.
-func Outcome(answers []*intrav1.SegmentAnswer, err error) (o catchup.Outcome) {
+func Outcome(responses []*intrav1.SegmentAnswer, err error) (o catchup.Outcome) {
 	if err != nil {
 		return catchup.OutcomeLost
 	}
-	for _, a := range answers {
+	for _, a := range responses {
 		switch answer, ok := Answer(a); {
 		case answer.Kind == replication.AnswerOK:
 			return catchup.OutcomeStored

@@ -20,7 +20,7 @@ const (
 	segmentField, firstField, batchesField   = 1, 2, 3
 	rangeField, segmentSeqField              = 1, 2
 	topicField, timelineField, rangeSeqField = 1, 2, 3
-	answersField                             = 1
+	responsesField                           = 1
 	refusalField, endField, textField        = 1, 2, 3
 )
 
@@ -61,7 +61,8 @@ func appendResponse(b []byte, res *intrav1.ShipResponse) []byte {
 	b = append(b, 0, 0, 0, 0)
 	for _, a := range res.GetAnswers() {
 		refusal := uint64(a.GetRefusal())
-		b = appendPrefix(b, answersField, sizeOfNumber(refusal)+sizeOfNumber(a.GetEnd())+sizeOfField(len(a.GetText())))
+		b = appendPrefix(b, responsesField,
+			sizeOfNumber(refusal)+sizeOfNumber(a.GetEnd())+sizeOfField(len(a.GetText())))
 		b = appendNumber(appendNumber(b, refusalField, refusal), endField, a.GetEnd())
 		b = append(appendPrefix(b, textField, len(a.GetText())), a.GetText()...)
 	}
@@ -99,11 +100,11 @@ func appendNumber(b []byte, field protowire.Number, n uint64) []byte {
 
 // decoder decodes the messages of one stream, into memory that the next message reuses.
 type decoder struct {
-	request  intrav1.ShipRequest
-	appends  []*decodedAppend
-	response intrav1.ShipResponse
-	answers  []*intrav1.SegmentAnswer
-	invalid  bool
+	request   intrav1.ShipRequest
+	appends   []*decodedAppend
+	response  intrav1.ShipResponse
+	responses []*intrav1.SegmentAnswer
+	invalid   bool
 }
 
 type decodedAppend struct {
@@ -135,13 +136,13 @@ func (d *decoder) decode(frame []byte) (*intrav1.ShipRequest, error) {
 func (d *decoder) decodeResponse(frame []byte) (*intrav1.ShipResponse, error) {
 	n := 0
 	for f := (field{rest: frame}); d.next(&f); {
-		if f.number != answersField {
+		if f.number != responsesField {
 			continue
 		}
-		if n == len(d.answers) {
-			d.answers = append(d.answers, new(intrav1.SegmentAnswer))
+		if n == len(d.responses) {
+			d.responses = append(d.responses, new(intrav1.SegmentAnswer))
 		}
-		a := d.answers[n]
+		a := d.responses[n]
 		n, a.Refusal, a.End, a.Text = n+1, 0, 0, ""
 		for g := (field{rest: f.bytes}); d.next(&g); {
 			switch g.number {
@@ -157,7 +158,7 @@ func (d *decoder) decodeResponse(frame []byte) (*intrav1.ShipResponse, error) {
 	if d.invalid {
 		return nil, fmt.Errorf("malformed replication response: %w", storage.ErrCorrupt)
 	}
-	d.response.Answers = d.answers[:n]
+	d.response.Answers = d.responses[:n]
 	return &d.response, nil
 }
 

@@ -38,10 +38,10 @@ type Ends map[storage.SegmentID]End
 // again.
 func (r *Remote) ReadEnds(ctx context.Context, ids []storage.SegmentID) []End {
 	ends := make([]End, 0, len(ids))
-	for some := range slices.Chunk(ids, MaxEnds) {
-		got, err := r.callEnds(ctx, some)
+	for chunk := range slices.Chunk(ids, MaxEnds) {
+		got, err := r.callEnds(ctx, chunk)
 		if connect.CodeOf(err) == connect.CodeUnimplemented { // an earlier version
-			got, err = r.readEachEnd(ctx, some)
+			got, err = r.readEachEnd(ctx, chunk)
 		} else {
 			err = r.wrapError(ctx, err)
 		}

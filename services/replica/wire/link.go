@@ -75,7 +75,7 @@ func (l *Link) callNumbered(
 		return nil, err
 	}
 	l.countSent(appends)
-	return checkAnswers(res, len(appends))
+	return checkResponses(res, len(appends))
 }
 
 func (l *Link) countSent(appends []*intrav1.SegmentAppend) {
@@ -86,7 +86,7 @@ func (l *Link) countSent(appends []*intrav1.SegmentAppend) {
 	l.Peers.Count("replicate", l.To, n, 0)
 }
 
-func checkAnswers(res *intrav1.ShipResponse, appends int) ([]*intrav1.SegmentAnswer, error) {
+func checkResponses(res *intrav1.ShipResponse, appends int) ([]*intrav1.SegmentAnswer, error) {
 	if n := len(res.GetAnswers()); n != appends {
 		return nil, fmt.Errorf("%d answers to %d appends: %w", n, appends, storage.ErrCorrupt)
 	}

@@ -42,8 +42,8 @@ func (p *Puller) ReadRaw(
 ) (data []byte, total int64, err error) {
 	for retry := pos > 0; ; {
 		var piece []byte
-		err := p.pull(ctx, n-len(data), func(ctx context.Context, r *Remote, most int) (_ int, err error) {
-			piece, total, err = r.ReadRaw(ctx, id, pos+int64(len(data)), most)
+		err := p.pull(ctx, n-len(data), func(ctx context.Context, r *Remote, limit int) (_ int, err error) {
+			piece, total, err = r.ReadRaw(ctx, id, pos+int64(len(data)), limit)
 			return len(piece), err
 		})
 		if retry && errors.Is(err, context.DeadlineExceeded) && ctx.Err() == nil {
@@ -69,9 +69,10 @@ func (p *Puller) ReadRaw(
 func (p *Puller) ReadFenced(
 	ctx context.Context, id storage.SegmentID, from storage.Offset, limit storage.End,
 ) (batches []reader.Batch, err error) {
-	err = p.pull(ctx, storage.MaxBatchBytes, func(ctx context.Context, r *Remote, most int) (size int, err error) {
+	err = p.pull(ctx, storage.MaxBatchBytes, func(ctx context.Context, r *Remote, maxBytes int) (size int, err error) {
 		batches, _, err = r.Read(ctx, &intrav1.ReadRequest{
-			Segment: rpc.SegmentKey(id), From: uint64(from), Limit: uint64(limit), MaxBytes: uint32(most), Fenced: true,
+			Segment: rpc.SegmentKey(id), From: uint64(from), Limit: uint64(limit), MaxBytes: uint32(maxBytes),
+			Fenced: true,
 		})
 		for i := range batches {
 			size += len(batches[i].Data)
@@ -98,11 +99,11 @@ func (p *Puller) pull(ctx context.Context, want int, read func(context.Context, 
 	if err != nil {
 		return err
 	}
-	most := min(want, shares*window.Limit()/sharesPerCall)
-	began, timeout := time.Now(), window.Timeout(most)
+	limit := min(want, shares*window.Limit()/sharesPerCall)
+	began, timeout := time.Now(), window.Timeout(limit)
 	call, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	size, err := read(call, r, most)
+	size, err := read(call, r, limit)
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	switch {

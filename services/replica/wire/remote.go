@@ -222,7 +222,7 @@ func (r *Remote) Producers(ctx context.Context, id storage.SegmentID, end storag
 		return nil, err
 	}
 	table := producers.NewTable()
-	if whole, err := table.Read(id.Range, &h, res.GetTable()); !whole {
+	if isComplete, err := table.Read(id.Range, &h, res.GetTable()); !isComplete {
 		return nil, err
 	}
 	return table, nil

@@ -98,12 +98,12 @@ func (s *stream) run(ctx context.Context) error {
 
 func (s *stream) readResponses() (err error) {
 	in := bufio.NewReader(s.conn)
-	var responses decoder
+	var d decoder
 	for frame := []byte(nil); ; {
 		if frame, err = readFrame(in, frame); err != nil {
 			return err
 		}
-		res, err := responses.decodeResponse(frame)
+		res, err := d.decodeResponse(frame)
 		if err != nil {
 			return err
 		}
@@ -111,8 +111,8 @@ func (s *stream) readResponses() (err error) {
 		if !ok {
 			return fmt.Errorf("response without a request: %w", storage.ErrCorrupt)
 		}
-		answers, err := checkAnswers(res, r.appends)
-		r.done(answers, err) // the request has left the queue, so nothing else would complete it
+		responses, err := checkResponses(res, r.appends)
+		r.done(responses, err) // the request has left the queue, so nothing else would complete it
 		if err != nil {
 			return err
 		}
