@@ -108,7 +108,8 @@ func (c *Catalog) List(prefix, after string, limit int, visible func(string) boo
 			if !strings.HasPrefix(e.name, prefix) {
 				return false
 			}
-			if e.name != after && !e.topic.IsStaging() && (visible == nil || visible(e.name)) && c.owns(i, e.name) {
+			isListable := e.name != after && !e.topic.IsStaging()
+			if isListable && (visible == nil || visible(e.name)) && c.owns(i, e.name) {
 				topics = append(topics, e.topic)
 			}
 			return len(topics) < full

@@ -61,31 +61,19 @@ func (c *CorrectTimes) apply(s *state) Result {
 		return reject(OutcomeTopicMismatch, "the uid belongs to a topic with a different name")
 	}
 	res := Result{Outcome: OutcomeOK, UID: t.UID, MetaVersion: t.MetaVersion}
-	right := func(at storage.Time) storage.Time {
-		if at > c.Beyond {
-			return c.Now
-		}
-		return at
-	}
-	ahead := c.By != 0
-	if ahead {
-		right = func(at storage.Time) storage.Time {
-			if at > 0 && at <= c.Until {
-				return at + c.By
-			}
-			return at
-		}
-	}
-	next, changed := t.withTimes(right, s.interner)
-	if !ahead {
-		next.CorrectedUntil = right(t.CorrectedUntil)
+	isForward := c.By != 0
+	next, changed := t.withTimes(c.correctTime, s.interner)
+	if !isForward {
+		// If CorrectedUntil stayed in the future, later forward jumps would look like duplicates.
+		next.CorrectedUntil = c.correctTime(t.CorrectedUntil)
 		changed = changed || next.CorrectedUntil != t.CorrectedUntil
 	}
 	switch {
-	case c.By < 0 || (ahead && c.Until <= 0) || (!ahead && (c.Now <= 0 || c.Now > c.Beyond)) ||
-		c.ExpectVersion > t.MetaVersion:
+	case !c.hasValidTimes() || c.ExpectVersion > t.MetaVersion:
 		res.Outcome, res.Detail = OutcomeInvalid, "malformed correction of times"
-	case ahead && c.Until <= t.CorrectedUntil, !ahead && !changed:
+	case isForward && c.Until <= t.CorrectedUntil, !isForward && !changed:
+		// Adding By is not idempotent, so CorrectedUntil records the last forward jump. A repeated
+		// backward correction simply finds no time to change.
 		res.Already = true
 	case c.ExpectVersion != t.MetaVersion:
 		res.Outcome, res.Detail = OutcomeConflict, "the topic has changed since"
@@ -95,6 +83,26 @@ func (c *CorrectTimes) apply(s *state) Result {
 		res.MetaVersion = next.MetaVersion
 	}
 	return res
+}
+
+func (c *CorrectTimes) hasValidTimes() bool {
+	if c.By != 0 {
+		return c.By > 0 && c.Until > 0
+	}
+	return c.Now > 0 && c.Now <= c.Beyond
+}
+
+// correctTime returns the corrected value of a timestamp. A forward jump leaves 0 unchanged,
+// because it means that the time is not set.
+func (c *CorrectTimes) correctTime(at storage.Time) storage.Time {
+	isForward := c.By != 0
+	switch {
+	case isForward && at > 0 && at <= c.Until:
+		return at + c.By
+	case !isForward && at > c.Beyond:
+		return c.Now
+	}
+	return at
 }
 
 // withTimes returns the topic with adjusted restore and segment timestamps.

@@ -279,12 +279,7 @@ func (d *decoder) decodeSegment(p *intrav1.SegmentRecord, rng storage.RangeID) *
 		ReplicationFactor: uint8(p.ReplicationFactor), CreateTime: storage.Time(p.CreateTime),
 	}
 	more := Details{PrimaryBoot: storage.Boot(p.PrimaryBoot), OpenNonce: Nonce(d.id(p.OpenNonce))}
-	if s.State < SegmentOpen || s.State > SegmentAbandoned ||
-		(len(s.Replicas) == 0 && p.Object == nil && p.DeleteTime == 0 && p.GetLoss().GetLostFrom() != p.Base &&
-			s.State != SegmentAbandoned) ||
-		len(s.Replicas)+len(p.Incoming) > MaxReplicas ||
-		max(p.Quorum, p.ReplicationFactor, p.LocalWantedPlusOne) > MaxReplicas+1 ||
-		p.ReplicaVersion > math.MaxUint32 {
+	if !isWellFormedSegment(p) {
 		d.bad = true
 	}
 	if s.State == SegmentOpen {
@@ -324,6 +319,19 @@ func (d *decoder) decodeSegment(p *intrav1.SegmentRecord, rng storage.RangeID) *
 		s.Object = d.decodeObject(p)
 	}
 	return d.interner.withDetails(s, more)
+}
+
+// isWellFormedSegment checks the state and the replica fields of an entry that is not folded.
+func isWellFormedSegment(p *intrav1.SegmentRecord) bool {
+	state := SegmentState(p.State)
+	isKnownState := state >= SegmentOpen && state <= SegmentAbandoned
+	hasCopy := len(p.Replicas) > 0 || p.Object != nil
+	mayBeAllLost := p.GetLoss().GetLostFrom() == p.Base
+	needsCopy := p.DeleteTime == 0 && !mayBeAllLost && state != SegmentAbandoned
+	isWithinLimits := len(p.Replicas)+len(p.Incoming) <= MaxReplicas &&
+		max(p.Quorum, p.ReplicationFactor, p.LocalWantedPlusOne) <= MaxReplicas+1 &&
+		p.ReplicaVersion <= math.MaxUint32
+	return isKnownState && (hasCopy || !needsCopy) && isWithinLimits
 }
 
 func (d *decoder) decodeObject(p *intrav1.SegmentRecord) *Object {

@@ -71,25 +71,29 @@ const compactedVersion = 1 << 30
 func (c ReplaceSegments) applyTo(t *Topic, now storage.Time) Result {
 	entry, r := *c.Entry, t.editRange(c.Entry.ID.Range)
 	d := entry.Details()
-	if r == nil || d.Compacted == nil || !entry.hasCurrentObject() || !entry.HasData() || len(entry.Replicas) > 0 ||
-		entry.Object.Attempt != d.Compacted.Pass {
+	if r == nil || !entry.isPassOutput() {
 		return reject(OutcomeInvalid, "not a compacted segment of this topic")
 	}
 	first, last := r.SegmentAt(entry.Base), r.SegmentAt(entry.End.Next()-1)
+	isRetry := first != nil && first.ID == entry.ID && first.Attempt == entry.Attempt && first.Digest == entry.Digest
 	switch {
-	case first != nil && first.ID == entry.ID && first.Attempt == entry.Attempt && first.Digest == entry.Digest:
+	case isRetry:
 		return Result{Outcome: OutcomeOK, Already: true}
 	case d.Compacted.Pass != t.Compaction.Attempt:
+		// The unrecorded objects of an earlier pass are obsolete, so the sweep may have deleted
+		// this one (INV-T7).
 		return reject(OutcomeConflict, passFenced)
-	case first == nil || last == nil || last == r.Open || first.Base != entry.Base || last.End != entry.End ||
-		entry.ID.Seq < first.ID.Seq || entry.ID.Seq > first.LastSeq():
+	case last == r.Open || !entry.alignsWith(first, last):
 		return reject(OutcomeConflict, "the segments have expired, or were folded")
 	}
 	from, to := r.closedIndex(first.ID.Seq), r.closedIndex(last.ID.Seq)+1
+	// An entry can describe only one lost tail, at its end. Any other tail would disappear from the
+	// metadata, and consumers would skip its offsets without a gap.
 	if last.LostTail() != entry.LostTail() ||
 		slices.ContainsFunc(r.Closed[from:to-1], func(s *Segment) bool { return s.LostTail() > 0 }) {
 		return reject(OutcomeConflict, "records were declared lost")
 	}
+	// Readers may still use the replaced objects. The sweep counts their grace period from now.
 	for _, old := range r.Closed[from:to] {
 		retired := compaction.RetiredObjects{
 			First: old.ID.Seq, Last: old.LastSeq(), MaxAttempt: compaction.FirstAttempt - 1, Time: now,
@@ -113,6 +117,27 @@ func (c ReplaceSegments) applyTo(t *Topic, now storage.Time) Result {
 		return t.noteRemovedMarkers(r, &entry)
 	}
 	return Result{Outcome: OutcomeOK}
+}
+
+// isPassOutput reports whether s is a compacted segment as a pass proposes it: without replicas,
+// and with data in an object that this pass has written.
+func (s *Segment) isPassOutput() bool {
+	compacted := s.Compacted()
+	if compacted == nil || !s.hasCurrentObject() {
+		return false
+	}
+	return s.HasData() && len(s.Replicas) == 0 && s.Object.Attempt == compacted.Pass
+}
+
+// alignsWith reports whether s can replace the entries from first to last, which may be nil. It
+// must cover exactly their offsets, and take the seq of a segment in first.
+func (s *Segment) alignsWith(first, last *Segment) bool {
+	if first == nil || last == nil {
+		return false
+	}
+	hasSameOffsets := first.Base == s.Base && last.End == s.End
+	hasSeqOfFirst := s.ID.Seq >= first.ID.Seq && s.ID.Seq <= first.LastSeq()
+	return hasSameOffsets && hasSeqOfFirst
 }
 
 // noteRemovedMarkers is notePurge for the markers that an entry lacks. Only FinishPass changes the
@@ -145,20 +170,25 @@ func (s *Segment) LostTail() uint64 {
 func (t *Topic) findReplaced(r *Range, n Name) (why string, since storage.Time, ok bool) {
 	seg := r.CompactedAt(n.Segment.Seq)
 	switch {
+	// No pass has written the name, and no compacted segment covers it.
 	case n.Attempt < compaction.FirstAttempt && seg == nil:
 		return "", 0, false
+	// The page's last segment was compacted, but an earlier folded entry still refers to the page.
 	case n.OfPage && slices.ContainsFunc(r.Closed[:r.closedIndex(n.Segment.Seq)], func(s *Segment) bool {
 		return s.Folded() != nil && s.Folded().Page.Last == n.Segment.Seq
 	}):
 		return "", 0, true
-	case seg != nil && seg.ID == n.Segment &&
-		((seg.Uploading && seg.Attempt == n.Attempt) ||
-			(seg.Object != nil && seg.Object.Origin == nil && seg.Object.Attempt == n.Attempt)):
+	case seg != nil && seg.ID == n.Segment && seg.usesAttempt(n.Attempt):
 		return "", 0, false
 	case n.Attempt >= t.Compaction.Attempt:
 		return "", 0, true // its pass may still record it
 	}
 	return "it was replaced by compaction", r.Retired.Since(n.Segment.Seq, n.Attempt), true
+}
+
+// usesAttempt reports whether an attempt is the segment's running upload or its own object.
+func (s *Segment) usesAttempt(attempt uint32) bool {
+	return (s.Uploading && s.Attempt == attempt) || s.ownsObject(attempt)
 }
 
 // correctCompactionTimes applies a clock correction to an unpublished range.

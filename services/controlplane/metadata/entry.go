@@ -31,9 +31,15 @@ type Details struct {
 
 // isMinimal reports whether all fields other than DeleteTime are empty.
 func (d *Details) isMinimal() bool {
-	return d.PrimaryBoot == 0 && d.Header == nil && d.OpenNonce.IsZero() && d.SealNonce.IsZero() &&
-		d.ProducerTableDigest == 0 && d.ProducerTableBytes == 0 &&
-		d.Incoming == nil && d.Loss == nil && d.Folded == nil && d.Compacted == nil && d.Unused == 0
+	hasOpenState := d.PrimaryBoot != 0 || d.Header != nil
+	hasNonces := !d.OpenNonce.IsZero() || !d.SealNonce.IsZero()
+	hasProducerTable := d.ProducerTableDigest != 0 || d.ProducerTableBytes != 0
+	if hasOpenState || hasNonces || hasProducerTable {
+		return false
+	}
+	hasRepairState := d.Incoming != nil || d.Loss != nil
+	isPlain := d.Folded == nil && d.Compacted == nil
+	return !hasRepairState && isPlain && d.Unused == 0
 }
 
 // Details returns a copy of the segment's details. Use With to change them.

@@ -93,14 +93,19 @@ func (c *Fold) apply(s *state) Result {
 		return res
 	}
 	from, to := r.closedIndex(c.Entry.ID.Seq), r.closedIndex(f.Last)+1
+	// The page was written before this command was proposed. If an entry has changed since, for
+	// example by a repair, the page would bring back its old content.
 	if to > len(r.Closed) || HashEntries(r.Closed[from:to]...) != c.Expect {
 		res.Detail = "the entries have changed"
 		return res
 	}
 	old := r.Closed[from:to]
 	for _, seg := range old {
-		if at := seg.Place(); (!seg.Foldable() && (seg.State != SegmentFolded || seg.DeleteTime() != 0)) ||
-			(at != nil && (at.Origin != nil || at.Bucket != f.Bucket)) {
+		// The folded entry records only one location for all of its segments.
+		at := seg.Place()
+		isElsewhere := at != nil && (at.Origin != nil || at.Bucket != f.Bucket)
+		isUnexpiredFolded := seg.State == SegmentFolded && seg.DeleteTime() == 0
+		if (!seg.Foldable() && !isUnexpiredFolded) || isElsewhere {
 			res.Detail = "a segment has replicas, is being changed, or is in another bucket"
 			return res
 		}
@@ -170,10 +175,9 @@ func (c *Unfold) apply(s *state) Result {
 		res.Detail = "the folded entry has changed or expired"
 		return res
 	}
-	if !covers(c.Entries, old) || slices.ContainsFunc(c.Entries, func(seg *Segment) bool {
-		return seg.State == SegmentOpen || len(seg.Replicas)+len(seg.Incoming()) > 0 || seg.Uploading ||
-			seg.DeleteTime() != 0 || (seg.HasData() && seg.Object == nil)
-	}) {
+	// The state machine cannot read the page, so it cannot compare the entries with it. It checks
+	// that they leave no hole in the offsets, and claim nothing that a page cannot hold.
+	if !covers(c.Entries, old) || slices.ContainsFunc(c.Entries, (*Segment).cannotComeFromPage) {
 		res.Outcome, res.Detail = OutcomeInvalid, "the entries do not cover the folded entry, or are not in the bucket"
 		return res
 	}
@@ -183,6 +187,14 @@ func (c *Unfold) apply(s *state) Result {
 	}
 	at := r.closedIndex(c.Seq)
 	return s.replaceEntries(t, r, at, at+1, shareControls([]*Segment{old}, c.Entries...)...)
+}
+
+// cannotComeFromPage reports whether Unfold must refuse an entry. The segments of an unexpired
+// folded entry are sealed or abandoned, and have their data only in the bucket.
+func (s *Segment) cannotComeFromPage() bool {
+	hasLocalState := s.State == SegmentOpen || len(s.Replicas)+len(s.Incoming()) > 0 || s.Uploading
+	lacksObject := s.HasData() && s.Object == nil
+	return hasLocalState || s.DeleteTime() != 0 || lacksObject
 }
 
 // covers reports whether parts are ordered, within the seqs of whole, and hold each of its offsets
@@ -236,8 +248,9 @@ func (d *decoder) decodeFolded(p *intrav1.SegmentRecord, rng storage.RangeID) *S
 		at.origin = Origin{storage.ClusterID(d.id(f.OriginCluster)), storage.TopicUID(d.id(f.OriginTopic))}
 	}
 	span, ok := page.SpanFromProto(f.GetSpan())
-	if !ok || p.End < p.Base || !span.Valid(p.Seq, p.End > p.Base) || at.bucket == "" ||
-		!d.allowed.accepts(func(r *rules) bool { return len(at.bucket) <= r.maxBucketURL }) {
+	isValidSpan := ok && p.End >= p.Base && span.Valid(p.Seq, p.End > p.Base)
+	fitsLimit := func(r *rules) bool { return len(at.bucket) <= r.maxBucketURL }
+	if !isValidSpan || at.bucket == "" || !d.allowed.accepts(fitsLimit) {
 		d.bad = true
 	}
 	return Segment{

@@ -113,9 +113,12 @@ func (s *Segment) Foldable() bool {
 	if d.DeleteTime != 0 || d.Loss != nil || len(d.Incoming) > 0 || d.Compacted != nil {
 		return false
 	}
-	return s.State == SegmentAbandoned ||
-		(s.State == SegmentSealed && len(s.Replicas) == 0 && s.LocalWanted == 0 &&
-			s.hasCurrentObject() && s.Object.Attempt == s.Attempt && !s.Uploading)
+	if s.State != SegmentSealed {
+		return s.State == SegmentAbandoned
+	}
+	// A page has no fields for replicas or for an upload in progress, and only one attempt number.
+	isEvicted := len(s.Replicas) == 0 && s.LocalWanted == 0
+	return isEvicted && s.hasCurrentObject() && s.Object.Attempt == s.Attempt && !s.Uploading
 }
 
 // PageEntry converts an abandoned segment, or a sealed one with an object, to its form in a page.

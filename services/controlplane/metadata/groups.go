@@ -246,14 +246,15 @@ func (s *state) planGroupChange(c *GroupChange, apply func(old, next groupEntry)
 	}
 	change := c.Change
 	change.CountCrashes, change.SetsOrigin = s.level >= storage.LevelCrashCounts, s.level >= storage.LevelTransactions
-	// A backup does not say which groups had moved, and most groups of a mirror have not.
+	// A backup does not record which groups of a mirror have committed here. Most have not, so all
+	// are restored as copies of the source's groups.
 	change.Copies = c.Copies || (c.Kind == group.Restore && t.IsMirror())
 	now, err := s.applyToGroup(t, old.group, &change)
 	if err != nil {
 		out := GroupResult{Outcome: groupOutcome(err)}
 		switch out.Outcome {
-		// Result texts are frozen per level, so the caller supplies the text where the outcome
-		// is enough.
+		// A result's text is part of the replicated state machine, and can never change. For the
+		// other outcomes it stays empty, so that the caller can word the error.
 		case OutcomeInvalid, OutcomeLimit, OutcomeNotOwner:
 			out.Detail = err.Error()
 		}

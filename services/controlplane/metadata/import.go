@@ -71,6 +71,7 @@ func (c *ImportTopic) apply(s *state) Result {
 	if why := s.rules().validImport(t.UID, c.Ranges); why != "" {
 		return reject(OutcomeInvalid, why)
 	}
+	// A tombstone permits the deletion of everything with its UID, so the UID must never return.
 	if s.hasTombstone(t.UID) {
 		return reject(OutcomeConflict, "the topic was deleted in this cluster: restore it under a new name")
 	}
@@ -90,6 +91,8 @@ func (c *ImportTopic) apply(s *state) Result {
 			Outcome: OutcomeExists, UID: e.topic.UID, MetaVersion: e.topic.MetaVersion, Detail: "the name is taken",
 		}
 	}
+	// An unfinished import with this UID is replaced. It was never visible by name, so it has
+	// accepted no records.
 	s.forgetGroups(t.UID) // left by an earlier import
 	withChildren(c.Ranges)
 	next := &Topic{
@@ -133,6 +136,8 @@ func (r *rules) validImport(uid storage.TopicUID, ranges []*Range) string {
 		case r.Len() > 0 || r.State == RangeSealing || storage.EndBefore(r.Start) > r.SealedEnd:
 			return "a range with segments, without a decision, or with its start beyond its end"
 		case r.State == RangeActive && (r.NextSegment > 0 || r.SealedEnd > 0):
+			// The source may have written past the restored end. New records therefore go to new
+			// ranges, so that no offset identifies two records (INV-C11).
 			return "a restored range is not sealed"
 		}
 		for _, p := range r.Parents {
@@ -142,6 +147,7 @@ func (r *rules) validImport(uid storage.TopicUID, ranges []*Range) string {
 			}
 		}
 	}
+	// The owners are sorted by position, so each must begin where the previous one ends (INV-C6).
 	next := storage.Position(0)
 	owners := ownersOf(ranges)
 	for i, r := range owners {
@@ -334,6 +340,7 @@ func (c *FinishImport) apply(s *state) Result {
 			Outcome: OutcomeExists, UID: e.topic.UID, MetaVersion: e.topic.MetaVersion, Detail: "the name is taken",
 		}
 	}
+	// ImportSegments has ruled out holes, so a range is complete if its entries reach its end.
 	for _, r := range t.ranges {
 		end := storage.EndBefore(r.Start)
 		if n := len(r.Closed); n > 0 {

@@ -85,9 +85,12 @@ func (c *SetKeyRuns) apply(s *state) Result {
 func (s *state) validKeyRuns(r *Range, next KeyRuns) bool {
 	free := keyindex.Span{To: r.SealedEnd.Next()}
 	for _, run := range next.Runs {
-		if run.Len() == 0 || run.Within(free) != run.Span || run.Bucket == "" ||
-			len(run.Bucket) > s.rules().maxBucketURL ||
-			(run.Version != next.Version && !slices.Contains(r.Keys.Runs, run)) { // its object may be deleted
+		isInOrder := run.Len() > 0 && run.Within(free) == run.Span
+		hasValidBucket := run.Bucket != "" && len(run.Bucket) <= s.rules().maxBucketURL
+		// A run of an earlier version that is not in the current list is obsolete, so the sweep may
+		// have deleted its object.
+		isNewOrListed := run.Version == next.Version || slices.Contains(r.Keys.Runs, run)
+		if !isInOrder || !hasValidBucket || !isNewOrListed {
 			return false
 		}
 		free.From = run.To

@@ -66,13 +66,14 @@ func (t *Topic) ListLaterHomes(r *Range, key []byte, appended storage.Time, foll
 	isAway := p.Count > 0 && p.HomeOf(key) != r.Partition.Number
 	hasOtherPartitioner := p.PartitionerChanged && (isAway || predates(p.PartitionerTime))
 	hasOtherCount := t.hasOtherLayout(r) || (predates(p.ResizeTime) && !t.wasConvertedEmpty())
-	// Growth below storage.LevelPartitionerChoice has no time, and can move a key without splitting
-	// r.
+	// Below storage.LevelPartitionerChoice, adding a partition recorded no time. It can have moved
+	// the key without splitting r, so r must only have been one of the key's former homes.
 	mayHaveLeft := p.ResizeTime == 0 && follows && isAway && t.listHomes(key)[r.Partition.Number]
 	if !hasOtherCount && !hasOtherPartitioner && !mayHaveLeft {
 		return nil
 	}
-	// A second conversion renumbers the ranges.
+	// The key's partitions can be computed only if one partitioner has placed it, and no second
+	// conversion has renumbered the ranges. Otherwise any pinned range can have the key.
 	knowsHomes := p.Count > 0 && p.Epoch == 1 && !p.PartitionerChanged && follows
 	homes := t.listHomes(key)
 	earlier := map[*Range]bool{}

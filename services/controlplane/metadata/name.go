@@ -36,14 +36,17 @@ func (r *rules) validName(of, name string) error {
 	}
 	for i := range len(name) {
 		c := name[i]
-		alnum := (c >= 'a' && c <= 'z') || (c >= 'A' && c <= 'Z') || (c >= '0' && c <= '9') || (c == '_' && underscore)
-		if !alnum && (i == 0 || (c != '.' && c != '_' && c != '-')) {
+		mayBeFirst := isLetter(c) || (c >= '0' && c <= '9') || (c == '_' && underscore)
+		mayFollow := c == '.' || c == '_' || c == '-'
+		if !mayBeFirst && (i == 0 || !mayFollow) {
 			return fmt.Errorf("%s name %.40q, character %d: a %s %s: %w",
 				of, name, i+1, of, allowed, storage.ErrInvalid)
 		}
 	}
 	return nil
 }
+
+func isLetter(c byte) bool { return (c >= 'a' && c <= 'z') || (c >= 'A' && c <= 'Z') }
 
 // ValidSettings is topicconfig.Validate at the newest feature level.
 func ValidSettings(s topicconfig.Settings) error {

@@ -17,6 +17,8 @@ type Name struct {
 // always rejects an obsolete name, so deleting it is safe regardless of clocks. Names of unknown
 // topics are not obsolete. since is when the name became obsolete, or 0 if unknown.
 func (v *View) ObsoleteReason(n Name) (why string, since storage.Time) {
+	// The view can be stale, so each reason is a fact that no later command reverses. A topic,
+	// range or segment that the view does not know may just be newer than the view.
 	if e, ok := v.st.tombs.Get(tombEntry{uid: n.Segment.Range.Topic}); ok && e.tomb != nil {
 		return "its topic was deleted", e.tomb.DeleteTime
 	}
@@ -44,10 +46,12 @@ func (v *View) ObsoleteReason(n Name) (why string, since storage.Time) {
 		return r.findObsoletePage(n.Segment.Seq), 0
 	}
 	if folded := r.FoldedAt(n.Segment.Seq); folded != nil && folded.DeleteTime() == 0 {
-		return "", 0 // only its page tells more: see Range.ObsoleteReason
+		return "", 0 // the segment's entry is in the page: see Range.ObsoleteReason
 	} else if folded != nil {
 		return r.ObsoleteReason(folded, n)
 	}
+	// The seq is below NextSegment, so the segment has existed. If it has no entry now,
+	// ForgetSegments has removed it.
 	return r.ObsoleteReason(t.SegmentOrCompacted(n.Segment), n)
 }
 
@@ -61,10 +65,12 @@ func (r *Range) ObsoleteReason(seg *Segment, n Name) (why string, since storage.
 		return "its segment was abandoned", 0
 	case seg.DeleteTime() != 0:
 		return "its segment precedes the start of its range", seg.DeleteTime()
-	case n.Attempt == 0 || (seg.Object != nil && seg.Object.Origin == nil && seg.Object.Attempt == n.Attempt):
-		return "", 0
+	case n.Attempt == 0 || seg.ownsObject(n.Attempt):
+		return "", 0 // a local replica, or the recorded object
 	case r.Restored && !seg.LossKnown():
 		return "", 0 // a recovery could not read the bucket, and an earlier attempt may hold more
+	// MarkTiered accepts only the latest attempt, and only while it is uploading. The next two
+	// cases can therefore never be recorded (INV-T7).
 	case n.Attempt < seg.Attempt:
 		return "its segment has a later attempt", 0
 	case n.Attempt == seg.Attempt && !seg.Uploading:

@@ -210,12 +210,15 @@ func (c *ReplaceRanges) Converts() bool {
 func (t *Topic) checkPartitioning(c *ReplaceRanges) string {
 	count, merges, allowed := t.Partitions.Count, len(c.Ranges) == 2, false
 	switch {
+	// A mirror can only follow its source by adding a partition, and only while it is copying.
 	case t.IsMirror() && (c.Partitions == nil || int(*c.Partitions) != count+1):
 		return t.ExplainReadOnly()
 	case t.IsMirror() && t.ExplainNotCopying() != "":
 		return t.ExplainNotCopying()
 	case !t.IsMirror() && t.HasCopiedHead():
 		return "the mirror is being promoted: retry when that has finished"
+	// A plain split or merge needs an elastic topic. While pinned ranges remain from a conversion,
+	// only merges are allowed, because those ranges can hold keys from outside their slices.
 	case c.Partitions == nil && count > 0:
 		return "the ranges of a partitioned topic are its Kafka partitions: `malachi topic update " + t.Name +
 			" --kafka-partitions N` adds some, or makes the topic elastic if N is 0"
@@ -224,13 +227,18 @@ func (t *Topic) checkPartitioning(c *ReplaceRanges) string {
 			" --kafka-partitions 0`"
 	case c.Partitions == nil:
 		allowed = true
+	// To become elastic, a topic merges its pinned ranges, or unpins its only range.
 	case *c.Partitions == 0 && t.Transactions.Has(topicconfig.Output) && count > 0 && c.UnlessUpdatedAfter == 0:
-		// Only a lock's holder sets that condition: see transaction.Coordinator.WithElasticLock.
+		// A repeated publication would go to other ranges, which could not deduplicate it. The
+		// holder of the topic's lock has ruled that out, and only it sets UnlessUpdatedAfter: see
+		// transaction.Coordinator.WithElasticLock.
 		return "transactions have written to the topic, so it cannot be made elastic"
 	case *c.Partitions == 0:
 		allowed = t.IsPinned() && (merges || len(t.owners) == 1)
+	// To become partitioned, a topic first merges into one range, which is then pinned.
 	case *c.Partitions == 1:
 		allowed = !t.IsPinned() && len(t.owners) == 1
+	// A partition's number determines its slice, so only one range can be split next.
 	case int(*c.Partitions) == count+1:
 		allowed = !merges && t.Range(c.Ranges[0]).Partition.Number == partition.NextToSplit(count)
 	}

@@ -98,12 +98,15 @@ func (c *ReplaceRanges) apply(s *state) Result {
 	if c.Converts() {
 		into, detail = []storage.Slice{old[0].Slice}, ""
 	}
-	switch ended := slices.ContainsFunc(old, func(r *Range) bool { return r.State == RangeSealed }); {
+	isReplaced := slices.ContainsFunc(old, func(r *Range) bool { return r.State == RangeSealed })
+	activeAfter := len(t.owners) + len(into) - len(old)
+	switch {
 	case detail != "":
 		return no(OutcomeInvalid, detail)
-	case ended && t.replacedBy(old, into):
+	case isReplaced && t.replacedBy(old, into):
+		// A range is replaced only once, so its children identify a retry without a nonce.
 		return topicResult(t, true)
-	case ended:
+	case isReplaced:
 		return no(OutcomeConflict, "the range was already split or merged: see malachi range list "+t.Name)
 	case slices.ContainsFunc(old, func(r *Range) bool { return r.State == RangeSealing }):
 		return no(OutcomeConflict, describeSealing(old[0]))
@@ -113,15 +116,18 @@ func (c *ReplaceRanges) apply(s *state) Result {
 		return no(OutcomeConflict, "the topic was updated meanwhile: retry")
 	case t.checkPartitioning(c) != "":
 		return no(OutcomeInvalid, t.checkPartitioning(c))
-	case len(t.owners)+len(into)-len(old) > rules.maxActiveRanges:
+	case activeAfter > rules.maxActiveRanges:
 		return no(OutcomeLimit, "the topic has reached the limit of active ranges: malachi topic update "+t.Name+
 			" --ranges 1024 merges some")
-	case c.AtMost > 0 && len(t.owners)+len(into)-len(old) > int(c.AtMost):
+	case c.AtMost > 0 && activeAfter > int(c.AtMost):
 		return no(OutcomeLimit, "the topic already has the requested number of ranges")
 	case len(t.ranges)+len(into) > rules.maxRanges:
 		return no(OutcomeLimit, "the topic has reached its lifetime limit of ranges: "+
 			"move its records to a new topic with malachi copy")
 	}
+	// The parents are sealed and the children added in one copy of the topic, which is published
+	// only at the end. A refusal below thus changes nothing, and each position of the keyspace
+	// always has exactly one owner (INV-C6).
 	next := *t
 	next.MetaVersion++
 	next.ranges = slices.Clone(t.ranges)
@@ -132,6 +138,7 @@ func (c *ReplaceRanges) apply(s *state) Result {
 		if ended == nil {
 			return no(outcome, detail)
 		}
+		// Consumers read a parent up to this end before its children, which keeps each key's order.
 		parents[i] = Parent{Range: r.ID, Slice: r.Slice, End: ended.SealedEnd}
 		for k := range into {
 			ended.Children = append(ended.Children, storage.RangeID{

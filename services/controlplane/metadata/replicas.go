@@ -82,21 +82,21 @@ func (c *UpdateReplicas) apply(s *state) Result {
 		res.Outcome, res.Detail = o, detail
 		return res
 	}
-	if c.Broker == 0 || c.Change < ReplicaIncoming || c.Change > ReplicaDrop ||
-		(c.Change == ReplicaConfirm && c.Boot == 0) ||
-		c.Wanted < 0 || c.Wanted > MaxReplicas {
+	if !c.isWellFormed() {
 		return no(OutcomeInvalid, "malformed change of replicas")
 	}
 	if seg.Compacted() != nil {
 		return no(OutcomeConflict, "the segment is compacted")
 	}
-	holds, comes := slices.Contains(seg.Replicas, c.Broker), slices.Contains(seg.Incoming(), c.Broker)
-	if uint64(seg.ReplicaVersion) == c.ExpectVersion+1 &&
-		((c.Change == ReplicaIncoming && comes) || (c.Change == ReplicaConfirm && holds) ||
-			(c.Change == ReplicaDrop && !holds && !comes)) {
+	isReplica, isIncoming := slices.Contains(seg.Replicas, c.Broker), slices.Contains(seg.Incoming(), c.Broker)
+	// The command has no nonce. A retry is recognized by its effect: the version is one higher than
+	// expected, and the broker is already in the requested state.
+	if uint64(seg.ReplicaVersion) == c.ExpectVersion+1 && c.hasTakenEffect(isReplica, isIncoming) {
 		res.Outcome, res.Already = OutcomeOK, true
 		return res
 	}
+	// Before a drop, the proposer has verified the other replicas or the object at ExpectVersion.
+	// That check says nothing about a later replica set.
 	if uint64(seg.ReplicaVersion) != c.ExpectVersion {
 		return no(OutcomeConflict, "the replica set has changed")
 	}
@@ -106,7 +106,7 @@ func (c *UpdateReplicas) apply(s *state) Result {
 	}
 	switch c.Change {
 	case ReplicaIncoming:
-		if holds || comes {
+		if isReplica || isIncoming {
 			return no(OutcomeConflict, "the broker already has or is receiving a replica")
 		}
 		if len(seg.Replicas)+len(d.Incoming) >= MaxReplicas {
@@ -114,22 +114,17 @@ func (c *UpdateReplicas) apply(s *state) Result {
 		}
 		d.Incoming = append(slices.Clone(d.Incoming), c.Broker)
 	case ReplicaConfirm:
-		if !comes {
+		// A target that was dropped in the meantime may already be deleting its files.
+		if !isIncoming {
 			return no(OutcomeConflict, "the broker is not receiving a replica")
 		}
 		d.Incoming, next.Replicas = without(d.Incoming), append(slices.Clone(seg.Replicas), c.Broker)
 	case ReplicaDrop:
-		if !holds && !comes {
+		if !isReplica && !isIncoming {
 			return no(OutcomeConflict, "the broker has no replica")
 		}
-		stay := seg.WantedReplicas(cmp.Or(c.Wanted, int(seg.ReplicationFactor)))
-		switch {
-		case d.DeleteTime != 0:
-			stay = 0
-		case c.Gone:
-			stay = min(stay, 1)
-		}
-		if holds && len(seg.Replicas)-1 < stay {
+		// An incoming replica is unverified, so it does not count, and it can always be dropped.
+		if isReplica && len(seg.Replicas)-1 < c.countRequiredReplicas(seg) {
 			return no(OutcomeConflict, "too few replicas would remain")
 		}
 		d.Incoming, next.Replicas = without(d.Incoming), without(seg.Replicas)
@@ -140,6 +135,39 @@ func (c *UpdateReplicas) apply(s *state) Result {
 	next.Replicas = internReplicas(s.interner, next.Replicas)
 	next.ReplicaVersion++
 	return s.replaceSealed(t, r, s.interner.withDetails(next, d))
+}
+
+func (c *UpdateReplicas) isWellFormed() bool {
+	isKnownChange := c.Change >= ReplicaIncoming && c.Change <= ReplicaDrop
+	lacksBoot := c.Change == ReplicaConfirm && c.Boot == 0
+	isValidCount := c.Wanted >= 0 && c.Wanted <= MaxReplicas
+	return c.Broker != 0 && isKnownChange && !lacksBoot && isValidCount
+}
+
+// hasTakenEffect reports whether the broker is in the state that the change leads to.
+func (c *UpdateReplicas) hasTakenEffect(isReplica, isIncoming bool) bool {
+	switch c.Change {
+	case ReplicaIncoming:
+		return isIncoming
+	case ReplicaConfirm:
+		return isReplica
+	case ReplicaDrop:
+		return !isReplica && !isIncoming
+	}
+	return false
+}
+
+// countRequiredReplicas returns how many confirmed replicas must remain after a drop. An eviction
+// can lower that to 0, because DropLocal has checked that the segment has an object.
+func (c *UpdateReplicas) countRequiredReplicas(seg *Segment) int {
+	wanted := seg.WantedReplicas(cmp.Or(c.Wanted, int(seg.ReplicationFactor)))
+	switch {
+	case seg.DeleteTime() != 0: // the segment has expired
+		return 0
+	case c.Gone: // the broker was decommissioned or removed
+		return min(wanted, 1)
+	}
+	return wanted
 }
 
 // ResolveSegment records an operator's decision that a sealed segment has lost Places and
@@ -202,9 +230,12 @@ func (c *ResolveSegment) apply(s *state) Result {
 		res.Outcome, res.Detail = o, detail
 		return res
 	}
-	end, _, _ := seg.Remaining()
+	// oldEnd and newEnd are the ends of the data that remains before and after this command. The
+	// segment's End does not change, so the offsets of later segments stay valid.
+	oldEnd, _, _ := seg.Remaining()
 	next, d := *seg, seg.Details()
-	from := storage.EndBefore(c.LostFrom)
+	newEnd := storage.EndBefore(c.LostFrom)
+	isSparse := d.Compacted != nil || r.Partition.Copied
 	switch {
 	case c.Nonce.IsZero():
 		return no(OutcomeInvalid, "no nonce")
@@ -213,26 +244,32 @@ func (c *ResolveSegment) apply(s *state) Result {
 		return res
 	case uint64(seg.ReplicaVersion) != c.ExpectVersion:
 		return no(OutcomeConflict, "the segment has changed since")
-	case c.LostFrom < seg.Base || from > end || (from == end && !extendsLoss(d.Loss, c.Places)):
+	case c.LostFrom < seg.Base || newEnd > oldEnd || (newEnd == oldEnd && !extendsLoss(d.Loss, c.Places)):
+		// A loss can only grow, because the replicas may already have discarded the lost data.
 		return no(OutcomeInvalid, "the loss must begin in the segment, before what is lost already")
-	case !validPlaces(c.Places, seg.Base, from, c.DataBytes, d.Compacted != nil || r.Partition.Copied) ||
-		len(c.Places) > s.rules().maxLostPlaces:
+	case !validPlaces(c.Places, seg.Base, newEnd, c.DataBytes, isSparse) || len(c.Places) > s.rules().maxLostPlaces:
 		return no(OutcomeInvalid, "malformed lost intervals")
-	case from > storage.EndBefore(seg.Base) && c.DataBytes == 0:
+	case newEnd > storage.EndBefore(seg.Base) && c.DataBytes == 0:
 		return no(OutcomeInvalid, "records without bytes")
 	}
 	d.Loss = &Loss{
 		From: c.LostFrom, DataBytes: c.DataBytes, Digest: c.Digest, Time: c.Time, Nonce: c.Nonce, Places: c.Places,
 	}
-	if seg.Object != nil { // the remainder is downloaded and then uploaded as a new object
+	if seg.Object != nil {
+		// The object still has the lost data, and must be replaced. Outdated detects that by
+		// comparing times, so the loss must not predate the object, whatever the clocks say.
 		d.Loss.Time = max(c.Time, seg.Object.Time)
+		// After an earlier loss, the object can differ from both the seal and the new remainder. It
+		// can then be verified only if its content is recorded.
 		if held := seg.Stored(); held != (Held{seg.End, seg.DataBytes, seg.Digest}) {
 			d.Loss.Held = held
 		}
-		if d.Compacted == nil { // otherwise a compaction pass rewrites it
+		// Undoing the eviction makes brokers download the remainder, which they then upload as a
+		// new object. A compacted segment never has replicas, so a compaction pass rewrites it.
+		if d.Compacted == nil {
 			next.LocalWanted = MaxReplicas
 		}
-		if from == storage.EndBefore(seg.Base) {
+		if newEnd == storage.EndBefore(seg.Base) { // nothing remains to be stored
 			next.Object = nil
 		}
 	}

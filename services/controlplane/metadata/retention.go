@@ -53,12 +53,16 @@ func (c *AdvanceStart) apply(s *state) Result {
 		res.Outcome, res.Already = OutcomeOK, true
 		return res
 	}
+	// This shard also stores the transactions, so no commit can come between this check and the
+	// trim.
 	if t.IsStaging() && c.Start > s.transactions.FindFirstHeld(r.ID) {
 		res.Outcome, res.Detail = OutcomeConflict, "an unfinished transaction has batches before that offset"
 		return res
 	}
 	next := *r
 	next.Closed = slices.Clone(r.Closed)
+	// The expired entries stay, with a DeleteTime, until their objects are deleted: see
+	// ForgetSegments. A DeleteTime of 0 would mean that the segment has not expired.
 	reached := false
 	for i, seg := range r.Closed {
 		if seg.End.Next() > c.Start {

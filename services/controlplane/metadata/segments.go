@@ -116,6 +116,8 @@ func (s *state) withOpenSegment(t *Topic, r *Range, c *OpenSegment) (*Range, Res
 	if detail := s.rules().malformedOpen(c); detail != "" {
 		return nil, Result{Outcome: OutcomeInvalid, UID: t.UID, MetaVersion: t.MetaVersion, Detail: detail}
 	}
+	// Together, these checks let only one of several competing coordinators open the segment, and
+	// keep the range's offsets free of holes and overlaps (INV-D4).
 	switch {
 	case t.State != TopicActive:
 		return conflict("the topic is being deleted")
@@ -150,6 +152,7 @@ func (r *rules) tooManySegments() string {
 const SegmentLimitHelp = "tier it to a working bucket at feature level 5 or higher, which lifts the limit " +
 	"(see malachi tiering status), shorten its retention, or raise segment_max_bytes or segment_max_age in its policy"
 
+// malformedOpen returns why c is invalid in any state, or "".
 func (r *rules) malformedOpen(c *OpenSegment) string {
 	n := len(c.Replicas)
 	switch {
@@ -160,6 +163,7 @@ func (r *rules) malformedOpen(c *OpenSegment) string {
 	case c.ReplicationFactor < 1 || c.ReplicationFactor > MaxReplicas:
 		return "a replication factor is 1 to 16"
 	case c.Quorum != c.ReplicationFactor/2+1 && c.Quorum != c.ReplicationFactor:
+		// Both choices guarantee that any two write quorums share a replica.
 		return "the quorum is neither a majority of the replication factor nor all of it"
 	case n < c.Quorum || n > c.ReplicationFactor:
 		return "the set is smaller than the quorum or larger than the replication factor"
@@ -285,6 +289,8 @@ func (c *SealSegment) apply(s *state) Result {
 	if seg == nil {
 		return Result{Outcome: OutcomeNotFound, UID: t.UID, MetaVersion: t.MetaVersion, Detail: "no such segment"}
 	}
+	// The first seal is final, because consumers and the next segment rely on its end. A competing
+	// coordinator gets the recorded seal, and must adopt it.
 	if seg.State != SegmentOpen {
 		return recordedSeal(t, r, seg, c)
 	}
@@ -308,7 +314,9 @@ func (c *SealSegment) apply(s *state) Result {
 		}
 	}
 	t = t.withRange(rng)
-	if len(c.Gone) > 0 { // the end has jumped
+	// withRange has returned a copy that is not published yet, so it can still be modified.
+	if len(c.Gone) > 0 {
+		// The end has jumped by lostOffsetGap, so a mirror can no longer use its source's offsets.
 		t.Partitions.Mirror = t.Partitions.Mirror.Interrupt()
 	}
 	if rng.State == RangeSealing {
@@ -399,6 +407,7 @@ func markTailLost(sealed *Segment, c *SealSegment) *Loss {
 	return &Loss{From: c.End.Next(), DataBytes: c.DataBytes, Digest: c.Digest, Time: c.Time, Nonce: c.Nonce}
 }
 
+// malformedSeal returns why c cannot seal the open segment seg, or "".
 func (r *rules) malformedSeal(seg *Segment, c *SealSegment) string {
 	switch {
 	case c.Nonce.IsZero():
@@ -412,14 +421,18 @@ func (r *rules) malformedSeal(seg *Segment, c *SealSegment) string {
 	case c.Reason < SealSize || c.Reason > r.lastSealReason:
 		return "no reason"
 	}
-	// n-q+1 votes intersect every quorum of q, so some voter has each acknowledged record.
 	if len(c.Gone) > 0 && c.Reason != SealOperator {
 		return "only an operator can declare replicas lost"
 	}
+	// A vote is a replica's response to the fence. Only a replica that has responded can have
+	// reported records.
 	votes := countVotes(seg, c.Votes, c.Gone)
 	if votes == 0 && c.End > storage.EndBefore(seg.Base) {
 		return "an end without a fence response"
 	}
+	// With n replicas and a write quorum of q, any n-q+1 replicas intersect every quorum. Some
+	// voter therefore has each acknowledged record, and the old primary can commit no more. A lost
+	// replica counts as an empty voter, and markTailLost records what that may have cost.
 	votes += countVotes(seg, c.Gone, nil)
 	if votes < seg.N()-int(seg.Quorum)+1 {
 		return "fewer fence responses than the seal quorum"
@@ -428,8 +441,9 @@ func (r *rules) malformedSeal(seg *Segment, c *SealSegment) string {
 		if len(c.Gone) > 0 {
 			return "the segment after one with a loss must be opened separately"
 		}
-		if n.Topic != c.Topic || n.TopicName != c.TopicName || n.Range != c.Segment.Range || n.Seq != c.Segment.Seq+1 ||
-			storage.EndBefore(n.Base) != c.End {
+		isSameRange := n.Topic == c.Topic && n.TopicName == c.TopicName && n.Range == c.Segment.Range
+		isAdjacent := n.Seq == c.Segment.Seq+1 && storage.EndBefore(n.Base) == c.End
+		if !isSameRange || !isAdjacent {
 			return "the next segment does not follow the sealed one"
 		}
 		if detail := r.malformedOpen(n); detail != "" {

@@ -300,7 +300,11 @@ func (w *frameWriter) writeSplit(st *state) {
 }
 
 func (r *frameReader) readSplit(st *state, h *intrav1.MetadataSnapshotHeader) error {
-	if (h.Outgoing && (r.nested || len(st.arcs) == 0)) || (h.IncomingChunks > 0 && len(st.arcs) > 0) {
+	// Only a shard that owns an arc can give one away, and the part that it gives has no split of
+	// its own. Only a shard without arcs can be receiving one.
+	isOutgoingMisplaced := h.Outgoing && (r.nested || len(st.arcs) == 0)
+	isIncomingMisplaced := h.IncomingChunks > 0 && len(st.arcs) > 0
+	if isOutgoingMisplaced || isIncomingMisplaced {
 		return corrupt("misplaced state of a split")
 	}
 	if h.Outgoing {

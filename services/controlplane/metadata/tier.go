@@ -164,9 +164,12 @@ func (c *MarkTiered) apply(s *state) Result {
 		res.Detail = "the segment has an object"
 		return res
 	case seg.Attempt != c.Attempt || !seg.Uploading:
+		// The name of any other attempt is obsolete, so the sweep may have deleted its object
+		// (INV-T4, INV-T7).
 		res.Detail = "this is not the current upload attempt"
 		return res
 	case c.DataBytes != bytes || c.Digest != digest:
+		// A loss that was recorded during the upload has this effect too (INV-T13).
 		res.Detail = "the uploaded bytes do not match the metadata"
 		return res
 	}
@@ -186,6 +189,12 @@ func (c *MarkTiered) apply(s *state) Result {
 // restored or outdated one.
 func (s *Segment) hasCurrentObject() bool {
 	return s.Object != nil && s.Object.Origin == nil && !s.Outdated()
+}
+
+// ownsObject reports whether the segment's recorded object is its own upload with this attempt. The
+// attempt of a restored object is that of another topic.
+func (s *Segment) ownsObject(attempt uint32) bool {
+	return s.Object != nil && s.Object.Origin == nil && s.Object.Attempt == attempt
 }
 
 // Outdated reports whether the segment's object predates its recorded loss.
@@ -229,17 +238,19 @@ func (d *decoder) decodeForgetObject(p *intrav1.ForgetObject) *ForgetObject {
 
 func (c *ForgetObject) apply(s *state) Result {
 	t, r, seg, res := s.findTierableSegment(c.TopicName, c.Topic, c.Segment)
-	switch {
-	case seg == nil:
+	if seg == nil {
 		return res
-	case seg.Object == nil && c.Attempt > 0 &&
-		(c.Attempt < seg.Attempt || (c.Attempt == seg.Attempt && !seg.Uploading)):
+	}
+	isAttemptOver := c.Attempt < seg.Attempt || (c.Attempt == seg.Attempt && !seg.Uploading)
+	switch {
+	case seg.Object == nil && c.Attempt > 0 && isAttemptOver:
 		res.Outcome, res.Already = OutcomeOK, true
 		return res
 	case seg.Object == nil || seg.Object.Attempt != c.Attempt:
 		res.Detail = "the segment has another object, or none"
 		return res
 	case len(seg.Replicas) == 0:
+		// The object is the last copy, and some of its records may still be readable.
 		res.Detail = "the metadata lists no local replica"
 		return res
 	}

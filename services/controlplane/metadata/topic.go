@@ -251,16 +251,22 @@ func MaxLostRecords(sparse bool) uint32 {
 }
 
 func (p LostPlace) valid(sparse bool) bool {
-	return p.Pos > 0 && p.Bytes > storage.BatchHeaderBytes && p.Bytes <= storage.MaxBatchBytes && p.Records > 0 &&
-		p.Records <= MaxLostRecords(sparse) && p.Base <= storage.MaxOffset-storage.Offset(p.Records)
+	hasBatchSize := p.Bytes > storage.BatchHeaderBytes && p.Bytes <= storage.MaxBatchBytes
+	hasBatchCount := p.Records > 0 && p.Records <= MaxLostRecords(sparse)
+	fitsOffsets := p.Base <= storage.MaxOffset-storage.Offset(p.Records)
+	return p.Pos > 0 && hasBatchSize && hasBatchCount && fitsOffsets
 }
 
 // validPlaces reports whether places are sorted and within the given offsets and size.
 func validPlaces(places []LostPlace, base storage.Offset, end storage.End, bytes uint64, sparse bool) bool {
 	pos := int64(0)
 	for _, p := range places {
-		if !p.valid(sparse) || p.Pos < pos || p.Base < base || storage.EndAfter(p.Base, uint64(p.Records)) > end ||
-			uint64(p.Pos)+uint64(p.Bytes) > bytes {
+		if !p.valid(sparse) {
+			return false
+		}
+		followsPrevious := p.Pos >= pos && p.Base >= base
+		isInside := storage.EndAfter(p.Base, uint64(p.Records)) <= end && uint64(p.Pos)+uint64(p.Bytes) <= bytes
+		if !followsPrevious || !isInside {
 			return false
 		}
 		pos, base = p.Pos+int64(p.Bytes), p.Base+storage.Offset(p.Records)

@@ -100,32 +100,11 @@ func (d *decoder) decodeCreateTopic(p *intrav1.CreateTopic) *CreateTopic {
 }
 
 func (c *CreateTopic) apply(s *state) Result {
-	if c.Nonce.IsZero() || c.UID.IsZero() {
-		return reject(OutcomeInvalid, "no nonce or uid")
-	}
-	isStaging := c.Name == transaction.StagingTopic && s.level >= storage.LevelTransactions
-	if err := s.rules().validName("topic", c.Name); err != nil && !isStaging {
-		return reject(OutcomeInvalid, err.Error())
-	}
-	if err := s.rules().validInitialRanges(c.InitialRanges); err != nil {
-		return reject(OutcomeInvalid, err.Error())
-	}
-	if err := ValidPartitions(int64(c.Partitions)); err != nil {
-		return reject(OutcomeInvalid, err.Error())
-	}
-	if c.Floor < 0 || c.Floor > maxChosenFloor {
-		return reject(OutcomeInvalid, "the lowest Kafka offset must be from 0 to 2^53-1")
-	}
-	if !c.Partitioner.IsValid() || !c.Choice.IsValid() {
-		return reject(OutcomeInvalid, "unknown partitioner")
-	}
-	if err := s.rules().validSettings(c.Settings); err != nil {
-		return reject(OutcomeInvalid, err.Error())
-	}
-	if why := checkNewMirror(c); why != "" {
+	if why := c.checkFields(s); why != "" {
 		return reject(OutcomeInvalid, why)
 	}
-	// Check the nonce first, because its topic may have been deleted.
+	// Check the nonce before the name. If the topic was deleted since, its name is free again, and
+	// a delayed duplicate of this command would create the topic a second time (INV-M12).
 	if e, ok := s.nonces.Get(nonceEntry{name: c.Name, nonce: c.Nonce}); ok {
 		t := s.topic(e.uid)
 		switch {
@@ -143,12 +122,16 @@ func (c *CreateTopic) apply(s *state) Result {
 			Outcome: OutcomeExists, UID: e.topic.UID, MetaVersion: e.topic.MetaVersion, Detail: "the name is taken",
 		}
 	}
+	// A tombstone permits the deletion of every file and object with its UID, so a new topic with
+	// that UID would lose its records.
 	if s.hasTombstone(c.UID) || s.topic(c.UID) != nil {
 		return reject(OutcomeConflict, "the uid was used before")
 	}
 	if s.byUID.Len() >= s.rules().maxTopics {
 		return reject(OutcomeLimit, "the metadata shard has reached its topic limit")
 	}
+	// Other topics start above the Kafka offsets that a deleted topic of this name has used. A
+	// mirror cannot, because it must keep the offsets of its source.
 	isMirror := c.Mirror.IsReadOnly()
 	if isMirror && !c.ReuseOffsets && s.floorOf(c.Name) > 0 {
 		return reject(OutcomeConflict, "a deleted topic with this name has used Kafka offsets, so a consumer "+
@@ -176,6 +159,33 @@ func (c *CreateTopic) apply(s *state) Result {
 	s.put(t)
 	s.nonces.ReplaceOrInsert(nonceEntry{name: c.Name, nonce: c.Nonce, uid: c.UID})
 	return topicResult(t, false)
+}
+
+// checkFields returns why the command is invalid at the shard's feature level, or "".
+func (c *CreateTopic) checkFields(s *state) string {
+	if c.Nonce.IsZero() || c.UID.IsZero() {
+		return "no nonce or uid"
+	}
+	isStaging := c.Name == transaction.StagingTopic && s.level >= storage.LevelTransactions
+	if err := s.rules().validName("topic", c.Name); err != nil && !isStaging {
+		return err.Error()
+	}
+	if err := s.rules().validInitialRanges(c.InitialRanges); err != nil {
+		return err.Error()
+	}
+	if err := ValidPartitions(int64(c.Partitions)); err != nil {
+		return err.Error()
+	}
+	if c.Floor < 0 || c.Floor > maxChosenFloor {
+		return "the lowest Kafka offset must be from 0 to 2^53-1"
+	}
+	if !c.Partitioner.IsValid() || !c.Choice.IsValid() {
+		return "unknown partitioner"
+	}
+	if err := s.rules().validSettings(c.Settings); err != nil {
+		return err.Error()
+	}
+	return checkNewMirror(c)
 }
 
 // settingsHash hashes the settings that a retried create must repeat. It is stored, so it must
@@ -280,6 +290,8 @@ func (c *UpdateTopic) apply(s *state) Result {
 	if c.Partitioner != nil && (!c.Partitioner.IsValid() || !c.Choice.IsValid()) {
 		return reject(OutcomeInvalid, "unknown partitioner")
 	}
+	// Look for a retry before comparing versions, because the first attempt has raised the version.
+	// A duplicate whose nonce is no longer remembered conflicts, and changes nothing.
 	for _, u := range t.updates {
 		if u.nonce == c.Nonce {
 			return Result{Outcome: OutcomeOK, Already: true, UID: t.UID, MetaVersion: u.version}
@@ -304,8 +316,8 @@ func (c *UpdateTopic) apply(s *state) Result {
 		next.setPartitioner(c)
 	}
 	next.updates = append(slices.Clone(t.updates), appliedUpdate{c.Nonce, next.MetaVersion})
-	if n, most := len(next.updates), s.rules().rememberedUpdates; n > most {
-		next.updates = next.updates[n-most:]
+	if n, limit := len(next.updates), s.rules().rememberedUpdates; n > limit {
+		next.updates = next.updates[n-limit:]
 	}
 	s.put(next)
 	return topicResult(next, false)
