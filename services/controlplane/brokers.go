@@ -81,6 +81,9 @@ func (c Brokers) admitBroker(ctx context.Context, req AdmitRequest) (Admission, 
 		return Admission{}, fmt.Errorf("the cluster is at feature level %d, but the broker supports only %d: %w",
 			l, req.Level, storage.ErrNewerFormat)
 	}
+	// Both commands are idempotent, so a failure between them only needs a retry. A request with a
+	// boot number also registers the start. That rejects a cloned or rolled-back disk before the
+	// broker opens its Raft log (INV-D9).
 	commands := []root.Command{&root.AdmitBroker{ID: req.Broker, Nonce: req.Nonce, Addresses: req.Addresses,
 		Attributes: req.Attributes, AdvertisedLevel: req.Level, Time: c.core.now()}}
 	if req.Boot > 0 {

@@ -116,8 +116,11 @@ func (rc *Reconciler) LeaveOmittedHistory(ctx context.Context, a Assignment) err
 		switch n := a.Numbers[r.Shard]; {
 		case !omitted:
 		case r.Leader == 0 || n <= rc.core.host.Numbers.Number(r.Shard):
+			// Without a leader, the rejoin loop replaces the replica. Without a higher number,
+			// there is no successor to start yet.
 			err = ErrOmitted
 		default:
+			// A replica is replaced only once its omitted entries are saved.
 			if err = rc.keepOmitted(r.Shard, a.Recoveries); err == nil {
 				next[r.Shard] = raft.Numbered{Number: n, Joining: true}
 			}

@@ -57,8 +57,8 @@ func (rc *Reconciler) transferLeadership(ctx context.Context, shard uint64) bool
 	st := rc.core.CachedState()
 	for _, r := range v.members.Voters {
 		b, known := st.Broker(r.Broker)
-		if known && r.Broker != rc.core.id.Broker && rc.isAlive(r.Broker) && b.State != root.BrokerDraining &&
-			(to.Broker == 0 || b.RegisterTime < since) {
+		isCandidate := known && r.Broker != rc.core.id.Broker && rc.isAlive(r.Broker) && b.State != root.BrokerDraining
+		if isCandidate && (to.Broker == 0 || b.RegisterTime < since) {
 			to, since = r, b.RegisterTime
 		}
 	}
@@ -139,8 +139,8 @@ func PreferredLeader(
 ) (best voters.Replica, ok bool) {
 	for _, r := range ms.Voters {
 		b, known := st.Broker(r.Broker)
-		if known && b.State == root.BrokerActive && b.Ready() && alive(r.Broker) &&
-			(!ok || voters.Weight(group, r.Broker) > voters.Weight(group, best.Broker)) {
+		isCandidate := known && b.State == root.BrokerActive && b.Ready() && alive(r.Broker)
+		if isCandidate && (!ok || voters.Weight(group, r.Broker) > voters.Weight(group, best.Broker)) {
 			best, ok = r, true
 		}
 	}

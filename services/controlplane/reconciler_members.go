@@ -122,6 +122,8 @@ func (rc *Reconciler) reconcileGroup(ctx context.Context, r raft.LocalReplica) b
 				return waits == "" || v.pause >= reconcileInterval
 			}
 		}
+		// A change of members applies only to the version that it was planned for, so a stale view
+		// or a deposed leader cannot break the planner's guarantees.
 		if err := rc.core.host.ChangeMembers(ctx, r.Shard, v.members.Version, ch); err != nil {
 			rc.core.log.DebugContext(ctx, "a change of raft members failed",
 				"group", raft.GroupName(r.Shard), "change", ch.Kind.String(), "broker", ch.Broker, "err", err)
@@ -182,6 +184,8 @@ func (rc *Reconciler) planChange(
 	if ch.Kind == voters.Follow || (ch.Kind == voters.None && waits == "") {
 		return ch, waits // no voter is affected
 	}
+	// The last probes led to no change, and neither the root state nor the leader has changed
+	// since. Back off before probing again.
 	if v.root == st && time.Since(v.asked) < v.pause && v.since.Before(v.asked) {
 		return voters.Change{}, v.waits
 	}

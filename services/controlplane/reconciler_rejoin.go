@@ -136,13 +136,15 @@ func (rc *Reconciler) stopAsRemoved() {
 // listDetachedGroups returns the groups whose local replica was removed, has not caught up, or has
 // long had no leader.
 func (rc *Reconciler) listDetachedGroups() (out []uint64) {
-	patience := 3 * rc.core.cfg.ElectionTimeout
+	timeout := 3 * rc.core.cfg.ElectionTimeout
 	for _, r := range rc.core.listReplicas() {
 		v, _ := rc.groups.getView(r.Shard)
 		_, joining := rc.core.host.Numbers.JoinState(r.Shard)
-		silent := !v.unreadableSince.IsZero() && time.Since(v.unreadableSince) > patience
-		if v.removed || joining || silent ||
-			(r.Leader == 0 && time.Since(rc.opened) > patience && time.Since(v.since) > patience) {
+		// A replica that was removed while its broker was offline may never learn of that. It only
+		// notices that the group no longer responds.
+		isUnreadable := !v.unreadableSince.IsZero() && time.Since(v.unreadableSince) > timeout
+		isLeaderless := r.Leader == 0 && time.Since(rc.opened) > timeout && time.Since(v.since) > timeout
+		if v.removed || joining || isUnreadable || isLeaderless {
 			out = append(out, r.Shard)
 		}
 	}
@@ -161,6 +163,8 @@ func (rc *Reconciler) rejoinGroups(ctx context.Context, groups []uint64) {
 		return
 	}
 	next, superseded := map[uint64]raft.Numbered{}, false
+	// A removed Raft ID can never return, so a replica that knows of its removal takes the next
+	// number. The peers' response below can raise that number.
 	for _, shard := range groups {
 		if v, _ := rc.groups.getView(shard); v.removed {
 			next[shard] = raft.Numbered{Number: rc.core.host.Numbers.Number(shard) + 1, Joining: true}
@@ -182,9 +186,13 @@ func (rc *Reconciler) rejoinGroups(ctx context.Context, groups []uint64) {
 		}
 		for _, shard := range groups {
 			n := assignment.Numbers[shard]
+			// Only a higher number proves that the local replica is obsolete. A group that is
+			// missing from the response has the number 0, so silence replaces nothing.
 			if n <= rc.core.host.Numbers.Number(shard) {
 				continue
 			}
+			// The replica may hold the last copy of entries that a recovery has left out. They are
+			// saved before the replica is deleted (INV-F4).
 			if err := rc.keepOmitted(shard, assignment.Recoveries); err != nil {
 				rc.core.log.WarnContext(ctx, "failed to save metadata that a cluster recovery left out; will retry",
 					"group", raft.GroupName(shard), "err", err)
@@ -202,6 +210,7 @@ func (rc *Reconciler) rejoinGroups(ctx context.Context, groups []uint64) {
 		rc.core.log.WarnContext(ctx, "failed to start a new Raft replica; will retry", "err", err)
 	}
 	if superseded {
+		// This process has served the omitted history, so it must restart.
 		_ = rc.stopAsSuperseded(nil) // Run returns it
 		return
 	}
@@ -219,8 +228,9 @@ func (rc *Reconciler) replaceReplicas(ctx context.Context, next map[uint64]raft.
 	for shard := range next {
 		old[shard] = rc.core.host.Numbers.Replica(shard)
 	}
+	// The new numbers become durable first. After a crash, the next start then knows that it may
+	// create these replicas empty.
 	if err := rc.core.host.Numbers.Put(next); err != nil {
-		// First, so that a start after a crash may create the new replicas.
 		return err
 	}
 	rc.askWait = 0

@@ -325,6 +325,9 @@ func (c Topics) updateTopic(ctx context.Context, u TopicUpdate) (*metadata.Topic
 			return nil, err
 		}
 		t, err = c.changeTopic(ctx, u.Name, cmd)
+		// A conflict means that the topic changed after the read, even if only by a seal, and that
+		// this proposal did not apply. Unless the caller expects a version, start again from the
+		// new state. A LevelError is a conflict too, but a retry cannot resolve it.
 		_, levelTooLow := errors.AsType[*LevelError](err)
 		if levelTooLow || u.ExpectVersion != 0 || !errors.Is(err, storage.ErrConflict) || ctx.Err() != nil {
 			return t, err

@@ -385,6 +385,8 @@ func (h *Host) Propose(ctx context.Context, shard uint64, cmd []byte) ([]byte, e
 	ctx, cancel := h.WithCommandTimeout(ctx)
 	defer cancel()
 	session := h.nh.GetNoOPSession(shard)
+	// Once any attempt was queued, it can still commit. Every later failure is then an unknown
+	// outcome, even if the last attempt was rejected.
 	taken := false
 	for wait := proposeAttempt; ; wait = wait * 3 / 2 {
 		// Uncapped, because a large command can take seconds and each retry adds load.
@@ -411,9 +413,10 @@ func (h *Host) Propose(ctx context.Context, shard uint64, cmd []byte) ([]byte, e
 
 // wasRejected reports whether dragonboat rejected a request before queuing it.
 func wasRejected(err error) bool {
-	return errors.Is(err, dragonboat.ErrSystemBusy) || errors.Is(err, dragonboat.ErrShardNotReady) ||
-		errors.Is(err, dragonboat.ErrShardNotInitialized) || errors.Is(err, dragonboat.ErrShardNotFound) ||
-		errors.Is(err, dragonboat.ErrTimeoutTooSmall) || errors.Is(err, dragonboat.ErrInvalidDeadline)
+	isShardUnavailable := errors.Is(err, dragonboat.ErrShardNotReady) ||
+		errors.Is(err, dragonboat.ErrShardNotInitialized) || errors.Is(err, dragonboat.ErrShardNotFound)
+	hasNoTimeLeft := errors.Is(err, dragonboat.ErrTimeoutTooSmall) || errors.Is(err, dragonboat.ErrInvalidDeadline)
+	return errors.Is(err, dragonboat.ErrSystemBusy) || isShardUnavailable || hasNoTimeLeft
 }
 
 // isTimeout reports whether an attempt failed only for lack of time.

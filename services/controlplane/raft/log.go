@@ -52,6 +52,7 @@ func (h *Host) Committed(shard, applied uint64) (out Committed, err error) {
 		return out, err
 	}
 	_, m := log.NodeState()
+	// Start with the voters of the last snapshot, and replay the committed changes of members.
 	nodes, version := maps.Clone(m.Addresses), m.ConfigChangeId
 	if nodes == nil {
 		nodes = map[uint64]string{}
@@ -74,8 +75,9 @@ func (h *Host) Committed(shard, applied uint64) (out Committed, err error) {
 			if err := change.Unmarshal(e.Cmd); err != nil {
 				return out, fmt.Errorf("change of members in entry %d: %w: %w", e.Index, storage.ErrCorrupt, err)
 			}
+			// A change for another version of the members is committed, but never applied.
 			if !change.Initialize && change.ConfigChangeId != version {
-				continue // it was refused
+				continue
 			}
 			version = e.Index
 			switch change.Type {

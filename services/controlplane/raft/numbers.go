@@ -86,7 +86,8 @@ func readNumbers(disks machine.Disks, path string) (map[uint64]Numbered, error) 
 		if joining || founded || len(words) == 4 {
 			group, gerr := strconv.ParseUint(words[1], 10, 64)
 			number, nerr := strconv.ParseUint(words[3], 10, 32)
-			if words[0] == "group" && words[2] == "number" && gerr == nil && nerr == nil && number <= voters.MaxNumber {
+			hasKeywords := words[0] == "group" && words[2] == "number"
+			if hasKeywords && gerr == nil && nerr == nil && number <= voters.MaxNumber {
 				own[group] = Numbered{uint32(number), joining, founded}
 				continue
 			}

@@ -171,6 +171,8 @@ func openSurvivor(ctx context.Context, cfg Config, deps Deps, order Request) (s 
 
 func (s *survivor) close() error { return errors.Join(s.doubles.Close(), s.node.Close()) }
 
+// recoverCopy runs the recovery on a copy of the Raft directory. The caller swaps the copy in only
+// after a success, so a failure or a crash at any step leaves the original as it was.
 func recoverCopy(ctx context.Context, cfg Config, deps Deps, order Request) (out Report, err error) {
 	if slices.Contains(order.Lost, cfg.ID.Broker) {
 		return out, fmt.Errorf("broker %s is this broker: list only brokers whose disks are lost: %w",
@@ -227,6 +229,8 @@ func (s *survivor) planGroups(order Request) (out Report, err error) {
 	}
 	out = Report{Cluster: s.cfg.ID.Cluster, Broker: s.cfg.ID.Broker, Position: own}
 	out.GivenUp, out.Left = s.divideBrokers(s.node.CachedState())
+	// Without a list, all other brokers count as lost. If a group's voters have in fact survived,
+	// recovering it here would give the group two histories.
 	if order.Lost == nil && len(nonVoting) > 0 {
 		kind := storage.ErrInvalid
 		if len(nonVoting) == len(own.Groups) {
@@ -239,6 +243,8 @@ func (s *survivor) planGroups(order Request) (out Report, err error) {
 	if len(order.Positions) == 0 && !slices.ContainsFunc(own.Groups, func(g GroupPosition) bool { return !g.Quorum }) {
 		return out, errQuorum
 	}
+	// Each group must be recovered by exactly one survivor. Both assignments below give the same
+	// result on every survivor, but only the comparison of positions finds the newest replica.
 	var groups []Assignment
 	positions, err := checkPositions(own, order.Positions, out.Left)
 	if out.Uncompared = len(order.Positions) == 0 && errors.Is(err, ErrNotCompared); out.Uncompared {

@@ -70,9 +70,11 @@ func (c *Found) apply(s *State) (*State, Result) {
 		}
 		return s, Result{Outcome: OutcomeAlreadyBootstrapped, Detail: "the cluster is already bootstrapped"}
 	}
-	if r := rulesOf(c.Level); c.Cluster.IsZero() || c.Nonce.IsZero() || c.Broker == 0 || c.Vnodes < 1 ||
-		c.Vnodes > r.maxVnodes || c.Level < 1 ||
-		c.Brokers < 0 || c.Brokers > r.maxBrokers {
+	// The cluster has no feature level yet, so the limits are those of the level that it asks for.
+	limits := rulesOf(c.Level)
+	hasIdentity := !c.Cluster.IsZero() && !c.Nonce.IsZero() && c.Broker != 0
+	hasValidCounts := c.Vnodes >= 1 && c.Vnodes <= limits.maxVnodes && c.Brokers >= 0 && c.Brokers <= limits.maxBrokers
+	if !hasIdentity || !hasValidCounts || c.Level < 1 {
 		return s, Result{Outcome: OutcomeInvalid, Detail: "malformed bootstrap command"}
 	}
 	empty := *s

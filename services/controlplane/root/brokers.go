@@ -114,6 +114,7 @@ func (c *SetBrokerState) apply(s *State) (*State, Result) {
 	}
 	b, known := s.Broker(c.ID)
 	isDirect := s.Level >= storage.LevelDirectDecommission && b.State == BrokerDraining && c.To == BrokerDecommissioning
+	needsActivation := b.State != BrokerActive && c.To != BrokerActive && b.State != c.To && !isDirect
 	switch {
 	case s.WasRemoved(c.ID):
 		return s, removedResult(c.ID)
@@ -126,7 +127,7 @@ func (c *SetBrokerState) apply(s *State) (*State, Result) {
 			Outcome: OutcomeConflict,
 			Detail:  fmt.Sprintf("the broker is %s at state version %d", b.State, b.StateVersion),
 		}
-	case b.State != BrokerActive && c.To != BrokerActive && b.State != c.To && !isDirect:
+	case needsActivation:
 		return s, Result{
 			Outcome: OutcomeConflict, Detail: fmt.Sprintf("the broker is %s; make it active first", b.State),
 		}
@@ -382,9 +383,13 @@ func (c *RegisterBroker) apply(s *State) (*State, Result) {
 	case known && b.Boot == c.Boot && b.Nonce == c.Nonce:
 		return s, Result{Outcome: OutcomeOK, Already: true}
 	case known && c.Boot <= b.Boot:
+		// A broker raises its boot number at each start. A number that was already used means that
+		// the disk is a copy or an older state, which can lack acknowledged records (INV-D9).
 		return s, Result{Outcome: OutcomeCloneOrRollback, Detail: fmt.Sprintf(
 			"clone_or_rollback: the disk says boot %d, but boot %d is registered", c.Boot, b.Boot)}
 	case known && c.JournalGroup < b.JournalGroup:
+		// A copy that was taken during the last boot has a valid boot number. Only its journal,
+		// which RefreshBroker tracks, shows that it is behind.
 		return s, Result{Outcome: OutcomeCloneOrRollback, Detail: fmt.Sprintf(
 			"clone_or_rollback: the disk's journal ends at group %d, but group %d was durable",
 			c.JournalGroup, b.JournalGroup)}

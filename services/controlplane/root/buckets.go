@@ -130,7 +130,9 @@ func (d *decoder) decodeClaim(p *intrav1.BucketClaim) (c tiering.Claim) {
 
 func (d *decoder) decodeBuckets(all []*intrav1.BucketRecord) (out []Bucket) {
 	for i, b := range all {
-		d.bad = d.bad || (i > 0 && all[i-1].Url >= b.Url) || (b.Claim != nil && b.MovedTo != "")
+		isOutOfOrder := i > 0 && all[i-1].Url >= b.Url
+		isMovedButClaimed := b.Claim != nil && b.MovedTo != "" // MoveBucket clears the claim
+		d.bad = d.bad || isOutOfOrder || isMovedButClaimed
 		out = append(out, Bucket{
 			URL: b.Url, Claim: d.decodeClaim(b.Claim), MovedTo: b.MovedTo, Moves: b.Moves, SameAs: b.SameAs,
 		})

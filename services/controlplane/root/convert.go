@@ -178,8 +178,8 @@ func (d *decoder) decodeBroker(b *intrav1.BrokerRecord) Broker {
 func (d *decoder) decodePolicies(p *intrav1.RootSnapshot, st *State) *State {
 	var all []NamedPolicy
 	for i, r := range p.Policies {
-		if (i > 0 && p.Policies[i-1].GetName() >= r.GetName()) || r.GetSettings() == nil || r.Version == 0 ||
-			r.Version > p.PolicyVersion {
+		isOutOfOrder := i > 0 && p.Policies[i-1].GetName() >= r.GetName()
+		if isOutOfOrder || r.GetSettings() == nil || r.Version == 0 || r.Version > p.PolicyVersion {
 			d.bad = true
 			return st
 		}
@@ -192,15 +192,14 @@ func (d *decoder) decodePolicies(p *intrav1.RootSnapshot, st *State) *State {
 	for _, n := range p.PolicyNonces {
 		next.policyNonces = append(next.policyNonces, metadata.Nonce(d.id(n)))
 	}
-	_, there := next.policyIndex(DefaultPolicy)
-	d.bad = d.bad || !there || !st.everAllowed(func(l storage.Level) bool {
-		return len(all) <= rulesOf(l).maxPolicies
-	}) ||
+	_, hasDefault := next.policyIndex(DefaultPolicy)
+	d.bad = d.bad || !hasDefault ||
+		!st.everAllowed(func(l storage.Level) bool { return len(all) <= rulesOf(l).maxPolicies }) ||
 		!st.everAllowed(func(l storage.Level) bool { return len(next.policyNonces) <= rulesOf(l).rememberedChanges })
 	for _, p := range all {
-		d.bad = d.bad || !st.everAllowed(func(l storage.Level) bool {
-			return len(rulesOf(l).validateNamedPolicy(p)) == 0
-		}) || !st.everAllowed(func(l storage.Level) bool { return metadata.ValidPolicyNameAt(l, p.Name) == nil })
+		hasValidSettings := func(l storage.Level) bool { return len(rulesOf(l).validateNamedPolicy(p)) == 0 }
+		hasValidName := func(l storage.Level) bool { return metadata.ValidPolicyNameAt(l, p.Name) == nil }
+		d.bad = d.bad || !st.everAllowed(hasValidSettings) || !st.everAllowed(hasValidName)
 	}
 	return next
 }

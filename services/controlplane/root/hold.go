@@ -134,17 +134,21 @@ func (s *State) EnforcedPolicyOf(t *metadata.Topic, now storage.Time) Policy {
 // HoldAfter returns the hold to store with a topic that changes from before to after, or the zero
 // value if the stored one stays. A confirmed change ends the topic's holds.
 func (c Change) HoldAfter(before, after *metadata.Topic, confirmed bool) keep.Hold {
-	if !after.DeletionProtection ||
-		(!confirmed && before.DeletionProtection &&
-			before.Policy == after.Policy && before.Overrides == after.Overrides) {
+	// The stored hold covers changes of the topic's own binding and overrides. The root group holds
+	// the changes of a policy.
+	hasSameSettings := before.Policy == after.Policy && before.Overrides == after.Overrides
+	keepsStoredHold := !confirmed && before.DeletionProtection && hasSameSettings
+	if !after.DeletionProtection || keepsStoredHold {
 		return keep.Hold{}
 	}
+	// KeepingOf ignores the held policy changes up to this version, so the new hold must include
+	// their effect. That is why it stores was.Enforced.
 	h := keep.Hold{PolicyVersion: c.After.PolicyVersion}
 	switch was, will := c.Before.KeepingOf(before, c.Time), c.After.KeepingOf(after, c.Time).Configured; {
 	case confirmed:
-	case will.LessThan(was.Configured):
+	case will.LessThan(was.Configured): // this change keeps less, and starts a new hold
 		h.Rules, h.End = was.Enforced, c.Time+storage.Time(keep.HoldDuration)
-	case will.LessThan(was.Enforced):
+	case will.LessThan(was.Enforced): // an earlier hold continues until its original end
 		h.Rules, h.End = was.Enforced, was.HoldEnd
 	}
 	return h
@@ -169,12 +173,14 @@ func (r *rules) heldAfter(p NamedPolicy, c *UpdatePolicy, version uint64) []held
 			h.former = h.former.Change(Settings{}, named)
 			h.unset = slices.DeleteFunc(slices.Clone(h.unset), func(s string) bool { return slices.Contains(named, s) })
 		}
-		// An ended change stays behind an earlier one that has not ended, which a wrong clock can
-		// cause, because the earlier settings follow from undoing both.
+		// Ended changes are dropped only from the front. After a wrong clock, an ended change can
+		// follow one that has not ended, and KeepingOf must undo both to find the older settings.
 		if !h.isEmpty() && (h.end > c.Time || len(held) > 0) {
 			held = append(held, h)
 		}
 	}
+	// For each deleting setting that the update changes, record the former value, or that the
+	// setting was inherited.
 	undo := heldChange{version: version, end: c.Time + storage.Time(keep.HoldDuration), keepsAll: c.Create}
 	next := p.Settings.Change(c.Change, c.Unset)
 	for _, name := range named {
@@ -190,6 +196,8 @@ func (r *rules) heldAfter(p NamedPolicy, c *UpdatePolicy, version uint64) []held
 		return held
 	}
 	if held = append(held, undo); len(held) > r.maxHeldChanges {
+		// Dropping the oldest change loses its settings. Its successor therefore keeps all records
+		// until both have ended, which can only delay deletions (INV-F1).
 		held[1].keepsAll, held[1].end = true, max(held[0].end, held[1].end)
 		held = held[1:]
 	}

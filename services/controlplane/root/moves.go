@@ -56,21 +56,24 @@ func (d *decoder) decodeMoveBucket(p *intrav1.MoveBucket) *MoveBucket {
 // to the bucket being moved, which undoes a move. This rules out chains and cycles.
 func (c *MoveBucket) apply(s *State) (*State, Result) {
 	from, to := s.Place(c.From).URL, s.Place(c.To).URL
+	isValidFrom := c.From != "" && len(c.From) <= s.rules().maxURL
+	isValidTo := c.To != "" && len(c.To) <= s.rules().maxMoveURL
 	switch {
-	case c.From == "" || c.To == "" || len(c.From) > s.rules().maxURL || len(c.To) > s.rules().maxMoveURL ||
-		c.From == c.To:
+	case !isValidFrom || !isValidTo || c.From == c.To:
 		return s, Result{Outcome: OutcomeInvalid, Detail: "want two different bucket URLs"}
 	case from == c.To:
 		return s, Result{Outcome: OutcomeOK, Already: true}
 	case to != c.To && to != from:
 		return s, Result{Outcome: OutcomeConflict, Detail: fmt.Sprintf("%s means %s: its records are there", c.To, to)}
+	// The proposer has checked the destination's objects at ExpectVersion. That check still holds
+	// only if tiering has stayed paused since, so that nothing was uploaded or evicted.
 	case s.TieringVersion != c.ExpectVersion:
 		return s, Result{
 			Outcome: OutcomeConflict, Detail: "tiering was paused or resumed since, or another bucket moved",
 		}
 	case !s.TieringPaused:
 		return s, Result{Outcome: OutcomeConflict, Detail: "tiering is not paused"}
-	case len(s.Buckets) > s.rules().maxBuckets-2:
+	case len(s.Buckets) > s.rules().maxBuckets-2: // both URLs may need a new record
 		return s, Result{Outcome: OutcomeLimit, Detail: "the cluster has written to too many buckets"}
 	}
 	next := *s

@@ -111,12 +111,14 @@ func readSnapshot(in io.Reader, understood storage.Level) (*State, storage.Level
 	if err := proto.Unmarshal(b, &p); err != nil {
 		return nil, 0, fmt.Errorf("%w: %w", storage.ErrCorrupt, err)
 	}
+	// A replica that loaded a newer snapshot without understanding it would diverge (INV-M10).
 	level := storage.Level(p.Level)
 	if level > understood {
 		return nil, 0, fmt.Errorf("requires feature level %d, but this version supports %d: %w",
 			level, understood, storage.ErrNewerFormat)
 	}
-	// Unknown fields would be silently dropped.
+	// At a supported level every field is known. An unknown field would be lost silently with the
+	// next snapshot, so it counts as corruption.
 	d := decoder{bad: len(p.ProtoReflect().GetUnknown()) > 0 || level == 0 || p.ClusterLevel > p.Level}
 	st := &State{
 		Level:          storage.Level(p.ClusterLevel),
@@ -154,12 +156,7 @@ func readSnapshot(in io.Reader, understood storage.Level) (*State, storage.Level
 	if st.Access, err = access.StateOf(p.Access); err != nil {
 		return nil, 0, err
 	}
-	d.bad = d.bad || !st.everAllowed(func(l storage.Level) bool {
-		return len(p.Vnodes) <= rulesOf(l).maxVnodes
-	}) || !st.everAllowed(func(l storage.Level) bool { return len(p.Brokers) <= rulesOf(l).maxBrokers }) ||
-		!st.everAllowed(func(l storage.Level) bool {
-			return len(p.Removed) <= rulesOf(l).maxRemoved
-		}) || !st.everAllowed(func(l storage.Level) bool { return len(p.Buckets) <= rulesOf(l).maxBuckets })
+	d.bad = d.bad || !st.allowsCountsOf(&p)
 	switch {
 	case p.PolicyVersion != 0:
 		st = d.decodePolicies(&p, st)
@@ -170,4 +167,13 @@ func readSnapshot(in io.Reader, understood storage.Level) (*State, storage.Level
 		return nil, 0, fmt.Errorf("malformed: %w", storage.ErrCorrupt)
 	}
 	return st, level, nil
+}
+
+// allowsCountsOf reports whether the lists of a snapshot are within their limits. Each list may
+// have grown under the rules of a different feature level, so each is checked separately.
+func (s *State) allowsCountsOf(p *intrav1.RootSnapshot) bool {
+	return s.everAllowed(func(l storage.Level) bool { return len(p.Vnodes) <= rulesOf(l).maxVnodes }) &&
+		s.everAllowed(func(l storage.Level) bool { return len(p.Brokers) <= rulesOf(l).maxBrokers }) &&
+		s.everAllowed(func(l storage.Level) bool { return len(p.Removed) <= rulesOf(l).maxRemoved }) &&
+		s.everAllowed(func(l storage.Level) bool { return len(p.Buckets) <= rulesOf(l).maxBuckets })
 }

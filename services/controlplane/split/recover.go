@@ -33,17 +33,26 @@ func Recover(st *root.State, recovered []uint32, local func(uint32) *metadata.Vi
 		if v.Split == nil {
 			continue
 		}
+		// rest is the source without the arc. part is the arc's frozen state, or nil unless the
+		// local view of the source is between steps 3 and 5.
 		source, loaded := views[v.Split.Source], views[v.ID].Initialized()
 		rest, part := source.WithoutOutgoing(), outgoingTo(v, source)
-		// A source that kept its quorum may still own the arc, and be newer than the local view.
-		stopped := loaded || v.Split.Finished || (v.Confirmed && slices.Contains(recovered, v.Split.Source))
-		if part == nil && stopped && source.OwnsArc(v.Split.Arc) {
+		// The local view of the source can predate step 3, which is then repeated here. That is
+		// safe only if the real source can no longer change the arc's topics: the split has passed
+		// step 4, or the source itself is being recovered from this view. A source that has kept
+		// its quorum may still own the arc, and be newer than the local view.
+		isSourceRecovered := slices.Contains(recovered, v.Split.Source)
+		hasSourceStopped := loaded || v.Split.Finished || (v.Confirmed && isSourceRecovered)
+		if part == nil && hasSourceStopped && source.OwnsArc(v.Split.Arc) {
 			rest, part = source.Cut(&metadata.GiveArc{Target: v.ID, Arc: v.Split.Arc, RingVersion: st.Ring.Version})
 		}
+		// Steps 3 and 4 follow step 2, even if the local root state has missed it.
 		v.Confirmed = v.Confirmed || loaded || part != nil
 		if part == nil || (!loaded && !slices.Contains(recovered, v.ID)) {
 			continue // the split resumes when the brokers run
 		}
+		// Steps 4 and 5. A target that has loaded the arc keeps its own state, which can be newer
+		// than the frozen one.
 		views[v.Split.Source] = rest
 		if !loaded {
 			views[v.ID] = part
@@ -55,10 +64,10 @@ func Recover(st *root.State, recovered []uint32, local func(uint32) *metadata.Vi
 		if v == nil {
 			continue
 		}
-		coming := v.IsSplitTarget() && views[v.Split.Source].OwnsArc(v.Split.Arc)
+		awaitsArc := v.IsSplitTarget() && views[v.Split.Source].OwnsArc(v.Split.Arc)
 		switch {
-		case coming || views[id].OwnsArc(v.Arc()):
-		case isShared(v, views):
+		case awaitsArc || views[id].OwnsArc(v.Arc()):
+		case isShared(v, views): // giving it the arc would give some topics two owners (INV-M3)
 			out.Missing = append(out.Missing, id)
 		default:
 			views[id] = views[id].WithArc(st.Cluster, id, st.Ring.Version, v.Arc(), listAncestors(st, v, local)...)

@@ -48,6 +48,7 @@ func Plan(m Members, s Observation) (Change, string) {
 
 func newPlanner(m Members, s Observation) *planner {
 	l := &planner{Observation: s, Members: m, brokers: map[storage.BrokerID]Broker{}}
+	// Offline brokers count too. Otherwise an outage would shrink the group to a single voter.
 	staying := 0
 	for _, b := range s.Brokers {
 		l.brokers[b.ID] = b
@@ -62,8 +63,9 @@ func newPlanner(m Members, s Observation) *planner {
 		}
 	}
 	for _, r := range l.sortByAge(m.Voters) {
-		late := s.IsOverdue(r.Broker) && !s.IsRunning(r) && len(l.promotable) > 0
-		if !l.isRetired(r) && !l.brokers[r.Broker].Leaving && !late {
+		// An offline voter keeps its vote until another replica is ready to take it.
+		isReplaceable := s.IsOverdue(r.Broker) && !s.IsRunning(r) && len(l.promotable) > 0
+		if !l.isRetired(r) && !l.brokers[r.Broker].Leaving && !isReplaceable {
 			l.keep = append(l.keep, r)
 			if s.IsRunning(r) {
 				l.liveKeep = append(l.liveKeep, r)
@@ -74,6 +76,8 @@ func newPlanner(m Members, s Observation) *planner {
 			l.remove = slices.Insert(l.remove, 0, r)
 		}
 	}
+	// A fourth voter means that a vote is being moved. The surplus voter must rejoin as a
+	// non-voter, which needs per-group replica numbers.
 	if len(l.keep) > Wanted && l.enoughBrokers && l.Numbered {
 		l.markSurplus()
 	}
@@ -130,7 +134,7 @@ func (l *planner) isRetired(r Replica) bool {
 // planNonVoters keeps a replica on every broker that needs the group.
 func (l *planner) planNonVoters() (Change, bool) {
 	for _, b := range l.Brokers {
-		if _, there := l.Find(b.ID); there || (b.Leaving && b.Free) {
+		if _, isMember := l.Find(b.ID); isMember || (b.Leaving && b.Free) {
 			continue
 		}
 		// Without per-group numbers, an older leader would treat a higher number as retired.
@@ -171,15 +175,23 @@ func (l *planner) isStaying(r Replica) bool {
 }
 
 // removeVoter removes a voter, transferring leadership first if needed.
-func (l *planner) removeVoter(r Replica, heirs []Replica) (Change, string) {
+func (l *planner) removeVoter(r Replica, successors []Replica) (Change, string) {
+	if r == l.Leader {
+		return Change{Transfer, successors[0]}, ""
+	}
+	if l.Numbered {
+		return Change{Remove, r}, "" // the broker can rejoin as a non-voter with its next number
+	}
+	// At this feature level, a broker cannot rejoin a group that has removed its current replica.
 	b, known := l.brokers[r.Broker]
+	isCurrent := known && r.Number >= b.MinNumber
 	switch {
-	case r == l.Leader:
-		return Change{Transfer, heirs[0]}, ""
-	case !l.Numbered && known && !b.Free && l.IsRunning(r) && !l.isStaying(r) && r.Number >= b.MinNumber:
-		return Change{}, waitsFree // it could not rejoin, and needs the group until its data has moved
-	case !l.Numbered && (l.isStaying(r) || (known && r.Number >= b.MinNumber && b.Fixed && l.IsRunning(r))):
+	case isCurrent && b.Leaving && !b.Free && l.IsRunning(r):
+		return Change{}, waitsFree // it needs the group until its data has moved
+	case l.isStaying(r):
 		return Change{}, waitsLevel // it would rejoin with a number that older leaders do not know
+	case isCurrent && b.Fixed && l.IsRunning(r):
+		return Change{}, waitsLevel // its process would exit
 	}
 	return Change{Remove, r}, ""
 }
@@ -204,34 +216,36 @@ func (l *planner) planVoters() (Change, string) {
 // planThreeVoters moves a group toward three voters. It reports not done if there are two and no
 // third, so the group should shrink to one.
 func (l *planner) planThreeVoters() (ch Change, waits string, done bool) {
-	bears := 1 // additional failures to tolerate after each step
+	minTolerance := 1 // how many more voters may fail after each step (INV-M6)
 	if !l.enoughBrokers {
-		bears = 0
+		minTolerance = 0
 	}
-	enough := len(l.keep) >= Wanted || !l.enoughBrokers
-	if enough && len(l.liveKeep) > 0 {
+	hasEnoughVoters := len(l.keep) >= Wanted || !l.enoughBrokers
+	if hasEnoughVoters && len(l.liveKeep) > 0 {
 		for _, r := range l.remove { // remove a live voter only after adding its replacement
-			if l.failureTolerance(l.votersWithout(r)) >= bears {
+			if l.failureTolerance(l.votersWithout(r)) >= minTolerance {
 				ch, waits = l.removeVoter(r, l.liveKeep)
 				return ch, waits, true
 			}
 		}
 	}
-	next, can := l.pickPromotion(l.promotable)
+	next, hasCandidate := l.pickPromotion(l.promotable)
 	switch {
-	case enough && len(l.remove) > 0:
+	case hasEnoughVoters && len(l.remove) > 0: // but too few are running to remove one safely
 		return ch, waitsVoter, true
-	case enough:
+	case hasEnoughVoters:
 		return l.planMove(), "", true
 	case len(l.Voters) == 1 && len(l.promotable) < 2: // do not get stuck at two voters
 		if len(l.promotable) == 0 {
 			return ch, waitsTwoMore, true
 		}
 		return ch, waitsOneMore, true
-	case can && (len(l.Voters) == 1 || l.failureTolerance(l.votersWith(next)) >= bears):
+	case hasCandidate && (len(l.Voters) == 1 || l.failureTolerance(l.votersWith(next)) >= minTolerance):
+		// The step from one voter to two tolerates no failure, but neither does one voter, and the
+		// previous case has found a candidate for the third.
 		return Change{Promote, next}, "", true
 	case len(l.Voters) != 2:
-		if can {
+		if hasCandidate {
 			return ch, waitsVoter, true
 		}
 		return ch, waitsOneMore, true
@@ -271,10 +285,13 @@ func (l *planner) pickPromotion(candidates []Replica) (Replica, bool) {
 func (l *planner) planSingleVoter() (Change, string) {
 	if len(l.promotable) > 0 {
 		first := l.promotable[0]
-		older := len(l.Voters) == 1 && l.sortByAge([]Replica{first, l.Voters[0]})[0] == first
-		if (len(l.keep) == 0 || older) && (len(l.Voters) == 1 || l.failureTolerance(l.votersWith(first)) >= 1) {
+		// The vote moves in two steps: the candidate becomes a voter here, and a later plan removes
+		// the other voters below.
+		isOlder := len(l.Voters) == 1 && l.sortByAge([]Replica{first, l.Voters[0]})[0] == first
+		shouldTakeOver := len(l.keep) == 0 || isOlder
+		if shouldTakeOver && (len(l.Voters) == 1 || l.failureTolerance(l.votersWith(first)) >= 1) {
 			if !l.Numbered && len(l.Voters) == 1 && len(l.keep) > 0 {
-				return Change{}, "" // it could not be demoted later
+				return Change{}, "" // the current voter could not be demoted afterwards
 			}
 			return Change{Promote, first}, ""
 		}
@@ -292,7 +309,8 @@ func (l *planner) planSingleVoter() (Change, string) {
 	if !l.Numbered && slices.ContainsFunc(rest, l.isStaying) {
 		return Change{}, waitsLevel // wait until both extra voters can be removed
 	}
-	slices.SortStableFunc(rest, func(a, b Replica) int { // the dead ones first
+	// Dead voters go first, because removing one cannot cost the group its live quorum.
+	slices.SortStableFunc(rest, func(a, b Replica) int {
 		return map[bool]int{true: 1}[l.IsRunning(a)] - map[bool]int{true: 1}[l.IsRunning(b)]
 	})
 	if len(rest) > 0 {
