@@ -53,6 +53,8 @@ func (p *pass) run(ctx context.Context) (err error) {
 	if err := p.deps.Buckets.CheckRestorable(ctx, b); err != nil { // compacted segments have no replicas
 		return err
 	}
+	// The pass number is part of every object key. Recording it before any write fences earlier
+	// passes, which a former coordinator may still be running.
 	if err := p.propose(ctx, t, metadata.BeginPass{
 		Pass: p.number, GraceEnded: p.plan.now - storage.Time(p.cfg.Grace),
 	}); err != nil {
@@ -93,12 +95,14 @@ func (p *pass) run(ctx context.Context) (err error) {
 			})
 		}
 	}
-	// A restore uses the previous manifest if the newest is damaged. With this one and the one that
-	// follows the finish, neither names a replaced object.
+	// A restore falls back to the previous manifest if the newest is damaged. Another manifest
+	// follows FinishPass, so after this write neither of the last two names a replaced object.
 	if err := p.deps.WriteManifest(ctx, t.Name, t.UID); err != nil && ctx.Err() == nil {
 		p.deps.Logger.WarnContext(ctx, "failed to write a manifest after a compaction pass; will retry",
 			"topic", t.Name, "error", err)
 	}
+	// Only this command marks the scanned records as clean. If the pass stops earlier, its
+	// replacements stay valid, and the next pass scans the same records again.
 	return p.propose(ctx, t, finish)
 }
 

@@ -106,6 +106,8 @@ func makePlan(in planInput) *plan {
 	p.findOverdue()
 	p.markWanted()
 	for _, r := range p.ranges {
+		// A range is scanned only after all of its ancestors. Otherwise a pass could count a
+		// tombstone as applied while an ancestor still has the value that it deletes.
 		if !slices.ContainsFunc(r.Parents, func(from metadata.Parent) bool { return !p.byID[from.Range].whole }) {
 			p.findHorizon(r)
 			p.findScanEnd(r)
@@ -177,6 +179,8 @@ func (p *plan) findOverdue() {
 	}
 }
 
+// markWanted sets how far each range is needed by a request, an erasure or the maximum compaction
+// lag. It visits children first, because a needed range also needs all of its ancestors.
 func (p *plan) markWanted() {
 	needed := map[*rangePlan]bool{}
 	for _, e := range p.topic.Compaction.Pending() {
@@ -213,6 +217,7 @@ func (p *plan) addRolls(ranges ...*metadata.Range) {
 	}
 }
 
+// findHorizon moves the range's horizon up to the first segment that a pass may not replace.
 func (p *plan) findHorizon(r *rangePlan) {
 	r.horizon = r.Start
 	for i, seg := range r.Closed {
@@ -252,33 +257,46 @@ func (p *plan) findScanEnd(r *rangePlan) {
 	}
 }
 
-// mayReplace reports whether a pass may use an entry with data, and otherwise notes the obstacle.
+// mayReplace reports whether a pass may read and replace the entry r.Closed[i], which has data. If
+// not, it notes what the plan waits for, or which ranges must be rolled.
 func (p *plan) mayReplace(r *rangePlan, i int) bool {
 	seg := r.Closed[i]
-	wanted := seg.Base < r.wanted
-	if seg.Place() == nil || seg.Outdated() { // a restore would have neither the old value nor the new one
-		if wanted {
+	isWanted := seg.Base < r.wanted
+	// Only uploaded records may supersede others. Otherwise a restore would have neither a key's
+	// old value nor its new value.
+	if seg.Place() == nil || seg.Outdated() {
+		if isWanted {
 			p.waiting = fmt.Sprintf("segment %s is not uploaded yet: see `malachi tiering status`", seg.ID)
 		}
 		return false
 	}
-	old := p.hasElapsed(seg.SealTime, p.minAge)
-	if (old && !p.topic.Transactions.Has(topicconfig.Output)) || seg.CreateTime == 0 { // lanes never expire
+	// A compacted segment has no producer table. The table is no longer needed once its producers
+	// have expired, but the lanes of transactions never expire. No primary loads the table of a
+	// restored segment.
+	isOld := p.hasElapsed(seg.SealTime, p.minAge)
+	hasOnlyExpiredProducers := isOld && !p.topic.Transactions.Has(topicconfig.Output)
+	isRestored := seg.CreateTime == 0
+	if hasOnlyExpiredProducers || isRestored {
 		return true
 	}
-	if !old && !wanted && seg.Base >= r.Compaction.Clean {
+	// A young segment waits for minAge, unless a request needs it or a pass has already scanned it.
+	if !isOld && !isWanted && seg.Base >= r.Compaction.Clean {
 		return false
 	}
-	// A compacted segment has no producer table, so a later segment must hold it first.
+	// Heirs are the active ranges that would still load their producer table from this segment.
+	// Without the table they would store a retry twice, so each needs a later segment first.
 	heirs := p.topic.FindHeirs(r.Range, r.Closed[i+1:])
-	isIdle := seg.HasOnlyControls() && r.State != metadata.RangeSealed // a roll would only add another such
-	if len(heirs) > 0 && (wanted || (old && p.policy.Compaction && !isIdle)) {
+	// If the segment has only the producer table, a roll would just add another such segment.
+	isIdle := seg.HasOnlyControls() && r.State != metadata.RangeSealed
+	isWorthRolling := isWanted || (isOld && p.policy.Compaction && !isIdle)
+	if len(heirs) > 0 && isWorthRolling {
 		p.addRolls(heirs...)
 	}
 	return len(heirs) == 0
 }
 
-// hasElapsed also maintains next.
+// hasElapsed reports whether d has passed since a time. If not, it lowers p.next to the end of d,
+// so a call schedules another plan. Call it only where its result can change the plan.
 func (p *plan) hasElapsed(since storage.Time, d time.Duration) bool {
 	end := since.Add(storage.Time(d))
 	if end > p.now {
@@ -310,32 +328,56 @@ func (p *plan) repairAncestors(r *rangePlan, key storage.Position, seen map[*ran
 	}
 }
 
+// planCompaction decides whether a pass scans the dirty records, which no pass has compacted yet,
+// and which tombstones it removes.
 func (p *plan) planCompaction() {
-	requested, isOverdue := false, false
+	isRequested, isOverdue := false, false
 	for _, r := range p.ranges {
 		from := r.FirstDirty()
 		p.cleanBytes += r.CountBytes(r.Start, from)
 		if from < r.scanEnd {
 			p.dirtyBytes += r.CountBytes(from, r.scanEnd)
 			p.oldestDirty = min(p.oldestDirty, dirtySince(r.Range))
-			requested = requested || from < r.Compaction.Wanted
-			// A pass that cannot read them yet would only delay the one that can by minInterval.
+			isRequested = isRequested || from < r.Compaction.Wanted
+			// A pass that cannot scan the overdue records yet would only delay, by minInterval, the
+			// pass that can.
 			canScanOverdue := r.overdue > 0 && r.firstOverdue < r.scanEnd
 			isOverdue = isOverdue || canScanOverdue
 		}
-		aging, keep := r.Compaction.Aging, p.policy.TombstoneRetention
-		if p.mayHaveMovedKeys(r) && (!keep.On || keep.Value < movedRetention) {
-			keep = tiering.Max(movedRetention)
-		}
-		if keep.On && aging.Before > r.Start &&
-			from <= r.horizon && p.hasElapsed(aging.Time, keep.Value) && !p.hasGroupBefore(r, aging.Before) {
-			r.purge = aging.Before
+		if p.mayPurgeTombstones(r) {
+			r.purge = r.Compaction.Aging.Before
 		}
 	}
-	isWorthwhile := p.dirtyBytes > 0 && p.dirtyBytes >= p.cleanBytes &&
-		(p.dirtyBytes >= minDirtyBytes || p.hasElapsed(p.oldestDirty, maxDirtyAge))
-	p.compacts = (requested && p.waiting == "") || ((isWorthwhile || isOverdue) && p.mayStartAgain())
+	// A request ignores the interval between passes, but starts a pass only once none of the
+	// requested work is blocked.
+	canServeRequest := isRequested && p.waiting == ""
+	isDueAutomatically := p.isWorthCompacting() || isOverdue
+	p.compacts = canServeRequest || (isDueAutomatically && p.mayStartAgain())
 	p.delayMovedPurges()
+}
+
+// isWorthCompacting reports whether the dirty records justify rewriting the clean ones.
+func (p *plan) isWorthCompacting() bool {
+	if p.dirtyBytes == 0 || p.dirtyBytes < p.cleanBytes {
+		return false
+	}
+	return p.dirtyBytes >= minDirtyBytes || p.hasElapsed(p.oldestDirty, maxDirtyAge)
+}
+
+// mayPurgeTombstones reports whether a pass may remove the aging tombstones of a range. An earlier
+// pass has removed the values that they delete, and their retention counts from that pass.
+func (p *plan) mayPurgeTombstones(r *rangePlan) bool {
+	aging, retention := r.Compaction.Aging, p.policy.TombstoneRetention
+	if p.mayHaveMovedKeys(r) && (!retention.On || retention.Value < movedRetention) {
+		retention = tiering.Max(movedRetention)
+	}
+	hasAgingTombstones := aging.Before > r.Start
+	canRewriteCleanSegments := r.FirstDirty() <= r.horizon
+	if !retention.On || !hasAgingTombstones || !canRewriteCleanSegments {
+		return false
+	}
+	// A group that missed a tombstone would keep the deleted key, and get no gap (INV-K3).
+	return p.hasElapsed(aging.Time, retention.Value) && !p.hasGroupBefore(r, aging.Before)
 }
 
 // mayStartAgain limits how often passes start automatically, unless they have a backlog.

@@ -92,6 +92,8 @@ func (s *Service) rollRanges(ctx context.Context, t *metadata.Topic) error {
 		rolls.Go(func() error {
 			ctx, cancel := context.WithTimeout(ctx, rollTimeout)
 			defer cancel()
+			// An empty segment would be abandoned at its seal, so the producer table is written to
+			// it first.
 			if !r.Partition.Copied { // a mirror has no producers, and no offset to spare
 				if _, _, err := s.deps.Broker.Checkpoint(ctx, t, r); err != nil {
 					return err

@@ -107,17 +107,23 @@ func (p *pass) canJoin(w *rangeWork, a, b *run) bool {
 	if b.firstAppend != 0 && b.firstAppend < a.lastAppend {
 		return false
 	}
-	last, next, policy, most := a.segments[len(a.segments)-1], b.segments[0], p.plan.policy, p.cfg.SegmentBytes
+	last, next, policy := a.segments[len(a.segments)-1], b.segments[0], p.plan.policy
+	// A compacted segment expires as a whole, so it must be small and short compared with the
+	// retention. A run that keeps no records cannot delay the expiry of any.
+	maxBytes := p.cfg.SegmentBytes
 	if policy.RetentionBytes.On {
-		most = min(most, policy.RetentionBytes.Value/retentionShares)
+		maxBytes = min(maxBytes, policy.RetentionBytes.Value/retentionShares)
 	}
-	if share := max(1, storage.Time(policy.RetentionAge.Value/retentionShares)); policy.RetentionAge.On &&
-		a.keptBytes > 0 && last.SealTime/share != next.SealTime/share {
+	window := max(1, storage.Time(policy.RetentionAge.Value/retentionShares))
+	if policy.RetentionAge.On && a.keptBytes > 0 && last.SealTime/window != next.SealTime/window {
 		return false
 	}
-	return last.LostTail() == 0 && last.End.Next() == next.Base && len(a.segments) < maxRunSegments &&
-		(a.keptBytes == 0 || a.keptBytes+b.keptBytes <= float64(most)) &&
-		(w.compacts || (a.changed > 0 && last.SealTime/erasureWindow == next.SealTime/erasureWindow))
+	// Only the last segment of a run may have a lost tail: see metadata.ReplaceSegments.
+	isContiguous := last.LostTail() == 0 && last.End.Next() == next.Base
+	hasRoom := len(a.segments) < maxRunSegments && (a.keptBytes == 0 || a.keptBytes+b.keptBytes <= float64(maxBytes))
+	// Without compaction, as in an erasure, a run grows only once it has a segment to rewrite.
+	extendsErasure := a.changed > 0 && last.SealTime/erasureWindow == next.SealTime/erasureWindow
+	return isContiguous && hasRoom && (w.compacts || extendsErasure)
 }
 
 // replace writes a run as a compacted segment and records it, unless nothing would change.
@@ -149,6 +155,8 @@ func (p *pass) replace(ctx context.Context, w *rangeWork, r *run) error {
 	if err := b.Cold.Check(ctx, p.deps.Buckets.Object(entry)); err != nil {
 		return err
 	}
+	// Until this step is recorded, the old segments stay valid. After a crash, the next pass makes
+	// the new object obsolete, and the sweep deletes it.
 	step := metadata.ReplaceSegments{Entry: entry, Purged: r.purged, RemovedMarkers: r.removedMarkers}
 	if err = p.record(ctx, b, step); errors.Is(err, storage.ErrConflict) {
 		err = p.record(ctx, b, step) // the segments may have been folded in between

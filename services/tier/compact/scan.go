@@ -63,6 +63,9 @@ func (p *pass) scanRanges(ctx context.Context, rules *compaction.Pass) (map[stor
 		w := &rangeWork{rangePlan: r, rules: rules.AddRange(r.branch, r.FirstDirty(), r.purge)}
 		byRules[w.rules] = w
 		if p.plan.mayHaveMovedKeys(r) {
+			// The key can have an older value in another partition, which a lookup would return
+			// once the tombstone is gone. If findValued could not collect the keys, all tombstones
+			// stay.
 			w.rules.KeepTombstonesOf(valued)
 			if !p.plan.policy.TombstoneRetention.On || (r.purge > 0 && valued == nil) {
 				w.rules.KeepTombstones()
@@ -80,6 +83,8 @@ func (p *pass) scanRanges(ctx context.Context, rules *compaction.Pass) (map[stor
 		}
 		w.rules.SkipTo(r.scanEnd)
 	}
+	// scanSegment has counted each record with a key as removed. Add back those that are still the
+	// newest of their key.
 	for kept := range rules.Survivors {
 		p.yield(ctx)
 		if t := byRules[kept.Range].findTally(kept.Offset); t != nil {
