@@ -117,8 +117,10 @@ func (s *Service) awaitFlushed(
 		next := flushPollInterval
 		why := ""
 		if left.Open == 0 && left.Segments == 0 {
-			if left.Missing, err = s.verifyFlushed(ctx, t, until); left.Missing == 0 &&
-				!errors.Is(err, storage.ErrUnavailable) {
+			// The metadata lists an object for each segment, but the bucket may have lost some. The
+			// flush ends only once none awaits a new upload, and the check has a final result.
+			left.Missing, err = s.verifyFlushed(ctx, t, until)
+			if left.Missing == 0 && !errors.Is(err, storage.ErrUnavailable) {
 				return err
 			}
 			// The check needs several Raft groups, and a degraded broker can be cut off from one.
@@ -131,6 +133,7 @@ func (s *Service) awaitFlushed(
 				why = "; " + err.Error()
 			}
 		}
+		// A clone of this cluster has taken the bucket, so the uploads would never finish.
 		if url := s.Topics.Policy(t).Bucket; s.Buckets.ClaimLost(url) {
 			return fmt.Errorf("flush topic %s: %w", name, claim.TakenError(url))
 		}
@@ -201,14 +204,20 @@ func (s *Service) verifyFlushed(
 			lost = append(lost, seg)
 		}
 	}
+	// The caller checks again after the new uploads, so the manifest can wait until then.
 	if replaced > 0 {
 		return replaced, nil
 	}
 	if len(lost) > 0 {
+		// This broker may see another store under the same URL, such as an unmounted volume. A loss
+		// is a final error, so the other brokers must confirm it.
 		if err := s.Audit.ConfirmMissingOnPeers(ctx, lost[0]); err != nil {
 			return 0, buckets.ClusterError{Err: fmt.Errorf("%w: %w", storage.ErrUnavailable, err)}
 		}
 	}
+	// The backups are written even after a loss, so that the rest of the topic can be restored. The
+	// record of the flush comes last, because a restore takes it as proof that the topic is
+	// complete.
 	_, err = s.Manifests.WriteTopic(ctx, t.Name, t.UID)
 	if err == nil {
 		err = s.Manifests.WriteCluster(ctx, s.Topics.Policy(t).Bucket)
@@ -313,8 +322,9 @@ func (s *Service) sealAndCountPending(
 	for _, r := range t.Ranges() {
 		var next storage.BrokerID
 		for _, seg := range r.Closed {
-			if seg.HasData() && (seg.Object == nil || seg.Outdated()) && seg.DeleteTime() == 0 &&
-				until[r.ID].Holds(seg.Base) {
+			lacksObject := seg.Object == nil || seg.Outdated()
+			awaitsUpload := seg.HasData() && lacksObject && seg.DeleteTime() == 0
+			if awaitsUpload && until[r.ID].Holds(seg.Base) {
 				if next == 0 {
 					next = s.Topics.ChooseWorker(seg.Replicas)
 					uploaders[next] = seg.ID

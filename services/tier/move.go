@@ -72,6 +72,9 @@ func (s *Service) MoveBucket(ctx context.Context, m Move) (out Moved, err error)
 	if err != nil || m.DryRun || (out.Missing.Count > 0 && !m.WithoutMissing) {
 		return out, err
 	}
+	// Each command expects the version at which the check began, plus the moves made here. If
+	// tiering was resumed in between, the check is outdated and the command conflicts. The commands
+	// are idempotent, so an interrupted move can be repeated.
 	version := st.TieringVersion
 	for _, c := range moves {
 		c.ExpectVersion, c.KeepClaim = version, keep
@@ -108,6 +111,7 @@ func (s *Service) checkMoveTarget(
 	used := make([]bool, len(moves))
 	var known []string
 	check := moveCheck{buckets: s.Buckets, url: moves[0].To, target: objectstore.Window{Bucket: b}, out: out}
+	// A cached view could lack the newest objects, which would then go unchecked.
 	all, err := s.deps.ControlPlane.ReadAll(ctx)
 	if err != nil {
 		return nil, err
@@ -132,6 +136,7 @@ func (s *Service) checkMoveTarget(
 			}
 		}
 	}
+	// A bucket without objects must still move if the cluster has claimed it.
 	used[0] = used[0] || st.Claim(st.Place(moves[0].From).URL).Epoch > 0
 	var needed []root.MoveBucket
 	for i, c := range moves {

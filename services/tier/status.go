@@ -54,63 +54,76 @@ func (s *Service) Status() Status {
 	}
 	out.Missing = len(out.BadPages)
 	now := s.Topics.Now()
-	oldest := storage.Time(0)
 	bad := s.Audit.BadObjects()
 	for id := range bad {
 		if t := s.Topics.Active(id.Range.Topic); t != nil && t.FoldedAt(id) != nil && t.FoldedAt(id).DeleteTime() == 0 {
 			out.Missing++
 		}
 	}
-	from := func(at storage.Time) {
-		if oldest == 0 || at < oldest {
-			oldest = at
-		}
-	}
+	oldest := storage.Time(0)
 	for t := range s.Topics.All() {
-		var isTiered, resolved bool
-		tiering := func() bool { // most topics do not need it, and it is the larger part of a visit
-			if !resolved {
-				p := s.Topics.Policy(t)
-				isTiered, resolved = p.Tiering || (!p.Resolved && p.Bucket != ""), true // uploads wait for a policy
-			}
-			return isTiered
-		}
-		for _, r := range t.Ranges() {
-			for _, seg := range r.Closed {
-				if attempt, ok := bad[seg.ID]; ok && seg.Object != nil && seg.Object.Attempt == attempt &&
-					seg.DeleteTime() == 0 {
-					out.Missing++
-				}
-				out.Foreign += restore.CountForeign(seg)
-				switch f := seg.Folded(); {
-				case f != nil:
-					out.Folded += int(f.Segments)
-					out.Tiered += int(f.Segments)
-					out.TieredBytes += f.ObjectBytes
-				case seg.Object != nil && !seg.Outdated():
-					out.Tiered++
-					out.TieredBytes += seg.Object.Bytes
-				case seg.HasData() && seg.DeleteTime() == 0 && tiering():
-					out.Waiting++
-					out.Bytes += seg.DataBytes
-					from(seg.CreateTime)
-				}
-			}
-			// Looking for a replica that this broker does not have would go to the disk.
-			if r.Open == nil || !slices.Contains(r.Open.Replicas, s.Topics.Self) {
-				continue
-			}
-			if here, err := s.deps.Disk.Info(r.Open.ID); err == nil && here.First > 0 &&
-				(oldest == 0 || here.First < oldest) && tiering() {
-				oldest = here.First
-			}
-		}
+		oldest = s.addTopicStatus(&out, t, bad, oldest)
 	}
 	if oldest != 0 {
 		out.Oldest = max(0, time.Duration(now-oldest))
 	}
 	out.Buckets = s.Buckets.Status()
 	return out
+}
+
+// addTopicStatus adds the segments of a topic to out. bad has the attempts of the missing or
+// corrupt objects. oldest is the time of the oldest data that awaits upload, or 0 if there is none
+// so far. It returns that time, updated for this topic.
+func (s *Service) addTopicStatus(
+	out *Status, t *metadata.Topic, bad map[storage.SegmentID]uint32, oldest storage.Time,
+) storage.Time {
+	// Resolving the policy costs more than the rest of a visit, and most topics do not need it.
+	var isTiered, resolved bool
+	needsUploads := func() bool {
+		if !resolved {
+			p := s.Topics.Policy(t)
+			awaitsPolicy := !p.Resolved && p.Bucket != ""
+			isTiered, resolved = p.Tiering || awaitsPolicy, true
+		}
+		return isTiered
+	}
+	isOldest := func(at storage.Time) bool { return oldest == 0 || at < oldest }
+	for _, r := range t.Ranges() {
+		for _, seg := range r.Closed {
+			// A report about an earlier attempt concerns an object that has been replaced.
+			if attempt, ok := bad[seg.ID]; ok && seg.Object != nil && seg.Object.Attempt == attempt &&
+				seg.DeleteTime() == 0 {
+				out.Missing++
+			}
+			out.Foreign += restore.CountForeign(seg)
+			switch f := seg.Folded(); {
+			case f != nil:
+				out.Folded += int(f.Segments)
+				out.Tiered += int(f.Segments)
+				out.TieredBytes += f.ObjectBytes
+			case seg.Object != nil && !seg.Outdated():
+				out.Tiered++
+				out.TieredBytes += seg.Object.Bytes
+			case seg.HasData() && seg.DeleteTime() == 0 && needsUploads():
+				out.Waiting++
+				out.Bytes += seg.DataBytes
+				if isOldest(seg.CreateTime) {
+					oldest = seg.CreateTime
+				}
+			}
+		}
+		// The metadata does not say whether an open segment has records, so the local replica is
+		// asked. Looking for a replica that this broker does not have would go to the disk.
+		if r.Open == nil || !slices.Contains(r.Open.Replicas, s.Topics.Self) {
+			continue
+		}
+		local, err := s.deps.Disk.Info(r.Open.ID)
+		hasRecords := err == nil && local.First > 0
+		if hasRecords && isOldest(local.First) && needsUploads() {
+			oldest = local.First
+		}
+	}
+	return oldest
 }
 
 // ReadBackup returns the complete time and the backup interval: see package backup.

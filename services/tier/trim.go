@@ -116,7 +116,9 @@ func (s *Service) Trim(ctx context.Context, trim Trim) (out Trimmed, err error) 
 		return out, err
 	}
 	trim.UID, out.UID = t.UID, t.UID
-	// The bound is fixed first, so that the records which arrive during the seals stay.
+	// The bound is fixed before the seals, so that records which arrive during the seals are kept.
+	// If a range cannot be searched, its bound is too low but safe. The trim then continues, and
+	// reports unresolved at the end.
 	bound, unresolved := s.resolveBound(ctx, t, trim)
 	bound.SkipsPages = bound.IsExact && trim.BucketOptional
 	var open []storage.SegmentID
@@ -134,6 +136,8 @@ func (s *Service) Trim(ctx context.Context, trim Trim) (out Trimmed, err error) 
 		} else if err := s.sealAndWait(ctx, t, open); err != nil {
 			return out, err
 		}
+		// Read the topic again to see the seals. trim.UID is set now, so this cannot find a new
+		// topic of the same name.
 		if t, err = s.readTrimmable(ctx, trim); err != nil {
 			return out, err
 		}
@@ -151,7 +155,9 @@ func (s *Service) Trim(ctx context.Context, trim Trim) (out Trimmed, err error) 
 	if err != nil || trim.DryRun {
 		return out, err
 	}
-	// Also if nothing was deleted, because this may repeat a trim that failed here.
+	// The trim is now durable in the metadata, but a restore would undo it until a manifest records
+	// it. That is done even if nothing was deleted, because this call may repeat a trim that failed
+	// at this step.
 	if bound.IsExact && trim.BucketOptional {
 		s.tryRecordTrim(ctx, t, trim)
 	} else {

@@ -66,8 +66,10 @@ func (f *requestFaults) list(now time.Time, isOwn bool) map[string]error {
 	defer f.mu.Unlock()
 	failing := map[string]error{}
 	for op, fault := range f.byOp {
-		if age := now.Sub(fault.at); fault.failures >= failuresToReport &&
-			(age < failureShownFor || (isOwn && fault.refused && age < refusalShownFor)) {
+		age := now.Sub(fault.at)
+		isRecent := age < failureShownFor
+		isLastingRefusal := isOwn && fault.refused && age < refusalShownFor
+		if fault.failures >= failuresToReport && (isRecent || isLastingRefusal) {
 			failing[op] = fault.err
 		}
 	}

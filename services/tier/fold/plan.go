@@ -52,23 +52,27 @@ func (p planner) planRuns(closed []*metadata.Segment) [][]*metadata.Segment {
 // entry that cannot be folded ends a run and blocks nothing else.
 func (p planner) groupRuns(entries []*metadata.Segment) (out [][]*metadata.Segment) {
 	for len(entries) > 0 {
-		var like *metadata.Segment // the first with a place
-		n, size, plain := 0, 0, 0
+		// The sample is the entry with which later entries must be able to share a page: the first
+		// with data, or until then the last with a location.
+		var sample *metadata.Segment
+		n, segments, plain := 0, 0, 0 // the run's entries, the segments in them, and its unfolded entries
 		for ; n < len(entries); n++ {
 			seg := entries[n]
-			if !p.isEligible(seg) || size+seg.Count() > p.cfg.PageEntries || !canShare(like, seg) {
+			if !p.isEligible(seg) || segments+seg.Count() > p.cfg.PageEntries || !canShare(sample, seg) {
 				break
 			}
-			size += seg.Count()
+			segments += seg.Count()
 			if seg.State != metadata.SegmentFolded {
 				plain++
 			}
-			if seg.Place() != nil && (like == nil || !hasData(like)) {
-				like = seg
+			if seg.Place() != nil && (sample == nil || !hasData(sample)) {
+				sample = seg
 			}
 		}
-		full := plain > 0 && size == p.cfg.PageEntries
-		if like != nil && (plain >= p.cfg.Segments || full || (p.crowded && n >= crowdedRun)) {
+		fillsPage := plain > 0 && segments == p.cfg.PageEntries
+		relievesCrowding := p.crowded && n >= crowdedRun
+		hasBucket := sample != nil // a run of abandoned segments has no bucket for its page
+		if hasBucket && (plain >= p.cfg.Segments || fillsPage || relievesCrowding) {
 			out = append(out, entries[:n])
 		}
 		entries = entries[max(n, 1):]
@@ -86,9 +90,14 @@ func (p planner) isEligible(seg *metadata.Segment) bool {
 // canShare reports whether two entries can be in one page: they have the same bucket, and retention
 // counts from the restore for both or neither.
 func canShare(a, b *metadata.Segment) bool {
-	return a == nil || b.Place() == nil ||
-		(a.Place().Bucket == b.Place().Bucket &&
-			(!hasData(a) || !hasData(b) || (a.CreateTime == 0) == (b.CreateTime == 0)))
+	if a == nil || b.Place() == nil {
+		return true
+	}
+	if a.Place().Bucket != b.Place().Bucket {
+		return false
+	}
+	isRestoredA, isRestoredB := a.CreateTime == 0, b.CreateTime == 0
+	return !hasData(a) || !hasData(b) || isRestoredA == isRestoredB
 }
 
 func hasData(seg *metadata.Segment) bool { return seg.CountWithData() > 0 }

@@ -306,8 +306,14 @@ func (l *localIndex) tryStep(ctx context.Context, id storage.SegmentID, share in
 func (l *localIndex) step(ctx context.Context, id storage.SegmentID, share int) (more bool) {
 	r, seg := l.findSegment(id)
 	x := l.find(id)
-	if x == nil || seg == nil || ctx.Err() != nil || l.s.failed.has(id) || l.s.deps.DiskFull() ||
-		!x.busy.CompareAndSwap(false, true) {
+	if x == nil || seg == nil || ctx.Err() != nil {
+		return false
+	}
+	if l.s.failed.has(id) || l.s.deps.DiskFull() {
+		return false
+	}
+	// Only the goroutine that has set busy changes the index, so it reads x.table without the lock.
+	if !x.busy.CompareAndSwap(false, true) {
 		return false
 	}
 	defer x.busy.Store(false)
@@ -332,8 +338,11 @@ func (l *localIndex) step(ctx context.Context, id storage.SegmentID, share int) 
 		err = nil // a primary that cannot read its segment has it sealed
 	}
 	more = scanned > 0 && x.table.To < backlog.To
-	full := x.table.Entries() >= tableEntries || (x.table.Entries() > share && l.entries.Load() > l.s.deps.MaxEntries)
-	if full || err != nil || (seg.State != metadata.SegmentOpen && !more) {
+	// The table is written to a file when it takes too much memory, or will not grow any more.
+	exceedsShare := x.table.Entries() > share && l.entries.Load() > l.s.deps.MaxEntries
+	isFull := x.table.Entries() >= tableEntries || exceedsShare
+	isComplete := seg.State != metadata.SegmentOpen && !more
+	if isFull || isComplete || err != nil {
 		err = errors.Join(err, l.flush(ctx, id, x))
 	}
 	if err != nil {

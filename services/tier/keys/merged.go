@@ -62,8 +62,10 @@ func (s *Service) maintainRuns(ctx context.Context, due *workSet[storage.RangeID
 // changeRuns makes the next change to the runs of a range, if there is one.
 func (s *Service) changeRuns(ctx context.Context, id storage.RangeID) (changed bool, _ error) {
 	t, r := s.findRange(id)
-	if r == nil || ctx.Err() != nil || s.failed.has(id) || !s.maintains(id) ||
-		s.plan(t, r, s.unreadable.has).action == actionNone {
+	if r == nil || ctx.Err() != nil || s.failed.has(id) || !s.maintains(id) {
+		return false, nil
+	}
+	if s.plan(t, r, s.unreadable.has).action == actionNone {
 		return false, nil
 	}
 	// A dropped run is deleted, so the plan must not rest on cached metadata.
@@ -82,6 +84,8 @@ func (s *Service) changeRuns(ctx context.Context, id storage.RangeID) (changed b
 		return false, nil
 	case actionDrop:
 	case actionMerge, actionBuild:
+		// The object is written before the list names it. The nonce keeps competing attempts apart,
+		// and the sweep deletes a run that the list's next version has not taken.
 		run := metadata.KeyRun{Version: r.Keys.Version + 1, Nonce: rand.Uint64(), Bucket: s.topics.Policy(t).Bucket}
 		if err := s.writeObject(ctx, run.Bucket, s.keyOf(id, run), func(out io.Writer) (err error) {
 			if c.action == actionMerge {

@@ -47,6 +47,8 @@ type change struct {
 // segment IDs and bucket URLs that are unreadable, so that they do not hold up later records.
 func planChange(r *metadata.Range, unreadable func(any) bool) change {
 	runs := r.Keys.Runs
+	// The index is derived data, so every change is safe. Those that free space come first: drop
+	// the oldest run once all of its offsets have expired, and rewrite it once more than half have.
 	if len(runs) > 0 && runs[0].To <= r.Start {
 		return change{action: actionDrop, end: 1}
 	}
@@ -54,6 +56,7 @@ func planChange(r *metadata.Range, unreadable func(any) bool) change {
 		!unreadable(runs[0].Bucket) {
 		return change{action: actionMerge, end: 1} // drops the expired entries
 	}
+	// Rebuild a run that is far larger than the records that compaction has left in its span.
 	for i, run := range runs {
 		span := run.Within(keyindex.Span{From: r.Start, To: run.To})
 		if span.From < r.Compaction.Clean && run.Bytes() > maxStaleBytes*countRecords(r, span)+minStaleRun &&
@@ -64,12 +67,14 @@ func planChange(r *metadata.Range, unreadable func(any) bool) change {
 	if c := planMerge(r, unreadable); c.action != actionNone || len(runs) == metadata.MaxKeyRuns {
 		return c
 	}
+	// Index the first gap that is due. Gap i precedes run i, and the last gap follows all runs.
 	from := r.Start
 	for i := 0; ; i++ {
 		gap := keyindex.Span{From: from, To: r.SealedEnd.Next()}
 		if i < len(runs) {
 			gap.To = runs[i].From
 		}
+		// Skip the unreadable segments at the start of the gap.
 		for gap.Len() > 0 {
 			seg := r.SegmentAt(gap.From)
 			if seg == nil || (!unreadable(seg.ID) && (seg.Place() == nil || !unreadable(seg.Place().Bucket))) {
@@ -109,8 +114,10 @@ func planMerge(r *metadata.Range, unreadable func(any) bool) change {
 		final := r.State == metadata.RangeSealed && runs[end-1].To == r.SealedEnd.Next()
 		for first > 0 && end-first < maxMergedRuns && !unreadable(runs[first].Bucket) {
 			older := runs[first-1]
-			if older.To != runs[first].From || bytes+older.Bytes() > maxRunBytes || unreadable(older.Bucket) ||
-				(!final && older.Bytes() > mergeRatio*bytes) {
+			isAdjacent := older.To == runs[first].From
+			isTooLarge := bytes+older.Bytes() > maxRunBytes
+			keepsRatio := !final && older.Bytes() > mergeRatio*bytes
+			if !isAdjacent || isTooLarge || unreadable(older.Bucket) || keepsRatio {
 				break
 			}
 			first, bytes = first-1, bytes+older.Bytes()

@@ -117,6 +117,8 @@ func (s *Service) flushBucket(ctx context.Context, url string) error {
 	}
 	var writes each.ErrGroup
 	writes.SetLimit(workersPerBucket)
+	// The work follows from the bucket's listing, because a restore sees only that. Each manifest
+	// of a deleted topic must be followed by a tombstone, or the topic would return (INV-F3).
 	for _, ref := range listed {
 		if write := s.prepareTombstone(ctx, b, ref); write != nil {
 			writes.Go(write)

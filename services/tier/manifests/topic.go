@@ -51,6 +51,7 @@ func (s *Service) syncTopic(
 	}
 	var stale []root.Place // the policy's first
 	for _, at := range append(all, left...) {
+		// The first sight of a newer version starts manifestDelay.
 		if w := known[at]; w.version > 0 && t.MetaVersion > w.version && w.changed.IsZero() {
 			w.changed = now
 			known[at] = w
@@ -73,6 +74,8 @@ func (s *Service) syncTopic(
 	if err != nil {
 		return due.Again, err
 	}
+	// RemoveDeleted deletes expired objects according to the start offsets in known. Only a
+	// successful write updates them, so they are never ahead of the bucket.
 	note := func(all []root.Place, errs []error) error {
 		for i, at := range all {
 			if errs[i] == nil {
@@ -84,6 +87,8 @@ func (s *Service) syncTopic(
 		}
 		return errors.Join(errs...)
 	}
+	// The policy's bucket is written first and alone, so that a former bucket that hangs cannot
+	// delay it.
 	if stale[0] == own {
 		err = note(stale[:1], s.writeToAll(ctx, stale[:1], latest))
 		stale = stale[1:]

@@ -119,9 +119,14 @@ func Entries(folded *metadata.Segment, objects []Object) (out []*metadata.Segmen
 	seq, at := folded.ID.Seq, folded.Base // where the next entry may begin
 	for _, o := range objects {
 		n := o.Name
-		// Offsets before or after the object need a seq for their own entry.
-		if n.Segment.Seq < seq || n.Segment.Seq > f.Last || n.Base < at || o.End > folded.End || !o.End.Holds(n.Base) ||
-			(n.Base > at && n.Segment.Seq == seq) || (o.End < folded.End && n.Segment.Seq == f.Last) {
+		// The latest attempt of a seq sorts first. Once it is taken, earlier attempts are below
+		// seq.
+		hasFreeSeq := n.Segment.Seq >= seq && n.Segment.Seq <= f.Last
+		hasFreeOffsets := n.Base >= at && o.End <= folded.End && o.End.Holds(n.Base)
+		// Offsets that remain before or after the object need a gap entry, which needs its own seq.
+		lacksSeqBefore := n.Base > at && n.Segment.Seq == seq
+		lacksSeqAfter := o.End < folded.End && n.Segment.Seq == f.Last
+		if !hasFreeSeq || !hasFreeOffsets || lacksSeqBefore || lacksSeqAfter {
 			continue
 		}
 		if n.Base > at {

@@ -296,8 +296,12 @@ func (m rangeMerger) fillHole(hole, seg *metadata.Segment) (*metadata.Segment, e
 	end := hole.End
 	if seg != hole {
 		end = remainingOf(seg).End
-		// An unread bucket may hold the object, so no loss is recorded then.
-		if !seg.HasData() || m.onOthers(seg) || m.onDisk(seg, end) || (m.partial && len(seg.Replicas) > 0) {
+		if !seg.HasData() || m.onOthers(seg) || m.onDisk(seg, end) {
+			return seg, nil
+		}
+		// A bucket that could not be read may hold the object. A recorded loss is final, so none is
+		// recorded then.
+		if m.partial && len(seg.Replicas) > 0 {
 			return seg, nil
 		}
 	}

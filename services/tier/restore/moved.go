@@ -71,6 +71,7 @@ func (s *Service) findNewerBucket(
 			continue // Gather and Summarize report the buckets that cannot be read
 		}
 		// Unlike a listing, this request fails fast if the bucket's server no longer exists.
+		// Only the source's default bucket has the owner object.
 		_, err = b.Head(ctx, tiering.OwnerKey(m.Cluster))
 		isDefault := err == nil
 		if !isDefault && !errors.Is(err, objectstore.ErrNotFound) {

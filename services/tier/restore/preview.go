@@ -48,6 +48,8 @@ func (s *Service) Plans(
 	if err != nil {
 		return nil, err
 	}
+	// withPolicies changes only this copy of the state. It shows the cluster as it would be once
+	// the source's policies are restored.
 	if !want.WithoutPolicies {
 		here, _ = here.withPolicies(src, src.all)
 	}
@@ -86,6 +88,7 @@ func (s *Service) Plans(
 				r.Plan, r.Why = nil, why
 				return nil
 			}
+			// Even with WithoutPolicies, a restore adds the topic's own policy if it is missing.
 			with, _ := here.withPolicies(src, src.missing(here.state, r.Plan.State.Policy))
 			if err := s.bindTopic(with.state, src, url, r); err != nil {
 				r.Plan, r.Why = nil, storage.Text(err)

@@ -227,6 +227,8 @@ func readManifest(
 func (s *Service) planTopic(
 	ctx context.Context, url string, ref manifest.Ref, newUID storage.TopicUID, want Options,
 ) (Restorable, error) {
+	// A problem of this topic alone is returned in out.Why, with no plan and no error, so that a
+	// preview or a restore can continue with the other topics.
 	out := Restorable{UID: ref.Topic}
 	b, err := s.buckets.Get(ctx, url)
 	if err != nil {
@@ -247,7 +249,8 @@ func (s *Service) planTopic(
 	if want.Topic != "" && m.Name != want.Topic {
 		return out, nil
 	}
-	if want.history != nil { // the manifest can precede the topic's first transaction
+	// The manifest can precede the topic's first transaction, so the watermark adds its roles.
+	if want.history != nil {
 		m.Transactions |= topicconfig.Roles(want.history.newest.Find(m.UID).Transactions) &
 			(topicconfig.Input | topicconfig.Output)
 	}
@@ -463,6 +466,8 @@ func (s *Service) Topic(
 	if want.history, err = s.readHistory(ctx, url, cluster, want); err != nil {
 		return Restorable{}, err
 	}
+	// Planning writes nothing, so it is repeated if an interrupted restore has already chosen a
+	// UID.
 	r, err := s.planNewest(ctx, url, ref, newUID, want, want.As != "")
 	if err == nil && r.Plan != nil && newUID != uid {
 		if earlier, ok := s.findInterruptedImport(ctx, r.Plan.State, uid); ok {
@@ -497,23 +502,7 @@ func (s *Service) Topic(
 	if why := conflicts.explain(&r); why != "" {
 		return r, fmt.Errorf("%s: %w", why, storage.ErrConflict)
 	}
-	notices, err := s.restoreSchemas(ctx, url, cluster, false)
-	if err != nil {
-		return r, err
-	}
-	r.addNote(strings.Join(notices, "; "))
-	src, err := s.readPolicies(ctx, url, cluster)
-	if errors.Is(err, storage.ErrCorrupt) {
-		r.addNote("the source's policies are unreadable: " + err.Error())
-		src, err = newSourcePolicies(&manifest.Cluster{}), nil
-	}
-	if err == nil {
-		err = s.restorePolicyOf(ctx, src, &r)
-	}
-	if err == nil {
-		err = s.bindTopic(s.topics.CachedState(), src, url, &r)
-	}
-	if err != nil {
+	if err := s.restoreDependencies(ctx, url, cluster, &r); err != nil {
 		return r, err
 	}
 	r.noteSubjects(s.topics.CachedState(), want.As)
@@ -525,11 +514,15 @@ func (s *Service) Topic(
 	if err := s.checkNotErasing(ctx, uid, t); err != nil {
 		return r, err
 	}
+	// The import takes several commands, and only the last makes the topic visible. After a crash,
+	// a repeated call replaces the unfinished import.
 	if err := s.importTopic(ctx, t, ranges, &r); err != nil {
 		return r, err
 	}
 	s.log.InfoContext(ctx, "topic restored", "topic", t.Name, "uid", t.UID.String(), "from", url,
 		"segments", r.Plan.Segments, "holes", len(r.Plan.Holes), "groups", len(r.Plan.Groups), "kept", r.Kept)
+	// The topic now reads its source's objects in place. The source of a copy may still be live and
+	// delete them, so a copy gets its own objects immediately.
 	if want.As != "" {
 		if err = s.Adopt(ctx, t.Name, nil); err != nil {
 			err = fmt.Errorf("%s is readable but still depends on its source; finish with malachi restore adopt: %w",
@@ -537,6 +530,29 @@ func (s *Service) Topic(
 		}
 	}
 	return r, err
+}
+
+// restoreDependencies restores the schemas and the policy of a planned topic, and binds the topic
+// to a policy. This precedes the import, because consumers and retention act on the topic as soon
+// as it is visible, and it must keep what it kept in the source (INV-F2).
+func (s *Service) restoreDependencies(ctx context.Context, url string, cluster storage.ClusterID, r *Restorable) error {
+	notices, err := s.restoreSchemas(ctx, url, cluster, false)
+	if err != nil {
+		return err
+	}
+	r.addNote(strings.Join(notices, "; "))
+	src, err := s.readPolicies(ctx, url, cluster)
+	if errors.Is(err, storage.ErrCorrupt) {
+		r.addNote("the source's policies are unreadable: " + err.Error())
+		src, err = newSourcePolicies(&manifest.Cluster{}), nil
+	}
+	if err != nil {
+		return err
+	}
+	if err := s.restorePolicyOf(ctx, src, r); err != nil {
+		return err
+	}
+	return s.bindTopic(s.topics.CachedState(), src, url, r)
 }
 
 // findInterruptedImport returns the UID that an unfinished restore gave to the copy of a source

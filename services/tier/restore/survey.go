@@ -149,6 +149,8 @@ func (s *Survey) readBucket(ctx context.Context, at *surveyedBucket, open OpenFu
 	for _, uid := range uids {
 		earlier := s.topics[uid]
 		if err := reads.Add(0, func(ctx context.Context) func() error {
+			// The reads run concurrently, and do not modify the survey. The pipeline calls the
+			// returned functions one at a time, so those need no lock.
 			found, notes, err := s.readTopic(ctx, Source{Bucket: b, URL: at.url}, uid, earlier)
 			return func() error {
 				s.notes = append(s.notes, notes...)

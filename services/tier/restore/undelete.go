@@ -126,7 +126,8 @@ func (u *Undeleter) Undelete(
 	if err != nil {
 		return out, err
 	}
-	if d.Saved != metadata.SavedAll { // also in a repeated call, whose first response may be lost
+	// A repeated call gets this note too, because the first response may have been lost.
+	if d.Saved != metadata.SavedAll {
 		out.addNote("its newest records can be missing, because its deletion did not find all of them uploaded")
 	}
 	if t := findUndeleted(restored, d.UID); t != nil {
@@ -137,6 +138,8 @@ func (u *Undeleter) Undelete(
 		out.Restorable = Restorable{UID: t.UID, Name: t.Name, Note: out.Note, AlreadyRestored: true}
 		return out, nil
 	}
+	// If the topic was undeleted and deleted again, this older state could bring back trimmed or
+	// erased records. The operator must then name its UID explicitly.
 	for _, later := range deletions {
 		if metadata.IsUndeletedFrom(later.UID, d.UID) {
 			out.Notice = fmt.Sprintf("it was undeleted before, as %s with UID %s, and lacks the records, trims and "+
@@ -146,6 +149,7 @@ func (u *Undeleter) Undelete(
 	if out.Notice != "" && uid.IsZero() {
 		return out, fmt.Errorf("%s: undelete that topic, or add --uid %s: %w", out.Notice, d.UID, storage.ErrConflict)
 	}
+	// After the grace period, the sweep deletes the objects that the new topic would read.
 	if err := u.checkDeadline(d); err != nil {
 		return out, err
 	}

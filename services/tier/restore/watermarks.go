@@ -153,6 +153,8 @@ func (h *history) compareTopic(ctx context.Context, in Input, r *Restorable, wan
 		in.EndsWithGap = !r.extents.EndAtFlush(flushed.Find(m.UID), h.newest.Find(m.UID))
 		isFlushedCopy = r.noteReached(flushed) && h.isCopy && !in.EndsWithGap
 	}
+	// The source may have acknowledged records after the restored end. Their number is unknown, so
+	// each range gets a gap, which tells consumers so. A gap takes one entry per range.
 	hasRoom := r.Plan.countEntries()+len(m.Ranges) <= metadata.MaxSegments
 	if in.EndsWithGap && hasRoom && !hasOriginal {
 		if r.Plan, err = Plan(in); err != nil {

@@ -29,8 +29,9 @@ func (s *Service) evictLoop(ctx context.Context) {
 	s.topics.ScanLoop(ctx, func(_ context.Context, t *metadata.Topic) storage.Time {
 		next := storage.Never
 		for seg := range topics.SealedSegments(t) {
-			if i := slices.Index(seg.Replicas, s.topics.Self); i < int(seg.LocalWanted) || seg.Object == nil ||
-				seg.Outdated() || seg.DeleteTime() != 0 {
+			// The first LocalWanted replicas stay. A broker without a replica has the index -1.
+			isSurplus := slices.Index(seg.Replicas, s.topics.Self) >= int(seg.LocalWanted)
+			if !isSurplus || seg.Object == nil || seg.Outdated() || seg.DeleteTime() != 0 {
 				continue
 			}
 			next = due.Again

@@ -118,6 +118,8 @@ func (s *Service) enforceRetention(ctx context.Context, t *metadata.Topic) error
 	if s.topics.Paused() {
 		return nil
 	}
+	// Seal times from a clock that ran ahead would delay expiry, but only a trusted clock may
+	// correct them (INV-T12).
 	if s.topics.ClockFault() == "" {
 		if corrected, err := s.clampFutureTimes(ctx, t); corrected || err != nil {
 			return err // the change triggers another scan
@@ -128,7 +130,7 @@ func (s *Service) enforceRetention(ctx context.Context, t *metadata.Topic) error
 		return planErr
 	}
 	for _, a := range actions {
-		if s.topics.Paused() { // there may be many
+		if s.topics.Paused() { // a long list of actions must not outlast a pause
 			return nil
 		}
 		var err error
@@ -145,7 +147,8 @@ func (s *Service) enforceRetention(ctx context.Context, t *metadata.Topic) error
 			s.log.InfoContext(ctx, "retention is advancing the start offset of a range",
 				"topic", t.Name, "range", a.Range.String(), "start", uint64(a.Start))
 			if err = s.AdvanceStart(ctx, t, a.Range, a.Start); errors.Is(err, storage.ErrConflict) {
-				return planErr // the ranges that follow have newer records
+				// The later actions expire newer records, which must not go before these.
+				return planErr
 			}
 		default:
 			continue // replicas handle uploads

@@ -167,13 +167,23 @@ func (s *sweeper) applyVerdict(ctx context.Context, o objectstore.Info, v verdic
 		s.out.Live.Count++
 		s.out.Live.Bytes += item.Bytes
 	case v.DeleteReason == "":
+		// The metadata may be stale or recovered, so its silence never permits a deletion.
 		s.out.Unknown.Add(item)
-	case (v.Held || s.withinGrace(v.Since) || s.withinGrace(o.Modified)) && (!s.o.Purge || v.Compacted == nil):
+	case s.mustWait(o, v):
 		s.out.Waiting.Add(item)
 	default:
 		return s.queueDelete(ctx, item)
 	}
 	return nil
+}
+
+// mustWait reports whether an obsolete object must be kept for now.
+func (s *sweeper) mustWait(o objectstore.Info, v verdict) bool {
+	// An erasure is complete only once the objects that its pass has replaced are gone.
+	if s.o.Purge && v.Compacted != nil {
+		return false
+	}
+	return v.Held || s.withinGrace(v.Since) || s.withinGrace(o.Modified)
 }
 
 // sweepData sweeps the segments' objects and the pages under two prefixes, from the cursors on.

@@ -32,6 +32,8 @@ func (s *Service) RemoveDeleted(
 	for url, objects := range batch.objects {
 		s.deleteObjects(ctx, url, objects)
 	}
+	// The objects go before their entries. After a crash in between, the next call finds the
+	// entries again, and repeats the deletions.
 	for _, r := range batch.ranges {
 		if r.err == nil && r.before > 0 {
 			_, err := s.deps.ControlPlane.Tier(ctx, &metadata.ForgetSegments{
@@ -75,15 +77,21 @@ func (s *Service) planRemoval(
 		removal := &rangeRemoval{id: r.ID}
 		batch.ranges = append(batch.ranges, removal)
 		for _, seg := range r.Closed {
-			if seg.DeleteTime() == 0 || seg.DeleteTime() > s.topics.Now()-storage.Time(s.cfg.Grace) ||
-				s.topics.Paused() || removed >= maxRemovedAtOnce {
+			// Entries are removed only from the front, so the first one that must stay ends the
+			// range's turn.
+			isDue := seg.DeleteTime() != 0 && seg.DeleteTime() <= s.topics.Now()-storage.Time(s.cfg.Grace)
+			if !isDue || s.topics.Paused() || removed >= maxRemovedAtOnce {
 				break
 			}
+			// Objects in the source of a restore, or in a bucket that a clone has claimed, have
+			// another owner. For those, only the entry is removed.
 			if at := seg.Place(); at != nil && at.Origin == nil && !s.buckets.ClaimLost(at.Bucket) {
-				// Others are not ours to delete.
+				// The manifest must record the expiry first, or a restore would report a hole.
 				if start(at.Bucket, r.ID) < seg.End.Next() {
-					break // the manifest must record the expiry first, or a restore would report a hole
+					break
 				}
+				// A restored topic may still read the object in place. Finding out needs a
+				// linearizable read of all shards, during which tiering may be paused.
 				if lent == nil {
 					if lent, err = s.readBorrowed(ctx); err != nil || s.topics.Paused() {
 						return err

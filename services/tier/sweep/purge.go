@@ -32,6 +32,8 @@ func (s *Service) PurgeBuckets(
 		return left, err
 	}
 	hasCopy := false
+	// The metadata does not list obsolete objects, and the topic may have changed its bucket. Any
+	// bucket that the cluster has claimed can therefore hold an erased value (INV-K4).
 	for _, url := range s.buckets.Claimed() {
 		kept, failure := s.purgeBucket(ctx, url, t.UID)
 		left.KeptObjects += uint32(kept)
@@ -42,16 +44,8 @@ func (s *Service) PurgeBuckets(
 		case errors.Is(failure, errCopyRemains):
 			hasCopy = true
 		case failure != nil && giveUp && !used[url]:
-			s.log.WarnContext(
-				ctx,
-				"an erasure cannot search a bucket",
-				"topic",
-				t.Name,
-				"bucket",
-				url,
-				"error",
-				failure,
-			)
+			s.log.WarnContext(ctx, "an erasure cannot search a bucket",
+				"topic", t.Name, "bucket", url, "error", failure)
 			left.UnreachedBuckets++
 		case failure != nil:
 			err = errors.Join(err, fmt.Errorf("bucket %s: %w", url, failure))

@@ -76,6 +76,8 @@ func (s *Service) uploadAndRecord(
 	if err := s.checkTargetUnchanged(ctx, b, p.Bucket); err != nil {
 		return err
 	}
+	// The object is complete, but counts only once it is recorded. After a crash here, the next
+	// upload raises the attempt, which makes this object obsolete.
 	return s.recordObject(ctx, &metadata.MarkTiered{
 		TopicName: t.Name, Topic: t.UID, Segment: seg.ID, Attempt: claimed.Attempt, DataBytes: bytes, Digest: digest,
 		ObjectBytes: uint64(max(out.Bytes, int64(bytes)+1)), Bucket: b.URL, Time: s.topics.Now(),

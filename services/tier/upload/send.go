@@ -93,11 +93,14 @@ func verifyContent(ctx context.Context, file io.ReaderAt, size int64, job Job, o
 	if err != nil {
 		return nil, err
 	}
+	// Valid checksums do not prove that this is the sealed data, because the file can be a shorter
+	// or outdated replica (INV-T13).
 	if t.End != job.End || t.Pos != job.Bytes || t.Digest != job.Digest {
 		return nil, fmt.Errorf(
 			"the file ends at offset %d with %d bytes and digest %016x, but the metadata has %d, %d and %016x: %w",
 			t.End, t.Pos, uint64(t.Digest), job.End, job.Bytes, uint64(job.Digest), storage.ErrCorrupt)
 	}
+	// The digest does not cover the footer, so the file's own footer is not trusted.
 	footer := t.Footer()
 	if t.Pos+int64(len(footer)) != size {
 		return nil, fmt.Errorf("the file has %d bytes, with its footer it should have %d: %w",

@@ -239,8 +239,8 @@ func (s *Service) dueUploads(now time.Time) (due []job) {
 		}
 		delete(u.refused, uid)
 		taken := 0
-		record := s.topics.Active(uid) // the queue may be stale
-		if record == nil {             // deleted topics are no longer scanned
+		current := s.topics.Active(uid)
+		if current == nil { // a deleted topic is no longer scanned, so its jobs are removed here
 			for _, j := range jobs {
 				u.forgetSegment(j.seg.ID)
 			}
@@ -251,8 +251,10 @@ func (s *Service) dueUploads(now time.Time) (due []job) {
 			if taken == maxConcurrent {
 				break
 			}
-			if j.seg = record.Segment(j.seg.ID); j.seg == nil || (j.seg.Object != nil && !j.seg.Outdated()) ||
-				j.seg.DeleteTime() != 0 {
+			// Since it was queued, the segment may have expired, or another broker may have
+			// uploaded it. If the cache misses that too, RaiseAttempt refuses the upload.
+			j.seg = current.Segment(j.seg.ID)
+			if j.seg == nil || (j.seg.Object != nil && !j.seg.Outdated()) || j.seg.DeleteTime() != 0 {
 				continue
 			}
 			if u.busy[j.seg.ID].count == 0 && !u.corrupt[j.seg.ID].IsOpen(now) && s.isUploader(j.seg, now) {
