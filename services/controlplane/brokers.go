@@ -121,17 +121,18 @@ func (c Brokers) admitBroker(ctx context.Context, req AdmitRequest) (Admission, 
 	return a, nil
 }
 
-// skipGenerations raises the lowest replica number of an admitted broker to least, or as far as the
-// feature level allows. Other survivors can still be replicating the omitted history to its former
-// replica IDs (INV-F4), and the Raft library panics if an empty replica gets their commit index.
-// Their cluster gets the same request, and changes nothing because the broker has started there.
-func (c Brokers) skipGenerations(ctx context.Context, id storage.BrokerID, least uint32) error {
+// skipGenerations raises the lowest replica number of an admitted broker to minNumber, or as far as
+// the feature level allows. Other survivors can still be replicating the omitted history to its
+// former replica IDs (INV-F4), and the Raft library panics if an empty replica gets their commit
+// index. Their cluster gets the same request, and changes nothing because the broker has started
+// there.
+func (c Brokers) skipGenerations(ctx context.Context, id storage.BrokerID, minNumber uint32) error {
 	for {
 		st := c.core.CachedState()
 		b, known := st.Broker(id)
 		retire := &root.RetireReplicas{ID: id, ExpectGeneration: b.Generation}
 		if st.Level >= storage.LevelSkippedGenerations {
-			retire.To = max(least, root.MaxGeneration)
+			retire.To = max(minNumber, root.MaxGeneration)
 		}
 		if !known || b.Boot > 0 || b.Generation >= max(retire.To, root.MaxGeneration) {
 			return nil
@@ -155,7 +156,7 @@ func (c Brokers) addToRoot(ctx context.Context, b root.Broker) error {
 		}
 		ms, err := c.core.host.AwaitMembership(ctx, raft.RootShard)
 		if err == nil {
-			if _, there := ms.Find(b.ID); there {
+			if _, isMember := ms.Find(b.ID); isMember {
 				return nil
 			}
 			next := voters.Replica{Broker: b.ID, Number: ms.Number(b.ID, b.Generation)}

@@ -176,9 +176,9 @@ type Deps struct {
 	// Probe calls Reconciler.Replica on another broker before a membership change. A boot of 0
 	// without an error means a running broker of an older version. Default: rely on Alive.
 	Probe func(ctx context.Context, b storage.BrokerID, group uint64, number uint32) (storage.Boot, error)
-	// Ask calls Reconciler.Numbers for this broker on all known peers, and waits up to patience for
+	// Ask calls Reconciler.Numbers for this broker on all known peers, and waits up to timeout for
 	// each. It is optional.
-	Ask func(ctx context.Context, patience time.Duration) (Assignment, error)
+	Ask func(ctx context.Context, timeout time.Duration) (Assignment, error)
 	// KeepOmitted durably saves the state of a replica before it is replaced by a recovered one
 	// that lacks some of it. It is optional.
 	KeepOmitted func(Omitted) error

@@ -97,10 +97,11 @@ func (c ConsumerGroups) restoreMemberships(ctx context.Context, groups []metadat
 // findAbandoned fills in cmd.Abandoned. The memberships can be in other shards, and one that cannot
 // be read keeps its group.
 func (c ConsumerGroups) findAbandoned(ctx context.Context, view *metadata.View, cmd *metadata.ExpireGroups) {
-	const most = 1000 // so that the command stays small
+	const maxGroups = 1000 // so that the command stays small
 	isAbandoned := func(r membership.Record) bool { return r.CountMembers() == 0 && cmd.Time-r.Time >= cmd.MaxIdle }
 	for _, name := range view.ListIdleKafkaGroups(cmd) {
-		if len(cmd.Abandoned) == most || !isAbandoned(c.CachedKafkaGroup(name)) || c.core.CheckContact(name) != nil {
+		isFull := len(cmd.Abandoned) == maxGroups
+		if isFull || !isAbandoned(c.CachedKafkaGroup(name)) || c.core.CheckContact(name) != nil {
 			continue
 		}
 		if r, err := c.ReadKafkaGroup(ctx, name); err == nil && isAbandoned(r) {

@@ -12,8 +12,8 @@ import (
 // PromoteMirror makes a mirror an ordinary topic, and returns it. Its copied ranges may still be
 // sealing. It is idempotent. Errors: storage.ErrTopicNotFound, storage.ErrConflict,
 // storage.ErrUnavailable, storage.ErrOutcomeUnknown.
-func (c Topics) PromoteMirror(ctx context.Context, of *metadata.Topic, isSourceLost bool) (*metadata.Topic, error) {
-	cmd := &metadata.PromoteMirror{Name: of.Name, UID: of.UID, Time: c.core.now()}
+func (c Topics) PromoteMirror(ctx context.Context, topic *metadata.Topic, isSourceLost bool) (*metadata.Topic, error) {
+	cmd := &metadata.PromoteMirror{Name: topic.Name, UID: topic.UID, Time: c.core.now()}
 	if isSourceLost {
 		random, err := c.core.NewNonce()
 		if err != nil {
@@ -21,9 +21,9 @@ func (c Topics) PromoteMirror(ctx context.Context, of *metadata.Topic, isSourceL
 		}
 		cmd.LostTimeline = storage.Timeline(binary.LittleEndian.Uint64(random[:]) | 1)
 	}
-	t, err := c.changeTopic(ctx, of.Name, cmd)
+	t, err := c.changeTopic(ctx, topic.Name, cmd)
 	if err != nil {
-		return nil, fmt.Errorf("promote topic %s: %w", of.Name, err)
+		return nil, fmt.Errorf("promote topic %s: %w", topic.Name, err)
 	}
 	return t, nil
 }

@@ -146,7 +146,7 @@ func (c Policies) changePolicies(
 		if err != nil {
 			return err
 		}
-		if p, there := st.NamedPolicy(name); there && expect != 0 && p.Version != expect {
+		if p, exists := st.NamedPolicy(name); exists && expect != 0 && p.Version != expect {
 			return fmt.Errorf("the policy is at version %d: %w", p.Version, storage.ErrConflict)
 		}
 		cmd, err := command(st)

@@ -204,7 +204,7 @@ func (rc *Reconciler) lacksRecoveries(shard uint64) bool {
 // awaitRecoveries waits until the rejoin loop has stored the recoveries that a new broker lacks.
 func (rc *Reconciler) awaitRecoveries(ctx context.Context) error {
 	for _, r := range rc.core.listReplicas() {
-		if _, later := rc.core.host.Numbers.Override(r.Shard); later {
+		if _, hasOverride := rc.core.host.Numbers.Override(r.Shard); hasOverride {
 			continue // markCaughtUp completes its join
 		}
 		for rc.lacksRecoveries(r.Shard) {

@@ -112,12 +112,12 @@ func (rc *Reconciler) planLeaderBalance(shard uint64, v groupView, waits string)
 			seen++
 		}
 	}
-	deaf := seen <= len(v.members.Voters)/2
-	if (waits != "" && !deaf) || time.Since(v.since) < rc.core.cfg.BalanceAfter {
+	lacksMajority := seen <= len(v.members.Voters)/2
+	if (waits != "" && !lacksMajority) || time.Since(v.since) < rc.core.cfg.BalanceAfter {
 		return voters.Change{}
 	}
 	to, ok := PreferredLeader(shard, v.members, rc.core.CachedState(), rc.canLead)
-	if deaf {
+	if lacksMajority {
 		others := slices.DeleteFunc(slices.Clone(v.members.Voters), func(r voters.Replica) bool {
 			return r.Broker == rc.core.id.Broker
 		})

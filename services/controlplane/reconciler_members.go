@@ -24,9 +24,9 @@ const (
 	reconcileInterval = time.Second
 	// maxProbeDelay is the longest backoff between probes for a blocked change.
 	maxProbeDelay = 5 * time.Second
-	// readEvery is how often a broker makes sure that it is still a member of a group that another
-	// one leads.
-	readEvery = 30 * time.Second
+	// membersReadInterval is how often a broker makes sure that it is still a member of a group
+	// that another one leads.
+	membersReadInterval = 30 * time.Second
 	// thirdVoterTimeout is how long two voters wait for a third before one of them is demoted.
 	thirdVoterTimeout = 30 * time.Second
 )
@@ -49,9 +49,9 @@ func (rc *Reconciler) membershipLoop(ctx context.Context) {
 		case <-woken:
 		case <-t.C:
 		}
-		again := rc.reconcileGroups(ctx)
+		needsRetry := rc.reconcileGroups(ctx)
 		wait := reconcileInterval
-		if again {
+		if needsRetry {
 			wait = stepPause
 		}
 		t.Reset(wait)
@@ -59,7 +59,7 @@ func (rc *Reconciler) membershipLoop(ctx context.Context) {
 }
 
 // reconcileGroups reconciles the groups concurrently, and reports whether a quick retry is needed.
-func (rc *Reconciler) reconcileGroups(ctx context.Context) (again bool) {
+func (rc *Reconciler) reconcileGroups(ctx context.Context) (needsRetry bool) {
 	if rc.core.boot.Load() == 0 || rc.core.checkRunning() != nil {
 		return false
 	}
@@ -78,8 +78,8 @@ func (rc *Reconciler) reconcileGroups(ctx context.Context) (again bool) {
 	if err := g.Wait(); err != nil {
 		return true
 	}
-	retry.Range(func(any, any) bool { again = true; return false })
-	return again
+	retry.Range(func(any, any) bool { needsRetry = true; return false })
+	return needsRetry
 }
 
 // syncLeaders refreshes the cached leaders from the Raft library. Its events are late, are not
@@ -97,7 +97,7 @@ func (rc *Reconciler) syncLeaders() {
 func (rc *Reconciler) reconcileGroup(ctx context.Context, r raft.LocalReplica) bool {
 	for ctx.Err() == nil {
 		v, fresh := rc.groups.getView(r.Shard)
-		if !fresh || (!rc.core.isLocalReplica(r.Leader) && time.Since(v.read) > readEvery) {
+		if !fresh || (!rc.core.isLocalReplica(r.Leader) && time.Since(v.read) > membersReadInterval) {
 			var ok bool
 			if v, ok = rc.readMembers(ctx, r); !ok {
 				return r.Leader == 0 // its next leader wakes us
@@ -191,13 +191,13 @@ func (rc *Reconciler) planChange(
 	}
 	running := rc.probeMembers(ctx, r.Shard, v.members, st)
 	s.IsRunning = func(r voters.Replica) bool { return r == self || running[r] }
-	answers := 0
+	responding := 0
 	for _, r := range v.members.Voters {
 		if s.IsRunning(r) {
-			answers++
+			responding++
 		}
 	}
-	if answers <= len(v.members.Voters)/2 { // Raft has a quorum, so the probes are at fault: replace no broker
+	if responding <= len(v.members.Voters)/2 { // Raft has a quorum, so the probes are at fault: replace no broker
 		s.IsOverdue = func(storage.BrokerID) bool { return false }
 	}
 	ch, waits = voters.Plan(v.members, s)
@@ -299,7 +299,7 @@ func (rc *Reconciler) canLeaveGroup(r raft.LocalReplica, b storage.BrokerID) boo
 	}
 	for _, r := range replicas {
 		ms, known := all[r.Shard]
-		if _, there := ms.Find(b); !known || (there && r.Shard != raft.RootShard) {
+		if _, isMember := ms.Find(b); !known || (isMember && r.Shard != raft.RootShard) {
 			return false
 		}
 	}

@@ -97,10 +97,10 @@ func (rc *Reconciler) Replica(ctx context.Context, group uint64, number uint32) 
 func (rc *Reconciler) WithRejoin(ctx context.Context, f func(ctx context.Context) error) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	var beside each.Group
-	defer beside.Wait()
+	var background each.Group
+	defer background.Wait()
 	defer cancel()
-	beside.Go(func() { rc.rejoinLoop(ctx) })
+	background.Go(func() { rc.rejoinLoop(ctx) })
 	return f(ctx)
 }
 
@@ -295,8 +295,8 @@ func (rc *Reconciler) markCaughtUp(ctx context.Context, groups []uint64) error {
 	var group each.Group
 	complete := map[uint64]raft.Numbered{}
 	for _, shard := range groups {
-		own, later := rc.core.host.Numbers.Override(shard)
-		if !later || !own.Joining {
+		own, hasOverride := rc.core.host.Numbers.Override(shard)
+		if !hasOverride || !own.Joining {
 			continue
 		}
 		group.Go(func() {

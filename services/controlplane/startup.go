@@ -173,13 +173,13 @@ func (c *Core) startVnodes(ctx context.Context) error {
 		return err
 	}
 	err := c.Reconciler.WithRejoin(ctx, func(ctx context.Context) error {
-		patience, cancel := ctx, context.CancelFunc(func() {})
+		waitCtx, cancel := ctx, context.CancelFunc(func() {})
 		if !c.id.Bootstrapping { // a bootstrap must complete, or resume at the next start
-			patience, cancel = context.WithTimeout(ctx, startupElections*c.cfg.ElectionTimeout)
+			waitCtx, cancel = context.WithTimeout(ctx, startupElections*c.cfg.ElectionTimeout)
 		}
 		defer cancel()
-		err := c.awaitVnodes(patience)
-		if patience.Err() != nil && ctx.Err() == nil {
+		err := c.awaitVnodes(waitCtx)
+		if waitCtx.Err() != nil && ctx.Err() == nil {
 			c.log.WarnContext(ctx, "some metadata groups have no quorum; their topics are unavailable", "err", err)
 			return nil
 		}

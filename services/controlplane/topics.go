@@ -151,13 +151,13 @@ func (c Topics) hasChoices() bool {
 // AssumePartitioner gives a topic a partitioner if its choice is still open, and returns the
 // topic. Errors as UpdateTopic.
 func (c Topics) AssumePartitioner(
-	ctx context.Context, of *metadata.Topic, p partition.Partitioner,
+	ctx context.Context, topic *metadata.Topic, p partition.Partitioner,
 ) (*metadata.Topic, error) {
 	ctx, cancel := c.core.host.WithCommandTimeout(ctx)
 	defer cancel()
 	for {
-		t, err := c.ReadTopic(ctx, of.Name)
-		if err != nil || t.UID != of.UID || t.Partitions.Choice != partition.Open {
+		t, err := c.ReadTopic(ctx, topic.Name)
+		if err != nil || t.UID != topic.UID || t.Partitions.Choice != partition.Open {
 			return t, err
 		}
 		cmd := &metadata.UpdateTopic{
@@ -248,7 +248,7 @@ func (c Topics) resolvePolicyName(ctx context.Context, policy string) (string, e
 	if err != nil {
 		return "", err
 	}
-	if _, there := st.NamedPolicy(policy); !there {
+	if _, exists := st.NamedPolicy(policy); !exists {
 		return "", fmt.Errorf("policy %s: %w", policy, storage.ErrPolicyNotFound)
 	}
 	return policy, nil

@@ -22,8 +22,8 @@ func (c *Core) startGroups() error {
 		if rec.Split != nil {
 			start = c.host.StartAdded
 		}
-		mayFound := !rec.Confirmed && slices.Contains(rec.Members, c.id.Broker)
-		if err := start(r.shard, mayFound, len(st.Brokers) <= 1, r.create); err != nil {
+		mayBootstrap := !rec.Confirmed && slices.Contains(rec.Members, c.id.Broker)
+		if err := start(r.shard, mayBootstrap, len(st.Brokers) <= 1, r.create); err != nil {
 			return fmt.Errorf("start metadata shard %d: %w", rec.ID, err)
 		}
 		r.started.Store(true)

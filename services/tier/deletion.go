@@ -106,8 +106,8 @@ func (s *Service) awaitUploads(ctx context.Context, t *metadata.Topic) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	for probed := time.Now(); ; {
-		left, uploaders := s.sealAndCountPending(t, until)
-		if left.Open == 0 && left.Segments == 0 {
+		pending, uploaders := s.sealAndCountPending(t, until)
+		if pending.Open == 0 && pending.Segments == 0 {
 			return nil
 		}
 		for _, b := range s.listUploaders(t) {

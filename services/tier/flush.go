@@ -109,18 +109,18 @@ func (s *Service) awaitFlushed(
 	name := t.Name
 	var probed time.Time
 	for {
-		left, uploaders := s.sealAndCountPending(t, until)
+		pending, uploaders := s.sealAndCountPending(t, until)
 		if len(uploaders) > 0 && time.Since(probed) >= flushVerifyInterval {
 			s.requestProbes(ctx, uploaders)
 			probed = time.Now()
 		}
 		next := flushPollInterval
 		why := ""
-		if left.Open == 0 && left.Segments == 0 {
+		if pending.Open == 0 && pending.Segments == 0 {
 			// The metadata lists an object for each segment, but the bucket may have lost some. The
 			// flush ends only once none awaits a new upload, and the check has a final result.
-			left.Missing, err = s.verifyFlushed(ctx, t, until)
-			if left.Missing == 0 && !errors.Is(err, storage.ErrUnavailable) {
+			pending.Missing, err = s.verifyFlushed(ctx, t, until)
+			if pending.Missing == 0 && !errors.Is(err, storage.ErrUnavailable) {
 				return err
 			}
 			// The check needs several Raft groups, and a degraded broker can be cut off from one.
@@ -138,13 +138,13 @@ func (s *Service) awaitFlushed(
 			return fmt.Errorf("flush topic %s: %w", name, claim.TakenError(url))
 		}
 		if progress != nil {
-			progress(left)
+			progress(pending)
 		}
 		select {
 		case <-ctx.Done():
 			return &UnfinishedError{
 				cursor, fmt.Errorf("flush topic %s: %s%s: %w: %w",
-					name, s.describePending(t, left), why, storage.ErrUnavailable, ctx.Err()),
+					name, s.describePending(t, pending), why, storage.ErrUnavailable, ctx.Err()),
 			}
 		case <-time.After(next):
 		}
@@ -237,22 +237,22 @@ func (s *Service) verifyFlushed(
 }
 
 // describePending describes the remaining work, the next uploader, and any known bucket error.
-func (s *Service) describePending(t *metadata.Topic, left FlushProgress) string {
-	if left.Missing > 0 {
-		return fmt.Sprintf("%d objects are missing from the bucket and must be re-uploaded", left.Missing)
+func (s *Service) describePending(t *metadata.Topic, pending FlushProgress) string {
+	if pending.Missing > 0 {
+		return fmt.Sprintf("%d objects are missing from the bucket and must be re-uploaded", pending.Missing)
 	}
-	if left.Open == 0 && left.Segments == 0 {
+	if pending.Open == 0 && pending.Segments == 0 {
 		return "all segments are uploaded, but not yet verified in the bucket"
 	}
 	out := fmt.Sprintf("%d open and %d sealed segments with %d bytes are not in the bucket yet",
-		left.Open, left.Segments, left.Bytes)
-	if left.Segments == 0 {
+		pending.Open, pending.Segments, pending.Bytes)
+	if pending.Segments == 0 {
 		return out
 	}
-	if left.Next == 0 {
+	if pending.Next == 0 {
 		return out + "; no live broker has a replica of the next one"
 	}
-	out += fmt.Sprintf("; broker %s uploads the next one", left.Next)
+	out += fmt.Sprintf("; broker %s uploads the next one", pending.Next)
 	for _, b := range s.Buckets.Status() {
 		if why := cmp.Or(b.Fault, b.Failing); b.URL == s.Topics.Policy(t).Bucket && why != "" {
 			out += "; bucket error: " + why

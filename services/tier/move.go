@@ -117,7 +117,7 @@ func (s *Service) checkMoveTarget(
 		return nil, err
 	}
 	for t := range all.Topics() {
-		var there []*metadata.Segment
+		var inSource []*metadata.Segment
 		for seg := range topics.SealedSegments(t) {
 			if seg.Place() == nil || seg.DeleteTime() != 0 {
 				continue
@@ -125,12 +125,12 @@ func (s *Service) checkMoveTarget(
 			at := st.Place(seg.Place().Bucket)
 			i := slices.IndexFunc(moves, func(c root.MoveBucket) bool { return st.Place(c.From) == at })
 			if i >= 0 {
-				there, used[i] = append(there, seg), true
+				inSource, used[i] = append(inSource, seg), true
 			} else if !slices.Contains(known, at.URL) {
 				known = append(known, at.URL)
 			}
 		}
-		for _, seg := range there {
+		for _, seg := range inSource {
 			if err := check.checkEntry(ctx, seg); err != nil {
 				return nil, fmt.Errorf("objects of topic %s in %s: %w", t.Name, moves[0].To, err)
 			}

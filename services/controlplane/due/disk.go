@@ -43,8 +43,8 @@ func ListReplicas(due watch.Changes, disk Disk) (out []storage.SegmentID, _ erro
 }
 
 // WalkInterval returns the time between two walks over all local replicas: a second for each, but
-// at least least, and at most ten times that or an hour. Nothing announces that a file was lost or
-// damaged, so a broker with few replicas looks often.
-func WalkInterval(replicas int, least time.Duration) time.Duration {
-	return min(max(time.Duration(replicas)*time.Second, least), 10*least, maxFullScanInterval)
+// at least minInterval, and at most ten times that or an hour. Nothing announces that a file was
+// lost or damaged, so a broker with few replicas looks often.
+func WalkInterval(replicas int, minInterval time.Duration) time.Duration {
+	return min(max(time.Duration(replicas)*time.Second, minInterval), 10*minInterval, maxFullScanInterval)
 }

@@ -106,15 +106,15 @@ func (c *CorrectTimes) correctTime(at storage.Time) storage.Time {
 }
 
 // withTimes returns the topic with adjusted restore and segment timestamps.
-func (t *Topic) withTimes(right func(storage.Time) storage.Time, c *interner) (_ *Topic, changed bool) {
+func (t *Topic) withTimes(correct func(storage.Time) storage.Time, c *interner) (_ *Topic, changed bool) {
 	next := *t
 	next.MetaVersion++
-	next.RestoreTime = right(t.RestoreTime)
+	next.RestoreTime = correct(t.RestoreTime)
 	changed = next.RestoreTime != t.RestoreTime
 	next.Compaction.Markers = slices.Clone(t.Compaction.Markers)
 	for i, was := range t.Compaction.Markers {
 		s := &next.Compaction.Markers[i]
-		s.RequestTime, s.Time = right(s.RequestTime), right(s.Time)
+		s.RequestTime, s.Time = correct(s.RequestTime), correct(s.Time)
 		changed = changed || s.Time != was.Time
 	}
 	next.ranges = slices.Clone(t.ranges)
@@ -123,19 +123,19 @@ func (t *Topic) withTimes(right func(storage.Time) storage.Time, c *interner) (_
 		other.Closed = slices.Clone(r.Closed)
 		for k, seg := range r.Closed {
 			now, d := *seg, seg.Details()
-			d.DeleteTime = right(d.DeleteTime)
+			d.DeleteTime = correct(d.DeleteTime)
 			if d.Folded != nil {
-				d.Folded = correctFoldedTimes(&now, *d.Folded, right)
+				d.Folded = correctFoldedTimes(&now, *d.Folded, correct)
 			} else {
-				now.CreateTime, now.SealTime = right(now.CreateTime), right(now.SealTime)
+				now.CreateTime, now.SealTime = correct(now.CreateTime), correct(now.SealTime)
 			}
 			if now.CreateTime != seg.CreateTime || now.SealTime != seg.SealTime || d.DeleteTime != seg.DeleteTime() {
 				other.Closed[k], changed = c.withDetails(now, d), true
 			}
 		}
-		other.correctCompactionTimes(right)
+		other.correctCompactionTimes(correct)
 		if other.ExpiredUntil != 0 {
-			other.ExpiredUntil = right(other.ExpiredUntil)
+			other.ExpiredUntil = correct(other.ExpiredUntil)
 		}
 		next.ranges[i] = &other
 	}

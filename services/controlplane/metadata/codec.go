@@ -22,12 +22,12 @@ func Encode(cmd Command) ([]byte, error) {
 	if err != nil {
 		return nil, fmt.Errorf("encode %T: %w: %w", cmd, storage.ErrInvalid, err)
 	}
-	most := MaxCommandBytes
+	limit := MaxCommandBytes
 	if c, ok := cmd.(largeCommand); ok {
-		most = c.maxBytes()
+		limit = c.maxBytes()
 	}
-	if len(b) > most {
-		return nil, fmt.Errorf("encode %T: %d bytes, at most %d: %w", cmd, len(b), most, storage.ErrTooLarge)
+	if len(b) > limit {
+		return nil, fmt.Errorf("encode %T: %d bytes, at most %d: %w", cmd, len(b), limit, storage.ErrTooLarge)
 	}
 	return b, nil
 }

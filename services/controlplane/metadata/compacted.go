@@ -192,10 +192,10 @@ func (s *Segment) usesAttempt(attempt uint32) bool {
 }
 
 // correctCompactionTimes applies a clock correction to an unpublished range.
-func (r *Range) correctCompactionTimes(right func(storage.Time) storage.Time) {
-	r.Compaction.Aging.Time = right(r.Compaction.Aging.Time)
+func (r *Range) correctCompactionTimes(correct func(storage.Time) storage.Time) {
+	r.Compaction.Aging.Time = correct(r.Compaction.Aging.Time)
 	r.Retired = slices.Clone(r.Retired)
 	for i := range r.Retired {
-		r.Retired[i].Time = right(r.Retired[i].Time)
+		r.Retired[i].Time = correct(r.Retired[i].Time)
 	}
 }

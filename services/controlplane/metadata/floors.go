@@ -55,9 +55,9 @@ func (t *Topic) measureExtent() (e partition.Extent) {
 }
 
 // startAtFloor raises the offsets of an unpublished topic, which is taking its name, to the floor
-// of that name, or to least. The offsets of its restored Kafka groups move with the records.
-func (s *state) startAtFloor(t *Topic, least int64) {
-	floor := max(s.floorOf(t.Name), least)
+// of that name, or to minFloor. The offsets of its restored Kafka groups move with the records.
+func (s *state) startAtFloor(t *Topic, minFloor int64) {
+	floor := max(s.floorOf(t.Name), minFloor)
 	if floor == 0 {
 		return
 	}
@@ -133,7 +133,8 @@ func (r *frameReader) readFloors(st *state) error {
 		}
 		for b := range slices.Chunk(r.buf, floorBytes) {
 			e := floorEntry{binary.LittleEndian.Uint64(b), int64(binary.LittleEndian.Uint64(b[8:]))}
-			if _, twice := st.floors.ReplaceOrInsert(e); twice || e.floor <= 0 || e.floor > partition.MaxOffset {
+			_, isDuplicate := st.floors.ReplaceOrInsert(e)
+			if isDuplicate || e.floor <= 0 || e.floor > partition.MaxOffset {
 				return corrupt("offset floor")
 			}
 		}

@@ -232,8 +232,8 @@ func NewFolded(r storage.RangeID, ref page.Ref, shift storage.Time, at *Place, e
 // correctFoldedTimes applies a clock correction to a copy s of a folded entry, and returns its new
 // details. If a forward jump affects only some of its segments, all are shifted, so that none
 // expires early.
-func correctFoldedTimes(s *Segment, f Folded, right func(storage.Time) storage.Time) *Folded {
-	if by := max(right(f.FirstSeal)-f.FirstSeal, right(s.SealTime)-s.SealTime); by > 0 {
+func correctFoldedTimes(s *Segment, f Folded, correct func(storage.Time) storage.Time) *Folded {
+	if by := max(correct(f.FirstSeal)-f.FirstSeal, correct(s.SealTime)-s.SealTime); by > 0 {
 		f.Shift += by
 		f.FirstSeal += by
 		s.SealTime += by
@@ -242,7 +242,7 @@ func correctFoldedTimes(s *Segment, f Folded, right func(storage.Time) storage.T
 		}
 		return &f
 	}
-	s.SealTime = right(s.SealTime)
+	s.SealTime = correct(s.SealTime)
 	s.CreateTime = min(s.CreateTime, s.SealTime)
 	f.FirstSeal = min(f.FirstSeal, s.SealTime)
 	return &f

@@ -293,12 +293,12 @@ func groupOutcome(err error) Outcome {
 
 // forgetGroups removes the groups of a deleted topic.
 func (s *state) forgetGroups(topic storage.TopicUID) {
-	var of []groupEntry
+	var entries []groupEntry
 	s.eachGroup(topic, "", func(e groupEntry) bool {
-		of = append(of, e)
+		entries = append(entries, e)
 		return true
 	})
-	for _, e := range of {
+	for _, e := range entries {
 		s.dropGroup(e)
 	}
 	s.marks.Delete(marksEntry{topic: topic})
@@ -423,7 +423,7 @@ func (r *frameReader) readGroups(st *state, n uint64) error {
 			})
 		}
 		e := groupEntry{id, g, storage.Time(p.IdleSince), Owner(p.Owner)}
-		if twice := st.storeGroup(e); twice || d.bad || st.topic(id.Topic) == nil {
+		if isDuplicate := st.storeGroup(e); isDuplicate || d.bad || st.topic(id.Topic) == nil {
 			return corrupt("consumer group %.40q", p.Name)
 		}
 	}

@@ -21,18 +21,18 @@ func ValidPolicyNameAt(level storage.Level, name string) error {
 	return rulesOf(level).validName("policy", name)
 }
 
-func (r *rules) validName(of, name string) error {
+func (r *rules) validName(kind, name string) error {
 	allowed := "name has 1 to 249 characters of A-Z a-z 0-9 . _ - and begins with a letter or digit"
-	underscore := r.leadingUnderscore && of != "policy"
+	underscore := r.leadingUnderscore && kind != "policy"
 	if underscore {
 		allowed += ", or with _"
 	}
 	switch {
 	case name == "":
-		return fmt.Errorf("the %s name is empty: a %s %s: %w", of, of, allowed, storage.ErrInvalid)
+		return fmt.Errorf("the %s name is empty: a %s %s: %w", kind, kind, allowed, storage.ErrInvalid)
 	case len(name) > r.maxName:
 		return fmt.Errorf("the %s name %.20q... has %d characters: a %s %s: %w",
-			of, name, len(name), of, allowed, storage.ErrInvalid)
+			kind, name, len(name), kind, allowed, storage.ErrInvalid)
 	}
 	for i := range len(name) {
 		c := name[i]
@@ -40,7 +40,7 @@ func (r *rules) validName(of, name string) error {
 		mayFollow := c == '.' || c == '_' || c == '-'
 		if !mayBeFirst && (i == 0 || !mayFollow) {
 			return fmt.Errorf("%s name %.40q, character %d: a %s %s: %w",
-				of, name, i+1, of, allowed, storage.ErrInvalid)
+				kind, name, i+1, kind, allowed, storage.ErrInvalid)
 		}
 	}
 	return nil

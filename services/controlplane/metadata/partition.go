@@ -78,13 +78,13 @@ func (t *Topic) hasOtherLayout(r *Range) bool {
 }
 
 // MostPartitions returns the highest number of partitions that the topic has had.
-func (t *Topic) MostPartitions() (most int32) {
+func (t *Topic) MostPartitions() (highest int32) {
 	for _, r := range t.ranges {
 		if r.Partition.Pinned { // a later conversion resets Partition.Number
-			most = max(most, int32(bits.Reverse64(uint64(r.Slice.First())))+1)
+			highest = max(highest, int32(bits.Reverse64(uint64(r.Slice.First())))+1)
 		}
 	}
-	return most
+	return highest
 }
 
 // LastResizeSeal returns when the last segment was sealed in the ranges that were made for another

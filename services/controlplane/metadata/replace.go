@@ -203,8 +203,8 @@ func (t *Topic) replacedBy(old []*Range, into []storage.Slice) bool {
 
 // lastSeq is the highest seq of a timeline that has ranges.
 func (t *Topic) lastSeq(line storage.Timeline) uint32 {
-	at, there := t.rangeIndex(storage.RangeID{Topic: t.UID, Timeline: line, Seq: ^uint32(0)})
-	if !there {
+	at, found := t.rangeIndex(storage.RangeID{Topic: t.UID, Timeline: line, Seq: ^uint32(0)})
+	if !found {
 		at--
 	}
 	return t.ranges[at].ID.Seq

@@ -30,21 +30,21 @@ import (
 // The header carries the feature level, so an older version stops before it can
 // misread anything.
 const (
-	frameHeader      = 1
-	frameTopic       = 2
-	frameRange       = 3
-	frameSegments    = 4
-	frameTombstone   = 5
-	frameEnd         = 6
-	frameBuried      = 7
-	frameGroup       = 8
-	frameKafkaGroup  = 9
-	frameFloors      = 10
-	frameLastCommit  = 11
-	frameTransaction = 12
-	frameMarks       = 13
-	frameSchemas     = 14
-	frameChunk       = 18
+	frameHeader              = 1
+	frameTopic               = 2
+	frameRange               = 3
+	frameSegments            = 4
+	frameTombstone           = 5
+	frameEnd                 = 6
+	frameCompactedTombstones = 7
+	frameGroup               = 8
+	frameKafkaGroup          = 9
+	frameFloors              = 10
+	frameLastCommit          = 11
+	frameTransaction         = 12
+	frameMarks               = 13
+	frameSchemas             = 14
+	frameChunk               = 18
 
 	maxFrame = 1 << 20
 )

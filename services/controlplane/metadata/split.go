@@ -62,13 +62,13 @@ func (s *state) ownsArc(arc Arc) bool {
 	return slices.ContainsFunc(s.arcs, func(a Arc) bool { return a.Holds(arc.First) && a.Holds(arc.Last) })
 }
 
-func subtractArc(arcs []Arc, gone Arc) (out []Arc) {
+func subtractArc(arcs []Arc, removed Arc) (out []Arc) {
 	for _, a := range arcs {
-		if a.First < gone.First {
-			out = append(out, Arc{a.First, min(a.Last, gone.First-1)})
+		if a.First < removed.First {
+			out = append(out, Arc{a.First, min(a.Last, removed.First-1)})
 		}
-		if a.Last > gone.Last {
-			out = append(out, Arc{max(a.First, gone.Last+1), a.Last})
+		if a.Last > removed.Last {
+			out = append(out, Arc{max(a.First, removed.Last+1), a.Last})
 		}
 	}
 	return out

@@ -123,7 +123,7 @@ func (w *frameWriter) writeCompacted(st *state) {
 	frame := &intrav1.BuriedTopics{}
 	flush := func() {
 		if len(frame.Uids) > 0 {
-			w.writeFrame(frameBuried, frame)
+			w.writeFrame(frameCompactedTombstones, frame)
 		}
 		frame.Uids = frame.Uids[:0]
 	}
@@ -140,7 +140,7 @@ func (w *frameWriter) writeCompacted(st *state) {
 func (r *frameReader) readCompacted(st *state, n uint64) error {
 	for uint64(st.compacted.Len()) < n {
 		var p intrav1.BuriedTopics
-		if err := r.readFrame(frameBuried, &p); err != nil {
+		if err := r.readFrame(frameCompactedTombstones, &p); err != nil {
 			return err
 		}
 		before := st.compacted.Len()

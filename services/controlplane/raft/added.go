@@ -13,20 +13,20 @@ import (
 )
 
 // StartAdded is Start for a group that was added after the bootstrap. The numbers file records the
-// replica before it exists, which tells a group that never ran here from a lost replica. mayFound
-// must be set on one broker only, and only while the group holds no state.
-func (h *Host) StartAdded(shard uint64, mayFound, alone bool, machine MachineFactory) error {
+// replica before it exists, which tells a group that never ran here from a lost replica.
+// mayBootstrap must be set on one broker only, and only while the group holds no state.
+func (h *Host) StartAdded(shard uint64, mayBootstrap, isSoleVoter bool, machine MachineFactory) error {
 	if _, recorded := h.Numbers.Override(shard); !recorded {
 		if h.HasReplica(shard) {
 			return fmt.Errorf("%s has a replica that its %s file does not list: %w",
 				h.cfg.Dir, numbersFile, storage.ErrDataDirRefused)
 		}
-		first := Numbered{Number: h.Numbers.Number(shard), Joining: !mayFound, Founded: mayFound}
+		first := Numbered{Number: h.Numbers.Number(shard), Joining: !mayBootstrap, Founded: mayBootstrap}
 		if err := h.Numbers.Put(map[uint64]Numbered{shard: first}); err != nil {
 			return err
 		}
 	}
-	return h.Start(shard, mayFound, alone, machine)
+	return h.Start(shard, mayBootstrap, isSoleVoter, machine)
 }
 
 // HasReplica reports whether the directory holds this broker's current replica of a group.
@@ -48,9 +48,9 @@ func (h *Host) Refound(ctx context.Context, shard uint64, machine MachineFactory
 }
 
 // DeleteGroups stops and deletes the local replicas of the added groups that no longer exist.
-func (h *Host) DeleteGroups(ctx context.Context, gone func(shard uint64) bool) error {
+func (h *Host) DeleteGroups(ctx context.Context, isRemoved func(shard uint64) bool) error {
 	for _, shard := range slices.Collect(maps.Keys(*h.Numbers.own.Load())) {
-		if !gone(shard) {
+		if !isRemoved(shard) {
 			continue
 		}
 		h.starting.Lock()

@@ -221,13 +221,13 @@ func logDBConfig() config.LogDBConfig {
 // Ticks returns the tick length and the ticks per election timeout. Dragonboat rejects timeouts
 // below one tick, so a tick never exceeds the shortest attempt.
 func Ticks(election time.Duration) (tick time.Duration, n uint64) {
-	const least = 10
-	tick = max(10*time.Millisecond, election/least)
+	const minTicks = 10
+	tick = max(10*time.Millisecond, election/minTicks)
 	tick = min(tick, ReadAttempt/3)
-	return tick, uint64(max(least, election/tick))
+	return tick, uint64(max(minTicks, election/tick))
 }
 
-func (h *Host) shardConfig(shard uint64, alone, nonVoting bool) config.Config {
+func (h *Host) shardConfig(shard uint64, isSoleVoter, nonVoting bool) config.Config {
 	_, election := Ticks(h.cfg.ElectionTimeout)
 	c := config.Config{
 		ReplicaID:           h.Numbers.Replica(shard).ID(),
@@ -242,7 +242,7 @@ func (h *Host) shardConfig(shard uint64, alone, nonVoting bool) config.Config {
 		OrderedConfigChange: true, // makes membership changes compare-and-set
 		IsNonVoting:         nonVoting,
 	}
-	if alone {
+	if isSoleVoter {
 		// A sole voter can elect itself immediately. If the group grows, it gets the full timeout
 		// at the next start.
 		c.ElectionRTT, c.HeartbeatRTT = 5, 1
@@ -250,10 +250,10 @@ func (h *Host) shardConfig(shard uint64, alone, nonVoting bool) config.Config {
 	return c
 }
 
-// Start starts the local replica of a group. A missing replica is created only if mayFound is set
-// or it is still joining. Otherwise Start returns storage.ErrDataDirRefused, because an empty
+// Start starts the local replica of a group. A missing replica is created only if mayBootstrap is
+// set or it is still joining. Otherwise Start returns storage.ErrDataDirRefused, because an empty
 // replica would forget its vote and state.
-func (h *Host) Start(shard uint64, mayFound, alone bool, machine MachineFactory) error {
+func (h *Host) Start(shard uint64, mayBootstrap, isSoleVoter bool, machine MachineFactory) error {
 	var members map[uint64]dragonboat.Target
 	replica := h.Numbers.Replica(shard).ID()
 	joined, joining := h.Numbers.JoinState(shard)
@@ -262,7 +262,7 @@ func (h *Host) Start(shard uint64, mayFound, alone bool, machine MachineFactory)
 		switch {
 		case joining:
 			join = true
-		case mayFound && !joined:
+		case mayBootstrap && !joined:
 			members = map[uint64]dragonboat.Target{replica: nodeHostID(h.id.Broker)}
 		default:
 			return fmt.Errorf("%s has lost this broker's replica: %w", h.cfg.Dir, storage.ErrDataDirRefused)
@@ -270,7 +270,7 @@ func (h *Host) Start(shard uint64, mayFound, alone bool, machine MachineFactory)
 	}
 	// A replica that joined always starts as a non-voter, and learns of its promotion from its log.
 	// An initial member must not.
-	err := h.startReplica(members, join, machine, h.shardConfig(shard, alone && !joined, joined))
+	err := h.startReplica(members, join, machine, h.shardConfig(shard, isSoleVoter && !joined, joined))
 	if err != nil && !errors.Is(err, dragonboat.ErrShardAlreadyExist) {
 		return fmt.Errorf("start raft replica: %w", err)
 	}
@@ -387,7 +387,7 @@ func (h *Host) Propose(ctx context.Context, shard uint64, cmd []byte) ([]byte, e
 	session := h.nh.GetNoOPSession(shard)
 	// Once any attempt was queued, it can still commit. Every later failure is then an unknown
 	// outcome, even if the last attempt was rejected.
-	taken := false
+	wasQueued := false
 	for wait := proposeAttempt; ; wait = wait * 3 / 2 {
 		// Uncapped, because a large command can take seconds and each retry adds load.
 		attempt, stop := context.WithTimeout(ctx, wait)
@@ -396,17 +396,17 @@ func (h *Host) Propose(ctx context.Context, shard uint64, cmd []byte) ([]byte, e
 		switch {
 		case err == nil:
 			return res.Data, nil
-		case errors.Is(err, dragonboat.ErrClosed) && taken:
+		case errors.Is(err, dragonboat.ErrClosed) && wasQueued:
 			return nil, fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, storage.ErrClosed)
 		case errors.Is(err, dragonboat.ErrClosed):
 			return nil, storage.ErrClosed
 		case errors.Is(err, dragonboat.ErrPayloadTooBig):
 			return nil, fmt.Errorf("%w: %w", storage.ErrTooLarge, err)
 		case !wasRejected(err):
-			taken = true
+			wasQueued = true
 		}
 		if !Pause(ctx, err) {
-			return nil, requestError(ctx, err, taken)
+			return nil, requestError(ctx, err, wasQueued)
 		}
 	}
 }
@@ -426,9 +426,9 @@ func isTimeout(err error) bool {
 }
 
 // requestError builds the error for a failed request.
-func requestError(ctx context.Context, err error, taken bool) error {
+func requestError(ctx context.Context, err error, wasQueued bool) error {
 	kind := storage.ErrUnavailable
-	if taken {
+	if wasQueued {
 		kind = storage.ErrOutcomeUnknown
 	}
 	if cerr := ctx.Err(); cerr != nil && isTimeout(err) {

@@ -82,8 +82,8 @@ func isDiskError(arg any) bool {
 	var file *fs.PathError
 	var names *os.LinkError
 	return errors.As(err, &file) || errors.As(err, &names) ||
-		slices.ContainsFunc([]error{syscall.EIO, syscall.ENOSPC, syscall.EROFS, syscall.EDQUOT}, func(of error) bool {
-			return errors.Is(err, of)
+		slices.ContainsFunc([]error{syscall.EIO, syscall.ENOSPC, syscall.EROFS, syscall.EDQUOT}, func(errno error) bool {
+			return errors.Is(err, errno)
 		})
 }
 

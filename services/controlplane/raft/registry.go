@@ -109,7 +109,7 @@ func (r *registry) RemoveShard(shard uint64) {
 func (r *registry) Resolve(shard, replica uint64) (string, string, error) {
 	r.mu.RLock()
 	b, ok := r.brokers[raftio.GetNodeInfo(shard, replica)]
-	heard := r.sourceAddrs[replica]
+	sourceAddr := r.sourceAddrs[replica]
 	r.mu.RUnlock()
 	if _, own := voters.Of(r.self, replica); own || (ok && b == r.self) {
 		return r.address, r.address, nil
@@ -126,8 +126,8 @@ func (r *registry) Resolve(shard, replica uint64) (string, string, error) {
 			return address, r.connectionKey(b, address), nil
 		}
 	}
-	if heard != "" {
-		return heard, heard, nil
+	if sourceAddr != "" {
+		return sourceAddr, sourceAddr, nil
 	}
 	if ok && r.recorded != nil {
 		if address, found := r.recorded(b); found {

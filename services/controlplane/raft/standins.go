@@ -18,17 +18,17 @@ import (
 // empty, replicates the survivor's log and votes for it. An empty replica knows no members, so it
 // never campaigns.
 type StandIns struct {
-	cfg     Config
-	cluster storage.ClusterID
-	deps    Deps
-	book    *LocalAddresses
-	hosts   map[storage.BrokerID]*Host
+	cfg       Config
+	cluster   storage.ClusterID
+	deps      Deps
+	addresses *LocalAddresses
+	hosts     map[storage.BrokerID]*Host
 }
 
 // NewStandIns returns stand-ins that store their files in cfg.Dir and publish their addresses to
-// book. It does no I/O.
-func NewStandIns(cfg Config, cluster storage.ClusterID, deps Deps, book *LocalAddresses) *StandIns {
-	return &StandIns{cfg: cfg, cluster: cluster, deps: deps, book: book, hosts: map[storage.BrokerID]*Host{}}
+// addresses. It does no I/O.
+func NewStandIns(cfg Config, cluster storage.ClusterID, deps Deps, addresses *LocalAddresses) *StandIns {
+	return &StandIns{cfg: cfg, cluster: cluster, deps: deps, addresses: addresses, hosts: map[storage.BrokerID]*Host{}}
 }
 
 // Start starts a stand-in for a voter.
@@ -46,7 +46,7 @@ func (d *StandIns) Start(ctx context.Context, shard uint64, r voters.Replica) er
 			return fmt.Errorf("stand in for broker %s: %w", r.Broker, err)
 		}
 		d.hosts[r.Broker] = h
-		d.book.Set(r.Broker, h.Address)
+		d.addresses.Set(r.Broker, h.Address)
 	}
 	if err := h.Numbers.Put(map[uint64]Numbered{shard: {Number: r.Number, Joining: true}}); err != nil {
 		return err

@@ -28,7 +28,7 @@ var ErrNotCompared = errors.New("the survivors were not compared")
 func checkPositions(own Position, given []Position, survivors []root.Broker) ([]Position, error) {
 	byBroker := map[storage.BrokerID]Position{}
 	for _, p := range given {
-		if _, twice := byBroker[p.Broker]; twice {
+		if _, isDuplicate := byBroker[p.Broker]; isDuplicate {
 			return nil, fmt.Errorf("broker %s has two positions: pass only its latest: %w",
 				p.Broker, storage.ErrInvalid)
 		}

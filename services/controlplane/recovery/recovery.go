@@ -91,7 +91,7 @@ type Request struct {
 //
 // Errors: ErrNotCompared, storage.ErrDataDirRefused (the directory is in use, foreign or empty),
 // storage.ErrConflict with the obstacle, storage.ErrUnavailable, and disk errors.
-func Run(ctx context.Context, cfg Config, deps Deps, order Request) (out Report, err error) {
+func Run(ctx context.Context, cfg Config, deps Deps, req Request) (out Report, err error) {
 	lock, err := raft.LockDir(deps.Disks, cfg.Dir)
 	if err != nil {
 		return out, fmt.Errorf("recover: %w", err)
@@ -115,7 +115,7 @@ func Run(ctx context.Context, cfg Config, deps Deps, order Request) (out Report,
 	cfg.Advertise = ""
 	cfg.ElectionTimeout = recoverElection
 	cfg.SnapshotEntries = math.MaxInt32 // only exports may see the overridden state
-	out, err = recoverCopy(ctx, cfg, deps, order)
+	out, err = recoverCopy(ctx, cfg, deps, req)
 	if errors.Is(err, errUnchanged) {
 		return out, nil
 	}
@@ -136,32 +136,32 @@ const recoverElection = time.Second
 
 // survivor runs the surviving broker's replicas, with stand-ins for the other voters.
 type survivor struct {
-	node    Node
-	cfg     Config
-	disks   machine.Disks
-	lost    func(storage.BrokerID) bool
-	doubles *raft.StandIns
-	out     Report
-	boot    storage.Boot
+	node     Node
+	cfg      Config
+	disks    machine.Disks
+	lost     func(storage.BrokerID) bool
+	standIns *raft.StandIns
+	out      Report
+	boot     storage.Boot
 	// namedLost counts Request.Lost, which can include brokers that this one does not know.
 	namedLost int
 }
 
 // openSurvivor opens the copied directory and starts its replicas.
-func openSurvivor(ctx context.Context, cfg Config, deps Deps, order Request) (s *survivor, err error) {
-	book := &raft.LocalAddresses{}
-	deps.Addresses, deps.TLS = book, nil
+func openSurvivor(ctx context.Context, cfg Config, deps Deps, req Request) (s *survivor, err error) {
+	addresses := &raft.LocalAddresses{}
+	deps.Addresses, deps.TLS = addresses, nil
 	node, err := deps.Open(ctx, cfg.Config, deps.Deps)
 	if err != nil {
 		return nil, err
 	}
-	book.Set(cfg.ID.Broker, node.Host().Address)
+	addresses.Set(cfg.ID.Broker, node.Host().Address)
 	s = &survivor{
-		node: node, cfg: cfg, disks: deps.Disks, boot: order.Boot, namedLost: len(order.Lost),
-		doubles: raft.NewStandIns(cfg.Config, cfg.ID.Cluster, deps.Deps, book),
+		node: node, cfg: cfg, disks: deps.Disks, boot: req.Boot, namedLost: len(req.Lost),
+		standIns: raft.NewStandIns(cfg.Config, cfg.ID.Cluster, deps.Deps, addresses),
 	}
 	s.lost = func(b storage.BrokerID) bool {
-		return b != cfg.ID.Broker && (order.Lost == nil || slices.Contains(order.Lost, b))
+		return b != cfg.ID.Broker && (req.Lost == nil || slices.Contains(req.Lost, b))
 	}
 	if err := s.startAll(ctx); err != nil {
 		return nil, errors.Join(err, s.close())
@@ -169,21 +169,21 @@ func openSurvivor(ctx context.Context, cfg Config, deps Deps, order Request) (s 
 	return s, nil
 }
 
-func (s *survivor) close() error { return errors.Join(s.doubles.Close(), s.node.Close()) }
+func (s *survivor) close() error { return errors.Join(s.standIns.Close(), s.node.Close()) }
 
 // recoverCopy runs the recovery on a copy of the Raft directory. The caller swaps the copy in only
 // after a success, so a failure or a crash at any step leaves the original as it was.
-func recoverCopy(ctx context.Context, cfg Config, deps Deps, order Request) (out Report, err error) {
-	if slices.Contains(order.Lost, cfg.ID.Broker) {
+func recoverCopy(ctx context.Context, cfg Config, deps Deps, req Request) (out Report, err error) {
+	if slices.Contains(req.Lost, cfg.ID.Broker) {
 		return out, fmt.Errorf("broker %s is this broker: list only brokers whose disks are lost: %w",
 			cfg.ID.Broker, storage.ErrInvalid)
 	}
-	s, err := openSurvivor(ctx, cfg, deps, order)
+	s, err := openSurvivor(ctx, cfg, deps, req)
 	if err != nil {
 		return out, err
 	}
 	defer func() { err = errors.Join(err, s.close()) }()
-	if out, err = s.planGroups(order); err != nil {
+	if out, err = s.planGroups(req); err != nil {
 		return out, err
 	}
 	if len(out.Recovered) == 0 {
@@ -193,11 +193,11 @@ func recoverCopy(ctx context.Context, cfg Config, deps Deps, order Request) (out
 		if err := s.restartFromExports(ctx, out.Followed); err != nil {
 			return out, err
 		}
-		again, err := openSurvivor(ctx, cfg, deps, order)
+		reopened, err := openSurvivor(ctx, cfg, deps, req)
 		if err != nil {
 			return out, err
 		}
-		s = again
+		s = reopened
 	}
 	s.out = out
 	if err := s.recoverGroups(ctx); err != nil {
@@ -209,7 +209,7 @@ func recoverCopy(ctx context.Context, cfg Config, deps Deps, order Request) (out
 	if err := s.buildReport(ctx); err != nil {
 		return out, err
 	}
-	if err := s.rebuildState(order); err != nil {
+	if err := s.rebuildState(req); err != nil {
 		return s.out, err
 	}
 	if err := s.skipNumbers(ctx); err != nil {
@@ -222,8 +222,8 @@ func recoverCopy(ctx context.Context, cfg Config, deps Deps, order Request) (out
 }
 
 // planGroups compares the survivors, and decides which groups this broker recovers.
-func (s *survivor) planGroups(order Request) (out Report, err error) {
-	own, nonVoting, err := s.readPosition(order.Lost)
+func (s *survivor) planGroups(req Request) (out Report, err error) {
+	own, nonVoting, err := s.readPosition(req.Lost)
 	if err != nil {
 		return out, err
 	}
@@ -231,7 +231,7 @@ func (s *survivor) planGroups(order Request) (out Report, err error) {
 	out.GivenUp, out.Left = s.divideBrokers(s.node.CachedState())
 	// Without a list, all other brokers count as lost. If a group's voters have in fact survived,
 	// recovering it here would give the group two histories.
-	if order.Lost == nil && len(nonVoting) > 0 {
+	if req.Lost == nil && len(nonVoting) > 0 {
 		kind := storage.ErrInvalid
 		if len(nonVoting) == len(own.Groups) {
 			kind = storage.ErrConflict
@@ -240,14 +240,14 @@ func (s *survivor) planGroups(order Request) (out Report, err error) {
 			"list the brokers whose disks are lost in --lost: %w", kind)
 	}
 	errQuorum := fmt.Errorf("every metadata group still has a quorum: start the survivors: %w", storage.ErrConflict)
-	if len(order.Positions) == 0 && !slices.ContainsFunc(own.Groups, func(g GroupPosition) bool { return !g.Quorum }) {
+	if len(req.Positions) == 0 && !slices.ContainsFunc(own.Groups, func(g GroupPosition) bool { return !g.Quorum }) {
 		return out, errQuorum
 	}
 	// Each group must be recovered by exactly one survivor. Both assignments below give the same
 	// result on every survivor, but only the comparison of positions finds the newest replica.
 	var groups []Assignment
-	positions, err := checkPositions(own, order.Positions, out.Left)
-	if out.Uncompared = len(order.Positions) == 0 && errors.Is(err, ErrNotCompared); out.Uncompared {
+	positions, err := checkPositions(own, req.Positions, out.Left)
+	if out.Uncompared = len(req.Positions) == 0 && errors.Is(err, ErrNotCompared); out.Uncompared {
 		groups, err = s.assignToVoters(own, out.Left)
 	} else if err == nil {
 		groups = assignGroups(positions)
@@ -291,7 +291,7 @@ func checkSplits(r Report) error {
 
 // assignToVoters gives each group to its first surviving voter, or else to the first survivor. The
 // command may be run on every survivor, so the choice must not depend on where it runs.
-func (s *survivor) assignToVoters(own Position, left []root.Broker) (groups []Assignment, err error) {
+func (s *survivor) assignToVoters(own Position, survivors []root.Broker) (groups []Assignment, err error) {
 	for _, g := range own.Groups {
 		log, err := s.readLog(g.Shard)
 		if err != nil {
@@ -302,7 +302,7 @@ func (s *survivor) assignToVoters(own Position, left []root.Broker) (groups []As
 				"unavailable: run --plan on every survivor, and pass all positions in --positions: %w",
 				ErrNotCompared, raft.GroupName(g.Shard), storage.ErrConflict)
 		}
-		a := Assignment{g, left[0].ID}
+		a := Assignment{g, survivors[0].ID}
 		if i := slices.IndexFunc(log.Voters, func(r voters.Replica) bool { return !s.lost(r.Broker) }); i >= 0 {
 			a.Broker = log.Voters[i].Broker
 		}
@@ -312,24 +312,24 @@ func (s *survivor) assignToVoters(own Position, left []root.Broker) (groups []As
 }
 
 // divideBrokers returns the lost brokers and the survivors.
-func (s *survivor) divideBrokers(st *root.State) (lost, left []root.Broker) {
+func (s *survivor) divideBrokers(st *root.State) (lost, survivors []root.Broker) {
 	for _, b := range st.Brokers {
 		if s.lost(b.ID) {
 			lost = append(lost, b)
 		} else {
-			left = append(left, b)
+			survivors = append(survivors, b)
 		}
 	}
-	return lost, left
+	return lost, survivors
 }
 
 // rebuildState asks for consent and sets the state that is exported. Every later
 // replica starts from that snapshot, so no log entry describes the change.
-func (s *survivor) rebuildState(order Request) error {
-	if !order.Decide(s.out) {
+func (s *survivor) rebuildState(req Request) error {
+	if !req.Decide(s.out) {
 		return errUnchanged
 	}
-	next, err := order.Rebuild(s.out)
+	next, err := req.Rebuild(s.out)
 	if err != nil {
 		return err
 	}
@@ -373,7 +373,7 @@ func (s *survivor) prepareElection(ctx context.Context, shard uint64) error {
 		if v.Broker == s.cfg.ID.Broker {
 			continue
 		}
-		if err := s.doubles.Start(ctx, shard, v); err != nil {
+		if err := s.standIns.Start(ctx, shard, v); err != nil {
 			return err
 		}
 	}

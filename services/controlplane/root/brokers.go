@@ -189,8 +189,8 @@ func (s *State) withoutBroker(id storage.BrokerID) *State {
 
 // insertSorted returns a copy of a sorted list with id inserted.
 func insertSorted(list []storage.BrokerID, id storage.BrokerID) []storage.BrokerID {
-	at, there := slices.BinarySearch(list, id)
-	if there {
+	at, exists := slices.BinarySearch(list, id)
+	if exists {
 		return list
 	}
 	return slices.Insert(slices.Clone(list), at, id)
@@ -466,8 +466,8 @@ func (r *rules) validTexts(addresses, attributes map[string]string) string {
 	return ""
 }
 
-func validMap(m map[string]string, most, longest int) bool {
-	if len(m) > most {
+func validMap(m map[string]string, maxEntries, longest int) bool {
+	if len(m) > maxEntries {
 		return false
 	}
 	for k, v := range m {

@@ -69,17 +69,17 @@ func (c *ClaimBucket) apply(s *State) (*State, Result) {
 	if c.SameAs != "" {
 		return s.sameBucket(c)
 	}
-	i, there := s.bucketIndex(c.URL)
+	i, exists := s.bucketIndex(c.URL)
 	switch last := s.Claim(c.URL); {
 	case c.URL == "" || len(c.URL) > s.rules().maxURL || (c.Next.Epoch <= c.Last.Epoch && c.Next != c.Last.Confirmed()):
 		return s, Result{Outcome: OutcomeInvalid, Detail: "malformed claim"}
-	case there && s.Buckets[i].MovedTo != "":
+	case exists && s.Buckets[i].MovedTo != "":
 		return s, Result{Outcome: OutcomeConflict, Detail: "the bucket has moved"}
 	case last == c.Next:
 		return s, Result{Outcome: OutcomeOK, Already: true}
 	case last != c.Last:
 		return s, Result{Outcome: OutcomeConflict, Detail: "another claim was recorded since"}
-	case !there && len(s.Buckets) >= s.rules().maxBuckets:
+	case !exists && len(s.Buckets) >= s.rules().maxBuckets:
 		return s, Result{Outcome: OutcomeLimit, Detail: "the cluster has written to too many buckets"}
 	}
 	next := *s
@@ -91,20 +91,20 @@ func (c *ClaimBucket) apply(s *State) (*State, Result) {
 }
 
 func (s *State) sameBucket(c *ClaimBucket) (*State, Result) {
-	b, of := s.bucket(c.URL), s.claimURL(c.SameAs)
+	b, original := s.bucket(c.URL), s.claimURL(c.SameAs)
 	switch {
-	case c.URL == "" || len(c.URL) > s.rules().maxURL || c.URL == of || c.Next.Epoch != 0:
+	case c.URL == "" || len(c.URL) > s.rules().maxURL || c.URL == original || c.Next.Epoch != 0:
 		return s, Result{Outcome: OutcomeInvalid, Detail: "want two URLs"}
-	case b.SameAs == of:
+	case b.SameAs == original:
 		return s, Result{Outcome: OutcomeOK, Already: true}
-	case b.SameAs != "" || b.MovedTo != "" || b.Claim.Epoch > 0 || s.bucket(of).Claim.Epoch == 0:
+	case b.SameAs != "" || b.MovedTo != "" || b.Claim.Epoch > 0 || s.bucket(original).Claim.Epoch == 0:
 		return s, Result{
 			Outcome: OutcomeConflict, Detail: "one bucket is already claimed, or the other is not",
 		}
 	case len(s.Buckets) >= s.rules().maxBuckets:
 		return s, Result{Outcome: OutcomeLimit, Detail: "the cluster has written to too many buckets"}
 	}
-	b.SameAs = of
+	b.SameAs = original
 	next := *s
 	next.Buckets = slices.Clone(s.Buckets)
 	next.putBucket(b)

@@ -78,9 +78,9 @@ func (c *MoveBucket) apply(s *State) (*State, Result) {
 	}
 	next := *s
 	next.Buckets, next.TieringVersion = slices.Clone(s.Buckets), s.TieringVersion+1
-	old, here := next.bucket(from), next.bucket(c.To)
+	old, target := next.bucket(from), next.bucket(c.To)
 	if old.Claim.Epoch > 0 && !c.KeepClaim { // the claims were copied with the bucket
-		here.Claim = old.Claim
+		target.Claim = old.Claim
 	}
 	old.Claim = tiering.Claim{}
 	next.putBucket(old)
@@ -89,8 +89,8 @@ func (c *MoveBucket) apply(s *State) (*State, Result) {
 			b.MovedTo = c.To
 		}
 	}
-	here.MovedTo, here.Moves = "", here.Moves+1
-	next.putBucket(here)
+	target.MovedTo, target.Moves = "", target.Moves+1
+	next.putBucket(target)
 	return &next, Result{Outcome: OutcomeOK}
 }
 

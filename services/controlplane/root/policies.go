@@ -86,8 +86,8 @@ const (
 // replicateStaging gives staging a quorum of two if any policy has replicas. Otherwise the loss of
 // one disk could tear a commit to replicated topics. It never needs more brokers than that policy.
 func (s *State) replicateStaging(p Policy) Policy {
-	if p.Quorum() == 1 && s.mostReplicas > 1 && s.Level >= storage.LevelReplicatedStaging {
-		p.ReplicationFactor, p.MinReplicas, p.Acks = min(s.mostReplicas, 3), 0, AcksQuorum
+	if p.Quorum() == 1 && s.highestFactor > 1 && s.Level >= storage.LevelReplicatedStaging {
+		p.ReplicationFactor, p.MinReplicas, p.Acks = min(s.highestFactor, 3), 0, AcksQuorum
 	}
 	return p
 }
@@ -161,7 +161,7 @@ func (s *State) policyIndex(name string) (int, bool) {
 // withPolicies returns the state with these policies and recomputes their effective values.
 func (s *State) withPolicies(all []NamedPolicy, version uint64) *State {
 	next := *s
-	next.Policies, next.PolicyVersion, next.mostReplicas = all, version, 0
+	next.Policies, next.PolicyVersion, next.highestFactor = all, version, 0
 	def := s.rules().builtIn
 	if i, ok := next.policyIndex(DefaultPolicy); ok {
 		def = all[i].Settings.applyTo(def)
@@ -170,7 +170,7 @@ func (s *State) withPolicies(all []NamedPolicy, version uint64) *State {
 		version := all[i].Version
 		all[i].Policy = all[i].Settings.applyTo(def)
 		all[i].Version = version
-		next.mostReplicas = max(next.mostReplicas, all[i].ReplicationFactor)
+		next.highestFactor = max(next.highestFactor, all[i].ReplicationFactor)
 		if all[i].Name == DefaultPolicy {
 			next.Policy = all[i].Policy
 		}
@@ -201,12 +201,12 @@ func (p Policy) requirements() requirements {
 }
 
 // checkEnoughBrokers returns why the active brokers, excluding one, cannot satisfy a policy, or "".
-func (s *State) checkEnoughBrokers(p Policy, but storage.BrokerID) string {
+func (s *State) checkEnoughBrokers(p Policy, except storage.BrokerID) string {
 	need := p.requirements()
 	n := 0
 	domains := map[string]bool{}
 	for _, b := range s.Brokers {
-		if b.State == BrokerActive && b.Boot > 0 && b.ID != but {
+		if b.State == BrokerActive && b.Boot > 0 && b.ID != except {
 			n++
 			if v := b.Attributes[need.attribute]; v != "" {
 				domains[v] = true
@@ -227,8 +227,8 @@ func (s *State) checkEnoughBrokers(p Policy, but storage.BrokerID) string {
 }
 
 // prefixPolicy prefixes a message with the policy's name, unless it is the policy being changed.
-func prefixPolicy(meant, name, what string) string {
-	if name == meant {
+func prefixPolicy(changed, name, what string) string {
+	if name == changed {
 		return what
 	}
 	return "policy " + name + ": " + what
@@ -248,29 +248,29 @@ func (s *State) checkPoliciesWithout(id storage.BrokerID) string {
 // validateChangedPolicies validates every policy whose effective values differ in next. A new
 // policy may require as many brokers as "default", even before all initial brokers have joined.
 func (s *State) validateChangedPolicies(next *State, changed string) (Outcome, string) {
-	var faults, few []string
+	var faults, shortages []string
 	for _, p := range next.Policies {
-		i, there := s.policyIndex(p.Name)
-		if there && s.Policies[i].Policy == p.Policy {
+		i, exists := s.policyIndex(p.Name)
+		if exists && s.Policies[i].Policy == p.Policy {
 			continue
 		}
 		for _, f := range next.rules().validateNamedPolicy(p) {
 			faults = append(faults, prefixPolicy(changed, p.Name, f))
 		}
-		if !there {
-			i, there = s.policyIndex(DefaultPolicy)
+		if !exists {
+			i, exists = s.policyIndex(DefaultPolicy)
 		}
-		if !there || s.Policies[i].requirements() != p.requirements() {
+		if !exists || s.Policies[i].requirements() != p.requirements() {
 			if why := s.checkEnoughBrokers(p.Policy, 0); why != "" {
-				few = append(few, prefixPolicy(changed, p.Name, why))
+				shortages = append(shortages, prefixPolicy(changed, p.Name, why))
 			}
 		}
 	}
 	switch {
 	case len(faults) > 0:
 		return OutcomeInvalid, strings.Join(faults, "; ")
-	case len(few) > 0:
-		return OutcomeConflict, strings.Join(few, "; ")
+	case len(shortages) > 0:
+		return OutcomeConflict, strings.Join(shortages, "; ")
 	}
 	return OutcomeOK, ""
 }
@@ -408,17 +408,17 @@ func (c *UpdatePolicy) apply(s *State) (*State, Result) {
 		}
 	}
 	all := slices.Clone(s.Policies)
-	i, there := s.policyIndex(name)
+	i, exists := s.policyIndex(name)
 	switch {
-	case there && c.Create:
+	case exists && c.Create:
 		return s, Result{Outcome: OutcomeConflict, Detail: "policy " + name + " already exists"}
-	case !there && !c.Create:
+	case !exists && !c.Create:
 		return s, Result{Outcome: OutcomeUnknownPolicy, Detail: "there is no policy " + name}
 	case len(all) >= s.rules().maxPolicies && c.Create:
 		return s, Result{
 			Outcome: OutcomeLimit, Detail: fmt.Sprintf("there are %d policies, which is the limit", len(all)),
 		}
-	case !there:
+	case !exists:
 		all = slices.Insert(all, i, NamedPolicy{Name: name})
 	}
 	all[i].held = s.rules().heldAfter(all[i], c, s.PolicyVersion+1)
@@ -457,9 +457,9 @@ func (c *DeletePolicy) apply(s *State) (*State, Result) {
 	if r, done := s.checkPolicyChange(c.Nonce, c.ExpectVersion); done {
 		return s, r
 	}
-	i, there := s.policyIndex(c.Name)
+	i, exists := s.policyIndex(c.Name)
 	switch {
-	case !there:
+	case !exists:
 		return s, Result{Outcome: OutcomeUnknownPolicy, Detail: fmt.Sprintf("there is no policy %.250q", c.Name)}
 	case s.Policies[i].Name == DefaultPolicy:
 		return s, Result{Outcome: OutcomeConflict, Detail: "the policy default always exists"}

@@ -113,7 +113,7 @@ type State struct {
 	Policies   []NamedPolicy      // by name, "default" among them
 	// PolicyVersion is incremented when any policy changes.
 	PolicyVersion uint64
-	mostReplicas  int // the highest replication factor of the Policies
+	highestFactor int // the highest replication factor of the Policies
 	// TieringPaused stops uploads, eviction and expiry. TieringVersion counts pauses, resumes and
 	// bucket moves.
 	TieringPaused  bool

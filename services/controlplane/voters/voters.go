@@ -61,17 +61,17 @@ func (m Members) Find(b storage.BrokerID) (Replica, bool) {
 }
 
 // Number returns a broker's current replica number, or else its next one, which is no lower than
-// least.
-func (m Members) Number(b storage.BrokerID, least uint32) uint32 {
+// minNumber.
+func (m Members) Number(b storage.BrokerID, minNumber uint32) uint32 {
 	if r, ok := m.Find(b); ok {
 		return r.Number
 	}
 	for id := range m.Out {
 		if r, ok := Of(b, id); ok {
-			least = max(least, r.Number+1)
+			minNumber = max(minNumber, r.Number+1)
 		}
 	}
-	return least
+	return minNumber
 }
 
 // Broker is the part of a broker's registration that planning needs.
@@ -145,7 +145,7 @@ type Change struct {
 // MayRemove reports whether a broker is absent from all groups, given fresh memberships. A delayed
 // change cannot promote it afterwards, because removed replicas never return.
 func MayRemove(b storage.BrokerID, groups []Members) bool {
-	return !slices.ContainsFunc(groups, func(m Members) bool { _, there := m.Find(b); return there })
+	return !slices.ContainsFunc(groups, func(m Members) bool { _, isMember := m.Find(b); return isMember })
 }
 
 // byAge orders brokers by age, so that all groups prefer the same one.

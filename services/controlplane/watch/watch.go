@@ -29,8 +29,8 @@ type Changes struct {
 // Watcher coalesces topic changes, so a slow consumer misses none. Only one goroutine may call
 // Take.
 type Watcher struct {
-	of *Hub
-	ch chan struct{}
+	hub *Hub
+	ch  chan struct{}
 
 	ignoresLeaders bool // guarded by of.mu
 
@@ -48,7 +48,7 @@ type Hub struct {
 
 // Watch starts collecting changes. The first Take reports All. The caller must close the Watcher.
 func (h *Hub) Watch() *Watcher {
-	w := &Watcher{of: h, ch: make(chan struct{}, 1), all: true}
+	w := &Watcher{hub: h, ch: make(chan struct{}, 1), all: true}
 	tasks.Notify(w.ch)
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -65,8 +65,8 @@ func (w *Watcher) C() <-chan struct{} { return w.ch }
 // IgnoreLeaders makes a change of leaders no reason to report All, for a loop that does the same
 // work under any leader. It returns w.
 func (w *Watcher) IgnoreLeaders() *Watcher {
-	w.of.mu.Lock()
-	defer w.of.mu.Unlock()
+	w.hub.mu.Lock()
+	defer w.hub.mu.Unlock()
 	w.ignoresLeaders = true
 	return w
 }
@@ -85,9 +85,9 @@ func (w *Watcher) Take() Changes {
 
 // Close ends the watch.
 func (w *Watcher) Close() {
-	w.of.mu.Lock()
-	defer w.of.mu.Unlock()
-	delete(w.of.loops, w)
+	w.hub.mu.Lock()
+	defer w.hub.mu.Unlock()
+	delete(w.hub.loops, w)
 }
 
 func (w *Watcher) add(uids []storage.TopicUID, segments []storage.SegmentID, all bool) {

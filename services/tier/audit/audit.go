@@ -54,7 +54,7 @@ type Deps struct {
 
 // Service audits the objects assigned to this broker.
 type Service struct {
-	every    time.Duration
+	interval time.Duration
 	deps     Deps
 	log      *slog.Logger
 	topics   *topics.View
@@ -67,9 +67,9 @@ type Service struct {
 }
 
 // New returns a service that scrubs at the given interval. It does no I/O.
-func New(every time.Duration, deps Deps) *Service {
+func New(interval time.Duration, deps Deps) *Service {
 	s := &Service{
-		every:    every,
+		interval: interval,
 		deps:     deps,
 		log:      deps.Logger,
 		topics:   deps.Topics,

@@ -27,12 +27,12 @@ const listsPerScrub = 2400
 // request for each would grow with the history. A round takes as long as the budget requires, and
 // at least one scrub interval.
 func (s *Service) foldedLoop(ctx context.Context) {
-	for next := s.every / firstScrubDivisor; pause.For(ctx, next) == nil; {
+	for next := s.interval / firstScrubDivisor; pause.For(ctx, next) == nil; {
 		began := time.Now()
 		if s.ScrubFolded(ctx) {
 			s.foldedRound.Store(began.UnixNano())
 		}
-		next = max(s.every-time.Since(began), 0)
+		next = max(s.interval-time.Since(began), 0)
 	}
 }
 
@@ -46,7 +46,7 @@ func (s *Service) FoldedRoundAge() time.Duration {
 // reports whether it could check all of them.
 func (s *Service) ScrubFolded(ctx context.Context) (complete bool) {
 	pace := func() error {
-		return pause.For(ctx, s.every/listsPerScrub*time.Duration(max(1, len(s.topics.CachedState().Brokers))))
+		return pause.For(ctx, s.interval/listsPerScrub*time.Duration(max(1, len(s.topics.CachedState().Brokers))))
 	}
 	complete = true
 	for _, entry := range s.assignedSegments() {

@@ -27,7 +27,7 @@ const (
 // scrubLoop periodically reads every object's footer. That one request also checks existence and
 // size, which detects manual deletions and lifecycle rules.
 func (s *Service) scrubLoop(ctx context.Context) {
-	for next := s.every / firstScrubDivisor; ; next = s.every {
+	for next := s.interval / firstScrubDivisor; ; next = s.interval {
 		if pause.For(ctx, next) != nil {
 			return
 		}
@@ -121,7 +121,7 @@ const (
 // nothing else detects bit rot. The first round starts early, because a broker may restart more
 // often than the interval.
 func (s *Service) deepScrubLoop(ctx context.Context) {
-	for next := s.every / 24; ; next = scrubsPerDeepScrub * s.every {
+	for next := s.interval / 24; ; next = scrubsPerDeepScrub * s.interval {
 		if pause.For(ctx, next) != nil {
 			return
 		}

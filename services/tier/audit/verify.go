@@ -137,9 +137,9 @@ func (s *Service) VerifyObject(ctx context.Context, seg *metadata.Segment) error
 }
 
 func (s *Service) verifyIn(ctx context.Context, b *buckets.Bucket, seg *metadata.Segment) error {
-	hasty, cancel := context.WithTimeout(ctx, checkTimeout)
+	callCtx, cancel := context.WithTimeout(ctx, checkTimeout)
 	defer cancel()
-	info, err := b.Head(hasty, s.buckets.Key(seg))
+	info, err := b.Head(callCtx, s.buckets.Key(seg))
 	if err == nil && info.Size != int64(seg.Object.Bytes) {
 		err = objectstore.Fail("head", s.buckets.Key(seg), objectstore.ErrRange, nil)
 	}
@@ -170,10 +170,10 @@ func isNoResponse(err error) bool {
 // checkReadable reads the object's footer. HEAD is not enough, because it also succeeds for
 // archived objects.
 func (s *Service) checkReadable(ctx context.Context, b *buckets.Bucket, seg *metadata.Segment) error {
-	hasty, cancel := context.WithTimeout(ctx, checkTimeout)
+	callCtx, cancel := context.WithTimeout(ctx, checkTimeout)
 	defer cancel()
-	err := b.Cold.Check(hasty, s.buckets.Object(seg))
-	if err != nil && ctx.Err() == nil && hasty.Err() != nil {
+	err := b.Cold.Check(callCtx, s.buckets.Object(seg))
+	if err != nil && ctx.Err() == nil && callCtx.Err() != nil {
 		return buckets.ToStorageError(err)
 	}
 	if err == nil {

@@ -32,14 +32,14 @@ import (
 )
 
 const (
-	// writeEvery is the time between watermarks, and the limit for taking one.
-	writeEvery = time.Minute
+	// writeInterval is the time between watermarks, and the limit for taking one.
+	writeInterval = time.Minute
 	// Old watermarks are deleted in every pruneRounds-th round.
 	pruneRounds = 30
 	// flushTimeout is how long a flush waits for its watermark.
 	flushTimeout = 5 * time.Second
-	// The status asks the bucket at most every statusEvery, and waits for statusTimeout.
-	statusEvery, statusTimeout = 30 * time.Second, time.Second
+	// The status asks the bucket at most every statusInterval, and waits for statusTimeout.
+	statusInterval, statusTimeout = 30 * time.Second, time.Second
 )
 
 // Config of a Service.
@@ -100,7 +100,7 @@ func New(cfg Config, deps Deps) *Service {
 
 // Run adapts the interval, and writes the periodic watermarks, until ctx is done.
 func (s *Service) Run(ctx context.Context) {
-	tick := time.NewTicker(writeEvery)
+	tick := time.NewTicker(writeInterval)
 	defer tick.Stop()
 	scanner := s.topics.NewScanner()
 	defer scanner.Close()
@@ -127,7 +127,7 @@ func (s *Service) Run(ctx context.Context) {
 }
 
 func (s *Service) runRound(ctx context.Context, tracker *watermark.Tracker, prunes bool) error {
-	ctx, cancel := context.WithTimeout(ctx, writeEvery)
+	ctx, cancel := context.WithTimeout(ctx, writeInterval)
 	defer cancel()
 	tracker.Advance(s.isUploaded)
 	s.raiseComplete(tracker.Complete)
@@ -270,8 +270,8 @@ func (s *Service) pruneBucket(ctx context.Context, b objectstore.Bucket, newest 
 			keys = append(keys, manifest.FlushKey(newest.Cluster, uid))
 		}
 	}
-	for some := range slices.Chunk(keys, objectstore.MaxDelete) {
-		err = errors.Join(append(b.Delete(ctx, some), err)...)
+	for chunk := range slices.Chunk(keys, objectstore.MaxDelete) {
+		err = errors.Join(append(b.Delete(ctx, chunk), err)...)
 	}
 	return err
 }
@@ -283,10 +283,10 @@ func (s *Service) RecordFlush(ctx context.Context) error {
 	if s.findAnyHome() == "" {
 		return nil
 	}
-	hasty, cancel := context.WithTimeout(ctx, flushTimeout)
+	callCtx, cancel := context.WithTimeout(ctx, flushTimeout)
 	defer cancel()
-	s.ReadComplete(hasty) // the newest key must not show an earlier time than the one before it
-	_, err := s.writeWatermark(hasty, false)
+	s.ReadComplete(callCtx) // the newest key must not show an earlier time than the one before it
+	_, err := s.writeWatermark(callCtx, false)
 	return s.reportFlushFailure(ctx, err)
 }
 
@@ -351,7 +351,7 @@ func (s *Service) ReadComplete(ctx context.Context) storage.Time {
 		return 0
 	}
 	now, last := int64(s.topics.Now()), s.listedAt.Load()
-	if time.Duration(now-last).Abs() >= statusEvery && s.listedAt.CompareAndSwap(last, now) {
+	if time.Duration(now-last).Abs() >= statusInterval && s.listedAt.CompareAndSwap(last, now) {
 		ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 		defer cancel()
 		if b, err := s.buckets.Get(ctx, url); err == nil {

@@ -154,9 +154,9 @@ func (h FailFast) Head(ctx context.Context, key string) (objectstore.Info, error
 	if h.failFastBackoff.IsOpen(time.Now()) {
 		return objectstore.Info{}, h.failFastBackoff.LastError()
 	}
-	asked, cancel := context.WithTimeout(ctx, failFastTimeout)
+	callCtx, cancel := context.WithTimeout(ctx, failFastTimeout)
 	defer cancel()
-	info, err := h.Bucket.Head(asked, key)
+	info, err := h.Bucket.Head(callCtx, key)
 	if errors.Is(err, objectstore.ErrUnavailable) && ctx.Err() == nil {
 		h.failFastBackoff.Trip(time.Now(), err)
 	}

@@ -160,11 +160,11 @@ func (bs *Buckets) Get(ctx context.Context, url string) (*Bucket, error) {
 	case now.Before(bad.until):
 		return nil, bad.err
 	}
-	made := bs.opening.DoChan(fmt.Sprint(at), panics.AsError(func() (any, error) {
+	opening := bs.opening.DoChan(fmt.Sprint(at), panics.AsError(func() (any, error) {
 		return bs.openAndCache(context.WithoutCancel(ctx), at)
 	}))
 	select {
-	case r := <-made:
+	case r := <-opening:
 		panics.Raise(r.Err)
 		if r.Err != nil {
 			return nil, r.Err
@@ -216,11 +216,11 @@ func (bs *Buckets) openAndCache(ctx context.Context, at root.Place) (*Bucket, er
 		err = fmt.Errorf("%w: %w", storage.ErrUnavailable, err)
 		bs.mu.Lock()
 		defer bs.mu.Unlock()
-		again := openRetryInterval
+		retryDelay := openRetryInterval
 		if errors.Is(err, errMetadataUnavailable) {
-			again = metadataRetryInterval
+			retryDelay = metadataRetryInterval
 		}
-		bs.failed[at] = openFailure{err, time.Now().Add(again)}
+		bs.failed[at] = openFailure{err, time.Now().Add(retryDelay)}
 		return nil, err
 	}
 	faults := bs.watchRequests(o)

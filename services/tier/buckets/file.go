@@ -80,11 +80,11 @@ func (o *File) substituteHeader(known segment.Header, why error) ([]byte, error)
 	if err != nil {
 		return nil, why
 	}
-	there := make([]byte, len(front)+batch.HeaderSize)
-	if _, err := o.ReadAt(there, 0); err != nil && !errors.Is(err, io.EOF) {
+	stored := make([]byte, len(front)+batch.HeaderSize)
+	if _, err := o.ReadAt(stored, 0); err != nil && !errors.Is(err, io.EOF) {
 		return nil, err
 	}
-	if segment.FirstBatch(there, known.Base) != len(front) {
+	if segment.FirstBatch(stored, known.Base) != len(front) {
 		return nil, why
 	}
 	return front, nil

@@ -33,9 +33,9 @@ func (bs *Buckets) CheckRestorable(ctx context.Context, b *Bucket) error {
 		if known {
 			return nil, err
 		}
-		asked, cancel := context.WithTimeout(ctx, failFastTimeout)
+		callCtx, cancel := context.WithTimeout(ctx, failFastTimeout)
 		defer cancel()
-		_, err = b.List(asked, bs.Cluster.String()+"/", "", 1)
+		_, err = b.List(callCtx, bs.Cluster.String()+"/", "", 1)
 		if ctx.Err() != nil {
 			return nil, err
 		}

@@ -26,9 +26,9 @@ const renewalSlack = 5 * time.Second
 // safe for concurrent use.
 type Bucket struct {
 	objectstore.Bucket
-	holder *Holder
-	every  time.Duration // renewal interval
-	now    func() time.Time
+	holder   *Holder
+	interval time.Duration // renewal interval
+	now      func() time.Time
 
 	mu       sync.Mutex
 	renewing bool
@@ -45,11 +45,11 @@ func Hold(
 	b objectstore.Bucket, cluster storage.ClusterID, r Register, wait time.Duration, now func() time.Time,
 ) *Bucket {
 	return &Bucket{
-		Bucket:  b,
-		holder:  New(r, bucketStore{b, cluster}, wait, now),
-		every:   wait / 4,
-		now:     now,
-		changed: make(chan struct{}),
+		Bucket:   b,
+		holder:   New(r, bucketStore{b, cluster}, wait, now),
+		interval: wait / 4,
+		now:      now,
+		changed:  make(chan struct{}),
 	}
 }
 
@@ -60,7 +60,7 @@ func (b *Bucket) Renew(ctx context.Context) {
 	}
 	err, timedOut := jobs.ErrPanicked, false
 	defer func() { b.finishRenewal(err, timedOut) }()
-	ctx, cancel := context.WithTimeout(ctx, 4*b.every)
+	ctx, cancel := context.WithTimeout(ctx, 4*b.interval)
 	defer cancel()
 	err = b.holder.Renew(ctx)
 	timedOut = err != nil && ctx.Err() != nil
@@ -84,7 +84,7 @@ func (b *Bucket) startRenewalIfDue() bool {
 	if b.renewing || now.Before(b.next) {
 		return false
 	}
-	b.renewing, b.next = true, now.Add(b.every)
+	b.renewing, b.next = true, now.Add(b.interval)
 	return true
 }
 
@@ -118,7 +118,7 @@ func (b *Bucket) Wait(ctx context.Context) error {
 		}
 		select {
 		case <-changed:
-		case <-time.After(5*b.every + renewalSlack): // the interval and the timeout of a renewal
+		case <-time.After(5*b.interval + renewalSlack): // the interval and the timeout of a renewal
 			return fmt.Errorf("%w: the claim is no longer renewed", err)
 		case <-ctx.Done():
 			return fmt.Errorf("%w: %w", err, context.Cause(ctx))
@@ -214,11 +214,11 @@ func (c bucketStore) Write(ctx context.Context, next tiering.Claim) (tiering.Cla
 	if !objectstore.Exists(err) {
 		return next, err
 	}
-	there, err := c.Read(ctx, next.Epoch)
-	if err == nil && there.Epoch == 0 { // the store says it exists but does not return it
-		there = corruptClaim(next.Epoch)
+	stored, err := c.Read(ctx, next.Epoch)
+	if err == nil && stored.Epoch == 0 { // the store says it exists but does not return it
+		stored = corruptClaim(next.Epoch)
 	}
-	return there, err
+	return stored, err
 }
 
 // Read implements claim.Store.

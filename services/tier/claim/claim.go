@@ -154,18 +154,18 @@ func (h *Holder) ensureWritten(ctx context.Context, c tiering.Claim) (bool, erro
 	if c.Objection && h.CheckWritable() != nil { // the objection may be too late
 		return false, h.relinquishAfterWait(ctx, c)
 	}
-	there, err := h.store.Write(ctx, c)
+	stored, err := h.store.Write(ctx, c)
 	switch {
 	case err != nil:
 		return false, err
-	case there.Token == CorruptToken && h.skipped:
+	case stored.Token == CorruptToken && h.skipped:
 		return false, fmt.Errorf("the store refuses claim %d as existing, but does not return it: "+
 			"run `malachi doctor bucket`: %w", c.Epoch, storage.ErrUnavailable)
-	case there.Token == CorruptToken: // its owner is unknown, so claim the next epoch
+	case stored.Token == CorruptToken: // its owner is unknown, so claim the next epoch
 		h.skipped = true
-		return false, h.claimEpoch(ctx, c, tiering.Claim{Epoch: there.Epoch + 1})
-	case there.Token != c.Token:
-		return false, h.handleForeignClaim(ctx, c, there)
+		return false, h.claimEpoch(ctx, c, tiering.Claim{Epoch: stored.Epoch + 1})
+	case stored.Token != c.Token:
+		return false, h.handleForeignClaim(ctx, c, stored)
 	}
 	if c.Objection {
 		if h.CheckWritable() != nil { // too late: the clone may have obtained a lease
@@ -288,11 +288,11 @@ func (h *Holder) Reclaim(ctx context.Context) error {
 	}
 	free := last.Epoch + 1
 	for {
-		there, err := h.store.Read(ctx, free)
+		stored, err := h.store.Read(ctx, free)
 		if err != nil {
 			return err
 		}
-		if there.Epoch == 0 {
+		if stored.Epoch == 0 {
 			return h.register.Record(ctx, last, tiering.Claim{Epoch: free, Token: newToken()})
 		}
 		free++

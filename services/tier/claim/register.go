@@ -61,7 +61,7 @@ func (r metadataRegister) Record(ctx context.Context, last, next tiering.Claim) 
 }
 
 // Recognise implements Register. The URL may be an alias or a copy of a known bucket.
-func (r metadataRegister) Recognise(ctx context.Context, there Store) (bool, error) {
+func (r metadataRegister) Recognise(ctx context.Context, store Store) (bool, error) {
 	st, err := r.cp.ReadState(ctx)
 	if err != nil {
 		return false, err
@@ -70,7 +70,7 @@ func (r metadataRegister) Recognise(ctx context.Context, there Store) (bool, err
 		if b.Claim.Epoch == 0 {
 			continue
 		}
-		at, err := there.Read(ctx, b.Claim.Epoch)
+		at, err := store.Read(ctx, b.Claim.Epoch)
 		if err != nil {
 			return false, err
 		}

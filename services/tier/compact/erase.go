@@ -73,8 +73,8 @@ func (s *Service) Erase(
 	if t, err = s.readTopic(ctx, t.Name, t.UID); err != nil {
 		return 0, err
 	}
-	for _, asked := range erasures {
-		if e := t.FindErasure(asked.Range(t.UID), asked.Marker); e != nil { // otherwise it is complete
+	for _, requested := range erasures {
+		if e := t.FindErasure(requested.Range(t.UID), requested.Marker); e != nil { // otherwise it is complete
 			id = max(id, e.ID)
 		}
 	}

@@ -27,7 +27,7 @@ type pass struct {
 
 	sharing   []storage.BrokerID // see checkShared
 	decoder   batch.Decoder
-	rested    time.Time
+	lastYield time.Time
 	unchecked int // bytes
 }
 

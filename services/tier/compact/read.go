@@ -26,9 +26,9 @@ const (
 
 // yield is called for each record.
 func (p *pass) yield(ctx context.Context) {
-	if time.Since(p.rested) >= stepTime {
-		p.deps.Broker.Rest(ctx, p.rested)
-		p.rested = time.Now()
+	if time.Since(p.lastYield) >= stepTime {
+		p.deps.Broker.Rest(ctx, p.lastYield)
+		p.lastYield = time.Now()
 	}
 }
 

@@ -78,7 +78,7 @@ func (s *Service) changeRuns(ctx context.Context, id storage.RangeID) (changed b
 	}
 	r = t.Range(id)
 	c := s.plan(t, r, s.unreadable.has)
-	var made []metadata.KeyRun
+	var added []metadata.KeyRun
 	switch c.action {
 	case actionNone:
 		return false, nil
@@ -97,9 +97,9 @@ func (s *Service) changeRuns(ctx context.Context, id storage.RangeID) (changed b
 		}); err != nil {
 			return false, err
 		}
-		made = append(made, run)
+		added = append(added, run)
 	}
-	err = s.replaceRuns(ctx, t, r, c.first, c.end, made)
+	err = s.replaceRuns(ctx, t, r, c.first, c.end, added)
 	return err == nil, err
 }
 
@@ -133,7 +133,7 @@ func (s *Service) buildRun(
 	ctx context.Context, out io.Writer, r *metadata.Range, span keyindex.Span,
 ) (_ keyindex.Run, err error) {
 	table, deadline := keyindex.NewTable(r.KeySlice(), span.From), time.Now().Add(maxBuildTime)
-	rested, unrested := time.Now(), 0
+	lastYield, sinceYield := time.Now(), 0
 	for err == nil && table.To < span.To && table.Entries() < tableEntries && time.Now().Before(deadline) {
 		seg := r.SegmentAt(table.To)
 		if seg.State == metadata.SegmentFolded {
@@ -145,9 +145,9 @@ func (s *Service) buildRun(
 		}
 		var scanned int
 		scanned, err = s.scan(ctx, seg, table, &sync.Mutex{}, min(span.To, seg.End.Next()), stepBytes)
-		if unrested += scanned; unrested >= stepBytes {
-			s.deps.Rest(ctx, rested)
-			rested, unrested = time.Now(), 0
+		if sinceYield += scanned; sinceYield >= stepBytes {
+			s.deps.Rest(ctx, lastYield)
+			lastYield, sinceYield = time.Now(), 0
 		}
 	}
 	if table.Len() == 0 {
@@ -164,16 +164,16 @@ func (s *Service) buildRun(
 func (s *Service) mergeRuns(
 	ctx context.Context, out io.Writer, r *metadata.Range, runs []metadata.KeyRun,
 ) (keyindex.Run, error) {
-	sources, rested, unrested := make([]keyindex.Source, len(runs)), time.Now(), 0
+	sources, lastYield, sinceYield := make([]keyindex.Source, len(runs)), time.Now(), 0
 	for i, run := range runs {
 		read := s.objectReader(ctx, run.Bucket, s.keyOf(r.ID, run))
 		sources[i] = keyindex.Source{Run: run.Run, Read: func(at uint64, n int) ([]byte, error) {
 			if s.topics.Paused() {
 				return nil, fmt.Errorf("tiering is paused: %w", storage.ErrConflict)
 			}
-			if unrested += n; unrested >= stepBytes/2 {
-				s.deps.Rest(ctx, rested)
-				rested, unrested = time.Now(), 0
+			if sinceYield += n; sinceYield >= stepBytes/2 {
+				s.deps.Rest(ctx, lastYield)
+				lastYield, sinceYield = time.Now(), 0
 			}
 			return read(at, n)
 		}}
@@ -196,9 +196,9 @@ func (s *Service) avoidFormerBucket(id storage.RangeID, url string, err error) {
 
 // brokenRun is a run whose object is missing or corrupt.
 type brokenRun struct {
-	of  storage.RangeID
-	run metadata.KeyRun
-	why error
+	rangeID storage.RangeID
+	run     metadata.KeyRun
+	why     error
 }
 
 func (s *Service) reportIfBroken(id storage.RangeID, run metadata.KeyRun, err error) {
@@ -212,12 +212,12 @@ func (s *Service) reportIfBroken(id storage.RangeID, run metadata.KeyRun, err er
 
 // dropBrokenRun leaves a gap in the list, which is then indexed again.
 func (s *Service) dropBrokenRun(ctx context.Context, b brokenRun) {
-	t, r := s.findRange(b.of)
+	t, r := s.findRange(b.rangeID)
 	if r == nil || s.topics.Paused() {
 		return
 	}
 	if i := slices.Index(r.Keys.Runs, b.run); i >= 0 && s.replaceRuns(ctx, t, r, i, i+1, nil) == nil {
 		s.deps.Logger.WarnContext(ctx, "rebuilding a missing or corrupt key index object",
-			"topic", t.Name, "object", s.keyOf(b.of, b.run), "error", b.why)
+			"topic", t.Name, "object", s.keyOf(b.rangeID, b.run), "error", b.why)
 	}
 }

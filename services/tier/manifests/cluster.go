@@ -67,7 +67,7 @@ func (s *Service) syncCluster(ctx context.Context) error {
 		err = s.writeRights(ctx, b)
 	}
 	b.ClusterManifests.Observe(time.Now(), err)
-	s.failures.observe(backup{of: ofPolicies, in: done.to}, err)
+	s.failures.observe(backup{kind: ofPolicies, in: done.to}, err)
 	if err != nil {
 		return err
 	}
@@ -102,12 +102,12 @@ func (s *Service) syncOtherBuckets(ctx context.Context) (failed error) {
 		}
 		b, err := s.buckets.Get(ctx, url)
 		if err == nil {
-			hasty, cancel := context.WithTimeout(ctx, formerBucketTimeout)
-			err = s.putCluster(hasty, b, st)
+			callCtx, cancel := context.WithTimeout(ctx, formerBucketTimeout)
+			err = s.putCluster(callCtx, b, st)
 			cancel()
 			b.FormerTopics.Observe(time.Now(), err)
 		}
-		s.failures.observe(backup{of: ofPolicies, in: at}, err)
+		s.failures.observe(backup{kind: ofPolicies, in: at}, err)
 		failed = errors.Join(failed, err)
 		if err == nil {
 			s.syncer.others[at] = want

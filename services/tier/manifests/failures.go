@@ -11,8 +11,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// failurePatience is how long a backup may fail before it is reported. It outlasts an election.
-const failurePatience = time.Minute
+// failureReportDelay is how long a backup may fail before it is reported. It outlasts an election.
+const failureReportDelay = time.Minute
 
 // The contents of a backup.
 const (
@@ -24,7 +24,7 @@ const (
 
 // backup identifies metadata that a restore needs: a topic's, or the cluster's in one bucket.
 type backup struct {
-	of    string
+	kind  string
 	topic storage.TopicUID
 	in    root.Place
 }
@@ -71,7 +71,7 @@ func (s *Service) ListFailing() (out []string) {
 		name, isOwn := s.describeBackup(b)
 		if !isOwn {
 			s.failures.observe(b, nil) // this broker makes no attempt that could clear it
-		} else if time.Since(f.since) >= failurePatience {
+		} else if time.Since(f.since) >= failureReportDelay {
 			out = append(out, name+": "+storage.Text(f.err))
 		}
 	}
@@ -83,11 +83,11 @@ func (s *Service) ListFailing() (out []string) {
 func (s *Service) describeBackup(b backup) (name string, isOwn bool) {
 	if b.topic.IsZero() { // a former bucket may no longer exist
 		isOwn = s.topics.LeadsCluster() && s.isInUse(s.topics.CachedState(), b.in)
-		return fmt.Sprintf("the %s in bucket %s", b.of, b.in.URL), isOwn
+		return fmt.Sprintf("the %s in bucket %s", b.kind, b.in.URL), isOwn
 	}
 	t := s.findOwnTopic(b.topic)
 	if t == nil {
 		return "", false
 	}
-	return fmt.Sprintf("the %s of topic %s", b.of, t.Name), true
+	return fmt.Sprintf("the %s of topic %s", b.kind, t.Name), true
 }

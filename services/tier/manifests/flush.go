@@ -45,10 +45,10 @@ func (s *Service) Flush(ctx context.Context) error {
 			return fmt.Errorf("write the policies and deletions to bucket %s: %w", url, buckets.ToStorageError(err))
 		}
 	}
-	hasty, cancel := context.WithTimeout(ctx, trimTimeout)
+	callCtx, cancel := context.WithTimeout(ctx, trimTimeout)
 	defer cancel()
 	for _, url := range former {
-		if err := s.flushBucket(hasty, url); err != nil {
+		if err := s.flushBucket(callCtx, url); err != nil {
 			s.log.WarnContext(ctx, "failed to record deletions in a former bucket; will retry",
 				"bucket", url, "error", err)
 		}
@@ -91,10 +91,10 @@ func (s *Service) flushOrphans(ctx context.Context, all *metadata.Catalog) error
 	writes.SetLimit(workersPerBucket)
 	for _, t := range unbound {
 		writes.Go(func() error {
-			hasty, cancel := context.WithTimeout(ctx, trimTimeout) // a former bucket may no longer exist
+			callCtx, cancel := context.WithTimeout(ctx, trimTimeout) // a former bucket may no longer exist
 			defer cancel()
 			if version := versions[t.UID]; version >= t.MetaVersion ||
-				(version == 0 && !s.isOrphaned(hasty, t, map[root.Place]manifestState{})) {
+				(version == 0 && !s.isOrphaned(callCtx, t, map[root.Place]manifestState{})) {
 				return nil
 			}
 			return s.updateManifest(ctx, b, t)

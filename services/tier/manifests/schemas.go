@@ -13,8 +13,8 @@ import (
 	"github.com/malachilog/malachi/tiering/manifest"
 )
 
-// registryPatience is how long an upload waits for the metadata shard of the schema registry.
-const registryPatience = 2 * time.Second
+// registryTimeout is how long an upload waits for the metadata shard of the schema registry.
+const registryTimeout = 2 * time.Second
 
 // ensureSchemas precedes an upload, so that b has every schema that was registered before the
 // segment was sealed (INV-Y2). While the registry's shard is unavailable, it takes those that this
@@ -23,9 +23,9 @@ func (s *Service) ensureSchemas(ctx context.Context, b *buckets.Bucket) error {
 	if s.topics.CachedState().Level < storage.LevelSchemas {
 		return nil
 	}
-	hasty, cancel := context.WithTimeout(ctx, registryPatience)
+	callCtx, cancel := context.WithTimeout(ctx, registryTimeout)
 	defer cancel()
-	t, err := s.deps.ControlPlane.ReadSchemas(hasty)
+	t, err := s.deps.ControlPlane.ReadSchemas(callCtx)
 	if err != nil {
 		t = s.deps.ControlPlane.CachedSchemas()
 	}
@@ -94,7 +94,7 @@ func (s *Service) syncSchemasTo(ctx context.Context, at root.Place, t *registry.
 	ctx, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()
 	err = s.verifySchemas(ctx, b, t)
-	s.failures.observe(backup{of: ofSchemas, in: at}, err)
+	s.failures.observe(backup{kind: ofSchemas, in: at}, err)
 	if err != nil {
 		delete(s.syncer.schemas, at)
 		b.FormerTopics.Trip(time.Now(), err)

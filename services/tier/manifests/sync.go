@@ -98,7 +98,7 @@ func (s *Service) runSync(ctx context.Context, uid storage.TopicUID) {
 	known := s.syncer.knownManifests(uid)
 	next, err := s.syncTopic(ctx, t, known)
 	defer func() { s.syncer.scanner.Schedule(uid, next) }()
-	s.failures.observe(backup{of: ofManifest, topic: uid}, err)
+	s.failures.observe(backup{kind: ofManifest, topic: uid}, err)
 	if err != nil {
 		s.warn(ctx, failure, t.Name, err)
 		return
@@ -111,7 +111,7 @@ func (s *Service) runSync(ctx context.Context, uid storage.TopicUID) {
 		s.removals.add(ctx, uid, s.topics.Place(s.topics.Policy(t).Bucket), s.supervise(s.runRemoval))
 	}
 	err = s.syncGroups(ctx, t)
-	s.failures.observe(backup{of: ofGroups, topic: uid}, err)
+	s.failures.observe(backup{kind: ofGroups, topic: uid}, err)
 	next = min(next, s.findGroupsDue(uid))
 	if err != nil {
 		s.warn(ctx, failure, t.Name, err)

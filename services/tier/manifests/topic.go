@@ -36,21 +36,21 @@ func (s *Service) syncTopic(
 	ctx context.Context, t *metadata.Topic, known map[root.Place]manifestState,
 ) (next storage.Time, _ error) {
 	now, own := time.Now(), s.topics.Place(s.topics.Policy(t).Bucket)
-	hasty, cancel := context.WithTimeout(ctx, formerBucketTimeout)
+	callCtx, cancel := context.WithTimeout(ctx, formerBucketTimeout)
 	defer cancel()
 	first := ""
-	if p := s.topics.Policy(t); p.Tiering || s.isOrphaned(hasty, t, known) {
+	if p := s.topics.Policy(t); p.Tiering || s.isOrphaned(callCtx, t, known) {
 		first = p.Bucket
 	}
 	all := s.currentBuckets(t, first)
-	left, err := s.formerBuckets(hasty, t, all, known)
+	former, err := s.formerBuckets(callCtx, t, all, known)
 	next = storage.Never
 	if err != nil {
 		next = due.Again
 		s.log.DebugContext(ctx, "failed to check a bucket for a topic's manifests", "topic", t.Name, "error", err)
 	}
 	var stale []root.Place // the policy's first
-	for _, at := range append(all, left...) {
+	for _, at := range append(all, former...) {
 		// The first sight of a newer version starts manifestDelay.
 		if w := known[at]; w.version > 0 && t.MetaVersion > w.version && w.changed.IsZero() {
 			w.changed = now
@@ -63,7 +63,7 @@ func (s *Service) syncTopic(
 		}
 		if at == own {
 			stale = slices.Insert(stale, 0, at)
-		} else if s.checkAvailable(hasty, at) == nil {
+		} else if s.checkAvailable(callCtx, at) == nil {
 			stale = append(stale, at)
 		}
 	}
@@ -93,9 +93,9 @@ func (s *Service) syncTopic(
 		err = note(stale[:1], s.writeToAll(ctx, stale[:1], latest))
 		stale = stale[1:]
 	}
-	hasty, cancel = context.WithTimeout(ctx, formerBucketTimeout)
+	callCtx, cancel = context.WithTimeout(ctx, formerBucketTimeout)
 	defer cancel()
-	if lerr := note(stale, s.writeToAll(hasty, stale, latest)); lerr != nil {
+	if lerr := note(stale, s.writeToAll(callCtx, stale, latest)); lerr != nil {
 		s.log.DebugContext(ctx, "failed to update a topic's manifest in a former bucket",
 			"topic", t.Name, "error", lerr)
 	}
@@ -123,8 +123,8 @@ const formerBucketTimeout = 30 * time.Second
 
 var errBackingOff = fmt.Errorf("the bucket was recently unreachable: %w", storage.ErrUnavailable)
 
-// manifestEvery is the least time between two manifests of a topic.
-const manifestEvery = time.Minute
+// manifestInterval is the least time between two manifests of a topic.
+const manifestInterval = time.Minute
 
 // manifestDelay is how long a change waits for those that follow it, so that a seal, the next
 // segment and the upload share one manifest.
@@ -132,14 +132,14 @@ const manifestDelay = 15 * time.Second
 
 // findFreshUntil returns the time until which writing the manifest can be skipped. Unchanged
 // manifests are rewritten periodically, which is idempotent, in case the store has lost them.
-func (w manifestState) findFreshUntil(now time.Time, again time.Duration) time.Time {
+func (w manifestState) findFreshUntil(now time.Time, rewriteInterval time.Duration) time.Time {
 	switch {
 	case w.version == 0 || now.Before(w.at):
 		return now
 	case w.changed.IsZero():
-		return w.at.Add(max(again, manifestEvery))
+		return w.at.Add(max(rewriteInterval, manifestInterval))
 	}
-	return w.at.Add(max(manifestEvery, w.changed.Sub(w.at)+manifestDelay))
+	return w.at.Add(max(manifestInterval, w.changed.Sub(w.at)+manifestDelay))
 }
 
 // currentBuckets returns the locations of first, if set, and of the buckets that hold the topic's
@@ -305,8 +305,8 @@ func (s *Service) WriteTrim(ctx context.Context, name string, uid storage.TopicU
 	if err := errors.Join(s.writeToAll(ctx, all, t)...); err != nil {
 		return err
 	}
-	left, err := s.formerBuckets(ctx, t, all, map[root.Place]manifestState{})
-	if err = errors.Join(append(s.writeToAll(ctx, left, t), err)...); err != nil {
+	former, err := s.formerBuckets(ctx, t, all, map[root.Place]manifestState{})
+	if err = errors.Join(append(s.writeToAll(ctx, former, t), err)...); err != nil {
 		s.log.WarnContext(ctx, "failed to record a trim in a former bucket; will retry", "topic", name, "error", err)
 	}
 	return nil
@@ -328,8 +328,8 @@ func (s *Service) WriteTombstone(ctx context.Context, t *metadata.Topic) error {
 	if p := s.topics.Policy(t); p.Tiering {
 		known[s.topics.Place(p.Bucket)] = manifestState{none: false}
 	}
-	left, err := s.formerBuckets(ctx, t, all, known)
-	err = errors.Join(append(append(errs, err), s.writeToAll(ctx, left, t)...)...)
+	former, err := s.formerBuckets(ctx, t, all, known)
+	err = errors.Join(append(append(errs, err), s.writeToAll(ctx, former, t)...)...)
 	since := time.Duration(s.topics.Now() - t.DeleteTime)
 	if err == nil || ctx.Err() != nil || (since >= 0 && since < TombstoneTimeout) {
 		return err

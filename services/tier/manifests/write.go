@@ -142,17 +142,17 @@ func (s *Service) relinquishIfRolledBack(
 // It lets a reclaim fail immediately instead of at the next manifest write. Errors:
 // storage.ErrConflict, storage.ErrUnavailable.
 func (s *Service) CheckRollback(ctx context.Context, b *buckets.Bucket) error {
-	there := map[storage.TopicUID]uint64{}
+	bucketVersions := map[storage.TopicUID]uint64{}
 	err := objectstore.Each(ctx, b, manifest.Prefix(s.buckets.Cluster), func(o objectstore.Info) error {
 		if r, err := manifest.ParseKey(s.buckets.Cluster, o.Key); err == nil && !r.Topic.IsZero() {
-			there[r.Topic] = max(there[r.Topic], r.Version)
+			bucketVersions[r.Topic] = max(bucketVersions[r.Topic], r.Version)
 		}
 		return nil
 	})
 	if err != nil {
 		return buckets.ToStorageError(err)
 	}
-	for uid, version := range there {
+	for uid, version := range bucketVersions {
 		t := s.topics.Active(uid)
 		if t == nil {
 			continue

@@ -109,8 +109,8 @@ func (src sourcePolicies) keepAsInSource(st *root.State, m *manifest.Topic) (_ o
 		}
 		notices = append(notices, fmt.Sprintf("it gets the overrides %s %s", formatOverrides(t.Overrides), why))
 	}
-	if here := rulesOf(st, &t); known && here != source {
-		notices = append(notices, fmt.Sprintf("in the source it kept %v, and here it keeps %v", source, here))
+	if local := rulesOf(st, &t); known && local != source {
+		notices = append(notices, fmt.Sprintf("in the source it kept %v, and here it keeps %v", source, local))
 	}
 	return t.Overrides, strings.Join(notices, "; "), nil
 }
@@ -182,17 +182,17 @@ func formatOverrides(s override.Set) string {
 // describeKept describes how long a topic keeps its restored data, which has a size, and whether it
 // is compacted.
 func describeKept(st *root.State, t *metadata.Topic, bytes uint64) string {
-	p, there := st.PolicyOf(t)
+	p, exists := st.PolicyOf(t)
 	out := "forever"
 	switch age := p.RetentionMaxAge; {
-	case !there:
+	case !exists:
 		return "forever: there is no policy " + t.Policy
 	case age.On:
 		out = fmt.Sprintf("for %v after the restore", age.Value)
 	}
-	if most := p.RetentionMaxBytes; most.On && bytes > most.Value &&
+	if limit := p.RetentionMaxBytes; limit.On && bytes > limit.Value &&
 		(!p.RetentionMaxAge.On || p.RetentionMaxAge.Value > tiering.RestoreGrace) {
-		out += fmt.Sprintf(", data over %d bytes for up to %v", most.Value, tiering.RestoreGrace)
+		out += fmt.Sprintf(", data over %d bytes for up to %v", limit.Value, tiering.RestoreGrace)
 	}
 	if p.Compaction {
 		out += ", compacted to the last record of each key"

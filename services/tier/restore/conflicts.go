@@ -19,22 +19,22 @@ func (s *Service) findSchemaConflicts(
 	ctx context.Context, url string, cluster storage.ClusterID, want Options,
 ) (schemaConflicts, error) {
 	out := schemaConflicts{}
-	here := registry.NewTable()
+	local := registry.NewTable()
 	err := s.deps.ControlPlane.ChangeSchemas(ctx, func(current *registry.Table) (*registry.Table, error) {
-		here = current
+		local = current
 		return current, nil
 	})
 	if err != nil && !leavesSchemasOut(err) {
 		return out, err
 	}
-	if here.Version() == 0 || want.IgnoreSchemaConflicts {
+	if local.Version() == 0 || want.IgnoreSchemaConflicts {
 		return out, nil
 	}
 	src, err := s.readSchemas(ctx, url, cluster)
 	if err != nil {
 		return out, err
 	}
-	_, merged, _ := here.Merge(src.table) // a lack of room does not change the conflicts
+	_, merged, _ := local.Merge(src.table) // a lack of room does not change the conflicts
 	if len(merged.Conflicts) == 0 {
 		return out, nil
 	}

@@ -138,13 +138,13 @@ type pageChecker struct {
 // The source is preferred, even without the page, so that a restore from a complete copy does not
 // depend on the original bucket.
 func (c *pageChecker) checkEntry(ctx context.Context, folded *metadata.Segment) ([]manifest.Segment, error) {
-	f, here := folded.Folded(), c.window(c.src.Bucket, c.src.URL)
-	entries, objects, err := c.checkIn(ctx, here, c.src.URL, folded)
+	f, window := folded.Folded(), c.window(c.src.Bucket, c.src.URL)
+	entries, objects, err := c.checkIn(ctx, window, c.src.URL, folded)
 	if entries != nil || err != nil {
 		return entries, err
 	}
 	if f.Origin != nil { // it may have been adopted since the manifest was written
-		copies, err := rebuild.FindObjects(ctx, here, c.m.Cluster, nil, folded)
+		copies, err := rebuild.FindObjects(ctx, window, c.m.Cluster, nil, folded)
 		if err != nil {
 			return nil, err
 		}

@@ -80,22 +80,22 @@ func Gather(ctx context.Context, src Source, m *manifest.Topic) (in Input, err e
 	if err != nil {
 		return in, err
 	}
-	here, more, err := listObjects(ctx, src, m, foldedIntervals(m))
+	sizes, more, err := listObjects(ctx, src, m, foldedIntervals(m))
 	if err != nil {
 		return in, err
 	}
 	in.Manifest, in.Unlisted = m, more
-	places, err := locateObjects(ctx, src, m, here, in.Unreachable)
+	places, err := locateObjects(ctx, src, m, sizes, in.Unreachable)
 	in.Locate = func(r storage.RangeID, s *manifest.Segment) string {
 		return places[m.ObjectKey(r, s, s.Object.Attempt, s.Object.Origin)]
 	}
 	return in, err
 }
 
-// locateObjects returns the bucket's URL for each object of m, or "" if it is missing. here holds
-// the listed sizes. It adds to away as headInOther does.
+// locateObjects returns the bucket's URL for each object of m, or "" if it is missing. sizes holds
+// the listed sizes. It adds to unreachable as headInOther does.
 func locateObjects(
-	ctx context.Context, src Source, m *manifest.Topic, here map[string]int64, away map[string]bool,
+	ctx context.Context, src Source, m *manifest.Topic, sizes map[string]int64, unreachable map[string]bool,
 ) (map[string]string, error) {
 	places, heads := map[string]string{}, objectstore.NewPipeline(ctx)
 	defer heads.Stop()
@@ -108,19 +108,19 @@ func locateObjects(
 				continue
 			}
 			key := m.ObjectKey(r.ID, s, s.Object.Attempt, s.Object.Origin)
-			if hasAllRecords(here[key], s) {
+			if hasAllRecords(sizes[key], s) {
 				places[key] = src.URL
 				continue
 			}
-			knownAway := maps.Clone(away)
+			knownUnreachable := maps.Clone(unreachable)
 			err := heads.Add(0, func(ctx context.Context) func() error {
-				url, err := locateObject(ctx, src, knownAway, key, s)
+				url, err := locateObject(ctx, src, knownUnreachable, key, s)
 				return func() error {
 					if err != nil {
 						return fmt.Errorf("object %s of topic %s: %w", key, m.Name, err)
 					}
 					places[key] = url
-					maps.Copy(away, knownAway)
+					maps.Copy(unreachable, knownUnreachable)
 					return nil
 				}
 			})
@@ -156,23 +156,23 @@ func foldedIntervals(m *manifest.Topic) (out []interval) {
 // complete objects that may be news to m. It does not list the intervals in skip.
 func listObjects(
 	ctx context.Context, src Source, m *manifest.Topic, skip []interval,
-) (here map[string]int64, more []rebuild.Object, err error) {
-	here = map[string]int64{}
+) (sizes map[string]int64, more []rebuild.Object, err error) {
+	sizes = map[string]int64{}
 	ranges := map[storage.RangeID]*manifest.Range{}
 	for i := range m.Ranges {
 		r := &m.Ranges[i]
 		ranges[r.ID] = r
 		for k := range r.Segments {
 			if s := &r.Segments[k]; s.Object != nil {
-				here[m.ObjectKey(r.ID, s, s.Object.Attempt, s.Object.Origin)] = 0
+				sizes[m.ObjectKey(r.ID, s, s.Object.Attempt, s.Object.Origin)] = 0
 			}
 		}
 	}
 	footers := objectstore.NewPipeline(ctx)
 	defer footers.Stop()
 	visit := func(o objectstore.Info) error {
-		if _, named := here[o.Key]; named {
-			here[o.Key] = o.Size
+		if _, named := sizes[o.Key]; named {
+			sizes[o.Key] = o.Size
 			return nil
 		}
 		n, err := tiering.ParseKey(m.Cluster, o.Key)
@@ -201,7 +201,7 @@ func listObjects(
 	if err := footers.Wait(); err != nil {
 		return nil, nil, fmt.Errorf("objects of topic %s: %w", m.Name, err)
 	}
-	return here, more, nil
+	return sizes, more, nil
 }
 
 // hasAllRecords reports whether an object of this size can hold all of a segment's records. A
@@ -234,7 +234,7 @@ func isAccountedFor(r *manifest.Range, n tiering.Name) bool {
 // locateObject looks for an unlisted object with HEAD, first in the source and then in its recorded
 // bucket. It returns the bucket's URL, or "" if not found.
 func locateObject(
-	ctx context.Context, src Source, away map[string]bool, key string, s *manifest.Segment,
+	ctx context.Context, src Source, unreachable map[string]bool, key string, s *manifest.Segment,
 ) (string, error) {
 	info, err := src.Bucket.Head(ctx, key)
 	if err == nil && hasAllRecords(info.Size, s) {
@@ -243,7 +243,7 @@ func locateObject(
 	if err != nil && !errors.Is(err, objectstore.ErrNotFound) {
 		return "", err
 	}
-	other, err := headInOther(ctx, src, away, s.Object.Bucket, key)
+	other, err := headInOther(ctx, src, unreachable, s.Object.Bucket, key)
 	if err != nil || !hasAllRecords(other.size, s) {
 		return "", err
 	}
@@ -258,9 +258,9 @@ type otherBucket struct {
 }
 
 // headInOther looks for an object in the bucket that a manifest names. An inaccessible bucket is an
-// *Unreachable error, or with src.WithoutUnreachable is added to away.
-func headInOther(ctx context.Context, src Source, away map[string]bool, named, key string) (otherBucket, error) {
-	if named == src.URL || src.Open == nil || away[named] {
+// *Unreachable error, or with src.WithoutUnreachable is added to unreachable.
+func headInOther(ctx context.Context, src Source, unreachable map[string]bool, named, key string) (otherBucket, error) {
+	if named == src.URL || src.Open == nil || unreachable[named] {
 		return otherBucket{}, nil
 	}
 	var info objectstore.Info
@@ -279,6 +279,6 @@ func headInOther(ctx context.Context, src Source, away map[string]bool, named, k
 	if !src.WithoutUnreachable || ctx.Err() != nil {
 		return otherBucket{}, &Unreachable{named, err}
 	}
-	away[named] = true
+	unreachable[named] = true
 	return otherBucket{}, nil
 }

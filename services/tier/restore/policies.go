@@ -94,7 +94,7 @@ func (src sourcePolicies) named(name string) []manifest.Policy {
 
 // missing returns a topic's policy, unless st has one of that name.
 func (src sourcePolicies) missing(st *root.State, name string) []manifest.Policy {
-	if _, here := st.NamedPolicy(name); here {
+	if _, exists := st.NamedPolicy(name); exists {
 		return nil
 	}
 	return src.named(name)
@@ -146,23 +146,23 @@ func (s *Service) Policies(ctx context.Context, url string, cluster storage.Clus
 	if err != nil {
 		return RestoredPolicies{}, err
 	}
-	did, err := s.createPolicies(ctx, src, src.all)
-	did.Notices = append(did.Notices, notices...)
-	return did, err
+	result, err := s.createPolicies(ctx, src, src.all)
+	result.Notices = append(result.Notices, notices...)
+	return result, err
 }
 
 // restorePolicyOf restores a topic's policy if it does not exist. If that is not possible, it adds
 // a note.
 func (s *Service) restorePolicyOf(ctx context.Context, src sourcePolicies, r *Restorable) error {
 	name := r.Plan.State.Policy
-	if _, here := s.topics.CachedState().NamedPolicy(name); here {
+	if _, exists := s.topics.CachedState().NamedPolicy(name); exists {
 		return nil
 	}
-	did, err := s.createPolicies(ctx, src, src.named(name))
-	if _, here := s.topics.CachedState().NamedPolicy(name); here || err != nil {
+	result, err := s.createPolicies(ctx, src, src.named(name))
+	if _, exists := s.topics.CachedState().NamedPolicy(name); exists || err != nil {
 		return err // a concurrent restore may have created it
 	}
-	if why := did.Failed[name]; why != nil {
+	if why := result.Failed[name]; why != nil {
 		r.addNote(fmt.Sprintf("its policy %s was not restored: %v", name, why))
 	} else {
 		r.addNote(fmt.Sprintf("its policy %s is neither in this cluster nor in the bucket: "+
@@ -171,16 +171,16 @@ func (s *Service) restorePolicyOf(ctx context.Context, src sourcePolicies, r *Re
 	return nil
 }
 
-// createPolicies restores some of the source's policies.
+// createPolicies restores the selected source policies.
 func (s *Service) createPolicies(
-	ctx context.Context, src sourcePolicies, some []manifest.Policy,
+	ctx context.Context, src sourcePolicies, selected []manifest.Policy,
 ) (RestoredPolicies, error) {
-	here, err := s.readTarget(ctx)
+	local, err := s.readTarget(ctx)
 	if err != nil {
 		return RestoredPolicies{}, err
 	}
-	return src.restore(here.state, some, func(u controlplane.PolicyUpdate) (*root.State, error) {
-		u.Check = func(c root.Change) error { return checkUnharmed(c, u, here.topics) }
+	return src.restore(local.state, selected, func(u controlplane.PolicyUpdate) (*root.State, error) {
+		u.Check = func(c root.Change) error { return checkNoReduction(c, u, local.topics) }
 		_, err := s.deps.ControlPlane.UpdatePolicy(ctx, u)
 		return s.topics.CachedState(), err
 	})
@@ -209,18 +209,18 @@ func (s *Service) readTarget(ctx context.Context) (target, error) {
 }
 
 // withPolicies simulates createPolicies.
-func (t target) withPolicies(src sourcePolicies, some []manifest.Policy) (target, RestoredPolicies) {
-	did, _ := src.restore(t.state, some, func(u controlplane.PolicyUpdate) (*root.State, error) {
+func (t target) withPolicies(src sourcePolicies, selected []manifest.Policy) (target, RestoredPolicies) {
+	result, _ := src.restore(t.state, selected, func(u controlplane.PolicyUpdate) (*root.State, error) {
 		next, err := dryRun(t.state, u)
 		if err == nil {
-			err = checkUnharmed(root.Change{Before: t.state, After: next, Time: t.now}, u, t.topics)
+			err = checkNoReduction(root.Change{Before: t.state, After: next, Time: t.now}, u, t.topics)
 		}
 		if err == nil {
 			t.state = next
 		}
 		return t.state, err
 	})
-	return t, did
+	return t, result
 }
 
 // dryRun returns the state after an update. Errors: storage.ErrInvalid.
@@ -237,21 +237,21 @@ func dryRun(st *root.State, u controlplane.PolicyUpdate) (*root.State, error) {
 	return next, nil
 }
 
-// harmError refuses a write of a policy because of an existing topic.
-type harmError struct{ effect string }
+// reductionError refuses a write of a policy because of an existing topic.
+type reductionError struct{ effect string }
 
-func (e *harmError) Error() string { return e.effect }
-func (e *harmError) Unwrap() error { return storage.ErrConflict }
+func (e *reductionError) Error() string { return e.effect }
+func (e *reductionError) Unwrap() error { return storage.ErrConflict }
 
-// checkUnharmed judges every policy that a restore writes (INV-F2). A new policy may resolve the
+// checkNoReduction judges every policy that a restore writes (INV-F2). A new policy may resolve the
 // bindings of existing topics, but "default" must not change any of their settings.
-func checkUnharmed(c root.Change, u controlplane.PolicyUpdate, topics []*metadata.Topic) error {
+func checkNoReduction(c root.Change, u controlplane.PolicyUpdate, topics []*metadata.Topic) error {
 	if less := c.Reductions(slices.Values(topics)); len(less) > 0 {
 		first := less[0].Topic.Name
 		if len(less) > 1 {
-			return &harmError{fmt.Sprintf("%d existing topics would keep less, such as %s", len(less), first)}
+			return &reductionError{fmt.Sprintf("%d existing topics would keep less, such as %s", len(less), first)}
 		}
-		return &harmError{"the existing topic " + first + " would keep less"}
+		return &reductionError{"the existing topic " + first + " would keep less"}
 	}
 	if u.Create {
 		return nil
@@ -261,7 +261,7 @@ func checkUnharmed(c root.Change, u controlplane.PolicyUpdate, topics []*metadat
 		will, _ := c.After.PolicyOf(t)
 		will.Version = was.Version // only the settings are compared
 		if will != was {
-			return &harmError{"the settings of the existing topic " + t.Name + " would change"}
+			return &reductionError{"the settings of the existing topic " + t.Name + " would change"}
 		}
 	}
 	return nil
@@ -270,10 +270,10 @@ func checkUnharmed(c root.Change, u controlplane.PolicyUpdate, topics []*metadat
 // restore calls write for each policy that st lacks, and reports the results. write returns the
 // state afterwards.
 func (src sourcePolicies) restore(
-	st *root.State, some []manifest.Policy, write func(controlplane.PolicyUpdate) (*root.State, error),
+	st *root.State, selected []manifest.Policy, write func(controlplane.PolicyUpdate) (*root.State, error),
 ) (out RestoredPolicies, _ error) {
 	out.Failed = map[string]error{}
-	for _, p := range some {
+	for _, p := range selected {
 		u, taken, err := src.updateFor(st, p)
 		if taken {
 			out.Kept = append(out.Kept, p.Name)
@@ -283,7 +283,7 @@ func (src sourcePolicies) restore(
 		if err == nil && changes {
 			st, err = write(u)
 		}
-		switch harm, harmful := errors.AsType[*harmError](err); {
+		switch reduction, isReduction := errors.AsType[*reductionError](err); {
 		case err == nil:
 			if changes {
 				out.Created = append(out.Created, p.Name)
@@ -292,13 +292,13 @@ func (src sourcePolicies) restore(
 				out.Notices = append(out.Notices, fmt.Sprintf("policy %s is restored without its tiering_bucket %s, "+
 					"which belongs to the source: its topics use this cluster's bucket", p.Name, url))
 			}
-		case harmful && !u.Create:
+		case isReduction && !u.Create:
 			out.Kept = append(out.Kept, p.Name)
 			out.Notices = append(out.Notices, fmt.Sprintf(
 				"policy %s does not get the source's settings (%s), because %v",
 				p.Name,
 				formatSettings(u.Settings),
-				harm,
+				reduction,
 			))
 		case errors.Is(err, storage.ErrInvalid), errors.Is(err, storage.ErrConflict):
 			out.Failed[p.Name] = err
@@ -314,14 +314,14 @@ func (src sourcePolicies) restore(
 func (src sourcePolicies) updateFor(
 	st *root.State, p manifest.Policy,
 ) (u controlplane.PolicyUpdate, taken bool, err error) {
-	here, exists := st.NamedPolicy(p.Name)
+	local, exists := st.NamedPolicy(p.Name)
 	u.Name, u.Create = p.Name, !exists
 	if exists {
-		if p.Name != root.DefaultPolicy || isModified(here.Settings) {
+		if p.Name != root.DefaultPolicy || isModified(local.Settings) {
 			return u, true, nil
 		}
 		u.Settings, err = parseSettings(p, placementSettings)
-		if slices.Equal(here.Settings.Change(u.Settings, nil).Texts(), here.Settings.Texts()) {
+		if slices.Equal(local.Settings.Change(u.Settings, nil).Texts(), local.Settings.Texts()) {
 			u.Settings = root.Settings{}
 		}
 		return u, false, err
@@ -332,10 +332,10 @@ func (src sourcePolicies) updateFor(
 	}
 	u.Settings = src.skippedDefault(st).Change(u.Settings, nil)
 	// No override could correct a shorter retention of tombstones that the policy inherits here.
-	there, _ := src.state.NamedPolicy(p.Name)
+	sourcePolicy, _ := src.state.NamedPolicy(p.Name)
 	inherited := keep.Rules{Tombstones: st.Policy.TombstoneRetention}
-	if inherited.LessThan(keep.Rules{Tombstones: there.TombstoneRetention}) {
-		u.TombstoneRetention = &there.TombstoneRetention
+	if inherited.LessThan(keep.Rules{Tombstones: sourcePolicy.TombstoneRetention}) {
+		u.TombstoneRetention = &sourcePolicy.TombstoneRetention
 	}
 	return u, false, nil
 }

@@ -44,17 +44,17 @@ func (s *Service) Plans(
 	if err != nil {
 		return nil, err
 	}
-	here, err := s.readTarget(ctx)
+	local, err := s.readTarget(ctx)
 	if err != nil {
 		return nil, err
 	}
 	// withPolicies changes only this copy of the state. It shows the cluster as it would be once
 	// the source's policies are restored.
 	if !want.WithoutPolicies {
-		here, _ = here.withPolicies(src, src.all)
+		local, _ = local.withPolicies(src, src.all)
 	}
 	byName := map[string]*metadata.Topic{}
-	for _, t := range here.topics {
+	for _, t := range local.topics {
 		if t.State == metadata.TopicActive {
 			byName[t.Name] = t
 		}
@@ -81,7 +81,7 @@ func (s *Service) Plans(
 				return err
 			}
 			if t := byName[cmp.Or(as, r.Name)]; t != nil && s.isRestoreOf(t, r.Plan.State, as != "") {
-				r.AlreadyRestored, r.Kept = true, describeKept(here.state, t, r.Plan.Bytes)
+				r.AlreadyRestored, r.Kept = true, describeKept(local.state, t, r.Plan.Bytes)
 				return s.previewRepeat(planning, url, t, r, want)
 			}
 			if why := conflicts.explain(r); why != "" {
@@ -89,7 +89,7 @@ func (s *Service) Plans(
 				return nil
 			}
 			// Even with WithoutPolicies, a restore adds the topic's own policy if it is missing.
-			with, _ := here.withPolicies(src, src.missing(here.state, r.Plan.State.Policy))
+			with, _ := local.withPolicies(src, src.missing(local.state, r.Plan.State.Policy))
 			if err := s.bindTopic(with.state, src, url, r); err != nil {
 				r.Plan, r.Why = nil, storage.Text(err)
 			} else {
@@ -218,16 +218,16 @@ func (s *Service) Summarize(
 	if err != nil || !whole {
 		return out, err
 	}
-	here, err := s.readTarget(ctx)
+	local, err := s.readTarget(ctx)
 	if err != nil {
 		return out, err
 	}
 	if !want.WithoutPolicies {
-		_, did := here.withPolicies(src, src.all)
-		out.Notices = did.Notices
-		for _, name := range slices.Sorted(maps.Keys(did.Failed)) {
+		_, result := local.withPolicies(src, src.all)
+		out.Notices = result.Notices
+		for _, name := range slices.Sorted(maps.Keys(result.Failed)) {
 			out.Notices = append(out.Notices,
-				fmt.Sprintf("policy %s cannot be restored: %s", name, storage.Text(did.Failed[name])))
+				fmt.Sprintf("policy %s cannot be restored: %s", name, storage.Text(result.Failed[name])))
 		}
 	}
 	notices, err := s.restoreSchemas(ctx, url, cluster, true)
@@ -249,7 +249,7 @@ func (s *Service) Summarize(
 		out.Notices = append(out.Notices, "this is not the default bucket of the source's brokers; "+
 			"restore the topics of that one with `"+restoreCommand("URL", cluster)+"`")
 	}
-	return out, s.findOmitted(ctx, url, cluster, src, here, want, &out)
+	return out, s.findOmitted(ctx, url, cluster, src, local, want, &out)
 }
 
 // otherBuckets returns the buckets that the policies name, except url.
@@ -267,7 +267,7 @@ func (src sourcePolicies) otherBuckets(url string) []string {
 // findOmitted adds the live topics that are in the source's other buckets, but neither in url nor
 // in this cluster. A bucket that it cannot read becomes a notice.
 func (s *Service) findOmitted(
-	ctx context.Context, url string, cluster storage.ClusterID, src sourcePolicies, here target, want Options,
+	ctx context.Context, url string, cluster storage.ClusterID, src sourcePolicies, local target, want Options,
 	out *Summary,
 ) error {
 	others := src.otherBuckets(url)
@@ -286,7 +286,7 @@ func (s *Service) findOmitted(
 	for _, ref := range listed {
 		seen[ref.Topic] = true
 	}
-	for _, t := range here.topics {
+	for _, t := range local.topics {
 		seen[t.UID] = seen[t.UID] || t.State == metadata.TopicActive
 	}
 	for _, other := range others {

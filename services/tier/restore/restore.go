@@ -262,15 +262,15 @@ func (s *Service) planTopic(
 	in, err := Gather(ctx, Source{
 		Bucket: b, URL: url, Open: s.secondaryOpener(want), WithoutUnreachable: want.WithoutUnreachable,
 	}, m)
-	if silent := (*Unreachable)(nil); errors.As(err, &silent) && ctx.Err() == nil {
+	if unreachable := (*Unreachable)(nil); errors.As(err, &unreachable) && ctx.Err() == nil {
 		s.log.WarnContext(ctx, "a bucket with segments of a topic is not accessible",
-			"topic", m.Name, "bucket", silent.Bucket, "error", silent.Err)
+			"topic", m.Name, "bucket", unreachable.Bucket, "error", unreachable.Err)
 		out.unreachable = !errors.Is(err, errRefused)
 		what := "retry when it is available"
 		if !out.unreachable {
 			what = "allow it"
 		}
-		out.Why = fmt.Sprintf("%v; %s, or restore the rest with --without-unreachable", silent, what)
+		out.Why = fmt.Sprintf("%v; %s, or restore the rest with --without-unreachable", unreachable, what)
 		return out, nil
 	}
 	if errors.Is(err, storage.ErrNewerFormat) { // of a page
@@ -560,8 +560,8 @@ func (s *Service) restoreDependencies(ctx context.Context, url string, cluster s
 func (s *Service) findInterruptedImport(
 	ctx context.Context, planned *manifest.Topic, source storage.TopicUID,
 ) (_ storage.TopicUID, ok bool) {
-	here, _ := s.readTarget(ctx) // the restore does not depend on it
-	for _, t := range here.topics {
+	local, _ := s.readTarget(ctx) // the restore does not depend on it
+	for _, t := range local.topics {
 		if t.State == metadata.TopicImporting && t.Name == planned.Name && t.CreateTime == planned.CreateTime &&
 			t.UID != source {
 			return t.UID, true

@@ -50,14 +50,14 @@ func (t *Topic) applyWatermark(w *watermark.Watermark, uid storage.TopicUID, rew
 	if !rewind && t.State.Transactions == 0 {
 		return out, nil
 	}
-	then := map[string]manifest.GroupPosition{}
+	atWatermark := map[string]manifest.GroupPosition{}
 	if file := w.Find(uid).Groups; len(file) > 0 {
 		backup, err := manifest.DecodeGroups(file)
 		if err != nil {
 			return nil, fmt.Errorf("consumer groups of topic %s in a watermark: %w", t.State.Name, err)
 		}
 		for _, g := range backup.Groups {
-			then[g.Name] = moveToTopic(g, t.State.UID)
+			atWatermark[g.Name] = moveToTopic(g, t.State.UID)
 		}
 	}
 	bare, ranges := toMetadata(t)
@@ -67,11 +67,11 @@ func (t *Topic) applyWatermark(w *watermark.Watermark, uid storage.TopicUID, rew
 	}
 	if !rewind {
 		if t.State.Transactions.Has(topicconfig.Input) {
-			out.Groups = t.findUnmatched(then, w.HasTransactionsElsewhere())
+			out.Groups = t.findUnmatched(atWatermark, w.HasTransactionsElsewhere())
 		}
 		return out, nil
 	}
-	out.Restarted = t.rewindGroups(restored, then)
+	out.Restarted = t.rewindGroups(restored, atWatermark)
 	hasRecordsElsewhere := w.HasRecordsElsewhere()
 	for i, g := range t.Groups {
 		if len(g.Offsets) > 0 && restored.Partitions.Count > 0 {
@@ -102,10 +102,10 @@ func describeTorn(restored *metadata.Topic, from map[storage.RangeID]storage.Off
 
 // findUnmatched returns the groups that are not restored where the watermark has them, or all. A
 // position is part of its transaction, so it can be torn from the output in either direction.
-func (t *Topic) findUnmatched(then map[string]manifest.GroupPosition, all bool) (out []GroupRisk) {
-	unmatched := maps.Clone(then)
+func (t *Topic) findUnmatched(atWatermark map[string]manifest.GroupPosition, all bool) (out []GroupRisk) {
+	unmatched := maps.Clone(atWatermark)
 	for _, g := range t.Groups {
-		if !all && isSamePosition(g, then[g.Name]) {
+		if !all && isSamePosition(g, atWatermark[g.Name]) {
 			delete(unmatched, g.Name)
 		} else {
 			unmatched[g.Name] = g
@@ -123,10 +123,12 @@ func isSamePosition(a, b manifest.GroupPosition) bool {
 
 // rewindGroups replaces the plan's positions by earlier ones. A group without one goes to the
 // beginning, because a consumer without a position could start at the end.
-func (t *Topic) rewindGroups(restored *metadata.Topic, then map[string]manifest.GroupPosition) (restarted []string) {
-	rewound := maps.Clone(then)
+func (t *Topic) rewindGroups(
+	restored *metadata.Topic, atWatermark map[string]manifest.GroupPosition,
+) (restarted []string) {
+	rewound := maps.Clone(atWatermark)
 	for _, latest := range t.Groups {
-		g, existed := then[latest.Name]
+		g, existed := atWatermark[latest.Name]
 		isKafka := len(latest.Offsets) > 0
 		if !existed || isKafka != (len(g.Offsets) > 0) {
 			restarted = append(restarted, latest.Name)
@@ -180,20 +182,20 @@ func (t *Topic) lacksInput(restored *metadata.Topic, g manifest.GroupPosition) b
 }
 
 // checkRewound adds a risk for each group that an earlier restore has left at another position.
-func (s *Service) checkRewound(ctx context.Context, here *metadata.Topic, r *Restorable) error {
-	groups, _, err := s.deps.ControlPlane.ReadGroups(ctx, here.Name, "", "", math.MaxInt)
+func (s *Service) checkRewound(ctx context.Context, local *metadata.Topic, r *Restorable) error {
+	groups, _, err := s.deps.ControlPlane.ReadGroups(ctx, local.Name, "", "", math.MaxInt)
 	if err != nil {
 		return err
 	}
-	view := metadata.Lineage{Topic: here}
+	view := metadata.Lineage{Topic: local}
 	now := map[string]manifest.GroupPosition{}
 	for _, g := range groups {
-		at := manifests.PositionOf(here.UID, g.Name, g.Group)
+		at := manifests.PositionOf(local.UID, g.Name, g.Group)
 		at.Frontier.Resolve(view)
 		now[g.Name] = at
 	}
 	for _, g := range r.Plan.Groups {
-		g = moveToTopic(g, here.UID)
+		g = moveToTopic(g, local.UID)
 		g.Frontier.Resolve(view)
 		if !isSamePosition(g, now[g.Name]) {
 			r.Risks.Groups = append(r.Risks.Groups, GroupRisk{g.Name, whyNotRewound})

@@ -62,10 +62,10 @@ func (s *Service) restoreSchemas(
 		return src.notes, nil
 	}
 	var merged registry.Merged
-	err = s.deps.ControlPlane.ChangeSchemas(ctx, func(here *registry.Table) (next *registry.Table, err error) {
-		next, merged, err = here.Merge(src.table)
+	err = s.deps.ControlPlane.ChangeSchemas(ctx, func(local *registry.Table) (next *registry.Table, err error) {
+		next, merged, err = local.Merge(src.table)
 		if isPreview {
-			return here, err
+			return local, err
 		}
 		return next, err
 	})
@@ -98,10 +98,10 @@ func (s *Service) lacksSchemas(ctx context.Context, url string, cluster storage.
 	if err != nil || src.table.Version() == 0 {
 		return false, err
 	}
-	err = s.deps.ControlPlane.ChangeSchemas(ctx, func(here *registry.Table) (*registry.Table, error) {
-		next, _, err := here.Merge(src.table)
-		lacks = next != here
-		return here, err
+	err = s.deps.ControlPlane.ChangeSchemas(ctx, func(local *registry.Table) (*registry.Table, error) {
+		next, _, err := local.Merge(src.table)
+		lacks = next != local
+		return local, err
 	})
 	if leavesSchemasOut(err) {
 		return true, nil
@@ -174,9 +174,9 @@ func describeLeftOut(m registry.Merged) (notices []string) {
 }
 
 func listSome[T string | schema.ID](all []T) string {
-	const most = 20
-	if len(all) > most {
-		return fmt.Sprintf("%v and %d more", all[:most], len(all)-most)
+	const limit = 20
+	if len(all) > limit {
+		return fmt.Sprintf("%v and %d more", all[:limit], len(all)-limit)
 	}
 	return fmt.Sprint(all)
 }

@@ -25,13 +25,13 @@ func (s *Service) clampFutureTimes(ctx context.Context, t *metadata.Topic) (bool
 }
 
 func hasTimeAfter(t *metadata.Topic, beyond storage.Time) bool {
-	wrong := max(t.RestoreTime, t.CorrectedUntil) > beyond
+	found := max(t.RestoreTime, t.CorrectedUntil) > beyond
 	for _, r := range t.Ranges() {
-		wrong = wrong || slices.ContainsFunc(r.Closed, func(seg *metadata.Segment) bool {
+		found = found || slices.ContainsFunc(r.Closed, func(seg *metadata.Segment) bool {
 			return max(seg.CreateTime, seg.SealTime, seg.DeleteTime()) > beyond
 		})
 	}
-	return wrong
+	return found
 }
 
 // CorrectClockJump shifts timestamps up to until forward by the length of a clock jump, so that the

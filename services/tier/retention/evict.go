@@ -195,7 +195,7 @@ func (s *Service) evictOldest(ctx context.Context, all []localCopy, room uint64)
 
 // evictionCandidates returns the local replicas that may be evicted under disk pressure.
 func (s *Service) evictionCandidates(t *metadata.Topic) (out []tiering.Action) {
-	here := func(seg *metadata.Segment) int {
+	countLocal := func(seg *metadata.Segment) int {
 		if slices.Contains(seg.Replicas, s.topics.Self) {
 			return 1
 		}
@@ -205,7 +205,7 @@ func (s *Service) evictionCandidates(t *metadata.Topic) (out []tiering.Action) {
 		Now:    s.topics.Now(),
 		Policy: s.topics.Policy(t),
 		Room:   math.MaxUint64,
-		Ranges: topics.Ranges(t, here),
+		Ranges: topics.Ranges(t, countLocal),
 		Terse:  true,
 	})
 	for _, a := range plan.Actions {

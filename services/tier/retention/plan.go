@@ -55,9 +55,9 @@ func (s *Service) Preview(ctx context.Context, t *metadata.Topic, p tiering.Poli
 			s.Tiered = s.Tiered || done[storage.SegmentID{Range: r.ID, Seq: s.Seq}]
 		}
 	}
-	then, err := makePlan(ctx, t, in, s.deps.ReadPage)
-	then.Actions = append(uploads, then.Actions...)
-	return then, err
+	afterUploads, err := makePlan(ctx, t, in, s.deps.ReadPage)
+	afterUploads.Actions = append(uploads, afterUploads.Actions...)
+	return afterUploads, err
 }
 
 // AdvanceStart expires a range's segments before start, which must be the end of one of them. If

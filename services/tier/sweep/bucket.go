@@ -246,20 +246,20 @@ const manifestGrace = time.Hour
 func (s *sweeper) sweepManifests(ctx context.Context) error {
 	checks := objectstore.NewPipeline(ctx)
 	defer checks.Stop()
-	var of []objectstore.Info // of one topic, by version
+	var manifests []objectstore.Info // of one topic, by version
 	err := objectstore.Each(ctx, s.b, manifest.Prefix(s.o.Cluster), func(o objectstore.Info) (err error) {
 		if _, err := manifest.ParseKey(s.o.Cluster, o.Key); err != nil {
 			s.out.Strange.Add(Item{Key: o.Key, Bytes: o.Size})
 			return nil
 		}
-		if len(of) > 0 && keyDir(of[0].Key) != keyDir(o.Key) {
-			err, of = s.checkManifests(checks, of), nil
+		if len(manifests) > 0 && keyDir(manifests[0].Key) != keyDir(o.Key) {
+			err, manifests = s.checkManifests(checks, manifests), nil
 		}
-		of = append(of, o)
+		manifests = append(manifests, o)
 		return err
 	})
-	if err == nil && len(of) > 0 {
-		err = s.checkManifests(checks, of)
+	if err == nil && len(manifests) > 0 {
+		err = s.checkManifests(checks, manifests)
 	}
 	if err != nil {
 		return err

@@ -62,8 +62,8 @@ type rangeRemoval struct {
 }
 
 type expiredObject struct {
-	key string
-	of  *rangeRemoval
+	key     string
+	removal *rangeRemoval
 }
 
 // planRemoval adds the entries that are due to batch, which is valid even after an error.
@@ -136,7 +136,7 @@ func (s *Service) deleteObjects(ctx context.Context, url string, objects []expir
 			b.DeletesFail.Store(!slices.Contains(errs, nil))
 		}
 		for i, o := range part {
-			o.of.err, failure = cmp.Or(o.of.err, errs[i]), cmp.Or(failure, errs[i])
+			o.removal.err, failure = cmp.Or(o.removal.err, errs[i]), cmp.Or(failure, errs[i])
 		}
 	}
 }

@@ -296,9 +296,9 @@ func (s *Service) deletionVerdict(n metadata.Name) (v verdict) {
 	if why == "" {
 		return v
 	}
-	t, here := s.topics.CachedTopicByUID(n.Segment.Range.Topic)
-	v.DeleteReason, v.TopicRemoved = why, !here
-	if here && t.State == metadata.TopicActive && t.Compaction.Attempt > 0 {
+	t, known := s.topics.CachedTopicByUID(n.Segment.Range.Topic)
+	v.DeleteReason, v.TopicRemoved = why, !known
+	if known && t.State == metadata.TopicActive && t.Compaction.Attempt > 0 {
 		v.Compacted = t
 	}
 	if since > 0 {
@@ -355,13 +355,13 @@ func (s *Service) SweepLocal(ctx context.Context) bool {
 
 // sweepTopics is SweepLocal for some topics. It also returns the number of replicas that it listed.
 func (s *Service) sweepTopics(ctx context.Context, topics watch.Changes) (replicas int, succeeded bool) {
-	here, err := due.ListReplicas(topics, s.deps.Disk)
+	local, err := due.ListReplicas(topics, s.deps.Disk)
 	if err != nil {
 		s.log.WarnContext(ctx, "failed to list local replicas", "error", err)
 		return 0, false
 	}
 	succeeded = true
-	for _, id := range here {
+	for _, id := range local {
 		why := ""
 		findReason := func() { why, _ = s.topics.ObsoleteReason(metadata.Name{Segment: id}) }
 		if !jobs.Try(ctx, jobs.Topic(id.Range.Topic), findReason) {
@@ -380,7 +380,7 @@ func (s *Service) sweepTopics(ctx context.Context, topics watch.Changes) (replic
 		}
 		s.log.DebugContext(ctx, "replica removed", "segment", id.String(), "why", why)
 	}
-	return len(here), succeeded
+	return len(local), succeeded
 }
 
 // isTopicDeleting reports whether a segment's topic is being deleted, in which case its coordinator

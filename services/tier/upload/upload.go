@@ -277,8 +277,8 @@ func (s *Service) isUploader(seg *metadata.Segment, now time.Time) bool {
 		}
 		before++
 	}
-	patience := takeoverDelay + time.Duration(seg.DataBytes>>20)*time.Second
-	return before == 0 || now.Sub(s.queue.since[seg.ID]) > time.Duration(before)*patience
+	delay := takeoverDelay + time.Duration(seg.DataBytes>>20)*time.Second
+	return before == 0 || now.Sub(s.queue.since[seg.ID]) > time.Duration(before)*delay
 }
 
 // uploadOne uploads a segment, records its object, and reports whether it succeeded.

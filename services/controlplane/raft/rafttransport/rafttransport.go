@@ -300,8 +300,8 @@ func (t *tcpTransport) serve(c net.Conn, number uint64) {
 		c = s
 	}
 	var buf []byte
-	for patience := firstFrameTimeout; ; patience = idleTimeout {
-		kind, payload, err := readFrame(c, buf, plain, patience)
+	for timeout := firstFrameTimeout; ; timeout = idleTimeout {
+		kind, payload, err := readFrame(c, buf, plain, timeout)
 		if err != nil {
 			if !errors.Is(err, io.EOF) && t.ctx.Err() == nil {
 				t.port.log.Debug("connection of another broker ended",
@@ -335,9 +335,9 @@ func (t *tcpTransport) deliver(c net.Conn, number uint64, kind int, payload []by
 }
 
 // readFrame reads one frame, reusing buf if it fits. Kind 0 is the close marker.
-func readFrame(c net.Conn, buf []byte, plain bool, patience time.Duration) (kind int, payload []byte, err error) {
+func readFrame(c net.Conn, buf []byte, plain bool, timeout time.Duration) (kind int, payload []byte, err error) {
 	var head [headerSize]byte
-	if err := c.SetReadDeadline(time.Now().Add(patience)); err != nil {
+	if err := c.SetReadDeadline(time.Now().Add(timeout)); err != nil {
 		return 0, nil, err
 	}
 	if _, err := io.ReadFull(c, head[:2]); err != nil {

@@ -72,11 +72,11 @@ func (w *World) EmptyBucket() {
 }
 
 // CopyOf is another store with the same objects, but for those whose names hold one of these.
-func CopyOf(t *testing.T, from *memstore.Store, but ...string) *memstore.Store {
+func CopyOf(t *testing.T, from *memstore.Store, except ...string) *memstore.Store {
 	t.Helper()
 	to := memstore.New(memstore.Config{})
 	err := objectstore.Each(t.Context(), from, "", func(o objectstore.Info) error {
-		if !slices.ContainsFunc(but, func(s string) bool { return strings.Contains(o.Key, s) }) {
+		if !slices.ContainsFunc(except, func(s string) bool { return strings.Contains(o.Key, s) }) {
 			CopyObject(t, from, to, o.Key)
 		}
 		return nil
