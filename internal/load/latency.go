@@ -39,9 +39,9 @@ type Latency struct {
 }
 
 // Summary merges recorders, which must no longer be in use. It returns nil if they are empty.
-func Summary(of ...*Recorder) *Latency {
+func Summary(recorders ...*Recorder) *Latency {
 	h := hdrhistogram.New(1, slowest.Microseconds(), 3)
-	for _, r := range of {
+	for _, r := range recorders {
 		h.Merge(r.h)
 	}
 	if h.TotalCount() == 0 {

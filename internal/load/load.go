@@ -114,12 +114,12 @@ func acquireSlot(ctx context.Context, window chan struct{}, producer Producer) b
 
 // pace is a producer's send schedule.
 type pace struct {
-	ends  time.Time
-	left  *atomic.Int64 // records, over all producers; nil: without bound
-	every time.Duration // 0: closed loop
-	due   time.Time
-	sleep func(time.Duration)
-	timer *time.Timer
+	ends     time.Time
+	left     *atomic.Int64 // records, over all producers; nil: without bound
+	interval time.Duration // 0: closed loop
+	due      time.Time
+	sleep    func(time.Duration)
+	timer    *time.Timer
 }
 
 // paces divides the rate among n producers and staggers their start times.
@@ -133,8 +133,8 @@ func (l Load) paces(began time.Time, n int) []*pace {
 	for i := range out {
 		out[i] = &pace{ends: began.Add(l.Duration), left: left, due: began, sleep: l.Sleep}
 		if l.Rate > 0 {
-			out[i].every = max(time.Duration(float64(time.Second)*float64(n)/l.Rate), 1)
-			out[i].due = began.Add(out[i].every * time.Duration(i) / time.Duration(n))
+			out[i].interval = max(time.Duration(float64(time.Second)*float64(n)/l.Rate), 1)
+			out[i].due = began.Add(out[i].interval * time.Duration(i) / time.Duration(n))
 		}
 	}
 	return out
@@ -147,11 +147,11 @@ func (p *pace) wait(ctx context.Context, n int) (time.Time, bool) {
 		return time.Time{}, false
 	}
 	now := time.Now()
-	if p.every == 0 {
+	if p.interval == 0 {
 		return now, now.Before(p.ends) && ctx.Err() == nil
 	}
 	at := p.due
-	p.due = p.due.Add(p.every * time.Duration(n))
+	p.due = p.due.Add(p.interval * time.Duration(n))
 	if !at.Before(p.ends) {
 		return at, false
 	}

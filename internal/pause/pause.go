@@ -19,8 +19,8 @@ func For(ctx context.Context, d time.Duration) error {
 	}
 }
 
-// ScanInterval returns the delay before the next periodic scan. It is at least every, and grows up
-// to most so that scans take no more than 1% of the time.
-func ScanInterval(took, every, most time.Duration) time.Duration {
-	return min(max(every, 100*took), max(every, most))
+// ScanInterval returns the delay before the next periodic scan. It is at least interval, and grows
+// up to maxInterval so that scans take no more than 1% of the time.
+func ScanInterval(took, interval, maxInterval time.Duration) time.Duration {
+	return min(max(interval, 100*took), max(interval, maxInterval))
 }

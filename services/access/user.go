@@ -175,8 +175,8 @@ func (u *User) Keeps(old *User) bool {
 		containsAll(u.Certificates, old.Certificates) && (u.Plain == 0 || u.Plain == old.Plain)
 }
 
-func containsAll[T comparable](all, some []T) bool {
-	return !slices.ContainsFunc(some, func(each T) bool { return !slices.Contains(all, each) })
+func containsAll[T comparable](all, subset []T) bool {
+	return !slices.ContainsFunc(subset, func(each T) bool { return !slices.Contains(all, each) })
 }
 
 // size is what the user counts against MaxStateBytes.

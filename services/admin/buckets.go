@@ -94,8 +94,8 @@ func flattenAllowError(err error) error {
 // sources counts the references to the buckets that restores are reading, and closes each after its
 // last use.
 type sources struct {
-	mu sync.Mutex
-	of map[string]*sourceRefs
+	mu   sync.Mutex
+	refs map[string]*sourceRefs
 }
 
 type sourceRefs struct {
@@ -110,8 +110,8 @@ func (s *sources) acquireSource(
 ) (done func() error, err error) {
 	lock := locks.Acquire(&s.mu)
 	defer lock.Release()
-	for s.of[url] != nil && s.of[url].closed != nil {
-		closing := s.of[url].closed
+	for s.refs[url] != nil && s.refs[url].closed != nil {
+		closing := s.refs[url].closed
 		lock.Release()
 		select {
 		case <-closing:
@@ -122,13 +122,13 @@ func (s *sources) acquireSource(
 			return nil, ctx.Err()
 		}
 	}
-	r := s.of[url]
+	r := s.refs[url]
 	if r == nil {
 		r = &sourceRefs{}
-		if s.of == nil {
-			s.of = map[string]*sourceRefs{}
+		if s.refs == nil {
+			s.refs = map[string]*sourceRefs{}
 		}
-		s.of[url] = r
+		s.refs[url] = r
 	}
 	r.calls++
 	return func() error { return s.releaseSource(context.WithoutCancel(ctx), url, r, closeIt) }, nil
@@ -147,7 +147,7 @@ func (s *sources) releaseSource(
 	err := closeIt(ctx, url)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	delete(s.of, url)
+	delete(s.refs, url)
 	close(r.closed)
 	return err
 }

@@ -129,7 +129,7 @@ func TestRestoresCloseTheirSource(t *testing.T) {
 		}
 		close(p.hold)
 		all.Wait()
-		if p.closed != 2 || len(s.sources.of) != 0 {
+		if p.closed != 2 || len(s.sources.refs) != 0 {
 			t.Errorf("closed %d times", p.closed)
 		}
 		ctx, opened := t.Context(), len(p.open)

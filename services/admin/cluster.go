@@ -157,8 +157,8 @@ func (s *Service) brokerToProto(b root.Broker, states map[storage.BrokerID]State
 	return e
 }
 
-func formatBrokerIDs(of []storage.BrokerID) (out []string) {
-	for _, b := range of {
+func formatBrokerIDs(ids []storage.BrokerID) (out []string) {
+	for _, b := range ids {
 		out = append(out, b.String())
 	}
 	return out

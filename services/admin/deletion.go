@@ -69,9 +69,9 @@ func (s *Service) flushBeforeDeletion(
 	if deadline, ok := ctx.Deadline(); ok {
 		limit = min(limit, time.Until(deadline)/2)
 	}
-	asked := req.GetFlushTimeout()
-	if asked.AsDuration() > 0 {
-		limit = min(limit, asked.AsDuration())
+	requested := req.GetFlushTimeout()
+	if requested.AsDuration() > 0 {
+		limit = min(limit, requested.AsDuration())
 	}
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
@@ -81,7 +81,7 @@ func (s *Service) flushBeforeDeletion(
 		return nil, metadata.SavedUnknown, "the topic's metadata was unavailable"
 	case t.DeletionProtection:
 		return t, metadata.SavedUnknown, "the topic was protected when the call began"
-	case asked != nil && asked.AsDuration() == 0:
+	case requested != nil && requested.AsDuration() == 0:
 		whyNot = "the request left no time for it"
 		cancel() // FindSaved must not wait either
 	case req.GetExpectMetaVersion() != 0:

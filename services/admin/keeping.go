@@ -52,16 +52,16 @@ func firstReductions(all []root.Reduction) *v1.Reductions {
 // changePolicy applies an update, and returns the topics that keep less. They are listed after the
 // update, so a topic that is bound concurrently is named here or in the response to its binding.
 func (s *Service) changePolicy(ctx context.Context, u controlplane.PolicyUpdate) (*v1.Reductions, error) {
-	var made root.Change
+	var change root.Change
 	u.Check = func(c root.Change) error {
-		made = c
+		change = c
 		return s.requireBuckets(c.Before, c.After)
 	}
 	if _, err := s.deps.Cluster.UpdatePolicy(ctx, u); err != nil || !u.MayDelete() {
 		return &v1.Reductions{}, err
 	}
 	topics, complete := s.deps.Cluster.ReadOrCachedTopics(ctx)
-	out := firstReductions(made.Reductions(topics))
+	out := firstReductions(change.Reductions(topics))
 	out.Incomplete = !complete
 	return out, nil
 }

@@ -19,7 +19,7 @@ import (
 // nil. The token holds the last key, whose entry need not exist any more.
 func selectPage[T any](
 	p *v1.PageRequest, kind string, all []T, key func(T) string, order func(a, b string) int,
-) (of []T, next string, err error) {
+) (items []T, next string, err error) {
 	if p == nil {
 		return all, "", nil
 	}
@@ -28,8 +28,8 @@ func selectPage[T any](
 		return nil, "", err
 	}
 	if after != "" {
-		at, there := slices.BinarySearchFunc(all, after, func(e T, after string) int { return order(key(e), after) })
-		if there {
+		at, found := slices.BinarySearchFunc(all, after, func(e T, after string) int { return order(key(e), after) })
+		if found {
 			at++
 		}
 		all = all[at:]
@@ -46,7 +46,7 @@ type pageReader = func(context.Context, *metadata.Segment) (metadata.Page, error
 // none of other pages.
 func selectSegments(
 	ctx context.Context, p *v1.PageRequest, first string, t *metadata.Topic, read pageReader,
-) (of []*metadata.Segment, next string, err error) {
+) (items []*metadata.Segment, next string, err error) {
 	within := t.UID.String() + "/"
 	key := func(seg *metadata.Segment) string { // of the entry's last segment
 		return strings.TrimPrefix(storage.SegmentID{Range: seg.ID.Range, Seq: seg.LastSeq()}.String(), within)
@@ -55,7 +55,7 @@ func selectSegments(
 	if err != nil {
 		return nil, "", err
 	}
-	least := 1 // of the comparison with after
+	minOrder := 1 // of the comparison with after
 	if after == "" && first != "" {
 		var ours bool
 		if after, ours = strings.CutPrefix(first, within); !ours {
@@ -66,38 +66,38 @@ func selectSegments(
 				t.Name,
 			)
 		}
-		least = 0
+		minOrder = 0
 	}
-	follows := func(seg *metadata.Segment) bool { return compareNumericIDs(key(seg), after) >= least }
+	follows := func(seg *metadata.Segment) bool { return compareNumericIDs(key(seg), after) >= minOrder }
 	for _, r := range t.Ranges() {
 		rest := r.Closed[sort.Search(len(r.Closed), func(i int) bool { return follows(r.Closed[i]) }):]
 		for _, seg := range rest {
-			if seg.State != metadata.SegmentFolded || len(of) == size { // one more only shows that there is more
-				of = append(of, seg)
+			if seg.State != metadata.SegmentFolded || len(items) == size { // one more only shows that there is more
+				items = append(items, seg)
 			} else if folded, err := read(ctx, seg); err == nil {
 				from := sort.Search(folded.Len(), func(i int) bool { return follows(folded.At(i)) })
-				for i := from; i < folded.Len() && len(of) <= size; i++ {
-					of = append(of, folded.At(i))
+				for i := from; i < folded.Len() && len(items) <= size; i++ {
+					items = append(items, folded.At(i))
 				}
 			} else if _, bad := errors.AsType[*page.Error](err); bad && seg.DeleteTime() != 0 {
 				continue // its segments have expired, so the page is not rebuilt
-			} else if len(of) > 0 { // the next request reports it
-				return of, rpc.PageToken("s:"+within, key(of[len(of)-1])), nil
+			} else if len(items) > 0 { // the next request reports it
+				return items, rpc.PageToken("s:"+within, key(items[len(items)-1])), nil
 			} else {
 				return nil, "", err
 			}
-			if len(of) > size {
+			if len(items) > size {
 				break
 			}
 		}
 		if r.Open != nil && follows(r.Open) {
-			of = append(of, r.Open)
+			items = append(items, r.Open)
 		}
-		if len(of) > size {
-			return of[:size], rpc.PageToken("s:"+within, key(of[size-1])), nil
+		if len(items) > size {
+			return items[:size], rpc.PageToken("s:"+within, key(items[size-1])), nil
 		}
 	}
-	return of, "", nil
+	return items, "", nil
 }
 
 // compareNumericIDs orders range and segment ids of the form <timeline>-<range>/<segment>

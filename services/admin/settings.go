@@ -21,8 +21,8 @@ var (
 )
 
 func nameOf[T comparable](names map[string]T, v *T) *string {
-	for name, of := range names {
-		if v != nil && of == *v {
+	for name, value := range names {
+		if v != nil && value == *v {
 			return &name
 		}
 	}
@@ -33,7 +33,7 @@ func parseEnum[T comparable](field string, names map[string]T, v *string, faults
 	if v == nil {
 		return nil, faults
 	}
-	of, ok := names[*v]
+	value, ok := names[*v]
 	if !ok {
 		var all []string
 		for name := range names {
@@ -42,7 +42,7 @@ func parseEnum[T comparable](field string, names map[string]T, v *string, faults
 		slices.Sort(all)
 		return nil, append(faults, fmt.Sprintf("%s %.40q: want %s", field, *v, strings.Join(all, " or ")))
 	}
-	return &of, faults
+	return &value, faults
 }
 
 func convertInt[A, B int | int32](v *A) *B {
@@ -91,11 +91,11 @@ func byteBound(field string, m *v1.MaxBytes, faults []string) (*tiering.Limit[ui
 	if m.GetOff() {
 		return &tiering.Limit[uint64]{}, faults
 	}
-	of, ok := m.GetBound().(*v1.MaxBytes_Max)
+	value, ok := m.GetBound().(*v1.MaxBytes_Max)
 	if !ok {
 		return nil, append(faults, field+emptyBoundText)
 	}
-	l := tiering.Max(of.Max)
+	l := tiering.Max(value.Max)
 	return &l, faults
 }
 
@@ -106,11 +106,11 @@ func countBound(field string, m *v1.MaxCount, faults []string) (*tiering.Limit[u
 	if m.GetOff() {
 		return &tiering.Limit[uint64]{}, faults
 	}
-	of, ok := m.GetBound().(*v1.MaxCount_Max)
+	value, ok := m.GetBound().(*v1.MaxCount_Max)
 	if !ok {
 		return nil, append(faults, field+emptyBoundText)
 	}
-	l := tiering.Max(of.Max)
+	l := tiering.Max(value.Max)
 	return &l, faults
 }
 

@@ -126,14 +126,14 @@ func (s *Service) MoveBucket(ctx context.Context, req *v1.MoveBucketRequest) (*v
 	if err := s.allowNewBucket(ctx, req.GetTo()); err != nil {
 		return nil, err
 	}
-	did, err := s.deps.Tier.MoveBucket(ctx, tier.Move{
+	result, err := s.deps.Tier.MoveBucket(ctx, tier.Move{
 		From: req.GetFrom(), To: req.GetTo(), DryRun: req.GetDryRun(), WithoutMissing: req.GetWithoutMissing(),
 	})
 	if err != nil {
 		return nil, err
 	}
 	return &v1.MoveBucketResponse{
-		Segments: uint64(did.Segments), Bytes: did.Bytes, Missing: objectSum(did.Missing), Moved: did.Done,
+		Segments: uint64(result.Segments), Bytes: result.Bytes, Missing: objectSum(result.Missing), Moved: result.Done,
 	}, nil
 }
 
@@ -154,9 +154,9 @@ func (s *Service) FlushTopic(ctx context.Context, req *v1.FlushTopicRequest) (*v
 		return nil, err
 	}
 	err := s.deps.Tier.FlushTo(ctx, req.GetTopic(), req.GetCursor(), nil)
-	if early, ok := errors.AsType[*tier.UnfinishedError](err); ok {
-		return nil, rpc.Fail(v1.Reason_UNAVAILABLE, map[string]string{"cursor": early.Cursor},
-			"%s", storage.Text(early))
+	if unfinished, ok := errors.AsType[*tier.UnfinishedError](err); ok {
+		return nil, rpc.Fail(v1.Reason_UNAVAILABLE, map[string]string{"cursor": unfinished.Cursor},
+			"%s", storage.Text(unfinished))
 	}
 	if err != nil {
 		return nil, err
@@ -206,34 +206,34 @@ type source struct {
 // withRestoreSource opens the source of a request, calls read, and then releases all buckets opened
 // for it.
 func (s *Service) withRestoreSource(ctx context.Context, from, cluster string, read func(source) error) (err error) {
-	var of source
+	var src source
 	if err := validateBucketURL(from); err != nil {
 		return rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "from: %v", err)
 	}
-	if of.url, err = bucketurl.ReadOnly(from); err != nil {
+	if src.url, err = bucketurl.ReadOnly(from); err != nil {
 		return rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "from: %v", err)
 	}
 	if err := s.allowBucket(ctx, from); err != nil {
 		return err
 	}
 	if cluster != "" {
-		if of.cluster, err = storage.ParseClusterID(cluster); err != nil {
+		if src.cluster, err = storage.ParseClusterID(cluster); err != nil {
 			return rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "%v", err)
 		}
 	}
-	of.reads = &sourceLeases{all: &s.sources, closeIt: s.deps.Restore.CloseSource, done: map[string]func() error{}}
+	src.reads = &sourceLeases{all: &s.sources, closeIt: s.deps.Restore.CloseSource, done: map[string]func() error{}}
 	defer func() {
-		if closeErr := of.reads.releaseAll(); err == nil {
+		if closeErr := src.reads.releaseAll(); err == nil {
 			err = closeErr
 		}
 	}()
-	if err := of.reads.acquireSource(ctx, of.url); err != nil {
+	if err := src.reads.acquireSource(ctx, src.url); err != nil {
 		return err
 	}
-	if of.cluster, err = s.deps.Restore.Source(ctx, of.url, of.cluster); err != nil {
+	if src.cluster, err = s.deps.Restore.Source(ctx, src.url, src.cluster); err != nil {
 		return err
 	}
-	return read(of)
+	return read(src)
 }
 
 // PlanRestore lists what can be restored from a bucket.
@@ -381,13 +381,13 @@ func (s *Service) RestorePolicies(
 ) (*v1.RestorePoliciesResponse, error) {
 	out := &v1.RestorePoliciesResponse{}
 	return out, s.withRestoreSource(ctx, req.GetFrom(), req.GetCluster(), func(from source) error {
-		did, err := s.deps.Restore.Policies(ctx, from.url, from.cluster)
+		result, err := s.deps.Restore.Policies(ctx, from.url, from.cluster)
 		if err != nil {
 			return err
 		}
-		out.Created, out.Kept, out.Notices = did.Created, did.Kept, did.Notices
-		for _, name := range slices.Sorted(maps.Keys(did.Failed)) {
-			out.Failed = append(out.Failed, &v1.PolicyFault{Name: name, Why: did.Failed[name].Error()})
+		out.Created, out.Kept, out.Notices = result.Created, result.Kept, result.Notices
+		for _, name := range slices.Sorted(maps.Keys(result.Failed)) {
+			out.Failed = append(out.Failed, &v1.PolicyFault{Name: name, Why: result.Failed[name].Error()})
 		}
 		return nil
 	})

@@ -29,13 +29,14 @@ func (s *Service) TrimTopic(ctx context.Context, req *v1.TrimTopicRequest) (*v1.
 	if err != nil {
 		return nil, err
 	}
-	did, err := s.deps.Tier.Trim(ctx, trim)
+	result, err := s.deps.Tier.Trim(ctx, trim)
 	if err != nil {
 		return nil, err
 	}
 	return &v1.TrimTopicResponse{
-		Deleted:      &v1.SegmentSum{Segments: int64(did.Segments), Bytes: did.Bytes},
-		OpenSegments: int32(did.Open), Offsets: did.Offsets, Uid: did.UID.String(), HiddenOffsets: did.Hidden,
+		Deleted:      &v1.SegmentSum{Segments: int64(result.Segments), Bytes: result.Bytes},
+		OpenSegments: int32(result.Open), Offsets: result.Offsets, Uid: result.UID.String(),
+		HiddenOffsets: result.Hidden,
 	}, nil
 }
 

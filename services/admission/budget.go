@@ -182,26 +182,26 @@ func addTo[K comparable](totals map[K]int64, key K, n int64) {
 	}
 }
 
-// acquire is like tryAcquire, but waits up to patience. Waiting calls are served in order of
+// acquire is like tryAcquire, but waits up to timeout. Waiting calls are served in order of
 // arrival as far as they fit, and those that are under way first, so that they can finish.
-func (b *budget) acquire(ctx context.Context, who Account, n int64, patience time.Duration, isUnderWay bool) bool {
-	w := b.takeOrQueue(who, n, isUnderWay)
+func (b *budget) acquire(ctx context.Context, who Account, n int64, timeout time.Duration, isInProgress bool) bool {
+	w := b.takeOrQueue(who, n, isInProgress)
 	if w == nil {
 		return true
 	}
-	if w.waitInVain(ctx, min(patience, longWait)) {
+	if w.timesOut(ctx, min(timeout, longWait)) {
 		b.noteShortage() // now, because those who caused it may hold nothing after the wait
-		w.waitInVain(ctx, patience-longWait)
+		w.timesOut(ctx, timeout-longWait)
 	}
 	return b.leaveQueue(w)
 }
 
-// waitInVain waits for the grant or the end of ctx, and reports whether patience has ended first.
-func (w *waiter) waitInVain(ctx context.Context, patience time.Duration) bool {
+// timesOut waits for the grant or the end of ctx, and reports whether timeout has passed first.
+func (w *waiter) timesOut(ctx context.Context, timeout time.Duration) bool {
 	select {
 	case <-w.granted:
 	case <-ctx.Done():
-	case <-time.After(patience):
+	case <-time.After(timeout):
 		return true
 	}
 	return false

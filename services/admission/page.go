@@ -13,9 +13,9 @@ const (
 	// reserve, but at least minPageBytes of records.
 	pageFraction = 64
 	minPageBytes = 32 << 10
-	// pagePatience is how long a page waits for the memory of its first batch. It must be shorter
+	// pageTimeout is how long a page waits for the memory of its first batch. It must be shorter
 	// than the time that clients allow beyond the wait of a long poll.
-	pagePatience = 5 * time.Second
+	pageTimeout = 5 * time.Second
 )
 
 // Page accounts for the memory of one read of a topic. Until End, the reservations of its ticket,
@@ -132,12 +132,12 @@ func (p *Page) AwaitMemory(ctx context.Context) bool {
 		return false
 	}
 	// A later step of the read, such as decompression, does not lose its place in the queue.
-	isUnderWay := !p.deadline.IsZero()
-	if !isUnderWay {
-		p.deadline = time.Now().Add(pagePatience)
+	isInProgress := !p.deadline.IsZero()
+	if !isInProgress {
+		p.deadline = time.Now().Add(pageTimeout)
 	}
-	patience := time.Until(p.deadline)
-	if patience <= 0 || !b.acquire(ctx, who, charge, patience, isUnderWay) {
+	timeout := time.Until(p.deadline)
+	if timeout <= 0 || !b.acquire(ctx, who, charge, timeout, isInProgress) {
 		t.response.hasTimedOut = true
 		return false
 	}

@@ -12,7 +12,7 @@ const (
 	// promptSend is the longest time to send a page that continues a streak.
 	promptSend = 500 * time.Millisecond
 	// streakMemory is how long a streak outlasts its last page, at least.
-	streakMemory = 2 * pagePatience
+	streakMemory = 2 * pageTimeout
 	// Readers that overtake may hold 1/overtakingFraction of the memory of their topic's readers.
 	// The rest serves the queue.
 	overtakingFraction = 4

@@ -48,7 +48,7 @@ func Internal() *Ticket { return &Ticket{pass: fixedTerms{}} }
 // responses count against an account. Its last call must be ReleaseResponse.
 func (c *Controller) Background(owner string) *Ticket {
 	return &Ticket{
-		controller: c, call: Call{Patience: pagePatience}, pass: fixedTerms{},
+		controller: c, call: Call{Patience: pageTimeout}, pass: fixedTerms{},
 		terms: Terms{Account: Account{Owner: owner}},
 	}
 }

@@ -333,17 +333,17 @@ func (b *Broker) apiURLOf(id storage.BrokerID) string {
 
 // listAPIURLs returns the API URLs of all brokers, with impaired brokers last.
 func (b *Broker) listAPIURLs() []string {
-	var there, away []string
+	var healthy, impaired []string
 	for _, r := range b.cp.CachedState().Brokers {
 		switch url := b.apiURLOf(r.ID); {
 		case url == "":
 		case b.isImpaired(r.ID):
-			away = append(away, url)
+			impaired = append(impaired, url)
 		default:
-			there = append(there, url)
+			healthy = append(healthy, url)
 		}
 	}
-	return append(there, away...)
+	return append(healthy, impaired...)
 }
 
 // stillOpen checks with a linearizable read that a segment is open.

@@ -79,10 +79,10 @@ func (b *Broker) bootstrapOrJoin(ctx context.Context) (err error) {
 }
 
 // openMembership starts gossip, which supplies the addresses of the other brokers.
-func (b *Broker) openMembership(ctx context.Context, met discovery.Outcome) (err error) {
+func (b *Broker) openMembership(ctx context.Context, outcome discovery.Outcome) (err error) {
 	n := &b.net
 	cfg := membership.Config{
-		Bind: n.gossip, Cluster: met.Cluster, Self: b.self, Boot: b.boot, PeersFile: "PEERS",
+		Bind: n.gossip, Cluster: outcome.Cluster, Self: b.self, Boot: b.boot, PeersFile: "PEERS",
 	}
 	if n.cfg.Advertise != "" {
 		cfg.Advertise = n.advertisedAddress(n.gossip)
@@ -102,7 +102,7 @@ func (b *Broker) openMembership(ctx context.Context, met discovery.Outcome) (err
 	b.health = b.newMonitor()
 	b.backEdges.health.Bind(b.health)
 	b.history = b.newHistory()
-	for _, k := range met.Known {
+	for _, k := range outcome.Known {
 		b.members.Learn(k.Broker, 0, k.RPC, k.Raft, k.Gossip)
 	}
 	b.background.Go(func() error {
@@ -126,8 +126,8 @@ const dnsRetryInterval = time.Second
 // openGossip starts gossip once this broker's name resolves. In orchestrated environments, DNS
 // records appear after the process.
 func (b *Broker) openGossip(ctx context.Context, cfg membership.Config) (*membership.Membership, error) {
-	again := time.NewTicker(dnsRetryInterval)
-	defer again.Stop()
+	retryTicker := time.NewTicker(dnsRetryInterval)
+	defer retryTicker.Stop()
 	for logged := false; ; logged = true {
 		m, err := membership.Open(ctx, cfg, b.meta, membership.Deps{
 			Logger: b.log, FS: b.fs, Discover: b.node.Discovery.GossipAddresses,
@@ -142,7 +142,7 @@ func (b *Broker) openGossip(ctx context.Context, cfg membership.Config) (*member
 				"error", err)
 		}
 		select {
-		case <-again.C:
+		case <-retryTicker.C:
 		case <-ctx.Done():
 			return nil, errors.Join(ctx.Err(), err)
 		}

@@ -35,13 +35,13 @@ func (b *Broker) newPresence() *membership.Presence {
 
 // gossipStorageState publishes changes of this broker's storage state.
 func (b *Broker) gossipStorageState(ctx context.Context) error {
-	look := time.NewTicker(time.Second)
-	defer look.Stop()
+	ticker := time.NewTicker(time.Second)
+	defer ticker.Stop()
 	for {
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-look.C:
+		case <-ticker.C:
 		}
 		b.raftFull.Store(b.cp.Status().Full)
 		state := b.storageState().Name

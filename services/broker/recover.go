@@ -106,14 +106,14 @@ func (r *recoverer) run(ctx context.Context, req RecoverRequest) (out Recovery, 
 			cfg.Data, storage.ErrDataDirRefused)
 	}
 	var planErr error
-	order := recovery.Request{Lost: req.Lost, Positions: req.Positions, Boot: m.Boot + 1, Rebuild: r.rebuildMetadata}
-	order.Decide = func(found recovery.Report) bool {
+	request := recovery.Request{Lost: req.Lost, Positions: req.Positions, Boot: m.Boot + 1, Rebuild: r.rebuildMetadata}
+	request.Decide = func(found recovery.Report) bool {
 		out, planErr = r.makePlan(ctx, found)
 		return planErr == nil && req.Decide(out)
 	}
 	plane := controlplane.Config{Dir: cfg.RaftPath(), Vnodes: cfg.Vnodes}
 	deps := controlplane.Deps{Logger: r.b.log, Network: r.b.deps.Network, Disks: r.b.deps.Disks}
-	done, err := controlplane.Recover(ctx, plane, id, deps, order)
+	done, err := controlplane.Recover(ctx, plane, id, deps, request)
 	if out.Merged == nil {
 		out.Report = done
 	}

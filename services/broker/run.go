@@ -13,11 +13,12 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// refreshEvery is how often the journal's last durable commit group is reported to the root group.
-// The first report comes after refreshFirst, so that a clone taken at startup is soon detectable.
+// refreshInterval is how often the journal's last durable commit group is reported to the root
+// group. The first report comes after refreshFirst, so that a clone taken at startup is soon
+// detectable.
 const (
-	refreshEvery = 30 * time.Second
-	refreshFirst = 2 * time.Second
+	refreshInterval = 30 * time.Second
+	refreshFirst    = 2 * time.Second
 )
 
 // Run serves until ctx is done and then shuts down: it fails readiness, ends streams, waits up to
@@ -135,7 +136,7 @@ func (b *Broker) refreshLoop(ctx context.Context) error {
 		case <-ctx.Done():
 			return nil
 		case <-due.C:
-			due.Reset(refreshEvery)
+			due.Reset(refreshInterval)
 		}
 		b.clock.WarnIfSteppedBack()
 		if err := b.dir.KeepSpare(); err != nil {

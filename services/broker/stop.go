@@ -81,8 +81,8 @@ func (b *Broker) observeDeparture(ctx context.Context, began time.Time) departur
 		Elapsed: time.Since(began), Ready: b.Ready() == nil, Peers: peers,
 		Lagging:      behind.Load() > 0 || b.countSegmentsBehind() > 0,
 		AwaitsRepair: survey.NeedsUntilRepaired(b.self),
-		IsNeeded: func(gone []storage.BrokerID) bool {
-			isGone := func(id storage.BrokerID) bool { return slices.Contains(gone, id) }
+		IsNeeded: func(offline []storage.BrokerID) bool {
+			isGone := func(id storage.BrokerID) bool { return slices.Contains(offline, id) }
 			return survey.Without(isGone).NeedsForNow(b.self)
 		},
 	}

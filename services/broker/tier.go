@@ -100,13 +100,13 @@ func (b *Broker) newKeyIndex(pacer *yield.Pacer) *keys.Service {
 	})
 }
 
-// expireGroupsEvery is the interval at which idle consumer groups are checked.
-const expireGroupsEvery = 10 * time.Second
+// groupExpiryInterval is the interval at which idle consumer groups are checked.
+const groupExpiryInterval = 10 * time.Second
 
 // expireGroups deletes idle consumer groups until ctx ends. Like retention, it
 // is suspended while this broker's clock is not trusted.
 func (b *Broker) expireGroups(ctx context.Context) {
-	for pause.For(ctx, expireGroupsEvery) == nil {
+	for pause.For(ctx, groupExpiryInterval) == nil {
 		if b.clock.Fault() != "" {
 			continue
 		}

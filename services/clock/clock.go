@@ -68,8 +68,9 @@ func (c baseline) detectJump(now time.Time) (until storage.Time, by time.Duratio
 	if by = c.measureStep(now); by.Abs() > tiering.MaxSkew {
 		return storage.Time(now.Add(-by).UnixNano()), by
 	}
-	if away := time.Duration(storage.Time(c.start.UnixNano()) - c.last); c.last > 0 && away.Abs() > tiering.MaxSkew {
-		return c.last, away
+	downtime := time.Duration(storage.Time(c.start.UnixNano()) - c.last)
+	if c.last > 0 && downtime.Abs() > tiering.MaxSkew {
+		return c.last, downtime
 	}
 	return 0, 0
 }

@@ -284,14 +284,14 @@ func (p *pass) checkLimits() error {
 			return err
 		}
 	}
-	most := p.caller.Users[0].Limits.OpenCalls
-	if most == 0 || p.call.Nested {
+	limit := p.caller.Users[0].Limits.OpenCalls
+	if limit == 0 || p.call.Nested {
 		return nil
 	}
 	m := p.gate.usage.meter(p.caller.Name())
-	if m.open.Add(1) > int64(most) {
+	if m.open.Add(1) > int64(limit) {
 		m.open.Add(-1)
-		return p.overLimit("open_calls", fmt.Sprint(most, " open calls"), 100*time.Millisecond)
+		return p.overLimit("open_calls", fmt.Sprint(limit, " open calls"), 100*time.Millisecond)
 	}
 	p.open = m
 	return nil

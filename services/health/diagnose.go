@@ -38,11 +38,11 @@ type Report struct {
 
 func (r Report) hasFault() bool { return r.DiskStalled || len(r.Unreachable) > 0 }
 
-// findRelayed returns the report of a broker that could not be asked, if an answer relays it.
+// findRelayed returns the report of a broker that could not be asked, if a response relays it.
 // Without it, this broker would see only its own link to that one fail, and might blame itself.
-func findRelayed(id storage.BrokerID, answers []Report) Report {
-	for _, answer := range answers {
-		if report, found := answer.Relayed[id]; found {
+func findRelayed(id storage.BrokerID, responses []Report) Report {
+	for _, response := range responses {
+		if report, found := response.Relayed[id]; found {
 			return report
 		}
 	}

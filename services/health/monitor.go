@@ -130,26 +130,26 @@ func (m *Monitor) Run(ctx context.Context) {
 
 // collectReports probes all peers at once, and adds this broker's own report.
 func (m *Monitor) collectReports(ctx context.Context, peers []storage.BrokerID) map[storage.BrokerID]Report {
-	answers := make([]Report, len(peers))
+	responses := make([]Report, len(peers))
 	errs := make([]error, len(peers))
 	var probes each.Group
 	for i, id := range peers {
-		probes.Go(func() { answers[i], errs[i] = m.deps.Probe(ctx, id) })
+		probes.Go(func() { responses[i], errs[i] = m.deps.Probe(ctx, id) })
 	}
 	probes.Wait()
 	reports, relayed := map[storage.BrokerID]Report{}, map[storage.BrokerID]Report{}
 	var unreachable []storage.BrokerID
 	behind := 0
 	for i, id := range peers {
-		report := Report{DiskStalled: answers[i].DiskStalled, Unreachable: answers[i].Unreachable}
+		report := Report{DiskStalled: responses[i].DiskStalled, Unreachable: responses[i].Unreachable}
 		if report.hasFault() {
 			relayed[id] = report
 		} else if errs[i] != nil {
-			report = findRelayed(id, answers)
+			report = findRelayed(id, responses)
 		}
 		if !m.deps.Absent(id) {
 			reports[id] = report
-			behind += answers[i].SegmentsBehind
+			behind += responses[i].SegmentsBehind
 		}
 		if errs[i] != nil {
 			unreachable = append(unreachable, id)

@@ -106,7 +106,7 @@ func (s *Server) Handler() http.Handler {
 
 // Probes returns the routes that anyone may use, by pattern.
 func (s *Server) Probes() map[string]http.Handler {
-	answer := func(check func() error, note func() string) http.HandlerFunc {
+	respond := func(check func() error, note func() string) http.HandlerFunc {
 		return func(w http.ResponseWriter, r *http.Request) {
 			if err := check(); err != nil {
 				http.Error(w, err.Error(), http.StatusServiceUnavailable)
@@ -125,9 +125,9 @@ func (s *Server) Probes() map[string]http.Handler {
 	return map[string]http.Handler{
 		"GET /{$}": http.HandlerFunc(s.servePage),
 		// A failed disk or a lost quorum is no reason to be killed.
-		"GET /livez":    answer(func() error { return nil }, nothing),
-		"GET /startupz": answer(s.checkStartup, nothing),
-		"GET /readyz":   answer(s.ReadyForReads, s.describeWarnings),
+		"GET /livez":    respond(func() error { return nil }, nothing),
+		"GET /startupz": respond(s.checkStartup, nothing),
+		"GET /readyz":   respond(s.ReadyForReads, s.describeWarnings),
 	}
 }
 

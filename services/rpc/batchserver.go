@@ -53,12 +53,12 @@ func (s batchServer) CallMany(
 	return nil
 }
 
-// collectResults waits for one result, and then up to batchWait until it has most.
-func collectResults(results <-chan *intrav1.BatchedResult, most int) []*intrav1.BatchedResult {
+// collectResults waits for one result, and then up to batchWait until it has limit results.
+func collectResults(results <-chan *intrav1.BatchedResult, limit int) []*intrav1.BatchedResult {
 	ready := []*intrav1.BatchedResult{<-results}
 	expiry := time.NewTimer(batchWait)
 	defer expiry.Stop()
-	for len(ready) < most {
+	for len(ready) < limit {
 		select {
 		case r := <-results:
 			ready = append(ready, r)

@@ -95,7 +95,7 @@ func TestRequestBodiesHaveABudget(t *testing.T) {
 				t.Errorf("beyond the budget: %v, reported as %v", err, d)
 			}
 		}
-		time.AfterFunc(patience/2, func() { _ = slow.Close() })
+		time.AfterFunc(memoryTimeout/2, func() { _ = slow.Close() })
 		if err := produceZeros(t, l, size); err != nil {
 			t.Errorf("with room again while it waits: %v", err)
 		}

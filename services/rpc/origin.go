@@ -48,8 +48,8 @@ func (o Origins) allow(origin string) bool {
 		return false
 	}
 	return isLoopbackHost(u.Hostname()) || slices.ContainsFunc(o, func(own string) bool {
-		of, err := url.Parse(own)
-		return err == nil && normalizeOrigin(of) == normalizeOrigin(u)
+		ownURL, err := url.Parse(own)
+		return err == nil && normalizeOrigin(ownURL) == normalizeOrigin(u)
 	})
 }
 

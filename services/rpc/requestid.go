@@ -30,12 +30,12 @@ func assignRequestID(next http.Handler) http.Handler {
 
 // withRequestID adds the request ID from the headers to ctx, if it is safe for headers and logs.
 func withRequestID(ctx context.Context, from interface{ Get(string) string }) context.Context {
-	strange := func(c rune) bool {
+	isInvalid := func(c rune) bool {
 		return !(('a' <= c && c <= 'z') || ('A' <= c && c <= 'Z') || ('0' <= c && c <= '9') ||
 			strings.ContainsRune("-_.:/+=@", c))
 	}
 	id := from.Get(requestIDHeader)
-	if id == "" || len(id) > maxRequestID || strings.ContainsFunc(id, strange) {
+	if id == "" || len(id) > maxRequestID || strings.ContainsFunc(id, isInvalid) {
 		return ctx
 	}
 	return context.WithValue(ctx, requestIDKey{}, id)

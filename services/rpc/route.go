@@ -27,9 +27,9 @@ const GapHeader = "Malachi-Gap"
 const (
 	// A body of largeBodyBytes or more reserves its route's workspace at admission.
 	largeBodyBytes = 1 << 20
-	// uploadPatience is how long such a body waits for memory over HTTP/1.1, where waiting delays
-	// no other request, and a refusal may waste the upload.
-	uploadPatience = 20 * time.Second
+	// uploadMemoryTimeout is how long such a body waits for memory over HTTP/1.1, where waiting
+	// delays no other request, and a refusal may waste the upload.
+	uploadMemoryTimeout = 20 * time.Second
 	// firstBufferBytes is the initial buffer for a body of unknown size.
 	firstBufferBytes = 4 << 10
 )
@@ -79,11 +79,11 @@ func (s *server) handleRoute(route Route) http.Handler {
 			Header:       r.Header,
 			Request:      r,
 			Limit:        route.Limit,
-			Patience:     patience,
+			Patience:     memoryTimeout,
 			ResponseCost: binaryCost,
 		}
 		if r.ContentLength >= largeBodyBytes && r.ProtoMajor == 1 {
-			call.Patience = uploadPatience
+			call.Patience = uploadMemoryTimeout
 		}
 		if r.ContentLength >= largeBodyBytes && contentEncoding(r) == "" { // otherwise the size is known only later
 			call.Workspace = route.Workspace + 1 // see readAll

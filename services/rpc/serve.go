@@ -21,9 +21,9 @@ import (
 )
 
 const (
-	// patience is how long a request waits for memory. It is short, because over HTTP/2 an unread
-	// body delays the other calls of its connection.
-	patience = time.Second
+	// memoryTimeout is how long a request waits for memory. It is short, because over HTTP/2 an
+	// unread body delays the other calls of its connection.
+	memoryTimeout = time.Second
 	// Memory per response byte: it is held once as read and once encoded. JSON adds base64 or
 	// escaping, and intermediate copies.
 	binaryCost, jsonCost = 2, 5
@@ -78,7 +78,7 @@ func (s *server) intercept(next connect.ServerFunc) connect.ServerFunc {
 		call := admission.Call{
 			Route: spec.Procedure, Peer: info.PeerAddr, Header: info.RequestHeader(),
 			Stream: spec.StreamType != connect.StreamTypeUnary, Limit: storage.LimitRequest, Framing: framingBytes,
-			Patience: patience, ResponseCost: binaryCost,
+			Patience: memoryTimeout, ResponseCost: binaryCost,
 		}
 		if method, ok := s.methods[spec.Procedure]; ok {
 			call.Limit, bodyOf(ctx).ofMethod = method.Limit, true

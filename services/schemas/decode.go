@@ -23,7 +23,7 @@ var errHidden = errors.New("it is not registered, or the caller has no grant for
 // NewDecoder returns a decoder for one page of the caller's records.
 func (s *Service) NewDecoder(ctx context.Context) *schema.Decoder {
 	var since time.Time
-	patience, misses := maxLookupTime, 0
+	timeout, misses := maxLookupTime, 0
 	find := func(name schema.Name) (schema.Compiled, error) {
 		began := time.Now()
 		if since.IsZero() && s.UsesOutside() {
@@ -31,9 +31,9 @@ func (s *Service) NewDecoder(ctx context.Context) *schema.Decoder {
 		} else if since.IsZero() {
 			since = began
 		}
-		hasty, cancel := context.WithTimeout(ctx, patience)
-		defer func() { cancel(); patience -= time.Since(began) }()
-		lookup, stop := context.WithCancel(hasty)
+		callCtx, cancel := context.WithTimeout(ctx, timeout)
+		defer func() { cancel(); timeout -= time.Since(began) }()
+		lookup, stop := context.WithCancel(callCtx)
 		defer stop()
 		if misses >= maxMisses { // only cached schemas
 			stop()
@@ -48,7 +48,7 @@ func (s *Service) NewDecoder(ctx context.Context) *schema.Decoder {
 		if err != nil {
 			return schema.Compiled{}, err
 		}
-		compiled, err := s.compile(hasty, k)
+		compiled, err := s.compile(callCtx, k)
 		return s.gate(ctx, compiled), err
 	}
 	findLatest := func(subject string) (schema.Compiled, error) {
@@ -56,10 +56,10 @@ func (s *Service) NewDecoder(ctx context.Context) *schema.Decoder {
 			return schema.Compiled{}, nil
 		}
 		began := time.Now()
-		hasty, cancel := context.WithTimeout(ctx, patience)
+		callCtx, cancel := context.WithTimeout(ctx, timeout)
 		defer cancel()
-		v, err := s.registry.FindVersion(hasty, subject, registry.Latest)
-		patience -= time.Since(began)
+		v, err := s.registry.FindVersion(callCtx, subject, registry.Latest)
+		timeout -= time.Since(began)
 		if errors.Is(err, registry.ErrSubjectNotFound) || errors.Is(err, registry.ErrVersionNotFound) {
 			return schema.Compiled{}, nil
 		} else if err != nil {

@@ -113,12 +113,12 @@ func (v *validator) check(ctx context.Context, p *part, data []byte, headers []b
 }
 
 func (p *part) refuse(id schema.ID, cause error) error {
-	about := map[string]string{"subject": p.subject}
+	details := map[string]string{"subject": p.subject}
 	if id != 0 {
-		about["schema_id"] = fmt.Sprint(id)
+		details["schema_id"] = fmt.Sprint(id)
 	}
 	if m, ok := errors.AsType[*schema.Mismatch](cause); ok && m.Field != "" {
-		about["field"] = m.Field
+		details["field"] = m.Field
 	}
 	problem := fmt.Sprintf("does not fit schema %d of subject %s: %s", id, p.subject, storage.Text(cause))
 	switch {
@@ -130,5 +130,5 @@ func (p *part) refuse(id schema.ID, cause error) error {
 	if !p.service.UsesOutside() && len(p.service.deps.Store.CachedSchemas().FindSubject(p.subject).ListLive()) == 0 {
 		problem += ". That subject has no version yet, so the topic refuses all records"
 	}
-	return rpc.Fail(v1.Reason_INVALID_RECORD, about, "the %s %s", p.name, problem)
+	return rpc.Fail(v1.Reason_INVALID_RECORD, details, "the %s %s", p.name, problem)
 }

@@ -68,8 +68,8 @@ func (s *Service) GetTopicStats(ctx context.Context, req *v1.GetTopicStatsReques
 	if err != nil {
 		return nil, err
 	}
-	reports, silent := s.askBrokers(ctx, topics)
-	out := &v1.GetTopicStatsResponse{UnreachableBrokers: silent}
+	reports, unanswered := s.askBrokers(ctx, topics)
+	out := &v1.GetTopicStatsResponse{UnreachableBrokers: unanswered}
 	for i, t := range topics {
 		shares := map[storage.BrokerID]*intrav1.TopicMeasure{}
 		for id, report := range reports {
@@ -105,11 +105,11 @@ func (s *Service) GetClusterStats(
 	ctx context.Context,
 	_ *v1.GetClusterStatsRequest,
 ) (*v1.GetClusterStatsResponse, error) {
-	reports, silent := s.askBrokers(ctx, []*metadata.Topic{nil})
+	reports, unanswered := s.askBrokers(ctx, []*metadata.Topic{nil})
 	out := &v1.GetClusterStatsResponse{
 		Produced:           &v1.Throughput{},
 		Fetched:            &v1.Throughput{},
-		UnreachableBrokers: silent,
+		UnreachableBrokers: unanswered,
 	}
 	for _, report := range reports {
 		addRates(out.Produced, out.Fetched, report.GetTopics()[0])
@@ -151,7 +151,7 @@ func (s *Service) readTopics(ctx context.Context, names []string) ([]*metadata.T
 // topic stands for the rates of all topics.
 func (s *Service) askBrokers(
 	ctx context.Context, topics []*metadata.Topic,
-) (reports map[storage.BrokerID]*intrav1.MeasureResponse, silent []string) {
+) (reports map[storage.BrokerID]*intrav1.MeasureResponse, unanswered []string) {
 	brokers := append(s.deps.Others(), s.deps.Self)
 	slices.Sort(brokers)
 	ctx, cancel := context.WithTimeout(ctx, s.peerTimeout)
@@ -171,10 +171,10 @@ func (s *Service) askBrokers(
 	calls.Wait()
 	for _, id := range brokers {
 		if reports[id] == nil {
-			silent = append(silent, id.String())
+			unanswered = append(unanswered, id.String())
 		}
 	}
-	return reports, silent
+	return reports, unanswered
 }
 
 func (s *Service) askBroker(

@@ -33,7 +33,7 @@ func (s *Service) GetStorageMap(ctx context.Context, req *v1.GetStorageMapReques
 		return nil, err
 	}
 	ranges := t.Ranges()
-	lives, oldest, newest := findLifetimes(t.CreateTime, ranges)
+	lifetimes, oldest, newest := findLifetimes(t.CreateTime, ranges)
 	w := window{from: oldest, to: max(newest, storage.Time(time.Now().UnixNano()))}
 	for to, given := range map[*storage.Time]*timestamppb.Timestamp{&w.from: req.GetFrom(), &w.to: req.GetTo()} {
 		if given == nil {
@@ -47,7 +47,7 @@ func (s *Service) GetStorageMap(ctx context.Context, req *v1.GetStorageMapReques
 	if w.from > w.to {
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "the window starts after its end: check from and to")
 	}
-	return mapRanges(ranges, lives, w, int(cmp.Or(req.GetIntervals(), defaultIntervals))), nil
+	return mapRanges(ranges, lifetimes, w, int(cmp.Or(req.GetIntervals(), defaultIntervals))), nil
 }
 
 // window is a closed interval of time.
@@ -97,8 +97,8 @@ type lifetime struct {
 // the latest time in the metadata.
 func findLifetimes(
 	created storage.Time, ranges []*metadata.Range,
-) (lives map[storage.RangeID]lifetime, oldest, newest storage.Time) {
-	lives, oldest, newest = make(map[storage.RangeID]lifetime, len(ranges)), forever, created
+) (lifetimes map[storage.RangeID]lifetime, oldest, newest storage.Time) {
+	lifetimes, oldest, newest = make(map[storage.RangeID]lifetime, len(ranges)), forever, created
 	lastSeal := make(map[storage.RangeID]storage.Time, len(ranges)) // of a range or its ancestors
 	for _, r := range ranges {
 		var life lifetime
@@ -117,17 +117,17 @@ func findLifetimes(
 		if len(r.Children) == 0 {
 			life.to = forever
 		}
-		lives[r.ID] = life
+		lifetimes[r.ID] = life
 	}
-	return lives, min(oldest, newest), newest
+	return lifetimes, min(oldest, newest), newest
 }
 
 func mapRanges(
-	ranges []*metadata.Range, lives map[storage.RangeID]lifetime, w window, intervals int,
+	ranges []*metadata.Range, lifetimes map[storage.RangeID]lifetime, w window, intervals int,
 ) *v1.GetStorageMapResponse {
 	// A range has spans only in the intervals in which it existed.
 	width := 0.0
-	for _, life := range lives {
+	for _, life := range lifetimes {
 		if life.overlaps(w) {
 			width += float64(min(life.to, w.to)-max(life.from, w.from)+1) / float64(w.to-w.from+1)
 		}
@@ -135,7 +135,7 @@ func mapRanges(
 	step := (w.to-w.from)/storage.Time(max(1, min(intervals, int(spanBudget/max(1, width))))) + 1
 	out := &v1.GetStorageMapResponse{From: rpc.Timestamp(w.from), To: rpc.Timestamp(w.to)}
 	for _, r := range ranges {
-		life := lives[r.ID]
+		life := lifetimes[r.ID]
 		if !life.overlaps(w) {
 			continue
 		}

@@ -21,10 +21,10 @@ func (s *instrumentSet) addAdmission(reserved func() map[string]int64, users fun
 			o.ObserveInt64(memory, bytes, metric.WithAttributes(attribute.String("budget", budget)))
 		}
 		for _, u := range users() {
-			of := metric.WithAttributes(attribute.String("user", cmp.Or(u.User, overflowLabel)))
-			o.ObserveInt64(written, u.Written, of)
-			o.ObserveInt64(read, u.Read, of)
-			o.ObserveInt64(throttled, u.Throttled, of)
+			attrs := metric.WithAttributes(attribute.String("user", cmp.Or(u.User, overflowLabel)))
+			o.ObserveInt64(written, u.Written, attrs)
+			o.ObserveInt64(read, u.Read, attrs)
+			o.ObserveInt64(throttled, u.Throttled, attrs)
 		}
 	})
 }

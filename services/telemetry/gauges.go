@@ -146,26 +146,26 @@ func (s *instrumentSet) add(o metric.Observable, err error) {
 	s.all, s.errs = append(s.all, o), append(s.errs, err)
 }
 
-func (s *instrumentSet) newGauge(name, unit, about string) metric.Int64ObservableGauge {
-	c, err := s.meter.Int64ObservableGauge(name, metric.WithUnit(unit), metric.WithDescription(about))
+func (s *instrumentSet) newGauge(name, unit, description string) metric.Int64ObservableGauge {
+	c, err := s.meter.Int64ObservableGauge(name, metric.WithUnit(unit), metric.WithDescription(description))
 	s.add(c, err)
 	return c
 }
 
-func (s *instrumentSet) newCounter(name, unit, about string) metric.Int64ObservableCounter {
-	c, err := s.meter.Int64ObservableCounter(name, metric.WithUnit(unit), metric.WithDescription(about))
+func (s *instrumentSet) newCounter(name, unit, description string) metric.Int64ObservableCounter {
+	c, err := s.meter.Int64ObservableCounter(name, metric.WithUnit(unit), metric.WithDescription(description))
 	s.add(c, err)
 	return c
 }
 
 // addCounter registers an observable counter without labels.
-func (s *instrumentSet) addCounter(name, unit, about string, read func(*snapshot) uint64) {
-	c := s.newCounter(name, unit, about)
+func (s *instrumentSet) addCounter(name, unit, description string, read func(*snapshot) uint64) {
+	c := s.newCounter(name, unit, description)
 	s.reads = append(s.reads, func(o metric.Observer, l *snapshot) { o.ObserveInt64(c, int64(read(l))) })
 }
 
-func (s *instrumentSet) addGauge(name, unit, about string, read func(*snapshot) int64) {
-	c := s.newGauge(name, unit, about)
+func (s *instrumentSet) addGauge(name, unit, description string, read func(*snapshot) int64) {
+	c := s.newGauge(name, unit, description)
 	s.reads = append(s.reads, func(o metric.Observer, l *snapshot) { o.ObserveInt64(c, read(l)) })
 }
 
@@ -371,16 +371,16 @@ func (s *instrumentSet) addGroupLag(lags func() []GroupLag) {
 	expired := s.newGauge("malachi.group.expired_records", "{record}",
 		"Records that retention deleted before a consumer group committed them, until the group passes the gap.")
 	s.reads = append(s.reads, func(o metric.Observer, _ *snapshot) {
-		tell := func(l GroupLag) {
-			of := metric.WithAttributeSet(attribute.NewSet(attribute.String("topic", l.Topic),
+		observeLag := func(l GroupLag) {
+			attrs := metric.WithAttributeSet(attribute.NewSet(attribute.String("topic", l.Topic),
 				attribute.String("group", l.Group)))
-			o.ObserveInt64(records, int64(l.Records), of)
-			o.ObserveInt64(expired, int64(l.Expired), of)
-			o.ObserveInt64(oldest, int64(l.Oldest/time.Second), of)
+			o.ObserveInt64(records, int64(l.Records), attrs)
+			o.ObserveInt64(expired, int64(l.Expired), attrs)
+			o.ObserveInt64(oldest, int64(l.Oldest/time.Second), attrs)
 		}
 		all := lags()
 		for _, l := range all[:min(len(all), maxSeries)] {
-			tell(l)
+			observeLag(l)
 		}
 		if len(all) > maxSeries {
 			rest := GroupLag{Topic: overflowLabel, Group: overflowLabel}
@@ -388,7 +388,7 @@ func (s *instrumentSet) addGroupLag(lags func() []GroupLag) {
 				rest.Records, rest.Oldest = rest.Records+l.Records, max(rest.Oldest, l.Oldest)
 				rest.Expired += l.Expired
 			}
-			tell(rest)
+			observeLag(rest)
 		}
 	})
 }

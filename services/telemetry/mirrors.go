@@ -34,9 +34,9 @@ func (s *instrumentSet) addMirrors(list func() []MirrorLag) {
 			all = append(all[:maxSeries], rest)
 		}
 		for _, m := range all {
-			of := metric.WithAttributes(attribute.String("topic", m.Topic))
-			o.ObserveInt64(lag, int64(m.Age/time.Second), of)
-			o.ObserveInt64(stopped, int64(m.Stopped), of)
+			attrs := metric.WithAttributes(attribute.String("topic", m.Topic))
+			o.ObserveInt64(lag, int64(m.Age/time.Second), attrs)
+			o.ObserveInt64(stopped, int64(m.Stopped), attrs)
 		}
 	})
 }

@@ -90,11 +90,11 @@ func otlpProtocol(env func(string) string, signal string) (protocol string, err 
 		}
 		return "", ""
 	}
-	asked := strings.Split(strings.ToLower(strings.ReplaceAll(env("OTEL_"+signal+"_EXPORTER"), " ", "")), ",")
+	requested := strings.Split(strings.ToLower(strings.ReplaceAll(env("OTEL_"+signal+"_EXPORTER"), " ", "")), ",")
 	name, endpoint := first("OTEL_EXPORTER_OTLP_"+signal+"_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT")
 	switch {
 	case strings.EqualFold(strings.TrimSpace(env("OTEL_SDK_DISABLED")), "true"),
-		asked[0] != "" && !slices.Contains(asked, "otlp"), asked[0] == "" && name == "":
+		requested[0] != "" && !slices.Contains(requested, "otlp"), requested[0] == "" && name == "":
 		return "", nil
 	case name != "":
 		if err := CheckEndpoint(endpoint); err != nil {

@@ -33,10 +33,10 @@ type topicProducer struct {
 
 // counter is one of a topic's counters.
 type counter struct {
-	name, unit, about string
-	of                func(*tallies) *tally
-	read              func(*tally) float64
-	desc              *prometheus.Desc
+	name, unit, description string
+	selectTally             func(*tallies) *tally
+	read                    func(*tally) float64
+	desc                    *prometheus.Desc
 }
 
 var counters = func() []counter {
@@ -48,74 +48,74 @@ var counters = func() []counter {
 	took := func(t *tally) float64 { return t.took.Seconds() }
 	all := []counter{
 		{
-			name:  "malachi.topic.produce.batches",
-			unit:  "{batch}",
-			about: "Batches written to a topic through this broker.",
-			of:    written,
-			read:  calls,
+			name:        "malachi.topic.produce.batches",
+			unit:        "{batch}",
+			description: "Batches written to a topic through this broker.",
+			selectTally: written,
+			read:        calls,
 		},
 		{
-			name:  "malachi.topic.produce.errors",
-			unit:  "{batch}",
-			about: "Batches for a topic that failed or have an unknown outcome.",
-			of:    written,
-			read:  failed,
+			name:        "malachi.topic.produce.errors",
+			unit:        "{batch}",
+			description: "Batches for a topic that failed or have an unknown outcome.",
+			selectTally: written,
+			read:        failed,
 		},
 		{
-			name:  "malachi.topic.produce.records",
-			unit:  "{record}",
-			about: "Records written to a topic through this broker.",
-			of:    written,
-			read:  records,
+			name:        "malachi.topic.produce.records",
+			unit:        "{record}",
+			description: "Records written to a topic through this broker.",
+			selectTally: written,
+			read:        records,
 		},
 		{
-			name:  "malachi.topic.produce.bytes",
-			unit:  "By",
-			about: "Bytes written to a topic through this broker.",
-			of:    written,
-			read:  bytes,
+			name:        "malachi.topic.produce.bytes",
+			unit:        "By",
+			description: "Bytes written to a topic through this broker.",
+			selectTally: written,
+			read:        bytes,
 		},
 		{
-			name:  "malachi.topic.produce.time",
-			unit:  "s",
-			about: "Total latency of the batches written to a topic. Divide by batches for the mean.",
-			of:    written,
-			read:  took,
+			name:        "malachi.topic.produce.time",
+			unit:        "s",
+			description: "Total latency of the batches written to a topic. Divide by batches for the mean.",
+			selectTally: written,
+			read:        took,
 		},
 		{
-			name:  "malachi.topic.fetch.pages",
-			unit:  "{page}",
-			about: "Non-empty pages read from a topic through this broker.",
-			of:    read,
-			read:  calls,
+			name:        "malachi.topic.fetch.pages",
+			unit:        "{page}",
+			description: "Non-empty pages read from a topic through this broker.",
+			selectTally: read,
+			read:        calls,
 		},
 		{
-			name:  "malachi.topic.fetch.errors",
-			unit:  "{page}",
-			about: "Failed fetches from a topic.",
-			of:    read,
-			read:  failed,
+			name:        "malachi.topic.fetch.errors",
+			unit:        "{page}",
+			description: "Failed fetches from a topic.",
+			selectTally: read,
+			read:        failed,
 		},
 		{
-			name:  "malachi.topic.fetch.records",
-			unit:  "{record}",
-			about: "Records read from a topic through this broker.",
-			of:    read,
-			read:  records,
+			name:        "malachi.topic.fetch.records",
+			unit:        "{record}",
+			description: "Records read from a topic through this broker.",
+			selectTally: read,
+			read:        records,
 		},
 		{
-			name:  "malachi.topic.fetch.bytes",
-			unit:  "By",
-			about: "Bytes read from a topic through this broker.",
-			of:    read,
-			read:  bytes,
+			name:        "malachi.topic.fetch.bytes",
+			unit:        "By",
+			description: "Bytes read from a topic through this broker.",
+			selectTally: read,
+			read:        bytes,
 		},
 		{
-			name:  "malachi.topic.fetch.time",
-			unit:  "s",
-			about: "Total latency of the pages read from a topic, excluding long-poll waits.",
-			of:    read,
-			read:  took,
+			name:        "malachi.topic.fetch.time",
+			unit:        "s",
+			description: "Total latency of the pages read from a topic, excluding long-poll waits.",
+			selectTally: read,
+			read:        took,
 		},
 	}
 	for i := range all {
@@ -124,7 +124,7 @@ var counters = func() []counter {
 		if c.unit == "s" {
 			name += "_seconds"
 		}
-		c.desc = prometheus.NewDesc(name+"_total", c.about, []string{"topic"}, nil)
+		c.desc = prometheus.NewDesc(name+"_total", c.description, []string{"topic"}, nil)
 	}
 	return all
 }()
@@ -136,8 +136,8 @@ func (s *topicCollector) forEachTopic(read func(*series) tallies, yield func(top
 	if name == nil {
 		return
 	}
-	of, rest := s.flows.totals(read)
-	for id, t := range of {
+	byTopic, rest := s.flows.totals(read)
+	for id, t := range byTopic {
 		if topic, ok := (*name)(id); ok {
 			yield(topic, &t)
 		}
@@ -156,8 +156,8 @@ func (s *topicCollector) Describe(out chan<- *prometheus.Desc) {
 func (s *topicCollector) Collect(out chan<- prometheus.Metric) {
 	s.forEachTopic((*series).total, func(topic string, t *tallies) {
 		for i := range counters {
-			if c := &counters[i]; *c.of(t) != (tally{}) {
-				out <- prometheus.MustNewConstMetric(c.desc, prometheus.CounterValue, c.read(c.of(t)), topic)
+			if c := &counters[i]; *c.selectTally(t) != (tally{}) {
+				out <- prometheus.MustNewConstMetric(c.desc, prometheus.CounterValue, c.read(c.selectTally(t)), topic)
 			}
 		}
 	})
@@ -173,11 +173,11 @@ func (s *topicProducer) Produce(context.Context) ([]metricdata.ScopeMetrics, err
 	}
 	points := make([][]metricdata.DataPoint[float64], len(counters))
 	s.topics.forEachTopic(read, func(topic string, t *tallies) {
-		of := attribute.NewSet(attribute.String("topic", topic))
+		attrs := attribute.NewSet(attribute.String("topic", topic))
 		for i := range counters {
-			if c := &counters[i]; *c.of(t) != (tally{}) {
+			if c := &counters[i]; *c.selectTally(t) != (tally{}) {
 				points[i] = append(points[i], metricdata.DataPoint[float64]{
-					Attributes: of, StartTime: start, Time: now, Value: c.read(c.of(t)),
+					Attributes: attrs, StartTime: start, Time: now, Value: c.read(c.selectTally(t)),
 				})
 			}
 		}
@@ -187,7 +187,7 @@ func (s *topicProducer) Produce(context.Context) ([]metricdata.ScopeMetrics, err
 		if c := &counters[i]; len(p) > 0 {
 			out.Metrics = append(out.Metrics, metricdata.Metrics{
 				Name:        c.name,
-				Description: c.about,
+				Description: c.description,
 				Unit:        c.unit,
 				Data: metricdata.Sum[float64]{
 					Temporality: s.temporality, IsMonotonic: true, DataPoints: p,

@@ -107,10 +107,10 @@ func New(cfg Config, log *slog.Logger) (*Telemetry, error) {
 	}
 	m := t.provider.Meter(scope)
 	for _, h := range []struct {
-		to     *metric.Float64Histogram
-		name   string
-		about  string
-		bounds []float64
+		to          *metric.Float64Histogram
+		name        string
+		description string
+		bounds      []float64
 	}{
 		{
 			&t.calls, "malachi.rpc.duration", "Server-side duration of API calls.",
@@ -132,15 +132,15 @@ func New(cfg Config, log *slog.Logger) (*Telemetry, error) {
 			[]float64{.01, .05, .1, .5, 1, 5, 30},
 		},
 	} {
-		if *h.to, err = m.Float64Histogram(h.name, metric.WithUnit("s"), metric.WithDescription(h.about),
+		if *h.to, err = m.Float64Histogram(h.name, metric.WithUnit("s"), metric.WithDescription(h.description),
 			metric.WithExplicitBucketBoundaries(h.bounds...)); err != nil {
 			return nil, err
 		}
 	}
 	for _, c := range []struct {
-		to         *metric.Int64Counter
-		name, unit string
-		about      string
+		to          *metric.Int64Counter
+		name, unit  string
+		description string
 	}{
 		{&t.produceBatches, "malachi.produce.batches", "{batch}", "Produced batches, by outcome."},
 		{&t.produceRecords, "malachi.produce.records", "{record}", "Produced records, by outcome."},
@@ -170,7 +170,8 @@ func New(cfg Config, log *slog.Logger) (*Telemetry, error) {
 		},
 		{&t.ingestRefused, "malachi.ingest.refused.requests", "{request}", "Failed ingestion requests, by cause."},
 	} {
-		if *c.to, err = m.Int64Counter(c.name, metric.WithUnit(c.unit), metric.WithDescription(c.about)); err != nil {
+		*c.to, err = m.Int64Counter(c.name, metric.WithUnit(c.unit), metric.WithDescription(c.description))
+		if err != nil {
 			return nil, err
 		}
 	}

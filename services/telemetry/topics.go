@@ -140,16 +140,16 @@ func (f *flows) addTopic(id storage.TopicUID, now time.Time) {
 }
 
 // totals reads the series of each topic that has its own, and that of all others together.
-func (f *flows) totals(read func(*series) tallies) (of map[storage.TopicUID]tallies, others tallies) {
+func (f *flows) totals(read func(*series) tallies) (byTopic map[storage.TopicUID]tallies, others tallies) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	of = make(map[storage.TopicUID]tallies, f.namedSeries)
+	byTopic = make(map[storage.TopicUID]tallies, f.namedSeries)
 	for id, e := range f.byTopic {
 		if !id.IsZero() && e.total != &f.others {
-			of[id] = read(e.total)
+			byTopic[id] = read(e.total)
 		}
 	}
-	return of, read(&f.others)
+	return byTopic, read(&f.others)
 }
 
 // Flow returns a topic's produce and fetch rates on this broker over about ten seconds. The zero

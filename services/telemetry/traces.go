@@ -115,8 +115,8 @@ func (c headerCarrier) Get(key string) string {
 func (t *traces) recordSpan(
 	ctx context.Context, name string, topic storage.TopicUID, kind trace.SpanKind, from, to time.Time,
 ) context.Context {
-	if of := t.topics.name.Load(); of != nil {
-		if topic, ok := (*of)(topic); ok {
+	if lookup := t.topics.name.Load(); lookup != nil {
+		if topic, ok := (*lookup)(topic); ok {
 			name += " " + topic
 		}
 	}

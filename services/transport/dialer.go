@@ -123,8 +123,8 @@ func (d *Dialer) closeStale(ctx context.Context, now time.Time) {
 
 // hasMoved reports whether an answer without ip proves that host has left it. If only one of its A
 // and AAAA queries fails, the resolver returns the other's answer without an error.
-func (d *Dialer) hasMoved(ctx context.Context, host string, ip net.IP, answer []net.IP) bool {
-	if slices.ContainsFunc(answer, func(a net.IP) bool { return family(a) == family(ip) }) {
+func (d *Dialer) hasMoved(ctx context.Context, host string, ip net.IP, resolved []net.IP) bool {
+	if slices.ContainsFunc(resolved, func(a net.IP) bool { return family(a) == family(ip) }) {
 		return true
 	}
 	_, err := d.Lookup(ctx, family(ip), host)

@@ -130,9 +130,9 @@ func (s *Service) GetAccessStatus(
 	out.UnreachableBrokers = s.askBrokers(ctx,
 		func(ctx context.Context, id storage.BrokerID, b intrav1connect.AccessPeerServiceHandler) error {
 			// Best effort, so that denials which a new grant resolves are gone from the report.
-			brief, cancel := context.WithTimeout(ctx, time.Second)
+			callCtx, cancel := context.WithTimeout(ctx, time.Second)
 			defer cancel()
-			_, _ = b.ConfirmAccess(brief, &intrav1.ConfirmAccessRequest{Version: version})
+			_, _ = b.ConfirmAccess(callCtx, &intrav1.ConfirmAccessRequest{Version: version})
 			report, err := b.GetAccessUsage(ctx, &intrav1.GetAccessUsageRequest{})
 			if err == nil {
 				mu.Lock()

@@ -72,7 +72,7 @@ func (a *assessment) checkBrokers() {
 
 // checkWrites reports the first obstacle to writes, since each causes the later ones.
 func (a *assessment) checkWrites() {
-	blocked, silent := a.Blocked.GetRanges(), len(a.Blocked.GetUnansweredVnodes())
+	blocked, unanswered := a.Blocked.GetRanges(), len(a.Blocked.GetUnansweredVnodes())
 	if a.rootLost && a.leaderless == 0 && !a.quorumLost {
 		a.add("MalachiNoLeader", "The root group has no leader.")
 	}
@@ -88,8 +88,8 @@ func (a *assessment) checkWrites() {
 		c.Detail = blocked[0].GetBy()
 	case a.areBatchesFailing():
 		a.add("MalachiWritesFail", "More than 1%% of produced batches are failing.")
-	case silent > 0 && len(a.live) == len(a.Status.GetBrokers()):
-		a.add("MalachiNoLeader", "%s did not respond.", count(silent, "metadata shard"))
+	case unanswered > 0 && len(a.live) == len(a.Status.GetBrokers()):
+		a.add("MalachiNoLeader", "%s did not respond.", count(unanswered, "metadata shard"))
 	case a.isSustained((*minute).GetSlowCommits, (*minute).GetCommits):
 		a.add("MalachiQuorumSlow", "More than 1%% of writes wait over a second for their quorum.")
 	}

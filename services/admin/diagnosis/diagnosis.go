@@ -209,15 +209,15 @@ func (a *assessment) describeSettings() (text string) {
 // describeUnchecked says which evidence is missing. That alone is no problem: it happens in every
 // rolling upgrade.
 func (a *assessment) describeUnchecked() (text string) {
-	silent, lagUnknown := 0, false
+	unanswered, lagUnknown := 0, false
 	for id := range a.live {
 		if a.Reports[id] == nil {
-			silent++
+			unanswered++
 		}
 		lagUnknown = lagUnknown || a.Reports[id].GetLagUnknown()
 	}
-	if silent > 0 {
-		text += fmt.Sprintf(" %s could not be fully checked.", count(silent, "broker"))
+	if unanswered > 0 {
+		text += fmt.Sprintf(" %s could not be fully checked.", count(unanswered, "broker"))
 	}
 	if lagUnknown {
 		text += " Consumer lag is not measured yet."

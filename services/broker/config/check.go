@@ -42,20 +42,20 @@ func (c Config) checkDataDir() (member bool, err error) {
 	if err != nil {
 		return false, refused(err)
 	}
-	there := at
+	existing := at
 	for { // find the nearest existing ancestor
-		if _, err := os.Stat(there); !errors.Is(err, os.ErrNotExist) || filepath.Dir(there) == there {
+		if _, err := os.Stat(existing); !errors.Is(err, os.ErrNotExist) || filepath.Dir(existing) == existing {
 			break
 		}
-		there = filepath.Dir(there)
+		existing = filepath.Dir(existing)
 	}
-	fs, err := vfs.NewOS(there)
+	fs, err := vfs.NewOS(existing)
 	if err != nil {
 		return false, refused(err)
 	}
 	defer func() { err = errors.Join(err, fs.Close()) }()
 	var m datadir.Marker
-	if there == at {
+	if existing == at {
 		if m, err = datadir.ReadMarker(fs); err != nil {
 			return false, fmt.Errorf("data directory %s: %w", c.Data, err)
 		}
@@ -73,10 +73,10 @@ func (c Config) CheckRaftDir(disks machine.Disks, member bool) error {
 	if member {
 		return nil
 	}
-	of, err := controlplane.ReadDirOwner(disks, c.RaftPath())
-	if err == nil && of != "" {
+	owner, err := controlplane.ReadDirOwner(disks, c.RaftPath())
+	if err == nil && owner != "" {
 		err = fmt.Errorf("it holds the metadata of %.80q, but the data directory %s is new: correct the paths, "+
-			"or empty both", of, c.Data)
+			"or empty both", owner, c.Data)
 	}
 	if err != nil {
 		return fmt.Errorf("raft_dir %s: %w: %w", c.RaftPath(), storage.ErrDataDirRefused, err)

@@ -397,10 +397,10 @@ func (c Config) validateBootstrap() (faults []error) {
 		rpcPort = "4042"
 	}
 	for _, l := range []struct {
-		name string
-		of   []string
+		name      string
+		addresses []string
 	}{{"founders", c.Founders}, {"join", c.Join}} {
-		for _, a := range l.of {
+		for _, a := range l.addresses {
 			if host, address := suggestAddress(a, rpcPort); !isAddress(a) && isHost(host) {
 				fault("%s %q: want the rpc address of a broker, host:port, such as %s", l.name, a, address)
 			} else if !isAddress(a) {

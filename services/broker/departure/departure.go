@@ -59,8 +59,8 @@ type Observation struct {
 	// AwaitsRepair means that writes need this broker until others have gained votes or replicas.
 	// All peers can be ready meanwhile, after a recovery or when a cluster grows.
 	AwaitsRepair bool
-	// IsNeeded reports whether the cluster needs this broker while the given peers are gone.
-	IsNeeded func(gone []storage.BrokerID) bool
+	// IsNeeded reports whether the cluster needs this broker while the given peers are offline.
+	IsNeeded func(offline []storage.BrokerID) bool
 }
 
 // Decision is the result of a step.
@@ -134,7 +134,7 @@ func (m *Machine) checkFutility(o Observation) string {
 // describeNeed names the peers that are unready or leave, if the cluster needs this broker without
 // them. Otherwise it returns "".
 func describeNeed(o Observation, leaves func(Peer) bool) string {
-	var gone []storage.BrokerID
+	var offline []storage.BrokerID
 	var reasons []string
 	for _, p := range o.Peers {
 		var state string
@@ -148,10 +148,10 @@ func describeNeed(o Observation, leaves func(Peer) bool) string {
 		default:
 			continue
 		}
-		gone = append(gone, p.ID)
+		offline = append(offline, p.ID)
 		reasons = append(reasons, fmt.Sprintf("broker %s %s", p.Name, state))
 	}
-	if len(gone) == 0 || !o.IsNeeded(gone) {
+	if len(offline) == 0 || !o.IsNeeded(offline) {
 		return ""
 	}
 	return strings.Join(reasons, "; ")

@@ -193,9 +193,9 @@ func (c *CSV) detectSeparator(line []byte) (skip bool, _ error) {
 		}
 		quoted = quoted != (b == '"' && !c.Unquoted)
 	}
-	most := slices.Max(counts[:])
-	first := slices.Index(counts[:], most)
-	if second := slices.Index(counts[first+1:], most); most > 0 && second >= 0 {
+	highest := slices.Max(counts[:])
+	first := slices.Index(counts[:], highest)
+	if second := slices.Index(counts[first+1:], highest); highest > 0 && second >= 0 {
 		return false, invalid("the header has as many %q as %q: choose one with --separator",
 			separators[first], separators[first+1+second])
 	}

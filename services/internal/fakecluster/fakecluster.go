@@ -208,10 +208,10 @@ func (w *Cluster) AddOpen(t *metadata.Topic, q int, set ...storage.BrokerID) *me
 }
 
 // SetIntact sets Intact on the given brokers, or on all if none is given.
-func (w *Cluster) SetIntact(are bool, of ...storage.BrokerID) {
+func (w *Cluster) SetIntact(are bool, brokers ...storage.BrokerID) {
 	w.Do(func() {
 		for id, b := range w.Brokers {
-			if len(of) == 0 || slices.Contains(of, id) {
+			if len(brokers) == 0 || slices.Contains(brokers, id) {
 				b.Intact = are
 			}
 		}

@@ -98,8 +98,8 @@ func (d *decoder) open(encoding string, data []byte) (_ io.Reader, err error) {
 }
 
 // Measure decompresses data into out as far as it fits, and returns its whole size. It stops
-// counting just above most. The input is buffered, so a reader is held only for CPU work.
-func (p Pool) Measure(encoding string, data, out []byte, most int64) (int64, error) {
+// counting just above limit. The input is buffered, so a reader is held only for CPU work.
+func (p Pool) Measure(encoding string, data, out []byte, limit int64) (int64, error) {
 	d := <-p
 	defer func() {
 		d.src.Reset(nil) // lets go of data
@@ -119,6 +119,6 @@ func (p Pool) Measure(encoding string, data, out []byte, most int64) (int64, err
 			return int64(n), err
 		}
 	}
-	rest, err := io.Copy(io.Discard, io.LimitReader(r, most+1-int64(n)))
+	rest, err := io.Copy(io.Discard, io.LimitReader(r, limit+1-int64(n)))
 	return int64(n) + rest, err
 }

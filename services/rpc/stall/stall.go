@@ -22,13 +22,13 @@ const (
 // isStalled reports whether a write that started at since has timed out. The timeout is short while
 // the server drains.
 func isStalled(since time.Time, closing <-chan struct{}) bool {
-	patience := Timeout
+	timeout := Timeout
 	select {
 	case <-closing:
-		patience = stallCheckInterval
+		timeout = stallCheckInterval
 	default:
 	}
-	return time.Since(since) >= patience
+	return time.Since(since) >= timeout
 }
 
 // GuardListener wraps a listener so that writes to a peer that stops reading time out, sooner

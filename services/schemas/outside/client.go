@@ -21,9 +21,9 @@ import (
 )
 
 const (
-	// maxAnswerBytes has room for the largest schema, escaped.
-	maxAnswerBytes = 2 << 20
-	maxConnections = 16
+	// maxResponseBytes has room for the largest schema, escaped.
+	maxResponseBytes = 2 << 20
+	maxConnections   = 16
 )
 
 // Config names a registry. User and Password are sent with Basic authentication.
@@ -117,7 +117,7 @@ func (a authenticator) Do(req *http.Request) (*http.Response, error) {
 // storage.ErrUnavailable.
 func (c client) get(ctx context.Context, path string, into any) error {
 	fail := func(cause any) error { return fmt.Errorf("GET %.300s: %v: %w", path, cause, storage.ErrUnavailable) }
-	res, err := c.api.Get(ctx, path, maxAnswerBytes+1)
+	res, err := c.api.Get(ctx, path, maxResponseBytes+1)
 	if err != nil {
 		return fail(err)
 	}
@@ -132,7 +132,7 @@ func (c client) get(ctx context.Context, path string, into any) error {
 		return registry.ErrSchemaNotFound
 	case status != http.StatusOK:
 		return fail(res.Status)
-	case len(res.Body) > maxAnswerBytes:
+	case len(res.Body) > maxResponseBytes:
 		return schema.LimitBytes.Exceeded(0)
 	}
 	err = json.Unmarshal(res.Body, into)

@@ -167,10 +167,10 @@ func (r *Registry) ask(ctx context.Context, requests func(context.Context) error
 		return err
 	}
 	r.mu.Lock()
-	isNews := !time.Now().Before(r.downUntil)
+	isNewOutage := !time.Now().Before(r.downUntil)
 	r.downUntil = time.Now().Add(downTime)
 	r.mu.Unlock()
-	if isNews {
+	if isNewOutage {
 		r.log.WarnContext(ctx, "the schema registry does not answer, so records with new schemas are not decoded",
 			"error", err)
 	}

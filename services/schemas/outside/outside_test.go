@@ -334,7 +334,7 @@ func TestUnusableSchemaIsCachedAndIsNoOutage(t *testing.T) {
 		requests int
 	}{
 		"large answer": {func(f *fixture) {
-			f.set("/schemas/ids/2", describe(`"int"`)+strings.Repeat(" ", maxAnswerBytes))
+			f.set("/schemas/ids/2", describe(`"int"`)+strings.Repeat(" ", maxResponseBytes))
 		}, storage.ErrTooLarge, 1},
 		"large schema": {func(f *fixture) { f.addSchema(2, half+half+"x", "a") }, storage.ErrTooLarge, 1},
 		"large references": {func(f *fixture) {

@@ -18,7 +18,7 @@ const maxCandidates, maxCandidateBytes = 100, 1 << 20
 func (c *call) findContent(
 	ctx context.Context, t *registry.Table, content *registry.Content, withDeleted bool,
 ) (*registry.Version, error) {
-	s := newSight(t)
+	s := newVisibility(t)
 	var candidates []registry.Version
 	for _, v := range slices.Backward(t.FindSubject(c.subject).Versions) {
 		e, _ := t.FindEntry(schema.Name{ID: v.ID})
@@ -44,8 +44,8 @@ func mayMatch(content *registry.Content, e *registry.Entry) bool {
 	if e.Type != content.Source.Type || e.Type == schema.JSON {
 		return false
 	}
-	lacks := func(all, some []registry.Reference) bool {
-		return slices.ContainsFunc(some, func(r registry.Reference) bool { return !slices.Contains(all, r) })
+	lacks := func(all, subset []registry.Reference) bool {
+		return slices.ContainsFunc(subset, func(r registry.Reference) bool { return !slices.Contains(all, r) })
 	}
 	return (e.Type == schema.Avro && len(content.References) == 0) ||
 		(!lacks(e.References, content.References) && !lacks(content.References, e.References))

@@ -87,14 +87,14 @@ func (c *call) formatText(ctx context.Context, t *registry.Table, e *registry.En
 	return cmp.Or(form.Descriptor, form.Text, text), nil
 }
 
-// onlyText reduces the answer of a handler to the text of its schema.
+// onlyText reduces the response of a handler to the text of its schema.
 func onlyText(h handler) handler {
 	return func(c *call, ctx context.Context) (any, error) {
-		answer, err := h(c, ctx)
+		response, err := h(c, ctx)
 		if err != nil {
 			return nil, err
 		}
-		return plainText(answer.(*described).Schema), nil
+		return plainText(response.(*described).Schema), nil
 	}
 }
 
@@ -119,7 +119,7 @@ func (c *call) findNamed(ctx context.Context, mayBeCached bool) (t *registry.Tab
 	}
 	t = c.Store.CachedSchemas()
 	if mayBeCached {
-		if e, err := t.FindEntry(name); err == nil && newSight(t).hasSchema(ctx, e.ID) {
+		if e, err := t.FindEntry(name); err == nil && newVisibility(t).hasSchema(ctx, e.ID) {
 			return t, e.ID, nil
 		}
 	}
@@ -127,12 +127,12 @@ func (c *call) findNamed(ctx context.Context, mayBeCached bool) (t *registry.Tab
 		return nil, 0, err
 	}
 	if e, err := t.FindEntry(name); err == nil {
-		if !newSight(t).hasSchema(ctx, e.ID) { // this reads the current grants
+		if !newVisibility(t).hasSchema(ctx, e.ID) { // this reads the current grants
 			if err := c.require(ctx, "", access.View); err != nil && !errors.As(err, new(*access.Denial)) {
 				return nil, 0, err
 			}
 		}
-		if newSight(t).hasSchema(ctx, e.ID) {
+		if newVisibility(t).hasSchema(ctx, e.ID) {
 			return t, e.ID, nil
 		}
 	}
@@ -168,7 +168,7 @@ func (c *call) listUses(ctx context.Context) (uses []described, _ error) {
 	if err != nil {
 		return nil, err
 	}
-	s := newSight(t)
+	s := newVisibility(t)
 	for use := range t.Uses(id) {
 		if c.selects(use.Deleted) && s.hasVersion(ctx, use.Subject, use.Number) {
 			uses = append(uses, described{Subject: use.Subject, Version: use.Number})
@@ -272,7 +272,7 @@ func (c *call) listVersions(ctx context.Context) (any, error) {
 // findVersion returns the version that the path names.
 func (c *call) findVersion(ctx context.Context, withDeleted bool) (t *registry.Table, v registry.Version, err error) {
 	if t, err = c.Store.ReadSchemas(ctx); err == nil {
-		err = c.requireVersion(ctx, newSight(t), c.subject, c.version)
+		err = c.requireVersion(ctx, newVisibility(t), c.subject, c.version)
 	}
 	if err == nil && withDeleted {
 		v, err = t.FindSubject(c.subject).Find(c.version, true)
@@ -296,7 +296,7 @@ func (c *call) listReferrers(ctx context.Context) (any, error) {
 		return nil, err
 	}
 	var ids []schema.ID
-	s := newSight(t)
+	s := newVisibility(t)
 	for id := range t.Referrers(c.subject, v.Number) {
 		selected := slices.ContainsFunc(slices.Collect(t.Uses(id)), func(u registry.Use) bool {
 			return c.selects(u.Deleted)

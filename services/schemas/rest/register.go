@@ -44,7 +44,7 @@ func (c *call) resolve(ctx context.Context, d *registry.Draft) (*registry.Table,
 	if err != nil {
 		return nil, nil, err
 	}
-	s := newSight(t)
+	s := newVisibility(t)
 	for _, r := range d.References {
 		if err := c.requireVersion(ctx, s, r.Subject, r.Version); err != nil {
 			return nil, nil, err
@@ -63,10 +63,10 @@ func (c *call) lookUp(ctx context.Context) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	saw := schemas.MaySee(ctx, c.subject)
+	wasVisible := schemas.MaySee(ctx, c.subject)
 	v, err := c.findContent(ctx, t, content, c.isSet("deleted"))
-	if v == nil && err == nil && !saw {
-		if err = c.requireSight(ctx, c.subject); err == nil { // the grant is new
+	if v == nil && err == nil && !wasVisible {
+		if err = c.requireVisible(ctx, c.subject); err == nil { // the grant is new
 			v, err = c.findContent(ctx, t, content, c.isSet("deleted"))
 		}
 	}
@@ -183,19 +183,19 @@ func (c *call) findOrAuthorize(
 	if d.ID != 0 || d.Number != 0 { // it could take the ID that another user's records have
 		return nil, c.require(ctx, "", access.Admin)
 	}
-	saw := schemas.MaySee(ctx, c.subject)
+	wasVisible := schemas.MaySee(ctx, c.subject)
 	if v, err := c.findContent(ctx, t, content, false); v != nil || err != nil {
 		return v, err
 	}
 	denial := c.require(ctx, c.subject, access.Subject)
-	if !saw && schemas.MaySee(ctx, c.subject) { // the grant is new
+	if !wasVisible && schemas.MaySee(ctx, c.subject) { // the grant is new
 		if v, err := c.findContent(ctx, t, content, false); v != nil || err != nil {
 			return v, err
 		}
 	}
 	for _, r := range d.References { // a reference keeps its version from being deleted
 		if denial == nil {
-			denial = c.requireSight(ctx, r.Subject)
+			denial = c.requireVisible(ctx, r.Subject)
 		}
 	}
 	return nil, denial
@@ -210,7 +210,7 @@ func (c *call) checkCompatibility(ctx context.Context) (any, error) {
 	}
 	d, err := c.decodeDraft()
 	if err == nil {
-		err = c.requireSight(ctx, c.subject)
+		err = c.requireVisible(ctx, c.subject)
 	}
 	if err != nil {
 		return nil, err
@@ -239,19 +239,19 @@ func (c *call) checkCompatibility(ctx context.Context) (any, error) {
 }
 
 func (c *call) describeCheck(ctx context.Context, source *schema.Source, failure *registry.Incompatible) any {
-	answer := struct {
+	response := struct {
 		IsCompatible bool     `json:"is_compatible"`
 		Messages     []string `json:"messages,omitzero"`
 		Warnings     []string `json:"warnings,omitempty"`
 	}{IsCompatible: failure == nil}
 	if c.isSet("warnings") { // strict clients refuse a member that they do not know
-		answer.Warnings = c.listWarnings(ctx, source)
+		response.Warnings = c.listWarnings(ctx, source)
 	}
 	if c.isSet("verbose") {
-		answer.Messages = []string{}
+		response.Messages = []string{}
 		if failure != nil {
-			answer.Messages = []string{failure.Error()}
+			response.Messages = []string{failure.Error()}
 		}
 	}
-	return answer
+	return response
 }

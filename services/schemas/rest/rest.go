@@ -58,8 +58,8 @@ type handler func(*call, context.Context) (any, error)
 
 type plainText string
 
-func constant(answer any) handler {
-	return func(*call, context.Context) (any, error) { return answer, nil }
+func constant(response any) handler {
+	return func(*call, context.Context) (any, error) { return response, nil }
 }
 
 var handlers = map[string]handler{
@@ -137,14 +137,14 @@ func (s *server) serve(w http.ResponseWriter, r *http.Request, read func() ([]by
 	}
 	ctx, cancel := context.WithTimeout(r.Context(), maxCallTime)
 	defer cancel()
-	answer, err := h(c, ctx)
+	response, err := h(c, ctx)
 	if err != nil {
 		return err
 	}
-	text, isText := answer.(plainText)
+	text, isText := response.(plainText)
 	body := []byte(text)
 	if !isText {
-		if body, err = json.Marshal(answer); err != nil {
+		if body, err = json.Marshal(response); err != nil {
 			return fmt.Errorf("encode the response: %w", err)
 		}
 	}

@@ -11,16 +11,16 @@ import (
 	"github.com/malachilog/malachi/storage/schema/registry"
 )
 
-// sight is what the caller may read of a table: the subjects that schemas.MaySee permits, and the
-// versions that their schemas refer to, without which those could not be used.
-type sight struct {
+// visibility is what the caller may read of a table: the subjects that schemas.MaySee permits, and
+// the versions that their schemas refer to, without which those could not be used.
+type visibility struct {
 	table   *registry.Table
 	schemas map[schema.ID]bool
 }
 
-func newSight(t *registry.Table) sight { return sight{t, map[schema.ID]bool{}} }
+func newVisibility(t *registry.Table) visibility { return visibility{t, map[schema.ID]bool{}} }
 
-func (s sight) hasVersion(ctx context.Context, subject string, number int32) bool {
+func (s visibility) hasVersion(ctx context.Context, subject string, number int32) bool {
 	if schemas.MaySee(ctx, subject) {
 		return true
 	}
@@ -32,7 +32,7 @@ func (s sight) hasVersion(ctx context.Context, subject string, number int32) boo
 	return false
 }
 
-func (s sight) hasSchema(ctx context.Context, id schema.ID) bool {
+func (s visibility) hasSchema(ctx context.Context, id schema.ID) bool {
 	if visible, decided := s.schemas[id]; decided {
 		return visible
 	}
@@ -50,9 +50,9 @@ func (c *call) require(ctx context.Context, subject string, actions ...access.Ac
 	return c.ticket.Require(ctx, access.Need{Actions: actions, Name: access.EscapeGroup(subject)})
 }
 
-// requireSight returns nil if the caller may see a subject. Unlike schemas.MaySee, it refuses only
-// after it has read the current grants, and the denial is audited.
-func (c *call) requireSight(ctx context.Context, subject string) error {
+// requireVisible returns nil if the caller may see a subject. Unlike schemas.MaySee, it refuses
+// only after it has read the current grants, and the denial is audited.
+func (c *call) requireVisible(ctx context.Context, subject string) error {
 	if schemas.MaySee(ctx, subject) {
 		return nil
 	}
@@ -68,18 +68,18 @@ func (c *call) requireSight(ctx context.Context, subject string) error {
 		"ask an admin for `read` or `write` on its topic, or for the grant `subject`", subject)}
 }
 
-// requireVersion is requireSight for one version. Only the subject shows which is the latest.
-func (c *call) requireVersion(ctx context.Context, s sight, subject string, number int32) error {
+// requireVersion is requireVisible for one version. Only the subject shows which is the latest.
+func (c *call) requireVersion(ctx context.Context, s visibility, subject string, number int32) error {
 	if s.hasVersion(ctx, subject, number) {
 		return nil
 	}
-	return c.requireSight(ctx, subject)
+	return c.requireVisible(ctx, subject)
 }
 
 // readSubject returns the current table, if the caller may see the subject of the path, if any.
 func (c *call) readSubject(ctx context.Context) (*registry.Table, error) {
 	if c.subject != "" {
-		if err := c.requireSight(ctx, c.subject); err != nil {
+		if err := c.requireVisible(ctx, c.subject); err != nil {
 			return nil, err
 		}
 	}
