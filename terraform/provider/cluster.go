@@ -136,16 +136,16 @@ var errUnknown = errors.New("a setting of the provider block is known only after
 // callWithRetry makes an idempotent call. It retries temporary errors until retryTimeout, and
 // connection failures once per broker.
 func callWithRetry[Resp any](
-	ctx context.Context, c *cluster, most time.Duration, op string, call func(context.Context) (Resp, error),
+	ctx context.Context, c *cluster, timeout time.Duration, op string, call func(context.Context) (Resp, error),
 ) (Resp, error) {
 	var none Resp
 	if c.Client == nil {
 		return none, errUnknown
 	}
-	deadline := time.Now().Add(min(most, retryTimeout))
+	deadline := time.Now().Add(min(timeout, retryTimeout))
 	wait := pause.Backoff{First: 50 * time.Millisecond, Most: time.Second}
-	for silent := 0; ; {
-		bounded, cancel := context.WithTimeout(ctx, most)
+	for connectFailures := 0; ; {
+		bounded, cancel := context.WithTimeout(ctx, timeout)
 		resp, err := call(bounded)
 		cancel()
 		if err == nil {
@@ -157,9 +157,10 @@ func callWithRetry[Resp any](
 		}
 		pausing := max(wait.Next(), f.call.RetryDelay)
 		if f.isUnreachable() {
-			silent++
+			connectFailures++
 		}
-		if !f.call.Temporary() || silent > strings.Count(c.servers, ",") || time.Now().Add(pausing).After(deadline) ||
+		hasTriedAllBrokers := connectFailures > strings.Count(c.servers, ",")
+		if !f.call.Temporary() || hasTriedAllBrokers || time.Now().Add(pausing).After(deadline) ||
 			pause.For(ctx, pausing) != nil {
 			return none, f
 		}
@@ -258,22 +259,22 @@ func callIfReachable[Resp any](
 	ctx context.Context, c *cluster, diags *diag.Diagnostics, op string, call func(context.Context) (Resp, error),
 ) (resp Resp, answered bool, err error) {
 	c.mu.Lock()
-	silent := c.offlineReason
+	offlineReason := c.offlineReason
 	c.mu.Unlock()
-	if silent == "" {
+	if offlineReason == "" {
 		resp, err = callWithRetry(ctx, c, planTimeout, op, call)
 		f, failed := errors.AsType[*failure](err)
 		if !failed || !f.isUnreachable() {
 			return resp, true, err
 		}
-		silent = errorText(f)
+		offlineReason = errorText(f)
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.offlineReason = silent
+	c.offlineReason = offlineReason
 	if !c.warnedOffline {
 		c.warnedOffline = true
-		diags.AddWarning("planned without a broker: "+silent,
+		diags.AddWarning("planned without a broker: "+offlineReason,
 			"Name conflicts, policies, schemas and data loss were not checked. The apply needs a broker.")
 	}
 	return resp, false, nil

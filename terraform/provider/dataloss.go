@@ -106,7 +106,7 @@ func (c *cluster) planDataLoss(
 // stored now, or compact topics.
 func warnOfDataLoss(diags *diag.Diagnostics, what string, preview *v1.PreviewPolicyResponse) {
 	var bytes uint64
-	var of, compacted []string
+	var losing, compacted []string
 	held, when := map[string]bool{}, ""
 	for _, r := range preview.GetReductions().GetTopics() {
 		held[r.GetTopic()] = r.GetHoldEndTime() != nil
@@ -117,16 +117,16 @@ func warnOfDataLoss(diags *diag.Diagnostics, what string, preview *v1.PreviewPol
 		}
 		if d := t.GetDeleted(); d.GetSegments() > 0 {
 			bytes += d.GetBytes()
-			of = append(of, fmt.Sprintf("%s (%s)", t.GetTopic(), values.RoughSize(d.GetBytes())))
+			losing = append(losing, fmt.Sprintf("%s (%s)", t.GetTopic(), values.RoughSize(d.GetBytes())))
 			if !held[t.GetTopic()] {
 				when = "immediately "
 			}
 		}
 	}
 	warnOfReductions(diags, what, preview.GetReductions())
-	if len(of) > 0 {
+	if len(losing) > 0 {
 		diags.AddWarning(fmt.Sprintf("%s %sdeletes %s of records; this cannot be undone",
-			what, when, values.RoughSize(bytes)), summarizeTopics(of))
+			what, when, values.RoughSize(bytes)), summarizeTopics(losing))
 	}
 	if len(compacted) > 0 {
 		diags.AddWarning(what+" turns compaction on, which deletes all but the last record of each key; "+

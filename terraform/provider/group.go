@@ -42,7 +42,7 @@ func (*group) Metadata(_ context.Context, _ resource.MetadataRequest, resp *reso
 
 // Schema implements resource.Resource.
 func (*group) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource.SchemaResponse) {
-	another := []planmodifier.String{stringplanmodifier.RequiresReplace()}
+	requiresReplace := []planmodifier.String{stringplanmodifier.RequiresReplace()}
 	resp.Schema = schema.Schema{
 		Description: "A consumer group, created at a start position before any consumer joins. " +
 			"Import it as `TOPIC/GROUP`. " +
@@ -52,13 +52,13 @@ func (*group) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource
 			"topic": schema.StringAttribute{
 				Required:      true,
 				Validators:    []validator.String{rule(metadata.ValidTopicName)},
-				PlanModifiers: another,
+				PlanModifiers: requiresReplace,
 				Description:   "Topic name.",
 			},
 			"group": schema.StringAttribute{
 				Required:      true,
 				Validators:    []validator.String{rule(metadata.ValidGroupName)},
-				PlanModifiers: another,
+				PlanModifiers: requiresReplace,
 				Description:   "Group name. It follows the rules for topic names.",
 			},
 			"start": schema.StringAttribute{

@@ -22,10 +22,10 @@ import (
 
 // list describes a data source that mirrors an API response.
 type list struct {
-	name, about string
+	name, description string
 	// field names the response's list of entries. If it is empty, the response itself is the data.
-	field string
-	of    proto.Message
+	field   string
+	message proto.Message
 	// fields maps the exposed fields to their descriptions.
 	fields map[string]string
 	// prefix enables filtering by name prefix.
@@ -36,7 +36,8 @@ type list struct {
 
 var lists = []list{
 	{
-		name: "malachi_topics", about: "The topics, sorted by name.", field: "topics", of: &v1.Topic{}, prefix: true,
+		name: "malachi_topics", description: "The topics, sorted by name.",
+		field: "topics", message: &v1.Topic{}, prefix: true,
 		fields: map[string]string{
 			"name":                "Topic name.",
 			"uid":                 "Unique ID, which changes if the topic is recreated.",
@@ -66,7 +67,8 @@ var lists = []list{
 		},
 	},
 	{
-		name: "malachi_storage_policies", about: "The policies, sorted by name.", field: "policies", of: &v1.Policy{},
+		name: "malachi_storage_policies", description: "The policies, sorted by name.",
+		field: "policies", message: &v1.Policy{},
 		fields: map[string]string{
 			"name":      "Policy name.",
 			"version":   "Increases with every change.",
@@ -81,7 +83,7 @@ var lists = []list{
 		},
 	},
 	{
-		name: "malachi_brokers", about: "Brokers of the cluster.", field: "brokers", of: &v1.Broker{},
+		name: "malachi_brokers", description: "Brokers of the cluster.", field: "brokers", message: &v1.Broker{},
 		fields: map[string]string{
 			"id":   "Broker ID.",
 			"boot": "Number of times the broker has started.",
@@ -102,7 +104,7 @@ var lists = []list{
 		fetchPage: fetchClusterStatus,
 	},
 	{
-		name: "malachi_cluster", about: "Cluster-wide properties.", of: &v1.GetClusterStatusResponse{},
+		name: "malachi_cluster", description: "Cluster-wide properties.", message: &v1.GetClusterStatusResponse{},
 		fields: map[string]string{
 			"access_mode":  "`open`, `audit` or `enforce`; null if the broker is too old to report it.",
 			"cluster_name": "The `cluster_name` setting of the responding broker.",
@@ -138,11 +140,11 @@ func (s *source) Configure(_ context.Context, req datasource.ConfigureRequest, _
 // Schema implements datasource.DataSource.
 func (s *source) Schema(_ context.Context, _ datasource.SchemaRequest, resp *datasource.SchemaResponse) {
 	fields := map[string]schema.Attribute{}
-	for name, about := range s.fields {
+	for name, description := range s.fields {
 		fields[name] = computedAttribute(
-			typeOf(s.of.ProtoReflect().Descriptor().Fields().ByName(protoreflect.Name(name))), about)
+			typeOf(s.message.ProtoReflect().Descriptor().Fields().ByName(protoreflect.Name(name))), description)
 	}
-	resp.Schema = schema.Schema{Description: s.about, Attributes: fields}
+	resp.Schema = schema.Schema{Description: s.description, Attributes: fields}
 	if s.field != "" {
 		resp.Schema.Attributes = map[string]schema.Attribute{
 			s.field: schema.ListNestedAttribute{
@@ -169,7 +171,7 @@ func (s *source) Read(ctx context.Context, req datasource.ReadRequest, resp *dat
 	}
 	entries := []attr.Value{}
 	for page := (&v1.PageRequest{PageSize: 1000}); ; {
-		answer, err := callWithRetry(ctx, s.cluster, callTimeout, "read "+s.name,
+		response, err := callWithRetry(ctx, s.cluster, callTimeout, "read "+s.name,
 			func(ctx context.Context) (proto.Message, error) {
 				return s.fetchPage(ctx, s.cluster, prefix.ValueString(), page)
 			})
@@ -177,7 +179,7 @@ func (s *source) Read(ctx context.Context, req datasource.ReadRequest, resp *dat
 			resp.Diagnostics.AddError(errorText(err), "")
 			return
 		}
-		m := answer.ProtoReflect()
+		m := response.ProtoReflect()
 		if s.field == "" {
 			for name, v := range s.valuesOf(m) {
 				resp.Diagnostics.Append(resp.State.SetAttribute(ctx, path.Root(name), v)...)
@@ -199,7 +201,7 @@ func (s *source) Read(ctx context.Context, req datasource.ReadRequest, resp *dat
 func (l list) types() map[string]attr.Type {
 	out := map[string]attr.Type{}
 	for name := range l.fields {
-		out[name] = typeOf(l.of.ProtoReflect().Descriptor().Fields().ByName(protoreflect.Name(name)))
+		out[name] = typeOf(l.message.ProtoReflect().Descriptor().Fields().ByName(protoreflect.Name(name)))
 	}
 	return out
 }
@@ -222,22 +224,22 @@ func settingTypes() map[string]attr.Type {
 	return out
 }
 
-func computedAttribute(t attr.Type, about string) schema.Attribute {
+func computedAttribute(t attr.Type, description string) schema.Attribute {
 	switch t := t.(type) {
 	case types.ListType:
-		return schema.ListAttribute{Computed: true, ElementType: t.ElemType, Description: about}
+		return schema.ListAttribute{Computed: true, ElementType: t.ElemType, Description: description}
 	case types.MapType:
-		return schema.MapAttribute{Computed: true, ElementType: t.ElemType, Description: about}
+		return schema.MapAttribute{Computed: true, ElementType: t.ElemType, Description: description}
 	case types.ObjectType:
-		return schema.ObjectAttribute{Computed: true, AttributeTypes: t.AttrTypes, Description: about}
+		return schema.ObjectAttribute{Computed: true, AttributeTypes: t.AttrTypes, Description: description}
 	}
 	switch t {
 	case types.BoolType:
-		return schema.BoolAttribute{Computed: true, Description: about}
+		return schema.BoolAttribute{Computed: true, Description: description}
 	case types.Int64Type:
-		return schema.Int64Attribute{Computed: true, Description: about}
+		return schema.Int64Attribute{Computed: true, Description: description}
 	}
-	return schema.StringAttribute{Computed: true, Description: about}
+	return schema.StringAttribute{Computed: true, Description: description}
 }
 
 // typeOf maps an API field to its Terraform type. Times and durations become strings.
@@ -257,7 +259,7 @@ func typeOf(f protoreflect.FieldDescriptor) attr.Type {
 		if f.Message().FullName() == (*v1.PolicySettings)(nil).ProtoReflect().Descriptor().FullName() {
 			return types.ObjectType{AttrTypes: settingTypes()}
 		}
-		if f.Message().FullName() == mirrorObject.of.ProtoReflect().Descriptor().FullName() {
+		if f.Message().FullName() == mirrorObject.message.ProtoReflect().Descriptor().FullName() {
 			return types.ObjectType{AttrTypes: mirrorObject.types()}
 		}
 		return types.StringType

@@ -11,8 +11,8 @@ import (
 
 // mirrorObject describes the field `mirror` of a topic in a data source.
 var mirrorObject = list{
-	of:     &v1.TopicMirror{},
-	fields: map[string]string{"state": "", "source_cluster": "", "source_topic_id": ""},
+	message: &v1.TopicMirror{},
+	fields:  map[string]string{"state": "", "source_cluster": "", "source_topic_id": ""},
 }
 
 // isMirror reports whether a topic is a mirror that has not been promoted.

@@ -47,17 +47,17 @@ func (*policy) Schema(_ context.Context, _ resource.SchemaRequest, resp *resourc
 		},
 	}
 	for _, f := range settings.All {
-		about := strings.ToUpper(f.Usage[:1]) + f.Usage[1:] + "."
+		description := strings.ToUpper(f.Usage[:1]) + f.Usage[1:] + "."
 		switch f.Field().Kind() {
 		case protoreflect.Int32Kind:
-			attributes[f.Name] = schema.Int64Attribute{Optional: true, Description: about}
+			attributes[f.Name] = schema.Int64Attribute{Optional: true, Description: description}
 		case protoreflect.BoolKind:
 			attributes[f.Name] = schema.BoolAttribute{
-				Optional: true, Description: strings.Replace(about, ": on or off", "", 1),
+				Optional: true, Description: strings.Replace(description, ": on or off", "", 1),
 			}
 		default:
 			attributes[f.Name] = schema.StringAttribute{
-				Optional: true, Description: about, PlanModifiers: []planmodifier.String{sameMeaning(f)},
+				Optional: true, Description: description, PlanModifiers: []planmodifier.String{sameMeaning(f)},
 			}
 		}
 	}

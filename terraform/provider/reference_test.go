@@ -132,7 +132,7 @@ func TestDataSourcesExposeEveryField(t *testing.T) {
 		"malachi_topics":  {"stats"}, // only the CLI sets it
 	}
 	for _, l := range lists {
-		fields := l.of.ProtoReflect().Descriptor().Fields()
+		fields := l.message.ProtoReflect().Descriptor().Fields()
 		for i := range fields.Len() {
 			name := string(fields.Get(i).Name())
 			if _, ok := l.fields[name]; !ok && !slices.Contains(omitted[l.name], name) {

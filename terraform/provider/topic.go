@@ -243,9 +243,9 @@ func (t *topic) planPolicy(ctx context.Context, name types.String, diags *diag.D
 	}
 }
 
-// planDelete rejects the deletion of a protected topic, appending otherwise to the error, and warns
-// if records would be lost.
-func (t *topic) planDelete(ctx context.Context, name, otherwise string, diags *diag.Diagnostics) {
+// planDelete rejects the deletion of a protected topic, appending alternative to the error, and
+// warns if records would be lost.
+func (t *topic) planDelete(ctx context.Context, name, alternative string, diags *diag.Diagnostics) {
 	found, err := t.describeWithRetry(ctx, name)
 	if reasonOf(err) == v1.Reason_TOPIC_NOT_FOUND {
 		return
@@ -260,7 +260,7 @@ func (t *topic) planDelete(ctx context.Context, name, otherwise string, diags *d
 	}
 	if found.GetTopic().GetDeletionProtection() {
 		diags.AddError(fmt.Sprintf("topic %s%s is protected: to delete it, "+
-			"set deletion_protection = false and run terraform apply first%s", name, records, otherwise), "")
+			"set deletion_protection = false and run terraform apply first%s", name, records, alternative), "")
 	} else if records != "" {
 		diags.AddWarning(fmt.Sprintf("topic %s%s will be deleted", name, records),
 			"Only records in a bucket can be restored, with `malachi topic undelete` and before delete_grace ends.")
@@ -341,7 +341,7 @@ func (t *topic) Create(ctx context.Context, req resource.CreateRequest, resp *re
 		KafkaPartitions: int32(m.KafkaPartitions.ValueInt64()), Partitioner: m.Partitioner.ValueString(),
 		Overrides: normalizeOverrides(m.Overrides),
 	}
-	made, err := callWithRetry(ctx, t.cluster, callTimeout, "create topic",
+	created, err := callWithRetry(ctx, t.cluster, callTimeout, "create topic",
 		func(ctx context.Context) (*v1.CreateTopicResponse, error) {
 			return t.cluster.Admin().CreateTopic(ctx, call)
 		})
@@ -349,7 +349,7 @@ func (t *topic) Create(ctx context.Context, req resource.CreateRequest, resp *re
 		resp.Diagnostics.AddError(errorText(err), "")
 		return
 	}
-	m.setFromTopic(made.GetTopic())
+	m.setFromTopic(created.GetTopic())
 	resp.Diagnostics.Append(resp.State.Set(ctx, m)...)
 }
 
@@ -443,7 +443,7 @@ func (t *topic) update(ctx context.Context, now, next topicModel, merge bool) er
 	if err != nil {
 		return err
 	}
-	call, most := &v1.UpdateTopicRequest{Overrides: diffOverrides(now.Overrides, next.Overrides)}, callTimeout
+	call, timeout := &v1.UpdateTopicRequest{Overrides: diffOverrides(now.Overrides, next.Overrides)}, callTimeout
 	if !next.Labels.Equal(now.Labels) {
 		call.Labels = &v1.LabelSet{Labels: patchLabels(found.GetTopic().GetLabels(), now.Labels, next.Labels)}
 	}
@@ -459,17 +459,17 @@ func (t *topic) update(ctx context.Context, now, next topicModel, merge bool) er
 		call.Partitioner = p.ValueStringPointer()
 	}
 	if merge {
-		call.Ranges, most = new(int32(next.Ranges.ValueInt64())), longCall
+		call.Ranges, timeout = new(int32(next.Ranges.ValueInt64())), longCall
 	}
 	if n := next.KafkaPartitions; !n.IsNull() && !n.Equal(now.KafkaPartitions) {
-		call.KafkaPartitions, most = new(int32(n.ValueInt64())), longCall
+		call.KafkaPartitions, timeout = new(int32(n.ValueInt64())), longCall
 		if n.ValueInt64() == 0 && found.GetTopic().GetKafkaPartitions() > 0 { // that leaves one range
 			call.Ranges = new(int32(next.Ranges.ValueInt64()))
 		}
 	}
 	if proto.Size(call) > 0 {
 		call.Name, call.Uid = now.Name.ValueString(), found.GetTopic().GetUid()
-		_, err = callWithRetry(ctx, t.cluster, most, "update topic",
+		_, err = callWithRetry(ctx, t.cluster, timeout, "update topic",
 			func(ctx context.Context) (*v1.UpdateTopicResponse, error) {
 				return t.cluster.Admin().UpdateTopic(ctx, call)
 			})

@@ -179,13 +179,13 @@ func brokerTable(brokers []*v1.Broker) func(row func(...any)) {
 	return func(row func(...any)) {
 		row("BROKER", "BOOT", "STATE", "ALIVE", "STORAGE", "API", "ATTRIBUTES", "SLOT", "VERSION", "WAITS FOR")
 		for _, b := range brokers {
-			there := "yes"
+			alive := "yes"
 			if !b.GetAlive() {
-				there = "down for " + b.GetAbsent().AsDuration().String()
+				alive = "down for " + b.GetAbsent().AsDuration().String()
 			} else if b.GetState() == "degraded" {
-				there = "DEGRADED"
+				alive = "DEGRADED"
 			}
-			row(b.GetId(), b.GetBoot(), b.GetAdministrativeState(), there, storageText(b), b.GetAddresses()["api"],
+			row(b.GetId(), b.GetBoot(), b.GetAdministrativeState(), alive, storageText(b), b.GetAddresses()["api"],
 				b.GetAttributes(), b.GetSlot(), b.GetVersion(), strings.Join(b.GetWaits(), "; "))
 		}
 	}
@@ -325,9 +325,9 @@ func newBrokerList(std terminal.Streams) *cobra.Command {
 	return cmd
 }
 
-func joinNumbers(of []int32) string {
-	words := make([]string, len(of))
-	for i, n := range of {
+func joinNumbers(numbers []int32) string {
+	words := make([]string, len(numbers))
+	for i, n := range numbers {
 		words[i] = strconv.Itoa(int(n))
 	}
 	return strings.Join(words, ", ")

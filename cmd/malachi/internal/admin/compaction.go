@@ -145,8 +145,8 @@ func addCompactionRows(ctx context.Context, s *session.Session, topic string, ro
 }
 
 // confirmCompaction asks before compaction is turned on. The argument of describes the topics.
-func confirmCompaction(ctx context.Context, std terminal.Streams, yes bool, of string) error {
-	terminal.Say(std.Err, "malachi: compaction deletes all but the last record of each key in %s", of)
+func confirmCompaction(ctx context.Context, std terminal.Streams, yes bool, subject string) error {
+	terminal.Say(std.Err, "malachi: compaction deletes all but the last record of each key in %s", subject)
 	return flags.Confirm(ctx, std, yes, "Turn it on? Deleted records cannot be brought back.")
 }
 

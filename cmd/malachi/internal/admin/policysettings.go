@@ -18,12 +18,14 @@ const wordInherit = "inherit"
 
 // confirmZeroRetention asks for confirmation if s has a retention of 0. The argument of describes
 // the affected topics.
-func confirmZeroRetention(ctx context.Context, std terminal.Streams, yes bool, s *v1.PolicySettings, of string) error {
+func confirmZeroRetention(
+	ctx context.Context, std terminal.Streams, yes bool, s *v1.PolicySettings, subject string,
+) error {
 	if !settings.KeepNothing(s) {
 		return nil
 	}
 	terminal.Say(std.Err, "malachi: a retention of 0 deletes all records of %s as soon as their segments are sealed; "+
-		"off keeps them", of)
+		"off keeps them", subject)
 	return flags.Confirm(ctx, std, yes, "Delete them? This cannot be undone.")
 }
 

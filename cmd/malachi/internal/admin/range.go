@@ -94,11 +94,11 @@ func listBlocked(cmd *cobra.Command, std terminal.Streams, format string) error 
 			row(r.GetTopic(), r.GetRange(), r.GetBy())
 		}
 	})
-	if silent := resp.GetUnansweredVnodes(); err == nil && len(silent) > 0 {
+	if unanswered := resp.GetUnansweredVnodes(); err == nil && len(unanswered) > 0 {
 		// An incomplete list must not look complete.
 		err = fmt.Errorf("%d metadata shards did not respond (%s), "+
 			"so the list may be incomplete; see malachi cluster status: %w",
-			len(silent), joinNumbers(silent), storage.ErrUnavailable)
+			len(unanswered), joinNumbers(unanswered), storage.ErrUnavailable)
 	}
 	return err
 }

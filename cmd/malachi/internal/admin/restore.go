@@ -299,32 +299,32 @@ func restoreTopics(
 			continue
 		}
 		done++
-		came := results[i].resp.GetTopic()
-		if n := len(came.GetHoles()); n > 0 {
+		restored := results[i].resp.GetTopic()
+		if n := len(restored.GetHoles()); n > 0 {
 			faults = append(faults, fmt.Errorf("topic %s has %s: see the plan", t.GetName(), terminal.Count(n, "hole")))
 		}
-		if note := cmp.Or(came.GetNote(), t.GetNote()); note != "" {
+		if note := cmp.Or(restored.GetNote(), t.GetNote()); note != "" {
 			faults = append(faults, fmt.Errorf("topic %s: %s", t.GetName(), note))
 		}
-		for _, risk := range describeRisks(came) {
+		for _, risk := range describeRisks(restored) {
 			faults = append(faults, riskError{t.GetName(), risk})
 		}
-		if t.GetRisks() != nil && came.GetRisks() == nil {
+		if t.GetRisks() != nil && restored.GetRisks() == nil {
 			faults = append(faults, fmt.Errorf("topic %s was restored by a broker before 0.6.0, "+
 				"which neither rewinds groups nor checks transactions", t.GetName()))
 		}
-		if came.GetNotice() != t.GetNotice() && came.GetNotice() != "" {
-			terminal.Say(std.Err, "topic %s: %s", t.GetName(), came.GetNotice())
+		if restored.GetNotice() != t.GetNotice() && restored.GetNotice() != "" {
+			terminal.Say(std.Err, "topic %s: %s", t.GetName(), restored.GetNotice())
 		}
 		groups, verb := "", "restored"
 		if t.GetAlreadyRestored() {
 			verb = "already restored"
 		}
-		if n := came.GetGroups(); n > 0 {
+		if n := restored.GetGroups(); n > 0 {
 			groups = terminal.Count(n, "consumer group") + ", "
 		}
-		terminal.Say(std.Err, "%s %s: up to %s, %s, %skept %s", verb, t.GetName(), terminal.Count(came.GetRecords(),
-			"record"), terminal.Count(came.GetBytes(), "byte"), groups, came.GetKept())
+		terminal.Say(std.Err, "%s %s: up to %s, %s, %skept %s", verb, t.GetName(), terminal.Count(restored.GetRecords(),
+			"record"), terminal.Count(restored.GetBytes(), "byte"), groups, restored.GetKept())
 	}
 	if f.topic != "" && done == 0 && len(faults) == 0 {
 		faults = append(faults,

@@ -116,7 +116,7 @@ func explainOldBackup(cmd *cobra.Command, status *v1.GetTieringStatusResponse) s
 }
 
 func newTieringFlush(std terminal.Streams) *cobra.Command {
-	var most time.Duration
+	var timeout time.Duration
 	cmd := &cobra.Command{
 		Use: "flush [TOPIC]", Short: "Upload all acknowledged records now", ValidArgsFunction: session.CompleteTopic,
 		Long: `Seal the open segments of one or all topics, and wait until the bucket has every
@@ -131,13 +131,13 @@ Exit code 6 means that --timeout expired, or that a topic made no progress for
 30 minutes.`,
 		Args: flags.ArgsBetween(0, 1),
 	}
-	cmd.Flags().Var(flags.Duration(&most, 0),
+	cmd.Flags().Var(flags.Duration(&timeout, 0),
 		"timeout", "total `TIME` limit, such as 10m; 0 waits while there is progress")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		ctx := cmd.Context()
-		if most > 0 {
+		if timeout > 0 {
 			var cancel context.CancelFunc
-			ctx, cancel = context.WithTimeout(ctx, most)
+			ctx, cancel = context.WithTimeout(ctx, timeout)
 			defer cancel()
 		}
 		return session.With(cmd, func(s *session.Session) (err error) {
@@ -247,8 +247,8 @@ type progress struct {
 
 // isStalled reports whether the remaining work has been unchanged for stallTimeout. It compares
 // only the message before the first semicolon, because the cause after it varies.
-func (p *progress) isStalled(said string, now time.Time) bool {
-	if left, _, _ := strings.Cut(said, ";"); left != p.left {
+func (p *progress) isStalled(message string, now time.Time) bool {
+	if left, _, _ := strings.Cut(message, ";"); left != p.left {
 		p.left, p.at = left, now
 	}
 	return now.Sub(p.at) >= stallTimeout
@@ -266,9 +266,9 @@ func listTopics(ctx context.Context, s *session.Session, prefix string) (all []*
 	return all, nil
 }
 
-// tieredTopics returns the topics with tiering enabled. The error left names those whose policy is
-// missing.
-func tieredTopics(ctx context.Context, s *session.Session) (names []string, left, err error) {
+// tieredTopics returns the topics with tiering enabled. The error skipped names those whose policy
+// is missing.
+func tieredTopics(ctx context.Context, s *session.Session) (names []string, skipped, err error) {
 	all, err := listTopics(ctx, s, "")
 	if err != nil {
 		return nil, nil, err
@@ -288,11 +288,11 @@ func tieredTopics(ctx context.Context, s *session.Session) (names []string, left
 			names = append(names, t.GetName())
 		}
 		if missing[name] {
-			left = errors.Join(left, fmt.Errorf("%w: topic %s was not flushed: its policy %s does not exist",
+			skipped = errors.Join(skipped, fmt.Errorf("%w: topic %s was not flushed: its policy %s does not exist",
 				exit.ErrPartly, t.GetName(), name))
 		}
 	}
-	return names, left, nil
+	return names, skipped, nil
 }
 
 func newTieringReclaim(std terminal.Streams) *cobra.Command {

@@ -55,7 +55,7 @@ func parseLabels(words []string) (map[string]string, error) {
 	}
 	labels := map[string]string{}
 	for _, p := range pairs {
-		if _, twice := labels[p[0]]; twice {
+		if _, isDuplicate := labels[p[0]]; isDuplicate {
 			return nil, exit.Usage("--label %s is given twice", p[0])
 		}
 		labels[p[0]] = p[1]
@@ -313,14 +313,14 @@ topic's Kafka producers do. Existing records stay in their partitions.`,
 			if err := checkMovedKeys(cmd.Context(), s, req, *moveKeys); err != nil {
 				return err
 			}
-			most := session.CallTimeout
+			timeout := session.CallTimeout
 			if resizes {
-				most = session.LongCall
+				timeout = session.LongCall
 			}
 			resp, err := updateWithLabels(req, set, unset, func() (*v1.DescribeTopicResponse, error) {
 				return describeTopic(cmd.Context(), s, req.GetName())
 			}, func() (*v1.UpdateTopicResponse, error) {
-				return session.CallWithTimeout(cmd.Context(), s, most, "update topic", s.Admin().UpdateTopic, req)
+				return session.CallWithTimeout(cmd.Context(), s, timeout, "update topic", s.Admin().UpdateTopic, req)
 			})
 			if err != nil {
 				return err
@@ -379,21 +379,21 @@ func describeResize(r *v1.UpdateTopicResponse) string {
 		}
 		return fmt.Sprintf("%d times", n)
 	}
-	var did []string
+	var changes []string
 	if n := r.GetSplits(); n > 0 {
-		did = append(did, "split "+times(n))
+		changes = append(changes, "split "+times(n))
 	}
 	if n := r.GetMerges(); n > 0 {
-		did = append(did, "merged "+times(n))
+		changes = append(changes, "merged "+times(n))
 	}
 	has := fmt.Sprintf("topic %s has %d ranges", r.GetTopic().GetName(), r.GetTopic().GetActiveRanges())
 	if r.GetTopic().GetActiveRanges() == 1 {
 		has = fmt.Sprintf("topic %s has one range", r.GetTopic().GetName())
 	}
-	if len(did) == 0 {
+	if len(changes) == 0 {
 		return has + " already"
 	}
-	return strings.Join(did, ", ") + ": " + has
+	return strings.Join(changes, ", ") + ": " + has
 }
 
 func newTopicBind(std terminal.Streams) *cobra.Command {

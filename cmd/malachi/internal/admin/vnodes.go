@@ -98,7 +98,7 @@ It needs feature level 5.`,
 		if err != nil {
 			return nil, err
 		}
-		resp, err := askAgain(ctx, s, "split vnode", s.Admin().SplitVnode,
+		resp, err := callWithRetry(ctx, s, "split vnode", s.Admin().SplitVnode,
 			&v1.SplitVnodeRequest{Vnode: &id, Token: *token, Nonce: rand.Text()})
 		return resp.GetVnode(), err
 	})
@@ -112,7 +112,7 @@ See "malachi vnode split".`,
 		Args: flags.NoArgs,
 	}
 	return withSplit(std, cmd, func(ctx context.Context, s *session.Session, _ []string) (*v1.Vnode, error) {
-		resp, err := askAgain(ctx, s, "add vnode", s.Admin().AddVnode, &v1.AddVnodeRequest{Nonce: rand.Text()})
+		resp, err := callWithRetry(ctx, s, "add vnode", s.Admin().AddVnode, &v1.AddVnodeRequest{Nonce: rand.Text()})
 		return resp.GetVnode(), err
 	})
 }
@@ -141,7 +141,7 @@ func withSplit(
 
 func awaitSplit(ctx context.Context, s *session.Session, std terminal.Streams, id int32) (*v1.Vnode, error) {
 	for reported := ""; ; _ = pause.For(ctx, splitPollInterval) {
-		resp, err := askAgain(ctx, s, "list vnodes", s.Admin().ListVnodes, &v1.ListVnodesRequest{})
+		resp, err := callWithRetry(ctx, s, "list vnodes", s.Admin().ListVnodes, &v1.ListVnodesRequest{})
 		if err != nil {
 			terminal.Say(std.Err, "the split continues: do not repeat it, see malachi vnode list")
 			return nil, err
@@ -162,8 +162,8 @@ func awaitSplit(ctx context.Context, s *session.Session, std terminal.Streams, i
 	}
 }
 
-// askAgain repeats an idempotent call after a lost quorum or an unknown outcome.
-func askAgain[Req, Resp any](
+// callWithRetry repeats an idempotent call after a lost quorum or an unknown outcome.
+func callWithRetry[Req, Resp any](
 	ctx context.Context, s *session.Session, op string, method session.Method[Req, Resp], req Req,
 ) (resp Resp, err error) {
 	for range splitCallAttempts {

@@ -20,7 +20,7 @@ const (
 	groupSession  = 2 * time.Second
 	manyGroups    = 10_000
 	tailRecords   = 10_000
-	tailEvery     = time.Millisecond
+	tailInterval  = time.Millisecond
 	handovers     = 10
 	groupsAtATime = 8
 	// commitsAtATime yields about 500 commits per second.
@@ -41,7 +41,7 @@ func groupsTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 			return err
 		}
 		for _, measure := range []func(context.Context, *client.Client) (Row, error){
-			tailRow, leaveRow, deathRow, commitRow,
+			tailRow, leaveRow, crashRow, commitRow,
 		} {
 			r, err := measure(ctx, c)
 			if err != nil {
@@ -85,7 +85,7 @@ func tailRow(ctx context.Context, c *client.Client) (Row, error) {
 				return err
 			}
 		}
-		tick := time.NewTicker(tailEvery)
+		tick := time.NewTicker(tailInterval)
 		defer tick.Stop()
 		for i := range tailRecords {
 			<-tick.C
@@ -191,7 +191,7 @@ func leaveRow(ctx context.Context, c *client.Client) (Row, error) {
 	return newRow("rebalance after a member leaves, max", quantile(took, 99), "ms", 200, 1, true), nil
 }
 
-func deathRow(ctx context.Context, c *client.Client) (Row, error) {
+func crashRow(ctx context.Context, c *client.Client) (Row, error) {
 	took, err := measureRebalances(ctx, c, 3, func(*member) error { return nil })
 	if err != nil {
 		return Row{}, err

@@ -55,10 +55,10 @@ func (o *recordSender) Send(ctx context.Context, _ int, due time.Time, done func
 	o.turn++
 	key, value := o.stream.nextRecord(topic, due)
 	name, record := o.bench.topics[topic], client.Record{Key: key, Value: value, Time: due}
-	if notify, then := o.bench.onAck, done; notify != nil {
+	if notify, next := o.bench.onAck, done; notify != nil {
 		done = func(err error) {
 			notify(due, time.Now())
-			then(err)
+			next(err)
 		}
 	}
 	if o.bench.cfg.InFlight == 1 {

@@ -72,22 +72,22 @@ func (b *Bench) consumeLive(ctx context.Context, c *consumer) error {
 }
 
 // verify reads every topic to its end, continuing from the concurrent consumers if there were any.
-func (b *Bench) verify(ctx context.Context, r *Report, along []*consumer) error {
-	if len(along) == 0 {
+func (b *Bench) verify(ctx context.Context, r *Report, concurrent []*consumer) error {
+	if len(concurrent) == 0 {
 		for i, name := range b.topics {
-			along = append(along, &consumer{topic: name, verifier: newVerifier(i, b.streams)})
+			concurrent = append(concurrent, &consumer{topic: name, verifier: newVerifier(i, b.streams)})
 		}
 	}
 	g, ctx := errgroup.WithContext(ctx)
 	g.SetLimit(readers)
-	for _, c := range along {
+	for _, c := range concurrent {
 		g.Go(func() error { return b.readBack(ctx, c) })
 	}
 	if err := g.Wait(); err != nil {
 		return err
 	}
 	var took []*load.Recorder
-	for _, c := range along {
+	for _, c := range concurrent {
 		if c.took != nil {
 			took = append(took, c.took)
 		}

@@ -20,10 +20,10 @@ import (
 const (
 	// failureTTL is how long a schema that was not found is not asked for again.
 	failureTTL = 30 * time.Second
-	// registryPatience is how long a lookup is repeated while the brokers cannot reach the
+	// registryTimeout is how long a lookup is repeated while the brokers cannot reach the
 	// registry.
-	registryPatience = 5 * time.Second
-	retryDelay       = 500 * time.Millisecond
+	registryTimeout = 5 * time.Second
+	retryDelay      = 500 * time.Millisecond
 )
 
 // ErrNoSchema stops a Decoder that has NeedsSchemas.
@@ -131,7 +131,7 @@ func (d *Decoder) judgeFailure(ctx context.Context, err error, waited time.Durat
 		}
 	case !e.Temporary():
 		return missingError{errors.New(e.Message)}
-	case d.isRegistryDown || waited >= registryPatience: // INV-Y5
+	case d.isRegistryDown || waited >= registryTimeout: // INV-Y5
 		d.isRegistryDown = true
 		return errors.New(e.Message)
 	}

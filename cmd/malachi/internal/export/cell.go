@@ -168,11 +168,11 @@ func (r *cellReader) readItems(b *binding) []any {
 }
 
 // parseScalar returns nil if the column cannot hold the value. text has no quotes.
-func parseScalar(b *binding, text string, of jsontext.Kind) any {
+func parseScalar(b *binding, text string, kind jsontext.Kind) any {
 	switch to := b.column.Kind; {
-	case to == shape.Boolean && (of == 't' || of == 'f'):
-		return of == 't'
-	case of == 't' || of == 'f':
+	case to == shape.Boolean && (kind == 't' || kind == 'f'):
+		return kind == 't'
+	case kind == 't' || kind == 'f':
 	case to == shape.String || to == shape.Bytes:
 		return parseText(b, text)
 	case to == shape.Integer || to == shape.Unsigned || to == shape.Double:

@@ -205,7 +205,7 @@ func (o *options) exportTopic(
 	}
 	flags.ReportAppendTime(std.Err, "--until", o.until, now)
 	if o.follow { // only now, so that a mistyped destination fails at once
-		e.log.store = patientStore{e.log.store, func(failure error, d time.Duration) error {
+		e.log.store = retryingStore{e.log.store, func(failure error, d time.Duration) error {
 			return report.awaitRetry(ctx, failure, d)
 		}}
 	}

@@ -12,16 +12,16 @@ import (
 // maxOutagePause is the longest pause between two requests to a destination that is down.
 const maxOutagePause = 30 * time.Second
 
-// patientStore repeats each request until the destination's outage ends. A repeated create can find
-// its own object, which commitLog.confirmCreate resolves.
-type patientStore struct {
+// retryingStore repeats each request until the destination's outage ends. A repeated create can
+// find its own object, which commitLog.confirmCreate resolves.
+type retryingStore struct {
 	inner store
 	// wait reports a failure and pauses. It fails after an interrupt, which the requests' own
 	// context outlives.
 	wait func(failure error, pause time.Duration) error
 }
 
-func (s patientStore) repeat(request func() error) error {
+func (s retryingStore) repeat(request func() error) error {
 	for pauses := (pause.Backoff{First: retryDelay, Most: maxOutagePause}); ; {
 		err := request()
 		if (!errors.Is(err, objectstore.ErrUnavailable) && !errors.Is(err, objectstore.ErrThrottled)) ||
@@ -34,11 +34,11 @@ func (s patientStore) repeat(request func() error) error {
 	}
 }
 
-func (s patientStore) create(ctx context.Context, key string, data []byte) error {
+func (s retryingStore) create(ctx context.Context, key string, data []byte) error {
 	return s.repeat(func() error { return s.inner.create(ctx, key, data) })
 }
 
-func (s patientStore) read(ctx context.Context, key string) (data []byte, err error) {
+func (s retryingStore) read(ctx context.Context, key string) (data []byte, err error) {
 	err = s.repeat(func() (err error) {
 		data, err = s.inner.read(ctx, key)
 		return err
@@ -46,7 +46,7 @@ func (s patientStore) read(ctx context.Context, key string) (data []byte, err er
 	return data, err
 }
 
-func (s patientStore) exists(ctx context.Context, key string) (found bool, err error) {
+func (s retryingStore) exists(ctx context.Context, key string) (found bool, err error) {
 	err = s.repeat(func() (err error) {
 		found, err = s.inner.exists(ctx, key)
 		return err
@@ -54,7 +54,7 @@ func (s patientStore) exists(ctx context.Context, key string) (found bool, err e
 	return found, err
 }
 
-func (s patientStore) list(ctx context.Context, prefix string) (keys []string, err error) {
+func (s retryingStore) list(ctx context.Context, prefix string) (keys []string, err error) {
 	err = s.repeat(func() (err error) {
 		keys, err = s.inner.list(ctx, prefix)
 		return err
@@ -62,6 +62,6 @@ func (s patientStore) list(ctx context.Context, prefix string) (keys []string, e
 	return keys, err
 }
 
-func (s patientStore) remove(ctx context.Context, key string) error {
+func (s retryingStore) remove(ctx context.Context, key string) error {
 	return s.repeat(func() error { return s.inner.remove(ctx, key) })
 }

@@ -54,7 +54,7 @@ func (r *reporter) observe(_ string, err error, _ time.Duration) {
 	}
 }
 
-// awaitRetry implements patientStore.wait.
+// awaitRetry implements retryingStore.wait.
 func (r *reporter) awaitRetry(ctx context.Context, failure error, d time.Duration) error {
 	if ctx.Err() == nil {
 		r.say("the destination fails: %s; retrying", doctor.Explain(failure))

@@ -200,7 +200,7 @@ func (w *world) export(next func() fault) error {
 	}
 	_, err := e.open(w.t.Context(), client.Earliest())
 	if w.follows {
-		e.log.store = patientStore{e.log.store, func(error, time.Duration) error { return nil }}
+		e.log.store = retryingStore{e.log.store, func(error, time.Duration) error { return nil }}
 	}
 	if err == nil {
 		_, err = e.run(w.t.Context(), client.ConsumeConfig{})

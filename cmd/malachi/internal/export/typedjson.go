@@ -64,15 +64,15 @@ func appendCells(b []byte, c *column, cells []any) []byte {
 		if i > 0 {
 			b = append(b, ',')
 		}
-		of := c.Items
+		element := c.Items
 		if c.Kind == shape.Record {
-			of = c.Fields[i]
-			b = append(appendString(b, of.Name), ':')
+			element = c.Fields[i]
+			b = append(appendString(b, element.Name), ':')
 		} else if c.Kind == shape.Map {
 			b = append(appendString(b, cells[i].(string)), ':')
 			i++
 		}
-		b = appendCell(b, of, cells[i])
+		b = appendCell(b, element, cells[i])
 	}
 	return append(b, brackets[1])
 }

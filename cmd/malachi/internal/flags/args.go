@@ -63,14 +63,14 @@ func NoArgs(_ *cobra.Command, args []string) error {
 	return nil
 }
 
-// ArgsBetween requires least to most arguments. Cobra's validators give the wrong exit code.
-func ArgsBetween(least, most int) cobra.PositionalArgs {
+// ArgsBetween requires minArgs to maxArgs arguments. Cobra's validators give the wrong exit code.
+func ArgsBetween(minArgs, maxArgs int) cobra.PositionalArgs {
 	return func(cmd *cobra.Command, args []string) error {
 		switch {
-		case len(args) < least:
+		case len(args) < minArgs:
 			return exit.Usage("an argument is missing: %s", cmd.UseLine())
-		case len(args) > most:
-			return exit.Usage("%q is not expected here: %s", args[most], cmd.UseLine())
+		case len(args) > maxArgs:
+			return exit.Usage("%q is not expected here: %s", args[maxArgs], cmd.UseLine())
 		}
 		return nil
 	}

@@ -77,31 +77,31 @@ func Rate(to *uint64) pflag.Value {
 
 // Choice is a flag with a fixed set of values.
 type Choice struct {
-	Value string
-	of    []string
+	Value   string
+	choices []string
 }
 
 // String returns the selected value.
 func (c *Choice) String() string { return c.Value }
 
 // Type lists the values.
-func (c *Choice) Type() string { return strings.Join(c.of, "|") }
+func (c *Choice) Type() string { return strings.Join(c.choices, "|") }
 
 // Set selects s if it is an allowed value.
 func (c *Choice) Set(s string) error {
-	if !slices.Contains(c.of, s) {
-		return fmt.Errorf("want %s", strings.Join(c.of, ", "))
+	if !slices.Contains(c.choices, s) {
+		return fmt.Errorf("want %s", strings.Join(c.choices, ", "))
 	}
 	c.Value = s
 	return nil
 }
 
 // NewChoice returns a Choice with a default, which need not be an allowed value.
-func NewChoice(value string, of ...string) Choice { return Choice{value, of} }
+func NewChoice(value string, choices ...string) Choice { return Choice{value, choices} }
 
 // Output adds -o. The first value is the default.
-func Output(cmd *cobra.Command, usage string, of ...string) *Choice {
-	c := &Choice{of[0], of}
+func Output(cmd *cobra.Command, usage string, choices ...string) *Choice {
+	c := &Choice{choices[0], choices}
 	cmd.Flags().VarP(c, "output", "o", usage)
 	return c
 }

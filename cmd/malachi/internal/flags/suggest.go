@@ -38,11 +38,11 @@ func Nearest(word string, candidates []string) (best string, found bool) {
 
 // DidYouMean returns an error suffix that suggests the nearest candidate, or gives the fallback
 // advice.
-func DidYouMean(word string, candidates []string, otherwise string) string {
+func DidYouMean(word string, candidates []string, fallback string) string {
 	if best, ok := Nearest(word, candidates); ok {
 		return fmt.Sprintf("; did you mean %s?", best)
 	}
-	return "; " + otherwise
+	return "; " + fallback
 }
 
 // editDistance counts the insertions, deletions, substitutions and transpositions between a and b.

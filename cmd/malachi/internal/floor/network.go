@@ -9,9 +9,9 @@ import (
 )
 
 const (
-	requestBytes = 1 << 10
-	answerBytes  = 16
-	streamBytes  = 256 << 10
+	requestBytes  = 1 << 10
+	responseBytes = 16
+	streamBytes   = 256 << 10
 )
 
 func (f *Floor) measureNetwork(ctx context.Context, part time.Duration) (err error) {
@@ -55,7 +55,7 @@ func measureRoundTrip(ctx context.Context, part time.Duration) (time.Duration, e
 			if _, err := io.ReadFull(c, b); err != nil {
 				return ignoreEOF(err)
 			}
-			if _, err := c.Write(b[:answerBytes]); err != nil {
+			if _, err := c.Write(b[:responseBytes]); err != nil {
 				return err
 			}
 		}
@@ -67,7 +67,7 @@ func measureRoundTrip(ctx context.Context, part time.Duration) (time.Duration, e
 			if _, err := c.Write(b); err != nil {
 				return err
 			}
-			if _, err := io.ReadFull(c, b[:answerBytes]); err != nil {
+			if _, err := io.ReadFull(c, b[:responseBytes]); err != nil {
 				return err
 			}
 			took = append(took, time.Since(at))

@@ -137,12 +137,12 @@ func (m *hostCheck) checkDataDir() bool {
 			"See `malachi broker clear-failed`", d.Broker, d.Cluster, d.StorageFailed)
 		return true
 	}
-	of := "cluster " + d.Cluster
+	owner := "cluster " + d.Cluster
 	if d.Cluster == "" {
-		of = "which belongs to no cluster yet"
+		owner = "which belongs to no cluster yet"
 	}
 	m.addFinding(check, doctor.OK, "%s belongs to broker %s, %s, level %d; %s",
-		m.cfg.Data, d.Broker, of, d.Level, state)
+		m.cfg.Data, d.Broker, owner, d.Level, state)
 	return true
 }
 

@@ -107,16 +107,16 @@ func printChanges(out io.Writer, r broker.Recovery) {
 		terminal.Say(out, "vnode %d lacks metadata that a split moved, and cannot be refilled. Its topics stay "+
 			"UNAVAILABLE: restore a new cluster from the bucket instead", vnode)
 	}
-	hurt := func(list []recovery.Affected, what string) {
+	printAffected := func(list []recovery.Affected, what string) {
 		printList(out, list, "segment", what, func(a recovery.Affected) string {
 			return fmt.Sprintf("topic %s, segment %s", a.Topic, a.Segment)
 		})
 	}
-	hurt(r.Short, "with too few surviving replicas to rule out lost records; consumers get a LOST gap")
-	hurt(r.Lost, "with no surviving replica")
-	hurt(r.Unresolved, "with no surviving replica in shards that kept their quorum; "+
+	printAffected(r.Short, "with too few surviving replicas to rule out lost records; consumers get a LOST gap")
+	printAffected(r.Lost, "with no surviving replica")
+	printAffected(r.Unresolved, "with no surviving replica in shards that kept their quorum; "+
 		"consumers stop there until you run malachi segment resolve")
-	hurt(r.Unverified, "whose surviving replicas may be incomplete; "+
+	printAffected(r.Unverified, "whose surviving replicas may be incomplete; "+
 		"afterwards, malachi cluster status lists those that need malachi segment resolve")
 	printMerged(out, r.Merged)
 	printTransactions(out, r.Merged.Transactions)

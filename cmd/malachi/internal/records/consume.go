@@ -196,7 +196,7 @@ func (f *consumeFlags) completeFilter(filter *client.Filter) (func(*client.Recor
 	return match, expression, err
 }
 
-func runConsume(cmd *cobra.Command, std terminal.Streams, topics []string, f consumeFlags, as reader) error {
+func runConsume(cmd *cobra.Command, std terminal.Streams, topics []string, f consumeFlags, template reader) error {
 	ctx, stop := context.WithCancelCause(cmd.Context())
 	defer stop(nil)
 	terminal.OnUnread(std.Out, func() { stop(syscall.EPIPE) })
@@ -210,21 +210,21 @@ func runConsume(cmd *cobra.Command, std terminal.Streams, topics []string, f con
 	}
 	defer s.Quit()
 	out := terminal.NewRecordWriter(std.Out, terminal.ChooseBufferSize(std.Out, f.group != ""))
-	as.session = s
-	as.std = std
-	as.cursors = cursors
-	as.write = func(_ *client.Record, line []byte) error { return out.Write(line) }
-	as.flush = out.FlushNow
+	template.session = s
+	template.std = std
+	template.cursors = cursors
+	template.write = func(_ *client.Record, line []byte) error { return out.Write(line) }
+	template.flush = out.FlushNow
 	sorted := merger{memory: mergeMemory}
 	defer sorted.close()
 	if f.merge.Value != "" {
-		sortOutput(&as, f, &sorted, out)
+		sortOutput(&template, f, &sorted, out)
 	}
 	var readers []*reader
 	if f.group != "" {
-		readers, err = readGroup(ctx, topics, f, as)
+		readers, err = readGroup(ctx, topics, f, template)
 	} else {
-		readers, err = readTopics(ctx, topics, as, cursors)
+		readers, err = readTopics(ctx, topics, template, cursors)
 	}
 	if errors.Is(err, syscall.EPIPE) || errors.Is(context.Cause(ctx), syscall.EPIPE) {
 		_, _ = os.Stdout.WriteString("\n") // die of SIGPIPE, as other programs do
@@ -245,7 +245,7 @@ func runConsume(cmd *cobra.Command, std terminal.Streams, topics []string, f con
 	if werr := out.Flush(); werr != nil {
 		return werr // do not report a cursor past unwritten records
 	}
-	as.report.Finish()
+	template.report.Finish()
 	damaged := 0
 	for _, r := range readers {
 		n, damaged = n+r.n, damaged+r.damaged
@@ -275,16 +275,16 @@ func runConsume(cmd *cobra.Command, std terminal.Streams, topics []string, f con
 }
 
 // sortOutput redirects the records of a reader into sorted, for --merge.
-func sortOutput(as *reader, f consumeFlags, sorted *merger, out *terminal.RecordWriter) {
-	as.write = func(r *client.Record, line []byte) error {
+func sortOutput(template *reader, f consumeFlags, sorted *merger, out *terminal.RecordWriter) {
+	template.write = func(r *client.Record, line []byte) error {
 		if f.merge.Value == "arrival" {
 			return sorted.add(r.AppendTime, line)
 		}
 		return sorted.add(r.Time, line)
 	}
-	as.cursors = nil   // save cursors only after the sorted output is written
-	if f.group != "" { // only written records may be committed
-		as.flush = func() error {
+	template.cursors = nil // save cursors only after the sorted output is written
+	if f.group != "" {     // only written records may be committed
+		template.flush = func() error {
 			if err := sorted.writeTo(out.Write); err != nil {
 				return err
 			}

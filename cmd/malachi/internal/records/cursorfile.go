@@ -19,8 +19,8 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
-// saveEvery is the interval between cursor saves, which bounds redelivery after a crash.
-const saveEvery = time.Second
+// saveInterval is the interval between cursor saves, which bounds redelivery after a crash.
+const saveInterval = time.Second
 
 // shortestCursor is a lower bound on the length of a whole topic's cursor.
 const shortestCursor = 20
@@ -84,10 +84,10 @@ func readCursors(path string) (map[string]string, error) {
 	return at, nil
 }
 
-// startPosition returns the topic's saved cursor, or otherwise if there is none.
-func (c *cursorFile) startPosition(topic string, otherwise client.Start) client.Start {
+// startPosition returns the topic's saved cursor, or fallback if there is none.
+func (c *cursorFile) startPosition(topic string, fallback client.Start) client.Start {
 	if c == nil || c.at[topic] == "" {
-		return otherwise
+		return fallback
 	}
 	return client.Cursor(c.at[topic])
 }
@@ -123,13 +123,13 @@ func (c *cursorFile) save(topic, cursor string) error {
 
 // serverCursor converts a consumer's position inside a page, which only the SDK understands, to a
 // cursor that the API accepts. If the broker is unreachable it returns the SDK's form.
-func serverCursor(ctx context.Context, c *client.Client, topic string, of *client.Consumer) string {
-	at := of.Cursor()
-	if at == of.CursorAtPage() {
+func serverCursor(ctx context.Context, c *client.Client, topic string, consumer *client.Consumer) string {
+	at := consumer.Cursor()
+	if at == consumer.CursorAtPage() {
 		return at
 	}
-	here := client.Cursor(at)
-	r, err := c.Consume(topic, client.ConsumeConfig{From: here, Until: here}) // an empty read
+	start := client.Cursor(at)
+	r, err := c.Consume(topic, client.ConsumeConfig{From: start, Until: start}) // an empty read
 	if err != nil {
 		return at
 	}

@@ -40,15 +40,15 @@ func addOutputFlags(cmd *cobra.Command) *outputFlags {
 	return f
 }
 
-// recordFormat returns the output formatter. The argument person says whether stdout is a terminal.
-func (f *outputFlags) recordFormat(person, severalTopics bool) (recordFormat, error) {
+// recordFormat returns the output formatter. isTerminal describes stdout.
+func (f *outputFlags) recordFormat(isTerminal, severalTopics bool) (recordFormat, error) {
 	show := func(b []byte) []byte { return b }
-	if person && !f.raw {
+	if isTerminal && !f.raw {
 		show = terminal.Visible
 	}
 	if f.kind.Value != "json" {
 		format, err := textFormat(cmp.Or(f.template, "%v"), show)
-		if err == nil && person && !f.raw {
+		if err == nil && isTerminal && !f.raw {
 			format = labelTombstones(format)
 		}
 		return format, err

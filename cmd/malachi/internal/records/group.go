@@ -47,7 +47,7 @@ func (f *consumeFlags) checkGroup(given func(flag string) bool) error {
 
 // readGroup joins the group in each topic, and consumes until all members finish or one fails. A
 // record counts as processed once it is written.
-func readGroup(ctx context.Context, topics []string, f consumeFlags, as reader) ([]*reader, error) {
+func readGroup(ctx context.Context, topics []string, f consumeFlags, template reader) ([]*reader, error) {
 	// A closed pipe must not end the process before its members have left.
 	closed := make(chan os.Signal, 1)
 	signal.Notify(closed, syscall.SIGPIPE)
@@ -58,12 +58,12 @@ func readGroup(ctx context.Context, topics []string, f consumeFlags, as reader) 
 	var sorting sync.WaitGroup
 	sorting.Add(len(topics))
 	for _, topic := range topics {
-		r := as.forTopic(ctx, topic)
+		r := template.forTopic(ctx, topic)
 		r.warnIfFromIgnored(ctx, f)
 		members := 0
 		cfg := client.GroupConfig{
-			From: as.config.From, Until: as.config.Until, ExitAtEnd: f.exitAtEnd, FailOnGap: f.failOnGap,
-			Name: f.member, Session: f.session, WorkTimeout: f.workTimeout, IDs: as.config.IDs,
+			From: template.config.From, Until: template.config.Until, ExitAtEnd: f.exitAtEnd, FailOnGap: f.failOnGap,
+			Name: f.member, Session: f.session, WorkTimeout: f.workTimeout, IDs: template.config.IDs,
 			OnLost: func(cause error) {
 				terminal.Say(r.std.Err, "malachi: group %s: lost the ranges of %s: %v", f.group, topic, cause)
 			},

@@ -73,11 +73,11 @@ func openReading(cmd *cobra.Command, std terminal.Streams, topics []string) (*se
 
 // readTopics consumes the topics concurrently, each with a copy of as, until all finish or one
 // fails.
-func readTopics(ctx context.Context, topics []string, as reader, from *cursorFile) ([]*reader, error) {
+func readTopics(ctx context.Context, topics []string, template reader, from *cursorFile) ([]*reader, error) {
 	var readers []*reader
 	for _, topic := range topics {
-		r := as.forTopic(ctx, topic)
-		r.config.From = from.startPosition(topic, as.config.From)
+		r := template.forTopic(ctx, topic)
+		r.config.From = from.startPosition(topic, template.config.From)
 		r.config.OnGap = func(g client.Gap) { terminal.Say(r.std.Err, "malachi: gap: %s", terminal.GapText(g)) }
 		if r.last > 0 && r.config.From == client.Earliest() { // a saved cursor takes precedence
 			if err := r.seekLast(ctx); err != nil {
@@ -136,10 +136,10 @@ var errQuiet = errors.New("nothing new for a while")
 // two seconds of a record, even if no other follows.
 func (r *reader) read(ctx context.Context) error {
 	for {
-		some, cancel := context.WithCancelCause(ctx)
+		readCtx, cancel := context.WithCancelCause(ctx)
 		quiet := time.AfterFunc(time.Hour, func() { cancel(errQuiet) })
 		quiet.Stop()
-		err := r.readUntilIdle(some, quiet)
+		err := r.readUntilIdle(readCtx, quiet)
 		quiet.Stop()
 		cancel(nil)
 		if !errors.Is(err, errQuiet) || ctx.Err() != nil {
@@ -163,8 +163,8 @@ func (r *reader) readUntilIdle(ctx context.Context, quiet *time.Timer) error {
 		case r.cursors == nil:
 		case noted:
 			noted, since = false, time.Now()
-			quiet.Reset(2 * saveEvery)
-		case time.Since(since) > saveEvery:
+			quiet.Reset(2 * saveInterval)
+		case time.Since(since) > saveInterval:
 			if err := r.saveCursor(); err != nil {
 				return err
 			}
@@ -202,7 +202,7 @@ func (r *reader) writeItem(record client.Record, failure error) (enough bool, er
 
 // saveScanProgress saves a cursor that the broker's filter has advanced.
 func (r *reader) saveScanProgress() error {
-	if r.cursors == nil || time.Since(r.savedAt) < saveEvery || r.consumer.Cursor() == r.saved {
+	if r.cursors == nil || time.Since(r.savedAt) < saveInterval || r.consumer.Cursor() == r.saved {
 		return r.decoder.Err()
 	}
 	return r.saveCursor()
@@ -231,11 +231,11 @@ func (r *reader) reportCursor(ctx context.Context, cursors *cursorFile, several 
 		return nil
 	}
 	at := serverCursor(ctx, r.session.Client, r.topic, r.consumer)
-	of := ""
+	topicSuffix := ""
 	if several {
-		of = " of " + r.topic
+		topicSuffix = " of " + r.topic
 	}
 	terminal.Say(r.std.Err, "malachi: read %s%s; resume with --from %s",
-		terminal.Count(r.n, "record"), of, terminal.Quote(at))
+		terminal.Count(r.n, "record"), topicSuffix, terminal.Quote(at))
 	return cursors.save(r.topic, at)
 }

@@ -265,8 +265,8 @@ func (j *job) disableValidation(ctx context.Context, req *v1.CreateTopicRequest)
 
 // produceAnySize raises the limit of a new topic if a record needs that. The original can have had
 // a higher limit, or have got the record in a compressed Kafka batch.
-func (j *job) produceAnySize(ctx context.Context, topic string, r client.Record, then func(client.Result)) error {
-	err := j.session.ProduceAsync(ctx, topic, r, then)
+func (j *job) produceAnySize(ctx context.Context, topic string, r client.Record, onResult func(client.Result)) error {
+	err := j.session.ProduceAsync(ctx, topic, r, onResult)
 	if !errors.Is(err, client.ErrTooLarge) {
 		return err
 	}
@@ -276,7 +276,7 @@ func (j *job) produceAnySize(ctx context.Context, topic string, r client.Record,
 	if err != nil {
 		return err
 	}
-	return j.session.ProduceAsync(ctx, topic, r, then)
+	return j.session.ProduceAsync(ctx, topic, r, onResult)
 }
 
 // restoreRecords writes the saved records of a topic to a new one that keeps them as long.

@@ -273,7 +273,7 @@ func parseAttributes(pairs []string) (map[string]string, error) {
 		if !ok || name == "" || value == "" {
 			return nil, fmt.Errorf("attribute %q: want name=value", p)
 		}
-		if _, twice := out[name]; twice {
+		if _, isDuplicate := out[name]; isDuplicate {
 			return nil, fmt.Errorf("attribute %s is given twice", name)
 		}
 		out[name] = value

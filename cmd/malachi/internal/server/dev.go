@@ -101,9 +101,9 @@ and a cluster also uses 5002 to 5004.`,
 
 // findKafkaAddress returns Kafka's usual address, or "" if the port of any node is taken.
 func (f devFlags) findKafkaAddress(std terminal.Streams) string {
-	const usual = "127.0.0.1:9092"
+	const defaultAddress = "127.0.0.1:9092"
 	for i := range min(f.nodes, 9) {
-		addr, _ := offsetPort(usual, 100*i) // always in range
+		addr, _ := offsetPort(defaultAddress, 100*i) // always in range
 		l, err := net.Listen("tcp", addr)
 		if err != nil {
 			terminal.Say(std.Err, "The Kafka listener is off, because %s is in use. Choose a port with --kafka.", addr)
@@ -111,7 +111,7 @@ func (f devFlags) findKafkaAddress(std terminal.Streams) string {
 		}
 		_ = l.Close() // the broker binds it
 	}
-	return usual
+	return defaultAddress
 }
 
 // offsetPort adds by to the port of addr. Port 0 stays 0.

@@ -83,16 +83,16 @@ func Pages[Req listRequest, Resp listResponse](
 // callWithRetry tries each broker in turn while the call has had no effect, and waits for brokers
 // that are starting and for rate limits.
 func (s *Session) callWithRetry(
-	ctx context.Context, most time.Duration, op string, call func(context.Context) error,
+	ctx context.Context, timeout time.Duration, op string, call func(context.Context) error,
 ) error {
 	began, notified := time.Now(), false
 	var before error
 	for tries := 1; ; tries++ {
-		bounded, cancel := context.WithTimeout(ctx, most)
+		bounded, cancel := context.WithTimeout(ctx, timeout)
 		err := exit.Failed(ctx, s.Server, op, call(bounded))
 		cancel()
 		if e, ok := errors.AsType[*client.Error](err); ok && e.Is(client.ErrOverloaded) && !e.OutcomeUnknown &&
-			s.Tell != nil && e.RetryDelay > 0 && time.Since(began)+e.RetryDelay < min(most, CallTimeout) {
+			s.Tell != nil && e.RetryDelay > 0 && time.Since(began)+e.RetryDelay < min(timeout, CallTimeout) {
 			_ = pause.For(ctx, max(e.RetryDelay, startupPollInterval)) // the next call reports a cancellation
 			continue
 		}
@@ -103,7 +103,7 @@ func (s *Session) callWithRetry(
 		if tries < len(s.cfg.Servers) && isSafeToRetry(err) {
 			continue // with the next broker
 		}
-		if waited := time.Since(began); waited >= min(s.startupWait(err), most) {
+		if waited := time.Since(began); waited >= min(s.startupWait(err), timeout) {
 			return err
 		} else if waited > time.Second && !notified {
 			notified = true

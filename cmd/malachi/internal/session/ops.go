@@ -16,7 +16,7 @@ import (
 // GetOpsPage reads a size-limited page from the operations port that a broker advertises. It sends
 // the credential only if that port identifies the session's cluster. Versions that do not identify
 // it need no credential.
-func (s *Session) GetOpsPage(ctx context.Context, address, path string, most int64) ([]byte, error) {
+func (s *Session) GetOpsPage(ctx context.Context, address, path string, maxBytes int64) ([]byte, error) {
 	cfg := s.cfg
 	if cfg.Credential != nil {
 		anonymous := client.Config{TLS: cfg.TLS, HTTPClient: cfg.HTTPClient}
@@ -31,16 +31,16 @@ func (s *Session) GetOpsPage(ctx context.Context, address, path string, most int
 			return nil, fmt.Errorf("%s: %w", address, client.ErrWrongCluster)
 		}
 	}
-	text, _, err := getPage(ctx, cfg, s.opsURL(address), path, most)
+	text, _, err := getPage(ctx, cfg, s.opsURL(address), path, maxBytes)
 	return text, err
 }
 
 // GetOwnOpsPage is GetOpsPage for an address that the user named. It works while the API is down.
-func (s *Session) GetOwnOpsPage(ctx context.Context, address, path string, most int64) ([]byte, error) {
+func (s *Session) GetOwnOpsPage(ctx context.Context, address, path string, maxBytes int64) ([]byte, error) {
 	if s.Cluster() != "" {
-		return s.GetOpsPage(ctx, address, path, most)
+		return s.GetOpsPage(ctx, address, path, maxBytes)
 	}
-	text, _, err := getPage(ctx, s.cfg, s.opsURL(address), path, most)
+	text, _, err := getPage(ctx, s.cfg, s.opsURL(address), path, maxBytes)
 	return text, err
 }
 
@@ -50,7 +50,7 @@ func (s *Session) opsURL(address string) string {
 }
 
 // getPage makes one request with the TLS settings and credential of cfg. It follows no redirects.
-func getPage(ctx context.Context, cfg client.Config, base, path string, most int64) ([]byte, http.Header, error) {
+func getPage(ctx context.Context, cfg client.Config, base, path string, maxBytes int64) ([]byte, http.Header, error) {
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, base+path, nil)
 	if err != nil {
 		return nil, nil, err
@@ -70,7 +70,7 @@ func getPage(ctx context.Context, cfg client.Config, base, path string, most int
 	if err != nil {
 		return nil, nil, err
 	}
-	text, err := io.ReadAll(io.LimitReader(res.Body, most))
+	text, err := io.ReadAll(io.LimitReader(res.Body, maxBytes))
 	if res.StatusCode != http.StatusOK && res.StatusCode != http.StatusServiceUnavailable {
 		// A 503 has the reason in its body.
 		text, err = nil, fmt.Errorf("%s: %s", res.Status, bytes.TrimSpace(text[:min(len(text), 200)]))

@@ -383,8 +383,8 @@ func (s *Session) Quit() {
 
 // Check fails fast if no broker responds or the topic does not exist; the client would retry for
 // minutes. It leaves permission errors to the actual call.
-func (s *Session) Check(ctx context.Context, topic string, patience time.Duration) error {
-	_, err := CallWithTimeout(ctx, s, min(patience, CallTimeout), "find topic",
+func (s *Session) Check(ctx context.Context, topic string, timeout time.Duration) error {
+	_, err := CallWithTimeout(ctx, s, min(timeout, CallTimeout), "find topic",
 		s.Admin().DescribeTopic, &v1.DescribeTopicRequest{Name: topic})
 	if exit.Code(err) == exit.Denied && !errors.Is(err, client.ErrUnauthenticated) {
 		return nil

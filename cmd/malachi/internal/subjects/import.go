@@ -126,15 +126,15 @@ func (im *importer) run(ctx context.Context, all contents, isEmpty bool) error {
 		return err
 	}
 	im.noteUnsupported("", all.config)
-	here := map[string]*history{}
+	existing := map[string]*history{}
 	for _, h := range all.subjects {
 		im.noteUnsupported(h.name, h.config)
 		inherited := "" // a new subject keeps the level that it has had
 		if all.level != level {
 			inherited = all.level
 		}
-		if here[h.name], err = readHistory(ctx, im.registry, h.name); err == nil {
-			err = im.copyLevel(ctx, h, here[h.name], inherited)
+		if existing[h.name], err = readHistory(ctx, im.registry, h.name); err == nil {
+			err = im.copyLevel(ctx, h, existing[h.name], inherited)
 		}
 		if err = im.noteConflict(schemaclient.Version{Subject: h.name}, err); err != nil {
 			return err
@@ -142,7 +142,7 @@ func (im *importer) run(ctx context.Context, all contents, isEmpty bool) error {
 	}
 	var deleted []*stored
 	for _, v := range all.sortVersions() {
-		old := here[v.Subject].find(v.Number)
+		old := existing[v.Subject].find(v.Number)
 		err := im.copyVersion(ctx, v, old)
 		if err == nil && v.isDeleted && (old == nil || !old.isDeleted) {
 			deleted = append(deleted, v)
@@ -193,16 +193,16 @@ func (im *importer) noteConflict(v schemaclient.Version, err error) error {
 	return nil
 }
 
-func (im *importer) copyLevel(ctx context.Context, from, here *history, inherited string) error {
+func (im *importer) copyLevel(ctx context.Context, from, existing *history, inherited string) error {
 	wanted := from.level
-	if len(here.versions) == 0 && here.level == "" {
+	if len(existing.versions) == 0 && existing.level == "" {
 		wanted = cmp.Or(wanted, inherited)
 	}
 	switch {
-	case wanted == "" || wanted == here.level:
+	case wanted == "" || wanted == existing.level:
 		return nil
-	case here.level != "":
-		return difference{fmt.Errorf("its compatibility level is %s here, and %s there", here.level, wanted)}
+	case existing.level != "":
+		return difference{fmt.Errorf("its compatibility level is %s here, and %s there", existing.level, wanted)}
 	}
 	if err := im.enterImportMode(ctx, from.name); err != nil { // it can be read-only
 		return err

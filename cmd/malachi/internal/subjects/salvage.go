@@ -63,20 +63,20 @@ func findMissing(
 ) (missing contents, leftOut []error, _ error) {
 	displaced := map[versionName]bool{}
 	for s := range saved.Subjects() {
-		here, err := readHistory(ctx, to, s.Name)
+		existing, err := readHistory(ctx, to, s.Name)
 		if err != nil {
 			return missing, nil, err
 		}
 		h, last, hasDiverged := &history{name: s.Name}, int32(0), false
-		for _, own := range here.versions {
+		for _, own := range existing.versions {
 			last = own.Number
 			hasDiverged = hasDiverged || (!own.isDeleted &&
 				!slices.ContainsFunc(s.Versions, func(v registry.Version) bool { return int32(v.ID) == own.ID }))
 		}
 		for _, v := range s.Versions {
 			name := versionName{s.Name, v.Number}
-			if i := slices.IndexFunc(here.versions, func(own stored) bool { return own.ID == int32(v.ID) }); i >= 0 {
-				displaced[name] = here.versions[i].Number != v.Number
+			if i := slices.IndexFunc(existing.versions, func(own stored) bool { return own.ID == int32(v.ID) }); i >= 0 {
+				displaced[name] = existing.versions[i].Number != v.Number
 				continue
 			}
 			content, err := readSaved(saved, v.ID)

@@ -74,9 +74,9 @@ func (s *source) open(cmd *cobra.Command) (*schemaclient.Client, error) {
 		!transport.IsLoopback(u.Hostname()) {
 		return nil, exit.Usage("the password would be sent unencrypted to %s: use https, or pass --allow-plaintext", u)
 	}
-	through, err := session.NewTransport(s.caFile)
+	roundTripper, err := session.NewTransport(s.caFile)
 	s.http = &http.Client{
-		Transport: through, Timeout: time.Minute,
+		Transport: roundTripper, Timeout: time.Minute,
 		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
 	}
 	return schemaclient.New(s, s.address), err

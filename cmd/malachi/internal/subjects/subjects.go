@@ -78,11 +78,11 @@ func classify(e *schemaclient.Error) error {
 	return nil
 }
 
-// parseVersion parses SUBJECT[@VERSION], and returns otherwise if the text names no version.
-func parseVersion(text string, otherwise int32) (subject string, number int32, err error) {
+// parseVersion parses SUBJECT[@VERSION], and returns fallback if the text names no version.
+func parseVersion(text string, fallback int32) (subject string, number int32, err error) {
 	subject, number, err = codec.ParseSubject(text)
 	if subject == text {
-		number = otherwise
+		number = fallback
 	} else if number == 0 {
 		number = schemaclient.Latest
 	}

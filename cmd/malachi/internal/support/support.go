@@ -201,7 +201,7 @@ func (b *archive) addLog(path string) {
 	b.addResult("logs/"+filepath.Base(path), text, err)
 }
 
-func readTail(path string, most int64) (_ []byte, err error) {
+func readTail(path string, maxBytes int64) (_ []byte, err error) {
 	f, err := os.Open(path)
 	if err != nil {
 		return nil, err
@@ -211,8 +211,8 @@ func readTail(path string, most int64) (_ []byte, err error) {
 	if err != nil {
 		return nil, err
 	}
-	text, err := io.ReadAll(io.NewSectionReader(f, max(0, st.Size()-most), most))
-	if st.Size() > most { // a partial line could defeat redaction
+	text, err := io.ReadAll(io.NewSectionReader(f, max(0, st.Size()-maxBytes), maxBytes))
+	if st.Size() > maxBytes { // a partial line could defeat redaction
 		_, text, _ = bytes.Cut(text, []byte("\n"))
 	}
 	return text, err

@@ -9,8 +9,8 @@ import (
 )
 
 const (
-	// progressEvery is the refresh interval of the progress line.
-	progressEvery = 500 * time.Millisecond
+	// progressInterval is the refresh interval of the progress line.
+	progressInterval = 500 * time.Millisecond
 	// ClearLine erases the progress line.
 	ClearLine = "\r\x1b[K"
 )
@@ -22,9 +22,9 @@ func ShowProgress(w io.Writer, text func() string) (stop func()) {
 		return func() {}
 	}
 	ctx, cancel := context.WithCancel(context.Background())
-	var telling sync.WaitGroup
-	telling.Go(func() {
-		tick := time.NewTicker(progressEvery)
+	var printer sync.WaitGroup
+	printer.Go(func() {
+		tick := time.NewTicker(progressInterval)
 		defer tick.Stop()
 		for {
 			select {
@@ -38,6 +38,6 @@ func ShowProgress(w io.Writer, text func() string) (stop func()) {
 	})
 	return func() {
 		cancel()
-		telling.Wait()
+		printer.Wait()
 	}
 }

@@ -120,11 +120,11 @@ func labelText(labels map[string]string) string {
 }
 
 // Count formats n with a singular or plural noun.
-func Count[N int | int32 | int64 | uint32 | uint64](n N, thing string) string {
+func Count[N int | int32 | int64 | uint32 | uint64](n N, noun string) string {
 	if n == 1 {
-		return "1 " + thing
+		return "1 " + noun
 	}
-	return fmt.Sprintf("%d %ss", n, thing)
+	return fmt.Sprintf("%d %ss", n, noun)
 }
 
 // Visible escapes invalid UTF-8, and control characters other than tab and newline. JSON input

@@ -27,7 +27,7 @@ const clearScreen = "\x1b[H\x1b[2J"
 
 // New returns the top command.
 func New(std terminal.Streams) *cobra.Command {
-	every := time.Duration(0)
+	interval := time.Duration(0)
 	rounds := 0
 	rows := 0
 	cmd := &cobra.Command{
@@ -37,14 +37,14 @@ The command needs access to the brokers' operations ports.`,
 		Example: "  malachi top\n  malachi top -n 1 -o json",
 		Args:    flags.NoArgs,
 	}
-	cmd.Flags().Var(flags.Duration(&every, 2*time.Second), "interval", "time between samples")
+	cmd.Flags().Var(flags.Duration(&interval, 2*time.Second), "interval", "time between samples")
 	cmd.Flags().VarP(flags.Count(&rounds, 0),
 		"count", "n", "number of samples (default: until Ctrl-C on a terminal, otherwise 1)")
 	cmd.Flags().Var(flags.Count(&rows, 15), "rows", "maximum number of topics and groups to show")
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		if every < 100*time.Millisecond {
-			return exit.Usage("--interval %v: want at least 100ms", every)
+		if interval < 100*time.Millisecond {
+			return exit.Usage("--interval %v: want at least 100ms", interval)
 		}
 		return session.With(cmd, func(s *session.Session) error {
 			live := terminal.Is(std.Out) && out.Value == "table"
@@ -56,7 +56,7 @@ The command needs access to the brokers' operations ports.`,
 				select {
 				case <-cmd.Context().Done():
 					return exit.ErrInterrupted
-				case <-time.After(every):
+				case <-time.After(interval):
 				}
 				now, failure := takeSample(cmd.Context(), s, len(before.brokers)-1)
 				switch {
@@ -274,8 +274,8 @@ func (s *sample) ratesSince(before *sample, rows int) View {
 func (f *Flow) add(g Flow) { f.Records, f.Bytes = f.Records+g.Records, f.Bytes+g.Bytes }
 
 // topByWeight returns up to rows entries with a positive weight, heaviest first.
-func topByWeight[K comparable, V any](of map[K]*V, rows int, weight func(*V) float64) []V {
-	list := slices.DeleteFunc(slices.Collect(maps.Values(of)), func(v *V) bool { return weight(v) <= 0 })
+func topByWeight[K comparable, V any](entries map[K]*V, rows int, weight func(*V) float64) []V {
+	list := slices.DeleteFunc(slices.Collect(maps.Values(entries)), func(v *V) bool { return weight(v) <= 0 })
 	slices.SortFunc(list, func(a, b *V) int {
 		return cmp.Or(cmp.Compare(weight(b), weight(a)), cmp.Compare(fmt.Sprint(*a), fmt.Sprint(*b)))
 	})

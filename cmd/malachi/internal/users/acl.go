@@ -75,8 +75,8 @@ func readBackup(ctx context.Context, s *session.Session) (*v1.ListUsersResponse,
 
 // createACLs creates any number of ACLs. It makes no call for none, which an older broker refuses.
 func createACLs(ctx context.Context, s *session.Session, all []*v1.Acl) error {
-	for some := range slices.Chunk(all, aclPage) {
-		_, err := session.Call(ctx, s, "create ACLs", s.Access().ChangeAcls, &v1.ChangeAclsRequest{Create: some})
+	for chunk := range slices.Chunk(all, aclPage) {
+		_, err := session.Call(ctx, s, "create ACLs", s.Access().ChangeAcls, &v1.ChangeAclsRequest{Create: chunk})
 		if err != nil {
 			return err
 		}
