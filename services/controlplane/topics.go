@@ -118,6 +118,8 @@ func (c Topics) createTopic(ctx context.Context, n NewTopic) (*metadata.Topic, e
 	cmd := &metadata.CreateTopic{Nonce: n.Nonce, Name: n.Name, InitialRanges: n.InitialRanges, Settings: n.Settings,
 		Partitions: n.Partitions, Partitioner: n.Partitioner, Floor: n.Floor, Time: c.core.now(),
 		Mirror: n.Mirror, Bases: n.Bases, ReuseOffsets: n.ReuseOffsets}
+	// A command above the cluster's level would be refused, so the following fields are set only if
+	// the cached level allows them. The level never falls, so a stale cache cannot overstate it.
 	switch {
 	case !c.hasChoices():
 	case n.NamesPartitioner || n.Partitioner != partition.XXHash:

@@ -93,7 +93,7 @@ func (c *ImportTopic) apply(s *state) Result {
 	}
 	// An unfinished import with this UID is replaced. It was never visible by name, so it has
 	// accepted no records.
-	s.forgetGroups(t.UID) // left by an earlier import
+	s.forgetGroups(t.UID)
 	withChildren(c.Ranges)
 	next := &Topic{
 		UID:           t.UID,

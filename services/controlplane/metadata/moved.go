@@ -66,8 +66,8 @@ func (t *Topic) ListLaterHomes(r *Range, key []byte, appended storage.Time, foll
 	isAway := p.Count > 0 && p.HomeOf(key) != r.Partition.Number
 	hasOtherPartitioner := p.PartitionerChanged && (isAway || predates(p.PartitionerTime))
 	hasOtherCount := t.hasOtherLayout(r) || (predates(p.ResizeTime) && !t.wasConvertedEmpty())
-	// Below storage.LevelPartitionerChoice, adding a partition recorded no time. It can have moved
-	// the key without splitting r, so r must only have been one of the key's former homes.
+	// Below storage.LevelPartitionerChoice, adding a partition recorded no time, and could move a
+	// key without splitting r. The key may thus have left if r is one of its former homes.
 	mayHaveLeft := p.ResizeTime == 0 && follows && isAway && t.listHomes(key)[r.Partition.Number]
 	if !hasOtherCount && !hasOtherPartitioner && !mayHaveLeft {
 		return nil

@@ -36,7 +36,8 @@ func (r *rules) validName(kind, name string) error {
 	}
 	for i := range len(name) {
 		c := name[i]
-		mayBeFirst := isLetter(c) || (c >= '0' && c <= '9') || (c == '_' && underscore)
+		isDigit := c >= '0' && c <= '9'
+		mayBeFirst := isLetter(c) || isDigit || (c == '_' && underscore)
 		mayFollow := c == '.' || c == '_' || c == '-'
 		if !mayBeFirst && (i == 0 || !mayFollow) {
 			return fmt.Errorf("%s name %.40q, character %d: a %s %s: %w",

@@ -61,8 +61,8 @@ func (c *AdvanceStart) apply(s *state) Result {
 	}
 	next := *r
 	next.Closed = slices.Clone(r.Closed)
-	// The expired entries stay, with a DeleteTime, until their objects are deleted: see
-	// ForgetSegments. A DeleteTime of 0 would mean that the segment has not expired.
+	// The expired entries stay until ForgetSegments, so that the sweep can count their grace period
+	// from DeleteTime. That time must not be 0, which means that a segment has not expired.
 	reached := false
 	for i, seg := range r.Closed {
 		if seg.End.Next() > c.Start {

@@ -293,11 +293,14 @@ func (r *frameReader) readState(understood storage.Level) (state, error) {
 	if err := r.readFrame(frameHeader, &h); err != nil {
 		return state{}, err
 	}
+	// A replica that loaded a newer snapshot without understanding it would diverge (INV-M10).
 	if l := storage.Level(h.Level); l > understood {
 		return state{}, fmt.Errorf("requires feature level %d, but this version supports %d: %w",
 			l, understood, storage.ErrNewerFormat)
 	}
 	st := newState()
+	// A value may date from any level up to the snapshot's, so the rules of any of them can allow
+	// it.
 	r.interner, r.allowed = st.interner, allowedUpTo(storage.Level(h.Level))
 	st.level, st.vnode, st.ringVersion, st.arcs = storage.Level(h.Level), h.Vnode, h.RingVersion, arcsFromProto(h.Arcs)
 	if len(st.arcs) == 0 {
@@ -341,6 +344,7 @@ func (r *frameReader) readState(understood storage.Level) (state, error) {
 	if err := r.readSchemas(&st); err != nil {
 		return state{}, err
 	}
+	// A repeated UID or name has replaced an earlier entry, which leaves an index too short.
 	if uint64(st.byUID.Len()) != h.Topics || uint64(st.tombs.Len()) != h.Tombstones ||
 		st.byName.Len()+st.deleting.Len()+st.importing.Len() != st.byUID.Len() {
 		return state{}, corrupt("duplicate topic")

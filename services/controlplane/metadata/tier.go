@@ -169,7 +169,7 @@ func (c *MarkTiered) apply(s *state) Result {
 		res.Detail = "this is not the current upload attempt"
 		return res
 	case c.DataBytes != bytes || c.Digest != digest:
-		// A loss that was recorded during the upload has this effect too (INV-T13).
+		// The replica was not the sealed data, or a loss was recorded during the upload (INV-T13).
 		res.Detail = "the uploaded bytes do not match the metadata"
 		return res
 	}

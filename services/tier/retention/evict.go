@@ -38,8 +38,8 @@ func (s *Service) evictLoop(ctx context.Context) {
 			stopped := evictions.Add(buckets.BufferBytes(seg), func(ctx context.Context) func() error {
 				var err error
 				jobs.Try(ctx, jobs.Topic(t.UID), func() { err = s.evictIfSafe(ctx, t, seg) })
-				if err != nil && ctx.Err() == nil && !errors.Is(err, storage.ErrConflict) &&
-					!errors.Is(err, claim.ErrWaiting) && s.warnings.Allow("evict") {
+				isExpected := errors.Is(err, storage.ErrConflict) || errors.Is(err, claim.ErrWaiting)
+				if err != nil && ctx.Err() == nil && !isExpected && s.warnings.Allow("evict") {
 					s.log.WarnContext(ctx, "failed to evict a local replica",
 						"topic", t.Name, "segment", seg.ID.String(), "error", err)
 				}
