@@ -226,7 +226,7 @@ stage_chaos_long() {
 # Needs a C compiler. Left out: single-threaded state machines and codecs, and tests that drive
 # other programs.
 race_packages() {
-  local no_races='gen/.*|storage/(group|producers|replication)|controlplane/(root|voters)|manifest'
+  local no_races='gen/.*|core/group|storage/(producers|replication)|controlplane/(root|voters)|manifest'
   no_races+='|e2e/(arch|drill|kill|oidc|sim|upgrade)|terraform/.*'
   go list ./... | grep -vE "/($no_races)$" | xargs
 }

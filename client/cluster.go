@@ -9,7 +9,7 @@ import (
 	"sync/atomic"
 
 	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/services/rpc/codec"
+	"github.com/malachilog/malachi/internal/codec"
 )
 
 // ErrWrongCluster: an address leads to another cluster than the one that first

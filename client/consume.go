@@ -12,9 +12,9 @@ import (
 	"connectrpc.com/connect/v2"
 
 	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/core/filter"
+	"github.com/malachilog/malachi/internal/core/partition"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/filter"
-	"github.com/malachilog/malachi/storage/partition"
 )
 
 // ConsumeConfig configures a Consumer. The zero value starts at the earliest record and follows the

@@ -15,8 +15,8 @@ import (
 	"connectrpc.com/connect/v2"
 
 	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/core/group/member"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/group/member"
 )
 
 // Causes that GroupConfig.OnLost receives, besides the errors of brokers.

@@ -18,8 +18,8 @@ import (
 
 	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/internal/codec"
 	"github.com/malachilog/malachi/internal/pause"
-	"github.com/malachilog/malachi/services/rpc/codec"
 	"github.com/malachilog/malachi/storage/batch"
 )
 

@@ -13,9 +13,9 @@ import (
 	"connectrpc.com/connect/v2"
 
 	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/core/group/member"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/group/member"
 )
 
 // errLoopDone ends a groupLoop that has nothing more to yield.

@@ -11,9 +11,9 @@ import (
 	"strings"
 	"time"
 
+	"github.com/malachilog/malachi/internal/core/group/member"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/group/member"
 )
 
 // DeadLetterPrefix starts the keys of the headers that describe a dead letter: "topic", "group" and

@@ -9,8 +9,8 @@ import (
 	"time"
 
 	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/core/group/member"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/group/member"
 )
 
 // maxPollWait is short because a hung broker is only noticed once a poll is overdue.

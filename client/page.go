@@ -4,9 +4,9 @@ import (
 	"time"
 
 	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/core/filter"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
-	"github.com/malachilog/malachi/storage/filter"
 )
 
 // batchVersion is the newest batch format that pageReader decodes.

@@ -11,7 +11,7 @@ import (
 	"connectrpc.com/connect/v2"
 
 	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/storage/group/member"
+	"github.com/malachilog/malachi/internal/core/group/member"
 )
 
 // growAfter is the number of commits after which Process doubles a batch size that it has lowered.

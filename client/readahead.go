@@ -9,7 +9,7 @@ import (
 
 	"connectrpc.com/connect/v2/connecthttp"
 
-	"github.com/malachilog/malachi/services/rpc/codec"
+	"github.com/malachilog/malachi/internal/codec"
 )
 
 const (

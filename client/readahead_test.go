@@ -14,8 +14,8 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/internal/codec"
 	"github.com/malachilog/malachi/internal/pause"
-	"github.com/malachilog/malachi/services/rpc/codec"
 )
 
 // readChain reads pages that take a second each, and returns how many were in flight at each step.

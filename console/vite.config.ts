@@ -14,7 +14,7 @@ export default defineConfig({
     modulePreload: false,
     license: { fileName: "console/licenses.json" },
     rolldownOptions: {
-      // See services/console for why the names have no hash.
+      // See services/api/console for why the names have no hash.
       output: { entryFileNames: "console/app.js", assetFileNames: "console/app[extname]" },
       checks: { moduleLevelDirective: false },
     },

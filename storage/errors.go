@@ -8,8 +8,8 @@ import (
 	"unicode/utf8"
 )
 
-// Errors that cross package boundaries. They are compared with errors.Is; services/rpc maps each to
-// one Connect code and Reason.
+// Errors that cross package boundaries. They are compared with errors.Is; services/api/rpc maps
+// each to one Connect code and Reason.
 var (
 	// ErrCorrupt means that data failed validation (magic, version, length, CRC or digest) and must
 	// not be used.

@@ -17,7 +17,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
-	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/services/api/rpc"
 )
 
 // refusing fails every call.

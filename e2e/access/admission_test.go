@@ -22,8 +22,8 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	api "github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/internal/testwait"
+	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/services/ingest"
-	"github.com/malachilog/malachi/services/rpc"
 )
 
 // metric returns the sum of the first broker's series that have a name and contain a label.

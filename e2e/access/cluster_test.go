@@ -17,8 +17,8 @@ import (
 	"github.com/malachilog/malachi/e2e/testcluster"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	api "github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/internal/core/access"
 	"github.com/malachilog/malachi/internal/testwait"
-	"github.com/malachilog/malachi/services/access"
 )
 
 // cluster is bootstrapped with adminKey.

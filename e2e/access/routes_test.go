@@ -18,12 +18,12 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	api "github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/services/api/gate"
+	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/services/fetch"
-	"github.com/malachilog/malachi/services/gate"
 	"github.com/malachilog/malachi/services/ingest"
-	"github.com/malachilog/malachi/services/ops"
-	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/services/schemas/rest"
+	"github.com/malachilog/malachi/services/telemetry/ops"
 )
 
 func TestEveryRouteHasARule(t *testing.T) {
@@ -39,7 +39,7 @@ func TestEveryRouteHasARule(t *testing.T) {
 			return other != route && strings.HasPrefix(other, route)
 		})
 		if gate.HasRule(route) == slices.Contains(gate.Unguarded, route) && !isPrefix {
-			t.Errorf("%s needs exactly one entry in services/gate/rules.go", route)
+			t.Errorf("%s needs exactly one entry in services/api/gate/rules.go", route)
 		}
 	}
 	for route := range operations.Probes() {

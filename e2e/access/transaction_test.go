@@ -13,9 +13,9 @@ import (
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/core/transaction"
 	"github.com/malachilog/malachi/internal/testwait"
-	"github.com/malachilog/malachi/services/rpc"
-	"github.com/malachilog/malachi/storage/transaction"
+	"github.com/malachilog/malachi/services/api/rpc"
 )
 
 func transactRequest(producer, value string, topics ...string) *v1.TransactRequest {

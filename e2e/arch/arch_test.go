@@ -61,6 +61,9 @@ func load(t *testing.T) []pkg {
 
 // rank returns a package's layer. A package may import only its own or lower layers; gen is exempt.
 func rank(path string) int {
+	if strings.HasPrefix(path, "internal/core/") || strings.HasPrefix(path, "internal/schema") {
+		return rank("storage")
+	}
 	for i, tree := range []string{"storage", "tiering", "services", "client", "cmd", "terraform"} {
 		if path == tree || strings.HasPrefix(path, tree+"/") {
 			return i + 1
@@ -72,34 +75,36 @@ func rank(path string) int {
 // service returns the service that a package belongs to. Packages of one service may import each
 // other.
 func service(path string) string {
-	parts := strings.SplitN(path, "/", 3)
-	return strings.Join(parts[:min(2, len(parts))], "/")
+	parts, depth := strings.Split(path, "/"), 2
+	if len(parts) > 2 && slices.Contains([]string{"api", "cluster", "host", "segments"}, parts[1]) {
+		depth = 3
+	}
+	return strings.Join(parts[:min(depth, len(parts))], "/")
 }
 
 // shared lists the packages that any service may import. All others are connected only in
 // services/broker.
 var shared = []string{
-	"services/internal/slots",
-	"services/rpc", "services/rpc/codec", "services/rpc/decompress",
-	"services/controlplane", "services/controlplane/metadata",
-	"services/controlplane/root", "services/controlplane/watch", "services/controlplane/due",
-	"services/controlplane/recovery", "services/replica", "services/repair",
-	"services/repair/heal", "services/transport", "services/replica/wire",
-	"services/placement", "services/redundancy", "services/tier", "services/tier/restore", "services/tier/sweep",
-	"services/access", "services/access/refresh", "services/gate", "services/admission", "services/produce",
-	"services/tier/compact", "services/fetch", "services/machine", "services/transactions", "services/listeners",
+	"services/internal/slots", "services/api/rpc", "services/api/rpc/decompress", "services/controlplane",
+	"services/controlplane/metadata", "services/controlplane/root", "services/controlplane/watch",
+	"services/controlplane/workqueue", "services/controlplane/recovery", "services/segments/replica",
+	"services/segments/repair", "services/segments/repair/healing", "services/host/transport",
+	"services/segments/replica/wire", "services/cluster/redundancy", "services/tier", "services/tier/restore",
+	"services/tier/sweep", "services/api/refresh", "services/api/gate", "services/api/admission", "services/produce",
+	"services/tier/compactor", "services/fetch", "services/host/machine", "services/transactions",
+	"services/api/listeners",
 }
 
 func violations(all []pkg) (out []string) {
 	only := map[string][]string{ // library prefix -> the one tree that may import it
-		"github.com/hashicorp/memberlist":       {"services/membership", "e2e/sim/memnet"},
+		"github.com/hashicorp/memberlist":       {"services/cluster/membership", "e2e/sim/memnet"},
 		"github.com/hashicorp/terraform-plugin": {"terraform/provider"},
 		"go.opentelemetry.io/otel/sdk":          {"services/telemetry"},
 		"go.opentelemetry.io/otel/trace":        {"services/telemetry", "client/tracing"},
 		"github.com/prometheus/client_":         {"services/telemetry"},
 		"github.com/twmb/franz-go":              {"services/kafka", "e2e/sim", "e2e/containers/load"},
-		"github.com/bufbuild/protocompile":      {"storage/schema/protobuf"},
-		"github.com/santhosh-tekuri/jsonschema": {"storage/schema/jsonschema"},
+		"github.com/bufbuild/protocompile":      {"internal/schema/protobuf"},
+		"github.com/santhosh-tekuri/jsonschema": {"internal/schema/jsonschema"},
 		"github.com/spf13/cobra":                {"cmd"},
 		"cloud.google.com/":                     {"tiering/objectstore/gcsstore"},
 		"google.golang.org/api/":                {"tiering/objectstore/gcsstore"},
@@ -114,29 +119,30 @@ func violations(all []pkg) (out []string) {
 		"tiering/objectstore/gcsstore", "tiering/objectstore/azurestore",
 	}
 	pure := []string{
-		"storage", "storage/batch", "storage/frontier", "storage/group", "storage/group/member", "storage/producers",
-		"storage/replication", "services/controlplane/metadata", "services/controlplane/root",
-		"services/controlplane/voters", "services/controlplane/split", "services/placement", "tiering", "tiering/page",
-		"services/access", "services/decommission/succession", "storage/replication/catchup", "storage/filter",
-		"storage/keyindex", "storage/compaction", "storage/condition", "storage/partition", "storage/group/classic",
-		"tiering/override", "tiering/keep", "tiering/topicconfig", "storage/transaction", "storage/space",
-		"storage/schema", "storage/schema/registry", "storage/timeindex", "services/broker/departure",
-		"storage/group/consumer", "storage/group/membership", "storage/mirror",
-		"storage/mirror/copier", "internal/fairshare",
+		"storage", "storage/batch", "internal/core/frontier", "internal/core/group", "internal/core/group/member",
+		"storage/producers", "storage/replication", "services/controlplane/metadata", "services/controlplane/root",
+		"services/controlplane/voters", "services/controlplane/split", "internal/core/placement", "tiering",
+		"tiering/page", "internal/core/access", "services/cluster/decommission/succession",
+		"storage/replication/catchup", "internal/core/filter", "storage/keyindex", "storage/compaction",
+		"internal/core/condition", "internal/core/partition", "internal/core/group/classic", "tiering/policy/override",
+		"tiering/policy/retainrules", "tiering/policy/topicconfig", "internal/core/transaction", "internal/core/space",
+		"internal/schema", "internal/schema/registry", "storage/timeindex", "services/broker/departure",
+		"internal/core/group/consumer", "internal/core/group/membership", "internal/core/mirror",
+		"internal/core/mirror/copier", "internal/core/fairshare",
 	}
 	impure := []string{"os", "net", "net/http", "time", "math/rand", "math/rand/v2", "crypto/rand", "sync", "context"}
 	// batch and condition pool codecs. root uses durations, and a separate test checks that it
 	// never reads the clock.
 	excused := map[string]string{
 		"storage/batch": "sync", "services/controlplane/root": "time", "tiering": "time",
-		"storage/replication/catchup": "time", "storage/condition": "sync", "tiering/override": "time",
-		"services/broker/departure": "time",
-		"tiering/keep":              "time", "storage/transaction": "context",
+		"storage/replication/catchup": "time", "internal/core/condition": "sync", "tiering/policy/override": "time",
+		"services/broker/departure":  "time",
+		"tiering/policy/retainrules": "time", "internal/core/transaction": "context",
 	}
 	// To the Terraform provider.
 	known := []string{
-		"client", "storage", "storage/partition", "services/transport", "services/controlplane/metadata",
-		"services/access", "storage/schema", "storage/schema/formats", "storage/schema/registry",
+		"client", "storage", "internal/core/partition", "services/host/transport", "services/controlplane/metadata",
+		"internal/core/access", "internal/schema", "internal/schema/formats", "internal/schema/registry",
 	}
 	for _, p := range all {
 		from := strings.TrimPrefix(p.ImportPath, module+"/")
@@ -145,8 +151,8 @@ func violations(all []pkg) (out []string) {
 			if ours {
 				switch {
 				case strings.HasPrefix(to, "gen/"), from == tierTest:
-				case strings.HasPrefix(from, "internal/") && strings.HasPrefix(to, "internal/"):
-				case strings.HasPrefix(from, "internal/"):
+				case strings.HasPrefix(from, "internal/") && strings.HasPrefix(to, "internal/") && rank(to) == 0:
+				case strings.HasPrefix(from, "internal/") && rank(from) == 0:
 					out = append(out, from+" imports "+to+": internal packages may import only each other")
 				case strings.HasPrefix(to, "e2e/") && rank(from) > 0:
 					out = append(out, from+" imports "+to+", which is for tests")
@@ -155,9 +161,9 @@ func violations(all []pkg) (out []string) {
 				case to == "tiering/objectstore/objecttest", to == "services/internal/fakecluster", to == tierTest:
 					out = append(out, from+" imports "+to+", which is for tests")
 				case from == "client" || strings.HasPrefix(from, "client/"):
-					allowed := strings.HasPrefix(to, "storage") || to == "services/rpc/codec" ||
+					allowed := rank(to) == rank("storage") || to == "internal/codec" ||
 						to == "internal/pause" || to == "client" || strings.HasPrefix(to, "client/internal/") ||
-						(from == "client/clienttest" && (to == "services/broker" || to == "services/access"))
+						(from == "client/clienttest" && (to == "services/broker" || to == "internal/core/access"))
 					if !allowed {
 						out = append(out,
 							from+" imports "+to+": the SDK may import only the API, storage and the codec")
@@ -199,12 +205,12 @@ func TestImportCheckReportsEachViolation(t *testing.T) {
 	bad := []pkg{
 		{ImportPath: module + "/services/broker", Imports: []string{"github.com/twmb/franz-go/pkg/kmsg"}},
 		{ImportPath: module + "/services/produce", Imports: []string{module + "/services/kafka/records"}},
-		{ImportPath: module + "/storage/journal", Imports: []string{module + "/services/rpc"}},
+		{ImportPath: module + "/storage/journal", Imports: []string{module + "/services/api/rpc"}},
 		{ImportPath: module + "/services/produce", Imports: []string{module + "/services/admin"}},
-		{ImportPath: module + "/storage/frontier", Imports: []string{"time"}},
+		{ImportPath: module + "/internal/core/frontier", Imports: []string{"time"}},
 		{ImportPath: module + "/client", Imports: []string{module + "/services/broker"}},
 		{ImportPath: module + "/services/broker", Imports: []string{"github.com/hashicorp/memberlist"}},
-		{ImportPath: module + "/services/placement", Imports: []string{"math/rand/v2"}},
+		{ImportPath: module + "/internal/core/placement", Imports: []string{"math/rand/v2"}},
 		{ImportPath: module + "/tiering/objectstore", Imports: []string{"github.com/aws/aws-sdk-go-v2/service/s3"}},
 		{ImportPath: module + "/tiering/objectstore/s3store", Imports: []string{"github.com/minio/minio-go/v7"}},
 		{
@@ -212,7 +218,7 @@ func TestImportCheckReportsEachViolation(t *testing.T) {
 			Imports:    []string{"github.com/versity/versitygw/s3api"},
 		},
 		{ImportPath: module + "/services/tier/upload", Imports: []string{module + "/tiering/objectstore/dirstore"}},
-		{ImportPath: module + "/tiering/objectstore", Imports: []string{module + "/services/rpc"}},
+		{ImportPath: module + "/tiering/objectstore", Imports: []string{module + "/services/api/rpc"}},
 		{ImportPath: module + "/services/broker", Imports: []string{module + "/tiering/objectstore/objecttest"}},
 		{ImportPath: module + "/internal/load", Imports: []string{module + "/client"}},
 		{ImportPath: module + "/terraform/provider", Imports: []string{module + "/services/broker"}},

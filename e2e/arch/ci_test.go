@@ -171,7 +171,7 @@ func TestChildProcessesHaveDeclaredInputs(t *testing.T) {
 		// Their children read no file of the repository that the tests do not also examine.
 		"cmd/malachi", "cmd/malachi/internal/export", "cmd/malachi/internal/records", "cmd/malachi/internal/server",
 		"cmd/malachi/internal/terminal", "e2e/arch", "e2e/drill", "e2e/sim", "e2e/sim/exactgo", "e2e/upgrade",
-		"services/broker", "services/controlplane", "services/ingest", "services/rpc", "storage/rangelog",
+		"services/broker", "services/controlplane", "services/ingest", "services/api/rpc", "storage/rangelog",
 		"storage/vfs", "terraform/modules", "terraform/provider", "e2e/sim/hardware",
 		// They run with -count=1, and .ci/inputs.sh has their inputs.
 		"e2e/clients", "e2e/conformance", "e2e/stack", "e2e/containers/compose", "e2e/containers/kubernetes",

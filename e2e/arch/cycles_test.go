@@ -15,8 +15,8 @@ func findServiceCycle(all []pkg) []string {
 		for _, imp := range p.Imports {
 			from, isService := strings.CutPrefix(p.ImportPath, module+"/services/")
 			to, toService := strings.CutPrefix(imp, module+"/services/")
-			from, _, _ = strings.Cut(from, "/")
-			if to, _, _ = strings.Cut(to, "/"); isService && toService && from != to {
+			from, to = service("services/"+from), service("services/"+to)
+			if isService && toService && from != to {
 				imports[from] = append(imports[from], to)
 			}
 		}
@@ -52,8 +52,8 @@ func TestImportsBetweenServicesPointOneWay(t *testing.T) {
 	if cycle := findServiceCycle(all); cycle != nil {
 		t.Errorf("services import each other: %s", strings.Join(cycle, " -> "))
 	}
-	back := pkg{ImportPath: module + "/services/access/x", Imports: []string{module + "/services/rpc"}}
+	back := pkg{ImportPath: module + "/services/api/admission/x", Imports: []string{module + "/services/api/rpc"}}
 	if findServiceCycle(append(all, back)) == nil {
-		t.Error("an import of rpc by access goes unnoticed")
+		t.Error("an import of rpc by admission goes unnoticed")
 	}
 }

@@ -27,7 +27,7 @@ var waysOutside = map[string]*regexp.Regexp{
 	"golang.org/x/sys/unix": systemCalls,
 
 	module + "/storage/vfs":                   regexp.MustCompile(`^NewOS$`),
-	module + "/services/machine":              regexp.MustCompile(`^OS`),
+	module + "/services/host/machine":         regexp.MustCompile(`^OS`),
 	module + "/tiering/objectstore/bucketurl": regexp.MustCompile(`^Open(Existing)?$`),
 }
 
@@ -41,24 +41,25 @@ var connectors = map[string][]string{
 }
 
 // adapters implement the defaults of broker.Deps, or are test code.
-var adapters = regexp.MustCompile(`^(services/machine|storage/vfs|tiering/objectstore/(bucketurl|\w+store)|.*test)$`)
+var adapters = regexp.MustCompile(
+	`^(services/host/machine|storage/vfs|tiering/objectstore/(bucketurl|\w+store)|.*test)$`)
 
 // allowedOutside lists the other ways to the outside by file.
 var allowedOutside = map[string]string{
 	// Defaults of collaborators. The broker always passes those of its Deps.
-	"services/broker/deps.go":                   "machine.OSDisks machine.OSNetwork",
-	"services/controlplane/controlplane.go":     "machine.OSDisks machine.OSNetwork",
-	"services/bootstrap/discovery/discovery.go": "net.DefaultResolver",
-	"services/membership/membership.go":         "net.DefaultResolver",
-	"services/rpc/peer.go":                      "http.Transport net.Dialer tls.Dialer",
-	"services/tier/buckets/buckets.go":          "bucketurl.Open bucketurl.OpenExisting",
+	"services/broker/deps.go":                           "machine.OSDisks machine.OSNetwork",
+	"services/controlplane/controlplane.go":             "machine.OSDisks machine.OSNetwork",
+	"services/cluster/bootstrap/discovery/discovery.go": "net.DefaultResolver",
+	"services/cluster/membership/membership.go":         "net.DefaultResolver",
+	"services/api/rpc/peer.go":                          "http.Transport net.Dialer tls.Dialer",
+	"services/tier/buckets/buckets.go":                  "bucketurl.Open bucketurl.OpenExisting",
 	// Such a default, and the operator's certificates and keys.
-	"services/transport/transport.go": "net.Dialer os.Open os.Stat",
+	"services/host/transport/transport.go": "net.Dialer os.Open os.Stat",
 	// The identity provider and its keys.
-	"services/access/oidc/oidc.go": "http.Transport",
-	"services/access/oidc/keys.go": "os.Open",
+	"services/api/oidc/oidc.go": "http.Transport",
+	"services/api/oidc/keys.go": "os.Open",
 	// The choice among the addresses of an advertised name that has moved.
-	"services/membership/address.go": "net.InterfaceAddrs",
+	"services/cluster/membership/address.go": "net.InterfaceAddrs",
 	// The check of a configuration against the real machine, which starts no broker.
 	"services/broker/config/check.go": "machine.OSDisks net.ListenConfig os.Stat vfs.NewOS",
 }

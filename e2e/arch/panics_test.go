@@ -143,6 +143,7 @@ func TestNoServiceRecoversACriticalPanic(t *testing.T) {
 func TestGoroutinesAreSupervised(t *testing.T) {
 	inv.Covers(t, "INV-L1")
 	const (
+		batches  = "it carries the calls between brokers, including those of replication"
 		cancels  = "it only cancels a call"
 		forgets  = "it only deletes a cache entry"
 		guards   = "it wraps its work in a Guard of package jobs"
@@ -151,29 +152,29 @@ func TestGoroutinesAreSupervised(t *testing.T) {
 	)
 	// docs/reference/jobs.md lists those whose panics end the broker.
 	exempt := map[string]string{
-		"services/broker/":                      "it owns the listeners, the store and the supervised loops",
-		"services/coordinator/seal.go":          guards,
-		"services/fetch/last.go":                cancels,
-		"services/gate/pass.go":                 guards,
-		"services/kafka/api.go":                 cancels,
-		"services/kafka/kafka.go":               recovers,
-		"services/kafka/overlap.go":             recovers,
-		"services/kafka/produce.go":             forgets,
-		"services/produce/each.go":              passesOn,
-		"services/produce/former/former.go":     forgets,
-		"services/router/forward.go":            "it forwards appends, which is a part of replication",
-		"services/router/router.go":             "its tasks forward appends, or use a Guard",
-		"services/router/zone.go":               guards,
-		"services/rpc/batch.go":                 "it carries the calls between brokers, including those of replication",
-		"services/rpc/batchserver.go":           recovers,
-		"services/rpc/stall/stall.go":           cancels,
-		"services/tier/tier.go":                 "it closes the buckets at shutdown",
-		"services/transactions/transactions.go": guards,
-		"tiering/coldread/coldread.go":          passesOn,
-		"tiering/coldread/flight.go":            cancels,
-		"tiering/objectstore/gcsstore/":         "it calls a library that cannot be canceled",
-		"tiering/objectstore/pipeline.go":       passesOn,
-		"tiering/objectstore/retry/":            cancels,
+		"services/broker/":                          "it owns the listeners, the store and the supervised loops",
+		"services/segments/coordinator/seal.go":     guards,
+		"services/fetch/last.go":                    cancels,
+		"services/api/gate/pass.go":                 guards,
+		"services/kafka/api.go":                     cancels,
+		"services/kafka/kafka.go":                   recovers,
+		"services/kafka/overlap.go":                 recovers,
+		"services/kafka/produce.go":                 forgets,
+		"services/produce/each.go":                  passesOn,
+		"services/produce/retrydedup/retrydedup.go": forgets,
+		"services/segments/router/forward.go":       "it forwards appends, which is a part of replication",
+		"services/segments/router/router.go":        "its tasks forward appends, or use a Guard",
+		"services/segments/router/zone.go":          guards,
+		"services/api/rpc/batch.go":                 batches,
+		"services/api/rpc/batchserver.go":           recovers,
+		"services/api/rpc/stall/stall.go":           cancels,
+		"services/tier/tier.go":                     "it closes the buckets at shutdown",
+		"services/transactions/transactions.go":     guards,
+		"tiering/coldread/coldread.go":              passesOn,
+		"tiering/coldread/flight.go":                cancels,
+		"tiering/objectstore/gcsstore/":             "it calls a library that cannot be canceled",
+		"tiering/objectstore/pipeline.go":           passesOn,
+		"tiering/objectstore/retry/":                cancels,
 	}
 	unsupervised := []string{
 		"sync.WaitGroup", "errgroup.Group", "errgroup.WithContext", "tasks.NewGroup", "time.AfterFunc",

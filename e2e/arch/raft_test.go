@@ -20,9 +20,9 @@ var raftLibraries = []string{"github.com/lni/", "github.com/cockroachdb/pebble"}
 
 // raftCompanions lists, by directory, the companion package that may be used outside raftTree.
 var raftCompanions = map[string]string{
-	"services/machine": "github.com/lni/vfs",            // to supply the library's file system
-	"e2e/sim/memdisk":  "github.com/lni/vfs",            // the same, in memory
-	"e2e/sim/world":    "github.com/lni/goutils/random", // to seed the elections
+	"services/host/machine": "github.com/lni/vfs",            // to supply the library's file system
+	"e2e/sim/memdisk":       "github.com/lni/vfs",            // the same, in memory
+	"e2e/sim/world":         "github.com/lni/goutils/random", // to seed the elections
 }
 
 // findRaftUses returns the packages of raftLibraries that a file imports, and the names in them
@@ -98,7 +98,7 @@ func TestRaftCheckFindsImportsAndLinknames(t *testing.T) {
 	if got, want := findRaftUses(t, "p.go", source), []string{imported, linked}; !slices.Equal(got, want) {
 		t.Errorf("found %v, want %v", got, want)
 	}
-	for _, dir := range []string{"services/controlplane", raftTree + "transport", "services/machine"} {
+	for _, dir := range []string{"services/controlplane", raftTree + "transport", "services/host/machine"} {
 		if mayUseRaft(dir, imported) {
 			t.Errorf("%s may import %s", dir, imported)
 		}

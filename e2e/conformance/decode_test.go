@@ -6,8 +6,8 @@ import (
 	"slices"
 
 	"github.com/malachilog/malachi/e2e/conformance/protocol"
-	"github.com/malachilog/malachi/internal/schemaclient"
-	"github.com/malachilog/malachi/storage/schema"
+	"github.com/malachilog/malachi/internal/schema"
+	"github.com/malachilog/malachi/internal/schema/schemaclient"
 )
 
 // bearer sends requests with a credential.

@@ -19,7 +19,7 @@ import (
 	"github.com/malachilog/malachi/e2e/testcluster"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
-	"github.com/malachilog/malachi/storage/partition"
+	"github.com/malachilog/malachi/internal/core/partition"
 )
 
 // startKeyed starts one broker with a bucket, and creates the topic t.

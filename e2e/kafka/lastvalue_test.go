@@ -16,7 +16,7 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/e2e/testcluster"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/storage/partition"
+	"github.com/malachilog/malachi/internal/core/partition"
 )
 
 func (c *cluster) setPartitioner(name string) *v1.UpdateTopicResponse {

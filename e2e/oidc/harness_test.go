@@ -20,11 +20,11 @@ import (
 	"golang.org/x/oauth2/clientcredentials"
 
 	"github.com/malachilog/malachi/e2e/testcluster"
+	"github.com/malachilog/malachi/internal/core/access"
 	"github.com/malachilog/malachi/internal/process"
 	"github.com/malachilog/malachi/internal/testhost"
 	"github.com/malachilog/malachi/internal/testport"
-	"github.com/malachilog/malachi/services/access"
-	"github.com/malachilog/malachi/services/access/oidc"
+	"github.com/malachilog/malachi/services/api/oidc"
 )
 
 // site is an issuer, and a directory in which the CLI runs.

@@ -12,7 +12,7 @@ import (
 	"github.com/twmb/franz-go/pkg/sasl/oauth"
 	"github.com/twmb/franz-go/pkg/sasl/plain"
 
-	"github.com/malachilog/malachi/services/access/oidc"
+	"github.com/malachilog/malachi/services/api/oidc"
 )
 
 func TestKafkaClientsSignInWithOIDC(t *testing.T) {

@@ -18,7 +18,7 @@ import (
 
 	"github.com/malachilog/malachi/internal/process"
 	"github.com/malachilog/malachi/internal/testport"
-	"github.com/malachilog/malachi/services/access/oidc"
+	"github.com/malachilog/malachi/services/api/oidc"
 )
 
 // TestKeycloak follows the recipe in docs/reference/issuers.md.

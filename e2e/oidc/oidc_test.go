@@ -12,7 +12,7 @@ import (
 
 	"github.com/malachilog/malachi/internal/testport"
 	"github.com/malachilog/malachi/internal/testwait"
-	"github.com/malachilog/malachi/services/access/oidc"
+	"github.com/malachilog/malachi/services/api/oidc"
 )
 
 const asAdmin = " --key-file admin.key"

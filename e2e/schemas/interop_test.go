@@ -16,7 +16,7 @@ import (
 	"github.com/twmb/avro"
 	"github.com/twmb/avro/ocf"
 
-	"github.com/malachilog/malachi/storage/schema"
+	"github.com/malachilog/malachi/internal/schema"
 )
 
 func TestAvrosInteroperabilitySchemaIsDecodedAndEncoded(t *testing.T) {

@@ -10,10 +10,10 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/malachilog/malachi/internal/schema"
+	"github.com/malachilog/malachi/internal/schema/formats"
 	"github.com/malachilog/malachi/internal/testhost"
 	"github.com/malachilog/malachi/storage/batch"
-	"github.com/malachilog/malachi/storage/schema"
-	"github.com/malachilog/malachi/storage/schema/formats"
 )
 
 func findTool(t *testing.T, name string) string {

@@ -220,7 +220,7 @@ func listChangingCalls(t *testing.T) (calls []string) {
 		}
 		return true
 	})
-	rules, err := os.ReadFile("../../services/gate/rules.go") // no call is served without a rule
+	rules, err := os.ReadFile("../../services/api/gate/rules.go") // no call is served without a rule
 	if err != nil {
 		t.Fatal(err)
 	}

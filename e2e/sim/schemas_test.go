@@ -9,7 +9,7 @@ import (
 	"sync"
 
 	"github.com/malachilog/malachi/e2e/sim/model"
-	"github.com/malachilog/malachi/internal/schemaclient"
+	"github.com/malachilog/malachi/internal/schema/schemaclient"
 )
 
 // askRegistry repeats a call, at another broker each time, until it gets a final answer.

@@ -13,8 +13,9 @@ sim-cluster sim-mutations: STEPS = 60
 
 # The packages that write, replicate, commit, tier, compact or restore. Every run counts their
 # statements, because a seed repeats exactly only in the same build.
-SIM_COVERED := services/{produce,replica,coordinator,repair,transactions,tier}/... \
-  storage/{batch,journal,rangelog,segment,producers,condition,replication,transaction,compaction,keyindex}/... \
+SIM_COVERED := services/{produce,transactions,tier}/... services/segments/{replica,coordinator,repair}/... \
+  storage/{batch,journal,rangelog,segment,producers,replication,compaction,keyindex}/... \
+  internal/core/{condition,transaction}/... \
   tiering{,/coldread,/manifest,/page}
 SIM_PROFILE := .cache/sim-coverage.out
 

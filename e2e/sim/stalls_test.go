@@ -120,7 +120,7 @@ var operations = map[string]operation{
 	"seal":         {`coordinator\.\(\*sealRun\)`, 24, (*run).prepareRoll},
 	"open":         {`coordinator\.\(\*Coordinator\)\.(open|proposeOpen)`, 12, (*run).prepareRoll},
 	"upload":       {`upload\.\(\*Service\)\.uploadOne`, 24, (*run).prepareRoll},
-	"pass":         {`compact\.\(\*pass\)`, 48, (*run).preparePass},
+	"pass":         {`compactor\.\(\*pass\)`, 48, (*run).preparePass},
 	"split":        {`coordinator\.\(\*Coordinator\)\.(replace|sealTogether)`, 24, (*run).prepareSplit},
 	"restore":      {`restore\.\(\*Service\)\.Topic`, 96, (*run).prepareRestore},
 }

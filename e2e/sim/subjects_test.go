@@ -9,7 +9,7 @@ import (
 	"strings"
 
 	"github.com/malachilog/malachi/e2e/sim/model"
-	"github.com/malachilog/malachi/internal/schemaclient"
+	"github.com/malachilog/malachi/internal/schema/schemaclient"
 )
 
 // subjectState is all that the registry tells about a subject.

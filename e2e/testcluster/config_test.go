@@ -4,7 +4,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/malachilog/malachi/services/access/oidc"
+	"github.com/malachilog/malachi/services/api/oidc"
 	"github.com/malachilog/malachi/services/broker"
 )
 

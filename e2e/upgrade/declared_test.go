@@ -21,8 +21,8 @@ import (
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/testcluster"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/services/access"
-	"github.com/malachilog/malachi/storage/partition"
+	"github.com/malachilog/malachi/internal/core/access"
+	"github.com/malachilog/malachi/internal/core/partition"
 )
 
 // The formats of feature levels 16 to 18: the topic "held" has a hold, and "accounts" has a reused

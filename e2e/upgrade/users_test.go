@@ -11,8 +11,8 @@ import (
 
 	"github.com/malachilog/malachi/client"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/core/access"
 	"github.com/malachilog/malachi/internal/testwait"
-	"github.com/malachilog/malachi/services/access"
 )
 
 // Users, keys and tokens are what feature level 6 added. The keys are made of these numbers and

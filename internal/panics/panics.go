@@ -17,7 +17,7 @@ const module = "github.com/malachilog/malachi/"
 func ListCritical() []string {
 	return []string{
 		"storage/journal", "storage/rangelog", "storage/rangelog/reader", "storage/vfs", "storage/vfs/openfiles",
-		"services/replica", "services/replica/wire",
+		"services/segments/replica", "services/segments/replica/wire",
 		"services/controlplane/raft", "services/controlplane/raft/rafttransport",
 		"services/controlplane/raft/diskreserve",
 	}

@@ -8,20 +8,20 @@ import (
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/internal/schema"
+	"github.com/malachilog/malachi/services/api/admission"
+	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
-	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/compaction"
-	"github.com/malachilog/malachi/storage/schema"
 )
 
 // maxKeySchemaHeaderBytes is ample for a schema's ID and the path of a Protobuf message.
 const maxKeySchemaHeaderBytes = 256
 
-// Compactor compacts topics and erases keys. See package compact.
+// Compactor compacts topics and erases keys. See package compactor.
 type Compactor interface {
 	RequestPass(ctx context.Context, topic string) error
 	CheckErasable(ctx context.Context, topic string, uid storage.TopicUID) (*metadata.Topic, error)

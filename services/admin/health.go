@@ -12,15 +12,15 @@ import (
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/core/space"
+	"github.com/malachilog/malachi/internal/core/transaction"
 	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/admin/diagnosis"
 	"github.com/malachilog/malachi/services/controlplane/root"
-	"github.com/malachilog/malachi/services/tier/compact"
+	"github.com/malachilog/malachi/services/tier/compactor"
 	"github.com/malachilog/malachi/services/tier/restore"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/space"
-	"github.com/malachilog/malachi/storage/transaction"
 )
 
 const (
@@ -92,7 +92,7 @@ type Trends interface {
 type Examiner struct {
 	View        *ClusterView
 	Tier        Tier
-	Compactor   *compact.Service
+	Compactor   *compactor.Service
 	Trends      Trends
 	Ready       func() error
 	DiskReserve func() uint64

@@ -3,9 +3,9 @@ package admin
 import (
 	"context"
 
+	"github.com/malachilog/malachi/services/api/gate"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
-	"github.com/malachilog/malachi/services/gate"
-	"github.com/malachilog/malachi/tiering/override"
+	"github.com/malachilog/malachi/tiering/policy/override"
 )
 
 // updateOverrides is changeOverrides for an existing topic, which may have deletion protection.

@@ -8,8 +8,8 @@ import (
 	"strings"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/services/controlplane"
-	"github.com/malachilog/malachi/services/rpc"
 )
 
 // Vnodes lists and splits the metadata shards. See controlplane.Splitter for the contracts.

@@ -5,13 +5,13 @@ import (
 	"context"
 	"net"
 
-	"github.com/malachilog/malachi/services/access"
-	"github.com/malachilog/malachi/services/access/oidc"
-	"github.com/malachilog/malachi/services/admission"
-	"github.com/malachilog/malachi/services/gate"
-	"github.com/malachilog/malachi/services/rpc"
-	"github.com/malachilog/malachi/services/transport"
-	"github.com/malachilog/malachi/services/users"
+	"github.com/malachilog/malachi/internal/core/access"
+	"github.com/malachilog/malachi/services/admin/users"
+	"github.com/malachilog/malachi/services/api/admission"
+	"github.com/malachilog/malachi/services/api/gate"
+	"github.com/malachilog/malachi/services/api/oidc"
+	"github.com/malachilog/malachi/services/api/rpc"
+	"github.com/malachilog/malachi/services/host/transport"
 	"github.com/malachilog/malachi/storage"
 )
 

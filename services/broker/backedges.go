@@ -5,32 +5,32 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/internal/backedge"
+	"github.com/malachilog/malachi/internal/core/partition"
+	"github.com/malachilog/malachi/internal/core/transaction"
+	"github.com/malachilog/malachi/services/cluster/diskspace"
+	"github.com/malachilog/malachi/services/cluster/membership"
+	"github.com/malachilog/malachi/services/cluster/zones"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
-	"github.com/malachilog/malachi/services/coordinator"
-	"github.com/malachilog/malachi/services/diskspace"
 	"github.com/malachilog/malachi/services/fetch"
 	"github.com/malachilog/malachi/services/kafka"
-	"github.com/malachilog/malachi/services/membership"
-	"github.com/malachilog/malachi/services/ops"
 	"github.com/malachilog/malachi/services/produce"
-	"github.com/malachilog/malachi/services/repair/heal"
-	"github.com/malachilog/malachi/services/repair/upkeep"
-	"github.com/malachilog/malachi/services/replica"
-	"github.com/malachilog/malachi/services/router"
+	"github.com/malachilog/malachi/services/segments/coordinator"
+	"github.com/malachilog/malachi/services/segments/repair/healing"
+	"github.com/malachilog/malachi/services/segments/repair/upkeep"
+	"github.com/malachilog/malachi/services/segments/replica"
+	"github.com/malachilog/malachi/services/segments/router"
+	"github.com/malachilog/malachi/services/telemetry/ops"
 	"github.com/malachilog/malachi/services/tier"
 	"github.com/malachilog/malachi/services/tier/backup"
 	"github.com/malachilog/malachi/services/tier/keys"
 	"github.com/malachilog/malachi/services/transactions"
-	"github.com/malachilog/malachi/services/zones"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/keyindex"
-	"github.com/malachilog/malachi/storage/partition"
 	"github.com/malachilog/malachi/storage/rangelog/reader"
 	"github.com/malachilog/malachi/storage/replication"
-	"github.com/malachilog/malachi/storage/transaction"
 )
 
 // backEdges lists every service that is called by something constructed before it. The two either
@@ -78,7 +78,7 @@ type backEdges struct {
 	// tier reads folded entries for the replicas, and corrects timestamps for the clock guard.
 	tier backedge.Ref[tier.Service]
 	// copies verifies local replicas for tiered storage.
-	copies backedge.Ref[heal.Copies]
+	copies backedge.Ref[healing.Copies]
 	// coordinator seals segments for the replicas and tiered storage, and fences a deleted topic
 	// for the control plane before the topic's name is reused.
 	coordinator backedge.Ref[coordinator.Coordinator]
@@ -208,26 +208,26 @@ func (z zonesEdge) countPeer(purpose string, peer storage.BrokerID, sent, receiv
 	z.current().CountPeer(purpose, peer, sent, received)
 }
 
-// appenderEdge implements compact.Appender with a back edge.
+// appenderEdge implements compactor.Appender with a back edge.
 type appenderEdge struct {
 	ref *backedge.Ref[produce.Service]
 }
 
-// AppendMarker implements compact.Appender.
+// AppendMarker implements compactor.Appender.
 func (a appenderEdge) AppendMarker(
 	ctx context.Context, t *metadata.Topic, r *metadata.Range, key []byte, headers ...batch.RecordHeader,
 ) (storage.RangeID, storage.Offset, error) {
 	return a.ref.Get().AppendMarker(ctx, t, r, key, headers...)
 }
 
-// Checkpoint implements compact.Appender.
+// Checkpoint implements compactor.Appender.
 func (a appenderEdge) Checkpoint(
 	ctx context.Context, t *metadata.Topic, r *metadata.Range,
 ) (storage.RangeID, storage.Offset, error) {
 	return a.ref.Get().Checkpoint(ctx, t, r)
 }
 
-// FindHolders implements compact.Appender.
+// FindHolders implements compactor.Appender.
 func (a appenderEdge) FindHolders(ctx context.Context, t *metadata.Topic, key []byte) (partition.Holders, error) {
 	return a.ref.Get().FindHolders(ctx, t, key)
 }

@@ -12,7 +12,7 @@ import (
 
 	"github.com/malachilog/malachi/internal/process"
 	"github.com/malachilog/malachi/services/broker"
-	"github.com/malachilog/malachi/services/machine"
+	"github.com/malachilog/malachi/services/host/machine"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/manifest"
 	"github.com/malachilog/malachi/tiering/objectstore"

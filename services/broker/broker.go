@@ -23,45 +23,45 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/malachilog/malachi/internal/jobs"
-	"github.com/malachilog/malachi/services/access/oidc"
 	"github.com/malachilog/malachi/services/admin"
 	"github.com/malachilog/malachi/services/admin/mirrors"
-	"github.com/malachilog/malachi/services/admission"
-	"github.com/malachilog/malachi/services/bootstrap"
-	"github.com/malachilog/malachi/services/bootstrap/discovery"
+	"github.com/malachilog/malachi/services/admin/stats"
+	"github.com/malachilog/malachi/services/admin/users"
+	"github.com/malachilog/malachi/services/api/admission"
+	"github.com/malachilog/malachi/services/api/gate"
+	"github.com/malachilog/malachi/services/api/oidc"
+	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/services/broker/config"
 	"github.com/malachilog/malachi/services/broker/departure"
 	"github.com/malachilog/malachi/services/broker/memory"
-	"github.com/malachilog/malachi/services/clock"
+	"github.com/malachilog/malachi/services/cluster/bootstrap"
+	"github.com/malachilog/malachi/services/cluster/bootstrap/discovery"
+	"github.com/malachilog/malachi/services/cluster/decommission"
+	"github.com/malachilog/malachi/services/cluster/diskspace"
+	"github.com/malachilog/malachi/services/cluster/membership"
+	"github.com/malachilog/malachi/services/cluster/redundancy"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
-	"github.com/malachilog/malachi/services/coordinator"
-	"github.com/malachilog/malachi/services/decommission"
-	"github.com/malachilog/malachi/services/diskspace"
 	"github.com/malachilog/malachi/services/fetch"
-	"github.com/malachilog/malachi/services/fetch/groups"
-	"github.com/malachilog/malachi/services/gate"
+	"github.com/malachilog/malachi/services/groups"
+	"github.com/malachilog/malachi/services/host/clock"
+	"github.com/malachilog/malachi/services/host/machine"
 	"github.com/malachilog/malachi/services/kafka"
 	kafkagroups "github.com/malachilog/malachi/services/kafka/groups"
-	"github.com/malachilog/malachi/services/machine"
-	"github.com/malachilog/malachi/services/membership"
-	"github.com/malachilog/malachi/services/ops"
-	"github.com/malachilog/malachi/services/produce/former"
-	"github.com/malachilog/malachi/services/redundancy"
-	"github.com/malachilog/malachi/services/repair"
-	"github.com/malachilog/malachi/services/repair/yield"
-	"github.com/malachilog/malachi/services/replica"
-	"github.com/malachilog/malachi/services/replica/conditional"
-	"github.com/malachilog/malachi/services/replica/wire"
-	"github.com/malachilog/malachi/services/router"
-	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/services/produce/retrydedup"
 	"github.com/malachilog/malachi/services/schemas"
-	"github.com/malachilog/malachi/services/stats"
+	"github.com/malachilog/malachi/services/segments/coordinator"
+	"github.com/malachilog/malachi/services/segments/repair"
+	"github.com/malachilog/malachi/services/segments/repair/pacing"
+	"github.com/malachilog/malachi/services/segments/replica"
+	"github.com/malachilog/malachi/services/segments/replica/conditional"
+	"github.com/malachilog/malachi/services/segments/replica/wire"
+	"github.com/malachilog/malachi/services/segments/router"
 	"github.com/malachilog/malachi/services/telemetry"
+	"github.com/malachilog/malachi/services/telemetry/ops"
 	"github.com/malachilog/malachi/services/tier"
 	"github.com/malachilog/malachi/services/tier/keys"
 	"github.com/malachilog/malachi/services/transactions"
-	"github.com/malachilog/malachi/services/users"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/datadir"
 	"github.com/malachilog/malachi/storage/journal"
@@ -97,7 +97,7 @@ type Broker struct {
 	tier         *tier.Service
 	keyIndex     *keys.Service
 	schemas      *schemas.Service
-	repairRate   *yield.Limiter
+	repairRate   *pacing.Limiter
 	conditional  *conditional.Service
 	node         *bootstrap.Node
 	joined       *discovery.Outcome // how this start found its cluster
@@ -108,7 +108,7 @@ type Broker struct {
 	health       *monitor
 	pages        *fetch.Service
 	groups       *groups.Service
-	former       *former.Loader
+	former       *retrydedup.Loader
 	space        *diskspace.Service
 	transactions *transactions.Service
 	kafka        *kafka.Server // nil if the listener is off

@@ -6,8 +6,8 @@ import (
 
 	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/services/broker/heaptrim"
-	"github.com/malachilog/malachi/services/machine"
-	"github.com/malachilog/malachi/services/membership"
+	"github.com/malachilog/malachi/services/cluster/membership"
+	"github.com/malachilog/malachi/services/host/machine"
 	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
 )
 

@@ -1,7 +1,7 @@
 package broker
 
 import (
-	"github.com/malachilog/malachi/services/diskspace"
+	"github.com/malachilog/malachi/services/cluster/diskspace"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/replication"
 )

@@ -14,13 +14,13 @@ import (
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/internal/codec"
+	"github.com/malachilog/malachi/services/api/console"
+	"github.com/malachilog/malachi/services/api/rpc"
+	"github.com/malachilog/malachi/services/api/rpc/stall"
 	"github.com/malachilog/malachi/services/broker/connlimit"
-	"github.com/malachilog/malachi/services/console"
 	"github.com/malachilog/malachi/services/fetch"
 	"github.com/malachilog/malachi/services/ingest"
-	"github.com/malachilog/malachi/services/rpc"
-	"github.com/malachilog/malachi/services/rpc/codec"
-	"github.com/malachilog/malachi/services/rpc/stall"
 	"github.com/malachilog/malachi/services/schemas/rest"
 	"github.com/malachilog/malachi/storage"
 )

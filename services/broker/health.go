@@ -7,12 +7,12 @@ import (
 	"slices"
 	"time"
 
+	"github.com/malachilog/malachi/internal/core/placement"
+	"github.com/malachilog/malachi/internal/core/space"
 	"github.com/malachilog/malachi/internal/jobs"
+	"github.com/malachilog/malachi/services/cluster/health"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
-	"github.com/malachilog/malachi/services/health"
-	"github.com/malachilog/malachi/services/placement"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/space"
 )
 
 // monitor is the health monitor with the disks that it watches. It implements

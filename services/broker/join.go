@@ -10,13 +10,13 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/internal/jobs"
-	"github.com/malachilog/malachi/services/bootstrap"
-	"github.com/malachilog/malachi/services/bootstrap/discovery"
+	"github.com/malachilog/malachi/services/api/rpc"
+	"github.com/malachilog/malachi/services/cluster/bootstrap"
+	"github.com/malachilog/malachi/services/cluster/bootstrap/discovery"
+	"github.com/malachilog/malachi/services/cluster/membership"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/raft"
-	"github.com/malachilog/malachi/services/membership"
-	"github.com/malachilog/malachi/services/rpc"
-	"github.com/malachilog/malachi/services/transport"
+	"github.com/malachilog/malachi/services/host/transport"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/datadir"
 )

@@ -10,8 +10,8 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/malachilog/malachi/e2e/testcluster"
+	"github.com/malachilog/malachi/internal/core/access"
 	"github.com/malachilog/malachi/internal/testport"
-	"github.com/malachilog/malachi/services/access"
 )
 
 func TestKafkaListenerUsesTheTLSOfTheAPI(t *testing.T) {

@@ -15,7 +15,7 @@ import (
 	"github.com/malachilog/malachi/internal/testport"
 	"github.com/malachilog/malachi/internal/testwait"
 	"github.com/malachilog/malachi/services/broker"
-	"github.com/malachilog/malachi/services/transport"
+	"github.com/malachilog/malachi/services/host/transport"
 )
 
 func openKafka(t *testing.T, seed string, opts ...kgo.Opt) *kgo.Client {

@@ -11,8 +11,8 @@ import (
 	"github.com/malachilog/malachi/e2e/testcluster"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/services/broker/memory"
-	"github.com/malachilog/malachi/services/rpc"
 )
 
 func TestTheSmallestBrokerServesTheLargestRequests(t *testing.T) {

@@ -4,10 +4,10 @@ import (
 	"context"
 	"time"
 
+	"github.com/malachilog/malachi/internal/core/placement"
+	"github.com/malachilog/malachi/services/cluster/membership"
+	"github.com/malachilog/malachi/services/cluster/redundancy"
 	"github.com/malachilog/malachi/services/controlplane/root"
-	"github.com/malachilog/malachi/services/membership"
-	"github.com/malachilog/malachi/services/placement"
-	"github.com/malachilog/malachi/services/redundancy"
 	"github.com/malachilog/malachi/storage"
 )
 

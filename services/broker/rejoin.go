@@ -10,10 +10,10 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/internal/pause"
-	"github.com/malachilog/malachi/services/bootstrap"
+	"github.com/malachilog/malachi/services/cluster/bootstrap"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/raft"
-	"github.com/malachilog/malachi/services/machine"
+	"github.com/malachilog/malachi/services/host/machine"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/datadir"
 )

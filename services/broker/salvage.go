@@ -4,11 +4,11 @@ import (
 	"errors"
 	"path/filepath"
 
+	"github.com/malachilog/malachi/internal/schema/registry"
 	"github.com/malachilog/malachi/services/admin"
+	"github.com/malachilog/malachi/services/admin/users"
 	"github.com/malachilog/malachi/services/controlplane"
-	"github.com/malachilog/malachi/services/repair/salvage"
-	"github.com/malachilog/malachi/services/users"
-	"github.com/malachilog/malachi/storage/schema/registry"
+	"github.com/malachilog/malachi/services/segments/repair/salvage"
 	"github.com/malachilog/malachi/tiering/manifest"
 )
 

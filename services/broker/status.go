@@ -5,16 +5,16 @@ import (
 	"slices"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/internal/core/transaction"
 	"github.com/malachilog/malachi/services/admin"
+	"github.com/malachilog/malachi/services/admin/stats"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/fetch"
-	"github.com/malachilog/malachi/services/ops"
-	"github.com/malachilog/malachi/services/stats"
 	"github.com/malachilog/malachi/services/telemetry"
+	"github.com/malachilog/malachi/services/telemetry/ops"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/transaction"
 )
 
 func (b *Broker) newClusterView() *admin.ClusterView {

@@ -7,17 +7,17 @@ import (
 
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
 	"github.com/malachilog/malachi/internal/pause"
-	"github.com/malachilog/malachi/services/clock"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
-	"github.com/malachilog/malachi/services/repair/salvage"
-	"github.com/malachilog/malachi/services/repair/yield"
-	"github.com/malachilog/malachi/services/replica"
-	"github.com/malachilog/malachi/services/replica/wire"
+	"github.com/malachilog/malachi/services/host/clock"
+	"github.com/malachilog/malachi/services/segments/repair/pacing"
+	"github.com/malachilog/malachi/services/segments/repair/salvage"
+	"github.com/malachilog/malachi/services/segments/replica"
+	"github.com/malachilog/malachi/services/segments/replica/wire"
 	"github.com/malachilog/malachi/services/tier"
 	"github.com/malachilog/malachi/services/tier/backup"
 	"github.com/malachilog/malachi/services/tier/buckets"
-	"github.com/malachilog/malachi/services/tier/compact"
+	"github.com/malachilog/malachi/services/tier/compactor"
 	"github.com/malachilog/malachi/services/tier/fold"
 	"github.com/malachilog/malachi/services/tier/keys"
 	"github.com/malachilog/malachi/storage"
@@ -31,7 +31,7 @@ import (
 
 // newTier creates the tiered storage service. Most of the data path reads from its buckets, so it
 // is constructed early, and has many back edges.
-func (b *Broker) newTier(keeper *salvage.Keeper, pacer *yield.Pacer) *tier.Service {
+func (b *Broker) newTier(keeper *salvage.Keeper, pacer *pacing.Pacer) *tier.Service {
 	disk := tierDisk{Store: b.store, replicas: b.replicas, keeper: keeper, backEdges: &b.backEdges}
 	return tier.New(tier.Config{
 		Self:             b.self,
@@ -42,7 +42,7 @@ func (b *Broker) newTier(keeper *salvage.Keeper, pacer *yield.Pacer) *tier.Servi
 		Grace:            b.cfg.DeleteGrace,
 		Backup:           backup.Config{Interval: b.cfg.BackupInterval},
 		Fold:             fold.Config{Segments: b.cfg.FoldSegments, After: b.cfg.FoldAfter},
-		Compact:          compact.Config{MaxKeys: uint64(b.memory.CompactionKeys)},
+		Compact:          compactor.Config{MaxKeys: uint64(b.memory.CompactionKeys)},
 		Reads:            coldread.Config{CacheBytes: b.memory.BucketCache, InFlightBytes: b.memory.BucketReads},
 		MaxVerifying:     b.memory.VerifiedUploads,
 	}, tier.Deps{
@@ -66,10 +66,10 @@ func (b *Broker) newTier(keeper *salvage.Keeper, pacer *yield.Pacer) *tier.Servi
 		ReadServedEnds: b.backEdges.readServedEnds,
 		Committed:      b.backEdges.readCommittedEnd,
 
-		Compaction: compact.Broker{
+		Compaction: compactor.Broker{
 			Store: b.store, Rest: pacer.Rest,
 			ScrubRaftLogs: b.cp.ScrubRaftLogs, CheckSalvage: b.salvageDir().CheckAbsent,
-			Peer: func(id storage.BrokerID) (compact.Peer, error) {
+			Peer: func(id storage.BrokerID) (compactor.Peer, error) {
 				peer, err := b.net.peers.Client(id)
 				return intrav1connect.NewCompactionServiceClient(peer), err
 			},
@@ -88,7 +88,7 @@ func (b *Broker) openBucket(ctx context.Context, url string, create bool) (bucke
 	return b.deps.Buckets.OpenExisting(ctx, url)
 }
 
-func (b *Broker) newKeyIndex(pacer *yield.Pacer) *keys.Service {
+func (b *Broker) newKeyIndex(pacer *pacing.Pacer) *keys.Service {
 	return keys.New(keys.Deps{
 		Topics: b.tier.Topics, Buckets: b.tier.Buckets, ControlPlane: b.cp, Read: b.router.Read,
 		Committed: b.replicas.Committed, FS: b.fs, DiskFull: b.store.DiskFull, Rest: pacer.Rest, Logger: b.log,

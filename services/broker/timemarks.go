@@ -4,8 +4,8 @@ import (
 	"context"
 	"time"
 
-	"github.com/malachilog/malachi/services/controlplane/due"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/workqueue"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -28,7 +28,7 @@ func (b *Broker) indexTimestamps(ctx context.Context) {
 			}
 			if err != nil { // searches stay exact, and other jobs report unreadable segments
 				b.log.DebugContext(ctx, "failed to index timestamps; will retry", "topic", t.Name, "error", err)
-				next = due.Again
+				next = workqueue.Again
 			}
 		}
 		return next

@@ -26,8 +26,8 @@ import (
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/testcluster"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/services/access"
-	"github.com/malachilog/malachi/services/transport"
+	"github.com/malachilog/malachi/internal/core/access"
+	"github.com/malachilog/malachi/services/host/transport"
 )
 
 // certificates writes an authority and one certificate that it has signed for loopback.

@@ -6,7 +6,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/internal/core/access"
 )
 
 // These calls name their topics in a path, a header or a list, not in the field that most use.

@@ -6,28 +6,28 @@ import (
 
 	"github.com/malachilog/malachi/services/admin"
 	"github.com/malachilog/malachi/services/admin/mirrors"
+	"github.com/malachilog/malachi/services/api/rpc"
+	"github.com/malachilog/malachi/services/cluster/decommission"
+	"github.com/malachilog/malachi/services/cluster/zones"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
-	"github.com/malachilog/malachi/services/coordinator"
-	"github.com/malachilog/malachi/services/decommission"
 	"github.com/malachilog/malachi/services/fetch"
-	"github.com/malachilog/malachi/services/fetch/groups"
+	"github.com/malachilog/malachi/services/groups"
 	"github.com/malachilog/malachi/services/ingest"
 	"github.com/malachilog/malachi/services/produce"
-	"github.com/malachilog/malachi/services/produce/former"
-	"github.com/malachilog/malachi/services/repair"
-	"github.com/malachilog/malachi/services/repair/heal"
-	"github.com/malachilog/malachi/services/repair/salvage"
-	"github.com/malachilog/malachi/services/repair/yield"
-	"github.com/malachilog/malachi/services/replica"
-	"github.com/malachilog/malachi/services/replica/conditional"
-	"github.com/malachilog/malachi/services/router"
-	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/services/produce/retrydedup"
 	"github.com/malachilog/malachi/services/schemas"
-	"github.com/malachilog/malachi/services/schemas/outside"
+	"github.com/malachilog/malachi/services/schemas/outsideregistry"
 	"github.com/malachilog/malachi/services/schemas/rest"
+	"github.com/malachilog/malachi/services/segments/coordinator"
+	"github.com/malachilog/malachi/services/segments/repair"
+	"github.com/malachilog/malachi/services/segments/repair/healing"
+	"github.com/malachilog/malachi/services/segments/repair/pacing"
+	"github.com/malachilog/malachi/services/segments/repair/salvage"
+	"github.com/malachilog/malachi/services/segments/replica"
+	"github.com/malachilog/malachi/services/segments/replica/conditional"
+	"github.com/malachilog/malachi/services/segments/router"
 	"github.com/malachilog/malachi/services/telemetry"
 	"github.com/malachilog/malachi/services/transactions"
-	"github.com/malachilog/malachi/services/zones"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/replication"
 )
@@ -50,8 +50,8 @@ func (b *Broker) wireServices() (rpc.Services, error) {
 // dependency order. docs/architecture.md draws the calls between replica, router and coordinator.
 func (b *Broker) wireDataPath(zoneMap *zones.Map) {
 	appended := func() uint64 { return b.store.Stats().Appended }
-	pacer := yield.NewPacer(appended)
-	b.repairRate = yield.NewLimiter(b.cfg.EffectiveRepairRate(), appended)
+	pacer := pacing.NewPacer(appended)
+	b.repairRate = pacing.NewLimiter(b.cfg.EffectiveRepairRate(), appended)
 
 	b.replicas = b.newReplicas()
 	b.backEdges.replicas.Bind(b.replicas)
@@ -99,8 +99,8 @@ func (b *Broker) newReplicas() *replica.Service {
 	})
 }
 
-func (b *Broker) newCopies() *heal.Copies {
-	return heal.New(heal.Deps{
+func (b *Broker) newCopies() *healing.Copies {
+	return healing.New(healing.Deps{
 		Self:     b.self,
 		Store:    b.store,
 		Objects:  b.tier.Buckets,
@@ -109,7 +109,7 @@ func (b *Broker) newCopies() *heal.Copies {
 		Logger:   b.log,
 		Limiter:  b.repairRate,
 		Pieces:   b.memory.RepairPieces,
-		Peer:     func(id storage.BrokerID) (heal.Peer, error) { return b.replicas.Puller(id), nil },
+		Peer:     func(id storage.BrokerID) (healing.Peer, error) { return b.replicas.Puller(id), nil },
 	})
 }
 
@@ -130,7 +130,7 @@ func (b *Broker) newCoordinator() *coordinator.Coordinator {
 	})
 }
 
-func (b *Broker) newRepair(copies *heal.Copies, keeper *salvage.Keeper, pacer *yield.Pacer) *repair.Service {
+func (b *Broker) newRepair(copies *healing.Copies, keeper *salvage.Keeper, pacer *pacing.Pacer) *repair.Service {
 	return repair.New(repair.Config{Self: b.self, Boot: b.boot}, repair.Deps{
 		ControlPlane: b.cp,
 		Coordinator:  b.coord,
@@ -383,15 +383,15 @@ func (b *Broker) newTransactions(appender *produce.Service) *transactions.Servic
 func (b *Broker) newSchemas() *schemas.Service {
 	deps := schemas.Deps{Store: b.cp}
 	if b.cfg.SchemaRegistry.URL != "" {
-		other := outside.New(b.cfg.SchemaRegistry, b.deps.Network.Dial, b.log)
+		other := outsideregistry.New(b.cfg.SchemaRegistry, b.deps.Network.Dial, b.log)
 		context.AfterFunc(b.backgroundCtx, other.Close)
 		deps.Outside = other
 	}
 	return schemas.New(deps)
 }
 
-func (b *Broker) newFormer() *former.Loader {
-	return former.New(former.Deps{
+func (b *Broker) newFormer() *retrydedup.Loader {
+	return retrydedup.New(retrydedup.Deps{
 		History: b.replicas.History(), Topics: b.cp, Now: time.Now,
 		CatchUp: func(ctx context.Context) error {
 			_, err := b.cp.ReadAll(ctx)

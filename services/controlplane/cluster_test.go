@@ -25,18 +25,18 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/internal/core/placement"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/internal/testhost"
 	"github.com/malachilog/malachi/internal/testport"
 	"github.com/malachilog/malachi/internal/testrace"
 	"github.com/malachilog/malachi/internal/testwait"
+	"github.com/malachilog/malachi/services/cluster/redundancy"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/raft"
 	"github.com/malachilog/malachi/services/controlplane/raft/rafttransport"
 	"github.com/malachilog/malachi/services/controlplane/root"
-	"github.com/malachilog/malachi/services/placement"
-	"github.com/malachilog/malachi/services/redundancy"
-	"github.com/malachilog/malachi/services/transport"
+	"github.com/malachilog/malachi/services/host/transport"
 	"github.com/malachilog/malachi/storage"
 )
 

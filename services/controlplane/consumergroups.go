@@ -4,10 +4,10 @@ import (
 	"context"
 	"fmt"
 
+	"github.com/malachilog/malachi/internal/core/group"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/watch"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/group"
 )
 
 // ConsumerGroups reads, changes and expires consumer groups.

@@ -6,10 +6,10 @@ import (
 	"testing"
 	"time"
 
+	"github.com/malachilog/malachi/internal/core/group"
 	"github.com/malachilog/malachi/internal/testwait"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
-	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/tiering"
 )
 

@@ -11,7 +11,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/tiering/keep"
+	"github.com/malachilog/malachi/tiering/policy/retainrules"
 )
 
 // listTimeout bounds the wait for a metadata shard, which a change of a policy does not need.
@@ -19,8 +19,8 @@ const listTimeout = 3 * time.Second
 
 // Consent decides when a change that makes a protected topic keep less takes effect.
 type Consent struct {
-	// Confirmed applies the change immediately. Otherwise it is held for keep.HoldDuration, or
-	// refused if that is not possible.
+	// Confirmed applies the change immediately. Otherwise it is held for retainrules.HoldDuration,
+	// or refused if that is not possible.
 	Confirmed bool
 	// ClockFault is the reason to distrust this broker's clock, which dates the hold.
 	ClockFault string
@@ -98,11 +98,11 @@ func (c TopicCache) CachedHolds() (out []root.Reduction) {
 
 // initialHold returns the hold of a new topic, which exempts it from earlier changes of policies. A
 // stale version only holds the topic needlessly.
-func (c Topics) initialHold(protected bool) keep.Hold {
+func (c Topics) initialHold(protected bool) retainrules.Hold {
 	if st := c.core.CachedState(); protected && st.Level >= storage.LevelHolds {
-		return keep.Hold{PolicyVersion: st.PolicyVersion}
+		return retainrules.Hold{PolicyVersion: st.PolicyVersion}
 	}
-	return keep.Hold{}
+	return retainrules.Hold{}
 }
 
 // addHold completes the command for an update of t with the hold that it needs.

@@ -5,9 +5,9 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/malachilog/malachi/internal/core/group"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/group"
 )
 
 const (

@@ -4,10 +4,10 @@ import (
 	"errors"
 	"testing"
 
+	"github.com/malachilog/malachi/internal/core/frontier"
+	"github.com/malachilog/malachi/internal/core/group"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/frontier"
-	"github.com/malachilog/malachi/storage/group"
 )
 
 // Below the required feature level, the topic is imported without them and the result reports it.

@@ -7,12 +7,12 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/malachilog/malachi/internal/core/group"
+	"github.com/malachilog/malachi/internal/core/group/classic"
+	"github.com/malachilog/malachi/internal/core/group/membership"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/watch"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/group"
-	"github.com/malachilog/malachi/storage/group/classic"
-	"github.com/malachilog/malachi/storage/group/membership"
 )
 
 // PutKafkaGroup stores or deletes the membership of a Kafka group, and sets its time. Errors:

@@ -6,12 +6,12 @@ import (
 	"fmt"
 	"io"
 
+	"github.com/malachilog/malachi/internal/core/group"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/raft"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/controlplane/split"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/group"
 )
 
 func (c *Core) propose(ctx context.Context, shard uint64, cmd []byte) ([]byte, error) {

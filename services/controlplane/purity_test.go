@@ -54,30 +54,30 @@ var pureImports = map[string]bool{
 	"github.com/google/btree":          true,
 	"google.golang.org/protobuf/proto": true,
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1":        true,
+	"github.com/malachilog/malachi/internal/core/access":           true,
+	"github.com/malachilog/malachi/internal/core/frontier":         true,
+	"github.com/malachilog/malachi/internal/core/group":            true,
+	"github.com/malachilog/malachi/internal/core/group/classic":    true,
+	"github.com/malachilog/malachi/internal/core/group/consumer":   true,
+	"github.com/malachilog/malachi/internal/core/group/membership": true,
+	"github.com/malachilog/malachi/internal/core/partition":        true,
+	"github.com/malachilog/malachi/internal/core/placement":        true,
+	"github.com/malachilog/malachi/internal/core/transaction":      true,
+	"github.com/malachilog/malachi/internal/schema":                true,
+	"github.com/malachilog/malachi/internal/schema/registry":       true, // a shard runs only ApplyEdit
 	"github.com/malachilog/malachi/internal/sizes":                 true, // constant, except in test binaries
 	"github.com/malachilog/malachi/services/controlplane/metadata": true,
-	"github.com/malachilog/malachi/services/access":                true,
-	"github.com/malachilog/malachi/services/placement":             true,
 	"github.com/malachilog/malachi/storage":                        true,
-	"github.com/malachilog/malachi/storage/frontier":               true,
-	"github.com/malachilog/malachi/storage/group":                  true,
-	"github.com/malachilog/malachi/storage/group/classic":          true,
-	"github.com/malachilog/malachi/storage/group/consumer":         true,
-	"github.com/malachilog/malachi/storage/group/membership":       true,
-	"github.com/malachilog/malachi/storage/timeindex":              true,
-	"github.com/malachilog/malachi/storage/keyindex":               true,
-	"github.com/malachilog/malachi/storage/compaction":             true,
-	"github.com/malachilog/malachi/storage/partition":              true,
 	"github.com/malachilog/malachi/storage/batch":                  true,
+	"github.com/malachilog/malachi/storage/compaction":             true,
+	"github.com/malachilog/malachi/storage/keyindex":               true,
 	"github.com/malachilog/malachi/storage/producers":              true,
-	"github.com/malachilog/malachi/storage/transaction":            true,
-	"github.com/malachilog/malachi/storage/schema":                 true,
-	"github.com/malachilog/malachi/storage/schema/registry":        true, // a shard runs only ApplyEdit
+	"github.com/malachilog/malachi/storage/timeindex":              true,
 	"github.com/malachilog/malachi/tiering":                        true,
-	"github.com/malachilog/malachi/tiering/keep":                   true,
-	"github.com/malachilog/malachi/tiering/override":               true,
 	"github.com/malachilog/malachi/tiering/page":                   true,
-	"github.com/malachilog/malachi/tiering/topicconfig":            true,
+	"github.com/malachilog/malachi/tiering/policy/override":        true,
+	"github.com/malachilog/malachi/tiering/policy/retainrules":     true,
+	"github.com/malachilog/malachi/tiering/policy/topicconfig":     true,
 }
 
 // pureTime lists the names in package time that do not read the clock.
@@ -126,10 +126,11 @@ func impurities(f *ast.File) []string {
 func TestStateMachinesArePure(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-M2")
+	const core = "../../internal/core/"
 	pure := []string{
-		"metadata", "root", "../access", "../placement", "../../storage/frontier", "../../storage/group",
-		"../../tiering/page", "../../storage/group/classic", "../../storage/transaction",
-		"../../storage/group/consumer", "../../storage/group/membership",
+		"metadata", "root", "../../tiering/page", core + "access", core + "placement", core + "frontier",
+		core + "transaction", core + "group", core + "group/classic", core + "group/consumer",
+		core + "group/membership",
 	}
 	for _, dir := range pure {
 		names, err := filepath.Glob(filepath.Join(dir, "*.go"))

@@ -4,10 +4,10 @@ import (
 	"context"
 	"fmt"
 
+	"github.com/malachilog/malachi/internal/core/placement"
 	"github.com/malachilog/malachi/services/controlplane/raft"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/controlplane/voters"
-	"github.com/malachilog/malachi/services/placement"
 )
 
 // unreadyTarget returns what the Raft group of a split's target lacks, or "" if it has as many

@@ -5,9 +5,9 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/malachilog/malachi/internal/schema/registry"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/schema/registry"
 )
 
 // Schemas stores the built-in schema registry. Its calls can fail with storage.ErrUnavailable.

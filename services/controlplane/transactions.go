@@ -6,9 +6,9 @@ import (
 	"fmt"
 	"io"
 
+	"github.com/malachilog/malachi/internal/core/transaction"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/transaction"
 )
 
 // Transactions stores the records of transactional IDs, and the positions that they commit. Its

@@ -6,11 +6,11 @@ import (
 	"time"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/services/access"
-	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/internal/core/access"
+	"github.com/malachilog/malachi/internal/core/filter"
+	"github.com/malachilog/malachi/internal/core/frontier"
+	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
-	"github.com/malachilog/malachi/storage/filter"
-	"github.com/malachilog/malachi/storage/frontier"
 	"github.com/malachilog/malachi/storage/rangelog/reader"
 )
 

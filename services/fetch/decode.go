@@ -6,11 +6,11 @@ import (
 	"errors"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/internal/core/filter"
+	"github.com/malachilog/malachi/internal/schema"
+	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
-	"github.com/malachilog/malachi/storage/filter"
-	"github.com/malachilog/malachi/storage/schema"
 )
 
 // maxDecodeSteps ends a page, also within a batch, whose small records can each take a million.

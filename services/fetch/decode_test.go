@@ -3,9 +3,9 @@ package fetch
 import (
 	"testing"
 
-	"github.com/malachilog/malachi/services/admission"
-	"github.com/malachilog/malachi/storage/filter"
-	"github.com/malachilog/malachi/storage/schema"
+	"github.com/malachilog/malachi/internal/core/filter"
+	"github.com/malachilog/malachi/internal/schema"
+	"github.com/malachilog/malachi/services/api/admission"
 )
 
 // A record of a few bytes can take 8 MiB as JSON.

@@ -5,10 +5,10 @@ import (
 	"fmt"
 	"math"
 
-	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/internal/core/frontier"
+	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/frontier"
 )
 
 var errResponseFull = fmt.Errorf("memory is short, and the response has its share: %w", storage.ErrOverloaded)

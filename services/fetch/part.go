@@ -6,10 +6,10 @@ import (
 	"time"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/internal/core/frontier"
+	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage/batch"
-	"github.com/malachilog/malachi/storage/frontier"
 )
 
 // Part customizes a fetch that reads part of a topic, as a consumer group member does.

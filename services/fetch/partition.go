@@ -7,12 +7,12 @@ import (
 	"slices"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/internal/core/frontier"
+	"github.com/malachilog/malachi/internal/core/partition"
+	"github.com/malachilog/malachi/services/api/admission"
+	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
-	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/frontier"
-	"github.com/malachilog/malachi/storage/partition"
 )
 
 // A partition.Cursor cannot be converted to a frontier, in which a range's parents come before it

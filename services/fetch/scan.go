@@ -7,12 +7,12 @@ import (
 	"slices"
 	"time"
 
+	"github.com/malachilog/malachi/internal/core/frontier"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/internal/sizes"
-	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/frontier"
 	"github.com/malachilog/malachi/storage/keyindex"
 	"github.com/malachilog/malachi/storage/rangelog/reader"
 )

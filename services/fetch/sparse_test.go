@@ -9,11 +9,11 @@ import (
 	"testing"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/internal/core/frontier"
+	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/internal/fakecluster"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
-	"github.com/malachilog/malachi/storage/frontier"
 	"github.com/malachilog/malachi/storage/keyindex"
 	"github.com/malachilog/malachi/storage/rangelog/reader"
 )

@@ -19,10 +19,10 @@ import (
 	"connectrpc.com/grpchealth"
 	common "go.opentelemetry.io/proto/otlp/common/v1"
 
-	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/services/api/admission"
+	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/services/ingest"
 	"github.com/malachilog/malachi/services/produce"
-	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 )

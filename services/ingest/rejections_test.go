@@ -25,9 +25,9 @@ import (
 	common "go.opentelemetry.io/proto/otlp/common/v1"
 
 	"github.com/malachilog/malachi/internal/process"
-	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/services/api/admission"
+	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/services/ingest"
-	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 )
 

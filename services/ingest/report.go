@@ -9,9 +9,9 @@ import (
 
 	"connectrpc.com/connect/v2"
 
+	"github.com/malachilog/malachi/internal/core/access"
 	"github.com/malachilog/malachi/internal/pause"
-	"github.com/malachilog/malachi/services/access"
-	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/storage"
 )
 

@@ -12,7 +12,7 @@ import (
 	"connectrpc.com/connect/v2"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/services/api/rpc"
 )
 
 // lastRefusal is a Metrics that keeps the cause of the last refused request.

@@ -6,7 +6,7 @@ import (
 	"google.golang.org/genproto/googleapis/rpc/status"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/storage"
 )
 

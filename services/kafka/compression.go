@@ -2,7 +2,7 @@ package kafka
 
 import (
 	"github.com/malachilog/malachi/services/kafka/records"
-	"github.com/malachilog/malachi/tiering/override"
+	"github.com/malachilog/malachi/tiering/policy/override"
 )
 
 // zstdFetchVersion is the first version of Fetch whose responses can have zstd.

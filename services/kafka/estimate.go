@@ -7,9 +7,9 @@ import (
 	"slices"
 	"time"
 
+	"github.com/malachilog/malachi/internal/core/partition"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/partition"
 )
 
 // Below storage.LevelTimeIndex, searches are estimates. An exact search would need the footer of

@@ -4,8 +4,8 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/malachilog/malachi/internal/core/placement"
 	"github.com/malachilog/malachi/services/controlplane/root"
-	"github.com/malachilog/malachi/services/placement"
 	"github.com/malachilog/malachi/storage"
 )
 

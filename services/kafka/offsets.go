@@ -11,13 +11,13 @@ import (
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"github.com/malachilog/malachi/internal/core/access"
+	"github.com/malachilog/malachi/internal/core/transaction"
 	"github.com/malachilog/malachi/internal/each"
-	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/transaction"
-	"github.com/malachilog/malachi/tiering/override"
-	"github.com/malachilog/malachi/tiering/topicconfig"
+	"github.com/malachilog/malachi/tiering/policy/override"
+	"github.com/malachilog/malachi/tiering/policy/topicconfig"
 )
 
 // The timestamps that ask for a particular offset.

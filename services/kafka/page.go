@@ -4,7 +4,7 @@ import (
 	"errors"
 	"time"
 
-	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/fetch"
 	"github.com/malachilog/malachi/services/kafka/records"
 	"github.com/malachilog/malachi/storage"

@@ -8,7 +8,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kerr"
 
-	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/internal/core/access"
 	"github.com/malachilog/malachi/services/kafka/internal/pipeline"
 	"github.com/malachilog/malachi/storage"
 )

@@ -12,8 +12,8 @@ import (
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
-	"github.com/malachilog/malachi/services/access"
-	"github.com/malachilog/malachi/services/gate"
+	"github.com/malachilog/malachi/internal/core/access"
+	"github.com/malachilog/malachi/services/api/gate"
 	"github.com/malachilog/malachi/storage"
 )
 

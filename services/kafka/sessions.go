@@ -9,7 +9,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
-	"github.com/malachilog/malachi/internal/fairshare"
+	"github.com/malachilog/malachi/internal/core/fairshare"
 )
 
 const (

@@ -4,11 +4,11 @@ import (
 	"sync"
 	"time"
 
+	"github.com/malachilog/malachi/internal/core/partition"
 	"github.com/malachilog/malachi/internal/locks"
 	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/partition"
 )
 
 // subscription is the partitions that a consumer fetches, for one request or for a session. It

@@ -10,7 +10,7 @@ import (
 
 	"github.com/malachilog/malachi/services/kafka/records"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/tiering/override"
+	"github.com/malachilog/malachi/tiering/policy/override"
 )
 
 var errSettingsChanged = fmt.Errorf("the topic's settings have changed: send the batch again: %w",

@@ -9,10 +9,10 @@ import (
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
-	"github.com/malachilog/malachi/services/access"
-	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/internal/core/access"
+	"github.com/malachilog/malachi/internal/core/transaction"
+	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/transaction"
 )
 
 // stateNames has all of Kafka's states, because a request can filter by those that never occur.

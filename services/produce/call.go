@@ -10,14 +10,14 @@ import (
 	"sync"
 	"time"
 
+	"github.com/malachilog/malachi/internal/core/space"
 	parts "github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
-	"github.com/malachilog/malachi/services/replica/wire"
+	"github.com/malachilog/malachi/services/segments/replica/wire"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/producers"
-	"github.com/malachilog/malachi/storage/space"
 )
 
 // write is one batch of a request, or one part of a batch that was split.

@@ -5,12 +5,12 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/malachilog/malachi/internal/core/partition"
+	"github.com/malachilog/malachi/internal/core/space"
 	parts "github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
-	"github.com/malachilog/malachi/storage/partition"
-	"github.com/malachilog/malachi/storage/space"
 )
 
 // copyBlockedTimeout is how long a copy waits for a blocked range. The copier's other partitions

@@ -10,7 +10,7 @@ import (
 
 	"github.com/malachilog/malachi/internal/panics"
 	"github.com/malachilog/malachi/internal/tasks"
-	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"

@@ -10,8 +10,8 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/internal/panics"
-	"github.com/malachilog/malachi/services/admission"
-	"github.com/malachilog/malachi/services/replica/wire"
+	"github.com/malachilog/malachi/services/api/admission"
+	"github.com/malachilog/malachi/services/segments/replica/wire"
 	"github.com/malachilog/malachi/storage"
 )
 

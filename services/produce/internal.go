@@ -5,12 +5,12 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/internal/core/partition"
+	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/produce/holders"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
-	"github.com/malachilog/malachi/storage/partition"
 )
 
 // AppendMarker appends a key's erase marker to a range that can hold the key, or to a successor,

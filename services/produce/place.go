@@ -11,20 +11,20 @@ import (
 	"slices"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/internal/core/partition"
+	"github.com/malachilog/malachi/services/api/admission"
+	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
-	"github.com/malachilog/malachi/services/produce/former"
-	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/services/produce/retrydedup"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
-	"github.com/malachilog/malachi/storage/partition"
 )
 
 // The destinations of a record, besides the number of a partition.
 const (
-	bySlice           = former.BySlice // the range whose slice holds its key
-	nowhere     int32 = -2             // it is a tombstone, and other partitions have got it
-	inFirstPart int32 = -3             // it is stored in the first part of its resend; the other parts are below
+	bySlice           = retrydedup.BySlice // the range whose slice holds its key
+	nowhere     int32 = -2                 // it is a tombstone, and other partitions have got it
+	inFirstPart int32 = -3                 // it is stored in the first part of its resend; the other parts are below
 )
 
 // namedPartition returns the partition that a record of a write names, or nil.

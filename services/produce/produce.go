@@ -28,15 +28,15 @@ import (
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/core/partition"
+	"github.com/malachilog/malachi/internal/core/space"
+	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
-	"github.com/malachilog/malachi/services/produce/former"
 	"github.com/malachilog/malachi/services/produce/holders"
-	"github.com/malachilog/malachi/services/replica/wire"
-	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/services/produce/retrydedup"
+	"github.com/malachilog/malachi/services/segments/replica/wire"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/partition"
-	"github.com/malachilog/malachi/storage/space"
 )
 
 const (
@@ -99,7 +99,7 @@ type Deps struct {
 	// AssumePartitioner is that of package controlplane. It is required for partitioned topics.
 	AssumePartitioner func(context.Context, *metadata.Topic, partition.Partitioner) (*metadata.Topic, error)
 	// Former deduplicates across changes of the partitions or the partitioner. It may be nil.
-	Former *former.Loader
+	Former *retrydedup.Loader
 	// Schemas may be nil. It needs Cluster, AppendIf, and ObserveValidation, which counts records.
 	Schemas           Schemas
 	ObserveValidation func(accepted, refused int)

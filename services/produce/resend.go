@@ -7,12 +7,12 @@ import (
 	"slices"
 	"strconv"
 
-	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/internal/core/partition"
+	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
-	"github.com/malachilog/malachi/services/produce/former"
+	"github.com/malachilog/malachi/services/produce/retrydedup"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
-	"github.com/malachilog/malachi/storage/partition"
 )
 
 var (
@@ -23,9 +23,9 @@ var (
 		storage.ErrStaleSequence, storage.ErrOutcomeUnknown)
 )
 
-// resend is what earlier attempts have stored of a write. See package former.
+// resend is what earlier attempts have stored of a write. See package retrydedup.
 type resend struct {
-	parts  []former.Part
+	parts  []retrydedup.Part
 	stored map[int32]int // the index in parts, by the index of the record
 	// copied has the keys whose home has got their tombstone already, before it became their home.
 	copied map[string]bool
@@ -101,7 +101,7 @@ func (s *Service) findKafkaResend(
 		return nil
 	}
 	marks, err := s.deps.Former.Load(ctx, t, true)
-	var parts []former.Part
+	var parts []retrydedup.Part
 	for _, id := range req.FormerIDs.ListFormerIDs(ticket.ProducerScope()) {
 		parts = append(parts, marks.FindAs(&w.header, id)...)
 	}
@@ -131,7 +131,7 @@ func (s *Service) findKafkaResend(
 
 // findCopies sets resend.copied. The other partitions recognize a repeated copy themselves.
 func (s *Service) findCopies(
-	ctx context.Context, ticket *admission.Ticket, marks former.Marks, req *Request, w *write,
+	ctx context.Context, ticket *admission.Ticket, marks retrydedup.Marks, req *Request, w *write,
 ) error {
 	keys, _ := listDeleted(req, []*write{w})
 	layout, seen := req.placedBy.Partitions, map[int32]bool{}
@@ -167,7 +167,7 @@ func isBecomingElastic(t *metadata.Topic) bool {
 }
 
 func (s *Service) findResend(
-	ctx context.Context, ticket *admission.Ticket, marks former.Marks, req *Request, w *write,
+	ctx context.Context, ticket *admission.Ticket, marks retrydedup.Marks, req *Request, w *write,
 ) error {
 	parts, err := marks.Find(&w.header, func(number int32, n int) storage.ProducerID {
 		return derivePinnedID(w.header.Producer, purposeOf(n), number)
@@ -177,7 +177,7 @@ func (s *Service) findResend(
 	}
 	pins := req.pinsRecords(req.placedBy)
 	if !pins { // the primaries recognize these
-		parts = slices.DeleteFunc(parts, func(p former.Part) bool { return p.Partition == bySlice })
+		parts = slices.DeleteFunc(parts, func(p retrydedup.Part) bool { return p.Partition == bySlice })
 	}
 	switch cond := req.conditional; {
 	case err != nil || len(parts) == 0:
@@ -195,14 +195,14 @@ func (s *Service) findResend(
 	return err
 }
 
-// matchParts reads stored parts, and finds the records of a write in them: see former.Match.
+// matchParts reads stored parts, and finds the records of a write in them: see retrydedup.Match.
 func (s *Service) matchParts(
-	ctx context.Context, ticket *admission.Ticket, req *Request, w *write, parts []former.Part,
+	ctx context.Context, ticket *admission.Ticket, req *Request, w *write, parts []retrydedup.Part,
 ) (_ resend, differs bool, _ error) {
 	if err := s.readParts(ctx, ticket, parts); err != nil {
 		return resend{}, false, err
 	}
-	stored, differs, err := former.Match(w.data, parts, func(i int32) *int32 { return req.namedPartition(w, i) })
+	stored, differs, err := retrydedup.Match(w.data, parts, func(i int32) *int32 { return req.namedPartition(w, i) })
 	if err != nil {
 		err = fmt.Errorf("compare a resent batch: %s: %w", storage.Text(err), storage.ErrOutcomeUnknown)
 		return resend{}, false, err
@@ -211,7 +211,7 @@ func (s *Service) matchParts(
 }
 
 // readParts sets the data of the parts of one batch.
-func (s *Service) readParts(ctx context.Context, ticket *admission.Ticket, parts []former.Part) (err error) {
+func (s *Service) readParts(ctx context.Context, ticket *admission.Ticket, parts []retrydedup.Part) (err error) {
 	records, size := 0, 0
 	for i := range parts {
 		if parts[i].Data, err = s.deps.Former.History.ReadDurable(ctx, parts[i].Location); err != nil {

@@ -7,22 +7,22 @@ import (
 	"testing"
 	"time"
 
+	"github.com/malachilog/malachi/internal/core/partition"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
-	"github.com/malachilog/malachi/services/produce/former"
+	"github.com/malachilog/malachi/services/produce/retrydedup"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
-	"github.com/malachilog/malachi/storage/partition"
 	"github.com/malachilog/malachi/storage/producers"
 )
 
 // placedTopic is a topic with murmur2, and a loader with its own clock.
 type placedTopic struct {
-	former.Topics
+	retrydedup.Topics
 	w       *world
 	uid     storage.TopicUID
 	now     time.Time
 	history flakyHistory
-	loader  *former.Loader
+	loader  *retrydedup.Loader
 }
 
 func newPlacedTopic(t *testing.T, partitions int) *placedTopic {
@@ -42,7 +42,7 @@ func (p *placedTopic) CachedActiveTopic(storage.TopicUID) (*metadata.Topic, erro
 }
 
 func (p *placedTopic) restart() {
-	p.loader = former.New(former.Deps{History: &p.history, Topics: p, Now: func() time.Time { return p.now }})
+	p.loader = retrydedup.New(retrydedup.Deps{History: &p.history, Topics: p, Now: func() time.Time { return p.now }})
 }
 
 // addSegment gives the first range a sealed segment.
@@ -148,7 +148,7 @@ func TestBlockedRangeStopsWritesOnlyWithinTheWindow(t *testing.T) {
 
 // flakyHistory fails to read the table of one range.
 type flakyHistory struct {
-	former.History
+	retrydedup.History
 	failing atomic.Pointer[storage.RangeID]
 	reads   atomic.Int32
 }
@@ -183,7 +183,7 @@ func TestFailedLoadKeepsTheTablesOfTheOtherRanges(t *testing.T) {
 
 // thinHistory has one batch that is on too few replicas.
 type thinHistory struct {
-	former.History
+	retrydedup.History
 	thin storage.Offset
 }
 
@@ -200,12 +200,12 @@ func TestBatchOfAFormerPlacementSupersedesOnlyOnceDurable(t *testing.T) {
 	}
 	newer := resent
 	newer.Sequence, newer.Base, newer.AppendTime = 2, 11, 200
-	table, marks := producers.NewTable(), former.NewMarks(2)
+	table, marks := producers.NewTable(), retrydedup.NewMarks(2)
 	table.Record(storage.RangeID{}, &resent)
 	table.Record(storage.RangeID{}, &newer)
 	marks.Add(table, 0)
 	resend := func(h thinHistory) error {
-		s := New(Deps{Former: former.New(former.Deps{History: h})})
+		s := New(Deps{Former: retrydedup.New(retrydedup.Deps{History: h})})
 		return s.findResend(t.Context(), nil, marks, &Request{placedBy: &metadata.Topic{}}, &write{header: resent})
 	}
 	if err := resend(thinHistory{thin: newer.Base}); isSuperseded(err) || !errors.Is(err, storage.ErrOutcomeUnknown) {

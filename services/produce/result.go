@@ -5,7 +5,7 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/storage"
 )
 

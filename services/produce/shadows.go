@@ -6,12 +6,12 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/internal/core/partition"
+	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/produce/holders"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
-	"github.com/malachilog/malachi/storage/partition"
 )
 
 // maxShadowsInFlight limits the concurrent shadow tombstones of a request. Each is a batch.

@@ -7,11 +7,11 @@ import (
 	"sync"
 
 	"github.com/malachilog/malachi/internal/lru"
-	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/internal/schema"
+	"github.com/malachilog/malachi/internal/schema/formats"
+	"github.com/malachilog/malachi/internal/schema/registry"
+	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/internal/slots"
-	"github.com/malachilog/malachi/storage/schema"
-	"github.com/malachilog/malachi/storage/schema/formats"
-	"github.com/malachilog/malachi/storage/schema/registry"
 )
 
 const (

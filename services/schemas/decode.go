@@ -5,8 +5,8 @@ import (
 	"errors"
 	"time"
 
-	"github.com/malachilog/malachi/storage/schema"
-	"github.com/malachilog/malachi/storage/schema/registry"
+	"github.com/malachilog/malachi/internal/schema"
+	"github.com/malachilog/malachi/internal/schema/registry"
 )
 
 const (

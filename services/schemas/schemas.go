@@ -1,6 +1,7 @@
 // Package schemas applies schemas to records, for the other services and for clients.
 //
-//   - registry.go looks schemas up in the built-in registry. Package outside does so in another.
+//   - registry.go looks schemas up in the built-in registry. Package outsideregistry does so in
+//     another.
 //   - compiled.go compiles and caches them.
 //   - slots.go bounds how many compilations, changes and large records are in progress.
 //   - decode.go decodes for readers, who see only the schemas of subjects that they may see.
@@ -19,11 +20,11 @@ import (
 	"strings"
 	"time"
 
-	"github.com/malachilog/malachi/services/access"
-	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/internal/core/access"
+	"github.com/malachilog/malachi/internal/schema"
+	"github.com/malachilog/malachi/internal/schema/registry"
+	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/internal/slots"
-	"github.com/malachilog/malachi/storage/schema"
-	"github.com/malachilog/malachi/storage/schema/registry"
 )
 
 // Known is a schema that a registry has.

@@ -4,11 +4,11 @@ import (
 	"context"
 	"fmt"
 
-	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/internal/schema"
+	"github.com/malachilog/malachi/internal/schema/shape"
+	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/internal/slots"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/schema"
-	"github.com/malachilog/malachi/storage/schema/shape"
 )
 
 var errBusy = fmt.Errorf("the broker is busy with other schemas or large records: %w", storage.ErrOverloaded)

@@ -7,12 +7,12 @@ import (
 	"time"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/services/admission"
-	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/internal/schema"
+	"github.com/malachilog/malachi/internal/schema/registry"
+	"github.com/malachilog/malachi/services/api/admission"
+	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
-	"github.com/malachilog/malachi/storage/schema"
-	"github.com/malachilog/malachi/storage/schema/registry"
 )
 
 // stepsPerByte bounds the work for a write by its size, beyond what one record may take. It

@@ -6,7 +6,7 @@ import (
 	"go.opentelemetry.io/otel/attribute"
 	"go.opentelemetry.io/otel/metric"
 
-	"github.com/malachilog/malachi/services/gate"
+	"github.com/malachilog/malachi/services/api/gate"
 )
 
 // addAdmission registers the instruments of memory budgets and of users.

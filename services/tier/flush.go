@@ -7,12 +7,12 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/malachilog/malachi/internal/core/frontier"
 	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/tier/buckets"
 	"github.com/malachilog/malachi/services/tier/claim"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/frontier"
 )
 
 const (

@@ -5,8 +5,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/malachilog/malachi/services/controlplane/due"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/workqueue"
 	. "github.com/malachilog/malachi/services/tier/internal/tiertest"
 	"github.com/malachilog/malachi/services/tier/topics"
 	"github.com/malachilog/malachi/tiering"
@@ -21,10 +21,10 @@ func TestIdleTopicsAreVisitedOnlyInFullScans(t *testing.T) {
 			reset(w, topic, "readers", 1)
 		}
 		w.StartAll()
-		Pass(due.FullScanInterval + due.FullScanInterval/2)
+		Pass(workqueue.FullScanInterval + workqueue.FullScanInterval/2)
 		w.PolicyReads.Store(0)
 		w.GroupReads.Store(0)
-		Pass(due.FullScanInterval / 3)
+		Pass(workqueue.FullScanInterval / 3)
 		if !w.Tiered() || w.PolicyReads.Load() > 0 {
 			t.Errorf("uploaded: %t; %d policies were resolved while idle", w.Tiered(), w.PolicyReads.Load())
 		}
@@ -41,7 +41,7 @@ func TestStatusOfIdleTopicsResolvesFewPolicies(t *testing.T) {
 			w.Seal(w.CreateTopic(strconv.Itoa(i), 1), 0, 2, BrokerA, BrokerB)
 		}
 		w.StartAll()
-		Pass(due.FullScanInterval / 2)
+		Pass(workqueue.FullScanInterval / 2)
 		w.PolicyReads.Store(0)
 		follower := w.Brokers[BrokerB].Service
 		follower.Compact.Stats()
@@ -53,7 +53,7 @@ func TestStatusOfIdleTopicsResolvesFewPolicies(t *testing.T) {
 
 // None of these waits for a full scan.
 func TestIdleTopicIsVisitedWhenWorkFallsDue(t *testing.T) {
-	const after = 2*due.FullScanInterval + 3*time.Minute
+	const after = 2*workqueue.FullScanInterval + 3*time.Minute
 	uploaded := func(seg *metadata.Segment) bool { return seg.Object != nil }
 	evicted := func(seg *metadata.Segment) bool { return len(seg.Replicas) == 0 }
 	expired := func(seg *metadata.Segment) bool { return seg.DeleteTime() != 0 }

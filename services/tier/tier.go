@@ -33,6 +33,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/internal/backedge"
+	"github.com/malachilog/malachi/internal/core/transaction"
 	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/sizes"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -40,7 +41,7 @@ import (
 	"github.com/malachilog/malachi/services/tier/audit"
 	"github.com/malachilog/malachi/services/tier/backup"
 	"github.com/malachilog/malachi/services/tier/buckets"
-	"github.com/malachilog/malachi/services/tier/compact"
+	"github.com/malachilog/malachi/services/tier/compactor"
 	"github.com/malachilog/malachi/services/tier/fold"
 	"github.com/malachilog/malachi/services/tier/manifests"
 	"github.com/malachilog/malachi/services/tier/rebuild"
@@ -51,7 +52,6 @@ import (
 	"github.com/malachilog/malachi/services/tier/upload"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/rangelog"
-	"github.com/malachilog/malachi/storage/transaction"
 	"github.com/malachilog/malachi/tiering"
 	"github.com/malachilog/malachi/tiering/coldread"
 	"github.com/malachilog/malachi/tiering/objectstore"
@@ -82,7 +82,7 @@ type Config struct {
 	// Fold controls when segment entries move into pages.
 	Fold fold.Config
 	// Compact holds the sizes of compaction. The service sets its durations.
-	Compact compact.Config
+	Compact compactor.Config
 	// Reads holds the sizes of reads from buckets.
 	Reads coldread.Config
 	// MaxVerifying limits the uploads that verify their file at a time.
@@ -153,8 +153,8 @@ type Deps struct {
 	Open func(ctx context.Context, url string, create bool) (buckets.Opened, error)
 	// Examine, if not nil, checks a bucket and returns a one-line description of any problem.
 	Examine func(ctx context.Context, b objectstore.Bucket) string
-	// Compaction is compact.Deps.Broker.
-	Compaction compact.Broker
+	// Compaction is compactor.Deps.Broker.
+	Compaction compactor.Broker
 	// SpareRate is upload.Deps.SpareRate.
 	SpareRate func() float64
 	// Observe, if not nil, is called for every bucket request.
@@ -179,7 +179,7 @@ type Service struct {
 	Audit     *audit.Service     // finds objects that are missing or damaged
 	Retention *retention.Service // evicts replicas and expires records
 	Fold      *fold.Service      // folds and unfolds segment entries
-	Compact   *compact.Service   // compacts topics and erases keys
+	Compact   *compactor.Service // compacts topics and erases keys
 	Sweep     *sweep.Service     // collects garbage
 	Rebuild   *rebuild.Service   // replaces missing and corrupt pages
 	Restore   *restore.Service   // restores topics from a bucket
@@ -258,7 +258,7 @@ func New(cfg Config, deps Deps) *Service {
 		Logger:       log,
 	})
 	auditEdge.Bind(s.Audit)
-	s.Compact = compact.New(cfg.Compact, compact.Deps{
+	s.Compact = compactor.New(cfg.Compact, compactor.Deps{
 		Topics: s.Topics, Buckets: s.Buckets, Fold: s.Fold, Sweep: s.Sweep, Upload: s.Upload,
 		ControlPlane: cp, Roll: s.Roll, Seal: s.sealAndWait, WriteManifest: s.Manifests.WriteTrim,
 		SeeObject: deps.SeeObject, Broker: deps.Compaction, Logger: log,

@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/fetch"
 	. "github.com/malachilog/malachi/services/tier/internal/tiertest"

@@ -5,10 +5,10 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/malachilog/malachi/internal/core/transaction"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/transaction"
 )
 
 // drainTime is about twice what the staging topic takes to seal and trim a segment.

@@ -6,12 +6,12 @@ import (
 	"math"
 	"slices"
 
+	"github.com/malachilog/malachi/internal/core/transaction"
 	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/transaction"
-	"github.com/malachilog/malachi/tiering/topicconfig"
+	"github.com/malachilog/malachi/tiering/policy/topicconfig"
 )
 
 // GuardLayout runs a step that adds a partition to a topic, after the native transactions that have

@@ -15,16 +15,16 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/core/partition"
+	"github.com/malachilog/malachi/internal/core/transaction"
 	"github.com/malachilog/malachi/internal/each"
-	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/services/api/admission"
+	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/produce"
-	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
-	"github.com/malachilog/malachi/storage/partition"
-	"github.com/malachilog/malachi/storage/transaction"
-	"github.com/malachilog/malachi/tiering/topicconfig"
+	"github.com/malachilog/malachi/tiering/policy/topicconfig"
 )
 
 // attemptTimeout is less than the timeout of an attempt, so that a request can still abort its own.

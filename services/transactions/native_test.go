@@ -4,7 +4,7 @@ import (
 	"testing"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/services/api/admission"
 )
 
 // The digest is stored, and a broker of another version must recognize the retry of a request.

@@ -6,11 +6,11 @@ import (
 	"fmt"
 	"math/bits"
 
+	"github.com/malachilog/malachi/internal/core/partition"
+	"github.com/malachilog/malachi/internal/core/transaction"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/produce"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/partition"
-	"github.com/malachilog/malachi/storage/transaction"
 )
 
 // ReadEnd implements transaction.Env. It waits for a failover. No later segment exists at the time

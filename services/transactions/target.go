@@ -4,10 +4,10 @@ import (
 	"context"
 	"errors"
 
+	"github.com/malachilog/malachi/internal/core/partition"
+	"github.com/malachilog/malachi/internal/core/transaction"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/partition"
-	"github.com/malachilog/malachi/storage/transaction"
 )
 
 // CheckPolicy refuses a target if a plain write to one of its ranges would fail because the topic's

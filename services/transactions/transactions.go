@@ -1,5 +1,5 @@
-// Package transactions runs the protocol of package storage/transaction in a broker. Any broker
-// serves any transactional ID.
+// Package transactions runs the protocol of package internal/core/transaction in a broker. Any
+// broker serves any transactional ID.
 //
 //   - native.go serves Transact, and manage.go the calls of operators.
 //   - target.go refuses topics that could not take a publication.
@@ -22,19 +22,19 @@ import (
 	"time"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/core/transaction"
 	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/lru"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/internal/tasks"
-	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/produce"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/rangelog/reader"
-	"github.com/malachilog/malachi/storage/transaction"
-	"github.com/malachilog/malachi/tiering/topicconfig"
+	"github.com/malachilog/malachi/tiering/policy/topicconfig"
 )
 
 // The defaults of Config.
@@ -74,7 +74,7 @@ type Deps struct {
 	// PreparePosition is groups.Service.PreparePosition.
 	PreparePosition func(context.Context, *v1.TransactPosition) (
 		*metadata.Topic, transaction.Position, func(context.Context) error, error)
-	// SaveProducers is compact.Service.SaveProducers.
+	// SaveProducers is compactor.Service.SaveProducers.
 	SaveProducers func(context.Context, *metadata.Topic, *metadata.Range, storage.Offset) error
 	// NextPolicy is coordinator.Coordinator.NextPolicy.
 	NextPolicy func(*metadata.Range) (root.Policy, error)

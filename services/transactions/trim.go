@@ -5,9 +5,9 @@ import (
 	"errors"
 	"time"
 
+	"github.com/malachilog/malachi/internal/core/transaction"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/transaction"
 )
 
 // tableAge is how long a staging partition remembers its Kafka producers after their last batch.

@@ -1,6 +1,6 @@
 // Package replication implements quorum replication and the seal protocol as state machines without
-// I/O, clocks, randomness or goroutines. Events go in and actions come out; services/replica and
-// services/coordinator perform the actions.
+// I/O, clocks, randomness or goroutines. Events go in and actions come out;
+// services/segments/replica and services/segments/coordinator perform the actions.
 //
 // Primary assigns offsets and advances the committed end. Follower decides what to send to one
 // other replica. Replica is the protocol state of a local replica. Sealer seals a segment. The

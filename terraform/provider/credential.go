@@ -8,7 +8,7 @@ import (
 	"strings"
 
 	"github.com/malachilog/malachi/client"
-	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/internal/core/access"
 )
 
 // setCredential sets the credential of cfg from the provider block, or else from the environment.

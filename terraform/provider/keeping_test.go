@@ -11,8 +11,8 @@ import (
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/tiering"
-	"github.com/malachilog/malachi/tiering/keep"
-	"github.com/malachilog/malachi/tiering/override"
+	"github.com/malachilog/malachi/tiering/policy/override"
+	"github.com/malachilog/malachi/tiering/policy/retainrules"
 )
 
 func combineOverrides(t *testing.T) (all []override.Set) {
@@ -48,10 +48,10 @@ func TestKeepingAgreesWithTheBroker(t *testing.T) {
 			policy.RetentionBytes = tiering.Max[uint64](1 << 24)
 			effective.RetentionMaxBytes = &v1.MaxBytes{Bound: &v1.MaxBytes_Max{Max: 1 << 24}}
 		}
-		partitions, seen := choice&8, map[keeping]keep.Rules{}
+		partitions, seen := choice&8, map[keeping]retainrules.Rules{}
 		for _, set := range sets {
 			got := keepingOf(effective, set.Texts(), int32(partitions))
-			want := keep.Of(set.Apply(policy, partitions, segment))
+			want := retainrules.Of(set.Apply(policy, partitions, segment))
 			if got.String() != want.String() {
 				t.Fatalf("%v with %v keeps %s, want %s", effective, set.Texts(), got, want)
 			}

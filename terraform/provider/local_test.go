@@ -20,7 +20,7 @@ import (
 
 	"github.com/malachilog/malachi/internal/testhost"
 	"github.com/malachilog/malachi/internal/testport"
-	"github.com/malachilog/malachi/services/transport"
+	"github.com/malachilog/malachi/services/host/transport"
 )
 
 // prepareLocalModule returns the required arguments of the module, and the first of six free ports.

@@ -10,7 +10,7 @@ import (
 
 	"github.com/malachilog/malachi/client"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/tiering/override"
+	"github.com/malachilog/malachi/tiering/policy/override"
 )
 
 func TestOnlyOverridesThatDeleteRecordsGetAWarning(t *testing.T) {

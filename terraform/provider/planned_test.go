@@ -13,7 +13,7 @@ import (
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/storage/partition"
+	"github.com/malachilog/malachi/internal/core/partition"
 )
 
 // These tests check that an apply destroys or shrinks nothing that its plan did not show.

@@ -17,8 +17,8 @@ import (
 	"github.com/hashicorp/terraform-plugin-framework/schema/validator"
 	"github.com/hashicorp/terraform-plugin-framework/types"
 
-	"github.com/malachilog/malachi/internal/schemaclient"
-	"github.com/malachilog/malachi/storage/schema/registry"
+	"github.com/malachilog/malachi/internal/schema/registry"
+	"github.com/malachilog/malachi/internal/schema/schemaclient"
 )
 
 // subject is the malachi_schema resource. It manages a subject's level, and the version that it has

@@ -8,7 +8,7 @@ import (
 	"testing"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/internal/schemaclient"
+	"github.com/malachilog/malachi/internal/schema/schemaclient"
 )
 
 const idField, noteField = `{"name": "id", "type": "long"}`, `{"name": "note", "type": "string", "default": ""}`

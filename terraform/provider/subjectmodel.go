@@ -10,7 +10,7 @@ import (
 	"github.com/hashicorp/terraform-plugin-framework/attr"
 	"github.com/hashicorp/terraform-plugin-framework/types"
 
-	"github.com/malachilog/malachi/internal/schemaclient"
+	"github.com/malachilog/malachi/internal/schema/schemaclient"
 )
 
 // subjectModel holds a malachi_schema. In a plan, any value can be unknown.

@@ -12,11 +12,11 @@ import (
 	"github.com/hashicorp/terraform-plugin-framework/resource"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/internal/schemaclient"
+	"github.com/malachilog/malachi/internal/schema"
+	"github.com/malachilog/malachi/internal/schema/formats"
+	"github.com/malachilog/malachi/internal/schema/registry"
+	"github.com/malachilog/malachi/internal/schema/schemaclient"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/schema"
-	"github.com/malachilog/malachi/storage/schema/formats"
-	"github.com/malachilog/malachi/storage/schema/registry"
 )
 
 // levels has the compatibility levels by their names in the API.

@@ -13,7 +13,7 @@ import (
 
 	"github.com/malachilog/malachi/client/clienttest"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/internal/core/access"
 )
 
 func startEnforcing(t *testing.T) (*workspace, *clienttest.Server) {

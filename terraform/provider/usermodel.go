@@ -11,8 +11,8 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/core/access"
 	"github.com/malachilog/malachi/internal/values"
-	"github.com/malachilog/malachi/services/access"
 )
 
 // userModel holds a malachi_user whose configured values are all known. A nil list is null.

@@ -8,9 +8,9 @@ import (
 	"slices"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/internal/core/frontier"
+	"github.com/malachilog/malachi/internal/core/group"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/frontier"
-	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
 

@@ -10,8 +10,8 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/internal/core/frontier"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/frontier"
 	"github.com/malachilog/malachi/tiering/objectstore"
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
 )

@@ -6,7 +6,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/malachilog/malachi/storage/group"
+	"github.com/malachilog/malachi/internal/core/group"
 )
 
 func offsetsAt(name string, offsets ...group.Offset) GroupPosition {

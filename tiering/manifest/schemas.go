@@ -9,8 +9,8 @@ import (
 	"strings"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/internal/schema/registry"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/schema/registry"
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
 

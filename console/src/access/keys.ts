@@ -1,4 +1,4 @@
-// Generates API keys in the browser, in the format of services/access/FORMAT.md.
+// Generates API keys in the browser, in the format of internal/core/access/FORMAT.md.
 
 function toHex(bytes: Uint8Array): string {
   return Array.from(bytes, (b) => b.toString(16).padStart(2, "0")).join("");

@@ -14,7 +14,7 @@ import (
 	"strings"
 	"syscall"
 
-	"github.com/malachilog/malachi/services/machine"
+	"github.com/malachilog/malachi/services/host/machine"
 	"github.com/malachilog/malachi/storage/vfs"
 )
 

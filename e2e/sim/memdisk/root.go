@@ -3,7 +3,7 @@ package memdisk
 import (
 	"io"
 
-	"github.com/malachilog/malachi/services/machine"
+	"github.com/malachilog/malachi/services/host/machine"
 	"github.com/malachilog/malachi/storage/vfs"
 )
 

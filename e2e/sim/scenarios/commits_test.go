@@ -18,9 +18,9 @@ import (
 	"github.com/malachilog/malachi/e2e/sim/world"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/internal/core/transaction"
 	"github.com/malachilog/malachi/services/broker"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
-	"github.com/malachilog/malachi/storage/transaction"
 )
 
 // listVoters returns the voters of the shard that a topic's name belongs to.

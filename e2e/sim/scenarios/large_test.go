@@ -18,7 +18,7 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	api "github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
-	"github.com/malachilog/malachi/internal/schemaclient"
+	"github.com/malachilog/malachi/internal/schema/schemaclient"
 	"github.com/malachilog/malachi/services/broker"
 	"github.com/malachilog/malachi/storage/batch"
 )

@@ -10,7 +10,7 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
-	partitioning "github.com/malachilog/malachi/storage/partition"
+	partitioning "github.com/malachilog/malachi/internal/core/partition"
 )
 
 // A native key settles the partitioner before a writer with another one starts. No broker watches

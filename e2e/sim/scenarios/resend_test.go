@@ -12,7 +12,7 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
-	partitioning "github.com/malachilog/malachi/storage/partition"
+	partitioning "github.com/malachilog/malachi/internal/core/partition"
 )
 
 // placementChanges start from two partitions with murmur2. Each is a partitioner or a number of

@@ -18,8 +18,8 @@ import (
 	"github.com/malachilog/malachi/e2e/sim/world"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/internal/core/transaction"
 	"github.com/malachilog/malachi/services/broker"
-	"github.com/malachilog/malachi/storage/transaction"
 )
 
 const staging = transaction.StagingTopic

@@ -13,7 +13,7 @@ import (
 
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/storage/mirror"
+	"github.com/malachilog/malachi/internal/core/mirror"
 )
 
 // The waits for a copier's next look at settings, and at deletions.

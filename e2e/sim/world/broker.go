@@ -11,7 +11,7 @@ import (
 	"github.com/malachilog/malachi/e2e/sim/memnet"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/broker"
-	"github.com/malachilog/malachi/services/zones"
+	"github.com/malachilog/malachi/services/cluster/zones"
 	"github.com/malachilog/malachi/storage"
 )
 

@@ -11,7 +11,7 @@ import (
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/sim/memnet"
-	"github.com/malachilog/malachi/services/machine"
+	"github.com/malachilog/malachi/services/host/machine"
 )
 
 // The dial timeouts that the clients have by default.

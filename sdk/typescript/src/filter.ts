@@ -26,7 +26,7 @@ export interface Filter {
 
 const fields = ["key", "keyPrefix", "headers", "contains", "timeFrom", "timeUntil"];
 
-/** A validated copy of a filter. It selects the same records as storage/filter does on brokers. */
+/** A validated copy of a filter. It selects the same records as internal/core/filter does on brokers. */
 export class Matcher {
   readonly message: FilterMessage;
   readonly #matches: (record: ConsumerRecord) => boolean;

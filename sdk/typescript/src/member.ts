@@ -1,6 +1,6 @@
 /**
- * The state machine of one membership in a consumer group, as in Go's storage/group/member. It
- * decides what is delivered and committed. It does no I/O and reads no clock.
+ * The state machine of one membership in a consumer group, as in Go's internal/core/group/member.
+ * It decides what is delivered and committed. It does no I/O and reads no clock.
  *
  * A record passes these stages, and requests only ever carry the flushed position:
  *

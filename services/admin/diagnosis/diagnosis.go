@@ -13,10 +13,10 @@ import (
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/core/space"
+	"github.com/malachilog/malachi/internal/core/transaction"
 	"github.com/malachilog/malachi/internal/values"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/space"
-	"github.com/malachilog/malachi/storage/transaction"
 )
 
 // Evidence is what one broker knows about the cluster.

@@ -6,7 +6,7 @@ import (
 	"strings"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/storage/transaction"
+	"github.com/malachilog/malachi/internal/core/transaction"
 )
 
 // checkCommits reports the committed transactions that are not published in time. Other causes can

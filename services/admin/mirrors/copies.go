@@ -7,16 +7,16 @@ import (
 	"slices"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/core/group"
+	"github.com/malachilog/malachi/internal/core/mirror"
+	"github.com/malachilog/malachi/internal/core/partition"
 	"github.com/malachilog/malachi/internal/each"
-	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/services/api/admission"
+	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/produce"
-	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
-	"github.com/malachilog/malachi/storage/group"
-	"github.com/malachilog/malachi/storage/mirror"
-	"github.com/malachilog/malachi/storage/partition"
 )
 
 // The limits of one request.

@@ -11,8 +11,8 @@ import (
 	"slices"
 
 	"github.com/malachilog/malachi/services/controlplane"
-	"github.com/malachilog/malachi/services/machine"
-	"github.com/malachilog/malachi/services/transport"
+	"github.com/malachilog/malachi/services/host/machine"
+	"github.com/malachilog/malachi/services/host/transport"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/datadir"
 	"github.com/malachilog/malachi/storage/vfs"

@@ -14,15 +14,15 @@ import (
 	"time"
 	"unicode/utf8"
 
+	"github.com/malachilog/malachi/internal/core/access"
 	"github.com/malachilog/malachi/internal/version"
-	"github.com/malachilog/malachi/services/access"
-	"github.com/malachilog/malachi/services/access/oidc"
 	"github.com/malachilog/malachi/services/admin"
+	"github.com/malachilog/malachi/services/api/oidc"
+	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/services/broker/memory"
 	"github.com/malachilog/malachi/services/controlplane/root"
-	"github.com/malachilog/malachi/services/rpc"
-	"github.com/malachilog/malachi/services/schemas/outside"
-	"github.com/malachilog/malachi/services/transport"
+	"github.com/malachilog/malachi/services/host/transport"
+	"github.com/malachilog/malachi/services/schemas/outsideregistry"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
 	"github.com/malachilog/malachi/tiering/page"
@@ -85,7 +85,7 @@ type Config struct {
 	AdminKeys []access.KeyHash
 	OIDC      oidc.Config
 	// SchemaRegistry, if it has a URL, replaces the built-in registry for decoding and validation.
-	SchemaRegistry outside.Config
+	SchemaRegistry outsideregistry.Config
 	// Insecure allows non-loopback listeners without TLS or gossip keys.
 	Insecure bool
 	// Vnodes is the number of metadata shards of a new cluster. Default 16.

@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/internal/pause"
-	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/storage/vfs"
 )
 

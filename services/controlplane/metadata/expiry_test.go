@@ -4,8 +4,8 @@ import (
 	"bytes"
 	"testing"
 
+	"github.com/malachilog/malachi/internal/core/group"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/group"
 )
 
 func expireAt(now storage.Time) *ExpireGroups {

@@ -6,9 +6,9 @@ import (
 	"testing"
 
 	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/internal/core/group"
+	"github.com/malachilog/malachi/internal/core/partition"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/group"
-	"github.com/malachilog/malachi/storage/partition"
 )
 
 func createPartitioned(name string, n byte, partitions int) *CreateTopic {

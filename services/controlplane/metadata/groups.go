@@ -11,10 +11,10 @@ import (
 	"github.com/cespare/xxhash/v2"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/internal/core/frontier"
+	"github.com/malachilog/malachi/internal/core/group"
+	"github.com/malachilog/malachi/internal/core/mirror"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/frontier"
-	"github.com/malachilog/malachi/storage/group"
-	"github.com/malachilog/malachi/storage/mirror"
 )
 
 // Consumer groups are versioned separately from their topic, so a commit does not wake the topic's

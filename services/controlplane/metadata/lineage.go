@@ -3,8 +3,8 @@ package metadata
 import (
 	"slices"
 
+	"github.com/malachilog/malachi/internal/core/frontier"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/frontier"
 )
 
 // Lineage exposes a topic's range ancestry for computing read positions.

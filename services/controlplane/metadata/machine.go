@@ -7,9 +7,9 @@ import (
 	"github.com/cespare/xxhash/v2"
 	"github.com/google/btree"
 
+	"github.com/malachilog/malachi/internal/core/transaction"
+	"github.com/malachilog/malachi/internal/schema/registry"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/schema/registry"
-	"github.com/malachilog/malachi/storage/transaction"
 )
 
 // MaxTopics bounds the topics of one vnode, deleting ones included.

@@ -5,9 +5,9 @@ import (
 	"slices"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/internal/core/mirror"
+	"github.com/malachilog/malachi/internal/core/partition"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/mirror"
-	"github.com/malachilog/malachi/storage/partition"
 )
 
 // A mirror's records are in copied ranges, which accept only the source's batches. Other ranges

@@ -4,7 +4,7 @@ import (
 	"fmt"
 
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/tiering/topicconfig"
+	"github.com/malachilog/malachi/tiering/policy/topicconfig"
 )
 
 // ValidTopicName returns storage.ErrInvalid, with the naming rules, for an invalid topic name.

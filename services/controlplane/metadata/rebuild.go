@@ -5,8 +5,8 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/malachilog/malachi/internal/core/group"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/group"
 )
 
 // Rebuild edits a vnode's state outside its Raft log. Only a cluster recovery

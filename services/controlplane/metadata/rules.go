@@ -2,7 +2,7 @@ package metadata
 
 import (
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/tiering/topicconfig"
+	"github.com/malachilog/malachi/tiering/policy/topicconfig"
 )
 
 // rules holds the limits that commands are checked against. They depend on the feature level, not

@@ -1,10 +1,10 @@
 package metadata
 
 import (
-	"github.com/malachilog/malachi/internal/fairshare"
+	"github.com/malachilog/malachi/internal/core/fairshare"
+	"github.com/malachilog/malachi/internal/core/group"
+	"github.com/malachilog/malachi/internal/core/group/membership"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/group"
-	"github.com/malachilog/malachi/storage/group/membership"
 )
 
 // The sizes in this file decide the outcomes of commands, so a change needs a new feature level.

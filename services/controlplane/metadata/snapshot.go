@@ -13,12 +13,12 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/internal/core/partition"
 	"github.com/malachilog/malachi/internal/sizes"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/compaction"
-	"github.com/malachilog/malachi/storage/partition"
 	"github.com/malachilog/malachi/storage/timeindex"
-	"github.com/malachilog/malachi/tiering/topicconfig"
+	"github.com/malachilog/malachi/tiering/policy/topicconfig"
 )
 
 // A snapshot is a sequence of frames: a 1-byte kind, a 4-byte little-endian length, and the

@@ -4,11 +4,11 @@ import (
 	"math"
 	"slices"
 
+	"github.com/malachilog/malachi/internal/core/partition"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/compaction"
-	"github.com/malachilog/malachi/storage/partition"
 	"github.com/malachilog/malachi/storage/timeindex"
-	"github.com/malachilog/malachi/tiering/topicconfig"
+	"github.com/malachilog/malachi/tiering/policy/topicconfig"
 )
 
 // Nonce is a random 128-bit request ID that stays the same across retries.

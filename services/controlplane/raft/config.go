@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/services/controlplane/raft/rafttransport"
-	"github.com/malachilog/malachi/services/machine"
+	"github.com/malachilog/malachi/services/host/machine"
 	"github.com/malachilog/malachi/storage"
 )
 

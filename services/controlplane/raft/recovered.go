@@ -9,7 +9,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/malachilog/malachi/services/machine"
+	"github.com/malachilog/malachi/services/host/machine"
 	"github.com/malachilog/malachi/storage"
 )
 

@@ -5,7 +5,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/internal/core/access"
 	"github.com/malachilog/malachi/storage"
 )
 

@@ -6,7 +6,7 @@ import (
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/tiering/keep"
+	"github.com/malachilog/malachi/tiering/policy/retainrules"
 )
 
 // heldChange is an unconfirmed change of a policy, stored as the update that undoes it. For a day,
@@ -23,12 +23,12 @@ type heldChange struct {
 // Keeping describes what a topic keeps at some time.
 type Keeping struct {
 	// Configured follows from the topic's settings, and Enforced adds its hold.
-	Configured, Enforced keep.Rules
+	Configured, Enforced retainrules.Rules
 	// HoldEnd is when the two become equal, or 0 if they are.
 	HoldEnd storage.Time
 }
 
-func (k *Keeping) hold(former keep.Rules, end storage.Time) {
+func (k *Keeping) hold(former retainrules.Rules, end storage.Time) {
 	if k.Configured.LessThan(former) {
 		k.Enforced, k.HoldEnd = k.Enforced.Union(former), max(k.HoldEnd, end)
 	}
@@ -37,9 +37,9 @@ func (k *Keeping) hold(former keep.Rules, end storage.Time) {
 // KeepingOf returns what a topic keeps at a time.
 func (s *State) KeepingOf(t *metadata.Topic, now storage.Time) Keeping {
 	p, _ := s.PolicyOf(t)
-	rules := keep.Of(p.Tiers())
+	rules := retainrules.Of(p.Tiers())
 	k := Keeping{Configured: rules, Enforced: rules}
-	if !t.DeletionProtection || rules == (keep.Rules{}) {
+	if !t.DeletionProtection || rules == (retainrules.Rules{}) {
 		return k
 	}
 	if now < t.Hold.End {
@@ -61,12 +61,12 @@ func (s *State) KeepingOf(t *metadata.Topic, now storage.Time) Keeping {
 		switch c := newest.undoNext(); {
 		case now >= c.end:
 		case c.keepsAll:
-			k.hold(keep.Rules{}, c.end)
+			k.hold(retainrules.Rules{}, c.end)
 		default:
 			former := s.rules().builtIn
 			base.applyTo(&former)
 			own.applyTo(&former)
-			k.hold(keep.Of(former.withOverrides(t).Tiers()), c.end)
+			k.hold(retainrules.Of(former.withOverrides(t).Tiers()), c.end)
 		}
 	}
 }
@@ -126,35 +126,35 @@ func (s *State) EnforcedPolicyOf(t *metadata.Topic, now storage.Time) Policy {
 	p, _ := s.PolicyOf(t)
 	if k := s.KeepingOf(t, now); k.HoldEnd != 0 {
 		p.RetentionMaxAge, p.RetentionMaxBytes = k.Enforced.Age, k.Enforced.Bytes
-		p.Compaction, p.TombstoneRetention = k.Enforced.Compaction == keep.CompactionOn, k.Enforced.Tombstones
+		p.Compaction, p.TombstoneRetention = k.Enforced.Compaction == retainrules.CompactionOn, k.Enforced.Tombstones
 	}
 	return p
 }
 
 // HoldAfter returns the hold to store with a topic that changes from before to after, or the zero
 // value if the stored one stays. A confirmed change ends the topic's holds.
-func (c Change) HoldAfter(before, after *metadata.Topic, confirmed bool) keep.Hold {
+func (c Change) HoldAfter(before, after *metadata.Topic, confirmed bool) retainrules.Hold {
 	// The stored hold covers changes of the topic's own binding and overrides. The root group holds
 	// the changes of a policy.
 	hasSameSettings := before.Policy == after.Policy && before.Overrides == after.Overrides
 	keepsStoredHold := !confirmed && before.DeletionProtection && hasSameSettings
 	if !after.DeletionProtection || keepsStoredHold {
-		return keep.Hold{}
+		return retainrules.Hold{}
 	}
 	// KeepingOf ignores the held policy changes up to this version, so the new hold must include
 	// their effect. That is why it stores was.Enforced.
-	h := keep.Hold{PolicyVersion: c.After.PolicyVersion}
+	h := retainrules.Hold{PolicyVersion: c.After.PolicyVersion}
 	switch was, will := c.Before.KeepingOf(before, c.Time), c.After.KeepingOf(after, c.Time).Configured; {
 	case confirmed:
 	case will.LessThan(was.Configured): // this change keeps less, and starts a new hold
-		h.Rules, h.End = was.Enforced, c.Time+storage.Time(keep.HoldDuration)
+		h.Rules, h.End = was.Enforced, c.Time+storage.Time(retainrules.HoldDuration)
 	case will.LessThan(was.Enforced): // an earlier hold continues until its original end
 		h.Rules, h.End = was.Enforced, was.HoldEnd
 	}
 	return h
 }
 
-// DeletingSettings returns the names in an update on which keep.Rules depend.
+// DeletingSettings returns the names in an update on which retainrules.Rules depend.
 func DeletingSettings(change Settings, unset []string) []string {
 	return slices.DeleteFunc([]string{
 		"segment_max_bytes", "retention_max_age", "retention_max_bytes", "tiering", "compaction", "tombstone_retention",
@@ -181,7 +181,7 @@ func (r *rules) heldAfter(p NamedPolicy, c *UpdatePolicy, version uint64) []held
 	}
 	// For each deleting setting that the update changes, record the former value, or that the
 	// setting was inherited.
-	undo := heldChange{version: version, end: c.Time + storage.Time(keep.HoldDuration), keepsAll: c.Create}
+	undo := heldChange{version: version, end: c.Time + storage.Time(retainrules.HoldDuration), keepsAll: c.Create}
 	next := p.Settings.Change(c.Change, c.Unset)
 	for _, name := range named {
 		switch f := settings[settingIndex(name)]; {

@@ -13,8 +13,8 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering"
-	"github.com/malachilog/malachi/tiering/keep"
-	"github.com/malachilog/malachi/tiering/override"
+	"github.com/malachilog/malachi/tiering/policy/override"
+	"github.com/malachilog/malachi/tiering/policy/retainrules"
 )
 
 const day = storage.Time(24 * time.Hour)
@@ -261,7 +261,7 @@ func TestConfirmationEndsOnlyTheHoldsOfItsSettings(t *testing.T) {
 	changeDefault(t, m, 1, false, Settings{RetentionMaxAge: age(time.Hour), Compaction: new(true)})
 	changeDefault(t, m, 2, true, Settings{Compaction: new(true), Tiering: new(true)})
 	if k := m.State().
-		KeepingOf(topic, 3); k.Enforced != (keep.Rules{Compaction: keep.CompactionOn}) ||
+		KeepingOf(topic, 3); k.Enforced != (retainrules.Rules{Compaction: retainrules.CompactionOn}) ||
 		k.HoldEnd != day+1 {
 		t.Errorf("after confirming compaction: %+v", k)
 	}
@@ -296,9 +296,9 @@ func TestOnlyDeletingSettingsChangeWhatIsKept(t *testing.T) {
 	topic := &metadata.Topic{Overrides: override.Set{
 		Cleanup: override.Compact | override.Delete, Bytes: override.Limit{IsSet: true},
 	}}
-	keeps := func(s Settings) [2]keep.Rules {
+	keeps := func(s Settings) [2]retainrules.Rules {
 		p := s.applyTo(rulesOf(storage.CurrentLevel).builtIn)
-		return [2]keep.Rules{keep.Of(p.Tiers()), keep.Of(p.withOverrides(topic).Tiers())}
+		return [2]retainrules.Rules{retainrules.Of(p.Tiers()), retainrules.Of(p.withOverrides(topic).Tiers())}
 	}
 	every := everySetting()
 	if others := every.Change(Settings{}, DeletingSettings(every, nil)); keeps(others) != keeps(Settings{}) {
@@ -316,7 +316,7 @@ func TestConfirmedUpdateDoesNotEndTheHoldOfANewPolicy(t *testing.T) {
 		Name: "p", Nonce: nonce(2), ExpectVersion: 2, Change: Settings{Tiering: new(true)}, Time: 2, Confirmed: true,
 	}, OutcomeOK)
 	if k := m.State().
-		KeepingOf(&metadata.Topic{Policy: "p", DeletionProtection: true}, 3); k.Enforced != (keep.Rules{}) {
+		KeepingOf(&metadata.Topic{Policy: "p", DeletionProtection: true}, 3); k.Enforced != (retainrules.Rules{}) {
 		t.Errorf("a topic that had no policy keeps %v", k.Enforced)
 	}
 }

@@ -7,14 +7,14 @@ import (
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/tiering/keep"
+	"github.com/malachilog/malachi/tiering/policy/retainrules"
 )
 
 // Reduction describes a topic that keeps less after a change.
 type Reduction struct {
 	Topic *metadata.Topic // after the change
 	// Before is what was enforced, which includes a hold. After is what the settings say.
-	Before, After keep.Rules
+	Before, After retainrules.Rules
 	// HoldEnd is when After takes full effect, or 0 if it does so immediately.
 	HoldEnd storage.Time
 }

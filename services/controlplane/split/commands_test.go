@@ -3,10 +3,10 @@ package split
 import (
 	"fmt"
 
+	"github.com/malachilog/malachi/internal/core/frontier"
+	"github.com/malachilog/malachi/internal/core/group"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/frontier"
-	"github.com/malachilog/malachi/storage/group"
 )
 
 // drawCommand returns a command for a name that fits the oracle's current state.

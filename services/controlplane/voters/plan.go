@@ -4,7 +4,7 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/malachilog/malachi/services/placement"
+	"github.com/malachilog/malachi/internal/core/placement"
 	"github.com/malachilog/malachi/storage"
 )
 

@@ -14,19 +14,19 @@ import (
 	"testing"
 	"time"
 
+	"github.com/malachilog/malachi/internal/core/placement"
+	"github.com/malachilog/malachi/internal/core/traffic"
 	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/services/cluster/redundancy"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/controlplane/watch"
-	"github.com/malachilog/malachi/services/placement"
-	"github.com/malachilog/malachi/services/redundancy"
-	"github.com/malachilog/malachi/services/repair/heal"
-	"github.com/malachilog/malachi/services/replica"
-	"github.com/malachilog/malachi/services/replica/wire"
+	"github.com/malachilog/malachi/services/segments/repair/healing"
+	"github.com/malachilog/malachi/services/segments/replica"
+	"github.com/malachilog/malachi/services/segments/replica/wire"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/rangelog"
-	"github.com/malachilog/malachi/storage/traffic"
 )
 
 // Test brokers. BrokerA is the coordinator by default.
@@ -554,10 +554,10 @@ func (w *Cluster) CheckCopy(*metadata.Segment, func(int) error) error { return n
 func (w *Cluster) IsShort(context.Context, storage.BrokerID, *metadata.Segment) bool { return false }
 
 // Assemble fakes the healer method.
-func (w *Cluster) Assemble(_ context.Context, seg *metadata.Segment) (heal.Assembled, error) {
+func (w *Cluster) Assemble(_ context.Context, seg *metadata.Segment) (healing.Assembled, error) {
 	w.Mu.Lock()
 	defer w.Mu.Unlock()
-	out := heal.Assembled{Recorded: w.Assembled, Lost: w.Lost, Unreachable: w.Silent}
+	out := healing.Assembled{Recorded: w.Assembled, Lost: w.Lost, Unreachable: w.Silent}
 	for _, b := range seg.Replicas { // together they hold what each does
 		if p := w.Brokers[b].Verified; p.Found && p.End > out.End && !w.Brokers[b].Unreachable {
 			out.Recorded = p.Recorded

@@ -7,8 +7,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/malachilog/malachi/services/access"
-	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/internal/core/access"
+	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/storage"
 )
 

@@ -7,7 +7,7 @@ import (
 	"fmt"
 	"hash/maphash"
 
-	"github.com/malachilog/malachi/internal/fairshare"
+	"github.com/malachilog/malachi/internal/core/fairshare"
 	"github.com/malachilog/malachi/storage"
 )
 

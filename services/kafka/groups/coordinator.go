@@ -9,11 +9,11 @@ import (
 	"math/rand/v2"
 	"time"
 
+	"github.com/malachilog/malachi/internal/core/group/classic"
+	"github.com/malachilog/malachi/internal/core/group/consumer"
+	"github.com/malachilog/malachi/internal/core/group/membership"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/group/classic"
-	"github.com/malachilog/malachi/storage/group/consumer"
-	"github.com/malachilog/malachi/storage/group/membership"
 )
 
 // slot holds a group in memory. Its requests take turns, also while its record is read or stored.

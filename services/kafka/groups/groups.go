@@ -26,19 +26,19 @@ import (
 	"github.com/twmb/franz-go/pkg/kerr"
 
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
-	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/internal/core/access"
+	"github.com/malachilog/malachi/internal/core/group"
+	"github.com/malachilog/malachi/internal/core/group/classic"
+	"github.com/malachilog/malachi/internal/core/group/consumer"
+	"github.com/malachilog/malachi/internal/core/group/membership"
+	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/controlplane/watch"
 	"github.com/malachilog/malachi/services/kafka"
-	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/services/transactions"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/group"
-	"github.com/malachilog/malachi/storage/group/classic"
-	"github.com/malachilog/malachi/storage/group/consumer"
-	"github.com/malachilog/malachi/storage/group/membership"
 )
 
 // metadataTimeout bounds the reads and commands of one step.

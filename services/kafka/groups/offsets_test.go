@@ -12,15 +12,15 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/malachilog/malachi/e2e/inv"
-	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/internal/core/group"
+	"github.com/malachilog/malachi/internal/core/group/classic"
+	"github.com/malachilog/malachi/internal/core/group/membership"
+	"github.com/malachilog/malachi/internal/core/placement"
+	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/kafka"
-	"github.com/malachilog/malachi/services/placement"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/group"
-	"github.com/malachilog/malachi/storage/group/classic"
-	"github.com/malachilog/malachi/storage/group/membership"
 )
 
 // deposed is the control plane of a coordinator that has missed a rebalance of the group "g".

@@ -9,10 +9,10 @@ import (
 	"sync"
 	"time"
 
-	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/internal/core/access"
+	"github.com/malachilog/malachi/internal/core/group/classic"
+	"github.com/malachilog/malachi/internal/core/group/consumer"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/group/classic"
-	"github.com/malachilog/malachi/storage/group/consumer"
 )
 
 // refusalTime is how long a subscription that did not fit is not tried again. Each attempt costs a

@@ -7,7 +7,7 @@ import (
 
 	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/pause"
-	"github.com/malachilog/malachi/services/controlplane/due"
+	"github.com/malachilog/malachi/services/controlplane/workqueue"
 )
 
 const (
@@ -27,7 +27,7 @@ func (s *Service) Run(ctx context.Context) {
 }
 
 func (s *Service) adoptLoop(ctx context.Context) {
-	changes := due.NewQueue(s.deps.ControlPlane.WatchKafkaGroups(), 0)
+	changes := workqueue.NewQueue(s.deps.ControlPlane.WatchKafkaGroups(), 0)
 	defer changes.Close()
 	var occupied []string
 	for pause.For(ctx, adoptInterval) == nil {

@@ -8,15 +8,15 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/malachilog/malachi/services/admission"
-	"github.com/malachilog/malachi/services/controlplane/due"
+	"github.com/malachilog/malachi/internal/core/group/classic"
+	"github.com/malachilog/malachi/internal/core/group/membership"
+	"github.com/malachilog/malachi/internal/core/placement"
+	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/watch"
+	"github.com/malachilog/malachi/services/controlplane/workqueue"
 	"github.com/malachilog/malachi/services/kafka"
-	"github.com/malachilog/malachi/services/placement"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/group/classic"
-	"github.com/malachilog/malachi/storage/group/membership"
 )
 
 // scanned is a control plane with the group "g", and counts the scans of all groups.
@@ -60,7 +60,7 @@ func TestGroupsAreScannedOnlyAfterAChangeButAdoptedWithoutOne(t *testing.T) {
 		expect("at the start", 5*adoptInterval, 1, false)
 		plane.changes.PublishAll()
 		expect("after a change", 5*adoptInterval, 1, false)
-		expect("much later", due.FullScanInterval, 1, false)
+		expect("much later", workqueue.FullScanInterval, 1, false)
 		plane.leads.Store(true)
 		expect("as the coordinator", adoptInterval, 0, true)
 	})

@@ -9,14 +9,14 @@ import (
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
-	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/internal/core/access"
+	"github.com/malachilog/malachi/internal/core/group"
+	"github.com/malachilog/malachi/internal/core/group/classic"
+	"github.com/malachilog/malachi/internal/core/group/consumer"
+	"github.com/malachilog/malachi/internal/core/transaction"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/kafka"
-	"github.com/malachilog/malachi/storage/group"
-	"github.com/malachilog/malachi/storage/group/classic"
-	"github.com/malachilog/malachi/storage/group/consumer"
-	"github.com/malachilog/malachi/storage/transaction"
-	"github.com/malachilog/malachi/tiering/topicconfig"
+	"github.com/malachilog/malachi/tiering/policy/topicconfig"
 )
 
 // implicitCommitVersion is the first version of TxnOffsetCommit that can begin a transaction.

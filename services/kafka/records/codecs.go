@@ -7,7 +7,7 @@ import (
 	"github.com/klauspost/compress/s2"
 	"github.com/twmb/franz-go/pkg/kbin"
 
-	"github.com/malachilog/malachi/services/rpc/decompress"
+	"github.com/malachilog/malachi/services/api/rpc/decompress"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 )

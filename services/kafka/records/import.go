@@ -12,10 +12,10 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kbin"
 
-	"github.com/malachilog/malachi/services/rpc/decompress"
+	"github.com/malachilog/malachi/internal/core/partition"
+	"github.com/malachilog/malachi/services/api/rpc/decompress"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
-	"github.com/malachilog/malachi/storage/partition"
 )
 
 // Target says where a Kafka batch goes.

@@ -11,10 +11,10 @@ import (
 	"github.com/klauspost/compress/zstd"
 	"github.com/twmb/franz-go/pkg/kbin"
 
-	"github.com/malachilog/malachi/services/rpc/decompress"
+	"github.com/malachilog/malachi/internal/core/mirror/copier"
+	"github.com/malachilog/malachi/services/api/rpc/decompress"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
-	"github.com/malachilog/malachi/storage/mirror/copier"
 )
 
 const (

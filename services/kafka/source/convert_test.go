@@ -18,8 +18,8 @@ import (
 	"github.com/twmb/franz-go/pkg/kbin"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"github.com/malachilog/malachi/internal/core/mirror/copier"
 	"github.com/malachilog/malachi/storage/batch"
-	"github.com/malachilog/malachi/storage/mirror/copier"
 )
 
 // encodeRecords returns n records with the same value, and without keys.

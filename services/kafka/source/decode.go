@@ -16,10 +16,10 @@ import (
 	"github.com/twmb/franz-go/pkg/kbin"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
-	"github.com/malachilog/malachi/services/rpc/decompress"
+	"github.com/malachilog/malachi/internal/core/mirror/copier"
+	"github.com/malachilog/malachi/services/api/rpc/decompress"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
-	"github.com/malachilog/malachi/storage/mirror/copier"
 )
 
 // The layout and the attributes of a Kafka batch.

@@ -8,7 +8,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
-	"github.com/malachilog/malachi/storage/mirror/copier"
+	"github.com/malachilog/malachi/internal/core/mirror/copier"
 )
 
 // lastFetchByName is the last version of Fetch that needs no topic IDs.

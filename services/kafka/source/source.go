@@ -23,9 +23,9 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 	"github.com/twmb/franz-go/pkg/kversion"
 
-	"github.com/malachilog/malachi/services/machine"
+	"github.com/malachilog/malachi/internal/core/mirror"
+	"github.com/malachilog/malachi/services/host/machine"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/mirror"
 )
 
 const (

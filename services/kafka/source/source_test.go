@@ -11,8 +11,8 @@ import (
 	"github.com/twmb/franz-go/pkg/kbin"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"github.com/malachilog/malachi/internal/core/mirror/copier"
 	"github.com/malachilog/malachi/storage/batch"
-	"github.com/malachilog/malachi/storage/mirror/copier"
 )
 
 func TestPropertiesAreReadAsJavaWritesThem(t *testing.T) {

@@ -10,8 +10,8 @@ import (
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"github.com/malachilog/malachi/internal/core/mirror/copier"
 	"github.com/malachilog/malachi/internal/each"
-	"github.com/malachilog/malachi/storage/mirror/copier"
 )
 
 // NoLeader is the leader of a partition that is offline.

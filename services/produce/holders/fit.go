@@ -4,10 +4,10 @@ import (
 	"context"
 	"slices"
 
+	"github.com/malachilog/malachi/internal/core/partition"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
-	"github.com/malachilog/malachi/storage/partition"
 )
 
 const (

@@ -4,7 +4,7 @@ import (
 	"context"
 	"slices"
 
-	"github.com/malachilog/malachi/storage/schema/registry"
+	"github.com/malachilog/malachi/internal/schema/registry"
 )
 
 // deleteVersions deletes the version of the path, or all.

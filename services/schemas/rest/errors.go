@@ -7,9 +7,9 @@ import (
 	"net/http"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/internal/schema/registry"
+	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/schema/registry"
 )
 
 // Confluent's error codes. Each starts with its HTTP status, which can also be a code by itself.

@@ -5,9 +5,9 @@ import (
 	"errors"
 	"slices"
 
+	"github.com/malachilog/malachi/internal/schema"
+	"github.com/malachilog/malachi/internal/schema/registry"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/schema"
-	"github.com/malachilog/malachi/storage/schema/registry"
 )
 
 // The bounds of a search for another form of a schema, which parses each candidate.

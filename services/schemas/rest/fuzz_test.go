@@ -9,9 +9,9 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/malachilog/malachi/internal/schema"
+	"github.com/malachilog/malachi/internal/schema/registry"
 	"github.com/malachilog/malachi/services/schemas"
-	"github.com/malachilog/malachi/storage/schema"
-	"github.com/malachilog/malachi/storage/schema/registry"
 )
 
 // scripts have one request per line: the method, the target and the body.

@@ -3,9 +3,9 @@ package rest
 import (
 	"testing"
 
+	"github.com/malachilog/malachi/internal/schema"
+	"github.com/malachilog/malachi/internal/schema/registry"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/schema"
-	"github.com/malachilog/malachi/storage/schema/registry"
 )
 
 func TestImportedGUIDFindsItsSchemaAndNoOther(t *testing.T) {

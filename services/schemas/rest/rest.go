@@ -18,12 +18,12 @@ import (
 	"strings"
 	"time"
 
-	"github.com/malachilog/malachi/services/admission"
-	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/internal/schema"
+	"github.com/malachilog/malachi/internal/schema/registry"
+	"github.com/malachilog/malachi/services/api/admission"
+	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/services/schemas"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/schema"
-	"github.com/malachilog/malachi/storage/schema/registry"
 	"google.golang.org/protobuf/proto"
 )
 

@@ -5,8 +5,8 @@ import (
 	"context"
 	"strings"
 
-	"github.com/malachilog/malachi/services/access"
-	"github.com/malachilog/malachi/storage/schema/registry"
+	"github.com/malachilog/malachi/internal/core/access"
+	"github.com/malachilog/malachi/internal/schema/registry"
 )
 
 var (

@@ -21,9 +21,9 @@ import (
 
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/internal/sizes"
-	"github.com/malachilog/malachi/services/controlplane/due"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/controlplane/workqueue"
 	"github.com/malachilog/malachi/services/tier/buckets"
 	"github.com/malachilog/malachi/services/tier/topics"
 	"github.com/malachilog/malachi/storage"
@@ -85,14 +85,14 @@ func (s *Service) Run(ctx context.Context) {
 		if !s.topics.Leads(t.UID) {
 			return storage.Never
 		}
-		if next := s.newPlanner(t).findNextDue(t); next != due.Again {
+		if next := s.newPlanner(t).findNextDue(t); next != workqueue.Again {
 			return next
 		}
 		if err := s.FoldTopic(ctx, t); err != nil && ctx.Err() == nil && warnings.Allow("fold") {
 			s.deps.Logger.Log(ctx, s.buckets.LogLevel(), "failed to fold segment entries; will retry",
 				"topic", t.Name, "error", err)
 		}
-		return due.Again
+		return workqueue.Again
 	}, nil, nil)
 }
 

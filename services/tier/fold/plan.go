@@ -1,8 +1,8 @@
 package fold
 
 import (
-	"github.com/malachilog/malachi/services/controlplane/due"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/workqueue"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -20,13 +20,13 @@ type planner struct {
 	crowded bool
 }
 
-// findNextDue returns due.Again if a topic has runs to fold, and otherwise the time at which its
-// next entry is old enough.
+// findNextDue returns workqueue.Again if a topic has runs to fold, and otherwise the time at which
+// its next entry is old enough.
 func (p planner) findNextDue(t *metadata.Topic) storage.Time {
 	next := storage.Never
 	for _, r := range t.Ranges() {
 		if len(p.planRuns(r.Closed)) > 0 {
-			return due.Again
+			return workqueue.Again
 		}
 		for _, seg := range r.Closed {
 			if seg.Folded() == nil && seg.Foldable() && !p.isEligible(seg) {

@@ -22,10 +22,10 @@ import (
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/pause"
-	"github.com/malachilog/malachi/services/controlplane/due"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/controlplane/watch"
+	"github.com/malachilog/malachi/services/controlplane/workqueue"
 	"github.com/malachilog/malachi/services/tier/buckets"
 	"github.com/malachilog/malachi/services/tier/topics"
 	"github.com/malachilog/malachi/storage"
@@ -117,10 +117,10 @@ func (s *Service) planLoop(ctx context.Context, ranges *workSet[storage.RangeID]
 		if done {
 			return storage.Never
 		}
-		return due.Again
+		return workqueue.Again
 	}, func(ctx context.Context, scanned watch.Changes) {
 		for _, uid := range s.local.removeDeletedTopics(ctx, scanned) {
-			scanner.Schedule(uid, due.Again)
+			scanner.Schedule(uid, workqueue.Again)
 		}
 	}, nil)
 }

@@ -8,18 +8,18 @@ import (
 	"slices"
 	"time"
 
+	"github.com/malachilog/malachi/internal/core/frontier"
+	"github.com/malachilog/malachi/internal/core/group"
 	"github.com/malachilog/malachi/internal/locks"
 	"github.com/malachilog/malachi/services/controlplane"
-	"github.com/malachilog/malachi/services/controlplane/due"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/controlplane/watch"
+	"github.com/malachilog/malachi/services/controlplane/workqueue"
 	"github.com/malachilog/malachi/services/tier/buckets"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/frontier"
-	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/tiering/manifest"
-	"github.com/malachilog/malachi/tiering/topicconfig"
+	"github.com/malachilog/malachi/tiering/policy/topicconfig"
 )
 
 // groupBackupInterval is the minimum time between backups of a topic's consumer groups. Each backup
@@ -86,7 +86,7 @@ func (s *Service) enqueueChangedGroups(ctx context.Context, scanned watch.Change
 		u.fullScans++
 	}
 	for _, uid := range scanned.Topics {
-		u.groupChecks.Schedule(uid, due.Again)
+		u.groupChecks.Schedule(uid, workqueue.Again)
 	}
 	if since := time.Since(u.lastGroupPoll); since >= 0 && since < groupPollInterval {
 		return
@@ -94,7 +94,7 @@ func (s *Service) enqueueChangedGroups(ctx context.Context, scanned watch.Change
 	u.lastGroupPoll = time.Now()
 	changes := u.groupChecks.Take(u.fullScans)
 	s.forgetDeletedTopics(changes) // a backup can end after its topic was deleted
-	for t := range due.Topics(changes, s.topics, s.topics.All()) {
+	for t := range workqueue.Topics(changes, s.topics, s.topics.All()) {
 		if !s.topics.Leads(t.UID) {
 			u.forgetTopic(t.UID)
 			continue
@@ -104,7 +104,7 @@ func (s *Service) enqueueChangedGroups(ctx context.Context, scanned watch.Change
 		}
 		if p := s.topics.Policy(t); p.Tiering {
 			s.syncs.add(ctx, t.UID, s.topics.Place(p.Bucket), s.supervise(s.runSync))
-			u.groupChecks.Schedule(t.UID, due.Again) // the backup may be postponed, or fail
+			u.groupChecks.Schedule(t.UID, workqueue.Again) // the backup may be postponed, or fail
 		}
 	}
 }
@@ -144,7 +144,7 @@ func (s *Service) syncGroups(ctx context.Context, t *metadata.Topic) error {
 	}
 	lock.Release()
 	version, groups, err := s.putGroups(ctx, to, t, last)
-	defer u.groupChecks.Schedule(t.UID, due.Again) // a check in the meantime saw the previous backup
+	defer u.groupChecks.Schedule(t.UID, workqueue.Again) // a check in the meantime saw the previous backup
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	// After a failure, the version in the bucket is unknown, and the next attempt looks it up.

@@ -21,7 +21,9 @@ import (
 
 	"golang.org/x/sync/singleflight"
 
+	"github.com/malachilog/malachi/internal/core/group/membership"
 	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/internal/schema/registry"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
@@ -29,8 +31,6 @@ import (
 	"github.com/malachilog/malachi/services/tier/buckets"
 	"github.com/malachilog/malachi/services/tier/topics"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/group/membership"
-	"github.com/malachilog/malachi/storage/schema/registry"
 )
 
 // Config of a Service.

@@ -4,7 +4,7 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/internal/core/access"
 )
 
 func TestRightsRevokeACLsAndCreateNone(t *testing.T) {

@@ -6,10 +6,10 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/malachilog/malachi/internal/schema/registry"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/tier/buckets"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/schema/registry"
 	"github.com/malachilog/malachi/tiering/manifest"
 )
 

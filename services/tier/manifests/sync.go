@@ -11,10 +11,10 @@ import (
 
 	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/pause"
-	"github.com/malachilog/malachi/services/controlplane/due"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/controlplane/watch"
+	"github.com/malachilog/malachi/services/controlplane/workqueue"
 	"github.com/malachilog/malachi/services/tier/topics"
 	"github.com/malachilog/malachi/storage"
 )
@@ -33,7 +33,7 @@ type syncer struct {
 	warnings pause.Limiter
 	// Set by Run before it starts a worker.
 	scanner     topics.Scanner
-	groupChecks *due.Queue // the topics whose consumer groups may differ from their backup
+	groupChecks *workqueue.Queue // the topics whose consumer groups may differ from their backup
 
 	// Owned by Run.
 	lastGroupPoll time.Time
@@ -54,7 +54,7 @@ var clusterKey storage.TopicUID
 func (s *Service) Run(ctx context.Context) {
 	s.syncer.scanner = s.topics.NewScanner()
 	defer s.syncer.scanner.Close()
-	s.syncer.groupChecks = due.NewQueue(s.deps.ControlPlane.WatchGroupsByTopic(), 0)
+	s.syncer.groupChecks = workqueue.NewQueue(s.deps.ControlPlane.WatchGroupsByTopic(), 0)
 	defer s.syncer.groupChecks.Close()
 	defer s.removals.workers.Wait()
 	defer s.syncs.workers.Wait()
@@ -78,7 +78,7 @@ func (s *Service) Run(ctx context.Context) {
 func (s *Service) supervise(job func(context.Context, storage.TopicUID)) func(context.Context, storage.TopicUID) {
 	return func(ctx context.Context, uid storage.TopicUID) {
 		if !jobs.Try(ctx, jobs.Topic(uid), func() { job(ctx, uid) }) {
-			s.syncer.scanner.Schedule(uid, due.Again)
+			s.syncer.scanner.Schedule(uid, workqueue.Again)
 		}
 	}
 }
@@ -104,7 +104,7 @@ func (s *Service) runSync(ctx context.Context, uid storage.TopicUID) {
 		return
 	}
 	if slices.ContainsFunc(t.Ranges(), hasExpired) {
-		next = due.Again
+		next = workqueue.Again
 		s.syncer.mu.Lock()
 		s.syncer.synced[uid] = maps.Clone(known)
 		s.syncer.mu.Unlock()
@@ -115,7 +115,7 @@ func (s *Service) runSync(ctx context.Context, uid storage.TopicUID) {
 	next = min(next, s.findGroupsDue(uid))
 	if err != nil {
 		s.warn(ctx, failure, t.Name, err)
-		next = due.Again
+		next = workqueue.Again
 	}
 }
 

@@ -8,9 +8,9 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/internal/each"
-	"github.com/malachilog/malachi/services/controlplane/due"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/controlplane/workqueue"
 	"github.com/malachilog/malachi/services/tier/buckets"
 	"github.com/malachilog/malachi/services/tier/claim"
 	"github.com/malachilog/malachi/services/tier/topics"
@@ -46,7 +46,7 @@ func (s *Service) syncTopic(
 	former, err := s.formerBuckets(callCtx, t, all, known)
 	next = storage.Never
 	if err != nil {
-		next = due.Again
+		next = workqueue.Again
 		s.log.DebugContext(ctx, "failed to check a bucket for a topic's manifests", "topic", t.Name, "error", err)
 	}
 	var stale []root.Place // the policy's first
@@ -72,7 +72,7 @@ func (s *Service) syncTopic(
 	}
 	latest, err := s.readTopic(ctx, t.Name, t.UID)
 	if err != nil {
-		return due.Again, err
+		return workqueue.Again, err
 	}
 	// RemoveDeleted deletes expired objects according to the start offsets in known. Only a
 	// successful write updates them, so they are never ahead of the bucket.
@@ -99,7 +99,7 @@ func (s *Service) syncTopic(
 		s.log.DebugContext(ctx, "failed to update a topic's manifest in a former bucket",
 			"topic", t.Name, "error", lerr)
 	}
-	return due.Again, err // the next visit finds which were written
+	return workqueue.Again, err // the next visit finds which were written
 }
 
 // isOrphaned reports whether a topic has no policy, but has objects or a manifest.

@@ -14,10 +14,10 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering"
-	"github.com/malachilog/malachi/tiering/keep"
 	"github.com/malachilog/malachi/tiering/manifest"
 	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
-	"github.com/malachilog/malachi/tiering/override"
+	"github.com/malachilog/malachi/tiering/policy/override"
+	"github.com/malachilog/malachi/tiering/policy/retainrules"
 )
 
 // bindTopic completes a topic's plan for the policies of st. Errors: storage.ErrConflict (the
@@ -46,16 +46,16 @@ func (s *Service) bindTopic(st *root.State, src sourcePolicies, url string, r *R
 
 // continueHold returns the hold with which a restored topic keeps what is still held in the source.
 // It returns a *controlplane.LevelError if the cluster cannot store it.
-func (src sourcePolicies) continueHold(st *root.State, m *manifest.Topic, now storage.Time) (keep.Hold, error) {
+func (src sourcePolicies) continueHold(st *root.State, m *manifest.Topic, now storage.Time) (retainrules.Hold, error) {
 	k := src.state.KeepingOf(&metadata.Topic{Settings: m.Settings, Partitions: m.Partitions}, now)
 	switch {
 	case k.HoldEnd == 0:
-		return keep.Hold{}, nil
+		return retainrules.Hold{}, nil
 	case st.Level < storage.LevelHolds:
 		return m.Hold, fmt.Errorf("its deletion is held in the source: %w",
 			&controlplane.LevelError{Needs: storage.LevelHolds, Cluster: st.Level})
 	}
-	return keep.Hold{Rules: k.Enforced, End: k.HoldEnd}, nil
+	return retainrules.Hold{Rules: k.Enforced, End: k.HoldEnd}, nil
 }
 
 // bucketsOf returns the URLs of the buckets that hold a topic's objects.
@@ -115,31 +115,31 @@ func (src sourcePolicies) keepAsInSource(st *root.State, m *manifest.Topic) (_ o
 	return t.Overrides, strings.Join(notices, "; "), nil
 }
 
-func rulesOf(st *root.State, t *metadata.Topic) keep.Rules {
+func rulesOf(st *root.State, t *metadata.Topic) retainrules.Rules {
 	p, _ := st.PolicyOf(t)
-	return keep.Of(p.Tiers())
+	return retainrules.Of(p.Tiers())
 }
 
 // rulesOf returns what a topic kept in the source. If the bucket has no policies, that is the most
 // that it can have kept. If only the topic's policy is missing, not even its overrides applied.
-func (src sourcePolicies) rulesOf(t metadata.Topic) (_ keep.Rules, known bool) {
+func (src sourcePolicies) rulesOf(t metadata.Topic) (_ retainrules.Rules, known bool) {
 	if p, known := src.state.PolicyOf(&t); known || len(src.all) > 0 || t.Overrides.Cleanup == 0 {
-		return keep.Of(p.Tiers()), known
+		return retainrules.Of(p.Tiers()), known
 	}
 	keepsAll := tiering.Policy{Tiering: true}
-	return keep.Of(t.Overrides.Apply(keepsAll, t.Partitions.Count, root.DefaultSegmentMaxBytes)), false
+	return retainrules.Of(t.Overrides.Apply(keepsAll, t.Partitions.Count, root.DefaultSegmentMaxBytes)), false
 }
 
 // overridesFor changes as few of a topic's overrides as it needs to keep what want keeps. Limits
 // are rounded up to what an override can express. No override sets the retention of tombstones.
-func overridesFor(st *root.State, t metadata.Topic, want keep.Rules) override.Set {
+func overridesFor(st *root.State, t metadata.Topic, want retainrules.Rules) override.Set {
 	p, _ := st.PolicyOf(&t)
 	differs := func() (age, bytes bool) {
 		have := rulesOf(st, &t)
 		return have.Age != want.Age, have.Bytes != want.Bytes
 	}
-	compacts := (want.Compaction != keep.CompactionOff && rulesOf(st, &t).Compaction == want.Compaction) ||
-		want.Compaction == keep.CompactionOn
+	compacts := (want.Compaction != retainrules.CompactionOff && rulesOf(st, &t).Compaction == want.Compaction) ||
+		want.Compaction == retainrules.CompactionOn
 	// Under compaction, a limit applies only if the cleanup policy says so.
 	if age, bytes := differs(); compacts != p.Compaction || (compacts && (age || bytes)) {
 		t.Overrides.Cleanup = 0

@@ -7,15 +7,15 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/internal/core/partition"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/partition"
 	"github.com/malachilog/malachi/tiering"
-	"github.com/malachilog/malachi/tiering/keep"
 	"github.com/malachilog/malachi/tiering/manifest"
-	"github.com/malachilog/malachi/tiering/override"
+	"github.com/malachilog/malachi/tiering/policy/override"
+	"github.com/malachilog/malachi/tiering/policy/retainrules"
 )
 
 func pick[T any](rng *rand.Rand, from ...T) T { return from[rng.IntN(len(from))] }
@@ -94,7 +94,7 @@ func TestRandomRestoresKeepWhatWasKept(t *testing.T) {
 			was, resolved := before.state.PolicyOf(old)
 			now, _ := after.state.PolicyOf(old)
 			now.Version = was.Version
-			if keep.Of(now.Tiers()) != keep.Of(was.Tiers()) || (resolved && now != was) {
+			if retainrules.Of(now.Tiers()) != retainrules.Of(was.Tiers()) || (resolved && now != was) {
 				t.Fatalf("seed %d: an existing topic has changed from %+v to %+v", seed, was, now)
 			}
 		}

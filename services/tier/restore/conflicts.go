@@ -5,10 +5,10 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/malachilog/malachi/internal/schema"
+	"github.com/malachilog/malachi/internal/schema/registry"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/schema"
-	"github.com/malachilog/malachi/storage/schema/registry"
 )
 
 // schemaConflicts has the IDs that name other schemas in this cluster, for every subject of a

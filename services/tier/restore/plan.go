@@ -6,10 +6,10 @@ import (
 	"slices"
 	"time"
 
+	"github.com/malachilog/malachi/internal/core/partition"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/tier/rebuild"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/partition"
 	"github.com/malachilog/malachi/tiering/manifest"
 	"github.com/malachilog/malachi/tiering/watermark"
 )

@@ -15,9 +15,9 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering"
-	"github.com/malachilog/malachi/tiering/keep"
 	"github.com/malachilog/malachi/tiering/manifest"
 	"github.com/malachilog/malachi/tiering/objectstore"
+	"github.com/malachilog/malachi/tiering/policy/retainrules"
 )
 
 // sourcePolicies are the policies that a cluster backed up to a bucket. It may have none.
@@ -333,8 +333,8 @@ func (src sourcePolicies) updateFor(
 	u.Settings = src.skippedDefault(st).Change(u.Settings, nil)
 	// No override could correct a shorter retention of tombstones that the policy inherits here.
 	sourcePolicy, _ := src.state.NamedPolicy(p.Name)
-	inherited := keep.Rules{Tombstones: st.Policy.TombstoneRetention}
-	if inherited.LessThan(keep.Rules{Tombstones: sourcePolicy.TombstoneRetention}) {
+	inherited := retainrules.Rules{Tombstones: st.Policy.TombstoneRetention}
+	if inherited.LessThan(retainrules.Rules{Tombstones: sourcePolicy.TombstoneRetention}) {
 		u.TombstoneRetention = &sourcePolicy.TombstoneRetention
 	}
 	return u, false, nil

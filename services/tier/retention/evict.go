@@ -9,9 +9,9 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/internal/jobs"
-	"github.com/malachilog/malachi/services/controlplane/due"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/watch"
+	"github.com/malachilog/malachi/services/controlplane/workqueue"
 	"github.com/malachilog/malachi/services/tier/buckets"
 	"github.com/malachilog/malachi/services/tier/claim"
 	"github.com/malachilog/malachi/services/tier/topics"
@@ -34,7 +34,7 @@ func (s *Service) evictLoop(ctx context.Context) {
 			if !isSurplus || seg.Object == nil || seg.Outdated() || seg.DeleteTime() != 0 {
 				continue
 			}
-			next = due.Again
+			next = workqueue.Again
 			stopped := evictions.Add(buckets.BufferBytes(seg), func(ctx context.Context) func() error {
 				var err error
 				jobs.Try(ctx, jobs.Topic(t.UID), func() { err = s.evictIfSafe(ctx, t, seg) })

@@ -18,9 +18,9 @@ import (
 
 	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/pause"
-	"github.com/malachilog/malachi/services/controlplane/due"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/controlplane/workqueue"
 	"github.com/malachilog/malachi/services/tier/fold"
 	"github.com/malachilog/malachi/services/tier/topics"
 	"github.com/malachilog/malachi/storage"
@@ -46,7 +46,7 @@ type Deps struct {
 	// CheckEvictable returns nil if this broker can read the segment's object and tiering is not
 	// paused.
 	CheckEvictable func(context.Context, *metadata.Segment) error
-	// SaveProducers is compact.Service.SaveProducers.
+	// SaveProducers is compactor.Service.SaveProducers.
 	SaveProducers func(context.Context, *metadata.Topic, *metadata.Range, storage.Offset) error
 	// BytesToFree returns how much disk space must be freed.
 	BytesToFree func() uint64
@@ -87,25 +87,25 @@ func (s *Service) retentionLoop(ctx context.Context) {
 			return storage.Never
 		}
 		hiddenDue := s.deleteHidden(ctx, t)
-		if next := s.findNextDue(t); next != due.Again {
+		if next := s.findNextDue(t); next != workqueue.Again {
 			return min(next, hiddenDue)
 		}
 		if err := s.enforceRetention(ctx, t); err != nil && ctx.Err() == nil && s.warnings.Allow("enforce") {
 			s.log.WarnContext(ctx, "failed to enforce a topic's retention policy", "topic", t.Name, "error", err)
 		}
-		return due.Again
+		return workqueue.Again
 	}, nil, nil)
 }
 
-// findNextDue returns due.Again if enforceRetention may have work now, and otherwise the time at
-// which it first may. It does no I/O.
+// findNextDue returns workqueue.Again if enforceRetention may have work now, and otherwise the time
+// at which it first may. It does no I/O.
 func (s *Service) findNextDue(t *metadata.Topic) storage.Time {
 	in, needsPage := s.topics.Input(t, s.topics.Policy(t)), false
 	in.Terse, in.ReadPage = true, func(storage.SegmentID) []tiering.Segment { needsPage = true; return nil }
 	plan := tiering.Make(in)
 	if needsPage || slices.ContainsFunc(plan.Actions, deletes) || s.isNearSegmentLimit(t) ||
 		hasTimeAfter(t, in.Now+storage.Time(tiering.MaxSkew)) {
-		return due.Again
+		return workqueue.Again
 	}
 	return plan.Next
 }

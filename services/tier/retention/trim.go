@@ -6,8 +6,8 @@ import (
 	"errors"
 
 	"github.com/malachilog/malachi/internal/each"
-	"github.com/malachilog/malachi/services/controlplane/due"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/workqueue"
 	"github.com/malachilog/malachi/services/tier/topics"
 	"github.com/malachilog/malachi/storage"
 )
@@ -149,7 +149,7 @@ func (s *Service) deleteHidden(ctx context.Context, t *metadata.Topic) storage.T
 			continue
 		}
 		if s.topics.Paused() || s.topics.ClockFault() != "" {
-			return due.Again
+			return workqueue.Again
 		}
 		plan, err := planTrim(ctx, t, r, hidden, s.deps.Fold.ReadPage)
 		// Producers can still retry, and the next segment loads their table from the last one.
@@ -160,7 +160,7 @@ func (s *Service) deleteHidden(ctx context.Context, t *metadata.Topic) storage.T
 			}
 		}
 		if err = cmp.Or(s.applyTrim(ctx, t, plan, hidden), err); err != nil {
-			next = due.Again
+			next = workqueue.Again
 			if ctx.Err() == nil && !errors.Is(err, storage.ErrConflict) && s.warnings.Allow("hidden") {
 				s.log.WarnContext(ctx, "failed to delete trimmed segments; will retry", "topic", t.Name, "error", err)
 			}

@@ -6,8 +6,8 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/malachilog/malachi/services/controlplane/due"
 	"github.com/malachilog/malachi/services/controlplane/watch"
+	"github.com/malachilog/malachi/services/controlplane/workqueue"
 	"github.com/malachilog/malachi/services/tier/topics"
 	"github.com/malachilog/malachi/storage"
 )
@@ -43,7 +43,7 @@ func TestDiskIsSweptAfterChangesAndRarelyOtherwise(t *testing.T) {
 			}
 		}
 		expect(3*minLocalInterval, 2, 0)
-		expect(3*due.FullScanInterval, 6, 0)
+		expect(3*workqueue.FullScanInterval, 6, 0)
 		e.hub.Publish([]storage.TopicUID{{1}})
 		expect(minLocalInterval, 0, 1)
 		expect(5*minLocalInterval, 0, 1)

@@ -20,10 +20,10 @@ import (
 
 	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/pause"
-	"github.com/malachilog/malachi/services/controlplane/due"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/controlplane/watch"
+	"github.com/malachilog/malachi/services/controlplane/workqueue"
 	"github.com/malachilog/malachi/services/tier/buckets"
 	"github.com/malachilog/malachi/services/tier/claim"
 	"github.com/malachilog/malachi/services/tier/topics"
@@ -51,7 +51,7 @@ type ControlPlane interface {
 
 // Disk gives access to this broker's segment replicas.
 type Disk interface {
-	due.Disk
+	workqueue.Disk
 	// Drop removes a replica that the metadata marks for deletion.
 	Drop(context.Context, storage.SegmentID) error
 }
@@ -329,18 +329,18 @@ const (
 // sweepLocalLoop periodically sweeps this broker's disk, independently of the buckets. Only a
 // change of the metadata makes a replica obsolete, so it lists the ranges that have changed.
 func (s *Service) sweepLocalLoop(ctx context.Context) {
-	queue := due.NewQueue(s.topics.Watch().IgnoreLeaders(), 0)
+	queue := workqueue.NewQueue(s.topics.Watch().IgnoreLeaders(), 0)
 	defer queue.Close()
 	var again watch.Changes // one more sweep finds the replicas that were being created during the last
 	for wait := minLocalInterval; pause.For(ctx, wait) == nil; {
 		began, changes := time.Now(), queue.Take(nil)
-		topics := due.Join(changes, again)
+		topics := workqueue.Join(changes, again)
 		replicas, succeeded := s.sweepTopics(ctx, topics)
 		again = changes
 		if !succeeded {
 			again = topics
 		} else if topics.All {
-			queue.FullScanInterval = due.WalkInterval(replicas, due.FullScanInterval)
+			queue.FullScanInterval = workqueue.WalkInterval(replicas, workqueue.FullScanInterval)
 		}
 		wait = pause.ScanInterval(time.Since(began), minLocalInterval, maxLocalInterval)
 	}
@@ -355,7 +355,7 @@ func (s *Service) SweepLocal(ctx context.Context) bool {
 
 // sweepTopics is SweepLocal for some topics. It also returns the number of replicas that it listed.
 func (s *Service) sweepTopics(ctx context.Context, topics watch.Changes) (replicas int, succeeded bool) {
-	local, err := due.ListReplicas(topics, s.deps.Disk)
+	local, err := workqueue.ListReplicas(topics, s.deps.Disk)
 	if err != nil {
 		s.log.WarnContext(ctx, "failed to list local replicas", "error", err)
 		return 0, false

@@ -8,9 +8,9 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/internal/jobs"
-	"github.com/malachilog/malachi/services/controlplane/due"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/watch"
+	"github.com/malachilog/malachi/services/controlplane/workqueue"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -20,20 +20,20 @@ const PollInterval = time.Second
 // RoundInterval is how often the topics with retries or time-based actions are scanned.
 const RoundInterval = 30 * time.Second
 
-// Scanner visits the topics that are due for one job. See package due.
+// Scanner visits the topics that are due for one job. See package workqueue.
 type Scanner struct {
-	*due.Queue
+	*workqueue.Queue
 	view *View
 }
 
 // NewScanner returns a scanner for which all topics are due. The caller must close it.
-func (v *View) NewScanner() Scanner { return Scanner{due.NewQueue(v.Watch(), RoundInterval), v} }
+func (v *View) NewScanner() Scanner { return Scanner{workqueue.NewQueue(v.Watch(), RoundInterval), v} }
 
 // TakeDue returns the topics that are due, and iterates over the active ones. All are due after a
 // change of the policies, buckets, coordinators, live brokers or the trust in the clock.
 func (s Scanner) TakeDue() (watch.Changes, iter.Seq[*metadata.Topic]) {
 	changes := s.Take(s.view.countConditionChanges())
-	return changes, due.Topics(changes, s.view, s.view.All())
+	return changes, workqueue.Topics(changes, s.view, s.view.All())
 }
 
 // conditions is what the jobs depend on besides the topics.
@@ -60,7 +60,7 @@ func (v *View) countConditionChanges() uint64 {
 	if time.Since(c.readAt) < PollInterval/2 {
 		return c.changes
 	}
-	now := &conditions{cluster: due.ReadConditions(v), clockTrusted: v.ClockFault() == ""}
+	now := &conditions{cluster: workqueue.ReadConditions(v), clockTrusted: v.ClockFault() == ""}
 	for _, b := range v.CachedState().Brokers {
 		if v.IsDown(b.ID) {
 			now.down = append(now.down, b.ID)
@@ -76,7 +76,7 @@ func (v *View) countConditionChanges() uint64 {
 }
 
 // Visit does a job's work on a topic, and returns when the topic is due again if nothing changes:
-// at a time, due.Again or storage.Never.
+// at a time, workqueue.Again or storage.Never.
 type Visit func(context.Context, *metadata.Topic) storage.Time
 
 // Run visits the due topics every PollInterval until ctx is done. also, if not nil, is called after
@@ -97,10 +97,10 @@ func (s Scanner) Run(
 		}
 		changes, topics := s.TakeDue()
 		for t := range topics {
-			next := due.Again
+			next := workqueue.Again
 			jobs.Try(ctx, jobs.Topic(t.UID), func() {
 				if s.view.hasTimedPolicy(t) {
-					s.Schedule(t.UID, due.Again)
+					s.Schedule(t.UID, workqueue.Again)
 				}
 				next = visit(ctx, t)
 			})

@@ -25,10 +25,10 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/internal/values"
+	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/services/broker"
-	"github.com/malachilog/malachi/services/machine"
-	"github.com/malachilog/malachi/services/rpc"
-	"github.com/malachilog/malachi/services/transport"
+	"github.com/malachilog/malachi/services/host/machine"
+	"github.com/malachilog/malachi/services/host/transport"
 	"github.com/malachilog/malachi/storage"
 )
 

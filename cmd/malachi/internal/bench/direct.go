@@ -10,7 +10,7 @@ import (
 	"connectrpc.com/connect/v2/connectproto"
 
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
-	"github.com/malachilog/malachi/services/rpc/codec"
+	"github.com/malachilog/malachi/internal/codec"
 )
 
 // directClient calls the addresses in Config without the SDK. It follows no redirects.

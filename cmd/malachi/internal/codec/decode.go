@@ -13,8 +13,8 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/internal/schema"
 	"github.com/malachilog/malachi/storage/batch"
-	"github.com/malachilog/malachi/storage/schema"
 )
 
 const (

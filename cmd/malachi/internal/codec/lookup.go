@@ -9,7 +9,7 @@ import (
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
-	"github.com/malachilog/malachi/storage/schema"
+	"github.com/malachilog/malachi/internal/schema"
 )
 
 // This file finds a key by its predicted bytes, which the key index can serve.

@@ -12,9 +12,9 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
+	"github.com/malachilog/malachi/internal/schema"
+	"github.com/malachilog/malachi/internal/schema/shape"
 	"github.com/malachilog/malachi/services/ingest/textinput"
-	"github.com/malachilog/malachi/storage/schema"
-	"github.com/malachilog/malachi/storage/schema/shape"
 )
 
 // RowEncoder encodes the rows of a table, whose cells are all text. It is for one goroutine.

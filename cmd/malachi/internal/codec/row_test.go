@@ -5,8 +5,8 @@ import (
 	"testing"
 
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
-	"github.com/malachilog/malachi/storage/schema"
-	"github.com/malachilog/malachi/storage/schema/formats"
+	"github.com/malachilog/malachi/internal/schema"
+	"github.com/malachilog/malachi/internal/schema/formats"
 )
 
 func TestCellsGetTheTypesOfTheirFields(t *testing.T) {

@@ -15,9 +15,9 @@ import (
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/internal/core/access"
 	"github.com/malachilog/malachi/services/broker"
-	"github.com/malachilog/malachi/services/transport"
+	"github.com/malachilog/malachi/services/host/transport"
 	"github.com/malachilog/malachi/storage"
 )
 

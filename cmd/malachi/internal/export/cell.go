@@ -12,7 +12,7 @@ import (
 	"time"
 	"unicode/utf8"
 
-	"github.com/malachilog/malachi/storage/schema/shape"
+	"github.com/malachilog/malachi/internal/schema/shape"
 )
 
 // A cell is the value of a column in one row: nil, bool, int64, uint64, float64, string, []byte,

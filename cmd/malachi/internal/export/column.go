@@ -5,7 +5,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/malachilog/malachi/storage/schema/shape"
+	"github.com/malachilog/malachi/internal/schema/shape"
 )
 
 // Schemas come from tenants, and a small one can describe a huge tree.

@@ -8,7 +8,7 @@ import (
 	"math"
 	"time"
 
-	"github.com/malachilog/malachi/storage/schema/shape"
+	"github.com/malachilog/malachi/internal/schema/shape"
 )
 
 func writeCellsAsJSON(w io.Writer, all *column, rows []row) error {

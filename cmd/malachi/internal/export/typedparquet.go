@@ -8,7 +8,7 @@ import (
 
 	"github.com/parquet-go/parquet-go"
 
-	"github.com/malachilog/malachi/storage/schema/shape"
+	"github.com/malachilog/malachi/internal/schema/shape"
 )
 
 // decimalBytes holds decimalDigits.

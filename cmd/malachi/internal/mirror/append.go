@@ -7,8 +7,8 @@ import (
 
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/core/mirror/copier"
 	"github.com/malachilog/malachi/services/kafka/source"
-	"github.com/malachilog/malachi/storage/mirror/copier"
 )
 
 // appendPause follows a failed append. It doubles with each failure in a row.

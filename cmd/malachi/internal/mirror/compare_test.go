@@ -6,8 +6,8 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/malachilog/malachi/internal/core/mirror/copier"
 	"github.com/malachilog/malachi/services/kafka/source"
-	"github.com/malachilog/malachi/storage/mirror/copier"
 )
 
 // fakeSides returns one offset per page, and calls change once, after the first page.

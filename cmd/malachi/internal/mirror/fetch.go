@@ -10,10 +10,10 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
+	"github.com/malachilog/malachi/internal/core/mirror/copier"
 	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/services/kafka/source"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/mirror/copier"
 )
 
 const (

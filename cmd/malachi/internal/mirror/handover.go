@@ -12,9 +12,9 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/core/group"
 	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/services/kafka/source"
-	"github.com/malachilog/malachi/storage/group"
 )
 
 // copyLastGroups copies the groups before the promotion, and asks before it leaves any out. It then

@@ -3,7 +3,7 @@ package mirror
 import (
 	"context"
 
-	"github.com/malachilog/malachi/storage/mirror/copier"
+	"github.com/malachilog/malachi/internal/core/mirror/copier"
 )
 
 // readLastRecords reads the last record of each partition that starts again, which the next fetch

@@ -10,8 +10,8 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
-	"github.com/malachilog/malachi/services/machine"
-	"github.com/malachilog/malachi/storage/mirror/copier"
+	"github.com/malachilog/malachi/internal/core/mirror/copier"
+	"github.com/malachilog/malachi/services/host/machine"
 )
 
 // totals sum up a copier.

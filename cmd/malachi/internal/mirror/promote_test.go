@@ -6,8 +6,8 @@ import (
 	"testing"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/core/mirror/copier"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/mirror/copier"
 )
 
 func TestUnknownEndIsNeitherEqualNorDifferent(t *testing.T) {

@@ -3,8 +3,8 @@ package mirror
 import (
 	"slices"
 
+	"github.com/malachilog/malachi/internal/core/mirror/copier"
 	"github.com/malachilog/malachi/services/kafka/source"
-	"github.com/malachilog/malachi/storage/mirror/copier"
 )
 
 const (

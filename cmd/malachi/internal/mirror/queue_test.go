@@ -4,8 +4,8 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/malachilog/malachi/internal/core/mirror/copier"
 	"github.com/malachilog/malachi/services/kafka/source"
-	"github.com/malachilog/malachi/storage/mirror/copier"
 )
 
 // addChunks queues one span of batches with these sizes before compression.

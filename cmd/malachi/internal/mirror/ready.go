@@ -12,11 +12,11 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/core/mirror"
+	"github.com/malachilog/malachi/internal/core/mirror/copier"
 	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/services/kafka/source"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/mirror"
-	"github.com/malachilog/malachi/storage/mirror/copier"
 )
 
 // promotePatience is how long a promotion waits while the copy gets no closer to the source's end.

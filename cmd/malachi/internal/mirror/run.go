@@ -13,10 +13,10 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
+	"github.com/malachilog/malachi/internal/core/partition"
 	"github.com/malachilog/malachi/internal/each"
+	"github.com/malachilog/malachi/services/host/machine"
 	"github.com/malachilog/malachi/services/kafka/source"
-	"github.com/malachilog/malachi/services/machine"
-	"github.com/malachilog/malachi/storage/partition"
 )
 
 // memoryLimit leaves room below 256 MiB for what the Go runtime does not count.

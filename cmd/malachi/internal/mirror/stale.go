@@ -13,11 +13,11 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/core/group"
+	"github.com/malachilog/malachi/internal/core/partition"
 	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/internal/shell"
 	"github.com/malachilog/malachi/services/kafka/source"
-	"github.com/malachilog/malachi/storage/group"
-	"github.com/malachilog/malachi/storage/partition"
 )
 
 // deleteStaleGroupsOnce deletes the copied groups that the source has deleted or expired. A mirror

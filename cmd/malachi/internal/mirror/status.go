@@ -19,12 +19,12 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/core/group"
+	"github.com/malachilog/malachi/internal/core/mirror"
+	"github.com/malachilog/malachi/internal/core/mirror/copier"
 	"github.com/malachilog/malachi/internal/each"
+	"github.com/malachilog/malachi/services/host/machine"
 	"github.com/malachilog/malachi/services/kafka/source"
-	"github.com/malachilog/malachi/services/machine"
-	"github.com/malachilog/malachi/storage/group"
-	"github.com/malachilog/malachi/storage/mirror"
-	"github.com/malachilog/malachi/storage/mirror/copier"
 )
 
 // These types are the JSON output. As in the API, 64-bit numbers are strings, and what is unknown

@@ -19,7 +19,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/server"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	"github.com/malachilog/malachi/services/broker"
-	"github.com/malachilog/malachi/services/transport"
+	"github.com/malachilog/malachi/services/host/transport"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/datadir"
 	"github.com/malachilog/malachi/storage/rangelog"

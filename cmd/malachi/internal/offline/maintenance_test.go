@@ -14,7 +14,7 @@ import (
 
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
-	"github.com/malachilog/malachi/services/machine"
+	"github.com/malachilog/malachi/services/host/machine"
 )
 
 // runMaintenance runs a subcommand, checks its exit code, and returns its output.

@@ -17,7 +17,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
-	"github.com/malachilog/malachi/storage/schema"
+	"github.com/malachilog/malachi/internal/schema"
 )
 
 // schemaEncoder gives the records of produce their schemas. Its methods for lines accept nil.

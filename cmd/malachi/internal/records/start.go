@@ -9,8 +9,8 @@ import (
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
+	"github.com/malachilog/malachi/internal/core/partition"
 	"github.com/malachilog/malachi/internal/values"
-	"github.com/malachilog/malachi/storage/partition"
 )
 
 // cursorText matches every cursor.

@@ -23,9 +23,9 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/subjects"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/schema/registry"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/schema/registry"
-	"github.com/malachilog/malachi/tiering/override"
+	"github.com/malachilog/malachi/tiering/policy/override"
 )
 
 // New returns the cluster salvage command.

@@ -19,11 +19,11 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/files"
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
+	"github.com/malachilog/malachi/internal/core/access"
 	"github.com/malachilog/malachi/internal/values"
-	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/broker"
+	"github.com/malachilog/malachi/services/host/transport"
 	"github.com/malachilog/malachi/services/telemetry"
-	"github.com/malachilog/malachi/services/transport"
 	"github.com/malachilog/malachi/storage"
 )
 

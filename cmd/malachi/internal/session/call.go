@@ -18,8 +18,8 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/internal/pause"
-	"github.com/malachilog/malachi/services/rpc"
-	"github.com/malachilog/malachi/services/transport"
+	"github.com/malachilog/malachi/services/api/rpc"
+	"github.com/malachilog/malachi/services/host/transport"
 )
 
 // Method is a method of one of a session's clients, such as s.Admin().ListTopics.

@@ -16,7 +16,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/files"
 	"github.com/malachilog/malachi/cmd/malachi/internal/login"
-	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/internal/core/access"
 )
 
 // keyFileTTL is how often a running command reads its key file again, to pick up a rotated key or a

@@ -10,7 +10,7 @@ import (
 	"strings"
 
 	"github.com/malachilog/malachi/client"
-	"github.com/malachilog/malachi/services/rpc/codec"
+	"github.com/malachilog/malachi/internal/codec"
 )
 
 // GetOpsPage reads a size-limited page from the operations port that a broker advertises. It sends

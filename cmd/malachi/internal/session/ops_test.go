@@ -11,9 +11,9 @@ import (
 	"testing/synctest"
 
 	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/internal/codec"
+	"github.com/malachilog/malachi/internal/core/access"
 	"github.com/malachilog/malachi/internal/pause"
-	"github.com/malachilog/malachi/services/access"
-	"github.com/malachilog/malachi/services/rpc/codec"
 )
 
 func TestOnlyTheOwnClustersOpsPortGetsTheKey(t *testing.T) {

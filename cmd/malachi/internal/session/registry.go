@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/internal/pause"
-	"github.com/malachilog/malachi/internal/schemaclient"
+	"github.com/malachilog/malachi/internal/schema/schemaclient"
 )
 
 // maxRegistryResponse exceeds what the registry can hold.

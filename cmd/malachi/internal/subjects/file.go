@@ -17,9 +17,9 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
-	"github.com/malachilog/malachi/internal/schemaclient"
+	"github.com/malachilog/malachi/internal/schema"
+	"github.com/malachilog/malachi/internal/schema/schemaclient"
 	"github.com/malachilog/malachi/services/ingest/textinput"
-	"github.com/malachilog/malachi/storage/schema"
 )
 
 // maxFileBytes leaves room for indentation and UTF-16.

@@ -7,10 +7,10 @@ import (
 	"slices"
 
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
-	"github.com/malachilog/malachi/internal/schemaclient"
+	"github.com/malachilog/malachi/internal/schema"
+	"github.com/malachilog/malachi/internal/schema/registry"
+	"github.com/malachilog/malachi/internal/schema/schemaclient"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/schema"
-	"github.com/malachilog/malachi/storage/schema/registry"
 )
 
 // Salvage imports the versions of a saved registry that the cluster lacks, with their IDs, and

@@ -19,8 +19,8 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	"github.com/malachilog/malachi/internal/pause"
-	"github.com/malachilog/malachi/internal/schemaclient"
-	"github.com/malachilog/malachi/services/transport"
+	"github.com/malachilog/malachi/internal/schema/schemaclient"
+	"github.com/malachilog/malachi/services/host/transport"
 	"github.com/malachilog/malachi/storage"
 )
 

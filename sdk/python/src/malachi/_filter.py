@@ -57,7 +57,7 @@ class Filter:
             raise invalid("time_until is before time_from: swap the two times")
 
     def _matches(self, record: Record) -> bool:
-        """Select the same records as storage/filter does on brokers."""
+        """Select the same records as internal/core/filter does on brokers."""
         key, time = record.key, record._wire.time  # record.time is rounded
         return (
             (self._key is None or key == self._key)

@@ -29,8 +29,8 @@ import (
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/internal/testport"
-	"github.com/malachilog/malachi/services/machine"
-	"github.com/malachilog/malachi/services/transport"
+	"github.com/malachilog/malachi/services/host/machine"
+	"github.com/malachilog/malachi/services/host/transport"
 	"github.com/malachilog/malachi/storage"
 )
 

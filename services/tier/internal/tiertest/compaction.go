@@ -5,12 +5,12 @@ import (
 	"slices"
 	"time"
 
+	"github.com/malachilog/malachi/internal/core/partition"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/produce/holders"
-	"github.com/malachilog/malachi/services/tier/compact"
+	"github.com/malachilog/malachi/services/tier/compactor"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
-	"github.com/malachilog/malachi/storage/partition"
 	"github.com/malachilog/malachi/storage/segment/segmenttest"
 )
 
@@ -66,7 +66,7 @@ func (w *World) BuildBatch(o batch.Options, records ...batch.Record) []byte {
 	return raw
 }
 
-// AppendMarker implements compact.Appender with a segment of its own.
+// AppendMarker implements compactor.Appender with a segment of its own.
 func (w *World) AppendMarker(
 	_ context.Context,
 	t *metadata.Topic,
@@ -83,7 +83,7 @@ func (w *World) AppendMarker(
 	return seg.ID.Range, seg.Base, nil
 }
 
-// Checkpoint implements compact.Appender with a segment of its own.
+// Checkpoint implements compactor.Appender with a segment of its own.
 func (w *World) Checkpoint(
 	_ context.Context, t *metadata.Topic, r *metadata.Range,
 ) (storage.RangeID, storage.Offset, error) {
@@ -91,7 +91,7 @@ func (w *World) Checkpoint(
 	return seg.ID.Range, seg.Base, nil
 }
 
-// FindHolders implements compact.Appender.
+// FindHolders implements compactor.Appender.
 func (w *World) FindHolders(ctx context.Context, t *metadata.Topic, key []byte) (partition.Holders, error) {
 	t = w.View().TopicByUID(t.UID)
 	found, err := holders.New(w.Brokers[BrokerA].Fetcher().ScanRange).Find(ctx, t,
@@ -99,22 +99,22 @@ func (w *World) FindHolders(ctx context.Context, t *metadata.Topic, key []byte) 
 	return found.Keys[string(key)], err
 }
 
-// Live implements compact.Store. All replicas are sealed.
+// Live implements compactor.Store. All replicas are sealed.
 func (*Broker) Live() []storage.SegmentID { return nil }
 
-// Busy implements compact.Store.
+// Busy implements compactor.Store.
 func (b *Broker) Busy() (ids []storage.SegmentID) {
 	b.Do(func() { ids = b.Copying })
 	return ids
 }
 
-// ScrubJournal implements compact.Store.
+// ScrubJournal implements compactor.Store.
 func (b *Broker) ScrubJournal(context.Context) error {
 	b.Scrubs.Add(1)
 	return nil
 }
 
-func (w *World) findPeer(id storage.BrokerID) (compact.Peer, error) {
+func (w *World) findPeer(id storage.BrokerID) (compactor.Peer, error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.Brokers[id].Service == nil {

@@ -6,14 +6,14 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/malachilog/malachi/internal/core/group"
+	"github.com/malachilog/malachi/internal/core/group/membership"
+	"github.com/malachilog/malachi/internal/schema/registry"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/controlplane/watch"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/group"
-	"github.com/malachilog/malachi/storage/group/membership"
-	"github.com/malachilog/malachi/storage/schema/registry"
 	"github.com/malachilog/malachi/tiering"
 )
 

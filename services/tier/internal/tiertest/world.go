@@ -22,7 +22,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/watch"
 	"github.com/malachilog/malachi/services/tier"
 	"github.com/malachilog/malachi/services/tier/buckets"
-	"github.com/malachilog/malachi/services/tier/compact"
+	"github.com/malachilog/malachi/services/tier/compactor"
 	"github.com/malachilog/malachi/services/tier/fold"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/keyindex"
@@ -89,12 +89,12 @@ type World struct {
 	Grace              time.Duration        // Config.Grace
 	SweepEvery         time.Duration        // Config.SweepEvery
 	Fold               fold.Config          // Config.Fold
-	Compact            compact.Config       // Config.Compact
+	Compact            compactor.Config     // Config.Compact
 	Hang               func(url, op string) // called by what does not end while a mount's server is away
 }
 
 // ReplaceableAppender lets a test replace the appender of a running service.
-type ReplaceableAppender struct{ compact.Appender }
+type ReplaceableAppender struct{ compactor.Appender }
 
 // Broker is one with its disk.
 type Broker struct {
@@ -193,7 +193,7 @@ func (b *Broker) Start() {
 			}, func(op string) { b.Hang(url, op) }}, nil
 		},
 		Examine: b.Examine, Logger: cmp.Or(b.Log, slog.New(slog.DiscardHandler)),
-		Compaction: compact.Broker{
+		Compaction: compactor.Broker{
 			Appender: appender, Store: b, Peer: b.findPeer, FinishReplicas: func(context.Context) {},
 			Rest: func(context.Context, time.Time) {}, ScrubRaftLogs: func(context.Context) error { return nil },
 			CheckSalvage: func(*metadata.Topic) (err error) {

@@ -410,8 +410,8 @@ func (x *KafkaProtocol) GetMetadata() []byte {
 }
 
 // The difference between two tables of a group in the consumer protocol (KIP-848), from level 21.
-// The Go package storage/group/consumer describes the fields. Entries refer to each other by their
-// refs, which start at 1. An entry replaces the one with its ref.
+// The Go package internal/core/group/consumer describes the fields. Entries refer to each other by
+// their refs, which start at 1. An entry replaces the one with its ref.
 type KafkaTableChange struct {
 	state                protoimpl.MessageState    `protogen:"open.v1"`
 	Members              []*KafkaTableMember       `protobuf:"bytes,1,rep,name=members,proto3" json:"members,omitempty"`

@@ -7393,7 +7393,7 @@ func (x *RangePartition) GetCopied() bool {
 	return false
 }
 
-// The Go package tiering/override describes the fields.
+// The Go package tiering/policy/override describes the fields.
 type TopicOverrides struct {
 	state            protoimpl.MessageState `protogen:"open.v1"`
 	Cleanup          uint32                 `protobuf:"varint,1,opt,name=cleanup,proto3" json:"cleanup,omitempty"`
@@ -7480,7 +7480,7 @@ func (x *TopicOverrides) GetKafkaSizes() bool {
 	return false
 }
 
-// What a protected topic keeps in addition to its settings. See keep.Hold.
+// What a protected topic keeps in addition to its settings. See retainrules.Hold.
 type TopicHold struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	EndTime       int64                  `protobuf:"fixed64,1,opt,name=end_time,json=endTime,proto3" json:"end_time,omitempty"`

@@ -1,0 +1,140 @@
+package group
+
+import (
+	"slices"
+
+	"github.com/malachilog/malachi/internal/core/frontier"
+	"github.com/malachilog/malachi/storage"
+)
+
+// Place is the decoded cursor of a member.
+type Place struct {
+	Member     MemberID
+	Generation uint64 // when the cursor was issued; it does not apply to later assignments
+	frontier.Frontier
+}
+
+// PollPlan says what a poll commits, releases and reads.
+type PollPlan struct {
+	// Worked lists the positions to commit or release.
+	Worked []Worked
+	// Read is where to read next. It excludes revoked positions.
+	Read frontier.Frontier
+	// Held lists the revoked positions that are not released yet, at their fetched offsets.
+	Held []frontier.Position
+	// Unconfirmed: the member could release a position, but its cursor predates
+	// the current assignment. It needs a new cursor and must poll with that.
+	Unconfirmed bool
+}
+
+// PlanPoll plans the poll of a member that has fetched up to read and processed up to processed.
+func PlanPoll(g *Group, read, processed Place, v frontier.View) PollPlan {
+	plan := PollPlan{}
+	fetched, finished := read.ownedFrontier(g, v), processed.ownedFrontier(g, v)
+	isRevoked := func(p frontier.Position) bool {
+		return g.anyOverlaps(p.Slice, func(r Position) bool { return !r.Next.IsZero() })
+	}
+	for _, p := range finished.Positions {
+		// Release only revoked positions: a delayed command could otherwise release one from which
+		// the member has fetched more.
+		w := Worked{Position: p, Idle: isRevoked(p) && fetched.Contains(p)}
+		// An older cursor may be that of a delayed request, whose retry fetched
+		// more records of the range before the range was reassigned.
+		if w.Idle && read.Generation != g.Generation {
+			w.Idle = false
+			plan.Unconfirmed = true
+		}
+		if w.Idle || !g.hasPosition(p) {
+			plan.Worked = append(plan.Worked, w)
+		}
+	}
+	plan.Read.Topic, plan.Read.Rotation = fetched.Topic, read.Rotation
+	for _, p := range fetched.Positions {
+		if isRevoked(p) {
+			plan.Held = append(plan.Held, p)
+		} else {
+			plan.Read.Positions = append(plan.Read.Positions, p)
+		}
+	}
+	if int(plan.Read.Rotation) >= len(plan.Read.Positions) {
+		plan.Read.Rotation = 0
+	}
+	return plan
+}
+
+// anyOverlaps reports whether a position that overlaps s matches.
+func (g *Group) anyOverlaps(s storage.Slice, match func(Position) bool) bool {
+	from, to := findOverlap(g.Positions, s)
+	return slices.ContainsFunc(g.Positions[from:to], match)
+}
+
+// NeedsNewCursor reports whether a poll from a cursor must return a new cursor
+// and no records. A member can only commit part of a page if the cursor before
+// that page names all of its ranges.
+func (s *PollPlan) NeedsNewCursor(read Place) bool {
+	releases := slices.ContainsFunc(s.Worked, func(w Worked) bool { return w.Idle }) // with its next poll
+	return releases || s.Unconfirmed || !s.ReadsWithin(read.Frontier)
+}
+
+// ReadsWithin reports whether f names every range that the member reads next.
+func (s *PollPlan) ReadsWithin(f frontier.Frontier) bool {
+	return !slices.ContainsFunc(s.Read.Positions, func(p frontier.Position) bool {
+		_, ok := f.FindOffset(p)
+		return !ok
+	})
+}
+
+// ListCommits returns the processed positions that the group has yet to record. None is released,
+// because the member may have fetched more.
+func ListCommits(g *Group, processed Place, v frontier.View) []Worked {
+	var out []Worked
+	for _, p := range processed.ownedFrontier(g, v).Positions {
+		if !g.hasPosition(p) {
+			out = append(out, Worked{Position: p})
+		}
+	}
+	return out
+}
+
+func (g *Group) hasPosition(p frontier.Position) bool {
+	return g.anyOverlaps(p.Slice, func(r Position) bool { return r.Position == p })
+}
+
+// IsCommitAwaited reports whether other members are waiting for a commit by m, because its range is
+// revoked or was merged with theirs.
+func IsCommitAwaited(g *Group, m MemberID, v frontier.View) bool {
+	return slices.ContainsFunc(g.Positions, func(p Position) bool {
+		if p.Owner != m {
+			return false
+		}
+		r, ok := v.Range(p.Range)
+		merged := ok && r.Closed && slices.ContainsFunc(r.Children, func(id storage.RangeID) bool {
+			child, ok := v.Range(id)
+			return ok && g.anyOverlaps(child.Slice, func(o Position) bool {
+				return o.Owner != m && child.Slice.Covers(o.Slice)
+			})
+		})
+		return !p.Next.IsZero() || merged
+	})
+}
+
+// Place returns the member's cursor after the poll has read up to f.
+func (s *PollPlan) Place(g *Group, m MemberID, f frontier.Frontier) Place {
+	p := Place{Member: m, Generation: g.Generation, Frontier: frontier.Frontier{Topic: f.Topic, Rotation: f.Rotation}}
+	p.Positions = slices.Concat(f.Positions, s.Held)
+	p.Sort()
+	return p
+}
+
+// ownedFrontier returns the member's committed positions, advanced to p where p is ahead.
+func (p Place) ownedFrontier(g *Group, v frontier.View) frontier.Frontier {
+	f := SelectPositions(g, func(r *Position) bool { return r.isOwnedSince(p.Member, p.Generation) })
+	for _, at := range p.Positions {
+		f.Advance(at, v)
+	}
+	later := SelectPositions(g, func(r *Position) bool { return r.Owner == p.Member && r.Since > p.Generation })
+	f.Topic, f.Positions = later.Topic, append(f.Positions, later.Positions...)
+	f.Sort()
+	f.Resolve(v)
+	return f
+}

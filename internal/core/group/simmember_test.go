@@ -1,0 +1,406 @@
+package group
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+
+	"pgregory.net/rapid"
+
+	"github.com/malachilog/malachi/internal/core/group/member"
+	"github.com/malachilog/malachi/storage"
+)
+
+var errInjected = errors.New("injected failure")
+
+// consumer is an application on top of the SDK's state machine. Its handler may
+// panic, stop or hang, its flush may fail, and its calls may be lost or delayed.
+type consumer struct {
+	*member.State
+	cfg  member.Config
+	id   MemberID
+	name string
+	dead bool
+
+	request      member.Request // of the Poll in flight
+	response     *response      // to it; nil until a broker has served it
+	aheadRequest member.Request
+	ahead        *response // to it, or nil
+	page         []fetched
+	batching     bool
+	gathered     []keyed
+
+	exitsAtEnd bool
+	accepted   *response       // the latest page
+	owned      []storage.Slice // according to the last response
+
+	concurrent bool
+	running    []task
+
+	buffer  []keyed                  // handled, and not durable yet
+	next    map[storage.Position]int // what the application expects of each key
+	revoked []storage.Slice          // according to the last response, unless a flush failed since
+}
+
+type fetched struct {
+	keyed
+	member.Item
+}
+
+type task struct {
+	keyed
+	*member.Task
+}
+
+type response struct {
+	member.Page
+	records []fetched
+	gaps    []storage.Slice
+	group   *Group // when it was served
+}
+
+func (w *world) readClock() member.Clock { return member.Clock{Monotonic: w.now, Wall: w.now} }
+
+// drawFault is true about once in n times.
+func (w *world) drawFault(label string, n int) bool {
+	return !w.calm && rapid.IntRange(1, n).Draw(w.T, label) == n
+}
+
+func (w *world) encodeCursor(p Place) string {
+	cursor := fmt.Sprint(len(w.cursors))
+	w.cursors[cursor] = p
+	return cursor
+}
+
+func (w *world) decodeMark(id MemberID, mark member.Mark) Place {
+	p := w.cursors[mark.Cursor]
+	p.Member, p.Positions = id, slices.Clone(p.Positions)
+	for s, offset := range mark.Offsets {
+		i, _ := p.FindOverlap(s)
+		p.Positions[i].Offset = offset
+	}
+	return p
+}
+
+// applyCall reports whether the caller is still a member.
+func (w *world) applyCall(kind Kind, id MemberID, worked []Worked) bool {
+	err := w.apply(Change{Kind: kind, Member: id, Worked: worked, Generation: w.record.Generation})
+	if err != nil && !errors.Is(err, ErrNoMember) {
+		w.Fatal(err)
+	}
+	return err == nil
+}
+
+func (w *world) serveCommit(kind Kind, id MemberID, mark member.Mark) bool {
+	return w.applyCall(kind, id, ListCommits(w.record, w.decodeMark(id, mark), w.log))
+}
+
+// servePoll returns nil if the caller is no longer a member.
+func (w *world) servePoll(id MemberID, req member.Request, budget int) *response {
+	read := w.decodeMark(id, member.Mark{Cursor: req.Cursor})
+	worked := read
+	if req.Commit.Cursor != "" {
+		worked = w.decodeMark(id, req.Commit)
+	}
+	if !w.applyCall(Act, id, PlanPoll(w.record, read, worked, w.log).Worked) {
+		return nil
+	}
+	stand := PlanPoll(w.record, read, worked, w.log)
+	f, out := stand.Read, &response{group: w.record}
+	if stand.NeedsNewCursor(read) {
+		budget = 0
+	} else if out.gaps = w.skipLost(&f); len(out.gaps) > 0 {
+		budget = 0
+	}
+	for i := range f.Positions {
+		p := &f.Positions[i]
+		for r := w.log.ranges[p.Range.Seq]; budget > 0 && int(p.Offset) < len(r.records); budget-- {
+			p.Offset++
+			out.records = append(out.records, fetched{
+				r.records[p.Offset-1], member.Item{Slice: p.Slice, End: p.Offset},
+			})
+		}
+	}
+	f.Resolve(w.log)
+	out.Page = member.Page{
+		Cursor: w.encodeCursor(stand.Place(w.record, id, f)), HasRecords: len(out.records) > 0,
+		HasGaps: len(out.gaps) > 0, Last: budget > 0,
+	}
+	return out
+}
+
+// sendCall carries a request to a broker, and the response back.
+func (w *world) sendCall(m *consumer, serve func() (isMember bool)) error {
+	sent := w.readClock()
+	if w.drawFault("delayed request", 6) {
+		w.delayed = append(w.delayed, serve)
+		return errInjected
+	}
+	isMember := serve()
+	if w.drawFault("lost response", 8) {
+		return errInjected
+	}
+	if !isMember {
+		m.MarkLost(ErrNoMember)
+		return ErrNoMember
+	}
+	if w.drawFault("slow response", 8) {
+		w.now += 5 * second
+	}
+	m.revoked = nil
+	var owned []storage.Slice
+	for _, p := range w.record.Positions {
+		if p.Owner == m.id {
+			owned = append(owned, p.Slice)
+		}
+		if p.Owner == m.id && !p.Next.IsZero() {
+			m.revoked = append(m.revoked, p.Slice)
+		}
+	}
+	m.owned = owned
+	m.Renew(sent, session, member.Assignment{
+		Version: w.record.Version, Generation: w.record.Generation,
+		Revoked: len(m.revoked) > 0, CommitWanted: IsCommitAwaited(w.record, m.id, w.log),
+		Interrupted: IsInterrupted(w.record, m.id), Owned: owned,
+	})
+	return nil
+}
+
+func (w *world) sendHeartbeat(m *consumer) {
+	_ = w.sendCall(m, func() bool { return w.applyCall(Act, m.id, nil) })
+}
+
+func (w *world) sendCommit(m *consumer) {
+	req := m.BuildRequest()
+	err := w.sendCall(m, func() bool { return w.serveCommit(Act, m.id, req.Commit) })
+	m.EndCommit(w.readClock(), req, err)
+}
+
+func (w *world) sendPoll(m *consumer) {
+	req, budget := m.request, 9
+	if w.drawFault("small page", 2) {
+		budget = 2
+	}
+	var out *response
+	if w.sendCall(m, func() bool { out = w.servePoll(m.id, req, budget); return out != nil }) == nil {
+		m.response = out
+	}
+	// The page's cursor can arrive even if the page does not.
+	if out != nil && out.HasRecords && w.drawFault("read ahead", 2) {
+		next := req
+		next.Cursor = out.Cursor
+		var page *response
+		if w.sendCall(m, func() bool { page = w.servePoll(m.id, next, budget); return page != nil }) == nil {
+			m.aheadRequest, m.ahead = next, page
+		}
+	}
+}
+
+// runSteps drives a member as the SDK does.
+func (w *world) runSteps(m *consumer, steps int) {
+	for ; steps > 0 && !m.dead; steps-- {
+		switch m.Next(w.readClock()) {
+		case member.Deliver:
+			w.deliverRecord(m)
+		case member.DeliverBatch:
+			m.MarkDelivered(member.Item{})
+			w.handleRecords(m, m.gathered...)
+		case member.Poll:
+			w.startPoll(m)
+		case member.Drain:
+			w.finishTask(m)
+		case member.Wait:
+			if !w.drawFault("slow task", 2) {
+				w.finishTask(m)
+			}
+			w.awaitPage(m)
+		case member.Flush:
+			m.EndFlush(w.readClock(), w.flushBuffer(m))
+		case member.Commit:
+			w.sendCommit(m)
+		case member.Heartbeat:
+			w.sendHeartbeat(m)
+		case member.Rewind, member.Abandon:
+			if m.Rewind() { // OnLost
+				m.buffer = nil
+				clear(m.next)
+			}
+		case member.Rejoin:
+			m.dead = true
+		case member.Stop:
+			w.stopAtEnd(m)
+		}
+	}
+}
+
+// stopAtEnd checks that the last page has covered every range that the member knows to be its own.
+func (w *world) stopAtEnd(m *consumer) {
+	then := m.accepted.group
+	if !m.ConfirmEnd(then.Generation) {
+		return
+	}
+	for _, p := range then.Positions {
+		if p.Owner != m.id && slices.ContainsFunc(m.owned, p.Slice.Overlaps) {
+			w.Fatalf("member %s stops without reading %v, which it got after its last page", m.id, p.Slice)
+		}
+	}
+	w.serveCommit(Leave, m.id, m.BuildRequest().Commit)
+	m.dead = true
+}
+
+func (w *world) startPoll(m *consumer) {
+	ahead := m.ahead
+	m.request, m.response, m.ahead = m.StartPoll(), nil, nil
+	if ahead != nil && m.aheadRequest.Cursor == m.request.Cursor {
+		m.request, m.response = m.aheadRequest, ahead
+		return
+	}
+	w.sendPoll(m)
+}
+
+// finishTask handles the oldest running record of any key.
+func (w *world) finishTask(m *consumer) {
+	if len(m.running) == 0 {
+		return
+	}
+	if !m.HoldsLease(w.readClock()) {
+		w.sendHeartbeat(m)
+		return
+	}
+	key := rapid.SampledFrom(m.running).Draw(w.T, "task").key
+	i := slices.IndexFunc(m.running, func(t task) bool { return t.key == key })
+	w.checkOwner(m, m.running[i].keyed)
+	m.buffer = append(m.buffer, m.running[i].keyed)
+	w.storeBuffer(m)
+	m.FinishTask(m.running[i].Task)
+	m.running = slices.Delete(m.running, i, i+1)
+}
+
+func (w *world) awaitPage(m *consumer) {
+	if m.response == nil {
+		w.sendPoll(m)
+		return
+	}
+	for key := range w.owed {
+		if holdsKey(m.response.gaps, key) {
+			delete(w.owed, key)
+		}
+	}
+	m.page, m.accepted = m.response.records, m.response
+	m.response.Last = m.response.Last && m.exitsAtEnd
+	m.AcceptPage(m.request, m.response.Page)
+}
+
+func holdsKey(in []storage.Slice, key storage.Position) bool {
+	return slices.ContainsFunc(in, func(s storage.Slice) bool { return s.Holds(key) })
+}
+
+func (w *world) checkOwner(m *consumer, r keyed) {
+	if !slices.ContainsFunc(w.record.Positions, func(p Position) bool {
+		return p.Slice.Holds(r.key) && p.Owner == m.id
+	}) {
+		w.Fatalf("member %s works on %+v, which it does not own: %+v", m.id, r, w.record.Positions)
+	}
+}
+
+func (w *world) deliverRecord(m *consumer) {
+	if len(m.page) == 0 {
+		m.FinishPage()
+		return
+	}
+	r := m.page[0]
+	m.page = m.page[1:]
+	m.gathered = m.gathered[:m.Gathered()]
+	w.checkOwner(m, r.keyed)
+	want := max(m.next[r.key], w.log.before(w.record, r.key))
+	for _, o := range m.gathered {
+		if o.key == r.key {
+			want = o.n + 1
+		}
+	}
+	switch {
+	case w.owed[r.key]:
+		w.Fatalf("%+v follows lost records, and no gap was reported", r)
+	case r.n != want:
+		w.Fatalf("member %s got %+v, want record %d of that key", m.id, r, want)
+	case holdsKey(m.revoked, r.key) && (!m.cfg.Manual || m.cfg.CanFlush):
+		w.Fatalf("member %s got %+v after it learned that the range is revoked", m.id, r)
+	}
+	if m.batching {
+		m.gathered = append(m.gathered, r.keyed)
+		m.Gather(r.Item, w.readClock(), member.BatchLimits{Items: 4, Wait: 3 * second})
+		return
+	}
+	m.MarkDelivered(r.Item)
+	if m.concurrent {
+		m.next[r.key] = r.n + 1
+		m.running = append(m.running, task{r.keyed, m.Detach()})
+		return
+	}
+	w.handleRecords(m, r.keyed)
+}
+
+// handleRecords is the application's handler, for one record or a batch.
+func (w *world) handleRecords(m *consumer, records ...keyed) {
+	for _, r := range records {
+		w.checkOwner(m, r)
+	}
+	switch {
+	case w.drawFault("panic", 10):
+		m.EndDelivery(member.Failed)
+		w.commitExplicitly(m) // deferred by the application
+		m.Resume()
+	case w.drawFault("stop", 10):
+		m.EndDelivery(member.Stopped)
+		m.Resume()
+	case w.drawFault("hang", 20):
+		w.now += 20 * second
+		if m.ExpireWork(w.readClock(), errInjected) {
+			w.serveCommit(Leave, m.id, m.BuildRequest().Commit)
+		}
+		fallthrough
+	default:
+		for _, r := range records {
+			m.next[r.key] = r.n + 1
+		}
+		m.buffer = append(m.buffer, records...)
+		if !m.cfg.CanFlush && !m.cfg.Manual {
+			w.storeBuffer(m)
+		}
+		if w.drawFault("commit", 5) {
+			w.commitExplicitly(m)
+		}
+		m.EndDelivery(member.Finished)
+	}
+	if m.cfg.Manual && w.drawFault("abandon", 30) {
+		m.Resume()
+	}
+}
+
+func (w *world) commitExplicitly(m *consumer) {
+	if m.HoldsLease(w.readClock()) && w.flushBuffer(m) == nil {
+		m.Acknowledge()
+		w.sendCommit(m)
+	}
+}
+
+func (w *world) flushBuffer(m *consumer) error {
+	if m.cfg.CanFlush && w.drawFault("failed flush", 3) {
+		m.revoked = nil
+		return errInjected
+	}
+	for _, r := range m.buffer {
+		w.checkOwner(m, r)
+	}
+	w.storeBuffer(m)
+	return nil
+}
+
+func (w *world) storeBuffer(m *consumer) {
+	for _, r := range m.buffer {
+		if r.n == w.durable[r.key] {
+			w.durable[r.key]++
+		}
+	}
+	m.buffer = nil
+}

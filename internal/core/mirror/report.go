@@ -1,0 +1,92 @@
+// Package mirror holds the rules of mirrors that brokers and copiers share. It does no I/O.
+//
+// A mirror is a read-only partitioned topic whose records have the offsets of a topic in another
+// cluster. Its state is a partition.Mirror, and its records are in ranges with
+// partition.Range.Copied.
+package mirror
+
+import (
+	"fmt"
+
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/core/group"
+	"github.com/malachilog/malachi/storage"
+)
+
+// ReportGroup is the Kafka group in which a mirror keeps its copiers' reports. A group is stored
+// apart from its topic, so a report neither wakes the topic's watchers nor causes a manifest. Lists
+// of groups leave it out, and clients cannot change it.
+const ReportGroup = "__malachi_mirror"
+
+// SoftwareName identifies a copier to its source. A Malachi source then never substitutes a new
+// topic for a deleted one of the same name.
+const SoftwareName = "malachi-mirror"
+
+const nanosPerMilli = 1_000_000
+
+// Report is what a copier knows of one partition of the source.
+type Report struct {
+	Partition int32
+	SourceEnd int64
+	// CaughtUp is when the source last had no committed record that the mirror lacks, by the
+	// brokers' clocks.
+	CaughtUp   storage.Time
+	Stop       v1.MirrorReport_Stop
+	StopOffset int64
+}
+
+// reportFormat takes under 64 bytes, so the reports of partition.Max partitions fit in one group.
+const reportFormat = "caught_up=%d stop=%d at=%d"
+
+// ToOffset returns the stored form of r.
+func (r Report) ToOffset() group.Offset {
+	text := fmt.Sprintf(reportFormat, r.CaughtUp/nanosPerMilli, int32(r.Stop), r.StopOffset)
+	return group.Offset{Partition: r.Partition, Next: r.SourceEnd, Metadata: text}
+}
+
+// FindReport returns the report of a partition from a topic's ReportGroup, which may be nil. It
+// ignores a group that a client has committed to, because the times decide whether a copy goes on.
+func FindReport(g *group.Group, partition int32) (_ Report, ok bool) {
+	if g == nil || !g.Copied {
+		return Report{}, false
+	}
+	stored := g.Offsets.Find(partition)
+	r := Report{Partition: partition, SourceEnd: stored.Next}
+	_, err := fmt.Sscanf(stored.Metadata, reportFormat, &r.CaughtUp, &r.Stop, &r.StopOffset)
+	r.CaughtUp *= nanosPerMilli
+	return r, err == nil
+}
+
+// ExplainStop returns why a partition has stopped and what to do, or "" if it has not.
+func ExplainStop(topic string, partition int32, stop v1.MirrorReport_Stop, offset int64) string {
+	copyAgain := fmt.Sprintf("delete the topic and copy it again with --reuse-offsets, or keep it with "+
+		"`malachi mirror promote %s --source-lost`", topic)
+	acceptGap := "to continue without them, run the copier once with --accept-gap " + topic
+	switch stop {
+	case v1.MirrorReport_STOP_UNSPECIFIED:
+		return ""
+	case v1.MirrorReport_SOURCE_REPLACED:
+		return "the source has another cluster ID or topic ID: correct the copier's --from, " + copyAgain
+	case v1.MirrorReport_SOURCE_DELETED:
+		return fmt.Sprintf("the source has deleted the topic: delete the mirror too, or keep it with "+
+			"`malachi mirror promote %s --source-lost`", topic)
+	case v1.MirrorReport_SOURCE_BEHIND:
+		return fmt.Sprintf("the source ends at offset %d, below the mirror, so it has lost records: %s",
+			offset, copyAgain)
+	case v1.MirrorReport_DIVERGED:
+		return fmt.Sprintf("the source now has another record at offset %d, so it has lost records: %s",
+			offset, copyAgain)
+	case v1.MirrorReport_GAP:
+		return fmt.Sprintf("the source has deleted records before offset %d that were not copied: %s",
+			offset, acceptGap)
+	case v1.MirrorReport_TOMBSTONES_MISSED:
+		return "the copy has lagged for longer than the source's delete.retention.ms, and may have missed " +
+			"tombstones: " + acceptGap
+	case v1.MirrorReport_RECORD_REFUSED:
+		return fmt.Sprintf("the record or batch at offset %d cannot be stored, as the copier's log explains: to "+
+			"leave it out, run the copier once with --skip %s/%d@%[1]d", offset, topic, partition)
+	case v1.MirrorReport_SOURCE_DENIED:
+		return "the source does not let the copier read the topic: give its user READ and DESCRIBE_CONFIGS on it"
+	}
+	return fmt.Sprintf("a newer copier has stopped it (reason %d): see its log", stop)
+}

@@ -1,0 +1,41 @@
+package mirror
+
+import (
+	"math"
+	"strings"
+	"testing"
+
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/core/group"
+	"github.com/malachilog/malachi/internal/core/partition"
+)
+
+func TestReportsOfAllPartitionsFitInOneGroup(t *testing.T) {
+	want := Report{
+		SourceEnd: math.MaxInt64, CaughtUp: 4e18, Stop: v1.MirrorReport_RECORD_REFUSED, StopOffset: math.MaxInt64,
+	}
+	g := &group.Group{Copied: true}
+	for want.Partition = 0; want.Partition < partition.Max; want.Partition++ {
+		g.Offsets = append(g.Offsets, want.ToOffset())
+	}
+	want.Partition = 7
+	if got, ok := FindReport(g, 7); !ok || got != want || g.Offsets.Check() != nil {
+		t.Errorf("got %+v, %v, want %+v", got, g.Offsets.Check(), want)
+	}
+	g.Copied = false
+	if _, ok := FindReport(g, 7); ok {
+		t.Error("a client's commit passes for a report")
+	}
+}
+
+func TestEveryStopIsExplained(t *testing.T) {
+	for number, name := range v1.MirrorReport_Stop_name {
+		text := ExplainStop("orders", 2, v1.MirrorReport_Stop(number), 50)
+		if (text == "") != (number == 0) || strings.Contains(text, "%!") || strings.Contains(text, "newer copier") {
+			t.Errorf("%s is explained as %q", name, text)
+		}
+	}
+	if text := ExplainStop("orders", 2, v1.MirrorReport_RECORD_REFUSED, 50); !strings.HasSuffix(text, "orders/2@50") {
+		t.Errorf("the advice is %q", text)
+	}
+}

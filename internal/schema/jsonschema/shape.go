@@ -1,0 +1,125 @@
+package jsonschema
+
+import (
+	"cmp"
+
+	"github.com/malachilog/malachi/internal/schema"
+	"github.com/malachilog/malachi/internal/schema/shape"
+)
+
+// NameMessage implements shape.Describer.
+func (*compiled) NameMessage([]byte) string { return "" }
+
+// Describe implements shape.Describer. Conditions and patterns are ignored, so a valid record can
+// have more members than its type.
+func (c *compiled) Describe(string) *shape.Type {
+	d := describer{known: map[*node]*shape.Type{}}
+	return d.describe(c.root)
+}
+
+type describer struct {
+	known  map[*node]*shape.Type
+	budget schema.Budget
+}
+
+var (
+	shapeKinds = map[types]shape.Kind{
+		0: shape.Null, typeBoolean: shape.Boolean, typeInteger: shape.Integer, typeFraction: shape.Double,
+		typeNumber: shape.Double, typeString: shape.String, typeArray: shape.List, typeObject: shape.Map,
+	}
+	formatKinds = map[string]shape.Kind{"date": shape.Date, "date-time": shape.Timestamp}
+)
+
+// summary is what the parts of a node say together.
+type summary struct {
+	types          types
+	format         string
+	items, members *node
+	isTuple        bool
+	branches       []*node
+}
+
+func summarize(parts []*node) summary {
+	s := summary{types: parts[0].types &^ typeNull}
+	for _, part := range parts {
+		for _, e := range part.enums {
+			var listed types
+			for _, v := range e.values.children() {
+				listed |= v[0].kind
+			}
+			s.types &= listed
+		}
+		if part.format != nil {
+			s.format = part.format.Name
+		}
+		s.items, s.members = cmp.Or(s.items, part.rest), cmp.Or(s.members, part.additional)
+		s.isTuple, s.branches = s.isTuple || len(part.prefix) > 0, append(s.branches, part.branches...)
+	}
+	return s
+}
+
+func (d *describer) describe(n *node) *shape.Type {
+	if d.known[n] != nil {
+		return d.known[n]
+	}
+	parts, err := appendParts(nil, &d.budget, n)
+	t := &shape.Type{Kind: shape.JSON}
+	// Registered before its parts are described, because a schema can refer to itself.
+	d.known[n] = t
+	if err != nil || n == nil {
+		return t
+	}
+	s := summarize(parts)
+	if s.types&typeObject != 0 && (s.types == typeObject || s.types == typeAny&^typeNull) {
+		t.Fields = d.describeProperties(parts)
+	}
+	kind := cmp.Or(shapeKinds[s.types], shape.JSON)
+	switch {
+	case len(t.Fields) > 0 && len(s.branches) > 0:
+		t.Kind, t.Fields, t.Branches = shape.Union, nil, []*shape.Type{{Kind: shape.Record, Fields: t.Fields}}
+		for _, branch := range s.branches { // the others only constrain the fields
+			if b := d.describe(branch); b.Kind == shape.Record || b.Kind == shape.Union {
+				t.Branches = append(t.Branches, b)
+			}
+		}
+	case len(t.Fields) > 0:
+		t.Kind = shape.Record
+	case len(s.branches) > 0 && (kind == shape.JSON || kind == shape.Map || (kind == shape.List && s.items == nil)):
+		t.Kind = shape.Union
+		for _, branch := range s.branches {
+			t.Branches = append(t.Branches, d.describe(branch))
+		}
+	case kind == shape.String:
+		t.Kind = cmp.Or(formatKinds[s.format], kind)
+	case kind == shape.List && !s.isTuple:
+		t.Kind, t.Items = kind, d.describe(s.items)
+	case kind == shape.Map && s.members != nil:
+		t.Kind, t.Items = kind, d.describe(s.members)
+	case kind != shape.List && kind != shape.Map:
+		t.Kind = kind
+	}
+	return t
+}
+
+// describeProperties takes each property from the first part that gives it a type.
+func (d *describer) describeProperties(parts []*node) (fields []shape.Field) {
+	chosen := map[string]*node{}
+	for _, part := range parts {
+		if d.budget.Spend(len(part.properties.names)) != nil {
+			return nil
+		}
+		for _, name := range part.properties.names {
+			earlier, property := chosen[name], part.properties.nodes[name]
+			if earlier == nil {
+				fields = append(fields, shape.Field{Name: name})
+			}
+			if earlier == nil || (earlier.types == typeAny && property.types != typeAny) {
+				chosen[name] = property
+			}
+		}
+	}
+	for i := range fields {
+		fields[i].Type = d.describe(chosen[fields[i].Name])
+	}
+	return fields
+}

@@ -1,0 +1,108 @@
+// Package protobuf implements schema.Schema for Protocol Buffers, as Confluent's serializers write
+// them: the indexes of a message in its file, then the message.
+//
+// Libraries parse and check the schema. Records are converted here, directly between the wire
+// format and JSON, because dynamicpb and protojson cannot count their work, and are many times
+// slower.
+//
+// The JSON is the canonical mapping, with the field names of the .proto file. Fields are ordered by
+// number, and the entries of a map by key. An Any whose type is not in the schema appears as its
+// two fields.
+//
+// A record names the schema that it was written with, so Validate refuses what that schema does not
+// allow, even if a Protobuf parser would keep it. AppendJSON shows it instead:
+//
+//   - an unknown field, in a last member such as "@unknown":[{"number":7,"wire":"OAE="}], where
+//     wire is the field with its tag, in base64;
+//   - an unknown value of a closed enum, as its number;
+//   - a well-known type without a JSON form, such as a Timestamp out of range, as its fields;
+//   - a message without a required field.
+package protobuf
+
+import (
+	"encoding/binary"
+	"slices"
+	"strings"
+	"sync"
+
+	"github.com/malachilog/malachi/internal/schema"
+)
+
+// file is a compiled .proto file, with its imports. It is the schema.Schema.
+type file struct {
+	pkg string
+	// top has the top-level messages, by index.
+	top []*message
+	// declared has the messages of the file itself at all levels, without the entries of maps.
+	declared []*message
+	// messages also has those of the imports, by full name.
+	messages map[string]*message
+	warnings []string
+	stacks   sync.Pool // of *stacks
+}
+
+// Compile takes .proto text or a FileDescriptorProto in base64, also as a reference. It does not
+// check services, nor options that have no effect on records. Errors: storage.ErrInvalid,
+// *storage.LimitError.
+func Compile(source *schema.Source) (schema.Schema, error) {
+	if err := source.Check(); err != nil {
+		return nil, err
+	}
+	l, err := link(source, false)
+	if err != nil {
+		return nil, err
+	}
+	f := buildFile(l)
+	f.warnOfIndexes(l.files[len(l.files)-1].Messages())
+	return f, nil
+}
+
+var errIndexes = schema.Mismatchf("the record does not start with the indexes of a message of the schema")
+
+// readIndexes returns the message that a payload names, and where it starts.
+func (f *file) readIndexes(payload []byte) (m *message, start int, _ error) {
+	count, start := binary.Varint(payload)
+	if start <= 0 || count < 0 || len(f.top) == 0 {
+		return nil, 0, errIndexes
+	}
+	m = f.top[0] // a count of 0 stands for this one
+	for choices := f.top; count > 0; count, choices = count-1, m.nested {
+		i, size := binary.Varint(payload[start:])
+		if size <= 0 || uint64(i) >= uint64(len(choices)) {
+			return nil, 0, errIndexes
+		}
+		m, start = choices[i], start+size
+	}
+	if m.isEntry {
+		return nil, 0, errIndexes
+	}
+	return m, start, nil
+}
+
+// appendIndexes takes the name of a message with or without its package, or "" for the first.
+func (f *file) appendIndexes(dst []byte, name string) ([]byte, *message, error) {
+	name = strings.TrimPrefix(name, ".")
+	i := slices.IndexFunc(f.declared, func(m *message) bool {
+		return name == "" || m.name == name || m.localName == name
+	})
+	if i < 0 {
+		return nil, nil, schema.Mismatchf("the schema has no message %.200q", name)
+	}
+	m := f.declared[i]
+	if i == 0 {
+		return append(dst, 0), m, nil
+	}
+	var indexes []int
+	for at := m; at != nil; at = at.parent {
+		siblings := f.top
+		if at.parent != nil {
+			siblings = at.parent.nested
+		}
+		indexes = append(indexes, slices.Index(siblings, at))
+	}
+	dst = binary.AppendVarint(dst, int64(len(indexes)))
+	for _, index := range slices.Backward(indexes) {
+		dst = binary.AppendVarint(dst, int64(index))
+	}
+	return dst, m, nil
+}

@@ -1,0 +1,100 @@
+package users
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	"google.golang.org/protobuf/proto"
+
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/core/access"
+	"github.com/malachilog/malachi/services/api/gate"
+	"github.com/malachilog/malachi/services/api/rpc"
+	"github.com/malachilog/malachi/storage"
+)
+
+// MaxChangedACLs limits the ACLs of one ChangeAcls call, which are one entry of the Raft log.
+const MaxChangedACLs = 10_000
+
+// aclPage is the kind of the page tokens of ListAcls.
+const aclPage = "a:"
+
+// ChangeAcls creates and deletes ACLs atomically. It changes no user, so it never conflicts with
+// a change of one.
+func (s *Service) ChangeAcls(ctx context.Context, req *v1.ChangeAclsRequest) (*v1.ChangeAclsResponse, error) {
+	create, remove, err := parseACLChange(req)
+	if err != nil {
+		return nil, err
+	}
+	st, err := s.change(ctx, func(st *access.State) (*access.Change, error) {
+		isMissing := func(a access.ACL) bool { return !st.ACLs().Has(a) }
+		change := &access.Change{
+			CreateACLs: slices.DeleteFunc(slices.Clone(create), st.ACLs().Has),
+			DeleteACLs: slices.DeleteFunc(slices.Clone(remove), isMissing),
+		}
+		if len(change.CreateACLs)+len(change.DeleteACLs) == 0 {
+			return nil, nil
+		}
+		return change, nil
+	})
+	if err != nil {
+		return nil, err
+	}
+	out := &v1.ChangeAclsResponse{}
+	if len(remove) > 0 { // even if they were gone: this can be the retry of an unconfirmed deletion
+		out.UnconfirmedBrokers = s.confirm(ctx, st.Version())
+	}
+	return out, nil
+}
+
+func parseACLChange(req *v1.ChangeAclsRequest) (create, remove access.ACLs, _ error) {
+	if n := len(req.GetCreate()) + len(req.GetDelete()); n > MaxChangedACLs {
+		return nil, nil, fmt.Errorf("the call changes %d ACLs, but at most %d are allowed: change them in steps: %w",
+			n, MaxChangedACLs, storage.ErrTooLarge)
+	}
+	created, err := gate.ParseACLs(req.GetCreate())
+	if err != nil {
+		return nil, nil, fmt.Errorf("create: %w", err)
+	}
+	deleted, err := gate.ParseACLs(req.GetDelete())
+	if err != nil {
+		return nil, nil, fmt.Errorf("delete: %w", err)
+	}
+	create, remove = access.SortACLs(created), access.SortACLs(deleted)
+	if i := slices.IndexFunc(create, remove.Has); i >= 0 {
+		return nil, nil, fmt.Errorf("the call both creates and deletes %s for %s: remove one entry: %w",
+			create[i], create[i].Principal, storage.ErrInvalid)
+	}
+	return create, remove, nil
+}
+
+// ListAcls lists ACLs with a linearizable read.
+func (s *Service) ListAcls(ctx context.Context, req *v1.ListAclsRequest) (*v1.ListAclsResponse, error) {
+	size, after, err := rpc.Page(req.GetPage(), aclPage)
+	if err != nil {
+		return nil, err
+	}
+	last := &v1.Acl{} // without a token, it sorts before all ACLs
+	if proto.Unmarshal([]byte(after), last) != nil {
+		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "page_token is not valid for this list")
+	}
+	st, err := s.deps.ControlPlane.ReadState(ctx)
+	if err != nil {
+		return nil, err
+	}
+	all := st.Access.ACLs()
+	if req.GetPrincipal() != "" {
+		all = all.Of(req.GetPrincipal())
+	}
+	all = all.After(gate.ACLOf(last))
+	out := &v1.ListAclsResponse{Acls: gate.ACLsToProto(all[:min(size, len(all))])}
+	if len(all) > size {
+		token, err := proto.Marshal(out.GetAcls()[size-1])
+		if err != nil {
+			return nil, fmt.Errorf("encode the page token: %w", err)
+		}
+		out.NextPageToken = rpc.PageToken(aclPage, string(token))
+	}
+	return out, nil
+}

@@ -1,0 +1,411 @@
+// Package users implements the AccessService: users, ACLs, tokens, the access mode and its status.
+//
+// Package gate has authorized each call before it arrives here. Changes are durable in the root
+// group when they return. The service keeps no state, and its goroutines end with their call.
+package users
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"fmt"
+	"math"
+	"slices"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/core/access"
+	"github.com/malachilog/malachi/services/api/gate"
+	"github.com/malachilog/malachi/services/api/rpc"
+	"github.com/malachilog/malachi/services/controlplane"
+	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/storage"
+)
+
+// Token lifetimes.
+const (
+	DefaultTokenLifetime = 15 * time.Minute
+	MaxTokenLifetime     = 12 * time.Hour
+)
+
+// ControlPlane reads and changes the root state. See controlplane.Core.
+type ControlPlane interface {
+	CachedState() *root.State
+	ReadState(context.Context) (*root.State, error)
+	ChangeAccess(context.Context, func(*access.State) (*access.Change, error)) (*access.State, error)
+}
+
+// Issuers reports on the OIDC issuers and their tokens. See oidc.Verifier.
+type Issuers interface {
+	ExtraIssuers() []string
+	MissingKeys() map[string]string
+	Explain(*access.Proof) []string
+}
+
+// Config describes this broker.
+type Config struct {
+	Self      storage.BrokerID
+	AdminKeys []access.KeyHash
+	MutualTLS bool
+	ClientCA  bool             // it accepts client certificates
+	OIDC      *v1.OidcSettings // nil without an issuer
+	// ClusterName is withheld from anonymous callers while access control is enforced.
+	ClusterName string
+}
+
+// Deps are the collaborators of a Service.
+type Deps struct {
+	ControlPlane ControlPlane
+	Gate         *gate.Gate
+	Peers        *rpc.Peers
+	Issuers      Issuers
+}
+
+// Service implements the public AccessService and the AccessPeerService.
+type Service struct {
+	cfg  Config
+	deps Deps
+}
+
+// New returns a service.
+func New(cfg Config, deps Deps) *Service { return &Service{cfg: cfg, deps: deps} }
+
+// WhoAmI describes the caller.
+func (s *Service) WhoAmI(ctx context.Context, _ *v1.WhoAmIRequest) (*v1.WhoAmIResponse, error) {
+	c := gate.Caller(ctx)
+	out := &v1.WhoAmIResponse{
+		Mode:       v1.AccessMode(s.deps.ControlPlane.CachedState().Access.Mode()),
+		Credential: v1.WhoAmIResponse_Credential(c.Kind),
+		Grants:     gate.GrantsToProto(c.Grants()),
+		Subject:    c.Subject,
+		ExpireTime: timeToProto(earlier(c.Expires, c.KeyExpires)),
+		Oidc:       s.cfg.OIDC,
+		Claims:     c.Claims,
+		ReadKeys:   gate.ReadKeysToProto(c),
+		Hints:      s.deps.Issuers.Explain(c.Proof),
+	}
+	if out.Mode != v1.AccessMode_ENFORCE || out.Credential != v1.WhoAmIResponse_CREDENTIAL_UNSPECIFIED {
+		out.ClusterName = s.cfg.ClusterName
+	}
+	for _, u := range c.Users {
+		out.Users = append(out.Users, u.Name)
+	}
+	out.Acls = gate.ACLsToProto(access.SortACLs(slices.Concat(c.ACLs()...)))
+	if c.Key != (access.KeyHash{}) {
+		out.KeyId = c.Key.ID()
+	}
+	return out, nil
+}
+
+// earlier returns the earlier of two expiry times, of which 0 means never.
+func earlier(a, b storage.Time) storage.Time {
+	if a == 0 || b == 0 {
+		return a + b
+	}
+	return min(a, b)
+}
+
+// CreateToken signs a token. It needs no quorum, once the cluster has a secret.
+func (s *Service) CreateToken(ctx context.Context, req *v1.CreateTokenRequest) (*v1.CreateTokenResponse, error) {
+	scope, limit, err := gate.ParseTokenScope(req)
+	if err == nil && limit != nil {
+		err = s.checkLevel(ctx, storage.LevelKeyLimits)
+	}
+	if err == nil && scope.GroupsLevel() > 0 {
+		err = s.checkLevel(ctx, scope.GroupsLevel())
+	}
+	if err != nil {
+		return nil, err
+	}
+	if req.GetAllGrants() == (len(scope) > 0) {
+		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "give the token either some grants, or all_grants")
+	}
+	if req.GetAllGrants() {
+		scope = access.Grants{{Action: access.Admin}}
+	}
+	lifetime := DefaultTokenLifetime
+	if req.GetLifetime() != nil {
+		if lifetime = req.GetLifetime().AsDuration(); lifetime < time.Second || lifetime > MaxTokenLifetime {
+			return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "token lifetime %v: want 1s to 12h", lifetime)
+		}
+	}
+	st := &s.deps.ControlPlane.CachedState().Access
+	if st.Secret() == (access.Secret{}) {
+		st, err = s.change(ctx, func(st *access.State) (*access.Change, error) {
+			if st.Secret() != (access.Secret{}) {
+				return nil, nil
+			}
+			return &access.Change{}, nil
+		})
+		if err != nil {
+			return nil, err
+		}
+	}
+	c := gate.Caller(ctx)
+	token := access.Token{
+		Key: c.Key, Subject: req.GetSubject(), Scope: scope.Sorted(), KeyLimit: limit,
+		Expires: earlier(storage.Time(time.Now().Add(lifetime).UnixNano()), c.KeyExpires),
+	}
+	text, err := token.Sign(st.Secret())
+	if err != nil {
+		return nil, err
+	}
+	return &v1.CreateTokenResponse{Token: text, ExpireTime: timeToProto(token.Expires)}, nil
+}
+
+// checkLevel fails if the cluster is below a feature level. It needs a quorum only to fail.
+func (s *Service) checkLevel(ctx context.Context, needs storage.Level) error {
+	return controlplane.CheckLevel(ctx, needs, s.deps.ControlPlane.CachedState(), s.deps.ControlPlane.ReadState)
+}
+
+// change is ControlPlane.ChangeAccess, and gives the cluster its token secret with the first one.
+func (s *Service) change(
+	ctx context.Context, plan func(*access.State) (*access.Change, error),
+) (*access.State, error) {
+	return s.deps.ControlPlane.ChangeAccess(ctx, func(st *access.State) (*access.Change, error) {
+		c, err := plan(st)
+		if c != nil && c.Secret == (access.Secret{}) && st.Secret() == (access.Secret{}) {
+			c.Secret = newSecret()
+		}
+		return c, err
+	})
+}
+
+func newSecret() (s access.Secret) {
+	_, _ = rand.Read(s[:]) // it never fails
+	return s
+}
+
+// PutUser creates or replaces a user.
+func (s *Service) PutUser(ctx context.Context, req *v1.PutUserRequest) (*v1.PutUserResponse, error) {
+	user, err := parseUser(req.GetUser())
+	if err != nil {
+		return nil, err
+	}
+	revokes, plain := false, user.Plain
+	st, err := s.change(ctx, func(st *access.State) (*access.Change, error) {
+		old := st.User(user.Name)
+		keepOmitted(user, old, req.GetUser())
+		user.Plain = plain // an earlier attempt may have chosen another
+		// The change has just read the level.
+		if s.deps.ControlPlane.CachedState().Level >= storage.LevelPlainPassword {
+			user.Plain = user.ChoosePlain(old)
+		}
+		if old != nil && old.Equal(user) {
+			// If this is a retry, the first attempt may have revoked something.
+			revokes = revokes || (req.GetExpectVersion() != 0 && req.GetExpectVersion() != old.Version)
+			return nil, nil
+		}
+		if err := checkVersion(user.Name, old, req.ExpectVersion); err != nil {
+			return nil, err
+		}
+		revokes = old != nil && !user.Keeps(old)
+		return &access.Change{Put: user}, nil
+	})
+	if err != nil {
+		return nil, err
+	}
+	out := &v1.PutUserResponse{User: userToProto(st, st.User(user.Name))}
+	if revokes {
+		out.UnconfirmedBrokers = s.confirm(ctx, st.Version())
+	}
+	return out, nil
+}
+
+// keepOmitted gives u the passwords and certificates of old, unless the request sets them. Programs
+// that do not manage them can then replace a user without locking out its clients.
+func keepOmitted(u, old *access.User, requested *v1.User) {
+	old = cmp.Or(old, &access.User{})
+	if requested.GetPasswords() == nil {
+		u.Passwords = old.Passwords
+	}
+	if requested.GetCertificates() == nil {
+		u.Certificates = old.Certificates
+	}
+}
+
+func checkVersion(name string, stored *access.User, expect *uint64) error {
+	switch {
+	case expect == nil, stored == nil && *expect == 0, stored != nil && stored.Version == *expect:
+		return nil
+	case stored == nil:
+		return userNotFound(name)
+	case *expect == 0:
+		return rpc.Fail(
+			v1.Reason_USER_EXISTS,
+			nil,
+			"the user %s already exists: change it with `malachi user grant`",
+			name,
+		)
+	}
+	return fmt.Errorf("the user %s is at version %d, not %d: read it again and retry: %w",
+		name, stored.Version, *expect, storage.ErrConflict)
+}
+
+func userNotFound(name string) error {
+	return rpc.Fail(v1.Reason_USER_NOT_FOUND, nil, "the user %s does not exist: see `malachi user list`",
+		access.Quote(name))
+}
+
+// DeleteUser deletes a user.
+func (s *Service) DeleteUser(ctx context.Context, req *v1.DeleteUserRequest) (*v1.DeleteUserResponse, error) {
+	proposed := false
+	st, err := s.change(ctx, func(st *access.State) (*access.Change, error) {
+		old := st.User(req.GetName())
+		switch {
+		case old == nil && proposed:
+			return nil, nil
+		case old == nil:
+			return nil, userNotFound(req.GetName())
+		case req.ExpectVersion != nil && req.GetExpectVersion() == 0:
+			return nil, rpc.Fail(
+				v1.Reason_INVALID_ARGUMENT,
+				nil,
+				"expect_version 0: give the user's version, or omit it",
+			)
+		}
+		if err := checkVersion(old.Name, old, req.ExpectVersion); err != nil {
+			return nil, err
+		}
+		proposed = true
+		change := &access.Change{Delete: old.Name}
+		if !req.GetKeepAcls() {
+			change.DeleteACLs = st.ACLsOf(old)
+		}
+		return change, nil
+	})
+	if err != nil {
+		return nil, err
+	}
+	return &v1.DeleteUserResponse{UnconfirmedBrokers: s.confirm(ctx, st.Version())}, nil
+}
+
+// maxPageBytes keeps a page of large users below the message limit of clients.
+const maxPageBytes = 1 << 20
+
+// ListUsers lists users with a linearizable read.
+func (s *Service) ListUsers(ctx context.Context, req *v1.ListUsersRequest) (*v1.ListUsersResponse, error) {
+	size, after, err := rpc.Page(req.GetPage(), "u:")
+	if err != nil {
+		return nil, err
+	}
+	st, err := s.deps.ControlPlane.ReadState(ctx)
+	if err != nil {
+		return nil, err
+	}
+	users := st.Access.Users(after)
+	if name := req.GetName(); name != "" {
+		if users = []*access.User{st.Access.User(name)}; users[0] == nil {
+			return nil, userNotFound(name)
+		}
+	}
+	out, bytes := &v1.ListUsersResponse{}, 0
+	for i, u := range users {
+		if i == size || bytes > maxPageBytes {
+			out.NextPageToken = rpc.PageToken("u:", users[i-1].Name)
+			break
+		}
+		out.Users = append(out.Users, userToProto(&st.Access, u))
+		bytes += proto.Size(out.Users[i])
+	}
+	return out, nil
+}
+
+// SetAccess changes the mode or the token secret.
+func (s *Service) SetAccess(ctx context.Context, req *v1.SetAccessRequest) (*v1.SetAccessResponse, error) {
+	if m := req.GetMode(); m < 0 || m > v1.AccessMode_ENFORCE || (m == 0 && !req.GetRevokeTokens()) {
+		return nil, rpc.Fail(
+			v1.Reason_INVALID_ARGUMENT,
+			nil,
+			"set mode to OPEN, AUDIT or ENFORCE, or set revoke_tokens",
+		)
+	}
+	goal := access.Change{Mode: access.Mode(req.GetMode())}
+	if req.GetRevokeTokens() {
+		goal.Secret = newSecret()
+	}
+	st, err := s.change(ctx, func(st *access.State) (*access.Change, error) {
+		if (goal.Mode == 0 || goal.Mode == st.Mode()) && (!req.GetRevokeTokens() || goal.Secret == st.Secret()) {
+			return nil, nil
+		}
+		return new(goal), nil
+	})
+	if err != nil {
+		return nil, err
+	}
+	out := &v1.SetAccessResponse{Mode: v1.AccessMode(st.Mode())}
+	if goal.Mode == access.Enforce || req.GetRevokeTokens() {
+		out.UnconfirmedBrokers = s.confirm(ctx, st.Version())
+	}
+	return out, nil
+}
+
+func parseUser(m *v1.User) (*access.User, error) {
+	grants, err := gate.ParseGrants(m.GetGrants())
+	if err != nil {
+		return nil, err
+	}
+	u := &access.User{Name: m.GetName(), Grants: grants, Claims: m.GetOidc(), Limits: access.Limits{
+		WriteRate: m.GetLimits().GetWriteBytesPerSecond(), ReadRate: m.GetLimits().GetReadBytesPerSecond(),
+		OpenCalls: m.GetLimits().GetOpenCalls(), Ranges: m.GetLimits().GetRanges(),
+	}}
+	u.Passwords, u.Certificates = gate.ParsePasswords(m.GetPasswords()), m.GetCertificates().GetSubjects()
+	u.Plain = access.Mechanism(min(uint32(m.GetPasswords().GetPlain()), math.MaxUint8))
+	for i, k := range m.GetKeys() {
+		var key access.Key
+		if key.Hash, err = access.ParseKeyHash(k.GetHash()); err != nil {
+			return nil, fmt.Errorf("key %d: %w", i+1, err)
+		}
+		if at := k.GetExpireTime(); at != nil {
+			if !at.IsValid() || at.GetSeconds() <= 0 || at.AsTime().Year() > 2200 {
+				return nil, fmt.Errorf("key %s: want an expiry time from 1970 to 2200, or none: %w",
+					key.Hash.ID(), storage.ErrInvalid)
+			}
+			key.Expires = storage.Time(at.AsTime().UnixNano())
+		}
+		u.Keys = append(u.Keys, key)
+	}
+	return u, u.Validate()
+}
+
+// ListUsersOf returns a backup of the users and ACLs of a state, which need not be the current one.
+func ListUsersOf(st *access.State) *v1.ListUsersResponse {
+	out := &v1.ListUsersResponse{}
+	for _, u := range st.Users("") {
+		out.Users = append(out.Users, userToProto(st, u))
+	}
+	out.OtherAcls = gate.FindOtherACLs(gate.ACLsToProto(st.ACLs()), out.GetUsers())
+	return out
+}
+
+func userToProto(st *access.State, u *access.User) *v1.User {
+	m := &v1.User{
+		Name: u.Name, Grants: gate.GrantsToProto(u.Grants), Oidc: u.Claims, Version: u.Version,
+		Acls: gate.ACLsToProto(st.ACLsOf(u)),
+		Limits: &v1.UserLimits{
+			WriteBytesPerSecond: u.Limits.WriteRate, ReadBytesPerSecond: u.Limits.ReadRate,
+			OpenCalls: u.Limits.OpenCalls, Ranges: u.Limits.Ranges,
+		},
+	}
+	for _, k := range u.Keys {
+		m.Keys = append(m.Keys, &v1.ApiKey{Hash: k.Hash.String(), Id: k.Hash.ID(), ExpireTime: timeToProto(k.Expires)})
+	}
+	if len(u.Passwords) > 0 {
+		m.Passwords = gate.PasswordsToProto(u.Passwords)
+		m.Passwords.Plain = v1.ScramMechanism(u.Plain)
+	}
+	if len(u.Certificates) > 0 {
+		m.Certificates = &v1.Certificates{Subjects: u.Certificates}
+	}
+	return m
+}
+
+func timeToProto(t storage.Time) *timestamppb.Timestamp {
+	if t == 0 {
+		return nil
+	}
+	return timestamppb.New(time.Unix(0, int64(t)))
+}

@@ -1,0 +1,101 @@
+package gate
+
+// This file has the needs of the native calls that can do more than the Kafka call for which an ACL
+// stands. ACLs allow only the requests that do no more.
+
+import (
+	"slices"
+
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/core/access"
+	"github.com/malachilog/malachi/services/api/admission"
+	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/tiering/policy/override"
+)
+
+// setsOnly reports whether a request sets no other fields than these. A field that is added later
+// therefore needs a grant.
+func setsOnly(request proto.Message, names ...protoreflect.Name) bool {
+	for field := range request.ProtoReflect().Range {
+		if !slices.Contains(names, field.Name()) {
+			return false
+		}
+	}
+	return true
+}
+
+// hasNativeOverride reports whether any override is one that no Kafka call can change.
+func hasNativeOverride(overrides map[string]string) bool {
+	for name := range overrides {
+		setting, _ := override.FindSetting(name)
+		isTranslated := name == override.NameReplicas || name == override.NameCleanupText
+		if setting.Scope == override.Native && !isTranslated {
+			return true
+		}
+	}
+	return false
+}
+
+func needPolicy(name string) []access.Need {
+	if name == "" || name == root.DefaultPolicy {
+		return nil
+	}
+	return []access.Need{{Actions: anyOf(access.Policy), Name: name}}
+}
+
+func onNewTopic(actions []access.Action, request any, _ admission.Call) []access.Need {
+	r := request.(*v1.CreateTopicRequest)
+	isAsInKafka := !hasNativeOverride(r.GetOverrides()) && setsOnly(r, "name", "nonce", "if_not_exists", "policy",
+		"initial_ranges", "kafka_partitions", "partitioner", "overrides")
+	if !isAsInKafka {
+		actions = manage.actions
+	}
+	needs := []access.Need{{Actions: actions, Name: r.GetName()}}
+	if r.GetIfNotExists() { // the response can describe another user's topic
+		needs = append(needs, access.Need{Actions: access.ToSeeTopic, Name: r.GetName()})
+	}
+	return append(needs, needPolicy(r.GetPolicy())...)
+}
+
+func onNewMirror(actions []access.Action, request any, call admission.Call) []access.Need {
+	return append(onTopic(actions, request, call), needPolicy(request.(*v1.CreateMirrorRequest).GetPolicy())...)
+}
+
+// onTopicUpdate leaves it to the handler to require a grant for converting an elastic topic.
+func onTopicUpdate(_ []access.Action, request any, _ admission.Call) (needs []access.Need) {
+	r := request.(*v1.UpdateTopicRequest)
+	need := func(byACL ...access.Action) {
+		needs = append(needs, access.Need{Actions: append(anyOf(access.Manage), byACL...), Name: r.GetName()})
+	}
+	addsPartitions := r.GetKafkaPartitions() > 0 &&
+		setsOnly(r, "name", "uid", "expect_meta_version", "kafka_partitions")
+	changesSettings := len(r.GetOverrides()) > 0 && !hasNativeOverride(r.GetOverrides()) &&
+		setsOnly(r, "name", "uid", "expect_meta_version", "overrides")
+	_, reassigns := r.GetOverrides()[override.NameReplicas]
+	switch {
+	case addsPartitions:
+		need(access.TopicAlter)
+	case changesSettings && !reassigns:
+		need(access.TopicAlterConfigs)
+	case changesSettings && len(r.GetOverrides()) == 1:
+		need(access.ClusterAlter)
+	default:
+		need()
+	}
+	return append(needs, needPolicy(r.GetPolicy())...)
+}
+
+// onDeletedGroup follows Kafka's OffsetDelete, which also needs READ on the topic. Otherwise an ACL
+// for a group's name would reach the native groups of that name in the topics of other tenants.
+func onDeletedGroup(actions []access.Action, request any, call admission.Call) []access.Need {
+	switch {
+	case request.(*v1.DeleteGroupRequest).GetForce(): // Kafka deletes no group that has members
+		actions = anyOf(access.Consume, access.Manage)
+	case !call.Nested: // a nested call is a part of Kafka's DeleteGroups or OffsetDelete
+		actions = anyOf(access.Consume, access.Manage, access.OffsetsDelete)
+	}
+	return onTopic(actions, request, call)
+}

@@ -1,0 +1,217 @@
+package groups
+
+import (
+	"context"
+	"time"
+
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/core/frontier"
+	"github.com/malachilog/malachi/internal/core/group"
+	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/services/api/admission"
+	"github.com/malachilog/malachi/services/api/rpc"
+	"github.com/malachilog/malachi/services/fetch"
+)
+
+// maxWait limits a long poll, during which the member sends no heartbeat.
+const maxWait = 10 * time.Second
+
+// revokingWaitMS limits a long poll while the member still holds a range that is being reassigned.
+const revokingWaitMS = 1000
+
+// minThrottle is the least that a Poll in debt waits, so that a member without wait_ms does not
+// spin.
+const minThrottle = 100 * time.Millisecond
+
+// Poll joins the group if needed, commits the processed records, and returns a page.
+func (s *Service) Poll(ctx context.Context, req *v1.PollRequest) (*v1.PollResponse, error) {
+	page := &v1.FetchRequest{
+		Topic:        req.GetTopic(),
+		MaxRecords:   req.GetMaxRecords(),
+		MaxBytes:     req.GetMaxBytes(),
+		BatchVersion: req.GetBatchVersion(),
+		WaitMs:       req.GetWaitMs(),
+		Encoding:     req.GetEncoding(),
+		FailOnGap:    req.GetFailOnGap(),
+		WantAtTail:   req.GetWantAtTail(),
+		Decode:       req.GetDecode(),
+	}
+	if limit := int32(maxWait / time.Millisecond); page.WaitMs < 0 || page.WaitMs > limit {
+		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "wait_ms %d: want 0 to %d", page.WaitMs, limit)
+	}
+	if err := s.deps.Fetch.ValidateRequest(ctx, page); err != nil { // validate before joining
+		return nil, err
+	}
+	if req.GetMember() == "" && req.GetEnd() != "" {
+		if _, _, err := s.deps.Fetch.ResolveStart(ctx, req.GetTopic(), req.GetEnd(), nil); err != nil {
+			return nil, err
+		}
+	}
+	out, err := s.servePoll(ctx, req, page)
+	if err != nil {
+		return nil, err
+	}
+	out.EndApplied = req.GetEnd() != ""
+	return out, nil
+}
+
+// servePoll is Poll after its validation. A poll commits first, then takes over any new ranges, and
+// only then reads.
+func (s *Service) servePoll(ctx context.Context, req *v1.PollRequest, page *v1.FetchRequest) (*v1.PollResponse, error) {
+	// A join returns a cursor and no records. A member can commit part of a page only if it has the
+	// cursor before that page.
+	if req.GetMember() == "" {
+		if req.GetCursor() != "" || req.GetWorked() != "" || len(req.GetDelivered()) > 0 {
+			return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil,
+				"a cursor requires its member: send both from the same response, or neither to join")
+		}
+		m, err := s.join(ctx, &v1.JoinRequest{
+			Topic:     req.GetTopic(),
+			Group:     req.GetGroup(),
+			Start:     req.GetStart(),
+			Name:      req.GetName(),
+			SessionMs: req.GetSessionMs(),
+		})
+		if err != nil {
+			return nil, err
+		}
+		cursor, err := s.issueFirstCursor(ctx, m)
+		if err != nil {
+			return nil, err
+		}
+		return newPollResponse(m, &v1.FetchResponse{Cursor: cursor}), nil
+	}
+	m, err := s.findMember(ctx, req.GetTopic(), req.GetGroup(), req.GetMember())
+	if err != nil {
+		return nil, err
+	}
+	read, err := s.parseMemberCursor(m, req.GetCursor())
+	if err != nil {
+		return nil, err
+	}
+	// read is how far the member has fetched, and processed how far it has processed. Unless it
+	// says otherwise, it has processed all that it has fetched.
+	processed := read
+	if req.GetWorked() != "" || len(req.GetDelivered()) > 0 {
+		if processed, err = s.parseCommit(ctx, m, req.GetWorked(), req); err != nil {
+			return nil, err
+		}
+	}
+	var end *frontier.Frontier
+	if req.GetEnd() != "" {
+		end = new(frontier.Frontier)
+		if *end, err = s.deps.Fetch.ParseCursor(m.topic, req.GetEnd()); err != nil {
+			return nil, err
+		}
+	}
+	// The commit also renews the session, and releases the revoked ranges that the member has
+	// finished.
+	err = s.commitWithRetry(ctx, m, group.Act, func() []group.Worked {
+		return group.PlanPoll(m.group, read, processed, m.lineage()).Worked
+	})
+	if err != nil {
+		return nil, err
+	}
+	// A transaction of the previous owner can still move the position of a new range (INV-X4).
+	// Until that is settled, the member keeps its cursor, and so reads nothing of that range.
+	if settled, err := s.awaitGained(ctx, m, read); err != nil {
+		return nil, err
+	} else if !settled {
+		read.Topic = m.topic.UID
+		cursor, err := read.MemberToken(m.id, read.Generation)
+		return newPollResponse(m, &v1.FetchResponse{Cursor: cursor}), err
+	}
+	// Plan again, because the commit and the wait can have changed the assignment.
+	plan := group.PlanPoll(m.group, read, processed, m.lineage())
+	if plan.NeedsNewCursor(read) {
+		return s.emptyPollResponse(m, &plan)
+	}
+	return s.readPage(ctx, m, &plan, page, end)
+}
+
+// emptyPollResponse returns an empty page whose cursor reflects the member's new assignment.
+func (s *Service) emptyPollResponse(m *member, plan *group.PollPlan) (*v1.PollResponse, error) {
+	cursor, err := encodeMemberCursor(m, plan, plan.Read)
+	if err != nil {
+		return nil, err
+	}
+	return newPollResponse(m, &v1.FetchResponse{Cursor: cursor}), nil
+}
+
+func encodeMemberCursor(m *member, plan *group.PollPlan, f frontier.Frontier) (string, error) {
+	f.Topic = m.topic.UID
+	p := plan.Place(m.group, m.id, f)
+	return p.MemberToken(m.id, p.Generation)
+}
+
+func newPollResponse(m *member, page *v1.FetchResponse) *v1.PollResponse {
+	return &v1.PollResponse{
+		Member: m.id.String(), Page: page, Assignment: encodeAssignment(m), AliveMs: int32(m.alive.Milliseconds()),
+	}
+}
+
+// awaitAllowance waits while the caller is over its read rate, and reports whether it may read now.
+// It takes that time from the request's wait. If it may not, the call has still committed and
+// renewed the session, so that a throttled member keeps its ranges and makes progress.
+func awaitAllowance(ctx context.Context, ticket *admission.Ticket, page *v1.FetchRequest) bool {
+	_, debt := ticket.Allowance()
+	if debt == 0 {
+		return true
+	}
+	wait := admission.From(ctx).LimitWait(min(debt, max(time.Duration(page.GetWaitMs())*time.Millisecond, minThrottle)))
+	page.WaitMs = max(0, page.GetWaitMs()-int32(wait.Milliseconds()))
+	if pause.For(ctx, wait) != nil {
+		return false
+	}
+	_, debt = ticket.Allowance()
+	return debt < time.Millisecond
+}
+
+// readPage returns the next page. The long poll ends early if the assignment changes.
+func (s *Service) readPage(
+	ctx context.Context, m *member, plan *group.PollPlan, page *v1.FetchRequest, end *frontier.Frontier,
+) (*v1.PollResponse, error) {
+	page.WaitMs = min(page.GetWaitMs(), int32(m.info.SessionMS/3)) // leave time for the next heartbeat
+	if len(plan.Held) > 0 {                                        // only the next call can release the range
+		page.WaitMs = min(page.GetWaitMs(), revokingWaitMS)
+	}
+	id := m.groupID()
+	wake, done := s.deps.Records.GroupChanged(id)
+	defer done()
+	part := fetch.Part{
+		End:     end,
+		Wake:    wake,
+		Changed: func() bool { return !group.SameAssignment(m.group, s.deps.Records.CachedGroup(id), m.id) },
+		Cursor:  func(f frontier.Frontier) (string, error) { return encodeMemberCursor(m, plan, f) },
+	}
+	if ticket := admission.From(ctx); !awaitAllowance(ctx, ticket, page) {
+		ticket.Waive()
+		return s.emptyPollResponse(m, plan)
+	}
+	if part.Changed() { // since the group was read
+		return s.emptyPollResponse(m, plan)
+	}
+	f := plan.Read
+	f.Topic = m.topic.UID
+	out, err := s.deps.Fetch.Page(ctx, m.topic, f, page, part)
+	if err != nil {
+		return nil, err
+	}
+	committed := committedFrontier(m.topic, m.group)
+	mayInherit := page.GetWantAtTail() && s.mayInheritRanges(m, plan)
+	if mayInherit && out.GetAtTail() {
+		*out.AtTail = s.deps.Fetch.IsAtEnd(ctx, m.topic, committed, end)
+	}
+	resp := newPollResponse(m, out)
+	resp.SplitPending = len(m.group.Members) > 1 && !plan.ReadsWithin(committed)
+	return resp, nil
+}
+
+// mayInheritRanges reports whether a member may yet get the ranges of one that has died. It is
+// called for every page, so that the answer is usually known when the member reaches its end.
+func (s *Service) mayInheritRanges(m *member, plan *group.PollPlan) bool {
+	s.livenessMu.Lock()
+	defer s.livenessMu.Unlock()
+	othersAlive := s.liveness.Observe(m.group, m.id)
+	return !othersAlive || len(plan.Read.Positions)+len(plan.Held) == 0
+}

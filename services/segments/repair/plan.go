@@ -1,0 +1,479 @@
+package repair
+
+import (
+	"context"
+	"errors"
+	"iter"
+	"maps"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/malachilog/malachi/internal/core/placement"
+	"github.com/malachilog/malachi/internal/jobs"
+	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/services/cluster/redundancy"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/controlplane/watch"
+	"github.com/malachilog/malachi/services/controlplane/workqueue"
+	"github.com/malachilog/malachi/services/segments/repair/healing"
+	"github.com/malachilog/malachi/services/segments/repair/upkeep"
+	"github.com/malachilog/malachi/storage"
+)
+
+const (
+	planInterval = 5 * time.Second
+	// minPlanInterval applies to adding replicas while scans are cheap. A producer's retry waits
+	// for the repair of a thin segment.
+	minPlanInterval = time.Second
+	// busyPlanInterval applies after a scan that found work.
+	busyPlanInterval = 500 * time.Millisecond
+	// incomingTimeout is how long a broker must be offline before a replica that it has not built
+	// yet is assigned to another. It is short because there is no data to wait for.
+	incomingTimeout = 30 * time.Second
+	// retryWindow is how long after a seal producers may still wait for a thin segment.
+	retryWindow = time.Hour
+	// maxIncoming limits the bytes of the replicas being built per coordinator. It allows
+	// maxLargeIncoming replicas of any size, and at most maxSmallIncoming.
+	maxIncoming      = 256 << 20
+	maxLargeIncoming = 16
+	maxSmallIncoming = 1024
+)
+
+// brokerMap holds the registered brokers with their current health.
+type brokerMap = map[storage.BrokerID]placement.Broker
+
+func (s *Service) brokersByID() brokerMap { return placement.ByID(s.deps.Brokers()) }
+
+// listSealedByRisk iterates over the sealed segments of topics, those without an object first.
+func listSealedByRisk(topics iter.Seq[*metadata.Topic]) iter.Seq2[*metadata.Topic, *metadata.Segment] {
+	return func(yield func(*metadata.Topic, *metadata.Segment) bool) {
+		for _, uploaded := range []bool{false, true} {
+			for t, seg := range upkeep.Sealed(topics) {
+				if (seg.Object != nil) == uploaded && !yield(t, seg) {
+					return
+				}
+			}
+		}
+	}
+}
+
+// addReplicas assigns new replicas to sealed segments that could be more redundant, and cancels
+// assignments that will not complete. It reports whether it found work.
+func (s *Service) addReplicas(ctx context.Context, topics iter.Seq[*metadata.Topic]) (busy bool) {
+	brokers, incomingBytes := s.brokersByID(), uint64(0)
+	admit, stop := context.WithCancel(ctx)
+	defer stop()
+	pool := upkeep.NewPool() // concurrent commands share a Raft round
+	defer pool.Wait()
+	for t, seg := range listSealedByRisk(topics) {
+		for _, b := range seg.Incoming() {
+			if !brokers[b].Degraded { // its replicas may never complete, and would block all others
+				incomingBytes += weighIncoming(seg)
+			}
+		}
+		cmd := s.tryPlan(ctx, t, seg, brokers, incomingBytes)
+		if cmd == nil || dropsReplica(seg, cmd) {
+			continue
+		}
+		if _, ok := s.findReleasable(t, seg, cmd, brokers); ok && !s.releaseFails.Load() {
+			continue
+		}
+		busy = true
+		if cmd.Change == metadata.ReplicaIncoming {
+			incomingBytes += weighIncoming(seg)
+		}
+		if !pool.Start(admit, 0, func() { s.updateReplicas(ctx, cmd, stop) }) {
+			break
+		}
+	}
+	return busy
+}
+
+// weighIncoming returns what a replica that is being built counts toward maxIncoming.
+func weighIncoming(seg *metadata.Segment) uint64 {
+	return min(max(upkeep.SizeOf(seg), maxIncoming/maxSmallIncoming), maxIncoming/maxLargeIncoming)
+}
+
+// dropReplicas removes unneeded replicas from the metadata: those on departing brokers, of evicted
+// segments, or above the replication factor. It is a separate scan because it reads the other
+// replicas in full first. It reports whether it found work.
+func (s *Service) dropReplicas(ctx context.Context, topics iter.Seq[*metadata.Topic]) bool {
+	var busy, releaseFails atomic.Bool
+	brokers := s.brokersByID()
+	admit, stop := context.WithCancel(ctx)
+	defer stop()
+	pool := upkeep.NewPool()
+	for t, seg := range listSealedByRisk(topics) {
+		cmd := s.tryPlan(ctx, t, seg, brokers, 0)
+		if cmd == nil {
+			continue
+		}
+		if b, ok := s.findReleasable(t, seg, cmd, brokers); ok && !releaseFails.Load() {
+			pool.Start(admit, 0, func() {
+				if err := s.releaseReplica(ctx, seg, cmd, b); err != nil {
+					s.log.DebugContext(ctx, "copying uploaded segments, because one could not be evicted",
+						"segment", seg.ID.String(), "error", err)
+					releaseFails.Store(true)
+				}
+			})
+		}
+		if admit.Err() != nil || (dropsReplica(seg, cmd) && !pool.Start(admit, upkeep.SizeOf(seg), func() {
+			if s.verifyOtherReplicas(ctx, seg, cmd) {
+				busy.Store(true)
+				s.updateReplicas(ctx, cmd, stop)
+			}
+		})) {
+			break
+		}
+	}
+	pool.Wait()
+	s.releaseFails.Store(releaseFails.Load())
+	return busy.Load()
+}
+
+// repeatScan calls scan with the unsettled topics until ctx is done: every interval, up to
+// planInterval if it is slow, and sooner after it found work.
+func (s *Service) repeatScan(
+	ctx context.Context, interval time.Duration, scan func(context.Context, iter.Seq[*metadata.Topic]) (busy bool),
+) {
+	queue := workqueue.NewQueue(s.deps.ControlPlane.Watch(), 0)
+	defer queue.Close()
+	for next := interval; pause.For(ctx, next) == nil; {
+		began := time.Now()
+		if scan(ctx, s.listCached(s.takeUnsettled(ctx, queue))) { // even with none, which resets releaseFails
+			next = busyPlanInterval
+		} else {
+			next = pause.ScanInterval(time.Since(began), interval, planInterval)
+		}
+	}
+}
+
+// tryPlan is planReplicaChange, but plans no change for a topic that causes a panic.
+func (s *Service) tryPlan(
+	ctx context.Context, t *metadata.Topic, seg *metadata.Segment, brokers map[storage.BrokerID]placement.Broker,
+	incoming uint64,
+) (cmd *metadata.UpdateReplicas) {
+	jobs.Try(ctx, jobs.Topic(t.UID), func() { cmd = s.planReplicaChange(t, seg, brokers, incoming) })
+	return cmd
+}
+
+// takeUnsettled returns the topics that this broker coordinates and whose replica sets may have to
+// change. They stay in the queue, so a scan that ends early loses none.
+func (s *Service) takeUnsettled(ctx context.Context, queue *workqueue.Queue) (out []storage.TopicUID) {
+	cp, brokers := s.deps.ControlPlane, s.brokersByID()
+	changes := queue.Take([]any{workqueue.ReadConditions(cp), brokers})
+	for t, seg := range upkeep.Sealed(workqueue.Topics(changes, cp, s.listTopics(true))) {
+		if (len(out) > 0 && out[len(out)-1] == t.UID) || !s.isCoordinatorOf(t.UID) {
+			continue
+		}
+		// The plan for an incoming replica or an urgent segment also depends on the time.
+		isUnsettled := true
+		jobs.Try(ctx, jobs.Topic(t.UID), func() {
+			isUnsettled = len(seg.Incoming()) > 0 || isUrgent(seg) || s.planReplicaChange(t, seg, brokers, 0) != nil
+		})
+		if isUnsettled {
+			out = append(out, t.UID)
+			queue.Schedule(t.UID, workqueue.Again)
+		}
+	}
+	return out
+}
+
+// listCached iterates over the current state of topics.
+func (s *Service) listCached(uids []storage.TopicUID) iter.Seq[*metadata.Topic] {
+	return workqueue.Topics(watch.Changes{Topics: uids}, s.deps.ControlPlane, nil)
+}
+
+// isUrgent reports whether a producer's retry may be waiting for a segment. It waits until a thin
+// one has an object or a quorum of healthy replicas.
+func isUrgent(seg *metadata.Segment) bool { return seg.Thin && seg.Object == nil && isRecent(seg) }
+
+// updateReplicas proposes a change. It calls stop if the scan should start over.
+func (s *Service) updateReplicas(ctx context.Context, cmd *metadata.UpdateReplicas, stop func()) {
+	if _, err := s.deps.ControlPlane.UpdateReplicas(ctx, *cmd); err != nil && !errors.Is(err, storage.ErrConflict) {
+		if ctx.Err() == nil {
+			s.log.WarnContext(ctx, "failed to update the replica set", "segment", cmd.Segment.String(), "error", err)
+		}
+		stop()
+	}
+}
+
+// dropsReplica reports whether a change removes a confirmed replica, as opposed to an incoming one.
+func dropsReplica(seg *metadata.Segment, cmd *metadata.UpdateReplicas) bool {
+	return cmd.Change == metadata.ReplicaDrop && slices.Contains(seg.Replicas, cmd.Broker)
+}
+
+// planReplicaChange returns the next change that brings a segment's replicas in line with the
+// current policy, or nil. incomingBytes is what the replicas that are being built count toward
+// maxIncoming.
+//
+// It plans from the cache. That is safe because the command names the version of the replica set,
+// and fails if the set has changed. The drop of a confirmed replica is proposed only if
+// verifyOtherReplicas agrees (INV-R1).
+func (s *Service) planReplicaChange(
+	t *metadata.Topic, seg *metadata.Segment, brokers brokerMap, incomingBytes uint64,
+) *metadata.UpdateReplicas {
+	stay, leave := s.partitionReplicas(seg, brokers)
+	policy := s.effectivePolicy(t, seg, len(stay))
+	step := func(change metadata.ReplicaChange, b storage.BrokerID) *metadata.UpdateReplicas {
+		return &metadata.UpdateReplicas{
+			TopicName:     t.Name,
+			Topic:         t.UID,
+			Segment:       seg.ID,
+			ExpectVersion: uint64(seg.ReplicaVersion),
+			Change:        change,
+			Broker:        b,
+			Wanted:        policy.ReplicationFactor,
+		}
+	}
+	// Cancel an incoming replica that will not complete, or is no longer needed. It does not count
+	// as a replica yet, so that loses nothing.
+	for _, b := range seg.Incoming() {
+		if s.shouldEvacuate(b, brokers) || s.deps.Absent(b) > incomingTimeout || seg.DeleteTime() != 0 {
+			return step(metadata.ReplicaDrop, b)
+		}
+	}
+	if seg.DeleteTime() != 0 { // expired, so add no replicas
+		if len(leave) > 0 {
+			return step(metadata.ReplicaDrop, leave[0])
+		}
+		return nil
+	}
+	urgent := isUrgent(seg)
+	wanted := countTargetReplicas(seg, policy, stay, brokers, urgent)
+	choose := func(n int) []storage.BrokerID {
+		set, err := placement.Choose(
+			placement.KeyOfSegment(seg.ID),
+			slices.Collect(maps.Values(brokers)),
+			n,
+			placement.Rules{
+				SpreadBy: policy.SpreadBy, MinDomains: policy.MinDomains, Keep: slices.Concat(stay, seg.Incoming()),
+			},
+		)
+		if err != nil {
+			return nil
+		}
+		return set
+	}
+	// The order of the cases adds a replacement before it drops the replica that is replaced.
+	switch have := len(stay) + len(seg.Incoming()); {
+	case have < wanted && countSpareBrokers(seg, brokers) > 0:
+		// There are too few replicas. An urgent segment is exempt from the limit, because producers
+		// wait for it.
+		if incomingBytes >= maxIncoming && !urgent {
+			return nil
+		}
+		for _, b := range choose(min(wanted, have+countSpareBrokers(seg, brokers))) {
+			if !slices.Contains(seg.Replicas, b) && !slices.Contains(seg.Incoming(), b) {
+				return step(metadata.ReplicaIncoming, b)
+			}
+		}
+	case have > wanted && len(seg.Incoming()) > 0:
+		// More replicas are being built than are needed. One extra replica may complete if it
+		// improves the spread: once it is confirmed, the case for a surplus drops another.
+		incoming := placement.Select(seg.Incoming(), brokers, placement.Broker.Writable)
+		if _, ok := improveSpread(seg, policy, stay, brokers, slices.Values(incoming)); ok && have == wanted+1 {
+			return nil
+		}
+		return step(metadata.ReplicaDrop, seg.Incoming()[len(seg.Incoming())-1])
+	case len(leave) > 0 && wanted == 0 && s.deps.Absent(leave[0]) == 0:
+		// The segment is evicted, and an online broker evicts its own replica.
+		return nil
+	case len(leave) > 0 && len(stay) >= wanted:
+		// Enough confirmed replicas stay. Incoming replicas do not count here.
+		return step(metadata.ReplicaDrop, leave[0])
+	case len(stay) > max(wanted, policy.ReplicationFactor):
+		// There is a surplus above the replication factor. A surplus that eviction has caused is
+		// left to the brokers that hold it.
+		keep := choose(policy.ReplicationFactor)
+		for _, b := range slices.Backward(stay) {
+			if !slices.Contains(keep, b) {
+				return step(metadata.ReplicaDrop, b)
+			}
+		}
+	case have == wanted && incomingBytes < maxIncoming:
+		// The number is right, but another broker may spread the replicas over more failure
+		// domains.
+		if b, ok := improveSpread(seg, policy, stay, brokers, placement.Where(brokers, placement.Broker.Stable)); ok {
+			return step(metadata.ReplicaIncoming, b)
+		}
+	}
+	return nil
+}
+
+// countTargetReplicas returns how many replicas a segment should have, including incoming ones.
+// That can exceed the replication factor while some of them are on unhealthy brokers.
+func countTargetReplicas(
+	seg *metadata.Segment, policy root.Policy, stay []storage.BrokerID, brokers brokerMap, urgent bool,
+) int {
+	wanted := seg.WantedReplicas(policy.ReplicationFactor)
+	quorum := min(wanted, int(seg.Quorum))
+	// A degraded broker may never finish its replica. Another broker builds one too, and the slower
+	// of the two is dropped.
+	if len(stay) < wanted {
+		wanted += len(placement.Select(seg.Incoming(), brokers, func(b placement.Broker) bool { return b.Degraded }))
+	}
+	// A producer's retry waits for a quorum of healthy replicas, so unhealthy ones do not count.
+	if urgent {
+		wanted = max(wanted, quorum+countUnhealthy(slices.Concat(stay, seg.Incoming()), brokers))
+	}
+	return wanted
+}
+
+// improveSpread returns a spare broker that would spread a complete replica set over more failure
+// domains. An uploaded segment never moves for that, because its object survives the loss of any.
+func improveSpread(
+	seg *metadata.Segment, policy root.Policy, stay []storage.BrokerID, brokers brokerMap,
+	spare iter.Seq[placement.Broker],
+) (storage.BrokerID, bool) {
+	if !redundancy.DependsOnReplicas(seg) {
+		return 0, false
+	}
+	holders := placement.Select(stay, brokers, placement.Broker.Available)
+	if len(holders) != policy.ReplicationFactor || len(holders) != len(stay) {
+		return 0, false // an offline holder either returns or becomes overdue
+	}
+	return policy.Goal().Improve(placement.KeyOfSegment(seg.ID), holders, spare)
+}
+
+// effectivePolicy returns the policy for a sealed segment. If the topic's policy does not exist, no
+// surplus replica is dropped, and the segment's original replication factor applies.
+func (s *Service) effectivePolicy(t *metadata.Topic, seg *metadata.Segment, stay int) root.Policy {
+	policy, resolved := s.deps.ControlPlane.CachedPolicyOf(t)
+	if !resolved {
+		policy.ReplicationFactor = max(int(seg.ReplicationFactor), stay)
+	}
+	return policy
+}
+
+// partitionReplicas divides the replicas of a segment into those that stay and those to evacuate.
+func (s *Service) partitionReplicas(seg *metadata.Segment, brokers brokerMap) (stay, leave []storage.BrokerID) {
+	for _, b := range seg.Replicas {
+		if s.shouldEvacuate(b, brokers) {
+			leave = append(leave, b)
+		} else {
+			stay = append(stay, b)
+		}
+	}
+	return stay, leave
+}
+
+// verifyOtherReplicas reports whether enough intact replicas remain after a drop. It reads them,
+// because a listed broker may have been offline at the seal, or its replica may have become
+// corrupt. An expired segment needs none, and neither does an evicted one whose object this broker
+// can verify.
+func (s *Service) verifyOtherReplicas(ctx context.Context, seg *metadata.Segment, cmd *metadata.UpdateReplicas) bool {
+	if seg.DeleteTime() != 0 {
+		return true
+	}
+	stay, _ := s.partitionReplicas(seg, s.brokersByID())
+	stay = slices.DeleteFunc(stay, func(b storage.BrokerID) bool { return b == cmd.Broker })
+	wanted := seg.WantedReplicas(cmd.Wanted)
+	if len(stay) < wanted {
+		return false
+	}
+	if wanted == 0 && seg.Object != nil && s.deps.CheckObject(ctx, seg) == nil {
+		return true
+	}
+	recorded, proved := healing.Recorded(seg), 0
+	for _, b := range stay {
+		prefix, err := s.verifyPrefix(ctx, b, seg.ID, recorded.End)
+		if err == nil && prefix.Found && prefix.Recorded == recorded {
+			proved++
+		}
+	}
+	// Even an evicted segment needs one intact replica here, because its object could not be
+	// verified.
+	if proved < max(wanted, 1) {
+		s.log.DebugContext(ctx, "keeping a surplus replica: too few others are verified",
+			"segment", seg.ID.String(), "proved", proved, "wanted", wanted)
+		return false
+	}
+	return true
+}
+
+// countUnhealthy counts the brokers of set that are offline, failed, degraded or full.
+func countUnhealthy(set []storage.BrokerID, brokers brokerMap) (n int) {
+	for _, b := range brokers {
+		if !b.Writable() && slices.Contains(set, b.ID) {
+			n++
+		}
+	}
+	return n
+}
+
+// countSpareBrokers counts the eligible brokers that have no replica of the segment.
+func countSpareBrokers(seg *metadata.Segment, brokers brokerMap) (n int) {
+	for _, b := range brokers {
+		if b.Fit() && !b.Degraded && !slices.Contains(seg.Replicas, b.ID) && !slices.Contains(seg.Incoming(), b.ID) {
+			n++
+		}
+	}
+	return n
+}
+
+// shouldEvacuate reports whether a broker's replicas must be rebuilt elsewhere: it is
+// decommissioning or removed, or overdue.
+func (s *Service) shouldEvacuate(b storage.BrokerID, brokers brokerMap) bool {
+	st := s.deps.ControlPlane.CachedState()
+	rec, _ := st.Broker(b) // a miss may be a broker that has just joined
+	return st.WasRemoved(b) || rec.State == root.BrokerDecommissioning || brokers[b].Overdue
+}
+
+// UnderReplication summarizes the under-replicated segments. Replicas on offline brokers or failed
+// storage count as missing.
+type UnderReplication struct {
+	Segments int   // sealed ones
+	Missing  int64 // total bytes of the missing replicas
+	// Incoming and IncomingBytes count the replicas that are being built.
+	Incoming      int
+	IncomingBytes int64
+	Open          int // open segments: they are rolled, not copied
+}
+
+// CountBytesToCopy estimates what repairs and decommissions have yet to copy in the whole cluster.
+func (s *Service) CountBytesToCopy() (bytes uint64) {
+	brokers := s.brokersByID()
+	for t, seg := range upkeep.Sealed(s.listTopics(false)) {
+		if seg.DeleteTime() != 0 {
+			continue
+		}
+		stay, _ := s.partitionReplicas(seg, brokers)
+		copies := len(seg.Incoming())
+		if missing := seg.WantedReplicas(s.effectivePolicy(t, seg, 0).ReplicationFactor) - len(stay); missing > copies {
+			copies = min(missing, copies+countSpareBrokers(seg, brokers))
+		}
+		bytes += uint64(copies) * upkeep.SizeOf(seg)
+	}
+	return bytes
+}
+
+// CountUnderReplicated summarizes all topics, or with ledOnly those that this broker coordinates.
+func (s *Service) CountUnderReplicated(ledOnly bool) (sum UnderReplication) {
+	brokers := s.brokersByID()
+	for t, seg := range upkeep.Sealed(s.listTopics(ledOnly)) {
+		_, size, _ := seg.Remaining()
+		available, _ := placement.CountAvailable(seg.Replicas, brokers)
+		if short := seg.WantedReplicas(s.effectivePolicy(t, seg, 0).ReplicationFactor) - available; short > 0 &&
+			seg.DeleteTime() == 0 {
+			sum.Segments++
+			sum.Missing += int64(short) * int64(size)
+		}
+		sum.Incoming += len(seg.Incoming())
+		sum.IncomingBytes += int64(len(seg.Incoming())) * int64(size)
+	}
+	for t := range s.listTopics(ledOnly) {
+		for _, r := range t.Owners() {
+			if r.Open == nil {
+				continue
+			}
+			available, _ := placement.CountAvailable(r.Open.Replicas, brokers)
+			if policy, err := s.deps.Coordinator.NextPolicy(r); err == nil && available < policy.ReplicationFactor {
+				sum.Open++
+			}
+		}
+	}
+	return sum
+}

@@ -1,0 +1,335 @@
+package compactor
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/internal/core/transaction"
+	"github.com/malachilog/malachi/internal/each"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/compaction"
+	"github.com/malachilog/malachi/tiering/policy/topicconfig"
+)
+
+const (
+	// purgeTimeout limits the wait for one broker, which overwrites its journal files.
+	purgeTimeout = 2 * time.Minute
+	// otherBucketsTimeout is how long an erasure waits for buckets that its topic does not use.
+	otherBucketsTimeout = 30 * time.Minute
+)
+
+// CheckErasable reads a topic, and checks that a key of it may be erased. A zero UID matches any.
+// Errors: storage.ErrConflict with the obstacle, ErrTopicNotFound, ErrUnavailable.
+func (s *Service) CheckErasable(ctx context.Context, name string, uid storage.TopicUID) (*metadata.Topic, error) {
+	t, err := s.readRewritable(ctx, name, uid)
+	switch {
+	case err != nil:
+		return nil, err
+	case t.IsMirror():
+		return nil, fmt.Errorf("an erasure writes a marker, so erase the key in the source, and again here after the "+
+			"promotion: %w", t.CheckNotMirror())
+	case t.DeletionProtection:
+		return nil, fmt.Errorf("topic %s is protected: to erase a key, "+
+			"run `malachi topic update %s --deletion-protection=false` first: %w", name, name, storage.ErrConflict)
+	case len(t.Compaction.Incomplete())+len(listCandidates(t, nil)) > compaction.MaxErasures:
+		return nil, fmt.Errorf("topic %s has %d incomplete erasures: retry when `malachi topic describe %s` "+
+			"shows fewer: %w", name, len(t.Compaction.Incomplete()), name, storage.ErrConflict)
+	}
+	return t, nil
+}
+
+// listCandidates returns the active ranges that can hold a key.
+func listCandidates(t *metadata.Topic, key []byte) []*metadata.Range {
+	if t.IsPinned() {
+		return t.Owners()
+	}
+	return []*metadata.Range{t.RangeAt(storage.PositionOfKey(key))}
+}
+
+// Erase starts the erasure of all records that a key has now, and returns its ID. t must come from
+// CheckErasable. After an error, the key may be deleted but not erased; repeating the call is safe.
+// The headers are for the markers.
+//
+// A partitioned topic gets one erasure for each partition. The ID is that of the last to complete.
+func (s *Service) Erase(
+	ctx context.Context, t *metadata.Topic, key []byte, headers ...batch.RecordHeader,
+) (id uint64, err error) {
+	// All markers come first, so that retries with a blocked partition do not use up MaxErasures.
+	erasures, err := s.appendMarkers(ctx, t, key, headers)
+	if err != nil {
+		return 0, err
+	}
+	if err := runEach(ctx, len(erasures), func(ctx context.Context, i int) error {
+		return s.propose(ctx, t, metadata.RequestErasure{Erasure: erasures[i]})
+	}); err != nil {
+		return 0, err
+	}
+	if t, err = s.readTopic(ctx, t.Name, t.UID); err != nil {
+		return 0, err
+	}
+	for _, requested := range erasures {
+		if e := t.FindErasure(requested.Range(t.UID), requested.Marker); e != nil { // otherwise it is complete
+			id = max(id, e.ID)
+		}
+	}
+	if id > 0 {
+		return id, nil
+	}
+	return 0, fmt.Errorf("the erasure is no longer listed: %w", storage.ErrOutcomeUnknown)
+}
+
+// appendMarkers ends a key's history in each range that can hold it, and returns those ends.
+//
+// Partitions have no mutual order, so a tombstone in one that does not hold the key could remove
+// the key's next value from a consumer's table (INV-F5). There, the end is a batch that consumers
+// do not see. Those batches precede the search, so that no record is erased without a tombstone.
+func (s *Service) appendMarkers(
+	ctx context.Context, t *metadata.Topic, key []byte, headers []batch.RecordHeader,
+) ([]compaction.Erasure, error) {
+	ranges := listCandidates(t, key)
+	erasures := make([]compaction.Erasure, len(ranges))
+	expires := s.topics.CachedState().Level >= storage.LevelExpiringMarkers
+	endAt := func(i int, r storage.RangeID, o storage.Offset, state compaction.MarkerState) {
+		erasures[i] = compaction.Erasure{
+			Key:      compaction.DigestOf(key),
+			Timeline: r.Timeline,
+			RangeSeq: r.Seq,
+			Marker:   o,
+		}
+		if expires {
+			erasures[i].MarkerState = state
+		}
+	}
+	var marked []int32 // the partitions that get a tombstone; nil for all ranges
+	if t.Partitions.Count > 1 {
+		if err := runEach(ctx, len(ranges), func(ctx context.Context, i int) error {
+			r, o, err := s.deps.Broker.Checkpoint(ctx, t, ranges[i])
+			endAt(i, r, o, compaction.MarkerNone)
+			return err
+		}); err != nil {
+			return nil, err
+		}
+		switch holders, err := s.deps.Broker.FindHolders(ctx, t, key); {
+		case errors.Is(err, storage.ErrTooLarge): // an erased row must not stay in a consumer's table
+			s.deps.Logger.WarnContext(ctx, "the search for an erased key is incomplete, so every partition gets a "+
+				"tombstone; set key_index in the topic's policy", "topic", t.Name)
+		case err != nil:
+			return nil, err
+		default:
+			home, others := holders.PlanErasure()
+			marked = others
+			if home {
+				marked = append(marked, t.Partitions.HomeOf(key))
+			}
+		}
+	}
+	return erasures, runEach(ctx, len(ranges), func(ctx context.Context, i int) error {
+		if marked != nil && !slices.Contains(marked, ranges[i].Partition.Number) {
+			return nil
+		}
+		r, o, err := s.deps.Broker.AppendMarker(ctx, t, ranges[i], key, headers...)
+		endAt(i, r, o, compaction.MarkerExpiring)
+		return err
+	})
+}
+
+// completeErasures deletes every copy of the records that a pass has erased. The brokers go first,
+// so that none of them is still writing an object when the buckets are listed.
+func (s *Service) completeErasures(ctx context.Context, t *metadata.Topic) error {
+	last := t.Compaction.LastPurgeable()
+	if last == 0 {
+		return nil
+	}
+	last, err := s.drainStaging(ctx, t, last)
+	if err != nil {
+		return err
+	}
+	st, err := s.deps.ControlPlane.ReadState(ctx)
+	if err != nil {
+		return err
+	}
+	errs := make([]error, len(st.Brokers))
+	var calls each.Group
+	for i, b := range st.Brokers {
+		if b.Boot > 0 { // otherwise it never ran
+			calls.Go(func() { errs[i] = s.purgeBroker(ctx, b.ID, t) })
+		}
+	}
+	calls.Wait()
+	giveUp := s.topics.Now()-t.Compaction.Incomplete()[0].RequestTime > storage.Time(otherBucketsTimeout)
+	left, err := s.deps.Sweep.PurgeBuckets(ctx, t, giveUp) // an offline broker does not delay this
+	if failure := errors.Join(errs...); failure != nil && isWait(err) {
+		return failure // the wait must not hide it
+	}
+	if err = errors.Join(errors.Join(errs...), err); err != nil {
+		return err
+	}
+	if err := s.propose(ctx, t, metadata.CompleteErasures{Through: last, Remains: left}); err != nil {
+		return err
+	}
+	s.drains.Delete(t.UID)
+	s.deps.Logger.InfoContext(ctx, "erasures are complete", "topic", t.Name, "last_id", last)
+	return nil
+}
+
+// drain waits for the staged records from before some erasures of a topic.
+type drain struct {
+	through uint64 // the last of them
+	await   func(context.Context) error
+}
+
+// drainStaging returns the last erasure, up to last, whose key cannot be in the staging topic any
+// more (INV-X9). It keeps its progress, so that later transactions do not delay it.
+func (s *Service) drainStaging(ctx context.Context, t *metadata.Topic, last uint64) (uint64, error) {
+	if !t.Transactions.Has(topicconfig.Output) {
+		return last, nil
+	}
+	known, _ := s.drains.Load(t.UID)
+	d, _ := known.(drain)
+	if d.through < t.Compaction.Incomplete()[0].ID {
+		await, err := s.drainAllUIDs(ctx, t)
+		if err != nil {
+			return 0, err
+		}
+		d = drain{last, await}
+		s.drains.Store(t.UID, d)
+	}
+	return d.through, d.await(ctx)
+}
+
+func (s *Service) purgeBroker(ctx context.Context, id storage.BrokerID, t *metadata.Topic) error {
+	if id != s.topics.Self && s.topics.IsDown(id) {
+		return fmt.Errorf("broker %s is offline: start it, or decommission it and wipe its disk once that has finished",
+			id)
+	}
+	ctx, cancel := context.WithTimeout(ctx, purgeTimeout)
+	defer cancel()
+	peer, err := s.findPeer(id)
+	if err == nil {
+		_, err = peer.Purge(ctx, &intrav1.CompactedTopic{Name: t.Name, Uid: t.UID[:]})
+	}
+	if err != nil {
+		return fmt.Errorf("broker %s: %w", id, err)
+	}
+	return nil
+}
+
+// Purge implements Peer.
+func (s *Service) Purge(ctx context.Context, req *intrav1.CompactedTopic) (*intrav1.PurgeResponse, error) {
+	t, err := s.readTopic(ctx, req.GetName(), uidOf(req))
+	if err != nil {
+		return nil, err
+	}
+	writing := s.deps.Upload.CancelObsolete(t.UID)
+	if p := s.running.Load(); p != nil && p.plan.topic.UID == t.UID && p.number < t.Compaction.Finished {
+		p.cancel()
+		writing = true
+	}
+	if writing {
+		return nil, fmt.Errorf("it is still writing an outdated object: %w", storage.ErrUnavailable)
+	}
+	if err := s.purgeReplicas(ctx, t); err != nil {
+		return nil, err
+	}
+	if err := s.purgeStaging(ctx, t); err != nil {
+		return nil, err
+	}
+	// The coordinator repeats this call for as long as any other broker is offline.
+	id := identifyPurge(t)
+	if scrubbed, _ := s.scrubbed.Load(t.UID); scrubbed != id {
+		if err := s.deps.Broker.Store.ScrubJournal(ctx); err != nil {
+			return nil, err
+		}
+		s.deps.Buckets.DropCache()
+		s.scrubbed.Store(t.UID, id)
+	}
+	if err := s.scrubRaftLogs(ctx, t); err != nil {
+		return nil, err
+	}
+	// This comes last, because it waits for an operator, and deleting a replica can save it first.
+	if err := s.checkSalvage(ctx, t); err != nil {
+		return nil, err
+	}
+	return &intrav1.PurgeResponse{}, nil
+}
+
+// scrubRaftLogs removes the digests of the erased keys, which only old commands and snapshots have.
+func (s *Service) scrubRaftLogs(ctx context.Context, t *metadata.Topic) error {
+	if s.topics.CachedState().Level < storage.LevelExpiringMarkers {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, purgeTimeout)
+	defer cancel()
+	select {
+	case s.scrubSlot <- struct{}{}:
+		defer func() { <-s.scrubSlot }()
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+	if s.raftScrubbed[identifyPurge(t)] {
+		return nil
+	}
+	// One scrub serves every topic whose pass this broker has applied before it begins.
+	covered := map[purgeID]bool{identifyPurge(t): true}
+	for other := range s.topics.All() {
+		if other.Compaction.LastPurgeable() > 0 {
+			covered[identifyPurge(other)] = true
+		}
+	}
+	if err := s.deps.Broker.ScrubRaftLogs(ctx); err != nil {
+		return err
+	}
+	s.raftScrubbed = covered
+	return nil
+}
+
+// purgeID names the erasures that a topic is purging. A restore can reuse their IDs.
+type purgeID struct {
+	topic    storage.TopicUID
+	restored storage.Time
+	through  uint64
+}
+
+func identifyPurge(t *metadata.Topic) purgeID {
+	return purgeID{t.UID, t.RestoreTime, t.Compaction.LastPurgeable()}
+}
+
+func (s *Service) purgeStaging(ctx context.Context, t *metadata.Topic) error {
+	if !t.Transactions.Has(topicconfig.Output) {
+		return nil
+	}
+	staging, err := s.readTopic(ctx, transaction.StagingTopic, storage.TopicUID{})
+	switch {
+	case errors.Is(err, storage.ErrTopicNotFound):
+		return nil
+	case err != nil:
+		return err
+	}
+	return s.purgeReplicas(ctx, staging)
+}
+
+// purgeReplicas deletes the obsolete replicas, and fails while a file could keep or regain their
+// records.
+func (s *Service) purgeReplicas(ctx context.Context, t *metadata.Topic) error {
+	s.deps.Broker.FinishReplicas(ctx)
+	for _, id := range s.deps.Broker.Store.Busy() {
+		if why, _ := s.topics.ObsoleteReason(metadata.Name{Segment: id}); why != "" && id.Range.Topic == t.UID {
+			return fmt.Errorf("it is still copying segment %s: %w", id, storage.ErrUnavailable)
+		}
+	}
+	if !s.deps.Sweep.SweepLocal(ctx) {
+		return fmt.Errorf("it cannot delete a replica: see its log: %w", storage.ErrUnavailable)
+	}
+	for _, id := range s.deps.Broker.Store.Live() { // one that missed a seal can hold records past the end
+		if seg := t.Segment(id); seg != nil && seg.State != metadata.SegmentOpen {
+			return fmt.Errorf("its replica of segment %s is not sealed yet: %w", id, storage.ErrUnavailable)
+		}
+	}
+	return nil
+}

@@ -1,0 +1,188 @@
+package compactor_test
+
+import (
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/malachilog/malachi/e2e/inv"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/core/frontier"
+	"github.com/malachilog/malachi/internal/core/group"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	. "github.com/malachilog/malachi/services/tier/internal/tiertest"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/compaction"
+	"github.com/malachilog/malachi/tiering"
+)
+
+// skipDays completes the requests, and then lets days pass without running brokers.
+func (f *fixture) skipDays(n int) {
+	f.awaitRequests()
+	f.KillAll()
+	Pass(time.Duration(n) * 24 * time.Hour)
+	f.StartAll()
+	Pass(2 * time.Minute)
+}
+
+// expireMarkersAfter sets a tombstone retention without compaction.
+func (f *fixture) expireMarkersAfter(days int) {
+	f.Do(func() {
+		f.expires, f.Policy.Compaction = true, false
+		f.Policy.TombstoneRetention = tiering.Max(time.Duration(days) * 24 * time.Hour)
+	})
+}
+
+func TestMarkerStaysUntilATombstoneRetentionIsSet(t *testing.T) {
+	bubble(t, func(_ *testing.T, f *fixture) {
+		f.StartAll()
+		f.erase("a")
+		f.skipDays(30)
+		f.expect("-a")
+		f.expireMarkersAfter(1)
+		f.skipDays(0)
+		f.expect()
+	})
+}
+
+func TestMarkerThatRetentionHasDeletedIsForgotten(t *testing.T) {
+	bubble(t, func(t *testing.T, f *fixture) {
+		f.expires, f.Policy.Compaction, f.Policy.RetentionAge = true, false, tiering.Max(24*time.Hour)
+		f.StartAll()
+		f.erase("a")
+		f.skipDays(2)
+		if sets := f.topic().Compaction.Markers; len(sets) > 0 ||
+			f.findErasure(1).MarkerState != compaction.MarkerRemoved {
+			t.Errorf("sets %+v, erasure %+v", sets, f.findErasure(1))
+		}
+	})
+}
+
+func TestSlowConsumerLearnsOfRemovedMarkers(t *testing.T) {
+	inv.Covers(t, "INV-K3")
+	bubble(t, func(t *testing.T, f *fixture) {
+		f.expireMarkersAfter(1)
+		f.StartAll()
+		f.write("other", "a", "-deleted")
+		slow := f.drain(&consumer{})
+		prompt, late := f.drain(&consumer{}), &consumer{}
+		f.erase("a")
+		f.skipDays(6)
+		f.expect("other", "-deleted", "-a")
+		f.drain(prompt)
+		_, err := late.fetch(f.Brokers[BrokerA], 1) // it has never seen the value
+		f.must(err)
+		f.skipDays(1)
+		f.expect("other", "-deleted")
+		for c, want := range map[*consumer][]v1.Gap_Kind{slow: {v1.Gap_COMPACTED}, prompt: nil, late: nil} {
+			f.drain(c)
+			if !slices.Equal(c.gaps, want) {
+				t.Errorf("consumer %+v: want the gaps %v", c, want)
+			}
+		}
+	})
+}
+
+func TestLaterErasuresDoNotDelayTheOldestMarkers(t *testing.T) {
+	bubble(t, func(_ *testing.T, f *fixture) {
+		f.expireMarkersAfter(1)
+		f.StartAll()
+		for _, key := range []string{"a", "b", "c"} {
+			f.erase(key)
+			f.skipDays(3)
+		}
+		f.expect("-b", "-c")
+		f.skipDays(3)
+		f.expect("-b", "-c")
+		f.skipDays(1)
+		f.expect()
+	})
+}
+
+func TestMarkerStaysForALongerTombstoneRetention(t *testing.T) {
+	bubble(t, func(_ *testing.T, f *fixture) {
+		f.expireMarkersAfter(30)
+		f.StartAll()
+		f.erase("a")
+		f.skipDays(29)
+		f.expect("-a")
+	})
+}
+
+func TestOnlyMarkersOfRecordedErasuresAtTheLevelExpire(t *testing.T) {
+	inv.Covers(t, "INV-K3")
+	bubble(t, func(t *testing.T, f *fixture) {
+		f.expireMarkersAfter(1)
+		f.Root.Level = storage.LevelExpiringMarkers - 1
+		f.StartAll()
+		f.write("old", "a", "failed", "b")
+		f.erase("old")
+		f.Do(func() { f.Root.Level = storage.LevelExpiringMarkers })
+		f.erase("a")
+		_, _, err := f.AppendMarker(t.Context(), f.topic(), f.topic().Owners()[0], []byte("failed"))
+		f.must(err)
+		f.addToTwin(f.topic().Owners()[0].Last().ID)
+		f.erase("b")
+		f.skipDays(1)
+		f.KillAll()
+		f.restoreWith(func() { f.StartAll() })
+		f.skipDays(6) // the restore has restarted the week
+		f.expect("failed", "-old", "-a", "-failed", "-b")
+		f.skipDays(1)
+		f.expect("failed", "-old", "-failed")
+	})
+}
+
+func TestConsumerGroupHoldsMarkersBack(t *testing.T) {
+	inv.Covers(t, "INV-K3")
+	bubble(t, func(_ *testing.T, f *fixture) {
+		moveGroup := func(o storage.Offset) {
+			at := []frontier.Position{{Range: f.topic().Ranges()[0].ID, Offset: o}}
+			f.MustApply(&metadata.ChangeGroups{Changes: []metadata.GroupChange{
+				{TopicName: name, Topic: f.uid, Group: "g", Change: group.Change{Kind: group.Reset, Start: at}},
+			}})
+		}
+		f.expireMarkersAfter(1)
+		f.StartAll()
+		f.write("a")
+		moveGroup(1)
+		f.erase("a")
+		f.skipDays(8)
+		f.expect("-a")
+		f.expectActivity("every consumer group")
+		moveGroup(2)
+		Pass(time.Minute)
+		f.expect()
+	})
+}
+
+func TestMarkerStaysWhileItHidesAValueInAnotherPartition(t *testing.T) {
+	inv.Covers(t, "INV-F5")
+	bubble(t, func(t *testing.T, f *fixture) {
+		f.expireMarkersAfter(1)
+		holder := f.putAwayFromHome("k", "hidden")
+		f.put(holder, "erased", "v")
+		// This request has reached only one partition.
+		owners := f.topic().Owners()
+		other := slices.IndexFunc(owners, func(r *metadata.Range) bool { return r.Partition.Number != holder })
+		r, o, err := f.AppendMarker(t.Context(), f.topic(), owners[other], []byte("k"))
+		f.must(err)
+		f.MustApply(&metadata.Compact{
+			TopicName: name, Topic: f.uid, Time: storage.Time(time.Now().UnixNano()),
+			Step: metadata.RequestErasure{Erasure: compaction.Erasure{
+				Key: compaction.DigestOf([]byte("k")), Timeline: r.Timeline, RangeSeq: r.Seq, Marker: o,
+				MarkerState: compaction.MarkerExpiring,
+			}},
+		})
+		_, err = f.service().Erase(t.Context(), f.topic(), []byte("erased"), batch.RecordHeader{Key: []byte("schema")})
+		f.must(err)
+		f.skipDays(8)
+		if got := f.readHistory("k"); len(got) != 2 || f.findErasure(1).MarkerState != compaction.MarkerKept {
+			t.Errorf("want the value and a kept marker: %v, %+v", got, f.findErasure(1))
+		}
+		if got := f.readHistory("erased"); len(got) > 0 {
+			t.Errorf("the key that was erased everywhere has %v", got)
+		}
+	})
+}

@@ -1,0 +1,63 @@
+package retainrules
+
+import (
+	"time"
+
+	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/tiering"
+)
+
+// HoldDuration is how long a protected topic keeps its records after an unconfirmed change.
+const HoldDuration = 24 * time.Hour
+
+// Hold is the part of a protected topic's hold that is stored with the topic. The root group stores
+// the changes of policies, so that one command holds any number of topics.
+type Hold struct {
+	// Rules stay in force until End, in addition to the topic's settings.
+	Rules Rules
+	End   storage.Time
+	// PolicyVersion is the version of the policies when the hold was set. Earlier changes of
+	// policies do not hold the topic: Rules include them, or they were confirmed.
+	PolicyVersion uint64
+}
+
+// IsZero reports whether nothing is stored.
+func (h Hold) IsZero() bool { return h == Hold{} }
+
+// ToProto returns the stored form, which is nil for the zero value.
+func (h Hold) ToProto() *intrav1.TopicHold {
+	if h.IsZero() {
+		return nil
+	}
+	return &intrav1.TopicHold{
+		EndTime: int64(h.End), PolicyVersion: h.PolicyVersion, Compaction: uint32(h.Rules.Compaction),
+		MaxAge: limitToProto(h.Rules.Age), MaxBytes: limitToProto(h.Rules.Bytes),
+		TombstoneRetention: limitToProto(h.Rules.Tombstones),
+	}
+}
+
+// HoldFromProto reverses Hold.ToProto.
+func HoldFromProto(p *intrav1.TopicHold) Hold {
+	if p == nil {
+		return Hold{}
+	}
+	return Hold{End: storage.Time(p.EndTime), PolicyVersion: p.PolicyVersion, Rules: Rules{
+		Age: limitFromProto[time.Duration](p.MaxAge), Bytes: limitFromProto[uint64](p.MaxBytes),
+		Compaction: Compaction(p.Compaction), Tombstones: limitFromProto[time.Duration](p.TombstoneRetention),
+	}}
+}
+
+func limitToProto[T ~int64 | ~uint64](l tiering.Limit[T]) *uint64 {
+	if !l.On {
+		return nil
+	}
+	return new(uint64(l.Value))
+}
+
+func limitFromProto[T ~int64 | ~uint64](v *uint64) tiering.Limit[T] {
+	if v == nil {
+		return tiering.Limit[T]{}
+	}
+	return tiering.Max(T(*v))
+}
