@@ -3,7 +3,6 @@ package arch
 import (
 	"fmt"
 	"go/ast"
-	"go/parser"
 	"go/token"
 	"go/types"
 	"path/filepath"
@@ -94,16 +93,6 @@ func TestLevelFileDescribesEveryLevelInOrder(t *testing.T) {
 	if last != storage.CurrentLevel {
 		t.Errorf("the last block has level %d, but CurrentLevel is %d", last, storage.CurrentLevel)
 	}
-}
-
-// parseSource parses src, or the named file if src is nil.
-func parseSource(t *testing.T, name string, src any) *ast.File {
-	t.Helper()
-	syntax, err := parser.ParseFile(token.NewFileSet(), name, src, parser.ParseComments|parser.SkipObjectResolution)
-	if err != nil {
-		t.Fatal(err)
-	}
-	return syntax
 }
 
 // findLevelConstants returns the names of the feature levels that a file declares.

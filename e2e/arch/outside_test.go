@@ -2,8 +2,6 @@ package arch
 
 import (
 	"go/ast"
-	"go/parser"
-	"go/token"
 	"path"
 	"path/filepath"
 	"regexp"
@@ -67,32 +65,14 @@ var allowedOutside = map[string]string{
 // findWaysOutside returns the sorted names in a file that bypass broker.Deps. If src is nil, it
 // reads the file.
 func findWaysOutside(t *testing.T, name string, src any) string {
-	file, err := parser.ParseFile(token.NewFileSet(), name, src, parser.SkipObjectResolution)
-	if err != nil {
-		t.Fatal(err)
-	}
-	imports := map[string]string{}
-	for _, spec := range file.Imports {
-		if imported := strings.Trim(spec.Path.Value, `"`); spec.Name != nil {
-			imports[spec.Name.Name] = imported
-		} else {
-			imports[path.Base(imported)] = imported
-		}
-	}
-	resolve := func(node ast.Node) (imported, name string) {
-		if selector, ok := node.(*ast.SelectorExpr); ok {
-			if qualifier, ok := selector.X.(*ast.Ident); ok {
-				return imports[qualifier.Name], selector.Sel.Name
-			}
-		}
-		return "", ""
-	}
+	file := parseSource(t, name, src)
+	imports := mapImports(file)
 	var found []string
 	for node := range ast.Preorder(file) {
-		imported, name := resolve(node)
+		imported, name := resolveSelector(imports, node)
 		outside := waysOutside[imported] != nil && waysOutside[imported].MatchString(name)
 		if literal := toLiteral(node); literal != nil {
-			imported, name = resolve(literal.Type)
+			imported, name = resolveSelector(imports, literal.Type)
 			fields := connectors[path.Base(imported)+"."+name]
 			outside = fields != nil && !slices.ContainsFunc(literal.Elts, func(e ast.Expr) bool {
 				field, ok := e.(*ast.KeyValueExpr)
@@ -128,7 +108,7 @@ func TestBrokerReachesTheOutsideOnlyThroughDeps(t *testing.T) {
 	seen := map[string]bool{}
 	for _, p := range load(t) {
 		dir := strings.TrimPrefix(p.ImportPath, module+"/")
-		if rank(dir) == 0 || rank(dir) > rank("services") || adapters.MatchString(dir) {
+		if !isBrokerCode(dir) || adapters.MatchString(dir) {
 			continue
 		}
 		for _, name := range p.GoFiles {

@@ -17,7 +17,8 @@ import (
 // inspectRecoverable visits the syntax of the broker's packages in which a panic can be recovered.
 func inspectRecoverable(t *testing.T, visit func(file string, line func(ast.Node) int, n ast.Node)) {
 	forTests := []string{
-		tierTest, "services/internal/fakecluster", "storage/vfs/faultfs", "storage/vfs/memfs", "storage/vfs/vfstest",
+		"services/tier/internal/tiertest", "services/internal/fakecluster",
+		"storage/vfs/faultfs", "storage/vfs/memfs", "storage/vfs/vfstest",
 		"tiering/objectstore/memstore", "tiering/objectstore/objecttest",
 	}
 	critical, files := panics.ListCritical(), token.NewFileSet()
@@ -28,7 +29,7 @@ func inspectRecoverable(t *testing.T, visit func(file string, line func(ast.Node
 			critical = slices.Delete(critical, i, i+1)
 			continue
 		}
-		if rank(dir) == 0 || rank(dir) > rank("services") || slices.Contains(forTests, dir) {
+		if !isBrokerCode(dir) || slices.Contains(forTests, dir) {
 			continue
 		}
 		for _, name := range p.GoFiles {

@@ -51,7 +51,7 @@ func findRaftUses(t *testing.T, name, source string) []string {
 
 // mayUseRaft reports whether the files in a directory may have a use that findRaftUses has found.
 func mayUseRaft(dir, use string) bool {
-	return dir == raftTree || strings.HasPrefix(dir, raftTree+"/") || use == raftCompanions[dir]
+	return isWithin(dir, raftTree) || use == raftCompanions[dir]
 }
 
 // The test reads the files itself, so that it also covers tests, other platforms and other modules.

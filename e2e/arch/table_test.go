@@ -7,7 +7,7 @@ import (
 	"testing"
 )
 
-func TestArchitecturePageListsEveryPackage(t *testing.T) {
+func TestPackageReferenceListsEveryPackage(t *testing.T) {
 	page, err := os.ReadFile("../../docs/reference/packages.md")
 	if err != nil {
 		t.Fatal(err)
