@@ -291,7 +291,7 @@ type backoff struct {
 }
 
 func (c *Client) backoff() backoff {
-	return backoff{Backoff: pause.Backoff{First: c.cfg.MinBackoff, Most: c.cfg.MaxBackoff}, client: c}
+	return backoff{Backoff: pause.Backoff{First: c.cfg.MinBackoff, Max: c.cfg.MaxBackoff}, client: c}
 }
 
 // allowsRetry reports whether another attempt should follow e. That attempt asks for the credential
@@ -319,7 +319,7 @@ func (b *backoff) wait(ctx context.Context, last *Error, deadline time.Time) boo
 		b.logLongRetry(last)
 	}
 	// An attempt that is cut off immediately would only make the outcome unknown.
-	left := time.Until(deadline) - min(b.Most, b.client.cfg.DeliveryTimeout/16)
+	left := time.Until(deadline) - min(b.Max, b.client.cfg.DeliveryTimeout/16)
 	if left <= retryAfter {
 		return false
 	}

@@ -167,7 +167,7 @@ func (h *handling) tryRecord(
 	if attempts > 0 && h.cfg.WorkTimeout > 0 {
 		failure = fmt.Errorf("%w, or exceeded the work timeout", errCrashed)
 	}
-	backoff := pause.Backoff{First: h.limits.MinBackoff, Most: h.limits.MaxBackoff}
+	backoff := pause.Backoff{First: h.limits.MinBackoff, Max: h.limits.MaxBackoff}
 	for attempts < h.limits.MaxAttempts {
 		runWork(func() { failure = h.callHandler(ctx, r) })
 		if ctx.Err() != nil { // the cancellation may have interrupted the handler

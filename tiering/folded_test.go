@@ -65,17 +65,17 @@ func TestFoldingDoesNotChangeExpiry(t *testing.T) {
 	for seed := range uint64(5000) {
 		rng := rand.New(rand.NewPCG(seed, 0))
 		plain := randomHistory(rng)
-		want := Make(plain)
+		want := NewPlan(plain)
 		in, pages := foldRandomly(rng, plain)
 		in.ReadPage = func(id storage.SegmentID) []Segment { return pages[id] }
-		if got := Make(
+		if got := NewPlan(
 			in,
 		); !reflect.DeepEqual(got.Actions, want.Actions) ||
 			!reflect.DeepEqual(got.Expired, want.Expired) {
 			t.Fatalf("seed %d: got %v %v, want %v %v", seed, got.Actions, got.Expired, want.Actions, want.Expired)
 		}
 		in.ReadPage = func(id storage.SegmentID) []Segment { return [][]Segment{nil, pages[id]}[rng.IntN(2)] }
-		for r, got := range Make(in).Expired {
+		for r, got := range NewPlan(in).Expired {
 			if got.Segments > want.Expired[r].Segments {
 				t.Fatalf("seed %d: %v expire without some pages, and %v with them", seed, got, want.Expired[r])
 			}
@@ -96,7 +96,7 @@ func TestExpiryReadsOnlyThePagesAtItsEdge(t *testing.T) {
 	}
 	reads := 0
 	in.ReadPage = func(storage.SegmentID) []Segment { reads++; return nil }
-	if got := Make(in).Actions; reads != 1 || len(got) != 2 || got[0].Start < 4980 {
+	if got := NewPlan(in).Actions; reads != 1 || len(got) != 2 || got[0].Start < 4980 {
 		t.Errorf("%d pages read for %v", reads, got)
 	}
 }
@@ -109,9 +109,9 @@ func TestEvictionsForFolding(t *testing.T) {
 				Seq: uint32(i), Base: storage.Offset(i), End: storage.End(i + 1), Bytes: bytes, Tiered: true, Local: 3,
 			})
 		}
-		actions := Make(Input{
+		actions := NewPlan(Input{
 			Now: 1, ClockTrusted: true, Policy: Policy{Resolved: true, LocalAge: localAge}, Ranges: []Range{r},
-			KeepSmall: keep, Terse: true,
+			KeepSmall: keep, OmitReasons: true,
 		}).Actions
 		for i, a := range actions {
 			if a.Kind != Evict || a.Segment.Seq != uint32(i) {
@@ -151,7 +151,7 @@ func TestExpiryByAgeReadsALimitedNumberOfPages(t *testing.T) {
 		}
 		return []Segment{{End: 1, SealTime: 1, Tiered: true}, {Seq: 1, Base: 1, End: 2, SealTime: 9, Tiered: true}}
 	}
-	if got := Make(in).Actions; reads != 3 || len(got) != 2 {
+	if got := NewPlan(in).Actions; reads != 3 || len(got) != 2 {
 		t.Errorf("%d pages read for %v", reads, got)
 	}
 }
@@ -169,7 +169,7 @@ func TestBackupIntervalDoesNotShortenLocalRetention(t *testing.T) {
 				Tiered:   true, Local: 3, SealedByAge: true,
 			})
 		}
-		return len(Make(in).Actions) / perHour
+		return len(NewPlan(in).Actions) / perHour
 	}
 	for bytes, want := range map[uint64]int{SmallSegment / 2: 100 - 64, SmallSegment * 2: 0} {
 		for _, perHour := range []int{1, 12} {
@@ -194,7 +194,7 @@ func TestEarlySealsRaiseTheEntriesThatStayLocal(t *testing.T) {
 	} {
 		in := Input{
 			Now: storage.Time(64 * time.Hour), ClockTrusted: true, Policy: Policy{Resolved: true, Tiering: true},
-			KeepSmall: 64, SegmentMaxAge: time.Hour, Ranges: make([]Range, c.ranges), Terse: true,
+			KeepSmall: 64, SegmentMaxAge: time.Hour, Ranges: make([]Range, c.ranges), OmitReasons: true,
 		}
 		for r := range in.Ranges {
 			in.Ranges[r].ID.Seq = uint32(r)
@@ -205,7 +205,7 @@ func TestEarlySealsRaiseTheEntriesThatStayLocal(t *testing.T) {
 				})
 			}
 		}
-		if kept := c.ranges*perRange - len(Make(in).Actions); kept != c.kept {
+		if kept := c.ranges*perRange - len(NewPlan(in).Actions); kept != c.kept {
 			t.Errorf("%+v: %d segments stay local", c, kept)
 		}
 	}

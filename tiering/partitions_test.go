@@ -29,7 +29,7 @@ func TestFullPartitionNeedsNoPage(t *testing.T) {
 		in, read := one(Policy{RetentionBytes: Max(floor)}, 20*hour, sealed(2, folded)), false
 		in.PartitionBytes = floor
 		in.ReadPage = func(storage.SegmentID) []Segment { read = true; return nil }
-		Make(in)
+		NewPlan(in)
 		if read != want {
 			t.Errorf("with a floor of %d bytes, a page was read: %v", floor, read)
 		}

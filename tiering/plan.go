@@ -123,10 +123,10 @@ type Input struct {
 	Policy       Policy
 	// PartitionBytes is what the size limit leaves to each partition at least.
 	PartitionBytes uint64
-	// Room is the disk space to free by evicting uploaded segments, oldest first, regardless of
-	// local retention and ClockTrusted.
-	Room   uint64
-	Ranges []Range
+	// BytesToFree is the disk space to free by evicting uploaded segments, oldest first, regardless
+	// of local retention and ClockTrusted.
+	BytesToFree uint64
+	Ranges      []Range
 	// ReadPage returns the segments of a folded entry, or nil if they are unavailable. It is called
 	// only if some, but not all, of them may expire. Without them, nothing that depends on them
 	// expires. It may be nil.
@@ -140,15 +140,15 @@ type Input struct {
 	// SegmentMaxAge, if not 0, makes the segments that the backup interval has cut from one period
 	// of this length count as one for KeepSmall.
 	SegmentMaxAge time.Duration
-	// Terse omits Plan.Why, which dominates the cost for large topics.
-	Terse bool
+	// OmitReasons omits Plan.Reasons, which dominates the cost for large topics.
+	OmitReasons bool
 }
 
 // Plan lists the due actions and explains why other segments are waiting.
 type Plan struct {
 	Actions []Action
-	// Why holds human-readable reasons for the segments that remain.
-	Why map[storage.SegmentID]string
+	// Reasons holds human-readable reasons for the segments that remain.
+	Reasons map[storage.SegmentID]string
 	// Expired totals the segments with data that each Advance action expires.
 	Expired map[storage.RangeID]Total
 	// Next is the earliest time at which the same input could give other actions, or storage.Never.
@@ -167,8 +167,8 @@ type segmentRef struct {
 	s *Segment
 }
 
-// Make computes the plan deterministically.
-func Make(in Input) Plan {
+// NewPlan computes the plan deterministically.
+func NewPlan(in Input) Plan {
 	in.Ranges = slices.Clone(in.Ranges) // for expandFront
 	p := planner{
 		in: in, reasons: map[storage.SegmentID]string{}, last: make([]*Segment, len(in.Ranges)), next: storage.Never,
@@ -206,7 +206,7 @@ func (p *planner) segmentID(l segmentRef) storage.SegmentID {
 }
 
 func (p *planner) setReason(id storage.SegmentID, reason string) {
-	if !p.in.Terse {
+	if !p.in.OmitReasons {
 		p.reasons[id] = reason
 	}
 }
@@ -388,7 +388,7 @@ func (p *planner) planUploads() {
 // planEvictions evicts uploaded segments that exceed local retention or whose space is needed.
 func (p *planner) planEvictions() {
 	p.foldCandidates = p.findFoldCandidates()
-	localBytes, bytesToFree := uint64(0), p.in.Room
+	localBytes, bytesToFree := uint64(0), p.in.BytesToFree
 	for _, l := range p.live {
 		if !p.expired[p.segmentID(l)] && l.s.Local > 0 {
 			localBytes += l.s.Bytes

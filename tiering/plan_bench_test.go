@@ -12,9 +12,9 @@ func BenchmarkPlan(b *testing.B) {
 	for _, n := range []int{1000, 50_000, 250_000} {
 		b.Run(fmt.Sprint(n), func(b *testing.B) {
 			in := one(Policy{Tiering: true, ProducerExpiry: time.Hour}, 1000*hour, sealed(n, tiered))
-			in.Terse = true
+			in.OmitReasons = true
 			for b.Loop() {
-				if got := Make(in); len(got.Actions) != 0 {
+				if got := NewPlan(in); len(got.Actions) != 0 {
 					b.Fatal(got.Actions[0])
 				}
 			}

@@ -45,7 +45,7 @@ func one(policy Policy, now storage.Time, segs []Segment) Input {
 
 func check(t *testing.T, what string, in Input, want ...Action) {
 	t.Helper()
-	if got := Make(in).Actions; !reflect.DeepEqual(got, want) && len(got)+len(want) > 0 {
+	if got := NewPlan(in).Actions; !reflect.DeepEqual(got, want) && len(got)+len(want) > 0 {
 		t.Errorf("%s:\ngot  %+v\nwant %+v", what, got, want)
 	}
 }
@@ -58,7 +58,8 @@ func TestPlanUploads(t *testing.T) {
 	check(t, "tiering is off", one(Policy{}, 9*hour, sealed(4, nil)))
 	check(t, "an abandoned segment has nothing",
 		one(p, 9*hour, sealed(1, func(_ int, s *Segment) { s.Abandoned, s.End = true, storage.EndBefore(s.Base) })))
-	if why := Make(one(p, 4*hour, sealed(4, nil))).Why[segment(0, 3)]; why != "not uploaded before the policy's delay" {
+	why := NewPlan(one(p, 4*hour, sealed(4, nil))).Reasons[segment(0, 3)]
+	if why != "not uploaded before the policy's delay" {
 		t.Errorf("why: %q", why)
 	}
 }
@@ -130,7 +131,7 @@ func TestPlanEvictions(t *testing.T) {
 	check(t, "what has no object stays, and counts", one(Policy{LocalBytes: Max(uint64(250))}, 4*hour,
 		sealed(4, func(i int, s *Segment) { s.Tiered = i > 0 })), out(1), out(2))
 	room := one(Policy{ProducerExpiry: time.Hour}, 4*hour, sealed(4, tiered))
-	room.Room, room.ClockTrusted = 101, false
+	room.BytesToFree, room.ClockTrusted = 101, false
 	check(t, "the disk needs room, whatever the clock", room, out(0), out(1))
 }
 
@@ -152,7 +153,7 @@ func draw(t *rapid.T) Input {
 			RetentionAge: limit("age"), RetentionBytes: bytes("bytes"), LocalAge: limit("local age"),
 			LocalBytes: bytes("local bytes"), ProducerExpiry: time.Hour,
 		},
-		Room: uint64(rapid.SampledFrom([]int{0, 0, 150}).Draw(t, "room")),
+		BytesToFree: uint64(rapid.SampledFrom([]int{0, 0, 150}).Draw(t, "room")),
 	}
 	for r := range rapid.IntRange(1, 3).Draw(t, "ranges") {
 		rng := Range{ID: rangeID(uint32(r))}
@@ -211,8 +212,8 @@ func TestPlansAreSafe(t *testing.T) {
 
 func planIsSafe(rt *rapid.T, kinds map[Kind]int) {
 	in := draw(rt)
-	plan := Make(in)
-	if !reflect.DeepEqual(plan, Make(in)) {
+	plan := NewPlan(in)
+	if !reflect.DeepEqual(plan, NewPlan(in)) {
 		rt.Fatal("the same topic has two plans")
 	}
 	total, left := uint64(0), uint64(0)
@@ -238,7 +239,7 @@ func planIsSafe(rt *rapid.T, kinds map[Kind]int) {
 				rt.Fatalf("evicted %+v", *s)
 			}
 			s.Local = a.Local
-			in.Room -= min(in.Room, s.Bytes)
+			in.BytesToFree -= min(in.BytesToFree, s.Bytes)
 		case Upload:
 			s := &in.Ranges[a.Segment.Range.Seq].Segments[a.Segment.Seq]
 			if s.Open || s.Tiered || s.Abandoned || s.Deleted || !in.Policy.Tiering {
@@ -250,7 +251,7 @@ func planIsSafe(rt *rapid.T, kinds map[Kind]int) {
 	if b := in.Policy.RetentionBytes; left != total && !in.Policy.RetentionAge.On && b.On && left+200 <= b.Value {
 		rt.Fatalf("%d bytes were left of %d, the limit is %d", left, total, b.Value)
 	}
-	for _, a := range Make(in).Actions {
+	for _, a := range NewPlan(in).Actions {
 		if a.Kind == Advance || a.Kind == Upload {
 			rt.Fatalf("actions remain after executing the plan: %+v", a)
 		}

@@ -22,7 +22,7 @@ import (
 type version2Object struct {
 	t     *testing.T
 	file  []byte
-	tally segment.Tally
+	tally segment.Summary
 	want  string // a pattern for what testdata/reader prints
 }
 
@@ -90,7 +90,7 @@ func (o *version2Object) writeAfter(bucketDir string) {
 	h.ID.Seq, h.Base = h.ID.Seq+1, before.End.Next()
 	o.file, err = h.Encode()
 	o.check(err)
-	o.tally = segment.NewTally(h, len(o.file))
+	o.tally = segment.NewSummary(h, len(o.file))
 	o.fill(before.LastAppend)
 	name := filepath.Base(tiering.Name{Segment: h.ID, Base: h.Base, Attempt: 1}.Key(storage.ClusterID{}))
 	o.check(os.WriteFile(filepath.Join(filepath.Dir(found[0]), name), o.file, 0o600))

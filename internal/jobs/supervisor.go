@@ -126,7 +126,7 @@ func (s *Supervisor) record(task Task) {
 	if time.Since(s.prunedAt) > lastRetry {
 		s.forgetOldFailures()
 	}
-	backoff := pause.Backoff{First: firstRetry, Most: lastRetry}
+	backoff := pause.Backoff{First: firstRetry, Max: lastRetry}
 	s.failures[task] = failure{at: time.Now(), delay: backoff.After(s.failures[task].delay)}
 	s.hasFailures.Store(true)
 	s.counts[task.Job]++

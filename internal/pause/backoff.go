@@ -5,17 +5,17 @@ import (
 	"time"
 )
 
-// Backoff is an exponential retry schedule: the delay starts at First and doubles up to Most. Next
+// Backoff is an exponential retry schedule: the delay starts at First and doubles up to Max. Next
 // and Reset are not safe for concurrent use.
 type Backoff struct {
-	First, Most time.Duration
-	last        time.Duration
+	First, Max time.Duration
+	last       time.Duration
 }
 
 // After returns the delay that follows previous, without jitter. Pass 0 for the first retry. It
 // does not change b, so one schedule can serve many peers.
 func (b *Backoff) After(previous time.Duration) time.Duration {
-	return min(max(2*previous, b.First), b.Most)
+	return min(max(2*previous, b.First), b.Max)
 }
 
 // Next advances the schedule and returns the next delay. Up to half of it is random, so that

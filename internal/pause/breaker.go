@@ -23,7 +23,7 @@ type Breaker struct {
 func (b *Breaker) Trip(now time.Time, err error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	backoff := Backoff{First: cmp.Or(b.First, time.Second), Most: cmp.Or(b.Last, time.Minute)}
+	backoff := Backoff{First: cmp.Or(b.First, time.Second), Max: cmp.Or(b.Last, time.Minute)}
 	if !now.Before(b.until) {
 		b.pause = backoff.After(b.pause)
 	}

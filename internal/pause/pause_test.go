@@ -24,7 +24,7 @@ func TestForEndsWithItsContext(t *testing.T) {
 }
 
 func TestBackoffDoublesUpToMax(t *testing.T) {
-	g := Backoff{First: 10, Most: 55}
+	g := Backoff{First: 10, Max: 55}
 	for i, most := range []time.Duration{10, 20, 40, 55, 55} {
 		if d := g.Next(); d < most/2 || d > most {
 			t.Errorf("wait %d is %d, want %d to %d", i, d, most/2, most)

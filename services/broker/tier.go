@@ -167,9 +167,9 @@ func (c tierDisk) Drop(ctx context.Context, id storage.SegmentID) error {
 // Appended implements tier.Disk.
 func (c tierDisk) Appended() uint64 { return c.Stats().Appended }
 
-// Room returns the bytes to free to reach three times the disk reserve. Writes are rejected at the
-// reserve itself.
-func (c tierDisk) Room() uint64 { return c.SpaceShortfall(3) }
+// SpaceToFree returns the bytes to free to reach three times the disk reserve. Writes are rejected
+// at the reserve itself.
+func (c tierDisk) SpaceToFree() uint64 { return c.SpaceShortfall(3) }
 
 // newClockGuard may be called as soon as the data directory is open. The guard uses the other
 // services only once the broker runs.

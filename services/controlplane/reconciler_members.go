@@ -205,7 +205,7 @@ func (rc *Reconciler) planChange(
 		if ch.Kind != voters.None || v.root != st {
 			v.pause = 0
 		} else {
-			backoff := pause.Backoff{First: stepPause, Most: maxProbeDelay}
+			backoff := pause.Backoff{First: stepPause, Max: maxProbeDelay}
 			v.pause = backoff.After(v.pause)
 		}
 		v.asked, v.root = time.Now(), st

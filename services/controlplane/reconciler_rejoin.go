@@ -202,7 +202,7 @@ func (rc *Reconciler) rejoinGroups(ctx context.Context, groups []uint64) {
 			omitted, _ := rc.checkOmitted(shard, assignment.Recoveries...)
 			superseded = superseded || (omitted && rc.core.registered.Load())
 		}
-		backoff := pause.Backoff{First: reconcileInterval, Most: maxProbeDelay}
+		backoff := pause.Backoff{First: reconcileInterval, Max: maxProbeDelay}
 		rc.askedAt = time.Now()
 		rc.askWait = backoff.After(rc.askWait)
 	}

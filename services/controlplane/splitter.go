@@ -28,7 +28,7 @@ type Splitter struct{ core *Core }
 func (s *Splitter) Run(ctx context.Context) {
 	rerouted, done := s.core.rerouted.Wait()
 	defer done()
-	backoff := pause.Backoff{First: firstSplitRetry, Most: idleSplitInterval}
+	backoff := pause.Backoff{First: firstSplitRetry, Max: idleSplitInterval}
 	for wait := time.Duration(0); ; {
 		select {
 		case <-ctx.Done():

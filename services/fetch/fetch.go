@@ -232,7 +232,7 @@ func (s *Service) readPage(
 	waiting, deadline := time.NewTimer(r.Wait), time.Now().Add(r.Wait)
 	defer waiting.Stop()
 	inGrace := false // a range was blocked, and the wait has been extended to blockedGrace
-	backoff := pause.Backoff{First: time.Millisecond, Most: blockedPause}
+	backoff := pause.Backoff{First: time.Millisecond, Max: blockedPause}
 	// A watch of a remote range costs a call for each commit. A consumer of many busy ranges never
 	// waits, so it watches only after a pass has found nothing.
 	watchLater := r.Wait > 0 && len(f.Positions) > 1 && !s.allRangesNotify(t, b.selectPositions(t, f))

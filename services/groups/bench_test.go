@@ -40,12 +40,12 @@ func BenchmarkCommitAfterResize(b *testing.B) {
 		(&reader{c: c, s: s}).poll()
 		g := c.CachedGroup(metadata.GroupID{Topic: topic, Name: "bills"})
 		view := metadata.Lineage{Topic: c.resizeTopic(sizes[1])}
-		at := group.Place{Member: g.Members[0].ID, Generation: g.Generation}
+		at := group.Cursor{Member: g.Members[0].ID, Generation: g.Generation}
 		for _, r := range view.Owners() {
 			at.Positions = append(at.Positions, frontier.Position{Range: r.ID, Slice: r.Slice, Offset: 1})
 		}
-		commit := group.Change{Kind: group.Act, Member: at.Member, Generation: g.Generation}
-		commit.Worked = group.ListCommits(g, at, view)
+		commit := group.Change{Kind: group.Heartbeat, Member: at.Member, Generation: g.Generation}
+		commit.Commits = group.ListCommits(g, at, view)
 		b.Run(fmt.Sprintf("Stand/%d-to-%d", sizes[0], sizes[1]), func(b *testing.B) {
 			for b.Loop() {
 				group.ListCommits(g, at, view)

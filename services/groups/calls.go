@@ -27,7 +27,7 @@ func (s *Service) Join(ctx context.Context, req *v1.JoinRequest) (*v1.JoinRespon
 
 // issueFirstCursor returns the cursor of a new member.
 func (s *Service) issueFirstCursor(ctx context.Context, m *member) (string, error) {
-	start := group.Place{Member: m.id, Frontier: frontier.Frontier{Topic: m.topic.UID}}
+	start := group.Cursor{Member: m.id, Frontier: frontier.Frontier{Topic: m.topic.UID}}
 	if settled, _ := s.awaitGained(ctx, m, start); !settled { // its first poll tries again
 		return start.MemberToken(m.id, start.Generation)
 	}
@@ -39,7 +39,7 @@ func (s *Service) issueFirstCursor(ctx context.Context, m *member) (string, erro
 func (s *Service) Heartbeat(ctx context.Context, req *v1.HeartbeatRequest) (*v1.HeartbeatResponse, error) {
 	m, err := s.findMember(ctx, req.GetTopic(), req.GetGroup(), req.GetMember())
 	if err == nil {
-		err = s.commitAndHeartbeat(ctx, m, group.Act, nil)
+		err = s.commitAndHeartbeat(ctx, m, group.Heartbeat, nil)
 	}
 	if err != nil {
 		return nil, err
@@ -65,9 +65,9 @@ func (s *Service) Commit(ctx context.Context, req *v1.CommitRequest) (*v1.Commit
 	list := m.listCommits(done)
 	at, announced := findAttempt(done, attempt)
 	if announced {
-		list = func() []group.Worked { return group.ListAttempt(m.group, done, at, m.lineage()) }
+		list = func() []group.Commit { return group.ListAttempt(m.group, done, at, m.lineage()) }
 	}
-	if err := s.commitWithRetry(ctx, m, group.Act, list); err != nil {
+	if err := s.commitWithRetry(ctx, m, group.Heartbeat, list); err != nil {
 		return nil, err
 	}
 	return &v1.CommitResponse{
@@ -77,7 +77,7 @@ func (s *Service) Commit(ctx context.Context, req *v1.CommitRequest) (*v1.Commit
 }
 
 // findAttempt returns the position of done that an attempt names. The attempt may be nil.
-func findAttempt(done group.Place, attempt *v1.Delivered) (at frontier.Position, found bool) {
+func findAttempt(done group.Cursor, attempt *v1.Delivered) (at frontier.Position, found bool) {
 	named := storage.Slice{Prefix: attempt.GetSlice().GetPrefix(), Depth: uint8(attempt.GetSlice().GetDepth())}
 	if attempt == nil || !named.Valid() {
 		return at, false
@@ -92,8 +92,8 @@ func findAttempt(done group.Place, attempt *v1.Delivered) (at frontier.Position,
 }
 
 // listCommits returns what to record for done, given the group as m has it then.
-func (m *member) listCommits(done group.Place) func() []group.Worked {
-	return func() []group.Worked { return group.ListCommits(m.group, done, m.lineage()) }
+func (m *member) listCommits(done group.Cursor) func() []group.Commit {
+	return func() []group.Commit { return group.ListCommits(m.group, done, m.lineage()) }
 }
 
 // Leave commits a member's position and removes it from the group.
@@ -117,11 +117,12 @@ func (s *Service) Leave(ctx context.Context, req *v1.LeaveRequest) (*v1.LeaveRes
 }
 
 // commitAndEvict removes a member as if its session had expired after a last commit.
-func (s *Service) commitAndEvict(ctx context.Context, m *member, done group.Place) error {
-	if err := s.commitWithRetry(ctx, m, group.Act, m.listCommits(done)); err != nil {
+func (s *Service) commitAndEvict(ctx context.Context, m *member, done group.Cursor) error {
+	if err := s.commitWithRetry(ctx, m, group.Heartbeat, m.listCommits(done)); err != nil {
 		return err
 	}
-	_, err := s.deps.Records.ChangeGroup(ctx, m.newChange(group.Change{Kind: group.Evict, Beats: m.info.Beats}))
+	_, err := s.deps.Records.ChangeGroup(ctx,
+		m.newChange(group.Change{Kind: group.Evict, Heartbeats: m.info.Heartbeats}))
 	if err != nil { // a poll that was still in flight can have sent a heartbeat
 		return s.commitAndHeartbeat(ctx, m, group.Leave, nil)
 	}
@@ -146,7 +147,7 @@ func (s *Service) Reconcile(ctx context.Context, req *v1.ReconcileRequest) (*v1.
 	}
 	if err == nil {
 		g, err = s.deps.Records.ChangeGroup(ctx, metadata.GroupChange{
-			TopicName: t.Name, Topic: t.UID, Group: req.GetGroup(), Change: group.Change{Kind: group.Arrange},
+			TopicName: t.Name, Topic: t.UID, Group: req.GetGroup(), Change: group.Change{Kind: group.Rebalance},
 		})
 	}
 	if err != nil {

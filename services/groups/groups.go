@@ -220,7 +220,7 @@ const MaxMemberName = 250
 // commitWithRetry runs commitAndHeartbeat, reloading the group and retrying on ErrNotOwner. A
 // command can be applied twice, and the second time its range may already be reassigned.
 func (s *Service) commitWithRetry(
-	ctx context.Context, m *member, kind group.Kind, commits func() []group.Worked,
+	ctx context.Context, m *member, kind group.Kind, commits func() []group.Commit,
 ) error {
 	for tries := 1; ; tries++ {
 		err := s.commitAndHeartbeat(ctx, m, kind, commits())
@@ -235,14 +235,14 @@ func (s *Service) commitWithRetry(
 
 // commitAndHeartbeat writes a member's commits and heartbeat to the metadata. It skips the write if
 // there is nothing to commit and no heartbeat is due.
-func (s *Service) commitAndHeartbeat(ctx context.Context, m *member, kind group.Kind, commits []group.Worked) error {
+func (s *Service) commitAndHeartbeat(ctx context.Context, m *member, kind group.Kind, commits []group.Commit) error {
 	arrived := s.deps.Now()
 	var due bool
-	if m.alive, due = s.heartbeats.remainingSession(m, arrived); len(commits) == 0 && !due && kind == group.Act {
+	if m.alive, due = s.heartbeats.remainingSession(m, arrived); len(commits) == 0 && !due && kind == group.Heartbeat {
 		return nil
 	}
 	g, err := s.deps.Records.ChangeGroup(ctx, m.newChange(group.Change{
-		Kind: kind, Worked: commits, Generation: m.group.Generation,
+		Kind: kind, Commits: commits, Generation: m.group.Generation,
 	}))
 	if err != nil {
 		return fmt.Errorf("member %s of group %s: %w", m.id, m.name, err)
@@ -265,9 +265,9 @@ func (s *Service) adoptGroup(m *member, g *group.Group) error {
 
 // parseMemberCursor decodes and validates a member's cursor. An empty cursor means the committed
 // position.
-func (s *Service) parseMemberCursor(m *member, cursor string) (group.Place, error) {
+func (s *Service) parseMemberCursor(m *member, cursor string) (group.Cursor, error) {
 	if cursor == "" {
-		return group.Place{Member: m.id}, nil
+		return group.Cursor{Member: m.id}, nil
 	}
 	f, id, generation, err := frontier.ParseMember(cursor, m.topic.UID)
 	if err == nil && group.MemberID(id) != m.id {
@@ -276,7 +276,7 @@ func (s *Service) parseMemberCursor(m *member, cursor string) (group.Place, erro
 	if err == nil {
 		err = f.Fit(m.lineage())
 	}
-	return group.Place{Member: m.id, Generation: generation, Frontier: f}, s.deps.Fetch.BadCursor(err)
+	return group.Cursor{Member: m.id, Generation: generation, Frontier: f}, s.deps.Fetch.BadCursor(err)
 }
 
 // partialPage is the part of a request that commits within a page.
@@ -288,7 +288,7 @@ type partialPage interface {
 
 // parseCommit returns the position that a request commits: cursor, advanced by
 // the delivered offsets. The client computes those, so they are checked.
-func (s *Service) parseCommit(ctx context.Context, m *member, cursor string, req partialPage) (group.Place, error) {
+func (s *Service) parseCommit(ctx context.Context, m *member, cursor string, req partialPage) (group.Cursor, error) {
 	p, err := s.parseMemberCursor(m, cursor)
 	if err != nil || len(req.GetDelivered()) == 0 {
 		return p, err

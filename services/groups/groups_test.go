@@ -284,7 +284,7 @@ func TestSplitTriggersOneRebalance(t *testing.T) {
 			Votes: []storage.BrokerID{1}, Time: 2, Reason: metadata.SealSize}},
 	})
 	for range 2 { // the first command was lost
-		if due := s.dueChanges(t.Context(), &seen, 2); len(due) != 1 || due[0].Kind != group.Arrange {
+		if due := s.dueChanges(t.Context(), &seen, 2); len(due) != 1 || due[0].Kind != group.Rebalance {
 			t.Fatalf("after the split: %+v", due)
 		}
 	}

@@ -106,8 +106,8 @@ func (s *Service) servePoll(ctx context.Context, req *v1.PollRequest, page *v1.F
 	}
 	// The commit also renews the session, and releases the revoked ranges that the member has
 	// finished.
-	err = s.commitWithRetry(ctx, m, group.Act, func() []group.Worked {
-		return group.PlanPoll(m.group, read, processed, m.lineage()).Worked
+	err = s.commitWithRetry(ctx, m, group.Heartbeat, func() []group.Commit {
+		return group.PlanPoll(m.group, read, processed, m.lineage()).Commits
 	})
 	if err != nil {
 		return nil, err
@@ -140,7 +140,7 @@ func (s *Service) emptyPollResponse(m *member, plan *group.PollPlan) (*v1.PollRe
 
 func encodeMemberCursor(m *member, plan *group.PollPlan, f frontier.Frontier) (string, error) {
 	f.Topic = m.topic.UID
-	p := plan.Place(m.group, m.id, f)
+	p := plan.Cursor(m.group, m.id, f)
 	return p.MemberToken(m.id, p.Generation)
 }
 

@@ -89,7 +89,7 @@ func (s *Service) dueChanges(
 			jobs.Try(ctx, jobs.Topic(g.Topic.UID), func() {
 				if seen.arranged[g.Group] != g.Topic &&
 					group.HasFinishedRange(g.Group, metadata.Lineage{Topic: g.Topic}) {
-					add(g, group.Change{Kind: group.Arrange})
+					add(g, group.Change{Kind: group.Rebalance})
 				} else {
 					arranged[g.Group] = g.Topic
 				}

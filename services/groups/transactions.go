@@ -58,7 +58,7 @@ func (m *member) wrapLostRange(err error) error {
 // awaitGained waits for the transactions that can move the positions that a member has got since
 // its cursor, and then reads the group again (INV-X4). If it reports false, the member must keep
 // that cursor. m.topic must be as new as m.group.
-func (s *Service) awaitGained(ctx context.Context, m *member, cursor group.Place) (settled bool, _ error) {
+func (s *Service) awaitGained(ctx context.Context, m *member, cursor group.Cursor) (settled bool, _ error) {
 	if !m.topic.Transactions.Has(topicconfig.Input) {
 		return true, nil
 	}

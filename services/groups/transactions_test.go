@@ -29,7 +29,7 @@ func TestNewOwnerStartsAfterThePendingTransaction(t *testing.T) {
 		ExpectVersion: c.machine.View().TopicByUID(topic).MetaVersion,
 		Update:        topicconfig.Update{Transactions: topicconfig.Input},
 	})
-	join := func() (*v1.JoinResponse, group.Place) {
+	join := func() (*v1.JoinResponse, group.Cursor) {
 		res, err := s.Join(t.Context(), &v1.JoinRequest{Topic: "orders", Group: "bills"})
 		if err != nil {
 			t.Fatal(err)

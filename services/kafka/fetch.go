@@ -92,7 +92,7 @@ func (s *Server) fetch(ctx context.Context, c *Call, req *kmsg.FetchRequest, res
 	c.Ticket.SetZone(req.Rack)
 	f := &fetchCall{
 		Call: c, subscription: subscribed, server: s, zone: c.Ticket.Zone(),
-		backoff: pause.Backoff{First: time.Millisecond, Most: blockedInterval},
+		backoff: pause.Backoff{First: time.Millisecond, Max: blockedInterval},
 	}
 	entries := f.findSources(ctx, req.Version)
 	f.primaries.server, f.primaries.isSinglePartition = s, subscribed.size == 1

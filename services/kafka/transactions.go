@@ -109,7 +109,7 @@ func (c *Call) CodeTransaction(ctx context.Context, id string, err error, fenced
 		return Fail(kerr.KafkaStorageError, "%s", storage.Text(err))
 	case errors.Is(err, storage.ErrTooLarge), errors.Is(err, storage.ErrInvalid), errors.Is(err, storage.ErrDiskFull):
 		code = kerr.PolicyViolation
-	case errors.Is(err, transaction.ErrState), errors.Is(err, transaction.ErrDoomed),
+	case errors.Is(err, transaction.ErrState), errors.Is(err, transaction.ErrAbortOnly),
 		errors.Is(err, transaction.ErrStagingLost):
 	case errors.Is(err, transaction.ErrBusy) && transient == kerr.CoordinatorNotAvailable:
 		return Fail(kerr.ConcurrentTransactions, "%s", storage.Text(err))

@@ -64,7 +64,7 @@ func (s *Service) mayExceedSizes(t *metadata.Topic, h *batch.Header, sent int) b
 	if !h.HasLargeRecord() && !t.Overrides.HasOwnSize() { // every policy allows it
 		return false
 	}
-	needsRecords, err := s.deps.Cluster.CachedState().SizesOf(t).Judge(h, sent)
+	needsRecords, err := s.deps.Cluster.CachedState().SizesOf(t).CheckBatch(h, sent)
 	return needsRecords || err != nil
 }
 
@@ -76,7 +76,7 @@ func (s *Service) checkSizes(ctx context.Context, t *metadata.Topic, req *Reques
 		}
 		var d batch.Decoder
 		err := s.enforceSizes(ctx, t, func(sizes override.Sizes) error {
-			needsRecords, err := sizes.Judge(&w.header, req.SentBytes)
+			needsRecords, err := sizes.CheckBatch(&w.header, req.SentBytes)
 			if !needsRecords {
 				return err
 			}

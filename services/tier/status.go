@@ -142,7 +142,7 @@ type Location struct {
 // Locations returns the tiering state of some segments of a topic. It plans the topic only if one
 // of them can be waiting for its upload or eviction.
 func (s *Service) Locations(t *metadata.Topic, segments []*metadata.Segment) map[storage.SegmentID]Location {
-	why := sync.OnceValue(func() map[storage.SegmentID]string { return s.Topics.Plan(t, false).Why })
+	why := sync.OnceValue(func() map[storage.SegmentID]string { return s.Topics.Plan(t, false).Reasons })
 	out := make(map[storage.SegmentID]Location, len(segments))
 	for _, seg := range segments {
 		var p Location

@@ -14,7 +14,7 @@
 //   - rebuild replaces missing and corrupt pages.
 //   - restore recovers topics from a bucket.
 //
-// The jobs share the packages buckets, claim and topics. tiering.Make plans their work from the
+// The jobs share the packages buckets, claim and topics. tiering.NewPlan plans their work from the
 // metadata alone, so a crash needs no recovery beyond planning again.
 //
 // # Outages
@@ -269,7 +269,7 @@ func New(cfg Config, deps Deps) *Service {
 		Fold:           s.Fold,
 		ReadPage:       s.Buckets.Page,
 		CheckEvictable: s.Audit.CheckEvictable,
-		BytesToFree:    deps.Disk.Room,
+		BytesToFree:    deps.Disk.SpaceToFree,
 		FreeBytes:      deps.Disk.FreeBytes,
 		SaveProducers:  s.Compact.SaveProducers,
 		Logger:         log,

@@ -94,7 +94,7 @@ func (p *publisher) finish() {
 // run retries until the transaction has ended, and reports whether this publisher has completed it.
 func (p *publisher) run(ctx context.Context) bool {
 	publication := transaction.NewPublication(p.record)
-	backoff := pause.Backoff{First: 5 * time.Millisecond, Most: time.Second}
+	backoff := pause.Backoff{First: 5 * time.Millisecond, Max: time.Second}
 	explainAt, explained := time.Now().Add(explainAfter), ""
 	// The transaction is committed, so a failed attempt is always retried. A repeated round has the
 	// same producer and sequence, and is deduplicated (INV-X2).

@@ -28,7 +28,7 @@ func TestDistinctKeysNeverSupersedeEachOther(t *testing.T) {
 		r.Scan(fmt.Append(nil, o%keys), o, 1)
 	}
 	for o := range storage.Offset(2 * keys) {
-		if got := r.Judge(data, &batch.Record{Key: fmt.Append(nil, o%keys)}, o); (got == Keep) != (o >= keys) {
+		if got := r.Classify(data, &batch.Record{Key: fmt.Append(nil, o%keys)}, o); (got == Keep) != (o >= keys) {
 			t.Fatalf("offset %d has verdict %d", o, got)
 		}
 	}
@@ -39,7 +39,7 @@ func TestErasureSparesAKeyWithTheSamePosition(t *testing.T) {
 	r, erased := newPass(0).AddRange(Branch{}, 0, 0), DigestOf([]byte("a"))
 	erased.Position = storage.PositionOfKey([]byte("b"))
 	r.Erase(erased, 5)
-	if r.Judge(data, &batch.Record{Key: []byte("b")}, 0) != Keep {
+	if r.Classify(data, &batch.Record{Key: []byte("b")}, 0) != Keep {
 		t.Fatal("another key is erased")
 	}
 }
@@ -53,7 +53,7 @@ func TestScanStopsBeforeItsNumbersOverflow(t *testing.T) {
 	child := p.AddRange(Branch{}, 0, 0)
 	child.Scan(rec.Key, 3, 1)
 	child.Scan(rec.Key, 1<<40, 1)
-	got := []Verdict{parent.Judge(data, rec, 0), child.Judge(data, rec, 3), child.Judge(data, rec, 1<<40)}
+	got := []Verdict{parent.Classify(data, rec, 0), child.Classify(data, rec, 3), child.Classify(data, rec, 1<<40)}
 	if !p.Full() || child.Scanned() != 1<<40 || !slices.Equal(got, []Verdict{Superseded, Keep, Keep}) {
 		t.Fatalf("scanned %d, with the verdicts %v", child.Scanned(), got)
 	}
@@ -66,7 +66,7 @@ func TestWriterKeepsLossesAndSplitsLongSpans(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	tally, base := segment.NewTally(header, file.Len()), storage.Offset(0)
+	summary, base := segment.NewSummary(header, file.Len()), storage.Offset(0)
 	for i, span := range []uint32{5, 6, 7, batch.MaxSpan, 1} {
 		raw, _ := new(batch.SparseBuilder).Build(nil, batch.SparseOptions{
 			Base: base, End: storage.EndAfter(base, uint64(span)),
@@ -85,7 +85,7 @@ func TestWriterKeepsLossesAndSplitsLongSpans(t *testing.T) {
 		t.Fatal(err)
 	}
 	got := ""
-	err = segment.Scan(bytes.NewReader(file.Bytes()), &tally, written.Pos, func(h *batch.Header, _ []byte) error {
+	err = segment.Scan(bytes.NewReader(file.Bytes()), &summary, written.Pos, func(h *batch.Header, _ []byte) error {
 		got += fmt.Sprintf("%s %d, ", h.Kind, h.Records)
 		return nil
 	})
@@ -129,7 +129,7 @@ func TestSurvivorsAreTheRecordsThatJudgeKeeps(t *testing.T) {
 			}
 		}
 		maps.DeleteFunc(scanned, func(s Survivor, rec batch.Record) bool {
-			return s.Range.Judge(&batch.Header{}, &rec, s.Offset) != Keep
+			return s.Range.Classify(&batch.Header{}, &rec, s.Offset) != Keep
 		})
 		for s := range p.Survivors {
 			bytes := s.Bytes

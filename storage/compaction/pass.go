@@ -51,8 +51,8 @@ type Survivor struct {
 	MayPurge bool
 }
 
-// Survivors yields those records in no order. Judge keeps exactly them, unless it finds them erased
-// or purged. All ranges must be scanned first.
+// Survivors yields those records in no order. Classify keeps exactly them, unless it finds them
+// erased or purged. All ranges must be scanned first.
 func (p *Pass) Survivors(yield func(Survivor) bool) {
 	for slot := range slices.Chunk(p.newest.slots, slotBytes) {
 		n := numberIn(slot)
@@ -205,8 +205,8 @@ const (
 	Expired // it is an erase marker whose retention has passed
 )
 
-// Judge returns the verdict on a record of the range. All ranges must be scanned first.
-func (r *RangePass) Judge(h *batch.Header, rec *batch.Record, o storage.Offset) Verdict {
+// Classify returns the verdict on a record of the range. All ranges must be scanned first.
+func (r *RangePass) Classify(h *batch.Header, rec *batch.Record, o storage.Offset) Verdict {
 	switch {
 	case rec.Key == nil:
 		return Keep

@@ -15,10 +15,10 @@ var batchBytes = sizes.Get("compaction.batch-bytes", 256<<10)
 // Writer encodes a compacted segment from the batches of consecutive segments. It is not safe for
 // concurrent use.
 type Writer struct {
-	out   io.Writer
-	rules *RangePass
-	slice storage.Slice
-	tally segment.Tally
+	out     io.Writer
+	rules   *RangePass
+	slice   storage.Slice
+	summary segment.Summary
 
 	decoder batch.Decoder
 	builder batch.SparseBuilder
@@ -35,15 +35,15 @@ func NewWriter(out io.Writer, h segment.Header, rules *RangePass) (*Writer, erro
 	if err == nil {
 		_, err = out.Write(raw)
 	}
-	tally := segment.NewTally(h, len(raw))
-	return &Writer{out: out, rules: rules, slice: h.Slice, tally: tally, end: tally.End}, err
+	summary := segment.NewSummary(h, len(raw))
+	return &Writer{out: out, rules: rules, slice: h.Slice, summary: summary, end: summary.End}, err
 }
 
 // Add copies the records of the next batch that the pass keeps. A lost batch is written as a lost
 // batch again, so that consumers still get its gap. Add calls yield before each record.
 func (w *Writer) Add(h *batch.Header, raw []byte, yield func()) error {
 	// The pending sparse batch must end before a lost batch, and before it covers too many offsets.
-	if h.Kind == batch.KindLost || h.End()-w.tally.End > batch.MaxSpan {
+	if h.Kind == batch.KindLost || h.End()-w.summary.End > batch.MaxSpan {
 		if err := w.flush(); err != nil {
 			return err
 		}
@@ -51,7 +51,7 @@ func (w *Writer) Add(h *batch.Header, raw []byte, yield func()) error {
 	err := EachRecord(&w.decoder, h, raw, func(rec *batch.Record) error {
 		yield()
 		d := &w.decoder
-		if w.rules.Judge(h, rec, d.Offset()) != Keep {
+		if w.rules.Classify(h, rec, d.Offset()) != Keep {
 			return nil
 		}
 		// A shadow tombstone keeps its own batch. Native consumers would see it in a sparse batch.
@@ -85,20 +85,20 @@ func (w *Writer) Add(h *batch.Header, raw []byte, yield func()) error {
 }
 
 // Close writes the remaining records and the footer, and returns the footer's content.
-func (w *Writer) Close() (*segment.Tally, error) {
+func (w *Writer) Close() (*segment.Summary, error) {
 	err := w.flush()
 	if err == nil {
-		_, err = w.out.Write(w.tally.Footer())
+		_, err = w.out.Write(w.summary.Footer())
 	}
-	return &w.tally, err
+	return &w.summary, err
 }
 
 func (w *Writer) flush() (err error) {
-	if w.end == w.tally.End {
+	if w.end == w.summary.End {
 		return nil
 	}
 	if w.buf, err = w.builder.Build(w.buf[:0], batch.SparseOptions{
-		Base: w.tally.End.Next(), End: w.end, AppendTime: w.appended, Slice: w.slice, Codec: w.codec,
+		Base: w.summary.End.Next(), End: w.end, AppendTime: w.appended, Slice: w.slice, Codec: w.codec,
 	}); err != nil {
 		return err
 	}
@@ -113,7 +113,7 @@ func (w *Writer) flush() (err error) {
 func (w *Writer) writeBatch(raw []byte) error {
 	h, err := batch.ParseHeader(raw)
 	if err == nil {
-		err = w.tally.Add(&h, raw)
+		err = w.summary.Add(&h, raw)
 	}
 	if err == nil {
 		_, err = w.out.Write(raw)

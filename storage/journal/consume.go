@@ -47,8 +47,8 @@ func (j *Journal) Await(ctx context.Context, delay time.Duration) error {
 	}
 }
 
-// Hurry ends the delay of all groups whose Done functions have been called.
-func (j *Journal) Hurry() {
+// EndDelay ends the delay of all groups whose Done functions have been called.
+func (j *Journal) EndDelay() {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	j.needed = j.seq

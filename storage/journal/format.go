@@ -55,7 +55,7 @@ const (
 	KindSealed     Kind = 6
 	KindDropped    Kind = 7 // No data. Written before the file is removed. Ends the replay of this segment.
 	KindCheckpoint Kind = 8 // Data: a Checkpoint.
-	KindPlaced     Kind = 9 // Data: a Placed. It replaces the entries of a Run.
+	KindPlaced     Kind = 9 // Data: a PlacedAppend. It replaces the entries of a Run.
 )
 
 func (k Kind) valid() bool { return k >= KindOpen && k <= KindPlaced }

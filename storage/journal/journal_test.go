@@ -465,7 +465,7 @@ func FuzzNote(f *testing.F) {
 
 func FuzzPlaced(f *testing.F) {
 	extent := Extent{Span: Span{From: blockSize - 200, To: 2*blockSize + 3}, End: 7, Digest: 9}
-	f.Add(Placed{Extent: extent, Batches: 2, Head: make([]byte, 200), Tail: []byte{1, 2, 3}}.encode())
+	f.Add(PlacedAppend{Extent: extent, Batches: 2, Head: make([]byte, 200), Tail: []byte{1, 2, 3}}.encode())
 	f.Fuzz(func(t *testing.T, b []byte) {
 		if p, err := ParsePlaced(b); err == nil && !bytes.Equal(p.encode(), b) {
 			t.Errorf("%x is parsed as %+v", b, p)

@@ -43,8 +43,8 @@ func (e Extent) Body() Span {
 	return Span{From: (first + blockSize - 1) / blockSize * blockSize, To: e.To / blockSize * blockSize}
 }
 
-// Placed is the data of KindPlaced: an extent whose body is durable in the segment file.
-type Placed struct {
+// PlacedAppend is the data of KindPlaced: an extent whose body is durable in the segment file.
+type PlacedAppend struct {
 	Extent
 	Batches uint32
 	BodyCRC uint32
@@ -52,7 +52,7 @@ type Placed struct {
 	Head, Tail []byte
 }
 
-func (p Placed) encode() []byte {
+func (p PlacedAppend) encode() []byte {
 	le := binary.LittleEndian
 	b := make([]byte, 0, placedHeaderSize+len(p.Head)+len(p.Tail))
 	for _, n := range []uint64{uint64(p.From), uint64(p.To), uint64(p.End), uint64(p.Digest)} {
@@ -63,7 +63,7 @@ func (p Placed) encode() []byte {
 }
 
 // ParsePlaced reads the data of KindPlaced. The result aliases b.
-func ParsePlaced(b []byte) (p Placed, err error) {
+func ParsePlaced(b []byte) (p PlacedAppend, err error) {
 	if len(b) < placedHeaderSize {
 		return p, fmt.Errorf("placed entry of %d bytes: %w", len(b), storage.ErrCorrupt)
 	}
@@ -75,7 +75,7 @@ func ParsePlaced(b []byte) (p Placed, err error) {
 	p.BodyCRC = le.Uint32(b[36:])
 	body, edges := p.Body(), b[placedHeaderSize:]
 	if p.From < 0 || body.From < p.From || body.To <= body.From || int64(len(edges)) != p.Len()-body.Len() {
-		return Placed{}, fmt.Errorf("placed entry of %d bytes for positions %d to %d: %w",
+		return PlacedAppend{}, fmt.Errorf("placed entry of %d bytes for positions %d to %d: %w",
 			len(b), p.From, p.To, storage.ErrCorrupt)
 	}
 	p.Head, p.Tail = edges[:body.From-p.From], edges[body.From-p.From:]
@@ -83,7 +83,7 @@ func ParsePlaced(b []byte) (p Placed, err error) {
 }
 
 // VerifyBody returns storage.ErrCorrupt unless the segment file holds the body.
-func (p Placed) VerifyBody(file io.ReaderAt) error {
+func (p PlacedAppend) VerifyBody(file io.ReaderAt) error {
 	body, sum := p.Body(), crc32.New(castagnoli)
 	n, err := io.Copy(sum, io.NewSectionReader(file, body.From, body.Len()))
 	if err == nil && (n != body.Len() || sum.Sum32() != p.BodyCRC) {

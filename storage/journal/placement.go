@@ -78,7 +78,7 @@ func findRuns(g *group, minBytes int64) (runs []*Run) {
 
 // summarize returns the entry that replaces the entries of a placed run.
 func (r *Run) summarize() Entry {
-	p, body := Placed{Extent: r.Extent, Batches: uint32(len(r.Entries))}, r.Body()
+	p, body := PlacedAppend{Extent: r.Extent, Batches: uint32(len(r.Entries))}, r.Body()
 	headers := make([]byte, 0, len(r.Entries)*batch.HeaderSize)
 	for _, e := range r.Entries {
 		headers = append(headers, e.Data[:batch.HeaderSize]...)

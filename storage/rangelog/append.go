@@ -125,9 +125,9 @@ func ignoreMissing(err error) error {
 
 // newReplica returns an empty replica. It retains raw.
 func newReplica(h segment.Header, raw []byte) *replica {
-	t := segment.NewTally(h, len(raw))
+	t := segment.NewSummary(h, len(raw))
 	return &replica{admin: make(chan struct{}, 1), id: h.ID, header: h, raw: raw, name: layout.FileName(h.ID),
-		m: replication.NewReplica(h.Base), queuedPos: t.Pos, tally: t}
+		m: replication.NewReplica(h.Base), queuedPos: t.Pos, summary: t}
 }
 
 func (r *replica) handleRepeatedCreate(header []byte, done func(error)) error {

@@ -237,7 +237,7 @@ func (s *Store) applyPlaced(r *replica, e *journal.Entry) error {
 func (r *replica) findApplyPosition() (pos int64, ok bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return r.tally.Pos, r.m.Damaged() == nil
+	return r.summary.Pos, r.m.Damaged() == nil
 }
 
 func (s *Store) writeApplied(r *replica, data []byte, pos int64) error {
@@ -252,7 +252,7 @@ func (s *Store) writeApplied(r *replica, data []byte, pos int64) error {
 	})
 }
 
-// publishBatches adds batches that are in the file to the tally and wakes readers.
+// publishBatches adds batches that are in the file to the summary and wakes readers.
 func (r *replica) publishBatches(data []byte, onlyHeaders bool) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -261,7 +261,7 @@ func (r *replica) publishBatches(data []byte, onlyHeaders bool) error {
 		if err != nil {
 			return fmt.Errorf("journaled batch of %s: %w", r.id, err)
 		}
-		if err := r.tally.Add(&h, data); err != nil {
+		if err := r.summary.Add(&h, data); err != nil {
 			return fmt.Errorf("journaled batch of %s: %w", r.id, err)
 		}
 		if onlyHeaders {
@@ -302,21 +302,21 @@ func (s *Store) applyControlEntry(r *replica, e journal.Entry) error {
 // leaves the file unchanged.
 func (s *Store) applyCut(r *replica, end storage.End) error {
 	r.mu.Lock()
-	tally := r.cutTo
+	summary := r.cutTo
 	r.mu.Unlock()
 	var err error
-	// truncateForSeal has normally computed the tally at end. During replay, it must be read from
+	// truncateForSeal has normally computed the summary at end. During replay, it must be read from
 	// the file.
-	if tally == nil || tally.End != end {
-		var found segment.Tally
+	if summary == nil || summary.End != end {
+		var found segment.Summary
 		err = s.retryWhileOutOfDescriptors(func() (err error) {
-			found, err = r.tallyAt(end)
+			found, err = r.summaryAt(end)
 			return err
 		})
-		tally = &found
+		summary = &found
 	}
 	if err == nil {
-		err = s.retryWhileOutOfDescriptors(func() error { return r.truncateFile(tally) })
+		err = s.retryWhileOutOfDescriptors(func() error { return r.truncateFile(summary) })
 	} else if errors.Is(err, storage.ErrCorrupt) {
 		s.markDamaged(r, fmt.Errorf("truncate to %d: %w", end, err))
 		err = nil
@@ -341,13 +341,13 @@ func (s *Store) markDamaged(r *replica, err error) {
 	r.notifyWatchers()
 }
 
-// tallyAt reads and verifies the batches below end, and returns their tally. It returns
+// summaryAt reads and verifies the batches below end, and returns their summary. It returns
 // storage.ErrCorrupt if a batch is invalid, or if no batch of the file ends at end.
-func (r *replica) tallyAt(end storage.End) (segment.Tally, error) {
+func (r *replica) summaryAt(end storage.End) (segment.Summary, error) {
 	r.mu.Lock()
-	limit := r.tally.Pos
+	limit := r.summary.Pos
 	r.mu.Unlock()
-	t := segment.NewTally(r.header, len(r.raw))
+	t := segment.NewSummary(r.header, len(r.raw))
 	reached := errors.New("reached the end")
 	var err error
 	if t.End < end {
@@ -368,7 +368,7 @@ func (r *replica) tallyAt(end storage.End) (segment.Tally, error) {
 }
 
 // truncateFile truncates the file to t's length, blocking reads meanwhile.
-func (r *replica) truncateFile(t *segment.Tally) error {
+func (r *replica) truncateFile(t *segment.Summary) error {
 	r.ioMu.Lock()
 	defer r.ioMu.Unlock()
 	if err := r.file.Truncate(t.Pos); err != nil {
@@ -377,7 +377,7 @@ func (r *replica) truncateFile(t *segment.Tally) error {
 	r.hints.Reset()
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.tally, r.dirty = *t, true
+	r.summary, r.dirty = *t, true
 	r.reserved.Store(t.Pos) // truncation gave the reservation back
 	return nil
 }

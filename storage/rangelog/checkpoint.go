@@ -172,7 +172,7 @@ func (s *Store) requeueUnsynced(w *unsynced) {
 
 // checkpointState returns the replica's checkpoint entry. Called with mu held.
 func (r *replica) checkpointState() journal.SegmentCheckpoint {
-	return journal.SegmentCheckpoint{ID: r.id, End: r.tally.End, Pos: r.tally.Pos, Digest: r.tally.Digest,
+	return journal.SegmentCheckpoint{ID: r.id, End: r.summary.End, Pos: r.summary.Pos, Digest: r.summary.Digest,
 		Fenced: r.fenceApplied, Damaged: r.m.Damaged() != nil}
 }
 

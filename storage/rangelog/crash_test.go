@@ -232,9 +232,9 @@ func (c *script) extend(id storage.SegmentID, records, valueBytes int) {
 	}
 }
 
-func (c *script) fence(id storage.SegmentID, header []byte) Vote {
+func (c *script) fence(id storage.SegmentID, header []byte) FenceResponse {
 	if c.over() {
-		return Vote{}
+		return FenceResponse{}
 	}
 	st := c.w.now(id)
 	if st.phase == phaseNone {
@@ -246,7 +246,7 @@ func (c *script) fence(id storage.SegmentID, header []byte) Vote {
 		st.phase = phaseFenced
 		n = c.w.push(id, st)
 	}
-	var v Vote
+	var v FenceResponse
 	err := c.call(func(ctx context.Context) (err error) { v, err = c.s.Fence(ctx, id, header); return err })
 	if c.check(err) {
 		c.w.ack(n)
@@ -602,18 +602,19 @@ func holdsSegment(s *Store, id storage.SegmentID, st segState) error {
 		return errors.New("it is not live")
 	case r.m.State().String() != map[bool]string{false: "open", true: "fenced"}[st.phase == phaseFenced]:
 		return fmt.Errorf("it is %s", r.m.State())
-	case r.tally.End != st.end || r.tally.Digest != st.digest || r.tally.Pos != int64(len(st.bytes)):
-		return fmt.Errorf("it ends at %d with %x, not at %d with %x", r.tally.End, r.tally.Digest, st.end, st.digest)
+	case r.summary.End != st.end || r.summary.Digest != st.digest || r.summary.Pos != int64(len(st.bytes)):
+		return fmt.Errorf("it ends at %d with %x, not at %d with %x",
+			r.summary.End, r.summary.Digest, st.end, st.digest)
 	}
 	return sameFile(s.fs, layout.FileName(id), st.bytes)
 }
 
-func tallyOf(st segState) segment.Tally {
+func tallyOf(st segState) segment.Summary {
 	h, n, err := segment.ParseHeader(st.header)
 	if err != nil {
 		panic(err)
 	}
-	t := segment.NewTally(h, n)
+	t := segment.NewSummary(h, n)
 	if err := segment.Scan(bytes.NewReader(st.bytes), &t, int64(len(st.bytes)), nil); err != nil {
 		panic(err)
 	}

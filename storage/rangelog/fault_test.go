@@ -127,9 +127,9 @@ func (c *script) failedStore() {
 		if r.m.Unverified() || r.m.State() == replication.StateDropped || r.m.Cutting() {
 			continue
 		}
-		got, err := c.s.Read(id, r.header.Base, r.tally.End, 8<<20, nil)
+		got, err := c.s.Read(id, r.header.Base, r.summary.End, 8<<20, nil)
 		if end := storage.EndBefore(r.header.Base); err != nil ||
-			(r.tally.End > end && (len(got) == 0 || got[len(got)-1].Header.End() != r.tally.End)) {
+			(r.summary.End > end && (len(got) == 0 || got[len(got)-1].Header.End() != r.summary.End)) {
 			c.t.Errorf("read of %s after the failure: %d batches, %v", id, len(got), err)
 		}
 	}
@@ -505,7 +505,7 @@ func TestSegmentWriteFailureStopsAppends(t *testing.T) {
 	}
 	fs.Reset()
 	s = openStore(t, fs)
-	if r := s.lookup(segA); r == nil || r.tally.End != 1 {
+	if r := s.lookup(segA); r == nil || r.summary.End != 1 {
 		t.Error("the acknowledged record is not there after a restart")
 	}
 	if err := s.Close(); err != nil {

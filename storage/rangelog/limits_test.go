@@ -107,7 +107,7 @@ func starved(t *testing.T, n int) (fired bool) {
 			extend(segB)
 			again("checkpoint", func() error { _, err := s.Checkpoint(nil); return err })
 		}
-		var v Vote
+		var v FenceResponse
 		waiting("fence", func(ctx context.Context) (err error) { v, err = s.Fence(ctx, segA, nil); return err })
 		waiting("seal", func(ctx context.Context) error { return s.Seal(ctx, segA, v.End, v.Digest) })
 		waiting("drop", func(ctx context.Context) error { return s.Drop(ctx, segB) })

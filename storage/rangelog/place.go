@@ -72,15 +72,15 @@ func (r *replica) replayPlaced(data []byte) error {
 	if err != nil {
 		return err
 	}
-	if p.From != r.tally.Pos {
-		return fmt.Errorf("batches at byte %d, but the file ends at %d: %w", p.From, r.tally.Pos, storage.ErrCorrupt)
+	if p.From != r.summary.Pos {
+		return fmt.Errorf("batches at byte %d, but the file ends at %d: %w", p.From, r.summary.Pos, storage.ErrCorrupt)
 	}
 	if _, err := r.file.WriteAt(p.Head, p.From); err != nil {
 		return err
 	}
-	r.tally.End = p.End
-	r.tally.Pos = p.To
-	r.tally.Digest = p.Digest
+	r.summary.End = p.End
+	r.summary.Pos = p.To
+	r.summary.Digest = p.Digest
 	_, err = r.file.WriteAt(p.Tail, p.Body().To)
 	return err
 }

@@ -87,7 +87,7 @@ func TestConcurrentOperationsSurviveRestart(t *testing.T) {
 				if roll == rolls-1 {
 					return // stays open
 				}
-				var v Vote
+				var v FenceResponse
 				err := untilTaken(func() (err error) { v, err = s.Fence(ctx, id, nil); return err })
 				if err == nil {
 					err = untilTaken(func() error { return s.Seal(ctx, id, v.End, v.Digest) })

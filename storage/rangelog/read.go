@@ -32,7 +32,7 @@ func (s *Store) Read(
 	r.ioMu.RLock()
 	defer r.ioMu.RUnlock()
 	r.mu.Lock()
-	src := reader.Source{File: r.file, Tally: r.tally}
+	src := reader.Source{File: r.file, Summary: r.summary}
 	damaged := r.m.Damaged()
 	stale := r.m.Unverified()
 	dropped := r.m.State() == replication.StateDropped
@@ -58,13 +58,13 @@ func (s *Store) awaitWritten(r *replica, from storage.Offset) {
 	r.mu.Lock()
 	durable := r.m.Durable()
 	r.awaited = r.awaited || !durable.Holds(from)
-	written := func() bool { return r.tally.End >= durable || r.tally.End.Holds(from) || r.m.Damaged() != nil }
+	written := func() bool { return r.summary.End >= durable || r.summary.End.Holds(from) || r.m.Damaged() != nil }
 	ready := written()
 	r.mu.Unlock()
 	if ready || !s.applying.Load() {
 		return
 	}
-	s.j.Hurry()
+	s.j.EndDelay()
 	ctx, cancel := context.WithTimeout(context.Background(), maxWrittenWait)
 	defer cancel()
 	_ = s.waitFor(ctx, r, written) // the read returns what the file has
@@ -94,7 +94,7 @@ func (s *Store) OffsetAt(id storage.SegmentID, at storage.Time) (o storage.Offse
 // ReadTimes returns the timestamp index of the batches that the segment's file holds.
 func (s *Store) ReadTimes(id storage.SegmentID) (marks timeindex.Marks, err error) {
 	err = s.withSource(id, func(src reader.Source) error {
-		marks = src.Tally.Times()
+		marks = src.Summary.Times()
 		return nil
 	})
 	return marks, err
@@ -115,7 +115,7 @@ func (s *Store) withSource(id storage.SegmentID, use func(reader.Source) error) 
 	r.ioMu.RLock()
 	defer r.ioMu.RUnlock()
 	r.mu.Lock()
-	src, stale := reader.Source{File: r.file, Tally: r.tally}, r.m.Unverified() || r.m.Damaged() != nil
+	src, stale := reader.Source{File: r.file, Summary: r.summary}, r.m.Unverified() || r.m.Damaged() != nil
 	r.mu.Unlock()
 	if stale || src.File == nil {
 		return fmt.Errorf("find time in %s: %w", id, storage.ErrStaleBoot)

@@ -131,8 +131,8 @@ func (s *Store) replay(found *journal.Recovered) error {
 		if r.missing != nil {
 			s.markDamaged(r, r.missing)
 		}
-		r.m = replication.RecoverReplica(r.tally.End, r.fenceApplied, r.m.Damaged())
-		r.queuedPos, r.queuedDigest = r.tally.Pos, r.tally.Digest
+		r.m = replication.RecoverReplica(r.summary.End, r.fenceApplied, r.m.Damaged())
+		r.queuedPos, r.queuedDigest = r.summary.Pos, r.summary.Digest
 		if err := r.m.Damaged(); err != nil {
 			s.recovered.Damaged[id] = err
 		}
@@ -153,9 +153,9 @@ func (s *Store) recoverReplica(r *replica, checkpoint journal.SegmentCheckpoint)
 	if checkpoint.Damaged && r.m.Damaged() == nil {
 		s.markDamaged(r, layout.ErrKnownDamage)
 	}
-	r.tally.End = checkpoint.End
-	r.tally.Pos = checkpoint.Pos
-	r.tally.Digest = checkpoint.Digest
+	r.summary.End = checkpoint.End
+	r.summary.Pos = checkpoint.Pos
+	r.summary.Digest = checkpoint.Digest
 	return nil
 }
 
@@ -169,7 +169,7 @@ func (r *replica) openCheckpointedFile(fsys vfs.FS, files *openfiles.Pool, check
 	if r.header, r.raw, err = segment.ReadHeader(r.file); err != nil {
 		return err
 	}
-	r.tally = segment.NewTally(r.header, len(r.raw))
+	r.summary = segment.NewSummary(r.header, len(r.raw))
 	if r.header.ID != checkpoint.ID {
 		return fmt.Errorf("file %s holds segment %s: %w", r.name, r.header.ID, storage.ErrCorrupt)
 	}
@@ -183,7 +183,7 @@ func (r *replica) openCheckpointedFile(fsys vfs.FS, files *openfiles.Pool, check
 // matchesCheckpoint reports whether a recovered file is unmodified and has no data past the
 // checkpoint, so recovery can skip it.
 func (r *replica) matchesCheckpoint() bool {
-	return r.size <= r.tally.Pos && r.liveFile().Changes() == 0
+	return r.size <= r.summary.Pos && r.liveFile().Changes() == 0
 }
 
 // replayEntry applies one journal entry during recovery. It writes only to the positions that the
@@ -214,7 +214,7 @@ func (s *Store) replayEntry(k journal.Kind, id storage.SegmentID, data []byte) e
 		}
 		// If the file holds everything below the new end, it was shorter than checkpointed only
 		// because this truncation had been applied before the crash.
-		if r.tally.Pos <= r.size {
+		if r.summary.Pos <= r.size {
 			r.missing = nil
 		}
 		return nil
@@ -260,15 +260,15 @@ func (r *replica) replayBatch(data []byte) error {
 	if err != nil {
 		return err
 	}
-	if h.Base != r.tally.End.Next() || h.Size() != len(data) {
-		return fmt.Errorf("batch at %d of %d bytes, end is %d: %w", h.Base, h.Size(), r.tally.End, storage.ErrCorrupt)
+	if h.Base != r.summary.End.Next() || h.Size() != len(data) {
+		return fmt.Errorf("batch at %d of %d bytes, end is %d: %w", h.Base, h.Size(), r.summary.End, storage.ErrCorrupt)
 	}
-	if _, err := r.file.WriteAt(data, r.tally.Pos); err != nil {
+	if _, err := r.file.WriteAt(data, r.summary.Pos); err != nil {
 		return err
 	}
-	r.tally.Digest = segment.Chain(r.tally.Digest, data)
-	r.tally.End = h.End()
-	r.tally.Pos += int64(len(data))
+	r.summary.Digest = segment.Chain(r.summary.Digest, data)
+	r.summary.End = h.End()
+	r.summary.Pos += int64(len(data))
 	return nil
 }
 
@@ -282,15 +282,15 @@ func (r *replica) checkLostJournalTail() error {
 	}
 	// A partial or invalid batch proves nothing, so only a complete batch with valid CRCs counts.
 	b := make([]byte, batch.HeaderSize)
-	if n, err := readAt(r.file, b, r.tally.Pos); err != nil || n < len(b) {
+	if n, err := readAt(r.file, b, r.summary.Pos); err != nil || n < len(b) {
 		return nil // no complete batch; the first fence detects an unreadable file
 	}
 	h, err := batch.ParseHeader(b)
-	if err != nil || h.Base != r.tally.End.Next() {
+	if err != nil || h.Base != r.summary.End.Next() {
 		return nil
 	}
 	b = make([]byte, h.Size())
-	if n, err := readAt(r.file, b, r.tally.Pos); err != nil || n < len(b) {
+	if n, err := readAt(r.file, b, r.summary.Pos); err != nil || n < len(b) {
 		return nil
 	}
 	if _, err := batch.Verify(b); err == nil {
@@ -393,14 +393,14 @@ func (r *replica) truncateToEnd() error {
 		return nil
 	}
 	if r.matchesCheckpoint() {
-		r.reserved.Store(r.tally.Pos)
+		r.reserved.Store(r.summary.Pos)
 		return nil
 	}
 	size, err := r.file.Size()
-	if err == nil && size > r.tally.Pos {
-		err = r.file.Truncate(r.tally.Pos)
+	if err == nil && size > r.summary.Pos {
+		err = r.file.Truncate(r.summary.Pos)
 	}
-	r.reserved.Store(r.tally.Pos)
+	r.reserved.Store(r.summary.Pos)
 	if err != nil {
 		return fmt.Errorf("truncate %s: %w", r.name, err)
 	}

@@ -200,7 +200,7 @@ func (s *Store) writeVerifiedFile(
 	if err != nil {
 		return layout.AsFileDamage(temp, err)
 	}
-	t := segment.NewTally(h, len(raw))
+	t := segment.NewSummary(h, len(raw))
 	if err := segment.Scan(f, &t, want.Bytes, nil); err != nil {
 		return layout.AsFileDamage(temp, err)
 	}
@@ -248,7 +248,7 @@ func (s *Store) ValidPrefix(id storage.SegmentID, limit storage.End) (prefix Rec
 	if err != nil {
 		return prefix, nil, fmt.Errorf("prefix of %s: %w", id, err)
 	}
-	t := segment.NewTally(h, len(raw))
+	t := segment.NewSummary(h, len(raw))
 	prefix = Recorded{t.End, t.Pos, t.Digest}
 	reached := errors.New("reached the limit")
 	// Scan adds each batch to t before the callback. A batch that ends past limit must not count,

@@ -479,10 +479,10 @@ func TestOpenThatFailsLeavesNothing(t *testing.T) {
 					t.Errorf("operation %d: %v", n, err)
 					continue
 				}
-				if r := s.lookup(segA); r != nil && fired && (r.tally.End != 0 || r.m.Damaged() != nil) {
-					t.Errorf("operation %d: a phantom with end %d", n, r.tally.End)
+				if r := s.lookup(segA); r != nil && fired && (r.summary.End != 0 || r.m.Damaged() != nil) {
+					t.Errorf("operation %d: a phantom with end %d", n, r.summary.End)
 				}
-				if r := s.lookup(segB); r == nil || r.tally.End != 1 {
+				if r := s.lookup(segB); r == nil || r.summary.End != 1 {
 					t.Errorf("operation %d: the other segment is gone", n)
 				}
 				c.check(s.Close())

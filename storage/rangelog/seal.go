@@ -19,8 +19,8 @@ import (
 
 var defaultCheckpointEvery = time.Duration(sizes.Get("journal.checkpoint-seconds", 30)) * time.Second
 
-// Vote is a replica's fence response: its durable state, as input to the seal protocol.
-type Vote struct {
+// FenceResponse is a replica's fence response: its durable state, as input to the seal protocol.
+type FenceResponse struct {
 	End    storage.End
 	Pos    int64 // bytes of header and batches below End
 	Digest storage.Digest
@@ -35,58 +35,58 @@ type Vote struct {
 // a durable empty stub, even on a full disk. After a restart, the file is verified first. Errors:
 // storage.ErrUnknownSegment, ErrSealed, ErrDamaged (fenced, but its state is unusable),
 // ErrUnavailable, ErrOverloaded, ErrDiskFull, ErrStorageFailed.
-func (s *Store) Fence(ctx context.Context, id storage.SegmentID, header []byte) (Vote, error) {
+func (s *Store) Fence(ctx context.Context, id storage.SegmentID, header []byte) (FenceResponse, error) {
 	if s.lookup(id) == nil && header != nil {
 		if err := s.await(ctx, func(done func(error)) error { return s.create(header, 0, done) }); err != nil {
-			return Vote{}, fmt.Errorf("fence %s as a stub: %w", id, err)
+			return FenceResponse{}, fmt.Errorf("fence %s as a stub: %w", id, err)
 		}
 	}
 	r, err := s.lookupLive(id)
 	if err != nil {
-		return Vote{}, fmt.Errorf("fence: %w", err)
+		return FenceResponse{}, fmt.Errorf("fence: %w", err)
 	}
 	v, err := s.fence(ctx, r)
 	if err != nil {
-		return Vote{}, fmt.Errorf("fence %s: %w", id, err)
+		return FenceResponse{}, fmt.Errorf("fence %s: %w", id, err)
 	}
 	return v, nil
 }
 
-func (s *Store) fence(ctx context.Context, r *replica) (Vote, error) {
+func (s *Store) fence(ctx context.Context, r *replica) (FenceResponse, error) {
 	// The fence must be durable before the end is reported. Otherwise the replica could restart,
 	// accept more appends, and let the old primary commit past the sealed end (INV-S2, INV-S5).
 	if err := s.await(ctx, func(done func(error)) error { return s.queueFence(r, done) }); err != nil {
-		return Vote{}, err
+		return FenceResponse{}, err
 	}
 	if err := r.lockAdmin(ctx); err != nil {
-		return Vote{}, err
+		return FenceResponse{}, err
 	}
 	err := s.verifyRestarted(r)
 	r.unlockAdmin()
 	if err != nil {
-		return Vote{}, err
+		return FenceResponse{}, err
 	}
 	// A concurrent seal may be extending or truncating the replica. Wait, so that the response is
 	// durable and matches the file.
 	if err := s.waitFor(ctx, r, func() bool { return !r.m.Cutting() }); err != nil {
-		return Vote{}, err
+		return FenceResponse{}, err
 	}
 	if err := s.await(ctx, func(done func(error)) error { r.whenFlushed(done); return nil }); err != nil {
-		return Vote{}, err
+		return FenceResponse{}, err
 	}
 	return s.fenceResponse(r)
 }
 
-func (s *Store) fenceResponse(r *replica) (Vote, error) {
+func (s *Store) fenceResponse(r *replica) (FenceResponse, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if err := s.Failed(); err != nil { // a failed store reports no state, even durable state (INV-D8)
-		return Vote{}, err
+		return FenceResponse{}, err
 	}
-	if err := r.m.Vote(); err != nil {
-		return Vote{}, err
+	if err := r.m.CheckFence(); err != nil {
+		return FenceResponse{}, err
 	}
-	return Vote{
+	return FenceResponse{
 		End: r.m.Queued(), Pos: r.queuedPos, Digest: r.queuedDigest, Header: r.raw, LastAppend: r.queuedTime,
 		Controls: r.controls,
 	}, nil
@@ -180,14 +180,14 @@ func (r *replica) unlockAdmin() { <-r.admin }
 func (s *Store) verifyRestarted(r *replica) error {
 	r.mu.Lock()
 	skip := !r.m.Unverified() || r.m.Damaged() != nil || r.m.State() == replication.StateDropped
-	want := r.tally
+	want := r.summary
 	r.mu.Unlock()
 	if skip {
 		return nil
 	}
 	s.verifying <- struct{}{}
 	defer func() { <-s.verifying }()
-	t := segment.NewTally(r.header, len(r.raw))
+	t := segment.NewSummary(r.header, len(r.raw))
 	err := segment.Scan(r.file, &t, want.Pos, nil)
 	if err == nil && (t.End != want.End || t.Digest != want.Digest) {
 		err = fmt.Errorf("batches have end %d and digest %016x, but the journal has %d and %016x: %w",
@@ -197,7 +197,7 @@ func (s *Store) verifyRestarted(r *replica) error {
 	case err == nil:
 		r.mu.Lock()
 		r.m.Verified()
-		r.tally, r.queuedTime = t, t.LastAppend
+		r.summary, r.queuedTime = t, t.LastAppend
 		r.controls = countControls(&t)
 		r.mu.Unlock()
 	case errors.Is(err, storage.ErrCorrupt):
@@ -300,18 +300,18 @@ func (r *replica) beginSeal(end storage.End, digest storage.Digest) (alreadySeal
 }
 
 // truncateForSeal waits until all entries are applied, checks the digest at end, and truncates the
-// file there. It returns the tally at end.
+// file there. It returns the summary at end.
 func (s *Store) truncateForSeal(
 	ctx context.Context, r *replica, end storage.End, digest storage.Digest,
-) (segment.Tally, error) {
+) (segment.Summary, error) {
 	isAppliedOrDamaged := func() bool {
-		return r.m.Damaged() != nil || (!r.m.Cutting() && r.tally.End == r.m.Queued())
+		return r.m.Damaged() != nil || (!r.m.Cutting() && r.summary.End == r.m.Queued())
 	}
 	if err := s.waitFor(ctx, r, isAppliedOrDamaged); err != nil {
-		return segment.Tally{}, err
+		return segment.Summary{}, err
 	}
 	r.mu.Lock()
-	t, damaged := r.tally, r.m.Damaged()
+	t, damaged := r.summary, r.m.Damaged()
 	r.mu.Unlock()
 	if damaged != nil {
 		return t, fmt.Errorf("%w: %w", storage.ErrDamaged, damaged)
@@ -319,7 +319,7 @@ func (s *Store) truncateForSeal(
 	needsTruncation := t.End > end
 	if needsTruncation { // verify the remaining data before journaling the truncation
 		var err error
-		if t, err = r.tallyAt(end); err != nil {
+		if t, err = r.summaryAt(end); err != nil {
 			return t, err
 		}
 	}
@@ -338,7 +338,7 @@ func (s *Store) truncateForSeal(
 }
 
 // queueCut journals a truncation to t.End.
-func (s *Store) queueCut(r *replica, t segment.Tally, done func(error)) error {
+func (s *Store) queueCut(r *replica, t segment.Summary, done func(error)) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	err := s.j.Append(journal.Entry{
@@ -400,8 +400,8 @@ func (s *Store) checkSealedAt(id storage.SegmentID, end storage.End, digest stor
 		return fmt.Errorf("seal: %w", err)
 	}
 	defer f.Release()
-	if f.Tally.End != end || f.Tally.Digest != digest {
-		return fmt.Errorf("seal %s at %d: it is sealed at %d: %w", id, end, f.Tally.End, storage.ErrConflict)
+	if f.Summary.End != end || f.Summary.Digest != digest {
+		return fmt.Errorf("seal %s at %d: it is sealed at %d: %w", id, end, f.Summary.End, storage.ErrConflict)
 	}
 	return nil
 }
@@ -409,7 +409,7 @@ func (s *Store) checkSealedAt(id storage.SegmentID, end storage.End, digest stor
 // writeFooter completes the file and makes it durable. A crash leaves either an unsealed file that
 // the journal can recover, or a complete sealed file. Space is preallocated, so a full disk is not
 // a write failure.
-func (s *Store) writeFooter(r *replica, t *segment.Tally) error {
+func (s *Store) writeFooter(r *replica, t *segment.Summary) error {
 	footer := t.Footer()
 	size := t.Pos + int64(len(footer))
 	if err := s.awaitReservation(r, size); err != nil {

@@ -47,8 +47,8 @@ func (s *Store) CountLiveBytes(id storage.SegmentID, from storage.Offset) int64 
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if !r.tally.End.Holds(from) {
-		return r.queuedPos - r.tally.Pos
+	if !r.summary.End.Holds(from) {
+		return r.queuedPos - r.summary.Pos
 	}
-	return r.queuedPos - r.tally.Seek(from).Pos
+	return r.queuedPos - r.summary.Seek(from).Pos
 }

@@ -158,16 +158,16 @@ type replica struct {
 	controls     uint64       // queued offsets without a record; 0 after a restart, until the file is verified
 	waiters      []waiter
 	awaited      bool // a reader was ahead of the durable end, so the next barrier wakes the watchers
-	// tally is what the applier has written to the file.
-	tally        segment.Tally
+	// summary is what the applier has written to the file.
+	summary      segment.Summary
 	fenceApplied bool
 	live         bool // opened and not sealed or dropped, as applied; included in checkpoints
 	endApplied   bool // a sealed or dropped entry was applied: the applier does not touch the file again
 	dirty        bool // the file has bytes that no sync has covered
 
-	cutTo    *segment.Tally // verified state after the queued truncation; nil once applied
-	missing  error          // during replay: the file is shorter than the checkpoint says
-	size     int64          // during recovery: the file's initial size
+	cutTo    *segment.Summary // verified state after the queued truncation; nil once applied
+	missing  error            // during replay: the file is shorter than the checkpoint says
+	size     int64            // during recovery: the file's initial size
 	watchers map[tasks.Waker]int
 	hints    reader.Hints
 }
@@ -375,24 +375,26 @@ func (s *Store) Info(id storage.SegmentID) (Info, error) {
 		if r.m.State() == replication.StateDropped {
 			return Info{}, fmt.Errorf("segment %s: %w", id, storage.ErrUnknownSegment)
 		}
-		return Info{ID: id, State: r.m.State().String(), Base: r.header.Base, End: r.m.Durable(), Written: r.tally.End,
-			Bytes: r.tally.Pos, Queued: r.queuedPos, First: r.tally.FirstAppend, Damaged: r.m.Damaged(),
-			Controls: r.controls}, nil
+		return Info{
+			ID: id, State: r.m.State().String(), Base: r.header.Base, End: r.m.Durable(), Written: r.summary.End,
+			Bytes: r.summary.Pos, Queued: r.queuedPos, First: r.summary.FirstAppend, Damaged: r.m.Damaged(),
+			Controls: r.controls,
+		}, nil
 	}
 	sf, err := s.sealed.Get(s.fs, id)
 	if err != nil {
 		return Info{}, err
 	}
 	defer sf.Release()
-	t := sf.Tally
+	t := sf.Summary
 	return Info{
 		ID: id, State: "sealed", Base: t.Base, End: t.End, Written: t.End, Bytes: t.Pos, Queued: t.Pos,
 		First: t.FirstAppend, Controls: countControls(&t),
 	}, nil
 }
 
-// countControls returns the number of offsets without a record, in a tally of all batches.
-func countControls(t *segment.Tally) uint64 { return uint64(t.End.Next()-t.Base) - t.DataRecords }
+// countControls returns the number of offsets without a record, in a summary of all batches.
+func countControls(t *segment.Summary) uint64 { return uint64(t.End.Next()-t.Base) - t.DataRecords }
 
 // Live returns the ids of the replicas that are neither sealed nor dropped, in no order.
 func (s *Store) Live() []storage.SegmentID {

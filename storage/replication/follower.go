@@ -7,67 +7,67 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// AnswerKind classifies a replica's response to an append.
-type AnswerKind uint8
+// ResponseKind classifies a replica's response to an append.
+type ResponseKind uint8
 
-// Response kinds. Gap and Busy come from a lagging replica. AnswerFenced and later kinds are
+// Response kinds. Gap and Busy come from a lagging replica. ResponseFenced and later kinds are
 // permanent: the replica accepts no further appends.
 const (
-	AnswerOK  AnswerKind = iota + 1 // everything below End is durable on it
-	AnswerGap                       // the append began beyond End, its own end
+	ResponseOK  ResponseKind = iota + 1 // everything below End is durable on it
+	ResponseGap                         // the append began beyond End, its own end
 	// Not now: overloaded, no space, or not verified since its restart; its own end is End.
-	AnswerBusy
-	AnswerUnknown // it never opened the segment, or has dropped it
-	AnswerFenced
-	AnswerSealed
-	AnswerFailed  // its storage has failed
-	AnswerDamaged // it is corrupt
+	ResponseBusy
+	ResponseUnknown // it never opened the segment, or has dropped it
+	ResponseFenced
+	ResponseSealed
+	ResponseFailed  // its storage has failed
+	ResponseDamaged // it is corrupt
 )
 
-// Answer is a replica's response to an append. End is set only for OK, Gap and Busy: a fenced or
+// Response is a replica's response to an append. End is set only for OK, Gap and Busy: a fenced or
 // sealed replica never reports its end to a primary (INV-D10).
-type Answer struct {
-	Kind AnswerKind
+type Response struct {
+	Kind ResponseKind
 	End  storage.End
 }
 
-// AnswerTo maps the result of a local append to a response. If err is nil, end is durable;
+// ResponseFor maps the result of a local append to a response. If err is nil, end is durable;
 // otherwise it is the replica's queued end. ok is false for errors unrelated to the replica's
 // state, such as a corrupt or canceled request, which the primary treats as a lost call.
-func AnswerTo(err error, end storage.End) (a Answer, ok bool) {
+func ResponseFor(err error, end storage.End) (a Response, ok bool) {
 	switch {
 	case err == nil:
-		return Answer{AnswerOK, end}, true
+		return Response{ResponseOK, end}, true
 	case errors.Is(err, storage.ErrStorageFailed):
-		return Answer{Kind: AnswerFailed}, true
+		return Response{Kind: ResponseFailed}, true
 	case errors.Is(err, storage.ErrFenced):
-		return Answer{Kind: AnswerFenced}, true
+		return Response{Kind: ResponseFenced}, true
 	case errors.Is(err, storage.ErrSealed):
-		return Answer{Kind: AnswerSealed}, true
+		return Response{Kind: ResponseSealed}, true
 	case errors.Is(err, storage.ErrDamaged):
-		return Answer{Kind: AnswerDamaged}, true
+		return Response{Kind: ResponseDamaged}, true
 	case errors.Is(err, storage.ErrUnknownSegment):
-		return Answer{Kind: AnswerUnknown}, true
+		return Response{Kind: ResponseUnknown}, true
 	case errors.Is(err, storage.ErrGap):
-		return Answer{AnswerGap, end}, true
+		return Response{ResponseGap, end}, true
 	case errors.Is(err, storage.ErrOverloaded), errors.Is(err, storage.ErrDiskFull),
 		errors.Is(err, storage.ErrUnavailable),
 		errors.Is(err, storage.ErrStaleBoot):
-		return Answer{AnswerBusy, end}, true
+		return Response{ResponseBusy, end}, true
 	}
-	return Answer{}, false
+	return Response{}, false
 }
 
 // permanentError returns the error for a permanent rejection, or nil.
-func (a Answer) permanentError() error {
+func (a Response) permanentError() error {
 	switch a.Kind {
-	case AnswerFenced:
+	case ResponseFenced:
 		return storage.ErrFenced
-	case AnswerSealed:
+	case ResponseSealed:
 		return storage.ErrSealed
-	case AnswerFailed:
+	case ResponseFailed:
 		return storage.ErrStorageFailed
-	case AnswerDamaged:
+	case ResponseDamaged:
 		return storage.ErrDamaged
 	}
 	return nil
@@ -179,8 +179,8 @@ func (f *Follower) Send() (from storage.Offset, to storage.End, ok bool) {
 	return f.cursor.Next(), f.next, true
 }
 
-// Sent records that the batches in [from, end) are in flight. Exactly one Answer or Lost must
-// follow.
+// Sent records that the batches in [from, end) are in flight. Exactly one call of Responded or Lost
+// must follow.
 func (f *Follower) Sent(from storage.Offset, end storage.End) Call {
 	f.calls++
 	if f.cursor == storage.EndBefore(from) {
@@ -189,9 +189,9 @@ func (f *Follower) Sent(from storage.Offset, end storage.End) Call {
 	return Call{from: storage.EndBefore(from), end: end, confirmed: f.confirmed, attempt: f.attempt}
 }
 
-// Answer handles the replica's response to a call. On VerdictCount, a.End is durable on the replica
-// and counts toward the quorum.
-func (f *Follower) Answer(c Call, a Answer) Verdict {
+// Responded handles the replica's response to a call. On VerdictCount, a.End is durable on the
+// replica and counts toward the quorum.
+func (f *Follower) Responded(c Call, a Response) Verdict {
 	f.calls--
 	if f.failure != nil {
 		return VerdictGone
@@ -200,11 +200,11 @@ func (f *Follower) Answer(c Call, a Answer) Verdict {
 	// being resent.
 	isCurrentAttempt := c.attempt == f.attempt
 	// In a refusal, a.End is the replica's queued end, which may not be durable. The call is
-	// therefore resent even if the replica already has its batches, so that an AnswerOK confirms
+	// therefore resent even if the replica already has its batches, so that a ResponseOK confirms
 	// them.
 	resend := min(a.End, c.from)
 	switch a.Kind {
-	case AnswerOK:
+	case ResponseOK:
 		f.opened = true
 		// Responses can arrive out of order, so the confirmed end only rises.
 		f.confirmed = max(f.confirmed, a.End)
@@ -219,7 +219,7 @@ func (f *Follower) Answer(c Call, a Answer) Verdict {
 		}
 		f.updateLag()
 		return VerdictCount
-	case AnswerGap:
+	case ResponseGap:
 		f.opened = true
 		// The replica has lost data that it had confirmed. The comparison uses the confirmed end
 		// from when the call was sent, because a later call may have overtaken this response.
@@ -231,14 +231,14 @@ func (f *Follower) Answer(c Call, a Answer) Verdict {
 			f.rewind(resend)
 		}
 		return VerdictShip
-	case AnswerBusy:
+	case ResponseBusy:
 		f.opened = true
 		if isCurrentAttempt {
 			f.rewind(resend)
 		}
 		f.paused = true
 		return VerdictPause
-	case AnswerUnknown:
+	case ResponseUnknown:
 		// If the replica has responded before, it has dropped the segment. Otherwise the open
 		// request may still arrive.
 		if f.opened {
@@ -264,13 +264,13 @@ func (f *Follower) Lost(c Call) Verdict {
 
 // Probed handles the response to a request without batches, which confirms nothing. VerdictShip
 // means that the replica exists and may accept data.
-func (f *Follower) Probed(a Answer) Verdict {
+func (f *Follower) Probed(a Response) Verdict {
 	switch {
 	case f.failure != nil:
 		return VerdictGone
-	case a.Kind == AnswerOK:
+	case a.Kind == ResponseOK:
 		return VerdictShip
-	case a.Kind == AnswerUnknown && f.opened:
+	case a.Kind == ResponseUnknown && f.opened:
 		return f.failPermanently(storage.ErrUnknownSegment)
 	case a.permanentError() != nil:
 		return f.failPermanently(a.permanentError())
@@ -336,8 +336,8 @@ func (f *Follower) RetainFrom() (storage.Offset, bool) {
 // Paused reports whether nothing is shipped until Resume.
 func (f *Follower) Paused() bool { return f.failure == nil && f.paused }
 
-// Gone returns the error that permanently stopped replication, or nil.
-func (f *Follower) Gone() error { return f.failure }
+// Failure returns the error that permanently stopped replication, or nil.
+func (f *Follower) Failure() error { return f.failure }
 
 // Lag is how many bytes are appended and not confirmed, rounded up by at most 1/32 of Limits.Live.
 func (f *Follower) Lag() int64 { return f.pos - f.confirmedBytes }

@@ -81,7 +81,7 @@ func TestConfirmDoesNotAllocate(t *testing.T) {
 		m.Barrier(end)
 		f.Appended(end, 1<<10)
 		from, to, _ := f.Send()
-		f.Answer(f.Sent(from, to), Answer{AnswerOK, to})
+		f.Responded(f.Sent(from, to), Response{ResponseOK, to})
 		p.Confirm(1, end)
 		p.Confirm(2, end)
 	})
@@ -122,12 +122,12 @@ func TestSlowFollowerIsBounded(t *testing.T) {
 	if _, _, ok := f.Send(); ok {
 		t.Error("a third call at once")
 	}
-	f.Answer(first, Answer{AnswerOK, 200})
-	f.Answer(second, Answer{AnswerOK, 300})
+	f.Responded(first, Response{ResponseOK, 200})
+	f.Responded(second, Response{ResponseOK, 300})
 	if !f.Behind() {
 		t.Error("3,000 bytes behind, and back on the live path")
 	}
-	f.Answer(f.Sent(300, 580), Answer{AnswerOK, 580})
+	f.Responded(f.Sent(300, 580), Response{ResponseOK, 580})
 	if f.Behind() {
 		t.Errorf("%d bytes behind, and not back on the live path", f.Lag())
 	}
@@ -142,16 +142,17 @@ func TestFollowerThatLostConfirmedDataIsDropped(t *testing.T) {
 	f.Appended(10, 1)
 	f.Appended(20, 1)
 	first, second := f.Sent(0, 10), f.Sent(10, 20)
-	f.Answer(first, Answer{AnswerOK, 10})
-	if v := f.Answer(second, Answer{AnswerGap, 5}); v != VerdictShip { // said before the first was taken
+	f.Responded(first, Response{ResponseOK, 10})
+	if v := f.Responded(second, Response{ResponseGap, 5}); v != VerdictShip { // said before the first was taken
 		t.Fatalf("verdict %d", v)
 	}
 	if from, _, ok := f.Send(); !ok || from != 10 {
 		t.Errorf("ships from %d, %v", from, ok)
 	}
 	third := f.Sent(10, 20)
-	if v := f.Answer(third, Answer{AnswerGap, 5}); v != VerdictGone || !errors.Is(f.Gone(), storage.ErrConflict) {
-		t.Errorf("a replica that lost what it confirmed: verdict %d, %v", v, f.Gone())
+	if v := f.Responded(third, Response{ResponseGap, 5}); v != VerdictGone ||
+		!errors.Is(f.Failure(), storage.ErrConflict) {
+		t.Errorf("a replica that lost what it confirmed: verdict %d, %v", v, f.Failure())
 	}
 }
 
@@ -159,24 +160,24 @@ func TestAnswerToMapsErrors(t *testing.T) {
 	inv.Covers(t, "INV-D10")
 	for _, c := range []struct {
 		err  error
-		want Answer
+		want Response
 		ok   bool
 	}{
-		{nil, Answer{AnswerOK, 7}, true},
-		{storage.ErrGap, Answer{AnswerGap, 7}, true},
-		{storage.ErrOverloaded, Answer{AnswerBusy, 7}, true},
-		{storage.ErrDiskFull, Answer{AnswerBusy, 7}, true},
-		{storage.ErrStaleBoot, Answer{AnswerBusy, 7}, true},
-		{storage.ErrUnavailable, Answer{AnswerBusy, 7}, true},
-		{storage.ErrFenced, Answer{Kind: AnswerFenced}, true},
-		{storage.ErrSealed, Answer{Kind: AnswerSealed}, true},
-		{storage.ErrUnknownSegment, Answer{Kind: AnswerUnknown}, true},
-		{fmt.Errorf("%w: %w", storage.ErrDamaged, storage.ErrCorrupt), Answer{Kind: AnswerDamaged}, true},
-		{fmt.Errorf("%w: %w", storage.ErrStorageFailed, storage.ErrDiskFull), Answer{Kind: AnswerFailed}, true},
-		{storage.ErrCorrupt, Answer{}, false},
-		{errors.New("given up"), Answer{}, false},
+		{nil, Response{ResponseOK, 7}, true},
+		{storage.ErrGap, Response{ResponseGap, 7}, true},
+		{storage.ErrOverloaded, Response{ResponseBusy, 7}, true},
+		{storage.ErrDiskFull, Response{ResponseBusy, 7}, true},
+		{storage.ErrStaleBoot, Response{ResponseBusy, 7}, true},
+		{storage.ErrUnavailable, Response{ResponseBusy, 7}, true},
+		{storage.ErrFenced, Response{Kind: ResponseFenced}, true},
+		{storage.ErrSealed, Response{Kind: ResponseSealed}, true},
+		{storage.ErrUnknownSegment, Response{Kind: ResponseUnknown}, true},
+		{fmt.Errorf("%w: %w", storage.ErrDamaged, storage.ErrCorrupt), Response{Kind: ResponseDamaged}, true},
+		{fmt.Errorf("%w: %w", storage.ErrStorageFailed, storage.ErrDiskFull), Response{Kind: ResponseFailed}, true},
+		{storage.ErrCorrupt, Response{}, false},
+		{errors.New("given up"), Response{}, false},
 	} {
-		if got, ok := AnswerTo(c.err, 7); got != c.want || ok != c.ok {
+		if got, ok := ResponseFor(c.err, 7); got != c.want || ok != c.ok {
 			t.Errorf("%v is answered %+v %v", c.err, got, ok)
 		}
 	}
@@ -206,31 +207,31 @@ func TestFencedReplicaReportsNoEnd(t *testing.T) {
 	r.FenceQueued()
 	take(FromPrimary, 8, 9, 0, storage.ErrFenced)
 	take(FromPrimary, 5, 8, 0, storage.ErrFenced)
-	if err := r.Vote(); !errors.Is(err, storage.ErrConflict) {
+	if err := r.CheckFence(); !errors.Is(err, storage.ErrConflict) {
 		t.Errorf("a vote before the fence is durable: %v", err)
 	}
 	r.FenceBarrier()
-	if err := r.Vote(); err != nil {
+	if err := r.CheckFence(); err != nil {
 		t.Error(err)
 	}
 	take(FromSealer, 8, 9, StepQueue, nil)
 	r.Extended(9)
-	if err := r.Vote(); !errors.Is(err, storage.ErrUnavailable) {
+	if err := r.CheckFence(); !errors.Is(err, storage.ErrUnavailable) {
 		t.Errorf("a vote for what is not durable: %v", err)
 	}
 	back := RecoverReplica(9, true, nil)
 	if _, err := back.Fence(); !errors.Is(err, storage.ErrUnavailable) {
 		t.Errorf("a fence answer before the recovery checkpoint: %v", err)
 	}
-	if err := back.Vote(); err == nil {
+	if err := back.CheckFence(); err == nil {
 		t.Error("a vote before the recovery checkpoint")
 	}
 	back.Checkpointed()
-	if err := back.Vote(); !errors.Is(err, storage.ErrStaleBoot) {
+	if err := back.CheckFence(); !errors.Is(err, storage.ErrStaleBoot) {
 		t.Errorf("a fence response covers unverified bytes: %v", err)
 	}
 	back.Verified()
-	if err := back.Vote(); err != nil {
+	if err := back.CheckFence(); err != nil {
 		t.Error(err)
 	}
 }

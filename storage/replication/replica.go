@@ -147,9 +147,9 @@ func (r *Replica) OpenDurable() bool { return r.openDurable }
 func (r *Replica) Cutting() bool { return r.cutting }
 
 // CheckAppend decides how to handle the batches in [first, end). Errors leave the state unchanged,
-// and AnswerTo maps them to responses: storage.ErrUnknownSegment, ErrFenced, ErrSealed, ErrDamaged,
-// ErrGap (not at the replica's end), ErrStaleBoot (restarted), ErrConflict (recovered batches on an
-// unfenced replica), ErrUnavailable (recovering or being sealed).
+// and ResponseFor maps them to responses: storage.ErrUnknownSegment, ErrFenced, ErrSealed,
+// ErrDamaged, ErrGap (not at the replica's end), ErrStaleBoot (restarted), ErrConflict (recovered
+// batches on an unfenced replica), ErrUnavailable (recovering or being sealed).
 func (r *Replica) CheckAppend(from Origin, first storage.Offset, end storage.End) (Step, error) {
 	if r.state == StateAbsent && from == FromPrimary && r.rules.off(ruleNoCreate) {
 		*r = Replica{
@@ -242,10 +242,10 @@ func (r *Replica) FenceQueued() { r.state = max(r.state, StateFenced) }
 // FenceBarrier records that the fence is durable.
 func (r *Replica) FenceBarrier() { r.fenceDurable = true }
 
-// Vote returns nil if the replica may report its queued end in a fence response; that end is then
-// durable. Errors: storage.ErrDamaged, ErrUnknownSegment, ErrSealed, ErrConflict (not durably
+// CheckFence returns nil if the replica may report its queued end in a fence response; that end is
+// then durable. Errors: storage.ErrDamaged, ErrUnknownSegment, ErrSealed, ErrConflict (not durably
 // fenced), ErrStaleBoot (not verified), ErrUnavailable (a change is in progress).
-func (r *Replica) Vote() error {
+func (r *Replica) CheckFence() error {
 	switch {
 	case r.state == StateAbsent, r.state == StateDropped:
 		return storage.ErrUnknownSegment

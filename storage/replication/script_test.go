@@ -101,9 +101,9 @@ var scriptErrors = map[string]error{
 	"damaged": storage.ErrDamaged, "unknown": storage.ErrUnknownSegment,
 }
 
-var scriptAnswers = map[string]AnswerKind{
-	"ok": AnswerOK, "gap": AnswerGap, "busy": AnswerBusy, "unknown": AnswerUnknown, "fenced": AnswerFenced,
-	"sealed": AnswerSealed, "failed": AnswerFailed, "damaged": AnswerDamaged,
+var scriptAnswers = map[string]ResponseKind{
+	"ok": ResponseOK, "gap": ResponseGap, "busy": ResponseBusy, "unknown": ResponseUnknown, "fenced": ResponseFenced,
+	"sealed": ResponseSealed, "failed": ResponseFailed, "damaged": ResponseDamaged,
 }
 
 func (s *script) do(line []string) (string, error) {
@@ -184,7 +184,7 @@ func (s *script) doFollower(what string, a args) (string, error) {
 		}
 		s.calls[a[0]] = f.Sent(from, a.end(1))
 	case "answer": // name kind end
-		verdict = verdictNames[f.Answer(s.calls[a[0]], Answer{scriptAnswers[a[1]], a.end(2)})]
+		verdict = verdictNames[f.Responded(s.calls[a[0]], Response{scriptAnswers[a[1]], a.end(2)})]
 	case "lost":
 		verdict = verdictNames[f.Lost(s.calls[a[0]])]
 	case "resume":
@@ -202,8 +202,8 @@ var verdictNames = map[Verdict]string{
 func describe(f *Follower) string {
 	out := fmt.Sprintf("confirmed %d", f.confirmed)
 	switch from, to, ok := f.Send(); {
-	case f.Gone() != nil:
-		out += ", gone: " + f.Gone().Error()
+	case f.Failure() != nil:
+		out += ", gone: " + f.Failure().Error()
 	case f.Paused():
 		out += ", paused"
 	case ok:
@@ -250,7 +250,7 @@ func (s *script) doReplica(what string, a args) (string, error) {
 		if step == StepQueue {
 			r.Extended(a.end(1))
 		}
-		if answer, ok := AnswerTo(err, r.Queued()); err != nil && ok {
+		if answer, ok := ResponseFor(err, r.Queued()); err != nil && ok {
 			said = fmt.Sprintf("answer %d end %d; ", answer.Kind, answer.End)
 		}
 	case "barrier":
@@ -264,7 +264,7 @@ func (s *script) doReplica(what string, a args) (string, error) {
 	case "fence-barrier":
 		r.FenceBarrier()
 	case "vote":
-		if err = r.Vote(); err == nil {
+		if err = r.CheckFence(); err == nil {
 			said = fmt.Sprintf("votes %d; ", r.Queued())
 		}
 	case "seal":
@@ -296,7 +296,7 @@ func (s *script) doReplica(what string, a args) (string, error) {
 
 func (s *script) doPass(what string, a args) (string, error) {
 	p := s.pass
-	var orders []Order
+	var actions []Action
 	switch what {
 	case "new": // n q reason
 		s.pass = NewSealer(set(a.n(0)), int(a.n(1)), Reason(a[2]))
@@ -310,61 +310,63 @@ func (s *script) doPass(what string, a args) (string, error) {
 			}
 			s.pass.DeclareLost(gone, 5)
 		}
-		return describeOrders(s.pass.Begin()), nil
+		return describeActions(s.pass.Begin()), nil
 	case "answered":
-		orders = p.Answered(a.broker(0), a.has("serving"))
+		actions = p.Probed(a.broker(0), a.has("serving"))
 	case "drained":
-		orders = p.Drained(a.broker(0))
+		actions = p.Drained(a.broker(0))
 	case "voted": // broker end digest
-		orders = p.Voted(a.broker(0), Vote{End: a.end(1), Bytes: int64(a.n(1)) * 10, Digest: storage.Digest(a.n(2))})
+		actions = p.Fenced(a.broker(0), FenceResponse{
+			End: a.end(1), Bytes: int64(a.n(1)) * 10, Digest: storage.Digest(a.n(2)),
+		})
 	case "no-vote":
-		orders = p.NoVote(a.broker(0), scriptErrors[a[1]])
+		actions = p.NotFenced(a.broker(0), scriptErrors[a[1]])
 	case "unreachable":
-		orders = p.Unreachable(a.broker(0))
+		actions = p.Unreachable(a.broker(0))
 	case "extended":
-		orders = p.Extended(a.broker(0), a.end(1), storage.Digest(a.n(2)))
+		actions = p.Extended(a.broker(0), a.end(1), storage.Digest(a.n(2)))
 	case "not-extended":
 		holder := p.outcome.Holder // else: from 1
 		if i := slices.Index(a, "from"); i >= 0 {
 			holder = a.broker(i + 1)
 		}
-		orders = p.NotExtended(a.broker(0), holder, a.has("holder"))
+		actions = p.NotExtended(a.broker(0), holder, a.has("holder"))
 	case "more":
-		orders = p.More()
+		actions = p.More()
 	case "overdue":
-		orders = p.Overdue()
+		actions = p.Overdue()
 	case "retry":
-		orders = p.Retry()
+		actions = p.Retry()
 	case "finish":
 		p.Finish()
 	default:
 		return "", errors.New("no such command")
 	}
-	return describeOrders(orders), nil
+	return describeActions(actions), nil
 }
 
-func describeOrders(orders []Order) string {
-	if len(orders) == 0 {
+func describeActions(actions []Action) string {
+	if len(actions) == 0 {
 		return "-"
 	}
 	var out []string
-	for _, o := range orders {
+	for _, o := range actions {
 		switch o.Kind {
-		case OrderAsk, OrderDrain, OrderFence:
-			out = append(out, fmt.Sprintf("%s %d",
-				map[OrderKind]string{OrderAsk: "ask", OrderDrain: "drain", OrderFence: "fence"}[o.Kind], o.Broker))
-		case OrderExtend:
+		case ActionProbe, ActionDrain, ActionFence:
+			name := map[ActionKind]string{ActionProbe: "ask", ActionDrain: "drain", ActionFence: "fence"}[o.Kind]
+			out = append(out, fmt.Sprintf("%s %d", name, o.Broker))
+		case ActionExtend:
 			out = append(out, fmt.Sprintf("extend %d from %d to %d", o.Broker, o.Holder, o.Outcome.End))
-		case OrderSeal:
+		case ActionSeal:
 			x := o.Outcome
 			out = append(out, fmt.Sprintf("seal at %d, %d bytes, digest %d, of %d votes, from %d, held by %d",
-				x.End, x.Bytes, x.Digest, x.Votes,
+				x.End, x.Bytes, x.Digest, x.FenceResponses,
 				x.Holder, x.Holders))
-		case OrderWait:
+		case ActionWait:
 			out = append(out, "wait: "+o.Blocked)
-		case OrderStop:
+		case ActionStop:
 			out = append(out, "stop")
-		case OrderMore:
+		case ActionMore:
 			out = append(out, "wait for more")
 		}
 	}

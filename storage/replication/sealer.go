@@ -33,9 +33,9 @@ const (
 // Planned reports whether the seal proceeds even if the primary is still serving.
 func (r Reason) Planned() bool { return r != ReasonPrimaryGone }
 
-// Vote is the fence response of an undamaged replica: its durable end, data size in bytes and
-// running digest.
-type Vote struct {
+// FenceResponse is what an undamaged replica reports when it is fenced: its durable end, data size
+// in bytes and running digest.
+type FenceResponse struct {
 	End    storage.End
 	Bytes  int64
 	Digest storage.Digest
@@ -46,36 +46,36 @@ type Vote struct {
 
 // Outcome is the result of the seal protocol: the values of the seal command.
 type Outcome struct {
-	Vote
-	Holder  storage.BrokerID   // the replica whose response was chosen
-	Holders []storage.BrokerID // replicas that durably hold all data below End, with that digest
-	Votes   int
+	FenceResponse
+	Holder         storage.BrokerID   // the replica whose response was chosen
+	Holders        []storage.BrokerID // replicas that durably hold all data below End, with that digest
+	FenceResponses int
 }
 
-// OrderKind is an action that a Sealer requests.
-type OrderKind uint8
+// ActionKind says what an Action does.
+type ActionKind uint8
 
 // Actions may run concurrently. The caller reports each result by calling exactly one of the
 // methods listed.
 const (
-	OrderAsk   OrderKind = iota + 1 // probe whether the broker is up and serves the segment -> Answered or Unreachable
-	OrderDrain                      // best effort: stop the primary and finish its appends -> Drained
-	OrderFence                      // fence durably and report the end -> Voted, NoVote or Unreachable
-	// Copy batches from Holder up to End onto Broker (recovered)  -> Extended or NotExtended.
-	OrderExtend
-	OrderSeal // record Outcome by compare-and-set                           -> Finish
-	OrderWait // report why sealing is blocked, and back off -> Retry
-	OrderStop // the primary is serving; sealing is canceled
-	OrderMore // wait briefly for more replicas (see WaitForMore) -> More
+	ActionProbe ActionKind = iota + 1 // probe whether the broker is up and serves the segment -> Probed or Unreachable
+	ActionDrain                       // best effort: stop the primary and finish its appends -> Drained
+	ActionFence                       // fence durably and report the end -> Fenced, NotFenced or Unreachable
+	// Copy batches from Holder up to End onto Broker (recovered) -> Extended or NotExtended.
+	ActionExtend
+	ActionSeal // record Outcome by compare-and-set -> Finish
+	ActionWait // report why sealing is blocked, and back off -> Retry
+	ActionStop // the primary is serving; sealing is canceled
+	ActionMore // wait briefly for more replicas (see WaitForMore) -> More
 )
 
-// Order is an action for the caller to perform.
-type Order struct {
-	Kind    OrderKind
+// Action is a step for the caller to perform.
+type Action struct {
+	Kind    ActionKind
 	Broker  storage.BrokerID
 	Holder  storage.BrokerID
-	Outcome Outcome // OrderExtend: what to reach; OrderSeal: what to record
-	Blocked string  // OrderWait: human-readable reason
+	Outcome Outcome // ActionExtend: what to reach; ActionSeal: what to record
+	Blocked string  // ActionWait: human-readable reason
 }
 
 // phase is a step of the seal protocol.
@@ -104,13 +104,13 @@ type Sealer struct {
 	phase         phase
 	waiting       map[storage.BrokerID]bool
 	answered      map[storage.BrokerID]bool
-	votes         map[storage.BrokerID]Vote
+	responses     map[storage.BrokerID]FenceResponse
 	failedSources map[storage.BrokerID]bool // could not supply their data; their responses are ignored
 	holders       map[storage.BrokerID]bool
 	outcome       Outcome
 	faults        []string
 	declaredLost  []storage.BrokerID // by an operator; each counts as an empty replica
-	base          Vote
+	base          FenceResponse
 	waitForMore   bool                      // see WaitForMore
 	waited        bool                      // in this attempt
 	overdue       bool                      // the grace period for fence responses has expired
@@ -132,8 +132,9 @@ func (p *Sealer) sealQuorum() int {
 	return len(p.set) - p.q + 1
 }
 
-// WaitForMore makes each attempt wait once (OrderMore) if enough replicas respond to seal but fewer
-// than q. Replicas that return meanwhile make the sealed end more durable. Call it before Begin.
+// WaitForMore makes each attempt wait once (ActionMore) if enough replicas respond to seal but
+// fewer than q. Replicas that return meanwhile make the sealed end more durable. Call it before
+// Begin.
 func (p *Sealer) WaitForMore() { p.waitForMore = true }
 
 // DeclareLost treats replicas that an operator declared permanently lost as empty, and does not
@@ -141,7 +142,7 @@ func (p *Sealer) WaitForMore() { p.waitForMore = true }
 // or base if there are none. All others must respond, because an offline replica may hold
 // acknowledged data. Call it before Begin.
 func (p *Sealer) DeclareLost(lost []storage.BrokerID, base storage.Offset) {
-	p.declaredLost, p.base = lost, Vote{End: storage.EndBefore(base)}
+	p.declaredLost, p.base = lost, FenceResponse{End: storage.EndBefore(base)}
 }
 
 // requiredResponses returns how many surviving replicas must respond.
@@ -160,9 +161,9 @@ func (p *Sealer) survivors() []storage.BrokerID {
 }
 
 // Begin starts an attempt and returns its first actions.
-func (p *Sealer) Begin() []Order {
+func (p *Sealer) Begin() []Action {
 	p.phase, p.waited = phaseAsk, false
-	p.answered, p.votes = map[storage.BrokerID]bool{}, map[storage.BrokerID]Vote{}
+	p.answered, p.responses = map[storage.BrokerID]bool{}, map[storage.BrokerID]FenceResponse{}
 	p.failedSources, p.holders = map[storage.BrokerID]bool{}, map[storage.BrokerID]bool{}
 	p.faults = nil
 	// Routine seals skip the probe, and assume that all replicas are reachable. chooseEnd still
@@ -176,22 +177,22 @@ func (p *Sealer) Begin() []Order {
 	if len(p.survivors()) == 0 {
 		return p.startFence()
 	}
-	return p.broadcast(OrderAsk, p.survivors())
+	return p.broadcast(ActionProbe, p.survivors())
 }
 
-func (p *Sealer) broadcast(k OrderKind, to []storage.BrokerID) []Order {
+func (p *Sealer) broadcast(k ActionKind, to []storage.BrokerID) []Action {
 	p.waiting = map[storage.BrokerID]bool{}
-	var out []Order
+	var out []Action
 	for _, b := range to {
 		p.waiting[b] = true
-		out = append(out, Order{Kind: k, Broker: b})
+		out = append(out, Action{Kind: k, Broker: b})
 	}
 	return out
 }
 
-// Answered handles a probe response. serving is true if b is the segment's primary, has not
+// Probed handles a probe response. serving is true if b is the segment's primary, has not
 // restarted, and has a quorum.
-func (p *Sealer) Answered(b storage.BrokerID, serving bool) []Order {
+func (p *Sealer) Probed(b storage.BrokerID, serving bool) []Action {
 	if p.phase != phaseAsk || !p.waiting[b] {
 		return nil
 	}
@@ -199,12 +200,12 @@ func (p *Sealer) Answered(b storage.BrokerID, serving bool) []Order {
 	p.answered[b] = true
 	if serving && !p.reason.Planned() {
 		p.phase = phaseOver // a response overrides the suspicion (INV-S7)
-		return []Order{{Kind: OrderStop}}
+		return []Action{{Kind: ActionStop}}
 	}
 	return p.maybeFinishProbe()
 }
 
-func (p *Sealer) maybeFinishProbe() []Order {
+func (p *Sealer) maybeFinishProbe() []Action {
 	if len(p.waiting) > 0 {
 		return nil
 	}
@@ -214,39 +215,39 @@ func (p *Sealer) maybeFinishProbe() []Order {
 	}
 	if p.waitForMore && !p.waited && len(p.answered) < min(p.q, len(p.survivors())) {
 		p.phase, p.waited = phaseMore, true
-		return []Order{{Kind: OrderMore}}
+		return []Action{{Kind: ActionMore}}
 	}
 	return p.startDrain()
 }
 
-// More ends the wait for OrderMore. It probes the missing replicas once more before sealing
+// More ends the wait for ActionMore. It probes the missing replicas once more before sealing
 // continues.
-func (p *Sealer) More() []Order {
+func (p *Sealer) More() []Action {
 	if p.phase != phaseMore {
 		return nil
 	}
 	p.phase = phaseAsk
-	return p.broadcast(OrderAsk,
+	return p.broadcast(ActionProbe,
 		slices.DeleteFunc(p.survivors(), func(b storage.BrokerID) bool { return p.answered[b] }))
 }
 
-func (p *Sealer) startDrain() []Order {
+func (p *Sealer) startDrain() []Action {
 	if !p.answered[p.set[0]] {
 		return p.startFence()
 	}
 	p.phase = phaseDrain
-	return p.broadcast(OrderDrain, p.set[:1])
+	return p.broadcast(ActionDrain, p.set[:1])
 }
 
 // Drained continues after the primary has drained or timed out. Both are safe.
-func (p *Sealer) Drained(b storage.BrokerID) []Order {
+func (p *Sealer) Drained(b storage.BrokerID) []Action {
 	if p.phase != phaseDrain || !p.waiting[b] {
 		return nil
 	}
 	return p.startFence()
 }
 
-func (p *Sealer) startFence() []Order {
+func (p *Sealer) startFence() []Action {
 	p.phase = phaseFence
 	p.overdue = false
 	p.late = nil
@@ -259,11 +260,11 @@ func (p *Sealer) startFence() []Order {
 	if len(to) == 0 { // all replicas were declared lost
 		return p.chooseEnd()
 	}
-	return p.broadcast(OrderFence, to)
+	return p.broadcast(ActionFence, to)
 }
 
-// Voted handles the response of a durably fenced replica.
-func (p *Sealer) Voted(b storage.BrokerID, v Vote) []Order {
+// Fenced handles the response of a durably fenced replica.
+func (p *Sealer) Fenced(b storage.BrokerID, v FenceResponse) []Action {
 	if p.phase == phaseExtend && p.late[b] {
 		return p.addLateResponse(b, v)
 	}
@@ -271,32 +272,32 @@ func (p *Sealer) Voted(b storage.BrokerID, v Vote) []Order {
 		return nil
 	}
 	delete(p.waiting, b)
-	p.votes[b] = v
+	p.responses[b] = v
 	if b == p.set[0] && p.rules.off(rulePassEnds) {
-		p.votes, p.waiting = map[storage.BrokerID]Vote{b: v}, nil
-		p.outcome = Outcome{Vote: v, Holder: b, Votes: 1}
+		p.responses, p.waiting = map[storage.BrokerID]FenceResponse{b: v}, nil
+		p.outcome = Outcome{FenceResponse: v, Holder: b, FenceResponses: 1}
 		p.holders = map[storage.BrokerID]bool{b: true}
 		return p.maybeSeal()
 	}
 	return p.maybeChooseEnd()
 }
 
-// NoVote handles a fence response from a damaged or failed replica, which does not count toward the
-// quorum (INV-S17).
-func (p *Sealer) NoVote(b storage.BrokerID, cause error) []Order {
+// NotFenced handles a fence response from a damaged or failed replica, which does not count toward
+// the quorum (INV-S17).
+func (p *Sealer) NotFenced(b storage.BrokerID, cause error) []Action {
 	if p.phase != phaseFence || !p.waiting[b] {
 		return nil
 	}
 	delete(p.waiting, b)
 	p.faults = append(p.faults, fmt.Sprintf("%s: %v", b, cause))
 	if p.rules.off(ruleDamagedNoVote) {
-		p.votes[b] = Vote{}
+		p.responses[b] = FenceResponse{}
 	}
 	return p.maybeChooseEnd()
 }
 
 // Unreachable handles a probe or fence request that got no response.
-func (p *Sealer) Unreachable(b storage.BrokerID) []Order {
+func (p *Sealer) Unreachable(b storage.BrokerID) []Action {
 	if !p.waiting[b] {
 		return nil
 	}
@@ -311,7 +312,7 @@ func (p *Sealer) Unreachable(b storage.BrokerID) []Order {
 	return nil
 }
 
-func (p *Sealer) maybeChooseEnd() []Order {
+func (p *Sealer) maybeChooseEnd() []Action {
 	if len(p.waiting) > 0 && !p.canSkipStragglers() {
 		return nil
 	}
@@ -321,16 +322,16 @@ func (p *Sealer) maybeChooseEnd() []Order {
 
 // addLateResponse handles a fence response that arrives after the end was chosen. The end does not
 // change, but the replica can substitute for one that cannot be extended.
-func (p *Sealer) addLateResponse(b storage.BrokerID, v Vote) []Order {
+func (p *Sealer) addLateResponse(b storage.BrokerID, v FenceResponse) []Action {
 	delete(p.late, b)
-	p.votes[b] = v
+	p.responses[b] = v
 	switch {
-	case v.holds(p.outcome.Vote):
+	case v.holds(p.outcome.FenceResponse):
 		p.holders[b] = true
 		return p.maybeSeal()
 	case v.End < p.outcome.End:
 		p.waiting[b] = true
-		return []Order{{Kind: OrderExtend, Broker: b, Holder: p.outcome.Holder, Outcome: p.outcome}}
+		return []Action{{Kind: ActionExtend, Broker: b, Holder: p.outcome.Holder, Outcome: p.outcome}}
 	}
 	return nil // the replica is truncated when it is sealed locally
 }
@@ -338,7 +339,7 @@ func (p *Sealer) addLateResponse(b storage.BrokerID, v Vote) []Order {
 // Overdue ends the grace period for fence responses. Sealing then continues as soon as the
 // responders can store the end as durably as the full set could. Late responses are still used. It
 // may be called at any time.
-func (p *Sealer) Overdue() []Order {
+func (p *Sealer) Overdue() []Action {
 	if p.phase != phaseFence || p.overdue {
 		return nil
 	}
@@ -349,12 +350,12 @@ func (p *Sealer) Overdue() []Order {
 // canSkipStragglers reports whether the grace period is over and the responders both intersect
 // every write quorum and can hold q replicas.
 func (p *Sealer) canSkipStragglers() bool {
-	return p.overdue && len(p.votes) >= max(p.requiredResponses(), min(p.q, len(p.survivors())))
+	return p.overdue && len(p.responses) >= max(p.requiredResponses(), min(p.q, len(p.survivors())))
 }
 
 // outranks reports whether v is a better choice for the end than other. A sealed replica wins even
-// if it is shorter: see Vote.Sealed.
-func (v Vote) outranks(other Vote) bool {
+// if it is shorter: see FenceResponse.Sealed.
+func (v FenceResponse) outranks(other FenceResponse) bool {
 	if v.Sealed != other.Sealed {
 		return v.Sealed
 	}
@@ -363,51 +364,51 @@ func (v Vote) outranks(other Vote) bool {
 
 // holds reports whether the replica has all data below the chosen end. If that end comes from a
 // sealed replica, a longer replica also counts, and is truncated when it is sealed locally.
-func (v Vote) holds(chosen Vote) bool {
+func (v FenceResponse) holds(chosen FenceResponse) bool {
 	return (v.End == chosen.End && v.Digest == chosen.Digest) || (chosen.Sealed && v.End > chosen.End)
 }
 
 // chooseEnd takes end, size and digest from a sealed replica, or else from the fence response with
 // the highest end (INV-S3), and requests that shorter replicas be extended.
-func (p *Sealer) chooseEnd() []Order {
-	votes := 0
+func (p *Sealer) chooseEnd() []Action {
+	responses := 0
 	p.outcome = Outcome{}
 	for _, b := range p.set { // in set order, so that ties are deterministic
-		v, ok := p.votes[b]
+		v, ok := p.responses[b]
 		if !ok || p.failedSources[b] {
 			continue
 		}
-		if votes++; votes == 1 || v.outranks(p.outcome.Vote) {
-			p.outcome.Vote, p.outcome.Holder = v, b
+		if responses++; responses == 1 || v.outranks(p.outcome.FenceResponse) {
+			p.outcome.FenceResponse, p.outcome.Holder = v, b
 		}
 	}
-	p.outcome.Votes = votes
+	p.outcome.FenceResponses = responses
 	// Any seal quorum shares a replica with the write quorum of every acknowledged record, so the
 	// highest end includes all of those records (INV-S1). It also leaves too few unfenced replicas
 	// for another write quorum.
-	if votes < p.requiredResponses() {
+	if responses < p.requiredResponses() {
 		return p.block(fmt.Sprintf("%d of %d replicas confirmed the fence, %d are needed %v",
-			votes, len(p.set), p.requiredResponses(), p.faults))
+			responses, len(p.set), p.requiredResponses(), p.faults))
 	}
-	if votes == 0 {
+	if responses == 0 {
 		// All replicas were declared lost, so the segment is sealed as empty.
-		p.outcome.Vote = p.base
+		p.outcome.FenceResponse = p.base
 	}
 	// The chosen end can include records that only one replica has. They become readable with the
 	// seal, so they are first copied to the shorter replicas (INV-S12).
 	p.holders = map[storage.BrokerID]bool{}
 	p.waiting = map[storage.BrokerID]bool{}
 	p.phase = phaseExtend
-	var out []Order
+	var out []Action
 	for _, b := range p.set {
-		v, ok := p.votes[b]
+		v, ok := p.responses[b]
 		switch {
 		case !ok || p.failedSources[b]:
-		case v.holds(p.outcome.Vote):
+		case v.holds(p.outcome.FenceResponse):
 			p.holders[b] = true
 		case v.End < p.outcome.End:
 			p.waiting[b] = true
-			out = append(out, Order{Kind: OrderExtend, Broker: b, Holder: p.outcome.Holder, Outcome: p.outcome})
+			out = append(out, Action{Kind: ActionExtend, Broker: b, Holder: p.outcome.Holder, Outcome: p.outcome})
 		}
 	}
 	// If enough replicas already hold the data, the seal does not wait for any copy.
@@ -418,7 +419,7 @@ func (p *Sealer) chooseEnd() []Order {
 }
 
 // Extended records that b durably holds all data below end, with the digest that it computed.
-func (p *Sealer) Extended(b storage.BrokerID, end storage.End, digest storage.Digest) []Order {
+func (p *Sealer) Extended(b storage.BrokerID, end storage.End, digest storage.Digest) []Action {
 	if p.phase != phaseExtend || !p.waiting[b] {
 		return nil
 	}
@@ -435,7 +436,7 @@ func (p *Sealer) Extended(b storage.BrokerID, end storage.End, digest storage.Di
 // NotExtended handles a failed copy from holder to b. If holderFailed, the holder could not supply
 // valid batches, so its response is discarded and the end is chosen again. Results for a previous
 // holder are ignored.
-func (p *Sealer) NotExtended(b, holder storage.BrokerID, holderFailed bool) []Order {
+func (p *Sealer) NotExtended(b, holder storage.BrokerID, holderFailed bool) []Action {
 	if p.phase != phaseExtend || !p.waiting[b] || holder != p.outcome.Holder {
 		return nil
 	}
@@ -450,8 +451,8 @@ func (p *Sealer) NotExtended(b, holder storage.BrokerID, holderFailed bool) []Or
 
 // maybeSeal requests the seal command once min(q, fence responses) replicas hold all data below the
 // chosen end (INV-S12). It blocks the attempt if no copy in progress could still achieve that.
-func (p *Sealer) maybeSeal() []Order {
-	if len(p.holders) >= min(p.q, p.outcome.Votes) {
+func (p *Sealer) maybeSeal() []Action {
+	if len(p.holders) >= min(p.q, p.outcome.FenceResponses) {
 		p.phase = phaseSeal
 		p.outcome.Holders = nil
 		for _, b := range p.set {
@@ -459,23 +460,23 @@ func (p *Sealer) maybeSeal() []Order {
 				p.outcome.Holders = append(p.outcome.Holders, b)
 			}
 		}
-		return []Order{{Kind: OrderSeal, Outcome: p.outcome}}
+		return []Action{{Kind: ActionSeal, Outcome: p.outcome}}
 	}
 	if len(p.waiting) > 0 {
 		return nil
 	}
 	return p.block(fmt.Sprintf("%d replicas hold all data below %d, %d are needed %v",
-		len(p.holders), p.outcome.End, min(p.q, p.outcome.Votes), p.faults))
+		len(p.holders), p.outcome.End, min(p.q, p.outcome.FenceResponses), p.faults))
 }
 
-func (p *Sealer) block(reason string) []Order {
+func (p *Sealer) block(reason string) []Action {
 	p.phase = phaseWait
 	p.waiting = nil
-	return []Order{{Kind: OrderWait, Blocked: reason}}
+	return []Action{{Kind: ActionWait, Blocked: reason}}
 }
 
-// Retry starts over after OrderWait, because earlier responses may be stale.
-func (p *Sealer) Retry() []Order {
+// Retry starts over after ActionWait, because earlier responses may be stale.
+func (p *Sealer) Retry() []Action {
 	if p.phase != phaseWait {
 		return nil
 	}

@@ -30,7 +30,7 @@ type simBroker struct {
 	given      uint64
 	copies     [maxSegs]*simCopy
 	sessions   [maxSegs]*session
-	asked      [maxSegs]*Vote // only with laxFenceOrder
+	asked      [maxSegs]*FenceResponse // only with laxFenceOrder
 	ckpt       *simNote
 	ckptSynced bool
 	ended      [maxSegs]entryKind // what the replay found ended, durably or not
@@ -556,7 +556,7 @@ func (b *simBroker) wake(c *simCopy) {
 }
 
 // onAppend serves an Append of a primary.
-func (b *simBroker) onAppend(seg int, batches []simBatch, reply func(Answer)) {
+func (b *simBroker) onAppend(seg int, batches []simBatch, reply func(Response)) {
 	if !b.serves() {
 		return // nothing is answered before root has taken the boot
 	}
@@ -571,7 +571,7 @@ func (b *simBroker) onAppend(seg int, batches []simBatch, reply func(Answer)) {
 			if c := b.copies[seg]; c != nil {
 				end = c.m.queued
 			}
-			if a, ok := AnswerTo(err, end); ok {
+			if a, ok := ResponseFor(err, end); ok {
 				b.w.branch(answerNames[a.Kind])
 				reply(a)
 			}
@@ -588,7 +588,7 @@ func (b *simBroker) onAppend(seg int, batches []simBatch, reply func(Answer)) {
 		if fenced {
 			b.w.violates("INV-D10", "fenced broker %d answers %d for segment %d", b.index, end, seg)
 		}
-		reply(Answer{AnswerOK, end})
+		reply(Response{ResponseOK, end})
 	}
 	if c.m.Replayed(end) == StepNow {
 		b.w.branch("replay answered at once")
@@ -598,14 +598,14 @@ func (b *simBroker) onAppend(seg int, batches []simBatch, reply func(Answer)) {
 	c.waiters = append(c.waiters, simWaiter{end, ok})
 }
 
-var answerNames = map[AnswerKind]string{
-	AnswerGap: "answer GAP", AnswerBusy: "answer BUSY", AnswerUnknown: "answer UNKNOWN",
-	AnswerFenced: "answer FENCED", AnswerSealed: "answer SEALED", AnswerFailed: "answer STORAGE_FAILED",
-	AnswerDamaged: "answer DAMAGED",
+var answerNames = map[ResponseKind]string{
+	ResponseGap: "answer GAP", ResponseBusy: "answer BUSY", ResponseUnknown: "answer UNKNOWN",
+	ResponseFenced: "answer FENCED", ResponseSealed: "answer SEALED", ResponseFailed: "answer STORAGE_FAILED",
+	ResponseDamaged: "answer DAMAGED",
 }
 
 // onFence fences durably, then votes.
-func (b *simBroker) onFence(m *simSegment, voted func(Vote), noVote func(error)) {
+func (b *simBroker) onFence(m *simSegment, voted func(FenceResponse), noVote func(error)) {
 	if !b.serves() {
 		return
 	}
@@ -640,14 +640,14 @@ func (b *simBroker) onFence(m *simSegment, voted func(Vote), noVote func(error))
 	}})
 }
 
-func (b *simBroker) vote(m *simSegment, c *simCopy, voted func(Vote), noVote func(error)) {
+func (b *simBroker) vote(m *simSegment, c *simCopy, voted func(FenceResponse), noVote func(error)) {
 	seg := m.seq
 	if b.failed {
 		noVote(storage.ErrStorageFailed)
 		return
 	}
 	b.verify(seg)
-	switch err := c.m.Vote(); {
+	switch err := c.m.CheckFence(); {
 	case errors.Is(err, storage.ErrUnavailable):
 		c.voters = append(c.voters, func() { b.vote(m, c, voted, noVote) })
 		return
@@ -655,7 +655,7 @@ func (b *simBroker) vote(m *simSegment, c *simCopy, voted func(Vote), noVote fun
 		noVote(err)
 		return
 	}
-	v := Vote{End: c.m.Queued(), Digest: c.digest(), Bytes: int64(len(c.log))}
+	v := FenceResponse{End: c.m.Queued(), Digest: c.digest(), Bytes: int64(len(c.log))}
 	if t := b.disk.truth[seg]; v.End > t.end || !t.fenced {
 		b.w.violates("INV-D12", "broker %d votes %d for segment %d, durable is %d fenced %v",
 			b.index, v.End, seg, t.end, t.fenced)

@@ -167,17 +167,17 @@ func (s *session) ship(i int) bool {
 	member := s.segment().set[i+1]
 	call := f.Sent(from, batches[len(batches)-1].end())
 	w.call(s.b.node(), indexOf(member), func(b *simBroker, reply func(func())) {
-		b.onAppend(s.seg, batches, func(a Answer) {
+		b.onAppend(s.seg, batches, func(a Response) {
 			reply(func() {
 				if !s.current() {
 					return
 				}
-				switch f.Answer(call, a) {
+				switch f.Responded(call, a) {
 				case VerdictCount:
 					s.confirm(member, a.End)
 				case VerdictGone:
 					w.branch("follower gone")
-					s.p.MarkFailed(member, f.Gone())
+					s.p.MarkFailed(member, f.Failure())
 				case VerdictPause:
 					w.branch("follower paused")
 				}
@@ -230,23 +230,23 @@ func (w *world) beginPass(m *simSegment, why Reason) {
 }
 
 // carry performs a Sealer's actions and reports their results.
-func (w *world) carry(p *simPass, orders []Order) {
-	for _, o := range orders {
+func (w *world) carry(p *simPass, actions []Action) {
+	for _, o := range actions {
 		switch o.Kind {
-		case OrderStop:
+		case ActionStop:
 			w.note("the primary serves", p.m.seq)
-		case OrderWait:
+		case ActionWait:
 			if o.Blocked == "" {
 				w.violates("INV-S11", "a blocked pass over segment %d does not say by what", p.m.seq)
 			}
 			p.blocked = true
 			w.note("blocked", p.m.seq, o.Blocked)
-		case OrderMore:
+		case ActionMore:
 			w.branch("fewer than q answer") // a retry continues from here
-		case OrderSeal:
+		case ActionSeal:
 			p.checkOutcome(w, o.Outcome)
 			w.send(p.at, metadata, func() { w.seal(p, o.Outcome) })
-		case OrderFence:
+		case ActionFence:
 			if len(p.answered) < p.m.quorumOfSeal() && w.cfg.rules == 0 && w.cfg.lax == 0 {
 				w.violates("INV-S6", "segment %d is fenced with %d answers", p.m.seq, len(p.answered))
 			}
@@ -262,22 +262,23 @@ func (p *simPass) checkOutcome(w *world, o Outcome) {
 	for _, b := range p.m.set {
 		voted += btoi(p.votes[b])
 	}
-	if o.Votes > voted {
-		w.violates("INV-S17", "segment %d: %d votes, %d were given", p.m.seq, o.Votes, voted)
+	if o.FenceResponses > voted {
+		w.violates("INV-S17", "segment %d: %d votes, %d were given", p.m.seq, o.FenceResponses, voted)
 	}
-	if o.Votes < p.m.quorumOfSeal() {
-		w.violates("INV-D11", "segment %d: sealed with %d votes of %d at q %d", p.m.seq, o.Votes, len(p.m.set), p.m.q)
+	if o.FenceResponses < p.m.quorumOfSeal() {
+		w.violates("INV-D11", "segment %d: sealed with %d votes of %d at q %d",
+			p.m.seq, o.FenceResponses, len(p.m.set), p.m.q)
 	}
 }
 
-func (w *world) order(p *simPass, o Order) {
+func (w *world) order(p *simPass, o Action) {
 	seg, m := p.m.seq, p.m
-	on := func(f func() []Order) func() { return func() { w.carry(p, f()) } }
-	timeout := on(func() []Order {
+	on := func(f func() []Action) func() { return func() { w.carry(p, f()) } }
+	timeout := on(func() []Action {
 		switch o.Kind {
-		case OrderDrain:
+		case ActionDrain:
 			return p.Drained(o.Broker)
-		case OrderExtend:
+		case ActionExtend:
 			return p.NotExtended(o.Broker, o.Holder, false)
 		}
 		return p.Unreachable(o.Broker)
@@ -287,42 +288,42 @@ func (w *world) order(p *simPass, o Order) {
 			return
 		}
 		switch o.Kind {
-		case OrderAsk:
+		case ActionProbe:
 			s := b.sessions[seg]
 			serving := s != nil && s.p.Stopped() == nil && !s.urgent()
 			b.measure(seg)
 			reply(func() {
-				next := p.Answered(o.Broker, serving)
-				if serving && p.why == ReasonPrimaryGone && (len(next) != 1 || next[0].Kind != OrderStop) &&
+				next := p.Probed(o.Broker, serving)
+				if serving && p.why == ReasonPrimaryGone && (len(next) != 1 || next[0].Kind != ActionStop) &&
 					!p.Over() && p.phase == phaseAsk {
 					w.violates("INV-S7", "segment %d: the primary serves, the pass goes on with %v", seg, next)
 				}
 				w.carry(p, next)
 			})
-		case OrderDrain:
+		case ActionDrain:
 			if s := b.sessions[seg]; s != nil {
 				s.draining = true
 			}
-			reply(on(func() []Order { return p.Drained(o.Broker) }))
-		case OrderFence:
-			b.onFence(m, func(v Vote) {
+			reply(on(func() []Action { return p.Drained(o.Broker) }))
+		case ActionFence:
+			b.onFence(m, func(v FenceResponse) {
 				reply(func() {
 					if p.phase == phaseExtend && p.late[o.Broker] {
 						w.branch("a late vote joins")
 					}
 					p.votes[o.Broker] = true
-					w.carry(p, p.Voted(o.Broker, v))
+					w.carry(p, p.Fenced(o.Broker, v))
 				})
 			}, func(err error) {
 				w.branch("no vote: " + cause(err))
-				reply(on(func() []Order { return p.NoVote(o.Broker, err) }))
+				reply(on(func() []Action { return p.NotFenced(o.Broker, err) }))
 			})
-		case OrderExtend:
+		case ActionExtend:
 			b.onExtend(m, o, func(d storage.Digest) {
-				reply(on(func() []Order { return p.Extended(o.Broker, o.Outcome.End, d) }))
+				reply(on(func() []Action { return p.Extended(o.Broker, o.Outcome.End, d) }))
 			}, func(holder bool) {
 				w.branch(fmt.Sprintf("not extended, holder failed %v", holder))
-				reply(on(func() []Order { return p.NotExtended(o.Broker, o.Holder, holder) }))
+				reply(on(func() []Action { return p.NotExtended(o.Broker, o.Holder, holder) }))
 			})
 		}
 	}, timeout)
@@ -349,13 +350,13 @@ func (s *session) urgent() bool {
 func (b *simBroker) measure(seg int) {
 	if c := b.copies[seg]; c != nil && b.w.cfg.lax&laxFenceOrder != 0 {
 		if d, ok := c.digestAt(c.m.Durable()); ok {
-			b.asked[seg] = &Vote{End: c.m.Durable(), Digest: d}
+			b.asked[seg] = &FenceResponse{End: c.m.Durable(), Digest: d}
 		}
 	}
 }
 
 // onExtend fetches what a fenced copy lacks from the holder.
-func (b *simBroker) onExtend(m *simSegment, o Order, done func(storage.Digest), failed func(holder bool)) {
+func (b *simBroker) onExtend(m *simSegment, o Action, done func(storage.Digest), failed func(holder bool)) {
 	c, end := b.copies[m.seq], o.Outcome.End
 	if c == nil || b.failed {
 		failed(false)
@@ -363,7 +364,7 @@ func (b *simBroker) onExtend(m *simSegment, o Order, done func(storage.Digest), 
 	}
 	b.verify(m.seq)
 	finish := func() {
-		if d, ok := c.digestAt(end); ok && c.m.Vote() == nil {
+		if d, ok := c.digestAt(end); ok && c.m.CheckFence() == nil {
 			done(d)
 		} else {
 			failed(false)
@@ -426,7 +427,7 @@ func (w *world) seal(p *simPass, o Outcome) {
 		w.branch("a racer had sealed")
 		return
 	}
-	w.note("sealed", m.seq, o.End, o.Votes, o.Holders)
+	w.note("sealed", m.seq, o.End, o.FenceResponses, o.Holders)
 	if o.End == m.base {
 		w.branch("abandoned")
 	}

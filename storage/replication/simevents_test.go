@@ -226,12 +226,12 @@ func (w *world) overdue() bool {
 		return false
 	}
 	p := w.passes[w.r.IntN(len(w.passes))]
-	orders := p.Overdue()
-	if len(orders) > 0 {
+	actions := p.Overdue()
+	if len(actions) > 0 {
 		w.branch("went on without an outstanding vote")
 	}
-	w.carry(p, orders)
-	return len(orders) > 0
+	w.carry(p, actions)
+	return len(actions) > 0
 }
 
 // interrupt kills a coordinator during a seal. Its requests stay in flight.
@@ -491,7 +491,7 @@ func (w *world) checkSeal(m *simSegment) {
 			holders++
 		}
 	}
-	if want := min(m.q, o.Votes); holders+faulty < want {
+	if want := min(m.q, o.FenceResponses); holders+faulty < want {
 		w.violates("INV-S12", "segment %d is sealed at %d, which %d disks hold of %v; %d must",
 			m.seq, o.End, holders, o.Holders, want)
 	}

@@ -47,11 +47,11 @@ func encode(t testing.TB, h Header) []byte {
 	return b
 }
 
-// sampleFile is a sealed segment of n batches of about size bytes, and the tally of it.
-func sampleFile(t testing.TB, h Header, n, size int) ([]byte, Tally) {
+// sampleFile is a sealed segment of n batches of about size bytes, and the summary of it.
+func sampleFile(t testing.TB, h Header, n, size int) ([]byte, Summary) {
 	t.Helper()
 	out := encode(t, h)
-	tally := NewTally(h, len(out))
+	summary := NewSummary(h, len(out))
 	for i := range n {
 		var b batch.Builder
 		for k := range 2 {
@@ -66,17 +66,17 @@ func sampleFile(t testing.TB, h Header, n, size int) ([]byte, Tally) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		batch.Stamp(raw, tally.End.Next(), storage.Time(1000+i), storage.Slice{})
+		batch.Stamp(raw, summary.End.Next(), storage.Time(1000+i), storage.Slice{})
 		bh, err := batch.ParseHeader(raw)
 		if err != nil {
 			t.Fatal(err)
 		}
-		if err := tally.Add(&bh, raw); err != nil {
+		if err := summary.Add(&bh, raw); err != nil {
 			t.Fatal(err)
 		}
 		out = append(out, raw...)
 	}
-	return append(out, tally.Footer()...), tally
+	return append(out, summary.Footer()...), summary
 }
 
 // The encoding must match a sealed segment of each released format byte for byte.
@@ -88,7 +88,7 @@ func TestFrozenFile(t *testing.T) {
 }
 
 func checkFrozenFile(t *testing.T, name string, header Header) {
-	file, tally := sampleFile(t, header, 4, 40)
+	file, summary := sampleFile(t, header, 4, 40)
 	if *rewrite {
 		var b strings.Builder
 		for i := 0; i < len(file); i += 32 {
@@ -119,7 +119,7 @@ func checkFrozenFile(t *testing.T, name string, header Header) {
 	if !reflect.DeepEqual(h, header) {
 		t.Errorf("header reads as %+v", h)
 	}
-	if !reflect.DeepEqual(got, tally) || got.End != 1008 || got.DataRecords != 8 || got.Batches != 4 {
+	if !reflect.DeepEqual(got, summary) || got.End != 1008 || got.DataRecords != 8 || got.Batches != 4 {
 		t.Errorf("tally reads as %+v", got)
 	}
 }
@@ -167,9 +167,9 @@ func TestVerifyDetectsEveryBitFlip(t *testing.T) {
 func TestVerifyDetectsMissingBatch(t *testing.T) {
 	inv.Covers(t, "INV-H1")
 	h := sampleHeader()
-	file, tally := sampleFile(t, h, 4, 40)
+	file, summary := sampleFile(t, h, 4, 40)
 	head := len(encode(t, h))
-	one := (int(tally.Pos) - head) / 4
+	one := (int(summary.Pos) - head) / 4
 	bad := append(bytes.Clone(file[:head+one]), file[head+2*one:]...)
 	if _, _, err := Verify(bytes.NewReader(bad), int64(len(bad)), nil); !errors.Is(err, storage.ErrCorrupt) {
 		t.Errorf("a batch is missing: %v", err)
@@ -179,38 +179,39 @@ func TestVerifyDetectsMissingBatch(t *testing.T) {
 // TestRebuildFooter: byte-equal, or not at all.
 func TestRebuildFooter(t *testing.T) {
 	inv.Covers(t, "INV-R3")
-	file, tally := sampleFile(t, sampleHeader(), 5, 60)
-	for i := int(tally.Pos); i < len(file); i++ {
+	file, summary := sampleFile(t, sampleHeader(), 5, 60)
+	for i := int(summary.Pos); i < len(file); i++ {
 		bad := bytes.Clone(file)
 		bad[i] ^= 0x40
 		pos, footer, err := RebuildFooter(bytes.NewReader(bad), int64(len(bad)), nil)
-		if err != nil || pos != tally.Pos || !bytes.Equal(footer, file[pos:]) {
+		if err != nil || pos != summary.Pos || !bytes.Equal(footer, file[pos:]) {
 			t.Fatalf("footer byte %d: rebuilt at %d, %v", i, pos, err)
 		}
 	}
-	for i := range int(tally.Pos) { // over records that do not verify nothing is rebuilt
+	for i := range int(summary.Pos) { // over records that do not verify nothing is rebuilt
 		bad := bytes.Clone(file)
 		bad[i] ^= 1
 		if _, _, err := RebuildFooter(bytes.NewReader(bad), int64(len(bad)), nil); err == nil {
 			t.Fatalf("data byte %d is damaged, and a footer was made over it", i)
 		}
-		if _, _, err := RebuildFooter(bytes.NewReader(bad), int64(len(bad)), &tally); err == nil {
+		if _, _, err := RebuildFooter(bytes.NewReader(bad), int64(len(bad)), &summary); err == nil {
 			t.Fatalf("data byte %d is damaged, and a footer was made over it though the digest is known", i)
 		}
 	}
-	for size := int(tally.Pos); size < len(file); size++ { // cut off: what is left must prove that no batch is missing
+	// The rest of a truncated file must prove that no batch is missing.
+	for size := int(summary.Pos); size < len(file); size++ {
 		pos, footer, err := RebuildFooter(bytes.NewReader(file), int64(size), nil)
-		if proof := size-int(tally.Pos) >= 40; proof != (err == nil) ||
-			(proof && (pos != tally.Pos || !bytes.Equal(footer, file[pos:]))) {
-			t.Fatalf("%d bytes of the footer: rebuilt at %d, %v", size-int(tally.Pos), pos, err)
+		if proof := size-int(summary.Pos) >= 40; proof != (err == nil) ||
+			(proof && (pos != summary.Pos || !bytes.Equal(footer, file[pos:]))) {
+			t.Fatalf("%d bytes of the footer: rebuilt at %d, %v", size-int(summary.Pos), pos, err)
 		}
 	}
 	bad := bytes.Clone(file[:len(file)-9])
-	bad[tally.Pos+33] ^= 1
+	bad[summary.Pos+33] ^= 1
 	if _, _, err := RebuildFooter(bytes.NewReader(bad), int64(len(bad)), nil); err == nil {
 		t.Error("a footer of another digest was completed")
 	}
-	other := tally
+	other := summary
 	other.Digest++
 	if _, _, err := RebuildFooter(bytes.NewReader(file), int64(len(file)), &other); !errors.Is(err,
 		storage.ErrCorrupt) {
@@ -223,7 +224,7 @@ func TestIndexFindsEveryBatch(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		h := Header{Topic: "t", Base: storage.Offset(rapid.Uint32().Draw(t, "base"))}
 		h.IndexesTimes = rapid.Bool().Draw(t, "version 2")
-		tally := NewTally(h, 200)
+		summary := NewSummary(h, 200)
 		type place struct {
 			pos  int64
 			base storage.Offset
@@ -237,38 +238,38 @@ func TestIndexFindsEveryBatch(t *testing.T) {
 			n := rapid.SampledFrom([]uint32{10, 5000, 40_000, 70_000, 200_000}).Draw(t, "bytes")
 			bh := batch.Header{
 				Kind: batch.KindData, Records: uint32(rapid.IntRange(1, 9).Draw(t, "n")), PayloadBytes: n,
-				Base: tally.End.Next(), AppendTime: at, MaxTime: storage.Time(rapid.Int8().Draw(t, "timestamp")),
+				Base: summary.End.Next(), AppendTime: at, MaxTime: storage.Time(rapid.Int8().Draw(t, "timestamp")),
 			}
 			timestamps = append(timestamps, bh.MaxTime)
-			places = append(places, place{tally.Pos, bh.Base, at})
-			if err := tally.Add(&bh, make([]byte, batch.HeaderSize)); err != nil {
+			places = append(places, place{summary.Pos, bh.Base, at})
+			if err := summary.Add(&bh, make([]byte, batch.HeaderSize)); err != nil {
 				t.Fatal(err)
 			}
 		}
 		for i, p := range places {
-			if m := tally.Times().From(p.base)[0]; m.Max < timestamps[i] {
+			if m := summary.Times().From(p.base)[0]; m.Max < timestamps[i] {
 				t.Fatalf("batch %d has the timestamp %d, but the mark %v", i, timestamps[i], m)
 			}
-			e := tally.Seek(p.base)
+			e := summary.Seek(p.base)
 			if e.Pos > p.pos || e.Offset > p.base || p.pos-e.Pos > indexStep {
 				t.Fatalf("batch %d at %d: seek gives %d", i, p.pos, e.Pos)
 			}
-			if e := tally.SeekTime(p.time); e.Time > p.time || (e.Time == p.time && e.Pos > p.pos) {
+			if e := summary.SeekTime(p.time); e.Time > p.time || (e.Time == p.time && e.Pos > p.pos) {
 				t.Fatalf("batch %d at time %d: seek gives time %d", i, p.time, e.Time)
 			}
 		}
-		back, err := ParseFooter(tally.Footer(), tally.HeaderBytes)
+		back, err := ParseFooter(summary.Footer(), summary.HeaderBytes)
 		if err != nil {
 			t.Fatal(err)
 		}
-		if n := len(tally.Footer()); IndexesTimes(int64(n)) != h.IndexesTimes {
+		if n := len(summary.Footer()); IndexesTimes(int64(n)) != h.IndexesTimes {
 			t.Fatalf("a footer of %d bytes is taken for the other version", n)
 		}
 		if len(back.Index) == 0 {
-			back.Index = tally.Index
+			back.Index = summary.Index
 		}
-		if !reflect.DeepEqual(back, tally) {
-			t.Fatalf("footer reads as %+v, was %+v", back, tally)
+		if !reflect.DeepEqual(back, summary) {
+			t.Fatalf("footer reads as %+v, was %+v", back, summary)
 		}
 	})
 }
@@ -307,13 +308,13 @@ func FuzzParseHeader(f *testing.F) {
 }
 
 func FuzzParseFooter(f *testing.F) {
-	_, tally := sampleFile(f, sampleHeader(), 3, 20)
-	f.Add(tally.Footer())
+	_, summary := sampleFile(f, sampleHeader(), 3, 20)
+	f.Add(summary.Footer())
 	_, tally2 := sampleFile(f, Header{Topic: "t", Table: make([]byte, 200), IndexesTimes: true}, 3, 20)
 	f.Add(tally2.Footer())
 	f.Add(make([]byte, 200))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		got, err := ParseFooter(b, tally.HeaderBytes)
+		got, err := ParseFooter(b, summary.HeaderBytes)
 		if err == nil && !bytes.Equal(got.Footer(), b) {
 			t.Fatalf("%x reads as %+v", b, got)
 		}
@@ -325,9 +326,9 @@ func FuzzVerify(f *testing.F) {
 	f.Add(file)
 	f.Add(file[:len(file)-1])
 	f.Fuzz(func(t *testing.T, b []byte) {
-		if _, tally, err := Verify(bytes.NewReader(b), int64(len(b)), nil); err == nil &&
-			tally.Batches > uint64(len(b)) {
-			t.Fatalf("%d batches in %d bytes", tally.Batches, len(b))
+		if _, summary, err := Verify(bytes.NewReader(b), int64(len(b)), nil); err == nil &&
+			summary.Batches > uint64(len(b)) {
+			t.Fatalf("%d batches in %d bytes", summary.Batches, len(b))
 		}
 		_, _, _ = RebuildFooter(bytes.NewReader(b), int64(len(b)), nil) // must only not panic
 	})

@@ -49,7 +49,7 @@ func ReadHeader(f io.ReaderAt) (Header, []byte, error) {
 // Scan reads the batches in [t.Pos, limit), verifies their CRCs and offset continuity, and adds
 // them to t. fn, if not nil, is called for each batch and must not retain it. On corruption it
 // returns a *Damage, and t covers the valid prefix.
-func Scan(f io.ReaderAt, t *Tally, limit int64, fn func(h *batch.Header, raw []byte) error) error {
+func Scan(f io.ReaderAt, t *Summary, limit int64, fn func(h *batch.Header, raw []byte) error) error {
 	var buf []byte
 	at := t.Pos // position of buf[0]
 	for t.Pos < limit {
@@ -95,7 +95,7 @@ func Scan(f io.ReaderAt, t *Tally, limit int64, fn func(h *batch.Header, raw []b
 	return nil
 }
 
-func addVerifiedBatch(t *Tally, raw []byte, fn func(h *batch.Header, raw []byte) error) error {
+func addVerifiedBatch(t *Summary, raw []byte, fn func(h *batch.Header, raw []byte) error) error {
 	h, err := batch.Verify(raw)
 	if err != nil {
 		return &Damage{t.Pos, err}
@@ -111,28 +111,28 @@ func addVerifiedBatch(t *Tally, raw []byte, fn func(h *batch.Header, raw []byte)
 }
 
 // ReadFooter reads the footer of a sealed file of size bytes whose header is headerBytes long.
-func ReadFooter(f io.ReaderAt, size, headerBytes int64) (Tally, error) {
+func ReadFooter(f io.ReaderAt, size, headerBytes int64) (Summary, error) {
 	var trailer [trailerBytes]byte
 	if size < headerBytes+footerFixed+trailerBytes {
-		return Tally{}, fmt.Errorf("segment file of %d bytes has no footer: %w", size, storage.ErrCorrupt)
+		return Summary{}, fmt.Errorf("segment file of %d bytes has no footer: %w", size, storage.ErrCorrupt)
 	}
 	if _, err := f.ReadAt(trailer[:], size-trailerBytes); err != nil && !errors.Is(err, io.EOF) {
-		return Tally{}, fmt.Errorf("read trailer: %w", err)
+		return Summary{}, fmt.Errorf("read trailer: %w", err)
 	}
 	n, err := FooterLength(trailer[:])
 	if err != nil {
-		return Tally{}, err
+		return Summary{}, err
 	}
 	if int64(n) > size-headerBytes {
-		return Tally{}, fmt.Errorf("segment footer of %d bytes in a file of %d: %w", n, size, storage.ErrCorrupt)
+		return Summary{}, fmt.Errorf("segment footer of %d bytes in a file of %d: %w", n, size, storage.ErrCorrupt)
 	}
 	b := make([]byte, n)
 	if _, err := f.ReadAt(b, size-int64(n)); err != nil && !errors.Is(err, io.EOF) {
-		return Tally{}, fmt.Errorf("read footer: %w", err)
+		return Summary{}, fmt.Errorf("read footer: %w", err)
 	}
 	t, err := ParseFooter(b, headerBytes)
 	if err == nil && t.Pos+int64(n) != size {
-		return Tally{}, fmt.Errorf("segment footer at byte %d says that data end at %d: %w",
+		return Summary{}, fmt.Errorf("segment footer at byte %d says that data end at %d: %w",
 			size-int64(n), t.Pos, storage.ErrCorrupt)
 	}
 	return t, err
@@ -140,12 +140,12 @@ func ReadFooter(f io.ReaderAt, size, headerBytes int64) (Tally, error) {
 
 // Verify checks a sealed file's header and batches, and that the footer matches them. It returns
 // the verified part even on error. fn is as in Scan.
-func Verify(f io.ReaderAt, size int64, fn func(h *batch.Header, raw []byte) error) (Header, Tally, error) {
+func Verify(f io.ReaderAt, size int64, fn func(h *batch.Header, raw []byte) error) (Header, Summary, error) {
 	h, raw, err := ReadHeader(f)
 	if err != nil {
-		return Header{}, Tally{}, &Damage{0, err}
+		return Header{}, Summary{}, &Damage{0, err}
 	}
-	t := NewTally(h, len(raw))
+	t := NewSummary(h, len(raw))
 	footer, err := ReadFooter(f, size, int64(len(raw)))
 	if err != nil {
 		return h, t, &Damage{size, err}
@@ -159,7 +159,7 @@ func Verify(f io.ReaderAt, size int64, fn func(h *batch.Header, raw []byte) erro
 	return h, t, nil
 }
 
-func checkFooter(f io.ReaderAt, t *Tally, size int64) error {
+func checkFooter(f io.ReaderAt, t *Summary, size int64) error {
 	want := t.Footer()
 	if int64(len(want)) != size-t.Pos {
 		return &Damage{t.Pos, fmt.Errorf("footer has %d bytes, expected %d", size-t.Pos, len(want))}
@@ -180,12 +180,12 @@ func checkFooter(f io.ReaderAt, t *Tally, size int64) error {
 // result is byte-identical to the original, or an error. If want is set, the batches must match its
 // end and digest. Otherwise they must be followed by exactly a footer's length, or by a prefix of
 // the computed footer that includes the end and digest. It writes nothing.
-func RebuildFooter(f io.ReaderAt, size int64, want *Tally) (pos int64, footer []byte, err error) {
+func RebuildFooter(f io.ReaderAt, size int64, want *Summary) (pos int64, footer []byte, err error) {
 	h, raw, err := ReadHeader(f)
 	if err != nil {
 		return 0, nil, &Damage{0, err}
 	}
-	t := NewTally(h, len(raw))
+	t := NewSummary(h, len(raw))
 	if want != nil {
 		if err := Scan(f, &t, min(want.Pos, size), nil); err != nil {
 			return 0, nil, err

@@ -143,7 +143,7 @@ func callWithRetry[Resp any](
 		return none, errUnknown
 	}
 	deadline := time.Now().Add(min(timeout, retryTimeout))
-	wait := pause.Backoff{First: 50 * time.Millisecond, Most: time.Second}
+	wait := pause.Backoff{First: 50 * time.Millisecond, Max: time.Second}
 	for connectFailures := 0; ; {
 		bounded, cancel := context.WithTimeout(ctx, timeout)
 		resp, err := call(bounded)

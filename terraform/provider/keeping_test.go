@@ -59,7 +59,7 @@ func TestKeepingAgreesWithTheBroker(t *testing.T) {
 		}
 		for a, rulesA := range seen {
 			for b, rulesB := range seen {
-				if want := rulesA.LessThan(rulesB); a.isLessThan(b) != want {
+				if want := rulesA.KeepsLessThan(rulesB); a.isLessThan(b) != want {
 					t.Fatalf("%q is less than %q: want %t", a, b, want)
 				}
 			}

@@ -23,7 +23,7 @@ const (
 // block is an immutable data chunk or parsed footer.
 type block struct {
 	data    []byte
-	tally   *segment.Tally
+	summary *segment.Summary
 	rebuilt bool  // by a scan
 	err     error // of a scan that found damage
 }
@@ -33,8 +33,8 @@ const entryCost = 512
 
 func (b *block) cost(id chunkID) int64 {
 	n := int64(cap(b.data) + len(id.key) + entryCost)
-	if b.tally != nil {
-		n += int64(cap(b.tally.Index)) * footerEntry
+	if b.summary != nil {
+		n += int64(cap(b.summary.Index)) * footerEntry
 	}
 	return n
 }

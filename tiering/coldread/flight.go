@@ -32,7 +32,7 @@ type slot struct {
 // flight is one GET for consecutive slots of an object.
 type flight struct {
 	o       Object
-	t       *segment.Tally // nil until the footer is known
+	t       *segment.Summary // nil until the footer is known
 	slots   []*slot
 	weight  int64
 	ctx     context.Context //nolint:containedctx // of the GET, which belongs to all who wait for it
@@ -43,7 +43,7 @@ type flight struct {
 // getChunk returns chunk n, or the footer for footerChunk and scanChunk (t is then nil). A fetch
 // may include the chunks before upto; those after last count as read-ahead. For a footer, upto is 1
 // to fetch a small object whole, and otherwise 0.
-func (r *Reader) getChunk(ctx context.Context, o *Object, t *segment.Tally, n, last, upto int64) (*block, error) {
+func (r *Reader) getChunk(ctx context.Context, o *Object, t *segment.Summary, n, last, upto int64) (*block, error) {
 	id := chunkID{r, o.Key, n}
 	lock := locks.Acquire(&r.mu)
 	defer lock.Release()
@@ -114,7 +114,7 @@ func (r *Reader) removeInFlight(s *slot) {
 
 // startFlight starts a GET for chunk n; see getChunk. If last < n it is pure read-ahead and starts
 // only if the budget allows. It returns n's slot, or nil if nothing started. Called with mu held.
-func (r *Reader) startFlight(o *Object, t *segment.Tally, n, last, upto int64) *slot {
+func (r *Reader) startFlight(o *Object, t *segment.Summary, n, last, upto int64) *slot {
 	if r.closed {
 		return nil
 	}
@@ -184,7 +184,7 @@ func (r *Reader) canPrefetch(n int64) bool {
 }
 
 // chunkBounds returns a chunk's byte range, clipped to the segment's batches.
-func (r *Reader) chunkBounds(t *segment.Tally, n int64) (pos, size int64) {
+func (r *Reader) chunkBounds(t *segment.Summary, n int64) (pos, size int64) {
 	pos = max(n*r.cfg.ChunkBytes, t.HeaderBytes)
 	return pos, min((n+1)*r.cfg.ChunkBytes, t.Pos) - pos
 }
@@ -306,7 +306,7 @@ func (r *Reader) readSmallObject(f *flight, body io.Reader) error {
 	b, err := validateChunk(f, &slot{pos: pos, n: size}, data)
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.completeSlot(f.slots[0], &block{tally: f.t}, nil)
+	r.completeSlot(f.slots[0], &block{summary: f.t}, nil)
 	r.completeSlot(f.slots[1], b, err)
 	return nil
 }
@@ -315,7 +315,7 @@ func (r *Reader) readSmallObject(f *flight, body io.Reader) error {
 func validateChunk(f *flight, s *slot, buf []byte) (*block, error) {
 	if s.id.n == footerChunk {
 		t, err := parseFooter(&f.o, buf)
-		return &block{tally: t}, err
+		return &block{summary: t}, err
 	}
 	for i := entryAt(f.t, s.pos); i < len(f.t.Index); i++ {
 		e := f.t.Index[i]
@@ -336,7 +336,7 @@ func validateChunk(f *flight, s *slot, buf []byte) (*block, error) {
 }
 
 // parseFooter decodes a footer and checks it against the metadata.
-func parseFooter(o *Object, buf []byte) (*segment.Tally, error) {
+func parseFooter(o *Object, buf []byte) (*segment.Summary, error) {
 	t, err := segment.ParseFooter(buf, 1) // the length of the header is where the first batch begins, read below
 	if err != nil {
 		return nil, damageError(o.Key, o.Data, err)
@@ -353,7 +353,7 @@ func parseFooter(o *Object, buf []byte) (*segment.Tally, error) {
 }
 
 // checkFooter returns a *Damage if the footer does not match the metadata.
-func checkFooter(o *Object, t *segment.Tally) error {
+func checkFooter(o *Object, t *segment.Summary) error {
 	if t.Base != o.Base || t.End != o.End || t.Pos != o.Data || t.Digest != o.Digest {
 		return damagef(o.Key, o.Data, "the footer has offsets %d to %d in %d bytes with digest %016x, "+
 			"but the metadata has %d to %d in %d with %016x",

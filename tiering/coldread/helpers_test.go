@@ -51,7 +51,7 @@ func build(t testing.TB, s spec) *made {
 		t.Fatal(err)
 	}
 	m := &made{}
-	tally := segment.NewTally(h, len(file))
+	summary := segment.NewSummary(h, len(file))
 	var b batch.Builder
 	var raw []byte
 	for i, size := range s.sizes {
@@ -70,21 +70,21 @@ func build(t testing.TB, s spec) *made {
 			t.Fatal(err)
 		}
 		// Several batches have the same time.
-		batch.Stamp(raw, tally.End.Next(), s.first+storage.Time(10*(i/3)), storage.Slice{})
+		batch.Stamp(raw, summary.End.Next(), s.first+storage.Time(10*(i/3)), storage.Slice{})
 		bh, err := batch.ParseHeader(raw)
 		if err == nil {
-			m.at, m.batches = append(m.at, tally.Pos), append(m.batches, bh)
-			err = tally.Add(&bh, raw)
+			m.at, m.batches = append(m.at, summary.Pos), append(m.batches, bh)
+			err = summary.Add(&bh, raw)
 		}
 		if err != nil {
 			t.Fatal(err)
 		}
 		file = append(file, raw...)
 	}
-	m.file = append(file, tally.Footer()...)
+	m.file = append(file, summary.Footer()...)
 	m.Object = Object{
 		Key: fmt.Sprintf("v1/seg-%d-%d", s.seq, s.base), Bytes: int64(len(m.file)), ID: id,
-		Base: s.base, End: tally.End, Data: tally.Pos, Digest: tally.Digest,
+		Base: s.base, End: summary.End, Data: summary.Pos, Digest: summary.Digest,
 	}
 	return m
 }

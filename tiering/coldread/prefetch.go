@@ -109,7 +109,7 @@ func (r *Reader) getBoundary(n int64, ahead Pace) int64 {
 	return (n/merge + 1) * merge
 }
 
-func (r *Reader) chunkCount(t *segment.Tally) int64 { return (t.Pos-1)/r.cfg.ChunkBytes + 1 }
+func (r *Reader) chunkCount(t *segment.Summary) int64 { return (t.Pos-1)/r.cfg.ChunkBytes + 1 }
 
 func (r *Reader) isCachedOrInFlight(o *Object, n int64) bool {
 	id := chunkID{r, o.Key, n}
@@ -117,7 +117,7 @@ func (r *Reader) isCachedOrInFlight(o *Object, n int64) bool {
 }
 
 // prefetchSequential starts fetching chunk n and the window after it. Called with mu held.
-func (r *Reader) prefetchSequential(o *Object, t *segment.Tally, n int64, ahead Pace) {
+func (r *Reader) prefetchSequential(o *Object, t *segment.Summary, n int64, ahead Pace) {
 	if r.window == 0 {
 		return
 	}
@@ -129,7 +129,7 @@ func (r *Reader) prefetchSequential(o *Object, t *segment.Tally, n int64, ahead 
 
 // readAhead starts the aligned GETs that fit in the window from chunk n and in the budget. Called
 // with mu held.
-func (r *Reader) readAhead(o *Object, t *segment.Tally, n int64, ahead Pace) {
+func (r *Reader) readAhead(o *Object, t *segment.Summary, n int64, ahead Pace) {
 	count := r.chunkCount(t)
 	for c := n; c < count; c++ {
 		end := min(r.getBoundary(c, ahead), count)
@@ -155,7 +155,7 @@ func (r *Reader) NearEnd(o Object, from storage.Offset) (Pace, bool) {
 		return 0, false
 	}
 	pace := max(l.prefetch.ahead, 1)
-	return pace, e.b.tally.Pos-e.b.tally.Seek(from).Pos <= int64(pace)*r.cfg.ChunkBytes
+	return pace, e.b.summary.Pos-e.b.summary.Seek(from).Pos <= int64(pace)*r.cfg.ChunkBytes
 }
 
 // MaxObjectsAhead is the most objects to prefetch for one reader. Each small object takes one chunk
@@ -181,7 +181,7 @@ func (r *Reader) Prefetch(o Object, pace Pace) (more bool) {
 	r.hints.put(hint{o.Key, o.Base, -1}, lastRead{prefetch: state}) // a read there is sequential
 	switch e := r.cache.byID.Peek(chunkID{r, o.Key, footerChunk}); {
 	case e != nil:
-		r.prefetchFromStart(&o, e.b.tally, pace)
+		r.prefetchFromStart(&o, e.b.summary, pace)
 	case r.warming[o.Key]:
 	case len(r.warming) >= maxWarming, small && !r.canPrefetch(o.Data):
 		return false
@@ -206,12 +206,12 @@ func (r *Reader) warm(o *Object, pace Pace) {
 	defer r.mu.Unlock()
 	delete(r.warming, o.Key)
 	if err == nil {
-		r.prefetchFromStart(o, b.tally, pace)
+		r.prefetchFromStart(o, b.summary, pace)
 	}
 }
 
 // prefetchFromStart reads ahead from the first batch. Called with mu held.
-func (r *Reader) prefetchFromStart(o *Object, t *segment.Tally, pace Pace) {
+func (r *Reader) prefetchFromStart(o *Object, t *segment.Summary, pace Pace) {
 	if checkFooter(o, t) == nil {
 		r.readAhead(o, t, t.HeaderBytes/r.cfg.ChunkBytes, pace)
 	}

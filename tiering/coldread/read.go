@@ -118,7 +118,7 @@ func (r *Reader) dropDamaged(v *view) {
 type view struct {
 	r          *Reader
 	o          *Object
-	t          *segment.Tally
+	t          *segment.Summary
 	isRetry    bool // ignores hints
 	sequential bool
 	prefetch   prefetchState // set if sequential
@@ -148,7 +148,7 @@ func (v *view) loadFooter(ctx context.Context, whole bool) error {
 	if !b.rebuilt { // keep a rebuilt footer: it is verified and expensive
 		v.used = append(v.used, used{chunkID{v.r, v.o.Key, footerChunk}, b})
 	}
-	v.t, v.rebuilt = b.tally, b.rebuilt
+	v.t, v.rebuilt = b.summary, b.rebuilt
 	return checkFooter(v.o, v.t)
 }
 
@@ -187,7 +187,7 @@ func (v *view) readAt(ctx context.Context, p []byte, pos int64) error {
 }
 
 // entryAt returns the first index entry at or after pos.
-func entryAt(t *segment.Tally, pos int64) int {
+func entryAt(t *segment.Summary, pos int64) int {
 	return sort.Search(len(t.Index), func(i int) bool { return t.Index[i].Pos >= pos })
 }
 

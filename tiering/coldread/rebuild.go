@@ -63,8 +63,8 @@ func (r *Reader) lookupCached(id chunkID) *block {
 
 // completeScan publishes the result of a footer rebuild. Damage is cached too, because a scan reads
 // the whole object. Called with mu held.
-func (r *Reader) completeScan(s *slot, t *segment.Tally, err error) {
-	b := &block{tally: t, err: err, rebuilt: true}
+func (r *Reader) completeScan(s *slot, t *segment.Summary, err error) {
+	b := &block{summary: t, err: err, rebuilt: true}
 	var d *Damage
 	switch {
 	case err == nil:
@@ -90,7 +90,7 @@ func (r *Reader) rebuildFooter(f *flight, body io.Reader, progress func()) error
 		r.stats.Fetched += int64(n)
 		r.mu.Unlock()
 	}}
-	t, err := tallyBatches(o, bufio.NewReaderSize(in, scanBuffer))
+	t, err := summarizeBatches(o, bufio.NewReaderSize(in, scanBuffer))
 	if err == nil {
 		err = checkFooter(o, t)
 	}
@@ -110,8 +110,8 @@ func (r *Reader) rebuildFooter(f *flight, body io.Reader, progress func()) error
 	return nil
 }
 
-// tallyBatches reads the batches of an object up to the recorded end of its data.
-func tallyBatches(o *Object, in *bufio.Reader) (*segment.Tally, error) {
+// summarizeBatches reads the batches of an object up to the recorded end of its data.
+func summarizeBatches(o *Object, in *bufio.Reader) (*segment.Summary, error) {
 	pos := int64(0)
 	for { // skip the segment header, which may also be corrupt
 		b, _ := in.Peek(scanBuffer)
@@ -127,7 +127,8 @@ func tallyBatches(o *Object, in *bufio.Reader) (*segment.Tally, error) {
 		}
 		_, _ = in.Discard(skip)
 	}
-	t := segment.NewTally(segment.Header{Base: o.Base, IndexesTimes: segment.IndexesTimes(o.Bytes - o.Data)}, int(pos))
+	t := segment.NewSummary(
+		segment.Header{Base: o.Base, IndexesTimes: segment.IndexesTimes(o.Bytes - o.Data)}, int(pos))
 	for t.Pos < o.Data {
 		at := t.Pos
 		b, err := in.Peek(batch.HeaderSize)

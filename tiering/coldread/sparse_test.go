@@ -16,7 +16,7 @@ func TestTimeSeekUsesTheTimesOfSparseRecords(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	tally := segment.NewTally(header, len(file))
+	summary := segment.NewSummary(header, len(file))
 	for i := range storage.Offset(3) { // each offset is its own append time, and the second span is lost
 		base, last := i*span, storage.Time((i+1)*span-1)
 		var b batch.SparseBuilder
@@ -27,16 +27,16 @@ func TestTimeSeekUsesTheTimesOfSparseRecords(t *testing.T) {
 		if i == 1 {
 			data = batch.Lost(base, span, last, batch.HeaderSize+1)
 		}
-		if h, err := batch.Verify(data); err != nil || tally.Add(&h, data) != nil {
+		if h, err := batch.Verify(data); err != nil || summary.Add(&h, data) != nil {
 			t.Fatal(h, err)
 		}
 		file = append(file, data...)
 	}
-	file = append(file, tally.Footer()...)
-	if tally.DataRecords != 4 {
-		t.Errorf("the footer counts %d records", tally.DataRecords)
+	file = append(file, summary.Footer()...)
+	if summary.DataRecords != 4 {
+		t.Errorf("the footer counts %d records", summary.DataRecords)
 	}
-	o := Object{Key: "o", Bytes: int64(len(file)), End: tally.End, Data: tally.Pos, Digest: tally.Digest}
+	o := Object{Key: "o", Bytes: int64(len(file)), End: summary.End, Data: summary.Pos, Digest: summary.Digest}
 	bucket := memstore.New(memstore.Config{})
 	put(t, bucket, &made{Object: o, file: file})
 	r, stop := start(t, Config{ChunkBytes: 32 << 10}, bucket)

@@ -43,7 +43,7 @@ func (t *Topic) Check() error {
 		if err := r.check(); err != nil {
 			return err
 		}
-		if !t.Partitions.Allows(r.Partition, r.Slice, r.State.Closed()) {
+		if !t.Partitions.Allows(r.Partition, r.Slice, r.State.HasFinalEnd()) {
 			return invalid("range %s does not fit the partitions of the topic", r.ID)
 		}
 		segments += len(r.Segments)
@@ -130,7 +130,7 @@ func (r *Range) check() error {
 		case storage.EndBefore(s.Base) != previousEnd:
 			return invalid("range %s: segment %d begins at %d, the one before ends at %d",
 				r.ID, s.Seq, s.Base, previousEnd)
-		case s.State == SegmentOpen && (i < len(r.Segments)-1 || r.State.Closed()):
+		case s.State == SegmentOpen && (i < len(r.Segments)-1 || r.State.HasFinalEnd()):
 			return invalid("range %s: segment %d is open but is not the last segment of an unsealed range", r.ID, s.Seq)
 		}
 		if err := s.check(); err != nil {
@@ -223,12 +223,12 @@ func (t *Topic) checkLineage() error {
 		if len(r.Parents) == 0 {
 			roots = append(roots, r.Slice)
 		}
-		if !r.State.Closed() {
+		if !r.State.HasFinalEnd() {
 			unsealed = append(unsealed, r.Slice)
 		}
 		for k, p := range r.Parents {
 			parent := byID[p.Range]
-			if parent == nil || !parent.State.Closed() || p.Slice != parent.Slice || p.End != parent.SealedEnd {
+			if parent == nil || !parent.State.HasFinalEnd() || p.Slice != parent.Slice || p.End != parent.SealedEnd {
 				return invalid("range %s: parent %s is not a sealed range of the topic with this slice and end",
 					r.ID, p.Range)
 			}
@@ -254,7 +254,7 @@ func (t *Topic) checkLineage() error {
 		return invalid("the unsealed ranges do not cover the keyspace exactly once")
 	}
 	for i := range t.Ranges {
-		if r := &t.Ranges[i]; r.State.Closed() && !coversExactly(r.Slice, children[r.ID]) {
+		if r := &t.Ranges[i]; r.State.HasFinalEnd() && !coversExactly(r.Slice, children[r.ID]) {
 			return invalid("range %s is sealed, but its children do not cover its slice exactly once", r.ID)
 		}
 	}
@@ -334,7 +334,7 @@ func (t *Topic) checkGroups() error {
 		}
 		for _, p := range g.Frontier.Positions {
 			r := byID[p.Range]
-			isPastEnd := r != nil && r.State.Closed() && storage.EndBefore(p.Offset) > r.SealedEnd
+			isPastEnd := r != nil && r.State.HasFinalEnd() && storage.EndBefore(p.Offset) > r.SealedEnd
 			if r == nil || !r.Slice.Covers(p.Slice) || isPastEnd {
 				return invalid("group %.40q has an invalid position in range %s", g.Name, p.Range)
 			}

@@ -90,8 +90,8 @@ func (s RangeState) String() string {
 	return "unknown"
 }
 
-// Closed reports whether the range is sealed or a stub, so that its end is final.
-func (s RangeState) Closed() bool { return s == RangeSealed || s == RangeStub }
+// HasFinalEnd reports whether the range is sealed or a stub, so that its end is final.
+func (s RangeState) HasFinalEnd() bool { return s == RangeSealed || s == RangeStub }
 
 // Parent is a range that another one came from, with the slice it owned and the end at which it was
 // sealed.

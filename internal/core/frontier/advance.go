@@ -29,7 +29,7 @@ func (f *Frontier) Advance(p Position, v View) bool {
 	moved := []Position{p}
 	if at := f.Positions[first]; at.Slice != p.Slice && at.Slice.Covers(p.Slice) {
 		// A consumer that has entered a child range has read the parent to its end.
-		if r, ok := v.Range(at.Range); ok && r.Closed && !r.Gone {
+		if r, ok := v.Range(at.Range); ok && r.Sealed && !r.Gone {
 			at.Offset = r.End.Next()
 		}
 		moved = splitAround(at, p)

@@ -39,7 +39,7 @@ type Frontier struct {
 type Range struct {
 	ID     storage.RangeID
 	Slice  storage.Slice
-	Closed bool           // sealed: End is final
+	Sealed bool           // End is final
 	Start  storage.Offset // first retained offset
 	End    storage.End    // set if the range is sealed
 	// Lossy is set if a restore sealed the range at the end of the restored data. A position past
@@ -197,7 +197,7 @@ func (f *Frontier) Fit(v View) error {
 			}
 			reading[p.Range] = true
 		}
-		if r.Closed && !r.Lossy && storage.EndBefore(p.Offset) > r.End {
+		if r.Sealed && !r.Lossy && storage.EndBefore(p.Offset) > r.End {
 			near := *f
 			near.Positions = slices.Clone(f.Positions)
 			near.Positions[i].Offset = r.End.Next()
@@ -340,7 +340,7 @@ func descendsFrom(id, from storage.RangeID, v View) bool {
 }
 
 // Finished reports whether p is at or past the end of the sealed range r.
-func Finished(p Position, r Range) bool { return r.Closed && storage.EndBefore(p.Offset) >= r.End }
+func Finished(p Position, r Range) bool { return r.Sealed && storage.EndBefore(p.Offset) >= r.End }
 
 // HasUnreportedLoss reports whether p is past the data that a restore recovered. The consumer must
 // be notified before it continues.

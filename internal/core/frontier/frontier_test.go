@@ -73,7 +73,7 @@ func (m *model) append(key storage.Position) {
 
 func (m *model) close(id storage.RangeID) *modelRange {
 	r := m.ranges[id]
-	r.Closed, r.End = true, storage.End(len(r.records))
+	r.Sealed, r.End = true, storage.End(len(r.records))
 	for i, o := range m.owners {
 		if o == id {
 			m.owners = append(m.owners[:i], m.owners[i+1:]...)

@@ -29,7 +29,7 @@ func (l *log) resizeTo(open []*logRange, n int) []*logRange {
 
 // prepareResize returns a group with unread records at the first size, and the
 // cursor of its member, which has followed the topic through the other sizes.
-func prepareResize(tb testing.TB, sizes []int) (*Group, Place, *log) {
+func prepareResize(tb testing.TB, sizes []int) (*Group, Cursor, *log) {
 	tb.Helper()
 	l := &log{}
 	root := l.add(storage.Slice{})
@@ -45,7 +45,7 @@ func prepareResize(tb testing.TB, sizes []int) (*Group, Place, *log) {
 	for _, n := range sizes[1:] {
 		open = l.resizeTo(open, n)
 	}
-	at := Place{Member: join.Member, Generation: g.Generation}
+	at := Cursor{Member: join.Member, Generation: g.Generation}
 	for _, r := range open {
 		at.Positions = append(at.Positions, frontier.Position{Range: r.ID, Slice: r.Slice, Offset: 1})
 	}
@@ -54,8 +54,8 @@ func prepareResize(tb testing.TB, sizes []int) (*Group, Place, *log) {
 
 var resizes = [][]int{{1, 2048}, {1024, 2048}, {2048, 1024}, {2048, 1}, {2048}, {2048, 1, 2048}}
 
-func buildCommit(g *Group, at Place, v frontier.View) *Change {
-	return &Change{Kind: Act, Member: at.Member, Generation: g.Generation, Worked: ListCommits(g, at, v)}
+func buildCommit(g *Group, at Cursor, v frontier.View) *Change {
+	return &Change{Kind: Heartbeat, Member: at.Member, Generation: g.Generation, Commits: ListCommits(g, at, v)}
 }
 
 // countingView counts range lookups, a measure of work that needs no clock.

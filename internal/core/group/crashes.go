@@ -6,9 +6,9 @@ import (
 	"github.com/malachilog/malachi/internal/core/frontier"
 )
 
-// Suspicion is what the group knows about crashes at a position. It lets members find a record that
-// ends their process, and is reset when the position advances. Package member has the search.
-type Suspicion struct {
+// CrashState is what the group knows about crashes at a position. It lets members find a record
+// that ends their process, and is reset when the position advances. Package member has the search.
+type CrashState struct {
 	// Interrupted: the previous owner was evicted or replaced.
 	Interrupted bool
 	// Attempting: the owner has announced that it processes the record at this position. A flag
@@ -19,7 +19,7 @@ type Suspicion struct {
 }
 
 // release records that the owner released the position without a crash.
-func (s *Suspicion) release() { *s = Suspicion{Crashes: s.Crashes} }
+func (s *CrashState) release() { *s = CrashState{Crashes: s.Crashes} }
 
 // recordCrash marks the positions of a member that is about to be removed without having left.
 func (e *edit) recordCrash(c *Change, m MemberID) {
@@ -50,10 +50,10 @@ func IsInterrupted(g *Group, m MemberID) bool {
 
 // ListAttempt is ListCommits for a member that announces that it will process the record at a
 // position. It announces nothing if the member has lost that position, or has committed more since.
-func ListAttempt(g *Group, processed Place, at frontier.Position, v frontier.View) []Worked {
+func ListAttempt(g *Group, processed Cursor, at frontier.Position, v frontier.View) []Commit {
 	out := ListCommits(g, processed, v)
 	if owned := processed.ownedFrontier(g, v); owned.Contains(at) {
-		out = append(out, Worked{Position: at, Attempt: true})
+		out = append(out, Commit{Position: at, Attempt: true})
 	}
 	return out
 }

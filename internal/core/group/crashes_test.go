@@ -62,7 +62,7 @@ func (a *crashingApp) takePrecaution(m *consumer) uint32 {
 	done.Positions[i].Offset = req.Attempt.End - 1
 	at := done.Positions[i]
 	for range 2 { // a command can be applied twice
-		a.applyCall(Act, m.id, ListAttempt(a.record, done, at, a.log))
+		a.applyCall(Heartbeat, m.id, ListAttempt(a.record, done, at, a.log))
 	}
 	return CountCrashes(a.record, at)
 }

@@ -38,8 +38,8 @@ type Member struct {
 	ID MemberID
 	// Name is the member's static identity. A join with the same name replaces the member.
 	Name string
-	// Beats counts the member's heartbeats and commits.
-	Beats uint64
+	// Heartbeats counts the member's heartbeats and commits.
+	Heartbeats uint64
 	// SessionMS is the session timeout in milliseconds.
 	SessionMS uint32
 }
@@ -50,7 +50,7 @@ type Position struct {
 	Owner MemberID // zero if unassigned
 	Next  MemberID // waiting for Owner to release it; zero if it is not revoked
 	Since uint64   // the generation in which the owner got it
-	Suspicion
+	CrashState
 }
 
 // Group is the state of one consumer group. It is immutable, including its slices.
@@ -93,9 +93,9 @@ type Kind uint8
 const (
 	// Join adds a member, and creates the group if necessary.
 	Join Kind = 1
-	// Act is a heartbeat. It may also commit and release positions.
-	Act Kind = 2
-	// Leave commits like Act, and removes the member.
+	// Heartbeat keeps the member in the group. It may also commit and release positions.
+	Heartbeat Kind = 2
+	// Leave commits like Heartbeat, and removes the member.
 	Leave Kind = 3
 	// Evict removes a member whose session has expired.
 	Evict Kind = 4
@@ -103,8 +103,8 @@ const (
 	Reset Kind = 5
 	// Delete removes the group.
 	Delete Kind = 6
-	// Arrange rebalances after a split or merge.
-	Arrange Kind = 7
+	// Rebalance reassigns the positions after a split or merge.
+	Rebalance Kind = 7
 	// Restore replaces the group with one from a backup, without members.
 	Restore Kind = 8
 	// Store sets offsets of a Kafka group, also backwards, and creates the group if necessary.
@@ -115,22 +115,22 @@ const (
 type Change struct {
 	Kind   Kind
 	Time   storage.Time
-	Member MemberID // of Join, Act, Leave and Evict
+	Member MemberID // of Join, Heartbeat, Leave and Evict
 	// Name and SessionMS are the new member's (Join).
 	Name      string
 	SessionMS uint32
 	// Start is a complete frontier: the position of a new group (Join), or the new position (Reset,
 	// Restore).
 	Start []frontier.Position
-	// Worked lists commits for positions that the member has owned since Generation or earlier
-	// (Act, Leave).
-	Worked     []Worked
+	// Commits are for positions that the member has owned since Generation or earlier
+	// (Heartbeat, Leave).
+	Commits    []Commit
 	Generation uint64 // for Restore, the generation in the backup
-	// Beats is the heartbeat count that has not changed (Evict).
-	Beats uint64
+	// Heartbeats is the heartbeat count that has not changed (Evict).
+	Heartbeats uint64
 	// Force evicts the members (Reset, Delete).
 	Force bool
-	// CountCrashes maintains each position's Suspicion. The feature level decides it.
+	// CountCrashes maintains each position's CrashState. The feature level decides it.
 	CountCrashes bool
 	// SetsOrigin maintains Group.Origin. The feature level decides it.
 	SetsOrigin bool
@@ -144,8 +144,8 @@ type Change struct {
 	Copies bool
 }
 
-// Worked is an offset up to which a member has processed a range.
-type Worked struct {
+// Commit is an offset up to which a member has processed a range.
+type Commit struct {
 	frontier.Position
 	// Idle means that the member holds no later records, so the position may be released.
 	Idle bool
@@ -221,15 +221,15 @@ func (e *edit) applyChange(c *Change) error {
 	case Restore:
 		e.Generation, e.Committed = c.Generation, c.Time
 		return e.setFrontier(c.Start)
-	case Arrange:
+	case Rebalance:
 		return nil
-	case Act, Leave, Evict:
+	case Heartbeat, Leave, Evict:
 		return e.applyToMember(c)
 	}
 	return fmt.Errorf("change of kind %d: %w", c.Kind, storage.ErrInvalid)
 }
 
-// applyToMember applies Act, Leave or Evict.
+// applyToMember applies Heartbeat, Leave or Evict.
 func (e *edit) applyToMember(c *Change) error {
 	i := slices.IndexFunc(e.Members, func(m Member) bool { return m.ID == c.Member })
 	if i < 0 {
@@ -239,19 +239,19 @@ func (e *edit) applyToMember(c *Change) error {
 		// A heartbeat can be applied between the proposal of an eviction and this point. That
 		// heartbeat has renewed the member's lease, so its ranges must not go to another member
 		// (INV-G1).
-		if e.Members[i].Beats != c.Beats {
+		if e.Members[i].Heartbeats != c.Heartbeats {
 			return ErrMemberAlive
 		}
 		e.recordCrash(c, c.Member)
 		e.removeMember(i, MemberID{})
 		return nil
 	}
-	for _, w := range c.Worked {
+	for _, w := range c.Commits {
 		if err := e.commit(c, w); err != nil {
 			return err
 		}
 	}
-	e.Members[i].Beats++
+	e.Members[i].Heartbeats++
 	if c.Kind == Leave {
 		e.recordLeave(c.Member)
 		e.removeMember(i, MemberID{})
@@ -388,7 +388,7 @@ func SameAssignment(a, b *Group, m MemberID) bool {
 }
 
 // commit advances a position of the member, and releases it if it is revoked and idle.
-func (e *edit) commit(c *Change, w Worked) error {
+func (e *edit) commit(c *Change, w Commit) error {
 	single := frontier.Frontier{Topic: w.Range.Topic, Positions: []frontier.Position{w.Position}}
 	if err := single.Fit(e.topic); err != nil {
 		return err
@@ -411,7 +411,7 @@ func (e *edit) commit(c *Change, w Worked) error {
 	case w.Offset > e.Positions[i].Offset:
 		// A repeated or delayed commit has no higher offset, and never moves the position back.
 		e.Positions[i].Offset, e.Committed = w.Offset, c.Time
-		e.Positions[i].Suspicion = Suspicion{}
+		e.Positions[i].CrashState = CrashState{}
 	}
 	// advance may have replaced the positions, so search again. A release or an announcement counts
 	// only at exactly the committed position.
@@ -471,7 +471,7 @@ func (e *edit) inheritOwners(old []Position, next []frontier.Position) []Positio
 		for _, o := range old[from:to] {
 			n.Interrupted = n.Interrupted || o.Interrupted
 			if o.Position == p {
-				n.Suspicion = o.Suspicion
+				n.CrashState = o.CrashState
 			}
 			switch {
 			case first:

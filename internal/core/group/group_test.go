@@ -31,8 +31,8 @@ func twoMembers(t *testing.T) (*Group, *log) {
 	t.Helper()
 	g, l := joined(t)
 	g, err := Apply(g, &Change{
-		Kind: Act, Member: MemberID{1}, Generation: 2,
-		Worked: []Worked{{Position: g.Positions[1].Position, Idle: true}},
+		Kind: Heartbeat, Member: MemberID{1}, Generation: 2,
+		Commits: []Commit{{Position: g.Positions[1].Position, Idle: true}},
 	}, l)
 	if err != nil {
 		t.Fatal(err)
@@ -50,23 +50,23 @@ func TestInvalidChangeLeavesStateUnchanged(t *testing.T) {
 		l.append(0)
 		l.append(1 << 63)
 	}
-	at := func(i int, o storage.Offset) []Worked {
+	at := func(i int, o storage.Offset) []Commit {
 		p := g.Positions[i].Position
 		p.Offset = o
-		return []Worked{{Position: p}}
+		return []Commit{{Position: p}}
 	}
 	for name, c := range map[string]struct {
 		Change
 		want error
 	}{
 		"another member's range": {
-			Change{Kind: Act, Member: MemberID{1}, Generation: 9, Worked: at(1, 3)}, ErrNotOwner,
+			Change{Kind: Heartbeat, Member: MemberID{1}, Generation: 9, Commits: at(1, 3)}, ErrNotOwner,
 		},
 		"a range that it had before": {
-			Change{Kind: Act, Member: MemberID{2}, Generation: 2, Worked: at(1, 3)}, ErrNotOwner,
+			Change{Kind: Heartbeat, Member: MemberID{2}, Generation: 2, Commits: at(1, 3)}, ErrNotOwner,
 		},
-		"unknown member":             {Change{Kind: Act, Member: MemberID{3}}, ErrNoMember},
-		"a member that shows itself": {Change{Kind: Evict, Member: MemberID{1}, Beats: 0}, ErrMemberAlive},
+		"unknown member":             {Change{Kind: Heartbeat, Member: MemberID{3}}, ErrNoMember},
+		"a member that shows itself": {Change{Kind: Evict, Member: MemberID{1}, Heartbeats: 0}, ErrMemberAlive},
 		"a reset under members": {
 			Change{Kind: Reset, Start: []frontier.Position{g.Positions[0].Position, g.Positions[1].Position}},
 			ErrMembers,
@@ -75,8 +75,8 @@ func TestInvalidChangeLeavesStateUnchanged(t *testing.T) {
 		"a session of a moment": {Change{Kind: Join, Member: MemberID{4}, SessionMS: 1}, storage.ErrInvalid},
 		"a range that was never there": {
 			Change{
-				Kind: Act, Member: MemberID{1},
-				Worked: []Worked{{Position: frontier.Position{Range: storage.RangeID{Topic: topicUID, Seq: 9}}}},
+				Kind: Heartbeat, Member: MemberID{1},
+				Commits: []Commit{{Position: frontier.Position{Range: storage.RangeID{Topic: topicUID, Seq: 9}}}},
 			},
 			frontier.ErrUnknownRange,
 		},
@@ -87,13 +87,13 @@ func TestInvalidChangeLeavesStateUnchanged(t *testing.T) {
 		}
 	}
 	back := at(0, 4)
-	next, err := Apply(g, &Change{Kind: Act, Member: MemberID{1}, Generation: 9, Worked: back}, l)
+	next, err := Apply(g, &Change{Kind: Heartbeat, Member: MemberID{1}, Generation: 9, Commits: back}, l)
 	if err != nil || next.Positions[0].Offset != 4 {
 		t.Fatalf("%+v, %v", next, err)
 	}
 	back[0].Offset = 2 // a late copy
-	if next, err = Apply(next, &Change{Kind: Act, Member: MemberID{1}, Generation: 9, Worked: back}, l); err != nil ||
-		next.Positions[0].Offset != 4 {
+	next, err = Apply(next, &Change{Kind: Heartbeat, Member: MemberID{1}, Generation: 9, Commits: back}, l)
+	if err != nil || next.Positions[0].Offset != 4 {
 		t.Errorf("a late commit moves the group back: %+v, %v", next.Positions, err)
 	}
 }
@@ -112,14 +112,14 @@ func TestLeaveKeepsOtherAssignments(t *testing.T) {
 		}
 		g = next
 	}
-	step(Change{Kind: Arrange})
+	step(Change{Kind: Rebalance})
 	step(Change{Kind: Join, Member: MemberID{3}, SessionMS: 30_000})
 	before := map[storage.RangeID]MemberID{}
 	for _, p := range g.Positions {
 		before[p.Range] = p.Owner
 	}
 	generation := g.Generation
-	step(Change{Kind: Act, Member: MemberID{1}})
+	step(Change{Kind: Heartbeat, Member: MemberID{1}})
 	if g.Generation != generation {
 		t.Errorf("a heartbeat changed the generation to %d from %d", g.Generation, generation)
 	}
@@ -152,7 +152,7 @@ func TestSameAssignmentIgnoresOtherMembers(t *testing.T) {
 		same bool
 	}{
 		"nothing":                 {g, g, MemberID{1}, true},
-		"a heartbeat":             {g, after(g, Change{Kind: Act, Member: MemberID{2}}), MemberID{1}, true},
+		"a heartbeat":             {g, after(g, Change{Kind: Heartbeat, Member: MemberID{2}}), MemberID{1}, true},
 		"another one without any": {g, third, MemberID{1}, true},
 		"its own end":             {third, after(third, Change{Kind: Leave, Member: MemberID{3}}), MemberID{3}, false},
 		"what another one leaves": {g, after(g, Change{Kind: Leave, Member: MemberID{2}}), MemberID{1}, false},
@@ -182,16 +182,16 @@ func TestRangeWithUnprocessedRecordsIsNotReleased(t *testing.T) {
 	if p := g.Positions[1]; p.Owner != (MemberID{1}) || p.Next != (MemberID{3}) {
 		t.Fatalf("%+v", p)
 	}
-	to := func(o storage.Offset) Place {
+	to := func(o storage.Offset) Cursor {
 		p := g.Positions[1].Position
 		p.Offset = o
-		return Place{
+		return Cursor{
 			Member: MemberID{1}, Generation: g.Generation,
 			Frontier: frontier.Frontier{Topic: topicUID, Positions: []frontier.Position{p}},
 		}
 	}
 	for worked, gives := range map[storage.Offset]bool{3: false, 5: true} {
-		if got := PlanPoll(g, to(5), to(worked), l).Worked; len(got) != 1 || got[0].Offset != worked ||
+		if got := PlanPoll(g, to(5), to(worked), l).Commits; len(got) != 1 || got[0].Offset != worked ||
 			got[0].Idle != gives {
 			t.Errorf("read to 5 and processed to %d: %+v", worked, got)
 		}
@@ -217,11 +217,13 @@ func TestDelayedCommandReleasesNothing(t *testing.T) {
 	apply(Change{Kind: Leave, Member: MemberID{2}})
 	p := g.Positions[1].Position
 	p.Offset = 5
-	at := Place{
+	at := Cursor{
 		Member: MemberID{1}, Generation: g.Generation,
 		Frontier: frontier.Frontier{Topic: topicUID, Positions: []frontier.Position{p}},
 	}
-	call := Change{Kind: Act, Member: MemberID{1}, Worked: PlanPoll(g, at, at, l).Worked, Generation: g.Generation}
+	call := Change{
+		Kind: Heartbeat, Member: MemberID{1}, Commits: PlanPoll(g, at, at, l).Commits, Generation: g.Generation,
+	}
 	apply(call)
 	apply(Change{Kind: Join, Member: MemberID{3}, SessionMS: 30_000})
 	apply(call)
@@ -243,15 +245,15 @@ func TestRangeIsAssignedOnlyAfterRelease(t *testing.T) {
 func TestDelayedPollReleasesNothing(t *testing.T) {
 	inv.Covers(t, "INV-G1")
 	g, l := joined(t)
-	at := Place{
+	at := Cursor{
 		Member: MemberID{1}, Generation: g.Generation - 1,
 		Frontier: SelectPositions(g, func(*Position) bool { return true }),
 	}
-	if s := PlanPoll(g, at, at, l); len(s.Worked) != 0 || !s.NeedsNewCursor(at) {
+	if s := PlanPoll(g, at, at, l); len(s.Commits) != 0 || !s.NeedsNewCursor(at) {
 		t.Errorf("with a cursor from before the rebalance: %+v", s)
 	}
 	at.Generation++
-	if s := PlanPoll(g, at, at, l); len(s.Worked) != 1 || !s.Worked[0].Idle {
+	if s := PlanPoll(g, at, at, l); len(s.Commits) != 1 || !s.Commits[0].Idle {
 		t.Errorf("with a current cursor: %+v", s)
 	}
 }

@@ -11,7 +11,7 @@ type Liveness struct{ young, old map[MemberID]heartbeatHistory }
 // heartbeatHistory is what has been observed of a member.
 type heartbeatHistory struct {
 	first, last uint64 // versions of the group
-	beats       uint64 // at last
+	heartbeats  uint64 // at last
 	aliveAfter  uint64 // the member has sent a heartbeat after this version
 }
 
@@ -42,10 +42,10 @@ func (l *Liveness) record(m Member, version uint64) heartbeatHistory {
 	}
 	switch {
 	case !known:
-		seen = heartbeatHistory{first: version, last: version, beats: m.Beats}
+		seen = heartbeatHistory{first: version, last: version, heartbeats: m.Heartbeats}
 	case version <= seen.last: // concurrent calls can arrive out of order
-	case m.Beats != seen.beats:
-		seen.aliveAfter, seen.last, seen.beats = seen.last, version, m.Beats
+	case m.Heartbeats != seen.heartbeats:
+		seen.aliveAfter, seen.last, seen.heartbeats = seen.last, version, m.Heartbeats
 	default:
 		seen.last = version
 	}

@@ -5,10 +5,10 @@ import "testing"
 func TestOnlyAHeartbeatAfterTheJoinShowsAMemberAlive(t *testing.T) {
 	var l Liveness
 	owner, idle, job := MemberID{1}, MemberID{2}, MemberID{3}
-	observe := func(version, beats uint64, m MemberID) bool {
+	observe := func(version, heartbeats uint64, m MemberID) bool {
 		return l.Observe(&Group{
 			Version: version, Positions: []Position{{Owner: owner}, {Owner: job}},
-			Members: []Member{{ID: owner, Beats: beats}, {ID: idle}, {ID: job}},
+			Members: []Member{{ID: owner, Heartbeats: heartbeats}, {ID: idle}, {ID: job}},
 		}, m)
 	}
 	if !observe(1, 1, owner) {

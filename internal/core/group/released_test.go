@@ -36,7 +36,7 @@ func applyRandomCommands(rng *rand.Rand, results io.Writer) {
 	var g *Group
 	for step := range 200 {
 		r := l.ranges[len(l.ranges)-1-rng.IntN(min(len(l.ranges), 12))]
-		c := Change{Kind: Act, Time: storage.Time(step), Member: MemberID{byte(1 + rng.IntN(3))}}
+		c := Change{Kind: Heartbeat, Time: storage.Time(step), Member: MemberID{byte(1 + rng.IntN(3))}}
 		switch n := rng.IntN(100); {
 		case g == nil || n < 6:
 			c.Kind, c.SessionMS, c.Start = Join, MinSessionMS, start
@@ -57,10 +57,10 @@ func applyRandomCommands(rng *rand.Rand, results io.Writer) {
 			manifest = l.ended()
 			c.Kind, c.Start = Restore, SelectPositions(g, func(*Position) bool { return true }).Positions
 		}
-		if c.Kind == Act || c.Kind == Leave {
+		if c.Kind == Heartbeat || c.Kind == Leave {
 			c.Generation = g.Generation - uint64(rng.IntN(5)/4)
 			for range rng.IntN(4) {
-				c.Worked = append(c.Worked, Worked{Position: drawPosition(rng, l, g), Idle: rng.IntN(2) == 0})
+				c.Commits = append(c.Commits, Commit{Position: drawPosition(rng, l, g), Idle: rng.IntN(2) == 0})
 			}
 		}
 		next, err := Apply(g, &c, l)
@@ -69,8 +69,8 @@ func applyRandomCommands(rng *rand.Rand, results io.Writer) {
 			continue
 		}
 		g = next
-		// The release had no Suspicion, so only a zero one is left out.
-		positions := strings.ReplaceAll(fmt.Sprint(g.Positions), " "+fmt.Sprint(Suspicion{}), "")
+		// The release had no CrashState, so only a zero one is left out.
+		positions := strings.ReplaceAll(fmt.Sprint(g.Positions), " "+fmt.Sprint(CrashState{}), "")
 		_, _ = fmt.Fprintln(results, g.Version, g.Generation, g.Committed, g.Members, positions)
 	}
 }

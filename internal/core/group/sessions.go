@@ -7,8 +7,8 @@ import "github.com/malachilog/malachi/storage"
 type SessionTracker struct{ seen map[MemberID]observation }
 
 type observation struct {
-	beats uint64
-	since storage.Time
+	heartbeats uint64
+	since      storage.Time
 }
 
 // FindExpired returns an Evict change, and its group, for each expired member. A session runs from
@@ -20,12 +20,12 @@ func (s *SessionTracker) FindExpired(
 	for g := range groups {
 		for _, m := range g.Members {
 			at, known := s.seen[m.ID]
-			if !known || at.beats != m.Beats {
-				at = observation{beats: m.Beats, since: now}
+			if !known || at.heartbeats != m.Heartbeats {
+				at = observation{heartbeats: m.Heartbeats, since: now}
 			}
 			next[m.ID] = at
 			if now-at.since > storage.Time(m.SessionMS)*1e6+margin {
-				evictions = append(evictions, Change{Kind: Evict, Member: m.ID, Beats: m.Beats})
+				evictions = append(evictions, Change{Kind: Evict, Member: m.ID, Heartbeats: m.Heartbeats})
 				inGroups = append(inGroups, g)
 			}
 		}

@@ -74,7 +74,7 @@ func (l *log) restore(closed []bool, part func(records int) int) map[storage.Pos
 		case i >= len(closed):
 			r.records = nil
 			r.Range = frontier.Range{
-				ID: r.ID, Closed: true, Lossy: true, Gone: true, End: storage.EndAfter(storage.MaxOffset, 1),
+				ID: r.ID, Sealed: true, Lossy: true, Gone: true, End: storage.EndAfter(storage.MaxOffset, 1),
 			}
 		default:
 			r.records = r.records[:part(len(r.records))]
@@ -98,14 +98,14 @@ func (l *log) restore(closed []bool, part func(records int) int) map[storage.Pos
 // ended reports which ranges have ended, as a manifest would record it.
 func (l *log) ended() (out []bool) {
 	for _, r := range l.ranges {
-		out = append(out, r.Closed)
+		out = append(out, r.Sealed)
 	}
 	return out
 }
 
 func (l *log) append(key storage.Position) {
 	for _, r := range l.ranges {
-		if !r.Closed && r.Slice.Holds(key) {
+		if !r.Sealed && r.Slice.Holds(key) {
 			r.records = append(r.records, keyed{key, l.given[key]})
 			l.given[key]++
 		}
@@ -113,11 +113,11 @@ func (l *log) append(key storage.Position) {
 }
 
 func (l *log) close(r *logRange, children ...storage.RangeID) {
-	r.Closed, r.End, r.Children = true, storage.End(len(r.records)), children
+	r.Sealed, r.End, r.Children = true, storage.End(len(r.records)), children
 }
 
 func (l *log) split(r *logRange) {
-	if !r.Closed && r.Slice.Depth < 4 {
+	if !r.Sealed && r.Slice.Depth < 4 {
 		low, high := r.Slice.Halves()
 		l.close(r, l.add(low, r.ID), l.add(high, r.ID))
 	}
@@ -125,7 +125,7 @@ func (l *log) split(r *logRange) {
 
 func (l *log) merge(r *logRange) {
 	for _, o := range l.ranges {
-		if whole, halves := r.Slice.MergeWith(o.Slice); halves && !r.Closed && !o.Closed {
+		if whole, halves := r.Slice.MergeWith(o.Slice); halves && !r.Sealed && !o.Sealed {
 			child := l.add(whole, r.ID, o.ID)
 			l.close(r, child)
 			l.close(o, child)
@@ -157,7 +157,7 @@ type world struct {
 	members []*consumer
 	leaders [2]SessionTracker
 	durable map[storage.Position]int // how many records of each key the applications have stored
-	cursors map[string]Place
+	cursors map[string]Cursor
 	delayed []func() bool // requests that are still in the network
 	calm    bool          // no faults are injected
 	next    byte
@@ -172,7 +172,7 @@ type world struct {
 func newWorld(t *rapid.T) *world {
 	w := &world{T: t, log: &log{given: map[storage.Position]int{}}, owners: map[uint64]string{}}
 	w.durable = map[storage.Position]int{}
-	w.cursors = map[string]Place{}
+	w.cursors = map[string]Cursor{}
 	w.log.add(storage.Slice{})
 	w.manifest = w.log.ended()
 	return w

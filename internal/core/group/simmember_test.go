@@ -66,13 +66,13 @@ func (w *world) drawFault(label string, n int) bool {
 	return !w.calm && rapid.IntRange(1, n).Draw(w.T, label) == n
 }
 
-func (w *world) encodeCursor(p Place) string {
+func (w *world) encodeCursor(p Cursor) string {
 	cursor := fmt.Sprint(len(w.cursors))
 	w.cursors[cursor] = p
 	return cursor
 }
 
-func (w *world) decodeMark(id MemberID, mark member.Mark) Place {
+func (w *world) decodeMark(id MemberID, mark member.Mark) Cursor {
 	p := w.cursors[mark.Cursor]
 	p.Member, p.Positions = id, slices.Clone(p.Positions)
 	for s, offset := range mark.Offsets {
@@ -83,8 +83,8 @@ func (w *world) decodeMark(id MemberID, mark member.Mark) Place {
 }
 
 // applyCall reports whether the caller is still a member.
-func (w *world) applyCall(kind Kind, id MemberID, worked []Worked) bool {
-	err := w.apply(Change{Kind: kind, Member: id, Worked: worked, Generation: w.record.Generation})
+func (w *world) applyCall(kind Kind, id MemberID, worked []Commit) bool {
+	err := w.apply(Change{Kind: kind, Member: id, Commits: worked, Generation: w.record.Generation})
 	if err != nil && !errors.Is(err, ErrNoMember) {
 		w.Fatal(err)
 	}
@@ -102,7 +102,7 @@ func (w *world) servePoll(id MemberID, req member.Request, budget int) *response
 	if req.Commit.Cursor != "" {
 		worked = w.decodeMark(id, req.Commit)
 	}
-	if !w.applyCall(Act, id, PlanPoll(w.record, read, worked, w.log).Worked) {
+	if !w.applyCall(Heartbeat, id, PlanPoll(w.record, read, worked, w.log).Commits) {
 		return nil
 	}
 	stand := PlanPoll(w.record, read, worked, w.log)
@@ -123,7 +123,7 @@ func (w *world) servePoll(id MemberID, req member.Request, budget int) *response
 	}
 	f.Resolve(w.log)
 	out.Page = member.Page{
-		Cursor: w.encodeCursor(stand.Place(w.record, id, f)), HasRecords: len(out.records) > 0,
+		Cursor: w.encodeCursor(stand.Cursor(w.record, id, f)), HasRecords: len(out.records) > 0,
 		HasGaps: len(out.gaps) > 0, Last: budget > 0,
 	}
 	return out
@@ -167,12 +167,12 @@ func (w *world) sendCall(m *consumer, serve func() (isMember bool)) error {
 }
 
 func (w *world) sendHeartbeat(m *consumer) {
-	_ = w.sendCall(m, func() bool { return w.applyCall(Act, m.id, nil) })
+	_ = w.sendCall(m, func() bool { return w.applyCall(Heartbeat, m.id, nil) })
 }
 
 func (w *world) sendCommit(m *consumer) {
 	req := m.BuildRequest()
-	err := w.sendCall(m, func() bool { return w.serveCommit(Act, m.id, req.Commit) })
+	err := w.sendCall(m, func() bool { return w.serveCommit(Heartbeat, m.id, req.Commit) })
 	m.EndCommit(w.readClock(), req, err)
 }
 

@@ -17,7 +17,7 @@ var ErrReset = errors.New("the group was reset or deleted")
 
 // ListAdvances returns the processed positions that are ahead of the group. Unlike ListCommits, it
 // does not omit positions that the member no longer owns, but fails with ErrNotOwner.
-func ListAdvances(g *Group, processed Place, v frontier.View) (ahead []frontier.Position, _ error) {
+func ListAdvances(g *Group, processed Cursor, v frontier.View) (ahead []frontier.Position, _ error) {
 	for _, at := range processed.Positions {
 		from, to := findOverlap(g.Positions, at.Slice)
 		if f := toFrontier(g.Positions[from:to]); !g.hasPosition(at) && f.Advance(at, v) {
@@ -28,7 +28,7 @@ func ListAdvances(g *Group, processed Place, v frontier.View) (ahead []frontier.
 }
 
 // CheckOwned returns ErrNotOwner unless a member has owned positions since its cursor was issued.
-func CheckOwned(g *Group, cursor Place, positions []frontier.Position) error {
+func CheckOwned(g *Group, cursor Cursor, positions []frontier.Position) error {
 	for _, at := range positions {
 		if from, to := findOverlap(g.Positions, at.Slice); !areOwnedSince(g.Positions[from:to], cursor.Member,
 			cursor.Generation) {

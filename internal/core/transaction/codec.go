@@ -38,7 +38,7 @@ func (r *Record) ToProto() *intrav1.TransactionRecord {
 		),
 		End:       uint64(r.Span.End),
 		Positions: PositionsToProto(r.Positions),
-		Doomed:    r.Doomed,
+		Doomed:    r.AbortOnly,
 		Decided:   int64(r.Decided),
 		Publisher: uint64(r.Publisher),
 		Cause:     r.Cause,
@@ -63,7 +63,7 @@ func RecordFromProto(p *intrav1.TransactionRecord, staging storage.TopicUID) (r 
 		Last: Outcome(p.GetLast()), LastBy: Identity{p.GetLastProducer(), int16(p.GetLastEpoch())},
 		Sequence: p.GetSequence(), Digest: p.GetDigest(),
 		Unfinished: Unfinished{
-			Began: storage.Time(p.GetBegan()), Doomed: p.GetDoomed(), Commit: CommitFromProto(p.GetCommit()),
+			Began: storage.Time(p.GetBegan()), AbortOnly: p.GetDoomed(), Commit: CommitFromProto(p.GetCommit()),
 			Decided: storage.Time(p.GetDecided()), Publisher: storage.BrokerID(p.GetPublisher()),
 			Cause: p.GetCause(), Recovered: p.GetRecovered(),
 		},

@@ -157,7 +157,7 @@ type Addition struct {
 const moveEvery = 8
 
 // Add returns the open transaction of a Kafka producer, with the addition. Errors: ErrFenced,
-// ErrUnknownProducer, ErrState, ErrDoomed, ErrBusy, storage.ErrTooLarge.
+// ErrUnknownProducer, ErrState, ErrAbortOnly, ErrBusy, storage.ErrTooLarge.
 func (c Coordinator) Add(ctx context.Context, id string, producer Identity, a Addition) (Record, error) {
 	// step validates the addition and applies it to a copy of the record. It does not open the
 	// transaction, and has no side effects.
@@ -173,8 +173,8 @@ func (c Coordinator) Add(ctx context.Context, id string, producer Identity, a Ad
 			return r, err
 		case !a.Begins && (r.State == Idle || changed):
 			return r, fmt.Errorf("add the partition or the group to the transaction first: %w", ErrState)
-		case r.Doomed && len(a.Positions) > 0:
-			return r, ErrDoomed
+		case r.AbortOnly && len(a.Positions) > 0:
+			return r, ErrAbortOnly
 		case r.State == Open && !changed && len(a.Positions) == 0:
 			return r, errUnchanged // the transaction already has all targets
 		}
@@ -229,10 +229,10 @@ func (c Coordinator) AddPositions(
 		return err
 	}
 	_, err = c.change(ctx, id, func(r Record) (Record, error) {
-		if r.State != Open || r.Serial != added.Serial || r.Doomed {
+		if r.State != Open || r.Serial != added.Serial || r.AbortOnly {
 			return r, errUnchanged
 		}
-		r.Positions, r.Doomed = nil, true
+		r.Positions, r.AbortOnly = nil, true
 		return r, nil
 	})
 	if err != nil {
@@ -244,8 +244,8 @@ func (c Coordinator) AddPositions(
 // End commits or aborts the transaction of a Kafka producer. It returns the producer's identity for
 // the next transaction, which has a new epoch if bumpsEpoch is set. A commit returns only when its
 // records are readable, because the transaction of another ID could otherwise overtake it (INV-X3).
-// A repeated call has the same result. Errors: ErrFenced, ErrUnknownProducer, ErrState, ErrDoomed,
-// ErrStagingLost, ErrBusy.
+// A repeated call has the same result. Errors: ErrFenced, ErrUnknownProducer, ErrState,
+// ErrAbortOnly, ErrStagingLost, ErrBusy.
 func (c Coordinator) End(
 	ctx context.Context, id string, producer Identity, commit, bumpsEpoch bool,
 ) (Identity, error) {
@@ -275,8 +275,8 @@ func (c Coordinator) End(
 			return r, ErrState
 		case r.State == Committing:
 			return r, errUnchanged // a retry of the commit, which waits for the publication below
-		case commit && r.Doomed:
-			return r, ErrDoomed
+		case commit && r.AbortOnly:
+			return r, ErrAbortOnly
 		case !commit:
 			// Staged batches are only published by a commit, so an abort has nothing to undo.
 			r.Bumps = bumpsEpoch

@@ -49,8 +49,9 @@ var (
 	ErrState = fmt.Errorf("the transaction is not in the state that this call needs: %w", storage.ErrConflict)
 	// ErrNotBegun is the ErrState of a commit to which nothing was added.
 	ErrNotBegun = fmt.Errorf("the transaction has not begun: %w", ErrState)
-	// ErrDoomed means that the transaction can only be aborted.
-	ErrDoomed = fmt.Errorf("the transaction has positions of a former group member: abort it: %w", storage.ErrConflict)
+	// ErrAbortOnly means that the transaction can only be aborted.
+	ErrAbortOnly = fmt.Errorf("the transaction has positions of a former group member: abort it: %w",
+		storage.ErrConflict)
 	// ErrOtherKind means that Kafka and native producers have used one ID.
 	ErrOtherKind = fmt.Errorf("native and Kafka producers cannot share a transactional ID: use another name: %w",
 		storage.ErrConflict)
@@ -183,8 +184,8 @@ type Unfinished struct {
 	Span      Span
 	Targets   []Target
 	Positions []Position
-	// Doomed forbids the commit.
-	Doomed bool
+	// AbortOnly forbids the commit.
+	AbortOnly bool
 
 	// Commit is assigned by the Table. Decided is its time.
 	Commit  Commit

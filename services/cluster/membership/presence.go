@@ -221,7 +221,7 @@ func (p *Presence) recordProbe(id storage.BrokerID, began time.Time, err error) 
 		return now.Sub(a.firstResponse)
 	case now.Sub(began) > 2*probeRPCTimeout: // this process was paused, so the result is meaningless
 	default:
-		backoff := pause.Backoff{First: firstPause, Most: longestPause}
+		backoff := pause.Backoff{First: firstPause, Max: longestPause}
 		a.failedAt = began
 		a.pause = backoff.After(a.pause)
 		a.next = began.Add(a.pause) // from the start, so timeouts and refusals have the same rate

@@ -86,7 +86,7 @@ func (m *Membership) rejoin(ctx context.Context, attempts map[string]attempt, la
 		}
 		done++
 		err := m.join(ctx, t, live)
-		backoff := pause.Backoff{First: m.cfg.Rejoin, Most: m.longestDelay(len(targets))}
+		backoff := pause.Backoff{First: m.cfg.Rejoin, Max: m.longestDelay(len(targets))}
 		a.delay = backoff.After(a.delay)
 		if err == nil {
 			a.delay = m.cfg.Rejoin

@@ -97,7 +97,7 @@ func (c *ChangeGroups) hasFreeGroupName() bool {
 }
 
 func announcesAttempt(c GroupChange) bool {
-	return slices.ContainsFunc(c.Worked, func(w group.Worked) bool { return w.Attempt })
+	return slices.ContainsFunc(c.Commits, func(w group.Commit) bool { return w.Attempt })
 }
 
 // routingName reports none, because each change has its own topic, which planGroupChange checks.
@@ -116,7 +116,7 @@ func (c *ChangeGroups) encodeTo(p *intrav1.MetadataCommand) {
 			Name:       g.Name,
 			SessionMs:  g.SessionMS,
 			Generation: g.Generation,
-			Beats:      g.Beats,
+			Beats:      g.Heartbeats,
 			Force:      g.Force,
 			Copies:     g.Copies,
 			Offsets:    g.Offsets.ToProto(),
@@ -131,7 +131,7 @@ func (c *ChangeGroups) encodeTo(p *intrav1.MetadataCommand) {
 		for _, at := range g.Start {
 			out.Start = append(out.Start, frontier.PositionToProto(at))
 		}
-		for _, w := range g.Worked {
+		for _, w := range g.Commits {
 			out.Worked = append(out.Worked, &intrav1.WorkedPosition{
 				At: frontier.PositionToProto(w.Position), Idle: w.Idle, Attempt: w.Attempt,
 			})
@@ -152,7 +152,7 @@ func (d *decoder) decodeChangeGroups(p *intrav1.ChangeGroups) *ChangeGroups {
 			Owner:     Owner(g.GetOwner()),
 			Change: group.Change{Kind: group.Kind(min(max(g.GetKind(), 0), 255)),
 				Time: storage.Time(g.GetTime()), Name: g.GetName(), SessionMS: g.GetSessionMs(),
-				Generation: g.GetGeneration(), Beats: g.GetBeats(), Force: g.GetForce(), Copies: g.GetCopies(),
+				Generation: g.GetGeneration(), Heartbeats: g.GetBeats(), Force: g.GetForce(), Copies: g.GetCopies(),
 				Offsets: group.OffsetsFromProto(g.GetOffsets()), Replaced: group.OffsetsFromProto(g.GetReplaced())},
 		}
 		out.FollowsPromotion = g.GetFollowsPromotion()
@@ -163,7 +163,7 @@ func (d *decoder) decodeChangeGroups(p *intrav1.ChangeGroups) *ChangeGroups {
 			out.Start = append(out.Start, d.decodePosition(at, topic))
 		}
 		for _, w := range g.GetWorked() {
-			out.Worked = append(out.Worked, group.Worked{
+			out.Commits = append(out.Commits, group.Commit{
 				Position: d.decodePosition(w.GetAt(), topic), Idle: w.GetIdle(), Attempt: w.GetAttempt(),
 			})
 		}
@@ -371,7 +371,7 @@ func groupToProto(e groupEntry) *intrav1.GroupRecord {
 	for i, m := range g.Members {
 		place[m.ID] = uint32(i) + 1
 		p.Members = append(p.Members, &intrav1.GroupMember{
-			Id: m.ID[:], Name: m.Name, Beats: m.Beats, SessionMs: m.SessionMS,
+			Id: m.ID[:], Name: m.Name, Beats: m.Heartbeats, SessionMs: m.SessionMS,
 		})
 	}
 	for _, at := range g.Positions {
@@ -396,10 +396,10 @@ func (r *frameReader) readGroups(st *state, n uint64) error {
 		g.Copied = p.Copied
 		for _, m := range p.Members {
 			g.Members = append(g.Members, group.Member{
-				ID:        group.MemberID(d.id(m.GetId())),
-				Name:      m.GetName(),
-				Beats:     m.GetBeats(),
-				SessionMS: m.GetSessionMs(),
+				ID:         group.MemberID(d.id(m.GetId())),
+				Name:       m.GetName(),
+				Heartbeats: m.GetBeats(),
+				SessionMS:  m.GetSessionMs(),
 			})
 		}
 		member := func(place uint32) (m group.MemberID) {
@@ -417,7 +417,7 @@ func (r *frameReader) readGroups(st *state, n uint64) error {
 				Owner:    member(at.GetOwner()),
 				Next:     member(at.GetNext()),
 				Since:    at.GetSince(),
-				Suspicion: group.Suspicion{
+				CrashState: group.CrashState{
 					Interrupted: at.GetInterrupted(), Attempting: at.GetAttempting(), Crashes: at.GetCrashes(),
 				},
 			})

@@ -31,9 +31,9 @@ func joining(n byte) *ChangeGroups {
 }
 
 func acting(n byte, generation uint64, ps ...frontier.Position) *ChangeGroups {
-	c := group.Change{Kind: group.Act, Member: member(n), Generation: generation}
+	c := group.Change{Kind: group.Heartbeat, Member: member(n), Generation: generation}
 	for _, p := range ps {
-		c.Worked = append(c.Worked, group.Worked{Position: p, Idle: true})
+		c.Commits = append(c.Commits, group.Commit{Position: p, Idle: true})
 	}
 	return inGroup(c)
 }
@@ -57,10 +57,10 @@ func goldenGroupsCommands() []Command {
 		initCommand(everything), create("bills", 1), open("bills", 1, 0, 0, 10), acting(1, 1), joining(1), joining(1),
 		other, nowhere, unnamed, both,
 		split, acting(1, 2, at(0, 0, 0, 500)), acting(2, 9, at(1, 0, 1, 1)), acting(2, 9, at(2, 1, 1, 1)),
-		inGroup(group.Change{Kind: group.Evict, Member: member(2), Beats: 1}),
+		inGroup(group.Change{Kind: group.Evict, Member: member(2), Heartbeats: 1}),
 		inGroup(reset), inGroup(group.Change{Kind: group.Leave, Member: member(1), Generation: 9}), inGroup(forced),
 		joining(3), inGroup(group.Change{Kind: group.Delete}),
-		inGroup(group.Change{Kind: group.Arrange}), inGroup(group.Change{Kind: 99, Member: member(3)}),
+		inGroup(group.Change{Kind: group.Rebalance}), inGroup(group.Change{Kind: 99, Member: member(3)}),
 	}
 }
 
@@ -80,7 +80,7 @@ func TestGroupsAreDeletedWithTheirTopic(t *testing.T) {
 	}
 	for _, v := range []*View{m.View(), back.View()} {
 		if g := v.Group(id); g == nil || g.Positions[0].Offset != 30 || g.Positions[0].Owner != member(1) ||
-			g.Members[0].Beats != 1 {
+			g.Members[0].Heartbeats != 1 {
 			t.Fatalf("%+v", g)
 		}
 	}
@@ -137,8 +137,8 @@ func TestGroupsAreImportedWithTheirTopic(t *testing.T) {
 // goldenCrashCommands replaces a member before the level is raised, and three times after it.
 func goldenCrashCommands() []Command {
 	attempt := func(n byte) Command {
-		worked := []group.Worked{{Position: at(0, 0, 0, 5), Attempt: true}}
-		return inGroup(group.Change{Kind: group.Act, Member: member(n), Generation: 9, Worked: worked})
+		worked := []group.Commit{{Position: at(0, 0, 0, 5), Attempt: true}}
+		return inGroup(group.Change{Kind: group.Heartbeat, Member: member(n), Generation: 9, Commits: worked})
 	}
 	return []Command{
 		initCommand(everything), create("bills", 1), open("bills", 1, 0, 0, 10), joining(1), joining(2),
@@ -150,11 +150,11 @@ func goldenCrashCommands() []Command {
 
 func TestCrashesAreCountedFromTheirLevelAndSurviveASnapshot(t *testing.T) {
 	m := New(storage.CurrentLevel)
-	suspicion := func(m *Machine) group.Suspicion {
-		return m.View().Group(GroupID{uid(1), "readers"}).Positions[0].Suspicion
+	suspicion := func(m *Machine) group.CrashState {
+		return m.View().Group(GroupID{uid(1), "readers"}).Positions[0].CrashState
 	}
 	for _, c := range goldenCrashCommands() {
-		if _, raises := c.(*AdoptLevel); raises && suspicion(m) != (group.Suspicion{}) {
+		if _, raises := c.(*AdoptLevel); raises && suspicion(m) != (group.CrashState{}) {
 			t.Errorf("below the level: %+v", suspicion(m))
 		}
 		entry, err := Encode(c)
@@ -171,7 +171,7 @@ func TestCrashesAreCountedFromTheirLevelAndSurviveASnapshot(t *testing.T) {
 	}
 	if got, want := suspicion(
 		restored,
-	), (group.Suspicion{Interrupted: true, Attempting: true, Crashes: 2}); got != want {
+	), (group.CrashState{Interrupted: true, Attempting: true, Crashes: 2}); got != want {
 		t.Errorf("%+v, want %+v", got, want)
 	}
 }

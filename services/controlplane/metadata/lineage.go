@@ -16,18 +16,18 @@ func (l Lineage) Range(id storage.RangeID) (frontier.Range, bool) {
 	if r == nil {
 		cut := l.sealedByRestore(id)
 		return frontier.Range{
-			ID: id, Closed: true, Lossy: true, Gone: true, Cut: cut, End: storage.EndAfter(storage.MaxOffset, 1),
+			ID: id, Sealed: true, Lossy: true, Gone: true, Cut: cut, End: storage.EndAfter(storage.MaxOffset, 1),
 		}, len(cut) > 0
 	}
 	out := frontier.Range{
 		ID:       r.ID,
 		Slice:    r.Slice,
-		Closed:   r.State == RangeSealed,
+		Sealed:   r.State == RangeSealed,
 		Start:    r.FirstVisible(),
 		End:      r.SealedEnd,
 		Children: r.Children,
 	}
-	out.Lossy = r.Restored && out.Closed
+	out.Lossy = r.Restored && out.Sealed
 	for _, p := range r.Parents {
 		out.Parents = append(out.Parents, p.Range)
 	}

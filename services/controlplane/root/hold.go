@@ -29,7 +29,7 @@ type Keeping struct {
 }
 
 func (k *Keeping) hold(former retainrules.Rules, end storage.Time) {
-	if k.Configured.LessThan(former) {
+	if k.Configured.KeepsLessThan(former) {
 		k.Enforced, k.HoldEnd = k.Enforced.Union(former), max(k.HoldEnd, end)
 	}
 }
@@ -146,9 +146,9 @@ func (c Change) HoldAfter(before, after *metadata.Topic, confirmed bool) retainr
 	h := retainrules.Hold{PolicyVersion: c.After.PolicyVersion}
 	switch was, will := c.Before.KeepingOf(before, c.Time), c.After.KeepingOf(after, c.Time).Configured; {
 	case confirmed:
-	case will.LessThan(was.Configured): // this change keeps less, and starts a new hold
+	case will.KeepsLessThan(was.Configured): // this change keeps less, and starts a new hold
 		h.Rules, h.End = was.Enforced, c.Time+storage.Time(retainrules.HoldDuration)
-	case will.LessThan(was.Enforced): // an earlier hold continues until its original end
+	case will.KeepsLessThan(was.Enforced): // an earlier hold continues until its original end
 		h.Rules, h.End = was.Enforced, was.HoldEnd
 	}
 	return h

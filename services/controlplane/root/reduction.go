@@ -36,9 +36,10 @@ type Change struct {
 func (c Change) Compare(before, after *metadata.Topic) (Reduction, bool) {
 	was, will := c.Before.KeepingOf(before, c.Time), c.After.KeepingOf(after, c.Time)
 	// A reduction that is already held is not reported again, unless the change alters it.
-	changed := will.Configured != was.Configured || will.Enforced.LessThan(was.Enforced) || will.HoldEnd < was.HoldEnd
+	changed := will.Configured != was.Configured || will.Enforced.KeepsLessThan(was.Enforced) ||
+		will.HoldEnd < was.HoldEnd
 	return Reduction{after, was.Enforced, will.Configured, will.HoldEnd},
-		changed && will.Configured.LessThan(was.Enforced)
+		changed && will.Configured.KeepsLessThan(was.Enforced)
 }
 
 // Reductions returns the topics that keep less under the changed policies, by name.

@@ -75,21 +75,21 @@ type Cluster struct {
 
 // Broker is a scripted broker. Set its fields inside Cluster.Do.
 type Broker struct {
-	w           *Cluster
-	ID          storage.BrokerID
-	Hangs       bool // its fence does not return
-	Unreachable bool // calls fail, but it is not reported offline
-	Serves      bool
-	Failed      bool // reports failed storage
-	Full        bool // reports a full disk
-	Degraded    bool
-	Skewed      bool
-	Vote        rangelog.Vote
-	FenceErr    error
-	ExtendErr   error
-	OpenErr     error
-	Verified    wire.Prefix
-	Intact      bool // its replicas match the metadata, overriding Verified
+	w             *Cluster
+	ID            storage.BrokerID
+	Hangs         bool // its fence does not return
+	Unreachable   bool // calls fail, but it is not reported offline
+	Serves        bool
+	Failed        bool // reports failed storage
+	Full          bool // reports a full disk
+	Degraded      bool
+	Skewed        bool
+	FenceResponse rangelog.FenceResponse
+	FenceErr      error
+	ExtendErr     error
+	OpenErr       error
+	Verified      wire.Prefix
+	Intact        bool // its replicas match the metadata, overriding Verified
 
 	Asked, Drained, Fenced, Opened int
 	ExtendedFrom                   storage.BrokerID
@@ -110,7 +110,7 @@ func New(t testing.TB, ids ...storage.BrokerID) *Cluster {
 		}},
 	}
 	for _, id := range ids {
-		w.Brokers[id] = &Broker{w: w, ID: id, Vote: rangelog.Vote{End: 10, Pos: 1000, Digest: 77}}
+		w.Brokers[id] = &Broker{w: w, ID: id, FenceResponse: rangelog.FenceResponse{End: 10, Pos: 1000, Digest: 77}}
 		w.State.Brokers = append(w.State.Brokers, root.Broker{ID: id, Boot: 1, ReadyBoot: 1})
 	}
 	ago := 24 * time.Hour // all brokers settled long ago
@@ -682,23 +682,23 @@ func (b *Broker) Drain(context.Context, storage.SegmentID) error {
 }
 
 // Fence fakes the replica RPC.
-func (b *Broker) Fence(ctx context.Context, id storage.SegmentID, _ []byte) (rangelog.Vote, error) {
+func (b *Broker) Fence(ctx context.Context, id storage.SegmentID, _ []byte) (rangelog.FenceResponse, error) {
 	b.w.Mu.Lock()
 	hangs := b.Hangs
 	b.w.Mu.Unlock()
 	if hangs {
 		<-ctx.Done()
-		return rangelog.Vote{}, storage.ErrUnavailable
+		return rangelog.FenceResponse{}, storage.ErrUnavailable
 	}
 	b.w.Mu.Lock()
 	defer b.w.Mu.Unlock()
 	if err := b.answer(&b.Fenced); err != nil {
-		return rangelog.Vote{}, err
+		return rangelog.FenceResponse{}, err
 	}
 	if b.FenceErr == nil {
 		b.Voted = append(b.Voted, id)
 	}
-	return b.Vote, b.FenceErr
+	return b.FenceResponse, b.FenceErr
 }
 
 // Extend fakes the replica RPC.
@@ -715,7 +715,7 @@ func (b *Broker) Extend(
 		return 0, 0, b.ExtendErr
 	}
 	b.ExtendedFrom = from
-	return end, b.w.Brokers[from].Vote.Digest, nil
+	return end, b.w.Brokers[from].FenceResponse.Digest, nil
 }
 
 // Seal fakes the replica RPC.

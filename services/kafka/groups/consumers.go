@@ -40,11 +40,12 @@ func (s *Service) consumerHeartbeat(
 		return nil
 	}
 	res.Assignment = &kmsg.ConsumerGroupHeartbeatResponseAssignment{}
-	for _, share := range reply.Assignment {
-		res.Assignment.Topics = append(res.Assignment.Topics,
-			kmsg.ConsumerGroupHeartbeatResponseAssignmentTopic{TopicID: share.Topic.UID, Partitions: share.Partitions})
+	for _, assigned := range reply.Assignment {
+		res.Assignment.Topics = append(res.Assignment.Topics, kmsg.ConsumerGroupHeartbeatResponseAssignmentTopic{
+			TopicID: assigned.Topic.UID, Partitions: assigned.Partitions,
+		})
 	}
-	return c.ReserveEntries(len(reply.Assignment), measureShares(reply.Assignment))
+	return c.ReserveEntries(len(reply.Assignment), measureAssignment(reply.Assignment))
 }
 
 func (s *Service) serveMember(
@@ -75,14 +76,14 @@ func (s *Service) serveMember(
 		return reply, err
 	}
 	r := s.newResolver(c, req.Group, h.Caller)
-	interest := h.Amend(r.current.Interest)
+	selector := h.Amend(r.current.Selector)
 	switch {
 	case h.Generation == consumer.JoinEpoch, r.isMember && r.table.IsChangedBy(h):
-		err = s.admitChange(ctx, r, h, interest)
+		err = s.admitChange(ctx, r, h, selector)
 	case r.isMember:
 		h.IsFree = true
 	default: // the group refuses it
-		h.IsFree, interest = true, consumer.Interest{}
+		h.IsFree, selector = true, consumer.Selector{}
 	}
 	if err != nil {
 		return reply, err
@@ -90,7 +91,7 @@ func (s *Service) serveMember(
 	if record := s.deps.ControlPlane.CachedKafkaGroup(req.Group); needsCatalog(record, h) {
 		catalog = r.readCatalog(ctx)
 	}
-	err = r.apply(ctx, interest, step)
+	err = r.apply(ctx, selector, step)
 	return reply, err
 }
 
@@ -100,18 +101,18 @@ func needsCatalog(record membership.Record, h *consumer.Heartbeat) bool {
 }
 
 // admitChange checks, authorizes and charges a heartbeat that joins or changes its member. The
-// charge is what it writes, not what it adds, or a member could alternate between two interests.
+// charge is what it writes, not what it adds, or a member could alternate between two selectors.
 func (s *Service) admitChange(
-	ctx context.Context, r *resolver, h *consumer.Heartbeat, interest consumer.Interest,
+	ctx context.Context, r *resolver, h *consumer.Heartbeat, selector consumer.Selector,
 ) error {
-	err := r.checkPattern(ctx, interest.Pattern)
+	err := r.checkPattern(ctx, selector.Pattern)
 	if err == nil {
-		err = r.authorizeNames(ctx, interest.Names)
+		err = r.authorizeNames(ctx, selector.Names)
 	}
 	if err != nil {
 		return err
 	}
-	bytes := joinBytes + interest.Size() + r.measureTopics(r.resolve(ctx, interest))
+	bytes := joinBytes + selector.Size() + r.measureTopics(r.resolve(ctx, selector))
 	if s.deps.ControlPlane.CachedKafkaGroup(r.group).Stamp == 0 {
 		bytes += metadata.KafkaEntryBytes
 	}
@@ -169,7 +170,7 @@ func (s *Service) parseHeartbeat(c *kafka.Call, req *kmsg.ConsumerGroupHeartbeat
 	}
 	h.ClientID, h.Host = describeClient(c)
 	if req.SubscribedTopicNames != nil {
-		h.Names = consumer.InterestIn(req.SubscribedTopicNames).Names
+		h.Names = consumer.NewSelector(req.SubscribedTopicNames).Names
 	}
 	if req.Topics != nil {
 		h.Owned = make(map[storage.TopicUID][]int32, len(req.Topics))
@@ -197,7 +198,7 @@ func (s *Service) describeConsumerGroups(
 		}
 		for _, m := range d.Members {
 			entries := 1 + len(m.Assigned) + len(m.Planned)
-			bytes := m.Member.Size() + m.Interest.Size() + measureShares(m.Assigned) + measureShares(m.Planned)
+			bytes := m.Member.Size() + m.Selector.Size() + measureAssignment(m.Assigned) + measureAssignment(m.Planned)
 			err = c.ReserveEntries(entries, bytes)
 			if err != nil {
 				return err
@@ -244,8 +245,8 @@ func (s *Service) describeConsumers(ctx context.Context, c *kafka.Call, name str
 func listDescribedTopics(d consumer.Description) map[string]consumer.Topic {
 	topics := map[string]consumer.Topic{}
 	for _, m := range d.Members {
-		for _, share := range slices.Concat(m.Assigned, m.Planned) {
-			topics[share.Topic.Name] = share.Topic
+		for _, assigned := range slices.Concat(m.Assigned, m.Planned) {
+			topics[assigned.Topic.Name] = assigned.Topic
 		}
 	}
 	return topics
@@ -292,16 +293,16 @@ func encodeMember(m consumer.MemberDescription) kmsg.ConsumerGroupDescribeRespon
 	return out
 }
 
-func encodeAssignment(shares []consumer.Share) (out kmsg.Assignment) {
-	for _, s := range shares {
+func encodeAssignment(assignment []consumer.TopicPartitions) (out kmsg.Assignment) {
+	for _, s := range assignment {
 		out.TopicPartitions = append(out.TopicPartitions,
 			kmsg.AssignmentTopicPartition{TopicID: s.Topic.UID, Topic: s.Topic.Name, Partitions: s.Partitions})
 	}
 	return out
 }
 
-func measureShares(shares []consumer.Share) (bytes int) {
-	for _, s := range shares {
+func measureAssignment(assignment []consumer.TopicPartitions) (bytes int) {
+	for _, s := range assignment {
 		bytes += len(s.Topic.Name) + 4*len(s.Partitions)
 	}
 	return bytes

@@ -239,7 +239,7 @@ func (s *Service) renewClassic(ctx context.Context, c *kafka.Call, name string, 
 	if !r.isMember {
 		return s.apply(ctx, name, caller, func(g *membership.Group) error { return g.Heartbeat(caller, nil, s.now()) })
 	}
-	return r.apply(ctx, r.current.Interest, func(g *membership.Group, resolved consumer.Subscription) error {
+	return r.apply(ctx, r.current.Selector, func(g *membership.Group, resolved consumer.Subscription) error {
 		return g.Heartbeat(caller, &resolved, s.now())
 	})
 }
@@ -270,7 +270,7 @@ func (s *Service) awaitJoin(ctx context.Context, c *kafka.Call, name string, j c
 	if len(requested.Topics) > consumer.MaxTopics {
 		return classic.Reply{Err: classic.ErrFull}
 	}
-	resolved := r.resolve(ctx, consumer.InterestIn(requested.Topics))
+	resolved := r.resolve(ctx, consumer.NewSelector(requested.Topics))
 	size += r.measureTopics(resolved)
 	reply.Err = r.fit(ctx, resolved, func(attempt consumer.Subscription) error {
 		reply = try(&attempt)

@@ -40,15 +40,15 @@ func (r *resolver) fit(ctx context.Context, s consumer.Subscription, try func(co
 	return err
 }
 
-// listAttempts returns at least one version of a subscription, the largest first. An interest that
+// listAttempts returns at least one version of a subscription, the largest first. A selector that
 // is new to the group must fit whole, so that its member gets an error instead of too few topics.
 func (r *resolver) listAttempts(s consumer.Subscription) []consumer.Subscription {
 	attempts := []consumer.Subscription{s}
-	if r.table == nil || !r.table.HasInterest(s.Interest) {
+	if r.table == nil || !r.table.HasSelector(s.Selector) {
 		return attempts
 	}
 	attempts = append(attempts, limitTo(s, r.table.MapTopics()))
-	if r.isMember && s.Equal(r.current.Interest) { // even the group's other topics take some room
+	if r.isMember && s.Equal(r.current.Selector) { // even the group's other topics take some room
 		attempts = append(attempts, limitTo(s, r.mapCurrent()))
 	}
 	attempts = slices.CompactFunc(attempts, func(a, b consumer.Subscription) bool {
@@ -62,7 +62,7 @@ func (r *resolver) listAttempts(s consumer.Subscription) []consumer.Subscription
 
 // limitTo leaves a subscription only the given topics, with at most their numbers of partitions.
 func limitTo(s consumer.Subscription, limits map[string]consumer.Topic) consumer.Subscription {
-	out := consumer.Subscription{Interest: s.Interest}
+	out := consumer.Subscription{Selector: s.Selector}
 	for _, t := range s.Topics {
 		limit, isKnown := limits[t.Name]
 		if isKnown {

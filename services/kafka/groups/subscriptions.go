@@ -22,7 +22,7 @@ const resolveTimeout = time.Second
 
 // resolver finds the topics that the coordinator may assign to one member. Only a member's own
 // requests show its grants, so each of them is resolved, and always from the member's whole
-// interest: a topic that a change of grants has taken away returns with the grant.
+// selector: a topic that a change of grants has taken away returns with the grant.
 //
 // It works from the caches, outside the group's turn. They are enough to add a topic, but taking
 // one away needs a linearizable read (INV-W4).
@@ -51,9 +51,9 @@ func (s *Service) newResolver(c *kafka.Call, name string, caller classic.Caller)
 
 // apply runs a member's step with as much of its resolved subscription as fits.
 func (r *resolver) apply(
-	ctx context.Context, interest consumer.Interest, step func(*membership.Group, consumer.Subscription) error,
+	ctx context.Context, selector consumer.Selector, step func(*membership.Group, consumer.Subscription) error,
 ) error {
-	return r.fit(ctx, r.resolve(ctx, interest), func(attempt consumer.Subscription) error {
+	return r.fit(ctx, r.resolve(ctx, selector), func(attempt consumer.Subscription) error {
 		return r.service.applyAs(ctx, r.group, r.caller, metadata.OwnerOf(r.call.Ticket.User()),
 			func(g *membership.Group) error { return step(g, attempt) })
 	})
@@ -81,19 +81,19 @@ func (r *resolver) mapCurrent() map[string]consumer.Topic {
 	return previous
 }
 
-// resolve returns the subscription for an interest. It leaves out the topics that do not exist, and
+// resolve returns the subscription for a selector. It leaves out the topics that do not exist, and
 // those that the caller may not consume.
-func (r *resolver) resolve(ctx context.Context, interest consumer.Interest) consumer.Subscription {
+func (r *resolver) resolve(ctx context.Context, selector consumer.Selector) consumer.Subscription {
 	ctx, cancel := context.WithTimeout(ctx, resolveTimeout)
 	defer cancel()
 	var stored map[string]consumer.Topic
 	if r.table != nil {
 		stored = r.table.MapTopics()
 	}
-	previous, out := r.mapCurrent(), consumer.Subscription{Interest: interest}
-	for _, name := range r.listCandidates(ctx, interest) {
+	previous, out := r.mapCurrent(), consumer.Subscription{Selector: selector}
+	for _, name := range r.listCandidates(ctx, selector) {
 		_, isHeld := previous[name]
-		_, isNamed := slices.BinarySearch(interest.Names, name)
+		_, isNamed := slices.BinarySearch(selector.Names, name)
 		if !r.mayConsume(ctx, name, isHeld) {
 			continue
 		}
@@ -105,15 +105,15 @@ func (r *resolver) resolve(ctx context.Context, interest consumer.Interest) cons
 	return out
 }
 
-// listCandidates returns the names that an interest selects, whether or not they exist.
-func (r *resolver) listCandidates(ctx context.Context, interest consumer.Interest) []string {
-	names := slices.DeleteFunc(slices.Clone(interest.Names), func(name string) bool {
+// listCandidates returns the names that a selector selects, whether or not they exist.
+func (r *resolver) listCandidates(ctx context.Context, selector consumer.Selector) []string {
+	names := slices.DeleteFunc(slices.Clone(selector.Names), func(name string) bool {
 		return metadata.ValidTopicName(name) != nil
 	})
-	if interest.Pattern == "" {
+	if selector.Pattern == "" {
 		return names
 	}
-	matched, err := r.service.patterns.match(ctx, interest.Pattern)
+	matched, err := r.service.patterns.match(ctx, selector.Pattern)
 	if err != nil {
 		r.call.Warn(ctx, "failed to match a Kafka consumer's pattern in time, so it gets some topics later",
 			"group", access.Redact(r.group), "error", err)
@@ -122,7 +122,7 @@ func (r *resolver) listCandidates(ctx context.Context, interest consumer.Interes
 	// The list of all topics can lack one that the pattern has matched before.
 	for _, t := range r.current.Topics {
 		_, wasNamed := slices.BinarySearch(r.current.Names, t.Name)
-		if !wasNamed && interest.Pattern == r.current.Pattern {
+		if !wasNamed && selector.Pattern == r.current.Pattern {
 			names = append(names, t.Name)
 		}
 	}

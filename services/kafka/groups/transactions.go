@@ -113,7 +113,7 @@ func (s *Service) addPositions(
 			}
 			return record.CheckTransaction(caller, listPositions(positions)), nil
 		})
-	if errors.Is(err, transaction.ErrDoomed) { // a retry of the refused request
+	if errors.Is(err, transaction.ErrAbortOnly) { // a retry of the refused request
 		return classic.ErrGeneration
 	}
 	return c.CodeTransaction(ctx, req.TransactionalID, err, kerr.InvalidProducerEpoch, kerr.NotCoordinator)

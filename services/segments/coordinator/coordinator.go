@@ -113,7 +113,7 @@ type Replicas interface {
 	Ask(context.Context, storage.SegmentID) (serving bool, err error)
 	Ping(context.Context, storage.SegmentID) error
 	Drain(context.Context, storage.SegmentID) error
-	Fence(ctx context.Context, id storage.SegmentID, header []byte) (rangelog.Vote, error)
+	Fence(ctx context.Context, id storage.SegmentID, header []byte) (rangelog.FenceResponse, error)
 	Extend(
 		ctx context.Context, id storage.SegmentID, holder storage.BrokerID, end storage.End,
 	) (storage.End, storage.Digest, error)

@@ -42,7 +42,7 @@ func TestHandOverLastsUntilTheNextSegmentIsServed(t *testing.T) {
 			seg, coordinator := w.AddOpen(w.AddTopic("t"), 2, brokerA, brokerB, brokerC), w.coordinator()
 			coordinator.deps.Local = servedUntilFenced{w: w, id: seg.ID}
 			for _, b := range w.Brokers {
-				b.Vote.End, b.Vote.Pos = 1, 100
+				b.FenceResponse.End, b.FenceResponse.Pos = 1, 100
 				c.script(b)
 			}
 			ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
@@ -65,7 +65,7 @@ func TestStoppingBrokerBecomesThePrimaryOfNoRange(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
 		c, reason := w.coordinator(), replication.ReasonDrain
 		for _, b := range w.Brokers {
-			b.Vote.End, b.Vote.Pos = 1, 100
+			b.FenceResponse.End, b.FenceResponse.Pos = 1, 100
 		}
 		for i := range 30 {
 			id := w.AddOpen(w.AddTopic(fmt.Sprint("t", i)), 2, brokerB, brokerA, brokerC).ID

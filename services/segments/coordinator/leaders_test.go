@@ -121,7 +121,7 @@ func TestPartitionReturnsToALeaderThatLeftItOnlyAfterItsRestart(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		o.Do(func() { o.Brokers[brokerD].Vote.End = 1 << 20 }) // so that the second segment is not empty
+		o.Do(func() { o.Brokers[brokerD].FenceResponse.End = 1 << 20 }) // so that the second segment is not empty
 		o.run(settleDelay)
 		handOver()
 		after(time.Hour)
@@ -133,7 +133,7 @@ func TestPartitionReturnsToALeaderThatLeftItOnlyAfterItsRestart(t *testing.T) {
 		if avoided := o.c.listAvoided(id); len(avoided) > 0 {
 			t.Errorf("%v is still avoided after its restart", avoided)
 		}
-		o.all(func(b *fakecluster.Broker) { b.Vote.End = 2 << 20 })
+		o.all(func(b *fakecluster.Broker) { b.FenceResponse.End = 2 << 20 })
 		after(settleDelay + 2*time.Second)
 		if o.countRolled() != 3 || o.head(id).Primary() != brokerD {
 			t.Errorf("after %d rolls, the range is on %v", o.countRolled(), o.head(id).Replicas)

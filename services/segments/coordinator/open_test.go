@@ -44,7 +44,8 @@ func TestNextSegmentIsOpenedOnce(t *testing.T) {
 		seg := w.AddOpen(w.AddTopic("t"), 2, brokerA, brokerB, brokerC)
 		w.Do(func() {
 			for _, b := range w.Brokers {
-				b.Vote, b.OpenDelay = rangelog.Vote{End: 10, Pos: 1000, Digest: 77}, 100*time.Millisecond
+				b.FenceResponse = rangelog.FenceResponse{End: 10, Pos: 1000, Digest: 77}
+				b.OpenDelay = 100 * time.Millisecond
 			}
 		})
 		done := sealInBackground(c, seg.ID, replication.ReasonSize)

@@ -234,7 +234,7 @@ func TestOnlySegmentsThatChangedOrMayBeDueAreVisited(t *testing.T) {
 
 func TestRangesWithTheSameReplicasAreJudgedOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		const partitions, orders = 20, 6 // of three brokers
+		const partitions, actions = 20, 6 // of three brokers
 		w := newWorld(t, brokerA, brokerB, brokerC)
 		uid, c := w.AddTopic("t").UID, w.coordinator()
 		for count := range uint32(partitions) {
@@ -253,7 +253,7 @@ func TestRangesWithTheSameReplicasAreJudgedOnce(t *testing.T) {
 		plane := &countedPolicies{ControlPlane: w}
 		c.deps.ControlPlane = plane
 		c.reconcileAll(t.Context())
-		if plane.lookups > orders {
+		if plane.lookups > actions {
 			t.Errorf("%d ranges were judged", plane.lookups)
 		}
 		c.deps.ControlPlane = w

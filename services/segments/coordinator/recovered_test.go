@@ -23,7 +23,7 @@ func TestSealAdoptsTheEndOfASealedReplica(t *testing.T) {
 				seg := w.AddOpen(w.AddTopic("t"), 2, brokerA, brokerB, brokerC)
 				w.MarkRecovered(seg.ID.Range)
 				w.Do(func() {
-					w.Brokers[brokerA].Vote = rangelog.Vote{End: unsealed, Pos: 400, Digest: 5}
+					w.Brokers[brokerA].FenceResponse = rangelog.FenceResponse{End: unsealed, Pos: 400, Digest: 5}
 					w.Brokers[brokerB].FenceErr = storage.ErrSealed
 					w.Brokers[brokerB].Verified = wire.Prefix{
 						Found: true, Recorded: rangelog.Recorded{End: 10, Bytes: 1000, Digest: 77},

@@ -96,8 +96,8 @@ type sealRun struct {
 	lostBrokers []storage.BrokerID
 	hook        sealHook // optional
 	machine     *replication.Sealer
-	votes       map[storage.BrokerID]rangelog.Vote
-	events      chan func() []replication.Order // results of orders, run by the goroutine that owns machine
+	responses   map[storage.BrokerID]rangelog.FenceResponse
+	events      chan func() []replication.Action // results of orders, run by the goroutine that owns machine
 	pending     int
 	waits       int  // retries while blocked
 	hasSlot     bool // in the seal queue
@@ -148,8 +148,8 @@ func (c *Coordinator) runSealProtocol(
 		lostBrokers: lostBrokers,
 		hook:        opts.hook,
 		machine:     replication.NewSealer(seg.Replicas, int(seg.Quorum), why),
-		votes:       map[storage.BrokerID]rangelog.Vote{},
-		events:      make(chan func() []replication.Order, 4*len(seg.Replicas)),
+		responses:   map[storage.BrokerID]rangelog.FenceResponse{},
+		events:      make(chan func() []replication.Action, 4*len(seg.Replicas)),
 	}
 	defer c.setBlocked(id.Range, "")
 	defer p.releaseSlot()
@@ -173,13 +173,13 @@ func (c *Coordinator) runSealProtocol(
 // driveMachine executes the orders of the state machine, and passes their results back to it, until
 // the seal ends. Calls run concurrently, but only this goroutine changes the machine.
 func (p *sealRun) driveMachine(ctx context.Context) error {
-	orders := p.machine.Begin()
+	actions := p.machine.Begin()
 	for {
-		if slices.ContainsFunc(orders, func(o replication.Order) bool { return o.Kind == replication.OrderFence }) {
+		if slices.ContainsFunc(actions, func(o replication.Action) bool { return o.Kind == replication.ActionFence }) {
 			p.scheduleOverdue(ctx)
 		}
-		for _, o := range orders {
-			done, err := p.executeOrder(ctx, o)
+		for _, o := range actions {
+			done, err := p.executeAction(ctx, o)
 			if done || err != nil {
 				return err
 			}
@@ -195,7 +195,7 @@ func (p *sealRun) driveMachine(ctx context.Context) error {
 			if err := p.acquireSlot(ctx); err != nil {
 				return err
 			}
-			orders = event()
+			actions = event()
 		case <-ctx.Done():
 			return p.wrapCanceled(ctx)
 		}
@@ -319,14 +319,14 @@ func (p *sealRun) wrapCanceled(ctx context.Context) error {
 	return fmt.Errorf("seal %s: %w: %w", p.seg.ID, storage.ErrUnavailable, ctx.Err())
 }
 
-// executeOrder executes one order of the state machine. The result arrives as an event.
-func (p *sealRun) executeOrder(ctx context.Context, o replication.Order) (done bool, err error) {
+// executeAction executes one order of the state machine. The result arrives as an event.
+func (p *sealRun) executeAction(ctx context.Context, o replication.Action) (done bool, err error) {
 	switch o.Kind {
-	case replication.OrderStop:
+	case replication.ActionStop:
 		return true, nil
-	case replication.OrderSeal:
+	case replication.ActionSeal:
 		return true, p.proposeSeal(ctx, o.Outcome)
-	case replication.OrderWait:
+	case replication.ActionWait:
 		// If a concurrent seal has won, the replicas are sealed and refuse every fence, so this run
 		// would stay blocked.
 		if p.c.isSealed(p.seg.ID) {
@@ -347,14 +347,14 @@ func (p *sealRun) executeOrder(ctx context.Context, o replication.Order) (done b
 		p.postEvent(p.machine.Retry)
 		return false, nil
 	}
-	if o.Kind == replication.OrderMore {
+	if o.Kind == replication.ActionMore {
 		p.releaseSlot()
 	}
 	p.pending++
 	if !p.c.spawn(func(context.Context) {
 		event := p.machine.More
 		caught := panics.Catch(func() {
-			if o.Kind == replication.OrderMore {
+			if o.Kind == replication.ActionMore {
 				p.awaitQuorum(ctx)
 			} else {
 				event = p.callReplica(ctx, o)
@@ -363,7 +363,7 @@ func (p *sealRun) executeOrder(ctx context.Context, o replication.Order) (done b
 		// The seal waits for an event from this goroutine. Raising the panic in that event ends the
 		// seal.
 		if caught != nil {
-			event = func() []replication.Order { panic(caught) }
+			event = func() []replication.Action { panic(caught) }
 		}
 		select {
 		case p.events <- event:
@@ -416,23 +416,23 @@ func (p *sealRun) scheduleOverdue(ctx context.Context) {
 	}, p.seg.Replicas...)
 }
 
-func (p *sealRun) postEvent(f func() []replication.Order) {
+func (p *sealRun) postEvent(f func() []replication.Action) {
 	p.pending++
 	p.events <- f
 }
 
 // callReplica sends an order to one broker, and returns the event that applies its result.
-func (p *sealRun) callReplica(ctx context.Context, o replication.Order) func() []replication.Order {
+func (p *sealRun) callReplica(ctx context.Context, o replication.Action) func() []replication.Action {
 	m := p.machine
 	id := p.seg.ID
 	b := o.Broker
-	unreachable := func() []replication.Order {
+	unreachable := func() []replication.Action {
 		p.c.avoidBrokers(id.Range, b)
 		return m.Unreachable(b)
 	}
 	w, err := p.c.replicaClient(b)
 	switch o.Kind {
-	case replication.OrderAsk:
+	case replication.ActionProbe:
 		if err != nil {
 			return unreachable
 		}
@@ -447,8 +447,8 @@ func (p *sealRun) callReplica(ctx context.Context, o replication.Order) func() [
 		if err != nil {
 			return unreachable
 		}
-		return func() []replication.Order { return m.Answered(b, serving) }
-	case replication.OrderDrain:
+		return func() []replication.Action { return m.Probed(b, serving) }
+	case replication.ActionDrain:
 		ctx, cancel := p.withTimeout(ctx, drainTimeout, b)
 		defer cancel()
 		if err == nil {
@@ -457,24 +457,24 @@ func (p *sealRun) callReplica(ctx context.Context, o replication.Order) func() [
 		if err != nil {
 			p.c.log.DebugContext(ctx, "primary did not drain", "segment", id.String(), "error", err)
 		}
-		return func() []replication.Order { return m.Drained(b) }
-	case replication.OrderFence:
+		return func() []replication.Action { return m.Drained(b) }
+	case replication.ActionFence:
 		return p.fenceReplica(ctx, w, b, err)
 	}
 	if err != nil {
-		return func() []replication.Order { return m.NotExtended(b, o.Holder, false) }
+		return func() []replication.Action { return m.NotExtended(b, o.Holder, false) }
 	}
 	end, digest, err := p.extendReplica(ctx, w, o)
 	if err != nil {
 		p.c.log.WarnContext(ctx, "replica could not be extended",
 			"segment", id.String(), "broker", b.String(), "holder", o.Holder.String(), "error", err)
-		return func() []replication.Order { return m.NotExtended(b, o.Holder, errors.Is(err, rpc.ErrHolderFailed)) }
+		return func() []replication.Action { return m.NotExtended(b, o.Holder, errors.Is(err, rpc.ErrHolderFailed)) }
 	}
-	return func() []replication.Order { return m.Extended(b, end, digest) }
+	return func() []replication.Action { return m.Extended(b, end, digest) }
 }
 
 func (p *sealRun) extendReplica(
-	ctx context.Context, w Replicas, o replication.Order,
+	ctx context.Context, w Replicas, o replication.Action,
 ) (storage.End, storage.Digest, error) {
 	select {
 	case p.c.extends <- struct{}{}:
@@ -489,9 +489,9 @@ func (p *sealRun) extendReplica(
 
 func (p *sealRun) fenceReplica(
 	ctx context.Context, w Replicas, b storage.BrokerID, err error,
-) func() []replication.Order {
+) func() []replication.Action {
 	m := p.machine
-	var v rangelog.Vote
+	var v rangelog.FenceResponse
 	if err == nil {
 		ctx, cancel := p.withTimeout(ctx, fenceTimeout, b)
 		defer cancel()
@@ -505,28 +505,28 @@ func (p *sealRun) fenceReplica(
 	}
 	switch {
 	case err == nil:
-		return func() []replication.Order {
-			p.votes[b] = v
-			return m.Voted(b, replication.Vote{End: v.End, Bytes: v.Pos, Digest: v.Digest})
+		return func() []replication.Action {
+			p.responses[b] = v
+			return m.Fenced(b, replication.FenceResponse{End: v.End, Bytes: v.Pos, Digest: v.Digest})
 		}
 	case errors.Is(err, storage.ErrDamaged), errors.Is(err, storage.ErrStorageFailed):
 		// This replica may have lost acknowledged records, so its end must not count (INV-S17).
 		p.c.avoidBrokers(p.seg.ID.Range, b)
-		return func() []replication.Order { return m.NoVote(b, err) }
+		return func() []replication.Action { return m.NotFenced(b, err) }
 	}
 	p.c.log.DebugContext(ctx, "failed to fence the replica",
 		"segment", p.seg.ID.String(), "broker", b.String(), "error", err)
-	return func() []replication.Order {
+	return func() []replication.Action {
 		if errors.Is(err, storage.ErrUnavailable) {
 			p.c.avoidBrokers(p.seg.ID.Range, b)
 		}
-		return m.NoVote(b, err)
+		return m.NotFenced(b, err)
 	}
 }
 
 // readSealedReplica gets the fence response of a replica that was sealed before a cluster recovery
 // rolled the metadata back. Such a replica refuses the fence, but never changes either.
-func (p *sealRun) readSealedReplica(ctx context.Context, w Replicas, b storage.BrokerID) func() []replication.Order {
+func (p *sealRun) readSealedReplica(ctx context.Context, w Replicas, b storage.BrokerID) func() []replication.Action {
 	ctx, cancel := context.WithTimeout(ctx, extendTimeout)
 	defer cancel()
 	var prefix wire.Prefix
@@ -538,10 +538,12 @@ func (p *sealRun) readSealedReplica(ctx context.Context, w Replicas, b storage.B
 		err = fmt.Errorf("its sealed replica does not verify: %w", storage.ErrDamaged)
 	}
 	if err != nil {
-		return func() []replication.Order { return p.machine.NoVote(b, err) }
+		return func() []replication.Action { return p.machine.NotFenced(b, err) }
 	}
-	return func() []replication.Order {
-		return p.machine.Voted(b, replication.Vote{End: end, Bytes: prefix.Bytes, Digest: prefix.Digest, Sealed: true})
+	return func() []replication.Action {
+		return p.machine.Fenced(b, replication.FenceResponse{
+			End: end, Bytes: prefix.Bytes, Digest: prefix.Digest, Sealed: true,
+		})
 	}
 }
 
@@ -555,7 +557,7 @@ func (p *sealRun) proposeSeal(ctx context.Context, out replication.Outcome) erro
 		return err
 	}
 	r := p.topic.Range(p.seg.ID.Range)
-	at := c.chooseCreateTime(p.topic, r, max(p.votes[out.Holder].LastAppend, p.seg.CreateTime))
+	at := c.chooseCreateTime(p.topic, r, max(p.responses[out.Holder].LastAppend, p.seg.CreateTime))
 	cmd := metadata.SealSegment{
 		TopicName: p.topic.Name,
 		Topic:     p.topic.UID,
@@ -569,7 +571,7 @@ func (p *sealRun) proposeSeal(ctx context.Context, out replication.Outcome) erro
 		Reason:    sealReasons[p.why],
 		Gone:      p.lostBrokers,
 	}
-	switch v := p.votes[out.Holder]; {
+	switch v := p.responses[out.Holder]; {
 	case v.End != out.End:
 	// No fence response has counted the offsets up to this end, as when the end comes from a
 	// replica that was already sealed.

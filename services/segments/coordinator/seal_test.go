@@ -59,9 +59,9 @@ func TestSealUsesHighestEndOfQuorum(t *testing.T) {
 		c := w.coordinator()
 		seg := w.AddOpen(w.AddTopic("t"), 2, brokerA, brokerB, brokerC)
 		w.Do(func() {
-			w.Brokers[brokerA].Vote = rangelog.Vote{End: 10, Pos: 1000, Digest: 10}
+			w.Brokers[brokerA].FenceResponse = rangelog.FenceResponse{End: 10, Pos: 1000, Digest: 10}
 			w.Brokers[brokerB].Unreachable = true
-			w.Brokers[brokerC].Vote = rangelog.Vote{End: 12, Pos: 1200, Digest: 12}
+			w.Brokers[brokerC].FenceResponse = rangelog.FenceResponse{End: 12, Pos: 1200, Digest: 12}
 		})
 		if err := c.sealSegment(t.Context(), seg.ID, replication.ReasonFailed); err != nil {
 			t.Fatal(err)
@@ -117,10 +117,11 @@ func TestDamagedReplicaDoesNotCountTowardQuorum(t *testing.T) {
 			c := w.coordinator()
 			seg := w.AddOpen(w.AddTopic("t"), 2, brokerA, brokerB, brokerC)
 			w.Do(func() {
-				w.Brokers[brokerA].Vote = rangelog.Vote{End: 10, Pos: 1000, Digest: 77}
+				w.Brokers[brokerA].FenceResponse = rangelog.FenceResponse{End: 10, Pos: 1000, Digest: 77}
 				w.Brokers[brokerB].Unreachable = true
 				w.Brokers[brokerC].FenceErr = fmt.Errorf("a page is gone: %w", fault)
-				w.Brokers[brokerC].Vote = rangelog.Vote{End: 50, Pos: 5000, Digest: 55} // this vote must be ignored
+				// This response must be ignored.
+				w.Brokers[brokerC].FenceResponse = rangelog.FenceResponse{End: 50, Pos: 5000, Digest: 55}
 			})
 			done := sealInBackground(c, seg.ID, replication.ReasonFailed)
 			after(10 * time.Second)
@@ -369,7 +370,7 @@ func TestAbandonedSegmentRejectsPendingAppends(t *testing.T) {
 		seg := w.AddOpen(w.AddTopic("t"), 2, brokerA, brokerB, brokerC)
 		w.Do(func() {
 			for _, b := range w.Brokers {
-				b.Vote = rangelog.Vote{End: storage.EndBefore(seg.Base)}
+				b.FenceResponse = rangelog.FenceResponse{End: storage.EndBefore(seg.Base)}
 			}
 			w.LiveSegments = []storage.SegmentID{seg.ID}
 		})
@@ -440,7 +441,7 @@ func TestReplicaThatCannotSendDataLosesVote(t *testing.T) {
 		c := w.coordinator()
 		seg := w.AddOpen(w.AddTopic("t"), 2, brokerA, brokerB, brokerC)
 		w.Do(func() {
-			w.Brokers[brokerC].Vote = rangelog.Vote{End: 20, Pos: 2000, Digest: 20}
+			w.Brokers[brokerC].FenceResponse = rangelog.FenceResponse{End: 20, Pos: 2000, Digest: 20}
 			w.Brokers[brokerA].ExtendErr = fmt.Errorf("read from C: %w", rpc.ErrHolderFailed)
 			w.Brokers[brokerB].ExtendErr = fmt.Errorf("read from C: %w", rpc.ErrHolderFailed)
 		})
@@ -537,14 +538,16 @@ func TestUnconfirmedOpenIsPlacedElsewhere(t *testing.T) {
 		c := w.coordinator()
 		topic := headed(t, w, brokerB)
 		seg := w.AddOpen(topic, 2, brokerB, brokerA, brokerC)
-		w.Do(func() { w.Brokers[brokerC].Unreachable, w.Brokers[brokerC].Vote = true, rangelog.Vote{} })
+		w.Do(func() {
+			w.Brokers[brokerC].Unreachable, w.Brokers[brokerC].FenceResponse = true, rangelog.FenceResponse{}
+		})
 		head, err := c.EnsureHead(t.Context(), topic.UID, seg.ID.Range)
 		if err != nil || head.ID != seg.ID {
 			t.Fatalf("one of three is silent: %v, %v", head, err)
 		}
 		w.Do(func() {
 			for _, b := range w.Brokers {
-				b.Vote = rangelog.Vote{End: storage.EndBefore(seg.Base)} // nothing was written
+				b.FenceResponse = rangelog.FenceResponse{End: storage.EndBefore(seg.Base)} // nothing was written
 			}
 			w.Brokers[brokerB].OpenErr = storage.ErrDiskFull
 		})
@@ -741,9 +744,9 @@ func TestSealRecordsControlBatchesFromTheirLevel(t *testing.T) {
 			c := w.coordinator()
 			seg := w.AddOpen(w.AddTopic("t"), 2, brokerA, brokerB, brokerC)
 			w.Do(func() {
-				w.Brokers[brokerA].Vote = rangelog.Vote{End: 10, Pos: 1000, Digest: 10, Controls: 1}
+				w.Brokers[brokerA].FenceResponse = rangelog.FenceResponse{End: 10, Pos: 1000, Digest: 10, Controls: 1}
 				w.Brokers[brokerB].Unreachable = true
-				w.Brokers[brokerC].Vote = rangelog.Vote{End: 12, Pos: 1200, Digest: 12, Controls: 2}
+				w.Brokers[brokerC].FenceResponse = rangelog.FenceResponse{End: 12, Pos: 1200, Digest: 12, Controls: 2}
 			})
 			if err := c.sealSegment(t.Context(), seg.ID, replication.ReasonFailed); err != nil {
 				t.Fatal(err)

@@ -108,7 +108,7 @@ func (w *world) tick(c *Coordinator, topic *metadata.Topic) (rolled bool) {
 	}
 	w.Do(func() {
 		for _, b := range w.Brokers {
-			b.Vote.End, b.Unreachable = storage.EndAfter(r.Open.Base, 10), w.Absent[b.ID] > 0
+			b.FenceResponse.End, b.Unreachable = storage.EndAfter(r.Open.Base, 10), w.Absent[b.ID] > 0
 		}
 	})
 	if err := c.sealSegment(w.T.Context(), r.Open.ID, why); err != nil {

@@ -64,9 +64,9 @@ func (sh *shipper) probe(ctx context.Context, feeds []*feed) {
 		f.p.mu.Lock()
 		verdict := replication.VerdictPause
 		if err == nil {
-			response, _ := wire.Answer(responses[i])
+			response, _ := wire.DecodeResponse(responses[i])
 			verdict = f.Probed(response)
-			if verdict == replication.VerdictPause && response.Kind == replication.AnswerUnknown {
+			if verdict == replication.VerdictPause && response.Kind == replication.ResponseUnknown {
 				unopened = append(unopened, f)
 			}
 		}
@@ -187,7 +187,7 @@ func (f *feed) joinBacklog() {
 	f.to.updateBacklog(func(now time.Time) {
 		f.to.behind[f] = now
 		switch {
-		case f.Gone() != nil:
+		case f.Failure() != nil:
 		case f.Paused():
 			f.to.backlog.Interrupt(f, now)
 		default:
@@ -198,7 +198,7 @@ func (f *feed) joinBacklog() {
 
 // reschedule returns a feed that the backlog has handed out. The caller must hold the primary's mu.
 func (f *feed) reschedule(park bool) {
-	if f.p.fenced || f.Gone() != nil {
+	if f.p.fenced || f.Failure() != nil {
 		return
 	}
 	f.to.updateBacklog(func(now time.Time) {
@@ -213,7 +213,7 @@ func (f *feed) reschedule(park bool) {
 // leaveBacklog returns the feed to the live path, or forgets it after a fence. A follower that has
 // failed stays behind until then. The caller must hold the primary's mu.
 func (f *feed) leaveBacklog() {
-	if !f.lagging || (f.Gone() != nil && !f.p.fenced) {
+	if !f.lagging || (f.Failure() != nil && !f.p.fenced) {
 		return
 	}
 	f.lagging = false

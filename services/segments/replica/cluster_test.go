@@ -297,7 +297,7 @@ func TestAppendRequiresQuorum(t *testing.T) {
 	}
 	g.gate.Unlock()
 	testwait.Until(c.t, "all hold it", func() bool { return f.end() == 22 && g.end() == 22 })
-	var votes []rangelog.Vote
+	var votes []rangelog.FenceResponse
 	for _, b := range c.brokers {
 		v, err := b.Fence(t.Context(), id, nil)
 		if err != nil {
@@ -524,7 +524,7 @@ func TestExtendCatchesUpFencedReplica(t *testing.T) {
 	for i := range 50 {
 		c.must(p, seg, fmt.Sprint(i))
 	}
-	var want rangelog.Vote
+	var want rangelog.FenceResponse
 	for _, b := range c.brokers {
 		v, err := b.Fence(t.Context(), id, seg.Header())
 		if err != nil {
@@ -606,8 +606,8 @@ func TestNewBrokerAtOldAddressDoesNotVote(t *testing.T) {
 		storage.ErrUnavailable) {
 		t.Errorf("the lost replica is read up to %d: %v", end, err)
 	}
-	if vote, err := lost.Fence(t.Context(), seg.ID, seg.Header()); !errors.Is(err, storage.ErrUnavailable) {
-		t.Errorf("the lost replica votes: %+v, %v", vote, err)
+	if fenced, err := lost.Fence(t.Context(), seg.ID, seg.Header()); !errors.Is(err, storage.ErrUnavailable) {
+		t.Errorf("the lost replica votes: %+v, %v", fenced, err)
 	}
 	if o := <-c.send(c.brokers[1], seg, "two"); !errors.Is(o.err, storage.ErrStaleRoute) ||
 		errors.Is(o.err, storage.ErrOutcomeUnknown) {

@@ -125,7 +125,7 @@ func (p *primary) adoptTable(table *producers.Table) {
 func (p *primary) loadTableAndResume(ctx context.Context) {
 	warnAt := p.s.deps.Now().Add(p.s.cfg.ProduceDeadline)
 	table, err := p.s.history.LoadInitialTable(ctx, p.id, p.slice, p.opened)
-	backoff := pause.Backoff{First: firstPause, Most: tablePause}
+	backoff := pause.Backoff{First: firstPause, Max: tablePause}
 	for wait := backoff.First; err != nil && ctx.Err() == nil; wait = backoff.After(wait) {
 		p.mu.Lock()
 		p.dedup.loadErr = err

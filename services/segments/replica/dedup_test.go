@@ -125,7 +125,7 @@ func (c *cluster) next(r storage.RangeID, q int, set ...storage.BrokerID) *metad
 // end seals a segment on the given brokers, at the first one's end.
 func (c *cluster) end(seg *metadata.Segment, voters ...storage.BrokerID) {
 	c.t.Helper()
-	var votes []rangelog.Vote
+	var votes []rangelog.FenceResponse
 	for _, b := range voters {
 		v, err := c.brokers[b-1].Fence(c.t.Context(), seg.ID, nil)
 		if err != nil {

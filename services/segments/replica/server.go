@@ -236,10 +236,10 @@ func (v *Server) Drain(ctx context.Context, req *intrav1.DrainRequest) (*intrav1
 // Fence calls Service.Fence.
 func (v *Server) Fence(ctx context.Context, req *intrav1.FenceRequest) (*intrav1.FenceResponse, error) {
 	return withSegmentID(req, func(id storage.SegmentID) (*intrav1.FenceResponse, error) {
-		vote, err := v.s.Fence(ctx, id, req.GetHeader())
+		fenced, err := v.s.Fence(ctx, id, req.GetHeader())
 		return &intrav1.FenceResponse{
-			End: uint64(vote.End), Bytes: vote.Pos, Digest: uint64(vote.Digest), LastAppend: int64(vote.LastAppend),
-			Controls: vote.Controls,
+			End: uint64(fenced.End), Bytes: fenced.Pos, Digest: uint64(fenced.Digest),
+			LastAppend: int64(fenced.LastAppend), Controls: fenced.Controls,
 		}, err
 	})
 }

@@ -301,8 +301,8 @@ func (sh *shipper) handleResponses(parts []part, responses []*intrav1.SegmentAns
 // if the call failed. The caller must hold the primary's mu.
 func (p part) applyResponse(responses []*intrav1.SegmentAnswer, i int) (replication.Verdict, storage.End) {
 	if responses != nil {
-		if response, ok := wire.Answer(responses[i]); ok {
-			return p.f.Answer(p.call, response), response.End
+		if response, ok := wire.DecodeResponse(responses[i]); ok {
+			return p.f.Responded(p.call, response), response.End
 		}
 	}
 	return p.f.Lost(p.call), 0
@@ -317,7 +317,7 @@ func (f *feed) unlockAndApply(verdict replication.Verdict, end storage.End) {
 	case replication.VerdictCount:
 		ready = p.confirmEnd(f.to.link.To, end)
 	case replication.VerdictGone:
-		p.machine.MarkFailed(f.to.link.To, f.Gone())
+		p.machine.MarkFailed(f.to.link.To, f.Failure())
 		f.joinBacklog()
 	}
 	p.trimRecent()

@@ -78,7 +78,7 @@ func (s *tails) mayHaveOffset(id storage.SegmentID, at storage.Offset) bool {
 // pollLoop polls the primary as long as the segment has watchers.
 func (s *tails) pollLoop(ctx context.Context, seg *metadata.Segment, t *tail) {
 	beyond, wait := storage.End(0), time.Duration(0) // the first poll returns immediately
-	backoff := pause.Backoff{First: firstTailPause, Most: tailPause}
+	backoff := pause.Backoff{First: firstTailPause, Max: tailPause}
 	for {
 		end, err := storage.End(0), storage.ErrUnavailable // after a panic
 		s.supervisor.Guard(ctx, "tail-polling", func() { end, err = s.poll(ctx, seg, beyond, wait) })

@@ -125,7 +125,7 @@ func (r *Router) awaitFollower(ctx context.Context, read followerRead) []reader.
 	if read.broker == r.cfg.Self {
 		defer r.deps.Local.Watch(read.id, tasks.Signal(written))()
 	}
-	backoff := pause.Backoff{First: time.Millisecond, Most: lagWait / 5}
+	backoff := pause.Backoff{First: time.Millisecond, Max: lagWait / 5}
 	for began := time.Now(); ; {
 		got, err := r.tryFollower(ctx, read)
 		if len(got) > 0 || (err != nil && !errors.Is(err, storage.ErrBeyondEnd)) || r.lagging.has(read.broker) {

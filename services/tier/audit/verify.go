@@ -224,7 +224,7 @@ func (s *Service) verifyFully(ctx context.Context, b *buckets.Bucket, seg *metad
 	if err != nil {
 		return asDamage(o.Key, 0, err)
 	}
-	t := segment.NewTally(h, len(raw))
+	t := segment.NewSummary(h, len(raw))
 	if err := segment.Scan(in, &t, o.Data, nil); err != nil {
 		return asDamage(o.Key, t.Pos, err)
 	}

@@ -21,7 +21,7 @@ import (
 const openingTime = 3 * time.Second
 
 func newBackoff() pause.Backoff {
-	return pause.Backoff{First: 20 * time.Millisecond, Most: time.Second}
+	return pause.Backoff{First: 20 * time.Millisecond, Max: time.Second}
 }
 
 // cluster implements watermark.Cluster for one watermark.

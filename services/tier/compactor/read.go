@@ -126,7 +126,7 @@ func scanObject(seg *metadata.Segment, file io.ReaderAt, fn func(*batch.Header, 
 	if err != nil {
 		return err
 	}
-	t := segment.NewTally(h, len(raw))
+	t := segment.NewSummary(h, len(raw))
 	if seg.Outdated() { // the object still has the damaged bytes
 		for _, lost := range seg.Loss().Places {
 			if err := segment.Scan(file, &t, lost.Pos, fn); err != nil {
@@ -147,7 +147,7 @@ func scanObject(seg *metadata.Segment, file io.ReaderAt, fn func(*batch.Header, 
 	return nil
 }
 
-func addLost(t *segment.Tally, lost metadata.LostPlace, fn func(*batch.Header, []byte) error) error {
+func addLost(t *segment.Summary, lost metadata.LostPlace, fn func(*batch.Header, []byte) error) error {
 	raw := batch.Lost(lost.Base, lost.Records, lost.Appended, int(lost.Bytes))
 	h, err := batch.ParseHeader(raw)
 	if err == nil {

@@ -218,7 +218,7 @@ func (p *pass) writeObject(
 	key := tiering.Name{Segment: first.ID, Base: first.Base, Attempt: p.number}.Key(p.deps.Buckets.Cluster)
 	header := p.deps.Buckets.HeaderOf(first)
 	header.IndexesTimes = p.topics.CachedState().Level >= storage.LevelTimeIndex
-	var tally *segment.Tally
+	var tally *segment.Summary
 	options := objectstore.PutOptions{IfAbsent: true, StorageClass: p.plan.policy.StorageClass}
 	size, err := objectstore.Stream(ctx, b, key, options, func(out io.Writer) error {
 		writer, err := compaction.NewWriter(out, header, w.rules)

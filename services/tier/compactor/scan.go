@@ -180,7 +180,7 @@ func (p *pass) survey(ctx context.Context, w *rangeWork, seg object) (t tally, e
 	err = p.readRecords(ctx, seg, func(h *batch.Header, rec *batch.Record) error {
 		t.noteAppend(p.decoder.AppendTime())
 		at := p.decoder.Offset()
-		if verdict := w.rules.Judge(h, rec, at); verdict != compaction.Keep {
+		if verdict := w.rules.Classify(h, rec, at); verdict != compaction.Keep {
 			t.removed++
 			t.purged = t.purged || (verdict == compaction.Purged && !h.IsShadow())
 			t.removedMarkers = t.removedMarkers || verdict == compaction.Expired

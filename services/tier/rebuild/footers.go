@@ -27,7 +27,7 @@ type Object struct {
 	Created, Sealed storage.Time
 	Bucket          string           // URL
 	Origin          *metadata.Origin // as in metadata.Place
-	Transactional   bool             // as in segment.Tally
+	Transactional   bool             // as in segment.Summary
 }
 
 // ReadObject reads an object's header and footer. It returns storage.ErrCorrupt unless the object

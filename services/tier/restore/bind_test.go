@@ -113,7 +113,7 @@ func TestRandomRestoresKeepWhatWasKept(t *testing.T) {
 		same := now.Compaction == was.Compaction && now.Age.On == was.Age.On && now.Bytes.On == was.Bytes.On &&
 			now.Age.Value-was.Age.Value < time.Millisecond && now.Bytes.Value-was.Bytes.Value < 3
 		exact := isNew && isBackedUp && len(did.Failed) == 0 && after.state.Level >= storage.LevelPartitions
-		if now.LessThan(was) || (exact && !same) {
+		if now.KeepsLessThan(was) || (exact && !same) {
 			t.Fatalf("seed %d: the topic kept %+v, and keeps %+v with %+v", seed, was, now, restored.Overrides)
 		}
 	}

@@ -152,7 +152,7 @@ func (m rangeMerger) mergeRange() (err error) {
 		}
 		r.Closed = slices.Concat(m.own.Closed[:n], r.Closed)
 	}
-	if m.state.State.Closed() {
+	if m.state.State.HasFinalEnd() {
 		return nil
 	}
 	r.State = metadata.RangeSealing

@@ -123,7 +123,7 @@ func Plan(in Input) (*Topic, error) {
 		r := p.planRange()
 		p.measureRange(&r, p.out.Holes[earlierHoles:])
 		extent.Add(r.Partition, r.SealedEnd)
-		if !p.from.State.Closed() && r.State.Closed() {
+		if !p.from.State.HasFinalEnd() && r.State.HasFinalEnd() {
 			r.Restored = true
 			if in.EndsWithGap {
 				appendLostTail(&r, m.CreateTime)
@@ -277,7 +277,7 @@ func (p *planner) planRange() manifest.Range {
 		r.Segments = append(r.Segments, s)
 		end = s.End
 	}
-	if !from.State.Closed() {
+	if !from.State.HasFinalEnd() {
 		end = p.appendUnlisted(&r, end)
 		r.State = manifest.RangeSealed
 	}

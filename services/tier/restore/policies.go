@@ -334,7 +334,7 @@ func (src sourcePolicies) updateFor(
 	// No override could correct a shorter retention of tombstones that the policy inherits here.
 	sourcePolicy, _ := src.state.NamedPolicy(p.Name)
 	inherited := retainrules.Rules{Tombstones: st.Policy.TombstoneRetention}
-	if inherited.LessThan(retainrules.Rules{Tombstones: sourcePolicy.TombstoneRetention}) {
+	if inherited.KeepsLessThan(retainrules.Rules{Tombstones: sourcePolicy.TombstoneRetention}) {
 		u.TombstoneRetention = &sourcePolicy.TombstoneRetention
 	}
 	return u, false, nil

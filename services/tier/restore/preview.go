@@ -166,8 +166,8 @@ func (s *Service) isRestoreOf(t *metadata.Topic, planned *manifest.Topic, copied
 	return !slices.ContainsFunc(planned.Ranges, func(r manifest.Range) bool {
 		r.ID.Topic = t.UID
 		have := t.Range(r.ID)
-		if !r.State.Closed() || have == nil {
-			return r.State.Closed()
+		if !r.State.HasFinalEnd() || have == nil {
+			return r.State.HasFinalEnd()
 		}
 		// If the source still runs, only one of the two may end with a gap.
 		lower, higher := min(have.SealedEnd, r.SealedEnd), max(have.SealedEnd, r.SealedEnd)

@@ -627,7 +627,7 @@ func toMetadata(p *Topic) (*metadata.Topic, []*metadata.Range) {
 			Compaction:   r.Compaction,
 			Partition:    r.Partition,
 		}
-		if r.State.Closed() {
+		if r.State.HasFinalEnd() {
 			out.State = metadata.RangeSealed
 		}
 		for _, pa := range r.Parents {

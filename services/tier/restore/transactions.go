@@ -81,7 +81,7 @@ func (t *Topic) FindOldestUpload() (oldest storage.Time) {
 	}
 	for i := range t.State.Ranges { // the active ones are the empty successors of this restore
 		r := &t.State.Ranges[i]
-		if !r.State.Closed() || slices.ContainsFunc(t.Holes, func(h Hole) bool {
+		if !r.State.HasFinalEnd() || slices.ContainsFunc(t.Holes, func(h Hole) bool {
 			return h.Range.Timeline == r.ID.Timeline && h.Range.Seq == r.ID.Seq && h.To == r.SealedEnd
 		}) {
 			oldest = min(cmp.Or(oldest, findLast(r)), findLast(r))

@@ -201,12 +201,12 @@ func (s *Service) evictionCandidates(t *metadata.Topic) (out []tiering.Action) {
 		}
 		return 0
 	}
-	plan := tiering.Make(tiering.Input{
-		Now:    s.topics.Now(),
-		Policy: s.topics.Policy(t),
-		Room:   math.MaxUint64,
-		Ranges: topics.Ranges(t, countLocal),
-		Terse:  true,
+	plan := tiering.NewPlan(tiering.Input{
+		Now:         s.topics.Now(),
+		Policy:      s.topics.Policy(t),
+		BytesToFree: math.MaxUint64,
+		Ranges:      topics.Ranges(t, countLocal),
+		OmitReasons: true,
 	})
 	for _, a := range plan.Actions {
 		if a.Kind == tiering.Evict {

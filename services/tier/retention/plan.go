@@ -28,7 +28,7 @@ func makePlan(ctx context.Context, t *metadata.Topic, in tiering.Input, read pag
 		}
 		return out
 	}
-	plan := tiering.Make(in)
+	plan := tiering.NewPlan(in)
 	return plan, first
 }
 

@@ -101,8 +101,8 @@ func (s *Service) retentionLoop(ctx context.Context) {
 // at which it first may. It does no I/O.
 func (s *Service) findNextDue(t *metadata.Topic) storage.Time {
 	in, needsPage := s.topics.Input(t, s.topics.Policy(t)), false
-	in.Terse, in.ReadPage = true, func(storage.SegmentID) []tiering.Segment { needsPage = true; return nil }
-	plan := tiering.Make(in)
+	in.OmitReasons, in.ReadPage = true, func(storage.SegmentID) []tiering.Segment { needsPage = true; return nil }
+	plan := tiering.NewPlan(in)
 	if needsPage || slices.ContainsFunc(plan.Actions, deletes) || s.isNearSegmentLimit(t) ||
 		hasTimeAfter(t, in.Now+storage.Time(tiering.MaxSkew)) {
 		return workqueue.Again
@@ -171,7 +171,7 @@ const maxPagesPerPlan = 64
 func (s *Service) planDeletions(ctx context.Context, t *metadata.Topic) (*metadata.Topic, []tiering.Action, error) {
 	plan := func(t *metadata.Topic) (tiering.Plan, error) {
 		in := s.topics.Input(t, s.topics.Policy(t))
-		in.Terse, in.MaxPages = true, maxPagesPerPlan
+		in.OmitReasons, in.MaxPages = true, maxPagesPerPlan
 		return makePlan(ctx, t, in, s.deps.Fold.ReadPage)
 	}
 	if cached, err := plan(t); !slices.ContainsFunc(cached.Actions, deletes) {

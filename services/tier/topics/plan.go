@@ -15,8 +15,8 @@ import (
 // entry. terse omits the explanations.
 func (v *View) Plan(t *metadata.Topic, terse bool) tiering.Plan {
 	in := v.Input(t, v.Policy(t))
-	in.Terse = terse
-	return tiering.Make(in)
+	in.OmitReasons = terse
+	return tiering.NewPlan(in)
 }
 
 // Input returns the planner's input for a topic under policy p.

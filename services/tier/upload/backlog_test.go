@@ -89,7 +89,7 @@ type crowdedDisk struct {
 	room uint64
 }
 
-func (d crowdedDisk) Room() uint64 { return d.room }
+func (d crowdedDisk) SpaceToFree() uint64 { return d.room }
 
 func TestUploadsWaitForABurstOfSealsToEnd(t *testing.T) {
 	const longest = int(maxBurstDelay / topics.PollInterval)

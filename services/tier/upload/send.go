@@ -82,7 +82,7 @@ func verifyContent(ctx context.Context, file io.ReaderAt, size int64, job Job, o
 	if h.ID != job.Name.Segment || h.Base != job.Name.Base {
 		return nil, fmt.Errorf("the file holds segment %s from %d: %w", h.ID, h.Base, storage.ErrCorrupt)
 	}
-	t := segment.NewTally(h, len(raw))
+	t := segment.NewSummary(h, len(raw))
 	if _, err := out.Write(raw); err != nil {
 		return nil, err
 	}

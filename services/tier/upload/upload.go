@@ -45,9 +45,9 @@ type Disk interface {
 	Check(*metadata.Segment) error
 	// Damaged reports a corrupt local replica. It does not block.
 	Damaged(storage.SegmentID)
-	// Appended returns the bytes appended since startup, and Room the disk space to free.
+	// Appended returns the bytes appended since startup, and SpaceToFree the disk space to free.
 	Appended() uint64
-	Room() uint64
+	SpaceToFree() uint64
 }
 
 // Deps are a Service's collaborators.
@@ -83,11 +83,13 @@ type Service struct {
 // New returns the service. It does no I/O.
 func New(deps Deps) *Service {
 	return &Service{
-		deps:      deps,
-		log:       deps.Logger,
-		topics:    deps.Topics,
-		buckets:   deps.Buckets,
-		throttle:  throttle{appended: deps.Disk.Appended, room: deps.Disk.Room, spare: deps.SpareRate, now: time.Now},
+		deps:    deps,
+		log:     deps.Logger,
+		topics:  deps.Topics,
+		buckets: deps.Buckets,
+		throttle: throttle{
+			appended: deps.Disk.Appended, room: deps.Disk.SpaceToFree, spare: deps.SpareRate, now: time.Now,
+		},
 		verifying: make(chan struct{}, cmp.Or(deps.MaxVerifying, maxVerifying)),
 		queue: queue{
 			windows: map[*buckets.Bucket]int{},
@@ -185,7 +187,7 @@ func (s *Service) startUploads(ctx context.Context, running *jobs.Group) {
 	if s.topics.Paused() { // the queue may predate the pause
 		return
 	}
-	if u.burst.delaysUploads(now) && s.deps.Disk.Room() == 0 && !s.throttle.hurried.hasAny(now) {
+	if u.burst.delaysUploads(now) && s.deps.Disk.SpaceToFree() == 0 && !s.throttle.hurried.hasAny(now) {
 		return
 	}
 	for _, j := range s.throttle.hurried.moveToFront(s.dueUploads(now), now) {

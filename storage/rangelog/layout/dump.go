@@ -15,7 +15,7 @@ type Piece struct {
 	Pos    int64
 	Header *segment.Header
 	Batch  *batch.Header
-	Footer *segment.Tally
+	Footer *segment.Summary
 }
 
 // Dump calls fn with a segment file's header, each valid batch, and the footer if present. It
@@ -47,7 +47,7 @@ func Dump(fsys vfs.FS, id storage.SegmentID, fn func(Piece) error) (err error) {
 	if footerErr == nil {
 		limit = footer.Pos
 	}
-	t := segment.NewTally(h, len(raw))
+	t := segment.NewSummary(h, len(raw))
 	err = segment.Scan(f, &t, limit, func(b *batch.Header, _ []byte) error {
 		return fn(Piece{Pos: t.Pos - int64(b.Size()), Batch: b})
 	})

@@ -69,7 +69,7 @@ type expected struct {
 	digest       storage.Digest
 	dropped      bool // a leftover file is ignored
 	seen         bool
-	placed       []journal.Placed // since the checkpoint, without Head and Tail
+	placed       []journal.PlacedAppend // since the checkpoint, without Head and Tail
 }
 
 // verifier is one run of Verify.
@@ -147,7 +147,7 @@ func (v *verifier) verifyEntry(k journal.Kind, id storage.SegmentID, data []byte
 		var end storage.End
 		if end, err = journal.ParseCut(data); err == nil {
 			w.keep = min(w.keep, end)
-			w.placed = slices.DeleteFunc(w.placed, func(p journal.Placed) bool { return p.End > end })
+			w.placed = slices.DeleteFunc(w.placed, func(p journal.PlacedAppend) bool { return p.End > end })
 		}
 	case journal.KindSealed:
 		w.sealed = true
@@ -267,7 +267,7 @@ func (v *verifier) verifyFile(name string) (err error) {
 	v.r.Files++
 	if w != nil && !w.sealed {
 		v.r.Live++
-		err = v.verifyLive(name, f, segment.NewTally(h, len(raw)), w)
+		err = v.verifyLive(name, f, segment.NewSummary(h, len(raw)), w)
 	} else if w != nil || size > int64(len(raw)) { // a header-only file is left by a failed open
 		v.r.Sealed++
 		err = v.verifySealed(name, f, size, w)
@@ -291,7 +291,7 @@ func parseSegmentPath(name string) (storage.SegmentID, bool) {
 }
 
 // verifyLive checks an open segment's file against the latest checkpoint.
-func (v *verifier) verifyLive(name string, f vfs.File, t segment.Tally, w *expected) error {
+func (v *verifier) verifyLive(name string, f vfs.File, t segment.Summary, w *expected) error {
 	if w.checkpoint.Damaged {
 		return &FileDamage{name, 0, ErrKnownDamage}
 	}

@@ -22,8 +22,8 @@ type Batch struct {
 
 // Source is a segment file and its index.
 type Source struct {
-	File  vfs.File
-	Tally segment.Tally // a copy: its index may be read without a lock
+	File    vfs.File
+	Summary segment.Summary // a copy: its index may be read without a lock
 }
 
 // Hints caches where recent reads ended, so that sequential reads skip the index search.
@@ -67,7 +67,7 @@ func (h *Hints) Reset() {
 func (h *Hints) Read(
 	id storage.SegmentID, src Source, from storage.Offset, limit storage.End, maxBytes int, alloc func(n int) []byte,
 ) ([]Batch, error) {
-	t := &src.Tally
+	t := &src.Summary
 	limit = min(limit, t.End)
 	// A read exactly at the end is valid, and returns nothing.
 	isPastEnd := !t.End.Holds(from) && storage.EndBefore(from) != t.End
@@ -115,7 +115,7 @@ func (h *Hints) Read(
 // limit. next is the position after the last batch consumed. need is the size of the batch at next
 // if it did not fit.
 func readBatches(
-	f vfs.File, t *segment.Tally, pos int64, from storage.Offset, limit storage.End, buf []byte, out []Batch,
+	f vfs.File, t *segment.Summary, pos int64, from storage.Offset, limit storage.End, buf []byte, out []Batch,
 ) (_ []Batch, next int64, need int, err error) {
 	n, err := f.ReadAt(buf[:min(int64(len(buf)), t.Pos-pos)], pos)
 	if err != nil && !errors.Is(err, io.EOF) {
@@ -162,9 +162,9 @@ func stopAtDamage(out []Batch, pos int64, cause error) ([]Batch, int64, int, err
 // OffsetAt returns the first offset whose batch was appended at or after at, or the end. It reads
 // headers only.
 func (src Source) OffsetAt(at storage.Time) (storage.Offset, error) {
-	pos := src.Tally.SeekTime(at).Pos
+	pos := src.Summary.SeekTime(at).Pos
 	var b [batch.HeaderSize]byte
-	for pos < src.Tally.Pos {
+	for pos < src.Summary.Pos {
 		if _, err := src.File.ReadAt(b[:], pos); err != nil && !errors.Is(err, io.EOF) {
 			return 0, fmt.Errorf("at byte %d: %w", pos, err)
 		}
@@ -177,5 +177,5 @@ func (src Source) OffsetAt(at storage.Time) (storage.Offset, error) {
 		}
 		pos += int64(h.Size())
 	}
-	return src.Tally.End.Next(), nil
+	return src.Summary.End.Next(), nil
 }

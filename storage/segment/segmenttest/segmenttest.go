@@ -74,17 +74,17 @@ func FromBatches(
 	if err != nil {
 		t.Fatal(err)
 	}
-	tally := segment.NewTally(h, len(file))
+	summary := segment.NewSummary(h, len(file))
 	for _, raw := range batches {
-		batch.Stamp(raw, tally.End.Next(), at, slice)
+		batch.Stamp(raw, summary.End.Next(), at, slice)
 		bh, err := batch.ParseHeader(raw)
 		if err == nil {
-			err = tally.Add(&bh, raw)
+			err = summary.Add(&bh, raw)
 		}
 		if err != nil {
 			t.Fatal(err)
 		}
 		file = append(file, raw...)
 	}
-	return Sealed{File: append(file, tally.Footer()...), End: tally.End, Bytes: tally.Pos, Digest: tally.Digest}
+	return Sealed{File: append(file, summary.Footer()...), End: summary.End, Bytes: summary.Pos, Digest: summary.Digest}
 }

@@ -154,7 +154,7 @@ func (b *Bucket) doWithRetry(ctx context.Context, c call, attempt func(ctx conte
 
 // pauses are the waits between attempts.
 func (b *Bucket) pauses() pause.Backoff {
-	return pause.Backoff{First: b.cfg.FirstPause, Most: b.cfg.MaxPause}
+	return pause.Backoff{First: b.cfg.FirstPause, Max: b.cfg.MaxPause}
 }
 
 // withoutKind keeps only err's message, so that the result does not match ErrExists.

@@ -76,10 +76,10 @@ func (s Set) Sizes(policy batch.Limit) Sizes {
 // AllowsLargeRecords reports whether any writer can store a large record.
 func (z Sizes) AllowsLargeRecords() bool { return z.Record > batch.DefaultLimit || z.KafkaBatch > 0 }
 
-// Judge decides on a valid batch by its header. sent is its size as a Kafka batch, or 0 if it is
-// from another writer. If needsRecords is set, each record must still pass Record.Check. Errors:
+// CheckBatch decides on a valid batch by its header. sent is its size as a Kafka batch, or 0 if it
+// is from another writer. If needsRecords is set, each record must still pass Record.Check. Errors:
 // *storage.LimitError.
-func (z Sizes) Judge(h *batch.Header, sent int) (needsRecords bool, _ error) {
+func (z Sizes) CheckBatch(h *batch.Header, sent int) (needsRecords bool, _ error) {
 	switch {
 	case sent > 0 && sent <= z.KafkaBatch:
 		return false, nil

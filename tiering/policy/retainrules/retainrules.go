@@ -41,8 +41,9 @@ func Of(p tiering.Policy) Rules {
 	return r
 }
 
-// LessThan reports whether r can delete a record that other keeps. It can hold in both directions.
-func (r Rules) LessThan(other Rules) bool { return r.Union(other) != r }
+// KeepsLessThan reports whether r can delete a record that other keeps. It can hold in both
+// directions.
+func (r Rules) KeepsLessThan(other Rules) bool { return r.Union(other) != r }
 
 // Union returns rules that keep every record that either keeps.
 func (r Rules) Union(other Rules) Rules {

@@ -22,7 +22,7 @@ type retryingStore struct {
 }
 
 func (s retryingStore) repeat(request func() error) error {
-	for pauses := (pause.Backoff{First: retryDelay, Most: maxOutagePause}); ; {
+	for pauses := (pause.Backoff{First: retryDelay, Max: maxOutagePause}); ; {
 		err := request()
 		if (!errors.Is(err, objectstore.ErrUnavailable) && !errors.Is(err, objectstore.ErrThrottled)) ||
 			errors.Is(err, objectstore.ErrSyncFailed) {

@@ -194,7 +194,7 @@ func (s segmentFile) scan(yield func(storage.Offset, *savedRecord) error) error 
 		return err
 	}
 	var decoder batch.Decoder
-	tally := segment.NewTally(h, len(raw))
+	tally := segment.NewSummary(h, len(raw))
 	return segment.Scan(f, &tally, info.Size(), func(b *batch.Header, data []byte) error {
 		if b.Kind == batch.KindControl || b.Kind == batch.KindLost {
 			return nil

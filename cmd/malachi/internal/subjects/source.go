@@ -88,7 +88,7 @@ func (s *source) Do(req *http.Request) (*http.Response, error) {
 		password, _ := s.user.Password()
 		req.SetBasicAuth(s.user.Username(), password)
 	}
-	pauses := pause.Backoff{First: 250 * time.Millisecond, Most: 10 * time.Second}
+	pauses := pause.Backoff{First: 250 * time.Millisecond, Max: 10 * time.Second}
 	for attempt := 1; ; attempt++ {
 		res, err := s.http.Do(req)
 		if err != nil || res.StatusCode != http.StatusTooManyRequests || attempt == sourceAttempts {

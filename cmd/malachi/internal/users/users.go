@@ -80,7 +80,7 @@ func countKafkaCredentials(u *v1.User) int {
 func updateUser(
 	ctx context.Context, s *session.Session, name string, edit func(*v1.User) error,
 ) (*v1.PutUserResponse, error) {
-	backoff := pause.Backoff{First: 10 * time.Millisecond, Most: time.Second}
+	backoff := pause.Backoff{First: 10 * time.Millisecond, Max: time.Second}
 	for conflicts := 0; ; conflicts++ {
 		u, err := readUser(ctx, s, name)
 		if err == nil {

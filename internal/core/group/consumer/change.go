@@ -138,8 +138,8 @@ func (t *Table) putEntries(c *Change) (ok bool) {
 		if s.GetRef() < 1 || s.GetRef() > maxSubscriptions || !slices.IsSorted(s.GetTopics()) {
 			return false
 		}
-		interest := Interest{Names: toStrings(s.GetNames()), Pattern: string(s.GetPattern())}
-		t.subscriptions.set(ref(s.GetRef()), &subscription{interest, convertNumbers[ref](s.GetTopics())})
+		selector := Selector{Names: toStrings(s.GetNames()), Pattern: string(s.GetPattern())}
+		t.subscriptions.set(ref(s.GetRef()), &subscription{selector, convertNumbers[ref](s.GetTopics())})
 	}
 	partitions := 0
 	for _, in := range c.GetTopics() {

@@ -283,24 +283,24 @@ type Description struct {
 // MemberDescription is a member with the partitions that it has, and those that it should have.
 type MemberDescription struct {
 	Member
-	Interest
-	Assigned, Planned []Share
+	Selector
+	Assigned, Planned []TopicPartitions
 }
 
 // Describe returns the current membership.
 func (g *Group) Describe() Description {
 	d := Description{State: g.State(), Epoch: g.epoch, Assignor: g.table.electAssignor()}
-	assigned, planned := g.table.listAssignments(), make([][]Share, len(g.table.members))
+	assigned, planned := g.table.listAssignments(), make([][]TopicPartitions, len(g.table.members))
 	for r, t := range g.table.topics.all {
 		for number := range t.owners {
 			if member := g.plan.at(r, number); member != 0 {
-				planned[member] = addShare(planned[member], t, number)
+				planned[member] = addPartition(planned[member], t, number)
 			}
 		}
 	}
 	for r, m := range g.table.members.all {
-		interest := g.table.subscriptionOf(r).Interest
-		d.Members = append(d.Members, MemberDescription{*m, interest, assigned[r], planned[r]})
+		selector := g.table.subscriptionOf(r).Selector
+		d.Members = append(d.Members, MemberDescription{*m, selector, assigned[r], planned[r]})
 	}
 	return d
 }

@@ -15,11 +15,11 @@ var plainProtocols = []string{"range", "roundrobin", "sticky", "cooperative-stic
 // Catalog finds a topic by its name. It must not miss one that exists.
 type Catalog func(name string) (Topic, bool)
 
-// InterestIn returns the interest in some topics, whose names can repeat. The result is never nil.
-func InterestIn(names []string) Interest {
+// NewSelector returns the selector of some topics, whose names can repeat. The result is never nil.
+func NewSelector(names []string) Selector {
 	sorted := append([]string{}, names...)
 	slices.Sort(sorted)
-	return Interest{Names: slices.Compact(sorted)}
+	return Selector{Names: slices.Compact(sorted)}
 }
 
 // FromClassic takes over a classic group that is empty or stable. Its members keep their generation
@@ -50,7 +50,7 @@ func FromClassic(record classic.Record, catalog Catalog, now storage.Time) (*Gro
 	for i, m := range record.Members {
 		next := fromClassic(m)
 		next.Epoch = record.Generation
-		next.subscription = g.putSubscription(g.selectKnown(InterestIn(subscriptions[i].Topics)))
+		next.subscription = g.putSubscription(g.selectKnown(NewSelector(subscriptions[i].Topics)))
 		g.edit().members.set(ref(i+1), &next)
 	}
 	// In a cooperative rebalance, a partition that moves is assigned to no one, but its previous
@@ -97,8 +97,8 @@ func (g *Group) adopt(partitions classic.Partitions, o owner, catalog Catalog) (
 }
 
 // selectKnown returns a subscription to the named topics that the table has.
-func (g *Group) selectKnown(i Interest) subscription {
-	s := subscription{Interest: i}
+func (g *Group) selectKnown(i Selector) subscription {
+	s := subscription{Selector: i}
 	for _, name := range i.Names {
 		if r, isKnown := g.topics[name]; isKnown {
 			s.topics = append(s.topics, r)
@@ -178,7 +178,7 @@ func (t *Table) ShowAsClassic() classic.Record {
 	for r, m := range t.members.all {
 		out := m.toClassic()
 		out.Protocols = []classic.Protocol{{Name: record.Protocol, Metadata: metadata[m.subscription]}}
-		out.Assignment = encodeShares(assignments[r])
+		out.Assignment = encodePartitions(assignments[r])
 		record.Members = append(record.Members, out)
 	}
 	return record
@@ -215,8 +215,8 @@ func (t *Table) measureClassic(protocolsOf func(*Member) []string) (size int) {
 			bare.Protocols = append(bare.Protocols, classic.Protocol{Name: name})
 		}
 		size += bare.Size() + len(bare.Protocols)*metadataBytes[m.subscription] + emptyBytes
-		for _, share := range assignments[r] {
-			size += lengthBytes + len(share.Topic.Name) + numberBytes*(1+len(share.Partitions))
+		for _, assigned := range assignments[r] {
+			size += lengthBytes + len(assigned.Topic.Name) + numberBytes*(1+len(assigned.Partitions))
 		}
 	}
 	return size
@@ -230,7 +230,7 @@ func (t *Table) encodeSubscriptions() map[ref]string {
 		for _, topic := range s.topics {
 			names = append(names, t.topics[topic].Name)
 		}
-		metadata[r] = classic.EncodeSubscription(InterestIn(names).Names)
+		metadata[r] = classic.EncodeSubscription(NewSelector(names).Names)
 	}
 	return metadata
 }

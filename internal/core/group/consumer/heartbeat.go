@@ -42,15 +42,15 @@ type Heartbeat struct {
 	Owned map[storage.TopicUID][]int32
 	// Resolved is the member's subscription after this request. A member that leaves needs none.
 	Resolved Subscription
-	// IsFree means that the request was not charged, so it must not change the member's interest or
+	// IsFree means that the request was not charged, so it must not change the member's selector or
 	// settings. See Table.IsChangedBy.
 	IsFree bool
 }
 
-// Amend returns a member's interest after the request.
-func (h *Heartbeat) Amend(i Interest) Interest {
+// Amend returns a member's selector after the request.
+func (h *Heartbeat) Amend(i Selector) Selector {
 	if h.Generation == JoinEpoch {
-		i = Interest{}
+		i = Selector{}
 	}
 	if h.Names != nil {
 		i.Names = h.Names
@@ -67,14 +67,14 @@ func (h *Heartbeat) amendSettings(m Member) Member {
 	return m
 }
 
-// IsChangedBy reports whether a heartbeat gives a member another interest or other settings.
+// IsChangedBy reports whether a heartbeat gives a member another selector or other settings.
 func (t *Table) IsChangedBy(h *Heartbeat) bool {
 	r, err := t.find(h.ID, h.Instance)
 	if err != nil {
 		return false
 	}
-	amended, interest := h.amendSettings(*t.members[r]), t.subscriptionOf(r).Interest
-	return !amended.equal(t.members[r]) || !h.Amend(interest).Equal(interest)
+	amended, selector := h.amendSettings(*t.members[r]), t.subscriptionOf(r).Selector
+	return !amended.equal(t.members[r]) || !h.Amend(selector).Equal(selector)
 }
 
 // Renew continues the session of a running member of either protocol whose request must wait. Its
@@ -90,7 +90,7 @@ func (g *Group) Renew(c classic.Caller, now storage.Time) {
 type Reply struct {
 	Epoch, IntervalMS int32
 	// Assignment is all that the member may read. It is omitted unless HasAssignment.
-	Assignment    []Share
+	Assignment    []TopicPartitions
 	HasAssignment bool
 }
 
@@ -124,7 +124,7 @@ func (g *Group) Heartbeat(h *Heartbeat, now storage.Time) (Reply, error) {
 	g.sessions[r].lastHeartbeat = now
 	// The caller resolved the subscription, and decided whether to charge the request, from a table
 	// that may have changed since. In that case the member must retry.
-	isResolved := h.Amend(g.table.subscriptionOf(r).Interest).Equal(h.Resolved.Interest)
+	isResolved := h.Amend(g.table.subscriptionOf(r).Selector).Equal(h.Resolved.Selector)
 	if !isResolved || (h.IsFree && g.table.IsChangedBy(h)) {
 		return Reply{}, ErrBusy
 	}

@@ -46,7 +46,7 @@ func TestRenewContinuesASession(t *testing.T) {
 
 func TestClassicSizeIsKnownWithoutEncoding(t *testing.T) {
 	g, _ := startStatic(t, Subscription{
-		Interest: Interest{Names: []string{"missing", "named"}},
+		Selector: Selector{Names: []string{"missing", "named"}},
 		Topics:   []Topic{{Name: "matched", Partitions: 3}, {Name: "named", Partitions: 2}},
 	})
 	joinWith(t, g, "idle", "")

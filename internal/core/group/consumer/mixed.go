@@ -159,7 +159,7 @@ func (g *Group) SyncClassic(in classic.Sync, now storage.Time) classic.Reply {
 	session.ask(len(s.revoked) > 0, now)
 	return classic.Reply{
 		MemberID: m.ID, Generation: m.Epoch, ProtocolType: classic.ConsumerType, Protocol: protocol,
-		Assignment: encodeShares(s.assigned),
+		Assignment: encodePartitions(s.assigned),
 	}
 }
 
@@ -170,7 +170,7 @@ func (g *Group) HeartbeatClassic(c classic.Caller, resolved *Subscription, now s
 	if err != nil {
 		return err
 	}
-	if resolved != nil && resolved.Equal(g.table.subscriptionOf(r).Interest) {
+	if resolved != nil && resolved.Equal(g.table.subscriptionOf(r).Selector) {
 		err = g.update(r, *g.table.members[r], *resolved, now)
 		if err != nil {
 			return err
@@ -186,9 +186,9 @@ func (g *Group) HeartbeatClassic(c classic.Caller, resolved *Subscription, now s
 	return nil
 }
 
-func encodeShares(shares []Share) string {
+func encodePartitions(assignment []TopicPartitions) string {
 	partitions := classic.Partitions{}
-	for _, s := range shares {
+	for _, s := range assignment {
 		partitions[s.Topic.Name] = s.Partitions
 	}
 	return classic.EncodeAssignment(partitions)

@@ -29,11 +29,11 @@ func (g *Group) setOwner(at partitionRef, o owner) {
 
 // memberStatus compares a member's partitions with the plan.
 type memberStatus struct {
-	assigned []Share        // what it owns and has not been told to release
-	revoked  []partitionRef // what it has been told to release
-	surplus  []partitionRef // what it is assigned, but should not own
-	free     []partitionRef // what it should own, and nobody does
-	awaited  int            // how many it should own that another member does
+	assigned []TopicPartitions // what it owns and has not been told to release
+	revoked  []partitionRef    // what it has been told to release
+	surplus  []partitionRef    // what it is assigned, but should not own
+	free     []partitionRef    // what it should own, and nobody does
+	awaited  int               // how many it should own that another member does
 }
 
 func (s *memberStatus) needsStep() bool { return len(s.revoked)+len(s.surplus)+len(s.free) > 0 }
@@ -46,7 +46,7 @@ func (g *Group) compareWithPlan(member ref) (s memberStatus) {
 			case o.member == member && o.isRevoked:
 				s.revoked = append(s.revoked, partitionRef{r, number})
 			case o.member == member:
-				s.assigned = addShare(s.assigned, t, number)
+				s.assigned = addPartition(s.assigned, t, number)
 				if !isPlanned {
 					s.surplus = append(s.surplus, partitionRef{r, number})
 				}

@@ -19,11 +19,11 @@ func (g *Group) update(r ref, m Member, s Subscription, now storage.Time) error 
 		return classic.ErrFull
 	}
 	old := g.table.members.at(r)
-	// If the member's interest is unchanged, any added topic is one that it has just discovered.
+	// If the member's selector is unchanged, any added topic is one that it has just discovered.
 	// The other members need time to discover it too: see holdHeartbeats.
-	isDiscovery := old != nil && g.table.subscriptionOf(r).Equal(s.Interest) && g.table.CountMembers() > 1
+	isDiscovery := old != nil && g.table.subscriptionOf(r).Equal(s.Selector) && g.table.CountMembers() > 1
 	topics, added := g.putTopics(s.Topics)
-	m.subscription = g.putSubscription(subscription{s.Interest, topics})
+	m.subscription = g.putSubscription(subscription{s.Selector, topics})
 	if old == nil || !old.equal(&m) {
 		g.edit().members.set(r, &m)
 	}
@@ -94,7 +94,7 @@ func (t *topic) replace(next Topic) {
 // putSubscription returns the ref of an equal subscription, which it adds if necessary.
 func (g *Group) putSubscription(s subscription) ref {
 	for r, stored := range g.table.subscriptions.all {
-		if slices.Equal(stored.topics, s.topics) && stored.Equal(s.Interest) {
+		if slices.Equal(stored.topics, s.topics) && stored.Equal(s.Selector) {
 			return r
 		}
 	}

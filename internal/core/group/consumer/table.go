@@ -56,19 +56,19 @@ func (m *Member) Size() int {
 		measureNames(m.Protocols)
 }
 
-// Interest is what a member asks to read.
-type Interest struct {
+// Selector is what a member asks to read.
+type Selector struct {
 	Names   []string // sorted, without repeats
 	Pattern string   // a regular expression for whole names, or ""
 }
 
-// Equal reports whether two interests are the same.
-func (i Interest) Equal(other Interest) bool {
+// Equal reports whether two selectors are the same.
+func (i Selector) Equal(other Selector) bool {
 	return i.Pattern == other.Pattern && slices.Equal(i.Names, other.Names)
 }
 
-// Size is an upper bound of the interest's encoded bytes.
-func (i Interest) Size() int { return subscriptionBytes + measureNames(i.Names) + len(i.Pattern) }
+// Size is an upper bound of the selector's encoded bytes.
+func (i Selector) Size() int { return subscriptionBytes + measureNames(i.Names) + len(i.Pattern) }
 
 // Topic is a topic as Kafka clients see it.
 type Topic struct {
@@ -77,17 +77,17 @@ type Topic struct {
 	Partitions int32
 }
 
-// Subscription is an interest with the topics that it selects and that its member may read.
+// Subscription is a selector with the topics that it selects and that its member may read.
 type Subscription struct {
-	Interest
+	Selector
 	// Topics have distinct names. A topic without partitions is one that no member can read any
 	// longer, so it is withdrawn from all of them in one step.
 	Topics []Topic
 }
 
-// subscription is stored once for all members that have the same interest and topics.
+// subscription is stored once for all members that have the same selector and topics.
 type subscription struct {
-	Interest
+	Selector
 	topics []ref // sorted
 }
 
@@ -189,7 +189,7 @@ func (t *Table) Size() int {
 
 // Size is about the most that the subscription can add to a table.
 func (s Subscription) Size() int {
-	n := s.Interest.Size()
+	n := s.Selector.Size()
 	for _, t := range s.Topics {
 		n += entryBytes + topicBytes + len(t.Name) + partitionBytes*int(t.Partitions)
 	}
@@ -197,7 +197,7 @@ func (s Subscription) Size() int {
 }
 
 // MeasureTopics is about what a new subscription to some topics writes to t, which may be nil,
-// without its interest.
+// without its selector.
 func (t *Table) MeasureTopics(topics []Topic) (n int) {
 	var stored map[string]Topic
 	if t != nil {
@@ -247,8 +247,8 @@ func (t *Table) HasMember(id, instance string) bool {
 	return r != 0
 }
 
-// HasInterest reports whether a member has the interest.
-func (t *Table) HasInterest(i Interest) bool {
+// HasSelector reports whether a member has the selector.
+func (t *Table) HasSelector(i Selector) bool {
 	return slices.ContainsFunc(t.subscriptions, func(s *subscription) bool { return s != nil && s.Equal(i) })
 }
 
@@ -259,7 +259,7 @@ func (t *Table) FindSubscription(id, instance string) (_ Subscription, found boo
 		return Subscription{}, false
 	}
 	stored := t.subscriptionOf(r)
-	out := Subscription{Interest: stored.Interest}
+	out := Subscription{Selector: stored.Selector}
 	for _, topic := range stored.topics {
 		out.Topics = append(out.Topics, t.topics[topic].Topic)
 	}
@@ -279,29 +279,29 @@ func (t *Table) MapTopics() map[string]Topic {
 	return out
 }
 
-// Share is a member's partitions of one topic.
-type Share struct {
+// TopicPartitions is a member's partitions of one topic.
+type TopicPartitions struct {
 	Topic      Topic
 	Partitions []int32
 }
 
-// addShare appends a partition. Those of one topic must be added in a row.
-func addShare(shares []Share, t *topic, number int) []Share {
-	if len(shares) == 0 || shares[len(shares)-1].Topic.Name != t.Name {
-		shares = append(shares, Share{Topic: t.Topic})
+// addPartition appends a partition. Those of one topic must be added in a row.
+func addPartition(assignment []TopicPartitions, t *topic, number int) []TopicPartitions {
+	if len(assignment) == 0 || assignment[len(assignment)-1].Topic.Name != t.Name {
+		assignment = append(assignment, TopicPartitions{Topic: t.Topic})
 	}
-	last := &shares[len(shares)-1]
+	last := &assignment[len(assignment)-1]
 	last.Partitions = append(last.Partitions, int32(number))
-	return shares
+	return assignment
 }
 
 // listAssignments returns, by member, the partitions that it owns and need not release.
-func (t *Table) listAssignments() [][]Share {
-	out := make([][]Share, len(t.members))
+func (t *Table) listAssignments() [][]TopicPartitions {
+	out := make([][]TopicPartitions, len(t.members))
 	for _, topic := range t.topics.all {
 		for number, o := range topic.owners {
 			if o.member != 0 && !o.isRevoked {
-				out[o.member] = addShare(out[o.member], topic, number)
+				out[o.member] = addPartition(out[o.member], topic, number)
 			}
 		}
 	}

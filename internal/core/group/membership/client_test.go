@@ -175,7 +175,7 @@ func (w *world) prepareHeartbeat(c *client, index int, isWanted, isHeard func() 
 	}
 }
 
-func (c *client) learn(shares []consumer.Share) classic.Partitions {
+func (c *client) learn(shares []consumer.TopicPartitions) classic.Partitions {
 	assigned := classic.Partitions{}
 	for _, s := range shares {
 		assigned[s.Topic.Name], c.uids[s.Topic.Name] = s.Partitions, s.Topic.UID

@@ -68,7 +68,7 @@ func (w *world) findTopic(name string) (consumer.Topic, bool) {
 }
 
 func (w *world) resolve(c *client, names []string) consumer.Subscription {
-	s := consumer.Subscription{Interest: consumer.InterestIn(names)}
+	s := consumer.Subscription{Selector: consumer.NewSelector(names)}
 	for _, name := range s.Names {
 		if t, exists := w.topics[name]; exists && name != c.denied {
 			s.Topics = append(s.Topics, t)

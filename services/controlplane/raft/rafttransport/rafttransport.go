@@ -239,7 +239,7 @@ func (t *tcpTransport) Close() error {
 // accept accepts connections until the listener is closed. All other errors are treated as
 // transient.
 func (t *tcpTransport) accept(l net.Listener) {
-	backoff := pause.Backoff{First: 5 * time.Millisecond, Most: time.Second}
+	backoff := pause.Backoff{First: 5 * time.Millisecond, Max: time.Second}
 	for wait := backoff.First; ; {
 		c, err := l.Accept()
 		switch {

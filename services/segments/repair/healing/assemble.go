@@ -56,7 +56,7 @@ func (c *Copies) assemble(ctx context.Context, seg *metadata.Segment, w io.Write
 	if err != nil {
 		return assembled, err
 	}
-	t := segment.NewTally(h, len(raw))
+	t := segment.NewSummary(h, len(raw))
 	if w != nil {
 		if _, err := w.WriteAt(raw, 0); err != nil {
 			return assembled, err
@@ -70,7 +70,7 @@ func (c *Copies) assemble(ctx context.Context, seg *metadata.Segment, w io.Write
 			batches, err = from.markLost(&t, boundary{int64(size), limit})
 		}
 		if err == nil && len(batches) > 0 {
-			err = tallyBatches(&t, batches, w)
+			err = summarizeBatches(&t, batches, w)
 		}
 		if err != nil || len(batches) == 0 {
 			assembled.Recorded = rangelog.Recorded{End: t.End, Bytes: t.Pos, Digest: t.Digest}
@@ -83,8 +83,8 @@ func (c *Copies) assemble(ctx context.Context, seg *metadata.Segment, w io.Write
 	return assembled, nil
 }
 
-// tallyBatches adds batches to a tally, and writes them to w, if that is not nil.
-func tallyBatches(t *segment.Tally, batches []reader.Batch, w io.WriterAt) error {
+// summarizeBatches adds batches to a summary, and writes them to w, if that is not nil.
+func summarizeBatches(t *segment.Summary, batches []reader.Batch, w io.WriterAt) error {
 	for i := range batches {
 		b := &batches[i]
 		pos := t.Pos

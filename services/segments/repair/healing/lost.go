@@ -42,9 +42,9 @@ func (f *sources) lostBefore(pos int64) []metadata.LostPlace {
 	return slices.DeleteFunc(slices.Clone(f.lost), func(p metadata.LostPlace) bool { return p.Pos >= pos })
 }
 
-// markLost records a gap at the tally's position and returns its placeholders. It returns none if
+// markLost records a gap at the summary's position and returns its placeholders. It returns none if
 // no valid batch follows before last, in which case the whole tail is lost.
-func (f *sources) markLost(t *segment.Tally, last boundary) ([]reader.Batch, error) {
+func (f *sources) markLost(t *segment.Summary, last boundary) ([]reader.Batch, error) {
 	at := boundary{t.Pos, t.End}
 	next, err := f.findResumePoint(at, last)
 	if err != nil || next.pos >= last.pos || len(f.lost) >= metadata.MaxLostPlaces {
@@ -174,7 +174,7 @@ func (f *sources) readIndex() (map[boundary]bool, error) {
 }
 
 // readFooter returns the footer of a source, if it has a digest that the metadata records.
-func (f *sources) readFooter(c source) (segment.Tally, error) {
+func (f *sources) readFooter(c source) (segment.Summary, error) {
 	// After an accepted loss, a source has either what remains or the original. Their batches have
 	// the same positions.
 	_, size, digest := f.seg.Remaining()
@@ -182,14 +182,14 @@ func (f *sources) readFooter(c source) (segment.Tally, error) {
 	for _, v := range slices.Compact(versions) {
 		data, err := f.readFull(c, int64(v.DataBytes), maxFooterBytes)
 		if err != nil {
-			return segment.Tally{}, err
+			return segment.Summary{}, err
 		}
 		footer, err := segment.ParseFooter(data, 0)
 		if err == nil && footer.Digest == v.Digest {
 			return footer, nil
 		}
 	}
-	return segment.Tally{}, storage.ErrCorrupt
+	return segment.Summary{}, storage.ErrCorrupt
 }
 
 // readFull reads up to n bytes from a source, page by page.

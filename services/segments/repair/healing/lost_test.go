@@ -22,7 +22,7 @@ func buildNestedSegment(t *testing.T, n int) (segmenttest.Sealed, []boundary) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	tally := segment.NewTally(h, len(file))
+	tally := segment.NewSummary(h, len(file))
 	at := []boundary{{tally.Pos, tally.End}}
 	for i := range n {
 		var b batch.Builder
@@ -194,7 +194,7 @@ func TestLargeLossUsesMultiplePlaceholders(t *testing.T) {
 			return data, nil
 		}}},
 	}
-	tally := segment.NewTally(segment.Header{}, 100)
+	tally := segment.NewSummary(segment.Header{}, 100)
 	got, err := f.markLost(&tally, boundary{30<<20 + 400, 625_000})
 	if err != nil || len(got) != 8 || got[0].Header.Base != 0 || got[7].Header.End() != 500_000 {
 		t.Fatalf("%d batches, %v", len(got), err)

@@ -36,7 +36,7 @@ type ControlPlane interface {
 
 // Replicas holds the operations of the seal protocol.
 type Replicas interface {
-	Fence(ctx context.Context, id storage.SegmentID, header []byte) (rangelog.Vote, error)
+	Fence(ctx context.Context, id storage.SegmentID, header []byte) (rangelog.FenceResponse, error)
 	Extend(
 		ctx context.Context, id storage.SegmentID, holder storage.BrokerID, end storage.End,
 	) (storage.End, storage.Digest, error)

@@ -9,20 +9,20 @@ import (
 )
 
 // kinds maps wire refusals to the responses of the replication state machine.
-var kinds = map[intrav1.Refusal]replication.AnswerKind{
-	intrav1.Refusal_REFUSAL_UNSPECIFIED:     replication.AnswerOK,
-	intrav1.Refusal_REFUSAL_GAP:             replication.AnswerGap,
-	intrav1.Refusal_REFUSAL_BUSY:            replication.AnswerBusy,
-	intrav1.Refusal_REFUSAL_UNKNOWN_SEGMENT: replication.AnswerUnknown,
-	intrav1.Refusal_REFUSAL_FENCED:          replication.AnswerFenced,
-	intrav1.Refusal_REFUSAL_SEALED:          replication.AnswerSealed,
-	intrav1.Refusal_REFUSAL_STORAGE_FAILED:  replication.AnswerFailed,
-	intrav1.Refusal_REFUSAL_DAMAGED:         replication.AnswerDamaged,
+var kinds = map[intrav1.Refusal]replication.ResponseKind{
+	intrav1.Refusal_REFUSAL_UNSPECIFIED:     replication.ResponseOK,
+	intrav1.Refusal_REFUSAL_GAP:             replication.ResponseGap,
+	intrav1.Refusal_REFUSAL_BUSY:            replication.ResponseBusy,
+	intrav1.Refusal_REFUSAL_UNKNOWN_SEGMENT: replication.ResponseUnknown,
+	intrav1.Refusal_REFUSAL_FENCED:          replication.ResponseFenced,
+	intrav1.Refusal_REFUSAL_SEALED:          replication.ResponseSealed,
+	intrav1.Refusal_REFUSAL_STORAGE_FAILED:  replication.ResponseFailed,
+	intrav1.Refusal_REFUSAL_DAMAGED:         replication.ResponseDamaged,
 }
 
 // refusals is the inverse of kinds.
-var refusals = func() map[replication.AnswerKind]intrav1.Refusal {
-	out := map[replication.AnswerKind]intrav1.Refusal{}
+var refusals = func() map[replication.ResponseKind]intrav1.Refusal {
+	out := map[replication.ResponseKind]intrav1.Refusal{}
 	for refusal, kind := range kinds {
 		out[kind] = refusal
 	}
@@ -35,15 +35,15 @@ func Refuse(answer *intrav1.SegmentAnswer, err error, end storage.End) {
 		return
 	}
 	answer.Refusal, answer.Text, answer.End = rpc.RefusalOf(err), err.Error(), 0
-	if a, ok := replication.AnswerTo(err, end); ok {
+	if a, ok := replication.ResponseFor(err, end); ok {
 		answer.Refusal, answer.End = refusals[a.Kind], uint64(a.End)
 	}
 }
 
-// Answer decodes a follower's response. ok is false if it is nil or of an unknown kind.
-func Answer(a *intrav1.SegmentAnswer) (_ replication.Answer, ok bool) {
+// DecodeResponse decodes a follower's response. ok is false if it is nil or of an unknown kind.
+func DecodeResponse(a *intrav1.SegmentAnswer) (_ replication.Response, ok bool) {
 	kind := kinds[a.GetRefusal()]
-	return replication.Answer{Kind: kind, End: storage.End(a.GetEnd())}, a != nil && kind != 0
+	return replication.Response{Kind: kind, End: storage.End(a.GetEnd())}, a != nil && kind != 0
 }
 
 // Outcome summarizes the response to a catch-up request.
@@ -52,10 +52,10 @@ func Outcome(responses []*intrav1.SegmentAnswer, err error) (o catchup.Outcome) 
 		return catchup.OutcomeLost
 	}
 	for _, a := range responses {
-		switch answer, ok := Answer(a); {
-		case answer.Kind == replication.AnswerOK:
+		switch answer, ok := DecodeResponse(a); {
+		case answer.Kind == replication.ResponseOK:
 			return catchup.OutcomeStored
-		case !ok, answer.Kind == replication.AnswerBusy:
+		case !ok, answer.Kind == replication.ResponseBusy:
 			o = catchup.OutcomeRefused
 		}
 	}

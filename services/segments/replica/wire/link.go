@@ -144,7 +144,7 @@ func (l *Link) runStream(ctx context.Context, address string) {
 		if s.responded {
 			l.logged, l.retry = false, 0
 		} else if err != nil {
-			backoff := pause.Backoff{First: upgradeRetry, Most: maxUpgradeRetry}
+			backoff := pause.Backoff{First: upgradeRetry, Max: maxUpgradeRetry}
 			l.retry = backoff.After(l.retry)
 			delay = l.retry
 		}

@@ -94,13 +94,15 @@ func (r *Remote) Drain(ctx context.Context, id storage.SegmentID) error {
 }
 
 // Fence calls replica.Service.Fence. The result has no header.
-func (r *Remote) Fence(ctx context.Context, id storage.SegmentID, header []byte) (rangelog.Vote, error) {
+func (r *Remote) Fence(ctx context.Context, id storage.SegmentID, header []byte) (rangelog.FenceResponse, error) {
 	res, err := r.client.Fence(ctx, &intrav1.FenceRequest{Segment: rpc.SegmentKey(id), Header: header})
 	if err != nil {
-		return rangelog.Vote{}, r.wrapError(ctx, err)
+		return rangelog.FenceResponse{}, r.wrapError(ctx, err)
 	}
-	return rangelog.Vote{End: storage.End(res.GetEnd()), Pos: res.GetBytes(), Digest: storage.Digest(res.GetDigest()),
-		LastAppend: storage.Time(res.GetLastAppend()), Controls: res.GetControls()}, nil
+	return rangelog.FenceResponse{
+		End: storage.End(res.GetEnd()), Pos: res.GetBytes(), Digest: storage.Digest(res.GetDigest()),
+		LastAppend: storage.Time(res.GetLastAppend()), Controls: res.GetControls(),
+	}, nil
 }
 
 // Extend calls replica.Service.Extend.

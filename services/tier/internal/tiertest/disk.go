@@ -57,8 +57,8 @@ func (b *Broker) ListRange(r storage.RangeID) ([]storage.SegmentID, error) {
 // Damaged implements tier.Disk.
 func (b *Broker) Damaged(id storage.SegmentID) { b.Do(func() { b.damaged = append(b.damaged, id) }) }
 
-// Room implements tier.Disk.
-func (b *Broker) Room() (n uint64) {
+// SpaceToFree implements tier.Disk.
+func (b *Broker) SpaceToFree() (n uint64) {
 	b.Do(func() { n = b.BytesToFree })
 	return n
 }

@@ -89,7 +89,7 @@ func (w *World) MadeBatches(id storage.SegmentID) (out []reader.Batch) {
 	made := w.Made[id]
 	h, n, err := segment.ParseHeader(made.File)
 	if err == nil {
-		tally := segment.NewTally(h, n)
+		tally := segment.NewSummary(h, n)
 		err = segment.Scan(bytes.NewReader(made.File), &tally, made.Bytes, func(h *batch.Header, raw []byte) error {
 			out = append(out, reader.Batch{Header: *h, Data: bytes.Clone(raw)})
 			return nil

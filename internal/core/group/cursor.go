@@ -7,8 +7,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Place is the decoded cursor of a member.
-type Place struct {
+// Cursor is a member's cursor in decoded form.
+type Cursor struct {
 	Member     MemberID
 	Generation uint64 // when the cursor was issued; it does not apply to later assignments
 	frontier.Frontier
@@ -16,8 +16,8 @@ type Place struct {
 
 // PollPlan says what a poll commits, releases and reads.
 type PollPlan struct {
-	// Worked lists the positions to commit or release.
-	Worked []Worked
+	// Commits lists the positions to commit or release.
+	Commits []Commit
 	// Read is where to read next. It excludes revoked positions.
 	Read frontier.Frontier
 	// Held lists the revoked positions that are not released yet, at their fetched offsets.
@@ -28,7 +28,7 @@ type PollPlan struct {
 }
 
 // PlanPoll plans the poll of a member that has fetched up to read and processed up to processed.
-func PlanPoll(g *Group, read, processed Place, v frontier.View) PollPlan {
+func PlanPoll(g *Group, read, processed Cursor, v frontier.View) PollPlan {
 	plan := PollPlan{}
 	fetched, finished := read.ownedFrontier(g, v), processed.ownedFrontier(g, v)
 	isRevoked := func(p frontier.Position) bool {
@@ -37,7 +37,7 @@ func PlanPoll(g *Group, read, processed Place, v frontier.View) PollPlan {
 	for _, p := range finished.Positions {
 		// Release only revoked positions: a delayed command could otherwise release one from which
 		// the member has fetched more.
-		w := Worked{Position: p, Idle: isRevoked(p) && fetched.Contains(p)}
+		w := Commit{Position: p, Idle: isRevoked(p) && fetched.Contains(p)}
 		// An older cursor may be that of a delayed request, whose retry fetched
 		// more records of the range before the range was reassigned.
 		if w.Idle && read.Generation != g.Generation {
@@ -45,7 +45,7 @@ func PlanPoll(g *Group, read, processed Place, v frontier.View) PollPlan {
 			plan.Unconfirmed = true
 		}
 		if w.Idle || !g.hasPosition(p) {
-			plan.Worked = append(plan.Worked, w)
+			plan.Commits = append(plan.Commits, w)
 		}
 	}
 	plan.Read.Topic, plan.Read.Rotation = fetched.Topic, read.Rotation
@@ -71,8 +71,8 @@ func (g *Group) anyOverlaps(s storage.Slice, match func(Position) bool) bool {
 // NeedsNewCursor reports whether a poll from a cursor must return a new cursor
 // and no records. A member can only commit part of a page if the cursor before
 // that page names all of its ranges.
-func (s *PollPlan) NeedsNewCursor(read Place) bool {
-	releases := slices.ContainsFunc(s.Worked, func(w Worked) bool { return w.Idle }) // with its next poll
+func (s *PollPlan) NeedsNewCursor(read Cursor) bool {
+	releases := slices.ContainsFunc(s.Commits, func(w Commit) bool { return w.Idle }) // with its next poll
 	return releases || s.Unconfirmed || !s.ReadsWithin(read.Frontier)
 }
 
@@ -86,11 +86,11 @@ func (s *PollPlan) ReadsWithin(f frontier.Frontier) bool {
 
 // ListCommits returns the processed positions that the group has yet to record. None is released,
 // because the member may have fetched more.
-func ListCommits(g *Group, processed Place, v frontier.View) []Worked {
-	var out []Worked
+func ListCommits(g *Group, processed Cursor, v frontier.View) []Commit {
+	var out []Commit
 	for _, p := range processed.ownedFrontier(g, v).Positions {
 		if !g.hasPosition(p) {
-			out = append(out, Worked{Position: p})
+			out = append(out, Commit{Position: p})
 		}
 	}
 	return out
@@ -108,7 +108,7 @@ func IsCommitAwaited(g *Group, m MemberID, v frontier.View) bool {
 			return false
 		}
 		r, ok := v.Range(p.Range)
-		merged := ok && r.Closed && slices.ContainsFunc(r.Children, func(id storage.RangeID) bool {
+		merged := ok && r.Sealed && slices.ContainsFunc(r.Children, func(id storage.RangeID) bool {
 			child, ok := v.Range(id)
 			return ok && g.anyOverlaps(child.Slice, func(o Position) bool {
 				return o.Owner != m && child.Slice.Covers(o.Slice)
@@ -118,16 +118,16 @@ func IsCommitAwaited(g *Group, m MemberID, v frontier.View) bool {
 	})
 }
 
-// Place returns the member's cursor after the poll has read up to f.
-func (s *PollPlan) Place(g *Group, m MemberID, f frontier.Frontier) Place {
-	p := Place{Member: m, Generation: g.Generation, Frontier: frontier.Frontier{Topic: f.Topic, Rotation: f.Rotation}}
+// Cursor returns the member's cursor after the poll has read up to f.
+func (s *PollPlan) Cursor(g *Group, m MemberID, f frontier.Frontier) Cursor {
+	p := Cursor{Member: m, Generation: g.Generation, Frontier: frontier.Frontier{Topic: f.Topic, Rotation: f.Rotation}}
 	p.Positions = slices.Concat(f.Positions, s.Held)
 	p.Sort()
 	return p
 }
 
 // ownedFrontier returns the member's committed positions, advanced to p where p is ahead.
-func (p Place) ownedFrontier(g *Group, v frontier.View) frontier.Frontier {
+func (p Cursor) ownedFrontier(g *Group, v frontier.View) frontier.Frontier {
 	f := SelectPositions(g, func(r *Position) bool { return r.isOwnedSince(p.Member, p.Generation) })
 	for _, at := range p.Positions {
 		f.Advance(at, v)

@@ -36,7 +36,7 @@ type IndexEntry struct {
 	Offset storage.Offset
 	Time   storage.Time // append time
 	// previousMax is the highest timestamp between the previous entry and this one. An entry cannot
-	// hold its own, because it must not change once a copy of the Tally shares it.
+	// hold its own, because it must not change once a copy of the Summary shares it.
 	previousMax storage.Time
 }
 
@@ -49,9 +49,9 @@ func Chain(d storage.Digest, header []byte) storage.Digest {
 	return storage.Digest(xxhash.Sum64(b[:]))
 }
 
-// Tally accumulates a segment's footer as batches are added. It depends only on the header and the
-// batches. Index is append-only, so a copy stays valid while the original grows.
-type Tally struct {
+// Summary accumulates a segment's footer as batches are added. It depends only on the header and
+// the batches. Index is append-only, so a copy stays valid while the original grows.
+type Summary struct {
 	Base        storage.Offset
 	End         storage.End
 	Pos         int64 // length of header and batches
@@ -74,9 +74,9 @@ type Tally struct {
 	lastMax      storage.Time // the highest timestamp since the last index entry
 }
 
-// NewTally is the tally of a segment without batches.
-func NewTally(h Header, headerBytes int) Tally {
-	return Tally{
+// NewSummary returns the summary of a segment without batches.
+func NewSummary(h Header, headerBytes int) Summary {
+	return Summary{
 		Base: h.Base, End: storage.EndBefore(h.Base), Pos: int64(headerBytes), HeaderBytes: int64(headerBytes),
 		indexesTimes: h.IndexesTimes,
 	}
@@ -84,7 +84,7 @@ func NewTally(h Header, headerBytes int) Tally {
 
 // Add counts the batch whose decoded header is h and whose encoded header begins raw. It fails with
 // storage.ErrGap if the batch does not begin at the end.
-func (t *Tally) Add(h *batch.Header, raw []byte) error {
+func (t *Summary) Add(h *batch.Header, raw []byte) error {
 	if h.Base != t.End.Next() {
 		return fmt.Errorf("batch at offset %d, end is %d: %w", h.Base, t.End, storage.ErrGap)
 	}
@@ -120,7 +120,7 @@ func (t *Tally) Add(h *batch.Header, raw []byte) error {
 }
 
 // markAt returns the bound of the batches from an index entry to the next.
-func (t *Tally) markAt(i int) timeindex.Mark {
+func (t *Summary) markAt(i int) timeindex.Mark {
 	if i+1 == len(t.Index) {
 		return timeindex.Mark{End: t.End, Max: t.lastMax}
 	}
@@ -128,7 +128,7 @@ func (t *Tally) markAt(i int) timeindex.Mark {
 }
 
 // Times returns the timestamp index. In format version 1, it has one mark for the whole segment.
-func (t *Tally) Times() (marks timeindex.Marks) {
+func (t *Summary) Times() (marks timeindex.Marks) {
 	if !t.indexesTimes {
 		return timeindex.Marks{{End: t.End, Max: t.MaxTime}}
 	}
@@ -157,7 +157,7 @@ func measureFooter(entries int, indexesTimes bool) int {
 }
 
 // Footer returns the footer of the segment as it stands.
-func (t *Tally) Footer() []byte {
+func (t *Summary) Footer() []byte {
 	total := measureFooter(len(t.Index), t.indexesTimes)
 	le := binary.LittleEndian
 	b := make([]byte, footerFixed, total)
@@ -210,9 +210,9 @@ func FooterLength(trailer []byte) (int, error) {
 }
 
 // ParseFooter reads a complete footer. Errors: storage.ErrCorrupt, storage.ErrNewerFormat.
-func ParseFooter(b []byte, headerBytes int64) (Tally, error) {
-	corrupt := func(reason string) (Tally, error) {
-		return Tally{}, fmt.Errorf("segment footer: %s: %w", reason, storage.ErrCorrupt)
+func ParseFooter(b []byte, headerBytes int64) (Summary, error) {
+	corrupt := func(reason string) (Summary, error) {
+		return Summary{}, fmt.Errorf("segment footer: %s: %w", reason, storage.ErrCorrupt)
 	}
 	if len(b) < footerFixed+trailerBytes {
 		return corrupt("truncated")
@@ -220,7 +220,7 @@ func ParseFooter(b []byte, headerBytes int64) (Tally, error) {
 	le := binary.LittleEndian
 	n, err := FooterLength(b[len(b)-trailerBytes:])
 	if err != nil {
-		return Tally{}, err
+		return Summary{}, err
 	}
 	if n != len(b) || le.Uint32(b[n-12:]) != crc32.Checksum(b[:n-12], castagnoli) || le.Uint64(b) != footerMagic {
 		return corrupt("CRC")
@@ -229,7 +229,7 @@ func ParseFooter(b []byte, headerBytes int64) (Tally, error) {
 	// a newer format.
 	version := le.Uint16(b[8:])
 	if version > formatVersion {
-		return Tally{}, fmt.Errorf("segment footer format %d, this build supports %d: %w",
+		return Summary{}, fmt.Errorf("segment footer format %d, this build supports %d: %w",
 			version, formatVersion, storage.ErrNewerFormat)
 	}
 	count := int(le.Uint32(b[12:]))
@@ -244,7 +244,7 @@ func ParseFooter(b []byte, headerBytes int64) (Tally, error) {
 	if n != measureFooter(count, indexesTimes) {
 		return corrupt("index length")
 	}
-	t := Tally{
+	t := Summary{
 		End: storage.End(le.Uint64(b[16:])), Pos: int64(le.Uint64(b[24:])), Digest: storage.Digest(le.Uint64(b[32:])),
 		Batches: le.Uint64(b[40:]), DataRecords: le.Uint64(b[48:]),
 		FirstAppend: storage.Time(le.Uint64(b[56:])), LastAppend: storage.Time(le.Uint64(b[64:])),
@@ -277,7 +277,7 @@ func ParseFooter(b []byte, headerBytes int64) (Tally, error) {
 
 // Seek returns where to begin reading for the record at o: the last indexed batch that begins at or
 // before it, or the first batch.
-func (t *Tally) Seek(o storage.Offset) IndexEntry {
+func (t *Summary) Seek(o storage.Offset) IndexEntry {
 	lo, hi := 0, len(t.Index)
 	for lo < hi {
 		if m := (lo + hi) / 2; t.Index[m].Offset <= o {
@@ -294,7 +294,7 @@ func (t *Tally) Seek(o storage.Offset) IndexEntry {
 
 // SeekTime returns where to begin reading for the first batch appended at or after at: append times
 // never fall within a segment.
-func (t *Tally) SeekTime(at storage.Time) IndexEntry {
+func (t *Summary) SeekTime(at storage.Time) IndexEntry {
 	lo, hi := 0, len(t.Index)
 	for lo < hi {
 		if m := (lo + hi) / 2; t.Index[m].Time < at {
