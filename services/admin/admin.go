@@ -303,7 +303,7 @@ func (s *Service) rangeOf(r *metadata.Range, committed map[storage.SegmentID]sto
 	for _, id := range r.Children {
 		out.Children = append(out.Children, id.String())
 	}
-	for _, seg := range r.Closed {
+	for _, seg := range r.Sealed {
 		if seg.DeleteTime() == 0 {
 			out.ClosedBytes += seg.DataBytes
 		}
@@ -409,7 +409,7 @@ func (s *Service) ListSegments(ctx context.Context, req *v1.ListSegmentsRequest)
 		g.WaitsFor = places[seg.ID].Why
 		if o := seg.Object; o != nil {
 			g.Object = &v1.StoredObject{
-				Bucket:  s.deps.ControlPlane.CachedState().Place(o.Bucket).URL,
+				Bucket:  s.deps.ControlPlane.CachedState().Location(o.Bucket).URL,
 				Key:     places[seg.ID].Key,
 				Bytes:   o.Bytes,
 				Foreign: o.Origin != nil,

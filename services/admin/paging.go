@@ -70,7 +70,7 @@ func selectSegments(
 	}
 	follows := func(seg *metadata.Segment) bool { return compareNumericIDs(key(seg), after) >= minOrder }
 	for _, r := range t.Ranges() {
-		rest := r.Closed[sort.Search(len(r.Closed), func(i int) bool { return follows(r.Closed[i]) }):]
+		rest := r.Sealed[sort.Search(len(r.Sealed), func(i int) bool { return follows(r.Sealed[i]) }):]
 		for _, seg := range rest {
 			if seg.State != metadata.SegmentFolded || len(items) == size { // one more only shows that there is more
 				items = append(items, seg)

@@ -106,7 +106,7 @@ func TestSegmentPagesBeginAtTheToken(t *testing.T) {
 		for r.NextSegment = 999_999_997; r.NextSegment < 1_000_000_002; r.NextSegment++ {
 			all = append(all, &metadata.Segment{ID: storage.SegmentID{Range: r.ID, Seq: r.NextSegment}})
 		}
-		r.Closed, r.Open = all[len(all)-5:len(all)-1], all[len(all)-1]
+		r.Sealed, r.Open = all[len(all)-5:len(all)-1], all[len(all)-1]
 		ranges = append(ranges, r)
 	}
 	topic = topic.WithRecoveredRanges(ranges, 1)
@@ -133,7 +133,7 @@ func TestSegmentPagesIncludeFoldedSegments(t *testing.T) {
 		stored.Entries = append(stored.Entries, page.Entry{Seq: seq})
 	}
 	for part := range slices.Chunk(stored.Entries, 3) {
-		r.Closed = append(r.Closed, metadata.NewFolded(r.ID, page.Ref{Last: 8}, 0, &metadata.Place{}, part))
+		r.Sealed = append(r.Sealed, metadata.NewFolded(r.ID, page.Ref{Last: 8}, 0, &metadata.Location{}, part))
 	}
 	topic := metadata.Topic{UID: r.ID.Topic}.WithRecoveredRanges([]*metadata.Range{r}, 1)
 	read := func(_ context.Context, folded *metadata.Segment) (metadata.Page, error) {
@@ -175,9 +175,9 @@ func TestSegmentPagesIncludeFoldedSegments(t *testing.T) {
 // removed.
 func TestSegmentPagesSkipExpiredEntryWithBadPage(t *testing.T) {
 	r := &metadata.Range{ID: storage.RangeID{Topic: storage.TopicUID{1}}, State: metadata.RangeActive}
-	folded := metadata.NewFolded(r.ID, page.Ref{Last: 1}, 0, &metadata.Place{}, []page.Entry{{}, {Seq: 1}})
+	folded := metadata.NewFolded(r.ID, page.Ref{Last: 1}, 0, &metadata.Location{}, []page.Entry{{}, {Seq: 1}})
 	kept := &metadata.Segment{ID: storage.SegmentID{Range: r.ID, Seq: 2}}
-	r.Closed = []*metadata.Segment{folded.With(metadata.Details{Folded: folded.Folded(), DeleteTime: 1}), kept}
+	r.Sealed = []*metadata.Segment{folded.With(metadata.Details{Folded: folded.Folded(), DeleteTime: 1}), kept}
 	topic := metadata.Topic{UID: r.ID.Topic}.WithRecoveredRanges([]*metadata.Range{r}, 1)
 	missing := func(context.Context, *metadata.Segment) (metadata.Page, error) { return metadata.Page{}, &page.Error{} }
 	got, next, err := selectSegments(t.Context(), &v1.PageRequest{}, "", topic, missing)

@@ -155,7 +155,7 @@ func TestPreviewExcludesAlreadyPendingWork(t *testing.T) {
 		apply(&metadata.SealSegment{
 			TopicName: "t", Topic: uid, Segment: storage.SegmentID{Range: rid, Seq: i},
 			Nonce: metadata.Nonce{3, byte(i)}, End: storage.EndBefore(storage.Offset(10*i + 10)), DataBytes: 100,
-			Digest: 1, Votes: []storage.BrokerID{7}, Time: 3, Reason: metadata.SealSize,
+			Digest: 1, Holders: []storage.BrokerID{7}, Time: 3, Reason: metadata.SealSize,
 		})
 	}
 	topic := m.View().TopicByUID(uid)

@@ -13,7 +13,7 @@ import (
 
 // Resolution describes the replicas of a segment and any data loss.
 type Resolution struct {
-	Copies      []*v1.SegmentCopy
+	Replicas    []*v1.SegmentCopy
 	CanLoseFrom *storage.Offset
 	Advice      string
 }
@@ -81,7 +81,7 @@ func (s *Service) ResolveSegment(
 	if t, err = s.readTopic(ctx, req.GetTopic()); err != nil {
 		return nil, err
 	}
-	out := &v1.ResolveSegmentResponse{Copies: res.Copies, Advice: res.Advice}
+	out := &v1.ResolveSegmentResponse{Copies: res.Replicas, Advice: res.Advice}
 	seg := t.SegmentOrCompacted(id)
 	if folded := t.FoldedAt(id); folded != nil {
 		p, err := s.deps.ReadFolded(ctx, folded)

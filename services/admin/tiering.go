@@ -182,7 +182,8 @@ func (s *Service) SweepBuckets(ctx context.Context, req *v1.SweepBucketsRequest)
 	for _, b := range swept {
 		out.Buckets = append(out.Buckets, &v1.BucketSweep{
 			Bucket: b.Bucket, Live: objectSum(b.Live), Removed: objectSum(b.Removed), Waiting: objectSum(b.Waiting),
-			Unknown: objectSum(b.Unknown), Strange: objectSum(b.Strange), Failed: objectSum(b.Failed), Fault: b.Fault,
+			Unknown: objectSum(b.Unknown), Strange: objectSum(b.Unparsable), Failed: objectSum(b.Failed),
+			Fault: b.Fault,
 		})
 	}
 	return out, nil

@@ -283,13 +283,13 @@ func (cv *ClusterView) Resolve(
 		return Resolution{}, err
 	}
 	out := Resolution{CanLoseFrom: res.CanLoseFrom, Advice: res.Advice}
-	for _, e := range res.Copies {
+	for _, e := range res.Replicas {
 		c := &v1.SegmentCopy{Broker: e.Broker.String(), Reached: e.Reached, Intact: e.Intact, Fault: e.Fault}
 		if e.VerifiedEnd != nil {
 			n := uint64(*e.VerifiedEnd)
 			c.VerifiedEnd = &n
 		}
-		out.Copies = append(out.Copies, c)
+		out.Replicas = append(out.Replicas, c)
 	}
 	return out, nil
 }

@@ -77,8 +77,8 @@ type backEdges struct {
 	replicas backedge.Ref[replica.Service]
 	// tier reads folded entries for the replicas, and corrects timestamps for the clock guard.
 	tier backedge.Ref[tier.Service]
-	// copies verifies local replicas for tiered storage.
-	copies backedge.Ref[healing.Copies]
+	// healer verifies local replicas for tiered storage.
+	healer backedge.Ref[healing.Healer]
 	// coordinator seals segments for the replicas and tiered storage, and fences a deleted topic
 	// for the control plane before the topic's name is reused.
 	coordinator backedge.Ref[coordinator.Coordinator]

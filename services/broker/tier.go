@@ -67,7 +67,7 @@ func (b *Broker) newTier(keeper *salvage.Keeper, pacer *pacing.Pacer) *tier.Serv
 		Committed:      b.backEdges.readCommittedEnd,
 
 		Compaction: compactor.Broker{
-			Store: b.store, Rest: pacer.Rest,
+			Store: b.store, Yield: pacer.Yield,
 			ScrubRaftLogs: b.cp.ScrubRaftLogs, CheckSalvage: b.salvageDir().CheckAbsent,
 			Peer: func(id storage.BrokerID) (compactor.Peer, error) {
 				peer, err := b.net.peers.Client(id)
@@ -91,7 +91,7 @@ func (b *Broker) openBucket(ctx context.Context, url string, create bool) (bucke
 func (b *Broker) newKeyIndex(pacer *pacing.Pacer) *keys.Service {
 	return keys.New(keys.Deps{
 		Topics: b.tier.Topics, Buckets: b.tier.Buckets, ControlPlane: b.cp, Read: b.router.Read,
-		Committed: b.replicas.Committed, FS: b.fs, DiskFull: b.store.DiskFull, Rest: pacer.Rest, Logger: b.log,
+		Committed: b.replicas.Committed, FS: b.fs, DiskFull: b.store.DiskFull, Yield: pacer.Yield, Logger: b.log,
 		CacheBytes: b.memory.KeyCache, MaxEntries: b.memory.KeyEntries,
 		Peer: func(id storage.BrokerID) (keys.Peer, error) {
 			peer, err := b.net.peers.Client(id)
@@ -150,7 +150,7 @@ type tierDisk struct {
 
 // Check verifies the local replica of a segment.
 func (c tierDisk) Check(seg *metadata.Segment) error {
-	return c.backEdges.copies.Get().CheckCopy(seg, nil)
+	return c.backEdges.healer.Get().CheckCopy(seg, nil)
 }
 
 // Damaged implements tier.Disk.

@@ -60,13 +60,13 @@ func (b *Broker) wireDataPath(zoneMap *zones.Map) {
 	b.tier = b.newTier(keeper, pacer)
 	b.backEdges.tier.Bind(b.tier)
 
-	copies := b.newCopies()
-	b.backEdges.copies.Bind(copies)
+	healer := b.newHealer()
+	b.backEdges.healer.Bind(healer)
 
 	b.coord = b.newCoordinator()
 	b.backEdges.coordinator.Bind(b.coord)
 
-	b.repair = b.newRepair(copies, keeper, pacer)
+	b.repair = b.newRepair(healer, keeper, pacer)
 	b.backEdges.upkeep.Bind(b.repair.Upkeep)
 
 	b.conditional = conditional.New(conditional.Deps{Primaries: b.replicas, Narrow: b.backEdges.narrowQuery})
@@ -95,11 +95,11 @@ func (b *Broker) newReplicas() *replica.Service {
 		RequestSeal: b.backEdges.requestSeal,
 		Written:     b.backEdges.notifyWritten,
 		ReadFolded:  b.backEdges.readFolded,
-		ReadClosed:  b.backEdges.readSegment,
+		ReadSealed:  b.backEdges.readSegment,
 	})
 }
 
-func (b *Broker) newCopies() *healing.Copies {
+func (b *Broker) newHealer() *healing.Healer {
 	return healing.New(healing.Deps{
 		Self:     b.self,
 		Store:    b.store,
@@ -130,14 +130,14 @@ func (b *Broker) newCoordinator() *coordinator.Coordinator {
 	})
 }
 
-func (b *Broker) newRepair(copies *healing.Copies, keeper *salvage.Keeper, pacer *pacing.Pacer) *repair.Service {
+func (b *Broker) newRepair(healer *healing.Healer, keeper *salvage.Keeper, pacer *pacing.Pacer) *repair.Service {
 	return repair.New(repair.Config{Self: b.self, Boot: b.boot}, repair.Deps{
 		ControlPlane: b.cp,
 		Coordinator:  b.coord,
 		Brokers:      b.history.Brokers,
 		Absent:       b.offlineFor,
 		Peers:        b.net.peers,
-		Copies:       copies,
+		Healer:       healer,
 		Local:        b.replicas,
 		Store:        b.store,
 		Logger:       b.log,
@@ -228,23 +228,23 @@ func (b *Broker) wireAPI(zoneMap *zones.Map) rpc.Services {
 	b.stats = b.newStats()
 	b.former = b.newFormer()
 	appender := produce.New(produce.Deps{
-		Self:        b.self,
-		Topics:      b.cp,
-		Heads:       b.coord,
-		Router:      b.router,
-		Cluster:     b.cp,
-		AppendIf:    b.router.AppendIf,
-		ReadLast:    pages.ReadLast,
-		Scan:        pages.ScanRange,
-		Logger:      b.log,
-		ZoneOf:      zoneMap.Of,
-		API:         b.apiURLOf,
-		Servers:     b.listAPIURLs,
-		Level:       func() storage.Level { return b.cp.CachedState().Level },
-		AdmitSpace:  b.space.Admit,
-		CheckQuorum: b.checkQuorum,
-		Observe:     b.telemetry.Produced,
-		Trace:       traceWrite,
+		Self:          b.self,
+		Topics:        b.cp,
+		SegmentOpener: b.coord,
+		Router:        b.router,
+		Cluster:       b.cp,
+		AppendIf:      b.router.AppendIf,
+		ReadLast:      pages.ReadLast,
+		Scan:          pages.ScanRange,
+		Logger:        b.log,
+		ZoneOf:        zoneMap.Of,
+		API:           b.apiURLOf,
+		Servers:       b.listAPIURLs,
+		Level:         func() storage.Level { return b.cp.CachedState().Level },
+		AdmitSpace:    b.space.Admit,
+		CheckQuorum:   b.checkQuorum,
+		Observe:       b.telemetry.Produced,
+		Trace:         traceWrite,
 
 		IsUncommitted:     b.replicas.IsUncommitted,
 		IsCongested:       b.replicas.IsCongested,

@@ -426,7 +426,7 @@ func TestSegmentsThroughRaft(t *testing.T) {
 	next.Seq, next.Base, next.Nonce = 1, 10, nonce()
 	seal := metadata.SealSegment{
 		TopicName: "orders", Topic: topic.UID, Segment: seg.ID, Nonce: nonce(), End: 10, DataBytes: 500, Digest: 7,
-		Votes: []storage.BrokerID{n.id.Broker}, Reason: metadata.SealSize, Next: &next,
+		Holders: []storage.BrokerID{n.id.Broker}, Reason: metadata.SealSize, Next: &next,
 	}
 	sealed, err := c.SealSegment(ctx, seal)
 	if err != nil || sealed.Segment.End != 10 || sealed.Next == nil || sealed.Next.Base != 10 || sealed.Already {

@@ -67,7 +67,7 @@ func (c Topics) importAll(ctx context.Context, t *metadata.Topic, ranges []*meta
 	bare := make([]*metadata.Range, len(ranges))
 	for i, r := range ranges {
 		b := *r
-		b.Closed = nil
+		b.Sealed = nil
 		bare[i] = &b
 	}
 	held := *t
@@ -76,20 +76,20 @@ func (c Topics) importAll(ctx context.Context, t *metadata.Topic, ranges []*meta
 		return err
 	}
 	for _, r := range ranges {
-		for have := 0; have < len(r.Closed); {
+		for have := 0; have < len(r.Sealed); {
 			n, size := 0, 0
-			for have+n < len(r.Closed) && (n == 0 || size < importBytes) {
+			for have+n < len(r.Sealed) && (n == 0 || size < importBytes) {
 				size += segmentBytes
-				if at := r.Closed[have+n].Place(); at != nil {
+				if at := r.Sealed[have+n].Location(); at != nil {
 					size += len(at.Bucket)
 				}
 				n++
 			}
 			cmd := &metadata.ImportSegments{
-				TopicName: t.Name, Topic: t.UID, Range: r.ID, Have: have, Segments: r.Closed[have : have+n],
+				TopicName: t.Name, Topic: t.UID, Range: r.ID, Have: have, Segments: r.Sealed[have : have+n],
 			}
 			if err := c.core.applyCommand(ctx, t.Name, cmd); err != nil {
-				return fmt.Errorf("%d of %d segments of range %s: %w", have, len(r.Closed), r.ID, err)
+				return fmt.Errorf("%d of %d segments of range %s: %w", have, len(r.Sealed), r.ID, err)
 			}
 			have += n
 		}

@@ -270,15 +270,15 @@ func (rc *Reconciler) buildPlanInput(r raft.LocalReplica, self voters.Replica, s
 	for _, b := range st.Brokers {
 		leaving := b.State == root.BrokerDecommissioning
 		s.Brokers = append(s.Brokers, voters.Broker{
-			ID:         b.ID,
-			Since:      b.AdmitTime,
-			Leaving:    leaving,
-			Free:       leaving && rc.canLeaveGroup(r, b.ID),
-			Expected:   b.Boot == 0,
-			MinNumber:  b.Generation,
-			Fixed:      b.AdvertisedLevel < storage.LevelReplicaNumbers,
-			Settling:   !health[b.ID].Stable(),
-			Attributes: b.Attributes,
+			ID:             b.ID,
+			Since:          b.AdmitTime,
+			Leaving:        leaving,
+			Free:           leaving && rc.canLeaveGroup(r, b.ID),
+			Expected:       b.Boot == 0,
+			MinNumber:      b.Generation,
+			ExitsOnRemoval: b.AdvertisedLevel < storage.LevelReplicaNumbers,
+			Settling:       !health[b.ID].Stable(),
+			Attributes:     b.Attributes,
 		})
 	}
 	return s

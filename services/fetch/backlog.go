@@ -38,8 +38,8 @@ func CountBacklog(r *metadata.Range, from storage.Offset, ends wire.Ends) Backlo
 	b := Backlog{Expired: dropUnusedOffsets(countOffsets(from, r.FirstVisible()))}
 	from = max(from, r.FirstVisible())
 	b.Records = countOffsets(from, r.SealedEnd.Next())
-	for i := len(r.Closed) - 1; i >= 0; i-- {
-		seg := r.Closed[i]
+	for i := len(r.Sealed) - 1; i >= 0; i-- {
+		seg := r.Sealed[i]
 		b.Records -= countLost(seg, from)
 		if seg.IsSparse() && seg.Base < from && seg.Loss() == nil {
 			rest := countOffsets(from, seg.End.Next())
@@ -86,7 +86,7 @@ func countLost(seg *metadata.Segment, from storage.Offset) uint64 {
 		return 0
 	}
 	n := countOffsets(max(from, loss.From), seg.End.Next())
-	for _, p := range loss.Places {
+	for _, p := range loss.Regions {
 		n += countOffsets(max(from, p.Base), min(p.Base+storage.Offset(p.Records), loss.From))
 	}
 	return n

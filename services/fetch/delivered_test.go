@@ -35,11 +35,11 @@ func TestResumeWithinPage(t *testing.T) {
 	}
 	f.apply(t, &metadata.SealSegment{
 		TopicName: "t", Topic: only.Range.Topic, Segment: only, Nonce: metadata.Nonce{3}, End: 10, DataBytes: 5000,
-		Digest: 1, Votes: []storage.BrokerID{1}, Time: 2, Reason: metadata.SealSize,
+		Digest: 1, Holders: []storage.BrokerID{1}, Time: 2, Reason: metadata.SealSize,
 	})
 	f.apply(t, &metadata.ResolveSegment{
 		TopicName: "t", Topic: only.Range.Topic, Segment: only, Nonce: metadata.Nonce{4}, LostFrom: 10, DataBytes: 5000,
-		Digest: 2, Time: 3, Places: []metadata.LostPlace{{Pos: 400, Bytes: 200, Base: 2, Records: 4}},
+		Digest: 2, Time: 3, Regions: []metadata.LostRegion{{Pos: 400, Bytes: 200, Base: 2, Records: 4}},
 	})
 	f.batches = slices.Delete(f.batches, 1, 3)
 	for offset, lost := range map[uint64]uint64{0: 4, 2: 4, 3: 3, 5: 1, 6: 0, 7: 0} {

@@ -283,7 +283,9 @@ func TestMissingObjectIsFinalError(t *testing.T) {
 	inv.Covers(t, "INV-C3")
 	with := func(t *testing.T, attempt uint32) *fakes {
 		f := newFakes(t)
-		f.topic.Owners()[0].Open.Object = &metadata.Object{Attempt: attempt, Place: &metadata.Place{Bucket: "dir:/b"}}
+		f.topic.Owners()[0].Open.Object = &metadata.Object{
+			Attempt: attempt, Location: &metadata.Location{Bucket: "dir:/b"},
+		}
 		f.committed = 5
 		f.readErr = &coldread.Missing{Key: "the-key", Why: objectstore.ErrNotFound}
 		return f
@@ -387,7 +389,7 @@ func TestCursorWorksOnBrokerBehindSplit(t *testing.T) {
 	f.apply(t, &metadata.ReplaceRanges{
 		TopicName: "t", Topic: only.Range.Topic, Ranges: []storage.RangeID{only.Range}, Seals: []*metadata.SealSegment{{
 			TopicName: "t", Topic: only.Range.Topic, Segment: only, Nonce: metadata.Nonce{3},
-			Votes: []storage.BrokerID{1}, Time: 2, Reason: metadata.SealSplit}},
+			Holders: []storage.BrokerID{1}, Time: 2, Reason: metadata.SealSplit}},
 	})
 	after := f.topic
 	cursor, err := f.service().GetCursor(t.Context(), &v1.GetCursorRequest{Topic: "t"})
@@ -414,7 +416,7 @@ func TestLatestUsesCurrentMetadata(t *testing.T) {
 	behind := newFakes(t)
 	behind.apply(t, &metadata.SealSegment{
 		TopicName: "t", Topic: only.Range.Topic, Segment: only, Nonce: metadata.Nonce{3}, End: 2, DataBytes: 50,
-		Digest: 1, Votes: []storage.BrokerID{1}, Time: 2, Reason: metadata.SealSize,
+		Digest: 1, Holders: []storage.BrokerID{1}, Time: 2, Reason: metadata.SealSize,
 	})
 	f.topic, f.committed = behind.topic, 9
 	at := &v1.StartPosition{At: &v1.StartPosition_Latest{Latest: true}}

@@ -27,7 +27,7 @@ func TestLossIsReportedOnce(t *testing.T) {
 	f.written = 4
 	f.apply(t, &metadata.SealSegment{
 		TopicName: "t", Topic: only.Range.Topic, Segment: only, Nonce: metadata.Nonce{3}, End: 10, DataBytes: 500,
-		Digest: 1, Votes: []storage.BrokerID{1}, Time: 2, Reason: metadata.SealSize,
+		Digest: 1, Holders: []storage.BrokerID{1}, Time: 2, Reason: metadata.SealSize,
 	})
 	f.apply(t, &metadata.ResolveSegment{
 		TopicName: "t", Topic: only.Range.Topic, Segment: only, Nonce: metadata.Nonce{4}, LostFrom: 4, DataBytes: 200,
@@ -112,12 +112,12 @@ func TestLossIsSkippedBeforeRepair(t *testing.T) {
 	f.written = 10
 	f.apply(t, &metadata.SealSegment{
 		TopicName: "t", Topic: only.Range.Topic, Segment: only, Nonce: metadata.Nonce{3}, End: 10, DataBytes: 5000,
-		Digest: 1, Votes: []storage.BrokerID{1}, Time: 2, Reason: metadata.SealSize,
+		Digest: 1, Holders: []storage.BrokerID{1}, Time: 2, Reason: metadata.SealSize,
 	})
 	f.apply(t, &metadata.ResolveSegment{
 		TopicName: "t", Topic: only.Range.Topic, Segment: only, Nonce: metadata.Nonce{4}, LostFrom: 10, DataBytes: 5000,
 		Digest: 2, Time: 3,
-		Places: []metadata.LostPlace{
+		Regions: []metadata.LostRegion{
 			{Pos: 400, Bytes: 200, Base: 4, Records: 1}, {Pos: 600, Bytes: 200, Base: 5, Records: 2},
 		},
 	})
@@ -132,8 +132,9 @@ func TestUnknownLossHasNoCount(t *testing.T) {
 	inv.Covers(t, "INV-C4")
 	f := newFakes(t)
 	f.apply(t, &metadata.SealSegment{
-		TopicName: "t", Topic: only.Range.Topic, Segment: only, Nonce: metadata.Nonce{3}, Gone: []storage.BrokerID{1},
-		Time: 2, Reason: metadata.SealOperator,
+		TopicName: "t", Topic: only.Range.Topic, Segment: only, Nonce: metadata.Nonce{3},
+		DeclaredLost: []storage.BrokerID{1},
+		Time:         2, Reason: metadata.SealOperator,
 	})
 	page, err := f.service().Fetch(t.Context(), &v1.FetchRequest{Topic: "t"})
 	if err != nil || len(page.GetGaps()) != 1 || page.GetGaps()[0].Offsets != nil {
@@ -161,7 +162,7 @@ func TestTimeSeekReportsLoss(t *testing.T) {
 	f := newFakes(t)
 	f.apply(t, &metadata.SealSegment{
 		TopicName: "t", Topic: only.Range.Topic, Segment: only, Nonce: metadata.Nonce{3}, End: 20, DataBytes: 5000,
-		Digest: 1, Votes: []storage.BrokerID{1}, Time: 100, Reason: metadata.SealSize,
+		Digest: 1, Holders: []storage.BrokerID{1}, Time: 100, Reason: metadata.SealSize,
 	})
 	begins := func(at int64) storage.Offset {
 		c, err := f.service().GetCursor(t.Context(), &v1.GetCursorRequest{
@@ -177,14 +178,14 @@ func TestTimeSeekReportsLoss(t *testing.T) {
 		}
 		return fr.Positions[0].Offset
 	}
-	resolve := func(nonce byte, from storage.Offset, places ...metadata.LostPlace) {
+	resolve := func(nonce byte, from storage.Offset, places ...metadata.LostRegion) {
 		f.apply(t, &metadata.ResolveSegment{
 			TopicName: "t", Topic: only.Range.Topic, Segment: only, Nonce: metadata.Nonce{nonce},
 			ExpectVersion: uint64(nonce - 4), LostFrom: from, DataBytes: 4000 - uint64(nonce), Digest: 2, Time: 200,
-			Places: places,
+			Regions: places,
 		})
 	}
-	resolve(4, 15, metadata.LostPlace{Pos: 400, Bytes: 200, Base: 4, Records: 2, Appended: 50})
+	resolve(4, 15, metadata.LostRegion{Pos: 400, Bytes: 200, Base: 4, Records: 2, Appended: 50})
 	for _, c := range []struct {
 		at         int64
 		says, want storage.Offset
@@ -207,7 +208,7 @@ func TestEarliestStartReportsNoGap(t *testing.T) {
 	f.add(t, 4)
 	f.apply(t, &metadata.SealSegment{
 		TopicName: "t", Topic: only.Range.Topic, Segment: only, Nonce: metadata.Nonce{3}, End: 4, DataBytes: 500,
-		Digest: 1, Votes: []storage.BrokerID{1}, Time: 2, Reason: metadata.SealSize,
+		Digest: 1, Holders: []storage.BrokerID{1}, Time: 2, Reason: metadata.SealSize,
 	})
 	f.apply(t, &metadata.OpenSegment{
 		TopicName: "t", Topic: only.Range.Topic, Range: only.Range, Seq: 1, Base: 4, Nonce: metadata.Nonce{4},

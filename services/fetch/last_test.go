@@ -26,7 +26,7 @@ func TestReadLastReportsEachLossOnce(t *testing.T) {
 	f.written = 7
 	f.apply(t, &metadata.SealSegment{
 		TopicName: "t", Topic: only.Range.Topic, Segment: only, Nonce: metadata.Nonce{3}, End: 11, DataBytes: 900,
-		Digest: 1, Votes: []storage.BrokerID{1}, Time: 2, Reason: metadata.SealSize,
+		Digest: 1, Holders: []storage.BrokerID{1}, Time: 2, Reason: metadata.SealSize,
 	})
 	f.apply(t, &metadata.ResolveSegment{
 		TopicName: "t", Topic: only.Range.Topic, Segment: only, Nonce: metadata.Nonce{4}, LostFrom: 7, DataBytes: 600,

@@ -136,7 +136,7 @@ func askRanges(n int, ask func(i int) error) error {
 func (s *Service) seekTime(ctx context.Context, t *metadata.Topic, f *frontier.Frontier, at storage.Time) error {
 	return askRanges(len(f.Positions), func(i int) error {
 		r := t.Range(f.Positions[i].Range)
-		segs := r.Closed
+		segs := r.Sealed
 		if r.Open != nil {
 			segs = append(segs[:len(segs):len(segs)], r.Open)
 		}

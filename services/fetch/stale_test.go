@@ -42,7 +42,7 @@ func sealedFakes(t *testing.T) *fakes {
 	f.committed, f.written = 4, 4
 	f.apply(t, &metadata.SealSegment{
 		TopicName: "t", Topic: f.topic.UID, Segment: f.topic.Owners()[0].Open.ID, Nonce: metadata.Nonce{8}, End: 2,
-		DataBytes: 100, Digest: 1, Votes: []storage.BrokerID{1}, Time: 4, Reason: metadata.SealSize,
+		DataBytes: 100, Digest: 1, Holders: []storage.BrokerID{1}, Time: 4, Reason: metadata.SealSize,
 	})
 	return f
 }

@@ -49,7 +49,7 @@ func (s *Service) PlanTimeMarks(
 // need the bucket.
 func needsTimeMark(r *metadata.Range) bool {
 	unmarked := 0
-	for _, seg := range slices.Backward(r.Closed) {
+	for _, seg := range slices.Backward(r.Sealed) {
 		if !seg.End.Holds(r.FirstUnmarked()) {
 			break
 		}

@@ -281,7 +281,7 @@ func TestSplitTriggersOneRebalance(t *testing.T) {
 		TopicName: "orders", Topic: topic, Ranges: []storage.RangeID{first},
 		Seals: []*metadata.SealSegment{{TopicName: "orders", Topic: topic,
 			Segment: storage.SegmentID{Range: first}, Nonce: metadata.Nonce{2}, End: storage.EndBefore(0),
-			Votes: []storage.BrokerID{1}, Time: 2, Reason: metadata.SealSize}},
+			Holders: []storage.BrokerID{1}, Time: 2, Reason: metadata.SealSize}},
 	})
 	for range 2 { // the first command was lost
 		if due := s.dueChanges(t.Context(), &seen, 2); len(due) != 1 || due[0].Kind != group.Rebalance {

@@ -197,7 +197,7 @@ func TestGroupsWithMembersComeFirst(t *testing.T) {
 func TestAgeOfEvictedRecordsComesFromTheMetadata(t *testing.T) {
 	evicted := &metadata.Segment{State: metadata.SegmentSealed, End: storage.EndBefore(10), SealTime: 77}
 	lag := &lagReport{total: fetch.Backlog{Records: 5}}
-	lag.noteStart(&metadata.Range{Closed: []*metadata.Segment{evicted}, SealedEnd: evicted.End}, 5)
+	lag.noteStart(&metadata.Range{Sealed: []*metadata.Segment{evicted}, SealedEnd: evicted.End}, 5)
 	lag.estimateAge(nil, time.Now())
 	if lag.needsRead() || lag.chooseOldest().UnixNano() != 77 {
 		t.Errorf("%+v", lag)

@@ -37,8 +37,8 @@ func (c *cluster) openSegment(r storage.RangeID, seq uint32, base storage.Offset
 
 func (c *cluster) sealSegment(end storage.End, reason metadata.SealReason, gone ...storage.BrokerID) {
 	c.apply(&metadata.SealSegment{TopicName: "orders", Topic: topic, Segment: storage.SegmentID{Range: firstRange},
-		Nonce: metadata.Nonce{3}, End: end, DataBytes: 5000, Digest: 1, Votes: []storage.BrokerID{1}, Time: 2,
-		Reason: reason, Gone: gone})
+		Nonce: metadata.Nonce{3}, End: end, DataBytes: 5000, Digest: 1, Holders: []storage.BrokerID{1}, Time: 2,
+		Reason: reason, DeclaredLost: gone})
 }
 
 func (c *cluster) expireSealed() {

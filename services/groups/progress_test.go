@@ -68,7 +68,7 @@ func TestKafkaMemberIsSampledAfterEachChange(t *testing.T) {
 	c.openSegment(first, 0, 0)
 	c.apply(&metadata.SealSegment{
 		TopicName: "k", Topic: uid, Segment: storage.SegmentID{Range: first}, Nonce: metadata.Nonce{3}, End: 2,
-		DataBytes: 5000, Digest: 1, Votes: []storage.BrokerID{1}, Time: 2, Reason: metadata.SealSize,
+		DataBytes: 5000, Digest: 1, Holders: []storage.BrokerID{1}, Time: 2, Reason: metadata.SealSize,
 	})
 	c.apply(&metadata.AdvanceStart{TopicName: "k", Topic: uid, Range: first, Start: 2, Time: 3})
 	expectSample("retention", true)

@@ -221,7 +221,7 @@ func limitRequest(name string, maxBytes int) storage.Limit {
 
 func (c *conn) describeCall(route string) admission.Call {
 	return admission.Call{
-		Route: route, Peer: c.peer, Header: c.credential, Limit: storage.LimitRequest, Patience: time.Second,
+		Route: route, Peer: c.peer, Header: c.credential, Limit: storage.LimitRequest, Timeout: time.Second,
 		ResponseCost: responseCost, Password: c.password, Certificates: c.certificates,
 	}
 }

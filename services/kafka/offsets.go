@@ -173,11 +173,11 @@ func (s *search) findOffset(ctx context.Context, l *lookup) error {
 func findTierOffset(p metadata.Partition, which int64) int64 {
 	local, uploaded := p.SealedEnd(), int64(-1)
 	for _, r := range p {
-		for _, seg := range r.Closed {
+		for _, seg := range r.Sealed {
 			if len(seg.Replicas) > 0 && seg.DeleteTime() == 0 {
 				local = min(local, r.Partition.OffsetOf(seg.Base))
 			}
-			if seg.Place() != nil || seg.Folded() != nil {
+			if seg.Location() != nil || seg.Folded() != nil {
 				uploaded = r.Partition.OffsetOf(seg.End.Next()) - 1
 			}
 		}

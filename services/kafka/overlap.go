@@ -103,7 +103,7 @@ func (p *produceCall) allowOverlap(batches int) {
 	}
 }
 
-// batchOrder implements produce.Order for one batch.
+// batchOrder implements produce.Sequencer for one batch.
 type batchOrder struct {
 	*overlap
 	request   *pipeline.Request
@@ -112,14 +112,14 @@ type batchOrder struct {
 	waited    time.Duration // for earlier requests
 }
 
-// IsReady implements produce.Order.
+// IsReady implements produce.Sequencer.
 func (b *batchOrder) IsReady(segment storage.SegmentID) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	return b.state.Err() == nil && b.state.MaySend(b.request, b.partition, segment)
 }
 
-// Await implements produce.Order.
+// Await implements produce.Sequencer.
 func (b *batchOrder) Await(ctx context.Context, segment storage.SegmentID) error {
 	began := time.Now()
 	err := b.await(func() bool { return b.state.MaySend(b.request, b.partition, segment) })
@@ -130,7 +130,7 @@ func (b *batchOrder) Await(ctx context.Context, segment storage.SegmentID) error
 	return nil
 }
 
-// Appended implements produce.Order.
+// Appended implements produce.Sequencer.
 func (b *batchOrder) Appended(segment storage.SegmentID) {
 	if !b.appended {
 		b.appended = true

@@ -51,7 +51,7 @@ func (*manualPrimary) CheckContact(string) error { return nil }
 func (*manualPrimary) CachedState() *root.State                         { return &root.State{Level: storage.CurrentLevel} }
 func (p *manualPrimary) ReadState(context.Context) (*root.State, error) { return p.CachedState(), nil }
 
-func (p *manualPrimary) EnsureHead(
+func (p *manualPrimary) EnsureOpenSegment(
 	_ context.Context,
 	_ storage.TopicUID,
 	r storage.RangeID,
@@ -139,7 +139,7 @@ func (p *manualPrimary) newServer(router produce.Router) *Server {
 	s := newServer()
 	s.deps.ControlPlane = staleCache{cached: p.topic}
 	s.deps.Produce = produce.New(produce.Deps{
-		Self: fakecluster.BrokerA, Topics: p, Heads: p, Router: router, Cluster: p,
+		Self: fakecluster.BrokerA, Topics: p, SegmentOpener: p, Router: router, Cluster: p,
 		IsUncommitted: func(storage.SegmentID, []byte) bool { return !p.holding },
 	})
 	return s

@@ -258,7 +258,7 @@ func (p *produceCall) appendBatches(ctx context.Context, all []*write) {
 		}
 		id := pipeline.Partition{Topic: w.target.UID, Number: w.response.Partition}
 		w.order = batchOrder{overlap: &p.conn.overlap, request: p.turn, partition: id}
-		request := produce.Request{Transcoded: w.batch, CheckRange: w.checkRange, Order: &w.order, WaitUntil: began}
+		request := produce.Request{Transcoded: w.batch, CheckRange: w.checkRange, Sequencer: &w.order, WaitUntil: began}
 		request.FormerIDs, request.SentBytes = w, w.sentBytes
 		if _, blocked := s.blocked.Load(id); !blocked && !p.waitedInVain {
 			request.WaitUntil = began.Add(failoverWait)

@@ -38,9 +38,9 @@ type Request struct {
 	WaitUntil time.Time
 	// CheckRange, if not nil, can refuse each range that a batch is about to be sent to.
 	CheckRange func(*metadata.Topic, *metadata.Range) error
-	// Order, if not nil, keeps Transcoded behind the batches of earlier calls. An overloaded
+	// Sequencer, if not nil, keeps Transcoded behind the batches of earlier calls. An overloaded
 	// primary is then waited for like a blocked range.
-	Order Order
+	Sequencer Sequencer
 	// Producer and Sequence make records idempotent.
 	Producer string
 	Sequence uint64
@@ -65,8 +65,8 @@ type FormerIDs interface {
 	ListFormerIDs(scope string) []storage.ProducerID
 }
 
-// Order lets a caller overlap calls whose batches must stay in order.
-type Order interface {
+// Sequencer lets a caller overlap calls whose batches must stay in order.
+type Sequencer interface {
 	// IsReady reports whether Await would return nil at once.
 	IsReady(storage.SegmentID) bool
 	// Await returns when the batch, or a part of it, may be sent to a segment. An error rejects it.
@@ -176,7 +176,7 @@ func (j *job) submit(ctx context.Context, shared bool) (err error) {
 		return err
 	}
 	c := newCall(j.s, j.topic, writes, req.isStrict())
-	c.conditional, c.checkRange, c.waitUntil, c.order = req.conditional, req.CheckRange, req.WaitUntil, req.Order
+	c.conditional, c.checkRange, c.waitUntil, c.order = req.conditional, req.CheckRange, req.WaitUntil, req.Sequencer
 	c.placedBy, c.named, c.onResult = req.placedBy, req.named != nil, j.onResult
 	c.claim = space.Plain
 	c.direct = req.direct && req.link != nil && !req.link.mayDelete

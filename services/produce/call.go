@@ -74,7 +74,7 @@ type call struct {
 	firstRound     []*write                                     // the writes, or their parts if they were placed
 	conditional    *conditional                                 // may be nil
 	checkRange     func(*metadata.Topic, *metadata.Range) error // may be nil
-	order          Order                                        // may be nil
+	order          Sequencer                                    // may be nil
 	placedBy       *metadata.Topic                              // see Request
 	named          bool                                         // a record names a partition
 	pending        int                                          // writes and parts without an outcome

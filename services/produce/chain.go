@@ -74,7 +74,7 @@ func (c *chain) updateState(update func(*producers.Chain)) {
 	c.changed = make(chan struct{})
 }
 
-// link is one request of a chain. It implements Order, and the request's goroutine owns it.
+// link is one request of a chain. It implements Sequencer, and the request's goroutine owns it.
 type link struct {
 	*chain
 	sequence, predecessor uint64
@@ -136,13 +136,13 @@ func (l *link) newRefusal(cause error) error {
 	return fmt.Errorf("this broker has not stored sequence %d: %w", l.predecessor, cause)
 }
 
-// IsReady implements Order.
+// IsReady implements Sequencer.
 func (l *link) IsReady(to storage.SegmentID) bool {
 	turn, _ := l.readTurn(to)
 	return turn == producers.Proceed
 }
 
-// Await implements Order.
+// Await implements Sequencer.
 func (l *link) Await(ctx context.Context, to storage.SegmentID) error {
 	if !l.awaitTurn(ctx, to, producers.Proceed) {
 		l.missedTurn = true
@@ -151,7 +151,7 @@ func (l *link) Await(ctx context.Context, to storage.SegmentID) error {
 	return nil
 }
 
-// Appended implements Order.
+// Appended implements Sequencer.
 func (l *link) Appended(in storage.SegmentID) {
 	// A few producers with full windows would otherwise make the primary refuse all writes.
 	isCongested := l.isCongested != nil && l.isCongested(in)
@@ -176,7 +176,7 @@ func (j *job) runChained(ctx context.Context, predecessor uint64) ([]Result, err
 		chain: j.s.chains.findOrAdd(chainKey{j.topic.UID, id}), sequence: sequence, predecessor: predecessor,
 		isCongested: j.s.deps.IsCongested,
 	}
-	j.req.link, j.req.Order = l, l
+	j.req.link, j.req.Sequencer = l, l
 	// The successors of this request may proceed only if all of it is stored. The deferred call
 	// reports a failure in every other case, including a panic.
 	stored := false

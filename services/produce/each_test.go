@@ -98,7 +98,7 @@ func TestItemThatAwaitsItsTurnDelaysNoOther(t *testing.T) {
 		s := w.service()
 		s.deps.IsUncommitted = func(storage.SegmentID, []byte) bool { return false }
 		items := []Item{
-			{Topic: "t", Request: Request{Batches: [][]byte{w.batch("held", "k")}, Order: turn}},
+			{Topic: "t", Request: Request{Batches: [][]byte{w.batch("held", "k")}, Sequencer: turn}},
 			{Topic: "t", Request: Request{Batches: [][]byte{w.batch("free", "k")}}},
 		}
 		s.AppendEach(t.Context(), admission.Internal(), items, func(some []int) {

@@ -61,8 +61,8 @@ func TestBlockedRangeDoesNotDelayOthers(t *testing.T) {
 	}
 }
 
-// chaosTopic is a topic with random seals, splits and slow primaries. It implements Heads and
-// Router.
+// chaosTopic is a topic with random seals, splits and slow primaries. It implements SegmentOpener
+// and Router.
 type chaosTopic struct {
 	*world
 	at sync.Mutex // guards the rest
@@ -85,7 +85,7 @@ type storedBatch struct {
 	done    func(wire.Appended, error)
 }
 
-func (s *chaosTopic) EnsureHead(
+func (s *chaosTopic) EnsureOpenSegment(
 	ctx context.Context, uid storage.TopicUID, id storage.RangeID,
 ) (*metadata.Segment, error) {
 	<-time.After(s.randomDelay(50))
@@ -200,7 +200,7 @@ func TestKeyOrderSurvivesSegmentAndRangeChanges(t *testing.T) {
 			for range s.IntN(12) {
 				later(s.randomDelay(150), s.injectFault)
 			}
-			service := New(Deps{Self: self, Topics: s, Heads: s, Router: s})
+			service := New(Deps{Self: self, Topics: s, SegmentOpener: s, Router: s})
 			res, err := service.Produce(t.Context(), &v1.ProduceRequest{Topic: "t", Batches: batches})
 			if err != nil {
 				t.Fatalf("seed %d: %v", seed, err)

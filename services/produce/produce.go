@@ -55,9 +55,9 @@ type Topics interface {
 	Await(ctx context.Context, uid storage.TopicUID, until func(*metadata.Topic) bool) (*metadata.Topic, error)
 }
 
-// Heads ensures that a range has an open segment.
-type Heads interface {
-	EnsureHead(ctx context.Context, uid storage.TopicUID, id storage.RangeID) (*metadata.Segment, error)
+// SegmentOpener ensures that a range has an open segment.
+type SegmentOpener interface {
+	EnsureOpenSegment(ctx context.Context, uid storage.TopicUID, id storage.RangeID) (*metadata.Segment, error)
 }
 
 // Router appends at the primary of a segment, local or remote. A rejection is either returned or
@@ -74,10 +74,10 @@ type Cluster interface {
 
 // Deps are the service's collaborators.
 type Deps struct {
-	Self   storage.BrokerID
-	Topics Topics
-	Heads  Heads
-	Router Router
+	Self          storage.BrokerID
+	Topics        Topics
+	SegmentOpener SegmentOpener
+	Router        Router
 	// IsUncommitted is replica.Service.IsUncommitted. It is required for ordered requests.
 	IsUncommitted func(storage.SegmentID, []byte) bool
 	// IsCongested is replica.Service.IsCongested. It may be nil.

@@ -31,7 +31,7 @@ const (
 var topicUID = storage.TopicUID{0xaa}
 
 // world is one topic in a real metadata machine, and the primaries of its ranges. It implements
-// Topics, Heads and Router.
+// Topics, SegmentOpener and Router.
 type world struct {
 	t testing.TB
 
@@ -93,7 +93,7 @@ func (w *world) roll(id storage.RangeID) *metadata.Segment {
 	if r.Open != nil {
 		w.must(&metadata.SealSegment{
 			TopicName: "t", Topic: topicUID, Segment: r.Open.ID, Nonce: w.nonce(),
-			End: storage.EndAfter(r.Open.Base, 1), DataBytes: 100, Digest: 1, Votes: r.Open.Replicas, Time: 3,
+			End: storage.EndAfter(r.Open.Base, 1), DataBytes: 100, Digest: 1, Holders: r.Open.Replicas, Time: 3,
 			Reason: metadata.SealSize,
 		})
 		r = w.machine.View().TopicByUID(topicUID).Range(id)
@@ -141,7 +141,7 @@ func (w *world) keyIn(n int) string {
 
 func (w *world) service() *Service {
 	never := func(storage.SegmentID, []byte) bool { return false }
-	return New(Deps{Self: self, Topics: w, Heads: w, Router: w, IsUncommitted: never})
+	return New(Deps{Self: self, Topics: w, SegmentOpener: w, Router: w, IsUncommitted: never})
 }
 
 func (w *world) view() *metadata.View {
@@ -191,7 +191,9 @@ func (w *world) Await(
 	}
 }
 
-func (w *world) EnsureHead(ctx context.Context, _ storage.TopicUID, id storage.RangeID) (*metadata.Segment, error) {
+func (w *world) EnsureOpenSegment(
+	ctx context.Context, _ storage.TopicUID, id storage.RangeID,
+) (*metadata.Segment, error) {
 	if w.noHead != nil {
 		if err := w.noHead(ctx); err != nil {
 			return nil, err
@@ -596,7 +598,7 @@ func (w *world) split(id storage.RangeID) {
 	w.must(&metadata.ReplaceRanges{
 		TopicName: "t", Topic: topicUID, Ranges: []storage.RangeID{id}, Seals: []*metadata.SealSegment{{
 			TopicName: "t", Topic: topicUID, Segment: r.Open.ID, Nonce: w.nonce(), End: storage.EndBefore(r.Open.Base),
-			Votes: r.Open.Replicas, Time: 3, Reason: metadata.SealSplit,
+			Holders: r.Open.Replicas, Time: 3, Reason: metadata.SealSplit,
 		}},
 	})
 	halves := w.machine.View().TopicByUID(topicUID).Range(id).Children
@@ -785,7 +787,7 @@ func TestRetryAppendsOnlyMissingPartOfBatch(t *testing.T) {
 		k.table.Record(storage.RangeID{}, &batch.Header{
 			Kind: batch.KindData, Producer: storage.ProducerID{1}, Sequence: 7, Slice: eighth, Records: 1,
 		})
-		s := New(Deps{Self: self, Topics: w, Heads: w, Router: k})
+		s := New(Deps{Self: self, Topics: w, SegmentOpener: w, Router: k})
 		for _, known := range []bool{false, true} {
 			res, err := s.Produce(t.Context(), &v1.ProduceRequest{Topic: "t", Batches: [][]byte{bytes.Clone(data)}})
 			if err != nil {

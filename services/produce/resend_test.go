@@ -55,7 +55,7 @@ func (p *placedTopic) addSegment() {
 	seg := p.topic().Range(id).Open
 	p.w.must(&metadata.SealSegment{
 		TopicName: "p", Topic: p.uid, Segment: seg.ID, Nonce: p.w.nonce(), End: storage.EndAfter(seg.Base, 1),
-		DataBytes: 100, Digest: 1, Votes: seg.Replicas, Time: now, Reason: metadata.SealSize,
+		DataBytes: 100, Digest: 1, Holders: seg.Replicas, Time: now, Reason: metadata.SealSize,
 	})
 }
 

@@ -234,14 +234,14 @@ func (c *call) reportAppended(w *write, in storage.SegmentID) {
 	}
 }
 
-// startSegmentLookup parks a write until its range may accept it: until EnsureHead returns, the
-// range's metadata changes, or segmentWait has passed. Other ranges continue meanwhile.
+// startSegmentLookup parks a write until its range may accept it: until EnsureOpenSegment returns,
+// the range's metadata changes, or segmentWait has passed. Other ranges continue meanwhile.
 func (c *call) startSegmentLookup(ctx context.Context, r *metadata.Range, w *write, ensure bool) {
 	if err := c.s.deps.Topics.CheckContact(c.name); err != nil && !c.waitsForBlocked() {
 		c.rejectWrite(w, err) // this broker would not learn of the next segment, and the client can try another
 		return
 	}
-	backOff := errors.Is(w.err, storage.ErrUnavailable) // EnsureHead may return the segment that refused it
+	backOff := errors.Is(w.err, storage.ErrUnavailable) // EnsureOpenSegment may return the segment that refused it
 	w.awaitsSegment = true
 	c.queueRetry(w)
 	if c.lookingUp[r.ID] {
@@ -289,11 +289,11 @@ func (c *call) lookUpSegment(ctx context.Context, r *metadata.Range, ensure bool
 // ensureHead gives up at waitUntil. The coordinator then still opens the segment.
 func (c *call) ensureHead(ctx context.Context, id storage.RangeID) (*metadata.Segment, error) {
 	if c.waitUntil.IsZero() {
-		return c.s.deps.Heads.EnsureHead(ctx, c.topic, id)
+		return c.s.deps.SegmentOpener.EnsureOpenSegment(ctx, c.topic, id)
 	}
 	ctx, cancel := context.WithTimeout(ctx, max(time.Until(c.waitUntil), minLookupWait))
 	defer cancel()
-	head, err := c.s.deps.Heads.EnsureHead(ctx, c.topic, id)
+	head, err := c.s.deps.SegmentOpener.EnsureOpenSegment(ctx, c.topic, id)
 	if err != nil && ctx.Err() != nil && !errors.Is(err, storage.ErrUnavailable) {
 		err = errNoOpenSegment
 	}

@@ -59,7 +59,7 @@ func newConvertedWorld(t *testing.T) (*world, *metadata.Segment) {
 	seg := w.roll(w.rangeAt(0))
 	w.must(&metadata.SealSegment{
 		TopicName: "t", Topic: topicUID, Segment: seg.ID, Nonce: w.nonce(), End: storage.EndAfter(seg.Base, 1),
-		DataBytes: 100, Digest: 1, Votes: seg.Replicas, Time: 3, Reason: metadata.SealSize,
+		DataBytes: 100, Digest: 1, Holders: seg.Replicas, Time: 3, Reason: metadata.SealSize,
 	})
 	for _, n := range []uint32{1, 2} {
 		w.must(&metadata.ReplaceRanges{
@@ -77,7 +77,7 @@ func TestRetryOfAForgottenProducerGetsItsShadowTombstone(t *testing.T) {
 	batch.Stamp(old, 0, 5, storage.Slice{})
 	w.append = func(a appending) error { shadows++; a.done(nil); return nil }
 	s := New(Deps{
-		Self: self, Topics: w, Heads: w, Router: w,
+		Self: self, Topics: w, SegmentOpener: w, Router: w,
 		Cluster: shadowCluster{staleCluster{storage.LevelShadowTombstones, true}},
 		Scan: func(
 			_ context.Context, _ *metadata.Topic, r *metadata.Range, _ storage.Offset, _ []storage.Position,
@@ -126,7 +126,7 @@ func (e endlessTopic) deleteKey(t *testing.T) (appended int, res *v1.ProduceResp
 		data, cluster := w.batch("v", other), staleCluster{storage.LevelShadowTombstones, true}
 		w.append = func(a appending) error { appended++; a.done(nil); return nil }
 		s := New(Deps{
-			Self: self, Topics: w, Heads: w, Router: w, Cluster: currentLevel{cluster},
+			Self: self, Topics: w, SegmentOpener: w, Router: w, Cluster: currentLevel{cluster},
 			Scan: func(
 				ctx context.Context, _ *metadata.Topic, r *metadata.Range, _ storage.Offset, _ []storage.Position,
 				visit func([]byte, storage.End, bool) bool,

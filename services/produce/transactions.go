@@ -28,7 +28,7 @@ type OwnBatch struct {
 // name to another topic.
 //
 // order may be nil. Otherwise all batches are for one range, and it treats them as one.
-func (s *Service) AppendOwn(ctx context.Context, batches []OwnBatch, order Order) []Result {
+func (s *Service) AppendOwn(ctx context.Context, batches []OwnBatch, order Sequencer) []Result {
 	began, writes := time.Now(), make([]*write, len(batches))
 	var topics []*metadata.Topic
 	byTopic := map[storage.TopicUID][]*write{}
@@ -70,9 +70,10 @@ type Part struct {
 	Partition int32
 }
 
-// Divide validates records and places them as Append would, so that every publication of their
-// transaction agrees. It returns the parts by partition, and a warning or "". t must be current.
-func (s *Service) Divide(
+// PlaceRecords validates records and places them as Append would, so that every publication of
+// their transaction agrees. It returns the parts by partition, and a warning or "". t must be
+// current.
+func (s *Service) PlaceRecords(
 	ctx context.Context, ticket *admission.Ticket, t *metadata.Topic, records []*v1.Record,
 ) (_ []Part, warning string, _ error) {
 	req := &Request{Records: protoRecords(records), named: listNamed(records)}

@@ -43,7 +43,7 @@ func TestPinnedBatchGoesWholeToItsPosition(t *testing.T) {
 	}
 	data, _ := b.Build(nil, batch.Options{Pinned: true, Slice: storage.Slice{Prefix: 1, Depth: 1}})
 	send := func(level atLevel, refusal error) ([]Result, error) {
-		s := New(Deps{Self: self, Topics: w, Heads: w, Router: router, Cluster: level})
+		s := New(Deps{Self: self, Topics: w, SegmentOpener: w, Router: router, Cluster: level})
 		return s.Append(t.Context(), admission.Internal(), "t", Request{
 			Transcoded: data, CheckRange: func(*metadata.Topic, *metadata.Range) error { return refusal },
 		})
@@ -73,7 +73,7 @@ func TestWaitUntilEndsOnlyTheWaitForABlockedRange(t *testing.T) {
 		var b batch.Builder
 		b.Add(&batch.Record{Key: []byte("k")}, 0)
 		data, _ := b.Build(nil, batch.Options{})
-		s := New(Deps{Self: self, Topics: w, Heads: w, Router: w, Cluster: atLevel(storage.CurrentLevel)})
+		s := New(Deps{Self: self, Topics: w, SegmentOpener: w, Router: w, Cluster: atLevel(storage.CurrentLevel)})
 		req := Request{Transcoded: data, WaitUntil: began.Add(time.Second)}
 
 		w.noHead = func(ctx context.Context) error { <-ctx.Done(); return ctx.Err() }

@@ -20,7 +20,7 @@ var backupKinds = []string{"/s1/", "/m1/", "/m1/cluster/", "/g1/", "/BROKERS", "
 
 // backUpEverything starts a cluster whose bucket has each kind of backup.
 func backUpEverything(t *testing.T, w *World) {
-	w.Root.Level, w.ScrubEvery = storage.LevelSchemas, 20*time.Minute
+	w.Root.Level, w.ScrubInterval = storage.LevelSchemas, 20*time.Minute
 	topic, _ := w.FlushedTopic(t)
 	Pass(2 * time.Minute) // so that the groups are due at another time than the manifest
 	reset(w, topic, "readers", 1)
@@ -42,7 +42,7 @@ func TestLostBackupsAreRewritten(t *testing.T) {
 			return errors.Join(s.Flush(w.T.Context(), "orders", nil), s.FlushMetadata(w.T.Context()))
 		},
 		"daily check": func(w *World) error {
-			Pass(w.ScrubEvery + time.Minute)
+			Pass(w.ScrubInterval + time.Minute)
 			return nil
 		},
 	} {

@@ -51,7 +51,7 @@ func TestClonedClusterDoesNotModifyBucket(t *testing.T) {
 		if err := service.Flush(t.Context(), same.Name, nil); !errors.Is(err, storage.ErrConflict) {
 			t.Errorf("the copy's flush: %v, want a refusal", err)
 		}
-		for _, seg := range other.Topic(same.UID).Owners()[0].Closed {
+		for _, seg := range other.Topic(same.UID).Owners()[0].Sealed {
 			if seg.Object != nil || len(seg.Replicas) == 0 {
 				t.Errorf("the copy has stored segment %s, or let go of it", seg.ID)
 			}

@@ -113,7 +113,7 @@ func (s *Service) awaitUploads(ctx context.Context, t *metadata.Topic) error {
 		for _, b := range s.listUploaders(t) {
 			if !asked[b] {
 				asked[b] = true
-				requests.Go(func() { s.requestHurry(ctx, b, uid) })
+				requests.Go(func() { s.requestPriority(ctx, b, uid) })
 			}
 		}
 		if time.Since(probed) >= flushVerifyInterval {
@@ -142,10 +142,10 @@ func (s *Service) listUploaders(t *metadata.Topic) (all []storage.BrokerID) {
 	return all
 }
 
-// requestHurry is only a hint, which earlier versions refuse.
-func (s *Service) requestHurry(ctx context.Context, b storage.BrokerID, topic storage.TopicUID) {
+// requestPriority is only a hint, which earlier versions refuse.
+func (s *Service) requestPriority(ctx context.Context, b storage.BrokerID, topic storage.TopicUID) {
 	if b == s.Topics.Self {
-		s.Upload.Hurry(topic)
+		s.Upload.Prioritize(topic)
 		return
 	}
 	_, _ = s.deps.SeeObject(ctx, b, storage.SegmentID{Range: storage.RangeID{Topic: topic}}, 0, false)
@@ -156,7 +156,7 @@ func (s *Service) requestHurry(ctx context.Context, b storage.BrokerID, topic st
 func (s *Service) FindSaved(ctx context.Context, t *metadata.Topic) metadata.Saved {
 	if !s.Topics.Policy(t).Tiering {
 		for seg := range topics.SealedSegments(t) {
-			if seg.Place() != nil { // it was tiered earlier, or restored
+			if seg.Location() != nil { // it was tiered earlier, or restored
 				return metadata.SavedPart
 			}
 		}
@@ -192,5 +192,5 @@ func hasUploadBacklog(t *metadata.Topic) bool {
 }
 
 func awaitsUpload(seg *metadata.Segment) bool {
-	return seg.HasData() && seg.Place() == nil && seg.DeleteTime() == 0
+	return seg.HasData() && seg.Location() == nil && seg.DeleteTime() == 0
 }

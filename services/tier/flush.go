@@ -321,7 +321,7 @@ func (s *Service) sealAndCountPending(
 	out, uploaders = FlushProgress{Topic: t.Name}, map[storage.BrokerID]storage.SegmentID{}
 	for _, r := range t.Ranges() {
 		var next storage.BrokerID
-		for _, seg := range r.Closed {
+		for _, seg := range r.Sealed {
 			lacksObject := seg.Object == nil || seg.Outdated()
 			awaitsUpload := seg.HasData() && lacksObject && seg.DeleteTime() == 0
 			if awaitsUpload && until[r.ID].Holds(seg.Base) {

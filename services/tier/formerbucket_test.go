@@ -53,11 +53,11 @@ func TestFormerBucketGetsLatestManifest(t *testing.T) {
 
 		last := w.Topic(topic.UID).Owners()[0]
 		w.MustApply(&metadata.AdvanceStart{
-			TopicName: "orders", Topic: topic.UID, Range: last.ID, Start: last.Closed[0].End.Next(),
+			TopicName: "orders", Topic: topic.UID, Range: last.ID, Start: last.Sealed[0].End.Next(),
 			Time: storage.Time(time.Now().UnixNano()),
 		})
 		w.Await("the first segment forgotten", func() bool {
-			return w.Topic(topic.UID).Owners()[0].Closed[0].ID.Seq > 0
+			return w.Topic(topic.UID).Owners()[0].Sealed[0].ID.Seq > 0
 		})
 		if left := ListKeys(t, w.Store, tiering.TopicPrefix(ClusterID, topic.UID)); len(left) > 0 {
 			t.Fatalf("still there: %v", left)
@@ -94,7 +94,7 @@ func TestLateFirstManifestDoesNotReviveATopic(t *testing.T) {
 
 func testLateFirstManifest(t *testing.T, forgotten bool) {
 	Bubble(t, func(t *testing.T, w *World) {
-		w.SweepEvery = 1000 * time.Hour
+		w.SweepInterval = 1000 * time.Hour
 		w.StartAll()
 		Pass(time.Minute)
 		w.Store.Inject(memstore.Fault{Kind: memstore.Throttle503, Op: memstore.Put})
@@ -122,7 +122,7 @@ func testLateFirstManifest(t *testing.T, forgotten bool) {
 func TestFirstManifestOfALostWriterDoesNotReviveATopic(t *testing.T) {
 	inv.Covers(t, "INV-F3")
 	Bubble(t, func(t *testing.T, w *World) {
-		w.SweepEvery = 1000 * time.Hour
+		w.SweepInterval = 1000 * time.Hour
 		w.FlushedTopic(t) // the cluster has claimed the bucket
 		topic := w.CreateTopic("brief", 1)
 		w.MustApply(&metadata.DeleteTopic{Name: "brief", Nonce: w.NextNonce(), Time: 9})

@@ -48,13 +48,13 @@ func TestUnresponsiveBucketDoesNotBlockOthers(t *testing.T) {
 		for i, topic := range topics {
 			now := w.Topic(topic.UID)
 			r := now.Ranges()[0]
-			if r.Start != r.Closed[0].End.Next() {
+			if r.Start != r.Sealed[0].End.Next() {
 				t.Errorf("%s: retention waits for a bucket", topic.Name)
 			}
 			if i%2 == 0 {
 				continue
 			}
-			if seg := r.Closed[1]; seg.Object == nil {
+			if seg := r.Sealed[1]; seg.Object == nil {
 				t.Errorf("%s: not uploaded", topic.Name)
 			}
 			if m := newest(t, well, topic.UID); m.Ranges[0].Start != r.Start {
@@ -63,7 +63,7 @@ func TestUnresponsiveBucketDoesNotBlockOthers(t *testing.T) {
 		}
 		Pass(2 * time.Hour)
 		for i, topic := range topics {
-			if n := len(w.Topic(topic.UID).Ranges()[0].Closed); i%2 == 1 && n != 0 {
+			if n := len(w.Topic(topic.UID).Ranges()[0].Sealed); i%2 == 1 && n != 0 {
 				t.Errorf("%s: %d segments that have expired are still there", topic.Name, n)
 			}
 		}
@@ -87,7 +87,7 @@ func TestManifestWritesAreRateLimited(t *testing.T) {
 				w.Do(func() { w.Root.PolicyVersion++ }) // this test has no watch notifications
 			}
 		}
-		if first := w.Topic(topic.UID).Ranges()[0].Closed[0].ID.Seq; first == 0 {
+		if first := w.Topic(topic.UID).Ranges()[0].Sealed[0].ID.Seq; first == 0 {
 			t.Fatal("no segment was forgotten")
 		}
 		n := 0
@@ -120,7 +120,7 @@ func TestRejectedTopicDoesNotBlockOthers(t *testing.T) {
 		}
 		w.StartAll()
 		Pass(time.Minute)
-		for _, seg := range w.Topic(other.UID).Ranges()[0].Closed {
+		for _, seg := range w.Topic(other.UID).Ranges()[0].Sealed {
 			if seg.Object == nil {
 				t.Fatalf("segment %d is not in the bucket after a minute", seg.ID.Seq)
 			}

@@ -41,7 +41,7 @@ func TestLiveTopicKeepsItsManifest(t *testing.T) {
 			})
 			w.MustApply(&metadata.SealSegment{
 				TopicName: topic.Name, Topic: topic.UID, Segment: id, Nonce: w.NextNonce(),
-				Votes: []storage.BrokerID{BrokerA}, Time: 1, Reason: metadata.SealAge,
+				Holders: []storage.BrokerID{BrokerA}, Time: 1, Reason: metadata.SealAge,
 			})
 		},
 	} {

@@ -20,7 +20,7 @@ import (
 func TestFlushVerifiesObjectsExist(t *testing.T) {
 	inv.Covers(t, "INV-T1")
 	Bubble(t, func(t *testing.T, w *World) {
-		w.ScrubEvery = 10_000 * time.Hour
+		w.ScrubInterval = 10_000 * time.Hour
 		topic := w.CreateTopic("orders", 1)
 		gone := w.Seal(topic, 0, 2, BrokerA)
 		for range 3 {
@@ -53,7 +53,7 @@ func TestFlushVerifiesObjectsExist(t *testing.T) {
 			!strings.Contains(err.Error(), "1 objects are missing") {
 			t.Errorf("flush with a lost object: %v", err)
 		}
-		for _, seg := range w.Topic(topic.UID).Ranges()[0].Closed {
+		for _, seg := range w.Topic(topic.UID).Ranges()[0].Sealed {
 			if seg.ID != gone.ID && w.Object(w.KeyOf(seg)) == nil {
 				t.Errorf("segment %s is not in the bucket", seg.ID)
 			}

@@ -78,7 +78,7 @@ func (s *Service) MoveBucket(ctx context.Context, m Move) (out Moved, err error)
 	version := st.TieringVersion
 	for _, c := range moves {
 		c.ExpectVersion, c.KeepClaim = version, keep
-		if st.Place(c.From).URL != c.To { // otherwise an interrupted move already did this step
+		if st.Location(c.From).URL != c.To { // otherwise an interrupted move already did this step
 			version++
 		}
 		if err := s.deps.ControlPlane.MoveBucket(ctx, c); err != nil {
@@ -119,11 +119,11 @@ func (s *Service) checkMoveTarget(
 	for t := range all.Topics() {
 		var inSource []*metadata.Segment
 		for seg := range topics.SealedSegments(t) {
-			if seg.Place() == nil || seg.DeleteTime() != 0 {
+			if seg.Location() == nil || seg.DeleteTime() != 0 {
 				continue
 			}
-			at := st.Place(seg.Place().Bucket)
-			i := slices.IndexFunc(moves, func(c root.MoveBucket) bool { return st.Place(c.From) == at })
+			at := st.Location(seg.Location().Bucket)
+			i := slices.IndexFunc(moves, func(c root.MoveBucket) bool { return st.Location(c.From) == at })
 			if i >= 0 {
 				inSource, used[i] = append(inSource, seg), true
 			} else if !slices.Contains(known, at.URL) {
@@ -137,7 +137,7 @@ func (s *Service) checkMoveTarget(
 		}
 	}
 	// A bucket without objects must still move if the cluster has claimed it.
-	used[0] = used[0] || st.Claim(st.Place(moves[0].From).URL).Epoch > 0
+	used[0] = used[0] || st.Claim(st.Location(moves[0].From).URL).Epoch > 0
 	var needed []root.MoveBucket
 	for i, c := range moves {
 		if used[i] {
@@ -163,7 +163,7 @@ func (s *Service) shouldKeepTargetClaim(
 			return true, err
 		}
 	}
-	c := st.Claim(st.Place(m.From).URL)
+	c := st.Claim(st.Location(m.From).URL)
 	if c.Epoch == 0 {
 		return true, nil
 	}
@@ -171,7 +171,7 @@ func (s *Service) shouldKeepTargetClaim(
 	ours := last && at.Token == c.Token
 	if err == nil && last && at.Epoch == 0 {
 		// Recorded after the copy or during a source outage; it will be written next.
-		ours, err = s.claimMatchesSource(ctx, b, st.Place(m.From).URL, c.Epoch)
+		ours, err = s.claimMatchesSource(ctx, b, st.Location(m.From).URL, c.Epoch)
 	}
 	if err == nil && !ours {
 		err = fmt.Errorf("%s: %w: %w", m.To, claim.ErrTaken, storage.ErrConflict)
@@ -207,7 +207,7 @@ func (s *Service) claimMatchesSource(
 // conflicting data), storage.ErrInvalid (unknown bucket), storage.ErrUnavailable.
 func (s *Service) Reclaim(ctx context.Context, url string) error {
 	url = cmp.Or(url, s.cfg.Bucket)
-	at := s.Topics.Place(url).URL // it may have moved
+	at := s.Topics.Location(url).URL // it may have moved
 	if !slices.Contains(s.Buckets.Claimed(), at) {
 		return fmt.Errorf("this cluster does not write to bucket %q: %w", url, storage.ErrInvalid)
 	}

@@ -32,7 +32,7 @@ func TestMovedBucketIsReadAndWritten(t *testing.T) {
 		w.KillAll()
 
 		last := tiering.Name{
-			Segment: w.Topic(topic.UID).Ranges()[0].Closed[4].ID, Base: w.Topic(topic.UID).Ranges()[0].Closed[4].Base,
+			Segment: w.Topic(topic.UID).Ranges()[0].Sealed[4].ID, Base: w.Topic(topic.UID).Ranges()[0].Sealed[4].Base,
 			Attempt: 1,
 		}.Key(ClusterID)
 		old, here := w.Store, CopyOf(t, w.Store, last)

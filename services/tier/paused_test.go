@@ -47,7 +47,7 @@ func TestNothingIsDeletedWhilePaused(t *testing.T) {
 			s.Retention.MakeRoom(t.Context(), 1<<40)
 			s.Retention.MakeRoom(t.Context(), 1<<40)
 		}
-		for i, seg := range w.Topic(topic.UID).Ranges()[0].Closed {
+		for i, seg := range w.Topic(topic.UID).Ranges()[0].Sealed {
 			if len(seg.Replicas) != 1 {
 				t.Errorf("copy %d is gone", i)
 			}

@@ -50,7 +50,7 @@ func diskAt(w *World, v *metadata.View) survivorDisk {
 	disk := survivorDisk{}
 	for t := range v.Topics {
 		for _, r := range t.Ranges() {
-			for _, seg := range r.Closed {
+			for _, seg := range r.Sealed {
 				disk[seg.ID] = survivingReplica{seg.Base, w.Made[seg.ID]}
 			}
 			if seg := r.Open; seg != nil {
@@ -246,7 +246,7 @@ func TestRecoveredRangeEndsWithItsOpenSegment(t *testing.T) {
 		End:       5,
 		DataBytes: 100,
 		Digest:    1,
-		Votes:     open.Replicas,
+		Holders:   open.Replicas,
 		Time:      2,
 		Reason:    metadata.SealSize,
 		Next:      &open,

@@ -67,7 +67,7 @@ func TestRecoveryDetectsDifferentFoldedHistory(t *testing.T) {
 		other.MustApply(&metadata.SealSegment{
 			TopicName: "orders", Topic: w.Orders.UID, Segment: storage.SegmentID{Range: r}, Nonce: other.NextNonce(),
 			End: first.End, DataBytes: uint64(first.Bytes), Digest: first.Digest, Time: 1, Reason: metadata.SealSize,
-			Votes: []storage.BrokerID{BrokerA},
+			Holders: []storage.BrokerID{BrokerA},
 		})
 		other.Seal(w.Orders, 0, 1, BrokerA) // the bucket has two batches here
 		old := recovery.Metadata{Root: w.CachedState(), Vnodes: map[uint32]*metadata.View{0: other.View()}}

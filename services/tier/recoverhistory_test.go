@@ -29,8 +29,8 @@ func changeTopic(w *World, rng *rand.Rand, t *metadata.Topic) {
 		pair := []storage.RangeID{t.Owners()[max(k-1, 0)].ID, t.Owners()[k].ID}
 		_, _ = w.Apply(&metadata.ReplaceRanges{TopicName: t.Name, Topic: t.UID, Ranges: pair})
 	case 3, 4:
-		if len(r.Closed) > 0 {
-			start := r.Closed[rng.IntN(len(r.Closed))].End.Next()
+		if len(r.Sealed) > 0 {
+			start := r.Sealed[rng.IntN(len(r.Sealed))].End.Next()
 			_, _ = w.Apply(&metadata.AdvanceStart{
 				TopicName: t.Name, Topic: t.UID, Range: r.ID, Start: start, Time: now,
 			})

@@ -146,7 +146,7 @@ func TestColdReadOfSmallObjects(t *testing.T) {
 			return int(b.Service.Status().Buckets[0].Cold.Gets)
 		}
 		most := 0
-		for i, seg := range w.Topic(topic.UID).Ranges()[0].Closed {
+		for i, seg := range w.Topic(topic.UID).Ranges()[0].Sealed {
 			readWhole(b, seg)
 			ahead := fetched() - (i + 1)
 			most = max(most, ahead)

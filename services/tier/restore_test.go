@@ -25,7 +25,7 @@ import (
 func batches(b *Broker, t *metadata.Topic) (out []byte) {
 	b.T.Helper()
 	for _, r := range t.Ranges() {
-		for _, seg := range r.Closed {
+		for _, seg := range r.Sealed {
 			if !seg.HasData() {
 				continue
 			}
@@ -159,7 +159,7 @@ func TestRestoreFromTheBucketAlone(t *testing.T) {
 			t.Error("an object is missing")
 		}
 		key := tiering.Name{
-			Segment: n.Topic(copied.Plan.State.UID).Ranges()[0].Closed[0].ID, Attempt: 1,
+			Segment: n.Topic(copied.Plan.State.UID).Ranges()[0].Sealed[0].ID, Attempt: 1,
 		}.Key(n.Cluster)
 		if _, err := n.Store.Head(t.Context(), key); err != nil && !errors.Is(err, objectstore.ErrNotFound) {
 			t.Error(err)
@@ -235,7 +235,7 @@ func TestRestoreToleratesCorruptFooters(t *testing.T) {
 			len(m.Ranges[0].Segments) != 1 || !w.Tiered() {
 			t.Fatalf("%+v, %v", m, err)
 		}
-		for _, seg := range w.Topic(topic.UID).Ranges()[0].Closed {
+		for _, seg := range w.Topic(topic.UID).Ranges()[0].Sealed {
 			w.Store.Damage(tiering.Name{Segment: seg.ID, Base: seg.Base, Attempt: 1}.Key(ClusterID),
 				int64(seg.Object.Bytes)-30)
 		}

@@ -309,7 +309,7 @@ func TestFlushRecordsDeletions(t *testing.T) {
 	inv.Covers(t, "INV-F3")
 	Bubble(t, func(t *testing.T, w *World) {
 		orders := backUpTwoBuckets(w)
-		w.SweepEvery = 1000 * time.Hour
+		w.SweepInterval = 1000 * time.Hour
 		w.StartAll()
 		Pass(time.Minute)
 		for _, name := range []string{"clicks", "orders"} {

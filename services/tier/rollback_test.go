@@ -127,7 +127,7 @@ func TestBorrowedObjectsStay(t *testing.T) {
 			t.Fatal(err)
 		}
 		Pass(3 * time.Hour)
-		if n := len(w.Topic(topic.UID).Ranges()[0].Closed); n != 0 {
+		if n := len(w.Topic(topic.UID).Ranges()[0].Sealed); n != 0 {
 			t.Errorf("%d segments marked for deletion are still in the metadata", n)
 		}
 		if got := batches(w.Brokers[BrokerA], w.Topic(r.Plan.State.UID)); !bytes.Equal(got, was) {

@@ -79,7 +79,7 @@ func TestBulkWorkOverlapsItsRequests(t *testing.T) {
 		Pass(time.Minute)
 		measureTrips(t, "restore", func() { must(t, restoreAll(t.Context(), n, "mem:/old", restore.Options{})) })
 		measureTrips(t, "backward scan", func() {
-			for _, seg := range slices.Backward(n.CachedTopics(0)[0].Ranges()[0].Closed) {
+			for _, seg := range slices.Backward(n.CachedTopics(0)[0].Ranges()[0].Sealed) {
 				_, err := n.Brokers[BrokerA].Service.Buckets.Read(t.Context(), seg, seg.Base, seg.End, 1,
 					func(n int) []byte { return make([]byte, n) })
 				must(t, err)
@@ -95,7 +95,7 @@ func TestEvictionAndDeletionOverlapTheirRequests(t *testing.T) {
 	Bubble(t, func(t *testing.T, w *World) {
 		w.Store, w.Grace = newSlowStore(), time.Second
 		topic := fillSlowBucket(w, "orders", manySegments)
-		segments := func() []*metadata.Segment { return w.Topic(topic.UID).Ranges()[0].Closed }
+		segments := func() []*metadata.Segment { return w.Topic(topic.UID).Ranges()[0].Sealed }
 		w.StartAll()
 		must(t, w.Brokers[BrokerA].Service.Flush(t.Context(), "orders", nil))
 		w.KillAll()
@@ -115,7 +115,7 @@ func TestEvictionAndDeletionOverlapTheirRequests(t *testing.T) {
 
 func TestSweepOverlapsItsRequests(t *testing.T) {
 	Bubble(t, func(t *testing.T, w *World) {
-		w.Store, w.Grace, w.SweepEvery = newSlowStore(), time.Second, 100*time.Hour
+		w.Store, w.Grace, w.SweepInterval = newSlowStore(), time.Second, 100*time.Hour
 		for i := range manySegments {
 			fillSlowBucket(w, fmt.Sprint("t", i, "-"), 1)
 		}
@@ -230,7 +230,7 @@ func TestThrottlingBucketDelaysNoOtherBucket(t *testing.T) {
 
 func TestRefusedDeletesAreProbedWithOneKey(t *testing.T) {
 	Bubble(t, func(t *testing.T, w *World) {
-		w.Grace, w.SweepEvery = time.Second, 100*time.Hour
+		w.Grace, w.SweepInterval = time.Second, 100*time.Hour
 		topic := fillSlowBucket(w, "orders", 50)
 		w.StartAll()
 		w.Await("all in the bucket", w.Tiered)
@@ -243,6 +243,6 @@ func TestRefusedDeletesAreProbedWithOneKey(t *testing.T) {
 			t.Errorf("%d keys were tried", w.Store.Calls(memstore.Head)-before)
 		}
 		w.Store.Heal()
-		w.Await("all removed", func() bool { return len(w.Topic(topic.UID).Ranges()[0].Closed) == 0 })
+		w.Await("all removed", func() bool { return len(w.Topic(topic.UID).Ranges()[0].Sealed) == 0 })
 	})
 }

@@ -89,7 +89,7 @@ func (s *Service) addTopicStatus(
 	}
 	isOldest := func(at storage.Time) bool { return oldest == 0 || at < oldest }
 	for _, r := range t.Ranges() {
-		for _, seg := range r.Closed {
+		for _, seg := range r.Sealed {
 			// A report about an earlier attempt concerns an object that has been replaced.
 			if attempt, ok := bad[seg.ID]; ok && seg.Object != nil && seg.Object.Attempt == attempt &&
 				seg.DeleteTime() == 0 {

@@ -16,7 +16,7 @@ func TestSweepKeepsFoldedDataThatARestoredTopicReads(t *testing.T) {
 		w.Grace = time.Minute
 		w.StartAll()
 		topic := w.FoldedTopic("orders", 4)
-		folded := *topic.Ranges()[0].Closed[0]
+		folded := *topic.Ranges()[0].Sealed[0]
 		// The state of a restore under a new name, before it has copied anything.
 		restored := &metadata.Topic{
 			UID: storage.TopicUID{
@@ -28,11 +28,11 @@ func TestSweepKeepsFoldedDataThatARestoredTopicReads(t *testing.T) {
 			RestoreTime:   folded.SealTime,
 		}
 		folded.ID.Range.Topic, folded.CreateTime = restored.UID, 0
-		from := &metadata.Place{Bucket: "mem:/", Origin: &metadata.Origin{Cluster: ClusterID, Topic: topic.UID}}
+		from := &metadata.Location{Bucket: "mem:/", Origin: &metadata.Origin{Cluster: ClusterID, Topic: topic.UID}}
 		old := &metadata.Range{
 			ID: folded.ID.Range, State: metadata.RangeSealed, SealedEnd: folded.End, NextSegment: 4, Restored: true,
-			Closed: []*metadata.Segment{
-				folded.With(metadata.Details{Folded: &metadata.Folded{Span: folded.Folded().Span, Place: from}}),
+			Sealed: []*metadata.Segment{
+				folded.With(metadata.Details{Folded: &metadata.Folded{Span: folded.Folded().Span, Location: from}}),
 			},
 		}
 		next := &metadata.Range{

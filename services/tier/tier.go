@@ -72,11 +72,11 @@ type Config struct {
 	ProducerExpiry time.Duration
 	// Grace is how long objects are kept after they are marked for deletion. Default 24 h.
 	Grace time.Duration
-	// SweepEvery is the garbage collection interval. Default 1 h.
-	SweepEvery time.Duration
-	// ScrubEvery is the interval between checks of each object. Default 1 day. If the store has no
-	// checksums, objects are read in full every seventh interval.
-	ScrubEvery time.Duration
+	// SweepInterval is the garbage collection interval. Default 1 h.
+	SweepInterval time.Duration
+	// ScrubInterval is the interval between checks of each object. Default 1 day. If the store has
+	// no checksums, objects are read in full every seventh interval.
+	ScrubInterval time.Duration
 	// Backup holds the backup interval.
 	Backup backup.Config
 	// Fold controls when segment entries move into pages.
@@ -92,8 +92,8 @@ type Config struct {
 func (c Config) withDefaults() Config {
 	c.ProducerExpiry = cmp.Or(c.ProducerExpiry, time.Hour)
 	c.Grace = cmp.Or(c.Grace, 24*time.Hour)
-	c.SweepEvery = cmp.Or(c.SweepEvery, time.Hour)
-	c.ScrubEvery = cmp.Or(c.ScrubEvery, time.Duration(sizes.Get("bucket.scrub-seconds", 24*60*60))*time.Second)
+	c.SweepInterval = cmp.Or(c.SweepInterval, time.Hour)
+	c.ScrubInterval = cmp.Or(c.ScrubInterval, time.Duration(sizes.Get("bucket.scrub-seconds", 24*60*60))*time.Second)
 	c.Fold = c.Fold.WithDefaults()
 	c.Compact.MinAge, c.Compact.Grace = max(c.ProducerExpiry, time.Hour), c.Grace
 	return c
@@ -221,14 +221,14 @@ func New(cfg Config, deps Deps) *Service {
 		},
 	})
 	s.Fold = fold.New(cfg.Fold, fold.Deps{Topics: s.Topics, Buckets: s.Buckets, ControlPlane: cp, Logger: log})
-	s.Sweep = sweep.New(sweep.Config{Every: cfg.SweepEvery, Grace: cfg.Grace}, sweep.Deps{
+	s.Sweep = sweep.New(sweep.Config{Every: cfg.SweepInterval, Grace: cfg.Grace}, sweep.Deps{
 		Topics: s.Topics, Buckets: s.Buckets, ControlPlane: cp, Disk: deps.Disk, Logger: log,
 		WriteManifest: func(ctx context.Context, url string, t *metadata.Topic) error {
 			return manifestsEdge.Get().WriteBeforeDelete(ctx, url, t)
 		},
 	})
 	s.Manifests = manifests.New(manifests.Config{
-		EphemeralAddress: cfg.EphemeralAddress, RewriteEvery: cfg.ScrubEvery,
+		EphemeralAddress: cfg.EphemeralAddress, RewriteInterval: cfg.ScrubInterval,
 	}, manifests.Deps{
 		Topics: s.Topics, Buckets: s.Buckets, ControlPlane: cp, OnSynced: s.Sweep.RemoveDeleted, Logger: log,
 	})
@@ -247,7 +247,7 @@ func New(cfg Config, deps Deps) *Service {
 		SpareRate:      deps.SpareRate,
 		Logger:         log,
 	})
-	s.Audit = audit.New(cfg.ScrubEvery, audit.Deps{
+	s.Audit = audit.New(cfg.ScrubInterval, audit.Deps{
 		Topics:       s.Topics,
 		Buckets:      s.Buckets,
 		Upload:       s.Upload,

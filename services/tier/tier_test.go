@@ -39,7 +39,7 @@ func TestEverySegmentReachesTheBucketOnce(t *testing.T) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			Bubble(t, func(_ *testing.T, w *World) {
 				rng := rand.New(rand.NewPCG(seed, 1))
-				w.ScrubEvery = 10_000 * time.Hour // what is missing is not to be made good
+				w.ScrubInterval = 10_000 * time.Hour // what is missing is not to be made good
 				w.Grace = 10 * time.Minute
 				topic := w.CreateTopic("orders", 2)
 				lost := rand.New(rand.NewPCG(seed, 2)) // under the world's lock
@@ -188,7 +188,7 @@ func TestSweepReportsAndKeepsUnknownObjects(t *testing.T) {
 		}
 		Pass(2 * time.Hour)
 		got, err := w.Brokers[BrokerA].Service.Sweep.SweepBuckets(t.Context(), false)
-		if err != nil || len(got) != 1 || got[0].Unknown.Count != 1 || got[0].Strange.Count != 1 ||
+		if err != nil || len(got) != 1 || got[0].Unknown.Count != 1 || got[0].Unparsable.Count != 1 ||
 			got[0].Live.Count != 1 || got[0].Removed.Count != 0 {
 			t.Errorf("%+v, %v", got, err)
 		}

@@ -66,7 +66,7 @@ func (d *drain) sealRemains(ctx context.Context, t *metadata.Topic) (remains boo
 			d.s.deps.RequestSeal(r.Open.ID)
 			remains = true
 		}
-		for _, seg := range r.Closed {
+		for _, seg := range r.Sealed {
 			hasRecords := seg.DeleteTime() == 0 && seg.HasData() && !seg.HasOnlyControls()
 			if remains || !hasRecords || seg.ID.Seq >= earlier.NextSegment {
 				continue

@@ -189,7 +189,7 @@ func (n *native) prepare(ctx context.Context) (plan transaction.Plan, _ error) {
 		return plan, err
 	}
 	for i, t := range topics {
-		parts, warning, err := n.s.deps.Produce.Divide(ctx, n.ticket, t, writes[i].GetRecords())
+		parts, warning, err := n.s.deps.Produce.PlaceRecords(ctx, n.ticket, t, writes[i].GetRecords())
 		if err != nil {
 			return plan, rpc.Annotate(err, "topic "+t.Name, "topic", t.Name)
 		}

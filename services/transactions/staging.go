@@ -104,7 +104,7 @@ func (s *Service) ConfirmRefusal(ctx context.Context, b []byte, refusal error) e
 
 // Stage appends batches to the staging topic, in any order. They are pinned to their partition.
 // order may be nil.
-func (s *Service) Stage(ctx context.Context, batches [][]byte, order produce.Order) ([]produce.Result, error) {
+func (s *Service) Stage(ctx context.Context, batches [][]byte, order produce.Sequencer) ([]produce.Result, error) {
 	t, err := s.cp.EnsureStaging(ctx)
 	if err != nil {
 		return nil, err

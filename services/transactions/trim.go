@@ -24,7 +24,7 @@ func (s *Service) trim(ctx context.Context, staging *metadata.Topic, table *tran
 	before := t.sealedEnds
 	t.sealedEnds = map[storage.RangeID]storage.End{}
 	for _, r := range staging.Ranges() {
-		if len(r.Closed) == 0 {
+		if len(r.Sealed) == 0 {
 			continue
 		}
 		t.sealedEnds[r.ID] = r.SealedEnd
@@ -42,7 +42,7 @@ func (s *Service) trim(ctx context.Context, staging *metadata.Topic, table *tran
 // removes the entries of segments that are already deleted.
 func (s *Service) trimRange(ctx context.Context, t *metadata.Topic, r *metadata.Range, limit storage.Offset) error {
 	start, trimmed := r.Start, 0
-	for i, seg := range r.Closed {
+	for i, seg := range r.Sealed {
 		switch {
 		case seg.DeleteTime() != 0:
 			trimmed = i + 1
@@ -67,7 +67,7 @@ func (s *Service) trimRange(ctx context.Context, t *metadata.Topic, r *metadata.
 		cmd = &metadata.AdvanceStart{TopicName: t.Name, Topic: t.UID, Range: r.ID, Start: start, Time: now()}
 	case trimmed > 0: // they have no objects, so nothing needs their entries
 		cmd = &metadata.ForgetSegments{
-			TopicName: t.Name, Topic: t.UID, Range: r.ID, BeforeSeq: r.Closed[trimmed-1].LastSeq() + 1,
+			TopicName: t.Name, Topic: t.UID, Range: r.ID, BeforeSeq: r.Sealed[trimmed-1].LastSeq() + 1,
 		}
 	default:
 		return nil

@@ -14,7 +14,7 @@ import (
 	"github.com/malachilog/malachi/storage/vfs/openfiles"
 )
 
-// checkpointLoop takes checkpoints when they are due, or when CheckpointEvery has passed.
+// checkpointLoop takes checkpoints when they are due, or when CheckpointInterval has passed.
 func (s *Store) checkpointLoop(ctx context.Context, due <-chan struct{}) {
 	tick := time.NewTicker(time.Second)
 	defer tick.Stop()
@@ -26,7 +26,7 @@ func (s *Store) checkpointLoop(ctx context.Context, due <-chan struct{}) {
 		case <-due:
 		case <-tick.C:
 			s.CheckSpace()
-			if time.Since(last) < s.cfg.CheckpointEvery && !s.j.CheckpointDue() {
+			if time.Since(last) < s.cfg.CheckpointInterval && !s.j.CheckpointDue() {
 				continue
 			}
 		}

@@ -153,7 +153,7 @@ func TestMain(m *testing.M) {
 func killConfig() Config {
 	return Config{
 		Journal: journal.Config{FileBytes: 1 << 20, MaxBytes: 8 << 20, PlaceBytes: 1}, DiskReserve: 1,
-		CheckpointEvery: 20 * time.Millisecond,
+		CheckpointInterval: 20 * time.Millisecond,
 	}
 }
 

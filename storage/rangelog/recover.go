@@ -25,8 +25,8 @@ import (
 // goroutines. On storage.ErrNewerFormat, storage.ErrCorrupt or *journal.DamageError, existing data
 // is unchanged.
 func Open(cfg Config, deps Deps) (*Store, error) {
-	if cfg.CheckpointEvery == 0 {
-		cfg.CheckpointEvery = defaultCheckpointEvery
+	if cfg.CheckpointInterval == 0 {
+		cfg.CheckpointInterval = defaultCheckpointEvery
 	}
 	s := &Store{
 		cfg: cfg, deps: deps, log: deps.Logger,

@@ -45,9 +45,9 @@ type Config struct {
 	// DiskReserve is the free space in bytes below which client appends and new segments are
 	// refused with storage.ErrDiskFull. 0: the smaller of 5 % of the file system and 2 GiB.
 	DiskReserve uint64
-	// CheckpointEvery is the maximum interval between checkpoints while there are changes. Default
-	// 30 s.
-	CheckpointEvery time.Duration
+	// CheckpointInterval is the maximum interval between checkpoints while there are changes.
+	// Default 30 s.
+	CheckpointInterval time.Duration
 	// ReserveTimeout limits how long an append waits for preallocation, so that a hung disk does
 	// not block all callers. Default 2 s.
 	ReserveTimeout time.Duration

@@ -60,8 +60,9 @@ const (
 	AskForHistory
 	// AwaitCommit means to wait until more of the segment is committed.
 	AwaitCommit
-	// Contact means to verify that a quorum still follows this primary, and to call MarkContacted.
-	Contact
+	// ConfirmQuorum means to verify that a quorum still follows this primary, and to call
+	// MarkQuorumConfirmed.
+	ConfirmQuorum
 	// Refuse ends the check: the condition is false.
 	Refuse
 )
@@ -85,7 +86,7 @@ type Check struct {
 	last      record
 	// Admit sets one of these if it rejects the batch.
 	unknown, mismatch bool
-	contacted         bool
+	quorumConfirmed   bool
 
 	newer record // belongs to Checks
 }
@@ -101,14 +102,14 @@ func (c *Check) Next(committed storage.End) Step {
 		return Submit
 	case committed < c.last.end: // a failover could discard the record, and make the condition true
 		return AwaitCommit
-	case !c.contacted: // a successor may have newer records, or another attempt of this request
-		return Contact
+	case !c.quorumConfirmed: // a successor may have newer records, or another attempt of this request
+		return ConfirmQuorum
 	}
 	return Refuse
 }
 
-// MarkContacted completes the step Contact.
-func (c *Check) MarkContacted() { c.contacted = true }
+// MarkQuorumConfirmed completes the step ConfirmQuorum.
+func (c *Check) MarkQuorumConfirmed() { c.quorumConfirmed = true }
 
 // LastID returns the ID of the key's last record, or "". It is valid at the step Refuse.
 func (c *Check) LastID() string { return c.last.id }

@@ -250,11 +250,11 @@ func (w *world) step(a *attempt) (ended bool) {
 		a.check, a.history, a.mustRead = nil, &History{End: s.committed}, true
 	case AwaitCommit:
 		ended = s != w.current()
-	case Contact:
+	case ConfirmQuorum:
 		if ended = s != w.current(); ended {
 			w.reached["deposed"]++
 		} else {
-			c.MarkContacted()
+			c.MarkQuorumConfirmed()
 		}
 	case Refuse:
 		w.require(!a.stored, "a stored request is refused")

@@ -216,7 +216,7 @@ func listOpen(t *metadata.Topic, primary storage.BrokerID) (open []storage.Segme
 }
 
 func countSealedBytes(r *metadata.Range) (bytes uint64) {
-	for _, seg := range r.Closed {
+	for _, seg := range r.Sealed {
 		if seg.DeleteTime() == 0 {
 			bytes += seg.DataBytes
 		}

@@ -70,7 +70,7 @@ func (w window) endTime() *timestamppb.Timestamp {
 func entries(r *metadata.Range, notBefore storage.Time) func(func(*metadata.Segment, window) bool) {
 	return func(yield func(*metadata.Segment, window) bool) {
 		previous := notBefore // the end of the previous entry, or 0
-		for _, seg := range r.Closed {
+		for _, seg := range r.Sealed {
 			start := seg.CreateTime
 			if f := seg.Folded(); f != nil {
 				start = cmp.Or(previous, f.FirstSeal)

@@ -32,7 +32,7 @@ func addSegment(r *metadata.Range, from, to storage.Time, uploaded, local bool) 
 	if local {
 		seg.Replicas = []storage.BrokerID{1}
 	}
-	r.Closed, r.SealedEnd, r.NextSegment = append(r.Closed, seg), seg.End, r.NextSegment+1
+	r.Sealed, r.SealedEnd, r.NextSegment = append(r.Sealed, seg), seg.End, r.NextSegment+1
 }
 
 func mapOf(t *testing.T, ranges []*metadata.Range, req *v1.GetStorageMapRequest) *v1.GetStorageMapResponse {
@@ -53,9 +53,11 @@ func TestStorageMapShowsTiersAndSplits(t *testing.T) {
 	for i := range uint32(3) {
 		seg := &metadata.Range{ID: parent.ID, NextSegment: i, SealedEnd: storage.End(10 * i)}
 		addSegment(seg, 0, storage.Time(2+i)*minute, true, false)
-		folded = append(folded, seg.Closed[0].PageEntry())
+		folded = append(folded, seg.Sealed[0].PageEntry())
 	}
-	parent.Closed = []*metadata.Segment{metadata.NewFolded(parent.ID, page.Ref{Last: 2}, 0, &metadata.Place{}, folded)}
+	parent.Sealed = []*metadata.Segment{
+		metadata.NewFolded(parent.ID, page.Ref{Last: 2}, 0, &metadata.Location{}, folded),
+	}
 	parent.NextSegment, parent.SealedEnd = 3, 30
 	addSegment(parent, 0, 10*minute, true, true) // restored: it has no creation time
 	child := &metadata.Range{

@@ -65,9 +65,9 @@ type Call struct {
 	// Workspace is reserved together with Size, so that the request is not refused after its
 	// upload.
 	Workspace int64
-	// Patience is how long each reservation of the request may wait for memory. If it is 0, pages
+	// Timeout is how long each reservation of the request may wait for memory. If it is 0, pages
 	// do not wait either.
-	Patience time.Duration
+	Timeout time.Duration
 	// ResponseCost is the memory that one byte of response data takes in this encoding.
 	ResponseCost int64
 }

@@ -128,7 +128,7 @@ func (p *Page) AwaitMemory(ctx context.Context) bool {
 	b, who := t.controller.responses, p.accountFor(needed)
 	charge := b.capCharge(who, needed)
 	canEverFit := charge <= findCapacity(b.size, who)
-	if !canEverFit || p.earlier > 0 || t.response.hasTimedOut || t.call.Patience <= 0 {
+	if !canEverFit || p.earlier > 0 || t.response.hasTimedOut || t.call.Timeout <= 0 {
 		return false
 	}
 	// A later step of the read, such as decompression, does not lose its place in the queue.

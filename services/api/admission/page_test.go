@@ -22,7 +22,7 @@ type pageReader struct {
 
 func newPageReader(c *Controller, user string, topic byte, batchBytes int) *pageReader {
 	t := &Ticket{controller: c, pass: fixedTerms{Account: Account{Owner: user}}}
-	t.call = Call{Peer: fmt.Sprintf("%p", t), ResponseCost: 2, Patience: time.Second}
+	t.call = Call{Peer: fmt.Sprintf("%p", t), ResponseCost: 2, Timeout: time.Second}
 	t.reader.peer = t.call.Peer
 	t.adoptTerms()
 	return &pageReader{t, storage.TopicUID{1, topic}, batchBytes}
@@ -84,7 +84,7 @@ func TestSlowReadersDelayOnlyTheReplaysOfTheirTopic(t *testing.T) {
 				for name, r := range map[string]*pageReader{
 					"another topic": newPageReader(c, user, 0, 8<<20), "the tail": newPageReader(c, user, 1, 100<<10),
 				} {
-					r.ticket.call.Patience = 0
+					r.ticket.call.Timeout = 0
 					if r.read(t.Context(), 1) == 0 {
 						t.Errorf("user %q: a reader of %s would have to wait", user, name)
 					}
@@ -127,7 +127,7 @@ func TestPagesShrinkOnlyWhileMemoryIsShort(t *testing.T) {
 	var all []*pageReader
 	for i := range 300 {
 		r := newPageReader(c, "", 1, 16<<10)
-		r.ticket.call.Patience = 0
+		r.ticket.call.Timeout = 0
 		if bytes := r.read(t.Context(), 8<<20); bytes == 0 || (bytes == 8<<20) != (i < 8) {
 			t.Fatalf("reader %d got %d bytes", i, bytes)
 		}

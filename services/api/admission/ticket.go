@@ -48,7 +48,7 @@ func Internal() *Ticket { return &Ticket{pass: fixedTerms{}} }
 // responses count against an account. Its last call must be ReleaseResponse.
 func (c *Controller) Background(owner string) *Ticket {
 	return &Ticket{
-		controller: c, call: Call{Patience: pageTimeout}, pass: fixedTerms{},
+		controller: c, call: Call{Timeout: pageTimeout}, pass: fixedTerms{},
 		terms: Terms{Account: Account{Owner: owner}},
 	}
 }
@@ -175,7 +175,7 @@ func (t *Ticket) hold(ctx context.Context, total, step int64) error {
 		return nil
 	}
 	more = max(more, step)
-	if !t.controller.requests.acquire(ctx, t.terms.Account, more, t.call.Patience, t.held > 0) {
+	if !t.controller.requests.acquire(ctx, t.terms.Account, more, t.call.Timeout, t.held > 0) {
 		return ErrBudget
 	}
 	t.held += more

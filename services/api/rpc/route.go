@@ -79,11 +79,11 @@ func (s *server) handleRoute(route Route) http.Handler {
 			Header:       r.Header,
 			Request:      r,
 			Limit:        route.Limit,
-			Patience:     memoryTimeout,
+			Timeout:      memoryTimeout,
 			ResponseCost: binaryCost,
 		}
 		if r.ContentLength >= largeBodyBytes && r.ProtoMajor == 1 {
-			call.Patience = uploadMemoryTimeout
+			call.Timeout = uploadMemoryTimeout
 		}
 		if r.ContentLength >= largeBodyBytes && contentEncoding(r) == "" { // otherwise the size is known only later
 			call.Workspace = route.Workspace + 1 // see readAll

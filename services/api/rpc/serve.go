@@ -78,7 +78,7 @@ func (s *server) intercept(next connect.ServerFunc) connect.ServerFunc {
 		call := admission.Call{
 			Route: spec.Procedure, Peer: info.PeerAddr, Header: info.RequestHeader(),
 			Stream: spec.StreamType != connect.StreamTypeUnary, Limit: storage.LimitRequest, Framing: framingBytes,
-			Patience: memoryTimeout, ResponseCost: binaryCost,
+			Timeout: memoryTimeout, ResponseCost: binaryCost,
 		}
 		if method, ok := s.methods[spec.Procedure]; ok {
 			call.Limit, bodyOf(ctx).ofMethod = method.Limit, true

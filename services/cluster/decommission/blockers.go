@@ -60,7 +60,7 @@ func (s *Service) findOfflineHolders(id storage.BrokerID, brokers []placement.Br
 		}
 		both := func(t *metadata.Topic) bool {
 			return slices.ContainsFunc(t.Ranges(), func(rng *metadata.Range) bool {
-				return slices.ContainsFunc(rng.Closed, func(seg *metadata.Segment) bool {
+				return slices.ContainsFunc(rng.Sealed, func(seg *metadata.Segment) bool {
 					return seg.HasData() && slices.Contains(seg.Replicas, id) && slices.Contains(seg.Replicas, o.ID)
 				})
 			})
@@ -99,7 +99,7 @@ func countUnplaceable(
 			if rng.Open != nil && slices.Contains(rng.Open.Replicas, id) && copies(t) > eligible {
 				n++
 			}
-			for _, seg := range rng.Closed {
+			for _, seg := range rng.Sealed {
 				if seg.HasData() && slices.Contains(seg.Replicas, id) && seg.WantedReplicas(copies(t)) > eligible {
 					n++
 				}

@@ -63,7 +63,7 @@ func TestUnplaceableReplicasAreReported(t *testing.T) {
 	uid := storage.TopicUID{1}
 	topic := viewAfter(t, []storage.BrokerID{0xa, 0xb, leaver}, &metadata.SealSegment{
 		TopicName: "t", Topic: uid, Segment: storage.SegmentID{Range: storage.RangeID{Topic: uid}},
-		Nonce: metadata.Nonce{3}, End: 10, DataBytes: 1000, Digest: 7, Votes: []storage.BrokerID{0xa, 0xb}, Time: 2,
+		Nonce: metadata.Nonce{3}, End: 10, DataBytes: 1000, Digest: 7, Holders: []storage.BrokerID{0xa, 0xb}, Time: 2,
 		Reason: metadata.SealSize,
 	}).TopicByUID(uid)
 	brokers := []placement.Broker{{ID: 0xa}, {ID: 0xb}, {ID: leaver, Draining: true}}

@@ -69,7 +69,7 @@ func (s *Service) countPromised() (bytes int64) {
 		if r == nil { // a recovery has lost it
 			continue
 		}
-		for _, seg := range r.Closed {
+		for _, seg := range r.Sealed {
 			if seg.Base < span.End && seg.End.Holds(span.Start) && slices.Contains(seg.Replicas, s.deps.Self) {
 				bytes += int64(seg.DataBytes)
 			}
@@ -139,7 +139,7 @@ type backlog struct {
 
 // addRange counts the last uploaded segment of a range, and those after it.
 func (b *backlog) addRange(r *metadata.Range, delay time.Duration) {
-	for _, seg := range slices.Backward(r.Closed) {
+	for _, seg := range slices.Backward(r.Sealed) {
 		switch {
 		case seg.Object != nil:
 			b.lastFinished = max(b.lastFinished, seg.Object.Time)

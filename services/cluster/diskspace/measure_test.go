@@ -22,7 +22,7 @@ func TestBacklogIsStalledOnlyWithoutProgress(t *testing.T) {
 		"no progress":    {now - long, now - long, 0, space.Stalled},
 	} {
 		var b backlog
-		b.addRange(&metadata.Range{Closed: []*metadata.Segment{
+		b.addRange(&metadata.Range{Sealed: []*metadata.Segment{
 			{Object: &metadata.Object{Time: c.uploaded}},
 			{State: metadata.SegmentSealed, End: 1, SealTime: c.sealed},
 		}}, c.delay)

@@ -128,7 +128,7 @@ func (s *Survey) countTopic(t *metadata.Topic) {
 		s.count(c, Counts{Open: 1})
 	}
 	for _, r := range t.Ranges() {
-		for _, seg := range r.Closed {
+		for _, seg := range r.Sealed {
 			if DependsOnReplicas(seg) {
 				s.count(class{goal: policyOf(seg).Goal(), needed: 1}.with(seg.Replicas), Counts{Sealed: 1})
 			}

@@ -120,8 +120,8 @@ func (t *Topic) withTimes(correct func(storage.Time) storage.Time, c *interner) 
 	next.ranges = slices.Clone(t.ranges)
 	for i, r := range t.ranges {
 		other := *r
-		other.Closed = slices.Clone(r.Closed)
-		for k, seg := range r.Closed {
+		other.Sealed = slices.Clone(r.Sealed)
+		for k, seg := range r.Sealed {
 			now, d := *seg, seg.Details()
 			d.DeleteTime = correct(d.DeleteTime)
 			if d.Folded != nil {
@@ -130,7 +130,7 @@ func (t *Topic) withTimes(correct func(storage.Time) storage.Time, c *interner) 
 				now.CreateTime, now.SealTime = correct(now.CreateTime), correct(now.SealTime)
 			}
 			if now.CreateTime != seg.CreateTime || now.SealTime != seg.SealTime || d.DeleteTime != seg.DeleteTime() {
-				other.Closed[k], changed = c.withDetails(now, d), true
+				other.Sealed[k], changed = c.withDetails(now, d), true
 			}
 		}
 		other.correctCompactionTimes(correct)

@@ -240,13 +240,14 @@ func segmentToProto(s *Segment) *intrav1.SegmentRecord {
 		p.SealTime = int64(s.SealTime)
 		p.SealReason = intrav1.SealReason(s.SealReason)
 		p.ProducerTableDigest, p.ProducerTableBytes = uint64(d.ProducerTableDigest), d.ProducerTableBytes
-		p.SealNonce, p.Thin = d.SealNonce[:], s.Thin
+		p.SealNonce, p.Thin = d.SealNonce[:], s.BelowQuorum
 		p.Incoming, p.ReplicaVersion = brokersToProto(d.Incoming), uint64(s.ReplicaVersion)
 		if l := d.Loss; l != nil {
 			p.Loss = &intrav1.LossRecord{
 				LostFrom: uint64(l.From), DataBytes: l.DataBytes, Digest: uint64(l.Digest), Time: int64(l.Time),
-				Nonce: l.Nonce[:], Places: placesToProto(l.Places),
-				ObjectEnd: uint64(l.Held.End), ObjectDataBytes: l.Held.DataBytes, ObjectDigest: uint64(l.Held.Digest),
+				Nonce: l.Nonce[:], Places: placesToProto(l.Regions),
+				ObjectEnd: uint64(l.Object.End), ObjectDataBytes: l.Object.DataBytes,
+				ObjectDigest: uint64(l.Object.Digest),
 			}
 		}
 		p.Compacted = d.Compacted.ToProto()
@@ -289,7 +290,7 @@ func (d *decoder) decodeSegment(p *intrav1.SegmentRecord, rng storage.RangeID) *
 	s.End, s.DataBytes, s.Digest, s.SealTime = storage.End(p.End), p.DataBytes, storage.Digest(p.Digest),
 		storage.Time(p.SealTime)
 	s.SealReason = SealReason(p.SealReason)
-	s.Thin = p.Thin
+	s.BelowQuorum = p.Thin
 	s.controls = uint8(min(p.Controls, MaxControls))
 	more.Unused = p.Unused
 	s.ReplicaVersion = uint32(p.ReplicaVersion)
@@ -300,10 +301,10 @@ func (d *decoder) decodeSegment(p *intrav1.SegmentRecord, rng storage.RangeID) *
 	}
 	if l := p.Loss; l != nil {
 		more.Loss = &Loss{From: storage.Offset(l.LostFrom), DataBytes: l.DataBytes, Digest: storage.Digest(l.Digest),
-			Time: storage.Time(l.Time), Nonce: Nonce(d.id(l.Nonce)), Places: placesFromProto(l.Places),
-			Held: Held{storage.End(l.ObjectEnd), l.ObjectDataBytes, storage.Digest(l.ObjectDigest)}}
+			Time: storage.Time(l.Time), Nonce: Nonce(d.id(l.Nonce)), Regions: placesFromProto(l.Places),
+			Object: Extent{storage.End(l.ObjectEnd), l.ObjectDataBytes, storage.Digest(l.ObjectDigest)}}
 		const mayBeSparse = true // only the segment's range knows, and ResolveSegment has checked it
-		if !validPlaces(more.Loss.Places, s.Base, storage.EndBefore(more.Loss.From), l.DataBytes, mayBeSparse) ||
+		if !validPlaces(more.Loss.Regions, s.Base, storage.EndBefore(more.Loss.From), l.DataBytes, mayBeSparse) ||
 			!d.allowed.accepts(func(r *rules) bool { return len(l.Places) <= r.maxLostPlaces }) {
 			d.bad = true
 		}
@@ -335,7 +336,7 @@ func isWellFormedSegment(p *intrav1.SegmentRecord) bool {
 }
 
 func (d *decoder) decodeObject(p *intrav1.SegmentRecord) *Object {
-	o, at := p.Object, placeKey{bucket: p.Object.Bucket}
+	o, at := p.Object, locationKey{bucket: p.Object.Bucket}
 	if len(o.OriginCluster) > 0 {
 		at.origin = Origin{storage.ClusterID(d.id(o.OriginCluster)), storage.TopicUID(d.id(o.OriginTopic))}
 	}
@@ -344,10 +345,12 @@ func (d *decoder) decodeObject(p *intrav1.SegmentRecord) *Object {
 	}) {
 		d.bad = true
 	}
-	return &Object{Attempt: o.Attempt, Bytes: o.Bytes, Time: storage.Time(o.Time), Place: d.interner.internPlace(at)}
+	return &Object{
+		Attempt: o.Attempt, Bytes: o.Bytes, Time: storage.Time(o.Time), Location: d.interner.internLocation(at),
+	}
 }
 
-func placesToProto(places []LostPlace) (out []*intrav1.LostPlace) {
+func placesToProto(places []LostRegion) (out []*intrav1.LostPlace) {
 	for _, p := range places {
 		out = append(out, &intrav1.LostPlace{
 			Position:   uint64(p.Pos),
@@ -360,9 +363,9 @@ func placesToProto(places []LostPlace) (out []*intrav1.LostPlace) {
 	return out
 }
 
-func placesFromProto(places []*intrav1.LostPlace) (out []LostPlace) {
+func placesFromProto(places []*intrav1.LostPlace) (out []LostRegion) {
 	for _, p := range places {
-		out = append(out, LostPlace{
+		out = append(out, LostRegion{
 			Pos:      int64(p.GetPosition()),
 			Bytes:    p.GetBytes(),
 			Base:     storage.Offset(p.GetBase()),

@@ -9,7 +9,7 @@ import (
 	"github.com/malachilog/malachi/storage/compaction"
 )
 
-// A compacted segment is a sealed entry of Range.Closed that never has replicas and is never
+// A compacted segment is a sealed entry of Range.Sealed that never has replicas and is never
 // folded. It shares its ID with the first segment that it replaced, whose files may still exist.
 // Range.Segment therefore never returns it, so that no replica mistakes it for its own.
 
@@ -21,10 +21,10 @@ func (s *Segment) hasReplacedBytes() bool { return s.Compacted().HasReplacedByte
 // CompactedAt returns the compacted segment that covers a seq, or nil.
 func (r *Range) CompactedAt(seq uint32) *Segment {
 	i := r.closedIndex(seq)
-	if i == len(r.Closed) || r.Closed[i].Compacted() == nil || r.Closed[i].ID.Seq > seq {
+	if i == len(r.Sealed) || r.Sealed[i].Compacted() == nil || r.Sealed[i].ID.Seq > seq {
 		return nil
 	}
-	return r.Closed[i]
+	return r.Sealed[i]
 }
 
 // SegmentOrCompacted is like Segment, but also returns a compacted segment with this ID. It is for
@@ -90,11 +90,11 @@ func (c ReplaceSegments) applyTo(t *Topic, now storage.Time) Result {
 	// An entry can describe only one lost tail, at its end. Any other tail would disappear from the
 	// metadata, and consumers would skip its offsets without a gap.
 	if last.LostTail() != entry.LostTail() ||
-		slices.ContainsFunc(r.Closed[from:to-1], func(s *Segment) bool { return s.LostTail() > 0 }) {
+		slices.ContainsFunc(r.Sealed[from:to-1], func(s *Segment) bool { return s.LostTail() > 0 }) {
 		return reject(OutcomeConflict, "records were declared lost")
 	}
 	// Readers may still use the replaced objects. The sweep counts their grace period from now.
-	for _, old := range r.Closed[from:to] {
+	for _, old := range r.Sealed[from:to] {
 		retired := compaction.RetiredObjects{
 			First: old.ID.Seq, Last: old.LastSeq(), MaxAttempt: compaction.FirstAttempt - 1, Time: now,
 		}
@@ -108,7 +108,7 @@ func (c ReplaceSegments) applyTo(t *Topic, now storage.Time) Result {
 	d.Compacted.Last = last.LastSeq()
 	entry.CreateTime, entry.LocalWanted = first.CreateTime, 0
 	entry.ReplicaVersion = max(first.ReplicaVersion+1, compactedVersion)
-	r.Closed = slices.Concat(r.Closed[:from], []*Segment{entry.With(d)}, r.Closed[to:])
+	r.Sealed = slices.Concat(r.Sealed[:from], []*Segment{entry.With(d)}, r.Sealed[to:])
 	t.segments -= to - from - 1
 	if c.Purged {
 		r.notePurge(r.Compaction.Aging.Before, r.Compaction.Aging.Pass)
@@ -174,7 +174,7 @@ func (t *Topic) findReplaced(r *Range, n Name) (why string, since storage.Time, 
 	case n.Attempt < compaction.FirstAttempt && seg == nil:
 		return "", 0, false
 	// The page's last segment was compacted, but an earlier folded entry still refers to the page.
-	case n.OfPage && slices.ContainsFunc(r.Closed[:r.closedIndex(n.Segment.Seq)], func(s *Segment) bool {
+	case n.OfPage && slices.ContainsFunc(r.Sealed[:r.closedIndex(n.Segment.Seq)], func(s *Segment) bool {
 		return s.Folded() != nil && s.Folded().Page.Last == n.Segment.Seq
 	}):
 		return "", 0, true

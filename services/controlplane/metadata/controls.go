@@ -97,7 +97,7 @@ func shareControls(replaced []*Segment, parts ...*Segment) []*Segment {
 
 // CountBytes estimates the size of a range's sealed data between two offsets.
 func (r *Range) CountBytes(from, to storage.Offset) (n uint64) {
-	for _, seg := range r.Closed {
+	for _, seg := range r.Sealed {
 		end, bytes, _ := seg.Remaining()
 		if low, high := max(from, seg.Base), min(to, end.Next()); low < high {
 			n += uint64(float64(bytes) * float64(high-low) / float64(end.Next()-seg.Base))

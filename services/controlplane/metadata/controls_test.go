@@ -27,7 +27,7 @@ func TestControlCountsSurviveFoldingAndSnapshots(t *testing.T) {
 			t.Fatal(err)
 		}
 		var got []uint64
-		for _, s := range ordersRange(m).Closed {
+		for _, s := range ordersRange(m).Sealed {
 			got = append(got, s.CountControls())
 		}
 		if !slices.Equal(got, want) {
@@ -35,7 +35,7 @@ func TestControlCountsSurviveFoldingAndSnapshots(t *testing.T) {
 		}
 	}
 	check(0, 1, 1, 1, 2)
-	fold, p := foldOf(t, ordersRange(m).Closed[:4]...)
+	fold, p := foldOf(t, ordersRange(m).Sealed[:4]...)
 	must(t, m, fold)
 	check(3, 2)
 	content := contentOf(t, fold.Entry, p)

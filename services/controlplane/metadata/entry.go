@@ -115,11 +115,11 @@ const maxInterned = 4096
 // affects nothing but memory use. A nil interner is a no-op.
 type interner struct {
 	sets    map[setKey][]storage.BrokerID
-	places  map[placeKey]*Place
+	places  map[locationKey]*Location
 	deleted *Details
 	// Consecutive lookups usually repeat.
 	set   []storage.BrokerID
-	place *Place
+	place *Location
 }
 
 type setKey struct {
@@ -127,14 +127,14 @@ type setKey struct {
 	ids [MaxReplicas]storage.BrokerID
 }
 
-// placeKey is the comparable form of a Place.
-type placeKey struct {
+// locationKey is the comparable form of a Location.
+type locationKey struct {
 	bucket string
 	origin Origin
 }
 
 func newInterner() *interner {
-	return &interner{sets: map[setKey][]storage.BrokerID{}, places: map[placeKey]*Place{}}
+	return &interner{sets: map[setKey][]storage.BrokerID{}, places: map[locationKey]*Location{}}
 }
 
 // internReplicas returns a shared, read-only replica set.
@@ -156,12 +156,12 @@ func internReplicas[ID ~uint64](c *interner, ids []ID) []storage.BrokerID {
 	return c.set
 }
 
-// internPlace returns a shared, read-only Place.
-func (c *interner) internPlace(k placeKey) *Place {
+// internLocation returns a shared, read-only Location.
+func (c *interner) internLocation(k locationKey) *Location {
 	if c != nil && c.place != nil && c.place.Bucket == k.bucket && c.place.origin() == k.origin {
 		return c.place
 	}
-	p := &Place{Bucket: k.bucket}
+	p := &Location{Bucket: k.bucket}
 	if k.origin != (Origin{}) {
 		p.Origin = &Origin{k.origin.Cluster, k.origin.Topic}
 	}
@@ -172,7 +172,7 @@ func (c *interner) internPlace(k placeKey) *Place {
 	return c.place
 }
 
-func (p *Place) origin() Origin {
+func (p *Location) origin() Origin {
 	if p.Origin == nil {
 		return Origin{}
 	}

@@ -95,14 +95,14 @@ func (c *Fold) apply(s *state) Result {
 	from, to := r.closedIndex(c.Entry.ID.Seq), r.closedIndex(f.Last)+1
 	// The page was written before this command was proposed. If an entry has changed since, for
 	// example by a repair, the page would bring back its old content.
-	if to > len(r.Closed) || HashEntries(r.Closed[from:to]...) != c.Expect {
+	if to > len(r.Sealed) || HashEntries(r.Sealed[from:to]...) != c.Expect {
 		res.Detail = "the entries have changed"
 		return res
 	}
-	old := r.Closed[from:to]
+	old := r.Sealed[from:to]
 	for _, seg := range old {
 		// The folded entry records only one location for all of its segments.
-		at := seg.Place()
+		at := seg.Location()
 		isElsewhere := at != nil && (at.Origin != nil || at.Bucket != f.Bucket)
 		isUnexpiredFolded := seg.State == SegmentFolded && seg.DeleteTime() == 0
 		if (!seg.Foldable() && !isUnexpiredFolded) || isElsewhere {
@@ -212,7 +212,7 @@ func covers(parts []*Segment, whole *Segment) bool {
 
 func (s *state) replaceEntries(t *Topic, r *Range, from, to int, with ...*Segment) Result {
 	next := *r
-	next.Closed = slices.Concat(r.Closed[:from], with, r.Closed[to:])
+	next.Sealed = slices.Concat(r.Sealed[:from], with, r.Sealed[to:])
 	t = t.withRange(&next)
 	s.put(t)
 	return topicResult(t, false)
@@ -222,7 +222,7 @@ func (s *state) replaceEntries(t *Topic, r *Range, from, to int, with ...*Segmen
 // only when that segment has been removed from the front of the range. Superseded and unrecorded
 // pages stay until then, so the sweep cannot race a fold, and older manifests remain complete.
 func (r *Range) findObsoletePage(last uint32) string {
-	if (len(r.Closed) > 0 && r.Closed[0].ID.Seq <= last) || (r.Open != nil && r.Open.ID.Seq <= last) {
+	if (len(r.Sealed) > 0 && r.Sealed[0].ID.Seq <= last) || (r.Open != nil && r.Open.ID.Seq <= last) {
 		return ""
 	}
 	return "its segments have expired"
@@ -243,7 +243,7 @@ func foldedToProto(s *Segment) *intrav1.SegmentRecord {
 }
 
 func (d *decoder) decodeFolded(p *intrav1.SegmentRecord, rng storage.RangeID) *Segment {
-	f, at := p.GetFolded(), placeKey{bucket: p.GetFolded().GetBucket()}
+	f, at := p.GetFolded(), locationKey{bucket: p.GetFolded().GetBucket()}
 	if len(f.GetOriginCluster()) > 0 {
 		at.origin = Origin{storage.ClusterID(d.id(f.OriginCluster)), storage.TopicUID(d.id(f.OriginTopic))}
 	}
@@ -260,6 +260,6 @@ func (d *decoder) decodeFolded(p *intrav1.SegmentRecord, rng storage.RangeID) *S
 	}.With(Details{
 		DeleteTime: storage.Time(p.DeleteTime),
 		Unused:     p.Unused,
-		Folded:     &Folded{Span: span, Place: d.interner.internPlace(at), controls: p.Controls},
+		Folded:     &Folded{Span: span, Location: d.interner.internLocation(at), controls: p.Controls},
 	})
 }

@@ -57,7 +57,7 @@ func foldOf(t *testing.T, entries ...*Segment) (*Fold, *page.Page) {
 	}
 	return &Fold{
 		TopicName: "orders", Topic: uid(1), Range: p.Range, Expect: HashEntries(entries...),
-		Entry: NewFolded(p.Range, ref, 0, &Place{Bucket: "dir:/b"}, p.Entries),
+		Entry: NewFolded(p.Range, ref, 0, &Location{Bucket: "dir:/b"}, p.Entries),
 	}, p
 }
 
@@ -80,7 +80,7 @@ func contentOf(t *testing.T, folded *Segment, p *page.Page) Page {
 func TestGoldenFoldLog(t *testing.T) {
 	inv.Covers(t, "INV-M1")
 	m, log := evictedLog(t)
-	fold, p := foldOf(t, ordersRange(m).Closed[:4]...)
+	fold, p := foldOf(t, ordersRange(m).Sealed[:4]...)
 	content := contentOf(t, fold.Entry, p)
 	unfold := unfoldOf(fold.Entry, content.Slice(0, 2), content.At(2), content.Slice(3, 4))
 	golden(t, "testdata/level5-fold.golden", append(log, fold, fold, raise(1, 1), unfold, unfold,
@@ -91,7 +91,7 @@ func TestGoldenFoldLog(t *testing.T) {
 func TestUnfoldRestoresTheEntries(t *testing.T) {
 	m, _ := evictedLog(t)
 	twin, _ := evictedLog(t)
-	fold, p := foldOf(t, ordersRange(m).Closed[:4]...)
+	fold, p := foldOf(t, ordersRange(m).Sealed[:4]...)
 	must(t, m, fold)
 	for _, c := range []CorrectTimes{{Until: 6000, By: 500}, {Beyond: 3000, Now: 3000}, {Until: 7000, By: 70}} {
 		for _, each := range []*Machine{m, twin} {
@@ -100,10 +100,10 @@ func TestUnfoldRestoresTheEntries(t *testing.T) {
 			must(t, each, &c)
 		}
 	}
-	folded := ordersRange(m).Closed[0]
+	folded := ordersRange(m).Sealed[0]
 	must(t, m, unfoldOf(folded, contentOf(t, folded, p).Segments()...))
-	for i, want := range ordersRange(twin).Closed[:4] {
-		got, want := *ordersRange(m).Closed[i], *want.With(Details{})
+	for i, want := range ordersRange(twin).Sealed[:4] {
+		got, want := *ordersRange(m).Sealed[i], *want.With(Details{})
 		if !reflect.DeepEqual(got, want) {
 			t.Errorf("got %+v\nwant %+v", got, want)
 		}
@@ -113,12 +113,12 @@ func TestUnfoldRestoresTheEntries(t *testing.T) {
 // A footer repair replaces an object between the write of the page and the command.
 func TestFoldRefusesChangedEntries(t *testing.T) {
 	m, _ := evictedLog(t)
-	withReplica, _ := foldOf(t, ordersRange(m).Closed[:4]...)
+	withReplica, _ := foldOf(t, ordersRange(m).Sealed[:4]...)
 	withReplica.Entry.Folded().Last, withReplica.Entry.Folded().Page.Last, withReplica.Entry.End = 4, 4, 50
-	withReplica.Expect = HashEntries(ordersRange(m).Closed...)
+	withReplica.Expect = HashEntries(ordersRange(m).Sealed...)
 	refused(t, m, withReplica, OutcomeConflict)
 
-	fold, _ := foldOf(t, ordersRange(m).Closed[:4]...)
+	fold, _ := foldOf(t, ordersRange(m).Sealed[:4]...)
 	renew := raise(1, 1)
 	renew.Renew = true
 	must(t, m, renew)
@@ -126,14 +126,14 @@ func TestFoldRefusesChangedEntries(t *testing.T) {
 	must(t, m, mark(segmentOf(m, 1), 2))
 	refused(t, m, fold, OutcomeConflict)
 
-	fold, _ = foldOf(t, ordersRange(m).Closed[:4]...)
+	fold, _ = foldOf(t, ordersRange(m).Sealed[:4]...)
 	fold.Entry.Folded().Bucket = "dir:/other"
 	refused(t, m, fold, OutcomeConflict)
 }
 
 func TestUnfoldMustCoverTheOffsets(t *testing.T) {
 	m, _ := evictedLog(t)
-	fold, p := foldOf(t, ordersRange(m).Closed[:4]...)
+	fold, p := foldOf(t, ordersRange(m).Sealed[:4]...)
 	must(t, m, fold)
 	c := contentOf(t, fold.Entry, p)
 	for _, entries := range [][]*Segment{
@@ -148,7 +148,7 @@ func TestUnfoldMustCoverTheOffsets(t *testing.T) {
 func TestFoldedSegmentsAndPagesAreNotObsolete(t *testing.T) {
 	inv.Covers(t, "INV-T19")
 	m, _ := evictedLog(t)
-	fold, p := foldOf(t, ordersRange(m).Closed[:4]...)
+	fold, p := foldOf(t, ordersRange(m).Sealed[:4]...)
 	must(t, m, fold)
 	check := func(wantSegments, wantPages uint32) {
 		t.Helper()
@@ -173,7 +173,7 @@ func TestFoldedSegmentsAndPagesAreNotObsolete(t *testing.T) {
 
 func TestOlderBuildStopsAtFoldedEntries(t *testing.T) {
 	m, _ := evictedLog(t)
-	fold, _ := foldOf(t, ordersRange(m).Closed[:4]...)
+	fold, _ := foldOf(t, ordersRange(m).Sealed[:4]...)
 	must(t, m, fold)
 	older := New(storage.LevelFolding - 1)
 	if err := older.Restore(bytes.NewReader(snapshot(t, m))); !errors.Is(err, storage.ErrNewerFormat) {
@@ -188,7 +188,7 @@ func TestOlderBuildStopsAtFoldedEntries(t *testing.T) {
 // that waits for it that the topic does not exist.
 func TestLateSealOfFoldedOrRemovedSegmentConflicts(t *testing.T) {
 	m, _ := evictedLog(t)
-	fold, _ := foldOf(t, ordersRange(m).Closed[:4]...)
+	fold, _ := foldOf(t, ordersRange(m).Sealed[:4]...)
 	must(t, m, fold)
 	late := seal("orders", 1, 1, 20, 99)
 	refused(t, m, late, OutcomeConflict)

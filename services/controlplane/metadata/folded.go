@@ -8,7 +8,7 @@ import (
 	"github.com/malachilog/malachi/tiering/page"
 )
 
-// Folded holds the details of a folded entry: an element of Range.Closed, in state SegmentFolded,
+// Folded holds the details of a folded entry: an element of Range.Sealed, in state SegmentFolded,
 // that stands for consecutive segments whose entries are in a page in the bucket.
 //
 // The entry's ID and Base are those of its first segment, End is that of its last, DataBytes is
@@ -17,7 +17,7 @@ import (
 // segment must be unfolded before any command can change it.
 type Folded struct {
 	page.Span
-	*Place // of the page and of the segments' objects; never nil
+	*Location // of the page and of the segments' objects; never nil
 
 	controls uint32 // see Segment.CountControls
 }
@@ -25,13 +25,13 @@ type Folded struct {
 // Folded returns the details of a folded entry, or nil for any other.
 func (s *Segment) Folded() *Folded { return s.sharedDetails().Folded }
 
-// Place returns the location of the entry's object or page, or nil if it has neither.
-func (s *Segment) Place() *Place {
+// Location returns the location of the entry's object or page, or nil if it has neither.
+func (s *Segment) Location() *Location {
 	if f := s.Folded(); f != nil {
-		return f.Place
+		return f.Location
 	}
 	if s.Object != nil {
-		return s.Object.Place
+		return s.Object.Location
 	}
 	return nil
 }
@@ -69,7 +69,7 @@ func (s *Segment) CountWithData() int {
 // CountSegments is like Len, but counts each segment of a folded entry.
 func (r *Range) CountSegments() int {
 	n := r.Len()
-	for _, seg := range r.Closed {
+	for _, seg := range r.Sealed {
 		n += seg.Count() - 1
 	}
 	return n
@@ -85,16 +85,16 @@ func (t *Topic) CountSegments() (n int) {
 
 // closedIndex returns the index of the first entry that does not end before seq.
 func (r *Range) closedIndex(seq uint32) int {
-	return sort.Search(len(r.Closed), func(i int) bool { return r.Closed[i].LastSeq() >= seq })
+	return sort.Search(len(r.Sealed), func(i int) bool { return r.Sealed[i].LastSeq() >= seq })
 }
 
 // FoldedAt returns the folded entry that covers a seq, or nil.
 func (r *Range) FoldedAt(seq uint32) *Segment {
 	i := r.closedIndex(seq)
-	if i == len(r.Closed) || r.Closed[i].State != SegmentFolded || r.Closed[i].ID.Seq > seq {
+	if i == len(r.Sealed) || r.Sealed[i].State != SegmentFolded || r.Sealed[i].ID.Seq > seq {
 		return nil
 	}
-	return r.Closed[i]
+	return r.Sealed[i]
 }
 
 // FoldedAt returns the folded entry that covers a segment, or nil.
@@ -162,7 +162,7 @@ func (p Page) At(i int) *Segment {
 	}
 	if e.HasData() {
 		s.State, s.LocalWanted = SegmentSealed, 0
-		s.Object = &Object{Attempt: e.Attempt, Bytes: e.ObjectBytes, Time: e.ObjectTime, Place: f.Place}
+		s.Object = &Object{Attempt: e.Attempt, Bytes: e.ObjectBytes, Time: e.ObjectTime, Location: f.Location}
 		if f.Origin == nil { // otherwise this cluster has not uploaded it
 			s.Attempt = e.Attempt
 		}
@@ -215,18 +215,18 @@ func (p Page) Slice(i, j int) *Segment {
 		entries = append(entries, p.entry(k))
 	}
 	f := p.Folded.Folded()
-	return NewFolded(p.Folded.ID.Range, f.Page, f.Shift, f.Place, entries)
+	return NewFolded(p.Folded.ID.Range, f.Page, f.Shift, f.Location, entries)
 }
 
 // NewFolded returns the folded entry for consecutive entries of a page. Their times must be the
 // current ones, which exceed those in the page by shift.
-func NewFolded(r storage.RangeID, ref page.Ref, shift storage.Time, at *Place, entries []page.Entry) *Segment {
+func NewFolded(r storage.RangeID, ref page.Ref, shift storage.Time, at *Location, entries []page.Entry) *Segment {
 	span, dataBytes, newest := page.Summarize(ref, shift, entries)
 	first := entries[max(0, slices.IndexFunc(entries, func(e page.Entry) bool { return e.HasData() }))]
 	return Segment{
 		ID: storage.SegmentID{Range: r, Seq: entries[0].Seq}, State: SegmentFolded, Base: entries[0].Base,
 		End: entries[len(entries)-1].End, DataBytes: dataBytes, CreateTime: first.CreateTime, SealTime: newest,
-	}.With(Details{Folded: &Folded{Span: span, Place: at}})
+	}.With(Details{Folded: &Folded{Span: span, Location: at}})
 }
 
 // correctFoldedTimes applies a clock correction to a copy s of a folded entry, and returns its new

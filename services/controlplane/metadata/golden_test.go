@@ -25,7 +25,7 @@ func goldenCommands() []Command {
 	three := open("orders", 1, 0, 0, 10).in(rangeID(1, 2))
 	three.Replicas, three.Quorum, three.ReplicationFactor = []storage.BrokerID{brokerA, brokerB, brokerC}, 2, 3
 	sealThree := seal("orders", 1, 0, 500, 11)
-	sealThree.Segment.Range, sealThree.Votes = rangeID(1, 2), []storage.BrokerID{brokerB, brokerC}
+	sealThree.Segment.Range, sealThree.Holders = rangeID(1, 2), []storage.BrokerID{brokerB, brokerC}
 	roll := seal("bills", 2, 0, 42, 13)
 	roll.Next = open("bills", 2, 1, 42, 14)
 	return []Command{
@@ -52,7 +52,7 @@ func goldenReplicaCommands() []Command {
 	three := open("bills", 1, 0, 0, 10)
 	three.Replicas, three.Quorum, three.ReplicationFactor = []storage.BrokerID{brokerA, brokerB, brokerC}, 2, 3
 	sealThree := seal("bills", 1, 0, 500, 11)
-	sealThree.Votes = []storage.BrokerID{brokerB, brokerC}
+	sealThree.Holders = []storage.BrokerID{brokerB, brokerC}
 	id := sealThree.Segment
 	step := func(version uint64, kind ReplicaChange, b storage.BrokerID, gone bool) *UpdateReplicas {
 		return &UpdateReplicas{
@@ -63,7 +63,8 @@ func goldenReplicaCommands() []Command {
 	next := open("bills", 1, 1, 500, 12)
 	next.Replicas, next.Quorum, next.ReplicationFactor = []storage.BrokerID{brokerB, brokerC}, 2, 3
 	given := seal("bills", 1, 1, 600, 13)
-	given.Votes, given.Gone, given.Reason = []storage.BrokerID{brokerB}, []storage.BrokerID{brokerC}, SealOperator
+	given.Holders, given.DeclaredLost = []storage.BrokerID{brokerB}, []storage.BrokerID{brokerC}
+	given.Reason = SealOperator
 	return []Command{
 		initCommand(everything), create("bills", 1), three, step(0, ReplicaIncoming, 0xdd, false), sealThree,
 		step(0, ReplicaIncoming, 0xdd, false), step(0, ReplicaIncoming, 0xdd, false),
@@ -107,7 +108,7 @@ func goldenWantedCommands() []Command {
 	three := open("bills", 1, 0, 0, 10)
 	three.Replicas, three.Quorum, three.ReplicationFactor = []storage.BrokerID{brokerA, brokerB, brokerC}, 2, 3
 	sealThree := seal("bills", 1, 0, 500, 11)
-	sealThree.Votes = []storage.BrokerID{brokerB, brokerC}
+	sealThree.Holders = []storage.BrokerID{brokerB, brokerC}
 	id := sealThree.Segment
 	drop := func(version uint64, b storage.BrokerID, wanted int) *UpdateReplicas {
 		return &UpdateReplicas{
@@ -148,14 +149,14 @@ func goldenRenewCommands() []Command {
 // goldenPlacesCommands covers losses followed by intact batches.
 func goldenPlacesCommands() []Command {
 	sealed := seal("bills", 1, 0, 500, 11)
-	lose := func(version uint64, n byte, from storage.Offset, places ...LostPlace) *ResolveSegment {
+	lose := func(version uint64, n byte, from storage.Offset, places ...LostRegion) *ResolveSegment {
 		return &ResolveSegment{
 			TopicName: "bills", Topic: uid(1), Segment: sealed.Segment, ExpectVersion: version, Nonce: nonce(n),
-			LostFrom: from, DataBytes: 900, Digest: 9, Time: 950, Places: places,
+			LostFrom: from, DataBytes: 900, Digest: 9, Time: 950, Regions: places,
 		}
 	}
-	a := LostPlace{Pos: 200, Bytes: 150, Base: 20, Records: 30, Appended: 900}
-	b := LostPlace{Pos: 600, Bytes: 200, Base: 300, Records: 7, Appended: 901}
+	a := LostRegion{Pos: 200, Bytes: 150, Base: 20, Records: 30, Appended: 900}
+	b := LostRegion{Pos: 600, Bytes: 200, Base: 300, Records: 7, Appended: 901}
 	return []Command{initCommand(everything), create("bills", 1), open("bills", 1, 0, 0, 10), sealed,
 		lose(0, 20, 500), lose(0, 20, 500, b), lose(0, 20, 500, b), lose(1, 21, 500, a), lose(1, 21, 500, a, b),
 		lose(2, 22, 250, a)}

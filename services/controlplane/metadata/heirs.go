@@ -11,7 +11,7 @@ import (
 
 // LastWithData returns the last sealed or folded entry that has data, or nil.
 func (r *Range) LastWithData() *Segment {
-	for _, seg := range slices.Backward(r.Closed) {
+	for _, seg := range slices.Backward(r.Sealed) {
 		if seg.CountWithData() > 0 {
 			return seg
 		}
@@ -22,9 +22,9 @@ func (r *Range) LastWithData() *Segment {
 // HasOnlyControls reports whether a sealed segment is known to hold no records.
 func (s *Segment) HasOnlyControls() bool { return s.CountControls() == s.countOffsets() }
 
-// FindHeirs returns the active ranges whose next segment would load its producer table from before
-// the given entries of r.
-func (t *Topic) FindHeirs(r *Range, later []*Segment) (heirs []*Range) {
+// FindProducerTableUsers returns the active ranges whose next segment would load its producer table
+// from before the given entries of r.
+func (t *Topic) FindProducerTableUsers(r *Range, later []*Segment) (users []*Range) {
 	if r.Partition.Copied { // it has no producers, and its parents are copied too
 		return nil
 	}
@@ -36,13 +36,13 @@ func (t *Topic) FindHeirs(r *Range, later []*Segment) (heirs []*Range) {
 		}
 		seen[r.ID] = true
 		if r.State != RangeSealed {
-			heirs = append(heirs, r)
+			users = append(users, r)
 		}
 		for _, id := range r.Children {
 			child := t.Range(id)
-			visit(child, child.Closed)
+			visit(child, child.Sealed)
 		}
 	}
 	visit(r, later)
-	return heirs
+	return users
 }

@@ -236,21 +236,21 @@ func (c *ImportSegments) apply(s *state) Result {
 	switch {
 	case r == nil || len(c.Segments) == 0:
 		return no(OutcomeInvalid, "no such range, or nothing to import")
-	case len(r.Closed) >= c.Have+len(c.Segments) && r.Closed[c.Have].ID == c.Segments[0].ID:
+	case len(r.Sealed) >= c.Have+len(c.Segments) && r.Sealed[c.Have].ID == c.Segments[0].ID:
 		res.Outcome, res.Already = OutcomeOK, true
 		return res
-	case t.State != TopicImporting || len(r.Closed) != c.Have:
+	case t.State != TopicImporting || len(r.Sealed) != c.Have:
 		return no(OutcomeConflict, "the range has another number of segments, or the import has finished")
 	case t.segments+len(c.Segments) > s.rules().maxSegments:
 		return no(OutcomeLimit, "the topic would have too many segments")
 	}
 	next := *r
-	next.Closed = slices.Clone(r.Closed)
+	next.Sealed = slices.Clone(r.Sealed)
 	for _, seg := range c.Segments {
 		if why := checkImportedSegment(&next, seg); why != "" {
 			return no(OutcomeInvalid, why)
 		}
-		next.Closed = append(next.Closed, seg)
+		next.Sealed = append(next.Sealed, seg)
 	}
 	t = t.withRange(&next)
 	s.put(t)
@@ -260,8 +260,8 @@ func (c *ImportSegments) apply(s *state) Result {
 // checkImportedSegment returns why a segment cannot be appended to a range, or "".
 func checkImportedSegment(r *Range, seg *Segment) string {
 	at, first := r.Start, true
-	if n := len(r.Closed); n > 0 {
-		last := r.Closed[n-1]
+	if n := len(r.Sealed); n > 0 {
+		last := r.Sealed[n-1]
 		if seg.ID.Seq <= last.LastSeq() {
 			return "segments out of order"
 		}
@@ -343,8 +343,8 @@ func (c *FinishImport) apply(s *state) Result {
 	// ImportSegments has ruled out holes, so a range is complete if its entries reach its end.
 	for _, r := range t.ranges {
 		end := storage.EndBefore(r.Start)
-		if n := len(r.Closed); n > 0 {
-			end = r.Closed[n-1].End
+		if n := len(r.Sealed); n > 0 {
+			end = r.Sealed[n-1].End
 		}
 		if end != r.SealedEnd {
 			return no(OutcomeConflict, "a range lacks segments")

@@ -32,7 +32,7 @@ func importedSegment(seq uint32, base, end storage.End) *Segment {
 		DataBytes: 900, Digest: 7, SealTime: 8, SealReason: SealSize, Quorum: 1, ReplicationFactor: 1,
 		Object: &Object{
 			Attempt: 3, Bytes: 999, Time: 9,
-			Place: &Place{Bucket: "dir:/old", Origin: &Origin{Cluster: storage.ClusterID{4}, Topic: uid(2)}},
+			Location: &Location{Bucket: "dir:/old", Origin: &Origin{Cluster: storage.ClusterID{4}, Topic: uid(2)}},
 		},
 	}
 }
@@ -102,14 +102,14 @@ func TestImportIsAtomic(t *testing.T) {
 	}
 	refused(t, m, finishImport(10, true), OutcomeConflict)
 	refused(t, m, importTopic(12), OutcomeExists)
-	seg := top.Ranges()[0].Closed[0]
+	seg := top.Ranges()[0].Sealed[0]
 	if !seg.HasData() || seg.Object.Origin == nil || seg.Object.Origin.Topic != uid(2) ||
-		top.Ranges()[0].Closed[1].HasData() {
+		top.Ranges()[0].Sealed[1].HasData() {
 		t.Errorf("%+v", seg)
 	}
 	// A foreign object is replaced by an own copy, once.
 	must(t, m, raise(1, 0))
-	must(t, m, mark(top.Ranges()[0].Closed[0], 1))
+	must(t, m, mark(top.Ranges()[0].Sealed[0], 1))
 	refused(t, m, raise(1, 1), OutcomeConflict)
 	if o := segmentOf(m, 1).Object; o.Origin != nil || o.Attempt != 1 {
 		t.Errorf("%+v", o)
@@ -131,8 +131,8 @@ func TestRestoreTimeIsCorrectedAfterClockJump(t *testing.T) {
 	if r := must(t, m, correct); !r.Already {
 		t.Error("corrected twice")
 	}
-	if top := topicOf(t, m, 1); top.RestoreTime != 7000 || top.Ranges()[0].Closed[0].SealTime != 2008 ||
-		top.Ranges()[0].Closed[0].CreateTime != 0 {
+	if top := topicOf(t, m, 1); top.RestoreTime != 7000 || top.Ranges()[0].Sealed[0].SealTime != 2008 ||
+		top.Ranges()[0].Sealed[0].CreateTime != 0 {
 		t.Errorf("%+v", top)
 	}
 }

@@ -109,7 +109,7 @@ func seal(name string, n byte, seq uint32, end storage.End, nonceByte byte) *Sea
 		TopicName: name, Topic: uid(n), Segment: storage.SegmentID{Range: rangeID(n, 0), Seq: seq},
 		Nonce: nonce(nonceByte), End: end, DataBytes: 1000 + uint64(end), Digest: storage.Digest(end) * 3,
 		ProducerTableDigest: 4, ProducerTableBytes: 8,
-		Votes: []storage.BrokerID{brokerA}, Time: 300, Reason: SealSize,
+		Holders: []storage.BrokerID{brokerA}, Time: 300, Reason: SealSize,
 	}
 }
 
@@ -296,10 +296,10 @@ func TestSealNeedsTheSealQuorum(t *testing.T) {
 	must(t, m, o)
 	s := seal("orders", 1, 0, 10, 11)
 	for _, votes := range [][]storage.BrokerID{nil, {brokerA}, {brokerA, brokerA}, {brokerA, 0xdd}} {
-		s.Votes = votes
+		s.Holders = votes
 		refused(t, m, s, OutcomeInvalid)
 	}
-	s.Votes = []storage.BrokerID{brokerA, brokerC}
+	s.Holders = []storage.BrokerID{brokerA, brokerC}
 	must(t, m, s)
 }
 

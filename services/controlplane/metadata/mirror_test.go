@@ -78,7 +78,7 @@ func TestLossOfUnknownSizeInterruptsAMirror(t *testing.T) {
 	inv.Covers(t, "INV-B5")
 	m := withMirror(t)
 	lost := seal("orders", 1, 0, 0, 11)
-	lost.Reason, lost.Votes, lost.Gone = SealOperator, nil, []storage.BrokerID{brokerA}
+	lost.Reason, lost.Holders, lost.DeclaredLost = SealOperator, nil, []storage.BrokerID{brokerA}
 	must(t, m, lost)
 	refused(t, m, &PromoteMirror{Name: "orders", UID: uid(1)}, OutcomeConflict)
 	must(t, m, &PromoteMirror{Name: "orders", UID: uid(1), LostTimeline: 7})

@@ -24,8 +24,8 @@ func (t *Topic) LastConversionSeal() (last storage.Time) {
 		if r.Open != nil {
 			return storage.Never
 		}
-		if n := len(r.Closed); n > 0 {
-			last = max(last, r.Closed[n-1].SealTime)
+		if n := len(r.Sealed); n > 0 {
+			last = max(last, r.Sealed[n-1].SealTime)
 		}
 	}
 	return last

@@ -77,8 +77,8 @@ func (t *Topic) hasOtherLayout(r *Range) bool {
 	return !r.Partition.Pinned || r.Slice != partition.SliceOf(r.Partition.Number, t.Partitions.Count)
 }
 
-// MostPartitions returns the highest number of partitions that the topic has had.
-func (t *Topic) MostPartitions() (highest int32) {
+// PeakPartitions returns the highest number of partitions that the topic has had.
+func (t *Topic) PeakPartitions() (highest int32) {
 	for _, r := range t.ranges {
 		if r.Partition.Pinned { // a later conversion resets Partition.Number
 			highest = max(highest, int32(bits.Reverse64(uint64(r.Slice.First())))+1)
@@ -92,8 +92,8 @@ func (t *Topic) MostPartitions() (highest int32) {
 // if the replaced range had no open segment.
 func (t *Topic) LastResizeSeal() (last storage.Time) {
 	for _, r := range t.ranges {
-		if n := len(r.Closed); n > 0 && r.Closed[n-1].CreateTime != 0 && t.hasOtherLayout(r) { // not restored
-			last = max(last, r.Closed[n-1].SealTime)
+		if n := len(r.Sealed); n > 0 && r.Sealed[n-1].CreateTime != 0 && t.hasOtherLayout(r) { // not restored
+			last = max(last, r.Sealed[n-1].SealTime)
 		}
 	}
 	return last

@@ -115,7 +115,7 @@ func (w *world) replace(time storage.Time) *ReplaceRanges {
 		if r.Open != nil && rapid.IntRange(0, 7).Draw(w.t, "unsealed") > 0 {
 			c.Seals = append(c.Seals, &SealSegment{
 				TopicName: t.Name, Topic: t.UID, Segment: r.Open.ID, Nonce: w.nonce(), Reason: SealSplit, Time: time,
-				DataBytes: 77, Votes: []storage.BrokerID{1, 2},
+				DataBytes: 77, Holders: []storage.BrokerID{1, 2},
 				End: storage.EndAfter(r.Open.Base, uint64(rapid.IntRange(0, 3).Draw(w.t, "count"))),
 			})
 		}
@@ -181,7 +181,7 @@ func (w *world) seal(time storage.Time) *SealSegment {
 		TopicName: t.Name, Topic: t.UID,
 		Segment: storage.SegmentID{Range: r.ID, Seq: uint32(w.off("seq", uint64(seq)))}, Nonce: w.nonce(),
 		End: storage.EndAfter(base, uint64(rapid.IntRange(0, 3).Draw(w.t, "count"))), Time: time, Reason: SealAge,
-		Digest: storage.Digest(time), DataBytes: 77, Votes: []storage.BrokerID{1, 2},
+		Digest: storage.Digest(time), DataBytes: 77, Holders: []storage.BrokerID{1, 2},
 	}
 	if rapid.Bool().Draw(w.t, "roll") {
 		after := *r
@@ -194,10 +194,10 @@ func (w *world) seal(time storage.Time) *SealSegment {
 // closed draws a segment that mostly is sealed.
 func (w *world) closed() (*Topic, *Segment) {
 	t, r := w.used()
-	if len(r.Closed) == 0 {
+	if len(r.Sealed) == 0 {
 		return t, &Segment{ID: storage.SegmentID{Range: r.ID}, Replicas: []storage.BrokerID{1}}
 	}
-	return t, r.Closed[rapid.IntRange(0, len(r.Closed)-1).Draw(w.t, "closed")]
+	return t, r.Sealed[rapid.IntRange(0, len(r.Sealed)-1).Draw(w.t, "closed")]
 }
 
 func (w *world) replicas() *UpdateReplicas {
@@ -564,13 +564,13 @@ func checkClosed(t *rapid.T, old, now *Segment) {
 func (h *history) checkRange(t *rapid.T, r *Range) {
 	// Entries before the start may have been forgotten, from the front.
 	first, end := r.NextSegment-uint32(r.Len()), r.SealedEnd
-	if len(r.Closed) > 0 {
-		end = storage.EndBefore(r.Closed[0].Base)
+	if len(r.Sealed) > 0 {
+		end = storage.EndBefore(r.Sealed[0].Base)
 	}
 	if (first == 0 && end != 0 && r.Start == 0) || end > storage.EndBefore(r.Start) {
 		t.Fatalf("range %s: its first entry %d begins at %d, its start is %d", r.ID, first, end, r.Start)
 	}
-	for i, s := range r.Closed {
+	for i, s := range r.Sealed {
 		abandoned := s.End == storage.EndBefore(s.Base)
 		if (s.DeleteTime() != 0) != (s.End <= storage.EndBefore(r.Start) && r.Start > 0) && s.State == SegmentSealed {
 			t.Fatalf("segment %s: deleted at %d, ends at %d, the start is %d", s.ID, s.DeleteTime(), s.End, r.Start)

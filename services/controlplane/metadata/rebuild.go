@@ -84,10 +84,10 @@ func (b *Rebuild) Put(t *Topic) {
 		if r.hidesRecords() {
 			b.st.level = max(b.st.level, storage.LevelExactTrims)
 		}
-		if slices.ContainsFunc(r.Closed, func(s *Segment) bool { return s.State == SegmentFolded }) {
+		if slices.ContainsFunc(r.Sealed, func(s *Segment) bool { return s.State == SegmentFolded }) {
 			b.st.level = max(b.st.level, storage.LevelFolding)
 		}
-		if slices.ContainsFunc(r.Closed, (*Segment).hasReplacedBytes) {
+		if slices.ContainsFunc(r.Sealed, (*Segment).hasReplacedBytes) {
 			b.st.level = max(b.st.level, storage.LevelReplacedBytes)
 		}
 	}
@@ -160,7 +160,7 @@ func (t *Topic) endSealingRange(r *Range, now storage.Time) {
 	if !r.IsBeingPromoted() && !hasLostTail && r.Len() < MaxSegments {
 		empty := Segment{ID: storage.SegmentID{Range: r.ID, Seq: r.NextSegment}, Base: r.SealedEnd.Next(),
 			Quorum: 1, ReplicationFactor: 1, CreateTime: now}
-		r.AppendLostTail(empty, Held{End: r.SealedEnd}, now)
+		r.AppendLostTail(empty, Extent{End: r.SealedEnd}, now)
 		t.segments++
 	}
 	id := storage.RangeID{Topic: t.UID, Timeline: r.NextTimeline}
@@ -180,11 +180,11 @@ func (t *Topic) endSealingRange(r *Range, now storage.Time) {
 
 // AppendLostTail adds seg to an unpublished range as a sealed segment that has
 // lost an unknown number of records after what is held.
-func (r *Range) AppendLostTail(seg Segment, held Held, now storage.Time) {
+func (r *Range) AppendLostTail(seg Segment, held Extent, now storage.Time) {
 	loss := markTailLost(&seg, &SealSegment{End: held.End, DataBytes: held.DataBytes, Digest: held.Digest, Time: now})
 	seg.SealTime = now
 	seg.SealReason = SealOperator
-	r.Closed = append(slices.Clip(r.Closed), seg.With(Details{Loss: loss}))
+	r.Sealed = append(slices.Clip(r.Sealed), seg.With(Details{Loss: loss}))
 	r.SealedEnd = seg.End
 	r.NextSegment = max(r.NextSegment, seg.ID.Seq+1)
 }

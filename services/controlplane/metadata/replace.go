@@ -222,7 +222,7 @@ func (r *rules) sealRange(old *Range, seals []*SealSegment) (ended *Range, why O
 		return nil, OutcomeConflict, "the range has another open segment"
 	}
 	c := seals[i]
-	if c.Next != nil || len(c.Gone) > 0 {
+	if c.Next != nil || len(c.DeclaredLost) > 0 {
 		return nil, OutcomeInvalid, "a split or merge cannot open a segment or declare replicas lost"
 	}
 	if detail := r.malformedSeal(old.Open, c); detail != "" {
@@ -230,7 +230,7 @@ func (r *rules) sealRange(old *Range, seals []*SealSegment) (ended *Range, why O
 	}
 	sealed := applySeal(old, old.Open, c)
 	next.Open, next.SealedEnd = nil, sealed.End
-	next.Closed = withSealed(next.Closed, sealed, r.rememberedSeals)
+	next.Sealed = withSealed(next.Sealed, sealed, r.rememberedSeals)
 	return &next, OutcomeOK, ""
 }
 

@@ -170,9 +170,9 @@ func (c *UpdateReplicas) countRequiredReplicas(seg *Segment) int {
 	return wanted
 }
 
-// ResolveSegment records an operator's decision that a sealed segment has lost Places and
+// ResolveSegment records an operator's decision that a sealed segment has lost Regions and
 // everything from LostFrom, with the length and digest of the remainder. A loss can only grow.
-// LostFrom is past the end if only Places are lost.
+// LostFrom is past the end if only Regions are lost.
 type ResolveSegment struct {
 	TopicName     string
 	Topic         storage.TopicUID
@@ -183,7 +183,7 @@ type ResolveSegment struct {
 	DataBytes     uint64
 	Digest        storage.Digest
 	Time          storage.Time
-	Places        []LostPlace // including those already recorded
+	Regions       []LostRegion // including those already recorded
 }
 
 func (*ResolveSegment) requiredLevel() storage.Level { return storage.FirstLevel }
@@ -201,7 +201,7 @@ func (c *ResolveSegment) encodeTo(p *intrav1.MetadataCommand) {
 		DataBytes:     c.DataBytes,
 		Digest:        uint64(c.Digest),
 		Time:          int64(c.Time),
-		Places:        placesToProto(c.Places),
+		Places:        placesToProto(c.Regions),
 	}}
 }
 
@@ -216,7 +216,7 @@ func (d *decoder) decodeResolveSegment(p *intrav1.ResolveSegment) *ResolveSegmen
 		DataBytes:     p.DataBytes,
 		Digest:        storage.Digest(p.Digest),
 		Time:          storage.Time(p.Time),
-		Places:        placesFromProto(p.Places),
+		Regions:       placesFromProto(p.Places),
 	}
 }
 
@@ -244,16 +244,16 @@ func (c *ResolveSegment) apply(s *state) Result {
 		return res
 	case uint64(seg.ReplicaVersion) != c.ExpectVersion:
 		return no(OutcomeConflict, "the segment has changed since")
-	case c.LostFrom < seg.Base || newEnd > oldEnd || (newEnd == oldEnd && !extendsLoss(d.Loss, c.Places)):
+	case c.LostFrom < seg.Base || newEnd > oldEnd || (newEnd == oldEnd && !extendsLoss(d.Loss, c.Regions)):
 		// A loss can only grow, because the replicas may already have discarded the lost data.
 		return no(OutcomeInvalid, "the loss must begin in the segment, before what is lost already")
-	case !validPlaces(c.Places, seg.Base, newEnd, c.DataBytes, isSparse) || len(c.Places) > s.rules().maxLostPlaces:
+	case !validPlaces(c.Regions, seg.Base, newEnd, c.DataBytes, isSparse) || len(c.Regions) > s.rules().maxLostPlaces:
 		return no(OutcomeInvalid, "malformed lost intervals")
 	case newEnd > storage.EndBefore(seg.Base) && c.DataBytes == 0:
 		return no(OutcomeInvalid, "records without bytes")
 	}
 	d.Loss = &Loss{
-		From: c.LostFrom, DataBytes: c.DataBytes, Digest: c.Digest, Time: c.Time, Nonce: c.Nonce, Places: c.Places,
+		From: c.LostFrom, DataBytes: c.DataBytes, Digest: c.Digest, Time: c.Time, Nonce: c.Nonce, Regions: c.Regions,
 	}
 	if seg.Object != nil {
 		// The object still has the lost data, and must be replaced. Outdated detects that by
@@ -261,8 +261,8 @@ func (c *ResolveSegment) apply(s *state) Result {
 		d.Loss.Time = max(c.Time, seg.Object.Time)
 		// After an earlier loss, the object can differ from both the seal and the new remainder. It
 		// can then be verified only if its content is recorded.
-		if held := seg.Stored(); held != (Held{seg.End, seg.DataBytes, seg.Digest}) {
-			d.Loss.Held = held
+		if held := seg.Stored(); held != (Extent{seg.End, seg.DataBytes, seg.Digest}) {
+			d.Loss.Object = held
 		}
 		// Undoing the eviction makes brokers download the remainder, which they then upload as a
 		// new object. A compacted segment never has replicas, so a compaction pass rewrites it.
@@ -278,16 +278,16 @@ func (c *ResolveSegment) apply(s *state) Result {
 }
 
 // extendsLoss reports whether places is a strict superset of the recorded losses.
-func extendsLoss(was *Loss, places []LostPlace) bool {
+func extendsLoss(was *Loss, places []LostRegion) bool {
 	if was == nil {
 		return len(places) > 0
 	}
-	for _, p := range was.Places {
+	for _, p := range was.Regions {
 		if !slices.Contains(places, p) {
 			return false
 		}
 	}
-	return len(places) > len(was.Places)
+	return len(places) > len(was.Regions)
 }
 
 // findSealedSegment finds a sealed segment, or returns nil and the rejection.
@@ -330,11 +330,11 @@ func (s *state) findSealedSegment(
 // replaceSealed stores a new version of a sealed segment.
 func (s *state) replaceSealed(t *Topic, r *Range, seg *Segment) Result {
 	next := *r
-	next.Closed = slices.Clone(r.Closed) // older versions of the range keep theirs
-	i, _ := slices.BinarySearchFunc(next.Closed, seg.ID.Seq, func(s *Segment, seq uint32) int {
+	next.Sealed = slices.Clone(r.Sealed) // older versions of the range keep theirs
+	i, _ := slices.BinarySearchFunc(next.Sealed, seg.ID.Seq, func(s *Segment, seq uint32) int {
 		return cmpUint32(s.ID.Seq, seq)
 	})
-	next.Closed[i] = seg
+	next.Sealed[i] = seg
 	t = t.withRange(&next)
 	s.put(t)
 	return Result{Outcome: OutcomeOK, UID: t.UID, MetaVersion: t.MetaVersion, Segment: seg}
@@ -346,7 +346,7 @@ func (t *Topic) CountReplicasOn(b storage.BrokerID) (open, closed int) {
 		if rng.Open != nil && slices.Contains(rng.Open.Replicas, b) {
 			open++
 		}
-		for _, seg := range rng.Closed {
+		for _, seg := range rng.Sealed {
 			if seg.HasData() && slices.Contains(seg.Replicas, b) {
 				closed++
 			}

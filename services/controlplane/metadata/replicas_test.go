@@ -21,7 +21,7 @@ func sealedOnThree(t *testing.T) (*Machine, storage.SegmentID) {
 	o.Replicas, o.Quorum, o.ReplicationFactor = []storage.BrokerID{brokerA, brokerB, brokerC}, 2, 3
 	must(t, m, o)
 	s := seal("orders", 1, 0, 10, 11)
-	s.Votes = []storage.BrokerID{brokerA, brokerC}
+	s.Holders = []storage.BrokerID{brokerA, brokerC}
 	must(t, m, s)
 	return m, s.Segment
 }
@@ -158,26 +158,26 @@ func TestResolveRecordsALoss(t *testing.T) {
 func TestLostRegionsAreValidatedAndOnlyGrow(t *testing.T) {
 	inv.Covers(t, "INV-S4")
 	m, id := sealedOnThree(t)
-	place := func(pos int64, base storage.Offset) LostPlace {
-		return LostPlace{Pos: pos, Bytes: 120, Base: base, Records: 2, Appended: 9}
+	place := func(pos int64, base storage.Offset) LostRegion {
+		return LostRegion{Pos: pos, Bytes: 120, Base: base, Records: 2, Appended: 9}
 	}
-	resolve := func(version uint64, n byte, from storage.Offset, places ...LostPlace) *ResolveSegment {
+	resolve := func(version uint64, n byte, from storage.Offset, places ...LostRegion) *ResolveSegment {
 		return &ResolveSegment{
 			TopicName: "orders", Topic: uid(1), Segment: id, ExpectVersion: version, Nonce: nonce(n), LostFrom: from,
-			DataBytes: 900, Digest: 77, Time: 400, Places: places,
+			DataBytes: 900, Digest: 77, Time: 400, Regions: places,
 		}
 	}
 	a, b, c := place(100, 1), place(300, 4), place(500, 8)
 	long, outside := place(850, 8), place(500, 9)
 	for _, bad := range []*ResolveSegment{
 		resolve(0, 20, 10), resolve(0, 20, 10, b, a), resolve(0, 20, 10, long), resolve(0, 20, 10, outside),
-		resolve(0, 20, 10, a, a), resolve(0, 20, 10, LostPlace{}),
+		resolve(0, 20, 10, a, a), resolve(0, 20, 10, LostRegion{}),
 		resolve(0, 20, 11, a),
 	} {
 		refused(t, m, bad, OutcomeInvalid)
 	}
 	must(t, m, resolve(0, 20, 10, b))
-	if s := topicOf(t, m, 1).Segment(id); s.Loss().From != 10 || len(s.Loss().Places) != 1 || !s.HasData() ||
+	if s := topicOf(t, m, 1).Segment(id); s.Loss().From != 10 || len(s.Loss().Regions) != 1 || !s.HasData() ||
 		s.LocalWanted != MaxReplicas {
 		t.Fatalf("%+v, %+v", s, s.Loss())
 	}
@@ -187,7 +187,7 @@ func TestLostRegionsAreValidatedAndOnlyGrow(t *testing.T) {
 	must(t, m, resolve(2, 22, 6, a, b))
 	again := New(storage.CurrentLevel)
 	if err := again.Restore(bytes.NewReader(snapshot(t, m))); err != nil ||
-		len(topicOf(t, again, 1).Segment(id).Loss().Places) != 2 {
+		len(topicOf(t, again, 1).Segment(id).Loss().Regions) != 2 {
 		t.Errorf("a snapshot does not bring them back: %v", err)
 	}
 }
@@ -200,14 +200,14 @@ func TestOnlyOperatorCanSealWithoutLostReplicas(t *testing.T) {
 	o.Replicas, o.Quorum, o.ReplicationFactor = []storage.BrokerID{brokerA, brokerB, brokerC}, 2, 3
 	must(t, m, o)
 	s := seal("orders", 1, 0, 10, 11)
-	s.Gone = []storage.BrokerID{brokerB, brokerC}
+	s.DeclaredLost = []storage.BrokerID{brokerB, brokerC}
 	refused(t, m, s, OutcomeInvalid) // its reason is the size
 	s.Reason = SealOperator
-	s.Votes, s.Gone = nil, []storage.BrokerID{brokerA, brokerB, brokerC}
+	s.Holders, s.DeclaredLost = nil, []storage.BrokerID{brokerA, brokerB, brokerC}
 	refused(t, m, s, OutcomeInvalid) // no replica has this end
-	s.Votes, s.Gone = []storage.BrokerID{brokerA}, []storage.BrokerID{brokerA, brokerA}
+	s.Holders, s.DeclaredLost = []storage.BrokerID{brokerA}, []storage.BrokerID{brokerA, brokerA}
 	refused(t, m, s, OutcomeInvalid) // one broker is one vote
-	s.Gone = []storage.BrokerID{brokerC}
+	s.DeclaredLost = []storage.BrokerID{brokerC}
 	r := must(t, m, s)
 	// Lost records may have been read, so their offsets are not reused.
 	if end, _, _ := r.Segment.Remaining(); end != 10 || r.Segment.End != 10+1<<40 || r.Segment.LossKnown() {

@@ -60,11 +60,11 @@ func (c *AdvanceStart) apply(s *state) Result {
 		return res
 	}
 	next := *r
-	next.Closed = slices.Clone(r.Closed)
+	next.Sealed = slices.Clone(r.Sealed)
 	// The expired entries stay until ForgetSegments, so that the sweep can count their grace period
 	// from DeleteTime. That time must not be 0, which means that a segment has not expired.
 	reached := false
-	for i, seg := range r.Closed {
+	for i, seg := range r.Sealed {
 		if seg.End.Next() > c.Start {
 			break
 		}
@@ -74,7 +74,7 @@ func (c *AdvanceStart) apply(s *state) Result {
 		}
 		if d := seg.Details(); d.DeleteTime == 0 {
 			d.DeleteTime = max(c.Time, 1)
-			next.Closed[i] = s.interner.withDetails(*seg, d)
+			next.Sealed[i] = s.interner.withDetails(*seg, d)
 		}
 	}
 	if !reached {
@@ -139,9 +139,9 @@ func (c *ForgetSegments) apply(s *state) Result {
 		}
 	}
 	n := 0
-	for n < len(r.Closed) && r.Closed[n].ID.Seq < c.BeforeSeq {
-		if r.Closed[n].DeleteTime() == 0 {
-			return Result{Outcome: OutcomeConflict, UID: t.UID, MetaVersion: t.MetaVersion, Segment: r.Closed[n],
+	for n < len(r.Sealed) && r.Sealed[n].ID.Seq < c.BeforeSeq {
+		if r.Sealed[n].DeleteTime() == 0 {
+			return Result{Outcome: OutcomeConflict, UID: t.UID, MetaVersion: t.MetaVersion, Segment: r.Sealed[n],
 				Detail: "a segment does not precede the start"}
 		}
 		n++
@@ -150,7 +150,7 @@ func (c *ForgetSegments) apply(s *state) Result {
 		return Result{Outcome: OutcomeOK, Already: true, UID: t.UID, MetaVersion: t.MetaVersion}
 	}
 	next := *r
-	next.Closed = slices.Clone(r.Closed[n:])
+	next.Sealed = slices.Clone(r.Sealed[n:])
 	t = t.withRange(&next)
 	s.put(t)
 	return Result{Outcome: OutcomeOK, UID: t.UID, MetaVersion: t.MetaVersion}

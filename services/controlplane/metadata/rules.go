@@ -68,7 +68,7 @@ func levelOne() rules {
 		maxSegments:       MaxSegments,
 		maxSegmentHeader:  MaxSegmentHeader,
 		maxBucketURL:      MaxBucketURL,
-		maxLostPlaces:     MaxLostPlaces,
+		maxLostPlaces:     MaxLostRegions,
 		lastSealReason:    SealFlush,
 		rememberedUpdates: 16,
 		rememberedSeals:   8,

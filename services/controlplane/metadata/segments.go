@@ -195,13 +195,13 @@ type SealSegment struct {
 	Digest              storage.Digest
 	ProducerTableDigest storage.Digest
 	ProducerTableBytes  uint32
-	Votes               []storage.BrokerID // stored only in the log
+	Holders             []storage.BrokerID // fenced replicas that have all the data; stored only in the log
 	Time                storage.Time
 	Reason              SealReason
 	Next                *OpenSegment
-	// Gone lists replicas that an operator declared lost (SealOperator only). Each counts as a vote
-	// for the base, and a possible loss after the end is recorded.
-	Gone []storage.BrokerID
+	// DeclaredLost lists replicas that an operator declared lost (SealOperator only). Each counts
+	// as an empty replica, and a possible loss after the end is recorded.
+	DeclaredLost []storage.BrokerID
 	// Unused is the number of offsets without a record, in a copied range.
 	Unused uint64
 	// Controls is the number of control batches, or 0 if it is unknown. It requires
@@ -232,10 +232,10 @@ func (c *SealSegment) toProto() *intrav1.SealSegment {
 		Digest:              uint64(c.Digest),
 		ProducerTableDigest: uint64(c.ProducerTableDigest),
 		ProducerTableBytes:  c.ProducerTableBytes,
-		Votes:               brokersToProto(c.Votes),
+		Votes:               brokersToProto(c.Holders),
 		Time:                int64(c.Time),
 		Reason:              intrav1.SealReason(c.Reason),
-		Gone:                brokersToProto(c.Gone),
+		Gone:                brokersToProto(c.DeclaredLost),
 		Controls:            uint32(c.Controls),
 		Unused:              c.Unused,
 	}
@@ -256,14 +256,14 @@ func (d *decoder) decodeSealSegment(p *intrav1.SealSegment) *SealSegment {
 		Digest:              storage.Digest(p.Digest),
 		ProducerTableDigest: storage.Digest(p.ProducerTableDigest),
 		ProducerTableBytes:  p.ProducerTableBytes,
-		Votes:               brokersFromProto(p.Votes),
+		Holders:             brokersFromProto(p.Votes),
 		Time:                storage.Time(p.Time),
 		Reason:              SealReason(p.Reason),
 		Controls:            uint8(min(p.Controls, MaxControls)),
 		Unused:              p.Unused,
 	}
 	if len(p.Gone) > 0 {
-		c.Gone = brokersFromProto(p.Gone)
+		c.DeclaredLost = brokersFromProto(p.Gone)
 	}
 	if p.Reason < 0 || p.Reason > 255 {
 		d.bad = true
@@ -300,7 +300,7 @@ func (c *SealSegment) apply(s *state) Result {
 	sealed := applySeal(r, seg, c)
 	next := *r
 	next.Open, next.SealedEnd = nil, sealed.End
-	next.Closed = withSealed(next.Closed, sealed, s.rules().rememberedSeals)
+	next.Sealed = withSealed(next.Sealed, sealed, s.rules().rememberedSeals)
 	res := Result{Outcome: OutcomeOK, UID: t.UID, Segment: sealed}
 	rng := &next
 	if c.Next != nil {
@@ -315,7 +315,7 @@ func (c *SealSegment) apply(s *state) Result {
 	}
 	t = t.withRange(rng)
 	// withRange has returned a copy that is not published yet, so it can still be modified.
-	if len(c.Gone) > 0 {
+	if len(c.DeclaredLost) > 0 {
 		// The end has jumped by lostOffsetGap, so a mirror can no longer use its source's offsets.
 		t.Partitions.Mirror = t.Partitions.Mirror.Interrupt()
 	}
@@ -340,7 +340,7 @@ func applySeal(r *Range, seg *Segment, c *SealSegment) *Segment {
 	sealed.LocalWanted = MaxReplicas
 	sealed.controls = uint8(min(uint64(c.Controls), sealed.countOffsets()))
 	// With lost replicas, the operator has accepted the risk.
-	sealed.Thin = len(c.Gone) == 0 && countVotes(seg, c.Votes, nil) < int(seg.Quorum)
+	sealed.BelowQuorum = len(c.DeclaredLost) == 0 && countVotes(seg, c.Holders, nil) < int(seg.Quorum)
 	d.Unused = min(c.Unused, sealed.countOffsets())
 	d.SealNonce = c.Nonce
 	d.ProducerTableDigest = c.ProducerTableDigest
@@ -351,14 +351,14 @@ func applySeal(r *Range, seg *Segment, c *SealSegment) *Segment {
 		sealed.State = SegmentAbandoned
 		sealed.DataBytes = 0
 		sealed.Digest = 0
-		sealed.Thin = false
-		if seg.Base == r.Start && len(c.Gone) == 0 {
+		sealed.BelowQuorum = false
+		if seg.Base == r.Start && len(c.DeclaredLost) == 0 {
 			// Otherwise an idle range would keep this entry forever, as no earlier segment is left
 			// to expire with it.
 			d.DeleteTime = max(c.Time, 1)
 		}
 	}
-	if len(c.Gone) > 0 {
+	if len(c.DeclaredLost) > 0 {
 		d.Loss = markTailLost(&sealed, c)
 	}
 	return sealed.With(d)
@@ -421,24 +421,24 @@ func (r *rules) malformedSeal(seg *Segment, c *SealSegment) string {
 	case c.Reason < SealSize || c.Reason > r.lastSealReason:
 		return "no reason"
 	}
-	if len(c.Gone) > 0 && c.Reason != SealOperator {
+	if len(c.DeclaredLost) > 0 && c.Reason != SealOperator {
 		return "only an operator can declare replicas lost"
 	}
 	// A vote is a replica's response to the fence. Only a replica that has responded can have
 	// reported records.
-	votes := countVotes(seg, c.Votes, c.Gone)
+	votes := countVotes(seg, c.Holders, c.DeclaredLost)
 	if votes == 0 && c.End > storage.EndBefore(seg.Base) {
 		return "an end without a fence response"
 	}
 	// With n replicas and a write quorum of q, any n-q+1 replicas intersect every quorum. Some
 	// voter therefore has each acknowledged record, and the old primary can commit no more. A lost
 	// replica counts as an empty voter, and markTailLost records what that may have cost.
-	votes += countVotes(seg, c.Gone, nil)
+	votes += countVotes(seg, c.DeclaredLost, nil)
 	if votes < seg.N()-int(seg.Quorum)+1 {
 		return "fewer fence responses than the seal quorum"
 	}
 	if n := c.Next; n != nil {
-		if len(c.Gone) > 0 {
+		if len(c.DeclaredLost) > 0 {
 			return "the segment after one with a loss must be opened separately"
 		}
 		isSameRange := n.Topic == c.Topic && n.TopicName == c.TopicName && n.Range == c.Segment.Range

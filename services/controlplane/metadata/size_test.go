@@ -80,7 +80,7 @@ func rolled(t testing.TB, n int) *Machine {
 	must(t, m, next(0))
 	for seq := range uint32(n) {
 		c := seal("orders", 1, seq, storage.End(seq+1), 0)
-		c.Nonce, c.Votes, c.ProducerTableDigest, c.ProducerTableBytes, c.Next = numbered(2, seq), sets[0], 0, 0,
+		c.Nonce, c.Holders, c.ProducerTableDigest, c.ProducerTableBytes, c.Next = numbered(2, seq), sets[0], 0, 0,
 			next(seq+1)
 		must(t, m, c)
 		must(t, m, raise(seq, 0))

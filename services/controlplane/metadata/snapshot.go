@@ -185,7 +185,7 @@ func (w *frameWriter) writeSegments(r *Range) {
 			flush()
 		}
 	}
-	for _, s := range r.Closed {
+	for _, s := range r.Sealed {
 		add(s)
 	}
 	if r.Open != nil {
@@ -428,7 +428,7 @@ func (r *frameReader) readRange(t *Topic) (*Range, error) {
 			if s.State == SegmentOpen {
 				rng.Open = s
 			} else {
-				rng.Closed = append(rng.Closed, s)
+				rng.Sealed = append(rng.Sealed, s)
 			}
 		}
 		if len(chunk.Segments) == 0 {

@@ -180,7 +180,8 @@ func (c *MarkTiered) apply(s *state) Result {
 		at = max(at, l.Time+1) // the object must postdate the loss despite clock skew
 	}
 	next.Object = &Object{
-		Attempt: c.Attempt, Bytes: c.ObjectBytes, Time: at, Place: s.interner.internPlace(placeKey{bucket: c.Bucket}),
+		Attempt: c.Attempt, Bytes: c.ObjectBytes, Time: at,
+		Location: s.interner.internLocation(locationKey{bucket: c.Bucket}),
 	}
 	return s.replaceSealed(t, r, &next)
 }

@@ -184,7 +184,7 @@ func TestStartAdvancesOnlyToSealedSegmentEnds(t *testing.T) {
 	must(t, m, forget(2))
 	topic, _ := m.View().Topic("orders")
 	r := topic.ranges[0]
-	if r.Start != 20 || len(r.Closed) != 1 || r.Closed[0].ID.Seq != 2 || r.NextSegment != 4 || topic.segments != 2 {
+	if r.Start != 20 || len(r.Sealed) != 1 || r.Sealed[0].ID.Seq != 2 || r.NextSegment != 4 || topic.segments != 2 {
 		t.Errorf("%+v", r)
 	}
 	if why, _ := m.View().ObsoleteReason(Name{

@@ -155,23 +155,23 @@ type Segment struct {
 	SealReason        SealReason
 	LocalWanted       uint8 // MaxReplicas unless lowered by DropLocal; see WantedReplicas
 	Uploading         bool  // the upload of Attempt may still be marked
-	// Thin means that fewer than Quorum replicas had all the data at the seal. Acknowledged records
-	// are unaffected, but pending ones must not be acknowledged based on End.
-	Thin bool
+	// BelowQuorum means that fewer than Quorum replicas had all the data at the seal. Acknowledged
+	// records are unaffected, but pending ones must not be acknowledged based on End.
+	BelowQuorum bool
 
 	controls uint8 // see CountControls; one byte fits in the padding
 }
 
 // Object is the one object that holds a segment, data and footer.
 type Object struct {
-	Attempt uint32
-	Bytes   uint64 // footer included
-	Time    storage.Time
-	*Place  // never nil
+	Attempt   uint32
+	Bytes     uint64 // footer included
+	Time      storage.Time
+	*Location // never nil
 }
 
-// Place is the location of objects. It is shared and read-only.
-type Place struct {
+// Location says where objects are stored. It is shared and read-only.
+type Location struct {
 	Bucket string // URL
 	// Origin is set for restored objects that still belong to another topic. This cluster never
 	// deletes them.
@@ -184,43 +184,43 @@ type Origin struct {
 	Topic   storage.TopicUID
 }
 
-// Loss is the part of a segment that an operator declared lost: Places, and everything starting at
-// From. From is past the end if only Places are lost. The segment's End is unchanged, so readers
+// Loss is the part of a segment that an operator declared lost: Regions, and everything starting at
+// From. From is past the end if only Regions are lost. The segment's End is unchanged, so readers
 // can be told the size of the gap.
 type Loss struct {
 	From      storage.Offset
-	DataBytes uint64 // of what remains: header and batches, those in Places included
+	DataBytes uint64 // of what remains: header and batches, those in Regions included
 	Digest    storage.Digest
 	Time      storage.Time
 	Nonce     Nonce
-	Places    []LostPlace
-	// Held describes the object that existed at the time of the loss. Zero means that it matches
+	Regions   []LostRegion
+	// Object describes the object that existed at the time of the loss. Zero means that it matches
 	// the seal.
-	Held Held
+	Object Extent
 }
 
-// Held is the end, length and digest of a segment's data.
-type Held struct {
+// Extent is the end, length and digest of a segment's data.
+type Extent struct {
 	End       storage.End
 	DataBytes uint64
 	Digest    storage.Digest
 }
 
 // At returns the lost region that contains an offset.
-func (l *Loss) At(o storage.Offset) (LostPlace, bool) {
-	for _, p := range l.Places {
+func (l *Loss) At(o storage.Offset) (LostRegion, bool) {
+	for _, p := range l.Regions {
 		if o >= p.Base && o-p.Base < storage.Offset(p.Records) {
 			return p, true
 		}
 	}
-	return LostPlace{}, false
+	return LostRegion{}, false
 }
 
 // Begin adjusts o, the result of a timestamp lookup on a replica that predates the loss, to match
 // the other replicas. They return the first lost region that may contain the timestamp.
 func (l *Loss) Begin(at storage.Time, o storage.Offset) storage.Offset {
 	o = min(o, l.From)
-	for _, p := range l.Places {
+	for _, p := range l.Regions {
 		if p.Appended >= at {
 			return min(o, p.Base)
 		}
@@ -228,9 +228,9 @@ func (l *Loss) Begin(at storage.Time, o storage.Offset) storage.Offset {
 	return o
 }
 
-// LostPlace is a region of lost batches. Every replica holds a placeholder batch of the same length
-// there, so later positions do not move.
-type LostPlace struct {
+// LostRegion is a region of lost batches. Every replica holds a placeholder batch of the same
+// length there, so later positions do not move.
+type LostRegion struct {
 	Pos      int64 // in the segment's file
 	Bytes    uint32
 	Base     storage.Offset
@@ -238,8 +238,8 @@ type LostPlace struct {
 	Appended storage.Time // of the next intact batch
 }
 
-// MaxLostPlaces limits the lost regions per segment.
-const MaxLostPlaces = 1000
+// MaxLostRegions limits the lost regions per segment.
+const MaxLostRegions = 1000
 
 // MaxLostRecords limits the offsets of one lost region, as it does those of a batch. Compacted
 // segments and those of copied ranges are sparse.
@@ -250,7 +250,7 @@ func MaxLostRecords(sparse bool) uint32 {
 	return storage.MaxBatchRecords
 }
 
-func (p LostPlace) valid(sparse bool) bool {
+func (p LostRegion) valid(sparse bool) bool {
 	hasBatchSize := p.Bytes > storage.BatchHeaderBytes && p.Bytes <= storage.MaxBatchBytes
 	hasBatchCount := p.Records > 0 && p.Records <= MaxLostRecords(sparse)
 	fitsOffsets := p.Base <= storage.MaxOffset-storage.Offset(p.Records)
@@ -258,7 +258,7 @@ func (p LostPlace) valid(sparse bool) bool {
 }
 
 // validPlaces reports whether places are sorted and within the given offsets and size.
-func validPlaces(places []LostPlace, base storage.Offset, end storage.End, bytes uint64, sparse bool) bool {
+func validPlaces(places []LostRegion, base storage.Offset, end storage.End, bytes uint64, sparse bool) bool {
 	pos := int64(0)
 	for _, p := range places {
 		if !p.valid(sparse) {
@@ -284,15 +284,15 @@ func (s *Segment) Remaining() (end storage.End, dataBytes uint64, digest storage
 }
 
 // Stored describes the segment's object. It exceeds Remaining if the object is outdated.
-func (s *Segment) Stored() Held {
+func (s *Segment) Stored() Extent {
 	switch {
 	case !s.Outdated():
 		end, bytes, digest := s.Remaining()
-		return Held{end, bytes, digest}
-	case s.Loss().Held != Held{}:
-		return s.Loss().Held
+		return Extent{end, bytes, digest}
+	case s.Loss().Object != Extent{}:
+		return s.Loss().Object
 	}
-	return Held{s.End, s.DataBytes, s.Digest}
+	return Extent{s.End, s.DataBytes, s.Digest}
 }
 
 // HasData reports whether a sealed segment has any data left.
@@ -347,8 +347,8 @@ type Range struct {
 	SealedEnd storage.End
 	// NextSegment is the sequence number of the next segment.
 	NextSegment uint32
-	// Closed are the sealed, abandoned and folded entries, by seq, hence by base.
-	Closed []*Segment
+	// Sealed lists the sealed, abandoned and folded entries, by seq, hence by base.
+	Sealed []*Segment
 	// Open is the active segment, or nil.
 	Open *Segment
 	// Keys lists the key index runs in the bucket.
@@ -364,7 +364,7 @@ type Range struct {
 
 // Len returns the number of entries, including open and abandoned segments.
 func (r *Range) Len() int {
-	n := len(r.Closed)
+	n := len(r.Sealed)
 	if r.Open != nil {
 		n++
 	}
@@ -377,13 +377,13 @@ func (r *Range) Segment(seq uint32) *Segment {
 	if r.Open != nil && r.Open.ID.Seq == seq {
 		return r.Open
 	}
-	i, ok := slices.BinarySearchFunc(r.Closed, seq, func(s *Segment, seq uint32) int {
+	i, ok := slices.BinarySearchFunc(r.Sealed, seq, func(s *Segment, seq uint32) int {
 		return cmpUint32(s.ID.Seq, seq)
 	})
-	if !ok || r.Closed[i].State == SegmentFolded || r.Closed[i].Compacted() != nil {
+	if !ok || r.Sealed[i].State == SegmentFolded || r.Sealed[i].Compacted() != nil {
 		return nil
 	}
-	return r.Closed[i]
+	return r.Sealed[i]
 }
 
 // Last returns the newest segment, or nil.
@@ -391,10 +391,10 @@ func (r *Range) Last() *Segment {
 	if r.Open != nil {
 		return r.Open
 	}
-	if len(r.Closed) == 0 {
+	if len(r.Sealed) == 0 {
 		return nil
 	}
-	return r.Closed[len(r.Closed)-1]
+	return r.Sealed[len(r.Sealed)-1]
 }
 
 // SegmentAt returns the segment or folded entry that contains offset o, or nil. The open segment
@@ -407,16 +407,16 @@ func (r *Range) SegmentAt(o storage.Offset) *Segment {
 		return r.Open
 	}
 	// Find the first segment that ends after o. Ends never decrease.
-	i, _ := slices.BinarySearchFunc(r.Closed, o, func(s *Segment, o storage.Offset) int {
+	i, _ := slices.BinarySearchFunc(r.Sealed, o, func(s *Segment, o storage.Offset) int {
 		if s.End.Holds(o) {
 			return 1
 		}
 		return -1
 	})
-	if i == len(r.Closed) || r.Closed[i].Base > o {
+	if i == len(r.Sealed) || r.Sealed[i].Base > o {
 		return nil
 	}
-	return r.Closed[i]
+	return r.Sealed[i]
 }
 
 // Topic is the metadata of a topic at MetaVersion. It is deeply immutable. Its methods do not

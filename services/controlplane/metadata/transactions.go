@@ -31,7 +31,7 @@ func (s Staging) FindStart(id storage.RangeID) (storage.Offset, bool) {
 func (s Staging) IsIntact(span transaction.Span) bool {
 	r := s.Range(span.Range)
 	return span.Start == span.End || (r != nil && r.Start <= span.Start &&
-		!slices.ContainsFunc(r.Closed, func(seg *Segment) bool {
+		!slices.ContainsFunc(r.Sealed, func(seg *Segment) bool {
 			return seg.Loss() != nil && seg.Base < span.End && seg.End.Holds(span.Start)
 		}))
 }

@@ -133,7 +133,7 @@ func (s *survivor) collectAffected(t *metadata.Topic, lost *[]Affected) {
 		if seg := rng.Open; seg != nil && left(seg) < seg.N()-int(seg.Quorum)+1 {
 			s.out.Short = append(s.out.Short, Affected{t.Name, seg.ID})
 		}
-		for _, seg := range rng.Closed {
+		for _, seg := range rng.Sealed {
 			switch {
 			case !seg.HasData() || len(seg.Replicas) == 0 || seg.Object != nil:
 			case left(seg) == 0:

@@ -65,7 +65,7 @@ func (d *decoder) decodeFound(p *intrav1.Found) *Found {
 
 func (c *Found) apply(s *State) (*State, Result) {
 	if s.Bootstrapped() {
-		if s.FoundNonce == c.Nonce && s.Cluster == c.Cluster {
+		if s.BootstrapNonce == c.Nonce && s.Cluster == c.Cluster {
 			return s, Result{Outcome: OutcomeOK, Already: true}
 		}
 		return s, Result{Outcome: OutcomeAlreadyBootstrapped, Detail: "the cluster is already bootstrapped"}
@@ -80,7 +80,7 @@ func (c *Found) apply(s *State) (*State, Result) {
 	empty := *s
 	empty.Level = c.Level
 	next := empty.withInitialPolicy(c.Brokers)
-	next.Cluster, next.FoundNonce = c.Cluster, c.Nonce
+	next.Cluster, next.BootstrapNonce = c.Cluster, c.Nonce
 	if c.AccessSecret != (access.Secret{}) {
 		next.Access = access.Enforcing(c.AccessSecret)
 	}

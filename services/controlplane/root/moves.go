@@ -9,24 +9,24 @@ import (
 	"github.com/malachilog/malachi/tiering"
 )
 
-// Place is the current location of a bucket. Moves counts the moves to it, each of which changes
+// Location says where a bucket is now. Moves counts the moves to it, each of which changes
 // its content.
-type Place struct {
+type Location struct {
 	URL   string
 	Moves uint32
 }
 
-// Place resolves a bucket URL to its current location. Redirects never chain; see MoveBucket.
-func (s *State) Place(url string) Place {
+// Location resolves a bucket URL to its current location. Redirects never chain; see MoveBucket.
+func (s *State) Location(url string) Location {
 	i, ok := s.bucketIndex(url)
 	if ok && s.Buckets[i].MovedTo != "" {
 		url = s.Buckets[i].MovedTo
 		i, ok = s.bucketIndex(url)
 	}
 	if !ok {
-		return Place{URL: url}
+		return Location{URL: url}
 	}
-	return Place{url, s.Buckets[i].Moves}
+	return Location{url, s.Buckets[i].Moves}
 }
 
 // MoveBucket redirects From to To. Tiering must be paused and TieringVersion must match. KeepClaim
@@ -55,7 +55,7 @@ func (d *decoder) decodeMoveBucket(p *intrav1.MoveBucket) *MoveBucket {
 // apply redirects From, and every URL that resolves to it, to To. To may itself be redirected only
 // to the bucket being moved, which undoes a move. This rules out chains and cycles.
 func (c *MoveBucket) apply(s *State) (*State, Result) {
-	from, to := s.Place(c.From).URL, s.Place(c.To).URL
+	from, to := s.Location(c.From).URL, s.Location(c.To).URL
 	isValidFrom := c.From != "" && len(c.From) <= s.rules().maxURL
 	isValidTo := c.To != "" && len(c.To) <= s.rules().maxMoveURL
 	switch {

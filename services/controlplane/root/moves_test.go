@@ -40,8 +40,9 @@ func TestBucketMoveCarriesClaimAndIsReversible(t *testing.T) {
 	if r := want(t, m, &MoveBucket{From: "a", To: "b", ExpectVersion: 1}, OutcomeOK); !r.Already {
 		t.Error("it moved twice")
 	}
-	if st := m.State(); st.Claim("b") != claimOf(1) || st.Claim("a").Epoch != 0 || st.Place("a") != (Place{"b", 1}) ||
-		st.Place("b") != st.Place("a") {
+	if st := m.State(); st.Claim("b") != claimOf(1) || st.Claim("a").Epoch != 0 ||
+		st.Location("a") != (Location{"b", 1}) ||
+		st.Location("b") != st.Location("a") {
 		t.Errorf("%+v", st.Buckets)
 	}
 	want(t, m, &ClaimBucket{URL: "a", Next: claimOf(1)}, OutcomeConflict)
@@ -49,12 +50,12 @@ func TestBucketMoveCarriesClaimAndIsReversible(t *testing.T) {
 	want(t, m, &MoveBucket{From: "x", To: "a", ExpectVersion: 3}, OutcomeConflict) // "a" means "c"
 	want(t, m, &ClaimBucket{URL: "a2", Next: claimOf(5)}, OutcomeOK)
 	want(t, m, &MoveBucket{From: "c", To: "a2", ExpectVersion: 3, KeepClaim: true}, OutcomeOK)
-	if st := m.State(); st.Claim("a2") != claimOf(5) || st.Place("a").URL != "a2" {
+	if st := m.State(); st.Claim("a2") != claimOf(5) || st.Location("a").URL != "a2" {
 		t.Errorf("%+v", st.Buckets)
 	}
 	want(t, m, &MoveBucket{From: "a2", To: "a", ExpectVersion: 4}, OutcomeOK) // moves it back
-	if st := m.State(); st.Place("a") != (Place{"a", 1}) || st.Place("c") != st.Place("a") ||
-		st.Place("a2") != st.Place("a") {
+	if st := m.State(); st.Location("a") != (Location{"a", 1}) || st.Location("c") != st.Location("a") ||
+		st.Location("a2") != st.Location("a") {
 		t.Errorf("%+v", st.Buckets)
 	}
 }
@@ -75,14 +76,14 @@ func TestBucketRedirectsNeverChain(t *testing.T) {
 			r := apply(t, m, c)
 			now := m.State()
 			for _, u := range urls {
-				if at := now.Place(u); now.Place(at.URL) != at {
-					t.Fatalf("%s means %s, which means %s", u, at.URL, now.Place(at.URL).URL)
+				if at := now.Location(u); now.Location(at.URL) != at {
+					t.Fatalf("%s means %s, which means %s", u, at.URL, now.Location(at.URL).URL)
 				}
-				want := before.Place(u).URL
-				if r.Outcome == OutcomeOK && want == before.Place(c.From).URL {
+				want := before.Location(u).URL
+				if r.Outcome == OutcomeOK && want == before.Location(c.From).URL {
 					want = c.To
 				}
-				if got := now.Place(u).URL; got != want {
+				if got := now.Location(u).URL; got != want {
 					t.Fatalf("after %+v (%+v) %s means %s, not %s", c, r, u, got, want)
 				}
 			}

@@ -102,15 +102,15 @@ func (b Broker) Ready() bool { return b.Boot != 0 && b.ReadyBoot == b.Boot }
 
 // State is the whole state at one index. It is immutable.
 type State struct {
-	Cluster    storage.ClusterID // zero before bootstrap
-	FoundNonce metadata.Nonce
-	Level      storage.Level // of the cluster
-	Ring       Ring
-	Brokers    []Broker           // by id, removed ones not included
-	Removed    []storage.BrokerID // sorted; these IDs are never reused
-	GivenUp    []storage.BrokerID // sorted; the subset of Removed that was declared lost
-	Policy     Policy             // the effective default policy
-	Policies   []NamedPolicy      // by name, "default" among them
+	Cluster        storage.ClusterID // zero before bootstrap
+	BootstrapNonce metadata.Nonce
+	Level          storage.Level // of the cluster
+	Ring           Ring
+	Brokers        []Broker           // by id, removed ones not included
+	Removed        []storage.BrokerID // sorted; these IDs are never reused
+	GivenUp        []storage.BrokerID // sorted; the subset of Removed that was declared lost
+	Policy         Policy             // the effective default policy
+	Policies       []NamedPolicy      // by name, "default" among them
 	// PolicyVersion is incremented when any policy changes.
 	PolicyVersion uint64
 	highestFactor int // the highest replication factor of the Policies
@@ -161,7 +161,7 @@ func (s *State) claimURL(url string) string {
 	if b.SameAs == "" {
 		return url
 	}
-	return s.Place(b.SameAs).URL
+	return s.Location(b.SameAs).URL
 }
 
 func (s *State) bucketIndex(url string) (int, bool) {

@@ -29,7 +29,7 @@ func (s *Snapshot) Write(w io.Writer) error {
 	p := &intrav1.RootSnapshot{Level: uint32(max(s.applied, s.st.Level)), ClusterLevel: uint32(s.st.Level),
 		RingVersion: s.st.Ring.Version, TieringPaused: s.st.TieringPaused, TieringVersion: s.st.TieringVersion}
 	if s.st.Bootstrapped() {
-		p.ClusterId, p.FoundNonce = s.st.Cluster[:], s.st.FoundNonce[:]
+		p.ClusterId, p.FoundNonce = s.st.Cluster[:], s.st.BootstrapNonce[:]
 	}
 	for _, v := range s.st.Ring.Vnodes {
 		r := &intrav1.VnodeRecord{Id: v.ID, Confirmed: v.Confirmed, Split: splitToProto(v.Split)}
@@ -127,7 +127,7 @@ func readSnapshot(in io.Reader, understood storage.Level) (*State, storage.Level
 		TieringVersion: p.TieringVersion,
 	}
 	if len(p.ClusterId) == 16 && len(p.FoundNonce) == 16 {
-		st.Cluster, st.FoundNonce = storage.ClusterID(p.ClusterId), metadata.Nonce(p.FoundNonce)
+		st.Cluster, st.BootstrapNonce = storage.ClusterID(p.ClusterId), metadata.Nonce(p.FoundNonce)
 	} else if len(p.ClusterId) != 0 {
 		d.bad = true
 	}

@@ -47,7 +47,7 @@ func (s *sim) drawCommand(name string) metadata.Command {
 	}
 	return &metadata.SealSegment{
 		TopicName: name, Topic: t.UID, Segment: r.Open.ID, Nonce: s.nonce(), End: storage.EndAfter(r.Open.Base, 3),
-		DataBytes: 9, Votes: []storage.BrokerID{simBroker}, Time: 2, Reason: metadata.SealAge,
+		DataBytes: 9, Holders: []storage.BrokerID{simBroker}, Time: 2, Reason: metadata.SealAge,
 	}
 }
 

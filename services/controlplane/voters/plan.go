@@ -190,7 +190,7 @@ func (l *planner) removeVoter(r Replica, successors []Replica) (Change, string) 
 		return Change{}, waitsFree // it needs the group until its data has moved
 	case l.isStaying(r):
 		return Change{}, waitsLevel // it would rejoin with a number that older leaders do not know
-	case isCurrent && b.Fixed && l.IsRunning(r):
+	case isCurrent && b.ExitsOnRemoval && l.IsRunning(r):
 		return Change{}, waitsLevel // its process would exit
 	}
 	return Change{Remove, r}, ""

@@ -59,7 +59,7 @@ func TestNoDemotionBelowRequiredFeatureLevel(t *testing.T) {
 		for _, id := range append([]storage.BrokerID{a, b, c}, tc.others...) {
 			s.Brokers = append(s.Brokers, Broker{
 				ID: id, Leaving: id == tc.leaving, Free: id == tc.leaving && !tc.busy,
-				Fixed: tc.fixed && id == tc.leaving,
+				ExitsOnRemoval: tc.fixed && id == tc.leaving,
 			})
 		}
 		if ch, waits := Plan(tc.m, s); ch != tc.want || waits != tc.waits {

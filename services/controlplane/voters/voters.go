@@ -86,8 +86,8 @@ type Broker struct {
 	Expected bool
 	// MinNumber is its lowest valid replica number.
 	MinNumber uint32
-	// Fixed means that it runs a version that exits when one of its replicas is removed.
-	Fixed bool
+	// ExitsOnRemoval means that it runs a version that exits when one of its replicas is removed.
+	ExitsOnRemoval bool
 	// Settling means that it returned only recently. It may replace a voter that must go, but no
 	// vote moves to it merely for a better spread.
 	Settling bool

@@ -61,7 +61,7 @@ type Cluster struct {
 	OnReplace    func()         // called before a ReplaceRanges with seals is applied
 	ReadErr      error          // returned by ReadTopic and CheckContact
 	Assembled    rangelog.Recorded
-	Lost         []metadata.LostPlace
+	Lost         []metadata.LostRegion
 	Silent       []storage.BrokerID
 	AssembleErr  error
 	ObjectErr    error // simulates an unreachable bucket
@@ -240,7 +240,7 @@ func (w *Cluster) AddSealed(t *metadata.Topic, set ...storage.BrokerID) *metadat
 		End:       storage.EndAfter(seg.Base, 10),
 		DataBytes: 1000,
 		Digest:    77,
-		Votes:     set,
+		Holders:   set,
 		Time:      3,
 		Reason:    metadata.SealSize,
 	}).Segment

@@ -50,7 +50,7 @@ func (s *fitSearch) hasEnough() bool {
 // listStarts returns where the sealed segments with records begin, newest first, and then the
 // range's start.
 func listStarts(r *metadata.Range) (starts []storage.Offset) {
-	for _, seg := range slices.Backward(r.Closed) {
+	for _, seg := range slices.Backward(r.Sealed) {
 		if seg.Base > r.Start && seg.HasData() && !seg.HasOnlyControls() {
 			starts = append(starts, seg.Base)
 		}

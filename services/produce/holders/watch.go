@@ -177,7 +177,7 @@ func (f *Finder) sampleRange(ctx context.Context, t *metadata.Topic, r *metadata
 	}
 	// The open segment is empty after a roll or a restart. A sealed one can be in the bucket, which
 	// is too slow for a mere warning.
-	if len(r.Closed) > 0 && (r.Open == nil || t.Partitions.IsGuessed()) {
+	if len(r.Sealed) > 0 && (r.Open == nil || t.Partitions.IsGuessed()) {
 		starts = append(starts, listStarts(r)[0])
 	}
 	read := 0

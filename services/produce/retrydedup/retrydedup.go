@@ -134,7 +134,7 @@ func (l *Loader) findLoad(t *metadata.Topic, p placement) *load {
 	if d != nil && d.version >= min(p.version, version) {
 		return d
 	}
-	d = &load{version: version, turn: make(chan struct{}, 1), marks: NewMarks(t.MostPartitions())}
+	d = &load{version: version, turn: make(chan struct{}, 1), marks: NewMarks(t.PeakPartitions())}
 	for _, r := range t.Owners() {
 		d.missing = append(d.missing, storage.SegmentID{Range: r.ID, Seq: r.NextSegment})
 	}

@@ -56,7 +56,7 @@ func after(d time.Duration) { <-time.After(d) }
 // repair returns the repair service that works with c.
 func (w *world) repair(c *Coordinator) *repair.Service {
 	return repair.New(repair.Config{Self: w.Self, Boot: 1}, repair.Deps{
-		ControlPlane: w, Coordinator: c, Copies: w, Local: w, Store: w, Logger: slog.New(slog.DiscardHandler),
+		ControlPlane: w, Coordinator: c, Healer: w, Local: w, Store: w, Logger: slog.New(slog.DiscardHandler),
 		Absent: w.AbsentFor, Brokers: w.Candidates,
 		CheckObject: func(context.Context, *metadata.Segment) error { return w.ObjectErr },
 		Replicas:    func(b storage.BrokerID) repair.Replicas { return w.Brokers[b] },

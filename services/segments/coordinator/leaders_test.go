@@ -57,7 +57,7 @@ func (o *outage) head(id storage.RangeID) *metadata.Segment { return o.Topic(id.
 
 func (o *outage) countRolled() (n int) {
 	for _, id := range o.ranges {
-		n += len(o.Topic(id.Topic).Range(id).Closed)
+		n += len(o.Topic(id.Topic).Range(id).Sealed)
 	}
 	return n
 }

@@ -32,8 +32,8 @@ const (
 	maxLateOpens = 16
 )
 
-// ensureOpenLocally implements EnsureHead on the coordinator. It opens a segment if there is none,
-// and replaces one that can no longer be served.
+// ensureOpenLocally implements EnsureOpenSegment on the coordinator. It opens a segment if there is
+// none, and replaces one that can no longer be served.
 func (c *Coordinator) ensureOpenLocally(ctx context.Context, id storage.RangeID) (*metadata.Segment, error) {
 	ch := c.once.DoChan("head "+id.String(), func() (any, error) {
 		work, cancel := context.WithTimeout(context.WithoutCancel(ctx), ensureOpenTimeout)
@@ -154,7 +154,7 @@ func (c *Coordinator) shouldRelocate(r *metadata.Range, seg *metadata.Segment) b
 	}
 	// The timeout doubles for each segment that was abandoned directly before this one.
 	timeout := openTimeout
-	for _, old := range slices.Backward(r.Closed) {
+	for _, old := range slices.Backward(r.Sealed) {
 		if old.State != metadata.SegmentAbandoned || timeout >= maxOpenTimeout {
 			break
 		}

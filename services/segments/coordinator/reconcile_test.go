@@ -245,7 +245,7 @@ func TestRangesWithTheSameReplicasAreJudgedOnce(t *testing.T) {
 			}
 		}
 		for _, r := range w.Topic(uid).Owners() {
-			if _, err := c.EnsureHead(t.Context(), uid, r.ID); err != nil {
+			if _, err := c.EnsureOpenSegment(t.Context(), uid, r.ID); err != nil {
 				t.Fatal(err)
 			}
 		}

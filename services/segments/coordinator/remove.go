@@ -69,7 +69,7 @@ func (c *Coordinator) startRemove(uid storage.TopicUID) {
 func (c *Coordinator) dropReplicas(ctx context.Context, t *metadata.Topic) error {
 	failed := map[storage.BrokerID]error{} // one broker that is down must not keep the data on the others
 	for _, r := range t.Ranges() {
-		segs := r.Closed
+		segs := r.Sealed
 		if r.Open != nil {
 			segs = append(segs[:len(segs):len(segs)], r.Open)
 		}

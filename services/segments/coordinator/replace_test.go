@@ -29,11 +29,11 @@ func TestSplitAndMergeWithRecords(t *testing.T) {
 			t.Fatal(halves, err)
 		}
 		now := w.Topic(topic.UID)
-		if old := now.Range(whole); old.SealedEnd != 10 || old.Closed[0].SealReason != metadata.SealSplit {
-			t.Errorf("the old range ends at %d, by %s", old.SealedEnd, old.Closed[0].SealReason)
+		if old := now.Range(whole); old.SealedEnd != 10 || old.Sealed[0].SealReason != metadata.SealSplit {
+			t.Errorf("the old range ends at %d, by %s", old.SealedEnd, old.Sealed[0].SealReason)
 		}
 		for _, id := range halves {
-			if r := now.Range(id); r.Open == nil || r.Open.CreateTime < now.Range(whole).Closed[0].SealTime {
+			if r := now.Range(id); r.Open == nil || r.Open.CreateTime < now.Range(whole).Sealed[0].SealTime {
 				t.Errorf("half %s begins with %+v", id, r.Open)
 			}
 		}
@@ -74,8 +74,8 @@ func TestWritersWaitForASplit(t *testing.T) {
 		if err := <-writer; !errors.Is(err, storage.ErrStaleRoute) {
 			t.Errorf("the writer got %v", err)
 		}
-		if old := w.Topic(topic.UID).Range(whole); len(old.Closed) != 1 || w.Brokers[brokerA].Fenced != 1 {
-			t.Errorf("%d segments were closed, by %d fences", len(old.Closed), w.Brokers[brokerA].Fenced)
+		if old := w.Topic(topic.UID).Range(whole); len(old.Sealed) != 1 || w.Brokers[brokerA].Fenced != 1 {
+			t.Errorf("%d segments were closed, by %d fences", len(old.Sealed), w.Brokers[brokerA].Fenced)
 		}
 	})
 }
@@ -201,7 +201,7 @@ func TestEnsureHeadResumesWhenTheCacheHasTheSplit(t *testing.T) {
 				c.deps.ControlPlane = staleOpens{w}
 			}
 			done := make(chan error, 1)
-			go func() { _, err := c.EnsureHead(t.Context(), topic.UID, id); done <- err }()
+			go func() { _, err := c.EnsureOpenSegment(t.Context(), topic.UID, id); done <- err }()
 			synctest.Wait()
 			w.MustApply(
 				&metadata.ReplaceRanges{TopicName: topic.Name, Topic: topic.UID, Ranges: []storage.RangeID{whole}},

@@ -21,10 +21,10 @@ import (
 // sealRequestTimeout bounds a background seal request to another broker.
 const sealRequestTimeout = 2 * time.Second
 
-// EnsureHead returns the open segment of a range once it is served. It runs on the topic's
+// EnsureOpenSegment returns the open segment of a range once it is served. It runs on the topic's
 // coordinator. Errors: storage.ErrTopicNotFound, ErrStaleRoute (the range was replaced), and
 // ErrUnavailable with the reason that the range is blocked.
-func (c *Coordinator) EnsureHead(
+func (c *Coordinator) EnsureOpenSegment(
 	ctx context.Context, uid storage.TopicUID, id storage.RangeID,
 ) (*metadata.Segment, error) {
 	for {

@@ -559,17 +559,17 @@ func (p *sealRun) proposeSeal(ctx context.Context, out replication.Outcome) erro
 	r := p.topic.Range(p.seg.ID.Range)
 	at := c.chooseCreateTime(p.topic, r, max(p.responses[out.Holder].LastAppend, p.seg.CreateTime))
 	cmd := metadata.SealSegment{
-		TopicName: p.topic.Name,
-		Topic:     p.topic.UID,
-		Segment:   p.seg.ID,
-		Nonce:     nonce,
-		End:       out.End,
-		DataBytes: uint64(out.Bytes),
-		Digest:    out.Digest,
-		Votes:     out.Holders,
-		Time:      at,
-		Reason:    sealReasons[p.why],
-		Gone:      p.lostBrokers,
+		TopicName:    p.topic.Name,
+		Topic:        p.topic.UID,
+		Segment:      p.seg.ID,
+		Nonce:        nonce,
+		End:          out.End,
+		DataBytes:    uint64(out.Bytes),
+		Digest:       out.Digest,
+		Holders:      out.Holders,
+		Time:         at,
+		Reason:       sealReasons[p.why],
+		DeclaredLost: p.lostBrokers,
 	}
 	switch v := p.responses[out.Holder]; {
 	case v.End != out.End:

@@ -209,7 +209,7 @@ func TestSealEndsWhenAnotherCoordinatorSealsFirst(t *testing.T) {
 		nonce, _ := w.NewNonce()
 		w.MustApply(&metadata.SealSegment{
 			TopicName: "t", Topic: seg.ID.Range.Topic, Segment: seg.ID, Nonce: nonce, End: 10, DataBytes: 1000,
-			Digest: 77, Votes: seg.Replicas, Time: 3, Reason: metadata.SealPrimaryRestarted,
+			Digest: 77, Holders: seg.Replicas, Time: 3, Reason: metadata.SealPrimaryRestarted,
 		})
 		after(2 * sealRetryDelay)
 		requireSealed(t, done)
@@ -230,14 +230,14 @@ func TestProduceToBlockedRangeReturnsReason(t *testing.T) {
 		w.Do(func() { w.Brokers[brokerB].Unreachable, w.Brokers[brokerC].Unreachable = true, true })
 		ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
 		defer cancel()
-		_, err := c.EnsureHead(ctx, seg.ID.Range.Topic, seg.ID.Range)
+		_, err := c.EnsureOpenSegment(ctx, seg.ID.Range.Topic, seg.ID.Range)
 		if !errors.Is(err, storage.ErrUnavailable) ||
 			!strings.Contains(err.Error(), "1 of 3 replicas are reachable, 2 are needed") {
 			t.Fatalf("the caller got %v", err)
 		}
 		after(ensureOpenTimeout) // let the abandoned call finish
 		w.Do(func() { w.Brokers[brokerB].Unreachable, w.Brokers[brokerC].Unreachable = false, false })
-		head, err := c.EnsureHead(t.Context(), seg.ID.Range.Topic, seg.ID.Range)
+		head, err := c.EnsureOpenSegment(t.Context(), seg.ID.Range.Topic, seg.ID.Range)
 		if err != nil || head.ID.Seq != seg.ID.Seq+1 {
 			t.Fatalf("the next head is %+v, %v", head, err)
 		}
@@ -274,7 +274,7 @@ func TestSealWaitsBrieflyForWriteQuorum(t *testing.T) {
 				after(quorumWait)
 				requireSealed(t, done)
 			}
-			if s := w.Segment(seg.ID); s.State != metadata.SegmentSealed || s.End != 10 || s.Thin == comesBack {
+			if s := w.Segment(seg.ID); s.State != metadata.SegmentSealed || s.End != 10 || s.BelowQuorum == comesBack {
 				t.Fatalf("recorded %+v", s)
 			}
 		})
@@ -296,7 +296,7 @@ func TestHangingFenceIsNotWaitedFor(t *testing.T) {
 		}
 		after(stragglerWait)
 		requireSealed(t, done)
-		if s := w.Segment(seg.ID); s.State != metadata.SegmentSealed || s.Thin {
+		if s := w.Segment(seg.ID); s.State != metadata.SegmentSealed || s.BelowQuorum {
 			t.Fatalf("recorded %+v", s)
 		}
 		after(fenceTimeout)
@@ -335,7 +335,7 @@ func TestUnhealthyReplicaIsSkippedIfSpareBrokerExists(t *testing.T) {
 			}
 			after(fenceTimeout)
 			requireSealed(t, done)
-			if s := w.Segment(seg.ID); s.End != 10 || !s.Thin {
+			if s := w.Segment(seg.ID); s.End != 10 || !s.BelowQuorum {
 				t.Errorf("recorded %+v", s)
 			}
 		})
@@ -419,12 +419,12 @@ func TestSegmentNeverOpensBelowMinReplicas(t *testing.T) {
 		topic := w.AddTopic("t")
 		id := topic.Owners()[0].ID
 		w.Do(func() { w.Absent[brokerC] = time.Second })
-		if seg, err := c.EnsureHead(t.Context(), topic.UID, id); !errors.Is(err, storage.ErrUnavailable) ||
+		if seg, err := c.EnsureOpenSegment(t.Context(), topic.UID, id); !errors.Is(err, storage.ErrUnavailable) ||
 			!strings.Contains(err.Error(), "needs 3 brokers and finds 2") {
 			t.Errorf("opened %+v, %v", seg, err)
 		}
 		w.Do(func() { clear(w.Absent) })
-		if _, err := c.EnsureHead(t.Context(), topic.UID, id); err != nil {
+		if _, err := c.EnsureOpenSegment(t.Context(), topic.UID, id); err != nil {
 			t.Fatal(err)
 		}
 		w.UpdateBroker(brokerC, func(b *root.Broker) { b.State = root.BrokerDraining })
@@ -541,7 +541,7 @@ func TestUnconfirmedOpenIsPlacedElsewhere(t *testing.T) {
 		w.Do(func() {
 			w.Brokers[brokerC].Unreachable, w.Brokers[brokerC].FenceResponse = true, rangelog.FenceResponse{}
 		})
-		head, err := c.EnsureHead(t.Context(), topic.UID, seg.ID.Range)
+		head, err := c.EnsureOpenSegment(t.Context(), topic.UID, seg.ID.Range)
 		if err != nil || head.ID != seg.ID {
 			t.Fatalf("one of three is silent: %v, %v", head, err)
 		}
@@ -551,7 +551,7 @@ func TestUnconfirmedOpenIsPlacedElsewhere(t *testing.T) {
 			}
 			w.Brokers[brokerB].OpenErr = storage.ErrDiskFull
 		})
-		head, err = c.EnsureHead(t.Context(), topic.UID, seg.ID.Range)
+		head, err = c.EnsureOpenSegment(t.Context(), topic.UID, seg.ID.Range)
 		if err != nil || head.ID.Seq != 1 || head.Primary() == brokerB {
 			t.Fatalf("the primary cannot open it: %+v, %v", head, err)
 		}

@@ -62,13 +62,13 @@ func (c *Coordinator) chooseCreateTime(t *metadata.Topic, r *metadata.Range, las
 
 // listLastSealTimes returns the last seal time of a range, or else of each of its parents.
 func listLastSealTimes(t *metadata.Topic, r *metadata.Range) (times []storage.Time) {
-	if n := len(r.Closed); n > 0 {
-		return []storage.Time{r.Closed[n-1].SealTime}
+	if n := len(r.Sealed); n > 0 {
+		return []storage.Time{r.Sealed[n-1].SealTime}
 	}
 	for _, p := range r.Parents {
 		// A parent without segments ended long ago or was empty.
-		if from := t.Range(p.Range); from != nil && len(from.Closed) > 0 {
-			times = append(times, from.Closed[len(from.Closed)-1].SealTime)
+		if from := t.Range(p.Range); from != nil && len(from.Sealed) > 0 {
+			times = append(times, from.Sealed[len(from.Sealed)-1].SealTime)
 		}
 	}
 	return times

@@ -110,11 +110,11 @@ func (h *inventory) buildResolution(seg *metadata.Segment) Resolution {
 	v := h.assessLoss(seg)
 	out := Resolution{Advice: h.formatAdvice(seg, v)}
 	for _, c := range h.copies {
-		state := CopyState{Broker: c.broker, Reached: c.reached, Fault: c.Fault, Intact: c.isIntact(seg)}
+		state := ReplicaState{Broker: c.broker, Reached: c.reached, Fault: c.Fault, Intact: c.isIntact(seg)}
 		if c.Found {
 			state.VerifiedEnd = &c.End
 		}
-		out.Copies = append(out.Copies, state)
+		out.Replicas = append(out.Replicas, state)
 	}
 	if v == dataLost {
 		from, _ := h.measureLoss(seg)
@@ -151,9 +151,9 @@ func (h *inventory) listMismatched(seg *metadata.Segment) (out []storage.BrokerI
 // measureLoss returns the first unrecoverable offset and their number, excluding losses that are
 // already in the metadata.
 func (h *inventory) measureLoss(seg *metadata.Segment) (from storage.Offset, n uint64) {
-	var known []metadata.LostPlace
+	var known []metadata.LostRegion
 	if l := seg.Loss(); l != nil {
-		known = l.Places
+		known = l.Regions
 	}
 	from, n = h.recoverable.End.Next(), uint64(healing.Recorded(seg).End-h.recoverable.End)
 	for _, p := range slices.Backward(h.recoverable.Lost) {

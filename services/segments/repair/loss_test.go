@@ -15,10 +15,10 @@ import (
 func TestLossRequiresResponseFromEveryHolder(t *testing.T) {
 	inv.Covers(t, "INV-R13")
 	whole, other, short := holds(10, 1000, 77), holds(10, 1000, 78), holds(6, 600, 6)
-	left := func(p wire.Prefix, lost ...metadata.LostPlace) healing.Assembled {
+	left := func(p wire.Prefix, lost ...metadata.LostRegion) healing.Assembled {
 		return healing.Assembled{Recorded: p.Recorded, Lost: lost}
 	}
-	place := metadata.LostPlace{Pos: 300, Bytes: 200, Base: 3, Records: 2}
+	place := metadata.LostRegion{Pos: 300, Bytes: 200, Base: 3, Records: 2}
 	for _, c := range []struct {
 		name   string
 		h      inventory

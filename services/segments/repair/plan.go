@@ -188,7 +188,9 @@ func (s *Service) listCached(uids []storage.TopicUID) iter.Seq[*metadata.Topic] 
 
 // isUrgent reports whether a producer's retry may be waiting for a segment. It waits until a thin
 // one has an object or a quorum of healthy replicas.
-func isUrgent(seg *metadata.Segment) bool { return seg.Thin && seg.Object == nil && isRecent(seg) }
+func isUrgent(seg *metadata.Segment) bool {
+	return seg.BelowQuorum && seg.Object == nil && isRecent(seg)
+}
 
 // updateReplicas proposes a change. It calls stop if the scan should start over.
 func (s *Service) updateReplicas(ctx context.Context, cmd *metadata.UpdateReplicas, stop func()) {

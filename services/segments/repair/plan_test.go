@@ -127,7 +127,7 @@ func TestSealedReplicasFollowPolicy(t *testing.T) {
 	nonce, _ := w.NewNonce()
 	seg := w.MustApply(&metadata.SealSegment{
 		TopicName: "t", Topic: topic.UID, Segment: one.ID, Nonce: nonce, End: 10, DataBytes: 1000, Digest: 77,
-		Votes: one.Replicas, Time: 3, Reason: metadata.SealSize,
+		Holders: one.Replicas, Time: 3, Reason: metadata.SealSize,
 	}).Segment
 	if on := w.steps(seg.ID); len(on) != 1 {
 		t.Fatalf("one copy is wanted, and there are %v", on)
@@ -389,10 +389,10 @@ func TestThinSegmentIsRepairedBeforeTheBacklog(t *testing.T) {
 	c := w.service()
 	for _, age := range []time.Duration{0, 2 * retryWindow} {
 		seg.SealTime = storage.Time(time.Now().Add(-age).UnixNano())
-		for _, seg.Thin = range []bool{false, true} {
+		for _, seg.BelowQuorum = range []bool{false, true} {
 			cmd := c.planReplicaChange(topic, &seg, c.brokersByID(), maxIncoming)
-			if (cmd != nil) != (seg.Thin && age == 0) {
-				t.Errorf("thin %v, sealed %v ago: %+v", seg.Thin, age, cmd)
+			if (cmd != nil) != (seg.BelowQuorum && age == 0) {
+				t.Errorf("thin %v, sealed %v ago: %+v", seg.BelowQuorum, age, cmd)
 			}
 		}
 	}
@@ -410,7 +410,7 @@ func TestThinSegmentGetsReplicaInPlaceOfUnhealthyOne(t *testing.T) {
 		nonce, _ := w.NewNonce()
 		w.MustApply(&metadata.SealSegment{
 			TopicName: topic.Name, Topic: topic.UID, Segment: seg.ID, Nonce: nonce, End: storage.EndAfter(seg.Base, 10),
-			DataBytes: 1000, Digest: 77, Votes: []storage.BrokerID{brokerA}, Reason: metadata.SealNoQuorum,
+			DataBytes: 1000, Digest: 77, Holders: []storage.BrokerID{brokerA}, Reason: metadata.SealNoQuorum,
 			Time: storage.Time(time.Now().UnixNano()),
 		})
 		if offline {

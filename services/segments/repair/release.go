@@ -37,7 +37,7 @@ func isRecent(seg *metadata.Segment) bool {
 
 // isLastWithData reports whether no later sealed segment of the range has records.
 func isLastWithData(t *metadata.Topic, seg *metadata.Segment) bool {
-	for _, later := range slices.Backward(t.Range(seg.ID.Range).Closed) {
+	for _, later := range slices.Backward(t.Range(seg.ID.Range).Sealed) {
 		if later.HasData() {
 			return later.ID == seg.ID
 		}

@@ -71,9 +71,9 @@ type Replicas interface {
 	Prefix(ctx context.Context, id storage.SegmentID, limit storage.End) (wire.Prefix, error)
 }
 
-// Copies verifies and rebuilds replicas of sealed segments.
-type Copies interface {
-	upkeep.Copies
+// Healer verifies and rebuilds replicas of sealed segments.
+type Healer interface {
+	upkeep.Healer
 	// Assemble reports what can be recovered by combining all replicas of a segment and its object.
 	Assemble(context.Context, *metadata.Segment) (healing.Assembled, error)
 	// IsShort reports whether a broker confirms that its replica is missing or incomplete.
@@ -98,7 +98,7 @@ type Deps struct {
 	FindFolded func(context.Context, *metadata.Topic, storage.SegmentID) (*metadata.Segment, error)
 	Unfold     func(ctx context.Context, t *metadata.Topic, id storage.SegmentID, n int) (*metadata.Topic, error)
 	Peers      *rpc.Peers
-	Copies     Copies
+	Healer     Healer
 	Local      upkeep.Local
 	Store      upkeep.Store
 	Keeper     upkeep.Keeper // optional
@@ -129,7 +129,7 @@ func New(cfg Config, deps Deps) *Service {
 		Topics:       s.listTopics(false),
 		Own:          deps.Replicas(cfg.Self),
 		Local:        deps.Local,
-		Copies:       deps.Copies,
+		Healer:       deps.Healer,
 		Store:        deps.Store,
 		Keeper:       deps.Keeper,
 		Pacer:        deps.Pacer,

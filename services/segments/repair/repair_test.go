@@ -36,7 +36,7 @@ func (w *world) service() *Service {
 		ControlPlane: w, Local: w, Store: w, Logger: slog.New(slog.DiscardHandler), Brokers: w.Candidates,
 	})
 	return New(Config{Self: w.Self, Boot: 1}, Deps{
-		ControlPlane: w, Coordinator: c, Copies: w, Local: w, Store: w, Logger: slog.New(slog.DiscardHandler),
+		ControlPlane: w, Coordinator: c, Healer: w, Local: w, Store: w, Logger: slog.New(slog.DiscardHandler),
 		Absent: w.AbsentFor, Brokers: w.Candidates,
 		CheckObject: func(context.Context, *metadata.Segment) error { return w.ObjectErr },
 		Replicas:    func(b storage.BrokerID) Replicas { return w.Brokers[b] },

@@ -26,7 +26,7 @@ const (
 
 // Resolution describes the replicas of a segment and the result of a Resolve call.
 type Resolution struct {
-	Copies []CopyState
+	Replicas []ReplicaState
 	// CanLoseFrom, if set, is the first unrecoverable offset of a sealed segment. An operator
 	// passes it to accept the loss.
 	CanLoseFrom *storage.Offset
@@ -34,8 +34,8 @@ type Resolution struct {
 	Advice string
 }
 
-// CopyState is the state of one replica.
-type CopyState struct {
+// ReplicaState is the state of one replica.
+type ReplicaState struct {
 	Broker  storage.BrokerID
 	Reached bool
 	// VerifiedEnd is the end of the valid prefix. It is set only for sealed segments.
@@ -147,7 +147,7 @@ func (s *Service) resolveSealed(
 		ExpectVersion: uint64(seg.ReplicaVersion),
 		Nonce:         nonce,
 		LostFrom:      h.recoverable.End.Next(),
-		Places:        h.recoverable.Lost,
+		Regions:       h.recoverable.Lost,
 	}
 	if h.recoverable.End > storage.EndBefore(seg.Base) {
 		cmd.DataBytes, cmd.Digest = uint64(h.recoverable.Bytes), h.recoverable.Digest
@@ -186,7 +186,7 @@ func (s *Service) inspectReplicas(ctx context.Context, seg *metadata.Segment) (h
 	if len(h.listIntact(seg)) > 0 {
 		return h
 	}
-	h.recoverable, h.err = s.deps.Copies.Assemble(ctx, seg)
+	h.recoverable, h.err = s.deps.Healer.Assemble(ctx, seg)
 	for _, b := range h.recoverable.Unreachable {
 		if !s.isDecommissioned(b) && !slices.Contains(h.offline, b) {
 			h.offline = append(h.offline, b)
@@ -243,7 +243,7 @@ func (s *Service) FindIncomplete(ctx context.Context) (out []Incomplete) {
 			continue
 		}
 		mayBeComplete := func(b storage.BrokerID) bool {
-			return !isLost(b) && (checks >= maxSizeChecks || !s.deps.Copies.IsShort(ctx, b, seg))
+			return !isLost(b) && (checks >= maxSizeChecks || !s.deps.Healer.IsShort(ctx, b, seg))
 		}
 		if slices.ContainsFunc(seg.Replicas, mayBeComplete) {
 			checks++
@@ -258,7 +258,7 @@ func (s *Service) FindIncomplete(ctx context.Context) (out []Incomplete) {
 func (s *Service) resolveOpen(ctx context.Context, seg *metadata.Segment, giveUp bool) (out Resolution, err error) {
 	var online, offline, lost []storage.BrokerID
 	for _, b := range seg.Replicas {
-		state := CopyState{Broker: b}
+		state := ReplicaState{Broker: b}
 		switch err := s.pingReplica(ctx, b, seg.ID); {
 		case err == nil:
 			state.Reached = true
@@ -270,7 +270,7 @@ func (s *Service) resolveOpen(ctx context.Context, seg *metadata.Segment, giveUp
 			state.Fault = err.Error()
 			offline = append(offline, b)
 		}
-		out.Copies = append(out.Copies, state)
+		out.Replicas = append(out.Replicas, state)
 	}
 	may, advice := canDeclareLost(seg, online, offline, lost)
 	out.Advice = advice
@@ -328,7 +328,7 @@ func (h ResolveHandler) Resolve(ctx context.Context, req *intrav1.ResolveRequest
 		n := uint64(*res.CanLoseFrom)
 		out.CanLoseFrom = &n
 	}
-	for _, e := range res.Copies {
+	for _, e := range res.Replicas {
 		p := &intrav1.ResolveCopy{Broker: uint64(e.Broker), Reached: e.Reached, Intact: e.Intact, Fault: e.Fault}
 		if e.VerifiedEnd != nil {
 			n := uint64(*e.VerifiedEnd)
@@ -346,7 +346,7 @@ func fromResolveResponse(res *intrav1.ResolveResponse) Resolution {
 		out.CanLoseFrom = &o
 	}
 	for _, p := range res.GetCopies() {
-		e := CopyState{
+		e := ReplicaState{
 			Broker:  storage.BrokerID(p.GetBroker()),
 			Reached: p.GetReached(),
 			Intact:  p.GetIntact(),
@@ -356,7 +356,7 @@ func fromResolveResponse(res *intrav1.ResolveResponse) Resolution {
 			end := storage.End(p.GetVerifiedEnd())
 			e.VerifiedEnd = &end
 		}
-		out.Copies = append(out.Copies, e)
+		out.Replicas = append(out.Replicas, e)
 	}
 	return out
 }

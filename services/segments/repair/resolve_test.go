@@ -65,8 +65,8 @@ func TestLossIsRecordedOnlyBeyondLongestReplica(t *testing.T) {
 		refused(offset(6), storage.ErrConflict, "together")
 		w.Do(func() { w.Assembled = rangelog.Recorded{} })
 		plan, err := c.Resolve(t.Context(), seg.ID, nil, false)
-		if err != nil || plan.CanLoseFrom == nil || *plan.CanLoseFrom != 6 || len(plan.Copies) != 3 ||
-			plan.Copies[2].Reached {
+		if err != nil || plan.CanLoseFrom == nil || *plan.CanLoseFrom != 6 || len(plan.Replicas) != 3 ||
+			plan.Replicas[2].Reached {
 			t.Fatalf("plan: %+v, %v", plan, err)
 		}
 		if _, err := c.Resolve(t.Context(), seg.ID, plan.CanLoseFrom, false); err != nil {
@@ -124,7 +124,7 @@ func TestOnlyUnrecoverableBatchesAreDeclaredLost(t *testing.T) {
 		topic := w.AddTopic("t")
 		seg := w.AddSealed(topic, brokerA, brokerB, brokerC)
 		w.Evict(topic, seg)
-		places := []metadata.LostPlace{
+		places := []metadata.LostRegion{
 			{Pos: 300, Bytes: 200, Base: 3, Records: 2, Appended: 1},
 			{Pos: 700, Bytes: 200, Base: 7, Records: 1, Appended: 1},
 		}
@@ -149,7 +149,7 @@ func TestOnlyUnrecoverableBatchesAreDeclaredLost(t *testing.T) {
 		}
 		now := w.Segment(seg.ID)
 		if end, bytes, digest := now.Remaining(); end != 10 || bytes != 1000 || digest != 5 ||
-			!slices.Equal(now.Loss().Places, places[1:]) || !now.Outdated() {
+			!slices.Equal(now.Loss().Regions, places[1:]) || !now.Outdated() {
 			t.Errorf("what remains is recorded as %d, %d bytes, %x, %+v", end, bytes, digest, now.Loss())
 		}
 		if plan, err = c.Resolve(t.Context(), seg.ID, nil, false); err != nil || plan.CanLoseFrom != nil {
@@ -164,7 +164,7 @@ func TestOnlyUnrecoverableBatchesAreDeclaredLost(t *testing.T) {
 		}
 		w.Do(func() { w.Assembled.Digest = 6 })
 		if _, err := c.Resolve(t.Context(), seg.ID, offset(3), false); err != nil ||
-			!slices.Equal(w.Segment(seg.ID).Loss().Places, places) {
+			!slices.Equal(w.Segment(seg.ID).Loss().Regions, places) {
 			t.Errorf("more was lost: %v, %+v", err, w.Segment(seg.ID).Loss())
 		}
 	})

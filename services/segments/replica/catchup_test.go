@@ -93,7 +93,7 @@ func TestOfflineFollowerCostsOnlyProbesAndThenWhatItMissed(t *testing.T) {
 	})
 	calls := g.ships.Load()
 	for _, id := range ids {
-		if err := p.Contact(t.Context(), id); err != nil {
+		if err := p.ConfirmQuorum(t.Context(), id); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -158,7 +158,7 @@ func TestQuorumCheckFallsBackToAnOfflineFollower(t *testing.T) {
 	sh.mu.Lock() // keeps catchUpLoop from correcting it
 	defer sh.mu.Unlock()
 	sh.offline.Store(true)
-	if err := p.Contact(t.Context(), ids[0]); err != nil {
+	if err := p.ConfirmQuorum(t.Context(), ids[0]); err != nil {
 		t.Error(err)
 	}
 }

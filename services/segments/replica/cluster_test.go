@@ -138,7 +138,7 @@ func (c *cluster) start(b *node, cfg Config, boot storage.Boot) {
 		},
 	}
 	if c.log != nil {
-		deps.Topic, deps.ReadClosed = c.log.await,
+		deps.Topic, deps.ReadSealed = c.log.await,
 			func(
 				ctx context.Context, seg *metadata.Segment, from storage.Offset, most int, alloc func(int) []byte,
 			) ([]reader.Batch, storage.End, error) {
@@ -493,7 +493,7 @@ func TestQuorumCheckFailsWithoutFollowersOrAfterFence(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if err := p.Contact(t.Context(), id); !errors.Is(err, storage.ErrUnavailable) {
+	if err := p.ConfirmQuorum(t.Context(), id); !errors.Is(err, storage.ErrUnavailable) {
 		t.Fatalf("a primary whose followers are fenced knows the tail: %v", err)
 	}
 	c.expectSealRequest(seg)

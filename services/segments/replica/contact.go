@@ -25,10 +25,10 @@ type round struct {
 	err  error
 }
 
-// Contact returns nil once a quorum of replicas has responded to a probe that started after this
-// call. The local committed end then covers every earlier acknowledgement. Errors: those of
+// ConfirmQuorum returns nil once a quorum of replicas has responded to a probe that started after
+// this call. The local committed end then covers every earlier acknowledgement. Errors: those of
 // Committed, and storage.ErrUnavailable without a quorum.
-func (s *Service) Contact(ctx context.Context, id storage.SegmentID) error {
+func (s *Service) ConfirmQuorum(ctx context.Context, id storage.SegmentID) error {
 	if _, err := s.Committed(id); err != nil {
 		return err
 	}

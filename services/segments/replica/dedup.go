@@ -141,7 +141,7 @@ func (p *primary) loadTableAndResume(ctx context.Context) {
 	p.mu.Lock()
 	p.adoptTable(table)
 	// This makes the table due, so that it is written before the first batch of this segment.
-	p.dedup.sinceTable = p.s.cfg.TableEvery
+	p.dedup.sinceTable = p.s.cfg.TableIntervalBytes
 	p.mu.Unlock()
 	// holding stays set until the queue is empty, so new appends line up after the held ones
 	// although mu is released for each append.
@@ -183,7 +183,7 @@ func (p *primary) checkSequence(
 		if !p.s.work.Start(func(ctx context.Context) {
 			// If this primary has been replaced without knowing it, its successor may have the
 			// missing batches. The refusal is final, so a quorum must first confirm this primary.
-			if err := p.s.Contact(ctx, p.id); err != nil {
+			if err := p.s.ConfirmQuorum(ctx, p.id); err != nil {
 				refusal = fmt.Errorf("%s: %w", storage.Text(err), storage.ErrUnavailable)
 			}
 			done(wire.Appended{}, refusal)
@@ -338,7 +338,7 @@ func (p *primary) compareWithOriginal(ctx context.Context, b []byte, at producer
 
 // maybeWriteTable writes the table into the segment, if it is due. Called with mu held.
 func (p *primary) maybeWriteTable(now time.Time) error {
-	if p.dedup.sinceTable < p.s.cfg.TableEvery {
+	if p.dedup.sinceTable < p.s.cfg.TableIntervalBytes {
 		return nil
 	}
 	if p.dedup.table.Len() > 0 {

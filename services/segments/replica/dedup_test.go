@@ -136,7 +136,7 @@ func (c *cluster) end(seg *metadata.Segment, voters ...storage.BrokerID) {
 	v := votes[0]
 	c.log.must(&metadata.SealSegment{
 		TopicName: "t", Topic: seg.ID.Range.Topic, Segment: seg.ID, Nonce: c.log.nonce(), End: v.End,
-		DataBytes: uint64(v.Pos), Digest: v.Digest, Votes: voters, Time: c.log.now,
+		DataBytes: uint64(v.Pos), Digest: v.Digest, Holders: voters, Time: c.log.now,
 		Reason: cmp.Or(c.log.reason, metadata.SealPrimaryGone),
 	})
 	for _, b := range voters {
@@ -432,7 +432,7 @@ func TestRepeatedSplitsAndMergesReadHistoryOnce(t *testing.T) {
 	}
 	last := c.next(h.topic().Owners()[0].ID, 1, 2)
 	(&stream{storage.ProducerID{9}, []string{"k"}}).must(c, last, 1)
-	if read, all := h.bytes.Load(), int64(h.topic().Range(id.Range).Closed[0].DataBytes); read > all {
+	if read, all := h.bytes.Load(), int64(h.topic().Range(id.Range).Sealed[0].DataBytes); read > all {
 		t.Errorf("%d bytes were read of a segment of %d", read, all)
 	}
 	c.isDuplicate(<-s.send(c, 2, last, 1), original.a)
@@ -466,7 +466,7 @@ func TestRollTakesProducerTableFromPreviousPrimary(t *testing.T) {
 
 func TestProducerTableLoadsFromLastCheckpoint(t *testing.T) {
 	inv.Covers(t, "INV-P1")
-	h, c := newHistory(t, 2, Config{TableEvery: 5 << 10})
+	h, c := newHistory(t, 2, Config{TableIntervalBytes: 5 << 10})
 	early, busy := &stream{storage.ProducerID{1}, []string{"k"}}, &stream{storage.ProducerID{2}, []string{"k"}}
 	seg := c.next(id.Range, 1, 1)
 	original := <-early.send(c, 1, seg, 1)
@@ -479,7 +479,7 @@ func TestProducerTableLoadsFromLastCheckpoint(t *testing.T) {
 	if o := <-busy.send(c, 2, seg, 300); !o.a.Duplicate {
 		t.Errorf("the last batch: %+v", o)
 	}
-	if all, read := int64(h.topic().Range(id.Range).Closed[0].DataBytes), h.bytes.Load(); read > all/2 {
+	if all, read := int64(h.topic().Range(id.Range).Sealed[0].DataBytes), h.bytes.Load(); read > all/2 {
 		t.Errorf("%d bytes were read of %d", read, all)
 	}
 }

@@ -59,9 +59,9 @@ type Config struct {
 	MaxKept int64
 	// MaxReceived bounds the bytes from all primaries that wait for the disk. Default 256 MiB.
 	MaxReceived int64
-	// TableEvery is the number of bytes after which the producer table is rewritten. It bounds the
-	// read that restores the table. Default 256 MiB.
-	TableEvery int64
+	// TableIntervalBytes is the number of bytes after which the producer table is rewritten. It
+	// bounds the read that restores the table. Default 256 MiB.
+	TableIntervalBytes int64
 	// ProduceDeadline is how long an append may stay uncommitted before the primary requests a
 	// seal. Default 5 s.
 	ProduceDeadline time.Duration
@@ -88,8 +88,8 @@ func (c *Config) setDefaults() {
 	if c.MaxKept == 0 {
 		c.MaxKept = 128 << 20
 	}
-	if c.TableEvery == 0 {
-		c.TableEvery = sizes.Get[int64]("replica.table-bytes", 256<<20)
+	if c.TableIntervalBytes == 0 {
+		c.TableIntervalBytes = sizes.Get[int64]("replica.table-bytes", 256<<20)
 	}
 	if c.ProduceDeadline == 0 {
 		c.ProduceDeadline = 5 * time.Second
@@ -127,8 +127,8 @@ type Deps struct {
 	Topic func(ctx context.Context, uid storage.TopicUID, until func(*metadata.Topic) bool) (*metadata.Topic, error)
 	// IsFirstOfPartition is optional and must not block; see controlplane.TopicCache.
 	IsFirstOfPartition func(storage.RangeID) bool
-	// ReadClosed reads a sealed segment; see router.Router.Read. It is required if Topic is set.
-	ReadClosed func(
+	// ReadSealed reads a sealed segment; see router.Router.Read. It is required if Topic is set.
+	ReadSealed func(
 		ctx context.Context, seg *metadata.Segment, from storage.Offset, maxBytes int, alloc func(n int) []byte,
 	) ([]reader.Batch, storage.End, error)
 	// ReadFolded returns the segments of a folded entry. It is required if Topic is set.
@@ -208,10 +208,10 @@ func New(cfg Config, deps Deps) *Service {
 	s.maintained.isMember = func(p *primary) *atomic.Bool { return &p.maintained }
 	s.metered.isMember = func(p *primary) *atomic.Bool { return &p.metered }
 	s.history = history.New(history.Config{
-		Self: cfg.Self, TableEvery: cfg.TableEvery, ProducerExpiry: cfg.ProducerExpiry,
+		Self: cfg.Self, TableIntervalBytes: cfg.TableIntervalBytes, ProducerExpiry: cfg.ProducerExpiry,
 	}, history.Deps{
 		Store: deps.Store, Logger: deps.Logger, Peers: deps.Peers, Now: deps.Now,
-		Topic: deps.Topic, ReadClosed: deps.ReadClosed, ReadFolded: deps.ReadFolded,
+		Topic: deps.Topic, ReadSealed: deps.ReadSealed, ReadFolded: deps.ReadFolded,
 	})
 	return s
 }

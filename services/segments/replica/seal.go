@@ -33,7 +33,7 @@ func (s *Service) Ask(ctx context.Context, id storage.SegmentID) (serving bool, 
 	}
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
-	return s.Contact(ctx, id) == nil, nil
+	return s.ConfirmQuorum(ctx, id) == nil, nil
 }
 
 // Ping is Ask for a caller that only needs to know that this broker responds.

@@ -171,7 +171,7 @@ func (v *Server) Forward(ctx context.Context, req *intrav1.ForwardRequest) (*int
 	for range n {
 		select {
 		case o := <-outcomes:
-			out.Answers[o.i] = o.a.Answer(o.err)
+			out.Answers[o.i] = o.a.ToResponse(o.err)
 		case <-ctx.Done():
 			unknown := rpc.PeerError(fmt.Errorf("timed out waiting for a quorum of replicas: %w",
 				storage.ErrOutcomeUnknown))
@@ -302,7 +302,7 @@ func (v *Server) Tail(ctx context.Context, req *intrav1.TailRequest) (*intrav1.T
 		return nil, err
 	}
 	if req.GetContact() {
-		if err := v.s.Contact(ctx, id); err != nil {
+		if err := v.s.ConfirmQuorum(ctx, id); err != nil {
 			return nil, err
 		}
 	}

@@ -50,7 +50,7 @@ func (r *Router) Served(ctx context.Context, seg *metadata.Segment) (end storage
 func (r *Router) readCommittedEnd(ctx context.Context, seg *metadata.Segment, contact bool) (storage.End, error) {
 	if seg.Primary() == r.cfg.Self {
 		if contact {
-			if err := r.deps.Local.Contact(ctx, seg.ID); err != nil {
+			if err := r.deps.Local.ConfirmQuorum(ctx, seg.ID); err != nil {
 				r.reportPrimaryFailure(seg.ID, err) // followers may be down; a new segment can exclude them
 				return r.treatUnopenedAsEmpty(seg, err)
 			}

@@ -49,7 +49,7 @@ type Local interface {
 	Committed(storage.SegmentID) (storage.End, error)
 	ControlOffsets(storage.SegmentID) []storage.Offset
 	CountUnused(storage.SegmentID) uint64
-	Contact(context.Context, storage.SegmentID) error
+	ConfirmQuorum(context.Context, storage.SegmentID) error
 	OffsetAt(storage.SegmentID, storage.Time) (storage.Offset, error)
 	ReadTimes(storage.SegmentID) (timeindex.Marks, error)
 	Watch(storage.SegmentID, tasks.Waker) (cancel func())

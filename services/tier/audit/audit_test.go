@@ -30,7 +30,7 @@ func TestMissingObjectsAreFoundByRestartedBrokers(t *testing.T) {
 	}
 	inv.Covers(t, "INV-T1")
 	Bubble(t, func(t *testing.T, w *World) {
-		w.ScrubEvery = time.Hour
+		w.ScrubInterval = time.Hour
 		topic := w.CreateTopic("orders", 1)
 		w.Seal(topic, 0, 2, BrokerA)
 		w.StartAll()
@@ -39,7 +39,7 @@ func TestMissingObjectsAreFoundByRestartedBrokers(t *testing.T) {
 		for range 3 {
 			w.KillAll()
 			w.StartAll()
-			Pass(w.ScrubEvery - time.Minute)
+			Pass(w.ScrubInterval - time.Minute)
 		}
 		w.CheckBucket(true)
 		if len(ListUnexplained(t, w.Store)) > 0 {
@@ -51,7 +51,7 @@ func TestMissingObjectsAreFoundByRestartedBrokers(t *testing.T) {
 func TestMissingObjectIsReuploadedBeforeEviction(t *testing.T) {
 	inv.Covers(t, "INV-T1", "INV-T2")
 	Bubble(t, func(_ *testing.T, w *World) {
-		w.ScrubEvery = 10_000 * time.Hour
+		w.ScrubInterval = 10_000 * time.Hour
 		topic := w.CreateTopic("orders", 1)
 		seg := w.Seal(topic, 0, 2, BrokerA, BrokerB)
 		w.StartAll()
@@ -193,13 +193,13 @@ func TestEvictionRequiresVisibleObject(t *testing.T) {
 	}
 	inv.Covers(t, "INV-T2")
 	Bubble(t, func(t *testing.T, w *World) {
-		w.ScrubEvery = time.Hour
+		w.ScrubInterval = time.Hour
 		w.Policy.LocalAge = tiering.Max(time.Duration(0))
 		w.Brokers[BrokerB].Own = memstore.New(memstore.Config{})
 		topic := w.CreateTopic("orders", 1)
 		seg := w.Seal(topic, 0, 2, BrokerA, BrokerB, BrokerC)
 		w.StartAll()
-		Pass(3 * w.ScrubEvery)
+		Pass(3 * w.ScrubInterval)
 		if now := w.Topic(topic.UID).Segment(seg.ID); !slices.Equal(now.Replicas, []storage.BrokerID{BrokerB}) ||
 			now.Object.Attempt != 1 {
 			t.Errorf("copies are on %v, evicted to %d, the object is %+v", now.Replicas, now.LocalWanted, now.Object)
@@ -220,14 +220,14 @@ func TestCorruptObjectPreventsEviction(t *testing.T) {
 		t.Run(fmt.Sprint("checksums ", sums), func(t *testing.T) {
 			Bubble(t, func(t *testing.T, w *World) {
 				w.Store = memstore.New(memstore.Config{NoChecksums: !sums})
-				w.ScrubEvery = 10_000 * time.Hour // it reads footers
+				w.ScrubInterval = 10_000 * time.Hour // it reads footers
 				topic := w.CreateTopic("orders", 1)
 				for range 4 {
 					w.Seal(topic, 0, 3, BrokerA, BrokerB)
 				}
 				w.StartAll()
 				w.Await("all in the bucket", w.Tiered)
-				segs := w.Topic(topic.UID).Ranges()[0].Closed
+				segs := w.Topic(topic.UID).Ranges()[0].Sealed
 				if !sums {
 					for i, at := range []int64{20, int64(segs[1].DataBytes) - 20, int64(segs[2].Object.Bytes) - 20} {
 						// Header, batch, footer.
@@ -242,7 +242,7 @@ func TestCorruptObjectPreventsEviction(t *testing.T) {
 					// A copy whose record has changed meanwhile is looked at again.
 					t.Errorf("the copies of 4 objects went after %d looks into those", n)
 				}
-				for _, seg := range w.Topic(topic.UID).Ranges()[0].Closed {
+				for _, seg := range w.Topic(topic.UID).Ranges()[0].Sealed {
 					if !bytes.Equal(w.Object(w.KeyOf(seg)), w.Made[seg.ID].File) {
 						t.Errorf("the copies of segment %s are gone, and its object is not whole", seg.ID)
 					}
@@ -291,7 +291,7 @@ func TestArchivedObjectPreventsEviction(t *testing.T) {
 	}
 	inv.Covers(t, "INV-T16")
 	Bubble(t, func(t *testing.T, w *World) {
-		w.ScrubEvery = 10_000 * time.Hour
+		w.ScrubInterval = 10_000 * time.Hour
 		w.Policy.LocalAge = tiering.Max(time.Duration(0))
 		w.Policy.ProducerExpiry = 0
 		w.Store.Inject(memstore.Fault{
@@ -306,7 +306,7 @@ func TestArchivedObjectPreventsEviction(t *testing.T) {
 			w.Brokers[BrokerB].BytesToFree = room
 			w.StartAll()
 			Pass(2 * time.Hour)
-			if seg := w.Topic(topic.UID).Ranges()[0].Closed[0]; len(seg.Replicas) != 3 {
+			if seg := w.Topic(topic.UID).Ranges()[0].Sealed[0]; len(seg.Replicas) != 3 {
 				t.Errorf("behind an archived object %d of 3 copies are left", len(seg.Replicas))
 			}
 		}
@@ -331,7 +331,7 @@ func TestIntactReplicaRepairsTheObjectBeforeItsEviction(t *testing.T) {
 		}
 		w.StartAll()
 		w.Await("all in the bucket", w.Tiered)
-		for _, seg := range w.Topic(topic.UID).Ranges()[0].Closed {
+		for _, seg := range w.Topic(topic.UID).Ranges()[0].Sealed {
 			w.Store.Damage(w.KeyOf(seg), int64(seg.DataBytes)-20)
 			w.Do(func() { w.Brokers[BrokerC].Disk[seg.ID][seg.DataBytes-20] ^= 1 })
 		}
@@ -339,7 +339,7 @@ func TestIntactReplicaRepairsTheObjectBeforeItsEviction(t *testing.T) {
 			w.Policy.LocalAge, w.Root.PolicyVersion = tiering.Max(time.Duration(0)), w.Root.PolicyVersion+1
 		})
 		Pass(20 * time.Minute)
-		for _, seg := range w.Topic(topic.UID).Ranges()[0].Closed[:11] { // the newest segment stays
+		for _, seg := range w.Topic(topic.UID).Ranges()[0].Sealed[:11] { // the newest segment stays
 			if !bytes.Equal(w.Object(w.KeyOf(seg)), w.Made[seg.ID].File) {
 				t.Errorf("segment %s has a corrupt object and the replicas %v", seg.ID, seg.Replicas)
 			}

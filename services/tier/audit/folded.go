@@ -105,7 +105,7 @@ func (s *Service) isRetained(entry *metadata.Segment) bool {
 
 // topicPrefix applies a prefix function to the cluster and topic in an entry's keys.
 func (s *Service) topicPrefix(entry *metadata.Segment, prefix func(storage.ClusterID, storage.TopicUID) string) string {
-	if o := entry.Place().Origin; o != nil {
+	if o := entry.Location().Origin; o != nil {
 		return prefix(o.Cluster, o.Topic)
 	}
 	return prefix(s.buckets.Cluster, entry.ID.Range.Topic)

@@ -83,7 +83,7 @@ func (s *Service) objectExists(ctx context.Context, seg *metadata.Segment) (bool
 
 // SeeObject reports whether this broker can see a segment's object. If not, and replace is set, it
 // schedules a repair. Attempt 0 stands for the pending uploads of the segment's topic: they are
-// retried soon if replace is set, and otherwise hurried for a deletion. Errors:
+// retried soon if replace is set, and otherwise prioritized for a deletion. Errors:
 // storage.ErrConflict (this broker's metadata has a different object or none),
 // storage.ErrUnavailable.
 func (s *Service) SeeObject(ctx context.Context, id storage.SegmentID, attempt uint32, replace bool) (bool, error) {
@@ -92,7 +92,7 @@ func (s *Service) SeeObject(ctx context.Context, id storage.SegmentID, attempt u
 		return false, nil
 	}
 	if attempt == 0 {
-		s.deps.Upload.Hurry(id.Range.Topic)
+		s.deps.Upload.Prioritize(id.Range.Topic)
 		return false, nil
 	}
 	seg := s.lookupTiered(ctx, id)
@@ -146,7 +146,7 @@ func (s *Service) repairMissing(ctx context.Context, id storage.SegmentID) error
 		level = slog.LevelWarn // it will be re-uploaded
 	}
 	s.log.Log(ctx, level, "an object is missing from its bucket", "segment", id.String(),
-		"bucket", s.topics.Place(seg.Object.Bucket).URL, "object", s.buckets.Key(seg), "copies", len(seg.Replicas))
+		"bucket", s.topics.Location(seg.Object.Bucket).URL, "object", s.buckets.Key(seg), "copies", len(seg.Replicas))
 	if b, err := s.buckets.ForSegment(ctx, seg); err == nil {
 		b.ManifestRanges.Clear() // manifests may be missing too
 		b.SchemasVersion.Store(0)
@@ -190,7 +190,7 @@ func (s *Service) FindMissing(
 ) (out []*metadata.Segment, err error) {
 	wanted := map[location]map[string]*metadata.Segment{}
 	for _, r := range t.Ranges() {
-		for _, seg := range r.Closed {
+		for _, seg := range r.Sealed {
 			if seg.Object == nil || !seg.HasData() || seg.DeleteTime() != 0 || !until[r.ID].Holds(seg.Base) {
 				continue
 			}

@@ -56,7 +56,7 @@ func (s *Service) Scrub(ctx context.Context) {
 func (s *Service) assignedSegments() (out []*metadata.Segment) {
 	for t := range s.topics.All() {
 		for seg := range topics.SealedSegments(t) {
-			if seg.Place() != nil && seg.DeleteTime() == 0 && s.auditorOf(seg) == s.topics.Self {
+			if seg.Location() != nil && seg.DeleteTime() == 0 && s.auditorOf(seg) == s.topics.Self {
 				out = append(out, seg)
 			}
 		}
@@ -134,7 +134,7 @@ func (s *Service) deepScrub(ctx context.Context) {
 	summed := map[string]bool{} // buckets whose stores keep checksums
 	for _, entry := range s.assignedSegments() {
 		segs := []*metadata.Segment{entry}
-		if summed[entry.Place().Bucket] || ctx.Err() != nil {
+		if summed[entry.Location().Bucket] || ctx.Err() != nil {
 			continue
 		}
 		jobs.Try(ctx, jobs.Topic(entry.ID.Range.Topic), func() {

@@ -168,7 +168,7 @@ func (s *Service) findHome(t *metadata.Topic) string {
 	if !p.Tiering {
 		return ""
 	}
-	return s.topics.Place(p.Bucket).URL
+	return s.topics.Location(p.Bucket).URL
 }
 
 func (s *Service) findAnyHome() string {

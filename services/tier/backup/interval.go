@@ -54,7 +54,7 @@ func (s *Service) loadLongerIntervals() map[storage.TopicUID]time.Duration {
 func (s *Service) findShortestInterval(t *metadata.Topic) time.Duration {
 	ranges, written, since := 0, 0, s.topics.Now()-storage.Time(2*maxInterval)
 	for _, r := range t.Ranges() {
-		if len(r.Closed) > 0 {
+		if len(r.Sealed) > 0 {
 			ranges++
 		}
 	}
@@ -93,7 +93,7 @@ func awaitsUpload(seg *metadata.Segment) bool {
 
 // findUploadedEnd returns the end below which a range needs no upload.
 func findUploadedEnd(r *metadata.Range) storage.End {
-	for _, seg := range r.Closed {
+	for _, seg := range r.Sealed {
 		if awaitsUpload(seg) {
 			return storage.EndBefore(seg.Base)
 		}

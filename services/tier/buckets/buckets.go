@@ -87,12 +87,12 @@ type Buckets struct {
 	scans   backwardScans
 
 	mu      sync.Mutex
-	byPlace map[root.Place]*Bucket
-	began   map[root.Place]time.Time // opens in progress
-	failed  map[root.Place]openFailure
+	byPlace map[root.Location]*Bucket
+	began   map[root.Location]time.Time // opens in progress
+	failed  map[root.Location]openFailure
 	closed  bool
-	fault   string     // from the last health check of the default bucket
-	faultAt root.Place // its location at that time
+	fault   string        // from the last health check of the default bucket
+	faultAt root.Location // its location at that time
 }
 
 // New returns an empty set of buckets for a cluster.
@@ -106,9 +106,9 @@ func New(cluster storage.ClusterID, deps Deps) *Buckets {
 		topics:  deps.Topics,
 		log:     deps.Logger,
 		memory:  coldread.NewMemory(deps.Reads),
-		byPlace: map[root.Place]*Bucket{},
-		began:   map[root.Place]time.Time{},
-		failed:  map[root.Place]openFailure{},
+		byPlace: map[root.Location]*Bucket{},
+		began:   map[root.Location]time.Time{},
+		failed:  map[root.Location]openFailure{},
 	}
 }
 
@@ -142,7 +142,7 @@ var errHung = fmt.Errorf("%w: the bucket is not responding: if it is a directory
 // Get returns the bucket for url, following moves and opening it if needed. It fails fast on a hung
 // directory. Errors: storage.ErrUnavailable with the cause, storage.ErrClosed.
 func (bs *Buckets) Get(ctx context.Context, url string) (*Bucket, error) {
-	at := bs.topics.Place(url)
+	at := bs.topics.Location(url)
 	bs.mu.Lock()
 	b := bs.byPlace[at]
 	bad := bs.failed[at]
@@ -186,7 +186,7 @@ func (bs *Buckets) Get(ctx context.Context, url string) (*Bucket, error) {
 var errBucketsClosed = fmt.Errorf("buckets: %w", storage.ErrClosed)
 
 // openAndCache opens a bucket and caches it, or the error.
-func (bs *Buckets) openAndCache(ctx context.Context, at root.Place) (*Bucket, error) {
+func (bs *Buckets) openAndCache(ctx context.Context, at root.Location) (*Bucket, error) {
 	url := at.URL
 	bs.mu.Lock()
 	if b := bs.byPlace[at]; b != nil {
@@ -277,7 +277,7 @@ func (bs *Buckets) checkUnused(ctx context.Context, url string) error {
 	}
 	for t := range all.Topics() {
 		for seg := range topics.SealedSegments(t) {
-			if at := seg.Place(); at != nil && bs.topics.Place(at.Bucket).URL == url {
+			if at := seg.Location(); at != nil && bs.topics.Location(at.Bucket).URL == url {
 				return fmt.Errorf("bucket %s does not exist, but topic %s has records in it: "+
 					"check that its volume is mounted and shared by all brokers; if it has moved, "+
 					"run `malachi tiering move`: %w", url, t.Name, objectstore.ErrNoBucket)
@@ -317,7 +317,7 @@ func (bs *Buckets) closeIfMoved(b *Bucket) bool {
 	lock := locks.Acquire(&bs.mu)
 	defer lock.Release()
 	before := len(bs.byPlace)
-	maps.DeleteFunc(bs.byPlace, func(_ root.Place, open *Bucket) bool { return open == b })
+	maps.DeleteFunc(bs.byPlace, func(_ root.Location, open *Bucket) bool { return open == b })
 	left := len(bs.byPlace) < before
 	lock.Release()
 	if left {

@@ -56,7 +56,7 @@ func (bs *Buckets) ForSegment(ctx context.Context, seg *metadata.Segment) (*Buck
 	}
 	b, err := bs.Get(ctx, seg.Object.Bucket)
 	if err != nil {
-		return nil, &coldread.UnreachableError{Bucket: bs.topics.Place(seg.Object.Bucket).URL, Why: err}
+		return nil, &coldread.UnreachableError{Bucket: bs.topics.Location(seg.Object.Bucket).URL, Why: err}
 	}
 	return b, nil
 }

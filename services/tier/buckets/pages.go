@@ -115,7 +115,7 @@ func (bs *Buckets) CachedPage(folded *metadata.Segment) (metadata.Page, bool) {
 // CheckPage is like Page, but always reads from the bucket. It updates BadPages.
 func (bs *Buckets) CheckPage(ctx context.Context, folded *metadata.Segment) (metadata.Page, error) {
 	f, key := folded.Folded(), bs.PageKey(folded)
-	url := bs.topics.Place(f.Bucket).URL
+	url := bs.topics.Location(f.Bucket).URL
 	b, err := bs.Get(ctx, f.Bucket)
 	if err != nil {
 		return metadata.Page{}, &coldread.UnreachableError{Bucket: url, Why: err}
@@ -156,7 +156,7 @@ func (bs *Buckets) bindPage(folded *metadata.Segment, p *page.Page) (metadata.Pa
 	bound, ok := folded.WithPage(p)
 	if !ok {
 		return metadata.Page{}, &page.Error{
-			Bucket: bs.topics.Place(folded.Folded().Bucket).URL, Key: bs.PageKey(folded),
+			Bucket: bs.topics.Location(folded.Folded().Bucket).URL, Key: bs.PageKey(folded),
 			Cause: errors.New("it does not hold the segments that the metadata expects"),
 		}
 	}
@@ -185,7 +185,7 @@ func (bs *Buckets) BadPages() (out []*page.Error) {
 	bs.pages.mu.Unlock()
 	for ref, found := range bad {
 		if t := bs.topics.Active(found.rng.Topic); t != nil && t.Range(found.rng) != nil &&
-			slices.ContainsFunc(t.Range(found.rng).Closed, func(seg *metadata.Segment) bool {
+			slices.ContainsFunc(t.Range(found.rng).Sealed, func(seg *metadata.Segment) bool {
 				return seg.Folded() != nil && seg.Folded().Page == ref && seg.DeleteTime() == 0
 			}) {
 			out = append(out, found.err)

@@ -107,9 +107,9 @@ func (bs *Buckets) listClaimed(users bucketUsers) (out []string) {
 			out = append(out, url)
 		}
 	}
-	add(bs.topics.Place(bs.topics.Bucket).URL)
+	add(bs.topics.Location(bs.topics.Bucket).URL)
 	for _, url := range slices.Sorted(maps.Keys(users)) {
-		add(bs.topics.Place(url).URL)
+		add(bs.topics.Location(url).URL)
 	}
 	for _, b := range bs.topics.CachedState().Buckets {
 		if b.MovedTo == "" {
@@ -121,7 +121,7 @@ func (bs *Buckets) listClaimed(users bucketUsers) (out []string) {
 
 // ClaimLost reports whether a clone of this cluster owns the bucket.
 func (bs *Buckets) ClaimLost(url string) bool {
-	at := bs.topics.Place(url)
+	at := bs.topics.Location(url)
 	bs.mu.Lock()
 	defer bs.mu.Unlock()
 	b := bs.byPlace[at]
@@ -131,8 +131,8 @@ func (bs *Buckets) ClaimLost(url string) bool {
 // CloseSource closes a restore's source bucket to bound memory use, unless the cluster may still
 // need it. The caller ensures that no other restore is reading it.
 func (bs *Buckets) CloseSource(ctx context.Context, url string) error {
-	at := bs.topics.Place(url)
-	if slices.ContainsFunc(bs.Claimed(), func(other string) bool { return bs.topics.Place(other) == at }) {
+	at := bs.topics.Location(url)
+	if slices.ContainsFunc(bs.Claimed(), func(other string) bool { return bs.topics.Location(other) == at }) {
 		return nil
 	}
 	if bs.checkUnused(ctx, at.URL) != nil {

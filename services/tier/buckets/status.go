@@ -38,7 +38,7 @@ func (bs *Buckets) Status() []Status {
 	all := bs.statusLocked()
 	fault := bs.fault
 	at := bs.faultAt
-	if fault == "" || at != bs.topics.Place(bs.topics.Bucket) {
+	if fault == "" || at != bs.topics.Location(bs.topics.Bucket) {
 		return all
 	}
 	for i := range all {
@@ -53,12 +53,12 @@ func (bs *Buckets) Status() []Status {
 // statusLocked is Status without the health check result. Called with mu held.
 func (bs *Buckets) statusLocked() (out []Status) {
 	for at, why := range bs.failed {
-		if bs.byPlace[at] == nil && bs.topics.Place(at.URL) == at {
+		if bs.byPlace[at] == nil && bs.topics.Location(at.URL) == at {
 			out = append(out, Status{URL: at.URL, Fault: why.err.Error()})
 		}
 	}
 	for at, b := range bs.byPlace {
-		if bs.topics.Place(at.URL) != at {
+		if bs.topics.Location(at.URL) != at {
 			continue // it has moved since
 		}
 		st := Status{
@@ -130,7 +130,7 @@ func (bs *Buckets) checkUntilHealthy(ctx context.Context) {
 		return
 	}
 	for {
-		fault, at := "", bs.topics.Place(own)
+		fault, at := "", bs.topics.Location(own)
 		if b, err := bs.Get(ctx, own); err != nil {
 			fault = err.Error()
 		} else {

@@ -101,9 +101,9 @@ type Broker struct {
 	CheckSalvage func(*metadata.Topic) error
 	// DrainStaging is transactions.Service.Drain.
 	DrainStaging func(context.Context, storage.TopicUID) (await func(context.Context) error, _ error)
-	// Rest pauses after a step that started at began, if clients are active.
-	Rest func(ctx context.Context, began time.Time)
-	Peer func(storage.BrokerID) (Peer, error)
+	// Yield pauses after a step that started at began, if clients are active.
+	Yield func(ctx context.Context, began time.Time)
+	Peer  func(storage.BrokerID) (Peer, error)
 }
 
 // Deps are a Service's collaborators.

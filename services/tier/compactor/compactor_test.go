@@ -68,7 +68,7 @@ func TestPassKeepsTheLastRecordOfEachKey(t *testing.T) {
 			t.Fatalf("an earlier cursor reads %+v", behind)
 		}
 		// The producer table must have moved to a later segment.
-		if all := f.topic().Ranges()[0].Closed; len(all) != 2 || all[0].Compacted().Records != 5 {
+		if all := f.topic().Ranges()[0].Sealed; len(all) != 2 || all[0].Compacted().Records != 5 {
 			t.Fatalf("the range has %d segments", len(all))
 		}
 	})
@@ -135,7 +135,7 @@ func TestReplacedObjectsWaitForTheGracePeriodAndTheManifest(t *testing.T) {
 		f.write("a", "b", "a")
 		f.StartAll()
 		Pass(10 * time.Minute)
-		old := f.KeyOf(f.topic().Ranges()[0].Closed[0])
+		old := f.KeyOf(f.topic().Ranges()[0].Sealed[0])
 		f.compact()
 		f.MustSweep()
 		if f.Object(old) == nil {
@@ -308,7 +308,7 @@ func TestErasureRemovesOnlyEarlierRecordsOfItsKey(t *testing.T) {
 		if e := f.findErasure(1); e.Key != (compaction.KeyDigest{}) || e.KeptObjects != 0 {
 			t.Errorf("the erasure is %+v", e)
 		}
-		if f.topic().Ranges()[0].Closed[0].Compacted() != nil {
+		if f.topic().Ranges()[0].Sealed[0].Compacted() != nil {
 			t.Error("a segment without the key was rewritten")
 		}
 	})
@@ -549,11 +549,11 @@ func TestErasureDoesNotJoinSegmentsOfDifferentDays(t *testing.T) {
 		for _, f.Ahead = range []time.Duration{-72 * time.Hour, 0} {
 			f.write("a", "b")
 		}
-		sealed := f.topic().Ranges()[0].Closed[0].SealTime
+		sealed := f.topic().Ranges()[0].Sealed[0].SealTime
 		f.StartAll()
 		f.erase("a")
 		f.awaitRequests()
-		if f.topic().Ranges()[0].Closed[0].SealTime != sealed {
+		if f.topic().Ranges()[0].Sealed[0].SealTime != sealed {
 			t.Fatal("old records would escape a trim")
 		}
 	})
@@ -605,7 +605,7 @@ func TestPassKeepsAppendTimesInOrderWithinASegment(t *testing.T) {
 		Pass(time.Minute)
 		f.compact()
 		f.expect("a", "b")
-		if first := f.topic().Ranges()[0].Closed[0]; first.Compacted().Records != 1 {
+		if first := f.topic().Ranges()[0].Sealed[0]; first.Compacted().Records != 1 {
 			t.Error("the segments from before and after the clock's correction were joined")
 		}
 	})

@@ -47,7 +47,7 @@ func TestRestoreResumesAnErasure(t *testing.T) {
 		}
 		f.restoreWith(func() { f.StartAll() })
 		f.awaitRequests()
-		left := f.topic().Ranges()[0].Closed[0].Compacted()
+		left := f.topic().Ranges()[0].Sealed[0].Compacted()
 		if f.findErasure(1).CompleteTime == 0 || left == nil || left.Records != 1 {
 			t.Errorf("the erasure is %+v, and the segment %+v", f.findErasure(1), left)
 		}

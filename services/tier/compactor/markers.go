@@ -68,7 +68,7 @@ func (p *plan) findDueMarkers() {
 	// wrong clock from rolling segments forever.
 	requested := min(sets[0].RequestTime, sets[0].Time)
 	for _, r := range p.ranges {
-		for _, seg := range r.Closed {
+		for _, seg := range r.Sealed {
 			if seg.CreateTime <= requested {
 				r.searchEnd = max(r.searchEnd, seg.End.Next())
 			}

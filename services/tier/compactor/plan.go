@@ -165,7 +165,7 @@ func (p *plan) findOverdue() {
 		return
 	}
 	for _, r := range p.ranges {
-		for _, seg := range r.Closed {
+		for _, seg := range r.Sealed {
 			// A pass can itself cause a segment with only a producer table. If that became due, an
 			// idle topic would be rewritten forever.
 			hasDirtyRecords := seg.End.Holds(r.FirstDirty()) && seg.CountWithData() > 0 && !seg.HasOnlyControls()
@@ -220,7 +220,7 @@ func (p *plan) addRolls(ranges ...*metadata.Range) {
 // findHorizon moves the range's horizon up to the first segment that a pass may not replace.
 func (p *plan) findHorizon(r *rangePlan) {
 	r.horizon = r.Start
-	for i, seg := range r.Closed {
+	for i, seg := range r.Sealed {
 		switch {
 		case seg.DeleteTime() != 0:
 			continue
@@ -244,7 +244,7 @@ func (p *plan) findScanEnd(r *rangePlan) {
 	}
 	end := r.FirstDirty()
 	r.lagging = slices.ContainsFunc(r.Parents, func(from metadata.Parent) bool { return p.byID[from.Range].lagging })
-	for _, seg := range r.Closed {
+	for _, seg := range r.Sealed {
 		if !r.lagging && seg.End.Holds(end) {
 			if r.lagging = !p.hasElapsed(seg.SealTime, lag); !r.lagging {
 				end = seg.End.Next()
@@ -257,14 +257,14 @@ func (p *plan) findScanEnd(r *rangePlan) {
 	}
 }
 
-// mayReplace reports whether a pass may read and replace the entry r.Closed[i], which has data. If
+// mayReplace reports whether a pass may read and replace the entry r.Sealed[i], which has data. If
 // not, it notes what the plan waits for, or which ranges must be rolled.
 func (p *plan) mayReplace(r *rangePlan, i int) bool {
-	seg := r.Closed[i]
+	seg := r.Sealed[i]
 	isWanted := seg.Base < r.wanted
 	// Only uploaded records may supersede others. Otherwise a restore would have neither a key's
 	// old value nor its new value.
-	if seg.Place() == nil || seg.Outdated() {
+	if seg.Location() == nil || seg.Outdated() {
 		if isWanted {
 			p.waiting = fmt.Sprintf("segment %s is not uploaded yet: see `malachi tiering status`", seg.ID)
 		}
@@ -285,14 +285,14 @@ func (p *plan) mayReplace(r *rangePlan, i int) bool {
 	}
 	// Heirs are the active ranges that would still load their producer table from this segment.
 	// Without the table they would store a retry twice, so each needs a later segment first.
-	heirs := p.topic.FindHeirs(r.Range, r.Closed[i+1:])
+	tableUsers := p.topic.FindProducerTableUsers(r.Range, r.Sealed[i+1:])
 	// If the segment has only the producer table, a roll would just add another such segment.
 	isIdle := seg.HasOnlyControls() && r.State != metadata.RangeSealed
 	isWorthRolling := isWanted || (isOld && p.policy.Compaction && !isIdle)
-	if len(heirs) > 0 && isWorthRolling {
-		p.addRolls(heirs...)
+	if len(tableUsers) > 0 && isWorthRolling {
+		p.addRolls(tableUsers...)
 	}
-	return len(heirs) == 0
+	return len(tableUsers) == 0
 }
 
 // hasElapsed reports whether d has passed since a time. If not, it lowers p.next to the end of d,

@@ -17,7 +17,7 @@ func TestPurgeSkipsNoObjectAfterAPanic(t *testing.T) {
 		f.write("a", "b", "a")
 		f.StartAll()
 		Pass(10 * time.Minute)
-		old := f.KeyOf(f.topic().Ranges()[0].Closed[0])
+		old := f.KeyOf(f.topic().Ranges()[0].Sealed[0])
 		f.compact()
 
 		ctx := jobs.NewSupervisor(jobs.Config{}, jobs.Deps{Logger: slog.New(slog.DiscardHandler)}).Attach(t.Context())

@@ -27,7 +27,7 @@ const (
 // yield is called for each record.
 func (p *pass) yield(ctx context.Context) {
 	if time.Since(p.lastYield) >= stepTime {
-		p.deps.Broker.Rest(ctx, p.lastYield)
+		p.deps.Broker.Yield(ctx, p.lastYield)
 		p.lastYield = time.Now()
 	}
 }
@@ -128,7 +128,7 @@ func scanObject(seg *metadata.Segment, file io.ReaderAt, fn func(*batch.Header, 
 	}
 	t := segment.NewSummary(h, len(raw))
 	if seg.Outdated() { // the object still has the damaged bytes
-		for _, lost := range seg.Loss().Places {
+		for _, lost := range seg.Loss().Regions {
 			if err := segment.Scan(file, &t, lost.Pos, fn); err != nil {
 				return err
 			}
@@ -147,7 +147,7 @@ func scanObject(seg *metadata.Segment, file io.ReaderAt, fn func(*batch.Header, 
 	return nil
 }
 
-func addLost(t *segment.Summary, lost metadata.LostPlace, fn func(*batch.Header, []byte) error) error {
+func addLost(t *segment.Summary, lost metadata.LostRegion, fn func(*batch.Header, []byte) error) error {
 	raw := batch.Lost(lost.Base, lost.Records, lost.Appended, int(lost.Bytes))
 	h, err := batch.ParseHeader(raw)
 	if err == nil {

@@ -116,10 +116,10 @@ func (s *Service) SaveProducers(ctx context.Context, t *metadata.Topic, r *metad
 	if !t.Transactions.Has(topicconfig.Output) && p.hasElapsed(r.SegmentAt(start-1).SealTime, p.minAge) {
 		return nil
 	}
-	kept := sort.Search(len(r.Closed), func(i int) bool { return r.Closed[i].End.Holds(start) })
-	heirs := t.FindHeirs(r, r.Closed[kept:])
-	return runEach(ctx, len(heirs), func(ctx context.Context, i int) error {
-		_, _, err := s.deps.Broker.Checkpoint(ctx, t, heirs[i])
+	kept := sort.Search(len(r.Sealed), func(i int) bool { return r.Sealed[i].End.Holds(start) })
+	tableUsers := t.FindProducerTableUsers(r, r.Sealed[kept:])
+	return runEach(ctx, len(tableUsers), func(ctx context.Context, i int) error {
+		_, _, err := s.deps.Broker.Checkpoint(ctx, t, tableUsers[i])
 		return err
 	})
 }

@@ -248,7 +248,7 @@ func (p *pass) writeObject(
 		Digest: tally.Digest, SealReason: last.SealReason, Quorum: last.Quorum,
 		ReplicationFactor: last.ReplicationFactor, Attempt: p.number,
 		Object: &metadata.Object{
-			Attempt: p.number, Bytes: uint64(size), Time: p.topics.Now(), Place: &metadata.Place{Bucket: b.URL},
+			Attempt: p.number, Bytes: uint64(size), Time: p.topics.Now(), Location: &metadata.Location{Bucket: b.URL},
 		},
 	}
 	details := metadata.Details{Compacted: &compaction.Segment{Pass: p.number, Records: tally.DataRecords}}

@@ -78,7 +78,7 @@ func (s *simulation) configure(seed uint64) {
 
 func (s *simulation) start() {
 	w := s.World
-	w.Grace, w.SweepEvery = time.Second, 20*time.Second
+	w.Grace, w.SweepInterval = time.Second, 20*time.Second
 	s.views, s.consumers = nil, [3]consumer{}
 	w.LoseResponse = func(cmd metadata.Command) bool {
 		s.views = append(s.views, w.Machine.View())
@@ -294,7 +294,7 @@ func (f *fixture) forgetLost(isSafe func(written) bool) {
 	for _, w := range f.twin {
 		r := t.Range(w.segment.Range)
 		w.lost = r == nil ||
-			(w.offset >= r.Start && (r.SegmentAt(w.offset) == nil || r.SegmentAt(w.offset).Place() == nil))
+			(w.offset >= r.Start && (r.SegmentAt(w.offset) == nil || r.SegmentAt(w.offset).Location() == nil))
 		if w.lost && isSafe(w) {
 			f.T.Fatalf("uploaded record %+v is lost", w)
 		}

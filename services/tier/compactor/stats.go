@@ -52,7 +52,7 @@ func measureLag(in planInput) time.Duration {
 	var cleanBytes, dirtyBytes uint64
 	for _, r := range in.topic.Ranges() {
 		cleanBytes += r.CountBytes(r.Start, r.FirstDirty())
-		for _, seg := range r.Closed {
+		for _, seg := range r.Sealed {
 			if seg.Base >= r.FirstDirty() {
 				dirty = append(dirty, seg)
 			}

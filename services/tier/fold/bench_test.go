@@ -46,7 +46,7 @@ func (h *history) growTo(n uint32) {
 		})
 		h.MustApply(&metadata.SealSegment{
 			TopicName: t.Name, Topic: t.UID, Segment: seg, Nonce: h.NextNonce(), End: storage.End(seq+1) * benchRecords,
-			DataBytes: benchBytes, Digest: 1, Votes: set, Time: at, Reason: metadata.SealSize,
+			DataBytes: benchBytes, Digest: 1, Holders: set, Time: at, Reason: metadata.SealSize,
 		})
 		h.MustApply(&metadata.RaiseAttempt{TopicName: t.Name, Topic: t.UID, Segment: seg})
 		h.MustApply(&metadata.MarkTiered{
@@ -70,13 +70,13 @@ func (h *history) growTo(n uint32) {
 
 func (h *history) foldRun() {
 	r := h.rng()
-	run := r.Closed[len(r.Closed)-2*benchRun : len(r.Closed)-benchRun]
+	run := r.Sealed[len(r.Sealed)-2*benchRun : len(r.Sealed)-benchRun]
 	for _, seg := range run {
 		h.last.Entries = append(h.last.Entries, seg.PageEntry())
 	}
 	h.last.Range = r.ID
 	if len(h.last.Entries) > benchRun {
-		run = r.Closed[len(r.Closed)-2*benchRun-1 : len(r.Closed)-benchRun]
+		run = r.Sealed[len(r.Sealed)-2*benchRun-1 : len(r.Sealed)-benchRun]
 	}
 	file, ref, err := h.last.Encode()
 	if err != nil {
@@ -84,7 +84,7 @@ func (h *history) foldRun() {
 	}
 	h.MustApply(&metadata.Fold{
 		TopicName: h.topic.Name, Topic: h.topic.UID, Range: r.ID, Expect: metadata.HashEntries(run...),
-		Entry: metadata.NewFolded(r.ID, ref, 0, &metadata.Place{Bucket: benchBucket}, h.last.Entries),
+		Entry: metadata.NewFolded(r.ID, ref, 0, &metadata.Location{Bucket: benchBucket}, h.last.Entries),
 	})
 	if len(h.last.Entries) == page.MaxEntries {
 		put(h.World, ref.Key(ClusterID, r.ID), file)
@@ -128,8 +128,10 @@ func BenchmarkImportedHistory(b *testing.B) {
 		seg := metadata.Segment{
 			ID: storage.SegmentID{Range: r.ID, Seq: ref.First}, State: metadata.SegmentFolded, Base: r.SealedEnd.Next(),
 			End: r.SealedEnd + page.MaxEntries*benchRecords, DataBytes: span.ObjectBytes, CreateTime: 1, SealTime: at,
-		}.With(metadata.Details{Folded: &metadata.Folded{Span: span, Place: &metadata.Place{Bucket: benchBucket}}})
-		r.Closed, r.SealedEnd, r.NextSegment = append(r.Closed, seg), seg.End, ref.Last+1
+		}.With(metadata.Details{
+			Folded: &metadata.Folded{Span: span, Location: &metadata.Location{Bucket: benchBucket}},
+		})
+		r.Sealed, r.SealedEnd, r.NextSegment = append(r.Sealed, seg), seg.End, ref.Last+1
 	}
 	t, err := w.ImportTopic(b.Context(), t, []*metadata.Range{r, {
 		ID: storage.RangeID{Topic: t.UID, Timeline: 1}, State: metadata.RangeActive,
@@ -203,7 +205,7 @@ func TestQuietTopicRequests(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			w := NewWorld(t)
 			defer w.KillAll()
-			w.Root.Level, w.Grace, w.SweepEvery = storage.LevelFolding, 24*time.Hour, time.Hour
+			w.Root.Level, w.Grace, w.SweepInterval = storage.LevelFolding, 24*time.Hour, time.Hour
 			for i := range topics {
 				topic := w.CreateTopic(fmt.Sprint("t", i, "-"), 1)
 				for range 2*benchRun + i*benchRun/topics { // the topics fold at evenly spread times

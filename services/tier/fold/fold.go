@@ -108,7 +108,7 @@ func (s *Service) FoldTopic(ctx context.Context, t *metadata.Topic) (first error
 	}
 	p := s.newPlanner(t)
 	for _, r := range t.Ranges() {
-		for runs := p.planRuns(r.Closed); len(runs) > 0 && ctx.Err() == nil && !s.topics.Paused(); {
+		for runs := p.planRuns(r.Sealed); len(runs) > 0 && ctx.Err() == nil && !s.topics.Paused(); {
 			run := runs[0]
 			runs = runs[1:]
 			entries, read, err := s.readEntries(ctx, run)

@@ -141,9 +141,9 @@ func TestBadPageFailsOnlyTheReadsThatNeedIt(t *testing.T) {
 				w.StartAll()
 				other, topic := w.FoldedTopic("other", 4), w.FoldedTopic("orders", 6)
 				b := w.Restart()
-				key := b.Service.Buckets.PageKey(topic.Ranges()[0].Closed[0])
+				key := b.Service.Buckets.PageKey(topic.Ranges()[0].Sealed[0])
 				good := w.Object(key)
-				spoil(w, key, b.Service.Buckets.PageKey(other.Ranges()[0].Closed[0]))
+				spoil(w, key, b.Service.Buckets.PageKey(other.Ranges()[0].Sealed[0]))
 				expectBadPage(b, topic, key)
 				put(w, key, good)
 				b.Service.Audit.Scrub(t.Context())
@@ -168,7 +168,7 @@ func expectBadPage(b *Broker, topic *metadata.Topic, key string) {
 		!strings.Contains(e.Error(), key) {
 		t.Fatalf("a read of the page's segments: %v", err)
 	}
-	later := timestamppb.New(time.Unix(0, int64(r.Closed[0].SealTime+1)))
+	later := timestamppb.New(time.Unix(0, int64(r.Sealed[0].SealTime+1)))
 	if _, err := b.Fetcher().Fetch(t.Context(), &v1.FetchRequest{
 		Topic: topic.Name, Start: &v1.StartPosition{At: &v1.StartPosition_Time{Time: later}},
 	}); err != nil {
@@ -204,7 +204,7 @@ func TestFlushAndAuditFindMissingFoldedData(t *testing.T) {
 		if !b.Service.Audit.ScrubFolded(t.Context()) || b.Service.Status().Missing != 1 {
 			t.Errorf("the audit found %d missing objects", b.Service.Status().Missing)
 		}
-		key := b.Service.Buckets.PageKey(topic.Ranges()[0].Closed[0])
+		key := b.Service.Buckets.PageKey(topic.Ranges()[0].Sealed[0])
 		w.Store.Delete(t.Context(), []string{key})
 		if err := b.Service.Flush(t.Context(), "orders", nil); !errors.Is(err, storage.ErrCorrupt) ||
 			!strings.Contains(err.Error(), key) {

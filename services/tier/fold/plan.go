@@ -25,10 +25,10 @@ type planner struct {
 func (p planner) findNextDue(t *metadata.Topic) storage.Time {
 	next := storage.Never
 	for _, r := range t.Ranges() {
-		if len(p.planRuns(r.Closed)) > 0 {
+		if len(p.planRuns(r.Sealed)) > 0 {
 			return workqueue.Again
 		}
-		for _, seg := range r.Closed {
+		for _, seg := range r.Sealed {
 			if seg.Folded() == nil && seg.Foldable() && !p.isEligible(seg) {
 				next = min(next, seg.SealTime.Add(storage.Time(p.cfg.After)))
 			}
@@ -65,7 +65,7 @@ func (p planner) groupRuns(entries []*metadata.Segment) (out [][]*metadata.Segme
 			if seg.State != metadata.SegmentFolded {
 				plain++
 			}
-			if seg.Place() != nil && (sample == nil || !hasData(sample)) {
+			if seg.Location() != nil && (sample == nil || !hasData(sample)) {
 				sample = seg
 			}
 		}
@@ -90,10 +90,10 @@ func (p planner) isEligible(seg *metadata.Segment) bool {
 // canShare reports whether two entries can be in one page: they have the same bucket, and retention
 // counts from the restore for both or neither.
 func canShare(a, b *metadata.Segment) bool {
-	if a == nil || b.Place() == nil {
+	if a == nil || b.Location() == nil {
 		return true
 	}
-	if a.Place().Bucket != b.Place().Bucket {
+	if a.Location().Bucket != b.Location().Bucket {
 		return false
 	}
 	isRestoredA, isRestoredB := a.CreateTime == 0, b.CreateTime == 0
@@ -103,9 +103,9 @@ func canShare(a, b *metadata.Segment) bool {
 func hasData(seg *metadata.Segment) bool { return seg.CountWithData() > 0 }
 
 // placeOf returns the location of a planned run's objects.
-func placeOf(run []*metadata.Segment) *metadata.Place {
+func placeOf(run []*metadata.Segment) *metadata.Location {
 	for _, seg := range run {
-		if at := seg.Place(); at != nil {
+		if at := seg.Location(); at != nil {
 			return at
 		}
 	}

@@ -139,7 +139,7 @@ func sealAt(w *World, t *metadata.Topic, k, batches int, at storage.Time) {
 	})
 	w.MustApply(&metadata.SealSegment{
 		TopicName: t.Name, Topic: t.UID, Segment: seg.ID, Nonce: w.NextNonce(), End: made.End,
-		DataBytes: uint64(made.Bytes), Digest: made.Digest, Votes: set, Time: at, Reason: metadata.SealSize,
+		DataBytes: uint64(made.Bytes), Digest: made.Digest, Holders: set, Time: at, Reason: metadata.SealSize,
 	})
 }
 
@@ -437,7 +437,7 @@ func (s *foldSim) checkGarbage() {
 	}
 	for _, key := range ListKeys(s.t, w.Store, page.Prefix(ClusterID)) {
 		r, ref, _ := page.ParseKey(ClusterID, key)
-		if closed := t.Range(r).Closed; len(closed) == 0 || ref.Last < closed[0].ID.Seq {
+		if closed := t.Range(r).Sealed; len(closed) == 0 || ref.Last < closed[0].ID.Seq {
 			s.t.Errorf("page %s is expired", key)
 		}
 	}

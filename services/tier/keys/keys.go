@@ -60,8 +60,8 @@ type Deps struct {
 	Peer      func(storage.BrokerID) (Peer, error)
 	FS        vfs.FS // the data directory
 	DiskFull  func() bool
-	// Rest yields to producers after a step of background work.
-	Rest   func(ctx context.Context, began time.Time)
+	// Yield gives way to producers after a step of background work.
+	Yield  func(ctx context.Context, began time.Time)
 	Logger *slog.Logger
 	// CacheBytes bounds the cache, and MaxEntries the tables. Defaults 128 MiB and 8 million.
 	CacheBytes, MaxEntries int64
@@ -176,7 +176,7 @@ func (s *Service) CountEvictedBacklog(t *metadata.Topic) (n uint64, on bool) {
 		return 0, false
 	}
 	for _, r := range t.Ranges() {
-		for _, seg := range r.Closed {
+		for _, seg := range r.Sealed {
 			if seg.DeleteTime() != 0 || s.indexerOf(seg) != 0 {
 				continue
 			}

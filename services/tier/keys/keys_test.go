@@ -65,7 +65,7 @@ func TestIndexSimulation(t *testing.T) {
 				w.awaitIndexed()
 				report, runs := w.MustSweep(), w.rng().Keys.Runs
 				stored := tiertest.KeysWith(t, w.Store, "/k1/")
-				if len(runs) == 0 || len(stored) > len(runs) || report.Strange.Count+report.Unknown.Count > 0 {
+				if len(runs) == 0 || len(stored) > len(runs) || report.Unparsable.Count+report.Unknown.Count > 0 {
 					t.Fatalf("%d runs, but the objects %v: %+v", len(runs), stored, report)
 				}
 			})
@@ -113,7 +113,7 @@ func (w *world) injectFault(random *rand.Rand) {
 		})
 	case fault == 7:
 		w.setIndex(random.IntN(4) > 0)
-	case fault == 8 && len(r.Closed) > 3:
+	case fault == 8 && len(r.Sealed) > 3:
 		_, _ = w.Apply(&metadata.AdvanceStart{ // a fold may have replaced the entry
 			TopicName: w.topic.Name, Topic: w.topic.UID, Range: w.id, Start: r.SegmentAt(r.Start).End.Next(),
 			Time: storage.Time(time.Now().UnixNano()),
@@ -206,7 +206,7 @@ func TestLookupStopsAtALossThatIsNewerThanTheIndex(t *testing.T) {
 	inWorld(t, func(t *testing.T, w *world) {
 		w.Fold.After = 1000 * time.Hour
 		w.sealIndexed(6)
-		seg := w.rng().Closed[2]
+		seg := w.rng().Sealed[2]
 		w.MustApply(&metadata.ResolveSegment{
 			TopicName: w.topic.Name, Topic: w.topic.UID, Segment: seg.ID, ExpectVersion: uint64(seg.ReplicaVersion),
 			Nonce: w.NextNonce(), LostFrom: seg.Base, Time: storage.Time(time.Now().UnixNano()),
@@ -374,7 +374,7 @@ func (w *world) appendFolded(r *metadata.Range, segments int) {
 		w.T.Fatal(err)
 	}
 	put(ref.Key(w.Cluster, r.ID), file)
-	r.Closed = append(r.Closed, metadata.NewFolded(r.ID, ref, 0, &metadata.Place{Bucket: "mem:/"}, p.Entries))
+	r.Sealed = append(r.Sealed, metadata.NewFolded(r.ID, ref, 0, &metadata.Location{Bucket: "mem:/"}, p.Entries))
 }
 
 // Each record has its own key. Every lookup finds a segment and a page that no earlier one has
@@ -386,7 +386,7 @@ func TestLookupInALongHistoryMakesFewRequests(t *testing.T) {
 			segments = 2000
 		}
 		w.RecordKey = func(o storage.Offset) []byte { return fmt.Append(nil, o) }
-		w.Fold.After, w.ScrubEvery, w.SweepEvery = 1e6*time.Hour, 1e4*time.Hour, 1e4*time.Hour
+		w.Fold.After, w.ScrubInterval, w.SweepInterval = 1e6*time.Hour, 1e4*time.Hour, 1e4*time.Hour
 		for range 100 { // before any manifest is written, because this does not raise the topic's version
 			w.appendFolded(w.rng(), segments/100)
 		}

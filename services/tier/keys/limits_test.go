@@ -89,10 +89,10 @@ func TestRunIsRebuiltOnceCompactionHasRemovedMostOfItsRecords(t *testing.T) {
 		seg := metadata.Segment{
 			State:  metadata.SegmentSealed,
 			End:    1e6,
-			Object: &metadata.Object{Place: &metadata.Place{}},
+			Object: &metadata.Object{Location: &metadata.Location{}},
 		}
 		r := &metadata.Range{SealedEnd: seg.End, Keys: metadata.KeyRuns{Runs: []metadata.KeyRun{run}}}
-		r.Closed = append(r.Closed, seg.With(metadata.Details{Compacted: &compaction.Segment{Records: records}}))
+		r.Sealed = append(r.Sealed, seg.With(metadata.Details{Compacted: &compaction.Segment{Records: records}}))
 		r.Compaction.Clean = seg.End.Next()
 		if got := planChange(r, assumeReadable); got.action != want {
 			t.Errorf("with %d records, the change is %+v", records, got)

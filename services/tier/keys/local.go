@@ -90,7 +90,7 @@ func (l *localIndex) assignedSegments(t *metadata.Topic) iter.Seq[*metadata.Segm
 			return
 		}
 		for _, r := range t.Ranges() {
-			for _, seg := range append(slices.Clip(r.Closed), r.Open) {
+			for _, seg := range append(slices.Clip(r.Sealed), r.Open) {
 				if l.isAssigned(seg) && !yield(seg) {
 					return
 				}
@@ -252,7 +252,7 @@ func (l *localIndex) run(ctx context.Context) {
 			for more := true; more && time.Since(began) < followInterval; {
 				at := time.Now()
 				more = l.tryStep(ctx, seg.ID, 0)
-				l.s.deps.Rest(ctx, at)
+				l.s.deps.Yield(ctx, at)
 			}
 		}
 		if !behind {

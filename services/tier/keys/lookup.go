@@ -53,9 +53,9 @@ func (s *Service) Narrow(ctx context.Context, id storage.RangeID, q *keyindex.Qu
 	absent.StopAt(rest.Span)
 	absent.StopAt(keyindex.Span{To: r.Start})
 	// A loss can be newer than the index. Segments with one are never folded.
-	first := sort.Search(len(r.Closed), func(i int) bool { return r.Closed[i].End.Holds(absent.From) })
-	for i := first; i < len(r.Closed) && r.Closed[i].Base < absent.To; i++ {
-		for _, lost := range listLosses(r.Closed[i]) {
+	first := sort.Search(len(r.Sealed), func(i int) bool { return r.Sealed[i].End.Holds(absent.From) })
+	for i := first; i < len(r.Sealed) && r.Sealed[i].Base < absent.To; i++ {
+		for _, lost := range listLosses(r.Sealed[i]) {
 			absent.StopAt(lost)
 		}
 	}

@@ -146,15 +146,15 @@ func (s *Service) buildRun(
 		var scanned int
 		scanned, err = s.scan(ctx, seg, table, &sync.Mutex{}, min(span.To, seg.End.Next()), stepBytes)
 		if sinceYield += scanned; sinceYield >= stepBytes {
-			s.deps.Rest(ctx, lastYield)
+			s.deps.Yield(ctx, lastYield)
 			lastYield, sinceYield = time.Now(), 0
 		}
 	}
 	if table.Len() == 0 {
 		seg := r.SegmentAt(span.From)
 		s.unreadable.add(seg.ID)
-		if seg.Place() != nil {
-			s.avoidFormerBucket(r.ID, seg.Place().Bucket, err)
+		if seg.Location() != nil {
+			s.avoidFormerBucket(r.ID, seg.Location().Bucket, err)
 		}
 		return keyindex.Run{}, fmt.Errorf("index offset %d: %w", span.From, errors.Join(err, storage.ErrUnavailable))
 	}
@@ -172,7 +172,7 @@ func (s *Service) mergeRuns(
 				return nil, fmt.Errorf("tiering is paused: %w", storage.ErrConflict)
 			}
 			if sinceYield += n; sinceYield >= stepBytes/2 {
-				s.deps.Rest(ctx, lastYield)
+				s.deps.Yield(ctx, lastYield)
 				lastYield, sinceYield = time.Now(), 0
 			}
 			return read(at, n)
@@ -189,7 +189,7 @@ func (s *Service) mergeRuns(
 // avoidFormerBucket marks a bucket as unreadable if it is unreachable, and new runs go elsewhere.
 func (s *Service) avoidFormerBucket(id storage.RangeID, url string, err error) {
 	if t, _ := s.findRange(id); t != nil && errors.Is(err, storage.ErrUnavailable) &&
-		s.topics.Place(url).URL != s.topics.Place(s.topics.Policy(t).Bucket).URL {
+		s.topics.Location(url).URL != s.topics.Location(s.topics.Policy(t).Bucket).URL {
 		s.unreadable.add(url)
 	}
 }

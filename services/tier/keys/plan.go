@@ -77,7 +77,7 @@ func planChange(r *metadata.Range, unreadable func(any) bool) change {
 		// Skip the unreadable segments at the start of the gap.
 		for gap.Len() > 0 {
 			seg := r.SegmentAt(gap.From)
-			if seg == nil || (!unreadable(seg.ID) && (seg.Place() == nil || !unreadable(seg.Place().Bucket))) {
+			if seg == nil || (!unreadable(seg.ID) && (seg.Location() == nil || !unreadable(seg.Location().Bucket))) {
 				break
 			}
 			gap.From = seg.End.Next()

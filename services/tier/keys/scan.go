@@ -82,7 +82,7 @@ func listLosses(seg *metadata.Segment) (spans []keyindex.Span) {
 	if loss == nil {
 		return nil
 	}
-	for _, p := range loss.Places {
+	for _, p := range loss.Regions {
 		spans = append(spans, keyindex.Span{From: p.Base, To: p.Base + storage.Offset(p.Records)})
 	}
 	return append(spans, keyindex.Span{From: loss.From, To: seg.End.Next()})

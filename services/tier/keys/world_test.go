@@ -86,7 +86,7 @@ func (w *world) start(ids ...storage.BrokerID) {
 				w.Do(func() { end = w.Made[id].End })
 				return end, nil
 			},
-			DiskFull: func() bool { return false }, Rest: func(context.Context, time.Time) {},
+			DiskFull: func() bool { return false }, Yield: func(context.Context, time.Time) {},
 			Logger: slog.New(slog.DiscardHandler),
 			Peer: func(id storage.BrokerID) (Peer, error) {
 				if peer := w.service(id); peer != nil {

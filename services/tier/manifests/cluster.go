@@ -39,11 +39,11 @@ func (s *Service) brokerAddresses(st *root.State) (out []string) {
 }
 
 // syncCluster writes the cluster manifest, broker list and rights to the default bucket if they
-// changed, and every RewriteEvery. Only the leader of the first metadata shard does so.
+// changed, and every RewriteInterval. Only the leader of the first metadata shard does so.
 func (s *Service) syncCluster(ctx context.Context) error {
 	st := s.topics.CachedState()
 	last := s.syncer.cluster
-	done := manifestState{version: st.PolicyVersion, to: st.Place(s.topics.Bucket), at: time.Now()}
+	done := manifestState{version: st.PolicyVersion, to: st.Location(s.topics.Bucket), at: time.Now()}
 	if s.topics.Bucket == "" || !s.topics.LeadsCluster() {
 		return nil
 	}
@@ -78,7 +78,7 @@ func (s *Service) syncCluster(ctx context.Context) error {
 // otherBuckets returns the URLs of the buckets that the cluster has claimed, except the default.
 func (s *Service) otherBuckets(st *root.State) (out []string) {
 	for _, b := range st.Buckets {
-		if b.Claim.Epoch > 0 && b.MovedTo == "" && st.Place(b.URL) != st.Place(s.topics.Bucket) {
+		if b.Claim.Epoch > 0 && b.MovedTo == "" && st.Location(b.URL) != st.Location(s.topics.Bucket) {
 			out = append(out, b.URL)
 		}
 	}
@@ -90,7 +90,7 @@ func (s *Service) otherBuckets(st *root.State) (out []string) {
 func (s *Service) syncOtherBuckets(ctx context.Context) (failed error) {
 	st := s.topics.CachedState()
 	for _, url := range s.otherBuckets(st) {
-		at := st.Place(url)
+		at := st.Location(url)
 		last, want := s.syncer.others[at], clusterState{
 			st.PolicyVersion,
 			st.Access.Mode() == access.Enforce,
@@ -126,7 +126,7 @@ type clusterState struct {
 // isRecent reports whether a backup that was verified at a time needs no check yet.
 func (s *Service) isRecent(verified time.Time) bool {
 	since := time.Since(verified)
-	return since >= 0 && since < s.cfg.RewriteEvery
+	return since >= 0 && since < s.cfg.RewriteInterval
 }
 
 // writeBrokers writes the brokers' addresses to a bucket and returns them.
@@ -152,7 +152,7 @@ func (s *Service) repairBrokers(ctx context.Context, b *buckets.Bucket) error {
 
 func (s *Service) putCluster(ctx context.Context, b *buckets.Bucket, st *root.State) error {
 	var err error
-	if b.URL == s.topics.Place(s.topics.Bucket).URL { // a restore recognizes the default bucket by it
+	if b.URL == s.topics.Location(s.topics.Bucket).URL { // a restore recognizes the default bucket by it
 		err = s.putNote(ctx, b, tiering.OwnerKey(s.buckets.Cluster), ownerNote)
 	}
 	if err == nil && st.Access.Mode() == access.Enforce {

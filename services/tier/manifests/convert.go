@@ -59,7 +59,7 @@ func rangeOf(r *metadata.Range) manifest.Range {
 	for _, p := range r.Parents {
 		out.Parents = append(out.Parents, manifest.Parent(p))
 	}
-	for _, seg := range r.Closed {
+	for _, seg := range r.Sealed {
 		out.Segments = append(out.Segments, FromSegment(seg))
 	}
 	if r.Open != nil {
@@ -70,7 +70,7 @@ func rangeOf(r *metadata.Range) manifest.Range {
 	return out
 }
 
-// FromSegment converts an entry of Range.Closed to its manifest form.
+// FromSegment converts an entry of Range.Sealed to its manifest form.
 func FromSegment(seg *metadata.Segment) manifest.Segment {
 	out := manifest.Segment{
 		Seq:       seg.ID.Seq,

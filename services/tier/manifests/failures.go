@@ -26,7 +26,7 @@ const (
 type backup struct {
 	kind  string
 	topic storage.TopicUID
-	in    root.Place
+	in    root.Location
 }
 
 type failure struct {

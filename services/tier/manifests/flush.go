@@ -34,7 +34,7 @@ func (s *Service) Flush(ctx context.Context) error {
 	current := []string{s.topics.Bucket}
 	var former []string
 	for _, url := range s.otherBuckets(st) {
-		if s.isInUse(st, st.Place(url)) {
+		if s.isInUse(st, st.Location(url)) {
 			current = append(current, url)
 		} else {
 			former = append(former, url)
@@ -57,9 +57,9 @@ func (s *Service) Flush(ctx context.Context) error {
 }
 
 // isInUse reports whether a bucket is the default one, or is named by a policy.
-func (s *Service) isInUse(st *root.State, at root.Place) bool {
-	names := func(p root.NamedPolicy) bool { return st.Place(p.TieringBucket) == at }
-	return at == st.Place(s.topics.Bucket) || slices.ContainsFunc(st.Policies, names)
+func (s *Service) isInUse(st *root.State, at root.Location) bool {
+	names := func(p root.NamedPolicy) bool { return st.Location(p.TieringBucket) == at }
+	return at == st.Location(s.topics.Bucket) || slices.ContainsFunc(st.Policies, names)
 }
 
 // flushOrphans updates the manifests of topics without a policy in the default bucket. It skips the
@@ -94,7 +94,7 @@ func (s *Service) flushOrphans(ctx context.Context, all *metadata.Catalog) error
 			callCtx, cancel := context.WithTimeout(ctx, trimTimeout) // a former bucket may no longer exist
 			defer cancel()
 			if version := versions[t.UID]; version >= t.MetaVersion ||
-				(version == 0 && !s.isOrphaned(callCtx, t, map[root.Place]manifestState{})) {
+				(version == 0 && !s.isOrphaned(callCtx, t, map[root.Location]manifestState{})) {
 				return nil
 			}
 			return s.updateManifest(ctx, b, t)
@@ -149,7 +149,7 @@ func (s *Service) flushBucket(ctx context.Context, url string) error {
 // restore from there would lack the topic's newer segments, and could not know it (INV-F3).
 func (s *Service) isLeftBehind(t *metadata.Topic, url string, ref manifest.Ref) bool {
 	return ref.Version < t.MetaVersion && !s.topics.Paused() &&
-		s.topics.Place(s.topics.Policy(t).Bucket) != s.topics.Place(url)
+		s.topics.Location(s.topics.Policy(t).Bucket) != s.topics.Location(url)
 }
 
 // updateManifest writes a topic's current manifest to b, unless the topic is no longer active.

@@ -35,7 +35,7 @@ const keepGroups = 2
 
 // groupBackup is the latest known backup of a topic's consumer groups.
 type groupBackup struct {
-	to      root.Place
+	to      root.Location
 	version uint64 // 0 if there is no backup and no group
 	at      time.Time
 	groups  []controlplane.NamedGroup // as they were then, by name
@@ -103,7 +103,7 @@ func (s *Service) enqueueChangedGroups(ctx context.Context, scanned watch.Change
 			continue
 		}
 		if p := s.topics.Policy(t); p.Tiering {
-			s.syncs.add(ctx, t.UID, s.topics.Place(p.Bucket), s.supervise(s.runSync))
+			s.syncs.add(ctx, t.UID, s.topics.Location(p.Bucket), s.supervise(s.runSync))
 			u.groupChecks.Schedule(t.UID, workqueue.Again) // the backup may be postponed, or fail
 		}
 	}
@@ -129,14 +129,14 @@ func (s *Service) syncGroups(ctx context.Context, t *metadata.Topic) error {
 		return nil
 	}
 	now := time.Now()
-	to := s.topics.Place(p.Bucket)
+	to := s.topics.Location(p.Bucket)
 	last := uint64(0)
 	u := &s.syncer
 	lock := locks.Acquire(&u.mu)
 	defer lock.Release()
 	if known := u.groups[t.UID]; known != nil && known.to == to {
 		since := now.Sub(known.at)
-		if since >= 0 && since < s.cfg.RewriteEvery && (!known.changed || since < groupBackupInterval) {
+		if since >= 0 && since < s.cfg.RewriteInterval && (!known.changed || since < groupBackupInterval) {
 			lock.Release()
 			return nil
 		}
@@ -163,13 +163,13 @@ func (s *Service) findGroupsDue(uid storage.TopicUID) storage.Time {
 	if known == nil || known.version == 0 || !s.isRecent(known.at) {
 		return storage.Never // the topic has no groups, or is no longer backed up
 	}
-	return storage.Time(known.at.Add(s.cfg.RewriteEvery).UnixNano())
+	return storage.Time(known.at.Add(s.cfg.RewriteInterval).UnixNano())
 }
 
 // putGroups backs up a topic's consumer groups from a linearizable read. last is the version that
 // this broker wrote before, or 0.
 func (s *Service) putGroups(
-	ctx context.Context, to root.Place, t *metadata.Topic, last uint64,
+	ctx context.Context, to root.Location, t *metadata.Topic, last uint64,
 ) (version uint64, groups []controlplane.NamedGroup, err error) {
 	b, err := s.buckets.Get(ctx, to.URL)
 	if err != nil {

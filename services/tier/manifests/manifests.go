@@ -38,9 +38,9 @@ type Config struct {
 	// EphemeralAddress is set if the broker's RPC address changes on restart and must not be
 	// published.
 	EphemeralAddress bool
-	// RewriteEvery is the interval for verifying unchanged backups, in case the store has lost or
-	// damaged them.
-	RewriteEvery time.Duration
+	// RewriteInterval is the interval for verifying unchanged backups, in case the store has lost
+	// or damaged them.
+	RewriteInterval time.Duration
 }
 
 // ControlPlane provides linearizable reads, so that a deposed leader cannot write different content
@@ -93,10 +93,10 @@ func New(cfg Config, deps Deps) *Service {
 		cfg: cfg, deps: deps, log: deps.Logger, topics: deps.Topics, buckets: deps.Buckets,
 		syncer: syncer{
 			failedRemovals: map[storage.TopicUID]*pause.Breaker{},
-			synced:         map[storage.TopicUID]map[root.Place]manifestState{},
-			written:        map[storage.TopicUID]map[root.Place]manifestState{},
-			others:         map[root.Place]clusterState{},
-			schemas:        map[root.Place]manifestState{},
+			synced:         map[storage.TopicUID]map[root.Location]manifestState{},
+			written:        map[storage.TopicUID]map[root.Location]manifestState{},
+			others:         map[root.Location]clusterState{},
+			schemas:        map[root.Location]manifestState{},
 			groups:         map[storage.TopicUID]*groupBackup{},
 		},
 	}

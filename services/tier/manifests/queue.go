@@ -16,7 +16,7 @@ const workersPerBucket = 8
 // workers, so an outage does not block other buckets. It is safe for concurrent use.
 type workQueue struct {
 	mu      sync.Mutex
-	buckets map[root.Place]*bucketQueue
+	buckets map[root.Location]*bucketQueue
 	topics  map[storage.TopicUID]*queuedTopic // waiting or running
 	workers jobs.Group
 }
@@ -34,12 +34,12 @@ type queuedTopic struct {
 // add queues a topic, unless it is already waiting. All calls must pass the same ctx and job, which
 // must not panic.
 func (w *workQueue) add(
-	ctx context.Context, uid storage.TopicUID, at root.Place, job func(context.Context, storage.TopicUID),
+	ctx context.Context, uid storage.TopicUID, at root.Location, job func(context.Context, storage.TopicUID),
 ) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.topics == nil {
-		w.buckets, w.topics = map[root.Place]*bucketQueue{}, map[storage.TopicUID]*queuedTopic{}
+		w.buckets, w.topics = map[root.Location]*bucketQueue{}, map[storage.TopicUID]*queuedTopic{}
 	}
 	if known := w.topics[uid]; known != nil {
 		known.dirty = known.running
@@ -59,7 +59,7 @@ func (w *workQueue) add(
 }
 
 func (w *workQueue) drain(
-	ctx context.Context, at root.Place, q *bucketQueue, job func(context.Context, storage.TopicUID),
+	ctx context.Context, at root.Location, q *bucketQueue, job func(context.Context, storage.TopicUID),
 ) {
 	for {
 		uid, found := w.takeNext(at, q, ctx.Err() != nil)
@@ -72,7 +72,7 @@ func (w *workQueue) drain(
 }
 
 // takeNext returns the next topic of a queue. If it returns none, the worker must end.
-func (w *workQueue) takeNext(at root.Place, q *bucketQueue, isStopping bool) (uid storage.TopicUID, found bool) {
+func (w *workQueue) takeNext(at root.Location, q *bucketQueue, isStopping bool) (uid storage.TopicUID, found bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if len(q.uids) == 0 || isStopping {

@@ -68,21 +68,21 @@ func (s *Service) verifySchemas(ctx context.Context, b *buckets.Bucket, t *regis
 }
 
 // syncSchemas verifies the registry's backup in every bucket after a change, and every
-// RewriteEvery. It then prunes the old backups.
+// RewriteInterval. It then prunes the old backups.
 func (s *Service) syncSchemas(ctx context.Context) (failed error) {
 	st, t := s.topics.CachedState(), s.deps.ControlPlane.CachedSchemas()
 	if t.Version() == 0 || !s.topics.LeadsCluster() {
 		return nil
 	}
 	for _, url := range append(s.otherBuckets(st), s.topics.Bucket) {
-		if at := st.Place(url); url != "" && s.checkAvailable(ctx, at) == nil {
+		if at := st.Location(url); url != "" && s.checkAvailable(ctx, at) == nil {
 			failed = errors.Join(failed, s.syncSchemasTo(ctx, at, t))
 		}
 	}
 	return failed
 }
 
-func (s *Service) syncSchemasTo(ctx context.Context, at root.Place, t *registry.Table) error {
+func (s *Service) syncSchemasTo(ctx context.Context, at root.Location, t *registry.Table) error {
 	b, err := s.buckets.Get(ctx, at.URL)
 	if err != nil {
 		return err

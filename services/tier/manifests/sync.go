@@ -23,9 +23,9 @@ import (
 type syncer struct {
 	mu sync.Mutex
 	// Latest manifests; the topic's worker owns the inner map.
-	written map[storage.TopicUID]map[root.Place]manifestState
+	written map[storage.TopicUID]map[root.Location]manifestState
 	// A copy of written after the last sync, for the removal of expired segments.
-	synced map[storage.TopicUID]map[root.Place]manifestState
+	synced map[storage.TopicUID]map[root.Location]manifestState
 	// The backoff of the topics whose last removal has failed.
 	failedRemovals map[storage.TopicUID]*pause.Breaker
 	groups         map[storage.TopicUID]*groupBackup // of the topics that this broker leads
@@ -43,8 +43,8 @@ type syncer struct {
 	cluster manifestState
 	brokers []string // last written addresses
 	access  uint64   // the version of the access state, when the manifest was last written
-	others  map[root.Place]clusterState
-	schemas map[root.Place]manifestState // the last verified backup of the schema registry
+	others  map[root.Location]clusterState
+	schemas map[root.Location]manifestState // the last verified backup of the schema registry
 }
 
 // clusterKey is the queue key for the cluster manifest.
@@ -60,14 +60,14 @@ func (s *Service) Run(ctx context.Context) {
 	defer s.syncs.workers.Wait()
 	s.syncer.scanner.Run(ctx, func(ctx context.Context, t *metadata.Topic) storage.Time {
 		if s.topics.Leads(t.UID) {
-			s.syncs.add(ctx, t.UID, s.topics.Place(s.topics.Policy(t).Bucket), s.supervise(s.runSync))
+			s.syncs.add(ctx, t.UID, s.topics.Location(s.topics.Policy(t).Bucket), s.supervise(s.runSync))
 		} else {
 			s.syncer.forgetTopic(t.UID)
 		}
 		return storage.Never // runSync schedules it
 	}, func(ctx context.Context, scanned watch.Changes) {
 		if s.topics.LeadsCluster() {
-			s.syncs.add(ctx, clusterKey, s.topics.Place(s.topics.Bucket), s.supervise(s.runSync))
+			s.syncs.add(ctx, clusterKey, s.topics.Location(s.topics.Bucket), s.supervise(s.runSync))
 		}
 		s.enqueueChangedGroups(ctx, scanned)
 		s.forgetDeletedTopics(scanned)
@@ -108,7 +108,7 @@ func (s *Service) runSync(ctx context.Context, uid storage.TopicUID) {
 		s.syncer.mu.Lock()
 		s.syncer.synced[uid] = maps.Clone(known)
 		s.syncer.mu.Unlock()
-		s.removals.add(ctx, uid, s.topics.Place(s.topics.Policy(t).Bucket), s.supervise(s.runRemoval))
+		s.removals.add(ctx, uid, s.topics.Location(s.topics.Policy(t).Bucket), s.supervise(s.runRemoval))
 	}
 	err = s.syncGroups(ctx, t)
 	s.failures.observe(backup{kind: ofGroups, topic: uid}, err)
@@ -119,7 +119,7 @@ func (s *Service) runSync(ctx context.Context, uid storage.TopicUID) {
 	}
 }
 
-func hasExpired(r *metadata.Range) bool { return len(r.Closed) > 0 && r.Closed[0].DeleteTime() != 0 }
+func hasExpired(r *metadata.Range) bool { return len(r.Sealed) > 0 && r.Sealed[0].DeleteTime() != 0 }
 
 func (s *Service) runRemoval(ctx context.Context, uid storage.TopicUID) {
 	s.syncer.mu.Lock()
@@ -132,7 +132,7 @@ func (s *Service) runRemoval(ctx context.Context, uid storage.TopicUID) {
 		return
 	}
 	err := s.deps.OnSynced(ctx, t, func(bucket string, r storage.RangeID) storage.Offset {
-		return known[s.topics.Place(bucket)].starts[r]
+		return known[s.topics.Location(bucket)].starts[r]
 	})
 	s.warn(ctx, "failed to delete the objects of expired segments; will retry", t.Name, err)
 	s.syncer.mu.Lock()
@@ -174,11 +174,11 @@ func (s *Service) forgetDeletedTopics(scanned watch.Changes) {
 }
 
 // knownManifests returns the latest known manifest of a topic in each bucket.
-func (u *syncer) knownManifests(uid storage.TopicUID) map[root.Place]manifestState {
+func (u *syncer) knownManifests(uid storage.TopicUID) map[root.Location]manifestState {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	if u.written[uid] == nil {
-		u.written[uid] = map[root.Place]manifestState{}
+		u.written[uid] = map[root.Location]manifestState{}
 	}
 	return u.written[uid]
 }

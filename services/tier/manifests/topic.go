@@ -24,7 +24,7 @@ type manifestState struct {
 	at      time.Time
 	changed time.Time                          // when a newer version was first seen, or zero
 	starts  map[storage.RangeID]storage.Offset // range start offsets in the manifest
-	to      root.Place                         // of the cluster's manifest
+	to      root.Location                      // of the cluster's manifest
 	none    bool                               // the bucket was asked and has none
 }
 
@@ -33,9 +33,9 @@ type manifestState struct {
 // read. Only a failure of the policy's bucket is returned; the next scan retries the others. next
 // is when the topic is due again.
 func (s *Service) syncTopic(
-	ctx context.Context, t *metadata.Topic, known map[root.Place]manifestState,
+	ctx context.Context, t *metadata.Topic, known map[root.Location]manifestState,
 ) (next storage.Time, _ error) {
-	now, own := time.Now(), s.topics.Place(s.topics.Policy(t).Bucket)
+	now, own := time.Now(), s.topics.Location(s.topics.Policy(t).Bucket)
 	callCtx, cancel := context.WithTimeout(ctx, formerBucketTimeout)
 	defer cancel()
 	first := ""
@@ -49,14 +49,14 @@ func (s *Service) syncTopic(
 		next = workqueue.Again
 		s.log.DebugContext(ctx, "failed to check a bucket for a topic's manifests", "topic", t.Name, "error", err)
 	}
-	var stale []root.Place // the policy's first
+	var stale []root.Location // the policy's first
 	for _, at := range append(all, former...) {
 		// The first sight of a newer version starts manifestDelay.
 		if w := known[at]; w.version > 0 && t.MetaVersion > w.version && w.changed.IsZero() {
 			w.changed = now
 			known[at] = w
 		}
-		freshUntil := known[at].findFreshUntil(now, s.cfg.RewriteEvery)
+		freshUntil := known[at].findFreshUntil(now, s.cfg.RewriteInterval)
 		next = min(next, storage.Time(freshUntil.UnixNano()))
 		if now.Before(freshUntil) || s.buckets.ClaimLost(at.URL) {
 			continue
@@ -76,7 +76,7 @@ func (s *Service) syncTopic(
 	}
 	// RemoveDeleted deletes expired objects according to the start offsets in known. Only a
 	// successful write updates them, so they are never ahead of the bucket.
-	note := func(all []root.Place, errs []error) error {
+	note := func(all []root.Location, errs []error) error {
 		for i, at := range all {
 			if errs[i] == nil {
 				known[at] = manifestState{version: latest.MetaVersion, at: now, starts: startsOf(latest)}
@@ -104,12 +104,12 @@ func (s *Service) syncTopic(
 
 // isOrphaned reports whether a topic has no policy, but has objects or a manifest.
 // It needs one in the default bucket, because nothing else there leads a restore to it (INV-F3).
-func (s *Service) isOrphaned(ctx context.Context, t *metadata.Topic, known map[root.Place]manifestState) bool {
+func (s *Service) isOrphaned(ctx context.Context, t *metadata.Topic, known map[root.Location]manifestState) bool {
 	if s.topics.Policy(t).Resolved {
 		return false
 	}
 	for seg := range topics.SealedSegments(t) {
-		if seg.Place() != nil { // also in the source of a restore
+		if seg.Location() != nil { // also in the source of a restore
 			return true
 		}
 	}
@@ -144,20 +144,20 @@ func (w manifestState) findFreshUntil(now time.Time, rewriteInterval time.Durati
 
 // currentBuckets returns the locations of first, if set, and of the buckets that hold the topic's
 // objects.
-func (s *Service) currentBuckets(t *metadata.Topic, first string) (out []root.Place) {
+func (s *Service) currentBuckets(t *metadata.Topic, first string) (out []root.Location) {
 	last := ""
 	add := func(url string) {
 		if url == last {
 			return // the common case
 		}
 		last = url
-		if !slices.Contains(out, s.topics.Place(url)) {
-			out = append(out, s.topics.Place(url))
+		if !slices.Contains(out, s.topics.Location(url)) {
+			out = append(out, s.topics.Location(url))
 		}
 	}
 	add(first)
 	for seg := range topics.SealedSegments(t) {
-		if at := seg.Place(); at != nil && at.Origin == nil { // restore sources are read-only
+		if at := seg.Location(); at != nil && at.Origin == nil { // restore sources are read-only
 			add(at.Bucket)
 		}
 	}
@@ -167,10 +167,10 @@ func (s *Service) currentBuckets(t *metadata.Topic, first string) (out []root.Pl
 // formerBuckets returns the cluster's other buckets that still have manifests of the topic, caching
 // the results in known. The error covers the buckets that could not be checked.
 func (s *Service) formerBuckets(
-	ctx context.Context, t *metadata.Topic, homes []root.Place, known map[root.Place]manifestState,
-) (out []root.Place, err error) {
+	ctx context.Context, t *metadata.Topic, homes []root.Location, known map[root.Location]manifestState,
+) (out []root.Location, err error) {
 	for _, c := range s.topics.CachedState().Buckets {
-		at := s.topics.Place(c.URL)
+		at := s.topics.Location(c.URL)
 		if c.MovedTo != "" || slices.Contains(homes, at) {
 			continue
 		}
@@ -192,7 +192,7 @@ func (s *Service) formerBuckets(
 }
 
 // hasManifest reports whether a bucket has a manifest of a topic.
-func (s *Service) hasManifest(ctx context.Context, at root.Place, uid storage.TopicUID) (bool, error) {
+func (s *Service) hasManifest(ctx context.Context, at root.Location, uid storage.TopicUID) (bool, error) {
 	b, err := s.buckets.Get(ctx, at.URL)
 	if err == nil {
 		err = b.Wait(ctx) // skip unreachable buckets
@@ -212,7 +212,7 @@ func (s *Service) hasManifest(ctx context.Context, at root.Place, uid storage.To
 }
 
 // checkAvailable returns nil if a former bucket is writable and not in backoff.
-func (s *Service) checkAvailable(ctx context.Context, at root.Place) error {
+func (s *Service) checkAvailable(ctx context.Context, at root.Location) error {
 	b, err := s.buckets.Get(ctx, at.URL)
 	if err != nil {
 		return err
@@ -238,7 +238,7 @@ func (s *Service) readTopic(ctx context.Context, name string, uid storage.TopicU
 
 // writeToAll writes a topic's manifest to the buckets concurrently and returns one error for each.
 // It skips buckets that a clone owns.
-func (s *Service) writeToAll(ctx context.Context, all []root.Place, t *metadata.Topic) []error {
+func (s *Service) writeToAll(ctx context.Context, all []root.Location, t *metadata.Topic) []error {
 	errs := make([]error, len(all))
 	var running each.Group
 	for i, at := range all {
@@ -250,7 +250,7 @@ func (s *Service) writeToAll(ctx context.Context, all []root.Place, t *metadata.
 	return errs
 }
 
-func (s *Service) openAndWrite(ctx context.Context, at root.Place, t *metadata.Topic) error {
+func (s *Service) openAndWrite(ctx context.Context, at root.Location, t *metadata.Topic) error {
 	b, err := s.buckets.Get(ctx, at.URL)
 	if err != nil {
 		return err
@@ -266,7 +266,7 @@ func (s *Service) WriteTopic(ctx context.Context, name string, uid storage.Topic
 	if err != nil {
 		return 0, buckets.ClusterError{Err: err}
 	}
-	to := s.topics.Place(s.topics.Policy(t).Bucket)
+	to := s.topics.Location(s.topics.Policy(t).Bucket)
 	if err := s.openAndWrite(ctx, to, t); err != nil {
 		return t.MetaVersion, err
 	}
@@ -305,7 +305,7 @@ func (s *Service) WriteTrim(ctx context.Context, name string, uid storage.TopicU
 	if err := errors.Join(s.writeToAll(ctx, all, t)...); err != nil {
 		return err
 	}
-	former, err := s.formerBuckets(ctx, t, all, map[root.Place]manifestState{})
+	former, err := s.formerBuckets(ctx, t, all, map[root.Location]manifestState{})
 	if err = errors.Join(append(s.writeToAll(ctx, former, t), err)...); err != nil {
 		s.log.WarnContext(ctx, "failed to record a trim in a former bucket; will retry", "topic", name, "error", err)
 	}
@@ -324,9 +324,9 @@ func (s *Service) WriteTombstone(ctx context.Context, t *metadata.Topic) error {
 	errs := s.writeToAll(ctx, all, t)
 	_, err := s.deps.ControlPlane.ReadState(ctx) // so that the cache has the newest buckets
 	errs = append(errs, err)
-	known := map[root.Place]manifestState{}
+	known := map[root.Location]manifestState{}
 	if p := s.topics.Policy(t); p.Tiering {
-		known[s.topics.Place(p.Bucket)] = manifestState{none: false}
+		known[s.topics.Location(p.Bucket)] = manifestState{none: false}
 	}
 	former, err := s.formerBuckets(ctx, t, all, known)
 	err = errors.Join(append(append(errs, err), s.writeToAll(ctx, former, t)...)...)

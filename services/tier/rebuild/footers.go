@@ -26,7 +26,7 @@ type Object struct {
 	Digest          storage.Digest
 	Created, Sealed storage.Time
 	Bucket          string           // URL
-	Origin          *metadata.Origin // as in metadata.Place
+	Origin          *metadata.Origin // as in metadata.Location
 	Transactional   bool             // as in segment.Summary
 }
 
@@ -151,7 +151,7 @@ func plainEntry(folded *metadata.Segment, o Object) *metadata.Segment {
 		SealReason: metadata.SealSize, Quorum: 1, ReplicationFactor: 1, ReplicaVersion: rebuiltVersion,
 		Object: &metadata.Object{
 			Attempt: o.Name.Attempt, Bytes: uint64(o.Size), Time: folded.SealTime,
-			Place: &metadata.Place{Bucket: folded.Folded().Bucket, Origin: o.Origin},
+			Location: &metadata.Location{Bucket: folded.Folded().Bucket, Origin: o.Origin},
 		},
 	}
 	if folded.CreateTime != 0 { // otherwise retention counts from the restore

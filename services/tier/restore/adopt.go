@@ -99,14 +99,14 @@ func (s *Service) recordAdoption(ctx context.Context, t *metadata.Topic) error {
 
 // isForeign reports whether an unexpired entry's object or page is in a restore source.
 func isForeign(seg *metadata.Segment) bool {
-	at := seg.Place()
+	at := seg.Location()
 	return at != nil && at.Origin != nil && seg.DeleteTime() == 0
 }
 
 // NeedsAdoption reports whether a topic still reads objects of the source of its restore.
 func NeedsAdoption(t *metadata.Topic) bool {
 	return t.RestoreTime != 0 && slices.ContainsFunc(t.Ranges(), func(r *metadata.Range) bool {
-		return slices.ContainsFunc(r.Closed, isForeign)
+		return slices.ContainsFunc(r.Sealed, isForeign)
 	})
 }
 
@@ -155,7 +155,7 @@ func (a *adoption) run(ctx context.Context) error {
 func (a *adoption) adoptRange(ctx context.Context, copies *objectstore.Pipeline, id storage.RangeID) error {
 	for seq := uint32(0); ; {
 		t := a.t
-		rest := t.Range(id).Closed
+		rest := t.Range(id).Sealed
 		rest = rest[sort.Search(len(rest), func(i int) bool { return rest[i].LastSeq() >= seq }):]
 		i := slices.IndexFunc(rest, isForeign)
 		if i < 0 {
@@ -186,7 +186,7 @@ func (a *adoption) count(ctx context.Context, seg *metadata.Segment, err error) 
 	switch {
 	case errors.Is(err, storage.ErrCorrupt), seg.Folded() != nil && errors.Is(err, storage.ErrTooLarge):
 		a.log.ErrorContext(ctx, "an object of a restored topic cannot be copied",
-			"segment", seg.ID.String(), "bucket", seg.Place().Bucket, "error", err)
+			"segment", seg.ID.String(), "bucket", seg.Location().Bucket, "error", err)
 		a.skipped += countObjects(seg)
 		a.firstSkipped = cmp.Or(a.firstSkipped, err)
 		return nil

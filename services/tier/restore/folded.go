@@ -40,14 +40,14 @@ func findEntry(r *manifest.Range, seq uint32) *manifest.Segment {
 
 // foldedEntry converts a folded entry of range r to its metadata form, as a restored one.
 func foldedEntry(r storage.RangeID, s *manifest.Segment) *metadata.Segment {
-	at := &metadata.Place{Bucket: s.Folded.Bucket}
+	at := &metadata.Location{Bucket: s.Folded.Bucket}
 	if o := metadata.Origin(s.Folded.Origin); !s.Folded.Origin.IsZero() {
 		at.Origin = &o
 	}
 	return metadata.Segment{
 		ID: storage.SegmentID{Range: r, Seq: s.Seq}, State: metadata.SegmentFolded, Base: s.Base, End: s.End,
 		DataBytes: s.Bytes, SealTime: s.SealTime,
-	}.With(metadata.Details{Folded: &metadata.Folded{Span: s.Folded.Span, Place: at}, Unused: s.Unused})
+	}.With(metadata.Details{Folded: &metadata.Folded{Span: s.Folded.Span, Location: at}, Unused: s.Unused})
 }
 
 // replaceFolded returns a copy of m in which each live folded entry is replaced by the result of

@@ -47,7 +47,7 @@ func newLongHistory(t testing.TB, segments int) *longHistory {
 		if err != nil {
 			t.Fatal(err)
 		}
-		folded := metadata.NewFolded(r.ID, ref, 0, &metadata.Place{Bucket: "here"}, p.Entries)
+		folded := metadata.NewFolded(r.ID, ref, 0, &metadata.Location{Bucket: "here"}, p.Entries)
 		h.manifest.Ranges[0].Segments = append(h.manifest.Ranges[0].Segments, manifests.FromSegment(folded))
 	}
 	return h

@@ -140,17 +140,17 @@ type rangeMerger struct {
 
 func (m rangeMerger) mergeRange() (err error) {
 	r := m.next
-	for i, seg := range r.Closed {
-		if r.Closed[i], err = m.mergeSegment(seg); err != nil {
+	for i, seg := range r.Sealed {
+		if r.Sealed[i], err = m.mergeSegment(seg); err != nil {
 			return err
 		}
 	}
 	if r.Start == m.own.Start { // expired segments keep their deletion grace
 		n := 0
-		for n < len(m.own.Closed) && m.own.Closed[n].DeleteTime() != 0 {
+		for n < len(m.own.Sealed) && m.own.Sealed[n].DeleteTime() != 0 {
 			n++
 		}
-		r.Closed = slices.Concat(m.own.Closed[:n], r.Closed)
+		r.Sealed = slices.Concat(m.own.Sealed[:n], r.Sealed)
 	}
 	if m.state.State.HasFinalEnd() {
 		return nil
@@ -202,7 +202,7 @@ func (m rangeMerger) mergeSegment(planned *metadata.Segment) (*metadata.Segment,
 	if o == nil {
 		return m.fillHole(planned, seg)
 	}
-	if m.isOwn(o.Place) {
+	if m.isOwn(o.Location) {
 		o.Origin = nil
 		seg.Attempt = max(seg.Attempt, o.Attempt)
 	}
@@ -214,14 +214,14 @@ func (m rangeMerger) mergeSegment(planned *metadata.Segment) (*metadata.Segment,
 }
 
 // isOwn reports whether the recovered topic itself wrote the objects in a planned place.
-func (m rangeMerger) isOwn(at *metadata.Place) bool {
+func (m rangeMerger) isOwn(at *metadata.Location) bool {
 	return *at.Origin == metadata.Origin{Cluster: m.survivor.Root.Cluster, Topic: m.next.ID.Topic}
 }
 
 // mergeCompacted turns a planned compacted segment back into the cluster's own, if the cluster
 // wrote it. The survivor's replicas are of the segments that it replaced.
 func (m rangeMerger) mergeCompacted(planned *metadata.Segment) *metadata.Segment {
-	if o := planned.Object; o != nil && m.isOwn(o.Place) {
+	if o := planned.Object; o != nil && m.isOwn(o.Location) {
 		o.Origin, planned.Attempt = nil, o.Attempt
 	}
 	if own := m.own.SegmentAt(planned.Base); own != nil {
@@ -236,7 +236,7 @@ func (m rangeMerger) mergeCompacted(planned *metadata.Segment) *metadata.Segment
 // mergeFolded turns a planned folded entry back into the cluster's own, if the cluster wrote it.
 func (m rangeMerger) mergeFolded(planned *metadata.Segment) *metadata.Segment {
 	f := planned.Folded()
-	if m.isOwn(f.Place) {
+	if m.isOwn(f.Location) {
 		f.Origin = nil
 	}
 	planned.CreateTime = min(planned.CreateTime, f.FirstSeal)
@@ -244,13 +244,13 @@ func (m rangeMerger) mergeFolded(planned *metadata.Segment) *metadata.Segment {
 		planned.CreateTime = 0 // retention counts from an earlier restore
 	}
 	// Count the segments of which the survivor knew no object. Abandoned ones make it an estimate.
-	added, rest := int(f.Segments), m.own.Closed
+	added, rest := int(f.Segments), m.own.Sealed
 	rest = rest[sort.Search(len(rest), func(i int) bool { return rest[i].LastSeq() >= planned.ID.Seq }):]
 	for _, own := range rest {
 		if own.ID.Seq > f.Last {
 			break
 		}
-		if own.Place() != nil {
+		if own.Location() != nil {
 			added -= int(min(own.LastSeq(), f.Last)-max(own.ID.Seq, planned.ID.Seq)) + 1
 		}
 	}
@@ -285,7 +285,7 @@ func (m rangeMerger) findSeal(planned, own *metadata.Segment) *metadata.Segment 
 	return seg
 }
 
-func remainingOf(seg *metadata.Segment) (h metadata.Held) {
+func remainingOf(seg *metadata.Segment) (h metadata.Extent) {
 	h.End, h.DataBytes, h.Digest = seg.Remaining()
 	return h
 }
@@ -336,8 +336,8 @@ func (m *merger) onDisk(seg *metadata.Segment, end storage.End) bool {
 
 // attachReplica makes the survivor the only replica of seg if its disk has
 // verified records of it below limit, and returns their extent.
-func (m *merger) attachReplica(seg *metadata.Segment, limit storage.End) (metadata.Held, error) {
-	none := metadata.Held{End: storage.EndBefore(seg.Base)}
+func (m *merger) attachReplica(seg *metadata.Segment, limit storage.End) (metadata.Extent, error) {
+	none := metadata.Extent{End: storage.EndBefore(seg.Base)}
 	if m.Disk == nil {
 		return none, nil
 	}
@@ -353,5 +353,5 @@ func (m *merger) attachReplica(seg *metadata.Segment, limit storage.End) (metada
 	}
 	seg.Replicas = []storage.BrokerID{m.Self}
 	seg.LocalWanted = metadata.MaxReplicas
-	return metadata.Held{End: have.End, DataBytes: uint64(have.Bytes), Digest: have.Digest}, nil
+	return metadata.Extent{End: have.End, DataBytes: uint64(have.Bytes), Digest: have.Digest}, nil
 }

@@ -104,7 +104,7 @@ func (s *Survey) findCurrentBucket(policy, own string) string {
 		st = newSourcePolicies(s.cluster).state
 	}
 	if p, known := st.NamedPolicy(cmp.Or(policy, root.DefaultPolicy)); known {
-		return s.survivor.Root.Place(cmp.Or(p.TieringBucket, own)).URL
+		return s.survivor.Root.Location(cmp.Or(p.TieringBucket, own)).URL
 	}
 	return ""
 }

@@ -139,7 +139,7 @@ func fillsHole(plan *Topic, t *metadata.Topic) bool {
 		if have == nil {
 			continue
 		}
-		for _, seg := range have.Closed {
+		for _, seg := range have.Sealed {
 			if seg.Loss() == nil {
 				continue
 			}

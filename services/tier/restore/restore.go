@@ -413,7 +413,7 @@ var errRefused = errors.New("refused")
 func (s *Service) secondaryOpener(want Options) func(context.Context, string) (objectstore.Bucket, string, error) {
 	return func(ctx context.Context, named string) (objectstore.Bucket, string, error) {
 		// A manifest keeps the URL that a bucket had before this cluster moved it.
-		named = s.topics.Place(named).URL
+		named = s.topics.Location(named).URL
 		url, err := bucketurl.ReadOnly(named) // it belongs to the other cluster
 		if err != nil {
 			return nil, url, err
@@ -437,7 +437,7 @@ func (s *Service) secondaryOpener(want Options) func(context.Context, string) (o
 func (s *Service) usesBucket(url string) bool {
 	return slices.ContainsFunc(s.buckets.Claimed(), func(own string) bool {
 		reading, err := bucketurl.ReadOnly(own)
-		return s.topics.Place(own) == s.topics.Place(url) || (err == nil && reading == url)
+		return s.topics.Location(own) == s.topics.Location(url) || (err == nil && reading == url)
 	})
 }
 
@@ -634,7 +634,7 @@ func toMetadata(p *Topic) (*metadata.Topic, []*metadata.Range) {
 			out.Parents = append(out.Parents, metadata.Parent(pa))
 		}
 		for k := range r.Segments {
-			out.Closed = append(out.Closed, restoredSegment(r, &r.Segments[k]))
+			out.Sealed = append(out.Sealed, restoredSegment(r, &r.Segments[k]))
 		}
 		ranges = append(ranges, out)
 	}
@@ -665,7 +665,7 @@ func restoredSegment(r *manifest.Range, s *manifest.Segment) *metadata.Segment {
 	}
 	if o := s.Object; o != nil {
 		out.Object = &metadata.Object{Attempt: o.Attempt, Bytes: o.Bytes, Time: o.Time,
-			Place: &metadata.Place{
+			Location: &metadata.Location{
 				Bucket: o.Bucket, Origin: &metadata.Origin{Cluster: o.Origin.Cluster, Topic: o.Origin.Topic},
 			}}
 	}

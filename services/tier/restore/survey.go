@@ -62,7 +62,7 @@ func SurveyBuckets(ctx context.Context, survivor recovery.Metadata, own string, 
 	s := &Survey{survivor: survivor, topics: map[storage.TopicUID]*backup{}}
 	open = openOnce(open)
 	add := func(url string) {
-		url = survivor.Root.Place(url).URL
+		url = survivor.Root.Location(url).URL
 		if url != "" && !slices.ContainsFunc(s.buckets, func(b surveyedBucket) bool { return b.url == url }) {
 			s.buckets = append(s.buckets, surveyedBucket{url: url})
 		}

@@ -60,7 +60,7 @@ func listKnownSegments(cluster storage.ClusterID, own *metadata.Topic, m *manife
 		return out
 	}
 	for _, r := range own.Ranges() {
-		for _, seg := range r.Closed {
+		for _, seg := range r.Sealed {
 			if seg.HasData() && len(seg.Replicas) > 0 {
 				out[seg.ID] = true
 			}
@@ -84,7 +84,7 @@ func listKnownSegments(cluster storage.ClusterID, own *metadata.Topic, m *manife
 func (s *Survey) readPage(
 	ctx context.Context, m *manifest.Topic, folded *metadata.Segment, open OpenFunc,
 ) (metadata.Page, error) {
-	url := s.survivor.Root.Place(folded.Folded().Bucket).URL
+	url := s.survivor.Root.Location(folded.Folded().Bucket).URL
 	b, err := open(ctx, url)
 	if err != nil {
 		return metadata.Page{}, err

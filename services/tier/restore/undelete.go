@@ -268,7 +268,7 @@ func (u *Undeleter) findDestination(m *manifest.Topic) (url string, _ error) {
 	case u.topics.Paused():
 		return "", errPaused
 	}
-	return u.topics.Place(p.Bucket).URL, nil
+	return u.topics.Location(p.Bucket).URL, nil
 }
 
 // remnants is what one bucket has of a deleted topic's metadata.

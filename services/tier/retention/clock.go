@@ -27,7 +27,7 @@ func (s *Service) clampFutureTimes(ctx context.Context, t *metadata.Topic) (bool
 func hasTimeAfter(t *metadata.Topic, beyond storage.Time) bool {
 	found := max(t.RestoreTime, t.CorrectedUntil) > beyond
 	for _, r := range t.Ranges() {
-		found = found || slices.ContainsFunc(r.Closed, func(seg *metadata.Segment) bool {
+		found = found || slices.ContainsFunc(r.Sealed, func(seg *metadata.Segment) bool {
 			return max(seg.CreateTime, seg.SealTime, seg.DeleteTime()) > beyond
 		})
 	}

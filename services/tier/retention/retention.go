@@ -229,14 +229,14 @@ func (s *Service) pruneIfNearSegmentLimit(ctx context.Context, t *metadata.Topic
 	}
 	for _, r := range t.Ranges() {
 		n := 0
-		for n < len(r.Closed) && r.Closed[n].DeleteTime() != 0 {
+		for n < len(r.Sealed) && r.Sealed[n].DeleteTime() != 0 {
 			n++
 		}
 		if n == 0 {
 			continue
 		}
 		if err := s.propose(ctx, &metadata.ForgetSegments{
-			TopicName: t.Name, Topic: t.UID, Range: r.ID, BeforeSeq: r.Closed[n-1].LastSeq() + 1,
+			TopicName: t.Name, Topic: t.UID, Range: r.ID, BeforeSeq: r.Sealed[n-1].LastSeq() + 1,
 		}); err != nil {
 			return err
 		}

@@ -31,15 +31,15 @@ func TestExpiredSegmentsDoNotBlockWrites(t *testing.T) {
 			ID: storage.RangeID{Topic: uid}, State: metadata.RangeSealed, NextSegment: uint32(most),
 			SealedEnd: storage.End(most),
 		}
-		lies := &metadata.Place{Bucket: "mem:/", Origin: &metadata.Origin{Cluster: storage.ClusterID{4}, Topic: uid}}
+		lies := &metadata.Location{Bucket: "mem:/", Origin: &metadata.Origin{Cluster: storage.ClusterID{4}, Topic: uid}}
 		for i := range most {
 			seg := metadata.Segment{
 				ID: storage.SegmentID{Range: from.ID, Seq: uint32(i)}, State: metadata.SegmentSealed,
 				Base: storage.Offset(i), End: storage.End(i + 1), Quorum: 1, ReplicationFactor: 1, DataBytes: 9,
 				Digest: 1, SealTime: 5, SealReason: metadata.SealSize,
-				Object: &metadata.Object{Attempt: 1, Bytes: 10, Time: 6, Place: lies},
+				Object: &metadata.Object{Attempt: 1, Bytes: 10, Time: 6, Location: lies},
 			}
-			from.Closed = append(from.Closed, &seg)
+			from.Sealed = append(from.Sealed, &seg)
 		}
 		to := &metadata.Range{
 			ID: storage.RangeID{Topic: uid, Timeline: 1}, State: metadata.RangeActive,
@@ -78,7 +78,7 @@ func TestManifestRecordsExpiryBeforeDelete(t *testing.T) {
 		w.Brokers[BrokerA].Start()
 		w.Await("all in the bucket", w.Tiered)
 		Pass(2 * time.Minute)
-		seg := w.Topic(topic.UID).Ranges()[0].Closed[0]
+		seg := w.Topic(topic.UID).Ranges()[0].Sealed[0]
 		w.Store.Inject(memstore.Fault{Kind: memstore.Denied403, Op: memstore.Put, Prefix: manifest.Prefix(ClusterID)})
 		w.Do(func() { w.Policy.RetentionAge = tiering.Max(time.Duration(0)) })
 		Pass(3 * time.Hour)
@@ -86,7 +86,7 @@ func TestManifestRecordsExpiryBeforeDelete(t *testing.T) {
 			t.Error("it has gone, and the manifest has it")
 		}
 		w.Store.Heal()
-		w.Await("forgotten", func() bool { return len(w.Topic(topic.UID).Ranges()[0].Closed) == 0 })
+		w.Await("forgotten", func() bool { return len(w.Topic(topic.UID).Ranges()[0].Sealed) == 0 })
 		if w.Object(w.KeyOf(seg)) != nil {
 			t.Error("it is still there")
 		}
@@ -153,7 +153,7 @@ func TestRetentionDeletesInOrder(t *testing.T) {
 		w.Await("all in the bucket", w.Tiered)
 		w.Do(func() { w.Policy.RetentionAge = tiering.Max(time.Minute) })
 		Pass(2 * time.Hour)
-		if r := w.Topic(topic.UID).Ranges()[0]; r.Start != 0 || len(r.Closed) != 1 {
+		if r := w.Topic(topic.UID).Ranges()[0]; r.Start != 0 || len(r.Sealed) != 1 {
 			t.Fatalf("%+v was deleted by a wrong clock", r)
 		}
 		w.Do(func() { w.Clock = "" })
@@ -269,7 +269,7 @@ func TestUnreachableBucketDoesNotBlockEviction(t *testing.T) {
 		Pass(2 * time.Hour) // no producer needs them
 		w.Store.Inject(memstore.Fault{Kind: memstore.Denied403, Op: memstore.Head})
 		w.Brokers[BrokerA].Service.Retention.MakeRoom(t.Context(), 1<<40)
-		for i, seg := range w.Topic(topic.UID).Ranges()[0].Closed {
+		for i, seg := range w.Topic(topic.UID).Ranges()[0].Sealed {
 			if stays := len(seg.Replicas) == 1; stays != (i < unreachable) {
 				t.Errorf("copy %d stays: %v", i, stays)
 			}
@@ -341,10 +341,10 @@ func TestCopiesWithoutALocalRetentionLeaveRoomForAnOutage(t *testing.T) {
 				}
 				w.StartAll()
 				w.Await("all in the bucket", w.Tiered)
-				free := w.Topic(topic.UID).Ranges()[0].Closed[0].Object.Bytes * 5 / 2
+				free := w.Topic(topic.UID).Ranges()[0].Sealed[0].Object.Bytes * 5 / 2
 				w.Do(func() { w.Brokers[BrokerA].Free = free })
 				Pass(time.Minute)
-				for i, seg := range w.Topic(topic.UID).Ranges()[0].Closed {
+				for i, seg := range w.Topic(topic.UID).Ranges()[0].Sealed {
 					if isLocal := len(seg.Replicas) > 0; isLocal != (i >= 10-want) {
 						t.Errorf("with the limit %v, segment %d has the replicas %v", limit, i, seg.Replicas)
 					}

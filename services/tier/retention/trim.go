@@ -153,7 +153,8 @@ func (s *Service) deleteHidden(ctx context.Context, t *metadata.Topic) storage.T
 		}
 		plan, err := planTrim(ctx, t, r, hidden, s.deps.Fold.ReadPage)
 		// Producers can still retry, and the next segment loads their table from the last one.
-		if last := r.LastWithData(); last != nil && last.Base < plan.start && len(t.FindHeirs(r, nil)) > 0 {
+		last := r.LastWithData()
+		if last != nil && last.Base < plan.start && len(t.FindProducerTableUsers(r, nil)) > 0 {
 			if expiry := last.SealTime.Add(storage.Time(s.topics.ProducerExpiry)); expiry > s.topics.Now() {
 				plan.start = last.Base
 				next = min(next, expiry)
@@ -198,7 +199,7 @@ func planTrim(
 	ctx context.Context, t *metadata.Topic, r *metadata.Range, before Bound, read pageReader,
 ) (rangeTrim, error) {
 	plan := rangeTrim{id: r.ID, start: r.Start, keepsTable: before.IsKafka || topics.FindLanes(t, r) != nil}
-	for _, seg := range r.Closed {
+	for _, seg := range r.Sealed {
 		if seg.DeleteTime() != 0 || plan.take(r, seg, before) {
 			continue
 		}

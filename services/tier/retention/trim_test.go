@@ -28,7 +28,7 @@ func TestTrimOfFoldedTopicDeletesExactlyTheOlderSegments(t *testing.T) {
 		s := w.Brokers[BrokerB].Service
 		deleted, start := 0, storage.Offset(0)
 		for _, seq := range []int{0, 1, 4, 9, 10} {
-			id := topic.Ranges()[0].Closed[0].ID
+			id := topic.Ranges()[0].Sealed[0].ID
 			id.Seq = uint32(seq)
 			kept, err := s.Buckets.Segment(t.Context(), topic, id)
 			if err != nil {

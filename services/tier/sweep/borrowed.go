@@ -64,7 +64,7 @@ func (s *Service) readBorrowed(ctx context.Context) (*borrowed, error) {
 			continue
 		}
 		for seg := range topics.SealedSegments(t) {
-			at := seg.Place()
+			at := seg.Location()
 			if at == nil || at.Origin == nil || at.Origin.Cluster != s.buckets.Cluster || seg.DeleteTime() != 0 {
 				continue
 			}

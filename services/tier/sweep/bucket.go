@@ -93,10 +93,10 @@ type Report struct {
 	Live    Sum // counted, not named
 	Removed Sum // or what would be, in a dry run
 	Waiting Sum // obsolete, but held or within the grace period
-	// Unknown are segment keys that the metadata does not mention, and Strange are keys that cannot
-	// be parsed. Both are left for an operator to review.
-	Unknown, Strange Sum
-	Failed           Sum // could not be deleted
+	// Unknown are segment keys that the metadata does not mention, and Unparsable are keys that
+	// cannot be parsed. Both are left for an operator to review.
+	Unknown, Unparsable Sum
+	Failed              Sum // could not be deleted
 }
 
 type sweeper struct {
@@ -141,7 +141,7 @@ func sweepBucket(ctx context.Context, b objectstore.Bucket, o options) (Report, 
 func (s *sweeper) sweepSegment(ctx context.Context, o objectstore.Info) error {
 	n, err := tiering.ParseKey(s.o.Cluster, o.Key)
 	if err != nil {
-		s.out.Strange.Add(Item{Key: o.Key, Bytes: o.Size})
+		s.out.Unparsable.Add(Item{Key: o.Key, Bytes: o.Size})
 		return nil
 	}
 	return s.applyVerdict(ctx, o, s.o.Classify(n))
@@ -151,7 +151,7 @@ func (s *sweeper) sweepSegment(ctx context.Context, o objectstore.Info) error {
 func (s *sweeper) sweepPage(ctx context.Context, o objectstore.Info) error {
 	r, ref, err := page.ParseKey(s.o.Cluster, o.Key)
 	if err != nil {
-		s.out.Strange.Add(Item{Key: o.Key, Bytes: o.Size})
+		s.out.Unparsable.Add(Item{Key: o.Key, Bytes: o.Size})
 		return nil
 	}
 	return s.applyVerdict(ctx, o, s.o.ClassifyPage(r, ref))
@@ -249,7 +249,7 @@ func (s *sweeper) sweepManifests(ctx context.Context) error {
 	var manifests []objectstore.Info // of one topic, by version
 	err := objectstore.Each(ctx, s.b, manifest.Prefix(s.o.Cluster), func(o objectstore.Info) (err error) {
 		if _, err := manifest.ParseKey(s.o.Cluster, o.Key); err != nil {
-			s.out.Strange.Add(Item{Key: o.Key, Bytes: o.Size})
+			s.out.Unparsable.Add(Item{Key: o.Key, Bytes: o.Size})
 			return nil
 		}
 		if len(manifests) > 0 && keyDir(manifests[0].Key) != keyDir(o.Key) {
@@ -336,7 +336,7 @@ func (s *sweeper) sweepGroupBackups(ctx context.Context) error {
 	return objectstore.Each(ctx, s.b, manifest.GroupsPrefix(s.o.Cluster), func(o objectstore.Info) error {
 		r, err := manifest.ParseKey(s.o.Cluster, o.Key)
 		if err != nil {
-			s.out.Strange.Add(Item{Key: o.Key, Bytes: o.Size})
+			s.out.Unparsable.Add(Item{Key: o.Key, Bytes: o.Size})
 			return nil
 		}
 		if v := s.o.ClassifyTopic(r.Topic); v.DeleteReason != "" {

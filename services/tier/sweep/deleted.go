@@ -76,7 +76,7 @@ func (s *Service) planRemoval(
 	for _, r := range t.Ranges() {
 		removal := &rangeRemoval{id: r.ID}
 		batch.ranges = append(batch.ranges, removal)
-		for _, seg := range r.Closed {
+		for _, seg := range r.Sealed {
 			// Entries are removed only from the front, so the first one that must stay ends the
 			// range's turn.
 			isDue := seg.DeleteTime() != 0 && seg.DeleteTime() <= s.topics.Now()-storage.Time(s.cfg.Grace)
@@ -85,7 +85,7 @@ func (s *Service) planRemoval(
 			}
 			// Objects in the source of a restore, or in a bucket that a clone has claimed, have
 			// another owner. For those, only the entry is removed.
-			if at := seg.Place(); at != nil && at.Origin == nil && !s.buckets.ClaimLost(at.Bucket) {
+			if at := seg.Location(); at != nil && at.Origin == nil && !s.buckets.ClaimLost(at.Bucket) {
 				// The manifest must record the expiry first, or a restore would report a hole.
 				if start(at.Bucket, r.ID) < seg.End.Next() {
 					break

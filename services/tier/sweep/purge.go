@@ -21,10 +21,10 @@ import (
 func (s *Service) PurgeBuckets(
 	ctx context.Context, t *metadata.Topic, giveUp bool,
 ) (left compaction.Remains, err error) {
-	used := map[string]bool{s.topics.Place(s.topics.Policy(t).Bucket).URL: true}
+	used := map[string]bool{s.topics.Location(s.topics.Policy(t).Bucket).URL: true}
 	for seg := range topics.SealedSegments(t) {
-		if at := seg.Place(); at != nil && at.Origin == nil {
-			used[s.topics.Place(at.Bucket).URL] = true
+		if at := seg.Location(); at != nil && at.Origin == nil {
+			used[s.topics.Location(at.Bucket).URL] = true
 		}
 	}
 	copies, err := s.ListDeletedCopies(ctx, t)
@@ -77,5 +77,5 @@ func (s *Service) purgeBucket(ctx context.Context, url string, topic storage.Top
 	if failed := w.out.Failed.First; err == nil && len(failed) > 0 {
 		err = fmt.Errorf("cannot delete %s: %s: %w", failed[0].Key, failed[0].Why, storage.ErrUnavailable)
 	}
-	return w.out.Unknown.Count + w.out.Strange.Count + w.lent, err
+	return w.out.Unknown.Count + w.out.Unparsable.Count + w.lent, err
 }

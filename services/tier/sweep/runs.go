@@ -12,7 +12,7 @@ import (
 func (s *sweeper) sweepRun(ctx context.Context, o objectstore.Info) error {
 	n, ok := tiering.ParseRunKey(s.o.Cluster, o.Key)
 	if !ok {
-		s.out.Strange.Add(Item{Key: o.Key, Bytes: o.Size})
+		s.out.Unparsable.Add(Item{Key: o.Key, Bytes: o.Size})
 		return nil
 	}
 	return s.applyVerdict(ctx, objectstore.Info{Key: o.Key, Size: o.Size}, s.o.ClassifyRun(n))

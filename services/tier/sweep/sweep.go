@@ -115,7 +115,7 @@ func (s *Service) sweepLoop(ctx context.Context) {
 			}
 			s.log.InfoContext(ctx, "bucket swept",
 				"bucket", r.Bucket, "live", r.Live.Count, "removed", r.Removed.Count, "removed_bytes", r.Removed.Bytes,
-				"waiting", r.Waiting.Count, "unknown", r.Unknown.Count, "strange", r.Strange.Count,
+				"waiting", r.Waiting.Count, "unknown", r.Unknown.Count, "strange", r.Unparsable.Count,
 				"failed", r.Failed.Count)
 		}
 	}
@@ -278,7 +278,7 @@ func (s *Service) isExpiredObject(n tiering.Name) bool {
 		return false
 	}
 	if entry := t.FoldedAt(n.Segment); entry != nil && n.Attempt < compaction.FirstAttempt {
-		return entry.Place().Origin == nil
+		return entry.Location().Origin == nil
 	}
 	seg := t.SegmentOrCompacted(n.Segment)
 	return seg != nil && seg.Object != nil && seg.Object.Origin == nil && buckets.Name(seg) == n

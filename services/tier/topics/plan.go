@@ -44,7 +44,7 @@ func (v *View) countSealedForErasures(t *metadata.Topic, now storage.Time) (tota
 	const skew = storage.Time(tiering.MaxSkew) // the request and the seal are dated by different brokers
 	for _, r := range t.Ranges() {
 		var early uint64
-		for _, seg := range slices.Backward(r.Closed) {
+		for _, seg := range slices.Backward(r.Sealed) {
 			if now-seg.SealTime >= storage.Time(policy.SegmentMaxAge) || early >= policy.SegmentMaxBytes {
 				break
 			}
@@ -71,7 +71,7 @@ func Ranges(t *metadata.Topic, local func(*metadata.Segment) int) []tiering.Rang
 		pr := tiering.Range{ID: r.ID, Start: r.Start, Segments: make([]tiering.Segment, 0, r.Len())}
 		pr.Partition = r.Partition.Number
 		lanes := FindLanes(t, r)
-		for _, seg := range r.Closed {
+		for _, seg := range r.Sealed {
 			planned := Segment(t, seg, local(seg))
 			if planned.HasLanes = seg == lanes; planned.HasLanes {
 				planned.OnlyLanes = seg.HasOnlyControls() && r.State != metadata.RangeSealed
@@ -91,7 +91,7 @@ func FindLanes(t *metadata.Topic, r *metadata.Range) *metadata.Segment {
 	if !t.Transactions.Has(topicconfig.Output) {
 		return nil
 	}
-	if seg := r.LastWithData(); seg != nil && seg.CreateTime != 0 && len(t.FindHeirs(r, nil)) > 0 {
+	if seg := r.LastWithData(); seg != nil && seg.CreateTime != 0 && len(t.FindProducerTableUsers(r, nil)) > 0 {
 		return seg
 	}
 	return nil

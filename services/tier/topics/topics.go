@@ -65,8 +65,8 @@ func (v *View) Now() storage.Time { return storage.Time(time.Now().UnixNano()) }
 // unaffected.
 func (v *View) Paused() bool { return v.CachedState().TieringPaused }
 
-// Place resolves a bucket URL to its current location.
-func (v *View) Place(url string) root.Place { return v.CachedState().Place(url) }
+// Location resolves a bucket URL to its current location.
+func (v *View) Location(url string) root.Location { return v.CachedState().Location(url) }
 
 // Policy returns a topic's policy with this broker's defaults applied.
 func (v *View) Policy(t *metadata.Topic) tiering.Policy {
@@ -94,8 +94,8 @@ func (v *View) NamesSource(t *metadata.Topic, url string) bool {
 	}
 	checked := ""
 	for _, r := range t.Ranges() {
-		for _, seg := range slices.Backward(r.Closed) {
-			at := seg.Place()
+		for _, seg := range slices.Backward(r.Sealed) {
+			at := seg.Location()
 			if at == nil {
 				continue
 			}
@@ -147,7 +147,7 @@ func (v *View) list(wanted func(vnode uint32) bool) iter.Seq[*metadata.Topic] {
 func SealedSegments(t *metadata.Topic) iter.Seq[*metadata.Segment] {
 	return func(yield func(*metadata.Segment) bool) {
 		for _, r := range t.Ranges() {
-			for _, seg := range r.Closed {
+			for _, seg := range r.Sealed {
 				if !yield(seg) {
 					return
 				}

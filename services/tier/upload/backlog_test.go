@@ -50,7 +50,7 @@ func newBacklog(b testing.TB, why metadata.SealReason) (*Service, func(n int) *m
 			}).Segment
 			must(&metadata.SealSegment{
 				TopicName: "t", Topic: uid, Segment: seg.ID, Nonce: nonce(), End: storage.EndAfter(seg.Base, 1),
-				DataBytes: 9, Digest: 1, Votes: set, Time: storage.Time(i + 1), Reason: why,
+				DataBytes: 9, Digest: 1, Holders: set, Time: storage.Time(i + 1), Reason: why,
 			})
 		}
 		return m.View().TopicByUID(uid)

@@ -30,11 +30,11 @@ const (
 // keep up, more for a backlog, and lifts the limit when the broker is idle or low on disk space. It
 // ignores produce latency, which mostly reflects the disk and would starve uploads on a slow one.
 type throttle struct {
-	appended func() uint64  // bytes of records written here so far
-	room     func() uint64  // disk space to free, in bytes
-	spare    func() float64 // see Deps.SpareRate
-	now      func() time.Time
-	hurried  hurried
+	appended    func() uint64  // bytes of records written here so far
+	room        func() uint64  // disk space to free, in bytes
+	spare       func() float64 // see Deps.SpareRate
+	now         func() time.Time
+	prioritized prioritized
 
 	mu           sync.Mutex
 	updatedAt    time.Time
@@ -64,7 +64,7 @@ func (p *throttle) reserve(n int) time.Duration {
 	if now.Sub(p.updatedAt) >= rateUpdateInterval {
 		p.updateRate(now)
 	}
-	if p.limit == 0 || p.hurried.hasAny(now) {
+	if p.limit == 0 || p.prioritized.hasAny(now) {
 		return 0
 	}
 	if p.nextFree.Before(now) {

@@ -147,7 +147,7 @@ func (s *Service) refreshQueue(t *metadata.Topic) storage.Time {
 	var jobs []job
 	wanted := map[storage.SegmentID]bool{}
 	if !s.topics.Paused() && slices.ContainsFunc(t.Ranges(), func(r *metadata.Range) bool {
-		return len(r.Closed) > 0
+		return len(r.Sealed) > 0
 	}) {
 		plan := s.topics.Plan(t, true)
 		next = plan.Next
@@ -181,16 +181,16 @@ func (s *Service) refreshQueue(t *metadata.Topic) storage.Time {
 	return next
 }
 
-// startUploads begins as many uploads as may run: hurried topics first, and then by seal time.
+// startUploads begins as many uploads as may run: prioritized topics first, and then by seal time.
 func (s *Service) startUploads(ctx context.Context, running *jobs.Group) {
 	u, now := &s.queue, time.Now()
 	if s.topics.Paused() { // the queue may predate the pause
 		return
 	}
-	if u.burst.delaysUploads(now) && s.deps.Disk.SpaceToFree() == 0 && !s.throttle.hurried.hasAny(now) {
+	if u.burst.delaysUploads(now) && s.deps.Disk.SpaceToFree() == 0 && !s.throttle.prioritized.hasAny(now) {
 		return
 	}
-	for _, j := range s.throttle.hurried.moveToFront(s.dueUploads(now), now) {
+	for _, j := range s.throttle.prioritized.moveToFront(s.dueUploads(now), now) {
 		p := s.topics.Policy(j.topic)
 		b, err := s.buckets.Get(ctx, p.Bucket)
 		if err != nil {

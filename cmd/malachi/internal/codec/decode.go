@@ -35,8 +35,8 @@ type missingError struct{ error }
 // Decoder turns keys and values into JSON. It is for one goroutine. The methods Decode and Err do
 // nothing if it is nil.
 type Decoder struct {
-	// Patience is how long a lookup is repeated while no broker responds.
-	Patience time.Duration
+	// Timeout is how long a lookup is repeated while no broker responds.
+	Timeout time.Duration
 	// OnOutage, if not nil, makes an outage of the registry count like an outage of the brokers. It
 	// is called once for each lookup that has to wait.
 	OnOutage func(error)
@@ -79,7 +79,7 @@ func NewDecoder(ctx context.Context, s *session.Session, report *Report) *Decode
 
 // NewDecoderWith is NewDecoder for another source of schemas.
 func NewDecoderWith(ctx context.Context, report *Report, fetch func(schema.Name) (schema.Compiled, error)) *Decoder {
-	d := &Decoder{Patience: 2 * time.Minute, report: report, now: time.Now}
+	d := &Decoder{Timeout: 2 * time.Minute, report: report, now: time.Now}
 	d.inner.Find = func(name schema.Name) (schema.Compiled, error) {
 		return d.retryLookup(ctx, func() (schema.Compiled, error) { return fetch(name) })
 	}
@@ -126,7 +126,7 @@ func (d *Decoder) judgeFailure(ctx context.Context, err error, waited time.Durat
 		d.err = err
 	case e.Reason == v1.Reason_REASON_UNSPECIFIED, e.Reason == v1.Reason_SHUTTING_DOWN, e.Is(client.ErrOverloaded),
 		e.Temporary() && d.OnOutage != nil:
-		if !e.Temporary() || waited >= d.Patience {
+		if !e.Temporary() || waited >= d.Timeout {
 			d.err = err
 		}
 	case !e.Temporary():

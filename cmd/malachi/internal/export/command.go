@@ -226,7 +226,7 @@ func (o *options) configureDecoder(d *codec.Decoder, say func(format string, arg
 	d.NeedsSchemas = !o.acceptUndecoded
 	d.OnOutage = func(err error) { say("waiting for a schema: %s", exit.Message(err)) }
 	if o.follow {
-		d.Patience = math.MaxInt64
+		d.Timeout = math.MaxInt64
 	}
 }
 

@@ -25,7 +25,7 @@ type Assembled struct {
 	// Recorded is the extent of that data, including the placeholders for Lost.
 	rangelog.Recorded
 	// Lost lists the gaps within that extent, both newly found and already in the metadata.
-	Lost []metadata.LostPlace
+	Lost []metadata.LostRegion
 	// Unreachable lists the brokers that did not respond and may hold more.
 	Unreachable []storage.BrokerID
 }
@@ -33,13 +33,13 @@ type Assembled struct {
 // Assemble reads each batch of a sealed segment from any source in which it is valid, up to the end
 // in the metadata. Replicas are usually corrupt in different places, so together they may be
 // complete. It returns storage.ErrUnavailable if the object is needed but unreadable.
-func (c *Copies) Assemble(ctx context.Context, seg *metadata.Segment) (Assembled, error) {
+func (c *Healer) Assemble(ctx context.Context, seg *metadata.Segment) (Assembled, error) {
 	return c.assemble(ctx, seg, nil)
 }
 
 // assemble implements Assemble. If w is not nil, it also writes the data there, and stops at the
 // first gap that is not in the metadata.
-func (c *Copies) assemble(ctx context.Context, seg *metadata.Segment, w io.WriterAt) (assembled Assembled, err error) {
+func (c *Healer) assemble(ctx context.Context, seg *metadata.Segment, w io.WriterAt) (assembled Assembled, err error) {
 	limit, size, _ := seg.Remaining()
 	assembled.End = storage.EndBefore(seg.Base)
 	from := c.openSources(ctx, seg)
@@ -108,7 +108,7 @@ type sources struct {
 	seg         *metadata.Segment
 	isSparse    bool // its batches can span any number of offsets
 	copies      []source
-	lost        []metadata.LostPlace // known and newly found gaps, in order
+	lost        []metadata.LostRegion // known and newly found gaps, in order
 	unreachable []storage.BrokerID
 	next        intactBatch       // the first valid batch after the last gap
 	indexed     map[boundary]bool // the result of readIndex, or nil
@@ -132,11 +132,11 @@ func (f *sources) readSource(c source, pos int64, n int) ([]byte, error) {
 	return data, err
 }
 
-func (c *Copies) openSources(ctx context.Context, seg *metadata.Segment) *sources {
+func (c *Healer) openSources(ctx context.Context, seg *metadata.Segment) *sources {
 	out := &sources{ctx: ctx, seg: seg}
 	out.isSparse = seg.Compacted() != nil || (c.deps.IsCopied != nil && c.deps.IsCopied(seg.ID.Range))
 	if l := seg.Loss(); l != nil {
-		out.lost = slices.Clone(l.Places)
+		out.lost = slices.Clone(l.Regions)
 	}
 	for _, b := range seg.Replicas {
 		out.copies = append(out.copies, source{
@@ -203,7 +203,7 @@ func (f *sources) findFirstBatch(why error) (int, error) {
 }
 
 // readRaw reads unverified bytes of a broker's replica, and returns its total size.
-func (c *Copies) readRaw(
+func (c *Healer) readRaw(
 	ctx context.Context, b storage.BrokerID, id storage.SegmentID, pos int64, n int,
 ) (data []byte, total int64, err error) {
 	if b == c.deps.Self {
@@ -219,7 +219,7 @@ func (c *Copies) readRaw(
 // readBatchesAt returns the verified batches at a file position from the first source that has
 // them. It reads nothing before pos, so earlier corruption does not matter.
 func (f *sources) readBatchesAt(pos int64, end, limit storage.End) (out []reader.Batch, err error) {
-	next, known := slices.BinarySearchFunc(f.lost, pos, func(p metadata.LostPlace, pos int64) int {
+	next, known := slices.BinarySearchFunc(f.lost, pos, func(p metadata.LostRegion, pos int64) int {
 		return cmp.Compare(p.Pos, pos)
 	})
 	if known { // an accepted loss is final, even if the data has reappeared

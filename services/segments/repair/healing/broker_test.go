@@ -22,7 +22,7 @@ var id = storage.SegmentID{Range: storage.RangeID{Topic: storage.TopicUID{1}}}
 
 // broker has an in-memory disk and serves its replicas to peers.
 type broker struct {
-	*Copies
+	*Healer
 	id    storage.BrokerID
 	fs    *memfs.FS
 	store *rangelog.Store
@@ -55,7 +55,7 @@ func brokers(t *testing.T, n int) []*broker {
 				t.Error(err)
 			}
 		})
-		b.Copies = New(Deps{
+		b.Healer = New(Deps{
 			Self: b.id, Store: b.store, Logger: slog.New(slog.DiscardHandler),
 			Impaired: func(storage.BrokerID) bool { return false },
 			Peer: func(id storage.BrokerID) (Peer, error) {

@@ -29,7 +29,7 @@ func (e sourceError) Unwrap() error { return e.error }
 // copyFrom copies the header and batches of a segment from other brokers. Each reader takes the
 // next piece when it is free, so a faster source supplies more. Intact replicas are identical, and
 // the caller verifies the result, so mixing them is safe.
-func (c *Copies) copyFrom(ctx context.Context, sources []storage.BrokerID, seg *metadata.Segment, w io.WriterAt) error {
+func (c *Healer) copyFrom(ctx context.Context, sources []storage.BrokerID, seg *metadata.Segment, w io.WriterAt) error {
 	size := Recorded(seg).Bytes
 	readers, ctx := each.WithContext(ctx)
 	var taken atomic.Int64
@@ -50,7 +50,7 @@ func (c *Copies) copyFrom(ctx context.Context, sources []storage.BrokerID, seg *
 	return readers.Wait()
 }
 
-func (c *Copies) copyPiece(
+func (c *Healer) copyPiece(
 	ctx context.Context, from storage.BrokerID, seg *metadata.Segment, pos int64, w io.WriterAt,
 ) error {
 	size, limiter := Recorded(seg).Bytes, c.deps.Limiter
@@ -82,7 +82,7 @@ func (c *Copies) copyPiece(
 
 // install is rangelog.Store.Install. It keeps to the repair rate, unless producers wait for the
 // replica.
-func (c *Copies) install(ctx context.Context, seg *metadata.Segment, fill func(io.WriterAt) error) error {
+func (c *Healer) install(ctx context.Context, seg *metadata.Segment, fill func(io.WriterAt) error) error {
 	return c.deps.Store.Install(ctx, seg.ID, Recorded(seg), func(w io.WriterAt) error {
 		if blocksWrites(seg) {
 			return fill(w)
@@ -101,7 +101,7 @@ type diskFile interface {
 
 // writePaced sends each whole piece to the disk. Otherwise the final fsync would write the segment
 // in one burst.
-func (c *Copies) writePaced(ctx context.Context, w io.WriterAt, b []byte, pos int64) (n int, err error) {
+func (c *Healer) writePaced(ctx context.Context, w io.WriterAt, b []byte, pos int64) (n int, err error) {
 	if err := c.deps.Limiter.Wait(ctx, len(b)); err != nil {
 		return 0, err
 	}

@@ -41,7 +41,7 @@ func TestRepairReadsAllSourcesAtOnceWithinItsRate(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			all := brokers(t, 3)
 			seg, target := sealedOn(t, made, all[:2]...), all[2]
-			seg.Thin = c.thin
+			seg.BelowQuorum = c.thin
 			peers := []*distantPeer{{Peer: all[0]}, {Peer: all[1]}}
 			target.deps.Peer = func(b storage.BrokerID) (Peer, error) { return peers[b-1], nil }
 			switch {

@@ -41,7 +41,7 @@ type Objects interface {
 	Open(ctx context.Context, seg *metadata.Segment) (io.ReaderAt, error)
 }
 
-// Deps are the collaborators of Copies.
+// Deps are the collaborators of Healer.
 type Deps struct {
 	Self  storage.BrokerID
 	Store *rangelog.Store
@@ -59,12 +59,12 @@ type Deps struct {
 	Pieces int64
 }
 
-// Copies verifies and rebuilds one broker's replicas of sealed segments. It is safe for concurrent
+// Healer verifies and rebuilds one broker's replicas of sealed segments. It is safe for concurrent
 // use.
-type Copies struct{ deps Deps }
+type Healer struct{ deps Deps }
 
-// New returns a Copies. It does no I/O.
-func New(deps Deps) *Copies { return &Copies{deps} }
+// New returns a Healer. It does no I/O.
+func New(deps Deps) *Healer { return &Healer{deps} }
 
 // Recorded returns the end, size and digest that a replica of a sealed segment must have, after any
 // accepted loss.
@@ -75,13 +75,13 @@ func Recorded(seg *metadata.Segment) rangelog.Recorded {
 
 // CheckCopy reads the whole local replica and compares it with the metadata. See
 // rangelog.Store.CheckCopy.
-func (c *Copies) CheckCopy(seg *metadata.Segment, pace func(n int) error) error {
+func (c *Healer) CheckCopy(seg *metadata.Segment, pace func(n int) error) error {
 	return c.deps.Store.VerifyReplica(seg.ID, Recorded(seg), pace)
 }
 
 // IsShort reports whether a broker confirms that its replica is missing or smaller than the
 // segment. It reads no records.
-func (c *Copies) IsShort(ctx context.Context, b storage.BrokerID, seg *metadata.Segment) bool {
+func (c *Healer) IsShort(ctx context.Context, b storage.BrokerID, seg *metadata.Segment) bool {
 	_, size, err := c.readRaw(ctx, b, seg.ID, 0, 1)
 	return (err == nil && size < Recorded(seg).Bytes) || errors.Is(err, storage.ErrUnknownSegment)
 }
@@ -89,7 +89,7 @@ func (c *Copies) IsShort(ctx context.Context, b storage.BrokerID, seg *metadata.
 // planCopies returns the sets of brokers to copy from, in order: all healthy ones together, and
 // then each alone, because one may be corrupt. Impaired ones come last. Few repairs run at a time,
 // so each timeout would delay all that follow.
-func (c *Copies) planCopies(seg *metadata.Segment) (plan [][]storage.BrokerID) {
+func (c *Healer) planCopies(seg *metadata.Segment) (plan [][]storage.BrokerID) {
 	var healthy, impaired []storage.BrokerID
 	for _, b := range seg.Replicas {
 		switch {
@@ -117,7 +117,7 @@ const (
 // rebuild the index, to copy another replica, to copy the object, and to combine them. An
 // unreachable broker does not prove a loss (INV-R5), so if all fail, Heal changes nothing and
 // returns storage.ErrUnavailable. It returns storage.ErrDiskFull if the copy lacks room.
-func (c *Copies) Heal(ctx context.Context, seg *metadata.Segment) error {
+func (c *Healer) Heal(ctx context.Context, seg *metadata.Segment) error {
 	want := Recorded(seg)
 	if _, err := c.deps.Store.RebuildIndex(seg.ID); err == nil && c.deps.Store.VerifyReplica(seg.ID, want, nil) == nil {
 		return nil
@@ -138,11 +138,11 @@ func (c *Copies) Heal(ctx context.Context, seg *metadata.Segment) error {
 }
 
 // blocksWrites reports whether producers can be waiting for more replicas of a segment.
-func blocksWrites(seg *metadata.Segment) bool { return seg.Thin && seg.Object == nil }
+func blocksWrites(seg *metadata.Segment) bool { return seg.BelowQuorum && seg.Object == nil }
 
 // copyReplica is the part of Heal that needs other sources. No source has to be trusted: install
 // compares each attempt with the metadata before it replaces the local file (INV-R13).
-func (c *Copies) copyReplica(ctx context.Context, seg *metadata.Segment, want rangelog.Recorded) error {
+func (c *Healer) copyReplica(ctx context.Context, seg *metadata.Segment, want rangelog.Recorded) error {
 	var errs []error
 	var failed storage.BrokerID // it is not waited for again
 	for _, sources := range c.planCopies(seg) {

@@ -31,15 +31,15 @@ const (
 )
 
 // makePlaceholder builds the batch that replaces lost data.
-func makePlaceholder(p metadata.LostPlace) ([]reader.Batch, error) {
+func makePlaceholder(p metadata.LostRegion) ([]reader.Batch, error) {
 	data := batch.Lost(p.Base, p.Records, p.Appended, int(p.Bytes))
 	h, err := batch.ParseHeader(data)
 	return []reader.Batch{{Header: h, Data: data}}, err
 }
 
 // lostBefore returns the gaps before a position.
-func (f *sources) lostBefore(pos int64) []metadata.LostPlace {
-	return slices.DeleteFunc(slices.Clone(f.lost), func(p metadata.LostPlace) bool { return p.Pos >= pos })
+func (f *sources) lostBefore(pos int64) []metadata.LostRegion {
+	return slices.DeleteFunc(slices.Clone(f.lost), func(p metadata.LostRegion) bool { return p.Pos >= pos })
 }
 
 // markLost records a gap at the summary's position and returns its placeholders. It returns none if
@@ -47,7 +47,7 @@ func (f *sources) lostBefore(pos int64) []metadata.LostPlace {
 func (f *sources) markLost(t *segment.Summary, last boundary) ([]reader.Batch, error) {
 	at := boundary{t.Pos, t.End}
 	next, err := f.findResumePoint(at, last)
-	if err != nil || next.pos >= last.pos || len(f.lost) >= metadata.MaxLostPlaces {
+	if err != nil || next.pos >= last.pos || len(f.lost) >= metadata.MaxLostRegions {
 		return nil, err
 	}
 	appended, err := f.findNextIntactTime(next, last)
@@ -61,7 +61,7 @@ func (f *sources) markLost(t *segment.Summary, last boundary) ([]reader.Batch, e
 	n := max((size+storage.MaxBatchBytes-1)/storage.MaxBatchBytes, int64((records+limit-1)/limit))
 	var out []reader.Batch
 	for ; n > 0; n-- {
-		p := metadata.LostPlace{
+		p := metadata.LostRegion{
 			Pos:      at.pos,
 			Bytes:    uint32(size / n),
 			Base:     at.end.Next(),
@@ -72,7 +72,7 @@ func (f *sources) markLost(t *segment.Summary, last boundary) ([]reader.Batch, e
 		if err != nil {
 			return nil, err
 		}
-		i, _ := slices.BinarySearchFunc(f.lost, p, func(a, b metadata.LostPlace) int { return int(a.Pos - b.Pos) })
+		i, _ := slices.BinarySearchFunc(f.lost, p, func(a, b metadata.LostRegion) int { return int(a.Pos - b.Pos) })
 		f.lost = slices.Insert(f.lost, i, p)
 		out = append(out, b...)
 		at = boundary{at.pos + int64(p.Bytes), storage.EndAfter(p.Base, uint64(p.Records))}
@@ -130,9 +130,9 @@ func (f *sources) findResumePoint(at, last boundary) (boundary, error) {
 		return last, err
 	}
 	// No source has a valid header here, so search for the next one. A segment can record only
-	// MaxLostPlaces gaps, after which its whole tail is lost. When half of them are used, the index
-	// is ignored, which merges gaps that are close together.
-	if len(f.lost) >= metadata.MaxLostPlaces/2 {
+	// MaxLostRegions gaps, after which its whole tail is lost. When half of them are used, the
+	// index is ignored, which merges gaps that are close together.
+	if len(f.lost) >= metadata.MaxLostRegions/2 {
 		indexed = nil
 	}
 	for from := at.pos + 1; from < last.pos; from += searchStep {
@@ -178,7 +178,7 @@ func (f *sources) readFooter(c source) (segment.Summary, error) {
 	// After an accepted loss, a source has either what remains or the original. Their batches have
 	// the same positions.
 	_, size, digest := f.seg.Remaining()
-	versions := []metadata.Held{{DataBytes: size, Digest: digest}, {DataBytes: f.seg.DataBytes, Digest: f.seg.Digest}}
+	versions := []metadata.Extent{{DataBytes: size, Digest: digest}, {DataBytes: f.seg.DataBytes, Digest: f.seg.Digest}}
 	for _, v := range slices.Compact(versions) {
 		data, err := f.readFull(c, int64(v.DataBytes), maxFooterBytes)
 		if err != nil {

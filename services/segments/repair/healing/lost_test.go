@@ -96,7 +96,7 @@ func TestOnlyCorruptBatchIsLost(t *testing.T) {
 			}
 			resolved := seg.With(metadata.Details{
 				Loss: &metadata.Loss{
-					From: got.End.Next(), DataBytes: uint64(got.Bytes), Digest: got.Digest, Places: got.Lost,
+					From: got.End.Next(), DataBytes: uint64(got.Bytes), Digest: got.Digest, Regions: got.Lost,
 				},
 			})
 			if err := b.Heal(t.Context(), resolved); err != nil {
@@ -231,7 +231,7 @@ func TestCloseGapsBecomeOneBeforeTheTailIsLost(t *testing.T) {
 	f := b.openSources(t.Context(), &metadata.Segment{
 		ID: id, End: made.End, DataBytes: uint64(made.Bytes), Digest: made.Digest, Object: &metadata.Object{Attempt: 1},
 	})
-	f.lost = make([]metadata.LostPlace, metadata.MaxLostPlaces/2)
+	f.lost = make([]metadata.LostRegion, metadata.MaxLostRegions/2)
 	next, err := f.findResumePoint(at[5], at[300])
 	if err != nil || next != at[291] {
 		t.Errorf("the search resumes at %+v, %v, want %+v", next, err, at[291])

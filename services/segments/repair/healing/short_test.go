@@ -86,7 +86,7 @@ func TestOnlyARepairThatWritesWaitForTakesPromisedSpace(t *testing.T) {
 	} {
 		corruptByte(t, b, at[i+1].pos-1)
 		b.store.LimitRepairs(int64(free) - c.room)
-		seg.Thin = c.thin
+		seg.BelowQuorum = c.thin
 		if err := b.Heal(t.Context(), seg); !errors.Is(err, c.want) {
 			t.Errorf("%+v: got %v", c, err)
 		}

@@ -48,9 +48,9 @@ func (p *Pacer) Busy() bool {
 	return busy
 }
 
-// Rest follows a step of a repair that started at began. It returns at once if the broker takes no
+// Yield follows a step of a repair that started at began. It returns at once if the broker takes no
 // writes, and early if ctx ends.
-func (p *Pacer) Rest(ctx context.Context, began time.Time) {
+func (p *Pacer) Yield(ctx context.Context, began time.Time) {
 	if writing, _ := p.measureWrites(); writing {
 		_ = pause.For(ctx, min(restFactor*time.Since(began), maxRest)) // the next step fails if ctx is done
 	}

@@ -13,7 +13,7 @@ func TestRestIsProportionalBoundedAndOnlyForWrites(t *testing.T) {
 		expect := func(when string, worked, want time.Duration) {
 			t.Helper()
 			now := time.Now()
-			p.Rest(t.Context(), now.Add(-worked))
+			p.Yield(t.Context(), now.Add(-worked))
 			if time.Since(now) != want {
 				t.Errorf("%s: rested for %v, want %v", when, time.Since(now), want)
 			}

@@ -33,11 +33,11 @@ func newViews(t *testing.T, lossNonce metadata.Nonce, state metadata.TopicState)
 	empty = metadata.New(storage.CurrentLevel).View().
 		WithArc(storage.ClusterID{1}, 0, 1, metadata.Arc{Last: math.MaxUint64})
 	first := &metadata.Segment{ID: storage.SegmentID{Range: known}, State: metadata.SegmentSealed, End: 10}
-	r := &metadata.Range{ID: known, State: metadata.RangeSealed, Restored: true, Closed: []*metadata.Segment{first}}
+	r := &metadata.Range{ID: known, State: metadata.RangeSealed, Restored: true, Sealed: []*metadata.Segment{first}}
 	tail := metadata.Segment{ID: storage.SegmentID{Range: known, Seq: 1}, Base: 10}
-	r.AppendLostTail(tail, metadata.Held{End: 15, DataBytes: 100}, 1)
-	r.Closed[1].Loss().Nonce = lossNonce
-	for _, seg := range r.Closed {
+	r.AppendLostTail(tail, metadata.Extent{End: 15, DataBytes: 100}, 1)
+	r.Sealed[1].Loss().Nonce = lossNonce
+	for _, seg := range r.Sealed {
 		seg.Replicas = []storage.BrokerID{7}
 		seg.Quorum, seg.ReplicationFactor, seg.SealReason = 1, 1, metadata.SealOperator
 	}

@@ -163,7 +163,7 @@ func (u *Upkeep) sealReplica(ctx context.Context, seg *metadata.Segment) error {
 	}
 	// Seal acknowledges the waiting appends within the end. After these seals, fewer replicas than
 	// a quorum may have them, so they get an unknown outcome instead.
-	if seg.Thin || seg.SealReason == metadata.SealOperator {
+	if seg.BelowQuorum || seg.SealReason == metadata.SealOperator {
 		u.deps.Local.ResolveAsUnknown(seg.ID, end)
 	}
 	err := u.deps.Own.Seal(ctx, seg.ID, end, digest)

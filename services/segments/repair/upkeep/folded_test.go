@@ -39,10 +39,11 @@ func TestReplicaOfFoldedSegmentIsDroppedAfterAFreshRead(t *testing.T) {
 	id := storage.SegmentID{Range: storage.RangeID{Topic: storage.TopicUID{1}}, Seq: 1}
 	topic := func(entry *metadata.Segment) *metadata.Topic {
 		return metadata.Topic{UID: id.Range.Topic}.WithRecoveredRanges([]*metadata.Range{
-			{ID: id.Range, State: metadata.RangeActive, Closed: []*metadata.Segment{entry}},
+			{ID: id.Range, State: metadata.RangeActive, Sealed: []*metadata.Segment{entry}},
 		}, 1)
 	}
-	folded := topic(metadata.NewFolded(id.Range, page.Ref{Last: 1}, 0, &metadata.Place{}, []page.Entry{{}, {Seq: 1}}))
+	folded := topic(metadata.NewFolded(id.Range, page.Ref{Last: 1}, 0, &metadata.Location{},
+		[]page.Entry{{}, {Seq: 1}}))
 	unfolded := topic(&metadata.Segment{ID: id, State: metadata.SegmentSealed, Replicas: []storage.BrokerID{7}})
 	for current, want := range map[*metadata.Topic]bool{folded: true, unfolded: false} {
 		s := &strayReplica{id: id, cached: folded, current: current}
@@ -65,7 +66,7 @@ func TestReplicaIsNotDroppedUntilItIsSaved(t *testing.T) {
 	inv.Covers(t, "INV-F4")
 	id := storage.SegmentID{Range: storage.RangeID{Topic: storage.TopicUID{1}}}
 	lost := &metadata.Range{ID: id.Range, State: metadata.RangeSealed}
-	lost.AppendLostTail(metadata.Segment{ID: id}, metadata.Held{}, 1)
+	lost.AppendLostTail(metadata.Segment{ID: id}, metadata.Extent{}, 1)
 	topic := metadata.Topic{UID: id.Range.Topic}.WithRecoveredRanges([]*metadata.Range{lost}, 1)
 	for keeper, want := range map[Keeper]bool{keepNothing{}: true, fullDisk{}: false} {
 		s := &strayReplica{id: id, cached: topic}

@@ -209,7 +209,7 @@ func (u *Upkeep) collectOmitted(ctx context.Context, held map[storage.SegmentID]
 }
 
 // isUrgent reports whether producers' retries wait for the repair of a segment.
-func isUrgent(seg *metadata.Segment) bool { return seg.Thin && seg.Object == nil }
+func isUrgent(seg *metadata.Segment) bool { return seg.BelowQuorum && seg.Object == nil }
 
 // listUrgent returns the urgent segments that this broker has to fetch.
 func (u *Upkeep) listUrgent() (repairs []repair) {
@@ -286,7 +286,7 @@ func (u *Upkeep) runRepairs(ctx context.Context, repairs []repair, urgent func()
 				u.suspects.retryLater(r.seg.ID)
 			}
 			if yields {
-				u.deps.Pacer.Rest(admit, began)
+				u.deps.Pacer.Yield(admit, began)
 			}
 		}) {
 			u.suspects.retryLater(r.seg.ID)
@@ -299,7 +299,7 @@ func (u *Upkeep) runRepairs(ctx context.Context, repairs []repair, urgent func()
 		switch {
 		case r.seg.Object != nil:
 			tiered = append(tiered, r)
-		case r.seg.Thin:
+		case r.seg.BelowQuorum:
 			start(ctx, urgentPool, r)
 		default:
 			local = append(local, r)
@@ -358,7 +358,7 @@ func (u *Upkeep) healReplica(ctx context.Context, t *metadata.Topic, seg *metada
 	// out.
 	err := u.deps.Keeper.Protect(seg.ID)
 	if err == nil {
-		err = u.deps.Copies.Heal(work, seg)
+		err = u.deps.Healer.Heal(work, seg)
 	}
 	if err != nil {
 		if ctx.Err() == nil {
@@ -407,7 +407,7 @@ func (u *Upkeep) scrubLoop(ctx context.Context) {
 }
 
 func (u *Upkeep) scrubReplica(ctx context.Context, seg *metadata.Segment) {
-	err := u.deps.Copies.CheckCopy(seg, func(n int) error {
+	err := u.deps.Healer.CheckCopy(seg, func(n int) error {
 		_ = pause.For(ctx, time.Duration(n)*time.Second/scrubRate)
 		return ctx.Err()
 	})

@@ -43,7 +43,7 @@ func (d *disk) ListRange(r storage.RangeID) ([]storage.SegmentID, error) {
 // idleBroker has topics with one sealed segment each.
 type idleBroker struct {
 	ControlPlane
-	Copies
+	Healer
 	disk
 	hub      watch.Hub
 	topics   map[storage.TopicUID]*metadata.Topic
@@ -57,12 +57,12 @@ func newIdleBroker(topics int) (*idleBroker, *Upkeep) {
 		seg := &metadata.Segment{ID: id, State: metadata.SegmentSealed, End: 1, Replicas: []storage.BrokerID{7}}
 		b.topics[id.Range.Topic] = metadata.Topic{UID: id.Range.Topic, State: metadata.TopicActive}.
 			WithRecoveredRanges([]*metadata.Range{
-				{ID: id.Range, State: metadata.RangeActive, Closed: []*metadata.Segment{seg}},
+				{ID: id.Range, State: metadata.RangeActive, Sealed: []*metadata.Segment{seg}},
 			}, 1)
 		b.ids = append(b.ids, id)
 	}
 	return b, New(Deps{
-		Self: 7, ControlPlane: b, Store: b, Copies: b, Topics: maps.Values(b.topics),
+		Self: 7, ControlPlane: b, Store: b, Healer: b, Topics: maps.Values(b.topics),
 		Logger: slog.New(slog.DiscardHandler),
 	})
 }
@@ -147,7 +147,7 @@ func TestRangeThatWasNotListedIsNotRepaired(t *testing.T) {
 	other := *topic.Segment(listed)
 	other.ID.Range.Seq++
 	b.topics[topic.UID] = topic.WithRecoveredRanges([]*metadata.Range{
-		topic.Ranges()[0], {ID: other.ID.Range, State: metadata.RangeActive, Closed: []*metadata.Segment{&other}},
+		topic.Ranges()[0], {ID: other.ID.Range, State: metadata.RangeActive, Sealed: []*metadata.Segment{&other}},
 	}, 1)
 	b.ids = append(b.ids, other.ID)
 	if got := u.Heal(t.Context(), describeAsChanges(slices.Values(b.ids[:1]))); got.Listed != 1 || len(b.ids) != 2 {

@@ -17,7 +17,7 @@ import (
 
 // hungBucket repairs only segments that have no object.
 type hungBucket struct {
-	Copies
+	Healer
 	mu    sync.Mutex
 	tried []uint32
 }
@@ -35,7 +35,7 @@ func (h *hungBucket) Heal(ctx context.Context, seg *metadata.Segment) error {
 func TestSegmentsWithoutAnObjectAreRepairedFirst(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		copies := &hungBucket{}
-		u := New(Deps{Copies: copies, Logger: slog.New(slog.DiscardHandler)})
+		u := New(Deps{Healer: copies, Logger: slog.New(slog.DiscardHandler)})
 		var repairs []repair
 		const tiered = PoolSize + 2
 		for seq := range uint32(tiered + 1) {
@@ -66,11 +66,11 @@ func (s *slowSource) Heal(ctx context.Context, seg *metadata.Segment) error {
 func TestThinSegmentsDoNotWaitForABacklog(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		copies := &slowSource{}
-		u := New(Deps{Copies: copies, Logger: slog.New(slog.DiscardHandler)})
+		u := New(Deps{Healer: copies, Logger: slog.New(slog.DiscardHandler)})
 		const thin = 4 * PoolSize
 		var repairs []repair
 		for seq := range uint32(thin + 1) {
-			seg := &metadata.Segment{ID: storage.SegmentID{Seq: seq}, Thin: seq == thin}
+			seg := &metadata.Segment{ID: storage.SegmentID{Seq: seq}, BelowQuorum: seq == thin}
 			repairs = append(repairs, repair{topic: &metadata.Topic{}, seg: seg})
 		}
 		assignedSince := assignOnce(thin + 1)
@@ -96,7 +96,7 @@ func (h *hungBucket) hasTried(seq uint32) bool {
 func assignOnce(seqs ...uint32) func() []repair {
 	return func() (repairs []repair) {
 		for _, seq := range seqs {
-			seg := &metadata.Segment{ID: storage.SegmentID{Seq: seq}, Thin: true, DataBytes: largeReplica}
+			seg := &metadata.Segment{ID: storage.SegmentID{Seq: seq}, BelowQuorum: true, DataBytes: largeReplica}
 			repairs = append(repairs, repair{topic: &metadata.Topic{}, seg: seg})
 		}
 		seqs = nil
@@ -108,7 +108,7 @@ func TestFewerLargeSegmentsAreRepairedConcurrently(t *testing.T) {
 	for size, want := range map[uint64]int{16 << 10: PoolSize, 3 << 20: 4, 1 << 30: 3} {
 		synctest.Test(t, func(t *testing.T) {
 			copies := &hungBucket{}
-			u := New(Deps{Copies: copies, Logger: slog.New(slog.DiscardHandler)})
+			u := New(Deps{Healer: copies, Logger: slog.New(slog.DiscardHandler)})
 			seg := &metadata.Segment{Object: &metadata.Object{}, DataBytes: size}
 			u.runRepairs(t.Context(), slices.Repeat([]repair{{topic: &metadata.Topic{}, seg: seg}}, 2*PoolSize),
 				func() []repair { return nil })
@@ -123,7 +123,7 @@ func TestUrgentRepairRunsBesideLargeOnes(t *testing.T) {
 	for _, object := range []*metadata.Object{nil, {}} { // a slow source, and a bucket that hangs
 		synctest.Test(t, func(t *testing.T) {
 			copies := &slowSource{}
-			u := New(Deps{Copies: copies, Logger: slog.New(slog.DiscardHandler)})
+			u := New(Deps{Healer: copies, Logger: slog.New(slog.DiscardHandler)})
 			seg := &metadata.Segment{DataBytes: largeReplica, Object: object}
 			fullPool := slices.Repeat([]repair{{topic: &metadata.Topic{}, seg: seg}}, 3)
 			var round sync.WaitGroup

@@ -55,8 +55,8 @@ type Local interface {
 	ResolveAsUnknown(storage.SegmentID, storage.End)
 }
 
-// Copies verifies and rebuilds local replicas of sealed segments.
-type Copies interface {
+// Healer verifies and rebuilds local replicas of sealed segments.
+type Healer interface {
 	// Heal ensures that this broker has a verified replica.
 	Heal(ctx context.Context, seg *metadata.Segment) error
 	// CheckCopy reads the whole local replica and compares it with the metadata.
@@ -93,7 +93,7 @@ type Deps struct {
 	Topics       iter.Seq[*metadata.Topic] // all cached topics
 	Own          Replicas
 	Local        Local
-	Copies       Copies
+	Healer       Healer
 	Store        Store
 	Keeper       Keeper // optional
 	RequestSeal  func(storage.SegmentID, replication.Reason)
@@ -141,7 +141,7 @@ func listSealed(topics iter.Seq[*metadata.Topic], changes watch.Changes) iter.Se
 	return func(yield func(*metadata.Topic, *metadata.Segment) bool) {
 		for t := range topics {
 			for r := range workqueue.Ranges(changes, t) {
-				for _, seg := range r.Closed {
+				for _, seg := range r.Sealed {
 					if seg.HasData() && !yield(t, seg) {
 						return
 					}

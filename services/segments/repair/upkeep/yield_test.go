@@ -16,7 +16,7 @@ import (
 
 // quickSource takes a millisecond for each repair.
 type quickSource struct {
-	Copies
+	Healer
 	done atomic.Int64
 }
 
@@ -42,13 +42,13 @@ func TestRepairYieldsToWritesButFinishes(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			var appended uint64
 			copies := &quickSource{}
-			u := New(Deps{Copies: copies, Logger: slog.New(slog.DiscardHandler), Pacer: pacing.NewPacer(func() uint64 {
+			u := New(Deps{Healer: copies, Logger: slog.New(slog.DiscardHandler), Pacer: pacing.NewPacer(func() uint64 {
 				appended += c.writeBytes
 				return appended
 			})})
 			began := time.Now()
 			repairs := slices.Repeat(
-				[]repair{{topic: &metadata.Topic{}, seg: &metadata.Segment{Thin: c.thin, DataBytes: c.size}}},
+				[]repair{{topic: &metadata.Topic{}, seg: &metadata.Segment{BelowQuorum: c.thin, DataBytes: c.size}}},
 				segments,
 			)
 			u.runRepairs(t.Context(), repairs, func() []repair { return nil })

@@ -37,7 +37,7 @@ type Primaries interface {
 		id storage.SegmentID, from storage.Offset, limit storage.End, maxBytes int, alloc func(n int) []byte,
 	) ([]reader.Batch, storage.End, error)
 	Committed(storage.SegmentID) (storage.End, error)
-	Contact(context.Context, storage.SegmentID) error
+	ConfirmQuorum(context.Context, storage.SegmentID) error
 	Watch(storage.SegmentID, tasks.Waker) (cancel func())
 }
 
@@ -153,9 +153,9 @@ func (a *attempt) step(ctx context.Context, out *intrav1.AppendIfResponse) error
 		out.Outcome = &intrav1.AppendIfResponse_HistoryEnd{HistoryEnd: uint64(committed)}
 	case condition.AwaitCommit:
 		err = a.awaitChange(ctx)
-	case condition.Contact:
-		if err = a.deps.Primaries.Contact(ctx, a.id); err == nil {
-			a.check.MarkContacted()
+	case condition.ConfirmQuorum:
+		if err = a.deps.Primaries.ConfirmQuorum(ctx, a.id); err == nil {
+			a.check.MarkQuorumConfirmed()
 		}
 	case condition.Refuse:
 		out.Outcome = &intrav1.AppendIfResponse_LastId{LastId: a.check.LastID()}
@@ -217,7 +217,7 @@ func (a *attempt) submit(ctx context.Context, out *intrav1.AppendIfResponse) err
 		}
 	}
 	if err == nil {
-		out.Outcome = &intrav1.AppendIfResponse_Appended{Appended: stored.Answer(nil)}
+		out.Outcome = &intrav1.AppendIfResponse_Appended{Appended: stored.ToResponse(nil)}
 	} else if !errors.Is(err, condition.ErrNotAdmitted) {
 		return err
 	}

@@ -41,9 +41,9 @@ var PageBytes = sizes.Get("replica.history-page-bytes", 4<<20)
 
 // Config holds the settings of replica.Config with the same names.
 type Config struct {
-	Self           storage.BrokerID
-	TableEvery     int64
-	ProducerExpiry time.Duration
+	Self               storage.BrokerID
+	TableIntervalBytes int64
+	ProducerExpiry     time.Duration
 }
 
 // Deps holds the collaborators of replica.Deps with the same names.
@@ -52,7 +52,7 @@ type Deps struct {
 	Logger     *slog.Logger
 	Peers      *rpc.Peers
 	Topic      func(ctx context.Context, uid storage.TopicUID, until func(*metadata.Topic) bool) (*metadata.Topic, error)
-	ReadClosed func(
+	ReadSealed func(
 		ctx context.Context, seg *metadata.Segment, from storage.Offset, maxBytes int, alloc func(n int) []byte,
 	) ([]reader.Batch, storage.End, error)
 	ReadFolded func(context.Context, *metadata.Segment) (metadata.Page, error)
@@ -171,7 +171,7 @@ func (h *History) loadRangeTable(
 	if r.Partition.Copied { // it has no producers, and its parents are copied too
 		return producers.NewTable(), nil
 	}
-	if table, err := h.loadLastTable(ctx, t, r.Closed, before, now); table != nil || err != nil {
+	if table, err := h.loadLastTable(ctx, t, r.Sealed, before, now); table != nil || err != nil {
 		return table, err
 	}
 	var all []*producers.Table
@@ -240,7 +240,7 @@ func (h *History) readTable(
 	// The table is rewritten periodically, so the tail of a large segment is enough.
 	offsets := uint64(end.Next() - seg.Base)
 	span := offsets
-	if parts := size / uint64(h.cfg.TableEvery); parts > 2 {
+	if parts := size / uint64(h.cfg.TableIntervalBytes); parts > 2 {
 		span = max(1, offsets/parts)
 	}
 	for {
@@ -270,7 +270,7 @@ func (h *History) scanProducers(
 		if expired {
 			read, cancel = context.WithTimeout(ctx, expiredTimeout)
 		}
-		batches, _, err := h.deps.ReadClosed(read, seg, from, PageBytes, alloc)
+		batches, _, err := h.deps.ReadSealed(read, seg, from, PageBytes, alloc)
 		cancel()
 		if err != nil {
 			if (errors.Is(err, storage.ErrUnavailable) && !expired) || ctx.Err() != nil {
@@ -317,7 +317,7 @@ func (h *History) CheckDurable(ctx context.Context, at producers.Location, quoru
 	switch {
 	case !end.Holds(at.Last):
 		return fmt.Errorf("segment %s: %w", seg.ID, ErrDeclaredLost)
-	case seg.Place() != nil, !seg.Thin && seg.SealReason != metadata.SealOperator:
+	case seg.Location() != nil, !seg.BelowQuorum && seg.SealReason != metadata.SealOperator:
 		return nil
 	}
 	intact := 0

@@ -17,9 +17,9 @@ const sealed = storage.Time(1_700_000_000 * time.Second)
 
 // withoutBucket returns a history that cannot read any segment.
 func withoutBucket() *History {
-	return New(Config{TableEvery: 1 << 20, ProducerExpiry: time.Minute}, Deps{
+	return New(Config{TableIntervalBytes: 1 << 20, ProducerExpiry: time.Minute}, Deps{
 		Logger: slog.New(slog.DiscardHandler),
-		ReadClosed: func(
+		ReadSealed: func(
 			context.Context, *metadata.Segment, storage.Offset, int, func(int) []byte,
 		) ([]reader.Batch, storage.End, error) {
 			return nil, 0, storage.ErrUnavailable
@@ -49,7 +49,9 @@ func TestProducerTableIsReadFromAFoldedSegment(t *testing.T) {
 		content, _ := folded.WithPage(p)
 		return content, nil
 	}
-	entries := []*metadata.Segment{metadata.NewFolded(storage.RangeID{}, page.Ref{}, 0, &metadata.Place{}, p.Entries)}
+	entries := []*metadata.Segment{
+		metadata.NewFolded(storage.RangeID{}, page.Ref{}, 0, &metadata.Location{}, p.Entries),
+	}
 	if _, err := h.loadLastTable(
 		t.Context(),
 		&metadata.Topic{},

@@ -73,12 +73,12 @@ func (h *History) readBatch(
 		if err != nil {
 			return nil, err
 		}
-		seg = (&metadata.Range{Closed: p.Segments()}).SegmentAt(at.Last)
+		seg = (&metadata.Range{Sealed: p.Segments()}).SegmentAt(at.Last)
 	}
 	if seg == nil {
 		return nil, storage.ErrUnknownSegment
 	}
-	got, _, err := h.deps.ReadClosed(ctx, seg, at.Last, 1, alloc)
+	got, _, err := h.deps.ReadSealed(ctx, seg, at.Last, 1, alloc)
 	if err == nil && len(got) == 0 {
 		err = storage.ErrBeyondEnd
 	}

@@ -256,8 +256,8 @@ type Appended struct {
 	OriginalRange storage.RangeID
 }
 
-// Answer encodes the outcome of an append for another broker.
-func (a Appended) Answer(err error) *intrav1.ForwardAnswer {
+// ToResponse encodes the outcome of an append for another broker.
+func (a Appended) ToResponse(err error) *intrav1.ForwardAnswer {
 	answer := &intrav1.ForwardAnswer{
 		Error: rpc.PeerError(err), Base: uint64(a.Base), End: uint64(a.End), AppendTime: int64(a.AppendTime),
 		Duplicate: a.Duplicate,

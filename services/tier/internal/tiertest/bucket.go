@@ -159,7 +159,7 @@ func (w *World) CheckBucket(alone bool) {
 	recorded := map[string]bool{}
 	for _, t := range w.CachedTopics(0) {
 		for _, r := range t.Ranges() {
-			for _, seg := range r.Closed {
+			for _, seg := range r.Sealed {
 				if seg.Object == nil {
 					continue
 				}

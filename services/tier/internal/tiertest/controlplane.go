@@ -254,13 +254,13 @@ func (w *World) ImportTopic(
 	var bare []*metadata.Range
 	for _, r := range ranges {
 		b := *r
-		b.Closed = nil
+		b.Sealed = nil
 		bare = append(bare, &b)
 	}
 	_, err := w.Apply(&metadata.ImportTopic{Topic: t, Ranges: bare})
 	for _, r := range ranges {
-		for have := 0; err == nil && have < len(r.Closed); have += 1000 {
-			part := r.Closed[have:min(have+1000, len(r.Closed))]
+		for have := 0; err == nil && have < len(r.Sealed); have += 1000 {
+			part := r.Sealed[have:min(have+1000, len(r.Sealed))]
 			_, err = w.Apply(&metadata.ImportSegments{
 				TopicName: t.Name, Topic: t.UID, Range: r.ID, Have: have, Segments: part,
 			})

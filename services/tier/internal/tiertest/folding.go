@@ -33,7 +33,7 @@ func NewFoldingWorld(t testing.TB) *World {
 // CountFolded returns the number of a topic's segments that are folded.
 func (w *World) CountFolded(t *metadata.Topic) (n int) {
 	for _, r := range w.Topic(t.UID).Ranges() {
-		for _, seg := range r.Closed {
+		for _, seg := range r.Sealed {
 			if seg.State == metadata.SegmentFolded {
 				n += seg.Count()
 			}
@@ -86,7 +86,7 @@ func (w *World) MustSweep() sweep.Report {
 // CompleteRoot gives the root state the default policy of a bootstrapped cluster, so that it can be
 // reloaded.
 func (w *World) CompleteRoot() {
-	w.Root.PolicyVersion, w.Root.Policies, w.Root.FoundNonce = 0, nil, metadata.Nonce{1}
+	w.Root.PolicyVersion, w.Root.Policies, w.Root.BootstrapNonce = 0, nil, metadata.Nonce{1}
 	st, err := w.Root.Reload()
 	if err != nil {
 		w.T.Fatal(err)
@@ -125,7 +125,7 @@ func NewBackupTwin(t *testing.T, folds bool) *BackupTwin {
 			})
 			w.MustApply(&metadata.SealSegment{
 				TopicName: name, Topic: uid, Segment: storage.SegmentID{Range: id, Seq: seq}, Nonce: w.NextNonce(),
-				End: w.Topic(uid).Range(id).SealedEnd, Votes: set, Time: now, Reason: metadata.SealAge,
+				End: w.Topic(uid).Range(id).SealedEnd, Holders: set, Time: now, Reason: metadata.SealAge,
 			})
 		} else {
 			w.Seal(w.Orders, 0, 1+int(seq%3), BrokerA)

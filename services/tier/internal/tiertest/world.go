@@ -85,9 +85,9 @@ type World struct {
 	Examine            func(context.Context, objectstore.Bucket) string
 	Log                *slog.Logger
 	Refused            string               // name of a policy that does not fit
-	ScrubEvery         time.Duration        // Config.ScrubEvery
+	ScrubInterval      time.Duration        // Config.ScrubInterval
 	Grace              time.Duration        // Config.Grace
-	SweepEvery         time.Duration        // Config.SweepEvery
+	SweepInterval      time.Duration        // Config.SweepInterval
 	Fold               fold.Config          // Config.Fold
 	Compact            compactor.Config     // Config.Compact
 	Hang               func(url, op string) // called by what does not end while a mount's server is away
@@ -151,14 +151,14 @@ func NewWorld(t testing.TB) *World {
 func (b *Broker) Start() {
 	appender := &ReplaceableAppender{b}
 	service := tier.New(tier.Config{
-		Self:       b.ID,
-		Cluster:    b.Cluster,
-		Bucket:     "mem:/",
-		Grace:      b.Grace,
-		SweepEvery: cmp.Or(b.SweepEvery, 10*time.Minute),
-		ScrubEvery: b.ScrubEvery,
-		Fold:       b.Fold,
-		Compact:    b.Compact,
+		Self:          b.ID,
+		Cluster:       b.Cluster,
+		Bucket:        "mem:/",
+		Grace:         b.Grace,
+		SweepInterval: cmp.Or(b.SweepInterval, 10*time.Minute),
+		ScrubInterval: b.ScrubInterval,
+		Fold:          b.Fold,
+		Compact:       b.Compact,
 	}, tier.Deps{
 		ControlPlane: b, Disk: b, Policy: b.policyOf, Clock: b.clockProblem,
 		SeeObject: b.ask, Gone: b.gone,
@@ -195,7 +195,7 @@ func (b *Broker) Start() {
 		Examine: b.Examine, Logger: cmp.Or(b.Log, slog.New(slog.DiscardHandler)),
 		Compaction: compactor.Broker{
 			Appender: appender, Store: b, Peer: b.findPeer, FinishReplicas: func(context.Context) {},
-			Rest: func(context.Context, time.Time) {}, ScrubRaftLogs: func(context.Context) error { return nil },
+			Yield: func(context.Context, time.Time) {}, ScrubRaftLogs: func(context.Context) error { return nil },
 			CheckSalvage: func(*metadata.Topic) (err error) {
 				b.Do(func() { err = b.SalvageErr })
 				return err
@@ -360,7 +360,7 @@ func (w *World) sealWith(
 	})
 	return w.MustApply(&metadata.SealSegment{
 		TopicName: t.Name, Topic: t.UID, Segment: seg.ID, Nonce: w.NextNonce(), End: made.End,
-		DataBytes: uint64(made.Bytes), Digest: made.Digest, Votes: set, Time: at, Reason: metadata.SealSize,
+		DataBytes: uint64(made.Bytes), Digest: made.Digest, Holders: set, Time: at, Reason: metadata.SealSize,
 		Controls: controls,
 	}).Segment
 }
@@ -429,7 +429,7 @@ func (w *World) Await(what string, cond func() bool) {
 
 // Evicted reports whether no closed segment of a topic's first range has a local copy.
 func (w *World) Evicted(t *metadata.Topic) bool {
-	return !slices.ContainsFunc(w.Topic(t.UID).Ranges()[0].Closed, func(s *metadata.Segment) bool {
+	return !slices.ContainsFunc(w.Topic(t.UID).Ranges()[0].Sealed, func(s *metadata.Segment) bool {
 		return len(s.Replicas) > 0
 	})
 }
@@ -438,7 +438,7 @@ func (w *World) Evicted(t *metadata.Topic) bool {
 func (w *World) Tiered() bool {
 	for _, t := range w.CachedTopics(0) {
 		for _, r := range t.Ranges() {
-			for _, seg := range r.Closed {
+			for _, seg := range r.Sealed {
 				if seg.HasData() && seg.Object == nil && seg.DeleteTime() == 0 {
 					return false
 				}

@@ -9,18 +9,19 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// hurried holds the topics whose deletion waits for their uploads. The zero value is ready for use.
-type hurried struct {
+// prioritized holds the topics whose deletion waits for their uploads. The zero value is ready for
+// use.
+type prioritized struct {
 	mu      sync.Mutex
 	until   map[storage.TopicUID]time.Time
 	lastEnd time.Time
 }
 
-// Hurry puts a topic's uploads first, for as long as its deletion can wait. The deletion discards
-// whatever is not uploaded by then. The throttle is lifted for all topics, because their running
-// uploads can hold the slots.
-func (s *Service) Hurry(topic storage.TopicUID) {
-	h := &s.throttle.hurried
+// Prioritize puts a topic's uploads first, for as long as its deletion can wait. The deletion
+// discards whatever is not uploaded by then. The throttle is lifted for all topics, because their
+// running uploads can hold the slots.
+func (s *Service) Prioritize(topic storage.TopicUID) {
+	h := &s.throttle.prioritized
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	now := time.Now()
@@ -32,14 +33,14 @@ func (s *Service) Hurry(topic storage.TopicUID) {
 	h.until[topic] = h.lastEnd
 }
 
-func (h *hurried) hasAny(now time.Time) bool {
+func (h *prioritized) hasAny(now time.Time) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	return now.Before(h.lastEnd)
 }
 
-// moveToFront returns the uploads of hurried topics, followed by the others.
-func (h *hurried) moveToFront(due []job, now time.Time) []job {
+// moveToFront returns the uploads of prioritized topics, followed by the others.
+func (h *prioritized) moveToFront(due []job, now time.Time) []job {
 	if !h.hasAny(now) {
 		return due
 	}
