@@ -114,7 +114,7 @@ func TestGroupThatIsMerelyUnlistedIsNotDeleted(t *testing.T) {
 			text string
 		}{
 			{func(*kmsg.OffsetFetchResponseGroup) {}, 0, ""},
-			{refuse(kerr.GroupAuthorizationFailed), 0, "group g keeps its offsets"},
+			{refuse(kerr.GroupAuthorizationFailed), 0, "group g is not copied"},
 			{refuse(kerr.CoordinatorNotAvailable), 7, "COORDINATOR_NOT_AVAILABLE"},
 			{func(g *kmsg.OffsetFetchResponseGroup) { g.Topics = nil }, 7, "no result"},
 			{func(g *kmsg.OffsetFetchResponseGroup) { // the source is restored during the request
@@ -123,9 +123,34 @@ func TestGroupThatIsMerelyUnlistedIsNotDeleted(t *testing.T) {
 			}, 7, "may have lost groups too"},
 		} {
 			hideGroup(c.edit)
-			s.catchUp(c.code, "", c.text)
+			s.catchUp(c.code, "--delete-groups", c.text)
 			s.requireOffsets("g", "0@2")
 		}
+	})
+}
+
+func TestPromotionAsksAboutGroupsThatTheSourceDenies(t *testing.T) {
+	simulateFakeSource(t, 1, func(k *fakeKafka, s *standby) {
+		k.change(func(state *fakeState) { state.offsets["g1"] = 1 })
+		s.catchUp(0, "")
+		k.change(func(state *fakeState) { state.offsets["g1"], state.offsets["g2"] = 3, 3 })
+		k.intercept(func(_ kmsg.Request, res kmsg.Response) {
+			switch res := res.(type) {
+			case *kmsg.ListGroupsResponse:
+				res.Groups = nil
+			case *kmsg.OffsetFetchResponse:
+				res.Groups[0].ErrorCode, res.Groups[0].Topics = kerr.GroupAuthorizationFailed.Code, nil
+			}
+		})
+		const noGroup = "the source lists no group"
+		flags := " --groups g1*,g2" + s.from
+		parts := []string{noGroup, "group g1 is not copied", "group g2 is not copied", "DESCRIBE on the groups"}
+		s.catchUp(0, "--plan", noGroup)
+		s.catchUp(0, flags, parts...)
+		s.expect(0, "mirror status"+flags, parts...)
+		s.expect(2, "mirror promote t"+flags, append(parts, "nothing was promoted")...)
+		s.expect(0, "mirror promote t --yes"+flags, parts...)
+		s.requireOffsets("g1", "0@1")
 	})
 }
 

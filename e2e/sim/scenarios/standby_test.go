@@ -173,7 +173,7 @@ func TestChangedCleanupPolicyIsShownAndNeedsConfirmation(t *testing.T) {
 func TestRunningCopierFollowsDeletedRecordsAndGroups(t *testing.T) {
 	simulateStandby(t, func(s *standby) {
 		s.source.commitOffset(5, "deleted", "kept")
-		stop := s.startCopier(s.properties)
+		stop := s.startCopier(s.properties, "--delete-groups")
 		defer stop()
 		s.Sleep(10 * time.Second)
 		s.requireGroups("deleted", "kept")
@@ -182,7 +182,8 @@ func TestRunningCopierFollowsDeletedRecordsAndGroups(t *testing.T) {
 		s.Sleep(deletionsRound)
 		s.requireStart(4)
 		s.requireGroups("kept")
-		s.requireText(stop().Stderr, "deleted group deleted in topic t", "malachi group reset t deleted --to 0@5")
+		s.requireText(stop().Stderr, "deleted group deleted in topic t", "malachi group reset t deleted --to 0@5",
+			"the grant `group deleted`")
 		s.expect(0, "group reset t deleted --to 0@5")
 		s.requireOffsets("deleted", "0@5")
 	})
@@ -194,7 +195,11 @@ func TestCopierFollowsDeletionsBeforeItExitsAtTheEnd(t *testing.T) {
 		s.catchUp(0, "")
 		s.source.trimBefore(4)
 		s.source.expect(0, "group delete t deleted")
-		s.catchUp(0, "", "deleted group deleted")
+		const advice = "`malachi group delete t deleted`"
+		s.catchUp(0, "", advice)
+		s.expect(0, "mirror status"+s.from, advice)
+		s.requireGroups("deleted", "kept")
+		s.catchUp(0, "--delete-groups", "deleted group deleted")
 		s.requireStart(4)
 		s.requireGroups("kept")
 	})
@@ -212,11 +217,46 @@ func TestPromotionFollowsDeletedRecordsAndGroups(t *testing.T) {
 		for _, name := range []string{"deleted", "g", "moved", "unselected"} {
 			s.source.expect(0, "group delete t "+name)
 		}
+		s.catchUp(0, "--delete-groups --groups deleted,g,kept,moved", "deleted group deleted", "in use here")
 		s.source.trimBefore(4)
-		s.expect(0, "mirror promote t --groups deleted,g,kept,moved"+s.from, "deleted group deleted", "in use here")
+		s.expect(0, "mirror promote t"+s.from, "the source no longer has group unselected")
 		s.requireGroups("g", "kept", "moved", "unselected")
 		s.requireOffsets("g", "0@10")
 		s.requireStart(4)
+	})
+}
+
+func TestMovedGroupKeepsItsOffsetsInAQuietTopic(t *testing.T) {
+	simulateStandby(t, func(s *standby) {
+		call(s.source, s.source.admin().CreateTopic,
+			&v1.CreateTopicRequest{Name: other, Nonce: other, KafkaPartitions: 1})
+		s.source.commitOffset(5, "g")
+		s.catchUp(0, "--topics t,"+other+",t.*", "--topics t.*: no topic", "not regular expressions")
+		s.expect(0, "group reset "+other+" g --to 0@0") // the group moves, and commits only there
+		s.source.expect(0, "group delete t g")
+		s.catchUp(0, "--delete-groups", "in use here")
+		s.expect(0, "mirror promote "+other+s.from)
+		s.catchUp(0, "--delete-groups", "in use here")
+		s.expect(0, "mirror promote t"+s.from, "the source no longer has group g")
+		s.requireOffsets("g", "0@5")
+	})
+}
+
+func TestStatusShowsASourceThatGrowsAfterThePromotion(t *testing.T) {
+	simulateStandby(t, func(s *standby) {
+		s.Sleep(20 * time.Second)
+		if out := s.expect(0, "mirror status -o json"+s.from); !strings.Contains(strings.ReplaceAll(out, " ", ""),
+			`"lagSeconds":0,`) {
+			s.t.Error(out)
+		}
+		s.expect(0, "mirror promote t"+s.from)
+		s.sendWithKafka(numbered(10, 20, 1)) // the topic's own records must not hide the source's
+		if out := s.expect(0, "mirror status"+s.from); strings.Contains(out, "were not copied") {
+			s.t.Error(out)
+		}
+		s.source.sendWithKafka(numbered(10, 12, 1))
+		s.expect(0, "mirror status"+s.from, "records that were not copied", "0@10 to 11")
+		s.expect(7, "mirror promote t"+s.from, "topic t is already promoted")
 	})
 }
 
@@ -239,7 +279,7 @@ func TestSourceThatHasLostRecordsDeletesNoGroup(t *testing.T) {
 		// The source now looks as if it was restored to a time before a record and the group.
 		s.open().copy(0, 10, 11, copied(10, "a", "lost"))
 		s.source.expect(0, "group delete t g")
-		s.catchUp(7, "", "it has lost records")
+		s.catchUp(7, "--delete-groups", "it has lost records")
 		s.expect(5, "mirror promote t --yes"+s.from, "it has lost records")
 		s.requireOffsets("g", "0@5")
 
@@ -279,7 +319,13 @@ func TestFailbackAfterTheSourceWasLost(t *testing.T) {
 	inv.Covers(t, "INV-B5")
 	simulateStandby(t, func(s *standby) {
 		s.source.sendWithKafka(numbered(10, 15, 1)) // these are lost
-		s.expect(0, "mirror promote t --source-lost --yes")
+		s.expect(0, "mirror promote t --source-lost --yes", "from these offsets on: 0@10\n")
+		s.expect(0, "mirror status"+s.from, "its offsets have jumped", "mirror promote t --from")
+		s.expect(7, "mirror promote t"+s.from, "t/0 was copied up to offset 10, but its source now ends at 15")
+		saved := s.source.RunCommand(s.ctx, "consume", topic, "--from", "0@10", "--exit-at-end", "-o", "json")
+		if strings.Count(saved.Stdout, "\n") != 5 {
+			s.t.Errorf("the saved records are %+v", saved)
+		}
 		all := append(s.first, s.sendWithKafka(numbered(20, 30, 1))...)
 		next := all[len(all)-2].Offset
 		s.commitOffset(next, "g")

@@ -17,12 +17,16 @@ const groupsPerRequest = 100
 // Commits are committed offsets by topic and group, in the order of their partitions.
 type Commits map[string]map[string][]group.Offset
 
-// ReadCommits returns what the selected groups have committed to the selected topics. With an
-// error, it still returns the groups that it could read. It never selects mirror.ReportGroup.
-func (c *Client) ReadCommits(ctx context.Context, selectsGroup, selectsTopic func(string) bool) (Commits, error) {
+// ReadCommits returns what the selected groups have committed to the selected topics, and how many
+// groups the source lists, whether selected or not. With an error, it still returns the groups that
+// it could read. It ignores mirror.ReportGroup.
+func (c *Client) ReadCommits(
+	ctx context.Context, selectsGroup, selectsTopic func(string) bool,
+) (_ Commits, listed int, _ error) {
 	names, failure := c.listGroups(ctx)
-	names = slices.DeleteFunc(names,
-		func(name string) bool { return name == mirror.ReportGroup || !selectsGroup(name) })
+	names = slices.DeleteFunc(names, func(name string) bool { return name == mirror.ReportGroup })
+	listed = len(names)
+	names = slices.DeleteFunc(names, func(name string) bool { return !selectsGroup(name) })
 	out := Commits{}
 	for some := range slices.Chunk(names, groupsPerRequest) {
 		req := kmsg.NewPtrOffsetFetchRequest()
@@ -45,7 +49,7 @@ func (c *Client) ReadCommits(ctx context.Context, selectsGroup, selectsTopic fun
 			}
 		}
 	}
-	return out, failure
+	return out, listed, failure
 }
 
 func (c Commits) add(g kmsg.OffsetFetchResponseGroup, selectsTopic func(string) bool) (failure error) {

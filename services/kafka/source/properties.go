@@ -127,25 +127,26 @@ func isLibrdkafkaName(name string) bool {
 	return false
 }
 
+var errMalformedJAAS = invalid(`sasl.jaas.config: want MODULE required username="NAME" password="PASSWORD"; ` +
+	`on one line, or with \ as the very last character of each line but the last`)
+
 // parseJAAS returns the login module and the options of `Module required name="value" ...;`.
 func parseJAAS(text string) (module string, options map[string]string, _ error) {
-	malformed := invalid(`sasl.jaas.config: want MODULE required username="NAME" password="PASSWORD"; ` +
-		`on one line, or with \ at the end of each but the last`)
 	var words []string
 	for rest := strings.TrimSpace(text); rest != "" && rest != ";"; rest = strings.TrimSpace(rest) {
 		word, after, ok := cutJAASWord(rest)
 		if !ok {
-			return "", nil, malformed
+			return "", nil, errMalformedJAAS
 		}
 		words, rest = append(words, word), after
 	}
 	if len(words) < 2 || (len(words)-2)%3 != 0 {
-		return "", nil, malformed
+		return "", nil, errMalformedJAAS
 	}
 	options = map[string]string{}
 	for i := 2; i < len(words); i += 3 {
 		if words[i+1] != "=" {
-			return "", nil, malformed
+			return "", nil, errMalformedJAAS
 		}
 		options[words[i]] = words[i+2]
 	}

@@ -136,6 +136,9 @@ func (r reader) takeSASL() (sasl.Mechanism, error) {
 			return nil, invalid("sasl.jaas.config: only PlainLoginModule and ScramLoginModule are supported")
 		}
 		user, password = options["username"], options["password"]
+		if user == "" || password == "" { // as after a broken continuation line
+			return nil, errMalformedJAAS
+		}
 		isToken = strings.EqualFold(options["tokenauth"], "true")
 	}
 	auth := scram.Auth{User: user, Pass: password, IsToken: isToken}

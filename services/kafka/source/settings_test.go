@@ -112,3 +112,33 @@ func TestTLSVerifiesWhatTheSettingsAskFor(t *testing.T) {
 		}
 	}
 }
+
+func TestBrokenJAASContinuationIsExplained(t *testing.T) {
+	const head = "bootstrap.servers=a:1\nsecurity.protocol=SASL_PLAINTEXT\nsasl.mechanism=PLAIN\n" +
+		"sasl.jaas.config=x.PlainLoginModule required"
+	for _, end := range []string{" \\ \n", "\n"} {
+		_, err := ParseSettings([]byte(head+end+`username="u" password="p";`), os.ReadFile)
+		if !errors.Is(err, errMalformedJAAS) {
+			t.Errorf("%q: %v", end, err)
+		}
+	}
+}
+
+func TestPlaintextClientOfATLSListenerNamesTheSetting(t *testing.T) {
+	var serving sync.WaitGroup
+	defer serving.Wait()
+	c, err := New(&Settings{Servers: []string{"kafka:1"}}, func(context.Context, string, string) (net.Conn, error) {
+		ours, theirs := net.Pipe()
+		serving.Go(func() { _, _ = io.Copy(io.Discard, theirs) })
+		serving.Go(func() { _, _ = theirs.Write([]byte{21, 3, 3, 0, 2, 2, 80}) }) // a TLS alert
+		return ours, nil
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer c.Close()
+	_, err = c.Describe(t.Context(), nil)
+	if !errors.Is(err, ErrHandshake) || !strings.Contains(err.Error(), "security.protocol") {
+		t.Error(err)
+	}
+}

@@ -14,6 +14,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -47,6 +48,10 @@ var (
 	ErrTooOld    = fmt.Errorf("the source is a Malachi cluster below feature level 21: upgrade it to 0.6.0 or "+
 		"later, and raise its feature level: %w", storage.ErrConflict)
 )
+
+// AccessAdvice says what the copier's user needs in the source.
+const AccessAdvice = "in Kafka, give the copier's user READ and DESCRIBE_CONFIGS on the topics, and DESCRIBE on the " +
+	"groups; in a Malachi source, create it with `malachi user create NAME --read '*' --cluster view`"
 
 // ErrOutOfRange is a cause of a failed fetch: the offset is outside the source's log.
 var ErrOutOfRange error = kerr.OffsetOutOfRange
@@ -128,6 +133,7 @@ func (s *Settings) secure(dial machine.DialFunc) machine.DialFunc {
 func explain(op string, err error) error {
 	_, isUntrusted := errors.AsType[*tls.CertificateVerificationError](err)
 	_, isPlaintext := errors.AsType[tls.RecordHeaderError](err)
+	_, isClosedAtOnce := errors.AsType[*kgo.ErrFirstReadEOF](err)
 	netErr, isNet := errors.AsType[*net.OpError](err)
 	switch {
 	case err == nil:
@@ -141,12 +147,16 @@ func explain(op string, err error) error {
 			"its certificate: %w", ErrHandshake, err)
 	case isPlaintext:
 		return fmt.Errorf("%w: its listener does not use TLS: correct security.protocol", ErrHandshake)
+	case strings.Contains(err.Error(), "appear to be a tls alert"): // the client has no type for it
+		return fmt.Errorf("%w: its listener uses TLS: set security.protocol to SSL or SASL_SSL", ErrHandshake)
+	case isClosedAtOnce: // a broker that is stopping does this too
+		return fmt.Errorf("%s in the source: %w (if this lasts, check security.protocol): %w", op, err,
+			storage.ErrUnavailable)
 	case isNet && netErr.Op == "remote error": // a TLS alert
 		return fmt.Errorf("%w: check the client certificate and the TLS versions: %w", ErrHandshake, err)
 	case errors.Is(err, kerr.TopicAuthorizationFailed), errors.Is(err, kerr.GroupAuthorizationFailed),
 		errors.Is(err, kerr.ClusterAuthorizationFailed):
-		return fmt.Errorf("%s: %w: give the copier's user READ and DESCRIBE_CONFIGS on the topics, and DESCRIBE on "+
-			"the groups", op, ErrDenied)
+		return fmt.Errorf("%s: %w: %s", op, ErrDenied, AccessAdvice)
 	}
 	return fmt.Errorf("%s in the source: %w: %w", op, err, storage.ErrUnavailable)
 }

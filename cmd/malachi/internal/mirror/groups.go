@@ -14,6 +14,7 @@ import (
 	"github.com/malachilog/malachi/internal/core/group"
 	"github.com/malachilog/malachi/internal/core/mirror/copier"
 	"github.com/malachilog/malachi/internal/each"
+	"github.com/malachilog/malachi/internal/shell"
 	"github.com/malachilog/malachi/services/kafka/source"
 )
 
@@ -34,7 +35,12 @@ func (c *clusters) readCommits(ctx context.Context, topics []string) (source.Com
 	for _, name := range topics {
 		isWanted[name] = true
 	}
-	return c.source.ReadCommits(ctx, c.groups.matches, func(name string) bool { return isWanted[name] })
+	selectsTopic := func(name string) bool { return isWanted[name] }
+	commits, listed, err := c.source.ReadCommits(ctx, c.groups.matches, selectsTopic)
+	if err == nil && listed == 0 {
+		c.log.tell("the source lists no group", "if it has any, their offsets are not copied: "+source.AccessAdvice)
+	}
+	return commits, err
 }
 
 // copyGroups returns the error of each group that the brokers have refused.
@@ -96,7 +102,7 @@ func (r *runner) followGroups(ctx context.Context) {
 		r.log.warn(ctx, "some groups are not copied yet", r.copyGroupsOnce(ctx, stored))
 		if time.Since(startsAt) >= startsInterval {
 			startsAt = time.Now()
-			r.log.warn(ctx, "the source's deletions of groups are not copied yet", r.deleteStaleGroupsOnce(ctx))
+			r.log.warn(ctx, "the groups that the source does not list are not checked yet", r.checkGroupsOnce(ctx))
 			r.copyStartsOnce(ctx)
 		}
 		await(ctx, nil, interval)
@@ -163,12 +169,21 @@ func (r *runner) copyChangedGroups(ctx context.Context, t *topic, commits, store
 		case refusal == nil:
 			stored[name] = offsets
 		case hasMoved(refusal):
-			r.log.tell(subject, refusal.GetMessage())
+			r.log.tell(subject, explainRefusal(t.name, name, refusal))
 		default:
 			err = errors.New(subject + ": " + refusal.GetMessage())
 		}
 	}
 	return err
+}
+
+// explainRefusal adds the command to the brokers' advice for a group that has committed here.
+func explainRefusal(topic, name string, refusal *v1.ProduceError) string {
+	if refusal.GetDetail().GetReason() != v1.Reason_CONFLICT {
+		return refusal.GetMessage()
+	}
+	return fmt.Sprintf("the group has committed in this cluster: to copy its offsets again, run `%s`",
+		shell.FormatGroupCommand("delete", topic, name))
 }
 
 // hasMoved reports whether a group was refused because its consumers use this cluster.

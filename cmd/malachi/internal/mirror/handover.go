@@ -17,8 +17,8 @@ import (
 	"github.com/malachilog/malachi/services/kafka/source"
 )
 
-// copyLastGroups copies the groups before the promotion, and asks before it leaves any out. It then
-// deletes the groups that the source has deleted.
+// copyLastGroups copies the groups before the promotion, and asks before it leaves any out. It only
+// names the groups that the source has deleted.
 func (p *promoter) copyLastGroups(ctx context.Context) error {
 	pending := p.listPending()
 	commits, err := p.retryCommits(ctx, pending, listNames(pending))
@@ -26,28 +26,29 @@ func (p *promoter) copyLastGroups(ctx context.Context) error {
 		return err
 	}
 	left := make([][]string, len(pending))
+	unlisted := make([]unlistedGroups, len(pending))
 	errs := make([]error, len(pending))
 	each.Run(len(pending), concurrency, func(i int) {
-		left[i], errs[i] = p.copyGroupsOf(ctx, pending[i], commits[pending[i].GetTopic()])
+		m := pending[i]
+		left[i], errs[i] = p.copyGroupsOf(ctx, m, commits[m.GetTopic()])
+		if errs[i] == nil {
+			unlisted[i], errs[i] = p.retryUnlistedGroups(ctx, m, commits[m.GetTopic()])
+		}
 	})
 	if err := cmp.Or(errs...); err != nil {
 		return err
 	}
 	notes := slices.Concat(left...)
+	for i, m := range pending {
+		p.log.tellEach("topic "+m.GetTopic(), describeStale(m.GetTopic(), unlisted[i].stale))
+		for _, note := range unlisted[i].hidden {
+			notes = append(notes, "topic "+m.GetTopic()+": "+note)
+		}
+	}
 	for _, note := range notes {
 		terminal.Say(p.std.Err, "malachi: %s", note)
 	}
-	err = flags.Confirm(ctx, p.std, p.yes || len(notes) == 0, "Promote without the source's offsets of these groups?")
-	if err != nil {
-		return err
-	}
-	each.Run(len(pending), concurrency, func(i int) {
-		m := pending[i]
-		errs[i] = p.retrySource(ctx, []*v1.Mirror{m}, func(*source.Cluster) error {
-			return p.deleteStaleGroups(ctx, m, commits[m.GetTopic()])
-		})
-	})
-	return cmp.Or(errs...)
+	return flags.Confirm(ctx, p.std, p.yes || len(notes) == 0, "Promote without the source's offsets of these groups?")
 }
 
 // copyGroupsOf describes each group that keeps other offsets than it has in the source.
@@ -72,7 +73,7 @@ func (p *promoter) copyGroupsOf(
 		}
 		if slices.ContainsFunc(groups[name], differs) {
 			notes = append(notes, fmt.Sprintf("group %s has other offsets in the source of topic %s, which cannot be "+
-				"copied: %s", name, m.GetTopic(), refused[name].GetMessage()))
+				"copied: %s", name, m.GetTopic(), explainRefusal(m.GetTopic(), name, refused[name])))
 		}
 	}
 	return notes, nil

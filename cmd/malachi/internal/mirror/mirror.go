@@ -6,12 +6,13 @@
 //   - follow.go, layout.go and overrides.go follow topics, partitions and settings, and plan.go
 //     previews that.
 //   - fetch.go, queue.go and append.go move the records, and last.go finds where to compare them.
-//   - groups.go and starts.go copy group offsets and log starts, and stale.go deletes the groups
-//     that the source has deleted.
+//   - groups.go and starts.go copy group offsets and log starts, and stale.go finds the groups that
+//     the source has deleted or hides.
 //   - report.go and metrics.go report the progress.
 //   - promote.go promotes mirrors, ready.go waits until it may, and handover.go copies the last
 //     group offsets and log starts.
 //   - status.go and compare.go show and compare mirrors, and drift.go compares their settings.
+//   - promoted.go finds the records that a source has beyond the copy of a promoted topic.
 //   - retry.go repeats the reads of a promotion or a comparison after a change of leaders.
 package mirror
 
@@ -59,7 +60,12 @@ func New(std terminal.Streams, network machine.Network) *cobra.Command {
 }
 
 // patterns are names in which * matches any text.
-type patterns []*regexp.Regexp
+type patterns []pattern
+
+type pattern struct {
+	text       string
+	expression *regexp.Regexp
+}
 
 func parsePatterns(list string) (all patterns) {
 	for word := range strings.SplitSeq(strings.ToValidUTF8(list, "\ufffd"), ",") {
@@ -67,14 +73,38 @@ func parsePatterns(list string) (all patterns) {
 		if word != "" {
 			// Valid UTF-8 always compiles once it is quoted.
 			expression := strings.ReplaceAll(regexp.QuoteMeta(word), `\*`, ".*")
-			all = append(all, regexp.MustCompile("(?s)^"+expression+"$"))
+			all = append(all, pattern{word, regexp.MustCompile("(?s)^" + expression + "$")})
 		}
 	}
 	return all
 }
 
 func (p patterns) matches(name string) bool {
-	return slices.ContainsFunc(p, func(re *regexp.Regexp) bool { return re.MatchString(name) })
+	return slices.ContainsFunc(p, func(one pattern) bool { return one.expression.MatchString(name) })
+}
+
+// listLiterals returns the patterns that match only one name.
+func (p patterns) listLiterals() (names []string) {
+	for _, one := range p {
+		if !strings.Contains(one.text, "*") {
+			names = append(names, one.text)
+		}
+	}
+	return names
+}
+
+// tellUnmatched names each pattern of --topics that selects no topic.
+func (c *clusters) tellUnmatched(cluster *source.Cluster, selected patterns) {
+	for _, one := range selected {
+		if len(selectTopics(cluster, patterns{one})) > 0 {
+			continue
+		}
+		text := "no topic that the source shows to this user matches yet"
+		if strings.Contains(one.text, ".*") || strings.ContainsAny(one.text, `^$+?|()[]\`) {
+			text += ": patterns are not regular expressions, and only * is special, as in 'orders*'"
+		}
+		c.log.tell("--topics "+one.text, text)
+	}
 }
 
 // sourceFlags are the flags that all subcommands have.
@@ -246,6 +276,15 @@ func (n *notices) swap(subject, state string) bool {
 func (n *notices) tell(subject, text string) {
 	if n.swap(subject, text) {
 		terminal.Say(n.w, "malachi: %s: %s", subject, text)
+	}
+}
+
+// tellEach prints those texts about a subject that it has not printed before.
+func (n *notices) tellEach(subject string, texts []string) {
+	for _, text := range texts {
+		if n.swap(subject+": "+text, "told") {
+			terminal.Say(n.w, "malachi: %s: %s", subject, text)
+		}
 	}
 }
 

@@ -24,6 +24,7 @@ func (c *clusters) showPlan(ctx context.Context, w io.Writer, selected patterns)
 	if err != nil {
 		return err
 	}
+	c.tellUnmatched(cluster, selected)
 	names := selectTopics(cluster, selected)
 	if len(names) == 0 {
 		return fmt.Errorf("no topic that the source shows to this user matches --topics: %w", exit.ErrNothingHere)

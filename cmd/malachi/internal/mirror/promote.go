@@ -55,7 +55,7 @@ Exit code 7 means that a source has grown afterwards, or that a step has failed.
 After a failure or an interrupt, repeat the command before producers start here.
 
 With --source-lost, records that were not copied are lost, and new records get
-far higher offsets.`,
+far higher offsets. The command prints where the copy of each partition ends.`,
 		Example: "  malachi mirror promote orders --from kafka.properties\n" +
 			"  malachi mirror promote --all --source-lost",
 		ValidArgsFunction: session.CompleteTopic,
@@ -177,9 +177,19 @@ func (p *promoter) promote(ctx context.Context) (copiedEnds, error) {
 	})
 	ends := copiedEnds{}
 	for i, m := range p.mirrors {
-		if errs[i] == nil {
-			ends[m.GetTopic()] = results[i].GetCopiedEndOffsets()
+		if errs[i] != nil {
+			continue
+		}
+		copied := results[i].GetCopiedEndOffsets()
+		ends[m.GetTopic()] = copied
+		if isPromoted(m) {
+			terminal.Say(p.std.Out, "topic %s is already promoted", m.GetTopic())
+		} else {
 			terminal.Say(p.std.Out, "promoted topic %s", m.GetTopic())
+		}
+		if p.source == nil && len(copied) > 0 {
+			terminal.Say(p.std.Out, "topic %s lacks any records of its source from these offsets on: %s", m.GetTopic(),
+				formatEnds(copied))
 		}
 	}
 	err := errors.Join(errs...)

@@ -25,3 +25,10 @@ func TestAdviceOnAnOpenTransactionWarnsOfFlinksLoss(t *testing.T) {
 		t.Error(advice)
 	}
 }
+
+func TestEndsOfManyPartitionsAreCut(t *testing.T) {
+	text := formatEnds(make([]int64, 1000))
+	if strings.Count(text, "@") != maxShownPartitions || !strings.Contains(text, "31@0, and 968 more") {
+		t.Error(text)
+	}
+}

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/core/group"
 	"github.com/malachilog/malachi/services/kafka/source"
 	"github.com/malachilog/malachi/storage"
 )
@@ -58,6 +59,17 @@ func (c *clusters) retryCommits(
 		return err
 	})
 	return commits, err
+}
+
+// retryUnlistedGroups is findUnlistedGroups with retrySource.
+func (c *clusters) retryUnlistedGroups(
+	ctx context.Context, m *v1.Mirror, listed map[string][]group.Offset,
+) (found unlistedGroups, _ error) {
+	err := c.retrySource(ctx, []*v1.Mirror{m}, func(*source.Cluster) (err error) {
+		found, err = c.findUnlistedGroups(ctx, m, listed)
+		return err
+	})
+	return found, err
 }
 
 // retryConfigs returns the settings of the mirrors' sources, by topic.

@@ -28,6 +28,7 @@ type runFlags struct {
 	skips                              []string
 	rate                               uint64
 	plan, exitAtEnd, reuseOffsets      bool
+	deleteGroups                       bool
 }
 
 func newRun(std terminal.Streams, network machine.Network) *cobra.Command {
@@ -57,6 +58,8 @@ In a pattern, * matches any text. Internal topics are never copied.`,
 		"`PATTERNS` of topics that continue without the records that the source deletes before they are copied")
 	fl.StringArrayVar(&f.skips, "skip", nil, "leave out `TOPIC/PARTITION@OFFSET` if it cannot be stored (repeatable)")
 	fl.BoolVar(&f.reuseOffsets, "reuse-offsets", false, "at startup, create mirrors under the names of deleted topics")
+	fl.BoolVar(&f.deleteGroups, "delete-groups", false,
+		"delete the group offsets that the source no longer has; for a standby without consumers")
 	return cmd
 }
 
@@ -171,9 +174,7 @@ func (r *runner) begin(ctx context.Context) error {
 	for name := range cluster.Topics {
 		r.initial[name] = true
 	}
-	if len(selectTopics(cluster, r.selected)) == 0 {
-		r.log.tell("--topics", "no topic that the source shows to this user matches yet")
-	}
+	r.tellUnmatched(cluster, r.selected)
 	return nil
 }
 
@@ -193,7 +194,7 @@ func (r *runner) isSettled() bool {
 func (r *runner) finish(ctx context.Context) error {
 	groupsErr := r.copyGroupsOnce(ctx, source.Commits{})
 	if groupsErr == nil {
-		groupsErr = r.deleteStaleGroupsOnce(ctx)
+		groupsErr = r.checkGroupsOnce(ctx)
 	}
 	r.copyStartsOnce(ctx)
 	r.report(ctx, true)

@@ -73,7 +73,8 @@ func newStatus(std terminal.Streams, network machine.Network) *cobra.Command {
 		Use: "status [TOPIC...]", Short: "Show the lag of mirrors, and why partitions have stopped",
 		Long: `Show mirrors as their copier last reported them. With --from, also read the
 source's ends, the offsets of its groups on both sides, and the settings that
-differ.
+differ. It then also names the groups that the source hides or no longer has,
+and the records that the source of a promoted topic has beyond the copy.
 
 --compare reads all records that both sides should have, and exits with 8 if any
 differ. It allows for those that retention or compaction has removed.`,
@@ -160,9 +161,13 @@ func (c *clusters) addSource(ctx context.Context, mirrors []*v1.Mirror, all []to
 	if err != nil {
 		return err
 	}
-	commits, failure := c.retryCommits(ctx, nil, names)
+	commits, commitsErr := c.retryCommits(ctx, nil, names)
+	failure := commitsErr
 	for i, m := range mirrors {
 		t := &all[i]
+		if isPromoted(m) {
+			failure = cmp.Or(failure, c.addGrowth(ctx, cluster, m, t))
+		}
 		if m.GetOrigin().GetState() != v1.TopicMirror_COPYING {
 			if compares {
 				t.Problems = append(t.Problems, "not compared, because it is no longer copied")
@@ -176,12 +181,19 @@ func (c *clusters) addSource(ctx context.Context, mirrors []*v1.Mirror, all []to
 			}
 			continue
 		}
-		if n := len(cluster.Topics[t.Topic].Partitions); n > len(t.Partitions) {
-			t.Problems = append(t.Problems, fmt.Sprintf("the source has %d partitions: run the copier to add them", n))
-		}
 		bounds, boundsErr := c.retryBounds(ctx, m)
 		t.addEnds(bounds)
+		if n := len(cluster.Topics[t.Topic].Partitions); n > len(t.Partitions) {
+			t.Problems = append(t.Problems, fmt.Sprintf("the source has %d partitions: run the copier to add them", n))
+		} else if boundsErr == nil && t.isCaughtUp() {
+			t.LagSeconds = new(0.0) // the copier's report of an idle partition can be 30 seconds old
+		}
 		groupsErr := c.addGroups(ctx, t, commits[t.Topic])
+		if commitsErr == nil {
+			unlisted, err := c.retryUnlistedGroups(ctx, m, commits[t.Topic])
+			t.Problems = slices.Concat(t.Problems, unlisted.hidden, describeStale(t.Topic, unlisted.stale))
+			groupsErr = cmp.Or(groupsErr, err)
+		}
 		settings, settingsErr := c.retryConfigs(ctx, m)
 		failure = cmp.Or(failure, boundsErr, groupsErr, settingsErr)
 		if bounds == nil || settingsErr != nil {
@@ -205,6 +217,11 @@ func (t *topicStatus) addEnds(bounds []source.Bounds) {
 		}
 	}
 	t.sumLag()
+}
+
+func (t *topicStatus) isCaughtUp() bool {
+	hasStopped := slices.ContainsFunc(t.Partitions, func(p partitionStatus) bool { return p.Stop != "" })
+	return !hasStopped && t.Lag != nil && *t.Lag == 0
 }
 
 // addGroups goes on after an error, and returns the first.
