@@ -78,7 +78,8 @@ func (r *run) copyBlindly(ctx context.Context, m *v1.Mirror, offsets int64) (ack
 func (r *run) promoteMirror(s step) string {
 	r.heal(nil)
 	name := r.uniqueName("mirror")
-	call(r, r.admin.CreatePolicy, &v1.CreatePolicyRequest{Name: name, Settings: initialPolicies["forever"], Nonce: name})
+	policy := &v1.CreatePolicyRequest{Name: name, Settings: initialPolicies["forever"], Nonce: name}
+	call(r, r.admin.CreatePolicy, policy)
 	m := call(r, r.client.Mirrors().CreateMirror, &v1.CreateMirrorRequest{
 		Topic: name, Nonce: name, Policy: name, SourceCluster: "source", StartOffsets: []int64{firstCopied},
 	}).Mirror

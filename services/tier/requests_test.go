@@ -72,7 +72,7 @@ func TestRestorePlanRequests(t *testing.T) {
 	const (
 		count    = 20
 		perTopic = 4      // manifest, objects, groups, last flush
-		fixed    = 3      // the listings of the topics, policies and watermarks
+		fixed    = 4      // the listings of the topics, watermarks and (twice) policies
 		policies = 16 + 1 // their probes and manifest, which are read once
 	)
 	Bubble(t, func(t *testing.T, w *World) {

@@ -130,6 +130,7 @@ func TestGroupThatIsMerelyUnlistedIsNotDeleted(t *testing.T) {
 }
 
 func TestPromotionAsksAboutGroupsThatTheSourceDenies(t *testing.T) {
+	inv.Covers(t, "INV-B6")
 	simulateFakeSource(t, 1, func(k *fakeKafka, s *standby) {
 		k.change(func(state *fakeState) { state.offsets["g1"] = 1 })
 		s.catchUp(0, "")

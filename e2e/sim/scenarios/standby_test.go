@@ -227,6 +227,7 @@ func TestPromotionFollowsDeletedRecordsAndGroups(t *testing.T) {
 }
 
 func TestMovedGroupKeepsItsOffsetsInAQuietTopic(t *testing.T) {
+	inv.Covers(t, "INV-B6")
 	simulateStandby(t, func(s *standby) {
 		call(s.source, s.source.admin().CreateTopic,
 			&v1.CreateTopicRequest{Name: other, Nonce: other, KafkaPartitions: 1})

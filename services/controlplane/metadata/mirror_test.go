@@ -152,7 +152,11 @@ func TestCopiedGroupsNeitherExpireNorListTheReports(t *testing.T) {
 	m := withMirror(t)
 	for _, name := range []string{mirror.ReportGroup, "g"} {
 		change := group.Change{Kind: group.Store, Offsets: group.Offsets{{Next: 1}}, Copies: true}
-		must(t, m, &ChangeGroups{Changes: []GroupChange{{TopicName: "orders", Topic: uid(1), Group: name, Change: change}}})
+		must(
+			t,
+			m,
+			&ChangeGroups{Changes: []GroupChange{{TopicName: "orders", Topic: uid(1), Group: name, Change: change}}},
+		)
 	}
 	var listed []string
 	m.View().GroupsOf(uid(1), "", "", func(name string, _ *group.Group) bool {

@@ -380,7 +380,13 @@ func (s *Service) runPass(ctx context.Context, cached *metadata.Topic) error {
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	p := &pass{Service: s, plan: makePlan(in), number: t.Compaction.NextAttempt(), cancel: cancel, lastYield: time.Now()}
+	p := &pass{
+		Service:   s,
+		plan:      makePlan(in),
+		number:    t.Compaction.NextAttempt(),
+		cancel:    cancel,
+		lastYield: time.Now(),
+	}
 	if in.topic.UID != t.UID || !p.plan.isDue() || p.checkCurrent(in.topic) != nil {
 		return nil
 	}

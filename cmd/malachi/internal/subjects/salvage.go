@@ -75,7 +75,8 @@ func findMissing(
 		}
 		for _, v := range s.Versions {
 			name := versionName{s.Name, v.Number}
-			if i := slices.IndexFunc(existing.versions, func(own stored) bool { return own.ID == int32(v.ID) }); i >= 0 {
+			hasSameID := func(own stored) bool { return own.ID == int32(v.ID) }
+			if i := slices.IndexFunc(existing.versions, hasSameID); i >= 0 {
 				displaced[name] = existing.versions[i].Number != v.Number
 				continue
 			}
