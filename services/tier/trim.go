@@ -106,8 +106,12 @@ type Trimmed struct {
 
 // Trim deletes records from the front of a topic's ranges. Below storage.LevelExactTrims, it takes
 // only whole sealed segments, and compares a time with their seals. On success the topic's buckets
-// record that, so a restore does not undo it. A range in which the bound cannot be found still
-// loses the segments that are known to precede it, and the call then fails. It is safe to repeat.
+// have recorded the trim, so a restore does not undo it. With BucketOptional, an exact trim can
+// succeed before that. It is safe to repeat.
+//
+// A range in which the bound cannot be found still loses the segments that are known to precede it,
+// and the call then fails. A dry run does not report that failure, so its counts can be too low.
+//
 // Errors: storage.ErrTopicNotFound, ErrConflict (the topic is protected, or tiering is paused),
 // ErrInvalid, ErrUnavailable, ErrOutcomeUnknown.
 func (s *Service) Trim(ctx context.Context, trim Trim) (out Trimmed, err error) {

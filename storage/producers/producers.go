@@ -138,8 +138,8 @@ func (t *Table) listMarks(withReplaced bool) iter.Seq2[storage.ProducerID, Mark]
 }
 
 // Classify checks a batch for the table's range against its producer's marks. For a Duplicate, at
-// is the original's location, and for Stale the newer batch's. A batch without a producer ID is
-// New.
+// is the original's location, and for Stale the newer batch's. A lane's Duplicate has no
+// location if the lane has written a higher sequence. A batch without a producer ID is New.
 func (t *Table) Classify(h *batch.Header) (v Verdict, at Location) {
 	if IsLane(h.Producer) {
 		return classifyLane(t.lanes[h.Producer], h)
@@ -196,7 +196,9 @@ func (t *Table) Record(rangeID storage.RangeID, h *batch.Header) {
 	t.addMark(h.Producer, m)
 }
 
-// addMark makes m the newest mark.
+// addMark adds m as the producer's newest mark, and removes the marks that m supersedes. A mark of
+// an older epoch, or a fence of the current epoch, only makes the producer the most recently
+// active. Lanes have their own rules: see addLaneMark.
 func (t *Table) addMark(id storage.ProducerID, m Mark) {
 	if IsLane(id) {
 		t.addLaneMark(id, m)

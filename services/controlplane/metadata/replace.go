@@ -7,7 +7,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// ReplaceRanges splits one range or merges two, atomically sealing their open segments. A retry
+// ReplaceRanges splits one range or merges two, atomically sealing their open segments. If
+// Converts is true, it instead replaces one range by a single child with the same slice. A retry
 // succeeds; a different replacement of the same range conflicts.
 type ReplaceRanges struct {
 	TopicName string

@@ -288,8 +288,10 @@ func (c *Coordinator) rollLoop(ctx context.Context) {
 	}
 }
 
-// rollDueSegments returns the delay before the next check. While nothing is due, it grows with the
-// number of segments, up to maxRollDelay. A segment that fills up does not wait for it.
+// rollDueSegments requests a seal of each segment that this broker serves as its primary and that
+// has reached its size or age. It returns the delay before the next check. While nothing is due,
+// the delay grows with the number of segments, up to maxRollDelay. A segment that fills up does not
+// wait for it.
 func (c *Coordinator) rollDueSegments(ctx context.Context) time.Duration {
 	times := c.readClocks()
 	now, serving := times.own, c.deps.Local.Serving()

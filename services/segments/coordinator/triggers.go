@@ -19,7 +19,8 @@ type sealInputs struct {
 
 // findSealReason returns why an open segment must be sealed, or "": it can no longer be served, or
 // a new one would be placed better. A working segment stays open while the next one cannot be
-// placed. The primary reports size, age and a lost quorum through RequestSeal.
+// placed. Size and age are checked on the primary's broker, by rollDueSegments. The primary reports
+// a lost quorum through RequestSeal.
 func (s *sealInputs) findSealReason(seg *metadata.Segment) replication.Reason {
 	primary := s.brokers[seg.Primary()]
 	available, writable := placement.CountAvailable(seg.Replicas, s.brokers)

@@ -58,7 +58,10 @@ type Machine struct {
 	last    Mark // the last record before next
 	bounds  Bounds
 
-	acceptsGap    bool  // until the first fetch with a result
+	// acceptsGap starts as Config.AcceptGap, and is also set for a new, empty partition. It ends
+	// with the first fetch that has new offsets or shows that there are none. A gap is accepted if
+	// either acceptsGap or Config.AcceptGap is set, but missed tombstones only if both are.
+	acceptsGap    bool
 	acceptedStart int64 // offsets below it may be missing
 	acceptedLag   bool  // see TakeAcceptedLag
 
