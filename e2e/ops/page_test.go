@@ -168,7 +168,7 @@ func TestDocumentedMessagesExistInSource(t *testing.T) {
 		t.Fatal(err)
 	}
 	var source strings.Builder
-	for _, tree := range []string{"../../services", "../../storage"} {
+	for _, tree := range []string{"../../services", "../../internal/core", "../../storage"} {
 		err := filepath.WalkDir(tree, func(path string, _ fs.DirEntry, err error) error {
 			if err != nil || !strings.HasSuffix(path, ".go") || strings.HasSuffix(path, "_test.go") {
 				return err

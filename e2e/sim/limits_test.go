@@ -110,7 +110,7 @@ func (l limits) configure(c *broker.Config) {
 
 func TestEveryInternalSizeIsDrawn(t *testing.T) {
 	use, used := regexp.MustCompile(`sizes\.Get(?:\[\w+\])?\(\s*"(.+?)"`), map[string]bool{}
-	for _, root := range []string{"../../services", "../../storage", "../../tiering"} {
+	for _, root := range []string{"../../services", "../../internal/core", "../../storage", "../../tiering"} {
 		if err := filepath.WalkDir(root, func(path string, _ fs.DirEntry, err error) error {
 			if err != nil || !strings.HasSuffix(path, ".go") || strings.HasSuffix(path, "_test.go") {
 				return err
