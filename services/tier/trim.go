@@ -110,7 +110,7 @@ type Trimmed struct {
 // succeed before that. It is safe to repeat.
 //
 // A range in which the bound cannot be found still loses the segments that are known to precede it,
-// and the call then fails. A dry run does not report that failure, so its counts can be too low.
+// and the call then fails. A dry run then fails too, because its counts would be too low.
 //
 // Errors: storage.ErrTopicNotFound, ErrConflict (the topic is protected, or tiering is paused),
 // ErrInvalid, ErrUnavailable, ErrOutcomeUnknown.
@@ -155,6 +155,11 @@ func (s *Service) Trim(ctx context.Context, trim Trim) (out Trimmed, err error) 
 	}
 	if trim.DryRun && !bound.IsExact {
 		out.Offsets += openOffsets
+	}
+	if err == nil && trim.DryRun && unresolved != nil {
+		err = fmt.Errorf("the records that a trim of topic %s would delete cannot be counted, because a range could "+
+			"not be searched (%s): try again later, or trim without a preview (--yes): %w",
+			t.Name, storage.Text(unresolved), storage.ErrUnavailable)
 	}
 	if err != nil || trim.DryRun {
 		return out, err

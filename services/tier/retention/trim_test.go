@@ -164,7 +164,11 @@ func TestTrimFreesOlderSegmentsOfARangeThatCannotBeSearched(t *testing.T) {
 		topic := w.FoldedTopic("orders", 4)
 		last, s := topic.Ranges()[0].LastWithData(), w.Restart().Service
 		w.Store.Inject(memstore.Fault{Kind: memstore.HangBefore, Op: memstore.Get, Prefix: w.KeyOf(last)})
-		_, err := s.Trim(t.Context(), tier.Trim{Topic: topic.Name, Before: last.SealTime})
+		preview, err := s.Trim(t.Context(), tier.Trim{Topic: topic.Name, Before: last.SealTime, DryRun: true})
+		if !errors.Is(err, storage.ErrUnavailable) {
+			t.Errorf("a dry run counts only %d offsets, and returns %v", preview.Offsets, err)
+		}
+		_, err = s.Trim(t.Context(), tier.Trim{Topic: topic.Name, Before: last.SealTime})
 		r := w.Topic(topic.UID).Ranges()[0]
 		if !errors.Is(err, storage.ErrUnavailable) || r.Start != last.Base || r.Trimmed != 0 {
 			t.Errorf("the range starts at %d and %d, want %d and an error: %v", r.Start, r.Trimmed, last.Base, err)
