@@ -35,7 +35,7 @@ func TestRecordThatCannotBeStoredIsSkippedOnlyWithConsent(t *testing.T) {
 		s.catchUp(0, "--skip t/0@1", "--skip leaves out the offsets 1 to 1")
 		s.requireRecordsAt(0, 2)
 		s.expect(8, "mirror status --compare"+s.from, "first differs at offset 1")
-		s.expect(0, "mirror promote t"+s.from)
+		s.expect(0, "mirror promote t --groups="+s.from)
 	})
 }
 
@@ -150,7 +150,9 @@ func TestPromotionAsksAboutGroupsThatTheSourceDenies(t *testing.T) {
 		s.catchUp(0, flags, parts...)
 		s.expect(0, "mirror status"+flags, parts...)
 		s.expect(2, "mirror promote t"+flags, append(parts, "nothing was promoted")...)
+		s.expect(2, "mirror promote t --groups other*"+s.from, "may hide its groups", "nothing was promoted")
 		s.expect(0, "mirror promote t --yes"+flags, parts...)
+		s.expect(7, "mirror promote t"+flags, "group g1 is not copied", "add --yes")
 		s.requireOffsets("g1", "0@1")
 	})
 }

@@ -236,9 +236,9 @@ func TestMovedGroupKeepsItsOffsetsInAQuietTopic(t *testing.T) {
 		s.expect(0, "group reset "+other+" g --to 0@0") // the group moves, and commits only there
 		s.source.expect(0, "group delete t g")
 		s.catchUp(0, "--delete-groups", "in use here")
-		s.expect(0, "mirror promote "+other+s.from)
+		s.expect(0, "mirror promote --yes "+other+s.from)
 		s.catchUp(0, "--delete-groups", "in use here")
-		s.expect(0, "mirror promote t"+s.from, "the source no longer has group g")
+		s.expect(0, "mirror promote t --yes"+s.from, "the source no longer has group g")
 		s.requireOffsets("g", "0@5")
 	})
 }
@@ -250,7 +250,7 @@ func TestStatusShowsASourceThatGrowsAfterThePromotion(t *testing.T) {
 			`"lagSeconds":0,`) {
 			s.t.Error(out)
 		}
-		s.expect(0, "mirror promote t"+s.from)
+		s.expect(0, "mirror promote t --groups="+s.from)
 		s.sendWithKafka(numbered(10, 20, 1)) // the topic's own records must not hide the source's
 		if out := s.expect(0, "mirror status"+s.from); strings.Contains(out, "were not copied") {
 			s.t.Error(out)
@@ -261,13 +261,27 @@ func TestStatusShowsASourceThatGrowsAfterThePromotion(t *testing.T) {
 	})
 }
 
+// A new partition splits a range, so the copied records of partition 0 are in two ranges.
+func TestStatusCountsRecordsThatWereCopiedAfterANewPartition(t *testing.T) {
+	simulateStandby(t, func(s *standby) {
+		s.source.expect(0, "topic update t --kafka-partitions 2 --yes")
+		s.catchUp(0, "")
+		s.source.sendWithKafka(numbered(10, 20, 1))
+		s.catchUp(0, "")
+		s.expect(0, "mirror promote t --yes"+s.from)
+		if out := s.expect(0, "mirror status"+s.from); strings.Contains(out, "its source") {
+			s.t.Error(out)
+		}
+	})
+}
+
 func TestDeletionProtectionKeepsRecordsThatTheSourceDeletes(t *testing.T) {
 	simulateStandby(t, func(s *standby) {
 		const note = "keeps records that the source has deleted"
 		s.expect(0, "topic update t --deletion-protection")
 		s.source.trimBefore(4)
 		s.catchUp(0, "", note)
-		s.expect(0, "mirror promote t"+s.from, note)
+		s.expect(0, "mirror promote t --groups="+s.from, note)
 		s.requireSameRecords(s.fetchAll(1), s.first)
 	})
 }
@@ -321,7 +335,7 @@ func TestFailbackAfterTheSourceWasLost(t *testing.T) {
 	simulateStandby(t, func(s *standby) {
 		s.source.sendWithKafka(numbered(10, 15, 1)) // these are lost
 		s.expect(0, "mirror promote t --source-lost --yes", "from these offsets on: 0@10\n")
-		s.expect(0, "mirror status"+s.from, "its offsets have jumped", "mirror promote t --from")
+		s.expect(0, "mirror status"+s.from, "records that were not copied", "0@10 to 14")
 		s.expect(7, "mirror promote t"+s.from, "t/0 was copied up to offset 10, but its source now ends at 15")
 		saved := s.source.RunCommand(s.ctx, "consume", topic, "--from", "0@10", "--exit-at-end", "-o", "json")
 		if strings.Count(saved.Stdout, "\n") != 5 {
@@ -395,7 +409,7 @@ func TestRepeatedPromotionCopiesGroupsOrSaysWhyNot(t *testing.T) {
 	inv.Covers(t, "INV-B6")
 	simulateStandby(t, func(s *standby) {
 		promote := "mirror promote t" + s.from
-		s.expect(0, promote)
+		s.expect(0, promote+" --yes")
 		s.source.commitOffset(5, "g")
 		s.expect(0, promote)
 		s.requireOffsets("g", "0@5")
@@ -411,7 +425,7 @@ func TestRepeatedPromotionCopiesGroupsOrSaysWhyNot(t *testing.T) {
 
 func TestRepeatedPromotionSeesNoLossInAConvertedTopic(t *testing.T) {
 	simulateStandby(t, func(s *standby) {
-		s.expect(0, "mirror promote --all"+s.from)
+		s.expect(0, "mirror promote --all --groups="+s.from)
 		for _, partitions := range []int32{0, 1} {
 			s.setPartitions(partitions)
 			s.expect(0, "mirror promote --all"+s.from, "can no longer be checked")
@@ -428,7 +442,7 @@ func TestComparisonAndPromotionSurviveTheLossOfASourceBroker(t *testing.T) {
 		source.PowerLoss(b)
 		s.expect(0, "mirror status --compare"+s.from, "60 equal, 0 different")
 		source.start(b)
-		s.expect(0, "mirror promote t"+s.from)
+		s.expect(0, "mirror promote t --groups="+s.from)
 		source.Kill(b)
 		s.expect(0, "mirror promote t"+s.from)
 	})

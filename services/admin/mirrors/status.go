@@ -145,6 +145,9 @@ func (s *Service) describe(ctx context.Context, t *metadata.Topic, ends wire.End
 		}
 		out.Partitions = append(out.Partitions, described)
 	}
+	if !t.IsMirror() && !t.HasCopiedHead() {
+		out.CopiedEndOffsets = listCopiedEnds(t)
+	}
 	toSeeGroups := access.Need{Actions: []access.Action{access.View, access.Manage}, Name: t.Name}
 	if t.IsMirror() && admission.From(ctx).Permits(toSeeGroups) {
 		out.MovedGroups = s.listMovedGroups(t)

@@ -37,7 +37,8 @@ func (c *clusters) readCommits(ctx context.Context, topics []string) (source.Com
 	}
 	selectsTopic := func(name string) bool { return isWanted[name] }
 	commits, listed, err := c.source.ReadCommits(ctx, c.groups.matches, selectsTopic)
-	if err == nil && listed == 0 {
+	c.listsNoGroup.Store(err == nil && listed == 0)
+	if c.listsNoGroup.Load() {
 		c.log.tell("the source lists no group", "if it has any, their offsets are not copied: "+source.AccessAdvice)
 	}
 	return commits, err

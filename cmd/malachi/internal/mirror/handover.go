@@ -39,10 +39,16 @@ func (p *promoter) copyLastGroups(ctx context.Context) error {
 		return err
 	}
 	notes := slices.Concat(left...)
+	if p.listsNoGroup.Load() { // Kafka silently omits the groups that a user may not describe
+		notes = append(notes, "the source may hide its groups: if it has none, pass --groups ''")
+	}
+	p.acceptedNotes = map[string]bool{}
 	for i, m := range pending {
 		p.log.tellEach("topic "+m.GetTopic(), describeStale(m.GetTopic(), unlisted[i].stale))
 		for _, note := range unlisted[i].hidden {
-			notes = append(notes, "topic "+m.GetTopic()+": "+note)
+			note = "topic " + m.GetTopic() + ": " + note
+			notes = append(notes, note)
+			p.acceptedNotes[note] = true // the promotion continues only with consent
 		}
 	}
 	for _, note := range notes {
@@ -105,9 +111,26 @@ func (p *promoter) copyGroupsAgain(
 				err = errors.Join(err, fmt.Errorf("group %s: %s", name, refused[name].GetMessage()))
 			}
 		}
-		errs[i] = err
+		errs[i] = errors.Join(err, p.checkHiddenGroups(ctx, m, commits[m.GetTopic()]))
 	})
 	return cmp.Or(errs...)
+}
+
+// checkHiddenGroups fails if the source has omitted a group from its list, unless the user has
+// accepted that. A group whose coordinator is down is omitted without an error.
+func (p *promoter) checkHiddenGroups(ctx context.Context, m *v1.Mirror, listed map[string][]group.Offset) error {
+	unlisted, err := p.retryUnlistedGroups(ctx, m, listed)
+	for _, note := range unlisted.hidden {
+		note = "topic " + m.GetTopic() + ": " + note
+		switch {
+		case p.acceptedNotes[note]:
+		case p.yes:
+			p.log.tell(note, "accepted because of --yes")
+		default:
+			err = errors.Join(err, fmt.Errorf("%s (to accept that, add --yes)", note))
+		}
+	}
+	return err
 }
 
 // checkUnchanged reports whether a promoted topic still ends where its copy did, and says so if it

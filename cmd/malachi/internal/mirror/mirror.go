@@ -144,6 +144,8 @@ type clusters struct {
 	described atomic.Pointer[source.Cluster]
 	// mayRetry allows retrySource to repeat reads.
 	mayRetry atomic.Bool
+	// listsNoGroup means that the source listed no group at all in the last readCommits.
+	listsNoGroup atomic.Bool
 }
 
 // open does no network I/O with the source. The caller must close the result.

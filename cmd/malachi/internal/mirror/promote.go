@@ -34,6 +34,8 @@ type promoter struct {
 	std     terminal.Streams
 	yes     bool
 	mirrors []*v1.Mirror // as they were last listed before the promotion
+	// acceptedNotes has the notes on hidden groups that the user has confirmed.
+	acceptedNotes map[string]bool
 	// The source as it was last read. Bounds are by topic and partition.
 	cluster *source.Cluster
 	bounds  map[string][]source.Bounds

@@ -282,9 +282,11 @@ type Mirror struct {
 	ReportAge *durationpb.Duration `protobuf:"bytes,6,opt,name=report_age,json=reportAge,proto3" json:"report_age,omitempty"`
 	// Up to 100 groups whose offsets are not copied, because they have committed in this cluster.
 	// Deleting a group's offsets in the topic resumes their copy.
-	MovedGroups   []string `protobuf:"bytes,7,rep,name=moved_groups,json=movedGroups,proto3" json:"moved_groups,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	MovedGroups []string `protobuf:"bytes,7,rep,name=moved_groups,json=movedGroups,proto3" json:"moved_groups,omitempty"`
+	// As in PromoteMirrorResponse. Empty until the promotion has finished.
+	CopiedEndOffsets []int64 `protobuf:"varint,8,rep,packed,name=copied_end_offsets,json=copiedEndOffsets,proto3" json:"copied_end_offsets,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *Mirror) Reset() {
@@ -362,6 +364,13 @@ func (x *Mirror) GetReportAge() *durationpb.Duration {
 func (x *Mirror) GetMovedGroups() []string {
 	if x != nil {
 		return x.MovedGroups
+	}
+	return nil
+}
+
+func (x *Mirror) GetCopiedEndOffsets() []int64 {
+	if x != nil {
+		return x.CopiedEndOffsets
 	}
 	return nil
 }
@@ -1387,7 +1396,7 @@ const file_malachi_v1_mirror_proto_rawDesc = "" +
 	"\x03GAP\x10\x05\x12\x15\n" +
 	"\x11TOMBSTONES_MISSED\x10\x06\x12\x12\n" +
 	"\x0eRECORD_REFUSED\x10\a\x12\x11\n" +
-	"\rSOURCE_DENIED\x10\b\"\xa8\x02\n" +
+	"\rSOURCE_DENIED\x10\b\"\xd6\x02\n" +
 	"\x06Mirror\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\tR\x03uid\x12/\n" +
@@ -1398,7 +1407,8 @@ const file_malachi_v1_mirror_proto_rawDesc = "" +
 	"\x03age\x18\x05 \x01(\v2\x19.google.protobuf.DurationR\x03age\x128\n" +
 	"\n" +
 	"report_age\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\treportAge\x12!\n" +
-	"\fmoved_groups\x18\a \x03(\tR\vmovedGroups\"\xfe\x02\n" +
+	"\fmoved_groups\x18\a \x03(\tR\vmovedGroups\x12,\n" +
+	"\x12copied_end_offsets\x18\b \x03(\x03R\x10copiedEndOffsets\"\xfe\x02\n" +
 	"\x13CreateMirrorRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12%\n" +
 	"\x0esource_cluster\x18\x02 \x01(\tR\rsourceCluster\x12&\n" +
