@@ -114,8 +114,8 @@ func TestRestorePlanRequests(t *testing.T) {
 		if err == nil {
 			_, err = s.Topic(t.Context(), "mem:/old", ClusterID, after, restore.Options{})
 		}
-		// cluster, watermarks, versions, probes, policies, schemas
-		const want = 1 + 1 + 1 + 16 + 1 + 1 + perTopic
+		// cluster, watermarks, the source's level, versions, probes, policies, schemas
+		const want = 1 + 1 + 1 + 1 + 16 + 1 + 1 + perTopic
 		if got := requests(w.Store) - before; err != nil || got != want {
 			t.Errorf("%d requests to restore a topic: %v", got, err)
 		}
