@@ -110,7 +110,8 @@ func TestCopierStopsAtRecordsThatTheSourceHasDeleted(t *testing.T) {
 		stop := target.startCopier(from)
 		source.Sleep(6 * time.Minute) // it would copy the start by now
 		stop()
-		if status := target.RunCommand(source.ctx, "mirror", "status"); !strings.Contains(status.Stdout, "--accept-gap t") {
+		status := target.RunCommand(source.ctx, "mirror", "status")
+		if !strings.Contains(status.Stdout, "--accept-gap t") {
 			source.t.Errorf("the status is %+v", status)
 		}
 		target.requireSameRecords(target.fetchAll(1), kept)

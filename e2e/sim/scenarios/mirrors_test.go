@@ -199,7 +199,9 @@ func TestLookupInAMirrorIsRightOrFails(t *testing.T) {
 
 func (m *mirrored) copyOffset(offset int64) v1.Reason {
 	res := call(m.fixture, m.Client.Mirrors().CopyGroups, &v1.CopyGroupsRequest{
-		Topic: topic, Uid: m.uid, Groups: []*v1.CopiedGroup{{Group: "g", Offsets: []*v1.CopiedOffset{{Offset: offset}}}},
+		Topic:  topic,
+		Uid:    m.uid,
+		Groups: []*v1.CopiedGroup{{Group: "g", Offsets: []*v1.CopiedOffset{{Offset: offset}}}},
 	})
 	return res.GetErrors()["g"].GetDetail().GetReason()
 }

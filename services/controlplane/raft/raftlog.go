@@ -81,10 +81,9 @@ func isDiskError(arg any) bool {
 	}
 	var file *fs.PathError
 	var names *os.LinkError
+	diskErrors := []error{syscall.EIO, syscall.ENOSPC, syscall.EROFS, syscall.EDQUOT}
 	return errors.As(err, &file) || errors.As(err, &names) ||
-		slices.ContainsFunc([]error{syscall.EIO, syscall.ENOSPC, syscall.EROFS, syscall.EDQUOT}, func(errno error) bool {
-			return errors.Is(err, errno)
-		})
+		slices.ContainsFunc(diskErrors, func(errno error) bool { return errors.Is(err, errno) })
 }
 
 // isRoutine reports whether a warning is routine: deliberate configuration, election progress, a

@@ -34,7 +34,11 @@ type Lines struct {
 
 // NewLines returns a reader of lines of at most the given number of bytes.
 func NewLines(r io.Reader, maxBytes int, raw bool) *Lines {
-	return &Lines{r: bufio.NewReaderSize(&stickyErrorReader{r: r}, lineBuffer), raw: raw, maxBytes: maxBytes + lineSlack}
+	return &Lines{
+		r:        bufio.NewReaderSize(&stickyErrorReader{r: r}, lineBuffer),
+		raw:      raw,
+		maxBytes: maxBytes + lineSlack,
+	}
 }
 
 // stickyErrorReader stops reading after the first error, because a terminal would wait for another
