@@ -329,7 +329,9 @@ func (p *planner) planExpiry() {
 		p.skipEmpty(r, front)
 	}
 	// The actions are in the order of age, which puts a range after its ancestors. If only the
-	// first actions are applied, no range loses records while an ancestor keeps older ones.
+	// first actions are applied, no range loses records before an ancestor's expired ones are gone.
+	// An ancestor in another partition can still keep older records, if that partition is at its
+	// floor.
 	for _, r := range advanced {
 		p.out = append(p.out, Action{Kind: Advance, Range: p.in.Ranges[r].ID, Start: start[r]})
 	}

@@ -120,7 +120,10 @@ func (s *Service) Trim(ctx context.Context, trim Trim) (out Trimmed, err error) 
 		return out, err
 	}
 	trim.UID, out.UID = t.UID, t.UID
-	// The bound is fixed before the seals, so that records which arrive during the seals are kept.
+	// An exact bound is fixed before the seals, so that records which arrive during the seals are
+	// kept. Below storage.LevelExactTrims, All selects every segment that is sealed when the topic
+	// is read again, including such records.
+	//
 	// If a range cannot be searched, its bound is too low but safe. The trim then continues, and
 	// reports unresolved at the end.
 	bound, unresolved := s.resolveBound(ctx, t, trim)

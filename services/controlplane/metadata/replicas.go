@@ -21,8 +21,9 @@ const (
 )
 
 // UpdateReplicas applies one ReplicaChange to a sealed segment whose replica version is
-// ExpectVersion. A replica is dropped only if Wanted replicas remain (fewer after eviction). With
-// Gone, set for a decommissioned or removed broker, one is enough. An immediate retry succeeds.
+// ExpectVersion. A replica is dropped only if Wanted replicas remain (fewer after eviction, and
+// none after expiry). With Gone, one is enough, but no proposer sets Gone: the replica of a
+// decommissioned or removed broker is dropped like any other. An immediate retry succeeds.
 type UpdateReplicas struct {
 	TopicName     string
 	Topic         storage.TopicUID

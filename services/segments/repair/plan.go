@@ -211,9 +211,12 @@ func dropsReplica(seg *metadata.Segment, cmd *metadata.UpdateReplicas) bool {
 // current policy, or nil. incomingBytes is what the replicas that are being built count toward
 // maxIncoming.
 //
-// It plans from the cache. That is safe because the command names the version of the replica set,
-// and fails if the set has changed. The drop of a confirmed replica is proposed only if
-// verifyOtherReplicas agrees (INV-R1).
+// It plans from the cache. The command names the version of the replica set, and fails if the set
+// has changed. That version does not cover the policy, so the replication factor can be stale.
+//
+// A planned drop of a confirmed replica is proposed only if verifyOtherReplicas agrees (INV-R1).
+// The caller can also replace a planned rebuild by a drop, for which it verifies the segment's
+// object instead: see findReleasable.
 func (s *Service) planReplicaChange(
 	t *metadata.Topic, seg *metadata.Segment, brokers brokerMap, incomingBytes uint64,
 ) *metadata.UpdateReplicas {

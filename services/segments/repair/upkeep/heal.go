@@ -164,7 +164,7 @@ func (u *Upkeep) Heal(ctx context.Context, topics watch.Changes) HealResult {
 		needsRebuild := isListed && (!held[seg.ID] || damaged[seg.ID])
 		switch {
 		case seg.DeleteTime() != 0:
-		// Retention deletes the replicas of an expired segment, so a repair must not bring one
+		// The sweep deletes the replicas of an expired segment, so a repair must not bring one
 		// back.
 		case isListed && !isIncoming && !damaged[seg.ID] && u.deps.Store.IsLive(seg.ID):
 		// The replica is not sealed locally yet. Finish completes it.
