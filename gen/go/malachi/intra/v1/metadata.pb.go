@@ -3248,7 +3248,7 @@ type SealSegment struct {
 	Digest              uint64                 `protobuf:"fixed64,7,opt,name=digest,proto3" json:"digest,omitempty"`
 	ProducerTableDigest uint64                 `protobuf:"fixed64,8,opt,name=producer_table_digest,json=producerTableDigest,proto3" json:"producer_table_digest,omitempty"`
 	ProducerTableBytes  uint32                 `protobuf:"varint,9,opt,name=producer_table_bytes,json=producerTableBytes,proto3" json:"producer_table_bytes,omitempty"`
-	// Brokers that responded to the fence. Recorded in the log, not in the state.
+	// The fenced brokers that hold all the data. Recorded in the log, not in the state.
 	Votes  []uint64   `protobuf:"fixed64,10,rep,packed,name=votes,proto3" json:"votes,omitempty"`
 	Time   int64      `protobuf:"fixed64,11,opt,name=time,proto3" json:"time,omitempty"`
 	Reason SealReason `protobuf:"varint,12,opt,name=reason,proto3,enum=malachi.internal.v1.SealReason" json:"reason,omitempty"`
