@@ -32,6 +32,9 @@ import (
 // sealTimeout is how long a promotion waits for the seals of the copied ranges.
 const sealTimeout = time.Minute
 
+// jumpOffsets is how far the offsets of a range jump after a loss of unknown size.
+const jumpOffsets = metadata.MaxCopiedSpan + 1
+
 // Deps are the service's collaborators. All are required.
 type Deps struct {
 	ControlPlane *controlplane.ControlPlane
@@ -203,18 +206,30 @@ func (s *Service) awaitSeals(ctx context.Context, t *metadata.Topic) (*metadata.
 	return sealed, err
 }
 
-// findCopiedEnd returns the offset after the last copied one of a promoted partition.
-func findCopiedEnd(p metadata.Partition) int64 {
-	end := p[0].Partition.Base
+// findCopiedEnd returns the offset after the last copied one of a promoted partition. It is 0 for a
+// partition that was added after the promotion.
+func findCopiedEnd(p metadata.Partition) (end int64) {
 	for _, r := range p {
 		if !r.Partition.Copied {
 			break
 		}
-		end = r.Partition.OffsetOf(r.SealedEnd.Next())
-		last := r.Last()
-		if last != nil && last.Loss() != nil && !last.LossKnown() { // the rest is the jump after it
-			end = r.Partition.OffsetOf(last.Loss().From)
-		}
+		end = r.Partition.OffsetOf(findEndBeforeJump(r))
+	}
+	return end
+}
+
+// findEndBeforeJump returns the end of a sealed range, without the jump that follows a loss of
+// unknown size.
+func findEndBeforeJump(r *metadata.Range) storage.Offset {
+	if last := r.Last(); last != nil && last.Loss() != nil && !last.LossKnown() {
+		return last.Loss().From
+	}
+	// Retention removes the segment that records the loss. The child's timeline still shows the
+	// jump, because only --source-lost and a recovery change it.
+	end := r.SealedEnd.Next()
+	changesTimeline := len(r.Children) > 0 && r.Children[0].Timeline != r.ID.Timeline
+	if changesTimeline && end >= jumpOffsets {
+		return end - jumpOffsets
 	}
 	return end
 }
