@@ -4,6 +4,8 @@ import (
 	"errors"
 	"strings"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/mirror/copier"
@@ -24,6 +26,21 @@ func TestAdviceOnAnOpenTransactionWarnsOfFlinksLoss(t *testing.T) {
 	if !strings.Contains(advice, "loses records") || !strings.Contains(advice, "flink stop") {
 		t.Error(advice)
 	}
+}
+
+func TestLastPauseEndsWithTheStandstill(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		watch := &copier.Promotion{}
+		watch.Observe(now(), now(), 0, copier.Bounds{})
+		for _, c := range []struct{ sleep, want time.Duration }{
+			{0, retryPause}, {4700 * time.Millisecond, 300 * time.Millisecond}, {300 * time.Millisecond, retryPause},
+		} {
+			time.Sleep(c.sleep)
+			if got := choosePause(map[place]*copier.Promotion{{}: watch}, now()); got != c.want {
+				t.Errorf("%+v: got %v", c, got)
+			}
+		}
+	})
 }
 
 func TestEndsOfManyPartitionsAreCut(t *testing.T) {

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"maps"
 	"math"
 	"slices"
 	"time"
@@ -28,10 +29,7 @@ func (p *promoter) prepare(ctx context.Context) error {
 		return nil
 	}
 	watches := map[place]*copier.Promotion{}
-	if err := p.awaitEnds(ctx, watches); err != nil {
-		return err
-	}
-	if err := p.checkLastRecords(ctx); err != nil {
+	if err := p.awaitCheckedEnds(ctx, watches); err != nil {
 		return err
 	}
 	if err := p.confirmSettings(ctx); err != nil {
@@ -43,7 +41,30 @@ func (p *promoter) prepare(ctx context.Context) error {
 	if err := p.copyLastStarts(ctx); err != nil {
 		return err
 	}
-	return p.awaitEnds(ctx, watches) // a confirmation can take any time
+	return p.awaitEnds(ctx, watches, true) // a confirmation can take any time
+}
+
+// awaitCheckedEnds waits until every partition is ready, and checks the last records. That takes
+// seconds for many partitions, so it begins while the ends have yet to stand still.
+func (p *promoter) awaitCheckedEnds(ctx context.Context, watches map[place]*copier.Promotion) error {
+	if err := p.awaitEnds(ctx, watches, false); err != nil {
+		return err
+	}
+	checked := p.bounds
+	if err := p.checkLastRecords(ctx); err != nil {
+		return err
+	}
+	if err := p.awaitEnds(ctx, watches, true); err != nil {
+		return err
+	}
+	if maps.EqualFunc(checked, p.bounds, haveSameEnds) {
+		return nil
+	}
+	return p.checkLastRecords(ctx)
+}
+
+func haveSameEnds(a, b []source.Bounds) bool {
+	return slices.EqualFunc(a, b, func(a, b source.Bounds) bool { return a.High == b.High })
 }
 
 // readSource reads the bounds of the mirrors' sources.
@@ -75,16 +96,18 @@ func (p *promoter) readBounds(ctx context.Context, cluster *source.Cluster, mirr
 	return err
 }
 
-// awaitEnds waits until every partition is ready, for as long as the total lag keeps shrinking.
-func (p *promoter) awaitEnds(ctx context.Context, watches map[place]*copier.Promotion) error {
+// awaitEnds waits until every partition ends where its source does, and with mustStandStill until
+// it is ready. It waits for as long as the total lag keeps shrinking.
+func (p *promoter) awaitEnds(ctx context.Context, watches map[place]*copier.Promotion, mustStandStill bool) error {
 	leastLag := int64(math.MaxInt64)
 	progressAt := time.Now()
 	for {
+		polledAt := now()
 		obstacle, lag, err := p.observe(ctx, watches)
 		switch {
 		case ctx.Err() != nil:
 			return exit.ErrInterrupted
-		case err == nil && obstacle == "":
+		case err == nil && obstacle == "", err == nil && lag == 0 && !mustStandStill:
 			return nil
 		case err != nil && (!isTemporary(err) || time.Since(progressAt) > promotePatience):
 			return err
@@ -99,8 +122,20 @@ func (p *promoter) awaitEnds(ctx context.Context, watches map[place]*copier.Prom
 		if obstacle != "" {
 			p.log.tell("waiting", obstacle)
 		}
-		await(ctx, nil, retryPause)
+		await(ctx, nil, choosePause(watches, polledAt))
 	}
+}
+
+// choosePause returns retryPause, or less if all ends will have stood still before then.
+func choosePause(watches map[place]*copier.Promotion, polledAt storage.Time) time.Duration {
+	var stillAt storage.Time
+	for _, w := range watches {
+		stillAt = max(stillAt, w.StillAt())
+	}
+	if stillAt <= polledAt { // the last poll has found another obstacle
+		return retryPause
+	}
+	return min(time.Duration(stillAt-now()), retryPause)
 }
 
 // relist reads the state of the mirrors again.

@@ -25,12 +25,15 @@ type Promotion struct {
 	since                storage.Time
 }
 
+// StillAt returns when the source's last observed end will have stood still for StillFor.
+func (p *Promotion) StillAt() storage.Time { return p.since + StillFor }
+
 // Observe takes the mirror's end, and bounds that were read after it, between began and ended.
 func (p *Promotion) Observe(began, ended storage.Time, end int64, source Bounds) Verdict {
 	if !p.isWatching || source.High != p.high {
 		*p = Promotion{isWatching: true, hasMoved: p.isWatching, high: source.High, since: ended}
 	}
-	isStill := began-p.since >= StillFor
+	isStill := began >= p.StillAt()
 	switch {
 	case end > source.High:
 		return Ahead
