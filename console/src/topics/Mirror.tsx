@@ -72,6 +72,8 @@ function Status({ status }: { status: MirrorStatus }): ReactNode {
   // As in the metric, a partition without a report has lagged since the mirror was created.
   const lag = Math.max(...partitions.map((p) => toMs(p.report?.lag) ?? age));
   const stopped = partitions.filter((p) => p.report?.stop);
+  // After a promotion, every group is expected to commit here.
+  const showsMovedGroups = origin?.state !== TopicMirror_State.PROMOTED && status.movedGroups.length > 0;
   return (
     <>
       {lacksCopier && (
@@ -92,7 +94,7 @@ function Status({ status }: { status: MirrorStatus }): ReactNode {
             ],
             ["Lag", isCopying && `${formatAge(lag)}, including the time since the last report`],
             ["Last report", isCopying && (reportAge === undefined ? "None" : `${formatAge(reportAge)} ago`)],
-            ["Moved groups", status.movedGroups.length > 0 && <MovedGroups names={status.movedGroups} />],
+            ["Moved groups", showsMovedGroups && <MovedGroups names={status.movedGroups} />],
           ]}
         />
       </Card>

@@ -113,7 +113,7 @@ func TestGroupThatIsMerelyUnlistedIsNotDeleted(t *testing.T) {
 			code int
 			text string
 		}{
-			{func(*kmsg.OffsetFetchResponseGroup) {}, 0, ""},
+			{func(*kmsg.OffsetFetchResponseGroup) {}, 0, "did not list it"},
 			{refuse(kerr.GroupAuthorizationFailed), 0, "group g is not copied"},
 			{refuse(kerr.CoordinatorNotAvailable), 7, "COORDINATOR_NOT_AVAILABLE"},
 			{func(g *kmsg.OffsetFetchResponseGroup) { g.Topics = nil }, 7, "no result"},
@@ -154,6 +154,84 @@ func TestPromotionAsksAboutGroupsThatTheSourceDenies(t *testing.T) {
 		s.expect(0, "mirror promote t --yes"+flags, parts...)
 		s.expect(7, "mirror promote t"+flags, "group g1 is not copied", "add --yes")
 		s.requireOffsets("g1", "0@1")
+	})
+}
+
+func TestRepeatedPromotionAcceptsOnlyLastingOmissions(t *testing.T) {
+	inv.Covers(t, "INV-B6")
+	simulateFakeSource(t, 1, func(k *fakeKafka, s *standby) {
+		promote := "mirror promote t" + s.from
+		k.change(func(state *fakeState) { state.offsets["g"] = 1 })
+		s.catchUp(0, "")
+		s.expect(0, promote)
+		k.change(func(state *fakeState) { state.offsets["g"] = 2 })
+		// editLists changes the source's next lists of groups.
+		editLists := func(count int32, edit func(*kmsg.ListGroupsResponse)) {
+			var lists atomic.Int32
+			k.intercept(func(_ kmsg.Request, res kmsg.Response) {
+				if listed, ok := res.(*kmsg.ListGroupsResponse); ok && lists.Add(1) <= count {
+					edit(listed)
+				}
+			})
+		}
+		omit := func(res *kmsg.ListGroupsResponse) { res.Groups = nil }
+		requireNothingAccepted := func(out string) {
+			s.t.Helper()
+			if strings.Contains(out, "accepted because") {
+				s.t.Error(out)
+			}
+		}
+
+		editLists(100, func(res *kmsg.ListGroupsResponse) {
+			res.Groups, res.ErrorCode = nil, kerr.ClusterAuthorizationFailed.Code
+		})
+		requireNothingAccepted(s.expect(7, promote+" --yes", "repeat the command"))
+		editLists(100, omit)
+		s.expect(7, promote, "did not list it", "add --yes")
+		s.expect(0, promote+" --yes", "did not list it: accepted because of --yes")
+		s.requireOffsets("g", "0@1")
+		editLists(1, omit)
+		requireNothingAccepted(s.expect(0, promote+" --yes"))
+		s.requireOffsets("g", "0@2")
+	})
+}
+
+func TestPromotedTopicIsComparedWithItsSource(t *testing.T) {
+	simulateFakeSource(t, 1, func(k *fakeKafka, s *standby) {
+		k.change(func(state *fakeState) { state.offsets["g"] = 1 })
+		s.catchUp(0, "")
+		s.expect(0, "mirror promote t"+s.from)
+		s.commitOffset(3, "own")
+		k.intercept(func(_ kmsg.Request, res kmsg.Response) {
+			if fetched, ok := res.(*kmsg.OffsetFetchResponse); ok && fetched.Groups[0].Group == "own" {
+				fetched.Groups[0].ErrorCode, fetched.Groups[0].Topics = kerr.GroupAuthorizationFailed.Code, nil
+			}
+		})
+		s.expect(0, "mirror promote t"+s.from) // a group that has committed here is not asked for
+		k.change(func(state *fakeState) { state.millis = state.millis[:2] })
+		out := s.expect(0, "mirror status"+s.from, "has lost records that were copied")
+		if strings.Contains(out, "have committed here") {
+			s.t.Error(out)
+		}
+	})
+}
+
+// The source grows during the first check of the last records, and the mirror gets another record.
+func TestPromotionChecksTheLastRecordAgainAfterAnEndHasMoved(t *testing.T) {
+	inv.Covers(t, "INV-B5")
+	simulateFakeSource(t, 1, func(k *fakeKafka, s *standby) {
+		s.catchUp(0, "")
+		m := s.open()
+		var once sync.Once
+		k.intercept(func(req kmsg.Request, _ kmsg.Response) {
+			if req.Key() == kmsg.Fetch.Int16() {
+				once.Do(func() {
+					k.change(func(state *fakeState) { state.millis = append(state.millis, 4) })
+					m.copy(0, 3, 4, copied(3, "a", "lost"))
+				})
+			}
+		})
+		s.expect(5, "mirror promote t --yes"+s.from, "nothing was promoted", "another record at offset 3")
 	})
 }
 

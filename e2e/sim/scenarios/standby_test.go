@@ -410,9 +410,17 @@ func TestRepeatedPromotionCopiesGroupsOrSaysWhyNot(t *testing.T) {
 	simulateStandby(t, func(s *standby) {
 		promote := "mirror promote t" + s.from
 		s.expect(0, promote+" --yes")
+		s.expect(7, promote, "may hide its groups", "add --yes")
 		s.source.commitOffset(5, "g")
 		s.expect(0, promote)
 		s.requireOffsets("g", "0@5")
+
+		s.source.commitOffset(5, "moved")
+		s.commitOffset(3, "moved")
+		s.expect(7, promote, "group moved has other offsets", "add --yes")
+		s.expect(0, promote+" --yes", "group moved has other offsets", "accepted because of --yes")
+		s.commitOffset(8, "moved")
+		s.expect(0, promote)
 
 		s.source.commitOffset(6, "g")
 		s.sendWithKafka(numbered(10, 11, 1))
@@ -429,6 +437,7 @@ func TestRepeatedPromotionSeesNoLossInAConvertedTopic(t *testing.T) {
 		for _, partitions := range []int32{0, 1} {
 			s.setPartitions(partitions)
 			s.expect(0, "mirror promote --all"+s.from, "can no longer be checked")
+			s.expect(0, "mirror status"+s.from, "the ends of the copy are unknown")
 		}
 	})
 }
@@ -444,6 +453,6 @@ func TestComparisonAndPromotionSurviveTheLossOfASourceBroker(t *testing.T) {
 		source.start(b)
 		s.expect(0, "mirror promote t --groups="+s.from)
 		source.Kill(b)
-		s.expect(0, "mirror promote t"+s.from)
+		s.expect(0, "mirror promote t --yes"+s.from)
 	})
 }

@@ -149,7 +149,7 @@ func (s *Service) describe(ctx context.Context, t *metadata.Topic, ends wire.End
 		out.CopiedEndOffsets = listCopiedEnds(t)
 	}
 	toSeeGroups := access.Need{Actions: []access.Action{access.View, access.Manage}, Name: t.Name}
-	if t.IsMirror() && admission.From(ctx).Permits(toSeeGroups) {
+	if admission.From(ctx).Permits(toSeeGroups) {
 		out.MovedGroups = s.listMovedGroups(t)
 	}
 	return out

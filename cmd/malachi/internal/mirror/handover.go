@@ -17,6 +17,12 @@ import (
 	"github.com/malachilog/malachi/services/kafka/source"
 )
 
+// noGroupNote needs consent, because Kafka silently omits the groups that a user may not describe.
+const noGroupNote = "the source may hide its groups: if it has none, pass --groups ''"
+
+// errOmitted means that the source has omitted a group from its list, but has its offsets.
+var errOmitted = errors.New("the source's list of groups is incomplete")
+
 // copyLastGroups copies the groups before the promotion, and asks before it leaves any out. It only
 // names the groups that the source has deleted.
 func (p *promoter) copyLastGroups(ctx context.Context) error {
@@ -30,7 +36,7 @@ func (p *promoter) copyLastGroups(ctx context.Context) error {
 	errs := make([]error, len(pending))
 	each.Run(len(pending), concurrency, func(i int) {
 		m := pending[i]
-		left[i], errs[i] = p.copyGroupsOf(ctx, m, commits[m.GetTopic()])
+		left[i], errs[i] = p.copyGroupsOf(ctx, m, commits[m.GetTopic()], false)
 		if errs[i] == nil {
 			unlisted[i], errs[i] = p.retryUnlistedGroups(ctx, m, commits[m.GetTopic()])
 		}
@@ -39,33 +45,43 @@ func (p *promoter) copyLastGroups(ctx context.Context) error {
 		return err
 	}
 	notes := slices.Concat(left...)
-	if p.listsNoGroup.Load() { // Kafka silently omits the groups that a user may not describe
-		notes = append(notes, "the source may hide its groups: if it has none, pass --groups ''")
+	if p.listsNoGroup.Load() {
+		notes = append(notes, noGroupNote)
 	}
-	p.acceptedNotes = map[string]bool{}
 	for i, m := range pending {
 		p.log.tellEach("topic "+m.GetTopic(), describeStale(m.GetTopic(), unlisted[i].stale))
-		for _, note := range unlisted[i].hidden {
-			note = "topic " + m.GetTopic() + ": " + note
-			notes = append(notes, note)
-			p.acceptedNotes[note] = true // the promotion continues only with consent
-		}
+		notes = append(notes, describeHidden(m, unlisted[i])...)
 	}
+	p.acceptedNotes = map[string]bool{}
 	for _, note := range notes {
 		terminal.Say(p.std.Err, "malachi: %s", note)
+		p.acceptedNotes[note] = true // the promotion continues only with consent
 	}
 	return flags.Confirm(ctx, p.std, p.yes || len(notes) == 0, "Promote without the source's offsets of these groups?")
 }
 
-// copyGroupsOf describes each group that keeps other offsets than it has in the source.
+func describeHidden(m *v1.Mirror, unlisted unlistedGroups) (notes []string) {
+	for _, note := range unlisted.hidden {
+		notes = append(notes, "topic "+m.GetTopic()+": "+note)
+	}
+	return notes
+}
+
+// copyGroupsOf describes each group that keeps other offsets than it has in the source. After the
+// promotion, a transient refusal is an error instead, because no later step copies that group.
 func (p *promoter) copyGroupsOf(
-	ctx context.Context, m *v1.Mirror, groups map[string][]group.Offset,
-) (notes []string, _ error) {
-	refused, err := p.copyGroups(ctx, m.GetTopic(), m.GetUid(), groups, false)
+	ctx context.Context, m *v1.Mirror, groups map[string][]group.Offset, isAfterPromotion bool,
+) (notes []string, failure error) {
+	refused, err := p.copyGroups(ctx, m.GetTopic(), m.GetUid(), groups, isAfterPromotion)
 	if err != nil {
 		return nil, err
 	}
 	for _, name := range slices.Sorted(maps.Keys(refused)) {
+		isTransient := !hasMoved(refused[name]) && refused[name].GetDetail().GetRetryDelay() != nil
+		if isAfterPromotion && isTransient {
+			failure = errors.Join(failure, fmt.Errorf("group %s: %s", name, refused[name].GetMessage()))
+			continue
+		}
 		here, err := p.readOffsetsHere(ctx, m.GetTopic(), name)
 		// A group that cannot be described here counts as different.
 		isUnreadable := exit.Code(err) == exit.Denied || exit.Code(err) == exit.WrongUsage
@@ -82,14 +98,15 @@ func (p *promoter) copyGroupsOf(
 				"copied: %s", name, m.GetTopic(), explainRefusal(m.GetTopic(), name, refused[name])))
 		}
 	}
-	return notes, nil
+	return notes, failure
 }
 
 // copyGroupsAgain follows the promotion, because until then a delayed call of a running copier can
 // store older offsets. It takes the mirrors whose sources have not grown, so that the commits still
-// mean the same records here.
+// mean the same records here. With failsIfOmitted, a group that has offsets but that the source did
+// not list causes errOmitted, even if the user has accepted that.
 func (p *promoter) copyGroupsAgain(
-	ctx context.Context, mirrors []*v1.Mirror, ends copiedEnds, commits source.Commits,
+	ctx context.Context, mirrors []*v1.Mirror, ends copiedEnds, commits source.Commits, failsIfOmitted bool,
 ) error {
 	errs := make([]error, len(mirrors))
 	each.Run(len(mirrors), concurrency, func(i int) {
@@ -103,25 +120,25 @@ func (p *promoter) copyGroupsAgain(
 				return
 			}
 		}
-		refused, err := p.copyGroups(ctx, m.GetTopic(), m.GetUid(), commits[m.GetTopic()], true)
-		for _, name := range slices.Sorted(maps.Keys(refused)) {
-			// copyLastGroups has asked about the refusals that last.
-			isTransient := !hasMoved(refused[name]) && refused[name].GetDetail().GetRetryDelay() != nil
-			if isTransient {
-				err = errors.Join(err, fmt.Errorf("group %s: %s", name, refused[name].GetMessage()))
-			}
+		notes, copyErr := p.copyGroupsOf(ctx, m, commits[m.GetTopic()], true)
+		unlisted, listErr := p.retryUnlistedGroups(ctx, m, commits[m.GetTopic()])
+		if failsIfOmitted && unlisted.hasOmitted {
+			errs[i] = errOmitted
+			return
 		}
-		errs[i] = errors.Join(err, p.checkHiddenGroups(ctx, m, commits[m.GetTopic()]))
+		if p.listsNoGroup.Load() {
+			notes = append(notes, noGroupNote)
+		}
+		notes = append(notes, describeHidden(m, unlisted)...)
+		errs[i] = errors.Join(copyErr, listErr, p.requireConsent(notes))
 	})
 	return cmp.Or(errs...)
 }
 
-// checkHiddenGroups fails if the source has omitted a group from its list, unless the user has
-// accepted that. A group whose coordinator is down is omitted without an error.
-func (p *promoter) checkHiddenGroups(ctx context.Context, m *v1.Mirror, listed map[string][]group.Offset) error {
-	unlisted, err := p.retryUnlistedGroups(ctx, m, listed)
-	for _, note := range unlisted.hidden {
-		note = "topic " + m.GetTopic() + ": " + note
+// requireConsent fails for each note that the user has accepted neither before the promotion nor
+// with --yes.
+func (p *promoter) requireConsent(notes []string) (err error) {
+	for _, note := range notes {
 		switch {
 		case p.acceptedNotes[note]:
 		case p.yes:

@@ -1,7 +1,6 @@
 package mirror
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -34,7 +33,7 @@ type promoter struct {
 	std     terminal.Streams
 	yes     bool
 	mirrors []*v1.Mirror // as they were last listed before the promotion
-	// acceptedNotes has the notes on hidden groups that the user has confirmed.
+	// acceptedNotes has the notes on groups that the user has confirmed.
 	acceptedNotes map[string]bool
 	// The source as it was last read. Bounds are by topic and partition.
 	cluster *source.Cluster
@@ -100,16 +99,29 @@ func (p *promoter) run(ctx context.Context, names []string) error {
 	if err != nil {
 		return err
 	}
+	err = p.finish(ctx, ends, true)
+	if errors.Is(err, errOmitted) {
+		// A list omits the groups of a coordinator that is down. That coordinator has responded
+		// since, so the next list should have them.
+		err = p.finish(ctx, ends, false)
+	}
+	p.showSizeLimits(ctx)
+	return err
+}
+
+// finish checks the source's ends after the promotion, and copies the groups a last time.
+func (p *promoter) finish(ctx context.Context, ends copiedEnds, failsIfOmitted bool) error {
 	// The commits are read before the source's ends. If those have not moved, no commit can be of a
 	// record that was not copied.
 	commits, groupsErr := p.readLastCommits(ctx)
 	complete, endsErr := p.checkEnds(ctx, ends)
-	groupsErr = cmp.Or(groupsErr, p.copyGroupsAgain(ctx, complete, ends, commits))
+	if groupsErr == nil { // otherwise the unread groups would count as hidden
+		groupsErr = p.copyGroupsAgain(ctx, complete, ends, commits, failsIfOmitted)
+	}
 	if groupsErr != nil {
 		groupsErr = fmt.Errorf("promoted, but the last group offsets are not copied: repeat the command: %w: %w",
 			groupsErr, exit.ErrPartly)
 	}
-	p.showSizeLimits(ctx)
 	return errors.Join(endsErr, groupsErr)
 }
 
@@ -245,11 +257,14 @@ func (p *promoter) showMovedEnds(topic string, ends []int64) (moved int) {
 		if number < len(ends) {
 			end = ends[number]
 		}
-		if b.High != end {
-			moved++
-			terminal.Say(p.std.Err,
-				"malachi: partition %s/%d was copied up to offset %d, but its source now ends at %d",
-				topic, number, end, b.High)
+		if b.High == end {
+			continue
+		}
+		moved++
+		text := fmt.Sprintf("partition %s/%d was copied up to offset %d, but its source now ends at %d",
+			topic, number, end, b.High)
+		if p.log.swap(text, "told") { // the ends can be checked twice
+			terminal.Say(p.std.Err, "malachi: %s", text)
 		}
 	}
 	return moved

@@ -128,6 +128,8 @@ type unlistedGroups struct {
 	stale []string
 	// hidden has a note for each group that may have offsets in the source, which are not copied.
 	hidden []string
+	// hasOmitted means that one of the hidden groups does have offsets in the source.
+	hasOmitted bool
 }
 
 // findUnlistedGroups asks the source by name for the groups that exist here or that --groups names.
@@ -161,6 +163,7 @@ func (c *clusters) findUnlistedGroups(
 		case err != nil:
 			return unlistedGroups{}, err
 		case hasCommits:
+			found.hasOmitted = true
 			found.hidden = append(found.hidden,
 				fmt.Sprintf("group %s is not copied: it has offsets in the source, which did not list it", name))
 		case existsHere[name]:

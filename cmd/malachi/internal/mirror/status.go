@@ -112,7 +112,10 @@ differ. It allows for those that retention or compaction has removed.`,
 func summarize(m *v1.Mirror) topicStatus {
 	t := topicStatus{
 		Topic: m.GetTopic(), State: m.GetOrigin().GetState().String(), SourceCluster: m.GetOrigin().GetSourceCluster(),
-		MovedGroups: append([]string{}, m.GetMovedGroups()...),
+		MovedGroups: []string{},
+	}
+	if !isPromoted(m) { // afterwards, every group is expected to commit here
+		t.MovedGroups = append(t.MovedGroups, m.GetMovedGroups()...)
 	}
 	if m.GetReportAge() != nil {
 		t.ReportAgeSeconds = new(m.GetReportAge().AsDuration().Seconds())
