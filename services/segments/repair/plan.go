@@ -6,6 +6,7 @@ import (
 	"iter"
 	"maps"
 	"slices"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -101,12 +102,21 @@ func weighIncoming(seg *metadata.Segment) uint64 {
 // replicas in full first. It reports whether it found work.
 func (s *Service) dropReplicas(ctx context.Context, topics iter.Seq[*metadata.Topic]) bool {
 	var busy, releaseFails atomic.Bool
-	brokers := s.brokersByID()
+	brokers, refresh := s.brokersByID(), s.newPolicyRefresher(ctx)
 	admit, stop := context.WithCancel(ctx)
 	defer stop()
 	pool := upkeep.NewPool()
 	for t, seg := range listSealedByRisk(topics) {
 		cmd := s.tryPlan(ctx, t, seg, brokers, 0)
+		if cmd != nil && dropsReplica(seg, cmd) {
+			// The cache may have missed a raise of the replication factor, or the binding of the
+			// topic to another policy. The drop is planned again after both are read (INV-C15).
+			current, err := refresh(t)
+			if err != nil {
+				continue
+			}
+			cmd = s.tryPlan(ctx, current, seg, brokers, 0)
+		}
 		if cmd == nil {
 			continue
 		}
@@ -131,6 +141,30 @@ func (s *Service) dropReplicas(ctx context.Context, topics iter.Seq[*metadata.To
 	pool.Wait()
 	s.releaseFails.Store(releaseFails.Load())
 	return busy.Load()
+}
+
+// newPolicyRefresher returns a function that brings the cached policy of a topic up to date, and
+// returns the topic from the cache. It serves one scan: it makes at most one linearizable read of
+// the policies and one of each topic, and does not repeat a read that has failed.
+func (s *Service) newPolicyRefresher(ctx context.Context) func(*metadata.Topic) (*metadata.Topic, error) {
+	cp, results := s.deps.ControlPlane, map[storage.TopicUID]error{}
+	readState := sync.OnceValues(func() (*root.State, error) { return cp.ReadState(ctx) })
+	return func(t *metadata.Topic) (*metadata.Topic, error) {
+		err, wasRead := results[t.UID]
+		if !wasRead {
+			if _, err = readState(); err == nil {
+				_, err = cp.ReadTopic(ctx, t.Name)
+			}
+			if results[t.UID] = err; err != nil {
+				s.log.DebugContext(ctx, "keeping surplus replicas: the policy could not be confirmed",
+					"topic", t.Name, "error", err)
+			}
+		}
+		if err != nil {
+			return nil, err
+		}
+		return cp.CachedActiveTopic(t.UID)
+	}
 }
 
 // repeatScan calls scan with the unsettled topics until ctx is done: every interval, up to
@@ -214,9 +248,10 @@ func dropsReplica(seg *metadata.Segment, cmd *metadata.UpdateReplicas) bool {
 // It plans from the cache. The command names the version of the replica set, and fails if the set
 // has changed. That version does not cover the policy, so the replication factor can be stale.
 //
-// A planned drop of a confirmed replica is proposed only if verifyOtherReplicas agrees (INV-R1).
-// The caller can also replace a planned rebuild by a drop, for which it verifies the segment's
-// object instead: see findReleasable.
+// A planned drop of a confirmed replica is therefore proposed only if it is planned again after a
+// linearizable read of the policy (INV-C15), and if verifyOtherReplicas agrees (INV-R1). The caller
+// can also replace a planned rebuild by a drop, which is justified by the segment's verified object
+// and not by the policy: see findReleasable.
 func (s *Service) planReplicaChange(
 	t *metadata.Topic, seg *metadata.Segment, brokers brokerMap, incomingBytes uint64,
 ) *metadata.UpdateReplicas {
@@ -368,7 +403,8 @@ func (s *Service) partitionReplicas(seg *metadata.Segment, brokers brokerMap) (s
 // verifyOtherReplicas reports whether enough intact replicas remain after a drop. It reads them,
 // because a listed broker may have been offline at the seal, or its replica may have become
 // corrupt. An expired segment needs none, and neither does an evicted one whose object this broker
-// can verify.
+// can verify. It trusts cmd.Wanted, as the state machine does, so the caller must have confirmed
+// the policy.
 func (s *Service) verifyOtherReplicas(ctx context.Context, seg *metadata.Segment, cmd *metadata.UpdateReplicas) bool {
 	if seg.DeleteTime() != 0 {
 		return true

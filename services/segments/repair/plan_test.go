@@ -357,6 +357,69 @@ func TestStaleMetadataDeletesNoReplica(t *testing.T) {
 	})
 }
 
+// laggingCache has missed a change of the replication factor from 1 to 3. It catches up with the
+// linearizable read that missed names.
+type laggingCache struct {
+	ControlPlane
+	missed                 string
+	stateErr               error
+	stateReads, topicReads int
+}
+
+func (c *laggingCache) ReadState(ctx context.Context) (*root.State, error) {
+	if c.stateReads++; c.stateErr != nil {
+		return nil, c.stateErr
+	}
+	return c.ControlPlane.ReadState(ctx)
+}
+
+func (c *laggingCache) ReadTopic(ctx context.Context, name string) (*metadata.Topic, error) {
+	c.topicReads++
+	return c.ControlPlane.ReadTopic(ctx, name)
+}
+
+func (c *laggingCache) CachedPolicyOf(t *metadata.Topic) (root.Policy, bool) {
+	policy, resolved := c.ControlPlane.CachedPolicyOf(t)
+	if (c.missed == "state" && c.stateReads == 0) || (c.missed == "topic" && c.topicReads == 0) {
+		policy.ReplicationFactor = 1
+	}
+	return policy, resolved
+}
+
+func TestStalePolicyDropsNoReplica(t *testing.T) {
+	inv.Covers(t, "INV-C15")
+	for name, c := range map[string]struct {
+		factor                           int
+		missed                           string
+		stateErr, topicErr               error
+		replicas, stateReads, topicReads int
+	}{
+		"nothing to drop":  {factor: 3, replicas: 3},
+		"lowered factor":   {factor: 2, replicas: 2, stateReads: 1, topicReads: 1},
+		"missed raise":     {factor: 3, missed: "state", replicas: 3, stateReads: 1, topicReads: 1},
+		"missed binding":   {factor: 3, missed: "topic", replicas: 3, stateReads: 1, topicReads: 1},
+		"unreadable state": {factor: 1, stateErr: storage.ErrUnavailable, replicas: 3, stateReads: 1},
+		"unreadable topic": {factor: 1, topicErr: storage.ErrUnavailable, replicas: 3, stateReads: 1, topicReads: 1},
+	} {
+		w := newWorld(t, brokerA, brokerB, brokerC)
+		topic := w.AddTopic("t")
+		first, second := w.AddSealed(topic, brokerA, brokerB, brokerC), w.AddSealed(topic, brokerA, brokerB, brokerC)
+		w.SetIntact(true)
+		w.SetReplicationFactor(c.factor)
+		w.ReadErr = c.topicErr
+		s, cache := w.service(), &laggingCache{ControlPlane: w, missed: c.missed, stateErr: c.stateErr}
+		s.deps.ControlPlane = cache
+		s.dropReplicas(t.Context(), s.listTopics(true))
+		if a, b := w.Segment(first.ID).N(), w.Segment(second.ID).N(); a != c.replicas || b != c.replicas {
+			t.Errorf("%s: the segments have %d and %d replicas, want %d", name, a, b, c.replicas)
+		}
+		if cache.stateReads != c.stateReads || cache.topicReads != c.topicReads {
+			t.Errorf("%s: %d reads of the state and %d of the topic, want %d and %d",
+				name, cache.stateReads, cache.topicReads, c.stateReads, c.topicReads)
+		}
+	}
+}
+
 func TestUnderReplicationIsReported(t *testing.T) {
 	w := newWorld(t, brokerA, brokerB, brokerC, brokerD)
 	c := w.service()
