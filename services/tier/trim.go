@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"math"
 	"slices"
 	"time"
 
@@ -23,17 +22,15 @@ func (s *Service) Roll(ctx context.Context, name string) (sealed int, err error)
 	if err != nil {
 		return 0, err
 	}
-	open, _, err := s.findNonEmptyOpen(ctx, t)
+	open, err := s.findNonEmptyOpen(ctx, t)
 	if err != nil {
 		return 0, err
 	}
 	return len(open), s.sealAndWait(ctx, t, open)
 }
 
-// findNonEmptyOpen returns the open segments that hold committed records, and their offset count.
-func (s *Service) findNonEmptyOpen(
-	ctx context.Context, t *metadata.Topic,
-) (open []storage.SegmentID, offsets uint64, err error) {
+// findNonEmptyOpen returns the open segments that hold committed records.
+func (s *Service) findNonEmptyOpen(ctx context.Context, t *metadata.Topic) (open []storage.SegmentID, err error) {
 	ranges := t.Ranges()
 	ends, errs := make([]storage.End, len(ranges)), make([]error, len(ranges))
 	each.Run(len(ranges), maxConcurrentBounds, func(i int) {
@@ -42,15 +39,14 @@ func (s *Service) findNonEmptyOpen(
 		}
 	})
 	if err := cmp.Or(errs...); err != nil {
-		return nil, 0, err
+		return nil, err
 	}
 	for i, r := range ranges {
 		if end := ends[i]; r.Open != nil && end.Holds(r.Open.Base) {
 			open = append(open, r.Open.ID)
-			offsets += uint64(end.Next() - r.Open.Base)
 		}
 	}
-	return open, offsets, nil
+	return open, nil
 }
 
 func (s *Service) sealAndWait(ctx context.Context, t *metadata.Topic, open []storage.SegmentID) error {
@@ -120,22 +116,21 @@ func (s *Service) Trim(ctx context.Context, trim Trim) (out Trimmed, err error) 
 		return out, err
 	}
 	trim.UID, out.UID = t.UID, t.UID
-	// An exact bound is fixed before the seals, so that records which arrive during the seals are
-	// kept. Below storage.LevelExactTrims, All selects every segment that is sealed when the topic
-	// is read again, including such records.
+	// The bound is fixed before the seals, so that records which arrive during the seals are kept.
+	// Below storage.LevelExactTrims, All cannot keep those that share a segment with older records.
 	//
 	// If a range cannot be searched, its bound is too low but safe. The trim then continues, and
 	// reports unresolved at the end.
 	bound, unresolved := s.resolveBound(ctx, t, trim)
 	bound.SkipsPages = bound.IsExact && trim.BucketOptional
 	var open []storage.SegmentID
-	var openOffsets uint64
 	if bound.IsExact {
 		open = listSealsFor(t, bound, trim.All)
 	} else if trim.All {
-		if open, openOffsets, err = s.findNonEmptyOpen(ctx, t); err != nil {
-			return out, err
+		if unresolved != nil {
+			return out, unresolved
 		}
+		open = listSealsFor(t, bound, true)
 	}
 	if len(open) > 0 && !trim.DryRun {
 		if bound.IsExact {
@@ -148,6 +143,9 @@ func (s *Service) Trim(ctx context.Context, trim Trim) (out Trimmed, err error) 
 		if t, err = s.readTrimmable(ctx, trim); err != nil {
 			return out, err
 		}
+		if !bound.IsExact {
+			extendToSeals(t, open, bound)
+		}
 	}
 	if trim.KafkaOffsets != nil { // Kafka Streams deletes records while their producers can still retry
 		bound.Prepare = s.Compact.SaveProducers
@@ -157,7 +155,9 @@ func (s *Service) Trim(ctx context.Context, trim Trim) (out Trimmed, err error) 
 		out.Open, out.Hidden = len(open), 0 // the open segments would be sealed and deleted
 	}
 	if trim.DryRun && !bound.IsExact {
-		out.Offsets += openOffsets
+		for _, id := range open {
+			out.Offsets += uint64(bound.Offsets[id.Range] - t.Range(id.Range).Open.Base)
+		}
 	}
 	if err == nil && trim.DryRun && unresolved != nil {
 		err = fmt.Errorf("the records that a trim of topic %s would delete cannot be counted, because a range could "+
@@ -188,9 +188,19 @@ func (s *Service) Trim(ctx context.Context, trim Trim) (out Trimmed, err error) 
 	return out, nil
 }
 
-// listSealsFor returns the open segments that an exact trim must seal first. A trim never ends in
-// the open segment of an elastic range, whose primary can therefore check a condition without a
-// read of the metadata (INV-K2). Kafka Streams trims its partitions too often for that.
+// extendToSeals raises a bound to the ends of the segments that a trim has sealed. They may have
+// grown since the bound was fixed, and a trim that is not exact would then keep all their records.
+func extendToSeals(t *metadata.Topic, sealed []storage.SegmentID, bound retention.Bound) {
+	for _, id := range sealed {
+		if seg := t.Segment(id); seg != nil {
+			bound.Offsets[id.Range] = seg.End.Next()
+		}
+	}
+}
+
+// listSealsFor returns the open segments that a trim must seal first. A trim never ends in the open
+// segment of an elastic range, whose primary can therefore check a condition without a read of the
+// metadata (INV-K2). Kafka Streams trims its partitions too often for that.
 func listSealsFor(t *metadata.Topic, bound retention.Bound, all bool) (open []storage.SegmentID) {
 	for _, r := range t.Ranges() {
 		if r.Open != nil && bound.Offsets[r.ID] > r.Open.Base && (all || !r.Partition.Pinned) {
@@ -214,17 +224,14 @@ func (s *Service) sealOrSpare(
 	return err
 }
 
-// resolveBound converts a request into an offset for each range, if the feature level allows that.
-// After an error the bound is still safe, but selects too little.
+// resolveBound converts a request into an offset for each range. Below storage.LevelExactTrims, a
+// time stays a time. After an error the bound is still safe, but selects too little.
 func (s *Service) resolveBound(ctx context.Context, t *metadata.Topic, trim Trim) (retention.Bound, error) {
 	bound := retention.Bound{
 		IsExact: s.Topics.CachedState().Level >= storage.LevelExactTrims, IsKafka: trim.KafkaOffsets != nil,
 	}
-	if !bound.IsExact && !bound.IsKafka {
+	if !bound.IsExact && !bound.IsKafka && !trim.All {
 		bound.Time = trim.Before
-		if trim.All {
-			bound.Time = math.MaxInt64
-		}
 		return bound, nil
 	}
 	ctx, cancel := limitStep(ctx, maxBoundTime)

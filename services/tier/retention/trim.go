@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 
 	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -65,12 +66,12 @@ const maxConcurrentTrims = 32
 
 // ExpireBefore deletes what a bound selects from the front of each range.
 // t must come from a linearizable read. If a page is unreadable, an exact trim hides its records,
-// and any other trim deletes nothing.
+// any other trim deletes nothing, and a dry run fails.
 func (s *Service) ExpireBefore(
 	ctx context.Context, t *metadata.Topic, before Bound, dryRun bool,
 ) (total Expired, _ error) {
 	for {
-		plans, err := s.planTrims(ctx, t, before)
+		plans, err := s.planTrims(ctx, t, before, dryRun)
 		if err != nil {
 			return total, err
 		}
@@ -108,7 +109,7 @@ func (s *Service) ExpireBefore(
 }
 
 // planTrims returns a plan for each range, in the topic's order.
-func (s *Service) planTrims(ctx context.Context, t *metadata.Topic, before Bound) ([]rangeTrim, error) {
+func (s *Service) planTrims(ctx context.Context, t *metadata.Topic, before Bound, dryRun bool) ([]rangeTrim, error) {
 	ranges := t.Ranges()
 	plans, errs := make([]rangeTrim, len(ranges)), make([]error, len(ranges))
 	each.Run(len(ranges), maxConcurrentTrims, func(i int) {
@@ -117,7 +118,13 @@ func (s *Service) planTrims(ctx context.Context, t *metadata.Topic, before Bound
 			*plan, errs[i] = planTrim(ctx, t, r, before, s.deps.ReadPage)
 			return
 		}
-		*plan, _ = planTrim(ctx, t, r, before, s.deps.Fold.ReadPage) // deleteHidden retries the page
+		var err error
+		*plan, err = planTrim(ctx, t, r, before, s.deps.Fold.ReadPage)
+		if err != nil && dryRun { // a real trim continues, because deleteHidden retries the page
+			errs[i] = fmt.Errorf("the segments that a trim of topic %s would delete cannot be counted, because a "+
+				"page could not be read (%s): try again later, or trim without a preview (--yes): %w",
+				t.Name, storage.Text(err), storage.ErrUnavailable)
+		}
 		plan.hideRest(r, before)
 		plan.Hidden = uint64(max(plan.start, plan.trimmed, r.FirstVisible()) - plan.start)
 	})

@@ -157,6 +157,52 @@ func TestTrimOfAllKeepsTheRecordsThatArriveDuringIt(t *testing.T) {
 	})
 }
 
+func TestTrimOfAllKeepsLaterSegmentsBelowTheLevelOfExactTrims(t *testing.T) {
+	Bubble(t, func(t *testing.T, w *World) {
+		const committed = 7 // in every open segment of a World
+		w.Root.Level = storage.LevelExactTrims - 1
+		topic := w.CreateTopic("orders", 1)
+		w.LeaveOpen(topic, topic.Ranges()[0], w.BuildBatch(batch.Options{}, make([]batch.Record, committed)...))
+		w.StartAll()
+		s := w.Brokers[BrokerB].Service
+		planned, err := s.Trim(t.Context(), tier.Trim{Topic: topic.Name, All: true, DryRun: true})
+		if err != nil || planned.Open != 1 || planned.Offsets != committed {
+			t.Errorf("planned %+v, want one open segment with %d offsets: %v", planned, committed, err)
+		}
+		time.AfterFunc(time.Second+time.Millisecond, func() { // between two polls of the trim
+			for range 2 { // the first record joins the open segment, and the second starts another
+				w.SealBatches(topic, 0, w.BuildBatch(batch.Options{}, batch.Record{}))
+			}
+		})
+		did, err := s.Trim(t.Context(), tier.Trim{Topic: topic.Name, All: true})
+		r := w.Topic(topic.UID).Ranges()[0]
+		if err != nil || did.Segments != 1 || r.Start != committed+1 || r.SealedEnd.Next() != committed+2 {
+			t.Errorf("deleted %+v, which leaves %+v, want only the first segment deleted: %v", did, r, err)
+		}
+	})
+}
+
+func TestDryRunOfATrimFailsIfAPageIsUnreadable(t *testing.T) {
+	FoldingBubble(t, func(t *testing.T, w *World) {
+		w.Root.Level = storage.LevelExactTrims
+		w.StartAll()
+		topic := w.FoldedTopic("orders", 4)
+		convert(w, topic, 1)
+		first := w.Brokers[BrokerA].LiveSegments(topic)[1].Base
+		DeleteKeysWith(t, w.Store, AllPages)
+		s := w.Restart().Service
+		trim := tier.Trim{Topic: topic.Name, KafkaOffsets: map[int32]int64{0: int64(first)}, DryRun: true}
+		if planned, err := s.Trim(t.Context(), trim); !errors.Is(err, storage.ErrUnavailable) {
+			t.Errorf("a dry run counts only %d segments, and returns %v", planned.Segments, err)
+		}
+		trim.DryRun = false
+		_, err := s.Trim(t.Context(), trim)
+		if start := w.Topic(topic.UID).Partition(0).Start(); start != int64(first) {
+			t.Errorf("the partition starts at %d, want %d: %v", start, first, err)
+		}
+	})
+}
+
 func TestTrimFreesOlderSegmentsOfARangeThatCannotBeSearched(t *testing.T) {
 	FoldingBubble(t, func(t *testing.T, w *World) {
 		w.Root.Level = storage.LevelExactTrims
