@@ -37,6 +37,7 @@ const (
 	brokersOffline                   // an offline broker may hold more
 	copyDiffers                      // a replica is valid but does not match
 	objectUnavailable                // the object may hold more
+	tooManyGaps                      // intact data follows more gaps than can be recorded
 	allDiffer                        // the combined data is valid but does not match
 	copiesChange                     // the replicas changed during the inspection
 	dataLost                         // some data exists nowhere
@@ -63,6 +64,8 @@ func (h *inventory) assessLoss(seg *metadata.Segment) verdict {
 		return copyDiffers
 	case errors.Is(h.err, storage.ErrUnavailable):
 		return objectUnavailable
+	case errors.Is(h.err, healing.ErrTooManyGaps):
+		return tooManyGaps
 	case lost == 0:
 		return allDiffer
 	case h.err != nil && !errors.Is(h.err, storage.ErrCorrupt):
@@ -92,6 +95,10 @@ func (h *inventory) formatAdvice(seg *metadata.Segment, v verdict) string {
 			" is valid but does not match the metadata: report this as a bug; nothing is overwritten"
 	case objectUnavailable:
 		return "its object is unreadable and may hold more data: retry when the bucket is available: " + h.err.Error()
+	case tooManyGaps:
+		return fmt.Sprintf("the segment is corrupt in more than %d places, which is the most that can be recorded, "+
+			"so accepting the loss would also discard intact records: restore an intact replica, "+
+			"or move the consumers past the segment", metadata.MaxLostRegions)
 	case allDiffer:
 		return "the combined data is valid but does not match the metadata: report this as a bug; " +
 			"nothing is overwritten"

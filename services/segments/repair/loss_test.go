@@ -54,6 +54,10 @@ func TestLossRequiresResponseFromEveryHolder(t *testing.T) {
 			"the object does not answer", inventory{recoverable: left(short), err: storage.ErrUnavailable}, true,
 			objectUnavailable, "when the bucket is available",
 		},
+		{
+			"too many gaps", inventory{recoverable: left(short, place), err: healing.ErrTooManyGaps}, false,
+			tooManyGaps, "more than 1000 places",
+		},
 		{"all are another", inventory{recoverable: left(other)}, false, allDiffer, "does not match the metadata"},
 		{
 			"one has more than all had",

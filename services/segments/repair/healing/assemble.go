@@ -32,7 +32,8 @@ type Assembled struct {
 
 // Assemble reads each batch of a sealed segment from any source in which it is valid, up to the end
 // in the metadata. Replicas are usually corrupt in different places, so together they may be
-// complete. It returns storage.ErrUnavailable if the object is needed but unreadable.
+// complete. It returns storage.ErrUnavailable if the object is needed but unreadable, and
+// ErrTooManyGaps if the result omits intact batches because their gaps cannot be recorded.
 func (c *Healer) Assemble(ctx context.Context, seg *metadata.Segment) (Assembled, error) {
 	return c.assemble(ctx, seg, nil)
 }

@@ -30,6 +30,10 @@ const (
 	maxFooterBytes = 9 << 20
 )
 
+// ErrTooManyGaps means that intact batches follow more gaps than the metadata can record for a
+// segment.
+var ErrTooManyGaps = errors.New("the segment has too many gaps")
+
 // makePlaceholder builds the batch that replaces lost data.
 func makePlaceholder(p metadata.LostRegion) ([]reader.Batch, error) {
 	data := batch.Lost(p.Base, p.Records, p.Appended, int(p.Bytes))
@@ -43,11 +47,12 @@ func (f *sources) lostBefore(pos int64) []metadata.LostRegion {
 }
 
 // markLost records a gap at the summary's position and returns its placeholders. It returns none if
-// no valid batch follows before last, in which case the whole tail is lost.
+// no valid batch follows before last, in which case the whole tail is lost. Errors: ErrTooManyGaps,
+// and those of reading the sources.
 func (f *sources) markLost(t *segment.Summary, last boundary) ([]reader.Batch, error) {
 	at := boundary{t.Pos, t.End}
 	next, err := f.findResumePoint(at, last)
-	if err != nil || next.pos >= last.pos || len(f.lost) >= metadata.MaxLostRegions {
+	if err != nil || next.pos >= last.pos {
 		return nil, err
 	}
 	appended, err := f.findNextIntactTime(next, last)
@@ -59,6 +64,9 @@ func (f *sources) markLost(t *segment.Summary, last boundary) ([]reader.Batch, e
 	// so each gets at least one byte and one record.
 	limit := uint64(metadata.MaxLostRecords(f.isSparse))
 	n := max((size+storage.MaxBatchBytes-1)/storage.MaxBatchBytes, int64((records+limit-1)/limit))
+	if int64(len(f.lost))+n > metadata.MaxLostRegions {
+		return nil, ErrTooManyGaps
+	}
 	var out []reader.Batch
 	for ; n > 0; n-- {
 		p := metadata.LostRegion{
@@ -130,8 +138,8 @@ func (f *sources) findResumePoint(at, last boundary) (boundary, error) {
 		return last, err
 	}
 	// No source has a valid header here, so search for the next one. A segment can record only
-	// MaxLostRegions gaps, after which its whole tail is lost. When half of them are used, the
-	// index is ignored, which merges gaps that are close together.
+	// MaxLostRegions gaps. When half of them are used, the index is ignored, which merges gaps that
+	// are close together.
 	if len(f.lost) >= metadata.MaxLostRegions/2 {
 		indexed = nil
 	}

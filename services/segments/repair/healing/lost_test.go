@@ -2,6 +2,7 @@ package healing
 
 import (
 	"bytes"
+	"errors"
 	"slices"
 	"testing"
 
@@ -139,6 +140,38 @@ func TestOnlyCorruptBatchIsLost(t *testing.T) {
 	}
 }
 
+func TestIntactBatchesAfterTooManyGapsAreNotReportedAsLost(t *testing.T) {
+	const most = metadata.MaxLostRegions
+	defer func(n int) { pageBytes = n }(pageBytes)
+	pageBytes = 16 << 10 // each gap costs several reads of a page
+	made, at := buildNestedSegment(t, most+3)
+	for name, c := range map[string]struct {
+		isCorrupt func(k int) bool
+		end       storage.End
+		err       error
+	}{
+		"at the limit":            {func(k int) bool { return k < most }, made.End, nil},
+		"above the limit":         {func(k int) bool { return k <= most }, at[most].end, ErrTooManyGaps},
+		"at the limit and a tail": {func(k int) bool { return k != most }, at[most+1].end, nil},
+	} {
+		file := bytes.Clone(made.File)
+		for k := range most + 3 {
+			if c.isCorrupt(k) {
+				file[at[k+1].pos-1] ^= 1
+			}
+		}
+		b := brokers(t, 1)[0]
+		b.deps.Objects = inBucket{data: file}
+		got, err := b.Assemble(t.Context(), &metadata.Segment{
+			ID: id, End: made.End, DataBytes: uint64(made.Bytes), Digest: made.Digest,
+			Object: &metadata.Object{Attempt: 1},
+		})
+		if !errors.Is(err, c.err) || got.End != c.end || len(got.Lost) != most {
+			t.Errorf("%s: %d gaps before %d and %v, want %d and %v", name, len(got.Lost), got.End, err, c.end, c.err)
+		}
+	}
+}
+
 func TestBatchesBetweenTwoCorruptHeadersAreKept(t *testing.T) {
 	inv.Covers(t, "INV-R5")
 	made, at := buildNestedSegment(t, 300)
@@ -222,7 +255,7 @@ func TestBatchesInsideALargeRecordAreNotABoundary(t *testing.T) {
 	}
 }
 
-func TestCloseGapsBecomeOneBeforeTheTailIsLost(t *testing.T) {
+func TestCloseGapsBecomeOneNearTheLimit(t *testing.T) {
 	made, at := buildNestedSegment(t, 300)
 	made.File[at[5].pos+30] ^= 1
 	made.File[at[290].pos+30] ^= 1
