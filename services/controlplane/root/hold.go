@@ -161,10 +161,11 @@ func DeletingSettings(change Settings, unset []string) []string {
 	}, func(name string) bool { return !change.Sets(name) && !slices.Contains(unset, name) })
 }
 
-// heldAfter returns the held changes of the policy p after an update that produces a version.
-func (r *rules) heldAfter(p NamedPolicy, c *UpdatePolicy, version uint64) []heldChange {
+// heldAfter returns the held changes of the policy p after an update that produces a version. ok
+// is false if the update needs a hold, and the feature level has none.
+func (r *rules) heldAfter(p NamedPolicy, c *UpdatePolicy, version uint64) (_ []heldChange, ok bool) {
 	if c.Time == 0 && !c.Confirmed {
-		return p.held
+		return p.held, true
 	}
 	named := DeletingSettings(c.Change, c.Unset)
 	var held []heldChange
@@ -193,7 +194,10 @@ func (r *rules) heldAfter(p NamedPolicy, c *UpdatePolicy, version uint64) []held
 		}
 	}
 	if c.Confirmed || undo.isEmpty() {
-		return held
+		return held, true
+	}
+	if r.maxHeldChanges == 0 {
+		return nil, false
 	}
 	if held = append(held, undo); len(held) > r.maxHeldChanges {
 		// Dropping the oldest change loses its settings. Its successor therefore keeps all records
@@ -201,7 +205,7 @@ func (r *rules) heldAfter(p NamedPolicy, c *UpdatePolicy, version uint64) []held
 		held[1].keepsAll, held[1].end = true, max(held[0].end, held[1].end)
 		held = held[1:]
 	}
-	return held
+	return held, true
 }
 
 func (h heldChange) isEmpty() bool { return !h.keepsAll && h.former == Settings{} && len(h.unset) == 0 }

@@ -291,6 +291,17 @@ func TestHoldKeepsTheEarlierLimitAndSurvivesManyChanges(t *testing.T) {
 	}
 }
 
+func TestHoldIsRefusedBelowItsFeatureLevel(t *testing.T) {
+	m, found := New(storage.CurrentLevel), founding(1)
+	found.Level = storage.LevelHolds - 1
+	want(t, m, found, OutcomeOK)
+	before := m.State()
+	want(t, m, goldenHoldCommands()[1], OutcomeInvalid)
+	if m.State() != before {
+		t.Error("the refused update has changed the state")
+	}
+}
+
 // A new setting that deletes records must be added to DeletingSettings.
 func TestOnlyDeletingSettingsChangeWhatIsKept(t *testing.T) {
 	topic := &metadata.Topic{Overrides: override.Set{

@@ -421,7 +421,11 @@ func (c *UpdatePolicy) apply(s *State) (*State, Result) {
 	case !exists:
 		all = slices.Insert(all, i, NamedPolicy{Name: name})
 	}
-	all[i].held = s.rules().heldAfter(all[i], c, s.PolicyVersion+1)
+	held, ok := s.rules().heldAfter(all[i], c, s.PolicyVersion+1)
+	if !ok {
+		return s, Result{Outcome: OutcomeInvalid, Detail: "the cluster's feature level cannot hold a change"}
+	}
+	all[i].held = held
 	all[i].Settings = all[i].Settings.Change(c.Change, c.Unset)
 	all[i].Version = s.PolicyVersion + 1
 	next := s.withPolicyChange(all, c.Nonce)
