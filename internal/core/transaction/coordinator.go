@@ -244,8 +244,9 @@ func (c Coordinator) AddPositions(
 // End commits or aborts the transaction of a Kafka producer. It returns the producer's identity for
 // the next transaction, which has a new epoch if bumpsEpoch is set. A commit returns only when its
 // records are readable, because the transaction of another ID could otherwise overtake it (INV-X3).
-// A repeated call has the same result. Errors: ErrFenced, ErrUnknownProducer, ErrState,
-// ErrAbortOnly, ErrStagingLost, ErrBusy.
+// A call that is repeated after a success has the same result. With ErrStagingLost, End aborts the
+// transaction and fences the producer, so a repeated commit gets ErrFenced. Other errors:
+// ErrUnknownProducer, ErrState, ErrAbortOnly, ErrBusy.
 func (c Coordinator) End(
 	ctx context.Context, id string, producer Identity, commit, bumpsEpoch bool,
 ) (Identity, error) {
