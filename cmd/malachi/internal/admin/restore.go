@@ -182,7 +182,7 @@ func reportProblems(plan *v1.PlanRestoreResponse, faults []error, std terminal.S
 
 func restoreTable(plan *v1.PlanRestoreResponse, row func(...any)) {
 	row("TOPIC", "RECORDS", "BYTES", "SEGMENTS", "HOLES", "KEPT", "NOTE")
-	for _, t := range plan.GetTopics() {
+	for _, t := range omitDeletedPredecessors(plan) {
 		row(cmp.Or(t.GetName(), t.GetUid()), t.GetRecords(), t.GetBytes(), t.GetSegments(), len(t.GetHoles()),
 			t.GetKept(), cmp.Or(t.GetNotRestorable(), t.GetNote()))
 		if t.GetAlreadyRestored() {
@@ -221,6 +221,23 @@ func restoreTable(plan *v1.PlanRestoreResponse, row func(...any)) {
 	if plan.GetOpensProtectedData() {
 		row("", "", "", "", "", "", "WARNING: these topics were protected, and will be open to everyone")
 	}
+}
+
+// omitDeletedPredecessors returns a plan's topics, except the deleted ones whose name is in use
+// again, as after an undelete. Their rows would seem to say that the current topic is lost.
+func omitDeletedPredecessors(plan *v1.PlanRestoreResponse) []*v1.RestorableTopic {
+	isInUse := map[string]bool{}
+	for _, t := range plan.GetTopics() {
+		if !t.GetDeleted() {
+			isInUse[t.GetName()] = true
+		}
+	}
+	for _, t := range plan.GetOmitted() {
+		isInUse[t.GetName()] = true
+	}
+	return slices.DeleteFunc(slices.Clone(plan.GetTopics()), func(t *v1.RestorableTopic) bool {
+		return t.GetDeleted() && isInUse[t.GetName()]
+	})
 }
 
 func describeTransactionRoles(t *v1.RestorableTopic) (notes []string) {
@@ -323,7 +340,11 @@ func restoreTopics(
 		if n := restored.GetGroups(); n > 0 {
 			groups = terminal.Count(n, "consumer group") + ", "
 		}
-		terminal.Say(std.Err, "%s %s: up to %s, %s, %skept %s", verb, t.GetName(), terminal.Count(restored.GetRecords(),
+		name := t.GetName()
+		if f.as != "" && f.as != name {
+			name += " as " + f.as
+		}
+		terminal.Say(std.Err, "%s %s: up to %s, %s, %skept %s", verb, name, terminal.Count(restored.GetRecords(),
 			"record"), terminal.Count(restored.GetBytes(), "byte"), groups, restored.GetKept())
 	}
 	if f.topic != "" && done == 0 && len(faults) == 0 {
