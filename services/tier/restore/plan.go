@@ -298,7 +298,14 @@ func (p *planner) planFolded(s *manifest.Segment) {
 	s.Folded = &f
 	p.out.Segments += int(f.Segments)
 	p.out.Bytes += f.ObjectBytes
-	p.out.Offsets += p.countVisible(s.Base, s.End)
+	p.out.Offsets += min(countUsed(s), p.countVisible(s.Base, s.End))
+}
+
+// countUsed counts the offsets of an entry, except those that a mirror is known to have left
+// unused. After a jump in the mirror's source, those are trillions.
+func countUsed(s *manifest.Segment) uint64 {
+	offsets := uint64(s.End.Next() - s.Base)
+	return offsets - min(offsets, s.Unused)
 }
 
 // countVisible counts the offsets of a span that no trim has hidden.
@@ -353,7 +360,7 @@ func (p *planner) attachObject(
 	if s.Compacted != nil {
 		p.out.Offsets += min(s.Compacted.Records, p.countVisible(s.Base, end))
 	} else {
-		p.out.Offsets += p.countVisible(s.Base, end)
+		p.out.Offsets += min(countUsed(s), p.countVisible(s.Base, end))
 	}
 }
 

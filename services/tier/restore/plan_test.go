@@ -211,6 +211,15 @@ func ended(t *Topic) (out []storage.RangeID) {
 	return out
 }
 
+func TestPlanDoesNotCountUnusedOffsets(t *testing.T) {
+	jump := sealed(1, 10, 1)
+	jump.End, jump.Unused = 10+1<<39, 1<<39-3
+	out := plan(t, input(topic(active(rangeID(0, 0), storage.Slice{}, sealed(0, 0, 1), jump))))
+	if out.Offsets != 13 {
+		t.Errorf("%d offsets, want 13", out.Offsets)
+	}
+}
+
 func TestDeletedStaysDeleted(t *testing.T) {
 	inv.Covers(t, "INV-T14")
 	m := topic(active(rangeID(0, 0), storage.Slice{}, sealed(0, 0, 1), sealed(1, 10, 1)))

@@ -201,7 +201,7 @@ func (s *Service) Source(ctx context.Context, url string, named storage.ClusterI
 	case len(others) == 0:
 		return named, fmt.Errorf("no other cluster has data in %s: %w", url, storage.ErrInvalid)
 	case len(others) > 1:
-		return named, fmt.Errorf("several clusters have data in %s, select one of %v: %w",
+		return named, fmt.Errorf("several clusters have data in %s, select one of %v with --cluster: %w",
 			url, others, storage.ErrInvalid)
 	}
 	return others[0], nil
