@@ -43,6 +43,7 @@ func Run(ctx context.Context, root *cobra.Command, args []string) int {
 	root.SetArgs(args)
 	cmd, err := root.ExecuteContextC(ctx)
 	if err != nil {
+		err = session.ExplainIgnoredKey(cmd, err)
 		terminal.Say(root.ErrOrStderr(), "malachi: %s", terminal.Lines(exit.Message(err)))
 	}
 	if err == nil && cmd.Flags().Changed("ranges") && slices.ContainsFunc(args, isPartitionsFlag) {

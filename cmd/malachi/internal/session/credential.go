@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"os"
 	"strconv"
 	"strings"
@@ -48,6 +49,29 @@ func resolveKey(cmd *cobra.Command, ofProfile string, useEnv bool) (keySource, e
 		return resolveKeyFile(cmd, env.file)
 	}
 	return env, nil
+}
+
+// ExplainIgnoredKey adds the cause to an authentication error if --server or MALACHI_SERVER has
+// kept the command from using the key of the current profile. It returns other errors unchanged.
+func ExplainIgnoredKey(cmd *cobra.Command, err error) error {
+	if !errors.Is(err, client.ErrUnauthenticated) {
+		return err
+	}
+	servers, source := FlagOrEnv(cmd, "server", "MALACHI_SERVER")
+	named, _ := FlagOrEnv(cmd, "profile", "")
+	keyFile, _ := FlagOrEnv(cmd, "key-file", "MALACHI_KEY_FILE")
+	ignoresProfile := strings.TrimSpace(servers) != "" && named == ""
+	hasOtherKey := keyFile != "" || os.Getenv("MALACHI_KEY") != ""
+	if !ignoresProfile || hasOtherKey {
+		return err
+	}
+	all, unreadable := readProfiles()
+	name := cmp.Or(os.Getenv("MALACHI_PROFILE"), all.Current)
+	if unreadable != nil || all.Profiles[name].KeyFile == "" {
+		return err
+	}
+	return fmt.Errorf("%w; the key of profile %s was not used, because %s is set: "+
+		"to use the profile, pass --profile %s", err, name, source, name)
 }
 
 // pipedKey is the context key of a credential that was read from a pipe.
