@@ -148,17 +148,26 @@ func (s *Service) GetAccessStatus(
 			"then run `malachi cluster level %[1]d`", storage.LevelAccessControl))
 	}
 	out.Warnings = append(out.Warnings, findIgnoredCertificates(&st.Access, reports)...)
-	out.Denials, out.Keys = mergeReports(reports)
+	out.Denials, out.Keys = mergeReports(reports, st.Access.Mode())
 	return out, nil
 }
 
 // mergeReports sums the brokers' denials, and returns the newest gate.MaxDenials of them. It also
 // returns the last use of each key.
-func mergeReports(reports map[storage.BrokerID]*intrav1.GetAccessUsageResponse) ([]*v1.Denial, []*v1.KeyUse) {
-	denials, keys := map[[4]string]*v1.Denial{}, map[[2]string]*v1.KeyUse{}
+func mergeReports(
+	reports map[storage.BrokerID]*intrav1.GetAccessUsageResponse, mode access.Mode,
+) ([]*v1.Denial, []*v1.KeyUse) {
+	type kind struct {
+		user, address, message, missing string
+		despiteMode                     bool
+	}
+	denials, keys := map[kind]*v1.Denial{}, map[[2]string]*v1.KeyUse{}
 	for _, r := range reports {
 		for _, d := range r.GetDenials() {
-			id := [4]string{d.GetUser(), d.GetAddress(), d.GetMessage(), d.GetMissing().String()}
+			id := kind{
+				d.GetUser(), d.GetAddress(), d.GetMessage(), d.GetMissing().String(),
+				gate.IsEnforcedDespite(mode, d.GetProcedure()),
+			}
 			if other := denials[id]; other != nil {
 				if other.GetLastTime().AsTime().After(d.GetLastTime().AsTime()) {
 					d, other = other, d

@@ -50,6 +50,8 @@ type Denial struct {
 type denialKey struct {
 	User, Address, Text string
 	Grant               access.Grant
+	// despiteMode keeps calls that were refused apart from those that only would be.
+	despiteMode bool
 }
 
 // auditLog writes audit events, and keeps the table of denials.
@@ -120,9 +122,11 @@ func (a *auditLog) logChange(ctx context.Context, c access.Caller, call admissio
 
 // logDenial counts a denial. The first of its kind since the last summary is logged immediately.
 func (a *auditLog) logDenial(
-	ctx context.Context, c access.Caller, call admission.Call, need access.Need, d *access.Denial, enforced bool,
+	ctx context.Context, c access.Caller, call admission.Call, need access.Need, d *access.Denial, mode access.Mode,
 ) {
 	key := denialKey{User: c.Name(), Address: admission.HostOf(call.Peer), Text: d.Text}
+	key.despiteMode = IsEnforcedDespite(mode, call.Route)
+	enforced := mode == access.Enforce || key.despiteMode
 	if d.Grant.Validate() == nil { // otherwise it is a caller's text of any length
 		key.Grant = d.Grant
 	}
@@ -217,7 +221,8 @@ func (a *auditLog) list(st *access.State) []Denial {
 		return st.Allows(cmp.Or(st.User(d.User), &access.User{Name: d.User}), d.need) ||
 			slices.ContainsFunc(all, func(other Denial) bool {
 				return other.Grantable && other.User == d.User && other.Grant != d.Grant &&
-					countGrants(other.need) < countGrants(d.need) && (access.Grants{other.Grant}).Meet(d.need)
+					countGrants(other.need) < countGrants(d.need) && (access.Grants{other.Grant}).Meet(d.need) &&
+					!IsEnforcedDespite(st.Mode(), other.Route) // it must not hide a call that enforcing would break
 			})
 	})
 }

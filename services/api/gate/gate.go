@@ -127,6 +127,13 @@ func (g *Gate) Admit(ctx context.Context, call admission.Call) (context.Context,
 	return ctx, p, nil
 }
 
+// IsEnforcedDespite reports whether a route is enforced although the mode lets calls pass. Its
+// denials then say nothing about what the enforce mode would change.
+func IsEnforcedDespite(mode access.Mode, route string) bool {
+	r := findRule(route)
+	return mode != access.Enforce && r != nil && r.everyMode
+}
+
 // Usage returns the denials that the current grants do not resolve, and the last use of each key.
 func (g *Gate) Usage() ([]Denial, []KeyUse) {
 	return g.audit.list(g.deps.State()), g.usage.listKeys()

@@ -356,6 +356,31 @@ func TestAuditModeSuggestsTheLeastGrant(t *testing.T) {
 	})
 }
 
+func TestAuditModeKeepsRefusedCallsApart(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := newWorld(t)
+		w.apply(access.Change{Mode: access.Audit})
+		w.apply(user("u", access.Limits{}))
+		for name, reason := range map[string]v1.Reason{
+			"u":       v1.Reason_PERMISSION_DENIED, // the grant admin would allow both calls
+			"unknown": v1.Reason_UNAUTHENTICATED,   // both calls have the same cause
+		} {
+			w.want(w.produce(name, "t", 0), 0)
+			w.want(w.call(name, api.AccessServiceSetAccessProcedure, &v1.SetAccessRequest{}, 0), reason)
+		}
+		denials, _ := w.Usage()
+		refused := 0
+		for _, d := range denials {
+			if IsEnforcedDespite(access.Audit, d.Route) {
+				refused++
+			}
+		}
+		if len(denials) != 4 || refused != 2 {
+			t.Errorf("%d refused in %+v", refused, denials)
+		}
+	})
+}
+
 func TestDenialsAreBoundedAndAllCounted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t)

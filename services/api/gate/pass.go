@@ -261,7 +261,7 @@ func (p *pass) authorize(ctx context.Context) error {
 		p.recorded = true
 		logged := *denial
 		logged.Grantable = denial.Grantable && !p.rule.onlyReads
-		p.gate.audit.logDenial(ctx, p.caller, p.call, unmet, &logged, p.isEnforced())
+		p.gate.audit.logDenial(ctx, p.caller, p.call, unmet, &logged, p.mode)
 	}
 	if p.excused = !p.isEnforced(); p.excused {
 		return nil

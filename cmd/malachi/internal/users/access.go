@@ -78,7 +78,8 @@ func confirmEnforce(ctx context.Context, s *session.Session, std terminal.Stream
 	if down := status.GetUnreachableBrokers(); len(down) > 0 {
 		terminal.Say(std.Err, "malachi: the denials of these brokers are unknown: %s", strings.Join(down, ", "))
 	}
-	recent := slices.DeleteFunc(status.GetDenials(), func(d *v1.Denial) bool {
+	_, wouldBeRefused := splitDenials(status.GetDenials())
+	recent := slices.DeleteFunc(wouldBeRefused, func(d *v1.Denial) bool {
 		return time.Since(d.GetLastTime().AsTime()) > recentDenial
 	})
 	if len(recent) == 0 {
@@ -124,7 +125,7 @@ func writeStatus(row func(...any), status *v1.GetAccessStatusResponse) {
 	case len(status.GetDenials()) == 0:
 		row("No recorded call lacks a grant.")
 	case status.GetMode() == v1.AccessMode_AUDIT:
-		writeDenials(row, "WOULD BE REFUSED", status.GetDenials())
+		writeAuditDenials(row, status.GetDenials())
 	default:
 		writeDenials(row, "REFUSED", status.GetDenials())
 	}
@@ -134,6 +135,31 @@ func writeStatus(row func(...any), status *v1.GetAccessStatusResponse) {
 	}
 	for _, k := range status.GetKeys() {
 		row(k.GetUser(), k.GetKeyId(), k.GetLastTime())
+	}
+}
+
+// splitDenials separates the calls that every mode refuses from those that only enforce refuses.
+func splitDenials(all []*v1.Denial) (refused, wouldBeRefused []*v1.Denial) {
+	for _, d := range all {
+		if gate.IsEnforcedDespite(access.Audit, d.GetProcedure()) {
+			refused = append(refused, d)
+		} else {
+			wouldBeRefused = append(wouldBeRefused, d)
+		}
+	}
+	return refused, wouldBeRefused
+}
+
+func writeAuditDenials(row func(...any), all []*v1.Denial) {
+	refused, wouldBeRefused := splitDenials(all)
+	if len(wouldBeRefused) > 0 {
+		writeDenials(row, "WOULD BE REFUSED", wouldBeRefused)
+	} else {
+		row("Enforcing would not change the outcome of any recorded call.")
+	}
+	if len(refused) > 0 {
+		row()
+		writeDenials(row, "REFUSED IN EVERY MODE", refused)
 	}
 }
 
