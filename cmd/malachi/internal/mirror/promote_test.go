@@ -35,7 +35,7 @@ func TestLastPauseEndsWithTheStandstill(t *testing.T) {
 		for _, c := range []struct{ sleep, want time.Duration }{
 			{0, retryPause}, {4700 * time.Millisecond, 300 * time.Millisecond}, {300 * time.Millisecond, retryPause},
 		} {
-			time.Sleep(c.sleep)
+			synctest.Sleep(c.sleep)
 			if got := choosePause(map[place]*copier.Promotion{{}: watch}, now()); got != c.want {
 				t.Errorf("%+v: got %v", c, got)
 			}
