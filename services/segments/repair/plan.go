@@ -155,7 +155,8 @@ func (s *Service) newPolicyRefresher(ctx context.Context) func(*metadata.Topic) 
 			if _, err = readState(); err == nil {
 				_, err = cp.ReadTopic(ctx, t.Name)
 			}
-			if results[t.UID] = err; err != nil {
+			results[t.UID] = err
+			if err != nil {
 				s.log.DebugContext(ctx, "keeping surplus replicas: the policy could not be confirmed",
 					"topic", t.Name, "error", err)
 			}

@@ -367,7 +367,8 @@ type laggingCache struct {
 }
 
 func (c *laggingCache) ReadState(ctx context.Context) (*root.State, error) {
-	if c.stateReads++; c.stateErr != nil {
+	c.stateReads++
+	if c.stateErr != nil {
 		return nil, c.stateErr
 	}
 	return c.ControlPlane.ReadState(ctx)
