@@ -12,7 +12,7 @@ type Level uint32
 
 // CurrentLevel is the highest level this build supports, and the level of clusters it bootstraps.
 // In an older cluster, the build writes at that cluster's level.
-const CurrentLevel Level = 21
+const CurrentLevel Level = 22
 
 // Level 1, first written by 0.1.0.
 const (
@@ -244,3 +244,5 @@ const (
 	// LevelDirectDecommission allows decommissioning a draining broker without activating it first.
 	LevelDirectDecommission Level = 21
 )
+
+// Level 22, first written by 0.7.0.
