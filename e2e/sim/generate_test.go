@@ -187,7 +187,7 @@ func generate(seed uint64, steps int) script {
 			s.steps = append(s.steps, next)
 		}
 	}
-	return s
+	return drawUpgrade(s)
 }
 
 // isWorthwhile reports whether a kind should follow the earlier steps of a script with a length.

@@ -76,6 +76,7 @@ var kinds = []kind{
 	{"trespass TOPIC produce|transact|read|fence|kafka", 2, (*run).trespass, "PutUser kafka/SASLAuthenticate"},
 
 	{"replay LAYOUT faults|crash|moves|discard", 5, (*run).replay, ""},
+	{"sustain-burst 0|1", 3, (*run).sustainBurst, ""},
 	{"conditions LAYOUT", 3, (*run).chainConditions, ""},
 	{"block-range 0|0|3|5", 3, (*run).blockRange, ""},
 	{"count-copies 1|2|3|3|3|5|5 quorum|quorum|all", 3, (*run).countCopies, ""},
@@ -148,6 +149,7 @@ var kinds = []kind{
 	{"recover-early BROKER", 1, (*run).recoverEarly, ""},
 	{"split-shard", 1, (*run).splitShard, "AddVnode"},
 	{"cancel-split 0s|0s|20ms|200ms", 1, (*run).cancelSplit, "SplitVnode CancelVnodeSplit"},
+	{"raise-level", 0, (*run).raiseLevel, "RaiseLevel"}, // see drawUpgrade
 	{"add-broker", 1, (*run).addBroker, ""},
 	{"remove-broker BROKER", 1, (*run).removeBroker, "SetBrokerState"},
 	{"wait 1s|6s|20s", 5, (*run).wait, ""},
@@ -186,7 +188,6 @@ var omittedCalls = map[string]string{
 	"kafka/AlterPartitionAssignments": "it only changes how many replicas Metadata lists, through UpdateTopic",
 	"Join Reconcile":                  "a member that polls needs neither",
 	"GiveUpTransaction":               "it tears a transaction on purpose; see e2e/sim/scenarios",
-	"RaiseLevel":                      "all brokers have one version; see e2e/upgrade",
 	"ReclaimBucket":                   "it follows a clone or a rollback of all disks, after which the manual promises nothing",
 }
 

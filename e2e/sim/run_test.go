@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -18,6 +19,7 @@ import (
 	"github.com/malachilog/malachi/e2e/sim/model"
 	"github.com/malachilog/malachi/e2e/sim/world"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/storage"
 )
 
 const segmentMaxBytes, segmentMaxAge = 64 << 10, 15 * time.Second
@@ -33,6 +35,7 @@ type run struct {
 	rng    *rand.Rand
 	names  int // for uniqueName
 	limits limits
+	level  storage.Level // of the cluster, and of the target of a restore
 
 	activities []*activity
 	writers    map[string]*writer
@@ -83,13 +86,14 @@ var disturbances = strings.Fields(`restore restore-as recover recover-several re
 
 // withoutPolicy lists the kinds that a deleted policy stays deleted for.
 var withoutPolicy = strings.Fields(`check resume group kafka-group bind sweep restore split-shard
-	wait day power-loss kill restart blank-disk cut reset-connections disk bucket heal`)
+	wait day power-loss kill restart blank-disk cut reset-connections disk bucket heal raise-level`)
 
 func runScript(t *testing.T, w *world.World, s script) {
 	r := &run{
 		t: t, world: w, model: model.New(time.Now), rng: rand.New(rand.NewPCG(s.seed, 2)),
 		cursors: map[*model.Topic]string{}, checked: map[model.Reader]int{}, outOfReach: []string{salvageDir},
 		limits: s.limits, writers: map[string]*writer{}, finalSubjects: map[string]subjectState{},
+		level: cmp.Or(s.level, storage.CurrentLevel),
 	}
 	if seconds := s.limits["compaction.marker-seconds"]; seconds > 0 {
 		r.model.MarkerAge = time.Duration(seconds) * time.Second / 2 // it dates a marker by the response
@@ -98,7 +102,7 @@ func runScript(t *testing.T, w *world.World, s script) {
 	defer r.faults.Wait()
 	r.startCluster(s.brokers)
 	r.createFixtures()
-	fmt.Printf("started %d brokers in %d zones\n", s.brokers, len(zoneNames))
+	fmt.Printf("started %d brokers in %d zones, at level %d\n", s.brokers, len(zoneNames), r.level)
 	for i, step := range s.steps {
 		fmt.Printf("step %2d  %s  %s", i+1, time.Now().UTC().Format("02T15:04:05.000"), step)
 		r.finishBefore(step[0])
@@ -123,7 +127,7 @@ func runScript(t *testing.T, w *world.World, s script) {
 
 func (r *run) startCluster(brokers int) {
 	cfg := world.ClusterConfig{
-		Name: r.uniqueName("c") + "b", Brokers: brokers, Zones: zoneNames, Configure: r.limits.configure,
+		Name: r.uniqueName("c") + "b", Brokers: brokers, Zones: zoneNames, Level: r.level, Configure: r.limits.configure,
 	}
 	if r.hasUsers() {
 		cfg.Key = keyOf(adminUser)

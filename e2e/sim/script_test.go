@@ -6,6 +6,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/malachilog/malachi/storage"
 )
 
 // step is the name of a kind, followed by its arguments. It never refers to another step, so every
@@ -18,6 +20,7 @@ func (s step) String() string { return strings.Join(s, " ") }
 type script struct {
 	seed    uint64
 	brokers int
+	level   storage.Level // at the start; 0 means the current level
 	limits  limits
 	steps   []step
 }
@@ -27,6 +30,9 @@ const scriptHeader = "seed %d brokers %d\n"
 func (s script) String() string {
 	var text strings.Builder
 	fmt.Fprintf(&text, scriptHeader, s.seed, s.brokers)
+	if s.level != 0 {
+		fmt.Fprintf(&text, "level %d\n", s.level)
+	}
 	for _, name := range slices.Sorted(maps.Keys(s.limits)) {
 		fmt.Fprintln(&text, "limit", name, s.limits[name])
 	}
@@ -46,6 +52,11 @@ func parseScript(text string) (s script, _ error) {
 			if _, err := fmt.Sscanf(fields.String(), scriptHeader, &s.seed, &s.brokers); err != nil {
 				return s, fmt.Errorf("the first line is %q, not like %q", fields, "seed 1 brokers 3")
 			}
+		case fields[0] == "level":
+			if len(fields) != 2 || number(fields[1]) <= 0 || number(fields[1]) > int(storage.CurrentLevel) {
+				return s, fmt.Errorf("%q names no feature level: want 1 to %d", fields, storage.CurrentLevel)
+			}
+			s.level = storage.Level(number(fields[1]))
 		case fields[0] == "limit":
 			if len(fields) != 3 || limitChoices[fields[1]] == "" || number(fields[2]) <= 0 {
 				return s, fmt.Errorf("%q is no limit: see limits_test.go", fields)
@@ -65,16 +76,21 @@ func parseScript(text string) (s script, _ error) {
 	return s, nil
 }
 
-// shrink removes brokers, steps and limits for as long as the script still fails.
+// shrink removes brokers, the level, steps and limits for as long as the script still fails.
 func shrink(s script, fails func(script) bool) script {
-	if fewer := (script{s.seed, 3, s.limits, s.steps}); s.brokers > 3 && fails(fewer) {
+	if fewer := (script{s.seed, 3, s.level, s.limits, s.steps}); s.brokers > 3 && fails(fewer) {
 		s = fewer
 	}
-	s.steps = shorten(s.steps, func(steps []step) bool { return fails(script{s.seed, s.brokers, s.limits, steps}) })
+	if current := (script{s.seed, s.brokers, 0, s.limits, s.steps}); s.level != 0 && fails(current) {
+		s = current
+	}
+	s.steps = shorten(s.steps, func(steps []step) bool {
+		return fails(script{s.seed, s.brokers, s.level, s.limits, steps})
+	})
 	keepLimits := func(names []string) script {
 		kept := maps.Clone(s.limits)
 		maps.DeleteFunc(kept, func(name string, _ int) bool { return !slices.Contains(names, name) })
-		return script{s.seed, s.brokers, kept, s.steps}
+		return script{s.seed, s.brokers, s.level, kept, s.steps}
 	}
 	names := slices.Sorted(maps.Keys(s.limits))
 	return keepLimits(shorten(names, func(names []string) bool { return fails(keepLimits(names)) }))
@@ -99,11 +115,15 @@ func shorten[E any](list []E, fails func([]E) bool) []E {
 }
 
 func TestScriptsAreReadBack(t *testing.T) {
-	want := generate(7, 500).String()
+	s := generate(7, 500)
+	s.level = previousLevel
+	want := s.String()
 	if got, err := parseScript("# a comment\n" + want); err != nil || got.String() != want {
 		t.Errorf("got %v, %v", got, err)
 	}
-	for _, bad := range []string{"roll t0", want + "dance", want + "roll", want + "roll t9", want + "limit x 1"} {
+	for _, bad := range []string{
+		"roll t0", want + "dance", want + "roll", want + "roll t9", want + "limit x 1", want + "level 999",
+	} {
 		if _, err := parseScript(bad); err == nil {
 			t.Errorf("accepted %q", strings.TrimPrefix(bad, want))
 		}

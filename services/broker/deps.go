@@ -8,6 +8,7 @@ import (
 	"github.com/malachilog/malachi/services/broker/heaptrim"
 	"github.com/malachilog/malachi/services/cluster/membership"
 	"github.com/malachilog/malachi/services/host/machine"
+	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
 )
 
@@ -32,6 +33,8 @@ type Deps struct {
 	ReloadRepairRate func() (uint64, error)
 	// InterceptJob is for tests that inject panics. In other tests, a job's panic ends the process.
 	InterceptJob jobs.Interceptor
+	// InitialLevel is for tests that bootstrap a cluster at the feature level of an earlier release.
+	InitialLevel storage.Level
 }
 
 // WithDefaults returns the effective collaborators.

@@ -162,6 +162,7 @@ func (b *Broker) openControlPlane(ctx context.Context) error {
 		Vnodes:          b.cfg.Vnodes,
 		ElectionTimeout: b.cfg.ElectionTimeout,
 		InitialBrokers:  max(1, b.cfg.BootstrapExpect),
+		InitialLevel:    b.deps.InitialLevel,
 		ReplaceAfter:    b.cfg.ReplaceAfter,
 		Enforce:         len(b.cfg.AdminKeys) > 0,
 	}

@@ -33,6 +33,8 @@ type Config struct {
 	// InitialBrokers is the number of founders. The initial replication factor is this or 3,
 	// whichever is lower. It applies only at bootstrap. Default 1.
 	InitialBrokers int
+	// InitialLevel is the feature level of a new cluster. Default Deps.Level.
+	InitialLevel storage.Level
 	// Enforce makes a new cluster enforce access control. It applies only at bootstrap.
 	Enforce bool
 	// ReplaceAfter limits how long two voters wait for a third; at least 1 s. Default 10 min.

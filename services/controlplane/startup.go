@@ -1,6 +1,7 @@
 package controlplane
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -83,7 +84,7 @@ func (c *Core) bootstrapCluster(ctx context.Context) (*root.State, error) {
 		return nil, err
 	}
 	found := &root.Found{
-		Cluster: c.id.Cluster, Vnodes: c.cfg.Vnodes, Broker: c.id.Broker, Level: c.deps.Level,
+		Cluster: c.id.Cluster, Vnodes: c.cfg.Vnodes, Broker: c.id.Broker, Level: cmp.Or(c.cfg.InitialLevel, c.deps.Level),
 		Nonce: nonce, Brokers: c.initialBrokerCount(),
 	}
 	if c.cfg.Enforce {

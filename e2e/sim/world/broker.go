@@ -125,6 +125,7 @@ func (b *Broker) start(reportExit func(error)) {
 	p := &process{sockets: b.Host.StartProcess(), cancel: cancel, skipWait: skipWait, exited: make(chan struct{})}
 	cfg, deps := b.Config, b.world.newDeps(b.Name, p.sockets, b.Data, b.Raft)
 	deps.InterceptJob = b.cluster.cfg.InterceptJob
+	deps.InitialLevel = b.cluster.cfg.Level
 	deps.SkipStopWait = wait.Done()
 	if !b.ExactJoin {
 		cfg.Join = append(b.cluster.listSeeds(), cfg.Join...)

@@ -10,6 +10,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/services/broker"
+	"github.com/malachilog/malachi/storage"
 )
 
 // ClusterConfig describes a new cluster.
@@ -21,6 +22,8 @@ type ClusterConfig struct {
 	Brokers int
 	// Zones are assigned to these brokers in turn. Default: none.
 	Zones []string
+	// Level is the initial feature level. Default storage.CurrentLevel.
+	Level storage.Level
 	// Key, if set, is the default credential of SDK clients and commands.
 	Key string
 	// InterceptJob, if not nil, injects panics into the jobs of all brokers.
