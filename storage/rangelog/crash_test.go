@@ -535,8 +535,13 @@ func (k *crasher) fail(op memfs.Op, class string, err error) {
 		k.states, op, k.ops, class, k.c.w.acked, len(k.c.w.states)-1, err)
 }
 
-// recover opens a file system and says which world it holds.
-func (k *crasher) recover(fsys vfs.FS) (int, error) { return recoverWorld(fsys, k.c.w) }
+// recover opens a file system and says which world it holds. No crash may look like damage.
+func (k *crasher) recover(fsys vfs.FS) (int, error) {
+	if _, err := layout.Verify(fsys, nil); err != nil {
+		return 0, fmt.Errorf("verify: %w", err)
+	}
+	return recoverWorld(fsys, k.c.w)
+}
 
 func recoverWorld(fsys vfs.FS, w *world) (n int, err error) {
 	s, err := openOn(fsys)

@@ -46,6 +46,27 @@ func ReadHeader(f io.ReaderAt) (Header, []byte, error) {
 	return h, b, err
 }
 
+// HoldsAtMostHeader reports whether a file is what a crash can leave of a header that was never
+// fsynced: any prefix of the header, in which any sector can be zeros.
+func HoldsAtMostHeader(f io.ReaderAt, size int64) (bool, error) {
+	if size == 0 || size > MaxHeaderBytes {
+		return size == 0, nil
+	}
+	var start [16]byte
+	var trailer [trailerBytes]byte
+	if _, err := f.ReadAt(start[:], 0); err != nil && !errors.Is(err, io.EOF) {
+		return false, err
+	}
+	if _, err := f.ReadAt(trailer[:], max(0, size-trailerBytes)); err != nil && !errors.Is(err, io.EOF) {
+		return false, err
+	}
+	if _, err := FooterLength(trailer[:]); err == nil {
+		return false, nil // the file was sealed, so a corrupt header is damage
+	}
+	length, err := HeaderLength(start[:])
+	return start == [16]byte{} || (err == nil && size <= int64(length)), nil
+}
+
 // Scan reads the batches in [t.Pos, limit), verifies their CRCs and offset continuity, and adds
 // them to t. fn, if not nil, is called for each batch and must not retain it. On corruption it
 // returns a *Damage, and t covers the valid prefix.

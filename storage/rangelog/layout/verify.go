@@ -22,8 +22,12 @@ type Report struct {
 	Records        uint64 // offsets, control batches included
 	Bytes          int64  // of segment files, footers included, and of journaled batches
 	JournalEntries uint64
-	Nothing        bool // there is neither a journal nor a segment file
+	LastGroup      uint64 // of the journal
+	Nothing        bool   // there is neither a journal nor a segment file
 	Damage         []*FileDamage
+	// Unfinished lists the files that an interrupted open has left. A sealed file that has lost all
+	// its batches looks the same, which only the cluster's metadata can reveal.
+	Unfinished []string
 }
 
 // FileDamage describes the first corruption in a file. It matches storage.ErrCorrupt.
@@ -114,6 +118,7 @@ func (v *verifier) readJournal() (hasJournal bool, err error) {
 		return true, AsFileDamage(JournalDir, err)
 	}
 	defer func() { err = errors.Join(err, inspection.Close()) }()
+	v.r.LastGroup = inspection.Last
 	for _, n := range inspection.Checkpoint.Segments {
 		v.want[n.ID] = &expected{checkpointed: true, checkpoint: n, keep: n.End}
 	}
@@ -257,6 +262,16 @@ func (v *verifier) verifyFile(name string) (err error) {
 			return nil
 		}
 	}
+	if isSegmentFile && w == nil {
+		isUnfinished, err := segment.HoldsAtMostHeader(f, size)
+		if err != nil {
+			return AsFileDamage(name, err)
+		}
+		if isUnfinished { // the file is created before the open entry is journaled, without an fsync
+			v.r.Unfinished = append(v.r.Unfinished, name)
+			return nil
+		}
+	}
 	h, raw, err := segment.ReadHeader(f)
 	if err != nil {
 		return AsFileDamage(name, err)
@@ -268,7 +283,7 @@ func (v *verifier) verifyFile(name string) (err error) {
 	if w != nil && !w.sealed {
 		v.r.Live++
 		err = v.verifyLive(name, f, segment.NewSummary(h, len(raw)), w)
-	} else if w != nil || size > int64(len(raw)) { // a header-only file is left by a failed open
+	} else {
 		v.r.Sealed++
 		err = v.verifySealed(name, f, size, w)
 	}
