@@ -216,7 +216,7 @@ func open(ctx context.Context, cfg Config, deps Deps, joined *discovery.Outcome)
 	}
 	for _, step := range []func(context.Context) error{b.bootstrapOrJoin, b.openControlPlane} {
 		if err := step(ctx); err != nil {
-			return nil, b.explainDiskFull(err)
+			return nil, explainRaftDamage(b.fs, b.self, b.explainDiskFull(err))
 		}
 	}
 	api, err := b.wireServices()
@@ -297,8 +297,12 @@ func (b *Broker) openDataDir() (err error) {
 }
 
 // saveJournalProof saves the journal's last commit group before this start writes anything, for
-// rollback detection. After an unregistered start, the value can only decrease.
+// rollback detection. After an unregistered start, the value can only decrease. It refuses a
+// journal that is shorter than at the last stop.
 func (b *Broker) saveJournalProof(last uint64) error {
+	if err := b.dir.Marker().CheckJournal(last); err != nil {
+		return err
+	}
 	_, err := b.dir.Update(func(m *datadir.Marker) {
 		if m.Registered {
 			m.Proof = last
@@ -416,6 +420,7 @@ func (b *Broker) close() error {
 	b.stopBackground()
 	if b.cp != nil {
 		errs = append(errs, b.cp.Close())
+		b.saveFloors()
 	}
 	errs = append(errs, b.frontend.close()...)
 	errs = append(errs, b.net.close()...)

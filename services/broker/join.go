@@ -82,7 +82,7 @@ func (b *Broker) bootstrapOrJoin(ctx context.Context) (err error) {
 func (b *Broker) openMembership(ctx context.Context, outcome discovery.Outcome) (err error) {
 	n := &b.net
 	cfg := membership.Config{
-		Bind: n.gossip, Cluster: outcome.Cluster, Self: b.self, Boot: b.boot, PeersFile: "PEERS",
+		Bind: n.gossip, Cluster: outcome.Cluster, Self: b.self, Boot: b.boot, PeersFile: peersFile,
 	}
 	if n.cfg.Advertise != "" {
 		cfg.Advertise = n.advertisedAddress(n.gossip)
@@ -174,6 +174,7 @@ func (b *Broker) openControlPlane(ctx context.Context) error {
 		Addresses:   b.members,
 		Network:     b.deps.Network,
 		Disks:       b.deps.Disks,
+		Data:        b.fs,
 		Dial:        b.net.dialer.Dial,
 		Brokers:     b.history.Brokers,
 		Attributes:  b.cfg.RegisteredAttributes(),
@@ -211,7 +212,10 @@ func (b *Broker) openControlPlane(ctx context.Context) error {
 			return err
 		}
 	}
-	_, err = b.dir.Update(func(m *datadir.Marker) { m.Founding, m.Joining, m.Registered = false, false, true })
+	_, err = b.dir.Update(func(m *datadir.Marker) {
+		m.Founding, m.Joining, m.Registered = false, false, true
+		m.RaftDir = locateRaftDir(b.cfg)
+	})
 	return err
 }
 
@@ -243,6 +247,8 @@ func (b *Broker) openGroups(
 			Joining:       m.Joining,
 			Generation:    max(generation, minGeneration),
 			Start:         b.start,
+			RaftFloor:     m.RaftFloor,
+			Level:         m.Level,
 		}, deps)
 		if err != nil {
 			return portError("raft", b.net.raft, err)

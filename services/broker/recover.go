@@ -34,6 +34,9 @@ type Recovery struct {
 	Merged *restore.Merged
 	// Unidentified lists the lost brokers at whose address an unknown process listens.
 	Unidentified []root.Broker
+	// Replacement is set if the Raft directory itself is lost. The report then has no groups, brokers
+	// or position.
+	Replacement *Replacement
 }
 
 // ErrNotLost means that a broker which a recovery would declare lost is running. It comes with
@@ -97,16 +100,17 @@ func withDataDir(cfg Config, deps Deps, f func(*Broker) error) (err error) {
 
 func (r *recoverer) run(ctx context.Context, req RecoverRequest) (out Recovery, err error) {
 	cfg, m := r.b.cfg, r.b.dir.Marker()
-	id := controlplane.Identity{}
-	if id.Broker, err = storage.ParseBrokerID(m.Broker); err != nil {
-		return out, err
-	}
-	if id.Cluster, err = bootstrap.ParseClusterID(m.Cluster); err != nil || m.Founding || m.Joining {
+	member, isMember := parseIdentity(m)
+	if !isMember {
 		return out, fmt.Errorf("data directory %s: its broker never finished joining a cluster: %w",
 			cfg.Data, storage.ErrDataDirRefused)
 	}
+	id := controlplane.Identity{Cluster: member.Cluster, Broker: member.Broker, RaftFloor: m.RaftFloor, Level: m.Level}
 	var planErr error
-	request := recovery.Request{Lost: req.Lost, Positions: req.Positions, Boot: m.Boot + 1, Rebuild: r.rebuildMetadata}
+	request := recovery.Request{
+		Lost: req.Lost, Positions: req.Positions, Boot: m.Boot + 1,
+		Rebuild: r.rebuildMetadata, Fallback: r.loadFallback,
+	}
 	request.Decide = func(found recovery.Report) bool {
 		out, planErr = r.makePlan(ctx, found)
 		return planErr == nil && req.Decide(out)
@@ -115,7 +119,7 @@ func (r *recoverer) run(ctx context.Context, req RecoverRequest) (out Recovery, 
 	deps := controlplane.Deps{Logger: r.b.log, Network: r.b.deps.Network, Disks: r.b.deps.Disks}
 	done, err := controlplane.Recover(ctx, plane, id, deps, request)
 	if out.Merged == nil {
-		out.Report = done
+		out.Report, out.Replacement = done, r.replacement
 	}
 	if out.Backup = done.Backup; out.Backup != "" {
 		err = errors.Join(err, raft.SaveUndo(deps.Disks, plane.Dir, raft.Undo{Backup: out.Backup, GivenUp: m.GivenUp}))
@@ -156,6 +160,8 @@ type recoverer struct {
 	survey   *restore.Survey
 	survivor restore.Survivor
 	skipped  int // buckets and topics that the plan could not merge
+
+	replacement *Replacement // set by loadFallback
 }
 
 // makePlan reads the buckets and previews the merge. It does not read replicas,
@@ -193,7 +199,7 @@ func (r *recoverer) makePlan(ctx context.Context, found recovery.Report) (Recove
 	}
 	found.Short = slices.DeleteFunc(slices.Clone(found.Short), inBucket)
 	found.Lost = slices.DeleteFunc(slices.Clone(found.Lost), inBucket)
-	return Recovery{found, merged, unidentified}, nil
+	return Recovery{found, merged, unidentified, r.replacement}, nil
 }
 
 func (r *recoverer) surveyBuckets(ctx context.Context, m recovery.Metadata) *restore.Survey {

@@ -17,7 +17,11 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/host/machine"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/vfs"
 )
+
+// DefaultVnodes is the default of Config.Vnodes.
+const DefaultVnodes = 16
 
 // Config is the control plane's settings.
 type Config struct {
@@ -60,7 +64,7 @@ func (c Config) withDefaults() Config {
 		c.RaftAddress = ":0"
 	}
 	if c.Vnodes == 0 {
-		c.Vnodes = 16
+		c.Vnodes = DefaultVnodes
 	}
 	if c.InitialBrokers == 0 {
 		c.InitialBrokers = 1
@@ -155,10 +159,17 @@ type Identity struct {
 	Generation uint32
 	// Start is the nonce under which a peer registered this start. It is generated if zero.
 	Start metadata.Nonce
+	// RaftFloor is the result of Core.RaftFloor at the last stop, and Level is the last value that
+	// Deps.SaveLevel has stored. Both are optional, and help to detect a damaged Raft directory.
+	RaftFloor string
+	Level     storage.Level
 }
 
 func (id Identity) raftIdentity() raft.Identity {
-	return raft.Identity{Cluster: id.Cluster, Broker: id.Broker, Joining: id.Joining, Generation: id.Generation}
+	return raft.Identity{
+		Cluster: id.Cluster, Broker: id.Broker, Joining: id.Joining, Generation: id.Generation,
+		Floor: id.RaftFloor, Level: id.Level,
+	}
 }
 
 // Deps are the collaborators of a ControlPlane.
@@ -199,6 +210,9 @@ type Deps struct {
 	// Network has the Raft port, and Disks hold the Raft directory. Default: the operating system.
 	Network machine.Network
 	Disks   machine.Disks
+	// Data is the data directory, in which a cluster's only broker keeps a recovery.Copy. It is
+	// optional.
+	Data vfs.FS
 	// Dial opens plaintext Raft connections. Default: Network.Dial.
 	Dial rafttransport.DialFunc
 	// Now is the clock that creation, deletion and seal times are read from. Default time.Now.

@@ -53,6 +53,8 @@ type Core struct {
 	log  *slog.Logger
 	host *raft.Host
 
+	copier *metadataCopier
+
 	root       *rootReplica
 	routes     atomic.Pointer[routing] // from the recorded ring; replaced when it changes
 	replicas   sync.Map                // vnode id -> *vnodeReplica
@@ -81,8 +83,8 @@ type Core struct {
 // that, and waits until the root group is readable. The metadata shards start in Register.
 //
 // Errors: storage.ErrNewerFormat (the directory has a higher feature level, and is unchanged),
-// storage.ErrDataDirRefused (in use, owned by another broker or cluster, or missing its root
-// group), storage.ErrInvalid (configuration), storage.ErrUnavailable (no root quorum).
+// storage.ErrDataDirRefused (in use, owned by another broker or cluster, or lost: see
+// raft.IsLost), storage.ErrInvalid (configuration), storage.ErrUnavailable (no root quorum).
 func Open(ctx context.Context, cfg Config, id Identity, deps Deps) (*ControlPlane, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, fmt.Errorf("open control plane: %w", err)
@@ -103,9 +105,7 @@ func Open(ctx context.Context, cfg Config, id Identity, deps Deps) (*ControlPlan
 		return nil, fmt.Errorf("open control plane: %w", err)
 	}
 	if fresh && !id.Bootstrapping && !id.Joining {
-		return nil, fmt.Errorf(
-			"open control plane: %s holds no metadata of broker %s, which has been part of a cluster before: %w",
-			c.cfg.Dir, id.Broker, storage.ErrDataDirRefused)
+		return nil, fmt.Errorf("open control plane: %w", raft.NewNoMetadataError(c.cfg.Dir, id.Broker))
 	}
 	if c.host, err = raft.Open(ctx, c.cfg.raftConfig(), id.raftIdentity(), c.deps.raftDeps(),
 		c.raftEvents()); err != nil {
@@ -143,6 +143,7 @@ func newControlPlane(cfg Config, id Identity, deps Deps) *ControlPlane {
 	cp.Tiering = Tiering{c}
 	c.Reconciler = &Reconciler{core: c, opened: time.Now()}
 	c.Splitter = &Splitter{core: c}
+	c.copier = &metadataCopier{core: c, turn: make(chan struct{}, 1)}
 	c.log = c.deps.Logger
 	c.root = &rootReplica{c: c}
 	c.routes.Store(&routing{})
@@ -204,6 +205,8 @@ func (c *Core) Run(ctx context.Context) error {
 	loops.Start(ctx, "raft-membership", c.Reconciler.membershipLoop)
 	loops.Start(ctx, "raft-rejoin", c.Reconciler.rejoinLoop)
 	loops.Start(ctx, "raft-disk-reserve", c.host.Reserve.Run)
+	loops.Start(ctx, "raft-log-floor", c.host.SyncFloor)
+	loops.Start(ctx, "metadata-copy", c.copier.run)
 	loops.Start(ctx, "shard-catch-up", c.awaitVnodesLoop)
 	loops.Start(ctx, "shard-probes", c.monitorContact)
 	loops.Start(ctx, "shard-replicas", c.followRing)
@@ -226,9 +229,16 @@ func (c *Core) Close() error {
 	c.closeOnce.Do(func() {
 		close(c.closed)
 		c.host.Close()
+		if _, err := c.copier.update(context.Background(), false); err != nil {
+			c.log.Warn("failed to update the copy of the metadata", "err", err)
+		}
 	})
 	return nil
 }
+
+// RaftFloor returns how far the Raft log is durable, for Identity.RaftFloor. It also works after
+// Close.
+func (c *Core) RaftFloor() string { return c.host.Floor() }
 
 // stop records the first reason for which a replica stopped.
 func (c *Core) stop(err error) {

@@ -41,6 +41,9 @@ func (c Tiering) ScrubRaftLogs(ctx context.Context) error {
 			return fmt.Errorf("truncate the Raft log of metadata shard %d: %w", vnode, err)
 		}
 	}
+	if _, err := c.core.copier.update(ctx, true); err != nil {
+		return err
+	}
 	return c.core.host.ReplaceLogFiles(ctx)
 }
 

@@ -57,6 +57,12 @@ type Marker struct {
 	// reaching the expected group number through repeated restarts.
 	Registered bool   `json:"registered,omitempty"`
 	Proof      uint64 `json:"proof,omitempty"`
+	// RaftDir is where the last start found the Raft directory, for offline checks. It is relative
+	// if it is inside this directory. RaftFloor and JournalFloor are how far the Raft log and the
+	// journal were durable at the last stop. Versions before 0.7.0 drop these fields when they start.
+	RaftDir      string `json:"raft_dir,omitempty"`
+	RaftFloor    string `json:"raft_floor,omitempty"`
+	JournalFloor uint64 `json:"journal_floor,omitempty"`
 	// GivenUp lists the space-separated IDs of brokers that an operator declared lost in a recovery
 	// run on this directory.
 	GivenUp string `json:"given_up,omitempty"`
@@ -65,6 +71,17 @@ type Marker struct {
 	// StorageFailed is the error that stopped writes, until an operator or a completed recovery
 	// clears it.
 	StorageFailed string `json:"storage_failed,omitempty"`
+}
+
+// CheckJournal returns storage.ErrCorrupt if a journal that ends with the given commit group has
+// lost groups since the last stop. An older copy of a journal file is otherwise valid.
+func (m Marker) CheckJournal(last uint64) error {
+	// A stop ends the journal with an empty group, which nothing depends on.
+	if last+1 >= m.JournalFloor {
+		return nil
+	}
+	return fmt.Errorf("the journal is damaged: it ends at commit group %d, but had reached %d when the broker "+
+		"stopped: %w", last, m.JournalFloor, storage.ErrCorrupt)
 }
 
 // Dir is an open, locked data directory.

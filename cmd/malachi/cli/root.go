@@ -34,7 +34,8 @@ type Deps struct {
 	Streams Streams
 	// Transport carries the requests to the API. Default: that of the SDK.
 	Transport http.RoundTripper
-	// Machine serves cluster init, cluster recover, export and mirror. Its Logger is not used.
+	// Machine serves cluster init, cluster recover, segment verify, export and mirror. Its Logger
+	// is not used.
 	Machine broker.Deps
 }
 

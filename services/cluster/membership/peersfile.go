@@ -56,6 +56,22 @@ func (m *Membership) loadPeersFile() {
 	}
 }
 
+// ReadKnownBrokers returns the brokers in the Config.PeersFile of a stopped broker, in any order.
+func ReadKnownBrokers(fs vfs.FS, name string) (ids []storage.BrokerID, _ error) {
+	f, err := readPeersFile(fs, name)
+	if err != nil {
+		return nil, err
+	}
+	for text := range f.Peers {
+		id, err := storage.ParseBrokerID(text)
+		if err != nil {
+			return nil, err
+		}
+		ids = append(ids, id)
+	}
+	return ids, nil
+}
+
 func readPeersFile(fs vfs.FS, name string) (b peersFile, err error) {
 	f, err := fs.Open(name)
 	if err != nil {

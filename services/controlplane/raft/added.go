@@ -18,8 +18,7 @@ import (
 func (h *Host) StartAdded(shard uint64, mayBootstrap, isSoleVoter bool, machine MachineFactory) error {
 	if _, recorded := h.Numbers.Override(shard); !recorded {
 		if h.HasReplica(shard) {
-			return fmt.Errorf("%s has a replica that its %s file does not list: %w",
-				h.cfg.Dir, numbersFile, storage.ErrDataDirRefused)
+			return &DamageError{h.cfg.Dir, fmt.Errorf("%s does not list group %s", numbersFile, GroupName(shard))}
 		}
 		first := Numbered{Number: h.Numbers.Number(shard), Joining: !mayBootstrap, Founded: mayBootstrap}
 		if err := h.Numbers.Put(map[uint64]Numbered{shard: first}); err != nil {
@@ -56,6 +55,10 @@ func (h *Host) DeleteGroups(ctx context.Context, isRemoved func(shard uint64) bo
 		h.starting.Lock()
 		h.deleted.Store(shard, true)
 		h.starting.Unlock()
+		// Without the group's number, its earlier replicas could not be recognized as removed.
+		if err := h.DeleteRemovedReplicas(); err != nil {
+			return err
+		}
 		if err := h.Leave(ctx, shard, h.Numbers.Replica(shard)); err != nil {
 			return err
 		}

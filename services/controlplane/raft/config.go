@@ -34,6 +34,10 @@ type Identity struct {
 	Joining bool
 	// Generation is the lowest replica number of this broker.
 	Generation uint32
+	// Floor is the result of Host.Floor at an earlier stop, or empty.
+	Floor string
+	// Level is the feature level that the data directory has recorded, or 0 if that is unknown.
+	Level storage.Level
 }
 
 // Addresses finds the Raft addresses of other brokers.

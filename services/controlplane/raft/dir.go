@@ -44,12 +44,20 @@ const (
 const sumBytes = 8
 
 // InspectDir reports whether the directory is unused, without writing to it. It returns
-// storage.ErrNewerFormat for an unsupported feature level, and storage.ErrDataDirRefused if another
-// broker or cluster owns it.
+// storage.ErrNewerFormat for an unsupported feature level, storage.ErrDataDirRefused if another
+// broker or cluster owns it, and a *DamageError if the files that say so are corrupt.
 func InspectDir(disks machine.Disks, dir string, id Identity, understood storage.Level) (fresh bool, err error) {
 	level, err := readLevel(disks, dir)
+	if errors.Is(err, storage.ErrCorrupt) {
+		return false, &DamageError{dir, err}
+	}
 	if err != nil {
 		return false, err
+	}
+	// A newer version records its level in the data directory first, and that record has a checksum.
+	if level > understood && id.Level != 0 && id.Level <= understood && isOwnDir(disks, dir, id) {
+		return false, &DamageError{dir, fmt.Errorf("%s has feature level %d, but the data directory has %d",
+			LevelFile, level, id.Level)}
 	}
 	if level > understood {
 		return false, fmt.Errorf("%s was written at feature level %d, but this version supports %d: %w",
@@ -57,6 +65,9 @@ func InspectDir(disks machine.Disks, dir string, id Identity, understood storage
 			storage.ErrNewerFormat)
 	}
 	b, err := disks.ReadFile(filepath.Join(dir, IdentityFile))
+	if string(b) != id.line() && !errors.Is(err, fs.ErrPermission) && isOwnDir(disks, dir, id) {
+		return false, &DamageError{dir, fmt.Errorf("%s is missing or corrupt", IdentityFile)}
+	}
 	if errors.Is(err, fs.ErrNotExist) {
 		return true, nil
 	}
@@ -196,39 +207,19 @@ func syncDir(disks machine.Disks, dir string) error {
 // ID; unrelated ones are left alone, and are an error if they have the required name. The caller
 // must hold the directory lock.
 func adoptHostname(disks machine.Disks, dir, hostname string, id Identity) error {
-	entries, err := disks.ReadDir(dir)
+	old, err := listHostDirs(disks, dir, id)
 	if err != nil {
+		return err
+	}
+	inside, err := disks.ReadDir(filepath.Join(dir, hostname))
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return fmt.Errorf("adopt the Raft directory: %w", err)
 	}
-	var old []string
-	taken := false
-	for _, e := range entries {
-		if !e.IsDir() {
-			continue
-		}
-		inside, err := disks.ReadDir(filepath.Join(dir, e.Name()))
-		if errors.Is(err, fs.ErrPermission) && e.Name() != hostname {
-			continue // lost+found is owned by root
-		}
-		if err != nil {
-			return fmt.Errorf("adopt the Raft directory: %w", err)
-		}
-		switch {
-		case slices.ContainsFunc(inside, func(i fs.DirEntry) bool {
-			return i.IsDir() && i.Name() == id.deploymentDir()
-		}):
-			old = append(old, e.Name())
-		case e.Name() == hostname:
-			taken = len(inside) > 0
-		}
-	}
 	switch {
-	case taken:
+	case len(inside) > 0 && !slices.Contains(old, hostname):
 		return fmt.Errorf("%s contains an unrelated directory %q whose name the broker needs: move it, "+
 			"or change raft_dir: %w", dir, hostname,
 			storage.ErrDataDirRefused)
-	case len(old) > 1:
-		return fmt.Errorf("%s contains multiple host directories %v: %w", dir, old, storage.ErrDataDirRefused)
 	case len(old) == 1 && old[0] != hostname:
 		if err := disks.Rename(filepath.Join(dir, old[0]), filepath.Join(dir, hostname)); err != nil {
 			return fmt.Errorf("adopt the Raft directory: %w", err)
@@ -240,16 +231,65 @@ func adoptHostname(disks machine.Disks, dir, hostname string, id Identity) error
 	return dropHostname(disks, filepath.Join(dir, statusFile))
 }
 
-// removeTruncatedHostID deletes dragonboat's host ID file if a crash interrupted its creation.
-// Dragonboat writes the checksum and then the ID in place, and panics if either is missing.
-// IdentityFile has already established who owns the directory.
-func removeTruncatedHostID(disks machine.Disks, dir string) error {
+// listHostDirs returns the name of dragonboat's per-host subdirectory, if there is one. It returns
+// storage.ErrDataDirRefused if there are several.
+func listHostDirs(disks machine.Disks, dir string, id Identity) (names []string, _ error) {
+	entries, err := disks.ReadDir(dir)
+	if err != nil {
+		return nil, fmt.Errorf("list the Raft directory: %w", err)
+	}
+	var denied error
+	for _, e := range entries {
+		if !e.IsDir() {
+			continue
+		}
+		inside, err := disks.ReadDir(filepath.Join(dir, e.Name()))
+		if errors.Is(err, fs.ErrPermission) {
+			if e.Name() != "lost+found" { // it is owned by root
+				denied = err
+			}
+			continue
+		}
+		if err != nil {
+			return nil, fmt.Errorf("list the Raft directory: %w", err)
+		}
+		if slices.ContainsFunc(
+			inside,
+			func(i fs.DirEntry) bool { return i.IsDir() && i.Name() == id.deploymentDir() },
+		) {
+			names = append(names, e.Name())
+		}
+	}
+	if len(names) > 1 {
+		return nil, fmt.Errorf("%s contains multiple host directories %v: %w", dir, names, storage.ErrDataDirRefused)
+	}
+	// The library creates its status file after its subdirectory, which may be the unreadable one.
+	if _, err := disks.Stat(filepath.Join(dir, statusFile)); err == nil && len(names) == 0 && denied != nil {
+		return nil, fmt.Errorf("list the Raft directory: %w", denied)
+	}
+	return names, nil
+}
+
+// isOwnDir reports whether the library's files show that a directory belongs to id.
+func isOwnDir(disks machine.Disks, dir string, id Identity) bool {
+	content, err := disks.ReadFile(filepath.Join(dir, hostIDFile))
+	if err != nil || !bytes.HasSuffix(content, binary.BigEndian.AppendUint64(nil, uint64(id.Broker))) {
+		return false
+	}
+	hosts, err := listHostDirs(disks, dir, id)
+	return err == nil && len(hosts) > 0
+}
+
+// removeCorruptHostID deletes dragonboat's host ID file if it is invalid, as after a crash during
+// its creation. Dragonboat would panic, but recreates a missing file. IdentityFile has already
+// established who owns the directory.
+func removeCorruptHostID(disks machine.Disks, dir string) error {
 	path := filepath.Join(dir, hostIDFile)
-	info, err := disks.Stat(path)
+	content, err := disks.ReadFile(path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
-	if err != nil || info.Size() > sumBytes {
+	if err != nil || hasValidSum(content) {
 		return err
 	}
 	return disks.Remove(path)
@@ -272,8 +312,7 @@ func dropHostname(disks machine.Disks, path string) error {
 		return fmt.Errorf("adopt the Raft directory: %w", err)
 	}
 	var status raftpb.RaftDataStatus
-	if len(b) < sumBytes || !bytes.Equal(b[:sumBytes], statusSum(b[sumBytes:])) ||
-		status.Unmarshal(b[sumBytes:]) != nil {
+	if !hasValidSum(b) || status.Unmarshal(b[sumBytes:]) != nil {
 		// A crash during the first start can truncate the file. Dragonboat recreates it if it is
 		// missing.
 		if err := disks.Remove(path); err != nil {
@@ -290,6 +329,11 @@ func dropHostname(disks machine.Disks, path string) error {
 		return fmt.Errorf("adopt the Raft directory: %w", err)
 	}
 	return replaceFile(disks, path, append(statusSum(msg), msg...))
+}
+
+// hasValidSum checks the content of statusFile or hostIDFile.
+func hasValidSum(b []byte) bool {
+	return len(b) > sumBytes && bytes.Equal(b[:sumBytes], statusSum(b[sumBytes:]))
 }
 
 func statusSum(b []byte) []byte {

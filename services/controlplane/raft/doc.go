@@ -1,6 +1,7 @@
 // Package raft wraps the dragonboat library. A Host runs this broker's replicas of all metadata
 // groups in one directory and on one port. Packages rafttransport and diskreserve supply the
-// library's network and file system. No package outside this directory imports the library.
+// library's network and file system, and package logstore checks its files. No package outside this
+// directory imports the library.
 //
 // The directory belongs to one broker ID. It may move to another machine, hostname or address, but
 // must never be cloned, because two processes with one ID could vote twice. Recovery works on a

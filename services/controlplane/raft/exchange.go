@@ -17,27 +17,34 @@ const (
 	backupSuffix     = ".before-recover"
 )
 
-// CopyDir copies an idle Raft directory to a sibling for recovery. It returns storage.ErrConflict
-// or storage.ErrDiskFull, before writing anything, if the copy could not replace the original.
-func CopyDir(disks machine.Disks, dir string) (copied string, err error) {
+// PrepareSibling returns the unused path at which a recovery builds the replacement of an idle Raft
+// directory. It returns storage.ErrConflict or storage.ErrDiskFull, before writing anything, if a
+// directory there could not replace the original.
+func PrepareSibling(disks machine.Disks, dir string) (sibling string, err error) {
 	if err := checkExchangeable(disks, dir); err != nil {
 		return "", err
 	}
 	if err := checkFreeSpace(disks, dir); err != nil {
 		return "", err
 	}
-	copied = dir + recoveringSuffix
-	err = disks.RemoveAll(copied) // left by an interrupted recovery
-	if err == nil {
-		err = disks.CopyDir(dir, copied)
+	sibling = dir + recoveringSuffix
+	return sibling, disks.RemoveAll(sibling) // left by an interrupted recovery
+}
+
+// CopyDir copies a locked Raft directory to its sibling. It returns ErrNoMetadata or a *DamageError
+// instead of copying a directory that could not be opened.
+func CopyDir(disks machine.Disks, dir, sibling string, id Identity, understood storage.Level) error {
+	if _, err := verifyMember(disks, dir, id, understood); err != nil {
+		return err
 	}
+	err := disks.CopyDir(dir, sibling)
 	if err == nil {
-		err = disks.Remove(filepath.Join(copied, lockFile))
+		err = disks.Remove(filepath.Join(sibling, lockFile))
 	}
 	if err != nil {
-		return "", errors.Join(fmt.Errorf("copy %s: %w", dir, err), disks.RemoveAll(copied))
+		return fmt.Errorf("copy %s: %w", dir, err)
 	}
-	return copied, nil
+	return nil
 }
 
 // checkExchangeable rejects a directory that cannot be swapped atomically.
@@ -81,8 +88,8 @@ func checkFreeSpace(disks machine.Disks, dir string) error {
 	return nil
 }
 
-// ExchangeDir atomically replaces a directory with the copy made by CopyDir, and keeps the original
-// as a sibling.
+// ExchangeDir atomically replaces a directory with the sibling that a recovery has built, and keeps
+// the original beside it.
 func ExchangeDir(disks machine.Disks, dir, copied string) (backup string, err error) {
 	if err := disks.CopyOwner(dir, copied); err != nil { // a recovery may run as root
 		return "", fmt.Errorf("chown the recovered copy to the owner of %s: %w", dir, err)

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"log/slog"
 	"net"
 	"os"
 	"strings"
@@ -16,6 +17,7 @@ import (
 	"github.com/lni/dragonboat/v4/config"
 
 	"github.com/malachilog/malachi/services/controlplane/raft/diskreserve"
+	"github.com/malachilog/malachi/services/controlplane/raft/logstore"
 	"github.com/malachilog/malachi/services/controlplane/raft/rafttransport"
 	"github.com/malachilog/malachi/services/controlplane/voters"
 	"github.com/malachilog/malachi/services/host/machine"
@@ -45,6 +47,9 @@ type Host struct {
 	dir     machine.Root
 	Reserve *diskreserve.Reserve
 	lock    io.Closer
+	log     *slog.Logger
+	floor   *logstore.FloorWriter
+	stored  []logstore.Replica // what the log store held before it was opened
 
 	starting sync.Mutex // orders the starts of replicas and the additions to deleted
 	deleted  sync.Map   // the shards of DeleteGroups
@@ -63,7 +68,7 @@ type Events struct {
 }
 
 // Open locks and opens the directory and starts listening. It returns storage.ErrDataDirRefused if
-// the directory is in use or has another owner.
+// the directory is in use or has another owner, and a *DamageError if it has lost durable state.
 func Open(ctx context.Context, cfg Config, id Identity, deps Deps, ev Events) (h *Host, err error) {
 	lock, err := LockDir(deps.Disks, cfg.Dir)
 	if err != nil {
@@ -74,10 +79,17 @@ func Open(ctx context.Context, cfg Config, id Identity, deps Deps, ev Events) (h
 			_ = lock.Close()
 		}
 	}()
-	h = &Host{cfg: cfg, id: id, owner: ev.Owner, disks: deps.Disks, lock: lock}
+	h = &Host{cfg: cfg, id: id, owner: ev.Owner, disks: deps.Disks, lock: lock, log: deps.Logger}
 	// Check again under the lock, in case another process claimed it.
 	fresh, err := InspectDir(deps.Disks, cfg.Dir, id, deps.Level)
 	if err != nil {
+		return nil, err
+	}
+	if fresh {
+		id.Floor = "" // it belongs to a directory that a rejoin has given up
+	}
+	// Opening the log store would discard what follows the damage, so this check comes first.
+	if h.stored, err = verifyFiles(deps.Disks, cfg.Dir, id); err != nil {
 		return nil, err
 	}
 	dirFS, err := deps.Disks.OpenRoot(cfg.Dir)
@@ -98,22 +110,25 @@ func Open(ctx context.Context, cfg Config, id Identity, deps Deps, ev Events) (h
 			space.Close()
 		}
 	}()
-	h.dir, h.Reserve = dirFS, space
+	// A new directory gets its floor before it is claimed, so Identity.Floor never applies to it.
+	floor, err := logstore.OpenFloor(dirFS)
+	if err != nil {
+		return nil, fmt.Errorf("open the Raft directory: %w", err)
+	}
+	defer func() {
+		if err != nil {
+			_ = floor.Close()
+		}
+	}()
+	space.OnWALSync(floor.Raise)
+	h.dir, h.Reserve, h.floor = dirFS, space, floor
 	if fresh {
 		if err := claimDir(deps.Disks, cfg.Dir, id); err != nil {
 			return nil, err
 		}
 	}
-	hostname, err := os.Hostname()
-	if err != nil {
-		return nil, fmt.Errorf("open the Raft directory: %w", err)
-	}
-	if err := adoptHostname(deps.Disks, cfg.Dir, hostname, id); err != nil {
+	if err := h.prepareLibraryFiles(); err != nil {
 		return nil, err
-	}
-	space.ServeSnapshotsFrom(hostname)
-	if err := removeTruncatedHostID(deps.Disks, cfg.Dir); err != nil {
-		return nil, fmt.Errorf("open the Raft directory: %w", err)
 	}
 	if h.Numbers, err = openNumbers(deps.Disks, cfg.Dir, id); err != nil {
 		return nil, err
@@ -123,6 +138,22 @@ func Open(ctx context.Context, cfg Config, id Identity, deps Deps, ev Events) (h
 		return nil, err
 	}
 	return h, nil
+}
+
+// prepareLibraryFiles removes the obstacles that a new hostname or a crash has left for dragonboat.
+func (h *Host) prepareLibraryFiles() error {
+	hostname, err := os.Hostname()
+	if err != nil {
+		return fmt.Errorf("open the Raft directory: %w", err)
+	}
+	if err := adoptHostname(h.disks, h.cfg.Dir, hostname, h.id); err != nil {
+		return err
+	}
+	h.Reserve.ServeSnapshotsFrom(hostname)
+	if err := removeCorruptHostID(h.disks, h.cfg.Dir); err != nil {
+		return fmt.Errorf("open the Raft directory: %w", err)
+	}
+	return nil
 }
 
 // listen binds the configured address and starts dragonboat.
@@ -251,9 +282,12 @@ func (h *Host) shardConfig(shard uint64, isSoleVoter, nonVoting bool) config.Con
 }
 
 // Start starts the local replica of a group. A missing replica is created only if mayBootstrap is
-// set or it is still joining. Otherwise Start returns storage.ErrDataDirRefused, because an empty
+// set or it is still joining. Otherwise Start returns a *DamageError, because an empty
 // replica would forget its vote and state.
 func (h *Host) Start(shard uint64, mayBootstrap, isSoleVoter bool, machine MachineFactory) error {
+	if err := h.Numbers.checkAgainst(h.stored, shard); err != nil {
+		return err
+	}
 	var members map[uint64]dragonboat.Target
 	replica := h.Numbers.Replica(shard).ID()
 	joined, joining := h.Numbers.JoinState(shard)
@@ -265,7 +299,7 @@ func (h *Host) Start(shard uint64, mayBootstrap, isSoleVoter bool, machine Machi
 		case mayBootstrap && !joined:
 			members = map[uint64]dragonboat.Target{replica: nodeHostID(h.id.Broker)}
 		default:
-			return fmt.Errorf("%s has lost this broker's replica: %w", h.cfg.Dir, storage.ErrDataDirRefused)
+			return newLostReplicaError(h.cfg.Dir, shard)
 		}
 	}
 	// A replica that joined always starts as a non-voter, and learns of its promotion from its log.
@@ -366,6 +400,9 @@ func (h *Host) Close() {
 	select {
 	case <-closed:
 		h.Reserve.Close()
+		if err := h.floor.Close(); err != nil {
+			h.log.Warn(floorWarning, "err", err)
+		}
 		_ = h.dir.Close()  // no writers remain
 		_ = h.lock.Close() // must be last
 	case <-h.Reserve.Stuck():

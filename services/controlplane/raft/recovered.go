@@ -26,8 +26,10 @@ type Recovery struct {
 const recoveryLine = "group %d term %d entry %d replica %d\n"
 
 // ReadRecoveries returns the recoveries that this broker knows of.
-func (h *Host) ReadRecoveries() (all []Recovery, err error) {
-	text, err := h.disks.ReadFile(filepath.Join(h.cfg.Dir, recoveriesFile))
+func (h *Host) ReadRecoveries() ([]Recovery, error) { return readRecoveries(h.disks, h.cfg.Dir) }
+
+func readRecoveries(disks machine.Disks, dir string) (all []Recovery, err error) {
+	text, err := disks.ReadFile(filepath.Join(dir, recoveriesFile))
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return nil, fmt.Errorf("read the recoveries: %w", err)
 	}
@@ -117,7 +119,7 @@ func UndoRecovery(disks machine.Disks, dir string, prepare func(Undo) error) (er
 	}
 	name, givenUp, _ := strings.Cut(string(text), "\n")
 	u := Undo{filepath.Join(filepath.Dir(filepath.Clean(dir)), filepath.Base(name)), givenUp}
-	if _, err := disks.Stat(filepath.Join(u.Backup, IdentityFile)); err != nil {
+	if _, err := disks.Stat(filepath.Join(u.Backup, lockFile)); err != nil {
 		return fmt.Errorf("the backup of the Raft directory is not at %s: put it back there: %w",
 			u.Backup, storage.ErrConflict)
 	}

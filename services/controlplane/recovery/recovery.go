@@ -9,6 +9,9 @@
 // other voters let that broker win an election and remove them. The copy replaces the directory
 // atomically, so after a crash the metadata is either unchanged or fully recovered. No goroutine
 // outlives Run.
+//
+// A cluster's only broker can also recover from the loss of its own Raft directory. It then builds
+// a new directory from the Copy that it keeps in its data directory.
 package recovery
 
 import (
@@ -81,6 +84,9 @@ type Request struct {
 	// Rebuild is called after consent, and returns the state from which the
 	// recovered groups restart. Root is ignored unless it is recovered here.
 	Rebuild func(Report) (Metadata, error)
+	// Fallback, if not nil, is called with the cause if the Raft directory is damaged or missing.
+	// It returns the state to start from instead, and must fail if the cluster has other brokers.
+	Fallback func(cause error) (Metadata, error)
 }
 
 // Run makes a stopped broker the only voter of the groups that have permanently lost their quorum,
@@ -89,7 +95,7 @@ type Request struct {
 // positions, that is ErrNotCompared. Once the logs were read, the report has the position and the
 // brokers even with an error.
 //
-// Errors: ErrNotCompared, storage.ErrDataDirRefused (the directory is in use, foreign or empty),
+// Errors: ErrNotCompared, storage.ErrDataDirRefused (the directory is in use, foreign or lost),
 // storage.ErrConflict with the obstacle, storage.ErrUnavailable, and disk errors.
 func Run(ctx context.Context, cfg Config, deps Deps, req Request) (out Report, err error) {
 	lock, err := raft.LockDir(deps.Disks, cfg.Dir)
@@ -97,15 +103,11 @@ func Run(ctx context.Context, cfg Config, deps Deps, req Request) (out Report, e
 		return out, fmt.Errorf("recover: %w", err)
 	}
 	defer func() { err = errors.Join(err, lock.Close()) }()
-	if fresh, err := raft.InspectDir(deps.Disks, cfg.Dir, cfg.ID, deps.Level); err != nil || fresh {
-		return out, fmt.Errorf("recover: %s holds no metadata of this broker: %w",
-			cfg.Dir, errors.Join(err, storage.ErrDataDirRefused))
-	}
 	dir, err := filepath.Abs(cfg.Dir)
 	if err != nil {
 		return out, fmt.Errorf("recover: %w", err)
 	}
-	copied, err := raft.CopyDir(deps.Disks, dir)
+	copied, err := raft.PrepareSibling(deps.Disks, dir)
 	if err != nil {
 		return out, fmt.Errorf("recover: %w", err)
 	}
@@ -115,7 +117,7 @@ func Run(ctx context.Context, cfg Config, deps Deps, req Request) (out Report, e
 	cfg.Advertise = ""
 	cfg.ElectionTimeout = recoverElection
 	cfg.SnapshotEntries = math.MaxInt32 // only exports may see the overridden state
-	out, err = recoverCopy(ctx, cfg, deps, req)
+	out, err = recoverSibling(ctx, dir, cfg, deps, req)
 	if errors.Is(err, errUnchanged) {
 		return out, nil
 	}
@@ -126,6 +128,28 @@ func Run(ctx context.Context, cfg Config, deps Deps, req Request) (out Report, e
 		return out, fmt.Errorf("recover: %w", err)
 	}
 	return out, nil
+}
+
+// recoverSibling builds the replacement of the original directory in cfg.Dir.
+func recoverSibling(ctx context.Context, original string, cfg Config, deps Deps, req Request) (out Report, err error) {
+	err = raft.CopyDir(deps.Disks, original, cfg.Dir, cfg.ID, deps.Level)
+	if err == nil {
+		out, err = recoverCopy(ctx, cfg, deps, req)
+	}
+	if !raft.IsLost(err) || req.Fallback == nil {
+		return out, err
+	}
+	if damage, ok := errors.AsType[*raft.DamageError](err); ok {
+		err = &raft.DamageError{Dir: original, Reason: damage.Reason} // it may have shown in the copy
+	}
+	from, err := req.Fallback(err)
+	if err != nil {
+		return Report{}, err
+	}
+	if err := deps.Disks.RemoveAll(cfg.Dir); err != nil {
+		return Report{}, err
+	}
+	return replaceDir(ctx, cfg, deps, req, from)
 }
 
 var errUnchanged = errors.New("the recovery was declined, or is left to other survivors")
@@ -147,8 +171,8 @@ type survivor struct {
 	namedLost int
 }
 
-// openSurvivor opens the copied directory and starts its replicas.
-func openSurvivor(ctx context.Context, cfg Config, deps Deps, req Request) (s *survivor, err error) {
+// newSurvivor opens the directory without starting any replica.
+func newSurvivor(ctx context.Context, cfg Config, deps Deps, req Request) (s *survivor, err error) {
 	addresses := &raft.LocalAddresses{}
 	deps.Addresses, deps.TLS = addresses, nil
 	node, err := deps.Open(ctx, cfg.Config, deps.Deps)
@@ -162,6 +186,15 @@ func openSurvivor(ctx context.Context, cfg Config, deps Deps, req Request) (s *s
 	}
 	s.lost = func(b storage.BrokerID) bool {
 		return b != cfg.ID.Broker && (req.Lost == nil || slices.Contains(req.Lost, b))
+	}
+	return s, nil
+}
+
+// openSurvivor opens the copied directory and starts its replicas.
+func openSurvivor(ctx context.Context, cfg Config, deps Deps, req Request) (*survivor, error) {
+	s, err := newSurvivor(ctx, cfg, deps, req)
+	if err != nil {
+		return nil, err
 	}
 	if err := s.startAll(ctx); err != nil {
 		return nil, errors.Join(err, s.close())

@@ -86,17 +86,27 @@ type Affected struct {
 func (s *survivor) buildReport(ctx context.Context) error {
 	st := s.node.CachedState()
 	views := map[uint32]*metadata.View{}
-	var recovered []uint32
 	for _, v := range st.Ring.Vnodes {
 		var err error
 		if shard := raft.VnodeShard + uint64(v.ID); s.out.recovers(shard) {
 			views[v.ID], err = s.node.ReadVnode(ctx, v.ID)
-			recovered = append(recovered, v.ID)
 		} else if err = s.awaitApplied(ctx, shard); err == nil {
 			views[v.ID] = s.node.CachedVnode(v.ID)
 		}
 		if err != nil {
 			return err
+		}
+	}
+	s.describeState(st, views)
+	return nil
+}
+
+// describeState is buildReport for a given state. It modifies views.
+func (s *survivor) describeState(st *root.State, views map[uint32]*metadata.View) {
+	var recovered []uint32
+	for _, v := range st.Ring.Vnodes {
+		if s.out.recovers(raft.VnodeShard + uint64(v.ID)) {
+			recovered = append(recovered, v.ID)
 		}
 	}
 	settled := split.Recover(st, recovered, func(vnode uint32) *metadata.View { return views[vnode] })
@@ -117,7 +127,6 @@ func (s *survivor) buildReport(ctx context.Context) error {
 			}
 		}
 	}
-	return nil
 }
 
 func (s *survivor) collectAffected(t *metadata.Topic, lost *[]Affected) {

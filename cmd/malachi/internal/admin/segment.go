@@ -12,13 +12,14 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/broker"
 	"github.com/malachilog/malachi/storage"
 )
 
-func newSegment(std terminal.Streams) *cobra.Command {
+func newSegment(std terminal.Streams, deps broker.Deps) *cobra.Command {
 	return flags.Group("segment", "List, inspect and repair segments",
-		newSegmentList(std), newSegmentResolve(std), offline.NewSegmentDump(std), offline.NewSegmentVerify(std),
-		offline.NewSegmentRebuild(std))
+		newSegmentList(std), newSegmentResolve(std), offline.NewSegmentDump(std),
+		offline.NewSegmentVerify(std, deps), offline.NewSegmentRebuild(std))
 }
 
 // sliceText formats a slice as bits and depth, such as 10/2.

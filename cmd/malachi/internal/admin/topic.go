@@ -35,7 +35,7 @@ const listPage = 1000
 // Commands returns the administrative commands.
 func Commands(std terminal.Streams, deps broker.Deps) []*cobra.Command {
 	return []*cobra.Command{
-		newTopic(std), newSegment(std), newPolicy(std), newTiering(std), newSweep(std), newRestore(std),
+		newTopic(std), newSegment(std, deps), newPolicy(std), newTiering(std), newSweep(std), newRestore(std),
 		newCluster(std, deps), newBroker(std), newRange(std), newVnode(std), newTransaction(std),
 	}
 }

@@ -33,8 +33,9 @@ import (
 // lockedDataDir is the data directory of a stopped broker.
 type lockedDataDir struct {
 	machine.Root
-	path string
-	lock io.Closer
+	path   string
+	lock   io.Closer
+	marker datadir.Marker
 }
 
 // openDataDir opens and locks an existing data directory. It returns exit.ErrNothingHere if the
@@ -60,10 +61,10 @@ func openDataDirOn(disks machine.Disks, dir string) (_ *lockedDataDir, err error
 	if err != nil {
 		return nil, fmt.Errorf("open data directory: %w", err)
 	}
-	if _, err := datadir.Parse(marker); err != nil {
+	f := &lockedDataDir{path: dir}
+	if f.marker, err = datadir.Parse(marker); err != nil {
 		return nil, fmt.Errorf("data directory %s: %w", dir, err)
 	}
-	f := &lockedDataDir{path: dir}
 	if f.Root, err = disks.OpenRoot(dir); err != nil {
 		return nil, fmt.Errorf("open data directory: %w", err)
 	}
@@ -157,44 +158,6 @@ func (f *lockedDataDir) appendSegment(name, topic string, all *v1.ListSegmentsRe
 }
 
 func toTime(t storage.Time) time.Time { return time.Unix(0, int64(t)) }
-
-// NewSegmentVerify returns the segment verify command.
-func NewSegmentVerify(std terminal.Streams) *cobra.Command {
-	var data string
-	cmd := &cobra.Command{
-		Use:   "verify",
-		Short: "Verify the checksums in a data directory",
-		Long: `Verify every batch in the segment files of a stopped broker, and the part of the
-journal that recovery would replay. Nothing is written.
-
-Exit code 8 means that files are damaged, and 3 that there is nothing to verify.`,
-		Example: "  malachi segment verify --data malachi-data",
-		Args:    flags.NoArgs,
-	}
-	dataFlag(cmd, &data)
-	out := flags.MessageOutput(cmd)
-	cmd.RunE = func(*cobra.Command, []string) (err error) {
-		f, err := openDataDir(data)
-		if err != nil {
-			return err
-		}
-		defer func() { err = f.release(err) }()
-		each, done := showFileProgress(std)
-		r, err := layout.Verify(f, each)
-		done()
-		if len(r.Damage) > 1 {
-			return reportDamage(std, data, r.Damage)
-		}
-		if err != nil {
-			return verifyError(data, err)
-		}
-		if r.Nothing {
-			return emptyError(data)
-		}
-		return showReport(std, out.Value, r)
-	}
-	return cmd
-}
 
 // showFileProgress returns a callback that shows a verification's progress on a terminal, and a
 // function that erases it.

@@ -51,6 +51,10 @@ group is recovered by the survivor that has its most current replica. With
 --without-comparing, it is recovered by a surviving voter, which may lack
 records that another survivor has: see malachi cluster salvage.
 
+If a cluster's only broker reports a damaged or missing Raft directory, the
+command builds a new directory from the copy of the metadata in the data
+directory. It keeps the segments.
+
 Keep the data directories of all survivors. If a lost broker still has its data
 directory, move that away before you start it. Until the recovered broker is
 started, --undo reverses the recovery.`,
@@ -100,7 +104,11 @@ func (f *recoverFlags) run(ctx context.Context, std terminal.Streams) error {
 		printRecoveryPlan(std.Out, r, f.uncompared)
 		printed = true
 		if refused = f.checkLosses(r); refused == nil && !f.plan {
-			refused = flags.Confirm(ctx, std, f.yes, "Declare these brokers lost and recover this one?")
+			question := "Declare these brokers lost and recover this one?"
+			if r.Replacement != nil {
+				question = "Replace the Raft directory?"
+			}
+			refused = flags.Confirm(ctx, std, f.yes, question)
 		}
 		return refused == nil && !f.plan
 	}
@@ -119,6 +127,11 @@ func (f *recoverFlags) run(ctx context.Context, std terminal.Streams) error {
 	}
 	terminal.Say(std.Err, "recovered. The previous Raft directory is in %s: delete it once the cluster is healthy.",
 		done.Backup)
+	if done.Replacement != nil {
+		terminal.Say(std.Err, "Start the broker. If it holds records that the recovered metadata lacks, it saves "+
+			"them, and\nmalachi cluster status names the command that restores them.")
+		return nil
+	}
 	printSteps(std.Err, done.Report, true)
 	terminal.Say(std.Err, "Writes resume when there are enough brokers; malachi range list --blocked shows "+
 		"what they wait for.\nTo write sooner, run malachi policy update default --replication-factor 1")
@@ -182,6 +195,9 @@ func (f *recoverFlags) checkLosses(r broker.Recovery) error {
 	case len(r.Merged.Skipped) > 0:
 		return fmt.Errorf("nothing was changed, because a bucket that may hold newer records could not be merged; "+
 			"fix the cause and retry, or accept the loss with --without-unreachable: %w", storage.ErrUnavailable)
+	case r.Replacement != nil && r.Replacement.NoCopy != nil:
+		return fmt.Errorf("nothing was changed, because there is no copy of the metadata; "+
+			"accept the losses above with --without-unreachable: %w", storage.ErrUnavailable)
 	case r.LosesTopics():
 		return fmt.Errorf("nothing was changed, because a vnode lacks metadata that the buckets cannot fully replace; "+
 			"accept the loss of its topics with --without-unreachable: %w", storage.ErrUnavailable)

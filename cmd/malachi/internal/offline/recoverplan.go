@@ -5,8 +5,10 @@ import (
 	"io"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
+	"github.com/malachilog/malachi/internal/core/access"
 	"github.com/malachilog/malachi/internal/core/transaction"
 	"github.com/malachilog/malachi/services/broker"
 	"github.com/malachilog/malachi/services/controlplane/raft"
@@ -38,6 +40,10 @@ func printList[T any](out io.Writer, list []T, noun, what string, describe func(
 // survivors, that is the next step.
 func printRecoveryPlan(out io.Writer, r broker.Recovery, withoutComparing bool) {
 	terminal.Say(out, "cluster %s, according to broker %s", r.Cluster, r.Broker)
+	if r.Replacement != nil {
+		printReplacement(out, r)
+		return
+	}
 	brokers := func(what string, list []root.Broker) {
 		for _, b := range list {
 			terminal.Say(out, "  %s %s %s", what, b.ID, b.Addresses["api"])
@@ -74,6 +80,31 @@ func printRecoveryPlan(out io.Writer, r broker.Recovery, withoutComparing bool) 
 	if r.MayOrphanTopics() {
 		terminal.Say(out, "WARNING: if a shard that still has a quorum was split while this broker was offline, the "+
 			"topics\nthat moved stay UNAVAILABLE for good. Only --positions rules that out")
+	}
+}
+
+// printReplacement prints the plan for a cluster's only broker that has lost its Raft directory.
+func printReplacement(out io.Writer, r broker.Recovery) {
+	terminal.Say(out, "%v", r.Replacement.Cause)
+	if err := r.Replacement.NoCopy; err != nil {
+		terminal.Say(out, "WARNING: there is no usable copy of the metadata: %v", err)
+		terminal.Say(out, "All users are LOST, and so are the settings, schemas and consumer groups that no bucket has")
+		r.Refilled = nil // all vnodes, but not because of a split
+	} else {
+		terminal.Say(
+			out,
+			"the metadata is rebuilt from its copy of %s. Later changes are lost unless a bucket has them",
+			r.Replacement.Saved.Format(time.RFC3339),
+		)
+	}
+	terminal.Say(out, "the segments are kept. Records that the metadata lacks are saved for malachi cluster salvage")
+	if r.Merged == nil {
+		return
+	}
+	printChanges(out, r)
+	if r.Replacement.NoCopy != nil && r.Merged.Metadata.Root.Access.Mode() != access.Enforce {
+		terminal.Say(out, "WARNING: the recovered cluster does not enforce access control. To enforce it, set "+
+			"admin_keys,\nand run this command with --config")
 	}
 }
 

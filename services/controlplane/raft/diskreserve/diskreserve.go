@@ -5,7 +5,8 @@
 // shrinks and the write is retried. Once the reserve is exhausted, writes block until space is
 // freed. Other write errors and failed syncs are never retried.
 //
-// The file system hook that does this also finds snapshots after the directory has moved.
+// The file system hook that does this also finds snapshots after the directory has moved, and
+// reports the fsyncs of the log store.
 //
 // A Reserve is safe for concurrent use. The file holds no data, so its state after a crash does not
 // matter.
@@ -42,7 +43,8 @@ type Reserve struct {
 	spare datadir.Spare
 	log   *slog.Logger
 
-	discards atomic.Bool // see SetDiscarding
+	discards  atomic.Bool                    // see SetDiscarding
+	walSynced func(path string, bytes int64) // see OnWALSync
 
 	mu      sync.Mutex
 	left    int64 // size of the reserve file

@@ -50,7 +50,7 @@ func withReserve(r *Reserve, call func() error) error {
 }
 
 // open opens a file whose writes use the reserve.
-func open[F any](r *Reserve, call func() (F, error)) (F, error) {
+func open[F logfs.File](r *Reserve, name string, call func() (F, error)) (F, error) {
 	var f, none F
 	err := withReserve(r, func() (err error) {
 		f, err = call()
@@ -62,9 +62,9 @@ func open[F any](r *Reserve, call func() (F, error)) (F, error) {
 	if r != nil {
 		switch o := any(f).(type) {
 		case *os.File:
-			return any(&file{o, r}).(F), nil
+			return watchWAL(r, name, any(&file{o, r}).(F)), nil
 		case raftfs.File:
-			return any(customFile{o, r}).(F), nil
+			return watchWAL(r, name, any(customFile{o, r}).(F)), nil
 		}
 	}
 	return f, nil
@@ -82,15 +82,15 @@ type recycler[F any] interface {
 }
 
 // reuse is ReuseForWrite with the reserve, which may be nil.
-func reuse[F any](r *Reserve, files recycler[F], from, to string) (none F, _ error) {
+func reuse[F logfs.File](r *Reserve, files recycler[F], from, to string) (none F, _ error) {
 	if r == nil || !r.discards.Load() {
-		return open(r, func() (F, error) { return files.ReuseForWrite(from, to) })
+		return open(r, to, func() (F, error) { return files.ReuseForWrite(from, to) })
 	}
 	// The file is obsolete, so a crash between the two steps loses nothing.
 	if err := withReserve(r, func() error { return files.Remove(from) }); err != nil {
 		return none, err
 	}
-	return open(r, func() (F, error) { return files.Create(to) })
+	return open(r, to, func() (F, error) { return files.Create(to) })
 }
 
 // file is a writable file. It exposes its descriptor, which the log store uses to sync.
@@ -173,12 +173,12 @@ func (s raftFiles) List(dir string) (names []string, err error) {
 
 // Create implements raftfs.FS.
 func (s raftFiles) Create(name string) (raftfs.File, error) {
-	return open(s.reserveFor(name), func() (raftfs.File, error) { return s.FS.Create(name) })
+	return open(s.reserveFor(name), name, func() (raftfs.File, error) { return s.FS.Create(name) })
 }
 
 // OpenForAppend implements raftfs.FS.
 func (s raftFiles) OpenForAppend(name string) (raftfs.File, error) {
-	return open(s.reserveFor(name), func() (raftfs.File, error) { return s.FS.OpenForAppend(name) })
+	return open(s.reserveFor(name), name, func() (raftfs.File, error) { return s.FS.OpenForAppend(name) })
 }
 
 // ReuseForWrite implements raftfs.FS.
@@ -233,7 +233,7 @@ func (s logFiles) List(dir string) (names []string, err error) {
 
 // Create implements logfs.FS.
 func (s logFiles) Create(name string) (logfs.File, error) {
-	return open(reserveFor(name), func() (logfs.File, error) { return s.FS.Create(name) })
+	return open(reserveFor(name), name, func() (logfs.File, error) { return s.FS.Create(name) })
 }
 
 // ReuseForWrite implements logfs.FS.
