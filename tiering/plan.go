@@ -112,6 +112,9 @@ type Action struct {
 	Local   int
 	Range   storage.RangeID
 	Start   storage.Offset
+	// LastResort marks the eviction of a segment that producer deduplication still needs. A new
+	// primary then reads it from the bucket, so an outage of the bucket can delay writes.
+	LastResort bool
 }
 
 // Input is what a plan is made from.
@@ -124,7 +127,7 @@ type Input struct {
 	// PartitionBytes is what the size limit leaves to each partition at least.
 	PartitionBytes uint64
 	// BytesToFree is the disk space to free by evicting uploaded segments, oldest first, regardless
-	// of local retention and ClockTrusted.
+	// of local retention and ClockTrusted. It overrides ProducerExpiry if nothing else is left.
 	BytesToFree uint64
 	Ranges      []Range
 	// ReadPage returns the segments of a folded entry, or nil if they are unavailable. It is called
@@ -391,6 +394,7 @@ func (p *planner) planUploads() {
 func (p *planner) planEvictions() {
 	p.foldCandidates = p.findFoldCandidates()
 	localBytes, bytesToFree := uint64(0), p.in.BytesToFree
+	var kept []segmentRef // although their space was needed
 	for _, l := range p.live {
 		if !p.expired[p.segmentID(l)] && l.s.Local > 0 {
 			localBytes += l.s.Bytes
@@ -405,11 +409,23 @@ func (p *planner) planEvictions() {
 		reason := p.reasonToKeepLocal(l, localBytes, bytesToFree)
 		if reason != "" {
 			p.setReason(id, reason)
+			if bytesToFree > 0 {
+				kept = append(kept, l)
+			}
 			continue
 		}
 		localBytes -= l.s.Bytes
 		bytesToFree -= min(bytesToFree, l.s.Bytes)
 		p.out = append(p.out, Action{Kind: Evict, Segment: id})
+	}
+	for _, l := range kept {
+		// If space is still needed, any other segment was kept only as the newest of its range.
+		if bytesToFree == 0 || l.s.Pinned || l.s.HasLanes {
+			continue
+		}
+		bytesToFree -= min(bytesToFree, l.s.Bytes)
+		delete(p.reasons, p.segmentID(l))
+		p.out = append(p.out, Action{Kind: Evict, Segment: p.segmentID(l), LastResort: true})
 	}
 }
 

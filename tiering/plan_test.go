@@ -133,6 +133,13 @@ func TestPlanEvictions(t *testing.T) {
 	room := one(Policy{ProducerExpiry: time.Hour}, 4*hour, sealed(4, tiered))
 	room.BytesToFree, room.ClockTrusted = 101, false
 	check(t, "the disk needs room, whatever the clock", room, out(0), out(1))
+	room.BytesToFree = 300
+	check(t, "the older ones are enough", room, out(0), out(1), out(2))
+	room.BytesToFree = 301
+	check(t, "the newest goes last", room, out(0), out(1), out(2),
+		Action{Kind: Evict, Segment: segment(0, 3), LastResort: true})
+	room.Ranges[0].Segments[3].HasLanes = true
+	check(t, "lanes stay even then", room, out(0), out(1), out(2))
 }
 
 // draw is any topic.
@@ -192,8 +199,8 @@ func draw(t *rapid.T) Input {
 }
 
 // Random plans never delete open, interior or retained segments, or act on an unknown policy or
-// untrusted clock. They never evict segments that are not uploaded, in use or needed for
-// deduplication. Replanning finds nothing more to do.
+// untrusted clock. They never evict segments that are not uploaded or in use. Replanning finds
+// nothing more to do.
 func TestPlansAreSafe(t *testing.T) {
 	inv.Covers(t, "INV-T2", "INV-T5", "INV-O2")
 	kinds := map[Kind]int{}

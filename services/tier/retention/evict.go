@@ -106,7 +106,11 @@ func (s *Service) MakeRoom(ctx context.Context, room uint64) {
 		}
 		return
 	}
-	count, bytes, why := s.evictOldest(ctx, s.listLocalCopies(ctx), room)
+	copies, lastResort := s.listLocalCopies(ctx)
+	if s.isWorthEvicting(lastResort) {
+		copies = append(copies, lastResort...)
+	}
+	count, bytes, why := s.evictOldest(ctx, copies, room)
 	if why != nil && bytes < room {
 		s.log.WarnContext(ctx, "disk space is low, and some local replicas could not be evicted",
 			"needed", room, "made", bytes, "error", why)
@@ -117,6 +121,17 @@ func (s *Service) MakeRoom(ctx context.Context, room uint64) {
 	}
 }
 
+// isWorthEvicting reports whether some copies would add at least an eighth to the free space above
+// the reserve. On a disk that other data keeps low, quiet ranges thus keep their newest segments.
+func (s *Service) isWorthEvicting(copies []localCopy) bool {
+	var total uint64
+	for _, c := range copies {
+		total += c.seg.Object.Bytes
+	}
+	free, known := s.deps.FreeBytes()
+	return known && total >= free/8
+}
+
 // keepOutageRoom evicts until the copies without a local retention take no more space than is free.
 // Nothing can be evicted during a bucket outage, so they must not fill the disk before one.
 func (s *Service) keepOutageRoom(ctx context.Context, free uint64) {
@@ -125,7 +140,8 @@ func (s *Service) keepOutageRoom(ctx context.Context, free uint64) {
 	}
 	var unlimited []localCopy
 	var used uint64
-	for _, c := range s.listLocalCopies(ctx) {
+	copies, _ := s.listLocalCopies(ctx)
+	for _, c := range copies {
 		if p := s.topics.Policy(c.topic); p.Resolved && p.Tiering && !p.LocalAge.On && !p.LocalBytes.On {
 			unlimited, used = append(unlimited, c), used+c.seg.Object.Bytes
 		}
@@ -141,17 +157,23 @@ type localCopy struct {
 	seg   *metadata.Segment
 }
 
-// listLocalCopies returns the copies that may be evicted, oldest first.
-func (s *Service) listLocalCopies(ctx context.Context) (all []localCopy) {
+// listLocalCopies returns the copies that may be evicted, oldest first. It returns those with
+// tiering.Action.LastResort separately and largest first, so that few ranges depend on the bucket.
+func (s *Service) listLocalCopies(ctx context.Context) (copies, lastResort []localCopy) {
 	for t := range s.topics.All() {
 		jobs.Try(ctx, jobs.Topic(t.UID), func() {
 			for _, a := range s.evictionCandidates(t) {
-				all = append(all, localCopy{t, t.Segment(a.Segment)})
+				if c := (localCopy{t, t.Segment(a.Segment)}); a.LastResort {
+					lastResort = append(lastResort, c)
+				} else {
+					copies = append(copies, c)
+				}
 			}
 		})
 	}
-	slices.SortStableFunc(all, func(a, b localCopy) int { return cmp.Compare(a.seg.SealTime, b.seg.SealTime) })
-	return all
+	slices.SortStableFunc(copies, func(a, b localCopy) int { return cmp.Compare(a.seg.SealTime, b.seg.SealTime) })
+	slices.SortStableFunc(lastResort, func(a, b localCopy) int { return cmp.Compare(b.seg.DataBytes, a.seg.DataBytes) })
+	return copies, lastResort
 }
 
 // evictOldest evicts the first copies that total room bytes. why is the last failure, if any.
