@@ -1,6 +1,7 @@
 package broker
 
 import (
+	"github.com/malachilog/malachi/internal/core/placement"
 	"github.com/malachilog/malachi/services/cluster/diskspace"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/replication"
@@ -10,8 +11,14 @@ func (b *Broker) newDiskSpace() *diskspace.Service {
 	return diskspace.New(diskspace.Deps{
 		Self: b.self, ControlPlane: b.cp, Store: b.store, Logger: b.log,
 		Peers: b.listPeers, Policy: b.tier.Topics.Policy, FailingBuckets: b.listFailingBuckets,
+		Paused:      b.tier.Topics.Paused,
 		RequestSeal: func(id storage.SegmentID) { b.coord.RequestSeal(id, replication.ReasonFlush) },
 	})
+}
+
+// listBrokersWithSpace returns the registered brokers with their current health and free space.
+func (b *Broker) listBrokersWithSpace() []placement.Broker {
+	return b.space.AddReports(b.history.Brokers())
 }
 
 func (b *Broker) listFailingBuckets() (urls []string) {

@@ -66,6 +66,9 @@ func (b *Broker) wireDataPath(zoneMap *zones.Map) {
 	b.coord = b.newCoordinator()
 	b.backEdges.coordinator.Bind(b.coord)
 
+	b.space = b.newDiskSpace()
+	b.backEdges.space.Bind(b.space)
+
 	b.repair = b.newRepair(healer, keeper, pacer)
 	b.backEdges.upkeep.Bind(b.repair.Upkeep)
 
@@ -75,9 +78,6 @@ func (b *Broker) wireDataPath(zoneMap *zones.Map) {
 
 	b.keyIndex = b.newKeyIndex(pacer)
 	b.backEdges.keyIndex.Bind(b.keyIndex)
-
-	b.space = b.newDiskSpace()
-	b.backEdges.space.Bind(b.space)
 }
 
 func (b *Broker) newReplicas() *replica.Service {
@@ -134,7 +134,7 @@ func (b *Broker) newRepair(healer *healing.Healer, keeper *salvage.Keeper, pacer
 	return repair.New(repair.Config{Self: b.self, Boot: b.boot}, repair.Deps{
 		ControlPlane: b.cp,
 		Coordinator:  b.coord,
-		Brokers:      b.history.Brokers,
+		Brokers:      b.listBrokersWithSpace,
 		Absent:       b.offlineFor,
 		Peers:        b.net.peers,
 		Healer:       healer,
@@ -217,7 +217,7 @@ func (b *Broker) wireAPI(zoneMap *zones.Map) rpc.Services {
 		Await: b.backEdges.awaitTransactions,
 	})
 	b.decommission = decommission.New(decommission.Deps{
-		Self: b.self, ControlPlane: b.cp, Brokers: b.history.Brokers, Forget: b.members.Forget, Logger: b.log,
+		Self: b.self, ControlPlane: b.cp, Brokers: b.listBrokersWithSpace, Forget: b.members.Forget, Logger: b.log,
 	})
 	b.slot = decommission.NewSlot(decommission.SlotDeps{
 		Self: b.self, State: b.cp.CachedState, SetState: b.cp.SetBrokerState, Brokers: b.history.Brokers,

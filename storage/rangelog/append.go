@@ -483,8 +483,9 @@ func (s *Store) reserveUpTo(r *replica, need int64) error {
 }
 
 // allocate preallocates the file from have to want. Only the seal protocol, which recovers
-// acknowledged data, may use the disk reserve. Free space is checked on every call, because a fast
-// disk can fill gigabytes between periodic checks.
+// acknowledged data, may use the disk reserve. A replica that catches up after its seal is limited
+// by AdmitRepair instead. Free space is checked on every call, because a fast disk can fill
+// gigabytes between periodic checks.
 func (s *Store) allocate(r *replica, have, want int64) error {
 	r.mu.Lock()
 	isClientAppend := r.m.State() == replication.StateOpen

@@ -20,22 +20,43 @@ func (s *Store) LimitPreallocation(bytes int64) {
 // LimitJournal keeps the journal from growing into some free bytes above the reserve.
 func (s *Store) LimitJournal(keepFree uint64) { s.j.KeepFree(keepFree) }
 
-// LimitRepairs sets the free bytes that AdmitRepair keeps. With 0, it admits every repair.
+// LimitRepairs sets the free bytes above the reserve that only urgent repairs may take.
 func (s *Store) LimitRepairs(keepFree int64) { s.keptFromRepairs.Store(keepFree) }
 
-// AdmitRepair counts the size of a replica as taken until done is called, so concurrent repairs
-// cannot share the same room. Errors: storage.ErrDiskFull.
-func (s *Store) AdmitRepair(bytes int64) (done func(), _ error) {
-	admitted, keepFree := s.repairBytes.Add(bytes), s.keptFromRepairs.Load()
+// AdmitRepair refuses a repair that would use the reserve. It counts the bytes as taken until done
+// is called, so concurrent repairs cannot share the same room. Errors: storage.ErrDiskFull.
+func (s *Store) AdmitRepair(bytes int64, isUrgent bool) (done func(), _ error) {
+	admitted := s.repairBytes.Add(bytes)
 	done = func() { s.repairBytes.Add(-bytes) }
-	if keepFree == 0 {
-		return done, nil
-	}
-	if free, _, err := s.fs.Space("."); err == nil && int64(free)-admitted < keepFree {
+	free, reserve, err := s.MeasureSpace()
+	room := int64(free) - int64(reserve) - admitted
+	switch {
+	case err != nil: // the allocation itself reports a full disk
+	case room < 0:
+		done()
+		return nil, fmt.Errorf("%d bytes do not fit above the disk reserve: %w", bytes, storage.ErrDiskFull)
+	case room < s.keptFromRepairs.Load() && !isUrgent:
 		done()
 		return nil, fmt.Errorf("the free disk space is reserved for staged transactions: %w", storage.ErrDiskFull)
 	}
 	return done, nil
+}
+
+// CountAllocatedBytes returns the size to which a live replica can grow without more disk space, or
+// 0 if the segment has none here. It does no I/O.
+func (s *Store) CountAllocatedBytes(id storage.SegmentID) int64 {
+	r := s.lookup(id)
+	if r == nil {
+		return 0
+	}
+	return r.reserved.Load()
+}
+
+// StayFullWithout makes the disk count as full until it has more room than the deletion of a live
+// replica frees. The margin ignores small changes of other files. A restart forgets the call.
+func (s *Store) StayFullWithout(id storage.SegmentID) {
+	margin := int64(s.CheckSpace() / 8)
+	s.refusedBytes.Store(max(s.refusedBytes.Load(), s.CountAllocatedBytes(id)+margin))
 }
 
 // CountLiveBytes returns a close upper bound of the bytes from an offset on, including queued ones.

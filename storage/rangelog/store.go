@@ -301,7 +301,7 @@ func (s *Store) Stats() journal.Stats { return s.j.Stats() }
 func (s *Store) IsDiskSlow() bool { return s.j.IsDiskSlow() }
 
 // DiskFull reports whether, at the last check, free space was below the reserve plus the last
-// refused allocation.
+// refused allocation. See also StayFullWithout.
 func (s *Store) DiskFull() bool { return s.diskFull.Load() }
 
 // CheckSpace updates DiskFull and returns the reserve, or 0 if free space is unknown. Run calls it
@@ -342,13 +342,13 @@ func (s *Store) FreeBytes() (_ uint64, known bool) {
 }
 
 // SpaceShortfall returns the bytes to free for free space to reach the given multiple of the
-// reserve, or 0 if unknown.
+// reserve, and for DiskFull to end. It returns 0 if unknown.
 func (s *Store) SpaceShortfall(times uint64) uint64 {
-	free, total, err := s.fs.Space(".")
+	free, reserve, err := s.MeasureSpace()
 	if err != nil {
 		return 0
 	}
-	want := times * s.reserve(total)
+	want := max(times*reserve, reserve+uint64(s.refusedBytes.Load()))
 	return want - min(want, free)
 }
 

@@ -15,6 +15,7 @@ import (
 
 	"github.com/cespare/xxhash/v2"
 
+	"github.com/malachilog/malachi/internal/core/space"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -33,6 +34,8 @@ type Broker struct {
 	Failed bool
 	// Full means that its disk is full. See Penalty.
 	Full bool
+	// Disk is the last report of its free space, or nil. Choose ignores it: see HasRoom.
+	Disk *space.Report
 	// Degraded: its disk hangs, or not all brokers can talk to it. See Penalty.
 	Degraded bool
 	// Settling means that it became usable, or unavailable, only recently. Choose ignores this, but
@@ -57,6 +60,12 @@ func (b Broker) Stable() bool { return b.Usable() && !b.Settling }
 
 // Writable reports whether a broker can be expected to store a record now.
 func (b Broker) Writable() bool { return !b.Absent && !b.Failed && !b.Full && !b.Degraded }
+
+// HasRoom reports whether a broker is expected to have the space for the copy of a sealed segment.
+// See space.Report.FitsReplica.
+func (b Broker) HasRoom(bytes uint64, isUrgent bool) bool {
+	return !b.Full && (b.Disk == nil || b.Disk.FitsReplica(int64(bytes), isUrgent))
+}
 
 // CanLead reports whether a broker with a Kafka listener is named as the leader of partitions.
 func (b Broker) CanLead() bool { return !b.Absent && !b.Draining && !b.Degraded }
@@ -223,6 +232,17 @@ func Choose(key uint64, brokers []Broker, n int, rules Rules) ([]storage.BrokerI
 	return out, nil
 }
 
+// ChooseForWrites is Choose for a new segment. It includes full brokers only if the rules cannot be
+// met without them. A full broker would count as a replica without storing any record (INV-N2), and
+// a failover would have to copy the whole segment into its reserve.
+func ChooseForWrites(key uint64, brokers []Broker, n int, rules Rules) ([]storage.BrokerID, error) {
+	withRoom := slices.DeleteFunc(slices.Clone(brokers), func(b Broker) bool { return b.Full })
+	if set, err := Choose(key, withRoom, n, rules); err == nil {
+		return set, nil
+	}
+	return Choose(key, brokers, n, rules)
+}
+
 type candidate struct {
 	id      storage.BrokerID
 	score   uint64
@@ -364,6 +384,16 @@ func CountAvailable(set []storage.BrokerID, brokers map[storage.BrokerID]Broker)
 		}
 	}
 	return available, writable
+}
+
+// CountFull returns how many brokers of a replica set have a full disk.
+func CountFull(set []storage.BrokerID, brokers map[storage.BrokerID]Broker) (n int) {
+	for _, id := range set {
+		if brokers[id].Full {
+			n++
+		}
+	}
+	return n
 }
 
 // ByID indexes brokers by their id.

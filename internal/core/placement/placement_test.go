@@ -304,3 +304,22 @@ func TestDrainingAndOfflineBrokersAreNotChosen(t *testing.T) {
 		}
 	}
 }
+
+func TestNewSegmentIncludesAFullBrokerOnlyIfItMust(t *testing.T) {
+	inv.Covers(t, "INV-N2")
+	brokers := []Broker{{ID: 1}, {ID: 2, Full: true}, {ID: 3}}
+	for _, c := range []struct {
+		rules    Rules
+		wantFull bool
+	}{
+		{Rules{Min: 2}, false},
+		{Rules{Min: 2, MinDomains: 3}, false},
+		{Rules{Min: 2, MinDomains: 3, Hard: true}, true},
+		{Rules{Min: 3}, true},
+	} {
+		set, err := ChooseForWrites(7, brokers, 3, c.rules)
+		if err != nil || set[0] == 2 || slices.Contains(set, 2) != c.wantFull {
+			t.Errorf("%+v: got %v, %v", c.rules, set, err)
+		}
+	}
+}

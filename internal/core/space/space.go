@@ -10,7 +10,9 @@
 //     reserve, also the copies into mirrors.
 //  3. Below half a reserve, all plain writes and repairs, if any bytes are promised.
 //
-// Publications are never refused. The store refuses every write when only the reserve is free.
+// Publications are never refused. The store refuses every write and repair when only the reserve is
+// free. Before that, a short disk has its largest open segments sealed, so that retention and
+// eviction can free their space.
 //
 // The broker that receives a write decides for all its replicas, from their last reports. A
 // follower could not refuse it, because by then it is in the primary's log. Between two reports, a
@@ -92,13 +94,24 @@ func (r *Report) Lacks(kind Kind) bool {
 	return r.Promised > 0 && r.Room() < r.Reserve/2 // the margin is for preallocation and other files
 }
 
-// KeptFromRepairs returns the free bytes that the copy of a replica must leave. MinPromise does not
-// count, because it need not end.
+// KeptFromRepairs returns the free bytes above the reserve that the copy of a replica must leave,
+// unless it is urgent. MinPromise does not count, because it need not end.
 func (r *Report) KeptFromRepairs() int64 {
 	if r.Promised <= MinPromise {
 		return 0
 	}
-	return r.Reserve + r.Promised + r.Reserve/2
+	return r.Promised + r.Reserve/2
+}
+
+// FitsReplica reports whether the disk should be assigned the copy of a replica. An urgent copy may
+// take promised space, because a publication can be waiting for it.
+func (r *Report) FitsReplica(bytes int64, isUrgent bool) bool {
+	// Without the margin, a disk that has just refused a copy could be assigned that copy again.
+	keepFree := r.Reserve + r.Reserve/8
+	if !isUrgent {
+		keepFree += r.KeptFromRepairs()
+	}
+	return r.Free-bytes >= keepFree
 }
 
 // MayRefuseStaging reports whether the disk has no room to stage a batch of the largest size.
@@ -264,6 +277,15 @@ func (l *Ledger) check(w Write, stateOf func(*disk) *Report) error {
 		return ErrCopying
 	}
 	return ErrPromised
+}
+
+// FindWritable returns a copy of a broker's report, or nil if it has none or is unwritable.
+func (l *Ledger) FindWritable(id storage.BrokerID) *Report {
+	d := l.disks[id]
+	if d == nil || d.reported.Unwritable {
+		return nil
+	}
+	return new(d.reported)
 }
 
 // IsAnyNearlyShort reports whether that is true of any report.

@@ -84,23 +84,28 @@ func (s *Service) replicationFactorOf(t *metadata.Topic) int {
 }
 
 // countUnplaceable counts the segments, open or sealed, whose replica on a broker cannot move
-// because too few other brokers are eligible.
+// because too few other brokers are eligible and have room.
 func countUnplaceable(
 	id storage.BrokerID, topics []*metadata.Topic, brokers []placement.Broker, copies func(*metadata.Topic) int,
 ) (n int) {
-	eligible := 0
-	for _, b := range brokers {
-		if b.ID != id && b.Fit() {
-			eligible++
+	countEligible := func(seg *metadata.Segment) (eligible int) {
+		for _, b := range brokers {
+			canHold := slices.Contains(seg.Replicas, b.ID) || slices.Contains(seg.Incoming(), b.ID) ||
+				b.HasRoom(seg.DataBytes, false)
+			if b.ID != id && b.Fit() && canHold {
+				eligible++
+			}
 		}
+		return eligible
 	}
 	for _, t := range topics {
 		for _, rng := range t.Ranges() {
-			if rng.Open != nil && slices.Contains(rng.Open.Replicas, id) && copies(t) > eligible {
+			if rng.Open != nil && slices.Contains(rng.Open.Replicas, id) && copies(t) > countEligible(rng.Open) {
 				n++
 			}
 			for _, seg := range rng.Sealed {
-				if seg.HasData() && slices.Contains(seg.Replicas, id) && seg.WantedReplicas(copies(t)) > eligible {
+				mustMove := seg.HasData() && slices.Contains(seg.Replicas, id)
+				if mustMove && seg.WantedReplicas(copies(t)) > countEligible(seg) {
 					n++
 				}
 			}

@@ -44,7 +44,7 @@ type ControlPlane interface {
 type Deps struct {
 	Self         storage.BrokerID
 	ControlPlane ControlPlane
-	// Brokers returns the registered brokers with their current health.
+	// Brokers returns the registered brokers with their current health and free space.
 	Brokers func() []placement.Broker
 	// Forget drops the addresses of removed brokers.
 	Forget func(wasRemoved func(storage.BrokerID) bool)

@@ -76,6 +76,7 @@ func TestUnplaceableReplicasAreReported(t *testing.T) {
 		{"three copies on two brokers", nil, 3, 1},
 		{"two copies", nil, 2, 0},
 		{"another broker", []placement.Broker{{ID: 0xd}}, 3, 0},
+		{"another that is full", []placement.Broker{{ID: 0xd, Full: true}}, 3, 1},
 		{"another that is away", []placement.Broker{{ID: 0xd, Absent: true}}, 3, 1},
 	} {
 		got := countUnplaceable(leaver, []*metadata.Topic{topic}, append(brokers, c.more...),

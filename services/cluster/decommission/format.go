@@ -36,8 +36,8 @@ func (b blockers) format(state root.BrokerState) (out []string) {
 	}
 	if b.unplaceable > 0 {
 		out = append(out,
-			fmt.Sprintf("no other broker can take %d of those replicas: add a broker, or lower replication_factor",
-				b.unplaceable))
+			fmt.Sprintf("no other broker can take %d of those replicas: "+
+				"add a broker or disk space, or lower replication_factor", b.unplaceable))
 	}
 	if b.split {
 		out = append(out, "a vnode split to finish: see `malachi vnode list`")

@@ -12,6 +12,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/malachilog/malachi/internal/core/placement"
 	"github.com/malachilog/malachi/internal/core/space"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane"
@@ -38,6 +39,8 @@ type Deps struct {
 	Peers func() []storage.BrokerID
 	// Policy returns the tiering policy of a topic, with its bucket.
 	Policy func(*metadata.Topic) tiering.Policy
+	// Paused reports whether uploads, eviction and retention are paused.
+	Paused func() bool
 	// FailingBuckets returns the URLs of the buckets whose requests fail on this broker.
 	FailingBuckets func() []string
 	// RequestSeal asks the coordinator to seal a segment.
@@ -106,6 +109,16 @@ func (s *Service) Observe(id storage.BrokerID, r *space.Report, failure error) {
 	s.ledger.Observe(id, *r)
 }
 
+// AddReports sets the Disk of each broker, and returns the same slice.
+func (s *Service) AddReports(brokers []placement.Broker) []placement.Broker {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for i := range brokers {
+		brokers[i].Disk = s.ledger.FindWritable(brokers[i].ID)
+	}
+	return brokers
+}
+
 // Describe returns the current refusals of all brokers.
 func (s *Service) Describe() space.Shortage {
 	s.mu.Lock()
@@ -115,7 +128,7 @@ func (s *Service) Describe() space.Shortage {
 
 // Run measures until ctx ends.
 func (s *Service) Run(ctx context.Context) {
-	var reviewed time.Time
+	var reviewed, reclaimed time.Time
 	var refused []string
 	for wait := time.Duration(0); pause.For(ctx, wait) == nil; {
 		report := s.measure()
@@ -132,6 +145,10 @@ func (s *Service) Run(ctx context.Context) {
 		s.reviewUploads()
 		if report.MayRefuseStaging() {
 			s.sealFinishedStaging()
+		}
+		if (report.IsShort() || s.deps.Store.DiskFull()) && time.Since(reclaimed) >= reclaimInterval {
+			reclaimed = time.Now()
+			s.sealReclaimable(ctx, &report)
 		}
 		refused = s.logRefused(ctx, refused)
 	}

@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/internal/core/placement"
+	"github.com/malachilog/malachi/internal/core/space"
 	"github.com/malachilog/malachi/internal/core/traffic"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/cluster/redundancy"
@@ -55,7 +56,9 @@ type Cluster struct {
 	OnCall       func(n int)
 	changed      chan struct{} // closed when the metadata changes
 	Commands     []string      // commands, in order
-	HealErr      error
+	HealErr      error         // also returned by AdmitCatchUp
+	CopyErr      error         // returned by CheckCopy
+	Disks        map[storage.BrokerID]*space.Report
 	StaleView    *metadata.View // if set, CachedTopics returns this view's topics
 	ReplaceErr   error          // returned by ReplaceRanges
 	OnReplace    func()         // called before a ReplaceRanges with seals is applied
@@ -87,6 +90,7 @@ type Broker struct {
 	FenceResponse rangelog.FenceResponse
 	FenceErr      error
 	ExtendErr     error
+	SealErr       error
 	OpenErr       error
 	Verified      wire.Prefix
 	Intact        bool // its replicas match the metadata, overriding Verified
@@ -321,6 +325,7 @@ func (w *Cluster) listBrokers() (out []placement.Broker) {
 			Draining:   b.State != root.BrokerActive,
 			Failed:     w.Brokers[b.ID] != nil && w.Brokers[b.ID].Failed,
 			Full:       w.Brokers[b.ID] != nil && w.Brokers[b.ID].Full,
+			Disk:       w.Disks[b.ID],
 			Degraded:   w.Brokers[b.ID] != nil && w.Brokers[b.ID].Degraded,
 			Skewed:     w.Brokers[b.ID] != nil && w.Brokers[b.ID].Skewed,
 		})
@@ -548,7 +553,10 @@ func (w *Cluster) Heal(_ context.Context, seg *metadata.Segment) error {
 }
 
 // CheckCopy fakes the healer method.
-func (w *Cluster) CheckCopy(*metadata.Segment, func(int) error) error { return nil }
+func (w *Cluster) CheckCopy(*metadata.Segment, func(int) error) error { return w.CopyErr }
+
+// AdmitCatchUp fakes the healer method.
+func (w *Cluster) AdmitCatchUp(*metadata.Segment) (done func(), _ error) { return func() {}, w.HealErr }
 
 // IsShort reports no replica as incomplete.
 func (w *Cluster) IsShort(context.Context, storage.BrokerID, *metadata.Segment) bool { return false }
@@ -600,6 +608,9 @@ func (w *Cluster) TakeChanged() []storage.SegmentID { return slices.Clone(w.Live
 
 // IsLive reports whether LiveSegments has id.
 func (w *Cluster) IsLive(id storage.SegmentID) bool { return slices.Contains(w.LiveSegments, id) }
+
+// StayFullWithout fakes the store method.
+func (w *Cluster) StayFullWithout(storage.SegmentID) {}
 
 // List fakes the store method.
 func (w *Cluster) List() ([]storage.SegmentID, error) { return w.Listed, nil }
@@ -723,7 +734,7 @@ func (b *Broker) Seal(_ context.Context, id storage.SegmentID, _ storage.End, _ 
 	b.w.Mu.Lock()
 	defer b.w.Mu.Unlock()
 	b.Sealed = append(b.Sealed, id)
-	return nil
+	return b.SealErr
 }
 
 // Drop fakes the replica RPC.

@@ -76,7 +76,7 @@ func findLastSegment(t *metadata.Topic, r *metadata.Range) *metadata.Segment {
 func (c *Coordinator) placeSegment(id storage.SegmentID, policy root.Policy) ([]storage.BrokerID, error) {
 	rules := policy.PlacementRules()
 	rules.Avoid = c.listAvoided(id.Range)
-	return placement.Choose(c.chooseKey(id), c.deps.Brokers(), policy.ReplicationFactor, rules)
+	return placement.ChooseForWrites(c.chooseKey(id), c.deps.Brokers(), policy.ReplicationFactor, rules)
 }
 
 // chooseKey returns the placement key of a segment. All segments of a partition share one, so that

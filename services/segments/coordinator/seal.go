@@ -476,6 +476,15 @@ func (p *sealRun) callReplica(ctx context.Context, o replication.Action) func() 
 func (p *sealRun) extendReplica(
 	ctx context.Context, w Replicas, o replication.Action,
 ) (storage.End, storage.Digest, error) {
+	// A full broker stores the copy in its reserve, so the others get time to complete the quorum
+	// without it. The end of the seal cancels ctx.
+	brokers := p.c.brokersByID()
+	_, writable := placement.CountAvailable(p.seg.Replicas, brokers)
+	if brokers[o.Broker].Full && writable >= int(p.seg.Quorum) {
+		if err := pause.For(ctx, stragglerWait); err != nil {
+			return 0, 0, err
+		}
+	}
 	select {
 	case p.c.extends <- struct{}{}:
 		defer func() { <-p.c.extends }()

@@ -42,7 +42,8 @@ func (s *sealInputs) findSealReason(seg *metadata.Segment) replication.Reason {
 	for _, b := range seg.Replicas {
 		draining = draining || s.brokers[b].Draining
 	}
-	if !impaired && !draining && !s.resize {
+	full := placement.CountFull(seg.Replicas, s.brokers)
+	if !impaired && !draining && full == 0 && !s.resize {
 		return ""
 	}
 	policy, next, err := s.next()
@@ -50,8 +51,13 @@ func (s *sealInputs) findSealReason(seg *metadata.Segment) replication.Reason {
 		return ""
 	}
 	_, writable = placement.CountAvailable(next, s.brokers)
+	nextFull := placement.CountFull(next, s.brokers)
+	canCommit := writable >= policy.Quorum() && s.brokers[next[0]].Writable()
 	switch {
-	case draining, impaired && writable >= policy.Quorum() && s.brokers[next[0]].Writable():
+	case !impaired && len(next)-nextFull < policy.Quorum():
+		// Not even a drain moves a working range to brokers that have no room for its records.
+		return ""
+	case draining, canCommit && (impaired || nextFull < full):
 		return replication.ReasonDrain
 	case s.resize && !canImprove(next, policy, s.brokers):
 		// The next replica set must be as redundant as the brokers allow. Otherwise its segment

@@ -59,6 +59,18 @@ func TestSealTriggers(t *testing.T) {
 			"its quorum is full", []placement.Broker{a, with(b, full), with(c, full), d}, 0, false,
 			[]storage.BrokerID{brokerA, brokerD}, replication.ReasonDrain,
 		},
+		{
+			"a follower is full", []placement.Broker{a, b, with(c, full)}, 0, false,
+			[]storage.BrokerID{brokerA, brokerB}, replication.ReasonDrain,
+		},
+		{
+			"the next segment needs the full follower too", []placement.Broker{a, b, with(c, full)}, 0, false,
+			[]storage.BrokerID{brokerA, brokerB, brokerC}, "",
+		},
+		{
+			"a drain would stop the writes", []placement.Broker{a, with(b, drains), with(c, full)}, 0, false,
+			[]storage.BrokerID{brokerA, brokerC}, "",
+		},
 		{"its primary is degraded", []placement.Broker{with(a, degraded), b, c}, 0, false,
 			[]storage.BrokerID{brokerB, brokerC, brokerA}, replication.ReasonDrain},
 		{"a follower is degraded", []placement.Broker{a, with(b, degraded), c}, 0, false,

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"iter"
-	"maps"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -198,6 +197,12 @@ func (s *Service) tryPlan(
 // change. They stay in the queue, so a scan that ends early loses none.
 func (s *Service) takeUnsettled(ctx context.Context, queue *workqueue.Queue) (out []storage.TopicUID) {
 	cp, brokers := s.deps.ControlPlane, s.brokersByID()
+	// Free space changes all the time, so it must not cause a scan of all topics. Ignoring it also
+	// keeps a segment unsettled while it waits for room.
+	for id, b := range brokers {
+		b.Disk = nil
+		brokers[id] = b
+	}
 	changes := queue.Take([]any{workqueue.ReadConditions(cp), brokers})
 	for t, seg := range upkeep.Sealed(workqueue.Topics(changes, cp, s.listTopics(true))) {
 		if (len(out) > 0 && out[len(out)-1] == t.UID) || !s.isCoordinatorOf(t.UID) {
@@ -272,7 +277,10 @@ func (s *Service) planReplicaChange(
 	// Cancel an incoming replica that will not complete, or is no longer needed. It does not count
 	// as a replica yet, so that loses nothing.
 	for _, b := range seg.Incoming() {
-		if s.shouldEvacuate(b, brokers) || s.deps.Absent(b) > incomingTimeout || seg.DeleteTime() != 0 {
+		// HasRoom does not apply here, because a copy in progress has taken its space already. A
+		// broker that lacks the room withdraws by itself.
+		isStuck := brokers[b].Full || s.deps.Absent(b) > incomingTimeout
+		if isStuck || s.shouldEvacuate(b, brokers) || seg.DeleteTime() != 0 {
 			return step(metadata.ReplicaDrop, b)
 		}
 	}
@@ -285,9 +293,10 @@ func (s *Service) planReplicaChange(
 	urgent := isUrgent(seg)
 	wanted := countTargetReplicas(seg, policy, stay, brokers, urgent)
 	choose := func(n int) []storage.BrokerID {
+		isCandidate := func(b placement.Broker) bool { return isAssigned(seg, b.ID) || isSpare(seg, b) }
 		set, err := placement.Choose(
 			placement.KeyOfSegment(seg.ID),
-			slices.Collect(maps.Values(brokers)),
+			slices.Collect(placement.Where(brokers, isCandidate)),
 			n,
 			placement.Rules{
 				SpreadBy: policy.SpreadBy, MinDomains: policy.MinDomains, Keep: slices.Concat(stay, seg.Incoming()),
@@ -307,7 +316,7 @@ func (s *Service) planReplicaChange(
 			return nil
 		}
 		for _, b := range choose(min(wanted, have+countSpareBrokers(seg, brokers))) {
-			if !slices.Contains(seg.Replicas, b) && !slices.Contains(seg.Incoming(), b) {
+			if !isAssigned(seg, b) {
 				return step(metadata.ReplicaIncoming, b)
 			}
 		}
@@ -337,7 +346,8 @@ func (s *Service) planReplicaChange(
 	case have == wanted && incomingBytes < maxIncoming:
 		// The number is right, but another broker may spread the replicas over more failure
 		// domains.
-		if b, ok := improveSpread(seg, policy, stay, brokers, placement.Where(brokers, placement.Broker.Stable)); ok {
+		spare := placement.Where(brokers, func(b placement.Broker) bool { return b.Stable() && isSpare(seg, b) })
+		if b, ok := improveSpread(seg, policy, stay, brokers, spare); ok {
 			return step(metadata.ReplicaIncoming, b)
 		}
 	}
@@ -446,10 +456,19 @@ func countUnhealthy(set []storage.BrokerID, brokers brokerMap) (n int) {
 	return n
 }
 
-// countSpareBrokers counts the eligible brokers that have no replica of the segment.
+// isAssigned reports whether a broker has a confirmed or incoming replica of a segment.
+func isAssigned(seg *metadata.Segment, b storage.BrokerID) bool {
+	return slices.Contains(seg.Replicas, b) || slices.Contains(seg.Incoming(), b)
+}
+
+// isSpare reports whether a broker can take a new replica of a segment.
+func isSpare(seg *metadata.Segment, b placement.Broker) bool {
+	return b.Fit() && !b.Degraded && !isAssigned(seg, b.ID) && b.HasRoom(upkeep.SizeOf(seg), isUrgent(seg))
+}
+
 func countSpareBrokers(seg *metadata.Segment, brokers brokerMap) (n int) {
 	for _, b := range brokers {
-		if b.Fit() && !b.Degraded && !slices.Contains(seg.Replicas, b.ID) && !slices.Contains(seg.Incoming(), b.ID) {
+		if isSpare(seg, b) {
 			n++
 		}
 	}

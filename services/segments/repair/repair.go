@@ -6,7 +6,8 @@
 //     them.
 //   - On every broker, package upkeep brings the local disk in line with the metadata and scrubs
 //     it. It uses package healing to rebuild a replica, and package salvage to keep the records
-//     that a cluster recovery left out.
+//     that a cluster recovery left out. If the disk has no room for a replica, withdraw.go removes
+//     the broker from the replica set.
 //   - If data is lost everywhere, loss.go determines the extent and resolve.go lets an operator
 //     accept the loss.
 //
@@ -86,7 +87,7 @@ type Deps struct {
 	Coordinator  Coordinator
 	// Replicas returns a client for a broker, or nil if its address is unknown.
 	Replicas func(storage.BrokerID) Replicas
-	// Brokers returns the registered brokers with their current health.
+	// Brokers returns the registered brokers with their current health and free space.
 	Brokers func() []placement.Broker
 	// Absent returns how long a broker has been offline, or 0.
 	Absent func(storage.BrokerID) time.Duration
@@ -117,6 +118,7 @@ type Service struct {
 	// releaseFails means that the last scan could not evict a replica, so replicas are copied
 	// instead.
 	releaseFails atomic.Bool
+	refusals     refusals
 }
 
 // New returns the service. It does no I/O.
@@ -134,6 +136,7 @@ func New(cfg Config, deps Deps) *Service {
 		Keeper:       deps.Keeper,
 		Pacer:        deps.Pacer,
 		RequestSeal:  deps.Coordinator.RequestSeal,
+		Withdraw:     s.withdrawReplica,
 		Logger:       deps.Logger,
 	})
 	return s

@@ -127,14 +127,25 @@ func (c *Healer) Heal(ctx context.Context, seg *metadata.Segment) error {
 			"segment", seg.ID.String(), "bytes", want.Bytes)
 		return nil
 	}
-	if !blocksWrites(seg) { // otherwise a publication could be waiting for it
-		done, err := c.deps.Store.AdmitRepair(want.Bytes)
-		if err != nil {
-			return fmt.Errorf("repair %s: %w", seg.ID, err)
-		}
-		defer done()
+	done, err := c.deps.Store.AdmitRepair(want.Bytes, blocksWrites(seg))
+	if err != nil {
+		return fmt.Errorf("repair %s: %w", seg.ID, err)
 	}
+	defer done()
 	return c.copyReplica(ctx, seg, want)
+}
+
+// AdmitCatchUp claims the space that the local replica needs to reach the sealed end, until done is
+// called. Errors: storage.ErrDiskFull.
+func (c *Healer) AdmitCatchUp(seg *metadata.Segment) (done func(), _ error) {
+	missing := Recorded(seg).Bytes - c.deps.Store.CountAllocatedBytes(seg.ID)
+	// The catch-up of a thin segment completes the quorum of its seal, so it may use the reserve as
+	// the seal would have.
+	if missing <= 0 || blocksWrites(seg) {
+		return func() {}, nil
+	}
+	// These bytes were admitted as writes, so they need not yield to staged transactions.
+	return c.deps.Store.AdmitRepair(missing, true)
 }
 
 // blocksWrites reports whether producers can be waiting for more replicas of a segment.

@@ -70,7 +70,7 @@ func TestOnlyARepairThatWritesWaitForTakesPromisedSpace(t *testing.T) {
 	made, at := buildNestedSegment(t, 12)
 	all := brokers(t, 2)
 	seg, b := sealedOn(t, made, all...), all[0]
-	free, _, err := b.store.MeasureSpace()
+	free, reserve, err := b.store.MeasureSpace()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -85,10 +85,32 @@ func TestOnlyARepairThatWritesWaitForTakesPromisedSpace(t *testing.T) {
 		{0, true, nil},
 	} {
 		corruptByte(t, b, at[i+1].pos-1)
-		b.store.LimitRepairs(int64(free) - c.room)
+		b.store.LimitRepairs(int64(free-reserve) - c.room)
 		seg.BelowQuorum = c.thin
 		if err := b.Heal(t.Context(), seg); !errors.Is(err, c.want) {
 			t.Errorf("%+v: got %v", c, err)
+		}
+	}
+}
+
+func TestOnlyTheCatchUpOfAThinSegmentUsesTheReserve(t *testing.T) {
+	inv.Covers(t, "INV-N2")
+	made, at := buildNestedSegment(t, 12)
+	all := brokers(t, 2)
+	seg, b := sealedOn(t, made, all...), all[0]
+	corruptByte(t, b, at[1].pos-1)
+	room, _ := b.store.FreeBytes()
+	// Another repair leaves one byte too few.
+	if _, err := b.store.AdmitRepair(int64(room)-made.Bytes+1, false); err != nil {
+		t.Fatal(err)
+	}
+	for _, isThin := range []bool{false, true} {
+		seg.BelowQuorum = isThin
+		if err := b.Heal(t.Context(), seg); !errors.Is(err, storage.ErrDiskFull) {
+			t.Errorf("thin %v: the repair returned %v", isThin, err)
+		}
+		if _, err := b.AdmitCatchUp(seg); (err == nil) != isThin {
+			t.Errorf("thin %v: the catch-up returned %v", isThin, err)
 		}
 	}
 }

@@ -115,7 +115,7 @@ func (u *Upkeep) finishReplica(ctx context.Context, id storage.SegmentID) (finis
 	var err error
 	switch seg.State {
 	case metadata.SegmentSealed:
-		err = u.sealReplica(ctx, seg)
+		err = u.sealReplica(ctx, t, seg)
 	case metadata.SegmentAbandoned:
 		// The segment was sealed empty, so all waiting appends are past its end. They are rejected,
 		// and their producers retry them.
@@ -151,7 +151,7 @@ func (u *Upkeep) finishReplica(ctx context.Context, id storage.SegmentID) (finis
 
 // sealReplica seals the local replica at the end in the metadata. If necessary, it first fences the
 // replica and fetches missing data from another one.
-func (u *Upkeep) sealReplica(ctx context.Context, seg *metadata.Segment) error {
+func (u *Upkeep) sealReplica(ctx context.Context, t *metadata.Topic, seg *metadata.Segment) error {
 	// The steps below truncate or drop the replica, so first save any records that a cluster
 	// recovery left out.
 	if err := u.deps.Keeper.Protect(seg.ID); err != nil {
@@ -179,11 +179,50 @@ func (u *Upkeep) sealReplica(ctx context.Context, seg *metadata.Segment) error {
 	}
 	// The replica is shorter than the sealed end. After a restart, the fence verifies its file
 	// before anything is appended to it.
-	if _, ferr := u.deps.Own.Fence(ctx, seg.ID, nil); ferr != nil {
-		return ferr
+	fenced, err := u.deps.Own.Fence(ctx, seg.ID, nil)
+	if err != nil {
+		return err
 	}
 	u.catchUps <- struct{}{} // every holder returns when ctx is done
 	defer func() { <-u.catchUps }()
+	err = u.catchUp(ctx, seg)
+	if errors.Is(err, storage.ErrDiskFull) {
+		// Any records after the fenced end have just been copied from another replica.
+		return u.catchUpOrWithdraw(ctx, t, seg, fenced.End)
+	}
+	return err
+}
+
+// catchUpOrWithdraw gives up a short replica, unless it fits by now. A disk that fills up leaves
+// many replicas nearly complete. They take turns here, so that the space of one completes the rest.
+func (u *Upkeep) catchUpOrWithdraw(
+	ctx context.Context, t *metadata.Topic, seg *metadata.Segment, held storage.End,
+) error {
+	u.withdrawal <- struct{}{} // every holder returns when ctx is done
+	defer func() { <-u.withdrawal }()
+	err := u.catchUp(ctx, seg)
+	if !errors.Is(err, storage.ErrDiskFull) {
+		return err
+	}
+	if refusal := u.deps.Withdraw(ctx, t, seg, held); refusal != nil {
+		return errors.Join(err, refusal)
+	}
+	// Otherwise new segments would take the freed space, and be given up in turn, without end.
+	u.deps.Store.StayFullWithout(seg.ID)
+	if u.confirmReassigned(ctx, t, seg.ID) { // or else Heal deletes it later
+		u.dropReassigned(ctx, seg.ID)
+	}
+	return nil
+}
+
+// catchUp fetches the missing data of a fenced replica, and seals it.
+func (u *Upkeep) catchUp(ctx context.Context, seg *metadata.Segment) error {
+	done, err := u.deps.Healer.AdmitCatchUp(seg)
+	if err != nil {
+		return err
+	}
+	defer done()
+	end, _, digest := seg.Remaining()
 	// Any other replica may supply the rest, because Seal compares the result with the digest in
 	// the metadata.
 	for _, b := range seg.Replicas {

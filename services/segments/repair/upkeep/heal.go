@@ -360,6 +360,13 @@ func (u *Upkeep) healReplica(ctx context.Context, t *metadata.Topic, seg *metada
 	if err == nil {
 		err = u.deps.Healer.Heal(work, seg)
 	}
+	if errors.Is(err, storage.ErrDiskFull) {
+		refusal := u.withdrawUnrepaired(work, t, seg)
+		if refusal == nil {
+			return false
+		}
+		err = errors.Join(err, refusal)
+	}
 	if err != nil {
 		if ctx.Err() == nil {
 			u.deps.Logger.WarnContext(ctx, "failed to repair the replica; will retry",
@@ -387,6 +394,16 @@ func (u *Upkeep) healReplica(ctx context.Context, t *metadata.Topic, seg *metada
 			"segment", seg.ID.String(), "error", err)
 	}
 	return err == nil
+}
+
+// withdrawUnrepaired gives up a missing or corrupt replica for which the disk has no room.
+func (u *Upkeep) withdrawUnrepaired(ctx context.Context, t *metadata.Topic, seg *metadata.Segment) error {
+	held, _, _ := seg.Remaining() // any batch of a corrupt file may be intact
+	hasNoFile := errors.Is(u.deps.Healer.CheckCopy(seg, nil), storage.ErrUnknownSegment)
+	if hasNoFile {
+		held = storage.EndBefore(seg.Base)
+	}
+	return u.deps.Withdraw(ctx, t, seg, held)
 }
 
 // scrubLoop continuously verifies the local sealed replicas at a low rate, and schedules repairs.

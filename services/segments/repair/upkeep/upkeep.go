@@ -4,6 +4,8 @@
 //   - finish.go finalizes the replicas of sealed segments and drops those of abandoned ones.
 //   - heal.go scrubs replicas, rebuilds missing or corrupt ones, and deletes reassigned ones.
 //
+// If the disk has no room for a replica, both withdraw the broker from the replica set.
+//
 // Run owns all goroutines. Each loop compares the disk with the metadata, so it resumes after a
 // crash. A replica that the metadata does not mention is never deleted: the Keeper moves it to the
 // salvage directory.
@@ -59,6 +61,8 @@ type Local interface {
 type Healer interface {
 	// Heal ensures that this broker has a verified replica.
 	Heal(ctx context.Context, seg *metadata.Segment) error
+	// AdmitCatchUp claims the space for the rest of a short replica, until done is called.
+	AdmitCatchUp(seg *metadata.Segment) (done func(), _ error)
 	// CheckCopy reads the whole local replica and compares it with the metadata.
 	CheckCopy(seg *metadata.Segment, pace func(n int) error) error
 }
@@ -70,6 +74,8 @@ type Store interface {
 	// TakeChanged returns the replicas that were opened or fenced since the last call.
 	TakeChanged() []storage.SegmentID
 	IsLive(storage.SegmentID) bool
+	// StayFullWithout keeps the deletion of a live replica from ending the state of a full disk.
+	StayFullWithout(storage.SegmentID)
 	workqueue.Disk
 }
 
@@ -99,14 +105,18 @@ type Deps struct {
 	RequestSeal  func(storage.SegmentID, replication.Reason)
 	Pacer        *pacing.Pacer
 	Logger       *slog.Logger
+	// Withdraw removes this broker from a segment for which it has no room, if that is safe. The
+	// local replica has no records from held on.
+	Withdraw func(ctx context.Context, t *metadata.Topic, seg *metadata.Segment, held storage.End) error
 }
 
 // Upkeep maintains the local replicas of one broker.
 type Upkeep struct {
-	deps     Deps
-	suspects suspects
-	settled  atomic.Bool
-	catchUps chan struct{} // see maxCatchUps
+	deps       Deps
+	suspects   suspects
+	settled    atomic.Bool
+	catchUps   chan struct{} // see maxCatchUps
+	withdrawal chan struct{} // see catchUpOrWithdraw
 }
 
 // New returns the upkeep of a broker. It does no I/O.
@@ -115,9 +125,10 @@ func New(deps Deps) *Upkeep {
 		deps.Keeper = keepNothing{}
 	}
 	return &Upkeep{
-		deps:     deps,
-		suspects: suspects{ids: map[storage.SegmentID]bool{}, wake: make(chan struct{}, 1)},
-		catchUps: make(chan struct{}, maxCatchUps),
+		deps:       deps,
+		suspects:   suspects{ids: map[storage.SegmentID]bool{}, wake: make(chan struct{}, 1)},
+		catchUps:   make(chan struct{}, maxCatchUps),
+		withdrawal: make(chan struct{}, 1),
 	}
 }
 
