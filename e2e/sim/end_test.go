@@ -25,6 +25,7 @@ func (r *run) checkEnd() {
 	for _, t := range r.model.Topics {
 		r.consume(t)
 	}
+	r.checkCopiesBesideFullDisk()
 	r.heal(nil)
 	r.createPolicies()
 	r.awaitRedundancy()
@@ -74,6 +75,19 @@ func (r *run) awaitRedundancy() {
 		}
 		return err
 	})
+}
+
+// checkCopiesBesideFullDisk compares the reported redundancy with the files, if a disk is full.
+func (r *run) checkCopiesBesideFullDisk() {
+	if !slices.ContainsFunc(r.cluster.Running(), func(b *world.Broker) bool { return b.Data.IsFull() }) {
+		return
+	}
+	r.endStall()
+	r.await("the status to agree with the files", func(ctx context.Context) error {
+		_, err := r.cluster.Census().Compare(ctx)
+		return err
+	})
+	fmt.Println("checked the copies beside a full disk")
 }
 
 // noteErasures checks a topic's erasures if they are complete.

@@ -168,6 +168,13 @@ func (d *Disk) SetFull(full bool) {
 	d.check(d.volume.Load().setFull(full))
 }
 
+// IsFull returns the last argument of SetFull.
+func (d *Disk) IsFull() bool {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return d.full
+}
+
 // FillUntil takes all but some bytes of the free space, until SetFull or a crash.
 func (d *Disk) FillUntil(left int64) {
 	v := d.volume.Load()
