@@ -384,7 +384,7 @@ func TestConfigValidate(t *testing.T) {
 	}
 }
 
-func TestCorruptRaftDirIsRejectedWithoutPanic(t *testing.T) {
+func TestCorruptHostIDIsRewritten(t *testing.T) {
 	t.Parallel()
 	n := newNode(t)
 	c := n.start()
@@ -401,18 +401,11 @@ func TestCorruptRaftDirIsRejectedWithoutPanic(t *testing.T) {
 		if err := os.WriteFile(name, bad, 0o600); err != nil {
 			t.Fatal(err)
 		}
-		if c, err := n.open(); !errors.Is(err, storage.ErrDataDirRefused) {
-			if err == nil {
-				_ = c.Close()
-			}
-			t.Errorf("byte %d of the host id is damaged: %v", at, err)
+		_ = n.start().Close()
+		if now, err := os.ReadFile(name); !bytes.Equal(now, b) {
+			t.Errorf("after damage to byte %d, the host id is %x: %v", at, now, err)
 		}
 	}
-	if err := os.WriteFile(name, b, 0o600); err != nil {
-		t.Fatal(err)
-	}
-	c = n.start()
-	_ = c.Close()
 }
 
 func TestTruncatedStatusFileIsRewritten(t *testing.T) {

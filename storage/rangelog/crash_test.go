@@ -487,6 +487,10 @@ func (k *crasher) crash(op memfs.Op, class string, clone *memfs.FS) {
 	if deep {
 		image = clone.CrashClone(nil)
 	}
+	if _, err := layout.Verify(clone, nil); err != nil {
+		k.fail(op, class+", verified offline", err)
+		return
+	}
 	found, err := k.recover(clone)
 	if err != nil {
 		k.fail(op, class, err)
@@ -535,13 +539,8 @@ func (k *crasher) fail(op memfs.Op, class string, err error) {
 		k.states, op, k.ops, class, k.c.w.acked, len(k.c.w.states)-1, err)
 }
 
-// recover opens a file system and says which world it holds. No crash may look like damage.
-func (k *crasher) recover(fsys vfs.FS) (int, error) {
-	if _, err := layout.Verify(fsys, nil); err != nil {
-		return 0, fmt.Errorf("verify: %w", err)
-	}
-	return recoverWorld(fsys, k.c.w)
-}
+// recover opens a file system and says which world it holds.
+func (k *crasher) recover(fsys vfs.FS) (int, error) { return recoverWorld(fsys, k.c.w) }
 
 func recoverWorld(fsys vfs.FS, w *world) (n int, err error) {
 	s, err := openOn(fsys)

@@ -104,13 +104,7 @@ func crashAndVerifyOffline(t *testing.T, part func(*script)) {
 		if testrace.Enabled {
 			k.every = 20
 		}
-		c.m.OnOp(func(op memfs.Op) {
-			k.hook(op)
-			image := c.m.CrashClone(func(memfs.Unit) bool { return true })
-			if _, err := layout.Verify(image, nil); err != nil && k.failed == 0 && c.w.acked > 0 {
-				k.fail(op, "all, verified offline", err)
-			}
-		})
+		c.m.OnOp(k.hook)
 		part(c)
 		c.m.OnOp(nil)
 		c.check(c.recoverNow())
