@@ -159,6 +159,9 @@ func (c *Core) raftEvents() raft.Events {
 		Deleted:  c.Reconciler.OnReplicaRemoved,
 		Recorded: c.registeredAddress,
 		Owner:    func(replica uint64) (storage.BrokerID, bool) { return ownerOf(c.root.state.Load(), replica) },
+
+		Applied:     c.Reconciler.lastApplied,
+		HistoryLost: func(shard uint64) error { return c.Reconciler.keepOmitted(shard, nil) },
 	}
 }
 

@@ -16,20 +16,25 @@ import (
 // Recovery says where a cluster recovery cut the log of a group.
 type Recovery = raft.Recovery
 
-// Omitted is the state of a local replica that is newer than the one that a recovery has kept.
+// Omitted is the state of a local replica with committed entries that its group lacks, after a
+// cluster recovery or because a broker went back in time.
 type Omitted struct {
 	// Name is unique to the group and the end of its log, and can be part of a file name.
 	Name string
 	// Exactly one of these is set.
 	Root  *root.State
 	Vnode *metadata.View
+	// Suspects are the voters of the group if one of them went back in time, and otherwise nil.
+	Suspects []storage.BrokerID
 }
 
-// keepOmitted saves the state of a local replica if a recovery has left out some of its entries.
-// The replica may be replaced only if it returns nil (INV-F4).
+// keepOmitted saves the state of a local replica if its group lacks some of its committed entries.
+// The replica may be replaced only if it returns nil (INV-F4, INV-N1).
 func (rc *Reconciler) keepOmitted(shard uint64, recoveries []raft.Recovery) error {
 	c := rc.core
-	if omitted, err := rc.checkOmitted(shard, recoveries...); !omitted || c.deps.KeepOmitted == nil {
+	omitted, err := rc.checkOmitted(shard, recoveries...)
+	isLost := c.host.HasLostHistory(shard)
+	if (!omitted && !isLost) || c.deps.KeepOmitted == nil {
 		return err
 	}
 	log, err := c.host.Committed(shard, rc.lastApplied(shard))
@@ -40,6 +45,9 @@ func (rc *Reconciler) keepOmitted(shard uint64, recoveries []raft.Recovery) erro
 		return fmt.Errorf("its log is not applied yet: %w", storage.ErrUnavailable)
 	}
 	state := Omitted{Name: nameOmitted(shard, log)}
+	if isLost {
+		state.Suspects = brokersOf(log.Voters)
+	}
 	if shard == raft.RootShard {
 		state.Root = c.CachedState()
 	} else {
@@ -78,9 +86,9 @@ func (rc *Reconciler) listOwnRecoveries() ([]raft.Recovery, error) {
 	}), err
 }
 
-// ErrSuperseded means that this broker has served a history that a cluster recovery left out, and
+// ErrSuperseded means that this broker has served a history that the cluster has not continued, and
 // must restart.
-var ErrSuperseded = errors.New("a cluster recovery has replaced this broker's metadata")
+var ErrSuperseded = errors.New("the cluster has continued without some of this broker's metadata")
 
 // ErrOmitted means that a recovery has left out entries of a local replica, and that the recovered
 // group has not assigned a successor to it.

@@ -133,8 +133,8 @@ func (rc *Reconciler) stopAsRemoved() {
 	rc.core.stop(fmt.Errorf("broker %s: %w: %w", rc.core.id.Broker, ErrRemoved, storage.ErrUnavailable))
 }
 
-// listDetachedGroups returns the groups whose local replica was removed, has not caught up, or has
-// long had no leader.
+// listDetachedGroups returns the groups whose local replica was removed, has a lost history, has
+// not caught up, or has long had no leader.
 func (rc *Reconciler) listDetachedGroups() (out []uint64) {
 	timeout := 3 * rc.core.cfg.ElectionTimeout
 	for _, r := range rc.core.listReplicas() {
@@ -144,7 +144,8 @@ func (rc *Reconciler) listDetachedGroups() (out []uint64) {
 		// notices that the group no longer responds.
 		isUnreadable := !v.unreadableSince.IsZero() && time.Since(v.unreadableSince) > timeout
 		isLeaderless := r.Leader == 0 && time.Since(rc.opened) > timeout && time.Since(v.since) > timeout
-		if v.removed || joining || isUnreadable || isLeaderless {
+		mustLeave := v.removed || rc.core.host.HasLostHistory(r.Shard)
+		if mustLeave || joining || isUnreadable || isLeaderless {
 			out = append(out, r.Shard)
 		}
 	}
@@ -194,12 +195,13 @@ func (rc *Reconciler) rejoinGroups(ctx context.Context, groups []uint64) {
 			// The replica may hold the last copy of entries that a recovery has left out. They are
 			// saved before the replica is deleted (INV-F4).
 			if err := rc.keepOmitted(shard, assignment.Recoveries); err != nil {
-				rc.core.log.WarnContext(ctx, "failed to save metadata that a cluster recovery left out; will retry",
+				rc.core.log.WarnContext(ctx, "failed to save metadata that the cluster lacks; will retry",
 					"group", raft.GroupName(shard), "err", err)
 				continue
 			}
 			next[shard] = raft.Numbered{Number: n, Joining: true}
 			omitted, _ := rc.checkOmitted(shard, assignment.Recoveries...)
+			omitted = omitted || rc.core.host.HasLostHistory(shard)
 			superseded = superseded || (omitted && rc.core.registered.Load())
 		}
 		backoff := pause.Backoff{First: reconcileInterval, Max: maxProbeDelay}

@@ -19,6 +19,8 @@ type Status struct {
 	Leaderless int
 	// Ready means that the broker is registered and running, and at least one shard is available.
 	Ready bool
+	// HasLostHistory means that a shard has lost committed entries that this broker has.
+	HasLostHistory bool
 	// Full means that the Raft log's disk is down to its reserve, or below.
 	Full bool
 	// Err is why the control plane has stopped, or nil.
@@ -58,6 +60,7 @@ func (c *Core) Status() Status {
 		}
 		v.Topics, v.Deleting = view.Len()
 		s.Vnodes = append(s.Vnodes, v)
+		s.HasLostHistory = s.HasLostHistory || c.host.HasLostHistory(r.shard)
 		if !v.HasLeader || (!view.Initialized() && !rt.ring.Vnodes[i].IsSplitTarget()) {
 			s.Leaderless++
 		}

@@ -56,6 +56,7 @@ type Host struct {
 
 	readTimes sync.Map // by shard, the duration of the last read of Membership
 	detached  detachedCalls
+	guard     *historyGuard
 }
 
 // Events are callbacks that run on dragonboat's goroutines. They must not block.
@@ -65,6 +66,11 @@ type Events struct {
 	Deleted  func(shard, replica uint64)
 	Recorded func(storage.BrokerID) (string, bool)
 	Owner    func(replica uint64) (storage.BrokerID, bool)
+	// Applied returns the index of the last command that a group's local replica has applied.
+	Applied func(shard uint64) uint64
+	// HistoryLost durably saves the state of a replica for which HasLostHistory is true. It runs on
+	// a goroutine of its own, so it may block. It can be called repeatedly.
+	HistoryLost func(shard uint64) error
 }
 
 // Open locks and opens the directory and starts listening. It returns storage.ErrDataDirRefused if
@@ -174,6 +180,7 @@ func (h *Host) listen(ctx context.Context, deps Deps, ev Events) error {
 		return fmt.Errorf("listen for raft on %s: %w", at, err)
 	}
 	port.Dial = deps.Dial
+	h.guardHistory(port, deps, ev)
 	if h.Address = h.cfg.Advertise; h.Address == "" {
 		h.Address = net.JoinHostPort(wanted, port.Number())
 	}
@@ -181,6 +188,7 @@ func (h *Host) listen(ctx context.Context, deps Deps, ev Events) error {
 	if h.nh, err = newNodeHost(h.library); err != nil {
 		return errors.Join(hostError(err, h.cfg.Dir), port.Release())
 	}
+	h.guard.isOpen.Store(true)
 	return nil
 }
 

@@ -29,6 +29,9 @@ func (s *Server) Ready() error {
 		return fmt.Errorf("control plane: %w", st.Err)
 	case broker.GossipFault() != "" && broker.Presence.Blind():
 		return errors.New(broker.GossipFault())
+	case st.HasLostHistory:
+		return errors.New("another broker went back in time, and the cluster has lost metadata that this broker has; " +
+			"saving it and rejoining: keep this data directory")
 	case !st.Ready:
 		return errors.New("no metadata group has a leader that this broker can reach")
 	case broker.Store.Failed() != nil:

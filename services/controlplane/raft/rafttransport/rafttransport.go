@@ -5,7 +5,8 @@
 // A frame is the bytes AE 7D, an 18-byte big-endian header, and the payload. The header holds the
 // kind (2 bytes: 100 for messages, 200 for a snapshot chunk), the payload length (8), the IEEE
 // CRC32 of the header with this field zeroed (4), and the CRC32 of the payload (4, zero over TLS).
-// After a snapshot, the sender writes the close marker 00 00 and waits for it to be echoed.
+// After a snapshot, the sender writes the close marker 00 00 and waits for it to be echoed. Kind 300
+// is an extension: a connection with one request to the Guard, and its response.
 //
 // Dragonboat starts and closes the transport. All goroutines have exited when Close returns.
 package rafttransport
@@ -42,6 +43,7 @@ const (
 
 	kindMessages = 100
 	kindSnapshot = 200
+	kindCall     = 300
 
 	// maxPayload limits a frame. Dragonboat batches up to 64 MiB, and the last message may add as
 	// much again.
@@ -78,6 +80,8 @@ type DialFunc func(ctx context.Context, network, addr string) (net.Conn, error)
 type Port struct {
 	// Dial opens plaintext connections. Nil: the network of Listen. Set it before Create.
 	Dial DialFunc
+	// Guard is optional. Set it before Create.
+	Guard Guard
 
 	network   machine.Network
 	listeners []net.Listener
@@ -323,10 +327,13 @@ func (t *tcpTransport) deliver(c net.Conn, number uint64, kind int, payload []by
 	switch kind {
 	case kindMessages:
 		var m pb.MessageBatch
-		return m.Unmarshal(payload) == nil && t.proposals.deliver(number, m, t.messages)
+		return m.Unmarshal(payload) == nil && t.deliverAdmitted(number, m)
 	case kindSnapshot:
 		var chunk pb.Chunk
 		return chunk.Unmarshal(payload) == nil && t.chunks(chunk)
+	case kindCall:
+		t.port.respond(c, payload)
+		return false
 	}
 	if c.SetWriteDeadline(time.Now().Add(chunkTimeout)) == nil {
 		_, _ = c.Write([]byte{closeMarker, closeMarker}) // the peer closes either way
@@ -391,7 +398,7 @@ func parseHeader(h []byte) (kind, size int, sum uint32, err error) {
 	switch {
 	case crc32.ChecksumIEEE(bare[:]) != want:
 		return 0, 0, 0, fmt.Errorf("header: CRC: %w", storage.ErrCorrupt)
-	case kind != kindMessages && kind != kindSnapshot, n == 0:
+	case kind != kindMessages && kind != kindSnapshot && kind != kindCall, n == 0:
 		return 0, 0, 0, fmt.Errorf("frame of kind %d and %d bytes: %w", kind, n, storage.ErrCorrupt)
 	case n > maxPayload:
 		return 0, 0, 0, fmt.Errorf("frame of %d bytes, limit %d: %w", n, maxPayload, storage.ErrTooLarge)
@@ -421,14 +428,14 @@ type link struct {
 }
 
 // dial connects to another broker.
-func (t *tcpTransport) dial(ctx context.Context, target string) (*link, error) {
-	if s := t.port.tls; s != nil {
+func (p *Port) dial(ctx context.Context, target string) (*link, error) {
+	if s := p.tls; s != nil {
 		c, err := s.Dial(ctx, "tcp", target)
 		return &link{c: c}, err
 	}
-	dial := t.port.Dial
+	dial := p.Dial
 	if dial == nil {
-		dial = t.port.network.Dial
+		dial = p.network.Dial
 	}
 	ctx, cancel := context.WithTimeout(ctx, dialTimeout)
 	defer cancel()
@@ -438,16 +445,16 @@ func (t *tcpTransport) dial(ctx context.Context, target string) (*link, error) {
 
 // GetConnection implements raftio.ITransport.
 func (t *tcpTransport) GetConnection(ctx context.Context, target string) (raftio.IConnection, error) {
-	l, err := t.dial(ctx, target)
+	l, err := t.port.dial(ctx, target)
 	if err != nil {
 		return nil, err
 	}
-	return messageLink{l}, nil
+	return messageLink{l, t.port.Guard}, nil
 }
 
 // GetSnapshotConnection implements raftio.ITransport.
 func (t *tcpTransport) GetSnapshotConnection(ctx context.Context, target string) (raftio.ISnapshotConnection, error) {
-	l, err := t.dial(ctx, target)
+	l, err := t.port.dial(ctx, target)
 	if err != nil {
 		return nil, err
 	}
@@ -468,6 +475,10 @@ func (l *link) send(kind, size int, m pb.Marshaler) error {
 	if cap(l.buf) > maxReusedBuffer {
 		l.buf = nil
 	}
+	return l.writeFrame(frame)
+}
+
+func (l *link) writeFrame(frame []byte) error {
 	for len(frame) > 0 {
 		piece := frame[:min(len(frame), chunkBytes)]
 		if err := l.c.SetWriteDeadline(time.Now().Add(chunkTimeout)); err != nil {
@@ -481,10 +492,18 @@ func (l *link) send(kind, size int, m pb.Marshaler) error {
 	return nil
 }
 
-type messageLink struct{ *link }
+type messageLink struct {
+	*link
+	guard Guard // may be nil
+}
 
 // SendMessageBatch implements raftio.IConnection.
 func (l messageLink) SendMessageBatch(b pb.MessageBatch) error {
+	if l.guard != nil {
+		for i := range b.Requests {
+			l.guard.ObserveSent(&b.Requests[i])
+		}
+	}
 	return l.send(kindMessages, b.SizeUpperLimit(), &b)
 }
 

@@ -300,7 +300,7 @@ func TestNewConnectionsUseRotatedCertificate(t *testing.T) {
 	p := listen(t, source)
 	tr, _, _ := serve(t, p)
 	shown := func() int64 {
-		l, err := tr.(*tcpTransport).dial(t.Context(), p.address())
+		l, err := tr.(*tcpTransport).port.dial(t.Context(), p.address())
 		if err != nil {
 			t.Fatal(err)
 		}
