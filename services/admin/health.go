@@ -110,6 +110,8 @@ type Examiner struct {
 	DescribeStopWait func() string
 	// AdviseSalvage is salvage.Dir.Advise.
 	AdviseSalvage func() string
+	// ListSuspects is salvage.Dir.ListSuspects.
+	ListSuspects func() []string
 	// CertificateEnds is nil without TLS.
 	CertificateEnds func() time.Time
 	// FirstToExpire names the certificate that expires then. It is called only with TLS.
@@ -137,6 +139,7 @@ func (x *Examiner) examineSelf(ctx context.Context) *intrav1.ExamineResponse {
 		BucketFaults:         map[string]string{},
 		Minutes:              x.Trends.RecentMinutes(),
 		SalvageAdvice:        x.AdviseSalvage(),
+		RolledBackBrokers:    x.ListSuspects(),
 		StopWaitReason:       x.DescribeStopWait(),
 		Compaction:           x.Compactor.Stats().Backlog,
 	}

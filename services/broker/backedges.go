@@ -89,6 +89,7 @@ type backEdges struct {
 	// storage.
 	router backedge.Ref[router.Router]
 	// keyIndex learns of commits from the replicas, and narrows the scans of conditional appends.
+	// The salvage keeper discards its index of a replica.
 	keyIndex backedge.Ref[keys.Service]
 	// space gives the health monitor this broker's disk report, and takes the reports of peers.
 	space backedge.Ref[diskspace.Service]

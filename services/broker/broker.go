@@ -63,6 +63,7 @@ import (
 	"github.com/malachilog/malachi/services/tier/keys"
 	"github.com/malachilog/malachi/services/transactions"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/commitnotes"
 	"github.com/malachilog/malachi/storage/datadir"
 	"github.com/malachilog/malachi/storage/journal"
 	"github.com/malachilog/malachi/storage/rangelog"
@@ -86,6 +87,7 @@ type Broker struct {
 	fs           machine.Root
 	dir          *datadir.Dir
 	store        *rangelog.Store
+	notes        *commitnotes.File
 	cp           *controlplane.ControlPlane
 	replicas     *replica.Service
 	router       *router.Router
@@ -283,6 +285,9 @@ func (b *Broker) openDataDir() (err error) {
 		return err
 	}
 	b.store.SetLevel(m.Level)
+	if b.notes, err = commitnotes.Open(b.fs); err != nil {
+		return err
+	}
 	if rec := b.store.Recovery(); rec.Entries > 1 {
 		b.log.Info("journal replayed",
 			"groups", rec.Groups, "entries", rec.Entries, "segments", rec.Segments, "damaged", len(rec.Damaged))
@@ -425,6 +430,9 @@ func (b *Broker) close() error {
 	errs = append(errs, b.frontend.close()...)
 	errs = append(errs, b.net.close()...)
 	errs = append(errs, b.background.Wait())
+	if b.notes != nil {
+		b.closeNotes()
+	}
 	if b.store != nil {
 		errs = append(errs, b.store.Close())
 	}

@@ -68,7 +68,7 @@ func (b *Broker) newTier(keeper *salvage.Keeper, pacer *pacing.Pacer) *tier.Serv
 
 		Compaction: compactor.Broker{
 			Store: b.store, Yield: pacer.Yield,
-			ScrubRaftLogs: b.cp.ScrubRaftLogs, CheckSalvage: b.salvageDir().CheckAbsent,
+			ScrubRaftLogs: b.cp.ScrubRaftLogs, CheckSalvage: keeper.CheckAbsent,
 			Peer: func(id storage.BrokerID) (compactor.Peer, error) {
 				peer, err := b.net.peers.Client(id)
 				return intrav1connect.NewCompactionServiceClient(peer), err

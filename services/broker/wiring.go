@@ -56,7 +56,7 @@ func (b *Broker) wireDataPath(zoneMap *zones.Map) {
 	b.replicas = b.newReplicas()
 	b.backEdges.replicas.Bind(b.replicas)
 
-	keeper := &salvage.Keeper{Dir: b.salvageDir(), ControlPlane: b.cp, Store: b.store, Drop: b.replicas.Drop}
+	keeper := b.newKeeper()
 	b.tier = b.newTier(keeper, pacer)
 	b.backEdges.tier.Bind(b.tier)
 
@@ -86,6 +86,8 @@ func (b *Broker) newReplicas() *replica.Service {
 		MaxKept: b.memory.Lagging, MaxReceived: b.memory.Received, MaxInflightAll: b.memory.Uncommitted,
 	}, replica.Deps{
 		Store: b.store, Logger: b.log, Peers: b.net.peers, StillOpen: b.stillOpen,
+		Notes:              b.notes,
+		IsSuperseded:       b.isSuperseded,
 		Restart:            b.requestRestart,
 		Committed:          b.telemetry.Committed,
 		SegmentMaxBytes:    b.segmentMaxBytes,

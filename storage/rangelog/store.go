@@ -362,6 +362,7 @@ type Info struct {
 	Bytes   int64        // header and batches
 	Queued  int64        // Bytes, and those that have not reached the file yet
 	First   storage.Time // append time of its first batch; 0: it has none
+	Created storage.Time // from its header; 0 if that is unreadable
 	Damaged error
 	// Controls counts the offsets without a record. It can include a batch that is not durable yet.
 	Controls uint64
@@ -378,7 +379,7 @@ func (s *Store) Info(id storage.SegmentID) (Info, error) {
 		return Info{
 			ID: id, State: r.m.State().String(), Base: r.header.Base, End: r.m.Durable(), Written: r.summary.End,
 			Bytes: r.summary.Pos, Queued: r.queuedPos, First: r.summary.FirstAppend, Damaged: r.m.Damaged(),
-			Controls: r.controls,
+			Controls: r.controls, Created: r.header.CreateTime,
 		}, nil
 	}
 	sf, err := s.sealed.Get(s.fs, id)
@@ -389,7 +390,7 @@ func (s *Store) Info(id storage.SegmentID) (Info, error) {
 	t := sf.Summary
 	return Info{
 		ID: id, State: "sealed", Base: t.Base, End: t.End, Written: t.End, Bytes: t.Pos, Queued: t.Pos,
-		First: t.FirstAppend, Controls: countControls(&t),
+		First: t.FirstAppend, Controls: countControls(&t), Created: sf.Created,
 	}, nil
 }
 

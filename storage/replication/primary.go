@@ -63,6 +63,16 @@ func (p *Primary) Next() storage.Offset { return p.next }
 // Committed is the end that a quorum has confirmed. It never falls.
 func (p *Primary) Committed() storage.End { return p.committed }
 
+// ListHolders returns the members that have confirmed the committed end.
+func (p *Primary) ListHolders() (holders []storage.BrokerID) {
+	for i, end := range p.ends {
+		if end >= p.committed {
+			holders = append(holders, p.set[i])
+		}
+	}
+	return holders
+}
+
 // AssignOffsets assigns the next n offsets, at least one (INV-D16). It fails with the reason once
 // the primary has stopped.
 func (p *Primary) AssignOffsets(n uint32) (storage.Offset, error) {

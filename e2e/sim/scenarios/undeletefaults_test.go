@@ -162,7 +162,7 @@ func TestErasureWaitsForSalvageFromBeforeAnUndelete(t *testing.T) {
 		f.expect(0, "topic undelete t")
 		f.expect(0, "topic erase t --key 1 --yes")
 		f.Sleep(30 * time.Second)
-		if c := f.getCompaction(); !strings.Contains(c.GetError(), "a cluster recovery left out") {
+		if c := f.getCompaction(); !strings.Contains(c.GetError(), "that the cluster has lost") {
 			f.t.Error(c)
 		}
 	})

@@ -131,9 +131,7 @@ func (a *assessment) checkHosts() {
 			text := fmt.Sprintf("has only %s of %s free", values.RoughSize(free), values.RoughSize(total))
 			a.addBroker(b, "MalachiDiskFillsSoon", text, "")
 		}
-		if advice := r.GetSalvageAdvice(); advice != "" {
-			a.addBroker(b, "", "holds data that a cluster recovery left out", advice)
-		}
+		a.checkSalvage(b, r)
 		// A broker that has lost all its peers distrusts its clock for lack of a comparison.
 		if r.GetClockFault() != "" && (len(a.live) > 1 || len(a.Status.GetBrokers()) == 1) {
 			a.addBroker(b, "MalachiClockWrong", "distrusts its clock, and has suspended retention", r.GetClockFault())

@@ -455,7 +455,7 @@ func TestFencedFollowerNeverReportsItsEnd(t *testing.T) {
 	p, f := c.brokers[0], c.brokers[1]
 	c.must(p, c.open(2, 1, 2), "one")
 	two := c.batch("two")
-	batch.Stamp(two, 1, 1, storage.Slice{})
+	batch.Stamp(two, 1, storage.Time(time.Now().UnixNano()), storage.Slice{})
 	f.disk.SetFull(true)
 	f.store.CheckSpace()
 	ship := func() *intrav1.SegmentAnswer {

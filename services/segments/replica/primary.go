@@ -34,12 +34,13 @@ type primary struct {
 	key      wireKey
 	slice    storage.Slice
 	base     storage.Offset
-	isCopied bool // its range is a mirror's
+	created  storage.Time // from its header
+	isCopied bool         // its range is a mirror's
 	open     wire.Open
 	opened   time.Time
 	clock    storage.Time // wall clock at opened, not before the segment's creation time
 
-	maintained, metered atomic.Bool // it is in that set of the service
+	maintained, metered, unnoted atomic.Bool // it is in that set of the service
 
 	mu         sync.Mutex
 	machine    *replication.Primary
@@ -104,6 +105,7 @@ func (s *Service) newPrimary(h *segment.Header, machine *replication.Primary, o 
 		id:       h.ID,
 		slice:    h.Slice,
 		base:     h.Base,
+		created:  h.CreateTime,
 		isCopied: isCopied,
 		opened:   now,
 		clock:    max(storage.Time(now.UnixNano()), h.CreateTime),
@@ -507,6 +509,7 @@ func (p *primary) confirmEnd(member storage.BrokerID, end storage.End) (ready []
 		return nil
 	}
 	p.sealRequested = false
+	p.markCommitted()
 	n := 0
 	for n < len(p.waiters) && p.waiters[n].a.End <= committed {
 		n++

@@ -32,6 +32,7 @@ import (
 	"github.com/malachilog/malachi/services/segments/replica/history"
 	"github.com/malachilog/malachi/services/segments/replica/wire"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/commitnotes"
 	"github.com/malachilog/malachi/storage/rangelog"
 	"github.com/malachilog/malachi/storage/rangelog/reader"
 	"github.com/malachilog/malachi/storage/replication"
@@ -109,6 +110,11 @@ func (c *Config) setDefaults() {
 type Deps struct {
 	Store  *rangelog.Store
 	Logger *slog.Logger
+	// Notes receives the committed ends of the local replicas. It is optional. Close it after Run.
+	Notes *commitnotes.File
+	// IsSuperseded reports whether a local replica belongs to a lost segment, whose ID the cluster
+	// has used again. It is optional.
+	IsSuperseded func(storage.SegmentID) bool
 	// Peers connects to the other brokers.
 	Peers *rpc.Peers
 	// StillOpen checks with a linearizable read that a segment is open. Tests may leave it nil.
@@ -153,7 +159,9 @@ type Service struct {
 	closing             chan struct{} // closed when Run ends
 	inflight            atomic.Int64  // over all segments
 	maintained, metered primarySet    // due for runMaintenance and Traffic
-	followerBufferBytes int64         // current limit per follower and segment; owned by Run
+	unnoted             primarySet    // due for noteCommits
+	notesDue            chan struct{}
+	followerBufferBytes int64 // current limit per follower and segment; owned by Run
 	// Each has one slot per duplicate that is being compared with its original.
 	localComparisons, sealedComparisons chan struct{}
 
@@ -191,6 +199,7 @@ func New(cfg Config, deps Deps) *Service {
 		cfg:                 cfg,
 		deps:                deps,
 		full:                make(chan struct{}, 1),
+		notesDue:            make(chan struct{}, 1),
 		localComparisons:    make(chan struct{}, maxComparisons),
 		sealedComparisons:   make(chan struct{}, maxComparisons),
 		work:                tasks.NewGroup(),
@@ -207,6 +216,7 @@ func New(cfg Config, deps Deps) *Service {
 	}
 	s.maintained.isMember = func(p *primary) *atomic.Bool { return &p.maintained }
 	s.metered.isMember = func(p *primary) *atomic.Bool { return &p.metered }
+	s.unnoted.isMember = func(p *primary) *atomic.Bool { return &p.unnoted }
 	s.history = history.New(history.Config{
 		Self: cfg.Self, TableIntervalBytes: cfg.TableIntervalBytes, ProducerExpiry: cfg.ProducerExpiry,
 	}, history.Deps{
@@ -219,6 +229,7 @@ func New(cfg Config, deps Deps) *Service {
 // Run blocks until ctx is done and all goroutines have returned. Appends that are still waiting
 // then have an unknown outcome.
 func (s *Service) Run(ctx context.Context) error {
+	s.work.Start(s.noteLoop)
 	s.maintainLoop(ctx)
 	close(s.closing)
 	s.work.Stop()
@@ -245,7 +256,20 @@ func (s *Service) listPrimaries() []*primary {
 // Rejoin lets a follower's replica of an earlier boot take appends again: see
 // rangelog.Store.Rejoin.
 func (s *Service) Rejoin(ctx context.Context, id storage.SegmentID) error {
+	if err := s.checkNotSuperseded(id); err != nil {
+		return err
+	}
 	return s.deps.Store.Rejoin(ctx, id)
+}
+
+// checkNotSuperseded keeps the records of a lost segment from counting as those of another segment
+// with the same ID. Upkeep soon moves such a replica to the salvage directory.
+func (s *Service) checkNotSuperseded(id storage.SegmentID) error {
+	if s.deps.IsSuperseded != nil && s.deps.IsSuperseded(id) {
+		return fmt.Errorf("the local replica of %s belongs to a segment that the cluster has lost: %w",
+			id, storage.ErrUnavailable)
+	}
+	return nil
 }
 
 // startRejoin runs Rejoin in the background, unless it is already running for the segment.
@@ -256,7 +280,7 @@ func (s *Service) startRejoin(id storage.SegmentID) {
 		return
 	}
 	s.rejoining[id] = s.work.Start(func(ctx context.Context) {
-		err := s.deps.Store.Rejoin(ctx, id)
+		err := s.Rejoin(ctx, id)
 		s.mu.Lock()
 		delete(s.rejoining, id)
 		s.mu.Unlock()

@@ -72,6 +72,9 @@ func (s *Service) Drain(ctx context.Context, id storage.SegmentID) error {
 // Fence fences the replica and returns its durable end. A replica on failed storage returns an
 // error; see rangelog.Store.Fence.
 func (s *Service) Fence(ctx context.Context, id storage.SegmentID, header []byte) (rangelog.FenceResponse, error) {
+	if err := s.checkNotSuperseded(id); err != nil {
+		return rangelog.FenceResponse{}, err
+	}
 	v, err := s.deps.Store.Fence(ctx, id, header)
 	// A fence can take effect although the call fails, as when the caller has timed out. The
 	// primary must stop in that case too.

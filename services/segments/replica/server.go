@@ -91,8 +91,14 @@ func (s *Service) appendAsFollower(
 	if len(a.GetBatches()) == 0 {
 		return 0, s.checkFollowing(id)
 	}
+	held, _ := s.deps.Store.Info(id) // Queue reports the error
 	for _, b := range a.GetBatches() {
 		h, err := batch.ParseHeader(b)
+		// A primary never stamps a time before its segment's creation. Such a batch belongs to a
+		// segment that the cluster has lost, and whose ID it has used again (INV-N1).
+		if err == nil && h.AppendTime < held.Created {
+			return 0, fmt.Errorf("the batch is older than segment %s: %w", id, storage.ErrFenced)
+		}
 		if err == nil {
 			durable.Add(1)
 			if err = s.deps.Store.Queue(id, &h, b, done); err != nil {

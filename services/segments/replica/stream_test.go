@@ -29,6 +29,7 @@ import (
 	"github.com/malachilog/malachi/services/host/transport"
 	"github.com/malachilog/malachi/services/segments/replica/wire"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/vfs/faultfs"
 )
 
@@ -194,8 +195,24 @@ func TestStalledStreamIsReplaced(t *testing.T) {
 		t.Errorf("while the follower hangs: %v", err)
 	}
 	c.untilStreamed(f, func() { _, _ = c.ship(link) })
-	if a, err := c.ship(link, c.batch("value")); err != nil || a.GetEnd() != 1 {
+	if a, err := c.ship(link, c.firstBatchAt(time.Now())); err != nil || a.GetEnd() != 1 {
 		t.Errorf("afterwards: %v, %v", a, err)
+	}
+}
+
+func (c *cluster) firstBatchAt(at time.Time) []byte {
+	b := c.batch("value")
+	batch.Stamp(b, 0, storage.Time(at.UnixNano()), storage.Slice{})
+	return b
+}
+
+func TestBatchOfAnEarlierSegmentWithTheSameIDIsRefused(t *testing.T) {
+	inv.Covers(t, "INV-N1")
+	c := newCluster(t, 2, Config{})
+	c.open(2, 1, 2)
+	a, err := c.ship(c.linkTo(2), c.firstBatchAt(time.Unix(0, 1)))
+	if err != nil || a.GetRefusal() != intrav1.Refusal_REFUSAL_FENCED {
+		t.Errorf("the follower responds with %v: %v", a, err)
 	}
 }
 

@@ -97,7 +97,7 @@ type Broker struct {
 	FinishReplicas func(context.Context)
 	// ScrubRaftLogs is controlplane.Tiering.ScrubRaftLogs.
 	ScrubRaftLogs func(context.Context) error
-	// CheckSalvage is salvage.Dir.CheckAbsent.
+	// CheckSalvage is salvage.Keeper.CheckAbsent.
 	CheckSalvage func(*metadata.Topic) error
 	// DrainStaging is transactions.Service.Drain.
 	DrainStaging func(context.Context, storage.TopicUID) (await func(context.Context) error, _ error)

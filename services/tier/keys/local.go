@@ -75,6 +75,20 @@ func (l *localIndex) findOrAdd(id storage.SegmentID) *segmentIndex {
 	return l.byTopic[id.Range.Topic][id]
 }
 
+// Discard stops the use of a segment's local index, and has it rebuilt if it is still needed.
+func (s *Service) Discard(id storage.SegmentID) {
+	x := s.local.find(id)
+	if x == nil {
+		return
+	}
+	x.broken.Store(true)
+	if x.busy.CompareAndSwap(false, true) {
+		s.local.clear(context.Background(), x) // or a restart would load its files again
+		x.busy.Store(false)
+	}
+	s.local.pending.add(id)
+}
+
 // findSegment returns a segment from the cached metadata, or nil.
 func (l *localIndex) findSegment(id storage.SegmentID) (*metadata.Range, *metadata.Segment) {
 	if _, r := l.s.findRange(id.Range); r != nil {

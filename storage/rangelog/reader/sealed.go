@@ -20,6 +20,8 @@ var maxOpen = sizes.Get("segment.open-files", 128)
 // Sealed is the open file of a sealed segment. Its Source is valid until Release.
 type Sealed struct {
 	Source
+	Created storage.Time // from its header
+
 	id    storage.SegmentID
 	hints Hints
 	cache *Cache
@@ -140,5 +142,5 @@ func readSealed(f vfs.File, id storage.SegmentID) (*Sealed, error) {
 	if t.Base != h.Base {
 		return nil, fmt.Errorf("footer has base %d, header %d: %w", t.Base, h.Base, storage.ErrCorrupt)
 	}
-	return &Sealed{id: id, Source: Source{f, t}}, nil
+	return &Sealed{Created: h.CreateTime, id: id, Source: Source{f, t}}, nil
 }

@@ -6,7 +6,7 @@ import (
 	"github.com/malachilog/malachi/storage/rangelog"
 )
 
-// isDescribed reports whether the metadata decides the fate of a replica, whatever it holds: its
+// isDescribed reports whether no recovery can have left out records of a replica, because its
 // topic was deleted, or its segment has no loss that a recovery has assumed. t may be nil.
 func isDescribed(t *metadata.Topic, id storage.SegmentID) bool {
 	if t == nil {

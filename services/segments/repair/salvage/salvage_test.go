@@ -12,6 +12,7 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/commitnotes"
 	"github.com/malachilog/malachi/storage/rangelog"
 	"github.com/malachilog/malachi/storage/segment"
 	"github.com/malachilog/malachi/storage/segment/segmenttest"
@@ -25,6 +26,7 @@ var known = storage.RangeID{Topic: storage.TopicUID{1}}
 type survivor struct {
 	current, cached *metadata.View
 	held            rangelog.Info
+	note            commitnotes.Note
 	readErr         error
 	dropped         bool
 }
@@ -62,6 +64,12 @@ func (s *survivor) ReadAll(context.Context) (*metadata.Catalog, error) {
 
 func (s *survivor) Info(storage.SegmentID) (rangelog.Info, error) { return s.held, nil }
 
+func (s *survivor) IsLive(storage.SegmentID) bool { return s.held.State != "sealed" }
+
+func (s *survivor) ListTopic(storage.TopicUID) ([]storage.SegmentID, error) {
+	return []storage.SegmentID{s.held.ID}, nil
+}
+
 func (s *survivor) ReadRaw(_ storage.SegmentID, _ int64, n int) ([]byte, int64, error) {
 	return make([]byte, n), s.held.Bytes, s.readErr
 }
@@ -70,6 +78,8 @@ func (s *survivor) newKeeper() *Keeper {
 	return &Keeper{
 		Dir:          Dir{FS: memfs.New(memfs.Options{}), Logger: slog.New(slog.DiscardHandler)},
 		ControlPlane: s, Store: s,
+		FindNote:     func(commitnotes.Key) commitnotes.Note { return s.note },
+		DiscardIndex: func(storage.SegmentID) {},
 		Drop: func(context.Context, storage.SegmentID) error {
 			s.dropped = true
 			return nil
@@ -80,8 +90,9 @@ func (s *survivor) newKeeper() *Keeper {
 func listSaved(k *Keeper) (from []storage.Offset) {
 	entries, _ := k.Dir.FS.List(DirName)
 	for _, e := range entries {
-		at, _ := ParseSegmentFile(e.Name)
-		from = append(from, at)
+		if at, ok := ParseSegmentFile(e.Name); ok {
+			from = append(from, at)
+		}
 	}
 	return from
 }

@@ -120,7 +120,9 @@ func (u *Upkeep) finishReplica(ctx context.Context, id storage.SegmentID) (finis
 		// The segment was sealed empty, so all waiting appends are past its end. They are rejected,
 		// and their producers retry them.
 		u.deps.Local.ResolveAsUnknown(id, seg.End)
-		err = u.deps.Own.Drop(ctx, id)
+		if err = u.deps.Keeper.Protect(id); err == nil {
+			err = u.deps.Own.Drop(ctx, id)
+		}
 	case metadata.SegmentOpen:
 		switch {
 		case u.deps.Local.Fenced(id):
@@ -152,8 +154,8 @@ func (u *Upkeep) finishReplica(ctx context.Context, id storage.SegmentID) (finis
 // sealReplica seals the local replica at the end in the metadata. If necessary, it first fences the
 // replica and fetches missing data from another one.
 func (u *Upkeep) sealReplica(ctx context.Context, t *metadata.Topic, seg *metadata.Segment) error {
-	// The steps below truncate or drop the replica, so first save any records that a cluster
-	// recovery left out.
+	// The steps below truncate or drop the replica, so first save any records that the cluster has
+	// lost.
 	if err := u.deps.Keeper.Protect(seg.ID); err != nil {
 		return err
 	}

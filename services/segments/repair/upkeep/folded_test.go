@@ -80,3 +80,24 @@ func TestReplicaIsNotDroppedUntilItIsSaved(t *testing.T) {
 		}
 	}
 }
+
+// noWaiters is a broker without waiting appends.
+type noWaiters struct{ Local }
+
+func (noWaiters) ResolveAsUnknown(storage.SegmentID, storage.End) {}
+
+func TestReplicaOfAnAbandonedSegmentIsNotDroppedUntilItIsSaved(t *testing.T) {
+	inv.Covers(t, "INV-N1")
+	id := storage.SegmentID{Range: storage.RangeID{Topic: storage.TopicUID{1}}}
+	r := &metadata.Range{ID: id.Range, Sealed: []*metadata.Segment{{ID: id, State: metadata.SegmentAbandoned}}}
+	topic := metadata.Topic{UID: id.Range.Topic}.WithRecoveredRanges([]*metadata.Range{r}, 1)
+	for keeper, want := range map[Keeper]bool{keepNothing{}: true, fullDisk{}: false} {
+		s := &strayReplica{id: id, cached: topic}
+		u := New(
+			Deps{ControlPlane: s, Own: s, Local: noWaiters{}, Keeper: keeper, Logger: slog.New(slog.DiscardHandler)},
+		)
+		if finished := u.finishReplica(t.Context(), id); finished != want || s.dropped != want {
+			t.Errorf("%T: finished: %t, dropped: %t", keeper, finished, s.dropped)
+		}
+	}
+}

@@ -198,11 +198,11 @@ func describeAsChanges(ids iter.Seq[storage.SegmentID]) watch.Changes {
 	return watch.Changes{Topics: slices.Collect(maps.Keys(segments)), Segments: segments}
 }
 
-// collectOmitted saves the records that a cluster recovery left out, and reports success.
+// collectOmitted saves the records that the cluster has lost, and reports success.
 func (u *Upkeep) collectOmitted(ctx context.Context, held map[storage.SegmentID]bool) bool {
 	err := u.deps.Keeper.Collect(ctx, slices.Collect(maps.Keys(held)))
 	if err != nil && ctx.Err() == nil && !errors.Is(err, storage.ErrUnavailable) {
-		u.deps.Logger.WarnContext(ctx, "failed to save records that a cluster recovery left out; will retry",
+		u.deps.Logger.WarnContext(ctx, "failed to save records that the cluster has lost; will retry",
 			"error", err)
 	}
 	return err == nil
@@ -354,8 +354,7 @@ func (u *Upkeep) confirmReassigned(ctx context.Context, t *metadata.Topic, id st
 func (u *Upkeep) healReplica(ctx context.Context, t *metadata.Topic, seg *metadata.Segment, isIncoming bool) bool {
 	work, cancel := context.WithTimeout(ctx, healTimeout+time.Duration(SizeOf(seg)/minHealRate)*time.Second)
 	defer cancel()
-	// The repair can replace the local file, so first save any records that a cluster recovery left
-	// out.
+	// The repair can replace the local file, so first save any records that the cluster has lost.
 	err := u.deps.Keeper.Protect(seg.ID)
 	if err == nil {
 		err = u.deps.Healer.Heal(work, seg)

@@ -79,7 +79,7 @@ type Store interface {
 	workqueue.Disk
 }
 
-// Keeper saves records that a cluster recovery left out. See salvage.Keeper for the contracts.
+// Keeper saves records that the cluster has lost. See salvage.Keeper for the contracts.
 type Keeper interface {
 	Protect(storage.SegmentID) error
 	Collect(context.Context, []storage.SegmentID) error

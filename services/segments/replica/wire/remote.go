@@ -132,6 +132,12 @@ func (r *Remote) SealedAt(ctx context.Context, id storage.SegmentID) (storage.En
 	return storage.End(res.GetEnd()), nil
 }
 
+// NoteCommitted calls replica.Server.NoteCommitted.
+func (r *Remote) NoteCommitted(ctx context.Context, notes []*intrav1.CommitNote) error {
+	_, err := r.client.NoteCommitted(ctx, &intrav1.NoteCommittedRequest{Notes: notes})
+	return r.wrapError(ctx, err)
+}
+
 // Drop calls replica.Service.Drop.
 func (r *Remote) Drop(ctx context.Context, id storage.SegmentID) error {
 	_, err := r.client.Drop(ctx, &intrav1.DropRequest{Segment: rpc.SegmentKey(id)})

@@ -147,10 +147,12 @@ type ExamineResponse struct {
 	FailingBackup  string `protobuf:"bytes,41,opt,name=failing_backup,json=failingBackup,proto3" json:"failing_backup,omitempty"`
 	// The certificate that certificate_left_seconds refers to. It can be a CA.
 	ExpiringCertificate string `protobuf:"bytes,42,opt,name=expiring_certificate,json=expiringCertificate,proto3" json:"expiring_certificate,omitempty"`
-	// Set if the broker has saved data that a cluster recovery left out. It says what to do.
-	SalvageAdvice    string             `protobuf:"bytes,20,opt,name=salvage_advice,json=salvageAdvice,proto3" json:"salvage_advice,omitempty"`
-	PanickedJobs     []*PanickedJob     `protobuf:"bytes,30,rep,name=panicked_jobs,json=panickedJobs,proto3" json:"panicked_jobs,omitempty"`
-	ExhaustedBudgets []*ExhaustedBudget `protobuf:"bytes,31,rep,name=exhausted_budgets,json=exhaustedBudgets,proto3" json:"exhausted_budgets,omitempty"`
+	// Set if the broker has saved data that the cluster lacks. It says what to do.
+	SalvageAdvice string `protobuf:"bytes,20,opt,name=salvage_advice,json=salvageAdvice,proto3" json:"salvage_advice,omitempty"`
+	// Set if the cluster lacks that data because at least one of these brokers went back in time.
+	RolledBackBrokers []string           `protobuf:"bytes,21,rep,name=rolled_back_brokers,json=rolledBackBrokers,proto3" json:"rolled_back_brokers,omitempty"`
+	PanickedJobs      []*PanickedJob     `protobuf:"bytes,30,rep,name=panicked_jobs,json=panickedJobs,proto3" json:"panicked_jobs,omitempty"`
+	ExhaustedBudgets  []*ExhaustedBudget `protobuf:"bytes,31,rep,name=exhausted_budgets,json=exhaustedBudgets,proto3" json:"exhausted_budgets,omitempty"`
 	// Set if the broker has recently refused a client's connection.
 	RefusedConnections *RefusedConnections `protobuf:"bytes,32,opt,name=refused_connections,json=refusedConnections,proto3" json:"refused_connections,omitempty"`
 	// Bytes per second by which the broker's upload backlog grows, and the disk space that is left
@@ -302,6 +304,13 @@ func (x *ExamineResponse) GetSalvageAdvice() string {
 		return x.SalvageAdvice
 	}
 	return ""
+}
+
+func (x *ExamineResponse) GetRolledBackBrokers() []string {
+	if x != nil {
+		return x.RolledBackBrokers
+	}
+	return nil
 }
 
 func (x *ExamineResponse) GetPanickedJobs() []*PanickedJob {
@@ -811,8 +820,7 @@ const file_malachi_internal_v1_diagnosis_proto_rawDesc = "" +
 	"\n" +
 	"#malachi/internal/v1/diagnosis.proto\x12\x13malachi.internal.v1\"+\n" +
 	"\x0eExamineRequest\x12\x19\n" +
-	"\bfor_stop\x18\x01 \x01(\bR\aforStop\"\xfb\n" +
-	"\n" +
+	"\bfor_stop\x18\x01 \x01(\bR\aforStop\"\xab\v\n" +
 	"\x0fExamineResponse\x12\x1b\n" +
 	"\tnot_ready\x18\x01 \x01(\tR\bnotReady\x12\x1f\n" +
 	"\vclock_fault\x18\x02 \x01(\tR\n" +
@@ -833,7 +841,8 @@ const file_malachi_internal_v1_diagnosis_proto_rawDesc = "" +
 	"\x0ffailing_backups\x18( \x01(\x04R\x0efailingBackups\x12%\n" +
 	"\x0efailing_backup\x18) \x01(\tR\rfailingBackup\x121\n" +
 	"\x14expiring_certificate\x18* \x01(\tR\x13expiringCertificate\x12%\n" +
-	"\x0esalvage_advice\x18\x14 \x01(\tR\rsalvageAdvice\x12E\n" +
+	"\x0esalvage_advice\x18\x14 \x01(\tR\rsalvageAdvice\x12.\n" +
+	"\x13rolled_back_brokers\x18\x15 \x03(\tR\x11rolledBackBrokers\x12E\n" +
 	"\rpanicked_jobs\x18\x1e \x03(\v2 .malachi.internal.v1.PanickedJobR\fpanickedJobs\x12Q\n" +
 	"\x11exhausted_budgets\x18\x1f \x03(\v2$.malachi.internal.v1.ExhaustedBudgetR\x10exhaustedBudgets\x12X\n" +
 	"\x13refused_connections\x18  \x01(\v2'.malachi.internal.v1.RefusedConnectionsR\x12refusedConnections\x12%\n" +

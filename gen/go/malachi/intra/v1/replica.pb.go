@@ -2589,6 +2589,157 @@ func (*ClearFailedResponse) Descriptor() ([]byte, []int) {
 	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{43}
 }
 
+type NoteCommittedRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Notes         []*CommitNote          `protobuf:"bytes,1,rep,name=notes,proto3" json:"notes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *NoteCommittedRequest) Reset() {
+	*x = NoteCommittedRequest{}
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[44]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *NoteCommittedRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*NoteCommittedRequest) ProtoMessage() {}
+
+func (x *NoteCommittedRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[44]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use NoteCommittedRequest.ProtoReflect.Descriptor instead.
+func (*NoteCommittedRequest) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{44}
+}
+
+func (x *NoteCommittedRequest) GetNotes() []*CommitNote {
+	if x != nil {
+		return x.Notes
+	}
+	return nil
+}
+
+// The committed end of an open segment, as its primary knows it.
+type CommitNote struct {
+	state   protoimpl.MessageState `protogen:"open.v1"`
+	Segment *SegmentKey            `protobuf:"bytes,1,opt,name=segment,proto3" json:"segment,omitempty"`
+	// The creation time in the segment's header.
+	CreateTime int64  `protobuf:"varint,2,opt,name=create_time,json=createTime,proto3" json:"create_time,omitempty"`
+	End        uint64 `protobuf:"varint,3,opt,name=end,proto3" json:"end,omitempty"`
+	// The brokers that have confirmed the end.
+	Holders       []uint64 `protobuf:"fixed64,4,rep,packed,name=holders,proto3" json:"holders,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CommitNote) Reset() {
+	*x = CommitNote{}
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[45]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CommitNote) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CommitNote) ProtoMessage() {}
+
+func (x *CommitNote) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[45]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CommitNote.ProtoReflect.Descriptor instead.
+func (*CommitNote) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{45}
+}
+
+func (x *CommitNote) GetSegment() *SegmentKey {
+	if x != nil {
+		return x.Segment
+	}
+	return nil
+}
+
+func (x *CommitNote) GetCreateTime() int64 {
+	if x != nil {
+		return x.CreateTime
+	}
+	return 0
+}
+
+func (x *CommitNote) GetEnd() uint64 {
+	if x != nil {
+		return x.End
+	}
+	return 0
+}
+
+func (x *CommitNote) GetHolders() []uint64 {
+	if x != nil {
+		return x.Holders
+	}
+	return nil
+}
+
+type NoteCommittedResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *NoteCommittedResponse) Reset() {
+	*x = NoteCommittedResponse{}
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[46]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *NoteCommittedResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*NoteCommittedResponse) ProtoMessage() {}
+
+func (x *NoteCommittedResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[46]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use NoteCommittedResponse.ProtoReflect.Descriptor instead.
+func (*NoteCommittedResponse) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{46}
+}
+
 var File_malachi_internal_v1_replica_proto protoreflect.FileDescriptor
 
 const file_malachi_internal_v1_replica_proto_rawDesc = "" +
@@ -2749,7 +2900,17 @@ const file_malachi_internal_v1_replica_proto_rawDesc = "" +
 	"\x11SeeObjectResponse\x12\x12\n" +
 	"\x04seen\x18\x01 \x01(\bR\x04seen\"\x14\n" +
 	"\x12ClearFailedRequest\"\x15\n" +
-	"\x13ClearFailedResponse*\xf3\x04\n" +
+	"\x13ClearFailedResponse\"M\n" +
+	"\x14NoteCommittedRequest\x125\n" +
+	"\x05notes\x18\x01 \x03(\v2\x1f.malachi.internal.v1.CommitNoteR\x05notes\"\x94\x01\n" +
+	"\n" +
+	"CommitNote\x129\n" +
+	"\asegment\x18\x01 \x01(\v2\x1f.malachi.internal.v1.SegmentKeyR\asegment\x12\x1f\n" +
+	"\vcreate_time\x18\x02 \x01(\x03R\n" +
+	"createTime\x12\x10\n" +
+	"\x03end\x18\x03 \x01(\x04R\x03end\x12\x18\n" +
+	"\aholders\x18\x04 \x03(\x06R\aholders\"\x17\n" +
+	"\x15NoteCommittedResponse*\xf3\x04\n" +
 	"\aRefusal\x12\x17\n" +
 	"\x13REFUSAL_UNSPECIFIED\x10\x00\x12\x0f\n" +
 	"\vREFUSAL_GAP\x10\x01\x12\x10\n" +
@@ -2777,9 +2938,10 @@ const file_malachi_internal_v1_replica_proto_rawDesc = "" +
 	"\x19REFUSAL_POLICY_UNRESOLVED\x10\x16\x12\x1a\n" +
 	"\x16REFUSAL_STALE_SEQUENCE\x10\x17\x12\x1b\n" +
 	"\x17REFUSAL_FENCED_PRODUCER\x10\x18\x12\x13\n" +
-	"\x0fREFUSAL_RESPLIT\x10\x192\xbc\f\n" +
+	"\x0fREFUSAL_RESPLIT\x10\x192\xa4\r\n" +
 	"\x0eReplicaService\x12K\n" +
-	"\x04Ship\x12 .malachi.internal.v1.ShipRequest\x1a!.malachi.internal.v1.ShipResponse\x12T\n" +
+	"\x04Ship\x12 .malachi.internal.v1.ShipRequest\x1a!.malachi.internal.v1.ShipResponse\x12f\n" +
+	"\rNoteCommitted\x12).malachi.internal.v1.NoteCommittedRequest\x1a*.malachi.internal.v1.NoteCommittedResponse\x12T\n" +
 	"\aForward\x12#.malachi.internal.v1.ForwardRequest\x1a$.malachi.internal.v1.ForwardResponse\x12`\n" +
 	"\vOpenReplica\x12'.malachi.internal.v1.OpenReplicaRequest\x1a(.malachi.internal.v1.OpenReplicaResponse\x12H\n" +
 	"\x03Ask\x12\x1f.malachi.internal.v1.AskRequest\x1a .malachi.internal.v1.AskResponse\x12N\n" +
@@ -2812,129 +2974,136 @@ func file_malachi_internal_v1_replica_proto_rawDescGZIP() []byte {
 }
 
 var file_malachi_internal_v1_replica_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_malachi_internal_v1_replica_proto_msgTypes = make([]protoimpl.MessageInfo, 44)
+var file_malachi_internal_v1_replica_proto_msgTypes = make([]protoimpl.MessageInfo, 47)
 var file_malachi_internal_v1_replica_proto_goTypes = []any{
-	(Refusal)(0),                // 0: malachi.internal.v1.Refusal
-	(*PeerError)(nil),           // 1: malachi.internal.v1.PeerError
-	(*ShipRequest)(nil),         // 2: malachi.internal.v1.ShipRequest
-	(*SegmentAppend)(nil),       // 3: malachi.internal.v1.SegmentAppend
-	(*ShipResponse)(nil),        // 4: malachi.internal.v1.ShipResponse
-	(*SegmentAnswer)(nil),       // 5: malachi.internal.v1.SegmentAnswer
-	(*ForwardRequest)(nil),      // 6: malachi.internal.v1.ForwardRequest
-	(*ForwardedBatch)(nil),      // 7: malachi.internal.v1.ForwardedBatch
-	(*ForwardResponse)(nil),     // 8: malachi.internal.v1.ForwardResponse
-	(*ForwardAnswer)(nil),       // 9: malachi.internal.v1.ForwardAnswer
-	(*OpenReplicaRequest)(nil),  // 10: malachi.internal.v1.OpenReplicaRequest
-	(*OpenReplicaResponse)(nil), // 11: malachi.internal.v1.OpenReplicaResponse
-	(*AskRequest)(nil),          // 12: malachi.internal.v1.AskRequest
-	(*AskResponse)(nil),         // 13: malachi.internal.v1.AskResponse
-	(*DrainRequest)(nil),        // 14: malachi.internal.v1.DrainRequest
-	(*DrainResponse)(nil),       // 15: malachi.internal.v1.DrainResponse
-	(*FenceRequest)(nil),        // 16: malachi.internal.v1.FenceRequest
-	(*FenceResponse)(nil),       // 17: malachi.internal.v1.FenceResponse
-	(*ExtendRequest)(nil),       // 18: malachi.internal.v1.ExtendRequest
-	(*ExtendResponse)(nil),      // 19: malachi.internal.v1.ExtendResponse
-	(*SealRequest)(nil),         // 20: malachi.internal.v1.SealRequest
-	(*SealResponse)(nil),        // 21: malachi.internal.v1.SealResponse
-	(*DropRequest)(nil),         // 22: malachi.internal.v1.DropRequest
-	(*DropResponse)(nil),        // 23: malachi.internal.v1.DropResponse
-	(*ReadRequest)(nil),         // 24: malachi.internal.v1.ReadRequest
-	(*ReadResponse)(nil),        // 25: malachi.internal.v1.ReadResponse
-	(*TailRequest)(nil),         // 26: malachi.internal.v1.TailRequest
-	(*TailResponse)(nil),        // 27: malachi.internal.v1.TailResponse
-	(*EndsRequest)(nil),         // 28: malachi.internal.v1.EndsRequest
-	(*EndsResponse)(nil),        // 29: malachi.internal.v1.EndsResponse
-	(*SegmentEnd)(nil),          // 30: malachi.internal.v1.SegmentEnd
-	(*OffsetAtRequest)(nil),     // 31: malachi.internal.v1.OffsetAtRequest
-	(*OffsetAtResponse)(nil),    // 32: malachi.internal.v1.OffsetAtResponse
-	(*CopyRequest)(nil),         // 33: malachi.internal.v1.CopyRequest
-	(*CopyResponse)(nil),        // 34: malachi.internal.v1.CopyResponse
-	(*ReadRawRequest)(nil),      // 35: malachi.internal.v1.ReadRawRequest
-	(*ReadRawResponse)(nil),     // 36: malachi.internal.v1.ReadRawResponse
-	(*ProducersRequest)(nil),    // 37: malachi.internal.v1.ProducersRequest
-	(*ProducersResponse)(nil),   // 38: malachi.internal.v1.ProducersResponse
-	(*PrefixRequest)(nil),       // 39: malachi.internal.v1.PrefixRequest
-	(*PrefixResponse)(nil),      // 40: malachi.internal.v1.PrefixResponse
-	(*SeeObjectRequest)(nil),    // 41: malachi.internal.v1.SeeObjectRequest
-	(*SeeObjectResponse)(nil),   // 42: malachi.internal.v1.SeeObjectResponse
-	(*ClearFailedRequest)(nil),  // 43: malachi.internal.v1.ClearFailedRequest
-	(*ClearFailedResponse)(nil), // 44: malachi.internal.v1.ClearFailedResponse
-	(*SegmentKey)(nil),          // 45: malachi.internal.v1.SegmentKey
-	(*RangeKey)(nil),            // 46: malachi.internal.v1.RangeKey
-	(*TimeMark)(nil),            // 47: malachi.internal.v1.TimeMark
+	(Refusal)(0),                  // 0: malachi.internal.v1.Refusal
+	(*PeerError)(nil),             // 1: malachi.internal.v1.PeerError
+	(*ShipRequest)(nil),           // 2: malachi.internal.v1.ShipRequest
+	(*SegmentAppend)(nil),         // 3: malachi.internal.v1.SegmentAppend
+	(*ShipResponse)(nil),          // 4: malachi.internal.v1.ShipResponse
+	(*SegmentAnswer)(nil),         // 5: malachi.internal.v1.SegmentAnswer
+	(*ForwardRequest)(nil),        // 6: malachi.internal.v1.ForwardRequest
+	(*ForwardedBatch)(nil),        // 7: malachi.internal.v1.ForwardedBatch
+	(*ForwardResponse)(nil),       // 8: malachi.internal.v1.ForwardResponse
+	(*ForwardAnswer)(nil),         // 9: malachi.internal.v1.ForwardAnswer
+	(*OpenReplicaRequest)(nil),    // 10: malachi.internal.v1.OpenReplicaRequest
+	(*OpenReplicaResponse)(nil),   // 11: malachi.internal.v1.OpenReplicaResponse
+	(*AskRequest)(nil),            // 12: malachi.internal.v1.AskRequest
+	(*AskResponse)(nil),           // 13: malachi.internal.v1.AskResponse
+	(*DrainRequest)(nil),          // 14: malachi.internal.v1.DrainRequest
+	(*DrainResponse)(nil),         // 15: malachi.internal.v1.DrainResponse
+	(*FenceRequest)(nil),          // 16: malachi.internal.v1.FenceRequest
+	(*FenceResponse)(nil),         // 17: malachi.internal.v1.FenceResponse
+	(*ExtendRequest)(nil),         // 18: malachi.internal.v1.ExtendRequest
+	(*ExtendResponse)(nil),        // 19: malachi.internal.v1.ExtendResponse
+	(*SealRequest)(nil),           // 20: malachi.internal.v1.SealRequest
+	(*SealResponse)(nil),          // 21: malachi.internal.v1.SealResponse
+	(*DropRequest)(nil),           // 22: malachi.internal.v1.DropRequest
+	(*DropResponse)(nil),          // 23: malachi.internal.v1.DropResponse
+	(*ReadRequest)(nil),           // 24: malachi.internal.v1.ReadRequest
+	(*ReadResponse)(nil),          // 25: malachi.internal.v1.ReadResponse
+	(*TailRequest)(nil),           // 26: malachi.internal.v1.TailRequest
+	(*TailResponse)(nil),          // 27: malachi.internal.v1.TailResponse
+	(*EndsRequest)(nil),           // 28: malachi.internal.v1.EndsRequest
+	(*EndsResponse)(nil),          // 29: malachi.internal.v1.EndsResponse
+	(*SegmentEnd)(nil),            // 30: malachi.internal.v1.SegmentEnd
+	(*OffsetAtRequest)(nil),       // 31: malachi.internal.v1.OffsetAtRequest
+	(*OffsetAtResponse)(nil),      // 32: malachi.internal.v1.OffsetAtResponse
+	(*CopyRequest)(nil),           // 33: malachi.internal.v1.CopyRequest
+	(*CopyResponse)(nil),          // 34: malachi.internal.v1.CopyResponse
+	(*ReadRawRequest)(nil),        // 35: malachi.internal.v1.ReadRawRequest
+	(*ReadRawResponse)(nil),       // 36: malachi.internal.v1.ReadRawResponse
+	(*ProducersRequest)(nil),      // 37: malachi.internal.v1.ProducersRequest
+	(*ProducersResponse)(nil),     // 38: malachi.internal.v1.ProducersResponse
+	(*PrefixRequest)(nil),         // 39: malachi.internal.v1.PrefixRequest
+	(*PrefixResponse)(nil),        // 40: malachi.internal.v1.PrefixResponse
+	(*SeeObjectRequest)(nil),      // 41: malachi.internal.v1.SeeObjectRequest
+	(*SeeObjectResponse)(nil),     // 42: malachi.internal.v1.SeeObjectResponse
+	(*ClearFailedRequest)(nil),    // 43: malachi.internal.v1.ClearFailedRequest
+	(*ClearFailedResponse)(nil),   // 44: malachi.internal.v1.ClearFailedResponse
+	(*NoteCommittedRequest)(nil),  // 45: malachi.internal.v1.NoteCommittedRequest
+	(*CommitNote)(nil),            // 46: malachi.internal.v1.CommitNote
+	(*NoteCommittedResponse)(nil), // 47: malachi.internal.v1.NoteCommittedResponse
+	(*SegmentKey)(nil),            // 48: malachi.internal.v1.SegmentKey
+	(*RangeKey)(nil),              // 49: malachi.internal.v1.RangeKey
+	(*TimeMark)(nil),              // 50: malachi.internal.v1.TimeMark
 }
 var file_malachi_internal_v1_replica_proto_depIdxs = []int32{
 	0,  // 0: malachi.internal.v1.PeerError.refusal:type_name -> malachi.internal.v1.Refusal
 	3,  // 1: malachi.internal.v1.ShipRequest.appends:type_name -> malachi.internal.v1.SegmentAppend
-	45, // 2: malachi.internal.v1.SegmentAppend.segment:type_name -> malachi.internal.v1.SegmentKey
+	48, // 2: malachi.internal.v1.SegmentAppend.segment:type_name -> malachi.internal.v1.SegmentKey
 	5,  // 3: malachi.internal.v1.ShipResponse.answers:type_name -> malachi.internal.v1.SegmentAnswer
 	0,  // 4: malachi.internal.v1.SegmentAnswer.refusal:type_name -> malachi.internal.v1.Refusal
 	7,  // 5: malachi.internal.v1.ForwardRequest.batches:type_name -> malachi.internal.v1.ForwardedBatch
-	45, // 6: malachi.internal.v1.ForwardedBatch.segment:type_name -> malachi.internal.v1.SegmentKey
+	48, // 6: malachi.internal.v1.ForwardedBatch.segment:type_name -> malachi.internal.v1.SegmentKey
 	9,  // 7: malachi.internal.v1.ForwardResponse.answers:type_name -> malachi.internal.v1.ForwardAnswer
 	1,  // 8: malachi.internal.v1.ForwardAnswer.error:type_name -> malachi.internal.v1.PeerError
-	46, // 9: malachi.internal.v1.ForwardAnswer.original_range:type_name -> malachi.internal.v1.RangeKey
-	45, // 10: malachi.internal.v1.AskRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	45, // 11: malachi.internal.v1.DrainRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	45, // 12: malachi.internal.v1.FenceRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	45, // 13: malachi.internal.v1.ExtendRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	45, // 14: malachi.internal.v1.SealRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	45, // 15: malachi.internal.v1.DropRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	45, // 16: malachi.internal.v1.ReadRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	45, // 17: malachi.internal.v1.TailRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	45, // 18: malachi.internal.v1.EndsRequest.segments:type_name -> malachi.internal.v1.SegmentKey
+	49, // 9: malachi.internal.v1.ForwardAnswer.original_range:type_name -> malachi.internal.v1.RangeKey
+	48, // 10: malachi.internal.v1.AskRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	48, // 11: malachi.internal.v1.DrainRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	48, // 12: malachi.internal.v1.FenceRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	48, // 13: malachi.internal.v1.ExtendRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	48, // 14: malachi.internal.v1.SealRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	48, // 15: malachi.internal.v1.DropRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	48, // 16: malachi.internal.v1.ReadRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	48, // 17: malachi.internal.v1.TailRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	48, // 18: malachi.internal.v1.EndsRequest.segments:type_name -> malachi.internal.v1.SegmentKey
 	30, // 19: malachi.internal.v1.EndsResponse.ends:type_name -> malachi.internal.v1.SegmentEnd
 	1,  // 20: malachi.internal.v1.SegmentEnd.error:type_name -> malachi.internal.v1.PeerError
-	45, // 21: malachi.internal.v1.OffsetAtRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	47, // 22: malachi.internal.v1.OffsetAtResponse.times:type_name -> malachi.internal.v1.TimeMark
-	45, // 23: malachi.internal.v1.CopyRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	45, // 24: malachi.internal.v1.ReadRawRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	45, // 25: malachi.internal.v1.ProducersRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	45, // 26: malachi.internal.v1.PrefixRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	45, // 27: malachi.internal.v1.SeeObjectRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	2,  // 28: malachi.internal.v1.ReplicaService.Ship:input_type -> malachi.internal.v1.ShipRequest
-	6,  // 29: malachi.internal.v1.ReplicaService.Forward:input_type -> malachi.internal.v1.ForwardRequest
-	10, // 30: malachi.internal.v1.ReplicaService.OpenReplica:input_type -> malachi.internal.v1.OpenReplicaRequest
-	12, // 31: malachi.internal.v1.ReplicaService.Ask:input_type -> malachi.internal.v1.AskRequest
-	14, // 32: malachi.internal.v1.ReplicaService.Drain:input_type -> malachi.internal.v1.DrainRequest
-	16, // 33: malachi.internal.v1.ReplicaService.Fence:input_type -> malachi.internal.v1.FenceRequest
-	18, // 34: malachi.internal.v1.ReplicaService.Extend:input_type -> malachi.internal.v1.ExtendRequest
-	20, // 35: malachi.internal.v1.ReplicaService.Seal:input_type -> malachi.internal.v1.SealRequest
-	22, // 36: malachi.internal.v1.ReplicaService.Drop:input_type -> malachi.internal.v1.DropRequest
-	24, // 37: malachi.internal.v1.ReplicaService.Read:input_type -> malachi.internal.v1.ReadRequest
-	26, // 38: malachi.internal.v1.ReplicaService.Tail:input_type -> malachi.internal.v1.TailRequest
-	28, // 39: malachi.internal.v1.ReplicaService.Ends:input_type -> malachi.internal.v1.EndsRequest
-	31, // 40: malachi.internal.v1.ReplicaService.OffsetAt:input_type -> malachi.internal.v1.OffsetAtRequest
-	33, // 41: malachi.internal.v1.ReplicaService.Copy:input_type -> malachi.internal.v1.CopyRequest
-	35, // 42: malachi.internal.v1.ReplicaService.ReadRaw:input_type -> malachi.internal.v1.ReadRawRequest
-	39, // 43: malachi.internal.v1.ReplicaService.Prefix:input_type -> malachi.internal.v1.PrefixRequest
-	37, // 44: malachi.internal.v1.ReplicaService.Producers:input_type -> malachi.internal.v1.ProducersRequest
-	41, // 45: malachi.internal.v1.ReplicaService.SeeObject:input_type -> malachi.internal.v1.SeeObjectRequest
-	43, // 46: malachi.internal.v1.ReplicaService.ClearFailed:input_type -> malachi.internal.v1.ClearFailedRequest
-	4,  // 47: malachi.internal.v1.ReplicaService.Ship:output_type -> malachi.internal.v1.ShipResponse
-	8,  // 48: malachi.internal.v1.ReplicaService.Forward:output_type -> malachi.internal.v1.ForwardResponse
-	11, // 49: malachi.internal.v1.ReplicaService.OpenReplica:output_type -> malachi.internal.v1.OpenReplicaResponse
-	13, // 50: malachi.internal.v1.ReplicaService.Ask:output_type -> malachi.internal.v1.AskResponse
-	15, // 51: malachi.internal.v1.ReplicaService.Drain:output_type -> malachi.internal.v1.DrainResponse
-	17, // 52: malachi.internal.v1.ReplicaService.Fence:output_type -> malachi.internal.v1.FenceResponse
-	19, // 53: malachi.internal.v1.ReplicaService.Extend:output_type -> malachi.internal.v1.ExtendResponse
-	21, // 54: malachi.internal.v1.ReplicaService.Seal:output_type -> malachi.internal.v1.SealResponse
-	23, // 55: malachi.internal.v1.ReplicaService.Drop:output_type -> malachi.internal.v1.DropResponse
-	25, // 56: malachi.internal.v1.ReplicaService.Read:output_type -> malachi.internal.v1.ReadResponse
-	27, // 57: malachi.internal.v1.ReplicaService.Tail:output_type -> malachi.internal.v1.TailResponse
-	29, // 58: malachi.internal.v1.ReplicaService.Ends:output_type -> malachi.internal.v1.EndsResponse
-	32, // 59: malachi.internal.v1.ReplicaService.OffsetAt:output_type -> malachi.internal.v1.OffsetAtResponse
-	34, // 60: malachi.internal.v1.ReplicaService.Copy:output_type -> malachi.internal.v1.CopyResponse
-	36, // 61: malachi.internal.v1.ReplicaService.ReadRaw:output_type -> malachi.internal.v1.ReadRawResponse
-	40, // 62: malachi.internal.v1.ReplicaService.Prefix:output_type -> malachi.internal.v1.PrefixResponse
-	38, // 63: malachi.internal.v1.ReplicaService.Producers:output_type -> malachi.internal.v1.ProducersResponse
-	42, // 64: malachi.internal.v1.ReplicaService.SeeObject:output_type -> malachi.internal.v1.SeeObjectResponse
-	44, // 65: malachi.internal.v1.ReplicaService.ClearFailed:output_type -> malachi.internal.v1.ClearFailedResponse
-	47, // [47:66] is the sub-list for method output_type
-	28, // [28:47] is the sub-list for method input_type
-	28, // [28:28] is the sub-list for extension type_name
-	28, // [28:28] is the sub-list for extension extendee
-	0,  // [0:28] is the sub-list for field type_name
+	48, // 21: malachi.internal.v1.OffsetAtRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	50, // 22: malachi.internal.v1.OffsetAtResponse.times:type_name -> malachi.internal.v1.TimeMark
+	48, // 23: malachi.internal.v1.CopyRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	48, // 24: malachi.internal.v1.ReadRawRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	48, // 25: malachi.internal.v1.ProducersRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	48, // 26: malachi.internal.v1.PrefixRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	48, // 27: malachi.internal.v1.SeeObjectRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	46, // 28: malachi.internal.v1.NoteCommittedRequest.notes:type_name -> malachi.internal.v1.CommitNote
+	48, // 29: malachi.internal.v1.CommitNote.segment:type_name -> malachi.internal.v1.SegmentKey
+	2,  // 30: malachi.internal.v1.ReplicaService.Ship:input_type -> malachi.internal.v1.ShipRequest
+	45, // 31: malachi.internal.v1.ReplicaService.NoteCommitted:input_type -> malachi.internal.v1.NoteCommittedRequest
+	6,  // 32: malachi.internal.v1.ReplicaService.Forward:input_type -> malachi.internal.v1.ForwardRequest
+	10, // 33: malachi.internal.v1.ReplicaService.OpenReplica:input_type -> malachi.internal.v1.OpenReplicaRequest
+	12, // 34: malachi.internal.v1.ReplicaService.Ask:input_type -> malachi.internal.v1.AskRequest
+	14, // 35: malachi.internal.v1.ReplicaService.Drain:input_type -> malachi.internal.v1.DrainRequest
+	16, // 36: malachi.internal.v1.ReplicaService.Fence:input_type -> malachi.internal.v1.FenceRequest
+	18, // 37: malachi.internal.v1.ReplicaService.Extend:input_type -> malachi.internal.v1.ExtendRequest
+	20, // 38: malachi.internal.v1.ReplicaService.Seal:input_type -> malachi.internal.v1.SealRequest
+	22, // 39: malachi.internal.v1.ReplicaService.Drop:input_type -> malachi.internal.v1.DropRequest
+	24, // 40: malachi.internal.v1.ReplicaService.Read:input_type -> malachi.internal.v1.ReadRequest
+	26, // 41: malachi.internal.v1.ReplicaService.Tail:input_type -> malachi.internal.v1.TailRequest
+	28, // 42: malachi.internal.v1.ReplicaService.Ends:input_type -> malachi.internal.v1.EndsRequest
+	31, // 43: malachi.internal.v1.ReplicaService.OffsetAt:input_type -> malachi.internal.v1.OffsetAtRequest
+	33, // 44: malachi.internal.v1.ReplicaService.Copy:input_type -> malachi.internal.v1.CopyRequest
+	35, // 45: malachi.internal.v1.ReplicaService.ReadRaw:input_type -> malachi.internal.v1.ReadRawRequest
+	39, // 46: malachi.internal.v1.ReplicaService.Prefix:input_type -> malachi.internal.v1.PrefixRequest
+	37, // 47: malachi.internal.v1.ReplicaService.Producers:input_type -> malachi.internal.v1.ProducersRequest
+	41, // 48: malachi.internal.v1.ReplicaService.SeeObject:input_type -> malachi.internal.v1.SeeObjectRequest
+	43, // 49: malachi.internal.v1.ReplicaService.ClearFailed:input_type -> malachi.internal.v1.ClearFailedRequest
+	4,  // 50: malachi.internal.v1.ReplicaService.Ship:output_type -> malachi.internal.v1.ShipResponse
+	47, // 51: malachi.internal.v1.ReplicaService.NoteCommitted:output_type -> malachi.internal.v1.NoteCommittedResponse
+	8,  // 52: malachi.internal.v1.ReplicaService.Forward:output_type -> malachi.internal.v1.ForwardResponse
+	11, // 53: malachi.internal.v1.ReplicaService.OpenReplica:output_type -> malachi.internal.v1.OpenReplicaResponse
+	13, // 54: malachi.internal.v1.ReplicaService.Ask:output_type -> malachi.internal.v1.AskResponse
+	15, // 55: malachi.internal.v1.ReplicaService.Drain:output_type -> malachi.internal.v1.DrainResponse
+	17, // 56: malachi.internal.v1.ReplicaService.Fence:output_type -> malachi.internal.v1.FenceResponse
+	19, // 57: malachi.internal.v1.ReplicaService.Extend:output_type -> malachi.internal.v1.ExtendResponse
+	21, // 58: malachi.internal.v1.ReplicaService.Seal:output_type -> malachi.internal.v1.SealResponse
+	23, // 59: malachi.internal.v1.ReplicaService.Drop:output_type -> malachi.internal.v1.DropResponse
+	25, // 60: malachi.internal.v1.ReplicaService.Read:output_type -> malachi.internal.v1.ReadResponse
+	27, // 61: malachi.internal.v1.ReplicaService.Tail:output_type -> malachi.internal.v1.TailResponse
+	29, // 62: malachi.internal.v1.ReplicaService.Ends:output_type -> malachi.internal.v1.EndsResponse
+	32, // 63: malachi.internal.v1.ReplicaService.OffsetAt:output_type -> malachi.internal.v1.OffsetAtResponse
+	34, // 64: malachi.internal.v1.ReplicaService.Copy:output_type -> malachi.internal.v1.CopyResponse
+	36, // 65: malachi.internal.v1.ReplicaService.ReadRaw:output_type -> malachi.internal.v1.ReadRawResponse
+	40, // 66: malachi.internal.v1.ReplicaService.Prefix:output_type -> malachi.internal.v1.PrefixResponse
+	38, // 67: malachi.internal.v1.ReplicaService.Producers:output_type -> malachi.internal.v1.ProducersResponse
+	42, // 68: malachi.internal.v1.ReplicaService.SeeObject:output_type -> malachi.internal.v1.SeeObjectResponse
+	44, // 69: malachi.internal.v1.ReplicaService.ClearFailed:output_type -> malachi.internal.v1.ClearFailedResponse
+	50, // [50:70] is the sub-list for method output_type
+	30, // [30:50] is the sub-list for method input_type
+	30, // [30:30] is the sub-list for extension type_name
+	30, // [30:30] is the sub-list for extension extendee
+	0,  // [0:30] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_replica_proto_init() }
@@ -2950,7 +3119,7 @@ func file_malachi_internal_v1_replica_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_internal_v1_replica_proto_rawDesc), len(file_malachi_internal_v1_replica_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   44,
+			NumMessages:   47,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -26,6 +26,9 @@ const (
 const (
 	// ReplicaServiceShipProcedure is the procedure name of the ReplicaService's Ship RPC.
 	ReplicaServiceShipProcedure = "/malachi.internal.v1.ReplicaService/Ship"
+	// ReplicaServiceNoteCommittedProcedure is the procedure name of the ReplicaService's NoteCommitted
+	// RPC.
+	ReplicaServiceNoteCommittedProcedure = "/malachi.internal.v1.ReplicaService/NoteCommitted"
 	// ReplicaServiceForwardProcedure is the procedure name of the ReplicaService's Forward RPC.
 	ReplicaServiceForwardProcedure = "/malachi.internal.v1.ReplicaService/Forward"
 	// ReplicaServiceOpenReplicaProcedure is the procedure name of the ReplicaService's OpenReplica RPC.
@@ -70,6 +73,13 @@ var (
 			StreamType: connect.StreamTypeUnary,
 			Schema:     v1.File_malachi_internal_v1_replica_proto.Services().ByName("ReplicaService").Methods().ByName("Ship"),
 			Procedure:  ReplicaServiceShipProcedure,
+		}
+	})
+	replicaServiceNoteCommittedSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType: connect.StreamTypeUnary,
+			Schema:     v1.File_malachi_internal_v1_replica_proto.Services().ByName("ReplicaService").Methods().ByName("NoteCommitted"),
+			Procedure:  ReplicaServiceNoteCommittedProcedure,
 		}
 	})
 	replicaServiceForwardSpec = sync.OnceValue(func() connect.Spec {
@@ -205,6 +215,9 @@ type ReplicaServiceClient interface {
 	// Ship replicates appends to many segments from a primary to a follower, in the order of number.
 	// Live batches go on the replication stream instead, in the same messages, while one is open.
 	Ship(context.Context, *v1.ShipRequest) (*v1.ShipResponse, error)
+	// NoteCommitted tells a follower how far some segments are committed. No write waits for it.
+	// Version 0.6.0 returns "unimplemented".
+	NoteCommitted(context.Context, *v1.NoteCommittedRequest) (*v1.NoteCommittedResponse, error)
 	// Forward carries batches from a frontend to the primaries of their segments.
 	Forward(context.Context, *v1.ForwardRequest) (*v1.ForwardResponse, error)
 	// OpenReplica creates the broker's replica of a new segment.
@@ -257,6 +270,9 @@ type ReplicaServiceHandler interface {
 	// Ship replicates appends to many segments from a primary to a follower, in the order of number.
 	// Live batches go on the replication stream instead, in the same messages, while one is open.
 	Ship(context.Context, *v1.ShipRequest) (*v1.ShipResponse, error)
+	// NoteCommitted tells a follower how far some segments are committed. No write waits for it.
+	// Version 0.6.0 returns "unimplemented".
+	NoteCommitted(context.Context, *v1.NoteCommittedRequest) (*v1.NoteCommittedResponse, error)
 	// Forward carries batches from a frontend to the primaries of their segments.
 	Forward(context.Context, *v1.ForwardRequest) (*v1.ForwardResponse, error)
 	// OpenReplica creates the broker's replica of a new segment.
@@ -304,6 +320,7 @@ func RegisterReplicaServiceHandler(server *connect.Server, svc ReplicaServiceHan
 	adapter := replicaServiceHandler{svc: svc}
 	server.Register(
 		connect.Method{Spec: replicaServiceShipSpec(), Handler: adapter.ship},
+		connect.Method{Spec: replicaServiceNoteCommittedSpec(), Handler: adapter.noteCommitted},
 		connect.Method{Spec: replicaServiceForwardSpec(), Handler: adapter.forward},
 		connect.Method{Spec: replicaServiceOpenReplicaSpec(), Handler: adapter.openReplica},
 		connect.Method{Spec: replicaServiceAskSpec(), Handler: adapter.ask},
@@ -330,6 +347,10 @@ type UnimplementedReplicaServiceHandler struct{}
 
 func (UnimplementedReplicaServiceHandler) Ship(context.Context, *v1.ShipRequest) (*v1.ShipResponse, error) {
 	return nil, connect.NewError(connect.CodeUnimplemented, "malachi.internal.v1.ReplicaService.Ship is not implemented")
+}
+
+func (UnimplementedReplicaServiceHandler) NoteCommitted(context.Context, *v1.NoteCommittedRequest) (*v1.NoteCommittedResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, "malachi.internal.v1.ReplicaService.NoteCommitted is not implemented")
 }
 
 func (UnimplementedReplicaServiceHandler) Forward(context.Context, *v1.ForwardRequest) (*v1.ForwardResponse, error) {
@@ -411,6 +432,14 @@ type replicaServiceClient struct {
 func (c *replicaServiceClient) Ship(ctx context.Context, req *v1.ShipRequest) (*v1.ShipResponse, error) {
 	var res v1.ShipResponse
 	if err := c.client.CallUnary(ctx, replicaServiceShipSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *replicaServiceClient) NoteCommitted(ctx context.Context, req *v1.NoteCommittedRequest) (*v1.NoteCommittedResponse, error) {
+	var res v1.NoteCommittedResponse
+	if err := c.client.CallUnary(ctx, replicaServiceNoteCommittedSpec(), req, &res); err != nil {
 		return nil, err
 	}
 	return &res, nil
@@ -568,6 +597,18 @@ func (h replicaServiceHandler) ship(ctx context.Context, _ connect.Spec, stream 
 		return err
 	}
 	res, err := h.svc.Ship(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h replicaServiceHandler) noteCommitted(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.NoteCommittedRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.NoteCommitted(ctx, &req)
 	if err != nil {
 		return err
 	}
