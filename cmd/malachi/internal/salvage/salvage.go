@@ -32,8 +32,8 @@ import (
 func New(std terminal.Streams) *cobra.Command {
 	j := job{std: std}
 	cmd := &cobra.Command{
-		Use: "salvage DIR...", Short: "Restore data that a cluster recovery left out",
-		Long: `Restore what a surviving broker saved because the recovered cluster lacks it.
+		Use: "salvage DIR...", Short: "Restore data that a cluster recovery or a rollback left out",
+		Long: `Restore what a surviving broker saved because the cluster has lost it.
 malachi cluster status names the directory. If several brokers have one, copy
 them to one machine and name them all, so that each record is written once.
 
