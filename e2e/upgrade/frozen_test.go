@@ -21,6 +21,7 @@ import (
 	"github.com/malachilog/malachi/internal/testhost"
 	"github.com/malachilog/malachi/internal/testport"
 	"github.com/malachilog/malachi/internal/testwait"
+	"github.com/malachilog/malachi/storage"
 )
 
 var freeze = flag.String("freeze", "",
@@ -96,6 +97,7 @@ func TestFreeze(t *testing.T) {
 	for _, end := range []syscall.Signal{syscall.SIGTERM, syscall.SIGKILL} {
 		b := newSingle(t, *freeze)
 		b.FoldSegments, b.FoldAfter = 2, time.Second
+		t.Setenv("MALACHI_KAFKA_SESSION_TIMEOUT", "10m") // a frozen member outlasts the test that opens it
 		b.Kafka = testport.Reserve(t, 1)[0]
 		t.Setenv("MALACHI_ADMIN_KEYS", hashTestKey(t, bootstrapKey))
 		b.Start()
@@ -136,6 +138,9 @@ func TestFreeze(t *testing.T) {
 		accounts := writeAccounts(t, b, *freeze)
 		writeTransactions(t, b)
 		writeTypedTopics(t, b, *freeze)
+		importSchema(t, b)
+		writeDocuments(t, b, *freeze)
+		writeMirrors(t, b)
 		splitVnode(t, b, *freeze)
 		b.malachi(*freeze, "tiering", "flush")
 		c := connect(t, "none", b)
@@ -151,6 +156,8 @@ func TestFreeze(t *testing.T) {
 		}
 		sendBatch(t, b, 2, elasticRecords, elasticRecords+keys) // the open segments begin with a producer table
 		writePlacedAppend(t, b)
+		writeDocument(t, c, lastDocument)
+		copyRecord(t, c, "copying", 1)
 		s := ask(t, c)
 		s.Level, s.Vnodes, s.Accounts = readLevel(t, c), describeVnodes(t, c), accounts
 		reader, err := c.Consume("orders", client.ConsumeConfig{MaxRecords: 10, ExitAtEnd: true})
@@ -319,18 +326,7 @@ func TestOpensReleasedDataDirs(t *testing.T) {
 				checkContains(t, "vnodes", describeVnodes(t, c), before.Vnodes)
 				checkFoldedTopic(t, c)
 			}
-			if before.Level >= keyedLevel {
-				checkKeyedTopics(t, b, c, false)
-			}
-			if before.Level >= declaredLevel {
-				checkAccounts(t, b, c, before.Accounts)
-			}
-			if before.Level >= transactionsLevel {
-				checkTransactions(t, b, c, false)
-			}
-			if before.Level >= schemasLevel {
-				checkTypedTopics(t, b, c)
-			}
+			checkLaterFormats(t, b, c, before, false)
 			b.Stop()
 		})
 	}
@@ -350,7 +346,11 @@ func restoreFrozenBucket(t *testing.T, version string) {
 	b := newSingle(t, binary)
 	b.Bucket, b.Kafka = b.Bucket+"-of-its-own", testport.Reserve(t, 1)[0]
 	b.Start()
-	b.malachi(binary, "restore", "--from", "dir:"+filepath.Join(dir, "bucket"), "--yes")
+	restore := []string{"restore", "--from", "dir:" + filepath.Join(dir, "bucket"), "--yes"}
+	if before.Level >= int32(storage.LevelWatermarks) {
+		restore = append(restore, "--rewind-groups") // so the positions come from the release's watermark
+	}
+	b.malachi(binary, restore...)
 	c := connect(t, "none", b)
 	now := ask(t, c)
 	if len(now.Topics) != len(before.Topics) {
@@ -368,18 +368,35 @@ func restoreFrozenBucket(t *testing.T, version string) {
 	if before.Level >= 5 {
 		checkFoldedTopic(t, c)
 	}
+	if before.Level >= declaredLevel {
+		checkRefused(t, b, listMechanisms(testPassword)[0]) // the bucket has no users
+	}
+	checkLaterFormats(t, b, c, before, true)
+}
+
+// checkLaterFormats checks what the releases since 0.4.0 have added.
+func checkLaterFormats(t *testing.T, b *broker, c *client.Client, before releasedState, restored bool) {
+	t.Helper()
 	if before.Level >= keyedLevel {
-		checkKeyedTopics(t, b, c, true)
+		checkKeyedTopics(t, b, c, restored)
 	}
 	if before.Level >= declaredLevel {
 		checkAccounts(t, b, c, before.Accounts)
-		checkRefused(t, b, listMechanisms(testPassword)[0]) // the bucket has no users
 	}
 	if before.Level >= transactionsLevel {
-		checkTransactions(t, b, c, true)
+		checkTransactions(t, b, c, restored)
 	}
 	if before.Level >= schemasLevel {
 		checkTypedTopics(t, b, c)
+	}
+	if before.Level >= importedGUIDLevel {
+		checkImportedSchema(t, b)
+	}
+	if before.Level >= documentsLevel {
+		checkDocuments(t, b, c, restored)
+	}
+	if before.Level >= mirrorsLevel {
+		checkMirrors(t, b, c, restored)
 	}
 }
 

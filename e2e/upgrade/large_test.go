@@ -108,7 +108,7 @@ func TestRepeatedInvalidSizeAllowsNoLargeRecords(t *testing.T) {
 	}
 }
 
-// Brokers of the last release may still join the target, and could not read the records.
+// Brokers of 0.5.0 may still join the target, and could not read the records.
 func TestRestoreOfLargeRecordsNeedsTheirLevel(t *testing.T) {
 	if testing.Short() {
 		t.Skip("make test ALL=1 runs it")

@@ -34,6 +34,7 @@ var releases = []struct {
 	{"0.3.0", "1990f4e", 6},
 	{"0.4.0", "f7006454", 15},
 	{"0.5.0", "cfaa4112", 20},
+	{"0.6.0", "b399dc72", 21},
 }
 
 // buildRelease builds a commit of this repository.

@@ -2,9 +2,11 @@ package upgrade
 
 import (
 	"errors"
+	"io"
 	"net/http"
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 
 	connectrpc "connectrpc.com/connect/v2"
@@ -60,5 +62,53 @@ func checkTypedTopics(t *testing.T, b *broker, c *client.Client) {
 		if err := c.Produce(t.Context(), topic, client.Record{Value: []byte("x")}); !errors.Is(err, client.ErrInvalid) {
 			t.Errorf("an invalid write to topic %s returned %v", topic, err)
 		}
+	}
+}
+
+// From feature level 21, an imported schema keeps its GUID.
+const (
+	importedGUIDLevel = 21
+	importedGUID      = "5b1e7c90-2a4d-4f63-8e17-c3d09a6b4f28"
+)
+
+func callRegistry(t *testing.T, b *broker, method, path, body string) string {
+	t.Helper()
+	req, err := http.NewRequestWithContext(t.Context(), method, b.URL()+"/registry"+path, strings.NewReader(body))
+	if err != nil {
+		t.Fatal(err)
+	}
+	req.Header.Set("Content-Type", "application/json")
+	res, err := http.DefaultClient.Do(req)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer res.Body.Close()
+	text, err := io.ReadAll(res.Body)
+	if err != nil || res.StatusCode != http.StatusOK {
+		t.Fatalf("%s %s: %s, %v", method, path, text, err)
+	}
+	return string(text)
+}
+
+func importSchema(t *testing.T, b *broker) {
+	t.Helper()
+	callRegistry(t, b, http.MethodPut, "/mode/imported", `{"mode":"IMPORT"}`)
+	callRegistry(t, b, http.MethodPost, "/subjects/imported/versions",
+		`{"schema":"\"int\"","id":7,"guid":"`+importedGUID+`"}`)
+}
+
+func checkImportedSchema(t *testing.T, b *broker) {
+	t.Helper()
+	if got := callRegistry(
+		t,
+		b,
+		http.MethodGet,
+		"/schemas/guids/"+importedGUID,
+		"",
+	); !strings.Contains(
+		got,
+		`"id":7,`,
+	) {
+		t.Errorf("the imported GUID names %s", got)
 	}
 }

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/e2e/testcluster"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/access"
 	"github.com/malachilog/malachi/internal/testwait"
@@ -38,6 +39,8 @@ func hashTestKey(t *testing.T, n byte) string {
 // releasedAccess is the access state that the release reported.
 type releasedAccess struct {
 	Users []json.RawMessage
+	// ACLs is set from level 21 on.
+	ACLs []json.RawMessage
 	// Token has expired, which a broker reports only if it could verify and decode the token.
 	// RevokedToken was signed with an earlier secret.
 	Token, RevokedToken string
@@ -82,6 +85,7 @@ func writeUsers(t *testing.T, b *broker) *releasedAccess {
 			t.Fatal(err)
 		}
 	}
+	writeKafkaUser(t, admin)
 	createToken := func() string {
 		res, err := connectAs(t, b, testKey(billingKey)).Access().CreateToken(t.Context(), &v1.CreateTokenRequest{
 			Grants: &v1.Grants{Read: []string{"bills"}}, Lifetime: durationpb.New(time.Second), Subject: "ann",
@@ -91,11 +95,44 @@ func writeUsers(t *testing.T, b *broker) *releasedAccess {
 		}
 		return res.GetToken()
 	}
-	s := &releasedAccess{Users: describeUsers(t, admin), RevokedToken: createToken()}
+	s := &releasedAccess{Users: describeUsers(t, admin), ACLs: describeACLs(t, admin), RevokedToken: createToken()}
 	setAccess(t, admin, &v1.SetAccessRequest{Mode: v1.AccessMode_ENFORCE, RevokeTokens: true})
 	s.Token = createToken()
 	testwait.Until(t, "the token has expired", func() bool { return hasExpired(identify(t, b, s.Token)) })
 	return s
+}
+
+// writeKafkaUser adds what needs feature level 21: an ACL, and a choice of the password for PLAIN.
+func writeKafkaUser(t *testing.T, admin *client.Client) {
+	t.Helper()
+	verifier := func(m v1.ScramMechanism, size int) *v1.ScramVerifier {
+		key := make([]byte, size) // of no password
+		return &v1.ScramVerifier{Mechanism: m, Iterations: 4096, Salt: []byte("salt"), StoredKey: key, ServerKey: key}
+	}
+	const short, long = v1.ScramMechanism_SCRAM_SHA_256, v1.ScramMechanism_SCRAM_SHA_512
+	passwords := &v1.Passwords{Scram: []*v1.ScramVerifier{verifier(short, 32), verifier(long, 64)}, Plain: long}
+	testcluster.Call(
+		t,
+		admin.Access().PutUser,
+		&v1.PutUserRequest{User: &v1.User{Name: "search", Passwords: passwords}},
+	)
+	testcluster.Call(t, admin.Access().ChangeAcls, &v1.ChangeAclsRequest{Create: []*v1.Acl{
+		{
+			Principal:    "User:search",
+			ResourceType: v1.Acl_TOPIC,
+			ResourceName: "doc",
+			Prefixed:     true,
+			Operation:    v1.Acl_READ,
+		},
+	}})
+}
+
+func describeACLs(t *testing.T, admin *client.Client) (acls []json.RawMessage) {
+	t.Helper()
+	for _, acl := range testcluster.Call(t, admin.Access().ListAcls, &v1.ListAclsRequest{}).GetAcls() {
+		acls = append(acls, toJSON(t, acl))
+	}
+	return acls
 }
 
 func describeUsers(t *testing.T, admin *client.Client) (users []json.RawMessage) {
@@ -125,6 +162,7 @@ func checkUsers(t *testing.T, b *broker, want *releasedAccess) {
 	t.Helper()
 	admin, billing := connectAs(t, b, testKey(operatorKey)), connectAs(t, b, testKey(billingKey))
 	checkContains(t, "users", describeUsers(t, admin), want.Users)
+	checkContains(t, "ACLs", describeACLs(t, admin), want.ACLs)
 	if got, _ := read(t, billing, "bills", client.Earliest()); got != written["bills"] {
 		t.Errorf("the user billing read %d records, want %d", got, written["bills"])
 	}
