@@ -77,6 +77,7 @@ type conn struct {
 	// earlyCommit is the last producer that was told to repeat a commit: see endTransaction.
 	earlyCommit transaction.Identity
 	commits     notedCommits
+	isDismissed bool // see Call.Dismiss
 	session
 }
 
@@ -337,6 +338,17 @@ func (c *conn) serveAdmitted(ctx context.Context, call *Call, f frame) error {
 		return errHangUp
 	}
 	return err
+}
+
+// Dismiss sends a client to another broker if no error code can. The first call on a connection
+// returns nil, because some clients leave after any retryable error. Later calls return an error
+// for the handler to return, which closes the connection: the other clients leave only then.
+func (c *Call) Dismiss() error {
+	if c.conn.isDismissed {
+		return errHangUp
+	}
+	c.conn.isDismissed = true
+	return nil
 }
 
 // authorize admits a request that has arrived.

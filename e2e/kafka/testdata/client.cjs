@@ -16,7 +16,8 @@ async function main(broker, topic, first) {
   await consumer.run({
     eachMessage: async ({ message }) => {
       console.log(String(message.value));
-      if (--left === 0) setImmediate(() => consumer.disconnect());
+      // After a lost connection, the process would not end by itself.
+      if (--left === 0) setImmediate(() => consumer.disconnect().then(() => process.exit()));
     },
   });
 }

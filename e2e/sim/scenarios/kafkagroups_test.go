@@ -2,7 +2,9 @@ package scenarios
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"io"
 	"math"
 	"net"
 	"os"
@@ -191,9 +193,35 @@ func TestOutageIsNotAMissingOffset(t *testing.T) {
 		p := ask[*kmsg.OffsetFetchResponse](f, f.Brokers()[0], &kmsg.OffsetFetchRequest{
 			Group: "g", Topics: []kmsg.OffsetFetchRequestTopic{{Topic: topic, Partitions: []int32{0}}},
 		}).Topics[0].Partitions[0]
-		f.requireError(kerr.ErrorForCode(p.ErrorCode), kerr.NotCoordinator)
+		f.requireError(kerr.ErrorForCode(p.ErrorCode), kerr.CoordinatorLoadInProgress)
 		if p.Offset != -1 || *p.Metadata != "" {
 			f.t.Errorf("got the offset %d with %q, want none", p.Offset, *p.Metadata)
+		}
+	})
+}
+
+// TestClientsStartThroughTemporaryErrors in e2e/kafka shows that clients survive both failures.
+func TestIsolatedBrokerMakesClientsFetchOffsetsElsewhere(t *testing.T) {
+	inv.Covers(t, "INV-W4")
+	simulate(t, setup{}, func(f *fixture) {
+		isolated := f.newTeam(1).findCoordinator()
+		f.isolate([]*world.Broker{isolated}, without(f.Brokers(), isolated))
+		f.until("the broker knows that it is isolated", func() bool {
+			find := &kmsg.FindCoordinatorRequest{CoordinatorKey: "g"}
+			return ask[*kmsg.FindCoordinatorResponse](f, isolated, find).ErrorCode != 0
+		})
+		for name, topics := range map[string][]kmsg.OffsetFetchRequestGroupTopic{
+			"all topics":    nil,
+			"a topic by ID": {{TopicID: [16]byte{1}, Partitions: []int32{0}}},
+		} {
+			k := f.newKafka(kgo.SeedBrokers(isolated.Config.Kafka), kgo.RequestTimeoutOverhead(time.Minute))
+			req := &kmsg.OffsetFetchRequest{Groups: []kmsg.OffsetFetchRequestGroup{{Group: "g", Topics: topics}}}
+			res, err := req.RequestWith(f.ctx, k.SeedBrokers()[0])
+			f.must(err)
+			f.requireError(kerr.ErrorForCode(res.Groups[0].ErrorCode), kerr.CoordinatorLoadInProgress)
+			if _, err := req.RequestWith(f.ctx, k.SeedBrokers()[0]); !errors.Is(err, io.EOF) {
+				f.t.Errorf("a repeated request for %s gives %v, want a closed connection", name, err)
+			}
 		}
 	})
 }

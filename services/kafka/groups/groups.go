@@ -225,7 +225,7 @@ func explain(ctx context.Context, c *kafka.Call, name string, err error) (int16,
 		}
 	}
 	if isTransient(err) {
-		err = kerr.NotCoordinator // all clients retry this one, in all group APIs
+		err = kerr.NotCoordinator // all clients retry it, except in OffsetFetch: see reportFetch
 	}
 	return c.Report(ctx, err)
 }

@@ -307,7 +307,22 @@ func (s *Service) fetchOffsets(
 			res.Topics = append(res.Topics, out)
 		}
 	}
+	// Most clients repeat the request at the same broker, which may be cut off from the others. Only
+	// the first group counts, because a later one gets the same code if the response is full.
+	hasFailed := len(res.Groups) > 0 && res.Groups[0].ErrorCode == kerr.CoordinatorLoadInProgress.Code
+	if hasFailed && s.locate(res.Groups[0].Group) != s.self {
+		return c.Dismiss()
+	}
 	return nil
+}
+
+// reportFetch is report for OffsetFetch, which librdkafka does not repeat after NOT_COORDINATOR. Its
+// consumer would keep its partitions, and never read them.
+func reportFetch(ctx context.Context, c *kafka.Call, name string, err error) int16 {
+	if isTransient(err) {
+		err = kerr.CoordinatorLoadInProgress
+	}
+	return report(ctx, c, name, err)
 }
 
 // fetchGroupOffsets serves one group of an OffsetFetch request. A failure must never look like a
@@ -331,7 +346,7 @@ func (s *Service) fetchGroupOffsets(
 		version = min(version, topicIDVersion-1)
 		requested.Topics, refusal = listCommitted(ctx, name, readAll)
 	}
-	res.Group, res.ErrorCode = name, report(ctx, c, name, refusal)
+	res.Group, res.ErrorCode = name, reportFetch(ctx, c, name, refusal)
 	topics := make([]topicWork, len(requested.Topics))
 	for i, t := range requested.Topics {
 		topics[i] = prepareTopic(ctx, c, version, topicWork{name: t.Topic, id: t.TopicID, err: refusal}, name,
@@ -343,7 +358,8 @@ func (s *Service) fetchGroupOffsets(
 		if errors.Is(w.err, storage.ErrTopicNotFound) {
 			w.err = nil
 		}
-		out, code := kmsg.OffsetFetchResponseGroupTopic{Topic: w.name, TopicID: w.id}, report(ctx, c, name, w.err)
+		out := kmsg.OffsetFetchResponseGroupTopic{Topic: w.name, TopicID: w.id}
+		code := reportFetch(ctx, c, name, w.err)
 		// Clients expect only these two errors in a partition, so any other fails the whole group.
 		if code != 0 && code != kerr.TopicAuthorizationFailed.Code && code != kerr.UnknownTopicID.Code {
 			res.ErrorCode = code
