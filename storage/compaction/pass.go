@@ -11,7 +11,7 @@ import (
 
 // Pass decides which records one pass keeps. The caller adds the ranges with ancestors first, and
 // scans each before adding the next. A record supersedes only those of its own range and of that
-// range's ancestors. A Pass is not safe for concurrent use.
+// range's ancestors: see Branch.isRelated. A Pass is not safe for concurrent use.
 type Pass struct {
 	newest  keyMap // the numbers ascend with the ranges and their offsets
 	highest uint64 // of those numbers
@@ -80,11 +80,21 @@ type Branch struct {
 	Slice storage.Slice
 	// Conversions counts the changes between pinned and elastic ranges up to this one.
 	Conversions int
+	// Copied means that the range holds records of a mirror's source.
+	Copied bool
 }
 
-// isRelated reports whether two ranges that hold the same key are one, or one descends from the
-// other. A conversion passes through a single range, and merged pinned ranges never split.
+// isRelated reports whether the records of a key in two ranges have an order, so that the later
+// record supersedes the earlier.
 func (b Branch) isRelated(other Branch) bool {
+	if b.Copied && other.Copied {
+		// A mirror adds a partition later than its source did, so the range that it splits can hold
+		// newer records than the new partition (INV-B5). The first position of a range identifies
+		// its partition, even after a conversion.
+		return b.Slice.First() == other.Slice.First()
+	}
+	// The ranges must be the same, or one must descend from the other. A conversion passes through
+	// a single range, and merged pinned ranges never split.
 	return b.Conversions != other.Conversions || b.Slice.Overlaps(other.Slice)
 }
 

@@ -178,6 +178,44 @@ func TestMirrorSpansTheJumpOfARestoredSource(t *testing.T) {
 	})
 }
 
+// The mirror adds a partition after it has copied the newest records of the first partition.
+func TestCompactedMirrorKeepsEachPartitionsLastRecord(t *testing.T) {
+	inv.Covers(t, "INV-B5")
+	simulate(t, setup{brokers: 1, bucket: true}, func(f *fixture) {
+		requireRecords := func(want ...string) {
+			f.t.Helper()
+			records, _ := f.readAll(topic)
+			var got []string
+			for _, r := range records {
+				got = append(got, fmt.Sprintf("%s=%s", r.Key, r.Value))
+			}
+			slices.Sort(got)
+			if got = slices.Compact(got); !slices.Equal(got, want) { // an erasure can have several markers
+				f.t.Fatalf("the topic has %q, want %q", got, want)
+			}
+		}
+		f.setDefaults(&v1.PolicySettings{Compaction: new(true), TombstoneRetention: maxAge(time.Minute)})
+		m := f.createMirror(0)
+		m.copy(0, 0, 4, copied(0, "a", "new"), copied(1, "b", "new"), copied(2, "c", ""), copied(3, "d", "old"))
+		grow := &v1.AddMirrorPartitionsRequest{Topic: topic, Uid: m.uid, Partitions: 2}
+		call(f, f.Client.Mirrors().AddMirrorPartitions, grow)
+		m.copy(0, 4, 5, copied(4, "d", "new"))
+		m.copy(1, 0, 1, copied(0, "a", "old"))
+		f.compact()
+		// The next pass finds the first partition already compacted.
+		m.copy(1, 1, 3, copied(1, "b", "old"), copied(2, "c", "old"))
+		f.compact()
+		f.Sleep(2 * time.Minute) // the tombstone outlasts its retention, because its key still has a value
+		requireRecords("a=new", "a=old", "b=new", "b=old", "c=", "c=old", "d=new")
+
+		m.promote(false)
+		f.sendWithKafka([]*kgo.Record{{Key: []byte("a"), Value: []byte("own"), Partition: 1}})
+		f.run("topic", "erase", topic, "--key", "b", "--yes", "--wait")
+		f.compact()
+		requireRecords("a=own", "b=", "c=", "c=old", "d=new")
+	})
+}
+
 func TestLookupInAMirrorIsRightOrFails(t *testing.T) {
 	simulate(t, setup{brokers: 1}, func(f *fixture) {
 		m := f.createMirror(0, 0, 0)

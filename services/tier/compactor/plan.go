@@ -132,7 +132,7 @@ func (p *plan) addRange(r *metadata.Range) {
 	if p.byID[r.ID] != nil {
 		return
 	}
-	branch := compaction.Branch{Slice: r.Slice}
+	branch := compaction.Branch{Slice: r.Slice, Copied: r.Partition.Copied}
 	for _, from := range r.Parents {
 		p.addRange(p.topic.Range(from.Range))
 		parent := p.byID[from.Range]
@@ -422,8 +422,10 @@ func (p *plan) delayMovedPurges() {
 // mayHaveMovedKeys reports whether a key of r can have an older value in another partition. No pass
 // removes that value, so a read by key would return it once the key's tombstone is gone.
 func (p *plan) mayHaveMovedKeys(r *rangePlan) bool {
-	return (p.resized[r.branch.Conversions] || (r.Partition.Pinned && p.topic.Partitions.PartitionerChanged)) &&
-		r.Slice.Depth > 0
+	// The range of a topic's only partition precedes all later partitions, unless it was copied.
+	hasUnorderedPeers := r.Slice.Depth > 0 || r.Partition.Copied
+	isRehashed := r.Partition.Pinned && p.topic.Partitions.PartitionerChanged
+	return hasUnorderedPeers && (p.resized[r.branch.Conversions] || isRehashed)
 }
 
 // hasGroupBefore reports whether a consumer group has yet to commit an offset. Unlike a cursor, its
