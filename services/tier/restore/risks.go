@@ -22,7 +22,8 @@ import (
 type Risks struct {
 	Torn   []Torn
 	Groups []GroupRisk
-	// Restarted names the rewound groups that are newer than the watermark.
+	// Restarted names the rewound groups that return to the earliest record, in the whole topic or
+	// in some partitions, because the watermark has no position for them there.
 	Restarted []string
 }
 
@@ -45,7 +46,8 @@ const (
 
 // applyWatermark returns the risks of a plan, given a watermark that the restore reaches. With
 // rewind, it first returns the plan's groups to that watermark. uid is that of the source.
-func (t *Topic) applyWatermark(w *watermark.Watermark, uid storage.TopicUID, rewind bool) (*Risks, error) {
+// isFlushed means that the topic ends at a flush, and has no record that is newer than w.
+func (t *Topic) applyWatermark(w *watermark.Watermark, uid storage.TopicUID, rewind, isFlushed bool) (*Risks, error) {
 	out := &Risks{}
 	if !rewind && t.State.Transactions == 0 {
 		return out, nil
@@ -71,14 +73,27 @@ func (t *Topic) applyWatermark(w *watermark.Watermark, uid storage.TopicUID, rew
 		}
 		return out, nil
 	}
-	out.Restarted = t.rewindGroups(restored, atWatermark)
+	latest := map[string]group.Offsets{}
+	for _, g := range t.Groups {
+		latest[g.Name] = g.Offsets
+	}
+	isNew := t.rewindGroups(restored, atWatermark)
 	hasRecordsElsewhere := w.HasRecordsElsewhere()
 	for i, g := range t.Groups {
-		if len(g.Offsets) > 0 && restored.Partitions.Count > 0 {
-			t.Groups[i].Offsets = fillOffsets(restored, g.Offsets)
+		var starts group.Offsets
+		if len(g.Offsets) > 0 {
+			// In a flushed topic, a group that has not committed since the watermark is already
+			// where it stopped. A new offset could only return it to records that it chose to skip.
+			hasStopped := isFlushed && slices.Equal(g.Offsets, latest[g.Name])
+			if !hasStopped {
+				starts = listMissingStarts(restored, g.Offsets)
+			}
+			t.Groups[i].Offsets = g.Offsets.With(starts)
 		}
-		// g still lacks the added offsets, which would hide what was deleted before them.
-		if t.lacksInput(restored, g) {
+		if isNew[g.Name] || t.hasRecordsIn(restored, starts) {
+			out.Restarted = append(out.Restarted, g.Name)
+		}
+		if t.lacksInput(restored, g, starts) {
 			out.Groups = append(out.Groups, GroupRisk{g.Name, whyInputDeleted})
 		} else if hasRecordsElsewhere {
 			out.Groups = append(out.Groups, GroupRisk{g.Name, whyElsewhere})
@@ -122,16 +137,18 @@ func isSamePosition(a, b manifest.GroupPosition) bool {
 }
 
 // rewindGroups replaces the plan's positions by earlier ones. A group without one goes to the
-// beginning, because a consumer without a position could start at the end.
+// beginning, because a consumer without a position could start at the end. It returns the names
+// of those groups.
 func (t *Topic) rewindGroups(
 	restored *metadata.Topic, atWatermark map[string]manifest.GroupPosition,
-) (restarted []string) {
+) map[string]bool {
+	restarted := map[string]bool{}
 	rewound := maps.Clone(atWatermark)
 	for _, latest := range t.Groups {
 		g, existed := atWatermark[latest.Name]
 		isKafka := len(latest.Offsets) > 0
 		if !existed || isKafka != (len(g.Offsets) > 0) {
-			restarted = append(restarted, latest.Name)
+			restarted[latest.Name] = true
 			g = latest
 			g.Offsets = nil
 			if !isKafka {
@@ -140,7 +157,7 @@ func (t *Topic) rewindGroups(
 		}
 		g.Generation = max(g.Generation, latest.Generation) // still fences the members of the source
 		if isKafka && len(g.Offsets) == 0 {
-			g.Offsets = group.Offsets{{Next: -1}} // see fillOffsets
+			g.Offsets = group.Offsets{{Next: -1}} // see listMissingStarts
 		}
 		rewound[g.Name] = g
 	}
@@ -151,26 +168,42 @@ func (t *Topic) rewindGroups(
 	return restarted
 }
 
-// fillOffsets adds the start of each partition that has no offset.
-func fillOffsets(t *metadata.Topic, known group.Offsets) (out group.Offsets) {
+// listMissingStarts returns the start of each partition that has no offset. Without an offset, a
+// consumer could start at the end, and skip input whose output is lost (INV-B2).
+func listMissingStarts(t *metadata.Topic, known group.Offsets) (starts group.Offsets) {
 	for number := range int32(t.Partitions.Count) {
-		o := known.Find(number)
-		if o.Next < 0 {
+		if o := known.Find(number); o.Next < 0 {
 			o.Next = t.Partition(number).Start()
+			starts = append(starts, o)
 		}
-		out = append(out, o)
 	}
-	return out
+	return starts
 }
 
-// lacksInput reports whether records that a group has yet to process are deleted.
-func (t *Topic) lacksInput(restored *metadata.Topic, g manifest.GroupPosition) bool {
+// hasRecordsIn reports whether the plan restores records in the partition of any of the offsets.
+func (t *Topic) hasRecordsIn(restored *metadata.Topic, offsets group.Offsets) bool {
+	for id, have := range t.extents {
+		id.Topic = restored.UID
+		if have.End.Holds(have.Start) && offsets.Has(restored.Range(id).Partition.Number) {
+			return true
+		}
+	}
+	return false
+}
+
+// lacksInput reports whether records that a group has yet to process are deleted. g must not
+// include starts, the offsets that the rewind adds, which would hide what was deleted before them.
+func (t *Topic) lacksInput(restored *metadata.Topic, g manifest.GroupPosition, starts group.Offsets) bool {
 	for id, have := range t.extents {
 		id.Topic = restored.UID
 		r := restored.Range(id)
 		var next storage.Offset
 		if len(g.Offsets) > 0 {
-			next, _ = restored.FindUncommitted(r, g.Offsets)
+			var isCommitted bool
+			next, isCommitted = restored.FindUncommitted(r, g.Offsets)
+			if !isCommitted && !starts.Has(r.Partition.Number) {
+				continue // its consumers choose where to start, as they did in the source
+			}
 		} else {
 			next = g.Frontier.Bound(frontier.Position{Range: id, Slice: r.Slice}, metadata.Lineage{Topic: restored})
 		}

@@ -176,7 +176,9 @@ func (h *history) compareTopic(ctx context.Context, in Input, r *Restorable, wan
 	if r.isFromCopy(h.url) {
 		chosen = chosen.ForCopy()
 	}
-	r.Risks, err = r.Plan.applyWatermark(chosen, r.UID, want.RewindGroups)
+	// The watermark is older than the topic's flush if another topic has lost records.
+	isFlushed := !in.EndsWithGap && r.extents.EndAtFlush(chosen.Find(m.UID), h.newest.Find(m.UID))
+	r.Risks, err = r.Plan.applyWatermark(chosen, r.UID, want.RewindGroups, isFlushed)
 	return err
 }
 

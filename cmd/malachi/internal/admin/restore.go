@@ -202,7 +202,7 @@ func restoreTable(plan *v1.PlanRestoreResponse, row func(...any)) {
 			row("", "", "", "", "", "", "with "+terminal.Count(n, "consumer group"))
 		}
 		for _, name := range t.GetRisks().GetRestartedGroups() {
-			row("", "", "", "", "", "", "group "+name+" has no safe position, and restarts at the earliest record")
+			row("", "", "", "", "", "", "group "+name+" restarts at the earliest record where it has no safe position")
 		}
 		for _, note := range append(describeTransactionRoles(t), describeRisks(t)...) {
 			row("", "", "", "", "", "", note)

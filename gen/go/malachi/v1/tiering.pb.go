@@ -1803,7 +1803,7 @@ type RestoreRisks struct {
 	// Consumer groups that may skip or repeat input.
 	Groups []*GroupRisk `protobuf:"bytes,2,rep,name=groups,proto3" json:"groups,omitempty"`
 	// Names of the rewound groups that had no position at `complete_time`, and start at the earliest
-	// record.
+	// record. For a Kafka group, that can apply to only some partitions.
 	RestartedGroups []string `protobuf:"bytes,3,rep,name=restarted_groups,json=restartedGroups,proto3" json:"restarted_groups,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache

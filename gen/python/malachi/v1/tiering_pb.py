@@ -1354,7 +1354,7 @@ class RestoreRisks(Message[_RestoreRisksFields]):
             ```
         restarted_groups:
             Names of the rewound groups that had no position at `complete_time`, and start at the earliest
-            record.
+            record. For a Kafka group, that can apply to only some partitions.
 
             ```proto
             repeated string restarted_groups = 3;

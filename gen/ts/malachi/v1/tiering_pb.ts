@@ -1032,7 +1032,7 @@ export type RestoreRisks = Message<"malachi.v1.RestoreRisks"> & {
 
   /**
    * Names of the rewound groups that had no position at `complete_time`, and start at the earliest
-   * record.
+   * record. For a Kafka group, that can apply to only some partitions.
    *
    * @generated from field: repeated string restarted_groups = 3;
    */
