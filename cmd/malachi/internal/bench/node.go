@@ -11,6 +11,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/malachilog/malachi/cmd/malachi/internal/server"
 	"github.com/malachilog/malachi/internal/process"
 )
 
@@ -49,9 +50,12 @@ func StartNode(ctx context.Context, exe, parent string, kind Kind) (_ *Node, err
 	if kind != Tiered {
 		cmd.Args = append(cmd.Args, "--bucket", "none")
 	}
+	nodes := 1
 	if kind == Three {
-		cmd.Args = append(cmd.Args, "--nodes", "3")
+		nodes = 3
 	}
+	// A benchmark measures brokers that are sized as in production.
+	cmd.Args = append(cmd.Args, "--nodes", fmt.Sprint(nodes), "--memory", fmt.Sprint(server.DefaultMemory(nodes)))
 	cmd.Stderr = &n.stderr
 	// Shield the broker from Ctrl-C, but kill it if this process dies.
 	cmd.SysProcAttr = process.Apart(syscall.SIGKILL)

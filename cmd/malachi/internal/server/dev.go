@@ -21,7 +21,9 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
+	"github.com/malachilog/malachi/internal/values"
 	"github.com/malachilog/malachi/services/broker"
+	"github.com/malachilog/malachi/services/broker/memory"
 	"github.com/malachilog/malachi/services/host/transport"
 )
 
@@ -30,6 +32,7 @@ type devFlags struct {
 	data, api, ops, readyFile, logLevel, bucket string
 	kafka                                       string
 	nodes, zones                                int
+	memory                                      int // bytes for each broker; 0 means the default
 	kafkaAutoCreate                             bool
 	hosts, adminKeys                            []string
 }
@@ -72,6 +75,10 @@ and a cluster also uses 5002 to 5004.`,
 			if f.kafkaAutoCreate && f.kafka == "" {
 				return exit.Usage("--kafka-auto-create needs the Kafka listener: choose its port with --kafka")
 			}
+			if cmd.Flags().Changed("memory") && f.memory < memory.Minimum {
+				return exit.Usage("--memory of %d bytes: want at least %dMiB, with a unit as in 4GiB",
+					f.memory, memory.Minimum>>20)
+			}
 			return runDev(cmd.Context(), f, std)
 		},
 	}
@@ -91,6 +98,7 @@ and a cluster also uses 5002 to 5004.`,
 		"hashes of admin keys; a new cluster then enforces access control")
 	fl.Var(flags.Count(&f.nodes, 1), "nodes", "broker processes to run: 1, or 3 to 9 for a cluster")
 	fl.IntVar(&f.zones, "zones", 0, "zones to spread the nodes over, 3 or more (default: none)")
+	fl.Var(flags.Size(&f.memory, 0), "memory", "memory for each broker (default: 1GiB, or less on a small host)")
 	fl.StringVar(&f.logLevel, "log-level", "info", "debug, info, warn or error")
 	cmd.AddCommand(
 		newZoneCommand(stopZone, "Kill the brokers of one zone of a local cluster", std),
@@ -186,7 +194,7 @@ func runDev(ctx context.Context, f devFlags, std terminal.Streams) error {
 			Vnodes:          4,
 			ElectionTimeout: 200 * time.Millisecond,
 			DiskReserve:     64 << 20,
-			Memory:          readHostMemory().share(1),
+			Memory:          f.chooseMemory(),
 			Version:         f.version,
 			Bucket:          f.bucketURL(),
 			AllowedHosts:    f.hosts,
@@ -199,6 +207,11 @@ func runDev(ctx context.Context, f devFlags, std terminal.Streams) error {
 		restart: func(b *broker.Broker) string { return f.restartCommand(b) },
 		greet:   func(b *broker.Broker) { f.printGreeting(b, std) },
 	}.run(ctx, std)
+}
+
+// chooseMemory returns the bytes for which each broker is sized.
+func (f devFlags) chooseMemory() uint64 {
+	return cmp.Or(uint64(f.memory), readHostMemory().shareForDev(f.nodes))
 }
 
 // noBucket is the value of --bucket that disables tiered storage.
@@ -234,6 +247,9 @@ func (f devFlags) restartCommand(b *broker.Broker) string {
 	}
 	if len(f.adminKeys) > 0 {
 		words = append(words, "--admin-keys", strings.Join(f.adminKeys, ","))
+	}
+	if f.memory != 0 {
+		words = append(words, "--memory", values.SizeText(uint64(f.memory)))
 	}
 	if f.readyFile != "" {
 		words = append(words, "--ready-file", files.Absolute(f.readyFile))

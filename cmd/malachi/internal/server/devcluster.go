@@ -146,7 +146,7 @@ func planNodes(f devFlags, ports *freeport.Set) ([]*devNode, error) {
 			"join: [" + strings.Join(founders, ", ") + "]",
 			fmt.Sprintf("slot: node%d", n.number), "vnodes: 4", "disk_reserve: 64MiB", "log_level: " + f.logLevel, "",
 		}, "\n")
-		text += fmt.Sprintf("memory: %dMiB\n", readHostMemory().share(len(nodes))>>20)
+		text += fmt.Sprintf("memory: %dMiB\n", f.chooseMemory()>>20)
 		if f.kafka != "" {
 			addr, err := pickPort(ports, f.kafka, 100*(n.number-1))
 			if err != nil {

@@ -21,6 +21,9 @@ const heapGrowth = 300
 // assumedMemory is the size of a machine that does not report it, and of a pod without a limit.
 const assumedMemory = 2 << 30
 
+// devMemory is the default for each broker of `malachi dev`, which shares a developer's machine.
+const devMemory = 1 << 30
+
 // hostMemory is what bounds the memory of this process, in bytes.
 type hostMemory struct {
 	machine   uint64
@@ -59,6 +62,18 @@ func (h hostMemory) share(brokers int) uint64 {
 	}
 	return max(each, memory.Minimum)
 }
+
+// shareForDev is share for `malachi dev`. Only GOMEMLIMIT can raise it above devMemory.
+func (h hostMemory) shareForDev(brokers int) uint64 {
+	if h.heapLimit > 0 && h.heapLimit < math.MaxInt64 { // the maximum means "off"
+		return h.share(brokers)
+	}
+	return min(h.share(brokers), devMemory)
+}
+
+// DefaultMemory returns the bytes that `malachi server` would take on this host, divided among some
+// brokers.
+func DefaultMemory(brokers int) uint64 { return readHostMemory().share(brokers) }
 
 // tuneGC makes garbage collection less frequent, unless GOGC and GOMEMLIMIT are set. The live heap
 // is only tens of megabytes while requests are megabytes each, so the default would collect

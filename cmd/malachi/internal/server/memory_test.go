@@ -66,6 +66,48 @@ func TestDefaultMemoryFollowsTheHost(t *testing.T) {
 	}
 }
 
+func TestDevTakesLittleMemoryByDefault(t *testing.T) {
+	for name, c := range map[string]struct {
+		host    hostMemory
+		brokers int
+		want    uint64
+	}{
+		"laptop":           {hostMemory{32 << 30, noLimit, 0, false}, 1, 1 << 30},
+		"cluster":          {hostMemory{32 << 30, noLimit, 0, false}, 9, 1 << 30},
+		"small machine":    {hostMemory{2 << 30, noLimit, 0, false}, 3, 512 << 20},
+		"small container":  {hostMemory{32 << 30, 600 << 20, 0, false}, 1, 600 << 20},
+		"shared container": {hostMemory{32 << 30, 1800 << 20, 0, false}, 3, 600 << 20},
+		"small GOMEMLIMIT": {hostMemory{32 << 30, noLimit, 450 << 20, false}, 1, 600 << 20},
+		"large GOMEMLIMIT": {hostMemory{32 << 30, noLimit, 3 << 30, false}, 3, 4 << 30},
+		"GOMEMLIMIT=off":   {hostMemory{32 << 30, noLimit, math.MaxInt64, false}, 1, 1 << 30},
+	} {
+		if got := c.host.shareForDev(c.brokers); got != c.want {
+			t.Errorf("%s: %d, want %d", name, got, c.want)
+		}
+	}
+}
+
+func TestEachDevNodeGetsTheChosenMemory(t *testing.T) {
+	t.Setenv("TEST_MALACHI_CONTAINER", "64GiB")
+	t.Setenv("GOMEMLIMIT", "")
+	for flag, want := range map[int]uint64{0: 1 << 30, 1536 << 20: 1536 << 20} {
+		f := devFlags{data: t.TempDir(), api: ":0", ops: ":0", logLevel: "info", nodes: 3, memory: flag}
+		nodes, err := planTestNodes(t, f)
+		if err != nil {
+			t.Fatal(err)
+		}
+		for _, n := range nodes {
+			cfg, err := loadConfig(n.config, nil)
+			if err != nil {
+				t.Fatal(err)
+			}
+			if cfg.Memory != want {
+				t.Errorf("node %d gets %d bytes, want %d", n.number, cfg.Memory, want)
+			}
+		}
+	}
+}
+
 func TestMemoryAsPeopleTypeIt(t *testing.T) {
 	for _, text := range []string{"480MiB", "512M", "512Mi", "2g", "1.5 GB", "1073741824"} {
 		if _, err := loadConfig("", []string{"MALACHI_DATA=d", "MALACHI_MEMORY=" + text}); err != nil {

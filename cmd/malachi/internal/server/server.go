@@ -57,7 +57,7 @@ are errors.`,
 			return err
 		}
 		cfg.Version = version
-		cfg.Memory = cmp.Or(cfg.Memory, readHostMemory().share(1))
+		cfg.Memory = cmp.Or(cfg.Memory, DefaultMemory(1))
 		if check {
 			if err := cfg.Check(cmd.Context()); err != nil {
 				return cfg.annotateStartError(err)
