@@ -101,7 +101,10 @@ func (r *run) sustainBurst(s step) string {
 	producer.Go(func() {
 		ctx := r.newContext()
 		for n := range burstRecords {
-			record := client.Record{Key: fmt.Append(nil, n%burstKeys), Value: fmt.Appendf(nil, "%*d", burstRecordBytes, n)}
+			record := client.Record{
+				Key:   fmt.Append(nil, n%burstKeys),
+				Value: fmt.Appendf(nil, "%*d", burstRecordBytes, n),
+			}
 			r.must(sdk.ProduceAsync(ctx, t.Name, record, func(result client.Result) { r.must(result.Err) }))
 		}
 		r.must(sdk.Flush(ctx))

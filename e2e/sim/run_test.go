@@ -127,7 +127,13 @@ func runScript(t *testing.T, w *world.World, s script) {
 
 func (r *run) startCluster(brokers int) {
 	cfg := world.ClusterConfig{
-		Name: r.uniqueName("c") + "b", Brokers: brokers, Zones: zoneNames, Level: r.level, Configure: r.limits.configure,
+		Name: r.uniqueName(
+			"c",
+		) + "b",
+		Brokers:   brokers,
+		Zones:     zoneNames,
+		Level:     r.level,
+		Configure: r.limits.configure,
 	}
 	if r.hasUsers() {
 		cfg.Key = keyOf(adminUser)

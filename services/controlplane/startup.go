@@ -84,8 +84,12 @@ func (c *Core) bootstrapCluster(ctx context.Context) (*root.State, error) {
 		return nil, err
 	}
 	found := &root.Found{
-		Cluster: c.id.Cluster, Vnodes: c.cfg.Vnodes, Broker: c.id.Broker, Level: cmp.Or(c.cfg.InitialLevel, c.deps.Level),
-		Nonce: nonce, Brokers: c.initialBrokerCount(),
+		Cluster: c.id.Cluster,
+		Vnodes:  c.cfg.Vnodes,
+		Broker:  c.id.Broker,
+		Level:   cmp.Or(c.cfg.InitialLevel, c.deps.Level),
+		Nonce:   nonce,
+		Brokers: c.initialBrokerCount(),
 	}
 	if c.cfg.Enforce {
 		if _, err := io.ReadFull(c.deps.Rand, found.AccessSecret[:]); err != nil {
