@@ -5,8 +5,8 @@
 // A frame is the bytes AE 7D, an 18-byte big-endian header, and the payload. The header holds the
 // kind (2 bytes: 100 for messages, 200 for a snapshot chunk), the payload length (8), the IEEE
 // CRC32 of the header with this field zeroed (4), and the CRC32 of the payload (4, zero over TLS).
-// After a snapshot, the sender writes the close marker 00 00 and waits for it to be echoed. Kind 300
-// is an extension: a connection with one request to the Guard, and its response.
+// After a snapshot, the sender writes the close marker 00 00 and waits for it to be echoed.
+// Kind 300 is an extension: a connection with one request to the Guard, and its response.
 //
 // Dragonboat starts and closes the transport. All goroutines have exited when Close returns.
 package rafttransport

@@ -136,8 +136,8 @@ func (k *Keeper) Collect(ctx context.Context, ids []storage.SegmentID) (err erro
 	return err
 }
 
-// CheckAbsent is Dir.CheckAbsent, but also covers the replicas that have yet to be saved. It returns
-// storage.ErrUnavailable if there is one.
+// CheckAbsent is Dir.CheckAbsent, but also covers the replicas that have yet to be saved. It
+// returns storage.ErrUnavailable if there is one.
 func (k *Keeper) CheckAbsent(topic *metadata.Topic) error {
 	ids, err := k.Store.ListTopic(topic.UID)
 	if err != nil {

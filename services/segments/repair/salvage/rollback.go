@@ -33,10 +33,11 @@ func findCheckedRange(t *metadata.Topic, id storage.SegmentID) *metadata.Range {
 	if t == nil || t.State != metadata.TopicActive {
 		return nil
 	}
-	if r := t.Range(id.Range); r != nil && !r.Restored {
-		return r
+	r := t.Range(id.Range)
+	if r == nil || r.Restored || (r.State == metadata.RangeSealing && !r.IsBeingPromoted()) {
+		return nil
 	}
-	return nil
+	return r
 }
 
 // findSealedLimit returns an end that a sealed segment does not exceed. It is exact unless the
@@ -65,9 +66,20 @@ func IsSuperseded(t *metadata.Topic, held rangelog.Info) bool {
 	if seg == nil {
 		return false
 	}
-	// Only the correction of a forward clock jump raises a creation time in the metadata.
-	wasCreatedLater := seg.CreateTime > held.Created && t.CorrectedUntil == 0
+	wasCreatedLater := seg.CreateTime > held.Created && !mayHaveRaisedTime(t, seg)
 	return seg.Base != held.Base || wasCreatedLater
+}
+
+// mayHaveRaisedTime reports whether a segment's creation time in the metadata can be later than the
+// time in its header.
+func mayHaveRaisedTime(t *metadata.Topic, seg *metadata.Segment) bool {
+	if seg.State == metadata.SegmentOpen {
+		return false
+	}
+	// A cluster recovery takes segments from manifests, which have only their seal times.
+	isEstimate := seg.CreateTime >= seg.SealTime
+	hadClockJump := t.CorrectedUntil != 0
+	return isEstimate || hadClockJump
 }
 
 // isUnrecorded reports whether a replica's segment has not been opened, according to t. If t was
@@ -77,8 +89,8 @@ func isUnrecorded(t *metadata.Topic, held rangelog.Info) bool {
 	return r != nil && held.Created != 0 && held.ID.Seq >= r.NextSegment
 }
 
-// hasUnknownSeal reports whether a replica has missed the seal of its segment, whose entry has since
-// been compacted, folded or removed.
+// hasUnknownSeal reports whether a replica has missed the seal of its segment, whose entry has
+// since been compacted, folded or removed.
 func hasUnknownSeal(t *metadata.Topic, held rangelog.Info) bool {
 	r := findCheckedRange(t, held.ID)
 	return r != nil && r.Segment(held.ID.Seq) == nil && held.State != replication.StateSealed.String()

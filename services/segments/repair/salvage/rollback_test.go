@@ -26,7 +26,7 @@ func newIntact(t *testing.T, held rangelog.Info, noted storage.End) (*survivor, 
 		{ID: storage.SegmentID{Range: known, Seq: 2}, State: metadata.SegmentAbandoned, Base: 20, End: 20},
 	}
 	for _, seg := range r.Sealed {
-		seg.Replicas, seg.CreateTime = []storage.BrokerID{restoredID}, created
+		seg.Replicas, seg.CreateTime, seg.SealTime = []storage.BrokerID{restoredID}, created, created+10
 		seg.Quorum, seg.ReplicationFactor, seg.SealReason = 1, 1, metadata.SealPrimaryGone
 	}
 	empty, _ := newViews(t, metadata.Nonce{}, metadata.TopicActive)
@@ -84,6 +84,24 @@ func TestOnlyCommittedRecordsThatTheClusterLacksAreSaved(t *testing.T) {
 		}
 		if got := k.Dir.ListSuspects(); slices.Equal(got, []string{restoredID.String()}) != (c.saved != nil) {
 			t.Errorf("%s: the suspects are %v", name, got)
+		}
+	}
+}
+
+func TestRaisedCreationTimeIsNoRollback(t *testing.T) {
+	inv.Covers(t, "INV-N1")
+	held := describeReplica("open", 1, 10, 15, created-1)
+	for name, change := range map[string]func(*metadata.Topic){
+		"a clock jump":           func(t *metadata.Topic) { t.CorrectedUntil = created },
+		"a time from a manifest": func(t *metadata.Topic) { t.Segment(held.ID).SealTime = created },
+		"a recovery in progress": func(t *metadata.Topic) { t.Range(known).State = metadata.RangeSealing },
+	} {
+		s, _ := newIntact(t, held, 15)
+		topic := s.cached.TopicByUID(known.Topic)
+		before := IsSuperseded(topic, held)
+		change(topic)
+		if after := IsSuperseded(topic, held); !before || after {
+			t.Errorf("%s: superseded without it: %t, with it: %t", name, before, after)
 		}
 	}
 }
