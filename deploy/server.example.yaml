@@ -234,7 +234,7 @@ disable_console: false
 
 # Minimum time to keep local copies of each range's newest sealed segment, which deduplication reads
 # after a failover. Despite its name, it does not expire producers: with a value below one hour,
-# retries are still deduplicated for an hour, from the bucket.
+# retries are still deduplicated for an hour, from the bucket. A nearly full disk evicts sooner.
 producer_expiry: 1h
 
 # Highest `transaction.timeout.ms` that a Kafka producer may ask for. Flink's default is one hour.
