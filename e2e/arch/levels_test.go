@@ -5,6 +5,7 @@ import (
 	"go/ast"
 	"go/token"
 	"go/types"
+	"os"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -90,7 +91,13 @@ func TestLevelFileDescribesEveryLevelInOrder(t *testing.T) {
 			}
 		}
 	}
-	if last != storage.CurrentLevel {
+	// A development version starts its level before the first feature needs it.
+	version, err := os.ReadFile("../../internal/version/VERSION")
+	if err != nil {
+		t.Fatal(err)
+	}
+	awaitsFeature := last+1 == storage.CurrentLevel && strings.Contains(string(version), "-dev")
+	if last != storage.CurrentLevel && !awaitsFeature {
 		t.Errorf("the last block has level %d, but CurrentLevel is %d", last, storage.CurrentLevel)
 	}
 }

@@ -33,7 +33,7 @@ type Deps struct {
 	ReloadRepairRate func() (uint64, error)
 	// InterceptJob is for tests that inject panics. In other tests, a job's panic ends the process.
 	InterceptJob jobs.Interceptor
-	// InitialLevel is for tests that bootstrap a cluster at the feature level of an earlier release.
+	// InitialLevel is for tests that bootstrap a cluster at an earlier feature level.
 	InitialLevel storage.Level
 }
 

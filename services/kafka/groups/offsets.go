@@ -307,7 +307,7 @@ func (s *Service) fetchOffsets(
 			res.Topics = append(res.Topics, out)
 		}
 	}
-	// Most clients repeat the request at the same broker, which may be cut off from the others. Only
+	// Most clients repeat the request at the same broker, which may have lost its peers. Only
 	// the first group counts, because a later one gets the same code if the response is full.
 	hasFailed := len(res.Groups) > 0 && res.Groups[0].ErrorCode == kerr.CoordinatorLoadInProgress.Code
 	if hasFailed && s.locate(res.Groups[0].Group) != s.self {
@@ -316,8 +316,8 @@ func (s *Service) fetchOffsets(
 	return nil
 }
 
-// reportFetch is report for OffsetFetch, which librdkafka does not repeat after NOT_COORDINATOR. Its
-// consumer would keep its partitions, and never read them.
+// reportFetch is report for OffsetFetch, which librdkafka does not repeat after NOT_COORDINATOR.
+// Its consumer would keep its partitions, and never read them.
 func reportFetch(ctx context.Context, c *kafka.Call, name string, err error) int16 {
 	if isTransient(err) {
 		err = kerr.CoordinatorLoadInProgress
