@@ -142,6 +142,7 @@ test_programs() {
   need "the Kafka client tests" package kcat kcat
   if mention '^package upgrade'; then need "the rolling upgrade tests" fetch_history; fi
   if mention 'objecttest|versitygw'; then bucket_servers; fi
+  if mention mkfs; then need "the power-cut drill" package mkfs.xfs xfsprogs; fi
   if mention minio-client; then need "the test of a second region" make .tools/minio-client; fi
   if mention duckdb; then need "the export tests" make .tools/duckdb; fi
   if mention promtool; then need "the alert and dashboard tests" package promtool prometheus; fi
