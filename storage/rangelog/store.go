@@ -342,13 +342,13 @@ func (s *Store) FreeBytes() (_ uint64, known bool) {
 }
 
 // SpaceShortfall returns the bytes to free for free space to reach the given multiple of the
-// reserve, and for DiskFull to end. It returns 0 if unknown.
+// reserve beyond the bytes of LimitRepairs, and for DiskFull to end. It returns 0 if unknown.
 func (s *Store) SpaceShortfall(times uint64) uint64 {
 	free, reserve, err := s.MeasureSpace()
 	if err != nil {
 		return 0
 	}
-	want := max(times*reserve, reserve+uint64(s.refusedBytes.Load()))
+	want := max(times*reserve+uint64(s.keptFromRepairs.Load()), reserve+uint64(s.refusedBytes.Load()))
 	return want - min(want, free)
 }
 

@@ -57,10 +57,11 @@ func (f *fixture) describeHealth() string {
 	return f.RunCommand(f.within(world.Patience), "cluster", "status").Stdout
 }
 
-// Only the followers of the staging partition are short of space.
+// Only the followers of the staging partition are short of space. There is no bucket, because
+// eviction would end the refusals.
 func TestStagedBytesKeepTheirRoom(t *testing.T) {
 	inv.Covers(t, "INV-L2")
-	simulate(t, smallDisks, func(f *fixture) {
+	simulate(t, setup{configure: smallDisks.configure}, func(f *fixture) {
 		f.createTopic(other, 1, "")
 		k := f.newKafkaProducer(4, "", kgo.TransactionalID("k"), kgo.TransactionTimeout(time.Hour))
 		f.must(f.stageKafka(k, 0, "first"))
@@ -87,6 +88,25 @@ func TestStagedBytesKeepTheirRoom(t *testing.T) {
 			f.t.Errorf("%d records are published", len(records))
 		}
 		f.await("the staged bytes are deleted", func() error { return f.commitKafka(late, 0, "last") })
+	})
+}
+
+// With this promise, plain writes are refused while more than three reserves are free.
+func TestEvictionMakesRoomBesideStagedBytes(t *testing.T) {
+	simulate(t, setup{brokers: 1, bucket: true, configure: useSmallReserve}, func(f *fixture) {
+		k := f.newKafkaProducer(1, "", kgo.TransactionalID("k"), kgo.TransactionTimeout(time.Hour))
+		f.must(f.stageKafka(k, 0, "first"))
+		for range 3 * fillersPerReserve {
+			f.must(k.ProduceSync(f.ctx, &kgo.Record{Value: f.newFiller()}).FirstErr())
+		}
+		f.createTopic(other, 1, "")
+		b := f.Brokers()[0]
+		f.addBallast(b, 6*smallReserve)
+		for range 3 * fillersPerReserve {
+			f.await("a plain write is accepted", func() error { return f.produceOnce(b, other, f.newFiller()) })
+		}
+		f.must(k.EndTransaction(f.within(time.Minute), kgo.TryCommit))
+		f.requireRecordCount(1 + 3*fillersPerReserve)
 	})
 }
 
