@@ -34,8 +34,8 @@ type Recovery struct {
 	Merged *restore.Merged
 	// Unidentified lists the lost brokers at whose address an unknown process listens.
 	Unidentified []root.Broker
-	// Replacement is set if the Raft directory itself is lost. The report then has no groups, brokers
-	// or position.
+	// Replacement is set if the Raft directory itself is lost. The report then has no groups,
+	// brokers or position.
 	Replacement *Replacement
 }
 

@@ -59,7 +59,7 @@ type Marker struct {
 	Proof      uint64 `json:"proof,omitempty"`
 	// RaftDir is where the last start found the Raft directory, for offline checks. It is relative
 	// if it is inside this directory. RaftFloor and JournalFloor are how far the Raft log and the
-	// journal were durable at the last stop. Versions before 0.7.0 drop these fields when they start.
+	// journal were durable at the last stop. Versions before 0.7.0 drop these three fields.
 	RaftDir      string `json:"raft_dir,omitempty"`
 	RaftFloor    string `json:"raft_floor,omitempty"`
 	JournalFloor uint64 `json:"journal_floor,omitempty"`

@@ -115,7 +115,7 @@ type damageTrial struct {
 	outcomes        map[string]int
 }
 
-// addTopic writes sealed and open segments, and remembers the victim's files before the last records.
+// addTopic writes sealed and open segments, and copies the victim's files before the last records.
 func (d *damageTrial) addTopic(name string) {
 	l := d.newLedger(name, 1, "")
 	l.writeRounds(3)

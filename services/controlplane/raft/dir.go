@@ -54,7 +54,7 @@ func InspectDir(disks machine.Disks, dir string, id Identity, understood storage
 	if err != nil {
 		return false, err
 	}
-	// A newer version records its level in the data directory first, and that record has a checksum.
+	// A newer version records its level in the data directory first, where it has a checksum.
 	if level > understood && id.Level != 0 && id.Level <= understood && isOwnDir(disks, dir, id) {
 		return false, &DamageError{dir, fmt.Errorf("%s has feature level %d, but the data directory has %d",
 			LevelFile, level, id.Level)}

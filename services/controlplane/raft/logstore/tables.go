@@ -12,6 +12,7 @@ import (
 	"github.com/cockroachdb/pebble/sstable"
 	"github.com/lni/dragonboat/v4/raftpb"
 
+	"github.com/malachilog/malachi/internal/panics"
 	"github.com/malachilog/malachi/storage/vfs"
 )
 
@@ -36,6 +37,7 @@ func readReplicas(files vfs.FS, store string) (_ []Replica, err error) {
 	defer func() {
 		// Pebble trusts the parts of its files that have no checksum.
 		if r := recover(); r != nil {
+			panics.ExitIfCritical(r)
 			err = fmt.Errorf("%s: %v", store, r)
 		}
 	}()
