@@ -138,7 +138,7 @@ func TestCorruptionIsDetectedAtEveryHop(t *testing.T) {
 	inv.Covers(t, "INV-S14")
 	c := newCluster(t, 2, Config{})
 	seg := c.open(2, 1, 2)
-	corrupt := c.batch("value")
+	corrupt := c.firstBatchAt(time.Now())
 	corrupt[len(corrupt)-2] ^= 1
 	if a, err := c.ship(c.linkTo(2), corrupt); err != nil || a.GetRefusal() != intrav1.Refusal_REFUSAL_CORRUPT {
 		t.Errorf("on the stream: %v, %v", a, err)
