@@ -185,7 +185,9 @@ Segments are under-replicated, so another disk failure could lose records. Repai
 [starts automatically](operations.md#automatic-healing) if enough brokers remain.
 
 Find the offline broker with \`malachi broker list\`, and restart or decommission it. Add a broker if
-there are fewer brokers than the replication factor. \`malachi cluster status\` shows the progress.
+there are fewer brokers than the replication factor. A broker without room for a copy does not
+count: [free its disk](#malachidiskfull), or add another broker. \`malachi cluster status\` shows the
+progress.
 
 ### MalachiRedundancyLow
 
@@ -240,10 +242,24 @@ disk.
 
 ### MalachiDiskFull
 
-Only \`disk_reserve\` is free. The broker refuses writes and still serves reads.
+Only about \`disk_reserve\` is free. The broker takes no new records or replicas, and still serves
+reads. Writes [continue on the other brokers](operations.md#full-disks) if enough of them have room.
 
-Expand the disk, shorten [retention](policies.md#retention), enable [tiered storage](tiering.md), or
-add a broker. Never delete files from the data directory.
+Choose one of these remedies. Never delete files from the data directory.
+
+Expand the disk, or remove other programs' files from it. Check the disk of \`raft_dir\` too. The
+broker needs no restart.
+
+Delete the oldest records with \`malachi policy update POLICY --retention-max-bytes SIZE\`. The
+[limit](policies.md#retention) applies to each topic of the policy, and must be at least its
+\`segment_max_bytes\`.
+
+Move records to a [bucket](tiering.md#setup) with
+\`malachi policy update POLICY --tiering on --tiering-bucket URL --local-retention-max-bytes SIZE\`.
+
+Replace the broker: [add a broker](operations.md#add-a-broker) with a larger disk, and then run
+\`malachi broker decommission --wait BROKER\`. Do that for each affected broker. Adding a broker alone
+frees no space, because existing replicas stay where they are.
 
 ### MalachiDiskFillsSoon
 
@@ -252,7 +268,8 @@ runbook when the last free space is kept for [quiet topics](tiering.md#bucket-ou
 [staged transactions](transactions.md#disk-space).
 
 Find the busiest topics on the overview dashboard, and proceed as for
-[a full disk](#malachidiskfull).
+[a full disk](#malachidiskfull). The rate is an average, so the alert can last for a few hours
+after the growth has stopped.
 
 ### MalachiBucketBehind
 
