@@ -11,8 +11,9 @@ func (b *Broker) newDiskSpace() *diskspace.Service {
 	return diskspace.New(diskspace.Deps{
 		Self: b.self, ControlPlane: b.cp, Store: b.store, Logger: b.log,
 		Peers: b.listPeers, Policy: b.tier.Topics.Policy, FailingBuckets: b.listFailingBuckets,
-		Paused:      b.tier.Topics.Paused,
-		RequestSeal: func(id storage.SegmentID) { b.coord.RequestSeal(id, replication.ReasonFlush) },
+		Paused:         b.tier.Topics.Paused,
+		ListIncomplete: func() map[storage.SegmentID]bool { return b.backEdges.upkeep.Get().ListIncomplete() },
+		RequestSeal:    func(id storage.SegmentID) { b.coord.RequestSeal(id, replication.ReasonFlush) },
 	})
 }
 

@@ -86,7 +86,7 @@ func (b *Broker) newHistory() *redundancy.History {
 }
 
 func (b *Broker) surveyor() redundancy.Surveyor {
-	return redundancy.Surveyor{ControlPlane: b.cp, Brokers: b.history.Brokers}
+	return redundancy.Surveyor{ControlPlane: b.cp, Brokers: b.listBrokersWithSpace}
 }
 
 // listPlacementBrokers returns the registered brokers with their current health.

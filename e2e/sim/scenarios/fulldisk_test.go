@@ -175,3 +175,40 @@ func TestOpenSegmentsDoNotKeepADiskFull(t *testing.T) {
 		})
 	}
 }
+
+// Each full broker has to keep its corrupt file, because only one other replica is intact.
+func TestCopiesThatCannotBeGivenUpCountAsMissing(t *testing.T) {
+	inv.Covers(t, "INV-N2")
+	for name, remedy := range map[string]func(*fixture, *world.Broker){
+		"space":   func(f *fixture, b *world.Broker) { f.must(b.Data.FS().Remove("ballast")) },
+		"brokers": func(f *fixture, _ *world.Broker) { f.addBroker() },
+	} {
+		t.Run(name, func(t *testing.T) {
+			simulate(t, setup{}, func(f *fixture) {
+				f.createTopic(topic, 1, "")
+				f.writeFillers(4)
+				f.roll()
+				f.Sleep(2 * time.Second) // for the footers
+				seg, full := f.listSegments(topic, v1.Segment_SEALED)[0], f.Brokers()[1:]
+				for _, b := range full {
+					b.Stop()
+					f.rewriteReplica(b, seg, flipInBatches(1))
+					f.addBallast(b, uint64(b.Config.DiskReserve/2))
+				}
+				for _, b := range full {
+					b.Start()
+				}
+				f.until("both copies count as missing", func() bool {
+					status, err := f.admin().GetClusterStatus(f.within(callTimeout), &v1.GetClusterStatusRequest{})
+					return err == nil && f.hasLogged(nil, "keeping an incomplete replica") &&
+						status.GetCopies().GetMissingBytes() == 2*int64(seg.GetBytes())
+				})
+				for _, b := range full {
+					remedy(f, b)
+				}
+				f.awaitAllCopies()
+				f.requireRecordCount(4)
+			})
+		})
+	}
+}

@@ -36,6 +36,8 @@ type Broker struct {
 	Full bool
 	// Disk is the last report of its free space, or nil. Choose ignores it: see HasRoom.
 	Disk *space.Report
+	// Incomplete is its space.Report.Incomplete. Choose ignores it: see OmitIncomplete.
+	Incomplete map[storage.SegmentID]bool
 	// Degraded: its disk hangs, or not all brokers can talk to it. See Penalty.
 	Degraded bool
 	// Settling means that it became usable, or unavailable, only recently. Choose ignores this, but
@@ -384,6 +386,18 @@ func CountAvailable(set []storage.BrokerID, brokers map[storage.BrokerID]Broker)
 		}
 	}
 	return available, writable
+}
+
+// OmitIncomplete returns the replica set of a sealed segment without the brokers that report their
+// replica as incomplete. The result may share its memory with set.
+func OmitIncomplete(
+	id storage.SegmentID, set []storage.BrokerID, brokers map[storage.BrokerID]Broker,
+) []storage.BrokerID {
+	isIncomplete := func(b storage.BrokerID) bool { return brokers[b].Incomplete[id] }
+	if !slices.ContainsFunc(set, isIncomplete) {
+		return set
+	}
+	return slices.DeleteFunc(slices.Clone(set), isIncomplete)
 }
 
 // CountFull returns how many brokers of a replica set have a full disk.

@@ -68,6 +68,9 @@ type Report struct {
 	Unwritable bool
 	// Filling is the result of its Ledger.ListFilling.
 	Filling []storage.TopicUID
+	// Incomplete holds the sealed segments whose replicas it has no room to complete, and cannot
+	// give up yet: see Withdrawal. The map is never modified.
+	Incomplete map[storage.SegmentID]bool
 }
 
 // Room returns the space that new writes can take. It can be negative.
@@ -286,6 +289,14 @@ func (l *Ledger) FindWritable(id storage.BrokerID) *Report {
 		return nil
 	}
 	return new(d.reported)
+}
+
+// FindIncomplete returns Report.Incomplete of a broker, or nil if it is empty.
+func (l *Ledger) FindIncomplete(id storage.BrokerID) map[storage.SegmentID]bool {
+	if d := l.disks[id]; d != nil && len(d.reported.Incomplete) > 0 {
+		return d.reported.Incomplete
+	}
+	return nil
 }
 
 // IsAnyNearlyShort reports whether that is true of any report.

@@ -43,6 +43,8 @@ type Deps struct {
 	Paused func() bool
 	// FailingBuckets returns the URLs of the buckets whose requests fail on this broker.
 	FailingBuckets func() []string
+	// ListIncomplete returns the value of space.Report.Incomplete.
+	ListIncomplete func() map[storage.SegmentID]bool
 	// RequestSeal asks the coordinator to seal a segment.
 	RequestSeal func(storage.SegmentID)
 	Logger      *slog.Logger
@@ -109,12 +111,13 @@ func (s *Service) Observe(id storage.BrokerID, r *space.Report, failure error) {
 	s.ledger.Observe(id, *r)
 }
 
-// AddReports sets the Disk of each broker, and returns the same slice.
+// AddReports sets Disk and Incomplete of each broker, and returns the same slice.
 func (s *Service) AddReports(brokers []placement.Broker) []placement.Broker {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for i := range brokers {
 		brokers[i].Disk = s.ledger.FindWritable(brokers[i].ID)
+		brokers[i].Incomplete = s.ledger.FindIncomplete(brokers[i].ID)
 	}
 	return brokers
 }

@@ -26,7 +26,7 @@ func (s *Service) measure() space.Report {
 	free, reserve, err := s.deps.Store.MeasureSpace()
 	r := space.Report{
 		Free: int64(free), Reserve: int64(reserve), Promised: s.countPromised(),
-		Unwritable: err != nil || s.deps.Store.DiskFull(),
+		Unwritable: err != nil || s.deps.Store.DiskFull(), Incomplete: s.deps.ListIncomplete(),
 	}
 	usesTransactions := s.deps.ControlPlane.CachedTransactions() != nil
 	if usesTransactions && !r.Unwritable && !r.Lacks(space.Staged) {

@@ -86,6 +86,9 @@ func encodeSpace(r *space.Report) *intrav1.DiskSpace {
 	for _, topic := range r.Filling {
 		out.FillingTopics = append(out.FillingTopics, topic[:])
 	}
+	for id := range r.Incomplete {
+		out.IncompleteSegments = append(out.IncompleteSegments, id.String())
+	}
 	return out
 }
 
@@ -95,10 +98,16 @@ func decodeSpace(p *intrav1.DiskSpace) *space.Report {
 	}
 	r := &space.Report{
 		Free: p.GetFreeBytes(), Reserve: p.GetReserveBytes(), Promised: p.GetPromisedBytes(), Unwritable: p.GetFull(),
+		Incomplete: map[storage.SegmentID]bool{},
 	}
 	for _, topic := range p.GetFillingTopics() {
 		if len(topic) == len(storage.TopicUID{}) {
 			r.Filling = append(r.Filling, storage.TopicUID(topic))
+		}
+	}
+	for _, text := range p.GetIncompleteSegments() {
+		if id, err := storage.ParseSegmentID(text); err == nil {
+			r.Incomplete[id] = true
 		}
 	}
 	return r

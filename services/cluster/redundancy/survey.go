@@ -130,7 +130,8 @@ func (s *Survey) countTopic(t *metadata.Topic) {
 	for _, r := range t.Ranges() {
 		for _, seg := range r.Sealed {
 			if DependsOnReplicas(seg) {
-				s.count(class{goal: policyOf(seg).Goal(), needed: 1}.with(seg.Replicas), Counts{Sealed: 1})
+				complete := placement.OmitIncomplete(seg.ID, seg.Replicas, s.brokers)
+				s.count(class{goal: policyOf(seg).Goal(), needed: 1}.with(complete), Counts{Sealed: 1})
 			}
 		}
 	}

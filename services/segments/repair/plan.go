@@ -293,14 +293,13 @@ func (s *Service) planReplicaChange(
 	urgent := isUrgent(seg)
 	wanted := countTargetReplicas(seg, policy, stay, brokers, urgent)
 	choose := func(n int) []storage.BrokerID {
-		isCandidate := func(b placement.Broker) bool { return isAssigned(seg, b.ID) || isSpare(seg, b) }
+		keep := slices.Concat(stay, seg.Incoming())
+		isCandidate := func(b placement.Broker) bool { return slices.Contains(keep, b.ID) || isSpare(seg, b) }
 		set, err := placement.Choose(
 			placement.KeyOfSegment(seg.ID),
 			slices.Collect(placement.Where(brokers, isCandidate)),
 			n,
-			placement.Rules{
-				SpreadBy: policy.SpreadBy, MinDomains: policy.MinDomains, Keep: slices.Concat(stay, seg.Incoming()),
-			},
+			placement.Rules{SpreadBy: policy.SpreadBy, MinDomains: policy.MinDomains, Keep: keep},
 		)
 		if err != nil {
 			return nil
@@ -400,9 +399,10 @@ func (s *Service) effectivePolicy(t *metadata.Topic, seg *metadata.Segment, stay
 }
 
 // partitionReplicas divides the replicas of a segment into those that stay and those to evacuate.
+// A stale report of an incomplete replica only moves it, because a drop verifies the others first.
 func (s *Service) partitionReplicas(seg *metadata.Segment, brokers brokerMap) (stay, leave []storage.BrokerID) {
 	for _, b := range seg.Replicas {
-		if s.shouldEvacuate(b, brokers) {
+		if s.shouldEvacuate(b, brokers) || brokers[b].Incomplete[seg.ID] {
 			leave = append(leave, b)
 		} else {
 			stay = append(stay, b)
@@ -484,7 +484,7 @@ func (s *Service) shouldEvacuate(b storage.BrokerID, brokers brokerMap) bool {
 }
 
 // UnderReplication summarizes the under-replicated segments. Replicas on offline brokers or failed
-// storage count as missing.
+// storage count as missing, and so do those that a broker has no room to complete.
 type UnderReplication struct {
 	Segments int   // sealed ones
 	Missing  int64 // total bytes of the missing replicas
@@ -516,7 +516,7 @@ func (s *Service) CountUnderReplicated(ledOnly bool) (sum UnderReplication) {
 	brokers := s.brokersByID()
 	for t, seg := range upkeep.Sealed(s.listTopics(ledOnly)) {
 		_, size, _ := seg.Remaining()
-		available, _ := placement.CountAvailable(seg.Replicas, brokers)
+		available, _ := placement.CountAvailable(placement.OmitIncomplete(seg.ID, seg.Replicas, brokers), brokers)
 		if short := seg.WantedReplicas(s.effectivePolicy(t, seg, 0).ReplicationFactor) - available; short > 0 &&
 			seg.DeleteTime() == 0 {
 			sum.Segments++

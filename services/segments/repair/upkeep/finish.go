@@ -115,7 +115,9 @@ func (u *Upkeep) finishReplica(ctx context.Context, id storage.SegmentID) (finis
 	var err error
 	switch seg.State {
 	case metadata.SegmentSealed:
-		err = u.sealReplica(ctx, t, seg)
+		if err = u.sealReplica(ctx, t, seg); err == nil {
+			u.incomplete.remove(id)
+		}
 	case metadata.SegmentAbandoned:
 		// The segment was sealed empty, so all waiting appends are past its end. They are rejected,
 		// and their producers retry them.
@@ -206,7 +208,7 @@ func (u *Upkeep) catchUpOrWithdraw(
 	if !errors.Is(err, storage.ErrDiskFull) {
 		return err
 	}
-	if refusal := u.deps.Withdraw(ctx, t, seg, held); refusal != nil {
+	if refusal := u.withdraw(ctx, t, seg, held); refusal != nil {
 		return errors.Join(err, refusal)
 	}
 	// Otherwise new segments would take the freed space, and be given up in turn, without end.

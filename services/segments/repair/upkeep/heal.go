@@ -374,6 +374,7 @@ func (u *Upkeep) healReplica(ctx context.Context, t *metadata.Topic, seg *metada
 		u.suspects.retryLater(seg.ID)
 		return false
 	}
+	u.incomplete.remove(seg.ID)
 	if !isIncoming {
 		return true
 	}
@@ -402,7 +403,7 @@ func (u *Upkeep) withdrawUnrepaired(ctx context.Context, t *metadata.Topic, seg 
 	if hasNoFile {
 		held = storage.EndBefore(seg.Base)
 	}
-	return u.deps.Withdraw(ctx, t, seg, held)
+	return u.withdraw(ctx, t, seg, held)
 }
 
 // scrubLoop continuously verifies the local sealed replicas at a low rate, and schedules repairs.

@@ -4,7 +4,8 @@
 //   - finish.go finalizes the replicas of sealed segments and drops those of abandoned ones.
 //   - heal.go scrubs replicas, rebuilds missing or corrupt ones, and deletes reassigned ones.
 //
-// If the disk has no room for a replica, both withdraw the broker from the replica set.
+// If the disk has no room for a replica, both withdraw the broker from the replica set. While that
+// is unsafe, incomplete.go reports the replica.
 //
 // Run owns all goroutines. Each loop compares the disk with the metadata, so it resumes after a
 // crash. A replica that the metadata does not mention is never deleted: the Keeper moves it to the
@@ -114,6 +115,7 @@ type Deps struct {
 type Upkeep struct {
 	deps       Deps
 	suspects   suspects
+	incomplete incomplete
 	settled    atomic.Bool
 	catchUps   chan struct{} // see maxCatchUps
 	withdrawal chan struct{} // see catchUpOrWithdraw
@@ -127,6 +129,7 @@ func New(deps Deps) *Upkeep {
 	return &Upkeep{
 		deps:       deps,
 		suspects:   suspects{ids: map[storage.SegmentID]bool{}, wake: make(chan struct{}, 1)},
+		incomplete: incomplete{ids: map[storage.SegmentID]bool{}},
 		catchUps:   make(chan struct{}, maxCatchUps),
 		withdrawal: make(chan struct{}, 1),
 	}

@@ -150,8 +150,10 @@ type DiskSpace struct {
 	// The UIDs of the topics that the broker refuses, because they fill a disk while their uploads are
 	// stalled.
 	FillingTopics [][]byte `protobuf:"bytes,5,rep,name=filling_topics,json=fillingTopics,proto3" json:"filling_topics,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// The IDs of sealed segments whose replicas the broker has no room to complete, and must keep.
+	IncompleteSegments []string `protobuf:"bytes,6,rep,name=incomplete_segments,json=incompleteSegments,proto3" json:"incomplete_segments,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *DiskSpace) Reset() {
@@ -219,6 +221,13 @@ func (x *DiskSpace) GetFillingTopics() [][]byte {
 	return nil
 }
 
+func (x *DiskSpace) GetIncompleteSegments() []string {
+	if x != nil {
+		return x.IncompleteSegments
+	}
+	return nil
+}
+
 var File_malachi_internal_v1_health_proto protoreflect.FileDescriptor
 
 const file_malachi_internal_v1_health_proto_rawDesc = "" +
@@ -233,14 +242,15 @@ const file_malachi_internal_v1_health_proto_rawDesc = "" +
 	"\x05space\x18\x05 \x01(\v2\x1e.malachi.internal.v1.DiskSpaceR\x05space\x1a^\n" +
 	"\fRelayedEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x06R\x03key\x128\n" +
-	"\x05value\x18\x02 \x01(\v2\".malachi.internal.v1.ProbeResponseR\x05value:\x028\x01\"\xb1\x01\n" +
+	"\x05value\x18\x02 \x01(\v2\".malachi.internal.v1.ProbeResponseR\x05value:\x028\x01\"\xe2\x01\n" +
 	"\tDiskSpace\x12\x1d\n" +
 	"\n" +
 	"free_bytes\x18\x01 \x01(\x03R\tfreeBytes\x12#\n" +
 	"\rreserve_bytes\x18\x02 \x01(\x03R\freserveBytes\x12%\n" +
 	"\x0epromised_bytes\x18\x03 \x01(\x03R\rpromisedBytes\x12\x12\n" +
 	"\x04full\x18\x04 \x01(\bR\x04full\x12%\n" +
-	"\x0efilling_topics\x18\x05 \x03(\fR\rfillingTopics2_\n" +
+	"\x0efilling_topics\x18\x05 \x03(\fR\rfillingTopics\x12/\n" +
+	"\x13incomplete_segments\x18\x06 \x03(\tR\x12incompleteSegments2_\n" +
 	"\rHealthService\x12N\n" +
 	"\x05Probe\x12!.malachi.internal.v1.ProbeRequest\x1a\".malachi.internal.v1.ProbeResponseB?Z=github.com/malachilog/malachi/gen/go/malachi/intra/v1;intrav1b\x06proto3"
 
