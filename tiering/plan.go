@@ -55,14 +55,15 @@ type Segment struct {
 	Restored  storage.Time // restore time, or 0
 	Tiered    bool         // its object is recorded
 	Local     int          // target number of local replicas
+	Replicas  int          // current number of local replicas on all brokers
 	// Pinned is set while a read or upload uses a local replica.
 	Pinned bool
 	// Deleted is set if the segment is before the range's start offset.
 	Deleted bool
 	Folded  Folded // zero for a single segment
 	// HasLanes means that the next segment of a range loads its lanes from this one, which then
-	// stays local. If it has nothing else, OnlyLanes keeps it from expiring, which would only
-	// replace it by another such segment.
+	// keeps a local replica. If it has nothing else, OnlyLanes keeps it from expiring, which would
+	// only replace it by another such segment.
 	HasLanes, OnlyLanes bool
 	// SealedByAge is set if the maximum age or the backup interval has ended the segment.
 	SealedByAge bool
@@ -419,8 +420,10 @@ func (p *planner) planEvictions() {
 		p.out = append(p.out, Action{Kind: Evict, Segment: id})
 	}
 	for _, l := range kept {
+		// A primary assumes that a segment without replicas has no lanes (INV-X2).
+		keepsLanes := l.s.OnlyLanes || (l.s.HasLanes && l.s.Replicas <= 1)
 		// If space is still needed, any other segment was kept only as the newest of its range.
-		if bytesToFree == 0 || l.s.Pinned || l.s.HasLanes {
+		if bytesToFree == 0 || l.s.Pinned || keepsLanes {
 			continue
 		}
 		bytesToFree -= min(bytesToFree, l.s.Bytes)

@@ -138,8 +138,12 @@ func TestPlanEvictions(t *testing.T) {
 	room.BytesToFree = 301
 	check(t, "the newest goes last", room, out(0), out(1), out(2),
 		Action{Kind: Evict, Segment: segment(0, 3), LastResort: true})
-	room.Ranges[0].Segments[3].HasLanes = true
-	check(t, "lanes stay even then", room, out(0), out(1), out(2))
+	newest := &room.Ranges[0].Segments[3]
+	newest.HasLanes, newest.Replicas = true, 2
+	check(t, "another replica has the lanes", room, out(0), out(1), out(2),
+		Action{Kind: Evict, Segment: segment(0, 3), LastResort: true})
+	newest.Replicas = 1
+	check(t, "the last replica with lanes stays", room, out(0), out(1), out(2))
 }
 
 // draw is any topic.

@@ -6,6 +6,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/twmb/franz-go/pkg/kgo"
+
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/census"
 	"github.com/malachilog/malachi/e2e/inv"
@@ -211,4 +213,25 @@ func TestCopiesThatCannotBeGivenUpCountAsMissing(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestSegmentsWithLanesDoNotKeepTheDisksFull(t *testing.T) {
+	inv.Covers(t, "INV-X2")
+	simulate(t, setup{bucket: true, configure: useSmallReserve}, func(f *fixture) {
+		f.must(f.commitKafka(f.newKafkaProducer(1, "", kgo.TransactionalID("k")), 0, "first"))
+		f.writeFillers(2 * fillersPerReserve)
+		f.roll()
+		f.flush()
+		for _, b := range f.Brokers() {
+			f.addBallast(b, smallReserve/2)
+		}
+		f.Sleep(30 * time.Second)
+		if seg := f.listSegments(topic, v1.Segment_SEALED)[0]; len(seg.GetReplicas()) != 1 {
+			f.t.Fatalf("the segment with the lanes has the replicas %v, want one", seg.GetReplicas())
+		}
+		f.writeFillers(1)
+		f.roll()
+		f.until("no disk is full", func() bool { return !f.isFiring("MalachiDiskFull") })
+		f.requireRecordCount(2 + 2*fillersPerReserve)
+	})
 }

@@ -104,6 +104,7 @@ func Segment(t *metadata.Topic, seg *metadata.Segment, local int) tiering.Segmen
 		Seq: seg.ID.Seq, Base: seg.Base, End: seg.End, Bytes: bytes, DataBytes: bytes, SealTime: seg.SealTime,
 		Abandoned: seg.State == metadata.SegmentAbandoned || end == storage.EndBefore(seg.Base),
 		Local:     local, Deleted: seg.DeleteTime() != 0, SealedByAge: seg.SealReason == metadata.SealAge,
+		Replicas: len(seg.Replicas),
 	}
 	if seg.CreateTime == 0 {
 		out.Restored = t.RestoreTime
