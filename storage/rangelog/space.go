@@ -59,6 +59,9 @@ func (s *Store) StayFullWithout(id storage.SegmentID) {
 	s.refusedBytes.Store(max(s.refusedBytes.Load(), s.CountAllocatedBytes(id)+margin))
 }
 
+// ForgetRefusals undoes StayFullWithout, so that the next CheckSpace judges only the free space.
+func (s *Store) ForgetRefusals() { s.refusedBytes.Store(0) }
+
 // CountLiveBytes returns a close upper bound of the bytes from an offset on, including queued ones.
 // It returns 0 if the segment has no live replica here. It does no I/O.
 func (s *Store) CountLiveBytes(id storage.SegmentID, from storage.Offset) int64 {

@@ -3,6 +3,7 @@ package scenarios
 import (
 	"fmt"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -92,19 +93,25 @@ func TestFullBrokerKeepsItsReserveAndCountsOnlyItsFiles(t *testing.T) {
 }
 
 func TestFullBrokerStaysFullWithoutItsPartialReplica(t *testing.T) {
-	simulate(t, setup{configure: useSmallReserve}, func(f *fixture) {
-		f.createTopic(topic, 1, "")
-		small := without(f.Brokers(), f.findPrimary(topic))[0]
-		f.addBallast(small, 2*smallReserve)
-		f.writeFillers(fillersPerReserve + 4)
-		f.until("the partial replica is given up", func() bool { return f.takeCensus().Segments == 1 })
-		f.Sleep(10 * time.Second)
-		if state := f.describeBroker(idOf(small)).GetState(); state != "disk_full" {
-			f.t.Fatalf("the broker is %s, although it has no room for its replica", state)
-		}
-		f.must(small.Data.FS().Remove("ballast"))
-		f.awaitAllCopies()
-	})
+	for _, remedy := range readRunbook(t, "MalachiDiskFull")[1:] { // the first introduces them
+		t.Run(strings.Fields(remedy)[0], func(t *testing.T) {
+			simulate(t, setup{configure: useSmallReserve}, func(f *fixture) {
+				f.createTopic(topic, 1, "")
+				small := without(f.Brokers(), f.findPrimary(topic))[0]
+				f.addBallast(small, 2*smallReserve)
+				f.writeFillers(fillersPerReserve + 4)
+				f.until("the partial replica is given up", func() bool { return f.takeCensus().Segments == 1 })
+				f.Sleep(10 * time.Second)
+				if state := f.describeBroker(idOf(small)).GetState(); state != "disk_full" {
+					f.t.Fatalf("the broker is %s, although it has no room for its replica", state)
+				}
+				f.run("policy", "update", "default", "--segment-max-bytes", "1MiB")
+				f.followRemedy(remedy, small)
+				f.until("no disk is full", func() bool { return !f.isFiring("MalachiDiskFull") })
+				f.takeCensus()
+			})
+		})
+	}
 }
 
 // Version 0.6.0 also leaves sealed segments that list a full broker without their data.

@@ -612,6 +612,9 @@ func (w *Cluster) IsLive(id storage.SegmentID) bool { return slices.Contains(w.L
 // StayFullWithout fakes the store method.
 func (w *Cluster) StayFullWithout(storage.SegmentID) {}
 
+// ForgetRefusals fakes the store method.
+func (w *Cluster) ForgetRefusals() {}
+
 // List fakes the store method.
 func (w *Cluster) List() ([]storage.SegmentID, error) { return w.Listed, nil }
 

@@ -45,6 +45,7 @@ func (u *Upkeep) FinishLoop(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		case <-tick.C:
+			u.reviewGivenUp()
 			ids = u.selectLive(slices.AppendSeq(u.deps.Store.TakeChanged(), maps.Keys(unfinished)))
 			clear(unfinished)
 		case <-w.C():
@@ -213,10 +214,24 @@ func (u *Upkeep) catchUpOrWithdraw(
 	}
 	// Otherwise new segments would take the freed space, and be given up in turn, without end.
 	u.deps.Store.StayFullWithout(seg.ID)
+	u.givenUp.Store(new(seg.ID))
 	if u.confirmReassigned(ctx, t, seg.ID) { // or else Heal deletes it later
 		u.dropReassigned(ctx, seg.ID)
 	}
 	return nil
+}
+
+// reviewGivenUp lets new segments take the space of a replica that was given up, once its segment
+// is deleted or uploaded. Had the replica stayed, its space could be freed by now.
+func (u *Upkeep) reviewGivenUp() {
+	id := u.givenUp.Load()
+	if id == nil {
+		return
+	}
+	seg := u.findRetained(*id)
+	if (seg == nil || seg.Object != nil) && u.givenUp.CompareAndSwap(id, nil) {
+		u.deps.Store.ForgetRefusals()
+	}
 }
 
 // catchUp fetches the missing data of a fenced replica, and seals it.

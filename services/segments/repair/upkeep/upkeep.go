@@ -77,6 +77,8 @@ type Store interface {
 	IsLive(storage.SegmentID) bool
 	// StayFullWithout keeps the deletion of a live replica from ending the state of a full disk.
 	StayFullWithout(storage.SegmentID)
+	// ForgetRefusals undoes StayFullWithout.
+	ForgetRefusals()
 	workqueue.Disk
 }
 
@@ -119,6 +121,8 @@ type Upkeep struct {
 	settled    atomic.Bool
 	catchUps   chan struct{} // see maxCatchUps
 	withdrawal chan struct{} // see catchUpOrWithdraw
+	// givenUp is the last argument of Store.StayFullWithout, or nil: see reviewGivenUp.
+	givenUp atomic.Pointer[storage.SegmentID]
 }
 
 // New returns the upkeep of a broker. It does no I/O.
