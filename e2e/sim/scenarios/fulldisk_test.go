@@ -242,3 +242,42 @@ func TestSegmentsWithLanesDoNotKeepTheDisksFull(t *testing.T) {
 		f.requireRecordCount(2 + 2*fillersPerReserve)
 	})
 }
+
+// trimPartition deletes the records of partition 0 below an offset, as DeleteRecords does.
+func (f *fixture) trimPartition(before int64) error {
+	_, err := f.admin().TrimTopic(f.within(time.Minute), &v1.TrimTopicRequest{
+		Topic: topic, BeforeKafkaOffsets: map[int32]int64{0: before},
+	})
+	return err
+}
+
+func TestShortDiskDeletesATrimmedOpenSegment(t *testing.T) {
+	simulate(t, setup{brokers: 1, configure: useSmallReserve}, func(f *fixture) {
+		f.run("topic", "create", topic, "--kafka-partitions", "1")
+		f.writeFillers(2 * fillersPerReserve)
+		f.must(f.trimPartition(2 * fillersPerReserve))
+		b := f.Brokers()[0]
+		f.addBallast(b, smallReserve*3/2)
+		f.until("the trimmed records take no space", func() bool {
+			free, _, err := b.Data.FS().Space(".")
+			return err == nil && free > 3*smallReserve
+		})
+		if open := f.listSegments(topic, v1.Segment_OPEN); len(open) != 1 || open[0].GetEnd() == open[0].GetBase() {
+			f.t.Fatalf("the producer table was not written again: %v", open)
+		}
+	})
+}
+
+func TestTrimByOffsetsFreesAFullDisk(t *testing.T) {
+	simulate(t, setup{brokers: 1, configure: useSmallReserve}, func(f *fixture) {
+		f.run("topic", "create", topic, "--kafka-partitions", "1")
+		for range 2 {
+			f.writeFillers(fillersPerReserve)
+			f.roll()
+		}
+		f.addBallast(f.Brokers()[0], smallReserve/2)
+		end := int64(f.listSegments(topic, v1.Segment_SEALED)[1].GetEnd())
+		f.await("the trim succeeds", func() error { return f.trimPartition(end) })
+		f.writeFillers(1)
+	})
+}

@@ -86,6 +86,7 @@ func (s *Service) diskPressureLoop(ctx context.Context) {
 		case <-tick.C:
 			if room := s.deps.BytesToFree(); room > 0 {
 				s.MakeRoom(ctx, room)
+				s.reclaimHidden(ctx)
 			} else if free, known := s.deps.FreeBytes(); known && free < checked-checked/64 {
 				checked = free // so that an idle broker does not list its segments
 				s.keepOutageRoom(ctx, free)
@@ -93,6 +94,15 @@ func (s *Service) diskPressureLoop(ctx context.Context) {
 				checked = max(checked, free)
 			}
 		}
+	}
+}
+
+// reclaimHidden calls deleteHiddenEarly for all topics. A blocked range must not delay evictions.
+func (s *Service) reclaimHidden(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(ctx, diskCheckInterval)
+	defer cancel()
+	for t := range s.topics.All() {
+		jobs.Try(ctx, jobs.Topic(t.UID), func() { s.deleteHiddenEarly(ctx, t) })
 	}
 }
 

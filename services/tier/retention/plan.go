@@ -66,9 +66,7 @@ func (s *Service) Preview(ctx context.Context, t *metadata.Topic, p tiering.Poli
 func (s *Service) AdvanceStart(ctx context.Context, t *metadata.Topic, r storage.RangeID, start storage.Offset) error {
 	if lanes := topics.FindLanes(t, t.Range(r)); lanes != nil && lanes.Base < start && lanes.DeleteTime() == 0 {
 		if err := s.deps.SaveProducers(ctx, t, t.Range(r), start); err != nil { // INV-X2
-			if lanes.Base > t.Range(r).Start { // the earlier segments may be what fills the disk
-				_ = s.AdvanceStart(ctx, t, r, lanes.Base)
-			}
+			s.expireAllButLast(ctx, t, t.Range(r), start)
 			return err
 		}
 	}
@@ -79,4 +77,12 @@ func (s *Service) AdvanceStart(ctx context.Context, t *metadata.Topic, r storage
 		TopicName: t.Name, Topic: t.UID, Range: r, Start: start, Time: s.topics.Now(),
 	})
 	return err
+}
+
+// expireAllButLast expires the segments before start, except the one with the producer table. They
+// may be what fills the disk, so that the table could not be saved. The caller reports that.
+func (s *Service) expireAllButLast(ctx context.Context, t *metadata.Topic, r *metadata.Range, start storage.Offset) {
+	if last := r.LastWithData(); last != nil && r.Start < last.Base && last.Base < start {
+		_ = s.AdvanceStart(ctx, t, r.ID, last.Base)
+	}
 }

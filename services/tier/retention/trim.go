@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -177,6 +178,29 @@ func (s *Service) deleteHidden(ctx context.Context, t *metadata.Topic) storage.T
 	return next
 }
 
+// deleteHiddenEarly frees the local replicas that deleteHidden keeps only for their producer table,
+// by writing that table again. It fails if no quorum of brokers has room for the table.
+func (s *Service) deleteHiddenEarly(ctx context.Context, t *metadata.Topic) {
+	if s.topics.Paused() || s.topics.ClockFault() != "" {
+		return
+	}
+	for _, r := range t.Ranges() {
+		last := r.LastWithData()
+		isHidden := last != nil && last.DeleteTime() == 0 && last.End.Next() <= r.Trimmed
+		if !isHidden || last.HasOnlyControls() || !slices.Contains(last.Replicas, s.topics.Self) {
+			continue
+		}
+		plan := rangeTrim{id: r.ID, start: last.End.Next()}
+		err := s.applyTrim(ctx, t, plan, Bound{Prepare: s.deps.SaveProducers})
+		if ctx.Err() != nil {
+			return
+		}
+		if err != nil && !errors.Is(err, storage.ErrConflict) && s.warnings.Allow("hidden") {
+			s.log.WarnContext(ctx, "failed to delete trimmed segments; will retry", "topic", t.Name, "error", err)
+		}
+	}
+}
+
 func (s *Service) applyTrim(ctx context.Context, t *metadata.Topic, plan rangeTrim, before Bound) error {
 	if plan.start > t.Range(plan.id).Start {
 		if err := s.deleteSegments(ctx, t, plan, before); err != nil {
@@ -194,6 +218,7 @@ func (s *Service) applyTrim(ctx context.Context, t *metadata.Topic, plan rangeTr
 func (s *Service) deleteSegments(ctx context.Context, t *metadata.Topic, plan rangeTrim, before Bound) error {
 	if before.Prepare != nil {
 		if err := before.Prepare(ctx, t, t.Range(plan.id), plan.start); err != nil {
+			s.expireAllButLast(ctx, t, t.Range(plan.id), plan.start)
 			return err
 		}
 	}
