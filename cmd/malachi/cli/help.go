@@ -43,7 +43,7 @@ func FormatFlags(set *pflag.FlagSet) string {
 			name += " " + argument
 		}
 		switch f.DefValue {
-		case "", "0", "false", "[]":
+		case "", "0", "0B", "false", "[]":
 		default:
 			usage += " (default: " + f.DefValue + ")"
 		}
