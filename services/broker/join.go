@@ -215,6 +215,7 @@ func (b *Broker) openControlPlane(ctx context.Context) error {
 	_, err = b.dir.Update(func(m *datadir.Marker) {
 		m.Founding, m.Joining, m.Registered = false, false, true
 		m.RaftDir = locateRaftDir(b.cfg)
+		m.RaftFloor = b.cp.RaftFloor() // so that a replaced directory is refused after a crash too
 	})
 	return err
 }

@@ -159,7 +159,7 @@ type Identity struct {
 	Generation uint32
 	// Start is the nonce under which a peer registered this start. It is generated if zero.
 	Start metadata.Nonce
-	// RaftFloor is the result of Core.RaftFloor at the last stop, and Level is the last value that
+	// RaftFloor is the result of Core.RaftFloor in the last run, and Level is the last value that
 	// Deps.SaveLevel has stored. Both are optional, and help to detect a damaged Raft directory.
 	RaftFloor string
 	Level     storage.Level

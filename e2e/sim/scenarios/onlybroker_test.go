@@ -82,6 +82,36 @@ func TestOnlyBrokerRecoversFromItsCopy(t *testing.T) {
 	})
 }
 
+// A recovery can replace an intact directory, for example while its volume is not mounted. That
+// directory lacks all later changes.
+func TestReplacedRaftDirectoryIsRefused(t *testing.T) {
+	inv.Covers(t, "INV-N1")
+	simulate(t, setup{brokers: 1}, func(f *fixture) {
+		b := f.Brokers()[0]
+		f.Sleep(2 * time.Second)
+		f.PowerLoss(b)
+		mountReplaced := b.Raft.SaveImage()
+		f.loseRaftLog(b, "only broker")
+		f.must(b.Recover(f.ctx, "--yes").Err())
+		f.start(b)
+		l := f.newLedger(topic, 1, "")
+		l.writeRounds(1)
+		f.PowerLoss(b)
+
+		mountCurrent := b.Raft.SaveImage()
+		mountReplaced()
+		if result := b.Verify(f.ctx); !strings.Contains(result.Stderr, "a newer Raft directory") {
+			f.t.Fatalf("the verification ends with %+v", result)
+		}
+		if err := b.StartToFail()(); !raft.IsLost(err) {
+			f.t.Fatalf("the broker exits with %v, want a refusal", err)
+		}
+		mountCurrent()
+		f.start(b)
+		l.verifyAt(f)
+	})
+}
+
 // Whatever the metadata lacks comes from the bucket, or is saved for a salvage.
 func TestOnlyBrokerKeepsSegmentsThatItsCopyLacks(t *testing.T) {
 	inv.Covers(t, "INV-F4")

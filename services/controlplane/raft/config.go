@@ -34,7 +34,7 @@ type Identity struct {
 	Joining bool
 	// Generation is the lowest replica number of this broker.
 	Generation uint32
-	// Floor is the result of Host.Floor at an earlier stop, or empty.
+	// Floor is the result of Host.Floor in an earlier run, or empty.
 	Floor string
 	// Level is the feature level that the data directory has recorded, or 0 if that is unknown.
 	Level storage.Level

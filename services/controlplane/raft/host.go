@@ -91,8 +91,9 @@ func Open(ctx context.Context, cfg Config, id Identity, deps Deps, ev Events) (h
 	if err != nil {
 		return nil, err
 	}
+	previous, _ := logstore.ParseFloor(id.Floor) // zero if there is none
 	if fresh {
-		id.Floor = "" // it belongs to a directory that a rejoin has given up
+		id.Floor = "" // it belongs to a directory that a recovery or a rejoin has given up
 	}
 	// Opening the log store would discard what follows the damage, so this check comes first.
 	if h.stored, err = verifyFiles(deps.Disks, cfg.Dir, id); err != nil {
@@ -117,7 +118,7 @@ func Open(ctx context.Context, cfg Config, id Identity, deps Deps, ev Events) (h
 		}
 	}()
 	// A new directory gets its floor before it is claimed, so Identity.Floor never applies to it.
-	floor, err := logstore.OpenFloor(dirFS)
+	floor, err := logstore.OpenFloor(dirFS, previous)
 	if err != nil {
 		return nil, fmt.Errorf("open the Raft directory: %w", err)
 	}

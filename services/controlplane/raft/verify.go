@@ -159,8 +159,11 @@ func (v verifier) readFloors() ([]logstore.Floor, error) {
 	if err != nil {
 		return nil, fmt.Errorf("the floor in the data directory's marker: %w", err)
 	}
-	if own.Store != 0 && own.Store != saved.Store { // a recovery or a rejoin has replaced the store
+	if own.Store > saved.Store { // a recovery or a rejoin has replaced the store
 		return []logstore.Floor{own}, nil
+	}
+	if own.Store != 0 && own.Store < saved.Store {
+		return nil, errors.New("it is outdated, because the broker has since used a newer Raft directory")
 	}
 	return []logstore.Floor{own, saved}, nil
 }

@@ -1,8 +1,6 @@
 package logstore
 
 import (
-	"crypto/rand"
-	"encoding/binary"
 	"errors"
 	"fmt"
 	"hash/crc32"
@@ -19,7 +17,7 @@ const FloorFile = "FLOOR"
 // before its floor has lost durable writes. A floor stays valid however old it is, so a version
 // that does not maintain it can use the store meanwhile. The zero value demands nothing.
 type Floor struct {
-	// Store is random, and distinguishes the store from an earlier one at the same path.
+	// Store numbers the stores of a broker. A store has a higher number than the one it replaces.
 	Store uint64
 	// File is the number of a write-ahead file, and Bytes is its fsynced length.
 	File  uint64
@@ -69,15 +67,14 @@ type FloorWriter struct {
 }
 
 // OpenFloor opens the FloorFile of a Raft directory, and durably creates it if it is missing.
-func OpenFloor(dir vfs.FS) (*FloorWriter, error) {
+// previous is the broker's last known floor, which may be that of a replaced store, or zero.
+func OpenFloor(dir vfs.FS, previous Floor) (*FloorWriter, error) {
 	floor, err := ReadFloor(dir)
 	if err != nil {
 		return nil, err
 	}
 	if floor.Store == 0 {
-		var random [8]byte
-		_, _ = rand.Read(random[:]) // never fails
-		floor.Store = binary.LittleEndian.Uint64(random[:]) | 1
+		floor.Store = previous.Store + 1
 		if err := vfs.ReplaceWith(dir, FloorFile, []byte(floor.String())); err != nil {
 			return nil, inFile(FloorFile, err)
 		}
