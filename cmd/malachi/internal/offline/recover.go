@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"path/filepath"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -15,9 +16,11 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/server"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	"github.com/malachilog/malachi/services/broker"
+	"github.com/malachilog/malachi/services/controlplane/raft"
 	"github.com/malachilog/malachi/services/controlplane/recovery"
 	"github.com/malachilog/malachi/services/host/machine"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/datadir"
 )
 
 // recoverFlags holds the flags of cluster recover.
@@ -191,6 +194,10 @@ func (f *recoverFlags) checkLosses(r broker.Recovery) error {
 	case r.Uncompared && !f.uncompared && !f.plan:
 		return fmt.Errorf("nothing was changed, because %w; pass their --positions, or accept the risk with "+
 			"--without-comparing: %w", recovery.ErrNotCompared, storage.ErrConflict)
+	case r.Replacement != nil && r.Replacement.NoCopy != nil && f.config == "":
+		return exit.Usage("nothing was changed, because without a copy of the metadata only the configuration " +
+			"names the bucket: pass --config instead of --data. For malachi dev, write a file with the lines " +
+			"`data: DIR` and `bucket: dir:DIR/bucket`, where DIR is an absolute path")
 	case f.partial:
 	case len(r.Merged.Skipped) > 0:
 		return fmt.Errorf("nothing was changed, because a bucket that may hold newer records could not be merged; "+
@@ -225,5 +232,21 @@ func recoverConfig(disks machine.Disks, config, data string) (broker.Config, err
 	if err != nil {
 		return cfg, err
 	}
-	return cfg, f.release(nil)
+	if config == "" {
+		err = checkDefaultRaftDir(disks, cfg, f.marker)
+	}
+	return cfg, f.release(err)
+}
+
+// checkDefaultRaftDir refuses --data for a broker that has its Raft directory elsewhere. The
+// recovery would take that directory for lost, and build a new one that the broker never opens.
+func checkDefaultRaftDir(disks machine.Disks, cfg broker.Config, m datadir.Marker) error {
+	used, _ := broker.FindRaftDir(cfg.Data, m)
+	if used == cfg.RaftPath() {
+		return nil
+	}
+	if _, err := disks.Stat(filepath.Join(cfg.RaftPath(), raft.IdentityFile)); err == nil {
+		return nil // the operator has moved it here
+	}
+	return exit.Usage("this broker has the raft_dir %s: pass its --config instead of --data", used)
 }

@@ -1,6 +1,9 @@
 package offline
 
 import (
+	"crypto/rand"
+	"errors"
+	"io/fs"
 	"strings"
 	"testing"
 
@@ -10,7 +13,9 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/raft"
 	"github.com/malachilog/malachi/services/controlplane/recovery"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/host/machine"
 	"github.com/malachilog/malachi/services/tier/restore"
+	"github.com/malachilog/malachi/storage/datadir"
 	"github.com/malachilog/malachi/tiering/policy/topicconfig"
 )
 
@@ -60,6 +65,38 @@ func TestRecoveryThatLosesTopicsNeedsAFlag(t *testing.T) {
 		}
 		if err := (&recoverFlags{partial: true}).checkLosses(plan); err != nil {
 			t.Errorf("%s, with the flag: %v", name, err)
+		}
+	}
+}
+
+func TestRecoveryWithoutACopyNeedsTheConfiguration(t *testing.T) {
+	plan := broker.Recovery{Replacement: &broker.Replacement{NoCopy: fs.ErrNotExist}}
+	if err := (&recoverFlags{data: "data", partial: true}).checkLosses(plan); err == nil {
+		t.Error("--data is accepted, although it names no bucket")
+	}
+	if err := (&recoverFlags{config: "server.yaml", partial: true}).checkLosses(plan); err != nil {
+		t.Error(err)
+	}
+}
+
+func TestRecoveryOfASeparateRaftDirNeedsTheConfiguration(t *testing.T) {
+	disks := machine.OSDisks{}
+	for raftDir, isRefused := range map[string]bool{"": false, "raft": false, "groups": true, "/srv/raft": true} {
+		data := t.TempDir()
+		files, err := disks.OpenRoot(data)
+		if err != nil {
+			t.Fatal(err)
+		}
+		dir, err := datadir.Open(files, rand.Reader)
+		if err != nil {
+			t.Fatal(err)
+		}
+		_, err = dir.Update(func(m *datadir.Marker) { m.RaftDir = raftDir })
+		if err := errors.Join(err, dir.Close(), files.Close()); err != nil {
+			t.Fatal(err)
+		}
+		if _, err := recoverConfig(disks, "", data); (err != nil) != isRefused {
+			t.Errorf("with the Raft directory %q: %v", raftDir, err)
 		}
 	}
 }
