@@ -64,6 +64,7 @@ var pureImports = map[string]bool{
 	"github.com/malachilog/malachi/internal/core/mirror":           true,
 	"github.com/malachilog/malachi/internal/core/partition":        true,
 	"github.com/malachilog/malachi/internal/core/placement":        true,
+	"github.com/malachilog/malachi/internal/core/space":            true,
 	"github.com/malachilog/malachi/internal/core/transaction":      true,
 	"github.com/malachilog/malachi/internal/schema":                true,
 	"github.com/malachilog/malachi/internal/schema/registry":       true, // a shard runs only ApplyEdit
@@ -132,7 +133,7 @@ func TestStateMachinesArePure(t *testing.T) {
 	pure := []string{
 		"metadata", "root", "../../tiering/page", core + "access", core + "placement", core + "frontier",
 		core + "transaction", core + "group", core + "group/classic", core + "group/consumer",
-		core + "group/membership",
+		core + "group/membership", core + "space",
 	}
 	for _, dir := range pure {
 		names, err := filepath.Glob(filepath.Join(dir, "*.go"))
