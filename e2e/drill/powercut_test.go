@@ -192,7 +192,10 @@ func TestPowerCuts(t *testing.T) {
 	if testing.Short() {
 		t.Skip("make test ALL=1 runs it")
 	}
-	binary, isChild := runInMountNamespace(t, func() string { return testhost.Build(t, "power-cuts", "", asTestBinary) })
+	binary, isChild := runInMountNamespace(
+		t,
+		func() string { return testhost.Build(t, "power-cuts", "", asTestBinary) },
+	)
 	if !isChild {
 		return
 	}

@@ -130,7 +130,7 @@ func TestBrokerThatStartsFullGivesUpTheCopiesThatItLacks(t *testing.T) {
 		small.Stop()
 		f.must(small.Data.FS().Remove(findReplica(small, sealed[0])))
 		f.rewriteReplica(small, sealed[1], flipInBatches(1))
-		f.addBallast(small, uint64(small.Config.DiskReserve/2))
+		f.addBallast(small, small.Config.DiskReserve/2)
 		small.Start()
 		f.until("two copies count as missing", func() bool { return f.takeCensus().Segments == 2 })
 
@@ -146,7 +146,7 @@ func TestBrokersDrainFailAndLeaveBesideAFullBroker(t *testing.T) {
 		full, leaving, lost := f.Brokers()[0], f.Brokers()[1], f.Brokers()[5]
 		f.createTopic(topic, 16, "")
 		f.writeFillers(fillersPerReserve)
-		f.addBallast(full, uint64(full.Config.DiskReserve/2))
+		f.addBallast(full, full.Config.DiskReserve/2)
 
 		f.setState(idOf(leaving), "draining")
 		f.until("no open segment is on the full or the draining broker", func() bool {

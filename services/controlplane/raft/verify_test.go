@@ -54,7 +54,12 @@ func runSoleVoter(t *testing.T, disks machine.Disks, dir string, snapshotBytes i
 		t.Fatal(err)
 	}
 	defer h.Close()
-	err = h.Start(RootShard, true, true, func() AdaptedMachine { return AdaptedMachine{paddedMachine{bytes: snapshotBytes}} })
+	err = h.Start(
+		RootShard,
+		true,
+		true,
+		func() AdaptedMachine { return AdaptedMachine{paddedMachine{bytes: snapshotBytes}} },
+	)
 	for i := 0; i < len(sizes) && err == nil; i++ {
 		_, err = h.Propose(ctx, RootShard, make([]byte, sizes[i]))
 		if i == 0 && err == nil {
@@ -82,7 +87,18 @@ func TestNoPowerLossLooksLikeDamage(t *testing.T) {
 		}
 	})
 	for range 2 {
-		runSoleVoter(t, memdisk.Mounts{"/disk": files}, "/disk/raft", 100, 10, 300_000, 1_100_000, 2000, 1_100_000, 2000)
+		runSoleVoter(
+			t,
+			memdisk.Mounts{"/disk": files},
+			"/disk/raft",
+			100,
+			10,
+			300_000,
+			1_100_000,
+			2000,
+			1_100_000,
+			2000,
+		)
 	}
 	checked := 0
 	for image, op := range images {
