@@ -6,6 +6,7 @@ import (
 	"maps"
 	"slices"
 
+	"github.com/lni/dragonboat/v4"
 	"github.com/lni/dragonboat/v4/raftpb"
 
 	"github.com/malachilog/malachi/services/controlplane/voters"
@@ -36,9 +37,19 @@ func (h *Host) CommittedEnd(shard, applied uint64) (out Committed, err error) {
 		out.InSnapshot[id] = true
 	}
 	_, last := log.GetRange()
-	out.Entry = max(min(last, max(state.Commit, applied)), log.Snapshot().Index)
+	out.Entry = max(min(last, max(state.Commit, applied)), readSnapshotIndex(log))
 	out.Term, err = log.Term(out.Entry)
 	return out, err
+}
+
+// readSnapshotIndex returns the index of a log's last snapshot, or 0. It releases the reference that
+// Snapshot takes. Otherwise the file would outlive its successors, with any keys erased since.
+func readSnapshotIndex(log dragonboat.ReadonlyLogReader) uint64 {
+	snapshot := log.Snapshot()
+	if !raftpb.IsEmptySnapshot(snapshot) {
+		_ = snapshot.Unref() // if it fails to remove an old snapshot, the next start does
+	}
+	return snapshot.Index
 }
 
 // Committed reads the local replica's log without contacting peers. The library reports the commit
@@ -58,7 +69,7 @@ func (h *Host) Committed(shard, applied uint64) (out Committed, err error) {
 		nodes = map[uint64]string{}
 	}
 	next, _ := log.GetRange()
-	for next = max(next, log.Snapshot().Index+1); next <= out.Entry; {
+	for next = max(next, readSnapshotIndex(log)+1); next <= out.Entry; {
 		entries, err := log.Entries(next, out.Entry+1, logChunk)
 		if err != nil || len(entries) == 0 {
 			return out, fmt.Errorf("read the log from entry %d on: %w", next, errors.Join(err, storage.ErrCorrupt))

@@ -76,7 +76,11 @@ func (r Recovery) Omits(log Committed) bool {
 // up. A recovered group starts from a snapshot that lists removed replicas, as do all later ones.
 func (h *Host) MayBeRecovered(shard uint64) bool {
 	log, err := h.nh.GetLogReader(shard)
-	return err != nil || len(log.Snapshot().Membership.Removed) > 0
+	if err != nil {
+		return true
+	}
+	_, inSnapshot := log.NodeState()
+	return len(inSnapshot.Removed) > 0
 }
 
 // Undo is what reverses a recovery. It is stored in the recovered directory until a broker opens
