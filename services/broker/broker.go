@@ -286,7 +286,7 @@ func (b *Broker) openDataDir() (err error) {
 	}
 	b.store.SetLevel(m.Level)
 	if b.notes, err = commitnotes.Open(b.fs); err != nil {
-		return err
+		b.log.Warn("failed to read the committed ends of open segments; continuing without them", "error", err)
 	}
 	if rec := b.store.Recovery(); rec.Entries > 1 {
 		b.log.Info("journal replayed",

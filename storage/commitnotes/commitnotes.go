@@ -72,11 +72,12 @@ type File struct {
 	changed map[int]bool // the slots that Write has yet to write
 }
 
-// Open reads the notes. It changes nothing.
+// Open reads the notes. It changes nothing. After an error, the File is still usable, and has the
+// notes that could be read.
 func Open(fs vfs.FS) (*File, error) {
 	data, err := readFile(fs)
 	if err != nil {
-		return nil, fmt.Errorf("read %s: %w", FileName, err)
+		err = fmt.Errorf("read %s: %w", FileName, err)
 	}
 	f := &File{fs: fs, slots: make([]Note, len(data)/slotBytes), byKey: map[Key]int{}, changed: map[int]bool{}}
 	for i := range f.slots {
@@ -89,7 +90,7 @@ func Open(fs vfs.FS) (*File, error) {
 			f.free = append(f.free, i)
 		}
 	}
-	return f, nil
+	return f, err
 }
 
 func readFile(fs vfs.FS) ([]byte, error) {

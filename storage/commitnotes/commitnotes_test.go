@@ -9,6 +9,7 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/vfs"
+	"github.com/malachilog/malachi/storage/vfs/faultfs"
 	"github.com/malachilog/malachi/storage/vfs/memfs"
 )
 
@@ -76,6 +77,22 @@ func TestDamageLosesOnlyItsOwnNote(t *testing.T) {
 			requireNotes(t, fs, intact, newNote(2, 1))
 		}
 	}
+}
+
+func TestUnreadableFileTakesNewNotes(t *testing.T) {
+	fs := memfs.New(memfs.Options{})
+	writeNotes(t, fs, newNote(0, 5))
+	disk, badSector := faultfs.New(fs), errors.New("bad sector")
+	disk.FailReadAt(1, badSector)
+	f, err := Open(disk)
+	if f == nil || !errors.Is(err, badSector) {
+		t.Fatalf("Open returns %v, %v", f, err)
+	}
+	f.Add(newNote(1, 5))
+	if err := f.Close(); err != nil {
+		t.Fatal(err)
+	}
+	requireNotes(t, fs, newNote(1, 5))
 }
 
 func TestFileKeepsLiveAndRecentNotesAndStopsGrowing(t *testing.T) {
