@@ -14,6 +14,7 @@ import (
 	"github.com/malachilog/malachi/storage/rangelog"
 	"github.com/malachilog/malachi/storage/rangelog/reader"
 	"github.com/malachilog/malachi/storage/replication"
+	"github.com/malachilog/malachi/storage/segment"
 )
 
 // probeTimeout bounds a probe of other replicas. The coordinator waits about one second for Ask.
@@ -69,11 +70,22 @@ func (s *Service) Drain(ctx context.Context, id storage.SegmentID) error {
 	return nil
 }
 
+// isOtherSegment reports whether a caller means another segment with a replica's ID (INV-N1). It
+// needs no metadata, which can still be that of the lost history. A time of 0 is unknown.
+func isOtherSegment(held rangelog.Info, created storage.Time) bool {
+	return held.Created != 0 && created != 0 && held.Created != created
+}
+
 // Fence fences the replica and returns its durable end. A replica on failed storage returns an
 // error; see rangelog.Store.Fence.
 func (s *Service) Fence(ctx context.Context, id storage.SegmentID, header []byte) (rangelog.FenceResponse, error) {
 	if err := s.checkNotSuperseded(id); err != nil {
 		return rangelog.FenceResponse{}, err
+	}
+	held, _ := s.deps.Store.Info(id) // the store's Fence reports the error
+	if h, _, err := segment.ParseHeader(header); err == nil && isOtherSegment(held, h.CreateTime) {
+		return rangelog.FenceResponse{},
+			fmt.Errorf("the local replica of %s belongs to another segment: %w", id, storage.ErrUnavailable)
 	}
 	v, err := s.deps.Store.Fence(ctx, id, header)
 	// A fence can take effect although the call fails, as when the caller has timed out. The

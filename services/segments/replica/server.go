@@ -92,6 +92,9 @@ func (s *Service) appendAsFollower(
 		return 0, s.checkFollowing(id)
 	}
 	held, _ := s.deps.Store.Info(id) // Queue reports the error
+	if isOtherSegment(held, storage.Time(a.GetCreateTime())) {
+		return 0, fmt.Errorf("the local replica of %s belongs to another segment: %w", id, storage.ErrFenced)
+	}
 	for _, b := range a.GetBatches() {
 		h, err := batch.ParseHeader(b)
 		// A primary never stamps a time before its segment's creation. Such a batch belongs to a

@@ -145,6 +145,7 @@ func (r *request) listAppends() []*intrav1.SegmentAppend {
 	for i := range r.parts {
 		p, a := &r.parts[i], &r.messages[i]
 		a.Segment, a.First, a.Batches = &p.f.p.key.segment, uint64(p.from), p.batches
+		a.CreateTime = int64(p.f.p.created)
 		r.appends = append(r.appends, a)
 	}
 	return r.appends

@@ -18,6 +18,7 @@ import (
 const (
 	appendsField                             = 4
 	segmentField, firstField, batchesField   = 1, 2, 3
+	createTimeField                          = 4
 	rangeField, segmentSeqField              = 1, 2
 	topicField, timelineField, rangeSeqField = 1, 2, 3
 	responsesField                           = 1
@@ -42,6 +43,7 @@ func (w *frameWriter) writeAppends(appends []*intrav1.SegmentAppend) error {
 		b = appendNumber(b, rangeSeqField, uint64(r.GetSeq()))
 		b = appendNumber(b, segmentSeqField, uint64(key.GetSeq()))
 		b = appendNumber(b, firstField, a.GetFirst())
+		b = appendNumber(b, createTimeField, uint64(a.GetCreateTime()))
 		for _, data := range a.GetBatches() {
 			b = w.addBatch(appendPrefix(b, batchesField, len(data)), data)
 			if len(b) >= maxCopiedBytes {
@@ -83,7 +85,13 @@ func sizeOfKey(k *intrav1.SegmentKey) int {
 }
 
 func sizeOfAppend(a *intrav1.SegmentAppend) int {
-	size := sizeOfField(sizeOfKey(a.GetSegment())) + sizeOfNumber(a.GetFirst())
+	size := sizeOfField(
+		sizeOfKey(a.GetSegment()),
+	) + sizeOfNumber(
+		a.GetFirst(),
+	) + sizeOfNumber(
+		uint64(a.GetCreateTime()),
+	)
 	for _, data := range a.GetBatches() {
 		size += sizeOfField(len(data))
 	}
@@ -181,6 +189,8 @@ func (d *decoder) decodeAppend(a *decodedAppend, b []byte) {
 			d.decodeKey(a, f.bytes)
 		case firstField:
 			a.message.First = f.value
+		case createTimeField:
+			a.message.CreateTime = int64(f.value)
 		case batchesField:
 			a.message.Batches = append(a.message.Batches, f.bytes)
 		}

@@ -25,7 +25,7 @@ func encodeFrame(t testing.TB, appends ...*intrav1.SegmentAppend) []byte {
 
 func TestFrameIsAShipRequest(t *testing.T) {
 	for m, want := range map[proto.Message]int{
-		&intrav1.SegmentAppend{}: 3, &intrav1.SegmentKey{}: 2, &intrav1.RangeKey{}: 3,
+		&intrav1.SegmentAppend{}: 4, &intrav1.SegmentKey{}: 2, &intrav1.RangeKey{}: 3,
 		&intrav1.ShipResponse{}: 1, &intrav1.SegmentAnswer{}: 3,
 	} {
 		if n := m.ProtoReflect().Descriptor().Fields().Len(); n != want {
@@ -38,6 +38,7 @@ func TestFrameIsAShipRequest(t *testing.T) {
 			Topic: bytes.Repeat([]byte{2}, size%17), Timeline: uint64(size) << 50, Seq: uint32(size),
 		}}
 		all := []*intrav1.SegmentAppend{
+			{Segment: key, CreateTime: 1 << 60},
 			{Segment: key, First: 7 << (size % 60), Batches: [][]byte{bytes.Repeat([]byte{1}, size), []byte("b")}},
 			{Segment: key},
 			{Segment: key, Batches: [][]byte{[]byte("c")}},

@@ -285,8 +285,11 @@ type SegmentAppend struct {
 	Segment *SegmentKey            `protobuf:"bytes,1,opt,name=segment,proto3" json:"segment,omitempty"`
 	// Offset of the first batch. An append without batches checks that the replica is still
 	// following.
-	First         uint64   `protobuf:"varint,2,opt,name=first,proto3" json:"first,omitempty"`
-	Batches       [][]byte `protobuf:"bytes,3,rep,name=batches,proto3" json:"batches,omitempty"`
+	First   uint64   `protobuf:"varint,2,opt,name=first,proto3" json:"first,omitempty"`
+	Batches [][]byte `protobuf:"bytes,3,rep,name=batches,proto3" json:"batches,omitempty"`
+	// The creation time in the segment's header, because a cluster that has lost metadata uses the
+	// same IDs again. It is 0 without batches, and before version 0.7.0.
+	CreateTime    int64 `protobuf:"varint,4,opt,name=create_time,json=createTime,proto3" json:"create_time,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -340,6 +343,13 @@ func (x *SegmentAppend) GetBatches() [][]byte {
 		return x.Batches
 	}
 	return nil
+}
+
+func (x *SegmentAppend) GetCreateTime() int64 {
+	if x != nil {
+		return x.CreateTime
+	}
+	return 0
 }
 
 type ShipResponse struct {
@@ -2757,11 +2767,13 @@ const file_malachi_internal_v1_replica_proto_rawDesc = "" +
 	"\x04from\x18\x01 \x01(\x06R\x04from\x12\x12\n" +
 	"\x04boot\x18\x02 \x01(\x04R\x04boot\x12\x16\n" +
 	"\x06number\x18\x03 \x01(\x04R\x06number\x12<\n" +
-	"\aappends\x18\x04 \x03(\v2\".malachi.internal.v1.SegmentAppendR\aappends\"z\n" +
+	"\aappends\x18\x04 \x03(\v2\".malachi.internal.v1.SegmentAppendR\aappends\"\x9b\x01\n" +
 	"\rSegmentAppend\x129\n" +
 	"\asegment\x18\x01 \x01(\v2\x1f.malachi.internal.v1.SegmentKeyR\asegment\x12\x14\n" +
 	"\x05first\x18\x02 \x01(\x04R\x05first\x12\x18\n" +
-	"\abatches\x18\x03 \x03(\fR\abatches\"L\n" +
+	"\abatches\x18\x03 \x03(\fR\abatches\x12\x1f\n" +
+	"\vcreate_time\x18\x04 \x01(\x03R\n" +
+	"createTime\"L\n" +
 	"\fShipResponse\x12<\n" +
 	"\aanswers\x18\x01 \x03(\v2\".malachi.internal.v1.SegmentAnswerR\aanswers\"m\n" +
 	"\rSegmentAnswer\x126\n" +
