@@ -147,6 +147,35 @@ func TestIntactBrokerKeepsTheMetadataThatARollbackLoses(t *testing.T) {
 	})
 }
 
+// The lost history has the higher terms, so the intact broker wins the others' next election.
+func TestIntactBrokerCannotLeadTheOtherHistory(t *testing.T) {
+	inv.Covers(t, "INV-N1")
+	skipIfShort(t)
+	simulate(t, setup{}, func(f *fixture) {
+		r := f.prepareRollback(true)
+		r.snapshot.CopyDisksFrom(r.restored)
+		r.killLagging()
+		r.writeValue(topic, "2", 2)
+		for range 5 {
+			r.isolate([]*world.Broker{r.intact}, []*world.Broker{r.restored})
+			r.Sleep(5 * time.Second)
+			r.Net.Heal()
+			r.Sleep(10 * time.Second)
+		}
+		r.isolate([]*world.Broker{r.intact}, without(r.Brokers(), r.intact))
+		r.continueFromSnapshot()
+		r.createTopic("late", 1, "")
+		r.writeValue("late", "5", 1)
+
+		r.Net.Heal()
+		r.isolate([]*world.Broker{r.restored}, []*world.Broker{r.lagging})
+		r.Sleep(10 * time.Second)
+		r.followAdvice("2 records of topic " + topic)
+		r.requireValues(topic, "13224")
+		r.requireValues("late", "5")
+	})
+}
+
 // The seal cuts a record that only the former primary has.
 func TestFailoverSalvagesNothing(t *testing.T) {
 	inv.Covers(t, "INV-N1")

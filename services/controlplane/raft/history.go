@@ -47,6 +47,7 @@ const (
 	verdictKept      verdict = "kept"      // the leader's log contradicts none of the entries
 	verdictLost      verdict = "lost"      // a quorum has continued without one of them
 	verdictUndecided verdict = "undecided" // ask again
+	verdictDisputed  verdict = "disputed"  // the leader lacks one of them, but has no quorum
 	// verdictUnasked is never sent. It means that the leader cannot be asked, as in version 0.6.0.
 	verdictUnasked verdict = "unasked"
 )
@@ -122,8 +123,12 @@ func judgeHistory(log entryLog, ids []entryID, catchUp func() error) verdict {
 	// A leader that has been replaced lacks committed entries too. After the read, however, the log
 	// has everything that the group committed before the request. Only one history can have a
 	// quorum, so the replicas of two histories never both give up theirs.
-	if catchUp() != nil {
-		return verdictUndecided
+	//
+	// The library can apply an entry just before its log shows it. A second read ends after that.
+	for range 2 {
+		if catchUp() != nil {
+			return verdictDisputed
+		}
 	}
 	switch lacks, err := lacksAny(log, ids); {
 	case err != nil:

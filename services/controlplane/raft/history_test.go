@@ -66,11 +66,33 @@ func TestOnlyAQuorumDeclaresAHistoryLost(t *testing.T) {
 	if got := judgeHistory(&current, ids, noQuorum); got != verdictKept {
 		t.Errorf("a new leader: %s", got)
 	}
-	if got := judgeHistory(&replaced, ids, noQuorum); got != verdictUndecided {
+	if got := judgeHistory(&replaced, ids, noQuorum); got != verdictDisputed {
 		t.Errorf("a replaced leader: %s", got)
 	}
 	if got := judgeHistory(&replaced, ids, func() error { replaced = current; return nil }); got != verdictKept {
 		t.Errorf("a replaced leader that catches up: %s", got)
+	}
+	shown, applied := textLog{"1a1c", 0}, textLog{"1a1c", 0}
+	if got := judgeHistory(
+		&shown,
+		ids,
+		func() error { shown, applied = applied, current; return nil },
+	); got != verdictKept {
+		t.Errorf("a replaced leader whose log shows the entries late: %s", got)
+	}
+}
+
+func TestDisputedLeaderGetsNoVoteForAWhile(t *testing.T) {
+	const period = 3 * time.Second
+	var state trust
+	now, successor := time.Unix(1, 0), leadership{replica: 2}
+	state.record(leadership{replica: 1}, verdictDisputed, now, period)
+	if state.mayVoteFor(1, now) || !state.mayVoteFor(2, now) || !state.mayVoteFor(1, now.Add(period)) {
+		t.Error("the dispute must exclude only that replica, and only for one period")
+	}
+	state.record(successor, verdictKept, now, period)
+	if !state.admit(successor, now, period) || !state.mayVoteFor(1, now) {
+		t.Error("the dispute outlasts the next leader's message")
 	}
 }
 
@@ -78,7 +100,7 @@ func TestReplicaFollowsNoLeaderUncheckedAfterSilence(t *testing.T) {
 	inv.Covers(t, "INV-N1")
 	const period = 3 * time.Second
 	var state trust
-	now, first, second := time.Unix(1, 0), leadership{1, 1}, leadership{2, 2}
+	now, first, second := time.Unix(1, 0), leadership{1, 1, true}, leadership{2, 2, false}
 	for _, step := range []struct {
 		name    string
 		silence time.Duration
@@ -91,8 +113,10 @@ func TestReplicaFollowsNoLeaderUncheckedAfterSilence(t *testing.T) {
 		{"a confirmation", 0, first, verdictKept, true},
 		{"a heartbeat", period - 1, first, "", true},
 		{"a failover", period - 1, second, "", true},
+		{"the election of an absent replica", 0, leadership{1, 3, true}, "", false},
 		{"a partition", period, second, "", false},
 		{"an older version", 0, first, verdictUnasked, true},
+		{"its next term", 0, leadership{1, 4, true}, "", true},
 		{"its successor", 0, second, "", false},
 		{"a loss", 0, first, verdictLost, false},
 		{"a confirmation after the loss", 0, second, verdictKept, false},

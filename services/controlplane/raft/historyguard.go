@@ -21,39 +21,58 @@ const (
 	// follows the next leader without a comparison. That covers a failover, but not the restore and
 	// restart of a broker.
 	trustedElections = 3
-	// maxComparisons limits the connections that comparisons use at a time.
+	// maxComparisons limits the connections that comparisons use at a time. It applies to each
+	// broker, so that an unreachable one does not delay the leaders on the others.
 	maxComparisons = 32
 )
 
 // leadership is one term of one leader.
-type leadership struct{ replica, term uint64 }
+type leadership struct {
+	replica, term uint64
+	// wasAbsent means that it had followed no leader shortly before its election, so it can have
+	// another history than its predecessor. Its messages say so in Reject, which the library reads
+	// only in responses.
+	wasAbsent bool
+}
 
 // trust says which leaders a local replica may follow. The zero value follows none.
 type trust struct {
 	until time.Time
-	// only is set if the last leader could not be asked. Its successor must be.
-	only leadership
+	last  leadership // the leader that it has followed last
+	// isUnconfirmed means that this leader could not be asked. Its successor must be.
+	isUnconfirmed bool
 	// isLost means that the group has lost entries that the replica has committed. It is final.
 	isLost bool
+	// disputed is a leader that lacked committed entries. It gets no vote before disputedUntil, or it
+	// could win every election with the terms of another history, and never be followed.
+	disputed      uint64
+	disputedUntil time.Time
 }
 
 // admit reports whether a leader's message may be delivered, and if so extends the trust.
 func (t *trust) admit(l leadership, now time.Time, period time.Duration) bool {
-	isCovered := t.only == leadership{} || t.only == l
+	// A check covers the leader's next terms too, because it can take longer than a term lasts.
+	isCovered := l.replica == t.last.replica || (!t.isUnconfirmed && !l.wasAbsent)
 	if t.isLost || !isCovered || !now.Before(t.until) {
 		return false
 	}
-	t.until = now.Add(period)
+	t.until, t.last = now.Add(period), l
+	t.disputed = 0 // it can catch up with this leader
 	return true
+}
+
+// mayVoteFor reports whether a candidate's request may be delivered.
+func (t *trust) mayVoteFor(candidate uint64, now time.Time) bool {
+	return !t.isLost && (candidate != t.disputed || !now.Before(t.disputedUntil))
 }
 
 // record applies the result of a comparison with a leader.
 func (t *trust) record(l leadership, v verdict, now time.Time, period time.Duration) {
 	switch v {
-	case verdictKept:
-		t.until, t.only = now.Add(period), leadership{}
-	case verdictUnasked:
-		t.until, t.only = now.Add(period), l
+	case verdictKept, verdictUnasked:
+		t.until, t.last, t.isUnconfirmed = now.Add(period), l, v == verdictUnasked
+	case verdictDisputed:
+		t.disputed, t.disputedUntil = l.replica, now.Add(period)
 	case verdictLost:
 		t.isLost = true
 	}
@@ -62,7 +81,8 @@ func (t *trust) record(l leadership, v verdict, now time.Time, period time.Durat
 // guardedReplica is what the guard knows of a local replica.
 type guardedReplica struct {
 	trust
-	id uint64
+	id  uint64
+	led leadership // its own last term as the leader
 	// committed is the highest commit index in the heartbeats that it has sent or received. The
 	// library reports neither its current commit index, nor the empty entries that it applies.
 	committed uint64
@@ -81,7 +101,7 @@ type historyGuard struct {
 	period time.Duration // see trustedElections
 
 	isOpen   atomic.Bool // the library listens before Host.nh is set
-	calls    chan struct{}
+	calls    sync.Map    // by address, a channel with a slot for each comparison
 	warnings pause.Limiter
 
 	mu       sync.Mutex
@@ -92,8 +112,8 @@ type historyGuard struct {
 func (h *Host) guardHistory(port *rafttransport.Port, deps Deps, ev Events) {
 	h.guard = &historyGuard{
 		host: h, port: port, ev: ev, log: deps.Logger, others: deps.Addresses,
-		period: trustedElections * h.cfg.ElectionTimeout,
-		calls:  make(chan struct{}, maxComparisons), replicas: map[uint64]*guardedReplica{},
+		period:   trustedElections * h.cfg.ElectionTimeout,
+		replicas: map[uint64]*guardedReplica{},
 	}
 	port.Guard = h.guard
 }
@@ -124,10 +144,13 @@ func (g *historyGuard) Admit(m *raftpb.Message, source string, deliver func(raft
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	r := g.findReplica(m.ShardID)
+	if m.Type == raftpb.RequestPreVote || m.Type == raftpb.RequestVote {
+		return r.mayVoteFor(m.From, time.Now())
+	}
 	if m.Type != raftpb.Heartbeat && m.Type != raftpb.Replicate {
 		return !r.isLost
 	}
-	if r.admit(leadership{m.From, m.Term}, time.Now(), g.period) {
+	if r.admit(leadership{m.From, m.Term, m.Reject}, time.Now(), g.period) {
 		if m.Type == raftpb.Heartbeat && m.To == r.id {
 			r.committed = max(r.committed, m.Commit)
 		}
@@ -147,12 +170,20 @@ func (g *historyGuard) Admit(m *raftpb.Message, source string, deliver func(raft
 
 // ObserveSent implements rafttransport.Guard.
 func (g *historyGuard) ObserveSent(m *raftpb.Message) {
-	if m.Type != raftpb.Heartbeat {
+	if m.Type != raftpb.Heartbeat && m.Type != raftpb.Replicate {
 		return
 	}
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if r := g.findReplica(m.ShardID); r.id == m.From {
+	r := g.findReplica(m.ShardID)
+	if r.id != m.From {
+		return
+	}
+	if m.Term > r.led.term {
+		r.led = leadership{m.From, m.Term, !time.Now().Before(r.until)}
+	}
+	m.Reject = r.led.wasAbsent
+	if m.Type == raftpb.Heartbeat {
 		r.committed = max(r.committed, m.Commit)
 	}
 }
@@ -185,7 +216,7 @@ func (g *historyGuard) checkLeader(
 	address := g.findAddress(source)
 	v := g.askLeader(ctx, address, req)
 
-	leader, now := leadership{m.From, m.Term}, time.Now()
+	leader, now := leadership{m.From, m.Term, m.Reject}, time.Now()
 	g.mu.Lock()
 	r.record(leader, v, now, g.period)
 	mayFollow := r.admit(leader, now, g.period)
@@ -194,7 +225,7 @@ func (g *historyGuard) checkLeader(
 	switch v {
 	case verdictLost:
 		g.leaveGroup(ctx, address, req)
-	case verdictUndecided:
+	case verdictUndecided, verdictDisputed:
 		g.warn(ctx, "a leader has not confirmed that it has this broker's committed metadata; waiting for its quorum",
 			"group", GroupName(m.ShardID), "leader", address)
 	}
@@ -242,8 +273,10 @@ func (g *historyGuard) askLeader(ctx context.Context, address string, req histor
 	if err != nil || address == "" {
 		return verdictUndecided
 	}
-	g.calls <- struct{}{} // every holder has a deadline
-	defer func() { <-g.calls }()
+	stored, _ := g.calls.LoadOrStore(address, make(chan struct{}, maxComparisons))
+	slots := stored.(chan struct{})
+	slots <- struct{}{} // every holder has a deadline
+	defer func() { <-slots }()
 	response, err := g.port.Call(ctx, address, request)
 	_, isUnresolved := errors.AsType[*net.DNSError](err)
 	switch {

@@ -16,7 +16,7 @@ type Guard interface {
 	// Admit reports whether to deliver a message from the host that the library calls source. It
 	// must not block. After it has returned false, it may still pass the message to deliver.
 	Admit(m *pb.Message, source string, deliver func(pb.Message)) bool
-	// ObserveSent sees each outgoing message. It must not block.
+	// ObserveSent sees each outgoing message, and may modify it. It must not block.
 	ObserveSent(m *pb.Message)
 	// Respond handles another broker's Port.Call. An empty response fails that call.
 	Respond(request []byte) (response []byte)
