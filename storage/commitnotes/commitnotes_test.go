@@ -95,6 +95,21 @@ func TestUnreadableFileTakesNewNotes(t *testing.T) {
 	requireNotes(t, fs, newNote(1, 5))
 }
 
+func TestNotesAreWrittenOnceAFullDiskHasRoom(t *testing.T) {
+	disk := faultfs.New(memfs.New(memfs.Options{}))
+	f := writeNotes(t, disk)
+	f.Add(newNote(0, 5))
+	disk.SetFull(true)
+	if f.Write() == nil {
+		t.Fatal("the full disk took the note")
+	}
+	disk.SetFull(false)
+	if err := f.Close(); err != nil {
+		t.Fatal(err)
+	}
+	requireNotes(t, disk, newNote(0, 5))
+}
+
 func TestFileKeepsLiveAndRecentNotesAndStopsGrowing(t *testing.T) {
 	const count, perRound = 4 * keptFinished, 100
 	fs := memfs.New(memfs.Options{})
