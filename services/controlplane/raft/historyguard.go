@@ -43,8 +43,8 @@ type trust struct {
 	isUnconfirmed bool
 	// isLost means that the group has lost entries that the replica has committed. It is final.
 	isLost bool
-	// disputed is a leader that lacked committed entries. It gets no vote before disputedUntil, or it
-	// could win every election with the terms of another history, and never be followed.
+	// disputed is a leader that lacked committed entries. It gets no vote before disputedUntil, or
+	// it could win every election with the terms of another history, and never be followed.
 	disputed      uint64
 	disputedUntil time.Time
 }
@@ -225,7 +225,10 @@ func (g *historyGuard) checkLeader(
 	switch v {
 	case verdictLost:
 		g.leaveGroup(ctx, address, req)
-	case verdictUndecided, verdictDisputed:
+	case verdictUndecided:
+		g.warn(ctx, "failed to compare the Raft log with a leader that is slow or unreachable; will retry",
+			"group", GroupName(m.ShardID), "leader", address)
+	case verdictDisputed:
 		g.warn(ctx, "a leader has not confirmed that it has this broker's committed metadata; waiting for its quorum",
 			"group", GroupName(m.ShardID), "leader", address)
 	}

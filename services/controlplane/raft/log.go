@@ -42,8 +42,8 @@ func (h *Host) CommittedEnd(shard, applied uint64) (out Committed, err error) {
 	return out, err
 }
 
-// readSnapshotIndex returns the index of a log's last snapshot, or 0. It releases the reference that
-// Snapshot takes. Otherwise the file would outlive its successors, with any keys erased since.
+// readSnapshotIndex returns the index of a log's last snapshot, or 0. It releases the reference
+// that Snapshot takes. Otherwise the file would outlive its successors, with any keys erased since.
 func readSnapshotIndex(log dragonboat.ReadonlyLogReader) uint64 {
 	snapshot := log.Snapshot()
 	if !raftpb.IsEmptySnapshot(snapshot) {
