@@ -195,9 +195,9 @@ func (f *recoverFlags) checkLosses(r broker.Recovery) error {
 		return fmt.Errorf("nothing was changed, because %w; pass their --positions, or accept the risk with "+
 			"--without-comparing: %w", recovery.ErrNotCompared, storage.ErrConflict)
 	case r.Replacement != nil && r.Replacement.NoCopy != nil && f.config == "":
-		return exit.Usage("nothing was changed, because without a copy of the metadata only the configuration " +
-			"names the bucket: pass --config instead of --data. For malachi dev, write a file with the lines " +
-			"`data: DIR` and `bucket: dir:DIR/bucket`, where DIR is an absolute path")
+		return fmt.Errorf("nothing was changed, because without a copy of the metadata only the configuration "+
+			"names the bucket: pass --config instead of --data. For malachi dev, write a file with the lines "+
+			"`data: DIR` and `bucket: dir:DIR/bucket`, where DIR is an absolute path: %w", storage.ErrDataDirRefused)
 	case f.partial:
 	case len(r.Merged.Skipped) > 0:
 		return fmt.Errorf("nothing was changed, because a bucket that may hold newer records could not be merged; "+
@@ -248,5 +248,6 @@ func checkDefaultRaftDir(disks machine.Disks, cfg broker.Config, m datadir.Marke
 	if _, err := disks.Stat(filepath.Join(cfg.RaftPath(), raft.IdentityFile)); err == nil {
 		return nil // the operator has moved it here
 	}
-	return exit.Usage("this broker has the raft_dir %s: pass its --config instead of --data", used)
+	return fmt.Errorf("this broker has the raft_dir %s: pass its --config instead of --data: %w",
+		used, storage.ErrDataDirRefused)
 }

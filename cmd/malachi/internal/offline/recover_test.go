@@ -15,6 +15,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/host/machine"
 	"github.com/malachilog/malachi/services/tier/restore"
+	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/datadir"
 	"github.com/malachilog/malachi/tiering/policy/topicconfig"
 )
@@ -71,7 +72,12 @@ func TestRecoveryThatLosesTopicsNeedsAFlag(t *testing.T) {
 
 func TestRecoveryWithoutACopyNeedsTheConfiguration(t *testing.T) {
 	plan := broker.Recovery{Replacement: &broker.Replacement{NoCopy: fs.ErrNotExist}}
-	if err := (&recoverFlags{data: "data", partial: true}).checkLosses(plan); err == nil {
+	if err := (&recoverFlags{data: "data", partial: true}).checkLosses(
+		plan,
+	); !errors.Is(
+		err,
+		storage.ErrDataDirRefused,
+	) {
 		t.Error("--data is accepted, although it names no bucket")
 	}
 	if err := (&recoverFlags{config: "server.yaml", partial: true}).checkLosses(plan); err != nil {
@@ -95,7 +101,7 @@ func TestRecoveryOfASeparateRaftDirNeedsTheConfiguration(t *testing.T) {
 		if err := errors.Join(err, dir.Close(), files.Close()); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := recoverConfig(disks, "", data); (err != nil) != isRefused {
+		if _, err := recoverConfig(disks, "", data); errors.Is(err, storage.ErrDataDirRefused) != isRefused {
 			t.Errorf("with the Raft directory %q: %v", raftDir, err)
 		}
 	}
