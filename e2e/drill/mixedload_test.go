@@ -88,15 +88,9 @@ func (l *mixedLoad) newWriters(ctx context.Context) []loadWriter {
 			if err := transactional.BeginTransaction(); err != nil {
 				return err
 			}
-			results := transactional.ProduceSync(
-				ctx,
-				&kgo.Record{
-					Topic: "debits",
-					Key:   key,
-					Value: value,
-				},
-				&kgo.Record{Topic: "credits", Key: key, Value: value},
-			)
+			debit := &kgo.Record{Topic: "debits", Key: key, Value: value}
+			credit := &kgo.Record{Topic: "credits", Key: key, Value: value}
+			results := transactional.ProduceSync(ctx, debit, credit)
 			if err := results.FirstErr(); err != nil {
 				return err
 			}

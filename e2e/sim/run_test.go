@@ -127,9 +127,7 @@ func runScript(t *testing.T, w *world.World, s script) {
 
 func (r *run) startCluster(brokers int) {
 	cfg := world.ClusterConfig{
-		Name: r.uniqueName(
-			"c",
-		) + "b",
+		Name:      r.uniqueName("c") + "b",
 		Brokers:   brokers,
 		Zones:     zoneNames,
 		Level:     r.level,

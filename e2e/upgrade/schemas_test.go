@@ -99,16 +99,8 @@ func importSchema(t *testing.T, b *broker) {
 
 func checkImportedSchema(t *testing.T, b *broker) {
 	t.Helper()
-	if got := callRegistry(
-		t,
-		b,
-		http.MethodGet,
-		"/schemas/guids/"+importedGUID,
-		"",
-	); !strings.Contains(
-		got,
-		`"id":7,`,
-	) {
-		t.Errorf("the imported GUID names %s", got)
+	imported := callRegistry(t, b, http.MethodGet, "/schemas/guids/"+importedGUID, "")
+	if !strings.Contains(imported, `"id":7,`) {
+		t.Errorf("the imported GUID names %s", imported)
 	}
 }

@@ -289,14 +289,8 @@ func (g *historyGuard) askLeader(ctx context.Context, address string, req histor
 		return verdictUndecided // the replica's responses would not reach this leader either
 	}
 	// An older version, a DNS outage or a lack of descriptors must not cost the group its quorum.
-	g.log.DebugContext(
-		ctx,
-		"following a leader without comparing the logs",
-		"group",
-		GroupName(req.Shard),
-		"error",
-		err,
-	)
+	g.log.DebugContext(ctx, "following a leader without comparing the logs",
+		"group", GroupName(req.Shard), "error", err)
 	return verdictUnasked
 }
 
@@ -308,14 +302,9 @@ func (g *historyGuard) leaveGroup(ctx context.Context, address string, req histo
 		return
 	}
 	if err := g.ev.HistoryLost(req.Shard); err != nil {
-		g.warn(
-			ctx,
+		g.warn(ctx,
 			"a broker went back in time, and the metadata that the cluster has lost is not saved yet; will retry",
-			"group",
-			GroupName(req.Shard),
-			"error",
-			err,
-		)
+			"group", GroupName(req.Shard), "error", err)
 		return
 	}
 	req.Leave = true

@@ -86,19 +86,9 @@ func TestNoPowerLossLooksLikeDamage(t *testing.T) {
 			images[files.CrashClone(func(memfs.Unit) bool { return rng.IntN(3) > 0 })] = op
 		}
 	})
+	commandSizes := []int{10, 300_000, 1_100_000, 2000, 1_100_000, 2000}
 	for range 2 {
-		runSoleVoter(
-			t,
-			memdisk.Mounts{"/disk": files},
-			"/disk/raft",
-			100,
-			10,
-			300_000,
-			1_100_000,
-			2000,
-			1_100_000,
-			2000,
-		)
+		runSoleVoter(t, memdisk.Mounts{"/disk": files}, "/disk/raft", 100, commandSizes...)
 	}
 	checked := 0
 	for image, op := range images {

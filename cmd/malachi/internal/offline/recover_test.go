@@ -72,12 +72,8 @@ func TestRecoveryThatLosesTopicsNeedsAFlag(t *testing.T) {
 
 func TestRecoveryWithoutACopyNeedsTheConfiguration(t *testing.T) {
 	plan := broker.Recovery{Replacement: &broker.Replacement{NoCopy: fs.ErrNotExist}}
-	if err := (&recoverFlags{data: "data", partial: true}).checkLosses(
-		plan,
-	); !errors.Is(
-		err,
-		storage.ErrDataDirRefused,
-	) {
+	err := (&recoverFlags{data: "data", partial: true}).checkLosses(plan)
+	if !errors.Is(err, storage.ErrDataDirRefused) {
 		t.Error("--data is accepted, although it names no bucket")
 	}
 	if err := (&recoverFlags{config: "server.yaml", partial: true}).checkLosses(plan); err != nil {

@@ -85,13 +85,8 @@ func sizeOfKey(k *intrav1.SegmentKey) int {
 }
 
 func sizeOfAppend(a *intrav1.SegmentAppend) int {
-	size := sizeOfField(
-		sizeOfKey(a.GetSegment()),
-	) + sizeOfNumber(
-		a.GetFirst(),
-	) + sizeOfNumber(
-		uint64(a.GetCreateTime()),
-	)
+	size := sizeOfField(sizeOfKey(a.GetSegment()))
+	size += sizeOfNumber(a.GetFirst()) + sizeOfNumber(uint64(a.GetCreateTime()))
 	for _, data := range a.GetBatches() {
 		size += sizeOfField(len(data))
 	}
