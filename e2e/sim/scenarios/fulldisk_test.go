@@ -202,7 +202,7 @@ func TestCopiesThatCannotBeGivenUpCountAsMissing(t *testing.T) {
 				for _, b := range full {
 					b.Stop()
 					f.rewriteReplica(b, seg, flipInBatches(1))
-					f.addBallast(b, uint64(b.Config.DiskReserve/2))
+					f.addBallast(b, b.Config.DiskReserve/2)
 				}
 				for _, b := range full {
 					b.Start()
