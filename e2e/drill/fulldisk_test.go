@@ -55,6 +55,13 @@ func TestStatusCountsTheFilesOfAFullDisk(t *testing.T) {
 		Settings: &v1.PolicySettings{SegmentMaxBytes: new(uint64(reserve / 4))},
 	})
 	c.createTopic(topic, 1, "")
+	// The broker allocates this file shortly after its start. During fill, that would take the
+	// space that fill means to leave.
+	disk := small.openDisk()
+	testwait.Until(t, "the broker has its spare file", func() bool {
+		spare, err := disk.Stat("SPARE")
+		return err == nil && spare.Size > 0
+	})
 	fill(t, small, reserve*3/2)
 	value := make([]byte, 2*reserve/records)
 	_, _ = rand.Read(value) // it never fails
@@ -68,7 +75,7 @@ func TestStatusCountsTheFilesOfAFullDisk(t *testing.T) {
 	c.add(c.nodes[0]).Start()
 	c.awaitCensus(false)
 	// The Raft log shares the disk, and may use the reserve.
-	if free, _, err := small.openDisk().Space("."); err != nil || free < reserve*3/4 {
+	if free, _, err := disk.Space("."); err != nil || free < reserve*3/4 {
 		t.Errorf("%d bytes are free, with a reserve of %d: %v", free, reserve, err)
 	}
 	read := 0
