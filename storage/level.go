@@ -246,3 +246,7 @@ const (
 )
 
 // Level 22, first written by 0.7.0.
+const (
+	// LevelKeyCursors lets brokers issue key cursors, which older versions would refuse.
+	LevelKeyCursors Level = 22
+)

@@ -98,7 +98,7 @@ const (
 	// A topic name must have 1 to 249 letters, digits, `.`, `_` or `-`, and must not start with `.`
 	// or `-`.
 	Reason_INVALID_TOPIC_NAME Reason = 2
-	// The cursor is malformed or belongs to another topic. Use an unmodified cursor or a start
+	// The cursor is malformed or belongs to another topic or key. Use an unmodified cursor or a start
 	// position.
 	Reason_INVALID_CURSOR Reason = 3
 	// The cursor is past the end of the topic. It belongs to another topic, or to data that was not

@@ -274,7 +274,11 @@ type FetchRequest struct {
 	// Return keys and values in the wire format of a schema registry as JSON, in the form that
 	// `encoding` gives to JSON text. The filter's `contains` then searches that JSON, also with RAW,
 	// whose batches stay as they are. `key` and `key_prefix` always match the stored bytes.
-	Decode        bool `protobuf:"varint,13,opt,name=decode,proto3" json:"decode,omitempty"`
+	Decode bool `protobuf:"varint,13,opt,name=decode,proto3" json:"decode,omitempty"`
+	// Return a key cursor, whose size does not depend on the number of ranges of an elastic topic. It
+	// needs `filter.key`, and fails with INVALID_CURSOR in a read without that key. A read from a key
+	// cursor always returns one. Below feature level 22, the cursor is an ordinary one.
+	KeyCursor     bool `protobuf:"varint,14,opt,name=key_cursor,json=keyCursor,proto3" json:"key_cursor,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -396,6 +400,13 @@ func (x *FetchRequest) GetBatchVersion() uint32 {
 func (x *FetchRequest) GetDecode() bool {
 	if x != nil {
 		return x.Decode
+	}
+	return false
+}
+
+func (x *FetchRequest) GetKeyCursor() bool {
+	if x != nil {
+		return x.KeyCursor
 	}
 	return false
 }
@@ -960,7 +971,9 @@ type SubscribeRequest struct {
 	// With RAW: the newest batch format version that the client can read, as in FetchRequest.
 	BatchVersion uint32 `protobuf:"varint,10,opt,name=batch_version,json=batchVersion,proto3" json:"batch_version,omitempty"`
 	// Return keys and values that have a schema as JSON, as in FetchRequest.
-	Decode        bool `protobuf:"varint,11,opt,name=decode,proto3" json:"decode,omitempty"`
+	Decode bool `protobuf:"varint,11,opt,name=decode,proto3" json:"decode,omitempty"`
+	// Return key cursors, as in FetchRequest.
+	KeyCursor     bool `protobuf:"varint,12,opt,name=key_cursor,json=keyCursor,proto3" json:"key_cursor,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1068,6 +1081,13 @@ func (x *SubscribeRequest) GetBatchVersion() uint32 {
 func (x *SubscribeRequest) GetDecode() bool {
 	if x != nil {
 		return x.Decode
+	}
+	return false
+}
+
+func (x *SubscribeRequest) GetKeyCursor() bool {
+	if x != nil {
+		return x.KeyCursor
 	}
 	return false
 }
@@ -1356,7 +1376,9 @@ type ReadLastRequest struct {
 	Filter *Filter `protobuf:"bytes,6,opt,name=filter,proto3" json:"filter,omitempty"`
 	// Return keys and values that have a schema as JSON, as in FetchRequest. `max_value_bytes` applies
 	// to the JSON.
-	Decode        bool `protobuf:"varint,7,opt,name=decode,proto3" json:"decode,omitempty"`
+	Decode bool `protobuf:"varint,7,opt,name=decode,proto3" json:"decode,omitempty"`
+	// Return key cursors, as in FetchRequest.
+	KeyCursor     bool `protobuf:"varint,8,opt,name=key_cursor,json=keyCursor,proto3" json:"key_cursor,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1436,6 +1458,13 @@ func (x *ReadLastRequest) GetFilter() *Filter {
 func (x *ReadLastRequest) GetDecode() bool {
 	if x != nil {
 		return x.Decode
+	}
+	return false
+}
+
+func (x *ReadLastRequest) GetKeyCursor() bool {
+	if x != nil {
+		return x.KeyCursor
 	}
 	return false
 }
@@ -1571,7 +1600,7 @@ const file_malachi_v1_fetch_proto_rawDesc = "" +
 	"time_until\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\ttimeUntil\x12#\n" +
 	"\runescape_json\x18\a \x01(\bR\funescapeJson\x124\n" +
 	"\vdecoded_key\x18\b \x01(\v2\x13.malachi.v1.PayloadR\n" +
-	"decodedKey\"\xb3\x03\n" +
+	"decodedKey\"\xd2\x03\n" +
 	"\fFetchRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n" +
 	"\x06cursor\x18\x02 \x01(\tR\x06cursor\x12/\n" +
@@ -1588,7 +1617,9 @@ const file_malachi_v1_fetch_proto_rawDesc = "" +
 	" \x01(\tR\x03end\x12*\n" +
 	"\x06filter\x18\v \x01(\v2\x12.malachi.v1.FilterR\x06filter\x12#\n" +
 	"\rbatch_version\x18\f \x01(\rR\fbatchVersion\x12\x16\n" +
-	"\x06decode\x18\r \x01(\bR\x06decode\"\x93\x03\n" +
+	"\x06decode\x18\r \x01(\bR\x06decode\x12\x1d\n" +
+	"\n" +
+	"key_cursor\x18\x0e \x01(\bR\tkeyCursor\"\x93\x03\n" +
 	"\rFetchResponse\x123\n" +
 	"\arecords\x18\x01 \x03(\v2\x19.malachi.v1.FetchedRecordR\arecords\x12.\n" +
 	"\abatches\x18\x02 \x03(\v2\x14.malachi.v1.RawBatchR\abatches\x12\x16\n" +
@@ -1644,7 +1675,7 @@ const file_malachi_v1_fetch_proto_rawDesc = "" +
 	"\x11kafka_base_offset\x18\x04 \x01(\x03H\x01R\x0fkafkaBaseOffset\x88\x01\x01B\f\n" +
 	"\n" +
 	"_partitionB\x14\n" +
-	"\x12_kafka_base_offset\"\x8d\x03\n" +
+	"\x12_kafka_base_offset\"\xac\x03\n" +
 	"\x10SubscribeRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n" +
 	"\x06cursor\x18\x02 \x01(\tR\x06cursor\x12/\n" +
@@ -1658,7 +1689,9 @@ const file_malachi_v1_fetch_proto_rawDesc = "" +
 	"\x06filter\x18\t \x01(\v2\x12.malachi.v1.FilterR\x06filter\x12#\n" +
 	"\rbatch_version\x18\n" +
 	" \x01(\rR\fbatchVersion\x12\x16\n" +
-	"\x06decode\x18\v \x01(\bR\x06decode\"`\n" +
+	"\x06decode\x18\v \x01(\bR\x06decode\x12\x1d\n" +
+	"\n" +
+	"key_cursor\x18\f \x01(\bR\tkeyCursor\"`\n" +
 	"\x11SubscribeResponse\x12-\n" +
 	"\x04page\x18\x01 \x01(\v2\x19.malachi.v1.FetchResponseR\x04page\x12\x1c\n" +
 	"\theartbeat\x18\x02 \x01(\bR\theartbeat\"\x81\x02\n" +
@@ -1676,7 +1709,7 @@ const file_malachi_v1_fetch_proto_rawDesc = "" +
 	"\x11GetCursorResponse\x12\x16\n" +
 	"\x06cursor\x18\x01 \x01(\tR\x06cursor\x12\x18\n" +
 	"\aservers\x18\x02 \x03(\tR\aservers\x12!\n" +
-	"\fby_timestamp\x18\x03 \x01(\bR\vbyTimestamp\"\xf3\x01\n" +
+	"\fby_timestamp\x18\x03 \x01(\bR\vbyTimestamp\"\x92\x02\n" +
 	"\x0fReadLastRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05count\x18\x02 \x01(\x05R\x05count\x12\x16\n" +
@@ -1684,7 +1717,9 @@ const file_malachi_v1_fetch_proto_rawDesc = "" +
 	"\bencoding\x18\x04 \x01(\x0e2\x14.malachi.v1.EncodingR\bencoding\x12&\n" +
 	"\x0fmax_value_bytes\x18\x05 \x01(\x05R\rmaxValueBytes\x12*\n" +
 	"\x06filter\x18\x06 \x01(\v2\x12.malachi.v1.FilterR\x06filter\x12\x16\n" +
-	"\x06decode\x18\a \x01(\bR\x06decode\"\xf1\x02\n" +
+	"\x06decode\x18\a \x01(\bR\x06decode\x12\x1d\n" +
+	"\n" +
+	"key_cursor\x18\b \x01(\bR\tkeyCursor\"\xf1\x02\n" +
 	"\x10ReadLastResponse\x123\n" +
 	"\arecords\x18\x01 \x03(\v2\x19.malachi.v1.FetchedRecordR\arecords\x12!\n" +
 	"\fstart_cursor\x18\x02 \x01(\tR\vstartCursor\x12\x16\n" +

@@ -545,7 +545,7 @@ class Reason(Enum):
             INVALID_TOPIC_NAME = 2
             ```
         INVALID_CURSOR:
-            The cursor is malformed or belongs to another topic. Use an unmodified cursor or a start
+            The cursor is malformed or belongs to another topic or key. Use an unmodified cursor or a start
             position.
 
             ```proto

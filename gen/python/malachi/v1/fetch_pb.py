@@ -147,7 +147,7 @@ class Filter(Message[_FilterFields]):
         unescape_json: bool
         decoded_key: Payload | None
 
-_FetchRequestFields: TypeAlias = Literal["topic", "cursor", "start", "max_records", "max_bytes", "wait_ms", "encoding", "fail_on_gap", "want_at_tail", "end", "filter", "batch_version", "decode"]
+_FetchRequestFields: TypeAlias = Literal["topic", "cursor", "start", "max_records", "max_bytes", "wait_ms", "encoding", "fail_on_gap", "want_at_tail", "end", "filter", "batch_version", "decode", "key_cursor"]
 
 class FetchRequest(Message[_FetchRequestFields]):
     """
@@ -244,9 +244,17 @@ class FetchRequest(Message[_FetchRequestFields]):
             ```proto
             bool decode = 13;
             ```
+        key_cursor:
+            Return a key cursor, whose size does not depend on the number of ranges of an elastic topic. It
+            needs `filter.key`, and fails with INVALID_CURSOR in a read without that key. A read from a key
+            cursor always returns one. Below feature level 22, the cursor is an ordinary one.
+
+            ```proto
+            bool key_cursor = 14;
+            ```
     """
 
-    __slots__ = ("topic", "cursor", "start", "max_records", "max_bytes", "wait_ms", "encoding", "fail_on_gap", "want_at_tail", "end", "filter", "batch_version", "decode")
+    __slots__ = ("topic", "cursor", "start", "max_records", "max_bytes", "wait_ms", "encoding", "fail_on_gap", "want_at_tail", "end", "filter", "batch_version", "decode", "key_cursor")
 
     if TYPE_CHECKING:
 
@@ -266,6 +274,7 @@ class FetchRequest(Message[_FetchRequestFields]):
             filter: Filter | None = None,
             batch_version: int = 0,
             decode: bool = False,
+            key_cursor: bool = False,
         ) -> None:
             pass
 
@@ -282,6 +291,7 @@ class FetchRequest(Message[_FetchRequestFields]):
         filter: Filter | None
         batch_version: int
         decode: bool
+        key_cursor: bool
 
 _FetchResponseFields: TypeAlias = Literal["records", "batches", "cursor", "gaps", "at_tail", "server", "spans", "scanned_bytes", "decoding"]
 
@@ -700,7 +710,7 @@ class RawBatch(Message[_RawBatchFields]):
         partition: int
         kafka_base_offset: int
 
-_SubscribeRequestFields: TypeAlias = Literal["topic", "cursor", "start", "encoding", "max_records", "max_bytes", "fail_on_gap", "heartbeat_ms", "filter", "batch_version", "decode"]
+_SubscribeRequestFields: TypeAlias = Literal["topic", "cursor", "start", "encoding", "max_records", "max_bytes", "fail_on_gap", "heartbeat_ms", "filter", "batch_version", "decode", "key_cursor"]
 
 class SubscribeRequest(Message[_SubscribeRequestFields]):
     """
@@ -775,9 +785,15 @@ class SubscribeRequest(Message[_SubscribeRequestFields]):
             ```proto
             bool decode = 11;
             ```
+        key_cursor:
+            Return key cursors, as in FetchRequest.
+
+            ```proto
+            bool key_cursor = 12;
+            ```
     """
 
-    __slots__ = ("topic", "cursor", "start", "encoding", "max_records", "max_bytes", "fail_on_gap", "heartbeat_ms", "filter", "batch_version", "decode")
+    __slots__ = ("topic", "cursor", "start", "encoding", "max_records", "max_bytes", "fail_on_gap", "heartbeat_ms", "filter", "batch_version", "decode", "key_cursor")
 
     if TYPE_CHECKING:
 
@@ -795,6 +811,7 @@ class SubscribeRequest(Message[_SubscribeRequestFields]):
             filter: Filter | None = None,
             batch_version: int = 0,
             decode: bool = False,
+            key_cursor: bool = False,
         ) -> None:
             pass
 
@@ -809,6 +826,7 @@ class SubscribeRequest(Message[_SubscribeRequestFields]):
         filter: Filter | None
         batch_version: int
         decode: bool
+        key_cursor: bool
 
 _SubscribeResponseFields: TypeAlias = Literal["page", "heartbeat"]
 
@@ -1005,7 +1023,7 @@ class GetCursorResponse(Message[_GetCursorResponseFields]):
         servers: list[str]
         by_timestamp: bool
 
-_ReadLastRequestFields: TypeAlias = Literal["topic", "count", "before", "encoding", "max_value_bytes", "filter", "decode"]
+_ReadLastRequestFields: TypeAlias = Literal["topic", "count", "before", "encoding", "max_value_bytes", "filter", "decode", "key_cursor"]
 
 class ReadLastRequest(Message[_ReadLastRequestFields]):
     """
@@ -1061,9 +1079,15 @@ class ReadLastRequest(Message[_ReadLastRequestFields]):
             ```proto
             bool decode = 7;
             ```
+        key_cursor:
+            Return key cursors, as in FetchRequest.
+
+            ```proto
+            bool key_cursor = 8;
+            ```
     """
 
-    __slots__ = ("topic", "count", "before", "encoding", "max_value_bytes", "filter", "decode")
+    __slots__ = ("topic", "count", "before", "encoding", "max_value_bytes", "filter", "decode", "key_cursor")
 
     if TYPE_CHECKING:
 
@@ -1077,6 +1101,7 @@ class ReadLastRequest(Message[_ReadLastRequestFields]):
             max_value_bytes: int = 0,
             filter: Filter | None = None,
             decode: bool = False,
+            key_cursor: bool = False,
         ) -> None:
             pass
 
@@ -1087,6 +1112,7 @@ class ReadLastRequest(Message[_ReadLastRequestFields]):
         max_value_bytes: int
         filter: Filter | None
         decode: bool
+        key_cursor: bool
 
 _ReadLastResponseFields: TypeAlias = Literal["records", "start_cursor", "cursor", "has_older", "gaps", "scanned_bytes", "scanned_to", "decoding"]
 
@@ -1177,7 +1203,7 @@ class ReadLastResponse(Message[_ReadLastResponseFields]):
 
 
 _DESC = file_desc(
-    b'\n\x16malachi/v1/fetch.proto\x12\nmalachi.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto"\x7f\n\rStartPosition\x12\x1c\n\x08earliest\x18\x01 \x01(\x08H\x00R\x08earliest\x12\x18\n\x06latest\x18\x02 \x01(\x08H\x00R\x06latest\x120\n\x04time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampH\x00R\x04timeB\x04\n\x02at"\x91\x03\n\x06Filter\x12%\n\x03key\x18\x01 \x01(\x0b2\x13.malachi.v1.PayloadR\x03key\x122\n\nkey_prefix\x18\x02 \x01(\x0b2\x13.malachi.v1.PayloadR\tkeyPrefix\x12,\n\x07headers\x18\x03 \x03(\x0b2\x12.malachi.v1.HeaderR\x07headers\x12/\n\x08contains\x18\x04 \x01(\x0b2\x13.malachi.v1.PayloadR\x08contains\x127\n\ttime_from\x18\x05 \x01(\x0b2\x1a.google.protobuf.TimestampR\x08timeFrom\x129\n\ntime_until\x18\x06 \x01(\x0b2\x1a.google.protobuf.TimestampR\ttimeUntil\x12#\n\runescape_json\x18\x07 \x01(\x08R\x0cunescapeJson\x124\n\x0bdecoded_key\x18\x08 \x01(\x0b2\x13.malachi.v1.PayloadR\ndecodedKey"\xb3\x03\n\x0cFetchRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n\x06cursor\x18\x02 \x01(\tR\x06cursor\x12/\n\x05start\x18\x03 \x01(\x0b2\x19.malachi.v1.StartPositionR\x05start\x12\x1f\n\x0bmax_records\x18\x04 \x01(\x05R\nmaxRecords\x12\x1b\n\tmax_bytes\x18\x05 \x01(\x05R\x08maxBytes\x12\x17\n\x07wait_ms\x18\x06 \x01(\x05R\x06waitMs\x120\n\x08encoding\x18\x07 \x01(\x0e2\x14.malachi.v1.EncodingR\x08encoding\x12\x1e\n\x0bfail_on_gap\x18\x08 \x01(\x08R\tfailOnGap\x12 \n\x0cwant_at_tail\x18\t \x01(\x08R\nwantAtTail\x12\x10\n\x03end\x18\n \x01(\tR\x03end\x12*\n\x06filter\x18\x0b \x01(\x0b2\x12.malachi.v1.FilterR\x06filter\x12#\n\rbatch_version\x18\x0c \x01(\rR\x0cbatchVersion\x12\x16\n\x06decode\x18\r \x01(\x08R\x06decode"\x93\x03\n\rFetchResponse\x123\n\x07records\x18\x01 \x03(\x0b2\x19.malachi.v1.FetchedRecordR\x07records\x12.\n\x07batches\x18\x02 \x03(\x0b2\x14.malachi.v1.RawBatchR\x07batches\x12\x16\n\x06cursor\x18\x03 \x01(\tR\x06cursor\x12#\n\x04gaps\x18\x04 \x03(\x0b2\x0f.malachi.v1.GapR\x04gaps\x12\x1c\n\x07at_tail\x18\x05 \x01(\x08H\x00R\x06atTail\x88\x01\x01\x12\x16\n\x06server\x18\x06 \x01(\tR\x06server\x12,\n\x05spans\x18\x07 \x03(\x0b2\x16.malachi.v1.RecordSpanR\x05spans\x12(\n\rscanned_bytes\x18\x08 \x01(\x03H\x01R\x0cscannedBytes\x88\x01\x01\x124\n\x08decoding\x18\t \x01(\x0b2\x18.malachi.v1.DecodeReportR\x08decodingB\n\n\x08_at_tailB\x10\n\x0e_scanned_bytes"a\n\x0cDecodeReport\x12\x16\n\x06failed\x18\x01 \x01(\x05R\x06failed\x12\x16\n\x06reason\x18\x02 \x01(\tR\x06reason\x12!\n\x0cmatched_keys\x18\x03 \x01(\x08R\x0bmatchedKeys"_\n\tSchemaUse\x12\x0e\n\x02id\x18\x01 \x01(\x05R\x02id\x12\x12\n\x04type\x18\x02 \x01(\tR\x04type\x12\x14\n\x05error\x18\x03 \x01(\tR\x05error\x12\x18\n\x07message\x18\x04 \x01(\tR\x07message"j\n\nRecordSpan\x12*\n\x05slice\x18\x01 \x01(\x0b2\x14.malachi.v1.KeySliceR\x05slice\x12\x16\n\x06offset\x18\x02 \x01(\x04R\x06offset\x12\x18\n\x07records\x18\x03 \x01(\x05R\x07records"\xa9\x04\n\rFetchedRecord\x12%\n\x03key\x18\x01 \x01(\x0b2\x13.malachi.v1.PayloadR\x03key\x12)\n\x05value\x18\x02 \x01(\x0b2\x13.malachi.v1.PayloadR\x05value\x12,\n\x07headers\x18\x03 \x03(\x0b2\x12.malachi.v1.HeaderR\x07headers\x12.\n\x04time\x18\x04 \x01(\x0b2\x1a.google.protobuf.TimestampR\x04time\x12;\n\x0bappend_time\x18\x05 \x01(\x0b2\x1a.google.protobuf.TimestampR\nappendTime\x12\x0e\n\x02id\x18\x06 \x01(\tR\x02id\x12$\n\x0bvalue_bytes\x18\x07 \x01(\x05H\x00R\nvalueBytes\x88\x01\x01\x12\x1c\n\ttombstone\x18\x08 \x01(\x08R\ttombstone\x12!\n\tpartition\x18\t \x01(\x05H\x01R\tpartition\x88\x01\x01\x12\x1b\n\x06offset\x18\n \x01(\x03H\x02R\x06offset\x88\x01\x01\x124\n\nkey_schema\x18\x0b \x01(\x0b2\x15.malachi.v1.SchemaUseR\tkeySchema\x128\n\x0cvalue_schema\x18\x0c \x01(\x0b2\x15.malachi.v1.SchemaUseR\x0bvalueSchemaB\x0e\n\x0c_value_bytesB\x0c\n\n_partitionB\t\n\x07_offset"\xb9\x01\n\x08RawBatch\x12\x12\n\x04data\x18\x01 \x01(\x0cR\x04data\x12!\n\x0cskip_records\x18\x02 \x01(\x05R\x0bskipRecords\x12!\n\tpartition\x18\x03 \x01(\x05H\x00R\tpartition\x88\x01\x01\x12/\n\x11kafka_base_offset\x18\x04 \x01(\x03H\x01R\x0fkafkaBaseOffset\x88\x01\x01B\x0c\n\n_partitionB\x14\n\x12_kafka_base_offset"\x8d\x03\n\x10SubscribeRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n\x06cursor\x18\x02 \x01(\tR\x06cursor\x12/\n\x05start\x18\x03 \x01(\x0b2\x19.malachi.v1.StartPositionR\x05start\x120\n\x08encoding\x18\x04 \x01(\x0e2\x14.malachi.v1.EncodingR\x08encoding\x12\x1f\n\x0bmax_records\x18\x05 \x01(\x05R\nmaxRecords\x12\x1b\n\tmax_bytes\x18\x06 \x01(\x05R\x08maxBytes\x12\x1e\n\x0bfail_on_gap\x18\x07 \x01(\x08R\tfailOnGap\x12!\n\x0cheartbeat_ms\x18\x08 \x01(\x05R\x0bheartbeatMs\x12*\n\x06filter\x18\t \x01(\x0b2\x12.malachi.v1.FilterR\x06filter\x12#\n\rbatch_version\x18\n \x01(\rR\x0cbatchVersion\x12\x16\n\x06decode\x18\x0b \x01(\x08R\x06decode"`\n\x11SubscribeResponse\x12-\n\x04page\x18\x01 \x01(\x0b2\x19.malachi.v1.FetchResponseR\x04page\x12\x1c\n\theartbeat\x18\x02 \x01(\x08R\theartbeat"\x81\x02\n\x10GetCursorRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12/\n\x05start\x18\x02 \x01(\x0b2\x19.malachi.v1.StartPositionR\x05start\x12\x16\n\x06cursor\x18\x03 \x01(\tR\x06cursor\x123\n\tdelivered\x18\x04 \x03(\x0b2\x15.malachi.v1.DeliveredR\tdelivered\x12\x1f\n\x0ballow_stale\x18\x05 \x01(\x08R\nallowStale\x128\n\ttimestamp\x18\x06 \x01(\x0b2\x1a.google.protobuf.TimestampR\ttimestamp"O\n\tDelivered\x12*\n\x05slice\x18\x01 \x01(\x0b2\x14.malachi.v1.KeySliceR\x05slice\x12\x16\n\x06offset\x18\x02 \x01(\x04R\x06offset"h\n\x11GetCursorResponse\x12\x16\n\x06cursor\x18\x01 \x01(\tR\x06cursor\x12\x18\n\x07servers\x18\x02 \x03(\tR\x07servers\x12!\n\x0cby_timestamp\x18\x03 \x01(\x08R\x0bbyTimestamp"\xf3\x01\n\x0fReadLastRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05count\x18\x02 \x01(\x05R\x05count\x12\x16\n\x06before\x18\x03 \x01(\tR\x06before\x120\n\x08encoding\x18\x04 \x01(\x0e2\x14.malachi.v1.EncodingR\x08encoding\x12&\n\x0fmax_value_bytes\x18\x05 \x01(\x05R\rmaxValueBytes\x12*\n\x06filter\x18\x06 \x01(\x0b2\x12.malachi.v1.FilterR\x06filter\x12\x16\n\x06decode\x18\x07 \x01(\x08R\x06decode"\xf1\x02\n\x10ReadLastResponse\x123\n\x07records\x18\x01 \x03(\x0b2\x19.malachi.v1.FetchedRecordR\x07records\x12!\n\x0cstart_cursor\x18\x02 \x01(\tR\x0bstartCursor\x12\x16\n\x06cursor\x18\x03 \x01(\tR\x06cursor\x12\x1b\n\thas_older\x18\x04 \x01(\x08R\x08hasOlder\x12#\n\x04gaps\x18\x05 \x03(\x0b2\x0f.malachi.v1.GapR\x04gaps\x12(\n\rscanned_bytes\x18\x06 \x01(\x03H\x00R\x0cscannedBytes\x88\x01\x01\x129\n\nscanned_to\x18\x07 \x01(\x0b2\x1a.google.protobuf.TimestampR\tscannedTo\x124\n\x08decoding\x18\x08 \x01(\x0b2\x18.malachi.v1.DecodeReportR\x08decodingB\x10\n\x0e_scanned_bytes2\xb8\x02\n\x0cFetchService\x12A\n\x05Fetch\x12\x18.malachi.v1.FetchRequest\x1a\x19.malachi.v1.FetchResponse"\x03\x90\x02\x01\x12J\n\tSubscribe\x12\x1c.malachi.v1.SubscribeRequest\x1a\x1d.malachi.v1.SubscribeResponse0\x01\x12M\n\tGetCursor\x12\x1c.malachi.v1.GetCursorRequest\x1a\x1d.malachi.v1.GetCursorResponse"\x03\x90\x02\x01\x12J\n\x08ReadLast\x12\x1b.malachi.v1.ReadLastRequest\x1a\x1c.malachi.v1.ReadLastResponse"\x03\x90\x02\x01B;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
+    b'\n\x16malachi/v1/fetch.proto\x12\nmalachi.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto"\x7f\n\rStartPosition\x12\x1c\n\x08earliest\x18\x01 \x01(\x08H\x00R\x08earliest\x12\x18\n\x06latest\x18\x02 \x01(\x08H\x00R\x06latest\x120\n\x04time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampH\x00R\x04timeB\x04\n\x02at"\x91\x03\n\x06Filter\x12%\n\x03key\x18\x01 \x01(\x0b2\x13.malachi.v1.PayloadR\x03key\x122\n\nkey_prefix\x18\x02 \x01(\x0b2\x13.malachi.v1.PayloadR\tkeyPrefix\x12,\n\x07headers\x18\x03 \x03(\x0b2\x12.malachi.v1.HeaderR\x07headers\x12/\n\x08contains\x18\x04 \x01(\x0b2\x13.malachi.v1.PayloadR\x08contains\x127\n\ttime_from\x18\x05 \x01(\x0b2\x1a.google.protobuf.TimestampR\x08timeFrom\x129\n\ntime_until\x18\x06 \x01(\x0b2\x1a.google.protobuf.TimestampR\ttimeUntil\x12#\n\runescape_json\x18\x07 \x01(\x08R\x0cunescapeJson\x124\n\x0bdecoded_key\x18\x08 \x01(\x0b2\x13.malachi.v1.PayloadR\ndecodedKey"\xd2\x03\n\x0cFetchRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n\x06cursor\x18\x02 \x01(\tR\x06cursor\x12/\n\x05start\x18\x03 \x01(\x0b2\x19.malachi.v1.StartPositionR\x05start\x12\x1f\n\x0bmax_records\x18\x04 \x01(\x05R\nmaxRecords\x12\x1b\n\tmax_bytes\x18\x05 \x01(\x05R\x08maxBytes\x12\x17\n\x07wait_ms\x18\x06 \x01(\x05R\x06waitMs\x120\n\x08encoding\x18\x07 \x01(\x0e2\x14.malachi.v1.EncodingR\x08encoding\x12\x1e\n\x0bfail_on_gap\x18\x08 \x01(\x08R\tfailOnGap\x12 \n\x0cwant_at_tail\x18\t \x01(\x08R\nwantAtTail\x12\x10\n\x03end\x18\n \x01(\tR\x03end\x12*\n\x06filter\x18\x0b \x01(\x0b2\x12.malachi.v1.FilterR\x06filter\x12#\n\rbatch_version\x18\x0c \x01(\rR\x0cbatchVersion\x12\x16\n\x06decode\x18\r \x01(\x08R\x06decode\x12\x1d\n\nkey_cursor\x18\x0e \x01(\x08R\tkeyCursor"\x93\x03\n\rFetchResponse\x123\n\x07records\x18\x01 \x03(\x0b2\x19.malachi.v1.FetchedRecordR\x07records\x12.\n\x07batches\x18\x02 \x03(\x0b2\x14.malachi.v1.RawBatchR\x07batches\x12\x16\n\x06cursor\x18\x03 \x01(\tR\x06cursor\x12#\n\x04gaps\x18\x04 \x03(\x0b2\x0f.malachi.v1.GapR\x04gaps\x12\x1c\n\x07at_tail\x18\x05 \x01(\x08H\x00R\x06atTail\x88\x01\x01\x12\x16\n\x06server\x18\x06 \x01(\tR\x06server\x12,\n\x05spans\x18\x07 \x03(\x0b2\x16.malachi.v1.RecordSpanR\x05spans\x12(\n\rscanned_bytes\x18\x08 \x01(\x03H\x01R\x0cscannedBytes\x88\x01\x01\x124\n\x08decoding\x18\t \x01(\x0b2\x18.malachi.v1.DecodeReportR\x08decodingB\n\n\x08_at_tailB\x10\n\x0e_scanned_bytes"a\n\x0cDecodeReport\x12\x16\n\x06failed\x18\x01 \x01(\x05R\x06failed\x12\x16\n\x06reason\x18\x02 \x01(\tR\x06reason\x12!\n\x0cmatched_keys\x18\x03 \x01(\x08R\x0bmatchedKeys"_\n\tSchemaUse\x12\x0e\n\x02id\x18\x01 \x01(\x05R\x02id\x12\x12\n\x04type\x18\x02 \x01(\tR\x04type\x12\x14\n\x05error\x18\x03 \x01(\tR\x05error\x12\x18\n\x07message\x18\x04 \x01(\tR\x07message"j\n\nRecordSpan\x12*\n\x05slice\x18\x01 \x01(\x0b2\x14.malachi.v1.KeySliceR\x05slice\x12\x16\n\x06offset\x18\x02 \x01(\x04R\x06offset\x12\x18\n\x07records\x18\x03 \x01(\x05R\x07records"\xa9\x04\n\rFetchedRecord\x12%\n\x03key\x18\x01 \x01(\x0b2\x13.malachi.v1.PayloadR\x03key\x12)\n\x05value\x18\x02 \x01(\x0b2\x13.malachi.v1.PayloadR\x05value\x12,\n\x07headers\x18\x03 \x03(\x0b2\x12.malachi.v1.HeaderR\x07headers\x12.\n\x04time\x18\x04 \x01(\x0b2\x1a.google.protobuf.TimestampR\x04time\x12;\n\x0bappend_time\x18\x05 \x01(\x0b2\x1a.google.protobuf.TimestampR\nappendTime\x12\x0e\n\x02id\x18\x06 \x01(\tR\x02id\x12$\n\x0bvalue_bytes\x18\x07 \x01(\x05H\x00R\nvalueBytes\x88\x01\x01\x12\x1c\n\ttombstone\x18\x08 \x01(\x08R\ttombstone\x12!\n\tpartition\x18\t \x01(\x05H\x01R\tpartition\x88\x01\x01\x12\x1b\n\x06offset\x18\n \x01(\x03H\x02R\x06offset\x88\x01\x01\x124\n\nkey_schema\x18\x0b \x01(\x0b2\x15.malachi.v1.SchemaUseR\tkeySchema\x128\n\x0cvalue_schema\x18\x0c \x01(\x0b2\x15.malachi.v1.SchemaUseR\x0bvalueSchemaB\x0e\n\x0c_value_bytesB\x0c\n\n_partitionB\t\n\x07_offset"\xb9\x01\n\x08RawBatch\x12\x12\n\x04data\x18\x01 \x01(\x0cR\x04data\x12!\n\x0cskip_records\x18\x02 \x01(\x05R\x0bskipRecords\x12!\n\tpartition\x18\x03 \x01(\x05H\x00R\tpartition\x88\x01\x01\x12/\n\x11kafka_base_offset\x18\x04 \x01(\x03H\x01R\x0fkafkaBaseOffset\x88\x01\x01B\x0c\n\n_partitionB\x14\n\x12_kafka_base_offset"\xac\x03\n\x10SubscribeRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n\x06cursor\x18\x02 \x01(\tR\x06cursor\x12/\n\x05start\x18\x03 \x01(\x0b2\x19.malachi.v1.StartPositionR\x05start\x120\n\x08encoding\x18\x04 \x01(\x0e2\x14.malachi.v1.EncodingR\x08encoding\x12\x1f\n\x0bmax_records\x18\x05 \x01(\x05R\nmaxRecords\x12\x1b\n\tmax_bytes\x18\x06 \x01(\x05R\x08maxBytes\x12\x1e\n\x0bfail_on_gap\x18\x07 \x01(\x08R\tfailOnGap\x12!\n\x0cheartbeat_ms\x18\x08 \x01(\x05R\x0bheartbeatMs\x12*\n\x06filter\x18\t \x01(\x0b2\x12.malachi.v1.FilterR\x06filter\x12#\n\rbatch_version\x18\n \x01(\rR\x0cbatchVersion\x12\x16\n\x06decode\x18\x0b \x01(\x08R\x06decode\x12\x1d\n\nkey_cursor\x18\x0c \x01(\x08R\tkeyCursor"`\n\x11SubscribeResponse\x12-\n\x04page\x18\x01 \x01(\x0b2\x19.malachi.v1.FetchResponseR\x04page\x12\x1c\n\theartbeat\x18\x02 \x01(\x08R\theartbeat"\x81\x02\n\x10GetCursorRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12/\n\x05start\x18\x02 \x01(\x0b2\x19.malachi.v1.StartPositionR\x05start\x12\x16\n\x06cursor\x18\x03 \x01(\tR\x06cursor\x123\n\tdelivered\x18\x04 \x03(\x0b2\x15.malachi.v1.DeliveredR\tdelivered\x12\x1f\n\x0ballow_stale\x18\x05 \x01(\x08R\nallowStale\x128\n\ttimestamp\x18\x06 \x01(\x0b2\x1a.google.protobuf.TimestampR\ttimestamp"O\n\tDelivered\x12*\n\x05slice\x18\x01 \x01(\x0b2\x14.malachi.v1.KeySliceR\x05slice\x12\x16\n\x06offset\x18\x02 \x01(\x04R\x06offset"h\n\x11GetCursorResponse\x12\x16\n\x06cursor\x18\x01 \x01(\tR\x06cursor\x12\x18\n\x07servers\x18\x02 \x03(\tR\x07servers\x12!\n\x0cby_timestamp\x18\x03 \x01(\x08R\x0bbyTimestamp"\x92\x02\n\x0fReadLastRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05count\x18\x02 \x01(\x05R\x05count\x12\x16\n\x06before\x18\x03 \x01(\tR\x06before\x120\n\x08encoding\x18\x04 \x01(\x0e2\x14.malachi.v1.EncodingR\x08encoding\x12&\n\x0fmax_value_bytes\x18\x05 \x01(\x05R\rmaxValueBytes\x12*\n\x06filter\x18\x06 \x01(\x0b2\x12.malachi.v1.FilterR\x06filter\x12\x16\n\x06decode\x18\x07 \x01(\x08R\x06decode\x12\x1d\n\nkey_cursor\x18\x08 \x01(\x08R\tkeyCursor"\xf1\x02\n\x10ReadLastResponse\x123\n\x07records\x18\x01 \x03(\x0b2\x19.malachi.v1.FetchedRecordR\x07records\x12!\n\x0cstart_cursor\x18\x02 \x01(\tR\x0bstartCursor\x12\x16\n\x06cursor\x18\x03 \x01(\tR\x06cursor\x12\x1b\n\thas_older\x18\x04 \x01(\x08R\x08hasOlder\x12#\n\x04gaps\x18\x05 \x03(\x0b2\x0f.malachi.v1.GapR\x04gaps\x12(\n\rscanned_bytes\x18\x06 \x01(\x03H\x00R\x0cscannedBytes\x88\x01\x01\x129\n\nscanned_to\x18\x07 \x01(\x0b2\x1a.google.protobuf.TimestampR\tscannedTo\x124\n\x08decoding\x18\x08 \x01(\x0b2\x18.malachi.v1.DecodeReportR\x08decodingB\x10\n\x0e_scanned_bytes2\xb8\x02\n\x0cFetchService\x12A\n\x05Fetch\x12\x18.malachi.v1.FetchRequest\x1a\x19.malachi.v1.FetchResponse"\x03\x90\x02\x01\x12J\n\tSubscribe\x12\x1c.malachi.v1.SubscribeRequest\x1a\x1d.malachi.v1.SubscribeResponse0\x01\x12M\n\tGetCursor\x12\x1c.malachi.v1.GetCursorRequest\x1a\x1d.malachi.v1.GetCursorResponse"\x03\x90\x02\x01\x12J\n\x08ReadLast\x12\x1b.malachi.v1.ReadLastRequest\x1a\x1c.malachi.v1.ReadLastResponse"\x03\x90\x02\x01B;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
     [
         timestamp_pb.desc(),
         common_pb.desc(),

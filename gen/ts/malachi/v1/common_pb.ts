@@ -470,7 +470,7 @@ export enum Reason {
   INVALID_TOPIC_NAME = 2,
 
   /**
-   * The cursor is malformed or belongs to another topic. Use an unmodified cursor or a start
+   * The cursor is malformed or belongs to another topic or key. Use an unmodified cursor or a start
    * position.
    *
    * @generated from enum value: INVALID_CURSOR = 3;

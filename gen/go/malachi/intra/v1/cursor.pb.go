@@ -234,6 +234,61 @@ func (x *MemberCursor) GetAt() *Cursor {
 	return nil
 }
 
+// KeyCursor is the body of the cursor of a consumer of one key; from level 22.
+type KeyCursor struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The key's position in the keyspace.
+	KeyHash uint64 `protobuf:"fixed64,1,opt,name=key_hash,json=keyHash,proto3" json:"key_hash,omitempty"`
+	// The position that holds the key, or all positions while the key can be in any range.
+	At            *Cursor `protobuf:"bytes,2,opt,name=at,proto3" json:"at,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KeyCursor) Reset() {
+	*x = KeyCursor{}
+	mi := &file_malachi_internal_v1_cursor_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KeyCursor) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KeyCursor) ProtoMessage() {}
+
+func (x *KeyCursor) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_cursor_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KeyCursor.ProtoReflect.Descriptor instead.
+func (*KeyCursor) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_cursor_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *KeyCursor) GetKeyHash() uint64 {
+	if x != nil {
+		return x.KeyHash
+	}
+	return 0
+}
+
+func (x *KeyCursor) GetAt() *Cursor {
+	if x != nil {
+		return x.At
+	}
+	return nil
+}
+
 var File_malachi_internal_v1_cursor_proto protoreflect.FileDescriptor
 
 const file_malachi_internal_v1_cursor_proto_rawDesc = "" +
@@ -255,7 +310,10 @@ const file_malachi_internal_v1_cursor_proto_rawDesc = "" +
 	"\n" +
 	"generation\x18\x02 \x01(\x04R\n" +
 	"generation\x12+\n" +
-	"\x02at\x18\x03 \x01(\v2\x1b.malachi.internal.v1.CursorR\x02atB?Z=github.com/malachilog/malachi/gen/go/malachi/intra/v1;intrav1b\x06proto3"
+	"\x02at\x18\x03 \x01(\v2\x1b.malachi.internal.v1.CursorR\x02at\"S\n" +
+	"\tKeyCursor\x12\x19\n" +
+	"\bkey_hash\x18\x01 \x01(\x06R\akeyHash\x12+\n" +
+	"\x02at\x18\x02 \x01(\v2\x1b.malachi.internal.v1.CursorR\x02atB?Z=github.com/malachilog/malachi/gen/go/malachi/intra/v1;intrav1b\x06proto3"
 
 var (
 	file_malachi_internal_v1_cursor_proto_rawDescOnce sync.Once
@@ -269,20 +327,22 @@ func file_malachi_internal_v1_cursor_proto_rawDescGZIP() []byte {
 	return file_malachi_internal_v1_cursor_proto_rawDescData
 }
 
-var file_malachi_internal_v1_cursor_proto_msgTypes = make([]protoimpl.MessageInfo, 3)
+var file_malachi_internal_v1_cursor_proto_msgTypes = make([]protoimpl.MessageInfo, 4)
 var file_malachi_internal_v1_cursor_proto_goTypes = []any{
 	(*Cursor)(nil),         // 0: malachi.internal.v1.Cursor
 	(*CursorPosition)(nil), // 1: malachi.internal.v1.CursorPosition
 	(*MemberCursor)(nil),   // 2: malachi.internal.v1.MemberCursor
+	(*KeyCursor)(nil),      // 3: malachi.internal.v1.KeyCursor
 }
 var file_malachi_internal_v1_cursor_proto_depIdxs = []int32{
 	1, // 0: malachi.internal.v1.Cursor.positions:type_name -> malachi.internal.v1.CursorPosition
 	0, // 1: malachi.internal.v1.MemberCursor.at:type_name -> malachi.internal.v1.Cursor
-	2, // [2:2] is the sub-list for method output_type
-	2, // [2:2] is the sub-list for method input_type
-	2, // [2:2] is the sub-list for extension type_name
-	2, // [2:2] is the sub-list for extension extendee
-	0, // [0:2] is the sub-list for field type_name
+	0, // 2: malachi.internal.v1.KeyCursor.at:type_name -> malachi.internal.v1.Cursor
+	3, // [3:3] is the sub-list for method output_type
+	3, // [3:3] is the sub-list for method input_type
+	3, // [3:3] is the sub-list for extension type_name
+	3, // [3:3] is the sub-list for extension extendee
+	0, // [0:3] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_cursor_proto_init() }
@@ -296,7 +356,7 @@ func file_malachi_internal_v1_cursor_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_internal_v1_cursor_proto_rawDesc), len(file_malachi_internal_v1_cursor_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   3,
+			NumMessages:   4,
 			NumExtensions: 0,
 			NumServices:   0,
 		},
