@@ -22,8 +22,10 @@ const (
 )
 
 type EnsureHeadRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Range         *RangeKey              `protobuf:"bytes,1,opt,name=range,proto3" json:"range,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Range *RangeKey              `protobuf:"bytes,1,opt,name=range,proto3" json:"range,omitempty"`
+	// See OpenReplicaRequest.
+	InReserve     bool `protobuf:"varint,2,opt,name=in_reserve,json=inReserve,proto3" json:"in_reserve,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -63,6 +65,13 @@ func (x *EnsureHeadRequest) GetRange() *RangeKey {
 		return x.Range
 	}
 	return nil
+}
+
+func (x *EnsureHeadRequest) GetInReserve() bool {
+	if x != nil {
+		return x.InReserve
+	}
+	return false
 }
 
 type EnsureHeadResponse struct {
@@ -655,9 +664,11 @@ var File_malachi_internal_v1_coordinator_proto protoreflect.FileDescriptor
 
 const file_malachi_internal_v1_coordinator_proto_rawDesc = "" +
 	"\n" +
-	"%malachi/internal/v1/coordinator.proto\x12\x13malachi.internal.v1\x1a\"malachi/internal/v1/metadata.proto\"H\n" +
+	"%malachi/internal/v1/coordinator.proto\x12\x13malachi.internal.v1\x1a\"malachi/internal/v1/metadata.proto\"g\n" +
 	"\x11EnsureHeadRequest\x123\n" +
-	"\x05range\x18\x01 \x01(\v2\x1d.malachi.internal.v1.RangeKeyR\x05range\".\n" +
+	"\x05range\x18\x01 \x01(\v2\x1d.malachi.internal.v1.RangeKeyR\x05range\x12\x1d\n" +
+	"\n" +
+	"in_reserve\x18\x02 \x01(\bR\tinReserve\".\n" +
 	"\x12EnsureHeadResponse\x12\x18\n" +
 	"\asegment\x18\x01 \x01(\rR\asegment\"{\n" +
 	"\x12RequestPassRequest\x129\n" +

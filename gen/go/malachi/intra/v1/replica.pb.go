@@ -715,7 +715,10 @@ type OpenReplicaRequest struct {
 	Set    []uint64               `protobuf:"fixed64,2,rep,packed,name=set,proto3" json:"set,omitempty"`
 	Quorum uint32                 `protobuf:"varint,3,opt,name=quorum,proto3" json:"quorum,omitempty"`
 	// The primary's boot number in the metadata.
-	Boot          uint64 `protobuf:"varint,4,opt,name=boot,proto3" json:"boot,omitempty"`
+	Boot uint64 `protobuf:"varint,4,opt,name=boot,proto3" json:"boot,omitempty"`
+	// The segment is needed for a producer table, so a full disk opens it in its reserve. Versions
+	// before 0.7.0 ignore this field.
+	InReserve     bool `protobuf:"varint,5,opt,name=in_reserve,json=inReserve,proto3" json:"in_reserve,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -776,6 +779,13 @@ func (x *OpenReplicaRequest) GetBoot() uint64 {
 		return x.Boot
 	}
 	return 0
+}
+
+func (x *OpenReplicaRequest) GetInReserve() bool {
+	if x != nil {
+		return x.InReserve
+	}
+	return false
 }
 
 type OpenReplicaResponse struct {
@@ -2797,12 +2807,14 @@ const file_malachi_internal_v1_replica_proto_rawDesc = "" +
 	"\vappend_time\x18\x04 \x01(\x10R\n" +
 	"appendTime\x12\x1c\n" +
 	"\tduplicate\x18\x05 \x01(\bR\tduplicate\x12D\n" +
-	"\x0eoriginal_range\x18\x06 \x01(\v2\x1d.malachi.internal.v1.RangeKeyR\roriginalRange\"j\n" +
+	"\x0eoriginal_range\x18\x06 \x01(\v2\x1d.malachi.internal.v1.RangeKeyR\roriginalRange\"\x89\x01\n" +
 	"\x12OpenReplicaRequest\x12\x16\n" +
 	"\x06header\x18\x01 \x01(\fR\x06header\x12\x10\n" +
 	"\x03set\x18\x02 \x03(\x06R\x03set\x12\x16\n" +
 	"\x06quorum\x18\x03 \x01(\rR\x06quorum\x12\x12\n" +
-	"\x04boot\x18\x04 \x01(\x04R\x04boot\"\x15\n" +
+	"\x04boot\x18\x04 \x01(\x04R\x04boot\x12\x1d\n" +
+	"\n" +
+	"in_reserve\x18\x05 \x01(\bR\tinReserve\"\x15\n" +
 	"\x13OpenReplicaResponse\"[\n" +
 	"\n" +
 	"AskRequest\x129\n" +
