@@ -28,7 +28,7 @@ import (
 
 func TestEveryRouteHasARule(t *testing.T) {
 	inv.Covers(t, "INV-O4")
-	services := fetch.MountKeyRoute(
+	services := fetch.MountRoutes(
 		rpc.Services{Produce: api.UnimplementedProduceServiceHandler{}, Routes: rest.Routes(rest.Deps{})}, nil)
 	guarded := rpc.Patterns(ingest.Mount(services, nil, nil))
 	operations := ops.New(ops.Config{}, ops.Deps{})

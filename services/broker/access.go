@@ -83,3 +83,10 @@ func (b *Broker) wireAccess() {
 		ClusterName: b.cfg.ClusterName, ClientCA: b.cfg.TLS.ClientCA != "",
 	}, users.Deps{ControlPlane: b.cp, Gate: b.gate, Peers: b.net.peers, Issuers: b.oidc})
 }
+
+// watchAccess tells the gate about changes of the users, so that it can end their streams.
+func (b *Broker) watchAccess(ctx context.Context) {
+	changed, done := b.cp.StateChanged()
+	defer done()
+	b.gate.WatchState(ctx, changed)
+}

@@ -62,7 +62,7 @@ func (b *Broker) startFrontend() {
 	b.setStartupStep("the broker is starting")
 	// The HTTP routes must exist too: after a 404, senders drop their data, and readers take a key
 	// or a schema to be absent.
-	starting := rpc.Handler(ingest.Mount(fetch.MountKeyRoute(rpc.Services{
+	starting := rpc.Handler(ingest.Mount(fetch.MountRoutes(rpc.Services{
 		Routes:  rest.Routes(rest.Deps{}),
 		Produce: malachiv1connect.UnimplementedProduceServiceHandler{},
 		Fetch:   malachiv1connect.UnimplementedFetchServiceHandler{},
@@ -75,6 +75,9 @@ func (b *Broker) startFrontend() {
 		Origins:   b.cfg.AllowedOrigins,
 		Hosts:     b.cfg.HostAllowlist(b.cfg.API),
 		Refuse: func() error {
+			if b.backgroundCtx.Err() != nil {
+				return &rpc.Error{Reason: v1.Reason_SHUTTING_DOWN, Text: "the broker has stopped", Retry: time.Second}
+			}
 			err := b.checkStarted()
 			if err == nil { // startup completed during this request
 				return fmt.Errorf("the broker has just finished starting; retry: %w", storage.ErrUnavailable)
@@ -167,14 +170,14 @@ func (b *Broker) serveAPI(api rpc.Services) {
 		Origins:   b.cfg.AllowedOrigins,
 		Hosts:     b.cfg.HostAllowlist(b.cfg.API),
 	})
+	refusing := *b.frontend.handler.Load() // it answers each protocol in the form that its clients retry
 	h := http.Handler(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		select {
 		case <-b.frontend.running:
 			services.ServeHTTP(w, r)
 		case <-r.Context().Done():
 		case <-b.backgroundCtx.Done():
-			w.Header().Set("Retry-After", "1")
-			http.Error(w, "the broker has stopped", http.StatusServiceUnavailable)
+			refusing.ServeHTTP(w, r)
 		}
 	}))
 	b.frontend.handler.Store(&h)

@@ -56,6 +56,7 @@ func (b *Broker) startJobs(ctx context.Context, loops *errgroup.Group) {
 	start("group-expiry", b.expireGroups)
 	start("timestamp-index", b.indexTimestamps)
 	start("group-lag", b.groups.RunLagLoop)
+	start("stream-authorization", b.watchAccess)
 	start("shortage-log", b.logShortages)
 	if b.deps.ReloadRepairRate != nil {
 		start("config-reload", b.reloadRepairRate)

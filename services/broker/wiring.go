@@ -206,6 +206,7 @@ func (b *Broker) wireAPI(zoneMap *zones.Map) rpc.Services {
 		Servers:         b.listAPIURLs,
 		NewDecoder:      b.schemas.NewDecoder,
 		ObserveDecoding: b.telemetry.Decoded,
+		Level:           func() storage.Level { return b.cp.CachedState().Level },
 		Blocked:         b.coord.Blocked,
 		Closing:         b.closing,
 		Observe:         b.telemetry.Fetched,
@@ -306,7 +307,7 @@ func (b *Broker) wireAPI(zoneMap *zones.Map) rpc.Services {
 		Routes:      rest.Routes(rest.Deps{Store: b.cp, Schemas: b.schemas, Logger: b.log}),
 	}
 	b.wireKafka(appender, adminAPI)
-	return ingest.Mount(fetch.MountKeyRoute(api, pages), appender, ingest.NewReporter(b.log, b.telemetry))
+	return ingest.Mount(fetch.MountRoutes(api, pages), appender, ingest.NewReporter(b.log, b.telemetry))
 }
 
 func (b *Broker) registerGauges() error {

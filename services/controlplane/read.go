@@ -143,6 +143,10 @@ func (c *Core) read(ctx context.Context, shard uint64) (any, error) {
 // Close it when done.
 func (c *Core) Watch() *watch.Watcher { return c.changes.Watch() }
 
+// StateChanged returns a channel that is signaled after each change of CachedState, until done is
+// called.
+func (c *Core) StateChanged() (changed <-chan struct{}, done func()) { return c.roots.Wait() }
+
 // notifyAllWatchers wakes all watchers of topics and consumer groups.
 func (c *Core) notifyAllWatchers() {
 	c.changes.PublishAll()

@@ -42,6 +42,7 @@ type backwardReader struct {
 	replicas   Replicas
 	mayMatchIn func(storage.Slice) bool   // other ranges count as exhausted
 	key        []byte                     // of the filter, or nil
+	cursorKey  *storage.Position          // Frontier.Key of the cursors
 	skips      func(*metadata.Range) bool // if not nil, these ranges count as exhausted too
 	tails      []*rangeTail
 	settled    int // how many tails were exhausted when enterParents last found nothing to do
@@ -89,7 +90,11 @@ func (t *rangeTail) latestTime() storage.Time {
 // newBackwardReader starts at end, whose positions must each cover a whole range of t.
 func newBackwardReader(s *Service, t *metadata.Topic, end frontier.Frontier, page *lastPage) *backwardReader {
 	b := &backwardReader{
-		s: s, topic: t, replicas: s.chooseReplicas(page.ticket), mayMatchIn: page.scanner.MayMatchIn,
+		s:          s,
+		topic:      t,
+		replicas:   s.chooseReplicas(page.ticket),
+		mayMatchIn: page.scanner.MayMatchIn,
+		cursorKey:  end.Key,
 	}
 	if page.filter.HasKey() {
 		b.key = page.filter.Key
@@ -112,7 +117,7 @@ func (b *backwardReader) newTail(r *metadata.Range, offset storage.Offset) *rang
 }
 
 func (b *backwardReader) frontier() frontier.Frontier {
-	f := frontier.Frontier{Topic: b.topic.UID, Since: b.topic.Compaction.Finished}
+	f := frontier.Frontier{Topic: b.topic.UID, Since: b.topic.Compaction.Finished, Key: b.cursorKey}
 	for _, t := range b.tails {
 		f.Positions = append(f.Positions, frontier.Position{Range: t.r.ID, Slice: t.r.Slice, Offset: t.offset})
 	}
@@ -193,6 +198,16 @@ func (b *backwardReader) hidesParents(r *metadata.Range) bool {
 	return b.key != nil && max(r.Start, r.Trimmed) > 0 && b.mayMatchIn(r.KeySlice()) && r.KeySlice() == r.Slice
 }
 
+// visits reports whether the walk ever has a tail in a range. A key cursor has no position in the
+// ranges of other keys.
+func (b *backwardReader) visits(id storage.RangeID) bool {
+	if b.cursorKey == nil {
+		return true
+	}
+	r := b.topic.Range(id)
+	return r == nil || b.mayMatchIn(r.KeySlice())
+}
+
 // enterParents replaces exhausted ranges with the ends of their parents, and reports whether it
 // replaced any.
 func (b *backwardReader) enterParents() (moved bool) {
@@ -202,7 +217,7 @@ func (b *backwardReader) enterParents() (moved bool) {
 			exhausted[t.r.ID] = true
 		}
 	}
-	pending := func(id storage.RangeID) bool { return !exhausted[id] }
+	pending := func(id storage.RangeID) bool { return !exhausted[id] && b.visits(id) }
 	var entered []*rangeTail
 	replaced := map[storage.RangeID]bool{}
 	for _, t := range b.tails {
@@ -213,6 +228,9 @@ func (b *backwardReader) enterParents() (moved bool) {
 			continue
 		}
 		for _, p := range t.r.Parents {
+			if !b.visits(p.Range) {
+				continue
+			}
 			parent := b.topic.Range(p.Range)
 			entered = append(entered, b.newTail(parent, parent.SealedEnd.Next()))
 			for _, child := range parent.Children {

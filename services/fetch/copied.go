@@ -69,6 +69,7 @@ func (p *lastPage) scanLastBatch(ctx context.Context, walk *backwardReader, t *r
 func (b *backwardReader) fork(skips func(*metadata.Range) bool) *backwardReader {
 	out := &backwardReader{
 		s: b.s, topic: b.topic, replicas: b.replicas, mayMatchIn: b.mayMatchIn, key: b.key, skips: skips,
+		cursorKey: b.cursorKey,
 	}
 	for _, t := range b.tails {
 		out.tails = append(out.tails, out.newTail(t.r, t.offset))

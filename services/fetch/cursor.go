@@ -20,11 +20,11 @@ import (
 
 // resolveStart finds the topic and the position to read from.
 func (s *Service) resolveStart(
-	ctx context.Context, name, cursor string, start *v1.StartPosition,
+	ctx context.Context, name, cursor string, start *v1.StartPosition, scope keyScope,
 ) (t *metadata.Topic, f frontier.Frontier, err error) {
 	if t, ok := s.deps.Topics.CachedTopic(name); ok && cursor != "" {
 		// Older metadata would serve values that the cursor is assumed not to have seen.
-		if f, err = parseCursor(t, cursor); err == nil && f.Since <= t.Compaction.Finished {
+		if f, err = parseCursor(t, cursor, scope); err == nil && f.Since <= t.Compaction.Finished {
 			return t, f, nil
 		}
 	}
@@ -36,26 +36,32 @@ func (s *Service) resolveStart(
 		return nil, f, err
 	}
 	if cursor == "" {
-		f, err = s.frontierAtStart(ctx, t, start)
+		f, err = s.frontierAtStart(ctx, t, start, scope)
 		return t, f, err
 	}
-	f, err = parseCursor(t, cursor)
+	f, err = parseCursor(t, cursor, scope)
 	f.Since = min(f.Since, t.Compaction.Finished) // a restore can undo passes
 	return t, f, badCursor(err)
 }
 
-func parseCursor(t *metadata.Topic, token string) (frontier.Frontier, error) {
+func parseCursor(t *metadata.Topic, token string, scope keyScope) (frontier.Frontier, error) {
 	if _, ok := partition.ParseCursor(token); ok {
 		return frontier.Frontier{}, fmt.Errorf("PARTITION@OFFSET can only start a Fetch, end one in the same "+
 			"partition, or reset a group: %w", frontier.ErrMalformed)
 	}
-	f, err := frontier.Parse(token, t.UID)
+	f, err := frontier.ParseAny(token, t.UID)
 	if err != nil {
 		return f, err
 	}
+	if err := scope.check(&f); err != nil {
+		return f, err
+	}
 	f.Join()
-	err = f.Fit(metadata.Lineage{Topic: t})
-	return f, err
+	if err := f.Fit(metadata.Lineage{Topic: t}); err != nil {
+		return f, err
+	}
+	scope.convert(t, &f)
+	return f, nil
 }
 
 // readTopic is a linearizable read that fails immediately on an isolated broker.
@@ -127,7 +133,7 @@ func (s *Service) checkEnd(
 	if storage.EndBefore(p.Offset) <= end || r.Restored {
 		return s.asBlockedError(r, storage.ErrStaleRoute) // the next attempt has the new metadata
 	}
-	nearest := frontier.Frontier{Topic: t.UID, Positions: slices.Clone(f.Positions), Since: f.Since}
+	nearest := frontier.Frontier{Topic: t.UID, Positions: slices.Clone(f.Positions), Since: f.Since, Key: f.Key}
 	nearest.Positions[slices.Index(f.Positions, *p)].Offset = end.Next()
 	return badCursor(&frontier.BeyondEndError{Position: *p, End: end, Nearest: nearest})
 }

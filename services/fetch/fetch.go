@@ -13,7 +13,6 @@ import (
 	"time"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/internal/core/frontier"
 	"github.com/malachilog/malachi/internal/core/partition"
 	"github.com/malachilog/malachi/internal/pause"
@@ -115,6 +114,8 @@ type Deps struct {
 	// do not mention other brokers.
 	API     func(storage.BrokerID) string
 	Servers func() []string
+	// Level returns the cluster's feature level. It is required for requests with `key_cursor`.
+	Level func() storage.Level
 	// Blocked returns the reason why a range is blocked, or "".
 	Blocked func(storage.RangeID) string
 	// Closing is closed when the broker drains: waits and streams end.
@@ -149,6 +150,7 @@ func New(deps Deps) *Service {
 // request is a checked FetchRequest.
 type request struct {
 	Options
+	scope        keyScope
 	encoding     v1.Encoding
 	decode       bool
 	batchVersion uint32 // the newest that a RAW client can read
@@ -189,7 +191,10 @@ func (s *Service) parseRequest(ctx context.Context, req *v1.FetchRequest) (r req
 	r.encoding = resolveEncoding(ctx, req.GetEncoding())
 	r.FailOnGap, r.WantTail = req.GetFailOnGap(), req.GetWantAtTail()
 	r.batchVersion, r.decode = max(1, req.GetBatchVersion()), req.GetDecode()
-	r.Filter, err = parseFilter(req.GetFilter())
+	if r.Filter, err = parseFilter(req.GetFilter()); err != nil {
+		return r, err
+	}
+	r.scope, err = s.parseKeyScope(r.Filter, req.GetKeyCursor())
 	return r, err
 }
 
@@ -202,20 +207,23 @@ func (s *Service) Fetch(ctx context.Context, req *v1.FetchRequest) (*v1.FetchRes
 	if from, ok := partition.ParseCursor(req.GetCursor()); ok {
 		return s.fetchPartition(ctx, req, from, r)
 	}
-	t, f, err := s.resolveStart(ctx, req.GetTopic(), req.GetCursor(), req.GetStart())
+	t, f, err := s.resolveStart(ctx, req.GetTopic(), req.GetCursor(), req.GetStart(), r.scope)
 	if err != nil {
 		return nil, err
 	}
 	if req.GetEnd() != "" {
 		r.Part.End = new(frontier.Frontier)
 		t, err = s.confirmFailure(ctx, t, func(t *metadata.Topic) (err error) {
-			if *r.Part.End, err = parseCursor(t, req.GetEnd()); err != nil {
+			if *r.Part.End, err = parseCursor(t, req.GetEnd(), r.scope); err != nil {
 				err = fmt.Errorf("end: %w", err)
 			}
 			return badCursor(err)
 		})
 		if err != nil {
 			return nil, err
+		}
+		if key := r.Part.End.Key; key != nil { // the other keys have no end
+			f.Follow(*key, metadata.Lineage{Topic: t})
 		}
 	}
 	return s.fetchPage(ctx, admission.From(ctx), t, &f, r)
@@ -530,11 +538,11 @@ func (s *Service) GetCursor(ctx context.Context, req *v1.GetCursorRequest) (*v1.
 		}
 		return s.newCursorResponse(c.String()), nil
 	}
-	t, f, err := s.resolveStart(ctx, req.GetTopic(), req.GetCursor(), req.GetStart())
+	t, f, err := s.resolveStart(ctx, req.GetTopic(), req.GetCursor(), req.GetStart(), keyScope{anyKey: true})
 	if errors.Is(err, storage.ErrUnavailable) && req.GetAllowStale() && req.GetCursor() == "" {
 		if cached, ok := s.deps.Topics.CachedTopic(req.GetTopic()); ok && !s.meansLatest(req.GetStart()) {
 			t = cached
-			f, err = s.frontierAtStart(ctx, t, req.GetStart())
+			f, err = s.frontierAtStart(ctx, t, req.GetStart(), keyScope{})
 		}
 	}
 	if err == nil && len(req.GetDelivered()) > 0 {
@@ -556,59 +564,4 @@ func (s *Service) newCursorResponse(cursor string) *v1.GetCursorResponse {
 		out.Servers = s.deps.Servers()
 	}
 	return out
-}
-
-// Subscribe streams pages, and heartbeats while there is nothing. It ends with an error that says
-// why; the last cursor resumes it.
-func (s *Service) Subscribe(
-	ctx context.Context, req *v1.SubscribeRequest, stream malachiv1connect.FetchServiceSubscribeServerStream,
-) error {
-	r, err := s.parseRequest(ctx, &v1.FetchRequest{
-		Encoding:     req.GetEncoding(),
-		BatchVersion: req.GetBatchVersion(),
-		MaxRecords:   req.GetMaxRecords(),
-		MaxBytes:     req.GetMaxBytes(),
-		FailOnGap:    req.GetFailOnGap(),
-		Filter:       req.GetFilter(),
-		Decode:       req.GetDecode(),
-	})
-	if err != nil {
-		return err
-	}
-	heartbeat, err := parseLimit("heartbeat_ms", req.GetHeartbeatMs(), int(defaultHeartbeat/time.Millisecond),
-		int(maxWait/time.Millisecond))
-	if err != nil {
-		return err
-	}
-	if r.Wait = time.Duration(heartbeat) * time.Millisecond; r.Wait < minHeartbeat {
-		return rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "heartbeat_ms %d: want at least %d",
-			heartbeat, minHeartbeat/time.Millisecond)
-	}
-	t, f, err := s.resolveStart(ctx, req.GetTopic(), req.GetCursor(), req.GetStart())
-	if err != nil {
-		return err
-	}
-	// The first page does not wait, so that the client has a cursor to resume from.
-	first := r
-	first.Wait = 0
-	for next := first; ; next = r {
-		ticket := admission.From(ctx)
-		page, err := s.fetchPage(ctx, ticket, t, &f, next)
-		if err != nil && ticket.HasTimedOut() && ctx.Err() == nil { // a shortage only delays a stream
-			page = &v1.FetchResponse{}
-			page.Cursor, err = f.Token()
-		}
-		if err != nil {
-			return err
-		}
-		idle := len(page.Records) == 0 && len(page.Batches) == 0
-		if err := stream.Send(&v1.SubscribeResponse{Page: page, Heartbeat: idle}); err != nil {
-			return err
-		}
-		select {
-		case <-s.deps.Closing:
-			return rpc.Fail(v1.Reason_SHUTTING_DOWN, nil, "the broker is shutting down; resume from the last cursor")
-		default:
-		}
-	}
 }

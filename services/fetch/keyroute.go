@@ -19,13 +19,15 @@ import (
 // maxLookupTime is how long the key route starts further scans.
 const maxLookupTime = 10 * time.Second
 
-// MountKeyRoute adds the HTTP route for the last record of a key to services. s may be nil if the
-// route is never served.
-func MountKeyRoute(services rpc.Services, s *Service) rpc.Services {
+// MountRoutes adds the HTTP routes for the last record of a key and for server-sent events to
+// services. s may be nil if the routes are never served.
+func MountRoutes(services rpc.Services, s *Service) rpc.Services {
 	services.Routes = append(services.Routes, rpc.Route{
 		Pattern: "GET /v1/topics/{topic}/keys/{key...}", Limit: storage.LimitGuest, Serve: s.serveKey,
 		Fail: func(w http.ResponseWriter, _ *http.Request, err error) { rpc.WriteJSONError(w, err, "") },
 	})
+	services.EventRoutes = append(services.EventRoutes,
+		rpc.EventRoute{Pattern: "GET /v1/topics/{topic}/events", Parse: s.parseEventFeed})
 	return services
 }
 

@@ -34,6 +34,7 @@ const (
 type lastPage struct {
 	ticket               *admission.Ticket
 	filter               *filter.Filter // may be nil
+	scope                keyScope
 	scanner              *filter.Scanner
 	decoding             *decoding // may be nil
 	budget               scanBudget
@@ -65,7 +66,7 @@ func (p *lastPage) wanted() int {
 
 func (s *Service) parseLastRequest(ctx context.Context, req *v1.ReadLastRequest) (*lastPage, error) {
 	r, err := s.parseRequest(ctx, &v1.FetchRequest{
-		Encoding: req.GetEncoding(), Filter: req.GetFilter(), Decode: req.GetDecode(),
+		Encoding: req.GetEncoding(), Filter: req.GetFilter(), Decode: req.GetDecode(), KeyCursor: req.GetKeyCursor(),
 	})
 	if err != nil {
 		return nil, err
@@ -76,6 +77,7 @@ func (s *Service) parseLastRequest(ctx context.Context, req *v1.ReadLastRequest)
 	p := &lastPage{ticket: admission.From(ctx), encoding: r.encoding, binary: codecOf(ctx) == connect.CodecNameProto}
 	p.decoding = s.startDecoding(ctx, req.GetTopic(), &r)
 	p.filter, p.scanner = r.Filter, filter.NewScanner(r.Filter)
+	p.scope = r.scope
 	p.budget.left, _ = p.ticket.Allowance()
 	if p.count, err = parseLimit("count", req.GetCount(), defaultLastRecords, maxLastRecords); err != nil {
 		return nil, err
@@ -106,7 +108,7 @@ func (s *Service) ReadLast(ctx context.Context, req *v1.ReadLastRequest) (out *v
 func (s *Service) readLast(ctx context.Context, req *v1.ReadLastRequest, page *lastPage) (*v1.ReadLastResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, grace)
 	defer cancel()
-	t, end, err := s.resolveLastEnd(ctx, req.GetTopic(), req.GetBefore(), page.scanner)
+	t, end, err := s.resolveLastEnd(ctx, req.GetTopic(), req.GetBefore(), page)
 	if err != nil {
 		return nil, err
 	}
@@ -193,21 +195,22 @@ func (p *lastPage) fill(
 // resolveLastEnd returns the position from which to read backwards. It always rereads the topic,
 // because stale metadata could lack the segments before a cursor.
 func (s *Service) resolveLastEnd(
-	ctx context.Context, name, before string, scanner *filter.Scanner,
+	ctx context.Context, name, before string, page *lastPage,
 ) (*metadata.Topic, frontier.Frontier, error) {
-	t, f, err := s.resolveStart(ctx, name, "", nil)
+	t, f, err := s.resolveStart(ctx, name, "", nil, keyScope{})
 	if err != nil {
 		return nil, f, err
 	}
 	if before == "" {
-		if f, err = s.latestFrontier(ctx, t, scanner.MayMatchIn); err == nil {
+		if f, err = s.latestFrontier(ctx, t, page.scanner.MayMatchIn); err == nil {
 			err = f.Check()
 		}
+		page.scope.convert(t, &f)
 		skipExpired(t, &f)
 		return t, f, err
 	}
-	if f, err = s.ParseCursor(t, before); err != nil {
-		return nil, f, err
+	if f, err = parseCursor(t, before, page.scope); err != nil {
+		return nil, f, badCursor(err)
 	}
 	for _, p := range f.Positions {
 		if r := t.Range(p.Range); r == nil || r.Slice != p.Slice {
@@ -215,7 +218,7 @@ func (s *Service) resolveLastEnd(
 				"before: cannot read backwards from this cursor: use start_cursor of an earlier response")
 		}
 	}
-	unread := f.Select(func(p frontier.Position) bool { return !mayMatchAt(scanner, t, p) })
+	unread := f.Select(func(p frontier.Position) bool { return !mayMatchAt(page.scanner, t, p) })
 	return t, f, s.CheckOffsets(ctx, t, f, unread)
 }
 

@@ -55,7 +55,7 @@ func (s *Service) ValidateRequest(ctx context.Context, req *v1.FetchRequest) err
 func (s *Service) ResolveStart(
 	ctx context.Context, topic, cursor string, start *v1.StartPosition,
 ) (*metadata.Topic, frontier.Frontier, error) {
-	return s.resolveStart(ctx, topic, cursor, start)
+	return s.resolveStart(ctx, topic, cursor, start, keyScope{})
 }
 
 // AdvanceByDelivered advances f by the records delivered from the page that follows it.
@@ -71,7 +71,7 @@ func (s *Service) BadCursor(err error) error { return badCursor(err) }
 
 // ParseCursor reads a cursor of a topic that came from a linearizable read.
 func (s *Service) ParseCursor(t *metadata.Topic, cursor string) (frontier.Frontier, error) {
-	f, err := parseCursor(t, cursor)
+	f, err := parseCursor(t, cursor, keyScope{})
 	return f, badCursor(err)
 }
 

@@ -33,7 +33,7 @@ func (s *Service) ResolvePartition(ctx context.Context, name string, c partition
 
 // readPartitioned never uses the cache, because the cursor does not identify its topic.
 func (s *Service) readPartitioned(ctx context.Context, name string, c partition.Cursor) (*metadata.Topic, error) {
-	t, _, err := s.resolveStart(ctx, name, "", nil)
+	t, _, err := s.resolveStart(ctx, name, "", nil, keyScope{})
 	switch {
 	case err != nil:
 		return nil, err
@@ -98,7 +98,7 @@ func parsePartitionEnd(t *metadata.Topic, number int32, text string) (int64, err
 	case ok:
 		return c.Offset, nil
 	}
-	f, err := parseCursor(t, text)
+	f, err := parseCursor(t, text, keyScope{})
 	if err != nil {
 		return 0, badCursor(err)
 	}

@@ -44,7 +44,7 @@ func codecOf(ctx context.Context) string {
 // frontierAtStart resolves a start position. For the latest position, t must come from a
 // linearizable read.
 func (s *Service) frontierAtStart(
-	ctx context.Context, t *metadata.Topic, start *v1.StartPosition,
+	ctx context.Context, t *metadata.Topic, start *v1.StartPosition, scope keyScope,
 ) (frontier.Frontier, error) {
 	f := metadata.Lineage{Topic: t}.Beginning()
 	var err error
@@ -52,8 +52,9 @@ func (s *Service) frontierAtStart(
 	case at != nil && at.CheckValid() != nil:
 		return f, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "start time is not a valid timestamp")
 	case s.meansLatest(start):
-		f, err = s.latestFrontier(ctx, t, func(storage.Slice) bool { return true })
+		f, err = s.latestFrontier(ctx, t, scope.needs)
 	case at != nil && at.GetSeconds() >= 0: // earlier times mean the oldest record, and may overflow storage.Time
+		scope.convert(t, &f) // before the search, which then asks only the key's ranges
 		for moved := true; moved && err == nil; moved = skipExpired(t, &f) {
 			// Continue in the children of ranges that ended earlier.
 			err = s.seekTime(ctx, t, &f, storage.Time(at.AsTime().UnixNano()))
@@ -65,6 +66,7 @@ func (s *Service) frontierAtStart(
 	if err := f.Check(); err != nil {
 		return f, fmt.Errorf("start of topic %s: %w", t.Name, err)
 	}
+	scope.convert(t, &f)
 	skipExpired(t, &f)
 	f.Since = t.Compaction.Finished
 	return f, nil

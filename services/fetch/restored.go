@@ -21,6 +21,11 @@ func (b *pageBuilder) reportRestoreGaps(t *metadata.Topic, f *frontier.Frontier)
 		if r != nil && (!r.Restored || storage.EndBefore(p.Offset) <= r.SealedEnd) {
 			continue
 		}
+		if r == nil && f.IsNarrow() {
+			// The restored ranges may be pinned, so that the key can be in any of them. If they are
+			// not, Resolve drops the other positions again.
+			p.Slice = storage.Slice{}
+		}
 		if slices.ContainsFunc(t.Owners(), func(o *metadata.Range) bool {
 			return o.State == metadata.RangeSealing && o.Slice.Overlaps(p.Slice)
 		}) {

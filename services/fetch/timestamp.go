@@ -265,7 +265,7 @@ func (s *Service) getCursorByTimestamp(ctx context.Context, req *v1.GetCursorReq
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil,
 			"timestamp must be valid, and excludes start, cursor and delivered")
 	}
-	t, f, err := s.resolveStart(ctx, req.GetTopic(), "", nil)
+	t, f, err := s.resolveStart(ctx, req.GetTopic(), "", nil, keyScope{})
 	if err != nil {
 		return nil, err
 	}

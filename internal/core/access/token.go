@@ -6,6 +6,7 @@ import (
 	"crypto/sha256"
 	"encoding/base64"
 	"fmt"
+	"slices"
 	"strings"
 	"unicode/utf8"
 
@@ -59,6 +60,11 @@ func (l *KeyLimit) Covers(key, prefix []byte) bool {
 		return bytes.Equal(key, l.Key) || (l.Prefix && bytes.HasPrefix(key, l.Key))
 	}
 	return l.Prefix && prefix != nil && bytes.HasPrefix(prefix, l.Key)
+}
+
+// OnlyReadsKeys reports whether the credential can do nothing but read within a key limit.
+func (p *Proof) OnlyReadsKeys() bool {
+	return p.KeyLimit != nil && !slices.ContainsFunc(p.scope, func(g Grant) bool { return g.Action != Read })
 }
 
 // Sign returns the text of the token: the prefix, and its claims and their HMAC-SHA-256 in base64.

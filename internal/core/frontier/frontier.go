@@ -1,6 +1,7 @@
 // Package frontier tracks a consumer's progress across range splits and merges. A frontier is a set
 // of positions (range, offset) whose slices are disjoint and cover the keyspace; every record
-// before it was delivered. Cursors and consumer group positions are both frontiers.
+// before it was delivered. Cursors and consumer group positions are both frontiers. The consumer of
+// one key needs only a part of a frontier: see Frontier.Follow.
 //
 // The package is pure: a View supplies the topic's ranges. Values are not safe for concurrent
 // modification.
@@ -33,6 +34,8 @@ type Frontier struct {
 	// Since is the topic's last finished compaction pass when the consumer began. Only cursors have
 	// it.
 	Since uint32
+	// Key is the hash of the only key that the consumer reads, or nil. Only key cursors have it.
+	Key *storage.Position
 }
 
 // Range describes a range in a View.
@@ -42,6 +45,7 @@ type Range struct {
 	Sealed bool           // End is final
 	Start  storage.Offset // first retained offset
 	End    storage.End    // set if the range is sealed
+	Pinned bool           // it can hold any key, whatever its slice is
 	// Lossy is set if a restore sealed the range at the end of the restored data. A position past
 	// End is valid, and its consumer must be notified of the loss.
 	Lossy bool
@@ -67,6 +71,8 @@ type View interface {
 var (
 	// ErrMalformed means that the frontier is invalid or belongs to another topic.
 	ErrMalformed = fmt.Errorf("not a valid cursor: %w", storage.ErrInvalid)
+	// ErrKeyCursor is the ErrMalformed of a key cursor in place of an ordinary one.
+	ErrKeyCursor = fmt.Errorf("a key cursor can only continue a read that is filtered by its key: %w", ErrMalformed)
 	// ErrUnknownRange: a range that the topic never issued.
 	ErrUnknownRange = fmt.Errorf("cursor names a range that the topic never had: %w", storage.ErrInvalid)
 )
@@ -87,10 +93,13 @@ func (e *BeyondEndError) Error() string {
 func (e *BeyondEndError) Unwrap() error { return storage.ErrBeyondEnd }
 
 // Check reports whether f is a frontier: positions in keyspace order, disjoint, covering the whole
-// keyspace, all of f.Topic. It allocates nothing unless it fails.
+// keyspace or f.Key, all of f.Topic. It allocates nothing unless it fails.
 func (f *Frontier) Check() error {
 	if len(f.Positions) == 0 {
 		return fmt.Errorf("no positions: %w", ErrMalformed)
+	}
+	if f.IsNarrow() {
+		return f.checkNarrow()
 	}
 	end, whole, err := f.checkPositions()
 	if err == nil && (!whole || end != 0) {
@@ -191,6 +200,9 @@ func (f *Frontier) Fit(v View) error {
 		if !r.Slice.Covers(p.Slice) {
 			return fmt.Errorf("position %d: slice %s is not of range %s: %w", i, p.Slice, p.Range, ErrMalformed)
 		}
+		if f.IsNarrow() && r.Pinned && p.Slice.Depth > 0 {
+			return fmt.Errorf("the key can also be in other ranges than %s: %w", p.Range, ErrMalformed)
+		}
 		if reading != nil && !Finished(p, r) {
 			if reading[p.Range] {
 				return fmt.Errorf("position %d: range %s is read at two places: %w", i, p.Range, ErrMalformed)
@@ -211,6 +223,7 @@ func (f *Frontier) Fit(v View) error {
 // children, and reports whether any moved. A merged range is entered only when both parents are
 // finished. No range is skipped, and positions with an unreported loss stay. f must fit v.
 func (f *Frontier) Resolve(v View) (moved bool) {
+	moved = f.narrow(v)
 	for i := 0; i < len(f.Positions); {
 		from, to, entered := f.findChild(i, v)
 		if entered == nil {
@@ -245,6 +258,11 @@ func (f *Frontier) findChild(i int, v View) (from, to int, entered []Position) {
 		start := Position{Range: child.ID, Slice: child.Slice}
 		switch {
 		case !ok:
+		case f.IsNarrow() && !r.Pinned:
+			// The other parent of a merged range has no record of the key, so nothing waits for it.
+			if child.Slice.Holds(*f.Key) {
+				return i, i + 1, []Position{start}
+			}
 		case p.Slice.Covers(child.Slice): // a split: the other children take the rest
 			return i, i + 1, splitAround(p, start)
 		case child.Slice.Covers(p.Slice):
@@ -287,9 +305,12 @@ func (f *Frontier) Contains(p Position) bool {
 }
 
 // Bound returns the offset at which a read from p reaches f: 0 if f is before p's range,
-// MaxOffset+1 if it is after. Both must fit v.
+// MaxOffset+1 if it is after. Both must fit v. If f has a key, p's range must be able to hold it.
 func (f *Frontier) Bound(p Position, v View) storage.Offset {
 	from, to := f.FindOverlap(p.Slice)
+	if f.IsNarrow() { // a pinned range can hold the key without overlapping its position
+		from, to = 0, 1
+	}
 	behind := storage.Offset(0)
 	for _, at := range f.Positions[from:to] {
 		switch {

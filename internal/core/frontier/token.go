@@ -3,6 +3,7 @@ package frontier
 import (
 	"encoding/base64"
 	"encoding/binary"
+	"errors"
 	"fmt"
 	"hash/crc32"
 	"math"
@@ -17,14 +18,18 @@ import (
 const (
 	tokenVersion  = 1
 	memberVersion = 2
+	keyVersion    = 3
 )
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// Token encodes f as an opaque cursor: base64url of a version byte, a protobuf Cursor, and a
-// CRC32C. It is neither secret nor signed; a forged token can only select a position in the same
-// topic.
+// Token encodes f as an opaque cursor: base64url of a version byte, a protobuf Cursor or KeyCursor,
+// and a CRC32C. It is neither secret nor signed; a forged token can only select a position in the
+// same topic.
 func (f *Frontier) Token() (string, error) {
+	if f.Key != nil {
+		return encodeToken(keyVersion, &intrav1.KeyCursor{KeyHash: uint64(*f.Key), At: f.toProto()})
+	}
 	return encodeToken(tokenVersion, f.toProto())
 }
 
@@ -88,6 +93,8 @@ func decodeToken(token string, version byte, m proto.Message) error {
 	case version:
 	case memberVersion:
 		return fmt.Errorf("only Poll and Commit accept a consumer group member's cursor: %w", ErrMalformed)
+	case keyVersion:
+		return ErrKeyCursor
 	case tokenVersion:
 		return fmt.Errorf("expected a consumer group member's cursor, as returned by Poll: %w", ErrMalformed)
 	default:
@@ -110,6 +117,23 @@ func Parse(token string, topic storage.TopicUID) (Frontier, error) {
 	if err != nil {
 		return Frontier{}, err
 	}
+	return f, f.Check()
+}
+
+// ParseAny is Parse that also accepts a key cursor. The caller must check the result's Key.
+func ParseAny(token string, topic storage.TopicUID) (Frontier, error) {
+	f, err := Parse(token, topic)
+	if !errors.Is(err, ErrKeyCursor) {
+		return f, err
+	}
+	m := new(intrav1.KeyCursor)
+	if err := decodeToken(token, keyVersion, m); err != nil {
+		return Frontier{}, err
+	}
+	if f, err = fromProto(m.GetAt(), topic); err != nil {
+		return Frontier{}, err
+	}
+	f.Key = new(storage.Position(m.GetKeyHash()))
 	return f, f.Check()
 }
 

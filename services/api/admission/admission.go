@@ -40,6 +40,8 @@ type Call struct {
 	Route  string
 	Peer   string // IP address and port
 	Header interface{ Get(string) string }
+	// URLToken is the credential in the URL of an event stream, or "". It overrides the header.
+	URLToken string
 	// Password is the outcome of a sign-in with a password, or nil. It overrides the header.
 	Password *access.Proof
 	// Certificates are those that the client has presented, unverified. They identify a caller that

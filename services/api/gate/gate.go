@@ -15,6 +15,7 @@ import (
 	"runtime"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
@@ -56,6 +57,9 @@ type Gate struct {
 	audit   *auditLog
 	usage   usage
 
+	epoch        atomic.Pointer[epoch]
+	eventStreams subjectStreams
+
 	attempts attempts
 	hashing  chan struct{} // a semaphore that leaves most of the CPU to callers who have signed in
 
@@ -76,11 +80,14 @@ const maxCachedProofs = 10_000
 
 // New returns a gate. It starts nothing.
 func New(cfg Config, deps Deps) *Gate {
-	return &Gate{
+	g := &Gate{
 		cfg: cfg, deps: deps, audit: newAuditLog(deps.Logger), proofs: map[proofID]*access.Proof{},
 		hashing: make(chan struct{}, max(1, runtime.GOMAXPROCS(0)/4)),
 		refresh: refresh.New(refresh.Config{Interval: 100 * time.Millisecond, Timeout: 2 * time.Second}, deps.Refresh),
 	}
+	g.eventStreams.open = map[subject]int{}
+	g.epoch.Store(newEpoch())
+	return g
 }
 
 // Run refreshes the state on demand, and summarizes repeated denials, until ctx is done.
@@ -120,6 +127,9 @@ func (g *Gate) Admit(ctx context.Context, call admission.Call) (context.Context,
 			p.authorization = "Bearer " + password
 		}
 	}
+	if call.URLToken != "" {
+		p.authorization = "Bearer " + call.URLToken
+	}
 	ctx, err := p.admit(ctx)
 	if err != nil {
 		return nil, nil, err
@@ -151,6 +161,8 @@ func (p *pass) prove(ctx context.Context, st *access.State, keysOnly bool) (*acc
 	switch {
 	case p.call.Password != nil:
 		return p.call.Password, nil
+	case p.call.URLToken != "":
+		return p.proveURLToken(ctx, st)
 	case p.authorization != "":
 		return p.gate.proveBearer(ctx, p.authorization, st, keysOnly)
 	case len(p.call.Certificates) > 0:

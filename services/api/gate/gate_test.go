@@ -20,6 +20,7 @@ import (
 	api "github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/internal/core/access"
 	"github.com/malachilog/malachi/internal/jobs"
+	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/storage"
@@ -32,6 +33,7 @@ type world struct {
 	t                  testing.TB
 	committed, applied atomic.Pointer[access.State]
 	noQuorum           atomic.Bool
+	changed            chan struct{}
 
 	mu  sync.Mutex
 	log bytes.Buffer
@@ -58,7 +60,7 @@ func (w *world) events() (out []map[string]any) {
 }
 
 func newWorld(t testing.TB) *world {
-	w := &world{t: t}
+	w := &world{t: t, changed: make(chan struct{}, 1)}
 	w.committed.Store(new(access.Enforcing(access.Secret{1})))
 	w.applied.Store(w.committed.Load())
 	w.Gate = New(Config{}, Deps{
@@ -68,13 +70,14 @@ func newWorld(t testing.TB) *world {
 			if w.noQuorum.Load() {
 				return storage.ErrUnavailable
 			}
-			w.applied.Store(w.committed.Load())
+			w.catchUp()
 			return nil
 		},
 	})
 	w.admission = admission.New(admission.Config{}, admission.Deps{Gate: w.Gate})
 	var running sync.WaitGroup
 	running.Go(func() { w.Run(t.Context()) })
+	running.Go(func() { w.WatchState(t.Context(), w.changed) })
 	t.Cleanup(running.Wait)
 	return w
 }
@@ -91,7 +94,12 @@ func (w *world) commit(c access.Change) {
 
 func (w *world) apply(c access.Change) {
 	w.commit(c)
+	w.catchUp()
+}
+
+func (w *world) catchUp() {
 	w.applied.Store(w.committed.Load())
+	tasks.Notify(w.changed)
 }
 
 func keyOf(user string) (string, access.KeyHash) {
@@ -117,7 +125,7 @@ func callOf(user, route string) admission.Call {
 	if key, _ := keyOf(user); user != "" {
 		call.Header = http.Header{"Authorization": {"Bearer " + key}}
 	}
-	call.Stream = route == api.FetchServiceSubscribeProcedure
+	call.Stream = route == api.FetchServiceSubscribeProcedure || route == eventsRoute
 	return call
 }
 
@@ -476,7 +484,8 @@ func TestStreamEndsIfItsRecheckPanics(t *testing.T) {
 			t.Fatal(err)
 		}
 		isBroken.Store(true)
-		synctest.Sleep(recheckInterval)
+		g.epoch.Load().end()
+		synctest.Wait()
 		if ctx.Err() == nil {
 			t.Error("the stream continues unchecked")
 		}

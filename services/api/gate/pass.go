@@ -15,9 +15,6 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// recheckInterval is how often a stream is authorized again while it sends nothing.
-const recheckInterval = time.Second
-
 // pass implements admission.Pass. The call is authorized up to three times: by its headers, by the
 // names in its request, and before each response that holds records. A change is never refused
 // after it was applied, because clients take a denial to mean that nothing happened.
@@ -26,9 +23,10 @@ type pass struct {
 	rule          *rule
 	call          admission.Call
 	authorization string
-	open          *meter // where the call counts as open, or nil
+	open          *meter   // where the call counts as open, or nil
+	subject       *subject // for whom it counts as an event stream, or nil
 
-	// mu is held while authorizing, because a stream is also checked by a timer.
+	// mu is held while authorizing, because a stream is also checked by recheck.
 	mu        sync.Mutex
 	began     time.Time // when the headers arrived, and then when the request was complete
 	proof     *access.Proof
@@ -41,9 +39,9 @@ type pass struct {
 	excused   bool // the call would have ended in the enforce mode, so it needs no further checks
 	hasItem   bool // an itemized call was allowed an item; without one it has changed nothing
 
-	watch   *time.Timer // nil unless the call is a stream of reads that has not ended
-	cancel  context.CancelFunc
-	revoked error // why the timer canceled the stream
+	stopRecheck func() // nil unless the call is a stream of reads
+	cancel      context.CancelFunc
+	revoked     error // why recheck canceled the stream
 }
 
 type callerKey struct{}
@@ -54,11 +52,16 @@ func Caller(ctx context.Context) access.Caller { return ctx.Value(callerKey{}).(
 func (p *pass) admit(ctx context.Context) (context.Context, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	current := p.gate.epoch.Load()
 	if err := p.authorize(ctx); err != nil {
 		return nil, err
 	}
 	p.gate.usage.touchKey(p.caller, p.began)
 	if err := p.checkLimits(); err != nil {
+		return nil, err
+	}
+	if err := p.countEventStream(); err != nil {
+		p.releaseLimits()
 		return nil, err
 	}
 	if p.rule.everyMode {
@@ -83,28 +86,9 @@ func (p *pass) admit(ctx context.Context) (context.Context, error) {
 	}
 	if p.call.Stream && p.rule.flow != writes {
 		ctx, p.cancel = context.WithCancel(ctx)
-		stream := ctx
-		p.watch = time.AfterFunc(recheckInterval, func() {
-			if !p.gate.deps.Supervisor.Guard(stream, "stream-authorization", func() { p.recheck(stream) }) {
-				p.cancel() // the caller may have lost its rights
-			}
-		})
+		p.scheduleRecheck(ctx, current)
 	}
 	return ctx, nil
-}
-
-// recheck ends an idle stream whose caller has lost its rights.
-func (p *pass) recheck(ctx context.Context) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if p.watch == nil || ctx.Err() != nil {
-		return
-	}
-	if p.revoked = p.authorize(ctx); p.revoked != nil {
-		p.cancel()
-		return
-	}
-	p.watch.Reset(recheckInterval)
 }
 
 // Terms implements admission.Pass.
@@ -119,13 +103,20 @@ func (p *pass) Terms() admission.Terms {
 	if p.caller.Proof != nil && p.caller.Kind == access.ByToken {
 		terms.ProducerScope = p.caller.Name() + "\x00" + p.caller.Subject + "\x00"
 	}
-	if c := p.caller; c.Proof != nil {
-		terms.Expires = min(cmp.Or(c.Expires, c.KeyExpires), cmp.Or(c.KeyExpires, c.Expires))
-	}
+	terms.Expires = p.findExpiry()
 	if p.rule.flow != unlimited {
 		terms.Flow = p.rule.flow
 	}
 	return terms
+}
+
+// findExpiry returns when the credential, or the key behind it, expires. It returns 0 for never.
+func (p *pass) findExpiry() storage.Time {
+	c := p.caller
+	if c.Proof == nil {
+		return 0
+	}
+	return min(cmp.Or(c.Expires, c.KeyExpires), cmp.Or(c.KeyExpires, c.Expires))
 }
 
 // isGuest reports whether no user answers for the call, or none that could be granted it.
@@ -223,13 +214,10 @@ func (p *pass) End(ctx context.Context, err error) error {
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.watch != nil {
-		p.watch.Stop()
-		p.watch = nil
+	if p.stopRecheck != nil {
+		p.stopRecheck()
 	}
-	if p.open != nil {
-		p.open.open.Add(-1)
-	}
+	p.releaseLimits()
 	if p.revoked != nil && err != nil && !errors.Is(p.revoked, context.Canceled) {
 		err = p.revoked
 	}
@@ -239,6 +227,16 @@ func (p *pass) End(ctx context.Context, err error) error {
 		p.gate.audit.logChange(ctx, p.caller, p.call, p.request, err)
 	}
 	return err
+}
+
+// releaseLimits stops counting the call as open.
+func (p *pass) releaseLimits() {
+	if p.open != nil {
+		p.open.open.Add(-1)
+	}
+	if p.subject != nil {
+		p.gate.eventStreams.release(*p.subject)
+	}
 }
 
 // authorize returns the error with which the call ends, if any. The caller holds mu.
@@ -263,7 +261,8 @@ func (p *pass) authorize(ctx context.Context) error {
 		logged.Grantable = denial.Grantable && !p.rule.onlyReads
 		p.gate.audit.logDenial(ctx, p.caller, p.call, unmet, &logged, p.mode)
 	}
-	if p.excused = !p.isEnforced(); p.excused {
+	// A credential leaks from a URL in every mode.
+	if p.excused = !p.isEnforced() && denial != errURLCredential; p.excused {
 		return nil
 	}
 	return err

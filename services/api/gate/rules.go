@@ -209,6 +209,7 @@ var rules = map[string]*rule{
 	"POST /v1/logs":                   exportLogs,
 	"/opentelemetry.proto.collector.logs.v1.LogsService/Export": exportLogs,
 
+	eventsRoute:                        read,
 	keyRoute:                           read,
 	api.FetchServiceFetchProcedure:     read,
 	api.FetchServiceSubscribeProcedure: read,

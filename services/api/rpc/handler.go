@@ -51,6 +51,7 @@ type Services struct {
 	Transaction malachiv1connect.TransactionServiceHandler
 	Schema      malachiv1connect.SchemaServiceHandler
 	Routes      []Route
+	EventRoutes []EventRoute
 	Methods     []Method
 }
 
@@ -180,6 +181,9 @@ func newRouter(s Services, d Deps) *router {
 		http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _, _ = io.WriteString(w, rootText) }))
 	for _, route := range s.Routes {
 		mux.Handle(route.Pattern, shared.handleRoute(route))
+	}
+	for _, route := range s.EventRoutes {
+		mux.Handle(route.Pattern, shared.handleEvents(route))
 	}
 	return mux
 }

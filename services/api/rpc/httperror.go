@@ -12,6 +12,7 @@ import (
 // permanentStatus has the statuses of errors that a retry does not fix.
 var permanentStatus = map[connect.Code]int{
 	connect.CodeInvalidArgument:   http.StatusBadRequest,
+	connect.CodeOutOfRange:        http.StatusBadRequest,
 	connect.CodeUnauthenticated:   http.StatusUnauthorized,
 	connect.CodePermissionDenied:  http.StatusForbidden,
 	connect.CodeNotFound:          http.StatusNotFound,
@@ -39,14 +40,20 @@ func ChooseHTTPStatus(header http.Header, err error) int {
 
 // WriteJSONError fails a request on a plain HTTP route, and appends advice to the message.
 func WriteJSONError(w http.ResponseWriter, err error, advice string) {
-	code, text, detail, _ := Describe(err)
 	w.Header().Set("Content-Type", "application/json")
 	w.WriteHeader(ChooseHTTPStatus(w.Header(), err))
-	_ = json.NewEncoder(w).Encode(struct { // the status alone is correct
+	_, _ = w.Write(append(encodeJSONError(err, advice), '\n')) // the status alone is correct
+}
+
+// encodeJSONError returns an error as one line of JSON.
+func encodeJSONError(err error, advice string) []byte {
+	code, text, detail, _ := Describe(err)
+	line, _ := json.Marshal(struct { // these types always encode
 		Code           string            `json:"code"`
 		Message        string            `json:"message"`
 		Reason         string            `json:"reason"`
 		Metadata       map[string]string `json:"metadata,omitempty"`
 		OutcomeUnknown bool              `json:"outcomeUnknown,omitempty"`
 	}{code.String(), text + advice, detail.GetReason().String(), detail.GetMetadata(), detail.GetOutcomeUnknown()})
+	return line
 }

@@ -25,6 +25,7 @@ func (l Lineage) Range(id storage.RangeID) (frontier.Range, bool) {
 		Sealed:   r.State == RangeSealed,
 		Start:    r.FirstVisible(),
 		End:      r.SealedEnd,
+		Pinned:   r.Partition.Pinned,
 		Children: r.Children,
 	}
 	out.Lossy = r.Restored && out.Sealed
