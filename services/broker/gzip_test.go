@@ -66,14 +66,4 @@ func TestGzipRequestsAreAcceptedWithinSizeLimit(t *testing.T) {
 	if code, out := answer(t, req); code != http.StatusTooManyRequests || reason(out) != "LIMIT_EXCEEDED" {
 		t.Errorf("64 MiB in %d bytes: %d %v", bomb.Len(), code, out)
 	}
-	read, err := http.NewRequestWithContext(t.Context(), http.MethodPost, s.URL()+"/malachi.v1.FetchService/Fetch",
-		strings.NewReader(`{"topic":"json"}`))
-	if err != nil {
-		t.Fatal(err)
-	}
-	read.Header.Set("Content-Type", "application/json")
-	read.Header.Set("Accept-Encoding", "gzip") // disables transparent decompression
-	if code, out := answer(t, read); code != http.StatusOK || out["records"] == nil {
-		t.Errorf("a page is compressed, or not there: %d %v", code, out)
-	}
 }

@@ -42,6 +42,8 @@ type body struct {
 	// awaitsContinue means that the client sends nothing until the first read.
 	awaitsContinue bool
 	certificates   []*x509.Certificate // of a client of the API port
+	// webText, if not nil, decodes the body. All sizes then count decoded bytes.
+	webText *webTextReader
 
 	ctx    context.Context // of the admitted call
 	ticket *admission.Ticket
@@ -136,12 +138,16 @@ func (b *body) Read(p []byte) (int, error) {
 		return 0, errNotAdmitted
 	}
 	if b.ended {
-		return b.ReadCloser.Read(p)
+		return b.readDecoded(p)
 	}
 	if err := b.extendDeadline(); err != nil {
 		return 0, err
 	}
-	n, err := b.ReadCloser.Read(p)
+	n, err := b.readDecoded(p)
+	if err == errNotBase64 { // the body has not ended, so discard must read its rest
+		b.awaitsContinue = false
+		return 0, err
+	}
 	b.read, b.awaitsContinue, b.ended = b.read+int64(n), false, err != nil
 	if err == io.EOF { // clear the deadline for the connection's next request
 		if err := b.control.SetReadDeadline(time.Time{}); err != nil {
@@ -163,6 +169,13 @@ func (b *body) Read(p []byte) (int, error) {
 		return 0, wrapRefusal(refusal)
 	}
 	return n, err
+}
+
+func (b *body) readDecoded(p []byte) (int, error) {
+	if b.webText != nil {
+		return b.webText.Read(p)
+	}
+	return b.ReadCloser.Read(p)
 }
 
 // prepayFrame takes the bytes that were read last. When they complete the prefix of a large

@@ -147,8 +147,9 @@ func newRouter(s Services, d Deps) *router {
 		server.Register(m.Method)
 	}
 	grpcreflect.Register(server)
+	compressors := newPageCompressors()
 	mux := &router{mux: http.NewServeMux(), wrap: func(h http.Handler) http.Handler {
-		return requireContentType(announceLength(h))
+		return requireContentType(translateWebText(announceLength(compressors.compressPages(h))))
 	}}
 	connecthttp.Mount(mux, server,
 		connecthttp.WithCodecs(binaryCodec{codec.New(), shared.gunzip}, newJSONCodec(shared.gunzip)),
@@ -169,7 +170,7 @@ func newRouter(s Services, d Deps) *router {
 				malachiv1connect.BundleServiceProduceManyProcedure,
 				malachiv1connect.ConditionalServiceProduceIfProcedure:
 				// Producers already compress batches, and gzip makes these responses many times
-				// slower.
+				// slower. compressPages handles JSON pages.
 				return []connecthttp.Option{connecthttp.WithCompressMinBytes(math.MaxInt)}
 			}
 			return nil

@@ -89,6 +89,9 @@ func (s *server) intercept(next connect.ServerFunc) connect.ServerFunc {
 		if info.Codec == connect.CodecNameJSON {
 			call.ResponseCost = jsonCost
 		}
+		if bodyOf(ctx).webText != nil {
+			call.ResponseCost = max(call.ResponseCost, webTextCost)
+		}
 		if spec.IdempotencyLevel == connect.IdempotencyNoSideEffects {
 			info.ResponseHeader().Set("Cache-Control", "no-store")
 		}
