@@ -284,6 +284,7 @@ func limitsPage(*testing.T) string {
 		{"OIDC claims of a user", access.MaxClaims, v1.Reason_LIMIT_EXCEEDED},
 		{"certificates of a user", access.MaxCertificates, v1.Reason_LIMIT_EXCEEDED},
 		{"bytes in a token", access.MaxTokenBytes, v1.Reason_LIMIT_EXCEEDED},
+		{"event streams of a token's subject on one broker", gate.MaxEventStreams, v1.Reason_OVERLOADED},
 	} {
 		fmt.Fprintf(&out, "| %s | %d | `%s` |\n", l.name, l.maximum, l.reason)
 	}

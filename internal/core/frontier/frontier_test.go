@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"reflect"
 	"runtime"
 	"strings"
 	"testing"
@@ -367,10 +368,14 @@ func FuzzParse(f *testing.F) {
 	if token, err := begin.Token(); err == nil {
 		f.Add(token)
 	}
+	begin.Key = new(storage.Position(1))
+	if token, err := begin.Token(); err == nil {
+		f.Add(token)
+	}
 	f.Add("")
 	f.Add("AAAA")
 	f.Fuzz(func(t *testing.T, token string) {
-		got, err := Parse(token, topic)
+		got, err := ParseAny(token, topic)
 		if err != nil {
 			return
 		}
@@ -378,7 +383,7 @@ func FuzzParse(f *testing.F) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if back, err := Parse(again, topic); err != nil || fmt.Sprint(back) != fmt.Sprint(got) {
+		if back, err := ParseAny(again, topic); err != nil || !reflect.DeepEqual(back, got) {
 			t.Fatalf("%q reads back as %+v, %v", token, back, err)
 		}
 	})

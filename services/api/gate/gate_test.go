@@ -32,6 +32,7 @@ type world struct {
 	admission          *admission.Controller
 	t                  testing.TB
 	committed, applied atomic.Pointer[access.State]
+	stateReads         atomic.Int64
 	noQuorum           atomic.Bool
 	changed            chan struct{}
 
@@ -64,7 +65,10 @@ func newWorld(t testing.TB) *world {
 	w.committed.Store(new(access.Enforcing(access.Secret{1})))
 	w.applied.Store(w.committed.Load())
 	w.Gate = New(Config{}, Deps{
-		State:  w.applied.Load,
+		State: func() *access.State {
+			w.stateReads.Add(1)
+			return w.applied.Load()
+		},
 		Logger: slog.New(slog.NewJSONHandler(w, &slog.HandlerOptions{Level: slog.LevelError})),
 		Refresh: func(context.Context) error {
 			if w.noQuorum.Load() {
