@@ -38,6 +38,8 @@ var limitChoices = map[string]string{
 	"repair.page-bytes":          "4096",
 
 	"fetch.window-bytes":       "300 2000",
+	"fetch.feed-window-bytes":  "1 5000",
+	"fetch.backfill-offsets":   "1 5",
 	"fetch.scan-bytes":         "1000 5000",
 	"fetch.tails-per-round":    "2 3",
 	"fetch.offsets-per-lookup": "1",

@@ -11,6 +11,7 @@ import (
 	"github.com/malachilog/malachi/services/api/gate"
 	"github.com/malachilog/malachi/services/api/oidc"
 	"github.com/malachilog/malachi/services/api/rpc"
+	"github.com/malachilog/malachi/services/broker/heaptrim"
 	"github.com/malachilog/malachi/services/host/transport"
 	"github.com/malachilog/malachi/storage"
 )
@@ -52,9 +53,9 @@ func (b *Broker) startGate() {
 	b.gate = gate.New(gate.Config{AdminKeys: b.cfg.AdminKeys}, deps)
 	b.admission = admission.New(admission.Config{
 		RequestBytes: b.memory.Requests, ResponseBytes: cmp.Or(b.cfg.ResponseBytes, b.memory.Responses),
-		AdmitLargest: b.cfg.ResponseBytes == 0,
+		AdmitLargest: b.cfg.ResponseBytes == 0, FeedBytes: b.memory.Feeds,
 	}, admission.Deps{
-		Gate: b.gate, Closing: b.closing,
+		Gate: b.gate, Closing: b.closing, IsMemoryExhausted: heaptrim.IsExhausted,
 		Zones: zonesEdge{&b.backEdges.zones}, WhileHealthy: b.backEdges.whileHealthy,
 	})
 	b.background.Go(func() error { b.gate.Run(b.backgroundCtx); return nil })

@@ -96,7 +96,7 @@ type backEdges struct {
 
 	// Bound by wireAPI and wireKafka.
 
-	// pages finds the offset of a time for tiered storage.
+	// pages finds the offset of a time for tiered storage, and purges its windows for an erasure.
 	pages backedge.Ref[fetch.Service]
 	// appender writes erase markers and checkpoints for compaction, and finds a key's partitions.
 	appender backedge.Ref[produce.Service]
@@ -172,6 +172,8 @@ func (e *backEdges) seekRange(
 ) (storage.Offset, error) {
 	return e.pages.Get().SeekRange(ctx, t, r, at)
 }
+
+func (e *backEdges) purgeWindows(t *metadata.Topic) { e.pages.Get().PurgeWindows(t) }
 
 func (e *backEdges) awaitTransactions(ctx context.Context, selects transaction.Barrier) error {
 	return e.transactions.Get().Coordinator.Await(ctx, selects)

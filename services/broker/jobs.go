@@ -38,7 +38,7 @@ func (b *Broker) startJobs(ctx context.Context, loops *errgroup.Group) {
 	loops.Go(func() error { return b.repair.Run(ctx) })
 	loops.Go(func() error { return b.cp.Run(ctx) })
 	for _, run := range []func(context.Context){
-		b.router.Run, b.monitorHealth, b.tier.Run, b.transactions.Run, b.keyIndex.Run, b.groups.Run,
+		b.router.Run, b.monitorHealth, b.tier.Run, b.transactions.Run, b.keyIndex.Run, b.groups.Run, b.pages.Run,
 	} {
 		loops.Go(func() error { run(ctx); return nil })
 	}

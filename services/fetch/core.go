@@ -30,7 +30,8 @@ type Options struct {
 	// EnterRange, if not nil, is called before the batches of a range are passed to the sink.
 	EnterRange func(*metadata.Topic, *metadata.Range)
 
-	records int // the most that the sink takes, or 0 if that is unknown
+	records  int  // the most that the sink takes, or 0 if that is unknown
+	isStream bool // the page is one of many in the same call
 }
 
 // Sink takes the batches of one page, in the form of any protocol.
@@ -103,7 +104,13 @@ func (s *Service) Read(
 				b.scanner, b.buffers = filter.NewScanner(o.Filter), ticket.Temporary()
 				defer b.buffers.ReleaseResponse()
 			}
-			err := s.readPage(ctx, t, &next, b)
+			b.feed = s.newFeed(&o, sink)
+			var err error
+			if b.feed.follows {
+				err = s.readFeedPage(ctx, t, &next, b)
+			} else {
+				err = s.readPage(ctx, t, &next, b)
+			}
 			if err == nil {
 				*f = next
 			}
@@ -124,7 +131,23 @@ func (s *Service) Read(
 			memory.Keep(bytes)
 		}
 	}
-	ticket.Charge(b.scanned) // before the page is sent, which a stalled consumer never lets finish
-	b.result.Scanned = b.scanned
+	s.chargePage(ticket, b) // before the page is sent, which a stalled consumer never lets finish
 	return b.result, err
 }
+
+// chargePage charges what a page has scanned. A heartbeat is free, unless the caller has asked for
+// more heartbeats than the default.
+func (s *Service) chargePage(ticket *admission.Ticket, b *pageBuilder) {
+	b.result.Scanned = b.countCharged()
+	isHeartbeat := b.opts.isStream && b.empty() && b.result.Scanned == 0
+	if isHeartbeat && b.opts.Wait >= defaultHeartbeat {
+		ticket.Waive()
+	}
+	ticket.Charge(b.result.Scanned)
+	if b.feed.follows {
+		s.windows.fromWindows.Add(int64(b.feed.fromWindows))
+		s.windows.fromLog.Add(int64(b.scanned - b.feed.fromWindows))
+	}
+}
+
+func (b *pageBuilder) countCharged() int { return b.scanned - b.feed.beyondWindows }

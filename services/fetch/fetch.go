@@ -1,8 +1,9 @@
 // Package fetch reads committed records by cursor, fairly over a topic's ranges, and waits for
 // more. Read is the entry for all protocols, and the public FetchService is an adapter on it.
 //
-// A Service holds only a cache between calls; streams and goroutines end with their call.
-// Cursors are checked, never trusted.
+// A Service holds only caches between calls. One of them is a window of recent records for each
+// range that feeds follow. Run owns the goroutines that fill the windows; all others end with their
+// call. Cursors are checked, never trusted.
 package fetch
 
 import (
@@ -15,6 +16,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/frontier"
 	"github.com/malachilog/malachi/internal/core/partition"
+	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/internal/schema"
 	"github.com/malachilog/malachi/internal/tasks"
@@ -100,6 +102,11 @@ type Deps struct {
 	InZone Replicas
 	// Tails, if not nil, saves a page a call for each remote range.
 	Tails Tails
+	// Admission accounts for the reads that fill windows. If it is nil, there are no windows.
+	Admission *admission.Controller
+	// WindowBytes is the memory of all windows together, or 0 for the default.
+	WindowBytes int
+	Supervisor  *jobs.Supervisor
 	// ReadFolded returns the segments of a folded entry, from its page in the bucket.
 	ReadFolded func(context.Context, *metadata.Segment) (metadata.Page, error)
 	// Narrow, if not nil, advances a query over offsets that have neither its key nor a gap.
@@ -131,10 +138,12 @@ type Deps struct {
 
 // Service implements malachiv1connect.FetchServiceHandler.
 type Service struct {
-	deps      Deps
-	lastSlots *slots.Pool   // limits concurrent ReadLast calls, and thereby their memory
-	loadSlots chan struct{} // limits the goroutines on which those calls read further ranges
-	searched  searchCache
+	deps         Deps
+	lastSlots    *slots.Pool   // limits concurrent ReadLast calls, and thereby their memory
+	loadSlots    chan struct{} // limits the goroutines on which those calls read further ranges
+	catchUpSlots *slots.Pool   // limits the scans of tokens: see needsTurn
+	searched     searchCache
+	windows      *windowSet
 }
 
 // New returns the service.
@@ -144,6 +153,7 @@ func New(deps Deps) *Service {
 	}
 	return &Service{
 		deps: deps, lastSlots: slots.NewForScans(), loadSlots: make(chan struct{}, maxTailLoads),
+		catchUpSlots: slots.NewForScans(), windows: newWindowSet(deps.WindowBytes),
 	}
 }
 
@@ -261,15 +271,7 @@ func (s *Service) readPage(
 		}
 		if !b.empty() {
 			w.cancel()
-			if errors.Is(blocked, errNotApplied) {
-				err = s.awaitApplied(ctx, t, f, b)
-			}
-			if err != nil {
-				return err
-			}
-			f.Resolve(metadata.Lineage{Topic: t}) // or the next page would have to return only a cursor
-			s.finishPage(t, f, b)
-			return nil
+			return s.completePage(ctx, t, f, b, blocked)
 		}
 		// Once no range is blocked, a scan that has advanced returns its progress, and does not use
 		// the rest of the grace.
@@ -315,6 +317,20 @@ func (s *Service) readPage(
 			return s.endWait(ctx, t, f, b, blocked)
 		}
 	}
+}
+
+// completePage completes a page that is not empty. blocked is from its last pass.
+func (s *Service) completePage(
+	ctx context.Context, t *metadata.Topic, f *frontier.Frontier, b *pageBuilder, blocked error,
+) error {
+	if errors.Is(blocked, errNotApplied) {
+		if err := s.awaitApplied(ctx, t, f, b); err != nil {
+			return err
+		}
+	}
+	f.Resolve(metadata.Lineage{Topic: t}) // or the next page would have to return only a cursor
+	s.finishPage(t, f, b)
+	return nil
 }
 
 // endWait completes a page without records. A scan keeps its progress, and leaves it to the next

@@ -158,9 +158,15 @@ func (b *pageBuilder) scanBatch(e *reader.Batch, skip uint32, p *frontier.Positi
 		}
 	}
 	p.Offset = h.Base + storage.Offset(next)
+	b.spendScan(cost)
+	return nil
+}
+
+// spendScan accounts for records that the cursor has passed, and ends the scan if its budget is
+// exhausted.
+func (b *pageBuilder) spendScan(cost int) {
 	b.hasScanned = true
 	b.scanEnded = b.budget.spend(cost) || (b.opts.Filter.IsSpent != nil && b.opts.Filter.IsSpent())
-	return nil
 }
 
 // releaseScan frees the memory of an attempt without a match, which may now wait for a long time.

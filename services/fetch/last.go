@@ -112,11 +112,12 @@ func (s *Service) readLast(ctx context.Context, req *v1.ReadLastRequest, page *l
 	if err != nil {
 		return nil, err
 	}
-	release, err := s.lastSlots.Acquire(ctx, page.ticket.Owner())
+	release, err := page.ticket.AwaitScan(ctx, s.lastSlots)
 	if err != nil {
 		return nil, err
 	}
 	defer release()
+	defer func() { page.ticket.Charge(page.scanned) }() // the next scan must see the debt
 	out, walk := &v1.ReadLastResponse{}, newBackwardReader(s, t, end, page)
 	start, err := page.fill(ctx, walk, out)
 	if err != nil && out.ScannedTo != nil { // keep the matches: the next call reports the error

@@ -210,16 +210,20 @@ func (p *protoPage) AddMatches(e *reader.Batch, m Matches) (taken Taken, _ error
 		return taken, m.Damage
 	}
 	for r := range m.Scanner.Records(m.Scanner.Checked(m.Indexes)) {
-		ok, err := p.reserve(p.ticket.CostOf(r.Bytes()))
-		if ok {
-			r.Record = *r.Clone()
-			ok, err = p.addRecord(&e.Header, r, &taken)
-		}
-		if !ok || p.Full() {
+		if ok, err := p.addCopy(&e.Header, r, &taken); !ok || p.Full() {
 			return taken, err
 		}
 	}
 	return taken, nil
+}
+
+// addCopy is addRecord for a record whose bytes the page must not keep. It changes m.
+func (p *protoPage) addCopy(h *batch.Header, m *filter.Match, taken *Taken) (bool, error) {
+	if ok, err := p.reserve(p.ticket.CostOf(m.Bytes())); !ok {
+		return false, err
+	}
+	m.Record = *m.Clone()
+	return p.addRecord(h, m, taken)
 }
 
 // addRecord adds a record and counts it as taken, if there is room. Its bytes must not change until

@@ -282,6 +282,8 @@ type pageBuilder struct {
 	indexed        bool              // the filter has a key, and the topic a key index
 	skippedTo      frontier.Position // by the key index, most recently
 	sparseSince    int               // scanned, when the index last skipped sparseOffsets
+	feed           feed
+	endTurn        func() // not nil while the pass has a turn: see needsTurn
 
 	began        time.Time
 	memoryLimit  int // see admission.Page.Limit
@@ -302,7 +304,7 @@ type pageBuilder struct {
 func (b *pageBuilder) reset(ctx context.Context) {
 	*b = pageBuilder{
 		opts: b.opts, ticket: b.ticket, sink: b.sink, buffers: b.buffers, scanner: b.scanner, began: time.Now(),
-		memory: b.memory, memoryLimit: b.memory.Limit(), hasScanned: b.hasScanned,
+		memory: b.memory, memoryLimit: b.memory.Limit(), hasScanned: b.hasScanned, feed: b.feed,
 		scanned: b.scanned, // the attempts of a long poll share one budget
 	}
 	b.allowance, _ = b.ticket.Allowance()
@@ -372,6 +374,7 @@ func (s *Service) readRanges(
 	gathered := 0 // b.tails covers the turns before this one
 	// The next pass must ask again, and a waiting fetch should hold little memory.
 	defer func() { b.tails = nil }()
+	defer b.finishTurn()
 	for k := range n {
 		i := (first + k) % n
 		if b.scanner != nil && !mayMatchAt(b.scanner, t, f.Positions[i]) {
@@ -379,7 +382,7 @@ func (s *Service) readRanges(
 		}
 		// At the first remote range, ask for the ends of the later ranges too, with one call to
 		// each primary. That is not done earlier, because local ranges may fill the page.
-		mayGather := k >= gathered && k < n-1 && s.deps.Tails != nil
+		mayGather := k >= gathered && k < n-1 && s.deps.Tails != nil && !b.feed.stopsAtWindow
 		if mayGather && s.findRemote(t, f.Positions[i], b) != nil {
 			gathered = min(k+tailsPerRound, n)
 			s.gatherTails(ctx, t, f, i, gathered-k, b)
@@ -425,9 +428,8 @@ func (s *Service) readRanges(
 // errNotApplied means that committed records have not been applied to the segment file yet.
 var errNotApplied = errors.New("committed records are not readable yet")
 
-// readPosition adds the committed records of one range to the page, from p on and segment by
-// segment. It moves p past what the page has taken, and past deleted or lost records only together
-// with a gap (INV-C4).
+// readPosition adds the committed records of one range to the page, from p on. It moves p past what
+// the page has taken, and past deleted or lost records only together with a gap (INV-C4).
 func (s *Service) readPosition(
 	ctx context.Context, t *metadata.Topic, f *frontier.Frontier, p *frontier.Position, b *pageBuilder,
 ) error {
@@ -442,6 +444,38 @@ func (s *Service) readPosition(
 	if err := b.skipDeleted(t, f, r, p, end); err != nil {
 		return err
 	}
+	for !b.full() && p.Offset < end {
+		reached, err := s.readWindow(t, r, p, b)
+		switch {
+		case err != nil:
+			return err
+		case reached == withinWindow:
+			continue
+		case reached == atWindowEnd:
+			return s.readBeyondWindow(ctx, t, f, p, end, b)
+		}
+		mustWait, err := s.needsTurn(ctx, t, r, *p, b)
+		if mustWait {
+			b.endTurn, err = b.ticket.AwaitScan(ctx, s.catchUpSlots)
+		}
+		if err != nil {
+			return err
+		}
+		// A feed that is behind scans the log only until it reaches the window.
+		until := min(end, s.findWindowStart(*p, b))
+		if err := s.readLog(ctx, t, f, p, until, b); err != nil || p.Offset < until {
+			return err
+		}
+	}
+	return nil
+}
+
+// readLog is readPosition for the stored records before end, segment by segment.
+func (s *Service) readLog(
+	ctx context.Context, t *metadata.Topic, f *frontier.Frontier, p *frontier.Position, end storage.Offset,
+	b *pageBuilder,
+) error {
+	r := t.Range(p.Range)
 	for !b.full() && p.Offset < end {
 		if s.skipByIndex(ctx, b, r, p, end) {
 			continue

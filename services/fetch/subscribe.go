@@ -59,6 +59,7 @@ func (s *Service) stream(ctx context.Context, req *v1.SubscribeRequest, send fun
 		return err
 	}
 	ticket := admission.From(ctx)
+	r.isStream = true
 	// The first page does not wait, so that the client has a cursor to resume from.
 	first := r
 	first.Wait = 0

@@ -13,6 +13,7 @@ import (
 	"github.com/malachilog/malachi/internal/core/access"
 	"github.com/malachilog/malachi/services/api/gate"
 	"github.com/malachilog/malachi/services/cluster/redundancy"
+	"github.com/malachilog/malachi/services/fetch"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/journal"
 )
@@ -33,6 +34,9 @@ type Gauges struct {
 	Short func() (segments int, missing int64)
 	// Reserved returns the memory that calls hold, by budget.
 	Reserved func() map[string]int64
+	// Feeds counts the open feeds, and Windows describes their windows. Both may be nil.
+	Feeds   func() int64
+	Windows func() fetch.WindowStats
 	// Resources may be nil.
 	Resources func() Resources
 	// KafkaConnections returns the open connections of the Kafka listener.
@@ -295,6 +299,7 @@ func (t *Telemetry) Observe(g Gauges) error {
 	s.addCompaction()
 	s.addRedundancy(g.Survey)
 	s.addAdmission(g.Reserved, g.Users)
+	s.addFeeds(g.Feeds, g.Windows)
 	s.addResources(g.Resources)
 	s.addAccessMode(g.AccessMode)
 	s.addReplicaLag(g.Lags)

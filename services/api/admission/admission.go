@@ -28,6 +28,7 @@ import (
 const (
 	defaultRequestBytes  = 384 << 20
 	defaultResponseBytes = 512 << 20
+	defaultFeedBytes     = 512 << 20
 	guestBytes           = 8 << 20
 )
 
@@ -124,6 +125,8 @@ type Pass interface {
 	Allowance() (bytes int, wait time.Duration)
 	// Charge counts bytes against the rate of the call's flow.
 	Charge(bytes int)
+	// SetCatchUp makes Allowance and Charge use the rate for catch-ups, or the usual rate again.
+	SetCatchUp(bool)
 	// ChargeStored counts metadata that the call adds, or refuses a caller that is in debt.
 	ChargeStored(bytes int) error
 	// End must be called once, with the handler's result. It returns the result of the call.
@@ -141,6 +144,7 @@ func (fixedTerms) Permits(access.Need) bool                     { return true }
 func (fixedTerms) Sending(context.Context) error                { return nil }
 func (fixedTerms) Allowance() (int, time.Duration)              { return math.MaxInt, 0 }
 func (fixedTerms) Charge(int)                                   {}
+func (fixedTerms) SetCatchUp(bool)                              {}
 func (fixedTerms) ChargeStored(int) error                       { return nil }
 func (fixedTerms) End(_ context.Context, err error) error       { return err }
 
@@ -153,7 +157,7 @@ type Zones interface {
 
 // Config holds the sizes of the memory budgets, in bytes. Zero values stand for the defaults.
 type Config struct {
-	RequestBytes, ResponseBytes int64
+	RequestBytes, ResponseBytes, FeedBytes int64
 	// AdmitLargest lets one call at a time exceed a budget, if the call fits the default size.
 	AdmitLargest bool
 }
@@ -167,15 +171,17 @@ type Deps struct {
 	// WhileHealthy returns a context that is canceled, with the error to report, while this broker
 	// must not serve records.
 	WhileHealthy func() context.Context
+	// IsMemoryExhausted reports whether the process has no room left: see Ticket.ReserveFeed.
+	IsMemoryExhausted func() bool
 	// Closing is closed when the broker drains.
 	Closing <-chan struct{}
 }
 
 // Controller admits the calls of all protocols. It is safe for concurrent use.
 type Controller struct {
-	deps                        Deps
-	requests, responses, guests *budget
-	streams                     atomic.Uint64 // admitted so far
+	deps                               Deps
+	requests, responses, guests, feeds *budget
+	streams                            atomic.Uint64 // admitted so far
 }
 
 // New returns a controller.
@@ -186,12 +192,15 @@ func New(cfg Config, deps Deps) *Controller {
 	if cfg.ResponseBytes == 0 {
 		cfg.ResponseBytes = defaultResponseBytes
 	}
+	if cfg.FeedBytes == 0 {
+		cfg.FeedBytes = defaultFeedBytes
+	}
 	if deps.WhileHealthy == nil {
 		deps.WhileHealthy = context.Background
 	}
 	c := &Controller{
 		deps: deps, requests: newBudget(cfg.RequestBytes), responses: newBudget(cfg.ResponseBytes),
-		guests: newBudget(guestBytes),
+		guests: newBudget(guestBytes), feeds: newBudget(cfg.FeedBytes),
 	}
 	if cfg.AdmitLargest {
 		c.requests.fullSize = defaultRequestBytes
@@ -238,6 +247,7 @@ func (c *Controller) ReserveCredential(peer string, n int) (release func(), _ er
 func (c *Controller) Reserved() map[string]int64 {
 	return map[string]int64{
 		"requests": c.requests.reserved(), "responses": c.responses.reserved(), "guests": c.guests.reserved(),
+		"feeds": c.feeds.reserved(),
 	}
 }
 

@@ -147,7 +147,8 @@ func (p *Page) AwaitMemory(ctx context.Context) bool {
 	return true
 }
 
-// HasTimedOut reports whether a page of the current response has waited for memory in vain.
+// HasTimedOut reports whether a page of the current response has waited in vain, for memory or for
+// its turn to scan.
 func (t *Ticket) HasTimedOut() bool { return t.response.hasTimedOut }
 
 // Keep frees the page's buffers, and reduces its reservation to at most n bytes. Nothing may refer

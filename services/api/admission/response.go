@@ -137,8 +137,8 @@ func (t *Ticket) releaseFrom(firstHold, firstBuffer int, keep int64) {
 // Sending must be called before each response. It authorizes a read again (INV-O9).
 func (t *Ticket) Sending(ctx context.Context) error { return t.pass.Sending(ctx) }
 
-// Waive makes the next response free. It is for a response without records to a caller in debt,
-// which could otherwise never repay it.
+// Waive makes the next response free. It is for a heartbeat, or for a response without records to a
+// caller in debt, which could otherwise never repay it.
 func (t *Ticket) Waive() { t.charged = math.MaxInt }
 
 // Sent must be called after each response, with its size. It delays a stream while its caller is in
@@ -155,6 +155,9 @@ func (t *Ticket) Sent(ctx context.Context, bytes int) {
 	}
 	t.Charge(bytes)
 	t.charged = 0
+	if t.HasToken() {
+		t.pass.SetCatchUp(false)
+	}
 	t.countTraffic("fetch", bytes, 0)
 	for t.call.Stream {
 		_, wait := t.Allowance()

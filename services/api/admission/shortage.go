@@ -22,7 +22,10 @@ type Shortages struct {
 
 // ListShortages returns the shortages since the broker started, by budget.
 func (c *Controller) ListShortages() map[string]Shortages {
-	return map[string]Shortages{"requests": c.requests.readShortages(), "responses": c.responses.readShortages()}
+	return map[string]Shortages{
+		"requests": c.requests.readShortages(), "responses": c.responses.readShortages(),
+		"feeds": c.feeds.readShortages(),
+	}
 }
 
 func (b *budget) readShortages() Shortages {

@@ -36,7 +36,8 @@ type Ticket struct {
 	page     *Page // of the current read, or nil
 
 	authorized bool
-	charged    int // for the request, or for the current response
+	isFeed     bool // see ReserveFeed
+	charged    int  // for the request, or for the current response
 }
 
 type ticketKey struct{}
@@ -312,6 +313,7 @@ func (t *Ticket) End(ctx context.Context, err error) error {
 	}
 	t.releaseRequest()
 	t.ReleaseResponse()
+	t.releaseFeed()
 	return t.pass.End(ctx, err)
 }
 

@@ -54,8 +54,10 @@ type meter struct {
 	// Calls without records have buckets of their own, with the same rates. A consumer at its limit
 	// is nearly always in debt, and must not starve its user's other calls.
 	changes, lookups bucket
-	open             atomic.Int64
-	totals           *totals
+	// catchUps has the read rate too: see admission.Ticket.AwaitScan.
+	catchUps bucket
+	open     atomic.Int64
+	totals   *totals
 }
 
 // totals are the counters behind a UserUsage.
@@ -185,8 +187,17 @@ func (p *pass) rateOf(flow admission.Flow, records bool) rate {
 	}
 	if !records {
 		r.bucket = calls
+	} else if flow == reads && p.isCatchUp {
+		r.bucket = &m.catchUps
 	}
 	return r
+}
+
+// SetCatchUp implements admission.Pass.
+func (p *pass) SetCatchUp(isCatchUp bool) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.isCatchUp = isCatchUp
 }
 
 // charge counts bytes against the rate, and returns how long the next call must wait.

@@ -34,6 +34,7 @@ type pass struct {
 	mode      access.Mode
 	request   any // nil before Received
 	needs     []access.Need
+	isCatchUp bool // the current response counts against the rate for catch-ups
 	recorded  bool // a denial of this call is in the audit log
 	refreshed bool // an itemized call has read the current state, which serves all its items
 	excused   bool // the call would have ended in the enforce mode, so it needs no further checks

@@ -14,6 +14,9 @@ type Plan struct {
 	PeerReads           int64 // in flight from one broker
 	Unsent              int64 // in the socket of one client
 
+	Feeds   int64 // the budget of waiting feeds
+	Windows int64 // the recent records that feeds share
+
 	Journal  int64 // appended, and not yet in the segment files
 	Received int64 // replication requests that wait for the disk
 	Lagging  int64 // batches that are kept for followers
@@ -48,6 +51,9 @@ func Divide(total uint64) Plan {
 		Responses: n / 4,
 		PeerReads: n / 32,
 		Unsent:    min(n/4096, 4*mib),
+
+		Feeds:   n / 4,
+		Windows: n / 16,
 
 		Journal:  min(n/16, 64*mib),
 		Received: min(n/8, 256*mib),

@@ -23,6 +23,9 @@ func TestEveryPlanIsUsableAndFits(t *testing.T) {
 		if min(p.Journal, p.Received) < 2*storage.MaxBatchBytes {
 			t.Errorf("%d MiB: the queues cannot overlap two of the largest batches: %+v", total/mib, p)
 		}
+		if calls := p.Requests + p.Responses + p.Feeds + p.Windows; calls > HeapLimit(total) {
+			t.Errorf("%d MiB: calls and feeds can take %d MiB", total/mib, calls/mib)
+		}
 		const keyEntryBytes, largeRepairs = 32, 3
 		sum := p.Requests + p.Responses + p.Journal + p.Received + p.Lagging + p.BucketCache + p.BucketReads +
 			p.KeyCache + p.KeyEntries*keyEntryBytes + int64(compaction.MapBytes(uint64(p.CompactionKeys))) +

@@ -101,6 +101,8 @@ type Broker struct {
 	CheckSalvage func(*metadata.Topic) error
 	// DrainStaging is transactions.Service.Drain.
 	DrainStaging func(context.Context, storage.TopicUID) (await func(context.Context) error, _ error)
+	// PurgeWindows is fetch.Service.PurgeWindows.
+	PurgeWindows func(*metadata.Topic)
 	// Yield pauses after a step that started at began, if clients are active.
 	Yield func(ctx context.Context, began time.Time)
 	Peer  func(storage.BrokerID) (Peer, error)

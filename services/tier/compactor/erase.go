@@ -247,6 +247,7 @@ func (s *Service) Purge(ctx context.Context, req *intrav1.CompactedTopic) (*intr
 			return nil, err
 		}
 		s.deps.Buckets.DropCache()
+		s.deps.Broker.PurgeWindows(t)
 		s.scrubbed.Store(t.UID, id)
 	}
 	if err := s.scrubRaftLogs(ctx, t); err != nil {

@@ -194,7 +194,8 @@ func (b *Broker) Start() {
 		},
 		Examine: b.Examine, Logger: cmp.Or(b.Log, slog.New(slog.DiscardHandler)),
 		Compaction: compactor.Broker{
-			Appender: appender, Store: b, Peer: b.findPeer, FinishReplicas: func(context.Context) {},
+			PurgeWindows: func(*metadata.Topic) {},
+			Appender:     appender, Store: b, Peer: b.findPeer, FinishReplicas: func(context.Context) {},
 			Yield: func(context.Context, time.Time) {}, ScrubRaftLogs: func(context.Context) error { return nil },
 			CheckSalvage: func(*metadata.Topic) (err error) {
 				b.Do(func() { err = b.SalvageErr })

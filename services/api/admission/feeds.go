@@ -1,0 +1,89 @@
+package admission
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/services/internal/slots"
+	"github.com/malachilog/malachi/storage"
+)
+
+// bytesPerFeed is the memory of a waiting feed: its goroutines, its buffers and its cursor.
+const bytesPerFeed = 64 << 10
+
+var (
+	// ErrTooManyFeeds refuses a feed for which no memory is free. It is a storage.ErrOverloaded.
+	ErrTooManyFeeds = fmt.Errorf("this broker has no memory for another feed; retry at another broker, "+
+		"or raise its setting `memory`: %w", storage.ErrOverloaded)
+
+	errCatchUpRate = fmt.Errorf("the tokens of this user are scanning older records at its limit of "+
+		"read_bytes_per_second; retry, or enable the topic's key_index: %w", storage.ErrOverloaded)
+)
+
+// ReserveFeed counts the call as a feed until it ends. It never waits, and may be repeated.
+// Errors: ErrTooManyFeeds.
+//
+// An HTTP route must fit in the budget of feeds. RPCs have no documented limit, so they may exceed
+// the budget for as long as the process has memory.
+func (t *Ticket) ReserveFeed() error {
+	if t.controller == nil || t.isFeed {
+		return nil
+	}
+	feeds, isExhausted := t.controller.feeds, t.controller.deps.IsMemoryExhausted
+	// One user often owns all feeds, so this budget has no quota for each owner.
+	feeds.overdraw(t.terms.Account, bytesPerFeed)
+	isRoute := t.call.Request != nil
+	if feeds.reserved() > feeds.size && (isRoute || (isExhausted != nil && isExhausted())) {
+		feeds.release(t.terms.Account, bytesPerFeed)
+		feeds.noteShortage()
+		return ErrTooManyFeeds
+	}
+	t.isFeed = true
+	return nil
+}
+
+func (t *Ticket) releaseFeed() {
+	if t.isFeed {
+		t.controller.feeds.release(t.terms.Account, bytesPerFeed)
+		t.isFeed = false
+	}
+}
+
+// CountFeeds returns the number of open feeds.
+func (c *Controller) CountFeeds() int64 { return c.feeds.reserved() / bytesPerFeed }
+
+// HasToken reports whether the caller shares its user's limits with that user's other tokens.
+func (t *Ticket) HasToken() bool { return t.terms.Account.Tokens }
+
+// AwaitScan waits for a slot in which to scan older records. The caller charges the scan, and then
+// calls release. Errors: storage.ErrOverloaded.
+//
+// For a token, the current response is then a catch-up, which has a rate of its own. The debt of
+// one web page thus delays the scans of its user's other pages, but not their new records.
+func (t *Ticket) AwaitScan(ctx context.Context, pool *slots.Pool) (release func(), err error) {
+	if !t.HasToken() {
+		return pool.Acquire(ctx, t.Owner())
+	}
+	t.pass.SetCatchUp(true)
+	ctx, cancel := context.WithTimeout(ctx, pageTimeout)
+	defer cancel()
+	for err == nil {
+		if release, err = pool.Acquire(ctx, t.Owner()); err != nil {
+			break
+		}
+		var debt time.Duration
+		if _, debt = t.Allowance(); debt == 0 {
+			return release, nil
+		}
+		release() // other users need the slot meanwhile
+		if pause.For(ctx, min(debt, paceStep)) != nil {
+			err = errCatchUpRate
+		}
+	}
+	// The calls that wait in vain must not add to the debt, or it might never be repaid.
+	t.pass.SetCatchUp(false)
+	t.response.hasTimedOut = true
+	return nil, err
+}

@@ -1,0 +1,43 @@
+package fetch
+
+import (
+	"context"
+
+	"github.com/malachilog/malachi/internal/core/frontier"
+	"github.com/malachilog/malachi/internal/core/window"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+)
+
+// needsTurn reports whether a read of the log at p is a catch-up that must first wait for its turn:
+// a token's scan for a key or a prefix. A read at the end of the range waits for nobody.
+func (s *Service) needsTurn(
+	ctx context.Context, t *metadata.Topic, r *metadata.Range, p frontier.Position, b *pageBuilder,
+) (bool, error) {
+	if !b.ticket.HasToken() || b.endTurn != nil {
+		return false, nil
+	}
+	if _, isByKey := window.SelectorOf(b.opts.Filter); !isByKey {
+		return false, nil
+	}
+	open := findOpen(t, p)
+	if open == nil {
+		return r.SealedEnd.Holds(p.Offset), nil
+	}
+	if known, ok := b.tails[open.ID]; ok {
+		return known.err == nil && known.end.Holds(p.Offset), nil
+	}
+	if b.unresponsive[open.Primary()] != nil {
+		return false, nil // the read fails at once
+	}
+	end, err := s.readCommitted(ctx, r)
+	return err == nil && end.Holds(p.Offset), err
+}
+
+// finishTurn charges a catch-up before the next one starts, which must see the debt.
+func (b *pageBuilder) finishTurn() {
+	if b.endTurn != nil {
+		b.ticket.Charge(b.countCharged())
+		b.endTurn()
+		b.endTurn = nil
+	}
+}
