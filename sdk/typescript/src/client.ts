@@ -5,10 +5,11 @@ import { checkName, checkOptions } from "./arguments.js";
 import { BaseClient, type ClientInput, type Connection } from "./connection.js";
 import { Consumer, type HistoryOptions } from "./consumer.js";
 import { invalid } from "./errors.js";
+import { Feed, type FeedOptions } from "./feed.js";
 import { copyBytes } from "./filter.js";
 import { findLast, type GetOptions } from "./lookup.js";
 import type { ConsumerRecord } from "./types.js";
-import { follow } from "./wait.js";
+import { follow, replay } from "./wait.js";
 
 /**
  * A handle to one cluster, to share between producers, consumers and other calls. It does no I/O
@@ -35,6 +36,11 @@ export class Client extends BaseClient {
   history(topic: string, key: Uint8Array | string, options: HistoryOptions = {}): Consumer {
     const filter = { key: copyBytes("key", key) };
     return new Consumer(this, topic, { ...checkOptions(options), filter, exitAtEnd: true });
+  }
+
+  /** Returns a live feed of a key or key prefix. It connects when a loop starts to read it. */
+  feed(topic: string, options: FeedOptions): Feed {
+    return new Feed(this.connection, topic, options);
   }
 
   /**
@@ -92,9 +98,4 @@ async function collect<T>(source: AsyncIterable<T>): Promise<T[]> {
   const items: T[] = [];
   for await (const item of source) items.push(item);
   return items;
-}
-
-// eslint-disable-next-line @typescript-eslint/require-await -- Connect wants an async iterable
-async function* replay<T>(items: readonly T[]): AsyncIterable<T> {
-  yield* items;
 }

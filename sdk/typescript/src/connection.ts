@@ -195,6 +195,11 @@ export class Connection {
     return error;
   }
 
+  /** Forgets the credential in a stream's request headers, after it has ended that stream. */
+  discardCredential(headers: Headers): void {
+    this.#credential?.discard(headers.get("Authorization")?.replace("Bearer ", "") ?? "");
+  }
+
   /** Moves to the next broker, after a failure that was reported inside a successful response. */
   failOver(): void {
     this.#brokers.failOver(this.#brokers.current);

@@ -1,6 +1,6 @@
 import { Code } from "@connectrpc/connect";
 import { MalachiError } from "./errors.js";
-import { sleep } from "./wait.js";
+import { within } from "./wait.js";
 
 /**
  * An API key or token, or a function that returns one. The function is called for the first
@@ -53,11 +53,6 @@ export class CredentialCache {
   }
 
   async #call(source: Exclude<Credential, string>): Promise<string> {
-    const returned = new AbortController();
-    const expire = async (): Promise<never> => {
-      await sleep(this.#timeoutMs, returned.signal);
-      throw new MalachiError(Code.DeadlineExceeded, `the credential function took over ${this.#timeoutMs} ms`);
-    };
-    return Promise.race([source(), expire()]).finally(() => returned.abort());
+    return within(source(), this.#timeoutMs, "the credential function");
   }
 }

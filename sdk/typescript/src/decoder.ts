@@ -2,7 +2,7 @@
  * Decodes the records of a page with the `DATA` encoding. This is the consumer's hot path: the
  * generated code would allocate twice as many objects, and do so before the next page is requested.
  */
-import { type DescMessage, type DescMethodUnary, fromBinary } from "@bufbuild/protobuf";
+import { type DescMessage, type DescMethod, fromBinary } from "@bufbuild/protobuf";
 import { BinaryReader } from "@bufbuild/protobuf/wire";
 import { FetchResponseSchema, ReadLastResponseSchema, SchemaUseSchema } from "./gen/malachi/v1/fetch_pb.js";
 import type { ConsumerRecord, EncodedPage, RecordSchema } from "./types.js";
@@ -36,9 +36,7 @@ export function findExactTime(time: Date | number): Uint8Array | undefined {
 }
 
 /** Returns a method whose pages keep their records encoded, as unknown fields. */
-export function withEncodedRecords<I extends DescMessage, O extends DescMessage>(
-  method: DescMethodUnary<I, O>,
-): DescMethodUnary<I, O> {
+export function withEncodedRecords<M extends DescMethod>(method: M): M {
   return { ...method, output: hideRecords(method.output) };
 }
 

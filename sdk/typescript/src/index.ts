@@ -6,6 +6,7 @@ export { Consumer, type ConsumerOptions, type HistoryOptions, type Page, type St
 export type { Credential } from "./credential.js";
 export type { ProducerRecord, RecordInput, TombstoneInput } from "./encoder.js";
 export { MalachiError } from "./errors.js";
+export type { Feed, FeedOptions, FeedStatus } from "./feed.js";
 export type { Filter } from "./filter.js";
 export { AccessService } from "./gen/malachi/v1/access_pb.js";
 export { AdminService } from "./gen/malachi/v1/admin_pb.js";

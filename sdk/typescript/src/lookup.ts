@@ -11,9 +11,9 @@ import type { Abortable } from "./wait.js";
 
 export type GetOptions = Pick<PageOptions, "failOnGap" | "onGap" | "decode"> & Abortable;
 
-/** The page size for a broker that ignores filters. */
-const maxCount = 1000;
-const readLast = withEncodedRecords(FetchService.method.readLast);
+/** The largest page of `ReadLast`. */
+export const maxCount = 1000;
+export const readLast: typeof FetchService.method.readLast = withEncodedRecords(FetchService.method.readLast);
 
 /** Searches backwards until it finds the key or reaches the start of the topic. */
 export async function findLast(

@@ -1,4 +1,5 @@
-import { canceled } from "./errors.js";
+import { Code } from "@connectrpc/connect";
+import { canceled, MalachiError } from "./errors.js";
 
 /** A timer with a longer delay fires at once. */
 export const maxTimerMs = 2 ** 31 - 1;
@@ -58,6 +59,15 @@ export async function sleep(ms: number, signal: AbortSignal | undefined): Promis
   unlisten();
 }
 
+/** Waits for a result, or throws `DeadlineExceeded` after `ms`. The work on it continues. */
+export async function within<T>(result: T | Promise<T>, ms: number, subject: string): Promise<T> {
+  let timer: ReturnType<typeof setTimeout> | undefined;
+  const expiry = new Promise<never>((_, reject) => {
+    timer = setTimeout(() => reject(new MalachiError(Code.DeadlineExceeded, `${subject} took over ${ms} ms`)), ms);
+  });
+  return Promise.race([result, expiry]).finally(() => clearTimeout(timer));
+}
+
 /** Resolves in a later turn of the event loop. Unlike a timer, background tabs do not delay it. */
 export function nextTurn(): Promise<void> {
   const { setImmediate } = globalThis as { setImmediate?: (callback: () => void) => void };
@@ -91,4 +101,9 @@ export function leaseClock(): () => number {
     offset = Math.max(offset, Date.now() - monotonic);
     return monotonic + offset;
   };
+}
+
+// eslint-disable-next-line @typescript-eslint/require-await -- Connect wants an async iterable
+export async function* replay<T>(items: readonly T[]): AsyncIterable<T> {
+  yield* items;
 }
