@@ -8,7 +8,7 @@ list_inputs() {
   lint) files_with && files '*.go' '*go.mod' '*go.sum' ;;
   lint-scripts) files_with .github && files '*.sh' ;;
   lint-sdks) files_with sdk console examples e2e/oidc e2e/schemas ;;
-  sdks) files_with sdk examples e2e/conformance && broker ;;
+  sdks) files_with sdk examples e2e/conformance docs/feeds.md && broker ;;
   console) files_with sdk console e2e/oidc internal/settings/testdata && broker ;;
   chaos | chaos-long) files_with e2e/drill && broker ;;
   quickstarts) files_with sdk examples e2e/clients e2e/conformance docs/{clients,state}.md && broker ;;

@@ -48,9 +48,21 @@ sdk-lint: sdk-compile .tools/sdk-python ## lint and type-check the SDKs, their t
 	$(RUFF) format --no-cache --check $(PY_SOURCES) e2e/schemas
 	$(PY_BIN)/mypy --config-file sdk/python/pyproject.toml --cache-dir .cache/mypy $(PY_SOURCES)
 
+CHAT := examples/typescript/chat
+BUNDLE_CHAT := $(TS_BIN)/esbuild --bundle --format=esm --log-level=warning --alias:@malachilog/client=./$(TS)/dist/index.js
+bin/chat/main.mjs: $(TS)/dist/index.js $(wildcard $(CHAT)/*)
+	$(BUNDLE_CHAT) --minify --loader:.html=copy --outdir=$(@D) $(CHAT)/page.ts $(CHAT)/index.html $(CHAT)/style.css
+	$(BUNDLE_CHAT) --platform=node --outfile=$@ $(CHAT)/main.ts
+
+run-chat sdk-test: export MALACHI_BIN ?= $(CURDIR)/bin/malachi
+
+.PHONY: run-chat
+run-chat: build bin/chat/main.mjs ## run the example of docs/feeds.md and a temporary broker: a chat on localhost:4080 (node; PORT=4080)
+	node bin/chat/main.mjs
+
 .PHONY: sdk-test
-sdk-test: build sdk-compile .tools/sdk-python ## run the SDKs' unit tests, simulations and transaction tests
-	cd $(TS) && npm test -s
+sdk-test: build sdk-compile bin/chat/main.mjs .tools/sdk-python ## run the SDKs' unit tests, simulations and transaction tests, and the browser clients (chromium, nginx)
+	cd $(TS) && npm test -s && npm run -s test:browser
 	cd sdk/python && $(PY_BIN)/pytest -q --durations=3
 
 .PHONY: conformance
