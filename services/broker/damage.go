@@ -79,8 +79,8 @@ func explainRaftDamage(data vfs.FS, self storage.BrokerID, err error) error {
 	return fmt.Errorf("%w. This broker cannot take part in its cluster again: move its data directory and raft_dir "+
 		"away, keep them, and start it with empty directories. Unless it has a slot, then run "+
 		"`malachi broker decommission %s`. If the other brokers cannot form a quorum, first run "+
-		"`malachi cluster recover` on one of them. The cluster loses the records that no other broker or bucket "+
-		"has, as with replication factor 1", err, self)
+		"`malachi cluster recover --lost %[2]s` on one of them. Finally, run `malachi cluster salvage` with the "+
+		"old data directory, which restores the records that only this broker has", err, self)
 }
 
 // isOnlyBroker reports whether a data directory shows that its cluster has no other broker.

@@ -167,7 +167,7 @@ func TestBrokerWithPeersDoesNotRecoverFromACopy(t *testing.T) {
 		}
 		f.must(fileDamage{metadataCopy, "outdated", &early}.apply(b))
 		f.loseRaftLog(b, "malachi broker decommission "+idOf(b))
-		f.loseRaftLog(b, "loses the records that no other broker")
+		f.loseRaftLog(b, "malachi cluster salvage")
 		if result := b.Recover(f.ctx, "--yes", "--without-unreachable"); result.ExitCode != 78 {
 			f.t.Errorf("the recovery ends with %+v", result)
 		}

@@ -10,12 +10,14 @@ import (
 	"github.com/malachilog/malachi/storage/vfs"
 )
 
-// Piece is one element of a segment file. Exactly one field besides Pos is set.
+// Piece is one element of a segment file. Exactly one of Header, Batch and Footer is set.
 type Piece struct {
 	Pos    int64
 	Header *segment.Header
 	Batch  *batch.Header
 	Footer *segment.Summary
+	// Data is the encoding of Batch. It is valid only during the call.
+	Data []byte
 }
 
 // Dump calls fn with a segment file's header, each valid batch, and the footer if present. It
@@ -48,8 +50,8 @@ func Dump(fsys vfs.FS, id storage.SegmentID, fn func(Piece) error) (err error) {
 		limit = footer.Pos
 	}
 	t := segment.NewSummary(h, len(raw))
-	err = segment.Scan(f, &t, limit, func(b *batch.Header, _ []byte) error {
-		return fn(Piece{Pos: t.Pos - int64(b.Size()), Batch: b})
+	err = segment.Scan(f, &t, limit, func(b *batch.Header, data []byte) error {
+		return fn(Piece{Pos: t.Pos - int64(b.Size()), Batch: b, Data: data})
 	})
 	if errors.Is(err, storage.ErrCorrupt) && awaitsReplay(fsys, id, f, t.Pos) {
 		return nil
@@ -58,6 +60,14 @@ func Dump(fsys vfs.FS, id storage.SegmentID, fn func(Piece) error) (err error) {
 		return AsFileDamage(name, err)
 	}
 	return fn(Piece{Pos: footer.Pos, Footer: &footer})
+}
+
+// NeedsReplay reports whether the journal has batches that the segment files may lack. Errors:
+// *FileDamage, read errors.
+func NeedsReplay(fsys vfs.FS) (bool, error) {
+	v := &verifier{fs: fsys, want: map[storage.SegmentID]*expected{}}
+	_, err := v.readJournal()
+	return v.r.Batches > 0, err
 }
 
 // awaitsReplay reports whether recovery will complete or truncate the file from pos on.

@@ -5,6 +5,7 @@ import (
 	"encoding/base64"
 	"errors"
 	"fmt"
+	"io"
 	"io/fs"
 	"maps"
 	"math/bits"
@@ -26,16 +27,22 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/segment"
+	"github.com/malachilog/malachi/storage/vfs"
 	"github.com/malachilog/malachi/tiering/manifest"
 )
 
-// content is what some salvage directories hold.
+// content is what some salvage directories and data directories hold.
 type content struct {
 	policies  map[string]*v1.Policy
 	topics    map[string]*v1.Topic
 	userFiles []string
 	schemas   []*registry.Table
 	segments  map[string][]segmentFile // by topic name
+
+	// These fields are for data directories.
+	brokers []string
+	damage  error
+	opened  []io.Closer
 }
 
 // segmentFile is a saved replica. The cluster lacks its records from an offset on.
@@ -43,6 +50,8 @@ type segmentFile struct {
 	path   string
 	header segment.Header
 	from   storage.Offset
+	// dataDir is set if the file is still in its place in a data directory.
+	dataDir vfs.FS
 }
 
 // findPartition returns the file's partition, if its range is one of count partitions.
@@ -51,30 +60,50 @@ func (s segmentFile) findPartition(count int32) (number int32, ok bool) {
 	return number, number >= 0 && number < count && s.header.Slice == partition.SliceOf(number, int(count))
 }
 
-// readDirs reads the metadata and the segment headers. It ignores unknown files.
-func readDirs(dirs []string) (*content, error) {
-	c := &content{
+func newContent() *content {
+	return &content{
 		policies: map[string]*v1.Policy{}, topics: map[string]*v1.Topic{}, segments: map[string][]segmentFile{},
 	}
+}
+
+func (c *content) close() {
+	for _, opened := range slices.Backward(c.opened) {
+		_ = opened.Close() // it was only read
+	}
+}
+
+// addDirs reads the metadata and the segment headers. It ignores unknown files.
+func (c *content) addDirs(dirs []string) error {
 	for _, dir := range dirs {
-		entries, err := os.ReadDir(dir)
-		if errors.Is(err, fs.ErrNotExist) {
-			return nil, fmt.Errorf("%s is not a directory: %w", dir, exit.ErrNothingHere)
-		} else if err != nil {
-			return nil, fmt.Errorf("read the salvage directory: %w", err)
+		add := c.addSalvageDir
+		if isDataDir(dir) {
+			add = c.addDataDir
 		}
-		for _, e := range entries {
-			path := filepath.Join(dir, e.Name())
-			if err := c.addFile(path); err != nil {
-				return nil, fmt.Errorf("%s: %w", path, err)
-			}
+		if err := add(dir); err != nil {
+			return err
 		}
 	}
-	if len(c.policies)+len(c.topics)+len(c.userFiles)+len(c.schemas)+len(c.segments) == 0 {
-		return nil, fmt.Errorf("%s has nothing to restore: name the directory that malachi cluster status shows: %w",
+	if len(c.policies)+len(c.topics)+len(c.userFiles)+len(c.schemas)+len(c.segments) == 0 && c.damage == nil {
+		return fmt.Errorf("%s has nothing to restore: name the directory that malachi cluster status shows: %w",
 			strings.Join(dirs, ", "), exit.ErrNothingHere)
 	}
-	return c, nil
+	return nil
+}
+
+func (c *content) addSalvageDir(dir string) error {
+	entries, err := os.ReadDir(dir)
+	if errors.Is(err, fs.ErrNotExist) {
+		return fmt.Errorf("%s is not a directory: %w", dir, exit.ErrNothingHere)
+	} else if err != nil {
+		return fmt.Errorf("read the salvage directory: %w", err)
+	}
+	for _, e := range entries {
+		path := filepath.Join(dir, e.Name())
+		if err := c.addFile(path); err != nil {
+			return fmt.Errorf("%s: %w", path, err)
+		}
+	}
+	return nil
 }
 
 func (c *content) addFile(path string) error {
@@ -127,17 +156,25 @@ func (c *content) addFile(path string) error {
 }
 
 func (c *content) addSegment(path string, from storage.Offset) error {
+	h, err := readHeader(path)
+	if err != nil {
+		return err
+	}
+	c.segments[h.Topic] = append(c.segments[h.Topic], segmentFile{path: path, header: h, from: from})
+	return nil
+}
+
+func readHeader(path string) (segment.Header, error) {
 	f, err := os.Open(path)
 	if err != nil {
-		return errors.Unwrap(err) // the caller names the file
+		return segment.Header{}, errors.Unwrap(err) // the caller names the file
 	}
 	defer func() { _ = f.Close() }() // it is only read
 	h, _, err := segment.ReadHeader(f)
 	if err != nil {
-		return fmt.Errorf("%w: %w", exit.ErrCheck, err)
+		return h, fmt.Errorf("%w: %w", exit.ErrCheck, err)
 	}
-	c.segments[h.Topic] = append(c.segments[h.Topic], segmentFile{path, h, from})
-	return nil
+	return h, nil
 }
 
 // savedRecord is valid only until the next one is read.
@@ -179,7 +216,10 @@ func readRecords(files []segmentFile, yield func(segmentFile, *savedRecord) erro
 	return damage, nil
 }
 
-func (s segmentFile) scan(yield func(storage.Offset, *savedRecord) error) error {
+func (s segmentFile) scanBatches(yield func(*batch.Header, []byte) error) error {
+	if s.dataDir != nil {
+		return s.scanReplica(yield)
+	}
 	f, err := os.Open(s.path)
 	if err != nil {
 		return err
@@ -193,9 +233,13 @@ func (s segmentFile) scan(yield func(storage.Offset, *savedRecord) error) error 
 	if err != nil {
 		return err
 	}
-	var decoder batch.Decoder
 	tally := segment.NewSummary(h, len(raw))
-	return segment.Scan(f, &tally, info.Size(), func(b *batch.Header, data []byte) error {
+	return segment.Scan(f, &tally, info.Size(), yield)
+}
+
+func (s segmentFile) scan(yield func(storage.Offset, *savedRecord) error) error {
+	var decoder batch.Decoder
+	return s.scanBatches(func(b *batch.Header, data []byte) error {
 		if b.Kind == batch.KindControl || b.Kind == batch.KindLost {
 			return nil
 		}
@@ -256,9 +300,7 @@ func (e *erasures) advise(topic string) (commands, warnings []string) {
 // copyRecord copies a record out of the decoder's buffers.
 func copyRecord(r *batch.Record) client.Record {
 	out := client.Record{
-		Key: slices.Clone(
-			r.Key,
-		),
+		Key:       slices.Clone(r.Key),
 		Value:     slices.Clone(r.Value),
 		Time:      time.Unix(0, int64(r.Time)),
 		Tombstone: r.Tombstone,

@@ -1,5 +1,5 @@
 // Package salvage implements `malachi cluster salvage`, which returns to a cluster the metadata and
-// the records that its recovery left out. It only reads the salvage directories.
+// the records that it has lost. It only reads the directories that it is given.
 package salvage
 
 import (
@@ -32,10 +32,14 @@ import (
 func New(std terminal.Streams) *cobra.Command {
 	j := job{std: std}
 	cmd := &cobra.Command{
-		Use: "salvage DIR...", Short: "Restore data that a cluster recovery or a rollback left out",
+		Use: "salvage DIR...", Short: "Restore data that the cluster has lost from a broker's disk",
 		Long: `Restore what a surviving broker saved because the cluster has lost it.
 malachi cluster status names the directory. If several brokers have one, copy
 them to one machine and name them all, so that each record is written once.
+
+DIR can also be the data directory of a stopped broker that cannot return to the
+cluster. The command then restores the records of which the cluster has no other
+copy.
 
 The command creates the missing policies, topics and schemas, and lists the
 policies and topics whose settings differ. It writes the records of each topic
@@ -63,7 +67,9 @@ Exit code 8 means that a file is damaged. Its intact records are restored.`,
 		if j.suffix == "" {
 			return exit.Usage("--suffix is empty: the records need topics of their own")
 		}
-		if j.content, err = readDirs(dirs); err != nil {
+		j.content = newContent()
+		defer j.close()
+		if err := j.addDirs(dirs); err != nil {
 			return err
 		}
 		if j.session, err = session.Open(cmd, client.Config{KeylessInOrder: true, Lanes: 1}); err != nil {
@@ -97,7 +103,7 @@ func (j *job) run(ctx context.Context) (incomplete error) {
 			return err
 		}
 	}
-	incomplete = j.restoreSchemas(ctx)
+	incomplete = errors.Join(j.damage, j.restoreSchemas(ctx))
 	for _, name := range slices.Sorted(maps.Keys(j.segments)) { // one failure does not stop the others
 		if err := j.restoreRecords(ctx, name); err != nil {
 			incomplete = errors.Join(incomplete, fmt.Errorf("topic %s: %w", name, err))
@@ -281,6 +287,13 @@ func (j *job) produceAnySize(ctx context.Context, topic string, r client.Record,
 
 // restoreRecords writes the saved records of a topic to a new one that keeps them as long.
 func (j *job) restoreRecords(ctx context.Context, name string) error {
+	if err := j.selectMissing(ctx, name); err != nil {
+		return err
+	}
+	if len(j.segments[name]) == 0 {
+		terminal.Say(j.std.Out, "topic %s lacks none of these records", name)
+		return nil
+	}
 	original, err := j.findTopic(ctx, name)
 	if err != nil {
 		return err
