@@ -248,6 +248,7 @@ func (b *Broker) wireAPI(zoneMap *zones.Map) rpc.Services {
 		Servers:       b.listAPIURLs,
 		Level:         func() storage.Level { return b.cp.CachedState().Level },
 		AdmitSpace:    b.space.Admit,
+		OpenInReserve: b.coord.OpenInReserve,
 		CheckQuorum:   b.checkQuorum,
 		Observe:       b.telemetry.Produced,
 		Trace:         traceWrite,

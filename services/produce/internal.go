@@ -2,6 +2,7 @@ package produce
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"time"
 
@@ -33,10 +34,15 @@ func (s *Service) AppendMarker(
 
 // Checkpoint makes a range's primary write its producer table to the open segment, which it does
 // before the segment's first batch. It returns the location of a batch that consumers do not see.
+// It also works on full disks, because a deletion that frees them can depend on it.
 func (s *Service) Checkpoint(
 	ctx context.Context, t *metadata.Topic, r *metadata.Range,
 ) (storage.RangeID, storage.Offset, error) {
-	w, err := s.appendOwn(ctx, t, batch.Options{Kind: batch.KindControl}, &batch.Record{}, r.Slice.First())
+	control := batch.Options{Kind: batch.KindControl}
+	w, err := s.appendOwn(ctx, t, control, &batch.Record{}, r.Slice.First())
+	if errors.Is(err, storage.ErrDiskFull) && s.deps.OpenInReserve(ctx, r.ID) == nil {
+		w, err = s.appendOwn(ctx, t, control, &batch.Record{}, r.Slice.First())
+	}
 	if err != nil {
 		return storage.RangeID{}, 0, err
 	}

@@ -115,6 +115,8 @@ type Deps struct {
 	CheckQuorum func(topic string) error
 	// AdmitSpace, if not nil, is diskspace.Service.Admit.
 	AdmitSpace func(kind space.Kind, seg *metadata.Segment, bytes int) error
+	// OpenInReserve is that of the coordinator. It is required for Checkpoint.
+	OpenInReserve func(context.Context, storage.RangeID) error
 	// Level, if not nil, returns the cluster's feature level.
 	Level func() storage.Level
 	Now   func() time.Time

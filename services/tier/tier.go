@@ -272,6 +272,7 @@ func New(cfg Config, deps Deps) *Service {
 		BytesToFree:    deps.Disk.SpaceToFree,
 		FreeBytes:      deps.Disk.FreeBytes,
 		SaveProducers:  s.Compact.SaveProducers,
+		SealWithTables: s.Compact.SealWithTables,
 		Logger:         log,
 	})
 	s.Rebuild = &rebuild.Service{Topics: s.Topics, Buckets: s.Buckets, Fold: s.Fold, Logger: log}

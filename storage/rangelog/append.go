@@ -36,6 +36,19 @@ func (s *Store) Create(header []byte, done func(error)) error {
 	if s.diskFull.Load() {
 		return fmt.Errorf("open replica: %w", storage.ErrDiskFull)
 	}
+	return s.createWithinLimit(header, done)
+}
+
+// CreateInReserve is Create for a replica that a control batch needs. It also works on a full disk,
+// while half of the reserve is free.
+func (s *Store) CreateInReserve(header []byte, done func(error)) error {
+	if !s.leavesHalfReserve() {
+		return fmt.Errorf("open replica: %w", storage.ErrDiskFull)
+	}
+	return s.createWithinLimit(header, done)
+}
+
+func (s *Store) createWithinLimit(header []byte, done func(error)) error {
 	if limit := s.j.MaxCheckpointSegments(); s.liveCount() >= limit-limit/16 {
 		// Leave room for the stubs that Fence creates.
 		return fmt.Errorf("open replica: %w", s.tooManySegmentsError())
@@ -294,12 +307,17 @@ func (s *Store) appendBatch(
 	if err != nil {
 		return fmt.Errorf("append: %w", err)
 	}
-	if from == replication.FromPrimary && s.diskFull.Load() {
+	// A control batch has a producer table, which lets an earlier segment be deleted.
+	isControl := h.Kind == batch.KindControl
+	if from == replication.FromPrimary && s.diskFull.Load() && !isControl {
 		return fmt.Errorf("append to %s: %w", id, storage.ErrDiskFull)
 	}
 	for {
 		need, err := s.tryAppendBatch(r, from, h, b, done)
 		if err == nil && need > 0 {
+			if isControl {
+				r.controlEnd.Store(need)
+			}
 			err = grow(r, need)
 		} else if err == nil {
 			return nil
@@ -482,10 +500,10 @@ func (s *Store) reserveUpTo(r *replica, need int64) error {
 	return s.handleIOError(err)
 }
 
-// allocate preallocates the file from have to want. Only the seal protocol, which recovers
-// acknowledged data, may use the disk reserve. A replica that catches up after its seal is limited
-// by AdmitRepair instead. Free space is checked on every call, because a fast disk can fill
-// gigabytes between periodic checks.
+// allocate preallocates the file from have to want. The seal protocol, which recovers acknowledged
+// data, may use the disk reserve, and a control batch may use half of it. A replica that catches up
+// after its seal is limited by AdmitRepair instead. Free space is checked on every call, because a
+// fast disk can fill gigabytes between periodic checks.
 func (s *Store) allocate(r *replica, have, want int64) error {
 	r.mu.Lock()
 	isClientAppend := r.m.State() == replication.StateOpen
@@ -494,7 +512,8 @@ func (s *Store) allocate(r *replica, have, want int64) error {
 		n := want - have
 		defer s.reserving.Add(-n)
 		s.reserving.Add(n) // leavesReserve counts this allocation and concurrent ones
-		if !s.leavesReserve() {
+		fitsAsControl := want <= r.controlEnd.Load() && s.leavesHalfReserve()
+		if !fitsAsControl && !s.leavesReserve() {
 			s.refusedBytes.Store(n)
 			return fmt.Errorf("only the disk reserve is free: %w", vfs.ErrNoSpace)
 		}

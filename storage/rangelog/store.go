@@ -142,6 +142,8 @@ type replica struct {
 
 	ioMu sync.RWMutex // keeps the file open: held shared over reads and syncs, exclusively to close it
 
+	controlEnd atomic.Int64 // the file size that a control batch last had to wait for
+
 	// The fields from here to awaited are adjacent, because every append uses them.
 	id       storage.SegmentID
 	reserved atomic.Int64
@@ -328,6 +330,12 @@ func (s *Store) leavesReserve() bool {
 	free, total, err := s.fs.Space(".")
 	// If unknown, the allocation itself reports a full disk.
 	return err != nil || free >= s.reserve(total)+uint64(s.reserving.Load())
+}
+
+// leavesHalfReserve is leavesReserve for control batches. The other half is for seals and metadata.
+func (s *Store) leavesHalfReserve() bool {
+	free, reserve, err := s.MeasureSpace()
+	return err != nil || free >= reserve/2+uint64(s.reserving.Load())
 }
 
 // Reserve is the free space below which appends are refused, on a disk of total bytes.

@@ -233,12 +233,11 @@ func TestSegmentsWithLanesDoNotKeepTheDisksFull(t *testing.T) {
 			f.addBallast(b, smallReserve/2)
 		}
 		f.Sleep(30 * time.Second)
-		if seg := f.listSegments(topic, v1.Segment_SEALED)[0]; len(seg.GetReplicas()) != 1 {
-			f.t.Fatalf("the segment with the lanes has the replicas %v, want one", seg.GetReplicas())
+		sealed := f.listSegments(topic, v1.Segment_SEALED)
+		if len(sealed[0].GetReplicas()) > 0 || len(sealed[len(sealed)-1].GetReplicas()) == 0 {
+			f.t.Fatalf("want the records only in the bucket, and the lanes in a local segment: %v", sealed)
 		}
 		f.writeFillers(1)
-		f.roll()
-		f.until("no disk is full", func() bool { return !f.isFiring("MalachiDiskFull") })
 		f.requireRecordCount(2 + 2*fillersPerReserve)
 	})
 }
@@ -275,9 +274,44 @@ func TestTrimByOffsetsFreesAFullDisk(t *testing.T) {
 			f.writeFillers(fillersPerReserve)
 			f.roll()
 		}
-		f.addBallast(f.Brokers()[0], smallReserve/2)
+		f.addBallast(f.Brokers()[0], smallReserve/4) // too little even for a producer table
 		end := int64(f.listSegments(topic, v1.Segment_SEALED)[1].GetEnd())
 		f.await("the trim succeeds", func() error { return f.trimPartition(end) })
 		f.writeFillers(1)
 	})
+}
+
+// The only segment has the producer table, which must be written again before the segment can go.
+func TestProducerTableDoesNotKeepTheDisksFull(t *testing.T) {
+	inv.Covers(t, "INV-X2")
+	remedies := map[string]func(*fixture){
+		"eviction":  func(*fixture) {},
+		"retention": func(f *fixture) { f.run("policy", "update", "default", "--retention-max-age", "1m", "--yes") },
+		"trim": func(f *fixture) {
+			end := int64(f.listSegments(topic, v1.Segment_SEALED)[0].GetEnd())
+			f.await("the trim succeeds", func() error { return f.trimPartition(end) })
+		},
+	}
+	for name, remedy := range remedies {
+		for _, brokers := range []int{1, 3} {
+			cluster := setup{brokers: brokers, bucket: name == "eviction", configure: useSmallReserve}
+			t.Run(fmt.Sprint(name, "/brokers=", brokers), func(t *testing.T) {
+				simulate(t, cluster, func(f *fixture) {
+					f.must(f.commitKafka(f.newKafkaProducer(1, "", kgo.TransactionalID("k")), 0, "first"))
+					f.writeFillers(2 * fillersPerReserve)
+					f.roll()
+					for _, b := range f.Brokers() {
+						f.addBallast(b, smallReserve*3/4)
+					}
+					f.until("a disk is full", func() bool { return f.isFiring("MalachiDiskFull") })
+					remedy(f)
+					f.Sleep(3 * time.Minute)
+					if f.isFiring("MalachiDiskFull") {
+						f.t.Fatal("a disk is still full")
+					}
+					f.writeFillers(1)
+				})
+			})
+		}
+	}
 }

@@ -194,6 +194,7 @@ type Coordinator struct {
 
 	unconfirmed  map[storage.SegmentID]string   // why the replicas of an open segment could not be opened
 	failingSince map[storage.BrokerID]time.Time // since when a broker has failed to open any replica
+	inReserve    map[storage.RangeID]int        // the number of waiting calls of OpenInReserve
 
 	lateOpens map[storage.BrokerID]map[storage.SegmentID]wire.Open // see addLateOpen
 }
@@ -222,6 +223,7 @@ func New(cfg Config, deps Deps) *Coordinator {
 		sealRequestedAt: map[storage.SegmentID]time.Time{},
 		unconfirmed:     map[storage.SegmentID]string{},
 		failingSince:    map[storage.BrokerID]time.Time{},
+		inReserve:       map[storage.RangeID]int{},
 		lateOpens:       map[storage.BrokerID]map[storage.SegmentID]wire.Open{},
 	}
 	return c

@@ -209,7 +209,10 @@ func (c *Coordinator) openReplicas(ctx context.Context, seg *metadata.Segment) (
 func (c *Coordinator) openSet(ctx context.Context, seg *metadata.Segment) (why replication.Reason, err error) {
 	c.opens <- struct{}{} // every holder has a timeout of a few seconds
 	defer func() { <-c.opens }()
-	o := wire.Open{Header: seg.Header(), Set: seg.Replicas, Quorum: int(seg.Quorum), Boot: seg.PrimaryBoot()}
+	o := wire.Open{
+		Header: seg.Header(), Set: seg.Replicas, Quorum: int(seg.Quorum), Boot: seg.PrimaryBoot(),
+		InReserve: c.mayUseReserve(seg.ID.Range),
+	}
 	results := make(chan openResult, len(seg.Replicas))
 	for _, b := range seg.Replicas[1:] {
 		if !c.spawn(func(ctx context.Context) {

@@ -76,7 +76,9 @@ func (c *Coordinator) ensureOpenAtCoordinator(
 	}
 	var res *intrav1.EnsureHeadResponse
 	err = c.callCoordinator(ctx, uid, b, func(ctx context.Context) (err error) {
-		res, err = client.EnsureHead(ctx, &intrav1.EnsureHeadRequest{Range: rpc.RangeKey(id)})
+		res, err = client.EnsureHead(ctx, &intrav1.EnsureHeadRequest{
+			Range: rpc.RangeKey(id), InReserve: c.mayUseReserve(id),
+		})
 		return err
 	})
 	if err != nil {
@@ -231,6 +233,9 @@ func (s *Server) EnsureHead(ctx context.Context, req *intrav1.EnsureHeadRequest)
 	}
 	if !s.c.isCoordinatorOf(id.Topic) {
 		return nil, fmt.Errorf("topic %s is coordinated elsewhere: %w", id.Topic, storage.ErrStaleRoute)
+	}
+	if req.GetInReserve() {
+		defer s.c.allowReserve(id)()
 	}
 	seg, err := s.c.ensureOpenLocally(ctx, id)
 	if err != nil {

@@ -323,9 +323,13 @@ func (s *Service) Open(ctx context.Context, o wire.Open) error {
 		}
 		defer s.markOpening(h.ID)()
 	}
+	create := s.deps.Store.Create
+	if o.InReserve {
+		create = s.deps.Store.CreateInReserve
+	}
 	// The coordinator counts a successful open toward the quorum, so wait until it is durable.
 	done := make(chan error, 1)
-	if err := s.deps.Store.Create(o.Header, func(err error) { done <- err }); err != nil {
+	if err := create(o.Header, func(err error) { done <- err }); err != nil {
 		return err
 	}
 	select {

@@ -199,7 +199,10 @@ func (v *Server) Forward(ctx context.Context, req *intrav1.ForwardRequest) (*int
 func (v *Server) OpenReplica(
 	ctx context.Context, req *intrav1.OpenReplicaRequest,
 ) (*intrav1.OpenReplicaResponse, error) {
-	o := wire.Open{Header: req.GetHeader(), Quorum: int(req.GetQuorum()), Boot: storage.Boot(req.GetBoot())}
+	o := wire.Open{
+		Header: req.GetHeader(), Quorum: int(req.GetQuorum()), Boot: storage.Boot(req.GetBoot()),
+		InReserve: req.GetInReserve(),
+	}
 	for _, b := range req.GetSet() {
 		o.Set = append(o.Set, storage.BrokerID(b))
 	}

@@ -72,8 +72,7 @@ func (s *Service) readRewritable(ctx context.Context, name string, uid storage.T
 	return t, nil
 }
 
-// rollRanges gives the ranges that hold up a request or a purge one more sealed segment, with the
-// producer table in it.
+// rollRanges calls SealWithTables for the ranges that hold up a request or a purge.
 func (s *Service) rollRanges(ctx context.Context, t *metadata.Topic) error {
 	isAwaited := len(t.Compaction.Pending()) > 0 || t.WantsPass() || t.Overrides.Declared.MaxCompactionLag() > 0
 	mayHaveShadows, hasLanes := t.Partitions.Epoch > 0, t.Transactions.Has(topicconfig.Output)
@@ -86,6 +85,11 @@ func (s *Service) rollRanges(ctx context.Context, t *metadata.Topic) error {
 			return err
 		}
 	}
+	return s.SealWithTables(ctx, t, ranges)
+}
+
+// SealWithTables gives each range one more sealed segment, with the producer table in it.
+func (s *Service) SealWithTables(ctx context.Context, t *metadata.Topic, ranges []*metadata.Range) error {
 	rolls, ctx := each.WithContext(ctx)
 	rolls.SetLimit(concurrentRolls)
 	for _, r := range ranges {

@@ -87,6 +87,7 @@ func (s *Service) diskPressureLoop(ctx context.Context) {
 			if room := s.deps.BytesToFree(); room > 0 {
 				s.MakeRoom(ctx, room)
 				s.reclaimHidden(ctx)
+				s.reclaimLanes(ctx)
 			} else if free, known := s.deps.FreeBytes(); known && free < checked-checked/64 {
 				checked = free // so that an idle broker does not list its segments
 				s.keepOutageRoom(ctx, free)
@@ -104,6 +105,44 @@ func (s *Service) reclaimHidden(ctx context.Context) {
 	for t := range s.topics.All() {
 		jobs.Try(ctx, jobs.Topic(t.UID), func() { s.deleteHiddenEarly(ctx, t) })
 	}
+}
+
+// reclaimLanes moves the lanes out of the uploaded segments whose last replica stays here only for
+// them, so that the next round can evict that replica. It waits until nothing else is left to evict.
+func (s *Service) reclaimLanes(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(ctx, diskCheckInterval)
+	defer cancel()
+	kept := s.listKeptForLanes()
+	if len(kept) == 0 || s.topics.Paused() || !s.isWorthEvicting(kept) {
+		return
+	}
+	if copies, _ := s.listLocalCopies(ctx); len(copies) > 0 {
+		return
+	}
+	for _, c := range kept {
+		users := c.topic.FindProducerTableUsers(c.topic.Range(c.seg.ID.Range), nil)
+		err := s.deps.SealWithTables(ctx, c.topic, users)
+		if ctx.Err() != nil {
+			return
+		}
+		if err != nil && s.warnings.Allow("lanes") {
+			s.log.WarnContext(ctx, "failed to write a producer table before an eviction; will retry",
+				"topic", c.topic.Name, "error", err)
+		}
+	}
+}
+
+func (s *Service) listKeptForLanes() (kept []localCopy) {
+	onlyHere := []storage.BrokerID{s.topics.Self}
+	for t := range s.topics.All() {
+		for _, r := range t.Ranges() {
+			seg := topics.FindLanes(t, r)
+			if seg != nil && seg.Object != nil && !seg.HasOnlyControls() && slices.Equal(seg.Replicas, onlyHere) {
+				kept = append(kept, localCopy{t, seg})
+			}
+		}
+	}
+	return kept
 }
 
 // MakeRoom evicts local replicas totaling room bytes; the repair loop then deletes the files. While

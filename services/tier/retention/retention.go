@@ -48,6 +48,8 @@ type Deps struct {
 	CheckEvictable func(context.Context, *metadata.Segment) error
 	// SaveProducers is compactor.Service.SaveProducers.
 	SaveProducers func(context.Context, *metadata.Topic, *metadata.Range, storage.Offset) error
+	// SealWithTables is compactor.Service.SealWithTables.
+	SealWithTables func(context.Context, *metadata.Topic, []*metadata.Range) error
 	// BytesToFree returns how much disk space must be freed.
 	BytesToFree func() uint64
 	// FreeBytes returns the free disk space.

@@ -179,7 +179,7 @@ func (s *Service) deleteHidden(ctx context.Context, t *metadata.Topic) storage.T
 }
 
 // deleteHiddenEarly frees the local replicas that deleteHidden keeps only for their producer table,
-// by writing that table again. It fails if no quorum of brokers has room for the table.
+// by writing that table again.
 func (s *Service) deleteHiddenEarly(ctx context.Context, t *metadata.Topic) {
 	if s.topics.Paused() || s.topics.ClockFault() != "" {
 		return

@@ -33,6 +33,8 @@ type Open struct {
 	Set    []storage.BrokerID
 	Quorum int
 	Boot   storage.Boot // the primary's boot according to the metadata
+	// InReserve selects rangelog.Store.CreateInReserve.
+	InReserve bool
 }
 
 // Prefix is the part of a replica, from its start, that passes verification.
@@ -67,7 +69,9 @@ func (r *Remote) wrapError(ctx context.Context, err error) error {
 
 // Open calls replica.Service.Open.
 func (r *Remote) Open(ctx context.Context, o Open) error {
-	req := &intrav1.OpenReplicaRequest{Header: o.Header, Quorum: uint32(o.Quorum), Boot: uint64(o.Boot)}
+	req := &intrav1.OpenReplicaRequest{
+		Header: o.Header, Quorum: uint32(o.Quorum), Boot: uint64(o.Boot), InReserve: o.InReserve,
+	}
 	for _, b := range o.Set {
 		req.Set = append(req.Set, uint64(b))
 	}
