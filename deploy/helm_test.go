@@ -517,6 +517,7 @@ func TestChartRejectsInvalidValues(t *testing.T) {
 		"config.admin_keys: want the hash":                             {"config.admin_keys={mlk_hidden}"},
 		"config.oidc_issuer: OIDC needs this setting":                  {"config.oidc_client_id=cli"},
 		"config.broker_names: requires certificates":                   {"config.broker_names={a}"},
+		"secrets.publicTLS: requires certificates":                     {"secrets.publicTLS=web"},
 		"secrets.clientCA: requires certificates":                      {"secrets.clientCA=clients"},
 		"env.SSL_CERT_DIR: secrets.trustedCA sets":                     {"secrets.trustedCA=a", "env.SSL_CERT_DIR=/b"},
 	} {

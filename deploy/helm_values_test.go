@@ -83,7 +83,7 @@ func TestChartPassesSettingsLiterally(t *testing.T) {
 
 func TestChartMountsSecretsSoThatTheyRotate(t *testing.T) {
 	o := renderValues(t, "", "--set-json", `secrets={"bucket": "s3", "azure": "az", "schemaRegistry": "registry",
-		"tls": "certs", "clientCA": "clients", "gossip": "keys", "trustedCA": "private"}`)
+		"tls": "certs", "publicTLS": "web", "clientCA": "clients", "gossip": "keys", "trustedCA": "private"}`)
 	env := o.expandEnv(0)
 	for name, want := range map[string]string{
 		"AWS_ACCESS_KEY_ID_FILE":                "s3/AWS_ACCESS_KEY_ID",
@@ -94,6 +94,8 @@ func TestChartMountsSecretsSoThatTheyRotate(t *testing.T) {
 		"MALACHI_TLS_CERT":                      "certs/tls.crt",
 		"MALACHI_TLS_KEY":                       "certs/tls.key",
 		"MALACHI_TLS_CA":                        "certs/ca.crt",
+		"MALACHI_TLS_PUBLIC_CERT":               "web/tls.crt",
+		"MALACHI_TLS_PUBLIC_KEY":                "web/tls.key",
 		"MALACHI_TLS_CLIENT_CA":                 "clients/ca.crt",
 		"MALACHI_GOSSIP_KEYS":                   "keys/gossip.keys",
 	} {

@@ -111,6 +111,13 @@ bootstrap: true
 # its subject, on the API and Kafka ports. Default: no certificate is requested.
 # tls_client_ca: /etc/malachi/client-ca.pem
 
+# PEM certificate chain for clients, such as one from Let's Encrypt. The API and Kafka ports serve
+# it for its DNS names, and `tls_cert` for all others. It is reloaded when it changes.
+# tls_public_cert: /etc/malachi/public.pem
+
+# PEM private key of `tls_public_cert`.
+# tls_public_key: /etc/malachi/public.key
+
 # File of gossip encryption keys (16, 24 or 32 bytes), in base64, one per line. The first key
 # encrypts and all keys decrypt. The file is reloaded when it changes.
 # gossip_keys: /etc/malachi/gossip.keys

@@ -39,7 +39,8 @@ func TestSingleBrokerExamplesWork(t *testing.T) {
 		{
 			page: "docs/security.md", word: "openssl",
 			next: "printf 'data: here\\nadvertise: broker1\\nbootstrap: true\\n' | cat - printed.yaml > s.yaml; " +
-				"malachi server --config s.yaml --check", seen: `is valid`,
+				"openssl verify -x509_strict -CAfile ca.pem broker1.pem && malachi server --config s.yaml --check",
+			seen: `is valid`,
 		},
 	} {
 		t.Run(p.page+" "+p.word, func(t *testing.T) {

@@ -148,7 +148,7 @@ func TestAWSExample(t *testing.T) {
 	w.writeJSON("access.auto.tfvars.json", map[string]any{
 		"key_name": "operator", "administrators": []string{"10.1.0.0/24"}, "clients": []string{"10.2.0.0/24"},
 		"admin_keys": []string{adminKeyHash}, "s3_endpoint_route_tables": []string{routeTable},
-		"kafka": true, "client_ca": true,
+		"kafka": true, "client_ca": true, "public_certificate": true,
 	})
 	if o := w.succeed("apply", "-auto-approve"); len(o.warnings) > 0 {
 		t.Errorf("warnings: %q", o.warnings)
@@ -267,7 +267,9 @@ func checkAccess(w workspace) {
 	check(w.T, err)
 	settings, err := base64.StdEncoding.DecodeString(regexp.MustCompile(`settings='(.*)'`).FindStringSubmatch(
 		string(script))[1])
-	for _, want := range []string{`"admin_keys": "` + adminKeyHash, `"kafka": "`, `"tls_client_ca": "`} {
+	for _, want := range []string{
+		`"admin_keys": "` + adminKeyHash, `"kafka": "`, `"tls_client_ca": "`, `"tls_public_cert": "`,
+	} {
 		if err != nil || !strings.Contains(string(settings), want) {
 			w.Errorf("the brokers do not get %s: %v\n%s", want, err, settings)
 		}

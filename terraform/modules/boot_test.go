@@ -106,9 +106,10 @@ func newSecret(t *testing.T, host string) secret {
 	key, err := x509.MarshalPKCS8PrivateKey(private)
 	check(t, err)
 	cert = pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: cert})
+	key = pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: key})
 	return secret{
-		"ca.pem": cert, "broker.pem": cert, "client-ca.pem": cert,
-		"broker.key":  pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: key}),
+		"ca.pem": cert, "broker.pem": cert, "client-ca.pem": cert, "public.pem": cert,
+		"broker.key": key, "public.key": key,
 		"gossip.keys": base64.StdEncoding.AppendEncode(nil, public),
 	}
 }
@@ -142,6 +143,8 @@ tls_cert: ROOT/etc/malachi/broker.pem
 tls_key: ROOT/etc/malachi/broker.key
 tls_ca: ROOT/etc/malachi/ca.pem
 tls_client_ca: ROOT/etc/malachi/client-ca.pem
+tls_public_cert: ROOT/etc/malachi/public.pem
+tls_public_key: ROOT/etc/malachi/public.key
 gossip_keys: ROOT/etc/malachi/gossip.keys
 `
 
@@ -195,7 +198,8 @@ func checkFirstBoot(t *testing.T, bin string) {
 		t.Errorf("the configuration is checked before the data disk is mounted:\n%s", log)
 	}
 	for _, call := range []string{
-		"chown malachi: ca.pem broker.key broker.pem gossip.keys ./client-ca.pem\n", " malachi-refresh.timer\n",
+		"chown malachi: ca.pem broker.key broker.pem gossip.keys ./client-ca.pem ./public.key ./public.pem\n",
+		" malachi-refresh.timer\n",
 		"systemctl enable --now --no-block malachi.service\n",
 	} {
 		if !strings.Contains(log, call) {
@@ -281,6 +285,7 @@ func checkInvalidSecrets(t *testing.T, bin string) {
 		{"another CA", "ca.pem", secret{"ca.pem": other["ca.pem"]}},
 		{"another host", "broker.pem", other},
 		{"truncated client CA", "client-ca.pem", secret{"client-ca.pem": valid["client-ca.pem"][:100]}},
+		{"mismatched public key", "public.key", secret{"public.key": other["public.key"]}},
 		{"no gossip key", "gossip.keys", secret{"gossip.keys": {}}},
 	} {
 		invalid := maps.Clone(valid)

@@ -72,6 +72,7 @@ kafkaAdvertise: ""
 # Names of existing secrets in the release's namespace. See "Rotating secrets" in docs/kubernetes.md.
 secrets:
   tls: "" # with tls.crt, tls.key and ca.crt, for *.RELEASE-brokers.NAMESPACE.svc and RELEASE.NAMESPACE.svc
+  publicTLS: "" # with tls.crt and tls.key: a certificate for the names that browsers and other outside clients use
   clientCA: "" # with ca.crt: the CAs whose client certificates identify users
   trustedCA: "" # with PEM files: private CAs of the bucket, schema registry, OIDC issuer or collector
   gossip: "" # with gossip.keys: base64 keys, one per line

@@ -277,6 +277,12 @@ func (c Config) Validate() error {
 	if c.TLS.ClientCA != "" && c.TLS.Cert == "" {
 		fault("tls_client_ca requires tls_cert and tls_key, because clients present certificates only over TLS")
 	}
+	if (c.TLS.PublicCert == "") != (c.TLS.PublicKey == "") {
+		fault("set both tls_public_cert and tls_public_key, or neither")
+	}
+	if c.TLS.PublicCert != "" && c.TLS.Cert == "" {
+		fault("tls_public_cert requires tls_cert and tls_key: a broker with one certificate needs only those")
+	}
 	if len(c.BrokerNames) > 0 && c.TLS.CA == "" {
 		fault("broker_names requires tls_ca, because the names are matched against certificates")
 	}

@@ -32,10 +32,11 @@ func limitClientChain(state tls.ConnectionState) error {
 	return nil
 }
 
-// IdentifyingServer is Server, but also asks for a client certificate if there is a ClientCA file.
-// The handshake proves only that the client has the key, and VerifyClient must check the rest. A
-// client with another credential thus connects whatever certificate it has.
-func (s *Source) IdentifyingServer() *tls.Config { return s.newServer(s.files.ClientCA != "") }
+// IdentifyingServer is Server, but also serves the public certificate, and asks for a client
+// certificate if there is a ClientCA file. The handshake proves only that the client has the key,
+// and VerifyClient must check the rest. A client with another credential thus connects whatever
+// certificate it has.
+func (s *Source) IdentifyingServer() *tls.Config { return s.newServer(true) }
 
 // VerifyClient checks the certificates that a client has presented, and returns when the first of
 // them expires. Its errors are for that client.

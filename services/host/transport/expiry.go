@@ -15,12 +15,20 @@ type expiry struct {
 	name string
 }
 
-// NotAfter returns when the certificate in use, one of its issuers or a client CA expires,
+// NotAfter returns when a certificate in use, one of its issuers or a client CA expires,
 // whichever is first. The files on disk may differ from those in use.
-func (s *Source) NotAfter() time.Time { return s.current.Load().expiry.at }
+func (s *Source) NotAfter() time.Time { return s.firstExpiry().at }
 
 // FirstToExpire names the certificate that expires at NotAfter.
-func (s *Source) FirstToExpire() string { return s.current.Load().expiry.name }
+func (s *Source) FirstToExpire() string { return s.firstExpiry().name }
+
+func (s *Source) firstExpiry() expiry {
+	own := s.current.Load().expiry
+	if s.public != nil && s.public.NotAfter().Before(own.at) {
+		return s.public.firstExpiry()
+	}
+	return own
+}
 
 // warnIfExpiring logs a daily warning when a certificate is about to expire.
 func (s *Source) warnIfExpiring() {
@@ -32,10 +40,13 @@ func (s *Source) warnIfExpiring() {
 	}
 }
 
-func findExpiry(m *material, clientCAs []byte, now time.Time) expiry {
-	first, kind := findChainEnd(m, now), "the issuing CA"
+func (s *Source) findExpiry(m *material, clientCAs []byte) expiry {
+	first, kind := findChainEnd(m, s.deps.Now()), "the issuing CA"
 	if first.Equal(m.cert.Leaf) {
 		kind = "the broker's certificate"
+		if s.isPublic {
+			kind = "the public certificate"
+		}
 	}
 	if ca := findClientCAEnd(clientCAs); ca != nil && ca.NotAfter.Before(first.NotAfter) {
 		first, kind = ca, "the client CA"

@@ -11,6 +11,7 @@ package transport
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/tls"
 	"crypto/x509"
@@ -50,6 +51,9 @@ type Files struct {
 	CA string
 	// ClientCA is optional. It has the CAs whose certificates identify users.
 	ClientCA string
+	// PublicCert and PublicKey are optional. Clients get this certificate if they ask for one of its
+	// names. It needs no relation to the CAs, and brokers never use it with each other.
+	PublicCert, PublicKey string
 }
 
 // FileError describes an unusable file and how to fix it.
@@ -116,6 +120,9 @@ type Source struct {
 	deps    Deps
 	current atomic.Pointer[material]
 
+	public   *Source // nil without a public certificate
+	isPublic bool
+
 	mu                sync.Mutex // serializes Reload and RequireHost
 	stamps            stamps
 	host              string   // required name of this certificate, if set
@@ -126,14 +133,25 @@ type Source struct {
 // Open reads the files. Errors: *FileError.
 func Open(files Files, deps Deps) (*Source, error) {
 	s := &Source{files: files, deps: deps.withDefaults()}
-	s.stamps = statFiles(files.Cert, files.Key, files.CA, files.ClientCA)
-	m, err := s.load()
+	err := s.loadFirst()
+	if err == nil && files.PublicCert != "" {
+		s.public, err = openPublic(files, s.deps)
+	}
 	if err != nil {
 		return nil, err
 	}
-	s.current.Store(m)
-	warnIfWorldReadable(s.deps, "private key", files.Key)
 	return s, nil
+}
+
+func (s *Source) loadFirst() error {
+	s.stamps = statFiles(s.files.Cert, s.files.Key, s.files.CA, s.files.ClientCA)
+	m, err := s.load()
+	if err != nil {
+		return err
+	}
+	s.current.Store(m)
+	warnIfWorldReadable(s.deps, "private key", s.files.Key)
+	return nil
 }
 
 // load reads and checks the files against each other.
@@ -169,7 +187,9 @@ func (s *Source) load() (*material, error) {
 		}
 	}
 	m := &material{cert: pair}
-	if now := s.deps.Now(); now.After(pair.Leaf.NotAfter) {
+	// A missed renewal of the public certificate must not keep the cluster from starting.
+	mayBeExpired := s.isPublic && s.current.Load() == nil
+	if now := s.deps.Now(); now.After(pair.Leaf.NotAfter) && !mayBeExpired {
 		return nil, &FileError{
 			What:   "certificate",
 			Path:   s.files.Cert,
@@ -190,7 +210,7 @@ func (s *Source) load() (*material, error) {
 			return nil, err
 		}
 	}
-	if err := s.checkHostname(m); err != nil {
+	if err := cmp.Or(s.checkHostname(m), s.checkSelectable(m)); err != nil {
 		return nil, err
 	}
 	if s.files.CA != "" {
@@ -198,7 +218,7 @@ func (s *Source) load() (*material, error) {
 			return nil, err
 		}
 	}
-	m.expiry = findExpiry(m, clientCAs, s.deps.Now())
+	m.expiry = s.findExpiry(m, clientCAs)
 	return m, nil
 }
 
@@ -285,6 +305,15 @@ func (s *Source) loadAndVerifyCAs(m *material) error {
 // Reload adopts the files if they changed and are valid, and reports whether it did. An error is
 // returned and logged once per change.
 func (s *Source) Reload() (bool, error) {
+	changed, err := s.reloadOwn()
+	if s.public == nil {
+		return changed, err
+	}
+	publicChanged, publicErr := s.public.reloadOwn()
+	return changed || publicChanged, errors.Join(err, publicErr)
+}
+
+func (s *Source) reloadOwn() (bool, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.warnIfExpiring()
@@ -328,16 +357,19 @@ func reloadLoop(ctx context.Context, do func()) error {
 // authentication. It offers HTTP/2 and HTTP/1.1, so the http.Server must enable both.
 func (s *Source) Server() *tls.Config { return s.newServer(false) }
 
-func (s *Source) newServer(asksForCertificate bool) *tls.Config {
+func (s *Source) newServer(isForUsers bool) *tls.Config {
 	return &tls.Config{
-		MinVersion: tls.VersionTLS12, GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) {
+		MinVersion: tls.VersionTLS12, GetConfigForClient: func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
 			m := s.current.Load()
 			cfg := &tls.Config{
 				MinVersion:   tls.VersionTLS12,
 				Certificates: []tls.Certificate{m.cert},
 				NextProtos:   []string{"h2", "http/1.1"},
 			}
-			if asksForCertificate {
+			if isForUsers {
+				cfg.Certificates[0] = s.chooseCertificate(hello.ServerName)
+			}
+			if isForUsers && s.files.ClientCA != "" {
 				cfg.ClientAuth, cfg.ClientCAs = tls.RequestClientCert, m.clientRoots
 				cfg.VerifyConnection = limitClientChain
 			}

@@ -48,6 +48,7 @@ type want struct {
 	name       string
 	from, to   time.Time
 	clientOnly bool
+	serverOnly bool
 	hosts      []string
 }
 
@@ -103,6 +104,9 @@ func (a *authority) sign(w want) (cert, key []byte) {
 	use := []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth, x509.ExtKeyUsageServerAuth}
 	if w.clientOnly {
 		use = use[:1]
+	}
+	if w.serverOnly {
+		use = use[1:]
 	}
 	if w.hosts == nil {
 		w.hosts = []string{"localhost"}

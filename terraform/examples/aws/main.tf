@@ -32,6 +32,12 @@ variable "client_ca" {
   description = "Accept client certificates from the CAs in client-ca.pem, which the secret must then contain."
 }
 
+variable "public_certificate" {
+  type        = bool
+  default     = false
+  description = "Serve public.pem and public.key, which the secret must then contain, to clients that use one of its DNS names."
+}
+
 variable "administrators" {
   type        = list(string)
   default     = []
@@ -105,6 +111,10 @@ locals {
 
   admin_keys = length(var.admin_keys) == 0 ? {} : { admin_keys = join(",", var.admin_keys) }
   client_ca  = var.client_ca ? { tls_client_ca = "/etc/malachi/client-ca.pem" } : {}
+  public_certificate = var.public_certificate ? {
+    tls_public_cert = "/etc/malachi/public.pem"
+    tls_public_key  = "/etc/malachi/public.key"
+  } : {}
 }
 
 module "bucket" {
@@ -163,7 +173,7 @@ module "brokers" {
     tls_key     = "/etc/malachi/broker.key"
     tls_ca      = "/etc/malachi/ca.pem"
     gossip_keys = "/etc/malachi/gossip.keys"
-  }, local.admin_keys, local.client_ca)
+  }, local.admin_keys, local.client_ca, local.public_certificate)
 }
 
 module "nlb" {

@@ -115,6 +115,8 @@ var settings = []setting{
 	{"tls_key", pathSetter(func(c *serverConfig) *string { return &c.TLS.Key })},
 	{"tls_ca", pathSetter(func(c *serverConfig) *string { return &c.TLS.CA })},
 	{"tls_client_ca", pathSetter(func(c *serverConfig) *string { return &c.TLS.ClientCA })},
+	{"tls_public_cert", pathSetter(func(c *serverConfig) *string { return &c.TLS.PublicCert })},
+	{"tls_public_key", pathSetter(func(c *serverConfig) *string { return &c.TLS.PublicKey })},
 	{"gossip_keys", pathSetter(func(c *serverConfig) *string { return &c.GossipKeys })},
 	{"broker_names", listSetter(func(c *serverConfig) *[]string { return &c.BrokerNames })},
 	{"insecure", boolSetter(func(c *serverConfig) *bool { return &c.Insecure })},

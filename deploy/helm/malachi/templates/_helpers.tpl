@@ -89,7 +89,7 @@ Every template that iterates over a map of the values starts with this.
 
 {{/* Validation that the schema cannot express. */}}
 {{- define "malachi.check" -}}
-{{- range $key := list "data" "raft_dir" "api" "ops" "rpc" "raft" "gossip" "advertise" "slot" "bootstrap" "bootstrap_expect" "founders" "join" "tls_cert" "tls_key" "tls_ca" "tls_client_ca" "gossip_keys" "schema_registry_user" "schema_registry_password" }}
+{{- range $key := list "data" "raft_dir" "api" "ops" "rpc" "raft" "gossip" "advertise" "slot" "bootstrap" "bootstrap_expect" "founders" "join" "tls_cert" "tls_key" "tls_ca" "tls_client_ca" "tls_public_cert" "tls_public_key" "gossip_keys" "schema_registry_user" "schema_registry_password" }}
   {{- if hasKey $.Values.config $key }}
     {{- fail (printf "config.%s: the chart sets this itself, from ports, secrets, storage and replicas: remove it" $key) }}
   {{- end }}
@@ -204,8 +204,10 @@ Every template that iterates over a map of the values starts with this.
     {{- fail "secrets.gossip: the brokers have no gossip keys: `kubectl create secret generic malachi-gossip --from-literal=gossip.keys=$(openssl rand -base64 32)`, and name it here" }}
   {{- end }}
 {{- end }}
-{{- if and .Values.secrets.clientCA (not (include "malachi.tls" .)) }}
-  {{- fail "secrets.clientCA: requires certificates: set secrets.tls, or remove this setting" }}
+{{- range $name := list "clientCA" "publicTLS" }}
+  {{- if and (get $.Values.secrets $name) (not (include "malachi.tls" $)) }}
+    {{- fail (printf "secrets.%s: requires certificates: set secrets.tls, or remove this setting" $name) }}
+  {{- end }}
 {{- end }}
 {{- if and .Values.config.broker_names (not (include "malachi.tls" .)) }}
   {{- fail "config.broker_names: requires certificates: set secrets.tls, or remove this setting" }}

@@ -1,7 +1,7 @@
 {{/* The secrets that are mounted, by their directory in /etc/malachi. Kubernetes updates the files. */}}
 {{- define "malachi.secrets" }}
 {{- $s := .Values.secrets }}
-{{- range $dir, $name := dict "tls" (include "malachi.tls" .) "client-ca" $s.clientCA "trusted-ca" $s.trustedCA "gossip" $s.gossip "bucket" $s.bucket "gcs" $s.gcs "azure" $s.azure "registry" $s.schemaRegistry }}
+{{- range $dir, $name := dict "tls" (include "malachi.tls" .) "public-tls" $s.publicTLS "client-ca" $s.clientCA "trusted-ca" $s.trustedCA "gossip" $s.gossip "bucket" $s.bucket "gcs" $s.gcs "azure" $s.azure "registry" $s.schemaRegistry }}
 {{- if $name }}
 {{ $dir }}: {{ quote $name }}
 {{- end }}
@@ -30,6 +30,10 @@ so a broker that restarts during a failed upgrade still has the settings with wh
   {{- range $key, $file := dict "tls_cert" "tls.crt" "tls_key" "tls.key" "tls_ca" "ca.crt" }}
     {{- $_ := set $set $key (print "/etc/malachi/tls/" $file) }}
   {{- end }}
+{{- end }}
+{{- if .Values.secrets.publicTLS }}
+  {{- $_ := set $set "tls_public_cert" "/etc/malachi/public-tls/tls.crt" }}
+  {{- $_ := set $set "tls_public_key" "/etc/malachi/public-tls/tls.key" }}
 {{- end }}
 {{- if .Values.secrets.clientCA }}
   {{- $_ := set $set "tls_client_ca" "/etc/malachi/client-ca/ca.crt" }}

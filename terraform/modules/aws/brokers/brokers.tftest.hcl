@@ -183,3 +183,11 @@ run "a_client_ca_without_tls_is_refused" {
   }
   expect_failures = [var.settings]
 }
+
+run "a_public_certificate_without_its_key_is_refused" {
+  command = plan
+  variables {
+    settings = { insecure = true, tls_cert = "a.pem", tls_key = "a.key", tls_public_cert = "b.pem" }
+  }
+  expect_failures = [var.settings]
+}

@@ -98,7 +98,7 @@ variable "administrators" {
 
 variable "settings" {
   type        = map(string)
-  description = "Broker settings. Must include tls_cert, tls_key, tls_ca and gossip_keys, or insecure = true. With admin_keys, a new cluster enforces access control. tls_client_ca accepts client certificates."
+  description = "Broker settings. Must include tls_cert, tls_key, tls_ca and gossip_keys, or insecure = true. With admin_keys, a new cluster enforces access control. tls_client_ca accepts client certificates, and tls_public_cert and tls_public_key add a certificate for browsers."
   validation {
     condition     = lookup(var.settings, "insecure", "false") == "true" || alltrue([for key in ["tls_cert", "tls_key", "tls_ca", "gossip_keys"] : contains(keys(var.settings), key)])
     error_message = "Set tls_cert, tls_key, tls_ca and gossip_keys, and fetch the files in refresh; or set insecure = true to run without TLS."
@@ -118,6 +118,10 @@ variable "settings" {
   validation {
     condition     = lookup(var.settings, "tls_client_ca", "") == "" || contains(keys(var.settings), "tls_cert")
     error_message = "tls_client_ca: clients present certificates only over TLS: also set tls_cert and tls_key."
+  }
+  validation {
+    condition     = length(setintersection(keys(var.settings), ["tls_public_cert", "tls_public_key"])) == 0 || length(setsubtract(["tls_cert", "tls_public_cert", "tls_public_key"], keys(var.settings))) == 0
+    error_message = "A public certificate needs tls_public_cert and tls_public_key, in addition to tls_cert and tls_key."
   }
 }
 
