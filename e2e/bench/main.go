@@ -43,6 +43,11 @@ Workloads:
   keyed     100 B keyed records to -partitions Kafka partitions, with a consumer group
   ranges    the time until -ranges Kafka partitions take writes after a server is killed
 
+Workloads in which each page follows one key:
+  feeds-10, feeds-4k, feeds-10k  CPU per write, with that many pages
+  feeds-idle                     memory and CPU of 4,000 idle pages on 256 ranges
+  feeds-kill                     CPU for 10,000 pages that resume after a kill
+
 Targets (append @N to run one in only the last N rounds):
   malachi, malachi=FILE, malachi=COMMIT
   malachi-tls         the same, with TLS, mTLS and a user's API key

@@ -14,7 +14,7 @@ import (
 // defaultPlan measures the published comparisons in every round, and the other targets once.
 const defaultPlan = "w1,w2,w3,w4:malachi,loop,kafka,kafka-fsync,nats,nats-fsync w2:malachi-tls " +
 	"backlog,rate,topics:malachi,nats-fsync w1,w2,backlog:malachi-kafka keyed:malachi-kafka,kafka " +
-	"steady,idle,mixed:malachi@1"
+	"feeds-10,feeds-4k:malachi,nats-fsync feeds-10k:malachi steady,idle,mixed,feeds-idle,feeds-kill:malachi@1"
 
 // system is a target on the command line.
 type system struct {
@@ -48,10 +48,8 @@ func parsePlan(groups []string, rounds int) ([]step, error) {
 	for _, group := range groups {
 		names, targets, found := strings.Cut(group, ":")
 		if !found {
-			return nil, fmt.Errorf(
-				"argument %q: use WORKLOADS:TARGETS, such as w1,w2:malachi,loop, after all flags",
-				group,
-			)
+			return nil, fmt.Errorf("argument %q: use WORKLOADS:TARGETS, such as w1,w2:malachi,loop, "+
+				"after all flags", group)
 		}
 		for name := range strings.SplitSeq(names, ",") {
 			for text := range strings.SplitSeq(targets, ",") {
@@ -119,6 +117,8 @@ func parseEntry(workloadName, text string, rounds int) (entry, error) {
 		return e, fmt.Errorf("target %q: only malachi-kafka, kafka and kafka-fsync can run %s", text, w.Name)
 	case w.Transactions && !e.isMalachi() && !strings.Contains(e.kind, report.Kafka):
 		return e, fmt.Errorf("target %q: only Malachi and Kafka can run %s", text, w.Name)
+	case w.Targets != nil && !slices.Contains(w.Targets, e.kind):
+		return e, fmt.Errorf("target %q: only %s can run %s", text, strings.Join(w.Targets, ", "), w.Name)
 	case w.Reads && e.kind == report.Loop:
 		return e, fmt.Errorf("target %q cannot run %s: use it with w1 to w4", text, w.Name)
 	}

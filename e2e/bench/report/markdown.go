@@ -131,6 +131,12 @@ func (rs Results) Markdown() string {
 			{"large commit, s", "commit", Seconds}, {"peak MB of a broker", "commit", PeakMB},
 			{"longest pause after a kill, s", "commit-kill", PauseSeconds},
 		}),
+		figures("Live feeds", []column{
+			{"CPU per write with 10 feeds, ms", "feeds-10", CPUPerWrite}, {"4,000 feeds", "feeds-4k", CPUPerWrite},
+			{"10,000 feeds", "feeds-10k", CPUPerWrite}, {"500 recipients of 4,000", "feeds-4k", CPUPerWideWrite},
+			{"KiB per feed", "feeds-idle", KiBPerFeed}, {"cores of 4,000 idle feeds", "feeds-idle", FeedCores},
+			{"CPU per reconnection, ms", "feeds-kill", CPUPerPage},
+		}),
 		figures("Cores used by the kernel's threads and unrelated processes", writeColumns(OtherCores)),
 		figures("Cores used by the JIT compiler", writeColumns(JITCores)),
 		rs.failureTable(),

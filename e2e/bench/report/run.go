@@ -40,6 +40,12 @@ const (
 
 	UndisturbedP99 = "undisturbed_delivery_p99_ms"
 	Slowdown       = "delivery_p99_slowdown"
+
+	CPUPerWrite     = "server_cpu_ms_per_write"
+	CPUPerWideWrite = "server_cpu_ms_per_500_recipients"
+	CPUPerPage      = "server_cpu_ms_per_page"
+	FeedCores       = "added_server_cores"
+	KiBPerFeed      = "resident_kib_per_feed"
 )
 
 // The targets. Another build of Malachi has "=" and its name appended.

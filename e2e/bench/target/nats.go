@@ -103,10 +103,13 @@ func (n *NATS) Stop() {
 
 // CreateTopic implements Cluster.
 func (n *NATS) CreateTopic(ctx context.Context, topic string) error {
+	return n.createStream(ctx, jetstream.StreamConfig{Name: topic, Subjects: []string{topic}})
+}
+
+func (n *NATS) createStream(ctx context.Context, cfg jetstream.StreamConfig) error {
+	cfg.Replicas, cfg.Storage = replicas, jetstream.FileStorage
 	return retryNATS(ctx, 5*time.Second, func(ctx context.Context) error {
-		_, err := n.js.CreateStream(ctx, jetstream.StreamConfig{
-			Name: topic, Subjects: []string{topic}, Replicas: replicas, Storage: jetstream.FileStorage,
-		})
+		_, err := n.js.CreateStream(ctx, cfg)
 		return err
 	})
 }

@@ -52,6 +52,8 @@ type Workload struct {
 	Partitions bool
 	// Transactions is true if the cluster must be a *target.Malachi or a target.Partitioned.
 	Transactions bool
+	// Targets, if not nil, lists the only targets that can run it.
+	Targets []string
 	// Restarts is true if servers are restarted, which undoes their warm-up.
 	Restarts bool
 	// Run creates its own topics. It returns no metrics if any write fails.
@@ -62,6 +64,7 @@ type Workload struct {
 // and w5 in transactions.
 func All() []Workload {
 	many := closedLoop{producers: 50, size: 1024, inFlight: 1}
+	feedServers, onlyMalachi := []string{report.Malachi, report.NATS, report.NATSFsync}, []string{report.Malachi}
 	return []Workload{
 		{Name: "w1", Run: closedLoop{producers: 1, size: 1024, inFlight: 1}.measure},
 		{Name: "w2", Run: pipelined().measure},
@@ -82,6 +85,11 @@ func All() []Workload {
 		{Name: "failover", Reads: true, Restarts: true, Run: measureFailover},
 		{Name: "keyed", Partitions: true, Run: measureKeyed},
 		{Name: "ranges", Partitions: true, Restarts: true, Run: measureMassFailover},
+		{Name: "feeds-10", Targets: feedServers, Run: feedLoad{pages: 10, ranges: 1}.measure},
+		{Name: "feeds-4k", Targets: feedServers, Run: feedLoad{pages: 4000, ranges: 1}.measure},
+		{Name: "feeds-10k", Targets: feedServers, Run: feedLoad{pages: 10_000, ranges: 1}.measure},
+		{Name: "feeds-idle", Targets: feedServers, Run: feedLoad{pages: 4000, ranges: 256}.measureIdle},
+		{Name: "feeds-kill", Targets: onlyMalachi, Run: feedLoad{pages: 10_000, ranges: 1}.measureReconnection},
 	}
 }
 
