@@ -161,7 +161,7 @@ actionlint: .tools/actionlint ## lint the GitHub workflow
 	.tools/actionlint
 
 .PHONY: generate
-generate: .tools/protoc-gen-go .tools/protoc-gen-connect-go .tools/protoc-gen-py tools/node_modules/.bin/buf ## generate gen/ from proto/ and console/
+generate: .tools/protoc-gen-go .tools/protoc-gen-connect-go .tools/protoc-gen-openapiv2 .tools/protoc-gen-py tools/node_modules/.bin/buf ## generate gen/ from proto/ and console/
 	tools/node_modules/.bin/buf lint
 	tools/node_modules/.bin/buf generate
 	$(MAKE) console-bundle

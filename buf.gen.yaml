@@ -19,3 +19,18 @@ plugins:
   - local: .tools/protoc-gen-py/bin/protoc-gen-connectrpc
     out: gen/python
     exclude_types: [malachi.internal.v1]
+  # The paths of unbound methods are those of the Connect protocol. OpenAPI cannot describe streams.
+  - local: .tools/protoc-gen-openapiv2
+    out: gen/openapi
+    strategy: all
+    opt:
+      - generate_unbound_methods=true
+      - allow_merge=true
+      - merge_file_name=malachi
+      - openapi_naming_strategy=package
+      - disable_default_errors=true
+      - openapi_configuration=proto/openapi.yaml
+    exclude_types:
+      - malachi.internal.v1
+      - malachi.v1.FetchService.Subscribe
+      - malachi.v1.BundleService

@@ -16,6 +16,7 @@ $(eval $(call go_tool,golangci-lint,github.com/golangci/golangci-lint/v2/cmd/gol
 $(eval $(call go_tool,gotestsum,gotest.tools/gotestsum,v1.13.0))
 $(eval $(call go_tool,grpcurl,github.com/fullstorydev/grpcurl/cmd/grpcurl,v1.9.3))
 $(eval $(call go_tool,nats-server,github.com/nats-io/nats-server/v2,v2.15.4))
+$(eval $(call go_tool,protoc-gen-openapiv2,github.com/grpc-ecosystem/grpc-gateway/v2/protoc-gen-openapiv2,v2.30.0))
 # The S3 server of the tests.
 $(eval $(call go_tool,versitygw,github.com/versity/versitygw/cmd/versitygw,v1.8.0))
 # The Google Cloud Storage emulator of the tests.

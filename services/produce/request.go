@@ -21,6 +21,10 @@ const (
 	maxProducerLength = 128
 )
 
+// recordsCodec compresses the batches that the broker builds from plain records. Every released
+// client can read it. A batch that would not get shorter stays uncompressed.
+const recordsCodec = batch.CodecS2
+
 // parseRequest validates a request and converts it to writes. One invalid record or batch rejects
 // the whole request before anything is appended.
 func (s *Service) parseRequest(t *metadata.Topic, req *Request, zone string) ([]*write, error) {
@@ -123,7 +127,7 @@ func fromRecords(t *metadata.Topic, req *Request, keyless storage.Position, now 
 		b.write.indexes = append(b.write.indexes, int32(i))
 	}
 	for _, b := range builders {
-		if err := b.buildBatch(batch.Options{Codec: batch.CodecNone}); err != nil {
+		if err := b.buildBatch(batch.Options{Codec: recordsCodec}); err != nil {
 			return nil, err
 		}
 	}
@@ -139,7 +143,7 @@ func fromIdempotentRecords(req *Request, now storage.Time) ([]*write, error) {
 			"producer has %d characters: use a random string of %d to %d, such as a UUID",
 			n, minProducerLength, maxProducerLength)
 	}
-	options := batch.Options{Codec: batch.CodecS2, Producer: deriveID(req.scope + req.Producer), Sequence: req.Sequence}
+	options := batch.Options{Codec: recordsCodec, Producer: deriveID(req.scope + req.Producer), Sequence: req.Sequence}
 	keyless := batch.KeylessPosition(options.Producer, options.Sequence)
 	b := builder{write: &write{}}
 	for i := range req.Records.Len() {
