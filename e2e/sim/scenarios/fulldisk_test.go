@@ -285,8 +285,10 @@ func TestTrimByOffsetsFreesAFullDisk(t *testing.T) {
 func TestProducerTableDoesNotKeepTheDisksFull(t *testing.T) {
 	inv.Covers(t, "INV-X2")
 	remedies := map[string]func(*fixture){
-		"eviction":  func(*fixture) {},
-		"retention": func(f *fixture) { f.run("policy", "update", "default", "--retention-max-age", "1m", "--yes") },
+		"eviction": func(*fixture) {},
+		"retention": func(f *fixture) {
+			f.run("policy", "update", "default", "--segment-max-age", "1m", "--retention-max-age", "1m", "--yes")
+		},
 		"trim": func(f *fixture) {
 			end := int64(f.listSegments(topic, v1.Segment_SEALED)[0].GetEnd())
 			f.await("the trim succeeds", func() error { return f.trimPartition(end) })

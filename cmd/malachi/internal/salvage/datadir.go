@@ -8,7 +8,6 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
-	"strings"
 
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
@@ -103,8 +102,10 @@ func (j *job) selectMissing(ctx context.Context, topic string) error {
 		return err
 	}
 	if commands := known.listResolutions(topic, j.brokers); len(commands) > 0 && !j.withChangedKeys {
-		terminal.Say(j.std.Out, "topic %s: decommission the old broker, and declare its segments lost:\n  %s",
-			topic, strings.Join(commands, "\n  "))
+		terminal.Say(j.std.Out, "topic %s: decommission the old broker, and declare its segments lost:", topic)
+		for _, command := range commands {
+			terminal.Say(j.std.Out, "  %s", command)
+		}
 		return fmt.Errorf("it cannot be searched for keys that have changed: run the commands above, "+
 			"and repeat this command: %w", storage.ErrConflict)
 	}
@@ -125,11 +126,16 @@ func (j *job) selectMissing(ctx context.Context, topic string) error {
 type inventory struct {
 	ranges   map[string]*v1.Range
 	segments map[string]*v1.Segment
+	last     map[string]*v1.Segment // by range
+}
+
+func newInventory() inventory {
+	return inventory{map[string]*v1.Range{}, map[string]*v1.Segment{}, map[string]*v1.Segment{}}
 }
 
 // readInventory returns an empty inventory if the topic does not exist.
 func (j *job) readInventory(ctx context.Context, topic string) (inventory, error) {
-	known := inventory{map[string]*v1.Range{}, map[string]*v1.Segment{}}
+	known := newInventory()
 	described, err := session.Call(ctx, j.session, "describe topic", j.session.Admin().DescribeTopic,
 		&v1.DescribeTopicRequest{Name: topic})
 	if exit.Code(err) == exit.NotFound {
@@ -147,6 +153,7 @@ func (j *job) readInventory(ctx context.Context, topic string) (inventory, error
 		}
 		for _, seg := range page.GetSegments() {
 			known.segments[seg.GetId()] = seg
+			known.last[seg.GetRange()] = seg
 		}
 	}
 	return known, nil
@@ -160,14 +167,21 @@ func (known inventory) findMissing(
 	r, seg := known.ranges[id.Range.String()], known.segments[id.String()]
 	retained := max(base, storage.Offset(r.GetStart())) // trimmed and expired records stay deleted
 	switch {
-	case seg == nil:
-		// Below the range's end, compaction or retention has removed the segment. Otherwise the
-		// metadata was recovered or restored without it.
-		return retained, uint64(base) >= r.GetSealedEnd()
+	case seg == nil && uint64(base) >= r.GetSealedEnd():
+		return retained, true // the metadata was recovered or restored without the segment
+	case seg == nil: // compaction or retention can have removed it
 	case seg.LostFrom != nil:
 		return max(retained, storage.Offset(seg.GetLostFrom())), true
+	case isOnlyOn(seg, stopped):
+		return retained, true
 	}
-	return retained, isOnlyOn(seg, stopped)
+	// A cluster recovery ends each range with a loss, which covers all that it has left out.
+	last := known.last[id.Range.String()]
+	if r.GetState() != v1.Range_SEALED || last == nil || last.LostFrom == nil {
+		return 0, false
+	}
+	reachesLoss := max(uint64(base), seg.GetEnd()) >= last.GetLostFrom()
+	return max(retained, storage.Offset(last.GetLostFrom())), reachesLoss
 }
 
 // isOnlyOn reports whether a segment may have records of which only some brokers have a copy.

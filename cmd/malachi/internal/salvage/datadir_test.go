@@ -10,6 +10,7 @@ import (
 func TestOnlyMissingRecordsOfADataDirectoryAreSelected(t *testing.T) {
 	const base, none = 10, 0
 	here, both := []string{"stopped"}, []string{"stopped", "running"}
+	recovered := &v1.Range{State: v1.Range_SEALED, SealedEnd: 1 << 40}
 	for name, c := range map[string]struct {
 		r    *v1.Range
 		seg  *v1.Segment
@@ -24,10 +25,14 @@ func TestOnlyMissingRecordsOfADataDirectoryAreSelected(t *testing.T) {
 		"trimmed":            {&v1.Range{Start: 12}, &v1.Segment{Replicas: here}, 12},
 		"compacted":          {&v1.Range{SealedEnd: 30}, nil, none},
 		"an unknown segment": {&v1.Range{SealedEnd: base}, nil, base},
+		"before a recovery":  {recovered, &v1.Segment{Replicas: both, End: new(uint64(15))}, none},
+		"cut by a recovery":  {recovered, &v1.Segment{Replicas: both, End: new(uint64(20))}, 20},
 		"an unknown range":   {nil, nil, base},
 	} {
 		var id storage.SegmentID
-		known := inventory{map[string]*v1.Range{id.Range.String(): c.r}, map[string]*v1.Segment{id.String(): c.seg}}
+		known := newInventory()
+		known.ranges[id.Range.String()], known.segments[id.String()] = c.r, c.seg
+		known.last[id.Range.String()] = &v1.Segment{LostFrom: new(uint64(20))}
 		from, isMissing := known.findMissing(id, base, here)
 		if isMissing != (c.want != none) || (isMissing && from != c.want) {
 			t.Errorf("%s: got the offset %d and %t, want %d", name, from, isMissing, c.want)
