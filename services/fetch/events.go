@@ -13,6 +13,7 @@ import (
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/access"
+	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/api/rpc"
 )
 
@@ -89,6 +90,10 @@ func (e *eventFeed) Request() any { return e.req }
 
 // Stream implements rpc.EventSource.
 func (e *eventFeed) Stream(ctx context.Context, out *rpc.EventWriter) error {
+	// A feed that does not fit is refused before it searches for its last records.
+	if err := admission.From(ctx).ReserveFeed(); err != nil {
+		return err
+	}
 	isFirst := true
 	send := func(page *v1.FetchResponse) error {
 		// A named event moves the browser's last ID even without a listener, so it must have
@@ -124,7 +129,7 @@ func (e *eventFeed) readHistory(ctx context.Context, out *rpc.EventWriter) (*v1.
 		KeyCursor: e.req.KeyCursor,
 	}
 	for first := new(v1.FetchResponse); ; {
-		found, err := e.service.ReadLast(ctx, req)
+		found, err := e.readLast(ctx, req, out)
 		if err != nil {
 			return nil, err
 		}
@@ -144,8 +149,32 @@ func (e *eventFeed) readHistory(ctx context.Context, out *rpc.EventWriter) (*v1.
 			return first, nil
 		}
 		req.Before = found.StartCursor
-		if err := cmp.Or(out.KeepAlive(ctx), e.service.checkDraining()); err != nil {
+		if err := e.keepAlive(ctx, out); err != nil {
 			return nil, err
 		}
 	}
+}
+
+// readLast is ReadLast that waits for its turn for any time. A search has no event ID, so after an
+// error it would begin again, and at a low read rate it might never finish.
+func (e *eventFeed) readLast(
+	ctx context.Context, req *v1.ReadLastRequest, out *rpc.EventWriter,
+) (*v1.ReadLastResponse, error) {
+	for {
+		found, err := e.service.ReadLast(ctx, req)
+		if err == nil || !admission.From(ctx).HasTimedOut() || ctx.Err() != nil {
+			return found, err
+		}
+		if err := e.keepAlive(ctx, out); err != nil {
+			return nil, err
+		}
+	}
+}
+
+// keepAlive ends one step of a search.
+func (e *eventFeed) keepAlive(ctx context.Context, out *rpc.EventWriter) error {
+	if err := out.KeepAlive(ctx); err != nil {
+		return err
+	}
+	return e.service.checkDraining()
 }

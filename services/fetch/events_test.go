@@ -11,6 +11,7 @@ import (
 	"strings"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"connectrpc.com/grpchealth"
 	"google.golang.org/protobuf/encoding/protojson"
@@ -18,6 +19,7 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/internal/core/access"
 	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/services/api/rpc/eventtest"
@@ -180,6 +182,62 @@ func TestRetryableErrorsDoNotEndAnEventSource(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestFeedBeyondTheMemoryBudgetIsRefusedAtOnce(t *testing.T) {
+	inv.Covers(t, "INV-E5")
+	synctest.Test(t, func(t *testing.T) {
+		s, _ := newKeyedTopic(t, 1)
+		deps := rpc.Deps{Admission: admission.New(admission.Config{FeedBytes: 1}, admission.Deps{})}
+		got := requestEvents(t, s, deps, "key=a&last=50", "")
+		if len(got.events) != 1 || got.events[0].Name != "interrupted" {
+			t.Errorf("status %d: %s", got.Code, got.Body)
+		}
+	})
+}
+
+// indebtedToken admits every call as a token whose scans must wait until a time.
+type indebtedToken struct {
+	admission.Pass
+	until     time.Time
+	isCatchUp bool
+}
+
+func (p *indebtedToken) Admit(ctx context.Context, _ admission.Call) (context.Context, admission.Pass, error) {
+	return ctx, p, nil
+}
+
+func (*indebtedToken) Terms() admission.Terms {
+	return admission.Terms{Account: admission.Account{Owner: "web", Tokens: true}, Flow: admission.Reads}
+}
+
+func (*indebtedToken) Received(context.Context, any) error          { return nil }
+func (*indebtedToken) Authorize(context.Context, access.Need) error { return nil }
+func (*indebtedToken) Sending(context.Context) error                { return nil }
+func (*indebtedToken) Charge(int)                                   {}
+func (*indebtedToken) End(_ context.Context, err error) error       { return err }
+func (p *indebtedToken) SetCatchUp(is bool)                         { p.isCatchUp = is }
+
+func (p *indebtedToken) Allowance() (bytes int, wait time.Duration) {
+	if p.isCatchUp {
+		wait = max(0, time.Until(p.until))
+	}
+	return 1, wait // each scan ends after one batch
+}
+
+func TestSearchForTheLastRecordsOutlastsARateLimit(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s, k := newKeyedTopic(t, 1)
+		for i := range 5 {
+			k.write("a", strconv.Itoa(i))
+			k.write("b", "other")
+		}
+		gate := &indebtedToken{until: time.Now().Add(2 * grace)}
+		deps := rpc.Deps{Admission: admission.New(admission.Config{}, admission.Deps{Gate: gate})}
+		if got := requestEvents(t, s, deps, "key=a&last=3", ""); !slices.Equal(got.values, []string{"2", "3", "4"}) {
+			t.Errorf("%s", got.Body)
+		}
+	})
 }
 
 func TestInvalidEventRequestsAreRefused(t *testing.T) {

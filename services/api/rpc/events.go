@@ -24,8 +24,11 @@ const LastEventIDHeader = "Last-Event-ID"
 // failed broker do not all return at once.
 const minReconnectDelay, maxReconnectDelay = time.Second, 10 * time.Second
 
-// EventRoute is an HTTP route that responds with server-sent events. It is admitted like a streaming
-// RPC. A browser's EventSource cannot set headers, so the route also takes a token from its URL.
+// eventBufferBytes fits most events, which then need no allocation. An idle stream has no buffer.
+const eventBufferBytes = 2 << 10
+
+// EventRoute is an HTTP route that responds with server-sent events. It is admitted like a
+// streaming RPC. A browser's EventSource cannot set headers, so the URL may have a token.
 type EventRoute struct {
 	// Pattern is as in Route.
 	Pattern string
@@ -47,7 +50,7 @@ func (s *server) handleEvents(route EventRoute) http.Handler {
 		query, queryErr := url.ParseQuery(r.URL.RawQuery)
 		call := admission.Call{
 			Route: route.Pattern, Peer: r.RemoteAddr, Header: r.Header, URLToken: query.Get("token"), Stream: true,
-			Limit: storage.LimitGuest, Timeout: memoryTimeout, ResponseCost: jsonCost,
+			Request: r, Limit: storage.LimitGuest, Timeout: memoryTimeout, ResponseCost: jsonCost,
 		}
 		query.Del("token")
 		out := &EventWriter{w: w, lastID: r.Header.Get(LastEventIDHeader), isHead: r.Method == http.MethodHead}
@@ -84,7 +87,9 @@ type EventWriter struct {
 // Send sends one event. name is empty for an ordinary message. Neither name nor id may contain a
 // line break. JSON escapes those of the message, whose content therefore cannot forge an event.
 func (e *EventWriter) Send(ctx context.Context, name, id string, message proto.Message) error {
-	event, err := protojson.MarshalOptions{}.MarshalAppend(beginEvent(name, id), message)
+	buffer, release := admission.Borrow(eventBufferBytes)
+	defer release()
+	event, err := protojson.MarshalOptions{}.MarshalAppend(beginEvent(buffer[:0], name, id), message)
 	if err != nil {
 		return fmt.Errorf("encode event: %w", err)
 	}
@@ -95,8 +100,8 @@ func (e *EventWriter) Send(ctx context.Context, name, id string, message proto.M
 	return nil
 }
 
-// KeepAlive sends a comment, which keeps proxies from closing the stream. Like Send, it releases the
-// memory of the ticket's response, and waits while the caller is over its rate.
+// KeepAlive sends a comment, which keeps proxies from closing the stream. Like Send, it releases
+// the memory of the ticket's response, and waits while the caller is over its rate.
 func (e *EventWriter) KeepAlive(ctx context.Context) error { return e.deliver(ctx, []byte(":\n")) }
 
 func (e *EventWriter) deliver(ctx context.Context, lines []byte) error {
@@ -142,12 +147,12 @@ func (e *EventWriter) fail(err error) {
 		return
 	}
 	// A client may forget its last ID if the first event of a connection has none.
-	event := append(beginEvent(name, e.lastID), encodeJSONError(err, "")...)
+	event := append(beginEvent(nil, name, e.lastID), encodeJSONError(err, "")...)
 	_ = e.write(append(event, "\n\n"...)) // a failure means that the client has gone
 }
 
-// beginEvent returns the start of an event, up to its data.
-func beginEvent(name, id string) (event []byte) {
+// beginEvent appends the start of an event, up to its data.
+func beginEvent(event []byte, name, id string) []byte {
 	if name != "" {
 		event = fmt.Appendf(event, "event: %s\n", name)
 	}
