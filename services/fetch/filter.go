@@ -93,8 +93,11 @@ func scanCost(s *filter.Scanner, h *batch.Header) int {
 
 // mayMatchAt reports whether a position can lead to a match. A pinned range can hold any key.
 func mayMatchAt(s *filter.Scanner, t *metadata.Topic, p frontier.Position) bool {
+	if s.MayMatchIn(p.Slice) {
+		return true
+	}
 	r := t.Range(p.Range)
-	return s.MayMatchIn(p.Slice) || (r != nil && r.Partition.Pinned)
+	return r != nil && r.Partition.Pinned
 }
 
 // selectPositions returns the part of f that can have matches.

@@ -143,6 +143,7 @@ func (f *Frontier) checkPositions() (next storage.Position, whole bool, err erro
 // Begin returns the frontier at the start of a topic. roots are the ranges without parents.
 func Begin(topic storage.TopicUID, roots []Range) Frontier {
 	f := Frontier{Topic: topic}
+	f.Positions = slices.Grow(f.Positions, len(roots))
 	for _, r := range roots {
 		f.Positions = append(f.Positions, Position{Range: r.ID, Slice: r.Slice, Offset: 0})
 	}

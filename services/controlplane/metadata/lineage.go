@@ -37,7 +37,7 @@ func (l Lineage) Range(id storage.RangeID) (frontier.Range, bool) {
 
 // Beginning returns the frontier at the start of the topic.
 func (l Lineage) Beginning() frontier.Frontier {
-	var roots []frontier.Range
+	roots := make([]frontier.Range, 0, len(l.owners))
 	for _, r := range l.ranges {
 		if len(r.Parents) == 0 {
 			roots = append(roots, frontier.Range{ID: r.ID, Slice: r.Slice})

@@ -474,6 +474,10 @@ func (t *Topic) rangeIndex(id storage.RangeID) (int, bool) {
 	if id.Topic != t.UID {
 		return 0, false
 	}
+	// In most topics, a range's number is its index. A wide read looks up each range several times.
+	if uint64(id.Seq) < uint64(len(t.ranges)) && t.ranges[id.Seq].ID == id {
+		return int(id.Seq), true
+	}
 	return slices.BinarySearchFunc(t.ranges, id, func(r *Range, id storage.RangeID) int {
 		return compareRangeIDs(r.ID, id)
 	})
