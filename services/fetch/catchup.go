@@ -8,6 +8,23 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 )
 
+// turnTimeout leaves a catch-up half of the grace of its call for the scan itself.
+const turnTimeout = grace / 2
+
+// awaitTurn delays a read of the log at p, if it needs a turn. The turn lasts until finishTurn.
+func (s *Service) awaitTurn(
+	ctx context.Context, t *metadata.Topic, r *metadata.Range, p frontier.Position, b *pageBuilder,
+) error {
+	mustWait, err := s.needsTurn(ctx, t, r, p, b)
+	if !mustWait {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, turnTimeout)
+	defer cancel()
+	b.endTurn, err = b.ticket.AwaitScan(ctx, s.catchUpSlots)
+	return err
+}
+
 // needsTurn reports whether a read of the log at p is a catch-up that must first wait for its turn:
 // a token's scan for a key or a prefix. A read at the end of the range waits for nobody.
 func (s *Service) needsTurn(

@@ -91,7 +91,7 @@ func (e *eventFeed) Request() any { return e.req }
 // Stream implements rpc.EventSource.
 func (e *eventFeed) Stream(ctx context.Context, out *rpc.EventWriter) error {
 	// A feed that does not fit is refused before it searches for its last records.
-	if err := admission.From(ctx).ReserveFeed(); err != nil {
+	if err := admission.From(ctx).ReserveFeed(1); err != nil {
 		return err
 	}
 	isFirst := true

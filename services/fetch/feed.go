@@ -47,7 +47,7 @@ func (s *Service) newFeed(o *Options, sink Sink) feed {
 // readFeedPage is readPage for a feed. Instead of watching segments, it parks at their windows, so
 // that the writes of other keys do not wake it (INV-E2).
 func (s *Service) readFeedPage(ctx context.Context, t *metadata.Topic, f *frontier.Frontier, b *pageBuilder) error {
-	if err := b.ticket.ReserveFeed(); err != nil {
+	if err := b.ticket.ReserveFeed(len(f.Positions)); err != nil {
 		return err
 	}
 	ctx, cancel := context.WithTimeout(ctx, b.opts.Wait+grace)

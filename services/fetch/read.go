@@ -46,7 +46,7 @@ func codecOf(ctx context.Context) string {
 func (s *Service) frontierAtStart(
 	ctx context.Context, t *metadata.Topic, start *v1.StartPosition, scope keyScope,
 ) (frontier.Frontier, error) {
-	f := metadata.Lineage{Topic: t}.Beginning()
+	var f frontier.Frontier
 	var err error
 	switch at := start.GetTime(); {
 	case at != nil && at.CheckValid() != nil:
@@ -54,11 +54,14 @@ func (s *Service) frontierAtStart(
 	case s.meansLatest(start):
 		f, err = s.latestFrontier(ctx, t, scope.needs)
 	case at != nil && at.GetSeconds() >= 0: // earlier times mean the oldest record, and may overflow storage.Time
+		f = metadata.Lineage{Topic: t}.Beginning()
 		scope.convert(t, &f) // before the search, which then asks only the key's ranges
 		for moved := true; moved && err == nil; moved = skipExpired(t, &f) {
 			// Continue in the children of ranges that ended earlier.
 			err = s.seekTime(ctx, t, &f, storage.Time(at.AsTime().UnixNano()))
 		}
+	default:
+		f = metadata.Lineage{Topic: t}.Beginning()
 	}
 	if err != nil {
 		return f, err
@@ -97,7 +100,7 @@ func skipExpired(t *metadata.Topic, f *frontier.Frontier) (moved bool) {
 func (s *Service) latestFrontier(
 	ctx context.Context, t *metadata.Topic, wanted func(storage.Slice) bool,
 ) (frontier.Frontier, error) {
-	f := frontier.Frontier{Topic: t.UID}
+	f := frontier.Frontier{Topic: t.UID, Positions: make([]frontier.Position, 0, len(t.Owners()))}
 	var open []int
 	for i, r := range t.Owners() {
 		f.Positions = append(f.Positions, frontier.Position{Range: r.ID, Slice: r.Slice, Offset: r.SealedEnd.Next()})
@@ -454,11 +457,7 @@ func (s *Service) readPosition(
 		case reached == atWindowEnd:
 			return s.readBeyondWindow(ctx, t, f, p, end, b)
 		}
-		mustWait, err := s.needsTurn(ctx, t, r, *p, b)
-		if mustWait {
-			b.endTurn, err = b.ticket.AwaitScan(ctx, s.catchUpSlots)
-		}
-		if err != nil {
+		if err := s.awaitTurn(ctx, t, r, *p, b); err != nil {
 			return err
 		}
 		// A feed that is behind scans the log only until it reaches the window.

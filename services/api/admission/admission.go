@@ -182,6 +182,7 @@ type Controller struct {
 	deps                               Deps
 	requests, responses, guests, feeds *budget
 	streams                            atomic.Uint64 // admitted so far
+	openFeeds                          atomic.Int64
 }
 
 // New returns a controller.

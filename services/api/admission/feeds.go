@@ -10,8 +10,12 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// bytesPerFeed is the memory of a waiting feed: its goroutines, its buffers and its cursor.
-const bytesPerFeed = 64 << 10
+// The memory of a waiting feed is for its goroutines, its buffers and the positions of its cursor.
+const (
+	bytesPerFeed      = 64 << 10
+	includedPositions = 32
+	bytesPerPosition  = 320
+)
 
 var (
 	// ErrTooManyFeeds refuses a feed for which no memory is free. It is a storage.ErrOverloaded.
@@ -22,37 +26,46 @@ var (
 		"read_bytes_per_second; retry, or enable the topic's key_index: %w", storage.ErrOverloaded)
 )
 
-// ReserveFeed counts the call as a feed until it ends. It never waits, and may be repeated.
-// Errors: ErrTooManyFeeds.
+// ReserveFeed counts the call as a feed until it ends. It never waits. Repeating it reserves more
+// only if the cursor has more positions. Errors: ErrTooManyFeeds.
 //
-// An HTTP route must fit in the budget of feeds. RPCs have no documented limit, so they may exceed
-// the budget for as long as the process has memory.
-func (t *Ticket) ReserveFeed() error {
-	if t.controller == nil || t.isFeed {
+// An HTTP route must fit in the budget of feeds. RPCs were released without a limit, so they
+// may exceed the budget for as long as the process has memory.
+func (t *Ticket) ReserveFeed(positions int) error {
+	more := bytesPerFeed + bytesPerPosition*int64(max(0, positions-includedPositions)) - t.feedBytes
+	if t.controller == nil || more <= 0 {
 		return nil
 	}
-	feeds, isExhausted := t.controller.feeds, t.controller.deps.IsMemoryExhausted
+	c := t.controller
 	// One user often owns all feeds, so this budget has no quota for each owner.
-	feeds.overdraw(t.terms.Account, bytesPerFeed)
-	isRoute := t.call.Request != nil
-	if feeds.reserved() > feeds.size && (isRoute || (isExhausted != nil && isExhausted())) {
-		feeds.release(t.terms.Account, bytesPerFeed)
-		feeds.noteShortage()
+	c.feeds.overdraw(t.terms.Account, more)
+	if c.feeds.reserved() > c.feeds.size && !t.mayExceedFeedBudget() {
+		c.feeds.release(t.terms.Account, more)
+		c.feeds.noteShortage()
 		return ErrTooManyFeeds
 	}
-	t.isFeed = true
+	if t.feedBytes == 0 {
+		c.openFeeds.Add(1)
+	}
+	t.feedBytes += more
 	return nil
 }
 
+func (t *Ticket) mayExceedFeedBudget() bool {
+	isRPC, isExhausted := t.call.Request == nil, t.controller.deps.IsMemoryExhausted
+	return isRPC && (isExhausted == nil || !isExhausted())
+}
+
 func (t *Ticket) releaseFeed() {
-	if t.isFeed {
-		t.controller.feeds.release(t.terms.Account, bytesPerFeed)
-		t.isFeed = false
+	if t.feedBytes > 0 {
+		t.controller.feeds.release(t.terms.Account, t.feedBytes)
+		t.controller.openFeeds.Add(-1)
+		t.feedBytes = 0
 	}
 }
 
 // CountFeeds returns the number of open feeds.
-func (c *Controller) CountFeeds() int64 { return c.feeds.reserved() / bytesPerFeed }
+func (c *Controller) CountFeeds() int64 { return c.openFeeds.Load() }
 
 // HasToken reports whether the caller shares its user's limits with that user's other tokens.
 func (t *Ticket) HasToken() bool { return t.terms.Account.Tokens }
@@ -67,7 +80,7 @@ func (t *Ticket) AwaitScan(ctx context.Context, pool *slots.Pool) (release func(
 		return pool.Acquire(ctx, t.Owner())
 	}
 	t.pass.SetCatchUp(true)
-	ctx, cancel := context.WithTimeout(ctx, pageTimeout)
+	repaying, cancel := context.WithTimeout(ctx, pageTimeout)
 	defer cancel()
 	for err == nil {
 		if release, err = pool.Acquire(ctx, t.Owner()); err != nil {
@@ -78,7 +91,7 @@ func (t *Ticket) AwaitScan(ctx context.Context, pool *slots.Pool) (release func(
 			return release, nil
 		}
 		release() // other users need the slot meanwhile
-		if pause.For(ctx, min(debt, paceStep)) != nil {
+		if pause.For(repaying, min(debt, paceStep)) != nil {
 			err = errCatchUpRate
 		}
 	}

@@ -18,7 +18,7 @@ func TestFeedsBeyondTheirBudget(t *testing.T) {
 			t.Fatal(err)
 		}
 		tickets = append(tickets, ticket)
-		return errors.Join(ticket.ReserveFeed(), ticket.ReserveFeed())
+		return errors.Join(ticket.ReserveFeed(1), ticket.ReserveFeed(includedPositions))
 	}
 	for i := range 4096 {
 		if err := open(&http.Request{}); err != nil {
@@ -43,5 +43,8 @@ func TestFeedsBeyondTheirBudget(t *testing.T) {
 	}
 	if err := open(&http.Request{}); err != nil || c.CountFeeds() != 1 {
 		t.Errorf("after the others have ended, there are %d feeds: %v", c.CountFeeds(), err)
+	}
+	if err := tickets[len(tickets)-1].ReserveFeed(256); err != nil || c.Reserved()["feeds"] < 2*bytesPerFeed {
+		t.Errorf("a feed of 256 ranges has reserved %v: %v", c.Reserved(), err)
 	}
 }

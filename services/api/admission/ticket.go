@@ -36,8 +36,8 @@ type Ticket struct {
 	page     *Page // of the current read, or nil
 
 	authorized bool
-	isFeed     bool // see ReserveFeed
-	charged    int  // for the request, or for the current response
+	feedBytes  int64 // see ReserveFeed
+	charged    int   // for the request, or for the current response
 }
 
 type ticketKey struct{}
