@@ -101,10 +101,10 @@ func TestEventStreamEndsWithItsToken(t *testing.T) {
 	inv.Covers(t, "INV-E5", "INV-O9")
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t)
+		w.watchState()
 		want := func(reason v1.Reason, rest feedFunc) {
 			t.Helper()
 			w.apply(user("u", access.Limits{}, access.Read))
-			synctest.Wait()
 			e := w.endFeed(w.signFeedToken(nil), rest)
 			if e.Name != "failure" || e.ID != "1" || !strings.Contains(e.Data, reason.String()) {
 				t.Errorf("got %+v, want %v", e, reason)
@@ -115,10 +115,10 @@ func TestEventStreamEndsWithItsToken(t *testing.T) {
 			return ctx.Err()
 		})
 		want(v1.Reason_UNAUTHENTICATED, func(ctx context.Context, _ *rpc.EventWriter) error {
-			w.apply(user("unrelated", access.Limits{}))
+			w.announce(user("unrelated", access.Limits{}))
 			synctest.Sleep(time.Second)
 			w.want(ctx.Err(), 0)
-			w.apply(access.Change{Delete: "u"})
+			w.announce(access.Change{Delete: "u"})
 			synctest.Sleep(time.Second)
 			return ctx.Err()
 		})
@@ -137,9 +137,9 @@ func TestIdleStreamIsNotCheckedWithoutACause(t *testing.T) {
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			w := newWorld(t)
+			w.watchState()
 			w.apply(user("u", access.Limits{}, access.Read))
 			w.apply(access.Change{Mode: mode})
-			synctest.Wait()
 			ctx, _, err := w.openFeed(w.signFeedToken(nil))
 			w.want(err, 0)
 			w.stateReads.Store(0)

@@ -74,14 +74,13 @@ func newWorld(t testing.TB) *world {
 			if w.noQuorum.Load() {
 				return storage.ErrUnavailable
 			}
-			w.catchUp()
+			w.applied.Store(w.committed.Load())
 			return nil
 		},
 	})
 	w.admission = admission.New(admission.Config{}, admission.Deps{Gate: w.Gate})
 	var running sync.WaitGroup
 	running.Go(func() { w.Run(t.Context()) })
-	running.Go(func() { w.WatchState(t.Context(), w.changed) })
 	t.Cleanup(running.Wait)
 	return w
 }
@@ -98,11 +97,18 @@ func (w *world) commit(c access.Change) {
 
 func (w *world) apply(c access.Change) {
 	w.commit(c)
-	w.catchUp()
+	w.applied.Store(w.committed.Load())
 }
 
-func (w *world) catchUp() {
-	w.applied.Store(w.committed.Load())
+// watchState starts the check of open streams after each announce. It needs a synctest bubble.
+func (w *world) watchState() {
+	go w.WatchState(w.t.Context(), w.changed)
+	synctest.Wait()
+}
+
+// announce is apply that also has the open streams checked.
+func (w *world) announce(c access.Change) {
+	w.apply(c)
 	tasks.Notify(w.changed)
 }
 
@@ -223,6 +229,7 @@ func TestAppliedWriteIsNotReportedAsDenied(t *testing.T) {
 func TestIdleStreamsEnd(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t)
+		w.watchState()
 		w.apply(user("u", access.Limits{}, access.Read))
 		w.apply(access.Change{Mode: access.Open})
 		_, hash := keyOf("u")
@@ -248,7 +255,7 @@ func TestIdleStreamsEnd(t *testing.T) {
 		}
 		anonymous, browser := subscribe(http.Header{}), subscribe(http.Header{"Authorization": {"bearer " + token}})
 		w.want(anonymous(time.Minute), 0)
-		w.apply(access.Change{Mode: access.Enforce})
+		w.announce(access.Change{Mode: access.Enforce})
 		w.want(anonymous(2*time.Second), v1.Reason_UNAUTHENTICATED)
 		w.want(browser(58*time.Minute), 0)
 		w.want(browser(time.Minute+time.Second), v1.Reason_TOKEN_EXPIRED)
