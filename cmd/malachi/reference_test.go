@@ -36,6 +36,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/controlplane/split"
+	"github.com/malachilog/malachi/services/fetch"
 	"github.com/malachilog/malachi/services/groups"
 	"github.com/malachilog/malachi/services/schemas/rest"
 	"github.com/malachilog/malachi/services/telemetry"
@@ -162,6 +163,8 @@ func metricsPage(t *testing.T) string {
 			return telemetry.Resources{Panics: one, Shortages: one}
 		},
 
+		Feeds:      func() int64 { return 0 },
+		Windows:    func() fetch.WindowStats { return fetch.WindowStats{} },
 		Reserved:   func() map[string]int64 { return map[string]int64{"requests": 0} },
 		AccessMode: func() access.Mode { return access.Open },
 		Users:      func() []gate.UserUsage { return []gate.UserUsage{{User: "u"}} },

@@ -155,6 +155,7 @@ func TestGoroutinesAreSupervised(t *testing.T) {
 	exempt := map[string]string{
 		"services/broker/":                          "it owns the listeners, the store and the supervised loops",
 		"services/segments/coordinator/seal.go":     guards,
+		"services/fetch/windows.go":                 guards,
 		"services/fetch/last.go":                    cancels,
 		"services/api/gate/pass.go":                 guards,
 		"services/kafka/api.go":                     cancels,

@@ -73,7 +73,7 @@ func (s *Service) readFeedPage(ctx context.Context, t *metadata.Topic, f *fronti
 		if !b.empty() {
 			return s.completePage(ctx, t, f, b, blocked)
 		}
-		// Without contact to the metadata leader, a window would not learn of new segments (INV-C15).
+		// Without contact to the metadata leader, a window would miss new segments (INV-C15).
 		if err := s.deps.Topics.CheckContact(t.Name); err != nil {
 			return err
 		}

@@ -284,8 +284,8 @@ func (r *simRange) step() {
 	}
 }
 
-// TestSimulation interleaves writes, erasures, gaps, failures and evictions with the steps of feeds,
-// on two ranges that share a pool, and compares each move of a position with the log.
+// TestSimulation interleaves writes, erasures, gaps, failures and evictions with the steps of
+// feeds, on two ranges that share a pool, and compares each move of a position with the log.
 func TestSimulation(t *testing.T) {
 	inv.Covers(t, "INV-E1", "INV-E2", "INV-E3", "INV-E4")
 	counts := map[string]int{}

@@ -77,7 +77,7 @@ func (w *Window) Extend(batches []*Batch, to storage.Offset, passes uint32) {
 	if passes < w.passes { // the batches may have a record that has been erased since
 		return
 	}
-	// The hits and the end change in one step, so Leave never moves a feed over a record of its own.
+	// The hits and the end change in one step, so Leave never moves a feed over its own record.
 	for _, b := range batches {
 		for _, e := range b.Entries {
 			w.wakeRecipients(e)

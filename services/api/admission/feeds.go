@@ -6,7 +6,6 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/internal/pause"
-	"github.com/malachilog/malachi/services/internal/slots"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -70,12 +69,17 @@ func (c *Controller) CountFeeds() int64 { return c.openFeeds.Load() }
 // HasToken reports whether the caller shares its user's limits with that user's other tokens.
 func (t *Ticket) HasToken() bool { return t.terms.Account.Tokens }
 
+// Slots limits concurrent scans. See slots.Pool for the contract.
+type Slots interface {
+	Acquire(ctx context.Context, user string) (release func(), _ error)
+}
+
 // AwaitScan waits for a slot in which to scan older records. The caller charges the scan, and then
 // calls release. Errors: storage.ErrOverloaded.
 //
 // For a token, the current response is then a catch-up, which has a rate of its own. The debt of
 // one web page thus delays the scans of its user's other pages, but not their new records.
-func (t *Ticket) AwaitScan(ctx context.Context, pool *slots.Pool) (release func(), err error) {
+func (t *Ticket) AwaitScan(ctx context.Context, pool Slots) (release func(), err error) {
 	if !t.HasToken() {
 		return pool.Acquire(ctx, t.Owner())
 	}
