@@ -74,3 +74,34 @@ func TestSalvageRestoresWhatOnlyADamagedBrokerHas(t *testing.T) {
 		})
 	}
 }
+
+// No broker starts on such a directory, so the salvage must not depend on a replay of its journal.
+func TestSalvageReadsADirectoryWithADamagedMarker(t *testing.T) {
+	for name, wantCode := range map[string]int{"stop": 0, "power loss": 8} {
+		t.Run(name, func(t *testing.T) {
+			simulate(t, setup{brokers: 1}, func(f *fixture) {
+				b, written := f.Brokers()[0], f.newLedger(topic, 2, "default")
+				written.writeRounds(3)
+				f.roll()
+				written.writeRounds(3)
+				if name == "stop" {
+					b.Stop()
+				} else {
+					f.PowerLoss(b)
+				}
+				dir := f.exportDataDir(b)
+				f.must(os.Truncate(filepath.Join(dir, "MALACHI"), 10))
+				f.start(b)
+				f.run("topic", "delete", topic, "--yes")
+
+				res := f.RunCommand(f.ctx, "cluster", "salvage", dir)
+				if res.ExitCode == 0 { // a power loss can also leave the files complete
+					written.topic += "-salvaged"
+					written.verifyAt(f)
+				} else if res.ExitCode != wantCode || !strings.Contains(res.Stdout, "wrote ") {
+					f.t.Fatalf("the salvage gives %v, and prints:\n%s", res.Err(), res.Stdout)
+				}
+			})
+		})
+	}
+}

@@ -62,12 +62,30 @@ func Dump(fsys vfs.FS, id storage.SegmentID, fn func(Piece) error) (err error) {
 	return fn(Piece{Pos: footer.Pos, Footer: &footer})
 }
 
-// NeedsReplay reports whether the journal has batches that the segment files may lack. Errors:
+// NeedsReplay reports whether the journal has batches that the segment files lack. Errors:
 // *FileDamage, read errors.
 func NeedsReplay(fsys vfs.FS) (bool, error) {
 	v := &verifier{fs: fsys, want: map[storage.SegmentID]*expected{}}
-	_, err := v.readJournal()
-	return v.r.Batches > 0, err
+	if _, err := v.readJournal(); err != nil {
+		return false, err
+	}
+	for id, w := range v.want {
+		if !w.sealed && !w.dropped && w.journaled > 0 && findReadableEnd(fsys, id) < w.journaled {
+			return true, nil
+		}
+	}
+	return false, nil
+}
+
+// findReadableEnd returns the end of the batches that Dump yields, or 0.
+func findReadableEnd(fsys vfs.FS, id storage.SegmentID) (end storage.End) {
+	_ = Dump(fsys, id, func(p Piece) error { // any error ends the readable part
+		if p.Batch != nil {
+			end = p.Batch.End()
+		}
+		return nil
+	})
+	return end
 }
 
 // awaitsReplay reports whether recovery will complete or truncate the file from pos on.

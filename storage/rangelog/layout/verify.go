@@ -68,6 +68,7 @@ type expected struct {
 	checkpointed bool
 	checkpoint   journal.SegmentCheckpoint
 	keep         storage.End // end that the file must reach; below the checkpoint if a truncation follows
+	journaled    storage.End // end of the batches since the checkpoint, or 0
 	sealed       bool
 	end          storage.End // sealed
 	digest       storage.Digest
@@ -146,12 +147,14 @@ func (v *verifier) verifyEntry(k journal.Kind, id storage.SegmentID, data []byte
 		var h batch.Header
 		h, err = batch.Verify(data)
 		v.countBatch(&h)
+		w.journaled = h.End()
 	case journal.KindPlaced:
 		err = v.expectPlaced(w, data)
 	case journal.KindCut:
 		var end storage.End
 		if end, err = journal.ParseCut(data); err == nil {
 			w.keep = min(w.keep, end)
+			w.journaled = min(w.journaled, end)
 			w.placed = slices.DeleteFunc(w.placed, func(p journal.PlacedAppend) bool { return p.End > end })
 		}
 	case journal.KindSealed:
@@ -178,6 +181,7 @@ func (v *verifier) expectPlaced(w *expected, data []byte) error {
 	v.r.Bytes += p.Len()
 	p.Head, p.Tail = nil, nil
 	w.placed = append(w.placed, p)
+	w.journaled = p.End
 	return nil
 }
 

@@ -50,13 +50,18 @@ func (c *content) addDataDir(dir string) error {
 	}
 	c.opened = append(c.opened, lock)
 
-	if needsReplay, err := layout.NeedsReplay(files); err != nil {
+	marker, markerErr := datadir.ReadMarker(files)
+	needsReplay, err := layout.NeedsReplay(files)
+	if needsReplay && !errors.Is(markerErr, storage.ErrNewerFormat) {
+		err = markerErr // without its marker, no broker replays the journal
+	}
+	if err != nil {
 		c.addDamage(dir, fmt.Errorf("%w: the newest records may be missing: %w", exit.ErrCheck, err))
 	} else if needsReplay {
 		return fmt.Errorf("%w: the newest records of %s are only in its journal: start a broker on it once, which "+
 			"writes them to the segment files even if the cluster then refuses it", storage.ErrDataDirRefused, dir)
 	}
-	if marker, err := datadir.ReadMarker(files); err == nil {
+	if markerErr == nil {
 		c.brokers = append(c.brokers, marker.Broker)
 	}
 	err = layout.Walk(files, func(id storage.SegmentID) {
