@@ -132,10 +132,11 @@ type inventory struct {
 	ranges   map[string]*v1.Range
 	segments map[string]*v1.Segment
 	last     map[string]*v1.Segment // by range
+	losses   []*v1.Segment          // the segments with LostFrom
 }
 
 func newInventory() inventory {
-	return inventory{map[string]*v1.Range{}, map[string]*v1.Segment{}, map[string]*v1.Segment{}}
+	return inventory{ranges: map[string]*v1.Range{}, segments: map[string]*v1.Segment{}, last: map[string]*v1.Segment{}}
 }
 
 // readInventory returns an empty inventory if the topic does not exist.
@@ -157,16 +158,24 @@ func (j *job) readInventory(ctx context.Context, topic string) (inventory, error
 			return known, err
 		}
 		for _, seg := range page.GetSegments() {
-			known.segments[seg.GetId()] = seg
-			known.last[seg.GetRange()] = seg
+			known.add(seg)
 		}
 	}
 	return known, nil
 }
 
+// add takes the segments of each range in their order.
+func (known *inventory) add(seg *v1.Segment) {
+	known.segments[seg.GetId()] = seg
+	known.last[seg.GetRange()] = seg
+	if seg.LostFrom != nil {
+		known.losses = append(known.losses, seg)
+	}
+}
+
 // findMissing returns the offset from which the cluster lacks the records of a replica, if it lacks
 // any. The stopped brokers are those whose data directories are being read.
-func (known inventory) findMissing(
+func (known *inventory) findMissing(
 	id storage.SegmentID, base storage.Offset, stopped []string,
 ) (from storage.Offset, isMissing bool) {
 	r, seg := known.ranges[id.Range.String()], known.segments[id.String()]
@@ -175,6 +184,11 @@ func (known inventory) findMissing(
 	case seg == nil && uint64(base) >= r.GetSealedEnd():
 		return retained, true // the metadata was recovered or restored without the segment
 	case seg == nil: // compaction or retention can have removed it
+		for _, lost := range known.losses { // compaction keeps a lost tail, under the ID of an earlier segment
+			if lost.GetRange() == id.Range.String() && lost.GetBase() <= uint64(base) && uint64(base) < lost.GetEnd() {
+				return max(retained, storage.Offset(lost.GetLostFrom())), true
+			}
+		}
 	case seg.LostFrom != nil:
 		return max(retained, storage.Offset(seg.GetLostFrom())), true
 	case isOnlyOn(seg, stopped):
@@ -197,7 +211,7 @@ func isOnlyOn(seg *v1.Segment, brokers []string) bool {
 }
 
 // listResolutions returns the commands that make a topic readable without the stopped brokers.
-func (known inventory) listResolutions(topic string, stopped []string) (commands []string) {
+func (known *inventory) listResolutions(topic string, stopped []string) (commands []string) {
 	for _, id := range slices.Sorted(maps.Keys(known.segments)) {
 		seg, command := known.segments[id], "malachi segment resolve "+topic+" "+id
 		switch {

@@ -39,3 +39,16 @@ func TestOnlyMissingRecordsOfADataDirectoryAreSelected(t *testing.T) {
 		}
 	}
 }
+
+func TestLostTailIsFoundInACompactedSegment(t *testing.T) {
+	var id storage.SegmentID
+	known := newInventory()
+	known.ranges[id.Range.String()] = &v1.Range{SealedEnd: 50}
+	known.add(&v1.Segment{Id: "earlier", Range: id.Range.String(), End: new(uint64(30)), LostFrom: new(uint64(20))})
+	if from, isMissing := known.findMissing(id, 10, nil); !isMissing || from != 20 {
+		t.Errorf("got the offset %d and %t, want 20", from, isMissing)
+	}
+	if _, isMissing := known.findMissing(id, 30, nil); isMissing {
+		t.Error("a replica after the loss is selected")
+	}
+}
