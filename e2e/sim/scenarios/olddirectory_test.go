@@ -105,3 +105,26 @@ func TestSalvageReadsADirectoryWithADamagedMarker(t *testing.T) {
 		})
 	}
 }
+
+func TestSalvageWarnsOfChangesThatItCannotCompare(t *testing.T) {
+	simulate(t, setup{brokers: 1, bucket: true}, func(f *fixture) {
+		b := f.Brokers()[0]
+		f.newLedger(topic, 1, "default").writeRounds(3)
+		b.Stop()
+		dir := f.exportDataDir(b)
+		f.must(os.Remove(filepath.Join(dir, "MALACHI"))) // so that b does not count as stopped
+		f.start(b)
+		f.run("topic", "delete", topic, "--yes")
+		f.await("the name is free", func() error {
+			return f.RunCommand(f.ctx, "topic", "create", topic, "--override", "cleanup.policy=compact").Err()
+		})
+		out := f.run("cluster", "salvage", dir, "--plan")
+		if !strings.Contains(out, "new UID") || strings.Contains(out, "erasure") {
+			f.t.Errorf("want only a warning about the UID:\n%s", out)
+		}
+		f.run("topic", "erase", topic, "--key", "k", "--yes", "--wait")
+		if out := f.run("cluster", "salvage", dir, "--plan"); !strings.Contains(out, "1 later erasure") {
+			f.t.Errorf("want a warning about the erasure:\n%s", out)
+		}
+	})
+}

@@ -18,6 +18,7 @@ import (
 type changes struct {
 	isCompacted bool
 	byKey       map[[sha256.Size]byte]keyChange
+	unmarked    int // see countUnmarkedErasures
 }
 
 // keyChange has the append times of a key's last value and last tombstone, or 0.
@@ -43,6 +44,7 @@ func (j *job) findChanges(ctx context.Context, topic string) (changes, error) {
 		return c, err
 	}
 	c.isCompacted = state.GetEnabled()
+	c.unmarked = countUnmarkedErasures(state, since)
 	consumer, err := j.session.Consume(topic, client.ConsumeConfig{
 		From: client.At(time.Unix(0, int64(since))), ExitAtEnd: true,
 		OnGap: func(client.Gap) {}, // the saved records are one
@@ -58,6 +60,19 @@ func (j *job) findChanges(ctx context.Context, topic string) (changes, error) {
 		c.observe(&r)
 	}
 	return c, nil
+}
+
+// countUnmarkedErasures counts the erasures after a time whose marker may be gone. Only the marker
+// names the key, so their records cannot be left out.
+func countUnmarkedErasures(state *v1.GetCompactionResponse, since storage.Time) (n int) {
+	for _, e := range state.GetErasures() {
+		// Compaction purges a KEPT marker like any other tombstone.
+		hasMarker := e.GetMarker() == v1.Erasure_EXPIRING || (e.GetMarker() == v1.Erasure_KEPT && !state.GetEnabled())
+		if !hasMarker && e.GetRequestTime().AsTime().UnixNano() >= int64(since) {
+			n++
+		}
+	}
+	return n
 }
 
 func (c changes) observe(r *client.Record) {

@@ -114,6 +114,11 @@ func (j *job) selectMissing(ctx context.Context, topic string) error {
 		return fmt.Errorf("it cannot be searched for keys that have changed: run the commands above, "+
 			"and repeat this command: %w", storage.ErrConflict)
 	}
+	hasOtherUID := func(f segmentFile) bool { return f.header.ID.Range.Topic.String() != known.uid }
+	if known.uid != "" && slices.ContainsFunc(files, hasOtherUID) {
+		terminal.Say(j.std.Out, "topic %s has a new UID, so all records of the earlier topic count as missing. If it "+
+			"was undeleted or restored, the copy repeats records, including deleted ones", topic)
+	}
 	j.segments[topic] = nil
 	for _, f := range files {
 		isMissing := true
@@ -129,6 +134,7 @@ func (j *job) selectMissing(ctx context.Context, topic string) error {
 
 // inventory holds a topic's ranges and segments in the cluster, by ID.
 type inventory struct {
+	uid      string
 	ranges   map[string]*v1.Range
 	segments map[string]*v1.Segment
 	last     map[string]*v1.Segment // by range
@@ -149,6 +155,7 @@ func (j *job) readInventory(ctx context.Context, topic string) (inventory, error
 	} else if err != nil {
 		return known, err
 	}
+	known.uid = described.GetTopic().GetUid()
 	for _, r := range described.GetRanges() {
 		known.ranges[r.GetId()] = r
 	}

@@ -375,6 +375,10 @@ func (j *job) reportRecords(name, to string, s *selection) {
 			name, terminal.Count(s.late, "record"))
 	}
 	commands, warnings := s.erased.advise(name)
+	if s.kept > 0 && s.unmarked > 0 {
+		warnings = append(warnings, fmt.Sprintf("topic %s has had %s whose markers may have expired: "+
+			"erase those keys again after the copy", name, terminal.Count(s.unmarked, "later erasure")))
+	}
 	j.next = append(j.next, commands...)
 	for _, w := range warnings {
 		terminal.Say(j.std.Out, "%s", w)
