@@ -214,7 +214,7 @@ func open(ctx context.Context, cfg Config, deps Deps, joined *discovery.Outcome)
 	}
 	b.setStartupStep("recovering the data directory")
 	if err := b.openDataDir(); err != nil {
-		return nil, fmt.Errorf("data directory %s: %w", b.cfg.Data, b.explainDiskFull(err))
+		return nil, fmt.Errorf("data directory %s: %w", b.cfg.Data, explainStoreDamage(b.explainDiskFull(err)))
 	}
 	for _, step := range []func(context.Context) error{b.bootstrapOrJoin, b.openControlPlane} {
 		if err := step(ctx); err != nil {

@@ -83,6 +83,16 @@ func explainRaftDamage(data vfs.FS, self storage.BrokerID, err error) error {
 		"old data directory, which restores the records that only this broker has", err, self)
 }
 
+// explainStoreDamage adds the remedy to an error about a damaged journal.
+func explainStoreDamage(err error) error {
+	if !errors.Is(err, storage.ErrCorrupt) {
+		return err
+	}
+	return fmt.Errorf("%w. Move the data directory and raft_dir away, keep them, and replace this broker as after a "+
+		"lost disk. If it was the only broker and had a bucket, then run `malachi restore`. Finally, run `malachi "+
+		"cluster salvage` with the old data directory, which restores the records that only this broker has", err)
+}
+
 // isOnlyBroker reports whether a data directory shows that its cluster has no other broker.
 func isOnlyBroker(data vfs.FS, self storage.BrokerID) bool {
 	// The copy alone is no proof, because a version that does not maintain it may have admitted

@@ -221,6 +221,10 @@ func (d *damageTrial) checkVerdicts(damage fileDamage, verified world.Result, re
 	if damage.isRaft && refusal != nil && (!raft.IsLost(refusal) || !strings.Contains(refusal.Error(), "`malachi ")) {
 		d.t.Errorf("%v: the refusal names no remedy: %v", damage, refusal)
 	}
+	isJournal := path.Ext(damage.name) == ".wal"
+	if isJournal && errors.Is(refusal, storage.ErrCorrupt) && !strings.Contains(refusal.Error(), "cluster salvage") {
+		d.t.Errorf("%v: the refusal does not name the salvage: %v", damage, refusal)
+	}
 	// Only the cluster knows that an intact marker is outdated.
 	isLocal := refusal != nil && !strings.Contains(refusal.Error(), "clone_or_rollback")
 	isMissed := isLocal && verified.ExitCode == 0
