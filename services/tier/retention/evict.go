@@ -108,7 +108,7 @@ func (s *Service) reclaimHidden(ctx context.Context) {
 }
 
 // reclaimLanes moves the lanes out of the uploaded segments whose last replica stays here only for
-// them, so that the next round can evict that replica. It waits until nothing else is left to evict.
+// them, so that the next round can evict that replica. It waits until nothing else can be evicted.
 func (s *Service) reclaimLanes(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, diskCheckInterval)
 	defer cancel()
