@@ -342,6 +342,23 @@ func TestStalledFeedsDelayNoOtherFeed(t *testing.T) {
 	})
 }
 
+func TestWindowFillsWhileClientsHoldAllResponseMemory(t *testing.T) {
+	inv.Covers(t, "INV-E3")
+	withLiveLog(t, 1<<20, func(t *testing.T, l *liveLog) {
+		f := l.followKey("ann")
+		for i := range 1000 {
+			stalled := l.s.deps.Admission.Background(fmt.Sprint("client ", i))
+			page := stalled.BeginPage(l.topic.UID)
+			stalled.ReserveResponse(500_000)
+			page.End()
+		}
+		l.write("ann=a", "bob="+strings.Repeat("x", 500_000)) // more than the budget of the fillers, too
+		if f.got != "a" || l.s.MeasureWindows().FromLog > 0 {
+			t.Errorf("the feed has %q: %+v", f.got, l.s.MeasureWindows())
+		}
+	})
+}
+
 func (l *liveLog) seal() {
 	l.apply(l.t, &metadata.SealSegment{
 		TopicName: "t", Topic: only.Range.Topic, Segment: only, Nonce: metadata.Nonce{3}, End: l.committed,

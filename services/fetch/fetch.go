@@ -102,7 +102,7 @@ type Deps struct {
 	InZone Replicas
 	// Tails, if not nil, saves a page a call for each remote range.
 	Tails Tails
-	// Admission accounts for the reads that fill windows. If it is nil, there are no windows.
+	// Admission issues the tickets that fill windows. If it is nil, there are no windows.
 	Admission *admission.Controller
 	// WindowBytes is the memory of all windows together, or 0 for the default.
 	WindowBytes int
@@ -153,7 +153,7 @@ func New(deps Deps) *Service {
 	}
 	return &Service{
 		deps: deps, lastSlots: slots.NewForScans(), loadSlots: make(chan struct{}, maxTailLoads),
-		catchUpSlots: slots.NewForScans(), windows: newWindowSet(deps.WindowBytes),
+		catchUpSlots: slots.NewForScans(), windows: newWindowSet(deps.WindowBytes, deps.Admission),
 	}
 }
 

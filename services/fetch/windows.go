@@ -11,6 +11,7 @@ import (
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/internal/sizes"
 	"github.com/malachilog/malachi/internal/tasks"
+	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 )
@@ -21,6 +22,9 @@ const defaultWindowBytes = 128 << 20
 // windowSet has a window for each range that feeds follow on this broker.
 type windowSet struct {
 	fillers *tasks.Group
+	// reads bounds the memory of the fillers' reads. In the budget of responses, stalled clients
+	// would stop a filler, and with it all feeds of its range (INV-E3).
+	reads *admission.Controller
 	// The bytes that feeds have examined, by where they found them.
 	fromWindows, fromLog atomic.Int64
 
@@ -39,12 +43,17 @@ type rangeWindow struct {
 	zone   string // of any feed that has named its zone
 }
 
-func newWindowSet(maxBytes int) *windowSet {
-	return &windowSet{
+func newWindowSet(maxBytes int, calls *admission.Controller) *windowSet {
+	maxBytes = cmp.Or(maxBytes, defaultWindowBytes)
+	ws := &windowSet{
 		fillers: tasks.NewGroup(),
-		pool:    window.NewPool(sizes.Get("fetch.feed-window-bytes", cmp.Or(maxBytes, defaultWindowBytes))),
+		pool:    window.NewPool(sizes.Get("fetch.feed-window-bytes", maxBytes)),
 		byRange: map[storage.RangeID]*rangeWindow{},
 	}
+	if calls != nil {
+		ws.reads = calls.WithOwnBudget(int64(maxBytes / 2))
+	}
+	return ws
 }
 
 func (ws *windowSet) withLock(do func()) {
@@ -82,7 +91,7 @@ func (s *Service) openWindow(t *metadata.Topic, id storage.RangeID, zone string)
 
 // runWindow fills a window, and then closes it. Its feeds open another if they still need one.
 func (s *Service) runWindow(ctx context.Context, t *metadata.Topic, id storage.RangeID, w *rangeWindow) {
-	f := &filler{s: s, topic: t, id: id, window: w, ticket: s.deps.Admission.Background(windowOwner)}
+	f := &filler{s: s, topic: t, id: id, window: w, ticket: s.windows.reads.Background(windowOwner)}
 	if !s.deps.Supervisor.Guard(ctx, "feed-window", func() { f.run(ctx) }) {
 		_ = pause.For(ctx, pollInterval) // the next window may panic too
 	}

@@ -66,6 +66,12 @@ func (t *Ticket) releaseFeed() {
 // CountFeeds returns the number of open feeds.
 func (c *Controller) CountFeeds() int64 { return c.openFeeds.Load() }
 
+// WithOwnBudget returns a controller for background reads that must not wait for the memory that
+// slow clients hold. Their responses have a separate budget of the given size.
+func (c *Controller) WithOwnBudget(bytes int64) *Controller {
+	return New(Config{ResponseBytes: bytes, AdmitLargest: true}, c.deps)
+}
+
 // HasToken reports whether the caller shares its user's limits with that user's other tokens.
 func (t *Ticket) HasToken() bool { return t.terms.Account.Tokens }
 
