@@ -113,10 +113,10 @@ func (e *eventFeed) Stream(ctx context.Context, out *rpc.EventWriter) error {
 	if err != nil {
 		return err
 	}
+	e.req.Cursor = page.Cursor
 	if err := send(page); err != nil {
 		return err
 	}
-	e.req.Cursor = page.Cursor
 	return e.service.stream(ctx, e.req, send)
 }
 

@@ -17,6 +17,10 @@ import (
 	"github.com/malachilog/malachi/storage/rangelog/reader"
 )
 
+// feedPageBytes of each page are a part of a feed's own reservation. Its usual records thus arrive
+// even while stalled clients hold the topic's whole share of the responses (INV-E3).
+const feedPageBytes = 8 << 10
+
 // feed is the state of a read by key or key prefix, which takes recent records from the windows.
 // It lasts for all passes of one page.
 type feed struct {
@@ -65,6 +69,7 @@ func (s *Service) readFeedPage(ctx context.Context, t *metadata.Topic, f *fronti
 			return err
 		}
 		b.reset(ctx)
+		b.feed.page.prepaid = b.ticket.CostOf(feedPageBytes)
 		b.onlyGrown = b.opts.Wait >= pollInterval
 		blocked, err := s.readRanges(ctx, t, f, b)
 		if err != nil {

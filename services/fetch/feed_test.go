@@ -342,19 +342,28 @@ func TestStalledFeedsDelayNoOtherFeed(t *testing.T) {
 	})
 }
 
-func TestWindowFillsWhileClientsHoldAllResponseMemory(t *testing.T) {
+func TestFeedContinuesWhileClientsHoldAllResponseMemory(t *testing.T) {
 	inv.Covers(t, "INV-E3")
 	withLiveLog(t, 1<<20, func(t *testing.T, l *liveLog) {
-		f := l.followKey("ann")
+		call := admission.Call{Limit: storage.LimitRequest, ResponseCost: 5}
+		ctx, _, err := l.s.deps.Admission.Admit(t.Context(), call)
+		if err != nil {
+			t.Fatal(err)
+		}
+		var page *v1.FetchResponse
+		go func() { page, err = l.s.Fetch(ctx, &v1.FetchRequest{Topic: "t", Filter: filterKey("ann"), WaitMs: 1000}) }()
+		synctest.Wait()
 		for i := range 1000 {
 			stalled := l.s.deps.Admission.Background(fmt.Sprint("client ", i))
-			page := stalled.BeginPage(l.topic.UID)
-			stalled.ReserveResponse(500_000)
-			page.End()
+			held := stalled.BeginPage(l.topic.UID)
+			for size := 1 << 20; size > 0; size /= 2 {
+				stalled.ReserveResponse(size)
+			}
+			held.End()
 		}
 		l.write("ann=a", "bob="+strings.Repeat("x", 500_000)) // more than the budget of the fillers, too
-		if f.got != "a" || l.s.MeasureWindows().FromLog > 0 {
-			t.Errorf("the feed has %q: %+v", f.got, l.s.MeasureWindows())
+		if joinValues(page) != "a" {
+			t.Errorf("the feed has %q: %v", joinValues(page), err)
 		}
 	})
 }

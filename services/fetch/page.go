@@ -69,6 +69,7 @@ type protoPage struct {
 	maxBytes        int  // that of the request, or less while memory is short
 	encoded         int  // bytes of the records with json payloads
 	values          int  // of json payloads, at most
+	prepaid         int  // memory that needs no reservation: see feedPageBytes
 	ended           bool // there is no room or time for more
 	isMemoryShort   bool // also if a large batch has raised maxBytes again
 	lastSlice       storage.Slice
@@ -340,6 +341,10 @@ func (p *protoPage) reserveValues(values int) (bool, error) {
 
 // reserve takes memory for the response. Without it, the page ends, or fails if it is empty.
 func (p *protoPage) reserve(n int) (bool, error) {
+	if n <= p.prepaid {
+		p.prepaid -= n
+		return true, nil
+	}
 	if p.ticket.ReserveResponse(n) {
 		return true, nil
 	}

@@ -93,6 +93,7 @@ func (e *EventWriter) Send(ctx context.Context, name, id string, message proto.M
 	if err != nil {
 		return fmt.Errorf("encode event: %w", err)
 	}
+	e.ticket.KeepEncoded(cap(event)) // a stalled client holds only the encoded form
 	if err := e.deliver(ctx, append(event, "\n\n"...)); err != nil {
 		return err
 	}
