@@ -219,6 +219,7 @@ func showMetrics(m report.Metrics) string {
 	for _, name := range []string{
 		report.Megabytes, report.P50, report.P99, report.Amplification, report.ServerCores, report.OtherCores,
 		report.JITCores, report.ResidentMB, report.EvictedShare, report.ColdRead, report.PauseSeconds,
+		report.CPUPerWrite, report.CPUPerWideWrite, report.KiBPerFeed, report.FeedCores, report.CPUPerPage,
 	} {
 		if v, found := m[name]; found {
 			shown = append(shown, fmt.Sprintf("%s=%.4g", name, v))
