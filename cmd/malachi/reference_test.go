@@ -153,6 +153,8 @@ func metricsPage(t *testing.T) string {
 		t.Fatal(err)
 	}
 	if err := m.Observe(telemetry.Gauges{
+		Brokers:          func() []telemetry.Broker { return []telemetry.Broker{{IsSelf: true}} },
+		Health:           func() *v1.ClusterHealth { return &v1.ClusterHealth{} },
 		KafkaConnections: func() int64 { return 0 },
 		KafkaJumps:       func() uint64 { return 0 },
 		KafkaKeyless:     func() uint64 { return 0 },

@@ -181,6 +181,19 @@ func (c Cluster) ReadMetric(ctx context.Context, name string) (samples []float64
 	return samples, nil
 }
 
+// ScrapeAll returns the metrics of all brokers, one after another.
+func (c Cluster) ScrapeAll(ctx context.Context) (string, error) {
+	var pages []byte
+	for _, b := range c.Brokers {
+		page, err := c.scrape(ctx, b)
+		if err != nil {
+			return "", err
+		}
+		pages = append(pages, page...)
+	}
+	return string(pages), nil
+}
+
 func (c Cluster) scrape(ctx context.Context, b Broker) ([]byte, error) {
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, b.OpsURL+"/metrics", nil)
 	if err != nil {

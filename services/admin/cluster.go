@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/admin/diagnosis"
 	"github.com/malachilog/malachi/services/admin/resize"
 	"github.com/malachilog/malachi/services/api/listeners"
 	"github.com/malachilog/malachi/services/api/rpc"
@@ -129,6 +130,7 @@ func (s *Service) ListBlockedRanges(
 func (s *Service) brokerToProto(b root.Broker, states map[storage.BrokerID]State) *v1.Broker {
 	absent := s.deps.Peers.Absent(b.ID)
 	e := &v1.Broker{
+		Name:                NameBroker(b, s.deps.ControlPlane.CachedState().Brokers),
 		Id:                  b.ID.String(),
 		Boot:                uint64(b.Boot),
 		AdministrativeState: b.State.String(),
@@ -236,4 +238,13 @@ func (s *Service) describeCluster(ctx context.Context, page *v1.PageRequest) (*v
 		p.add()
 	}
 	return out, err
+}
+
+// NameBroker returns the name under which the status, the console and the metrics show a broker.
+func NameBroker(b root.Broker, all []root.Broker) string {
+	addresses := make([]string, len(all))
+	for i, other := range all {
+		addresses[i] = other.Addresses["api"]
+	}
+	return diagnosis.NameBroker(b.ID.String(), b.Addresses["api"], addresses)
 }

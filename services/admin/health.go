@@ -3,6 +3,7 @@ package admin
 import (
 	"cmp"
 	"context"
+	"slices"
 	"sync"
 	"time"
 
@@ -98,6 +99,9 @@ type Examiner struct {
 	DiskReserve func() uint64
 	// Lags returns the lag of the consumer groups that this broker coordinates.
 	Lags func() (groups []*intrav1.LaggingGroup, measured bool)
+	// Backlogs describes the same groups, and Refusals the calls that it has refused recently.
+	Backlogs func() []*v1.GroupBacklog
+	Refusals func() []*v1.RefusedCalls
 	// Transactions returns the cached table, or nil if it may be stale.
 	Transactions func() *transaction.Table
 	// Shortage is diskspace.Service.Describe.
@@ -183,7 +187,20 @@ func (x *Examiner) examineSelf(ctx context.Context) *intrav1.ExamineResponse {
 			out.Groups = append(out.Groups, g)
 		}
 	}
+	x.examineClients(out)
 	return out
+}
+
+func (x *Examiner) examineClients(out *intrav1.ExamineResponse) {
+	refusals := x.Refusals()
+	for _, r := range refusals {
+		out.RefusedCalls += r.GetCount()
+		if r.GetWrites() {
+			out.RefusedWrites += r.GetCount()
+		}
+	}
+	out.Refusals = diagnosis.SelectRefusals(refusals)
+	out.Backlogs = slices.Concat(diagnosis.SelectBacklogs(x.Backlogs()))
 }
 
 // findIncomplete names the sealed segments without a complete replica.

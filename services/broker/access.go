@@ -55,7 +55,7 @@ func (b *Broker) startGate() {
 		RequestBytes: b.memory.Requests, ResponseBytes: cmp.Or(b.cfg.ResponseBytes, b.memory.Responses),
 		AdmitLargest: b.cfg.ResponseBytes == 0, FeedBytes: b.memory.Feeds,
 	}, admission.Deps{
-		Gate: b.gate, Closing: b.closing, IsMemoryExhausted: heaptrim.IsExhausted,
+		Gate: b.gate, Closing: b.closing, IsMemoryExhausted: heaptrim.IsExhausted, OnRefusal: b.countRefusal,
 		Zones: zonesEdge{&b.backEdges.zones}, WhileHealthy: b.backEdges.whileHealthy,
 	})
 	b.background.Go(func() error { b.gate.Run(b.backgroundCtx); return nil })

@@ -123,6 +123,7 @@ type Broker struct {
 	examiner     *admin.Examiner
 	mirrors      *mirrors.Service
 	telemetry    *telemetry.Telemetry
+	healthWatch  *admin.HealthWatch
 	net          network
 	frontend     frontend
 
@@ -203,6 +204,7 @@ func open(ctx context.Context, cfg Config, deps Deps, joined *discovery.Outcome)
 	}, b.log); err != nil {
 		return nil, err
 	}
+	b.identifyTelemetry()
 	b.startGate()
 	b.ops = ops.New(ops.Config{Profiling: b.cfg.Profiling}, ops.Deps{
 		Metrics: b.telemetry.Handler(), Starting: b.checkStarted, Broker: b.backEdges.opsView.Get,
@@ -255,6 +257,7 @@ func (b *Broker) openDataDir() (err error) {
 	if b.dir, err = datadir.Open(b.fs, rand.Reader); err != nil {
 		return err
 	}
+	b.identifyTelemetry()
 	m := b.dir.Marker()
 	b.clock = b.newClockGuard()
 	if b.self, err = storage.ParseBrokerID(m.Broker); err != nil {

@@ -55,6 +55,7 @@ func (b *Broker) startJobs(ctx context.Context, loops *errgroup.Group) {
 	start("schema-refresh", b.schemas.Run)
 	start("group-expiry", b.expireGroups)
 	start("timestamp-index", b.indexTimestamps)
+	start("health-metrics", b.healthWatch.Run)
 	start("group-lag", b.groups.RunLagLoop)
 	start("stream-authorization", b.watchAccess)
 	start("shortage-log", b.logShortages)

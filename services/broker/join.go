@@ -75,6 +75,7 @@ func (b *Broker) bootstrapOrJoin(ctx context.Context) (err error) {
 	if b.joined.Cluster != joined.Cluster {
 		*b.joined = joined
 	}
+	b.identifyTelemetry()
 	return b.openMembership(ctx, joined)
 }
 

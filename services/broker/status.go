@@ -55,6 +55,8 @@ func (b *Broker) newExaminer(view *admin.ClusterView) *admin.Examiner {
 	return &admin.Examiner{
 		View: view, Tier: b.tier, Compactor: b.tier.Compact, Trends: b.telemetry, Ready: b.Ready,
 		Shortage:      b.space.Describe,
+		Backlogs:      b.listBacklogs,
+		Refusals:      b.listRefusals,
 		ListSuspects:  b.salvageDir().ListSuspects,
 		AdviseSalvage: b.salvageDir().Advise, ExamineResources: b.examineResources,
 		ExamineForStop: b.examineForStop, DescribeStopWait: b.describeStopWait,

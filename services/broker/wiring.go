@@ -292,6 +292,7 @@ func (b *Broker) wireAPI(zoneMap *zones.Map) rpc.Services {
 		GuardLayout:  b.transactions.GuardLayout, GuardConversion: b.transactions.GuardConversion,
 		Fetch: pages.Fetch,
 	})
+	b.healthWatch = admin.NewHealthWatch(adminAPI, b.isHealthReporter)
 	b.mirrors = mirrors.New(mirrors.Deps{
 		ControlPlane: b.cp, Coordinator: view, GuardLayout: b.transactions.GuardLayout,
 		Append: appender.AppendCopies, ReadEnds: pages.ReadEnds,
@@ -318,6 +319,8 @@ func (b *Broker) registerGauges() error {
 	return b.telemetry.Observe(telemetry.Gauges{
 		Journal:       b.store.Stats,
 		AccessMode:    b.gate.Mode,
+		Brokers:       b.listMonitoredBrokers,
+		Health:        b.healthWatch.Latest,
 		StorageFailed: func() bool { return b.store.Failed() != nil },
 		DiskFull:      b.isAnyDiskFull,
 		Disk:          b.readDiskSpace,

@@ -35,6 +35,7 @@ type Lag struct {
 	Oldest time.Duration
 	// Expired counts the records that retention deleted before the group committed them.
 	Expired uint64
+	Members int
 }
 
 // lagCache holds lags that are measured in the background, because that needs calls to other
@@ -130,11 +131,21 @@ func (s *Service) publishLags(ctx context.Context, all []groupLag) {
 	out := make([]Lag, len(all))
 	for i, g := range all {
 		total := g.report.total
-		out[i] = Lag{g.Topic.Name, g.Name, total.Records, s.computeAge(g.report.chooseOldest()), total.Expired}
+		out[i] = Lag{
+			Topic: g.Topic.Name, Group: g.Name, Records: total.Records, Expired: total.Expired,
+			Oldest: s.computeAge(g.report.chooseOldest()), Members: s.countMembers(g.NamedGroup),
+		}
 	}
 	if ctx.Err() == nil {
 		s.lags.latest.Store(&out)
 	}
+}
+
+func (s *Service) countMembers(g controlplane.NamedGroup) int {
+	if g.IsKafka() {
+		return s.deps.Records.CachedKafkaGroup(g.Name).CountMembers()
+	}
+	return len(g.Members)
 }
 
 // listCoordinated returns the groups of the topics that this broker coordinates, by activity.
@@ -161,7 +172,7 @@ func (s *Service) listCoordinated() []controlplane.NamedGroup {
 		sinceCommit := now.Sub(time.Unix(0, int64(g.Committed)))
 		switch {
 		case listed[id]: // a deletion can put a group in both lists
-		case len(g.Members) > 0, g.IsKafka() && s.deps.Records.CachedKafkaGroup(g.Name).CountMembers() > 0:
+		case s.countMembers(g) > 0:
 			joined = append(joined, g)
 		case sinceCommit < time.Hour:
 			lastHour = append(lastHour, g)

@@ -60,10 +60,11 @@ func watchLag(t *testing.T, s *Service) func(records uint64, age time.Duration, 
 	var seen map[metadata.GroupID]*lagReport
 	return func(records uint64, age time.Duration, expired uint64) {
 		t.Helper()
-		want := Lag{"orders", "bills", records, age, expired}
 		seen = s.measureAllLags(t.Context(), seen)
 		g := describeBills(t, s)
-		api := Lag{"orders", "bills", g.GetLag(), time.Duration(g.GetLagMs()) * time.Millisecond, g.GetExpired()}
+		members, apiAge := len(g.GetMembers()), time.Duration(g.GetLagMs())*time.Millisecond
+		want := Lag{"orders", "bills", records, age, expired, members}
+		api := Lag{"orders", "bills", g.GetLag(), apiAge, g.GetExpired(), members}
 		if metrics := s.Lags(); api != want || len(metrics) != 1 || metrics[0] != want {
 			t.Errorf("API %+v, metrics %+v, want %+v", api, metrics, want)
 		}

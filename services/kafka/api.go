@@ -81,9 +81,10 @@ type Call struct {
 	ResponseBytes int
 
 	conn       *conn
-	turn       *pipeline.Request                 // nil unless it is a Produce request
-	size       int                               // of the request
-	failure    *kerr.Error                       // the first one in the response
+	turn       *pipeline.Request // nil unless it is a Produce request
+	size       int               // of the request
+	failure    *kerr.Error       // the first one in the response
+	outcome    admission.Outcome
 	messages   int                               // of errors in the response
 	readAll    func() (*metadata.Catalog, error) // see NameTopic
 	noResponse bool                              // send no response

@@ -136,8 +136,7 @@ func (c *conn) logEnd(ctx context.Context, err error) {
 	switch {
 	case network && failure.Op == "remote error": // a TLS alert
 		message += " whose client rejected TLS: check its truststore and the certificate's names"
-	case err == nil, network, errors.Is(err, errHangUp), errors.Is(err, io.EOF), errors.Is(err, io.ErrUnexpectedEOF),
-		c.server.draining.Err() != nil:
+	case isDisconnect(err), c.server.draining.Err() != nil:
 		return
 	case denied:
 		message += " that was denied: check the client's SASL settings and grants"
@@ -230,11 +229,11 @@ func (c *conn) describeCall(route string) admission.Call {
 // serveRequest serves the next request. An error ends the connection.
 func (c *conn) serveRequest(ctx context.Context) error {
 	if c.bareToken {
-		return c.authenticateBare(ctx)
+		return c.concludeUnframed(c.authenticateBare(ctx))
 	}
 	f, err := c.readPrefix()
 	if err != nil {
-		return err
+		return c.concludeUnframed(err)
 	}
 	if f.request.Key() == kmsg.Produce.Int16() {
 		return c.serveOverlapped(ctx, f)
@@ -255,7 +254,9 @@ func (c *conn) serveFrame(ctx context.Context, f frame, turn *pipeline.Request) 
 		turn:     turn,
 		size:     f.size,
 	}
+	ctx = admission.WithOutcome(ctx, &call.outcome)
 	defer func() {
+		call.conclude(cmp.Or(f.api.route, unknownRoute), err)
 		c.server.deps.Observe(kmsg.NameForKey(f.request.Key()), call.nameOutcome(err), time.Since(call.Began))
 	}()
 	if f.request.Key() == kmsg.SASLAuthenticate.Int16() {

@@ -87,6 +87,7 @@ func (c *Call) Report(ctx context.Context, err error) (int16, *string) {
 	}
 	code, text := describeError(err)
 	c.failure = cmp.Or(c.failure, code)
+	c.noteFailure("", err)
 	if code == kerr.UnknownServerError {
 		c.Warn(ctx, "a Kafka request failed unexpectedly", "error", err)
 	}

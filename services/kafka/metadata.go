@@ -106,6 +106,7 @@ func (s *Server) describeTopics(
 			create := !isByID(requested) && (req.AllowAutoTopicCreation || req.Version < 4)
 			t, err = s.findOrCreateTopic(ctx, c, names[i], create)
 		}
+		c.noteFailure(names[i], err)
 		if isByID(requested) &&
 			(errors.Is(err, storage.ErrTopicNotFound) || (err == nil && t.UID != requested.TopicID)) {
 			err = kerr.UnknownTopicID

@@ -22,6 +22,7 @@ func (a *API) refuseOversized() *API {
 		c.Warn(ctx, "refused an oversized Kafka request",
 			"error", limitRequest(kmsg.NameForKey(req.Key()), a.MaxBytes).Exceeded(c.size))
 		c.failure = a.TooLarge
+		c.noteFailure("", a.TooLarge)
 		code := reflect.ValueOf(res).Elem().FieldByName("ErrorCode")
 		if !code.IsValid() {
 			return c.refuseCommit(ctx, res, a.TooLarge.Code)

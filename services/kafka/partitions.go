@@ -101,18 +101,26 @@ func isTransient(err error) bool {
 // reportRead returns the code for the read of a partition. The response has no message, so it logs
 // what an operator must do. elastic is the code that ends the client's retries.
 func (c *Call) reportRead(ctx context.Context, topic string, err, elastic error) int16 {
+	c.noteFailure(topic, err)
 	switch {
 	case errors.Is(err, ErrElastic):
-		count := 1
+		advice := ""
 		if t, ok := c.conn.server.deps.ControlPlane.CachedTopic(topic); ok {
-			count = len(t.Owners())
+			advice = AdviseConversion(t)
 		}
-		c.Warn(ctx, "a Kafka consumer cannot read an elastic topic", "topic", topic,
-			"convert_with", fmt.Sprintf("malachi topic update %s --kafka-partitions %d", topic, count))
+		c.Warn(ctx, "a Kafka consumer cannot read an elastic topic", "topic", topic, "convert_with", advice)
 		err = elastic
 	case isTransient(err): // the Java consumer fails on most other codes
 		err = kerr.NotLeaderForPartition
 	}
 	code, _ := c.Report(ctx, err)
 	return code
+}
+
+// AdviseConversion returns the command that lets Kafka consumers read a topic, or "" if they can.
+func AdviseConversion(t *metadata.Topic) string {
+	if _, err := FindPartition(t, 0); !errors.Is(err, ErrElastic) {
+		return ""
+	}
+	return fmt.Sprintf("malachi topic update %s --kafka-partitions %d", t.Name, len(t.Owners()))
 }

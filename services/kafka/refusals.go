@@ -46,6 +46,7 @@ func (c *conn) checkSequence(w *write) error {
 // behind it. The connection stays open if possible, because it also serves other partitions, and
 // clients wait longer after each disconnect.
 func (c *Call) reportFailure(ctx context.Context, w *write) {
+	c.noteFailure(w.topic, w.err)
 	w.response.ErrorCode, w.response.ErrorMessage = c.Report(ctx, w.err)
 	if !errors.Is(w.err, errUnproven) {
 		c.Warn(ctx, "a batch of a Kafka producer failed",

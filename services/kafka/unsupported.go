@@ -43,6 +43,7 @@ func refuseCall(ctx context.Context, c *Call, req kmsg.Request, res kmsg.Respons
 	text := fmt.Sprintf("Malachi does not support the Kafka call %s in version %d", key.Name(), req.GetVersion())
 	c.Warn(ctx, "refused an unsupported Kafka call", "error", text)
 	c.failure = kerr.UnsupportedVersion
+	c.noteFailure("", kerr.UnsupportedVersion)
 	fillRefusal(reflect.ValueOf(req).Elem(), reflect.ValueOf(res).Elem(), &text)
 	return nil
 }

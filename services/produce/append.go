@@ -232,6 +232,7 @@ func (j *job) report(ctx context.Context) ([]Result, error) {
 		return nil, err
 	}
 	results, err := s.collectResults(t.UID, j.call.writes, j.call.strict, j.began)
+	noteResults(ctx, t.Name, results)
 	if err == nil && req.Producer != "" && j.ticket.Zone() != "" {
 		results[0].NextSequence = s.suggestSequence(t, j.ticket.Zone(), deriveID(req.scope+req.Producer), req.Sequence)
 	}

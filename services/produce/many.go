@@ -76,6 +76,9 @@ func (s *Service) appendMany(
 		items[i].Topic, items[i].Batches = req.GetTopics()[i], req.GetBatches()[i:i+1]
 	}
 	s.AppendEach(ctx, admission.Internal(), items, func(finished []int) {
+		for _, i := range finished {
+			rpc.NoteFailure(admission.OutcomeOf(ctx), items[i].Topic, items[i].Err)
+		}
 		if failure == nil {
 			failure = s.sendResults(items, finished, send)
 		}

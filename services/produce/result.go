@@ -1,10 +1,12 @@
 package produce
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"time"
 
+	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/storage"
 )
@@ -76,6 +78,15 @@ func (s *Service) collectResults(
 		err = fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, err)
 	}
 	return nil, err
+}
+
+// noteResults tells the request's outcome that its batches are counted, and which have failed.
+func noteResults(ctx context.Context, topic string, results []Result) {
+	o := admission.OutcomeOf(ctx)
+	o.Note(admission.Refusal{HasBatches: true})
+	for i := range results {
+		rpc.NoteFailure(o, topic, results[i].Err)
+	}
 }
 
 // nameOutcome returns "ok" or the Reason of an error, for metrics.

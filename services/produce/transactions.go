@@ -55,6 +55,7 @@ func (s *Service) AppendOwn(ctx context.Context, batches []OwnBatch, order Seque
 		c.finish(ctx)
 		if !topics[i].IsStaging() {
 			_, _ = s.collectResults(c.topic, c.writes, false, began) // for its metrics
+			noteResults(ctx, "", nil)
 		}
 	}
 	results := make([]Result, len(writes))

@@ -10,6 +10,7 @@ import (
 	"go.opentelemetry.io/otel/attribute"
 	"go.opentelemetry.io/otel/metric"
 
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/access"
 	"github.com/malachilog/malachi/services/api/gate"
 	"github.com/malachilog/malachi/services/cluster/redundancy"
@@ -72,6 +73,9 @@ type Gauges struct {
 	Transactions func() Transactions
 	// SchemaBytes returns the size of the schema registry. If nil, the gauge is omitted.
 	SchemaBytes func() int
+	// Brokers lists the cluster's brokers, and Health is admin.HealthWatch.Latest. Both may be nil.
+	Brokers func() []Broker
+	Health  func() *v1.ClusterHealth
 	// CertificateEnds returns the TLS certificate's expiry. If nil, the gauge is omitted.
 	CertificateEnds func() time.Time
 }
@@ -100,6 +104,7 @@ type GroupLag struct {
 	Records      uint64
 	Oldest       time.Duration
 	Expired      uint64 // records that retention deleted unread
+	Members      int
 }
 
 // snapshot holds the values of one scrape. Scrapes can run concurrently.
@@ -296,6 +301,10 @@ func (t *Telemetry) Observe(g Gauges) error {
 	if g.SchemaBytes != nil {
 		s.addSchemas(g.SchemaBytes)
 	}
+	if g.Brokers != nil {
+		s.addBrokers(g.Brokers)
+		s.addHealth(g.Health, g.Brokers)
+	}
 	s.addCompaction()
 	s.addRedundancy(g.Survey)
 	s.addAdmission(g.Reserved, g.Users)
@@ -375,12 +384,14 @@ func (s *instrumentSet) addGroupLag(lags func() []GroupLag) {
 	oldest := s.newGauge("malachi.group.lag", "s", "Age of a consumer group's oldest uncommitted record.")
 	expired := s.newGauge("malachi.group.expired_records", "{record}",
 		"Records that retention deleted before a consumer group committed them, until the group passes the gap.")
+	members := s.newGauge("malachi.group.members", "{member}", "Members of a consumer group.")
 	s.reads = append(s.reads, func(o metric.Observer, _ *snapshot) {
 		observeLag := func(l GroupLag) {
 			attrs := metric.WithAttributeSet(attribute.NewSet(attribute.String("topic", l.Topic),
 				attribute.String("group", l.Group)))
 			o.ObserveInt64(records, int64(l.Records), attrs)
 			o.ObserveInt64(expired, int64(l.Expired), attrs)
+			o.ObserveInt64(members, int64(l.Members), attrs)
 			o.ObserveInt64(oldest, int64(l.Oldest/time.Second), attrs)
 		}
 		all := lags()
@@ -392,6 +403,7 @@ func (s *instrumentSet) addGroupLag(lags func() []GroupLag) {
 			for _, l := range all[maxSeries:] {
 				rest.Records, rest.Oldest = rest.Records+l.Records, max(rest.Oldest, l.Oldest)
 				rest.Expired += l.Expired
+				rest.Members += l.Members
 			}
 			observeLag(rest)
 		}

@@ -12,6 +12,7 @@ import (
 	"go.opentelemetry.io/otel/exporters/otlp/otlplog/otlploggrpc"
 	"go.opentelemetry.io/otel/exporters/otlp/otlplog/otlploghttp"
 	sdklog "go.opentelemetry.io/otel/sdk/log"
+	"go.opentelemetry.io/otel/sdk/resource"
 
 	"github.com/malachilog/malachi/storage"
 )
@@ -77,17 +78,18 @@ func (l *Log) WithGroup(name string) slog.Handler {
 // logs sends lines to a collector.
 type logs struct {
 	sdklog.Exporter
-	guard    exportGuard
-	provider *sdklog.LoggerProvider
+	guard     exportGuard
+	processor sdklog.Processor
+	source    *Log
 }
 
 // newLogs returns nil unless the environment enables log export. It does not connect.
-func newLogs(ctx context.Context, cfg Config, log *slog.Logger) (*logs, error) {
+func newLogs(ctx context.Context, id *identity, outages *outages) (*logs, error) {
 	protocol, err := otlpProtocol(os.Getenv, "LOGS")
-	if err != nil || protocol == "" || cfg.Log == nil {
+	if err != nil || protocol == "" || id.cfg.Log == nil {
 		return nil, err
 	}
-	l := &logs{guard: exportGuard{log: log, signal: "logs"}}
+	l := &logs{guard: exportGuard{outages: outages, signal: "logs"}, source: id.cfg.Log}
 	if protocol == "grpc" {
 		l.Exporter, err = otlploggrpc.New(ctx)
 	} else {
@@ -96,11 +98,17 @@ func newLogs(ctx context.Context, cfg Config, log *slog.Logger) (*logs, error) {
 	if err != nil {
 		return nil, err
 	}
-	l.provider = sdklog.NewLoggerProvider(sdklog.WithProcessor(sdklog.NewBatchProcessor(l)),
-		sdklog.WithResource(newResource(cfg)))
-	var h slog.Handler = otelslog.NewHandler(scope, otelslog.WithLoggerProvider(l.provider))
-	cfg.Log.collector.Store(&h)
+	l.processor = sdklog.NewBatchProcessor(l)
+	l.attach(id.current.Load())
 	return l, nil
+}
+
+// attach exports all further lines with a resource. A provider owns nothing but its resource, so an
+// earlier one needs no shutdown.
+func (l *logs) attach(r *resource.Resource) {
+	provider := sdklog.NewLoggerProvider(sdklog.WithProcessor(l.processor), sdklog.WithResource(r))
+	var h slog.Handler = otelslog.NewHandler(scope, otelslog.WithLoggerProvider(provider))
+	l.source.collector.Store(&h)
 }
 
 // Export implements sdklog.Exporter. It never fails.

@@ -13,19 +13,40 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/prometheus/client_golang/prometheus"
 	"go.opentelemetry.io/otel/exporters/otlp/otlpmetric/otlpmetricgrpc"
 	"go.opentelemetry.io/otel/exporters/otlp/otlpmetric/otlpmetrichttp"
 	sdk "go.opentelemetry.io/otel/sdk/metric"
 	"go.opentelemetry.io/otel/sdk/metric/metricdata"
 )
 
+// outages lets the signals share one warning about a collector that none of them reaches.
+type outages struct {
+	log *slog.Logger
+	// announced is when a signal began the outage that it has logged, or nil.
+	announced atomic.Pointer[time.Time]
+}
+
 // exportGuard hides export errors from the SDK, and logs when an outage starts and ends.
 type exportGuard struct {
-	log     *slog.Logger
-	signal  string
-	reached atomic.Bool // the last export succeeded
-	warned  atomic.Bool // the current outage was logged
-	closing atomic.Bool
+	*outages
+	signal    string
+	reached   atomic.Bool               // the last export succeeded
+	reachedAt atomic.Pointer[time.Time] // when an export last succeeded, or nil
+	warned    atomic.Pointer[time.Time] // when this signal logged its current outage, or nil
+	closing   atomic.Bool
+}
+
+// claimWarning reports whether a failure needs a warning. Another signal's warning covers it, unless
+// this signal has worked since: then the two have different faults.
+func (w *exportGuard) claimWarning() bool {
+	now, other, reached := time.Now(), w.announced.Load(), w.reachedAt.Load()
+	isCovered := other != nil && (reached == nil || reached.Before(*other))
+	if w.warned.Load() != nil || isCovered || !w.announced.CompareAndSwap(other, &now) {
+		return false
+	}
+	w.warned.Store(&now)
+	return true
 }
 
 // send runs an export, skipping it during shutdown if the collector is unreachable.
@@ -35,10 +56,15 @@ func (w *exportGuard) send(ctx context.Context, do func() error) {
 	}
 	err := do()
 	w.reached.Store(err == nil)
-	switch {
-	case err != nil && !w.closing.Load() && w.warned.CompareAndSwap(false, true):
-		w.log.WarnContext(ctx, w.signal+" do not reach the OpenTelemetry collector; retrying", "error", err)
-	case err == nil && w.warned.CompareAndSwap(true, false):
+	if err != nil {
+		if !w.closing.Load() && w.claimWarning() {
+			w.log.WarnContext(ctx, w.signal+" do not reach the OpenTelemetry collector; retrying", "error", err)
+		}
+		return
+	}
+	w.reachedAt.Store(new(time.Now()))
+	if own := w.warned.Swap(nil); own != nil {
+		w.announced.CompareAndSwap(own, nil)
 		w.log.InfoContext(ctx, w.signal+" reach the OpenTelemetry collector again")
 	}
 }
@@ -56,26 +82,47 @@ func (w *exportGuard) close(ctx context.Context, shutdown func(context.Context) 
 // push sends metrics to a collector.
 type push struct {
 	sdk.Exporter
-	guard exportGuard
+	guard    exportGuard
+	identity *identity
 }
 
 // finalExportTimeout limits the flush at shutdown.
 const finalExportTimeout = time.Second
 
 // newPush returns the metric exporter that the environment selects, or nil. It does not connect.
-func newPush(ctx context.Context, log *slog.Logger) (*push, error) {
+func newPush(ctx context.Context, id *identity, outages *outages) (*push, error) {
 	protocol, err := otlpProtocol(os.Getenv, "METRICS")
 	if err != nil || protocol == "" {
 		return nil, err
 	}
-	warnUnlessOneOf(ctx, log, "OTEL_EXPORTER_OTLP_METRICS_TEMPORALITY_PREFERENCE", "cumulative", "delta", "lowmemory")
-	p := &push{guard: exportGuard{log: log, signal: "metrics"}}
+	warnUnlessOneOf(ctx, outages.log, "OTEL_EXPORTER_OTLP_METRICS_TEMPORALITY_PREFERENCE",
+		"cumulative", "delta", "lowmemory")
+	p := &push{guard: exportGuard{outages: outages, signal: "metrics"}, identity: id}
 	if protocol == "grpc" {
 		p.Exporter, err = otlpmetricgrpc.New(ctx)
 	} else {
 		p.Exporter, err = otlpmetrichttp.New(ctx)
 	}
 	return p, err
+}
+
+// defaultExportInterval gives four samples to the shortest rate that Grafana computes by default.
+// With the SDK's default of a minute, such graphs are empty.
+const defaultExportInterval = 15 * time.Second
+
+// newReader returns the reader that exports the instruments and the other sources periodically.
+func (p *push) newReader(ctx context.Context, topics *topicCollector, process prometheus.Gatherer) sdk.Reader {
+	const variable = "OTEL_METRIC_EXPORT_INTERVAL"
+	interval, text := defaultExportInterval, strings.TrimSpace(os.Getenv(variable))
+	if ms, err := strconv.Atoi(text); err == nil && ms > 0 {
+		interval = time.Duration(ms) * time.Millisecond
+	} else if text != "" {
+		warnIgnored(ctx, p.guard.log, variable, text, "a number of milliseconds, such as 15000")
+	}
+	temporality := p.Temporality(sdk.InstrumentKindCounter)
+	return sdk.NewPeriodicReader(p, sdk.WithInterval(interval),
+		sdk.WithProducer(&topicProducer{topics: topics, temporality: temporality, start: time.Now()}),
+		sdk.WithProducer(newProcessProducer(process, p.Temporality(sdk.InstrumentKindObservableCounter))))
 }
 
 // otlpProtocol returns the OTLP protocol for METRICS, TRACES or LOGS from the standard variables,
@@ -147,6 +194,7 @@ func CheckEndpoint(s string) error {
 
 // Export implements sdk.Exporter. It never fails.
 func (p *push) Export(ctx context.Context, m *metricdata.ResourceMetrics) error {
+	p.identity.apply(m)
 	p.guard.send(ctx, func() error { return p.Exporter.Export(ctx, m) })
 	return nil
 }

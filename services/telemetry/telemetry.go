@@ -20,7 +20,6 @@ import (
 	"go.opentelemetry.io/otel/metric"
 	sdk "go.opentelemetry.io/otel/sdk/metric"
 	"go.opentelemetry.io/otel/sdk/metric/exemplar"
-	"go.opentelemetry.io/otel/sdk/resource"
 
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/objectstore"
@@ -60,10 +59,12 @@ type Telemetry struct {
 	ingestRefused                  metric.Int64Counter
 	networkBytes                   metric.Int64Counter
 
-	flows  flows
-	topics topicCollector
-	disk   fillEstimator
-	recent recentCounts
+	flows    flows
+	topics   topicCollector
+	disk     fillEstimator
+	recent   recentCounts
+	refusals refusals
+	identity identity
 
 	options sync.Map // the options by key or outcome, so that recording allocates nothing
 }
@@ -78,32 +79,12 @@ type (
 // New creates the instruments, and exporters if the environment names an OpenTelemetry collector.
 // Export never blocks the broker, and its errors are only logged.
 func New(cfg Config, log *slog.Logger) (*Telemetry, error) {
-	t := &Telemetry{registry: prometheus.NewRegistry()}
-	t.registry.MustRegister(collectors.NewGoCollector(),
-		collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
-	exporter, err := promexporter.New(promexporter.WithRegisterer(t.registry), promexporter.WithoutScopeInfo())
-	if err != nil {
-		return nil, fmt.Errorf("make prometheus exporter: %w", err)
-	}
+	t := &Telemetry{registry: prometheus.NewRegistry(), identity: identity{cfg: cfg}}
+	t.identity.set(Identity{})
 	t.topics = topicCollector{flows: &t.flows}
-	t.registry.MustRegister(&t.topics)
-	// No measurement is made within a span.
-	options := []sdk.Option{sdk.WithReader(exporter), sdk.WithExemplarFilter(exemplar.AlwaysOffFilter)}
-	if t.push, err = newPush(context.Background(), log); err != nil {
-		log.Warn("metrics are not pushed to an OpenTelemetry collector", "error", err)
-	} else if t.push != nil {
-		topics := &topicProducer{
-			topics: &t.topics, temporality: t.push.Temporality(sdk.InstrumentKindCounter), start: time.Now(),
-		}
-		options = append(options, sdk.WithReader(sdk.NewPeriodicReader(t.push, sdk.WithProducer(topics))),
-			sdk.WithResource(newResource(cfg)))
-	}
-	t.provider = sdk.NewMeterProvider(options...)
-	if t.traces, err = newTraces(context.Background(), cfg, log, &t.topics); err != nil {
-		log.Warn("traces are not pushed to an OpenTelemetry collector", "error", err)
-	}
-	if t.logs, err = newLogs(context.Background(), cfg, log); err != nil {
-		log.Warn("logs are not pushed to an OpenTelemetry collector", "error", err)
+	err := t.openExporters(context.Background(), &outages{log: log})
+	if err != nil {
+		return nil, err
 	}
 	m := t.provider.Meter(scope)
 	for _, h := range []struct {
@@ -182,7 +163,34 @@ func New(cfg Config, log *slog.Logger) (*Telemetry, error) {
 	for _, cause := range []string{"invalid", "too_large", "denied", "not_found", "internal", "temporary"} {
 		t.ingestRefused.Add(context.Background(), 0, withCause(cause))
 	}
-	return t, nil
+	return t, t.refusals.register(m)
+}
+
+// openExporters gives Prometheus and OTLP the same sources.
+func (t *Telemetry) openExporters(ctx context.Context, outages *outages) error {
+	process := prometheus.NewRegistry()
+	process.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
+	t.registry.MustRegister(process, &t.topics, &t.identity)
+	exporter, err := promexporter.New(promexporter.WithRegisterer(t.registry), promexporter.WithoutScopeInfo(),
+		promexporter.WithoutTargetInfo())
+	if err != nil {
+		return fmt.Errorf("make prometheus exporter: %w", err)
+	}
+	// No measurement is made within a span.
+	options := []sdk.Option{sdk.WithReader(exporter), sdk.WithExemplarFilter(exemplar.AlwaysOffFilter)}
+	if t.push, err = newPush(ctx, &t.identity, outages); err != nil {
+		outages.log.WarnContext(ctx, "metrics are not pushed to an OpenTelemetry collector", "error", err)
+	} else if t.push != nil {
+		options = append(options, sdk.WithReader(t.push.newReader(ctx, &t.topics, process)))
+	}
+	t.provider = sdk.NewMeterProvider(options...)
+	if t.traces, err = newTraces(ctx, &t.identity, outages, &t.topics); err != nil {
+		outages.log.WarnContext(ctx, "traces are not pushed to an OpenTelemetry collector", "error", err)
+	}
+	if t.logs, err = newLogs(ctx, &t.identity, outages); err != nil {
+		outages.log.WarnContext(ctx, "logs are not pushed to an OpenTelemetry collector", "error", err)
+	}
+	return nil
 }
 
 func withCause(cause string) metric.AddOption {
@@ -203,16 +211,6 @@ func (t *Telemetry) IngestRefused(cause string) {
 
 // diskLatencyBuckets are histogram bounds in seconds.
 var diskLatencyBuckets = []float64{.0001, .00025, .0005, .001, .0025, .005, .01, .025, .05, .1, .25, .5, 1, 2.5, 5, 10}
-
-// newResource describes this broker to a collector. Environment attributes take precedence.
-func newResource(cfg Config) *resource.Resource {
-	own := resource.NewSchemaless(attribute.String("service.name", "malachi"),
-		attribute.String("service.version", cfg.Version), attribute.String("service.instance.id", cfg.Instance))
-	if r, err := resource.Merge(own, resource.Environment()); err == nil {
-		return r
-	}
-	return own
-}
 
 // Committed records how long a batch waited for its quorum.
 func (t *Telemetry) Committed(waited time.Duration) {
@@ -343,7 +341,7 @@ func (t *Telemetry) Handler() http.Handler {
 // Close shuts down the providers without waiting for an unreachable collector.
 func (t *Telemetry) Close(ctx context.Context) error {
 	if t.logs != nil {
-		t.logs.guard.close(ctx, t.logs.provider.Shutdown)
+		t.logs.guard.close(ctx, t.logs.processor.Shutdown)
 	}
 	if t.traces != nil {
 		t.traces.guard.close(ctx, t.traces.provider.Shutdown)

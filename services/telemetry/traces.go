@@ -2,7 +2,6 @@ package telemetry
 
 import (
 	"context"
-	"log/slog"
 	"os"
 	"sync"
 	"time"
@@ -12,6 +11,7 @@ import (
 	"go.opentelemetry.io/otel/exporters/otlp/otlptrace/otlptracegrpc"
 	"go.opentelemetry.io/otel/exporters/otlp/otlptrace/otlptracehttp"
 	"go.opentelemetry.io/otel/propagation"
+	"go.opentelemetry.io/otel/sdk/resource"
 	sdktrace "go.opentelemetry.io/otel/sdk/trace"
 	"go.opentelemetry.io/otel/trace"
 
@@ -27,6 +27,7 @@ type traces struct {
 	provider *sdktrace.TracerProvider
 	tracer   trace.Tracer
 	topics   *topicCollector
+	identity *identity
 
 	mu             sync.Mutex
 	second         int64
@@ -38,7 +39,7 @@ type traces struct {
 const maxInspectedBytes = 8 << 20
 
 // newTraces returns nil unless the environment enables tracing. It does not connect.
-func newTraces(ctx context.Context, cfg Config, log *slog.Logger, names *topicCollector) (*traces, error) {
+func newTraces(ctx context.Context, id *identity, outages *outages, names *topicCollector) (*traces, error) {
 	protocol, err := otlpProtocol(os.Getenv, "TRACES")
 	if err != nil || protocol == "" {
 		return nil, err
@@ -47,24 +48,36 @@ func newTraces(ctx context.Context, cfg Config, log *slog.Logger, names *topicCo
 	if protocol == "grpc" {
 		client = otlptracegrpc.NewClient()
 	}
-	t := &traces{guard: exportGuard{log: log, signal: "traces"}, topics: names}
+	t := &traces{guard: exportGuard{outages: outages, signal: "traces"}, topics: names, identity: id}
 	if t.SpanExporter, err = otlptrace.New(ctx, client); err != nil {
 		return nil, err
 	}
 	// The SDK reads the sampler from the environment. Its default follows the parent.
-	warnUnlessOneOf(ctx, log, "OTEL_TRACES_SAMPLER", "always_on", "always_off", "traceidratio",
+	warnUnlessOneOf(ctx, outages.log, "OTEL_TRACES_SAMPLER", "always_on", "always_off", "traceidratio",
 		"parentbased_always_on", "parentbased_always_off", "parentbased_traceidratio")
-	warnUnlessRatio(ctx, log, "OTEL_TRACES_SAMPLER_ARG")
-	t.provider = sdktrace.NewTracerProvider(sdktrace.WithBatcher(t), sdktrace.WithResource(newResource(cfg)))
+	warnUnlessRatio(ctx, outages.log, "OTEL_TRACES_SAMPLER_ARG")
+	t.provider = sdktrace.NewTracerProvider(sdktrace.WithBatcher(t))
 	t.tracer = t.provider.Tracer(scope)
 	return t, nil
 }
 
 // ExportSpans implements sdktrace.SpanExporter. It never fails.
 func (t *traces) ExportSpans(ctx context.Context, spans []sdktrace.ReadOnlySpan) error {
-	t.guard.send(ctx, func() error { return t.SpanExporter.ExportSpans(ctx, spans) })
+	identified := make([]sdktrace.ReadOnlySpan, len(spans))
+	for i, s := range spans {
+		identified[i] = identifiedSpan{s, t.identity.current.Load()}
+	}
+	t.guard.send(ctx, func() error { return t.SpanExporter.ExportSpans(ctx, identified) })
 	return nil
 }
+
+// identifiedSpan replaces the provider's resource, which is fixed before the broker knows its ID.
+type identifiedSpan struct {
+	sdktrace.ReadOnlySpan
+	resource *resource.Resource
+}
+
+func (s identifiedSpan) Resource() *resource.Resource { return s.resource }
 
 // allowInspection reports whether a batch fits in this second's decoding budget.
 func (t *traces) allowInspection(now time.Time, size int) bool {

@@ -96,6 +96,7 @@ var lists = []list{
 			"absent":               "How long the broker has been offline.",
 			"addresses":            "`api`, `ops`, `rpc`, `raft` and `gossip`, as host:port.",
 			"attributes":           "Attributes such as `zone`.",
+			"name":                 "The name under which the status, the console and the metrics show it.",
 			"slot":                 "The name of its place in the deployment, or empty.",
 			"version":              "Software version.",
 			"level":                "Highest supported feature level.",

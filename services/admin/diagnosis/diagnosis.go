@@ -88,6 +88,7 @@ func Assess(e Evidence) *v1.ClusterHealth {
 	if short := a.describeUnderReplication(); short != "" && brokersExplain && a.leaderless == 0 {
 		out.Summary += " " + short
 	}
+	a.describeClients(out)
 	out.Summary += a.describeRepairs() + a.describeSettings() + a.describeUnchecked()
 	switch {
 	case writes == v1.ClusterHealth_FAILING:
@@ -237,20 +238,29 @@ func (a *assessment) addBroker(b *v1.Broker, alert, predicate, detail string) {
 	c.Detail = detail
 }
 
-// nameBroker returns a broker's host, with the port if any brokers share a host.
 func (a *assessment) nameBroker(b *v1.Broker) string {
-	hostOf := func(b *v1.Broker) string {
-		host, _, _ := net.SplitHostPort(b.GetAddresses()["api"])
+	var all []string
+	for _, other := range a.Status.GetBrokers() {
+		all = append(all, other.GetAddresses()["api"])
+	}
+	return NameBroker(b.GetId(), b.GetAddresses()["api"], all)
+}
+
+// NameBroker returns the host of a broker's API address, with the port if any of all brokers'
+// addresses share a host. Without an address, it returns the ID.
+func NameBroker(id, address string, all []string) string {
+	hostOf := func(address string) string {
+		host, _, _ := net.SplitHostPort(address)
 		return host
 	}
 	hosts := map[string]bool{}
-	for _, other := range a.Status.GetBrokers() {
+	for _, other := range all {
 		hosts[hostOf(other)] = true
 	}
-	if len(hosts) < len(a.Status.GetBrokers()) {
-		return cmp.Or(b.GetAddresses()["api"], b.GetId())
+	if len(hosts) < len(all) {
+		return cmp.Or(address, id)
 	}
-	return cmp.Or(hostOf(b), b.GetId())
+	return cmp.Or(hostOf(address), id)
 }
 
 func describeWaits(b *v1.Broker) string { return strings.Join(b.GetWaits(), "; ") }

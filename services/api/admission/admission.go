@@ -5,7 +5,7 @@
 //  2. Ticket.Arrived and Ticket.Reserve account for the bytes that are read and decoded.
 //  3. Ticket.Received authorizes the names in the request, and charges a write.
 //  4. Ticket.Scratch reserves a response, and Ticket.Sending and Ticket.Sent frame its sending.
-//  5. Ticket.End releases everything.
+//  5. Ticket.End releases everything, and Controller.Conclude counts a refusal.
 //
 // Memory is counted per user, over all connections and protocols. A Gate decides who may do what,
 // and meters the rates. The package starts no goroutines and keeps no durable state.
@@ -173,6 +173,8 @@ type Deps struct {
 	WhileHealthy func() context.Context
 	// IsMemoryExhausted reports whether the process has no room left: see Ticket.ReserveFeed.
 	IsMemoryExhausted func() bool
+	// OnRefusal is called by Conclude. It must not block.
+	OnRefusal func(Refusal)
 	// Closing is closed when the broker drains.
 	Closing <-chan struct{}
 }

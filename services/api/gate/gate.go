@@ -130,11 +130,12 @@ func (g *Gate) Admit(ctx context.Context, call admission.Call) (context.Context,
 	if call.URLToken != "" {
 		p.authorization = "Bearer " + call.URLToken
 	}
-	ctx, err := p.admit(ctx)
+	admitted, err := p.admit(ctx)
 	if err != nil {
+		p.noteCaller(ctx)
 		return nil, nil, err
 	}
-	return ctx, p, nil
+	return admitted, p, nil
 }
 
 // IsEnforcedDespite reports whether a route is enforced although the mode lets calls pass. Its

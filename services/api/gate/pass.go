@@ -219,6 +219,7 @@ func (p *pass) End(ctx context.Context, err error) error {
 		p.stopRecheck()
 	}
 	p.releaseLimits()
+	p.noteCaller(ctx, p.needs...)
 	if p.revoked != nil && err != nil && !errors.Is(p.revoked, context.Canceled) {
 		err = p.revoked
 	}
@@ -265,6 +266,9 @@ func (p *pass) authorize(ctx context.Context) error {
 	// A credential leaks from a URL in every mode.
 	if p.excused = !p.isEnforced() && denial != errURLCredential; p.excused {
 		return nil
+	}
+	if err != nil {
+		p.noteCaller(ctx, unmet) // of several topics, this is the one that matters
 	}
 	return err
 }

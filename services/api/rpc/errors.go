@@ -323,24 +323,32 @@ func toConnectError(err error, request string) (_ *connect.Error, known bool) {
 			code, text, detail, _ := Describe(own)
 			return withDetail(connect.NewError(code, text).WithCause(err), detail), true
 		}
-		reason := v1.Reason_INTERNAL
 		switch ce.Code() {
 		case connect.CodeUnknown: // Connect's code for an undecodable message
 			return withDetail(connect.NewError(connect.CodeInvalidArgument, ce.Message()).WithCause(err),
 				&v1.ErrorDetail{Reason: v1.Reason_INVALID_ARGUMENT}), true
 		case connect.CodeResourceExhausted:
 			return toConnectError(tooLarge(storage.LimitRequest), request)
-		case connect.CodeInvalidArgument:
-			reason = v1.Reason_INVALID_ARGUMENT
-		case connect.CodeUnimplemented:
-			reason = v1.Reason_UNIMPLEMENTED
-		case connect.CodeDeadlineExceeded, connect.CodeCanceled:
-			reason = v1.Reason_DEADLINE
-		case connect.CodeUnavailable:
-			reason = v1.Reason_UNAVAILABLE
 		}
-		return withDetail(ce, &v1.ErrorDetail{Reason: reason}), true
+		return withDetail(ce, &v1.ErrorDetail{Reason: reasonOfLibraryCode(ce.Code())}), true
 	}
 	code, text, detail, known := Describe(err)
 	return withDetail(connect.NewError(code, text).WithCause(err), detail), known
+}
+
+// reasonOfLibraryCode classifies the errors of the Connect library, which have no Reason.
+func reasonOfLibraryCode(code connect.Code) v1.Reason {
+	switch code {
+	case connect.CodeInvalidArgument, connect.CodeUnknown:
+		return v1.Reason_INVALID_ARGUMENT
+	case connect.CodeResourceExhausted:
+		return v1.Reason_LIMIT_EXCEEDED
+	case connect.CodeUnimplemented:
+		return v1.Reason_UNIMPLEMENTED
+	case connect.CodeDeadlineExceeded, connect.CodeCanceled:
+		return v1.Reason_DEADLINE
+	case connect.CodeUnavailable:
+		return v1.Reason_UNAVAILABLE
+	}
+	return v1.Reason_INTERNAL
 }

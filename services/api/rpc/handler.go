@@ -101,7 +101,7 @@ func Handler(s Services, d Deps) http.Handler {
 	for pattern, page := range d.Pages {
 		pages.Handle(pattern, page)
 	}
-	return assignRequestID(watchRefusals(s, d.Origins,
+	handler := assignRequestID(watchRefusals(s, d.Origins,
 		d.Hosts.Restrict(
 			stall.GuardStreams(guardBodies(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 				bodyOf(r.Context()).certificates = takeCertificates(w, r)
@@ -113,6 +113,7 @@ func Handler(s Services, d Deps) http.Handler {
 			})), d.Closing),
 		),
 	))
+	return countRefusals(d.Admission, d.Origins, handler)
 }
 
 // Patterns lists all that Handler serves: procedures, service prefixes and HTTP routes.

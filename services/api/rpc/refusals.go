@@ -7,6 +7,9 @@ import (
 	"strings"
 
 	"connectrpc.com/connect/v2"
+
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/api/admission"
 )
 
 // RefusalFunc receives each failed request of a Route or a Method once. The topic is not validated.
@@ -35,6 +38,7 @@ func reportOutcome(ctx context.Context, err error) {
 
 // reportDenial reports a request that is refused before admission.
 func reportDenial(ctx context.Context, format string, args ...any) {
+	admission.OutcomeOf(ctx).Note(admission.Refusal{Reason: v1.Reason_PERMISSION_DENIED.String()})
 	reportOutcome(ctx, connect.Errorf(connect.CodePermissionDenied, format, args...))
 }
 
@@ -55,6 +59,7 @@ func watchRefusals(s Services, origins Origins, next http.Handler) http.Handler 
 			switch origin := r.Header.Get("Origin"); {
 			case o.known:
 			case r.Method != http.MethodOptions:
+				admission.OutcomeOf(ctx).Note(admission.Refusal{Reason: v1.Reason_INVALID_ARGUMENT.String()})
 				reportDenial(ctx, "Content-Type %.50q, the compression %.20q or the timeout is not supported",
 					r.Header.Get("Content-Type"), cmp.Or(r.Header.Get("Grpc-Encoding"), contentEncoding(r)))
 			case origin != "" && !origins.allow(origin): // the browser will not send the request

@@ -162,10 +162,12 @@ func (s *server) serve(
 }
 
 func (s *server) report(ctx context.Context, route string, err error, took time.Duration) {
+	admission.OutcomeOf(ctx).Note(admission.Refusal{Method: route})
 	code := "ok"
 	if err != nil {
 		ce, known := toConnectError(err, "")
 		code = ce.Code().String()
+		NoteFailure(admission.OutcomeOf(ctx), "", err)
 		if !known {
 			s.Logger.ErrorContext(ctx, "call failed", "procedure", route, "error", err)
 		} else if s.Logger.Enabled(ctx, slog.LevelDebug) {

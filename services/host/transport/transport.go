@@ -51,8 +51,8 @@ type Files struct {
 	CA string
 	// ClientCA is optional. It has the CAs whose certificates identify users.
 	ClientCA string
-	// PublicCert and PublicKey are optional. Clients get this certificate if they ask for one of its
-	// names. It needs no relation to the CAs, and brokers never use it with each other.
+	// PublicCert and PublicKey are optional. Clients get this certificate if they ask for one of
+	// its names. It needs no relation to the CAs, and brokers never use it with each other.
 	PublicCert, PublicKey string
 }
 

@@ -3352,7 +3352,18 @@ type ClusterHealth struct {
 	// Human-readable effects of the causes, starting with whether writes work.
 	Summary string `protobuf:"bytes,3,opt,name=summary,proto3" json:"summary,omitempty"`
 	// The problems, starting with those that affect writes. One that follows from another is omitted.
-	Causes        []*HealthCause `protobuf:"bytes,4,rep,name=causes,proto3" json:"causes,omitempty"`
+	Causes []*HealthCause `protobuf:"bytes,4,rep,name=causes,proto3" json:"causes,omitempty"`
+	// Number of calls that the responding brokers have refused in the last five minutes. This and the
+	// following fields do not affect `state`. Brokers before 0.7.0 leave them unset.
+	RefusedCalls uint64 `protobuf:"varint,5,opt,name=refused_calls,json=refusedCalls,proto3" json:"refused_calls,omitempty"`
+	// How many of those calls were writes.
+	RefusedWrites uint64 `protobuf:"varint,6,opt,name=refused_writes,json=refusedWrites,proto3" json:"refused_writes,omitempty"`
+	// The ten most frequent kinds of refusal, after at most ten that have advice.
+	Refusals []*RefusedCalls `protobuf:"bytes,7,rep,name=refusals,proto3" json:"refusals,omitempty"`
+	// The ten consumer groups with members whose backlogs are the oldest.
+	LaggingGroups []*GroupBacklog `protobuf:"bytes,8,rep,name=lagging_groups,json=laggingGroups,proto3" json:"lagging_groups,omitempty"`
+	// The ten consumer groups without members whose backlogs are the largest.
+	StoppedGroups []*GroupBacklog `protobuf:"bytes,9,rep,name=stopped_groups,json=stoppedGroups,proto3" json:"stopped_groups,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3415,6 +3426,241 @@ func (x *ClusterHealth) GetCauses() []*HealthCause {
 	return nil
 }
 
+func (x *ClusterHealth) GetRefusedCalls() uint64 {
+	if x != nil {
+		return x.RefusedCalls
+	}
+	return 0
+}
+
+func (x *ClusterHealth) GetRefusedWrites() uint64 {
+	if x != nil {
+		return x.RefusedWrites
+	}
+	return 0
+}
+
+func (x *ClusterHealth) GetRefusals() []*RefusedCalls {
+	if x != nil {
+		return x.Refusals
+	}
+	return nil
+}
+
+func (x *ClusterHealth) GetLaggingGroups() []*GroupBacklog {
+	if x != nil {
+		return x.LaggingGroups
+	}
+	return nil
+}
+
+func (x *ClusterHealth) GetStoppedGroups() []*GroupBacklog {
+	if x != nil {
+		return x.StoppedGroups
+	}
+	return nil
+}
+
+// Recent calls that failed in the same way. "_others" stands for values that are not kept apart.
+type RefusedCalls struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The procedure, the HTTP route, or "kafka/" and the name of a Kafka API.
+	Method string `protobuf:"bytes,1,opt,name=method,proto3" json:"method,omitempty"`
+	// The name of a Reason or of a Kafka error, or "ELASTIC_TOPIC" for a Kafka consumer of such a topic.
+	Reason string `protobuf:"bytes,2,opt,name=reason,proto3" json:"reason,omitempty"`
+	// The exceeded limit, if any, such as "write_bytes_per_second".
+	Limit string `protobuf:"bytes,3,opt,name=limit,proto3" json:"limit,omitempty"`
+	// The topic, if known. Calls for topics that do not exist are added up under the last such name.
+	Topic string `protobuf:"bytes,4,opt,name=topic,proto3" json:"topic,omitempty"`
+	// The caller's user, if it was identified.
+	User string `protobuf:"bytes,5,opt,name=user,proto3" json:"user,omitempty"`
+	// The unverified ID of one of the Kafka clients, if any.
+	ClientId string `protobuf:"bytes,6,opt,name=client_id,json=clientId,proto3" json:"client_id,omitempty"`
+	// Whether the calls write records.
+	Writes bool `protobuf:"varint,7,opt,name=writes,proto3" json:"writes,omitempty"`
+	// Number of calls in the last five minutes.
+	Count uint64 `protobuf:"varint,8,opt,name=count,proto3" json:"count,omitempty"`
+	// A command that ends the refusals, if the client's protocol cannot carry that advice.
+	Advice        string `protobuf:"bytes,9,opt,name=advice,proto3" json:"advice,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RefusedCalls) Reset() {
+	*x = RefusedCalls{}
+	mi := &file_malachi_v1_admin_proto_msgTypes[41]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RefusedCalls) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RefusedCalls) ProtoMessage() {}
+
+func (x *RefusedCalls) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_admin_proto_msgTypes[41]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RefusedCalls.ProtoReflect.Descriptor instead.
+func (*RefusedCalls) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{41}
+}
+
+func (x *RefusedCalls) GetMethod() string {
+	if x != nil {
+		return x.Method
+	}
+	return ""
+}
+
+func (x *RefusedCalls) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
+func (x *RefusedCalls) GetLimit() string {
+	if x != nil {
+		return x.Limit
+	}
+	return ""
+}
+
+func (x *RefusedCalls) GetTopic() string {
+	if x != nil {
+		return x.Topic
+	}
+	return ""
+}
+
+func (x *RefusedCalls) GetUser() string {
+	if x != nil {
+		return x.User
+	}
+	return ""
+}
+
+func (x *RefusedCalls) GetClientId() string {
+	if x != nil {
+		return x.ClientId
+	}
+	return ""
+}
+
+func (x *RefusedCalls) GetWrites() bool {
+	if x != nil {
+		return x.Writes
+	}
+	return false
+}
+
+func (x *RefusedCalls) GetCount() uint64 {
+	if x != nil {
+		return x.Count
+	}
+	return 0
+}
+
+func (x *RefusedCalls) GetAdvice() string {
+	if x != nil {
+		return x.Advice
+	}
+	return ""
+}
+
+// The records that a consumer group has not committed.
+type GroupBacklog struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Topic name.
+	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	// Group name.
+	Group string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
+	// Number of uncommitted records.
+	LagRecords uint64 `protobuf:"varint,3,opt,name=lag_records,json=lagRecords,proto3" json:"lag_records,omitempty"`
+	// Age of the oldest of them.
+	LagSeconds int64 `protobuf:"varint,4,opt,name=lag_seconds,json=lagSeconds,proto3" json:"lag_seconds,omitempty"`
+	// Number of members.
+	Members       int32 `protobuf:"varint,5,opt,name=members,proto3" json:"members,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GroupBacklog) Reset() {
+	*x = GroupBacklog{}
+	mi := &file_malachi_v1_admin_proto_msgTypes[42]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GroupBacklog) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GroupBacklog) ProtoMessage() {}
+
+func (x *GroupBacklog) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_admin_proto_msgTypes[42]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GroupBacklog.ProtoReflect.Descriptor instead.
+func (*GroupBacklog) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{42}
+}
+
+func (x *GroupBacklog) GetTopic() string {
+	if x != nil {
+		return x.Topic
+	}
+	return ""
+}
+
+func (x *GroupBacklog) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+func (x *GroupBacklog) GetLagRecords() uint64 {
+	if x != nil {
+		return x.LagRecords
+	}
+	return 0
+}
+
+func (x *GroupBacklog) GetLagSeconds() int64 {
+	if x != nil {
+		return x.LagSeconds
+	}
+	return 0
+}
+
+func (x *GroupBacklog) GetMembers() int32 {
+	if x != nil {
+		return x.Members
+	}
+	return 0
+}
+
 // A reason why the cluster is not healthy.
 type HealthCause struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3436,7 +3682,7 @@ type HealthCause struct {
 
 func (x *HealthCause) Reset() {
 	*x = HealthCause{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[41]
+	mi := &file_malachi_v1_admin_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3448,7 +3694,7 @@ func (x *HealthCause) String() string {
 func (*HealthCause) ProtoMessage() {}
 
 func (x *HealthCause) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[41]
+	mi := &file_malachi_v1_admin_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3461,7 +3707,7 @@ func (x *HealthCause) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HealthCause.ProtoReflect.Descriptor instead.
 func (*HealthCause) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{41}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *HealthCause) GetText() string {
@@ -3526,7 +3772,7 @@ type Redundancy struct {
 
 func (x *Redundancy) Reset() {
 	*x = Redundancy{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[42]
+	mi := &file_malachi_v1_admin_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3538,7 +3784,7 @@ func (x *Redundancy) String() string {
 func (*Redundancy) ProtoMessage() {}
 
 func (x *Redundancy) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[42]
+	mi := &file_malachi_v1_admin_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3551,7 +3797,7 @@ func (x *Redundancy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Redundancy.ProtoReflect.Descriptor instead.
 func (*Redundancy) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{42}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *Redundancy) GetImprovable() *RedundancyCounts {
@@ -3598,7 +3844,7 @@ type FailureImpact struct {
 
 func (x *FailureImpact) Reset() {
 	*x = FailureImpact{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[43]
+	mi := &file_malachi_v1_admin_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3610,7 +3856,7 @@ func (x *FailureImpact) String() string {
 func (*FailureImpact) ProtoMessage() {}
 
 func (x *FailureImpact) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[43]
+	mi := &file_malachi_v1_admin_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3623,7 +3869,7 @@ func (x *FailureImpact) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailureImpact.ProtoReflect.Descriptor instead.
 func (*FailureImpact) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{43}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *FailureImpact) GetName() string {
@@ -3662,7 +3908,7 @@ type RedundancyCounts struct {
 
 func (x *RedundancyCounts) Reset() {
 	*x = RedundancyCounts{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[44]
+	mi := &file_malachi_v1_admin_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3674,7 +3920,7 @@ func (x *RedundancyCounts) String() string {
 func (*RedundancyCounts) ProtoMessage() {}
 
 func (x *RedundancyCounts) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[44]
+	mi := &file_malachi_v1_admin_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3687,7 +3933,7 @@ func (x *RedundancyCounts) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RedundancyCounts.ProtoReflect.Descriptor instead.
 func (*RedundancyCounts) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{44}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *RedundancyCounts) GetRaftGroups() int64 {
@@ -3730,7 +3976,7 @@ type Copies struct {
 
 func (x *Copies) Reset() {
 	*x = Copies{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[45]
+	mi := &file_malachi_v1_admin_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3742,7 +3988,7 @@ func (x *Copies) String() string {
 func (*Copies) ProtoMessage() {}
 
 func (x *Copies) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[45]
+	mi := &file_malachi_v1_admin_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3755,7 +4001,7 @@ func (x *Copies) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Copies.ProtoReflect.Descriptor instead.
 func (*Copies) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{45}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *Copies) GetShortSegments() int64 {
@@ -3820,14 +4066,17 @@ type Broker struct {
 	// Human-readable blockers of a drain or decommission, and connectivity problems.
 	Waits []string `protobuf:"bytes,13,rep,name=waits,proto3" json:"waits,omitempty"`
 	// The broker's `slot` setting, if any.
-	Slot          string `protobuf:"bytes,14,opt,name=slot,proto3" json:"slot,omitempty"`
+	Slot string `protobuf:"bytes,14,opt,name=slot,proto3" json:"slot,omitempty"`
+	// The name under which the status, the console and the metrics show the broker: the host of its
+	// API, with the port if any brokers share a host. Brokers before 0.7.0 leave it unset.
+	Name          string `protobuf:"bytes,15,opt,name=name,proto3" json:"name,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Broker) Reset() {
 	*x = Broker{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[46]
+	mi := &file_malachi_v1_admin_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3839,7 +4088,7 @@ func (x *Broker) String() string {
 func (*Broker) ProtoMessage() {}
 
 func (x *Broker) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[46]
+	mi := &file_malachi_v1_admin_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3852,7 +4101,7 @@ func (x *Broker) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Broker.ProtoReflect.Descriptor instead.
 func (*Broker) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{46}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *Broker) GetId() string {
@@ -3953,6 +4202,13 @@ func (x *Broker) GetSlot() string {
 	return ""
 }
 
+func (x *Broker) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
 // A Raft group: the root group or a metadata shard.
 type MetadataGroup struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3974,7 +4230,7 @@ type MetadataGroup struct {
 
 func (x *MetadataGroup) Reset() {
 	*x = MetadataGroup{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[47]
+	mi := &file_malachi_v1_admin_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3986,7 +4242,7 @@ func (x *MetadataGroup) String() string {
 func (*MetadataGroup) ProtoMessage() {}
 
 func (x *MetadataGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[47]
+	mi := &file_malachi_v1_admin_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3999,7 +4255,7 @@ func (x *MetadataGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetadataGroup.ProtoReflect.Descriptor instead.
 func (*MetadataGroup) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{47}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *MetadataGroup) GetVnode() int32 {
@@ -4058,7 +4314,7 @@ type BlockedRange struct {
 
 func (x *BlockedRange) Reset() {
 	*x = BlockedRange{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[48]
+	mi := &file_malachi_v1_admin_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4070,7 +4326,7 @@ func (x *BlockedRange) String() string {
 func (*BlockedRange) ProtoMessage() {}
 
 func (x *BlockedRange) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[48]
+	mi := &file_malachi_v1_admin_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4083,7 +4339,7 @@ func (x *BlockedRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BlockedRange.ProtoReflect.Descriptor instead.
 func (*BlockedRange) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{48}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *BlockedRange) GetTopic() string {
@@ -4117,7 +4373,7 @@ type ListBlockedRangesRequest struct {
 
 func (x *ListBlockedRangesRequest) Reset() {
 	*x = ListBlockedRangesRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[49]
+	mi := &file_malachi_v1_admin_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4129,7 +4385,7 @@ func (x *ListBlockedRangesRequest) String() string {
 func (*ListBlockedRangesRequest) ProtoMessage() {}
 
 func (x *ListBlockedRangesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[49]
+	mi := &file_malachi_v1_admin_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4142,7 +4398,7 @@ func (x *ListBlockedRangesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBlockedRangesRequest.ProtoReflect.Descriptor instead.
 func (*ListBlockedRangesRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{49}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *ListBlockedRangesRequest) GetPage() *PageRequest {
@@ -4165,7 +4421,7 @@ type ListBlockedRangesResponse struct {
 
 func (x *ListBlockedRangesResponse) Reset() {
 	*x = ListBlockedRangesResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[50]
+	mi := &file_malachi_v1_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4177,7 +4433,7 @@ func (x *ListBlockedRangesResponse) String() string {
 func (*ListBlockedRangesResponse) ProtoMessage() {}
 
 func (x *ListBlockedRangesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[50]
+	mi := &file_malachi_v1_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4190,7 +4446,7 @@ func (x *ListBlockedRangesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBlockedRangesResponse.ProtoReflect.Descriptor instead.
 func (*ListBlockedRangesResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{50}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *ListBlockedRangesResponse) GetRanges() []*BlockedRange {
@@ -4284,7 +4540,7 @@ type PolicySettings struct {
 
 func (x *PolicySettings) Reset() {
 	*x = PolicySettings{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[51]
+	mi := &file_malachi_v1_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4296,7 +4552,7 @@ func (x *PolicySettings) String() string {
 func (*PolicySettings) ProtoMessage() {}
 
 func (x *PolicySettings) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[51]
+	mi := &file_malachi_v1_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4309,7 +4565,7 @@ func (x *PolicySettings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicySettings.ProtoReflect.Descriptor instead.
 func (*PolicySettings) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{51}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *PolicySettings) GetReplicationFactor() int32 {
@@ -4508,7 +4764,7 @@ type MaxAge struct {
 
 func (x *MaxAge) Reset() {
 	*x = MaxAge{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[52]
+	mi := &file_malachi_v1_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4520,7 +4776,7 @@ func (x *MaxAge) String() string {
 func (*MaxAge) ProtoMessage() {}
 
 func (x *MaxAge) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[52]
+	mi := &file_malachi_v1_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4533,7 +4789,7 @@ func (x *MaxAge) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MaxAge.ProtoReflect.Descriptor instead.
 func (*MaxAge) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{52}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *MaxAge) GetBound() isMaxAge_Bound {
@@ -4592,7 +4848,7 @@ type MaxBytes struct {
 
 func (x *MaxBytes) Reset() {
 	*x = MaxBytes{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[53]
+	mi := &file_malachi_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4604,7 +4860,7 @@ func (x *MaxBytes) String() string {
 func (*MaxBytes) ProtoMessage() {}
 
 func (x *MaxBytes) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[53]
+	mi := &file_malachi_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4617,7 +4873,7 @@ func (x *MaxBytes) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MaxBytes.ProtoReflect.Descriptor instead.
 func (*MaxBytes) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{53}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *MaxBytes) GetBound() isMaxBytes_Bound {
@@ -4676,7 +4932,7 @@ type MaxCount struct {
 
 func (x *MaxCount) Reset() {
 	*x = MaxCount{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[54]
+	mi := &file_malachi_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4688,7 +4944,7 @@ func (x *MaxCount) String() string {
 func (*MaxCount) ProtoMessage() {}
 
 func (x *MaxCount) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[54]
+	mi := &file_malachi_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4701,7 +4957,7 @@ func (x *MaxCount) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MaxCount.ProtoReflect.Descriptor instead.
 func (*MaxCount) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{54}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *MaxCount) GetBound() isMaxCount_Bound {
@@ -4767,7 +5023,7 @@ type Policy struct {
 
 func (x *Policy) Reset() {
 	*x = Policy{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[55]
+	mi := &file_malachi_v1_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4779,7 +5035,7 @@ func (x *Policy) String() string {
 func (*Policy) ProtoMessage() {}
 
 func (x *Policy) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[55]
+	mi := &file_malachi_v1_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4792,7 +5048,7 @@ func (x *Policy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Policy.ProtoReflect.Descriptor instead.
 func (*Policy) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{55}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *Policy) GetName() string {
@@ -4854,7 +5110,7 @@ type ListPoliciesRequest struct {
 
 func (x *ListPoliciesRequest) Reset() {
 	*x = ListPoliciesRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[56]
+	mi := &file_malachi_v1_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4866,7 +5122,7 @@ func (x *ListPoliciesRequest) String() string {
 func (*ListPoliciesRequest) ProtoMessage() {}
 
 func (x *ListPoliciesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[56]
+	mi := &file_malachi_v1_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4879,7 +5135,7 @@ func (x *ListPoliciesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPoliciesRequest.ProtoReflect.Descriptor instead.
 func (*ListPoliciesRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{56}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *ListPoliciesRequest) GetPage() *PageRequest {
@@ -4901,7 +5157,7 @@ type ListPoliciesResponse struct {
 
 func (x *ListPoliciesResponse) Reset() {
 	*x = ListPoliciesResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[57]
+	mi := &file_malachi_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4913,7 +5169,7 @@ func (x *ListPoliciesResponse) String() string {
 func (*ListPoliciesResponse) ProtoMessage() {}
 
 func (x *ListPoliciesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[57]
+	mi := &file_malachi_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4926,7 +5182,7 @@ func (x *ListPoliciesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPoliciesResponse.ProtoReflect.Descriptor instead.
 func (*ListPoliciesResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{57}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *ListPoliciesResponse) GetPolicies() []*Policy {
@@ -4959,7 +5215,7 @@ type CreatePolicyRequest struct {
 
 func (x *CreatePolicyRequest) Reset() {
 	*x = CreatePolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[58]
+	mi := &file_malachi_v1_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4971,7 +5227,7 @@ func (x *CreatePolicyRequest) String() string {
 func (*CreatePolicyRequest) ProtoMessage() {}
 
 func (x *CreatePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[58]
+	mi := &file_malachi_v1_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4984,7 +5240,7 @@ func (x *CreatePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreatePolicyRequest.ProtoReflect.Descriptor instead.
 func (*CreatePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{58}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *CreatePolicyRequest) GetName() string {
@@ -5026,7 +5282,7 @@ type CreatePolicyResponse struct {
 
 func (x *CreatePolicyResponse) Reset() {
 	*x = CreatePolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[59]
+	mi := &file_malachi_v1_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5038,7 +5294,7 @@ func (x *CreatePolicyResponse) String() string {
 func (*CreatePolicyResponse) ProtoMessage() {}
 
 func (x *CreatePolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[59]
+	mi := &file_malachi_v1_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5051,7 +5307,7 @@ func (x *CreatePolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreatePolicyResponse.ProtoReflect.Descriptor instead.
 func (*CreatePolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{59}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *CreatePolicyResponse) GetPolicy() *Policy {
@@ -5078,7 +5334,7 @@ type DescribePolicyRequest struct {
 
 func (x *DescribePolicyRequest) Reset() {
 	*x = DescribePolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[60]
+	mi := &file_malachi_v1_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5090,7 +5346,7 @@ func (x *DescribePolicyRequest) String() string {
 func (*DescribePolicyRequest) ProtoMessage() {}
 
 func (x *DescribePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[60]
+	mi := &file_malachi_v1_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5103,7 +5359,7 @@ func (x *DescribePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribePolicyRequest.ProtoReflect.Descriptor instead.
 func (*DescribePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{60}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *DescribePolicyRequest) GetName() string {
@@ -5122,7 +5378,7 @@ type DescribePolicyResponse struct {
 
 func (x *DescribePolicyResponse) Reset() {
 	*x = DescribePolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[61]
+	mi := &file_malachi_v1_admin_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5134,7 +5390,7 @@ func (x *DescribePolicyResponse) String() string {
 func (*DescribePolicyResponse) ProtoMessage() {}
 
 func (x *DescribePolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[61]
+	mi := &file_malachi_v1_admin_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5147,7 +5403,7 @@ func (x *DescribePolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribePolicyResponse.ProtoReflect.Descriptor instead.
 func (*DescribePolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{61}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *DescribePolicyResponse) GetPolicy() *Policy {
@@ -5177,7 +5433,7 @@ type UpdatePolicyRequest struct {
 
 func (x *UpdatePolicyRequest) Reset() {
 	*x = UpdatePolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[62]
+	mi := &file_malachi_v1_admin_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5189,7 +5445,7 @@ func (x *UpdatePolicyRequest) String() string {
 func (*UpdatePolicyRequest) ProtoMessage() {}
 
 func (x *UpdatePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[62]
+	mi := &file_malachi_v1_admin_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5202,7 +5458,7 @@ func (x *UpdatePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdatePolicyRequest.ProtoReflect.Descriptor instead.
 func (*UpdatePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{62}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *UpdatePolicyRequest) GetName() string {
@@ -5251,7 +5507,7 @@ type UpdatePolicyResponse struct {
 
 func (x *UpdatePolicyResponse) Reset() {
 	*x = UpdatePolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[63]
+	mi := &file_malachi_v1_admin_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5263,7 +5519,7 @@ func (x *UpdatePolicyResponse) String() string {
 func (*UpdatePolicyResponse) ProtoMessage() {}
 
 func (x *UpdatePolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[63]
+	mi := &file_malachi_v1_admin_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5276,7 +5532,7 @@ func (x *UpdatePolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdatePolicyResponse.ProtoReflect.Descriptor instead.
 func (*UpdatePolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{63}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *UpdatePolicyResponse) GetPolicy() *Policy {
@@ -5306,7 +5562,7 @@ type DeletePolicyRequest struct {
 
 func (x *DeletePolicyRequest) Reset() {
 	*x = DeletePolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[64]
+	mi := &file_malachi_v1_admin_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5318,7 +5574,7 @@ func (x *DeletePolicyRequest) String() string {
 func (*DeletePolicyRequest) ProtoMessage() {}
 
 func (x *DeletePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[64]
+	mi := &file_malachi_v1_admin_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5331,7 +5587,7 @@ func (x *DeletePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeletePolicyRequest.ProtoReflect.Descriptor instead.
 func (*DeletePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{64}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *DeletePolicyRequest) GetName() string {
@@ -5363,7 +5619,7 @@ type DeletePolicyResponse struct {
 
 func (x *DeletePolicyResponse) Reset() {
 	*x = DeletePolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[65]
+	mi := &file_malachi_v1_admin_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5375,7 +5631,7 @@ func (x *DeletePolicyResponse) String() string {
 func (*DeletePolicyResponse) ProtoMessage() {}
 
 func (x *DeletePolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[65]
+	mi := &file_malachi_v1_admin_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5388,7 +5644,7 @@ func (x *DeletePolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeletePolicyResponse.ProtoReflect.Descriptor instead.
 func (*DeletePolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{65}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{67}
 }
 
 // Previews a policy change for all affected topics, or the binding of one topic to the policy.
@@ -5419,7 +5675,7 @@ type PreviewPolicyRequest struct {
 
 func (x *PreviewPolicyRequest) Reset() {
 	*x = PreviewPolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[66]
+	mi := &file_malachi_v1_admin_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5431,7 +5687,7 @@ func (x *PreviewPolicyRequest) String() string {
 func (*PreviewPolicyRequest) ProtoMessage() {}
 
 func (x *PreviewPolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[66]
+	mi := &file_malachi_v1_admin_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5444,7 +5700,7 @@ func (x *PreviewPolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PreviewPolicyRequest.ProtoReflect.Descriptor instead.
 func (*PreviewPolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{66}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *PreviewPolicyRequest) GetName() string {
@@ -5526,7 +5782,7 @@ type PreviewPolicyResponse struct {
 
 func (x *PreviewPolicyResponse) Reset() {
 	*x = PreviewPolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[67]
+	mi := &file_malachi_v1_admin_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5538,7 +5794,7 @@ func (x *PreviewPolicyResponse) String() string {
 func (*PreviewPolicyResponse) ProtoMessage() {}
 
 func (x *PreviewPolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[67]
+	mi := &file_malachi_v1_admin_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5551,7 +5807,7 @@ func (x *PreviewPolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PreviewPolicyResponse.ProtoReflect.Descriptor instead.
 func (*PreviewPolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{67}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *PreviewPolicyResponse) GetTopics() []*PolicyEffect {
@@ -5599,7 +5855,7 @@ type Reductions struct {
 
 func (x *Reductions) Reset() {
 	*x = Reductions{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[68]
+	mi := &file_malachi_v1_admin_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5611,7 +5867,7 @@ func (x *Reductions) String() string {
 func (*Reductions) ProtoMessage() {}
 
 func (x *Reductions) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[68]
+	mi := &file_malachi_v1_admin_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5624,7 +5880,7 @@ func (x *Reductions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Reductions.ProtoReflect.Descriptor instead.
 func (*Reductions) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{68}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *Reductions) GetCount() int32 {
@@ -5674,7 +5930,7 @@ type Reduction struct {
 
 func (x *Reduction) Reset() {
 	*x = Reduction{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[69]
+	mi := &file_malachi_v1_admin_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5686,7 +5942,7 @@ func (x *Reduction) String() string {
 func (*Reduction) ProtoMessage() {}
 
 func (x *Reduction) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[69]
+	mi := &file_malachi_v1_admin_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5699,7 +5955,7 @@ func (x *Reduction) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Reduction.ProtoReflect.Descriptor instead.
 func (*Reduction) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{69}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *Reduction) GetTopic() string {
@@ -5755,7 +6011,7 @@ type PolicyEffect struct {
 
 func (x *PolicyEffect) Reset() {
 	*x = PolicyEffect{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[70]
+	mi := &file_malachi_v1_admin_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5767,7 +6023,7 @@ func (x *PolicyEffect) String() string {
 func (*PolicyEffect) ProtoMessage() {}
 
 func (x *PolicyEffect) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[70]
+	mi := &file_malachi_v1_admin_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5780,7 +6036,7 @@ func (x *PolicyEffect) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyEffect.ProtoReflect.Descriptor instead.
 func (*PolicyEffect) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{70}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *PolicyEffect) GetTopic() string {
@@ -5835,7 +6091,7 @@ type CompactionEstimate struct {
 
 func (x *CompactionEstimate) Reset() {
 	*x = CompactionEstimate{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[71]
+	mi := &file_malachi_v1_admin_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5847,7 +6103,7 @@ func (x *CompactionEstimate) String() string {
 func (*CompactionEstimate) ProtoMessage() {}
 
 func (x *CompactionEstimate) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[71]
+	mi := &file_malachi_v1_admin_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5860,7 +6116,7 @@ func (x *CompactionEstimate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompactionEstimate.ProtoReflect.Descriptor instead.
 func (*CompactionEstimate) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{71}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *CompactionEstimate) GetSampledRecords() uint64 {
@@ -5895,7 +6151,7 @@ type SegmentSum struct {
 
 func (x *SegmentSum) Reset() {
 	*x = SegmentSum{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[72]
+	mi := &file_malachi_v1_admin_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5907,7 +6163,7 @@ func (x *SegmentSum) String() string {
 func (*SegmentSum) ProtoMessage() {}
 
 func (x *SegmentSum) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[72]
+	mi := &file_malachi_v1_admin_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5920,7 +6176,7 @@ func (x *SegmentSum) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SegmentSum.ProtoReflect.Descriptor instead.
 func (*SegmentSum) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{72}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *SegmentSum) GetSegments() int64 {
@@ -5949,7 +6205,7 @@ type SetBrokerStateRequest struct {
 
 func (x *SetBrokerStateRequest) Reset() {
 	*x = SetBrokerStateRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[73]
+	mi := &file_malachi_v1_admin_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5961,7 +6217,7 @@ func (x *SetBrokerStateRequest) String() string {
 func (*SetBrokerStateRequest) ProtoMessage() {}
 
 func (x *SetBrokerStateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[73]
+	mi := &file_malachi_v1_admin_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5974,7 +6230,7 @@ func (x *SetBrokerStateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetBrokerStateRequest.ProtoReflect.Descriptor instead.
 func (*SetBrokerStateRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{73}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *SetBrokerStateRequest) GetBroker() string {
@@ -6000,7 +6256,7 @@ type SetBrokerStateResponse struct {
 
 func (x *SetBrokerStateResponse) Reset() {
 	*x = SetBrokerStateResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[74]
+	mi := &file_malachi_v1_admin_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6012,7 +6268,7 @@ func (x *SetBrokerStateResponse) String() string {
 func (*SetBrokerStateResponse) ProtoMessage() {}
 
 func (x *SetBrokerStateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[74]
+	mi := &file_malachi_v1_admin_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6025,7 +6281,7 @@ func (x *SetBrokerStateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetBrokerStateResponse.ProtoReflect.Descriptor instead.
 func (*SetBrokerStateResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{74}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *SetBrokerStateResponse) GetBroker() *Broker {
@@ -6045,7 +6301,7 @@ type ClearFailedRequest struct {
 
 func (x *ClearFailedRequest) Reset() {
 	*x = ClearFailedRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[75]
+	mi := &file_malachi_v1_admin_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6057,7 +6313,7 @@ func (x *ClearFailedRequest) String() string {
 func (*ClearFailedRequest) ProtoMessage() {}
 
 func (x *ClearFailedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[75]
+	mi := &file_malachi_v1_admin_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6070,7 +6326,7 @@ func (x *ClearFailedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClearFailedRequest.ProtoReflect.Descriptor instead.
 func (*ClearFailedRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{75}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *ClearFailedRequest) GetBroker() string {
@@ -6088,7 +6344,7 @@ type ClearFailedResponse struct {
 
 func (x *ClearFailedResponse) Reset() {
 	*x = ClearFailedResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[76]
+	mi := &file_malachi_v1_admin_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6100,7 +6356,7 @@ func (x *ClearFailedResponse) String() string {
 func (*ClearFailedResponse) ProtoMessage() {}
 
 func (x *ClearFailedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[76]
+	mi := &file_malachi_v1_admin_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6113,7 +6369,7 @@ func (x *ClearFailedResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClearFailedResponse.ProtoReflect.Descriptor instead.
 func (*ClearFailedResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{76}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{78}
 }
 
 type ResolveSegmentRequest struct {
@@ -6133,7 +6389,7 @@ type ResolveSegmentRequest struct {
 
 func (x *ResolveSegmentRequest) Reset() {
 	*x = ResolveSegmentRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[77]
+	mi := &file_malachi_v1_admin_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6145,7 +6401,7 @@ func (x *ResolveSegmentRequest) String() string {
 func (*ResolveSegmentRequest) ProtoMessage() {}
 
 func (x *ResolveSegmentRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[77]
+	mi := &file_malachi_v1_admin_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6158,7 +6414,7 @@ func (x *ResolveSegmentRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveSegmentRequest.ProtoReflect.Descriptor instead.
 func (*ResolveSegmentRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{77}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *ResolveSegmentRequest) GetTopic() string {
@@ -6205,7 +6461,7 @@ type ResolveSegmentResponse struct {
 
 func (x *ResolveSegmentResponse) Reset() {
 	*x = ResolveSegmentResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[78]
+	mi := &file_malachi_v1_admin_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6217,7 +6473,7 @@ func (x *ResolveSegmentResponse) String() string {
 func (*ResolveSegmentResponse) ProtoMessage() {}
 
 func (x *ResolveSegmentResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[78]
+	mi := &file_malachi_v1_admin_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6230,7 +6486,7 @@ func (x *ResolveSegmentResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveSegmentResponse.ProtoReflect.Descriptor instead.
 func (*ResolveSegmentResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{78}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *ResolveSegmentResponse) GetSegment() *Segment {
@@ -6280,7 +6536,7 @@ type SegmentCopy struct {
 
 func (x *SegmentCopy) Reset() {
 	*x = SegmentCopy{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[79]
+	mi := &file_malachi_v1_admin_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6292,7 +6548,7 @@ func (x *SegmentCopy) String() string {
 func (*SegmentCopy) ProtoMessage() {}
 
 func (x *SegmentCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[79]
+	mi := &file_malachi_v1_admin_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6305,7 +6561,7 @@ func (x *SegmentCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SegmentCopy.ProtoReflect.Descriptor instead.
 func (*SegmentCopy) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{79}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *SegmentCopy) GetBroker() string {
@@ -6353,7 +6609,7 @@ type RaiseLevelRequest struct {
 
 func (x *RaiseLevelRequest) Reset() {
 	*x = RaiseLevelRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[80]
+	mi := &file_malachi_v1_admin_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6365,7 +6621,7 @@ func (x *RaiseLevelRequest) String() string {
 func (*RaiseLevelRequest) ProtoMessage() {}
 
 func (x *RaiseLevelRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[80]
+	mi := &file_malachi_v1_admin_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6378,7 +6634,7 @@ func (x *RaiseLevelRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseLevelRequest.ProtoReflect.Descriptor instead.
 func (*RaiseLevelRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{80}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *RaiseLevelRequest) GetLevel() int32 {
@@ -6398,7 +6654,7 @@ type RaiseLevelResponse struct {
 
 func (x *RaiseLevelResponse) Reset() {
 	*x = RaiseLevelResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[81]
+	mi := &file_malachi_v1_admin_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6410,7 +6666,7 @@ func (x *RaiseLevelResponse) String() string {
 func (*RaiseLevelResponse) ProtoMessage() {}
 
 func (x *RaiseLevelResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[81]
+	mi := &file_malachi_v1_admin_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6423,7 +6679,7 @@ func (x *RaiseLevelResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseLevelResponse.ProtoReflect.Descriptor instead.
 func (*RaiseLevelResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{81}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *RaiseLevelResponse) GetLevel() int32 {
@@ -6741,12 +6997,17 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	" \x01(\v2\x16.malachi.v1.RedundancyR\n" +
 	"redundancy\x121\n" +
 	"\x06health\x18\v \x01(\v2\x19.malachi.v1.ClusterHealthR\x06health\x12!\n" +
-	"\fcluster_name\x18\f \x01(\tR\vclusterName\"\xda\x02\n" +
+	"\fcluster_name\x18\f \x01(\tR\vclusterName\"\xde\x04\n" +
 	"\rClusterHealth\x125\n" +
 	"\x05state\x18\x01 \x01(\x0e2\x1f.malachi.v1.ClusterHealth.StateR\x05state\x128\n" +
 	"\x06writes\x18\x02 \x01(\x0e2 .malachi.v1.ClusterHealth.WritesR\x06writes\x12\x18\n" +
 	"\asummary\x18\x03 \x01(\tR\asummary\x12/\n" +
-	"\x06causes\x18\x04 \x03(\v2\x17.malachi.v1.HealthCauseR\x06causes\"C\n" +
+	"\x06causes\x18\x04 \x03(\v2\x17.malachi.v1.HealthCauseR\x06causes\x12#\n" +
+	"\rrefused_calls\x18\x05 \x01(\x04R\frefusedCalls\x12%\n" +
+	"\x0erefused_writes\x18\x06 \x01(\x04R\rrefusedWrites\x124\n" +
+	"\brefusals\x18\a \x03(\v2\x18.malachi.v1.RefusedCallsR\brefusals\x12?\n" +
+	"\x0elagging_groups\x18\b \x03(\v2\x18.malachi.v1.GroupBacklogR\rlaggingGroups\x12?\n" +
+	"\x0estopped_groups\x18\t \x03(\v2\x18.malachi.v1.GroupBacklogR\rstoppedGroups\"C\n" +
 	"\x05State\x12\x15\n" +
 	"\x11STATE_UNSPECIFIED\x10\x00\x12\v\n" +
 	"\aHEALTHY\x10\x01\x12\f\n" +
@@ -6756,7 +7017,25 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x12WRITES_UNSPECIFIED\x10\x00\x12\v\n" +
 	"\aWORKING\x10\x01\x12\f\n" +
 	"\bIMPAIRED\x10\x02\x12\v\n" +
-	"\aFAILING\x10\x03\"\x93\x01\n" +
+	"\aFAILING\x10\x03\"\xe1\x01\n" +
+	"\fRefusedCalls\x12\x16\n" +
+	"\x06method\x18\x01 \x01(\tR\x06method\x12\x16\n" +
+	"\x06reason\x18\x02 \x01(\tR\x06reason\x12\x14\n" +
+	"\x05limit\x18\x03 \x01(\tR\x05limit\x12\x14\n" +
+	"\x05topic\x18\x04 \x01(\tR\x05topic\x12\x12\n" +
+	"\x04user\x18\x05 \x01(\tR\x04user\x12\x1b\n" +
+	"\tclient_id\x18\x06 \x01(\tR\bclientId\x12\x16\n" +
+	"\x06writes\x18\a \x01(\bR\x06writes\x12\x14\n" +
+	"\x05count\x18\b \x01(\x04R\x05count\x12\x16\n" +
+	"\x06advice\x18\t \x01(\tR\x06advice\"\x96\x01\n" +
+	"\fGroupBacklog\x12\x14\n" +
+	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
+	"\x05group\x18\x02 \x01(\tR\x05group\x12\x1f\n" +
+	"\vlag_records\x18\x03 \x01(\x04R\n" +
+	"lagRecords\x12\x1f\n" +
+	"\vlag_seconds\x18\x04 \x01(\x03R\n" +
+	"lagSeconds\x12\x18\n" +
+	"\amembers\x18\x05 \x01(\x05R\amembers\"\x93\x01\n" +
 	"\vHealthCause\x12\x12\n" +
 	"\x04text\x18\x01 \x01(\tR\x04text\x12\x14\n" +
 	"\x05alert\x18\x02 \x01(\tR\x05alert\x12\x16\n" +
@@ -6787,7 +7066,7 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x06coming\x18\x03 \x01(\x03R\x06coming\x12!\n" +
 	"\fcoming_bytes\x18\x04 \x01(\x03R\vcomingBytes\x12\x1d\n" +
 	"\n" +
-	"short_open\x18\x05 \x01(\x03R\tshortOpen\"\xec\x04\n" +
+	"short_open\x18\x05 \x01(\x03R\tshortOpen\"\x80\x05\n" +
 	"\x06Broker\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04boot\x18\x02 \x01(\x04R\x04boot\x12\x14\n" +
@@ -6805,7 +7084,8 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\aversion\x18\v \x01(\tR\aversion\x12\x14\n" +
 	"\x05level\x18\f \x01(\x05R\x05level\x12\x14\n" +
 	"\x05waits\x18\r \x03(\tR\x05waits\x12\x12\n" +
-	"\x04slot\x18\x0e \x01(\tR\x04slot\x1a<\n" +
+	"\x04slot\x18\x0e \x01(\tR\x04slot\x12\x12\n" +
+	"\x04name\x18\x0f \x01(\tR\x04name\x1a<\n" +
 	"\x0eAddressesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a=\n" +
@@ -7086,7 +7366,7 @@ func file_malachi_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_malachi_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_malachi_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 92)
+var file_malachi_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 94)
 var file_malachi_v1_admin_proto_goTypes = []any{
 	(Range_State)(0),                  // 0: malachi.v1.Range.State
 	(Segment_State)(0),                // 1: malachi.v1.Segment.State
@@ -7133,111 +7413,113 @@ var file_malachi_v1_admin_proto_goTypes = []any{
 	(*GetClusterStatusRequest)(nil),   // 42: malachi.v1.GetClusterStatusRequest
 	(*GetClusterStatusResponse)(nil),  // 43: malachi.v1.GetClusterStatusResponse
 	(*ClusterHealth)(nil),             // 44: malachi.v1.ClusterHealth
-	(*HealthCause)(nil),               // 45: malachi.v1.HealthCause
-	(*Redundancy)(nil),                // 46: malachi.v1.Redundancy
-	(*FailureImpact)(nil),             // 47: malachi.v1.FailureImpact
-	(*RedundancyCounts)(nil),          // 48: malachi.v1.RedundancyCounts
-	(*Copies)(nil),                    // 49: malachi.v1.Copies
-	(*Broker)(nil),                    // 50: malachi.v1.Broker
-	(*MetadataGroup)(nil),             // 51: malachi.v1.MetadataGroup
-	(*BlockedRange)(nil),              // 52: malachi.v1.BlockedRange
-	(*ListBlockedRangesRequest)(nil),  // 53: malachi.v1.ListBlockedRangesRequest
-	(*ListBlockedRangesResponse)(nil), // 54: malachi.v1.ListBlockedRangesResponse
-	(*PolicySettings)(nil),            // 55: malachi.v1.PolicySettings
-	(*MaxAge)(nil),                    // 56: malachi.v1.MaxAge
-	(*MaxBytes)(nil),                  // 57: malachi.v1.MaxBytes
-	(*MaxCount)(nil),                  // 58: malachi.v1.MaxCount
-	(*Policy)(nil),                    // 59: malachi.v1.Policy
-	(*ListPoliciesRequest)(nil),       // 60: malachi.v1.ListPoliciesRequest
-	(*ListPoliciesResponse)(nil),      // 61: malachi.v1.ListPoliciesResponse
-	(*CreatePolicyRequest)(nil),       // 62: malachi.v1.CreatePolicyRequest
-	(*CreatePolicyResponse)(nil),      // 63: malachi.v1.CreatePolicyResponse
-	(*DescribePolicyRequest)(nil),     // 64: malachi.v1.DescribePolicyRequest
-	(*DescribePolicyResponse)(nil),    // 65: malachi.v1.DescribePolicyResponse
-	(*UpdatePolicyRequest)(nil),       // 66: malachi.v1.UpdatePolicyRequest
-	(*UpdatePolicyResponse)(nil),      // 67: malachi.v1.UpdatePolicyResponse
-	(*DeletePolicyRequest)(nil),       // 68: malachi.v1.DeletePolicyRequest
-	(*DeletePolicyResponse)(nil),      // 69: malachi.v1.DeletePolicyResponse
-	(*PreviewPolicyRequest)(nil),      // 70: malachi.v1.PreviewPolicyRequest
-	(*PreviewPolicyResponse)(nil),     // 71: malachi.v1.PreviewPolicyResponse
-	(*Reductions)(nil),                // 72: malachi.v1.Reductions
-	(*Reduction)(nil),                 // 73: malachi.v1.Reduction
-	(*PolicyEffect)(nil),              // 74: malachi.v1.PolicyEffect
-	(*CompactionEstimate)(nil),        // 75: malachi.v1.CompactionEstimate
-	(*SegmentSum)(nil),                // 76: malachi.v1.SegmentSum
-	(*SetBrokerStateRequest)(nil),     // 77: malachi.v1.SetBrokerStateRequest
-	(*SetBrokerStateResponse)(nil),    // 78: malachi.v1.SetBrokerStateResponse
-	(*ClearFailedRequest)(nil),        // 79: malachi.v1.ClearFailedRequest
-	(*ClearFailedResponse)(nil),       // 80: malachi.v1.ClearFailedResponse
-	(*ResolveSegmentRequest)(nil),     // 81: malachi.v1.ResolveSegmentRequest
-	(*ResolveSegmentResponse)(nil),    // 82: malachi.v1.ResolveSegmentResponse
-	(*SegmentCopy)(nil),               // 83: malachi.v1.SegmentCopy
-	(*RaiseLevelRequest)(nil),         // 84: malachi.v1.RaiseLevelRequest
-	(*RaiseLevelResponse)(nil),        // 85: malachi.v1.RaiseLevelResponse
-	nil,                               // 86: malachi.v1.Topic.LabelsEntry
-	nil,                               // 87: malachi.v1.Topic.OverridesEntry
-	nil,                               // 88: malachi.v1.CreateTopicRequest.LabelsEntry
-	nil,                               // 89: malachi.v1.CreateTopicRequest.OverridesEntry
-	nil,                               // 90: malachi.v1.UpdateTopicRequest.OverridesEntry
-	nil,                               // 91: malachi.v1.LabelSet.LabelsEntry
-	nil,                               // 92: malachi.v1.TrimTopicRequest.BeforeKafkaOffsetsEntry
-	nil,                               // 93: malachi.v1.Broker.AddressesEntry
-	nil,                               // 94: malachi.v1.Broker.AttributesEntry
-	nil,                               // 95: malachi.v1.Policy.OriginsEntry
-	(*timestamppb.Timestamp)(nil),     // 96: google.protobuf.Timestamp
-	(*TopicMirror)(nil),               // 97: malachi.v1.TopicMirror
-	(*PageRequest)(nil),               // 98: malachi.v1.PageRequest
-	(*KeySlice)(nil),                  // 99: malachi.v1.KeySlice
-	(*durationpb.Duration)(nil),       // 100: google.protobuf.Duration
-	(*RestorableTopic)(nil),           // 101: malachi.v1.RestorableTopic
-	(*StoredObject)(nil),              // 102: malachi.v1.StoredObject
-	(AccessMode)(0),                   // 103: malachi.v1.AccessMode
-	(*GetStorageMapRequest)(nil),      // 104: malachi.v1.GetStorageMapRequest
-	(*ListVnodesRequest)(nil),         // 105: malachi.v1.ListVnodesRequest
-	(*SplitVnodeRequest)(nil),         // 106: malachi.v1.SplitVnodeRequest
-	(*AddVnodeRequest)(nil),           // 107: malachi.v1.AddVnodeRequest
-	(*CancelVnodeSplitRequest)(nil),   // 108: malachi.v1.CancelVnodeSplitRequest
-	(*GetTieringStatusRequest)(nil),   // 109: malachi.v1.GetTieringStatusRequest
-	(*SetTieringPausedRequest)(nil),   // 110: malachi.v1.SetTieringPausedRequest
-	(*ReclaimBucketRequest)(nil),      // 111: malachi.v1.ReclaimBucketRequest
-	(*MoveBucketRequest)(nil),         // 112: malachi.v1.MoveBucketRequest
-	(*FlushTopicRequest)(nil),         // 113: malachi.v1.FlushTopicRequest
-	(*FlushMetadataRequest)(nil),      // 114: malachi.v1.FlushMetadataRequest
-	(*SweepBucketsRequest)(nil),       // 115: malachi.v1.SweepBucketsRequest
-	(*PlanRestoreRequest)(nil),        // 116: malachi.v1.PlanRestoreRequest
-	(*RestorePoliciesRequest)(nil),    // 117: malachi.v1.RestorePoliciesRequest
-	(*RestoreTopicRequest)(nil),       // 118: malachi.v1.RestoreTopicRequest
-	(*AdoptTopicRequest)(nil),         // 119: malachi.v1.AdoptTopicRequest
-	(*GetStorageMapResponse)(nil),     // 120: malachi.v1.GetStorageMapResponse
-	(*ListVnodesResponse)(nil),        // 121: malachi.v1.ListVnodesResponse
-	(*SplitVnodeResponse)(nil),        // 122: malachi.v1.SplitVnodeResponse
-	(*AddVnodeResponse)(nil),          // 123: malachi.v1.AddVnodeResponse
-	(*CancelVnodeSplitResponse)(nil),  // 124: malachi.v1.CancelVnodeSplitResponse
-	(*GetTieringStatusResponse)(nil),  // 125: malachi.v1.GetTieringStatusResponse
-	(*SetTieringPausedResponse)(nil),  // 126: malachi.v1.SetTieringPausedResponse
-	(*ReclaimBucketResponse)(nil),     // 127: malachi.v1.ReclaimBucketResponse
-	(*MoveBucketResponse)(nil),        // 128: malachi.v1.MoveBucketResponse
-	(*FlushTopicResponse)(nil),        // 129: malachi.v1.FlushTopicResponse
-	(*FlushMetadataResponse)(nil),     // 130: malachi.v1.FlushMetadataResponse
-	(*SweepBucketsResponse)(nil),      // 131: malachi.v1.SweepBucketsResponse
-	(*PlanRestoreResponse)(nil),       // 132: malachi.v1.PlanRestoreResponse
-	(*RestorePoliciesResponse)(nil),   // 133: malachi.v1.RestorePoliciesResponse
-	(*RestoreTopicResponse)(nil),      // 134: malachi.v1.RestoreTopicResponse
-	(*AdoptTopicResponse)(nil),        // 135: malachi.v1.AdoptTopicResponse
+	(*RefusedCalls)(nil),              // 45: malachi.v1.RefusedCalls
+	(*GroupBacklog)(nil),              // 46: malachi.v1.GroupBacklog
+	(*HealthCause)(nil),               // 47: malachi.v1.HealthCause
+	(*Redundancy)(nil),                // 48: malachi.v1.Redundancy
+	(*FailureImpact)(nil),             // 49: malachi.v1.FailureImpact
+	(*RedundancyCounts)(nil),          // 50: malachi.v1.RedundancyCounts
+	(*Copies)(nil),                    // 51: malachi.v1.Copies
+	(*Broker)(nil),                    // 52: malachi.v1.Broker
+	(*MetadataGroup)(nil),             // 53: malachi.v1.MetadataGroup
+	(*BlockedRange)(nil),              // 54: malachi.v1.BlockedRange
+	(*ListBlockedRangesRequest)(nil),  // 55: malachi.v1.ListBlockedRangesRequest
+	(*ListBlockedRangesResponse)(nil), // 56: malachi.v1.ListBlockedRangesResponse
+	(*PolicySettings)(nil),            // 57: malachi.v1.PolicySettings
+	(*MaxAge)(nil),                    // 58: malachi.v1.MaxAge
+	(*MaxBytes)(nil),                  // 59: malachi.v1.MaxBytes
+	(*MaxCount)(nil),                  // 60: malachi.v1.MaxCount
+	(*Policy)(nil),                    // 61: malachi.v1.Policy
+	(*ListPoliciesRequest)(nil),       // 62: malachi.v1.ListPoliciesRequest
+	(*ListPoliciesResponse)(nil),      // 63: malachi.v1.ListPoliciesResponse
+	(*CreatePolicyRequest)(nil),       // 64: malachi.v1.CreatePolicyRequest
+	(*CreatePolicyResponse)(nil),      // 65: malachi.v1.CreatePolicyResponse
+	(*DescribePolicyRequest)(nil),     // 66: malachi.v1.DescribePolicyRequest
+	(*DescribePolicyResponse)(nil),    // 67: malachi.v1.DescribePolicyResponse
+	(*UpdatePolicyRequest)(nil),       // 68: malachi.v1.UpdatePolicyRequest
+	(*UpdatePolicyResponse)(nil),      // 69: malachi.v1.UpdatePolicyResponse
+	(*DeletePolicyRequest)(nil),       // 70: malachi.v1.DeletePolicyRequest
+	(*DeletePolicyResponse)(nil),      // 71: malachi.v1.DeletePolicyResponse
+	(*PreviewPolicyRequest)(nil),      // 72: malachi.v1.PreviewPolicyRequest
+	(*PreviewPolicyResponse)(nil),     // 73: malachi.v1.PreviewPolicyResponse
+	(*Reductions)(nil),                // 74: malachi.v1.Reductions
+	(*Reduction)(nil),                 // 75: malachi.v1.Reduction
+	(*PolicyEffect)(nil),              // 76: malachi.v1.PolicyEffect
+	(*CompactionEstimate)(nil),        // 77: malachi.v1.CompactionEstimate
+	(*SegmentSum)(nil),                // 78: malachi.v1.SegmentSum
+	(*SetBrokerStateRequest)(nil),     // 79: malachi.v1.SetBrokerStateRequest
+	(*SetBrokerStateResponse)(nil),    // 80: malachi.v1.SetBrokerStateResponse
+	(*ClearFailedRequest)(nil),        // 81: malachi.v1.ClearFailedRequest
+	(*ClearFailedResponse)(nil),       // 82: malachi.v1.ClearFailedResponse
+	(*ResolveSegmentRequest)(nil),     // 83: malachi.v1.ResolveSegmentRequest
+	(*ResolveSegmentResponse)(nil),    // 84: malachi.v1.ResolveSegmentResponse
+	(*SegmentCopy)(nil),               // 85: malachi.v1.SegmentCopy
+	(*RaiseLevelRequest)(nil),         // 86: malachi.v1.RaiseLevelRequest
+	(*RaiseLevelResponse)(nil),        // 87: malachi.v1.RaiseLevelResponse
+	nil,                               // 88: malachi.v1.Topic.LabelsEntry
+	nil,                               // 89: malachi.v1.Topic.OverridesEntry
+	nil,                               // 90: malachi.v1.CreateTopicRequest.LabelsEntry
+	nil,                               // 91: malachi.v1.CreateTopicRequest.OverridesEntry
+	nil,                               // 92: malachi.v1.UpdateTopicRequest.OverridesEntry
+	nil,                               // 93: malachi.v1.LabelSet.LabelsEntry
+	nil,                               // 94: malachi.v1.TrimTopicRequest.BeforeKafkaOffsetsEntry
+	nil,                               // 95: malachi.v1.Broker.AddressesEntry
+	nil,                               // 96: malachi.v1.Broker.AttributesEntry
+	nil,                               // 97: malachi.v1.Policy.OriginsEntry
+	(*timestamppb.Timestamp)(nil),     // 98: google.protobuf.Timestamp
+	(*TopicMirror)(nil),               // 99: malachi.v1.TopicMirror
+	(*PageRequest)(nil),               // 100: malachi.v1.PageRequest
+	(*KeySlice)(nil),                  // 101: malachi.v1.KeySlice
+	(*durationpb.Duration)(nil),       // 102: google.protobuf.Duration
+	(*RestorableTopic)(nil),           // 103: malachi.v1.RestorableTopic
+	(*StoredObject)(nil),              // 104: malachi.v1.StoredObject
+	(AccessMode)(0),                   // 105: malachi.v1.AccessMode
+	(*GetStorageMapRequest)(nil),      // 106: malachi.v1.GetStorageMapRequest
+	(*ListVnodesRequest)(nil),         // 107: malachi.v1.ListVnodesRequest
+	(*SplitVnodeRequest)(nil),         // 108: malachi.v1.SplitVnodeRequest
+	(*AddVnodeRequest)(nil),           // 109: malachi.v1.AddVnodeRequest
+	(*CancelVnodeSplitRequest)(nil),   // 110: malachi.v1.CancelVnodeSplitRequest
+	(*GetTieringStatusRequest)(nil),   // 111: malachi.v1.GetTieringStatusRequest
+	(*SetTieringPausedRequest)(nil),   // 112: malachi.v1.SetTieringPausedRequest
+	(*ReclaimBucketRequest)(nil),      // 113: malachi.v1.ReclaimBucketRequest
+	(*MoveBucketRequest)(nil),         // 114: malachi.v1.MoveBucketRequest
+	(*FlushTopicRequest)(nil),         // 115: malachi.v1.FlushTopicRequest
+	(*FlushMetadataRequest)(nil),      // 116: malachi.v1.FlushMetadataRequest
+	(*SweepBucketsRequest)(nil),       // 117: malachi.v1.SweepBucketsRequest
+	(*PlanRestoreRequest)(nil),        // 118: malachi.v1.PlanRestoreRequest
+	(*RestorePoliciesRequest)(nil),    // 119: malachi.v1.RestorePoliciesRequest
+	(*RestoreTopicRequest)(nil),       // 120: malachi.v1.RestoreTopicRequest
+	(*AdoptTopicRequest)(nil),         // 121: malachi.v1.AdoptTopicRequest
+	(*GetStorageMapResponse)(nil),     // 122: malachi.v1.GetStorageMapResponse
+	(*ListVnodesResponse)(nil),        // 123: malachi.v1.ListVnodesResponse
+	(*SplitVnodeResponse)(nil),        // 124: malachi.v1.SplitVnodeResponse
+	(*AddVnodeResponse)(nil),          // 125: malachi.v1.AddVnodeResponse
+	(*CancelVnodeSplitResponse)(nil),  // 126: malachi.v1.CancelVnodeSplitResponse
+	(*GetTieringStatusResponse)(nil),  // 127: malachi.v1.GetTieringStatusResponse
+	(*SetTieringPausedResponse)(nil),  // 128: malachi.v1.SetTieringPausedResponse
+	(*ReclaimBucketResponse)(nil),     // 129: malachi.v1.ReclaimBucketResponse
+	(*MoveBucketResponse)(nil),        // 130: malachi.v1.MoveBucketResponse
+	(*FlushTopicResponse)(nil),        // 131: malachi.v1.FlushTopicResponse
+	(*FlushMetadataResponse)(nil),     // 132: malachi.v1.FlushMetadataResponse
+	(*SweepBucketsResponse)(nil),      // 133: malachi.v1.SweepBucketsResponse
+	(*PlanRestoreResponse)(nil),       // 134: malachi.v1.PlanRestoreResponse
+	(*RestorePoliciesResponse)(nil),   // 135: malachi.v1.RestorePoliciesResponse
+	(*RestoreTopicResponse)(nil),      // 136: malachi.v1.RestoreTopicResponse
+	(*AdoptTopicResponse)(nil),        // 137: malachi.v1.AdoptTopicResponse
 }
 var file_malachi_v1_admin_proto_depIdxs = []int32{
-	96,  // 0: malachi.v1.Topic.create_time:type_name -> google.protobuf.Timestamp
-	86,  // 1: malachi.v1.Topic.labels:type_name -> malachi.v1.Topic.LabelsEntry
+	98,  // 0: malachi.v1.Topic.create_time:type_name -> google.protobuf.Timestamp
+	88,  // 1: malachi.v1.Topic.labels:type_name -> malachi.v1.Topic.LabelsEntry
 	16,  // 2: malachi.v1.Topic.stats:type_name -> malachi.v1.TopicStats
-	87,  // 3: malachi.v1.Topic.overrides:type_name -> malachi.v1.Topic.OverridesEntry
-	96,  // 4: malachi.v1.Topic.hold_end_time:type_name -> google.protobuf.Timestamp
-	97,  // 5: malachi.v1.Topic.mirror:type_name -> malachi.v1.TopicMirror
-	88,  // 6: malachi.v1.CreateTopicRequest.labels:type_name -> malachi.v1.CreateTopicRequest.LabelsEntry
-	89,  // 7: malachi.v1.CreateTopicRequest.overrides:type_name -> malachi.v1.CreateTopicRequest.OverridesEntry
+	89,  // 3: malachi.v1.Topic.overrides:type_name -> malachi.v1.Topic.OverridesEntry
+	98,  // 4: malachi.v1.Topic.hold_end_time:type_name -> google.protobuf.Timestamp
+	99,  // 5: malachi.v1.Topic.mirror:type_name -> malachi.v1.TopicMirror
+	90,  // 6: malachi.v1.CreateTopicRequest.labels:type_name -> malachi.v1.CreateTopicRequest.LabelsEntry
+	91,  // 7: malachi.v1.CreateTopicRequest.overrides:type_name -> malachi.v1.CreateTopicRequest.OverridesEntry
 	4,   // 8: malachi.v1.CreateTopicResponse.topic:type_name -> malachi.v1.Topic
-	98,  // 9: malachi.v1.ListTopicsRequest.page:type_name -> malachi.v1.PageRequest
+	100, // 9: malachi.v1.ListTopicsRequest.page:type_name -> malachi.v1.PageRequest
 	4,   // 10: malachi.v1.ListTopicsResponse.topics:type_name -> malachi.v1.Topic
-	98,  // 11: malachi.v1.DescribeTopicRequest.page:type_name -> malachi.v1.PageRequest
+	100, // 11: malachi.v1.DescribeTopicRequest.page:type_name -> malachi.v1.PageRequest
 	4,   // 12: malachi.v1.DescribeTopicResponse.topic:type_name -> malachi.v1.Topic
 	20,  // 13: malachi.v1.DescribeTopicResponse.ranges:type_name -> malachi.v1.Range
 	11,  // 14: malachi.v1.DescribeTopicResponse.kafka:type_name -> malachi.v1.KafkaTopic
@@ -7248,177 +7530,180 @@ var file_malachi_v1_admin_proto_depIdxs = []int32{
 	19,  // 19: malachi.v1.TopicStats.fetched:type_name -> malachi.v1.Throughput
 	19,  // 20: malachi.v1.GetClusterStatsResponse.produced:type_name -> malachi.v1.Throughput
 	19,  // 21: malachi.v1.GetClusterStatsResponse.fetched:type_name -> malachi.v1.Throughput
-	99,  // 22: malachi.v1.Range.slice:type_name -> malachi.v1.KeySlice
+	101, // 22: malachi.v1.Range.slice:type_name -> malachi.v1.KeySlice
 	0,   // 23: malachi.v1.Range.state:type_name -> malachi.v1.Range.State
 	20,  // 24: malachi.v1.SplitRangeResponse.ranges:type_name -> malachi.v1.Range
 	20,  // 25: malachi.v1.MergeRangesResponse.range:type_name -> malachi.v1.Range
 	26,  // 26: malachi.v1.UpdateTopicRequest.labels:type_name -> malachi.v1.LabelSet
-	90,  // 27: malachi.v1.UpdateTopicRequest.overrides:type_name -> malachi.v1.UpdateTopicRequest.OverridesEntry
-	91,  // 28: malachi.v1.LabelSet.labels:type_name -> malachi.v1.LabelSet.LabelsEntry
+	92,  // 27: malachi.v1.UpdateTopicRequest.overrides:type_name -> malachi.v1.UpdateTopicRequest.OverridesEntry
+	93,  // 28: malachi.v1.LabelSet.labels:type_name -> malachi.v1.LabelSet.LabelsEntry
 	4,   // 29: malachi.v1.UpdateTopicResponse.topic:type_name -> malachi.v1.Topic
-	72,  // 30: malachi.v1.UpdateTopicResponse.reductions:type_name -> malachi.v1.Reductions
-	100, // 31: malachi.v1.DeleteTopicRequest.flush_timeout:type_name -> google.protobuf.Duration
-	96,  // 32: malachi.v1.DeleteTopicResponse.undelete_deadline:type_name -> google.protobuf.Timestamp
-	98,  // 33: malachi.v1.ListDeletedTopicsRequest.page:type_name -> malachi.v1.PageRequest
+	74,  // 30: malachi.v1.UpdateTopicResponse.reductions:type_name -> malachi.v1.Reductions
+	102, // 31: malachi.v1.DeleteTopicRequest.flush_timeout:type_name -> google.protobuf.Duration
+	98,  // 32: malachi.v1.DeleteTopicResponse.undelete_deadline:type_name -> google.protobuf.Timestamp
+	100, // 33: malachi.v1.ListDeletedTopicsRequest.page:type_name -> malachi.v1.PageRequest
 	32,  // 34: malachi.v1.ListDeletedTopicsResponse.topics:type_name -> malachi.v1.DeletedTopic
-	96,  // 35: malachi.v1.DeletedTopic.delete_time:type_name -> google.protobuf.Timestamp
-	96,  // 36: malachi.v1.DeletedTopic.undelete_deadline:type_name -> google.protobuf.Timestamp
-	101, // 37: malachi.v1.UndeleteTopicResponse.topic:type_name -> malachi.v1.RestorableTopic
-	96,  // 38: malachi.v1.UndeleteTopicResponse.oldest_upload_time:type_name -> google.protobuf.Timestamp
-	96,  // 39: malachi.v1.TrimTopicRequest.before:type_name -> google.protobuf.Timestamp
-	92,  // 40: malachi.v1.TrimTopicRequest.before_kafka_offsets:type_name -> malachi.v1.TrimTopicRequest.BeforeKafkaOffsetsEntry
-	76,  // 41: malachi.v1.TrimTopicResponse.deleted:type_name -> malachi.v1.SegmentSum
-	98,  // 42: malachi.v1.ListSegmentsRequest.page:type_name -> malachi.v1.PageRequest
+	98,  // 35: malachi.v1.DeletedTopic.delete_time:type_name -> google.protobuf.Timestamp
+	98,  // 36: malachi.v1.DeletedTopic.undelete_deadline:type_name -> google.protobuf.Timestamp
+	103, // 37: malachi.v1.UndeleteTopicResponse.topic:type_name -> malachi.v1.RestorableTopic
+	98,  // 38: malachi.v1.UndeleteTopicResponse.oldest_upload_time:type_name -> google.protobuf.Timestamp
+	98,  // 39: malachi.v1.TrimTopicRequest.before:type_name -> google.protobuf.Timestamp
+	94,  // 40: malachi.v1.TrimTopicRequest.before_kafka_offsets:type_name -> malachi.v1.TrimTopicRequest.BeforeKafkaOffsetsEntry
+	78,  // 41: malachi.v1.TrimTopicResponse.deleted:type_name -> malachi.v1.SegmentSum
+	100, // 42: malachi.v1.ListSegmentsRequest.page:type_name -> malachi.v1.PageRequest
 	41,  // 43: malachi.v1.ListSegmentsResponse.segments:type_name -> malachi.v1.Segment
 	1,   // 44: malachi.v1.Segment.state:type_name -> malachi.v1.Segment.State
-	96,  // 45: malachi.v1.Segment.create_time:type_name -> google.protobuf.Timestamp
-	96,  // 46: malachi.v1.Segment.seal_time:type_name -> google.protobuf.Timestamp
-	102, // 47: malachi.v1.Segment.object:type_name -> malachi.v1.StoredObject
-	98,  // 48: malachi.v1.GetClusterStatusRequest.page:type_name -> malachi.v1.PageRequest
-	50,  // 49: malachi.v1.GetClusterStatusResponse.brokers:type_name -> malachi.v1.Broker
-	51,  // 50: malachi.v1.GetClusterStatusResponse.groups:type_name -> malachi.v1.MetadataGroup
-	49,  // 51: malachi.v1.GetClusterStatusResponse.copies:type_name -> malachi.v1.Copies
-	103, // 52: malachi.v1.GetClusterStatusResponse.access_mode:type_name -> malachi.v1.AccessMode
-	46,  // 53: malachi.v1.GetClusterStatusResponse.redundancy:type_name -> malachi.v1.Redundancy
+	98,  // 45: malachi.v1.Segment.create_time:type_name -> google.protobuf.Timestamp
+	98,  // 46: malachi.v1.Segment.seal_time:type_name -> google.protobuf.Timestamp
+	104, // 47: malachi.v1.Segment.object:type_name -> malachi.v1.StoredObject
+	100, // 48: malachi.v1.GetClusterStatusRequest.page:type_name -> malachi.v1.PageRequest
+	52,  // 49: malachi.v1.GetClusterStatusResponse.brokers:type_name -> malachi.v1.Broker
+	53,  // 50: malachi.v1.GetClusterStatusResponse.groups:type_name -> malachi.v1.MetadataGroup
+	51,  // 51: malachi.v1.GetClusterStatusResponse.copies:type_name -> malachi.v1.Copies
+	105, // 52: malachi.v1.GetClusterStatusResponse.access_mode:type_name -> malachi.v1.AccessMode
+	48,  // 53: malachi.v1.GetClusterStatusResponse.redundancy:type_name -> malachi.v1.Redundancy
 	44,  // 54: malachi.v1.GetClusterStatusResponse.health:type_name -> malachi.v1.ClusterHealth
 	2,   // 55: malachi.v1.ClusterHealth.state:type_name -> malachi.v1.ClusterHealth.State
 	3,   // 56: malachi.v1.ClusterHealth.writes:type_name -> malachi.v1.ClusterHealth.Writes
-	45,  // 57: malachi.v1.ClusterHealth.causes:type_name -> malachi.v1.HealthCause
-	48,  // 58: malachi.v1.Redundancy.improvable:type_name -> malachi.v1.RedundancyCounts
-	47,  // 59: malachi.v1.Redundancy.brokers:type_name -> malachi.v1.FailureImpact
-	47,  // 60: malachi.v1.Redundancy.zones:type_name -> malachi.v1.FailureImpact
-	48,  // 61: malachi.v1.FailureImpact.stops:type_name -> malachi.v1.RedundancyCounts
-	100, // 62: malachi.v1.Broker.absent:type_name -> google.protobuf.Duration
-	93,  // 63: malachi.v1.Broker.addresses:type_name -> malachi.v1.Broker.AddressesEntry
-	94,  // 64: malachi.v1.Broker.attributes:type_name -> malachi.v1.Broker.AttributesEntry
-	98,  // 65: malachi.v1.ListBlockedRangesRequest.page:type_name -> malachi.v1.PageRequest
-	52,  // 66: malachi.v1.ListBlockedRangesResponse.ranges:type_name -> malachi.v1.BlockedRange
-	100, // 67: malachi.v1.PolicySettings.segment_max_age:type_name -> google.protobuf.Duration
-	56,  // 68: malachi.v1.PolicySettings.retention_max_age:type_name -> malachi.v1.MaxAge
-	57,  // 69: malachi.v1.PolicySettings.retention_max_bytes:type_name -> malachi.v1.MaxBytes
-	100, // 70: malachi.v1.PolicySettings.tiering_delay:type_name -> google.protobuf.Duration
-	56,  // 71: malachi.v1.PolicySettings.local_retention_max_age:type_name -> malachi.v1.MaxAge
-	57,  // 72: malachi.v1.PolicySettings.local_retention_max_bytes:type_name -> malachi.v1.MaxBytes
-	57,  // 73: malachi.v1.PolicySettings.split_bytes_per_second:type_name -> malachi.v1.MaxBytes
-	58,  // 74: malachi.v1.PolicySettings.split_records_per_second:type_name -> malachi.v1.MaxCount
-	56,  // 75: malachi.v1.PolicySettings.group_max_idle:type_name -> malachi.v1.MaxAge
-	56,  // 76: malachi.v1.PolicySettings.tombstone_retention:type_name -> malachi.v1.MaxAge
-	100, // 77: malachi.v1.MaxAge.max:type_name -> google.protobuf.Duration
-	55,  // 78: malachi.v1.Policy.settings:type_name -> malachi.v1.PolicySettings
-	55,  // 79: malachi.v1.Policy.effective:type_name -> malachi.v1.PolicySettings
-	95,  // 80: malachi.v1.Policy.origins:type_name -> malachi.v1.Policy.OriginsEntry
-	98,  // 81: malachi.v1.ListPoliciesRequest.page:type_name -> malachi.v1.PageRequest
-	59,  // 82: malachi.v1.ListPoliciesResponse.policies:type_name -> malachi.v1.Policy
-	55,  // 83: malachi.v1.CreatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	59,  // 84: malachi.v1.CreatePolicyResponse.policy:type_name -> malachi.v1.Policy
-	72,  // 85: malachi.v1.CreatePolicyResponse.reductions:type_name -> malachi.v1.Reductions
-	59,  // 86: malachi.v1.DescribePolicyResponse.policy:type_name -> malachi.v1.Policy
-	55,  // 87: malachi.v1.UpdatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	59,  // 88: malachi.v1.UpdatePolicyResponse.policy:type_name -> malachi.v1.Policy
-	72,  // 89: malachi.v1.UpdatePolicyResponse.reductions:type_name -> malachi.v1.Reductions
-	55,  // 90: malachi.v1.PreviewPolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	98,  // 91: malachi.v1.PreviewPolicyRequest.page:type_name -> malachi.v1.PageRequest
-	70,  // 92: malachi.v1.PreviewPolicyRequest.assume:type_name -> malachi.v1.PreviewPolicyRequest
-	74,  // 93: malachi.v1.PreviewPolicyResponse.topics:type_name -> malachi.v1.PolicyEffect
-	72,  // 94: malachi.v1.PreviewPolicyResponse.reductions:type_name -> malachi.v1.Reductions
-	73,  // 95: malachi.v1.Reductions.topics:type_name -> malachi.v1.Reduction
-	96,  // 96: malachi.v1.Reduction.hold_end_time:type_name -> google.protobuf.Timestamp
-	76,  // 97: malachi.v1.PolicyEffect.deleted:type_name -> malachi.v1.SegmentSum
-	76,  // 98: malachi.v1.PolicyEffect.uploaded:type_name -> malachi.v1.SegmentSum
-	76,  // 99: malachi.v1.PolicyEffect.evicted:type_name -> malachi.v1.SegmentSum
-	75,  // 100: malachi.v1.PolicyEffect.compaction:type_name -> malachi.v1.CompactionEstimate
-	50,  // 101: malachi.v1.SetBrokerStateResponse.broker:type_name -> malachi.v1.Broker
-	41,  // 102: malachi.v1.ResolveSegmentResponse.segment:type_name -> malachi.v1.Segment
-	83,  // 103: malachi.v1.ResolveSegmentResponse.copies:type_name -> malachi.v1.SegmentCopy
-	5,   // 104: malachi.v1.AdminService.CreateTopic:input_type -> malachi.v1.CreateTopicRequest
-	7,   // 105: malachi.v1.AdminService.ListTopics:input_type -> malachi.v1.ListTopicsRequest
-	9,   // 106: malachi.v1.AdminService.DescribeTopic:input_type -> malachi.v1.DescribeTopicRequest
-	14,  // 107: malachi.v1.AdminService.GetTopicStats:input_type -> malachi.v1.GetTopicStatsRequest
-	17,  // 108: malachi.v1.AdminService.GetClusterStats:input_type -> malachi.v1.GetClusterStatsRequest
-	104, // 109: malachi.v1.AdminService.GetStorageMap:input_type -> malachi.v1.GetStorageMapRequest
-	25,  // 110: malachi.v1.AdminService.UpdateTopic:input_type -> malachi.v1.UpdateTopicRequest
-	28,  // 111: malachi.v1.AdminService.DeleteTopic:input_type -> malachi.v1.DeleteTopicRequest
-	30,  // 112: malachi.v1.AdminService.ListDeletedTopics:input_type -> malachi.v1.ListDeletedTopicsRequest
-	33,  // 113: malachi.v1.AdminService.UndeleteTopic:input_type -> malachi.v1.UndeleteTopicRequest
-	35,  // 114: malachi.v1.AdminService.RollTopic:input_type -> malachi.v1.RollTopicRequest
-	37,  // 115: malachi.v1.AdminService.TrimTopic:input_type -> malachi.v1.TrimTopicRequest
-	39,  // 116: malachi.v1.AdminService.ListSegments:input_type -> malachi.v1.ListSegmentsRequest
-	53,  // 117: malachi.v1.AdminService.ListBlockedRanges:input_type -> malachi.v1.ListBlockedRangesRequest
-	42,  // 118: malachi.v1.AdminService.GetClusterStatus:input_type -> malachi.v1.GetClusterStatusRequest
-	60,  // 119: malachi.v1.AdminService.ListPolicies:input_type -> malachi.v1.ListPoliciesRequest
-	62,  // 120: malachi.v1.AdminService.CreatePolicy:input_type -> malachi.v1.CreatePolicyRequest
-	64,  // 121: malachi.v1.AdminService.DescribePolicy:input_type -> malachi.v1.DescribePolicyRequest
-	66,  // 122: malachi.v1.AdminService.UpdatePolicy:input_type -> malachi.v1.UpdatePolicyRequest
-	68,  // 123: malachi.v1.AdminService.DeletePolicy:input_type -> malachi.v1.DeletePolicyRequest
-	70,  // 124: malachi.v1.AdminService.PreviewPolicy:input_type -> malachi.v1.PreviewPolicyRequest
-	77,  // 125: malachi.v1.AdminService.SetBrokerState:input_type -> malachi.v1.SetBrokerStateRequest
-	79,  // 126: malachi.v1.AdminService.ClearFailed:input_type -> malachi.v1.ClearFailedRequest
-	81,  // 127: malachi.v1.AdminService.ResolveSegment:input_type -> malachi.v1.ResolveSegmentRequest
-	21,  // 128: malachi.v1.AdminService.SplitRange:input_type -> malachi.v1.SplitRangeRequest
-	23,  // 129: malachi.v1.AdminService.MergeRanges:input_type -> malachi.v1.MergeRangesRequest
-	84,  // 130: malachi.v1.AdminService.RaiseLevel:input_type -> malachi.v1.RaiseLevelRequest
-	105, // 131: malachi.v1.AdminService.ListVnodes:input_type -> malachi.v1.ListVnodesRequest
-	106, // 132: malachi.v1.AdminService.SplitVnode:input_type -> malachi.v1.SplitVnodeRequest
-	107, // 133: malachi.v1.AdminService.AddVnode:input_type -> malachi.v1.AddVnodeRequest
-	108, // 134: malachi.v1.AdminService.CancelVnodeSplit:input_type -> malachi.v1.CancelVnodeSplitRequest
-	109, // 135: malachi.v1.AdminService.GetTieringStatus:input_type -> malachi.v1.GetTieringStatusRequest
-	110, // 136: malachi.v1.AdminService.SetTieringPaused:input_type -> malachi.v1.SetTieringPausedRequest
-	111, // 137: malachi.v1.AdminService.ReclaimBucket:input_type -> malachi.v1.ReclaimBucketRequest
-	112, // 138: malachi.v1.AdminService.MoveBucket:input_type -> malachi.v1.MoveBucketRequest
-	113, // 139: malachi.v1.AdminService.FlushTopic:input_type -> malachi.v1.FlushTopicRequest
-	114, // 140: malachi.v1.AdminService.FlushMetadata:input_type -> malachi.v1.FlushMetadataRequest
-	115, // 141: malachi.v1.AdminService.SweepBuckets:input_type -> malachi.v1.SweepBucketsRequest
-	116, // 142: malachi.v1.AdminService.PlanRestore:input_type -> malachi.v1.PlanRestoreRequest
-	117, // 143: malachi.v1.AdminService.RestorePolicies:input_type -> malachi.v1.RestorePoliciesRequest
-	118, // 144: malachi.v1.AdminService.RestoreTopic:input_type -> malachi.v1.RestoreTopicRequest
-	119, // 145: malachi.v1.AdminService.AdoptTopic:input_type -> malachi.v1.AdoptTopicRequest
-	6,   // 146: malachi.v1.AdminService.CreateTopic:output_type -> malachi.v1.CreateTopicResponse
-	8,   // 147: malachi.v1.AdminService.ListTopics:output_type -> malachi.v1.ListTopicsResponse
-	10,  // 148: malachi.v1.AdminService.DescribeTopic:output_type -> malachi.v1.DescribeTopicResponse
-	15,  // 149: malachi.v1.AdminService.GetTopicStats:output_type -> malachi.v1.GetTopicStatsResponse
-	18,  // 150: malachi.v1.AdminService.GetClusterStats:output_type -> malachi.v1.GetClusterStatsResponse
-	120, // 151: malachi.v1.AdminService.GetStorageMap:output_type -> malachi.v1.GetStorageMapResponse
-	27,  // 152: malachi.v1.AdminService.UpdateTopic:output_type -> malachi.v1.UpdateTopicResponse
-	29,  // 153: malachi.v1.AdminService.DeleteTopic:output_type -> malachi.v1.DeleteTopicResponse
-	31,  // 154: malachi.v1.AdminService.ListDeletedTopics:output_type -> malachi.v1.ListDeletedTopicsResponse
-	34,  // 155: malachi.v1.AdminService.UndeleteTopic:output_type -> malachi.v1.UndeleteTopicResponse
-	36,  // 156: malachi.v1.AdminService.RollTopic:output_type -> malachi.v1.RollTopicResponse
-	38,  // 157: malachi.v1.AdminService.TrimTopic:output_type -> malachi.v1.TrimTopicResponse
-	40,  // 158: malachi.v1.AdminService.ListSegments:output_type -> malachi.v1.ListSegmentsResponse
-	54,  // 159: malachi.v1.AdminService.ListBlockedRanges:output_type -> malachi.v1.ListBlockedRangesResponse
-	43,  // 160: malachi.v1.AdminService.GetClusterStatus:output_type -> malachi.v1.GetClusterStatusResponse
-	61,  // 161: malachi.v1.AdminService.ListPolicies:output_type -> malachi.v1.ListPoliciesResponse
-	63,  // 162: malachi.v1.AdminService.CreatePolicy:output_type -> malachi.v1.CreatePolicyResponse
-	65,  // 163: malachi.v1.AdminService.DescribePolicy:output_type -> malachi.v1.DescribePolicyResponse
-	67,  // 164: malachi.v1.AdminService.UpdatePolicy:output_type -> malachi.v1.UpdatePolicyResponse
-	69,  // 165: malachi.v1.AdminService.DeletePolicy:output_type -> malachi.v1.DeletePolicyResponse
-	71,  // 166: malachi.v1.AdminService.PreviewPolicy:output_type -> malachi.v1.PreviewPolicyResponse
-	78,  // 167: malachi.v1.AdminService.SetBrokerState:output_type -> malachi.v1.SetBrokerStateResponse
-	80,  // 168: malachi.v1.AdminService.ClearFailed:output_type -> malachi.v1.ClearFailedResponse
-	82,  // 169: malachi.v1.AdminService.ResolveSegment:output_type -> malachi.v1.ResolveSegmentResponse
-	22,  // 170: malachi.v1.AdminService.SplitRange:output_type -> malachi.v1.SplitRangeResponse
-	24,  // 171: malachi.v1.AdminService.MergeRanges:output_type -> malachi.v1.MergeRangesResponse
-	85,  // 172: malachi.v1.AdminService.RaiseLevel:output_type -> malachi.v1.RaiseLevelResponse
-	121, // 173: malachi.v1.AdminService.ListVnodes:output_type -> malachi.v1.ListVnodesResponse
-	122, // 174: malachi.v1.AdminService.SplitVnode:output_type -> malachi.v1.SplitVnodeResponse
-	123, // 175: malachi.v1.AdminService.AddVnode:output_type -> malachi.v1.AddVnodeResponse
-	124, // 176: malachi.v1.AdminService.CancelVnodeSplit:output_type -> malachi.v1.CancelVnodeSplitResponse
-	125, // 177: malachi.v1.AdminService.GetTieringStatus:output_type -> malachi.v1.GetTieringStatusResponse
-	126, // 178: malachi.v1.AdminService.SetTieringPaused:output_type -> malachi.v1.SetTieringPausedResponse
-	127, // 179: malachi.v1.AdminService.ReclaimBucket:output_type -> malachi.v1.ReclaimBucketResponse
-	128, // 180: malachi.v1.AdminService.MoveBucket:output_type -> malachi.v1.MoveBucketResponse
-	129, // 181: malachi.v1.AdminService.FlushTopic:output_type -> malachi.v1.FlushTopicResponse
-	130, // 182: malachi.v1.AdminService.FlushMetadata:output_type -> malachi.v1.FlushMetadataResponse
-	131, // 183: malachi.v1.AdminService.SweepBuckets:output_type -> malachi.v1.SweepBucketsResponse
-	132, // 184: malachi.v1.AdminService.PlanRestore:output_type -> malachi.v1.PlanRestoreResponse
-	133, // 185: malachi.v1.AdminService.RestorePolicies:output_type -> malachi.v1.RestorePoliciesResponse
-	134, // 186: malachi.v1.AdminService.RestoreTopic:output_type -> malachi.v1.RestoreTopicResponse
-	135, // 187: malachi.v1.AdminService.AdoptTopic:output_type -> malachi.v1.AdoptTopicResponse
-	146, // [146:188] is the sub-list for method output_type
-	104, // [104:146] is the sub-list for method input_type
-	104, // [104:104] is the sub-list for extension type_name
-	104, // [104:104] is the sub-list for extension extendee
-	0,   // [0:104] is the sub-list for field type_name
+	47,  // 57: malachi.v1.ClusterHealth.causes:type_name -> malachi.v1.HealthCause
+	45,  // 58: malachi.v1.ClusterHealth.refusals:type_name -> malachi.v1.RefusedCalls
+	46,  // 59: malachi.v1.ClusterHealth.lagging_groups:type_name -> malachi.v1.GroupBacklog
+	46,  // 60: malachi.v1.ClusterHealth.stopped_groups:type_name -> malachi.v1.GroupBacklog
+	50,  // 61: malachi.v1.Redundancy.improvable:type_name -> malachi.v1.RedundancyCounts
+	49,  // 62: malachi.v1.Redundancy.brokers:type_name -> malachi.v1.FailureImpact
+	49,  // 63: malachi.v1.Redundancy.zones:type_name -> malachi.v1.FailureImpact
+	50,  // 64: malachi.v1.FailureImpact.stops:type_name -> malachi.v1.RedundancyCounts
+	102, // 65: malachi.v1.Broker.absent:type_name -> google.protobuf.Duration
+	95,  // 66: malachi.v1.Broker.addresses:type_name -> malachi.v1.Broker.AddressesEntry
+	96,  // 67: malachi.v1.Broker.attributes:type_name -> malachi.v1.Broker.AttributesEntry
+	100, // 68: malachi.v1.ListBlockedRangesRequest.page:type_name -> malachi.v1.PageRequest
+	54,  // 69: malachi.v1.ListBlockedRangesResponse.ranges:type_name -> malachi.v1.BlockedRange
+	102, // 70: malachi.v1.PolicySettings.segment_max_age:type_name -> google.protobuf.Duration
+	58,  // 71: malachi.v1.PolicySettings.retention_max_age:type_name -> malachi.v1.MaxAge
+	59,  // 72: malachi.v1.PolicySettings.retention_max_bytes:type_name -> malachi.v1.MaxBytes
+	102, // 73: malachi.v1.PolicySettings.tiering_delay:type_name -> google.protobuf.Duration
+	58,  // 74: malachi.v1.PolicySettings.local_retention_max_age:type_name -> malachi.v1.MaxAge
+	59,  // 75: malachi.v1.PolicySettings.local_retention_max_bytes:type_name -> malachi.v1.MaxBytes
+	59,  // 76: malachi.v1.PolicySettings.split_bytes_per_second:type_name -> malachi.v1.MaxBytes
+	60,  // 77: malachi.v1.PolicySettings.split_records_per_second:type_name -> malachi.v1.MaxCount
+	58,  // 78: malachi.v1.PolicySettings.group_max_idle:type_name -> malachi.v1.MaxAge
+	58,  // 79: malachi.v1.PolicySettings.tombstone_retention:type_name -> malachi.v1.MaxAge
+	102, // 80: malachi.v1.MaxAge.max:type_name -> google.protobuf.Duration
+	57,  // 81: malachi.v1.Policy.settings:type_name -> malachi.v1.PolicySettings
+	57,  // 82: malachi.v1.Policy.effective:type_name -> malachi.v1.PolicySettings
+	97,  // 83: malachi.v1.Policy.origins:type_name -> malachi.v1.Policy.OriginsEntry
+	100, // 84: malachi.v1.ListPoliciesRequest.page:type_name -> malachi.v1.PageRequest
+	61,  // 85: malachi.v1.ListPoliciesResponse.policies:type_name -> malachi.v1.Policy
+	57,  // 86: malachi.v1.CreatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	61,  // 87: malachi.v1.CreatePolicyResponse.policy:type_name -> malachi.v1.Policy
+	74,  // 88: malachi.v1.CreatePolicyResponse.reductions:type_name -> malachi.v1.Reductions
+	61,  // 89: malachi.v1.DescribePolicyResponse.policy:type_name -> malachi.v1.Policy
+	57,  // 90: malachi.v1.UpdatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	61,  // 91: malachi.v1.UpdatePolicyResponse.policy:type_name -> malachi.v1.Policy
+	74,  // 92: malachi.v1.UpdatePolicyResponse.reductions:type_name -> malachi.v1.Reductions
+	57,  // 93: malachi.v1.PreviewPolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	100, // 94: malachi.v1.PreviewPolicyRequest.page:type_name -> malachi.v1.PageRequest
+	72,  // 95: malachi.v1.PreviewPolicyRequest.assume:type_name -> malachi.v1.PreviewPolicyRequest
+	76,  // 96: malachi.v1.PreviewPolicyResponse.topics:type_name -> malachi.v1.PolicyEffect
+	74,  // 97: malachi.v1.PreviewPolicyResponse.reductions:type_name -> malachi.v1.Reductions
+	75,  // 98: malachi.v1.Reductions.topics:type_name -> malachi.v1.Reduction
+	98,  // 99: malachi.v1.Reduction.hold_end_time:type_name -> google.protobuf.Timestamp
+	78,  // 100: malachi.v1.PolicyEffect.deleted:type_name -> malachi.v1.SegmentSum
+	78,  // 101: malachi.v1.PolicyEffect.uploaded:type_name -> malachi.v1.SegmentSum
+	78,  // 102: malachi.v1.PolicyEffect.evicted:type_name -> malachi.v1.SegmentSum
+	77,  // 103: malachi.v1.PolicyEffect.compaction:type_name -> malachi.v1.CompactionEstimate
+	52,  // 104: malachi.v1.SetBrokerStateResponse.broker:type_name -> malachi.v1.Broker
+	41,  // 105: malachi.v1.ResolveSegmentResponse.segment:type_name -> malachi.v1.Segment
+	85,  // 106: malachi.v1.ResolveSegmentResponse.copies:type_name -> malachi.v1.SegmentCopy
+	5,   // 107: malachi.v1.AdminService.CreateTopic:input_type -> malachi.v1.CreateTopicRequest
+	7,   // 108: malachi.v1.AdminService.ListTopics:input_type -> malachi.v1.ListTopicsRequest
+	9,   // 109: malachi.v1.AdminService.DescribeTopic:input_type -> malachi.v1.DescribeTopicRequest
+	14,  // 110: malachi.v1.AdminService.GetTopicStats:input_type -> malachi.v1.GetTopicStatsRequest
+	17,  // 111: malachi.v1.AdminService.GetClusterStats:input_type -> malachi.v1.GetClusterStatsRequest
+	106, // 112: malachi.v1.AdminService.GetStorageMap:input_type -> malachi.v1.GetStorageMapRequest
+	25,  // 113: malachi.v1.AdminService.UpdateTopic:input_type -> malachi.v1.UpdateTopicRequest
+	28,  // 114: malachi.v1.AdminService.DeleteTopic:input_type -> malachi.v1.DeleteTopicRequest
+	30,  // 115: malachi.v1.AdminService.ListDeletedTopics:input_type -> malachi.v1.ListDeletedTopicsRequest
+	33,  // 116: malachi.v1.AdminService.UndeleteTopic:input_type -> malachi.v1.UndeleteTopicRequest
+	35,  // 117: malachi.v1.AdminService.RollTopic:input_type -> malachi.v1.RollTopicRequest
+	37,  // 118: malachi.v1.AdminService.TrimTopic:input_type -> malachi.v1.TrimTopicRequest
+	39,  // 119: malachi.v1.AdminService.ListSegments:input_type -> malachi.v1.ListSegmentsRequest
+	55,  // 120: malachi.v1.AdminService.ListBlockedRanges:input_type -> malachi.v1.ListBlockedRangesRequest
+	42,  // 121: malachi.v1.AdminService.GetClusterStatus:input_type -> malachi.v1.GetClusterStatusRequest
+	62,  // 122: malachi.v1.AdminService.ListPolicies:input_type -> malachi.v1.ListPoliciesRequest
+	64,  // 123: malachi.v1.AdminService.CreatePolicy:input_type -> malachi.v1.CreatePolicyRequest
+	66,  // 124: malachi.v1.AdminService.DescribePolicy:input_type -> malachi.v1.DescribePolicyRequest
+	68,  // 125: malachi.v1.AdminService.UpdatePolicy:input_type -> malachi.v1.UpdatePolicyRequest
+	70,  // 126: malachi.v1.AdminService.DeletePolicy:input_type -> malachi.v1.DeletePolicyRequest
+	72,  // 127: malachi.v1.AdminService.PreviewPolicy:input_type -> malachi.v1.PreviewPolicyRequest
+	79,  // 128: malachi.v1.AdminService.SetBrokerState:input_type -> malachi.v1.SetBrokerStateRequest
+	81,  // 129: malachi.v1.AdminService.ClearFailed:input_type -> malachi.v1.ClearFailedRequest
+	83,  // 130: malachi.v1.AdminService.ResolveSegment:input_type -> malachi.v1.ResolveSegmentRequest
+	21,  // 131: malachi.v1.AdminService.SplitRange:input_type -> malachi.v1.SplitRangeRequest
+	23,  // 132: malachi.v1.AdminService.MergeRanges:input_type -> malachi.v1.MergeRangesRequest
+	86,  // 133: malachi.v1.AdminService.RaiseLevel:input_type -> malachi.v1.RaiseLevelRequest
+	107, // 134: malachi.v1.AdminService.ListVnodes:input_type -> malachi.v1.ListVnodesRequest
+	108, // 135: malachi.v1.AdminService.SplitVnode:input_type -> malachi.v1.SplitVnodeRequest
+	109, // 136: malachi.v1.AdminService.AddVnode:input_type -> malachi.v1.AddVnodeRequest
+	110, // 137: malachi.v1.AdminService.CancelVnodeSplit:input_type -> malachi.v1.CancelVnodeSplitRequest
+	111, // 138: malachi.v1.AdminService.GetTieringStatus:input_type -> malachi.v1.GetTieringStatusRequest
+	112, // 139: malachi.v1.AdminService.SetTieringPaused:input_type -> malachi.v1.SetTieringPausedRequest
+	113, // 140: malachi.v1.AdminService.ReclaimBucket:input_type -> malachi.v1.ReclaimBucketRequest
+	114, // 141: malachi.v1.AdminService.MoveBucket:input_type -> malachi.v1.MoveBucketRequest
+	115, // 142: malachi.v1.AdminService.FlushTopic:input_type -> malachi.v1.FlushTopicRequest
+	116, // 143: malachi.v1.AdminService.FlushMetadata:input_type -> malachi.v1.FlushMetadataRequest
+	117, // 144: malachi.v1.AdminService.SweepBuckets:input_type -> malachi.v1.SweepBucketsRequest
+	118, // 145: malachi.v1.AdminService.PlanRestore:input_type -> malachi.v1.PlanRestoreRequest
+	119, // 146: malachi.v1.AdminService.RestorePolicies:input_type -> malachi.v1.RestorePoliciesRequest
+	120, // 147: malachi.v1.AdminService.RestoreTopic:input_type -> malachi.v1.RestoreTopicRequest
+	121, // 148: malachi.v1.AdminService.AdoptTopic:input_type -> malachi.v1.AdoptTopicRequest
+	6,   // 149: malachi.v1.AdminService.CreateTopic:output_type -> malachi.v1.CreateTopicResponse
+	8,   // 150: malachi.v1.AdminService.ListTopics:output_type -> malachi.v1.ListTopicsResponse
+	10,  // 151: malachi.v1.AdminService.DescribeTopic:output_type -> malachi.v1.DescribeTopicResponse
+	15,  // 152: malachi.v1.AdminService.GetTopicStats:output_type -> malachi.v1.GetTopicStatsResponse
+	18,  // 153: malachi.v1.AdminService.GetClusterStats:output_type -> malachi.v1.GetClusterStatsResponse
+	122, // 154: malachi.v1.AdminService.GetStorageMap:output_type -> malachi.v1.GetStorageMapResponse
+	27,  // 155: malachi.v1.AdminService.UpdateTopic:output_type -> malachi.v1.UpdateTopicResponse
+	29,  // 156: malachi.v1.AdminService.DeleteTopic:output_type -> malachi.v1.DeleteTopicResponse
+	31,  // 157: malachi.v1.AdminService.ListDeletedTopics:output_type -> malachi.v1.ListDeletedTopicsResponse
+	34,  // 158: malachi.v1.AdminService.UndeleteTopic:output_type -> malachi.v1.UndeleteTopicResponse
+	36,  // 159: malachi.v1.AdminService.RollTopic:output_type -> malachi.v1.RollTopicResponse
+	38,  // 160: malachi.v1.AdminService.TrimTopic:output_type -> malachi.v1.TrimTopicResponse
+	40,  // 161: malachi.v1.AdminService.ListSegments:output_type -> malachi.v1.ListSegmentsResponse
+	56,  // 162: malachi.v1.AdminService.ListBlockedRanges:output_type -> malachi.v1.ListBlockedRangesResponse
+	43,  // 163: malachi.v1.AdminService.GetClusterStatus:output_type -> malachi.v1.GetClusterStatusResponse
+	63,  // 164: malachi.v1.AdminService.ListPolicies:output_type -> malachi.v1.ListPoliciesResponse
+	65,  // 165: malachi.v1.AdminService.CreatePolicy:output_type -> malachi.v1.CreatePolicyResponse
+	67,  // 166: malachi.v1.AdminService.DescribePolicy:output_type -> malachi.v1.DescribePolicyResponse
+	69,  // 167: malachi.v1.AdminService.UpdatePolicy:output_type -> malachi.v1.UpdatePolicyResponse
+	71,  // 168: malachi.v1.AdminService.DeletePolicy:output_type -> malachi.v1.DeletePolicyResponse
+	73,  // 169: malachi.v1.AdminService.PreviewPolicy:output_type -> malachi.v1.PreviewPolicyResponse
+	80,  // 170: malachi.v1.AdminService.SetBrokerState:output_type -> malachi.v1.SetBrokerStateResponse
+	82,  // 171: malachi.v1.AdminService.ClearFailed:output_type -> malachi.v1.ClearFailedResponse
+	84,  // 172: malachi.v1.AdminService.ResolveSegment:output_type -> malachi.v1.ResolveSegmentResponse
+	22,  // 173: malachi.v1.AdminService.SplitRange:output_type -> malachi.v1.SplitRangeResponse
+	24,  // 174: malachi.v1.AdminService.MergeRanges:output_type -> malachi.v1.MergeRangesResponse
+	87,  // 175: malachi.v1.AdminService.RaiseLevel:output_type -> malachi.v1.RaiseLevelResponse
+	123, // 176: malachi.v1.AdminService.ListVnodes:output_type -> malachi.v1.ListVnodesResponse
+	124, // 177: malachi.v1.AdminService.SplitVnode:output_type -> malachi.v1.SplitVnodeResponse
+	125, // 178: malachi.v1.AdminService.AddVnode:output_type -> malachi.v1.AddVnodeResponse
+	126, // 179: malachi.v1.AdminService.CancelVnodeSplit:output_type -> malachi.v1.CancelVnodeSplitResponse
+	127, // 180: malachi.v1.AdminService.GetTieringStatus:output_type -> malachi.v1.GetTieringStatusResponse
+	128, // 181: malachi.v1.AdminService.SetTieringPaused:output_type -> malachi.v1.SetTieringPausedResponse
+	129, // 182: malachi.v1.AdminService.ReclaimBucket:output_type -> malachi.v1.ReclaimBucketResponse
+	130, // 183: malachi.v1.AdminService.MoveBucket:output_type -> malachi.v1.MoveBucketResponse
+	131, // 184: malachi.v1.AdminService.FlushTopic:output_type -> malachi.v1.FlushTopicResponse
+	132, // 185: malachi.v1.AdminService.FlushMetadata:output_type -> malachi.v1.FlushMetadataResponse
+	133, // 186: malachi.v1.AdminService.SweepBuckets:output_type -> malachi.v1.SweepBucketsResponse
+	134, // 187: malachi.v1.AdminService.PlanRestore:output_type -> malachi.v1.PlanRestoreResponse
+	135, // 188: malachi.v1.AdminService.RestorePolicies:output_type -> malachi.v1.RestorePoliciesResponse
+	136, // 189: malachi.v1.AdminService.RestoreTopic:output_type -> malachi.v1.RestoreTopicResponse
+	137, // 190: malachi.v1.AdminService.AdoptTopic:output_type -> malachi.v1.AdoptTopicResponse
+	149, // [149:191] is the sub-list for method output_type
+	107, // [107:149] is the sub-list for method input_type
+	107, // [107:107] is the sub-list for extension type_name
+	107, // [107:107] is the sub-list for extension extendee
+	0,   // [0:107] is the sub-list for field type_name
 }
 
 func init() { file_malachi_v1_admin_proto_init() }
@@ -7438,29 +7723,29 @@ func file_malachi_v1_admin_proto_init() {
 	file_malachi_v1_admin_proto_msgTypes[16].OneofWrappers = []any{}
 	file_malachi_v1_admin_proto_msgTypes[21].OneofWrappers = []any{}
 	file_malachi_v1_admin_proto_msgTypes[37].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[51].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[52].OneofWrappers = []any{
+	file_malachi_v1_admin_proto_msgTypes[53].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[54].OneofWrappers = []any{
 		(*MaxAge_Off)(nil),
 		(*MaxAge_Max)(nil),
 	}
-	file_malachi_v1_admin_proto_msgTypes[53].OneofWrappers = []any{
+	file_malachi_v1_admin_proto_msgTypes[55].OneofWrappers = []any{
 		(*MaxBytes_Off)(nil),
 		(*MaxBytes_Max)(nil),
 	}
-	file_malachi_v1_admin_proto_msgTypes[54].OneofWrappers = []any{
+	file_malachi_v1_admin_proto_msgTypes[56].OneofWrappers = []any{
 		(*MaxCount_Off)(nil),
 		(*MaxCount_Max)(nil),
 	}
-	file_malachi_v1_admin_proto_msgTypes[77].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[78].OneofWrappers = []any{}
 	file_malachi_v1_admin_proto_msgTypes[79].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[80].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[81].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_v1_admin_proto_rawDesc), len(file_malachi_v1_admin_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   92,
+			NumMessages:   94,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

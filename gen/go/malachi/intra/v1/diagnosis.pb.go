@@ -7,6 +7,7 @@
 package intrav1
 
 import (
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 	reflect "reflect"
@@ -167,8 +168,13 @@ type ExamineResponse struct {
 	StopPhase StopPhase `protobuf:"varint,60,opt,name=stop_phase,json=stopPhase,proto3,enum=malachi.internal.v1.StopPhase" json:"stop_phase,omitempty"`
 	// Why the broker is waiting to stop, if it is.
 	StopWaitReason string `protobuf:"bytes,61,opt,name=stop_wait_reason,json=stopWaitReason,proto3" json:"stop_wait_reason,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// The broker's share of the fields about clients in ClusterHealth.
+	RefusedCalls  uint64             `protobuf:"varint,70,opt,name=refused_calls,json=refusedCalls,proto3" json:"refused_calls,omitempty"`
+	RefusedWrites uint64             `protobuf:"varint,71,opt,name=refused_writes,json=refusedWrites,proto3" json:"refused_writes,omitempty"`
+	Refusals      []*v1.RefusedCalls `protobuf:"bytes,72,rep,name=refusals,proto3" json:"refusals,omitempty"`
+	Backlogs      []*v1.GroupBacklog `protobuf:"bytes,73,rep,name=backlogs,proto3" json:"backlogs,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ExamineResponse) Reset() {
@@ -374,6 +380,34 @@ func (x *ExamineResponse) GetStopWaitReason() string {
 		return x.StopWaitReason
 	}
 	return ""
+}
+
+func (x *ExamineResponse) GetRefusedCalls() uint64 {
+	if x != nil {
+		return x.RefusedCalls
+	}
+	return 0
+}
+
+func (x *ExamineResponse) GetRefusedWrites() uint64 {
+	if x != nil {
+		return x.RefusedWrites
+	}
+	return 0
+}
+
+func (x *ExamineResponse) GetRefusals() []*v1.RefusedCalls {
+	if x != nil {
+		return x.Refusals
+	}
+	return nil
+}
+
+func (x *ExamineResponse) GetBacklogs() []*v1.GroupBacklog {
+	if x != nil {
+		return x.Backlogs
+	}
+	return nil
 }
 
 // A background job that has panicked recently.
@@ -818,9 +852,9 @@ var File_malachi_internal_v1_diagnosis_proto protoreflect.FileDescriptor
 
 const file_malachi_internal_v1_diagnosis_proto_rawDesc = "" +
 	"\n" +
-	"#malachi/internal/v1/diagnosis.proto\x12\x13malachi.internal.v1\"+\n" +
+	"#malachi/internal/v1/diagnosis.proto\x12\x13malachi.internal.v1\x1a\x16malachi/v1/admin.proto\"+\n" +
 	"\x0eExamineRequest\x12\x19\n" +
-	"\bfor_stop\x18\x01 \x01(\bR\aforStop\"\xab\v\n" +
+	"\bfor_stop\x18\x01 \x01(\bR\aforStop\"\xe3\f\n" +
 	"\x0fExamineResponse\x12\x1b\n" +
 	"\tnot_ready\x18\x01 \x01(\tR\bnotReady\x12\x1f\n" +
 	"\vclock_fault\x18\x02 \x01(\tR\n" +
@@ -852,7 +886,11 @@ const file_malachi_internal_v1_diagnosis_proto_rawDesc = "" +
 	"\x11repair_left_bytes\x185 \x01(\x04R\x0frepairLeftBytes\x12=\n" +
 	"\n" +
 	"stop_phase\x18< \x01(\x0e2\x1e.malachi.internal.v1.StopPhaseR\tstopPhase\x12(\n" +
-	"\x10stop_wait_reason\x18= \x01(\tR\x0estopWaitReason\x1a?\n" +
+	"\x10stop_wait_reason\x18= \x01(\tR\x0estopWaitReason\x12#\n" +
+	"\rrefused_calls\x18F \x01(\x04R\frefusedCalls\x12%\n" +
+	"\x0erefused_writes\x18G \x01(\x04R\rrefusedWrites\x124\n" +
+	"\brefusals\x18H \x03(\v2\x18.malachi.v1.RefusedCallsR\brefusals\x124\n" +
+	"\bbacklogs\x18I \x03(\v2\x18.malachi.v1.GroupBacklogR\bbacklogs\x1a?\n" +
 	"\x11BucketFaultsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x14\n" +
@@ -925,23 +963,27 @@ var file_malachi_internal_v1_diagnosis_proto_goTypes = []any{
 	(*LaggingGroup)(nil),       // 7: malachi.internal.v1.LaggingGroup
 	(*MinuteCounts)(nil),       // 8: malachi.internal.v1.MinuteCounts
 	nil,                        // 9: malachi.internal.v1.ExamineResponse.BucketFaultsEntry
+	(*v1.RefusedCalls)(nil),    // 10: malachi.v1.RefusedCalls
+	(*v1.GroupBacklog)(nil),    // 11: malachi.v1.GroupBacklog
 }
 var file_malachi_internal_v1_diagnosis_proto_depIdxs = []int32{
-	9, // 0: malachi.internal.v1.ExamineResponse.bucket_faults:type_name -> malachi.internal.v1.ExamineResponse.BucketFaultsEntry
-	7, // 1: malachi.internal.v1.ExamineResponse.groups:type_name -> malachi.internal.v1.LaggingGroup
-	8, // 2: malachi.internal.v1.ExamineResponse.minutes:type_name -> malachi.internal.v1.MinuteCounts
-	6, // 3: malachi.internal.v1.ExamineResponse.compaction:type_name -> malachi.internal.v1.CompactionBacklog
-	3, // 4: malachi.internal.v1.ExamineResponse.panicked_jobs:type_name -> malachi.internal.v1.PanickedJob
-	4, // 5: malachi.internal.v1.ExamineResponse.exhausted_budgets:type_name -> malachi.internal.v1.ExhaustedBudget
-	5, // 6: malachi.internal.v1.ExamineResponse.refused_connections:type_name -> malachi.internal.v1.RefusedConnections
-	0, // 7: malachi.internal.v1.ExamineResponse.stop_phase:type_name -> malachi.internal.v1.StopPhase
-	1, // 8: malachi.internal.v1.DiagnosisService.Examine:input_type -> malachi.internal.v1.ExamineRequest
-	2, // 9: malachi.internal.v1.DiagnosisService.Examine:output_type -> malachi.internal.v1.ExamineResponse
-	9, // [9:10] is the sub-list for method output_type
-	8, // [8:9] is the sub-list for method input_type
-	8, // [8:8] is the sub-list for extension type_name
-	8, // [8:8] is the sub-list for extension extendee
-	0, // [0:8] is the sub-list for field type_name
+	9,  // 0: malachi.internal.v1.ExamineResponse.bucket_faults:type_name -> malachi.internal.v1.ExamineResponse.BucketFaultsEntry
+	7,  // 1: malachi.internal.v1.ExamineResponse.groups:type_name -> malachi.internal.v1.LaggingGroup
+	8,  // 2: malachi.internal.v1.ExamineResponse.minutes:type_name -> malachi.internal.v1.MinuteCounts
+	6,  // 3: malachi.internal.v1.ExamineResponse.compaction:type_name -> malachi.internal.v1.CompactionBacklog
+	3,  // 4: malachi.internal.v1.ExamineResponse.panicked_jobs:type_name -> malachi.internal.v1.PanickedJob
+	4,  // 5: malachi.internal.v1.ExamineResponse.exhausted_budgets:type_name -> malachi.internal.v1.ExhaustedBudget
+	5,  // 6: malachi.internal.v1.ExamineResponse.refused_connections:type_name -> malachi.internal.v1.RefusedConnections
+	0,  // 7: malachi.internal.v1.ExamineResponse.stop_phase:type_name -> malachi.internal.v1.StopPhase
+	10, // 8: malachi.internal.v1.ExamineResponse.refusals:type_name -> malachi.v1.RefusedCalls
+	11, // 9: malachi.internal.v1.ExamineResponse.backlogs:type_name -> malachi.v1.GroupBacklog
+	1,  // 10: malachi.internal.v1.DiagnosisService.Examine:input_type -> malachi.internal.v1.ExamineRequest
+	2,  // 11: malachi.internal.v1.DiagnosisService.Examine:output_type -> malachi.internal.v1.ExamineResponse
+	11, // [11:12] is the sub-list for method output_type
+	10, // [10:11] is the sub-list for method input_type
+	10, // [10:10] is the sub-list for extension type_name
+	10, // [10:10] is the sub-list for extension extendee
+	0,  // [0:10] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_diagnosis_proto_init() }
