@@ -38,7 +38,7 @@ func (k feedKeys) toFilter() *v1.Filter {
 
 func (r *run) pickFeedKeys() feedKeys {
 	if r.isOneIn(2) {
-		return feedKeys{key: r.choose("k k k0"), isPrefix: true}
+		return feedKeys{key: pick(r.rng, []string{"k", "k", "k0"}), isPrefix: true}
 	}
 	return feedKeys{key: pick(r.rng, keys)}
 }
@@ -160,6 +160,12 @@ func streamPages(
 func (r *run) readFeed(t *model.Topic, reader model.Reader, cursor string) (compare func(scan model.Read)) {
 	if t.Name == "busy" { // it has no tail
 		return func(model.Read) {}
+	}
+	if cursor != "" { // only the SDK accepts a cursor within a page
+		consumer, err := r.client.Consume(t.Name, client.ConsumeConfig{From: client.Cursor(cursor)})
+		r.must(err)
+		cursor, err = consumer.PortableCursor(r.newContext())
+		r.must(err)
 	}
 	followed, dial := r.pickFeedKeys(), r.newFeedDialer()
 	feed := model.Read{Reader: reader, Selects: followed.selects}

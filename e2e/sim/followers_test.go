@@ -82,6 +82,8 @@ func (r *run) follow(s step) string {
 	case "kafka":
 		r.followWithKafka(f)
 		read = func() model.Read { return model.Read{Reader: model.KafkaFollower, Records: f.listSeen()} }
+	case "feed":
+		read = r.followAsFeed(f)
 	case "pipeline":
 		read = r.followWithPipeline(f)
 	}

@@ -50,10 +50,12 @@ func (r *run) checkTopic(t *model.Topic) {
 		r.compare(t, read)
 		reads = append(reads, read)
 	}
+	compareFeed := r.readFeed(t, model.Feed, "")
 	found := model.Read{Reader: model.Search}
 	r.must(r.collect(&found, r.client.Search(r.newContext(), t.Name, client.SearchConfig{}), 0))
 	slices.Reverse(found.Records)
 	compare(found)
+	compareFeed(found)
 	for _, key := range keys {
 		history := model.Read{Reader: model.History, Selects: func(other string) bool { return other == key }}
 		r.must(r.collect(&history, r.client.History(r.newContext(), t.Name, []byte(key), client.HistoryConfig{}), 0))
@@ -224,9 +226,11 @@ func (r *run) resumeCursor(s step) string {
 	if r.cursors[t] != "" {
 		cfg.From = client.Cursor(r.cursors[t])
 	}
+	compareFeed := r.readFeed(t, model.Cursor, r.cursors[t])
 	cursor, err := r.readFrom(t.Name, &read, cfg, number(s[2]))
 	r.must(err)
 	r.compare(t, read)
+	compareFeed(read)
 	t.Commit(read, true)
 	r.cursors[t] = cursor
 	return ""

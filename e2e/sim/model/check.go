@@ -13,6 +13,7 @@ type Reader string
 const (
 	Consumer    Reader = "consumer"
 	Search      Reader = "search"
+	Feed        Reader = "feed"
 	History     Reader = "history"
 	Copy        Reader = "restored copy"
 	EarlierCopy Reader = "copy that was restored during other steps"
@@ -148,6 +149,23 @@ func (t *Topic) Check(read Read) error {
 		}
 	}
 	return nil
+}
+
+// CheckFeed checks the records and the gaps of a feed, without moving the position of its reader.
+// CheckAgreement finds the records that it has skipped.
+func (t *Topic) CheckFeed(feed Read) error {
+	t.permitRemovals()
+	for _, s := range feed.Records {
+		if !feed.Selects(s.Key) {
+			return Violate("returned", "a feed of %s returns record %d, of the other key %s", t.Name, s.ID, s.Key)
+		}
+	}
+	returned, err := t.checkReturned(feed)
+	if err != nil {
+		return err
+	}
+	feed.Reader = Feed
+	return t.checkGaps(feed, returned)
 }
 
 func (read Read) hasMarker(key string) bool {
