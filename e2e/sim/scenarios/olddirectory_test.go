@@ -128,3 +128,23 @@ func TestSalvageWarnsOfChangesThatItCannotCompare(t *testing.T) {
 		}
 	})
 }
+
+func TestSalvageRestoresTheSettingsOfAnOnlyBroker(t *testing.T) {
+	simulate(t, setup{brokers: 1}, func(f *fixture) {
+		b := f.Brokers()[0]
+		f.run("topic", "create", topic, "--kafka-partitions", "3")
+		f.writeFillers(1)
+		b.Stop()
+		dir := f.exportDataDir(b)
+		f.start(b)
+		f.run("topic", "delete", topic, "--yes")
+		f.Sleep(time.Minute) // the name becomes free
+		f.run("cluster", "salvage", dir)
+		for _, name := range []string{topic, topic + "-salvaged"} {
+			restored := call(f, f.admin().DescribeTopic, &v1.DescribeTopicRequest{Name: name}).GetTopic()
+			if restored.GetKafkaPartitions() != 3 {
+				f.t.Errorf("want three partitions: %v", restored)
+			}
+		}
+	})
+}

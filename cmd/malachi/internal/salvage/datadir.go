@@ -14,6 +14,8 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/transaction"
+	"github.com/malachilog/malachi/services/admin"
+	"github.com/malachilog/malachi/services/controlplane/recovery"
 	"github.com/malachilog/malachi/services/segments/repair/salvage"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
@@ -64,6 +66,9 @@ func (c *content) addDataDir(dir string) error {
 	if markerErr == nil {
 		c.brokers = append(c.brokers, marker.Broker)
 	}
+	if err := c.addMetadataCopy(files); err != nil {
+		c.addDamage(dir, fmt.Errorf("%w: the settings and schemas are not restored: %w", exit.ErrCheck, err))
+	}
 	err = layout.Walk(files, func(id storage.SegmentID) {
 		path := filepath.Join(dir, layout.FileName(id))
 		if h, err := readHeader(path); err != nil {
@@ -77,6 +82,25 @@ func (c *content) addDataDir(dir string) error {
 	}
 	if saved := filepath.Join(dir, salvage.DirName); isDir(saved) {
 		return c.addSalvageDir(saved)
+	}
+	return nil
+}
+
+// addMetadataCopy adds the policies, topics and schemas of a cluster's only broker.
+func (c *content) addMetadataCopy(files vfs.FS) error {
+	if _, err := files.Stat(recovery.CopyFile); vfs.IsNotExist(err) {
+		return nil
+	}
+	saved, err := recovery.LoadCopy(files)
+	if err != nil {
+		return err
+	}
+	c.addPolicies(admin.ListPoliciesOf(saved.Root))
+	for _, view := range saved.Vnodes {
+		c.addTopics(admin.ListTopicsOf(view))
+		if view.Schemas().Version() > 0 {
+			c.schemas = append(c.schemas, view.Schemas())
+		}
 	}
 	return nil
 }

@@ -137,11 +137,25 @@ func (c *content) addFile(path string) error {
 	if err != nil {
 		return fmt.Errorf("%w: %w", exit.ErrCheck, err)
 	}
+	c.addPolicies(&policies)
+	c.addTopics(&topics)
+	if len(users.GetUsers()) > 0 {
+		c.userFiles = append(c.userFiles, path)
+	}
+	return nil
+}
+
+// addPolicies keeps the newest version of each policy.
+func (c *content) addPolicies(policies *v1.ListPoliciesResponse) {
 	for _, p := range policies.GetPolicies() {
 		if p.GetVersion() >= c.policies[p.GetName()].GetVersion() {
 			c.policies[p.GetName()] = p
 		}
 	}
+}
+
+// addTopics keeps the newest version of each topic.
+func (c *content) addTopics(topics *v1.ListTopicsResponse) {
 	for _, t := range topics.GetTopics() {
 		old := c.topics[t.GetName()]
 		if cmp.Or(t.GetCreateTime().AsTime().Compare(old.GetCreateTime().AsTime()),
@@ -149,10 +163,6 @@ func (c *content) addFile(path string) error {
 			c.topics[t.GetName()] = t
 		}
 	}
-	if len(users.GetUsers()) > 0 {
-		c.userFiles = append(c.userFiles, path)
-	}
-	return nil
 }
 
 func (c *content) addSegment(path string, from storage.Offset) error {
