@@ -56,6 +56,9 @@ test("topics are searched, sorted, resized and deleted", async ({ ui, page, clus
   await expect(ui.rows("ranges").filter({ hasText: "active" })).toHaveCount(4);
   await ui.inspect("topic-details");
 
+  await expect(ui.button("Delete")).toHaveCount(0);
+  await page.getByRole("link", { name: "Settings" }).click();
+  await ui.inspect("topic-general-settings");
   await ui.button("Delete").click();
   await ui.confirm("sort.a", "Delete topic");
   await expect(page.getByRole("link", { name: /^sort\./ })).toHaveText(["sort.b", "sort.c"]);
@@ -82,7 +85,7 @@ test("a topic's labels and policy are changed, after a preview", async ({ ui, pa
     name: "tiny",
     settings: { retentionMaxBytes: { bound: { case: "max", value: 0n } } },
   });
-  await ui.open("/topics/rebound/details");
+  await ui.open("/topics/rebound/settings");
   await ui.fact("Labels").getByRole("button").click();
   await expect(ui.dialog.getByRole("textbox")).toHaveValue("team=a");
   await cluster.admin.updateTopic({ name: "rebound", labels: { labels: { team: "other" } } });
@@ -133,13 +136,14 @@ test("compaction needs confirmation, and is shown with erasures", async ({ ui, p
     ["a", "a", "b"].map((key) => ({ key, value: "1" })),
   );
   await cluster.admin.createPolicy({ name: "table", settings: { compaction: true } });
-  await ui.open("/topics/prices/details");
+  await ui.open("/topics/prices/settings");
   await ui.fact("Policy").getByRole("button").click();
   await ui.dialog.getByRole("combobox").selectOption("table");
   await expect(ui.rows("effects")).toContainText("1 of 3");
   await ui.confirm(topic, "Apply");
 
   await cluster.client.service(CompactionService).eraseKey({ topic, key: { form: { case: "text", value: "b" } } });
+  await ui.go("/topics/prices/details");
   await expect(ui.rows("erasures")).toContainText("complete");
   await expect(ui.fact("Copies can remain in")).toContainText("dead-letter topics");
   await ui.inspect("topic-compaction");

@@ -85,7 +85,7 @@ test("users' text stays text, and any value can be viewed and exported", async (
 
   await cluster.ensureMember("hostile", "g", markup);
   for (const [route, text] of Object.entries({
-    "/topics/hostile/details": `${markup}=${shown}`,
+    "/topics/hostile/settings": `${markup}=${shown}`,
     "/topics?q=hostile": markup,
     "/groups/hostile/g": markup,
     [`/topics/${encodeURI("<img src=x>")}`]: "<img src=x>",

@@ -130,7 +130,7 @@ test("the forms encode JSON, and a topic can require it", async ({ ui, page, clu
   const { order } = await addOrders(cluster, topic, 0);
   const submit = ui.dialog.getByRole("button", { name: "Produce" });
   const value = ui.dialog.getByLabel("Value", { exact: true });
-  await ui.open(`/topics/${topic}/details`);
+  await ui.open(`/topics/${topic}/settings`);
   await ui.fact("Schema validation").getByRole("button").click();
   await ui.dialog.getByLabel("Values").selectOption("on");
   await ui.button("Save").click();

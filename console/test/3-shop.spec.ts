@@ -290,6 +290,7 @@ test("a user with few grants is offered only those", async ({ ui, page, cluster 
   await expect(page.getByRole("navigation", { name: "Topic" }).getByRole("link")).toHaveText([
     "Records",
     "Consumer groups",
+    "Settings",
     "Details",
   ]);
   await expect(page.getByRole("button", { name: /^(Produce|Resize|Delete)$/ })).toHaveCount(0);

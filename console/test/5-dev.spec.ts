@@ -68,7 +68,7 @@ devTest("an open broker needs no sign-in, and the page follows failures and chan
   await button("Pause").click();
 
   // The topic is replaced between two of the page's requests.
-  await button("Delete").click();
+  await button("Erase key").click();
   await page.route(/DescribeTopic/, (route) => route.abort());
   await expect(page.getByText(/^Stale/)).toBeVisible();
   await admin.deleteTopic({ name: "first" });
@@ -107,8 +107,16 @@ devTest("a Kafka client's records and the lag of its group are shown", async ({ 
   await page.goto(`${url}/#/topics/orders`);
   await expect(page.getByRole("list", { name: "Records" })).toContainText("hello");
 
-  await page.goto(`${url}/#/topics/orders/details`);
-  const conversion = await page.getByText(/^malachi topic update/).innerText();
+  expect(() => kcat(["-C", "-t", "orders", "-e", "-X", "client.id=<b>billing</b>"])).toThrow();
+  await page.goto(url);
+  const refusal = page
+    .getByRole("table", { name: "refusals" })
+    .getByRole("row", { name: /ELASTIC_TOPIC/ })
+    .first();
+  await expect(refusal).toContainText("Kafka client <b>billing</b>");
+  const conversion = await refusal.getByText(/^malachi topic update/).innerText();
+  await page.goto(`${url}/#/topics/orders/settings`);
+  await expect(page.getByRole("region", { name: "General" })).toContainText(conversion);
   execFileSync(program, ["--server", url, ...conversion.split(" ").slice(1)], { stdio: "pipe" });
   expect(kcat(["-G", "billing", "-X", "auto.offset.reset=earliest", "-e", "orders"])).toBe("hello\n");
   kcat(["-P", "-t", "orders"], "a\nb\nc\n");

@@ -62,7 +62,8 @@ test("a partitioned topic shows its leaders, gains partitions, and has its setti
   await expect(ui.rows("topics").filter({ hasText: "users" })).toContainText(/Kafka.*compacted.*3 partitions/);
   await page.getByRole("link", { name: "users" }).click();
   await page.getByRole("link", { name: "Partitions" }).click();
-  await expect(ui.rows("partitions")).toContainText([kafka, kafka, kafka]);
+  await expect(ui.rows("partitions")).toContainText(["127.0.0.1", "127.0.0.1", "127.0.0.1"]);
+  await expect(ui.rows("partitions").getByTitle(kafka)).toHaveCount(3);
   await expect(ui.rows("partitions").locator("td:last-child")).toHaveText(["0", "0", /^[1-9]/]);
   await ui.inspect("topic-partitions");
   await ui.button("Add partitions").click();
@@ -120,6 +121,30 @@ test("a Kafka group has one row and one page for all its topics", async ({ ui, p
   await expect(ui.fact("Lag in records")).toHaveText(/^3(?!\d)/);
   await page.getByRole("link", { name: "All topics of the group" }).click();
   await expect(ui.fact("Topics")).toHaveText("2");
+
+  await expect(new Producer(client, "ordres").send({ value: "v" })).rejects.toThrow();
+  await ui.go("/");
+  await expect(ui.rows("backlogs").first()).toHaveText(/^billingrefundsno members3/);
+  await expect(ui.rows("refusals").filter({ hasText: "ordres" }).first()).toContainText("TOPIC_NOT_FOUND");
+  await expect(ui.fact("Refused calls")).toHaveText(/^[1-9]/);
+  await ui.inspect("overview-clients");
+});
+
+test("pinned JSON fields are columns, also after a reload", async ({ ui, page, broker: { client } }) => {
+  await expect(() => client.service(AdminService).createTopic({ name: "events", ifNotExists: true })).toPass();
+  const producer = new Producer(client, "events");
+  await producer.send({ value: "not JSON" });
+  await producer.send({
+    value: `{"source": "${"x".repeat(400)}", "type": "<b>paid</b>", "data": {"id": 9007199254740993}}`,
+  });
+  await ui.open("/topics/events");
+  await expect(ui.records).toHaveCount(2);
+  await ui.button("Columns").click();
+  for (const field of ["type", "data.id"]) await ui.dialog.getByLabel(field, { exact: true }).check();
+  await ui.inspect("choose-columns");
+  await page.reload();
+  await expect(ui.records.locator(".pinned")).toHaveText(["<b>paid</b>", "9007199254740993", "none", "none"]);
+  await ui.inspect("pinned-columns");
 });
 
 test("ACLs are listed, decide what the console offers, and are deleted", async ({ ui, page, broker }) => {

@@ -74,12 +74,7 @@ export const policiesQuery = queryOptions({
     ),
 });
 
-/** Returns a function that names a broker by its host, with the port if brokers share a host. */
+/** Returns a function that finds the name of a broker. Behind a load balancer, an older broker can omit it. */
 export function nameBrokers(brokers: readonly Broker[] = []): (id: string) => string {
-  const host = (broker: Broker): string => broker.addresses.api?.replace(/:\d+$/, "") ?? "";
-  const distinct = new Set(brokers.map(host)).size === brokers.length;
-  return (id) => {
-    const broker = brokers.find((b) => b.id === id);
-    return (broker && (distinct ? host(broker) : broker.addresses.api)) || id;
-  };
+  return (id) => brokers.find((b) => b.id === id)?.name || id;
 }

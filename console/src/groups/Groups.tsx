@@ -45,6 +45,12 @@ function nameColumn(topic: string): Column<GroupRow> {
   };
 }
 
+/** A backlog without members does not shrink, so it stands out. */
+export function Members({ count, hasBacklog }: { count: number; hasBacklog: boolean }): ReactNode {
+  if (count > 0) return plural(count, "member");
+  return hasBacklog ? <Badge tone="warn">no members</Badge> : <span className="muted">no members</span>;
+}
+
 const columns: Column<GroupRow>[] = [
   {
     header: "Lag in records",
@@ -56,12 +62,12 @@ const columns: Column<GroupRow>[] = [
   {
     header: "Members",
     sort: (g) => g.members,
-    cell: (g) =>
-      g.members > 0 ? (
-        (g.parts.length > 1 ? "≥ " : "") + plural(g.members, "member")
-      ) : (
-        <span className="muted">no members</span>
-      ),
+    cell: (g) => (
+      <>
+        {g.members > 0 && g.parts.length > 1 && "≥ "}
+        <Members count={g.members} hasBacklog={Boolean(g.lag)} />
+      </>
+    ),
   },
   {
     header: "Topic",

@@ -12,6 +12,7 @@ import { Badge, Card, Known, Page, Stat, Stats } from "../ui/elements";
 import { Loaded } from "../ui/Loaded";
 import { Table } from "../ui/Table";
 import { BrokerAction } from "./BrokerAction";
+import { Backlogs, ClientStats, Refusals } from "./Clients";
 import "./overview.css";
 import { describeTolerated } from "./redundancy";
 import { Throughput } from "./Throughput";
@@ -40,14 +41,17 @@ export function Overview(): ReactNode {
             format={formatCount}
           />
         </Stat>
-        <BucketStats tiering={tiering.isError ? undefined : tiering.data} loading={tiering.isPending} />
+        <ClientStats health={status?.health} loading={cluster.isPending} />
+        <BucketStat tiering={tiering.isError ? undefined : tiering.data} loading={tiering.isPending} />
       </Stats>
       {topics.data?.length === 0 && (
         <Card>
           <FirstRecord />
         </Card>
       )}
+      {status?.health && <Refusals health={status.health} />}
       <Throughput />
+      {status?.health && <Backlogs health={status.health} />}
       <Card title="Brokers">
         {status && <Tolerance cluster={status} />}
         <Loaded query={cluster}>{(data) => <Brokers cluster={data} />}</Loaded>
@@ -56,7 +60,7 @@ export function Overview(): ReactNode {
   );
 }
 
-function BucketStats({
+function BucketStat({
   tiering,
   loading,
 }: {
@@ -74,27 +78,20 @@ function BucketStats({
       </Stat>
     );
   }
+  const backup = tiering?.backupAge ? `, backup age ${formatAge(durationMs(tiering.backupAge))}` : "";
   return (
-    <>
-      <Stat label="In the bucket" note={tiering && plural(tiering.storedSegments, "segment")}>
-        <Known value={tiering?.storedBytes} loading={loading} format={formatBytes} />
-      </Stat>
-      <Stat
-        label="Oldest data not in the bucket"
-        note={tiering && `${formatBytes(tiering.waitingBytes)} sealed and waiting`}
-      >
-        <Known
-          value={tiering}
-          loading={loading}
-          format={(t) => (t.oldestWaiting ? formatAge(durationMs(t.oldestWaiting)) : "None")}
-        />
-      </Stat>
-      {tiering?.backupAge && (
-        <Stat label="Backup age" note="The bucket has all older records">
-          {formatAge(durationMs(tiering.backupAge))}
-        </Stat>
-      )}
-    </>
+    <Stat
+      label="Oldest data not in the bucket"
+      note={
+        tiering && `${formatBytes(tiering.storedBytes)} stored, ${formatBytes(tiering.waitingBytes)} waiting${backup}`
+      }
+    >
+      <Known
+        value={tiering}
+        loading={loading}
+        format={(t) => (t.oldestWaiting ? formatAge(durationMs(t.oldestWaiting)) : "None")}
+      />
+    </Stat>
   );
 }
 

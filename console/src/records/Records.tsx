@@ -6,8 +6,10 @@ import { formatBytes, formatTime, plural, visible } from "../lib/format";
 import { setParams, useParam } from "../lib/location";
 import { formatType } from "../schemas/Schema";
 import { FirstRecord } from "../topics/FirstRecord";
+import { DialogButton } from "../ui/Dialog";
 import { Badge, Card, Empty, Notice } from "../ui/elements";
 import { Failure, Loading } from "../ui/Loaded";
+import { ChooseColumns, PinnedCells, usePinnedFields } from "./Columns";
 import { useLatestSchema } from "./encode";
 import { toJsonLine } from "./export";
 import { Feed, type FeedState, initialState, type Query, type Row } from "./feed";
@@ -72,6 +74,7 @@ export function Records({ topic, isMirror }: { topic: string; isMirror: boolean 
   const [live, selected] = [useParam("live") !== "" && !forwards, useParam("record")];
   const { state, feed, reload } = useFeed(query, live);
   const { rows, loading } = state;
+  const [pinned, setPinned] = usePinnedFields(topic);
   const isTopicEmpty = state.complete && rows.length + state.droppedOlder === 0 && !search && !query.time && !position;
   useEffect(() => {
     if (isTopicEmpty) setParams({ live: "1", from: "" }); // so that the first records appear
@@ -108,7 +111,7 @@ export function Records({ topic, isMirror }: { topic: string; isMirror: boolean 
       )}
       <Losses state={state} isSearch={search?.filter.contains !== undefined} />
       {rows.length > 0 ? (
-        <RecordList rows={rows} onScrollAway={() => live && setParams({ live: "" })} live={live} />
+        <RecordList rows={rows} pinned={pinned} onScrollAway={() => live && setParams({ live: "" })} live={live} />
       ) : isTopicEmpty && isMirror ? (
         <Empty title="This mirror has no records" />
       ) : isTopicEmpty ? (
@@ -121,19 +124,24 @@ export function Records({ topic, isMirror }: { topic: string; isMirror: boolean 
           {live && !state.error && <Badge tone="good">live</Badge>} {plural(rows.length, "record")}, {order}
           {search && describeProgress(query, state)}
         </span>
-        <button onClick={() => setParams({ by: query.byTimestamp ? "" : "timestamp" })}>
-          Use {query.byTimestamp ? "append times" : "timestamps"}
-        </button>
-        {canLoad &&
-          (loading && search ? (
-            <button disabled={!feed} onClick={() => feed?.stop()}>
-              Stop
-            </button>
-          ) : (
-            <button disabled={loading} onClick={() => feed?.loadMore()}>
-              {search ? "Search" : "Load"} {forwards ? "newer" : "older"}
-            </button>
-          ))}
+        <div className="row">
+          <DialogButton label="Columns" title="Show JSON fields as columns">
+            <ChooseColumns rows={rows} pinned={pinned} onChange={setPinned} />
+          </DialogButton>
+          <button onClick={() => setParams({ by: query.byTimestamp ? "" : "timestamp" })}>
+            Use {query.byTimestamp ? "append times" : "timestamps"}
+          </button>
+          {canLoad &&
+            (loading && search ? (
+              <button disabled={!feed} onClick={() => feed?.stop()}>
+                Stop
+              </button>
+            ) : (
+              <button disabled={loading} onClick={() => feed?.loadMore()}>
+                {search ? "Search" : "Load"} {forwards ? "newer" : "older"}
+              </button>
+            ))}
+        </div>
       </div>
       {selected && <RecordDialog topic={topic} isMirror={isMirror} reference={selected} rows={rows} />}
     </Card>
@@ -197,7 +205,12 @@ function Losses({ state, isSearch }: { state: FeedState; isSearch: boolean }): R
 
 const rowHeight = 34;
 
-function RecordList(props: { rows: readonly Row[]; live: boolean; onScrollAway: () => void }): ReactNode {
+function RecordList(props: {
+  rows: readonly Row[];
+  pinned: readonly string[];
+  live: boolean;
+  onScrollAway: () => void;
+}): ReactNode {
   const timeField = useTimeField();
   const scroller = useRef<HTMLDivElement>(null);
   const list = useVirtualizer({
@@ -213,11 +226,15 @@ function RecordList(props: { rows: readonly Row[]; live: boolean; onScrollAway: 
     () => props.rows.reduce((most, row) => Math.max(most, positionOf(row)?.length ?? 0), 0),
     [props.rows],
   );
+  const columns = {
+    "--position-column": positionWidth ? `${Math.max(48, positionWidth * 7.5)}px` : undefined,
+    "--pinned-columns": "minmax(0, 1fr) ".repeat(props.pinned.length) || undefined,
+  };
   return (
     // Scrolling down pauses the tail, which would otherwise move the rows away.
     <div
       className={props.rows.some((row) => row.key) ? "records" : "records keyless"}
-      style={positionWidth ? ({ "--position-column": `${Math.max(48, positionWidth * 7.5)}px` } as CSSProperties) : {}}
+      style={columns as CSSProperties}
       ref={scroller}
       onScroll={(event) => event.currentTarget.scrollTop > rowHeight && props.onScrollAway()}
     >
@@ -227,6 +244,9 @@ function RecordList(props: { rows: readonly Row[]; live: boolean; onScrollAway: 
           {formatZone(props.rows[list.range?.startIndex ?? 0]?.[timeField] ?? new Date())}
         </span>
         <span>Key</span>
+        {props.pinned.map((path) => (
+          <span key={path}>{visible(path)}</span>
+        ))}
         <span>Value</span>
         {positionWidth > 0 && <span className="detail">Offset</span>}
         <span>{props.rows.some((row) => isDecoded(row.valueSchema)) ? "Format" : "Size"}</span>
@@ -241,7 +261,7 @@ function RecordList(props: { rows: readonly Row[]; live: boolean; onScrollAway: 
               aria-setsize={props.rows.length}
               aria-posinset={index + 1}
             >
-              <RecordRow row={row} withPosition={positionWidth > 0} />
+              <RecordRow row={row} pinned={props.pinned} withPosition={positionWidth > 0} />
             </li>
           );
         })}
@@ -250,7 +270,12 @@ function RecordList(props: { rows: readonly Row[]; live: boolean; onScrollAway: 
   );
 }
 
-const RecordRow = memo(function RecordRow({ row, withPosition }: { row: Row; withPosition: boolean }): ReactNode {
+const RecordRow = memo(function RecordRow(props: {
+  row: Row;
+  pinned: readonly string[];
+  withPosition: boolean;
+}): ReactNode {
+  const { row, pinned, withPosition } = props;
   const time = formatTime(row[useTimeField()], 23);
   return (
     <button className="record" onClick={() => openRecord(row)}>
@@ -260,6 +285,7 @@ const RecordRow = memo(function RecordRow({ row, withPosition }: { row: Row; wit
         <span className="detail">{time.slice(19)}</span>
       </span>
       <span className={row.key ? "key" : "unknown"}>{row.key ? preview(row.key, 100) : "none"}</span>
+      <PinnedCells value={row.value} pinned={pinned} />
       <span>
         {row.valueSchema?.error && <Badge>not decoded</Badge>}
         {row.tombstone ? <Badge tone="warn">tombstone</Badge> : preview(row.value)}

@@ -54,6 +54,9 @@ export function isJson(text: string | undefined): text is string {
   }
 }
 
+/** Matches a token of valid JSON. It captures a string, and the colon after a name. */
+export const jsonToken = /("[^"\\]*(?:\\.[^"\\]*)*")(\s*:)?|\{\s*\}|\[\s*\]|[{}[\],]|[^\s{}[\],]+/g;
+
 export type Token = [kind: "name" | "string" | "literal" | "", text: string];
 
 /**
@@ -64,7 +67,7 @@ export function indentJson(text: string, limit: number): { tokens: Token[]; comp
   const tokens: Token[] = [];
   let [depth, length] = [0, 0];
   const newline = (): string => `\n${"  ".repeat(Math.min(depth, 40))}`;
-  for (const match of text.matchAll(/("[^"\\]*(?:\\.[^"\\]*)*")(\s*:)?|\{\s*\}|\[\s*\]|[{}[\],]|[^\s{}[\],]+/g)) {
+  for (const match of text.matchAll(jsonToken)) {
     const [whole, stored, colon] = match;
     const quoted = stored?.includes("\\") ? JSON.stringify(JSON.parse(stored)) : stored; // only the necessary escapes
     let token: Token;

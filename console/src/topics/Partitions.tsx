@@ -1,7 +1,10 @@
 // A partitioned topic as Kafka clients see it.
-import type { DescribeTopicResponse, KafkaPartition, Topic } from "@malachilog/client/v1/admin_pb";
+import type { Broker, DescribeTopicResponse, KafkaPartition, Topic } from "@malachilog/client/v1/admin_pb";
+import { useQuery } from "@tanstack/react-query";
 import { type ReactNode, useState } from "react";
+import { useCaller } from "../api/caller";
 import { admin } from "../api/client";
+import { clusterQuery, nameBrokers } from "../api/queries";
 import { formatCount, plural, visible } from "../lib/format";
 import { Warnings } from "../policies/ReviewChange";
 import { ActionForm } from "../ui/Dialog";
@@ -10,13 +13,11 @@ import { Table } from "../ui/Table";
 
 const maxPartitions = 2048;
 
-function describeLeader({ leader, leaderAddress, leaderNodeId }: KafkaPartition): ReactNode {
+function describeLeader({ leader, leaderAddress, leaderNodeId }: KafkaPartition, brokers?: Broker[]): ReactNode {
   if (!leader) return <span className="unknown">unknown</span>;
-  return (
-    <>
-      {visible(leaderAddress)} <small title={`Broker ${leader}`}>node {leaderNodeId}</small>
-    </>
-  );
+  // A caller that may not list the brokers knows them only as Kafka's Metadata does.
+  const name = brokers ? nameBrokers(brokers)(leader) : leaderAddress;
+  return <span title={`Kafka node ${leaderNodeId} at ${leaderAddress}`}>{visible(name)}</span>;
 }
 
 function describeState({ blockedBy, endOffset }: KafkaPartition): ReactNode {
@@ -31,6 +32,7 @@ function describeState({ blockedBy, endOffset }: KafkaPartition): ReactNode {
 }
 
 export function Partitions({ described: { kafka } }: { described: DescribeTopicResponse }): ReactNode {
+  const brokers = useQuery({ ...clusterQuery, enabled: useCaller().can("view"), staleTime: 5000 }).data?.brokers;
   if (!kafka) return <Empty title="This broker is too old to describe partitions. See the ranges in Details." />;
   return (
     <>
@@ -46,7 +48,7 @@ export function Partitions({ described: { kafka } }: { described: DescribeTopicR
           rowId={(p) => String(p.partition)}
           columns={[
             { header: "Partition", sort: (p) => p.partition, cell: (p) => p.partition },
-            { header: "Leader", sort: (p) => p.leaderAddress, cell: describeLeader },
+            { header: "Leader", sort: (p) => p.leaderAddress, cell: (p) => describeLeader(p, brokers) },
             { header: "State", sort: (p) => p.blockedBy, cell: describeState },
             { header: "Start offset", numeric: true, cell: (p) => formatCount(p.startOffset) },
             {

@@ -1,44 +1,15 @@
-// The settings of a partitioned topic, by their names in Kafka. The broker lists and checks them.
 import { Acl_Operation } from "@malachilog/client/v1/access_pb";
-import type { DescribeTopicResponse, KafkaSetting, Topic } from "@malachilog/client/v1/admin_pb";
-import { type ReactNode, useState } from "react";
+import type { DescribeTopicResponse, Topic } from "@malachilog/client/v1/admin_pb";
+import type { ReactNode } from "react";
+import { Link } from "wouter";
 import { useCaller } from "../api/caller";
-import { admin, slow } from "../api/client";
-import { formatAge, formatBytes, formatTime, visible } from "../lib/format";
+import { formatTime, visible } from "../lib/format";
 import { Warnings } from "../policies/ReviewChange";
-import { ActionForm, Dialog } from "../ui/Dialog";
-import { Badge, Card, Checkbox, Empty, Facts, Notice, TextField } from "../ui/elements";
-import { Table } from "../ui/Table";
-
-type Setting = Pick<KafkaSetting, "name" | "value" | "overridden" | "inert">;
-
-/** These decide which records a topic keeps, as in `malachi topic override`. */
-const canDelete = (name: string): boolean => /^(cleanup\.policy|retention\.|(min|max)\.compaction\.lag\.ms)/.test(name);
-
-/** Overrides that Kafka's tools do not see as settings. */
-const [declaredReplicas, cleanupSpelling] = ["replication.factor", "cleanup.policy.text"];
-
-/** Returns a number of milliseconds or bytes in a unit for people, or "". */
-function explainValue(name: string, value: string): string {
-  if (!/\.(ms|bytes)$/.test(name)) return "";
-  if (value === "-1" || value === "9223372036854775807") return "unlimited";
-  if (!/^[1-9]\d{3,18}$/.test(value)) return "";
-  return name.endsWith(".ms") ? formatAge(BigInt(value)) : formatBytes(BigInt(value));
-}
-
-/** Adds the overrides that the broker has not listed: Malachi's own, or all if the caller may see only those. */
-function listSettings(topic: Topic, listed: Setting[]): Setting[] {
-  const hidden = new Set([declaredReplicas, cleanupSpelling, ...listed.map((s) => s.name)]);
-  const others = Object.entries(topic.overrides)
-    .filter(([name]) => !hidden.has(name))
-    .map(([name, value]) => ({ name, value, overridden: true, inert: false }));
-  return [...listed, ...others].toSorted((a, b) => a.name.localeCompare(b.name));
-}
-
-function describeSource({ overridden, inert }: Setting): ReactNode {
-  if (!overridden) return <span className="muted">policy or default</span>;
-  return inert ? <Badge tone="warn">topic, without effect</Badge> : <Badge>topic</Badge>;
-}
+import { DialogButton } from "../ui/Dialog";
+import { Card, Facts, Notice } from "../ui/elements";
+import { BindTopic, DeleteTopic, LabelTopic, ProtectTopic } from "./forms";
+import { KafkaSettings } from "./KafkaSettings";
+import { isValidationOverride, ValidateTopic, Validation } from "./Validation";
 
 export function HoldNotice({ topic }: { topic: Topic }): ReactNode {
   return (
@@ -51,105 +22,77 @@ export function HoldNotice({ topic }: { topic: Topic }): ReactNode {
   );
 }
 
-export function Settings({ described: { topic, kafka } }: { described: DescribeTopicResponse }): ReactNode {
+export function Settings({ described }: { described: DescribeTopicResponse }): ReactNode {
   const caller = useCaller();
-  // The dialog belongs to the page, so that it can show a result after its row is gone.
-  const [open, setOpen] = useState<{ setting?: Setting }>();
+  const { topic } = described;
   if (!topic) return null;
-  const canChange = caller.canChangeTopic(topic.name, Acl_Operation.ALTER_CONFIGS);
-  const declared = topic.overrides[declaredReplicas];
-  const change = (setting: Setting): ReactNode => (
-    <button className="link" aria-label={`Change ${setting.name}`} onClick={() => setOpen({ setting })}>
-      Change
-    </button>
+  const deletion = (
+    <DialogButton label="Delete" title={`Delete ${topic.name}`} kind="danger">
+      <DeleteTopic topic={topic} />
+    </DialogButton>
   );
   return (
     <>
       <HoldNotice topic={topic} />
       <Warnings texts={topic.warnings} />
-      <Card title="Kafka settings" actions={canChange && <button onClick={() => setOpen({})}>Add setting</button>}>
-        <Table
-          name="settings"
-          rows={listSettings(topic, kafka?.settings ?? [])}
-          rowId={(s) => s.name}
-          empty={<Empty title="No settings that you may see" />}
-          columns={[
-            { header: "Setting", cell: (s) => <span className="mono">{s.name}</span> },
-            {
-              header: "Value",
-              cell: (s) => (
-                <>
-                  <span className="mono">{visible(s.value)}</span> <small>{explainValue(s.name, s.value)}</small>
-                </>
-              ),
-            },
-            { header: "Source", cell: describeSource },
-            ...(canChange ? [{ header: "Actions", cell: change }] : []),
-          ]}
-        />
-      </Card>
-      {kafka && kafka.replicas > 0 && (
-        <Card title="Effect">
-          <Facts
-            rows={[
-              ["Keeps", topic.keeps],
-              ["Replicas", `${kafka.replicas}, from the policy ${topic.policy}`],
-              ["Declared replicas", declared && `${declared}, which changes only what Kafka's Metadata lists`],
-            ]}
-          />
+      <GeneralSettings topic={topic} />
+      {topic.kafkaPartitions > 0 && <KafkaSettings described={described} />}
+      {caller.canChangeTopic(topic.name, Acl_Operation.DELETE) && !topic.deletionProtection && (
+        <Card>
+          <div className="card-head">
+            <span>Delete this topic, with its records and consumer groups.</span>
+            {deletion}
+          </div>
         </Card>
-      )}
-      {open && (
-        <Dialog title={open.setting ? `Change ${open.setting.name}` : "Add setting"} onClose={() => setOpen(undefined)}>
-          <ChangeSetting topic={topic} setting={open.setting} />
-        </Dialog>
       )}
     </>
   );
 }
 
-/** Changes one setting, and so cannot undo a concurrent change of another. */
-function ChangeSetting({ topic, setting }: { topic: Topic; setting: Setting | undefined }): ReactNode {
-  const [typedName, setName] = useState(setting?.name ?? "");
-  const [typedValue, setValue] = useState(setting?.value ?? "");
-  const [inherits, setInherits] = useState(false);
-  const [name, value] = [typedName.trim(), typedValue.trim()];
+function GeneralSettings({ topic }: { topic: Topic }): ReactNode {
+  const caller = useCaller();
+  const labels = Object.entries(topic.labels)
+    .toSorted()
+    .map(([k, v]) => (
+      <div key={k} className="mono">
+        {visible(`${k}=${v}`)}
+      </div>
+    ));
+  const policy = caller.canSeePolicies ? <Link href={`/policies/${topic.policy}`}>{topic.policy}</Link> : topic.policy;
+  const conversion = (
+    <>
+      None. For Kafka consumers, run{" "}
+      <code>{`malachi topic update ${topic.name} --kafka-partitions ${topic.activeRanges || 1}`}</code>
+    </>
+  );
+  const changeable = (title: string, value: ReactNode, form: ReactNode): [string, ReactNode] => [
+    title,
+    <div className="row actions">
+      <div>{value}</div>
+      {caller.can("manage", topic.name) && (
+        <DialogButton label="Change" title={`${title} of ${topic.name}`} kind="link">
+          {form}
+        </DialogButton>
+      )}
+    </div>,
+  ];
   return (
-    <ActionForm
-      submit="Save"
-      confirm={canDelete(name) ? topic.name : undefined}
-      action={async () => {
-        const overrides = { [name]: inherits ? "inherit" : value };
-        await admin.updateTopic({ name: topic.name, uid: topic.uid, overrides }, slow);
-      }}
-    >
-      {!setting && (
-        <TextField
-          label="Setting"
-          required
-          value={typedName}
-          onChange={(e) => setName(e.target.value)}
-          hint="Its name in Kafka, such as segment.ms"
-        />
-      )}
-      <TextField
-        label="Value"
-        required
-        disabled={inherits}
-        value={typedValue}
-        onChange={(e) => setValue(e.target.value)}
-        hint={explainValue(name, value)}
+    <Card title="General">
+      <Facts
+        rows={[
+          changeable("Policy", policy, <BindTopic topic={topic} />),
+          ...Object.entries(topic.overrides)
+            .filter(([name]) => !topic.kafkaPartitions && !isValidationOverride(name)) // or KafkaSettings has them
+            .toSorted()
+            .map(([name, value]): [string, ReactNode] => [`Override of ${name}`, value]),
+          ["Keeps", topic.keeps || undefined],
+          changeable("Labels", labels.length ? labels : "None", <LabelTopic topic={topic} />),
+          changeable("Deletion protection", topic.deletionProtection ? "On" : "Off", <ProtectTopic topic={topic} />),
+          changeable("Schema validation", <Validation topic={topic} />, <ValidateTopic topic={topic} />),
+          ["Kafka partitions", topic.kafkaPartitions || conversion],
+          ["Partitioner", topic.partitionerProvisional ? "not chosen yet" : topic.partitioner || undefined],
+        ]}
       />
-      {setting?.overridden && (
-        <Checkbox
-          label="Use the policy or the default"
-          checked={inherits}
-          onChange={(e) => setInherits(e.target.checked)}
-        />
-      )}
-      {canDelete(name) && (
-        <Notice tone="warn">This decides which records the topic keeps. Deleted records cannot be recovered.</Notice>
-      )}
-    </ActionForm>
+    </Card>
   );
 }

@@ -17,12 +17,11 @@ import { Badge, Card, Empty, Facts, Known, Page, Stat, Stats } from "../ui/eleme
 import { dataOf, Loaded } from "../ui/Loaded";
 import { Table } from "../ui/Table";
 import { Compaction } from "./Compaction";
-import { BindTopic, DeleteTopic, LabelTopic, ProtectTopic, ResizeTopic } from "./forms";
+import { ResizeTopic } from "./forms";
 import { isMirror, Mirror, MirrorNotice } from "./Mirror";
 import { AddPartitions, Partitions } from "./Partitions";
 import { HoldNotice, Settings } from "./Settings";
 import { useTopicStats } from "./stats";
-import { isValidationOverride, ValidateTopic, Validation } from "./Validation";
 
 export function Topic({ name, tab }: { name: string; tab: string | undefined }): ReactNode {
   const caller = useCaller();
@@ -48,14 +47,14 @@ export function Topic({ name, tab }: { name: string; tab: string | undefined }):
       allowed: isPartitioned,
       view: (d: DescribeTopicResponse) => <Partitions described={d} />,
     },
+    { id: "map", label: "Storage map", allowed: caller.canInspect(name), view: () => <StorageMap topic={name} /> },
+    { id: "groups", label: "Consumer groups", allowed: canSeeGroups, view: () => <GroupList topic={name} /> },
     {
       id: "settings",
       label: "Settings",
-      allowed: isPartitioned,
+      allowed: true,
       view: (d: DescribeTopicResponse) => <Settings described={d} />,
     },
-    { id: "map", label: "Storage map", allowed: caller.canInspect(name), view: () => <StorageMap topic={name} /> },
-    { id: "groups", label: "Consumer groups", allowed: canSeeGroups, view: () => <GroupList topic={name} /> },
     { id: "details", label: "Details", allowed: true, view: (d: DescribeTopicResponse) => <Details described={d} /> },
   ].filter((t) => t.allowed);
   // A promotion removes the mirror's tab, also while it is open.
@@ -75,11 +74,6 @@ export function Topic({ name, tab }: { name: string; tab: string | undefined }):
       {caller.can("manage", name) && !topic.deletionProtection && !isReadOnly && (
         <DialogButton label="Erase key" title={`Erase a key in ${name}`} kind="danger">
           <EraseKey topic={topic} />
-        </DialogButton>
-      )}
-      {caller.canChangeTopic(name, Acl_Operation.DELETE) && !topic.deletionProtection && (
-        <DialogButton label="Delete" title={`Delete ${name}`} kind="danger">
-          <DeleteTopic topic={topic} />
         </DialogButton>
       )}
       {caller.can("write", name) && !isReadOnly && (
@@ -152,49 +146,13 @@ function Figures({ name, described }: { name: string; described: DescribeTopicRe
 function Details({ described: { topic, ranges } }: { described: DescribeTopicResponse }): ReactNode {
   const caller = useCaller();
   if (!topic) return null;
-  const labels = Object.entries(topic.labels)
-    .toSorted()
-    .map(([k, v]) => (
-      <div key={k} className="mono">
-        {visible(`${k}=${v}`)}
-      </div>
-    ));
-  const policy = caller.canSeePolicies ? <Link href={`/policies/${topic.policy}`}>{topic.policy}</Link> : topic.policy;
-  const conversion = (
-    <>
-      None. For Kafka consumers, run{" "}
-      <code>{`malachi topic update ${topic.name} --kafka-partitions ${topic.activeRanges || 1}`}</code>
-    </>
-  );
-  const changeable = (title: string, value: ReactNode, form: ReactNode): [string, ReactNode] => [
-    title,
-    <div className="row actions">
-      <div>{value}</div>
-      {caller.can("manage", topic.name) && (
-        <DialogButton label="Change" title={`${title} of ${topic.name}`} kind="link">
-          {form}
-        </DialogButton>
-      )}
-    </div>,
-  ];
   return (
     <>
       <HoldNotice topic={topic} />
       <Warnings texts={topic.warnings} />
-      <Card title="Settings">
+      <Card title="Origin">
         <Facts
           rows={[
-            changeable("Policy", policy, <BindTopic topic={topic} />),
-            ...Object.entries(topic.overrides)
-              .filter(([name]) => !topic.kafkaPartitions && !isValidationOverride(name)) // or Settings has them
-              .toSorted()
-              .map(([name, value]): [string, ReactNode] => [`Override of ${name}`, value]),
-            ["Keeps", topic.keeps || undefined],
-            changeable("Labels", labels.length ? labels : "None", <LabelTopic topic={topic} />),
-            changeable("Deletion protection", topic.deletionProtection ? "On" : "Off", <ProtectTopic topic={topic} />),
-            changeable("Schema validation", <Validation topic={topic} />, <ValidateTopic topic={topic} />),
-            ["Kafka partitions", topic.kafkaPartitions || conversion],
-            ["Partitioner", topic.partitionerProvisional ? "not chosen yet" : topic.partitioner || undefined],
             ["Copied from", topic.mirror && <span className="mono">{visible(topic.mirror.sourceCluster)}</span>],
             ["Created", topic.createTime && formatTime(topic.createTime)],
             ["UID", <span className="mono">{topic.uid}</span>],

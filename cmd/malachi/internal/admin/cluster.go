@@ -168,7 +168,27 @@ func healthTable(status *v1.GetClusterStatusResponse, row func(...any)) {
 	for _, c := range health.GetCauses() {
 		row("PROBLEM: " + terminal.CauseLine(c))
 	}
+	for _, r := range health.GetRefusals() {
+		if r.GetWrites() || r.GetAdvice() != "" {
+			row("REFUSED: " + describeRefusal(r))
+		}
+	}
 	row()
+}
+
+func describeRefusal(r *v1.RefusedCalls) string {
+	text := fmt.Sprintf("%s with %s", terminal.Count(r.GetCount(), "call"), r.GetReason())
+	for _, fact := range [][2]string{
+		{"limit", r.GetLimit()}, {"topic", r.GetTopic()}, {"user", r.GetUser()}, {"Kafka client", r.GetClientId()},
+	} {
+		if fact[1] != "" {
+			text += fmt.Sprintf(", %s %q", fact[0], fact[1])
+		}
+	}
+	if r.GetAdvice() != "" {
+		text += ": run " + r.GetAdvice()
+	}
+	return text
 }
 
 func clusterStatus(cmd *cobra.Command) (*v1.GetClusterStatusResponse, error) {

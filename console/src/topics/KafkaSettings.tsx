@@ -1,0 +1,140 @@
+// The settings of a partitioned topic, by their names in Kafka. The broker lists and checks them.
+import { Acl_Operation } from "@malachilog/client/v1/access_pb";
+import type { DescribeTopicResponse, KafkaSetting, Topic } from "@malachilog/client/v1/admin_pb";
+import { type ReactNode, useState } from "react";
+import { useCaller } from "../api/caller";
+import { admin, slow } from "../api/client";
+import { formatAge, formatBytes, visible } from "../lib/format";
+import { ActionForm, Dialog } from "../ui/Dialog";
+import { Badge, Card, Checkbox, Empty, Facts, Notice, TextField } from "../ui/elements";
+import { Table } from "../ui/Table";
+
+type Setting = Pick<KafkaSetting, "name" | "value" | "overridden" | "inert">;
+
+/** These decide which records a topic keeps, as in `malachi topic override`. */
+const canDelete = (name: string): boolean => /^(cleanup\.policy|retention\.|(min|max)\.compaction\.lag\.ms)/.test(name);
+
+/** Overrides that Kafka's tools do not see as settings. */
+const [declaredReplicas, cleanupSpelling] = ["replication.factor", "cleanup.policy.text"];
+
+/** Returns a number of milliseconds or bytes in a unit for people, or "". */
+function explainValue(name: string, value: string): string {
+  if (!/\.(ms|bytes)$/.test(name)) return "";
+  if (value === "-1" || value === "9223372036854775807") return "unlimited";
+  if (!/^[1-9]\d{3,18}$/.test(value)) return "";
+  return name.endsWith(".ms") ? formatAge(BigInt(value)) : formatBytes(BigInt(value));
+}
+
+/** Adds the overrides that the broker has not listed: Malachi's own, or all if the caller may see only those. */
+function listSettings(topic: Topic, listed: Setting[]): Setting[] {
+  const hidden = new Set([declaredReplicas, cleanupSpelling, ...listed.map((s) => s.name)]);
+  const others = Object.entries(topic.overrides)
+    .filter(([name]) => !hidden.has(name))
+    .map(([name, value]) => ({ name, value, overridden: true, inert: false }));
+  return [...listed, ...others].toSorted((a, b) => a.name.localeCompare(b.name));
+}
+
+function describeSource({ overridden, inert }: Setting): ReactNode {
+  if (!overridden) return <span className="muted">policy or default</span>;
+  return inert ? <Badge tone="warn">topic, without effect</Badge> : <Badge>topic</Badge>;
+}
+
+export function KafkaSettings({ described: { topic, kafka } }: { described: DescribeTopicResponse }): ReactNode {
+  const caller = useCaller();
+  // The dialog belongs to the page, so that it can show a result after its row is gone.
+  const [open, setOpen] = useState<{ setting?: Setting }>();
+  if (!topic) return null;
+  const canChange = caller.canChangeTopic(topic.name, Acl_Operation.ALTER_CONFIGS);
+  const declared = topic.overrides[declaredReplicas];
+  const change = (setting: Setting): ReactNode => (
+    <button className="link" aria-label={`Change ${setting.name}`} onClick={() => setOpen({ setting })}>
+      Change
+    </button>
+  );
+  return (
+    <>
+      <Card title="Kafka settings" actions={canChange && <button onClick={() => setOpen({})}>Add setting</button>}>
+        <Table
+          name="settings"
+          rows={listSettings(topic, kafka?.settings ?? [])}
+          rowId={(s) => s.name}
+          empty={<Empty title="No settings that you may see" />}
+          columns={[
+            { header: "Setting", cell: (s) => <span className="mono">{s.name}</span> },
+            {
+              header: "Value",
+              cell: (s) => (
+                <>
+                  <span className="mono">{visible(s.value)}</span> <small>{explainValue(s.name, s.value)}</small>
+                </>
+              ),
+            },
+            { header: "Source", cell: describeSource },
+            ...(canChange ? [{ header: "Actions", cell: change }] : []),
+          ]}
+        />
+      </Card>
+      {kafka && kafka.replicas > 0 && (
+        <Card title="Effect">
+          <Facts
+            rows={[
+              ["Replicas", `${kafka.replicas}, from the policy ${topic.policy}`],
+              ["Declared replicas", declared && `${declared}, which changes only what Kafka's Metadata lists`],
+            ]}
+          />
+        </Card>
+      )}
+      {open && (
+        <Dialog title={open.setting ? `Change ${open.setting.name}` : "Add setting"} onClose={() => setOpen(undefined)}>
+          <ChangeSetting topic={topic} setting={open.setting} />
+        </Dialog>
+      )}
+    </>
+  );
+}
+
+/** Changes one setting, and so cannot undo a concurrent change of another. */
+function ChangeSetting({ topic, setting }: { topic: Topic; setting: Setting | undefined }): ReactNode {
+  const [typedName, setName] = useState(setting?.name ?? "");
+  const [typedValue, setValue] = useState(setting?.value ?? "");
+  const [inherits, setInherits] = useState(false);
+  const [name, value] = [typedName.trim(), typedValue.trim()];
+  return (
+    <ActionForm
+      submit="Save"
+      confirm={canDelete(name) ? topic.name : undefined}
+      action={async () => {
+        const overrides = { [name]: inherits ? "inherit" : value };
+        await admin.updateTopic({ name: topic.name, uid: topic.uid, overrides }, slow);
+      }}
+    >
+      {!setting && (
+        <TextField
+          label="Setting"
+          required
+          value={typedName}
+          onChange={(e) => setName(e.target.value)}
+          hint="Its name in Kafka, such as segment.ms"
+        />
+      )}
+      <TextField
+        label="Value"
+        required
+        disabled={inherits}
+        value={typedValue}
+        onChange={(e) => setValue(e.target.value)}
+        hint={explainValue(name, value)}
+      />
+      {setting?.overridden && (
+        <Checkbox
+          label="Use the policy or the default"
+          checked={inherits}
+          onChange={(e) => setInherits(e.target.checked)}
+        />
+      )}
+      {canDelete(name) && (
+        <Notice tone="warn">This decides which records the topic keeps. Deleted records cannot be recovered.</Notice>
+      )}
+    </ActionForm>
+  );
+}
