@@ -351,7 +351,9 @@ func TestFeedContinuesWhileClientsHoldAllResponseMemory(t *testing.T) {
 			t.Fatal(err)
 		}
 		var page *v1.FetchResponse
-		go func() { page, err = l.s.Fetch(ctx, &v1.FetchRequest{Topic: "t", Filter: filterKey("ann"), WaitMs: 1000}) }()
+		go func() {
+			page, err = l.s.Fetch(ctx, &v1.FetchRequest{Topic: "t", Filter: filterKey("ann"), WaitMs: 1000})
+		}()
 		synctest.Wait()
 		for i := range 1000 {
 			stalled := l.s.deps.Admission.Background(fmt.Sprint("client ", i))

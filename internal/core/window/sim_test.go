@@ -303,7 +303,7 @@ func TestSimulation(t *testing.T) {
 		for range 2000 {
 			ranges[s.rng.IntN(len(ranges))].step()
 			if bytes := ranges[0].check() + ranges[1].check(); bytes != s.pool.Bytes() || bytes > maxBytes {
-				t.Fatalf("the windows have %d bytes; the pool counts %d, and allows %d", bytes, s.pool.Bytes(), maxBytes)
+				t.Fatalf("the windows have %d bytes; the pool counts %d of %d", bytes, s.pool.Bytes(), maxBytes)
 			}
 		}
 	}
