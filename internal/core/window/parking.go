@@ -1,6 +1,7 @@
 package window
 
 import (
+	"slices"
 	"time"
 
 	"github.com/malachilog/malachi/internal/core/filter"
@@ -37,7 +38,10 @@ func (s Selector) Selects(e Entry, from storage.Offset) bool {
 // Waker wakes a feed. Wake must neither block nor call the window.
 type Waker interface{ Wake() }
 
-const noHit = storage.MaxOffset + 1
+const (
+	noHit   = storage.MaxOffset + 1
+	noIndex = -1
+)
 
 // Waiter is a feed that is parked at a window. From its position up to its hit or the window's end,
 // whichever is first, the log has neither a record for it nor a gap.
@@ -45,7 +49,7 @@ type Waiter struct {
 	selector  Selector
 	waker     Waker
 	from, hit storage.Offset
-	index     int // among the waiters with this selector
+	index     int // among the waiters with this selector, or noIndex
 }
 
 // stopAt wakes the feed, which must read from an offset on, unless it has an earlier hit.
@@ -65,8 +69,9 @@ func (w *Window) Park(s Selector, at storage.Offset, waker Waker) *Waiter {
 	x := &Waiter{selector: s, waker: waker, from: at, hit: noHit, index: len(w.waiters[s])}
 	w.waiters[s] = append(w.waiters[s], x)
 	if s.IsPrefix {
-		w.prefixLengths[len(s.Key)]++
+		w.prefixes.add(s.Key)
 	}
+	w.parked++
 	// These batches arrived after the feed's last Read, when Extend did not know of the feed.
 	for _, b := range w.findBatches(at) {
 		for _, e := range b.Entries {
@@ -82,49 +87,51 @@ func (w *Window) Park(s Selector, at storage.Offset, waker Waker) *Waiter {
 // Leave ends a wait, and returns the feed's new position. That is past the records of other keys,
 // even if the window has dropped them or has closed.
 func (w *Window) Leave(x *Waiter, now time.Time) storage.Offset {
+	w.parked--
 	w.removeWaiter(x)
 	w.noteUse(now)
 	return max(x.from, min(x.hit, w.to))
 }
 
-// removeWaiter takes constant time, because thousands of feeds can follow the same key.
+// removeWaiter does not search the list, because thousands of feeds can follow the same key.
 func (w *Window) removeWaiter(x *Waiter) {
+	if x.index == noIndex {
+		return
+	}
 	s := x.selector
 	list := w.waiters[s]
 	last := len(list) - 1
 	list[last].index = x.index
 	list[x.index] = list[last]
-	list[last] = nil
+	list[last], x.index = nil, noIndex
 	if last > 0 {
 		w.waiters[s] = list[:last]
-	} else {
-		delete(w.waiters, s)
+		return
 	}
+	delete(w.waiters, s)
 	if s.IsPrefix {
-		w.prefixLengths[len(s.Key)]--
-		if w.prefixLengths[len(s.Key)] == 0 {
-			delete(w.prefixLengths, len(s.Key))
-		}
+		w.prefixes.remove(s.Key)
 	}
 }
 
-// wakeRecipients costs one lookup for the key, and one for each prefix length in use (INV-E2).
+// wakeRecipients costs one lookup for the key, and one search of the prefixes (INV-E2).
 func (w *Window) wakeRecipients(e Entry) {
 	if e.Key == nil {
 		return
 	}
-	stopAllAt(w.waiters[Selector{Key: string(e.Key)}], e.Offset)
-	for n := range w.prefixLengths {
-		if n <= len(e.Key) {
-			stopAllAt(w.waiters[Selector{Key: string(e.Key[:n]), IsPrefix: true}], e.Offset)
-		}
+	w.stopAllAt(w.waiters[Selector{Key: string(e.Key)}], e.Offset)
+	for _, prefix := range w.prefixes.findMatches(e.Key) {
+		w.stopAllAt(w.waiters[Selector{Key: prefix, IsPrefix: true}], e.Offset)
 	}
 }
 
-func stopAllAt(waiters []*Waiter, at storage.Offset) {
-	for _, x := range waiters {
+// stopAllAt also removes the waiters that it stops, because no later record or gap can precede
+// their hits. A batch thus costs the sum of its records and recipients, and not their product.
+func (w *Window) stopAllAt(waiters []*Waiter, at storage.Offset) {
+	for _, x := range slices.Backward(waiters) { // a removal moves only the last element
 		if x.from <= at { // a feed that has read the log can be ahead of the window
 			x.stopAt(at)
+			w.removeWaiter(x)
 		}
 	}
 }

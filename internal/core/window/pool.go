@@ -17,7 +17,7 @@ func NewPool(maxBytes int) *Pool { return &Pool{maxBytes: maxBytes} }
 
 // Open returns an empty window at offset 0. Skip moves it to where the reading begins.
 func (p *Pool) Open(now time.Time) *Window {
-	w := &Window{pool: p, usedAt: now, waiters: map[Selector][]*Waiter{}, prefixLengths: map[int]int{}}
+	w := &Window{pool: p, usedAt: now, waiters: map[Selector][]*Waiter{}}
 	p.windows = append(p.windows, w)
 	return w
 }

@@ -60,8 +60,9 @@ type Window struct {
 	usedAt      time.Time
 	unusedBytes int // added since usedAt
 
-	waiters       map[Selector][]*Waiter
-	prefixLengths map[int]int // the number of waiters for each length
+	parked   int                    // feeds between Park and Leave
+	waiters  map[Selector][]*Waiter // those of them that Extend has not woken
+	prefixes prefixTree             // of the waiters
 }
 
 // Start returns the first offset from which a feed can read the window.
@@ -163,7 +164,7 @@ func (w *Window) Expire(now time.Time) (isUseful bool) {
 	for len(w.batches) > 0 && now.Sub(w.batches[0].ReadAt) >= Retention {
 		w.dropOldest()
 	}
-	return len(w.waiters) > 0 || (now.Sub(w.usedAt) < Retention && w.unusedBytes <= w.pool.maxBytes)
+	return w.parked > 0 || (now.Sub(w.usedAt) < Retention && w.unusedBytes <= w.pool.maxBytes)
 }
 
 // Close frees the window, and wakes its feeds. Neither Extend nor Skip may follow.
