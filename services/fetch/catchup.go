@@ -5,6 +5,7 @@ import (
 
 	"github.com/malachilog/malachi/internal/core/frontier"
 	"github.com/malachilog/malachi/internal/core/window"
+	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 )
 
@@ -21,8 +22,20 @@ func (s *Service) awaitTurn(
 	}
 	ctx, cancel := context.WithTimeout(ctx, turnTimeout)
 	defer cancel()
-	b.endTurn, err = b.ticket.AwaitScan(ctx, s.catchUpSlots)
+	// A stream can queue for any time. A Fetch would have to fail, although its user is within its
+	// limits, so it waits only for the rate.
+	var pool admission.Slots = unlimitedSlots{}
+	if b.opts.isStream {
+		pool = s.catchUpSlots
+	}
+	b.endTurn, err = b.ticket.AwaitScan(ctx, pool)
 	return err
+}
+
+type unlimitedSlots struct{}
+
+func (unlimitedSlots) Acquire(context.Context, string) (release func(), _ error) {
+	return func() {}, nil
 }
 
 // needsTurn reports whether a read of the log at p is a catch-up that must first wait for its turn:
