@@ -9,6 +9,12 @@ openapiOptions:
           description: >-
             The unary calls of the API, over the Connect protocol with JSON. A failed call has a
             status other than 200, and a Connect error with the fields code, message and details.
+        responses:
+          default:
+            description: A Connect error. Its reason is in details[0].debug.
+            schema:
+              jsonSchema:
+                type: [OBJECT]
         securityDefinitions:
           security:
             bearer:

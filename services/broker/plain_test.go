@@ -39,8 +39,10 @@ func TestEveryPathOfTheOpenAPIDescriptionTakesJSON(t *testing.T) {
 		t.Fatal(err)
 	}
 	var description struct {
-		Paths    map[string]any `json:"paths"`
-		Security []any          `json:"security"`
+		Paths map[string]map[string]struct {
+			Responses map[string]any `json:"responses"`
+		} `json:"paths"`
+		Security []any `json:"security"`
 	}
 	if err := json.Unmarshal(text, &description); err != nil {
 		t.Fatal(err)
@@ -49,7 +51,10 @@ func TestEveryPathOfTheOpenAPIDescriptionTakesJSON(t *testing.T) {
 		t.Fatal("the description lacks Produce or its credentials")
 	}
 	s := clienttest.Start(t)
-	for path := range description.Paths {
+	for path, methods := range description.Paths {
+		if methods["post"].Responses["default"] == nil {
+			t.Errorf("%s has no error response, so generated clients discard its errors", path)
+		}
 		status, out := post(t, s, strings.TrimPrefix(path, "/malachi.v1."), `{"truncated":`)
 		if out["code"] != "invalid_argument" && out["code"] != "unauthenticated" {
 			t.Errorf("%s: status %d, %v", path, status, out)
