@@ -21,6 +21,9 @@ import (
 // even while stalled clients hold the topic's whole share of the responses (INV-E3).
 const feedPageBytes = 8 << 10
 
+// valuesPerRecord is the memory of an empty record in a response, in units of rpc.ValueBytes.
+const valuesPerRecord = 12
+
 // feed is the state of a read by key or key prefix, which takes recent records from the windows.
 // It lasts for all passes of one page.
 type feed struct {
@@ -299,6 +302,11 @@ func (b *pageBuilder) addFromWindow(from *window.Batch, p *frontier.Position) er
 func (b *pageBuilder) addIfMatch(from *window.Batch, m filter.Match) (bool, error) {
 	cost := max(m.Bytes(), 1)
 	if b.opts.Filter.Match(&m.Record) {
+		// A read of the log reserves whole batches, which limits how many pages are built at once.
+		// Here, thousands of feeds can wake together, and a small record is mostly its message.
+		if ok, err := b.feed.page.reserveValues(valuesPerRecord + valuesPerHeader*len(m.Headers)); !ok {
+			return false, err
+		}
 		// The page gets a copy, so that a stalled client keeps no evicted batch in memory (INV-E3).
 		var taken Taken
 		if ok, err := b.feed.page.addCopy(&from.Header, &m, &taken); !ok {

@@ -342,6 +342,28 @@ func TestStalledFeedsDelayNoOtherFeed(t *testing.T) {
 	})
 }
 
+func TestSmallRecordsFromAWindowCountAgainstTheResponses(t *testing.T) {
+	withLiveLog(t, 0, func(t *testing.T, l *liveLog) {
+		const budget, messageBytes = 256 << 10, 500
+		ctx, _, err := admission.New(admission.Config{ResponseBytes: budget}, admission.Deps{}).
+			Admit(t.Context(), admission.Call{Limit: storage.LimitRequest, ResponseCost: 2})
+		if err != nil {
+			t.Fatal(err)
+		}
+		l.followKey("bob") // opens the window
+		l.write(slices.Repeat([]string{"a=1"}, defaultRecords)...)
+		page, err := l.s.Fetch(ctx, &v1.FetchRequest{Topic: "t", Filter: filterKey("a"), WaitMs: 1000})
+		n := len(page.GetRecords())
+		if n == 0 || n*messageBytes > budget {
+			t.Fatalf("a budget of %d bytes holds %d records: %v", budget, n, err)
+		}
+		rest, err := l.s.Fetch(t.Context(), &v1.FetchRequest{Topic: "t", Filter: filterKey("a"), Cursor: page.Cursor})
+		if got := n + len(rest.GetRecords()); got != defaultRecords {
+			t.Errorf("both pages have %d records: %v", got, err)
+		}
+	})
+}
+
 func TestFeedContinuesWhileClientsHoldAllResponseMemory(t *testing.T) {
 	inv.Covers(t, "INV-E3")
 	withLiveLog(t, 1<<20, func(t *testing.T, l *liveLog) {
