@@ -159,7 +159,7 @@ func loadAndWatch(ctx context.Context, o options, b *brokerProcess) (err error) 
 	}
 	fmt.Printf(`
 Segments are sealed at 1 MiB or after 20 seconds, and uploaded to a local %[3]s.
-The topic %q holds this repository's history.
+The topic %[1]q holds this repository's history.
 
   %[2]s topic storage %[1]s      where each segment is, and what it waits for
   %[2]s tiering status
