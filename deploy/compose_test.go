@@ -138,6 +138,45 @@ func TestComposeScrapesEveryBroker(t *testing.T) {
 	}
 }
 
+func TestComposeSendsOTLPInsteadOfScraping(t *testing.T) {
+	opts, err := cli.NewProjectOptions([]string{"compose/compose.yaml", "compose/otlp.yaml"},
+		cli.WithEnv([]string{key, "COMPOSE_PROFILES=minio,obs"}), cli.WithDefaultProfiles())
+	if err != nil {
+		t.Fatal(err)
+	}
+	p, err := opts.LoadProject(t.Context())
+	if err != nil {
+		t.Fatal(err)
+	}
+	for name, s := range p.Services {
+		if s.Build != nil && *s.Environment["OTEL_EXPORTER_OTLP_ENDPOINT"] != "http://collector:4318" {
+			t.Errorf("%s does not export to the collector", name)
+		}
+	}
+	// readConfig returns the command of a service, and the mounted files that it names.
+	readConfig := func(name string) string {
+		command := strings.Join(p.Services[name].Command, " ")
+		config := command
+		for _, v := range p.Services[name].Volumes {
+			if v.Type == types.VolumeTypeBind && strings.Contains(command, "="+v.Target) {
+				text, err := os.ReadFile(v.Source)
+				if err != nil {
+					t.Fatal(err)
+				}
+				config += "\n" + string(text)
+			}
+		}
+		return config
+	}
+	if config := readConfig("collector"); !strings.Contains(config, "http://prometheus:9090/api/v1/write") {
+		t.Errorf("the collector does not write to Prometheus: %s", config)
+	}
+	config := readConfig("prometheus")
+	if strings.Contains(config, "scrape_configs") || !strings.Contains(config, "--web.enable-remote-write-receiver") {
+		t.Errorf("Prometheus scrapes, or accepts no writes: %s", config)
+	}
+}
+
 // checkBroker has the broker itself check its settings, and compares those that name other
 // services.
 func checkBroker(t *testing.T, malachi string, s types.ServiceConfig) {

@@ -28,7 +28,9 @@ func validateDashboard(text []byte) error {
 	}
 	errs := []error{strict.UnmarshalJSONStrict(text), json.Unmarshal(text, &d), json.Unmarshal(text, &raw)}
 	for _, p := range raw.Panels { // a panel is strict only about the custom part of this
-		errs = append(errs, new(dashboard.FieldConfigSource).UnmarshalJSONStrict(p.FieldConfig))
+		if p.FieldConfig != nil { // a row has none
+			errs = append(errs, new(dashboard.FieldConfigSource).UnmarshalJSONStrict(p.FieldConfig))
+		}
 	}
 	// The SDK reports success as an empty list of errors, and then leaves strict incomplete.
 	return errors.Join(slices.DeleteFunc(append(errs, d.Validate()), func(err error) bool {

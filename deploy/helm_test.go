@@ -308,16 +308,36 @@ func TestChartJobMatchesAlerts(t *testing.T) {
 	if want := `targetLabel: malachi_cluster, replacement: "prod/logs"`; !strings.Contains(out, want) {
 		t.Errorf("the service monitor lacks %s", want)
 	}
-	for _, file := range []string{"prometheus/alerts.yaml", "grafana/overview.json"} {
-		text, err := os.ReadFile(file)
-		matchers := regexp.MustCompile(`job=\\?"([\w-]+)`).FindAllStringSubmatch(string(text), -1)
-		if err != nil || matchers == nil {
-			t.Fatalf("%s selects no job: %v", file, err)
+	text, err := os.ReadFile("prometheus/alerts.yaml")
+	matchers := regexp.MustCompile(`job="([\w-]+)`).FindAllStringSubmatch(string(text), -1)
+	if err != nil || matchers == nil {
+		t.Fatalf("the alerts select no job: %v", err)
+	}
+	for _, m := range matchers {
+		if !slices.Equal(jobs, m[1:]) {
+			t.Errorf("the alerts select the job %s, but the chart creates %v", m[1], jobs)
 		}
-		for _, m := range matchers {
-			if !slices.Equal(jobs, m[1:]) {
-				t.Errorf("%s selects the job %s, but the chart creates %v", file, m[1], jobs)
+	}
+}
+
+func TestChartNamesTheClusterOverOTLP(t *testing.T) {
+	for values, attributes := range map[string]string{
+		"":                                     "malachi.cluster=prod/logs",
+		",env.OTEL_RESOURCE_ATTRIBUTES=team=a": "malachi.cluster=prod/logs,team=a",
+	} {
+		out, err := render(t, "--set", "config.insecure=true,otlp.endpoint=http://collector:4318"+values)
+		if err != nil {
+			t.Fatal(out)
+		}
+		var got []string
+		for _, e := range decode(t, out).set.Spec.Template.Spec.Containers[0].Env {
+			if strings.HasPrefix(e.Name, "OTEL_") {
+				got = append(got, e.Name+"="+e.Value)
 			}
+		}
+		want := []string{"OTEL_EXPORTER_OTLP_ENDPOINT=http://collector:4318", "OTEL_RESOURCE_ATTRIBUTES=" + attributes}
+		if !slices.Equal(got, want) {
+			t.Errorf("got %q, want %q", got, want)
 		}
 	}
 }

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs the equivalent of deploy/compose as local processes: three brokers, MinIO, an OpenTelemetry
-# collector and, if installed, Prometheus. `make stack` runs until Ctrl-C; SMOKE=1 runs a smoke test
-# and exits. Data stays in malachi-stack.
+# collector and, if installed, Prometheus, which gets the metrics only through the collector.
+# `make stack` runs until Ctrl-C; SMOKE=1 runs a smoke test and exits. Data stays in malachi-stack.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 data=${DATA:-$PWD/malachi-stack} api=${API_PORT:-4040} s3=${S3_PORT:-7071} prometheus=${PROMETHEUS_PORT:-9090} otlp=${OTLP_PORT:-4318}
@@ -33,27 +33,25 @@ soon curl -fs "http://127.0.0.1:$s3/minio/health/ready"
 
 export MALACHI_KEY_FILE=$data/admin.key
 unset MALACHI_KEY
-for name in admin prometheus; do
-  [ -e "$data/$name.key" ] || ./bin/malachi key new "$data/$name.key" >/dev/null
-done
+[ -e "$data/admin.key" ] || ./bin/malachi key new "$data/admin.key" >/dev/null
 
+collector=(--config deploy/compose/observe/collector.yaml)
 if command -v prometheus >/dev/null; then
+  collector+=(--config deploy/compose/observe/collector-metrics.yaml
+    --config "yaml:exporters::prometheus_remote_write::http::endpoint: http://127.0.0.1:$prometheus/api/v1/write")
   cat >"$data/prometheus.yaml" <<END
-global: {scrape_interval: 5s, evaluation_interval: 5s}
+global: {evaluation_interval: 15s}
 rule_files: ["$PWD/deploy/prometheus/alerts.yaml"]
-scrape_configs:
-  - job_name: malachi
-    authorization: {credentials_file: "$data/prometheus.key"}
-    static_configs: [{targets: ["127.0.0.1:$((api + 1))", "127.0.0.1:$((api + 101))", "127.0.0.1:$((api + 201))"]}]
 END
-  prometheus --config.file="$data/prometheus.yaml" --storage.tsdb.path="$data/prometheus" --web.listen-address="127.0.0.1:$prometheus" >"$data/prometheus.log" 2>&1 &
+  prometheus --config.file="$data/prometheus.yaml" --storage.tsdb.path="$data/prometheus" \
+    --web.listen-address="127.0.0.1:$prometheus" --web.enable-remote-write-receiver >"$data/prometheus.log" 2>&1 &
   pids+=($!)
   echo "Prometheus: http://127.0.0.1:$prometheus"
 else
   echo "There is no Prometheus on the PATH: the metrics are on http://127.0.0.1:$((api + 1))/metrics"
 fi
 
-./bin/collector --config deploy/compose/observe/collector.yaml --config "yaml:receivers::otlp::protocols: {grpc: {endpoint: 127.0.0.1:$((otlp - 1))}, http: {endpoint: 127.0.0.1:$otlp}}" >"$data/collector.log" 2>&1 &
+./bin/collector "${collector[@]}" --config "yaml:receivers::otlp::protocols: {grpc: {endpoint: 127.0.0.1:$((otlp - 1))}, http: {endpoint: 127.0.0.1:$otlp}}" >"$data/collector.log" 2>&1 &
 pids+=($!)
 echo "Traces and logs: $data/collector.log"
 
@@ -61,11 +59,6 @@ OTEL_EXPORTER_OTLP_ENDPOINT=http://127.0.0.1:$otlp ./bin/malachi dev --nodes 3 -
 pids+=($!)
 for i in 0 1 2; do soon curl -fs "http://127.0.0.1:$((api + 100 * i + 1))/readyz"; done
 ./bin/malachi cluster status
-# The data of an earlier version stays open, and needs no user.
-if [[ $(./bin/malachi whoami) == *enforce* ]]; then
-  ./bin/malachi user describe prometheus >/dev/null 2>&1 || ./bin/malachi user create prometheus --cluster view
-  ./bin/malachi key create prometheus --hash "$(./bin/malachi key hash "$data/prometheus.key")"
-fi
 if [ -z "${SMOKE:-}" ]; then
   echo "The brokers are ready: export MALACHI_SERVER=$MALACHI_SERVER MALACHI_KEY_FILE=$MALACHI_KEY_FILE. Press Ctrl-C to stop."
   wait "${pids[-1]}"
@@ -78,7 +71,7 @@ seq 1000 | ./bin/malachi produce stack
 ./bin/malachi tiering flush stack
 test "$(./bin/malachi consume stack --exit-at-end 2>/dev/null | wc -l)" = 1000
 find "$data/buckets/malachi" -name '*.seg' | grep -q .
-up() { curl -fsG "http://127.0.0.1:$prometheus/api/v1/query" --data-urlencode 'query=sum(malachi_ready_ratio)' | grep -q '"3"\]'; }
-! command -v prometheus >/dev/null || soon up
+reported() { curl -fsG "http://127.0.0.1:$prometheus/api/v1/query" --data-urlencode 'query=sum(malachi_ready_ratio)' | grep -q '"3"\]'; }
+! command -v prometheus >/dev/null || soon reported
 soon grep -q "Body: Str(cluster bootstrapped)" "$data/collector.log"
 echo "the stack works"

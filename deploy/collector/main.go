@@ -1,11 +1,12 @@
 // Command collector is the OpenTelemetry collector with the parts that
-// deploy/compose/observe/collector.yaml and docs/ingestion.md use, for machines without containers.
+// deploy/compose/observe and docs/ingestion.md use, for machines without containers.
 package main
 
 import (
 	"fmt"
 	"os"
 
+	"github.com/open-telemetry/opentelemetry-collector-contrib/exporter/prometheusremotewriteexporter"
 	"go.opentelemetry.io/collector/component"
 	"go.opentelemetry.io/collector/confmap"
 	"go.opentelemetry.io/collector/confmap/provider/fileprovider"
@@ -36,7 +37,8 @@ func settings(config ...string) otelcol.CollectorSettings {
 				return f, err
 			}
 			f.Exporters, err = otelcol.MakeFactoryMap[exporter.Factory](
-				debugexporter.NewFactory(), otlpexporter.NewFactory(), otlphttpexporter.NewFactory())
+				debugexporter.NewFactory(), otlpexporter.NewFactory(), otlphttpexporter.NewFactory(),
+				prometheusremotewriteexporter.NewFactory())
 			return f, err
 		},
 		ConfigProviderSettings: otelcol.ConfigProviderSettings{ResolverSettings: confmap.ResolverSettings{

@@ -1,32 +1,44 @@
 # Prometheus alerts; docs/alerts.md has the runbooks. Each rate window is shorter than the alert's
 # `for` duration, so that a brief spike does not fire the alert after it has ended.
-# The optional target label malachi_cluster separates clusters that share a Prometheus.
+# The label malachi_cluster separates clusters that share a Prometheus.
+#
+# The rules work with OTLP and with scraping, at intervals of up to a minute. OTLP does not mark the
+# end of a series, so windows of 90s keep a dead broker's last values from firing an alert. No rule
+# needs `up`, but where it exists, it also reveals the targets that have never answered.
 groups:
   - name: malachi
     rules:
       - alert: MalachiClusterDown
-        # A cluster without targets is remembered for an hour. If no other cluster is ready, the
-        # alert then fires again without the label.
+        # A silent cluster is remembered for an hour. If no other cluster is ready, the alert then
+        # fires again without the label.
         expr: >-
-          group by (malachi_cluster) (up{job="malachi"} or last_over_time(up{job="malachi", malachi_cluster!=""}[1h]))
-          unless on (malachi_cluster) malachi_ready_ratio == 1
-          or on () absent(malachi_ready_ratio == 1)
+          group by (malachi_cluster) (last_over_time(malachi_ready_ratio{malachi_cluster!=""}[1h])
+          or up{job="malachi"} or last_over_time(up{job="malachi", malachi_cluster!=""}[1h]))
+          unless on (malachi_cluster) (malachi_ready_ratio == 1 and last_over_time(malachi_ready_ratio[90s]))
+          or on () absent(malachi_ready_ratio == 1 and last_over_time(malachi_ready_ratio[90s]))
         for: 2m
         labels: {severity: critical}
         annotations:
           summary: "No broker is ready"
           runbook: docs/alerts.md#malachiclusterdown
       - alert: MalachiBrokerDown
-        expr: up{job="malachi"} == 0
+        # A live broker reports itself as online, even if it is cut off from its peers.
+        expr: >-
+          up{job="malachi"} == 0
+          or (max by (malachi_cluster, broker, broker_name) (last_over_time(malachi_broker_online[90s])) == 0
+          unless on (malachi_cluster) up{job="malachi"})
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} is down"
+          summary: "{{ or $labels.broker_name $labels.instance }} is down"
           runbook: docs/alerts.md#malachibrokerdown
       - alert: MalachiBrokerMissing
         expr: >-
-          max by (malachi_cluster) (malachi_brokers_offline) > 0
-          unless max by (malachi_cluster) (malachi_brokers_offline) <= count by (malachi_cluster) (up{job="malachi"} == 0)
+          max by (malachi_cluster) (last_over_time(malachi_brokers_offline[90s])) > 0
+          unless max by (malachi_cluster) (last_over_time(malachi_brokers_offline[90s]))
+          <= count by (malachi_cluster) (up{job="malachi"} == 0
+          or (max by (malachi_cluster, broker, broker_name) (last_over_time(malachi_broker_online[90s])) == 0
+          unless on (malachi_cluster) up{job="malachi"}))
         for: 5m
         labels: {severity: critical}
         annotations:
@@ -47,14 +59,14 @@ groups:
           summary: "The disk of {{ $labels.instance }} has failed"
           runbook: docs/alerts.md#malachistoragefailed
       - alert: MalachiRangesBlocked
-        expr: sum by (malachi_cluster) (malachi_ranges_blocked) > 0
+        expr: sum by (malachi_cluster) (last_over_time(malachi_ranges_blocked[90s])) > 0
         for: 2m
         labels: {severity: critical}
         annotations:
           summary: "{{ $value }} ranges are not accepting writes"
           runbook: docs/alerts.md#malachirangesblocked
       - alert: MalachiNoLeader
-        expr: malachi_metadata_leaderless > 0
+        expr: last_over_time(malachi_metadata_leaderless[90s]) > 0
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -68,14 +80,14 @@ groups:
           summary: "{{ $value | humanizePercentage }} of produced batches are failing"
           runbook: docs/alerts.md#malachiwritesfail
       - alert: MalachiCopiesMissing
-        expr: sum by (malachi_cluster) (malachi_segments_short) > 0
+        expr: sum by (malachi_cluster) (last_over_time(malachi_segments_short[90s])) > 0
         for: 30m
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} segments are under-replicated"
           runbook: docs/alerts.md#malachicopiesmissing
       - alert: MalachiRedundancyLow
-        expr: max by (malachi_cluster) (sum by (malachi_cluster, instance) (malachi_redundancy_improvable)) > 0
+        expr: max by (malachi_cluster) (sum by (malachi_cluster, instance) (last_over_time(malachi_redundancy_improvable[90s]))) > 0
         for: 30m
         labels: {severity: warning}
         annotations:
@@ -125,7 +137,7 @@ groups:
           summary: "The disk of {{ $labels.instance }} will be full in {{ $value | humanizeDuration }}"
           runbook: docs/alerts.md#malachidiskfillssoon
       - alert: MalachiBucketBehind
-        expr: max by (malachi_cluster) (malachi_tier_oldest_waiting_seconds) > 14400
+        expr: max by (malachi_cluster) (last_over_time(malachi_tier_oldest_waiting_seconds[90s])) > 14400
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -133,7 +145,7 @@ groups:
           runbook: docs/alerts.md#malachibucketbehind
       - alert: MalachiBackupOld
         # The automatic backup interval is at most an hour.
-        expr: max by (malachi_cluster) (malachi_tier_backup_age_seconds) > 4500
+        expr: max by (malachi_cluster) (last_over_time(malachi_tier_backup_age_seconds[90s])) > 4500
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -155,56 +167,56 @@ groups:
           summary: "{{ $value | humanizePercentage }} of {{ $labels.operation }} requests to a bucket fail with {{ $labels.outcome }}"
           runbook: docs/alerts.md#malachibucketfails
       - alert: MalachiObjectsMissing
-        expr: sum by (malachi_cluster) (malachi_tier_missing) > 0
+        expr: sum by (malachi_cluster) (last_over_time(malachi_tier_missing[90s])) > 0
         for: 1h
         labels: {severity: critical}
         annotations:
           summary: "{{ $value }} objects are missing from the bucket"
           runbook: docs/alerts.md#malachiobjectsmissing
       - alert: MalachiBackupIncomplete
-        expr: sum by (malachi_cluster) (malachi_tier_failing_backups) > 0
+        expr: sum by (malachi_cluster) (last_over_time(malachi_tier_failing_backups[90s])) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} metadata objects cannot be backed up"
           runbook: docs/alerts.md#malachibackupincomplete
       - alert: MalachiCompactionFails
-        expr: sum by (malachi_cluster) (malachi_compaction_failing_topics) > 0
+        expr: sum by (malachi_cluster) (last_over_time(malachi_compaction_failing_topics[90s])) > 0
         for: 30m
         labels: {severity: warning}
         annotations:
           summary: "Compaction or erasure is failing in {{ $value }} topics"
           runbook: docs/alerts.md#malachicompactionfails
       - alert: MalachiCompactionBehind
-        expr: max by (malachi_cluster) (malachi_compaction_lag_seconds) > 86400
+        expr: max by (malachi_cluster) (last_over_time(malachi_compaction_lag_seconds[90s])) > 86400
         for: 1h
         labels: {severity: warning}
         annotations:
           summary: "A compaction pass has been due for {{ $value | humanizeDuration }}"
           runbook: docs/alerts.md#malachicompactionbehind
       - alert: MalachiErasureIncomplete
-        expr: max by (malachi_cluster) (malachi_erasure_oldest_incomplete_seconds) > 86400
+        expr: max by (malachi_cluster) (last_over_time(malachi_erasure_oldest_incomplete_seconds[90s])) > 86400
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: "An erasure is incomplete after {{ $value | humanizeDuration }}"
           runbook: docs/alerts.md#malachierasureincomplete
       - alert: MalachiDeletionHeld
-        expr: max by (malachi_cluster) (malachi_retention_held_topics) > 0
+        expr: max by (malachi_cluster) (last_over_time(malachi_retention_held_topics[90s])) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "An unconfirmed change will delete records in {{ $value }} protected topics within a day"
           runbook: docs/alerts.md#malachideletionheld
       - alert: MalachiTransactionStuck
-        expr: max by (malachi_cluster) (malachi_transactions_oldest_commit_seconds) > 60
+        expr: max by (malachi_cluster) (last_over_time(malachi_transactions_oldest_commit_seconds[90s])) > 60
         for: 2m
         labels: {severity: critical}
         annotations:
           summary: "A committed transaction is not published after {{ $value | humanizeDuration }}"
           runbook: docs/alerts.md#malachitransactionstuck
       - alert: MalachiStagingLarge
-        expr: max by (malachi_cluster) (malachi_transactions_staged_bytes) > 8 * 2^30
+        expr: max by (malachi_cluster) (last_over_time(malachi_transactions_staged_bytes[90s])) > 8 * 2^30
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -270,7 +282,7 @@ groups:
           summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
           runbook: docs/alerts.md#malachicertificateends
       - alert: MalachiAccessNotEnforced
-        expr: max by (malachi_cluster, mode) (malachi_access_mode{mode!="enforce"}) > 0
+        expr: max by (malachi_cluster, mode) (last_over_time(malachi_access_mode{mode!="enforce"}[90s])) > 0
         for: 1h
         labels: {severity: warning}
         annotations:

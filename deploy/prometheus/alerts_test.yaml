@@ -201,3 +201,28 @@ tests:
           - {labels: '{alertname="MalachiClusterDown", malachi_cluster="down"}', value: 1}
           - {labels: '{alertname="MalachiClusterDown", malachi_cluster="no targets"}', value: 1}
           - {labels: '{alertname="MalachiWritesFail", malachi_cluster="degraded"}', value: 1}
+  - name: over OTLP, which has neither up nor staleness markers, only the faults themselves alert
+    interval: 15s
+    input_series:
+      - {series: 'malachi_ready_ratio{malachi_cluster="silent", instance="a"}', values: '1x4'}
+      - {series: 'malachi_ready_ratio{malachi_cluster="dead", instance="a"}', values: '1x40'}
+      - {series: 'malachi_brokers_offline{malachi_cluster="dead", instance="a"}', values: '0x4 1x35'}
+      - {series: 'malachi_broker_online{malachi_cluster="dead", instance="a", broker_name="b"}', values: '1x4 0x35'}
+      - {series: 'malachi_broker_online{malachi_cluster="dead", instance="b", broker_name="b"}', values: '1x4'}
+      - {series: 'malachi_ranges_blocked{malachi_cluster="dead", instance="b"}', values: '0x3 1'}
+      - {series: 'malachi_metadata_leaderless{malachi_cluster="dead", instance="b"}', values: '0x3 1'}
+      - {series: 'malachi_transactions_oldest_commit_seconds{malachi_cluster="dead", instance="b"}', values: '0x3 70'}
+      - {series: 'malachi_ready_ratio{malachi_cluster="cut off", instance="a"}', values: '1x40'}
+      - {series: 'malachi_brokers_offline{malachi_cluster="cut off", instance="a"}', values: '1x40'}
+      - {series: 'malachi_broker_online{malachi_cluster="cut off", instance="a", broker_name="b"}', values: '0x40'}
+      - {series: 'malachi_broker_online{malachi_cluster="cut off", instance="b", broker_name="b"}', values: '1x40'}
+    promql_expr_test:
+      - expr: count by (alertname, malachi_cluster, broker_name) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples: &otlp
+          - {labels: '{alertname="MalachiBrokerDown", malachi_cluster="dead", broker_name="b"}', value: 1}
+          - {labels: '{alertname="MalachiBrokerMissing", malachi_cluster="cut off"}', value: 1}
+          - {labels: '{alertname="MalachiClusterDown", malachi_cluster="silent"}', value: 1}
+      - expr: count by (alertname, malachi_cluster, broker_name) (max_over_time(ALERTS{alertstate="firing"}[10m]))
+        eval_time: 10m
+        exp_samples: *otlp

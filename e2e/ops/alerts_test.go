@@ -1,7 +1,6 @@
 package ops
 
 import (
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -28,41 +27,10 @@ type asked struct{ where, expr string }
 
 func panels(t *testing.T) (out []asked) {
 	t.Helper()
-	files, err := filepath.Glob("../../deploy/grafana/*.json")
-	if err != nil || len(files) == 0 {
-		t.Fatalf("no dashboards: %v", err)
-	}
-	for _, f := range files {
-		raw, err := os.ReadFile(f)
-		if err != nil {
-			t.Fatal(err)
-		}
-		var board struct {
-			Templating struct {
-				List []struct {
-					Name, Type string
-					Query      any
-				}
-			}
-			Panels []struct {
-				Title   string
-				Targets []struct{ Expr string }
-			}
-		}
-		if err := json.Unmarshal(raw, &board); err != nil {
-			t.Fatalf("%s: %v", f, err)
-		}
-		var typed []string // user input or the default value
-		for _, v := range board.Templating.List {
-			if v.Type == "textbox" {
-				typed = append(typed, "$"+v.Name, fmt.Sprint(v.Query))
-			}
-		}
-		for _, p := range board.Panels {
-			for _, e := range p.Targets {
-				out = append(out, asked{
-					filepath.Base(f) + ": " + p.Title, strings.NewReplacer(typed...).Replace(e.Expr),
-				})
+	for _, d := range readDashboards(t) {
+		for _, p := range d.Panels {
+			for _, target := range p.Targets {
+				out = append(out, asked{d.UID + ": " + p.Title, d.expand(target.Expr)})
 			}
 		}
 	}
@@ -136,7 +104,7 @@ func unknown(expr string, has map[string][]string) (out []string) {
 	return out
 }
 
-// clusterLabel is the optional target label that separates clusters.
+// clusterLabel separates clusters. A scraped broker gets it as an optional target label.
 const clusterLabel = "malachi_cluster"
 
 func TestClustersAreNotMixed(t *testing.T) {
@@ -150,9 +118,21 @@ func TestClustersAreNotMixed(t *testing.T) {
 	}
 	for _, p := range panels(t) {
 		for _, m := range metricIn.FindAllStringSubmatch(p.expr, -1) {
-			if m[1] != clusterLabel && !strings.Contains(m[2], clusterLabel+`="$cluster"`) &&
-				!strings.Contains(m[2], `instance="$instance"`) {
+			if m[1] != clusterLabel && !strings.Contains(m[2], clusterLabel+`="$cluster"`) {
 				t.Errorf("%s: %s selects all clusters", p.where, m[0])
+			}
+		}
+	}
+}
+
+func TestEachAlertHasAPanel(t *testing.T) {
+	t.Parallel()
+	all := panels(t)
+	for _, a := range alerts(t) {
+		for _, m := range metricIn.FindAllStringSubmatch(a.expr, -1) {
+			showsMetric := func(p asked) bool { return strings.Contains(p.expr, m[1]+"{") }
+			if m[1] != clusterLabel && !slices.ContainsFunc(all, showsMetric) {
+				t.Errorf("no panel shows %s, which %s uses", m[1], a.where)
 			}
 		}
 	}
@@ -235,7 +215,13 @@ func TestPanelsAndAlertsHaveTheirMetrics(t *testing.T) {
 		}
 		return err
 	})
-	has := map[string][]string{"malachi_tls_certificate_end_seconds": {}} // these brokers have none
+	has := map[string][]string{ // these need TLS, users and Kafka clients, which TestDashboards has
+		"malachi_tls_certificate_end_seconds":           {},
+		"malachi_user_read_bytes_total":                 {"user"},
+		"malachi_user_written_bytes_total":              {"user"},
+		"malachi_kafka_request_duration_seconds_count":  {"api"},
+		"malachi_kafka_request_duration_seconds_bucket": {"api", "le"},
+	}
 	testwait.NoError(t, "all metrics exist", func() error {
 		for _, b := range cluster.Brokers {
 			scrape(t, b.OpsURL(), has)
@@ -272,7 +258,7 @@ func TestPromtool(t *testing.T) {
 	}
 	var rules []rule
 	for i, p := range panels(t) {
-		rules = append(rules, rule{fmt.Sprint("panel:", i), strings.ReplaceAll(p.expr, "$__rate_interval", "1m")})
+		rules = append(rules, rule{fmt.Sprint("panel:", i), p.expr})
 	}
 	raw, err := yaml.Marshal(map[string]any{"groups": []any{map[string]any{"name": "panels", "rules": rules}}})
 	if err != nil {

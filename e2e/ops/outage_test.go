@@ -4,6 +4,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
 	"net/http"
 	"net/url"
 	"os"
@@ -41,31 +42,32 @@ func prometheusTool(t *testing.T, name string) string {
 // prometheus is a server that evaluates the shipped alert rules without their `for` delays.
 type prometheus struct{ address, dir string }
 
-func startPrometheus(t *testing.T, binary string, targets []string) prometheus {
+// startPrometheus also applies the given replacements to the rules.
+func startPrometheus(t *testing.T, config string, replacements ...string) prometheus {
 	t.Helper()
 	p := prometheus{testport.Reserve(t, 1)[0], t.TempDir()}
-	rules, err := os.ReadFile("../../deploy/prometheus/alerts.yaml")
-	if err != nil {
-		t.Fatal(err)
-	}
-	p.write(t, "alerts.yaml", regexp.MustCompile(`(?m)^ +for: .*\n`).ReplaceAllString(string(rules), ""))
-	p.write(t, "prometheus.yml", `
-global: {scrape_interval: 1s, evaluation_interval: 250ms}
-rule_files: [alerts.yaml]
-scrape_configs: [{job_name: malachi, file_sd_configs: [{files: [targets.yaml]}]}]`)
-	p.setTargets(t, targets)
-	cmd, log := exec.CommandContext(t.Context(), binary, "--config.file=prometheus.yml", "--storage.tsdb.path=data",
-		"--web.listen-address="+p.address), &process.Log{}
-	cmd.Dir, cmd.Stderr = p.dir, log
+	rules := strings.NewReplacer(replacements...).Replace(readFile(t, "deploy/prometheus/alerts.yaml"))
+	p.write(t, "alerts.yaml", regexp.MustCompile(`(?m)^ +for: .*\n`).ReplaceAllString(rules, ""))
+	p.write(t, "prometheus.yml", "rule_files: [alerts.yaml]\n"+config)
+	startProgram(t, prometheusTool(t, "prometheus"), "--config.file="+p.dir+"/prometheus.yml",
+		"--storage.tsdb.path="+p.dir+"/data", "--web.listen-address="+p.address, "--web.enable-remote-write-receiver")
+	return p
+}
+
+// startProgram runs a program until the test ends.
+func startProgram(t *testing.T, binary string, args ...string) {
+	t.Helper()
+	cmd, log := exec.CommandContext(t.Context(), binary, args...), &process.Log{}
+	cmd.Stderr = log
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() {
 		if err := cmd.Wait(); t.Failed() {
-			t.Logf("Prometheus: %v\n%s", err, log)
+			text := log.String()
+			t.Logf("%s: %v\n%s", binary, err, text[max(0, len(text)-4000):])
 		}
 	})
-	return p
 }
 
 func (p prometheus) write(t *testing.T, name, text string) {
@@ -90,65 +92,35 @@ func (p prometheus) setTargets(t *testing.T, targets []string) {
 
 type sample struct {
 	Metric map[string]string
-	Value  [2]any // time and value
+	Value  [2]any   // time and value
+	Values [][2]any // of a range query
 }
 
 // query runs an instant query.
 func (p prometheus) query(expr string) ([]sample, error) {
-	res, err := http.PostForm("http://"+p.address+"/api/v1/query", url.Values{"query": {expr}})
+	var data struct{ Result []sample }
+	err := p.call("query", url.Values{"query": {expr}}, &data)
+	return data.Result, err
+}
+
+func (p prometheus) call(path string, form url.Values, data any) error {
+	res, err := http.Get("http://" + p.address + "/api/v1/" + path + "?" + form.Encode())
 	if err != nil {
-		return nil, err
+		return err
 	}
 	defer func() { _ = res.Body.Close() }()
 	if res.StatusCode != http.StatusOK {
-		return nil, fmt.Errorf("%s: %s", expr, res.Status)
+		reason, _ := io.ReadAll(res.Body)
+		return fmt.Errorf("%v: %s: %s", form, res.Status, reason)
 	}
-	var body struct{ Data struct{ Result []sample } }
-	err = json.NewDecoder(res.Body).Decode(&body)
-	return body.Data.Result, err
+	return json.NewDecoder(res.Body).Decode(&struct{ Data any }{data})
 }
 
-// tile is a stat panel.
-type tile struct {
-	Type, Title string
-	Targets     []struct {
-		Expr           string
-		Instant, Range bool
-	}
-	FieldConfig struct {
-		Defaults struct {
-			Mappings []struct {
-				Options struct {
-					Match  string
-					Result struct{ Color string }
-				}
-			}
-			Thresholds struct {
-				Steps []struct {
-					Color string
-					Value float64
-				}
-			}
-		}
-	}
-}
-
-func readTiles(t *testing.T) (tiles []tile) {
+// readTiles returns the stat panels.
+func readTiles(t *testing.T) (tiles []panel) {
 	t.Helper()
-	files, err := filepath.Glob("../../deploy/grafana/*.json")
-	if err != nil {
-		t.Fatal(err)
-	}
-	for _, file := range files {
-		raw, err := os.ReadFile(file)
-		if err != nil {
-			t.Fatal(err)
-		}
-		var board struct{ Panels []tile }
-		if err := json.Unmarshal(raw, &board); err != nil {
-			t.Fatal(err)
-		}
-		tiles = append(tiles, slices.DeleteFunc(board.Panels, func(p tile) bool { return p.Type != "stat" })...)
+	for _, d := range readDashboards(t) {
+		tiles = append(tiles, slices.DeleteFunc(d.Panels, func(p panel) bool { return p.Type != "stat" })...)
 	}
 	return tiles
 }
@@ -165,7 +137,7 @@ func TestTilesShowCurrentValues(t *testing.T) {
 
 // display returns a tile's color and value. Without data Grafana uses the mapping for null, or else
 // the first threshold.
-func (p tile) display(result []sample) string {
+func (p panel) display(result []sample) string {
 	config := p.FieldConfig.Defaults
 	color := config.Thresholds.Steps[0].Color
 	if len(result) == 0 {
@@ -186,7 +158,7 @@ func (p tile) display(result []sample) string {
 }
 
 // view returns each tile's display by title, and the firing critical alerts under "alerts".
-func (p prometheus) view(tiles []tile, instance string) (map[string]string, error) {
+func (p prometheus) view(tiles []panel, broker string) (map[string]string, error) {
 	firing, err := p.query(`count by (alertname) (ALERTS{alertstate="firing", severity="critical"})`)
 	if err != nil {
 		return nil, err
@@ -197,7 +169,9 @@ func (p prometheus) view(tiles []tile, instance string) (map[string]string, erro
 	}
 	slices.Sort(names)
 	view := map[string]string{"alerts": strings.Join(names, " ")}
-	variables := strings.NewReplacer("$instance", instance, "$cluster", "") // the targets have no cluster label
+	// The targets have no cluster label, and are scraped every second.
+	variables := strings.NewReplacer("$cluster", "", "$stale_after", "5s",
+		"$broker", broker, "$topic", ".*", "$group", ".*")
 	for _, tile := range tiles {
 		result, err := p.query(variables.Replace(tile.Targets[0].Expr))
 		if err != nil {
@@ -213,12 +187,15 @@ func TestMonitoringShowsOutages(t *testing.T) {
 		t.Skip("make test ALL=1 runs it")
 	}
 	t.Parallel()
-	binary, tiles := prometheusTool(t, "prometheus"), readTiles(t)
+	tiles := readTiles(t)
+	p := startPrometheus(t, `
+global: {scrape_interval: 1s, evaluation_interval: 250ms}
+scrape_configs: [{job_name: malachi, file_sd_configs: [{files: [targets.yaml]}]}]`, "[90s]", "[5s]")
 	cluster := testcluster.NewProcesses(t, 3, testhost.Binary(t))
 	cluster.Start()
 	brokers := cluster.Brokers
 	ops := []string{brokers[0].Ops, brokers[1].Ops, brokers[2].Ops}
-	p := startPrometheus(t, binary, ops)
+	p.setTargets(t, ops)
 	// await waits until the view matches the patterns. Tiles without one must match others.
 	await := func(state, others string, want map[string]string) {
 		t.Helper()
@@ -228,7 +205,7 @@ func TestMonitoringShowsOutages(t *testing.T) {
 			}
 		}
 		testwait.NoError(t, "the dashboard shows: "+state, func() error {
-			view, err := p.view(tiles, ops[0])
+			view, err := p.view(tiles, brokers[0].API)
 			for key, pattern := range want {
 				if !regexp.MustCompile("^(" + pattern + ")$").MatchString(view[key]) {
 					err = errors.Join(err, fmt.Errorf("%s: %q, want %q", key, view[key], pattern))
@@ -237,25 +214,27 @@ func TestMonitoringShowsOutages(t *testing.T) {
 			return err
 		})
 	}
-	const anyValue = `\w+ \d+` // other tests fill the disk too
+	const anyValue = `\w+ [\d.]+` // other tests fill the disk too
 	await("healthy", `green \d+`, map[string]string{
 		"alerts": "", "Ready brokers": "green 3", "Unreachable brokers": "green 0",
 		"Time until a disk is full": anyValue, "Time until disk is full": anyValue,
+		"Failing checks": anyValue, "Cluster health": anyValue, "Slow disks": anyValue,
+		// A broker refuses calls while it starts.
+		"Refused calls in 5 minutes": anyValue, "Who was refused in the last 5 minutes": anyValue,
 	})
 	brokers[0].Kill()
-	await("one broker is dead", `\w+ \d+|red no data`, map[string]string{
+	await("one broker is dead", `\w+ [\d.]+|red no data`, map[string]string{
 		"alerts": "MalachiBrokerDown", "Ready brokers": "green 2", "Unreachable brokers": "red 1", "Ready": "red 0",
 	})
 	p.setTargets(t, ops[1:]) // as with a pod that cannot be scheduled
-	await("the dead broker has no target", `\w+ \d+|red no data`, map[string]string{
+	await("the dead broker has no target", `\w+ [\d.]+|red no data`, map[string]string{
 		"alerts": "MalachiBrokerMissing", "Unreachable brokers": "red 1",
 	})
 	p.setTargets(t, ops)
 	brokers[1].Kill()
 	brokers[2].Kill()
 	await("all brokers are dead", "red no data", map[string]string{
-		"alerts": "MalachiBrokerDown MalachiClusterDown", "Ready brokers": "red 0", "Unreachable brokers": "red 3",
-		"Ready": "red 0",
+		"alerts": "MalachiBrokerDown MalachiClusterDown", "Ready brokers": "red 0", "Ready": "red 0",
 	})
 	p.setTargets(t, []string{})
 	await("there are no targets", "red no data", map[string]string{

@@ -157,8 +157,11 @@ networkPolicy:
   clients: [] # NetworkPolicy `from` entries for the API and Kafka ports; empty allows all
   monitoring: [] # NetworkPolicy `from` entries for the operations port; empty allows all
 
-# For the Prometheus operator.
-serviceMonitor:
+# Monitoring: enable either otlp or serviceMonitor. Both label the metrics with
+# malachi_cluster=NAMESPACE/RELEASE. See docs/monitoring.md.
+otlp:
+  endpoint: "" # an OpenTelemetry Collector, such as http://collector.monitoring:4318
+serviceMonitor: # for the Prometheus operator
   enabled: false
   labels: {}
   interval: 30s

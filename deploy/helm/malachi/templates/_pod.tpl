@@ -129,7 +129,14 @@ containers:
             key: {{ $key }}
       {{- end }}
       {{- end }}
-      {{- range $name, $value := .Values.env }}
+      {{- $env := deepCopy (.Values.env | default dict) }}
+      {{- with (.Values.otlp).endpoint }}
+      {{- /* The cluster gets the same name as from the ServiceMonitor. The last value of a key wins. */}}
+      {{- $cluster := printf "malachi.cluster=%s/%s" $.Release.Namespace $.Release.Name }}
+      {{- $_ := set $env "OTEL_RESOURCE_ATTRIBUTES" (list $cluster $env.OTEL_RESOURCE_ATTRIBUTES | compact | join ",") }}
+      {{- $_ = set $env "OTEL_EXPORTER_OTLP_ENDPOINT" . }}
+      {{- end }}
+      {{- range $name, $value := $env }}
       - name: {{ $name }}
         value: {{ ternary $value (toJson $value) (kindIs "string" $value) | quote }}
       {{- end }}
