@@ -49,8 +49,18 @@ stack: build bin/collector .tools/minio ## run three brokers with access control
 	./deploy/stack.sh
 
 .PHONY: stack-test
-stack-test: build bin/collector .tools/minio ## test the stack on free ports
+stack-test: build bin/collector .tools/minio ## test the stack on free ports, and all dashboards and alerts over OTLP and by scraping
 	go test -count=1 -vet=off ./e2e/stack -args -stack
+	go test -count=1 -vet=off -timeout 20m -run '^TestDashboards$$' ./e2e/ops -args -programs=$(CURDIR)/bin
+
+.PHONY: dashboards
+dashboards: ## generate deploy/grafana from deploy/dashboards
+	cd deploy && go run ./dashboards
+
+.PHONY: dashboard-pictures
+dashboard-pictures: ## draw the dashboards of a running stack into bin/pictures (npm, chromium): ARGS='--minutes 60'
+	npm install --prefix deploy/dashboards/draw --no-package-lock --no-audit --no-fund --loglevel=error
+	node deploy/dashboards/draw/draw.mjs $(ARGS)
 
 .PHONY: bin/collector
 bin/collector:

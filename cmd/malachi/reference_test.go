@@ -208,7 +208,7 @@ func metricsPage(t *testing.T) string {
 	var out bytes.Buffer
 	out.WriteString("# Metrics\n\nBrokers serve these Prometheus metrics at `/metrics` on the operations port, " +
 		"along with Go runtime\n" +
-		"and process metrics. See [monitoring and alerts](../alerts.md).\n\n" +
+		"and process metrics. See [monitoring](../monitoring.md).\n\n" +
 		"| metric | type | labels | meaning |\n| --- | --- | --- | --- |\n")
 	label := regexp.MustCompile(`(\w+)="`)
 	for _, m := range regexp.MustCompile(`# HELP (malachi_\S+) (.*)\n# TYPE \S+ (\w+)\n(.*)`).FindAllStringSubmatch(
