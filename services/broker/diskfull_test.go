@@ -1,7 +1,7 @@
 package broker_test
 
 import (
-	"bytes"
+	"crypto/rand"
 	"encoding/binary"
 	"errors"
 	"io"
@@ -76,7 +76,8 @@ func TestFullDiskServesReadsAndRecovers(t *testing.T) {
 			apiURL(t, c))))
 	}
 	const size = 256 << 10
-	value := bytes.Repeat([]byte("x"), size)
+	value := make([]byte, size)
+	rand.Read(value) // the broker compresses what it can
 	put := func(topic string, n int) error {
 		binary.BigEndian.PutUint32(value, uint32(n))
 		res, err := raw().Produce(t.Context(), &v1.ProduceRequest{Topic: topic, Records: []*v1.Record{{
