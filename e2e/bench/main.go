@@ -51,6 +51,8 @@ Workloads in which each page follows one key:
 Targets (append @N to run one in only the last N rounds):
   malachi, malachi=FILE, malachi=COMMIT
   malachi-tls         the same, with TLS, mTLS and a user's API key
+  malachi-headers     the same, with a traceparent header in each record
+  malachi-otlp        like malachi-headers, and exports metrics and 1 trace in 100
   malachi-kafka       the same, through the Kafka listener
   loop                a bare quorum loop with fsync
   kafka, kafka-fsync  without and with flush.messages=1

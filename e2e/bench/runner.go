@@ -34,7 +34,7 @@ func newRunner(ctx context.Context, o options, steps []step) (*runner, error) {
 			}
 		case report.NATS, report.NATSFsync:
 			err = r.checkTool("nats-server")
-		case report.Malachi, report.MalachiTLS, report.MalachiKafka:
+		case report.Malachi, report.MalachiTLS, report.MalachiHeaders, report.MalachiOTLP, report.MalachiKafka:
 			if build := s.system.build; r.binaries[build] == "" {
 				r.binaries[build], err = target.FindBuild(ctx, cmp.Or(build, o.malachi), o.tools)
 			}
@@ -79,6 +79,10 @@ func (r *runner) newCluster(s step) (target.Cluster, string) {
 		return &target.NATS{Binary: r.tool("nats-server"), Fsync: s.system.kind == report.NATSFsync}, dir
 	}
 	m := &target.Malachi{Binary: r.binaries[s.system.build], Secure: s.system.kind == report.MalachiTLS}
+	if s.system.kind == report.MalachiOTLP {
+		m.Collector = &target.Collector{}
+	}
+	m.TraceHeaders = m.Collector != nil || s.system.kind == report.MalachiHeaders
 	if s.system.kind == report.MalachiKafka {
 		return target.KafkaListener{Malachi: m}, dir
 	}

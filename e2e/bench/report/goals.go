@@ -38,6 +38,7 @@ func goals() []goal {
 		{"p50 against one record at a time", "rate", P50, Malachi, "w1:" + Malachi, atMost, 1.4},
 		{"device bytes per payload byte", "steady", Amplification, Malachi, "", atMost, 3.5},
 		{"with TLS and authorization, against without", "w2", Megabytes, MalachiTLS, Malachi, atLeast, 0.75},
+		{"with OTLP and 1% of traces, against without", "w2", Megabytes, MalachiOTLP, MalachiHeaders, atLeast, 0.97},
 		{"delivery p99 beside a consumer of the bucket, against without", "mixed", Slowdown, Malachi, "", atMost, 1.5},
 		{"Kafka client's p50 against the Go SDK's", "w1", P50, MalachiKafka, Malachi, atMost, 1.2},
 		{"Kafka client against the Go SDK", "w2", Megabytes, MalachiKafka, Malachi, atLeast, 0.8},

@@ -50,25 +50,30 @@ const (
 
 // The targets. Another build of Malachi has "=" and its name appended.
 const (
-	Malachi      = "malachi"
-	MalachiTLS   = "malachi-tls"
-	MalachiKafka = "malachi-kafka"
-	Loop         = "loop"
-	Kafka        = "kafka"
-	KafkaFsync   = "kafka-fsync"
-	NATS         = "nats"
-	NATSFsync    = "nats-fsync"
+	Malachi        = "malachi"
+	MalachiTLS     = "malachi-tls"
+	MalachiHeaders = "malachi-headers"
+	MalachiOTLP    = "malachi-otlp"
+	MalachiKafka   = "malachi-kafka"
+	Loop           = "loop"
+	Kafka          = "kafka"
+	KafkaFsync     = "kafka-fsync"
+	NATS           = "nats"
+	NATSFsync      = "nats-fsync"
 )
 
 // Targets returns the targets in the order of reports.
 func Targets() []string {
-	return []string{Malachi, MalachiTLS, MalachiKafka, KafkaFsync, NATSFsync, Kafka, NATS, Loop}
+	return []string{
+		Malachi, MalachiTLS, MalachiHeaders, MalachiOTLP, MalachiKafka, KafkaFsync, NATSFsync, Kafka, NATS, Loop,
+	}
 }
 
 func describeTarget(target string) string {
 	kind, build, _ := strings.Cut(target, "=")
 	label, known := map[string]string{
 		Malachi: "Malachi", MalachiTLS: "Malachi, TLS and authorization",
+		MalachiHeaders: "Malachi, trace headers", MalachiOTLP: "Malachi, trace headers and OTLP",
 		MalachiKafka: "Malachi, Kafka client", Loop: "bare loop",
 		Kafka: "Kafka, no fsync", KafkaFsync: "Kafka, fsync", NATS: "NATS, no fsync", NATSFsync: "NATS, fsync",
 	}[kind]

@@ -27,6 +27,10 @@ type Malachi struct {
 	Secure bool
 	// Bucket, if not nil, receives the segments, whose local copies are then evicted.
 	Bucket *Bucket
+	// TraceHeaders gives each record a traceparent header.
+	TraceHeaders bool
+	// Collector, if not nil, receives the brokers' metrics, traces and logs.
+	Collector *Collector
 
 	servers
 	admin  *client.Client
@@ -63,6 +67,9 @@ func (m *Malachi) Start(ctx context.Context, dir string) (err error) {
 			return err
 		}
 		shared, env = shared+fmt.Sprintf("bucket: %q\n", bucketURL()), append(env, bucketEnv()...)
+	}
+	if m.Collector != nil {
+		env = append(env, "OTEL_EXPORTER_OTLP_ENDPOINT="+m.Collector.start())
 	}
 	probe := &http.Client{Transport: &http.Transport{TLSClientConfig: admin.TLS.Clone(), DisableKeepAlives: true}}
 	for i := range replicas {
@@ -119,6 +126,9 @@ func (m *Malachi) Stop() {
 		closeClient(m.admin)
 	}
 	m.servers.Stop()
+	if m.Collector != nil {
+		m.Collector.stop()
+	}
 	if m.Bucket != nil {
 		m.Bucket.stop()
 	}
@@ -139,14 +149,20 @@ func (m *Malachi) CreateTopic(ctx context.Context, topic string) error {
 // NewProducer implements Cluster.
 func (m *Malachi) NewProducer(context.Context, string) (Producer, error) {
 	c, err := client.New(m.user)
-	return malachiProducer{c}, err
+	return malachiProducer{client: c, isTraced: m.TraceHeaders}, err
 }
 
-type malachiProducer struct{ client *client.Client }
+type malachiProducer struct {
+	client   *client.Client
+	isTraced bool
+}
 
 func (p malachiProducer) Send(topic string, value []byte, done func(error)) {
-	err := p.client.ProduceAsync(context.Background(), topic, client.Record{Value: value},
-		func(r client.Result) { done(r.Err) })
+	record := client.Record{Value: value}
+	if p.isTraced {
+		record.Headers = newTraceHeaders()
+	}
+	err := p.client.ProduceAsync(context.Background(), topic, record, func(r client.Result) { done(r.Err) })
 	if err != nil {
 		done(err)
 	}
@@ -219,6 +235,11 @@ func (m *Malachi) CheckCount(ctx context.Context, topic string, records int64) e
 	})
 	if err != nil {
 		return err
+	}
+	if m.Collector != nil {
+		if err := Retry(ctx, m.Collector.requireSpans); err != nil {
+			return err
+		}
 	}
 	return checkSegments(topic, segments, records)
 }

@@ -24,7 +24,7 @@ type Transactional struct {
 func (t *Transactional) NewProducer(context.Context, string) (Producer, error) {
 	if m, native := t.Store.(*Malachi); native {
 		c, err := client.New(m.user)
-		return nativeTransactor{malachiProducer{c}}, err
+		return nativeTransactor{malachiProducer{client: c}}, err
 	}
 	p, err := NewKafkaTransactor(t.Store.(Partitioned), t.Interval)
 	t.producers = append(t.producers, p)

@@ -17,8 +17,10 @@ import (
 const (
 	feedValueBytes = 210
 	manyRecipients = 500
-	// idleFeedTime includes one heartbeat of every feed.
-	idleFeedTime = 25 * time.Second
+	// idleFeedTime includes several heartbeats of every feed.
+	idleFeedTime = 60 * time.Second
+	// settleTime lets the brokers release the garbage of a start, or of many new connections.
+	settleTime = 15 * time.Second
 )
 
 // feedLoad is a number of pages, each of which follows its own key on its own connection.
@@ -166,12 +168,20 @@ func (l feedLoad) measureIdle(ctx context.Context, cfg Config, c target.Cluster)
 		return nil, err
 	}
 	defer a.disconnect()
+	if err := pause.For(ctx, settleTime); err != nil {
+		return nil, err
+	}
 	rest := func() error { return pause.For(ctx, idleFeedTime) }
 	cpuWithout, _, err := a.measureStep(c.Nodes(), rest)
 	if err != nil {
 		return nil, err
 	}
-	_, opened, err := a.measureStep(c.Nodes(), func() error { return a.connect(ctx, c.Nodes()) })
+	_, opened, err := a.measureStep(c.Nodes(), func() error {
+		if err := a.connect(ctx, c.Nodes()); err != nil {
+			return err
+		}
+		return pause.For(ctx, settleTime)
+	})
 	if err != nil {
 		return nil, err
 	}
