@@ -3,9 +3,13 @@ package tracing
 import (
 	"context"
 	"errors"
+	"fmt"
+	"maps"
 	"testing"
 
 	"go.opentelemetry.io/otel/codes"
+	sdkmetric "go.opentelemetry.io/otel/sdk/metric"
+	"go.opentelemetry.io/otel/sdk/metric/metricdata"
 	sdktrace "go.opentelemetry.io/otel/sdk/trace"
 	"go.opentelemetry.io/otel/sdk/trace/tracetest"
 	"go.opentelemetry.io/otel/trace"
@@ -71,5 +75,39 @@ func TestOneTraceLeadsFromProducerToHandler(t *testing.T) {
 	// A record at the size limit has no room for the header.
 	if err := c.Produce(ctx, "orders", client.Record{Value: make([]byte, client.MaxRecordBytes)}); err != nil {
 		t.Error(err)
+	}
+}
+
+func TestMetricsCountUnsampledRecords(t *testing.T) {
+	reader := sdkmetric.NewManualReader()
+	tracer := NewWithMetrics(sdktrace.NewTracerProvider(sdktrace.WithSampler(sdktrace.NeverSample())),
+		sdkmetric.NewMeterProvider(sdkmetric.WithReader(reader)))
+	for _, id := range []string{"a", "b"} {
+		_, end := tracer.StartSend(t.Context(), "orders", client.Record{})
+		end(nil)
+		_, end = tracer.StartProcess(t.Context(), "orders", "billing", client.Record{ID: id})
+		end(context.Canceled)
+	}
+	var collected metricdata.ResourceMetrics
+	if err := reader.Collect(t.Context(), &collected); err != nil {
+		t.Fatal(err)
+	}
+	got := map[string]string{}
+	for _, m := range collected.ScopeMetrics[0].Metrics {
+		switch data := m.Data.(type) {
+		case metricdata.Sum[int64]:
+			point := data.DataPoints[0]
+			got[m.Name] = fmt.Sprint(point.Value, point.Attributes.HasValue("error.type"))
+		case metricdata.Histogram[float64]:
+			point := data.DataPoints[0]
+			got[m.Name] = fmt.Sprint(point.Count, point.Attributes.HasValue("error.type"))
+		}
+	}
+	want := map[string]string{
+		"messaging.client.sent.messages": "2 false", "messaging.client.operation.duration": "2 false",
+		"messaging.client.consumed.messages": "2 true", "messaging.process.duration": "2 true",
+	}
+	if !maps.Equal(got, want) {
+		t.Errorf("got %v, want %v", got, want)
 	}
 }

@@ -1,8 +1,10 @@
-"""Checks the spans of a record whose handler fails once, with the OpenTelemetry SDK."""
+"""Checks the spans and metrics of a record whose handler fails once, with the OpenTelemetry SDK."""
 
 import os
 
-from opentelemetry import trace
+from opentelemetry import metrics, trace
+from opentelemetry.sdk.metrics import MeterProvider
+from opentelemetry.sdk.metrics.export import InMemoryMetricReader
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
@@ -11,6 +13,8 @@ from malachi import Client, GroupConsumer, Producer, Record, otel
 
 exporter, provider = InMemorySpanExporter(), TracerProvider()
 provider.add_span_processor(SimpleSpanProcessor(exporter))
+reader = InMemoryMetricReader()
+metrics.set_meter_provider(MeterProvider([reader]))
 topic, servers = os.environ["TOPIC"], os.environ["MALACHI_SERVER"].split(",")
 handled: list[tuple[Record, trace.SpanContext]] = []
 
@@ -47,3 +51,18 @@ assert dict(retried.attributes) == {
 }
 assert [link.context.span_id for link in forwarded.links] == [send.context.span_id]
 assert full.status.is_ok
+counts = {
+    (metric.name, point.attributes.get("error.type")): point.count if metric.unit == "s" else point.value
+    for scope in reader.get_metrics_data().resource_metrics[0].scope_metrics
+    if scope.scope.name == "malachi"
+    for metric in scope.metrics
+    for point in metric.data.data_points
+}
+assert counts == {
+    ("messaging.client.sent.messages", None): 3,
+    ("messaging.client.operation.duration", None): 3,
+    ("messaging.client.consumed.messages", None): 1,
+    ("messaging.client.consumed.messages", "KeyError"): 1,
+    ("messaging.process.duration", None): 1,
+    ("messaging.process.duration", "KeyError"): 1,
+}, counts

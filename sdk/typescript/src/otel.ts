@@ -1,10 +1,13 @@
-/** Tracing with OpenTelemetry. Only this module needs `@opentelemetry/api`. */
+/** Traces and metrics with OpenTelemetry. Only this module needs `@opentelemetry/api`. */
 import {
   type Attributes,
   type Context,
   context,
   createTraceState,
   isSpanContextValid,
+  type Meter,
+  type MeterProvider,
+  metrics,
   type Span,
   type SpanContext,
   SpanKind,
@@ -19,9 +22,17 @@ import { text } from "./records.js";
 import type { Tracer } from "./tracer.js";
 import type { Header } from "./types.js";
 
-/** Returns a value for the client's `tracer` option. The default provider is the global one. */
-export function openTelemetry(provider: TracerProvider = trace.getTracerProvider()): Tracer {
+const BUCKETS = [0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.25, 0.5, 0.75, 1, 2.5, 5, 7.5, 10];
+
+/** Returns a value for the client's `tracer` option. The default providers are the global ones. */
+export function openTelemetry(
+  provider: TracerProvider = trace.getTracerProvider(),
+  meterProvider: MeterProvider = metrics.getMeterProvider(),
+): Tracer {
   const tracer = provider.getTracer("@malachilog/client");
+  const meter = meterProvider.getMeter("@malachilog/client");
+  const beginSend = instrument(meter, "messaging.client.sent.messages", "messaging.client.operation.duration");
+  const beginProcess = instrument(meter, "messaging.client.consumed.messages", "messaging.process.duration");
   return {
     startSend(topic, headers) {
       const earlier = readSpanContext(headers);
@@ -29,30 +40,29 @@ export function openTelemetry(provider: TracerProvider = trace.getTracerProvider
       const attributes = describeOperation("send", topic);
       const span = tracer.startSpan(`send ${topic}`, { kind: SpanKind.PRODUCER, attributes, links });
       const traced = headers.some(({ key }) => key === "traceparent");
+      const end = beginSend(span, attributes);
       return {
         headers: traced ? [] : writeSpanContext(span.spanContext()),
         end(error) {
-          if (error !== undefined) markFailed(span, error);
-          span.end();
+          end(error === undefined ? undefined : nameError(error));
         },
       };
     },
 
     async process({ topic, group }, record, run) {
       const parent = extractContext(record);
-      const attributes = {
-        ...describeOperation("process", topic),
-        "messaging.consumer.group.name": group,
-        "messaging.message.id": record.id,
-      };
+      const labels = { ...describeOperation("process", topic), "messaging.consumer.group.name": group };
+      const attributes = { ...labels, "messaging.message.id": record.id };
       const span = tracer.startSpan(`process ${topic}`, { kind: SpanKind.CONSUMER, attributes }, parent);
+      const end = beginProcess(span, labels);
+      let errorType: string | undefined;
       try {
         await context.with(trace.setSpan(parent, span), run);
       } catch (error) {
-        markFailed(span, error);
+        errorType = nameError(error);
         throw error;
       } finally {
-        span.end();
+        end(errorType);
       }
     },
   };
@@ -73,11 +83,31 @@ function describeOperation(operation: string, topic: string): Attributes {
   };
 }
 
+type Begin = (span: Span, attributes: Attributes) => (errorType: string | undefined) => void;
+
+/** Creates the instruments of one kind of span. They count it even if it is not sampled. */
+function instrument(meter: Meter, counter: string, histogram: string): Begin {
+  const messages = meter.createCounter(counter, { unit: "{message}" });
+  const duration = meter.createHistogram(histogram, { unit: "s", advice: { explicitBucketBoundaries: BUCKETS } });
+  return (span, attributes) => {
+    const began = performance.now();
+    return (errorType) => {
+      let labels = attributes;
+      if (errorType !== undefined) {
+        labels = { ...attributes, "error.type": errorType };
+        span.setAttribute("error.type", errorType).setStatus({ code: SpanStatusCode.ERROR });
+      }
+      messages.add(1, labels);
+      duration.record((performance.now() - began) / 1000, labels);
+      span.end();
+    };
+  };
+}
+
 /** The error's message is left out, because a handler's may quote the record. */
-function markFailed(span: Span, error: unknown): void {
-  let type = error instanceof Error ? error.name : "_OTHER";
-  if (error instanceof MalachiError) type = (error.reason && Reason[error.reason]) || Code[error.code];
-  span.setAttribute("error.type", type).setStatus({ code: SpanStatusCode.ERROR });
+function nameError(error: unknown): string {
+  if (error instanceof MalachiError) return (error.reason && Reason[error.reason]) || Code[error.code];
+  return error instanceof Error ? error.name : "_OTHER";
 }
 
 /** Parses the headers of W3C Trace Context, whichever propagator the application has registered. */

@@ -2,6 +2,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { context, SpanKind, SpanStatusCode, trace } from "@opentelemetry/api";
 import { AsyncLocalStorageContextManager } from "@opentelemetry/context-async-hooks";
+import { MeterProvider, MetricReader } from "@opentelemetry/sdk-metrics";
 import { BasicTracerProvider, InMemorySpanExporter, SimpleSpanProcessor } from "@opentelemetry/sdk-trace-base";
 import { GroupConsumer, Producer, Reason } from "../src/index.js";
 import { extractContext, openTelemetry } from "../src/otel.js";
@@ -98,4 +99,32 @@ test("an exception at the end of a span neither hides a failure nor stops the la
   await producer.send({ value: "b" });
   assert.deepEqual(broker.produced, [{ value: "b" }]);
   assert.equal(uncaught[0], thrown);
+});
+
+class ManualReader extends MetricReader {
+  protected onShutdown = () => Promise.resolve();
+  protected onForceFlush = () => Promise.resolve();
+}
+
+test("metrics count the records without a tracer provider", async () => {
+  const reader = new ManualReader();
+  const broker = new FakeGroup({ tracer: openTelemetry(undefined, new MeterProvider({ readers: [reader] })) });
+  broker.failNext.Produce = Reason.TOPIC_NOT_FOUND;
+  await assert.rejects(new Producer(broker.client, "t").send({ value: "a" }));
+  broker.committed = 8;
+  await new GroupConsumer(broker.client, "t", "g", { exitAtEnd: true }).handle(() => undefined);
+  const { resourceMetrics } = await reader.collect();
+  const counts = resourceMetrics.scopeMetrics[0]?.metrics.flatMap(({ descriptor, dataPoints }) =>
+    dataPoints.map(({ attributes, value }) => [
+      descriptor.name,
+      attributes["error.type"],
+      typeof value === "number" ? value : value.count,
+    ]),
+  );
+  assert.deepEqual(counts, [
+    ["messaging.client.sent.messages", "TOPIC_NOT_FOUND", 1],
+    ["messaging.client.operation.duration", "TOPIC_NOT_FOUND", 1],
+    ["messaging.client.consumed.messages", undefined, 2],
+    ["messaging.process.duration", undefined, 2],
+  ]);
 });

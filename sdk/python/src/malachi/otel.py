@@ -1,9 +1,10 @@
-"""Tracing with OpenTelemetry. It needs the extra `malachi-client[otel]`."""
+"""Traces and metrics with OpenTelemetry. It needs the extra `malachi-client[otel]`."""
 
 import contextlib
+import time
 from collections.abc import Iterator
 
-from opentelemetry import trace
+from opentelemetry import metrics, trace
 from opentelemetry.context import Context
 from opentelemetry.trace import Link, Span, SpanKind, StatusCode, TracerProvider
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
@@ -15,6 +16,7 @@ from ._tracer import EndSpan
 __all__ = ["Tracer", "extract"]
 
 _W3C = TraceContextTextMapPropagator()
+_BUCKETS = (0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.25, 0.5, 0.75, 1, 2.5, 5, 7.5, 10)
 
 
 def extract(record: Record) -> Context:
@@ -23,37 +25,44 @@ def extract(record: Record) -> Context:
 
 
 class Tracer:
-    """The `tracer` of a client. It uses the global provider by default."""
+    """The `tracer` of a client. It uses the global providers by default."""
 
-    def __init__(self, provider: TracerProvider | None = None) -> None:
+    def __init__(
+        self, provider: TracerProvider | None = None, *, meter_provider: metrics.MeterProvider | None = None
+    ) -> None:
         self._tracer = trace.get_tracer("malachi", tracer_provider=provider)
+        meter = metrics.get_meter("malachi", meter_provider=meter_provider)
+        self._send = _Operation(meter, "messaging.client.sent.messages", "messaging.client.operation.duration")
+        self._process = _Operation(meter, "messaging.client.consumed.messages", "messaging.process.duration")
 
     def start_send(self, topic: str, headers: list[tuple[str, bytes]]) -> tuple[dict[str, bytes], EndSpan]:
         earlier = trace.get_current_span(_extract(headers)).get_span_context()
+        attributes = _attributes("send", topic)
         span = self._tracer.start_span(
             f"send {topic}",
             kind=SpanKind.PRODUCER,
-            attributes=_attributes("send", topic),
+            attributes=attributes,
             links=[Link(earlier)] if earlier.is_valid else [],
         )
         added: dict[str, str] = {}
         if all(name != "traceparent" for name, _ in headers):
             _W3C.inject(added, trace.set_span_in_context(span))
-        return {name: value.encode() for name, value in added.items()}, lambda error: _end(span, error)
+        return {name: value.encode() for name, value in added.items()}, self._send.begin(span, attributes)
 
     @contextlib.contextmanager
     def process(self, topic: str, group: str, record: Record) -> Iterator[None]:
-        attributes = {"messaging.consumer.group.name": group, "messaging.message.id": record.id}
+        attributes = _attributes("process", topic) | {"messaging.consumer.group.name": group}
         span = self._tracer.start_span(
-            f"process {topic}", extract(record), SpanKind.CONSUMER, _attributes("process", topic) | attributes
+            f"process {topic}", extract(record), SpanKind.CONSUMER, attributes | {"messaging.message.id": record.id}
         )
+        end = self._process.begin(span, attributes)
         try:
             with trace.use_span(span, record_exception=False, set_status_on_exception=False):
                 yield
         except BaseException as error:
-            _end(span, error)
+            end(error)
             raise
-        _end(span, None)
+        end(None)
 
 
 def _extract(headers: list[tuple[str, bytes]]) -> Context:
@@ -69,9 +78,29 @@ def _attributes(operation: str, topic: str) -> dict[str, str]:
     }
 
 
-def _end(span: Span, error: BaseException | None) -> None:
-    if error is not None:
-        kind = (error.reason or error.code.value) if isinstance(error, MalachiError) else type(error).__qualname__
-        span.set_attribute("error.type", str(kind))
-        span.set_status(StatusCode.ERROR)
-    span.end()
+def _name_error(error: BaseException) -> str:
+    return str(error.reason or error.code.value) if isinstance(error, MalachiError) else type(error).__qualname__
+
+
+class _Operation:
+    """The instruments of one kind of span."""
+
+    def __init__(self, meter: metrics.Meter, counter: str, histogram: str) -> None:
+        self._messages = meter.create_counter(counter, "{message}")
+        self._duration = meter.create_histogram(histogram, "s", explicit_bucket_boundaries_advisory=_BUCKETS)
+
+    def begin(self, span: Span, attributes: dict[str, str]) -> EndSpan:
+        """Return the function that ends the span. It records the metrics even if the span is not sampled."""
+        began = time.monotonic()
+
+        def end(error: BaseException | None) -> None:
+            labels = attributes
+            if error is not None:
+                labels = attributes | {"error.type": _name_error(error)}
+                span.set_attribute("error.type", labels["error.type"])
+                span.set_status(StatusCode.ERROR)
+            span.end()
+            self._messages.add(1, labels)
+            self._duration.record(time.monotonic() - began, labels)
+
+        return end
