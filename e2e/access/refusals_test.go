@@ -26,7 +26,8 @@ var refusedLine = regexp.MustCompile(
 	`(?m)^malachi_calls_refused_total\{limit="(.*)",method="(?:.*/)?(.*)",reason="(.*)",topic="(.*)",user="(.*)"\} (\d+)$`,
 )
 
-// countRefusals returns the nonzero series by "method reason limit topic user", without empty words.
+// countRefusals returns the nonzero series by "method reason limit topic user", without empty
+// words.
 func (c *cluster) countRefusals() map[string]int {
 	counts := map[string]int{}
 	_, page := c.get("http://"+c.Brokers[0].Ops+"/metrics", c.adminKey)

@@ -70,6 +70,7 @@ func (b *Broker) startFrontend() {
 	}, nil), nil, nil), rpc.Deps{
 		Admission: b.admission,
 		Logger:    b.log,
+		Trace:     b.listTraceHooks().call,
 		Health:    f.health,
 		Pages:     f.pages,
 		Origins:   b.cfg.AllowedOrigins,
@@ -163,6 +164,7 @@ func (b *Broker) serveAPI(api rpc.Services) {
 		Cluster:   b.cp.Status().Cluster.String(),
 		Logger:    b.log,
 		Observe:   b.telemetry.Call,
+		Trace:     b.listTraceHooks().call,
 		Admission: b.admission,
 		Health:    b.frontend.health,
 		Pages:     b.frontend.pages,

@@ -191,7 +191,6 @@ func (b *Broker) isCopied(id storage.RangeID) bool {
 // wireAPI constructs the services behind the public API in dependency order, and returns their
 // handlers.
 func (b *Broker) wireAPI(zoneMap *zones.Map) rpc.Services {
-	traceWrite, traceRead := b.telemetry.Traces()
 	b.schemas = b.newSchemas()
 	pages := fetch.New(fetch.Deps{
 		Self:            b.self,
@@ -213,7 +212,7 @@ func (b *Broker) wireAPI(zoneMap *zones.Map) rpc.Services {
 		Blocked:         b.coord.Blocked,
 		Closing:         b.closing,
 		Observe:         b.telemetry.Fetched,
-		Trace:           traceRead,
+		Tracer:          b.listTraceHooks().fetch,
 	})
 	b.pages = pages
 	b.backEdges.pages.Bind(pages)
@@ -251,7 +250,7 @@ func (b *Broker) wireAPI(zoneMap *zones.Map) rpc.Services {
 		OpenInReserve: b.coord.OpenInReserve,
 		CheckQuorum:   b.checkQuorum,
 		Observe:       b.telemetry.Produced,
-		Trace:         traceWrite,
+		Trace:         b.listTraceHooks().produce,
 
 		IsUncommitted:     b.replicas.IsUncommitted,
 		IsCongested:       b.replicas.IsCongested,

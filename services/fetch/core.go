@@ -100,6 +100,7 @@ func (s *Service) Read(
 			next := *f // a failed attempt must not move the cursor
 			next.Positions = slices.Clone(f.Positions)
 			*b = pageBuilder{opts: o, ticket: ticket, memory: memory, sink: sink, buffers: ticket}
+			b.trace = s.tracePage(t.UID, o.Part)
 			if o.Filter != nil {
 				b.scanner, b.buffers = filter.NewScanner(o.Filter), ticket.Temporary()
 				defer b.buffers.ReleaseResponse()

@@ -111,7 +111,7 @@ func TestDiscardedPageIsNotTraced(t *testing.T) {
 	f.add(t, 2)
 	f.committed, f.written = 2, 2
 	s, ticket := f.service(), (&fakecluster.Caller{Grants: mayRead}).Ticket(t)
-	s.deps.Trace = func(storage.TopicUID, []byte, time.Time) { t.Error("a released buffer was traced") }
+	s.deps.Tracer = struct{ Tracer }{} // panics if it is called
 	topic, at, err := s.ResolveStart(t.Context(), "t", "", nil)
 	if err != nil {
 		t.Fatal(err)

@@ -314,6 +314,7 @@ func (b *pageBuilder) addIfMatch(from *window.Batch, m filter.Match) (bool, erro
 		}
 		b.records++
 		b.bytes += taken.Bytes
+		b.traceRecord(m.Record)
 	}
 	b.scanned += cost
 	b.spendScan(cost)

@@ -131,9 +131,8 @@ type Deps struct {
 	// Observe, if not nil, is called for each page or failed fetch. For pages with records, elapsed
 	// excludes the long-poll wait.
 	Observe func(topic storage.TopicUID, records, bytes int, elapsed time.Duration, err error)
-	// Trace, if not nil, is called with the first batch of each page that has one. It must not keep
-	// the batch.
-	Trace func(topic storage.TopicUID, b []byte, began time.Time)
+	// Tracer may be nil.
+	Tracer Tracer
 }
 
 // Service implements malachiv1connect.FetchServiceHandler.
@@ -468,16 +467,13 @@ func (s *Service) watchSegments(w *watches, t *metadata.Topic, f *frontier.Front
 	}
 }
 
-// finishPage completes the result, and reports the page to the metrics and traces.
+// finishPage completes the result, and reports the page to the metrics.
 func (s *Service) finishPage(t *metadata.Topic, f *frontier.Frontier, b *pageBuilder) {
 	if b.ticket.Zone() == "" { // the primary may be in another zone
 		b.result.Server = s.preferredServer(t, b.selectPositions(t, f))
 	}
 	if s.deps.Observe != nil && !b.opts.Part.Uncounted {
 		s.deps.Observe(t.UID, b.records, b.bytes, time.Since(b.began), nil)
-	}
-	if s.deps.Trace != nil && b.first != nil && !b.opts.Part.Uncounted {
-		s.deps.Trace(t.UID, b.first, b.began)
 	}
 }
 

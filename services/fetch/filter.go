@@ -158,6 +158,7 @@ func (b *pageBuilder) scanBatch(e *reader.Batch, skip uint32, p *frontier.Positi
 			if int(taken.Records) < len(found.Indexes) {
 				next = found.Indexes[taken.Records]
 			}
+			b.traceMatches(e, found.Indexes[:taken.Records])
 		}
 	}
 	p.Offset = h.Base + storage.Offset(next)

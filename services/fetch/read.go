@@ -292,7 +292,7 @@ type pageBuilder struct {
 	memoryLimit  int // see admission.Page.Limit
 	allowance    int // bytes after which no further batch is scanned
 	result       Result
-	first        []byte // the first batch that has records on it
+	trace        pageTrace
 	records      int
 	bytes        int
 	scanned      int
@@ -307,7 +307,7 @@ type pageBuilder struct {
 func (b *pageBuilder) reset(ctx context.Context) {
 	*b = pageBuilder{
 		opts: b.opts, ticket: b.ticket, sink: b.sink, buffers: b.buffers, scanner: b.scanner, began: time.Now(),
-		memory: b.memory, memoryLimit: b.memory.Limit(), hasScanned: b.hasScanned, feed: b.feed,
+		memory: b.memory, memoryLimit: b.memory.Limit(), hasScanned: b.hasScanned, feed: b.feed, trace: b.trace,
 		scanned: b.scanned, // the attempts of a long poll share one budget
 	}
 	b.allowance, _ = b.ticket.Allowance()
@@ -714,9 +714,7 @@ func (b *pageBuilder) addBatch(e *reader.Batch, p *frontier.Position, end storag
 		return b.scanBatch(e, skip, p)
 	}
 	taken, err := b.sink.Add(e, skip)
-	if b.first == nil && taken.Records > 0 { // awaitMemory frees the batches of an empty page
-		b.first = e.Data
-	}
+	b.traceTaken(e, skip, taken)
 	b.records, b.bytes, b.scanned = b.records+int(taken.Records), b.bytes+taken.Bytes, b.scanned+taken.Scanned
 	if taken.Offsets > 0 {
 		p.Offset, b.moved = h.Base+storage.Offset(skip+taken.Offsets), true

@@ -126,8 +126,9 @@ type Deps struct {
 	// ObserveCondition, if not nil, is called per conditional append with its outcome, and whether
 	// it read beyond the open segment.
 	ObserveCondition func(outcome string, readHistory bool)
-	// Trace, if not nil, is called per batch that is written. It must not keep the batch.
-	Trace func(topic storage.TopicUID, b []byte, began time.Time, appended storage.Time)
+	// Trace, if not nil, is called per batch, with the outcome for Observe. It must not keep the
+	// batch.
+	Trace func(topic storage.TopicUID, b []byte, outcome string, began time.Time, appended storage.Time)
 }
 
 // Service implements the handlers of ProduceService, BundleService and ConditionalService.

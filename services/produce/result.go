@@ -54,8 +54,8 @@ func (s *Service) collectResults(
 		results[i] = r
 		anyStored = anyStored || someStored
 		anyMaybeStored = anyMaybeStored || r.MaybeStored
-		if r.Err == nil && s.deps.Trace != nil {
-			s.deps.Trace(topic, w.data, began, r.AppendTime)
+		if s.deps.Trace != nil {
+			s.deps.Trace(topic, w.data, nameOutcome(r.Err), began, r.AppendTime)
 		}
 		if s.deps.Observe != nil {
 			s.deps.Observe(topic, r.Records, len(w.data), nameOutcome(r.Err), time.Since(began))

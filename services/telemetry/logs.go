@@ -13,6 +13,7 @@ import (
 	"go.opentelemetry.io/otel/exporters/otlp/otlplog/otlploghttp"
 	sdklog "go.opentelemetry.io/otel/sdk/log"
 	"go.opentelemetry.io/otel/sdk/resource"
+	"go.opentelemetry.io/otel/trace"
 
 	"github.com/malachilog/malachi/storage"
 )
@@ -38,6 +39,10 @@ func (l *Log) Handle(ctx context.Context, r slog.Record) error {
 			to = f(to)
 		}
 		_ = to.Handle(ctx, stringifyAttrs(r)) // it only queues the line
+	}
+	if span := trace.SpanContextFromContext(ctx); span.IsValid() { // OTLP has fields for these
+		r = r.Clone()
+		r.AddAttrs(slog.String("trace_id", span.TraceID().String()), slog.String("span_id", span.SpanID().String()))
 	}
 	return l.Handler.Handle(ctx, r)
 }

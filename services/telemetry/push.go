@@ -37,8 +37,8 @@ type exportGuard struct {
 	closing   atomic.Bool
 }
 
-// claimWarning reports whether a failure needs a warning. Another signal's warning covers it, unless
-// this signal has worked since: then the two have different faults.
+// claimWarning reports whether a failure needs a warning. Another signal's warning covers it,
+// unless this signal has worked since: then the two have different faults.
 func (w *exportGuard) claimWarning() bool {
 	now, other, reached := time.Now(), w.announced.Load(), w.reachedAt.Load()
 	isCovered := other != nil && (reached == nil || reached.Before(*other))

@@ -20,9 +20,9 @@ import (
 const (
 	// missingLabel replaces the name of a topic that does not exist, which a client chooses freely.
 	missingLabel = "_missing"
-	// A user gets maxRefusalsPerUser series with all labels, so that it cannot crowd out the others.
-	// Beyond maxRefusalSeries, only the reason remains. That leaves room for each reason within the
-	// SDK's limit of 2,000 attribute sets.
+	// A user gets maxRefusalsPerUser series with all labels, so that it cannot crowd out the
+	// others. Beyond maxRefusalSeries, only the reason remains. That leaves room for each reason
+	// within the SDK's limit of 2,000 attribute sets.
 	maxRefusalsPerUser = 200
 	maxRefusalSeries   = 1700
 	// refusalLifetime is how long a series stays after its last refusal.
@@ -141,8 +141,8 @@ func (t *Telemetry) Refused(r admission.Refusal, topic storage.TopicUID) {
 	if !r.IsWrite || r.HasBatches {
 		return
 	}
-	// The write was refused before it had batches, so it counts as one. The outcome OVERLOADED means
-	// that replication is behind, and one user at its limit must not raise that alert.
+	// The write was refused before it had batches, so it counts as one. The outcome OVERLOADED
+	// means that replication is behind, and one user at its limit must not raise that alert.
 	outcome := r.Reason
 	if outcome == v1.Reason_OVERLOADED.String() {
 		outcome = "THROTTLED"

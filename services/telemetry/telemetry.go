@@ -39,7 +39,7 @@ type Telemetry struct {
 	provider *sdk.MeterProvider
 	registry *prometheus.Registry
 	push     *push   // nil if disabled
-	traces   *traces // nil if disabled
+	traces   *Traces // nil if disabled
 	logs     *logs   // nil if disabled
 
 	calls                          metric.Float64Histogram
@@ -162,6 +162,9 @@ func New(cfg Config, log *slog.Logger) (*Telemetry, error) {
 	}
 	for _, cause := range []string{"invalid", "too_large", "denied", "not_found", "internal", "temporary"} {
 		t.ingestRefused.Add(context.Background(), 0, withCause(cause))
+	}
+	if err := registerOmittedTraces(m, t.traces); err != nil {
+		return nil, err
 	}
 	return t, t.refusals.register(m)
 }

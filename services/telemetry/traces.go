@@ -2,11 +2,13 @@ package telemetry
 
 import (
 	"context"
+	"net/http"
 	"os"
-	"sync"
+	"strings"
 	"time"
 
 	"go.opentelemetry.io/otel/attribute"
+	"go.opentelemetry.io/otel/codes"
 	"go.opentelemetry.io/otel/exporters/otlp/otlptrace"
 	"go.opentelemetry.io/otel/exporters/otlp/otlptrace/otlptracegrpc"
 	"go.opentelemetry.io/otel/exporters/otlp/otlptrace/otlptracehttp"
@@ -14,14 +16,14 @@ import (
 	"go.opentelemetry.io/otel/sdk/resource"
 	sdktrace "go.opentelemetry.io/otel/sdk/trace"
 	"go.opentelemetry.io/otel/trace"
+	"go.opentelemetry.io/otel/trace/noop"
 
-	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/services/api/admission"
 )
 
-// traces creates spans for batches whose first record has a W3C traceparent header. The context
-// travels in the record, so each broker reports independently.
-type traces struct {
+// Traces adds the broker's spans to the traces of calls and records. It never starts a trace. It is
+// safe for concurrent use.
+type Traces struct {
 	sdktrace.SpanExporter
 	guard    exportGuard
 	provider *sdktrace.TracerProvider
@@ -29,17 +31,12 @@ type traces struct {
 	topics   *topicCollector
 	identity *identity
 
-	mu             sync.Mutex
-	second         int64
-	inspectedBytes int // in the current second
+	// Each source has a budget, so that a replay or a stranger's calls cannot hide the writes.
+	calls, produced, fetched traceBudget
 }
 
-// maxInspectedBytes limits the batch bytes decoded per second, to about 1% of a core. Further
-// batches are not traced.
-const maxInspectedBytes = 8 << 20
-
 // newTraces returns nil unless the environment enables tracing. It does not connect.
-func newTraces(ctx context.Context, id *identity, outages *outages, names *topicCollector) (*traces, error) {
+func newTraces(ctx context.Context, id *identity, outages *outages, names *topicCollector) (*Traces, error) {
 	protocol, err := otlpProtocol(os.Getenv, "TRACES")
 	if err != nil || protocol == "" {
 		return nil, err
@@ -48,7 +45,7 @@ func newTraces(ctx context.Context, id *identity, outages *outages, names *topic
 	if protocol == "grpc" {
 		client = otlptracegrpc.NewClient()
 	}
-	t := &traces{guard: exportGuard{outages: outages, signal: "traces"}, topics: names, identity: id}
+	t := &Traces{guard: exportGuard{outages: outages, signal: "traces"}, topics: names, identity: id}
 	if t.SpanExporter, err = otlptrace.New(ctx, client); err != nil {
 		return nil, err
 	}
@@ -62,7 +59,7 @@ func newTraces(ctx context.Context, id *identity, outages *outages, names *topic
 }
 
 // ExportSpans implements sdktrace.SpanExporter. It never fails.
-func (t *traces) ExportSpans(ctx context.Context, spans []sdktrace.ReadOnlySpan) error {
+func (t *Traces) ExportSpans(ctx context.Context, spans []sdktrace.ReadOnlySpan) error {
 	identified := make([]sdktrace.ReadOnlySpan, len(spans))
 	for i, s := range spans {
 		identified[i] = identifiedSpan{s, t.identity.current.Load()}
@@ -79,95 +76,62 @@ type identifiedSpan struct {
 
 func (s identifiedSpan) Resource() *resource.Resource { return s.resource }
 
-// allowInspection reports whether a batch fits in this second's decoding budget.
-func (t *traces) allowInspection(now time.Time, size int) bool {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if s := now.Unix(); s != t.second {
-		t.second, t.inspectedBytes = s, 0
+// start begins a span if its source has the budget. The sampler may still decline it.
+func (t *Traces) start(
+	parent context.Context, budget *traceBudget, name string, options ...trace.SpanStartOption,
+) (_ context.Context, _ trace.Span, hadBudget bool) {
+	if !budget.admit(time.Now(), 0) {
+		return parent, noop.Span{}, false
 	}
-	if t.inspectedBytes > 0 && t.inspectedBytes+size > maxInspectedBytes {
-		return false
+	ctx, span := t.tracer.Start(parent, name, append(options, trace.WithSpanKind(trace.SpanKindServer))...)
+	if span.IsRecording() {
+		budget.countSpan()
 	}
-	t.inspectedBytes += size
-	return true
+	return ctx, span, true
 }
 
-// extractParent returns the trace context of a batch's first record, if it has one.
-func (t *traces) extractParent(b []byte) (context.Context, bool) {
-	h, err := batch.ParseHeader(b)
-	if err != nil || !t.allowInspection(time.Now(), int(h.PlainBytes)) {
-		return nil, false
+// StartCall implements rpc.CallTracer.
+func (t *Traces) StartCall(r *http.Request) (context.Context, func(admission.Refusal)) {
+	ctx := propagation.TraceContext{}.Extract(r.Context(), propagation.HeaderCarrier(r.Header))
+	if !trace.SpanContextFromContext(ctx).IsValid() {
+		return ctx, nil
 	}
-	var d batch.Decoder
-	var r batch.Record
-	if _, err := d.Open(b); err != nil || !d.Next(&r) {
-		return nil, false
+	ctx, span, _ := t.start(ctx, &t.calls, "HTTP")
+	if !span.IsRecording() {
+		return ctx, nil
 	}
-	ctx := propagation.TraceContext{}.Extract(context.Background(), headerCarrier(r.Headers))
-	return ctx, trace.SpanContextFromContext(ctx).IsValid()
+	isGRPC := strings.HasPrefix(r.Header.Get("Content-Type"), "application/grpc")
+	return ctx, func(call admission.Refusal) {
+		describeCall(span, call, isGRPC)
+		span.End()
+	}
 }
 
-// headerCarrier is a read-only propagation.TextMapCarrier of a record's headers.
-type headerCarrier []batch.RecordHeader
-
-func (headerCarrier) Set(_, _ string) {}
-func (headerCarrier) Keys() []string  { return nil }
-
-// Get returns the first header with this key.
-func (c headerCarrier) Get(key string) string {
-	for _, h := range c {
-		if string(h.Key) == key {
-			return string(h.Value)
+// describeCall names a span after its route. It leaves out the URL and the error's text, which can
+// contain a token or a record's key.
+func describeCall(span trace.Span, call admission.Refusal, isGRPC bool) {
+	if method, route, isHTTP := strings.Cut(call.Method, " "); isHTTP {
+		span.SetName(call.Method)
+		span.SetAttributes(attribute.String("http.request.method", method), attribute.String("http.route", route))
+	} else if procedure, isRPC := strings.CutPrefix(call.Method, "/"); isRPC {
+		system := "connectrpc"
+		if isGRPC {
+			system = "grpc"
 		}
+		span.SetName(procedure)
+		span.SetAttributes(attribute.String("rpc.system.name", system), attribute.String("rpc.method", procedure))
 	}
-	return ""
-}
-
-// recordSpan records a completed span.
-func (t *traces) recordSpan(
-	ctx context.Context, name string, topic storage.TopicUID, kind trace.SpanKind, from, to time.Time,
-) context.Context {
-	if lookup := t.topics.name.Load(); lookup != nil {
-		if topic, ok := (*lookup)(topic); ok {
-			name += " " + topic
-		}
+	if call.Topic != "" {
+		span.SetAttributes(messagingSystem, destinationName.String(copyName(call.Topic)))
 	}
-	ctx, s := t.tracer.Start(ctx, name, trace.WithTimestamp(from), trace.WithSpanKind(kind),
-		trace.WithAttributes(attribute.String("messaging.system", "malachi")))
-	s.End(trace.WithTimestamp(to))
-	return ctx
-}
-
-// traceProduce records a committed batch's produce span, with a child span for the quorum wait.
-func (t *traces) traceProduce(topic storage.TopicUID, b []byte, began time.Time, appended storage.Time) {
-	ctx, ok := t.extractParent(b)
-	if !ok {
-		return
+	if call.User != "" {
+		span.SetAttributes(attribute.String("user.name", call.User))
 	}
-	now, from := time.Now(), time.Unix(0, int64(appended))
-	if from.Before(began) || from.After(now) { // another broker's clock, or a duplicate
-		from = began
-	}
-	t.recordSpan(t.recordSpan(ctx, "produce", topic, trace.SpanKindServer, began, now), "quorum", topic,
-		trace.SpanKindInternal, from, now)
-}
-
-// traceFetch records a fetch span for the first batch of a page.
-func (t *traces) traceFetch(topic storage.TopicUID, b []byte, began time.Time) {
-	if ctx, ok := t.extractParent(b); ok {
-		t.recordSpan(ctx, "fetch", topic, trace.SpanKindServer, began, time.Now())
+	if call.Reason != "" {
+		span.SetAttributes(attribute.String("error.type", call.Reason))
+		span.SetStatus(codes.Error, strings.TrimSpace(call.Reason+" "+call.Limit))
 	}
 }
 
-// Traces returns the hooks for produced batches and for the first batch of each page, or nil if
-// tracing is off.
-func (t *Telemetry) Traces() (
-	produced func(topic storage.TopicUID, b []byte, began time.Time, appended storage.Time),
-	fetched func(topic storage.TopicUID, b []byte, began time.Time),
-) {
-	if t.traces == nil {
-		return nil, nil
-	}
-	return t.traces.traceProduce, t.traces.traceFetch
-}
+// Traces returns nil if tracing is off.
+func (t *Telemetry) Traces() *Traces { return t.traces }

@@ -2,11 +2,16 @@ package telemetry
 
 import (
 	"io"
+	"log/slog"
 	"net/http"
 	"net/http/httptest"
+	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
+	sdktrace "go.opentelemetry.io/otel/sdk/trace"
+	"go.opentelemetry.io/otel/sdk/trace/tracetest"
 	colpb "go.opentelemetry.io/proto/otlp/collector/trace/v1"
 	tracepb "go.opentelemetry.io/proto/otlp/trace/v1"
 	"google.golang.org/protobuf/proto"
@@ -65,15 +70,14 @@ func collectSpans(t *testing.T) <-chan *tracepb.Span {
 func TestTraces(t *testing.T) {
 	spans := collectSpans(t)
 	m := opened(t, 0)
-	written, read := m.Traces()
 	began := time.Now()
 	for _, other := range []string{"", parent + "00", "nonsense"} {
-		written(uid(1), traced(t, other, batch.CodecNone), began, storage.Time(began.UnixNano()))
-		read(uid(1), traced(t, other, batch.CodecNone), began)
+		m.traces.Produced(uid(1), traced(t, other, batch.CodecNone), "ok", began, storage.Time(began.UnixNano()))
+		m.traces.FetchedBatch(uid(1), traced(t, other, batch.CodecNone), nil, began)
 	}
-	read(uid(1), []byte("damaged"), began)
-	written(uid(1), traced(t, parent+"01", batch.CodecNone), began, storage.Time(began.UnixNano()))
-	read(uid(1), traced(t, parent+"01", batch.CodecZstd), began)
+	m.traces.FetchedBatch(uid(1), []byte("damaged"), nil, began)
+	m.traces.Produced(uid(1), traced(t, parent+"01", batch.CodecNone), "ok", began, storage.Time(began.UnixNano()))
+	m.traces.FetchedBatch(uid(1), traced(t, parent+"01", batch.CodecZstd), nil, began)
 	if err := m.traces.provider.ForceFlush(t.Context()); err != nil {
 		t.Fatal(err)
 	}
@@ -114,8 +118,7 @@ func TestSamplerFromEnvironment(t *testing.T) {
 			t.Setenv("OTEL_TRACES_SAMPLER", c.sampler)
 			t.Setenv("OTEL_TRACES_SAMPLER_ARG", c.arg)
 			spans, m := collectSpans(t), opened(t, 0)
-			written, _ := m.Traces()
-			written(uid(1), traced(t, c.header, batch.CodecNone), time.Now(), 0)
+			m.traces.Produced(uid(1), traced(t, c.header, batch.CodecNone), "ok", time.Now(), 0)
 			if err := m.traces.provider.ForceFlush(t.Context()); err != nil || len(spans) != c.want {
 				t.Errorf("%+v: %d spans, %v", c, len(spans), err)
 			}
@@ -125,16 +128,51 @@ func TestSamplerFromEnvironment(t *testing.T) {
 
 // One batch per second is always allowed.
 func TestTraceInspectionIsRateLimited(t *testing.T) {
-	tr, now := &traces{}, time.Unix(1_800_000_000, 0)
-	if !tr.allowInspection(now, 2*maxInspectedBytes) || tr.allowInspection(now, 1) ||
-		!tr.allowInspection(now.Add(time.Second), maxInspectedBytes/2) ||
-		!tr.allowInspection(now.Add(time.Second), maxInspectedBytes/2) || tr.allowInspection(now.Add(time.Second), 1) {
+	tr, now := &traceBudget{}, time.Unix(1_800_000_000, 0)
+	if !tr.admit(now, 2*maxInspectedBytes) || tr.admit(now, 1) ||
+		!tr.admit(now.Add(time.Second), maxInspectedBytes/2) ||
+		!tr.admit(now.Add(time.Second), maxInspectedBytes/2) || tr.admit(now.Add(time.Second), 1) {
 		t.Error("not bounded")
 	}
 }
 
 func TestTracingIsOffByDefault(t *testing.T) {
-	if written, read := opened(t, 0).Traces(); written != nil || read != nil {
+	if opened(t, 0).Traces() != nil {
 		t.Error("traces were recorded although tracing is off")
+	}
+}
+
+func TestSpansAreLimitedForEachSource(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		recorder := tracetest.NewSpanRecorder()
+		provider := sdktrace.NewTracerProvider(sdktrace.WithSpanProcessor(recorder))
+		traces := &Traces{tracer: provider.Tracer(scope), topics: &topicCollector{}}
+		unsampled, sampled := traced(t, parent+"00", batch.CodecNone), traced(t, parent+"01", batch.CodecNone)
+		for range maxServerSpans + 5 {
+			traces.FetchedBatch(uid(1), unsampled, nil, time.Now())
+			traces.FetchedBatch(uid(1), sampled, nil, time.Now())
+		}
+		if spans, omitted := len(recorder.Ended()), traces.fetched.omitted.Load(); spans != 500 || omitted != 10 {
+			t.Fatalf("%d spans and %d omitted batches, want 500 and 10", spans, omitted)
+		}
+		recorder.Reset()
+		traces.Produced(uid(1), sampled, "DISK_FULL", time.Now(), 0)
+		time.Sleep(time.Second)
+		traces.FetchedBatch(uid(1), sampled, nil, time.Now())
+		if spans := recorder.Ended(); len(spans) != 2 || spans[0].Status().Description != "DISK_FULL" {
+			t.Errorf("got %v, want a failed write and a fetch", tracetest.SpanStubsFromReadOnlySpans(spans))
+		}
+	})
+}
+
+func TestLogOfATracedCallHasItsTraceID(t *testing.T) {
+	collectSpans(t)
+	request := httptest.NewRequestWithContext(t.Context(), http.MethodPost, "/", nil)
+	request.Header.Set("Traceparent", parent+"01")
+	ctx, _ := opened(t, 0).Traces().StartCall(request)
+	var lines strings.Builder
+	slog.New(NewLog(slog.NewTextHandler(&lines, nil))).WarnContext(ctx, "call failed")
+	if !strings.Contains(lines.String(), "trace_id=0af7651916cd43dd8448eb211c80319c span_id=") {
+		t.Errorf("the line is %q", lines.String())
 	}
 }

@@ -12,8 +12,8 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
-// requireMetrics scrapes the running brokers twice, because some metrics are measured on demand. Each
-// pattern must then match exactly one line of all brokers.
+// requireMetrics scrapes the running brokers twice, because some metrics are measured on demand.
+// Each pattern must then match exactly one line of all brokers.
 func (f *fixture) requireMetrics(patterns ...string) {
 	f.t.Helper()
 	var pages string

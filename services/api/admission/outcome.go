@@ -13,14 +13,15 @@ const ElasticTopic = "ELASTIC_TOPIC"
 type Refusal struct {
 	// Method is Call.Route, or "" if the request has not reached a route.
 	Method string
-	// Reason is the name of a v1.Reason or of a Kafka error. Limit names the exceeded limit, if any.
-	// Both come from fixed sets.
+	// Reason is the name of a v1.Reason or of a Kafka error. Limit names the exceeded limit, if
+	// any. Both come from fixed sets.
 	Reason, Limit string
 	// User is the identified caller, or "".
 	User string
 	// Topic and ClientID are as the caller sent them, or "".
 	Topic, ClientID string
-	// IsWrite means that the call writes records. HasBatches means that they were counted as batches.
+	// IsWrite means that the call writes records. HasBatches means that they were counted as
+	// batches.
 	IsWrite, HasBatches bool
 }
 
@@ -65,19 +66,16 @@ func (o *Outcome) Note(facts Refusal) {
 	r.HasBatches = r.HasBatches || facts.HasBatches
 }
 
-// HasMethod reports whether the request has reached a route.
-func (o *Outcome) HasMethod() bool {
+// Facts returns what has been noted. Its Reason is empty unless the request has failed.
+func (o *Outcome) Facts() Refusal {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	return o.refusal.Method != ""
+	return o.refusal
 }
 
 // Conclude counts a request as refused if a reason was noted. Call it once, after Ticket.End.
 func (c *Controller) Conclude(o *Outcome) {
-	o.mu.Lock()
-	refusal := o.refusal
-	o.mu.Unlock()
-	if refusal.Reason != "" && c.deps.OnRefusal != nil {
+	if refusal := o.Facts(); refusal.Reason != "" && c.deps.OnRefusal != nil {
 		c.deps.OnRefusal(refusal)
 	}
 }

@@ -60,6 +60,8 @@ type Deps struct {
 	Logger *slog.Logger
 	// Observe, if not nil, is called once per call that has ended.
 	Observe func(procedure string, code string, took time.Duration)
+	// Trace is nil if tracing is off.
+	Trace CallTracer
 	// Health answers the gRPC health service for all services.
 	Health grpchealth.Checker
 	// Cluster is the id of the cluster; empty while it is not known.
@@ -113,7 +115,7 @@ func Handler(s Services, d Deps) http.Handler {
 			})), d.Closing),
 		),
 	))
-	return countRefusals(d.Admission, d.Origins, handler)
+	return observeOutcomes(d, handler)
 }
 
 // Patterns lists all that Handler serves: procedures, service prefixes and HTTP routes.

@@ -1,6 +1,7 @@
 package rpc
 
 import (
+	"context"
 	"errors"
 	"net/http"
 	"strings"
@@ -32,19 +33,28 @@ func NoteFailure(o *admission.Outcome, topic string, err error) {
 	}
 }
 
-// countRefusals concludes each request of the API port. next must include every check that can
-// refuse a request.
-func countRefusals(c *admission.Controller, origins Origins, next http.Handler) http.Handler {
-	if c == nil {
+// CallTracer continues the trace that a request names, if any. end may be nil.
+type CallTracer func(*http.Request) (ctx context.Context, end func(admission.Refusal))
+
+// observeOutcomes counts and traces each request of the API port. next must include every check
+// that can refuse a request.
+func observeOutcomes(d Deps, next http.Handler) http.Handler {
+	if d.Admission == nil {
 		return next
 	}
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		o := new(admission.Outcome)
-		next.ServeHTTP(w, r.WithContext(admission.WithOutcome(r.Context(), o)))
-		if !o.HasMethod() {
-			o.Note(admission.Refusal{Reason: explainUnrouted(r, origins)})
+		ctx, o := r.Context(), new(admission.Outcome)
+		if d.Trace != nil {
+			var end func(admission.Refusal)
+			if ctx, end = d.Trace(r); end != nil {
+				defer func() { end(o.Facts()) }()
+			}
 		}
-		c.Conclude(o)
+		next.ServeHTTP(w, r.WithContext(admission.WithOutcome(ctx, o)))
+		if o.Facts().Method == "" {
+			o.Note(admission.Refusal{Reason: explainUnrouted(r, d.Origins)})
+		}
+		d.Admission.Conclude(o)
 	})
 }
 

@@ -1,0 +1,60 @@
+package fetch
+
+import (
+	"slices"
+	"time"
+
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/rangelog/reader"
+)
+
+// Tracer is told of the records that go on a client's page. It must not keep them.
+type Tracer interface {
+	// FetchedBatch reports the records of b whose offsets isDelivered accepts.
+	FetchedBatch(topic storage.TopicUID, b []byte, isDelivered func(storage.Offset) bool, began time.Time)
+	// FetchedRecord reports a record that is already decoded.
+	FetchedRecord(topic storage.TopicUID, r batch.Record, began time.Time)
+}
+
+// pageTrace connects a page to the Tracer. The zero value reports nothing.
+type pageTrace struct {
+	tracer Tracer
+	topic  storage.TopicUID
+}
+
+func (s *Service) tracePage(topic storage.TopicUID, part Part) pageTrace {
+	if part.Uncounted {
+		return pageTrace{}
+	}
+	return pageTrace{tracer: s.deps.Tracer, topic: topic}
+}
+
+// traceTaken reports the part of a batch that the sink has taken, after skip offsets.
+func (b *pageBuilder) traceTaken(e *reader.Batch, skip uint32, taken Taken) {
+	if b.trace.tracer == nil || taken.Records == 0 {
+		return
+	}
+	from := e.Header.Base + storage.Offset(skip)
+	isTaken := func(o storage.Offset) bool { return from <= o && o < from+storage.Offset(taken.Offsets) }
+	b.trace.tracer.FetchedBatch(b.trace.topic, e.Data, isTaken, b.began)
+}
+
+// traceMatches reports the records of a batch at some ascending indexes.
+func (b *pageBuilder) traceMatches(e *reader.Batch, indexes []uint32) {
+	if b.trace.tracer == nil || len(indexes) == 0 {
+		return
+	}
+	base := e.Header.Base
+	isMatch := func(o storage.Offset) bool {
+		_, found := slices.BinarySearch(indexes, uint32(o-base))
+		return found
+	}
+	b.trace.tracer.FetchedBatch(b.trace.topic, e.Data, isMatch, b.began)
+}
+
+func (b *pageBuilder) traceRecord(r batch.Record) {
+	if b.trace.tracer != nil {
+		b.trace.tracer.FetchedRecord(b.trace.topic, r, b.began)
+	}
+}
