@@ -6,8 +6,8 @@ import "fmt"
 
 const refusedCalls = "malachi_calls_refused_total"
 
-// noticeableLag is the lag in seconds from which a group is listed. A group that keeps up still lags
-// by its commit interval.
+// noticeableLag is the lag in seconds from which a group is listed. A group that keeps up still
+// lags by its commit interval.
 const noticeableLag = 60
 
 func refusalList(matchers ...string) panel {

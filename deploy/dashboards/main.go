@@ -1,4 +1,4 @@
-// Command dashboards writes the Grafana dashboards in deploy/grafana. Run it with `make dashboards`.
+// Command dashboards writes the Grafana dashboards in deploy/grafana. Run `make dashboards`.
 package main
 
 import (

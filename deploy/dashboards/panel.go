@@ -2,7 +2,7 @@ package main
 
 import "fmt"
 
-// object is a part of Grafana's JSON model. A test of the parent directory checks it against the schema.
+// object is a part of Grafana's JSON model. grafana_test.go checks it against the schema.
 type object = map[string]any
 
 var datasource = object{"type": "prometheus", "uid": "${datasource}"}
@@ -78,7 +78,7 @@ func tile(title, unit, expr string, steps colors, names ...string) panel {
 	}
 }
 
-// list names the highest current series of expr. Without any, it shows "none" while fallback exists.
+// list names the highest current series of expr. Without any, it shows fallback as "none".
 func list(title, unit, color, expr, fallback string, labels ...string) panel {
 	expr = orNone(fmt.Sprintf("topk(%d, %s)", maxLines, expr), fallback, labels[0])
 	p := tile(title, unit, "sort_desc("+expr+")", base("green").from(1, color))

@@ -81,7 +81,7 @@ func keepExtremes(choose, rank, expr string) string {
 		expr, choose, maxLines, rank)
 }
 
-// zero is 0 while any broker reports. Unlike vector(0), it cannot make a silent cluster look healthy.
+// zero is 0 while any broker reports. Unlike vector(0), it does not hide a silent cluster.
 func zero() string { return "0 * " + highest(gauge("malachi_ready_ratio")) }
 
 // orNone replaces an empty result with fallback, in a series whose label is "none".

@@ -182,7 +182,7 @@ func (w *workload) startClients() {
 	w.startApplication("web", "clicks", "reports")
 	w.startApplication("depot", "parcels", "routing")
 
-	w.admin("topic create prices --kafka-partitions 1")
+	w.admin("topic create prices --kafka-partitions 1 --override cleanup.policy=compact")
 	var err error
 	w.kafka, err = kgo.NewClient(kgo.SeedBrokers(w.Brokers[0].Kafka), kgo.DialTLSConfig(&tls.Config{}),
 		kgo.SASL(plain.Auth{User: "admin", Pass: w.adminKey}.AsMechanism()),
@@ -192,12 +192,17 @@ func (w *workload) startClients() {
 	}
 	w.t.Cleanup(w.kafka.Close)
 	w.repeat(2*time.Second, func() {
-		w.kafka.Produce(w.t.Context(), &kgo.Record{Topic: "prices", Value: []byte("1")}, nil)
+		w.kafka.Produce(w.t.Context(), &kgo.Record{Topic: "prices", Key: []byte("tea"), Value: []byte("1")}, nil)
 		w.kafka.PollFetches(w.t.Context())
 	})
 	w.repeat(10*time.Second, func() {
 		w.call(w.adminKey, "TransactionService/Transact", `{"writes":[`+formatWrite("prices")+`]}`)
 	})
+	w.admin("topic create logs")
+	w.shell(`curl -fsS --cacert ca.pem -H "Authorization: Bearer $(cat admin.key)" -H 'Malachi-Topic: logs' \
+		-H 'Content-Type: application/json' \
+		-d '{"resourceLogs":[{"scopeLogs":[{"logRecords":[{"body":{"stringValue":"started"}}]}]}]}' ` +
+		w.Brokers[0].URL() + "/v1/logs")
 	var feed page
 	w.repeat(100*time.Millisecond, func() {
 		feed, _ = w.call(w.adminKey, "FetchService/Fetch",
