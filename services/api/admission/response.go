@@ -141,6 +141,9 @@ func (t *Ticket) Sending(ctx context.Context) error { return t.pass.Sending(ctx)
 // caller in debt, which could otherwise never repay it.
 func (t *Ticket) Waive() { t.charged = math.MaxInt }
 
+// IsFollowing reports whether the call is a stream that reads records, and has sent a response.
+func (t *Ticket) IsFollowing() bool { return t.isFollowing }
+
 // Sent must be called after each response, with its size. It delays a stream while its caller is in
 // debt.
 func (t *Ticket) Sent(ctx context.Context, bytes int) {
@@ -153,6 +156,7 @@ func (t *Ticket) Sent(ctx context.Context, bytes int) {
 	if t.terms.Flow != Reads {
 		return
 	}
+	t.isFollowing = t.call.Stream
 	t.Charge(bytes)
 	t.charged = 0
 	if t.HasToken() {

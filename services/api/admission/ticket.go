@@ -35,9 +35,10 @@ type Ticket struct {
 	response response
 	page     *Page // of the current read, or nil
 
-	authorized bool
-	feedBytes  int64 // see ReserveFeed
-	charged    int   // for the request, or for the current response
+	authorized  bool
+	isFollowing bool  // see IsFollowing
+	feedBytes   int64 // see ReserveFeed
+	charged     int   // for the request, or for the current response
 }
 
 type ticketKey struct{}

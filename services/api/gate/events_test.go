@@ -6,6 +6,7 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"net/url"
+	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -127,6 +128,36 @@ func TestEventStreamEndsWithItsToken(t *testing.T) {
 			w.apply(user("u", access.Limits{}))
 			return out.Send(ctx, "", "2", &v1.FetchResponse{})
 		})
+	})
+}
+
+func TestPlannedEndOfAStreamIsNoRefusal(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := newWorld(t)
+		var reasons []string
+		w.admission = admission.New(admission.Config{}, admission.Deps{
+			Gate: w.Gate, OnRefusal: func(r admission.Refusal) { reasons = append(reasons, r.Reason) },
+		})
+		w.apply(user("u", access.Limits{}, access.Read))
+		want := func(token string, rest feedFunc, refused ...string) {
+			t.Helper()
+			reasons = nil
+			w.endFeed(token, rest)
+			if !slices.Equal(reasons, refused) {
+				t.Errorf("counted %v, want %v", reasons, refused)
+			}
+		}
+		token := w.signFeedToken(nil)
+		want(token, func(context.Context, *rpc.EventWriter) error { return context.DeadlineExceeded })
+		want(token, func(ctx context.Context, _ *rpc.EventWriter) error {
+			synctest.Sleep(time.Hour)
+			return ctx.Err()
+		})
+		want(token, nil, "TOKEN_EXPIRED") // this stream never opens
+		want(w.signFeedToken(nil), func(ctx context.Context, out *rpc.EventWriter) error {
+			w.apply(user("u", access.Limits{}))
+			return out.KeepAlive(ctx)
+		}, "PERMISSION_DENIED")
 	})
 }
 

@@ -33,6 +33,16 @@ func NoteFailure(o *admission.Outcome, topic string, err error) {
 	}
 }
 
+// isPlannedEnd reports whether a stream of records has lasted as long as its caller's token or
+// deadline allows. Such a stream has no last record, so this is its normal end. ticket may be nil.
+func isPlannedEnd(ticket *admission.Ticket, err error) bool {
+	if ticket == nil || !ticket.IsFollowing() {
+		return false
+	}
+	_, _, detail, _ := Describe(err)
+	return detail.GetReason() == v1.Reason_TOKEN_EXPIRED || detail.GetReason() == v1.Reason_DEADLINE
+}
+
 // CallTracer continues the trace that a request names, if any. end may be nil.
 type CallTracer func(*http.Request) (ctx context.Context, end func(admission.Refusal))
 

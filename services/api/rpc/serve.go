@@ -167,7 +167,9 @@ func (s *server) report(ctx context.Context, route string, err error, took time.
 	if err != nil {
 		ce, known := toConnectError(err, "")
 		code = ce.Code().String()
-		NoteFailure(admission.OutcomeOf(ctx), "", err)
+		if !isPlannedEnd(bodyOf(ctx).ticket, err) {
+			NoteFailure(admission.OutcomeOf(ctx), "", err)
+		}
 		if !known {
 			s.Logger.ErrorContext(ctx, "call failed", "procedure", route, "error", err)
 		} else if s.Logger.Enabled(ctx, slog.LevelDebug) {
