@@ -1,10 +1,12 @@
 package access
 
 import (
+	"errors"
 	"fmt"
 	"maps"
 	"net/http"
 	"regexp"
+	"slices"
 	"strconv"
 	"strings"
 	"testing"
@@ -119,7 +121,27 @@ func TestEveryRefusalIsCountedOnce(t *testing.T) {
 	if first.GetClientId() != "billing" || first.GetAdvice() != "malachi topic update shop.a --kafka-partitions 1" {
 		t.Errorf("the first refusal is %v, want that of the Kafka consumer", first)
 	}
-	if !strings.Contains(health.GetSummary(), "have refused 8 writes") {
+	if !strings.Contains(health.GetSummary(), "including 8 writes") {
 		t.Errorf("the summary is %q", health.GetSummary())
 	}
+}
+
+func TestHealthShowsAProducerThatCannotLookUpItsTopic(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, testcluster.New(t, 1))
+	c.Start()
+	c.addTopics("other")
+	err := c.sdk(c.addUser(tenant("shop"))).Produce(t.Context(), "other", client.Record{})
+	if !errors.Is(err, client.ErrPermissionDenied) {
+		t.Fatalf("got %v, want a denial", err)
+	}
+	isOfProducer := func(r *v1.RefusedCalls) bool { return r.GetUser() == "shop" && r.GetTopic() == "other" }
+	testwait.NoError(t, "the health has the refusal", func() error {
+		health := asAdmin(c, caller.GetClusterStatus, &v1.GetClusterStatusRequest{IncludeHealth: true}).GetHealth()
+		isListed := slices.ContainsFunc(health.GetRefusals(), isOfProducer)
+		if !isListed || !strings.Contains(health.GetSummary(), "have refused") {
+			return fmt.Errorf("the health is %v", health)
+		}
+		return nil
+	})
 }

@@ -83,8 +83,14 @@ func (a *assessment) describeClients(out *v1.ClusterHealth) {
 	}
 	out.Refusals = SelectRefusals(refusals)
 	out.LaggingGroups, out.StoppedGroups = SelectBacklogs(backlogs)
-	if out.RefusedWrites > 0 && out.Writes == v1.ClusterHealth_WORKING {
-		out.Summary += fmt.Sprintf(" The brokers have refused %s in the last 5 minutes.",
-			count(out.RefusedWrites, "write"))
+	// All calls count, because a producer can be refused before its first write: it looks up its
+	// topic with the same calls as a consumer.
+	if out.RefusedCalls == 0 || out.Writes != v1.ClusterHealth_WORKING {
+		return
 	}
+	out.Summary += fmt.Sprintf(" The brokers have refused %s in the last 5 minutes", count(out.RefusedCalls, "call"))
+	if out.RefusedWrites > 0 {
+		out.Summary += ", including " + count(out.RefusedWrites, "write")
+	}
+	out.Summary += "."
 }

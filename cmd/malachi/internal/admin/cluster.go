@@ -169,15 +169,14 @@ func healthTable(status *v1.GetClusterStatusResponse, row func(...any)) {
 		row("PROBLEM: " + terminal.CauseLine(c))
 	}
 	for _, r := range health.GetRefusals() {
-		if r.GetWrites() || r.GetAdvice() != "" {
-			row("REFUSED: " + describeRefusal(r))
-		}
+		row("REFUSED: " + describeRefusal(r))
 	}
 	row()
 }
 
 func describeRefusal(r *v1.RefusedCalls) string {
-	text := fmt.Sprintf("%s with %s", terminal.Count(r.GetCount(), "call"), r.GetReason())
+	text := fmt.Sprintf("%s to %s with %s", terminal.Count(r.GetCount(), "call"),
+		strings.TrimPrefix(r.GetMethod(), "/malachi.v1."), r.GetReason())
 	for _, fact := range [][2]string{
 		{"limit", r.GetLimit()}, {"topic", r.GetTopic()}, {"user", r.GetUser()}, {"Kafka client", r.GetClientId()},
 	} {
