@@ -20,9 +20,11 @@ func series(metric string, matchers ...string) string {
 }
 
 // gauge selects current values. OTLP does not mark the end of a series, so a plain selector would
-// return a dead broker's values, or a check that has since passed, for five more minutes.
+// return a dead broker's values, or a check that has since passed, for five more minutes. A scraped
+// broker, which has "up", does get these marks, so its values count at any scrape interval.
 func gauge(metric string, matchers ...string) string {
-	return "last_over_time(" + series(metric, matchers...) + "[$stale_after])"
+	return fmt.Sprintf("(last_over_time(%[1]s[$stale_after]) or (%[1]s and on (instance) %[2]s))",
+		series(metric, matchers...), series("up"))
 }
 
 func rate(metric string, matchers ...string) string {
