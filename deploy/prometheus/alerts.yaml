@@ -73,7 +73,7 @@ groups:
           summary: "{{ $value }} metadata shards have no leader according to {{ $labels.instance }}"
           runbook: docs/alerts.md#malachinoleader
       - alert: MalachiWritesFail
-        expr: sum by (malachi_cluster) (rate(malachi_produce_batches_total{outcome=~"NO_QUORUM|RANGE_BLOCKED|OVERLOADED|DISK_FULL|STORAGE_FAILED|UNAVAILABLE|INTERNAL"}[3m])) / sum by (malachi_cluster) (rate(malachi_produce_batches_total[3m])) > 0.01
+        expr: sum by (malachi_cluster) (rate(malachi_produce_batches_total{outcome=~"NO_QUORUM|RANGE_BLOCKED|OVERLOADED|DISK_FULL|STORAGE_FAILED|UNAVAILABLE|INTERNAL"}[3m])) / sum by (malachi_cluster) (rate(malachi_produce_batches_total{outcome=~"ok|NO_QUORUM|RANGE_BLOCKED|OVERLOADED|DISK_FULL|STORAGE_FAILED|UNAVAILABLE|INTERNAL"}[3m])) > 0.01
         for: 5m
         labels: {severity: critical}
         annotations:

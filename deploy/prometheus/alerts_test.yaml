@@ -13,6 +13,7 @@ tests:
       - {series: 'malachi_metadata_leaderless{instance="a"}', values: '1x120'}
       - {series: 'malachi_produce_batches_total{outcome="ok"}', values: '0+100x120'}
       - {series: 'malachi_produce_batches_total{outcome="NO_QUORUM"}', values: '0+5x120'}
+      - {series: 'malachi_produce_batches_total{outcome="THROTTLED"}', values: '0+100000x120'}
       - {series: 'malachi_segments_short{instance="a"}', values: '3x120'}
       - {series: 'malachi_redundancy_improvable{instance="a", kind="raft_group"}', values: '2x120'}
       - {series: 'malachi_quorum_wait_seconds_bucket{le="1"}', values: '0+90x120'}
