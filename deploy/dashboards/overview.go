@@ -30,7 +30,7 @@ func overview() dashboard {
 				tile("Cluster health", "short", state, base("gray").from(1, "green").from(2, "orange").from(3, "red"),
 					"Unknown", "Healthy", "Degraded", "Down"),
 				tile("Ready brokers", "short", sum(gauge("malachi_ready_ratio"))+" or vector(0)",
-					base("red").from(1, "green")),
+					base("red").from(1, "blue")), // green would claim that all are ready
 				tile("Blocked ranges", "short", sum(gauge("malachi_ranges_blocked")), base("green").from(1, "red")),
 				tile("Under-replicated segments", "short", sum(gauge("malachi_segments_short")),
 					base("green").from(1, "orange")),

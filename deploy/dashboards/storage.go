@@ -107,7 +107,7 @@ func tiering() dashboard {
 			{
 				brokerGraph("Upload lag", "s", "malachi_tier_oldest_waiting_seconds"),
 				brokerGraph("Upload backlog", "bytes", "malachi_tier_waiting_bytes"),
-				brokerGraph("Growth of the upload backlog", "Bps", "malachi_tier_backlog_growth_bytes_per_second"),
+				brokerGraph("Growth of overdue uploads", "Bps", "malachi_tier_backlog_growth_bytes_per_second"),
 			},
 			heading("Requests and cost"),
 			{

@@ -216,7 +216,7 @@ scrape_configs: [{job_name: malachi, file_sd_configs: [{files: [targets.yaml]}]}
 	}
 	const anyValue = `\w+ [\d.]+` // other tests fill the disk too
 	await("healthy", `green \d+`, map[string]string{
-		"alerts": "", "Ready brokers": "green 3", "Unreachable brokers": "green 0",
+		"alerts": "", "Ready brokers": "blue 3", "Unreachable brokers": "green 0",
 		"Time until a disk is full": anyValue, "Time until disk is full": anyValue,
 		"Failing checks": anyValue, "Cluster health": anyValue, "Slow disks": anyValue,
 		// A broker refuses calls while it starts.
@@ -224,7 +224,7 @@ scrape_configs: [{job_name: malachi, file_sd_configs: [{files: [targets.yaml]}]}
 	})
 	brokers[0].Kill()
 	await("one broker is dead", `\w+ [\d.]+|red no data`, map[string]string{
-		"alerts": "MalachiBrokerDown", "Ready brokers": "green 2", "Unreachable brokers": "red 1", "Ready": "red 0",
+		"alerts": "MalachiBrokerDown", "Ready brokers": "blue 2", "Unreachable brokers": "red 1", "Ready": "red 0",
 	})
 	p.setTargets(t, ops[1:]) // as with a pod that cannot be scheduled
 	await("the dead broker has no target", `\w+ [\d.]+|red no data`, map[string]string{
