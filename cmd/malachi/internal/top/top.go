@@ -111,6 +111,7 @@ type View struct {
 // Broker holds a broker's figures, or in Missing the reason why there are none.
 type Broker struct {
 	ID        string  `json:"id"`
+	Name      string  `json:"name"`
 	State     string  `json:"state"`
 	DiskFree  float64 `json:"diskFreeBytes"`
 	Written   Flow    `json:"written"`
@@ -236,6 +237,7 @@ func (s *sample) ratesSince(before *sample, rows int) View {
 		}
 		out.Brokers = append(out.Brokers, Broker{
 			ID:        b.GetId(),
+			Name:      cmp.Or(b.GetName(), b.GetId()),
 			State:     s.stateOf(b),
 			DiskFree:  now[seriesID("malachi_disk_free_bytes")].value,
 			Written:   flow("malachi_produce", "outcome", "ok"),
@@ -305,10 +307,10 @@ func printView(std terminal.Streams, format string, live bool, v View) error {
 		row("BROKER", "STATE", "WRITTEN", "READ", "PRIMARIES", "DISK FREE")
 		for _, b := range v.Brokers {
 			if b.Missing != "" {
-				row(b.ID, b.State, "", "", "", "")
+				row(b.Name, b.State, "", "", "", "")
 				continue
 			}
-			row(b.ID, b.State, b.Written, b.Read, b.Primaries, terminal.Size(uint64(b.DiskFree)))
+			row(b.Name, b.State, b.Written, b.Read, b.Primaries, terminal.Size(uint64(b.DiskFree)))
 		}
 		if len(v.Problems) > 0 {
 			row(" ")

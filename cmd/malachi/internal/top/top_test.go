@@ -48,7 +48,9 @@ func TestRatesSumBrokersAndSurviveRestarts(t *testing.T) {
 	})
 	got := now.ratesSince(before, 10)
 	want := View{
-		Brokers:       []Broker{{ID: "a", State: "serving", Written: Flow{Records: 100}}, {ID: "b", State: "serving"}},
+		Brokers: []Broker{
+			{ID: "a", Name: "a", State: "serving", Written: Flow{Records: 100}}, {ID: "b", Name: "b", State: "serving"},
+		},
 		Topics:        []Topic{{Name: "orders", Written: Flow{Records: 100, Bytes: 2000}}},
 		Groups:        []Group{{Topic: "orders", Name: "bills", Records: 5, Seconds: 9}},
 		ToBucketBytes: 12, ToBucketSeconds: 3,
