@@ -3,6 +3,7 @@ package telemetry
 import (
 	"context"
 	"iter"
+	"strings"
 	"time"
 
 	"go.opentelemetry.io/otel/attribute"
@@ -24,20 +25,30 @@ type headerCarrier []batch.RecordHeader
 func (headerCarrier) Set(_, _ string) {}
 func (headerCarrier) Keys() []string  { return nil }
 
-// Get returns the first header with this key.
-func (c headerCarrier) Get(key string) string {
+func (c headerCarrier) Get(key string) string { return string(c.find(key)) }
+
+// find returns the first header with this key.
+func (c headerCarrier) find(key string) []byte {
 	for _, h := range c {
 		if string(h.Key) == key {
-			return string(h.Value)
+			return h.Value
 		}
 	}
-	return ""
+	return nil
+}
+
+// isUnsampled reports whether the lowest bit of a traceparent's flags is 0.
+func isUnsampled(header []byte) bool {
+	const lastFlagDigit = 54
+	return len(header) > lastFlagDigit && strings.IndexByte("02468ace", header[lastFlagDigit]) >= 0
 }
 
 // extractParent returns the trace context of a record, if it has one. The context travels in the
 // record, so each broker reports independently.
-func extractParent(r *batch.Record) (context.Context, bool) {
-	if len(r.Headers) == 0 {
+func (t *Traces) extractParent(r *batch.Record) (context.Context, bool) {
+	header := headerCarrier(r.Headers).find("traceparent")
+	// Most records are not sampled. Their flags say so, without the cost of parsing and sampling.
+	if header == nil || (t.followsParent && isUnsampled(header)) {
 		return nil, false
 	}
 	ctx := propagation.TraceContext{}.Extract(context.Background(), headerCarrier(r.Headers))
@@ -46,7 +57,9 @@ func extractParent(r *batch.Record) (context.Context, bool) {
 
 // listParents yields the trace contexts of a batch's records, if the budget allows decoding it.
 // Consecutive records with the same parent yield it once. A nil isWanted selects all records.
-func listParents(b []byte, budget *traceBudget, isWanted func(storage.Offset) bool) iter.Seq[context.Context] {
+func (t *Traces) listParents(
+	b []byte, budget *traceBudget, isWanted func(storage.Offset) bool,
+) iter.Seq[context.Context] {
 	return func(yield func(context.Context) bool) {
 		h, err := batch.ParseHeader(b)
 		if err != nil || !budget.admit(time.Now(), int(h.PlainBytes)) {
@@ -61,7 +74,7 @@ func listParents(b []byte, budget *traceBudget, isWanted func(storage.Offset) bo
 			if isWanted != nil && !isWanted(d.Offset()) {
 				continue
 			}
-			parent, ok := extractParent(r)
+			parent, ok := t.extractParent(r)
 			if !ok || previous.Equal(trace.SpanContextFromContext(parent)) {
 				continue
 			}
@@ -92,7 +105,7 @@ func (t *Traces) Produced(topic storage.TopicUID, b []byte, outcome string, bega
 	if from.Before(began) || from.After(now) { // another broker's clock, or a duplicate
 		from = began
 	}
-	for parent := range listParents(b, &t.produced, nil) {
+	for parent := range t.listParents(b, &t.produced, nil) {
 		ctx, span, hadBudget := t.start(parent, &t.produced, "produce", trace.WithTimestamp(began))
 		if !hadBudget {
 			return
@@ -117,7 +130,7 @@ func (t *Traces) Produced(topic storage.TopicUID, b []byte, outcome string, bega
 func (t *Traces) FetchedBatch(
 	topic storage.TopicUID, b []byte, isDelivered func(storage.Offset) bool, began time.Time,
 ) {
-	for parent := range listParents(b, &t.fetched, isDelivered) {
+	for parent := range t.listParents(b, &t.fetched, isDelivered) {
 		if !t.recordFetch(parent, topic, began) {
 			return
 		}
@@ -126,7 +139,7 @@ func (t *Traces) FetchedBatch(
 
 // FetchedRecord implements fetch.Tracer.
 func (t *Traces) FetchedRecord(topic storage.TopicUID, r batch.Record, began time.Time) {
-	if parent, ok := extractParent(&r); ok {
+	if parent, ok := t.extractParent(&r); ok {
 		t.recordFetch(parent, topic, began)
 	}
 }

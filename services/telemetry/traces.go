@@ -30,6 +30,8 @@ type Traces struct {
 	tracer   trace.Tracer
 	topics   *topicCollector
 	identity *identity
+	// followsParent means that the sampler never traces what the parent has not sampled.
+	followsParent bool
 
 	// Each source has a budget, so that a replay or a stranger's calls cannot hide the writes.
 	calls, produced, fetched traceBudget
@@ -53,6 +55,8 @@ func newTraces(ctx context.Context, id *identity, outages *outages, names *topic
 	warnUnlessOneOf(ctx, outages.log, "OTEL_TRACES_SAMPLER", "always_on", "always_off", "traceidratio",
 		"parentbased_always_on", "parentbased_always_off", "parentbased_traceidratio")
 	warnUnlessRatio(ctx, outages.log, "OTEL_TRACES_SAMPLER_ARG")
+	sampler := os.Getenv("OTEL_TRACES_SAMPLER")
+	t.followsParent = sampler == "" || strings.HasPrefix(sampler, "parentbased_")
 	t.provider = sdktrace.NewTracerProvider(sdktrace.WithBatcher(t))
 	t.tracer = t.provider.Tracer(scope)
 	return t, nil

@@ -157,7 +157,7 @@ func TestSpansAreLimitedForEachSource(t *testing.T) {
 		}
 		recorder.Reset()
 		traces.Produced(uid(1), sampled, "DISK_FULL", time.Now(), 0)
-		time.Sleep(time.Second)
+		<-time.After(time.Second)
 		traces.FetchedBatch(uid(1), sampled, nil, time.Now())
 		if spans := recorder.Ended(); len(spans) != 2 || spans[0].Status().Description != "DISK_FULL" {
 			t.Errorf("got %v, want a failed write and a fetch", tracetest.SpanStubsFromReadOnlySpans(spans))
