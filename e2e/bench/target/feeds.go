@@ -67,7 +67,10 @@ func (m *Malachi) Follow(ctx context.Context, f *Feed) (stop func(), _ error) {
 	go func() { ended <- m.readEvents(ctx, f, accepted) }()
 	select {
 	case <-accepted:
-		return func() { cancel(); <-ended }, nil
+		return func() {
+			cancel()
+			<-ended //nolint:errcheck // it is the cancellation
+		}, nil
 	case err := <-ended:
 		cancel()
 		return nil, err
