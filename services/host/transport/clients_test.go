@@ -45,7 +45,7 @@ func TestClientChainIsBoundedAndCannotHideItsIssuer(t *testing.T) {
 	leaf, m := clients.sign(t, "app"), &material{roots: x509.NewCertPool(), clientRoots: x509.NewCertPool()}
 	m.roots.AddCert(root.Certificate)
 	m.clientRoots.AddCert(clients.Certificate)
-	s := &Source{deps: Deps{Now: time.Now}}
+	s := &Source{files: Files{ClientCA: "clients.pem"}, deps: Deps{Now: time.Now}}
 	s.current.Store(m)
 	for cause, chain := range map[string][]*x509.Certificate{
 		"identifies a broker": {leaf.Certificate},
@@ -55,7 +55,7 @@ func TestClientChainIsBoundedAndCannotHideItsIssuer(t *testing.T) {
 			t.Errorf("got %v, want %s", err, cause)
 		}
 	}
-	cfg, _ := s.newServer(true).GetConfigForClient(nil)
+	cfg, _ := s.IdentifyingServer().GetConfigForClient(&tls.ClientHelloInfo{})
 	for names, fits := range map[int]bool{maxClientNames: true, maxClientNames + 1: false} {
 		shown := []*x509.Certificate{clients.sign(t, "app", slices.Repeat([]string{"a"}, names)...).Certificate}
 		if err := cfg.VerifyConnection(tls.ConnectionState{PeerCertificates: shown}); (err == nil) != fits {
