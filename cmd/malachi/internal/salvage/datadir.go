@@ -130,7 +130,11 @@ func (j *job) selectMissing(ctx context.Context, topic string) error {
 	if err != nil {
 		return err
 	}
-	if commands := known.listResolutions(topic, j.brokers); len(commands) > 0 && !j.withChangedKeys {
+	// The segments of a topic that was created again were never in the directory.
+	isSameTopic := slices.ContainsFunc(files, func(f segmentFile) bool {
+		return f.header.ID.Range.Topic.String() == known.uid
+	})
+	if commands := known.listResolutions(topic, j.brokers); isSameTopic && len(commands) > 0 && !j.withChangedKeys {
 		terminal.Say(j.std.Out, "topic %s: decommission the old broker, and declare its segments lost:", topic)
 		for _, command := range commands {
 			terminal.Say(j.std.Out, "  %s", command)
