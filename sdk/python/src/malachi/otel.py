@@ -90,7 +90,7 @@ class _Operation:
         self._duration = meter.create_histogram(histogram, "s", explicit_bucket_boundaries_advisory=_BUCKETS)
 
     def begin(self, span: Span, attributes: dict[str, str]) -> EndSpan:
-        """Return the function that ends the span. It records the metrics even if the span is not sampled."""
+        """Return a function that ends the span and, sampled or not, records its metrics."""
         began = time.monotonic()
 
         def end(error: BaseException | None) -> None:
