@@ -60,7 +60,9 @@ test("dead brokers show as degraded and then as down, with the cause and the run
   await cluster.kill(1);
   await expect(health).toContainText("Writes fail: no metadata shard has a leader");
   await expect(health.getByRole("listitem")).toHaveText([/is offline|does not respond/, /is offline|does not respond/]);
-  expect(cluster.cli(["cluster", "status"])).toMatch(/^staging is DOWN: Writes fail.*\n(PROBLEM: Broker .*\n){2}\n/);
+  expect(cluster.cli(["cluster", "status"])).toMatch(
+    /^staging is DOWN: Writes fail.*\n(PROBLEM: Broker .*\n){2}(REFUSED: .*\n)*\n/,
+  );
   await ui.inspect("down");
   await expect(health.getByRole("heading")).toHaveText("Down");
   await expect(ui.fact("Brokers online")).toHaveText("1 of 3");
