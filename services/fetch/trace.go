@@ -9,7 +9,7 @@ import (
 	"github.com/malachilog/malachi/storage/rangelog/reader"
 )
 
-// Tracer is told of the records that go on a client's page. It must not keep them.
+// Tracer receives the records that go on a client's page. It must not keep them.
 type Tracer interface {
 	// FetchedBatch reports the records of b whose offsets isDelivered accepts.
 	FetchedBatch(topic storage.TopicUID, b []byte, isDelivered func(storage.Offset) bool, began time.Time)
