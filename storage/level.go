@@ -249,4 +249,9 @@ const (
 const (
 	// LevelKeyCursors lets brokers issue key cursors, which older versions would refuse.
 	LevelKeyCursors Level = 22
+	// LevelPacedPolls lets brokers put a member's pace into its cursor, which older versions would
+	// refuse.
+	LevelPacedPolls Level = 22
+	// LevelSkippedRecords lets a native group skip one record (group.Skip).
+	LevelSkippedRecords Level = 22
 )

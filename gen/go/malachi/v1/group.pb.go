@@ -43,7 +43,8 @@ type PollRequest struct {
 	Name string `protobuf:"bytes,8,opt,name=name,proto3" json:"name,omitempty"`
 	// When joining: the session timeout, as in JoinRequest.
 	SessionMs int32 `protobuf:"varint,9,opt,name=session_ms,json=sessionMs,proto3" json:"session_ms,omitempty"`
-	// Maximum records per page, as in FetchRequest.
+	// Maximum records per page, as in FetchRequest. With 0, from feature level 22, pages start with 10
+	// records, and grow to as many as the member processes well within its session, up to 1000.
 	MaxRecords int32 `protobuf:"varint,10,opt,name=max_records,json=maxRecords,proto3" json:"max_records,omitempty"`
 	// Maximum payload bytes per page, as in FetchRequest.
 	MaxBytes int32 `protobuf:"varint,11,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"`
@@ -63,7 +64,10 @@ type PollRequest struct {
 	// With RAW: the newest batch format version that the client can read, as in FetchRequest.
 	BatchVersion uint32 `protobuf:"varint,18,opt,name=batch_version,json=batchVersion,proto3" json:"batch_version,omitempty"`
 	// Return keys and values that have a schema as JSON, as in FetchRequest.
-	Decode        bool `protobuf:"varint,19,opt,name=decode,proto3" json:"decode,omitempty"`
+	Decode bool `protobuf:"varint,19,opt,name=decode,proto3" json:"decode,omitempty"`
+	// Give each range with a backlog a share of the page, however fast the member is. Without it, a
+	// member that finished its last page within a second gets one range after another, which is faster.
+	ShareRanges   bool `protobuf:"varint,20,opt,name=share_ranges,json=shareRanges,proto3" json:"share_ranges,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -227,6 +231,13 @@ func (x *PollRequest) GetBatchVersion() uint32 {
 func (x *PollRequest) GetDecode() bool {
 	if x != nil {
 		return x.Decode
+	}
+	return false
+}
+
+func (x *PollRequest) GetShareRanges() bool {
+	if x != nil {
+		return x.ShareRanges
 	}
 	return false
 }
@@ -1572,7 +1583,9 @@ type DescribeGroupResponse struct {
 	Expired uint64 `protobuf:"varint,11,opt,name=expired,proto3" json:"expired,omitempty"`
 	// Kafka consumers use the group. It has one position for each partition with a committed offset,
 	// and no `cursor`.
-	Kafka         bool `protobuf:"varint,12,opt,name=kafka,proto3" json:"kafka,omitempty"`
+	Kafka bool `protobuf:"varint,12,opt,name=kafka,proto3" json:"kafka,omitempty"`
+	// If members are idle because the group has too few ranges: an explanation and the remedy.
+	IdleAdvice    string `protobuf:"bytes,13,opt,name=idle_advice,json=idleAdvice,proto3" json:"idle_advice,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1689,6 +1702,13 @@ func (x *DescribeGroupResponse) GetKafka() bool {
 		return x.Kafka
 	}
 	return false
+}
+
+func (x *DescribeGroupResponse) GetIdleAdvice() string {
+	if x != nil {
+		return x.IdleAdvice
+	}
+	return ""
 }
 
 type GroupMemberInfo struct {
@@ -1909,6 +1929,7 @@ type ResetGroupRequest struct {
 	//
 	//	*ResetGroupRequest_Start
 	//	*ResetGroupRequest_Cursor
+	//	*ResetGroupRequest_Skip
 	To isResetGroupRequest_To `protobuf_oneof:"to"`
 	// Evict active members instead of failing with GROUP_HAS_MEMBERS. The Go client and the CLI
 	// rejoin at the new position. Kafka consumers cannot be evicted.
@@ -1988,6 +2009,15 @@ func (x *ResetGroupRequest) GetCursor() string {
 	return ""
 }
 
+func (x *ResetGroupRequest) GetSkip() string {
+	if x != nil {
+		if x, ok := x.To.(*ResetGroupRequest_Skip); ok {
+			return x.Skip
+		}
+	}
+	return ""
+}
+
 func (x *ResetGroupRequest) GetForce() bool {
 	if x != nil {
 		return x.Force
@@ -2019,9 +2049,18 @@ type ResetGroupRequest_Cursor struct {
 	Cursor string `protobuf:"bytes,4,opt,name=cursor,proto3,oneof"`
 }
 
+type ResetGroupRequest_Skip struct {
+	// Move one range of a native group past the record with this ID, which must be the range's first
+	// uncommitted record. `force` evicts only the range's owner. A dry run also accepts a range ID,
+	// to find that record. Needs the grant to read the topic, and feature level 22.
+	Skip string `protobuf:"bytes,7,opt,name=skip,proto3,oneof"`
+}
+
 func (*ResetGroupRequest_Start) isResetGroupRequest_To() {}
 
 func (*ResetGroupRequest_Cursor) isResetGroupRequest_To() {}
+
+func (*ResetGroupRequest_Skip) isResetGroupRequest_To() {}
 
 type ResetGroupResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2032,7 +2071,9 @@ type ResetGroupResponse struct {
 	// Records after the new position that retention has already deleted.
 	Expired uint64 `protobuf:"varint,3,opt,name=expired,proto3" json:"expired,omitempty"`
 	// The shell command that returns the group to its previous position. Empty in a dry run.
-	UndoCommand   string `protobuf:"bytes,14,opt,name=undo_command,json=undoCommand,proto3" json:"undo_command,omitempty"`
+	UndoCommand string `protobuf:"bytes,14,opt,name=undo_command,json=undoCommand,proto3" json:"undo_command,omitempty"`
+	// With `skip`: the record, in the encoding TEXT.
+	Skipped       *FetchedRecord `protobuf:"bytes,15,opt,name=skipped,proto3" json:"skipped,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2093,6 +2134,13 @@ func (x *ResetGroupResponse) GetUndoCommand() string {
 		return x.UndoCommand
 	}
 	return ""
+}
+
+func (x *ResetGroupResponse) GetSkipped() *FetchedRecord {
+	if x != nil {
+		return x.Skipped
+	}
+	return nil
 }
 
 type DeleteGroupRequest struct {
@@ -2208,7 +2256,7 @@ var File_malachi_v1_group_proto protoreflect.FileDescriptor
 const file_malachi_v1_group_proto_rawDesc = "" +
 	"\n" +
 	"\x16malachi/v1/group.proto\x12\n" +
-	"malachi.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto\x1a\x16malachi/v1/fetch.proto\x1a\x18malachi/v1/produce.proto\"\xce\x04\n" +
+	"malachi.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto\x1a\x16malachi/v1/fetch.proto\x1a\x18malachi/v1/produce.proto\"\xf1\x04\n" +
 	"\vPollRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x16\n" +
@@ -2232,7 +2280,8 @@ const file_malachi_v1_group_proto_rawDesc = "" +
 	"\x03end\x18\x10 \x01(\tR\x03end\x12\x18\n" +
 	"\afetched\x18\x11 \x01(\tR\afetched\x12#\n" +
 	"\rbatch_version\x18\x12 \x01(\rR\fbatchVersion\x12\x16\n" +
-	"\x06decode\x18\x13 \x01(\bR\x06decode\"\xee\x01\n" +
+	"\x06decode\x18\x13 \x01(\bR\x06decode\x12!\n" +
+	"\fshare_ranges\x18\x14 \x01(\bR\vshareRanges\"\xee\x01\n" +
 	"\fPollResponse\x12\x16\n" +
 	"\x06member\x18\x01 \x01(\tR\x06member\x12-\n" +
 	"\x04page\x18\x02 \x01(\v2\x19.malachi.v1.FetchResponseR\x04page\x126\n" +
@@ -2340,7 +2389,7 @@ const file_malachi_v1_group_proto_rawDesc = "" +
 	"\a_lag_ms\"B\n" +
 	"\x14DescribeGroupRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
-	"\x05group\x18\x02 \x01(\tR\x05group\"\xbc\x03\n" +
+	"\x05group\x18\x02 \x01(\tR\x05group\"\xdd\x03\n" +
 	"\x15DescribeGroupResponse\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x1e\n" +
@@ -2357,7 +2406,9 @@ const file_malachi_v1_group_proto_rawDesc = "" +
 	"\x06cursor\x18\n" +
 	" \x01(\tR\x06cursor\x12\x18\n" +
 	"\aexpired\x18\v \x01(\x04R\aexpired\x12\x14\n" +
-	"\x05kafka\x18\f \x01(\bR\x05kafkaB\x06\n" +
+	"\x05kafka\x18\f \x01(\bR\x05kafka\x12\x1f\n" +
+	"\vidle_advice\x18\r \x01(\tR\n" +
+	"idleAdviceB\x06\n" +
 	"\x04_lagB\t\n" +
 	"\a_lag_ms\"\xa7\x01\n" +
 	"\x0fGroupMemberInfo\x12\x16\n" +
@@ -2382,20 +2433,22 @@ const file_malachi_v1_group_proto_rawDesc = "" +
 	"\fkafka_offset\x18\t \x01(\x03H\x02R\vkafkaOffset\x88\x01\x01B\x06\n" +
 	"\x04_lagB\x12\n" +
 	"\x10_kafka_partitionB\x0f\n" +
-	"\r_kafka_offset\"\xc1\x01\n" +
+	"\r_kafka_offset\"\xd7\x01\n" +
 	"\x11ResetGroupRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x121\n" +
 	"\x05start\x18\x03 \x01(\v2\x19.malachi.v1.StartPositionH\x00R\x05start\x12\x18\n" +
 	"\x06cursor\x18\x04 \x01(\tH\x00R\x06cursor\x12\x14\n" +
+	"\x04skip\x18\a \x01(\tH\x00R\x04skip\x12\x14\n" +
 	"\x05force\x18\x05 \x01(\bR\x05force\x12\x17\n" +
 	"\adry_run\x18\x06 \x01(\bR\x06dryRunB\x04\n" +
-	"\x02to\"\x88\x01\n" +
+	"\x02to\"\xbd\x01\n" +
 	"\x12ResetGroupResponse\x12\x16\n" +
 	"\x06cursor\x18\x01 \x01(\tR\x06cursor\x12\x15\n" +
 	"\x03lag\x18\x02 \x01(\x04H\x00R\x03lag\x88\x01\x01\x12\x18\n" +
 	"\aexpired\x18\x03 \x01(\x04R\aexpired\x12!\n" +
-	"\fundo_command\x18\x0e \x01(\tR\vundoCommandB\x06\n" +
+	"\fundo_command\x18\x0e \x01(\tR\vundoCommand\x123\n" +
+	"\askipped\x18\x0f \x01(\v2\x19.malachi.v1.FetchedRecordR\askippedB\x06\n" +
 	"\x04_lag\"V\n" +
 	"\x12DeleteGroupRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
@@ -2466,6 +2519,7 @@ var file_malachi_v1_group_proto_goTypes = []any{
 	(*KeySlice)(nil),              // 31: malachi.v1.KeySlice
 	(*PageRequest)(nil),           // 32: malachi.v1.PageRequest
 	(*timestamppb.Timestamp)(nil), // 33: google.protobuf.Timestamp
+	(*FetchedRecord)(nil),         // 34: malachi.v1.FetchedRecord
 }
 var file_malachi_v1_group_proto_depIdxs = []int32{
 	27, // 0: malachi.v1.PollRequest.delivered:type_name -> malachi.v1.Delivered
@@ -2491,33 +2545,34 @@ var file_malachi_v1_group_proto_depIdxs = []int32{
 	22, // 20: malachi.v1.DescribeGroupResponse.positions:type_name -> malachi.v1.GroupPositionInfo
 	31, // 21: malachi.v1.GroupPositionInfo.slice:type_name -> malachi.v1.KeySlice
 	28, // 22: malachi.v1.ResetGroupRequest.start:type_name -> malachi.v1.StartPosition
-	0,  // 23: malachi.v1.GroupService.Poll:input_type -> malachi.v1.PollRequest
-	4,  // 24: malachi.v1.GroupService.Join:input_type -> malachi.v1.JoinRequest
-	6,  // 25: malachi.v1.GroupService.Heartbeat:input_type -> malachi.v1.HeartbeatRequest
-	8,  // 26: malachi.v1.GroupService.Commit:input_type -> malachi.v1.CommitRequest
-	10, // 27: malachi.v1.GroupService.Leave:input_type -> malachi.v1.LeaveRequest
-	12, // 28: malachi.v1.GroupService.GetAssignment:input_type -> malachi.v1.GetAssignmentRequest
-	14, // 29: malachi.v1.GroupService.Reconcile:input_type -> malachi.v1.ReconcileRequest
-	16, // 30: malachi.v1.GroupService.ListGroups:input_type -> malachi.v1.ListGroupsRequest
-	19, // 31: malachi.v1.GroupService.DescribeGroup:input_type -> malachi.v1.DescribeGroupRequest
-	23, // 32: malachi.v1.GroupService.ResetGroup:input_type -> malachi.v1.ResetGroupRequest
-	25, // 33: malachi.v1.GroupService.DeleteGroup:input_type -> malachi.v1.DeleteGroupRequest
-	1,  // 34: malachi.v1.GroupService.Poll:output_type -> malachi.v1.PollResponse
-	5,  // 35: malachi.v1.GroupService.Join:output_type -> malachi.v1.JoinResponse
-	7,  // 36: malachi.v1.GroupService.Heartbeat:output_type -> malachi.v1.HeartbeatResponse
-	9,  // 37: malachi.v1.GroupService.Commit:output_type -> malachi.v1.CommitResponse
-	11, // 38: malachi.v1.GroupService.Leave:output_type -> malachi.v1.LeaveResponse
-	13, // 39: malachi.v1.GroupService.GetAssignment:output_type -> malachi.v1.GetAssignmentResponse
-	15, // 40: malachi.v1.GroupService.Reconcile:output_type -> malachi.v1.ReconcileResponse
-	17, // 41: malachi.v1.GroupService.ListGroups:output_type -> malachi.v1.ListGroupsResponse
-	20, // 42: malachi.v1.GroupService.DescribeGroup:output_type -> malachi.v1.DescribeGroupResponse
-	24, // 43: malachi.v1.GroupService.ResetGroup:output_type -> malachi.v1.ResetGroupResponse
-	26, // 44: malachi.v1.GroupService.DeleteGroup:output_type -> malachi.v1.DeleteGroupResponse
-	34, // [34:45] is the sub-list for method output_type
-	23, // [23:34] is the sub-list for method input_type
-	23, // [23:23] is the sub-list for extension type_name
-	23, // [23:23] is the sub-list for extension extendee
-	0,  // [0:23] is the sub-list for field type_name
+	34, // 23: malachi.v1.ResetGroupResponse.skipped:type_name -> malachi.v1.FetchedRecord
+	0,  // 24: malachi.v1.GroupService.Poll:input_type -> malachi.v1.PollRequest
+	4,  // 25: malachi.v1.GroupService.Join:input_type -> malachi.v1.JoinRequest
+	6,  // 26: malachi.v1.GroupService.Heartbeat:input_type -> malachi.v1.HeartbeatRequest
+	8,  // 27: malachi.v1.GroupService.Commit:input_type -> malachi.v1.CommitRequest
+	10, // 28: malachi.v1.GroupService.Leave:input_type -> malachi.v1.LeaveRequest
+	12, // 29: malachi.v1.GroupService.GetAssignment:input_type -> malachi.v1.GetAssignmentRequest
+	14, // 30: malachi.v1.GroupService.Reconcile:input_type -> malachi.v1.ReconcileRequest
+	16, // 31: malachi.v1.GroupService.ListGroups:input_type -> malachi.v1.ListGroupsRequest
+	19, // 32: malachi.v1.GroupService.DescribeGroup:input_type -> malachi.v1.DescribeGroupRequest
+	23, // 33: malachi.v1.GroupService.ResetGroup:input_type -> malachi.v1.ResetGroupRequest
+	25, // 34: malachi.v1.GroupService.DeleteGroup:input_type -> malachi.v1.DeleteGroupRequest
+	1,  // 35: malachi.v1.GroupService.Poll:output_type -> malachi.v1.PollResponse
+	5,  // 36: malachi.v1.GroupService.Join:output_type -> malachi.v1.JoinResponse
+	7,  // 37: malachi.v1.GroupService.Heartbeat:output_type -> malachi.v1.HeartbeatResponse
+	9,  // 38: malachi.v1.GroupService.Commit:output_type -> malachi.v1.CommitResponse
+	11, // 39: malachi.v1.GroupService.Leave:output_type -> malachi.v1.LeaveResponse
+	13, // 40: malachi.v1.GroupService.GetAssignment:output_type -> malachi.v1.GetAssignmentResponse
+	15, // 41: malachi.v1.GroupService.Reconcile:output_type -> malachi.v1.ReconcileResponse
+	17, // 42: malachi.v1.GroupService.ListGroups:output_type -> malachi.v1.ListGroupsResponse
+	20, // 43: malachi.v1.GroupService.DescribeGroup:output_type -> malachi.v1.DescribeGroupResponse
+	24, // 44: malachi.v1.GroupService.ResetGroup:output_type -> malachi.v1.ResetGroupResponse
+	26, // 45: malachi.v1.GroupService.DeleteGroup:output_type -> malachi.v1.DeleteGroupResponse
+	35, // [35:46] is the sub-list for method output_type
+	24, // [24:35] is the sub-list for method input_type
+	24, // [24:24] is the sub-list for extension type_name
+	24, // [24:24] is the sub-list for extension extendee
+	0,  // [0:24] is the sub-list for field type_name
 }
 
 func init() { file_malachi_v1_group_proto_init() }
@@ -2534,6 +2589,7 @@ func file_malachi_v1_group_proto_init() {
 	file_malachi_v1_group_proto_msgTypes[23].OneofWrappers = []any{
 		(*ResetGroupRequest_Start)(nil),
 		(*ResetGroupRequest_Cursor)(nil),
+		(*ResetGroupRequest_Skip)(nil),
 	}
 	file_malachi_v1_group_proto_msgTypes[24].OneofWrappers = []any{}
 	type x struct{}

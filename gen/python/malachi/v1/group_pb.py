@@ -22,11 +22,11 @@ if TYPE_CHECKING:
     from protobuf.wkt.google.protobuf.timestamp_pb import Timestamp
 
     from .common_pb import Encoding, PageRequest
-    from .fetch_pb import Delivered, FetchResponse, StartPosition
+    from .fetch_pb import Delivered, FetchResponse, FetchedRecord, StartPosition
     from .produce_pb import KeySlice
 
 
-_PollRequestFields: TypeAlias = Literal["topic", "group", "member", "cursor", "worked", "delivered", "start", "name", "session_ms", "max_records", "max_bytes", "wait_ms", "encoding", "fail_on_gap", "want_at_tail", "end", "fetched", "batch_version", "decode"]
+_PollRequestFields: TypeAlias = Literal["topic", "group", "member", "cursor", "worked", "delivered", "start", "name", "session_ms", "max_records", "max_bytes", "wait_ms", "encoding", "fail_on_gap", "want_at_tail", "end", "fetched", "batch_version", "decode", "share_ranges"]
 
 class PollRequest(Message[_PollRequestFields]):
     """
@@ -91,7 +91,8 @@ class PollRequest(Message[_PollRequestFields]):
             int32 session_ms = 9;
             ```
         max_records:
-            Maximum records per page, as in FetchRequest.
+            Maximum records per page, as in FetchRequest. With 0, from feature level 22, pages start with 10
+            records, and grow to as many as the member processes well within its session, up to 1000.
 
             ```proto
             int32 max_records = 10;
@@ -151,9 +152,16 @@ class PollRequest(Message[_PollRequestFields]):
             ```proto
             bool decode = 19;
             ```
+        share_ranges:
+            Give each range with a backlog a share of the page, however fast the member is. Without it, a
+            member that finished its last page within a second gets one range after another, which is faster.
+
+            ```proto
+            bool share_ranges = 20;
+            ```
     """
 
-    __slots__ = ("topic", "group", "member", "cursor", "worked", "delivered", "start", "name", "session_ms", "max_records", "max_bytes", "wait_ms", "encoding", "fail_on_gap", "want_at_tail", "end", "fetched", "batch_version", "decode")
+    __slots__ = ("topic", "group", "member", "cursor", "worked", "delivered", "start", "name", "session_ms", "max_records", "max_bytes", "wait_ms", "encoding", "fail_on_gap", "want_at_tail", "end", "fetched", "batch_version", "decode", "share_ranges")
 
     if TYPE_CHECKING:
 
@@ -179,6 +187,7 @@ class PollRequest(Message[_PollRequestFields]):
             fetched: str = "",
             batch_version: int = 0,
             decode: bool = False,
+            share_ranges: bool = False,
         ) -> None:
             pass
 
@@ -201,6 +210,7 @@ class PollRequest(Message[_PollRequestFields]):
         fetched: str
         batch_version: int
         decode: bool
+        share_ranges: bool
 
 _PollResponseFields: TypeAlias = Literal["member", "page", "assignment", "alive_ms", "end_applied", "split_pending"]
 
@@ -1175,7 +1185,7 @@ class DescribeGroupRequest(Message[_DescribeGroupRequestFields]):
         topic: str
         group: str
 
-_DescribeGroupResponseFields: TypeAlias = Literal["topic", "group", "generation", "version", "commit_time", "members", "positions", "lag", "lag_ms", "cursor", "expired", "kafka"]
+_DescribeGroupResponseFields: TypeAlias = Literal["topic", "group", "generation", "version", "commit_time", "members", "positions", "lag", "lag_ms", "cursor", "expired", "kafka", "idle_advice"]
 
 class DescribeGroupResponse(Message[_DescribeGroupResponseFields]):
     """
@@ -1257,9 +1267,15 @@ class DescribeGroupResponse(Message[_DescribeGroupResponseFields]):
             ```proto
             bool kafka = 12;
             ```
+        idle_advice:
+            If members are idle because the group has too few ranges: an explanation and the remedy.
+
+            ```proto
+            string idle_advice = 13;
+            ```
     """
 
-    __slots__ = ("topic", "group", "generation", "version", "commit_time", "members", "positions", "lag", "lag_ms", "cursor", "expired", "kafka")
+    __slots__ = ("topic", "group", "generation", "version", "commit_time", "members", "positions", "lag", "lag_ms", "cursor", "expired", "kafka", "idle_advice")
 
     if TYPE_CHECKING:
 
@@ -1278,6 +1294,7 @@ class DescribeGroupResponse(Message[_DescribeGroupResponseFields]):
             cursor: str = "",
             expired: int = 0,
             kafka: bool = False,
+            idle_advice: str = "",
         ) -> None:
             pass
 
@@ -1293,6 +1310,7 @@ class DescribeGroupResponse(Message[_DescribeGroupResponseFields]):
         cursor: str
         expired: int
         kafka: bool
+        idle_advice: str
 
 _GroupMemberInfoFields: TypeAlias = Literal["member", "name", "session_ms", "ranges", "stalled_ms", "host"]
 
@@ -1459,7 +1477,7 @@ class GroupPositionInfo(Message[_GroupPositionInfoFields]):
         kafka_partition: int
         kafka_offset: int
 
-_ResetGroupRequestFields: TypeAlias = Literal["topic", "group", "start", "cursor", "force", "dry_run"]
+_ResetGroupRequestFields: TypeAlias = Literal["topic", "group", "start", "cursor", "skip", "force", "dry_run"]
 
 class ResetGroupRequest(Message[_ResetGroupRequestFields]):
     """
@@ -1508,7 +1526,7 @@ class ResetGroupRequest(Message[_ResetGroupRequestFields]):
             *,
             topic: str = "",
             group: str = "",
-            to: Oneof[Literal["start"], StartPosition] | Oneof[Literal["cursor"], str] | None = None,
+            to: Oneof[Literal["start"], StartPosition] | Oneof[Literal["cursor"], str] | Oneof[Literal["skip"], str] | None = None,
             force: bool = False,
             dry_run: bool = False,
         ) -> None:
@@ -1516,11 +1534,11 @@ class ResetGroupRequest(Message[_ResetGroupRequestFields]):
 
         topic: str
         group: str
-        to: Oneof[Literal["start"], StartPosition] | Oneof[Literal["cursor"], str] | None
+        to: Oneof[Literal["start"], StartPosition] | Oneof[Literal["cursor"], str] | Oneof[Literal["skip"], str] | None
         force: bool
         dry_run: bool
 
-_ResetGroupResponseFields: TypeAlias = Literal["cursor", "lag", "expired", "undo_command"]
+_ResetGroupResponseFields: TypeAlias = Literal["cursor", "lag", "expired", "undo_command", "skipped"]
 
 class ResetGroupResponse(Message[_ResetGroupResponseFields]):
     """
@@ -1553,9 +1571,15 @@ class ResetGroupResponse(Message[_ResetGroupResponseFields]):
             ```proto
             string undo_command = 14;
             ```
+        skipped:
+            With `skip`: the record, in the encoding TEXT.
+
+            ```proto
+            optional malachi.v1.FetchedRecord skipped = 15;
+            ```
     """
 
-    __slots__ = ("cursor", "lag", "expired", "undo_command")
+    __slots__ = ("cursor", "lag", "expired", "undo_command", "skipped")
 
     if TYPE_CHECKING:
 
@@ -1566,6 +1590,7 @@ class ResetGroupResponse(Message[_ResetGroupResponseFields]):
             lag: int | None = None,
             expired: int = 0,
             undo_command: str = "",
+            skipped: FetchedRecord | None = None,
         ) -> None:
             pass
 
@@ -1573,6 +1598,7 @@ class ResetGroupResponse(Message[_ResetGroupResponseFields]):
         lag: int
         expired: int
         undo_command: str
+        skipped: FetchedRecord | None
 
 _DeleteGroupRequestFields: TypeAlias = Literal["topic", "group", "force"]
 
@@ -1652,7 +1678,7 @@ class DeleteGroupResponse(Message[_DeleteGroupResponseFields]):
 
 
 _DESC = file_desc(
-    b'\n\x16malachi/v1/group.proto\x12\nmalachi.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto\x1a\x16malachi/v1/fetch.proto\x1a\x18malachi/v1/produce.proto"\xce\x04\n\x0bPollRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group\x12\x16\n\x06member\x18\x03 \x01(\tR\x06member\x12\x16\n\x06cursor\x18\x04 \x01(\tR\x06cursor\x12\x16\n\x06worked\x18\x05 \x01(\tR\x06worked\x123\n\tdelivered\x18\x06 \x03(\x0b2\x15.malachi.v1.DeliveredR\tdelivered\x12/\n\x05start\x18\x07 \x01(\x0b2\x19.malachi.v1.StartPositionR\x05start\x12\x12\n\x04name\x18\x08 \x01(\tR\x04name\x12\x1d\n\nsession_ms\x18\t \x01(\x05R\tsessionMs\x12\x1f\n\x0bmax_records\x18\n \x01(\x05R\nmaxRecords\x12\x1b\n\tmax_bytes\x18\x0b \x01(\x05R\x08maxBytes\x12\x17\n\x07wait_ms\x18\x0c \x01(\x05R\x06waitMs\x120\n\x08encoding\x18\r \x01(\x0e2\x14.malachi.v1.EncodingR\x08encoding\x12\x1e\n\x0bfail_on_gap\x18\x0e \x01(\x08R\tfailOnGap\x12 \n\x0cwant_at_tail\x18\x0f \x01(\x08R\nwantAtTail\x12\x10\n\x03end\x18\x10 \x01(\tR\x03end\x12\x18\n\x07fetched\x18\x11 \x01(\tR\x07fetched\x12#\n\rbatch_version\x18\x12 \x01(\rR\x0cbatchVersion\x12\x16\n\x06decode\x18\x13 \x01(\x08R\x06decode"\xee\x01\n\x0cPollResponse\x12\x16\n\x06member\x18\x01 \x01(\tR\x06member\x12-\n\x04page\x18\x02 \x01(\x0b2\x19.malachi.v1.FetchResponseR\x04page\x126\n\nassignment\x18\x03 \x01(\x0b2\x16.malachi.v1.AssignmentR\nassignment\x12\x19\n\x08alive_ms\x18\x04 \x01(\x05R\x07aliveMs\x12\x1f\n\x0bend_applied\x18\x05 \x01(\x08R\nendApplied\x12#\n\rsplit_pending\x18\x06 \x01(\x08R\x0csplitPending"\xf2\x01\n\nAssignment\x12\x1e\n\ngeneration\x18\x01 \x01(\x04R\ngeneration\x12\x18\n\x07version\x18\x02 \x01(\x04R\x07version\x121\n\x06ranges\x18\x03 \x03(\x0b2\x19.malachi.v1.AssignedRangeR\x06ranges\x12\x18\n\x07members\x18\x04 \x01(\x05R\x07members\x12\x16\n\x06coming\x18\x05 \x01(\x05R\x06coming\x12#\n\rcommit_wanted\x18\x06 \x01(\x08R\x0ccommitWanted\x12 \n\x0binterrupted\x18\x07 \x01(\x08R\x0binterrupted"k\n\rAssignedRange\x12\x14\n\x05range\x18\x01 \x01(\tR\x05range\x12*\n\x05slice\x18\x02 \x01(\x0b2\x14.malachi.v1.KeySliceR\x05slice\x12\x18\n\x07leaving\x18\x03 \x01(\x08R\x07leaving"\x9d\x01\n\x0bJoinRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group\x12/\n\x05start\x18\x03 \x01(\x0b2\x19.malachi.v1.StartPositionR\x05start\x12\x12\n\x04name\x18\x04 \x01(\tR\x04name\x12\x1d\n\nsession_ms\x18\x05 \x01(\x05R\tsessionMs"\x91\x01\n\x0cJoinResponse\x12\x16\n\x06member\x18\x01 \x01(\tR\x06member\x12\x16\n\x06cursor\x18\x02 \x01(\tR\x06cursor\x126\n\nassignment\x18\x03 \x01(\x0b2\x16.malachi.v1.AssignmentR\nassignment\x12\x19\n\x08alive_ms\x18\x04 \x01(\x05R\x07aliveMs"V\n\x10HeartbeatRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group\x12\x16\n\x06member\x18\x03 \x01(\tR\x06member"f\n\x11HeartbeatResponse\x126\n\nassignment\x18\x01 \x01(\x0b2\x16.malachi.v1.AssignmentR\nassignment\x12\x19\n\x08alive_ms\x18\x02 \x01(\x05R\x07aliveMs"\xeb\x01\n\rCommitRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group\x12\x16\n\x06member\x18\x03 \x01(\tR\x06member\x12\x16\n\x06cursor\x18\x04 \x01(\tR\x06cursor\x123\n\tdelivered\x18\x05 \x03(\x0b2\x15.malachi.v1.DeliveredR\tdelivered\x12\x18\n\x07fetched\x18\x06 \x01(\tR\x07fetched\x12/\n\x07attempt\x18\x07 \x01(\x0b2\x15.malachi.v1.DeliveredR\x07attempt"}\n\x0eCommitResponse\x126\n\nassignment\x18\x01 \x01(\x0b2\x16.malachi.v1.AssignmentR\nassignment\x12\x19\n\x08alive_ms\x18\x02 \x01(\x05R\x07aliveMs\x12\x18\n\x07crashes\x18\x03 \x01(\rR\x07crashes"\xd6\x01\n\x0cLeaveRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group\x12\x16\n\x06member\x18\x03 \x01(\tR\x06member\x12\x16\n\x06cursor\x18\x04 \x01(\tR\x06cursor\x123\n\tdelivered\x18\x05 \x03(\x0b2\x15.malachi.v1.DeliveredR\tdelivered\x12\x18\n\x07fetched\x18\x06 \x01(\tR\x07fetched\x12\x1b\n\ttimed_out\x18\x07 \x01(\x08R\x08timedOut"\x0f\n\rLeaveResponse"Z\n\x14GetAssignmentRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group\x12\x16\n\x06member\x18\x03 \x01(\tR\x06member"O\n\x15GetAssignmentResponse\x126\n\nassignment\x18\x01 \x01(\x0b2\x16.malachi.v1.AssignmentR\nassignment">\n\x10ReconcileRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group"3\n\x11ReconcileResponse\x12\x1e\n\ngeneration\x18\x01 \x01(\x04R\ngeneration"\x89\x01\n\x11ListGroupsRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n\x06prefix\x18\x02 \x01(\tR\x06prefix\x12+\n\x04page\x18\x03 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page\x12\x19\n\x08with_lag\x18\x04 \x01(\x08R\x07withLag"n\n\x12ListGroupsResponse\x120\n\x06groups\x18\x01 \x03(\x0b2\x18.malachi.v1.GroupSummaryR\x06groups\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken"\xeb\x01\n\x0cGroupSummary\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n\x07members\x18\x02 \x01(\x05R\x07members\x12;\n\x0bcommit_time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampR\ncommitTime\x12\x14\n\x05topic\x18\x04 \x01(\tR\x05topic\x12\x15\n\x03lag\x18\x05 \x01(\x04H\x00R\x03lag\x88\x01\x01\x12\x1a\n\x06lag_ms\x18\x06 \x01(\x03H\x01R\x05lagMs\x88\x01\x01\x12\x14\n\x05kafka\x18\x07 \x01(\x08R\x05kafkaB\x06\n\x04_lagB\t\n\x07_lag_ms"B\n\x14DescribeGroupRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group"\xbc\x03\n\x15DescribeGroupResponse\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group\x12\x1e\n\ngeneration\x18\x03 \x01(\x04R\ngeneration\x12\x18\n\x07version\x18\x04 \x01(\x04R\x07version\x12;\n\x0bcommit_time\x18\x05 \x01(\x0b2\x1a.google.protobuf.TimestampR\ncommitTime\x125\n\x07members\x18\x06 \x03(\x0b2\x1b.malachi.v1.GroupMemberInfoR\x07members\x12;\n\tpositions\x18\x07 \x03(\x0b2\x1d.malachi.v1.GroupPositionInfoR\tpositions\x12\x15\n\x03lag\x18\x08 \x01(\x04H\x00R\x03lag\x88\x01\x01\x12\x1a\n\x06lag_ms\x18\t \x01(\x03H\x01R\x05lagMs\x88\x01\x01\x12\x16\n\x06cursor\x18\n \x01(\tR\x06cursor\x12\x18\n\x07expired\x18\x0b \x01(\x04R\x07expired\x12\x14\n\x05kafka\x18\x0c \x01(\x08R\x05kafkaB\x06\n\x04_lagB\t\n\x07_lag_ms"\xa7\x01\n\x0fGroupMemberInfo\x12\x16\n\x06member\x18\x01 \x01(\tR\x06member\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name\x12\x1d\n\nsession_ms\x18\x03 \x01(\x05R\tsessionMs\x12\x16\n\x06ranges\x18\x04 \x01(\x05R\x06ranges\x12\x1d\n\nstalled_ms\x18\x05 \x01(\x03R\tstalledMs\x12\x12\n\x04host\x18\x06 \x01(\tR\x04host"\xda\x02\n\x11GroupPositionInfo\x12\x14\n\x05range\x18\x01 \x01(\tR\x05range\x12*\n\x05slice\x18\x02 \x01(\x0b2\x14.malachi.v1.KeySliceR\x05slice\x12\x16\n\x06offset\x18\x03 \x01(\x04R\x06offset\x12\x16\n\x06member\x18\x04 \x01(\tR\x06member\x12\x1f\n\x0bnext_member\x18\x05 \x01(\tR\nnextMember\x12\x15\n\x03lag\x18\x06 \x01(\x04H\x00R\x03lag\x88\x01\x01\x12\x18\n\x07expired\x18\x07 \x01(\x04R\x07expired\x12,\n\x0fkafka_partition\x18\x08 \x01(\x05H\x01R\x0ekafkaPartition\x88\x01\x01\x12&\n\x0ckafka_offset\x18\t \x01(\x03H\x02R\x0bkafkaOffset\x88\x01\x01B\x06\n\x04_lagB\x12\n\x10_kafka_partitionB\x0f\n\r_kafka_offset"\xc1\x01\n\x11ResetGroupRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group\x121\n\x05start\x18\x03 \x01(\x0b2\x19.malachi.v1.StartPositionH\x00R\x05start\x12\x18\n\x06cursor\x18\x04 \x01(\tH\x00R\x06cursor\x12\x14\n\x05force\x18\x05 \x01(\x08R\x05force\x12\x17\n\x07dry_run\x18\x06 \x01(\x08R\x06dryRunB\x04\n\x02to"\x88\x01\n\x12ResetGroupResponse\x12\x16\n\x06cursor\x18\x01 \x01(\tR\x06cursor\x12\x15\n\x03lag\x18\x02 \x01(\x04H\x00R\x03lag\x88\x01\x01\x12\x18\n\x07expired\x18\x03 \x01(\x04R\x07expired\x12!\n\x0cundo_command\x18\x0e \x01(\tR\x0bundoCommandB\x06\n\x04_lag"V\n\x12DeleteGroupRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group\x12\x14\n\x05force\x18\x03 \x01(\x08R\x05force"8\n\x13DeleteGroupResponse\x12!\n\x0cundo_command\x18\x0b \x01(\tR\x0bundoCommand2\xbc\x06\n\x0cGroupService\x129\n\x04Poll\x12\x17.malachi.v1.PollRequest\x1a\x18.malachi.v1.PollResponse\x129\n\x04Join\x12\x17.malachi.v1.JoinRequest\x1a\x18.malachi.v1.JoinResponse\x12H\n\tHeartbeat\x12\x1c.malachi.v1.HeartbeatRequest\x1a\x1d.malachi.v1.HeartbeatResponse\x12?\n\x06Commit\x12\x19.malachi.v1.CommitRequest\x1a\x1a.malachi.v1.CommitResponse\x12<\n\x05Leave\x12\x18.malachi.v1.LeaveRequest\x1a\x19.malachi.v1.LeaveResponse\x12Y\n\rGetAssignment\x12 .malachi.v1.GetAssignmentRequest\x1a!.malachi.v1.GetAssignmentResponse"\x03\x90\x02\x01\x12H\n\tReconcile\x12\x1c.malachi.v1.ReconcileRequest\x1a\x1d.malachi.v1.ReconcileResponse\x12P\n\nListGroups\x12\x1d.malachi.v1.ListGroupsRequest\x1a\x1e.malachi.v1.ListGroupsResponse"\x03\x90\x02\x01\x12Y\n\rDescribeGroup\x12 .malachi.v1.DescribeGroupRequest\x1a!.malachi.v1.DescribeGroupResponse"\x03\x90\x02\x01\x12K\n\nResetGroup\x12\x1d.malachi.v1.ResetGroupRequest\x1a\x1e.malachi.v1.ResetGroupResponse\x12N\n\x0bDeleteGroup\x12\x1e.malachi.v1.DeleteGroupRequest\x1a\x1f.malachi.v1.DeleteGroupResponseB;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
+    b'\n\x16malachi/v1/group.proto\x12\nmalachi.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto\x1a\x16malachi/v1/fetch.proto\x1a\x18malachi/v1/produce.proto"\xf1\x04\n\x0bPollRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group\x12\x16\n\x06member\x18\x03 \x01(\tR\x06member\x12\x16\n\x06cursor\x18\x04 \x01(\tR\x06cursor\x12\x16\n\x06worked\x18\x05 \x01(\tR\x06worked\x123\n\tdelivered\x18\x06 \x03(\x0b2\x15.malachi.v1.DeliveredR\tdelivered\x12/\n\x05start\x18\x07 \x01(\x0b2\x19.malachi.v1.StartPositionR\x05start\x12\x12\n\x04name\x18\x08 \x01(\tR\x04name\x12\x1d\n\nsession_ms\x18\t \x01(\x05R\tsessionMs\x12\x1f\n\x0bmax_records\x18\n \x01(\x05R\nmaxRecords\x12\x1b\n\tmax_bytes\x18\x0b \x01(\x05R\x08maxBytes\x12\x17\n\x07wait_ms\x18\x0c \x01(\x05R\x06waitMs\x120\n\x08encoding\x18\r \x01(\x0e2\x14.malachi.v1.EncodingR\x08encoding\x12\x1e\n\x0bfail_on_gap\x18\x0e \x01(\x08R\tfailOnGap\x12 \n\x0cwant_at_tail\x18\x0f \x01(\x08R\nwantAtTail\x12\x10\n\x03end\x18\x10 \x01(\tR\x03end\x12\x18\n\x07fetched\x18\x11 \x01(\tR\x07fetched\x12#\n\rbatch_version\x18\x12 \x01(\rR\x0cbatchVersion\x12\x16\n\x06decode\x18\x13 \x01(\x08R\x06decode\x12!\n\x0cshare_ranges\x18\x14 \x01(\x08R\x0bshareRanges"\xee\x01\n\x0cPollResponse\x12\x16\n\x06member\x18\x01 \x01(\tR\x06member\x12-\n\x04page\x18\x02 \x01(\x0b2\x19.malachi.v1.FetchResponseR\x04page\x126\n\nassignment\x18\x03 \x01(\x0b2\x16.malachi.v1.AssignmentR\nassignment\x12\x19\n\x08alive_ms\x18\x04 \x01(\x05R\x07aliveMs\x12\x1f\n\x0bend_applied\x18\x05 \x01(\x08R\nendApplied\x12#\n\rsplit_pending\x18\x06 \x01(\x08R\x0csplitPending"\xf2\x01\n\nAssignment\x12\x1e\n\ngeneration\x18\x01 \x01(\x04R\ngeneration\x12\x18\n\x07version\x18\x02 \x01(\x04R\x07version\x121\n\x06ranges\x18\x03 \x03(\x0b2\x19.malachi.v1.AssignedRangeR\x06ranges\x12\x18\n\x07members\x18\x04 \x01(\x05R\x07members\x12\x16\n\x06coming\x18\x05 \x01(\x05R\x06coming\x12#\n\rcommit_wanted\x18\x06 \x01(\x08R\x0ccommitWanted\x12 \n\x0binterrupted\x18\x07 \x01(\x08R\x0binterrupted"k\n\rAssignedRange\x12\x14\n\x05range\x18\x01 \x01(\tR\x05range\x12*\n\x05slice\x18\x02 \x01(\x0b2\x14.malachi.v1.KeySliceR\x05slice\x12\x18\n\x07leaving\x18\x03 \x01(\x08R\x07leaving"\x9d\x01\n\x0bJoinRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group\x12/\n\x05start\x18\x03 \x01(\x0b2\x19.malachi.v1.StartPositionR\x05start\x12\x12\n\x04name\x18\x04 \x01(\tR\x04name\x12\x1d\n\nsession_ms\x18\x05 \x01(\x05R\tsessionMs"\x91\x01\n\x0cJoinResponse\x12\x16\n\x06member\x18\x01 \x01(\tR\x06member\x12\x16\n\x06cursor\x18\x02 \x01(\tR\x06cursor\x126\n\nassignment\x18\x03 \x01(\x0b2\x16.malachi.v1.AssignmentR\nassignment\x12\x19\n\x08alive_ms\x18\x04 \x01(\x05R\x07aliveMs"V\n\x10HeartbeatRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group\x12\x16\n\x06member\x18\x03 \x01(\tR\x06member"f\n\x11HeartbeatResponse\x126\n\nassignment\x18\x01 \x01(\x0b2\x16.malachi.v1.AssignmentR\nassignment\x12\x19\n\x08alive_ms\x18\x02 \x01(\x05R\x07aliveMs"\xeb\x01\n\rCommitRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group\x12\x16\n\x06member\x18\x03 \x01(\tR\x06member\x12\x16\n\x06cursor\x18\x04 \x01(\tR\x06cursor\x123\n\tdelivered\x18\x05 \x03(\x0b2\x15.malachi.v1.DeliveredR\tdelivered\x12\x18\n\x07fetched\x18\x06 \x01(\tR\x07fetched\x12/\n\x07attempt\x18\x07 \x01(\x0b2\x15.malachi.v1.DeliveredR\x07attempt"}\n\x0eCommitResponse\x126\n\nassignment\x18\x01 \x01(\x0b2\x16.malachi.v1.AssignmentR\nassignment\x12\x19\n\x08alive_ms\x18\x02 \x01(\x05R\x07aliveMs\x12\x18\n\x07crashes\x18\x03 \x01(\rR\x07crashes"\xd6\x01\n\x0cLeaveRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group\x12\x16\n\x06member\x18\x03 \x01(\tR\x06member\x12\x16\n\x06cursor\x18\x04 \x01(\tR\x06cursor\x123\n\tdelivered\x18\x05 \x03(\x0b2\x15.malachi.v1.DeliveredR\tdelivered\x12\x18\n\x07fetched\x18\x06 \x01(\tR\x07fetched\x12\x1b\n\ttimed_out\x18\x07 \x01(\x08R\x08timedOut"\x0f\n\rLeaveResponse"Z\n\x14GetAssignmentRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group\x12\x16\n\x06member\x18\x03 \x01(\tR\x06member"O\n\x15GetAssignmentResponse\x126\n\nassignment\x18\x01 \x01(\x0b2\x16.malachi.v1.AssignmentR\nassignment">\n\x10ReconcileRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group"3\n\x11ReconcileResponse\x12\x1e\n\ngeneration\x18\x01 \x01(\x04R\ngeneration"\x89\x01\n\x11ListGroupsRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n\x06prefix\x18\x02 \x01(\tR\x06prefix\x12+\n\x04page\x18\x03 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page\x12\x19\n\x08with_lag\x18\x04 \x01(\x08R\x07withLag"n\n\x12ListGroupsResponse\x120\n\x06groups\x18\x01 \x03(\x0b2\x18.malachi.v1.GroupSummaryR\x06groups\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken"\xeb\x01\n\x0cGroupSummary\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n\x07members\x18\x02 \x01(\x05R\x07members\x12;\n\x0bcommit_time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampR\ncommitTime\x12\x14\n\x05topic\x18\x04 \x01(\tR\x05topic\x12\x15\n\x03lag\x18\x05 \x01(\x04H\x00R\x03lag\x88\x01\x01\x12\x1a\n\x06lag_ms\x18\x06 \x01(\x03H\x01R\x05lagMs\x88\x01\x01\x12\x14\n\x05kafka\x18\x07 \x01(\x08R\x05kafkaB\x06\n\x04_lagB\t\n\x07_lag_ms"B\n\x14DescribeGroupRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group"\xdd\x03\n\x15DescribeGroupResponse\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group\x12\x1e\n\ngeneration\x18\x03 \x01(\x04R\ngeneration\x12\x18\n\x07version\x18\x04 \x01(\x04R\x07version\x12;\n\x0bcommit_time\x18\x05 \x01(\x0b2\x1a.google.protobuf.TimestampR\ncommitTime\x125\n\x07members\x18\x06 \x03(\x0b2\x1b.malachi.v1.GroupMemberInfoR\x07members\x12;\n\tpositions\x18\x07 \x03(\x0b2\x1d.malachi.v1.GroupPositionInfoR\tpositions\x12\x15\n\x03lag\x18\x08 \x01(\x04H\x00R\x03lag\x88\x01\x01\x12\x1a\n\x06lag_ms\x18\t \x01(\x03H\x01R\x05lagMs\x88\x01\x01\x12\x16\n\x06cursor\x18\n \x01(\tR\x06cursor\x12\x18\n\x07expired\x18\x0b \x01(\x04R\x07expired\x12\x14\n\x05kafka\x18\x0c \x01(\x08R\x05kafka\x12\x1f\n\x0bidle_advice\x18\r \x01(\tR\nidleAdviceB\x06\n\x04_lagB\t\n\x07_lag_ms"\xa7\x01\n\x0fGroupMemberInfo\x12\x16\n\x06member\x18\x01 \x01(\tR\x06member\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name\x12\x1d\n\nsession_ms\x18\x03 \x01(\x05R\tsessionMs\x12\x16\n\x06ranges\x18\x04 \x01(\x05R\x06ranges\x12\x1d\n\nstalled_ms\x18\x05 \x01(\x03R\tstalledMs\x12\x12\n\x04host\x18\x06 \x01(\tR\x04host"\xda\x02\n\x11GroupPositionInfo\x12\x14\n\x05range\x18\x01 \x01(\tR\x05range\x12*\n\x05slice\x18\x02 \x01(\x0b2\x14.malachi.v1.KeySliceR\x05slice\x12\x16\n\x06offset\x18\x03 \x01(\x04R\x06offset\x12\x16\n\x06member\x18\x04 \x01(\tR\x06member\x12\x1f\n\x0bnext_member\x18\x05 \x01(\tR\nnextMember\x12\x15\n\x03lag\x18\x06 \x01(\x04H\x00R\x03lag\x88\x01\x01\x12\x18\n\x07expired\x18\x07 \x01(\x04R\x07expired\x12,\n\x0fkafka_partition\x18\x08 \x01(\x05H\x01R\x0ekafkaPartition\x88\x01\x01\x12&\n\x0ckafka_offset\x18\t \x01(\x03H\x02R\x0bkafkaOffset\x88\x01\x01B\x06\n\x04_lagB\x12\n\x10_kafka_partitionB\x0f\n\r_kafka_offset"\xd7\x01\n\x11ResetGroupRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group\x121\n\x05start\x18\x03 \x01(\x0b2\x19.malachi.v1.StartPositionH\x00R\x05start\x12\x18\n\x06cursor\x18\x04 \x01(\tH\x00R\x06cursor\x12\x14\n\x04skip\x18\x07 \x01(\tH\x00R\x04skip\x12\x14\n\x05force\x18\x05 \x01(\x08R\x05force\x12\x17\n\x07dry_run\x18\x06 \x01(\x08R\x06dryRunB\x04\n\x02to"\xbd\x01\n\x12ResetGroupResponse\x12\x16\n\x06cursor\x18\x01 \x01(\tR\x06cursor\x12\x15\n\x03lag\x18\x02 \x01(\x04H\x00R\x03lag\x88\x01\x01\x12\x18\n\x07expired\x18\x03 \x01(\x04R\x07expired\x12!\n\x0cundo_command\x18\x0e \x01(\tR\x0bundoCommand\x123\n\x07skipped\x18\x0f \x01(\x0b2\x19.malachi.v1.FetchedRecordR\x07skippedB\x06\n\x04_lag"V\n\x12DeleteGroupRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group\x12\x14\n\x05force\x18\x03 \x01(\x08R\x05force"8\n\x13DeleteGroupResponse\x12!\n\x0cundo_command\x18\x0b \x01(\tR\x0bundoCommand2\xbc\x06\n\x0cGroupService\x129\n\x04Poll\x12\x17.malachi.v1.PollRequest\x1a\x18.malachi.v1.PollResponse\x129\n\x04Join\x12\x17.malachi.v1.JoinRequest\x1a\x18.malachi.v1.JoinResponse\x12H\n\tHeartbeat\x12\x1c.malachi.v1.HeartbeatRequest\x1a\x1d.malachi.v1.HeartbeatResponse\x12?\n\x06Commit\x12\x19.malachi.v1.CommitRequest\x1a\x1a.malachi.v1.CommitResponse\x12<\n\x05Leave\x12\x18.malachi.v1.LeaveRequest\x1a\x19.malachi.v1.LeaveResponse\x12Y\n\rGetAssignment\x12 .malachi.v1.GetAssignmentRequest\x1a!.malachi.v1.GetAssignmentResponse"\x03\x90\x02\x01\x12H\n\tReconcile\x12\x1c.malachi.v1.ReconcileRequest\x1a\x1d.malachi.v1.ReconcileResponse\x12P\n\nListGroups\x12\x1d.malachi.v1.ListGroupsRequest\x1a\x1e.malachi.v1.ListGroupsResponse"\x03\x90\x02\x01\x12Y\n\rDescribeGroup\x12 .malachi.v1.DescribeGroupRequest\x1a!.malachi.v1.DescribeGroupResponse"\x03\x90\x02\x01\x12K\n\nResetGroup\x12\x1d.malachi.v1.ResetGroupRequest\x1a\x1e.malachi.v1.ResetGroupResponse\x12N\n\x0bDeleteGroup\x12\x1e.malachi.v1.DeleteGroupRequest\x1a\x1f.malachi.v1.DeleteGroupResponseB;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
     [
         timestamp_pb.desc(),
         common_pb.desc(),

@@ -178,7 +178,9 @@ type MemberCursor struct {
 	// The group's generation when the cursor was issued.
 	Generation uint64 `protobuf:"varint,2,opt,name=generation,proto3" json:"generation,omitempty"`
 	// The part of the topic that the member reads.
-	At            *Cursor `protobuf:"bytes,3,opt,name=at,proto3" json:"at,omitempty"`
+	At *Cursor `protobuf:"bytes,3,opt,name=at,proto3" json:"at,omitempty"`
+	// From level 22.
+	Pace          *MemberPace `protobuf:"bytes,4,opt,name=pace,proto3" json:"pace,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -234,6 +236,86 @@ func (x *MemberCursor) GetAt() *Cursor {
 	return nil
 }
 
+func (x *MemberCursor) GetPace() *MemberPace {
+	if x != nil {
+		return x.Pace
+	}
+	return nil
+}
+
+// MemberPace lets any broker measure how fast a member processes its pages.
+type MemberPace struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The size of the member's pages, unless it asks for one.
+	Limit uint32 `protobuf:"varint,1,opt,name=limit,proto3" json:"limit,omitempty"`
+	// The number of records on the page of this cursor.
+	Records uint32 `protobuf:"varint,2,opt,name=records,proto3" json:"records,omitempty"`
+	// When those records were returned, in Unix milliseconds.
+	IssuedMs int64 `protobuf:"varint,3,opt,name=issued_ms,json=issuedMs,proto3" json:"issued_ms,omitempty"`
+	// The shortest time that the member has taken for a page.
+	FastestMs     uint32 `protobuf:"varint,4,opt,name=fastest_ms,json=fastestMs,proto3" json:"fastest_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MemberPace) Reset() {
+	*x = MemberPace{}
+	mi := &file_malachi_internal_v1_cursor_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MemberPace) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MemberPace) ProtoMessage() {}
+
+func (x *MemberPace) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_cursor_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MemberPace.ProtoReflect.Descriptor instead.
+func (*MemberPace) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_cursor_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *MemberPace) GetLimit() uint32 {
+	if x != nil {
+		return x.Limit
+	}
+	return 0
+}
+
+func (x *MemberPace) GetRecords() uint32 {
+	if x != nil {
+		return x.Records
+	}
+	return 0
+}
+
+func (x *MemberPace) GetIssuedMs() int64 {
+	if x != nil {
+		return x.IssuedMs
+	}
+	return 0
+}
+
+func (x *MemberPace) GetFastestMs() uint32 {
+	if x != nil {
+		return x.FastestMs
+	}
+	return 0
+}
+
 // KeyCursor is the body of the cursor of a consumer of one key; from level 22.
 type KeyCursor struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -247,7 +329,7 @@ type KeyCursor struct {
 
 func (x *KeyCursor) Reset() {
 	*x = KeyCursor{}
-	mi := &file_malachi_internal_v1_cursor_proto_msgTypes[3]
+	mi := &file_malachi_internal_v1_cursor_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -259,7 +341,7 @@ func (x *KeyCursor) String() string {
 func (*KeyCursor) ProtoMessage() {}
 
 func (x *KeyCursor) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_cursor_proto_msgTypes[3]
+	mi := &file_malachi_internal_v1_cursor_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -272,7 +354,7 @@ func (x *KeyCursor) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyCursor.ProtoReflect.Descriptor instead.
 func (*KeyCursor) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_cursor_proto_rawDescGZIP(), []int{3}
+	return file_malachi_internal_v1_cursor_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *KeyCursor) GetKeyHash() uint64 {
@@ -304,13 +386,21 @@ const file_malachi_internal_v1_cursor_proto_rawDesc = "" +
 	"\trange_seq\x18\x02 \x01(\rR\brangeSeq\x12\x16\n" +
 	"\x06prefix\x18\x03 \x01(\rR\x06prefix\x12\x14\n" +
 	"\x05depth\x18\x04 \x01(\rR\x05depth\x12\x16\n" +
-	"\x06offset\x18\x05 \x01(\x04R\x06offset\"s\n" +
+	"\x06offset\x18\x05 \x01(\x04R\x06offset\"\xa8\x01\n" +
 	"\fMemberCursor\x12\x16\n" +
 	"\x06member\x18\x01 \x01(\fR\x06member\x12\x1e\n" +
 	"\n" +
 	"generation\x18\x02 \x01(\x04R\n" +
 	"generation\x12+\n" +
-	"\x02at\x18\x03 \x01(\v2\x1b.malachi.internal.v1.CursorR\x02at\"S\n" +
+	"\x02at\x18\x03 \x01(\v2\x1b.malachi.internal.v1.CursorR\x02at\x123\n" +
+	"\x04pace\x18\x04 \x01(\v2\x1f.malachi.internal.v1.MemberPaceR\x04pace\"x\n" +
+	"\n" +
+	"MemberPace\x12\x14\n" +
+	"\x05limit\x18\x01 \x01(\rR\x05limit\x12\x18\n" +
+	"\arecords\x18\x02 \x01(\rR\arecords\x12\x1b\n" +
+	"\tissued_ms\x18\x03 \x01(\x03R\bissuedMs\x12\x1d\n" +
+	"\n" +
+	"fastest_ms\x18\x04 \x01(\rR\tfastestMs\"S\n" +
 	"\tKeyCursor\x12\x19\n" +
 	"\bkey_hash\x18\x01 \x01(\x06R\akeyHash\x12+\n" +
 	"\x02at\x18\x02 \x01(\v2\x1b.malachi.internal.v1.CursorR\x02atB?Z=github.com/malachilog/malachi/gen/go/malachi/intra/v1;intrav1b\x06proto3"
@@ -327,22 +417,24 @@ func file_malachi_internal_v1_cursor_proto_rawDescGZIP() []byte {
 	return file_malachi_internal_v1_cursor_proto_rawDescData
 }
 
-var file_malachi_internal_v1_cursor_proto_msgTypes = make([]protoimpl.MessageInfo, 4)
+var file_malachi_internal_v1_cursor_proto_msgTypes = make([]protoimpl.MessageInfo, 5)
 var file_malachi_internal_v1_cursor_proto_goTypes = []any{
 	(*Cursor)(nil),         // 0: malachi.internal.v1.Cursor
 	(*CursorPosition)(nil), // 1: malachi.internal.v1.CursorPosition
 	(*MemberCursor)(nil),   // 2: malachi.internal.v1.MemberCursor
-	(*KeyCursor)(nil),      // 3: malachi.internal.v1.KeyCursor
+	(*MemberPace)(nil),     // 3: malachi.internal.v1.MemberPace
+	(*KeyCursor)(nil),      // 4: malachi.internal.v1.KeyCursor
 }
 var file_malachi_internal_v1_cursor_proto_depIdxs = []int32{
 	1, // 0: malachi.internal.v1.Cursor.positions:type_name -> malachi.internal.v1.CursorPosition
 	0, // 1: malachi.internal.v1.MemberCursor.at:type_name -> malachi.internal.v1.Cursor
-	0, // 2: malachi.internal.v1.KeyCursor.at:type_name -> malachi.internal.v1.Cursor
-	3, // [3:3] is the sub-list for method output_type
-	3, // [3:3] is the sub-list for method input_type
-	3, // [3:3] is the sub-list for extension type_name
-	3, // [3:3] is the sub-list for extension extendee
-	0, // [0:3] is the sub-list for field type_name
+	3, // 2: malachi.internal.v1.MemberCursor.pace:type_name -> malachi.internal.v1.MemberPace
+	0, // 3: malachi.internal.v1.KeyCursor.at:type_name -> malachi.internal.v1.Cursor
+	4, // [4:4] is the sub-list for method output_type
+	4, // [4:4] is the sub-list for method input_type
+	4, // [4:4] is the sub-list for extension type_name
+	4, // [4:4] is the sub-list for extension extendee
+	0, // [0:4] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_cursor_proto_init() }
@@ -356,7 +448,7 @@ func file_malachi_internal_v1_cursor_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_internal_v1_cursor_proto_rawDesc), len(file_malachi_internal_v1_cursor_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   4,
+			NumMessages:   5,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

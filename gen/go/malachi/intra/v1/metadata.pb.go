@@ -35,21 +35,24 @@ const (
 	GroupChangeKind_GROUP_CHANGE_KIND_RESTORE     GroupChangeKind = 8
 	// From level 15.
 	GroupChangeKind_GROUP_CHANGE_KIND_STORE GroupChangeKind = 9
+	// From level 22. `start` has a position before a record, and the position after it.
+	GroupChangeKind_GROUP_CHANGE_KIND_SKIP GroupChangeKind = 10
 )
 
 // Enum value maps for GroupChangeKind.
 var (
 	GroupChangeKind_name = map[int32]string{
-		0: "GROUP_CHANGE_KIND_UNSPECIFIED",
-		1: "GROUP_CHANGE_KIND_JOIN",
-		2: "GROUP_CHANGE_KIND_ACT",
-		3: "GROUP_CHANGE_KIND_LEAVE",
-		4: "GROUP_CHANGE_KIND_EVICT",
-		5: "GROUP_CHANGE_KIND_RESET",
-		6: "GROUP_CHANGE_KIND_DELETE",
-		7: "GROUP_CHANGE_KIND_ARRANGE",
-		8: "GROUP_CHANGE_KIND_RESTORE",
-		9: "GROUP_CHANGE_KIND_STORE",
+		0:  "GROUP_CHANGE_KIND_UNSPECIFIED",
+		1:  "GROUP_CHANGE_KIND_JOIN",
+		2:  "GROUP_CHANGE_KIND_ACT",
+		3:  "GROUP_CHANGE_KIND_LEAVE",
+		4:  "GROUP_CHANGE_KIND_EVICT",
+		5:  "GROUP_CHANGE_KIND_RESET",
+		6:  "GROUP_CHANGE_KIND_DELETE",
+		7:  "GROUP_CHANGE_KIND_ARRANGE",
+		8:  "GROUP_CHANGE_KIND_RESTORE",
+		9:  "GROUP_CHANGE_KIND_STORE",
+		10: "GROUP_CHANGE_KIND_SKIP",
 	}
 	GroupChangeKind_value = map[string]int32{
 		"GROUP_CHANGE_KIND_UNSPECIFIED": 0,
@@ -62,6 +65,7 @@ var (
 		"GROUP_CHANGE_KIND_ARRANGE":     7,
 		"GROUP_CHANGE_KIND_RESTORE":     8,
 		"GROUP_CHANGE_KIND_STORE":       9,
+		"GROUP_CHANGE_KIND_SKIP":        10,
 	}
 )
 
@@ -8245,7 +8249,7 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\b_max_ageB\f\n" +
 	"\n" +
 	"_max_bytesB\x16\n" +
-	"\x14_tombstone_retention*\xbb\x02\n" +
+	"\x14_tombstone_retention*\xd7\x02\n" +
 	"\x0fGroupChangeKind\x12!\n" +
 	"\x1dGROUP_CHANGE_KIND_UNSPECIFIED\x10\x00\x12\x1a\n" +
 	"\x16GROUP_CHANGE_KIND_JOIN\x10\x01\x12\x19\n" +
@@ -8256,7 +8260,9 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x18GROUP_CHANGE_KIND_DELETE\x10\x06\x12\x1d\n" +
 	"\x19GROUP_CHANGE_KIND_ARRANGE\x10\a\x12\x1d\n" +
 	"\x19GROUP_CHANGE_KIND_RESTORE\x10\b\x12\x1b\n" +
-	"\x17GROUP_CHANGE_KIND_STORE\x10\t*\xbb\x03\n" +
+	"\x17GROUP_CHANGE_KIND_STORE\x10\t\x12\x1a\n" +
+	"\x16GROUP_CHANGE_KIND_SKIP\x10\n" +
+	"*\xbb\x03\n" +
 	"\n" +
 	"SealReason\x12\x1b\n" +
 	"\x17SEAL_REASON_UNSPECIFIED\x10\x00\x12\x14\n" +
