@@ -249,6 +249,11 @@ const (
 const (
 	// LevelKeyCursors lets brokers issue key cursors, which older versions would refuse.
 	LevelKeyCursors Level = 22
+	// LevelInheritedHolds holds an unconfirmed change that shortens the retention that a compacted
+	// topic inherits (retainrules.Inherited).
+	LevelInheritedHolds Level = 22
+	// LevelOwnTombstones lets delete.retention.ms apply (override.Set.OwnTombstones).
+	LevelOwnTombstones Level = 22
 	// LevelPacedPolls lets brokers put a member's pace into its cursor, which older versions would
 	// refuse.
 	LevelPacedPolls Level = 22

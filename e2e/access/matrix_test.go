@@ -44,7 +44,7 @@ var allowed = map[string]string{
 	"CopyGroups ReportMirror":                        "manage",
 	"CopyBatches":                                    "", // it needs both write and manage
 	"ListMirrors":                                    "write read consume other-group manage view operate token",
-	"GetCompaction":                                  "manage view operate",
+	"GetCompaction PreviewTopic":                     "manage view operate",
 	"SplitRange MergeRanges FlushTopic RollTopic":    "manage operate",
 	"FlushMetadata":                                  "manage other-tenant operate",
 	"ListPolicies DescribePolicy":                    "manage other-tenant view operate",
@@ -137,6 +137,9 @@ func (c caller) callAbout(ctx context.Context, m protoreflect.MethodDescriptor, 
 	}
 	if m.Name() == "Transact" {
 		proto.Merge(request, &v1.TransactRequest{Writes: []*v1.TopicWrite{{Topic: topic}}})
+	}
+	if m.Name() == "PreviewTopic" {
+		proto.Merge(request, &v1.PreviewTopicRequest{Update: &v1.UpdateTopicRequest{Name: topic}})
 	}
 	spec := connect.Spec{StreamType: connect.StreamTypeUnary, Schema: m, Procedure: procedureOf(m)}
 	if m.Options().(*descriptorpb.MethodOptions).GetIdempotencyLevel() == descriptorpb.MethodOptions_NO_SIDE_EFFECTS {

@@ -169,6 +169,10 @@ func (r *run) checkExpiry() {
 	r.flush(nil)
 	r.skipDay(nil)
 	for _, t := range expiring {
+		if t.Effective().Compacts && r.describe(t).Topic.HeldUntilConfirmed {
+			r.consume(t) // time alone has not ended the hold
+			r.bind(step{"bind", t.Name, t.Policy, "confirmed"})
+		}
 		r.await("the expiry of "+t.Name, func(context.Context) error {
 			if n := r.consume(t); n > 0 {
 				return fmt.Errorf("%d records remain", n)

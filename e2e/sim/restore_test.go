@@ -210,7 +210,7 @@ func (r *run) watchSettings(target string) (check func()) {
 	hasPolicies := slices.Contains([]string{"same-policies", "unbound", "compacting", "expiring"}, target)
 	kept := map[*model.Topic]model.Keeps{}
 	for _, t := range r.model.Topics {
-		if t.HasPolicy() && !t.IsHeld() && !hasPolicies {
+		if t.HasPolicy() && !t.IsHeld() && !hasPolicies && !r.describe(t).Topic.HeldUntilConfirmed {
 			kept[t] = t.Effective()
 		}
 	}
@@ -398,9 +398,10 @@ func (r *run) checkSurvivors() {
 		}
 		for _, got := range topics {
 			t := r.model.Topic(got.Name)
+			isDormant := t.Overrides.DormantTombstoneAge != 0
 			t.Policy, t.Overrides, t.CompactionLag = got.Policy, model.Overrides{}, 0
 			for name, value := range got.Overrides {
-				setOverride(t, name, value)
+				setOverride(t, name, value, isDormant)
 			}
 		}
 	})

@@ -11,6 +11,7 @@ import (
 
 	"github.com/malachilog/malachi/e2e/sim/model"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/storage"
 )
 
 func (r *run) create(t model.Topic) *model.Topic {
@@ -50,9 +51,11 @@ func (r *run) recreate(s step) string {
 // apply changes the model's settings, and checks that the cluster shows the resulting holds and
 // warnings.
 func (r *run) apply(change model.Change, edit func()) {
+	change.HoldsInherited = r.level >= storage.LevelInheritedHolds
+	isHeld := func(got *v1.Topic) bool { return got.HoldEndTime != nil || got.HeldUntilConfirmed }
 	r.must(r.model.Apply(change, edit))
 	for _, t := range r.model.Topics {
-		if t.IsHeld() && !r.shows(t, func(got *v1.Topic) bool { return got.HoldEndTime != nil }) {
+		if t.IsHeld() && !r.shows(t, isHeld) {
 			r.violate("hold", "%s shows no hold, but must keep %+v", t.Name, t.Keeps())
 		}
 		if t.CompactsWithInheritedAge() && !r.shows(t, func(got *v1.Topic) bool { return len(got.Warnings) > 0 }) {
@@ -242,6 +245,8 @@ func toModelPolicy(s *v1.PolicySettings) model.Policy {
 func (r *run) override(s step) string {
 	t := r.model.Topic(s[1])
 	name, value, _ := strings.Cut(s[2], "=")
+	update := &v1.UpdateTopicRequest{Name: t.Name, Overrides: map[string]string{name: value}}
+	preview, refusal := try(r, r.admin.PreviewTopic, &v1.PreviewTopicRequest{Update: update})
 	var err error
 	switch s[3] {
 	case "kafka":
@@ -249,22 +254,30 @@ func (r *run) override(s step) string {
 	case "kafka-all":
 		err = r.replaceWithKafka(t.Name, name, value)
 	default:
-		_, err = try(r, r.admin.UpdateTopic,
-			&v1.UpdateTopicRequest{Name: t.Name, Overrides: map[string]string{name: value}})
+		_, err = try(r, r.admin.UpdateTopic, update)
 	}
-	change := model.Change{Shown: []string{t.Name}}
-	if t.Protected {
-		change.Shown = nil
-		if r.isRefused(err) {
-			return protected
+	if t.Protected && r.isRefused(err) {
+		if refusal == nil {
+			r.violate("surprise", "the preview has allowed an override that %s refuses: %v", t.Name, err)
 		}
+		return protected
 	}
 	r.must(err)
-	r.apply(change, func() { setOverride(t, name, value) })
+	r.must(refusal)
+	var change model.Change
+	if len(preview.GetRisks()) > 0 && !t.Protected {
+		change.Shown = []string{t.Name}
+	}
+	r.apply(change, func() {
+		isDormant := r.level < storage.LevelOwnTombstones || t.Overrides.DormantTombstoneAge != 0
+		setOverride(t, name, value, isDormant)
+	})
 	return ""
 }
 
-func setOverride(t *model.Topic, name, value string) {
+// setOverride changes the model. The scripts give delete.retention.ms only one value, so a dormant
+// declaration stays dormant until it is removed.
+func setOverride(t *model.Topic, name, value string, hasDormantTombstones bool) {
 	limit := func(unit int64) int64 {
 		if value == "-1" {
 			return model.Unlimited
@@ -276,6 +289,12 @@ func setOverride(t *model.Topic, name, value string) {
 		t.Overrides.Cleanup = strings.TrimSuffix(value, "inherit")
 	case "min.compaction.lag.ms":
 		t.CompactionLag = time.Duration(number(value)) * time.Millisecond
+	case "delete.retention.ms":
+		if age := time.Duration(limit(int64(time.Millisecond))); hasDormantTombstones {
+			t.Overrides.DormantTombstoneAge = age
+		} else {
+			t.Overrides.TombstoneAge = age
+		}
 	case "retention.ms":
 		t.Overrides.Age = time.Duration(limit(int64(time.Millisecond)))
 	case "retention.bytes":

@@ -321,16 +321,18 @@ func (s *Service) rangeOf(r *metadata.Range, committed map[storage.SegmentID]sto
 	return out
 }
 
-// UpdateTopic changes the fields that the request sets.
-func (s *Service) UpdateTopic(ctx context.Context, req *v1.UpdateTopicRequest) (*v1.UpdateTopicResponse, error) {
+// parseTopicUpdate validates a request, and returns its changes apart from ranges and partitions.
+func (s *Service) parseTopicUpdate(
+	ctx context.Context, req *v1.UpdateTopicRequest,
+) (u controlplane.TopicUpdate, _ error) {
 	if err := validName(req.GetName()); err != nil {
-		return nil, err
+		return u, err
 	}
 	uid, err := parseOptionalUID(req.GetUid())
 	if err != nil {
-		return nil, err
+		return u, err
 	}
-	u := controlplane.TopicUpdate{
+	u = controlplane.TopicUpdate{
 		Name: req.GetName(), UID: uid, ExpectVersion: req.GetExpectMetaVersion(),
 		DeletionProtection: req.DeletionProtection, Consent: s.consent(req.GetConfirmDeletion()),
 	}
@@ -347,24 +349,29 @@ func (s *Service) UpdateTopic(ctx context.Context, req *v1.UpdateTopicRequest) (
 	if req.Partitioner != nil {
 		p, err := partition.ParsePartitioner(req.GetPartitioner())
 		if err != nil {
-			return nil, err
+			return u, err
 		}
 		u.Partitioner = &p
 	}
-	changes := !u.IsEmpty()
-	if !changes && req.Ranges == nil && req.KafkaPartitions == nil {
-		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "update topic %s: the request sets nothing to change",
+	if u.IsEmpty() && req.Ranges == nil && req.KafkaPartitions == nil {
+		return u, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "update topic %s: the request sets nothing to change",
 			req.GetName())
 	}
 	if err := validateResize(req); err != nil {
-		return nil, err
+		return u, err
 	}
-	if err := s.checkNotResizingMirror(ctx, req); err != nil {
+	return u, s.checkNotResizingMirror(ctx, req)
+}
+
+// UpdateTopic changes the fields that the request sets.
+func (s *Service) UpdateTopic(ctx context.Context, req *v1.UpdateTopicRequest) (*v1.UpdateTopicResponse, error) {
+	u, err := s.parseTopicUpdate(ctx, req)
+	if err != nil {
 		return nil, err
 	}
 	var t *metadata.Topic
 	reductions := &v1.Reductions{}
-	if changes {
+	if !u.IsEmpty() {
 		t, reductions, err = s.changeTopic(ctx, u)
 	} else if t, err = s.readTopic(ctx, u.Name); err == nil {
 		err = u.Check(t)

@@ -28,14 +28,14 @@ func (s *Service) consent(confirmed bool) controlplane.Consent {
 func reductionsToProto(all, listed []root.Reduction) *v1.Reductions {
 	out := &v1.Reductions{Count: int32(len(all))}
 	for _, r := range all {
-		if r.HoldEnd != 0 {
+		if r.IsHeld() {
 			out.HeldCount++
 		}
 	}
 	for _, r := range listed {
 		described := &v1.Reduction{
 			Topic: r.Topic.Name, DeletionProtection: r.Topic.DeletionProtection,
-			Before: r.Before.String(), After: r.After.String(),
+			Before: r.Before.String(), After: r.After.String(), HeldUntilConfirmed: r.AwaitsConfirmation,
 		}
 		if r.HoldEnd != 0 {
 			described.HoldEndTime = rpc.Timestamp(r.HoldEnd)
@@ -94,6 +94,7 @@ func (s *Service) changeTopic(
 func addKeeping(out *v1.Topic, st *root.State, t *metadata.Topic) {
 	k := st.KeepingOf(t, now())
 	out.Keeps, out.Warnings = k.Configured.String(), listTopicWarnings(st, t)
+	out.HeldUntilConfirmed = k.AwaitsConfirmation()
 	if k.HoldEnd != 0 {
 		out.HoldEndTime = rpc.Timestamp(k.HoldEnd)
 	}
@@ -154,6 +155,24 @@ func listTopicWarnings(st *root.State, t *metadata.Topic) (out []string) {
 	if !resolved || !effective.Compaction {
 		return out
 	}
+	if t.Overrides.HasDormantTombstones() {
+		out = append(out, fmt.Sprintf("%s of topic %s has no effect, because it was declared below feature level %d: "+
+			"at that level, change it, or remove it and set it again, with `malachi topic override`",
+			override.NameTombstones, t.Name, storage.LevelOwnTombstones))
+	}
+	p, _ := st.NamedPolicy(t.Policy)
+	for _, l := range listRetentionLimits(effective, t.Overrides) {
+		if l.own.IsSet && l.own.Value >= 0 && !t.Overrides.Deletes(p.Tiers()) {
+			out = append(out, fmt.Sprintf("the override %s of topic %s has no effect while its cleanup.policy is "+
+				"compact: set cleanup.policy=compact,delete to apply it, or %[1]s=inherit to remove it", l.override, t.Name))
+		}
+	}
+	return append(out, listInheritedRetention(st, t)...)
+}
+
+// listInheritedRetention has a warning for each limit that a compacted topic inherits.
+func listInheritedRetention(st *root.State, t *metadata.Topic) (out []string) {
+	effective, _ := st.PolicyOf(t)
 	p, _ := st.NamedPolicy(t.Policy)
 	for _, l := range listRetentionLimits(effective, t.Overrides) {
 		from := root.DefaultPolicy
@@ -161,10 +180,7 @@ func listTopicWarnings(st *root.State, t *metadata.Topic) (out []string) {
 			from = p.Name
 		}
 		switch {
-		case l.own.IsSet && l.own.Value >= 0 && !t.Overrides.Deletes(p.Tiers()):
-			out = append(out, fmt.Sprintf("the override %s of topic %s has no effect while its cleanup.policy is "+
-				"compact: set cleanup.policy=compact,delete to apply it, or %[1]s=inherit to remove it", l.override, t.Name))
-		case l.own.IsSet || !l.isOn:
+		case !effective.Compaction || l.own.IsSet || !l.isOn:
 		case !p.Compaction:
 			out = append(out, warnOfInheritedRetention("topic "+t.Name, l.setting, from,
 				"topic override "+t.Name+" cleanup.policy=compact"))

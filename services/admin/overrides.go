@@ -12,7 +12,7 @@ import (
 func (s *Service) updateOverrides(
 	ctx context.Context, t *metadata.Topic, policy string, changes map[string]string,
 ) (override.Set, error) {
-	set, err := s.applyChanges(ctx, t.Overrides, changes)
+	set, err := gate.ApplyOverrides(ctx, s.deps.Cluster, t.Overrides, changes)
 	if err != nil || (policy == t.Policy && set.KeepsLike(t.Overrides)) {
 		return set, err // another user may have authorized what the topic keeps
 	}
@@ -26,22 +26,9 @@ func (s *Service) updateOverrides(
 func (s *Service) changeOverrides(
 	ctx context.Context, policy string, set override.Set, changes map[string]string,
 ) (override.Set, error) {
-	set, err := s.applyChanges(ctx, set, changes)
+	set, err := gate.ApplyOverrides(ctx, s.deps.Cluster, set, changes)
 	if err != nil {
 		return set, err
 	}
 	return set, gate.AuthorizeOverrides(ctx, s.deps.Cluster, policy, set)
-}
-
-// applyChanges returns the overrides after the changes of a request.
-func (s *Service) applyChanges(ctx context.Context, set override.Set, changes map[string]string) (override.Set, error) {
-	set, err := set.With(changes)
-	if err != nil || !override.DeclaresSize(changes) {
-		return set, err
-	}
-	state, err := s.deps.Cluster.ReadState(ctx) // the level may just have been raised
-	if err != nil {
-		return set, err
-	}
-	return set.AfterDeclaring(changes, state.Level), nil
 }

@@ -40,11 +40,13 @@ func (s *Service) PreviewPolicy(ctx context.Context, req *v1.PreviewPolicyReques
 		err = s.previewBinding(ctx, p)
 	} else {
 		err = s.previewAllTopics(ctx, p)
+		p.out.Risks, p.out.SuggestedSettings = p.listPolicyRisks(), p.suggestSettings()
 	}
 	if err != nil {
 		return nil, err
 	}
 	out := &p.out
+	out.RisksAssessed = true
 	if req.GetOnlyReductions() {
 		var listed []root.Reduction
 		listed, out.NextPageToken, err = selectPage(cmp.Or(req.GetPage(), &v1.PageRequest{PageSize: namedReductions}),
@@ -60,23 +62,34 @@ func (s *Service) PreviewPolicy(ctx context.Context, req *v1.PreviewPolicyReques
 	return out, err
 }
 
-func (s *Service) startPreview(ctx context.Context, req *v1.PreviewPolicyRequest) (*preview, error) {
-	p := &preview{req: req, bindings: map[string]string{}}
-	var assumed []*root.UpdatePolicy
-	if n := len(req.GetAssume()); n > root.MaxPolicies {
-		return nil, fmt.Errorf("assume has %d changes: want at most %d: %w", n, root.MaxPolicies, storage.ErrInvalid)
+// parseAssumed returns up to limit assumed changes: those of policies, and the policies by topic.
+func parseAssumed(
+	changes []*v1.PreviewPolicyRequest, limit int,
+) (updates []*root.UpdatePolicy, bindings map[string]string, _ error) {
+	if n := len(changes); n > limit {
+		return nil, nil, fmt.Errorf("assume has %d changes: want at most %d: %w", n, limit, storage.ErrInvalid)
 	}
-	for _, a := range req.GetAssume() {
+	bindings = map[string]string{}
+	for _, a := range changes {
 		set, err := parsePolicyChange(a.GetName(), a.GetSettings(), a.GetUnset())
 		if err != nil {
-			return nil, err
+			return nil, nil, err
 		}
 		if a.GetTopic() != "" {
-			p.bindings[a.GetTopic()] = a.GetName()
+			bindings[a.GetTopic()] = a.GetName()
 		} else {
-			assumed = append(assumed, &root.UpdatePolicy{Name: a.GetName(), Change: set, Unset: a.GetUnset()})
+			updates = append(updates, &root.UpdatePolicy{Name: a.GetName(), Change: set, Unset: a.GetUnset()})
 		}
 	}
+	return updates, bindings, nil
+}
+
+func (s *Service) startPreview(ctx context.Context, req *v1.PreviewPolicyRequest) (*preview, error) {
+	assumed, bindings, err := parseAssumed(req.GetAssume(), root.MaxPolicies)
+	if err != nil {
+		return nil, err
+	}
+	p := &preview{req: req, bindings: bindings}
 	set, err := parsePolicyChange(req.GetName(), req.GetSettings(), req.GetUnset())
 	if err != nil {
 		return nil, err
@@ -95,13 +108,12 @@ func (s *Service) previewBinding(ctx context.Context, p *preview) error {
 	if err != nil {
 		return err
 	}
-	bound := *t
-	bound.Policy = p.req.GetName()
-	if p.After.Level >= storage.LevelHolds {
-		bound.Hold = cmp.Or(p.HoldAfter(t, &bound, p.req.GetConfirmDeletion()), t.Hold)
-	}
-	p.out.Warnings = listTopicWarnings(p.After, &bound)
-	return s.previewTopic(ctx, p, t, &bound)
+	bound := new(*t)
+	bound.Policy = storedPolicyName(p.req.GetName())
+	bound = withHold(p.Change, t, bound, p.req.GetConfirmDeletion())
+	p.out.Warnings = listTopicWarnings(p.After, bound)
+	p.out.Risks = listKeepingRisks(p.Change, t, bound)
+	return s.addEffect(ctx, p, t, bound)
 }
 
 func (s *Service) previewAllTopics(ctx context.Context, p *preview) error {
@@ -120,7 +132,7 @@ func (s *Service) previewAllTopics(ctx context.Context, p *preview) error {
 			t.Policy = policy
 		}
 		if topicErr == nil {
-			topicErr = s.previewTopic(ctx, p, t, t)
+			topicErr = s.addEffect(ctx, p, t, t)
 		}
 	}
 	if !p.req.GetOnlyReductions() {
@@ -140,9 +152,9 @@ func (s *Service) previewAllTopics(ctx context.Context, p *preview) error {
 	return nil
 }
 
-// previewTopic adds the effect on a topic that changes from t to next. The plans show what happens
+// addEffect adds the effect on a topic that changes from t to next. The plans show what happens
 // once a hold has ended.
-func (s *Service) previewTopic(ctx context.Context, p *preview, t, next *metadata.Topic) error {
+func (s *Service) addEffect(ctx context.Context, p *preview, t, next *metadata.Topic) error {
 	before, _ := p.Before.PolicyOf(t)
 	after, _ := p.After.PolicyOf(next)
 	if r, less := p.Compare(t, next); less {

@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"iter"
+	"math"
 	"slices"
 	"time"
 
@@ -12,6 +13,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/policy/retainrules"
+	"github.com/malachilog/malachi/tiering/policy/topicconfig"
 )
 
 // listTimeout bounds the wait for a metadata shard, which a change of a policy does not need.
@@ -83,26 +85,35 @@ func (c TopicCache) CachedTopicsOfAllShards() iter.Seq[*metadata.Topic] {
 func (c TopicCache) CachedHolds() (out []root.Reduction) {
 	st, now := c.core.CachedState(), c.core.now()
 	for t := range c.CachedTopicsOfAllShards() {
-		if !t.DeletionProtection {
-			continue
-		}
-		if k := st.KeepingOf(t, now); k.HoldEnd != 0 {
-			out = append(out, root.Reduction{Topic: t, Before: k.Enforced, After: k.Configured, HoldEnd: k.HoldEnd})
+		if k := st.KeepingOf(t, now); k.IsHeld() {
+			out = append(out, root.Reduction{
+				Topic: t, Before: k.Enforced, After: k.Configured,
+				HoldEnd: k.HoldEnd, AwaitsConfirmation: k.AwaitsConfirmation(),
+			})
 		}
 	}
+	endOf := func(r root.Reduction) storage.Time {
+		if r.AwaitsConfirmation {
+			return math.MaxInt64
+		}
+		return r.HoldEnd
+	}
 	slices.SortFunc(out, func(a, b root.Reduction) int {
-		return cmp.Or(cmp.Compare(a.HoldEnd, b.HoldEnd), a.CompareNames(b))
+		return cmp.Or(cmp.Compare(endOf(a), endOf(b)), a.CompareNames(b))
 	})
 	return out
 }
 
 // initialHold returns the hold of a new topic, which exempts it from earlier changes of policies. A
 // stale version only holds the topic needlessly.
-func (c Topics) initialHold(protected bool) retainrules.Hold {
-	if st := c.core.CachedState(); protected && st.Level >= storage.LevelHolds {
-		return retainrules.Hold{PolicyVersion: st.PolicyVersion}
+func (c Topics) initialHold(s topicconfig.Settings) (h retainrules.Hold) {
+	st := c.core.CachedState()
+	if s.DeletionProtection && st.Level >= storage.LevelHolds {
+		h.PolicyVersion = st.PolicyVersion
 	}
-	return retainrules.Hold{}
+	t := &metadata.Topic{Policy: s.Policy, Overrides: s.Overrides}
+	h.Inherited = st.InheritedHold(t, retainrules.Retention{})
+	return h
 }
 
 // addHold completes the command for an update of t with the hold that it needs.
@@ -117,7 +128,7 @@ func (c Topics) addHold(ctx context.Context, u TopicUpdate, t *metadata.Topic, c
 		u.Observe(st, t)
 	}
 	hold := root.Change{Before: st, After: st, Time: c.core.now()}.HoldAfter(t, cmd.ApplyTo(t), rebinds && u.Confirmed)
-	if hold.End != 0 {
+	if hold.End != 0 && cmd.ApplyTo(t).DeletionProtection {
 		err = u.checkCanHold(st, t.Name)
 	}
 	if st.Level >= storage.LevelHolds {

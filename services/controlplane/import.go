@@ -71,7 +71,7 @@ func (c Topics) importAll(ctx context.Context, t *metadata.Topic, ranges []*meta
 		bare[i] = &b
 	}
 	held := *t
-	held.Hold.PolicyVersion = c.initialHold(t.DeletionProtection).PolicyVersion
+	held.Hold.PolicyVersion = c.initialHold(t.Settings).PolicyVersion
 	if err := c.core.applyCommand(ctx, t.Name, &metadata.ImportTopic{Topic: &held, Ranges: bare}); err != nil {
 		return err
 	}

@@ -134,7 +134,7 @@ func (c Topics) createTopic(ctx context.Context, n NewTopic) (*metadata.Topic, e
 	if cmd.Policy, err = c.resolvePolicyName(ctx, n.Policy); err != nil {
 		return nil, err
 	}
-	cmd.Hold = c.initialHold(n.DeletionProtection)
+	cmd.Hold = c.initialHold(cmd.Settings)
 	if err := c.core.fillNonce(&cmd.Nonce); err != nil {
 		return nil, err
 	}

@@ -21,16 +21,18 @@ import (
 const (
 	magic              = 0x31464e414d434c4d // "MLCMANF1"
 	formatVersion      = 1
-	foldedVersion      = 2 // of a topic with folded entries
-	compactedVersion   = 3 // of a topic with compaction state
-	partitionedVersion = 4 // of a topic that is or was partitioned, or has overrides
-	partitionerVersion = 5 // of a topic with a Kafka partitioner, a replaced size or a hold
-	declaredVersion    = 6 // of a topic with declared settings
-	transactedVersion  = 7 // of a topic that transactions have used
-	validatedVersion   = 8 // of a topic that overrides validation
-	level21Version     = 9 // of a topic with any state of feature level 21
-	newestTopicVersion = level21Version
+	foldedVersion      = 2  // of a topic with folded entries
+	compactedVersion   = 3  // of a topic with compaction state
+	partitionedVersion = 4  // of a topic that is or was partitioned, or has overrides
+	partitionerVersion = 5  // of a topic with a Kafka partitioner, a replaced size or a hold
+	declaredVersion    = 6  // of a topic with declared settings
+	transactedVersion  = 7  // of a topic that transactions have used
+	validatedVersion   = 8  // of a topic that overrides validation
+	level21Version     = 9  // of a topic with any state of feature level 21
+	level22Version     = 10 // of a topic with any state of feature level 22
+	newestTopicVersion = level22Version
 	heldVersion        = 2 // of a cluster with held changes
+	limitsVersion      = 3 // of a cluster with changes of limits that compacted topics inherit
 	kindTopic          = 1
 	kindCluster        = 2
 	kindGroups         = 3
@@ -124,6 +126,8 @@ func settingsVersion(level storage.Level) uint16 {
 		return validatedVersion
 	case storage.LevelKafka44Settings:
 		return level21Version
+	case storage.LevelInheritedHolds:
+		return level22Version
 	}
 	panic(fmt.Sprintf("manifest: settingsVersion has no case for feature level %d", level))
 }
@@ -158,7 +162,7 @@ func decodeFile(b []byte, kind uint16, body proto.Message) error {
 	le := binary.LittleEndian
 	n := len(b)
 	newest := [...]uint16{
-		kindTopic: newestTopicVersion, kindCluster: heldVersion, kindGroups: transactionalGroupsVersion,
+		kindTopic: newestTopicVersion, kindCluster: limitsVersion, kindGroups: transactionalGroupsVersion,
 		kindSchemas: formatVersion, kindWatermark: formatVersion,
 	}[kind]
 	switch {

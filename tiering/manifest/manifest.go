@@ -310,10 +310,16 @@ type Policy struct {
 }
 
 func (c *Cluster) formatVersion() uint16 {
-	if slices.ContainsFunc(c.Policies, func(p Policy) bool { return len(p.Held) > 0 }) {
-		return heldVersion
+	version := uint16(formatVersion)
+	for _, p := range c.Policies {
+		for _, change := range p.Held {
+			if change.GetLimitChange() != nil {
+				return limitsVersion
+			}
+			version = heldVersion
+		}
 	}
-	return formatVersion
+	return version
 }
 
 // Setting is a field of a policy that is set: off, or a value as the command line writes it. Zero

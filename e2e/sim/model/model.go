@@ -61,8 +61,9 @@ type Topic struct {
 	cluster   *Cluster
 	records   []*Record
 	holds     []hold
-	layout    int  // counts the calls of SetLayout
-	keysMoved bool // since it became partitioned
+	former    Keeps // the inherited limits that are held until a confirmation, or 0
+	layout    int   // counts the calls of SetLayout
+	keysMoved bool  // since it became partitioned
 	positions map[Reader]position
 	received  map[Reader]position // since its creation, with redelivery allowed
 	offsets   map[Place]int       // the record IDs that Kafka clients have seen

@@ -30,6 +30,9 @@ type Overrides struct {
 	Cleanup string
 	Age     time.Duration
 	Bytes   int64
+	// TombstoneAge is delete.retention.ms. DormantTombstoneAge has it instead if it was declared
+	// before it could apply.
+	TombstoneAge, DormantTombstoneAge time.Duration
 }
 
 // Keeps is what a topic keeps.
@@ -83,7 +86,7 @@ func (t *Topic) Effective() Keeps {
 	own, base, o := t.cluster.Policies[t.Policy], t.cluster.Policies["default"], t.Overrides
 	k := Keeps{
 		Age: cmp.Or(own.Age, base.Age, Unlimited), Bytes: cmp.Or(own.Bytes, base.Bytes, Unlimited),
-		TombstoneAge: cmp.Or(own.TombstoneAge, base.TombstoneAge, Unlimited),
+		TombstoneAge: cmp.Or(o.TombstoneAge, own.TombstoneAge, base.TombstoneAge, Unlimited),
 		Compacts:     *cmp.Or(own.Compaction, base.Compaction, new(false)),
 	}
 	deletes := !k.Compacts || !k.HasNoLimit()
@@ -105,6 +108,9 @@ func (t *Topic) markerAge() time.Duration {
 	if !t.HasPolicy() {
 		return Unlimited
 	}
+	if k := t.Effective(); k.Compacts {
+		return max(t.cluster.MarkerAge, k.TombstoneAge)
+	}
 	own, base := t.cluster.Policies[t.Policy], t.cluster.Policies["default"]
 	return max(t.cluster.MarkerAge, cmp.Or(own.TombstoneAge, base.TombstoneAge, Unlimited))
 }
@@ -112,6 +118,7 @@ func (t *Topic) markerAge() time.Duration {
 // Keeps returns what the topic keeps now.
 func (t *Topic) Keeps() Keeps {
 	k := t.Effective()
+	k.Age, k.Bytes = max(k.Age, t.former.Age), max(k.Bytes, t.former.Bytes)
 	for _, h := range t.holds {
 		if t.cluster.now().Before(h.until) {
 			k = k.union(h.keeps)
@@ -130,6 +137,8 @@ type Change struct {
 	Confirmed bool
 	// OnlyLimits means that it names only a retention, so that it does not confirm compaction.
 	OnlyLimits bool
+	// HoldsInherited means that the feature level holds the inherited retention of compacted topics.
+	HoldsInherited bool
 }
 
 // Apply calls edit, which changes settings, and checks that no topic keeps less by surprise.
@@ -142,7 +151,9 @@ func (c *Cluster) Apply(change Change, edit func()) error {
 	edit()
 	for _, t := range c.Topics {
 		less, shown := t.Effective().IsLess(before[t]), slices.Contains(change.Shown, t.Name)
-		switch confirmed := change.Confirmed && shown; {
+		confirmed := change.Confirmed && shown
+		t.holdInherited(before[t], change.HoldsInherited && !confirmed)
+		switch {
 		case less && !shown:
 			return Violate("surprise", "%s kept %+v, and now keeps %+v, but only %q were shown",
 				t.Name, before[t], t.Effective(), change.Shown)
@@ -157,6 +168,22 @@ func (c *Cluster) Apply(change Change, edit func()) error {
 		}
 	}
 	return nil
+}
+
+// holdInherited lets a compacted topic keep each limit that only the default policy has shortened.
+// The cluster also holds some limits beside overrides, which the model does not require.
+func (t *Topic) holdInherited(before Keeps, holds bool) {
+	was, now, own := before.union(t.former), t.Effective(), t.cluster.Policies[t.Policy]
+	t.former = Keeps{}
+	if !holds || !now.Compacts || t.Overrides != (Overrides{}) {
+		return
+	}
+	if own.Age == 0 && now.Age < was.Age {
+		t.former.Age = was.Age
+	}
+	if own.Bytes == 0 && now.Bytes < was.Bytes {
+		t.former.Bytes = was.Bytes
+	}
 }
 
 // permitRemovals applies the settings to the records, as of now.

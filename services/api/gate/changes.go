@@ -30,7 +30,7 @@ func setsOnly(request proto.Message, names ...protoreflect.Name) bool {
 // hasNativeOverride reports whether any override is one that no Kafka call can change.
 func hasNativeOverride(overrides map[string]string) bool {
 	for name := range overrides {
-		setting, _ := override.FindSetting(name)
+		setting, _ := override.FindSetting(override.StoredName(name))
 		isTranslated := name == override.NameReplicas || name == override.NameCleanupText
 		if setting.Scope == override.Native && !isTranslated {
 			return true
@@ -86,6 +86,14 @@ func onTopicUpdate(_ []access.Action, request any, _ admission.Call) (needs []ac
 		need()
 	}
 	return append(needs, needPolicy(r.GetPolicy())...)
+}
+
+// onTopicPreview admits whoever may view the cluster, or change the topic in this way. A preview
+// needs no grant for a policy, so that a plan can run with fewer grants than its apply.
+func onTopicPreview(actions []access.Action, request any, call admission.Call) []access.Need {
+	need := onTopicUpdate(actions, request.(*v1.PreviewTopicRequest).GetUpdate(), call)[0]
+	need.Actions = append(need.Actions, access.View)
+	return []access.Need{need}
 }
 
 // onDeletedGroup follows Kafka's OffsetDelete, which also needs READ on the topic. Otherwise an ACL

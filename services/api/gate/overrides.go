@@ -30,11 +30,18 @@ func CheckProtection(
 	if err != nil {
 		return err
 	}
-	before := metadata.Topic{Policy: policy, Overrides: t.Overrides, Partitions: t.Partitions}
-	after := before
-	after.Overrides = set
-	_, less := root.Change{Before: state, After: state}.Compare(&before, &after)
-	if own, _ := state.PolicyOf(&after); own.Compaction {
+	return CheckProtectionIn(state, t, policy, set)
+}
+
+// CheckProtectionIn is CheckProtection under the policies of a given state.
+func CheckProtectionIn(state *root.State, t *metadata.Topic, policy string, set override.Set) error {
+	if !t.DeletionProtection || set == t.Overrides {
+		return nil
+	}
+	was, _ := state.PolicyOf(&metadata.Topic{Policy: policy, Overrides: t.Overrides, Partitions: t.Partitions})
+	own, _ := state.PolicyOf(&metadata.Topic{Policy: policy, Overrides: set, Partitions: t.Partitions})
+	less := own.Keeps().KeepsLessThan(was.Keeps())
+	if own.Compaction {
 		less = less || set.Declared.CompactionLag() < t.Overrides.Declared.CompactionLag()
 	}
 	if _, exists := state.NamedPolicy(policy); exists && !less {
@@ -58,4 +65,25 @@ func AuthorizeOverrides(ctx context.Context, cluster StateReader, policy string,
 		return nil
 	}
 	return admission.From(ctx).Authorize(ctx, access.Policy, cmp.Or(policy, root.DefaultPolicy))
+}
+
+// ApplyOverrides returns a topic's overrides after the changes of a native request. It authorizes
+// nothing. Errors: storage.ErrInvalid, and those of ReadState.
+func ApplyOverrides(
+	ctx context.Context, cluster StateReader, before override.Set, changes map[string]string,
+) (override.Set, error) {
+	changes, err := override.Normalize(changes)
+	if err != nil {
+		return before, err
+	}
+	set, err := before.With(changes)
+	dependsOnLevel := override.DeclaresSize(changes) || changes[override.NameTombstones] != ""
+	if err != nil || !dependsOnLevel {
+		return set, err
+	}
+	state, err := cluster.ReadState(ctx) // the level may just have been raised
+	if err != nil {
+		return set, err
+	}
+	return set.AfterDeclaring(before, changes, state.Level), nil
 }

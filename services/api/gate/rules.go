@@ -237,6 +237,10 @@ var rules = map[string]*rule{
 	},
 
 	api.AdminServiceCreateTopicProcedure: {actions: access.ToCreateTopic, needs: onNewTopic, audited: true},
+	api.AdminServicePreviewTopicProcedure: {
+		actions: anyOf(access.View, access.Manage, access.TopicAlter, access.TopicAlterConfigs, access.ClusterAlter),
+		needs:   onTopicPreview,
+	},
 	api.AdminServiceUpdateTopicProcedure: {
 		actions: anyOf(access.Manage, access.TopicAlter, access.TopicAlterConfigs, access.ClusterAlter),
 		needs:   onTopicUpdate, audited: true,

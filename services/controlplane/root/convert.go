@@ -9,6 +9,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering"
+	"github.com/malachilog/malachi/tiering/policy/retainrules"
 )
 
 func addressesToProto(m map[string]string) []*intrav1.Address {
@@ -212,13 +213,28 @@ func (p NamedPolicy) Held() (out []*intrav1.HeldChange) {
 			Undo: policyUpdateToProto(&UpdatePolicy{Change: h.former, Unset: h.unset}),
 		})
 	}
+	for limit, changes := range p.limits {
+		for _, c := range changes {
+			out = append(out, &intrav1.HeldChange{Version: c.version, LimitChange: &intrav1.LimitChange{
+				IsSize: limit == retainrules.BySize, Confirmed: c.confirmed, Former: c.former, Compacts: c.compacts,
+			}})
+		}
+	}
 	return out
 }
 
 // SetHeld reverses Held, in a policy that is not published. A malformed change keeps all records.
 func (p *NamedPolicy) SetHeld(records []*intrav1.HeldChange) {
-	p.held = nil
+	p.held, p.limits = nil, limitHistory{}
 	for _, r := range records {
+		if c := r.LimitChange; c != nil {
+			limit := retainrules.ByAge
+			if c.IsSize {
+				limit = retainrules.BySize
+			}
+			p.limits[limit] = append(p.limits[limit], limitChange{r.Version, c.Confirmed, c.Former, c.Compacts})
+			continue
+		}
 		var d decoder
 		undo := d.decodeUpdatePolicy(cmp.Or(r.Undo, &intrav1.UpdatePolicy{}))
 		p.held = append(p.held, heldChange{

@@ -22,11 +22,18 @@ type heldChange struct {
 
 // Keeping describes what a topic keeps at some time.
 type Keeping struct {
-	// Configured follows from the topic's settings, and Enforced adds its hold.
-	Configured, Enforced retainrules.Rules
-	// HoldEnd is when the two become equal, or 0 if they are.
+	// Configured follows from the topic's settings. Lasting adds the hold of an inherited retention,
+	// which has no end. Enforced also adds the hold of a protected topic.
+	Configured, Lasting, Enforced retainrules.Rules
+	// HoldEnd is when the hold of a protected topic ends, or 0 if there is none.
 	HoldEnd storage.Time
 }
+
+// IsHeld reports whether the topic keeps more than its settings say.
+func (k Keeping) IsHeld() bool { return k.Enforced != k.Configured }
+
+// AwaitsConfirmation reports whether a part of the hold has no end.
+func (k Keeping) AwaitsConfirmation() bool { return k.Lasting != k.Configured }
 
 func (k *Keeping) hold(former retainrules.Rules, end storage.Time) {
 	if k.Configured.KeepsLessThan(former) {
@@ -37,9 +44,14 @@ func (k *Keeping) hold(former retainrules.Rules, end storage.Time) {
 // KeepingOf returns what a topic keeps at a time.
 func (s *State) KeepingOf(t *metadata.Topic, now storage.Time) Keeping {
 	p, _ := s.PolicyOf(t)
-	rules := retainrules.Of(p.Tiers())
-	k := Keeping{Configured: rules, Enforced: rules}
-	if !t.DeletionProtection || rules == (retainrules.Rules{}) {
+	rules := p.Keeps()
+	if rules == (retainrules.Rules{}) { // also without a policy, and in the staging topic
+		return Keeping{}
+	}
+	named, _ := s.NamedPolicy(t.Policy)
+	lasting := named.lastingRules(t)
+	k := Keeping{Configured: rules, Lasting: lasting, Enforced: lasting}
+	if !t.DeletionProtection {
 		return k
 	}
 	if now < t.Hold.End {
@@ -63,10 +75,14 @@ func (s *State) KeepingOf(t *metadata.Topic, now storage.Time) Keeping {
 		case c.keepsAll:
 			k.hold(retainrules.Rules{}, c.end)
 		default:
-			former := s.rules().builtIn
-			base.applyTo(&former)
-			own.applyTo(&former)
-			k.hold(retainrules.Of(former.withOverrides(t).Tiers()), c.end)
+			// The change can have ended the hold of an inherited retention, so that is undone too.
+			former := NamedPolicy{Policy: s.rules().builtIn, Settings: own.settings, limits: named.limits}
+			if named.Name == DefaultPolicy {
+				former.Settings = base.settings
+			}
+			base.applyTo(&former.Policy)
+			own.applyTo(&former.Policy)
+			k.hold(former.lastingRules(t), c.end)
 		}
 	}
 }
@@ -124,7 +140,7 @@ func (u *undoing) applyTo(p *Policy) {
 // EnforcedPolicyOf is PolicyOf with the topic's hold applied. Whatever deletes records must use it.
 func (s *State) EnforcedPolicyOf(t *metadata.Topic, now storage.Time) Policy {
 	p, _ := s.PolicyOf(t)
-	if k := s.KeepingOf(t, now); k.HoldEnd != 0 {
+	if k := s.KeepingOf(t, now); k.IsHeld() {
 		p.RetentionMaxAge, p.RetentionMaxBytes = k.Enforced.Age, k.Enforced.Bytes
 		p.Compaction, p.TombstoneRetention = k.Enforced.Compaction == retainrules.CompactionOn, k.Enforced.Tombstones
 	}
@@ -134,6 +150,19 @@ func (s *State) EnforcedPolicyOf(t *metadata.Topic, now storage.Time) Policy {
 // HoldAfter returns the hold to store with a topic that changes from before to after, or the zero
 // value if the stored one stays. A confirmed change ends the topic's holds.
 func (c Change) HoldAfter(before, after *metadata.Topic, confirmed bool) retainrules.Hold {
+	next := *after
+	next.Hold.Inherited = c.inheritedHoldAfter(before, after, confirmed)
+	h := c.protectedHoldAfter(before, &next, confirmed)
+	if h.IsZero() && next.Hold.Inherited == before.Hold.Inherited {
+		return retainrules.Hold{}
+	}
+	h = cmp.Or(h, before.Hold)
+	h.Inherited = next.Hold.Inherited
+	return h
+}
+
+// protectedHoldAfter is the part of HoldAfter for protected topics.
+func (c Change) protectedHoldAfter(before, after *metadata.Topic, confirmed bool) retainrules.Hold {
 	// The stored hold covers changes of the topic's own binding and overrides. The root group holds
 	// the changes of a policy.
 	hasSameSettings := before.Policy == after.Policy && before.Overrides == after.Overrides
@@ -144,11 +173,12 @@ func (c Change) HoldAfter(before, after *metadata.Topic, confirmed bool) retainr
 	// KeepingOf ignores the held policy changes up to this version, so the new hold must include
 	// their effect. That is why it stores was.Enforced.
 	h := retainrules.Hold{PolicyVersion: c.After.PolicyVersion}
-	switch was, will := c.Before.KeepingOf(before, c.Time), c.After.KeepingOf(after, c.Time).Configured; {
+	switch was, will := c.Before.KeepingOf(before, c.Time), c.After.KeepingOf(after, c.Time); {
 	case confirmed:
-	case will.KeepsLessThan(was.Configured): // this change keeps less, and starts a new hold
+	case will.Configured.KeepsLessThan(was.Configured), will.Lasting.KeepsLessThan(was.Lasting):
+		// This change keeps less, and starts a new hold.
 		h.Rules, h.End = was.Enforced, c.Time+storage.Time(retainrules.HoldDuration)
-	case will.KeepsLessThan(was.Enforced): // an earlier hold continues until its original end
+	case will.Configured.KeepsLessThan(was.Enforced): // an earlier hold continues until its original end
 		h.Rules, h.End = was.Enforced, was.HoldEnd
 	}
 	return h

@@ -22,7 +22,8 @@ type NamedPolicy struct {
 	Settings Settings
 	Policy
 
-	held []heldChange // oldest first
+	held   []heldChange // oldest first
+	limits limitHistory
 }
 
 // validateNamedPolicy returns all problems with a policy's explicit and effective values.
@@ -115,6 +116,10 @@ func (p Policy) withOverrides(t *metadata.Topic) Policy {
 	if !t.Overrides.IsZero() {
 		own := t.Overrides.Apply(p.Tiers(), t.Partitions.Count, p.SegmentMaxBytes)
 		p.RetentionMaxAge, p.RetentionMaxBytes, p.Compaction = own.RetentionAge, own.RetentionBytes, own.Compaction
+		// A mirror's consumers have yet to move here, and must still find its tombstones.
+		if !t.IsMirror() {
+			p.TombstoneRetention = own.TombstoneRetention
+		}
 		p.applyDeclared(t.Overrides.Declared)
 	}
 	return p
@@ -432,6 +437,7 @@ func (c *UpdatePolicy) apply(s *State) (*State, Result) {
 	if o, detail := s.validateChangedPolicies(next, name); o != OutcomeOK {
 		return s, Result{Outcome: o, Detail: detail}
 	}
+	s.recordLimitChanges(next, name, c)
 	return next, Result{Outcome: OutcomeOK}
 }
 

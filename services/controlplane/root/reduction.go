@@ -15,9 +15,14 @@ type Reduction struct {
 	Topic *metadata.Topic // after the change
 	// Before is what was enforced, which includes a hold. After is what the settings say.
 	Before, After retainrules.Rules
-	// HoldEnd is when After takes full effect, or 0 if it does so immediately.
+	// HoldEnd is when the hold of a protected topic ends, or 0 if there is none.
 	HoldEnd storage.Time
+	// AwaitsConfirmation means that the topic keeps its former retention without an end.
+	AwaitsConfirmation bool
 }
+
+// IsHeld reports whether After does not take full effect immediately.
+func (r Reduction) IsHeld() bool { return r.HoldEnd != 0 || r.AwaitsConfirmation }
 
 // CompareNames orders reductions by the names of their topics.
 func (r Reduction) CompareNames(other Reduction) int {
@@ -37,8 +42,8 @@ func (c Change) Compare(before, after *metadata.Topic) (Reduction, bool) {
 	was, will := c.Before.KeepingOf(before, c.Time), c.After.KeepingOf(after, c.Time)
 	// A reduction that is already held is not reported again, unless the change alters it.
 	changed := will.Configured != was.Configured || will.Enforced.KeepsLessThan(was.Enforced) ||
-		will.HoldEnd < was.HoldEnd
-	return Reduction{after, was.Enforced, will.Configured, will.HoldEnd},
+		will.Lasting.KeepsLessThan(was.Lasting) || will.HoldEnd < was.HoldEnd
+	return Reduction{after, was.Enforced, will.Configured, will.HoldEnd, will.AwaitsConfirmation()},
 		changed && will.Configured.KeepsLessThan(was.Enforced)
 }
 

@@ -99,14 +99,16 @@ func (s service) plan(
 			call.Warn(ctx, "accepted a topic setting that does not apply as declared", "topic", t.Name, "cause", text)
 		}
 	}
-	set = set.AfterDeclaring(c, state.Level)
+	set = set.AfterDeclaring(t.Overrides, c, state.Level)
 	if override.DeclaresSize(c) && set.HasDormantSize() {
 		call.Warn(ctx, "max.message.bytes has no effect: raise the feature level, "+
 			"and declare it again with `malachi topic override`",
 			"topic", t.Name, "needs_level", storage.LevelLargeRecords)
 	}
 	// A setting must not promise more than the topic's policy gives, such as more replicas.
-	policy, _ := state.PolicyOf(t)
+	changed := *t
+	changed.Overrides = set
+	policy, _ := state.PolicyOf(&changed)
 	for _, short := range set.Declared.ListShortfalls(policy.Guarantees()) {
 		switch {
 		case set.Declared.Find(short.Name) == t.Overrides.Declared.Find(short.Name):

@@ -165,8 +165,8 @@ func listDefaults(state *root.State, t *metadata.Topic) map[string]string {
 	defaults["segment.ms"] = strconv.FormatInt(policy.SegmentMaxAge.Milliseconds(), 10)
 	defaults[override.NameInSync] = strconv.Itoa(min(policy.Quorum(), kafka.CountReplicas(state, t)))
 	defaults[override.NameTombstones] = override.Unlimited
-	if policy.TombstoneRetention.On {
-		defaults[override.NameTombstones] = strconv.FormatInt(policy.TombstoneRetention.Value.Milliseconds(), 10)
+	if named.TombstoneRetention.On {
+		defaults[override.NameTombstones] = strconv.FormatInt(named.TombstoneRetention.Value.Milliseconds(), 10)
 	}
 	for _, setting := range override.ListSettings() {
 		// Some tools write back all that they have read, so the level must allow it.

@@ -30,15 +30,19 @@ func (s *Service) bindTopic(st *root.State, src sourcePolicies, url string, r *R
 			func(source string) bool { return bucketurl.SameLocation(source, p.TieringBucket) }) {
 		return fmt.Errorf("%s: %w", explainSourceBucket(p.Name, p.TieringBucket), storage.ErrConflict)
 	}
-	if m.Hold, err = src.continueHold(st, m, s.topics.Now()); err != nil {
+	source, known := src.keepingOf(metadata.Topic{Settings: m.Settings, Partitions: m.Partitions}, s.topics.Now())
+	if m.Hold, err = continueHold(st, source); err != nil {
 		return err
 	}
-	if m.Overrides, r.Notice, err = src.keepAsInSource(st, m); err != nil {
+	if m.Overrides, r.Notice, err = src.keepAsInSource(st, m, source, known); err != nil {
 		return err
 	}
 	t := &metadata.Topic{Settings: m.Settings, Partitions: m.Partitions}
+	m.Hold.Inherited = continueInheritedHold(st, t, source)
 	r.Kept = describeKept(st, t, r.Plan.Bytes)
-	if m.Hold.End != 0 {
+	if m.Hold.Inherited.Former != (retainrules.Retention{}) {
+		r.Kept += ", with deletion held until it is confirmed"
+	} else if m.Hold.End != 0 {
 		r.Kept += ", with deletion held until " + time.Unix(0, int64(m.Hold.End)).UTC().Format(time.RFC3339)
 	}
 	return nil
@@ -46,16 +50,21 @@ func (s *Service) bindTopic(st *root.State, src sourcePolicies, url string, r *R
 
 // continueHold returns the hold with which a restored topic keeps what is still held in the source.
 // It returns a *controlplane.LevelError if the cluster cannot store it.
-func (src sourcePolicies) continueHold(st *root.State, m *manifest.Topic, now storage.Time) (retainrules.Hold, error) {
-	k := src.state.KeepingOf(&metadata.Topic{Settings: m.Settings, Partitions: m.Partitions}, now)
+func continueHold(st *root.State, k root.Keeping) (retainrules.Hold, error) {
 	switch {
 	case k.HoldEnd == 0:
 		return retainrules.Hold{}, nil
 	case st.Level < storage.LevelHolds:
-		return m.Hold, fmt.Errorf("its deletion is held in the source: %w",
+		return retainrules.Hold{}, fmt.Errorf("its deletion is held in the source: %w",
 			&controlplane.LevelError{Needs: storage.LevelHolds, Cluster: st.Level})
 	}
 	return retainrules.Hold{Rules: k.Enforced, End: k.HoldEnd}, nil
+}
+
+// continueInheritedHold returns the hold with which a restored topic keeps the retention that awaits
+// a confirmation in the source.
+func continueInheritedHold(st *root.State, t *metadata.Topic, source root.Keeping) retainrules.Inherited {
+	return st.InheritedHold(t, source.Lasting.Retention().Above(source.Configured.Retention()))
 }
 
 // bucketsOf returns the URLs of the buckets that hold a topic's objects.
@@ -82,17 +91,24 @@ func explainSourceBucket(policy, url string) string {
 // kept in the source (INV-F2), and a notice if they are new or the topic keeps something else. The
 // topic keeps more only where a policy that the operator has set in this cluster says so. It
 // returns a *controlplane.LevelError if the cluster cannot store overrides that are necessary.
-func (src sourcePolicies) keepAsInSource(st *root.State, m *manifest.Topic) (_ override.Set, notice string, _ error) {
+func (src sourcePolicies) keepAsInSource(
+	st *root.State, m *manifest.Topic, kept root.Keeping, known bool,
+) (_ override.Set, notice string, _ error) {
 	t := metadata.Topic{Settings: m.Settings, Partitions: m.Partitions}
 	if _, resolved := st.PolicyOf(&t); !resolved {
 		return t.Overrides, "", nil // nothing is deleted until the operator creates the policy
 	}
-	source, known := src.rulesOf(t)
 	intended := st
 	if st.Level >= storage.LevelPartitions {
 		// A default that was skipped only because of other topics is not the operator's.
 		unused, _ := target{state: st}.withPolicies(src, src.named(root.DefaultPolicy))
 		intended = unused.state
+	}
+	source, held := kept.Configured, t
+	held.Overrides = overridesFor(st, t, source.Union(rulesOf(intended, &t)))
+	held.Hold.Inherited = continueInheritedHold(st, &held, kept)
+	if st.KeepingOf(&held, 0).Lasting.KeepsLessThan(kept.Lasting) {
+		source = kept.Lasting // the hold cannot continue here, so overrides take its place
 	}
 	t.Overrides = overridesFor(st, t, source.Union(rulesOf(intended, &t)))
 	var notices []string
@@ -120,18 +136,19 @@ func rulesOf(st *root.State, t *metadata.Topic) retainrules.Rules {
 	return retainrules.Of(p.Tiers())
 }
 
-// rulesOf returns what a topic kept in the source. If the bucket has no policies, that is the most
+// keepingOf returns what a topic kept in the source. If the bucket has no policies, that is the most
 // that it can have kept. If only the topic's policy is missing, not even its overrides applied.
-func (src sourcePolicies) rulesOf(t metadata.Topic) (_ retainrules.Rules, known bool) {
-	if p, known := src.state.PolicyOf(&t); known || len(src.all) > 0 || t.Overrides.Cleanup == 0 {
-		return retainrules.Of(p.Tiers()), known
+func (src sourcePolicies) keepingOf(t metadata.Topic, now storage.Time) (_ root.Keeping, known bool) {
+	if _, known := src.state.PolicyOf(&t); known || len(src.all) > 0 || t.Overrides.Cleanup == 0 {
+		return src.state.KeepingOf(&t, now), known
 	}
 	keepsAll := tiering.Policy{Tiering: true}
-	return retainrules.Of(t.Overrides.Apply(keepsAll, t.Partitions.Count, root.DefaultSegmentMaxBytes)), false
+	rules := retainrules.Of(t.Overrides.Apply(keepsAll, t.Partitions.Count, root.DefaultSegmentMaxBytes))
+	return root.Keeping{Configured: rules, Lasting: rules, Enforced: rules}, false
 }
 
 // overridesFor changes as few of a topic's overrides as it needs to keep what want keeps. Limits
-// are rounded up to what an override can express. No override sets the retention of tombstones.
+// are rounded up to what an override can express. The retention of tombstones is left as it is.
 func overridesFor(st *root.State, t metadata.Topic, want retainrules.Rules) override.Set {
 	p, _ := st.PolicyOf(&t)
 	differs := func() (age, bytes bool) {

@@ -101,8 +101,9 @@ func TestRandomRestoresKeepWhatWasKept(t *testing.T) {
 		m := randomTopic(rng)
 		restored := &metadata.Topic{Policy: m.Policy, Overrides: m.Overrides, Partitions: m.Partitions}
 		was := rulesOf(source, restored)
+		kept, known := src.keepingOf(*restored, 0)
 		var err error
-		if restored.Overrides, _, err = src.keepAsInSource(after.state, m); err != nil {
+		if restored.Overrides, _, err = src.keepAsInSource(after.state, m, kept, known); err != nil {
 			if low, ok := errors.AsType[*controlplane.LevelError](err); !ok || low.Cluster >= storage.LevelPartitions {
 				t.Fatalf("seed %d: %v", seed, err)
 			}

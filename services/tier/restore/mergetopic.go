@@ -51,6 +51,7 @@ func (m *merger) mergeTopic(own *metadata.Topic, found *backup) (_ *metadata.Top
 	t.MetaVersion = m.nextVersion(state.MetaVersion)
 	// Later changes of the policies can reuse lost versions, and must still hold the topic.
 	t.Hold.PolicyVersion = min(t.Hold.PolicyVersion, m.policyVersion())
+	t.Hold.Inherited.PolicyVersion = min(t.Hold.Inherited.PolicyVersion, m.policyVersion())
 	// The successors are added again once the ends of their parents are known.
 	ranges = slices.DeleteFunc(ranges, func(r *metadata.Range) bool { return r.ID.Timeline == m.Timeline })
 	for i, r := range ranges {

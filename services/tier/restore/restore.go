@@ -324,6 +324,8 @@ func (s *Service) planGathered(
 // levelOfTopic returns the feature level that a topic's segment entries and settings need.
 func levelOfTopic(m *manifest.Topic) storage.Level {
 	switch {
+	case m.Overrides.OwnTombstones:
+		return storage.LevelOwnTombstones
 	case m.Overrides.KafkaSizes:
 		return max(storage.LevelLargeRecords, m.Overrides.Declared.Level())
 	case slices.ContainsFunc(m.Ranges, func(r manifest.Range) bool { return r.Trimmed > 0 }):

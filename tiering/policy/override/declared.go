@@ -95,6 +95,15 @@ func (d Declared) MaxCompactionLag() time.Duration {
 	return max(toDuration(millis), LeastMaxCompactionLag)
 }
 
+// tombstoneRetention returns NameTombstones as a limit. As in a policy, it is at least a second.
+func (d Declared) tombstoneRetention() tiering.Limit[time.Duration] {
+	nanos := Limit{Value: d.Limit(NameTombstones)}.times(uint64(time.Millisecond))
+	if !nanos.On {
+		return tiering.Limit[time.Duration]{}
+	}
+	return tiering.Max(max(time.Duration(nanos.Value), time.Second))
+}
+
 // ShowsAppendTime reports whether Kafka clients get the append time as a record's timestamp.
 func (d Declared) ShowsAppendTime() bool { return d.Find(NameTimestampType) == appendTime }
 

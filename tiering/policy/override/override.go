@@ -100,6 +100,9 @@ type Set struct {
 	// KafkaSizes makes the topic limit Kafka batches as Kafka does: see Sizes. From
 	// storage.LevelLargeRecords, a new partitioned topic has it, and AfterDeclaring sets it.
 	KafkaSizes bool
+	// OwnTombstones makes NameTombstones replace the policy's tombstone retention in a compacted
+	// topic. AfterDeclaring sets it.
+	OwnTombstones bool
 }
 
 // IsZero reports whether nothing is overridden.
@@ -108,8 +111,9 @@ func (s Set) IsZero() bool { return s == Set{} }
 // KeepsLike reports whether s and other differ only in settings that remove no records.
 func (s Set) KeepsLike(other Set) bool {
 	sameLag := s.Declared.CompactionLag() == other.Declared.CompactionLag()
+	sameTombstones := !s.OwnTombstones || !s.changesTombstones(other)
 	s.Declared, s.KafkaSizes = other.Declared, other.KafkaSizes
-	return sameLag && s == other
+	return sameLag && sameTombstones && s == other
 }
 
 // With returns s with the named overrides set, or removed by Inherit. Errors: storage.ErrInvalid.
@@ -142,7 +146,41 @@ func (s Set) With(changes map[string]string) (_ Set, err error) {
 	if s.Bytes != before {
 		s.FormerPartitions = 0
 	}
+	if s.Declared.Find(NameTombstones) == "" {
+		s.OwnTombstones = false
+	}
 	return s, nil
+}
+
+// AfterDeclaring completes s, which is before.With(changes), for a request at a feature level. Two
+// settings were only stored at earlier levels, and raising the level must not make them apply:
+//
+//   - A size applies once it is declared again. It could refuse the batches of a running producer,
+//     or stop older consumers.
+//   - A retention of tombstones applies once its value changes. It deletes records, and tools repeat
+//     their declarations without anyone deciding so.
+func (s Set) AfterDeclaring(before Set, changes map[string]string, level storage.Level) Set {
+	if DeclaresSize(changes) && level >= storage.LevelLargeRecords {
+		s.KafkaSizes = true
+	}
+	if s.changesTombstones(before) && level >= storage.LevelOwnTombstones {
+		s.OwnTombstones = true
+	}
+	return s
+}
+
+// changesTombstones reports whether s has a value of NameTombstones that before does not have.
+func (s Set) changesTombstones(before Set) bool {
+	if s.Declared.Find(NameTombstones) == "" {
+		return false
+	}
+	return before.Declared.Find(NameTombstones) == "" ||
+		before.Declared.Number(NameTombstones) != s.Declared.Number(NameTombstones)
+}
+
+// HasDormantTombstones reports whether NameTombstones is declared, but has no effect yet.
+func (s Set) HasDormantTombstones() bool {
+	return !s.OwnTombstones && s.Declared.Find(NameTombstones) != ""
 }
 
 // AfterPartitions returns s for a topic that has had n partitions until now.
@@ -207,6 +245,9 @@ func (s Set) Apply(p tiering.Policy, partitions int, segmentBytes uint64) tierin
 			p.RetentionBytes.Value += segmentBytes
 		}
 	}
+	if s.OwnTombstones && p.Compaction {
+		p.TombstoneRetention = s.Declared.tombstoneRetention()
+	}
 	if cleanup&Delete == 0 {
 		p.RetentionAge, p.RetentionBytes = tiering.Limit[time.Duration]{}, tiering.Limit[uint64]{}
 	}
@@ -220,7 +261,9 @@ func (s Set) Extends(p tiering.Policy) bool {
 	weakensCompaction := p.Compaction && (!own.Compaction || s.Declared.CompactionLag() > 0)
 	extendsAge := p.RetentionAge.On && (!own.RetentionAge.On || own.RetentionAge.Value > p.RetentionAge.Value)
 	extendsSize := p.RetentionBytes.On && (!own.RetentionBytes.On || s.Bytes.IsSet)
-	return weakensCompaction || extendsAge || extendsSize
+	extendsTombstones := p.Compaction && p.TombstoneRetention.On &&
+		(!own.TombstoneRetention.On || own.TombstoneRetention.Value > p.TombstoneRetention.Value)
+	return weakensCompaction || extendsAge || extendsSize || extendsTombstones
 }
 
 // ToProto returns the stored form, which is nil for the zero value.
@@ -230,7 +273,7 @@ func (s Set) ToProto() *intrav1.TopicOverrides {
 	}
 	p := &intrav1.TopicOverrides{
 		Cleanup: uint32(s.Cleanup), FormerPartitions: s.FormerPartitions, Declared: string(s.Declared),
-		KafkaSizes: s.KafkaSizes,
+		KafkaSizes: s.KafkaSizes, OwnTombstones: s.OwnTombstones,
 	}
 	if s.Millis.IsSet {
 		p.Millis = new(s.Millis.Value)
@@ -249,6 +292,6 @@ func FromProto(p *intrav1.TopicOverrides) Set {
 	return Set{
 		Cleanup: Cleanup(p.Cleanup), FormerPartitions: p.FormerPartitions, Declared: Declared(p.Declared),
 		Millis: Limit{p.Millis != nil, p.GetMillis()}, Bytes: Limit{p.Bytes != nil, p.GetBytes()},
-		KafkaSizes: p.KafkaSizes,
+		KafkaSizes: p.KafkaSizes, OwnTombstones: p.OwnTombstones,
 	}
 }

@@ -20,9 +20,12 @@ const (
 	NameTimestampAfter      = "message.timestamp.after.max.ms"
 	NameTimestampDifference = "message.timestamp.difference.max.ms"
 
-	// These three ask for a guarantee, which only the policy can give.
-	NameReplicas   = "replication.factor"
-	NameInSync     = "min.insync.replicas"
+	// These two ask for a guarantee, which only the policy can give.
+	NameReplicas = "replication.factor"
+	NameInSync   = "min.insync.replicas"
+
+	// NameTombstones replaces the policy's tombstone_retention with Set.OwnTombstones. Otherwise it
+	// asks for a guarantee too.
 	NameTombstones = "delete.retention.ms"
 
 	// These two replace the policy's validate_keys and validate_values, from storage.LevelSchemas.

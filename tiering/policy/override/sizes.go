@@ -23,16 +23,6 @@ func DeclaresSize(changes map[string]string) bool {
 	return given && value != Inherit
 }
 
-// AfterDeclaring returns s for a topic that gets these changes at a feature level. A size that was
-// declared at an earlier level thus has no effect until it is declared again. Otherwise raising the
-// level could refuse the batches of a running producer, or stop older consumers.
-func (s Set) AfterDeclaring(changes map[string]string, level storage.Level) Set {
-	if DeclaresSize(changes) && level >= storage.LevelLargeRecords {
-		s.KafkaSizes = true
-	}
-	return s
-}
-
 // HasDormantSize reports whether NameMessageBytes is declared, but has no effect yet.
 func (s Set) HasDormantSize() bool { return !s.KafkaSizes && s.Declared.hasSize() }
 

@@ -11,11 +11,11 @@ import (
 func TestSizeAppliesOnceItIsDeclaredAtItsLevel(t *testing.T) {
 	declare := func(s Set, name, value string, level storage.Level) Set {
 		changes := map[string]string{name: value}
-		s, err := s.With(changes)
+		next, err := s.With(changes)
 		if err != nil {
 			t.Fatal(err)
 		}
-		return s.AfterDeclaring(changes, level)
+		return next.AfterDeclaring(s, changes, level)
 	}
 	const level, policy = storage.LevelLargeRecords, batch.DefaultLimit
 	dormant := declare(Set{}, NameMessageBytes, "4000000", level-1)

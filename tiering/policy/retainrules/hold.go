@@ -11,14 +11,25 @@ import (
 // HoldDuration is how long a protected topic keeps its records after an unconfirmed change.
 const HoldDuration = 24 * time.Hour
 
-// Hold is the part of a protected topic's hold that is stored with the topic. The root group stores
-// the changes of policies, so that one command holds any number of topics.
+// Hold is the part of a topic's hold that is stored with the topic. The root group stores the
+// changes of policies, so that one command holds any number of topics.
 type Hold struct {
-	// Rules stay in force until End, in addition to the topic's settings.
+	// Rules stay in force until End, in addition to the settings of a protected topic.
 	Rules Rules
 	End   storage.Time
 	// PolicyVersion is the version of the policies when the hold was set. Earlier changes of
 	// policies do not hold the topic: Rules include them, or they were confirmed.
+	PolicyVersion uint64
+	// Inherited applies with or without protection.
+	Inherited Inherited
+}
+
+// Inherited is the hold of a compacted topic whose inherited retention was shortened without
+// confirmation. It has no end. It needs storage.LevelInheritedHolds.
+type Inherited struct {
+	// Former has the limits that the topic keeps, and 0 for a limit that is not held.
+	Former Retention
+	// PolicyVersion is as in Hold.
 	PolicyVersion uint64
 }
 
@@ -34,6 +45,9 @@ func (h Hold) ToProto() *intrav1.TopicHold {
 		EndTime: int64(h.End), PolicyVersion: h.PolicyVersion, Compaction: uint32(h.Rules.Compaction),
 		MaxAge: limitToProto(h.Rules.Age), MaxBytes: limitToProto(h.Rules.Bytes),
 		TombstoneRetention: limitToProto(h.Rules.Tombstones),
+		InheritedVersion:   h.Inherited.PolicyVersion,
+		InheritedMaxAge:    h.Inherited.Former[ByAge],
+		InheritedMaxBytes:  h.Inherited.Former[BySize],
 	}
 }
 
@@ -42,7 +56,8 @@ func HoldFromProto(p *intrav1.TopicHold) Hold {
 	if p == nil {
 		return Hold{}
 	}
-	return Hold{End: storage.Time(p.EndTime), PolicyVersion: p.PolicyVersion, Rules: Rules{
+	inherited := Inherited{Retention{ByAge: p.InheritedMaxAge, BySize: p.InheritedMaxBytes}, p.InheritedVersion}
+	return Hold{End: storage.Time(p.EndTime), PolicyVersion: p.PolicyVersion, Inherited: inherited, Rules: Rules{
 		Age: limitFromProto[time.Duration](p.MaxAge), Bytes: limitFromProto[uint64](p.MaxBytes),
 		Compaction: Compaction(p.Compaction), Tombstones: limitFromProto[time.Duration](p.TombstoneRetention),
 	}}

@@ -81,6 +81,10 @@ func ifChanged[T comparable](next *T, current T) *T {
 // Level returns the feature level that is required to store s.
 func Level(s Settings) storage.Level {
 	switch { // highest level first
+	case s.Hold.Inherited != retainrules.Inherited{}:
+		return storage.LevelInheritedHolds
+	case s.Overrides.OwnTombstones:
+		return storage.LevelOwnTombstones
 	case s.Overrides.KafkaSizes:
 		return storage.LevelLargeRecords
 	case s.Overrides.Declared.Level() >= storage.LevelSchemas:
@@ -101,6 +105,10 @@ func Level(s Settings) storage.Level {
 // even if it sets the zero value, because an older version would ignore it.
 func UpdateLevel(u Update) storage.Level {
 	switch { // highest level first
+	case u.Hold.Inherited != retainrules.Inherited{}:
+		return storage.LevelInheritedHolds
+	case u.Overrides != nil && u.Overrides.OwnTombstones:
+		return storage.LevelOwnTombstones
 	case u.Overrides != nil && u.Overrides.KafkaSizes:
 		return storage.LevelLargeRecords
 	case u.Overrides != nil && u.Overrides.Declared.Level() >= storage.LevelSchemas:

@@ -78,6 +78,81 @@ func (Range_State) EnumDescriptor() ([]byte, []int) {
 	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{16, 0}
 }
 
+type Risk_Kind int32
+
+const (
+	Risk_KIND_UNSPECIFIED Risk_Kind = 0
+	// Topics keep fewer records.
+	Risk_KEEPS_LESS Risk_Kind = 1
+	// A retention of 0 deletes every segment when it is sealed.
+	Risk_KEEPS_NOTHING Risk_Kind = 2
+	// Compaction starts to delete all but the last record of each key.
+	Risk_STARTS_COMPACTION Risk_Kind = 3
+	// An inherited retention deletes the last record of a key despite compaction.
+	Risk_EXPIRES_LAST_RECORDS Risk_Kind = 4
+	// Keys move to other partitions than their earlier records.
+	Risk_MOVES_KEYS Risk_Kind = 5
+	// Keys of a compacted topic move, so a Kafka consumer can end with an old value.
+	Risk_MOVES_COMPACTED_KEYS Risk_Kind = 6
+	// The topic becomes elastic, which invalidates all Kafka offsets.
+	Risk_INVALIDATES_OFFSETS Risk_Kind = 7
+	// The topic keeps fewer records if its change is applied before an assumed change.
+	Risk_DEPENDS_ON_ORDER Risk_Kind = 8
+)
+
+// Enum value maps for Risk_Kind.
+var (
+	Risk_Kind_name = map[int32]string{
+		0: "KIND_UNSPECIFIED",
+		1: "KEEPS_LESS",
+		2: "KEEPS_NOTHING",
+		3: "STARTS_COMPACTION",
+		4: "EXPIRES_LAST_RECORDS",
+		5: "MOVES_KEYS",
+		6: "MOVES_COMPACTED_KEYS",
+		7: "INVALIDATES_OFFSETS",
+		8: "DEPENDS_ON_ORDER",
+	}
+	Risk_Kind_value = map[string]int32{
+		"KIND_UNSPECIFIED":     0,
+		"KEEPS_LESS":           1,
+		"KEEPS_NOTHING":        2,
+		"STARTS_COMPACTION":    3,
+		"EXPIRES_LAST_RECORDS": 4,
+		"MOVES_KEYS":           5,
+		"MOVES_COMPACTED_KEYS": 6,
+		"INVALIDATES_OFFSETS":  7,
+		"DEPENDS_ON_ORDER":     8,
+	}
+)
+
+func (x Risk_Kind) Enum() *Risk_Kind {
+	p := new(Risk_Kind)
+	*p = x
+	return p
+}
+
+func (x Risk_Kind) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (Risk_Kind) Descriptor() protoreflect.EnumDescriptor {
+	return file_malachi_v1_admin_proto_enumTypes[1].Descriptor()
+}
+
+func (Risk_Kind) Type() protoreflect.EnumType {
+	return &file_malachi_v1_admin_proto_enumTypes[1]
+}
+
+func (x Risk_Kind) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use Risk_Kind.Descriptor instead.
+func (Risk_Kind) EnumDescriptor() ([]byte, []int) {
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{26, 0}
+}
+
 type Segment_State int32
 
 const (
@@ -117,11 +192,11 @@ func (x Segment_State) String() string {
 }
 
 func (Segment_State) Descriptor() protoreflect.EnumDescriptor {
-	return file_malachi_v1_admin_proto_enumTypes[1].Descriptor()
+	return file_malachi_v1_admin_proto_enumTypes[2].Descriptor()
 }
 
 func (Segment_State) Type() protoreflect.EnumType {
-	return &file_malachi_v1_admin_proto_enumTypes[1]
+	return &file_malachi_v1_admin_proto_enumTypes[2]
 }
 
 func (x Segment_State) Number() protoreflect.EnumNumber {
@@ -130,7 +205,7 @@ func (x Segment_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Segment_State.Descriptor instead.
 func (Segment_State) EnumDescriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{37, 0}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{40, 0}
 }
 
 type ClusterHealth_State int32
@@ -172,11 +247,11 @@ func (x ClusterHealth_State) String() string {
 }
 
 func (ClusterHealth_State) Descriptor() protoreflect.EnumDescriptor {
-	return file_malachi_v1_admin_proto_enumTypes[2].Descriptor()
+	return file_malachi_v1_admin_proto_enumTypes[3].Descriptor()
 }
 
 func (ClusterHealth_State) Type() protoreflect.EnumType {
-	return &file_malachi_v1_admin_proto_enumTypes[2]
+	return &file_malachi_v1_admin_proto_enumTypes[3]
 }
 
 func (x ClusterHealth_State) Number() protoreflect.EnumNumber {
@@ -185,7 +260,7 @@ func (x ClusterHealth_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ClusterHealth_State.Descriptor instead.
 func (ClusterHealth_State) EnumDescriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{40, 0}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{43, 0}
 }
 
 type ClusterHealth_Writes int32
@@ -228,11 +303,11 @@ func (x ClusterHealth_Writes) String() string {
 }
 
 func (ClusterHealth_Writes) Descriptor() protoreflect.EnumDescriptor {
-	return file_malachi_v1_admin_proto_enumTypes[3].Descriptor()
+	return file_malachi_v1_admin_proto_enumTypes[4].Descriptor()
 }
 
 func (ClusterHealth_Writes) Type() protoreflect.EnumType {
-	return &file_malachi_v1_admin_proto_enumTypes[3]
+	return &file_malachi_v1_admin_proto_enumTypes[4]
 }
 
 func (x ClusterHealth_Writes) Number() protoreflect.EnumNumber {
@@ -241,7 +316,7 @@ func (x ClusterHealth_Writes) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ClusterHealth_Writes.Descriptor instead.
 func (ClusterHealth_Writes) EnumDescriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{40, 1}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{43, 1}
 }
 
 type Topic struct {
@@ -274,6 +349,9 @@ type Topic struct {
 	Keeps string `protobuf:"bytes,20,opt,name=keeps,proto3" json:"keeps,omitempty"`
 	// Set while an unconfirmed change is held: until then, the topic also keeps what it kept before.
 	HoldEndTime *timestamppb.Timestamp `protobuf:"bytes,21,opt,name=hold_end_time,json=holdEndTime,proto3" json:"hold_end_time,omitempty"`
+	// The topic is compacted, and keeps its former retention until an unconfirmed change of the
+	// retention that it inherits is confirmed or reverted.
+	HeldUntilConfirmed bool `protobuf:"varint,50,opt,name=held_until_confirmed,json=heldUntilConfirmed,proto3" json:"held_until_confirmed,omitempty"`
 	// Settings that may not do what their author expects, as text for people.
 	Warnings []string `protobuf:"bytes,22,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	// How Malachi's own writers choose the Kafka partition of a key: `xxhash`, `murmur2` (the default
@@ -422,6 +500,13 @@ func (x *Topic) GetHoldEndTime() *timestamppb.Timestamp {
 	return nil
 }
 
+func (x *Topic) GetHeldUntilConfirmed() bool {
+	if x != nil {
+		return x.HeldUntilConfirmed
+	}
+	return false
+}
+
 func (x *Topic) GetWarnings() []string {
 	if x != nil {
 		return x.Warnings
@@ -483,7 +568,8 @@ type CreateTopicRequest struct {
 	// `initial_ranges`, and needs feature level 14.
 	KafkaPartitions int32 `protobuf:"varint,8,opt,name=kafka_partitions,json=kafkaPartitions,proto3" json:"kafka_partitions,omitempty"`
 	// Overrides of the policy, as in Topic. They need feature level 14, and the policy's grant if they
-	// keep records longer than it does.
+	// keep records longer than it does. The names and units of policy settings are accepted too, as
+	// in `retention_max_age` = `7d`, and are stored as Kafka's.
 	Overrides map[string]string `protobuf:"bytes,9,rep,name=overrides,proto3" json:"overrides,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// With `kafka_partitions`: the partitioner, as in Topic. By default, it is the one that fits the
 	// keys of Kafka producers (from feature level 21), or else `xxhash`.
@@ -1876,7 +1962,8 @@ type UpdateTopicRequest struct {
 	// `inherit` removes an override.
 	Overrides map[string]string `protobuf:"bytes,8,rep,name=overrides,proto3" json:"overrides,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// Lets a protected topic keep less immediately. Otherwise its deletion is held for a day, or the
-	// request is refused below feature level 16. Together with `policy`, it ends a hold.
+	// request is refused below feature level 16. It also lets a compacted topic inherit a shorter
+	// retention. Together with `policy` or `overrides`, it ends a hold.
 	ConfirmDeletion bool `protobuf:"varint,20,opt,name=confirm_deletion,json=confirmDeletion,proto3" json:"confirm_deletion,omitempty"`
 	// Changes the partitioner, as in Topic. Existing records stay in their partitions.
 	Partitioner *string `protobuf:"bytes,21,opt,name=partitioner,proto3,oneof" json:"partitioner,omitempty"`
@@ -2118,6 +2205,188 @@ func (x *UpdateTopicResponse) GetOrderWarning() string {
 	return ""
 }
 
+type PreviewTopicRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The request to preview.
+	Update *UpdateTopicRequest `protobuf:"bytes,1,opt,name=update,proto3" json:"update,omitempty"`
+	// Up to two changes of policies that are made together with it, in an unknown order. Only their
+	// `name`, `settings` and `unset` are used.
+	Assume        []*PreviewPolicyRequest `protobuf:"bytes,2,rep,name=assume,proto3" json:"assume,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PreviewTopicRequest) Reset() {
+	*x = PreviewTopicRequest{}
+	mi := &file_malachi_v1_admin_proto_msgTypes[24]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PreviewTopicRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PreviewTopicRequest) ProtoMessage() {}
+
+func (x *PreviewTopicRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_admin_proto_msgTypes[24]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PreviewTopicRequest.ProtoReflect.Descriptor instead.
+func (*PreviewTopicRequest) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{24}
+}
+
+func (x *PreviewTopicRequest) GetUpdate() *UpdateTopicRequest {
+	if x != nil {
+		return x.Update
+	}
+	return nil
+}
+
+func (x *PreviewTopicRequest) GetAssume() []*PreviewPolicyRequest {
+	if x != nil {
+		return x.Assume
+	}
+	return nil
+}
+
+type PreviewTopicResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// How the change can lose or reorder records.
+	Risks []*Risk `protobuf:"bytes,1,rep,name=risks,proto3" json:"risks,omitempty"`
+	// Names the topic if it would keep less.
+	Reductions *Reductions `protobuf:"bytes,2,opt,name=reductions,proto3" json:"reductions,omitempty"`
+	// The warnings that the topic would have after the change.
+	Warnings      []string `protobuf:"bytes,3,rep,name=warnings,proto3" json:"warnings,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PreviewTopicResponse) Reset() {
+	*x = PreviewTopicResponse{}
+	mi := &file_malachi_v1_admin_proto_msgTypes[25]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PreviewTopicResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PreviewTopicResponse) ProtoMessage() {}
+
+func (x *PreviewTopicResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_admin_proto_msgTypes[25]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PreviewTopicResponse.ProtoReflect.Descriptor instead.
+func (*PreviewTopicResponse) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{25}
+}
+
+func (x *PreviewTopicResponse) GetRisks() []*Risk {
+	if x != nil {
+		return x.Risks
+	}
+	return nil
+}
+
+func (x *PreviewTopicResponse) GetReductions() *Reductions {
+	if x != nil {
+		return x.Reductions
+	}
+	return nil
+}
+
+func (x *PreviewTopicResponse) GetWarnings() []string {
+	if x != nil {
+		return x.Warnings
+	}
+	return nil
+}
+
+// One way in which a change can lose or reorder records. Show it even if its kind is unknown.
+type Risk struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// What can happen.
+	Kind Risk_Kind `protobuf:"varint,1,opt,name=kind,proto3,enum=malachi.v1.Risk_Kind" json:"kind,omitempty"`
+	// The risk as text for people.
+	Text string `protobuf:"bytes,2,opt,name=text,proto3" json:"text,omitempty"`
+	// A tool should not proceed without explicit consent, even if it runs unattended.
+	NeedsConsent  bool `protobuf:"varint,3,opt,name=needs_consent,json=needsConsent,proto3" json:"needs_consent,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Risk) Reset() {
+	*x = Risk{}
+	mi := &file_malachi_v1_admin_proto_msgTypes[26]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Risk) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Risk) ProtoMessage() {}
+
+func (x *Risk) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_admin_proto_msgTypes[26]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Risk.ProtoReflect.Descriptor instead.
+func (*Risk) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{26}
+}
+
+func (x *Risk) GetKind() Risk_Kind {
+	if x != nil {
+		return x.Kind
+	}
+	return Risk_KIND_UNSPECIFIED
+}
+
+func (x *Risk) GetText() string {
+	if x != nil {
+		return x.Text
+	}
+	return ""
+}
+
+func (x *Risk) GetNeedsConsent() bool {
+	if x != nil {
+		return x.NeedsConsent
+	}
+	return false
+}
+
 type DeleteTopicRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
@@ -2134,7 +2403,7 @@ type DeleteTopicRequest struct {
 
 func (x *DeleteTopicRequest) Reset() {
 	*x = DeleteTopicRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[24]
+	mi := &file_malachi_v1_admin_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2146,7 +2415,7 @@ func (x *DeleteTopicRequest) String() string {
 func (*DeleteTopicRequest) ProtoMessage() {}
 
 func (x *DeleteTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[24]
+	mi := &file_malachi_v1_admin_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2159,7 +2428,7 @@ func (x *DeleteTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTopicRequest.ProtoReflect.Descriptor instead.
 func (*DeleteTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{24}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *DeleteTopicRequest) GetName() string {
@@ -2204,7 +2473,7 @@ type DeleteTopicResponse struct {
 
 func (x *DeleteTopicResponse) Reset() {
 	*x = DeleteTopicResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[25]
+	mi := &file_malachi_v1_admin_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2216,7 +2485,7 @@ func (x *DeleteTopicResponse) String() string {
 func (*DeleteTopicResponse) ProtoMessage() {}
 
 func (x *DeleteTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[25]
+	mi := &file_malachi_v1_admin_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2229,7 +2498,7 @@ func (x *DeleteTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTopicResponse.ProtoReflect.Descriptor instead.
 func (*DeleteTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{25}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *DeleteTopicResponse) GetFlushed() bool {
@@ -2265,7 +2534,7 @@ type ListDeletedTopicsRequest struct {
 
 func (x *ListDeletedTopicsRequest) Reset() {
 	*x = ListDeletedTopicsRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[26]
+	mi := &file_malachi_v1_admin_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2277,7 +2546,7 @@ func (x *ListDeletedTopicsRequest) String() string {
 func (*ListDeletedTopicsRequest) ProtoMessage() {}
 
 func (x *ListDeletedTopicsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[26]
+	mi := &file_malachi_v1_admin_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2290,7 +2559,7 @@ func (x *ListDeletedTopicsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListDeletedTopicsRequest.ProtoReflect.Descriptor instead.
 func (*ListDeletedTopicsRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{26}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ListDeletedTopicsRequest) GetPage() *PageRequest {
@@ -2319,7 +2588,7 @@ type ListDeletedTopicsResponse struct {
 
 func (x *ListDeletedTopicsResponse) Reset() {
 	*x = ListDeletedTopicsResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[27]
+	mi := &file_malachi_v1_admin_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2331,7 +2600,7 @@ func (x *ListDeletedTopicsResponse) String() string {
 func (*ListDeletedTopicsResponse) ProtoMessage() {}
 
 func (x *ListDeletedTopicsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[27]
+	mi := &file_malachi_v1_admin_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2344,7 +2613,7 @@ func (x *ListDeletedTopicsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListDeletedTopicsResponse.ProtoReflect.Descriptor instead.
 func (*ListDeletedTopicsResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{27}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ListDeletedTopicsResponse) GetTopics() []*DeletedTopic {
@@ -2379,7 +2648,7 @@ type DeletedTopic struct {
 
 func (x *DeletedTopic) Reset() {
 	*x = DeletedTopic{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[28]
+	mi := &file_malachi_v1_admin_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2391,7 +2660,7 @@ func (x *DeletedTopic) String() string {
 func (*DeletedTopic) ProtoMessage() {}
 
 func (x *DeletedTopic) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[28]
+	mi := &file_malachi_v1_admin_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2404,7 +2673,7 @@ func (x *DeletedTopic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeletedTopic.ProtoReflect.Descriptor instead.
 func (*DeletedTopic) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{28}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *DeletedTopic) GetName() string {
@@ -2456,7 +2725,7 @@ type UndeleteTopicRequest struct {
 
 func (x *UndeleteTopicRequest) Reset() {
 	*x = UndeleteTopicRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[29]
+	mi := &file_malachi_v1_admin_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2468,7 +2737,7 @@ func (x *UndeleteTopicRequest) String() string {
 func (*UndeleteTopicRequest) ProtoMessage() {}
 
 func (x *UndeleteTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[29]
+	mi := &file_malachi_v1_admin_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2481,7 +2750,7 @@ func (x *UndeleteTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndeleteTopicRequest.ProtoReflect.Descriptor instead.
 func (*UndeleteTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{29}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *UndeleteTopicRequest) GetName() string {
@@ -2520,7 +2789,7 @@ type UndeleteTopicResponse struct {
 
 func (x *UndeleteTopicResponse) Reset() {
 	*x = UndeleteTopicResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[30]
+	mi := &file_malachi_v1_admin_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2532,7 +2801,7 @@ func (x *UndeleteTopicResponse) String() string {
 func (*UndeleteTopicResponse) ProtoMessage() {}
 
 func (x *UndeleteTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[30]
+	mi := &file_malachi_v1_admin_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2545,7 +2814,7 @@ func (x *UndeleteTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndeleteTopicResponse.ProtoReflect.Descriptor instead.
 func (*UndeleteTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{30}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *UndeleteTopicResponse) GetTopic() *RestorableTopic {
@@ -2579,7 +2848,7 @@ type RollTopicRequest struct {
 
 func (x *RollTopicRequest) Reset() {
 	*x = RollTopicRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[31]
+	mi := &file_malachi_v1_admin_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2591,7 +2860,7 @@ func (x *RollTopicRequest) String() string {
 func (*RollTopicRequest) ProtoMessage() {}
 
 func (x *RollTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[31]
+	mi := &file_malachi_v1_admin_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2604,7 +2873,7 @@ func (x *RollTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RollTopicRequest.ProtoReflect.Descriptor instead.
 func (*RollTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{31}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *RollTopicRequest) GetTopic() string {
@@ -2624,7 +2893,7 @@ type RollTopicResponse struct {
 
 func (x *RollTopicResponse) Reset() {
 	*x = RollTopicResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[32]
+	mi := &file_malachi_v1_admin_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2636,7 +2905,7 @@ func (x *RollTopicResponse) String() string {
 func (*RollTopicResponse) ProtoMessage() {}
 
 func (x *RollTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[32]
+	mi := &file_malachi_v1_admin_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2649,7 +2918,7 @@ func (x *RollTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RollTopicResponse.ProtoReflect.Descriptor instead.
 func (*RollTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{32}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *RollTopicResponse) GetSegments() int32 {
@@ -2683,7 +2952,7 @@ type TrimTopicRequest struct {
 
 func (x *TrimTopicRequest) Reset() {
 	*x = TrimTopicRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[33]
+	mi := &file_malachi_v1_admin_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2695,7 +2964,7 @@ func (x *TrimTopicRequest) String() string {
 func (*TrimTopicRequest) ProtoMessage() {}
 
 func (x *TrimTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[33]
+	mi := &file_malachi_v1_admin_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2708,7 +2977,7 @@ func (x *TrimTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrimTopicRequest.ProtoReflect.Descriptor instead.
 func (*TrimTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{33}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *TrimTopicRequest) GetTopic() string {
@@ -2779,7 +3048,7 @@ type TrimTopicResponse struct {
 
 func (x *TrimTopicResponse) Reset() {
 	*x = TrimTopicResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[34]
+	mi := &file_malachi_v1_admin_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2791,7 +3060,7 @@ func (x *TrimTopicResponse) String() string {
 func (*TrimTopicResponse) ProtoMessage() {}
 
 func (x *TrimTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[34]
+	mi := &file_malachi_v1_admin_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2804,7 +3073,7 @@ func (x *TrimTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrimTopicResponse.ProtoReflect.Descriptor instead.
 func (*TrimTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{34}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *TrimTopicResponse) GetDeleted() *SegmentSum {
@@ -2856,7 +3125,7 @@ type ListSegmentsRequest struct {
 
 func (x *ListSegmentsRequest) Reset() {
 	*x = ListSegmentsRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[35]
+	mi := &file_malachi_v1_admin_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2868,7 +3137,7 @@ func (x *ListSegmentsRequest) String() string {
 func (*ListSegmentsRequest) ProtoMessage() {}
 
 func (x *ListSegmentsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[35]
+	mi := &file_malachi_v1_admin_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2881,7 +3150,7 @@ func (x *ListSegmentsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSegmentsRequest.ProtoReflect.Descriptor instead.
 func (*ListSegmentsRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{35}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *ListSegmentsRequest) GetTopic() string {
@@ -2916,7 +3185,7 @@ type ListSegmentsResponse struct {
 
 func (x *ListSegmentsResponse) Reset() {
 	*x = ListSegmentsResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[36]
+	mi := &file_malachi_v1_admin_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2928,7 +3197,7 @@ func (x *ListSegmentsResponse) String() string {
 func (*ListSegmentsResponse) ProtoMessage() {}
 
 func (x *ListSegmentsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[36]
+	mi := &file_malachi_v1_admin_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2941,7 +3210,7 @@ func (x *ListSegmentsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSegmentsResponse.ProtoReflect.Descriptor instead.
 func (*ListSegmentsResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{36}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ListSegmentsResponse) GetSegments() []*Segment {
@@ -2999,7 +3268,7 @@ type Segment struct {
 
 func (x *Segment) Reset() {
 	*x = Segment{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[37]
+	mi := &file_malachi_v1_admin_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3011,7 +3280,7 @@ func (x *Segment) String() string {
 func (*Segment) ProtoMessage() {}
 
 func (x *Segment) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[37]
+	mi := &file_malachi_v1_admin_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3024,7 +3293,7 @@ func (x *Segment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Segment.ProtoReflect.Descriptor instead.
 func (*Segment) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{37}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *Segment) GetId() string {
@@ -3159,7 +3428,7 @@ type GetClusterStatusRequest struct {
 
 func (x *GetClusterStatusRequest) Reset() {
 	*x = GetClusterStatusRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[38]
+	mi := &file_malachi_v1_admin_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3171,7 +3440,7 @@ func (x *GetClusterStatusRequest) String() string {
 func (*GetClusterStatusRequest) ProtoMessage() {}
 
 func (x *GetClusterStatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[38]
+	mi := &file_malachi_v1_admin_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3184,7 +3453,7 @@ func (x *GetClusterStatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterStatusRequest.ProtoReflect.Descriptor instead.
 func (*GetClusterStatusRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{38}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *GetClusterStatusRequest) GetPage() *PageRequest {
@@ -3231,7 +3500,7 @@ type GetClusterStatusResponse struct {
 
 func (x *GetClusterStatusResponse) Reset() {
 	*x = GetClusterStatusResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[39]
+	mi := &file_malachi_v1_admin_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3243,7 +3512,7 @@ func (x *GetClusterStatusResponse) String() string {
 func (*GetClusterStatusResponse) ProtoMessage() {}
 
 func (x *GetClusterStatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[39]
+	mi := &file_malachi_v1_admin_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3256,7 +3525,7 @@ func (x *GetClusterStatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterStatusResponse.ProtoReflect.Descriptor instead.
 func (*GetClusterStatusResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{39}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *GetClusterStatusResponse) GetClusterId() string {
@@ -3370,7 +3639,7 @@ type ClusterHealth struct {
 
 func (x *ClusterHealth) Reset() {
 	*x = ClusterHealth{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[40]
+	mi := &file_malachi_v1_admin_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3382,7 +3651,7 @@ func (x *ClusterHealth) String() string {
 func (*ClusterHealth) ProtoMessage() {}
 
 func (x *ClusterHealth) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[40]
+	mi := &file_malachi_v1_admin_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3395,7 +3664,7 @@ func (x *ClusterHealth) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterHealth.ProtoReflect.Descriptor instead.
 func (*ClusterHealth) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{40}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *ClusterHealth) GetState() ClusterHealth_State {
@@ -3488,7 +3757,7 @@ type RefusedCalls struct {
 
 func (x *RefusedCalls) Reset() {
 	*x = RefusedCalls{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[41]
+	mi := &file_malachi_v1_admin_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3500,7 +3769,7 @@ func (x *RefusedCalls) String() string {
 func (*RefusedCalls) ProtoMessage() {}
 
 func (x *RefusedCalls) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[41]
+	mi := &file_malachi_v1_admin_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3513,7 +3782,7 @@ func (x *RefusedCalls) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RefusedCalls.ProtoReflect.Descriptor instead.
 func (*RefusedCalls) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{41}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *RefusedCalls) GetMethod() string {
@@ -3598,7 +3867,7 @@ type GroupBacklog struct {
 
 func (x *GroupBacklog) Reset() {
 	*x = GroupBacklog{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[42]
+	mi := &file_malachi_v1_admin_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3610,7 +3879,7 @@ func (x *GroupBacklog) String() string {
 func (*GroupBacklog) ProtoMessage() {}
 
 func (x *GroupBacklog) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[42]
+	mi := &file_malachi_v1_admin_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3623,7 +3892,7 @@ func (x *GroupBacklog) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupBacklog.ProtoReflect.Descriptor instead.
 func (*GroupBacklog) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{42}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *GroupBacklog) GetTopic() string {
@@ -3682,7 +3951,7 @@ type HealthCause struct {
 
 func (x *HealthCause) Reset() {
 	*x = HealthCause{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[43]
+	mi := &file_malachi_v1_admin_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3694,7 +3963,7 @@ func (x *HealthCause) String() string {
 func (*HealthCause) ProtoMessage() {}
 
 func (x *HealthCause) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[43]
+	mi := &file_malachi_v1_admin_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3707,7 +3976,7 @@ func (x *HealthCause) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HealthCause.ProtoReflect.Descriptor instead.
 func (*HealthCause) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{43}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *HealthCause) GetText() string {
@@ -3772,7 +4041,7 @@ type Redundancy struct {
 
 func (x *Redundancy) Reset() {
 	*x = Redundancy{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[44]
+	mi := &file_malachi_v1_admin_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3784,7 +4053,7 @@ func (x *Redundancy) String() string {
 func (*Redundancy) ProtoMessage() {}
 
 func (x *Redundancy) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[44]
+	mi := &file_malachi_v1_admin_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3797,7 +4066,7 @@ func (x *Redundancy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Redundancy.ProtoReflect.Descriptor instead.
 func (*Redundancy) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{44}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *Redundancy) GetImprovable() *RedundancyCounts {
@@ -3844,7 +4113,7 @@ type FailureImpact struct {
 
 func (x *FailureImpact) Reset() {
 	*x = FailureImpact{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[45]
+	mi := &file_malachi_v1_admin_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3856,7 +4125,7 @@ func (x *FailureImpact) String() string {
 func (*FailureImpact) ProtoMessage() {}
 
 func (x *FailureImpact) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[45]
+	mi := &file_malachi_v1_admin_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3869,7 +4138,7 @@ func (x *FailureImpact) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailureImpact.ProtoReflect.Descriptor instead.
 func (*FailureImpact) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{45}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *FailureImpact) GetName() string {
@@ -3908,7 +4177,7 @@ type RedundancyCounts struct {
 
 func (x *RedundancyCounts) Reset() {
 	*x = RedundancyCounts{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[46]
+	mi := &file_malachi_v1_admin_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3920,7 +4189,7 @@ func (x *RedundancyCounts) String() string {
 func (*RedundancyCounts) ProtoMessage() {}
 
 func (x *RedundancyCounts) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[46]
+	mi := &file_malachi_v1_admin_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3933,7 +4202,7 @@ func (x *RedundancyCounts) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RedundancyCounts.ProtoReflect.Descriptor instead.
 func (*RedundancyCounts) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{46}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *RedundancyCounts) GetRaftGroups() int64 {
@@ -3976,7 +4245,7 @@ type Copies struct {
 
 func (x *Copies) Reset() {
 	*x = Copies{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[47]
+	mi := &file_malachi_v1_admin_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3988,7 +4257,7 @@ func (x *Copies) String() string {
 func (*Copies) ProtoMessage() {}
 
 func (x *Copies) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[47]
+	mi := &file_malachi_v1_admin_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4001,7 +4270,7 @@ func (x *Copies) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Copies.ProtoReflect.Descriptor instead.
 func (*Copies) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{47}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *Copies) GetShortSegments() int64 {
@@ -4076,7 +4345,7 @@ type Broker struct {
 
 func (x *Broker) Reset() {
 	*x = Broker{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[48]
+	mi := &file_malachi_v1_admin_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4088,7 +4357,7 @@ func (x *Broker) String() string {
 func (*Broker) ProtoMessage() {}
 
 func (x *Broker) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[48]
+	mi := &file_malachi_v1_admin_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4101,7 +4370,7 @@ func (x *Broker) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Broker.ProtoReflect.Descriptor instead.
 func (*Broker) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{48}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *Broker) GetId() string {
@@ -4230,7 +4499,7 @@ type MetadataGroup struct {
 
 func (x *MetadataGroup) Reset() {
 	*x = MetadataGroup{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[49]
+	mi := &file_malachi_v1_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4242,7 +4511,7 @@ func (x *MetadataGroup) String() string {
 func (*MetadataGroup) ProtoMessage() {}
 
 func (x *MetadataGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[49]
+	mi := &file_malachi_v1_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4255,7 +4524,7 @@ func (x *MetadataGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetadataGroup.ProtoReflect.Descriptor instead.
 func (*MetadataGroup) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{49}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *MetadataGroup) GetVnode() int32 {
@@ -4314,7 +4583,7 @@ type BlockedRange struct {
 
 func (x *BlockedRange) Reset() {
 	*x = BlockedRange{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[50]
+	mi := &file_malachi_v1_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4326,7 +4595,7 @@ func (x *BlockedRange) String() string {
 func (*BlockedRange) ProtoMessage() {}
 
 func (x *BlockedRange) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[50]
+	mi := &file_malachi_v1_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4339,7 +4608,7 @@ func (x *BlockedRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BlockedRange.ProtoReflect.Descriptor instead.
 func (*BlockedRange) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{50}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *BlockedRange) GetTopic() string {
@@ -4373,7 +4642,7 @@ type ListBlockedRangesRequest struct {
 
 func (x *ListBlockedRangesRequest) Reset() {
 	*x = ListBlockedRangesRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[51]
+	mi := &file_malachi_v1_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4385,7 +4654,7 @@ func (x *ListBlockedRangesRequest) String() string {
 func (*ListBlockedRangesRequest) ProtoMessage() {}
 
 func (x *ListBlockedRangesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[51]
+	mi := &file_malachi_v1_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4398,7 +4667,7 @@ func (x *ListBlockedRangesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBlockedRangesRequest.ProtoReflect.Descriptor instead.
 func (*ListBlockedRangesRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{51}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *ListBlockedRangesRequest) GetPage() *PageRequest {
@@ -4421,7 +4690,7 @@ type ListBlockedRangesResponse struct {
 
 func (x *ListBlockedRangesResponse) Reset() {
 	*x = ListBlockedRangesResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[52]
+	mi := &file_malachi_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4433,7 +4702,7 @@ func (x *ListBlockedRangesResponse) String() string {
 func (*ListBlockedRangesResponse) ProtoMessage() {}
 
 func (x *ListBlockedRangesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[52]
+	mi := &file_malachi_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4446,7 +4715,7 @@ func (x *ListBlockedRangesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBlockedRangesResponse.ProtoReflect.Descriptor instead.
 func (*ListBlockedRangesResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{52}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *ListBlockedRangesResponse) GetRanges() []*BlockedRange {
@@ -4540,7 +4809,7 @@ type PolicySettings struct {
 
 func (x *PolicySettings) Reset() {
 	*x = PolicySettings{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[53]
+	mi := &file_malachi_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4552,7 +4821,7 @@ func (x *PolicySettings) String() string {
 func (*PolicySettings) ProtoMessage() {}
 
 func (x *PolicySettings) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[53]
+	mi := &file_malachi_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4565,7 +4834,7 @@ func (x *PolicySettings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicySettings.ProtoReflect.Descriptor instead.
 func (*PolicySettings) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{53}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *PolicySettings) GetReplicationFactor() int32 {
@@ -4764,7 +5033,7 @@ type MaxAge struct {
 
 func (x *MaxAge) Reset() {
 	*x = MaxAge{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[54]
+	mi := &file_malachi_v1_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4776,7 +5045,7 @@ func (x *MaxAge) String() string {
 func (*MaxAge) ProtoMessage() {}
 
 func (x *MaxAge) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[54]
+	mi := &file_malachi_v1_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4789,7 +5058,7 @@ func (x *MaxAge) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MaxAge.ProtoReflect.Descriptor instead.
 func (*MaxAge) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{54}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *MaxAge) GetBound() isMaxAge_Bound {
@@ -4848,7 +5117,7 @@ type MaxBytes struct {
 
 func (x *MaxBytes) Reset() {
 	*x = MaxBytes{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[55]
+	mi := &file_malachi_v1_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4860,7 +5129,7 @@ func (x *MaxBytes) String() string {
 func (*MaxBytes) ProtoMessage() {}
 
 func (x *MaxBytes) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[55]
+	mi := &file_malachi_v1_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4873,7 +5142,7 @@ func (x *MaxBytes) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MaxBytes.ProtoReflect.Descriptor instead.
 func (*MaxBytes) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{55}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *MaxBytes) GetBound() isMaxBytes_Bound {
@@ -4932,7 +5201,7 @@ type MaxCount struct {
 
 func (x *MaxCount) Reset() {
 	*x = MaxCount{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[56]
+	mi := &file_malachi_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4944,7 +5213,7 @@ func (x *MaxCount) String() string {
 func (*MaxCount) ProtoMessage() {}
 
 func (x *MaxCount) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[56]
+	mi := &file_malachi_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4957,7 +5226,7 @@ func (x *MaxCount) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MaxCount.ProtoReflect.Descriptor instead.
 func (*MaxCount) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{56}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *MaxCount) GetBound() isMaxCount_Bound {
@@ -5023,7 +5292,7 @@ type Policy struct {
 
 func (x *Policy) Reset() {
 	*x = Policy{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[57]
+	mi := &file_malachi_v1_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5035,7 +5304,7 @@ func (x *Policy) String() string {
 func (*Policy) ProtoMessage() {}
 
 func (x *Policy) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[57]
+	mi := &file_malachi_v1_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5048,7 +5317,7 @@ func (x *Policy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Policy.ProtoReflect.Descriptor instead.
 func (*Policy) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{57}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *Policy) GetName() string {
@@ -5110,7 +5379,7 @@ type ListPoliciesRequest struct {
 
 func (x *ListPoliciesRequest) Reset() {
 	*x = ListPoliciesRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[58]
+	mi := &file_malachi_v1_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5122,7 +5391,7 @@ func (x *ListPoliciesRequest) String() string {
 func (*ListPoliciesRequest) ProtoMessage() {}
 
 func (x *ListPoliciesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[58]
+	mi := &file_malachi_v1_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5135,7 +5404,7 @@ func (x *ListPoliciesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPoliciesRequest.ProtoReflect.Descriptor instead.
 func (*ListPoliciesRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{58}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *ListPoliciesRequest) GetPage() *PageRequest {
@@ -5157,7 +5426,7 @@ type ListPoliciesResponse struct {
 
 func (x *ListPoliciesResponse) Reset() {
 	*x = ListPoliciesResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[59]
+	mi := &file_malachi_v1_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5169,7 +5438,7 @@ func (x *ListPoliciesResponse) String() string {
 func (*ListPoliciesResponse) ProtoMessage() {}
 
 func (x *ListPoliciesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[59]
+	mi := &file_malachi_v1_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5182,7 +5451,7 @@ func (x *ListPoliciesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPoliciesResponse.ProtoReflect.Descriptor instead.
 func (*ListPoliciesResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{59}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *ListPoliciesResponse) GetPolicies() []*Policy {
@@ -5215,7 +5484,7 @@ type CreatePolicyRequest struct {
 
 func (x *CreatePolicyRequest) Reset() {
 	*x = CreatePolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[60]
+	mi := &file_malachi_v1_admin_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5227,7 +5496,7 @@ func (x *CreatePolicyRequest) String() string {
 func (*CreatePolicyRequest) ProtoMessage() {}
 
 func (x *CreatePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[60]
+	mi := &file_malachi_v1_admin_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5240,7 +5509,7 @@ func (x *CreatePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreatePolicyRequest.ProtoReflect.Descriptor instead.
 func (*CreatePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{60}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *CreatePolicyRequest) GetName() string {
@@ -5282,7 +5551,7 @@ type CreatePolicyResponse struct {
 
 func (x *CreatePolicyResponse) Reset() {
 	*x = CreatePolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[61]
+	mi := &file_malachi_v1_admin_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5294,7 +5563,7 @@ func (x *CreatePolicyResponse) String() string {
 func (*CreatePolicyResponse) ProtoMessage() {}
 
 func (x *CreatePolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[61]
+	mi := &file_malachi_v1_admin_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5307,7 +5576,7 @@ func (x *CreatePolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreatePolicyResponse.ProtoReflect.Descriptor instead.
 func (*CreatePolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{61}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *CreatePolicyResponse) GetPolicy() *Policy {
@@ -5334,7 +5603,7 @@ type DescribePolicyRequest struct {
 
 func (x *DescribePolicyRequest) Reset() {
 	*x = DescribePolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[62]
+	mi := &file_malachi_v1_admin_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5346,7 +5615,7 @@ func (x *DescribePolicyRequest) String() string {
 func (*DescribePolicyRequest) ProtoMessage() {}
 
 func (x *DescribePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[62]
+	mi := &file_malachi_v1_admin_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5359,7 +5628,7 @@ func (x *DescribePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribePolicyRequest.ProtoReflect.Descriptor instead.
 func (*DescribePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{62}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *DescribePolicyRequest) GetName() string {
@@ -5378,7 +5647,7 @@ type DescribePolicyResponse struct {
 
 func (x *DescribePolicyResponse) Reset() {
 	*x = DescribePolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[63]
+	mi := &file_malachi_v1_admin_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5390,7 +5659,7 @@ func (x *DescribePolicyResponse) String() string {
 func (*DescribePolicyResponse) ProtoMessage() {}
 
 func (x *DescribePolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[63]
+	mi := &file_malachi_v1_admin_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5403,7 +5672,7 @@ func (x *DescribePolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribePolicyResponse.ProtoReflect.Descriptor instead.
 func (*DescribePolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{63}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *DescribePolicyResponse) GetPolicy() *Policy {
@@ -5424,8 +5693,8 @@ type UpdatePolicyRequest struct {
 	// Names of settings to reset to their inherited values.
 	Unset []string `protobuf:"bytes,4,rep,name=unset,proto3" json:"unset,omitempty"`
 	// Lets a protected topic keep less immediately. Otherwise its deletion is held for a day, or the
-	// request is refused below feature level 16. It also ends the holds on earlier changes of the
-	// settings that the request names.
+	// request is refused below feature level 16. It also lets compacted topics inherit a shorter
+	// retention, and ends the holds on earlier changes of the settings that the request names.
 	ConfirmDeletion bool `protobuf:"varint,5,opt,name=confirm_deletion,json=confirmDeletion,proto3" json:"confirm_deletion,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
@@ -5433,7 +5702,7 @@ type UpdatePolicyRequest struct {
 
 func (x *UpdatePolicyRequest) Reset() {
 	*x = UpdatePolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[64]
+	mi := &file_malachi_v1_admin_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5445,7 +5714,7 @@ func (x *UpdatePolicyRequest) String() string {
 func (*UpdatePolicyRequest) ProtoMessage() {}
 
 func (x *UpdatePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[64]
+	mi := &file_malachi_v1_admin_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5458,7 +5727,7 @@ func (x *UpdatePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdatePolicyRequest.ProtoReflect.Descriptor instead.
 func (*UpdatePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{64}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *UpdatePolicyRequest) GetName() string {
@@ -5507,7 +5776,7 @@ type UpdatePolicyResponse struct {
 
 func (x *UpdatePolicyResponse) Reset() {
 	*x = UpdatePolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[65]
+	mi := &file_malachi_v1_admin_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5519,7 +5788,7 @@ func (x *UpdatePolicyResponse) String() string {
 func (*UpdatePolicyResponse) ProtoMessage() {}
 
 func (x *UpdatePolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[65]
+	mi := &file_malachi_v1_admin_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5532,7 +5801,7 @@ func (x *UpdatePolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdatePolicyResponse.ProtoReflect.Descriptor instead.
 func (*UpdatePolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{65}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *UpdatePolicyResponse) GetPolicy() *Policy {
@@ -5562,7 +5831,7 @@ type DeletePolicyRequest struct {
 
 func (x *DeletePolicyRequest) Reset() {
 	*x = DeletePolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[66]
+	mi := &file_malachi_v1_admin_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5574,7 +5843,7 @@ func (x *DeletePolicyRequest) String() string {
 func (*DeletePolicyRequest) ProtoMessage() {}
 
 func (x *DeletePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[66]
+	mi := &file_malachi_v1_admin_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5587,7 +5856,7 @@ func (x *DeletePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeletePolicyRequest.ProtoReflect.Descriptor instead.
 func (*DeletePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{66}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *DeletePolicyRequest) GetName() string {
@@ -5619,7 +5888,7 @@ type DeletePolicyResponse struct {
 
 func (x *DeletePolicyResponse) Reset() {
 	*x = DeletePolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[67]
+	mi := &file_malachi_v1_admin_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5631,7 +5900,7 @@ func (x *DeletePolicyResponse) String() string {
 func (*DeletePolicyResponse) ProtoMessage() {}
 
 func (x *DeletePolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[67]
+	mi := &file_malachi_v1_admin_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5644,7 +5913,7 @@ func (x *DeletePolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeletePolicyResponse.ProtoReflect.Descriptor instead.
 func (*DeletePolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{67}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{70}
 }
 
 // Previews a policy change for all affected topics, or the binding of one topic to the policy.
@@ -5675,7 +5944,7 @@ type PreviewPolicyRequest struct {
 
 func (x *PreviewPolicyRequest) Reset() {
 	*x = PreviewPolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[68]
+	mi := &file_malachi_v1_admin_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5687,7 +5956,7 @@ func (x *PreviewPolicyRequest) String() string {
 func (*PreviewPolicyRequest) ProtoMessage() {}
 
 func (x *PreviewPolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[68]
+	mi := &file_malachi_v1_admin_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5700,7 +5969,7 @@ func (x *PreviewPolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PreviewPolicyRequest.ProtoReflect.Descriptor instead.
 func (*PreviewPolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{68}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *PreviewPolicyRequest) GetName() string {
@@ -5775,14 +6044,21 @@ type PreviewPolicyResponse struct {
 	// The topics that would keep less, even if nothing is due for deletion yet.
 	Reductions *Reductions `protobuf:"bytes,3,opt,name=reductions,proto3" json:"reductions,omitempty"`
 	// The warnings that the policy, or the topic, would have after the change.
-	Warnings      []string `protobuf:"bytes,4,rep,name=warnings,proto3" json:"warnings,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Warnings []string `protobuf:"bytes,4,rep,name=warnings,proto3" json:"warnings,omitempty"`
+	// How the change can lose records.
+	Risks []*Risk `protobuf:"bytes,5,rep,name=risks,proto3" json:"risks,omitempty"`
+	// False from brokers before 0.7.0, which report no risks.
+	RisksAssessed bool `protobuf:"varint,6,opt,name=risks_assessed,json=risksAssessed,proto3" json:"risks_assessed,omitempty"`
+	// If the change turns compaction on: the settings to add to it, so that no inherited retention
+	// deletes the last record of a key.
+	SuggestedSettings *PolicySettings `protobuf:"bytes,7,opt,name=suggested_settings,json=suggestedSettings,proto3" json:"suggested_settings,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *PreviewPolicyResponse) Reset() {
 	*x = PreviewPolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[69]
+	mi := &file_malachi_v1_admin_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5794,7 +6070,7 @@ func (x *PreviewPolicyResponse) String() string {
 func (*PreviewPolicyResponse) ProtoMessage() {}
 
 func (x *PreviewPolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[69]
+	mi := &file_malachi_v1_admin_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5807,7 +6083,7 @@ func (x *PreviewPolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PreviewPolicyResponse.ProtoReflect.Descriptor instead.
 func (*PreviewPolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{69}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *PreviewPolicyResponse) GetTopics() []*PolicyEffect {
@@ -5838,6 +6114,27 @@ func (x *PreviewPolicyResponse) GetWarnings() []string {
 	return nil
 }
 
+func (x *PreviewPolicyResponse) GetRisks() []*Risk {
+	if x != nil {
+		return x.Risks
+	}
+	return nil
+}
+
+func (x *PreviewPolicyResponse) GetRisksAssessed() bool {
+	if x != nil {
+		return x.RisksAssessed
+	}
+	return false
+}
+
+func (x *PreviewPolicyResponse) GetSuggestedSettings() *PolicySettings {
+	if x != nil {
+		return x.SuggestedSettings
+	}
+	return nil
+}
+
 // The topics that keep less after a change. Versions before 0.5.0 leave it unset.
 type Reductions struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -5855,7 +6152,7 @@ type Reductions struct {
 
 func (x *Reductions) Reset() {
 	*x = Reductions{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[70]
+	mi := &file_malachi_v1_admin_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5867,7 +6164,7 @@ func (x *Reductions) String() string {
 func (*Reductions) ProtoMessage() {}
 
 func (x *Reductions) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[70]
+	mi := &file_malachi_v1_admin_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5880,7 +6177,7 @@ func (x *Reductions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Reductions.ProtoReflect.Descriptor instead.
 func (*Reductions) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{70}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *Reductions) GetCount() int32 {
@@ -5923,14 +6220,16 @@ type Reduction struct {
 	// What it keeps after the change, as text for people.
 	After string `protobuf:"bytes,4,opt,name=after,proto3" json:"after,omitempty"`
 	// When the change takes effect, if it is held. Changing the setting back before then loses nothing.
-	HoldEndTime   *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=hold_end_time,json=holdEndTime,proto3" json:"hold_end_time,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	HoldEndTime *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=hold_end_time,json=holdEndTime,proto3" json:"hold_end_time,omitempty"`
+	// The topic keeps its former retention until the change is confirmed, as in Topic.
+	HeldUntilConfirmed bool `protobuf:"varint,6,opt,name=held_until_confirmed,json=heldUntilConfirmed,proto3" json:"held_until_confirmed,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *Reduction) Reset() {
 	*x = Reduction{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[71]
+	mi := &file_malachi_v1_admin_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5942,7 +6241,7 @@ func (x *Reduction) String() string {
 func (*Reduction) ProtoMessage() {}
 
 func (x *Reduction) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[71]
+	mi := &file_malachi_v1_admin_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5955,7 +6254,7 @@ func (x *Reduction) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Reduction.ProtoReflect.Descriptor instead.
 func (*Reduction) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{71}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *Reduction) GetTopic() string {
@@ -5993,6 +6292,13 @@ func (x *Reduction) GetHoldEndTime() *timestamppb.Timestamp {
 	return nil
 }
 
+func (x *Reduction) GetHeldUntilConfirmed() bool {
+	if x != nil {
+		return x.HeldUntilConfirmed
+	}
+	return false
+}
+
 type PolicyEffect struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Topic name.
@@ -6011,7 +6317,7 @@ type PolicyEffect struct {
 
 func (x *PolicyEffect) Reset() {
 	*x = PolicyEffect{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[72]
+	mi := &file_malachi_v1_admin_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6023,7 +6329,7 @@ func (x *PolicyEffect) String() string {
 func (*PolicyEffect) ProtoMessage() {}
 
 func (x *PolicyEffect) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[72]
+	mi := &file_malachi_v1_admin_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6036,7 +6342,7 @@ func (x *PolicyEffect) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyEffect.ProtoReflect.Descriptor instead.
 func (*PolicyEffect) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{72}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *PolicyEffect) GetTopic() string {
@@ -6091,7 +6397,7 @@ type CompactionEstimate struct {
 
 func (x *CompactionEstimate) Reset() {
 	*x = CompactionEstimate{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[73]
+	mi := &file_malachi_v1_admin_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6103,7 +6409,7 @@ func (x *CompactionEstimate) String() string {
 func (*CompactionEstimate) ProtoMessage() {}
 
 func (x *CompactionEstimate) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[73]
+	mi := &file_malachi_v1_admin_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6116,7 +6422,7 @@ func (x *CompactionEstimate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompactionEstimate.ProtoReflect.Descriptor instead.
 func (*CompactionEstimate) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{73}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *CompactionEstimate) GetSampledRecords() uint64 {
@@ -6151,7 +6457,7 @@ type SegmentSum struct {
 
 func (x *SegmentSum) Reset() {
 	*x = SegmentSum{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[74]
+	mi := &file_malachi_v1_admin_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6163,7 +6469,7 @@ func (x *SegmentSum) String() string {
 func (*SegmentSum) ProtoMessage() {}
 
 func (x *SegmentSum) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[74]
+	mi := &file_malachi_v1_admin_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6176,7 +6482,7 @@ func (x *SegmentSum) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SegmentSum.ProtoReflect.Descriptor instead.
 func (*SegmentSum) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{74}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *SegmentSum) GetSegments() int64 {
@@ -6205,7 +6511,7 @@ type SetBrokerStateRequest struct {
 
 func (x *SetBrokerStateRequest) Reset() {
 	*x = SetBrokerStateRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[75]
+	mi := &file_malachi_v1_admin_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6217,7 +6523,7 @@ func (x *SetBrokerStateRequest) String() string {
 func (*SetBrokerStateRequest) ProtoMessage() {}
 
 func (x *SetBrokerStateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[75]
+	mi := &file_malachi_v1_admin_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6230,7 +6536,7 @@ func (x *SetBrokerStateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetBrokerStateRequest.ProtoReflect.Descriptor instead.
 func (*SetBrokerStateRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{75}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *SetBrokerStateRequest) GetBroker() string {
@@ -6256,7 +6562,7 @@ type SetBrokerStateResponse struct {
 
 func (x *SetBrokerStateResponse) Reset() {
 	*x = SetBrokerStateResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[76]
+	mi := &file_malachi_v1_admin_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6268,7 +6574,7 @@ func (x *SetBrokerStateResponse) String() string {
 func (*SetBrokerStateResponse) ProtoMessage() {}
 
 func (x *SetBrokerStateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[76]
+	mi := &file_malachi_v1_admin_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6281,7 +6587,7 @@ func (x *SetBrokerStateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetBrokerStateResponse.ProtoReflect.Descriptor instead.
 func (*SetBrokerStateResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{76}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *SetBrokerStateResponse) GetBroker() *Broker {
@@ -6301,7 +6607,7 @@ type ClearFailedRequest struct {
 
 func (x *ClearFailedRequest) Reset() {
 	*x = ClearFailedRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[77]
+	mi := &file_malachi_v1_admin_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6313,7 +6619,7 @@ func (x *ClearFailedRequest) String() string {
 func (*ClearFailedRequest) ProtoMessage() {}
 
 func (x *ClearFailedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[77]
+	mi := &file_malachi_v1_admin_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6326,7 +6632,7 @@ func (x *ClearFailedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClearFailedRequest.ProtoReflect.Descriptor instead.
 func (*ClearFailedRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{77}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *ClearFailedRequest) GetBroker() string {
@@ -6344,7 +6650,7 @@ type ClearFailedResponse struct {
 
 func (x *ClearFailedResponse) Reset() {
 	*x = ClearFailedResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[78]
+	mi := &file_malachi_v1_admin_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6356,7 +6662,7 @@ func (x *ClearFailedResponse) String() string {
 func (*ClearFailedResponse) ProtoMessage() {}
 
 func (x *ClearFailedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[78]
+	mi := &file_malachi_v1_admin_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6369,7 +6675,7 @@ func (x *ClearFailedResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClearFailedResponse.ProtoReflect.Descriptor instead.
 func (*ClearFailedResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{78}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{81}
 }
 
 type ResolveSegmentRequest struct {
@@ -6389,7 +6695,7 @@ type ResolveSegmentRequest struct {
 
 func (x *ResolveSegmentRequest) Reset() {
 	*x = ResolveSegmentRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[79]
+	mi := &file_malachi_v1_admin_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6401,7 +6707,7 @@ func (x *ResolveSegmentRequest) String() string {
 func (*ResolveSegmentRequest) ProtoMessage() {}
 
 func (x *ResolveSegmentRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[79]
+	mi := &file_malachi_v1_admin_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6414,7 +6720,7 @@ func (x *ResolveSegmentRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveSegmentRequest.ProtoReflect.Descriptor instead.
 func (*ResolveSegmentRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{79}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *ResolveSegmentRequest) GetTopic() string {
@@ -6461,7 +6767,7 @@ type ResolveSegmentResponse struct {
 
 func (x *ResolveSegmentResponse) Reset() {
 	*x = ResolveSegmentResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[80]
+	mi := &file_malachi_v1_admin_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6473,7 +6779,7 @@ func (x *ResolveSegmentResponse) String() string {
 func (*ResolveSegmentResponse) ProtoMessage() {}
 
 func (x *ResolveSegmentResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[80]
+	mi := &file_malachi_v1_admin_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6486,7 +6792,7 @@ func (x *ResolveSegmentResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveSegmentResponse.ProtoReflect.Descriptor instead.
 func (*ResolveSegmentResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{80}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *ResolveSegmentResponse) GetSegment() *Segment {
@@ -6536,7 +6842,7 @@ type SegmentCopy struct {
 
 func (x *SegmentCopy) Reset() {
 	*x = SegmentCopy{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[81]
+	mi := &file_malachi_v1_admin_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6548,7 +6854,7 @@ func (x *SegmentCopy) String() string {
 func (*SegmentCopy) ProtoMessage() {}
 
 func (x *SegmentCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[81]
+	mi := &file_malachi_v1_admin_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6561,7 +6867,7 @@ func (x *SegmentCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SegmentCopy.ProtoReflect.Descriptor instead.
 func (*SegmentCopy) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{81}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *SegmentCopy) GetBroker() string {
@@ -6609,7 +6915,7 @@ type RaiseLevelRequest struct {
 
 func (x *RaiseLevelRequest) Reset() {
 	*x = RaiseLevelRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[82]
+	mi := &file_malachi_v1_admin_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6621,7 +6927,7 @@ func (x *RaiseLevelRequest) String() string {
 func (*RaiseLevelRequest) ProtoMessage() {}
 
 func (x *RaiseLevelRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[82]
+	mi := &file_malachi_v1_admin_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6634,7 +6940,7 @@ func (x *RaiseLevelRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseLevelRequest.ProtoReflect.Descriptor instead.
 func (*RaiseLevelRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{82}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *RaiseLevelRequest) GetLevel() int32 {
@@ -6654,7 +6960,7 @@ type RaiseLevelResponse struct {
 
 func (x *RaiseLevelResponse) Reset() {
 	*x = RaiseLevelResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[83]
+	mi := &file_malachi_v1_admin_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6666,7 +6972,7 @@ func (x *RaiseLevelResponse) String() string {
 func (*RaiseLevelResponse) ProtoMessage() {}
 
 func (x *RaiseLevelResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[83]
+	mi := &file_malachi_v1_admin_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6679,7 +6985,7 @@ func (x *RaiseLevelResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseLevelResponse.ProtoReflect.Descriptor instead.
 func (*RaiseLevelResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{83}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *RaiseLevelResponse) GetLevel() int32 {
@@ -6694,7 +7000,7 @@ var File_malachi_v1_admin_proto protoreflect.FileDescriptor
 const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"\x16malachi/v1/admin.proto\x12\n" +
-	"malachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/access.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto\x1a\x1bmalachi/v1/storagemap.proto\x1a\x18malachi/v1/tiering.proto\x1a\x16malachi/v1/vnode.proto\"\xad\a\n" +
+	"malachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/access.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto\x1a\x1bmalachi/v1/storagemap.proto\x1a\x18malachi/v1/tiering.proto\x1a\x16malachi/v1/vnode.proto\"\xdf\a\n" +
 	"\x05Topic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\tR\x03uid\x12;\n" +
@@ -6711,7 +7017,8 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x10kafka_partitions\x18\v \x01(\x05R\x0fkafkaPartitions\x12>\n" +
 	"\toverrides\x18\f \x03(\v2 .malachi.v1.Topic.OverridesEntryR\toverrides\x12\x14\n" +
 	"\x05keeps\x18\x14 \x01(\tR\x05keeps\x12>\n" +
-	"\rhold_end_time\x18\x15 \x01(\v2\x1a.google.protobuf.TimestampR\vholdEndTime\x12\x1a\n" +
+	"\rhold_end_time\x18\x15 \x01(\v2\x1a.google.protobuf.TimestampR\vholdEndTime\x120\n" +
+	"\x14held_until_confirmed\x182 \x01(\bR\x12heldUntilConfirmed\x12\x1a\n" +
 	"\bwarnings\x18\x16 \x03(\tR\bwarnings\x12 \n" +
 	"\vpartitioner\x18\x17 \x01(\tR\vpartitioner\x12$\n" +
 	"\rrepartitioned\x18\x18 \x01(\bR\rrepartitioned\x127\n" +
@@ -6886,7 +7193,32 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"reductions\x18\x14 \x01(\v2\x16.malachi.v1.ReductionsR\n" +
 	"reductions\x12#\n" +
-	"\rorder_warning\x18\x15 \x01(\tR\forderWarning\"\xaa\x01\n" +
+	"\rorder_warning\x18\x15 \x01(\tR\forderWarning\"\x87\x01\n" +
+	"\x13PreviewTopicRequest\x126\n" +
+	"\x06update\x18\x01 \x01(\v2\x1e.malachi.v1.UpdateTopicRequestR\x06update\x128\n" +
+	"\x06assume\x18\x02 \x03(\v2 .malachi.v1.PreviewPolicyRequestR\x06assume\"\x92\x01\n" +
+	"\x14PreviewTopicResponse\x12&\n" +
+	"\x05risks\x18\x01 \x03(\v2\x10.malachi.v1.RiskR\x05risks\x126\n" +
+	"\n" +
+	"reductions\x18\x02 \x01(\v2\x16.malachi.v1.ReductionsR\n" +
+	"reductions\x12\x1a\n" +
+	"\bwarnings\x18\x03 \x03(\tR\bwarnings\"\xb6\x02\n" +
+	"\x04Risk\x12)\n" +
+	"\x04kind\x18\x01 \x01(\x0e2\x15.malachi.v1.Risk.KindR\x04kind\x12\x12\n" +
+	"\x04text\x18\x02 \x01(\tR\x04text\x12#\n" +
+	"\rneeds_consent\x18\x03 \x01(\bR\fneedsConsent\"\xc9\x01\n" +
+	"\x04Kind\x12\x14\n" +
+	"\x10KIND_UNSPECIFIED\x10\x00\x12\x0e\n" +
+	"\n" +
+	"KEEPS_LESS\x10\x01\x12\x11\n" +
+	"\rKEEPS_NOTHING\x10\x02\x12\x15\n" +
+	"\x11STARTS_COMPACTION\x10\x03\x12\x18\n" +
+	"\x14EXPIRES_LAST_RECORDS\x10\x04\x12\x0e\n" +
+	"\n" +
+	"MOVES_KEYS\x10\x05\x12\x18\n" +
+	"\x14MOVES_COMPACTED_KEYS\x10\x06\x12\x17\n" +
+	"\x13INVALIDATES_OFFSETS\x10\a\x12\x14\n" +
+	"\x10DEPENDS_ON_ORDER\x10\b\"\xaa\x01\n" +
 	"\x12DeleteTopicRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12.\n" +
 	"\x13expect_meta_version\x18\x02 \x01(\x04R\x11expectMetaVersion\x12\x10\n" +
@@ -7230,14 +7562,17 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x06create\x18\x06 \x01(\bR\x06create\x12)\n" +
 	"\x10confirm_deletion\x18\a \x01(\bR\x0fconfirmDeletion\x12'\n" +
 	"\x0fonly_reductions\x18\b \x01(\bR\x0eonlyReductions\x128\n" +
-	"\x06assume\x18\t \x03(\v2 .malachi.v1.PreviewPolicyRequestR\x06assume\"\xc5\x01\n" +
+	"\x06assume\x18\t \x03(\v2 .malachi.v1.PreviewPolicyRequestR\x06assume\"\xdf\x02\n" +
 	"\x15PreviewPolicyResponse\x120\n" +
 	"\x06topics\x18\x01 \x03(\v2\x18.malachi.v1.PolicyEffectR\x06topics\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x126\n" +
 	"\n" +
 	"reductions\x18\x03 \x01(\v2\x16.malachi.v1.ReductionsR\n" +
 	"reductions\x12\x1a\n" +
-	"\bwarnings\x18\x04 \x03(\tR\bwarnings\"\x90\x01\n" +
+	"\bwarnings\x18\x04 \x03(\tR\bwarnings\x12&\n" +
+	"\x05risks\x18\x05 \x03(\v2\x10.malachi.v1.RiskR\x05risks\x12%\n" +
+	"\x0erisks_assessed\x18\x06 \x01(\bR\rrisksAssessed\x12I\n" +
+	"\x12suggested_settings\x18\a \x01(\v2\x1a.malachi.v1.PolicySettingsR\x11suggestedSettings\"\x90\x01\n" +
 	"\n" +
 	"Reductions\x12\x14\n" +
 	"\x05count\x18\x01 \x01(\x05R\x05count\x12\x1d\n" +
@@ -7246,13 +7581,14 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x06topics\x18\x03 \x03(\v2\x15.malachi.v1.ReductionR\x06topics\x12\x1e\n" +
 	"\n" +
 	"incomplete\x18\x04 \x01(\bR\n" +
-	"incomplete\"\xc0\x01\n" +
+	"incomplete\"\xf2\x01\n" +
 	"\tReduction\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12/\n" +
 	"\x13deletion_protection\x18\x02 \x01(\bR\x12deletionProtection\x12\x16\n" +
 	"\x06before\x18\x03 \x01(\tR\x06before\x12\x14\n" +
 	"\x05after\x18\x04 \x01(\tR\x05after\x12>\n" +
-	"\rhold_end_time\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\vholdEndTime\"\xfc\x01\n" +
+	"\rhold_end_time\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\vholdEndTime\x120\n" +
+	"\x14held_until_confirmed\x18\x06 \x01(\bR\x12heldUntilConfirmed\"\xfc\x01\n" +
 	"\fPolicyEffect\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x120\n" +
 	"\adeleted\x18\x02 \x01(\v2\x16.malachi.v1.SegmentSumR\adeleted\x122\n" +
@@ -7300,7 +7636,7 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x11RaiseLevelRequest\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\x05R\x05level\"*\n" +
 	"\x12RaiseLevelResponse\x12\x14\n" +
-	"\x05level\x18\x01 \x01(\x05R\x05level2\x99\x1c\n" +
+	"\x05level\x18\x01 \x01(\x05R\x05level2\xf1\x1c\n" +
 	"\fAdminService\x12N\n" +
 	"\vCreateTopic\x12\x1e.malachi.v1.CreateTopicRequest\x1a\x1f.malachi.v1.CreateTopicResponse\x12P\n" +
 	"\n" +
@@ -7309,7 +7645,8 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\rGetTopicStats\x12 .malachi.v1.GetTopicStatsRequest\x1a!.malachi.v1.GetTopicStatsResponse\"\x03\x90\x02\x01\x12_\n" +
 	"\x0fGetClusterStats\x12\".malachi.v1.GetClusterStatsRequest\x1a#.malachi.v1.GetClusterStatsResponse\"\x03\x90\x02\x01\x12Y\n" +
 	"\rGetStorageMap\x12 .malachi.v1.GetStorageMapRequest\x1a!.malachi.v1.GetStorageMapResponse\"\x03\x90\x02\x01\x12N\n" +
-	"\vUpdateTopic\x12\x1e.malachi.v1.UpdateTopicRequest\x1a\x1f.malachi.v1.UpdateTopicResponse\x12N\n" +
+	"\vUpdateTopic\x12\x1e.malachi.v1.UpdateTopicRequest\x1a\x1f.malachi.v1.UpdateTopicResponse\x12V\n" +
+	"\fPreviewTopic\x12\x1f.malachi.v1.PreviewTopicRequest\x1a .malachi.v1.PreviewTopicResponse\"\x03\x90\x02\x01\x12N\n" +
 	"\vDeleteTopic\x12\x1e.malachi.v1.DeleteTopicRequest\x1a\x1f.malachi.v1.DeleteTopicResponse\x12e\n" +
 	"\x11ListDeletedTopics\x12$.malachi.v1.ListDeletedTopicsRequest\x1a%.malachi.v1.ListDeletedTopicsResponse\"\x03\x90\x02\x01\x12T\n" +
 	"\rUndeleteTopic\x12 .malachi.v1.UndeleteTopicRequest\x1a!.malachi.v1.UndeleteTopicResponse\x12H\n" +
@@ -7365,345 +7702,358 @@ func file_malachi_v1_admin_proto_rawDescGZIP() []byte {
 	return file_malachi_v1_admin_proto_rawDescData
 }
 
-var file_malachi_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_malachi_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 94)
+var file_malachi_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
+var file_malachi_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 97)
 var file_malachi_v1_admin_proto_goTypes = []any{
 	(Range_State)(0),                  // 0: malachi.v1.Range.State
-	(Segment_State)(0),                // 1: malachi.v1.Segment.State
-	(ClusterHealth_State)(0),          // 2: malachi.v1.ClusterHealth.State
-	(ClusterHealth_Writes)(0),         // 3: malachi.v1.ClusterHealth.Writes
-	(*Topic)(nil),                     // 4: malachi.v1.Topic
-	(*CreateTopicRequest)(nil),        // 5: malachi.v1.CreateTopicRequest
-	(*CreateTopicResponse)(nil),       // 6: malachi.v1.CreateTopicResponse
-	(*ListTopicsRequest)(nil),         // 7: malachi.v1.ListTopicsRequest
-	(*ListTopicsResponse)(nil),        // 8: malachi.v1.ListTopicsResponse
-	(*DescribeTopicRequest)(nil),      // 9: malachi.v1.DescribeTopicRequest
-	(*DescribeTopicResponse)(nil),     // 10: malachi.v1.DescribeTopicResponse
-	(*KafkaTopic)(nil),                // 11: malachi.v1.KafkaTopic
-	(*KafkaPartition)(nil),            // 12: malachi.v1.KafkaPartition
-	(*KafkaSetting)(nil),              // 13: malachi.v1.KafkaSetting
-	(*GetTopicStatsRequest)(nil),      // 14: malachi.v1.GetTopicStatsRequest
-	(*GetTopicStatsResponse)(nil),     // 15: malachi.v1.GetTopicStatsResponse
-	(*TopicStats)(nil),                // 16: malachi.v1.TopicStats
-	(*GetClusterStatsRequest)(nil),    // 17: malachi.v1.GetClusterStatsRequest
-	(*GetClusterStatsResponse)(nil),   // 18: malachi.v1.GetClusterStatsResponse
-	(*Throughput)(nil),                // 19: malachi.v1.Throughput
-	(*Range)(nil),                     // 20: malachi.v1.Range
-	(*SplitRangeRequest)(nil),         // 21: malachi.v1.SplitRangeRequest
-	(*SplitRangeResponse)(nil),        // 22: malachi.v1.SplitRangeResponse
-	(*MergeRangesRequest)(nil),        // 23: malachi.v1.MergeRangesRequest
-	(*MergeRangesResponse)(nil),       // 24: malachi.v1.MergeRangesResponse
-	(*UpdateTopicRequest)(nil),        // 25: malachi.v1.UpdateTopicRequest
-	(*LabelSet)(nil),                  // 26: malachi.v1.LabelSet
-	(*UpdateTopicResponse)(nil),       // 27: malachi.v1.UpdateTopicResponse
-	(*DeleteTopicRequest)(nil),        // 28: malachi.v1.DeleteTopicRequest
-	(*DeleteTopicResponse)(nil),       // 29: malachi.v1.DeleteTopicResponse
-	(*ListDeletedTopicsRequest)(nil),  // 30: malachi.v1.ListDeletedTopicsRequest
-	(*ListDeletedTopicsResponse)(nil), // 31: malachi.v1.ListDeletedTopicsResponse
-	(*DeletedTopic)(nil),              // 32: malachi.v1.DeletedTopic
-	(*UndeleteTopicRequest)(nil),      // 33: malachi.v1.UndeleteTopicRequest
-	(*UndeleteTopicResponse)(nil),     // 34: malachi.v1.UndeleteTopicResponse
-	(*RollTopicRequest)(nil),          // 35: malachi.v1.RollTopicRequest
-	(*RollTopicResponse)(nil),         // 36: malachi.v1.RollTopicResponse
-	(*TrimTopicRequest)(nil),          // 37: malachi.v1.TrimTopicRequest
-	(*TrimTopicResponse)(nil),         // 38: malachi.v1.TrimTopicResponse
-	(*ListSegmentsRequest)(nil),       // 39: malachi.v1.ListSegmentsRequest
-	(*ListSegmentsResponse)(nil),      // 40: malachi.v1.ListSegmentsResponse
-	(*Segment)(nil),                   // 41: malachi.v1.Segment
-	(*GetClusterStatusRequest)(nil),   // 42: malachi.v1.GetClusterStatusRequest
-	(*GetClusterStatusResponse)(nil),  // 43: malachi.v1.GetClusterStatusResponse
-	(*ClusterHealth)(nil),             // 44: malachi.v1.ClusterHealth
-	(*RefusedCalls)(nil),              // 45: malachi.v1.RefusedCalls
-	(*GroupBacklog)(nil),              // 46: malachi.v1.GroupBacklog
-	(*HealthCause)(nil),               // 47: malachi.v1.HealthCause
-	(*Redundancy)(nil),                // 48: malachi.v1.Redundancy
-	(*FailureImpact)(nil),             // 49: malachi.v1.FailureImpact
-	(*RedundancyCounts)(nil),          // 50: malachi.v1.RedundancyCounts
-	(*Copies)(nil),                    // 51: malachi.v1.Copies
-	(*Broker)(nil),                    // 52: malachi.v1.Broker
-	(*MetadataGroup)(nil),             // 53: malachi.v1.MetadataGroup
-	(*BlockedRange)(nil),              // 54: malachi.v1.BlockedRange
-	(*ListBlockedRangesRequest)(nil),  // 55: malachi.v1.ListBlockedRangesRequest
-	(*ListBlockedRangesResponse)(nil), // 56: malachi.v1.ListBlockedRangesResponse
-	(*PolicySettings)(nil),            // 57: malachi.v1.PolicySettings
-	(*MaxAge)(nil),                    // 58: malachi.v1.MaxAge
-	(*MaxBytes)(nil),                  // 59: malachi.v1.MaxBytes
-	(*MaxCount)(nil),                  // 60: malachi.v1.MaxCount
-	(*Policy)(nil),                    // 61: malachi.v1.Policy
-	(*ListPoliciesRequest)(nil),       // 62: malachi.v1.ListPoliciesRequest
-	(*ListPoliciesResponse)(nil),      // 63: malachi.v1.ListPoliciesResponse
-	(*CreatePolicyRequest)(nil),       // 64: malachi.v1.CreatePolicyRequest
-	(*CreatePolicyResponse)(nil),      // 65: malachi.v1.CreatePolicyResponse
-	(*DescribePolicyRequest)(nil),     // 66: malachi.v1.DescribePolicyRequest
-	(*DescribePolicyResponse)(nil),    // 67: malachi.v1.DescribePolicyResponse
-	(*UpdatePolicyRequest)(nil),       // 68: malachi.v1.UpdatePolicyRequest
-	(*UpdatePolicyResponse)(nil),      // 69: malachi.v1.UpdatePolicyResponse
-	(*DeletePolicyRequest)(nil),       // 70: malachi.v1.DeletePolicyRequest
-	(*DeletePolicyResponse)(nil),      // 71: malachi.v1.DeletePolicyResponse
-	(*PreviewPolicyRequest)(nil),      // 72: malachi.v1.PreviewPolicyRequest
-	(*PreviewPolicyResponse)(nil),     // 73: malachi.v1.PreviewPolicyResponse
-	(*Reductions)(nil),                // 74: malachi.v1.Reductions
-	(*Reduction)(nil),                 // 75: malachi.v1.Reduction
-	(*PolicyEffect)(nil),              // 76: malachi.v1.PolicyEffect
-	(*CompactionEstimate)(nil),        // 77: malachi.v1.CompactionEstimate
-	(*SegmentSum)(nil),                // 78: malachi.v1.SegmentSum
-	(*SetBrokerStateRequest)(nil),     // 79: malachi.v1.SetBrokerStateRequest
-	(*SetBrokerStateResponse)(nil),    // 80: malachi.v1.SetBrokerStateResponse
-	(*ClearFailedRequest)(nil),        // 81: malachi.v1.ClearFailedRequest
-	(*ClearFailedResponse)(nil),       // 82: malachi.v1.ClearFailedResponse
-	(*ResolveSegmentRequest)(nil),     // 83: malachi.v1.ResolveSegmentRequest
-	(*ResolveSegmentResponse)(nil),    // 84: malachi.v1.ResolveSegmentResponse
-	(*SegmentCopy)(nil),               // 85: malachi.v1.SegmentCopy
-	(*RaiseLevelRequest)(nil),         // 86: malachi.v1.RaiseLevelRequest
-	(*RaiseLevelResponse)(nil),        // 87: malachi.v1.RaiseLevelResponse
-	nil,                               // 88: malachi.v1.Topic.LabelsEntry
-	nil,                               // 89: malachi.v1.Topic.OverridesEntry
-	nil,                               // 90: malachi.v1.CreateTopicRequest.LabelsEntry
-	nil,                               // 91: malachi.v1.CreateTopicRequest.OverridesEntry
-	nil,                               // 92: malachi.v1.UpdateTopicRequest.OverridesEntry
-	nil,                               // 93: malachi.v1.LabelSet.LabelsEntry
-	nil,                               // 94: malachi.v1.TrimTopicRequest.BeforeKafkaOffsetsEntry
-	nil,                               // 95: malachi.v1.Broker.AddressesEntry
-	nil,                               // 96: malachi.v1.Broker.AttributesEntry
-	nil,                               // 97: malachi.v1.Policy.OriginsEntry
-	(*timestamppb.Timestamp)(nil),     // 98: google.protobuf.Timestamp
-	(*TopicMirror)(nil),               // 99: malachi.v1.TopicMirror
-	(*PageRequest)(nil),               // 100: malachi.v1.PageRequest
-	(*KeySlice)(nil),                  // 101: malachi.v1.KeySlice
-	(*durationpb.Duration)(nil),       // 102: google.protobuf.Duration
-	(*RestorableTopic)(nil),           // 103: malachi.v1.RestorableTopic
-	(*StoredObject)(nil),              // 104: malachi.v1.StoredObject
-	(AccessMode)(0),                   // 105: malachi.v1.AccessMode
-	(*GetStorageMapRequest)(nil),      // 106: malachi.v1.GetStorageMapRequest
-	(*ListVnodesRequest)(nil),         // 107: malachi.v1.ListVnodesRequest
-	(*SplitVnodeRequest)(nil),         // 108: malachi.v1.SplitVnodeRequest
-	(*AddVnodeRequest)(nil),           // 109: malachi.v1.AddVnodeRequest
-	(*CancelVnodeSplitRequest)(nil),   // 110: malachi.v1.CancelVnodeSplitRequest
-	(*GetTieringStatusRequest)(nil),   // 111: malachi.v1.GetTieringStatusRequest
-	(*SetTieringPausedRequest)(nil),   // 112: malachi.v1.SetTieringPausedRequest
-	(*ReclaimBucketRequest)(nil),      // 113: malachi.v1.ReclaimBucketRequest
-	(*MoveBucketRequest)(nil),         // 114: malachi.v1.MoveBucketRequest
-	(*FlushTopicRequest)(nil),         // 115: malachi.v1.FlushTopicRequest
-	(*FlushMetadataRequest)(nil),      // 116: malachi.v1.FlushMetadataRequest
-	(*SweepBucketsRequest)(nil),       // 117: malachi.v1.SweepBucketsRequest
-	(*PlanRestoreRequest)(nil),        // 118: malachi.v1.PlanRestoreRequest
-	(*RestorePoliciesRequest)(nil),    // 119: malachi.v1.RestorePoliciesRequest
-	(*RestoreTopicRequest)(nil),       // 120: malachi.v1.RestoreTopicRequest
-	(*AdoptTopicRequest)(nil),         // 121: malachi.v1.AdoptTopicRequest
-	(*GetStorageMapResponse)(nil),     // 122: malachi.v1.GetStorageMapResponse
-	(*ListVnodesResponse)(nil),        // 123: malachi.v1.ListVnodesResponse
-	(*SplitVnodeResponse)(nil),        // 124: malachi.v1.SplitVnodeResponse
-	(*AddVnodeResponse)(nil),          // 125: malachi.v1.AddVnodeResponse
-	(*CancelVnodeSplitResponse)(nil),  // 126: malachi.v1.CancelVnodeSplitResponse
-	(*GetTieringStatusResponse)(nil),  // 127: malachi.v1.GetTieringStatusResponse
-	(*SetTieringPausedResponse)(nil),  // 128: malachi.v1.SetTieringPausedResponse
-	(*ReclaimBucketResponse)(nil),     // 129: malachi.v1.ReclaimBucketResponse
-	(*MoveBucketResponse)(nil),        // 130: malachi.v1.MoveBucketResponse
-	(*FlushTopicResponse)(nil),        // 131: malachi.v1.FlushTopicResponse
-	(*FlushMetadataResponse)(nil),     // 132: malachi.v1.FlushMetadataResponse
-	(*SweepBucketsResponse)(nil),      // 133: malachi.v1.SweepBucketsResponse
-	(*PlanRestoreResponse)(nil),       // 134: malachi.v1.PlanRestoreResponse
-	(*RestorePoliciesResponse)(nil),   // 135: malachi.v1.RestorePoliciesResponse
-	(*RestoreTopicResponse)(nil),      // 136: malachi.v1.RestoreTopicResponse
-	(*AdoptTopicResponse)(nil),        // 137: malachi.v1.AdoptTopicResponse
+	(Risk_Kind)(0),                    // 1: malachi.v1.Risk.Kind
+	(Segment_State)(0),                // 2: malachi.v1.Segment.State
+	(ClusterHealth_State)(0),          // 3: malachi.v1.ClusterHealth.State
+	(ClusterHealth_Writes)(0),         // 4: malachi.v1.ClusterHealth.Writes
+	(*Topic)(nil),                     // 5: malachi.v1.Topic
+	(*CreateTopicRequest)(nil),        // 6: malachi.v1.CreateTopicRequest
+	(*CreateTopicResponse)(nil),       // 7: malachi.v1.CreateTopicResponse
+	(*ListTopicsRequest)(nil),         // 8: malachi.v1.ListTopicsRequest
+	(*ListTopicsResponse)(nil),        // 9: malachi.v1.ListTopicsResponse
+	(*DescribeTopicRequest)(nil),      // 10: malachi.v1.DescribeTopicRequest
+	(*DescribeTopicResponse)(nil),     // 11: malachi.v1.DescribeTopicResponse
+	(*KafkaTopic)(nil),                // 12: malachi.v1.KafkaTopic
+	(*KafkaPartition)(nil),            // 13: malachi.v1.KafkaPartition
+	(*KafkaSetting)(nil),              // 14: malachi.v1.KafkaSetting
+	(*GetTopicStatsRequest)(nil),      // 15: malachi.v1.GetTopicStatsRequest
+	(*GetTopicStatsResponse)(nil),     // 16: malachi.v1.GetTopicStatsResponse
+	(*TopicStats)(nil),                // 17: malachi.v1.TopicStats
+	(*GetClusterStatsRequest)(nil),    // 18: malachi.v1.GetClusterStatsRequest
+	(*GetClusterStatsResponse)(nil),   // 19: malachi.v1.GetClusterStatsResponse
+	(*Throughput)(nil),                // 20: malachi.v1.Throughput
+	(*Range)(nil),                     // 21: malachi.v1.Range
+	(*SplitRangeRequest)(nil),         // 22: malachi.v1.SplitRangeRequest
+	(*SplitRangeResponse)(nil),        // 23: malachi.v1.SplitRangeResponse
+	(*MergeRangesRequest)(nil),        // 24: malachi.v1.MergeRangesRequest
+	(*MergeRangesResponse)(nil),       // 25: malachi.v1.MergeRangesResponse
+	(*UpdateTopicRequest)(nil),        // 26: malachi.v1.UpdateTopicRequest
+	(*LabelSet)(nil),                  // 27: malachi.v1.LabelSet
+	(*UpdateTopicResponse)(nil),       // 28: malachi.v1.UpdateTopicResponse
+	(*PreviewTopicRequest)(nil),       // 29: malachi.v1.PreviewTopicRequest
+	(*PreviewTopicResponse)(nil),      // 30: malachi.v1.PreviewTopicResponse
+	(*Risk)(nil),                      // 31: malachi.v1.Risk
+	(*DeleteTopicRequest)(nil),        // 32: malachi.v1.DeleteTopicRequest
+	(*DeleteTopicResponse)(nil),       // 33: malachi.v1.DeleteTopicResponse
+	(*ListDeletedTopicsRequest)(nil),  // 34: malachi.v1.ListDeletedTopicsRequest
+	(*ListDeletedTopicsResponse)(nil), // 35: malachi.v1.ListDeletedTopicsResponse
+	(*DeletedTopic)(nil),              // 36: malachi.v1.DeletedTopic
+	(*UndeleteTopicRequest)(nil),      // 37: malachi.v1.UndeleteTopicRequest
+	(*UndeleteTopicResponse)(nil),     // 38: malachi.v1.UndeleteTopicResponse
+	(*RollTopicRequest)(nil),          // 39: malachi.v1.RollTopicRequest
+	(*RollTopicResponse)(nil),         // 40: malachi.v1.RollTopicResponse
+	(*TrimTopicRequest)(nil),          // 41: malachi.v1.TrimTopicRequest
+	(*TrimTopicResponse)(nil),         // 42: malachi.v1.TrimTopicResponse
+	(*ListSegmentsRequest)(nil),       // 43: malachi.v1.ListSegmentsRequest
+	(*ListSegmentsResponse)(nil),      // 44: malachi.v1.ListSegmentsResponse
+	(*Segment)(nil),                   // 45: malachi.v1.Segment
+	(*GetClusterStatusRequest)(nil),   // 46: malachi.v1.GetClusterStatusRequest
+	(*GetClusterStatusResponse)(nil),  // 47: malachi.v1.GetClusterStatusResponse
+	(*ClusterHealth)(nil),             // 48: malachi.v1.ClusterHealth
+	(*RefusedCalls)(nil),              // 49: malachi.v1.RefusedCalls
+	(*GroupBacklog)(nil),              // 50: malachi.v1.GroupBacklog
+	(*HealthCause)(nil),               // 51: malachi.v1.HealthCause
+	(*Redundancy)(nil),                // 52: malachi.v1.Redundancy
+	(*FailureImpact)(nil),             // 53: malachi.v1.FailureImpact
+	(*RedundancyCounts)(nil),          // 54: malachi.v1.RedundancyCounts
+	(*Copies)(nil),                    // 55: malachi.v1.Copies
+	(*Broker)(nil),                    // 56: malachi.v1.Broker
+	(*MetadataGroup)(nil),             // 57: malachi.v1.MetadataGroup
+	(*BlockedRange)(nil),              // 58: malachi.v1.BlockedRange
+	(*ListBlockedRangesRequest)(nil),  // 59: malachi.v1.ListBlockedRangesRequest
+	(*ListBlockedRangesResponse)(nil), // 60: malachi.v1.ListBlockedRangesResponse
+	(*PolicySettings)(nil),            // 61: malachi.v1.PolicySettings
+	(*MaxAge)(nil),                    // 62: malachi.v1.MaxAge
+	(*MaxBytes)(nil),                  // 63: malachi.v1.MaxBytes
+	(*MaxCount)(nil),                  // 64: malachi.v1.MaxCount
+	(*Policy)(nil),                    // 65: malachi.v1.Policy
+	(*ListPoliciesRequest)(nil),       // 66: malachi.v1.ListPoliciesRequest
+	(*ListPoliciesResponse)(nil),      // 67: malachi.v1.ListPoliciesResponse
+	(*CreatePolicyRequest)(nil),       // 68: malachi.v1.CreatePolicyRequest
+	(*CreatePolicyResponse)(nil),      // 69: malachi.v1.CreatePolicyResponse
+	(*DescribePolicyRequest)(nil),     // 70: malachi.v1.DescribePolicyRequest
+	(*DescribePolicyResponse)(nil),    // 71: malachi.v1.DescribePolicyResponse
+	(*UpdatePolicyRequest)(nil),       // 72: malachi.v1.UpdatePolicyRequest
+	(*UpdatePolicyResponse)(nil),      // 73: malachi.v1.UpdatePolicyResponse
+	(*DeletePolicyRequest)(nil),       // 74: malachi.v1.DeletePolicyRequest
+	(*DeletePolicyResponse)(nil),      // 75: malachi.v1.DeletePolicyResponse
+	(*PreviewPolicyRequest)(nil),      // 76: malachi.v1.PreviewPolicyRequest
+	(*PreviewPolicyResponse)(nil),     // 77: malachi.v1.PreviewPolicyResponse
+	(*Reductions)(nil),                // 78: malachi.v1.Reductions
+	(*Reduction)(nil),                 // 79: malachi.v1.Reduction
+	(*PolicyEffect)(nil),              // 80: malachi.v1.PolicyEffect
+	(*CompactionEstimate)(nil),        // 81: malachi.v1.CompactionEstimate
+	(*SegmentSum)(nil),                // 82: malachi.v1.SegmentSum
+	(*SetBrokerStateRequest)(nil),     // 83: malachi.v1.SetBrokerStateRequest
+	(*SetBrokerStateResponse)(nil),    // 84: malachi.v1.SetBrokerStateResponse
+	(*ClearFailedRequest)(nil),        // 85: malachi.v1.ClearFailedRequest
+	(*ClearFailedResponse)(nil),       // 86: malachi.v1.ClearFailedResponse
+	(*ResolveSegmentRequest)(nil),     // 87: malachi.v1.ResolveSegmentRequest
+	(*ResolveSegmentResponse)(nil),    // 88: malachi.v1.ResolveSegmentResponse
+	(*SegmentCopy)(nil),               // 89: malachi.v1.SegmentCopy
+	(*RaiseLevelRequest)(nil),         // 90: malachi.v1.RaiseLevelRequest
+	(*RaiseLevelResponse)(nil),        // 91: malachi.v1.RaiseLevelResponse
+	nil,                               // 92: malachi.v1.Topic.LabelsEntry
+	nil,                               // 93: malachi.v1.Topic.OverridesEntry
+	nil,                               // 94: malachi.v1.CreateTopicRequest.LabelsEntry
+	nil,                               // 95: malachi.v1.CreateTopicRequest.OverridesEntry
+	nil,                               // 96: malachi.v1.UpdateTopicRequest.OverridesEntry
+	nil,                               // 97: malachi.v1.LabelSet.LabelsEntry
+	nil,                               // 98: malachi.v1.TrimTopicRequest.BeforeKafkaOffsetsEntry
+	nil,                               // 99: malachi.v1.Broker.AddressesEntry
+	nil,                               // 100: malachi.v1.Broker.AttributesEntry
+	nil,                               // 101: malachi.v1.Policy.OriginsEntry
+	(*timestamppb.Timestamp)(nil),     // 102: google.protobuf.Timestamp
+	(*TopicMirror)(nil),               // 103: malachi.v1.TopicMirror
+	(*PageRequest)(nil),               // 104: malachi.v1.PageRequest
+	(*KeySlice)(nil),                  // 105: malachi.v1.KeySlice
+	(*durationpb.Duration)(nil),       // 106: google.protobuf.Duration
+	(*RestorableTopic)(nil),           // 107: malachi.v1.RestorableTopic
+	(*StoredObject)(nil),              // 108: malachi.v1.StoredObject
+	(AccessMode)(0),                   // 109: malachi.v1.AccessMode
+	(*GetStorageMapRequest)(nil),      // 110: malachi.v1.GetStorageMapRequest
+	(*ListVnodesRequest)(nil),         // 111: malachi.v1.ListVnodesRequest
+	(*SplitVnodeRequest)(nil),         // 112: malachi.v1.SplitVnodeRequest
+	(*AddVnodeRequest)(nil),           // 113: malachi.v1.AddVnodeRequest
+	(*CancelVnodeSplitRequest)(nil),   // 114: malachi.v1.CancelVnodeSplitRequest
+	(*GetTieringStatusRequest)(nil),   // 115: malachi.v1.GetTieringStatusRequest
+	(*SetTieringPausedRequest)(nil),   // 116: malachi.v1.SetTieringPausedRequest
+	(*ReclaimBucketRequest)(nil),      // 117: malachi.v1.ReclaimBucketRequest
+	(*MoveBucketRequest)(nil),         // 118: malachi.v1.MoveBucketRequest
+	(*FlushTopicRequest)(nil),         // 119: malachi.v1.FlushTopicRequest
+	(*FlushMetadataRequest)(nil),      // 120: malachi.v1.FlushMetadataRequest
+	(*SweepBucketsRequest)(nil),       // 121: malachi.v1.SweepBucketsRequest
+	(*PlanRestoreRequest)(nil),        // 122: malachi.v1.PlanRestoreRequest
+	(*RestorePoliciesRequest)(nil),    // 123: malachi.v1.RestorePoliciesRequest
+	(*RestoreTopicRequest)(nil),       // 124: malachi.v1.RestoreTopicRequest
+	(*AdoptTopicRequest)(nil),         // 125: malachi.v1.AdoptTopicRequest
+	(*GetStorageMapResponse)(nil),     // 126: malachi.v1.GetStorageMapResponse
+	(*ListVnodesResponse)(nil),        // 127: malachi.v1.ListVnodesResponse
+	(*SplitVnodeResponse)(nil),        // 128: malachi.v1.SplitVnodeResponse
+	(*AddVnodeResponse)(nil),          // 129: malachi.v1.AddVnodeResponse
+	(*CancelVnodeSplitResponse)(nil),  // 130: malachi.v1.CancelVnodeSplitResponse
+	(*GetTieringStatusResponse)(nil),  // 131: malachi.v1.GetTieringStatusResponse
+	(*SetTieringPausedResponse)(nil),  // 132: malachi.v1.SetTieringPausedResponse
+	(*ReclaimBucketResponse)(nil),     // 133: malachi.v1.ReclaimBucketResponse
+	(*MoveBucketResponse)(nil),        // 134: malachi.v1.MoveBucketResponse
+	(*FlushTopicResponse)(nil),        // 135: malachi.v1.FlushTopicResponse
+	(*FlushMetadataResponse)(nil),     // 136: malachi.v1.FlushMetadataResponse
+	(*SweepBucketsResponse)(nil),      // 137: malachi.v1.SweepBucketsResponse
+	(*PlanRestoreResponse)(nil),       // 138: malachi.v1.PlanRestoreResponse
+	(*RestorePoliciesResponse)(nil),   // 139: malachi.v1.RestorePoliciesResponse
+	(*RestoreTopicResponse)(nil),      // 140: malachi.v1.RestoreTopicResponse
+	(*AdoptTopicResponse)(nil),        // 141: malachi.v1.AdoptTopicResponse
 }
 var file_malachi_v1_admin_proto_depIdxs = []int32{
-	98,  // 0: malachi.v1.Topic.create_time:type_name -> google.protobuf.Timestamp
-	88,  // 1: malachi.v1.Topic.labels:type_name -> malachi.v1.Topic.LabelsEntry
-	16,  // 2: malachi.v1.Topic.stats:type_name -> malachi.v1.TopicStats
-	89,  // 3: malachi.v1.Topic.overrides:type_name -> malachi.v1.Topic.OverridesEntry
-	98,  // 4: malachi.v1.Topic.hold_end_time:type_name -> google.protobuf.Timestamp
-	99,  // 5: malachi.v1.Topic.mirror:type_name -> malachi.v1.TopicMirror
-	90,  // 6: malachi.v1.CreateTopicRequest.labels:type_name -> malachi.v1.CreateTopicRequest.LabelsEntry
-	91,  // 7: malachi.v1.CreateTopicRequest.overrides:type_name -> malachi.v1.CreateTopicRequest.OverridesEntry
-	4,   // 8: malachi.v1.CreateTopicResponse.topic:type_name -> malachi.v1.Topic
-	100, // 9: malachi.v1.ListTopicsRequest.page:type_name -> malachi.v1.PageRequest
-	4,   // 10: malachi.v1.ListTopicsResponse.topics:type_name -> malachi.v1.Topic
-	100, // 11: malachi.v1.DescribeTopicRequest.page:type_name -> malachi.v1.PageRequest
-	4,   // 12: malachi.v1.DescribeTopicResponse.topic:type_name -> malachi.v1.Topic
-	20,  // 13: malachi.v1.DescribeTopicResponse.ranges:type_name -> malachi.v1.Range
-	11,  // 14: malachi.v1.DescribeTopicResponse.kafka:type_name -> malachi.v1.KafkaTopic
-	12,  // 15: malachi.v1.KafkaTopic.partitions:type_name -> malachi.v1.KafkaPartition
-	13,  // 16: malachi.v1.KafkaTopic.settings:type_name -> malachi.v1.KafkaSetting
-	16,  // 17: malachi.v1.GetTopicStatsResponse.topics:type_name -> malachi.v1.TopicStats
-	19,  // 18: malachi.v1.TopicStats.produced:type_name -> malachi.v1.Throughput
-	19,  // 19: malachi.v1.TopicStats.fetched:type_name -> malachi.v1.Throughput
-	19,  // 20: malachi.v1.GetClusterStatsResponse.produced:type_name -> malachi.v1.Throughput
-	19,  // 21: malachi.v1.GetClusterStatsResponse.fetched:type_name -> malachi.v1.Throughput
-	101, // 22: malachi.v1.Range.slice:type_name -> malachi.v1.KeySlice
+	102, // 0: malachi.v1.Topic.create_time:type_name -> google.protobuf.Timestamp
+	92,  // 1: malachi.v1.Topic.labels:type_name -> malachi.v1.Topic.LabelsEntry
+	17,  // 2: malachi.v1.Topic.stats:type_name -> malachi.v1.TopicStats
+	93,  // 3: malachi.v1.Topic.overrides:type_name -> malachi.v1.Topic.OverridesEntry
+	102, // 4: malachi.v1.Topic.hold_end_time:type_name -> google.protobuf.Timestamp
+	103, // 5: malachi.v1.Topic.mirror:type_name -> malachi.v1.TopicMirror
+	94,  // 6: malachi.v1.CreateTopicRequest.labels:type_name -> malachi.v1.CreateTopicRequest.LabelsEntry
+	95,  // 7: malachi.v1.CreateTopicRequest.overrides:type_name -> malachi.v1.CreateTopicRequest.OverridesEntry
+	5,   // 8: malachi.v1.CreateTopicResponse.topic:type_name -> malachi.v1.Topic
+	104, // 9: malachi.v1.ListTopicsRequest.page:type_name -> malachi.v1.PageRequest
+	5,   // 10: malachi.v1.ListTopicsResponse.topics:type_name -> malachi.v1.Topic
+	104, // 11: malachi.v1.DescribeTopicRequest.page:type_name -> malachi.v1.PageRequest
+	5,   // 12: malachi.v1.DescribeTopicResponse.topic:type_name -> malachi.v1.Topic
+	21,  // 13: malachi.v1.DescribeTopicResponse.ranges:type_name -> malachi.v1.Range
+	12,  // 14: malachi.v1.DescribeTopicResponse.kafka:type_name -> malachi.v1.KafkaTopic
+	13,  // 15: malachi.v1.KafkaTopic.partitions:type_name -> malachi.v1.KafkaPartition
+	14,  // 16: malachi.v1.KafkaTopic.settings:type_name -> malachi.v1.KafkaSetting
+	17,  // 17: malachi.v1.GetTopicStatsResponse.topics:type_name -> malachi.v1.TopicStats
+	20,  // 18: malachi.v1.TopicStats.produced:type_name -> malachi.v1.Throughput
+	20,  // 19: malachi.v1.TopicStats.fetched:type_name -> malachi.v1.Throughput
+	20,  // 20: malachi.v1.GetClusterStatsResponse.produced:type_name -> malachi.v1.Throughput
+	20,  // 21: malachi.v1.GetClusterStatsResponse.fetched:type_name -> malachi.v1.Throughput
+	105, // 22: malachi.v1.Range.slice:type_name -> malachi.v1.KeySlice
 	0,   // 23: malachi.v1.Range.state:type_name -> malachi.v1.Range.State
-	20,  // 24: malachi.v1.SplitRangeResponse.ranges:type_name -> malachi.v1.Range
-	20,  // 25: malachi.v1.MergeRangesResponse.range:type_name -> malachi.v1.Range
-	26,  // 26: malachi.v1.UpdateTopicRequest.labels:type_name -> malachi.v1.LabelSet
-	92,  // 27: malachi.v1.UpdateTopicRequest.overrides:type_name -> malachi.v1.UpdateTopicRequest.OverridesEntry
-	93,  // 28: malachi.v1.LabelSet.labels:type_name -> malachi.v1.LabelSet.LabelsEntry
-	4,   // 29: malachi.v1.UpdateTopicResponse.topic:type_name -> malachi.v1.Topic
-	74,  // 30: malachi.v1.UpdateTopicResponse.reductions:type_name -> malachi.v1.Reductions
-	102, // 31: malachi.v1.DeleteTopicRequest.flush_timeout:type_name -> google.protobuf.Duration
-	98,  // 32: malachi.v1.DeleteTopicResponse.undelete_deadline:type_name -> google.protobuf.Timestamp
-	100, // 33: malachi.v1.ListDeletedTopicsRequest.page:type_name -> malachi.v1.PageRequest
-	32,  // 34: malachi.v1.ListDeletedTopicsResponse.topics:type_name -> malachi.v1.DeletedTopic
-	98,  // 35: malachi.v1.DeletedTopic.delete_time:type_name -> google.protobuf.Timestamp
-	98,  // 36: malachi.v1.DeletedTopic.undelete_deadline:type_name -> google.protobuf.Timestamp
-	103, // 37: malachi.v1.UndeleteTopicResponse.topic:type_name -> malachi.v1.RestorableTopic
-	98,  // 38: malachi.v1.UndeleteTopicResponse.oldest_upload_time:type_name -> google.protobuf.Timestamp
-	98,  // 39: malachi.v1.TrimTopicRequest.before:type_name -> google.protobuf.Timestamp
-	94,  // 40: malachi.v1.TrimTopicRequest.before_kafka_offsets:type_name -> malachi.v1.TrimTopicRequest.BeforeKafkaOffsetsEntry
-	78,  // 41: malachi.v1.TrimTopicResponse.deleted:type_name -> malachi.v1.SegmentSum
-	100, // 42: malachi.v1.ListSegmentsRequest.page:type_name -> malachi.v1.PageRequest
-	41,  // 43: malachi.v1.ListSegmentsResponse.segments:type_name -> malachi.v1.Segment
-	1,   // 44: malachi.v1.Segment.state:type_name -> malachi.v1.Segment.State
-	98,  // 45: malachi.v1.Segment.create_time:type_name -> google.protobuf.Timestamp
-	98,  // 46: malachi.v1.Segment.seal_time:type_name -> google.protobuf.Timestamp
-	104, // 47: malachi.v1.Segment.object:type_name -> malachi.v1.StoredObject
-	100, // 48: malachi.v1.GetClusterStatusRequest.page:type_name -> malachi.v1.PageRequest
-	52,  // 49: malachi.v1.GetClusterStatusResponse.brokers:type_name -> malachi.v1.Broker
-	53,  // 50: malachi.v1.GetClusterStatusResponse.groups:type_name -> malachi.v1.MetadataGroup
-	51,  // 51: malachi.v1.GetClusterStatusResponse.copies:type_name -> malachi.v1.Copies
-	105, // 52: malachi.v1.GetClusterStatusResponse.access_mode:type_name -> malachi.v1.AccessMode
-	48,  // 53: malachi.v1.GetClusterStatusResponse.redundancy:type_name -> malachi.v1.Redundancy
-	44,  // 54: malachi.v1.GetClusterStatusResponse.health:type_name -> malachi.v1.ClusterHealth
-	2,   // 55: malachi.v1.ClusterHealth.state:type_name -> malachi.v1.ClusterHealth.State
-	3,   // 56: malachi.v1.ClusterHealth.writes:type_name -> malachi.v1.ClusterHealth.Writes
-	47,  // 57: malachi.v1.ClusterHealth.causes:type_name -> malachi.v1.HealthCause
-	45,  // 58: malachi.v1.ClusterHealth.refusals:type_name -> malachi.v1.RefusedCalls
-	46,  // 59: malachi.v1.ClusterHealth.lagging_groups:type_name -> malachi.v1.GroupBacklog
-	46,  // 60: malachi.v1.ClusterHealth.stopped_groups:type_name -> malachi.v1.GroupBacklog
-	50,  // 61: malachi.v1.Redundancy.improvable:type_name -> malachi.v1.RedundancyCounts
-	49,  // 62: malachi.v1.Redundancy.brokers:type_name -> malachi.v1.FailureImpact
-	49,  // 63: malachi.v1.Redundancy.zones:type_name -> malachi.v1.FailureImpact
-	50,  // 64: malachi.v1.FailureImpact.stops:type_name -> malachi.v1.RedundancyCounts
-	102, // 65: malachi.v1.Broker.absent:type_name -> google.protobuf.Duration
-	95,  // 66: malachi.v1.Broker.addresses:type_name -> malachi.v1.Broker.AddressesEntry
-	96,  // 67: malachi.v1.Broker.attributes:type_name -> malachi.v1.Broker.AttributesEntry
-	100, // 68: malachi.v1.ListBlockedRangesRequest.page:type_name -> malachi.v1.PageRequest
-	54,  // 69: malachi.v1.ListBlockedRangesResponse.ranges:type_name -> malachi.v1.BlockedRange
-	102, // 70: malachi.v1.PolicySettings.segment_max_age:type_name -> google.protobuf.Duration
-	58,  // 71: malachi.v1.PolicySettings.retention_max_age:type_name -> malachi.v1.MaxAge
-	59,  // 72: malachi.v1.PolicySettings.retention_max_bytes:type_name -> malachi.v1.MaxBytes
-	102, // 73: malachi.v1.PolicySettings.tiering_delay:type_name -> google.protobuf.Duration
-	58,  // 74: malachi.v1.PolicySettings.local_retention_max_age:type_name -> malachi.v1.MaxAge
-	59,  // 75: malachi.v1.PolicySettings.local_retention_max_bytes:type_name -> malachi.v1.MaxBytes
-	59,  // 76: malachi.v1.PolicySettings.split_bytes_per_second:type_name -> malachi.v1.MaxBytes
-	60,  // 77: malachi.v1.PolicySettings.split_records_per_second:type_name -> malachi.v1.MaxCount
-	58,  // 78: malachi.v1.PolicySettings.group_max_idle:type_name -> malachi.v1.MaxAge
-	58,  // 79: malachi.v1.PolicySettings.tombstone_retention:type_name -> malachi.v1.MaxAge
-	102, // 80: malachi.v1.MaxAge.max:type_name -> google.protobuf.Duration
-	57,  // 81: malachi.v1.Policy.settings:type_name -> malachi.v1.PolicySettings
-	57,  // 82: malachi.v1.Policy.effective:type_name -> malachi.v1.PolicySettings
-	97,  // 83: malachi.v1.Policy.origins:type_name -> malachi.v1.Policy.OriginsEntry
-	100, // 84: malachi.v1.ListPoliciesRequest.page:type_name -> malachi.v1.PageRequest
-	61,  // 85: malachi.v1.ListPoliciesResponse.policies:type_name -> malachi.v1.Policy
-	57,  // 86: malachi.v1.CreatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	61,  // 87: malachi.v1.CreatePolicyResponse.policy:type_name -> malachi.v1.Policy
-	74,  // 88: malachi.v1.CreatePolicyResponse.reductions:type_name -> malachi.v1.Reductions
-	61,  // 89: malachi.v1.DescribePolicyResponse.policy:type_name -> malachi.v1.Policy
-	57,  // 90: malachi.v1.UpdatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	61,  // 91: malachi.v1.UpdatePolicyResponse.policy:type_name -> malachi.v1.Policy
-	74,  // 92: malachi.v1.UpdatePolicyResponse.reductions:type_name -> malachi.v1.Reductions
-	57,  // 93: malachi.v1.PreviewPolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	100, // 94: malachi.v1.PreviewPolicyRequest.page:type_name -> malachi.v1.PageRequest
-	72,  // 95: malachi.v1.PreviewPolicyRequest.assume:type_name -> malachi.v1.PreviewPolicyRequest
-	76,  // 96: malachi.v1.PreviewPolicyResponse.topics:type_name -> malachi.v1.PolicyEffect
-	74,  // 97: malachi.v1.PreviewPolicyResponse.reductions:type_name -> malachi.v1.Reductions
-	75,  // 98: malachi.v1.Reductions.topics:type_name -> malachi.v1.Reduction
-	98,  // 99: malachi.v1.Reduction.hold_end_time:type_name -> google.protobuf.Timestamp
-	78,  // 100: malachi.v1.PolicyEffect.deleted:type_name -> malachi.v1.SegmentSum
-	78,  // 101: malachi.v1.PolicyEffect.uploaded:type_name -> malachi.v1.SegmentSum
-	78,  // 102: malachi.v1.PolicyEffect.evicted:type_name -> malachi.v1.SegmentSum
-	77,  // 103: malachi.v1.PolicyEffect.compaction:type_name -> malachi.v1.CompactionEstimate
-	52,  // 104: malachi.v1.SetBrokerStateResponse.broker:type_name -> malachi.v1.Broker
-	41,  // 105: malachi.v1.ResolveSegmentResponse.segment:type_name -> malachi.v1.Segment
-	85,  // 106: malachi.v1.ResolveSegmentResponse.copies:type_name -> malachi.v1.SegmentCopy
-	5,   // 107: malachi.v1.AdminService.CreateTopic:input_type -> malachi.v1.CreateTopicRequest
-	7,   // 108: malachi.v1.AdminService.ListTopics:input_type -> malachi.v1.ListTopicsRequest
-	9,   // 109: malachi.v1.AdminService.DescribeTopic:input_type -> malachi.v1.DescribeTopicRequest
-	14,  // 110: malachi.v1.AdminService.GetTopicStats:input_type -> malachi.v1.GetTopicStatsRequest
-	17,  // 111: malachi.v1.AdminService.GetClusterStats:input_type -> malachi.v1.GetClusterStatsRequest
-	106, // 112: malachi.v1.AdminService.GetStorageMap:input_type -> malachi.v1.GetStorageMapRequest
-	25,  // 113: malachi.v1.AdminService.UpdateTopic:input_type -> malachi.v1.UpdateTopicRequest
-	28,  // 114: malachi.v1.AdminService.DeleteTopic:input_type -> malachi.v1.DeleteTopicRequest
-	30,  // 115: malachi.v1.AdminService.ListDeletedTopics:input_type -> malachi.v1.ListDeletedTopicsRequest
-	33,  // 116: malachi.v1.AdminService.UndeleteTopic:input_type -> malachi.v1.UndeleteTopicRequest
-	35,  // 117: malachi.v1.AdminService.RollTopic:input_type -> malachi.v1.RollTopicRequest
-	37,  // 118: malachi.v1.AdminService.TrimTopic:input_type -> malachi.v1.TrimTopicRequest
-	39,  // 119: malachi.v1.AdminService.ListSegments:input_type -> malachi.v1.ListSegmentsRequest
-	55,  // 120: malachi.v1.AdminService.ListBlockedRanges:input_type -> malachi.v1.ListBlockedRangesRequest
-	42,  // 121: malachi.v1.AdminService.GetClusterStatus:input_type -> malachi.v1.GetClusterStatusRequest
-	62,  // 122: malachi.v1.AdminService.ListPolicies:input_type -> malachi.v1.ListPoliciesRequest
-	64,  // 123: malachi.v1.AdminService.CreatePolicy:input_type -> malachi.v1.CreatePolicyRequest
-	66,  // 124: malachi.v1.AdminService.DescribePolicy:input_type -> malachi.v1.DescribePolicyRequest
-	68,  // 125: malachi.v1.AdminService.UpdatePolicy:input_type -> malachi.v1.UpdatePolicyRequest
-	70,  // 126: malachi.v1.AdminService.DeletePolicy:input_type -> malachi.v1.DeletePolicyRequest
-	72,  // 127: malachi.v1.AdminService.PreviewPolicy:input_type -> malachi.v1.PreviewPolicyRequest
-	79,  // 128: malachi.v1.AdminService.SetBrokerState:input_type -> malachi.v1.SetBrokerStateRequest
-	81,  // 129: malachi.v1.AdminService.ClearFailed:input_type -> malachi.v1.ClearFailedRequest
-	83,  // 130: malachi.v1.AdminService.ResolveSegment:input_type -> malachi.v1.ResolveSegmentRequest
-	21,  // 131: malachi.v1.AdminService.SplitRange:input_type -> malachi.v1.SplitRangeRequest
-	23,  // 132: malachi.v1.AdminService.MergeRanges:input_type -> malachi.v1.MergeRangesRequest
-	86,  // 133: malachi.v1.AdminService.RaiseLevel:input_type -> malachi.v1.RaiseLevelRequest
-	107, // 134: malachi.v1.AdminService.ListVnodes:input_type -> malachi.v1.ListVnodesRequest
-	108, // 135: malachi.v1.AdminService.SplitVnode:input_type -> malachi.v1.SplitVnodeRequest
-	109, // 136: malachi.v1.AdminService.AddVnode:input_type -> malachi.v1.AddVnodeRequest
-	110, // 137: malachi.v1.AdminService.CancelVnodeSplit:input_type -> malachi.v1.CancelVnodeSplitRequest
-	111, // 138: malachi.v1.AdminService.GetTieringStatus:input_type -> malachi.v1.GetTieringStatusRequest
-	112, // 139: malachi.v1.AdminService.SetTieringPaused:input_type -> malachi.v1.SetTieringPausedRequest
-	113, // 140: malachi.v1.AdminService.ReclaimBucket:input_type -> malachi.v1.ReclaimBucketRequest
-	114, // 141: malachi.v1.AdminService.MoveBucket:input_type -> malachi.v1.MoveBucketRequest
-	115, // 142: malachi.v1.AdminService.FlushTopic:input_type -> malachi.v1.FlushTopicRequest
-	116, // 143: malachi.v1.AdminService.FlushMetadata:input_type -> malachi.v1.FlushMetadataRequest
-	117, // 144: malachi.v1.AdminService.SweepBuckets:input_type -> malachi.v1.SweepBucketsRequest
-	118, // 145: malachi.v1.AdminService.PlanRestore:input_type -> malachi.v1.PlanRestoreRequest
-	119, // 146: malachi.v1.AdminService.RestorePolicies:input_type -> malachi.v1.RestorePoliciesRequest
-	120, // 147: malachi.v1.AdminService.RestoreTopic:input_type -> malachi.v1.RestoreTopicRequest
-	121, // 148: malachi.v1.AdminService.AdoptTopic:input_type -> malachi.v1.AdoptTopicRequest
-	6,   // 149: malachi.v1.AdminService.CreateTopic:output_type -> malachi.v1.CreateTopicResponse
-	8,   // 150: malachi.v1.AdminService.ListTopics:output_type -> malachi.v1.ListTopicsResponse
-	10,  // 151: malachi.v1.AdminService.DescribeTopic:output_type -> malachi.v1.DescribeTopicResponse
-	15,  // 152: malachi.v1.AdminService.GetTopicStats:output_type -> malachi.v1.GetTopicStatsResponse
-	18,  // 153: malachi.v1.AdminService.GetClusterStats:output_type -> malachi.v1.GetClusterStatsResponse
-	122, // 154: malachi.v1.AdminService.GetStorageMap:output_type -> malachi.v1.GetStorageMapResponse
-	27,  // 155: malachi.v1.AdminService.UpdateTopic:output_type -> malachi.v1.UpdateTopicResponse
-	29,  // 156: malachi.v1.AdminService.DeleteTopic:output_type -> malachi.v1.DeleteTopicResponse
-	31,  // 157: malachi.v1.AdminService.ListDeletedTopics:output_type -> malachi.v1.ListDeletedTopicsResponse
-	34,  // 158: malachi.v1.AdminService.UndeleteTopic:output_type -> malachi.v1.UndeleteTopicResponse
-	36,  // 159: malachi.v1.AdminService.RollTopic:output_type -> malachi.v1.RollTopicResponse
-	38,  // 160: malachi.v1.AdminService.TrimTopic:output_type -> malachi.v1.TrimTopicResponse
-	40,  // 161: malachi.v1.AdminService.ListSegments:output_type -> malachi.v1.ListSegmentsResponse
-	56,  // 162: malachi.v1.AdminService.ListBlockedRanges:output_type -> malachi.v1.ListBlockedRangesResponse
-	43,  // 163: malachi.v1.AdminService.GetClusterStatus:output_type -> malachi.v1.GetClusterStatusResponse
-	63,  // 164: malachi.v1.AdminService.ListPolicies:output_type -> malachi.v1.ListPoliciesResponse
-	65,  // 165: malachi.v1.AdminService.CreatePolicy:output_type -> malachi.v1.CreatePolicyResponse
-	67,  // 166: malachi.v1.AdminService.DescribePolicy:output_type -> malachi.v1.DescribePolicyResponse
-	69,  // 167: malachi.v1.AdminService.UpdatePolicy:output_type -> malachi.v1.UpdatePolicyResponse
-	71,  // 168: malachi.v1.AdminService.DeletePolicy:output_type -> malachi.v1.DeletePolicyResponse
-	73,  // 169: malachi.v1.AdminService.PreviewPolicy:output_type -> malachi.v1.PreviewPolicyResponse
-	80,  // 170: malachi.v1.AdminService.SetBrokerState:output_type -> malachi.v1.SetBrokerStateResponse
-	82,  // 171: malachi.v1.AdminService.ClearFailed:output_type -> malachi.v1.ClearFailedResponse
-	84,  // 172: malachi.v1.AdminService.ResolveSegment:output_type -> malachi.v1.ResolveSegmentResponse
-	22,  // 173: malachi.v1.AdminService.SplitRange:output_type -> malachi.v1.SplitRangeResponse
-	24,  // 174: malachi.v1.AdminService.MergeRanges:output_type -> malachi.v1.MergeRangesResponse
-	87,  // 175: malachi.v1.AdminService.RaiseLevel:output_type -> malachi.v1.RaiseLevelResponse
-	123, // 176: malachi.v1.AdminService.ListVnodes:output_type -> malachi.v1.ListVnodesResponse
-	124, // 177: malachi.v1.AdminService.SplitVnode:output_type -> malachi.v1.SplitVnodeResponse
-	125, // 178: malachi.v1.AdminService.AddVnode:output_type -> malachi.v1.AddVnodeResponse
-	126, // 179: malachi.v1.AdminService.CancelVnodeSplit:output_type -> malachi.v1.CancelVnodeSplitResponse
-	127, // 180: malachi.v1.AdminService.GetTieringStatus:output_type -> malachi.v1.GetTieringStatusResponse
-	128, // 181: malachi.v1.AdminService.SetTieringPaused:output_type -> malachi.v1.SetTieringPausedResponse
-	129, // 182: malachi.v1.AdminService.ReclaimBucket:output_type -> malachi.v1.ReclaimBucketResponse
-	130, // 183: malachi.v1.AdminService.MoveBucket:output_type -> malachi.v1.MoveBucketResponse
-	131, // 184: malachi.v1.AdminService.FlushTopic:output_type -> malachi.v1.FlushTopicResponse
-	132, // 185: malachi.v1.AdminService.FlushMetadata:output_type -> malachi.v1.FlushMetadataResponse
-	133, // 186: malachi.v1.AdminService.SweepBuckets:output_type -> malachi.v1.SweepBucketsResponse
-	134, // 187: malachi.v1.AdminService.PlanRestore:output_type -> malachi.v1.PlanRestoreResponse
-	135, // 188: malachi.v1.AdminService.RestorePolicies:output_type -> malachi.v1.RestorePoliciesResponse
-	136, // 189: malachi.v1.AdminService.RestoreTopic:output_type -> malachi.v1.RestoreTopicResponse
-	137, // 190: malachi.v1.AdminService.AdoptTopic:output_type -> malachi.v1.AdoptTopicResponse
-	149, // [149:191] is the sub-list for method output_type
-	107, // [107:149] is the sub-list for method input_type
-	107, // [107:107] is the sub-list for extension type_name
-	107, // [107:107] is the sub-list for extension extendee
-	0,   // [0:107] is the sub-list for field type_name
+	21,  // 24: malachi.v1.SplitRangeResponse.ranges:type_name -> malachi.v1.Range
+	21,  // 25: malachi.v1.MergeRangesResponse.range:type_name -> malachi.v1.Range
+	27,  // 26: malachi.v1.UpdateTopicRequest.labels:type_name -> malachi.v1.LabelSet
+	96,  // 27: malachi.v1.UpdateTopicRequest.overrides:type_name -> malachi.v1.UpdateTopicRequest.OverridesEntry
+	97,  // 28: malachi.v1.LabelSet.labels:type_name -> malachi.v1.LabelSet.LabelsEntry
+	5,   // 29: malachi.v1.UpdateTopicResponse.topic:type_name -> malachi.v1.Topic
+	78,  // 30: malachi.v1.UpdateTopicResponse.reductions:type_name -> malachi.v1.Reductions
+	26,  // 31: malachi.v1.PreviewTopicRequest.update:type_name -> malachi.v1.UpdateTopicRequest
+	76,  // 32: malachi.v1.PreviewTopicRequest.assume:type_name -> malachi.v1.PreviewPolicyRequest
+	31,  // 33: malachi.v1.PreviewTopicResponse.risks:type_name -> malachi.v1.Risk
+	78,  // 34: malachi.v1.PreviewTopicResponse.reductions:type_name -> malachi.v1.Reductions
+	1,   // 35: malachi.v1.Risk.kind:type_name -> malachi.v1.Risk.Kind
+	106, // 36: malachi.v1.DeleteTopicRequest.flush_timeout:type_name -> google.protobuf.Duration
+	102, // 37: malachi.v1.DeleteTopicResponse.undelete_deadline:type_name -> google.protobuf.Timestamp
+	104, // 38: malachi.v1.ListDeletedTopicsRequest.page:type_name -> malachi.v1.PageRequest
+	36,  // 39: malachi.v1.ListDeletedTopicsResponse.topics:type_name -> malachi.v1.DeletedTopic
+	102, // 40: malachi.v1.DeletedTopic.delete_time:type_name -> google.protobuf.Timestamp
+	102, // 41: malachi.v1.DeletedTopic.undelete_deadline:type_name -> google.protobuf.Timestamp
+	107, // 42: malachi.v1.UndeleteTopicResponse.topic:type_name -> malachi.v1.RestorableTopic
+	102, // 43: malachi.v1.UndeleteTopicResponse.oldest_upload_time:type_name -> google.protobuf.Timestamp
+	102, // 44: malachi.v1.TrimTopicRequest.before:type_name -> google.protobuf.Timestamp
+	98,  // 45: malachi.v1.TrimTopicRequest.before_kafka_offsets:type_name -> malachi.v1.TrimTopicRequest.BeforeKafkaOffsetsEntry
+	82,  // 46: malachi.v1.TrimTopicResponse.deleted:type_name -> malachi.v1.SegmentSum
+	104, // 47: malachi.v1.ListSegmentsRequest.page:type_name -> malachi.v1.PageRequest
+	45,  // 48: malachi.v1.ListSegmentsResponse.segments:type_name -> malachi.v1.Segment
+	2,   // 49: malachi.v1.Segment.state:type_name -> malachi.v1.Segment.State
+	102, // 50: malachi.v1.Segment.create_time:type_name -> google.protobuf.Timestamp
+	102, // 51: malachi.v1.Segment.seal_time:type_name -> google.protobuf.Timestamp
+	108, // 52: malachi.v1.Segment.object:type_name -> malachi.v1.StoredObject
+	104, // 53: malachi.v1.GetClusterStatusRequest.page:type_name -> malachi.v1.PageRequest
+	56,  // 54: malachi.v1.GetClusterStatusResponse.brokers:type_name -> malachi.v1.Broker
+	57,  // 55: malachi.v1.GetClusterStatusResponse.groups:type_name -> malachi.v1.MetadataGroup
+	55,  // 56: malachi.v1.GetClusterStatusResponse.copies:type_name -> malachi.v1.Copies
+	109, // 57: malachi.v1.GetClusterStatusResponse.access_mode:type_name -> malachi.v1.AccessMode
+	52,  // 58: malachi.v1.GetClusterStatusResponse.redundancy:type_name -> malachi.v1.Redundancy
+	48,  // 59: malachi.v1.GetClusterStatusResponse.health:type_name -> malachi.v1.ClusterHealth
+	3,   // 60: malachi.v1.ClusterHealth.state:type_name -> malachi.v1.ClusterHealth.State
+	4,   // 61: malachi.v1.ClusterHealth.writes:type_name -> malachi.v1.ClusterHealth.Writes
+	51,  // 62: malachi.v1.ClusterHealth.causes:type_name -> malachi.v1.HealthCause
+	49,  // 63: malachi.v1.ClusterHealth.refusals:type_name -> malachi.v1.RefusedCalls
+	50,  // 64: malachi.v1.ClusterHealth.lagging_groups:type_name -> malachi.v1.GroupBacklog
+	50,  // 65: malachi.v1.ClusterHealth.stopped_groups:type_name -> malachi.v1.GroupBacklog
+	54,  // 66: malachi.v1.Redundancy.improvable:type_name -> malachi.v1.RedundancyCounts
+	53,  // 67: malachi.v1.Redundancy.brokers:type_name -> malachi.v1.FailureImpact
+	53,  // 68: malachi.v1.Redundancy.zones:type_name -> malachi.v1.FailureImpact
+	54,  // 69: malachi.v1.FailureImpact.stops:type_name -> malachi.v1.RedundancyCounts
+	106, // 70: malachi.v1.Broker.absent:type_name -> google.protobuf.Duration
+	99,  // 71: malachi.v1.Broker.addresses:type_name -> malachi.v1.Broker.AddressesEntry
+	100, // 72: malachi.v1.Broker.attributes:type_name -> malachi.v1.Broker.AttributesEntry
+	104, // 73: malachi.v1.ListBlockedRangesRequest.page:type_name -> malachi.v1.PageRequest
+	58,  // 74: malachi.v1.ListBlockedRangesResponse.ranges:type_name -> malachi.v1.BlockedRange
+	106, // 75: malachi.v1.PolicySettings.segment_max_age:type_name -> google.protobuf.Duration
+	62,  // 76: malachi.v1.PolicySettings.retention_max_age:type_name -> malachi.v1.MaxAge
+	63,  // 77: malachi.v1.PolicySettings.retention_max_bytes:type_name -> malachi.v1.MaxBytes
+	106, // 78: malachi.v1.PolicySettings.tiering_delay:type_name -> google.protobuf.Duration
+	62,  // 79: malachi.v1.PolicySettings.local_retention_max_age:type_name -> malachi.v1.MaxAge
+	63,  // 80: malachi.v1.PolicySettings.local_retention_max_bytes:type_name -> malachi.v1.MaxBytes
+	63,  // 81: malachi.v1.PolicySettings.split_bytes_per_second:type_name -> malachi.v1.MaxBytes
+	64,  // 82: malachi.v1.PolicySettings.split_records_per_second:type_name -> malachi.v1.MaxCount
+	62,  // 83: malachi.v1.PolicySettings.group_max_idle:type_name -> malachi.v1.MaxAge
+	62,  // 84: malachi.v1.PolicySettings.tombstone_retention:type_name -> malachi.v1.MaxAge
+	106, // 85: malachi.v1.MaxAge.max:type_name -> google.protobuf.Duration
+	61,  // 86: malachi.v1.Policy.settings:type_name -> malachi.v1.PolicySettings
+	61,  // 87: malachi.v1.Policy.effective:type_name -> malachi.v1.PolicySettings
+	101, // 88: malachi.v1.Policy.origins:type_name -> malachi.v1.Policy.OriginsEntry
+	104, // 89: malachi.v1.ListPoliciesRequest.page:type_name -> malachi.v1.PageRequest
+	65,  // 90: malachi.v1.ListPoliciesResponse.policies:type_name -> malachi.v1.Policy
+	61,  // 91: malachi.v1.CreatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	65,  // 92: malachi.v1.CreatePolicyResponse.policy:type_name -> malachi.v1.Policy
+	78,  // 93: malachi.v1.CreatePolicyResponse.reductions:type_name -> malachi.v1.Reductions
+	65,  // 94: malachi.v1.DescribePolicyResponse.policy:type_name -> malachi.v1.Policy
+	61,  // 95: malachi.v1.UpdatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	65,  // 96: malachi.v1.UpdatePolicyResponse.policy:type_name -> malachi.v1.Policy
+	78,  // 97: malachi.v1.UpdatePolicyResponse.reductions:type_name -> malachi.v1.Reductions
+	61,  // 98: malachi.v1.PreviewPolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	104, // 99: malachi.v1.PreviewPolicyRequest.page:type_name -> malachi.v1.PageRequest
+	76,  // 100: malachi.v1.PreviewPolicyRequest.assume:type_name -> malachi.v1.PreviewPolicyRequest
+	80,  // 101: malachi.v1.PreviewPolicyResponse.topics:type_name -> malachi.v1.PolicyEffect
+	78,  // 102: malachi.v1.PreviewPolicyResponse.reductions:type_name -> malachi.v1.Reductions
+	31,  // 103: malachi.v1.PreviewPolicyResponse.risks:type_name -> malachi.v1.Risk
+	61,  // 104: malachi.v1.PreviewPolicyResponse.suggested_settings:type_name -> malachi.v1.PolicySettings
+	79,  // 105: malachi.v1.Reductions.topics:type_name -> malachi.v1.Reduction
+	102, // 106: malachi.v1.Reduction.hold_end_time:type_name -> google.protobuf.Timestamp
+	82,  // 107: malachi.v1.PolicyEffect.deleted:type_name -> malachi.v1.SegmentSum
+	82,  // 108: malachi.v1.PolicyEffect.uploaded:type_name -> malachi.v1.SegmentSum
+	82,  // 109: malachi.v1.PolicyEffect.evicted:type_name -> malachi.v1.SegmentSum
+	81,  // 110: malachi.v1.PolicyEffect.compaction:type_name -> malachi.v1.CompactionEstimate
+	56,  // 111: malachi.v1.SetBrokerStateResponse.broker:type_name -> malachi.v1.Broker
+	45,  // 112: malachi.v1.ResolveSegmentResponse.segment:type_name -> malachi.v1.Segment
+	89,  // 113: malachi.v1.ResolveSegmentResponse.copies:type_name -> malachi.v1.SegmentCopy
+	6,   // 114: malachi.v1.AdminService.CreateTopic:input_type -> malachi.v1.CreateTopicRequest
+	8,   // 115: malachi.v1.AdminService.ListTopics:input_type -> malachi.v1.ListTopicsRequest
+	10,  // 116: malachi.v1.AdminService.DescribeTopic:input_type -> malachi.v1.DescribeTopicRequest
+	15,  // 117: malachi.v1.AdminService.GetTopicStats:input_type -> malachi.v1.GetTopicStatsRequest
+	18,  // 118: malachi.v1.AdminService.GetClusterStats:input_type -> malachi.v1.GetClusterStatsRequest
+	110, // 119: malachi.v1.AdminService.GetStorageMap:input_type -> malachi.v1.GetStorageMapRequest
+	26,  // 120: malachi.v1.AdminService.UpdateTopic:input_type -> malachi.v1.UpdateTopicRequest
+	29,  // 121: malachi.v1.AdminService.PreviewTopic:input_type -> malachi.v1.PreviewTopicRequest
+	32,  // 122: malachi.v1.AdminService.DeleteTopic:input_type -> malachi.v1.DeleteTopicRequest
+	34,  // 123: malachi.v1.AdminService.ListDeletedTopics:input_type -> malachi.v1.ListDeletedTopicsRequest
+	37,  // 124: malachi.v1.AdminService.UndeleteTopic:input_type -> malachi.v1.UndeleteTopicRequest
+	39,  // 125: malachi.v1.AdminService.RollTopic:input_type -> malachi.v1.RollTopicRequest
+	41,  // 126: malachi.v1.AdminService.TrimTopic:input_type -> malachi.v1.TrimTopicRequest
+	43,  // 127: malachi.v1.AdminService.ListSegments:input_type -> malachi.v1.ListSegmentsRequest
+	59,  // 128: malachi.v1.AdminService.ListBlockedRanges:input_type -> malachi.v1.ListBlockedRangesRequest
+	46,  // 129: malachi.v1.AdminService.GetClusterStatus:input_type -> malachi.v1.GetClusterStatusRequest
+	66,  // 130: malachi.v1.AdminService.ListPolicies:input_type -> malachi.v1.ListPoliciesRequest
+	68,  // 131: malachi.v1.AdminService.CreatePolicy:input_type -> malachi.v1.CreatePolicyRequest
+	70,  // 132: malachi.v1.AdminService.DescribePolicy:input_type -> malachi.v1.DescribePolicyRequest
+	72,  // 133: malachi.v1.AdminService.UpdatePolicy:input_type -> malachi.v1.UpdatePolicyRequest
+	74,  // 134: malachi.v1.AdminService.DeletePolicy:input_type -> malachi.v1.DeletePolicyRequest
+	76,  // 135: malachi.v1.AdminService.PreviewPolicy:input_type -> malachi.v1.PreviewPolicyRequest
+	83,  // 136: malachi.v1.AdminService.SetBrokerState:input_type -> malachi.v1.SetBrokerStateRequest
+	85,  // 137: malachi.v1.AdminService.ClearFailed:input_type -> malachi.v1.ClearFailedRequest
+	87,  // 138: malachi.v1.AdminService.ResolveSegment:input_type -> malachi.v1.ResolveSegmentRequest
+	22,  // 139: malachi.v1.AdminService.SplitRange:input_type -> malachi.v1.SplitRangeRequest
+	24,  // 140: malachi.v1.AdminService.MergeRanges:input_type -> malachi.v1.MergeRangesRequest
+	90,  // 141: malachi.v1.AdminService.RaiseLevel:input_type -> malachi.v1.RaiseLevelRequest
+	111, // 142: malachi.v1.AdminService.ListVnodes:input_type -> malachi.v1.ListVnodesRequest
+	112, // 143: malachi.v1.AdminService.SplitVnode:input_type -> malachi.v1.SplitVnodeRequest
+	113, // 144: malachi.v1.AdminService.AddVnode:input_type -> malachi.v1.AddVnodeRequest
+	114, // 145: malachi.v1.AdminService.CancelVnodeSplit:input_type -> malachi.v1.CancelVnodeSplitRequest
+	115, // 146: malachi.v1.AdminService.GetTieringStatus:input_type -> malachi.v1.GetTieringStatusRequest
+	116, // 147: malachi.v1.AdminService.SetTieringPaused:input_type -> malachi.v1.SetTieringPausedRequest
+	117, // 148: malachi.v1.AdminService.ReclaimBucket:input_type -> malachi.v1.ReclaimBucketRequest
+	118, // 149: malachi.v1.AdminService.MoveBucket:input_type -> malachi.v1.MoveBucketRequest
+	119, // 150: malachi.v1.AdminService.FlushTopic:input_type -> malachi.v1.FlushTopicRequest
+	120, // 151: malachi.v1.AdminService.FlushMetadata:input_type -> malachi.v1.FlushMetadataRequest
+	121, // 152: malachi.v1.AdminService.SweepBuckets:input_type -> malachi.v1.SweepBucketsRequest
+	122, // 153: malachi.v1.AdminService.PlanRestore:input_type -> malachi.v1.PlanRestoreRequest
+	123, // 154: malachi.v1.AdminService.RestorePolicies:input_type -> malachi.v1.RestorePoliciesRequest
+	124, // 155: malachi.v1.AdminService.RestoreTopic:input_type -> malachi.v1.RestoreTopicRequest
+	125, // 156: malachi.v1.AdminService.AdoptTopic:input_type -> malachi.v1.AdoptTopicRequest
+	7,   // 157: malachi.v1.AdminService.CreateTopic:output_type -> malachi.v1.CreateTopicResponse
+	9,   // 158: malachi.v1.AdminService.ListTopics:output_type -> malachi.v1.ListTopicsResponse
+	11,  // 159: malachi.v1.AdminService.DescribeTopic:output_type -> malachi.v1.DescribeTopicResponse
+	16,  // 160: malachi.v1.AdminService.GetTopicStats:output_type -> malachi.v1.GetTopicStatsResponse
+	19,  // 161: malachi.v1.AdminService.GetClusterStats:output_type -> malachi.v1.GetClusterStatsResponse
+	126, // 162: malachi.v1.AdminService.GetStorageMap:output_type -> malachi.v1.GetStorageMapResponse
+	28,  // 163: malachi.v1.AdminService.UpdateTopic:output_type -> malachi.v1.UpdateTopicResponse
+	30,  // 164: malachi.v1.AdminService.PreviewTopic:output_type -> malachi.v1.PreviewTopicResponse
+	33,  // 165: malachi.v1.AdminService.DeleteTopic:output_type -> malachi.v1.DeleteTopicResponse
+	35,  // 166: malachi.v1.AdminService.ListDeletedTopics:output_type -> malachi.v1.ListDeletedTopicsResponse
+	38,  // 167: malachi.v1.AdminService.UndeleteTopic:output_type -> malachi.v1.UndeleteTopicResponse
+	40,  // 168: malachi.v1.AdminService.RollTopic:output_type -> malachi.v1.RollTopicResponse
+	42,  // 169: malachi.v1.AdminService.TrimTopic:output_type -> malachi.v1.TrimTopicResponse
+	44,  // 170: malachi.v1.AdminService.ListSegments:output_type -> malachi.v1.ListSegmentsResponse
+	60,  // 171: malachi.v1.AdminService.ListBlockedRanges:output_type -> malachi.v1.ListBlockedRangesResponse
+	47,  // 172: malachi.v1.AdminService.GetClusterStatus:output_type -> malachi.v1.GetClusterStatusResponse
+	67,  // 173: malachi.v1.AdminService.ListPolicies:output_type -> malachi.v1.ListPoliciesResponse
+	69,  // 174: malachi.v1.AdminService.CreatePolicy:output_type -> malachi.v1.CreatePolicyResponse
+	71,  // 175: malachi.v1.AdminService.DescribePolicy:output_type -> malachi.v1.DescribePolicyResponse
+	73,  // 176: malachi.v1.AdminService.UpdatePolicy:output_type -> malachi.v1.UpdatePolicyResponse
+	75,  // 177: malachi.v1.AdminService.DeletePolicy:output_type -> malachi.v1.DeletePolicyResponse
+	77,  // 178: malachi.v1.AdminService.PreviewPolicy:output_type -> malachi.v1.PreviewPolicyResponse
+	84,  // 179: malachi.v1.AdminService.SetBrokerState:output_type -> malachi.v1.SetBrokerStateResponse
+	86,  // 180: malachi.v1.AdminService.ClearFailed:output_type -> malachi.v1.ClearFailedResponse
+	88,  // 181: malachi.v1.AdminService.ResolveSegment:output_type -> malachi.v1.ResolveSegmentResponse
+	23,  // 182: malachi.v1.AdminService.SplitRange:output_type -> malachi.v1.SplitRangeResponse
+	25,  // 183: malachi.v1.AdminService.MergeRanges:output_type -> malachi.v1.MergeRangesResponse
+	91,  // 184: malachi.v1.AdminService.RaiseLevel:output_type -> malachi.v1.RaiseLevelResponse
+	127, // 185: malachi.v1.AdminService.ListVnodes:output_type -> malachi.v1.ListVnodesResponse
+	128, // 186: malachi.v1.AdminService.SplitVnode:output_type -> malachi.v1.SplitVnodeResponse
+	129, // 187: malachi.v1.AdminService.AddVnode:output_type -> malachi.v1.AddVnodeResponse
+	130, // 188: malachi.v1.AdminService.CancelVnodeSplit:output_type -> malachi.v1.CancelVnodeSplitResponse
+	131, // 189: malachi.v1.AdminService.GetTieringStatus:output_type -> malachi.v1.GetTieringStatusResponse
+	132, // 190: malachi.v1.AdminService.SetTieringPaused:output_type -> malachi.v1.SetTieringPausedResponse
+	133, // 191: malachi.v1.AdminService.ReclaimBucket:output_type -> malachi.v1.ReclaimBucketResponse
+	134, // 192: malachi.v1.AdminService.MoveBucket:output_type -> malachi.v1.MoveBucketResponse
+	135, // 193: malachi.v1.AdminService.FlushTopic:output_type -> malachi.v1.FlushTopicResponse
+	136, // 194: malachi.v1.AdminService.FlushMetadata:output_type -> malachi.v1.FlushMetadataResponse
+	137, // 195: malachi.v1.AdminService.SweepBuckets:output_type -> malachi.v1.SweepBucketsResponse
+	138, // 196: malachi.v1.AdminService.PlanRestore:output_type -> malachi.v1.PlanRestoreResponse
+	139, // 197: malachi.v1.AdminService.RestorePolicies:output_type -> malachi.v1.RestorePoliciesResponse
+	140, // 198: malachi.v1.AdminService.RestoreTopic:output_type -> malachi.v1.RestoreTopicResponse
+	141, // 199: malachi.v1.AdminService.AdoptTopic:output_type -> malachi.v1.AdoptTopicResponse
+	157, // [157:200] is the sub-list for method output_type
+	114, // [114:157] is the sub-list for method input_type
+	114, // [114:114] is the sub-list for extension type_name
+	114, // [114:114] is the sub-list for extension extendee
+	0,   // [0:114] is the sub-list for field type_name
 }
 
 func init() { file_malachi_v1_admin_proto_init() }
@@ -7722,30 +8072,30 @@ func file_malachi_v1_admin_proto_init() {
 	file_malachi_v1_admin_proto_msgTypes[12].OneofWrappers = []any{}
 	file_malachi_v1_admin_proto_msgTypes[16].OneofWrappers = []any{}
 	file_malachi_v1_admin_proto_msgTypes[21].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[37].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[53].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[54].OneofWrappers = []any{
+	file_malachi_v1_admin_proto_msgTypes[40].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[56].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[57].OneofWrappers = []any{
 		(*MaxAge_Off)(nil),
 		(*MaxAge_Max)(nil),
 	}
-	file_malachi_v1_admin_proto_msgTypes[55].OneofWrappers = []any{
+	file_malachi_v1_admin_proto_msgTypes[58].OneofWrappers = []any{
 		(*MaxBytes_Off)(nil),
 		(*MaxBytes_Max)(nil),
 	}
-	file_malachi_v1_admin_proto_msgTypes[56].OneofWrappers = []any{
+	file_malachi_v1_admin_proto_msgTypes[59].OneofWrappers = []any{
 		(*MaxCount_Off)(nil),
 		(*MaxCount_Max)(nil),
 	}
-	file_malachi_v1_admin_proto_msgTypes[79].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[80].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[81].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[82].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[83].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[84].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_v1_admin_proto_rawDesc), len(file_malachi_v1_admin_proto_rawDesc)),
-			NumEnums:      4,
-			NumMessages:   94,
+			NumEnums:      5,
+			NumMessages:   97,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

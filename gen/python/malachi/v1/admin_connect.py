@@ -19,7 +19,7 @@ from connectrpc.server import ConnectASGIApplication, ConnectWSGIApplication, DE
 from protobuf import DescService
 
 from . import admin_pb
-from .admin_pb import ClearFailedRequest, ClearFailedResponse, CreatePolicyRequest, CreatePolicyResponse, CreateTopicRequest, CreateTopicResponse, DeletePolicyRequest, DeletePolicyResponse, DeleteTopicRequest, DeleteTopicResponse, DescribePolicyRequest, DescribePolicyResponse, DescribeTopicRequest, DescribeTopicResponse, GetClusterStatsRequest, GetClusterStatsResponse, GetClusterStatusRequest, GetClusterStatusResponse, GetTopicStatsRequest, GetTopicStatsResponse, ListBlockedRangesRequest, ListBlockedRangesResponse, ListDeletedTopicsRequest, ListDeletedTopicsResponse, ListPoliciesRequest, ListPoliciesResponse, ListSegmentsRequest, ListSegmentsResponse, ListTopicsRequest, ListTopicsResponse, MergeRangesRequest, MergeRangesResponse, PreviewPolicyRequest, PreviewPolicyResponse, RaiseLevelRequest, RaiseLevelResponse, ResolveSegmentRequest, ResolveSegmentResponse, RollTopicRequest, RollTopicResponse, SetBrokerStateRequest, SetBrokerStateResponse, SplitRangeRequest, SplitRangeResponse, TrimTopicRequest, TrimTopicResponse, UndeleteTopicRequest, UndeleteTopicResponse, UpdatePolicyRequest, UpdatePolicyResponse, UpdateTopicRequest, UpdateTopicResponse
+from .admin_pb import ClearFailedRequest, ClearFailedResponse, CreatePolicyRequest, CreatePolicyResponse, CreateTopicRequest, CreateTopicResponse, DeletePolicyRequest, DeletePolicyResponse, DeleteTopicRequest, DeleteTopicResponse, DescribePolicyRequest, DescribePolicyResponse, DescribeTopicRequest, DescribeTopicResponse, GetClusterStatsRequest, GetClusterStatsResponse, GetClusterStatusRequest, GetClusterStatusResponse, GetTopicStatsRequest, GetTopicStatsResponse, ListBlockedRangesRequest, ListBlockedRangesResponse, ListDeletedTopicsRequest, ListDeletedTopicsResponse, ListPoliciesRequest, ListPoliciesResponse, ListSegmentsRequest, ListSegmentsResponse, ListTopicsRequest, ListTopicsResponse, MergeRangesRequest, MergeRangesResponse, PreviewPolicyRequest, PreviewPolicyResponse, PreviewTopicRequest, PreviewTopicResponse, RaiseLevelRequest, RaiseLevelResponse, ResolveSegmentRequest, ResolveSegmentResponse, RollTopicRequest, RollTopicResponse, SetBrokerStateRequest, SetBrokerStateResponse, SplitRangeRequest, SplitRangeResponse, TrimTopicRequest, TrimTopicResponse, UndeleteTopicRequest, UndeleteTopicResponse, UpdatePolicyRequest, UpdatePolicyResponse, UpdateTopicRequest, UpdateTopicResponse
 from .storagemap_pb import GetStorageMapRequest, GetStorageMapResponse
 from .tiering_pb import AdoptTopicRequest, AdoptTopicResponse, FlushMetadataRequest, FlushMetadataResponse, FlushTopicRequest, FlushTopicResponse, GetTieringStatusRequest, GetTieringStatusResponse, MoveBucketRequest, MoveBucketResponse, PlanRestoreRequest, PlanRestoreResponse, ReclaimBucketRequest, ReclaimBucketResponse, RestorePoliciesRequest, RestorePoliciesResponse, RestoreTopicRequest, RestoreTopicResponse, SetTieringPausedRequest, SetTieringPausedResponse, SweepBucketsRequest, SweepBucketsResponse
 from .vnode_pb import AddVnodeRequest, AddVnodeResponse, CancelVnodeSplitRequest, CancelVnodeSplitResponse, ListVnodesRequest, ListVnodesResponse, SplitVnodeRequest, SplitVnodeResponse
@@ -76,6 +76,13 @@ class AdminService(Protocol):
     async def update_topic(self, request: UpdateTopicRequest, ctx: RequestContext[UpdateTopicRequest, UpdateTopicResponse], /) -> UpdateTopicResponse:
         """
         UpdateTopic changes a topic's labels, deletion protection, policy or number of ranges.
+        """
+        raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
+
+    async def preview_topic(self, request: PreviewTopicRequest, ctx: RequestContext[PreviewTopicRequest, PreviewTopicResponse], /) -> PreviewTopicResponse:
+        """
+        PreviewTopic reports how an UpdateTopic request could lose or reorder records, without applying
+        it. Brokers before 0.7.0 do not have it.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -168,8 +175,8 @@ class AdminService(Protocol):
 
     async def preview_policy(self, request: PreviewPolicyRequest, ctx: RequestContext[PreviewPolicyRequest, PreviewPolicyResponse], /) -> PreviewPolicyResponse:
         """
-        PreviewPolicy reports what a change would immediately delete, upload and evict, without
-        applying it.
+        PreviewPolicy reports the risks of a change, and what it would immediately delete, upload and
+        evict, without applying it.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -408,6 +415,17 @@ class AdminServiceASGIApplication(ConnectASGIApplication[AdminService]):
                         stream_type=StreamType.UNARY,
                     ),
                     function=svc.update_topic,
+                ),
+                "/malachi.v1.AdminService/PreviewTopic": Endpoint.unary(
+                    method=MethodInfo(
+                        name="PreviewTopic",
+                        service_name="malachi.v1.AdminService",
+                        input=PreviewTopicRequest,
+                        output=PreviewTopicResponse,
+                        idempotency_level=IdempotencyLevel.NO_SIDE_EFFECTS,
+                        stream_type=StreamType.UNARY,
+                    ),
+                    function=svc.preview_topic,
                 ),
                 "/malachi.v1.AdminService/DeleteTopic": Endpoint.unary(
                     method=MethodInfo(
@@ -982,6 +1000,32 @@ class AdminServiceClient(ConnectClient):
             headers=headers,
             timeout_ms=timeout_ms,
         )
+    async def preview_topic(
+        self,
+        request: PreviewTopicRequest,
+        *,
+        headers: Headers | Mapping[str, str] | None = None, 
+        timeout_ms: int | None = None,
+        use_get: bool = False,
+    ) -> PreviewTopicResponse:
+        """
+        PreviewTopic reports how an UpdateTopic request could lose or reorder records, without applying
+        it. Brokers before 0.7.0 do not have it.
+        """
+        return await self.execute_unary(
+            request=request,
+            method=MethodInfo(
+                name="PreviewTopic",
+                service_name="malachi.v1.AdminService",
+                input=PreviewTopicRequest,
+                output=PreviewTopicResponse,
+                idempotency_level=IdempotencyLevel.NO_SIDE_EFFECTS,
+                stream_type=StreamType.UNARY,
+            ),
+            headers=headers,
+            timeout_ms=timeout_ms,
+            use_get=use_get,
+        )
     async def delete_topic(
         self,
         request: DeleteTopicRequest,
@@ -1311,8 +1355,8 @@ class AdminServiceClient(ConnectClient):
         use_get: bool = False,
     ) -> PreviewPolicyResponse:
         """
-        PreviewPolicy reports what a change would immediately delete, upload and evict, without
-        applying it.
+        PreviewPolicy reports the risks of a change, and what it would immediately delete, upload and
+        evict, without applying it.
         """
         return await self.execute_unary(
             request=request,
@@ -1877,6 +1921,13 @@ class AdminServiceSync(Protocol):
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
+    def preview_topic(self, request: PreviewTopicRequest, ctx: RequestContext[PreviewTopicRequest, PreviewTopicResponse], /) -> PreviewTopicResponse:
+        """
+        PreviewTopic reports how an UpdateTopic request could lose or reorder records, without applying
+        it. Brokers before 0.7.0 do not have it.
+        """
+        raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
+
     def delete_topic(self, request: DeleteTopicRequest, ctx: RequestContext[DeleteTopicRequest, DeleteTopicResponse], /) -> DeleteTopicResponse:
         """
         DeleteTopic flushes a tiered topic for up to five seconds. Whether or not that has finished, it
@@ -1966,8 +2017,8 @@ class AdminServiceSync(Protocol):
 
     def preview_policy(self, request: PreviewPolicyRequest, ctx: RequestContext[PreviewPolicyRequest, PreviewPolicyResponse], /) -> PreviewPolicyResponse:
         """
-        PreviewPolicy reports what a change would immediately delete, upload and evict, without
-        applying it.
+        PreviewPolicy reports the risks of a change, and what it would immediately delete, upload and
+        evict, without applying it.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -2204,6 +2255,17 @@ class AdminServiceWSGIApplication(ConnectWSGIApplication):
                         stream_type=StreamType.UNARY,
                     ),
                     function=service.update_topic,
+                ),
+                "/malachi.v1.AdminService/PreviewTopic": EndpointSync.unary(
+                    method=MethodInfo(
+                        name="PreviewTopic",
+                        service_name="malachi.v1.AdminService",
+                        input=PreviewTopicRequest,
+                        output=PreviewTopicResponse,
+                        idempotency_level=IdempotencyLevel.NO_SIDE_EFFECTS,
+                        stream_type=StreamType.UNARY,
+                    ),
+                    function=service.preview_topic,
                 ),
                 "/malachi.v1.AdminService/DeleteTopic": EndpointSync.unary(
                     method=MethodInfo(
@@ -2778,6 +2840,32 @@ class AdminServiceClientSync(ConnectClientSync):
             headers=headers,
             timeout_ms=timeout_ms,
         )
+    def preview_topic(
+        self,
+        request: PreviewTopicRequest,
+        *,
+        headers: Headers | Mapping[str, str] | None = None, 
+        timeout_ms: int | None = None,
+        use_get: bool = False,
+    ) -> PreviewTopicResponse:
+        """
+        PreviewTopic reports how an UpdateTopic request could lose or reorder records, without applying
+        it. Brokers before 0.7.0 do not have it.
+        """
+        return self.execute_unary(
+            request=request,
+            method=MethodInfo(
+                name="PreviewTopic",
+                service_name="malachi.v1.AdminService",
+                input=PreviewTopicRequest,
+                output=PreviewTopicResponse,
+                idempotency_level=IdempotencyLevel.NO_SIDE_EFFECTS,
+                stream_type=StreamType.UNARY,
+            ),
+            headers=headers,
+            timeout_ms=timeout_ms,
+            use_get=use_get,
+        )
     def delete_topic(
         self,
         request: DeleteTopicRequest,
@@ -3107,8 +3195,8 @@ class AdminServiceClientSync(ConnectClientSync):
         use_get: bool = False,
     ) -> PreviewPolicyResponse:
         """
-        PreviewPolicy reports what a change would immediately delete, upload and evict, without
-        applying it.
+        PreviewPolicy reports the risks of a change, and what it would immediately delete, upload and
+        evict, without applying it.
         """
         return self.execute_unary(
             request=request,

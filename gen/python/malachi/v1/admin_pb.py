@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from .tiering_pb import RestorableTopic, StoredObject
 
 
-_TopicFields: TypeAlias = Literal["name", "uid", "create_time", "meta_version", "labels", "deletion_protection", "initial_ranges", "policy", "active_ranges", "stats", "kafka_partitions", "overrides", "keeps", "hold_end_time", "warnings", "partitioner", "repartitioned", "partitioner_provisional", "compacted", "mirror"]
+_TopicFields: TypeAlias = Literal["name", "uid", "create_time", "meta_version", "labels", "deletion_protection", "initial_ranges", "policy", "active_ranges", "stats", "kafka_partitions", "overrides", "keeps", "hold_end_time", "held_until_confirmed", "warnings", "partitioner", "repartitioned", "partitioner_provisional", "compacted", "mirror"]
 
 class Topic(Message[_TopicFields]):
     """
@@ -119,6 +119,13 @@ class Topic(Message[_TopicFields]):
             ```proto
             optional google.protobuf.Timestamp hold_end_time = 21;
             ```
+        held_until_confirmed:
+            The topic is compacted, and keeps its former retention until an unconfirmed change of the
+            retention that it inherits is confirmed or reverted.
+
+            ```proto
+            bool held_until_confirmed = 50;
+            ```
         warnings:
             Settings that may not do what their author expects, as text for people.
 
@@ -161,7 +168,7 @@ class Topic(Message[_TopicFields]):
             ```
     """
 
-    __slots__ = ("name", "uid", "create_time", "meta_version", "labels", "deletion_protection", "initial_ranges", "policy", "active_ranges", "stats", "kafka_partitions", "overrides", "keeps", "hold_end_time", "warnings", "partitioner", "repartitioned", "partitioner_provisional", "compacted", "mirror")
+    __slots__ = ("name", "uid", "create_time", "meta_version", "labels", "deletion_protection", "initial_ranges", "policy", "active_ranges", "stats", "kafka_partitions", "overrides", "keeps", "hold_end_time", "held_until_confirmed", "warnings", "partitioner", "repartitioned", "partitioner_provisional", "compacted", "mirror")
 
     if TYPE_CHECKING:
 
@@ -182,6 +189,7 @@ class Topic(Message[_TopicFields]):
             overrides: dict[str, str] | None = None,
             keeps: str = "",
             hold_end_time: Timestamp | None = None,
+            held_until_confirmed: bool = False,
             warnings: list[str] | None = None,
             partitioner: str = "",
             repartitioned: bool = False,
@@ -205,6 +213,7 @@ class Topic(Message[_TopicFields]):
         overrides: dict[str, str]
         keeps: str
         hold_end_time: Timestamp | None
+        held_until_confirmed: bool
         warnings: list[str]
         partitioner: str
         repartitioned: bool
@@ -270,7 +279,8 @@ class CreateTopicRequest(Message[_CreateTopicRequestFields]):
             ```
         overrides:
             Overrides of the policy, as in Topic. They need feature level 14, and the policy's grant if they
-            keep records longer than it does.
+            keep records longer than it does. The names and units of policy settings are accepted too, as
+            in `retention_max_age` = `7d`, and are stored as Kafka's.
 
             ```proto
             map<string, string> overrides = 9;
@@ -1336,7 +1346,8 @@ class UpdateTopicRequest(Message[_UpdateTopicRequestFields]):
             ```
         confirm_deletion:
             Lets a protected topic keep less immediately. Otherwise its deletion is held for a day, or the
-            request is refused below feature level 16. Together with `policy`, it ends a hold.
+            request is refused below feature level 16. It also lets a compacted topic inherit a shorter
+            retention. Together with `policy` or `overrides`, it ends a hold.
 
             ```proto
             bool confirm_deletion = 20;
@@ -1476,6 +1487,210 @@ class UpdateTopicResponse(Message[_UpdateTopicResponseFields]):
         merges: int
         reductions: Reductions | None
         order_warning: str
+
+_PreviewTopicRequestFields: TypeAlias = Literal["update", "assume"]
+
+class PreviewTopicRequest(Message[_PreviewTopicRequestFields]):
+    """
+    ```proto
+    message malachi.v1.PreviewTopicRequest
+    ```
+
+    Attributes:
+        update:
+            The request to preview.
+
+            ```proto
+            optional malachi.v1.UpdateTopicRequest update = 1;
+            ```
+        assume:
+            Up to two changes of policies that are made together with it, in an unknown order. Only their
+            `name`, `settings` and `unset` are used.
+
+            ```proto
+            repeated malachi.v1.PreviewPolicyRequest assume = 2;
+            ```
+    """
+
+    __slots__ = ("update", "assume")
+
+    if TYPE_CHECKING:
+
+        def __init__(
+            self,
+            *,
+            update: UpdateTopicRequest | None = None,
+            assume: list[PreviewPolicyRequest] | None = None,
+        ) -> None:
+            pass
+
+        update: UpdateTopicRequest | None
+        assume: list[PreviewPolicyRequest]
+
+_PreviewTopicResponseFields: TypeAlias = Literal["risks", "reductions", "warnings"]
+
+class PreviewTopicResponse(Message[_PreviewTopicResponseFields]):
+    """
+    ```proto
+    message malachi.v1.PreviewTopicResponse
+    ```
+
+    Attributes:
+        risks:
+            How the change can lose or reorder records.
+
+            ```proto
+            repeated malachi.v1.Risk risks = 1;
+            ```
+        reductions:
+            Names the topic if it would keep less.
+
+            ```proto
+            optional malachi.v1.Reductions reductions = 2;
+            ```
+        warnings:
+            The warnings that the topic would have after the change.
+
+            ```proto
+            repeated string warnings = 3;
+            ```
+    """
+
+    __slots__ = ("risks", "reductions", "warnings")
+
+    if TYPE_CHECKING:
+
+        def __init__(
+            self,
+            *,
+            risks: list[Risk] | None = None,
+            reductions: Reductions | None = None,
+            warnings: list[str] | None = None,
+        ) -> None:
+            pass
+
+        risks: list[Risk]
+        reductions: Reductions | None
+        warnings: list[str]
+
+_RiskFields: TypeAlias = Literal["kind", "text", "needs_consent"]
+
+class Risk(Message[_RiskFields]):
+    """
+    One way in which a change can lose or reorder records. Show it even if its kind is unknown.
+
+    ```proto
+    message malachi.v1.Risk
+    ```
+
+    Attributes:
+        kind:
+            What can happen.
+
+            ```proto
+            malachi.v1.Risk.Kind kind = 1;
+            ```
+        text:
+            The risk as text for people.
+
+            ```proto
+            string text = 2;
+            ```
+        needs_consent:
+            A tool should not proceed without explicit consent, even if it runs unattended.
+
+            ```proto
+            bool needs_consent = 3;
+            ```
+    """
+
+    __slots__ = ("kind", "text", "needs_consent")
+
+    if TYPE_CHECKING:
+
+        def __init__(
+            self,
+            *,
+            kind: Risk.Kind | None = None,
+            text: str = "",
+            needs_consent: bool = False,
+        ) -> None:
+            pass
+
+        kind: Risk.Kind
+        text: str
+        needs_consent: bool
+
+    class Kind(Enum):
+        """
+        ```proto
+        enum malachi.v1.Risk.Kind
+        ```
+
+        Attributes:
+            UNSPECIFIED:
+                ```proto
+                KIND_UNSPECIFIED = 0
+                ```
+            KEEPS_LESS:
+                Topics keep fewer records.
+
+                ```proto
+                KEEPS_LESS = 1
+                ```
+            KEEPS_NOTHING:
+                A retention of 0 deletes every segment when it is sealed.
+
+                ```proto
+                KEEPS_NOTHING = 2
+                ```
+            STARTS_COMPACTION:
+                Compaction starts to delete all but the last record of each key.
+
+                ```proto
+                STARTS_COMPACTION = 3
+                ```
+            EXPIRES_LAST_RECORDS:
+                An inherited retention deletes the last record of a key despite compaction.
+
+                ```proto
+                EXPIRES_LAST_RECORDS = 4
+                ```
+            MOVES_KEYS:
+                Keys move to other partitions than their earlier records.
+
+                ```proto
+                MOVES_KEYS = 5
+                ```
+            MOVES_COMPACTED_KEYS:
+                Keys of a compacted topic move, so a Kafka consumer can end with an old value.
+
+                ```proto
+                MOVES_COMPACTED_KEYS = 6
+                ```
+            INVALIDATES_OFFSETS:
+                The topic becomes elastic, which invalidates all Kafka offsets.
+
+                ```proto
+                INVALIDATES_OFFSETS = 7
+                ```
+            DEPENDS_ON_ORDER:
+                The topic keeps fewer records if its change is applied before an assumed change.
+
+                ```proto
+                DEPENDS_ON_ORDER = 8
+                ```
+        """
+
+        UNSPECIFIED = 0
+        KEEPS_LESS = 1
+        KEEPS_NOTHING = 2
+        STARTS_COMPACTION = 3
+        EXPIRES_LAST_RECORDS = 4
+        MOVES_KEYS = 5
+        MOVES_COMPACTED_KEYS = 6
+        INVALIDATES_OFFSETS = 7
+        DEPENDS_ON_ORDER = 8
 
 _DeleteTopicRequestFields: TypeAlias = Literal["name", "expect_meta_version", "uid", "flush_timeout"]
 
@@ -4043,8 +4258,8 @@ class UpdatePolicyRequest(Message[_UpdatePolicyRequestFields]):
             ```
         confirm_deletion:
             Lets a protected topic keep less immediately. Otherwise its deletion is held for a day, or the
-            request is refused below feature level 16. It also ends the holds on earlier changes of the
-            settings that the request names.
+            request is refused below feature level 16. It also lets compacted topics inherit a shorter
+            retention, and ends the holds on earlier changes of the settings that the request names.
 
             ```proto
             bool confirm_deletion = 5;
@@ -4267,7 +4482,7 @@ class PreviewPolicyRequest(Message[_PreviewPolicyRequestFields]):
         only_reductions: bool
         assume: list[PreviewPolicyRequest]
 
-_PreviewPolicyResponseFields: TypeAlias = Literal["topics", "next_page_token", "reductions", "warnings"]
+_PreviewPolicyResponseFields: TypeAlias = Literal["topics", "next_page_token", "reductions", "warnings", "risks", "risks_assessed", "suggested_settings"]
 
 class PreviewPolicyResponse(Message[_PreviewPolicyResponseFields]):
     """
@@ -4300,9 +4515,28 @@ class PreviewPolicyResponse(Message[_PreviewPolicyResponseFields]):
             ```proto
             repeated string warnings = 4;
             ```
+        risks:
+            How the change can lose records.
+
+            ```proto
+            repeated malachi.v1.Risk risks = 5;
+            ```
+        risks_assessed:
+            False from brokers before 0.7.0, which report no risks.
+
+            ```proto
+            bool risks_assessed = 6;
+            ```
+        suggested_settings:
+            If the change turns compaction on: the settings to add to it, so that no inherited retention
+            deletes the last record of a key.
+
+            ```proto
+            optional malachi.v1.PolicySettings suggested_settings = 7;
+            ```
     """
 
-    __slots__ = ("topics", "next_page_token", "reductions", "warnings")
+    __slots__ = ("topics", "next_page_token", "reductions", "warnings", "risks", "risks_assessed", "suggested_settings")
 
     if TYPE_CHECKING:
 
@@ -4313,6 +4547,9 @@ class PreviewPolicyResponse(Message[_PreviewPolicyResponseFields]):
             next_page_token: str = "",
             reductions: Reductions | None = None,
             warnings: list[str] | None = None,
+            risks: list[Risk] | None = None,
+            risks_assessed: bool = False,
+            suggested_settings: PolicySettings | None = None,
         ) -> None:
             pass
 
@@ -4320,6 +4557,9 @@ class PreviewPolicyResponse(Message[_PreviewPolicyResponseFields]):
         next_page_token: str
         reductions: Reductions | None
         warnings: list[str]
+        risks: list[Risk]
+        risks_assessed: bool
+        suggested_settings: PolicySettings | None
 
 _ReductionsFields: TypeAlias = Literal["count", "held_count", "topics", "incomplete"]
 
@@ -4377,7 +4617,7 @@ class Reductions(Message[_ReductionsFields]):
         topics: list[Reduction]
         incomplete: bool
 
-_ReductionFields: TypeAlias = Literal["topic", "deletion_protection", "before", "after", "hold_end_time"]
+_ReductionFields: TypeAlias = Literal["topic", "deletion_protection", "before", "after", "hold_end_time", "held_until_confirmed"]
 
 class Reduction(Message[_ReductionFields]):
     """
@@ -4418,9 +4658,15 @@ class Reduction(Message[_ReductionFields]):
             ```proto
             optional google.protobuf.Timestamp hold_end_time = 5;
             ```
+        held_until_confirmed:
+            The topic keeps its former retention until the change is confirmed, as in Topic.
+
+            ```proto
+            bool held_until_confirmed = 6;
+            ```
     """
 
-    __slots__ = ("topic", "deletion_protection", "before", "after", "hold_end_time")
+    __slots__ = ("topic", "deletion_protection", "before", "after", "hold_end_time", "held_until_confirmed")
 
     if TYPE_CHECKING:
 
@@ -4432,6 +4678,7 @@ class Reduction(Message[_ReductionFields]):
             before: str = "",
             after: str = "",
             hold_end_time: Timestamp | None = None,
+            held_until_confirmed: bool = False,
         ) -> None:
             pass
 
@@ -4440,6 +4687,7 @@ class Reduction(Message[_ReductionFields]):
         before: str
         after: str
         hold_end_time: Timestamp | None
+        held_until_confirmed: bool
 
 _PolicyEffectFields: TypeAlias = Literal["topic", "deleted", "uploaded", "evicted", "compaction"]
 
@@ -4938,7 +5186,7 @@ class RaiseLevelResponse(Message[_RaiseLevelResponseFields]):
 
 
 _DESC = file_desc(
-    b'\n\x16malachi/v1/admin.proto\x12\nmalachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/access.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto\x1a\x1bmalachi/v1/storagemap.proto\x1a\x18malachi/v1/tiering.proto\x1a\x16malachi/v1/vnode.proto"\xad\x07\n\x05Topic\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x12;\n\x0bcreate_time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampR\ncreateTime\x12!\n\x0cmeta_version\x18\x04 \x01(\x04R\x0bmetaVersion\x125\n\x06labels\x18\x05 \x03(\x0b2\x1d.malachi.v1.Topic.LabelsEntryR\x06labels\x12/\n\x13deletion_protection\x18\x06 \x01(\x08R\x12deletionProtection\x12%\n\x0einitial_ranges\x18\x07 \x01(\x05R\rinitialRanges\x12\x16\n\x06policy\x18\x08 \x01(\tR\x06policy\x12#\n\ractive_ranges\x18\t \x01(\x05R\x0cactiveRanges\x12,\n\x05stats\x18\n \x01(\x0b2\x16.malachi.v1.TopicStatsR\x05stats\x12)\n\x10kafka_partitions\x18\x0b \x01(\x05R\x0fkafkaPartitions\x12>\n\toverrides\x18\x0c \x03(\x0b2 .malachi.v1.Topic.OverridesEntryR\toverrides\x12\x14\n\x05keeps\x18\x14 \x01(\tR\x05keeps\x12>\n\rhold_end_time\x18\x15 \x01(\x0b2\x1a.google.protobuf.TimestampR\x0bholdEndTime\x12\x1a\n\x08warnings\x18\x16 \x03(\tR\x08warnings\x12 \n\x0bpartitioner\x18\x17 \x01(\tR\x0bpartitioner\x12$\n\rrepartitioned\x18\x18 \x01(\x08R\rrepartitioned\x127\n\x17partitioner_provisional\x18\x19 \x01(\x08R\x16partitionerProvisional\x12\x1c\n\tcompacted\x18( \x01(\x08R\tcompacted\x12/\n\x06mirror\x18) \x01(\x0b2\x17.malachi.v1.TopicMirrorR\x06mirror\x1a9\n\x0bLabelsEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a<\n\x0eOverridesEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x028\x01"\xd3\x04\n\x12CreateTopicRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12%\n\x0einitial_ranges\x18\x02 \x01(\x05R\rinitialRanges\x12B\n\x06labels\x18\x03 \x03(\x0b2*.malachi.v1.CreateTopicRequest.LabelsEntryR\x06labels\x12/\n\x13deletion_protection\x18\x04 \x01(\x08R\x12deletionProtection\x12\x14\n\x05nonce\x18\x05 \x01(\tR\x05nonce\x12\x16\n\x06policy\x18\x06 \x01(\tR\x06policy\x12"\n\rif_not_exists\x18\x07 \x01(\x08R\x0bifNotExists\x12)\n\x10kafka_partitions\x18\x08 \x01(\x05R\x0fkafkaPartitions\x12K\n\toverrides\x18\t \x03(\x0b2-.malachi.v1.CreateTopicRequest.OverridesEntryR\toverrides\x12 \n\x0bpartitioner\x18\n \x01(\tR\x0bpartitioner\x12(\n\x10min_kafka_offset\x18\x1a \x01(\x03R\x0eminKafkaOffset\x1a9\n\x0bLabelsEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a<\n\x0eOverridesEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x028\x01"X\n\x13CreateTopicResponse\x12\'\n\x05topic\x18\x01 \x01(\x0b2\x11.malachi.v1.TopicR\x05topic\x12\x18\n\x07existed\x18\x02 \x01(\x08R\x07existed"X\n\x11ListTopicsRequest\x12+\n\x04page\x18\x01 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page\x12\x16\n\x06prefix\x18\x02 \x01(\tR\x06prefix"g\n\x12ListTopicsResponse\x12)\n\x06topics\x18\x01 \x03(\x0b2\x11.malachi.v1.TopicR\x06topics\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken"v\n\x14DescribeTopicRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12+\n\x04page\x18\x02 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page\x12\x1d\n\nwith_kafka\x18\x03 \x01(\x08R\twithKafka"\xe6\x01\n\x15DescribeTopicResponse\x12\'\n\x05topic\x18\x01 \x01(\x0b2\x11.malachi.v1.TopicR\x05topic\x12)\n\x06ranges\x18\x02 \x03(\x0b2\x11.malachi.v1.RangeR\x06ranges\x12&\n\x0fnext_page_token\x18\x03 \x01(\tR\rnextPageToken\x12\x19\n\x05vnode\x18\r \x01(\x05H\x00R\x05vnode\x88\x01\x01\x12,\n\x05kafka\x18\x0e \x01(\x0b2\x16.malachi.v1.KafkaTopicR\x05kafkaB\x08\n\x06_vnode"\x9a\x01\n\nKafkaTopic\x12:\n\npartitions\x18\x01 \x03(\x0b2\x1a.malachi.v1.KafkaPartitionR\npartitions\x124\n\x08settings\x18\x02 \x03(\x0b2\x18.malachi.v1.KafkaSettingR\x08settings\x12\x1a\n\x08replicas\x18\x03 \x01(\x05R\x08replicas"\xa5\x02\n\x0eKafkaPartition\x12\x1c\n\tpartition\x18\x01 \x01(\x05R\tpartition\x12\x16\n\x06leader\x18\x02 \x01(\tR\x06leader\x12$\n\x0eleader_node_id\x18\x03 \x01(\x05R\x0cleaderNodeId\x12%\n\x0eleader_address\x18\x04 \x01(\tR\rleaderAddress\x12!\n\x0cstart_offset\x18\x05 \x01(\x03R\x0bstartOffset\x12"\n\nend_offset\x18\x06 \x01(\x03H\x00R\tendOffset\x88\x01\x01\x12\x1b\n\trange_seq\x18\x07 \x01(\rR\x08rangeSeq\x12\x1d\n\nblocked_by\x18\x08 \x01(\tR\tblockedByB\r\n\x0b_end_offset"n\n\x0cKafkaSetting\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value\x12\x1e\n\noverridden\x18\x03 \x01(\x08R\noverridden\x12\x14\n\x05inert\x18\x04 \x01(\x08R\x05inert".\n\x14GetTopicStatsRequest\x12\x16\n\x06topics\x18\x01 \x03(\tR\x06topics"x\n\x15GetTopicStatsResponse\x12.\n\x06topics\x18\x01 \x03(\x0b2\x16.malachi.v1.TopicStatsR\x06topics\x12/\n\x13unreachable_brokers\x18\x02 \x03(\tR\x12unreachableBrokers"\xa0\x02\n\nTopicStats\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1d\n\x07records\x18\x02 \x01(\x04H\x00R\x07records\x88\x01\x01\x12\x19\n\x05bytes\x18\x03 \x01(\x04H\x01R\x05bytes\x88\x01\x01\x122\n\x08produced\x18\x04 \x01(\x0b2\x16.malachi.v1.ThroughputR\x08produced\x120\n\x07fetched\x18\x05 \x01(\x0b2\x16.malachi.v1.ThroughputR\x07fetched\x120\n\x11unindexed_offsets\x18\x06 \x01(\x04H\x02R\x10unindexedOffsets\x88\x01\x01B\n\n\x08_recordsB\x08\n\x06_bytesB\x14\n\x12_unindexed_offsets"\x18\n\x16GetClusterStatsRequest"\xb0\x01\n\x17GetClusterStatsResponse\x122\n\x08produced\x18\x01 \x01(\x0b2\x16.malachi.v1.ThroughputR\x08produced\x120\n\x07fetched\x18\x02 \x01(\x0b2\x16.malachi.v1.ThroughputR\x07fetched\x12/\n\x13unreachable_brokers\x18\x03 \x03(\tR\x12unreachableBrokers"d\n\nThroughput\x12,\n\x12records_per_second\x18\x01 \x01(\x01R\x10recordsPerSecond\x12(\n\x10bytes_per_second\x18\x02 \x01(\x01R\x0ebytesPerSecond"\xe0\x04\n\x05Range\x12\x0e\n\x02id\x18\x01 \x01(\tR\x02id\x12*\n\x05slice\x18\x02 \x01(\x0b2\x14.malachi.v1.KeySliceR\x05slice\x12-\n\x05state\x18\x03 \x01(\x0e2\x17.malachi.v1.Range.StateR\x05state\x12\x14\n\x05start\x18\x04 \x01(\x04R\x05start\x12\x1d\n\nsealed_end\x18\x05 \x01(\x04R\tsealedEnd\x12!\n\x0copen_segment\x18\x06 \x01(\tR\x0bopenSegment\x12\x1a\n\x08segments\x18\x07 \x01(\x05R\x08segments\x12(\n\rcommitted_end\x18\x08 \x01(\x04H\x00R\x0ccommittedEnd\x88\x01\x01\x12\x1d\n\nblocked_by\x18\t \x01(\tR\tblockedBy\x12!\n\x0cclosed_bytes\x18\n \x01(\x04R\x0bclosedBytes\x12\x10\n\x03seq\x18\x0b \x01(\rR\x03seq\x12\x1a\n\x08children\x18\x0c \x03(\tR\x08children\x12,\n\x0fkafka_partition\x18\r \x01(\x05H\x01R\x0ekafkaPartition\x88\x01\x01\x12/\n\x11kafka_base_offset\x18\x0e \x01(\x03H\x02R\x0fkafkaBaseOffset\x88\x01\x01"C\n\x05State\x12\x15\n\x11STATE_UNSPECIFIED\x10\x00\x12\n\n\x06ACTIVE\x10\x01\x12\x0b\n\x07SEALING\x10\x02\x12\n\n\x06SEALED\x10\x03B\x10\n\x0e_committed_endB\x12\n\x10_kafka_partitionB\x14\n\x12_kafka_base_offset"?\n\x11SplitRangeRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05range\x18\x02 \x01(\tR\x05range"?\n\x12SplitRangeResponse\x12)\n\x06ranges\x18\x01 \x03(\x0b2\x11.malachi.v1.RangeR\x06ranges"B\n\x12MergeRangesRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n\x06ranges\x18\x02 \x03(\tR\x06ranges">\n\x13MergeRangesResponse\x12\'\n\x05range\x18\x01 \x01(\x0b2\x11.malachi.v1.RangeR\x05range"\xe8\x04\n\x12UpdateTopicRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12.\n\x13expect_meta_version\x18\x02 \x01(\x04R\x11expectMetaVersion\x12,\n\x06labels\x18\x03 \x01(\x0b2\x14.malachi.v1.LabelSetR\x06labels\x124\n\x13deletion_protection\x18\x04 \x01(\x08H\x00R\x12deletionProtection\x88\x01\x01\x12\x1b\n\x06policy\x18\x05 \x01(\tH\x01R\x06policy\x88\x01\x01\x12\x1b\n\x06ranges\x18\x06 \x01(\x05H\x02R\x06ranges\x88\x01\x01\x12.\n\x10kafka_partitions\x18\x07 \x01(\x05H\x03R\x0fkafkaPartitions\x88\x01\x01\x12K\n\toverrides\x18\x08 \x03(\x0b2-.malachi.v1.UpdateTopicRequest.OverridesEntryR\toverrides\x12)\n\x10confirm_deletion\x18\x14 \x01(\x08R\x0fconfirmDeletion\x12%\n\x0bpartitioner\x18\x15 \x01(\tH\x04R\x0bpartitioner\x88\x01\x01\x12\x10\n\x03uid\x18\x16 \x01(\tR\x03uid\x1a<\n\x0eOverridesEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x16\n\x14_deletion_protectionB\t\n\x07_policyB\t\n\x07_rangesB\x13\n\x11_kafka_partitionsB\x0e\n\x0c_partitioner"\x7f\n\x08LabelSet\x128\n\x06labels\x18\x01 \x03(\x0b2 .malachi.v1.LabelSet.LabelsEntryR\x06labels\x1a9\n\x0bLabelsEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x028\x01"\xcb\x01\n\x13UpdateTopicResponse\x12\'\n\x05topic\x18\x01 \x01(\x0b2\x11.malachi.v1.TopicR\x05topic\x12\x16\n\x06splits\x18\x02 \x01(\x05R\x06splits\x12\x16\n\x06merges\x18\x03 \x01(\x05R\x06merges\x126\n\nreductions\x18\x14 \x01(\x0b2\x16.malachi.v1.ReductionsR\nreductions\x12#\n\rorder_warning\x18\x15 \x01(\tR\x0corderWarning"\xaa\x01\n\x12DeleteTopicRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12.\n\x13expect_meta_version\x18\x02 \x01(\x04R\x11expectMetaVersion\x12\x10\n\x03uid\x18\x03 \x01(\tR\x03uid\x12>\n\rflush_timeout\x18\x0e \x01(\x0b2\x19.google.protobuf.DurationR\x0cflushTimeout"\x99\x01\n\x13DeleteTopicResponse\x12\x18\n\x07flushed\x18\x0b \x01(\x08R\x07flushed\x12\x1f\n\x0bnot_flushed\x18\x0c \x01(\tR\nnotFlushed\x12G\n\x11undelete_deadline\x18\r \x01(\x0b2\x1a.google.protobuf.TimestampR\x10undeleteDeadline"_\n\x18ListDeletedTopicsRequest\x12+\n\x04page\x18\x01 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page\x12\x16\n\x06prefix\x18\x02 \x01(\tR\x06prefix"u\n\x19ListDeletedTopicsResponse\x120\n\x06topics\x18\x01 \x03(\x0b2\x18.malachi.v1.DeletedTopicR\x06topics\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken"\xdd\x01\n\x0cDeletedTopic\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x12;\n\x0bdelete_time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampR\ndeleteTime\x12G\n\x11undelete_deadline\x18\x04 \x01(\x0b2\x1a.google.protobuf.TimestampR\x10undeleteDeadline\x12!\n\x0cundeleted_as\x18\x05 \x01(\tR\x0bundeletedAs"L\n\x14UndeleteTopicRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x12\x0e\n\x02as\x18\x03 \x01(\tR\x02as"\xc2\x01\n\x15UndeleteTopicResponse\x121\n\x05topic\x18\x01 \x01(\x0b2\x1b.malachi.v1.RestorableTopicR\x05topic\x12,\n\x12kafka_offset_shift\x18\x02 \x01(\x03R\x10kafkaOffsetShift\x12H\n\x12oldest_upload_time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampR\x10oldestUploadTime"(\n\x10RollTopicRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic"/\n\x11RollTopicResponse\x12\x1a\n\x08segments\x18\x01 \x01(\x05R\x08segments"\xf1\x02\n\x10TrimTopicRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x122\n\x06before\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampR\x06before\x12\x10\n\x03all\x18\x04 \x01(\x08R\x03all\x12\x17\n\x07dry_run\x18\x05 \x01(\x08R\x06dryRun\x12f\n\x14before_kafka_offsets\x18\x06 \x03(\x0b24.malachi.v1.TrimTopicRequest.BeforeKafkaOffsetsEntryR\x12beforeKafkaOffsets\x12\'\n\x0fbucket_optional\x18\x07 \x01(\x08R\x0ebucketOptional\x1aE\n\x17BeforeKafkaOffsetsEntry\x12\x10\n\x03key\x18\x01 \x01(\x05R\x03key\x12\x14\n\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01"\xbd\x01\n\x11TrimTopicResponse\x120\n\x07deleted\x18\x01 \x01(\x0b2\x16.malachi.v1.SegmentSumR\x07deleted\x12#\n\ropen_segments\x18\x02 \x01(\x05R\x0copenSegments\x12\x18\n\x07offsets\x18\x03 \x01(\x04R\x07offsets\x12\x10\n\x03uid\x18\x04 \x01(\tR\x03uid\x12%\n\x0ehidden_offsets\x18\x05 \x01(\x04R\rhiddenOffsets"}\n\x13ListSegmentsRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12+\n\x04page\x18\x02 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page\x12#\n\rfirst_segment\x18\x03 \x01(\tR\x0cfirstSegment"o\n\x14ListSegmentsResponse\x12/\n\x08segments\x18\x01 \x03(\x0b2\x13.malachi.v1.SegmentR\x08segments\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken"\xa6\x05\n\x07Segment\x12\x0e\n\x02id\x18\x01 \x01(\tR\x02id\x12\x14\n\x05range\x18\x02 \x01(\tR\x05range\x12/\n\x05state\x18\x03 \x01(\x0e2\x19.malachi.v1.Segment.StateR\x05state\x12\x12\n\x04base\x18\x04 \x01(\x04R\x04base\x12\x15\n\x03end\x18\x05 \x01(\x04H\x00R\x03end\x88\x01\x01\x12\x19\n\x05bytes\x18\x06 \x01(\x04H\x01R\x05bytes\x88\x01\x01\x12\x16\n\x06digest\x18\x07 \x01(\tR\x06digest\x12\x1a\n\x08replicas\x18\x08 \x03(\tR\x08replicas\x12;\n\x0bcreate_time\x18\t \x01(\x0b2\x1a.google.protobuf.TimestampR\ncreateTime\x127\n\tseal_time\x18\n \x01(\x0b2\x1a.google.protobuf.TimestampR\x08sealTime\x12\x1f\n\x0bseal_reason\x18\x0b \x01(\tR\nsealReason\x12 \n\tlost_from\x18\x0c \x01(\x04H\x02R\x08lostFrom\x88\x01\x01\x12\x1a\n\x08incoming\x18\r \x03(\tR\x08incoming\x12#\n\rcopies_wanted\x18\x0e \x01(\x05R\x0ccopiesWanted\x120\n\x06object\x18\x0f \x01(\x0b2\x18.malachi.v1.StoredObjectR\x06object\x12\x1b\n\twaits_for\x18\x10 \x01(\tR\x08waitsFor\x12\x1c\n\tcompacted\x18\x11 \x01(\x08R\tcompacted"C\n\x05State\x12\x15\n\x11STATE_UNSPECIFIED\x10\x00\x12\x08\n\x04OPEN\x10\x01\x12\n\n\x06SEALED\x10\x02\x12\r\n\tABANDONED\x10\x03B\x06\n\x04_endB\x08\n\x06_bytesB\x0c\n\n_lost_from"m\n\x17GetClusterStatusRequest\x12+\n\x04page\x18\x01 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page\x12%\n\x0einclude_health\x18\x02 \x01(\x08R\rincludeHealth"\xfd\x03\n\x18GetClusterStatusResponse\x12\x1d\n\ncluster_id\x18\x01 \x01(\tR\tclusterId\x12\x14\n\x05level\x18\x02 \x01(\x05R\x05level\x12,\n\x07brokers\x18\x03 \x03(\x0b2\x12.malachi.v1.BrokerR\x07brokers\x12\x16\n\x06vnodes\x18\x04 \x01(\x05R\x06vnodes\x12\x18\n\x07version\x18\x05 \x01(\tR\x07version\x121\n\x06groups\x18\x06 \x03(\x0b2\x19.malachi.v1.MetadataGroupR\x06groups\x12*\n\x06copies\x18\x07 \x01(\x0b2\x12.malachi.v1.CopiesR\x06copies\x12&\n\x0fnext_page_token\x18\x08 \x01(\tR\rnextPageToken\x127\n\x0baccess_mode\x18\t \x01(\x0e2\x16.malachi.v1.AccessModeR\naccessMode\x126\n\nredundancy\x18\n \x01(\x0b2\x16.malachi.v1.RedundancyR\nredundancy\x121\n\x06health\x18\x0b \x01(\x0b2\x19.malachi.v1.ClusterHealthR\x06health\x12!\n\x0ccluster_name\x18\x0c \x01(\tR\x0bclusterName"\xde\x04\n\rClusterHealth\x125\n\x05state\x18\x01 \x01(\x0e2\x1f.malachi.v1.ClusterHealth.StateR\x05state\x128\n\x06writes\x18\x02 \x01(\x0e2 .malachi.v1.ClusterHealth.WritesR\x06writes\x12\x18\n\x07summary\x18\x03 \x01(\tR\x07summary\x12/\n\x06causes\x18\x04 \x03(\x0b2\x17.malachi.v1.HealthCauseR\x06causes\x12#\n\rrefused_calls\x18\x05 \x01(\x04R\x0crefusedCalls\x12%\n\x0erefused_writes\x18\x06 \x01(\x04R\rrefusedWrites\x124\n\x08refusals\x18\x07 \x03(\x0b2\x18.malachi.v1.RefusedCallsR\x08refusals\x12?\n\x0elagging_groups\x18\x08 \x03(\x0b2\x18.malachi.v1.GroupBacklogR\rlaggingGroups\x12?\n\x0estopped_groups\x18\t \x03(\x0b2\x18.malachi.v1.GroupBacklogR\rstoppedGroups"C\n\x05State\x12\x15\n\x11STATE_UNSPECIFIED\x10\x00\x12\x0b\n\x07HEALTHY\x10\x01\x12\x0c\n\x08DEGRADED\x10\x02\x12\x08\n\x04DOWN\x10\x03"H\n\x06Writes\x12\x16\n\x12WRITES_UNSPECIFIED\x10\x00\x12\x0b\n\x07WORKING\x10\x01\x12\x0c\n\x08IMPAIRED\x10\x02\x12\x0b\n\x07FAILING\x10\x03"\xe1\x01\n\x0cRefusedCalls\x12\x16\n\x06method\x18\x01 \x01(\tR\x06method\x12\x16\n\x06reason\x18\x02 \x01(\tR\x06reason\x12\x14\n\x05limit\x18\x03 \x01(\tR\x05limit\x12\x14\n\x05topic\x18\x04 \x01(\tR\x05topic\x12\x12\n\x04user\x18\x05 \x01(\tR\x04user\x12\x1b\n\tclient_id\x18\x06 \x01(\tR\x08clientId\x12\x16\n\x06writes\x18\x07 \x01(\x08R\x06writes\x12\x14\n\x05count\x18\x08 \x01(\x04R\x05count\x12\x16\n\x06advice\x18\t \x01(\tR\x06advice"\x96\x01\n\x0cGroupBacklog\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group\x12\x1f\n\x0blag_records\x18\x03 \x01(\x04R\nlagRecords\x12\x1f\n\x0blag_seconds\x18\x04 \x01(\x03R\nlagSeconds\x12\x18\n\x07members\x18\x05 \x01(\x05R\x07members"\x93\x01\n\x0bHealthCause\x12\x12\n\x04text\x18\x01 \x01(\tR\x04text\x12\x14\n\x05alert\x18\x02 \x01(\tR\x05alert\x12\x16\n\x06detail\x18\x03 \x01(\tR\x06detail\x12\x16\n\x06broker\x18\x04 \x01(\tR\x06broker\x12\x14\n\x05topic\x18\x05 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x06 \x01(\tR\x05group"\xdb\x01\n\nRedundancy\x12<\n\nimprovable\x18\x01 \x01(\x0b2\x1c.malachi.v1.RedundancyCountsR\nimprovable\x123\n\x07brokers\x18\x02 \x03(\x0b2\x19.malachi.v1.FailureImpactR\x07brokers\x12/\n\x05zones\x18\x03 \x03(\x0b2\x19.malachi.v1.FailureImpactR\x05zones\x12)\n\x10lagging_segments\x18\x04 \x01(\x03R\x0flaggingSegments"r\n\rFailureImpact\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x19\n\x08can_fail\x18\x02 \x01(\x08R\x07canFail\x122\n\x05stops\x18\x03 \x01(\x0b2\x1c.malachi.v1.RedundancyCountsR\x05stops"t\n\x10RedundancyCounts\x12\x1f\n\x0braft_groups\x18\x01 \x01(\x03R\nraftGroups\x12\x16\n\x06ranges\x18\x02 \x01(\x03R\x06ranges\x12\'\n\x0fsealed_segments\x18\x03 \x01(\x03R\x0esealedSegments"\xae\x01\n\x06Copies\x12%\n\x0eshort_segments\x18\x01 \x01(\x03R\rshortSegments\x12#\n\rmissing_bytes\x18\x02 \x01(\x03R\x0cmissingBytes\x12\x16\n\x06coming\x18\x03 \x01(\x03R\x06coming\x12!\n\x0ccoming_bytes\x18\x04 \x01(\x03R\x0bcomingBytes\x12\x1d\n\nshort_open\x18\x05 \x01(\x03R\tshortOpen"\x80\x05\n\x06Broker\x12\x0e\n\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n\x04boot\x18\x02 \x01(\x04R\x04boot\x12\x14\n\x05state\x18\x03 \x01(\tR\x05state\x12&\n\x0fdisk_free_bytes\x18\x04 \x01(\x04R\rdiskFreeBytes\x12(\n\x10disk_total_bytes\x18\x05 \x01(\x04R\x0ediskTotalBytes\x121\n\x14administrative_state\x18\x06 \x01(\tR\x13administrativeState\x12\x14\n\x05alive\x18\x07 \x01(\x08R\x05alive\x121\n\x06absent\x18\x08 \x01(\x0b2\x19.google.protobuf.DurationR\x06absent\x12?\n\taddresses\x18\t \x03(\x0b2!.malachi.v1.Broker.AddressesEntryR\taddresses\x12B\n\nattributes\x18\n \x03(\x0b2".malachi.v1.Broker.AttributesEntryR\nattributes\x12\x18\n\x07version\x18\x0b \x01(\tR\x07version\x12\x14\n\x05level\x18\x0c \x01(\x05R\x05level\x12\x14\n\x05waits\x18\r \x03(\tR\x05waits\x12\x12\n\x04slot\x18\x0e \x01(\tR\x04slot\x12\x12\n\x04name\x18\x0f \x01(\tR\x04name\x1a<\n\x0eAddressesEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a=\n\x0fAttributesEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x028\x01"\xa4\x01\n\rMetadataGroup\x12\x14\n\x05vnode\x18\x01 \x01(\x05R\x05vnode\x12\x16\n\x06leader\x18\x02 \x01(\tR\x06leader\x12\x16\n\x06voters\x18\x03 \x03(\tR\x06voters\x12\x1d\n\nnon_voting\x18\x04 \x03(\tR\tnonVoting\x12\x18\n\x07applied\x18\x05 \x01(\x04R\x07applied\x12\x14\n\x05waits\x18\x06 \x01(\tR\x05waits"J\n\x0cBlockedRange\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05range\x18\x02 \x01(\tR\x05range\x12\x0e\n\x02by\x18\x03 \x01(\tR\x02by"G\n\x18ListBlockedRangesRequest\x12+\n\x04page\x18\x01 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page"\xa2\x01\n\x19ListBlockedRangesResponse\x120\n\x06ranges\x18\x01 \x03(\x0b2\x18.malachi.v1.BlockedRangeR\x06ranges\x12+\n\x11unanswered_vnodes\x18\x02 \x03(\x05R\x10unansweredVnodes\x12&\n\x0fnext_page_token\x18\x03 \x01(\tR\rnextPageToken"\xe8\x0c\n\x0ePolicySettings\x122\n\x12replication_factor\x18\x01 \x01(\x05H\x00R\x11replicationFactor\x88\x01\x01\x12&\n\x0cmin_replicas\x18\x02 \x01(\x05H\x01R\x0bminReplicas\x88\x01\x01\x12\x17\n\x04acks\x18\x03 \x01(\tH\x02R\x04acks\x88\x01\x01\x12 \n\tspread_by\x18\x04 \x01(\tH\x03R\x08spreadBy\x88\x01\x01\x12$\n\x0bmin_domains\x18\x05 \x01(\x05H\x04R\nminDomains\x88\x01\x01\x12!\n\tplacement\x18\x06 \x01(\tH\x05R\tplacement\x88\x01\x01\x12/\n\x11segment_max_bytes\x18\x07 \x01(\x04H\x06R\x0fsegmentMaxBytes\x88\x01\x01\x12A\n\x0fsegment_max_age\x18\x08 \x01(\x0b2\x19.google.protobuf.DurationR\rsegmentMaxAge\x12>\n\x11retention_max_age\x18\t \x01(\x0b2\x12.malachi.v1.MaxAgeR\x0fretentionMaxAge\x12D\n\x13retention_max_bytes\x18\n \x01(\x0b2\x14.malachi.v1.MaxBytesR\x11retentionMaxBytes\x12\x1d\n\x07tiering\x18\x0b \x01(\x08H\x07R\x07tiering\x88\x01\x01\x12*\n\x0etiering_bucket\x18\x0c \x01(\tH\x08R\rtieringBucket\x88\x01\x01\x127\n\x15tiering_storage_class\x18\r \x01(\tH\tR\x13tieringStorageClass\x88\x01\x01\x12>\n\rtiering_delay\x18\x0e \x01(\x0b2\x19.google.protobuf.DurationR\x0ctieringDelay\x12I\n\x17local_retention_max_age\x18\x0f \x01(\x0b2\x12.malachi.v1.MaxAgeR\x14localRetentionMaxAge\x12O\n\x19local_retention_max_bytes\x18\x10 \x01(\x0b2\x14.malachi.v1.MaxBytesR\x16localRetentionMaxBytes\x12I\n\x16split_bytes_per_second\x18\x11 \x01(\x0b2\x14.malachi.v1.MaxBytesR\x13splitBytesPerSecond\x12M\n\x18split_records_per_second\x18\x12 \x01(\x0b2\x14.malachi.v1.MaxCountR\x15splitRecordsPerSecond\x12"\n\nmax_ranges\x18\x13 \x01(\x05H\nR\tmaxRanges\x88\x01\x01\x128\n\x0egroup_max_idle\x18\x14 \x01(\x0b2\x12.malachi.v1.MaxAgeR\x0cgroupMaxIdle\x12 \n\tkey_index\x18\x15 \x01(\x08H\x0bR\x08keyIndex\x88\x01\x01\x12#\n\ncompaction\x18\x16 \x01(\x08H\x0cR\ncompaction\x88\x01\x01\x12C\n\x13tombstone_retention\x18\x17 \x01(\x0b2\x12.malachi.v1.MaxAgeR\x12tombstoneRetention\x12(\n\rvalidate_keys\x18\x18 \x01(\x08H\rR\x0cvalidateKeys\x88\x01\x01\x12,\n\x0fvalidate_values\x18\x19 \x01(\x08H\x0eR\x0evalidateValues\x88\x01\x01\x12-\n\x10record_max_bytes\x18\x1a \x01(\x04H\x0fR\x0erecordMaxBytes\x88\x01\x01B\x15\n\x13_replication_factorB\x0f\n\r_min_replicasB\x07\n\x05_acksB\x0c\n\n_spread_byB\x0e\n\x0c_min_domainsB\x0c\n\n_placementB\x14\n\x12_segment_max_bytesB\n\n\x08_tieringB\x11\n\x0f_tiering_bucketB\x18\n\x16_tiering_storage_classB\r\n\x0b_max_rangesB\x0c\n\n_key_indexB\r\n\x0b_compactionB\x10\n\x0e_validate_keysB\x12\n\x10_validate_valuesB\x13\n\x11_record_max_bytes"T\n\x06MaxAge\x12\x12\n\x03off\x18\x01 \x01(\x08H\x00R\x03off\x12-\n\x03max\x18\x02 \x01(\x0b2\x19.google.protobuf.DurationH\x00R\x03maxB\x07\n\x05bound";\n\x08MaxBytes\x12\x12\n\x03off\x18\x01 \x01(\x08H\x00R\x03off\x12\x12\n\x03max\x18\x02 \x01(\x04H\x00R\x03maxB\x07\n\x05bound";\n\x08MaxCount\x12\x12\n\x03off\x18\x01 \x01(\x08H\x00R\x03off\x12\x12\n\x03max\x18\x02 \x01(\x04H\x00R\x03maxB\x07\n\x05bound"\xd3\x02\n\x06Policy\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n\x07version\x18\x02 \x01(\x04R\x07version\x126\n\x08settings\x18\x03 \x01(\x0b2\x1a.malachi.v1.PolicySettingsR\x08settings\x128\n\teffective\x18\x04 \x01(\x0b2\x1a.malachi.v1.PolicySettingsR\teffective\x129\n\x07origins\x18\x05 \x03(\x0b2\x1f.malachi.v1.Policy.OriginsEntryR\x07origins\x12\x16\n\x06quorum\x18\x06 \x01(\x05R\x06quorum\x12\x1a\n\x08warnings\x18\x07 \x03(\tR\x08warnings\x1a:\n\x0cOriginsEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x028\x01"B\n\x13ListPoliciesRequest\x12+\n\x04page\x18\x01 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page"n\n\x14ListPoliciesResponse\x12.\n\x08policies\x18\x01 \x03(\x0b2\x12.malachi.v1.PolicyR\x08policies\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken"\xa2\x01\n\x13CreatePolicyRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x126\n\x08settings\x18\x02 \x01(\x0b2\x1a.malachi.v1.PolicySettingsR\x08settings\x12\x14\n\x05nonce\x18\x03 \x01(\tR\x05nonce\x12)\n\x10confirm_deletion\x18\x04 \x01(\x08R\x0fconfirmDeletion"z\n\x14CreatePolicyResponse\x12*\n\x06policy\x18\x01 \x01(\x0b2\x12.malachi.v1.PolicyR\x06policy\x126\n\nreductions\x18\x02 \x01(\x0b2\x16.malachi.v1.ReductionsR\nreductions"+\n\x15DescribePolicyRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name"D\n\x16DescribePolicyResponse\x12*\n\x06policy\x18\x01 \x01(\x0b2\x12.malachi.v1.PolicyR\x06policy"\xc9\x01\n\x13UpdatePolicyRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12%\n\x0eexpect_version\x18\x02 \x01(\x04R\rexpectVersion\x126\n\x08settings\x18\x03 \x01(\x0b2\x1a.malachi.v1.PolicySettingsR\x08settings\x12\x14\n\x05unset\x18\x04 \x03(\tR\x05unset\x12)\n\x10confirm_deletion\x18\x05 \x01(\x08R\x0fconfirmDeletion"z\n\x14UpdatePolicyResponse\x12*\n\x06policy\x18\x01 \x01(\x0b2\x12.malachi.v1.PolicyR\x06policy\x126\n\nreductions\x18\x02 \x01(\x0b2\x16.malachi.v1.ReductionsR\nreductions"f\n\x13DeletePolicyRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12%\n\x0eexpect_version\x18\x02 \x01(\x04R\rexpectVersion\x12\x14\n\x05force\x18\x03 \x01(\x08R\x05force"\x16\n\x14DeletePolicyResponse"\xe1\x02\n\x14PreviewPolicyRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x126\n\x08settings\x18\x02 \x01(\x0b2\x1a.malachi.v1.PolicySettingsR\x08settings\x12\x14\n\x05unset\x18\x03 \x03(\tR\x05unset\x12\x14\n\x05topic\x18\x04 \x01(\tR\x05topic\x12+\n\x04page\x18\x05 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page\x12\x16\n\x06create\x18\x06 \x01(\x08R\x06create\x12)\n\x10confirm_deletion\x18\x07 \x01(\x08R\x0fconfirmDeletion\x12\'\n\x0fonly_reductions\x18\x08 \x01(\x08R\x0eonlyReductions\x128\n\x06assume\x18\t \x03(\x0b2 .malachi.v1.PreviewPolicyRequestR\x06assume"\xc5\x01\n\x15PreviewPolicyResponse\x120\n\x06topics\x18\x01 \x03(\x0b2\x18.malachi.v1.PolicyEffectR\x06topics\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x126\n\nreductions\x18\x03 \x01(\x0b2\x16.malachi.v1.ReductionsR\nreductions\x12\x1a\n\x08warnings\x18\x04 \x03(\tR\x08warnings"\x90\x01\n\nReductions\x12\x14\n\x05count\x18\x01 \x01(\x05R\x05count\x12\x1d\n\nheld_count\x18\x02 \x01(\x05R\theldCount\x12-\n\x06topics\x18\x03 \x03(\x0b2\x15.malachi.v1.ReductionR\x06topics\x12\x1e\n\nincomplete\x18\x04 \x01(\x08R\nincomplete"\xc0\x01\n\tReduction\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12/\n\x13deletion_protection\x18\x02 \x01(\x08R\x12deletionProtection\x12\x16\n\x06before\x18\x03 \x01(\tR\x06before\x12\x14\n\x05after\x18\x04 \x01(\tR\x05after\x12>\n\rhold_end_time\x18\x05 \x01(\x0b2\x1a.google.protobuf.TimestampR\x0bholdEndTime"\xfc\x01\n\x0cPolicyEffect\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x120\n\x07deleted\x18\x02 \x01(\x0b2\x16.malachi.v1.SegmentSumR\x07deleted\x122\n\x08uploaded\x18\x03 \x01(\x0b2\x16.malachi.v1.SegmentSumR\x08uploaded\x120\n\x07evicted\x18\x04 \x01(\x0b2\x16.malachi.v1.SegmentSumR\x07evicted\x12>\n\ncompaction\x18\x05 \x01(\x0b2\x1e.malachi.v1.CompactionEstimateR\ncompaction"\x88\x01\n\x12CompactionEstimate\x12\'\n\x0fsampled_records\x18\x01 \x01(\x04R\x0esampledRecords\x12-\n\x12superseded_records\x18\x02 \x01(\x04R\x11supersededRecords\x12\x1a\n\x08complete\x18\x03 \x01(\x08R\x08complete">\n\nSegmentSum\x12\x1a\n\x08segments\x18\x01 \x01(\x03R\x08segments\x12\x14\n\x05bytes\x18\x02 \x01(\x04R\x05bytes"E\n\x15SetBrokerStateRequest\x12\x16\n\x06broker\x18\x01 \x01(\tR\x06broker\x12\x14\n\x05state\x18\x02 \x01(\tR\x05state"D\n\x16SetBrokerStateResponse\x12*\n\x06broker\x18\x01 \x01(\x0b2\x12.malachi.v1.BrokerR\x06broker",\n\x12ClearFailedRequest\x12\x16\n\x06broker\x18\x01 \x01(\tR\x06broker"\x15\n\x13ClearFailedResponse"\x90\x01\n\x15ResolveSegmentRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x18\n\x07segment\x18\x02 \x01(\tR\x07segment\x12 \n\tlost_from\x18\x03 \x01(\x04H\x00R\x08lostFrom\x88\x01\x01\x12\x17\n\x07give_up\x18\x04 \x01(\x08R\x06giveUpB\x0c\n\n_lost_from"\xcb\x01\n\x16ResolveSegmentResponse\x12-\n\x07segment\x18\x01 \x01(\x0b2\x13.malachi.v1.SegmentR\x07segment\x12/\n\x06copies\x18\x02 \x03(\x0b2\x17.malachi.v1.SegmentCopyR\x06copies\x12\'\n\rcan_lose_from\x18\x03 \x01(\x04H\x00R\x0bcanLoseFrom\x88\x01\x01\x12\x16\n\x06advice\x18\x04 \x01(\tR\x06adviceB\x10\n\x0e_can_lose_from"\xa6\x01\n\x0bSegmentCopy\x12\x16\n\x06broker\x18\x01 \x01(\tR\x06broker\x12\x18\n\x07reached\x18\x02 \x01(\x08R\x07reached\x12&\n\x0cverified_end\x18\x03 \x01(\x04H\x00R\x0bverifiedEnd\x88\x01\x01\x12\x16\n\x06intact\x18\x04 \x01(\x08R\x06intact\x12\x14\n\x05fault\x18\x05 \x01(\tR\x05faultB\x0f\n\r_verified_end")\n\x11RaiseLevelRequest\x12\x14\n\x05level\x18\x01 \x01(\x05R\x05level"*\n\x12RaiseLevelResponse\x12\x14\n\x05level\x18\x01 \x01(\x05R\x05level2\x99\x1c\n\x0cAdminService\x12N\n\x0bCreateTopic\x12\x1e.malachi.v1.CreateTopicRequest\x1a\x1f.malachi.v1.CreateTopicResponse\x12P\n\nListTopics\x12\x1d.malachi.v1.ListTopicsRequest\x1a\x1e.malachi.v1.ListTopicsResponse"\x03\x90\x02\x01\x12Y\n\rDescribeTopic\x12 .malachi.v1.DescribeTopicRequest\x1a!.malachi.v1.DescribeTopicResponse"\x03\x90\x02\x01\x12Y\n\rGetTopicStats\x12 .malachi.v1.GetTopicStatsRequest\x1a!.malachi.v1.GetTopicStatsResponse"\x03\x90\x02\x01\x12_\n\x0fGetClusterStats\x12".malachi.v1.GetClusterStatsRequest\x1a#.malachi.v1.GetClusterStatsResponse"\x03\x90\x02\x01\x12Y\n\rGetStorageMap\x12 .malachi.v1.GetStorageMapRequest\x1a!.malachi.v1.GetStorageMapResponse"\x03\x90\x02\x01\x12N\n\x0bUpdateTopic\x12\x1e.malachi.v1.UpdateTopicRequest\x1a\x1f.malachi.v1.UpdateTopicResponse\x12N\n\x0bDeleteTopic\x12\x1e.malachi.v1.DeleteTopicRequest\x1a\x1f.malachi.v1.DeleteTopicResponse\x12e\n\x11ListDeletedTopics\x12$.malachi.v1.ListDeletedTopicsRequest\x1a%.malachi.v1.ListDeletedTopicsResponse"\x03\x90\x02\x01\x12T\n\rUndeleteTopic\x12 .malachi.v1.UndeleteTopicRequest\x1a!.malachi.v1.UndeleteTopicResponse\x12H\n\tRollTopic\x12\x1c.malachi.v1.RollTopicRequest\x1a\x1d.malachi.v1.RollTopicResponse\x12H\n\tTrimTopic\x12\x1c.malachi.v1.TrimTopicRequest\x1a\x1d.malachi.v1.TrimTopicResponse\x12V\n\x0cListSegments\x12\x1f.malachi.v1.ListSegmentsRequest\x1a .malachi.v1.ListSegmentsResponse"\x03\x90\x02\x01\x12e\n\x11ListBlockedRanges\x12$.malachi.v1.ListBlockedRangesRequest\x1a%.malachi.v1.ListBlockedRangesResponse"\x03\x90\x02\x01\x12b\n\x10GetClusterStatus\x12#.malachi.v1.GetClusterStatusRequest\x1a$.malachi.v1.GetClusterStatusResponse"\x03\x90\x02\x01\x12V\n\x0cListPolicies\x12\x1f.malachi.v1.ListPoliciesRequest\x1a .malachi.v1.ListPoliciesResponse"\x03\x90\x02\x01\x12Q\n\x0cCreatePolicy\x12\x1f.malachi.v1.CreatePolicyRequest\x1a .malachi.v1.CreatePolicyResponse\x12\\\n\x0eDescribePolicy\x12!.malachi.v1.DescribePolicyRequest\x1a".malachi.v1.DescribePolicyResponse"\x03\x90\x02\x01\x12Q\n\x0cUpdatePolicy\x12\x1f.malachi.v1.UpdatePolicyRequest\x1a .malachi.v1.UpdatePolicyResponse\x12Q\n\x0cDeletePolicy\x12\x1f.malachi.v1.DeletePolicyRequest\x1a .malachi.v1.DeletePolicyResponse\x12Y\n\rPreviewPolicy\x12 .malachi.v1.PreviewPolicyRequest\x1a!.malachi.v1.PreviewPolicyResponse"\x03\x90\x02\x01\x12W\n\x0eSetBrokerState\x12!.malachi.v1.SetBrokerStateRequest\x1a".malachi.v1.SetBrokerStateResponse\x12N\n\x0bClearFailed\x12\x1e.malachi.v1.ClearFailedRequest\x1a\x1f.malachi.v1.ClearFailedResponse\x12W\n\x0eResolveSegment\x12!.malachi.v1.ResolveSegmentRequest\x1a".malachi.v1.ResolveSegmentResponse\x12K\n\nSplitRange\x12\x1d.malachi.v1.SplitRangeRequest\x1a\x1e.malachi.v1.SplitRangeResponse\x12N\n\x0bMergeRanges\x12\x1e.malachi.v1.MergeRangesRequest\x1a\x1f.malachi.v1.MergeRangesResponse\x12K\n\nRaiseLevel\x12\x1d.malachi.v1.RaiseLevelRequest\x1a\x1e.malachi.v1.RaiseLevelResponse\x12P\n\nListVnodes\x12\x1d.malachi.v1.ListVnodesRequest\x1a\x1e.malachi.v1.ListVnodesResponse"\x03\x90\x02\x01\x12K\n\nSplitVnode\x12\x1d.malachi.v1.SplitVnodeRequest\x1a\x1e.malachi.v1.SplitVnodeResponse\x12E\n\x08AddVnode\x12\x1b.malachi.v1.AddVnodeRequest\x1a\x1c.malachi.v1.AddVnodeResponse\x12]\n\x10CancelVnodeSplit\x12#.malachi.v1.CancelVnodeSplitRequest\x1a$.malachi.v1.CancelVnodeSplitResponse\x12b\n\x10GetTieringStatus\x12#.malachi.v1.GetTieringStatusRequest\x1a$.malachi.v1.GetTieringStatusResponse"\x03\x90\x02\x01\x12]\n\x10SetTieringPaused\x12#.malachi.v1.SetTieringPausedRequest\x1a$.malachi.v1.SetTieringPausedResponse\x12T\n\rReclaimBucket\x12 .malachi.v1.ReclaimBucketRequest\x1a!.malachi.v1.ReclaimBucketResponse\x12K\n\nMoveBucket\x12\x1d.malachi.v1.MoveBucketRequest\x1a\x1e.malachi.v1.MoveBucketResponse\x12K\n\nFlushTopic\x12\x1d.malachi.v1.FlushTopicRequest\x1a\x1e.malachi.v1.FlushTopicResponse\x12T\n\rFlushMetadata\x12 .malachi.v1.FlushMetadataRequest\x1a!.malachi.v1.FlushMetadataResponse\x12Q\n\x0cSweepBuckets\x12\x1f.malachi.v1.SweepBucketsRequest\x1a .malachi.v1.SweepBucketsResponse\x12N\n\x0bPlanRestore\x12\x1e.malachi.v1.PlanRestoreRequest\x1a\x1f.malachi.v1.PlanRestoreResponse\x12Z\n\x0fRestorePolicies\x12".malachi.v1.RestorePoliciesRequest\x1a#.malachi.v1.RestorePoliciesResponse\x12Q\n\x0cRestoreTopic\x12\x1f.malachi.v1.RestoreTopicRequest\x1a .malachi.v1.RestoreTopicResponse\x12K\n\nAdoptTopic\x12\x1d.malachi.v1.AdoptTopicRequest\x1a\x1e.malachi.v1.AdoptTopicResponseB;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
+    b'\n\x16malachi/v1/admin.proto\x12\nmalachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/access.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto\x1a\x1bmalachi/v1/storagemap.proto\x1a\x18malachi/v1/tiering.proto\x1a\x16malachi/v1/vnode.proto"\xdf\x07\n\x05Topic\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x12;\n\x0bcreate_time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampR\ncreateTime\x12!\n\x0cmeta_version\x18\x04 \x01(\x04R\x0bmetaVersion\x125\n\x06labels\x18\x05 \x03(\x0b2\x1d.malachi.v1.Topic.LabelsEntryR\x06labels\x12/\n\x13deletion_protection\x18\x06 \x01(\x08R\x12deletionProtection\x12%\n\x0einitial_ranges\x18\x07 \x01(\x05R\rinitialRanges\x12\x16\n\x06policy\x18\x08 \x01(\tR\x06policy\x12#\n\ractive_ranges\x18\t \x01(\x05R\x0cactiveRanges\x12,\n\x05stats\x18\n \x01(\x0b2\x16.malachi.v1.TopicStatsR\x05stats\x12)\n\x10kafka_partitions\x18\x0b \x01(\x05R\x0fkafkaPartitions\x12>\n\toverrides\x18\x0c \x03(\x0b2 .malachi.v1.Topic.OverridesEntryR\toverrides\x12\x14\n\x05keeps\x18\x14 \x01(\tR\x05keeps\x12>\n\rhold_end_time\x18\x15 \x01(\x0b2\x1a.google.protobuf.TimestampR\x0bholdEndTime\x120\n\x14held_until_confirmed\x182 \x01(\x08R\x12heldUntilConfirmed\x12\x1a\n\x08warnings\x18\x16 \x03(\tR\x08warnings\x12 \n\x0bpartitioner\x18\x17 \x01(\tR\x0bpartitioner\x12$\n\rrepartitioned\x18\x18 \x01(\x08R\rrepartitioned\x127\n\x17partitioner_provisional\x18\x19 \x01(\x08R\x16partitionerProvisional\x12\x1c\n\tcompacted\x18( \x01(\x08R\tcompacted\x12/\n\x06mirror\x18) \x01(\x0b2\x17.malachi.v1.TopicMirrorR\x06mirror\x1a9\n\x0bLabelsEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a<\n\x0eOverridesEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x028\x01"\xd3\x04\n\x12CreateTopicRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12%\n\x0einitial_ranges\x18\x02 \x01(\x05R\rinitialRanges\x12B\n\x06labels\x18\x03 \x03(\x0b2*.malachi.v1.CreateTopicRequest.LabelsEntryR\x06labels\x12/\n\x13deletion_protection\x18\x04 \x01(\x08R\x12deletionProtection\x12\x14\n\x05nonce\x18\x05 \x01(\tR\x05nonce\x12\x16\n\x06policy\x18\x06 \x01(\tR\x06policy\x12"\n\rif_not_exists\x18\x07 \x01(\x08R\x0bifNotExists\x12)\n\x10kafka_partitions\x18\x08 \x01(\x05R\x0fkafkaPartitions\x12K\n\toverrides\x18\t \x03(\x0b2-.malachi.v1.CreateTopicRequest.OverridesEntryR\toverrides\x12 \n\x0bpartitioner\x18\n \x01(\tR\x0bpartitioner\x12(\n\x10min_kafka_offset\x18\x1a \x01(\x03R\x0eminKafkaOffset\x1a9\n\x0bLabelsEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a<\n\x0eOverridesEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x028\x01"X\n\x13CreateTopicResponse\x12\'\n\x05topic\x18\x01 \x01(\x0b2\x11.malachi.v1.TopicR\x05topic\x12\x18\n\x07existed\x18\x02 \x01(\x08R\x07existed"X\n\x11ListTopicsRequest\x12+\n\x04page\x18\x01 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page\x12\x16\n\x06prefix\x18\x02 \x01(\tR\x06prefix"g\n\x12ListTopicsResponse\x12)\n\x06topics\x18\x01 \x03(\x0b2\x11.malachi.v1.TopicR\x06topics\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken"v\n\x14DescribeTopicRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12+\n\x04page\x18\x02 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page\x12\x1d\n\nwith_kafka\x18\x03 \x01(\x08R\twithKafka"\xe6\x01\n\x15DescribeTopicResponse\x12\'\n\x05topic\x18\x01 \x01(\x0b2\x11.malachi.v1.TopicR\x05topic\x12)\n\x06ranges\x18\x02 \x03(\x0b2\x11.malachi.v1.RangeR\x06ranges\x12&\n\x0fnext_page_token\x18\x03 \x01(\tR\rnextPageToken\x12\x19\n\x05vnode\x18\r \x01(\x05H\x00R\x05vnode\x88\x01\x01\x12,\n\x05kafka\x18\x0e \x01(\x0b2\x16.malachi.v1.KafkaTopicR\x05kafkaB\x08\n\x06_vnode"\x9a\x01\n\nKafkaTopic\x12:\n\npartitions\x18\x01 \x03(\x0b2\x1a.malachi.v1.KafkaPartitionR\npartitions\x124\n\x08settings\x18\x02 \x03(\x0b2\x18.malachi.v1.KafkaSettingR\x08settings\x12\x1a\n\x08replicas\x18\x03 \x01(\x05R\x08replicas"\xa5\x02\n\x0eKafkaPartition\x12\x1c\n\tpartition\x18\x01 \x01(\x05R\tpartition\x12\x16\n\x06leader\x18\x02 \x01(\tR\x06leader\x12$\n\x0eleader_node_id\x18\x03 \x01(\x05R\x0cleaderNodeId\x12%\n\x0eleader_address\x18\x04 \x01(\tR\rleaderAddress\x12!\n\x0cstart_offset\x18\x05 \x01(\x03R\x0bstartOffset\x12"\n\nend_offset\x18\x06 \x01(\x03H\x00R\tendOffset\x88\x01\x01\x12\x1b\n\trange_seq\x18\x07 \x01(\rR\x08rangeSeq\x12\x1d\n\nblocked_by\x18\x08 \x01(\tR\tblockedByB\r\n\x0b_end_offset"n\n\x0cKafkaSetting\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value\x12\x1e\n\noverridden\x18\x03 \x01(\x08R\noverridden\x12\x14\n\x05inert\x18\x04 \x01(\x08R\x05inert".\n\x14GetTopicStatsRequest\x12\x16\n\x06topics\x18\x01 \x03(\tR\x06topics"x\n\x15GetTopicStatsResponse\x12.\n\x06topics\x18\x01 \x03(\x0b2\x16.malachi.v1.TopicStatsR\x06topics\x12/\n\x13unreachable_brokers\x18\x02 \x03(\tR\x12unreachableBrokers"\xa0\x02\n\nTopicStats\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1d\n\x07records\x18\x02 \x01(\x04H\x00R\x07records\x88\x01\x01\x12\x19\n\x05bytes\x18\x03 \x01(\x04H\x01R\x05bytes\x88\x01\x01\x122\n\x08produced\x18\x04 \x01(\x0b2\x16.malachi.v1.ThroughputR\x08produced\x120\n\x07fetched\x18\x05 \x01(\x0b2\x16.malachi.v1.ThroughputR\x07fetched\x120\n\x11unindexed_offsets\x18\x06 \x01(\x04H\x02R\x10unindexedOffsets\x88\x01\x01B\n\n\x08_recordsB\x08\n\x06_bytesB\x14\n\x12_unindexed_offsets"\x18\n\x16GetClusterStatsRequest"\xb0\x01\n\x17GetClusterStatsResponse\x122\n\x08produced\x18\x01 \x01(\x0b2\x16.malachi.v1.ThroughputR\x08produced\x120\n\x07fetched\x18\x02 \x01(\x0b2\x16.malachi.v1.ThroughputR\x07fetched\x12/\n\x13unreachable_brokers\x18\x03 \x03(\tR\x12unreachableBrokers"d\n\nThroughput\x12,\n\x12records_per_second\x18\x01 \x01(\x01R\x10recordsPerSecond\x12(\n\x10bytes_per_second\x18\x02 \x01(\x01R\x0ebytesPerSecond"\xe0\x04\n\x05Range\x12\x0e\n\x02id\x18\x01 \x01(\tR\x02id\x12*\n\x05slice\x18\x02 \x01(\x0b2\x14.malachi.v1.KeySliceR\x05slice\x12-\n\x05state\x18\x03 \x01(\x0e2\x17.malachi.v1.Range.StateR\x05state\x12\x14\n\x05start\x18\x04 \x01(\x04R\x05start\x12\x1d\n\nsealed_end\x18\x05 \x01(\x04R\tsealedEnd\x12!\n\x0copen_segment\x18\x06 \x01(\tR\x0bopenSegment\x12\x1a\n\x08segments\x18\x07 \x01(\x05R\x08segments\x12(\n\rcommitted_end\x18\x08 \x01(\x04H\x00R\x0ccommittedEnd\x88\x01\x01\x12\x1d\n\nblocked_by\x18\t \x01(\tR\tblockedBy\x12!\n\x0cclosed_bytes\x18\n \x01(\x04R\x0bclosedBytes\x12\x10\n\x03seq\x18\x0b \x01(\rR\x03seq\x12\x1a\n\x08children\x18\x0c \x03(\tR\x08children\x12,\n\x0fkafka_partition\x18\r \x01(\x05H\x01R\x0ekafkaPartition\x88\x01\x01\x12/\n\x11kafka_base_offset\x18\x0e \x01(\x03H\x02R\x0fkafkaBaseOffset\x88\x01\x01"C\n\x05State\x12\x15\n\x11STATE_UNSPECIFIED\x10\x00\x12\n\n\x06ACTIVE\x10\x01\x12\x0b\n\x07SEALING\x10\x02\x12\n\n\x06SEALED\x10\x03B\x10\n\x0e_committed_endB\x12\n\x10_kafka_partitionB\x14\n\x12_kafka_base_offset"?\n\x11SplitRangeRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05range\x18\x02 \x01(\tR\x05range"?\n\x12SplitRangeResponse\x12)\n\x06ranges\x18\x01 \x03(\x0b2\x11.malachi.v1.RangeR\x06ranges"B\n\x12MergeRangesRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n\x06ranges\x18\x02 \x03(\tR\x06ranges">\n\x13MergeRangesResponse\x12\'\n\x05range\x18\x01 \x01(\x0b2\x11.malachi.v1.RangeR\x05range"\xe8\x04\n\x12UpdateTopicRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12.\n\x13expect_meta_version\x18\x02 \x01(\x04R\x11expectMetaVersion\x12,\n\x06labels\x18\x03 \x01(\x0b2\x14.malachi.v1.LabelSetR\x06labels\x124\n\x13deletion_protection\x18\x04 \x01(\x08H\x00R\x12deletionProtection\x88\x01\x01\x12\x1b\n\x06policy\x18\x05 \x01(\tH\x01R\x06policy\x88\x01\x01\x12\x1b\n\x06ranges\x18\x06 \x01(\x05H\x02R\x06ranges\x88\x01\x01\x12.\n\x10kafka_partitions\x18\x07 \x01(\x05H\x03R\x0fkafkaPartitions\x88\x01\x01\x12K\n\toverrides\x18\x08 \x03(\x0b2-.malachi.v1.UpdateTopicRequest.OverridesEntryR\toverrides\x12)\n\x10confirm_deletion\x18\x14 \x01(\x08R\x0fconfirmDeletion\x12%\n\x0bpartitioner\x18\x15 \x01(\tH\x04R\x0bpartitioner\x88\x01\x01\x12\x10\n\x03uid\x18\x16 \x01(\tR\x03uid\x1a<\n\x0eOverridesEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x16\n\x14_deletion_protectionB\t\n\x07_policyB\t\n\x07_rangesB\x13\n\x11_kafka_partitionsB\x0e\n\x0c_partitioner"\x7f\n\x08LabelSet\x128\n\x06labels\x18\x01 \x03(\x0b2 .malachi.v1.LabelSet.LabelsEntryR\x06labels\x1a9\n\x0bLabelsEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x028\x01"\xcb\x01\n\x13UpdateTopicResponse\x12\'\n\x05topic\x18\x01 \x01(\x0b2\x11.malachi.v1.TopicR\x05topic\x12\x16\n\x06splits\x18\x02 \x01(\x05R\x06splits\x12\x16\n\x06merges\x18\x03 \x01(\x05R\x06merges\x126\n\nreductions\x18\x14 \x01(\x0b2\x16.malachi.v1.ReductionsR\nreductions\x12#\n\rorder_warning\x18\x15 \x01(\tR\x0corderWarning"\x87\x01\n\x13PreviewTopicRequest\x126\n\x06update\x18\x01 \x01(\x0b2\x1e.malachi.v1.UpdateTopicRequestR\x06update\x128\n\x06assume\x18\x02 \x03(\x0b2 .malachi.v1.PreviewPolicyRequestR\x06assume"\x92\x01\n\x14PreviewTopicResponse\x12&\n\x05risks\x18\x01 \x03(\x0b2\x10.malachi.v1.RiskR\x05risks\x126\n\nreductions\x18\x02 \x01(\x0b2\x16.malachi.v1.ReductionsR\nreductions\x12\x1a\n\x08warnings\x18\x03 \x03(\tR\x08warnings"\xb6\x02\n\x04Risk\x12)\n\x04kind\x18\x01 \x01(\x0e2\x15.malachi.v1.Risk.KindR\x04kind\x12\x12\n\x04text\x18\x02 \x01(\tR\x04text\x12#\n\rneeds_consent\x18\x03 \x01(\x08R\x0cneedsConsent"\xc9\x01\n\x04Kind\x12\x14\n\x10KIND_UNSPECIFIED\x10\x00\x12\x0e\n\nKEEPS_LESS\x10\x01\x12\x11\n\rKEEPS_NOTHING\x10\x02\x12\x15\n\x11STARTS_COMPACTION\x10\x03\x12\x18\n\x14EXPIRES_LAST_RECORDS\x10\x04\x12\x0e\n\nMOVES_KEYS\x10\x05\x12\x18\n\x14MOVES_COMPACTED_KEYS\x10\x06\x12\x17\n\x13INVALIDATES_OFFSETS\x10\x07\x12\x14\n\x10DEPENDS_ON_ORDER\x10\x08"\xaa\x01\n\x12DeleteTopicRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12.\n\x13expect_meta_version\x18\x02 \x01(\x04R\x11expectMetaVersion\x12\x10\n\x03uid\x18\x03 \x01(\tR\x03uid\x12>\n\rflush_timeout\x18\x0e \x01(\x0b2\x19.google.protobuf.DurationR\x0cflushTimeout"\x99\x01\n\x13DeleteTopicResponse\x12\x18\n\x07flushed\x18\x0b \x01(\x08R\x07flushed\x12\x1f\n\x0bnot_flushed\x18\x0c \x01(\tR\nnotFlushed\x12G\n\x11undelete_deadline\x18\r \x01(\x0b2\x1a.google.protobuf.TimestampR\x10undeleteDeadline"_\n\x18ListDeletedTopicsRequest\x12+\n\x04page\x18\x01 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page\x12\x16\n\x06prefix\x18\x02 \x01(\tR\x06prefix"u\n\x19ListDeletedTopicsResponse\x120\n\x06topics\x18\x01 \x03(\x0b2\x18.malachi.v1.DeletedTopicR\x06topics\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken"\xdd\x01\n\x0cDeletedTopic\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x12;\n\x0bdelete_time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampR\ndeleteTime\x12G\n\x11undelete_deadline\x18\x04 \x01(\x0b2\x1a.google.protobuf.TimestampR\x10undeleteDeadline\x12!\n\x0cundeleted_as\x18\x05 \x01(\tR\x0bundeletedAs"L\n\x14UndeleteTopicRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x12\x0e\n\x02as\x18\x03 \x01(\tR\x02as"\xc2\x01\n\x15UndeleteTopicResponse\x121\n\x05topic\x18\x01 \x01(\x0b2\x1b.malachi.v1.RestorableTopicR\x05topic\x12,\n\x12kafka_offset_shift\x18\x02 \x01(\x03R\x10kafkaOffsetShift\x12H\n\x12oldest_upload_time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampR\x10oldestUploadTime"(\n\x10RollTopicRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic"/\n\x11RollTopicResponse\x12\x1a\n\x08segments\x18\x01 \x01(\x05R\x08segments"\xf1\x02\n\x10TrimTopicRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x122\n\x06before\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampR\x06before\x12\x10\n\x03all\x18\x04 \x01(\x08R\x03all\x12\x17\n\x07dry_run\x18\x05 \x01(\x08R\x06dryRun\x12f\n\x14before_kafka_offsets\x18\x06 \x03(\x0b24.malachi.v1.TrimTopicRequest.BeforeKafkaOffsetsEntryR\x12beforeKafkaOffsets\x12\'\n\x0fbucket_optional\x18\x07 \x01(\x08R\x0ebucketOptional\x1aE\n\x17BeforeKafkaOffsetsEntry\x12\x10\n\x03key\x18\x01 \x01(\x05R\x03key\x12\x14\n\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01"\xbd\x01\n\x11TrimTopicResponse\x120\n\x07deleted\x18\x01 \x01(\x0b2\x16.malachi.v1.SegmentSumR\x07deleted\x12#\n\ropen_segments\x18\x02 \x01(\x05R\x0copenSegments\x12\x18\n\x07offsets\x18\x03 \x01(\x04R\x07offsets\x12\x10\n\x03uid\x18\x04 \x01(\tR\x03uid\x12%\n\x0ehidden_offsets\x18\x05 \x01(\x04R\rhiddenOffsets"}\n\x13ListSegmentsRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12+\n\x04page\x18\x02 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page\x12#\n\rfirst_segment\x18\x03 \x01(\tR\x0cfirstSegment"o\n\x14ListSegmentsResponse\x12/\n\x08segments\x18\x01 \x03(\x0b2\x13.malachi.v1.SegmentR\x08segments\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken"\xa6\x05\n\x07Segment\x12\x0e\n\x02id\x18\x01 \x01(\tR\x02id\x12\x14\n\x05range\x18\x02 \x01(\tR\x05range\x12/\n\x05state\x18\x03 \x01(\x0e2\x19.malachi.v1.Segment.StateR\x05state\x12\x12\n\x04base\x18\x04 \x01(\x04R\x04base\x12\x15\n\x03end\x18\x05 \x01(\x04H\x00R\x03end\x88\x01\x01\x12\x19\n\x05bytes\x18\x06 \x01(\x04H\x01R\x05bytes\x88\x01\x01\x12\x16\n\x06digest\x18\x07 \x01(\tR\x06digest\x12\x1a\n\x08replicas\x18\x08 \x03(\tR\x08replicas\x12;\n\x0bcreate_time\x18\t \x01(\x0b2\x1a.google.protobuf.TimestampR\ncreateTime\x127\n\tseal_time\x18\n \x01(\x0b2\x1a.google.protobuf.TimestampR\x08sealTime\x12\x1f\n\x0bseal_reason\x18\x0b \x01(\tR\nsealReason\x12 \n\tlost_from\x18\x0c \x01(\x04H\x02R\x08lostFrom\x88\x01\x01\x12\x1a\n\x08incoming\x18\r \x03(\tR\x08incoming\x12#\n\rcopies_wanted\x18\x0e \x01(\x05R\x0ccopiesWanted\x120\n\x06object\x18\x0f \x01(\x0b2\x18.malachi.v1.StoredObjectR\x06object\x12\x1b\n\twaits_for\x18\x10 \x01(\tR\x08waitsFor\x12\x1c\n\tcompacted\x18\x11 \x01(\x08R\tcompacted"C\n\x05State\x12\x15\n\x11STATE_UNSPECIFIED\x10\x00\x12\x08\n\x04OPEN\x10\x01\x12\n\n\x06SEALED\x10\x02\x12\r\n\tABANDONED\x10\x03B\x06\n\x04_endB\x08\n\x06_bytesB\x0c\n\n_lost_from"m\n\x17GetClusterStatusRequest\x12+\n\x04page\x18\x01 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page\x12%\n\x0einclude_health\x18\x02 \x01(\x08R\rincludeHealth"\xfd\x03\n\x18GetClusterStatusResponse\x12\x1d\n\ncluster_id\x18\x01 \x01(\tR\tclusterId\x12\x14\n\x05level\x18\x02 \x01(\x05R\x05level\x12,\n\x07brokers\x18\x03 \x03(\x0b2\x12.malachi.v1.BrokerR\x07brokers\x12\x16\n\x06vnodes\x18\x04 \x01(\x05R\x06vnodes\x12\x18\n\x07version\x18\x05 \x01(\tR\x07version\x121\n\x06groups\x18\x06 \x03(\x0b2\x19.malachi.v1.MetadataGroupR\x06groups\x12*\n\x06copies\x18\x07 \x01(\x0b2\x12.malachi.v1.CopiesR\x06copies\x12&\n\x0fnext_page_token\x18\x08 \x01(\tR\rnextPageToken\x127\n\x0baccess_mode\x18\t \x01(\x0e2\x16.malachi.v1.AccessModeR\naccessMode\x126\n\nredundancy\x18\n \x01(\x0b2\x16.malachi.v1.RedundancyR\nredundancy\x121\n\x06health\x18\x0b \x01(\x0b2\x19.malachi.v1.ClusterHealthR\x06health\x12!\n\x0ccluster_name\x18\x0c \x01(\tR\x0bclusterName"\xde\x04\n\rClusterHealth\x125\n\x05state\x18\x01 \x01(\x0e2\x1f.malachi.v1.ClusterHealth.StateR\x05state\x128\n\x06writes\x18\x02 \x01(\x0e2 .malachi.v1.ClusterHealth.WritesR\x06writes\x12\x18\n\x07summary\x18\x03 \x01(\tR\x07summary\x12/\n\x06causes\x18\x04 \x03(\x0b2\x17.malachi.v1.HealthCauseR\x06causes\x12#\n\rrefused_calls\x18\x05 \x01(\x04R\x0crefusedCalls\x12%\n\x0erefused_writes\x18\x06 \x01(\x04R\rrefusedWrites\x124\n\x08refusals\x18\x07 \x03(\x0b2\x18.malachi.v1.RefusedCallsR\x08refusals\x12?\n\x0elagging_groups\x18\x08 \x03(\x0b2\x18.malachi.v1.GroupBacklogR\rlaggingGroups\x12?\n\x0estopped_groups\x18\t \x03(\x0b2\x18.malachi.v1.GroupBacklogR\rstoppedGroups"C\n\x05State\x12\x15\n\x11STATE_UNSPECIFIED\x10\x00\x12\x0b\n\x07HEALTHY\x10\x01\x12\x0c\n\x08DEGRADED\x10\x02\x12\x08\n\x04DOWN\x10\x03"H\n\x06Writes\x12\x16\n\x12WRITES_UNSPECIFIED\x10\x00\x12\x0b\n\x07WORKING\x10\x01\x12\x0c\n\x08IMPAIRED\x10\x02\x12\x0b\n\x07FAILING\x10\x03"\xe1\x01\n\x0cRefusedCalls\x12\x16\n\x06method\x18\x01 \x01(\tR\x06method\x12\x16\n\x06reason\x18\x02 \x01(\tR\x06reason\x12\x14\n\x05limit\x18\x03 \x01(\tR\x05limit\x12\x14\n\x05topic\x18\x04 \x01(\tR\x05topic\x12\x12\n\x04user\x18\x05 \x01(\tR\x04user\x12\x1b\n\tclient_id\x18\x06 \x01(\tR\x08clientId\x12\x16\n\x06writes\x18\x07 \x01(\x08R\x06writes\x12\x14\n\x05count\x18\x08 \x01(\x04R\x05count\x12\x16\n\x06advice\x18\t \x01(\tR\x06advice"\x96\x01\n\x0cGroupBacklog\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group\x12\x1f\n\x0blag_records\x18\x03 \x01(\x04R\nlagRecords\x12\x1f\n\x0blag_seconds\x18\x04 \x01(\x03R\nlagSeconds\x12\x18\n\x07members\x18\x05 \x01(\x05R\x07members"\x93\x01\n\x0bHealthCause\x12\x12\n\x04text\x18\x01 \x01(\tR\x04text\x12\x14\n\x05alert\x18\x02 \x01(\tR\x05alert\x12\x16\n\x06detail\x18\x03 \x01(\tR\x06detail\x12\x16\n\x06broker\x18\x04 \x01(\tR\x06broker\x12\x14\n\x05topic\x18\x05 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x06 \x01(\tR\x05group"\xdb\x01\n\nRedundancy\x12<\n\nimprovable\x18\x01 \x01(\x0b2\x1c.malachi.v1.RedundancyCountsR\nimprovable\x123\n\x07brokers\x18\x02 \x03(\x0b2\x19.malachi.v1.FailureImpactR\x07brokers\x12/\n\x05zones\x18\x03 \x03(\x0b2\x19.malachi.v1.FailureImpactR\x05zones\x12)\n\x10lagging_segments\x18\x04 \x01(\x03R\x0flaggingSegments"r\n\rFailureImpact\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x19\n\x08can_fail\x18\x02 \x01(\x08R\x07canFail\x122\n\x05stops\x18\x03 \x01(\x0b2\x1c.malachi.v1.RedundancyCountsR\x05stops"t\n\x10RedundancyCounts\x12\x1f\n\x0braft_groups\x18\x01 \x01(\x03R\nraftGroups\x12\x16\n\x06ranges\x18\x02 \x01(\x03R\x06ranges\x12\'\n\x0fsealed_segments\x18\x03 \x01(\x03R\x0esealedSegments"\xae\x01\n\x06Copies\x12%\n\x0eshort_segments\x18\x01 \x01(\x03R\rshortSegments\x12#\n\rmissing_bytes\x18\x02 \x01(\x03R\x0cmissingBytes\x12\x16\n\x06coming\x18\x03 \x01(\x03R\x06coming\x12!\n\x0ccoming_bytes\x18\x04 \x01(\x03R\x0bcomingBytes\x12\x1d\n\nshort_open\x18\x05 \x01(\x03R\tshortOpen"\x80\x05\n\x06Broker\x12\x0e\n\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n\x04boot\x18\x02 \x01(\x04R\x04boot\x12\x14\n\x05state\x18\x03 \x01(\tR\x05state\x12&\n\x0fdisk_free_bytes\x18\x04 \x01(\x04R\rdiskFreeBytes\x12(\n\x10disk_total_bytes\x18\x05 \x01(\x04R\x0ediskTotalBytes\x121\n\x14administrative_state\x18\x06 \x01(\tR\x13administrativeState\x12\x14\n\x05alive\x18\x07 \x01(\x08R\x05alive\x121\n\x06absent\x18\x08 \x01(\x0b2\x19.google.protobuf.DurationR\x06absent\x12?\n\taddresses\x18\t \x03(\x0b2!.malachi.v1.Broker.AddressesEntryR\taddresses\x12B\n\nattributes\x18\n \x03(\x0b2".malachi.v1.Broker.AttributesEntryR\nattributes\x12\x18\n\x07version\x18\x0b \x01(\tR\x07version\x12\x14\n\x05level\x18\x0c \x01(\x05R\x05level\x12\x14\n\x05waits\x18\r \x03(\tR\x05waits\x12\x12\n\x04slot\x18\x0e \x01(\tR\x04slot\x12\x12\n\x04name\x18\x0f \x01(\tR\x04name\x1a<\n\x0eAddressesEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a=\n\x0fAttributesEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x028\x01"\xa4\x01\n\rMetadataGroup\x12\x14\n\x05vnode\x18\x01 \x01(\x05R\x05vnode\x12\x16\n\x06leader\x18\x02 \x01(\tR\x06leader\x12\x16\n\x06voters\x18\x03 \x03(\tR\x06voters\x12\x1d\n\nnon_voting\x18\x04 \x03(\tR\tnonVoting\x12\x18\n\x07applied\x18\x05 \x01(\x04R\x07applied\x12\x14\n\x05waits\x18\x06 \x01(\tR\x05waits"J\n\x0cBlockedRange\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05range\x18\x02 \x01(\tR\x05range\x12\x0e\n\x02by\x18\x03 \x01(\tR\x02by"G\n\x18ListBlockedRangesRequest\x12+\n\x04page\x18\x01 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page"\xa2\x01\n\x19ListBlockedRangesResponse\x120\n\x06ranges\x18\x01 \x03(\x0b2\x18.malachi.v1.BlockedRangeR\x06ranges\x12+\n\x11unanswered_vnodes\x18\x02 \x03(\x05R\x10unansweredVnodes\x12&\n\x0fnext_page_token\x18\x03 \x01(\tR\rnextPageToken"\xe8\x0c\n\x0ePolicySettings\x122\n\x12replication_factor\x18\x01 \x01(\x05H\x00R\x11replicationFactor\x88\x01\x01\x12&\n\x0cmin_replicas\x18\x02 \x01(\x05H\x01R\x0bminReplicas\x88\x01\x01\x12\x17\n\x04acks\x18\x03 \x01(\tH\x02R\x04acks\x88\x01\x01\x12 \n\tspread_by\x18\x04 \x01(\tH\x03R\x08spreadBy\x88\x01\x01\x12$\n\x0bmin_domains\x18\x05 \x01(\x05H\x04R\nminDomains\x88\x01\x01\x12!\n\tplacement\x18\x06 \x01(\tH\x05R\tplacement\x88\x01\x01\x12/\n\x11segment_max_bytes\x18\x07 \x01(\x04H\x06R\x0fsegmentMaxBytes\x88\x01\x01\x12A\n\x0fsegment_max_age\x18\x08 \x01(\x0b2\x19.google.protobuf.DurationR\rsegmentMaxAge\x12>\n\x11retention_max_age\x18\t \x01(\x0b2\x12.malachi.v1.MaxAgeR\x0fretentionMaxAge\x12D\n\x13retention_max_bytes\x18\n \x01(\x0b2\x14.malachi.v1.MaxBytesR\x11retentionMaxBytes\x12\x1d\n\x07tiering\x18\x0b \x01(\x08H\x07R\x07tiering\x88\x01\x01\x12*\n\x0etiering_bucket\x18\x0c \x01(\tH\x08R\rtieringBucket\x88\x01\x01\x127\n\x15tiering_storage_class\x18\r \x01(\tH\tR\x13tieringStorageClass\x88\x01\x01\x12>\n\rtiering_delay\x18\x0e \x01(\x0b2\x19.google.protobuf.DurationR\x0ctieringDelay\x12I\n\x17local_retention_max_age\x18\x0f \x01(\x0b2\x12.malachi.v1.MaxAgeR\x14localRetentionMaxAge\x12O\n\x19local_retention_max_bytes\x18\x10 \x01(\x0b2\x14.malachi.v1.MaxBytesR\x16localRetentionMaxBytes\x12I\n\x16split_bytes_per_second\x18\x11 \x01(\x0b2\x14.malachi.v1.MaxBytesR\x13splitBytesPerSecond\x12M\n\x18split_records_per_second\x18\x12 \x01(\x0b2\x14.malachi.v1.MaxCountR\x15splitRecordsPerSecond\x12"\n\nmax_ranges\x18\x13 \x01(\x05H\nR\tmaxRanges\x88\x01\x01\x128\n\x0egroup_max_idle\x18\x14 \x01(\x0b2\x12.malachi.v1.MaxAgeR\x0cgroupMaxIdle\x12 \n\tkey_index\x18\x15 \x01(\x08H\x0bR\x08keyIndex\x88\x01\x01\x12#\n\ncompaction\x18\x16 \x01(\x08H\x0cR\ncompaction\x88\x01\x01\x12C\n\x13tombstone_retention\x18\x17 \x01(\x0b2\x12.malachi.v1.MaxAgeR\x12tombstoneRetention\x12(\n\rvalidate_keys\x18\x18 \x01(\x08H\rR\x0cvalidateKeys\x88\x01\x01\x12,\n\x0fvalidate_values\x18\x19 \x01(\x08H\x0eR\x0evalidateValues\x88\x01\x01\x12-\n\x10record_max_bytes\x18\x1a \x01(\x04H\x0fR\x0erecordMaxBytes\x88\x01\x01B\x15\n\x13_replication_factorB\x0f\n\r_min_replicasB\x07\n\x05_acksB\x0c\n\n_spread_byB\x0e\n\x0c_min_domainsB\x0c\n\n_placementB\x14\n\x12_segment_max_bytesB\n\n\x08_tieringB\x11\n\x0f_tiering_bucketB\x18\n\x16_tiering_storage_classB\r\n\x0b_max_rangesB\x0c\n\n_key_indexB\r\n\x0b_compactionB\x10\n\x0e_validate_keysB\x12\n\x10_validate_valuesB\x13\n\x11_record_max_bytes"T\n\x06MaxAge\x12\x12\n\x03off\x18\x01 \x01(\x08H\x00R\x03off\x12-\n\x03max\x18\x02 \x01(\x0b2\x19.google.protobuf.DurationH\x00R\x03maxB\x07\n\x05bound";\n\x08MaxBytes\x12\x12\n\x03off\x18\x01 \x01(\x08H\x00R\x03off\x12\x12\n\x03max\x18\x02 \x01(\x04H\x00R\x03maxB\x07\n\x05bound";\n\x08MaxCount\x12\x12\n\x03off\x18\x01 \x01(\x08H\x00R\x03off\x12\x12\n\x03max\x18\x02 \x01(\x04H\x00R\x03maxB\x07\n\x05bound"\xd3\x02\n\x06Policy\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n\x07version\x18\x02 \x01(\x04R\x07version\x126\n\x08settings\x18\x03 \x01(\x0b2\x1a.malachi.v1.PolicySettingsR\x08settings\x128\n\teffective\x18\x04 \x01(\x0b2\x1a.malachi.v1.PolicySettingsR\teffective\x129\n\x07origins\x18\x05 \x03(\x0b2\x1f.malachi.v1.Policy.OriginsEntryR\x07origins\x12\x16\n\x06quorum\x18\x06 \x01(\x05R\x06quorum\x12\x1a\n\x08warnings\x18\x07 \x03(\tR\x08warnings\x1a:\n\x0cOriginsEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x028\x01"B\n\x13ListPoliciesRequest\x12+\n\x04page\x18\x01 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page"n\n\x14ListPoliciesResponse\x12.\n\x08policies\x18\x01 \x03(\x0b2\x12.malachi.v1.PolicyR\x08policies\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken"\xa2\x01\n\x13CreatePolicyRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x126\n\x08settings\x18\x02 \x01(\x0b2\x1a.malachi.v1.PolicySettingsR\x08settings\x12\x14\n\x05nonce\x18\x03 \x01(\tR\x05nonce\x12)\n\x10confirm_deletion\x18\x04 \x01(\x08R\x0fconfirmDeletion"z\n\x14CreatePolicyResponse\x12*\n\x06policy\x18\x01 \x01(\x0b2\x12.malachi.v1.PolicyR\x06policy\x126\n\nreductions\x18\x02 \x01(\x0b2\x16.malachi.v1.ReductionsR\nreductions"+\n\x15DescribePolicyRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name"D\n\x16DescribePolicyResponse\x12*\n\x06policy\x18\x01 \x01(\x0b2\x12.malachi.v1.PolicyR\x06policy"\xc9\x01\n\x13UpdatePolicyRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12%\n\x0eexpect_version\x18\x02 \x01(\x04R\rexpectVersion\x126\n\x08settings\x18\x03 \x01(\x0b2\x1a.malachi.v1.PolicySettingsR\x08settings\x12\x14\n\x05unset\x18\x04 \x03(\tR\x05unset\x12)\n\x10confirm_deletion\x18\x05 \x01(\x08R\x0fconfirmDeletion"z\n\x14UpdatePolicyResponse\x12*\n\x06policy\x18\x01 \x01(\x0b2\x12.malachi.v1.PolicyR\x06policy\x126\n\nreductions\x18\x02 \x01(\x0b2\x16.malachi.v1.ReductionsR\nreductions"f\n\x13DeletePolicyRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12%\n\x0eexpect_version\x18\x02 \x01(\x04R\rexpectVersion\x12\x14\n\x05force\x18\x03 \x01(\x08R\x05force"\x16\n\x14DeletePolicyResponse"\xe1\x02\n\x14PreviewPolicyRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x126\n\x08settings\x18\x02 \x01(\x0b2\x1a.malachi.v1.PolicySettingsR\x08settings\x12\x14\n\x05unset\x18\x03 \x03(\tR\x05unset\x12\x14\n\x05topic\x18\x04 \x01(\tR\x05topic\x12+\n\x04page\x18\x05 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page\x12\x16\n\x06create\x18\x06 \x01(\x08R\x06create\x12)\n\x10confirm_deletion\x18\x07 \x01(\x08R\x0fconfirmDeletion\x12\'\n\x0fonly_reductions\x18\x08 \x01(\x08R\x0eonlyReductions\x128\n\x06assume\x18\t \x03(\x0b2 .malachi.v1.PreviewPolicyRequestR\x06assume"\xdf\x02\n\x15PreviewPolicyResponse\x120\n\x06topics\x18\x01 \x03(\x0b2\x18.malachi.v1.PolicyEffectR\x06topics\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x126\n\nreductions\x18\x03 \x01(\x0b2\x16.malachi.v1.ReductionsR\nreductions\x12\x1a\n\x08warnings\x18\x04 \x03(\tR\x08warnings\x12&\n\x05risks\x18\x05 \x03(\x0b2\x10.malachi.v1.RiskR\x05risks\x12%\n\x0erisks_assessed\x18\x06 \x01(\x08R\rrisksAssessed\x12I\n\x12suggested_settings\x18\x07 \x01(\x0b2\x1a.malachi.v1.PolicySettingsR\x11suggestedSettings"\x90\x01\n\nReductions\x12\x14\n\x05count\x18\x01 \x01(\x05R\x05count\x12\x1d\n\nheld_count\x18\x02 \x01(\x05R\theldCount\x12-\n\x06topics\x18\x03 \x03(\x0b2\x15.malachi.v1.ReductionR\x06topics\x12\x1e\n\nincomplete\x18\x04 \x01(\x08R\nincomplete"\xf2\x01\n\tReduction\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12/\n\x13deletion_protection\x18\x02 \x01(\x08R\x12deletionProtection\x12\x16\n\x06before\x18\x03 \x01(\tR\x06before\x12\x14\n\x05after\x18\x04 \x01(\tR\x05after\x12>\n\rhold_end_time\x18\x05 \x01(\x0b2\x1a.google.protobuf.TimestampR\x0bholdEndTime\x120\n\x14held_until_confirmed\x18\x06 \x01(\x08R\x12heldUntilConfirmed"\xfc\x01\n\x0cPolicyEffect\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x120\n\x07deleted\x18\x02 \x01(\x0b2\x16.malachi.v1.SegmentSumR\x07deleted\x122\n\x08uploaded\x18\x03 \x01(\x0b2\x16.malachi.v1.SegmentSumR\x08uploaded\x120\n\x07evicted\x18\x04 \x01(\x0b2\x16.malachi.v1.SegmentSumR\x07evicted\x12>\n\ncompaction\x18\x05 \x01(\x0b2\x1e.malachi.v1.CompactionEstimateR\ncompaction"\x88\x01\n\x12CompactionEstimate\x12\'\n\x0fsampled_records\x18\x01 \x01(\x04R\x0esampledRecords\x12-\n\x12superseded_records\x18\x02 \x01(\x04R\x11supersededRecords\x12\x1a\n\x08complete\x18\x03 \x01(\x08R\x08complete">\n\nSegmentSum\x12\x1a\n\x08segments\x18\x01 \x01(\x03R\x08segments\x12\x14\n\x05bytes\x18\x02 \x01(\x04R\x05bytes"E\n\x15SetBrokerStateRequest\x12\x16\n\x06broker\x18\x01 \x01(\tR\x06broker\x12\x14\n\x05state\x18\x02 \x01(\tR\x05state"D\n\x16SetBrokerStateResponse\x12*\n\x06broker\x18\x01 \x01(\x0b2\x12.malachi.v1.BrokerR\x06broker",\n\x12ClearFailedRequest\x12\x16\n\x06broker\x18\x01 \x01(\tR\x06broker"\x15\n\x13ClearFailedResponse"\x90\x01\n\x15ResolveSegmentRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x18\n\x07segment\x18\x02 \x01(\tR\x07segment\x12 \n\tlost_from\x18\x03 \x01(\x04H\x00R\x08lostFrom\x88\x01\x01\x12\x17\n\x07give_up\x18\x04 \x01(\x08R\x06giveUpB\x0c\n\n_lost_from"\xcb\x01\n\x16ResolveSegmentResponse\x12-\n\x07segment\x18\x01 \x01(\x0b2\x13.malachi.v1.SegmentR\x07segment\x12/\n\x06copies\x18\x02 \x03(\x0b2\x17.malachi.v1.SegmentCopyR\x06copies\x12\'\n\rcan_lose_from\x18\x03 \x01(\x04H\x00R\x0bcanLoseFrom\x88\x01\x01\x12\x16\n\x06advice\x18\x04 \x01(\tR\x06adviceB\x10\n\x0e_can_lose_from"\xa6\x01\n\x0bSegmentCopy\x12\x16\n\x06broker\x18\x01 \x01(\tR\x06broker\x12\x18\n\x07reached\x18\x02 \x01(\x08R\x07reached\x12&\n\x0cverified_end\x18\x03 \x01(\x04H\x00R\x0bverifiedEnd\x88\x01\x01\x12\x16\n\x06intact\x18\x04 \x01(\x08R\x06intact\x12\x14\n\x05fault\x18\x05 \x01(\tR\x05faultB\x0f\n\r_verified_end")\n\x11RaiseLevelRequest\x12\x14\n\x05level\x18\x01 \x01(\x05R\x05level"*\n\x12RaiseLevelResponse\x12\x14\n\x05level\x18\x01 \x01(\x05R\x05level2\xf1\x1c\n\x0cAdminService\x12N\n\x0bCreateTopic\x12\x1e.malachi.v1.CreateTopicRequest\x1a\x1f.malachi.v1.CreateTopicResponse\x12P\n\nListTopics\x12\x1d.malachi.v1.ListTopicsRequest\x1a\x1e.malachi.v1.ListTopicsResponse"\x03\x90\x02\x01\x12Y\n\rDescribeTopic\x12 .malachi.v1.DescribeTopicRequest\x1a!.malachi.v1.DescribeTopicResponse"\x03\x90\x02\x01\x12Y\n\rGetTopicStats\x12 .malachi.v1.GetTopicStatsRequest\x1a!.malachi.v1.GetTopicStatsResponse"\x03\x90\x02\x01\x12_\n\x0fGetClusterStats\x12".malachi.v1.GetClusterStatsRequest\x1a#.malachi.v1.GetClusterStatsResponse"\x03\x90\x02\x01\x12Y\n\rGetStorageMap\x12 .malachi.v1.GetStorageMapRequest\x1a!.malachi.v1.GetStorageMapResponse"\x03\x90\x02\x01\x12N\n\x0bUpdateTopic\x12\x1e.malachi.v1.UpdateTopicRequest\x1a\x1f.malachi.v1.UpdateTopicResponse\x12V\n\x0cPreviewTopic\x12\x1f.malachi.v1.PreviewTopicRequest\x1a .malachi.v1.PreviewTopicResponse"\x03\x90\x02\x01\x12N\n\x0bDeleteTopic\x12\x1e.malachi.v1.DeleteTopicRequest\x1a\x1f.malachi.v1.DeleteTopicResponse\x12e\n\x11ListDeletedTopics\x12$.malachi.v1.ListDeletedTopicsRequest\x1a%.malachi.v1.ListDeletedTopicsResponse"\x03\x90\x02\x01\x12T\n\rUndeleteTopic\x12 .malachi.v1.UndeleteTopicRequest\x1a!.malachi.v1.UndeleteTopicResponse\x12H\n\tRollTopic\x12\x1c.malachi.v1.RollTopicRequest\x1a\x1d.malachi.v1.RollTopicResponse\x12H\n\tTrimTopic\x12\x1c.malachi.v1.TrimTopicRequest\x1a\x1d.malachi.v1.TrimTopicResponse\x12V\n\x0cListSegments\x12\x1f.malachi.v1.ListSegmentsRequest\x1a .malachi.v1.ListSegmentsResponse"\x03\x90\x02\x01\x12e\n\x11ListBlockedRanges\x12$.malachi.v1.ListBlockedRangesRequest\x1a%.malachi.v1.ListBlockedRangesResponse"\x03\x90\x02\x01\x12b\n\x10GetClusterStatus\x12#.malachi.v1.GetClusterStatusRequest\x1a$.malachi.v1.GetClusterStatusResponse"\x03\x90\x02\x01\x12V\n\x0cListPolicies\x12\x1f.malachi.v1.ListPoliciesRequest\x1a .malachi.v1.ListPoliciesResponse"\x03\x90\x02\x01\x12Q\n\x0cCreatePolicy\x12\x1f.malachi.v1.CreatePolicyRequest\x1a .malachi.v1.CreatePolicyResponse\x12\\\n\x0eDescribePolicy\x12!.malachi.v1.DescribePolicyRequest\x1a".malachi.v1.DescribePolicyResponse"\x03\x90\x02\x01\x12Q\n\x0cUpdatePolicy\x12\x1f.malachi.v1.UpdatePolicyRequest\x1a .malachi.v1.UpdatePolicyResponse\x12Q\n\x0cDeletePolicy\x12\x1f.malachi.v1.DeletePolicyRequest\x1a .malachi.v1.DeletePolicyResponse\x12Y\n\rPreviewPolicy\x12 .malachi.v1.PreviewPolicyRequest\x1a!.malachi.v1.PreviewPolicyResponse"\x03\x90\x02\x01\x12W\n\x0eSetBrokerState\x12!.malachi.v1.SetBrokerStateRequest\x1a".malachi.v1.SetBrokerStateResponse\x12N\n\x0bClearFailed\x12\x1e.malachi.v1.ClearFailedRequest\x1a\x1f.malachi.v1.ClearFailedResponse\x12W\n\x0eResolveSegment\x12!.malachi.v1.ResolveSegmentRequest\x1a".malachi.v1.ResolveSegmentResponse\x12K\n\nSplitRange\x12\x1d.malachi.v1.SplitRangeRequest\x1a\x1e.malachi.v1.SplitRangeResponse\x12N\n\x0bMergeRanges\x12\x1e.malachi.v1.MergeRangesRequest\x1a\x1f.malachi.v1.MergeRangesResponse\x12K\n\nRaiseLevel\x12\x1d.malachi.v1.RaiseLevelRequest\x1a\x1e.malachi.v1.RaiseLevelResponse\x12P\n\nListVnodes\x12\x1d.malachi.v1.ListVnodesRequest\x1a\x1e.malachi.v1.ListVnodesResponse"\x03\x90\x02\x01\x12K\n\nSplitVnode\x12\x1d.malachi.v1.SplitVnodeRequest\x1a\x1e.malachi.v1.SplitVnodeResponse\x12E\n\x08AddVnode\x12\x1b.malachi.v1.AddVnodeRequest\x1a\x1c.malachi.v1.AddVnodeResponse\x12]\n\x10CancelVnodeSplit\x12#.malachi.v1.CancelVnodeSplitRequest\x1a$.malachi.v1.CancelVnodeSplitResponse\x12b\n\x10GetTieringStatus\x12#.malachi.v1.GetTieringStatusRequest\x1a$.malachi.v1.GetTieringStatusResponse"\x03\x90\x02\x01\x12]\n\x10SetTieringPaused\x12#.malachi.v1.SetTieringPausedRequest\x1a$.malachi.v1.SetTieringPausedResponse\x12T\n\rReclaimBucket\x12 .malachi.v1.ReclaimBucketRequest\x1a!.malachi.v1.ReclaimBucketResponse\x12K\n\nMoveBucket\x12\x1d.malachi.v1.MoveBucketRequest\x1a\x1e.malachi.v1.MoveBucketResponse\x12K\n\nFlushTopic\x12\x1d.malachi.v1.FlushTopicRequest\x1a\x1e.malachi.v1.FlushTopicResponse\x12T\n\rFlushMetadata\x12 .malachi.v1.FlushMetadataRequest\x1a!.malachi.v1.FlushMetadataResponse\x12Q\n\x0cSweepBuckets\x12\x1f.malachi.v1.SweepBucketsRequest\x1a .malachi.v1.SweepBucketsResponse\x12N\n\x0bPlanRestore\x12\x1e.malachi.v1.PlanRestoreRequest\x1a\x1f.malachi.v1.PlanRestoreResponse\x12Z\n\x0fRestorePolicies\x12".malachi.v1.RestorePoliciesRequest\x1a#.malachi.v1.RestorePoliciesResponse\x12Q\n\x0cRestoreTopic\x12\x1f.malachi.v1.RestoreTopicRequest\x1a .malachi.v1.RestoreTopicResponse\x12K\n\nAdoptTopic\x12\x1d.malachi.v1.AdoptTopicRequest\x1a\x1e.malachi.v1.AdoptTopicResponseB;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
     [
         duration_pb.desc(),
         timestamp_pb.desc(),
@@ -4975,6 +5223,10 @@ _DESC = file_desc(
         "UpdateTopicRequest": UpdateTopicRequest,
         "LabelSet": LabelSet,
         "UpdateTopicResponse": UpdateTopicResponse,
+        "PreviewTopicRequest": PreviewTopicRequest,
+        "PreviewTopicResponse": PreviewTopicResponse,
+        "Risk": Risk,
+        "Risk.Kind": Risk.Kind,
         "DeleteTopicRequest": DeleteTopicRequest,
         "DeleteTopicResponse": DeleteTopicResponse,
         "ListDeletedTopicsRequest": ListDeletedTopicsRequest,

@@ -7407,7 +7407,9 @@ type TopicOverrides struct {
 	// Other settings of Kafka, as sorted lines of NAME=VALUE; from level 18.
 	Declared string `protobuf:"bytes,5,opt,name=declared,proto3" json:"declared,omitempty"`
 	// From level 21.
-	KafkaSizes    bool `protobuf:"varint,6,opt,name=kafka_sizes,json=kafkaSizes,proto3" json:"kafka_sizes,omitempty"`
+	KafkaSizes bool `protobuf:"varint,6,opt,name=kafka_sizes,json=kafkaSizes,proto3" json:"kafka_sizes,omitempty"`
+	// From level 22.
+	OwnTombstones bool `protobuf:"varint,7,opt,name=own_tombstones,json=ownTombstones,proto3" json:"own_tombstones,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -7484,7 +7486,14 @@ func (x *TopicOverrides) GetKafkaSizes() bool {
 	return false
 }
 
-// What a protected topic keeps in addition to its settings. See retainrules.Hold.
+func (x *TopicOverrides) GetOwnTombstones() bool {
+	if x != nil {
+		return x.OwnTombstones
+	}
+	return false
+}
+
+// What a topic keeps in addition to its settings. See retainrules.Hold.
 type TopicHold struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	EndTime       int64                  `protobuf:"fixed64,1,opt,name=end_time,json=endTime,proto3" json:"end_time,omitempty"`
@@ -7496,8 +7505,12 @@ type TopicHold struct {
 	Compaction uint32 `protobuf:"varint,5,opt,name=compaction,proto3" json:"compaction,omitempty"`
 	// Nanoseconds.
 	TombstoneRetention *uint64 `protobuf:"varint,6,opt,name=tombstone_retention,json=tombstoneRetention,proto3,oneof" json:"tombstone_retention,omitempty"`
-	unknownFields      protoimpl.UnknownFields
-	sizeCache          protoimpl.SizeCache
+	// From level 22. See retainrules.Inherited.
+	InheritedVersion  uint64 `protobuf:"varint,7,opt,name=inherited_version,json=inheritedVersion,proto3" json:"inherited_version,omitempty"`
+	InheritedMaxAge   uint64 `protobuf:"varint,8,opt,name=inherited_max_age,json=inheritedMaxAge,proto3" json:"inherited_max_age,omitempty"`
+	InheritedMaxBytes uint64 `protobuf:"varint,9,opt,name=inherited_max_bytes,json=inheritedMaxBytes,proto3" json:"inherited_max_bytes,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *TopicHold) Reset() {
@@ -7568,6 +7581,27 @@ func (x *TopicHold) GetCompaction() uint32 {
 func (x *TopicHold) GetTombstoneRetention() uint64 {
 	if x != nil && x.TombstoneRetention != nil {
 		return *x.TombstoneRetention
+	}
+	return 0
+}
+
+func (x *TopicHold) GetInheritedVersion() uint64 {
+	if x != nil {
+		return x.InheritedVersion
+	}
+	return 0
+}
+
+func (x *TopicHold) GetInheritedMaxAge() uint64 {
+	if x != nil {
+		return x.InheritedMaxAge
+	}
+	return 0
+}
+
+func (x *TopicHold) GetInheritedMaxBytes() uint64 {
+	if x != nil {
+		return x.InheritedMaxBytes
 	}
 	return 0
 }
@@ -8225,7 +8259,7 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x06pinned\x18\x01 \x01(\bR\x06pinned\x12\x16\n" +
 	"\x06number\x18\x02 \x01(\x05R\x06number\x12\x12\n" +
 	"\x04base\x18\x03 \x01(\x03R\x04base\x12\x16\n" +
-	"\x06copied\x18\x04 \x01(\bR\x06copied\"\xe1\x01\n" +
+	"\x06copied\x18\x04 \x01(\bR\x06copied\"\x88\x02\n" +
 	"\x0eTopicOverrides\x12\x18\n" +
 	"\acleanup\x18\x01 \x01(\rR\acleanup\x12\x1b\n" +
 	"\x06millis\x18\x02 \x01(\x12H\x00R\x06millis\x88\x01\x01\x12\x19\n" +
@@ -8233,9 +8267,10 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x11former_partitions\x18\x04 \x01(\rR\x10formerPartitions\x12\x1a\n" +
 	"\bdeclared\x18\x05 \x01(\tR\bdeclared\x12\x1f\n" +
 	"\vkafka_sizes\x18\x06 \x01(\bR\n" +
-	"kafkaSizesB\t\n" +
+	"kafkaSizes\x12%\n" +
+	"\x0eown_tombstones\x18\a \x01(\bR\rownTombstonesB\t\n" +
 	"\a_millisB\b\n" +
-	"\x06_bytes\"\x95\x02\n" +
+	"\x06_bytes\"\x9e\x03\n" +
 	"\tTopicHold\x12\x19\n" +
 	"\bend_time\x18\x01 \x01(\x10R\aendTime\x12%\n" +
 	"\x0epolicy_version\x18\x02 \x01(\x04R\rpolicyVersion\x12\x1c\n" +
@@ -8244,7 +8279,10 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\n" +
 	"compaction\x18\x05 \x01(\rR\n" +
 	"compaction\x124\n" +
-	"\x13tombstone_retention\x18\x06 \x01(\x04H\x02R\x12tombstoneRetention\x88\x01\x01B\n" +
+	"\x13tombstone_retention\x18\x06 \x01(\x04H\x02R\x12tombstoneRetention\x88\x01\x01\x12+\n" +
+	"\x11inherited_version\x18\a \x01(\x04R\x10inheritedVersion\x12*\n" +
+	"\x11inherited_max_age\x18\b \x01(\x04R\x0finheritedMaxAge\x12.\n" +
+	"\x13inherited_max_bytes\x18\t \x01(\x04R\x11inheritedMaxBytesB\n" +
 	"\n" +
 	"\b_max_ageB\f\n" +
 	"\n" +

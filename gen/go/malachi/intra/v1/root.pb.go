@@ -2498,7 +2498,9 @@ type HeldChange struct {
 	// The settings and the `unset` names that undo the change.
 	Undo *UpdatePolicy `protobuf:"bytes,3,opt,name=undo,proto3" json:"undo,omitempty"`
 	// The earlier settings are unknown, or the policy did not exist.
-	KeepsAll      bool `protobuf:"varint,4,opt,name=keeps_all,json=keepsAll,proto3" json:"keeps_all,omitempty"`
+	KeepsAll bool `protobuf:"varint,4,opt,name=keeps_all,json=keepsAll,proto3" json:"keeps_all,omitempty"`
+	// From level 22. If it is set, the entry concerns compacted topics, and has only a version besides.
+	LimitChange   *LimitChange `protobuf:"bytes,5,opt,name=limit_change,json=limitChange,proto3" json:"limit_change,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2561,6 +2563,83 @@ func (x *HeldChange) GetKeepsAll() bool {
 	return false
 }
 
+func (x *HeldChange) GetLimitChange() *LimitChange {
+	if x != nil {
+		return x.LimitChange
+	}
+	return nil
+}
+
+// A change of a policy's effective retention. The Go type root.limitChange describes the fields.
+type LimitChange struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The limit is retention_max_bytes instead of retention_max_age.
+	IsSize        bool   `protobuf:"varint,1,opt,name=is_size,json=isSize,proto3" json:"is_size,omitempty"`
+	Confirmed     bool   `protobuf:"varint,2,opt,name=confirmed,proto3" json:"confirmed,omitempty"`
+	Former        uint64 `protobuf:"varint,3,opt,name=former,proto3" json:"former,omitempty"`
+	Compacts      bool   `protobuf:"varint,4,opt,name=compacts,proto3" json:"compacts,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LimitChange) Reset() {
+	*x = LimitChange{}
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[27]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LimitChange) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LimitChange) ProtoMessage() {}
+
+func (x *LimitChange) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[27]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LimitChange.ProtoReflect.Descriptor instead.
+func (*LimitChange) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{27}
+}
+
+func (x *LimitChange) GetIsSize() bool {
+	if x != nil {
+		return x.IsSize
+	}
+	return false
+}
+
+func (x *LimitChange) GetConfirmed() bool {
+	if x != nil {
+		return x.Confirmed
+	}
+	return false
+}
+
+func (x *LimitChange) GetFormer() uint64 {
+	if x != nil {
+		return x.Former
+	}
+	return 0
+}
+
+func (x *LimitChange) GetCompacts() bool {
+	if x != nil {
+		return x.Compacts
+	}
+	return false
+}
+
 type RootResult struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Outcome       RootOutcome            `protobuf:"varint,1,opt,name=outcome,proto3,enum=malachi.internal.v1.RootOutcome" json:"outcome,omitempty"`
@@ -2572,7 +2651,7 @@ type RootResult struct {
 
 func (x *RootResult) Reset() {
 	*x = RootResult{}
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[27]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2584,7 +2663,7 @@ func (x *RootResult) String() string {
 func (*RootResult) ProtoMessage() {}
 
 func (x *RootResult) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[27]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2597,7 +2676,7 @@ func (x *RootResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RootResult.ProtoReflect.Descriptor instead.
 func (*RootResult) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{27}
+	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *RootResult) GetOutcome() RootOutcome {
@@ -2636,7 +2715,7 @@ type VnodeRecord struct {
 
 func (x *VnodeRecord) Reset() {
 	*x = VnodeRecord{}
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[28]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2648,7 +2727,7 @@ func (x *VnodeRecord) String() string {
 func (*VnodeRecord) ProtoMessage() {}
 
 func (x *VnodeRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[28]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2661,7 +2740,7 @@ func (x *VnodeRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VnodeRecord.ProtoReflect.Descriptor instead.
 func (*VnodeRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{28}
+	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *VnodeRecord) GetId() uint32 {
@@ -2723,7 +2802,7 @@ type BrokerRecord struct {
 
 func (x *BrokerRecord) Reset() {
 	*x = BrokerRecord{}
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[29]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2735,7 +2814,7 @@ func (x *BrokerRecord) String() string {
 func (*BrokerRecord) ProtoMessage() {}
 
 func (x *BrokerRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[29]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2748,7 +2827,7 @@ func (x *BrokerRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BrokerRecord.ProtoReflect.Descriptor instead.
 func (*BrokerRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{29}
+	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *BrokerRecord) GetId() uint64 {
@@ -2895,7 +2974,7 @@ type RootSnapshot struct {
 
 func (x *RootSnapshot) Reset() {
 	*x = RootSnapshot{}
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[30]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2907,7 +2986,7 @@ func (x *RootSnapshot) String() string {
 func (*RootSnapshot) ProtoMessage() {}
 
 func (x *RootSnapshot) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[30]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2920,7 +2999,7 @@ func (x *RootSnapshot) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RootSnapshot.ProtoReflect.Descriptor instead.
 func (*RootSnapshot) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{30}
+	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *RootSnapshot) GetLevel() uint32 {
@@ -3251,13 +3330,19 @@ const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12=\n" +
 	"\bsettings\x18\x03 \x01(\v2!.malachi.internal.v1.UpdatePolicyR\bsettings\x123\n" +
-	"\x04held\x18\x04 \x03(\v2\x1f.malachi.internal.v1.HeldChangeR\x04held\"\x95\x01\n" +
+	"\x04held\x18\x04 \x03(\v2\x1f.malachi.internal.v1.HeldChangeR\x04held\"\xda\x01\n" +
 	"\n" +
 	"HeldChange\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\x12\x19\n" +
 	"\bend_time\x18\x02 \x01(\x10R\aendTime\x125\n" +
 	"\x04undo\x18\x03 \x01(\v2!.malachi.internal.v1.UpdatePolicyR\x04undo\x12\x1b\n" +
-	"\tkeeps_all\x18\x04 \x01(\bR\bkeepsAll\"z\n" +
+	"\tkeeps_all\x18\x04 \x01(\bR\bkeepsAll\x12C\n" +
+	"\flimit_change\x18\x05 \x01(\v2 .malachi.internal.v1.LimitChangeR\vlimitChange\"x\n" +
+	"\vLimitChange\x12\x17\n" +
+	"\ais_size\x18\x01 \x01(\bR\x06isSize\x12\x1c\n" +
+	"\tconfirmed\x18\x02 \x01(\bR\tconfirmed\x12\x16\n" +
+	"\x06former\x18\x03 \x01(\x04R\x06former\x12\x1a\n" +
+	"\bcompacts\x18\x04 \x01(\bR\bcompacts\"z\n" +
 	"\n" +
 	"RootResult\x12:\n" +
 	"\aoutcome\x18\x01 \x01(\x0e2 .malachi.internal.v1.RootOutcomeR\aoutcome\x12\x18\n" +
@@ -3362,7 +3447,7 @@ func file_malachi_internal_v1_root_proto_rawDescGZIP() []byte {
 }
 
 var file_malachi_internal_v1_root_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_malachi_internal_v1_root_proto_msgTypes = make([]protoimpl.MessageInfo, 31)
+var file_malachi_internal_v1_root_proto_msgTypes = make([]protoimpl.MessageInfo, 32)
 var file_malachi_internal_v1_root_proto_goTypes = []any{
 	(BrokerState)(0),       // 0: malachi.internal.v1.BrokerState
 	(PolicyAcks)(0),        // 1: malachi.internal.v1.PolicyAcks
@@ -3395,14 +3480,15 @@ var file_malachi_internal_v1_root_proto_goTypes = []any{
 	(*DeletePolicy)(nil),   // 28: malachi.internal.v1.DeletePolicy
 	(*PolicyRecord)(nil),   // 29: malachi.internal.v1.PolicyRecord
 	(*HeldChange)(nil),     // 30: malachi.internal.v1.HeldChange
-	(*RootResult)(nil),     // 31: malachi.internal.v1.RootResult
-	(*VnodeRecord)(nil),    // 32: malachi.internal.v1.VnodeRecord
-	(*BrokerRecord)(nil),   // 33: malachi.internal.v1.BrokerRecord
-	(*RootSnapshot)(nil),   // 34: malachi.internal.v1.RootSnapshot
-	(*ChangeAccess)(nil),   // 35: malachi.internal.v1.ChangeAccess
-	(*HashArc)(nil),        // 36: malachi.internal.v1.HashArc
-	(*Label)(nil),          // 37: malachi.internal.v1.Label
-	(*AccessRecord)(nil),   // 38: malachi.internal.v1.AccessRecord
+	(*LimitChange)(nil),    // 31: malachi.internal.v1.LimitChange
+	(*RootResult)(nil),     // 32: malachi.internal.v1.RootResult
+	(*VnodeRecord)(nil),    // 33: malachi.internal.v1.VnodeRecord
+	(*BrokerRecord)(nil),   // 34: malachi.internal.v1.BrokerRecord
+	(*RootSnapshot)(nil),   // 35: malachi.internal.v1.RootSnapshot
+	(*ChangeAccess)(nil),   // 36: malachi.internal.v1.ChangeAccess
+	(*HashArc)(nil),        // 37: malachi.internal.v1.HashArc
+	(*Label)(nil),          // 38: malachi.internal.v1.Label
+	(*AccessRecord)(nil),   // 39: malachi.internal.v1.AccessRecord
 }
 var file_malachi_internal_v1_root_proto_depIdxs = []int32{
 	5,  // 0: malachi.internal.v1.RootCommand.found:type_name -> malachi.internal.v1.Found
@@ -3424,15 +3510,15 @@ var file_malachi_internal_v1_root_proto_depIdxs = []int32{
 	12, // 16: malachi.internal.v1.RootCommand.start_split:type_name -> malachi.internal.v1.StartSplit
 	13, // 17: malachi.internal.v1.RootCommand.cancel_split:type_name -> malachi.internal.v1.CancelSplit
 	14, // 18: malachi.internal.v1.RootCommand.finish_split:type_name -> malachi.internal.v1.FinishSplit
-	35, // 19: malachi.internal.v1.RootCommand.change_access:type_name -> malachi.internal.v1.ChangeAccess
+	36, // 19: malachi.internal.v1.RootCommand.change_access:type_name -> malachi.internal.v1.ChangeAccess
 	8,  // 20: malachi.internal.v1.ClaimBucket.last:type_name -> malachi.internal.v1.BucketClaim
 	8,  // 21: malachi.internal.v1.ClaimBucket.next:type_name -> malachi.internal.v1.BucketClaim
 	8,  // 22: malachi.internal.v1.BucketRecord.claim:type_name -> malachi.internal.v1.BucketClaim
-	36, // 23: malachi.internal.v1.SplitRecord.arc:type_name -> malachi.internal.v1.HashArc
+	37, // 23: malachi.internal.v1.SplitRecord.arc:type_name -> malachi.internal.v1.HashArc
 	17, // 24: malachi.internal.v1.RegisterBroker.addresses:type_name -> malachi.internal.v1.Address
-	37, // 25: malachi.internal.v1.RegisterBroker.attributes:type_name -> malachi.internal.v1.Label
+	38, // 25: malachi.internal.v1.RegisterBroker.attributes:type_name -> malachi.internal.v1.Label
 	17, // 26: malachi.internal.v1.AdmitBroker.addresses:type_name -> malachi.internal.v1.Address
-	37, // 27: malachi.internal.v1.AdmitBroker.attributes:type_name -> malachi.internal.v1.Label
+	38, // 27: malachi.internal.v1.AdmitBroker.attributes:type_name -> malachi.internal.v1.Label
 	0,  // 28: malachi.internal.v1.SetBrokerState.to:type_name -> malachi.internal.v1.BrokerState
 	1,  // 29: malachi.internal.v1.UpdatePolicy.acks:type_name -> malachi.internal.v1.PolicyAcks
 	2,  // 30: malachi.internal.v1.UpdatePolicy.placement:type_name -> malachi.internal.v1.PolicyPlacement
@@ -3447,22 +3533,23 @@ var file_malachi_internal_v1_root_proto_depIdxs = []int32{
 	26, // 39: malachi.internal.v1.PolicyRecord.settings:type_name -> malachi.internal.v1.UpdatePolicy
 	30, // 40: malachi.internal.v1.PolicyRecord.held:type_name -> malachi.internal.v1.HeldChange
 	26, // 41: malachi.internal.v1.HeldChange.undo:type_name -> malachi.internal.v1.UpdatePolicy
-	3,  // 42: malachi.internal.v1.RootResult.outcome:type_name -> malachi.internal.v1.RootOutcome
-	36, // 43: malachi.internal.v1.VnodeRecord.arcs:type_name -> malachi.internal.v1.HashArc
-	15, // 44: malachi.internal.v1.VnodeRecord.split:type_name -> malachi.internal.v1.SplitRecord
-	17, // 45: malachi.internal.v1.BrokerRecord.addresses:type_name -> malachi.internal.v1.Address
-	0,  // 46: malachi.internal.v1.BrokerRecord.state:type_name -> malachi.internal.v1.BrokerState
-	37, // 47: malachi.internal.v1.BrokerRecord.attributes:type_name -> malachi.internal.v1.Label
-	32, // 48: malachi.internal.v1.RootSnapshot.vnodes:type_name -> malachi.internal.v1.VnodeRecord
-	33, // 49: malachi.internal.v1.RootSnapshot.brokers:type_name -> malachi.internal.v1.BrokerRecord
-	29, // 50: malachi.internal.v1.RootSnapshot.policies:type_name -> malachi.internal.v1.PolicyRecord
-	10, // 51: malachi.internal.v1.RootSnapshot.buckets:type_name -> malachi.internal.v1.BucketRecord
-	38, // 52: malachi.internal.v1.RootSnapshot.access:type_name -> malachi.internal.v1.AccessRecord
-	53, // [53:53] is the sub-list for method output_type
-	53, // [53:53] is the sub-list for method input_type
-	53, // [53:53] is the sub-list for extension type_name
-	53, // [53:53] is the sub-list for extension extendee
-	0,  // [0:53] is the sub-list for field type_name
+	31, // 42: malachi.internal.v1.HeldChange.limit_change:type_name -> malachi.internal.v1.LimitChange
+	3,  // 43: malachi.internal.v1.RootResult.outcome:type_name -> malachi.internal.v1.RootOutcome
+	37, // 44: malachi.internal.v1.VnodeRecord.arcs:type_name -> malachi.internal.v1.HashArc
+	15, // 45: malachi.internal.v1.VnodeRecord.split:type_name -> malachi.internal.v1.SplitRecord
+	17, // 46: malachi.internal.v1.BrokerRecord.addresses:type_name -> malachi.internal.v1.Address
+	0,  // 47: malachi.internal.v1.BrokerRecord.state:type_name -> malachi.internal.v1.BrokerState
+	38, // 48: malachi.internal.v1.BrokerRecord.attributes:type_name -> malachi.internal.v1.Label
+	33, // 49: malachi.internal.v1.RootSnapshot.vnodes:type_name -> malachi.internal.v1.VnodeRecord
+	34, // 50: malachi.internal.v1.RootSnapshot.brokers:type_name -> malachi.internal.v1.BrokerRecord
+	29, // 51: malachi.internal.v1.RootSnapshot.policies:type_name -> malachi.internal.v1.PolicyRecord
+	10, // 52: malachi.internal.v1.RootSnapshot.buckets:type_name -> malachi.internal.v1.BucketRecord
+	39, // 53: malachi.internal.v1.RootSnapshot.access:type_name -> malachi.internal.v1.AccessRecord
+	54, // [54:54] is the sub-list for method output_type
+	54, // [54:54] is the sub-list for method input_type
+	54, // [54:54] is the sub-list for extension type_name
+	54, // [54:54] is the sub-list for extension extendee
+	0,  // [0:54] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_root_proto_init() }
@@ -3501,7 +3588,7 @@ func file_malachi_internal_v1_root_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_internal_v1_root_proto_rawDesc), len(file_malachi_internal_v1_root_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   31,
+			NumMessages:   32,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

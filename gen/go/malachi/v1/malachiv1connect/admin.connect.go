@@ -39,6 +39,8 @@ const (
 	AdminServiceGetStorageMapProcedure = "/malachi.v1.AdminService/GetStorageMap"
 	// AdminServiceUpdateTopicProcedure is the procedure name of the AdminService's UpdateTopic RPC.
 	AdminServiceUpdateTopicProcedure = "/malachi.v1.AdminService/UpdateTopic"
+	// AdminServicePreviewTopicProcedure is the procedure name of the AdminService's PreviewTopic RPC.
+	AdminServicePreviewTopicProcedure = "/malachi.v1.AdminService/PreviewTopic"
 	// AdminServiceDeleteTopicProcedure is the procedure name of the AdminService's DeleteTopic RPC.
 	AdminServiceDeleteTopicProcedure = "/malachi.v1.AdminService/DeleteTopic"
 	// AdminServiceListDeletedTopicsProcedure is the procedure name of the AdminService's
@@ -174,6 +176,14 @@ var (
 			StreamType: connect.StreamTypeUnary,
 			Schema:     v1.File_malachi_v1_admin_proto.Services().ByName("AdminService").Methods().ByName("UpdateTopic"),
 			Procedure:  AdminServiceUpdateTopicProcedure,
+		}
+	})
+	adminServicePreviewTopicSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType:       connect.StreamTypeUnary,
+			Schema:           v1.File_malachi_v1_admin_proto.Services().ByName("AdminService").Methods().ByName("PreviewTopic"),
+			Procedure:        AdminServicePreviewTopicProcedure,
+			IdempotencyLevel: connect.IdempotencyNoSideEffects,
 		}
 	})
 	adminServiceDeleteTopicSpec = sync.OnceValue(func() connect.Spec {
@@ -448,6 +458,9 @@ type AdminServiceClient interface {
 	GetStorageMap(context.Context, *v1.GetStorageMapRequest) (*v1.GetStorageMapResponse, error)
 	// UpdateTopic changes a topic's labels, deletion protection, policy or number of ranges.
 	UpdateTopic(context.Context, *v1.UpdateTopicRequest) (*v1.UpdateTopicResponse, error)
+	// PreviewTopic reports how an UpdateTopic request could lose or reorder records, without applying
+	// it. Brokers before 0.7.0 do not have it.
+	PreviewTopic(context.Context, *v1.PreviewTopicRequest) (*v1.PreviewTopicResponse, error)
 	// DeleteTopic flushes a tiered topic for up to five seconds. Whether or not that has finished, it
 	// then frees the name, and deletes the data in the background.
 	DeleteTopic(context.Context, *v1.DeleteTopicRequest) (*v1.DeleteTopicResponse, error)
@@ -483,8 +496,8 @@ type AdminServiceClient interface {
 	// retention, uploads and eviction stop for its topics, and ranges that were never written refuse
 	// writes.
 	DeletePolicy(context.Context, *v1.DeletePolicyRequest) (*v1.DeletePolicyResponse, error)
-	// PreviewPolicy reports what a change would immediately delete, upload and evict, without
-	// applying it.
+	// PreviewPolicy reports the risks of a change, and what it would immediately delete, upload and
+	// evict, without applying it.
 	PreviewPolicy(context.Context, *v1.PreviewPolicyRequest) (*v1.PreviewPolicyResponse, error)
 	// SetBrokerState drains, decommissions or reactivates a broker. Draining moves its open segments.
 	// Decommissioning moves all its replicas and then removes it from the cluster.
@@ -567,6 +580,9 @@ type AdminServiceHandler interface {
 	GetStorageMap(context.Context, *v1.GetStorageMapRequest) (*v1.GetStorageMapResponse, error)
 	// UpdateTopic changes a topic's labels, deletion protection, policy or number of ranges.
 	UpdateTopic(context.Context, *v1.UpdateTopicRequest) (*v1.UpdateTopicResponse, error)
+	// PreviewTopic reports how an UpdateTopic request could lose or reorder records, without applying
+	// it. Brokers before 0.7.0 do not have it.
+	PreviewTopic(context.Context, *v1.PreviewTopicRequest) (*v1.PreviewTopicResponse, error)
 	// DeleteTopic flushes a tiered topic for up to five seconds. Whether or not that has finished, it
 	// then frees the name, and deletes the data in the background.
 	DeleteTopic(context.Context, *v1.DeleteTopicRequest) (*v1.DeleteTopicResponse, error)
@@ -602,8 +618,8 @@ type AdminServiceHandler interface {
 	// retention, uploads and eviction stop for its topics, and ranges that were never written refuse
 	// writes.
 	DeletePolicy(context.Context, *v1.DeletePolicyRequest) (*v1.DeletePolicyResponse, error)
-	// PreviewPolicy reports what a change would immediately delete, upload and evict, without
-	// applying it.
+	// PreviewPolicy reports the risks of a change, and what it would immediately delete, upload and
+	// evict, without applying it.
 	PreviewPolicy(context.Context, *v1.PreviewPolicyRequest) (*v1.PreviewPolicyResponse, error)
 	// SetBrokerState drains, decommissions or reactivates a broker. Draining moves its open segments.
 	// Decommissioning moves all its replicas and then removes it from the cluster.
@@ -676,6 +692,7 @@ func RegisterAdminServiceHandler(server *connect.Server, svc AdminServiceHandler
 		connect.Method{Spec: adminServiceGetClusterStatsSpec(), Handler: adapter.getClusterStats},
 		connect.Method{Spec: adminServiceGetStorageMapSpec(), Handler: adapter.getStorageMap},
 		connect.Method{Spec: adminServiceUpdateTopicSpec(), Handler: adapter.updateTopic},
+		connect.Method{Spec: adminServicePreviewTopicSpec(), Handler: adapter.previewTopic},
 		connect.Method{Spec: adminServiceDeleteTopicSpec(), Handler: adapter.deleteTopic},
 		connect.Method{Spec: adminServiceListDeletedTopicsSpec(), Handler: adapter.listDeletedTopics},
 		connect.Method{Spec: adminServiceUndeleteTopicSpec(), Handler: adapter.undeleteTopic},
@@ -743,6 +760,10 @@ func (UnimplementedAdminServiceHandler) GetStorageMap(context.Context, *v1.GetSt
 
 func (UnimplementedAdminServiceHandler) UpdateTopic(context.Context, *v1.UpdateTopicRequest) (*v1.UpdateTopicResponse, error) {
 	return nil, connect.NewError(connect.CodeUnimplemented, "malachi.v1.AdminService.UpdateTopic is not implemented")
+}
+
+func (UnimplementedAdminServiceHandler) PreviewTopic(context.Context, *v1.PreviewTopicRequest) (*v1.PreviewTopicResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, "malachi.v1.AdminService.PreviewTopic is not implemented")
 }
 
 func (UnimplementedAdminServiceHandler) DeleteTopic(context.Context, *v1.DeleteTopicRequest) (*v1.DeleteTopicResponse, error) {
@@ -940,6 +961,14 @@ func (c *adminServiceClient) GetStorageMap(ctx context.Context, req *v1.GetStora
 func (c *adminServiceClient) UpdateTopic(ctx context.Context, req *v1.UpdateTopicRequest) (*v1.UpdateTopicResponse, error) {
 	var res v1.UpdateTopicResponse
 	if err := c.client.CallUnary(ctx, adminServiceUpdateTopicSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *adminServiceClient) PreviewTopic(ctx context.Context, req *v1.PreviewTopicRequest) (*v1.PreviewTopicResponse, error) {
+	var res v1.PreviewTopicResponse
+	if err := c.client.CallUnary(ctx, adminServicePreviewTopicSpec(), req, &res); err != nil {
 		return nil, err
 	}
 	return &res, nil
@@ -1305,6 +1334,18 @@ func (h adminServiceHandler) updateTopic(ctx context.Context, _ connect.Spec, st
 		return err
 	}
 	res, err := h.svc.UpdateTopic(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h adminServiceHandler) previewTopic(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.PreviewTopicRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.PreviewTopic(ctx, &req)
 	if err != nil {
 		return err
 	}
