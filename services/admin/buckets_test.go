@@ -169,7 +169,7 @@ func TestRestoresCloseTheirSource(t *testing.T) {
 				t.Errorf("%s: %v", name, err)
 			}
 		}
-		if len(p.open) != opened || slices.Max(values(p.open)) != 0 {
+		if len(p.open) != opened || slices.Max(valuesOf(p.open)) != 0 {
 			t.Errorf("opened: %v", p.open)
 		}
 	})
@@ -180,7 +180,7 @@ func far() *v1.PolicySettings {
 	return &v1.PolicySettings{TieringBucket: &url}
 }
 
-func values(m map[string]int) (out []int) {
+func valuesOf(m map[string]int) (out []int) {
 	for _, n := range m {
 		out = append(out, n)
 	}
