@@ -149,11 +149,12 @@ test_programs() {
   if mention syslog-ng; then need "the syslog-ng test" package syslog-ng syslog-ng-mod-http; fi
   if mention 'LookPath."terraform'; then need "the Terraform tests" command -v terraform; fi
   if mention aws-provider; then need "the AWS module tests" make .tools/aws-provider .tools/moto; fi
-  if mention '(kafka|schema)-programs'; then
+  if mention '(kafka|schema)-programs|java-worker'; then
     need "the Java program tests" package javac default-jdk-headless
     need "the Java program tests" package mvn maven
   fi
   if mention kafka-programs; then need "the Kafka program tests" make kafka-programs; fi
+  if mention java-worker; then need "the Java worker's test" make .tools/java-worker; fi
   if mention schema-programs; then need "the schema program tests" make schema-programs; fi
   if mention pg_isready; then need "the Debezium test" package pg_ctlcluster postgresql; fi
 }

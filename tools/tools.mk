@@ -94,6 +94,10 @@ tools/node_modules/.bin/buf: tools/package-lock.json
 	mvn -q -B -f $< org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies \
 	  -DoutputDirectory=$(CURDIR)/$@ || { rm -rf $@; exit 1; }
 
+.tools/java-worker: examples/java/pom.xml $(wildcard examples/java/src/main/java/* proto/malachi/v1/*)
+	rm -rf $@
+	mvn -q -B -f $< -Dtarget=$(CURDIR)/$@ compile || { rm -rf $@; exit 1; }
+
 CONFLUENT_KAFKA_VERSION := 2.16.2
 KAFKA_PYTHON_VERSION := 3.0.13
 .tools/kafka-python: .tools/versions/kafka-python/$(CONFLUENT_KAFKA_VERSION)-$(KAFKA_PYTHON_VERSION)
