@@ -92,6 +92,30 @@ func (r *run) consumeInGroup(s step) string {
 	return ""
 }
 
+// skipInGroup skips the record that a member holds. The model takes that for a commit, so the group
+// must not deliver it again, and must deliver all others.
+func (r *run) skipInGroup(s step) string {
+	t, ctx := r.model.Topic(s[1]), r.newContext()
+	member, err := r.client.ConsumeGroup(t.Name, nativeGroup, client.GroupConfig{
+		Name: "member0", Session: sessionTimeout, ExitAtEnd: true, Commit: client.CommitManual, IDs: true,
+	})
+	r.must(err)
+	defer member.Leave(ctx) // if that fails, the next member replaces it
+	began := time.Now()
+	for record, err := range member.Records(ctx) {
+		r.must(r.checkTime("a group's next record", began, callTime, err))
+		r.must(r.process(t, model.Group, []model.Seen{toSeen(record)}, func() error {
+			// Compaction can remove the record first, and a cluster below level 22 refuses the call.
+			_, err := r.client.Groups().ResetGroup(r.newContext(), &v1.ResetGroupRequest{
+				Topic: t.Name, Group: nativeGroup, To: &v1.ResetGroupRequest_Skip{Skip: record.ID}, Force: true,
+			})
+			return err
+		}))
+		return ""
+	}
+	return "the group has no record to skip"
+}
+
 // runMembers lets three members overlap. The first can die instead of leaving, while it has a
 // record that the group must deliver again.
 func (r *run) runMembers(s step, work func(ctx context.Context, name string, dies bool) error) {

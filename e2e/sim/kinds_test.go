@@ -106,6 +106,7 @@ var kinds = []kind{
 	{"copy-nulls 0|2|3", 1, (*run).copyNulls, ""},
 	{"resume TOPIC 2|all", 5, (*run).resumeCursor, ""},
 	{"group TOPIC 2|all", 5, (*run).consumeInGroup, "Poll Commit Leave"},
+	{"skip TOPIC", 1, (*run).skipInGroup, ""},
 	{"kafka-group PARTITIONED", 5, (*run).consumeInKafkaGroup,
 		"kafka/JoinGroup kafka/SyncGroup kafka/Heartbeat kafka/OffsetCommit kafka/LeaveGroup"},
 	{"members TOPIC leave|die|healthy", 2, (*run).shareGroup, "Heartbeat"},

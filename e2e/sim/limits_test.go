@@ -41,6 +41,7 @@ var limitChoices = map[string]string{
 	"fetch.feed-window-bytes":  "1 5000",
 	"fetch.backfill-offsets":   "1 5",
 	"fetch.scan-bytes":         "1000 5000",
+	"fetch.max-shares":         "2 3",
 	"fetch.tails-per-round":    "2 3",
 	"fetch.offsets-per-lookup": "1",
 	"fetch.segments-per-mark":  "1 3",

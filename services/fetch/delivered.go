@@ -55,6 +55,7 @@ func (s *Service) applyDelivered(
 	if err := advanceByDelivered(t, f, delivered); err != nil {
 		return badCursor(err)
 	}
+	f.DeriveRotation() // that of the cursor would start at the same range again
 	ctx, cancel := context.WithTimeout(ctx, unresponsiveAfter)
 	defer cancel()
 	if err := s.CheckOffsets(ctx, t, *f); errors.Is(err, storage.ErrBeyondEnd) {

@@ -35,7 +35,7 @@ func (s *Service) fetchPage(
 	page.out.Decoding = report
 	cursor := f.Token
 	if r.Part.Cursor != nil {
-		cursor = func() (string, error) { return r.Part.Cursor(*f) }
+		cursor = func() (string, error) { return r.Part.Cursor(*f, page.records) }
 	}
 	page.out.Gaps, page.out.AtTail, page.out.Server = result.Gaps, result.AtTail, result.Server
 	if r.Filter != nil {
@@ -68,12 +68,14 @@ type protoPage struct {
 	records, bytes  int
 	maxBytes        int  // that of the request, or less while memory is short
 	encoded         int  // bytes of the records with json payloads
+	decoded         int  // bytes of the batches that were decoded
 	values          int  // of json payloads, at most
 	prepaid         int  // memory that needs no reservation: see feedPageBytes
 	ended           bool // there is no room or time for more
 	isMemoryShort   bool // also if a large batch has raised maxBytes again
 	lastSlice       storage.Slice
 	place           kafkaPlace // of the current range
+	turn            turn
 }
 
 // kafkaPlace is the partition of a range and its base offset there. Both are nil in an elastic
@@ -125,7 +127,7 @@ func (p *protoPage) countCopied() (bytes int, ok bool) {
 
 // Full implements Sink.
 func (p *protoPage) Full() bool {
-	return p.ended || p.records >= p.req.records || max(p.bytes, p.encoded) >= p.maxBytes
+	return p.ended || p.records >= p.req.records || max(p.bytes, p.encoded) >= p.maxBytes || p.isTurnUsed()
 }
 
 // takesWhole reports whether a batch goes on the page as one batch, and not record by record.
@@ -153,12 +155,23 @@ func (p *protoPage) addWhole(h *batch.Header, data []byte, skip, records uint32)
 	return Taken{Records: records, Offsets: h.Records - skip, Bytes: len(data), Scanned: scanned}, nil
 }
 
-// Add implements Sink. Unless a batch is taken whole, it is cut where the page is full.
-func (p *protoPage) Add(e *reader.Batch, skip uint32) (taken Taken, err error) {
+// Add implements Sink.
+func (p *protoPage) Add(e *reader.Batch, skip uint32) (Taken, error) {
 	h := &e.Header
 	if p.takesWhole(h) {
 		return p.addWhole(h, e.Data, skip, min(h.Stored(), h.Records-skip))
 	}
+	taken, err := p.addDecoded(e, skip)
+	// A client does not pay for the repeated decoding that shares cause.
+	if isPart := taken.Offsets < h.Records; isPart && p.turn.isActive {
+		taken.Scanned = max(taken.Scanned/p.turn.parts, taken.Bytes)
+	}
+	return taken, err
+}
+
+// addDecoded adds the records of a batch until the page is full.
+func (p *protoPage) addDecoded(e *reader.Batch, skip uint32) (taken Taken, err error) {
+	h := &e.Header
 	p.maxBytes = min(max(p.maxBytes, int(h.PlainBytes)/maxPagesPerBatch), p.req.MaxBytes)
 	if h.Codec != batch.CodecNone {
 		plain := int(h.PlainBytes)
@@ -176,6 +189,7 @@ func (p *protoPage) Add(e *reader.Batch, skip uint32) (taken Taken, err error) {
 	}
 	// A client does not pay for the repeated decoding that a shrunken page causes.
 	taken.Scanned = int(h.PlainBytes) * p.maxBytes / p.req.MaxBytes
+	p.decoded += int(h.PlainBytes)
 	from := h.Base + storage.Offset(skip)
 	var m, kept filter.Match
 	for d.Next(&m.Record) {

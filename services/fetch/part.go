@@ -18,8 +18,10 @@ type Part struct {
 	// poll ends.
 	Wake    <-chan struct{}
 	Changed func() bool
-	// Cursor encodes a frontier as the response's cursor.
-	Cursor func(frontier.Frontier) (string, error)
+	// Cursor encodes a frontier as the cursor of a page with so many records.
+	Cursor func(f frontier.Frontier, records int) (string, error)
+	// Shared gives each range with a backlog a share of the page.
+	Shared bool
 	// End, if not nil, is where reading stops.
 	End *frontier.Frontier
 	// Uncounted marks an internal read, which needs no grant and is left out of limits, metrics and
@@ -118,7 +120,7 @@ func (s *Service) CheckOffsets(
 // NextAppendTime returns the append time of the next record after f, or the zero time if there is
 // none.
 func (s *Service) NextAppendTime(ctx context.Context, t *metadata.Topic, f frontier.Frontier) (time.Time, error) {
-	part := Part{Uncounted: true, Cursor: func(at frontier.Frontier) (string, error) {
+	part := Part{Uncounted: true, Cursor: func(at frontier.Frontier, _ int) (string, error) {
 		f = at
 		return "", nil
 	}}

@@ -291,6 +291,7 @@ type pageBuilder struct {
 	began        time.Time
 	memoryLimit  int // see admission.Page.Limit
 	allowance    int // bytes after which no further batch is scanned
+	shares       shares
 	result       Result
 	trace        pageTrace
 	records      int
@@ -331,6 +332,9 @@ func (b *pageBuilder) awaitMemory(ctx context.Context, failure error) bool {
 
 // full is checked between batches. The allowance never cuts one, or each page would scan it again.
 func (b *pageBuilder) full() bool { return b.sink.Full() || b.scanEnded || b.room() <= 0 }
+
+// isOverdue reports whether the page should be returned without reading further ranges.
+func (b *pageBuilder) isOverdue() bool { return !b.empty() && time.Since(b.began) > maxPassTime }
 
 // room returns how many more bytes to read. One read must fit in a response between brokers.
 func (b *pageBuilder) room() int {
@@ -378,6 +382,7 @@ func (s *Service) readRanges(
 	// The next pass must ask again, and a waiting fetch should hold little memory.
 	defer func() { b.tails = nil }()
 	defer b.finishTurn()
+	b.beginRound(n)
 	for k := range n {
 		i := (first + k) % n
 		if b.scanner != nil && !mayMatchAt(b.scanner, t, f.Positions[i]) {
@@ -391,8 +396,11 @@ func (s *Service) readRanges(
 			s.gatherTails(ctx, t, f, i, gathered-k, b)
 		}
 		before := b.progress()
-		err := s.readPosition(ctx, t, f, &f.Positions[i], b)
-		if b.progress() > before {
+		// The next shared page starts after the first range with a backlog. Consecutive pages thus
+		// read mostly the same ranges, whose chunks from the bucket are still cached.
+		mayRotate := len(b.shares.unfinished) == 0
+		err := s.readShare(ctx, t, f, i, b)
+		if b.progress() > before && mayRotate {
 			f.Rotation = uint32((i + 1) % n)
 		}
 		var gap *rpc.Error
@@ -416,11 +424,12 @@ func (s *Service) readRanges(
 			break
 		}
 		// A slow pass ends early, unless the end of the next range is already known.
-		if !b.empty() && time.Since(b.began) > maxPassTime && !s.isGathered(t, f.Positions[(i+1)%n], b) {
+		if b.isOverdue() && !s.isGathered(t, f.Positions[(i+1)%n], b) {
 			f.Rotation = uint32((i + 1) % n)
 			break
 		}
 	}
+	s.shareRest(ctx, t, f, b)
 	if b.scanner != nil && b.empty() {
 		b.moved = f.Resolve(metadata.Lineage{Topic: t}) // a range has ended without a match
 		b.releaseScan()
@@ -622,7 +631,7 @@ func (b *pageBuilder) readReserved(
 		b.buffers.ReleaseResponse()
 	}
 	unreserved := 0
-	got, limit, err := read(ctx, seg, at, b.room(), func(n int) []byte {
+	got, limit, err := read(ctx, seg, at, min(b.room(), cmp.Or(b.shares.turnBytes, maxBytes)), func(n int) []byte {
 		buf := b.buffers.Scratch(n)
 		unreserved -= len(buf)
 		return buf

@@ -133,7 +133,7 @@ func TestGroupsSeeTheOffsetsAndTimesOfSparseRecords(t *testing.T) {
 	f.addSparse(100, 3, 4, 50)
 	s := f.service()
 	topic, at, _ := s.ResolveStart(t.Context(), "t", "", nil)
-	part := Part{Cursor: func(frontier.Frontier) (string, error) { return "", nil }}
+	part := Part{Cursor: func(frontier.Frontier, int) (string, error) { return "", nil }}
 	spans := must(s.Page(t.Context(), topic, at, &v1.FetchRequest{}, part)).GetSpans()
 	if len(spans) != 2 || spans[0].GetOffset() != 3 || spans[0].GetRecords() != 2 || spans[1].GetOffset() != 50 {
 		t.Errorf("spans %v", spans)

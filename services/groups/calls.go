@@ -29,10 +29,10 @@ func (s *Service) Join(ctx context.Context, req *v1.JoinRequest) (*v1.JoinRespon
 func (s *Service) issueFirstCursor(ctx context.Context, m *member) (string, error) {
 	start := group.Cursor{Member: m.id, Frontier: frontier.Frontier{Topic: m.topic.UID}}
 	if settled, _ := s.awaitGained(ctx, m, start); !settled { // its first poll tries again
-		return start.MemberToken(m.id, start.Generation)
+		return start.Encode()
 	}
 	plan := group.PlanPoll(m.group, start, start, m.lineage())
-	return encodeMemberCursor(m, &plan, plan.Read)
+	return encodeMemberCursor(m, &plan, plan.Read, group.Pace{})
 }
 
 // Heartbeat keeps a member's session alive.

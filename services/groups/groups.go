@@ -65,7 +65,7 @@ type Deps struct {
 	Fetch   *fetch.Service
 	// Await is transaction.Coordinator.Await.
 	Await func(context.Context, transaction.Barrier) error
-	// Level returns the cached feature level. Only partitioned topics need it.
+	// Level returns the cached feature level.
 	Level  func() storage.Level
 	Logger *slog.Logger
 	Now    func() time.Time
@@ -100,6 +100,7 @@ type member struct {
 	id    group.MemberID
 	info  group.Member
 	alive time.Duration // session time left when the call arrived
+	pace  group.Pace    // in a poll: measured when the call arrived
 }
 
 func (m *member) lineage() metadata.Lineage { return metadata.Lineage{Topic: m.topic} }
@@ -130,7 +131,9 @@ func (m *member) goneError() error {
 	return &rpc.Error{
 		Reason: v1.Reason_MEMBER_GONE,
 		Text: fmt.Sprintf("member %s of group %s has left, its session timed out, "+
-			"or another consumer took its name: join again to resume from the committed position", m.id, m.name),
+			"or another consumer took its name: join again to resume from the committed position. "+
+			"If a page took longer than the session timeout, lower `max_records`, raise `session_ms`, "+
+			"or call Heartbeat while you process it", m.id, m.name),
 		Cause: group.ErrNoMember,
 	}
 }
@@ -244,6 +247,9 @@ func (s *Service) commitAndHeartbeat(ctx context.Context, m *member, kind group.
 	g, err := s.deps.Records.ChangeGroup(ctx, m.newChange(group.Change{
 		Kind: kind, Commits: commits, Generation: m.group.Generation,
 	}))
+	if errors.Is(err, group.ErrNoMember) {
+		return m.goneError()
+	}
 	if err != nil {
 		return fmt.Errorf("member %s of group %s: %w", m.id, m.name, err)
 	}
@@ -269,14 +275,14 @@ func (s *Service) parseMemberCursor(m *member, cursor string) (group.Cursor, err
 	if cursor == "" {
 		return group.Cursor{Member: m.id}, nil
 	}
-	f, id, generation, err := frontier.ParseMember(cursor, m.topic.UID)
-	if err == nil && group.MemberID(id) != m.id {
+	parsed, err := group.ParseCursor(cursor, m.topic.UID)
+	if err == nil && parsed.Member != m.id {
 		err = fmt.Errorf("cursor belongs to another member: %w", frontier.ErrMalformed)
 	}
 	if err == nil {
-		err = f.Fit(m.lineage())
+		err = parsed.Fit(m.lineage())
 	}
-	return group.Cursor{Member: m.id, Generation: generation, Frontier: f}, s.deps.Fetch.BadCursor(err)
+	return parsed, s.deps.Fetch.BadCursor(err)
 }
 
 // partialPage is the part of a request that commits within a page.

@@ -9,7 +9,6 @@ import (
 	"time"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/internal/core/frontier"
 	"github.com/malachilog/malachi/internal/core/group"
 	"github.com/malachilog/malachi/internal/core/group/membership"
 	"github.com/malachilog/malachi/services/controlplane"
@@ -44,7 +43,7 @@ func newCluster(t testing.TB, ranges int) (*cluster, *Service) {
 	c.apply(&metadata.CreateTopic{Nonce: metadata.Nonce{1}, UID: topic, Name: "orders", InitialRanges: ranges, Time: 1})
 	return c, New(Deps{
 		Records: c, Fetch: fetch.New(fetch.Deps{Topics: c}), Logger: slog.New(slog.DiscardHandler),
-		Now: func() time.Time { return c.now },
+		Now: func() time.Time { return c.now }, Level: func() storage.Level { return storage.CurrentLevel },
 	})
 }
 
@@ -303,12 +302,12 @@ func TestPendingRevocationShortensPoll(t *testing.T) {
 		a, b := &reader{c: c, s: s}, &reader{c: c, s: s}
 		a.poll()
 		b.poll()
-		f, id, generation, err := frontier.ParseMember(a.cursor, topic)
+		f, err := group.ParseCursor(a.cursor, topic)
 		if err != nil {
 			t.Fatal(err)
 		}
 		f.Positions[1].Offset = 5
-		read, err := f.MemberToken(id, generation)
+		read, err := f.Encode()
 		if err != nil {
 			t.Fatal(err)
 		}

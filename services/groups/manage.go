@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math/bits"
 	"strings"
 	"time"
 
@@ -59,6 +60,7 @@ func (s *Service) DescribeGroup(ctx context.Context, req *v1.DescribeGroupReques
 		Version:    g.Version,
 		CommitTime: encodeTime(g.Committed),
 		Kafka:      g.IsKafka(),
+		IdleAdvice: adviseIdle(t, g),
 	}
 	if f := committedFrontier(t, g); !g.IsKafka() {
 		if out.Cursor, err = f.Token(); err != nil {
@@ -108,11 +110,35 @@ func (s *Service) DescribeGroup(ctx context.Context, req *v1.DescribeGroupReques
 	return out, nil
 }
 
+// adviseIdle says why members of a native group have no range, and what to do. A member of a Kafka
+// group can be busy with another topic.
+func adviseIdle(t *metadata.Topic, g *group.Group) string {
+	members := len(g.Members)
+	if g.IsKafka() || members <= len(g.Positions) {
+		return ""
+	}
+	cause := fmt.Sprintf("only %d of %d members can work, because each range has one owner", len(g.Positions), members)
+	const otherwise = "or run fewer members with a higher concurrency"
+	switch {
+	case len(t.Owners()) >= members:
+		return cause + ": the others start when the group has finished the records from before the topic got more ranges"
+	case t.Partitions.Count > 0:
+		return fmt.Sprintf("%s: add partitions with `malachi topic update %s --kafka-partitions %d`, %s",
+			cause, t.Name, members, otherwise)
+	}
+	ranges := 1 << bits.Len(uint(members-1)) // a power of two
+	return fmt.Sprintf("%s: add ranges for new records with `malachi topic update %s --ranges %d`, %s",
+		cause, t.Name, ranges, otherwise)
+}
+
 // ResetGroup sets a group's position, creating the group if needed.
 func (s *Service) ResetGroup(ctx context.Context, req *v1.ResetGroupRequest) (*v1.ResetGroupResponse, error) {
+	if req.GetSkip() != "" {
+		return s.skipRecord(ctx, req)
+	}
 	if req.GetStart() == nil && req.GetCursor() == "" {
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil,
-			"no position to reset the group to: send `start` or `cursor`")
+			"no position to reset the group to: send `start`, `cursor` or `skip`")
 	}
 	if to, err := parseOffsets(req.GetCursor()); err != nil {
 		return nil, err

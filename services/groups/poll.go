@@ -11,6 +11,7 @@ import (
 	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/services/fetch"
+	"github.com/malachilog/malachi/storage"
 )
 
 // maxWait limits a long poll, during which the member sends no heartbeat.
@@ -89,6 +90,9 @@ func (s *Service) servePoll(ctx context.Context, req *v1.PollRequest, page *v1.F
 	if err != nil {
 		return nil, err
 	}
+	arrived := s.deps.Now()
+	isSlow := s.isPaced() && !read.Pace.IsPrompt(arrived)
+	m.pace = read.Pace.Measure(arrived, m.info.SessionMS)
 	// read is how far the member has fetched, and processed how far it has processed. Unless it
 	// says otherwise, it has processed all that it has fetched.
 	processed := read
@@ -117,8 +121,8 @@ func (s *Service) servePoll(ctx context.Context, req *v1.PollRequest, page *v1.F
 	if settled, err := s.awaitGained(ctx, m, read); err != nil {
 		return nil, err
 	} else if !settled {
-		read.Topic = m.topic.UID
-		cursor, err := read.MemberToken(m.id, read.Generation)
+		read.Topic, read.Pace = m.topic.UID, m.pace
+		cursor, err := read.Encode()
 		return newPollResponse(m, &v1.FetchResponse{Cursor: cursor}), err
 	}
 	// Plan again, because the commit and the wait can have changed the assignment.
@@ -126,22 +130,28 @@ func (s *Service) servePoll(ctx context.Context, req *v1.PollRequest, page *v1.F
 	if plan.NeedsNewCursor(read) {
 		return s.emptyPollResponse(m, &plan)
 	}
-	return s.readPage(ctx, m, &plan, page, end)
+	if s.isPaced() && page.GetMaxRecords() == 0 {
+		page.MaxRecords = int32(m.pace.ChoosePageSize(m.group, m.id))
+	}
+	return s.readPage(ctx, m, &plan, page, fetch.Part{End: end, Shared: isSlow || req.GetShareRanges()})
 }
+
+func (s *Service) isPaced() bool { return s.deps.Level() >= storage.LevelPacedPolls }
 
 // emptyPollResponse returns an empty page whose cursor reflects the member's new assignment.
 func (s *Service) emptyPollResponse(m *member, plan *group.PollPlan) (*v1.PollResponse, error) {
-	cursor, err := encodeMemberCursor(m, plan, plan.Read)
+	cursor, err := encodeMemberCursor(m, plan, plan.Read, m.pace)
 	if err != nil {
 		return nil, err
 	}
 	return newPollResponse(m, &v1.FetchResponse{Cursor: cursor}), nil
 }
 
-func encodeMemberCursor(m *member, plan *group.PollPlan, f frontier.Frontier) (string, error) {
+func encodeMemberCursor(m *member, plan *group.PollPlan, f frontier.Frontier, pace group.Pace) (string, error) {
 	f.Topic = m.topic.UID
 	p := plan.Cursor(m.group, m.id, f)
-	return p.MemberToken(m.id, p.Generation)
+	p.Pace = pace
+	return p.Encode()
 }
 
 func newPollResponse(m *member, page *v1.FetchResponse) *v1.PollResponse {
@@ -169,7 +179,7 @@ func awaitAllowance(ctx context.Context, ticket *admission.Ticket, page *v1.Fetc
 
 // readPage returns the next page. The long poll ends early if the assignment changes.
 func (s *Service) readPage(
-	ctx context.Context, m *member, plan *group.PollPlan, page *v1.FetchRequest, end *frontier.Frontier,
+	ctx context.Context, m *member, plan *group.PollPlan, page *v1.FetchRequest, part fetch.Part,
 ) (*v1.PollResponse, error) {
 	page.WaitMs = min(page.GetWaitMs(), int32(m.info.SessionMS/3)) // leave time for the next heartbeat
 	if len(plan.Held) > 0 {                                        // only the next call can release the range
@@ -178,11 +188,13 @@ func (s *Service) readPage(
 	id := m.groupID()
 	wake, done := s.deps.Records.GroupChanged(id)
 	defer done()
-	part := fetch.Part{
-		End:     end,
-		Wake:    wake,
-		Changed: func() bool { return !group.SameAssignment(m.group, s.deps.Records.CachedGroup(id), m.id) },
-		Cursor:  func(f frontier.Frontier) (string, error) { return encodeMemberCursor(m, plan, f) },
+	part.Wake = wake
+	part.Changed = func() bool { return !group.SameAssignment(m.group, s.deps.Records.CachedGroup(id), m.id) }
+	part.Cursor = func(f frontier.Frontier, records int) (string, error) {
+		if !s.isPaced() {
+			return encodeMemberCursor(m, plan, f, group.Pace{})
+		}
+		return encodeMemberCursor(m, plan, f, m.pace.Issue(records, s.deps.Now()))
 	}
 	if ticket := admission.From(ctx); !awaitAllowance(ctx, ticket, page) {
 		ticket.Waive()
@@ -200,7 +212,7 @@ func (s *Service) readPage(
 	committed := committedFrontier(m.topic, m.group)
 	mayInherit := page.GetWantAtTail() && s.mayInheritRanges(m, plan)
 	if mayInherit && out.GetAtTail() {
-		*out.AtTail = s.deps.Fetch.IsAtEnd(ctx, m.topic, committed, end)
+		*out.AtTail = s.deps.Fetch.IsAtEnd(ctx, m.topic, committed, part.End)
 	}
 	resp := newPollResponse(m, out)
 	resp.SplitPending = len(m.group.Members) > 1 && !plan.ReadsWithin(committed)

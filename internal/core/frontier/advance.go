@@ -1,7 +1,10 @@
 package frontier
 
 import (
+	"encoding/binary"
 	"slices"
+
+	"github.com/cespare/xxhash/v2"
 
 	"github.com/malachilog/malachi/storage"
 )
@@ -39,6 +42,19 @@ func (f *Frontier) Advance(p Position, v View) bool {
 		f.Rotation = 0
 	}
 	return true
+}
+
+// DeriveRotation sets Rotation for a consumer that resumes from offsets alone. Any progress changes
+// the hash of the offsets, so a consumer that always stops early still reads every range (INV-N5).
+func (f *Frontier) DeriveRotation() {
+	var sum uint64
+	for _, p := range f.Positions {
+		sum += uint64(p.Offset)
+	}
+	f.Rotation = 0
+	if sum > 0 { // a topic is first read in keyspace order
+		f.Rotation = uint32(xxhash.Sum64(binary.LittleEndian.AppendUint64(nil, sum)) % uint64(len(f.Positions)))
+	}
 }
 
 // isAhead reports whether p comes after at in consumption order.

@@ -26,7 +26,7 @@ func TestFrozenKeyToken(t *testing.T) {
 	if _, err := Parse(frozen, topic); !errors.Is(err, ErrKeyCursor) {
 		t.Errorf("as an ordinary cursor: %v", err)
 	}
-	if _, _, _, err := ParseMember(frozen, topic); !errors.Is(err, ErrKeyCursor) {
+	if _, _, err := ParseMember(frozen, topic); !errors.Is(err, ErrKeyCursor) {
 		t.Errorf("as a member's cursor: %v", err)
 	}
 }

@@ -160,23 +160,22 @@ func fromProto(m *intrav1.Cursor, topic storage.TopicUID) (Frontier, error) {
 	return f, nil
 }
 
-// MemberToken encodes a consumer group member's cursor: its ID, the group's generation and a
-// partial frontier.
-func (f *Frontier) MemberToken(member [16]byte, generation uint64) (string, error) {
-	return encodeToken(memberVersion, &intrav1.MemberCursor{Member: member[:], Generation: generation, At: f.toProto()})
+// MemberToken encodes the cursor of a consumer group's member, after it has set m.At to f.
+func (f *Frontier) MemberToken(m *intrav1.MemberCursor) (string, error) {
+	m.At = f.toProto()
+	return encodeToken(memberVersion, m)
 }
 
-// ParseMember decodes the output of MemberToken. Errors are those of Parse.
-func ParseMember(token string, topic storage.TopicUID) (f Frontier, member [16]byte, generation uint64, err error) {
+// ParseMember decodes the output of MemberToken, and checks its partial frontier. Errors are those
+// of Parse.
+func ParseMember(token string, topic storage.TopicUID) (Frontier, *intrav1.MemberCursor, error) {
 	m := new(intrav1.MemberCursor)
 	if err := decodeToken(token, memberVersion, m); err != nil {
-		return f, member, 0, err
+		return Frontier{}, nil, err
 	}
-	if len(m.GetMember()) != len(member) {
-		return f, member, 0, fmt.Errorf("cannot decode token: %w", ErrMalformed)
+	f, err := fromProto(m.GetAt(), topic)
+	if err != nil {
+		return Frontier{}, nil, err
 	}
-	if f, err = fromProto(m.GetAt(), topic); err == nil {
-		err = f.CheckPart()
-	}
-	return f, [16]byte(m.GetMember()), m.GetGeneration(), err
+	return f, m, f.CheckPart()
 }

@@ -1,8 +1,10 @@
 package group
 
 import (
+	"fmt"
 	"slices"
 
+	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/internal/core/frontier"
 	"github.com/malachilog/malachi/storage"
 )
@@ -11,7 +13,27 @@ import (
 type Cursor struct {
 	Member     MemberID
 	Generation uint64 // when the cursor was issued; it does not apply to later assignments
+	Pace       Pace
 	frontier.Frontier
+}
+
+// Encode returns the opaque form of the cursor.
+func (p Cursor) Encode() (string, error) {
+	return p.MemberToken(&intrav1.MemberCursor{Member: p.Member[:], Generation: p.Generation, Pace: p.Pace.toProto()})
+}
+
+// ParseCursor decodes the output of Cursor.Encode. Errors are those of frontier.Parse.
+func ParseCursor(token string, topic storage.TopicUID) (Cursor, error) {
+	f, m, err := frontier.ParseMember(token, topic)
+	if err != nil {
+		return Cursor{}, err
+	}
+	if len(m.GetMember()) != len(MemberID{}) {
+		return Cursor{}, fmt.Errorf("cannot decode token: %w", frontier.ErrMalformed)
+	}
+	return Cursor{
+		Member: MemberID(m.GetMember()), Generation: m.GetGeneration(), Pace: paceFromProto(m.GetPace()), Frontier: f,
+	}, nil
 }
 
 // PollPlan says what a poll commits, releases and reads.
@@ -56,8 +78,9 @@ func PlanPoll(g *Group, read, processed Cursor, v frontier.View) PollPlan {
 			plan.Read.Positions = append(plan.Read.Positions, p)
 		}
 	}
-	if int(plan.Read.Rotation) >= len(plan.Read.Positions) {
-		plan.Read.Rotation = 0
+	// The rotation applies only where the cursor's own page ended, and a new member has none.
+	if !slices.Equal(read.Positions, fetched.Positions) || int(read.Rotation) >= len(plan.Read.Positions) {
+		plan.Read.DeriveRotation()
 	}
 	return plan
 }

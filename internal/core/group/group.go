@@ -109,6 +109,8 @@ const (
 	Restore Kind = 8
 	// Store sets offsets of a Kafka group, also backwards, and creates the group if necessary.
 	Store Kind = 9
+	// Skip moves one position past a record, and removes the position's owner.
+	Skip Kind = 10
 )
 
 // Change is one change of a group.
@@ -120,7 +122,7 @@ type Change struct {
 	Name      string
 	SessionMS uint32
 	// Start is a complete frontier: the position of a new group (Join), or the new position (Reset,
-	// Restore).
+	// Restore). For Skip, it has a position before the record, and the one after it.
 	Start []frontier.Position
 	// Commits are for positions that the member has owned since Generation or earlier
 	// (Heartbeat, Leave).
@@ -128,7 +130,7 @@ type Change struct {
 	Generation uint64 // for Restore, the generation in the backup
 	// Heartbeats is the heartbeat count that has not changed (Evict).
 	Heartbeats uint64
-	// Force evicts the members (Reset, Delete).
+	// Force evicts the members (Reset, Delete), or the owner (Skip).
 	Force bool
 	// CountCrashes maintains each position's CrashState. The feature level decides it.
 	CountCrashes bool
@@ -221,6 +223,8 @@ func (e *edit) applyChange(c *Change) error {
 	case Restore:
 		e.Generation, e.Committed = c.Generation, c.Time
 		return e.setFrontier(c.Start)
+	case Skip:
+		return e.skip(c)
 	case Rebalance:
 		return nil
 	case Heartbeat, Leave, Evict:

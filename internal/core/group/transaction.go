@@ -19,8 +19,7 @@ var ErrReset = errors.New("the group was reset or deleted")
 // does not omit positions that the member no longer owns, but fails with ErrNotOwner.
 func ListAdvances(g *Group, processed Cursor, v frontier.View) (ahead []frontier.Position, _ error) {
 	for _, at := range processed.Positions {
-		from, to := findOverlap(g.Positions, at.Slice)
-		if f := toFrontier(g.Positions[from:to]); !g.hasPosition(at) && f.Advance(at, v) {
+		if g.isBehind(at, v) {
 			ahead = append(ahead, at)
 		}
 	}

@@ -81,6 +81,7 @@ func (c *ChangeGroups) requiredLevel() storage.Level {
 			levelIf(g.Owner != 0, storage.LevelGroupShares),
 			levelIf(len(g.Replaced) > 0, storage.LevelReplacedOffsets),
 			levelIf(g.Copies, storage.LevelMirrors),
+			levelIf(g.Kind == group.Skip, storage.LevelSkippedRecords),
 		)
 	}
 	return level
@@ -258,7 +259,7 @@ func (s *state) planGroupChange(c *GroupChange, apply func(old, next groupEntry)
 		case OutcomeInvalid, OutcomeLimit, OutcomeNotOwner:
 			out.Detail = err.Error()
 		}
-		if errors.Is(err, group.ErrMoved) {
+		if errors.Is(err, group.ErrMoved) || errors.Is(err, group.ErrRewound) {
 			out = GroupResult{Outcome: OutcomeConflict, Detail: err.Error()}
 		}
 		return out
