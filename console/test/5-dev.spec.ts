@@ -231,6 +231,27 @@ devTest("a Kafka group skips one record, and is reset in one partition", async (
   expect(await offsets()).toEqual([1n, poison + 1n]);
 });
 
+devTest("a native group skips one record, and its page explains idle members", async ({ page, url }) => {
+  const client = new Client({ servers: [url], requestTimeoutMs: 60_000 });
+  const [admin, groups] = [client.service(AdminService), client.service(GroupService)];
+  const [dialog, billing] = [page.getByRole("dialog"), { topic: "orders", group: "billing" }];
+  await expect(() => admin.createTopic({ name: "orders", ifNotExists: true })).toPass();
+  const producer = new Producer(client, "orders");
+  for (const value of ["poison", "next"]) await producer.send({ value });
+  await groups.leave({ ...billing, member: (await groups.join(billing)).member });
+
+  await page.goto(`${url}/#/groups/orders/billing`);
+  await expect(page.getByRole("link", { name: "poison" })).toBeVisible();
+  await page.getByRole("button", { name: "Skip", exact: true }).click();
+  await dialog.getByLabel("to confirm").fill("billing");
+  await dialog.getByRole("button", { name: "Skip record" }).click();
+  await expect(page.getByRole("link", { name: "next", exact: true })).toBeVisible();
+  expect((await groups.describeGroup(billing)).lag).toBe(1n);
+
+  for (const name of ["a", "b", "c"]) await groups.join({ ...billing, name });
+  await expect(page.getByText("Some members are idle")).toContainText("topic update orders --ranges 4");
+});
+
 devTest("a group's link leads to that group, whatever its name is", async ({ page, url }) => {
   const names = ["team/app", "a%2Fb", "100%", "..", "a?b#c", " a\n\u202e"];
   const reply = (body: Uint8Array) => ({ contentType: "application/proto", body: Buffer.from(body) });

@@ -116,10 +116,13 @@ function Description({ group: g, time }: { group: DescribeGroupResponse; time: n
       {stuck > 0 && (
         <Notice tone="warn">
           {plural(stuck, "member")} committed nothing while records were waiting.{" "}
-          {g.kafka && "Check the log on its host. If a record always fails, stop the consumers, and skip it. "}
+          {g.kafka
+            ? "Check the log on its host. If a record always fails, stop the consumers, and skip it. "
+            : "If a record always fails, you can skip it. "}
           <Runbook alert="GroupBehind" />
         </Notice>
       )}
+      {g.idleAdvice && <Notice tone="warn">Some members are idle: {g.idleAdvice}.</Notice>}
       {g.expired > 0 && (
         <Notice tone="warn">
           {plural(g.expired, "record")} expired before the group committed them. <Runbook alert="GroupRecordsExpired" />

@@ -16,7 +16,7 @@ import {
   type ShownRecord,
 } from "../records/read";
 import { ActionForm, DialogButton } from "../ui/Dialog";
-import { Known } from "../ui/elements";
+import { Checkbox, Known } from "../ui/elements";
 import { Loaded } from "../ui/Loaded";
 
 /** Internal entries have offsets too, so the next record can be further away than a small lag. */
@@ -64,7 +64,7 @@ export function NextRecord({
     gcTime: 0,
   });
   // Without a commit, auto.offset.reset decides where the consumers start.
-  const canSkip = (position.kafkaOffset ?? -1n) >= 0n && caller.canChangeGroup(group.topic, group.group);
+  const canSkip = (position.kafkaOffset ?? 0n) >= 0n && caller.canChangeGroup(group.topic, group.group);
   const link = (r: ShownRecord): ReactNode => {
     const at = group.kafka ? positionOf(r) : undefined;
     return (
@@ -76,13 +76,12 @@ export function NextRecord({
           {summarize(r)}
         </Link>
         <div className="muted">
-          {at && `${at}, `}
-          {formatTime(r.appendTime)}
+          {at ?? r.id}, {formatTime(r.appendTime)}
           {r.key && `, key ${preview(r.key, 100)}`}
         </div>
-        {at && canSkip && (
-          <DialogButton label="Skip" title={`Skip the record at ${at}`} kind="link">
-            <SkipRecord described={group} record={r} />
+        {canSkip && (
+          <DialogButton label="Skip" title={at ? `Skip the record at ${at}` : "Skip the record"} kind="link">
+            <SkipRecord described={group} position={position} record={r} />
           </DialogButton>
         )}
       </>
@@ -95,22 +94,33 @@ function summarize(r: ShownRecord): string {
   return preview(r.value, 100).trim() || (r.tombstone ? "(tombstone)" : "(blank value)");
 }
 
-/** Moves one partition of a Kafka group to the offset after a record. */
-function SkipRecord({ described, record }: { described: DescribeGroupResponse; record: ShownRecord }): ReactNode {
-  const { topic, group, members } = described;
+/** Moves one range or Kafka partition of a group past a record. */
+function SkipRecord({
+  described,
+  position,
+  record,
+}: {
+  described: DescribeGroupResponse;
+  position: GroupPositionInfo;
+  record: ShownRecord;
+}): ReactNode {
+  const { topic, group, members, kafka } = described;
   const next = `${record.partition ?? 0}@${(record.offset ?? 0n) + 1n}`;
+  const to = kafka ? ({ case: "cursor", value: next } as const) : ({ case: "skip", value: record.id } as const);
+  const mustStop = kafka && members.length > 0;
   return (
     <ActionForm
       submit="Skip record"
       confirm={visibleName(group)}
-      disabled={members.length > 0}
-      action={async () => {
-        await groups.resetGroup({ topic, group, to: { case: "cursor", value: next } }, slow);
+      disabled={mustStop}
+      action={async (field) => {
+        await groups.resetGroup({ topic, group, to, force: field("force") !== "" }, slow);
       }}
     >
       <p className="mono name">{summarize(record)}</p>
-      <p>The group will not process this record, and resumes at {next}. Its other partitions do not change.</p>
-      {members.length > 0 && <p>Stop the Kafka consumers first. They cannot be evicted.</p>}
+      <p>The group will not process this record. Its other {kafka ? "partitions" : "ranges"} do not change.</p>
+      {mustStop && <p>Stop the Kafka consumers first. They cannot be evicted.</p>}
+      {!kafka && position.member && <Checkbox name="force" required label="Evict the member that owns the range" />}
     </ActionForm>
   );
 }

@@ -19,7 +19,6 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/partition"
 	"github.com/malachilog/malachi/internal/shell"
-	"github.com/malachilog/malachi/storage"
 )
 
 func newGroup(std terminal.Streams) *cobra.Command {
@@ -76,8 +75,8 @@ during a rebalance. A Kafka group is shown by partition, with members' hosts.
 Without a topic, it is shown across all its topics.
 
 The summary gives the total lag, including ranges that the group has not
-reached, and the age of the oldest uncommitted record. It warns of stalled
-members, and of records that expired before the group committed them.`,
+reached, and the age of the oldest uncommitted record. It warns of stalled or
+idle members, and of records that expired before the group committed them.`,
 		Example:           "  malachi group describe orders billing\n  malachi group describe billing",
 		Args:              flags.ArgsBetween(1, 2),
 		ValidArgsFunction: completeGroup,
@@ -159,6 +158,9 @@ func listWarnings(g *v1.DescribeGroupResponse) (out []string) {
 	if n := g.GetExpired(); n > 0 {
 		out = append(out, terminal.Count(n, "record")+" expired: deleted by retention before the group committed them")
 	}
+	if advice := g.GetIdleAdvice(); advice != "" {
+		out = append(out, advice)
+	}
 	if slices.ContainsFunc(g.GetPositions(), func(p *v1.GroupPositionInfo) bool {
 		return p.GetKafkaOffset() < 0 && p.GetLag() > 0
 	}) {
@@ -177,17 +179,18 @@ func listWarnings(g *v1.DescribeGroupResponse) (out []string) {
 	return out
 }
 
-// adviseStalled says what to do about a stalled member. In a Kafka group, the commands are for its
+// adviseStalled says what to do about a stalled member. The commands are for its range or
 // partition with the most lag.
 func adviseStalled(g *v1.DescribeGroupResponse, m *v1.GroupMemberInfo) string {
-	if !g.GetKafka() {
-		return "if it is stuck, restart it or set a work timeout"
-	}
 	var worst *v1.GroupPositionInfo
 	for _, p := range g.GetPositions() {
 		if p.GetMember() == m.GetMember() && (worst == nil || p.GetLag() > worst.GetLag()) {
 			worst = p
 		}
+	}
+	if !g.GetKafka() {
+		return fmt.Sprintf("if it is stuck, restart it or set a work timeout. `%s` shows a waiting record",
+			shell.FormatGroupCommand("reset", g.GetTopic(), g.GetGroup(), "--skip", worst.GetRange(), "--dry-run"))
 	}
 	at := partition.Cursor{Number: worst.GetKafkaPartition(), Offset: max(worst.GetKafkaOffset(), 0)}
 	skip := []string{"--skip", strconv.Itoa(int(at.Number))}
@@ -224,8 +227,8 @@ func completeGroup(cmd *cobra.Command, args []string, word string) ([]cobra.Comp
 
 func newGroupReset(std terminal.Streams) *cobra.Command {
 	var (
-		to          string
-		skip        int32
+		to, skip    string
+		target      skipTarget
 		byTimestamp bool
 		timestamp   time.Time
 		reset       client.GroupReset
@@ -237,9 +240,11 @@ Stop the members first, or pass --force. Running consumers then rejoin
 automatically and continue from the new position. Kafka consumers must always
 be stopped.
 
---to PARTITION@OFFSET and --skip are for Kafka groups, and change only that
-partition. Commas separate several, in ascending order. --skip moves a partition
-past its first uncommitted record, and needs the grant to read that record.
+--to PARTITION@OFFSET is for Kafka groups, and changes only that partition.
+Commas separate several, in ascending order.
+
+--skip moves one range or Kafka partition past its first uncommitted record, and
+needs the grant to read that record. With --dry-run, it only names the record.
 
 The command that undoes the reset is printed, and is in the broker's log.`,
 		Example: "  malachi group reset orders billing --to earliest --dry-run\n" +
@@ -251,7 +256,7 @@ The command that undoes the reset is printed, and is in the broker's log.`,
 	fl.StringVar(&to, "to", "",
 		"new `POSITION`: earliest, latest, a cursor, PARTITION@OFFSET, or an append time such as 2026-01-31 or -15m")
 	fl.BoolVar(&byTimestamp, "by-timestamp", false, "compare --to with the records' own timestamps, as Kafka does")
-	fl.Var(flags.Count(&skip, 0), "skip", "skip one record of this Kafka `PARTITION`")
+	fl.StringVar(&skip, "skip", "", "skip one record, named by its `ID`, its range's ID or its Kafka partition")
 	fl.BoolVar(&reset.Force, "force", false, "reset the group even if it has members")
 	fl.BoolVar(&reset.DryRun, "dry-run", false, "show the result without changing the group")
 	out := flags.MessageOutput(cmd)
@@ -265,6 +270,9 @@ The command that undoes the reset is printed, and is in the broker's log.`,
 				return exit.Usage("--by-timestamp needs a time in --to: %w", err)
 			}
 		case skips:
+			if target, err = parseSkipTarget(skip); err != nil {
+				return err
+			}
 		case to == "":
 			return exit.Usage("malachi group reset: --to is required, such as --to earliest")
 		case strings.Contains(to, "@") && strings.Contains(to, ","):
@@ -276,35 +284,39 @@ The command that undoes the reset is printed, and is in the broker's log.`,
 			flags.ReportAppendTime(std.Err, "--to", to, now)
 		}
 		return session.With(cmd, func(s *session.Session) error {
+			if skips {
+				resp, record, err := target.skip(ctx, s, std, args[0], args[1], reset)
+				if err != nil {
+					return err
+				}
+				if reset.DryRun {
+					terminal.Say(std.Err, "would skip %s", record)
+				} else {
+					terminal.Say(std.Err, "skipped %s", record)
+				}
+				return showReset(std, out.Value, args[1], resp)
+			}
 			if byTimestamp {
 				if reset.To, err = s.FindTimestamp(ctx, args[0], timestamp); err != nil {
 					return exit.Failed(ctx, s.Server, "reset group", err)
 				}
 			}
-			var skipped client.Record
-			if skips { // the reset names an offset, so its retries skip nothing more
-				if skipped, err = readUncommitted(ctx, s, std, args[0], args[1], skip); err != nil {
-					return explainReadError(ctx, s, "skip record", err)
-				}
-				reset.To = client.AtOffset(skip, skipped.Offset+1)
-			}
 			resp, err := s.ResetGroup(ctx, args[0], args[1], reset)
 			if err != nil {
 				return exit.Failed(ctx, s.Server, "reset group", err)
 			}
-			if skips && reset.DryRun {
-				terminal.Say(std.Err, "would skip the record at %d@%d", skip, skipped.Offset)
-			} else if skips {
-				terminal.Say(std.Err, "skipped the record at %d@%d", skip, skipped.Offset)
-			}
-			reportUndo(std, resp.GetUndoCommand())
-			return terminal.Show(std.Out, out.Value, resp, func(row func(...any)) {
-				row("GROUP", "LAG", "CURSOR")
-				row(args[1], resp.Lag, resp.GetCursor())
-			})
+			return showReset(std, out.Value, args[1], resp)
 		})
 	}
 	return cmd
+}
+
+func showReset(std terminal.Streams, format, group string, resp *v1.ResetGroupResponse) error {
+	reportUndo(std, resp.GetUndoCommand())
+	return terminal.Show(std.Out, format, resp, func(row func(...any)) {
+		row("GROUP", "LAG", "CURSOR")
+		row(group, resp.Lag, resp.GetCursor())
+	})
 }
 
 // reportUndo prints the command that undoes a change of a group. Older brokers send none.
@@ -312,46 +324,6 @@ func reportUndo(std terminal.Streams, command string) {
 	if command != "" {
 		terminal.Say(std.Err, "to undo this, run: %s", command)
 	}
-}
-
-// readUncommitted returns the record at which a Kafka group resumes in a partition. Offsets are not
-// consecutive, so it can be far ahead of the commit.
-func readUncommitted(
-	ctx context.Context, s *session.Session, std terminal.Streams, topic, group string, number int32,
-) (none client.Record, _ error) {
-	g, err := session.Call(ctx, s, "describe group", s.Groups().DescribeGroup,
-		&v1.DescribeGroupRequest{Topic: topic, Group: group})
-	if err != nil {
-		return none, err
-	}
-	i := slices.IndexFunc(g.GetPositions(), func(p *v1.GroupPositionInfo) bool {
-		return p.GetKafkaPartition() == number && p.GetKafkaOffset() >= 0
-	})
-	switch {
-	case !g.GetKafka():
-		return none, fmt.Errorf("--skip needs a Kafka group, but %s is a native one: use a dead-letter topic, or "+
-			"--to with a cursor: %w", group, storage.ErrConflict)
-	case i < 0: // its consumers start where auto.offset.reset says
-		return none, fmt.Errorf(
-			"group %s has no committed offset in partition %d: see `%s`, or use --to %[2]d@OFFSET: %[4]w",
-			group,
-			number,
-			shell.FormatGroupCommand("describe", topic, group),
-			storage.ErrConflict,
-		)
-	}
-	consumer, err := s.Consume(topic, client.ConsumeConfig{
-		From: client.AtOffset(number, g.GetPositions()[i].GetKafkaOffset()), ExitAtEnd: true, MaxRecords: 1,
-		OnGap: func(g client.Gap) { terminal.Say(std.Err, "malachi: gap: %s", terminal.GapText(g)) },
-	})
-	if err != nil {
-		return none, err
-	}
-	for r, err := range consumer.Records(ctx) {
-		return r, err
-	}
-	return none, fmt.Errorf("group %s has committed all records of partition %d, so there is none to skip: %w",
-		group, number, storage.ErrConflict)
 }
 
 func newGroupDelete(std terminal.Streams) *cobra.Command {
