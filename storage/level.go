@@ -247,6 +247,8 @@ const (
 
 // Level 22, first written by 0.7.0.
 const (
+	// LevelRepeatedCrashes lets a consumer group tell a member's first crash from a repeated one.
+	LevelRepeatedCrashes Level = 22
 	// LevelKeyCursors lets brokers issue key cursors, which older versions would refuse.
 	LevelKeyCursors Level = 22
 	// LevelInheritedHolds holds an unconfirmed change that shortens the retention that a compacted

@@ -67,7 +67,11 @@ type PollRequest struct {
 	Decode bool `protobuf:"varint,19,opt,name=decode,proto3" json:"decode,omitempty"`
 	// Give each range with a backlog a share of the page, however fast the member is. Without it, a
 	// member that finished its last page within a second gets one range after another, which is faster.
-	ShareRanges   bool `protobuf:"varint,20,opt,name=share_ranges,json=shareRanges,proto3" json:"share_ranges,omitempty"`
+	ShareRanges bool `protobuf:"varint,20,opt,name=share_ranges,json=shareRanges,proto3" json:"share_ranges,omitempty"`
+	// Slices of which the member already holds more records than it can work on. Their ranges are
+	// read only if the others have no records. Brokers before 0.7.0 ignore this field in binary
+	// requests.
+	Crowded       []*KeySlice `protobuf:"bytes,21,rep,name=crowded,proto3" json:"crowded,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -242,6 +246,13 @@ func (x *PollRequest) GetShareRanges() bool {
 	return false
 }
 
+func (x *PollRequest) GetCrowded() []*KeySlice {
+	if x != nil {
+		return x.Crowded
+	}
+	return nil
+}
+
 type PollResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Member ID for later calls.
@@ -348,9 +359,11 @@ type Assignment struct {
 	Coming int32 `protobuf:"varint,5,opt,name=coming,proto3" json:"coming,omitempty"`
 	// A rebalance or a merge is waiting for this member to commit the records it has fetched.
 	CommitWanted bool `protobuf:"varint,6,opt,name=commit_wanted,json=commitWanted,proto3" json:"commit_wanted,omitempty"`
-	// The previous owner of one of the ranges ended without leaving the group, perhaps because a
-	// record made it crash. See `CommitRequest.attempt`. Always false below feature level 8.
-	Interrupted   bool `protobuf:"varint,7,opt,name=interrupted,proto3" json:"interrupted,omitempty"`
+	// One of the ranges is `interrupted`. Brokers before 0.7.0 do not say which.
+	Interrupted bool `protobuf:"varint,7,opt,name=interrupted,proto3" json:"interrupted,omitempty"`
+	// Some ranges are `leaving`, and the member can release each with `CommitRequest.releases`. It is
+	// false if one of them has been merged with another range.
+	CanRelease    bool `protobuf:"varint,8,opt,name=can_release,json=canRelease,proto3" json:"can_release,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -434,6 +447,13 @@ func (x *Assignment) GetInterrupted() bool {
 	return false
 }
 
+func (x *Assignment) GetCanRelease() bool {
+	if x != nil {
+		return x.CanRelease
+	}
+	return false
+}
+
 type AssignedRange struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Range ID.
@@ -442,7 +462,14 @@ type AssignedRange struct {
 	Slice *KeySlice `protobuf:"bytes,2,opt,name=slice,proto3" json:"slice,omitempty"`
 	// The range is being revoked. It yields no more records, and is reassigned once the fetched
 	// records are committed.
-	Leaving       bool `protobuf:"varint,3,opt,name=leaving,proto3" json:"leaving,omitempty"`
+	Leaving bool `protobuf:"varint,3,opt,name=leaving,proto3" json:"leaving,omitempty"`
+	// Owners of the range have repeatedly ended without leaving the group or committing, perhaps
+	// because a record made them crash. See `CommitRequest.attempt`. Below feature level 22, one such
+	// owner is enough. Always false below feature level 8.
+	Interrupted bool `protobuf:"varint,4,opt,name=interrupted,proto3" json:"interrupted,omitempty"`
+	// With `interrupted`, from feature level 22: a record that was appended after this time has not
+	// caused the crashes.
+	InterruptTime *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=interrupt_time,json=interruptTime,proto3" json:"interrupt_time,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -496,6 +523,20 @@ func (x *AssignedRange) GetLeaving() bool {
 		return x.Leaving
 	}
 	return false
+}
+
+func (x *AssignedRange) GetInterrupted() bool {
+	if x != nil {
+		return x.Interrupted
+	}
+	return false
+}
+
+func (x *AssignedRange) GetInterruptTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.InterruptTime
+	}
+	return nil
 }
 
 type JoinRequest struct {
@@ -789,7 +830,13 @@ type CommitRequest struct {
 	// The record of that page that the member processes next, by its slice and its own offset. All
 	// earlier records of its range are committed. If the member then ends without leaving the group
 	// or committing the record, the group counts one crash for that record. Needs feature level 8.
-	Attempt       *Delivered `protobuf:"bytes,7,opt,name=attempt,proto3" json:"attempt,omitempty"`
+	Attempt *Delivered `protobuf:"bytes,7,opt,name=attempt,proto3" json:"attempt,omitempty"`
+	// Up to 16 ranges to release while the member continues with its others. It cannot be combined
+	// with `attempt`. The assignment in the response shows whether they were released.
+	Releases []*RangeRelease `protobuf:"bytes,8,rep,name=releases,proto3" json:"releases,omitempty"`
+	// With `releases`: the generation of the assignment that had `can_release`. In any other
+	// generation, nothing is released.
+	Generation    uint64 `protobuf:"varint,9,opt,name=generation,proto3" json:"generation,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -873,6 +920,94 @@ func (x *CommitRequest) GetAttempt() *Delivered {
 	return nil
 }
 
+func (x *CommitRequest) GetReleases() []*RangeRelease {
+	if x != nil {
+		return x.Releases
+	}
+	return nil
+}
+
+func (x *CommitRequest) GetGeneration() uint64 {
+	if x != nil {
+		return x.Generation
+	}
+	return 0
+}
+
+// Commits one leaving range, and passes it to its next owner. Once the member has sent this, it
+// must not process any later record of that range that it has fetched.
+type RangeRelease struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The slice of the AssignedRange.
+	Slice *KeySlice `protobuf:"bytes,1,opt,name=slice,proto3" json:"slice,omitempty"`
+	// As in CommitRequest, but only the position within the slice is committed.
+	Cursor string `protobuf:"bytes,2,opt,name=cursor,proto3" json:"cursor,omitempty"`
+	// The processed records of the page after `cursor`.
+	Delivered []*Delivered `protobuf:"bytes,3,rep,name=delivered,proto3" json:"delivered,omitempty"`
+	// The cursor of the page that `delivered` refers to, as in CommitRequest.
+	Fetched       string `protobuf:"bytes,4,opt,name=fetched,proto3" json:"fetched,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RangeRelease) Reset() {
+	*x = RangeRelease{}
+	mi := &file_malachi_v1_group_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RangeRelease) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RangeRelease) ProtoMessage() {}
+
+func (x *RangeRelease) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_group_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RangeRelease.ProtoReflect.Descriptor instead.
+func (*RangeRelease) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_group_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *RangeRelease) GetSlice() *KeySlice {
+	if x != nil {
+		return x.Slice
+	}
+	return nil
+}
+
+func (x *RangeRelease) GetCursor() string {
+	if x != nil {
+		return x.Cursor
+	}
+	return ""
+}
+
+func (x *RangeRelease) GetDelivered() []*Delivered {
+	if x != nil {
+		return x.Delivered
+	}
+	return nil
+}
+
+func (x *RangeRelease) GetFetched() string {
+	if x != nil {
+		return x.Fetched
+	}
+	return ""
+}
+
 type CommitResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The member's current assignment.
@@ -887,7 +1022,7 @@ type CommitResponse struct {
 
 func (x *CommitResponse) Reset() {
 	*x = CommitResponse{}
-	mi := &file_malachi_v1_group_proto_msgTypes[9]
+	mi := &file_malachi_v1_group_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -899,7 +1034,7 @@ func (x *CommitResponse) String() string {
 func (*CommitResponse) ProtoMessage() {}
 
 func (x *CommitResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_group_proto_msgTypes[9]
+	mi := &file_malachi_v1_group_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -912,7 +1047,7 @@ func (x *CommitResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitResponse.ProtoReflect.Descriptor instead.
 func (*CommitResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_group_proto_rawDescGZIP(), []int{9}
+	return file_malachi_v1_group_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *CommitResponse) GetAssignment() *Assignment {
@@ -959,7 +1094,7 @@ type LeaveRequest struct {
 
 func (x *LeaveRequest) Reset() {
 	*x = LeaveRequest{}
-	mi := &file_malachi_v1_group_proto_msgTypes[10]
+	mi := &file_malachi_v1_group_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -971,7 +1106,7 @@ func (x *LeaveRequest) String() string {
 func (*LeaveRequest) ProtoMessage() {}
 
 func (x *LeaveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_group_proto_msgTypes[10]
+	mi := &file_malachi_v1_group_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -984,7 +1119,7 @@ func (x *LeaveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaveRequest.ProtoReflect.Descriptor instead.
 func (*LeaveRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_group_proto_rawDescGZIP(), []int{10}
+	return file_malachi_v1_group_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *LeaveRequest) GetTopic() string {
@@ -1044,7 +1179,7 @@ type LeaveResponse struct {
 
 func (x *LeaveResponse) Reset() {
 	*x = LeaveResponse{}
-	mi := &file_malachi_v1_group_proto_msgTypes[11]
+	mi := &file_malachi_v1_group_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1056,7 +1191,7 @@ func (x *LeaveResponse) String() string {
 func (*LeaveResponse) ProtoMessage() {}
 
 func (x *LeaveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_group_proto_msgTypes[11]
+	mi := &file_malachi_v1_group_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1069,7 +1204,7 @@ func (x *LeaveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaveResponse.ProtoReflect.Descriptor instead.
 func (*LeaveResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_group_proto_rawDescGZIP(), []int{11}
+	return file_malachi_v1_group_proto_rawDescGZIP(), []int{12}
 }
 
 type GetAssignmentRequest struct {
@@ -1086,7 +1221,7 @@ type GetAssignmentRequest struct {
 
 func (x *GetAssignmentRequest) Reset() {
 	*x = GetAssignmentRequest{}
-	mi := &file_malachi_v1_group_proto_msgTypes[12]
+	mi := &file_malachi_v1_group_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1098,7 +1233,7 @@ func (x *GetAssignmentRequest) String() string {
 func (*GetAssignmentRequest) ProtoMessage() {}
 
 func (x *GetAssignmentRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_group_proto_msgTypes[12]
+	mi := &file_malachi_v1_group_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1111,7 +1246,7 @@ func (x *GetAssignmentRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAssignmentRequest.ProtoReflect.Descriptor instead.
 func (*GetAssignmentRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_group_proto_rawDescGZIP(), []int{12}
+	return file_malachi_v1_group_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *GetAssignmentRequest) GetTopic() string {
@@ -1145,7 +1280,7 @@ type GetAssignmentResponse struct {
 
 func (x *GetAssignmentResponse) Reset() {
 	*x = GetAssignmentResponse{}
-	mi := &file_malachi_v1_group_proto_msgTypes[13]
+	mi := &file_malachi_v1_group_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1157,7 +1292,7 @@ func (x *GetAssignmentResponse) String() string {
 func (*GetAssignmentResponse) ProtoMessage() {}
 
 func (x *GetAssignmentResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_group_proto_msgTypes[13]
+	mi := &file_malachi_v1_group_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1170,7 +1305,7 @@ func (x *GetAssignmentResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAssignmentResponse.ProtoReflect.Descriptor instead.
 func (*GetAssignmentResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_group_proto_rawDescGZIP(), []int{13}
+	return file_malachi_v1_group_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *GetAssignmentResponse) GetAssignment() *Assignment {
@@ -1192,7 +1327,7 @@ type ReconcileRequest struct {
 
 func (x *ReconcileRequest) Reset() {
 	*x = ReconcileRequest{}
-	mi := &file_malachi_v1_group_proto_msgTypes[14]
+	mi := &file_malachi_v1_group_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1204,7 +1339,7 @@ func (x *ReconcileRequest) String() string {
 func (*ReconcileRequest) ProtoMessage() {}
 
 func (x *ReconcileRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_group_proto_msgTypes[14]
+	mi := &file_malachi_v1_group_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1217,7 +1352,7 @@ func (x *ReconcileRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReconcileRequest.ProtoReflect.Descriptor instead.
 func (*ReconcileRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_group_proto_rawDescGZIP(), []int{14}
+	return file_malachi_v1_group_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ReconcileRequest) GetTopic() string {
@@ -1244,7 +1379,7 @@ type ReconcileResponse struct {
 
 func (x *ReconcileResponse) Reset() {
 	*x = ReconcileResponse{}
-	mi := &file_malachi_v1_group_proto_msgTypes[15]
+	mi := &file_malachi_v1_group_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1256,7 +1391,7 @@ func (x *ReconcileResponse) String() string {
 func (*ReconcileResponse) ProtoMessage() {}
 
 func (x *ReconcileResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_group_proto_msgTypes[15]
+	mi := &file_malachi_v1_group_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1269,7 +1404,7 @@ func (x *ReconcileResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReconcileResponse.ProtoReflect.Descriptor instead.
 func (*ReconcileResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_group_proto_rawDescGZIP(), []int{15}
+	return file_malachi_v1_group_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ReconcileResponse) GetGeneration() uint64 {
@@ -1295,7 +1430,7 @@ type ListGroupsRequest struct {
 
 func (x *ListGroupsRequest) Reset() {
 	*x = ListGroupsRequest{}
-	mi := &file_malachi_v1_group_proto_msgTypes[16]
+	mi := &file_malachi_v1_group_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1307,7 +1442,7 @@ func (x *ListGroupsRequest) String() string {
 func (*ListGroupsRequest) ProtoMessage() {}
 
 func (x *ListGroupsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_group_proto_msgTypes[16]
+	mi := &file_malachi_v1_group_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1320,7 +1455,7 @@ func (x *ListGroupsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListGroupsRequest.ProtoReflect.Descriptor instead.
 func (*ListGroupsRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_group_proto_rawDescGZIP(), []int{16}
+	return file_malachi_v1_group_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ListGroupsRequest) GetTopic() string {
@@ -1362,7 +1497,7 @@ type ListGroupsResponse struct {
 
 func (x *ListGroupsResponse) Reset() {
 	*x = ListGroupsResponse{}
-	mi := &file_malachi_v1_group_proto_msgTypes[17]
+	mi := &file_malachi_v1_group_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1374,7 +1509,7 @@ func (x *ListGroupsResponse) String() string {
 func (*ListGroupsResponse) ProtoMessage() {}
 
 func (x *ListGroupsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_group_proto_msgTypes[17]
+	mi := &file_malachi_v1_group_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1387,7 +1522,7 @@ func (x *ListGroupsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListGroupsResponse.ProtoReflect.Descriptor instead.
 func (*ListGroupsResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_group_proto_rawDescGZIP(), []int{17}
+	return file_malachi_v1_group_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ListGroupsResponse) GetGroups() []*GroupSummary {
@@ -1425,7 +1560,7 @@ type GroupSummary struct {
 
 func (x *GroupSummary) Reset() {
 	*x = GroupSummary{}
-	mi := &file_malachi_v1_group_proto_msgTypes[18]
+	mi := &file_malachi_v1_group_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1437,7 +1572,7 @@ func (x *GroupSummary) String() string {
 func (*GroupSummary) ProtoMessage() {}
 
 func (x *GroupSummary) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_group_proto_msgTypes[18]
+	mi := &file_malachi_v1_group_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1450,7 +1585,7 @@ func (x *GroupSummary) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupSummary.ProtoReflect.Descriptor instead.
 func (*GroupSummary) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_group_proto_rawDescGZIP(), []int{18}
+	return file_malachi_v1_group_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *GroupSummary) GetName() string {
@@ -1514,7 +1649,7 @@ type DescribeGroupRequest struct {
 
 func (x *DescribeGroupRequest) Reset() {
 	*x = DescribeGroupRequest{}
-	mi := &file_malachi_v1_group_proto_msgTypes[19]
+	mi := &file_malachi_v1_group_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1526,7 +1661,7 @@ func (x *DescribeGroupRequest) String() string {
 func (*DescribeGroupRequest) ProtoMessage() {}
 
 func (x *DescribeGroupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_group_proto_msgTypes[19]
+	mi := &file_malachi_v1_group_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1539,7 +1674,7 @@ func (x *DescribeGroupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeGroupRequest.ProtoReflect.Descriptor instead.
 func (*DescribeGroupRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_group_proto_rawDescGZIP(), []int{19}
+	return file_malachi_v1_group_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *DescribeGroupRequest) GetTopic() string {
@@ -1592,7 +1727,7 @@ type DescribeGroupResponse struct {
 
 func (x *DescribeGroupResponse) Reset() {
 	*x = DescribeGroupResponse{}
-	mi := &file_malachi_v1_group_proto_msgTypes[20]
+	mi := &file_malachi_v1_group_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1604,7 +1739,7 @@ func (x *DescribeGroupResponse) String() string {
 func (*DescribeGroupResponse) ProtoMessage() {}
 
 func (x *DescribeGroupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_group_proto_msgTypes[20]
+	mi := &file_malachi_v1_group_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1617,7 +1752,7 @@ func (x *DescribeGroupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeGroupResponse.ProtoReflect.Descriptor instead.
 func (*DescribeGroupResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_group_proto_rawDescGZIP(), []int{20}
+	return file_malachi_v1_group_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *DescribeGroupResponse) GetTopic() string {
@@ -1732,7 +1867,7 @@ type GroupMemberInfo struct {
 
 func (x *GroupMemberInfo) Reset() {
 	*x = GroupMemberInfo{}
-	mi := &file_malachi_v1_group_proto_msgTypes[21]
+	mi := &file_malachi_v1_group_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1744,7 +1879,7 @@ func (x *GroupMemberInfo) String() string {
 func (*GroupMemberInfo) ProtoMessage() {}
 
 func (x *GroupMemberInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_group_proto_msgTypes[21]
+	mi := &file_malachi_v1_group_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1757,7 +1892,7 @@ func (x *GroupMemberInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupMemberInfo.ProtoReflect.Descriptor instead.
 func (*GroupMemberInfo) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_group_proto_rawDescGZIP(), []int{21}
+	return file_malachi_v1_group_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *GroupMemberInfo) GetMember() string {
@@ -1828,7 +1963,7 @@ type GroupPositionInfo struct {
 
 func (x *GroupPositionInfo) Reset() {
 	*x = GroupPositionInfo{}
-	mi := &file_malachi_v1_group_proto_msgTypes[22]
+	mi := &file_malachi_v1_group_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1840,7 +1975,7 @@ func (x *GroupPositionInfo) String() string {
 func (*GroupPositionInfo) ProtoMessage() {}
 
 func (x *GroupPositionInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_group_proto_msgTypes[22]
+	mi := &file_malachi_v1_group_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1853,7 +1988,7 @@ func (x *GroupPositionInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupPositionInfo.ProtoReflect.Descriptor instead.
 func (*GroupPositionInfo) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_group_proto_rawDescGZIP(), []int{22}
+	return file_malachi_v1_group_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *GroupPositionInfo) GetRange() string {
@@ -1942,7 +2077,7 @@ type ResetGroupRequest struct {
 
 func (x *ResetGroupRequest) Reset() {
 	*x = ResetGroupRequest{}
-	mi := &file_malachi_v1_group_proto_msgTypes[23]
+	mi := &file_malachi_v1_group_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1954,7 +2089,7 @@ func (x *ResetGroupRequest) String() string {
 func (*ResetGroupRequest) ProtoMessage() {}
 
 func (x *ResetGroupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_group_proto_msgTypes[23]
+	mi := &file_malachi_v1_group_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1967,7 +2102,7 @@ func (x *ResetGroupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResetGroupRequest.ProtoReflect.Descriptor instead.
 func (*ResetGroupRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_group_proto_rawDescGZIP(), []int{23}
+	return file_malachi_v1_group_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ResetGroupRequest) GetTopic() string {
@@ -2080,7 +2215,7 @@ type ResetGroupResponse struct {
 
 func (x *ResetGroupResponse) Reset() {
 	*x = ResetGroupResponse{}
-	mi := &file_malachi_v1_group_proto_msgTypes[24]
+	mi := &file_malachi_v1_group_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2092,7 +2227,7 @@ func (x *ResetGroupResponse) String() string {
 func (*ResetGroupResponse) ProtoMessage() {}
 
 func (x *ResetGroupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_group_proto_msgTypes[24]
+	mi := &file_malachi_v1_group_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2105,7 +2240,7 @@ func (x *ResetGroupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResetGroupResponse.ProtoReflect.Descriptor instead.
 func (*ResetGroupResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_group_proto_rawDescGZIP(), []int{24}
+	return file_malachi_v1_group_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ResetGroupResponse) GetCursor() string {
@@ -2157,7 +2292,7 @@ type DeleteGroupRequest struct {
 
 func (x *DeleteGroupRequest) Reset() {
 	*x = DeleteGroupRequest{}
-	mi := &file_malachi_v1_group_proto_msgTypes[25]
+	mi := &file_malachi_v1_group_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2169,7 +2304,7 @@ func (x *DeleteGroupRequest) String() string {
 func (*DeleteGroupRequest) ProtoMessage() {}
 
 func (x *DeleteGroupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_group_proto_msgTypes[25]
+	mi := &file_malachi_v1_group_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2182,7 +2317,7 @@ func (x *DeleteGroupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteGroupRequest.ProtoReflect.Descriptor instead.
 func (*DeleteGroupRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_group_proto_rawDescGZIP(), []int{25}
+	return file_malachi_v1_group_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *DeleteGroupRequest) GetTopic() string {
@@ -2216,7 +2351,7 @@ type DeleteGroupResponse struct {
 
 func (x *DeleteGroupResponse) Reset() {
 	*x = DeleteGroupResponse{}
-	mi := &file_malachi_v1_group_proto_msgTypes[26]
+	mi := &file_malachi_v1_group_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2228,7 +2363,7 @@ func (x *DeleteGroupResponse) String() string {
 func (*DeleteGroupResponse) ProtoMessage() {}
 
 func (x *DeleteGroupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_group_proto_msgTypes[26]
+	mi := &file_malachi_v1_group_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2241,7 +2376,7 @@ func (x *DeleteGroupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteGroupResponse.ProtoReflect.Descriptor instead.
 func (*DeleteGroupResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_group_proto_rawDescGZIP(), []int{26}
+	return file_malachi_v1_group_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *DeleteGroupResponse) GetUndoCommand() string {
@@ -2256,7 +2391,7 @@ var File_malachi_v1_group_proto protoreflect.FileDescriptor
 const file_malachi_v1_group_proto_rawDesc = "" +
 	"\n" +
 	"\x16malachi/v1/group.proto\x12\n" +
-	"malachi.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto\x1a\x16malachi/v1/fetch.proto\x1a\x18malachi/v1/produce.proto\"\xf1\x04\n" +
+	"malachi.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto\x1a\x16malachi/v1/fetch.proto\x1a\x18malachi/v1/produce.proto\"\xa1\x05\n" +
 	"\vPollRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x16\n" +
@@ -2281,7 +2416,8 @@ const file_malachi_v1_group_proto_rawDesc = "" +
 	"\afetched\x18\x11 \x01(\tR\afetched\x12#\n" +
 	"\rbatch_version\x18\x12 \x01(\rR\fbatchVersion\x12\x16\n" +
 	"\x06decode\x18\x13 \x01(\bR\x06decode\x12!\n" +
-	"\fshare_ranges\x18\x14 \x01(\bR\vshareRanges\"\xee\x01\n" +
+	"\fshare_ranges\x18\x14 \x01(\bR\vshareRanges\x12.\n" +
+	"\acrowded\x18\x15 \x03(\v2\x14.malachi.v1.KeySliceR\acrowded\"\xee\x01\n" +
 	"\fPollResponse\x12\x16\n" +
 	"\x06member\x18\x01 \x01(\tR\x06member\x12-\n" +
 	"\x04page\x18\x02 \x01(\v2\x19.malachi.v1.FetchResponseR\x04page\x126\n" +
@@ -2291,7 +2427,7 @@ const file_malachi_v1_group_proto_rawDesc = "" +
 	"\balive_ms\x18\x04 \x01(\x05R\aaliveMs\x12\x1f\n" +
 	"\vend_applied\x18\x05 \x01(\bR\n" +
 	"endApplied\x12#\n" +
-	"\rsplit_pending\x18\x06 \x01(\bR\fsplitPending\"\xf2\x01\n" +
+	"\rsplit_pending\x18\x06 \x01(\bR\fsplitPending\"\x93\x02\n" +
 	"\n" +
 	"Assignment\x12\x1e\n" +
 	"\n" +
@@ -2302,11 +2438,15 @@ const file_malachi_v1_group_proto_rawDesc = "" +
 	"\amembers\x18\x04 \x01(\x05R\amembers\x12\x16\n" +
 	"\x06coming\x18\x05 \x01(\x05R\x06coming\x12#\n" +
 	"\rcommit_wanted\x18\x06 \x01(\bR\fcommitWanted\x12 \n" +
-	"\vinterrupted\x18\a \x01(\bR\vinterrupted\"k\n" +
+	"\vinterrupted\x18\a \x01(\bR\vinterrupted\x12\x1f\n" +
+	"\vcan_release\x18\b \x01(\bR\n" +
+	"canRelease\"\xd0\x01\n" +
 	"\rAssignedRange\x12\x14\n" +
 	"\x05range\x18\x01 \x01(\tR\x05range\x12*\n" +
 	"\x05slice\x18\x02 \x01(\v2\x14.malachi.v1.KeySliceR\x05slice\x12\x18\n" +
-	"\aleaving\x18\x03 \x01(\bR\aleaving\"\x9d\x01\n" +
+	"\aleaving\x18\x03 \x01(\bR\aleaving\x12 \n" +
+	"\vinterrupted\x18\x04 \x01(\bR\vinterrupted\x12A\n" +
+	"\x0einterrupt_time\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\rinterruptTime\"\x9d\x01\n" +
 	"\vJoinRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12/\n" +
@@ -2329,7 +2469,7 @@ const file_malachi_v1_group_proto_rawDesc = "" +
 	"\n" +
 	"assignment\x18\x01 \x01(\v2\x16.malachi.v1.AssignmentR\n" +
 	"assignment\x12\x19\n" +
-	"\balive_ms\x18\x02 \x01(\x05R\aaliveMs\"\xeb\x01\n" +
+	"\balive_ms\x18\x02 \x01(\x05R\aaliveMs\"\xc1\x02\n" +
 	"\rCommitRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x16\n" +
@@ -2337,7 +2477,16 @@ const file_malachi_v1_group_proto_rawDesc = "" +
 	"\x06cursor\x18\x04 \x01(\tR\x06cursor\x123\n" +
 	"\tdelivered\x18\x05 \x03(\v2\x15.malachi.v1.DeliveredR\tdelivered\x12\x18\n" +
 	"\afetched\x18\x06 \x01(\tR\afetched\x12/\n" +
-	"\aattempt\x18\a \x01(\v2\x15.malachi.v1.DeliveredR\aattempt\"}\n" +
+	"\aattempt\x18\a \x01(\v2\x15.malachi.v1.DeliveredR\aattempt\x124\n" +
+	"\breleases\x18\b \x03(\v2\x18.malachi.v1.RangeReleaseR\breleases\x12\x1e\n" +
+	"\n" +
+	"generation\x18\t \x01(\x04R\n" +
+	"generation\"\xa1\x01\n" +
+	"\fRangeRelease\x12*\n" +
+	"\x05slice\x18\x01 \x01(\v2\x14.malachi.v1.KeySliceR\x05slice\x12\x16\n" +
+	"\x06cursor\x18\x02 \x01(\tR\x06cursor\x123\n" +
+	"\tdelivered\x18\x03 \x03(\v2\x15.malachi.v1.DeliveredR\tdelivered\x12\x18\n" +
+	"\afetched\x18\x04 \x01(\tR\afetched\"}\n" +
 	"\x0eCommitResponse\x126\n" +
 	"\n" +
 	"assignment\x18\x01 \x01(\v2\x16.malachi.v1.AssignmentR\n" +
@@ -2483,7 +2632,7 @@ func file_malachi_v1_group_proto_rawDescGZIP() []byte {
 	return file_malachi_v1_group_proto_rawDescData
 }
 
-var file_malachi_v1_group_proto_msgTypes = make([]protoimpl.MessageInfo, 27)
+var file_malachi_v1_group_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
 var file_malachi_v1_group_proto_goTypes = []any{
 	(*PollRequest)(nil),           // 0: malachi.v1.PollRequest
 	(*PollResponse)(nil),          // 1: malachi.v1.PollResponse
@@ -2494,85 +2643,91 @@ var file_malachi_v1_group_proto_goTypes = []any{
 	(*HeartbeatRequest)(nil),      // 6: malachi.v1.HeartbeatRequest
 	(*HeartbeatResponse)(nil),     // 7: malachi.v1.HeartbeatResponse
 	(*CommitRequest)(nil),         // 8: malachi.v1.CommitRequest
-	(*CommitResponse)(nil),        // 9: malachi.v1.CommitResponse
-	(*LeaveRequest)(nil),          // 10: malachi.v1.LeaveRequest
-	(*LeaveResponse)(nil),         // 11: malachi.v1.LeaveResponse
-	(*GetAssignmentRequest)(nil),  // 12: malachi.v1.GetAssignmentRequest
-	(*GetAssignmentResponse)(nil), // 13: malachi.v1.GetAssignmentResponse
-	(*ReconcileRequest)(nil),      // 14: malachi.v1.ReconcileRequest
-	(*ReconcileResponse)(nil),     // 15: malachi.v1.ReconcileResponse
-	(*ListGroupsRequest)(nil),     // 16: malachi.v1.ListGroupsRequest
-	(*ListGroupsResponse)(nil),    // 17: malachi.v1.ListGroupsResponse
-	(*GroupSummary)(nil),          // 18: malachi.v1.GroupSummary
-	(*DescribeGroupRequest)(nil),  // 19: malachi.v1.DescribeGroupRequest
-	(*DescribeGroupResponse)(nil), // 20: malachi.v1.DescribeGroupResponse
-	(*GroupMemberInfo)(nil),       // 21: malachi.v1.GroupMemberInfo
-	(*GroupPositionInfo)(nil),     // 22: malachi.v1.GroupPositionInfo
-	(*ResetGroupRequest)(nil),     // 23: malachi.v1.ResetGroupRequest
-	(*ResetGroupResponse)(nil),    // 24: malachi.v1.ResetGroupResponse
-	(*DeleteGroupRequest)(nil),    // 25: malachi.v1.DeleteGroupRequest
-	(*DeleteGroupResponse)(nil),   // 26: malachi.v1.DeleteGroupResponse
-	(*Delivered)(nil),             // 27: malachi.v1.Delivered
-	(*StartPosition)(nil),         // 28: malachi.v1.StartPosition
-	(Encoding)(0),                 // 29: malachi.v1.Encoding
-	(*FetchResponse)(nil),         // 30: malachi.v1.FetchResponse
+	(*RangeRelease)(nil),          // 9: malachi.v1.RangeRelease
+	(*CommitResponse)(nil),        // 10: malachi.v1.CommitResponse
+	(*LeaveRequest)(nil),          // 11: malachi.v1.LeaveRequest
+	(*LeaveResponse)(nil),         // 12: malachi.v1.LeaveResponse
+	(*GetAssignmentRequest)(nil),  // 13: malachi.v1.GetAssignmentRequest
+	(*GetAssignmentResponse)(nil), // 14: malachi.v1.GetAssignmentResponse
+	(*ReconcileRequest)(nil),      // 15: malachi.v1.ReconcileRequest
+	(*ReconcileResponse)(nil),     // 16: malachi.v1.ReconcileResponse
+	(*ListGroupsRequest)(nil),     // 17: malachi.v1.ListGroupsRequest
+	(*ListGroupsResponse)(nil),    // 18: malachi.v1.ListGroupsResponse
+	(*GroupSummary)(nil),          // 19: malachi.v1.GroupSummary
+	(*DescribeGroupRequest)(nil),  // 20: malachi.v1.DescribeGroupRequest
+	(*DescribeGroupResponse)(nil), // 21: malachi.v1.DescribeGroupResponse
+	(*GroupMemberInfo)(nil),       // 22: malachi.v1.GroupMemberInfo
+	(*GroupPositionInfo)(nil),     // 23: malachi.v1.GroupPositionInfo
+	(*ResetGroupRequest)(nil),     // 24: malachi.v1.ResetGroupRequest
+	(*ResetGroupResponse)(nil),    // 25: malachi.v1.ResetGroupResponse
+	(*DeleteGroupRequest)(nil),    // 26: malachi.v1.DeleteGroupRequest
+	(*DeleteGroupResponse)(nil),   // 27: malachi.v1.DeleteGroupResponse
+	(*Delivered)(nil),             // 28: malachi.v1.Delivered
+	(*StartPosition)(nil),         // 29: malachi.v1.StartPosition
+	(Encoding)(0),                 // 30: malachi.v1.Encoding
 	(*KeySlice)(nil),              // 31: malachi.v1.KeySlice
-	(*PageRequest)(nil),           // 32: malachi.v1.PageRequest
+	(*FetchResponse)(nil),         // 32: malachi.v1.FetchResponse
 	(*timestamppb.Timestamp)(nil), // 33: google.protobuf.Timestamp
-	(*FetchedRecord)(nil),         // 34: malachi.v1.FetchedRecord
+	(*PageRequest)(nil),           // 34: malachi.v1.PageRequest
+	(*FetchedRecord)(nil),         // 35: malachi.v1.FetchedRecord
 }
 var file_malachi_v1_group_proto_depIdxs = []int32{
-	27, // 0: malachi.v1.PollRequest.delivered:type_name -> malachi.v1.Delivered
-	28, // 1: malachi.v1.PollRequest.start:type_name -> malachi.v1.StartPosition
-	29, // 2: malachi.v1.PollRequest.encoding:type_name -> malachi.v1.Encoding
-	30, // 3: malachi.v1.PollResponse.page:type_name -> malachi.v1.FetchResponse
-	2,  // 4: malachi.v1.PollResponse.assignment:type_name -> malachi.v1.Assignment
-	3,  // 5: malachi.v1.Assignment.ranges:type_name -> malachi.v1.AssignedRange
-	31, // 6: malachi.v1.AssignedRange.slice:type_name -> malachi.v1.KeySlice
-	28, // 7: malachi.v1.JoinRequest.start:type_name -> malachi.v1.StartPosition
-	2,  // 8: malachi.v1.JoinResponse.assignment:type_name -> malachi.v1.Assignment
-	2,  // 9: malachi.v1.HeartbeatResponse.assignment:type_name -> malachi.v1.Assignment
-	27, // 10: malachi.v1.CommitRequest.delivered:type_name -> malachi.v1.Delivered
-	27, // 11: malachi.v1.CommitRequest.attempt:type_name -> malachi.v1.Delivered
-	2,  // 12: malachi.v1.CommitResponse.assignment:type_name -> malachi.v1.Assignment
-	27, // 13: malachi.v1.LeaveRequest.delivered:type_name -> malachi.v1.Delivered
-	2,  // 14: malachi.v1.GetAssignmentResponse.assignment:type_name -> malachi.v1.Assignment
-	32, // 15: malachi.v1.ListGroupsRequest.page:type_name -> malachi.v1.PageRequest
-	18, // 16: malachi.v1.ListGroupsResponse.groups:type_name -> malachi.v1.GroupSummary
-	33, // 17: malachi.v1.GroupSummary.commit_time:type_name -> google.protobuf.Timestamp
-	33, // 18: malachi.v1.DescribeGroupResponse.commit_time:type_name -> google.protobuf.Timestamp
-	21, // 19: malachi.v1.DescribeGroupResponse.members:type_name -> malachi.v1.GroupMemberInfo
-	22, // 20: malachi.v1.DescribeGroupResponse.positions:type_name -> malachi.v1.GroupPositionInfo
-	31, // 21: malachi.v1.GroupPositionInfo.slice:type_name -> malachi.v1.KeySlice
-	28, // 22: malachi.v1.ResetGroupRequest.start:type_name -> malachi.v1.StartPosition
-	34, // 23: malachi.v1.ResetGroupResponse.skipped:type_name -> malachi.v1.FetchedRecord
-	0,  // 24: malachi.v1.GroupService.Poll:input_type -> malachi.v1.PollRequest
-	4,  // 25: malachi.v1.GroupService.Join:input_type -> malachi.v1.JoinRequest
-	6,  // 26: malachi.v1.GroupService.Heartbeat:input_type -> malachi.v1.HeartbeatRequest
-	8,  // 27: malachi.v1.GroupService.Commit:input_type -> malachi.v1.CommitRequest
-	10, // 28: malachi.v1.GroupService.Leave:input_type -> malachi.v1.LeaveRequest
-	12, // 29: malachi.v1.GroupService.GetAssignment:input_type -> malachi.v1.GetAssignmentRequest
-	14, // 30: malachi.v1.GroupService.Reconcile:input_type -> malachi.v1.ReconcileRequest
-	16, // 31: malachi.v1.GroupService.ListGroups:input_type -> malachi.v1.ListGroupsRequest
-	19, // 32: malachi.v1.GroupService.DescribeGroup:input_type -> malachi.v1.DescribeGroupRequest
-	23, // 33: malachi.v1.GroupService.ResetGroup:input_type -> malachi.v1.ResetGroupRequest
-	25, // 34: malachi.v1.GroupService.DeleteGroup:input_type -> malachi.v1.DeleteGroupRequest
-	1,  // 35: malachi.v1.GroupService.Poll:output_type -> malachi.v1.PollResponse
-	5,  // 36: malachi.v1.GroupService.Join:output_type -> malachi.v1.JoinResponse
-	7,  // 37: malachi.v1.GroupService.Heartbeat:output_type -> malachi.v1.HeartbeatResponse
-	9,  // 38: malachi.v1.GroupService.Commit:output_type -> malachi.v1.CommitResponse
-	11, // 39: malachi.v1.GroupService.Leave:output_type -> malachi.v1.LeaveResponse
-	13, // 40: malachi.v1.GroupService.GetAssignment:output_type -> malachi.v1.GetAssignmentResponse
-	15, // 41: malachi.v1.GroupService.Reconcile:output_type -> malachi.v1.ReconcileResponse
-	17, // 42: malachi.v1.GroupService.ListGroups:output_type -> malachi.v1.ListGroupsResponse
-	20, // 43: malachi.v1.GroupService.DescribeGroup:output_type -> malachi.v1.DescribeGroupResponse
-	24, // 44: malachi.v1.GroupService.ResetGroup:output_type -> malachi.v1.ResetGroupResponse
-	26, // 45: malachi.v1.GroupService.DeleteGroup:output_type -> malachi.v1.DeleteGroupResponse
-	35, // [35:46] is the sub-list for method output_type
-	24, // [24:35] is the sub-list for method input_type
-	24, // [24:24] is the sub-list for extension type_name
-	24, // [24:24] is the sub-list for extension extendee
-	0,  // [0:24] is the sub-list for field type_name
+	28, // 0: malachi.v1.PollRequest.delivered:type_name -> malachi.v1.Delivered
+	29, // 1: malachi.v1.PollRequest.start:type_name -> malachi.v1.StartPosition
+	30, // 2: malachi.v1.PollRequest.encoding:type_name -> malachi.v1.Encoding
+	31, // 3: malachi.v1.PollRequest.crowded:type_name -> malachi.v1.KeySlice
+	32, // 4: malachi.v1.PollResponse.page:type_name -> malachi.v1.FetchResponse
+	2,  // 5: malachi.v1.PollResponse.assignment:type_name -> malachi.v1.Assignment
+	3,  // 6: malachi.v1.Assignment.ranges:type_name -> malachi.v1.AssignedRange
+	31, // 7: malachi.v1.AssignedRange.slice:type_name -> malachi.v1.KeySlice
+	33, // 8: malachi.v1.AssignedRange.interrupt_time:type_name -> google.protobuf.Timestamp
+	29, // 9: malachi.v1.JoinRequest.start:type_name -> malachi.v1.StartPosition
+	2,  // 10: malachi.v1.JoinResponse.assignment:type_name -> malachi.v1.Assignment
+	2,  // 11: malachi.v1.HeartbeatResponse.assignment:type_name -> malachi.v1.Assignment
+	28, // 12: malachi.v1.CommitRequest.delivered:type_name -> malachi.v1.Delivered
+	28, // 13: malachi.v1.CommitRequest.attempt:type_name -> malachi.v1.Delivered
+	9,  // 14: malachi.v1.CommitRequest.releases:type_name -> malachi.v1.RangeRelease
+	31, // 15: malachi.v1.RangeRelease.slice:type_name -> malachi.v1.KeySlice
+	28, // 16: malachi.v1.RangeRelease.delivered:type_name -> malachi.v1.Delivered
+	2,  // 17: malachi.v1.CommitResponse.assignment:type_name -> malachi.v1.Assignment
+	28, // 18: malachi.v1.LeaveRequest.delivered:type_name -> malachi.v1.Delivered
+	2,  // 19: malachi.v1.GetAssignmentResponse.assignment:type_name -> malachi.v1.Assignment
+	34, // 20: malachi.v1.ListGroupsRequest.page:type_name -> malachi.v1.PageRequest
+	19, // 21: malachi.v1.ListGroupsResponse.groups:type_name -> malachi.v1.GroupSummary
+	33, // 22: malachi.v1.GroupSummary.commit_time:type_name -> google.protobuf.Timestamp
+	33, // 23: malachi.v1.DescribeGroupResponse.commit_time:type_name -> google.protobuf.Timestamp
+	22, // 24: malachi.v1.DescribeGroupResponse.members:type_name -> malachi.v1.GroupMemberInfo
+	23, // 25: malachi.v1.DescribeGroupResponse.positions:type_name -> malachi.v1.GroupPositionInfo
+	31, // 26: malachi.v1.GroupPositionInfo.slice:type_name -> malachi.v1.KeySlice
+	29, // 27: malachi.v1.ResetGroupRequest.start:type_name -> malachi.v1.StartPosition
+	35, // 28: malachi.v1.ResetGroupResponse.skipped:type_name -> malachi.v1.FetchedRecord
+	0,  // 29: malachi.v1.GroupService.Poll:input_type -> malachi.v1.PollRequest
+	4,  // 30: malachi.v1.GroupService.Join:input_type -> malachi.v1.JoinRequest
+	6,  // 31: malachi.v1.GroupService.Heartbeat:input_type -> malachi.v1.HeartbeatRequest
+	8,  // 32: malachi.v1.GroupService.Commit:input_type -> malachi.v1.CommitRequest
+	11, // 33: malachi.v1.GroupService.Leave:input_type -> malachi.v1.LeaveRequest
+	13, // 34: malachi.v1.GroupService.GetAssignment:input_type -> malachi.v1.GetAssignmentRequest
+	15, // 35: malachi.v1.GroupService.Reconcile:input_type -> malachi.v1.ReconcileRequest
+	17, // 36: malachi.v1.GroupService.ListGroups:input_type -> malachi.v1.ListGroupsRequest
+	20, // 37: malachi.v1.GroupService.DescribeGroup:input_type -> malachi.v1.DescribeGroupRequest
+	24, // 38: malachi.v1.GroupService.ResetGroup:input_type -> malachi.v1.ResetGroupRequest
+	26, // 39: malachi.v1.GroupService.DeleteGroup:input_type -> malachi.v1.DeleteGroupRequest
+	1,  // 40: malachi.v1.GroupService.Poll:output_type -> malachi.v1.PollResponse
+	5,  // 41: malachi.v1.GroupService.Join:output_type -> malachi.v1.JoinResponse
+	7,  // 42: malachi.v1.GroupService.Heartbeat:output_type -> malachi.v1.HeartbeatResponse
+	10, // 43: malachi.v1.GroupService.Commit:output_type -> malachi.v1.CommitResponse
+	12, // 44: malachi.v1.GroupService.Leave:output_type -> malachi.v1.LeaveResponse
+	14, // 45: malachi.v1.GroupService.GetAssignment:output_type -> malachi.v1.GetAssignmentResponse
+	16, // 46: malachi.v1.GroupService.Reconcile:output_type -> malachi.v1.ReconcileResponse
+	18, // 47: malachi.v1.GroupService.ListGroups:output_type -> malachi.v1.ListGroupsResponse
+	21, // 48: malachi.v1.GroupService.DescribeGroup:output_type -> malachi.v1.DescribeGroupResponse
+	25, // 49: malachi.v1.GroupService.ResetGroup:output_type -> malachi.v1.ResetGroupResponse
+	27, // 50: malachi.v1.GroupService.DeleteGroup:output_type -> malachi.v1.DeleteGroupResponse
+	40, // [40:51] is the sub-list for method output_type
+	29, // [29:40] is the sub-list for method input_type
+	29, // [29:29] is the sub-list for extension type_name
+	29, // [29:29] is the sub-list for extension extendee
+	0,  // [0:29] is the sub-list for field type_name
 }
 
 func init() { file_malachi_v1_group_proto_init() }
@@ -2583,22 +2738,22 @@ func file_malachi_v1_group_proto_init() {
 	file_malachi_v1_common_proto_init()
 	file_malachi_v1_fetch_proto_init()
 	file_malachi_v1_produce_proto_init()
-	file_malachi_v1_group_proto_msgTypes[18].OneofWrappers = []any{}
-	file_malachi_v1_group_proto_msgTypes[20].OneofWrappers = []any{}
-	file_malachi_v1_group_proto_msgTypes[22].OneofWrappers = []any{}
-	file_malachi_v1_group_proto_msgTypes[23].OneofWrappers = []any{
+	file_malachi_v1_group_proto_msgTypes[19].OneofWrappers = []any{}
+	file_malachi_v1_group_proto_msgTypes[21].OneofWrappers = []any{}
+	file_malachi_v1_group_proto_msgTypes[23].OneofWrappers = []any{}
+	file_malachi_v1_group_proto_msgTypes[24].OneofWrappers = []any{
 		(*ResetGroupRequest_Start)(nil),
 		(*ResetGroupRequest_Cursor)(nil),
 		(*ResetGroupRequest_Skip)(nil),
 	}
-	file_malachi_v1_group_proto_msgTypes[24].OneofWrappers = []any{}
+	file_malachi_v1_group_proto_msgTypes[25].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_v1_group_proto_rawDesc), len(file_malachi_v1_group_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   27,
+			NumMessages:   28,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

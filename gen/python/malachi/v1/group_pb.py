@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from .produce_pb import KeySlice
 
 
-_PollRequestFields: TypeAlias = Literal["topic", "group", "member", "cursor", "worked", "delivered", "start", "name", "session_ms", "max_records", "max_bytes", "wait_ms", "encoding", "fail_on_gap", "want_at_tail", "end", "fetched", "batch_version", "decode", "share_ranges"]
+_PollRequestFields: TypeAlias = Literal["topic", "group", "member", "cursor", "worked", "delivered", "start", "name", "session_ms", "max_records", "max_bytes", "wait_ms", "encoding", "fail_on_gap", "want_at_tail", "end", "fetched", "batch_version", "decode", "share_ranges", "crowded"]
 
 class PollRequest(Message[_PollRequestFields]):
     """
@@ -159,9 +159,17 @@ class PollRequest(Message[_PollRequestFields]):
             ```proto
             bool share_ranges = 20;
             ```
+        crowded:
+            Slices of which the member already holds more records than it can work on. Their ranges are
+            read only if the others have no records. Brokers before 0.7.0 ignore this field in binary
+            requests.
+
+            ```proto
+            repeated malachi.v1.KeySlice crowded = 21;
+            ```
     """
 
-    __slots__ = ("topic", "group", "member", "cursor", "worked", "delivered", "start", "name", "session_ms", "max_records", "max_bytes", "wait_ms", "encoding", "fail_on_gap", "want_at_tail", "end", "fetched", "batch_version", "decode", "share_ranges")
+    __slots__ = ("topic", "group", "member", "cursor", "worked", "delivered", "start", "name", "session_ms", "max_records", "max_bytes", "wait_ms", "encoding", "fail_on_gap", "want_at_tail", "end", "fetched", "batch_version", "decode", "share_ranges", "crowded")
 
     if TYPE_CHECKING:
 
@@ -188,6 +196,7 @@ class PollRequest(Message[_PollRequestFields]):
             batch_version: int = 0,
             decode: bool = False,
             share_ranges: bool = False,
+            crowded: list[KeySlice] | None = None,
         ) -> None:
             pass
 
@@ -211,6 +220,7 @@ class PollRequest(Message[_PollRequestFields]):
         batch_version: int
         decode: bool
         share_ranges: bool
+        crowded: list[KeySlice]
 
 _PollResponseFields: TypeAlias = Literal["member", "page", "assignment", "alive_ms", "end_applied", "split_pending"]
 
@@ -284,7 +294,7 @@ class PollResponse(Message[_PollResponseFields]):
         end_applied: bool
         split_pending: bool
 
-_AssignmentFields: TypeAlias = Literal["generation", "version", "ranges", "members", "coming", "commit_wanted", "interrupted"]
+_AssignmentFields: TypeAlias = Literal["generation", "version", "ranges", "members", "coming", "commit_wanted", "interrupted", "can_release"]
 
 class Assignment(Message[_AssignmentFields]):
     """
@@ -330,15 +340,21 @@ class Assignment(Message[_AssignmentFields]):
             bool commit_wanted = 6;
             ```
         interrupted:
-            The previous owner of one of the ranges ended without leaving the group, perhaps because a
-            record made it crash. See `CommitRequest.attempt`. Always false below feature level 8.
+            One of the ranges is `interrupted`. Brokers before 0.7.0 do not say which.
 
             ```proto
             bool interrupted = 7;
             ```
+        can_release:
+            Some ranges are `leaving`, and the member can release each with `CommitRequest.releases`. It is
+            false if one of them has been merged with another range.
+
+            ```proto
+            bool can_release = 8;
+            ```
     """
 
-    __slots__ = ("generation", "version", "ranges", "members", "coming", "commit_wanted", "interrupted")
+    __slots__ = ("generation", "version", "ranges", "members", "coming", "commit_wanted", "interrupted", "can_release")
 
     if TYPE_CHECKING:
 
@@ -352,6 +368,7 @@ class Assignment(Message[_AssignmentFields]):
             coming: int = 0,
             commit_wanted: bool = False,
             interrupted: bool = False,
+            can_release: bool = False,
         ) -> None:
             pass
 
@@ -362,8 +379,9 @@ class Assignment(Message[_AssignmentFields]):
         coming: int
         commit_wanted: bool
         interrupted: bool
+        can_release: bool
 
-_AssignedRangeFields: TypeAlias = Literal["range", "slice", "leaving"]
+_AssignedRangeFields: TypeAlias = Literal["range", "slice", "leaving", "interrupted", "interrupt_time"]
 
 class AssignedRange(Message[_AssignedRangeFields]):
     """
@@ -391,9 +409,24 @@ class AssignedRange(Message[_AssignedRangeFields]):
             ```proto
             bool leaving = 3;
             ```
+        interrupted:
+            Owners of the range have repeatedly ended without leaving the group or committing, perhaps
+            because a record made them crash. See `CommitRequest.attempt`. Below feature level 22, one such
+            owner is enough. Always false below feature level 8.
+
+            ```proto
+            bool interrupted = 4;
+            ```
+        interrupt_time:
+            With `interrupted`, from feature level 22: a record that was appended after this time has not
+            caused the crashes.
+
+            ```proto
+            optional google.protobuf.Timestamp interrupt_time = 5;
+            ```
     """
 
-    __slots__ = ("range", "slice", "leaving")
+    __slots__ = ("range", "slice", "leaving", "interrupted", "interrupt_time")
 
     if TYPE_CHECKING:
 
@@ -403,12 +436,16 @@ class AssignedRange(Message[_AssignedRangeFields]):
             range: str = "",
             slice: KeySlice | None = None,
             leaving: bool = False,
+            interrupted: bool = False,
+            interrupt_time: Timestamp | None = None,
         ) -> None:
             pass
 
         range: str
         slice: KeySlice | None
         leaving: bool
+        interrupted: bool
+        interrupt_time: Timestamp | None
 
 _JoinRequestFields: TypeAlias = Literal["topic", "group", "start", "name", "session_ms"]
 
@@ -612,7 +649,7 @@ class HeartbeatResponse(Message[_HeartbeatResponseFields]):
         assignment: Assignment | None
         alive_ms: int
 
-_CommitRequestFields: TypeAlias = Literal["topic", "group", "member", "cursor", "delivered", "fetched", "attempt"]
+_CommitRequestFields: TypeAlias = Literal["topic", "group", "member", "cursor", "delivered", "fetched", "attempt", "releases", "generation"]
 
 class CommitRequest(Message[_CommitRequestFields]):
     """
@@ -667,9 +704,23 @@ class CommitRequest(Message[_CommitRequestFields]):
             ```proto
             optional malachi.v1.Delivered attempt = 7;
             ```
+        releases:
+            Up to 16 ranges to release while the member continues with its others. It cannot be combined
+            with `attempt`. The assignment in the response shows whether they were released.
+
+            ```proto
+            repeated malachi.v1.RangeRelease releases = 8;
+            ```
+        generation:
+            With `releases`: the generation of the assignment that had `can_release`. In any other
+            generation, nothing is released.
+
+            ```proto
+            uint64 generation = 9;
+            ```
     """
 
-    __slots__ = ("topic", "group", "member", "cursor", "delivered", "fetched", "attempt")
+    __slots__ = ("topic", "group", "member", "cursor", "delivered", "fetched", "attempt", "releases", "generation")
 
     if TYPE_CHECKING:
 
@@ -683,6 +734,8 @@ class CommitRequest(Message[_CommitRequestFields]):
             delivered: list[Delivered] | None = None,
             fetched: str = "",
             attempt: Delivered | None = None,
+            releases: list[RangeRelease] | None = None,
+            generation: int = 0,
         ) -> None:
             pass
 
@@ -693,6 +746,65 @@ class CommitRequest(Message[_CommitRequestFields]):
         delivered: list[Delivered]
         fetched: str
         attempt: Delivered | None
+        releases: list[RangeRelease]
+        generation: int
+
+_RangeReleaseFields: TypeAlias = Literal["slice", "cursor", "delivered", "fetched"]
+
+class RangeRelease(Message[_RangeReleaseFields]):
+    """
+    Commits one leaving range, and passes it to its next owner. Once the member has sent this, it
+    must not process any later record of that range that it has fetched.
+
+    ```proto
+    message malachi.v1.RangeRelease
+    ```
+
+    Attributes:
+        slice:
+            The slice of the AssignedRange.
+
+            ```proto
+            optional malachi.v1.KeySlice slice = 1;
+            ```
+        cursor:
+            As in CommitRequest, but only the position within the slice is committed.
+
+            ```proto
+            string cursor = 2;
+            ```
+        delivered:
+            The processed records of the page after `cursor`.
+
+            ```proto
+            repeated malachi.v1.Delivered delivered = 3;
+            ```
+        fetched:
+            The cursor of the page that `delivered` refers to, as in CommitRequest.
+
+            ```proto
+            string fetched = 4;
+            ```
+    """
+
+    __slots__ = ("slice", "cursor", "delivered", "fetched")
+
+    if TYPE_CHECKING:
+
+        def __init__(
+            self,
+            *,
+            slice: KeySlice | None = None,
+            cursor: str = "",
+            delivered: list[Delivered] | None = None,
+            fetched: str = "",
+        ) -> None:
+            pass
+
+        slice: KeySlice | None
+        cursor: str
+        delivered: list[Delivered]
+        fetched: str
 
 _CommitResponseFields: TypeAlias = Literal["assignment", "alive_ms", "crashes"]
 
@@ -1678,7 +1790,7 @@ class DeleteGroupResponse(Message[_DeleteGroupResponseFields]):
 
 
 _DESC = file_desc(
-    b'\n\x16malachi/v1/group.proto\x12\nmalachi.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto\x1a\x16malachi/v1/fetch.proto\x1a\x18malachi/v1/produce.proto"\xf1\x04\n\x0bPollRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group\x12\x16\n\x06member\x18\x03 \x01(\tR\x06member\x12\x16\n\x06cursor\x18\x04 \x01(\tR\x06cursor\x12\x16\n\x06worked\x18\x05 \x01(\tR\x06worked\x123\n\tdelivered\x18\x06 \x03(\x0b2\x15.malachi.v1.DeliveredR\tdelivered\x12/\n\x05start\x18\x07 \x01(\x0b2\x19.malachi.v1.StartPositionR\x05start\x12\x12\n\x04name\x18\x08 \x01(\tR\x04name\x12\x1d\n\nsession_ms\x18\t \x01(\x05R\tsessionMs\x12\x1f\n\x0bmax_records\x18\n \x01(\x05R\nmaxRecords\x12\x1b\n\tmax_bytes\x18\x0b \x01(\x05R\x08maxBytes\x12\x17\n\x07wait_ms\x18\x0c \x01(\x05R\x06waitMs\x120\n\x08encoding\x18\r \x01(\x0e2\x14.malachi.v1.EncodingR\x08encoding\x12\x1e\n\x0bfail_on_gap\x18\x0e \x01(\x08R\tfailOnGap\x12 \n\x0cwant_at_tail\x18\x0f \x01(\x08R\nwantAtTail\x12\x10\n\x03end\x18\x10 \x01(\tR\x03end\x12\x18\n\x07fetched\x18\x11 \x01(\tR\x07fetched\x12#\n\rbatch_version\x18\x12 \x01(\rR\x0cbatchVersion\x12\x16\n\x06decode\x18\x13 \x01(\x08R\x06decode\x12!\n\x0cshare_ranges\x18\x14 \x01(\x08R\x0bshareRanges"\xee\x01\n\x0cPollResponse\x12\x16\n\x06member\x18\x01 \x01(\tR\x06member\x12-\n\x04page\x18\x02 \x01(\x0b2\x19.malachi.v1.FetchResponseR\x04page\x126\n\nassignment\x18\x03 \x01(\x0b2\x16.malachi.v1.AssignmentR\nassignment\x12\x19\n\x08alive_ms\x18\x04 \x01(\x05R\x07aliveMs\x12\x1f\n\x0bend_applied\x18\x05 \x01(\x08R\nendApplied\x12#\n\rsplit_pending\x18\x06 \x01(\x08R\x0csplitPending"\xf2\x01\n\nAssignment\x12\x1e\n\ngeneration\x18\x01 \x01(\x04R\ngeneration\x12\x18\n\x07version\x18\x02 \x01(\x04R\x07version\x121\n\x06ranges\x18\x03 \x03(\x0b2\x19.malachi.v1.AssignedRangeR\x06ranges\x12\x18\n\x07members\x18\x04 \x01(\x05R\x07members\x12\x16\n\x06coming\x18\x05 \x01(\x05R\x06coming\x12#\n\rcommit_wanted\x18\x06 \x01(\x08R\x0ccommitWanted\x12 \n\x0binterrupted\x18\x07 \x01(\x08R\x0binterrupted"k\n\rAssignedRange\x12\x14\n\x05range\x18\x01 \x01(\tR\x05range\x12*\n\x05slice\x18\x02 \x01(\x0b2\x14.malachi.v1.KeySliceR\x05slice\x12\x18\n\x07leaving\x18\x03 \x01(\x08R\x07leaving"\x9d\x01\n\x0bJoinRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group\x12/\n\x05start\x18\x03 \x01(\x0b2\x19.malachi.v1.StartPositionR\x05start\x12\x12\n\x04name\x18\x04 \x01(\tR\x04name\x12\x1d\n\nsession_ms\x18\x05 \x01(\x05R\tsessionMs"\x91\x01\n\x0cJoinResponse\x12\x16\n\x06member\x18\x01 \x01(\tR\x06member\x12\x16\n\x06cursor\x18\x02 \x01(\tR\x06cursor\x126\n\nassignment\x18\x03 \x01(\x0b2\x16.malachi.v1.AssignmentR\nassignment\x12\x19\n\x08alive_ms\x18\x04 \x01(\x05R\x07aliveMs"V\n\x10HeartbeatRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group\x12\x16\n\x06member\x18\x03 \x01(\tR\x06member"f\n\x11HeartbeatResponse\x126\n\nassignment\x18\x01 \x01(\x0b2\x16.malachi.v1.AssignmentR\nassignment\x12\x19\n\x08alive_ms\x18\x02 \x01(\x05R\x07aliveMs"\xeb\x01\n\rCommitRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group\x12\x16\n\x06member\x18\x03 \x01(\tR\x06member\x12\x16\n\x06cursor\x18\x04 \x01(\tR\x06cursor\x123\n\tdelivered\x18\x05 \x03(\x0b2\x15.malachi.v1.DeliveredR\tdelivered\x12\x18\n\x07fetched\x18\x06 \x01(\tR\x07fetched\x12/\n\x07attempt\x18\x07 \x01(\x0b2\x15.malachi.v1.DeliveredR\x07attempt"}\n\x0eCommitResponse\x126\n\nassignment\x18\x01 \x01(\x0b2\x16.malachi.v1.AssignmentR\nassignment\x12\x19\n\x08alive_ms\x18\x02 \x01(\x05R\x07aliveMs\x12\x18\n\x07crashes\x18\x03 \x01(\rR\x07crashes"\xd6\x01\n\x0cLeaveRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group\x12\x16\n\x06member\x18\x03 \x01(\tR\x06member\x12\x16\n\x06cursor\x18\x04 \x01(\tR\x06cursor\x123\n\tdelivered\x18\x05 \x03(\x0b2\x15.malachi.v1.DeliveredR\tdelivered\x12\x18\n\x07fetched\x18\x06 \x01(\tR\x07fetched\x12\x1b\n\ttimed_out\x18\x07 \x01(\x08R\x08timedOut"\x0f\n\rLeaveResponse"Z\n\x14GetAssignmentRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group\x12\x16\n\x06member\x18\x03 \x01(\tR\x06member"O\n\x15GetAssignmentResponse\x126\n\nassignment\x18\x01 \x01(\x0b2\x16.malachi.v1.AssignmentR\nassignment">\n\x10ReconcileRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group"3\n\x11ReconcileResponse\x12\x1e\n\ngeneration\x18\x01 \x01(\x04R\ngeneration"\x89\x01\n\x11ListGroupsRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n\x06prefix\x18\x02 \x01(\tR\x06prefix\x12+\n\x04page\x18\x03 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page\x12\x19\n\x08with_lag\x18\x04 \x01(\x08R\x07withLag"n\n\x12ListGroupsResponse\x120\n\x06groups\x18\x01 \x03(\x0b2\x18.malachi.v1.GroupSummaryR\x06groups\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken"\xeb\x01\n\x0cGroupSummary\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n\x07members\x18\x02 \x01(\x05R\x07members\x12;\n\x0bcommit_time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampR\ncommitTime\x12\x14\n\x05topic\x18\x04 \x01(\tR\x05topic\x12\x15\n\x03lag\x18\x05 \x01(\x04H\x00R\x03lag\x88\x01\x01\x12\x1a\n\x06lag_ms\x18\x06 \x01(\x03H\x01R\x05lagMs\x88\x01\x01\x12\x14\n\x05kafka\x18\x07 \x01(\x08R\x05kafkaB\x06\n\x04_lagB\t\n\x07_lag_ms"B\n\x14DescribeGroupRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group"\xdd\x03\n\x15DescribeGroupResponse\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group\x12\x1e\n\ngeneration\x18\x03 \x01(\x04R\ngeneration\x12\x18\n\x07version\x18\x04 \x01(\x04R\x07version\x12;\n\x0bcommit_time\x18\x05 \x01(\x0b2\x1a.google.protobuf.TimestampR\ncommitTime\x125\n\x07members\x18\x06 \x03(\x0b2\x1b.malachi.v1.GroupMemberInfoR\x07members\x12;\n\tpositions\x18\x07 \x03(\x0b2\x1d.malachi.v1.GroupPositionInfoR\tpositions\x12\x15\n\x03lag\x18\x08 \x01(\x04H\x00R\x03lag\x88\x01\x01\x12\x1a\n\x06lag_ms\x18\t \x01(\x03H\x01R\x05lagMs\x88\x01\x01\x12\x16\n\x06cursor\x18\n \x01(\tR\x06cursor\x12\x18\n\x07expired\x18\x0b \x01(\x04R\x07expired\x12\x14\n\x05kafka\x18\x0c \x01(\x08R\x05kafka\x12\x1f\n\x0bidle_advice\x18\r \x01(\tR\nidleAdviceB\x06\n\x04_lagB\t\n\x07_lag_ms"\xa7\x01\n\x0fGroupMemberInfo\x12\x16\n\x06member\x18\x01 \x01(\tR\x06member\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name\x12\x1d\n\nsession_ms\x18\x03 \x01(\x05R\tsessionMs\x12\x16\n\x06ranges\x18\x04 \x01(\x05R\x06ranges\x12\x1d\n\nstalled_ms\x18\x05 \x01(\x03R\tstalledMs\x12\x12\n\x04host\x18\x06 \x01(\tR\x04host"\xda\x02\n\x11GroupPositionInfo\x12\x14\n\x05range\x18\x01 \x01(\tR\x05range\x12*\n\x05slice\x18\x02 \x01(\x0b2\x14.malachi.v1.KeySliceR\x05slice\x12\x16\n\x06offset\x18\x03 \x01(\x04R\x06offset\x12\x16\n\x06member\x18\x04 \x01(\tR\x06member\x12\x1f\n\x0bnext_member\x18\x05 \x01(\tR\nnextMember\x12\x15\n\x03lag\x18\x06 \x01(\x04H\x00R\x03lag\x88\x01\x01\x12\x18\n\x07expired\x18\x07 \x01(\x04R\x07expired\x12,\n\x0fkafka_partition\x18\x08 \x01(\x05H\x01R\x0ekafkaPartition\x88\x01\x01\x12&\n\x0ckafka_offset\x18\t \x01(\x03H\x02R\x0bkafkaOffset\x88\x01\x01B\x06\n\x04_lagB\x12\n\x10_kafka_partitionB\x0f\n\r_kafka_offset"\xd7\x01\n\x11ResetGroupRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group\x121\n\x05start\x18\x03 \x01(\x0b2\x19.malachi.v1.StartPositionH\x00R\x05start\x12\x18\n\x06cursor\x18\x04 \x01(\tH\x00R\x06cursor\x12\x14\n\x04skip\x18\x07 \x01(\tH\x00R\x04skip\x12\x14\n\x05force\x18\x05 \x01(\x08R\x05force\x12\x17\n\x07dry_run\x18\x06 \x01(\x08R\x06dryRunB\x04\n\x02to"\xbd\x01\n\x12ResetGroupResponse\x12\x16\n\x06cursor\x18\x01 \x01(\tR\x06cursor\x12\x15\n\x03lag\x18\x02 \x01(\x04H\x00R\x03lag\x88\x01\x01\x12\x18\n\x07expired\x18\x03 \x01(\x04R\x07expired\x12!\n\x0cundo_command\x18\x0e \x01(\tR\x0bundoCommand\x123\n\x07skipped\x18\x0f \x01(\x0b2\x19.malachi.v1.FetchedRecordR\x07skippedB\x06\n\x04_lag"V\n\x12DeleteGroupRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group\x12\x14\n\x05force\x18\x03 \x01(\x08R\x05force"8\n\x13DeleteGroupResponse\x12!\n\x0cundo_command\x18\x0b \x01(\tR\x0bundoCommand2\xbc\x06\n\x0cGroupService\x129\n\x04Poll\x12\x17.malachi.v1.PollRequest\x1a\x18.malachi.v1.PollResponse\x129\n\x04Join\x12\x17.malachi.v1.JoinRequest\x1a\x18.malachi.v1.JoinResponse\x12H\n\tHeartbeat\x12\x1c.malachi.v1.HeartbeatRequest\x1a\x1d.malachi.v1.HeartbeatResponse\x12?\n\x06Commit\x12\x19.malachi.v1.CommitRequest\x1a\x1a.malachi.v1.CommitResponse\x12<\n\x05Leave\x12\x18.malachi.v1.LeaveRequest\x1a\x19.malachi.v1.LeaveResponse\x12Y\n\rGetAssignment\x12 .malachi.v1.GetAssignmentRequest\x1a!.malachi.v1.GetAssignmentResponse"\x03\x90\x02\x01\x12H\n\tReconcile\x12\x1c.malachi.v1.ReconcileRequest\x1a\x1d.malachi.v1.ReconcileResponse\x12P\n\nListGroups\x12\x1d.malachi.v1.ListGroupsRequest\x1a\x1e.malachi.v1.ListGroupsResponse"\x03\x90\x02\x01\x12Y\n\rDescribeGroup\x12 .malachi.v1.DescribeGroupRequest\x1a!.malachi.v1.DescribeGroupResponse"\x03\x90\x02\x01\x12K\n\nResetGroup\x12\x1d.malachi.v1.ResetGroupRequest\x1a\x1e.malachi.v1.ResetGroupResponse\x12N\n\x0bDeleteGroup\x12\x1e.malachi.v1.DeleteGroupRequest\x1a\x1f.malachi.v1.DeleteGroupResponseB;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
+    b'\n\x16malachi/v1/group.proto\x12\nmalachi.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto\x1a\x16malachi/v1/fetch.proto\x1a\x18malachi/v1/produce.proto"\xa1\x05\n\x0bPollRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group\x12\x16\n\x06member\x18\x03 \x01(\tR\x06member\x12\x16\n\x06cursor\x18\x04 \x01(\tR\x06cursor\x12\x16\n\x06worked\x18\x05 \x01(\tR\x06worked\x123\n\tdelivered\x18\x06 \x03(\x0b2\x15.malachi.v1.DeliveredR\tdelivered\x12/\n\x05start\x18\x07 \x01(\x0b2\x19.malachi.v1.StartPositionR\x05start\x12\x12\n\x04name\x18\x08 \x01(\tR\x04name\x12\x1d\n\nsession_ms\x18\t \x01(\x05R\tsessionMs\x12\x1f\n\x0bmax_records\x18\n \x01(\x05R\nmaxRecords\x12\x1b\n\tmax_bytes\x18\x0b \x01(\x05R\x08maxBytes\x12\x17\n\x07wait_ms\x18\x0c \x01(\x05R\x06waitMs\x120\n\x08encoding\x18\r \x01(\x0e2\x14.malachi.v1.EncodingR\x08encoding\x12\x1e\n\x0bfail_on_gap\x18\x0e \x01(\x08R\tfailOnGap\x12 \n\x0cwant_at_tail\x18\x0f \x01(\x08R\nwantAtTail\x12\x10\n\x03end\x18\x10 \x01(\tR\x03end\x12\x18\n\x07fetched\x18\x11 \x01(\tR\x07fetched\x12#\n\rbatch_version\x18\x12 \x01(\rR\x0cbatchVersion\x12\x16\n\x06decode\x18\x13 \x01(\x08R\x06decode\x12!\n\x0cshare_ranges\x18\x14 \x01(\x08R\x0bshareRanges\x12.\n\x07crowded\x18\x15 \x03(\x0b2\x14.malachi.v1.KeySliceR\x07crowded"\xee\x01\n\x0cPollResponse\x12\x16\n\x06member\x18\x01 \x01(\tR\x06member\x12-\n\x04page\x18\x02 \x01(\x0b2\x19.malachi.v1.FetchResponseR\x04page\x126\n\nassignment\x18\x03 \x01(\x0b2\x16.malachi.v1.AssignmentR\nassignment\x12\x19\n\x08alive_ms\x18\x04 \x01(\x05R\x07aliveMs\x12\x1f\n\x0bend_applied\x18\x05 \x01(\x08R\nendApplied\x12#\n\rsplit_pending\x18\x06 \x01(\x08R\x0csplitPending"\x93\x02\n\nAssignment\x12\x1e\n\ngeneration\x18\x01 \x01(\x04R\ngeneration\x12\x18\n\x07version\x18\x02 \x01(\x04R\x07version\x121\n\x06ranges\x18\x03 \x03(\x0b2\x19.malachi.v1.AssignedRangeR\x06ranges\x12\x18\n\x07members\x18\x04 \x01(\x05R\x07members\x12\x16\n\x06coming\x18\x05 \x01(\x05R\x06coming\x12#\n\rcommit_wanted\x18\x06 \x01(\x08R\x0ccommitWanted\x12 \n\x0binterrupted\x18\x07 \x01(\x08R\x0binterrupted\x12\x1f\n\x0bcan_release\x18\x08 \x01(\x08R\ncanRelease"\xd0\x01\n\rAssignedRange\x12\x14\n\x05range\x18\x01 \x01(\tR\x05range\x12*\n\x05slice\x18\x02 \x01(\x0b2\x14.malachi.v1.KeySliceR\x05slice\x12\x18\n\x07leaving\x18\x03 \x01(\x08R\x07leaving\x12 \n\x0binterrupted\x18\x04 \x01(\x08R\x0binterrupted\x12A\n\x0einterrupt_time\x18\x05 \x01(\x0b2\x1a.google.protobuf.TimestampR\rinterruptTime"\x9d\x01\n\x0bJoinRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group\x12/\n\x05start\x18\x03 \x01(\x0b2\x19.malachi.v1.StartPositionR\x05start\x12\x12\n\x04name\x18\x04 \x01(\tR\x04name\x12\x1d\n\nsession_ms\x18\x05 \x01(\x05R\tsessionMs"\x91\x01\n\x0cJoinResponse\x12\x16\n\x06member\x18\x01 \x01(\tR\x06member\x12\x16\n\x06cursor\x18\x02 \x01(\tR\x06cursor\x126\n\nassignment\x18\x03 \x01(\x0b2\x16.malachi.v1.AssignmentR\nassignment\x12\x19\n\x08alive_ms\x18\x04 \x01(\x05R\x07aliveMs"V\n\x10HeartbeatRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group\x12\x16\n\x06member\x18\x03 \x01(\tR\x06member"f\n\x11HeartbeatResponse\x126\n\nassignment\x18\x01 \x01(\x0b2\x16.malachi.v1.AssignmentR\nassignment\x12\x19\n\x08alive_ms\x18\x02 \x01(\x05R\x07aliveMs"\xc1\x02\n\rCommitRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group\x12\x16\n\x06member\x18\x03 \x01(\tR\x06member\x12\x16\n\x06cursor\x18\x04 \x01(\tR\x06cursor\x123\n\tdelivered\x18\x05 \x03(\x0b2\x15.malachi.v1.DeliveredR\tdelivered\x12\x18\n\x07fetched\x18\x06 \x01(\tR\x07fetched\x12/\n\x07attempt\x18\x07 \x01(\x0b2\x15.malachi.v1.DeliveredR\x07attempt\x124\n\x08releases\x18\x08 \x03(\x0b2\x18.malachi.v1.RangeReleaseR\x08releases\x12\x1e\n\ngeneration\x18\t \x01(\x04R\ngeneration"\xa1\x01\n\x0cRangeRelease\x12*\n\x05slice\x18\x01 \x01(\x0b2\x14.malachi.v1.KeySliceR\x05slice\x12\x16\n\x06cursor\x18\x02 \x01(\tR\x06cursor\x123\n\tdelivered\x18\x03 \x03(\x0b2\x15.malachi.v1.DeliveredR\tdelivered\x12\x18\n\x07fetched\x18\x04 \x01(\tR\x07fetched"}\n\x0eCommitResponse\x126\n\nassignment\x18\x01 \x01(\x0b2\x16.malachi.v1.AssignmentR\nassignment\x12\x19\n\x08alive_ms\x18\x02 \x01(\x05R\x07aliveMs\x12\x18\n\x07crashes\x18\x03 \x01(\rR\x07crashes"\xd6\x01\n\x0cLeaveRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group\x12\x16\n\x06member\x18\x03 \x01(\tR\x06member\x12\x16\n\x06cursor\x18\x04 \x01(\tR\x06cursor\x123\n\tdelivered\x18\x05 \x03(\x0b2\x15.malachi.v1.DeliveredR\tdelivered\x12\x18\n\x07fetched\x18\x06 \x01(\tR\x07fetched\x12\x1b\n\ttimed_out\x18\x07 \x01(\x08R\x08timedOut"\x0f\n\rLeaveResponse"Z\n\x14GetAssignmentRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group\x12\x16\n\x06member\x18\x03 \x01(\tR\x06member"O\n\x15GetAssignmentResponse\x126\n\nassignment\x18\x01 \x01(\x0b2\x16.malachi.v1.AssignmentR\nassignment">\n\x10ReconcileRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group"3\n\x11ReconcileResponse\x12\x1e\n\ngeneration\x18\x01 \x01(\x04R\ngeneration"\x89\x01\n\x11ListGroupsRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n\x06prefix\x18\x02 \x01(\tR\x06prefix\x12+\n\x04page\x18\x03 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page\x12\x19\n\x08with_lag\x18\x04 \x01(\x08R\x07withLag"n\n\x12ListGroupsResponse\x120\n\x06groups\x18\x01 \x03(\x0b2\x18.malachi.v1.GroupSummaryR\x06groups\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken"\xeb\x01\n\x0cGroupSummary\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n\x07members\x18\x02 \x01(\x05R\x07members\x12;\n\x0bcommit_time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampR\ncommitTime\x12\x14\n\x05topic\x18\x04 \x01(\tR\x05topic\x12\x15\n\x03lag\x18\x05 \x01(\x04H\x00R\x03lag\x88\x01\x01\x12\x1a\n\x06lag_ms\x18\x06 \x01(\x03H\x01R\x05lagMs\x88\x01\x01\x12\x14\n\x05kafka\x18\x07 \x01(\x08R\x05kafkaB\x06\n\x04_lagB\t\n\x07_lag_ms"B\n\x14DescribeGroupRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group"\xdd\x03\n\x15DescribeGroupResponse\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group\x12\x1e\n\ngeneration\x18\x03 \x01(\x04R\ngeneration\x12\x18\n\x07version\x18\x04 \x01(\x04R\x07version\x12;\n\x0bcommit_time\x18\x05 \x01(\x0b2\x1a.google.protobuf.TimestampR\ncommitTime\x125\n\x07members\x18\x06 \x03(\x0b2\x1b.malachi.v1.GroupMemberInfoR\x07members\x12;\n\tpositions\x18\x07 \x03(\x0b2\x1d.malachi.v1.GroupPositionInfoR\tpositions\x12\x15\n\x03lag\x18\x08 \x01(\x04H\x00R\x03lag\x88\x01\x01\x12\x1a\n\x06lag_ms\x18\t \x01(\x03H\x01R\x05lagMs\x88\x01\x01\x12\x16\n\x06cursor\x18\n \x01(\tR\x06cursor\x12\x18\n\x07expired\x18\x0b \x01(\x04R\x07expired\x12\x14\n\x05kafka\x18\x0c \x01(\x08R\x05kafka\x12\x1f\n\x0bidle_advice\x18\r \x01(\tR\nidleAdviceB\x06\n\x04_lagB\t\n\x07_lag_ms"\xa7\x01\n\x0fGroupMemberInfo\x12\x16\n\x06member\x18\x01 \x01(\tR\x06member\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name\x12\x1d\n\nsession_ms\x18\x03 \x01(\x05R\tsessionMs\x12\x16\n\x06ranges\x18\x04 \x01(\x05R\x06ranges\x12\x1d\n\nstalled_ms\x18\x05 \x01(\x03R\tstalledMs\x12\x12\n\x04host\x18\x06 \x01(\tR\x04host"\xda\x02\n\x11GroupPositionInfo\x12\x14\n\x05range\x18\x01 \x01(\tR\x05range\x12*\n\x05slice\x18\x02 \x01(\x0b2\x14.malachi.v1.KeySliceR\x05slice\x12\x16\n\x06offset\x18\x03 \x01(\x04R\x06offset\x12\x16\n\x06member\x18\x04 \x01(\tR\x06member\x12\x1f\n\x0bnext_member\x18\x05 \x01(\tR\nnextMember\x12\x15\n\x03lag\x18\x06 \x01(\x04H\x00R\x03lag\x88\x01\x01\x12\x18\n\x07expired\x18\x07 \x01(\x04R\x07expired\x12,\n\x0fkafka_partition\x18\x08 \x01(\x05H\x01R\x0ekafkaPartition\x88\x01\x01\x12&\n\x0ckafka_offset\x18\t \x01(\x03H\x02R\x0bkafkaOffset\x88\x01\x01B\x06\n\x04_lagB\x12\n\x10_kafka_partitionB\x0f\n\r_kafka_offset"\xd7\x01\n\x11ResetGroupRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group\x121\n\x05start\x18\x03 \x01(\x0b2\x19.malachi.v1.StartPositionH\x00R\x05start\x12\x18\n\x06cursor\x18\x04 \x01(\tH\x00R\x06cursor\x12\x14\n\x04skip\x18\x07 \x01(\tH\x00R\x04skip\x12\x14\n\x05force\x18\x05 \x01(\x08R\x05force\x12\x17\n\x07dry_run\x18\x06 \x01(\x08R\x06dryRunB\x04\n\x02to"\xbd\x01\n\x12ResetGroupResponse\x12\x16\n\x06cursor\x18\x01 \x01(\tR\x06cursor\x12\x15\n\x03lag\x18\x02 \x01(\x04H\x00R\x03lag\x88\x01\x01\x12\x18\n\x07expired\x18\x03 \x01(\x04R\x07expired\x12!\n\x0cundo_command\x18\x0e \x01(\tR\x0bundoCommand\x123\n\x07skipped\x18\x0f \x01(\x0b2\x19.malachi.v1.FetchedRecordR\x07skippedB\x06\n\x04_lag"V\n\x12DeleteGroupRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group\x12\x14\n\x05force\x18\x03 \x01(\x08R\x05force"8\n\x13DeleteGroupResponse\x12!\n\x0cundo_command\x18\x0b \x01(\tR\x0bundoCommand2\xbc\x06\n\x0cGroupService\x129\n\x04Poll\x12\x17.malachi.v1.PollRequest\x1a\x18.malachi.v1.PollResponse\x129\n\x04Join\x12\x17.malachi.v1.JoinRequest\x1a\x18.malachi.v1.JoinResponse\x12H\n\tHeartbeat\x12\x1c.malachi.v1.HeartbeatRequest\x1a\x1d.malachi.v1.HeartbeatResponse\x12?\n\x06Commit\x12\x19.malachi.v1.CommitRequest\x1a\x1a.malachi.v1.CommitResponse\x12<\n\x05Leave\x12\x18.malachi.v1.LeaveRequest\x1a\x19.malachi.v1.LeaveResponse\x12Y\n\rGetAssignment\x12 .malachi.v1.GetAssignmentRequest\x1a!.malachi.v1.GetAssignmentResponse"\x03\x90\x02\x01\x12H\n\tReconcile\x12\x1c.malachi.v1.ReconcileRequest\x1a\x1d.malachi.v1.ReconcileResponse\x12P\n\nListGroups\x12\x1d.malachi.v1.ListGroupsRequest\x1a\x1e.malachi.v1.ListGroupsResponse"\x03\x90\x02\x01\x12Y\n\rDescribeGroup\x12 .malachi.v1.DescribeGroupRequest\x1a!.malachi.v1.DescribeGroupResponse"\x03\x90\x02\x01\x12K\n\nResetGroup\x12\x1d.malachi.v1.ResetGroupRequest\x1a\x1e.malachi.v1.ResetGroupResponse\x12N\n\x0bDeleteGroup\x12\x1e.malachi.v1.DeleteGroupRequest\x1a\x1f.malachi.v1.DeleteGroupResponseB;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
     [
         timestamp_pb.desc(),
         common_pb.desc(),
@@ -1695,6 +1807,7 @@ _DESC = file_desc(
         "HeartbeatRequest": HeartbeatRequest,
         "HeartbeatResponse": HeartbeatResponse,
         "CommitRequest": CommitRequest,
+        "RangeRelease": RangeRelease,
         "CommitResponse": CommitResponse,
         "LeaveRequest": LeaveRequest,
         "LeaveResponse": LeaveResponse,

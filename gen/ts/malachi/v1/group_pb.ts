@@ -18,7 +18,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file malachi/v1/group.proto.
  */
 export const file_malachi_v1_group: GenFile = /*@__PURE__*/
-  fileDesc("ChZtYWxhY2hpL3YxL2dyb3VwLnByb3RvEgptYWxhY2hpLnYxIrgDCgtQb2xsUmVxdWVzdBINCgV0b3BpYxgBIAEoCRINCgVncm91cBgCIAEoCRIOCgZtZW1iZXIYAyABKAkSDgoGY3Vyc29yGAQgASgJEg4KBndvcmtlZBgFIAEoCRIoCglkZWxpdmVyZWQYBiADKAsyFS5tYWxhY2hpLnYxLkRlbGl2ZXJlZBIoCgVzdGFydBgHIAEoCzIZLm1hbGFjaGkudjEuU3RhcnRQb3NpdGlvbhIMCgRuYW1lGAggASgJEhIKCnNlc3Npb25fbXMYCSABKAUSEwoLbWF4X3JlY29yZHMYCiABKAUSEQoJbWF4X2J5dGVzGAsgASgFEg8KB3dhaXRfbXMYDCABKAUSJgoIZW5jb2RpbmcYDSABKA4yFC5tYWxhY2hpLnYxLkVuY29kaW5nEhMKC2ZhaWxfb25fZ2FwGA4gASgIEhQKDHdhbnRfYXRfdGFpbBgPIAEoCBILCgNlbmQYECABKAkSDwoHZmV0Y2hlZBgRIAEoCRIVCg1iYXRjaF92ZXJzaW9uGBIgASgNEg4KBmRlY29kZRgTIAEoCBIUCgxzaGFyZV9yYW5nZXMYFCABKAgisQEKDFBvbGxSZXNwb25zZRIOCgZtZW1iZXIYASABKAkSJwoEcGFnZRgCIAEoCzIZLm1hbGFjaGkudjEuRmV0Y2hSZXNwb25zZRIqCgphc3NpZ25tZW50GAMgASgLMhYubWFsYWNoaS52MS5Bc3NpZ25tZW50EhAKCGFsaXZlX21zGAQgASgFEhMKC2VuZF9hcHBsaWVkGAUgASgIEhUKDXNwbGl0X3BlbmRpbmcYBiABKAgiqQEKCkFzc2lnbm1lbnQSEgoKZ2VuZXJhdGlvbhgBIAEoBBIPCgd2ZXJzaW9uGAIgASgEEikKBnJhbmdlcxgDIAMoCzIZLm1hbGFjaGkudjEuQXNzaWduZWRSYW5nZRIPCgdtZW1iZXJzGAQgASgFEg4KBmNvbWluZxgFIAEoBRIVCg1jb21taXRfd2FudGVkGAYgASgIEhMKC2ludGVycnVwdGVkGAcgASgIIlQKDUFzc2lnbmVkUmFuZ2USDQoFcmFuZ2UYASABKAkSIwoFc2xpY2UYAiABKAsyFC5tYWxhY2hpLnYxLktleVNsaWNlEg8KB2xlYXZpbmcYAyABKAgidwoLSm9pblJlcXVlc3QSDQoFdG9waWMYASABKAkSDQoFZ3JvdXAYAiABKAkSKAoFc3RhcnQYAyABKAsyGS5tYWxhY2hpLnYxLlN0YXJ0UG9zaXRpb24SDAoEbmFtZRgEIAEoCRISCgpzZXNzaW9uX21zGAUgASgFImwKDEpvaW5SZXNwb25zZRIOCgZtZW1iZXIYASABKAkSDgoGY3Vyc29yGAIgASgJEioKCmFzc2lnbm1lbnQYAyABKAsyFi5tYWxhY2hpLnYxLkFzc2lnbm1lbnQSEAoIYWxpdmVfbXMYBCABKAUiQAoQSGVhcnRiZWF0UmVxdWVzdBINCgV0b3BpYxgBIAEoCRINCgVncm91cBgCIAEoCRIOCgZtZW1iZXIYAyABKAkiUQoRSGVhcnRiZWF0UmVzcG9uc2USKgoKYXNzaWdubWVudBgBIAEoCzIWLm1hbGFjaGkudjEuQXNzaWdubWVudBIQCghhbGl2ZV9tcxgCIAEoBSKwAQoNQ29tbWl0UmVxdWVzdBINCgV0b3BpYxgBIAEoCRINCgVncm91cBgCIAEoCRIOCgZtZW1iZXIYAyABKAkSDgoGY3Vyc29yGAQgASgJEigKCWRlbGl2ZXJlZBgFIAMoCzIVLm1hbGFjaGkudjEuRGVsaXZlcmVkEg8KB2ZldGNoZWQYBiABKAkSJgoHYXR0ZW1wdBgHIAEoCzIVLm1hbGFjaGkudjEuRGVsaXZlcmVkIl8KDkNvbW1pdFJlc3BvbnNlEioKCmFzc2lnbm1lbnQYASABKAsyFi5tYWxhY2hpLnYxLkFzc2lnbm1lbnQSEAoIYWxpdmVfbXMYAiABKAUSDwoHY3Jhc2hlcxgDIAEoDSKaAQoMTGVhdmVSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg0KBWdyb3VwGAIgASgJEg4KBm1lbWJlchgDIAEoCRIOCgZjdXJzb3IYBCABKAkSKAoJZGVsaXZlcmVkGAUgAygLMhUubWFsYWNoaS52MS5EZWxpdmVyZWQSDwoHZmV0Y2hlZBgGIAEoCRIRCgl0aW1lZF9vdXQYByABKAgiDwoNTGVhdmVSZXNwb25zZSJEChRHZXRBc3NpZ25tZW50UmVxdWVzdBINCgV0b3BpYxgBIAEoCRINCgVncm91cBgCIAEoCRIOCgZtZW1iZXIYAyABKAkiQwoVR2V0QXNzaWdubWVudFJlc3BvbnNlEioKCmFzc2lnbm1lbnQYASABKAsyFi5tYWxhY2hpLnYxLkFzc2lnbm1lbnQiMAoQUmVjb25jaWxlUmVxdWVzdBINCgV0b3BpYxgBIAEoCRINCgVncm91cBgCIAEoCSInChFSZWNvbmNpbGVSZXNwb25zZRISCgpnZW5lcmF0aW9uGAEgASgEImsKEUxpc3RHcm91cHNSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg4KBnByZWZpeBgCIAEoCRIlCgRwYWdlGAMgASgLMhcubWFsYWNoaS52MS5QYWdlUmVxdWVzdBIQCgh3aXRoX2xhZxgEIAEoCCJXChJMaXN0R3JvdXBzUmVzcG9uc2USKAoGZ3JvdXBzGAEgAygLMhgubWFsYWNoaS52MS5Hcm91cFN1bW1hcnkSFwoPbmV4dF9wYWdlX3Rva2VuGAIgASgJIrYBCgxHcm91cFN1bW1hcnkSDAoEbmFtZRgBIAEoCRIPCgdtZW1iZXJzGAIgASgFEi8KC2NvbW1pdF90aW1lGAMgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBINCgV0b3BpYxgEIAEoCRIQCgNsYWcYBSABKARIAIgBARITCgZsYWdfbXMYBiABKANIAYgBARINCgVrYWZrYRgHIAEoCEIGCgRfbGFnQgkKB19sYWdfbXMiNAoURGVzY3JpYmVHcm91cFJlcXVlc3QSDQoFdG9waWMYASABKAkSDQoFZ3JvdXAYAiABKAki6gIKFURlc2NyaWJlR3JvdXBSZXNwb25zZRINCgV0b3BpYxgBIAEoCRINCgVncm91cBgCIAEoCRISCgpnZW5lcmF0aW9uGAMgASgEEg8KB3ZlcnNpb24YBCABKAQSLwoLY29tbWl0X3RpbWUYBSABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEiwKB21lbWJlcnMYBiADKAsyGy5tYWxhY2hpLnYxLkdyb3VwTWVtYmVySW5mbxIwCglwb3NpdGlvbnMYByADKAsyHS5tYWxhY2hpLnYxLkdyb3VwUG9zaXRpb25JbmZvEhAKA2xhZxgIIAEoBEgAiAEBEhMKBmxhZ19tcxgJIAEoA0gBiAEBEg4KBmN1cnNvchgKIAEoCRIPCgdleHBpcmVkGAsgASgEEg0KBWthZmthGAwgASgIEhMKC2lkbGVfYWR2aWNlGA0gASgJQgYKBF9sYWdCCQoHX2xhZ19tcyJ1Cg9Hcm91cE1lbWJlckluZm8SDgoGbWVtYmVyGAEgASgJEgwKBG5hbWUYAiABKAkSEgoKc2Vzc2lvbl9tcxgDIAEoBRIOCgZyYW5nZXMYBCABKAUSEgoKc3RhbGxlZF9tcxgFIAEoAxIMCgRob3N0GAYgASgJIoUCChFHcm91cFBvc2l0aW9uSW5mbxINCgVyYW5nZRgBIAEoCRIjCgVzbGljZRgCIAEoCzIULm1hbGFjaGkudjEuS2V5U2xpY2USDgoGb2Zmc2V0GAMgASgEEg4KBm1lbWJlchgEIAEoCRITCgtuZXh0X21lbWJlchgFIAEoCRIQCgNsYWcYBiABKARIAIgBARIPCgdleHBpcmVkGAcgASgEEhwKD2thZmthX3BhcnRpdGlvbhgIIAEoBUgBiAEBEhkKDGthZmthX29mZnNldBgJIAEoA0gCiAEBQgYKBF9sYWdCEgoQX2thZmthX3BhcnRpdGlvbkIPCg1fa2Fma2Ffb2Zmc2V0IqUBChFSZXNldEdyb3VwUmVxdWVzdBINCgV0b3BpYxgBIAEoCRINCgVncm91cBgCIAEoCRIqCgVzdGFydBgDIAEoCzIZLm1hbGFjaGkudjEuU3RhcnRQb3NpdGlvbkgAEhAKBmN1cnNvchgEIAEoCUgAEg4KBHNraXAYByABKAlIABINCgVmb3JjZRgFIAEoCBIPCgdkcnlfcnVuGAYgASgIQgQKAnRvIpEBChJSZXNldEdyb3VwUmVzcG9uc2USDgoGY3Vyc29yGAEgASgJEhAKA2xhZxgCIAEoBEgAiAEBEg8KB2V4cGlyZWQYAyABKAQSFAoMdW5kb19jb21tYW5kGA4gASgJEioKB3NraXBwZWQYDyABKAsyGS5tYWxhY2hpLnYxLkZldGNoZWRSZWNvcmRCBgoEX2xhZyJBChJEZWxldGVHcm91cFJlcXVlc3QSDQoFdG9waWMYASABKAkSDQoFZ3JvdXAYAiABKAkSDQoFZm9yY2UYAyABKAgiKwoTRGVsZXRlR3JvdXBSZXNwb25zZRIUCgx1bmRvX2NvbW1hbmQYCyABKAkyvAYKDEdyb3VwU2VydmljZRI5CgRQb2xsEhcubWFsYWNoaS52MS5Qb2xsUmVxdWVzdBoYLm1hbGFjaGkudjEuUG9sbFJlc3BvbnNlEjkKBEpvaW4SFy5tYWxhY2hpLnYxLkpvaW5SZXF1ZXN0GhgubWFsYWNoaS52MS5Kb2luUmVzcG9uc2USSAoJSGVhcnRiZWF0EhwubWFsYWNoaS52MS5IZWFydGJlYXRSZXF1ZXN0Gh0ubWFsYWNoaS52MS5IZWFydGJlYXRSZXNwb25zZRI/CgZDb21taXQSGS5tYWxhY2hpLnYxLkNvbW1pdFJlcXVlc3QaGi5tYWxhY2hpLnYxLkNvbW1pdFJlc3BvbnNlEjwKBUxlYXZlEhgubWFsYWNoaS52MS5MZWF2ZVJlcXVlc3QaGS5tYWxhY2hpLnYxLkxlYXZlUmVzcG9uc2USWQoNR2V0QXNzaWdubWVudBIgLm1hbGFjaGkudjEuR2V0QXNzaWdubWVudFJlcXVlc3QaIS5tYWxhY2hpLnYxLkdldEFzc2lnbm1lbnRSZXNwb25zZSIDkAIBEkgKCVJlY29uY2lsZRIcLm1hbGFjaGkudjEuUmVjb25jaWxlUmVxdWVzdBodLm1hbGFjaGkudjEuUmVjb25jaWxlUmVzcG9uc2USUAoKTGlzdEdyb3VwcxIdLm1hbGFjaGkudjEuTGlzdEdyb3Vwc1JlcXVlc3QaHi5tYWxhY2hpLnYxLkxpc3RHcm91cHNSZXNwb25zZSIDkAIBElkKDURlc2NyaWJlR3JvdXASIC5tYWxhY2hpLnYxLkRlc2NyaWJlR3JvdXBSZXF1ZXN0GiEubWFsYWNoaS52MS5EZXNjcmliZUdyb3VwUmVzcG9uc2UiA5ACARJLCgpSZXNldEdyb3VwEh0ubWFsYWNoaS52MS5SZXNldEdyb3VwUmVxdWVzdBoeLm1hbGFjaGkudjEuUmVzZXRHcm91cFJlc3BvbnNlEk4KC0RlbGV0ZUdyb3VwEh4ubWFsYWNoaS52MS5EZWxldGVHcm91cFJlcXVlc3QaHy5tYWxhY2hpLnYxLkRlbGV0ZUdyb3VwUmVzcG9uc2VCO1o5Z2l0aHViLmNvbS9tYWxhY2hpbG9nL21hbGFjaGkvZ2VuL2dvL21hbGFjaGkvdjE7bWFsYWNoaXYxYgZwcm90bzM", [file_google_protobuf_timestamp, file_malachi_v1_common, file_malachi_v1_fetch, file_malachi_v1_produce]);
+  fileDesc("ChZtYWxhY2hpL3YxL2dyb3VwLnByb3RvEgptYWxhY2hpLnYxIt8DCgtQb2xsUmVxdWVzdBINCgV0b3BpYxgBIAEoCRINCgVncm91cBgCIAEoCRIOCgZtZW1iZXIYAyABKAkSDgoGY3Vyc29yGAQgASgJEg4KBndvcmtlZBgFIAEoCRIoCglkZWxpdmVyZWQYBiADKAsyFS5tYWxhY2hpLnYxLkRlbGl2ZXJlZBIoCgVzdGFydBgHIAEoCzIZLm1hbGFjaGkudjEuU3RhcnRQb3NpdGlvbhIMCgRuYW1lGAggASgJEhIKCnNlc3Npb25fbXMYCSABKAUSEwoLbWF4X3JlY29yZHMYCiABKAUSEQoJbWF4X2J5dGVzGAsgASgFEg8KB3dhaXRfbXMYDCABKAUSJgoIZW5jb2RpbmcYDSABKA4yFC5tYWxhY2hpLnYxLkVuY29kaW5nEhMKC2ZhaWxfb25fZ2FwGA4gASgIEhQKDHdhbnRfYXRfdGFpbBgPIAEoCBILCgNlbmQYECABKAkSDwoHZmV0Y2hlZBgRIAEoCRIVCg1iYXRjaF92ZXJzaW9uGBIgASgNEg4KBmRlY29kZRgTIAEoCBIUCgxzaGFyZV9yYW5nZXMYFCABKAgSJQoHY3Jvd2RlZBgVIAMoCzIULm1hbGFjaGkudjEuS2V5U2xpY2UisQEKDFBvbGxSZXNwb25zZRIOCgZtZW1iZXIYASABKAkSJwoEcGFnZRgCIAEoCzIZLm1hbGFjaGkudjEuRmV0Y2hSZXNwb25zZRIqCgphc3NpZ25tZW50GAMgASgLMhYubWFsYWNoaS52MS5Bc3NpZ25tZW50EhAKCGFsaXZlX21zGAQgASgFEhMKC2VuZF9hcHBsaWVkGAUgASgIEhUKDXNwbGl0X3BlbmRpbmcYBiABKAgivgEKCkFzc2lnbm1lbnQSEgoKZ2VuZXJhdGlvbhgBIAEoBBIPCgd2ZXJzaW9uGAIgASgEEikKBnJhbmdlcxgDIAMoCzIZLm1hbGFjaGkudjEuQXNzaWduZWRSYW5nZRIPCgdtZW1iZXJzGAQgASgFEg4KBmNvbWluZxgFIAEoBRIVCg1jb21taXRfd2FudGVkGAYgASgIEhMKC2ludGVycnVwdGVkGAcgASgIEhMKC2Nhbl9yZWxlYXNlGAggASgIIp0BCg1Bc3NpZ25lZFJhbmdlEg0KBXJhbmdlGAEgASgJEiMKBXNsaWNlGAIgASgLMhQubWFsYWNoaS52MS5LZXlTbGljZRIPCgdsZWF2aW5nGAMgASgIEhMKC2ludGVycnVwdGVkGAQgASgIEjIKDmludGVycnVwdF90aW1lGAUgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcCJ3CgtKb2luUmVxdWVzdBINCgV0b3BpYxgBIAEoCRINCgVncm91cBgCIAEoCRIoCgVzdGFydBgDIAEoCzIZLm1hbGFjaGkudjEuU3RhcnRQb3NpdGlvbhIMCgRuYW1lGAQgASgJEhIKCnNlc3Npb25fbXMYBSABKAUibAoMSm9pblJlc3BvbnNlEg4KBm1lbWJlchgBIAEoCRIOCgZjdXJzb3IYAiABKAkSKgoKYXNzaWdubWVudBgDIAEoCzIWLm1hbGFjaGkudjEuQXNzaWdubWVudBIQCghhbGl2ZV9tcxgEIAEoBSJAChBIZWFydGJlYXRSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg0KBWdyb3VwGAIgASgJEg4KBm1lbWJlchgDIAEoCSJRChFIZWFydGJlYXRSZXNwb25zZRIqCgphc3NpZ25tZW50GAEgASgLMhYubWFsYWNoaS52MS5Bc3NpZ25tZW50EhAKCGFsaXZlX21zGAIgASgFIvABCg1Db21taXRSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg0KBWdyb3VwGAIgASgJEg4KBm1lbWJlchgDIAEoCRIOCgZjdXJzb3IYBCABKAkSKAoJZGVsaXZlcmVkGAUgAygLMhUubWFsYWNoaS52MS5EZWxpdmVyZWQSDwoHZmV0Y2hlZBgGIAEoCRImCgdhdHRlbXB0GAcgASgLMhUubWFsYWNoaS52MS5EZWxpdmVyZWQSKgoIcmVsZWFzZXMYCCADKAsyGC5tYWxhY2hpLnYxLlJhbmdlUmVsZWFzZRISCgpnZW5lcmF0aW9uGAkgASgEIn4KDFJhbmdlUmVsZWFzZRIjCgVzbGljZRgBIAEoCzIULm1hbGFjaGkudjEuS2V5U2xpY2USDgoGY3Vyc29yGAIgASgJEigKCWRlbGl2ZXJlZBgDIAMoCzIVLm1hbGFjaGkudjEuRGVsaXZlcmVkEg8KB2ZldGNoZWQYBCABKAkiXwoOQ29tbWl0UmVzcG9uc2USKgoKYXNzaWdubWVudBgBIAEoCzIWLm1hbGFjaGkudjEuQXNzaWdubWVudBIQCghhbGl2ZV9tcxgCIAEoBRIPCgdjcmFzaGVzGAMgASgNIpoBCgxMZWF2ZVJlcXVlc3QSDQoFdG9waWMYASABKAkSDQoFZ3JvdXAYAiABKAkSDgoGbWVtYmVyGAMgASgJEg4KBmN1cnNvchgEIAEoCRIoCglkZWxpdmVyZWQYBSADKAsyFS5tYWxhY2hpLnYxLkRlbGl2ZXJlZBIPCgdmZXRjaGVkGAYgASgJEhEKCXRpbWVkX291dBgHIAEoCCIPCg1MZWF2ZVJlc3BvbnNlIkQKFEdldEFzc2lnbm1lbnRSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg0KBWdyb3VwGAIgASgJEg4KBm1lbWJlchgDIAEoCSJDChVHZXRBc3NpZ25tZW50UmVzcG9uc2USKgoKYXNzaWdubWVudBgBIAEoCzIWLm1hbGFjaGkudjEuQXNzaWdubWVudCIwChBSZWNvbmNpbGVSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg0KBWdyb3VwGAIgASgJIicKEVJlY29uY2lsZVJlc3BvbnNlEhIKCmdlbmVyYXRpb24YASABKAQiawoRTGlzdEdyb3Vwc1JlcXVlc3QSDQoFdG9waWMYASABKAkSDgoGcHJlZml4GAIgASgJEiUKBHBhZ2UYAyABKAsyFy5tYWxhY2hpLnYxLlBhZ2VSZXF1ZXN0EhAKCHdpdGhfbGFnGAQgASgIIlcKEkxpc3RHcm91cHNSZXNwb25zZRIoCgZncm91cHMYASADKAsyGC5tYWxhY2hpLnYxLkdyb3VwU3VtbWFyeRIXCg9uZXh0X3BhZ2VfdG9rZW4YAiABKAkitgEKDEdyb3VwU3VtbWFyeRIMCgRuYW1lGAEgASgJEg8KB21lbWJlcnMYAiABKAUSLwoLY29tbWl0X3RpbWUYAyABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEg0KBXRvcGljGAQgASgJEhAKA2xhZxgFIAEoBEgAiAEBEhMKBmxhZ19tcxgGIAEoA0gBiAEBEg0KBWthZmthGAcgASgIQgYKBF9sYWdCCQoHX2xhZ19tcyI0ChREZXNjcmliZUdyb3VwUmVxdWVzdBINCgV0b3BpYxgBIAEoCRINCgVncm91cBgCIAEoCSLqAgoVRGVzY3JpYmVHcm91cFJlc3BvbnNlEg0KBXRvcGljGAEgASgJEg0KBWdyb3VwGAIgASgJEhIKCmdlbmVyYXRpb24YAyABKAQSDwoHdmVyc2lvbhgEIAEoBBIvCgtjb21taXRfdGltZRgFIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASLAoHbWVtYmVycxgGIAMoCzIbLm1hbGFjaGkudjEuR3JvdXBNZW1iZXJJbmZvEjAKCXBvc2l0aW9ucxgHIAMoCzIdLm1hbGFjaGkudjEuR3JvdXBQb3NpdGlvbkluZm8SEAoDbGFnGAggASgESACIAQESEwoGbGFnX21zGAkgASgDSAGIAQESDgoGY3Vyc29yGAogASgJEg8KB2V4cGlyZWQYCyABKAQSDQoFa2Fma2EYDCABKAgSEwoLaWRsZV9hZHZpY2UYDSABKAlCBgoEX2xhZ0IJCgdfbGFnX21zInUKD0dyb3VwTWVtYmVySW5mbxIOCgZtZW1iZXIYASABKAkSDAoEbmFtZRgCIAEoCRISCgpzZXNzaW9uX21zGAMgASgFEg4KBnJhbmdlcxgEIAEoBRISCgpzdGFsbGVkX21zGAUgASgDEgwKBGhvc3QYBiABKAkihQIKEUdyb3VwUG9zaXRpb25JbmZvEg0KBXJhbmdlGAEgASgJEiMKBXNsaWNlGAIgASgLMhQubWFsYWNoaS52MS5LZXlTbGljZRIOCgZvZmZzZXQYAyABKAQSDgoGbWVtYmVyGAQgASgJEhMKC25leHRfbWVtYmVyGAUgASgJEhAKA2xhZxgGIAEoBEgAiAEBEg8KB2V4cGlyZWQYByABKAQSHAoPa2Fma2FfcGFydGl0aW9uGAggASgFSAGIAQESGQoMa2Fma2Ffb2Zmc2V0GAkgASgDSAKIAQFCBgoEX2xhZ0ISChBfa2Fma2FfcGFydGl0aW9uQg8KDV9rYWZrYV9vZmZzZXQipQEKEVJlc2V0R3JvdXBSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg0KBWdyb3VwGAIgASgJEioKBXN0YXJ0GAMgASgLMhkubWFsYWNoaS52MS5TdGFydFBvc2l0aW9uSAASEAoGY3Vyc29yGAQgASgJSAASDgoEc2tpcBgHIAEoCUgAEg0KBWZvcmNlGAUgASgIEg8KB2RyeV9ydW4YBiABKAhCBAoCdG8ikQEKElJlc2V0R3JvdXBSZXNwb25zZRIOCgZjdXJzb3IYASABKAkSEAoDbGFnGAIgASgESACIAQESDwoHZXhwaXJlZBgDIAEoBBIUCgx1bmRvX2NvbW1hbmQYDiABKAkSKgoHc2tpcHBlZBgPIAEoCzIZLm1hbGFjaGkudjEuRmV0Y2hlZFJlY29yZEIGCgRfbGFnIkEKEkRlbGV0ZUdyb3VwUmVxdWVzdBINCgV0b3BpYxgBIAEoCRINCgVncm91cBgCIAEoCRINCgVmb3JjZRgDIAEoCCIrChNEZWxldGVHcm91cFJlc3BvbnNlEhQKDHVuZG9fY29tbWFuZBgLIAEoCTK8BgoMR3JvdXBTZXJ2aWNlEjkKBFBvbGwSFy5tYWxhY2hpLnYxLlBvbGxSZXF1ZXN0GhgubWFsYWNoaS52MS5Qb2xsUmVzcG9uc2USOQoESm9pbhIXLm1hbGFjaGkudjEuSm9pblJlcXVlc3QaGC5tYWxhY2hpLnYxLkpvaW5SZXNwb25zZRJICglIZWFydGJlYXQSHC5tYWxhY2hpLnYxLkhlYXJ0YmVhdFJlcXVlc3QaHS5tYWxhY2hpLnYxLkhlYXJ0YmVhdFJlc3BvbnNlEj8KBkNvbW1pdBIZLm1hbGFjaGkudjEuQ29tbWl0UmVxdWVzdBoaLm1hbGFjaGkudjEuQ29tbWl0UmVzcG9uc2USPAoFTGVhdmUSGC5tYWxhY2hpLnYxLkxlYXZlUmVxdWVzdBoZLm1hbGFjaGkudjEuTGVhdmVSZXNwb25zZRJZCg1HZXRBc3NpZ25tZW50EiAubWFsYWNoaS52MS5HZXRBc3NpZ25tZW50UmVxdWVzdBohLm1hbGFjaGkudjEuR2V0QXNzaWdubWVudFJlc3BvbnNlIgOQAgESSAoJUmVjb25jaWxlEhwubWFsYWNoaS52MS5SZWNvbmNpbGVSZXF1ZXN0Gh0ubWFsYWNoaS52MS5SZWNvbmNpbGVSZXNwb25zZRJQCgpMaXN0R3JvdXBzEh0ubWFsYWNoaS52MS5MaXN0R3JvdXBzUmVxdWVzdBoeLm1hbGFjaGkudjEuTGlzdEdyb3Vwc1Jlc3BvbnNlIgOQAgESWQoNRGVzY3JpYmVHcm91cBIgLm1hbGFjaGkudjEuRGVzY3JpYmVHcm91cFJlcXVlc3QaIS5tYWxhY2hpLnYxLkRlc2NyaWJlR3JvdXBSZXNwb25zZSIDkAIBEksKClJlc2V0R3JvdXASHS5tYWxhY2hpLnYxLlJlc2V0R3JvdXBSZXF1ZXN0Gh4ubWFsYWNoaS52MS5SZXNldEdyb3VwUmVzcG9uc2USTgoLRGVsZXRlR3JvdXASHi5tYWxhY2hpLnYxLkRlbGV0ZUdyb3VwUmVxdWVzdBofLm1hbGFjaGkudjEuRGVsZXRlR3JvdXBSZXNwb25zZUI7WjlnaXRodWIuY29tL21hbGFjaGlsb2cvbWFsYWNoaS9nZW4vZ28vbWFsYWNoaS92MTttYWxhY2hpdjFiBnByb3RvMw", [file_google_protobuf_timestamp, file_malachi_v1_common, file_malachi_v1_fetch, file_malachi_v1_produce]);
 
 /**
  * @generated from message malachi.v1.PollRequest
@@ -167,6 +167,15 @@ export type PollRequest = Message<"malachi.v1.PollRequest"> & {
    * @generated from field: bool share_ranges = 20;
    */
   shareRanges: boolean;
+
+  /**
+   * Slices of which the member already holds more records than it can work on. Their ranges are
+   * read only if the others have no records. Brokers before 0.7.0 ignore this field in binary
+   * requests.
+   *
+   * @generated from field: repeated malachi.v1.KeySlice crowded = 21;
+   */
+  crowded: KeySlice[];
 };
 
 /**
@@ -279,12 +288,19 @@ export type Assignment = Message<"malachi.v1.Assignment"> & {
   commitWanted: boolean;
 
   /**
-   * The previous owner of one of the ranges ended without leaving the group, perhaps because a
-   * record made it crash. See `CommitRequest.attempt`. Always false below feature level 8.
+   * One of the ranges is `interrupted`. Brokers before 0.7.0 do not say which.
    *
    * @generated from field: bool interrupted = 7;
    */
   interrupted: boolean;
+
+  /**
+   * Some ranges are `leaving`, and the member can release each with `CommitRequest.releases`. It is
+   * false if one of them has been merged with another range.
+   *
+   * @generated from field: bool can_release = 8;
+   */
+  canRelease: boolean;
 };
 
 /**
@@ -319,6 +335,23 @@ export type AssignedRange = Message<"malachi.v1.AssignedRange"> & {
    * @generated from field: bool leaving = 3;
    */
   leaving: boolean;
+
+  /**
+   * Owners of the range have repeatedly ended without leaving the group or committing, perhaps
+   * because a record made them crash. See `CommitRequest.attempt`. Below feature level 22, one such
+   * owner is enough. Always false below feature level 8.
+   *
+   * @generated from field: bool interrupted = 4;
+   */
+  interrupted: boolean;
+
+  /**
+   * With `interrupted`, from feature level 22: a record that was appended after this time has not
+   * caused the crashes.
+   *
+   * @generated from field: google.protobuf.Timestamp interrupt_time = 5;
+   */
+  interruptTime?: Timestamp | undefined;
 };
 
 /**
@@ -532,6 +565,22 @@ export type CommitRequest = Message<"malachi.v1.CommitRequest"> & {
    * @generated from field: malachi.v1.Delivered attempt = 7;
    */
   attempt?: Delivered | undefined;
+
+  /**
+   * Up to 16 ranges to release while the member continues with its others. It cannot be combined
+   * with `attempt`. The assignment in the response shows whether they were released.
+   *
+   * @generated from field: repeated malachi.v1.RangeRelease releases = 8;
+   */
+  releases: RangeRelease[];
+
+  /**
+   * With `releases`: the generation of the assignment that had `can_release`. In any other
+   * generation, nothing is released.
+   *
+   * @generated from field: uint64 generation = 9;
+   */
+  generation: bigint;
 };
 
 /**
@@ -540,6 +589,49 @@ export type CommitRequest = Message<"malachi.v1.CommitRequest"> & {
  */
 export const CommitRequestSchema: GenMessage<CommitRequest> = /*@__PURE__*/
   messageDesc(file_malachi_v1_group, 8);
+
+/**
+ * Commits one leaving range, and passes it to its next owner. Once the member has sent this, it
+ * must not process any later record of that range that it has fetched.
+ *
+ * @generated from message malachi.v1.RangeRelease
+ */
+export type RangeRelease = Message<"malachi.v1.RangeRelease"> & {
+  /**
+   * The slice of the AssignedRange.
+   *
+   * @generated from field: malachi.v1.KeySlice slice = 1;
+   */
+  slice?: KeySlice | undefined;
+
+  /**
+   * As in CommitRequest, but only the position within the slice is committed.
+   *
+   * @generated from field: string cursor = 2;
+   */
+  cursor: string;
+
+  /**
+   * The processed records of the page after `cursor`.
+   *
+   * @generated from field: repeated malachi.v1.Delivered delivered = 3;
+   */
+  delivered: Delivered[];
+
+  /**
+   * The cursor of the page that `delivered` refers to, as in CommitRequest.
+   *
+   * @generated from field: string fetched = 4;
+   */
+  fetched: string;
+};
+
+/**
+ * Describes the message malachi.v1.RangeRelease.
+ * Use `create(RangeReleaseSchema)` to create a new message.
+ */
+export const RangeReleaseSchema: GenMessage<RangeRelease> = /*@__PURE__*/
+  messageDesc(file_malachi_v1_group, 9);
 
 /**
  * @generated from message malachi.v1.CommitResponse
@@ -572,7 +664,7 @@ export type CommitResponse = Message<"malachi.v1.CommitResponse"> & {
  * Use `create(CommitResponseSchema)` to create a new message.
  */
 export const CommitResponseSchema: GenMessage<CommitResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_group, 9);
+  messageDesc(file_malachi_v1_group, 10);
 
 /**
  * @generated from message malachi.v1.LeaveRequest
@@ -634,7 +726,7 @@ export type LeaveRequest = Message<"malachi.v1.LeaveRequest"> & {
  * Use `create(LeaveRequestSchema)` to create a new message.
  */
 export const LeaveRequestSchema: GenMessage<LeaveRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_group, 10);
+  messageDesc(file_malachi_v1_group, 11);
 
 /**
  * @generated from message malachi.v1.LeaveResponse
@@ -647,7 +739,7 @@ export type LeaveResponse = Message<"malachi.v1.LeaveResponse"> & {
  * Use `create(LeaveResponseSchema)` to create a new message.
  */
 export const LeaveResponseSchema: GenMessage<LeaveResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_group, 11);
+  messageDesc(file_malachi_v1_group, 12);
 
 /**
  * @generated from message malachi.v1.GetAssignmentRequest
@@ -680,7 +772,7 @@ export type GetAssignmentRequest = Message<"malachi.v1.GetAssignmentRequest"> & 
  * Use `create(GetAssignmentRequestSchema)` to create a new message.
  */
 export const GetAssignmentRequestSchema: GenMessage<GetAssignmentRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_group, 12);
+  messageDesc(file_malachi_v1_group, 13);
 
 /**
  * @generated from message malachi.v1.GetAssignmentResponse
@@ -699,7 +791,7 @@ export type GetAssignmentResponse = Message<"malachi.v1.GetAssignmentResponse"> 
  * Use `create(GetAssignmentResponseSchema)` to create a new message.
  */
 export const GetAssignmentResponseSchema: GenMessage<GetAssignmentResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_group, 13);
+  messageDesc(file_malachi_v1_group, 14);
 
 /**
  * @generated from message malachi.v1.ReconcileRequest
@@ -725,7 +817,7 @@ export type ReconcileRequest = Message<"malachi.v1.ReconcileRequest"> & {
  * Use `create(ReconcileRequestSchema)` to create a new message.
  */
 export const ReconcileRequestSchema: GenMessage<ReconcileRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_group, 14);
+  messageDesc(file_malachi_v1_group, 15);
 
 /**
  * @generated from message malachi.v1.ReconcileResponse
@@ -744,7 +836,7 @@ export type ReconcileResponse = Message<"malachi.v1.ReconcileResponse"> & {
  * Use `create(ReconcileResponseSchema)` to create a new message.
  */
 export const ReconcileResponseSchema: GenMessage<ReconcileResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_group, 15);
+  messageDesc(file_malachi_v1_group, 16);
 
 /**
  * @generated from message malachi.v1.ListGroupsRequest
@@ -784,7 +876,7 @@ export type ListGroupsRequest = Message<"malachi.v1.ListGroupsRequest"> & {
  * Use `create(ListGroupsRequestSchema)` to create a new message.
  */
 export const ListGroupsRequestSchema: GenMessage<ListGroupsRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_group, 16);
+  messageDesc(file_malachi_v1_group, 17);
 
 /**
  * @generated from message malachi.v1.ListGroupsResponse
@@ -808,7 +900,7 @@ export type ListGroupsResponse = Message<"malachi.v1.ListGroupsResponse"> & {
  * Use `create(ListGroupsResponseSchema)` to create a new message.
  */
 export const ListGroupsResponseSchema: GenMessage<ListGroupsResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_group, 17);
+  messageDesc(file_malachi_v1_group, 18);
 
 /**
  * @generated from message malachi.v1.GroupSummary
@@ -867,7 +959,7 @@ export type GroupSummary = Message<"malachi.v1.GroupSummary"> & {
  * Use `create(GroupSummarySchema)` to create a new message.
  */
 export const GroupSummarySchema: GenMessage<GroupSummary> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_group, 18);
+  messageDesc(file_malachi_v1_group, 19);
 
 /**
  * @generated from message malachi.v1.DescribeGroupRequest
@@ -893,7 +985,7 @@ export type DescribeGroupRequest = Message<"malachi.v1.DescribeGroupRequest"> & 
  * Use `create(DescribeGroupRequestSchema)` to create a new message.
  */
 export const DescribeGroupRequestSchema: GenMessage<DescribeGroupRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_group, 19);
+  messageDesc(file_malachi_v1_group, 20);
 
 /**
  * @generated from message malachi.v1.DescribeGroupResponse
@@ -997,7 +1089,7 @@ export type DescribeGroupResponse = Message<"malachi.v1.DescribeGroupResponse"> 
  * Use `create(DescribeGroupResponseSchema)` to create a new message.
  */
 export const DescribeGroupResponseSchema: GenMessage<DescribeGroupResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_group, 20);
+  messageDesc(file_malachi_v1_group, 21);
 
 /**
  * @generated from message malachi.v1.GroupMemberInfo
@@ -1052,7 +1144,7 @@ export type GroupMemberInfo = Message<"malachi.v1.GroupMemberInfo"> & {
  * Use `create(GroupMemberInfoSchema)` to create a new message.
  */
 export const GroupMemberInfoSchema: GenMessage<GroupMemberInfo> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_group, 21);
+  messageDesc(file_malachi_v1_group, 22);
 
 /**
  * @generated from message malachi.v1.GroupPositionInfo
@@ -1127,7 +1219,7 @@ export type GroupPositionInfo = Message<"malachi.v1.GroupPositionInfo"> & {
  * Use `create(GroupPositionInfoSchema)` to create a new message.
  */
 export const GroupPositionInfoSchema: GenMessage<GroupPositionInfo> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_group, 22);
+  messageDesc(file_malachi_v1_group, 23);
 
 /**
  * @generated from message malachi.v1.ResetGroupRequest
@@ -1202,7 +1294,7 @@ export type ResetGroupRequest = Message<"malachi.v1.ResetGroupRequest"> & {
  * Use `create(ResetGroupRequestSchema)` to create a new message.
  */
 export const ResetGroupRequestSchema: GenMessage<ResetGroupRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_group, 23);
+  messageDesc(file_malachi_v1_group, 24);
 
 /**
  * @generated from message malachi.v1.ResetGroupResponse
@@ -1249,7 +1341,7 @@ export type ResetGroupResponse = Message<"malachi.v1.ResetGroupResponse"> & {
  * Use `create(ResetGroupResponseSchema)` to create a new message.
  */
 export const ResetGroupResponseSchema: GenMessage<ResetGroupResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_group, 24);
+  messageDesc(file_malachi_v1_group, 25);
 
 /**
  * @generated from message malachi.v1.DeleteGroupRequest
@@ -1282,7 +1374,7 @@ export type DeleteGroupRequest = Message<"malachi.v1.DeleteGroupRequest"> & {
  * Use `create(DeleteGroupRequestSchema)` to create a new message.
  */
 export const DeleteGroupRequestSchema: GenMessage<DeleteGroupRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_group, 25);
+  messageDesc(file_malachi_v1_group, 26);
 
 /**
  * @generated from message malachi.v1.DeleteGroupResponse
@@ -1301,7 +1393,7 @@ export type DeleteGroupResponse = Message<"malachi.v1.DeleteGroupResponse"> & {
  * Use `create(DeleteGroupResponseSchema)` to create a new message.
  */
 export const DeleteGroupResponseSchema: GenMessage<DeleteGroupResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_group, 26);
+  messageDesc(file_malachi_v1_group, 27);
 
 /**
  * GroupService implements consumer groups. Each range has one owner at a time. Delivery is at least

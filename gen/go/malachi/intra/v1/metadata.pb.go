@@ -2158,7 +2158,11 @@ type GroupPosition struct {
 	// From level 8: the owner has announced that it processes the record at this position.
 	Attempting bool `protobuf:"varint,6,opt,name=attempting,proto3" json:"attempting,omitempty"`
 	// From level 8: the number of owners that ended without leaving after such an announcement.
-	Crashes       uint32 `protobuf:"varint,7,opt,name=crashes,proto3" json:"crashes,omitempty"`
+	Crashes uint32 `protobuf:"varint,7,opt,name=crashes,proto3" json:"crashes,omitempty"`
+	// From level 22: the crash that set `interrupted` did not repeat an earlier one.
+	FirstCrash bool `protobuf:"varint,8,opt,name=first_crash,json=firstCrash,proto3" json:"first_crash,omitempty"`
+	// From level 22: when a crash was last repeated, in Unix nanoseconds, or 0.
+	RepeatedAt    int64 `protobuf:"varint,9,opt,name=repeated_at,json=repeatedAt,proto3" json:"repeated_at,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2238,6 +2242,20 @@ func (x *GroupPosition) GetAttempting() bool {
 func (x *GroupPosition) GetCrashes() uint32 {
 	if x != nil {
 		return x.Crashes
+	}
+	return 0
+}
+
+func (x *GroupPosition) GetFirstCrash() bool {
+	if x != nil {
+		return x.FirstCrash
+	}
+	return false
+}
+
+func (x *GroupPosition) GetRepeatedAt() int64 {
+	if x != nil {
+		return x.RepeatedAt
 	}
 	return 0
 }
@@ -7752,7 +7770,7 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
 	"\x05beats\x18\x03 \x01(\x04R\x05beats\x12\x1d\n" +
 	"\n" +
-	"session_ms\x18\x04 \x01(\rR\tsessionMs\"\xe0\x01\n" +
+	"session_ms\x18\x04 \x01(\rR\tsessionMs\"\xa2\x02\n" +
 	"\rGroupPosition\x123\n" +
 	"\x02at\x18\x01 \x01(\v2#.malachi.internal.v1.CursorPositionR\x02at\x12\x14\n" +
 	"\x05owner\x18\x02 \x01(\rR\x05owner\x12\x12\n" +
@@ -7762,7 +7780,11 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\n" +
 	"attempting\x18\x06 \x01(\bR\n" +
 	"attempting\x12\x18\n" +
-	"\acrashes\x18\a \x01(\rR\acrashes\"\f\n" +
+	"\acrashes\x18\a \x01(\rR\acrashes\x12\x1f\n" +
+	"\vfirst_crash\x18\b \x01(\bR\n" +
+	"firstCrash\x12\x1f\n" +
+	"\vrepeated_at\x18\t \x01(\x03R\n" +
+	"repeatedAt\"\f\n" +
 	"\n" +
 	"AdoptLevel\"\x95\x01\n" +
 	"\tInitVnode\x12\x14\n" +
