@@ -117,17 +117,6 @@ test("a topic's labels and policy are changed, after a preview", async ({ ui, pa
   await cluster.admin.deletePolicy({ name: "tiny", force: true });
 });
 
-test("turning compaction on turns off only an inherited retention", async ({ ui, page, cluster }) => {
-  const name = "ledger";
-  await cluster.admin.createPolicy({ name, settings: { retentionMaxBytes: { bound: { case: "max", value: 0n } } } });
-  await ui.open(`/policies/${name}`);
-  await page.getByRole("combobox", { name: "compaction", exact: true }).selectOption("on");
-  await expect(page.getByRole("textbox", { name: "retention_max_age", exact: true })).toHaveValue("off");
-  await expect(page.getByRole("textbox", { name: "retention_max_bytes", exact: true })).toHaveValue("0B");
-  await ui.button("Discard").click();
-  await cluster.admin.deletePolicy({ name });
-});
-
 test("compaction needs confirmation, and is shown with erasures", async ({ ui, page, cluster }) => {
   const topic = "prices";
   await cluster.addTopic(topic);

@@ -68,7 +68,8 @@ test("a partitioned topic shows its leaders, gains partitions, and has its setti
   await ui.inspect("topic-partitions");
   await ui.button("Add partitions").click();
   await ui.dialog.getByLabel("Partitions", { exact: true }).fill("4");
-  await ui.confirm("users", "Add partitions", "stay in their partition");
+  await expect(ui.dialog).toContainText("stay in their partition");
+  await ui.confirm("users", "Add partitions");
   await expect(ui.rows("partitions")).toHaveCount(4);
 
   await page.getByRole("link", { name: "Settings" }).click();
@@ -78,7 +79,7 @@ test("a partitioned topic shows its leaders, gains partitions, and has its setti
   await expect(row("replication.factor")).toHaveCount(0);
   await ui.button("Change retention.ms").click();
   await ui.dialog.getByLabel("Value").fill("86400000");
-  await ui.confirm("users", "Save");
+  await ui.button("Save").click(); // the topic is only compacted, so this deletes nothing
   await expect(row("retention.ms")).toContainText(/86400000.*topic/);
   expect(await stored()).toEqual({ ...overrides, "retention.ms": "86400000" });
   await ui.inspect("topic-settings");
@@ -90,7 +91,6 @@ test("a partitioned topic shows its leaders, gains partitions, and has its setti
   await ui.button("Add setting").click();
   await ui.dialog.getByLabel("Setting", { exact: true }).fill("no.such.setting");
   await ui.dialog.getByLabel("Value").fill("1");
-  await ui.button("Save").click();
   await expect(ui.dialog.getByRole("alert")).toContainText("no.such.setting");
 });
 

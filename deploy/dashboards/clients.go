@@ -68,7 +68,7 @@ func topics() dashboard {
 					mean("malachi_topic_fetch_time_seconds_total", "malachi_topic_fetch_pages_total")).
 					describe("Excludes the waits of long polls."),
 			},
-			{graph("Protected topics of the cluster with a held deletion", "short",
+			{graph("Topics of the cluster with a held deletion", "short",
 				line("topics", highest(gauge("malachi_retention_held_topics"))))},
 		},
 	}

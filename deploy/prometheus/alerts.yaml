@@ -206,7 +206,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "An unconfirmed change will delete records in {{ $value }} protected topics within a day"
+          summary: "An unconfirmed change that deletes records is held in {{ $value }} topics"
           runbook: docs/alerts.md#malachideletionheld
       - alert: MalachiTransactionStuck
         expr: max by (malachi_cluster) (last_over_time(malachi_transactions_oldest_commit_seconds[90s])) > 60

@@ -48,6 +48,7 @@ var clientImports = map[string][]string{
 		// To validate names, grants and schemas while planning.
 		"services/controlplane/metadata", "internal/core/access", "internal/core/partition", "storage",
 		"internal/schema", "internal/schema/formats", "internal/schema/registry",
+		"tiering/policy/override", // to compare the spellings of an override
 	},
 }
 

@@ -169,11 +169,3 @@ var All = []Setting{
 	{Name: "validate_values", Usage: "refuse values that fit no schema of the subject TOPIC-value: on or off"},
 	{Name: "record_max_bytes", Usage: "refuse records above this size, 1MiB to 7936KiB"},
 }
-
-// KeepNothing reports whether s has a retention of 0, which deletes every segment when it is
-// sealed.
-func KeepNothing(s *v1.PolicySettings) bool {
-	age, bytes := s.GetRetentionMaxAge(), s.GetRetentionMaxBytes()
-	return (age.GetMax() != nil && age.GetMax().AsDuration() == 0) ||
-		(bytes.GetBound() != nil && !bytes.GetOff() && bytes.GetMax() == 0)
-}

@@ -244,7 +244,7 @@ func (t *Telemetry) Observe(g Gauges) error {
 	s.addGauge("malachi.segments.missing", "By", "Size of the missing replicas of under-replicated segments.",
 		func(l *snapshot) int64 { return l.missing })
 	s.addGauge("malachi.retention.held_topics", "{topic}",
-		"Protected topics in the cluster that will keep fewer records when the hold on an unconfirmed change ends.",
+		"Topics in the cluster that will keep fewer records when the hold on an unconfirmed change ends.",
 		func(l *snapshot) int64 { return int64(l.held) })
 	s.addGauge("malachi.ranges.blocked", "{range}",
 		"Ranges that are not accepting writes, in the topics that this broker coordinates.", func(l *snapshot) int64 {

@@ -204,10 +204,10 @@ resource "malachi_topic" "prices" {
 	table := "malachi_storage_policy.table.name"
 	w.apply(fmt.Sprintf(hcl, bucket, true, `"default"`))
 	w.configure(fmt.Sprintf(hcl, bucket, true, table))
-	w.wants(w.plan(changes), `Warning: policy "table" turns compaction on`, "Topics: prices.")
+	w.wants(w.plan(changes), "compaction deletes all but the last record of each key in topic prices")
 	w.apply(fmt.Sprintf(hcl, bucket, false, table))
 	w.configure(fmt.Sprintf(hcl, bucket, true, table))
-	w.wants(w.plan(changes), `the change of policy "table" turns compaction on`, "Topics: prices.")
+	w.wants(w.plan(changes), "in the topics of policy table", "Topic prices keeps the last record of each key")
 }
 
 func TestPlanWarnsOfDataLossAndHonorsProtection(t *testing.T) {

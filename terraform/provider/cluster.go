@@ -47,8 +47,8 @@ type cluster struct {
 	// changes holds the planned changes of policies and bindings, because they can delete records
 	// together.
 	changes map[changeKey]*v1.PreviewPolicyRequest
-	// overrideChanges holds the planned changes of overrides by topic, for the same reason.
-	overrideChanges map[string]overrideChange
+	// topicChanges holds the planned changes of overrides by topic, for the same reason.
+	topicChanges map[string]topicChange
 	// level caches the cluster's feature level, which never decreases.
 	level storage.Level
 	// managed holds the resources in the state. Creating one of them is a replacement.

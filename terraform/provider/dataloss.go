@@ -3,6 +3,7 @@ package provider
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -16,6 +17,9 @@ import (
 
 // maxNamedTopics limits the topics in a warning.
 const maxNamedTopics = 10
+
+var errNoPreview = errors.New("a broker before 0.7.0 cannot list the risks of this change: " +
+	"upgrade the cluster, or use the provider of its version")
 
 // changeKey identifies a planned change of a policy, or of a topic's binding.
 type changeKey struct{ policy, topic string }
@@ -41,7 +45,7 @@ func (c *cluster) clearPlannedChange(key changeKey) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	delete(c.changes, key)
-	delete(c.overrideChanges, key.topic)
+	delete(c.topicChanges, key.topic)
 }
 
 // recordPlannedChange returns the changes that were planned before r and can combine with it.
@@ -81,20 +85,24 @@ func (c *cluster) planDataLoss(
 	if err != nil {
 		return err
 	}
-	warnOfDataLoss(diags, what, alone)
+	if !alone.GetRisksAssessed() {
+		return errNoPreview
+	}
+	warnOfRisks(diags, what, alone.GetRisks(), alone.GetReductions())
+	warnOfDeletions(diags, what, alone)
 	if len(earlier) == 0 {
 		return nil
 	}
 	call = proto.CloneOf(call)
 	call.Assume, call.OnlyReductions = earlier, true
 	together, err := c.preview(ctx, call)
-	if err != nil || together.GetReductions() == nil {
+	if err != nil {
 		diags.AddWarning(what+" was not checked for data loss together with the plan's other policy changes",
 			"Apply the change of policy \"default\" separately, and plan again.")
 		return nil //nolint:nilerr // Terraform may apply the changes in an order that is valid
 	}
 	if !slices.Equal(describeReductions(together.GetReductions()), describeReductions(alone.GetReductions())) {
-		warnOfReductions(diags, "with the plan's other changes, "+what, together.GetReductions())
+		warnOfRisks(diags, "with the plan's other changes, "+what, together.GetRisks(), together.GetReductions())
 	}
 	for _, w := range together.GetWarnings() {
 		diags.AddWarning(w, "") // duplicates are dropped
@@ -102,19 +110,15 @@ func (c *cluster) planDataLoss(
 	return nil
 }
 
-// warnOfDataLoss adds a warning if a change would make topics keep less, delete records that are
-// stored now, or compact topics.
-func warnOfDataLoss(diags *diag.Diagnostics, what string, preview *v1.PreviewPolicyResponse) {
+// warnOfDeletions adds a warning if a change would delete records that are stored now.
+func warnOfDeletions(diags *diag.Diagnostics, what string, preview *v1.PreviewPolicyResponse) {
 	var bytes uint64
-	var losing, compacted []string
+	var losing []string
 	held, when := map[string]bool{}, ""
 	for _, r := range preview.GetReductions().GetTopics() {
-		held[r.GetTopic()] = r.GetHoldEndTime() != nil
+		held[r.GetTopic()] = r.GetHoldEndTime() != nil || r.GetHeldUntilConfirmed()
 	}
 	for _, t := range preview.GetTopics() {
-		if t.GetCompaction() != nil {
-			compacted = append(compacted, t.GetTopic())
-		}
 		if d := t.GetDeleted(); d.GetSegments() > 0 {
 			bytes += d.GetBytes()
 			losing = append(losing, fmt.Sprintf("%s (%s)", t.GetTopic(), values.RoughSize(d.GetBytes())))
@@ -123,34 +127,44 @@ func warnOfDataLoss(diags *diag.Diagnostics, what string, preview *v1.PreviewPol
 			}
 		}
 	}
-	warnOfReductions(diags, what, preview.GetReductions())
 	if len(losing) > 0 {
 		diags.AddWarning(fmt.Sprintf("%s %sdeletes %s of records; this cannot be undone",
 			what, when, values.RoughSize(bytes)), summarizeTopics(losing))
-	}
-	if len(compacted) > 0 {
-		diags.AddWarning(what+" turns compaction on, which deletes all but the last record of each key; "+
-			"this cannot be undone", summarizeTopics(compacted))
 	}
 	for _, w := range preview.GetWarnings() {
 		diags.AddWarning(w, "")
 	}
 }
 
-// warnOfReductions names the topics that keep less after a change.
-func warnOfReductions(diags *diag.Diagnostics, what string, r *v1.Reductions) {
-	if r.GetCount() == 0 {
-		return
+// warnOfRisks shows the risks of a change, and names the topics that keep less.
+func warnOfRisks(diags *diag.Diagnostics, what string, risks []*v1.Risk, r *v1.Reductions) {
+	for _, risk := range risks {
+		switch kind := risk.GetKind(); {
+		case kind == v1.Risk_KEEPS_LESS && r.GetCount() > 0:
+			diags.AddWarning(what+": "+risk.GetText(), explainReductions(r))
+		case kind == v1.Risk_DEPENDS_ON_ORDER:
+			diags.AddWarning(risk.GetText(),
+				"That cannot happen if the topic references the changed policies, or names them in depends_on.")
+		default:
+			diags.AddWarning(risk.GetText(), "")
+		}
 	}
+}
+
+func explainReductions(r *v1.Reductions) string {
 	detail := strings.Join(describeReductions(r), "\n")
-	if r.GetHeldCount() > 0 {
+	if slices.ContainsFunc(r.GetTopics(), (*v1.Reduction).GetHeldUntilConfirmed) {
+		detail += "\nCompacted topics keep their inherited retention until you confirm the change with the CLI and " +
+			"--yes, or set the retention where their compaction is set."
+	}
+	if slices.ContainsFunc(r.GetTopics(), func(t *v1.Reduction) bool { return t.GetHoldEndTime() != nil }) {
 		detail += "\nProtected topics keep their records for a day after the apply. Reverting the change within " +
 			"that day loses none of them."
 	} else if slices.ContainsFunc(r.GetTopics(), (*v1.Reduction).GetDeletionProtection) {
 		detail += "\nBelow feature level 16, the apply fails for a protected topic: run `malachi cluster level 16` " +
 			"first, or make the change with the CLI and --yes."
 	}
-	diags.AddWarning(what+" makes topics keep fewer records", detail)
+	return detail
 }
 
 func describeReductions(r *v1.Reductions) (lines []string) {

@@ -4,9 +4,6 @@ import (
 	"context"
 	"fmt"
 	"maps"
-	"slices"
-	"strconv"
-	"strings"
 
 	"github.com/hashicorp/terraform-plugin-framework/diag"
 	"github.com/hashicorp/terraform-plugin-framework/path"
@@ -14,50 +11,26 @@ import (
 	"github.com/hashicorp/terraform-plugin-framework/tfsdk"
 	"github.com/hashicorp/terraform-plugin-framework/types"
 
-	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/tiering/policy/override"
 )
 
-// The overrides that decide what a topic keeps. The provider passes all others to the broker
-// unchecked, so that it also works with the names that a later broker adds.
-const (
-	cleanupPolicy  = "cleanup.policy"
-	retentionMs    = "retention.ms"
-	retentionBytes = "retention.bytes"
-	compactionLag  = "min.compaction.lag.ms"
-)
-
-// inherit removes an override in a request.
-const inherit = "inherit"
-
-// normalizeOverride returns the spelling that the broker stores, or the value and an error.
-func normalizeOverride(name, value string) (string, error) {
-	switch name {
-	case cleanupPolicy:
-		var words []string
-		for word := range strings.SplitSeq(value, ",") {
-			word = strings.TrimSpace(word)
-			if word != "compact" && word != "delete" {
-				return value, fmt.Errorf("%s %.40q: want delete, compact or both", name, value)
-			}
-			words = append(words, word)
-		}
-		slices.Sort(words)
-		return strings.Join(slices.Compact(words), ","), nil
-	case retentionMs, retentionBytes:
-		n, err := strconv.ParseInt(strings.TrimSpace(value), 10, 64)
-		if err != nil || n < -1 {
-			return value, fmt.Errorf("%s %.40q: want a whole number, or -1 for no limit", name, value)
-		}
-		return strconv.FormatInt(n, 10), nil
-	}
-	return value, nil
-}
-
-// normalizeOverrides returns a known attribute as the broker would store it.
-func normalizeOverrides(m types.Map) map[string]string {
+// knownOverrides returns the values of an attribute that are known, as they are spelled.
+func knownOverrides(m types.Map) map[string]string {
 	out := map[string]string{}
 	for name, value := range m.Elements() {
-		out[name], _ = normalizeOverride(name, attributeText(value)) // validateOverrides reports it
+		if !value.IsUnknown() && !value.IsNull() {
+			out[name] = attributeText(value)
+		}
+	}
+	return out
+}
+
+// normalizeOverrides returns a known attribute as the broker would store it. Unknown names pass, so
+// that the provider also works with those that a later broker adds.
+func normalizeOverrides(m types.Map) map[string]string {
+	out, err := override.Normalize(knownOverrides(m))
+	if err != nil { // validateOverrides or the broker reports it
+		return knownOverrides(m)
 	}
 	return out
 }
@@ -76,13 +49,12 @@ func validateOverrides(ctx context.Context, config tfsdk.Config, diags *diag.Dia
 	at := path.Root("overrides")
 	diags.Append(config.GetAttribute(ctx, at, &m)...)
 	for name, value := range m.Elements() {
-		switch _, err := normalizeOverride(name, attributeText(value)); {
-		case value.IsUnknown():
-		case value.IsNull(), attributeText(value) == inherit:
+		if value.IsNull() || attributeText(value) == override.Inherit {
 			diags.AddAttributeError(at, fmt.Sprintf("overrides: %q has no value: to inherit it, remove it", name), "")
-		case err != nil:
-			diags.AddAttributeError(at, "overrides: "+err.Error(), "")
 		}
+	}
+	if _, err := override.Normalize(knownOverrides(m)); err != nil {
+		diags.AddAttributeError(at, "overrides: "+errorText(err), "")
 	}
 }
 
@@ -92,7 +64,7 @@ func diffOverrides(now, next types.Map) map[string]string {
 	changes := normalizeOverrides(next)
 	for name, before := range normalizeOverrides(now) {
 		if after, isKept := changes[name]; !isKept {
-			changes[name] = inherit
+			changes[name] = override.Inherit
 		} else if after == before {
 			delete(changes, name)
 		}
@@ -104,11 +76,17 @@ func diffOverrides(now, next types.Map) map[string]string {
 // The state has them even if they are not managed, so that the first plan that manages them shows
 // which ones it removes.
 func refreshOverrides(state types.Map, stored map[string]string) types.Map {
-	out, spelled := maps.Clone(stored), state.Elements()
-	for name, normal := range normalizeOverrides(state) {
-		if value, isSet := stored[name]; isSet && value == normal {
-			out[name] = attributeText(spelled[name])
+	out, normal := maps.Clone(stored), normalizeOverrides(state)
+	for spelled, text := range knownOverrides(state) {
+		name := override.StoredName(spelled)
+		if value, isSet := stored[name]; isSet && value == normal[name] {
+			delete(out, name)
+			out[spelled] = text
 		}
+	}
+	// The meaning of compaction = "on" depends on the retention, which can have changed.
+	if !maps.Equal(normalizeOverrides(stringMap(out)), stored) {
+		return stringMap(stored)
 	}
 	return stringMap(out)
 }
@@ -136,34 +114,29 @@ func (sameOverrides) PlanModifyMap(_ context.Context, req planmodifier.MapReques
 	}
 }
 
-// planOverrides checks the overrides of a topic that exists.
-func (t *topic) planOverrides(ctx context.Context, config tfsdk.Config, now, next topicModel, diags *diag.Diagnostics) {
+// planOverrides returns the known changes of an existing topic's overrides.
+func planOverrides(
+	ctx context.Context, config tfsdk.Config, now, next topicModel, diags *diag.Diagnostics,
+) map[string]string {
 	var configured types.Map
 	name, at := now.Name.ValueString(), path.Root("overrides")
 	diags.Append(config.GetAttribute(ctx, at, &configured)...)
-	switch changes := diffOverrides(now.Overrides, next.Overrides); {
+	switch {
 	case configured.IsNull():
 		warnOfOverrides(name, normalizeOverrides(now.Overrides), diags)
 	case !isKnownMap(next.Overrides):
 		diags.AddAttributeWarning(at,
 			fmt.Sprintf("the overrides of topic %s are known after the apply: data loss was not checked", name), "")
-	case len(changes) > 0 && !next.Policy.IsUnknown(): // an unknown policy has its own warning
-		t.cluster.requireLevel(ctx, storage.LevelPartitions, diags)
-		found, err := t.describeWithRetry(ctx, name)
-		if err != nil {
-			diags.AddError(errorText(err), "")
-			return
-		}
-		change := overrideChange{topic: found.GetTopic(), policy: next.Policy.ValueString(), changes: changes}
-		t.cluster.recordOverrideChange(change)
-		t.cluster.checkOverrideChange(ctx, change, diags)
+	case !next.Policy.IsUnknown(): // an unknown policy has its own warning
+		return diffOverrides(now.Overrides, next.Overrides)
 	}
+	return nil
 }
 
 // warnOfOverrides points out the unmanaged overrides that decide what a topic keeps, because a plan
 // without changes would suggest that the policy applies.
 func warnOfOverrides(topic string, overrides map[string]string, diags *diag.Diagnostics) {
-	for _, name := range []string{cleanupPolicy, retentionMs, retentionBytes} {
+	for _, name := range []string{override.NameCleanup, override.NameMillis, override.NameBytes} {
 		if value, isSet := overrides[name]; isSet {
 			diags.AddWarning(fmt.Sprintf("topic %s overrides its policy with %s=%s", topic, name, value),
 				fmt.Sprintf("To keep it, add it to the topic's overrides. "+

@@ -21,21 +21,6 @@ func TestOnlyOverridesThatDeleteRecordsGetAWarning(t *testing.T) {
 	}
 }
 
-func TestOverridesAreNormalizedAsByTheBroker(t *testing.T) {
-	for _, setting := range override.ListSettings() {
-		name := setting.Name
-		for _, value := range []string{
-			"", "1", " +01 ", "-1", "-2", "1d", "true", "TRUE", "delete, compact", "delete,delete", "compact,",
-		} {
-			set, refusal := override.Set{}.With(map[string]string{name: value})
-			got, err := normalizeOverride(name, value)
-			if want := set.Texts()[name]; refusal == nil && (err != nil || got != want) {
-				t.Errorf("%s=%q: %q, %v, want %q", name, value, got, err, want)
-			}
-		}
-	}
-}
-
 func ordersWithOverrides(overrides string, protected bool) string {
 	return fmt.Sprintf(`
 resource "malachi_topic" "orders" {
@@ -64,7 +49,7 @@ func TestOverridesSettleDriftAndImport(t *testing.T) {
 	w, c := start(t)
 	spelled := ordersWithOverrides(`{ "cleanup.policy" = "delete, compact", "retention.ms" = "+060000" }`, false)
 	w.apply(spelled)
-	wantOverrides(t, c, map[string]string{cleanupPolicy: "compact,delete", retentionMs: "60000"})
+	wantOverrides(t, c, map[string]string{override.NameCleanup: "compact,delete", override.NameMillis: "60000"})
 	w.terraform(0, "state", "rm", "malachi_topic.orders")
 	w.wants(w.apply(spelled+"import {\n  to = malachi_topic.orders\n  id = \"orders\"\n}\n"),
 		"1 imported, 0 added, 0 changed")
@@ -72,9 +57,13 @@ func TestOverridesSettleDriftAndImport(t *testing.T) {
 	// A saved plan changes only what it has shown.
 	w.configure(ordersWithOverrides(`{ "retention.ms" = 60000, "key.index" = true }`, false))
 	w.wantNoWarning(w.terraform(0, "plan", "-no-color", "-out=saved"))
-	updateOrders(t, c, &v1.UpdateTopicRequest{Overrides: map[string]string{retentionMs: "-1", "segment.ms": "1"}})
+	updateOrders(
+		t,
+		c,
+		&v1.UpdateTopicRequest{Overrides: map[string]string{override.NameMillis: "-1", "segment.ms": "1"}},
+	)
 	w.terraform(0, "apply", "saved")
-	later := map[string]string{retentionMs: "-1", "segment.ms": "1", "key.index": "true"}
+	later := map[string]string{override.NameMillis: "-1", "segment.ms": "1", "key.index": "true"}
 	wantOverrides(t, c, later)
 	w.wants(w.plan(changes), `- "segment.ms"`, "Topic orders keeps records for 1m, instead of all records.")
 
@@ -86,7 +75,7 @@ func TestOverridesSettleDriftAndImport(t *testing.T) {
 
 func TestStateWithoutOverridesPlansNoChange(t *testing.T) {
 	w, c := start(t, "orders")
-	updateOrders(t, c, &v1.UpdateTopicRequest{Overrides: map[string]string{retentionMs: "60000"}})
+	updateOrders(t, c, &v1.UpdateTopicRequest{Overrides: map[string]string{override.NameMillis: "60000"}})
 	// The attributes of 0.5.0.
 	w.file("terraform.tfstate", fmt.Sprintf(`{"version": 4, "resources": [{
   "mode": "managed", "type": "malachi_topic", "name": "orders", "provider": "provider[\"%s\"]",
@@ -106,13 +95,13 @@ func TestStateWithoutOverridesPlansNoChange(t *testing.T) {
 func TestPlanChecksOverrides(t *testing.T) {
 	w, c := start(t)
 	w.apply(ordersWithOverrides("null", true))
-	w.configure(ordersWithOverrides(`{ "retention.ms" = "7d", "retention.bytes" = "inherit", "flush.ms" = null }`,
+	w.configure(ordersWithOverrides(`{ "retention.ms" = "soon", "retention.bytes" = "inherit", "flush.ms" = null }`,
 		true))
-	w.wants(w.plan(failed), "want a whole number", `"retention.bytes" has no value`, `"flush.ms" has no value`)
+	w.wants(w.plan(failed), "want a duration", `"retention.bytes" has no value`, `"flush.ms" has no value`)
 	w.configure(ordersWithOverrides(`{ "cleanup.policy" = "compact" }`, false))
-	w.wants(w.plan(failed), "first apply deletion_protection = false", "keeps the last record of each key")
+	w.wants(w.plan(failed), "turn the topic's deletion protection off first")
 	w.configure(ordersWithOverrides(`{ "retention.days" = 7 }`, true))
-	w.wants(w.terraform(failed, "apply", "-no-color", "-auto-approve"), "not a supported topic setting")
+	w.wants(w.plan(failed), "not a supported topic setting")
 
 	if err := c.Produce(t.Context(), "orders", client.Record{Key: []byte("a")}); err != nil {
 		t.Fatal(err)
@@ -153,16 +142,35 @@ resource "malachi_topic" "orders" {
 	// Together these changes delete nothing, but the topic's change does if it is applied first.
 	w.apply(fmt.Sprintf(hcl, `"7d"`, "", `{ "retention.ms" = -1 }`, ""))
 	w.configure(fmt.Sprintf(hcl, "null", "", "{}", "malachi_storage_policy.default"))
-	w.wants(w.plan(changes), named, "before the change of its policy")
+	w.wants(w.plan(changes), "would keep records for 7d", "before the change of its policy")
 }
 
 func TestPlanAdvisesAfterChangesByHand(t *testing.T) {
 	w, c := start(t)
 	w.apply(ordersWithOverrides("null\n  kafka_partitions = 3", false))
 	updateOrders(t, c, &v1.UpdateTopicRequest{
-		KafkaPartitions: new(int32(6)), Overrides: map[string]string{retentionMs: "60000"},
+		KafkaPartitions: new(int32(6)), Overrides: map[string]string{override.NameMillis: "60000"},
 	})
-	w.wants(w.plan(failed), "set kafka_partitions = 6")
+	w.wants(w.plan(failed), "has 6 Kafka partitions, which cannot be reduced")
 	w.configure(ordersWithOverrides("null\n  kafka_partitions = 6", false))
 	w.wants(w.plan(nothing), "topic orders overrides its policy with retention.ms=60000")
+}
+
+func TestOverridesTakeTheNamesAndUnitsOfPolicies(t *testing.T) {
+	w, c := start(t)
+	spelled := ordersWithOverrides(`{ retention_max_age = "7d", compaction = true, "retention.bytes" = "1KiB" }`, false)
+	stored := map[string]string{
+		override.NameMillis: "604800000", override.NameCleanup: "compact,delete", override.NameBytes: "1024",
+	}
+	w.apply(spelled)
+	wantOverrides(t, c, stored)
+	w.configure(ordersWithOverrides(
+		`{ "retention.ms" = "168h", "cleanup.policy" = "delete,compact", retention_max_bytes = 1024 }`, false))
+	w.plan(nothing)
+
+	updateOrders(t, c, &v1.UpdateTopicRequest{
+		Overrides: map[string]string{"retention_max_age": "inherit", "retention_max_bytes": "off"},
+	})
+	w.apply(spelled)
+	wantOverrides(t, c, stored)
 }

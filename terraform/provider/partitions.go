@@ -3,7 +3,6 @@ package provider
 import (
 	"cmp"
 	"context"
-	"fmt"
 	"slices"
 
 	"github.com/hashicorp/terraform-plugin-framework/diag"
@@ -41,57 +40,20 @@ func hasKafkaPartitioner(m topicModel) bool {
 	return p != partition.XXHash
 }
 
-// planPartitioner warns of a change that separates keys from their earlier records.
-func (t *topic) planPartitioner(ctx context.Context, next topicModel, diags *diag.Diagnostics) {
-	if next.Partitioner.IsNull() || next.Partitioner.IsUnknown() {
-		return
-	}
-	if hasKafkaPartitioner(next) {
-		t.cluster.requireLevel(ctx, storage.LevelPartitioners, diags)
-	}
-	found, err := t.describeWithRetry(ctx, next.Name.ValueString())
-	if now := found.GetTopic(); err != nil {
-		diags.AddError(errorText(err), "")
-	} else if now.GetKafkaPartitions() > 1 && partitionerOf(now) != next.Partitioner.ValueString() {
-		warnOfMovedKeys(path.Root("partitioner"), now.GetName(), diags)
-	}
-}
-
-func warnOfMovedKeys(at path.Path, name string, diags *diag.Diagnostics) {
-	diags.AddAttributeWarning(at, fmt.Sprintf("keys of topic %s can move to another partition", name),
-		"Their earlier records stay where they are, so consumers can read a key's later records first.")
-}
-
-// planPartitions rejects a change that the broker would refuse or ignore, and warns of one that
-// stops Kafka consumers or moves keys.
-func (t *topic) planPartitions(ctx context.Context, next topicModel, diags *diag.Diagnostics) {
-	if next.KafkaPartitions.IsNull() || next.KafkaPartitions.IsUnknown() {
-		return
-	}
-	name, at := next.Name.ValueString(), path.Root("kafka_partitions")
-	found, err := t.describeWithRetry(ctx, name)
-	switch has, n := int64(found.GetTopic().GetKafkaPartitions()), next.KafkaPartitions.ValueInt64(); {
-	case err != nil:
-		diags.AddError(errorText(err), "")
-	case isMirror(found.GetTopic()) && n != has:
-		refuseResizingMirror(at, found.GetTopic(), diags)
-	case n > has:
-		t.cluster.requireLevel(ctx, storage.LevelPartitions, diags)
-		if n > 1 {
-			warnOfMovedKeys(at, name, diags)
+// planPartitions adds the known changes of a topic's partitions and partitioner to call.
+func (t *topic) planPartitions(
+	ctx context.Context, now, next topicModel, call *v1.UpdateTopicRequest, diags *diag.Diagnostics,
+) {
+	if p := next.Partitioner; !p.IsNull() && !p.IsUnknown() && !p.Equal(now.Partitioner) {
+		call.Partitioner = p.ValueStringPointer()
+		if hasKafkaPartitioner(next) {
+			t.cluster.requireLevel(ctx, storage.LevelPartitioners, diags)
 		}
-	case n == 0 && has > 0:
-		diags.AddAttributeWarning(
-			at,
-			fmt.Sprintf(
-				"topic %s will become elastic: its Kafka consumers will fail, and lose their offsets",
-				name,
-			),
-			"",
-		)
-	case n < has:
-		diags.AddAttributeError(at, fmt.Sprintf("topic %s has %d Kafka partitions, which cannot be reduced: "+
-			"set kafka_partitions = %d", name, has, has),
-			"To get fewer partitions, apply 0 first, which invalidates all Kafka offsets.")
+	}
+	if n := next.KafkaPartitions; !n.IsNull() && !n.IsUnknown() && !n.Equal(now.KafkaPartitions) {
+		call.KafkaPartitions = new(int32(n.ValueInt64()))
+		if n.ValueInt64() > 0 {
+			t.cluster.requireLevel(ctx, storage.LevelPartitions, diags)
+		}
 	}
 }

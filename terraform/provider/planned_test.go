@@ -93,7 +93,7 @@ func TestPartitionsGrowAndConvert(t *testing.T) {
 	wantDepths(t, c, 1, 2, 2)
 	w.configure(orders("null", 2))
 	w.wants(w.plan(1), "cannot be reduced")
-	w.wants(w.apply(orders(4, 0)), "will become elastic")
+	w.wants(w.apply(orders(4, 0)), "would become elastic")
 	wantDepths(t, c, 2, 2, 2, 2)
 	w.apply(orders("null", 1))
 	w.plan(0)
@@ -120,12 +120,14 @@ func TestNamingTheDefaultPartitionerKeepsIt(t *testing.T) {
 }
 
 func TestPartitionerIsSetAndChangedWithAWarning(t *testing.T) {
-	w, _ := start(t)
+	w, c := start(t)
 	orders := func(name string) string {
 		return ordersWithRanges(fmt.Sprintf("null\n  kafka_partitions = 2\n  partitioner = %q", name))
 	}
 	w.apply(orders("murmur2"))
-	w.plan(0)
+	if err := c.Produce(t.Context(), "orders", client.Record{Key: []byte("a")}); err != nil {
+		t.Fatal(err)
+	}
 	w.wants(w.apply(orders("xxhash")), "can move to another partition")
 	w.plan(0)
 	w.configure(orders("java"))
@@ -260,5 +262,5 @@ resource "malachi_topic" "ledger" {
 	w.wants(w.plan(changes), "with the plan's other changes", named)
 	w.wants(w.apply(fmt.Sprintf(hcl, `"7d"`, "null", "events", true)), "Protected topics keep their records for a day")
 	w.configure(fmt.Sprintf(hcl, `"7d"`, "null", "events", false))
-	w.wants(w.plan(changes), "deletion is held in topic ledger")
+	w.wants(w.plan(changes), named)
 }

@@ -239,7 +239,7 @@ func (p *policy) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest,
 		addSettingErrors(err, diags)
 		return
 	}
-	p.cluster.recheckOverrideChanges(ctx, call.GetName(), diags)
+	p.cluster.recheckTopicChanges(ctx, call.GetName(), diags)
 }
 
 // planCreate reports whether a broker confirms that the name is unused.
@@ -371,11 +371,11 @@ func (p *policy) Update(ctx context.Context, req resource.UpdateRequest, resp *r
 	}
 	p.cluster.clearPlannedChange(changeKey{policy: call.GetName()})
 	// Topics may have been created or bound since the plan.
-	warnOfReductions(
-		&resp.Diagnostics,
-		fmt.Sprintf("the applied change of policy %s", next.name),
-		updated.GetReductions(),
-	)
+	if r := updated.GetReductions(); r.GetCount() > 0 {
+		resp.Diagnostics.AddWarning(
+			fmt.Sprintf("the applied change of policy %s makes topics keep fewer records", next.name),
+			explainReductions(r))
+	}
 	resp.State.Raw = req.Plan.Raw
 }
 

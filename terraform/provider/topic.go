@@ -106,7 +106,7 @@ func (*topic) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource
 			"overrides": schema.MapAttribute{
 				Optional: true, Computed: true, ElementType: types.StringType,
 				PlanModifiers: []planmodifier.Map{sameOverrides{}},
-				Description: "All [overrides](overrides.md) of the policy, such as `retention.ms`. " +
+				Description: "All [overrides](overrides.md) of the policy, such as `retention_max_age`. " +
 					"`{}` removes them. If it is unset, they are not managed.",
 			},
 			"uid": schema.StringAttribute{
@@ -176,15 +176,18 @@ func (t *topic) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, 
 		} else if !next.Policy.Equal(now.Policy) {
 			t.planBind(ctx, now.Name.ValueString(), next.Policy.ValueString(), &resp.Diagnostics)
 		}
-		t.planOverrides(ctx, req.Config, now, next, &resp.Diagnostics)
+		call := &v1.UpdateTopicRequest{Overrides: planOverrides(ctx, req.Config, now, next, &resp.Diagnostics)}
 		if now.DeletionProtection.ValueBool() && !next.DeletionProtection.ValueBool() {
+			call.DeletionProtection = new(false)
 			t.planUnprotect(ctx, now.Name.ValueString(), &resp.Diagnostics)
 		}
-		if !next.KafkaPartitions.Equal(now.KafkaPartitions) {
-			t.planPartitions(ctx, next, &resp.Diagnostics)
-		}
-		if !next.Partitioner.Equal(now.Partitioner) {
-			t.planPartitioner(ctx, next, &resp.Diagnostics)
+		t.planPartitions(ctx, now, next, call, &resp.Diagnostics)
+		if proto.Size(call) > 0 {
+			call.Name = now.Name.ValueString()
+			if !next.Policy.IsUnknown() && !next.Policy.Equal(now.Policy) {
+				call.Policy = next.Policy.ValueStringPointer()
+			}
+			t.cluster.planTopicChange(ctx, topicChange{call, next.Policy.ValueString()}, &resp.Diagnostics)
 		}
 		if !next.Ranges.Equal(now.Ranges) {
 			t.planRanges(ctx, now, next, req.Private, &resp.Diagnostics)
@@ -289,14 +292,11 @@ func (t *topic) planBind(ctx context.Context, name, policy string, diags *diag.D
 	}
 }
 
-// planUnprotect warns if removing a topic's protection ends a hold, or exposes records.
+// planUnprotect warns if removing a topic's protection exposes records.
 func (t *topic) planUnprotect(ctx context.Context, name string, diags *diag.Diagnostics) {
 	found, err := t.describeWithRetry(ctx, name)
 	if err != nil {
 		diags.AddError(errorText(err), "")
-	} else if found.GetTopic().GetHoldEndTime() != nil {
-		diags.AddAttributeWarning(path.Root("deletion_protection"), fmt.Sprintf("deletion is held in topic %s: "+
-			"without protection, it immediately keeps only %s", name, found.GetTopic().GetKeeps()), "")
 	}
 	// This is the last chance to warn. For -replace, Terraform first asks for an ordinary plan, and
 	// then for the replacement, of which it shows only the errors.

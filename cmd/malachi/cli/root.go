@@ -134,6 +134,7 @@ var flagAliases = map[string]string{
 	"brokers":          "server",
 	"partitions":       "ranges",
 	"every":            "interval",
+	"plan":             "dry-run",
 	"looks":            "count",
 }
 

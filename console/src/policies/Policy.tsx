@@ -18,13 +18,6 @@ interface Draft {
   edits: Record<string, string>;
 }
 
-/** Returns the edits that keep the last record of each key when a policy starts to compact. */
-function turnOffInheritedRetention({ name, effective, origins }: PolicyMessage): Record<string, string> {
-  if (name === "default" || effective?.compaction) return {};
-  const inherited = ["retention_max_age", "retention_max_bytes"].filter((setting) => origins[setting] !== "policy");
-  return Object.fromEntries(inherited.map((setting) => [setting, "off"]));
-}
-
 export function Policy({ name }: { name: string }): ReactNode {
   const query = useQuery({
     queryKey: ["policy", name],
@@ -38,8 +31,7 @@ export function Policy({ name }: { name: string }): ReactNode {
     if (!base) return;
     const others = Object.entries(draft?.edits ?? {}).filter(([name]) => name !== field.name);
     const edits = text === printSetting(base.settings, field) ? others : [...others, [field.name, text] as const];
-    const implied = field.name === "compaction" && text === "on" ? turnOffInheritedRetention(base) : {};
-    setDraft(edits.length > 0 ? { base, edits: { ...implied, ...Object.fromEntries(edits) } } : undefined);
+    setDraft(edits.length > 0 ? { base, edits: Object.fromEntries(edits) } : undefined);
   };
   const remove = editable && policy && name !== "default" && (
     <DialogButton label="Delete" title={`Delete ${name}`} kind="danger">

@@ -67,10 +67,10 @@ export function Warnings({ texts }: { texts: string[] }): ReactNode {
 function KeepLess({ reductions: { count, topics } }: { reductions: Reductions }): ReactNode {
   return (
     <>
-      <Notice tone="warn">
+      <p>
         {plural(count, "topic")} will keep fewer records
         {count > topics.length && `, including these ${topics.length}`}. Deleted records cannot be read again.
-      </Notice>
+      </p>
       <Table
         name="reductions"
         rows={topics}
@@ -94,7 +94,7 @@ function describeEstimate({ compaction: c }: PolicyEffect): string {
 export function Effects({ preview }: { preview: UseQueryResult<PreviewPolicyResponse> }): ReactNode {
   return (
     <Loaded query={preview}>
-      {({ topics, reductions, warnings }) => (
+      {({ topics, reductions, risks, warnings }) => (
         <>
           <Stats>
             {kinds.map((kind) => (
@@ -121,7 +121,7 @@ export function Effects({ preview }: { preview: UseQueryResult<PreviewPolicyResp
             ]}
           />
           {reductions && reductions.count > 0 && <KeepLess reductions={reductions} />}
-          <Warnings texts={warnings} />
+          <Warnings texts={[...new Set([...risks.map((risk) => risk.text), ...warnings])]} />
         </>
       )}
     </Loaded>

@@ -3,16 +3,13 @@ import { Acl_Operation } from "@malachilog/client/v1/access_pb";
 import type { DescribeTopicResponse, KafkaSetting, Topic } from "@malachilog/client/v1/admin_pb";
 import { type ReactNode, useState } from "react";
 import { useCaller } from "../api/caller";
-import { admin, slow } from "../api/client";
 import { formatAge, formatBytes, visible } from "../lib/format";
-import { ActionForm, Dialog } from "../ui/Dialog";
-import { Badge, Card, Checkbox, Empty, Facts, Notice, TextField } from "../ui/elements";
+import { Dialog } from "../ui/Dialog";
+import { Badge, Card, Checkbox, Empty, Facts, TextField } from "../ui/elements";
 import { Table } from "../ui/Table";
+import { ChangeForm } from "./ChangeForm";
 
 type Setting = Pick<KafkaSetting, "name" | "value" | "overridden" | "inert">;
-
-/** These decide which records a topic keeps, as in `malachi topic override`. */
-const canDelete = (name: string): boolean => /^(cleanup\.policy|retention\.|(min|max)\.compaction\.lag\.ms)/.test(name);
 
 /** Overrides that Kafka's tools do not see as settings. */
 const [declaredReplicas, cleanupSpelling] = ["replication.factor", "cleanup.policy.text"];
@@ -99,22 +96,16 @@ function ChangeSetting({ topic, setting }: { topic: Topic; setting: Setting | un
   const [typedValue, setValue] = useState(setting?.value ?? "");
   const [inherits, setInherits] = useState(false);
   const [name, value] = [typedName.trim(), typedValue.trim()];
+  const update = { name: topic.name, uid: topic.uid, overrides: { [name]: inherits ? "inherit" : value } };
   return (
-    <ActionForm
-      submit="Save"
-      confirm={canDelete(name) ? topic.name : undefined}
-      action={async () => {
-        const overrides = { [name]: inherits ? "inherit" : value };
-        await admin.updateTopic({ name: topic.name, uid: topic.uid, overrides }, slow);
-      }}
-    >
+    <ChangeForm submit="Save" update={name && (value || inherits) ? update : undefined}>
       {!setting && (
         <TextField
           label="Setting"
           required
           value={typedName}
           onChange={(e) => setName(e.target.value)}
-          hint="Its name in Kafka, such as segment.ms"
+          hint="Its name in Kafka or in a policy, such as segment.ms or retention_max_age"
         />
       )}
       <TextField
@@ -132,9 +123,6 @@ function ChangeSetting({ topic, setting }: { topic: Topic; setting: Setting | un
           onChange={(e) => setInherits(e.target.checked)}
         />
       )}
-      {canDelete(name) && (
-        <Notice tone="warn">This decides which records the topic keeps. Deleted records cannot be recovered.</Notice>
-      )}
-    </ActionForm>
+    </ChangeForm>
   );
 }

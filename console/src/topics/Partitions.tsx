@@ -3,13 +3,11 @@ import type { Broker, DescribeTopicResponse, KafkaPartition, Topic } from "@mala
 import { useQuery } from "@tanstack/react-query";
 import { type ReactNode, useState } from "react";
 import { useCaller } from "../api/caller";
-import { admin } from "../api/client";
 import { clusterQuery, nameBrokers } from "../api/queries";
 import { formatCount, plural, visible } from "../lib/format";
-import { Warnings } from "../policies/ReviewChange";
-import { ActionForm } from "../ui/Dialog";
 import { Badge, Card, Empty, Known, Notice, TextField } from "../ui/elements";
 import { Table } from "../ui/Table";
+import { ChangeForm } from "./ChangeForm";
 
 const maxPartitions = 2048;
 
@@ -65,33 +63,22 @@ export function Partitions({ described: { kafka } }: { described: DescribeTopicR
 }
 
 export function AddPartitions({ topic }: { topic: Topic }): ReactNode {
-  const [{ name, uid, kafkaPartitions: current, compacted }] = useState(topic);
+  const [{ name, uid, kafkaPartitions: current }] = useState(topic);
+  const [typed, setTyped] = useState(String(current + 1));
+  const kafkaPartitions = Number(typed);
+  const isValid = Number.isInteger(kafkaPartitions) && kafkaPartitions > current && kafkaPartitions <= maxPartitions;
   return (
-    <ActionForm
-      submit="Add partitions"
-      confirm={compacted ? name : undefined}
-      action={async (field) => {
-        const change = { name, uid, kafkaPartitions: Number(field("partitions")) };
-        const { orderWarning } = await admin.updateTopic(change, { timeoutMs: 600_000 });
-        return orderWarning ? <Warnings texts={[orderWarning]} /> : null;
-      }}
-    >
+    <ChangeForm submit="Add partitions" update={isValid ? { name, uid, kafkaPartitions } : undefined}>
       <TextField
         label="Partitions"
-        name="partitions"
         type="number"
         required
         min={current + 1}
         max={maxPartitions}
-        defaultValue={current + 1}
+        value={typed}
+        onChange={(e) => setTyped(e.target.value)}
         hint={`The new total. The topic has ${plural(current, "partition")}, and the number cannot be reduced.`}
       />
-      {compacted && (
-        <Notice tone="warn">
-          The topic is compacted. Its records stay in their partitions while their keys move, so a Kafka consumer can
-          end with an old value, or without a key. To avoid that, copy it to a new topic.
-        </Notice>
-      )}
-    </ActionForm>
+    </ChangeForm>
   );
 }

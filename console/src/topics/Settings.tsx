@@ -12,6 +12,14 @@ import { KafkaSettings } from "./KafkaSettings";
 import { isValidationOverride, ValidateTopic, Validation } from "./Validation";
 
 export function HoldNotice({ topic }: { topic: Topic }): ReactNode {
+  if (topic.heldUntilConfirmed) {
+    return (
+      <Notice tone="warn">
+        This compacted topic inherits a retention that was shortened without confirmation, so deletion is held. To lose
+        nothing, change the setting back. To confirm it, apply the current policy again in the topic's settings.
+      </Notice>
+    );
+  }
   return (
     topic.holdEndTime && (
       <Notice tone="warn">

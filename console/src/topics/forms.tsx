@@ -168,11 +168,13 @@ export function BindTopic({ topic }: { topic: Topic }): ReactNode {
   const [shown] = useState(topic);
   const { name, policy: current } = shown;
   const [policy, setPolicy] = useState(current);
+  // Applying the current policy confirms a held change.
+  const isChange = policy !== current || shown.heldUntilConfirmed || shown.holdEndTime !== undefined;
   const preview = useQuery({
     queryKey: ["binding", name, policy],
     queryFn: ({ signal }) =>
       admin.previewPolicy({ name: policy, topic: name, confirmDeletion: true }, { signal, ...slow }),
-    enabled: policy !== current,
+    enabled: isChange,
     refetchInterval: false,
     gcTime: 0,
   });
@@ -185,7 +187,7 @@ export function BindTopic({ topic }: { topic: Topic }): ReactNode {
       action={() => updateIfUnchanged(shown, { name, policy, confirmDeletion })}
     >
       <PolicyField current={current} onChange={setPolicy} />
-      {policy !== current && <Effects preview={preview} />}
+      {isChange && <Effects preview={preview} />}
     </ActionForm>
   );
 }

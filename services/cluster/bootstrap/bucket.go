@@ -82,6 +82,6 @@ func (n *Node) warnOfOtherClusters(others []discovery.BucketCluster) {
 	for _, r := range others {
 		n.deps.Logger.Warn("the bucket holds another cluster with no reachable broker: "+
 			"its topics can be restored into this one", "cluster", r.Cluster.String(),
-			"command", fmt.Sprintf("malachi restore --from '%s' --cluster %s --plan", n.cfg.Bucket, r.Cluster))
+			"command", fmt.Sprintf("malachi restore --from '%s' --cluster %s --dry-run", n.cfg.Bucket, r.Cluster))
 	}
 }

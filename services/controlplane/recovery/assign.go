@@ -52,12 +52,12 @@ func checkPositions(own Position, given []Position, survivors []root.Broker) ([]
 		missing = append(missing, own.Broker)
 	}
 	if len(missing) > 0 {
-		return nil, fmt.Errorf("%w, because the positions of brokers %v are missing: run --plan on every survivor, "+
+		return nil, fmt.Errorf("%w, because the positions of brokers %v are missing: run --dry-run on every survivor, "+
 			"and pass all positions in --positions: %w", ErrNotCompared, missing, storage.ErrInvalid)
 	}
 	if !own.matches(byBroker[own.Broker]) {
 		return nil, fmt.Errorf("this broker was recovered or started after its position was printed: "+
-			"if the recovery is unfinished, stop all survivors and run --plan on each again: %w", storage.ErrConflict)
+			"if the recovery is unfinished, stop all survivors and run --dry-run on each again: %w", storage.ErrConflict)
 	}
 	return given, nil
 }

@@ -299,7 +299,7 @@ func (s *survivor) planGroups(req Request) (out Report, err error) {
 	out.Recovered = out.RecoveredBy(out.Broker)
 	out.Followed = slices.DeleteFunc(nonVoting, func(shard uint64) bool { return !out.recovers(shard) })
 	if out.Uncompared && len(out.Recovered) == 0 {
-		return out, fmt.Errorf("%w, so no metadata group can be recovered here: run --plan on every survivor, "+
+		return out, fmt.Errorf("%w, so no metadata group can be recovered here: run --dry-run on every survivor, "+
 			"and pass all positions in --positions: %w", ErrNotCompared, storage.ErrConflict)
 	}
 	return out, checkSplits(out)
@@ -314,7 +314,7 @@ func checkSplits(r Report) error {
 	for _, g := range r.Groups {
 		if g.Source != 0 && r.recovers(g.Source) {
 			return fmt.Errorf("%w, and broker %s may have missed a split of group %s, whose topics would then stay "+
-				"unavailable: run --undo on each recovered survivor, then --plan on every one, and pass all "+
+				"unavailable: run --undo on each recovered survivor, then --dry-run on every one, and pass all "+
 				"positions in --positions: %w",
 				ErrNotCompared, r.Groups[0].Broker, raft.GroupName(g.Source), storage.ErrConflict)
 		}
@@ -332,7 +332,7 @@ func (s *survivor) assignToVoters(own Position, survivors []root.Broker) (groups
 		}
 		if len(log.Voters) == 0 {
 			return nil, fmt.Errorf("%w, and this broker has no replica of group %s, whose topics could stay "+
-				"unavailable: run --plan on every survivor, and pass all positions in --positions: %w",
+				"unavailable: run --dry-run on every survivor, and pass all positions in --positions: %w",
 				ErrNotCompared, raft.GroupName(g.Shard), storage.ErrConflict)
 		}
 		a := Assignment{g, survivors[0].ID}

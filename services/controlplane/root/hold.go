@@ -27,6 +27,8 @@ type Keeping struct {
 	Configured, Lasting, Enforced retainrules.Rules
 	// HoldEnd is when the hold of a protected topic ends, or 0 if there is none.
 	HoldEnd storage.Time
+	// firstEnd is when the first of the changes that make up that hold is no longer held.
+	firstEnd storage.Time
 }
 
 // IsHeld reports whether the topic keeps more than its settings say.
@@ -38,6 +40,7 @@ func (k Keeping) AwaitsConfirmation() bool { return k.Lasting != k.Configured }
 func (k *Keeping) hold(former retainrules.Rules, end storage.Time) {
 	if k.Configured.KeepsLessThan(former) {
 		k.Enforced, k.HoldEnd = k.Enforced.Union(former), max(k.HoldEnd, end)
+		k.firstEnd = min(cmp.Or(k.firstEnd, end), end)
 	}
 }
 

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"encoding/binary"
 	"fmt"
+	"math"
 	"math/rand/v2"
 	"slices"
 	"testing"
@@ -171,7 +172,9 @@ func (w *holdWorld) judge(c Change, before, after *metadata.Topic, confirmed boo
 		keptBy(former)&^keptBy(configured) != 0) {
 		w.Fatalf("topic %s keeps less, and the response does not name it", after.Name)
 	}
-	lost := keptBy(former) &^ keptBy(configured)
+	// A protected topic must also outlast the end of a hold that had no end.
+	lasted, lasts := c.Before.EnforcedPolicyOf(before, math.MaxInt64), c.After.EnforcedPolicyOf(after, math.MaxInt64)
+	lost := keptBy(former)&^keptBy(configured) | keptBy(lasted)&^keptBy(lasts)
 	switch {
 	case !after.DeletionProtection, named && confirmed:
 		w.promises[after.Name] = nil
@@ -198,7 +201,8 @@ func (w *holdWorld) checkPromises(st *State) {
 				w.Fatalf("topic %s loses records %07b before %d", t.Name, p.kept, p.until)
 			}
 		}
-		if st.EnforcedPolicyOf(t, w.lastUnconfirmed+day) != configured {
+		mayLast := configured.Compaction && st.Level >= storage.LevelInheritedHolds
+		if k := st.KeepingOf(t, w.lastUnconfirmed+day); k.HoldEnd != 0 || (k.IsHeld() && !mayLast) {
 			w.Fatalf("topic %s is held for more than a day", t.Name)
 		}
 	}
@@ -207,12 +211,14 @@ func (w *holdWorld) checkPromises(st *State) {
 func TestRandomChangesAreNamedAndHeld(t *testing.T) {
 	inv.Covers(t, "INV-F1")
 	held, named := 0, 0
-	for seed := range uint64(300) {
+	for seed := range uint64(600) {
 		w := &holdWorld{
 			T: t, random: rand.New(rand.NewPCG(seed, 0)), machine: New(storage.CurrentLevel),
 			promises: map[string][]promise{},
 		}
-		want(t, w.machine, foundAtHoldLevel(), OutcomeOK)
+		found := founding(1)
+		found.Level = []storage.Level{storage.LevelHolds, storage.LevelInheritedHolds}[seed%2]
+		want(t, w.machine, found, OutcomeOK)
 		for i, policy := range holdPolicies {
 			w.topics = append(
 				w.topics,

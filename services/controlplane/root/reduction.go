@@ -42,9 +42,22 @@ func (c Change) Compare(before, after *metadata.Topic) (Reduction, bool) {
 	was, will := c.Before.KeepingOf(before, c.Time), c.After.KeepingOf(after, c.Time)
 	// A reduction that is already held is not reported again, unless the change alters it.
 	changed := will.Configured != was.Configured || will.Enforced.KeepsLessThan(was.Enforced) ||
-		will.Lasting.KeepsLessThan(was.Lasting) || will.HoldEnd < was.HoldEnd
+		will.HoldEnd < was.HoldEnd || c.keepsLessLater(before, after, will)
 	return Reduction{after, was.Enforced, will.Configured, will.HoldEnd, will.AwaitsConfirmation()},
 		changed && will.Configured.KeepsLessThan(was.Enforced)
+}
+
+// keepsLessLater reports whether the change makes a topic keep less once some of its holds have
+// ended. Until then, those can hide that the change has ended another.
+func (c Change) keepsLessLater(before, after *metadata.Topic, will Keeping) bool {
+	for will.firstEnd != 0 {
+		was := c.Before.KeepingOf(before, will.firstEnd)
+		will = c.After.KeepingOf(after, will.firstEnd)
+		if will.Enforced.KeepsLessThan(was.Enforced) {
+			return true
+		}
+	}
+	return false
 }
 
 // Reductions returns the topics that keep less under the changed policies, by name.

@@ -149,3 +149,29 @@ func TestPlanShowsCompaction(t *testing.T) {
 		t.Error(got)
 	}
 }
+
+func TestRestoredTopicKeepsARetentionThatAwaitsConfirmation(t *testing.T) {
+	inv.Covers(t, "INV-F2")
+	hour := new(tiering.Max(time.Hour))
+	inherits := map[string]root.Settings{root.DefaultPolicy: {RetentionMaxAge: hour}, "table": {Compaction: new(true)}}
+	chooses := map[string]root.Settings{root.DefaultPolicy: {}, "table": {Compaction: new(true), RetentionMaxAge: hour}}
+	src := backUp(stateWith(storage.CurrentLevel, inherits))
+	for name, st := range map[string]*root.State{
+		"the same policies":      stateWith(storage.CurrentLevel, inherits),
+		"a retention of its own": stateWith(storage.CurrentLevel, chooses),
+		"a lower level":          stateWith(storage.LevelInheritedHolds-1, inherits),
+	} {
+		m := &manifest.Topic{Policy: "table"}
+		m.Hold.Inherited.Former[retainrules.ByAge] = retainrules.Unlimited
+		kept, known := src.keepingOf(metadata.Topic{Settings: m.Settings}, 0)
+		overrides, _, err := src.keepAsInSource(st, m, kept, known)
+		if err != nil {
+			t.Fatal(err)
+		}
+		restored := &metadata.Topic{Policy: m.Policy, Overrides: overrides}
+		restored.Hold.Inherited = continueInheritedHold(st, restored, kept)
+		if got := st.KeepingOf(restored, 0).Enforced; got.Age.On {
+			t.Errorf("in a cluster with %s, the topic keeps %v, want no age limit", name, got)
+		}
+	}
+}

@@ -16,7 +16,6 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/storage"
 )
@@ -142,39 +141,6 @@ func addCompactionRows(ctx context.Context, s *session.Session, topic string, ro
 	for line := range strings.SplitSeq(describeOutOfReach(st.GetOutOfReach()), "\n") {
 		row(line)
 	}
-}
-
-// confirmCompaction asks before compaction is turned on. The argument of describes the topics.
-func confirmCompaction(ctx context.Context, std terminal.Streams, yes bool, subject string) error {
-	terminal.Say(std.Err, "malachi: compaction deletes all but the last record of each key in %s", subject)
-	return flags.Confirm(ctx, std, yes, "Turn it on? Deleted records cannot be brought back.")
-}
-
-// confirmCompactionUpdate asks before an update that turns a policy's compaction on, directly or by
-// inheritance.
-func confirmCompactionUpdate(cmd *cobra.Command, std terminal.Streams, yes bool, name string, on, inherits bool) error {
-	describe := func(name string) (*v1.DescribePolicyResponse, error) {
-		return session.CallAdmin(cmd, "describe policy", malachiv1connect.AdminServiceClient.DescribePolicy,
-			&v1.DescribePolicyRequest{Name: name})
-	}
-	if inherits && name != "default" {
-		base, err := describe("default")
-		if err != nil {
-			return err
-		}
-		on = base.GetPolicy().GetEffective().GetCompaction()
-	}
-	if !on {
-		return nil
-	}
-	now, err := describe(name)
-	if err != nil || now.GetPolicy().GetEffective().GetCompaction() {
-		return err
-	}
-	if now.GetPolicy().GetName() == "default" {
-		return confirmCompaction(cmd.Context(), std, yes, "all topics that inherit it")
-	}
-	return confirmCompaction(cmd.Context(), std, yes, "the topics of policy "+name)
 }
 
 // addCompactionEstimates describes the topics for which a change turns compaction on.

@@ -21,19 +21,19 @@ import (
 func newTopicOverride(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "override TOPIC NAME=VALUE...", Short: "Override the policy's retention or compaction for one topic",
-		Long: `Override the policy's retention or compaction for one topic, as Kafka's admin
-clients do. The names are cleanup.policy, retention.ms, retention.bytes,
-min.compaction.lag.ms and message.timestamp.type. If true,
-confluent.key.schema.validation and confluent.value.schema.validation refuse the
-records that fit no schema of the subject TOPIC-key or TOPIC-value.
-key.index=true turns on the key index. transaction.changelog=true makes Kafka's
-end offsets wait for transactions. max.message.bytes sets the size limit of
-records and Kafka batches. max.compaction.lag.ms, compression.type and the
-limits on timestamps apply too. Kafka's other topic settings are stored without
-effect. The value inherit removes an override.
+		Long: `Override settings of the policy for one topic: retention_max_age,
+retention_max_bytes (for each partition), compaction, tombstone_retention,
+record_max_bytes, key_index, validate_keys and validate_values. They take the
+same values as in a policy. The value inherit removes an override.
+
+Overrides are stored and shown under Kafka's names, such as retention.ms and
+cleanup.policy, which are accepted too. Kafka's compaction lags,
+compression.type and timestamp settings also apply, and its other topic settings
+are stored without effect. transaction.changelog=true makes Kafka's end offsets
+wait for transactions.
 
 A change that can delete records needs confirmation or --yes.`,
-		Example: "  malachi topic override orders retention.ms=86400000 cleanup.policy=inherit",
+		Example: "  malachi topic override orders retention_max_age=7d compaction=inherit",
 		Args: func(_ *cobra.Command, args []string) error {
 			if len(args) < 2 {
 				return exit.Usage("want a topic and at least one NAME=VALUE")
@@ -42,17 +42,24 @@ A change that can delete records needs confirmation or --yes.`,
 		},
 		ValidArgsFunction: session.CompleteTopic,
 	}
-	yes := cmd.Flags().BoolP("yes", "y", false, "skip the confirmation")
+	review := addReview(cmd, std)
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		req := &v1.UpdateTopicRequest{Name: args[0], Overrides: parseOverrides(args[1:])}
-		if _, err := (override.Set{}).With(req.Overrides); err != nil {
+		previewed, err := review.previewTopic(req, review.yes)
+		if err != nil {
 			return err
 		}
-		if err := flags.Confirm(cmd.Context(), std, *yes || !canDelete(req.Overrides),
-			"Change which records topic "+args[0]+" keeps? Deleted records cannot be recovered."); err != nil {
+		if review.dryRun {
+			return review.show(out.Value, previewed)
+		}
+		confirmed, err := review.confirm(previewed)
+		if err != nil {
 			return err
 		}
+		// An ACL does not allow a confirmation, so it is sent only if the change would wait for one.
+		req.ConfirmDeletion = confirmed &&
+			slices.ContainsFunc(previewed.GetReductions().GetTopics(), (*v1.Reduction).GetHeldUntilConfirmed)
 		resp, err := session.CallAdmin(cmd, "override policy", api.UpdateTopic, req)
 		if err != nil {
 			return err
@@ -64,13 +71,6 @@ A change that can delete records needs confirmation or --yes.`,
 		})
 	}
 	return cmd
-}
-
-// canDelete reports whether any of the overrides decides which records a topic keeps.
-func canDelete(overrides map[string]string) bool {
-	return slices.ContainsFunc(
-		[]string{override.NameCleanup, override.NameMillis, override.NameBytes, override.NameCompactionLag},
-		func(name string) bool { return overrides[name] != "" })
 }
 
 // parseOverrides splits NAME=VALUE pairs. It validates neither part.

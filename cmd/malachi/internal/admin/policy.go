@@ -3,7 +3,6 @@ package admin
 import (
 	"context"
 	"fmt"
-	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -49,23 +48,24 @@ func newPolicyCreate(std terminal.Streams) *cobra.Command {
 		Example: "  malachi policy create week --retention-max-age 7d\n  malachi topic create clicks --policy week",
 		Args:    flags.OneArg("policy"),
 	}
-	yes := cmd.Flags().BoolP("yes", "y", false, "skip the confirmation")
+	review := addReview(cmd, std)
 	read := policyFlags(cmd.Flags())
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		set, unset, err := read()
-		if err == nil {
-			err = keepLastRecords(std, nil, set, unset)
-		}
 		if err != nil {
 			return err
 		}
 		// The topics of a policy that was deleted by force are still bound to its name.
-		confirmed, err := confirmReductions(cmd, std, *yes,
-			&v1.PreviewPolicyRequest{Name: args[0], Settings: set, Create: true})
-		if err == nil && set.GetCompaction() {
-			err = confirmCompaction(cmd.Context(), std, confirmed, "the topics of policy "+args[0])
+		previewed, err := review.previewPolicy(
+			&v1.PreviewPolicyRequest{Name: args[0], Settings: set, Unset: unset, Create: true})
+		if err != nil {
+			return err
 		}
+		if review.dryRun {
+			return review.show(out.Value, previewed)
+		}
+		confirmed, err := review.confirm(previewed)
 		if err != nil {
 			return err
 		}
@@ -77,10 +77,6 @@ func newPolicyCreate(std terminal.Streams) *cobra.Command {
 		}
 		if err != nil {
 			return err
-		}
-		if settings.KeepNothing(resp.GetPolicy().GetEffective()) {
-			terminal.Say(std.Err, "malachi: policy %s has a retention of 0: "+
-				"records are deleted as soon as their segment is sealed", args[0])
 		}
 		reportChange(
 			std,
@@ -160,7 +156,7 @@ func newPolicyUpdate(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "update NAME", Short: "Change settings of a policy",
 		Long: `Change the given settings of a policy. Changes apply immediately, to existing
-segments too; run "malachi policy preview" first. If the replication settings
+segments too; --dry-run shows their risks first. If the replication settings
 change, open segments are sealed and replaced.
 
 ` + confirmsHelp + `
@@ -171,12 +167,9 @@ key. Both always need confirmation or --yes.`,
   malachi policy update week --retention-max-age 14d --segment-max-age inherit`,
 		Args: flags.OneArg("policy"), ValidArgsFunction: completePolicy,
 	}
-	var (
-		version uint64
-		yes     bool
-	)
+	var version uint64
 	cmd.Flags().Var(flags.Count(&version, 0), "expect-version", "fail unless the policy has this version; 0 for any")
-	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "skip the confirmation")
+	review := addReview(cmd, std)
 	read := policyFlags(cmd.Flags())
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
@@ -187,20 +180,14 @@ key. Both always need confirmation or --yes.`,
 		if err != nil {
 			return err
 		}
-		if set.GetCompaction() {
-			stored, err := describePolicy(cmd, args[0])
-			if err == nil {
-				err = keepLastRecords(std, stored.GetPolicy(), set, unset)
-			}
-			if err != nil {
-				return err
-			}
+		previewed, err := review.previewPolicy(&v1.PreviewPolicyRequest{Name: args[0], Settings: set, Unset: unset})
+		if err != nil {
+			return err
 		}
-		confirmed, err := confirmReductions(cmd, std, yes,
-			&v1.PreviewPolicyRequest{Name: args[0], Settings: set, Unset: unset})
-		if err == nil {
-			err = confirmUpdate(cmd, std, confirmed, args[0], set, unset)
+		if review.dryRun {
+			return review.show(out.Value, previewed)
 		}
+		confirmed, err := review.confirm(previewed)
 		if err != nil {
 			return err
 		}
@@ -232,37 +219,6 @@ func checkSupported(sent *v1.PolicySettings, saved *v1.Policy) error {
 		}
 	}
 	return nil
-}
-
-// confirmUpdate asks before an update that leaves a policy with compaction or a retention of 0, set
-// by it or inherited from "default".
-func confirmUpdate(
-	cmd *cobra.Command, std terminal.Streams, yes bool, name string, set *v1.PolicySettings, unset []string,
-) error {
-	inherits := slices.Contains(unset, "compaction")
-	if err := confirmCompactionUpdate(cmd, std, yes, name, set.GetCompaction(), inherits); err != nil {
-		return err
-	}
-	after := &v1.PolicySettings{
-		RetentionMaxAge: set.GetRetentionMaxAge(), RetentionMaxBytes: set.GetRetentionMaxBytes(),
-	}
-	age, bytes := slices.Contains(unset, "retention_max_age"), slices.Contains(unset, "retention_max_bytes")
-	if name == "default" {
-		return confirmZeroRetention(cmd.Context(), std, yes, after, "all topics that inherit it")
-	}
-	if age || bytes {
-		base, err := describePolicy(cmd, "default")
-		if err != nil {
-			return err
-		}
-		if age {
-			after.RetentionMaxAge = base.GetPolicy().GetEffective().GetRetentionMaxAge()
-		}
-		if bytes {
-			after.RetentionMaxBytes = base.GetPolicy().GetEffective().GetRetentionMaxBytes()
-		}
-	}
-	return confirmZeroRetention(cmd.Context(), std, yes, after, "the topics of policy "+name)
 }
 
 func newPolicyPreview(std terminal.Streams) *cobra.Command {
@@ -297,6 +253,7 @@ estimated from a sample of each topic.`,
 		if out.Value == "table" {
 			reportReductions(std, resp.GetReductions(), "would keep")
 			reportWarnings(std, resp.GetWarnings())
+			reportRisks(std, resp.GetRisks())
 		}
 		if out.Value == "table" && len(resp.GetTopics()) == 0 {
 			if resp.GetReductions().GetCount() > 0 {

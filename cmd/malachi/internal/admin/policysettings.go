@@ -1,33 +1,17 @@
 package admin
 
 import (
-	"context"
 	"strings"
 
 	"github.com/spf13/pflag"
 
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
-	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
-	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/settings"
 )
 
 // wordInherit is the flag value that unsets a setting.
 const wordInherit = "inherit"
-
-// confirmZeroRetention asks for confirmation if s has a retention of 0. The argument of describes
-// the affected topics.
-func confirmZeroRetention(
-	ctx context.Context, std terminal.Streams, yes bool, s *v1.PolicySettings, subject string,
-) error {
-	if !settings.KeepNothing(s) {
-		return nil
-	}
-	terminal.Say(std.Err, "malachi: a retention of 0 deletes all records of %s as soon as their segments are sealed; "+
-		"off keeps them", subject)
-	return flags.Confirm(ctx, std, yes, "Delete them? This cannot be undone.")
-}
 
 // policyFlags adds a flag for each setting. The returned function parses them into the settings to
 // set and the names to unset.

@@ -56,23 +56,6 @@ func TestPolicyFlagsRoundTrip(t *testing.T) {
 	}
 }
 
-func TestOnlyZeroRetentionKeepsNothing(t *testing.T) {
-	for args, want := range map[string]bool{
-		"": false, "--retention-max-age=off": false, "--retention-max-age=7d": false, "--retention-max-age=0": true,
-		"--retention-max-bytes=off": false, "--retention-max-bytes=1G": false, "--retention-max-bytes=0": true,
-		"--local-retention-max-age=0": false,
-	} {
-		flags := pflag.NewFlagSet("x", pflag.ContinueOnError)
-		read := policyFlags(flags)
-		if err := flags.Parse(strings.Fields(args)); err != nil {
-			t.Fatal(err)
-		}
-		if set, _, err := read(); err != nil || settings.KeepNothing(set) != want {
-			t.Errorf("%s: %v, %v", args, !want, err)
-		}
-	}
-}
-
 func TestSettingThatAnOlderBrokerIgnoresIsAnError(t *testing.T) {
 	saved := &v1.Policy{Origins: map[string]string{"tiering": "policy"}}
 	if checkSupported(&v1.PolicySettings{Tiering: new(true)}, saved) != nil ||

@@ -3,10 +3,8 @@ package admin
 import (
 	"fmt"
 
-	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/types/known/timestamppb"
 
-	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
-	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
@@ -14,23 +12,8 @@ import (
 // confirmsHelp explains the confirmation of the commands that can make a topic keep less.
 const confirmsHelp = `If a topic would keep fewer records, a terminal asks first. Without a terminal,
 the change is applied and those topics are listed. A topic with deletion
-protection then keeps its records for another day, unless you pass --yes.`
-
-// confirmReductions asks on a terminal if a change makes topics keep less. It reports whether the
-// user has confirmed that, by the answer or by yes.
-func confirmReductions(cmd *cobra.Command, std terminal.Streams, yes bool, req *v1.PreviewPolicyRequest) (bool, error) {
-	if yes || !terminal.Is(std.In) {
-		return yes, nil
-	}
-	req.ConfirmDeletion, req.OnlyReductions = true, true
-	resp, err := session.CallAdmin(cmd, "preview the change", api.PreviewPolicy, req)
-	if err != nil || resp.GetReductions().GetCount() == 0 {
-		return false, err
-	}
-	reportReductions(std, resp.GetReductions(), "would keep")
-	reportWarnings(std, resp.GetWarnings())
-	return true, flags.Confirm(cmd.Context(), std, false, "Apply the change? Deleted records cannot be recovered.")
-}
+protection then keeps its records for another day, unless you pass --yes. A
+compacted topic keeps its inherited retention until the change is confirmed.`
 
 // reportChange prints the topics that keep less after a change, and the warnings about its result.
 // repeat is the command that confirms it.
@@ -38,7 +21,7 @@ func reportChange(std terminal.Streams, r *v1.Reductions, warnings []string, rep
 	reportReductions(std, r, "will keep")
 	if n := r.GetHeldCount(); n > 0 {
 		terminal.Say(std.Err, "malachi: deletion is held in %s: to lose nothing, change the setting back before the "+
-			"hold ends; to delete now, %s", terminal.Count(n, "protected topic"), repeat)
+			"hold ends; to delete now, %s", terminal.Count(n, "topic"), repeat)
 	}
 	reportWarnings(std, warnings)
 }
@@ -63,7 +46,8 @@ func reductionTable(r *v1.Reductions) func(row func(...any)) {
 	return func(row func(...any)) {
 		row("TOPIC", "PROTECTED", "KEEPS NOW", "AFTER THE CHANGE", "HELD UNTIL")
 		for _, t := range r.GetTopics() {
-			row(t.GetTopic(), t.GetDeletionProtection(), t.GetBefore(), t.GetAfter(), t.GetHoldEndTime())
+			row(t.GetTopic(), t.GetDeletionProtection(), t.GetBefore(), t.GetAfter(),
+				describeHoldEnd(t.GetHoldEndTime(), t.GetHeldUntilConfirmed()))
 		}
 		if more := int(r.GetCount()) - len(r.GetTopics()); more > 0 {
 			row(fmt.Sprintf("and %d more", more))
@@ -84,22 +68,16 @@ func addKeepingRows(t *v1.Topic, row func(...any)) {
 	}
 	row()
 	row("Keeps: " + t.GetKeeps())
-	if end := t.GetHoldEndTime(); end != nil {
+	if end := t.GetHoldEndTime(); end != nil || t.GetHeldUntilConfirmed() {
 		row(fmt.Sprintf("Deletion is held until %s. To delete now, run `malachi topic bind %s %s --yes`.",
-			terminal.Cell(end), t.GetName(), t.GetPolicy()))
+			describeHoldEnd(end, t.GetHeldUntilConfirmed()), t.GetName(), t.GetPolicy()))
 	}
 }
 
-// confirmUnprotect asks on a terminal if removing a topic's protection would end a hold.
-func confirmUnprotect(cmd *cobra.Command, std terminal.Streams, yes bool, topic string) error {
-	if yes || !terminal.Is(std.In) {
-		return nil
+// describeHoldEnd completes "held until …".
+func describeHoldEnd(end *timestamppb.Timestamp, untilConfirmed bool) string {
+	if untilConfirmed {
+		return "confirmed"
 	}
-	resp, err := session.CallAdmin(cmd, "describe topic", api.DescribeTopic,
-		&v1.DescribeTopicRequest{Name: topic, Page: &v1.PageRequest{PageSize: 1}})
-	if err != nil || resp.GetTopic().GetHoldEndTime() == nil {
-		return err
-	}
-	return flags.Confirm(cmd.Context(), std, false, fmt.Sprintf("Deletion is held in topic %s. Without protection, "+
-		"it keeps only %s from now on. Remove the protection?", topic, resp.GetTopic().GetKeeps()))
+	return terminal.Cell(end)
 }

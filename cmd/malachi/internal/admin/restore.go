@@ -56,7 +56,7 @@ Restored topics read from the source bucket until --adopt or
 	fl.StringVar(&f.topic, "topic", "", "restore only this `TOPIC`")
 	fl.StringVar(&f.uid, "uid", "", "`UID` of --topic, if several topics had its name; the default is the newest")
 	fl.StringVar(&f.as, "as", "", "restore --topic under this `NAME`, copying its objects immediately")
-	fl.BoolVar(&f.plan, "plan", false, "show the plan and stop")
+	fl.BoolVar(&f.plan, "dry-run", false, "show the plan and stop")
 	fl.BoolVar(&f.withoutUnreachable, "without-unreachable", false,
 		"permanently omit segments that are in other, unreachable buckets")
 	fl.BoolVar(&f.ignoreSchemas, "ignore-schemas", false,

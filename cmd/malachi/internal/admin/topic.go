@@ -76,7 +76,7 @@ func newTopicCreate(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "create TOPIC", SuggestFor: []string{"create", "new", "add"},
 		Short: "Create a topic",
-		Example: "  malachi topic create orders --ranges 4 --label team=shop\n" +
+		Example: "  malachi topic create orders --ranges 4 --retention-max-age 7d\n" +
 			"  malachi topic create users --kafka-partitions 6 --partitioner murmur2 \\\n" +
 			"    --override cleanup.policy=compact",
 		Args: flags.OneArg("topic"),
@@ -90,6 +90,8 @@ func newTopicCreate(std terminal.Streams) *cobra.Command {
 	cmd.Flags().StringVar(&policy, "policy", "default", "policy for replication, retention and tiering")
 	cmd.Flags().StringArrayVar(&overrides, "override", nil,
 		"override the policy with `NAME=VALUE`, such as cleanup.policy=compact; may be repeated")
+	maxAge := cmd.Flags().String("retention-max-age", "",
+		"keep records for this `duration`, such as 7d, or off; overrides the policy")
 	cmd.Flags().BoolVar(&ifNotExists, "if-not-exists", false, "succeed without a change if the topic exists")
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
@@ -102,6 +104,9 @@ func newTopicCreate(std terminal.Streams) *cobra.Command {
 				"--ranges %d: want a power of two, 1 to 256; for Kafka consumers, use --kafka-partitions",
 				ranges,
 			)
+		}
+		if cmd.Flags().Changed("retention-max-age") {
+			overrides = append(overrides, "retention_max_age="+*maxAge)
 		}
 		req := &v1.CreateTopicRequest{
 			Name:               args[0],
@@ -248,8 +253,8 @@ func newTopicUpdate(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:               "update TOPIC",
 		ValidArgsFunction: session.CompleteTopic,
-		Short:             "Change a topic's ranges, labels or deletion protection",
-		Long: `Change a topic's ranges, labels or deletion protection.
+		Short:             "Change a topic's ranges, partitions, labels or protection",
+		Long: `Change a topic's ranges, partitions, partitioner, labels or deletion protection.
 
 --ranges splits and merges the topic into equal ranges. Producers and consumers
 keep running, and per-key order is preserved. Repeat an interrupted command to
@@ -277,7 +282,7 @@ topic's Kafka producers do. Existing records stay in their partitions.`,
 	fl.StringArrayVar(&unset, "unset-label", nil, "remove the label with this `key`; may be repeated")
 	fl.BoolVar(&protect, "deletion-protection", false, "protect the topic from deletion; =false removes the protection")
 	fl.Var(flags.Count(&expect, 0), "expect-version", "fail unless the topic has this version; 0 for any")
-	yes := fl.BoolP("yes", "y", false, "skip the confirmation")
+	review := addReview(cmd, std)
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		set, err := parseLabels(labels)
@@ -287,9 +292,6 @@ topic's Kafka producers do. Existing records stay in their partitions.`,
 		req := &v1.UpdateTopicRequest{Name: args[0], ExpectMetaVersion: expect}
 		if fl.Changed("deletion-protection") {
 			req.DeletionProtection = &protect
-			if err := confirmUnprotect(cmd, std, *yes || protect, args[0]); err != nil {
-				return err
-			}
 		}
 		if *partitioner != "" {
 			req.Partitioner = partitioner
@@ -299,20 +301,26 @@ topic's Kafka producers do. Existing records stay in their partitions.`,
 		}
 		if fl.Changed("kafka-partitions") {
 			req.KafkaPartitions = &partitions
-			if err := flags.Confirm(cmd.Context(), std, *yes || partitions != 0,
-				"Make topic "+args[0]+" elastic? Its Kafka consumers will fail, and lose their offsets."); err != nil {
-				return err
-			}
 		}
 		resizes := req.Ranges != nil || req.KafkaPartitions != nil
 		if !resizes && req.Partitioner == nil && req.DeletionProtection == nil && len(set) == 0 && len(unset) == 0 {
 			return exit.Usage("nothing to change: pass --ranges, --kafka-partitions, --partitioner, " +
 				"--label, --unset-label or --deletion-protection")
 		}
-		return session.With(cmd, func(s *session.Session) error {
-			if err := checkMovedKeys(cmd.Context(), s, req, *moveKeys); err != nil {
+		if review.dryRun {
+			if len(set)+len(unset) > 0 {
+				req.Labels = &v1.LabelSet{Labels: set}
+			}
+			previewed, err := review.previewTopic(req, false)
+			if err != nil {
 				return err
 			}
+			return review.show(out.Value, previewed)
+		}
+		if err := confirmTopicUpdate(review, req, *moveKeys); err != nil {
+			return err
+		}
+		return session.With(cmd, func(s *session.Session) error {
 			timeout := session.CallTimeout
 			if resizes {
 				timeout = session.LongCall
@@ -344,31 +352,28 @@ topic's Kafka producers do. Existing records stay in their partitions.`,
 	return cmd
 }
 
-// checkMovedKeys refuses to separate the keys of a compacted topic from their records.
-func checkMovedKeys(ctx context.Context, s *session.Session, req *v1.UpdateTopicRequest, accepted bool) error {
-	if accepted || req.GetKafkaPartitions() < 2 {
+// confirmTopicUpdate reviews a change of partitions or protection. Only --move-keys consents to
+// moving the keys of a compacted topic.
+func confirmTopicUpdate(r *review, req *v1.UpdateTopicRequest, moveKeys bool) error {
+	unprotects := req.DeletionProtection != nil && !req.GetDeletionProtection()
+	if req.KafkaPartitions == nil && req.Partitioner == nil && !unprotects {
 		return nil
 	}
-	d, err := describeTopic(ctx, s, req.GetName())
+	previewed, err := r.previewTopic(req, r.yes && (moveKeys || req.GetKafkaPartitions() == 0))
 	if err != nil {
 		return err
 	}
-	hasRecords := func(r *v1.Range) bool { return max(r.GetSealedEnd(), r.GetCommittedEnd()) > r.GetStart() }
-	grows := req.GetKafkaPartitions() > d.GetTopic().GetKafkaPartitions()
-	if !grows || !slices.ContainsFunc(d.GetRanges(), hasRecords) {
-		return nil
+	for _, risk := range previewed.GetRisks() {
+		if risk.GetKind() != v1.Risk_MOVES_COMPACTED_KEYS {
+			continue
+		}
+		if !moveKeys {
+			return exit.Usage("%s, or pass --move-keys", risk.GetText())
+		}
+		risk.NeedsConsent = false
 	}
-	// The caller may lack the grant for this call, but sees the overrides.
-	status, _ := session.Call(ctx, s, "describe compaction", s.Compaction().GetCompaction,
-		&v1.GetCompactionRequest{Topic: req.GetName()})
-	if !status.GetEnabled() && !strings.Contains(d.GetTopic().GetOverrides()["cleanup.policy"], "compact") {
-		return nil
-	}
-	return exit.Usage("topic %s is compacted, and its records would stay in their partitions while their keys move, "+
-		"so a Kafka consumer could end with an old value, or without a key: create a topic with %d partitions, "+
-		"the same policy and overrides, and its producers' --partitioner, and fill it with `malachi copy`, "+
-		"or pass --move-keys",
-		req.GetName(), req.GetKafkaPartitions())
+	_, err = r.confirm(previewed)
+	return err
 }
 
 // describeResize summarizes the splits and merges of an update.
@@ -400,11 +405,11 @@ func newTopicBind(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "bind TOPIC POLICY", Short: "Bind a topic to another policy",
 		Long: `Bind a topic, including its existing segments, to another policy. To see what
-that would delete, run "malachi policy preview POLICY --topic TOPIC".
+that would delete, pass --dry-run.
 
 ` + confirmsHelp + `
 
-A policy with compaction or a retention of 0 always needs confirmation or --yes.`,
+Turning compaction on, or a retention of 0, always needs confirmation or --yes.`,
 		Args: func(_ *cobra.Command, args []string) error {
 			if len(args) != 2 {
 				return exit.Usage("want a topic and a policy")
@@ -420,33 +425,22 @@ A policy with compaction or a retention of 0 always needs confirmation or --yes.
 			return session.CompleteTopic(cmd, args, word)
 		},
 	}
-	var yes bool
-	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "skip the confirmation")
+	review := addReview(cmd, std)
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		policy, err := describePolicy(cmd, args[1])
+		req := &v1.UpdateTopicRequest{Name: args[0], Policy: &args[1], ConfirmDeletion: review.canConfirm()}
+		previewed, err := review.previewTopic(req, review.yes)
 		if err != nil {
 			return err
 		}
-		confirmed, err := confirmReductions(cmd, std, yes, &v1.PreviewPolicyRequest{Name: args[1], Topic: args[0]})
-		if err == nil && !confirmed {
-			err = refuseInheritedLoss(cmd, args[0], policy.GetPolicy())
+		if review.dryRun {
+			return review.show(out.Value, previewed)
 		}
+		req.ConfirmDeletion, err = review.confirm(previewed)
 		if err != nil {
 			return err
 		}
-		if err := confirmZeroRetention(cmd.Context(), std, confirmed, policy.GetPolicy().GetEffective(),
-			"topic "+args[0]); err != nil {
-			return err
-		}
-		if policy.GetPolicy().GetEffective().GetCompaction() {
-			if err := confirmCompaction(cmd.Context(), std, confirmed, "topic "+args[0]); err != nil {
-				return err
-			}
-		}
-		resp, err := session.CallAdmin(cmd, "bind topic", api.UpdateTopic, &v1.UpdateTopicRequest{
-			Name: args[0], Policy: &args[1], ConfirmDeletion: confirmed,
-		})
+		resp, err := session.CallAdmin(cmd, "bind topic", api.UpdateTopic, req)
 		if err != nil {
 			return err
 		}

@@ -41,7 +41,7 @@ of consumer groups. It only reads the source, and keeps no local state, so it
 can be restarted at any time.
 
 In a pattern, * matches any text. Internal topics are never copied.`,
-		Example: "  malachi mirror run --from kafka.properties --topics 'orders*' --plan\n" +
+		Example: "  malachi mirror run --from kafka.properties --topics 'orders*' --dry-run\n" +
 			"  malachi mirror run --from kafka.properties --topics 'orders*' --rate 50MB",
 		Args: flags.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error { return f.execute(cmd, std, network) },
@@ -52,7 +52,7 @@ In a pattern, * matches any text. Internal topics are never copied.`,
 	fl.StringVar(&f.policy, "policy", "", "`NAME` of the policy of new mirrors")
 	fl.Var(flags.Rate(&f.rate), "rate", "bytes per second to read from the source (default: no limit)")
 	fl.StringVar(&f.metrics, "metrics", "", "`ADDRESS` at which to serve /metrics and /livez")
-	fl.BoolVar(&f.plan, "plan", false, "show what would be copied, and change nothing")
+	fl.BoolVar(&f.plan, "dry-run", false, "show what would be copied, and change nothing")
 	fl.BoolVar(&f.exitAtEnd, "exit-at-end", false, "exit when every partition has caught up or stopped")
 	fl.StringVar(&f.acceptGap, "accept-gap", "",
 		"`PATTERNS` of topics that continue without the records that the source deletes before they are copied")

@@ -48,8 +48,8 @@ Run the command on the surviving broker's machine, with its bucket credentials.
 It adds the segments, ranges, topics, consumer groups and policies that only the
 buckets have, shows a plan, and asks for confirmation.
 
-If several brokers survive, stop them all, and run --plan with --lost on each to
-print its position. Then run the command on each, with all positions. Each Raft
+If several brokers survive, stop them all, and run --dry-run with --lost on each
+to print its position. Then recover each of them, with all positions. Each Raft
 group is recovered by the survivor that has its most current replica. With
 --without-comparing, it is recovered by a surviving voter, which may lack
 records that another survivor has: see malachi cluster salvage.
@@ -61,7 +61,7 @@ directory. It keeps the segments.
 Keep the data directories of all survivors. If a lost broker still has its data
 directory, move that away before you start it. Until the recovered broker is
 started, --undo reverses the recovery.`,
-		Example: "  malachi cluster recover --config /etc/malachi/server.yaml --plan\n" +
+		Example: "  malachi cluster recover --config /etc/malachi/server.yaml --dry-run\n" +
 			"  malachi cluster recover --data /var/lib/malachi\n" +
 			"  malachi cluster recover -c server.yaml --lost ID,ID --positions POS,POS",
 		Args: flags.NoArgs,
@@ -72,8 +72,8 @@ started, --undo reverses the recovery.`,
 	fl.Var(flags.Path(&f.data, ""), "data", "data directory `DIR`, instead of --config")
 	fl.StringSliceVar(&f.lost, "lost", nil, "comma-separated `IDS` of the lost brokers (default: all others)")
 	fl.StringSliceVar(&f.positions, "positions", nil,
-		"comma-separated `POSITIONS` of all survivors, as --plan prints them, to use the most current")
-	fl.BoolVar(&f.plan, "plan", false, "show the plan and stop")
+		"comma-separated `POSITIONS` of all survivors, as --dry-run prints them, to use the most current")
+	fl.BoolVar(&f.plan, "dry-run", false, "show the plan and stop")
 	fl.BoolVar(&f.yes, "yes", false, "skip the confirmation")
 	fl.BoolVar(&f.partial, "without-unreachable", false,
 		"recover without topics that no bucket has, and without buckets that cannot be read or merged; "+
@@ -152,7 +152,7 @@ func newErrorLog(std terminal.Streams) *slog.Logger {
 
 func (f *recoverFlags) undoRecovery(std terminal.Streams) error {
 	if f.plan {
-		return exit.Usage("--undo and --plan are mutually exclusive")
+		return exit.Usage("--undo and --dry-run are mutually exclusive")
 	}
 	cfg, err := recoverConfig(f.deps.Disks, f.config, f.data)
 	if err == nil {
@@ -176,7 +176,7 @@ func (f *recoverFlags) parseRequest() (req broker.RecoverRequest, err error) {
 		p, err := recovery.ParsePosition(strings.TrimSpace(text))
 		if err != nil {
 			return req, exit.Usage(
-				"--positions %.40q: want a whole position, as --plan of this version prints it",
+				"--positions %.40q: want a whole position, as --dry-run of this version prints it",
 				text,
 			)
 		}

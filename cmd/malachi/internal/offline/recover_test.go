@@ -35,7 +35,7 @@ func TestUncomparedRecoveryNeedsItsOwnFlag(t *testing.T) {
 		"--yes":                 {recoverFlags{yes: true}, true},
 		"--without-unreachable": {recoverFlags{partial: true}, true},
 		"--without-comparing":   {recoverFlags{uncompared: true}, false},
-		"--plan":                {recoverFlags{plan: true}, false},
+		"--dry-run":             {recoverFlags{plan: true}, false},
 	} {
 		if err := c.flags.checkLosses(plan); (err != nil) != c.refused {
 			t.Errorf("%s: %v", name, err)

@@ -75,7 +75,7 @@ func printRecoveryPlan(out io.Writer, r broker.Recovery, withoutComparing bool) 
 	if r.Uncompared {
 		terminal.Say(out, "WARNING: several brokers survive, and they were not compared. Another one may have newer "+
 			"metadata\nand records. To compare them, stop them all, and KEEP their data directories. Run this command "+
-			"with\n--plan on each, and then on each with --positions POSITION,POSITION")
+			"with\n--dry-run on each, and then on each with --positions POSITION,POSITION")
 	}
 	if r.MayOrphanTopics() {
 		terminal.Say(out, "WARNING: if a shard that still has a quorum was split while this broker was offline, the "+

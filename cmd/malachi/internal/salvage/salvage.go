@@ -59,7 +59,7 @@ Exit code 8 means that a file is damaged. Its intact records are restored.`,
 			return nil
 		},
 	}
-	cmd.Flags().BoolVar(&j.plan, "plan", false, "show what would be restored and stop")
+	cmd.Flags().BoolVar(&j.plan, "dry-run", false, "show what would be restored and stop")
 	cmd.Flags().StringVar(&j.suffix, "suffix", "-salvaged", "`TEXT` to append to the names of the new topics")
 	cmd.Flags().BoolVar(&j.withChangedKeys, "with-changed-keys", false,
 		"also restore the records whose copy would undo a later change of their key")
@@ -214,8 +214,10 @@ func (j *job) chooseFirstOffset(ctx context.Context, topic string) (int64, error
 func requestLike(t *v1.Topic) *v1.CreateTopicRequest {
 	req := &v1.CreateTopicRequest{
 		Name: t.GetName(), Labels: t.GetLabels(), DeletionProtection: t.GetDeletionProtection(),
-		Policy: t.GetPolicy(), KafkaPartitions: t.GetKafkaPartitions(), Overrides: t.GetOverrides(),
+		Policy: t.GetPolicy(), KafkaPartitions: t.GetKafkaPartitions(), Overrides: maps.Clone(t.GetOverrides()),
 	}
+	// It may have had no effect in t, but would delete the tombstones of a new topic.
+	delete(req.Overrides, override.NameTombstones)
 	if req.KafkaPartitions == 0 {
 		req.InitialRanges = t.GetInitialRanges()
 	} else {

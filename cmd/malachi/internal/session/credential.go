@@ -57,12 +57,9 @@ func ExplainIgnoredKey(cmd *cobra.Command, err error) error {
 	if !errors.Is(err, client.ErrUnauthenticated) {
 		return err
 	}
-	servers, source := FlagOrEnv(cmd, "server", "MALACHI_SERVER")
+	at, invalid := resolveTarget(cmd)
 	named, _ := FlagOrEnv(cmd, "profile", "")
-	keyFile, _ := FlagOrEnv(cmd, "key-file", "MALACHI_KEY_FILE")
-	ignoresProfile := strings.TrimSpace(servers) != "" && named == ""
-	hasOtherKey := keyFile != "" || os.Getenv("MALACHI_KEY") != ""
-	if !ignoresProfile || hasOtherKey {
+	if invalid != nil || named != "" || at.key != (keySource{}) {
 		return err
 	}
 	all, unreadable := readProfiles()
@@ -70,8 +67,8 @@ func ExplainIgnoredKey(cmd *cobra.Command, err error) error {
 	if unreadable != nil || all.Profiles[name].KeyFile == "" {
 		return err
 	}
-	return fmt.Errorf("%w; the key of profile %s was not used, because %s is set: "+
-		"to use the profile, pass --profile %s", err, name, source, name)
+	return fmt.Errorf("%w; the key of profile %s was not used, because %s names an address that it does not list: "+
+		"to use the profile, pass --profile %s", err, name, at.source, name)
 }
 
 // pipedKey is the context key of a credential that was read from a pipe.

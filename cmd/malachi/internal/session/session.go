@@ -81,6 +81,8 @@ func resolveTarget(cmd *cobra.Command) (at target, err error) {
 			}
 			at.servers, at.ca = cmp.Or(flag("server"), at.servers), cmp.Or(flag("tls-ca"), at.ca)
 		}
+	} else {
+		at = at.withCurrentProfile()
 	}
 	if at.key, err = resolveKey(cmd, at.key.file, flag("profile") == ""); err != nil {
 		return target{}, err
@@ -88,6 +90,28 @@ func resolveTarget(cmd *cobra.Command) (at target, err error) {
 	allowed, err := allowsPlaintext(cmd)
 	at.plaintext = at.plaintext || allowed
 	return at, err
+}
+
+// withCurrentProfile adds the key, the CA and the other settings of the current profile if it lists
+// all of the target's addresses. Whole URLs are compared, so that its key reaches no other port, and
+// never loses TLS.
+func (at target) withCurrentProfile() target {
+	all, err := readProfiles()
+	if err != nil { // a command that names its brokers needs no profile
+		return at
+	}
+	profile, err := all.findTarget(cmp.Or(os.Getenv("MALACHI_PROFILE"), all.Current))
+	if err != nil {
+		return at
+	}
+	combined := profile
+	combined.servers, combined.source, combined.ca = at.servers, at.source, cmp.Or(at.ca, profile.ca)
+	own, _ := profile.urls() // an invalid profile lists nothing
+	named, err := combined.urls()
+	if err != nil || slices.ContainsFunc(named, func(url string) bool { return !slices.Contains(own, url) }) {
+		return at
+	}
+	return combined
 }
 
 // urls returns the distinct base URLs of the brokers.
@@ -245,7 +269,7 @@ func OpenDestination(cmd *cobra.Command, to Destination, cfg client.Config) (*Se
 		return nil, exit.Usage("--to-profile and --to-server are mutually exclusive")
 	case to.Server != "":
 		at.servers, at.source, at.key = to.Server, "--to-server", keySource{}
-		if named, _ := FlagOrEnv(cmd, "profile", ""); named == "" { // as with --server, ignore the current profile
+		if named, _ := FlagOrEnv(cmd, "profile", ""); named == "" { // ignore the current profile
 			at.ca, _ = FlagOrEnv(cmd, "tls-ca", CAVariable)
 		}
 		at.plaintext, err = allowsPlaintext(cmd)
