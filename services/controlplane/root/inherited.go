@@ -69,27 +69,23 @@ func (s *State) recordLimitChanges(next *State, updated string, c *UpdatePolicy)
 			if !isNamed || !isReached {
 				continue
 			}
-			change := limitChange{version: next.PolicyVersion, confirmed: c.Confirmed}
-			if !c.Confirmed && !p.choosesLimit(limit) {
-				change.former, change.compacts = before[limit], p.Compaction
+			if c.Confirmed {
+				p.limits[limit] = []limitChange{{version: next.PolicyVersion, confirmed: true}}
+			} else if after[limit] < before[limit] && !p.choosesLimit(limit) {
+				change := limitChange{version: next.PolicyVersion, former: before[limit], compacts: p.Compaction}
+				p.limits[limit] = appendLimitChange(p.limits[limit], change)
 			}
-			p.limits[limit] = appendLimitChange(p.limits[limit], change, after[limit])
 		}
 	}
 }
 
-// appendLimitChange returns the changes that still matter once a limit has its current value.
-func appendLimitChange(earlier []limitChange, change limitChange, current uint64) []limitChange {
-	if change.confirmed {
-		return []limitChange{change}
-	}
-	var confirmed, held []limitChange
-	for _, c := range append(slices.Clone(earlier), change) {
-		if c.confirmed {
-			confirmed = append(confirmed, c)
-		} else if c.former > current { // otherwise it is reverted, or has shortened nothing
-			held = append(held, c)
-		}
+// appendLimitChange adds an unconfirmed change. A reverted change stays: it holds nothing while the
+// limit is as long as it was, and KeepingOf needs it to undo later changes for a protected topic.
+func appendLimitChange(earlier []limitChange, change limitChange) []limitChange {
+	var confirmed []limitChange
+	held := append(slices.Clone(earlier), change)
+	if held[0].confirmed {
+		confirmed, held = held[:1], held[1:]
 	}
 	if len(held) > maxLimitChanges {
 		// The merged change holds every topic that either did, with the longer limit.
@@ -97,7 +93,7 @@ func appendLimitChange(earlier []limitChange, change limitChange, current uint64
 		held[1].compacts = held[0].compacts || held[1].compacts
 		held = held[1:]
 	}
-	return append(confirmed, held...)
+	return slices.Concat(confirmed, held)
 }
 
 // formerLimits returns the limits that are held for a topic, and 0 for the others.
