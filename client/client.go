@@ -280,6 +280,7 @@ type Client struct {
 	access  malachiv1connect.AccessServiceClient
 	compact malachiv1connect.CompactionServiceClient
 	schemas malachiv1connect.SchemaServiceClient
+	keys    malachiv1connect.FetchServiceClient
 	mirrors malachiv1connect.MirrorServiceClient
 
 	transactions malachiv1connect.TransactionServiceClient
@@ -345,6 +346,7 @@ func New(cfg Config) (*Client, error) {
 	c.compact = malachiv1connect.NewCompactionServiceClient(withFailover)
 	c.mirrors = malachiv1connect.NewMirrorServiceClient(withFailover)
 	c.schemas = malachiv1connect.NewSchemaServiceClient(withFailover)
+	c.keys = malachiv1connect.NewFetchServiceClient(withFailover)
 	c.transactions = malachiv1connect.NewTransactionServiceClient(withFailover)
 	return c, nil
 }

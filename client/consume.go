@@ -453,13 +453,17 @@ func (c *Client) retryFrom(
 	}
 }
 
-func (c *Consumer) reportGap(g *malachiv1.Gap) {
+func toGap(g *malachiv1.Gap) Gap {
 	out := Gap{Lost: g.GetKind() == malachiv1.Gap_LOST, Offsets: -1, Range: g.GetRange()}
 	out.Compacted = g.GetKind() == malachiv1.Gap_COMPACTED
 	if g.Offsets != nil {
 		out.Offsets = int64(g.GetOffsets())
 	}
-	switch {
+	return out
+}
+
+func (c *Consumer) reportGap(g *malachiv1.Gap) {
+	switch out := toGap(g); {
 	case c.cfg.OnGap != nil:
 		c.cfg.OnGap(out)
 	case out.Lost:

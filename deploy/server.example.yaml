@@ -50,22 +50,23 @@ gossip: 127.0.0.1:4044
 # kafka_advertise: broker1.example.net:9092
 
 # Further Kafka listeners for other networks, each as `NAME://HOST:PORT`. The options are
-# `advertise`, and `tls` with `on` or `off`. Use the same names on all brokers. Default: none.
+# `advertise`, and `tls` with `on` or `off`. The names must agree on all brokers. Default: none.
 # kafka_listeners: ["outside://127.0.0.1:9094?advertise=kafka1.example.net:9094"]
 
-# Create a missing topic when a Kafka client with the `manage` grant asks for it.
+# Create a missing topic when a Kafka client with the `manage` grant asks for it. It must agree on
+# all brokers.
 kafka_auto_create: false
 
 # Partitions of a topic that a Kafka client creates without a count, like Kafka's `num.partitions`.
-# Use the same value on all brokers.
+# It must agree on all brokers.
 kafka_default_partitions: 1
 
 # Accept a Kafka topic that asks for more replicas, or a longer tombstone retention, than its policy
-# gives. The topic gets only what the policy gives.
+# gives. The topic gets only what the policy gives. It must agree on all brokers.
 kafka_ignore_guarantees: false
 
 # Time after which a Kafka consumer with `group.protocol=consumer` that sends no heartbeat loses its
-# partitions, from 1s to 30m. A static member must restart within it.
+# partitions, from 1s to 30m. A static member must restart within it. It must agree on all brokers.
 kafka_session_timeout: 45s
 
 # Bootstrap a single-broker cluster if the data directory is empty. Without `bootstrap`,
@@ -138,7 +139,7 @@ election_timeout: 1s
 
 # Downtime after which a broker's Raft votes and sealed replicas move to other brokers, at least 1s.
 # It rejoins automatically when it returns. A tenth of this is the settling delay, after which open
-# segments are replaced and a new broker takes over its `slot`. Use the same value on all brokers.
+# segments are replaced and a new broker takes over its `slot`. It must agree on all brokers.
 replace_after: 10m
 
 # How long a range must exceed its policy's split rate before it splits, at least 100ms.
@@ -179,19 +180,20 @@ repair_rate: 1GiB
 # bucket: s3://my-logs/malachi?region=eu-central-1
 
 # Locations, including everything below them, that API callers may name in policies, restores and
-# moves. Brokers read and write them with their own credentials. `bucket` is always allowed. Use the
-# same list on all brokers. Default: any location.
+# moves. Brokers read and write them with their own credentials. `bucket` is always allowed. It must
+# agree on all brokers. Default: any location.
 # allowed_buckets: ["s3://my-logs?region=eu-central-1", "dir:/srv/malachi"]
 
 # Hashes of API keys that are admins on this broker, from `malachi key new admin.key`. A cluster
 # that is bootstrapped with this setting enforces access control from its first request. Without it,
-# anyone who reaches `api` can read and delete everything. Use the same list on all brokers.
+# anyone who reaches `api` can read and delete everything. It must agree on all brokers.
 # admin_keys: ["sha256:9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08"]
 
-# URL of an OpenID Connect issuer whose tokens are accepted as credentials.
+# URL of an OpenID Connect issuer whose tokens are accepted as credentials. It must agree on all
+# brokers.
 # oidc_issuer: https://login.example.net
 
-# The audience that OIDC tokens must have. Default: `oidc_client_id`.
+# The audience that OIDC tokens must have. It must agree on all brokers. Default: `oidc_client_id`.
 # oidc_audience: malachi
 
 # Audiences that tokens of `oidc_issuer` may have in place of `oidc_audience`.
@@ -223,8 +225,8 @@ repair_rate: 1GiB
 # The scopes that `malachi login` requests. Default: openid, profile, email and offline_access.
 # oidc_scopes: [openid, profile, email, offline_access, groups]
 
-# A name such as `production`, shown in the console and by `malachi cluster status`. Give every
-# broker the same one, of at most 64 bytes.
+# A name such as `production`, shown in the console and by `malachi cluster status`. It has at most
+# 64 bytes. It must agree on all brokers.
 # cluster_name: production
 
 # Do not serve the web console on `api`.
@@ -241,19 +243,20 @@ disable_console: false
 
 # Minimum time to keep local copies of each range's newest sealed segment, which deduplication reads
 # after a failover. Despite its name, it does not expire producers: with a value below one hour,
-# retries are still deduplicated for an hour, from the bucket. A nearly full disk evicts sooner.
+# retries are still deduplicated for an hour, from the bucket. A nearly full disk evicts sooner. It
+# must agree on all brokers.
 producer_expiry: 1h
 
 # Highest `transaction.timeout.ms` that a Kafka producer may ask for. Flink's default is one hour.
-# An open transaction holds disk space until it ends. Use the same value on all brokers.
+# An open transaction holds disk space until it ends. It must agree on all brokers.
 transaction_max_timeout: 1h
 
 # Staged bytes of one Kafka transaction, above which its batches are refused. A commit takes longer
-# the more it has to publish. Use the same value on all brokers.
+# the more it has to publish. It must agree on all brokers.
 transaction_max_bytes: 2GiB
 
-# A schema registry with Confluent's API, in which brokers look up the schemas of records. Default:
-# the built-in one. Use the same value on all brokers.
+# A schema registry with Confluent's API, in which brokers look up the schemas of records. It must
+# agree on all brokers. Default: the built-in one.
 # schema_registry_url: https://registry.example.net:8081
 
 # The user for that registry's Basic authentication.
@@ -269,10 +272,12 @@ transaction_max_bytes: 2GiB
 # schema_registry_password_file: /etc/malachi/registry/password
 
 # Age at which segments of tiered topics are sealed, so that the bucket has their records: 1s to 1h,
-# `off` or `auto`. `auto` is 5m, or longer if there are many ranges or a long local retention.
+# `off` or `auto`. `auto` is 5m, or longer if there are many ranges or a long local retention. It
+# must agree on all brokers.
 backup_interval: auto
 
-# How long objects stay in the bucket after their segment or topic is deleted.
+# How long objects stay in the bucket after their segment or topic is deleted. It must agree on all
+# brokers.
 delete_grace: 24h
 
 # Count a single broker's downtime toward the age of records, as a cluster always does. Set it only

@@ -249,6 +249,13 @@ const (
 const (
 	// LevelRepeatedCrashes lets a consumer group tell a member's first crash from a repeated one.
 	LevelRepeatedCrashes Level = 22
+	// LevelErasureRequests lets an erasure count its records, and set its marker's retention.
+	LevelErasureRequests Level = 22
+	// LevelMisfits records the partitioners that a topic's keys contradict (metadata.AddMisfits).
+	LevelMisfits Level = 22
+	// LevelStoredGrace stores the grace period with a topic's deletion, and allows
+	// metadata.PurgeTopic.
+	LevelStoredGrace Level = 22
 	// LevelKeyCursors lets brokers issue key cursors, which older versions would refuse.
 	LevelKeyCursors Level = 22
 	// LevelInheritedHolds holds an unconfirmed change that shortens the retention that a compacted

@@ -25,6 +25,8 @@ func configurationPage(t *testing.T) string {
 ## Broker settings
 
 [server.example.yaml](../../deploy/server.example.yaml) has these settings as a commented file.
+If a setting that must agree differs between brokers, the cluster's status and the console warn.
+That affects neither the health state nor readiness, so you can change it in a rolling restart.
 
 | setting | default | description |
 | --- | --- | --- |

@@ -2,10 +2,12 @@ package access
 
 import (
 	"log/slog"
+	"slices"
 	"strings"
 	"testing"
 
 	"connectrpc.com/connect/v2"
+	"google.golang.org/protobuf/types/known/durationpb"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
@@ -49,6 +51,26 @@ func TestErasureIsAuditedWithoutItsKey(t *testing.T) {
 	}
 	if audited != 5 {
 		t.Errorf("%d of 5 calls are audited", audited)
+	}
+}
+
+func TestErasureResolvesItsKeyWithoutTheGrantToRead(t *testing.T) {
+	t.Parallel()
+	c, key := startKeyedCluster(t)
+	many := slices.Repeat([]*v1.Record{{Key: key}}, 200) // so that the oldest records are read too
+	asAdmin(c, caller.Produce, &v1.ProduceRequest{Topic: "shop.a", Records: many})
+	manager := c.as(c.addUser(&v1.User{Name: "manager", Grants: principals["manage"]}), 0)
+	erase := malachiv1connect.NewCompactionServiceClient(manager.Client).EraseKey
+	for _, invalid := range []*v1.EraseKeyRequest{
+		{Topic: "shop.a", Key: key, DecodedKey: key},
+		{Topic: "shop.a", Key: key, Scan: true},
+		{Topic: "shop.a", Key: key, MarkerRetention: durationpb.New(0)},
+	} {
+		wantCode(t, failure(erase(t.Context(), invalid)), connect.CodeInvalidArgument)
+	}
+	got, err := erase(t.Context(), &v1.EraseKeyRequest{Topic: "shop.a", DecodedKey: key, Scan: true})
+	if err != nil || len(got.GetForms()) != 1 || len(got.GetWarnings()) > 0 {
+		t.Errorf("got %v, %v, want one form and no warning", got, err)
 	}
 }
 

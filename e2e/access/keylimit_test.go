@@ -85,6 +85,15 @@ func TestLimitedTokenReadsOnlyItsKeys(t *testing.T) {
 			t.Errorf("read %d: got %q, want %q", i, got, read.want)
 		}
 	}
+	resolve := c.as(exact, 0).ResolveKey
+	own, err := resolve(t.Context(), &v1.ResolveKeyRequest{Topic: "shop.a", DecodedKey: textPayload("ann")})
+	if err != nil || own.GetRecord() == nil {
+		t.Errorf("got %v, %v, want the token's own record", own, err)
+	}
+	for _, scan := range []bool{false, true} {
+		req := &v1.ResolveKeyRequest{Topic: "shop.a", DecodedKey: textPayload("bob"), Scan: scan}
+		wantCode(t, failure(resolve(t.Context(), req)), connect.CodePermissionDenied)
+	}
 	wantCode(t, failure(c.as(exact, 0).Poll(t.Context(), &v1.PollRequest{Topic: "shop.a", Group: "g"})),
 		connect.CodePermissionDenied)
 	for path, want := range map[string]int{

@@ -29,9 +29,9 @@ import (
 // admins.
 // It is written independently of the broker's rules. Every RPC must be in it.
 var allowed = map[string]string{
-	"Produce ProduceMany":                            "write",
-	"ProduceIf":                                      "", // it needs both write and read
-	"Fetch Subscribe GetCursor ReadLast":             "read consume other-group token",
+	"Produce ProduceMany": "write",
+	"ProduceIf":           "", // it needs both write and read
+	"Fetch Subscribe GetCursor ReadLast ResolveKey":  "read consume other-group token",
 	"GetRoutes DescribeTopic GetTopicStats":          "write read consume other-group manage view operate token",
 	"Poll Join Heartbeat Commit Leave GetAssignment": "consume",
 	"Reconcile ResetGroup DeleteGroup":               "consume manage",
@@ -52,7 +52,7 @@ var allowed = map[string]string{
 	"SetBrokerState ClearFailed SetTieringPaused SweepBuckets":                       "operate",
 	"CreatePolicy UpdatePolicy DeletePolicy ResolveSegment RaiseLevel":               "",
 	"SplitVnode AddVnode CancelVnodeSplit ReclaimBucket MoveBucket":                  "",
-	"PlanRestore RestorePolicies RestoreTopic AdoptTopic UndeleteTopic":              "",
+	"PlanRestore RestorePolicies RestoreTopic AdoptTopic UndeleteTopic PurgeTopic":   "",
 	"PutUser DeleteUser ListUsers SetAccess GetAccessStatus":                         "",
 	"ChangeAcls ListAcls":  "",
 	"Transact":             "write", // its other grants have their own test

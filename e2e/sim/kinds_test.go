@@ -88,7 +88,7 @@ var kinds = []kind{
 	{"cut-history LAYOUT age|age|time|offset|offset", 4, (*run).cutHistory, ""},
 	{"restore-damaged LAYOUT none|old-manifest|old-manifest|corrupt-manifest|no-pages whole|hole", 3,
 		(*run).restoreDamaged, ""},
-	{"undelete LAYOUT flushed|flushed|now once|interrupted|power-loss", 3, (*run).undelete, "UndeleteTopic"},
+	{"undelete LAYOUT flushed|flushed|now once|interrupted|power-loss", 3, (*run).undelete, "UndeleteTopic PurgeTopic"},
 	{"mirror planned|planned|lost", 2, (*run).promoteMirror, "CreateMirror CopyBatches PromoteMirror"},
 	{"block-upload 0|1", 1, (*run).blockUpload, ""},
 	{"damage-indexes LAYOUT seg|page|keys", 2, (*run).damageIndexes, ""},

@@ -7,6 +7,7 @@ import (
 
 	"github.com/malachilog/malachi/e2e/sim/model"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/storage"
 )
 
 // undelete deletes a topic with a history, and requires that an undelete returns all that was
@@ -26,6 +27,7 @@ func (r *run) undelete(s step) string {
 	unflushed := r.newRecords(t, "k0", 4, model.Native)
 	r.send(t, unflushed...)
 
+	uid := call(r, r.admin.DescribeTopic, &v1.DescribeTopicRequest{Name: t.Name}).GetTopic().GetUid()
 	req := &v1.DeleteTopicRequest{Name: t.Name}
 	if s[2] == "now" {
 		req.FlushTimeout = durationpb.New(0)
@@ -46,6 +48,12 @@ func (r *run) undelete(s step) string {
 	r.interruptRestore(args, s[3])
 	code := r.command(commandTime, args, accepted...)
 	t.Undelete(unflushed)
+	// A purge of the old topic takes nothing from the new one, and may be refused for it (INV-B7).
+	if r.level >= storage.LevelStoredGrace && r.isOneIn(2) {
+		if _, err := try(r, r.admin.PurgeTopic, &v1.PurgeTopicRequest{Name: t.Name, Uid: uid}); !r.isRefused(err) {
+			r.must(err)
+		}
+	}
 
 	read, err := r.readAll(t.Name)
 	r.must(err)

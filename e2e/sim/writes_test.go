@@ -201,8 +201,12 @@ type erasure struct {
 
 func (r *run) erase(s step) string {
 	t := r.model.Topic(s[1])
-	_, err := try(r, r.client.Compaction().EraseKey,
-		&v1.EraseKeyRequest{Topic: t.Name, Key: &v1.Payload{Form: &v1.Payload_Text{Text: s[2]}}})
+	key := &v1.Payload{Form: &v1.Payload_Text{Text: s[2]}}
+	req := &v1.EraseKeyRequest{Topic: t.Name, Key: key}
+	if len(r.erasures)%2 == 1 { // both must erase the same records of a plain key
+		req = &v1.EraseKeyRequest{Topic: t.Name, DecodedKey: key}
+	}
+	_, err := try(r, r.client.Compaction().EraseKey, req)
 	if r.isProtected(t, err) {
 		return protected
 	}

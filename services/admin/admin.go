@@ -24,6 +24,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/fetch/keyforms"
 	"github.com/malachilog/malachi/services/tier/sweep"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering"
@@ -92,6 +93,10 @@ type Deps struct {
 	Examiner     *Examiner
 	ClusterName  string
 	Logger       *slog.Logger
+	// NewKeySource is fetch.Service.NewKeySource.
+	NewKeySource func(*metadata.Topic) keyforms.Source
+	// PurgeTopic is sweep.Service.PurgeTopic.
+	PurgeTopic func(ctx context.Context, name string, uid storage.TopicUID) (sweep.Sum, error)
 	// Sweep garbage-collects the buckets. See sweep.Service.Buckets.
 	Sweep func(ctx context.Context, dryRun bool) ([]sweep.Swept, error)
 	// Plan returns the uploads, evictions and deletions that a policy would cause for a topic.
@@ -188,6 +193,7 @@ func (s *Service) describeTopic(ctx context.Context, t *metadata.Topic) *v1.Topi
 	out.Compacted = policy.Compaction
 	addKeeping(out, st, t)
 	out.Warnings = append(out.Warnings, s.listCleanupObstacles(st, t)...)
+	out.Warnings = append(out.Warnings, warnOfMisplacedKeys(t)...)
 	return out
 }
 
@@ -206,6 +212,8 @@ func topicToProto(t *metadata.Topic) *v1.Topic {
 		Partitioner:            namePartitioner(t),
 		PartitionerProvisional: t.Partitions.Count > 0 && t.Partitions.Choice == partition.Open,
 		Repartitioned:          t.IsRepartitioned(),
+		HasMisplacedKeys:       t.Partitions.HasMisplacedKeys(),
+		FittingPartitioner:     nameFittingPartitioner(t),
 		Overrides:              t.Overrides.Texts(),
 		Mirror:                 rpc.MirrorTo(t.Partitions.Mirror),
 	}

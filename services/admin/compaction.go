@@ -1,6 +1,7 @@
 package admin
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -8,24 +9,20 @@ import (
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/internal/schema"
 	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/tier/compactor"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/compaction"
 )
-
-// maxKeySchemaHeaderBytes is ample for a schema's ID and the path of a Protobuf message.
-const maxKeySchemaHeaderBytes = 256
 
 // Compactor compacts topics and erases keys. See package compactor.
 type Compactor interface {
 	RequestPass(ctx context.Context, topic string) error
 	CheckErasable(ctx context.Context, topic string, uid storage.TopicUID) (*metadata.Topic, error)
-	Erase(ctx context.Context, t *metadata.Topic, key []byte, headers ...batch.RecordHeader) (id uint64, err error)
+	Erase(ctx context.Context, t *metadata.Topic, markerRetention time.Duration, keys ...compactor.Key) (uint64, error)
 	ReadActivity(context.Context, *metadata.Topic) (*intrav1.CompactionActivity, error)
 	MarkerRetention(*metadata.Topic) time.Duration
 }
@@ -53,62 +50,6 @@ func (s *Service) CompactTopic(ctx context.Context, req *v1.CompactTopicRequest)
 		return nil, err
 	}
 	return &v1.CompactTopicResponse{Uid: t.UID.String()}, s.deps.Compactor.RequestPass(ctx, t.Name)
-}
-
-// EraseKey starts an erasure. Its errors must not contain the key.
-func (s *Service) EraseKey(ctx context.Context, req *v1.EraseKeyRequest) (*v1.EraseKeyResponse, error) {
-	key, err := rpc.Bytes(req.GetKey())
-	switch {
-	case err != nil:
-		return nil, err
-	case key == nil:
-		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "set key: records without a key cannot be erased")
-	case len(key) > storage.MaxLargeKeyBytes:
-		return nil, storage.LimitLargeKey.Exceeded(len(key))
-	case len(req.GetKeySchemaHeader()) > maxKeySchemaHeaderBytes:
-		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "key_schema_header has more than %d bytes",
-			maxKeySchemaHeaderBytes)
-	}
-	t, err := s.readTopicWithUID(ctx, req.GetTopic(), req.GetUid())
-	if err == nil {
-		err = s.checkMarkerSize(ctx, t, key)
-	}
-	if err == nil {
-		t, err = s.deps.Compactor.CheckErasable(ctx, t.Name, t.UID)
-	}
-	if err != nil {
-		return nil, err
-	}
-	out := &v1.EraseKeyResponse{Uid: t.UID.String(), OutOfReach: listOutOfReach(s.deps.ControlPlane.CachedState(), t)}
-	var headers []batch.RecordHeader
-	if value := req.GetKeySchemaHeader(); len(value) > 0 {
-		headers, out.HasKeySchemaHeader = []batch.RecordHeader{{Key: []byte(schema.KeyHeader), Value: value}}, true
-	}
-	if req.GetDryRun() {
-		return out, nil
-	}
-	if err := admission.From(ctx).CheckHealth(); err != nil { // an erasure writes records
-		return nil, err
-	}
-	out.ErasureId, err = s.deps.Compactor.Erase(ctx, t, key, headers...)
-	out.IsBackupPending = err == nil && !s.deps.Tier.BackUpErasure(ctx, t)
-	return out, err
-}
-
-// checkMarkerSize refuses a key whose erase marker would be a large record in a topic that allows
-// none, because that record would stop the topic's older consumers (INV-P14).
-func (s *Service) checkMarkerSize(ctx context.Context, t *metadata.Topic, key []byte) error {
-	if len(key) <= storage.MaxKeyBytes {
-		return nil
-	}
-	state, err := s.deps.ControlPlane.ReadState(ctx)
-	if err != nil || state.SizesOf(t).AllowsLargeRecords() {
-		return err
-	}
-	return &storage.LimitError{
-		Limit: storage.LimitKey, Actual: len(key),
-		Advice: "if the topic has such a key from a time with a higher limit, raise record_max_bytes for the erasure",
-	}
 }
 
 // GetCompaction reports on a topic's compaction and erasures.
@@ -164,10 +105,11 @@ func selectErasures(t *metadata.Topic, id uint64, markerRetention time.Duration)
 		if id == 0 || id == e.ID {
 			listed := erasureToProto(e)
 			set := t.Compaction.FindMarkerSet(&e)
-			if e.MarkerState == compaction.MarkerExpiring && markerRetention == 0 {
+			retention := cmp.Or(e.MarkerRetention, storage.Time(markerRetention))
+			if e.MarkerState == compaction.MarkerExpiring && retention == 0 {
 				listed.Marker = v1.Erasure_KEPT
 			} else if set != nil {
-				listed.MarkerExpireTime = rpc.Timestamp(max(set.Time, t.RestoreTime).Add(storage.Time(markerRetention)))
+				listed.MarkerExpireTime = rpc.Timestamp(max(set.Time, t.RestoreTime).Add(retention))
 			}
 			out = append(out, listed)
 		}
@@ -190,6 +132,9 @@ func erasureToProto(e compaction.Erasure) *v1.Erasure {
 			compaction.MarkerKept: v1.Erasure_KEPT, compaction.MarkerNone: v1.Erasure_NONE,
 			compaction.MarkerExpiring: v1.Erasure_EXPIRING, compaction.MarkerRemoved: v1.Erasure_REMOVED,
 		}[e.MarkerState],
+	}
+	if e.Request != 0 {
+		out.RemovedRecords = &e.Removed
 	}
 	if e.CompleteTime != 0 {
 		out.State, out.CompleteTime = v1.Erasure_COMPLETE, rpc.Timestamp(e.CompleteTime)

@@ -17,6 +17,7 @@ import (
 
 // Undeleter restores deleted topics. See restore.Undeleter.
 type Undeleter interface {
+	Grace() time.Duration
 	PredictDeadline(*metadata.Topic) storage.Time
 	ListDeleted(ctx context.Context, limit int, isWanted func(metadata.Deletion) bool) ([]restore.Deleted, error)
 	Undelete(ctx context.Context, name string, uid storage.TopicUID, want restore.Options) (restore.Undeleted, error)
@@ -51,6 +52,7 @@ func (s *Service) DeleteTopic(ctx context.Context, req *v1.DeleteTopicRequest) (
 		UID:           uid,
 		ExpectVersion: req.GetExpectMetaVersion(),
 		Saved:         saved,
+		Grace:         s.deps.Undeleter.Grace(),
 	}
 	if err := s.deps.ControlPlane.DeleteTopic(ctx, d); err != nil {
 		return nil, err
@@ -156,4 +158,23 @@ func (s *Service) UndeleteTopic(ctx context.Context, req *v1.UndeleteTopicReques
 		out.OldestUploadTime = rpc.Timestamp(done.Plan.FindOldestUpload())
 	}
 	return out, nil
+}
+
+// PurgeTopic deletes the objects of a deleted topic before its grace period has ended.
+func (s *Service) PurgeTopic(ctx context.Context, req *v1.PurgeTopicRequest) (*v1.PurgeTopicResponse, error) {
+	if err := validName(req.GetName()); err != nil {
+		return nil, err
+	}
+	uid, err := parseOptionalUID(req.GetUid())
+	if err != nil {
+		return nil, err
+	}
+	if uid.IsZero() {
+		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "set uid: `malachi topic list --deleted` shows it")
+	}
+	removed, err := s.deps.PurgeTopic(ctx, req.GetName(), uid)
+	if err != nil {
+		return nil, fmt.Errorf("purge topic %s: %w", req.GetName(), err)
+	}
+	return &v1.PurgeTopicResponse{Objects: uint64(removed.Count), Bytes: uint64(removed.Bytes)}, nil
 }

@@ -47,6 +47,9 @@ func (s *Service) GetClusterStatus(
 		if p, _ := s.deps.ControlPlane.CachedState().PolicyOf(t); s.cannotCompact(p) {
 			e.Uncompacted = append(e.Uncompacted, t.Name)
 		}
+		for _, text := range warnOfMisplacedKeys(t) {
+			e.Misplaced = append(e.Misplaced, diagnosis.TopicWarning{Topic: t.Name, Text: text})
+		}
 		if restore.NeedsAdoption(t) {
 			e.Unadopted = append(e.Unadopted, t.Name)
 		}
@@ -97,6 +100,8 @@ type Examiner struct {
 	Trends      Trends
 	Ready       func() error
 	DiskReserve func() uint64
+	// SharedSettings is config.Config.SharedSettings.
+	SharedSettings map[string]string
 	// Lags returns the lag of the consumer groups that this broker coordinates.
 	Lags func() (groups []*intrav1.LaggingGroup, measured bool)
 	// Backlogs describes the same groups, and Refusals the calls that it has refused recently.
@@ -137,6 +142,7 @@ func (x *Examiner) examineSelf(ctx context.Context) *intrav1.ExamineResponse {
 	}
 	tier := x.Tier.Status()
 	out := &intrav1.ExamineResponse{
+		SharedSettings:       x.SharedSettings,
 		ClockFault:           tier.Clock,
 		OldestWaitingSeconds: int64(tier.Oldest.Seconds()),
 		MissingObjects:       uint64(tier.Missing),

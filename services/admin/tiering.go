@@ -100,6 +100,7 @@ func (s *Service) GetTieringStatus(
 	for _, b := range st.Buckets {
 		out.Buckets = append(out.Buckets, &v1.BucketStatus{
 			Url: b.URL, Failing: b.Failing, Fault: b.Fault, ReadFault: b.ReadFault, BytesRead: uint64(b.Cold.Fetched),
+			ReadThrottled: b.ReadThrottled,
 		})
 	}
 	return out, nil
@@ -155,8 +156,8 @@ func (s *Service) FlushTopic(ctx context.Context, req *v1.FlushTopicRequest) (*v
 	}
 	err := s.deps.Tier.FlushTo(ctx, req.GetTopic(), req.GetCursor(), nil)
 	if unfinished, ok := errors.AsType[*tier.UnfinishedError](err); ok {
-		return nil, rpc.Fail(v1.Reason_UNAVAILABLE, map[string]string{"cursor": unfinished.Cursor},
-			"%s", storage.Text(unfinished))
+		about := map[string]string{"cursor": unfinished.Cursor, "remaining": unfinished.Remaining}
+		return nil, rpc.Fail(v1.Reason_UNAVAILABLE, about, "%s", storage.Text(unfinished))
 	}
 	if err != nil {
 		return nil, err

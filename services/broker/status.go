@@ -54,11 +54,12 @@ func (b *Broker) newStats() *stats.Service {
 func (b *Broker) newExaminer(view *admin.ClusterView) *admin.Examiner {
 	return &admin.Examiner{
 		View: view, Tier: b.tier, Compactor: b.tier.Compact, Trends: b.telemetry, Ready: b.Ready,
-		Shortage:      b.space.Describe,
-		Backlogs:      b.listBacklogs,
-		Refusals:      b.listRefusals,
-		ListSuspects:  b.salvageDir().ListSuspects,
-		AdviseSalvage: b.salvageDir().Advise, ExamineResources: b.examineResources,
+		SharedSettings: b.cfg.SharedSettings(),
+		Shortage:       b.space.Describe,
+		Backlogs:       b.listBacklogs,
+		Refusals:       b.listRefusals,
+		ListSuspects:   b.salvageDir().ListSuspects,
+		AdviseSalvage:  b.salvageDir().Advise, ExamineResources: b.examineResources,
 		ExamineForStop: b.examineForStop, DescribeStopWait: b.describeStopWait,
 		DiskReserve: b.store.CheckSpace, CertificateEnds: b.net.certificateExpiry(),
 		FirstToExpire: b.net.source.FirstToExpire, // without TLS, the source is nil and this is not called

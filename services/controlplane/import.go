@@ -41,6 +41,9 @@ func (c Topics) ImportTopic(
 	if err == nil {
 		err = ConsumerGroups(c).restoreMemberships(ctx, groups)
 	}
+	if err == nil {
+		err = c.checkNotPurged(ctx, t)
+	}
 	if err != nil {
 		return nil, fmt.Errorf("import topic %.250q: %w", t.Name, err)
 	}
@@ -127,6 +130,24 @@ func (c Topics) importGroups(
 			}
 		}
 		groups = groups[n:]
+	}
+	return nil
+}
+
+// checkNotPurged discards the import of an undelete whose source has been purged.
+//
+// The import has recorded its segments before this read, and a sweep reads the purges before the
+// borrowed objects. So either the sweep keeps the objects, or this read finds the purge (INV-B7).
+func (c Topics) checkNotPurged(ctx context.Context, t *metadata.Topic) error {
+	all, err := c.core.ReadAll(ctx)
+	if err != nil {
+		return err
+	}
+	for _, d := range all.ListDeletions() {
+		if d.Grace.Purged && metadata.IsUndeletedFrom(t.UID, d.UID) {
+			_ = c.AbortImport(ctx, t) // otherwise the next sweep discards it
+			return fmt.Errorf("the deleted topic has been purged: %w", storage.ErrConflict)
+		}
 	}
 	return nil
 }

@@ -81,6 +81,7 @@ const MaxDeletionFlush = 5 * time.Second
 type TopicDelete struct {
 	Name          string
 	Saved         metadata.Saved
+	Grace         time.Duration    // stored from storage.LevelStoredGrace on
 	UID           storage.TopicUID // zero: the topic that has the name now
 	ExpectVersion uint64           // 0: any
 	Nonce         metadata.Nonce   // generated if zero
@@ -172,6 +173,14 @@ func (c Topics) AssumePartitioner(
 			return t, err
 		}
 	}
+}
+
+// AddMisfits records partitioners that a key of t contradicts. Errors: *LevelError, and those of
+// UpdateTopic.
+func (c Topics) AddMisfits(ctx context.Context, t *metadata.Topic, m partition.Misfits) error {
+	cmd := &metadata.AddMisfits{Name: t.Name, UID: t.UID, Partitions: t.Partitions.Count, Misfits: m}
+	_, err := c.changeTopic(ctx, t.Name, cmd)
+	return err
 }
 
 // listActiveBrokers returns the brokers that are expected to lead partitions.
@@ -344,6 +353,9 @@ func (c Topics) DeleteTopic(ctx context.Context, d TopicDelete) error {
 	cmd := &metadata.DeleteTopic{
 		Name: d.Name, UID: d.UID, Nonce: d.Nonce, ExpectVersion: d.ExpectVersion, Time: c.core.now(),
 	}
+	if c.core.CachedState().Level >= storage.LevelStoredGrace {
+		cmd.Grace = storage.Time(d.Grace)
+	}
 	if err := c.deleteTopic(ctx, cmd, d.Saved); err != nil {
 		return fmt.Errorf("delete topic %.250q: %w", d.Name, err)
 	}
@@ -367,6 +379,12 @@ func (c Topics) deleteTopic(ctx context.Context, cmd *metadata.DeleteTopic, save
 	}
 	cmd.Nonce = saved.Mark(cmd.Nonce)
 	return c.core.applyCommand(ctx, cmd.Name, cmd)
+}
+
+// PurgeTopic ends the grace period of a deleted topic. Errors: *LevelError, and those of
+// ForgetTopic.
+func (c Topics) PurgeTopic(ctx context.Context, name string, uid storage.TopicUID) error {
+	return c.core.applyCommand(ctx, name, &metadata.PurgeTopic{Name: name, UID: uid})
 }
 
 // ForgetTopic replaces a deleting topic with a tombstone, once its replicas are deleted. Errors:

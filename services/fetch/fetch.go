@@ -117,6 +117,8 @@ type Deps struct {
 	// page. Both are required for requests with `decode`.
 	NewDecoder      func(context.Context) *schema.Decoder
 	ObserveDecoding func(decoded, failed int)
+	// GetSchema is schemas.Service.GetSchema. It is required for resolving keys.
+	GetSchema func(context.Context, *v1.GetSchemaRequest) (*v1.GetSchemaResponse, error)
 	// API returns a broker's base URL, or "", and Servers those of all brokers. If nil, responses
 	// do not mention other brokers.
 	API     func(storage.BrokerID) string

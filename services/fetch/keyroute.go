@@ -35,15 +35,7 @@ func (s *Service) serveKey(w http.ResponseWriter, r *http.Request, _ func() ([]b
 	ctx := r.Context()
 	ticket := admission.From(ctx)
 	w.Header().Set("Cache-Control", "no-store")
-	query := r.URL.Query()
-	decode, err := strconv.ParseBool(cmp.Or(query.Get("decode"), "false"))
-	if err != nil {
-		return rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "decode %.40q: want true or false", query.Get("decode"))
-	}
-	record, lost, err := s.findLastOfKey(ctx, &v1.ReadLastRequest{
-		Topic: r.PathValue("topic"), Before: query.Get("before"), Count: 1, Encoding: v1.Encoding_TEXT, Decode: decode,
-		Filter: &v1.Filter{Key: &v1.Payload{Form: &v1.Payload_Data{Data: []byte(r.PathValue("key"))}}},
-	})
+	record, lost, err := s.lookUpKey(r)
 	if err == nil {
 		err = ticket.Sending(ctx)
 	}
@@ -72,6 +64,41 @@ func (s *Service) serveKey(w http.ResponseWriter, r *http.Request, _ func() ([]b
 	_, _ = w.Write(append(body, '\n')) // a failure means that the client has gone
 	ticket.Sent(ctx, len(body))
 	return nil
+}
+
+// lookUpKey is findLastOfKey for a request of the key route.
+func (s *Service) lookUpKey(r *http.Request) (_ *v1.FetchedRecord, lost bool, _ error) {
+	decode, decodeErr := parseQueryFlag(r, "decode")
+	isDecodedKey, keyErr := parseQueryFlag(r, "decoded_key")
+	if err := cmp.Or(decodeErr, keyErr); err != nil {
+		return nil, false, err
+	}
+	topic := r.PathValue("topic")
+	key := &v1.Payload{Form: &v1.Payload_Data{Data: []byte(r.PathValue("key"))}}
+	if isDecodedKey {
+		found, err := s.ResolveKey(r.Context(),
+			&v1.ResolveKeyRequest{Topic: topic, DecodedKey: key, Encoding: v1.Encoding_TEXT, Decode: decode})
+		// The route has no place for warnings, and must not pass off an older record as the last.
+		for _, w := range found.GetWarnings() {
+			if w.GetKind() == v1.KeyProblem_PARTIAL {
+				err = rpc.Fail(v1.Reason_UNAVAILABLE, nil, "%s: try again", w.GetText())
+			}
+		}
+		return found.GetRecord(), len(found.GetGaps()) > 0, err
+	}
+	return s.findLastOfKey(r.Context(), &v1.ReadLastRequest{
+		Topic: topic, Before: r.URL.Query().Get("before"), Count: 1, Encoding: v1.Encoding_TEXT, Decode: decode,
+		Filter: &v1.Filter{Key: key},
+	})
+}
+
+func parseQueryFlag(r *http.Request, name string) (bool, error) {
+	text := r.URL.Query().Get(name)
+	value, err := strconv.ParseBool(cmp.Or(text, "false"))
+	if err != nil {
+		return false, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "%s %.40q: want true or false", name, text)
+	}
+	return value, nil
 }
 
 // findLastOfKey returns nil only after it has searched the key's whole history. lost reports that

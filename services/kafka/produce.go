@@ -14,6 +14,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/malachilog/malachi/internal/core/access"
+	"github.com/malachilog/malachi/internal/core/partition"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -73,6 +74,7 @@ type write struct {
 	sentBytes  int
 	order      batchOrder
 	keyless    int // records without a key, once it is converted
+	keys       partition.Check
 	idempotent bool
 	place      pipeline.Batch // if it is idempotent
 	response   kmsg.ProduceResponseTopicPartition
@@ -195,6 +197,11 @@ func (p *produceCall) pace(ctx context.Context) {
 func (p *produceCall) storeRound(ctx context.Context, writes []*write) (postponed []*write, wanted int) {
 	space := p.server.newWorkspace(p.Ticket)
 	defer space.release()
+	for _, w := range writes {
+		if w.err == nil {
+			w.keys = p.server.deps.Produce.NewKeyCheck(w.target, space.importer.Now)
+		}
+	}
 	if p.request.TransactionID != nil {
 		p.stageBatches(ctx, space, writes)
 	} else {
@@ -202,6 +209,7 @@ func (p *produceCall) storeRound(ctx context.Context, writes []*write) (postpone
 		p.appendBatches(ctx, writes)
 	}
 	p.confirmRefusals(ctx, writes)
+	p.noteMisfits(ctx, writes)
 	for _, w := range writes {
 		if errors.Is(w.err, errPostponed) {
 			w.err = nil
@@ -211,6 +219,21 @@ func (p *produceCall) storeRound(ctx context.Context, writes []*write) (postpone
 		}
 	}
 	return postponed, space.wanted
+}
+
+// noteMisfits marks the topics whose stored batches have misplaced keys. That precedes the
+// response, so a native write that follows it is checked (INV-F5).
+func (p *produceCall) noteMisfits(ctx context.Context, writes []*write) {
+	var found partition.Misfits
+	for i, w := range writes {
+		if w.err == nil {
+			found |= w.keys.Found
+		}
+		if isLastOfTopic := i+1 == len(writes) || writes[i+1].target != w.target; isLastOfTopic && w.target != nil {
+			p.server.deps.Produce.NoteMisfits(ctx, w.target, found)
+			found = 0
+		}
+	}
 }
 
 // addResponses adds the outcomes of a portion to res.

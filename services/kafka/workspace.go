@@ -62,6 +62,7 @@ func (s *workspace) convert(w *write, to records.Target) {
 		return
 	}
 	to.Timestamps = findTimestampRules(w.target.Overrides.Declared)
+	s.importer.Keys = w.keys
 	converted, err := s.importer.Import(w.batch, to)
 	if errors.Is(err, errPostponed) {
 		s.isFull = true
@@ -70,6 +71,7 @@ func (s *workspace) convert(w *write, to records.Target) {
 		return
 	}
 	s.wanted = 0
+	w.keys = s.importer.Keys
 	w.keyless = s.importer.Keyless
 	w.batch, w.err = converted, wrapBatchError(err)
 }

@@ -152,7 +152,8 @@ func (s *Service) requireOnePlace(ctx context.Context, t *metadata.Topic, cond *
 
 // checkRange refuses a range that requireOnePlace has not considered.
 func (cond *conditional) checkRange(t *metadata.Topic, r *metadata.Range) error {
-	if r.Partition.Pinned != cond.topic.IsPinned() || (r.Partition.Pinned && t.Partitions != cond.topic.Partitions) {
+	hasOtherLayout := t.Partitions.Layout() != cond.topic.Partitions.Layout()
+	if r.Partition.Pinned != cond.topic.IsPinned() || (r.Partition.Pinned && hasOtherLayout) {
 		return ErrConverted
 	}
 	return nil

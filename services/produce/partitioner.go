@@ -65,10 +65,11 @@ func (s *Service) settlePartitioner(
 	}
 	now, err := s.deps.Topics.ReadTopic(ctx, t.Name) // the cache may lack the segments with keys
 	for err == nil && isOpen(now) {                  // again if another topic has taken the name
-		var fitting partition.Partitioner
-		fitting, err = s.holders.FindPartitioner(ctx, now, holders.Query{Owner: ticket.Owner(), Limit: maxSearchTime})
+		var fit partition.Fit
+		fit, err = s.holders.FindPartitioner(ctx, now, holders.Query{Owner: ticket.Owner(), Limit: maxSearchTime})
 		if err == nil {
-			now, err = s.deps.AssumePartitioner(ctx, now, fitting)
+			s.NoteMisfits(ctx, now, fit.ListMisfits())
+			now, err = s.deps.AssumePartitioner(ctx, now, fit.Best())
 		}
 	}
 	switch {
@@ -106,11 +107,15 @@ func (r *Request) doubtRefusal(t *metadata.Topic, err error) error {
 func (s *Service) checkAgreement(
 	ctx context.Context, ticket *admission.Ticket, t *metadata.Topic, list func() placedKeys,
 ) (warning string, _ error) {
-	if t.Partitions.Count < 2 || isOpen(t) || !s.holders.WatchNativeWrite(ctx, t) {
+	if t.Partitions.Count < 2 || isOpen(t) {
+		return "", nil
+	}
+	t = s.examineEarlierKeys(ctx, ticket, t)
+	if !s.observe(t).HasMisplacedKeys() {
 		return "", nil
 	}
 	if !s.refusesGuesses(t) {
-		return describeDisagreement(t), nil
+		return s.describeMisplaced(t), nil
 	}
 	var found holders.Found
 	s.holders.SpendOnCheck(t, func(q holders.Query) {
@@ -128,14 +133,15 @@ func (s *Service) checkAgreement(
 	for _, key := range slices.Sorted(maps.Keys(found.Keys)) {
 		if others := found.Keys[key].Unordered(); len(others) > 0 {
 			s.holders.RefundChecks(t) // or a repeated request would get through
-			s.warn(ctx, t, describeDisagreement(t))
+			s.warn(ctx, t, s.describeMisplaced(t))
 			return "", rpc.Fail(v1.Reason_CONFLICT, map[string]string{"topic": t.Name},
 				"partition %d of topic %s has a value of a key that the topic's partitioner puts into partition %d, "+
-					"so consumers could end with the old value: name the partition, or run `malachi topic update "+
-					"%[2]s --partitioner NAME` with murmur2 for Java, crc32 for librdkafka, fnv1a for sarama, or "+
-					"%[4]s to accept that",
-				others[0], t.Name, t.Partitions.HomeOf([]byte(key)), t.Partitions.Partitioner)
+					"so consumers could end with the old value: name the partition, or name %s to accept that; %s",
+				others[0], t.Name, t.Partitions.HomeOf([]byte(key)), t.Partitions.Partitioner, s.describeMisplaced(t))
 		}
 	}
-	return describeDisagreement(t), nil
+	if !found.Complete {
+		return s.describeMisplaced(t) + "; the search for this write's keys in other partitions did not finish", nil
+	}
+	return s.describeMisplaced(t), nil
 }

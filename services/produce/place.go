@@ -117,14 +117,11 @@ func (s *Service) placeWrites(
 ) (warning string, err error) {
 	switch {
 	case req.Transcoded != nil:
-		if h := &writes[0].header; t.Partitions.Count > 1 && h.Pinned &&
-			s.holders.WatchKafkaWrite(t, numberOf(h), req.Transcoded) {
-			s.warn(ctx, t, describeDisagreement(t))
-		}
 		return "", nil
 	case isBecomingElastic(t):
 		return "", newBecomingElasticError(t)
 	}
+	s.checkNamedKeys(ctx, t, req, writes)
 	if req.named == nil && slices.ContainsFunc(writes, (*write).mayHaveKeys) {
 		warning, err = s.checkAgreement(ctx, ticket, t, func() placedKeys { return listPlaced(req, writes) })
 		if err != nil {
@@ -184,13 +181,6 @@ func newBecomingElasticError(t *metadata.Topic) error {
 func (w *write) mayHaveKeys() bool {
 	h := &w.header
 	return !h.Pinned && (h.Producer.IsZero() || h.Lowest != h.Highest || h.Lowest != h.KeylessPosition())
-}
-
-func describeDisagreement(t *metadata.Topic) string {
-	return fmt.Sprintf("topic %s has keys in other partitions than its partitioner (%s) chooses, so consumers can "+
-		"read the records of a key out of order: set the partitioner of its Kafka producers with `malachi topic "+
-		"update %[1]s --partitioner NAME`, which is murmur2 for Java, crc32 for librdkafka and fnv1a for sarama",
-		t.Name, t.Partitions.Partitioner)
 }
 
 // warn logs a warning too, because Kafka producers, log shippers and older SDKs cannot show it.

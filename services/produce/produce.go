@@ -8,6 +8,7 @@
 //   - request.go validates the request and turns it into batches.
 //   - place.go chooses the partitions of records, and tombstones.go those of tombstones.
 //   - partitioner.go keeps native writers in agreement with a topic's Kafka producers.
+//   - misfits.go marks the topics whose writers place keys differently.
 //   - resend.go finds the records that an earlier attempt has stored in other partitions.
 //   - validate.go checks schemas, and probe.go lets the retry of a stored write pass.
 //   - send.go routes a batch to the primary of its range, and splits it if it spans ranges.
@@ -24,6 +25,7 @@ import (
 	"context"
 	"log/slog"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
@@ -98,6 +100,8 @@ type Deps struct {
 	Scan holders.Scan
 	// AssumePartitioner is that of package controlplane. It is required for partitioned topics.
 	AssumePartitioner func(context.Context, *metadata.Topic, partition.Partitioner) (*metadata.Topic, error)
+	// AddMisfits is that of package controlplane. It is required for partitioned topics.
+	AddMisfits func(context.Context, *metadata.Topic, partition.Misfits) error
 	// Former deduplicates across changes of the partitions or the partitioner. It may be nil.
 	Former *retrydedup.Loader
 	// Schemas may be nil. It needs Cluster, AppendIf, and ObserveValidation, which counts records.
@@ -140,6 +144,9 @@ type Service struct {
 	unbound sync.Map
 	// settling has a channel for each topic whose partitioner is being settled, until that ends.
 	settling sync.Map
+	// observed has an *observation for each topic UID. observedCount bounds it.
+	observed      sync.Map
+	observedCount atomic.Int64
 }
 
 // New returns the service.

@@ -138,7 +138,7 @@ func (s *Service) appendShadows(ctx context.Context, t *metadata.Topic, shadows 
 		c := newCall(s, t, chunk, strict)
 		c.unordered = true
 		c.checkRange = func(now *metadata.Topic, _ *metadata.Range) error {
-			if now.Partitions != t.Partitions { // the partition may have become the key's home
+			if now.Partitions.Layout() != t.Partitions.Layout() { // the partition may have become the key's home
 				return ErrConverted
 			}
 			return nil

@@ -36,10 +36,11 @@ func (s *Service) findHolders(ctx context.Context, t *metadata.Topic, q holders.
 	if err != nil {
 		return holders.Found{}, err
 	}
-	if now.UID != t.UID || now.Partitions != t.Partitions {
+	if now.UID != t.UID || now.Partitions.Layout() != t.Partitions.Layout() {
 		return holders.Found{}, ErrConverted
 	}
 	q.Inherited = s.deletesInheritedOpenly(t)
+	q.HasMisplacedKeys = s.observe(now).HasMisplacedKeys()
 	return s.holders.Find(ctx, now, q)
 }
 
@@ -175,7 +176,7 @@ func describeSearch(t *metadata.Topic, found holders.Found) string {
 		return fmt.Sprintf("topic %s has records from before its partitions were added, so %s can read a key's "+
 			"tombstone and its values out of order: copy the topic to a new one to restore their order", t.Name, affected)
 	case len(found.Keys) > 0:
-		return describeDisagreement(t)
+		return t.Partitions.DescribeMisplaced(t.Name)
 	}
 	return ""
 }

@@ -130,5 +130,6 @@ func (p *part) refuse(id schema.ID, cause error) error {
 	if !p.service.UsesOutside() && len(p.service.deps.Store.CachedSchemas().FindSubject(p.subject).ListLive()) == 0 {
 		problem += ". That subject has no version yet, so the topic refuses all records"
 	}
-	return rpc.Fail(v1.Reason_INVALID_RECORD, details, "the %s %s", p.name, problem)
+	details["problem"] = fmt.Sprintf("the %s %s", p.name, problem) // the message also gets the record's position
+	return rpc.Fail(v1.Reason_INVALID_RECORD, details, "%s", details["problem"])
 }

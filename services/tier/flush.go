@@ -65,6 +65,8 @@ func (s *Service) BackUpErasure(ctx context.Context, t *metadata.Topic) bool {
 type UnfinishedError struct {
 	// Cursor is the flush's target. Pass it to FlushTo to resume.
 	Cursor string
+	// Remaining changes whenever the flush makes progress.
+	Remaining string
 	error
 }
 
@@ -126,7 +128,9 @@ func (s *Service) awaitFlushed(
 			// The check needs several Raft groups, and a degraded broker can be cut off from one.
 			isUnfit := s.Topics.Unfit != nil && s.Topics.Unfit(s.Topics.Self)
 			if isUnfit && errors.As(err, new(buckets.ClusterError)) {
-				return &UnfinishedError{cursor, fmt.Errorf("flush topic %s: retry at another broker: %w", name, err)}
+				return &UnfinishedError{
+					Cursor: cursor, error: fmt.Errorf("flush topic %s: retry at another broker: %w", name, err),
+				}
 			}
 			next = flushVerifyInterval
 			if err != nil {
@@ -143,13 +147,14 @@ func (s *Service) awaitFlushed(
 		select {
 		case <-ctx.Done():
 			return &UnfinishedError{
-				cursor, fmt.Errorf("flush topic %s: %s%s: %w: %w",
+				Cursor: cursor, Remaining: fmt.Sprint(pending.Open, pending.Segments, pending.Missing),
+				error: fmt.Errorf("flush topic %s: %s%s: %w: %w",
 					name, s.describePending(t, pending), why, storage.ErrUnavailable, ctx.Err()),
 			}
 		case <-time.After(next):
 		}
 		if err := s.deps.ControlPlane.CheckContact(name); err != nil { // the cache would show no progress
-			return &UnfinishedError{cursor, fmt.Errorf("flush topic %s: %w", name, err)}
+			return &UnfinishedError{Cursor: cursor, error: fmt.Errorf("flush topic %s: %w", name, err)}
 		}
 		if t, err = s.Topics.CachedActiveTopic(t.UID); err != nil {
 			return fmt.Errorf("flush topic %s: %w", name, err)

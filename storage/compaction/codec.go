@@ -1,6 +1,9 @@
 package compaction
 
 import (
+	"maps"
+	"slices"
+
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/storage"
 )
@@ -37,6 +40,7 @@ func TopicFromProto(p *intrav1.TopicCompaction) Topic {
 
 func (s *MarkerSet) toProto() *intrav1.MarkerSet {
 	p := &intrav1.MarkerSet{Through: s.Through, RequestTime: int64(s.RequestTime), Pass: s.Pass, Time: int64(s.Time)}
+	p.Retention = int64(s.Retention)
 	for _, r := range s.Ranges {
 		out := &intrav1.RangeMarkers{Timeline: uint64(r.Timeline), RangeSeq: r.RangeSeq}
 		for _, o := range r.Offsets {
@@ -50,7 +54,7 @@ func (s *MarkerSet) toProto() *intrav1.MarkerSet {
 func markerSetFromProto(p *intrav1.MarkerSet) MarkerSet {
 	s := MarkerSet{
 		Through: p.GetThrough(), RequestTime: storage.Time(p.GetRequestTime()),
-		Pass: p.GetPass(), Time: storage.Time(p.GetTime()),
+		Pass: p.GetPass(), Time: storage.Time(p.GetTime()), Retention: storage.Time(p.GetRetention()),
 	}
 	for _, r := range p.GetRanges() {
 		out := RangeMarkers{Timeline: storage.Timeline(r.GetTimeline()), RangeSeq: r.GetRangeSeq()}
@@ -68,7 +72,8 @@ func (e *Erasure) ToProto() *intrav1.ErasureRecord {
 		Id: e.ID, Digest: e.Key.Sum[:], Position: uint64(e.Key.Position), Timeline: uint64(e.Timeline),
 		RangeSeq: e.RangeSeq, Marker: uint64(e.Marker), RequestTime: int64(e.RequestTime), Rewritten: e.Rewritten,
 		CompleteTime: int64(e.CompleteTime), KeptObjects: e.KeptObjects, UnreachedBuckets: e.UnreachedBuckets,
-		MarkerState: uint32(e.MarkerState),
+		MarkerState: uint32(e.MarkerState), MarkerRetention: int64(e.MarkerRetention),
+		Request: e.Request, Removed: e.Removed,
 	}
 }
 
@@ -79,7 +84,8 @@ func ErasureFromProto(p *intrav1.ErasureRecord) Erasure {
 		Timeline: storage.Timeline(p.GetTimeline()), RangeSeq: p.GetRangeSeq(), Marker: storage.Offset(p.GetMarker()),
 		RequestTime: storage.Time(p.GetRequestTime()), Rewritten: p.GetRewritten(),
 		CompleteTime: storage.Time(p.GetCompleteTime()), Remains: Remains{p.GetKeptObjects(), p.GetUnreachedBuckets()},
-		MarkerState: MarkerState(p.GetMarkerState()),
+		MarkerState: MarkerState(p.GetMarkerState()), MarkerRetention: storage.Time(p.GetMarkerRetention()),
+		Request: p.GetRequest(), Removed: p.GetRemoved(),
 	}
 	copy(e.Key.Sum[:], p.GetDigest())
 	return e
@@ -146,6 +152,22 @@ func RetiredFromProto(all []*intrav1.RetiredObjects) (r Retired) {
 		r = append(r, RetiredObjects{
 			p.GetFirst(), p.GetLast(), p.GetMinAttempt(), p.GetMaxAttempt(), storage.Time(p.GetTime()),
 		})
+	}
+	return r
+}
+
+// ToProto encodes r in the order of the requests.
+func (r Removals) ToProto() (out []*intrav1.ErasedRecords) {
+	for _, request := range slices.Sorted(maps.Keys(r)) {
+		out = append(out, &intrav1.ErasedRecords{Request: request, Records: r[request]})
+	}
+	return out
+}
+
+// RemovalsFromProto is the inverse of Removals.ToProto.
+func RemovalsFromProto(all []*intrav1.ErasedRecords) (r Removals) {
+	for _, p := range all {
+		r.Add(p.GetRequest(), p.GetRecords())
 	}
 	return r
 }

@@ -38,7 +38,7 @@ func TestErasureSparesAKeyWithTheSamePosition(t *testing.T) {
 	inv.Covers(t, "INV-K3")
 	r, erased := newPass(0).AddRange(Branch{}, 0, 0), DigestOf([]byte("a"))
 	erased.Position = storage.PositionOfKey([]byte("b"))
-	r.Erase(erased, 5)
+	r.Erase(Erasure{Key: erased, Marker: 5})
 	if r.Classify(data, &batch.Record{Key: []byte("b")}, 0) != Keep {
 		t.Fatal("another key is erased")
 	}

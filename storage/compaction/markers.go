@@ -1,6 +1,7 @@
 package compaction
 
 import (
+	"maps"
 	"slices"
 
 	"github.com/malachilog/malachi/storage"
@@ -9,9 +10,12 @@ import (
 const (
 	// MaxMarkers limits the expiring markers of a topic. Further ones are kept.
 	MaxMarkers = 1 << 16
-	// MaxMarkerSets allows one set that ages and one that grows. Frequent erasures therefore cost
-	// one more pass per retention period, and a marker stays for up to two periods.
+	// MaxMarkerSets allows, for each retention, one set that ages and one that grows. Frequent
+	// erasures therefore cost one more pass per retention period, and a marker stays for up to two
+	// periods.
 	MaxMarkerSets = 2
+	// MaxRetentions limits the different values of Erasure.MarkerRetention that a topic has in use.
+	MaxRetentions = 16
 )
 
 // MarkerState says what becomes of an erasure's marker. The numbers are stored.
@@ -35,6 +39,8 @@ type MarkerSet struct {
 	Pass   uint32
 	Time   storage.Time
 	Ranges []RangeMarkers
+	// Retention is the MarkerRetention of all its erasures.
+	Retention storage.Time
 }
 
 // RangeMarkers is the part of a MarkerSet in one range.
@@ -79,25 +85,58 @@ func (t *Topic) NeedsLevelMarkers() bool {
 
 // FindMarkerSet returns the set that has an erasure's marker, or nil.
 func (t *Topic) FindMarkerSet(e *Erasure) *MarkerSet {
-	for i := range t.Markers {
-		if e.MarkerState == MarkerExpiring && e.ID <= t.Markers[i].Through {
+	for i, s := range t.Markers {
+		if e.MarkerState == MarkerExpiring && e.MarkerRetention == s.Retention && e.ID <= s.Through {
 			return &t.Markers[i]
 		}
 	}
 	return nil
 }
 
+// HasRoomFor reports whether a new erasure with a marker retention stays within MaxRetentions.
+func (t *Topic) HasRoomFor(retention storage.Time) bool {
+	used := map[storage.Time]bool{retention: true}
+	for _, s := range t.Markers {
+		used[s.Retention] = true
+	}
+	for _, e := range t.Pending() {
+		used[e.MarkerRetention] = true
+	}
+	delete(used, 0)
+	return len(used) <= MaxRetentions
+}
+
 // WithMarkers returns t with the markers of some erasures that its last pass has applied.
 func (t *Topic) WithMarkers(expiring []Erasure) Topic {
+	byRetention := map[storage.Time][]Erasure{}
+	for _, e := range expiring {
+		byRetention[e.MarkerRetention] = append(byRetention[e.MarkerRetention], e)
+	}
 	next := *t
-	if len(expiring) == 0 {
-		return next
-	}
 	next.Markers = slices.Clone(t.Markers)
-	if len(next.Markers) < MaxMarkerSets {
-		next.Markers = append(next.Markers, MarkerSet{})
+	for _, retention := range slices.Sorted(maps.Keys(byRetention)) {
+		next.addMarkers(next.openMarkerSet(retention), byRetention[retention])
 	}
-	s := &next.Markers[len(next.Markers)-1]
+	return next
+}
+
+// openMarkerSet returns the set of an unpublished topic that takes new markers with a retention.
+func (t *Topic) openMarkerSet(retention storage.Time) *MarkerSet {
+	count := 0
+	for i := range t.Markers {
+		if t.Markers[i].Retention == retention {
+			count++
+		}
+		if count == MaxMarkerSets {
+			return &t.Markers[i]
+		}
+	}
+	t.Markers = append(t.Markers, MarkerSet{Retention: retention})
+	return &t.Markers[len(t.Markers)-1]
+}
+
+// addMarkers adds to a set of an unpublished topic.
+func (t *Topic) addMarkers(s *MarkerSet, expiring []Erasure) {
 	s.Pass, s.Time = t.Finished, max(s.Time, t.FinishTime)
 	s.Ranges = slices.Clone(s.Ranges)
 	for i := range s.Ranges {
@@ -113,18 +152,17 @@ func (t *Topic) WithMarkers(expiring []Erasure) Topic {
 		at, _ := slices.BinarySearch(s.Ranges[i].Offsets, e.Marker)
 		s.Ranges[i].Offsets = slices.Insert(s.Ranges[i].Offsets, at, e.Marker)
 	}
-	return next
 }
 
-// WithoutOldestMarkers returns t without its first set, which a pass has removed, except for the
+// WithoutMarkers returns t without the set at an index, which a pass has removed, except for the
 // markers of the erasures with some IDs.
-func (t *Topic) WithoutOldestMarkers(kept []uint64) Topic {
+func (t *Topic) WithoutMarkers(set int, kept []uint64) Topic {
 	next := *t
-	next.Markers = append([]MarkerSet(nil), t.Markers[1:]...)
+	next.Markers = slices.Concat(t.Markers[:set], t.Markers[set+1:])
 	next.Erasures = slices.Clone(t.Erasures)
 	for i := range next.Erasures {
 		switch e := &next.Erasures[i]; {
-		case t.FindMarkerSet(e) != &t.Markers[0]:
+		case t.FindMarkerSet(e) != &t.Markers[set]:
 		case slices.Contains(kept, e.ID):
 			e.MarkerState = MarkerKept
 		default:

@@ -23,8 +23,9 @@ type Pass struct {
 }
 
 type marker struct {
-	in     *RangePass
-	offset storage.Offset
+	in      *RangePass
+	offset  storage.Offset
+	request uint64
 }
 
 // NewPass returns a pass whose key map uses zeroed memory of a size that MapBytes returned. The
@@ -186,9 +187,20 @@ func (r *RangePass) SkipTo(o storage.Offset) {
 // finishes.
 func (r *RangePass) Scanned() storage.Offset { return r.to }
 
-// Erase removes the records of a key that precede an offset of the range.
-func (r *RangePass) Erase(key KeyDigest, before storage.Offset) {
-	r.pass.erased[key], r.pass.positions[key.Position] = append(r.pass.erased[key], marker{r, before}), true
+// Erase removes the records of an erasure's key that precede its marker, which is in the range.
+func (r *RangePass) Erase(e Erasure) {
+	r.pass.erased[e.Key] = append(r.pass.erased[e.Key], marker{r, e.Marker, e.Request})
+	r.pass.positions[e.Key.Position] = true
+}
+
+// FindRequest returns the Request of the first erasure that removes a record, or 0.
+func (r *RangePass) FindRequest(key []byte, o storage.Offset) uint64 {
+	for _, m := range r.pass.erased[DigestOf(key)] {
+		if r.precedes(o, m) {
+			return m.request
+		}
+	}
+	return 0
 }
 
 // RemoveMarkers removes the erase markers at some ascending offsets of the range.

@@ -68,6 +68,36 @@ func (t *Topic) erasuresFrom(first func(Erasure) bool) []Erasure {
 	return nil
 }
 
+// NeedsLevelRequests reports whether t has any state of storage.LevelErasureRequests.
+func (t *Topic) NeedsLevelRequests() bool {
+	return slices.ContainsFunc(t.Erasures, Erasure.NeedsLevelRequests) ||
+		slices.ContainsFunc(t.Markers, func(s MarkerSet) bool { return s.Retention != 0 })
+}
+
+// Removals counts erased values by Erasure.Request. Its zero value is empty.
+type Removals map[uint64]uint64
+
+// Add counts values, unless the request is 0.
+func (r *Removals) Add(request, values uint64) {
+	if request == 0 {
+		return
+	}
+	if *r == nil {
+		*r = Removals{}
+	}
+	(*r)[request] += values
+}
+
+// WithRemovals returns t with the counts of a replacement added to its erasures.
+func (t *Topic) WithRemovals(r Removals) Topic {
+	next := *t
+	next.Erasures = slices.Clone(t.Erasures)
+	for i, e := range next.Erasures {
+		next.Erasures[i].Removed += r[e.Request]
+	}
+	return next
+}
+
 // Erasure is a request to remove the records of a key that precede its erase marker. It does not
 // depend on the marker, which may expire or be lost first.
 type Erasure struct {
@@ -84,6 +114,16 @@ type Erasure struct {
 	Rewritten    bool
 	CompleteTime storage.Time
 	Remains
+	// Request is a random number that the erasures of one call share, and Removed counts the values
+	// that passes have removed for all of them. Both are 0 below storage.LevelErasureRequests.
+	Request, Removed uint64
+	// MarkerRetention, unless it is 0, applies to the marker instead of the topic's policy.
+	MarkerRetention storage.Time
+}
+
+// NeedsLevelRequests reports whether e has any field of storage.LevelErasureRequests.
+func (e Erasure) NeedsLevelRequests() bool {
+	return e.Request != 0 || e.Removed != 0 || e.MarkerRetention != 0
 }
 
 // Remains counts where the records of a complete erasure may still be.

@@ -256,6 +256,9 @@ func (t *Topic) formatVersion() uint16 {
 
 // layoutVersion returns the version that t requires apart from its settings.
 func (t *Topic) layoutVersion() uint16 {
+	if t.Compaction.NeedsLevelRequests() || t.Partitions.Misfits != 0 {
+		return level22Version
+	}
 	if t.Partitions.NeedsLevelChoice() {
 		return level21Version
 	}

@@ -26,6 +26,7 @@ import (
 	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/testwait"
 	"github.com/malachilog/malachi/services/broker"
+	"github.com/malachilog/malachi/storage"
 )
 
 var (
@@ -49,6 +50,7 @@ type setup struct {
 	bucket, slots bool
 	configure     func(*broker.Config)
 	interceptJob  jobs.Interceptor
+	level         storage.Level
 }
 
 // scenario is one run of a test.
@@ -107,7 +109,8 @@ func simulate(t *testing.T, cluster setup, test func(*fixture)) {
 func (s *scenario) newCluster(cfg setup) *fixture {
 	s.clusters++
 	c, err := s.NewCluster(world.ClusterConfig{
-		Name: string(rune('a' + s.clusters)), Brokers: cfg.brokers, Zones: cfg.zones, InterceptJob: cfg.interceptJob,
+		Level: cfg.level,
+		Name:  string(rune('a' + s.clusters)), Brokers: cfg.brokers, Zones: cfg.zones, InterceptJob: cfg.interceptJob,
 		Configure: func(c *broker.Config) {
 			if !cfg.bucket {
 				c.Bucket = ""

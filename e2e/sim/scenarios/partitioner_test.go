@@ -2,9 +2,12 @@ package scenarios
 
 import (
 	"fmt"
+	"strings"
 	"sync"
 	"testing"
 	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/inv"
@@ -29,7 +32,7 @@ func TestEveryBrokerRefusesToSeparateAKeyFromItsValue(t *testing.T) {
 		}
 		call(f, produce, misplaced)
 		call(f, f.admin().RollTopic, &v1.RollTopicRequest{Topic: topic})
-		f.Sleep(5 * time.Second) // until the next sample is due
+		f.Sleep(5 * time.Second) // until every broker has the mark
 
 		var updates sync.WaitGroup
 		for _, b := range f.Running() {
@@ -45,5 +48,57 @@ func TestEveryBrokerRefusesToSeparateAKeyFromItsValue(t *testing.T) {
 			}
 		}
 		updates.Wait()
+	})
+}
+
+func TestFirstMisplacedKeyMarksTheTopic(t *testing.T) {
+	inv.Covers(t, "INV-F5")
+	simulate(t, setup{}, func(f *fixture) {
+		describe := func() *v1.Topic {
+			return call(f, f.admin().DescribeTopic, &v1.DescribeTopicRequest{Name: topic}).GetTopic()
+		}
+		f.expect(0, "topic create t --kafka-partitions 2", "fits no Kafka producer")
+		produce := malachiv1connect.NewProduceServiceClient(f.connectTo(f.Running()[0])).Produce
+		call(f, produce, newKeyedRequest("native"))
+		for _, p := range []partitioning.Partitioner{partitioning.Murmur2, partitioning.CRC32} {
+			if got := describe(); got.GetHasMisplacedKeys() {
+				f.t.Fatalf("got %v, want no mark", got)
+			}
+			layout := partitioning.Topic{Count: 2, Partitioner: p}
+			send := func() {
+				for i := range 30 { // no single batch tells the partitioners apart
+					key := fmt.Append(nil, i)
+					f.sendWithKafka([]*kgo.Record{{Key: key, Value: key, Partition: layout.HomeOf(key)}})
+				}
+			}
+			send()
+			if got := describe(); got.GetFittingPartitioner() != p.String() {
+				f.t.Fatalf("got %v, want a mark for %v", got, p)
+			}
+			advice := "topic update t --partitioner " + p.String()
+			f.expect(0, "topic describe t", advice)
+			if w := f.awaitWarning(); !strings.Contains(w.GetText(), advice) {
+				f.t.Errorf("got the warning %v, want %q", w, advice)
+			}
+			call(f, f.admin().UpdateTopic, &v1.UpdateTopicRequest{Name: topic, Partitioner: new(p.String())})
+			send()
+		}
+	})
+}
+
+func TestKeysFromBelowTheLevelAreExamined(t *testing.T) {
+	simulate(t, setup{brokers: 1, level: 21}, func(f *fixture) {
+		f.createPartitioned("")
+		put := func(key string) error { return f.Client.Produce(f.ctx, topic, client.Record{Key: []byte(key)}) }
+		f.must(put("native"))
+		away := 1 - partitioning.Topic{Count: 2}.HomeOf([]byte("k"))
+		f.sendWithKafka([]*kgo.Record{{Key: []byte("k"), Value: []byte("old"), Partition: away}})
+		for _, when := range []string{"in the broker that saw the key", "after a restart"} {
+			if err := put("k"); err == nil || client.AsError("", err).Reason != v1.Reason_CONFLICT {
+				f.t.Errorf("%s: got %v, want a conflict", when, err)
+			}
+			f.Brokers()[0].Restart()
+			f.roll()
+		}
 	})
 }

@@ -60,6 +60,16 @@ func (f *Fit) Best() Partitioner {
 	return Partitioner(slices.Index(f.matches[:], maxMatches))
 }
 
+// ListMisfits returns the partitioners that leave some keys unexplained.
+func (f *Fit) ListMisfits() (m Misfits) {
+	for p, matches := range f.matches {
+		if matches < f.Keys {
+			m |= 1 << p
+		}
+	}
+	return m
+}
+
 // IsTied reports whether no partitioner explains more keys than each of the others.
 func (f *Fit) IsTied() bool {
 	ranked := slices.Sorted(slices.Values(f.matches[:]))

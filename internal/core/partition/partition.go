@@ -49,6 +49,8 @@ type Topic struct {
 	ResizeTime, PartitionerTime storage.Time
 	// Mirror is set if the topic was created as a mirror.
 	Mirror Mirror
+	// Misfits are the partitioners that a key has contradicted since a user last named one.
+	Misfits Misfits
 }
 
 // NeedsLevelChoice reports whether t has anything that storage.LevelPartitionerChoice has
@@ -56,6 +58,12 @@ type Topic struct {
 func (t Topic) NeedsLevelChoice() bool {
 	hasTimes := t.ResizeTime != 0 || t.PartitionerTime != 0
 	return t.Choice != Assumed || t.Partitioner == FNV1a || hasTimes || t.Mirror != Mirror{}
+}
+
+// Layout returns t without what was only observed, for comparing where records go.
+func (t Topic) Layout() Topic {
+	t.Misfits = 0
+	return t
 }
 
 // UsesPartitioner reports whether t needs storage.LevelPartitioners.
@@ -177,7 +185,7 @@ func (t Topic) ToProto() *intrav1.TopicPartitions {
 	}
 	return &intrav1.TopicPartitions{
 		Count: uint32(t.Count), Epoch: t.Epoch, Floor: t.Floor, Partitioner: uint32(t.Partitioner),
-		PartitionerChanged: t.PartitionerChanged, Choice: uint32(t.Choice),
+		PartitionerChanged: t.PartitionerChanged, Choice: uint32(t.Choice), Misfits: uint32(t.Misfits),
 		ResizeTime: int64(t.ResizeTime), PartitionerTime: int64(t.PartitionerTime), Mirror: t.Mirror.ToProto(),
 	}
 }
@@ -188,7 +196,7 @@ func TopicFromProto(p *intrav1.TopicPartitions) Topic {
 		Count: int(p.GetCount()), Epoch: p.GetEpoch(), Floor: p.GetFloor(), Choice: Choice(p.GetChoice()),
 		Partitioner: Partitioner(p.GetPartitioner()), PartitionerChanged: p.GetPartitionerChanged(),
 		ResizeTime: storage.Time(p.GetResizeTime()), PartitionerTime: storage.Time(p.GetPartitionerTime()),
-		Mirror: MirrorFromProto(p.GetMirror()),
+		Mirror: MirrorFromProto(p.GetMirror()), Misfits: Misfits(p.GetMisfits()),
 	}
 }
 

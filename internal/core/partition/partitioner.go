@@ -44,19 +44,21 @@ func (p Partitioner) IsValid() bool { return p <= FNV1a }
 func (p Partitioner) String() string { return PartitionerNames()[min(p, FNV1a)] }
 
 // HomeOf returns the partition that the topic's partitioner chooses for a key. Count must not be 0.
-func (t Topic) HomeOf(key []byte) int32 {
-	switch t.Partitioner {
+func (t Topic) HomeOf(key []byte) int32 { return t.Partitioner.place(key, t.Count) }
+
+func (p Partitioner) place(key []byte, count int) int32 {
+	switch p {
 	case Murmur2:
-		return int32(hashMurmur2(key) & math.MaxInt32 % uint32(t.Count))
+		return int32(hashMurmur2(key) & math.MaxInt32 % uint32(count))
 	case CRC32:
-		return int32(crc32.ChecksumIEEE(key) % uint32(t.Count))
+		return int32(crc32.ChecksumIEEE(key) % uint32(count))
 	case FNV1a:
 		hash := fnv.New32a()
 		_, _ = hash.Write(key) // it never fails
-		signed := int32(hash.Sum32()) % int32(t.Count)
+		signed := int32(hash.Sum32()) % int32(count)
 		return max(signed, -signed)
 	}
-	return t.NumberAt(storage.PositionOfKey(key))
+	return Topic{Count: count}.NumberAt(storage.PositionOfKey(key))
 }
 
 // NumberAt returns the partition whose slice holds a position. Count must not be 0.

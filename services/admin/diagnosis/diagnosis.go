@@ -37,6 +37,8 @@ type Evidence struct {
 	Holds *v1.Reductions
 	// Unadopted lists the restored topics that still read their source's objects.
 	Unadopted []string
+	// Misplaced lists the topics whose writers place keys differently.
+	Misplaced []TopicWarning
 	// Incomplete lists the sealed segments without a complete replica.
 	Incomplete []Segment
 	// Shortage has the writes that are refused before a disk is full.
@@ -89,6 +91,7 @@ func Assess(e Evidence) *v1.ClusterHealth {
 		out.Summary += " " + short
 	}
 	a.describeClients(out)
+	a.addWarnings(out)
 	out.Summary += a.describeRepairs() + a.describeSettings() + a.describeUnchecked()
 	switch {
 	case writes == v1.ClusterHealth_FAILING:

@@ -74,7 +74,7 @@ type Service struct {
 func New(cfg Config, deps Deps) *Service { return &Service{cfg: cfg, deps: deps} }
 
 // WhoAmI describes the caller.
-func (s *Service) WhoAmI(ctx context.Context, _ *v1.WhoAmIRequest) (*v1.WhoAmIResponse, error) {
+func (s *Service) WhoAmI(ctx context.Context, req *v1.WhoAmIRequest) (*v1.WhoAmIResponse, error) {
 	c := gate.Caller(ctx)
 	out := &v1.WhoAmIResponse{
 		Mode:       v1.AccessMode(s.deps.ControlPlane.CachedState().Access.Mode()),
@@ -93,6 +93,11 @@ func (s *Service) WhoAmI(ctx context.Context, _ *v1.WhoAmIRequest) (*v1.WhoAmIRe
 	for _, u := range c.Users {
 		out.Users = append(out.Users, u.Name)
 	}
+	var policies []string
+	for _, p := range s.deps.ControlPlane.CachedState().Policies {
+		policies = append(policies, p.Name)
+	}
+	out.Permissions = gate.ListPermissions(c, access.Mode(out.Mode), req, policies)
 	out.Acls = gate.ACLsToProto(access.SortACLs(slices.Concat(c.ACLs()...)))
 	if c.Key != (access.KeyHash{}) {
 		out.KeyId = c.Key.ID()

@@ -99,6 +99,8 @@ type Terms struct {
 	ProducerScope string
 	// Expires is when the caller's credential expires, or 0.
 	Expires storage.Time
+	// KeyLimit is set if the caller may read only some keys.
+	KeyLimit *access.KeyLimit
 }
 
 // Gate identifies, authorizes and meters calls. Package gate implements it.

@@ -235,6 +235,13 @@ func (t *Ticket) Require(ctx context.Context, need access.Need) error {
 // a record. Its grants can be stale, and a refusal is not audited.
 func (t *Ticket) Permits(need access.Need) bool { return t.pass.Permits(need) }
 
+// MayReadKey reports whether the caller's token covers a stored key, or all keys if that is nil. It
+// checks no grant.
+func (t *Ticket) MayReadKey(key []byte) bool {
+	limit := t.pass.Terms().KeyLimit
+	return limit == nil || limit.Covers(key, nil)
+}
+
 // Expires returns when the caller's credential expires, or 0.
 func (t *Ticket) Expires() storage.Time { return t.terms.Expires }
 

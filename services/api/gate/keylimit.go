@@ -70,6 +70,8 @@ func checkKeyLimit(limit *access.KeyLimit, route string, request any) error {
 		prefix, _ = rpc.Bytes(r.GetFilter().GetKeyPrefix())
 	case *v1.GetSchemaRequest, *v1.EncodeJsonRequest: // they show no records
 		return nil
+	case *v1.ResolveKeyRequest: // the handler checks each stored key that it reads
+		return nil
 	case *http.Request:
 		if route == keyRoute {
 			key = append([]byte{}, r.PathValue("key")...)

@@ -105,6 +105,9 @@ func (p *pass) Terms() admission.Terms {
 		terms.ProducerScope = p.caller.Name() + "\x00" + p.caller.Subject + "\x00"
 	}
 	terms.Expires = p.findExpiry()
+	if p.mode == access.Enforce && p.caller.Proof != nil {
+		terms.KeyLimit = p.caller.KeyLimit
+	}
 	if p.rule.flow != unlimited {
 		terms.Flow = p.rule.flow
 	}

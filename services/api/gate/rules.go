@@ -216,6 +216,8 @@ var rules = map[string]*rule{
 	api.FetchServiceReadLastProcedure:  read,
 	api.FetchServiceGetCursorProcedure: {actions: access.ToRead, needs: onTopic},
 
+	api.FetchServiceResolveKeyProcedure: read,
+
 	api.GroupServicePollProcedure: {
 		actions: consume,
 		needs:   onTopic,
@@ -310,6 +312,7 @@ var rules = map[string]*rule{
 
 	api.AdminServiceListDeletedTopicsProcedure: view,
 	api.AdminServiceUndeleteTopicProcedure:     admin, // the name may now belong to another team
+	api.AdminServicePurgeTopicProcedure:        admin,
 
 	api.AccessServiceWhoAmIProcedure:          {public: true, everyMode: true},
 	api.AccessServiceCreateTokenProcedure:     {check: checkTokenRequest, everyMode: true, audited: true},

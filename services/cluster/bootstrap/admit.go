@@ -2,7 +2,6 @@ package bootstrap
 
 import (
 	"context"
-	"errors"
 	"fmt"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
@@ -15,8 +14,8 @@ import (
 )
 
 // ErrUnknownMember means that a cluster recovery has continued from metadata that is older than
-// this broker's admission. Peers recognize its text. It comes with storage.ErrDataDirRefused.
-var ErrUnknownMember = errors.New("unknown_member")
+// this broker's admission. It comes with storage.ErrDataDirRefused.
+var ErrUnknownMember = discovery.ErrUnknownMember
 
 // Registry is the list of brokers in the metadata.
 type Registry interface {

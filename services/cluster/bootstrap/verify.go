@@ -110,6 +110,9 @@ func (n *Node) registerStart(ctx context.Context, c *connect.Client, proof uint6
 	req.Boot, req.JournalGroup, req.Start = uint64(n.cfg.Boot), proof, n.cfg.Start[:]
 	res, err := intrav1connect.NewClusterServiceClient(c).Join(ctx, req)
 	reason, unknown := strings.CutPrefix(res.GetRefused(), ErrUnknownMember.Error())
+	if err == nil && res.UnknownMember != nil { // versions before 0.7.0 send only the text
+		unknown = res.GetUnknownMember()
+	}
 	switch {
 	case err != nil:
 		return verification{timedOut: ctx.Err() != nil}

@@ -45,8 +45,11 @@ type ReplaceSegments struct {
 	Entry *Segment
 	// Purged means that Entry lacks some of the range's aging tombstones.
 	Purged bool
-	// RemovedMarkers means that it lacks some markers of the topic's oldest set.
+	// RemovedMarkers means that it lacks some markers of the topic's set at MarkerSet.
 	RemovedMarkers bool
+	MarkerSet      int
+	// Erased is recorded with the replacement, so that a pass that stops loses no count.
+	Erased compaction.Removals
 }
 
 func (c ReplaceSegments) requiredLevel() storage.Level {
@@ -54,13 +57,14 @@ func (c ReplaceSegments) requiredLevel() storage.Level {
 		storage.LevelCompaction,
 		levelIf(c.Entry.hasReplacedBytes(), storage.LevelReplacedBytes),
 		levelIf(c.RemovedMarkers, storage.LevelExpiringMarkers),
+		levelIf(c.MarkerSet != 0 || len(c.Erased) > 0, storage.LevelErasureRequests),
 	)
 }
 
 func (c ReplaceSegments) encodeTo(p *intrav1.Compact) {
 	p.Step = &intrav1.Compact_ReplaceSegments{ReplaceSegments: &intrav1.ReplaceSegments{
 		Range: rangeKey(c.Entry.ID.Range), Entry: segmentToProto(c.Entry), Purged: c.Purged,
-		RemovedMarkers: c.RemovedMarkers,
+		RemovedMarkers: c.RemovedMarkers, MarkerSet: uint32(c.MarkerSet), Erased: c.Erased.ToProto(),
 	}}
 }
 
@@ -109,12 +113,13 @@ func (c ReplaceSegments) applyTo(t *Topic, now storage.Time) Result {
 	entry.CreateTime, entry.LocalWanted = first.CreateTime, 0
 	entry.ReplicaVersion = max(first.ReplicaVersion+1, compactedVersion)
 	r.Sealed = slices.Concat(r.Sealed[:from], []*Segment{entry.With(d)}, r.Sealed[to:])
+	t.Compaction = t.Compaction.WithRemovals(c.Erased)
 	t.segments -= to - from - 1
 	if c.Purged {
 		r.notePurge(r.Compaction.Aging.Before, r.Compaction.Aging.Pass)
 	}
 	if c.RemovedMarkers {
-		return t.noteRemovedMarkers(r, &entry)
+		return t.noteRemovedMarkers(r, &entry, c.MarkerSet)
 	}
 	return Result{Outcome: OutcomeOK}
 }
@@ -141,11 +146,11 @@ func (s *Segment) alignsWith(first, last *Segment) bool {
 }
 
 // noteRemovedMarkers is notePurge for the markers that an entry lacks. Only FinishPass changes the
-// sets, so the oldest is still the one that the pass has planned with.
-func (t *Topic) noteRemovedMarkers(r *Range, entry *Segment) Result {
-	if sets := t.Compaction.Markers; len(sets) > 0 {
-		if removed := sets[0].Between(r.ID, entry.Base, entry.End.Next()); len(removed) > 0 {
-			r.notePurge(slices.Max(removed)+1, sets[0].Pass)
+// sets, so the index still names the one that the pass has planned with.
+func (t *Topic) noteRemovedMarkers(r *Range, entry *Segment, set int) Result {
+	if sets := t.Compaction.Markers; set < len(sets) {
+		if removed := sets[set].Between(r.ID, entry.Base, entry.End.Next()); len(removed) > 0 {
+			r.notePurge(slices.Max(removed)+1, sets[set].Pass)
 			return Result{Outcome: OutcomeOK}
 		}
 	}

@@ -46,11 +46,15 @@ func (d *decoder) decodeCompact(p *intrav1.Compact) *Compact {
 		c.Step = BeginPass{s.BeginPass.Pass, storage.Time(s.BeginPass.GraceEnded)}
 	case *intrav1.Compact_ReplaceSegments:
 		if entry := d.decodeSegment(s.ReplaceSegments.Entry, d.rangeID(s.ReplaceSegments.Range)); entry != nil {
-			c.Step = ReplaceSegments{entry, s.ReplaceSegments.Purged, s.ReplaceSegments.RemovedMarkers}
+			c.Step = ReplaceSegments{
+				Entry: entry, Purged: s.ReplaceSegments.Purged, RemovedMarkers: s.ReplaceSegments.RemovedMarkers,
+				MarkerSet: int(s.ReplaceSegments.MarkerSet),
+				Erased:    compaction.RemovalsFromProto(s.ReplaceSegments.Erased),
+			}
 		}
 	case *intrav1.Compact_FinishPass:
 		step := FinishPass{
-			Pass: s.FinishPass.Pass, Erased: s.FinishPass.Erased,
+			Pass: s.FinishPass.Pass, Erased: s.FinishPass.Erased, MarkerSet: int(s.FinishPass.MarkerSet),
 			RemovedMarkers: s.FinishPass.RemovedMarkers, KeptMarkers: s.FinishPass.KeptMarkers,
 		}
 		for _, r := range s.FinishPass.Ranges {
@@ -136,11 +140,15 @@ func (t *Topic) WantsPass() bool {
 // FirstDirty returns the first retained offset that no pass has compacted.
 func (r *Range) FirstDirty() storage.Offset { return max(r.Compaction.Clean, r.Start) }
 
-// RequestErasure adds an erasure. Only its key and the location and state of its marker are used.
+// RequestErasure adds an erasure. Only its key, its request and the fields of its marker are used.
 type RequestErasure struct{ compaction.Erasure }
 
 func (c RequestErasure) requiredLevel() storage.Level {
-	return max(storage.LevelCompaction, levelIf(c.MarkerState != compaction.MarkerKept, storage.LevelExpiringMarkers))
+	return max(
+		storage.LevelCompaction,
+		levelIf(c.MarkerState != compaction.MarkerKept, storage.LevelExpiringMarkers),
+		levelIf(c.NeedsLevelRequests(), storage.LevelErasureRequests),
+	)
 }
 
 func (c RequestErasure) encodeTo(p *intrav1.Compact) {
@@ -158,9 +166,16 @@ func (c RequestErasure) applyTo(t *Topic, now storage.Time) Result {
 		return reject(OutcomeConflict, "the topic is protected")
 	case len(t.Compaction.Incomplete()) >= compaction.MaxErasures:
 		return reject(OutcomeLimit, "the topic has too many incomplete erasures")
+	case !t.Compaction.HasRoomFor(c.MarkerRetention):
+		return reject(OutcomeLimit, "the topic's markers have too many different retentions")
 	}
 	e := compaction.Erasure{
 		ID: 1, Key: c.Key, Timeline: c.Timeline, RangeSeq: c.RangeSeq, Marker: c.Marker, RequestTime: now,
+		Request: c.Request, MarkerRetention: c.MarkerRetention,
+	}
+	// A pass can have applied the call's other erasures already.
+	if i := slices.IndexFunc(all, func(other compaction.Erasure) bool { return other.Request == c.Request }); i >= 0 {
+		e.Removed = all[i].Removed
 	}
 	if t.Compaction.CountMarkers()+len(t.Compaction.Pending()) < compaction.MaxMarkers {
 		e.MarkerState = c.MarkerState
@@ -222,9 +237,10 @@ type FinishPass struct {
 	Pass   uint32
 	Ranges []FinishedRange
 	Erased uint64 // the ID of the last erasure that the pass has applied, or 0
-	// RemovedMarkers means that the pass has removed the oldest set of markers, except those that
+	// RemovedMarkers means that the pass has removed the set at MarkerSet, except markers that
 	// may hide a value. KeptMarkers has the IDs of their erasures, if the topic still lists them.
 	RemovedMarkers bool
+	MarkerSet      int
 	KeptMarkers    []uint64
 }
 
@@ -239,12 +255,17 @@ type FinishedRange struct {
 }
 
 func (c FinishPass) requiredLevel() storage.Level {
-	return max(storage.LevelCompaction, levelIf(c.RemovedMarkers, storage.LevelExpiringMarkers))
+	return max(
+		storage.LevelCompaction,
+		levelIf(c.RemovedMarkers, storage.LevelExpiringMarkers),
+		levelIf(c.MarkerSet != 0, storage.LevelErasureRequests),
+	)
 }
 
 func (c FinishPass) encodeTo(p *intrav1.Compact) {
 	step := &intrav1.FinishPass{
 		Pass: c.Pass, Erased: c.Erased, RemovedMarkers: c.RemovedMarkers, KeptMarkers: c.KeptMarkers,
+		MarkerSet: uint32(c.MarkerSet),
 	}
 	for _, r := range c.Ranges {
 		step.Ranges = append(step.Ranges, &intrav1.FinishedRange{
@@ -269,10 +290,10 @@ func (c FinishPass) applyTo(t *Topic, now storage.Time) Result {
 		done.applyTo(r, c.Pass, now)
 	}
 	if c.RemovedMarkers {
-		if len(t.Compaction.Markers) == 0 {
+		if c.MarkerSet >= len(t.Compaction.Markers) {
 			return reject(OutcomeInvalid, noMarkers)
 		}
-		t.Compaction = t.Compaction.WithoutOldestMarkers(c.KeptMarkers)
+		t.Compaction = t.Compaction.WithoutMarkers(c.MarkerSet, c.KeptMarkers)
 	}
 	var expiring []compaction.Erasure
 	erasures := slices.Clone(t.Compaction.Erasures)

@@ -22,6 +22,7 @@ type Deletion struct {
 	// it to an older state. A recovery marks that by reusing the nonce of the creation.
 	Recovered bool
 	Saved     Saved
+	Grace     Grace
 }
 
 // Saved says which of a topic's records were in a bucket just before its deletion.
@@ -60,7 +61,7 @@ func (c *Catalog) ListDeletions() (all []Deletion) {
 			if c.owns(i, t.Name) {
 				all = append(all, Deletion{
 					UID: t.UID, Name: t.Name, Time: t.DeleteTime, FinalVersion: t.MetaVersion, Topic: t,
-					Recovered: t.DeleteNonce == t.Nonce, Saved: parseSaved(t.DeleteNonce),
+					Recovered: t.DeleteNonce == t.Nonce, Saved: parseSaved(t.DeleteNonce), Grace: t.Grace,
 				})
 			}
 		}
@@ -68,7 +69,7 @@ func (c *Catalog) ListDeletions() (all []Deletion) {
 			if c.owns(i, t.Name) {
 				all = append(all, Deletion{
 					UID: t.UID, Name: t.Name, Time: t.DeleteTime, FinalVersion: t.MetaVersion - 1,
-					Recovered: t.DeleteNonce == t.Nonce, Saved: parseSaved(t.DeleteNonce),
+					Recovered: t.DeleteNonce == t.Nonce, Saved: parseSaved(t.DeleteNonce), Grace: t.Grace,
 				})
 			}
 			return true
@@ -112,12 +113,14 @@ func SelectCopies(all []Deletion, uid storage.TopicUID) (copies []Deletion) {
 	return copies
 }
 
-// LaterDeletions holds, for each undelete's source, when a topic made from it was last deleted.
-// The key is the first half of the source's UID, which is known even if its tombstone is gone.
+// LaterDeletions holds, for each undelete's source, when the last grace period ends among the
+// deleted topics that were made from it. The key is the first half of the source's UID, which is
+// known even if its tombstone is gone.
 type LaterDeletions map[[halfUID]byte]storage.Time
 
-// FindLaterDeletions follows each series of undeletes back to its first topic.
-func FindLaterDeletions(all []Deletion) LaterDeletions {
+// FindLaterDeletions follows each series of undeletes back to its first topic. fallback is as in
+// Grace.End.
+func FindLaterDeletions(all []Deletion, fallback storage.Time) LaterDeletions {
 	sourceOf := map[[halfUID]byte][halfUID]byte{}
 	for _, d := range all {
 		sourceOf[[halfUID]byte(d.UID[:halfUID])] = [halfUID]byte(d.UID[halfUID:])
@@ -125,8 +128,9 @@ func FindLaterDeletions(all []Deletion) LaterDeletions {
 	later := LaterDeletions{}
 	for _, d := range all {
 		source, found := [halfUID]byte(d.UID[halfUID:]), true
-		for found && later[source] < d.Time {
-			later[source] = d.Time
+		end := d.Grace.End(d.Time, fallback)
+		for found && later[source] < end {
+			later[source] = end
 			source, found = sourceOf[source]
 		}
 	}

@@ -11,6 +11,7 @@ import (
 	"testing"
 
 	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/internal/core/partition"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -218,6 +219,8 @@ func goldenLogs() map[string][]Command {
 		"level15-kafkagroups": goldenKafkaGroupCommands(), "level14-partitions": goldenPartitionCommands(),
 		"level14-overrides": goldenOverrideCommands(), "level18-groups": goldenShareCommands(),
 		"level19-transactions": goldenTransactionCommands(),
+		"level22-grace":        goldenGraceCommands(),
+		"level22-misfits":      goldenMisfitCommands(),
 	}
 }
 
@@ -318,4 +321,23 @@ func line(ls []string, i int) string {
 		return ls[i]
 	}
 	return "(none)"
+}
+
+func goldenGraceCommands() []Command {
+	purge := &PurgeTopic{Name: "orders", UID: uid(1)}
+	return []Command{
+		initCommand(everything), create("orders", 1), create("bills", 2), purge,
+		&DeleteTopic{Name: "orders", Nonce: nonce(20), Time: 900, Grace: 50}, purge, purge,
+		&DeleteTopic{Name: "bills", Nonce: nonce(21), Time: 901, Grace: 60}, &ForgetTopic{Name: "bills", UID: uid(2)},
+		&PurgeTopic{Name: "orders", UID: uid(2)}, &PurgeTopic{Name: "bills", UID: uid(2)},
+	}
+}
+
+func goldenMisfitCommands() []Command {
+	orders := create("orders", 1)
+	orders.Partitions = 2
+	add := func(partitions int, m partition.Misfits) Command {
+		return &AddMisfits{Name: "orders", UID: uid(1), Partitions: partitions, Misfits: m}
+	}
+	return []Command{initCommand(everything), orders, add(2, 1), add(2, 1), add(3, 2), add(2, 16), add(2, 4)}
 }

@@ -30,6 +30,8 @@ func (t *Topic) requiredLevel() storage.Level {
 		levelIf(t.Partitions.UsesPartitioner(), storage.LevelPartitioners),
 		levelIf(t.Partitions.NeedsLevelChoice(), storage.LevelPartitionerChoice),
 		levelIf(t.Compaction.NeedsLevelMarkers(), storage.LevelExpiringMarkers),
+		levelIf(t.Compaction.NeedsLevelRequests(), storage.LevelErasureRequests),
+		levelIf(t.Partitions.Misfits != 0, storage.LevelMisfits),
 	)
 }
 

@@ -111,6 +111,9 @@ func (t *Topic) setPartitioner(c *UpdateTopic) {
 		}
 	}
 	p.Choice = c.Choice
+	if c.Choice == partition.Chosen { // the user has accepted where the present keys are
+		p.Misfits = 0
+	}
 }
 
 // dateChange returns a time after that of the previous change, whatever the proposers' clocks say.

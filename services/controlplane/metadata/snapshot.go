@@ -120,6 +120,7 @@ func (w *frameWriter) writeState(st *state) {
 		w.writeFrame(frameTombstone, &intrav1.TombstoneRecord{
 			Uid: t.UID[:], Name: t.Name, Nonce: t.Nonce[:], DeleteNonce: t.DeleteNonce[:],
 			DeleteTime: int64(t.DeleteTime), MetaVersion: t.MetaVersion,
+			DeleteGrace: int64(t.Grace.Period), Purged: t.Grace.Purged,
 		})
 		return w.err == nil
 	})
@@ -145,7 +146,7 @@ func topicToProto(t *Topic) *intrav1.TopicRecord {
 		InitialRanges: uint32(t.InitialRanges), MetaVersion: t.MetaVersion, State: intrav1.TopicState(t.State),
 		DeleteTime: int64(t.DeleteTime), Ranges: uint32(len(t.ranges)), CreatedWith: t.createdWith,
 		RestoreTime: int64(t.RestoreTime), CorrectedUntil: int64(t.CorrectedUntil), Compaction: t.Compaction.ToProto(),
-		Partitions: t.Partitions.ToProto()}
+		Partitions: t.Partitions.ToProto(), DeleteGrace: int64(t.Grace.Period), Purged: t.Grace.Purged}
 	topicconfig.ToProto(t.Settings, p)
 	if !t.DeleteNonce.IsZero() {
 		p.DeleteNonce = t.DeleteNonce[:]
@@ -370,7 +371,8 @@ func (r *frameReader) readTombstone(st *state) error {
 	}
 	d := decoder{}
 	t := &Tombstone{UID: storage.TopicUID(d.id(p.Uid)), Name: p.Name, Nonce: Nonce(d.id(p.Nonce)),
-		DeleteNonce: Nonce(d.id(p.DeleteNonce)), DeleteTime: storage.Time(p.DeleteTime), MetaVersion: p.MetaVersion}
+		DeleteNonce: Nonce(d.id(p.DeleteNonce)), DeleteTime: storage.Time(p.DeleteTime), MetaVersion: p.MetaVersion,
+		Grace: Grace{storage.Time(p.DeleteGrace), p.Purged}}
 	if d.bad {
 		return corrupt("tombstone")
 	}
@@ -454,6 +456,7 @@ func (d *decoder) decodeTopic(p *intrav1.TopicRecord) *Topic {
 		MetaVersion:    p.MetaVersion,
 		State:          TopicState(p.State),
 		DeleteTime:     storage.Time(p.DeleteTime),
+		Grace:          Grace{storage.Time(p.DeleteGrace), p.Purged},
 		createdWith:    p.CreatedWith,
 		RestoreTime:    storage.Time(p.RestoreTime),
 		CorrectedUntil: storage.Time(p.CorrectedUntil),

@@ -16,6 +16,7 @@ type Tombstone struct {
 	Nonce       Nonce
 	DeleteNonce Nonce
 	DeleteTime  storage.Time
+	Grace       Grace
 	MetaVersion uint64
 }
 
@@ -84,7 +85,7 @@ func (c *ForgetTopic) apply(s *state) Result {
 		}
 	}
 	tomb := &Tombstone{UID: t.UID, Name: t.Name, Nonce: t.Nonce, DeleteNonce: t.DeleteNonce, DeleteTime: t.DeleteTime,
-		MetaVersion: t.MetaVersion + 1}
+		MetaVersion: t.MetaVersion + 1, Grace: t.Grace}
 	s.byUID.Delete(uidEntry{uid: t.UID})
 	s.deleting.Delete(uidEntry{uid: t.UID})
 	s.addTombstone(tomb)
@@ -101,6 +102,9 @@ func (s *state) compactTombstones(now storage.Time) {
 		// new topic of the same name. No duplicate is delayed for a month, but clocks can jump, so
 		// the newest tombstones are always kept.
 		if !ok || s.tombstonesByAge.Len() <= r.wholeTombstones || oldest.DeleteTime > now-r.tombstoneAge {
+			return
+		}
+		if oldest.Grace.End(oldest.DeleteTime, 0) > now { // a compacted tombstone has no grace period
 			return
 		}
 		s.tombstonesByAge.DeleteMin()

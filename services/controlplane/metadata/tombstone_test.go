@@ -128,3 +128,28 @@ func TestCompactedTombstonesAreSmall(t *testing.T) {
 	}
 	runtime.KeepAlive(m)
 }
+
+func TestTombstoneOutlastsItsGracePeriod(t *testing.T) {
+	inv.Covers(t, "INV-B7")
+	original, promised := newMachine(t), job(-1)
+	deletion := promised.deletion(day)
+	deletion.Grace = 90 * day
+	must(t, original, promised.creation())
+	must(t, original, deletion)
+	must(t, original, &ForgetTopic{Name: promised.name(), UID: promised.uid()})
+	m := New(storage.CurrentLevel)
+	if err := m.Restore(bytes.NewReader(snapshot(t, original))); err != nil {
+		t.Fatal(err)
+	}
+	whole := job(m.st.rules().wholeTombstones)
+	for i := range whole {
+		i.die(t, m, 60*day)
+	}
+	if m.View().Tombstone(promised.uid()) == nil {
+		t.Fatal("the tombstone was compacted within its grace period")
+	}
+	whole.die(t, m, 92*day)
+	if m.View().Tombstone(promised.uid()) != nil {
+		t.Error("the tombstone stays after its grace period")
+	}
+}

@@ -433,6 +433,7 @@ type Topic struct {
 	State          TopicState
 	DeleteNonce    Nonce
 	DeleteTime     storage.Time
+	Grace          Grace // of the deletion
 	Compaction     compaction.Topic
 	Partitions     partition.Topic
 	topicconfig.Settings

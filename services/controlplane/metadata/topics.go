@@ -331,9 +331,12 @@ type DeleteTopic struct {
 	Nonce         Nonce
 	ExpectVersion uint64
 	Time          storage.Time
+	Grace         storage.Time // see Grace.Period
 }
 
-func (*DeleteTopic) requiredLevel() storage.Level { return storage.FirstLevel }
+func (c *DeleteTopic) requiredLevel() storage.Level {
+	return levelIf(c.Grace != 0, storage.LevelStoredGrace)
+}
 
 func (c *DeleteTopic) routingName() (string, bool) { return c.Name, true }
 
@@ -341,6 +344,7 @@ func (c *DeleteTopic) encodeTo(p *intrav1.MetadataCommand) {
 	p.Body = &intrav1.MetadataCommand_DeleteTopic{DeleteTopic: &intrav1.DeleteTopic{
 		Name:          c.Name,
 		Uid:           optionalUID(c.UID),
+		Grace:         int64(c.Grace),
 		Nonce:         c.Nonce[:],
 		ExpectVersion: c.ExpectVersion,
 		Time:          int64(c.Time),
@@ -351,6 +355,7 @@ func (d *decoder) decodeDeleteTopic(p *intrav1.DeleteTopic) *DeleteTopic {
 	return &DeleteTopic{
 		Name:          p.Name,
 		UID:           d.optionalUID(p.Uid),
+		Grace:         storage.Time(p.Grace),
 		Nonce:         Nonce(d.id(p.Nonce)),
 		ExpectVersion: p.ExpectVersion,
 		Time:          storage.Time(p.Time),
@@ -383,6 +388,7 @@ func (c *DeleteTopic) apply(s *state) Result {
 	next.State = TopicDeleting
 	next.DeleteNonce = c.Nonce
 	next.DeleteTime = c.Time
+	next.Grace = Grace{Period: c.Grace}
 	s.byName.Delete(nameEntry{name: t.Name})
 	s.put(&next)
 	s.forgetGroups(t.UID)

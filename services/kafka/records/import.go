@@ -80,6 +80,8 @@ type Importer struct {
 	Decoded int
 	// Keyless counts the records without a key in the last batch that was converted.
 	Keyless int
+	// Keys checks the keys of the batches. The caller sets it for each one.
+	Keys partition.Check
 
 	buffer []byte
 	record batch.Record
@@ -103,7 +105,7 @@ func (im *Importer) Import(b []byte, to Target) ([]byte, error) {
 	}
 	src := source{
 		payload: payload, count: int(be.Uint32(b[offCount:])), firstTime: int64(be.Uint64(b[offFirstTime:])),
-		now: im.Now, timestamps: to.Timestamps, record: &im.record, reserve: im.Reserve,
+		now: im.Now, timestamps: to.Timestamps, record: &im.record, reserve: im.Reserve, partition: to.Partition,
 	}
 	options, keyless := batch.Options{Pinned: to.Pinned}, storage.Position(rand.Uint64())
 	if to.Pinned {
@@ -159,6 +161,8 @@ func (im *Importer) build(w *workspace, src source, o batch.Options, keyless sto
 	err := src.forEach(func(r *batch.Record) error {
 		if r.Key == nil {
 			im.Keyless++
+		} else if !r.Tombstone {
+			im.Keys.Add(r.Key, src.partition)
 		}
 		return w.builder.Add(r, keyless)
 	})
@@ -207,6 +211,7 @@ var errMalformed = invalid("the records of the batch are malformed")
 type source struct {
 	payload    []byte
 	count      int
+	partition  int32
 	firstTime  int64
 	now        storage.Time
 	timestamps TimestampRules

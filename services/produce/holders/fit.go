@@ -17,9 +17,9 @@ const (
 	fitBytes = 1 << 20
 )
 
-// FindPartitioner returns the partitioner that fits a sample of the topic's keys: see
-// partition.Fit. It ignores q.Keys, and fails as Find does if the sample is too small.
-func (f *Finder) FindPartitioner(ctx context.Context, t *metadata.Topic, q Query) (partition.Partitioner, error) {
+// FindPartitioner compares the partitioners with a sample of the topic's keys. It ignores q.Keys,
+// and fails as Find does if the sample is too small.
+func (f *Finder) FindPartitioner(ctx context.Context, t *metadata.Topic, q Query) (partition.Fit, error) {
 	s := &fitSearch{search: f.newSearch(t, q), fewest: t.FewestPartitions(), seen: map[storage.Position]bool{}}
 	limited, cancel := context.WithTimeout(ctx, q.Limit)
 	defer cancel()
@@ -30,7 +30,7 @@ func (f *Finder) FindPartitioner(ctx context.Context, t *metadata.Topic, q Query
 	if s.fit.Keys >= fitKeys {
 		err = nil
 	}
-	return s.fit.Best(), s.keepRetryable(ctx, limited, err)
+	return s.fit, s.keepRetryable(ctx, limited, err)
 }
 
 // fitSearch is the state of one call of FindPartitioner. The search's mutex guards fit and seen.

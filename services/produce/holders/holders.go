@@ -4,7 +4,7 @@
 //   - holders.go searches for given keys, for tombstones, erasures and conditional appends.
 //   - inherited.go searches for values from before a conversion or added partitions.
 //   - fit.go finds the partitioner of a topic's Kafka producers.
-//   - watch.go notices that a topic's writers disagree, so that they can be warned.
+//   - limits.go limits the searches and the warnings for each topic.
 //
 // It keeps only caches, and no goroutine outlives a call.
 package holders
@@ -77,6 +77,8 @@ type Query struct {
 	Limit time.Duration
 	// Inherited makes Find report inherited traces too.
 	Inherited bool
+	// HasMisplacedKeys means that the topic is known to have keys outside their homes.
+	HasMisplacedKeys bool
 	// NotAtHome has the keys whose home got no tombstone. FindInherited searches its past too.
 	NotAtHome map[string]bool
 }
@@ -129,9 +131,8 @@ func (f *Finder) Find(ctx context.Context, t *metadata.Topic, q Query) (Found, e
 	limited, cancel := context.WithTimeout(ctx, q.Limit)
 	defer cancel()
 	err := s.eachPartition(limited, s.findTraces)
-	mayHaveMissed := err != nil && limited.Err() != nil && (s.sawStray.Load() || f.isScattered(t))
+	mayHaveMissed := err != nil && limited.Err() != nil && (s.sawStray.Load() || q.HasMisplacedKeys)
 	if err == nil && len(s.found) > 0 {
-		f.noteScattered(t)
 		err = s.checkHomes(limited)
 	}
 	out := Found{Keys: s.found, Complete: err == nil, MayHaveMissed: mayHaveMissed, Scanned: int(s.scanned.Load())}
@@ -207,7 +208,7 @@ func (s *search) isOutsideHome(r *metadata.Range, key []byte) bool {
 
 // findTraces notes the last record of each key that r holds outside the key's home.
 func (s *search) findTraces(ctx context.Context, r *metadata.Range) error {
-	wanted, id := map[string]bool{}, rangeLayout{r.ID, s.topic.Partitions}
+	wanted, id := map[string]bool{}, rangeLayout{r.ID, s.topic.Partitions.Layout()}
 	for _, key := range s.Keys {
 		if s.isOutsideHome(r, key) {
 			wanted[string(key)] = true

@@ -13,6 +13,7 @@ import (
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/tier/claim"
 	"github.com/malachilog/malachi/tiering/coldread"
+	"github.com/malachilog/malachi/tiering/objectstore"
 )
 
 // Status is this broker's view of a bucket.
@@ -22,6 +23,8 @@ type Status struct {
 	Failing string
 	// ReadFault is the last cold read error, cleared on success.
 	ReadFault string
+	// ReadThrottled means that the store has throttled that read.
+	ReadThrottled bool
 	// ReadFailedRecently is set for about five minutes after ReadFault.
 	ReadFailedRecently bool
 	// Fault describes why the bucket is unusable or, for the default bucket, why it failed its
@@ -66,6 +69,7 @@ func (bs *Buckets) statusLocked() (out []Status) {
 			Cold:               b.Cold.Stats(),
 			Failing:            b.describeFailures(bs.topics.CachedState().Claim(at.URL).Epoch > 0),
 			ReadFault:          errorText(b.Reads.LastError()),
+			ReadThrottled:      errors.Is(b.Reads.LastError(), objectstore.ErrThrottled),
 			ReadFailedRecently: b.Reads.IsOpen(time.Now().Add(-5 * time.Minute)),
 		}
 		if b.Taken() {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math/rand/v2"
 	"slices"
 	"time"
 
@@ -52,18 +53,41 @@ func listCandidates(t *metadata.Topic, key []byte) []*metadata.Range {
 	return []*metadata.Range{t.RangeAt(storage.PositionOfKey(key))}
 }
 
-// Erase starts the erasure of all records that a key has now, and returns its ID. t must come from
-// CheckErasable. After an error, the key may be deleted but not erased; repeating the call is safe.
-// The headers are for the markers.
+// Key is one stored form of a key. The headers are for its markers.
+type Key struct {
+	Bytes   []byte
+	Headers []batch.RecordHeader
+}
+
+// Erase starts the erasure of all records that some keys have now, and returns its ID. t must come
+// from CheckErasable. markerRetention is as in compaction.Erasure, and the caller checks its level.
+// After an error, a key may be deleted but not erased; repeating the call is safe.
 //
-// A partitioned topic gets one erasure for each partition. The ID is that of the last to complete.
+// Each key gets one erasure for each partition. The ID is that of the last to complete.
 func (s *Service) Erase(
-	ctx context.Context, t *metadata.Topic, key []byte, headers ...batch.RecordHeader,
+	ctx context.Context, t *metadata.Topic, markerRetention time.Duration, keys ...Key,
 ) (id uint64, err error) {
+	needed := len(keys) * len(listCandidates(t, nil))
+	if len(t.Compaction.Incomplete())+needed > compaction.MaxErasures {
+		return 0, fmt.Errorf("the key's encodings need %d erasures, and topic %s can have only %d at a time: "+
+			"erase the forms of a dry run one by one: %w", needed, t.Name, compaction.MaxErasures, storage.ErrConflict)
+	}
+	var request uint64
+	if s.topics.CachedState().Level >= storage.LevelErasureRequests {
+		request = max(rand.Uint64(), 1)
+	}
 	// All markers come first, so that retries with a blocked partition do not use up MaxErasures.
-	erasures, err := s.appendMarkers(ctx, t, key, headers)
-	if err != nil {
-		return 0, err
+	var erasures []compaction.Erasure
+	for _, key := range keys {
+		ends, err := s.appendMarkers(ctx, t, key.Bytes, key.Headers)
+		if err != nil {
+			return 0, err
+		}
+		for _, e := range ends {
+			e.Request = request
+			e.MarkerRetention = storage.Time(markerRetention)
+			erasures = append(erasures, e)
+		}
 	}
 	if err := runEach(ctx, len(erasures), func(ctx context.Context, i int) error {
 		return s.propose(ctx, t, metadata.RequestErasure{Erasure: erasures[i]})

@@ -59,7 +59,7 @@ func TestErasureWithAnIncompleteSearchMarksEveryPartition(t *testing.T) {
 		holder := f.putAwayFromHome("k", "secret")
 		f.put(holder, "other", "kept")
 		f.Brokers[BrokerA].Compaction.Appender = failingSearch{f.World, storage.ErrTooLarge}
-		_, err := f.service().Erase(t.Context(), f.topic(), []byte("k"))
+		_, err := f.service().Erase(t.Context(), f.topic(), 0, compactor.Key{Bytes: []byte("k")})
 		f.must(err)
 		f.awaitRequests()
 		if got := f.readHistory("k"); !slices.Equal(got, []string{"0:deleted", "1:deleted", "2:deleted"}) {
@@ -73,7 +73,7 @@ func TestErasureWithAFailedSearchDeletesNothing(t *testing.T) {
 	bubble(t, func(t *testing.T, f *fixture) {
 		f.putAwayFromHome("k", "kept")
 		f.Brokers[BrokerA].Compaction.Appender = failingSearch{f.World, storage.ErrUnavailable}
-		_, err := f.service().Erase(t.Context(), f.topic(), []byte("k"))
+		_, err := f.service().Erase(t.Context(), f.topic(), 0, compactor.Key{Bytes: []byte("k")})
 		if n := len(f.topic().Compaction.Erasures); !errors.Is(err, storage.ErrUnavailable) || n > 0 {
 			t.Errorf("%d erasures have started: %v", n, err)
 		}

@@ -1,6 +1,7 @@
 package compactor
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"time"
@@ -14,7 +15,8 @@ import (
 )
 
 // An erase marker holds its key, so a later pass removes it, even without compaction. That needs
-// tombstone_retention, because a Kafka consumer cannot be told that it has missed a deletion.
+// tombstone_retention or a retention in the request, because a Kafka consumer cannot be told that
+// it has missed a deletion.
 //
 // The erasure has left no earlier value in the marker's range or an ancestor. Another partition can
 // still have one, if the request failed halfway, overlapped a write, or was partly lost in a
@@ -23,7 +25,7 @@ import (
 // minMarkerRetention limits how often markers cause a pass, which can read the whole topic.
 var minMarkerRetention = time.Duration(sizes.Get("compaction.marker-seconds", 7*24*60*60)) * time.Second
 
-// MarkerRetention returns how long a topic's set of erase markers ages, or 0 if they stay.
+// MarkerRetention returns how long erase markers age under a topic's policy, or 0 if they stay.
 func (s *Service) MarkerRetention(t *metadata.Topic) time.Duration {
 	return markerRetention(s.topics.Policy(t))
 }
@@ -40,7 +42,7 @@ func (p *plan) isMarkerSetDue(set *compaction.MarkerSet) bool {
 	if !slices.ContainsFunc(p.topic.Ranges(), hasMarker) {
 		return true // retention has deleted them, so the pass only forgets the set
 	}
-	retention := markerRetention(p.policy)
+	retention := cmp.Or(time.Duration(set.Retention), markerRetention(p.policy))
 	if retention == 0 {
 		return false
 	}
@@ -48,15 +50,30 @@ func (p *plan) isMarkerSetDue(set *compaction.MarkerSet) bool {
 	return p.hasElapsed(max(set.Time, p.topic.RestoreTime), retention)
 }
 
-// findDueMarkers notes the oldest set of markers if its time has come, and what its removal reads.
+// findDueSet returns an index, or -1. The sets of one retention are removed in their order, which
+// is all that a cluster below storage.LevelErasureRequests can record.
+func (p *plan) findDueSet() int {
+	isAging := map[storage.Time]bool{}
+	for i, set := range p.topic.Compaction.Markers {
+		if !isAging[set.Retention] && p.isMarkerSetDue(&set) {
+			return i
+		}
+		isAging[set.Retention] = true
+	}
+	return -1
+}
+
+// findDueMarkers notes the first set of markers whose time has come, and what its removal reads.
 func (p *plan) findDueMarkers() {
 	sets := p.topic.Compaction.Markers
-	if len(sets) == 0 || !p.isMarkerSetDue(&sets[0]) {
+	due := p.findDueSet()
+	if due < 0 {
 		return
 	}
+	p.markerSet = due
 	p.markersDue = true
 	for _, r := range p.ranges {
-		if r.markers = sets[0].Between(r.ID, r.Start, r.SealedEnd.Next()); len(r.markers) > 0 {
+		if r.markers = sets[due].Between(r.ID, r.Start, r.SealedEnd.Next()); len(r.markers) > 0 {
 			r.searchEnd = slices.Max(r.markers) + 1
 			p.searchesValues = p.searchesValues || (r.Partition.Pinned && r.Slice.Depth > 0)
 		}
@@ -66,7 +83,7 @@ func (p *plan) findDueMarkers() {
 	}
 	// A marker precedes its request, so it hides no value of a later segment. The minimum keeps a
 	// wrong clock from rolling segments forever.
-	requested := min(sets[0].RequestTime, sets[0].Time)
+	requested := min(sets[due].RequestTime, sets[due].Time)
 	for _, r := range p.ranges {
 		for _, seg := range r.Sealed {
 			if seg.CreateTime <= requested {

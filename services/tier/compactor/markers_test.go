@@ -1,6 +1,7 @@
 package compactor_test
 
 import (
+	"fmt"
 	"slices"
 	"testing"
 	"time"
@@ -10,6 +11,7 @@ import (
 	"github.com/malachilog/malachi/internal/core/frontier"
 	"github.com/malachilog/malachi/internal/core/group"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/tier/compactor"
 	. "github.com/malachilog/malachi/services/tier/internal/tiertest"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
@@ -175,7 +177,8 @@ func TestMarkerStaysWhileItHidesAValueInAnotherPartition(t *testing.T) {
 				MarkerState: compaction.MarkerExpiring,
 			}},
 		})
-		_, err = f.service().Erase(t.Context(), f.topic(), []byte("erased"), batch.RecordHeader{Key: []byte("schema")})
+		_, err = f.service().Erase(t.Context(), f.topic(), 0,
+			compactor.Key{Bytes: []byte("erased"), Headers: []batch.RecordHeader{{Key: []byte("schema")}}})
 		f.must(err)
 		f.skipDays(8)
 		if got := f.readHistory("k"); len(got) != 2 || f.findErasure(1).MarkerState != compaction.MarkerKept {
@@ -184,5 +187,24 @@ func TestMarkerStaysWhileItHidesAValueInAnotherPartition(t *testing.T) {
 		if got := f.readHistory("erased"); len(got) > 0 {
 			t.Errorf("the key that was erased everywhere has %v", got)
 		}
+	})
+}
+
+func TestEachMarkerHasTheRetentionOfItsRequest(t *testing.T) {
+	inv.Covers(t, "INV-K3")
+	bubble(t, func(_ *testing.T, f *fixture) {
+		const day = 24 * time.Hour
+		f.expires, f.Policy.Compaction = true, false
+		f.StartAll()
+		for i, retention := range []time.Duration{0, 2 * day, 10 * day, 0, 2 * day} {
+			f.eraseWithRetention(fmt.Sprint(i), retention)
+			f.awaitRequests()
+		}
+		f.skipDays(1)
+		f.expect("-0", "-1", "-2", "-3", "-4")
+		f.skipDays(2)
+		f.expect("-0", "-2", "-3")
+		f.skipDays(8)
+		f.expect("-0", "-3")
 	})
 }

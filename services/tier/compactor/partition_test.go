@@ -158,7 +158,7 @@ func (s *partitioned) compactAll() {
 // eraseAny also writes records that the pass must keep.
 func (s *partitioned) eraseAny() {
 	key := s.pickKey()
-	_, err := s.service().Erase(s.T.Context(), s.topic(), []byte(key))
+	_, err := s.service().Erase(s.T.Context(), s.topic(), 0, compactor.Key{Bytes: []byte(key)})
 	s.must(err)
 	s.erased[key] = len(s.twin)
 	Pass(time.Millisecond)

@@ -355,12 +355,12 @@ func TestErasureStartsInAllPartitionsTogether(t *testing.T) {
 		f.Brokers[BrokerA].Compaction.Appender = slow
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 		defer cancel()
-		_, err := f.service().Erase(ctx, f.topic(), []byte("k"))
+		_, err := f.service().Erase(ctx, f.topic(), 0, compactor.Key{Bytes: []byte("k")})
 		if n := len(f.topic().Compaction.Erasures); !errors.Is(err, storage.ErrUnavailable) || n > 0 {
 			t.Fatalf("a blocked partition leaves %d erasures: %v", n, err)
 		}
 		slow.blocked = -1
-		if id, err := f.service().Erase(ctx, f.topic(), []byte("k")); err != nil || id != 64 {
+		if id, err := f.service().Erase(ctx, f.topic(), 0, compactor.Key{Bytes: []byte("k")}); err != nil || id != 64 {
 			t.Fatalf("the last erasure is %d: %v", id, err)
 		}
 	})

@@ -74,14 +74,14 @@ func (p *pass) run(ctx context.Context) (err error) {
 		return err
 	}
 	p.limitWork(work)
-	finish := metadata.FinishPass{Pass: p.number, RemovedMarkers: p.plan.removesMarkers}
+	finish := metadata.FinishPass{Pass: p.number, RemovedMarkers: p.plan.removesMarkers, MarkerSet: p.plan.markerSet}
 	if p.plan.removesMarkers {
 		if finish.KeptMarkers, err = p.expireMarkers(ctx, work); err != nil {
 			return err
 		}
 	}
 	for _, e := range p.plan.erasures {
-		work[e.Range(t.UID)].rules.Erase(e.Key, e.Marker)
+		work[e.Range(t.UID)].rules.Erase(e)
 		finish.Erased = e.ID
 	}
 	for _, r := range p.plan.ranges {

@@ -57,9 +57,10 @@ type plan struct {
 	roll     []*metadata.Range    // active ranges that need one more sealed segment first
 	waiting  string               // why some requested work cannot start
 
-	markersDue     bool // the oldest set of erase markers has had its retention
+	markersDue     bool // a set of erase markers has had its retention
 	removesMarkers bool // and a pass can remove it
 	searchesValues bool // it may hide values in other partitions
+	markerSet      int  // its index
 
 	cleanBytes, dirtyBytes uint64
 	oldestDirty            storage.Time

@@ -40,6 +40,7 @@ type run struct {
 	removed        int64
 	purged         bool
 	removedMarkers bool
+	erased         compaction.Removals
 	// changed is the number of segments up to the last one that loses a record or is outdated.
 	changed int
 	// See tally.
@@ -54,6 +55,9 @@ func (r *run) add(next *run) {
 	r.segments = append(r.segments, next.segments...)
 	r.keptBytes, r.removed, r.purged = r.keptBytes+next.keptBytes, r.removed+next.removed, r.purged || next.purged
 	r.removedMarkers = r.removedMarkers || next.removedMarkers
+	for request, values := range next.erased {
+		r.erased.Add(request, values)
+	}
 }
 
 // rewriteRange rewrites a range from its oldest segment on. If retention overtakes it, it continues
@@ -83,7 +87,7 @@ func (p *pass) rewriteRest(ctx context.Context, w *rangeWork) error {
 		w.tombstones = max(w.tombstones, t.tombstones)
 		next := run{
 			segments: []*metadata.Segment{seg.Segment}, keptBytes: t.keptBytes, removed: t.removed, purged: t.purged,
-			firstAppend: t.firstAppend, lastAppend: t.lastAppend, removedMarkers: t.removedMarkers,
+			firstAppend: t.firstAppend, lastAppend: t.lastAppend, removedMarkers: t.removedMarkers, erased: t.erased,
 		}
 		if t.removed > 0 || seg.Outdated() {
 			next.changed = 1
@@ -157,7 +161,9 @@ func (p *pass) replace(ctx context.Context, w *rangeWork, r *run) error {
 	}
 	// Until this step is recorded, the old segments stay valid. After a crash, the next pass makes
 	// the new object obsolete, and the sweep deletes it.
-	step := metadata.ReplaceSegments{Entry: entry, Purged: r.purged, RemovedMarkers: r.removedMarkers}
+	step := metadata.ReplaceSegments{
+		Entry: entry, Purged: r.purged, RemovedMarkers: r.removedMarkers, MarkerSet: p.plan.markerSet, Erased: r.erased,
+	}
 	if err = p.record(ctx, b, step); errors.Is(err, storage.ErrConflict) {
 		err = p.record(ctx, b, step) // the segments may have been folded in between
 	}

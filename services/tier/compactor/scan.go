@@ -20,6 +20,7 @@ type tally struct {
 	tombstones     storage.Offset // see metadata.FinishedRange
 	purged         bool
 	removedMarkers bool
+	erased         compaction.Removals
 	// The append times of the first and the last record, or 0 if there is none.
 	firstAppend, lastAppend storage.Time
 }
@@ -184,6 +185,9 @@ func (p *pass) survey(ctx context.Context, w *rangeWork, seg object) (t tally, e
 			t.removed++
 			t.purged = t.purged || (verdict == compaction.Purged && !h.IsShadow())
 			t.removedMarkers = t.removedMarkers || verdict == compaction.Expired
+			if verdict == compaction.Erased && !rec.Tombstone {
+				t.erased.Add(w.rules.FindRequest(rec.Key, at), 1)
+			}
 			return nil
 		}
 		t.keptBytes += estimateKept(h, rec)

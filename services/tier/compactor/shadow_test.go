@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/services/tier/compactor"
 	. "github.com/malachilog/malachi/services/tier/internal/tiertest"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
@@ -111,7 +112,7 @@ func TestErasureRemovesOnlyTheShadowTombstonesOfItsKey(t *testing.T) {
 		f.putShadow("k")
 		f.putShadow("erased")
 		for _, key := range []string{"other", "erased"} {
-			_, err := f.service().Erase(t.Context(), f.topic(), []byte(key))
+			_, err := f.service().Erase(t.Context(), f.topic(), 0, compactor.Key{Bytes: []byte(key)})
 			f.must(err)
 		}
 		Pass(10 * time.Minute)

@@ -120,10 +120,12 @@ func (f *fixture) addToTwin(id storage.SegmentID) {
 	}
 }
 
-func (f *fixture) erase(key string) {
+func (f *fixture) erase(key string) { f.eraseWithRetention(key, 0) }
+
+func (f *fixture) eraseWithRetention(key string, retention time.Duration) {
 	t, err := f.service().CheckErasable(f.T.Context(), name, f.uid)
 	f.must(err)
-	id, err := f.service().Erase(f.T.Context(), t, []byte(key))
+	id, err := f.service().Erase(f.T.Context(), t, retention, compactor.Key{Bytes: []byte(key)})
 	f.must(err)
 	f.addToTwin(f.topic().RangeAt(storage.PositionOfKey([]byte(key))).Last().ID)
 	f.twin[len(f.twin)-1].erasure = id

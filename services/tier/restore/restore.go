@@ -326,6 +326,8 @@ func levelOfTopic(m *manifest.Topic) storage.Level {
 	switch {
 	case m.Overrides.OwnTombstones:
 		return storage.LevelOwnTombstones
+	case m.Compaction.NeedsLevelRequests() || m.Partitions.Misfits != 0:
+		return max(storage.LevelErasureRequests, storage.LevelMisfits, m.Overrides.Declared.Level())
 	case m.Overrides.KafkaSizes:
 		return max(storage.LevelLargeRecords, m.Overrides.Declared.Level())
 	case slices.ContainsFunc(m.Ranges, func(r manifest.Range) bool { return r.Trimmed > 0 }):

@@ -29,21 +29,25 @@ type Undeleter struct {
 	grace time.Duration
 }
 
-// NewUndeleter returns an Undeleter for the sweep's grace period.
+// NewUndeleter returns an Undeleter for this broker's grace period.
 func NewUndeleter(s *Service, grace time.Duration) *Undeleter { return &Undeleter{s, grace} }
 
 // computeDeadline leaves the last tenth of the grace period for the import. A sweep that may delete
 // the objects begins after that, and so finds them borrowed.
-func (u *Undeleter) computeDeadline(deleted storage.Time) storage.Time {
-	return deleted.Add(storage.Time(u.grace - u.grace/10))
+func (u *Undeleter) computeDeadline(d metadata.Deletion) storage.Time {
+	grace := d.Grace.Length(storage.Time(u.grace))
+	return d.Time.Add(grace - grace/10)
 }
+
+// Grace returns the grace period that a deletion through this broker gets.
+func (u *Undeleter) Grace() time.Duration { return u.grace }
 
 // PredictDeadline returns until when a topic that is deleted now can be undeleted, or 0.
 func (u *Undeleter) PredictDeadline(t *metadata.Topic) storage.Time {
 	if !u.topics.Policy(t).Tiering {
 		return 0
 	}
-	return u.computeDeadline(u.topics.Now())
+	return u.computeDeadline(metadata.Deletion{Time: u.topics.Now()})
 }
 
 // Deleted is a deletion that is recent enough for an undelete.
@@ -68,8 +72,9 @@ func (u *Undeleter) ListDeleted(
 		if len(out) == limit {
 			break
 		}
-		one := Deleted{Deletion: d, Deadline: u.computeDeadline(d.Time)}
-		if d.Recovered || d.Saved == metadata.SavedNothing || one.Deadline <= u.topics.Now() || !isWanted(d) {
+		one := Deleted{Deletion: d, Deadline: u.computeDeadline(d)}
+		isFinal := d.Recovered || d.Saved == metadata.SavedNothing || d.Grace.Purged
+		if isFinal || one.Deadline <= u.topics.Now() || !isWanted(d) {
 			continue
 		}
 		if t := findUndeleted(restored, d.UID); t != nil {
@@ -196,10 +201,13 @@ func chooseUndeletedUID(restored []*metadata.Topic, source storage.TopicUID, nam
 }
 
 func (u *Undeleter) checkDeadline(d metadata.Deletion) error {
+	if d.Grace.Purged {
+		return fmt.Errorf("it has been purged: restore it from a copy of the bucket: %w", storage.ErrConflict)
+	}
 	if why := u.topics.ClockFault(); why != "" {
 		return fmt.Errorf("this broker's clock is untrusted: %s: %w", why, storage.ErrUnavailable)
 	}
-	if deadline := u.computeDeadline(d.Time); u.topics.Now() >= deadline {
+	if deadline := u.computeDeadline(d); u.topics.Now() >= deadline {
 		return fmt.Errorf("its deletion could be undone only until %s: restore it from a copy of the bucket: %w",
 			time.Unix(0, int64(deadline)).UTC().Format(time.RFC3339), storage.ErrConflict)
 	}

@@ -4,9 +4,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"time"
 
-	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/tier/buckets"
 	"github.com/malachilog/malachi/services/tier/topics"
 	"github.com/malachilog/malachi/storage"
@@ -19,7 +17,7 @@ import (
 type borrowed struct {
 	objects map[tiering.Name]bool
 	spans   map[storage.RangeID][]borrowedSpan // by the range in the keys
-	later   metadata.LaterDeletions
+	readers map[storage.TopicUID]string        // the name of one such topic, by the topic in the keys
 }
 
 // borrowedSpan is a folded entry. All upload attempts of its segments are kept.
@@ -38,16 +36,6 @@ func (b *borrowed) hasPage(r storage.RangeID, ref page.Ref) bool {
 	return slices.ContainsFunc(b.spans[r], func(s borrowedSpan) bool { return s.page == ref })
 }
 
-// extendGrace restarts the grace period of a deleted topic if it was undeleted and deleted again.
-// The second topic may never have copied the objects, and its own undelete then needs them.
-func (b *borrowed) extendGrace(uid storage.TopicUID, v verdict) verdict {
-	later := b.later.Find(uid)
-	if at := time.Unix(0, int64(later)); later != 0 && at.After(v.Since) {
-		v.Since = at
-	}
-	return v
-}
-
 // readBorrowed reads all metadata shards. It also refreshes the cached pause flag, so it precedes
 // every deletion from a bucket.
 func (s *Service) readBorrowed(ctx context.Context) (*borrowed, error) {
@@ -59,6 +47,7 @@ func (s *Service) readBorrowed(ctx context.Context) (*borrowed, error) {
 		return nil, fmt.Errorf("find the objects that restored topics read: %w", err)
 	}
 	out := &borrowed{objects: map[tiering.Name]bool{}, spans: map[storage.RangeID][]borrowedSpan{}}
+	out.readers = map[storage.TopicUID]string{}
 	for t := range all.Topics() {
 		if t.RestoreTime == 0 {
 			continue
@@ -68,6 +57,7 @@ func (s *Service) readBorrowed(ctx context.Context) (*borrowed, error) {
 			if at == nil || at.Origin == nil || at.Origin.Cluster != s.buckets.Cluster || seg.DeleteTime() != 0 {
 				continue
 			}
+			out.readers[at.Origin.Topic] = t.Name
 			if f := seg.Folded(); f != nil {
 				r := seg.ID.Range
 				r.Topic = at.Origin.Topic
@@ -77,6 +67,5 @@ func (s *Service) readBorrowed(ctx context.Context) (*borrowed, error) {
 			}
 		}
 	}
-	out.later = metadata.FindLaterDeletions(all.ListDeletions())
 	return out, nil
 }

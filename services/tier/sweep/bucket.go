@@ -28,6 +28,8 @@ type verdict struct {
 	Held bool
 	// Since is when the object became obsolete, or zero if unknown.
 	Since time.Time
+	// GraceEnd is set for a deleted topic. It replaces the sweep's own grace period.
+	GraceEnd time.Time
 	// Live is set if the object is referenced or its upload may still be recorded. An object that
 	// is neither live nor obsolete is unknown.
 	Live bool
@@ -183,7 +185,7 @@ func (s *sweeper) mustWait(o objectstore.Info, v verdict) bool {
 	if s.o.Purge && v.Compacted != nil {
 		return false
 	}
-	return v.Held || s.withinGrace(v.Since) || s.withinGrace(o.Modified)
+	return v.Held || s.isProtected(v, v.Since, o.Modified)
 }
 
 // sweepData sweeps the segments' objects and the pages under two prefixes, from the cursors on.
@@ -198,13 +200,22 @@ func (s *sweeper) sweepData(ctx context.Context, from *cursors, segments, pages 
 // sweepDeletedTopic deletes a deleted topic's data outside the budget, so that it does not wait for
 // the listing of a large bucket to reach it.
 func (s *sweeper) sweepDeletedTopic(ctx context.Context, uid storage.TopicUID, v verdict) error {
-	if !s.partial || s.withinGrace(v.Since) {
+	if !s.partial || s.isProtected(v) {
 		return nil
 	}
 	if err := s.flushDeletes(ctx); err != nil { // so that no key is queued twice
 		return err
 	}
 	return s.sweepData(ctx, &cursors{}, tiering.TopicPrefix(s.o.Cluster, uid), page.TopicPrefix(s.o.Cluster, uid))
+}
+
+// isProtected reports whether a grace period still runs: that of a deleted topic, or else the
+// sweep's own since any of some times.
+func (s *sweeper) isProtected(v verdict, since ...time.Time) bool {
+	if !v.GraceEnd.IsZero() {
+		return s.o.Now.Before(v.GraceEnd)
+	}
+	return slices.ContainsFunc(since, s.withinGrace)
 }
 
 // withinGrace reports whether at is within the grace period or in the future.
@@ -219,7 +230,7 @@ func (s *sweeper) sweepUploads(ctx context.Context, prefix string) error {
 		} else if n, ok := tiering.ParseRunKey(s.o.Cluster, u.Key); ok {
 			v = s.o.ClassifyRun(n)
 		}
-		if v.DeleteReason == "" || (s.withinGrace(u.Started) && !s.o.Purge) {
+		if v.DeleteReason == "" || (s.isProtected(v, u.Started) && !s.o.Purge) {
 			return nil
 		}
 		item := Item{Key: u.Key, Why: "multipart upload: " + v.DeleteReason}
@@ -298,7 +309,7 @@ func (s *sweeper) checkManifests(checks *objectstore.Pipeline, all []objectstore
 				}
 				// The tombstone is deleted last, in a later sweep, because any older manifest could
 				// revive the topic.
-				if len(old) == 0 && !s.withinGrace(v.Since) && !s.withinGrace(last.Modified) {
+				if len(old) == 0 && !s.isProtected(v) && !s.withinGrace(last.Modified) {
 					return s.queueDelete(ctx, Item{Key: last.Key, Bytes: last.Size, Why: v.DeleteReason})
 				}
 			}
@@ -325,9 +336,9 @@ func (s *sweeper) removeSuperseded(ctx context.Context, manifests []objectstore.
 // sweepGroupBackups deletes superseded consumer group backups, and all backups of deleted topics.
 func (s *sweeper) sweepGroupBackups(ctx context.Context) error {
 	var newer [keepManifests]objectstore.Info // sliding window of the last keys listed
-	remove := func(o objectstore.Info, why string, since time.Time) error {
-		item := Item{Key: o.Key, Bytes: o.Size, Why: why}
-		if s.withinGrace(since) || (!o.Modified.IsZero() && s.o.Now.Sub(o.Modified) < min(s.o.Grace, manifestGrace)) {
+	remove := func(o objectstore.Info, v verdict) error {
+		item := Item{Key: o.Key, Bytes: o.Size, Why: v.DeleteReason}
+		if s.isProtected(v) || (!o.Modified.IsZero() && s.o.Now.Sub(o.Modified) < min(s.o.Grace, manifestGrace)) {
 			s.out.Waiting.Add(item)
 			return nil
 		}
@@ -340,7 +351,7 @@ func (s *sweeper) sweepGroupBackups(ctx context.Context) error {
 			return nil
 		}
 		if v := s.o.ClassifyTopic(r.Topic); v.DeleteReason != "" {
-			return remove(o, v.DeleteReason, v.Since)
+			return remove(o, v)
 		}
 		old := newer[0]
 		copy(newer[:], newer[1:])
@@ -348,7 +359,7 @@ func (s *sweeper) sweepGroupBackups(ctx context.Context) error {
 		if old.Key == "" || keyDir(old.Key) != keyDir(o.Key) {
 			return nil
 		}
-		return remove(old, "superseded consumer group backup", time.Time{})
+		return remove(old, verdict{DeleteReason: "superseded consumer group backup"})
 	})
 }
 

@@ -32,7 +32,7 @@ func (s *Service) discardAbandonedImports(ctx context.Context) error {
 			continue
 		}
 		isLateUndelete := slices.ContainsFunc(listDeletions(), func(d metadata.Deletion) bool {
-			return metadata.IsUndeletedFrom(t.UID, d.UID) && now-d.Time >= storage.Time(s.cfg.Grace)
+			return metadata.IsUndeletedFrom(t.UID, d.UID) && now >= d.Grace.End(d.Time, storage.Time(s.cfg.Grace))
 		})
 		if !isLateUndelete && now-t.RestoreTime < maxImportAge {
 			continue

@@ -37,7 +37,8 @@ import (
 type Config struct {
 	// Every is the interval between bucket sweeps.
 	Every time.Duration
-	// Grace is how long objects are kept after they are marked for deletion.
+	// Grace is how long objects are kept after they are marked for deletion. A deleted topic can
+	// have stored another period.
 	Grace time.Duration
 }
 
@@ -47,6 +48,7 @@ type ControlPlane interface {
 	ReadState(context.Context) (*root.State, error)
 	Tier(context.Context, metadata.TierCommand) (*metadata.Segment, error)
 	AbortImport(context.Context, *metadata.Topic) error
+	PurgeTopic(ctx context.Context, name string, uid storage.TopicUID) error
 }
 
 // Disk gives access to this broker's segment replicas.
@@ -186,6 +188,11 @@ func (s *Service) prepareSweep(
 			return nil, none, fmt.Errorf("sweep bucket %s: %w", url, err)
 		}
 	}
+	periods, err := s.readGracePeriods(ctx)
+	if err != nil {
+		return nil, none, err
+	}
+	withGrace := func(uid storage.TopicUID, v verdict) verdict { return periods.apply(uid, v, s.classifyTopic(uid)) }
 	lent, err := s.readBorrowed(ctx)
 	if err == nil && !dryRun {
 		err = s.checkDeleteAllowed()
@@ -199,20 +206,20 @@ func (s *Service) prepareSweep(
 		if lent.hasObject(n) {
 			return verdict{Live: true, Lent: !v.Live}
 		}
-		return lent.extendGrace(n.Segment.Range.Topic, v)
+		return withGrace(n.Segment.Range.Topic, v)
 	}
 	judgePage := func(r storage.RangeID, ref page.Ref) verdict {
 		if lent.hasPage(r, ref) {
 			return verdict{Live: true}
 		}
-		return lent.extendGrace(r.Topic, s.classifyPage(r, ref))
+		return withGrace(r.Topic, s.classifyPage(r, ref))
 	}
 	return b, options{
 		Cluster:       s.buckets.Cluster,
 		Classify:      judge,
 		ClassifyPage:  judgePage,
-		ClassifyRun:   s.classifyRun,
-		ClassifyTopic: func(uid storage.TopicUID) verdict { return lent.extendGrace(uid, s.classifyTopic(uid)) },
+		ClassifyRun:   func(n tiering.RunName) verdict { return periods.applyToRun(n, s.classifyRun(n)) },
+		ClassifyTopic: func(uid storage.TopicUID) verdict { return withGrace(uid, s.classifyTopic(uid)) },
 		Grace:         s.cfg.Grace,
 		Now:           time.Now(),
 		DryRun:        dryRun,

@@ -39,11 +39,10 @@ func (e *WaitError) Error() string {
 
 // explainRemaining returns a *WaitError until two sweeps could have deleted all copies.
 func (s *Service) explainRemaining(copies []metadata.Deletion) error {
-	var last storage.Time
+	var graceEnd storage.Time
 	for _, d := range copies {
-		last = max(last, d.Time)
+		graceEnd = max(graceEnd, d.Grace.End(d.Time, storage.Time(s.cfg.Grace)))
 	}
-	graceEnd := last.Add(storage.Time(s.cfg.Grace))
 	if s.topics.Now() < graceEnd.Add(storage.Time(2*s.cfg.Every)) {
 		return &WaitError{time.Unix(0, int64(graceEnd))}
 	}

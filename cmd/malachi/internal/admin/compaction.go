@@ -128,14 +128,18 @@ func addCompactionRows(ctx context.Context, s *session.Session, topic string, ro
 		return
 	}
 	row()
-	row("ERASURE", "STATE", "REQUESTED", "COMPLETED", "MARKER", "EXPIRES")
+	row("ERASURE", "STATE", "REQUESTED", "COMPLETED", "MARKER", "EXPIRES", "REMOVED")
 	for _, e := range st.GetErasures() {
 		marker := cmp.Or(e.GetMarker(), v1.Erasure_KEPT) // older brokers keep it
 		var state any = e.GetState()
 		if hasUnreachedBuckets(e) {
 			state = "unverified"
 		}
-		row(e.GetId(), state, e.GetRequestTime(), e.GetCompleteTime(), marker, e.GetMarkerExpireTime())
+		var removed any = ""
+		if e.RemovedRecords != nil {
+			removed = e.GetRemovedRecords()
+		}
+		row(e.GetId(), state, e.GetRequestTime(), e.GetCompleteTime(), marker, e.GetMarkerExpireTime(), removed)
 	}
 	row()
 	for line := range strings.SplitSeq(describeOutOfReach(st.GetOutOfReach()), "\n") {

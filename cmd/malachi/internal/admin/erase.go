@@ -4,14 +4,13 @@ import (
 	"cmp"
 	"context"
 	"encoding/base64"
-	"errors"
 	"fmt"
 	"slices"
 	"strings"
-	"sync"
 	"time"
 
 	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/malachilog/malachi/cmd/malachi/internal/codec"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
@@ -19,10 +18,8 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/storage"
 )
-
-// lookupTimeout limits the search for a key before it is erased.
-const lookupTimeout = 5 * time.Second
 
 // newTopicErase returns the command `topic erase`.
 func newTopicErase(std terminal.Streams) *cobra.Command {
@@ -30,13 +27,13 @@ func newTopicErase(std terminal.Streams) *cobra.Command {
 		Use: "erase TOPIC", SuggestFor: []string{"forget", "delete-key"},
 		Short: "Erase all records of a key",
 		Long: `Remove all records of a key from the brokers and the bucket, and leave a
-tombstone, which holds the key until the policy's tombstone_retention removes
-it. This cannot be undone, and needs confirmation or --yes. The topic needs a
-bucket, but not compaction.
+tombstone, which holds the key until --marker-retention or the policy's
+tombstone_retention removes it. This cannot be undone, and needs confirmation or
+--yes. The topic needs a bucket, but not compaction.
 
 --key takes the key as consume --decode shows it, and a string needs no quotes.
-If the topic's keys have schemas, or with --scan, the command scans the topic,
-and starts an erasure for each encoding of the key.
+If the topic's keys have schemas, or with --scan, the broker scans the topic,
+and each encoding of the key gets an erasure.
 --key-base64 erases exactly the given bytes, without a scan.
 
 The erasure continues if the command is interrupted. "malachi topic describe"
@@ -52,6 +49,9 @@ cannot reach.`,
 	keyType := fl.String("key-type", "", "full `NAME` of the key's record or message, if several types have this key")
 	acceptUndecoded := fl.Bool("accept-undecoded", false, "erase even if the schemas of some keys are not available")
 	scan := fl.Bool("scan", false, "scan for encodings of the key even if the topic seems to have plain keys")
+	var retention time.Duration
+	fl.Var(flags.Duration(&retention, 0), "marker-retention",
+		"how long the tombstone stays, instead of the policy's tombstone_retention")
 	wait := fl.Bool("wait", false, "wait until the erasure is complete")
 	yes := fl.BoolP("yes", "y", false, "skip the confirmation")
 	out := flags.Output(cmd, "output format", "none", "json", "yaml")
@@ -70,19 +70,19 @@ cannot reach.`,
 		if err := flags.MustConfirm(std, *yes); err != nil {
 			return err
 		}
+		req := &v1.EraseKeyRequest{Topic: args[0], Key: codec.Data(key), DryRun: true}
+		if *text != "" {
+			req = &v1.EraseKeyRequest{
+				Topic: args[0], DecodedKey: codec.Data(key), DryRun: true,
+				KeyType: *keyType, Scan: *scan, AcceptUndecoded: *acceptUndecoded,
+			}
+		}
+		if fl.Changed("marker-retention") {
+			req.MarkerRetention = durationpb.New(retention)
+		}
 		return session.With(cmd, func(s *session.Session) error {
-			if err := s.Check(cmd.Context(), args[0], session.CallTimeout); err != nil { // a scan retries for minutes
-				return err
-			}
-			e := &eraser{
-				session: s, std: std, topic: args[0], key: key, keyType: *keyType, acceptUndecoded: *acceptUndecoded,
-				scan: *scan || *keyType != "",
-			}
-			forms, err := e.findForms(cmd.Context(), *text == "")
-			if err != nil {
-				return err
-			}
-			started, err := e.start(cmd.Context(), forms, *yes)
+			e := &eraser{session: s, std: std, topic: args[0], key: key}
+			started, err := e.start(cmd.Context(), req, *yes)
 			if err != nil {
 				return err
 			}
@@ -98,132 +98,64 @@ cannot reach.`,
 
 // eraser erases one key.
 type eraser struct {
-	session         *session.Session
-	std             terminal.Streams
-	topic           string
-	key             []byte
-	keyType         string
-	acceptUndecoded bool
-	scan            bool
+	session *session.Session
+	std     terminal.Streams
+	topic   string
+	key     []byte
 }
 
-// findForms returns at least one form to erase. isStored means that the key is given as its bytes.
-func (e *eraser) findForms(ctx context.Context, isStored bool) ([]codec.Form, error) {
-	if e.scan {
-		return e.resolveKey(ctx)
-	}
-	switch probe := codec.ProbeKeys(ctx, e.session, e.topic); {
-	case probe.IsEncoded && !isStored:
-		return e.resolveKey(ctx)
-	case probe.IsEncoded:
-		terminal.Say(e.std.Err, "warning: --key-base64 leaves any other encodings of the key: --key erases them all")
-	case probe.IsPartial && !isStored:
-		terminal.Say(e.std.Err, "%s: --scan finds all", codec.PartialWarning)
-	}
-	lookup, cancel := context.WithTimeout(ctx, lookupTimeout)
-	defer cancel()
-	switch last, found, err := e.session.Get(lookup, e.topic, e.key); {
-	case err != nil: // the caller may lack the grant to read
-		if !isStored {
-			terminal.Say(e.std.Err, "warning: topic %s cannot be read, so the key is taken to have no schema", e.topic)
-		}
-	case !isStored && codec.HasEncodedKey(&last):
-		return e.resolveKey(ctx)
-	case codec.HasEncodedKey(&last):
-		return []codec.Form{{Key: e.key, Headers: codec.CopyKeyHeaders(&last)}}, nil
-	case !found:
-		e.warnOfAbsence()
-		if !isStored {
-			terminal.Say(e.std.Err, "if some of the topic's keys have a schema, pass --scan")
-		}
-	}
-	return []codec.Form{{Key: e.key}}, nil
-}
+var errOldBroker = fmt.Errorf("nothing was erased, because the broker is older than 0.7.0: upgrade it, "+
+	"or use the CLI of its version: %w", storage.ErrConflict)
 
-// warnOfAbsence is no refusal, because expired records can still need the erasure.
-func (e *eraser) warnOfAbsence() {
-	terminal.Say(e.std.Err, "warning: topic %s has no record with this key: check its spelling", e.topic)
-}
-
-// resolveKey fails unless the forms hold all records of the key, and no others.
-func (e *eraser) resolveKey(ctx context.Context) ([]codec.Form, error) {
-	resolver := codec.NewResolver(ctx, e.session, e.topic, e.key)
-	resolver.Type = e.keyType
-	stop := showElapsed(e.std, func() string { return "scanning for encodings (--key-base64 needs no scan)" })
-	forms, err := resolver.FindForms(ctx, false)
+// plan makes a dry run, and prints its warnings.
+func (e *eraser) plan(ctx context.Context, req *v1.EraseKeyRequest) (*v1.EraseKeyResponse, error) {
+	if err := e.session.Check(ctx, e.topic, session.CallTimeout); err != nil { // a scan has no short timeout
+		return nil, err
+	}
+	stop := showElapsed(e.std, func() string { return "searching for encodings (--key-base64 needs no scan)" })
+	plan, err := session.CallWithTimeout(ctx, e.session, codec.ScanTimeout, "erase key",
+		e.session.Compaction().EraseKey, req)
 	stop()
-	if err == nil && len(forms) == 0 {
-		e.warnOfAbsence()
+	// An older broker returns no forms, and takes a decoded key for a missing one.
+	isRefused := exit.Code(err) == exit.WrongUsage && codec.ProbeKeys(ctx, e.session, e.topic).IsOldBroker
+	if isRefused || (err == nil && len(plan.GetForms()) == 0) {
+		return nil, errOldBroker
 	}
-	var notes []string
-	if err == nil {
-		forms, notes, err = resolver.AddHiddenForms(ctx, forms)
+	hints := codec.Hints{
+		v1.KeyProblem_PARTIAL:         "--scan finds all",
+		v1.KeyProblem_NOT_SCANNED:     "--scan finds all",
+		v1.KeyProblem_UNDECODED:       "--accept-undecoded leaves those records",
+		v1.KeyProblem_SEVERAL_TYPES:   "--key-type chooses a type",
+		v1.KeyProblem_SHARED_BYTES:    "--key-base64 erases stored bytes",
+		v1.KeyProblem_OTHER_ENCODINGS: "--key erases them all",
+		v1.KeyProblem_PLAIN_REMAINS:   "erase those with --key-base64=" + base64.StdEncoding.EncodeToString(e.key),
 	}
-	if err == nil && len(forms) == 0 {
-		if e.keyType != "" {
-			return nil, exit.Usage("nothing was erased: the key fits no type with the full name %s", e.keyType)
-		}
-		forms = []codec.Form{{Key: e.key}}
-	}
-	if err == nil {
-		err = resolver.CheckExclusive(ctx, forms)
-	}
-	if errors.Is(err, codec.ErrSeveralTypes) {
-		return nil, fmt.Errorf("nothing was erased (--key-type chooses a type): %w", err)
-	} else if err != nil {
-		return nil, fmt.Errorf("nothing was erased (--key-base64 erases stored bytes without a scan): %w", err)
-	}
-	if err := resolver.CheckComplete(); err != nil && !e.acceptUndecoded {
-		return nil, fmt.Errorf("nothing was erased, because %w: make the schema available, or pass "+
-			"--accept-undecoded to leave those records", err)
-	} else if err != nil {
-		terminal.Say(e.std.Err, "warning: %v", err)
-	}
-	for _, note := range notes {
-		terminal.Say(e.std.Err, "%s", note)
-	}
-	return forms, nil
+	hints.Warn(e.std.Err, plan.GetWarnings())
+	return plan, hints.Explain("nothing was erased", err)
 }
 
-// start asks only after a dry run, whose UID protects a topic that takes over the name.
-func (e *eraser) start(ctx context.Context, forms []codec.Form, yes bool) (started []*v1.EraseKeyResponse, _ error) {
-	uid := ""
-	warnOfHeader := sync.OnceFunc(func() {
-		terminal.Say(e.std.Err, "warning: the broker is too old to put the key's schema ID in the tombstone's header, "+
-			"so consumers that deserialize keys fail on it: erase the key after an upgrade")
-	})
-	erase := func(f *codec.Form, dryRun bool) (*v1.EraseKeyResponse, error) {
-		var header []byte
-		if len(f.Headers) > 0 {
-			header = f.Headers[len(f.Headers)-1].Value
-		}
+// start erases the forms of a dry run, so that the topic is scanned only once. The dry run's UID
+// protects a topic that takes over the name.
+func (e *eraser) start(
+	ctx context.Context, dryRun *v1.EraseKeyRequest, yes bool,
+) (started []*v1.EraseKeyResponse, _ error) {
+	plan, err := e.plan(ctx, dryRun)
+	if err != nil {
+		return nil, err
+	}
+	if n := len(plan.GetForms()); n > 1 {
+		terminal.Say(e.std.Err, "the key can be stored in %d encodings, and each needs an erasure", n)
+	}
+	question := fmt.Sprintf("Erase all records of the key %.200q in topic %s? This cannot be undone.", e.key, e.topic)
+	if err := flags.Confirm(ctx, e.std, yes, question); err != nil {
+		return nil, err
+	}
+	for _, f := range plan.GetForms() {
 		resp, err := session.CallWithTimeout(ctx, e.session, sealTimeout, "erase key", e.session.Compaction().EraseKey,
 			&v1.EraseKeyRequest{
-				Topic: e.topic, Uid: uid, Key: &v1.Payload{Form: &v1.Payload_Data{Data: f.Key}}, DryRun: dryRun,
-				KeySchemaHeader: header,
+				Topic: e.topic, Uid: plan.GetUid(), Key: codec.Data(f.GetKey()),
+				KeySchemaHeader: f.GetKeySchemaHeader(), MarkerRetention: dryRun.GetMarkerRetention(),
 			})
-		if err == nil && len(header) > 0 && !resp.GetHasKeySchemaHeader() {
-			warnOfHeader()
-		}
-		uid = resp.GetUid()
-		return resp, err
-	}
-	if len(forms) > 1 {
-		terminal.Say(e.std.Err, "the key can be stored in %d encodings, and each needs an erasure", len(forms))
-	}
-	if !yes {
-		withHeader := slices.IndexFunc(forms, func(f codec.Form) bool { return len(f.Headers) > 0 })
-		if _, err := erase(&forms[max(withHeader, 0)], true); err != nil {
-			return nil, err
-		}
-		question := fmt.Sprintf("Erase all records of the key %.200q in topic %s? This cannot be undone.",
-			e.key, e.topic)
-		if err := flags.Confirm(ctx, e.std, false, question); err != nil {
-			return nil, err
-		}
-	}
-	for _, f := range forms {
-		resp, err := erase(&f, false)
 		if err != nil && len(started) > 0 {
 			return nil, fmt.Errorf("repeat the command for the other encodings: %w: %w", exit.ErrPartly, err)
 		} else if err != nil {
@@ -255,6 +187,9 @@ func (e *eraser) await(
 			isComplete = false
 		} else if checkReached(st) == nil {
 			terminal.Say(e.std.Err, "erasure %d of topic %s is complete", one.GetErasureId(), e.topic)
+			if removed := st.GetErasures()[0].RemovedRecords; removed != nil {
+				terminal.Say(e.std.Err, "it has removed %s", terminal.Count(*removed, "record"))
+			}
 		}
 		all = append(all, st.GetErasures()...)
 	}
@@ -264,8 +199,7 @@ func (e *eraser) await(
 	terminal.Say(e.std.Err, "%s", terminal.Lines(describeOutOfReach(st.GetOutOfReach())))
 	until := "until that expires: `malachi topic describe " + e.topic + "` shows when"
 	for _, one := range all {
-		isFromOlderBroker := one.GetMarker() == v1.Erasure_MARKER_UNSPECIFIED && one.GetRequestTime() != nil
-		if isFromOlderBroker || one.GetMarker() == v1.Erasure_KEPT {
+		if one.GetMarker() == v1.Erasure_KEPT {
 			until = "until retention or the policy's --tombstone-retention removes that"
 		}
 	}

@@ -2,46 +2,36 @@ package admin
 
 import (
 	"errors"
+	"io"
 	"net/http"
 	"net/http/httptest"
 	"strings"
 	"testing"
 
-	"github.com/spf13/cobra"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
-	"github.com/malachilog/malachi/client"
-	"github.com/malachilog/malachi/cmd/malachi/internal/codec"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
-	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
-func TestErasureWarnsIfTheBrokerIgnoresTheHeader(t *testing.T) {
+func TestErasureChangesNothingAtAnOlderBroker(t *testing.T) {
 	t.Setenv("HOME", t.TempDir())
-	for _, isOld := range []bool{false, true} {
-		broker := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
-			body, _ := proto.Marshal(&v1.EraseKeyResponse{HasKeySchemaHeader: !isOld})
-			w.Header().Set("Content-Type", "application/proto")
-			_, _ = w.Write(body)
-		}))
-		t.Cleanup(broker.Close)
-		t.Setenv("MALACHI_SERVER", broker.URL)
-		cmd := new(cobra.Command)
-		cmd.SetContext(t.Context())
-		s, err := session.Open(cmd, client.Config{})
-		if err != nil {
-			t.Fatal(err)
+	broker := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		var req v1.EraseKeyRequest
+		body, _ := io.ReadAll(r.Body)
+		if strings.HasSuffix(r.URL.Path, "/EraseKey") && (proto.Unmarshal(body, &req) != nil || !req.GetDryRun()) {
+			t.Errorf("got the request %v, want only dry runs", &req)
 		}
-		var said strings.Builder
-		e := eraser{session: s, topic: "t", std: terminal.Streams{Err: &said}}
-		_, err = e.start(t.Context(), []codec.Form{{}, {Headers: []client.Header{{Value: []byte("id")}}}}, true)
-		s.Quit()
-		if err != nil || strings.Contains(said.String(), "too old") != isOld {
-			t.Errorf("old broker: %v; got %q, %v", isOld, &said, err)
-		}
+		w.Header().Set("Content-Type", "application/proto")
+	}))
+	defer broker.Close()
+	t.Setenv("MALACHI_SERVER", broker.URL)
+	cmd := newTopicErase(terminal.Streams{Err: io.Discard})
+	cmd.SetArgs([]string{"t", "--key", "anna", "--yes"})
+	if err := cmd.ExecuteContext(t.Context()); !errors.Is(err, errOldBroker) {
+		t.Errorf("got %v, want %v", err, errOldBroker)
 	}
 }
 

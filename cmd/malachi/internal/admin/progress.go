@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -45,8 +46,10 @@ func watchBuckets(ctx context.Context, s *session.Session, std *terminal.Streams
 			return
 		}
 		// A denial would appear in the audit log, as a grant that the user lacks.
-		if me, _ := access.WhoAmI(ctx, &v1.WhoAmIRequest{}); me.GetMode() > v1.AccessMode_OPEN &&
-			me.GetGrants().GetCluster() == v1.ClusterRole_CLUSTER_ROLE_UNSPECIFIED {
+		me, _ := access.WhoAmI(ctx, &v1.WhoAmIRequest{})
+		isAllowed := slices.Contains(me.GetPermissions().GetAllowed(), v1.Permissions_VIEW_CLUSTER)
+		isAudited := slices.Contains(me.GetPermissions().GetAudited(), v1.Permissions_VIEW_CLUSTER)
+		if me.GetMode() > v1.AccessMode_OPEN && (!isAllowed || isAudited) {
 			return
 		}
 		for reported := map[string]time.Time{}; ctx.Err() == nil; _ = pause.For(ctx, bucketPollInterval) {

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"strings"
 	"time"
 
 	"connectrpc.com/connect/v2"
@@ -80,7 +79,7 @@ func newTieringStatus(std terminal.Streams) *cobra.Command {
 				}
 				if fault := b.GetReadFault(); fault != "" {
 					state += "; the last read failed: " + fault
-					if !strings.Contains(fault, objectstore.ErrThrottled.Error()) {
+					if !b.GetReadThrottled() {
 						state += "; if the bucket has moved, run malachi tiering move"
 					}
 				}
@@ -225,7 +224,7 @@ func repeatFlush(ctx context.Context, std terminal.Streams, flush func() error) 
 		if err == nil || exit.Code(err) != exit.Unavailable || ctx.Err() != nil {
 			return err
 		}
-		if p.isStalled(exit.Message(err), time.Now()) {
+		if p.isStalled(err, time.Now()) {
 			return fmt.Errorf("%w: %w", errStalled, err)
 		}
 		terminal.Say(std.Err, "waiting: %s", exit.Message(err))
@@ -245,10 +244,17 @@ type progress struct {
 	at   time.Time
 }
 
-// isStalled reports whether the remaining work has been unchanged for stallTimeout. It compares
-// only the message before the first semicolon, because the cause after it varies.
-func (p *progress) isStalled(message string, now time.Time) bool {
-	if left, _, _ := strings.Cut(message, ";"); left != p.left {
+// isStalled reports whether the remaining work has been unchanged for stallTimeout.
+func (p *progress) isStalled(err error, now time.Time) bool {
+	var about map[string]string
+	if e, ok := errors.AsType[*client.Error](err); ok {
+		about = e.Metadata
+	}
+	left, isReported := about["remaining"]
+	if !isReported && about["cursor"] != "" { // before 0.7.0, any change of the message may be progress
+		left = err.Error()
+	}
+	if left != p.left {
 		p.left, p.at = left, now
 	}
 	return now.Sub(p.at) >= stallTimeout

@@ -44,15 +44,16 @@ func TestFlushFailsOnlyWithoutProgress(t *testing.T) {
 	p := progress{at: at}
 	for _, c := range []struct {
 		after time.Duration
-		said  string
+		left  string
 		stuck bool
 	}{
-		{0, "2 segments are not there yet; the bucket is at fault: request 1", false},
-		{29 * time.Minute, "1 segment is not there yet; the bucket is at fault: request 2", false},
-		{58 * time.Minute, "1 segment is not there yet; the bucket is at fault: request 3", false},
-		{59 * time.Minute, "1 segment is not there yet; the bucket is at fault: request 4", true},
+		{0, "2", false},
+		{29 * time.Minute, "1", false},
+		{58 * time.Minute, "1", false},
+		{59 * time.Minute, "1", true},
 	} {
-		if got := p.isStalled(c.said, at.Add(c.after)); got != c.stuck {
+		err := &client.Error{Message: c.after.String(), Metadata: map[string]string{"remaining": c.left}}
+		if got := p.isStalled(err, at.Add(c.after)); got != c.stuck {
 			t.Errorf("after %v: stuck %v", c.after, got)
 		}
 	}

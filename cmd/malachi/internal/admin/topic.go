@@ -45,7 +45,7 @@ func newTopic(std terminal.Streams) *cobra.Command {
 		newTopicCreate(std), newTopicList(std), newTopicDescribe(std), newTopicUpdate(std), newTopicBind(std),
 		newTopicOverride(std),
 		newTopicStorage(std), newTopicRoll(std), newTopicTrim(std), newTopicCompact(std),
-		newTopicErase(std), newTopicDelete(std), newTopicUndelete(std))
+		newTopicErase(std), newTopicDelete(std), newTopicUndelete(std), newTopicPurge(std))
 }
 
 func parseLabels(words []string) (map[string]string, error) {
@@ -132,6 +132,11 @@ func newTopicCreate(std terminal.Streams) *cobra.Command {
 			return err
 		} else if err := checkOverrides(resp.GetTopic(), req.GetOverrides()); err != nil {
 			return err
+		}
+		if t := resp.GetTopic(); t.GetKafkaPartitions() > 1 && t.GetPartitionerProvisional() && !resp.GetExisted() {
+			terminal.Say(std.Err, "if Malachi's clients write keys first, they use xxhash, which fits no Kafka "+
+				"producer: to share keys with those, run `malachi topic update %s --partitioner NAME` with murmur2 "+
+				"for Java, crc32 for librdkafka or fnv1a for sarama", t.GetName())
 		}
 		reportWarnings(std, resp.GetTopic().GetWarnings())
 		return terminal.Show(std.Out, out.Value, resp, topicTable(resp.GetTopic()))

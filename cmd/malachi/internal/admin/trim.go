@@ -51,7 +51,7 @@ func newTopicTrim(std terminal.Streams) *cobra.Command {
 		yes    bool
 	)
 	cmd := &cobra.Command{
-		Use: "trim TOPIC", SuggestFor: []string{"purge", "truncate", "clear", "delete-records"},
+		Use: "trim TOPIC", SuggestFor: []string{"truncate", "clear", "delete-records"},
 		Short: "Delete a topic's oldest records",
 		Long: `Delete a topic's oldest records. This cannot be undone, and needs confirmation
 or --yes.

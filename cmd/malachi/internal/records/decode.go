@@ -15,6 +15,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
 const decodeHelp = `--decode turns Avro, Protobuf and JSON Schema records into JSON, which is then
@@ -109,82 +110,50 @@ func (l *lookup) read(ctx context.Context, s *session.Session) (iter.Seq2[client
 		}
 		return readForm(key), nil
 	}
-	probe := new(codec.Probe)
-	if l.output.decode && !l.scan {
-		probe = codec.ProbeKeys(ctx, s, l.topic)
-	}
-	if probe.IsPartial {
-		terminal.Say(l.std.Err, "malachi: %s: --scan finds all", codec.PartialWarning)
-	}
-	if !probe.IsEncoded && !l.scan {
+	// A plain key is read page by page, which shows the progress.
+	if !l.scan && (!l.output.decode || codec.ProbeKeys(ctx, s, l.topic) == codec.Probe{}) {
 		return readForm(l.key), nil
 	}
-	resolver := codec.NewResolver(ctx, s, l.topic, l.key)
-	forms, err := l.findForms(ctx, resolver, probe)
+	found, err := l.resolve(ctx, s)
 	return func(yield func(client.Record, error) bool) {
-		if !l.history && len(forms) > 0 {
-			yield(forms[0].Last, nil)
+		if !l.history {
+			if found.Last != nil {
+				yield(*found.Last, nil)
+			}
 			return
 		}
-		var keys [][]byte
-		for _, f := range forms {
-			keys = append(keys, f.Key)
-		}
-		for r, err := range mergeByArrival(keys, readForm) {
-			if (err != nil || resolver.Owns(&r)) && !yield(r, err) {
+		// Another key can have the bytes of a form. A tombstone needs no header to delete them.
+		matches := codec.NewDecoder(ctx, s, l.report).MatchKey(l.topic, l.key)
+		for r, err := range mergeByArrival(found.Forms, readForm) {
+			isWanted := err != nil || matches(&r) || (r.Tombstone && !codec.HasEncodedKey(&r))
+			if isWanted && !yield(r, err) {
 				return
 			}
 		}
 	}, err
 }
 
-// findForms also prints why the result may surprise.
-func (l *lookup) findForms(
-	ctx context.Context, resolver *codec.Resolver, probe *codec.Probe,
-) (forms []codec.Form, err error) {
-	resolver.Search.OnProgress = l.showProgress
+// resolve also prints why the result may surprise.
+func (l *lookup) resolve(ctx context.Context, s *session.Session) (client.ResolvedKey, error) {
+	req := &v1.ResolveKeyRequest{Topic: l.topic, DecodedKey: codec.Data(l.key), Scan: l.scan}
+	if l.history {
+		req.Purpose = v1.ResolveKeyRequest_HISTORY
+	}
+	found, err := session.CallWithTimeout(ctx, s, codec.ScanTimeout, "look up the key", s.ResolveKey, req)
+	deletion := terminal.Quote(l.topic, "--key="+string(l.key), "--tombstone")
+	hints := codec.Hints{
+		v1.KeyProblem_PARTIAL:         "--scan finds all",
+		v1.KeyProblem_NOT_SCANNED:     "--scan finds all",
+		v1.KeyProblem_SEVERAL_TYPES:   `choose a type with --key-schema and --key-message, or as {"TYPE": KEY}`,
+		v1.KeyProblem_OTHER_ENCODINGS: "`malachi produce " + deletion + "` deletes it",
+	}
+	hints.Warn(l.std.Err, found.Warnings)
 	if !l.history { // a history reports its own gaps
-		resolver.Search.OnGap = l.reportGap
-	}
-	scans := l.scan || !resolver.CanPredict(ctx, probe)
-	if scans {
-		forms, err = resolver.FindForms(ctx, !l.history)
-	} else {
-		forms, err = resolver.LookUpForms(ctx, probe, !l.history)
-	}
-	if err != nil {
-		return nil, err
-	}
-	l.clearProgress()
-	l.progress = ""
-	if probe.IsLimited {
-		terminal.Say(l.std.Err, limitedTokenNote)
-	} else if !scans && len(forms) == 0 {
-		terminal.Say(l.std.Err, "malachi: only the usual encodings of the key were looked up: --scan finds all")
-	}
-	if !l.history {
-		forms = resolver.DropDeletedTypes(forms)
-	}
-	if err := resolver.CheckComplete(); err != nil && len(forms) == 0 { // the key must not seem absent
-		return nil, fmt.Errorf("the lookup is incomplete: %w", err)
-	} else if err != nil {
-		terminal.Say(l.std.Err, "malachi: warning: %v", err)
-	}
-	if err := resolver.CheckOneType(); err != nil && !l.history {
-		return nil, fmt.Errorf("choose a type with --key-schema and --key-message, or as {\"TYPE\": KEY}: %w", err)
-	}
-	live := slices.IndexFunc(forms, func(f codec.Form) bool { return !f.Last.Tombstone })
-	if live > 0 && !l.history {
-		terminal.Say(l.std.Err, "malachi: warning: the key still has the record %s in another encoding: "+
-			"`malachi produce %s` deletes it",
-			forms[live].Last.ID, terminal.Quote(l.topic, "--key="+string(l.key), "--tombstone"))
-	}
-	if len(forms) == 0 {
-		if _, misfit := resolver.GuessForm(ctx); misfit != nil {
-			terminal.Say(l.std.Err, "malachi: the key %s", exit.Message(misfit))
+		for _, g := range found.Gaps {
+			l.reportGap(g)
 		}
 	}
-	return forms, nil
+	return found, hints.Explain("the lookup is incomplete", err)
 }
 
 // find yields the records of the key as they are printed.
@@ -267,7 +236,9 @@ func (f *finder) searchWithTypes(
 }
 
 // mergeByArrival yields the records of several keys, oldest first. An error ends it.
-func mergeByArrival(keys [][]byte, read func([]byte) iter.Seq2[client.Record, error]) iter.Seq2[client.Record, error] {
+func mergeByArrival(
+	forms []*v1.KeyForm, read func([]byte) iter.Seq2[client.Record, error],
+) iter.Seq2[client.Record, error] {
 	type head struct {
 		record client.Record
 		next   func() (client.Record, error, bool)
@@ -283,8 +254,8 @@ func mergeByArrival(keys [][]byte, read func([]byte) iter.Seq2[client.Record, er
 			}
 			return err == nil
 		}
-		for _, key := range keys {
-			next, stop := iter.Pull2(read(key))
+		for _, f := range forms {
+			next, stop := iter.Pull2(read(append([]byte{}, f.GetKey()...))) // an empty key is not nil
 			defer stop()
 			if !advance(next) {
 				return

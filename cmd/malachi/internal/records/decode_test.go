@@ -66,9 +66,9 @@ func TestKeyIsFoundIfTheBrokerIgnoresIt(t *testing.T) {
 		}
 	}
 	run(newGet, "", "t 1 --decode", "80\n")
-	run(newGet, "", "t 1 --decode --scan", "80\n") // only a scan sends the filter
+	run(newGet, "", "t 1 --decode --scan", "80\n")
 	run(newSearch, "", "t 7 --key 1 --decode -n 1", "71\n")
-	if ignored.Load() < 2 {
+	if ignored.Load() == 0 {
 		t.Error("the commands have bypassed the proxy")
 	}
 }

@@ -529,9 +529,7 @@ func (j *job) explainRefusal(refusal *client.Error, err error) error {
 		return exit.Explain(j.session.Server, err)
 	}
 	short := *refusal
-	if _, after, found := strings.Cut(short.Message, "record "+short.Metadata["record_index"]+": "); found {
-		short.Message = after
-	}
+	short.Message = cmp.Or(short.Metadata["problem"], short.Message)
 	err = exit.Explain(j.session.Server, &short)
 	if subject := short.Metadata["subject"]; short.Metadata["schema_id"] == "" && strings.HasSuffix(subject, "-key") {
 		return fmt.Errorf("%w: add --key-schema %s", err, subject)

@@ -2,9 +2,12 @@ package server
 
 import (
 	"encoding/binary"
+	"errors"
+	"maps"
 	"os"
 	"path/filepath"
 	"reflect"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -85,6 +88,32 @@ func TestExampleConfiguration(t *testing.T) {
 		if !strings.Contains(string(b), "\n"+key+": ") && !strings.Contains(string(b), "\n# "+key+": ") {
 			t.Errorf("the example does not name %s", key)
 		}
+	}
+}
+
+func TestExampleMarksTheSharedSettings(t *testing.T) {
+	const path = "../../../../deploy/server.example.yaml"
+	example, loadErr := loadConfig(path, nil)
+	text, readErr := os.ReadFile(path)
+	if err := errors.Join(loadErr, readErr); err != nil {
+		t.Fatal(err)
+	}
+	// A broker that spells out a default must agree with one that omits it.
+	defaults := serverConfig{}.SharedSettings()
+	if got := example.SharedSettings(); !maps.Equal(got, defaults) {
+		t.Errorf("the example has %v, want the defaults %v", got, defaults)
+	}
+	var marked []string
+	for paragraph := range strings.SplitSeq(strings.TrimSpace(string(text)), "\n\n") {
+		comment, setting, _ := strings.CutLast(paragraph, "\n")
+		if strings.Contains(strings.ReplaceAll(comment, "\n#", ""), "must agree on all brokers") {
+			key, _, _ := strings.Cut(strings.TrimPrefix(setting, "# "), ":")
+			marked = append(marked, key)
+		}
+	}
+	slices.Sort(marked)
+	if want := slices.Sorted(maps.Keys(defaults)); !slices.Equal(marked, want) {
+		t.Errorf("the example marks %v, want %v", marked, want)
 	}
 }
 

@@ -340,6 +340,121 @@ func (Acl_Operation) EnumDescriptor() ([]byte, []int) {
 	return file_malachi_v1_access_proto_rawDescGZIP(), []int{2, 1}
 }
 
+type Permissions_Action int32
+
+const (
+	Permissions_ACTION_UNSPECIFIED Permissions_Action = 0
+	// See the status of the cluster.
+	Permissions_VIEW_CLUSTER Permissions_Action = 1
+	// Drain brokers, pause tiering and abort transactions.
+	Permissions_OPERATE_CLUSTER Permissions_Action = 2
+	// Change policies, and restore, undelete and purge topics.
+	Permissions_ADMINISTER_CLUSTER Permissions_Action = 3
+	// See and change users and the access mode.
+	Permissions_MANAGE_USERS Permissions_Action = 4
+	// List and describe policies.
+	Permissions_SEE_POLICIES Permissions_Action = 5
+	// List and describe the topic.
+	Permissions_SEE_TOPIC Permissions_Action = 6
+	// See the topic's segments and compaction.
+	Permissions_INSPECT_TOPIC Permissions_Action = 7
+	// Create the topic.
+	Permissions_CREATE_TOPIC Permissions_Action = 8
+	// Make any change to the topic, and erase its keys.
+	Permissions_MANAGE_TOPIC Permissions_Action = 9
+	// Add Kafka partitions to the topic.
+	Permissions_ADD_PARTITIONS Permissions_Action = 10
+	// Change the topic's overrides.
+	Permissions_CHANGE_OVERRIDES Permissions_Action = 11
+	// Delete or trim the topic.
+	Permissions_DELETE_TOPIC Permissions_Action = 12
+	// Read the topic's records.
+	Permissions_READ_RECORDS Permissions_Action = 13
+	// Write records to the topic.
+	Permissions_WRITE_RECORDS Permissions_Action = 14
+	// List and describe the group.
+	Permissions_SEE_GROUP Permissions_Action = 15
+	// Reset the group.
+	Permissions_RESET_GROUP Permissions_Action = 16
+	// List schema subjects.
+	Permissions_SEE_SCHEMAS Permissions_Action = 17
+	// Register versions of the subject.
+	Permissions_CHANGE_SUBJECT Permissions_Action = 18
+)
+
+// Enum value maps for Permissions_Action.
+var (
+	Permissions_Action_name = map[int32]string{
+		0:  "ACTION_UNSPECIFIED",
+		1:  "VIEW_CLUSTER",
+		2:  "OPERATE_CLUSTER",
+		3:  "ADMINISTER_CLUSTER",
+		4:  "MANAGE_USERS",
+		5:  "SEE_POLICIES",
+		6:  "SEE_TOPIC",
+		7:  "INSPECT_TOPIC",
+		8:  "CREATE_TOPIC",
+		9:  "MANAGE_TOPIC",
+		10: "ADD_PARTITIONS",
+		11: "CHANGE_OVERRIDES",
+		12: "DELETE_TOPIC",
+		13: "READ_RECORDS",
+		14: "WRITE_RECORDS",
+		15: "SEE_GROUP",
+		16: "RESET_GROUP",
+		17: "SEE_SCHEMAS",
+		18: "CHANGE_SUBJECT",
+	}
+	Permissions_Action_value = map[string]int32{
+		"ACTION_UNSPECIFIED": 0,
+		"VIEW_CLUSTER":       1,
+		"OPERATE_CLUSTER":    2,
+		"ADMINISTER_CLUSTER": 3,
+		"MANAGE_USERS":       4,
+		"SEE_POLICIES":       5,
+		"SEE_TOPIC":          6,
+		"INSPECT_TOPIC":      7,
+		"CREATE_TOPIC":       8,
+		"MANAGE_TOPIC":       9,
+		"ADD_PARTITIONS":     10,
+		"CHANGE_OVERRIDES":   11,
+		"DELETE_TOPIC":       12,
+		"READ_RECORDS":       13,
+		"WRITE_RECORDS":      14,
+		"SEE_GROUP":          15,
+		"RESET_GROUP":        16,
+		"SEE_SCHEMAS":        17,
+		"CHANGE_SUBJECT":     18,
+	}
+)
+
+func (x Permissions_Action) Enum() *Permissions_Action {
+	p := new(Permissions_Action)
+	*p = x
+	return p
+}
+
+func (x Permissions_Action) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (Permissions_Action) Descriptor() protoreflect.EnumDescriptor {
+	return file_malachi_v1_access_proto_enumTypes[5].Descriptor()
+}
+
+func (Permissions_Action) Type() protoreflect.EnumType {
+	return &file_malachi_v1_access_proto_enumTypes[5]
+}
+
+func (x Permissions_Action) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use Permissions_Action.Descriptor instead.
+func (Permissions_Action) EnumDescriptor() ([]byte, []int) {
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{9, 0}
+}
+
 type WhoAmIResponse_Credential int32
 
 const (
@@ -384,11 +499,11 @@ func (x WhoAmIResponse_Credential) String() string {
 }
 
 func (WhoAmIResponse_Credential) Descriptor() protoreflect.EnumDescriptor {
-	return file_malachi_v1_access_proto_enumTypes[5].Descriptor()
+	return file_malachi_v1_access_proto_enumTypes[6].Descriptor()
 }
 
 func (WhoAmIResponse_Credential) Type() protoreflect.EnumType {
-	return &file_malachi_v1_access_proto_enumTypes[5]
+	return &file_malachi_v1_access_proto_enumTypes[6]
 }
 
 func (x WhoAmIResponse_Credential) Number() protoreflect.EnumNumber {
@@ -397,7 +512,7 @@ func (x WhoAmIResponse_Credential) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use WhoAmIResponse_Credential.Descriptor instead.
 func (WhoAmIResponse_Credential) EnumDescriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{9, 0}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{10, 0}
 }
 
 // What a caller may do. Grants only allow. A pattern is a name, a prefix followed by `*`, or `*`.
@@ -1051,7 +1166,13 @@ func (x *UserLimits) GetRanges() uint32 {
 }
 
 type WhoAmIRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The topic that `permissions` are for. Empty means any topic.
+	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	// The consumer group of `topic` that `permissions` are for. Empty means any group.
+	Group string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
+	// The schema subject that `permissions` are for. Empty means any subject.
+	SchemaSubject string `protobuf:"bytes,3,opt,name=schema_subject,json=schemaSubject,proto3" json:"schema_subject,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1086,6 +1207,91 @@ func (*WhoAmIRequest) Descriptor() ([]byte, []int) {
 	return file_malachi_v1_access_proto_rawDescGZIP(), []int{8}
 }
 
+func (x *WhoAmIRequest) GetTopic() string {
+	if x != nil {
+		return x.Topic
+	}
+	return ""
+}
+
+func (x *WhoAmIRequest) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+func (x *WhoAmIRequest) GetSchemaSubject() string {
+	if x != nil {
+		return x.SchemaSubject
+	}
+	return ""
+}
+
+// What a caller may do, by its grants, its ACLs and the access mode.
+type Permissions struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The actions that the broker allows now.
+	Allowed []Permissions_Action `protobuf:"varint,1,rep,packed,name=allowed,proto3,enum=malachi.v1.Permissions_Action" json:"allowed,omitempty"`
+	// Those of `allowed` that the mode AUDIT would record as denials.
+	Audited []Permissions_Action `protobuf:"varint,2,rep,packed,name=audited,proto3,enum=malachi.v1.Permissions_Action" json:"audited,omitempty"`
+	// With SEE_POLICIES: the policies that the caller may bind a topic to.
+	Policies      []string `protobuf:"bytes,3,rep,name=policies,proto3" json:"policies,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Permissions) Reset() {
+	*x = Permissions{}
+	mi := &file_malachi_v1_access_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Permissions) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Permissions) ProtoMessage() {}
+
+func (x *Permissions) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_access_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Permissions.ProtoReflect.Descriptor instead.
+func (*Permissions) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *Permissions) GetAllowed() []Permissions_Action {
+	if x != nil {
+		return x.Allowed
+	}
+	return nil
+}
+
+func (x *Permissions) GetAudited() []Permissions_Action {
+	if x != nil {
+		return x.Audited
+	}
+	return nil
+}
+
+func (x *Permissions) GetPolicies() []string {
+	if x != nil {
+		return x.Policies
+	}
+	return nil
+}
+
 type WhoAmIResponse struct {
 	state      protoimpl.MessageState    `protogen:"open.v1"`
 	Mode       AccessMode                `protobuf:"varint,1,opt,name=mode,proto3,enum=malachi.v1.AccessMode" json:"mode,omitempty"`
@@ -1113,14 +1319,16 @@ type WhoAmIResponse struct {
 	ClusterName string `protobuf:"bytes,12,opt,name=cluster_name,json=clusterName,proto3" json:"cluster_name,omitempty"`
 	// The Kafka ACLs that apply in addition to `grants`. They are omitted for a token that has only
 	// some grants.
-	Acls          []*Acl `protobuf:"bytes,13,rep,name=acls,proto3" json:"acls,omitempty"`
+	Acls []*Acl `protobuf:"bytes,13,rep,name=acls,proto3" json:"acls,omitempty"`
+	// For the names in the request. Brokers before 0.7.0 leave it unset.
+	Permissions   *Permissions `protobuf:"bytes,14,opt,name=permissions,proto3" json:"permissions,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *WhoAmIResponse) Reset() {
 	*x = WhoAmIResponse{}
-	mi := &file_malachi_v1_access_proto_msgTypes[9]
+	mi := &file_malachi_v1_access_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1132,7 +1340,7 @@ func (x *WhoAmIResponse) String() string {
 func (*WhoAmIResponse) ProtoMessage() {}
 
 func (x *WhoAmIResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[9]
+	mi := &file_malachi_v1_access_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1145,7 +1353,7 @@ func (x *WhoAmIResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WhoAmIResponse.ProtoReflect.Descriptor instead.
 func (*WhoAmIResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{9}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *WhoAmIResponse) GetMode() AccessMode {
@@ -1239,6 +1447,13 @@ func (x *WhoAmIResponse) GetAcls() []*Acl {
 	return nil
 }
 
+func (x *WhoAmIResponse) GetPermissions() *Permissions {
+	if x != nil {
+		return x.Permissions
+	}
+	return nil
+}
+
 // How to sign in with OIDC.
 type OidcSettings struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1260,7 +1475,7 @@ type OidcSettings struct {
 
 func (x *OidcSettings) Reset() {
 	*x = OidcSettings{}
-	mi := &file_malachi_v1_access_proto_msgTypes[10]
+	mi := &file_malachi_v1_access_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1272,7 +1487,7 @@ func (x *OidcSettings) String() string {
 func (*OidcSettings) ProtoMessage() {}
 
 func (x *OidcSettings) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[10]
+	mi := &file_malachi_v1_access_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1285,7 +1500,7 @@ func (x *OidcSettings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OidcSettings.ProtoReflect.Descriptor instead.
 func (*OidcSettings) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{10}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *OidcSettings) GetIssuer() string {
@@ -1349,7 +1564,7 @@ type CreateTokenRequest struct {
 
 func (x *CreateTokenRequest) Reset() {
 	*x = CreateTokenRequest{}
-	mi := &file_malachi_v1_access_proto_msgTypes[11]
+	mi := &file_malachi_v1_access_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1361,7 +1576,7 @@ func (x *CreateTokenRequest) String() string {
 func (*CreateTokenRequest) ProtoMessage() {}
 
 func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[11]
+	mi := &file_malachi_v1_access_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1374,7 +1589,7 @@ func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenRequest.ProtoReflect.Descriptor instead.
 func (*CreateTokenRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{11}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *CreateTokenRequest) GetGrants() *Grants {
@@ -1429,7 +1644,7 @@ type ReadKeys struct {
 
 func (x *ReadKeys) Reset() {
 	*x = ReadKeys{}
-	mi := &file_malachi_v1_access_proto_msgTypes[12]
+	mi := &file_malachi_v1_access_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1441,7 +1656,7 @@ func (x *ReadKeys) String() string {
 func (*ReadKeys) ProtoMessage() {}
 
 func (x *ReadKeys) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[12]
+	mi := &file_malachi_v1_access_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1454,7 +1669,7 @@ func (x *ReadKeys) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadKeys.ProtoReflect.Descriptor instead.
 func (*ReadKeys) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{12}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ReadKeys) GetTopics() []string {
@@ -1519,7 +1734,7 @@ type CreateTokenResponse struct {
 
 func (x *CreateTokenResponse) Reset() {
 	*x = CreateTokenResponse{}
-	mi := &file_malachi_v1_access_proto_msgTypes[13]
+	mi := &file_malachi_v1_access_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1531,7 +1746,7 @@ func (x *CreateTokenResponse) String() string {
 func (*CreateTokenResponse) ProtoMessage() {}
 
 func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[13]
+	mi := &file_malachi_v1_access_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1544,7 +1759,7 @@ func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenResponse.ProtoReflect.Descriptor instead.
 func (*CreateTokenResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{13}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *CreateTokenResponse) GetToken() string {
@@ -1573,7 +1788,7 @@ type PutUserRequest struct {
 
 func (x *PutUserRequest) Reset() {
 	*x = PutUserRequest{}
-	mi := &file_malachi_v1_access_proto_msgTypes[14]
+	mi := &file_malachi_v1_access_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1585,7 +1800,7 @@ func (x *PutUserRequest) String() string {
 func (*PutUserRequest) ProtoMessage() {}
 
 func (x *PutUserRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[14]
+	mi := &file_malachi_v1_access_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1598,7 +1813,7 @@ func (x *PutUserRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutUserRequest.ProtoReflect.Descriptor instead.
 func (*PutUserRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{14}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *PutUserRequest) GetUser() *User {
@@ -1628,7 +1843,7 @@ type PutUserResponse struct {
 
 func (x *PutUserResponse) Reset() {
 	*x = PutUserResponse{}
-	mi := &file_malachi_v1_access_proto_msgTypes[15]
+	mi := &file_malachi_v1_access_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1640,7 +1855,7 @@ func (x *PutUserResponse) String() string {
 func (*PutUserResponse) ProtoMessage() {}
 
 func (x *PutUserResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[15]
+	mi := &file_malachi_v1_access_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1653,7 +1868,7 @@ func (x *PutUserResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutUserResponse.ProtoReflect.Descriptor instead.
 func (*PutUserResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{15}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *PutUserResponse) GetUser() *User {
@@ -1684,7 +1899,7 @@ type DeleteUserRequest struct {
 
 func (x *DeleteUserRequest) Reset() {
 	*x = DeleteUserRequest{}
-	mi := &file_malachi_v1_access_proto_msgTypes[16]
+	mi := &file_malachi_v1_access_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1696,7 +1911,7 @@ func (x *DeleteUserRequest) String() string {
 func (*DeleteUserRequest) ProtoMessage() {}
 
 func (x *DeleteUserRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[16]
+	mi := &file_malachi_v1_access_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1709,7 +1924,7 @@ func (x *DeleteUserRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteUserRequest.ProtoReflect.Descriptor instead.
 func (*DeleteUserRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{16}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *DeleteUserRequest) GetName() string {
@@ -1743,7 +1958,7 @@ type DeleteUserResponse struct {
 
 func (x *DeleteUserResponse) Reset() {
 	*x = DeleteUserResponse{}
-	mi := &file_malachi_v1_access_proto_msgTypes[17]
+	mi := &file_malachi_v1_access_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1755,7 +1970,7 @@ func (x *DeleteUserResponse) String() string {
 func (*DeleteUserResponse) ProtoMessage() {}
 
 func (x *DeleteUserResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[17]
+	mi := &file_malachi_v1_access_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1768,7 +1983,7 @@ func (x *DeleteUserResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteUserResponse.ProtoReflect.Descriptor instead.
 func (*DeleteUserResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{17}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *DeleteUserResponse) GetUnconfirmedBrokers() []string {
@@ -1789,7 +2004,7 @@ type ListUsersRequest struct {
 
 func (x *ListUsersRequest) Reset() {
 	*x = ListUsersRequest{}
-	mi := &file_malachi_v1_access_proto_msgTypes[18]
+	mi := &file_malachi_v1_access_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1801,7 +2016,7 @@ func (x *ListUsersRequest) String() string {
 func (*ListUsersRequest) ProtoMessage() {}
 
 func (x *ListUsersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[18]
+	mi := &file_malachi_v1_access_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1814,7 +2029,7 @@ func (x *ListUsersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListUsersRequest.ProtoReflect.Descriptor instead.
 func (*ListUsersRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{18}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ListUsersRequest) GetPage() *PageRequest {
@@ -1844,7 +2059,7 @@ type ListUsersResponse struct {
 
 func (x *ListUsersResponse) Reset() {
 	*x = ListUsersResponse{}
-	mi := &file_malachi_v1_access_proto_msgTypes[19]
+	mi := &file_malachi_v1_access_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1856,7 +2071,7 @@ func (x *ListUsersResponse) String() string {
 func (*ListUsersResponse) ProtoMessage() {}
 
 func (x *ListUsersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[19]
+	mi := &file_malachi_v1_access_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1869,7 +2084,7 @@ func (x *ListUsersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListUsersResponse.ProtoReflect.Descriptor instead.
 func (*ListUsersResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{19}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ListUsersResponse) GetUsers() []*User {
@@ -1905,7 +2120,7 @@ type ChangeAclsRequest struct {
 
 func (x *ChangeAclsRequest) Reset() {
 	*x = ChangeAclsRequest{}
-	mi := &file_malachi_v1_access_proto_msgTypes[20]
+	mi := &file_malachi_v1_access_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1917,7 +2132,7 @@ func (x *ChangeAclsRequest) String() string {
 func (*ChangeAclsRequest) ProtoMessage() {}
 
 func (x *ChangeAclsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[20]
+	mi := &file_malachi_v1_access_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1930,7 +2145,7 @@ func (x *ChangeAclsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeAclsRequest.ProtoReflect.Descriptor instead.
 func (*ChangeAclsRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{20}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ChangeAclsRequest) GetCreate() []*Acl {
@@ -1957,7 +2172,7 @@ type ChangeAclsResponse struct {
 
 func (x *ChangeAclsResponse) Reset() {
 	*x = ChangeAclsResponse{}
-	mi := &file_malachi_v1_access_proto_msgTypes[21]
+	mi := &file_malachi_v1_access_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1969,7 +2184,7 @@ func (x *ChangeAclsResponse) String() string {
 func (*ChangeAclsResponse) ProtoMessage() {}
 
 func (x *ChangeAclsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[21]
+	mi := &file_malachi_v1_access_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1982,7 +2197,7 @@ func (x *ChangeAclsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeAclsResponse.ProtoReflect.Descriptor instead.
 func (*ChangeAclsResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{21}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ChangeAclsResponse) GetUnconfirmedBrokers() []string {
@@ -2003,7 +2218,7 @@ type ListAclsRequest struct {
 
 func (x *ListAclsRequest) Reset() {
 	*x = ListAclsRequest{}
-	mi := &file_malachi_v1_access_proto_msgTypes[22]
+	mi := &file_malachi_v1_access_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2015,7 +2230,7 @@ func (x *ListAclsRequest) String() string {
 func (*ListAclsRequest) ProtoMessage() {}
 
 func (x *ListAclsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[22]
+	mi := &file_malachi_v1_access_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2028,7 +2243,7 @@ func (x *ListAclsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListAclsRequest.ProtoReflect.Descriptor instead.
 func (*ListAclsRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{22}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ListAclsRequest) GetPage() *PageRequest {
@@ -2056,7 +2271,7 @@ type ListAclsResponse struct {
 
 func (x *ListAclsResponse) Reset() {
 	*x = ListAclsResponse{}
-	mi := &file_malachi_v1_access_proto_msgTypes[23]
+	mi := &file_malachi_v1_access_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2068,7 +2283,7 @@ func (x *ListAclsResponse) String() string {
 func (*ListAclsResponse) ProtoMessage() {}
 
 func (x *ListAclsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[23]
+	mi := &file_malachi_v1_access_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2081,7 +2296,7 @@ func (x *ListAclsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListAclsResponse.ProtoReflect.Descriptor instead.
 func (*ListAclsResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{23}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ListAclsResponse) GetAcls() []*Acl {
@@ -2109,7 +2324,7 @@ type SetAccessRequest struct {
 
 func (x *SetAccessRequest) Reset() {
 	*x = SetAccessRequest{}
-	mi := &file_malachi_v1_access_proto_msgTypes[24]
+	mi := &file_malachi_v1_access_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2121,7 +2336,7 @@ func (x *SetAccessRequest) String() string {
 func (*SetAccessRequest) ProtoMessage() {}
 
 func (x *SetAccessRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[24]
+	mi := &file_malachi_v1_access_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2134,7 +2349,7 @@ func (x *SetAccessRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetAccessRequest.ProtoReflect.Descriptor instead.
 func (*SetAccessRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{24}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *SetAccessRequest) GetMode() AccessMode {
@@ -2163,7 +2378,7 @@ type SetAccessResponse struct {
 
 func (x *SetAccessResponse) Reset() {
 	*x = SetAccessResponse{}
-	mi := &file_malachi_v1_access_proto_msgTypes[25]
+	mi := &file_malachi_v1_access_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2175,7 +2390,7 @@ func (x *SetAccessResponse) String() string {
 func (*SetAccessResponse) ProtoMessage() {}
 
 func (x *SetAccessResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[25]
+	mi := &file_malachi_v1_access_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2188,7 +2403,7 @@ func (x *SetAccessResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetAccessResponse.ProtoReflect.Descriptor instead.
 func (*SetAccessResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{25}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *SetAccessResponse) GetMode() AccessMode {
@@ -2213,7 +2428,7 @@ type GetAccessStatusRequest struct {
 
 func (x *GetAccessStatusRequest) Reset() {
 	*x = GetAccessStatusRequest{}
-	mi := &file_malachi_v1_access_proto_msgTypes[26]
+	mi := &file_malachi_v1_access_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2225,7 +2440,7 @@ func (x *GetAccessStatusRequest) String() string {
 func (*GetAccessStatusRequest) ProtoMessage() {}
 
 func (x *GetAccessStatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[26]
+	mi := &file_malachi_v1_access_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2238,7 +2453,7 @@ func (x *GetAccessStatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAccessStatusRequest.ProtoReflect.Descriptor instead.
 func (*GetAccessStatusRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{26}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{27}
 }
 
 type GetAccessStatusResponse struct {
@@ -2259,7 +2474,7 @@ type GetAccessStatusResponse struct {
 
 func (x *GetAccessStatusResponse) Reset() {
 	*x = GetAccessStatusResponse{}
-	mi := &file_malachi_v1_access_proto_msgTypes[27]
+	mi := &file_malachi_v1_access_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2271,7 +2486,7 @@ func (x *GetAccessStatusResponse) String() string {
 func (*GetAccessStatusResponse) ProtoMessage() {}
 
 func (x *GetAccessStatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[27]
+	mi := &file_malachi_v1_access_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2284,7 +2499,7 @@ func (x *GetAccessStatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAccessStatusResponse.ProtoReflect.Descriptor instead.
 func (*GetAccessStatusResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{27}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *GetAccessStatusResponse) GetMode() AccessMode {
@@ -2343,7 +2558,7 @@ type Denial struct {
 
 func (x *Denial) Reset() {
 	*x = Denial{}
-	mi := &file_malachi_v1_access_proto_msgTypes[28]
+	mi := &file_malachi_v1_access_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2355,7 +2570,7 @@ func (x *Denial) String() string {
 func (*Denial) ProtoMessage() {}
 
 func (x *Denial) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[28]
+	mi := &file_malachi_v1_access_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2368,7 +2583,7 @@ func (x *Denial) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Denial.ProtoReflect.Descriptor instead.
 func (*Denial) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{28}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *Denial) GetUser() string {
@@ -2432,7 +2647,7 @@ type KeyUse struct {
 
 func (x *KeyUse) Reset() {
 	*x = KeyUse{}
-	mi := &file_malachi_v1_access_proto_msgTypes[29]
+	mi := &file_malachi_v1_access_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2444,7 +2659,7 @@ func (x *KeyUse) String() string {
 func (*KeyUse) ProtoMessage() {}
 
 func (x *KeyUse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[29]
+	mi := &file_malachi_v1_access_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2457,7 +2672,7 @@ func (x *KeyUse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyUse.ProtoReflect.Descriptor instead.
 func (*KeyUse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{29}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *KeyUse) GetUser() string {
@@ -2561,8 +2776,36 @@ const file_malachi_v1_access_proto_rawDesc = "" +
 	"\x15read_bytes_per_second\x18\x02 \x01(\x04R\x12readBytesPerSecond\x12\x1d\n" +
 	"\n" +
 	"open_calls\x18\x03 \x01(\rR\topenCalls\x12\x16\n" +
-	"\x06ranges\x18\x04 \x01(\rR\x06ranges\"\x0f\n" +
-	"\rWhoAmIRequest\"\xe3\x04\n" +
+	"\x06ranges\x18\x04 \x01(\rR\x06ranges\"b\n" +
+	"\rWhoAmIRequest\x12\x14\n" +
+	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
+	"\x05group\x18\x02 \x01(\tR\x05group\x12%\n" +
+	"\x0eschema_subject\x18\x03 \x01(\tR\rschemaSubject\"\x8f\x04\n" +
+	"\vPermissions\x128\n" +
+	"\aallowed\x18\x01 \x03(\x0e2\x1e.malachi.v1.Permissions.ActionR\aallowed\x128\n" +
+	"\aaudited\x18\x02 \x03(\x0e2\x1e.malachi.v1.Permissions.ActionR\aaudited\x12\x1a\n" +
+	"\bpolicies\x18\x03 \x03(\tR\bpolicies\"\xef\x02\n" +
+	"\x06Action\x12\x16\n" +
+	"\x12ACTION_UNSPECIFIED\x10\x00\x12\x10\n" +
+	"\fVIEW_CLUSTER\x10\x01\x12\x13\n" +
+	"\x0fOPERATE_CLUSTER\x10\x02\x12\x16\n" +
+	"\x12ADMINISTER_CLUSTER\x10\x03\x12\x10\n" +
+	"\fMANAGE_USERS\x10\x04\x12\x10\n" +
+	"\fSEE_POLICIES\x10\x05\x12\r\n" +
+	"\tSEE_TOPIC\x10\x06\x12\x11\n" +
+	"\rINSPECT_TOPIC\x10\a\x12\x10\n" +
+	"\fCREATE_TOPIC\x10\b\x12\x10\n" +
+	"\fMANAGE_TOPIC\x10\t\x12\x12\n" +
+	"\x0eADD_PARTITIONS\x10\n" +
+	"\x12\x14\n" +
+	"\x10CHANGE_OVERRIDES\x10\v\x12\x10\n" +
+	"\fDELETE_TOPIC\x10\f\x12\x10\n" +
+	"\fREAD_RECORDS\x10\r\x12\x11\n" +
+	"\rWRITE_RECORDS\x10\x0e\x12\r\n" +
+	"\tSEE_GROUP\x10\x0f\x12\x0f\n" +
+	"\vRESET_GROUP\x10\x10\x12\x0f\n" +
+	"\vSEE_SCHEMAS\x10\x11\x12\x12\n" +
+	"\x0eCHANGE_SUBJECT\x10\x12\"\x9e\x05\n" +
 	"\x0eWhoAmIResponse\x12*\n" +
 	"\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12E\n" +
 	"\n" +
@@ -2580,7 +2823,8 @@ const file_malachi_v1_access_proto_rawDesc = "" +
 	" \x03(\tR\x05hints\x121\n" +
 	"\tread_keys\x18\v \x01(\v2\x14.malachi.v1.ReadKeysR\breadKeys\x12!\n" +
 	"\fcluster_name\x18\f \x01(\tR\vclusterName\x12#\n" +
-	"\x04acls\x18\r \x03(\v2\x0f.malachi.v1.AclR\x04acls\"W\n" +
+	"\x04acls\x18\r \x03(\v2\x0f.malachi.v1.AclR\x04acls\x129\n" +
+	"\vpermissions\x18\x0e \x01(\v2\x17.malachi.v1.PermissionsR\vpermissions\"W\n" +
 	"\n" +
 	"Credential\x12\x1a\n" +
 	"\x16CREDENTIAL_UNSPECIFIED\x10\x00\x12\a\n" +
@@ -2710,117 +2954,122 @@ func file_malachi_v1_access_proto_rawDescGZIP() []byte {
 	return file_malachi_v1_access_proto_rawDescData
 }
 
-var file_malachi_v1_access_proto_enumTypes = make([]protoimpl.EnumInfo, 6)
-var file_malachi_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 30)
+var file_malachi_v1_access_proto_enumTypes = make([]protoimpl.EnumInfo, 7)
+var file_malachi_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 31)
 var file_malachi_v1_access_proto_goTypes = []any{
 	(ClusterRole)(0),                // 0: malachi.v1.ClusterRole
 	(AccessMode)(0),                 // 1: malachi.v1.AccessMode
 	(ScramMechanism)(0),             // 2: malachi.v1.ScramMechanism
 	(Acl_ResourceType)(0),           // 3: malachi.v1.Acl.ResourceType
 	(Acl_Operation)(0),              // 4: malachi.v1.Acl.Operation
-	(WhoAmIResponse_Credential)(0),  // 5: malachi.v1.WhoAmIResponse.Credential
-	(*Grants)(nil),                  // 6: malachi.v1.Grants
-	(*User)(nil),                    // 7: malachi.v1.User
-	(*Acl)(nil),                     // 8: malachi.v1.Acl
-	(*Passwords)(nil),               // 9: malachi.v1.Passwords
-	(*ScramVerifier)(nil),           // 10: malachi.v1.ScramVerifier
-	(*Certificates)(nil),            // 11: malachi.v1.Certificates
-	(*ApiKey)(nil),                  // 12: malachi.v1.ApiKey
-	(*UserLimits)(nil),              // 13: malachi.v1.UserLimits
-	(*WhoAmIRequest)(nil),           // 14: malachi.v1.WhoAmIRequest
-	(*WhoAmIResponse)(nil),          // 15: malachi.v1.WhoAmIResponse
-	(*OidcSettings)(nil),            // 16: malachi.v1.OidcSettings
-	(*CreateTokenRequest)(nil),      // 17: malachi.v1.CreateTokenRequest
-	(*ReadKeys)(nil),                // 18: malachi.v1.ReadKeys
-	(*CreateTokenResponse)(nil),     // 19: malachi.v1.CreateTokenResponse
-	(*PutUserRequest)(nil),          // 20: malachi.v1.PutUserRequest
-	(*PutUserResponse)(nil),         // 21: malachi.v1.PutUserResponse
-	(*DeleteUserRequest)(nil),       // 22: malachi.v1.DeleteUserRequest
-	(*DeleteUserResponse)(nil),      // 23: malachi.v1.DeleteUserResponse
-	(*ListUsersRequest)(nil),        // 24: malachi.v1.ListUsersRequest
-	(*ListUsersResponse)(nil),       // 25: malachi.v1.ListUsersResponse
-	(*ChangeAclsRequest)(nil),       // 26: malachi.v1.ChangeAclsRequest
-	(*ChangeAclsResponse)(nil),      // 27: malachi.v1.ChangeAclsResponse
-	(*ListAclsRequest)(nil),         // 28: malachi.v1.ListAclsRequest
-	(*ListAclsResponse)(nil),        // 29: malachi.v1.ListAclsResponse
-	(*SetAccessRequest)(nil),        // 30: malachi.v1.SetAccessRequest
-	(*SetAccessResponse)(nil),       // 31: malachi.v1.SetAccessResponse
-	(*GetAccessStatusRequest)(nil),  // 32: malachi.v1.GetAccessStatusRequest
-	(*GetAccessStatusResponse)(nil), // 33: malachi.v1.GetAccessStatusResponse
-	(*Denial)(nil),                  // 34: malachi.v1.Denial
-	(*KeyUse)(nil),                  // 35: malachi.v1.KeyUse
-	(*timestamppb.Timestamp)(nil),   // 36: google.protobuf.Timestamp
-	(*durationpb.Duration)(nil),     // 37: google.protobuf.Duration
-	(*Payload)(nil),                 // 38: malachi.v1.Payload
-	(*PageRequest)(nil),             // 39: malachi.v1.PageRequest
+	(Permissions_Action)(0),         // 5: malachi.v1.Permissions.Action
+	(WhoAmIResponse_Credential)(0),  // 6: malachi.v1.WhoAmIResponse.Credential
+	(*Grants)(nil),                  // 7: malachi.v1.Grants
+	(*User)(nil),                    // 8: malachi.v1.User
+	(*Acl)(nil),                     // 9: malachi.v1.Acl
+	(*Passwords)(nil),               // 10: malachi.v1.Passwords
+	(*ScramVerifier)(nil),           // 11: malachi.v1.ScramVerifier
+	(*Certificates)(nil),            // 12: malachi.v1.Certificates
+	(*ApiKey)(nil),                  // 13: malachi.v1.ApiKey
+	(*UserLimits)(nil),              // 14: malachi.v1.UserLimits
+	(*WhoAmIRequest)(nil),           // 15: malachi.v1.WhoAmIRequest
+	(*Permissions)(nil),             // 16: malachi.v1.Permissions
+	(*WhoAmIResponse)(nil),          // 17: malachi.v1.WhoAmIResponse
+	(*OidcSettings)(nil),            // 18: malachi.v1.OidcSettings
+	(*CreateTokenRequest)(nil),      // 19: malachi.v1.CreateTokenRequest
+	(*ReadKeys)(nil),                // 20: malachi.v1.ReadKeys
+	(*CreateTokenResponse)(nil),     // 21: malachi.v1.CreateTokenResponse
+	(*PutUserRequest)(nil),          // 22: malachi.v1.PutUserRequest
+	(*PutUserResponse)(nil),         // 23: malachi.v1.PutUserResponse
+	(*DeleteUserRequest)(nil),       // 24: malachi.v1.DeleteUserRequest
+	(*DeleteUserResponse)(nil),      // 25: malachi.v1.DeleteUserResponse
+	(*ListUsersRequest)(nil),        // 26: malachi.v1.ListUsersRequest
+	(*ListUsersResponse)(nil),       // 27: malachi.v1.ListUsersResponse
+	(*ChangeAclsRequest)(nil),       // 28: malachi.v1.ChangeAclsRequest
+	(*ChangeAclsResponse)(nil),      // 29: malachi.v1.ChangeAclsResponse
+	(*ListAclsRequest)(nil),         // 30: malachi.v1.ListAclsRequest
+	(*ListAclsResponse)(nil),        // 31: malachi.v1.ListAclsResponse
+	(*SetAccessRequest)(nil),        // 32: malachi.v1.SetAccessRequest
+	(*SetAccessResponse)(nil),       // 33: malachi.v1.SetAccessResponse
+	(*GetAccessStatusRequest)(nil),  // 34: malachi.v1.GetAccessStatusRequest
+	(*GetAccessStatusResponse)(nil), // 35: malachi.v1.GetAccessStatusResponse
+	(*Denial)(nil),                  // 36: malachi.v1.Denial
+	(*KeyUse)(nil),                  // 37: malachi.v1.KeyUse
+	(*timestamppb.Timestamp)(nil),   // 38: google.protobuf.Timestamp
+	(*durationpb.Duration)(nil),     // 39: google.protobuf.Duration
+	(*Payload)(nil),                 // 40: malachi.v1.Payload
+	(*PageRequest)(nil),             // 41: malachi.v1.PageRequest
 }
 var file_malachi_v1_access_proto_depIdxs = []int32{
 	0,  // 0: malachi.v1.Grants.cluster:type_name -> malachi.v1.ClusterRole
-	6,  // 1: malachi.v1.User.grants:type_name -> malachi.v1.Grants
-	12, // 2: malachi.v1.User.keys:type_name -> malachi.v1.ApiKey
-	13, // 3: malachi.v1.User.limits:type_name -> malachi.v1.UserLimits
-	9,  // 4: malachi.v1.User.passwords:type_name -> malachi.v1.Passwords
-	11, // 5: malachi.v1.User.certificates:type_name -> malachi.v1.Certificates
-	8,  // 6: malachi.v1.User.acls:type_name -> malachi.v1.Acl
+	7,  // 1: malachi.v1.User.grants:type_name -> malachi.v1.Grants
+	13, // 2: malachi.v1.User.keys:type_name -> malachi.v1.ApiKey
+	14, // 3: malachi.v1.User.limits:type_name -> malachi.v1.UserLimits
+	10, // 4: malachi.v1.User.passwords:type_name -> malachi.v1.Passwords
+	12, // 5: malachi.v1.User.certificates:type_name -> malachi.v1.Certificates
+	9,  // 6: malachi.v1.User.acls:type_name -> malachi.v1.Acl
 	3,  // 7: malachi.v1.Acl.resource_type:type_name -> malachi.v1.Acl.ResourceType
 	4,  // 8: malachi.v1.Acl.operation:type_name -> malachi.v1.Acl.Operation
-	10, // 9: malachi.v1.Passwords.scram:type_name -> malachi.v1.ScramVerifier
+	11, // 9: malachi.v1.Passwords.scram:type_name -> malachi.v1.ScramVerifier
 	2,  // 10: malachi.v1.Passwords.plain:type_name -> malachi.v1.ScramMechanism
 	2,  // 11: malachi.v1.ScramVerifier.mechanism:type_name -> malachi.v1.ScramMechanism
-	36, // 12: malachi.v1.ApiKey.expire_time:type_name -> google.protobuf.Timestamp
-	1,  // 13: malachi.v1.WhoAmIResponse.mode:type_name -> malachi.v1.AccessMode
-	5,  // 14: malachi.v1.WhoAmIResponse.credential:type_name -> malachi.v1.WhoAmIResponse.Credential
-	6,  // 15: malachi.v1.WhoAmIResponse.grants:type_name -> malachi.v1.Grants
-	36, // 16: malachi.v1.WhoAmIResponse.expire_time:type_name -> google.protobuf.Timestamp
-	16, // 17: malachi.v1.WhoAmIResponse.oidc:type_name -> malachi.v1.OidcSettings
-	18, // 18: malachi.v1.WhoAmIResponse.read_keys:type_name -> malachi.v1.ReadKeys
-	8,  // 19: malachi.v1.WhoAmIResponse.acls:type_name -> malachi.v1.Acl
-	6,  // 20: malachi.v1.CreateTokenRequest.grants:type_name -> malachi.v1.Grants
-	37, // 21: malachi.v1.CreateTokenRequest.lifetime:type_name -> google.protobuf.Duration
-	18, // 22: malachi.v1.CreateTokenRequest.read_keys:type_name -> malachi.v1.ReadKeys
-	38, // 23: malachi.v1.ReadKeys.key:type_name -> malachi.v1.Payload
-	38, // 24: malachi.v1.ReadKeys.key_prefix:type_name -> malachi.v1.Payload
-	36, // 25: malachi.v1.CreateTokenResponse.expire_time:type_name -> google.protobuf.Timestamp
-	7,  // 26: malachi.v1.PutUserRequest.user:type_name -> malachi.v1.User
-	7,  // 27: malachi.v1.PutUserResponse.user:type_name -> malachi.v1.User
-	39, // 28: malachi.v1.ListUsersRequest.page:type_name -> malachi.v1.PageRequest
-	7,  // 29: malachi.v1.ListUsersResponse.users:type_name -> malachi.v1.User
-	8,  // 30: malachi.v1.ListUsersResponse.other_acls:type_name -> malachi.v1.Acl
-	8,  // 31: malachi.v1.ChangeAclsRequest.create:type_name -> malachi.v1.Acl
-	8,  // 32: malachi.v1.ChangeAclsRequest.delete:type_name -> malachi.v1.Acl
-	39, // 33: malachi.v1.ListAclsRequest.page:type_name -> malachi.v1.PageRequest
-	8,  // 34: malachi.v1.ListAclsResponse.acls:type_name -> malachi.v1.Acl
-	1,  // 35: malachi.v1.SetAccessRequest.mode:type_name -> malachi.v1.AccessMode
-	1,  // 36: malachi.v1.SetAccessResponse.mode:type_name -> malachi.v1.AccessMode
-	1,  // 37: malachi.v1.GetAccessStatusResponse.mode:type_name -> malachi.v1.AccessMode
-	34, // 38: malachi.v1.GetAccessStatusResponse.denials:type_name -> malachi.v1.Denial
-	35, // 39: malachi.v1.GetAccessStatusResponse.keys:type_name -> malachi.v1.KeyUse
-	6,  // 40: malachi.v1.Denial.missing:type_name -> malachi.v1.Grants
-	36, // 41: malachi.v1.Denial.last_time:type_name -> google.protobuf.Timestamp
-	36, // 42: malachi.v1.KeyUse.last_time:type_name -> google.protobuf.Timestamp
-	14, // 43: malachi.v1.AccessService.WhoAmI:input_type -> malachi.v1.WhoAmIRequest
-	17, // 44: malachi.v1.AccessService.CreateToken:input_type -> malachi.v1.CreateTokenRequest
-	20, // 45: malachi.v1.AccessService.PutUser:input_type -> malachi.v1.PutUserRequest
-	22, // 46: malachi.v1.AccessService.DeleteUser:input_type -> malachi.v1.DeleteUserRequest
-	24, // 47: malachi.v1.AccessService.ListUsers:input_type -> malachi.v1.ListUsersRequest
-	26, // 48: malachi.v1.AccessService.ChangeAcls:input_type -> malachi.v1.ChangeAclsRequest
-	28, // 49: malachi.v1.AccessService.ListAcls:input_type -> malachi.v1.ListAclsRequest
-	30, // 50: malachi.v1.AccessService.SetAccess:input_type -> malachi.v1.SetAccessRequest
-	32, // 51: malachi.v1.AccessService.GetAccessStatus:input_type -> malachi.v1.GetAccessStatusRequest
-	15, // 52: malachi.v1.AccessService.WhoAmI:output_type -> malachi.v1.WhoAmIResponse
-	19, // 53: malachi.v1.AccessService.CreateToken:output_type -> malachi.v1.CreateTokenResponse
-	21, // 54: malachi.v1.AccessService.PutUser:output_type -> malachi.v1.PutUserResponse
-	23, // 55: malachi.v1.AccessService.DeleteUser:output_type -> malachi.v1.DeleteUserResponse
-	25, // 56: malachi.v1.AccessService.ListUsers:output_type -> malachi.v1.ListUsersResponse
-	27, // 57: malachi.v1.AccessService.ChangeAcls:output_type -> malachi.v1.ChangeAclsResponse
-	29, // 58: malachi.v1.AccessService.ListAcls:output_type -> malachi.v1.ListAclsResponse
-	31, // 59: malachi.v1.AccessService.SetAccess:output_type -> malachi.v1.SetAccessResponse
-	33, // 60: malachi.v1.AccessService.GetAccessStatus:output_type -> malachi.v1.GetAccessStatusResponse
-	52, // [52:61] is the sub-list for method output_type
-	43, // [43:52] is the sub-list for method input_type
-	43, // [43:43] is the sub-list for extension type_name
-	43, // [43:43] is the sub-list for extension extendee
-	0,  // [0:43] is the sub-list for field type_name
+	38, // 12: malachi.v1.ApiKey.expire_time:type_name -> google.protobuf.Timestamp
+	5,  // 13: malachi.v1.Permissions.allowed:type_name -> malachi.v1.Permissions.Action
+	5,  // 14: malachi.v1.Permissions.audited:type_name -> malachi.v1.Permissions.Action
+	1,  // 15: malachi.v1.WhoAmIResponse.mode:type_name -> malachi.v1.AccessMode
+	6,  // 16: malachi.v1.WhoAmIResponse.credential:type_name -> malachi.v1.WhoAmIResponse.Credential
+	7,  // 17: malachi.v1.WhoAmIResponse.grants:type_name -> malachi.v1.Grants
+	38, // 18: malachi.v1.WhoAmIResponse.expire_time:type_name -> google.protobuf.Timestamp
+	18, // 19: malachi.v1.WhoAmIResponse.oidc:type_name -> malachi.v1.OidcSettings
+	20, // 20: malachi.v1.WhoAmIResponse.read_keys:type_name -> malachi.v1.ReadKeys
+	9,  // 21: malachi.v1.WhoAmIResponse.acls:type_name -> malachi.v1.Acl
+	16, // 22: malachi.v1.WhoAmIResponse.permissions:type_name -> malachi.v1.Permissions
+	7,  // 23: malachi.v1.CreateTokenRequest.grants:type_name -> malachi.v1.Grants
+	39, // 24: malachi.v1.CreateTokenRequest.lifetime:type_name -> google.protobuf.Duration
+	20, // 25: malachi.v1.CreateTokenRequest.read_keys:type_name -> malachi.v1.ReadKeys
+	40, // 26: malachi.v1.ReadKeys.key:type_name -> malachi.v1.Payload
+	40, // 27: malachi.v1.ReadKeys.key_prefix:type_name -> malachi.v1.Payload
+	38, // 28: malachi.v1.CreateTokenResponse.expire_time:type_name -> google.protobuf.Timestamp
+	8,  // 29: malachi.v1.PutUserRequest.user:type_name -> malachi.v1.User
+	8,  // 30: malachi.v1.PutUserResponse.user:type_name -> malachi.v1.User
+	41, // 31: malachi.v1.ListUsersRequest.page:type_name -> malachi.v1.PageRequest
+	8,  // 32: malachi.v1.ListUsersResponse.users:type_name -> malachi.v1.User
+	9,  // 33: malachi.v1.ListUsersResponse.other_acls:type_name -> malachi.v1.Acl
+	9,  // 34: malachi.v1.ChangeAclsRequest.create:type_name -> malachi.v1.Acl
+	9,  // 35: malachi.v1.ChangeAclsRequest.delete:type_name -> malachi.v1.Acl
+	41, // 36: malachi.v1.ListAclsRequest.page:type_name -> malachi.v1.PageRequest
+	9,  // 37: malachi.v1.ListAclsResponse.acls:type_name -> malachi.v1.Acl
+	1,  // 38: malachi.v1.SetAccessRequest.mode:type_name -> malachi.v1.AccessMode
+	1,  // 39: malachi.v1.SetAccessResponse.mode:type_name -> malachi.v1.AccessMode
+	1,  // 40: malachi.v1.GetAccessStatusResponse.mode:type_name -> malachi.v1.AccessMode
+	36, // 41: malachi.v1.GetAccessStatusResponse.denials:type_name -> malachi.v1.Denial
+	37, // 42: malachi.v1.GetAccessStatusResponse.keys:type_name -> malachi.v1.KeyUse
+	7,  // 43: malachi.v1.Denial.missing:type_name -> malachi.v1.Grants
+	38, // 44: malachi.v1.Denial.last_time:type_name -> google.protobuf.Timestamp
+	38, // 45: malachi.v1.KeyUse.last_time:type_name -> google.protobuf.Timestamp
+	15, // 46: malachi.v1.AccessService.WhoAmI:input_type -> malachi.v1.WhoAmIRequest
+	19, // 47: malachi.v1.AccessService.CreateToken:input_type -> malachi.v1.CreateTokenRequest
+	22, // 48: malachi.v1.AccessService.PutUser:input_type -> malachi.v1.PutUserRequest
+	24, // 49: malachi.v1.AccessService.DeleteUser:input_type -> malachi.v1.DeleteUserRequest
+	26, // 50: malachi.v1.AccessService.ListUsers:input_type -> malachi.v1.ListUsersRequest
+	28, // 51: malachi.v1.AccessService.ChangeAcls:input_type -> malachi.v1.ChangeAclsRequest
+	30, // 52: malachi.v1.AccessService.ListAcls:input_type -> malachi.v1.ListAclsRequest
+	32, // 53: malachi.v1.AccessService.SetAccess:input_type -> malachi.v1.SetAccessRequest
+	34, // 54: malachi.v1.AccessService.GetAccessStatus:input_type -> malachi.v1.GetAccessStatusRequest
+	17, // 55: malachi.v1.AccessService.WhoAmI:output_type -> malachi.v1.WhoAmIResponse
+	21, // 56: malachi.v1.AccessService.CreateToken:output_type -> malachi.v1.CreateTokenResponse
+	23, // 57: malachi.v1.AccessService.PutUser:output_type -> malachi.v1.PutUserResponse
+	25, // 58: malachi.v1.AccessService.DeleteUser:output_type -> malachi.v1.DeleteUserResponse
+	27, // 59: malachi.v1.AccessService.ListUsers:output_type -> malachi.v1.ListUsersResponse
+	29, // 60: malachi.v1.AccessService.ChangeAcls:output_type -> malachi.v1.ChangeAclsResponse
+	31, // 61: malachi.v1.AccessService.ListAcls:output_type -> malachi.v1.ListAclsResponse
+	33, // 62: malachi.v1.AccessService.SetAccess:output_type -> malachi.v1.SetAccessResponse
+	35, // 63: malachi.v1.AccessService.GetAccessStatus:output_type -> malachi.v1.GetAccessStatusResponse
+	55, // [55:64] is the sub-list for method output_type
+	46, // [46:55] is the sub-list for method input_type
+	46, // [46:46] is the sub-list for extension type_name
+	46, // [46:46] is the sub-list for extension extendee
+	0,  // [0:46] is the sub-list for field type_name
 }
 
 func init() { file_malachi_v1_access_proto_init() }
@@ -2829,19 +3078,19 @@ func file_malachi_v1_access_proto_init() {
 		return
 	}
 	file_malachi_v1_common_proto_init()
-	file_malachi_v1_access_proto_msgTypes[12].OneofWrappers = []any{
+	file_malachi_v1_access_proto_msgTypes[13].OneofWrappers = []any{
 		(*ReadKeys_Key)(nil),
 		(*ReadKeys_KeyPrefix)(nil),
 	}
-	file_malachi_v1_access_proto_msgTypes[14].OneofWrappers = []any{}
-	file_malachi_v1_access_proto_msgTypes[16].OneofWrappers = []any{}
+	file_malachi_v1_access_proto_msgTypes[15].OneofWrappers = []any{}
+	file_malachi_v1_access_proto_msgTypes[17].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_v1_access_proto_rawDesc), len(file_malachi_v1_access_proto_rawDesc)),
-			NumEnums:      6,
-			NumMessages:   30,
+			NumEnums:      7,
+			NumMessages:   31,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -205,7 +205,7 @@ func (x Segment_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Segment_State.Descriptor instead.
 func (Segment_State) EnumDescriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{40, 0}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{42, 0}
 }
 
 type ClusterHealth_State int32
@@ -260,7 +260,7 @@ func (x ClusterHealth_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ClusterHealth_State.Descriptor instead.
 func (ClusterHealth_State) EnumDescriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{43, 0}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{45, 0}
 }
 
 type ClusterHealth_Writes int32
@@ -316,7 +316,7 @@ func (x ClusterHealth_Writes) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ClusterHealth_Writes.Descriptor instead.
 func (ClusterHealth_Writes) EnumDescriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{43, 1}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{45, 1}
 }
 
 type Topic struct {
@@ -364,6 +364,11 @@ type Topic struct {
 	// `partitioner` is provisional: the first native record with a key replaces it with the one that
 	// fits the keys of the topic's Kafka producers.
 	PartitionerProvisional bool `protobuf:"varint,25,opt,name=partitioner_provisional,json=partitionerProvisional,proto3" json:"partitioner_provisional,omitempty"`
+	// A writer has put a key into another partition than `partitioner` chooses. Naming a partitioner
+	// clears this. It needs feature level 22.
+	HasMisplacedKeys bool `protobuf:"varint,26,opt,name=has_misplaced_keys,json=hasMisplacedKeys,proto3" json:"has_misplaced_keys,omitempty"`
+	// With `has_misplaced_keys`: the partitioner that fits those keys; empty if none does.
+	FittingPartitioner string `protobuf:"bytes,27,opt,name=fitting_partitioner,json=fittingPartitioner,proto3" json:"fitting_partitioner,omitempty"`
 	// The topic's policy or its overrides turn compaction on.
 	Compacted bool `protobuf:"varint,40,opt,name=compacted,proto3" json:"compacted,omitempty"`
 	// Set if the topic is a mirror, or has been one.
@@ -533,6 +538,20 @@ func (x *Topic) GetPartitionerProvisional() bool {
 		return x.PartitionerProvisional
 	}
 	return false
+}
+
+func (x *Topic) GetHasMisplacedKeys() bool {
+	if x != nil {
+		return x.HasMisplacedKeys
+	}
+	return false
+}
+
+func (x *Topic) GetFittingPartitioner() string {
+	if x != nil {
+		return x.FittingPartitioner
+	}
+	return ""
 }
 
 func (x *Topic) GetCompacted() bool {
@@ -2838,6 +2857,114 @@ func (x *UndeleteTopicResponse) GetOldestUploadTime() *timestamppb.Timestamp {
 	return nil
 }
 
+type PurgeTopicRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name that the topic had.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// The UID that the topic had, from ListDeletedTopics. It is required.
+	Uid           string `protobuf:"bytes,2,opt,name=uid,proto3" json:"uid,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PurgeTopicRequest) Reset() {
+	*x = PurgeTopicRequest{}
+	mi := &file_malachi_v1_admin_proto_msgTypes[34]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PurgeTopicRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PurgeTopicRequest) ProtoMessage() {}
+
+func (x *PurgeTopicRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_admin_proto_msgTypes[34]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PurgeTopicRequest.ProtoReflect.Descriptor instead.
+func (*PurgeTopicRequest) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{34}
+}
+
+func (x *PurgeTopicRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *PurgeTopicRequest) GetUid() string {
+	if x != nil {
+		return x.Uid
+	}
+	return ""
+}
+
+type PurgeTopicResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Number of objects that this call has deleted.
+	Objects uint64 `protobuf:"varint,1,opt,name=objects,proto3" json:"objects,omitempty"`
+	// Total size of those objects.
+	Bytes         uint64 `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PurgeTopicResponse) Reset() {
+	*x = PurgeTopicResponse{}
+	mi := &file_malachi_v1_admin_proto_msgTypes[35]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PurgeTopicResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PurgeTopicResponse) ProtoMessage() {}
+
+func (x *PurgeTopicResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_admin_proto_msgTypes[35]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PurgeTopicResponse.ProtoReflect.Descriptor instead.
+func (*PurgeTopicResponse) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{35}
+}
+
+func (x *PurgeTopicResponse) GetObjects() uint64 {
+	if x != nil {
+		return x.Objects
+	}
+	return 0
+}
+
+func (x *PurgeTopicResponse) GetBytes() uint64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
+}
+
 type RollTopicRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Topic name.
@@ -2848,7 +2975,7 @@ type RollTopicRequest struct {
 
 func (x *RollTopicRequest) Reset() {
 	*x = RollTopicRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[34]
+	mi := &file_malachi_v1_admin_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2860,7 +2987,7 @@ func (x *RollTopicRequest) String() string {
 func (*RollTopicRequest) ProtoMessage() {}
 
 func (x *RollTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[34]
+	mi := &file_malachi_v1_admin_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2873,7 +3000,7 @@ func (x *RollTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RollTopicRequest.ProtoReflect.Descriptor instead.
 func (*RollTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{34}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *RollTopicRequest) GetTopic() string {
@@ -2893,7 +3020,7 @@ type RollTopicResponse struct {
 
 func (x *RollTopicResponse) Reset() {
 	*x = RollTopicResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[35]
+	mi := &file_malachi_v1_admin_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2905,7 +3032,7 @@ func (x *RollTopicResponse) String() string {
 func (*RollTopicResponse) ProtoMessage() {}
 
 func (x *RollTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[35]
+	mi := &file_malachi_v1_admin_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2918,7 +3045,7 @@ func (x *RollTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RollTopicResponse.ProtoReflect.Descriptor instead.
 func (*RollTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{35}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *RollTopicResponse) GetSegments() int32 {
@@ -2952,7 +3079,7 @@ type TrimTopicRequest struct {
 
 func (x *TrimTopicRequest) Reset() {
 	*x = TrimTopicRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[36]
+	mi := &file_malachi_v1_admin_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2964,7 +3091,7 @@ func (x *TrimTopicRequest) String() string {
 func (*TrimTopicRequest) ProtoMessage() {}
 
 func (x *TrimTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[36]
+	mi := &file_malachi_v1_admin_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2977,7 +3104,7 @@ func (x *TrimTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrimTopicRequest.ProtoReflect.Descriptor instead.
 func (*TrimTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{36}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *TrimTopicRequest) GetTopic() string {
@@ -3048,7 +3175,7 @@ type TrimTopicResponse struct {
 
 func (x *TrimTopicResponse) Reset() {
 	*x = TrimTopicResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[37]
+	mi := &file_malachi_v1_admin_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3060,7 +3187,7 @@ func (x *TrimTopicResponse) String() string {
 func (*TrimTopicResponse) ProtoMessage() {}
 
 func (x *TrimTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[37]
+	mi := &file_malachi_v1_admin_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3073,7 +3200,7 @@ func (x *TrimTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrimTopicResponse.ProtoReflect.Descriptor instead.
 func (*TrimTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{37}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *TrimTopicResponse) GetDeleted() *SegmentSum {
@@ -3125,7 +3252,7 @@ type ListSegmentsRequest struct {
 
 func (x *ListSegmentsRequest) Reset() {
 	*x = ListSegmentsRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[38]
+	mi := &file_malachi_v1_admin_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3137,7 +3264,7 @@ func (x *ListSegmentsRequest) String() string {
 func (*ListSegmentsRequest) ProtoMessage() {}
 
 func (x *ListSegmentsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[38]
+	mi := &file_malachi_v1_admin_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3150,7 +3277,7 @@ func (x *ListSegmentsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSegmentsRequest.ProtoReflect.Descriptor instead.
 func (*ListSegmentsRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{38}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *ListSegmentsRequest) GetTopic() string {
@@ -3185,7 +3312,7 @@ type ListSegmentsResponse struct {
 
 func (x *ListSegmentsResponse) Reset() {
 	*x = ListSegmentsResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[39]
+	mi := &file_malachi_v1_admin_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3197,7 +3324,7 @@ func (x *ListSegmentsResponse) String() string {
 func (*ListSegmentsResponse) ProtoMessage() {}
 
 func (x *ListSegmentsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[39]
+	mi := &file_malachi_v1_admin_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3210,7 +3337,7 @@ func (x *ListSegmentsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSegmentsResponse.ProtoReflect.Descriptor instead.
 func (*ListSegmentsResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{39}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *ListSegmentsResponse) GetSegments() []*Segment {
@@ -3268,7 +3395,7 @@ type Segment struct {
 
 func (x *Segment) Reset() {
 	*x = Segment{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[40]
+	mi := &file_malachi_v1_admin_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3280,7 +3407,7 @@ func (x *Segment) String() string {
 func (*Segment) ProtoMessage() {}
 
 func (x *Segment) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[40]
+	mi := &file_malachi_v1_admin_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3293,7 +3420,7 @@ func (x *Segment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Segment.ProtoReflect.Descriptor instead.
 func (*Segment) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{40}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *Segment) GetId() string {
@@ -3428,7 +3555,7 @@ type GetClusterStatusRequest struct {
 
 func (x *GetClusterStatusRequest) Reset() {
 	*x = GetClusterStatusRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[41]
+	mi := &file_malachi_v1_admin_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3440,7 +3567,7 @@ func (x *GetClusterStatusRequest) String() string {
 func (*GetClusterStatusRequest) ProtoMessage() {}
 
 func (x *GetClusterStatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[41]
+	mi := &file_malachi_v1_admin_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3453,7 +3580,7 @@ func (x *GetClusterStatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterStatusRequest.ProtoReflect.Descriptor instead.
 func (*GetClusterStatusRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{41}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *GetClusterStatusRequest) GetPage() *PageRequest {
@@ -3500,7 +3627,7 @@ type GetClusterStatusResponse struct {
 
 func (x *GetClusterStatusResponse) Reset() {
 	*x = GetClusterStatusResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[42]
+	mi := &file_malachi_v1_admin_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3512,7 +3639,7 @@ func (x *GetClusterStatusResponse) String() string {
 func (*GetClusterStatusResponse) ProtoMessage() {}
 
 func (x *GetClusterStatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[42]
+	mi := &file_malachi_v1_admin_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3525,7 +3652,7 @@ func (x *GetClusterStatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterStatusResponse.ProtoReflect.Descriptor instead.
 func (*GetClusterStatusResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{42}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *GetClusterStatusResponse) GetClusterId() string {
@@ -3633,13 +3760,16 @@ type ClusterHealth struct {
 	LaggingGroups []*GroupBacklog `protobuf:"bytes,8,rep,name=lagging_groups,json=laggingGroups,proto3" json:"lagging_groups,omitempty"`
 	// The ten consumer groups without members whose backlogs are the largest.
 	StoppedGroups []*GroupBacklog `protobuf:"bytes,9,rep,name=stopped_groups,json=stoppedGroups,proto3" json:"stopped_groups,omitempty"`
+	// Risks that can be intended or temporary, such as a setting that differs between brokers. The
+	// summary includes their texts.
+	Warnings      []*HealthCause `protobuf:"bytes,10,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ClusterHealth) Reset() {
 	*x = ClusterHealth{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[43]
+	mi := &file_malachi_v1_admin_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3651,7 +3781,7 @@ func (x *ClusterHealth) String() string {
 func (*ClusterHealth) ProtoMessage() {}
 
 func (x *ClusterHealth) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[43]
+	mi := &file_malachi_v1_admin_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3664,7 +3794,7 @@ func (x *ClusterHealth) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterHealth.ProtoReflect.Descriptor instead.
 func (*ClusterHealth) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{43}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *ClusterHealth) GetState() ClusterHealth_State {
@@ -3730,6 +3860,13 @@ func (x *ClusterHealth) GetStoppedGroups() []*GroupBacklog {
 	return nil
 }
 
+func (x *ClusterHealth) GetWarnings() []*HealthCause {
+	if x != nil {
+		return x.Warnings
+	}
+	return nil
+}
+
 // Recent calls that failed in the same way. "_others" stands for values that are not kept apart.
 type RefusedCalls struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3757,7 +3894,7 @@ type RefusedCalls struct {
 
 func (x *RefusedCalls) Reset() {
 	*x = RefusedCalls{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[44]
+	mi := &file_malachi_v1_admin_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3769,7 +3906,7 @@ func (x *RefusedCalls) String() string {
 func (*RefusedCalls) ProtoMessage() {}
 
 func (x *RefusedCalls) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[44]
+	mi := &file_malachi_v1_admin_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3782,7 +3919,7 @@ func (x *RefusedCalls) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RefusedCalls.ProtoReflect.Descriptor instead.
 func (*RefusedCalls) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{44}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *RefusedCalls) GetMethod() string {
@@ -3867,7 +4004,7 @@ type GroupBacklog struct {
 
 func (x *GroupBacklog) Reset() {
 	*x = GroupBacklog{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[45]
+	mi := &file_malachi_v1_admin_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3879,7 +4016,7 @@ func (x *GroupBacklog) String() string {
 func (*GroupBacklog) ProtoMessage() {}
 
 func (x *GroupBacklog) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[45]
+	mi := &file_malachi_v1_admin_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3892,7 +4029,7 @@ func (x *GroupBacklog) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupBacklog.ProtoReflect.Descriptor instead.
 func (*GroupBacklog) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{45}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *GroupBacklog) GetTopic() string {
@@ -3944,14 +4081,16 @@ type HealthCause struct {
 	// Name of an affected topic, if any.
 	Topic string `protobuf:"bytes,5,opt,name=topic,proto3" json:"topic,omitempty"`
 	// Name of an affected consumer group of `topic`, if any.
-	Group         string `protobuf:"bytes,6,opt,name=group,proto3" json:"group,omitempty"`
+	Group string `protobuf:"bytes,6,opt,name=group,proto3" json:"group,omitempty"`
+	// Name of an affected broker setting, if any.
+	Setting       string `protobuf:"bytes,7,opt,name=setting,proto3" json:"setting,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *HealthCause) Reset() {
 	*x = HealthCause{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[46]
+	mi := &file_malachi_v1_admin_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3963,7 +4102,7 @@ func (x *HealthCause) String() string {
 func (*HealthCause) ProtoMessage() {}
 
 func (x *HealthCause) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[46]
+	mi := &file_malachi_v1_admin_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3976,7 +4115,7 @@ func (x *HealthCause) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HealthCause.ProtoReflect.Descriptor instead.
 func (*HealthCause) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{46}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *HealthCause) GetText() string {
@@ -4021,6 +4160,13 @@ func (x *HealthCause) GetGroup() string {
 	return ""
 }
 
+func (x *HealthCause) GetSetting() string {
+	if x != nil {
+		return x.Setting
+	}
+	return ""
+}
+
 // Fault tolerance of the cluster, as the responding broker sees it.
 type Redundancy struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -4041,7 +4187,7 @@ type Redundancy struct {
 
 func (x *Redundancy) Reset() {
 	*x = Redundancy{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[47]
+	mi := &file_malachi_v1_admin_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4053,7 +4199,7 @@ func (x *Redundancy) String() string {
 func (*Redundancy) ProtoMessage() {}
 
 func (x *Redundancy) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[47]
+	mi := &file_malachi_v1_admin_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4066,7 +4212,7 @@ func (x *Redundancy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Redundancy.ProtoReflect.Descriptor instead.
 func (*Redundancy) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{47}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *Redundancy) GetImprovable() *RedundancyCounts {
@@ -4113,7 +4259,7 @@ type FailureImpact struct {
 
 func (x *FailureImpact) Reset() {
 	*x = FailureImpact{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[48]
+	mi := &file_malachi_v1_admin_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4125,7 +4271,7 @@ func (x *FailureImpact) String() string {
 func (*FailureImpact) ProtoMessage() {}
 
 func (x *FailureImpact) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[48]
+	mi := &file_malachi_v1_admin_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4138,7 +4284,7 @@ func (x *FailureImpact) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailureImpact.ProtoReflect.Descriptor instead.
 func (*FailureImpact) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{48}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *FailureImpact) GetName() string {
@@ -4177,7 +4323,7 @@ type RedundancyCounts struct {
 
 func (x *RedundancyCounts) Reset() {
 	*x = RedundancyCounts{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[49]
+	mi := &file_malachi_v1_admin_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4189,7 +4335,7 @@ func (x *RedundancyCounts) String() string {
 func (*RedundancyCounts) ProtoMessage() {}
 
 func (x *RedundancyCounts) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[49]
+	mi := &file_malachi_v1_admin_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4202,7 +4348,7 @@ func (x *RedundancyCounts) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RedundancyCounts.ProtoReflect.Descriptor instead.
 func (*RedundancyCounts) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{49}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *RedundancyCounts) GetRaftGroups() int64 {
@@ -4245,7 +4391,7 @@ type Copies struct {
 
 func (x *Copies) Reset() {
 	*x = Copies{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[50]
+	mi := &file_malachi_v1_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4257,7 +4403,7 @@ func (x *Copies) String() string {
 func (*Copies) ProtoMessage() {}
 
 func (x *Copies) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[50]
+	mi := &file_malachi_v1_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4270,7 +4416,7 @@ func (x *Copies) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Copies.ProtoReflect.Descriptor instead.
 func (*Copies) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{50}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *Copies) GetShortSegments() int64 {
@@ -4345,7 +4491,7 @@ type Broker struct {
 
 func (x *Broker) Reset() {
 	*x = Broker{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[51]
+	mi := &file_malachi_v1_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4357,7 +4503,7 @@ func (x *Broker) String() string {
 func (*Broker) ProtoMessage() {}
 
 func (x *Broker) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[51]
+	mi := &file_malachi_v1_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4370,7 +4516,7 @@ func (x *Broker) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Broker.ProtoReflect.Descriptor instead.
 func (*Broker) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{51}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *Broker) GetId() string {
@@ -4499,7 +4645,7 @@ type MetadataGroup struct {
 
 func (x *MetadataGroup) Reset() {
 	*x = MetadataGroup{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[52]
+	mi := &file_malachi_v1_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4511,7 +4657,7 @@ func (x *MetadataGroup) String() string {
 func (*MetadataGroup) ProtoMessage() {}
 
 func (x *MetadataGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[52]
+	mi := &file_malachi_v1_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4524,7 +4670,7 @@ func (x *MetadataGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetadataGroup.ProtoReflect.Descriptor instead.
 func (*MetadataGroup) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{52}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *MetadataGroup) GetVnode() int32 {
@@ -4583,7 +4729,7 @@ type BlockedRange struct {
 
 func (x *BlockedRange) Reset() {
 	*x = BlockedRange{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[53]
+	mi := &file_malachi_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4595,7 +4741,7 @@ func (x *BlockedRange) String() string {
 func (*BlockedRange) ProtoMessage() {}
 
 func (x *BlockedRange) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[53]
+	mi := &file_malachi_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4608,7 +4754,7 @@ func (x *BlockedRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BlockedRange.ProtoReflect.Descriptor instead.
 func (*BlockedRange) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{53}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *BlockedRange) GetTopic() string {
@@ -4642,7 +4788,7 @@ type ListBlockedRangesRequest struct {
 
 func (x *ListBlockedRangesRequest) Reset() {
 	*x = ListBlockedRangesRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[54]
+	mi := &file_malachi_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4654,7 +4800,7 @@ func (x *ListBlockedRangesRequest) String() string {
 func (*ListBlockedRangesRequest) ProtoMessage() {}
 
 func (x *ListBlockedRangesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[54]
+	mi := &file_malachi_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4667,7 +4813,7 @@ func (x *ListBlockedRangesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBlockedRangesRequest.ProtoReflect.Descriptor instead.
 func (*ListBlockedRangesRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{54}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *ListBlockedRangesRequest) GetPage() *PageRequest {
@@ -4690,7 +4836,7 @@ type ListBlockedRangesResponse struct {
 
 func (x *ListBlockedRangesResponse) Reset() {
 	*x = ListBlockedRangesResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[55]
+	mi := &file_malachi_v1_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4702,7 +4848,7 @@ func (x *ListBlockedRangesResponse) String() string {
 func (*ListBlockedRangesResponse) ProtoMessage() {}
 
 func (x *ListBlockedRangesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[55]
+	mi := &file_malachi_v1_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4715,7 +4861,7 @@ func (x *ListBlockedRangesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBlockedRangesResponse.ProtoReflect.Descriptor instead.
 func (*ListBlockedRangesResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{55}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *ListBlockedRangesResponse) GetRanges() []*BlockedRange {
@@ -4809,7 +4955,7 @@ type PolicySettings struct {
 
 func (x *PolicySettings) Reset() {
 	*x = PolicySettings{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[56]
+	mi := &file_malachi_v1_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4821,7 +4967,7 @@ func (x *PolicySettings) String() string {
 func (*PolicySettings) ProtoMessage() {}
 
 func (x *PolicySettings) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[56]
+	mi := &file_malachi_v1_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4834,7 +4980,7 @@ func (x *PolicySettings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicySettings.ProtoReflect.Descriptor instead.
 func (*PolicySettings) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{56}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *PolicySettings) GetReplicationFactor() int32 {
@@ -5033,7 +5179,7 @@ type MaxAge struct {
 
 func (x *MaxAge) Reset() {
 	*x = MaxAge{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[57]
+	mi := &file_malachi_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5045,7 +5191,7 @@ func (x *MaxAge) String() string {
 func (*MaxAge) ProtoMessage() {}
 
 func (x *MaxAge) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[57]
+	mi := &file_malachi_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5058,7 +5204,7 @@ func (x *MaxAge) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MaxAge.ProtoReflect.Descriptor instead.
 func (*MaxAge) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{57}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *MaxAge) GetBound() isMaxAge_Bound {
@@ -5117,7 +5263,7 @@ type MaxBytes struct {
 
 func (x *MaxBytes) Reset() {
 	*x = MaxBytes{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[58]
+	mi := &file_malachi_v1_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5129,7 +5275,7 @@ func (x *MaxBytes) String() string {
 func (*MaxBytes) ProtoMessage() {}
 
 func (x *MaxBytes) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[58]
+	mi := &file_malachi_v1_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5142,7 +5288,7 @@ func (x *MaxBytes) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MaxBytes.ProtoReflect.Descriptor instead.
 func (*MaxBytes) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{58}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *MaxBytes) GetBound() isMaxBytes_Bound {
@@ -5201,7 +5347,7 @@ type MaxCount struct {
 
 func (x *MaxCount) Reset() {
 	*x = MaxCount{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[59]
+	mi := &file_malachi_v1_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5213,7 +5359,7 @@ func (x *MaxCount) String() string {
 func (*MaxCount) ProtoMessage() {}
 
 func (x *MaxCount) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[59]
+	mi := &file_malachi_v1_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5226,7 +5372,7 @@ func (x *MaxCount) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MaxCount.ProtoReflect.Descriptor instead.
 func (*MaxCount) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{59}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *MaxCount) GetBound() isMaxCount_Bound {
@@ -5292,7 +5438,7 @@ type Policy struct {
 
 func (x *Policy) Reset() {
 	*x = Policy{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[60]
+	mi := &file_malachi_v1_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5304,7 +5450,7 @@ func (x *Policy) String() string {
 func (*Policy) ProtoMessage() {}
 
 func (x *Policy) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[60]
+	mi := &file_malachi_v1_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5317,7 +5463,7 @@ func (x *Policy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Policy.ProtoReflect.Descriptor instead.
 func (*Policy) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{60}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *Policy) GetName() string {
@@ -5379,7 +5525,7 @@ type ListPoliciesRequest struct {
 
 func (x *ListPoliciesRequest) Reset() {
 	*x = ListPoliciesRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[61]
+	mi := &file_malachi_v1_admin_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5391,7 +5537,7 @@ func (x *ListPoliciesRequest) String() string {
 func (*ListPoliciesRequest) ProtoMessage() {}
 
 func (x *ListPoliciesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[61]
+	mi := &file_malachi_v1_admin_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5404,7 +5550,7 @@ func (x *ListPoliciesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPoliciesRequest.ProtoReflect.Descriptor instead.
 func (*ListPoliciesRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{61}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *ListPoliciesRequest) GetPage() *PageRequest {
@@ -5426,7 +5572,7 @@ type ListPoliciesResponse struct {
 
 func (x *ListPoliciesResponse) Reset() {
 	*x = ListPoliciesResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[62]
+	mi := &file_malachi_v1_admin_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5438,7 +5584,7 @@ func (x *ListPoliciesResponse) String() string {
 func (*ListPoliciesResponse) ProtoMessage() {}
 
 func (x *ListPoliciesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[62]
+	mi := &file_malachi_v1_admin_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5451,7 +5597,7 @@ func (x *ListPoliciesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPoliciesResponse.ProtoReflect.Descriptor instead.
 func (*ListPoliciesResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{62}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *ListPoliciesResponse) GetPolicies() []*Policy {
@@ -5484,7 +5630,7 @@ type CreatePolicyRequest struct {
 
 func (x *CreatePolicyRequest) Reset() {
 	*x = CreatePolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[63]
+	mi := &file_malachi_v1_admin_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5496,7 +5642,7 @@ func (x *CreatePolicyRequest) String() string {
 func (*CreatePolicyRequest) ProtoMessage() {}
 
 func (x *CreatePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[63]
+	mi := &file_malachi_v1_admin_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5509,7 +5655,7 @@ func (x *CreatePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreatePolicyRequest.ProtoReflect.Descriptor instead.
 func (*CreatePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{63}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *CreatePolicyRequest) GetName() string {
@@ -5551,7 +5697,7 @@ type CreatePolicyResponse struct {
 
 func (x *CreatePolicyResponse) Reset() {
 	*x = CreatePolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[64]
+	mi := &file_malachi_v1_admin_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5563,7 +5709,7 @@ func (x *CreatePolicyResponse) String() string {
 func (*CreatePolicyResponse) ProtoMessage() {}
 
 func (x *CreatePolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[64]
+	mi := &file_malachi_v1_admin_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5576,7 +5722,7 @@ func (x *CreatePolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreatePolicyResponse.ProtoReflect.Descriptor instead.
 func (*CreatePolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{64}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *CreatePolicyResponse) GetPolicy() *Policy {
@@ -5603,7 +5749,7 @@ type DescribePolicyRequest struct {
 
 func (x *DescribePolicyRequest) Reset() {
 	*x = DescribePolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[65]
+	mi := &file_malachi_v1_admin_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5615,7 +5761,7 @@ func (x *DescribePolicyRequest) String() string {
 func (*DescribePolicyRequest) ProtoMessage() {}
 
 func (x *DescribePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[65]
+	mi := &file_malachi_v1_admin_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5628,7 +5774,7 @@ func (x *DescribePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribePolicyRequest.ProtoReflect.Descriptor instead.
 func (*DescribePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{65}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *DescribePolicyRequest) GetName() string {
@@ -5647,7 +5793,7 @@ type DescribePolicyResponse struct {
 
 func (x *DescribePolicyResponse) Reset() {
 	*x = DescribePolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[66]
+	mi := &file_malachi_v1_admin_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5659,7 +5805,7 @@ func (x *DescribePolicyResponse) String() string {
 func (*DescribePolicyResponse) ProtoMessage() {}
 
 func (x *DescribePolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[66]
+	mi := &file_malachi_v1_admin_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5672,7 +5818,7 @@ func (x *DescribePolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribePolicyResponse.ProtoReflect.Descriptor instead.
 func (*DescribePolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{66}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *DescribePolicyResponse) GetPolicy() *Policy {
@@ -5702,7 +5848,7 @@ type UpdatePolicyRequest struct {
 
 func (x *UpdatePolicyRequest) Reset() {
 	*x = UpdatePolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[67]
+	mi := &file_malachi_v1_admin_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5714,7 +5860,7 @@ func (x *UpdatePolicyRequest) String() string {
 func (*UpdatePolicyRequest) ProtoMessage() {}
 
 func (x *UpdatePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[67]
+	mi := &file_malachi_v1_admin_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5727,7 +5873,7 @@ func (x *UpdatePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdatePolicyRequest.ProtoReflect.Descriptor instead.
 func (*UpdatePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{67}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *UpdatePolicyRequest) GetName() string {
@@ -5776,7 +5922,7 @@ type UpdatePolicyResponse struct {
 
 func (x *UpdatePolicyResponse) Reset() {
 	*x = UpdatePolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[68]
+	mi := &file_malachi_v1_admin_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5788,7 +5934,7 @@ func (x *UpdatePolicyResponse) String() string {
 func (*UpdatePolicyResponse) ProtoMessage() {}
 
 func (x *UpdatePolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[68]
+	mi := &file_malachi_v1_admin_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5801,7 +5947,7 @@ func (x *UpdatePolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdatePolicyResponse.ProtoReflect.Descriptor instead.
 func (*UpdatePolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{68}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *UpdatePolicyResponse) GetPolicy() *Policy {
@@ -5831,7 +5977,7 @@ type DeletePolicyRequest struct {
 
 func (x *DeletePolicyRequest) Reset() {
 	*x = DeletePolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[69]
+	mi := &file_malachi_v1_admin_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5843,7 +5989,7 @@ func (x *DeletePolicyRequest) String() string {
 func (*DeletePolicyRequest) ProtoMessage() {}
 
 func (x *DeletePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[69]
+	mi := &file_malachi_v1_admin_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5856,7 +6002,7 @@ func (x *DeletePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeletePolicyRequest.ProtoReflect.Descriptor instead.
 func (*DeletePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{69}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *DeletePolicyRequest) GetName() string {
@@ -5888,7 +6034,7 @@ type DeletePolicyResponse struct {
 
 func (x *DeletePolicyResponse) Reset() {
 	*x = DeletePolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[70]
+	mi := &file_malachi_v1_admin_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5900,7 +6046,7 @@ func (x *DeletePolicyResponse) String() string {
 func (*DeletePolicyResponse) ProtoMessage() {}
 
 func (x *DeletePolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[70]
+	mi := &file_malachi_v1_admin_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5913,7 +6059,7 @@ func (x *DeletePolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeletePolicyResponse.ProtoReflect.Descriptor instead.
 func (*DeletePolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{70}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{72}
 }
 
 // Previews a policy change for all affected topics, or the binding of one topic to the policy.
@@ -5944,7 +6090,7 @@ type PreviewPolicyRequest struct {
 
 func (x *PreviewPolicyRequest) Reset() {
 	*x = PreviewPolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[71]
+	mi := &file_malachi_v1_admin_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5956,7 +6102,7 @@ func (x *PreviewPolicyRequest) String() string {
 func (*PreviewPolicyRequest) ProtoMessage() {}
 
 func (x *PreviewPolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[71]
+	mi := &file_malachi_v1_admin_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5969,7 +6115,7 @@ func (x *PreviewPolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PreviewPolicyRequest.ProtoReflect.Descriptor instead.
 func (*PreviewPolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{71}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *PreviewPolicyRequest) GetName() string {
@@ -6058,7 +6204,7 @@ type PreviewPolicyResponse struct {
 
 func (x *PreviewPolicyResponse) Reset() {
 	*x = PreviewPolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[72]
+	mi := &file_malachi_v1_admin_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6070,7 +6216,7 @@ func (x *PreviewPolicyResponse) String() string {
 func (*PreviewPolicyResponse) ProtoMessage() {}
 
 func (x *PreviewPolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[72]
+	mi := &file_malachi_v1_admin_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6083,7 +6229,7 @@ func (x *PreviewPolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PreviewPolicyResponse.ProtoReflect.Descriptor instead.
 func (*PreviewPolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{72}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *PreviewPolicyResponse) GetTopics() []*PolicyEffect {
@@ -6152,7 +6298,7 @@ type Reductions struct {
 
 func (x *Reductions) Reset() {
 	*x = Reductions{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[73]
+	mi := &file_malachi_v1_admin_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6164,7 +6310,7 @@ func (x *Reductions) String() string {
 func (*Reductions) ProtoMessage() {}
 
 func (x *Reductions) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[73]
+	mi := &file_malachi_v1_admin_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6177,7 +6323,7 @@ func (x *Reductions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Reductions.ProtoReflect.Descriptor instead.
 func (*Reductions) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{73}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *Reductions) GetCount() int32 {
@@ -6229,7 +6375,7 @@ type Reduction struct {
 
 func (x *Reduction) Reset() {
 	*x = Reduction{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[74]
+	mi := &file_malachi_v1_admin_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6241,7 +6387,7 @@ func (x *Reduction) String() string {
 func (*Reduction) ProtoMessage() {}
 
 func (x *Reduction) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[74]
+	mi := &file_malachi_v1_admin_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6254,7 +6400,7 @@ func (x *Reduction) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Reduction.ProtoReflect.Descriptor instead.
 func (*Reduction) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{74}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *Reduction) GetTopic() string {
@@ -6317,7 +6463,7 @@ type PolicyEffect struct {
 
 func (x *PolicyEffect) Reset() {
 	*x = PolicyEffect{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[75]
+	mi := &file_malachi_v1_admin_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6329,7 +6475,7 @@ func (x *PolicyEffect) String() string {
 func (*PolicyEffect) ProtoMessage() {}
 
 func (x *PolicyEffect) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[75]
+	mi := &file_malachi_v1_admin_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6342,7 +6488,7 @@ func (x *PolicyEffect) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyEffect.ProtoReflect.Descriptor instead.
 func (*PolicyEffect) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{75}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *PolicyEffect) GetTopic() string {
@@ -6397,7 +6543,7 @@ type CompactionEstimate struct {
 
 func (x *CompactionEstimate) Reset() {
 	*x = CompactionEstimate{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[76]
+	mi := &file_malachi_v1_admin_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6409,7 +6555,7 @@ func (x *CompactionEstimate) String() string {
 func (*CompactionEstimate) ProtoMessage() {}
 
 func (x *CompactionEstimate) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[76]
+	mi := &file_malachi_v1_admin_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6422,7 +6568,7 @@ func (x *CompactionEstimate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompactionEstimate.ProtoReflect.Descriptor instead.
 func (*CompactionEstimate) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{76}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *CompactionEstimate) GetSampledRecords() uint64 {
@@ -6457,7 +6603,7 @@ type SegmentSum struct {
 
 func (x *SegmentSum) Reset() {
 	*x = SegmentSum{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[77]
+	mi := &file_malachi_v1_admin_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6469,7 +6615,7 @@ func (x *SegmentSum) String() string {
 func (*SegmentSum) ProtoMessage() {}
 
 func (x *SegmentSum) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[77]
+	mi := &file_malachi_v1_admin_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6482,7 +6628,7 @@ func (x *SegmentSum) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SegmentSum.ProtoReflect.Descriptor instead.
 func (*SegmentSum) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{77}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *SegmentSum) GetSegments() int64 {
@@ -6511,7 +6657,7 @@ type SetBrokerStateRequest struct {
 
 func (x *SetBrokerStateRequest) Reset() {
 	*x = SetBrokerStateRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[78]
+	mi := &file_malachi_v1_admin_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6523,7 +6669,7 @@ func (x *SetBrokerStateRequest) String() string {
 func (*SetBrokerStateRequest) ProtoMessage() {}
 
 func (x *SetBrokerStateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[78]
+	mi := &file_malachi_v1_admin_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6536,7 +6682,7 @@ func (x *SetBrokerStateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetBrokerStateRequest.ProtoReflect.Descriptor instead.
 func (*SetBrokerStateRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{78}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *SetBrokerStateRequest) GetBroker() string {
@@ -6562,7 +6708,7 @@ type SetBrokerStateResponse struct {
 
 func (x *SetBrokerStateResponse) Reset() {
 	*x = SetBrokerStateResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[79]
+	mi := &file_malachi_v1_admin_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6574,7 +6720,7 @@ func (x *SetBrokerStateResponse) String() string {
 func (*SetBrokerStateResponse) ProtoMessage() {}
 
 func (x *SetBrokerStateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[79]
+	mi := &file_malachi_v1_admin_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6587,7 +6733,7 @@ func (x *SetBrokerStateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetBrokerStateResponse.ProtoReflect.Descriptor instead.
 func (*SetBrokerStateResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{79}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *SetBrokerStateResponse) GetBroker() *Broker {
@@ -6607,7 +6753,7 @@ type ClearFailedRequest struct {
 
 func (x *ClearFailedRequest) Reset() {
 	*x = ClearFailedRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[80]
+	mi := &file_malachi_v1_admin_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6619,7 +6765,7 @@ func (x *ClearFailedRequest) String() string {
 func (*ClearFailedRequest) ProtoMessage() {}
 
 func (x *ClearFailedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[80]
+	mi := &file_malachi_v1_admin_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6632,7 +6778,7 @@ func (x *ClearFailedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClearFailedRequest.ProtoReflect.Descriptor instead.
 func (*ClearFailedRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{80}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *ClearFailedRequest) GetBroker() string {
@@ -6650,7 +6796,7 @@ type ClearFailedResponse struct {
 
 func (x *ClearFailedResponse) Reset() {
 	*x = ClearFailedResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[81]
+	mi := &file_malachi_v1_admin_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6662,7 +6808,7 @@ func (x *ClearFailedResponse) String() string {
 func (*ClearFailedResponse) ProtoMessage() {}
 
 func (x *ClearFailedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[81]
+	mi := &file_malachi_v1_admin_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6675,7 +6821,7 @@ func (x *ClearFailedResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClearFailedResponse.ProtoReflect.Descriptor instead.
 func (*ClearFailedResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{81}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{83}
 }
 
 type ResolveSegmentRequest struct {
@@ -6695,7 +6841,7 @@ type ResolveSegmentRequest struct {
 
 func (x *ResolveSegmentRequest) Reset() {
 	*x = ResolveSegmentRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[82]
+	mi := &file_malachi_v1_admin_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6707,7 +6853,7 @@ func (x *ResolveSegmentRequest) String() string {
 func (*ResolveSegmentRequest) ProtoMessage() {}
 
 func (x *ResolveSegmentRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[82]
+	mi := &file_malachi_v1_admin_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6720,7 +6866,7 @@ func (x *ResolveSegmentRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveSegmentRequest.ProtoReflect.Descriptor instead.
 func (*ResolveSegmentRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{82}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *ResolveSegmentRequest) GetTopic() string {
@@ -6767,7 +6913,7 @@ type ResolveSegmentResponse struct {
 
 func (x *ResolveSegmentResponse) Reset() {
 	*x = ResolveSegmentResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[83]
+	mi := &file_malachi_v1_admin_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6779,7 +6925,7 @@ func (x *ResolveSegmentResponse) String() string {
 func (*ResolveSegmentResponse) ProtoMessage() {}
 
 func (x *ResolveSegmentResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[83]
+	mi := &file_malachi_v1_admin_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6792,7 +6938,7 @@ func (x *ResolveSegmentResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveSegmentResponse.ProtoReflect.Descriptor instead.
 func (*ResolveSegmentResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{83}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *ResolveSegmentResponse) GetSegment() *Segment {
@@ -6842,7 +6988,7 @@ type SegmentCopy struct {
 
 func (x *SegmentCopy) Reset() {
 	*x = SegmentCopy{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[84]
+	mi := &file_malachi_v1_admin_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6854,7 +7000,7 @@ func (x *SegmentCopy) String() string {
 func (*SegmentCopy) ProtoMessage() {}
 
 func (x *SegmentCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[84]
+	mi := &file_malachi_v1_admin_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6867,7 +7013,7 @@ func (x *SegmentCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SegmentCopy.ProtoReflect.Descriptor instead.
 func (*SegmentCopy) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{84}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *SegmentCopy) GetBroker() string {
@@ -6915,7 +7061,7 @@ type RaiseLevelRequest struct {
 
 func (x *RaiseLevelRequest) Reset() {
 	*x = RaiseLevelRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[85]
+	mi := &file_malachi_v1_admin_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6927,7 +7073,7 @@ func (x *RaiseLevelRequest) String() string {
 func (*RaiseLevelRequest) ProtoMessage() {}
 
 func (x *RaiseLevelRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[85]
+	mi := &file_malachi_v1_admin_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6940,7 +7086,7 @@ func (x *RaiseLevelRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseLevelRequest.ProtoReflect.Descriptor instead.
 func (*RaiseLevelRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{85}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{87}
 }
 
 func (x *RaiseLevelRequest) GetLevel() int32 {
@@ -6960,7 +7106,7 @@ type RaiseLevelResponse struct {
 
 func (x *RaiseLevelResponse) Reset() {
 	*x = RaiseLevelResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[86]
+	mi := &file_malachi_v1_admin_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6972,7 +7118,7 @@ func (x *RaiseLevelResponse) String() string {
 func (*RaiseLevelResponse) ProtoMessage() {}
 
 func (x *RaiseLevelResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[86]
+	mi := &file_malachi_v1_admin_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6985,7 +7131,7 @@ func (x *RaiseLevelResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseLevelResponse.ProtoReflect.Descriptor instead.
 func (*RaiseLevelResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{86}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *RaiseLevelResponse) GetLevel() int32 {
@@ -7000,7 +7146,7 @@ var File_malachi_v1_admin_proto protoreflect.FileDescriptor
 const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"\x16malachi/v1/admin.proto\x12\n" +
-	"malachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/access.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto\x1a\x1bmalachi/v1/storagemap.proto\x1a\x18malachi/v1/tiering.proto\x1a\x16malachi/v1/vnode.proto\"\xdf\a\n" +
+	"malachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/access.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto\x1a\x1bmalachi/v1/storagemap.proto\x1a\x18malachi/v1/tiering.proto\x1a\x16malachi/v1/vnode.proto\"\xbe\b\n" +
 	"\x05Topic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\tR\x03uid\x12;\n" +
@@ -7022,7 +7168,9 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\bwarnings\x18\x16 \x03(\tR\bwarnings\x12 \n" +
 	"\vpartitioner\x18\x17 \x01(\tR\vpartitioner\x12$\n" +
 	"\rrepartitioned\x18\x18 \x01(\bR\rrepartitioned\x127\n" +
-	"\x17partitioner_provisional\x18\x19 \x01(\bR\x16partitionerProvisional\x12\x1c\n" +
+	"\x17partitioner_provisional\x18\x19 \x01(\bR\x16partitionerProvisional\x12,\n" +
+	"\x12has_misplaced_keys\x18\x1a \x01(\bR\x10hasMisplacedKeys\x12/\n" +
+	"\x13fitting_partitioner\x18\x1b \x01(\tR\x12fittingPartitioner\x12\x1c\n" +
 	"\tcompacted\x18( \x01(\bR\tcompacted\x12/\n" +
 	"\x06mirror\x18) \x01(\v2\x17.malachi.v1.TopicMirrorR\x06mirror\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
@@ -7249,7 +7397,13 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x15UndeleteTopicResponse\x121\n" +
 	"\x05topic\x18\x01 \x01(\v2\x1b.malachi.v1.RestorableTopicR\x05topic\x12,\n" +
 	"\x12kafka_offset_shift\x18\x02 \x01(\x03R\x10kafkaOffsetShift\x12H\n" +
-	"\x12oldest_upload_time\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x10oldestUploadTime\"(\n" +
+	"\x12oldest_upload_time\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x10oldestUploadTime\"9\n" +
+	"\x11PurgeTopicRequest\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
+	"\x03uid\x18\x02 \x01(\tR\x03uid\"D\n" +
+	"\x12PurgeTopicResponse\x12\x18\n" +
+	"\aobjects\x18\x01 \x01(\x04R\aobjects\x12\x14\n" +
+	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\"(\n" +
 	"\x10RollTopicRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\"/\n" +
 	"\x11RollTopicResponse\x12\x1a\n" +
@@ -7329,7 +7483,7 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	" \x01(\v2\x16.malachi.v1.RedundancyR\n" +
 	"redundancy\x121\n" +
 	"\x06health\x18\v \x01(\v2\x19.malachi.v1.ClusterHealthR\x06health\x12!\n" +
-	"\fcluster_name\x18\f \x01(\tR\vclusterName\"\xde\x04\n" +
+	"\fcluster_name\x18\f \x01(\tR\vclusterName\"\x93\x05\n" +
 	"\rClusterHealth\x125\n" +
 	"\x05state\x18\x01 \x01(\x0e2\x1f.malachi.v1.ClusterHealth.StateR\x05state\x128\n" +
 	"\x06writes\x18\x02 \x01(\x0e2 .malachi.v1.ClusterHealth.WritesR\x06writes\x12\x18\n" +
@@ -7339,7 +7493,9 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x0erefused_writes\x18\x06 \x01(\x04R\rrefusedWrites\x124\n" +
 	"\brefusals\x18\a \x03(\v2\x18.malachi.v1.RefusedCallsR\brefusals\x12?\n" +
 	"\x0elagging_groups\x18\b \x03(\v2\x18.malachi.v1.GroupBacklogR\rlaggingGroups\x12?\n" +
-	"\x0estopped_groups\x18\t \x03(\v2\x18.malachi.v1.GroupBacklogR\rstoppedGroups\"C\n" +
+	"\x0estopped_groups\x18\t \x03(\v2\x18.malachi.v1.GroupBacklogR\rstoppedGroups\x123\n" +
+	"\bwarnings\x18\n" +
+	" \x03(\v2\x17.malachi.v1.HealthCauseR\bwarnings\"C\n" +
 	"\x05State\x12\x15\n" +
 	"\x11STATE_UNSPECIFIED\x10\x00\x12\v\n" +
 	"\aHEALTHY\x10\x01\x12\f\n" +
@@ -7367,14 +7523,15 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"lagRecords\x12\x1f\n" +
 	"\vlag_seconds\x18\x04 \x01(\x03R\n" +
 	"lagSeconds\x12\x18\n" +
-	"\amembers\x18\x05 \x01(\x05R\amembers\"\x93\x01\n" +
+	"\amembers\x18\x05 \x01(\x05R\amembers\"\xad\x01\n" +
 	"\vHealthCause\x12\x12\n" +
 	"\x04text\x18\x01 \x01(\tR\x04text\x12\x14\n" +
 	"\x05alert\x18\x02 \x01(\tR\x05alert\x12\x16\n" +
 	"\x06detail\x18\x03 \x01(\tR\x06detail\x12\x16\n" +
 	"\x06broker\x18\x04 \x01(\tR\x06broker\x12\x14\n" +
 	"\x05topic\x18\x05 \x01(\tR\x05topic\x12\x14\n" +
-	"\x05group\x18\x06 \x01(\tR\x05group\"\xdb\x01\n" +
+	"\x05group\x18\x06 \x01(\tR\x05group\x12\x18\n" +
+	"\asetting\x18\a \x01(\tR\asetting\"\xdb\x01\n" +
 	"\n" +
 	"Redundancy\x12<\n" +
 	"\n" +
@@ -7636,7 +7793,7 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x11RaiseLevelRequest\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\x05R\x05level\"*\n" +
 	"\x12RaiseLevelResponse\x12\x14\n" +
-	"\x05level\x18\x01 \x01(\x05R\x05level2\xf1\x1c\n" +
+	"\x05level\x18\x01 \x01(\x05R\x05level2\xbe\x1d\n" +
 	"\fAdminService\x12N\n" +
 	"\vCreateTopic\x12\x1e.malachi.v1.CreateTopicRequest\x1a\x1f.malachi.v1.CreateTopicResponse\x12P\n" +
 	"\n" +
@@ -7649,7 +7806,9 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\fPreviewTopic\x12\x1f.malachi.v1.PreviewTopicRequest\x1a .malachi.v1.PreviewTopicResponse\"\x03\x90\x02\x01\x12N\n" +
 	"\vDeleteTopic\x12\x1e.malachi.v1.DeleteTopicRequest\x1a\x1f.malachi.v1.DeleteTopicResponse\x12e\n" +
 	"\x11ListDeletedTopics\x12$.malachi.v1.ListDeletedTopicsRequest\x1a%.malachi.v1.ListDeletedTopicsResponse\"\x03\x90\x02\x01\x12T\n" +
-	"\rUndeleteTopic\x12 .malachi.v1.UndeleteTopicRequest\x1a!.malachi.v1.UndeleteTopicResponse\x12H\n" +
+	"\rUndeleteTopic\x12 .malachi.v1.UndeleteTopicRequest\x1a!.malachi.v1.UndeleteTopicResponse\x12K\n" +
+	"\n" +
+	"PurgeTopic\x12\x1d.malachi.v1.PurgeTopicRequest\x1a\x1e.malachi.v1.PurgeTopicResponse\x12H\n" +
 	"\tRollTopic\x12\x1c.malachi.v1.RollTopicRequest\x1a\x1d.malachi.v1.RollTopicResponse\x12H\n" +
 	"\tTrimTopic\x12\x1c.malachi.v1.TrimTopicRequest\x1a\x1d.malachi.v1.TrimTopicResponse\x12V\n" +
 	"\fListSegments\x12\x1f.malachi.v1.ListSegmentsRequest\x1a .malachi.v1.ListSegmentsResponse\"\x03\x90\x02\x01\x12e\n" +
@@ -7703,7 +7862,7 @@ func file_malachi_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_malachi_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
-var file_malachi_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 97)
+var file_malachi_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 99)
 var file_malachi_v1_admin_proto_goTypes = []any{
 	(Range_State)(0),                  // 0: malachi.v1.Range.State
 	(Risk_Kind)(0),                    // 1: malachi.v1.Risk.Kind
@@ -7744,123 +7903,125 @@ var file_malachi_v1_admin_proto_goTypes = []any{
 	(*DeletedTopic)(nil),              // 36: malachi.v1.DeletedTopic
 	(*UndeleteTopicRequest)(nil),      // 37: malachi.v1.UndeleteTopicRequest
 	(*UndeleteTopicResponse)(nil),     // 38: malachi.v1.UndeleteTopicResponse
-	(*RollTopicRequest)(nil),          // 39: malachi.v1.RollTopicRequest
-	(*RollTopicResponse)(nil),         // 40: malachi.v1.RollTopicResponse
-	(*TrimTopicRequest)(nil),          // 41: malachi.v1.TrimTopicRequest
-	(*TrimTopicResponse)(nil),         // 42: malachi.v1.TrimTopicResponse
-	(*ListSegmentsRequest)(nil),       // 43: malachi.v1.ListSegmentsRequest
-	(*ListSegmentsResponse)(nil),      // 44: malachi.v1.ListSegmentsResponse
-	(*Segment)(nil),                   // 45: malachi.v1.Segment
-	(*GetClusterStatusRequest)(nil),   // 46: malachi.v1.GetClusterStatusRequest
-	(*GetClusterStatusResponse)(nil),  // 47: malachi.v1.GetClusterStatusResponse
-	(*ClusterHealth)(nil),             // 48: malachi.v1.ClusterHealth
-	(*RefusedCalls)(nil),              // 49: malachi.v1.RefusedCalls
-	(*GroupBacklog)(nil),              // 50: malachi.v1.GroupBacklog
-	(*HealthCause)(nil),               // 51: malachi.v1.HealthCause
-	(*Redundancy)(nil),                // 52: malachi.v1.Redundancy
-	(*FailureImpact)(nil),             // 53: malachi.v1.FailureImpact
-	(*RedundancyCounts)(nil),          // 54: malachi.v1.RedundancyCounts
-	(*Copies)(nil),                    // 55: malachi.v1.Copies
-	(*Broker)(nil),                    // 56: malachi.v1.Broker
-	(*MetadataGroup)(nil),             // 57: malachi.v1.MetadataGroup
-	(*BlockedRange)(nil),              // 58: malachi.v1.BlockedRange
-	(*ListBlockedRangesRequest)(nil),  // 59: malachi.v1.ListBlockedRangesRequest
-	(*ListBlockedRangesResponse)(nil), // 60: malachi.v1.ListBlockedRangesResponse
-	(*PolicySettings)(nil),            // 61: malachi.v1.PolicySettings
-	(*MaxAge)(nil),                    // 62: malachi.v1.MaxAge
-	(*MaxBytes)(nil),                  // 63: malachi.v1.MaxBytes
-	(*MaxCount)(nil),                  // 64: malachi.v1.MaxCount
-	(*Policy)(nil),                    // 65: malachi.v1.Policy
-	(*ListPoliciesRequest)(nil),       // 66: malachi.v1.ListPoliciesRequest
-	(*ListPoliciesResponse)(nil),      // 67: malachi.v1.ListPoliciesResponse
-	(*CreatePolicyRequest)(nil),       // 68: malachi.v1.CreatePolicyRequest
-	(*CreatePolicyResponse)(nil),      // 69: malachi.v1.CreatePolicyResponse
-	(*DescribePolicyRequest)(nil),     // 70: malachi.v1.DescribePolicyRequest
-	(*DescribePolicyResponse)(nil),    // 71: malachi.v1.DescribePolicyResponse
-	(*UpdatePolicyRequest)(nil),       // 72: malachi.v1.UpdatePolicyRequest
-	(*UpdatePolicyResponse)(nil),      // 73: malachi.v1.UpdatePolicyResponse
-	(*DeletePolicyRequest)(nil),       // 74: malachi.v1.DeletePolicyRequest
-	(*DeletePolicyResponse)(nil),      // 75: malachi.v1.DeletePolicyResponse
-	(*PreviewPolicyRequest)(nil),      // 76: malachi.v1.PreviewPolicyRequest
-	(*PreviewPolicyResponse)(nil),     // 77: malachi.v1.PreviewPolicyResponse
-	(*Reductions)(nil),                // 78: malachi.v1.Reductions
-	(*Reduction)(nil),                 // 79: malachi.v1.Reduction
-	(*PolicyEffect)(nil),              // 80: malachi.v1.PolicyEffect
-	(*CompactionEstimate)(nil),        // 81: malachi.v1.CompactionEstimate
-	(*SegmentSum)(nil),                // 82: malachi.v1.SegmentSum
-	(*SetBrokerStateRequest)(nil),     // 83: malachi.v1.SetBrokerStateRequest
-	(*SetBrokerStateResponse)(nil),    // 84: malachi.v1.SetBrokerStateResponse
-	(*ClearFailedRequest)(nil),        // 85: malachi.v1.ClearFailedRequest
-	(*ClearFailedResponse)(nil),       // 86: malachi.v1.ClearFailedResponse
-	(*ResolveSegmentRequest)(nil),     // 87: malachi.v1.ResolveSegmentRequest
-	(*ResolveSegmentResponse)(nil),    // 88: malachi.v1.ResolveSegmentResponse
-	(*SegmentCopy)(nil),               // 89: malachi.v1.SegmentCopy
-	(*RaiseLevelRequest)(nil),         // 90: malachi.v1.RaiseLevelRequest
-	(*RaiseLevelResponse)(nil),        // 91: malachi.v1.RaiseLevelResponse
-	nil,                               // 92: malachi.v1.Topic.LabelsEntry
-	nil,                               // 93: malachi.v1.Topic.OverridesEntry
-	nil,                               // 94: malachi.v1.CreateTopicRequest.LabelsEntry
-	nil,                               // 95: malachi.v1.CreateTopicRequest.OverridesEntry
-	nil,                               // 96: malachi.v1.UpdateTopicRequest.OverridesEntry
-	nil,                               // 97: malachi.v1.LabelSet.LabelsEntry
-	nil,                               // 98: malachi.v1.TrimTopicRequest.BeforeKafkaOffsetsEntry
-	nil,                               // 99: malachi.v1.Broker.AddressesEntry
-	nil,                               // 100: malachi.v1.Broker.AttributesEntry
-	nil,                               // 101: malachi.v1.Policy.OriginsEntry
-	(*timestamppb.Timestamp)(nil),     // 102: google.protobuf.Timestamp
-	(*TopicMirror)(nil),               // 103: malachi.v1.TopicMirror
-	(*PageRequest)(nil),               // 104: malachi.v1.PageRequest
-	(*KeySlice)(nil),                  // 105: malachi.v1.KeySlice
-	(*durationpb.Duration)(nil),       // 106: google.protobuf.Duration
-	(*RestorableTopic)(nil),           // 107: malachi.v1.RestorableTopic
-	(*StoredObject)(nil),              // 108: malachi.v1.StoredObject
-	(AccessMode)(0),                   // 109: malachi.v1.AccessMode
-	(*GetStorageMapRequest)(nil),      // 110: malachi.v1.GetStorageMapRequest
-	(*ListVnodesRequest)(nil),         // 111: malachi.v1.ListVnodesRequest
-	(*SplitVnodeRequest)(nil),         // 112: malachi.v1.SplitVnodeRequest
-	(*AddVnodeRequest)(nil),           // 113: malachi.v1.AddVnodeRequest
-	(*CancelVnodeSplitRequest)(nil),   // 114: malachi.v1.CancelVnodeSplitRequest
-	(*GetTieringStatusRequest)(nil),   // 115: malachi.v1.GetTieringStatusRequest
-	(*SetTieringPausedRequest)(nil),   // 116: malachi.v1.SetTieringPausedRequest
-	(*ReclaimBucketRequest)(nil),      // 117: malachi.v1.ReclaimBucketRequest
-	(*MoveBucketRequest)(nil),         // 118: malachi.v1.MoveBucketRequest
-	(*FlushTopicRequest)(nil),         // 119: malachi.v1.FlushTopicRequest
-	(*FlushMetadataRequest)(nil),      // 120: malachi.v1.FlushMetadataRequest
-	(*SweepBucketsRequest)(nil),       // 121: malachi.v1.SweepBucketsRequest
-	(*PlanRestoreRequest)(nil),        // 122: malachi.v1.PlanRestoreRequest
-	(*RestorePoliciesRequest)(nil),    // 123: malachi.v1.RestorePoliciesRequest
-	(*RestoreTopicRequest)(nil),       // 124: malachi.v1.RestoreTopicRequest
-	(*AdoptTopicRequest)(nil),         // 125: malachi.v1.AdoptTopicRequest
-	(*GetStorageMapResponse)(nil),     // 126: malachi.v1.GetStorageMapResponse
-	(*ListVnodesResponse)(nil),        // 127: malachi.v1.ListVnodesResponse
-	(*SplitVnodeResponse)(nil),        // 128: malachi.v1.SplitVnodeResponse
-	(*AddVnodeResponse)(nil),          // 129: malachi.v1.AddVnodeResponse
-	(*CancelVnodeSplitResponse)(nil),  // 130: malachi.v1.CancelVnodeSplitResponse
-	(*GetTieringStatusResponse)(nil),  // 131: malachi.v1.GetTieringStatusResponse
-	(*SetTieringPausedResponse)(nil),  // 132: malachi.v1.SetTieringPausedResponse
-	(*ReclaimBucketResponse)(nil),     // 133: malachi.v1.ReclaimBucketResponse
-	(*MoveBucketResponse)(nil),        // 134: malachi.v1.MoveBucketResponse
-	(*FlushTopicResponse)(nil),        // 135: malachi.v1.FlushTopicResponse
-	(*FlushMetadataResponse)(nil),     // 136: malachi.v1.FlushMetadataResponse
-	(*SweepBucketsResponse)(nil),      // 137: malachi.v1.SweepBucketsResponse
-	(*PlanRestoreResponse)(nil),       // 138: malachi.v1.PlanRestoreResponse
-	(*RestorePoliciesResponse)(nil),   // 139: malachi.v1.RestorePoliciesResponse
-	(*RestoreTopicResponse)(nil),      // 140: malachi.v1.RestoreTopicResponse
-	(*AdoptTopicResponse)(nil),        // 141: malachi.v1.AdoptTopicResponse
+	(*PurgeTopicRequest)(nil),         // 39: malachi.v1.PurgeTopicRequest
+	(*PurgeTopicResponse)(nil),        // 40: malachi.v1.PurgeTopicResponse
+	(*RollTopicRequest)(nil),          // 41: malachi.v1.RollTopicRequest
+	(*RollTopicResponse)(nil),         // 42: malachi.v1.RollTopicResponse
+	(*TrimTopicRequest)(nil),          // 43: malachi.v1.TrimTopicRequest
+	(*TrimTopicResponse)(nil),         // 44: malachi.v1.TrimTopicResponse
+	(*ListSegmentsRequest)(nil),       // 45: malachi.v1.ListSegmentsRequest
+	(*ListSegmentsResponse)(nil),      // 46: malachi.v1.ListSegmentsResponse
+	(*Segment)(nil),                   // 47: malachi.v1.Segment
+	(*GetClusterStatusRequest)(nil),   // 48: malachi.v1.GetClusterStatusRequest
+	(*GetClusterStatusResponse)(nil),  // 49: malachi.v1.GetClusterStatusResponse
+	(*ClusterHealth)(nil),             // 50: malachi.v1.ClusterHealth
+	(*RefusedCalls)(nil),              // 51: malachi.v1.RefusedCalls
+	(*GroupBacklog)(nil),              // 52: malachi.v1.GroupBacklog
+	(*HealthCause)(nil),               // 53: malachi.v1.HealthCause
+	(*Redundancy)(nil),                // 54: malachi.v1.Redundancy
+	(*FailureImpact)(nil),             // 55: malachi.v1.FailureImpact
+	(*RedundancyCounts)(nil),          // 56: malachi.v1.RedundancyCounts
+	(*Copies)(nil),                    // 57: malachi.v1.Copies
+	(*Broker)(nil),                    // 58: malachi.v1.Broker
+	(*MetadataGroup)(nil),             // 59: malachi.v1.MetadataGroup
+	(*BlockedRange)(nil),              // 60: malachi.v1.BlockedRange
+	(*ListBlockedRangesRequest)(nil),  // 61: malachi.v1.ListBlockedRangesRequest
+	(*ListBlockedRangesResponse)(nil), // 62: malachi.v1.ListBlockedRangesResponse
+	(*PolicySettings)(nil),            // 63: malachi.v1.PolicySettings
+	(*MaxAge)(nil),                    // 64: malachi.v1.MaxAge
+	(*MaxBytes)(nil),                  // 65: malachi.v1.MaxBytes
+	(*MaxCount)(nil),                  // 66: malachi.v1.MaxCount
+	(*Policy)(nil),                    // 67: malachi.v1.Policy
+	(*ListPoliciesRequest)(nil),       // 68: malachi.v1.ListPoliciesRequest
+	(*ListPoliciesResponse)(nil),      // 69: malachi.v1.ListPoliciesResponse
+	(*CreatePolicyRequest)(nil),       // 70: malachi.v1.CreatePolicyRequest
+	(*CreatePolicyResponse)(nil),      // 71: malachi.v1.CreatePolicyResponse
+	(*DescribePolicyRequest)(nil),     // 72: malachi.v1.DescribePolicyRequest
+	(*DescribePolicyResponse)(nil),    // 73: malachi.v1.DescribePolicyResponse
+	(*UpdatePolicyRequest)(nil),       // 74: malachi.v1.UpdatePolicyRequest
+	(*UpdatePolicyResponse)(nil),      // 75: malachi.v1.UpdatePolicyResponse
+	(*DeletePolicyRequest)(nil),       // 76: malachi.v1.DeletePolicyRequest
+	(*DeletePolicyResponse)(nil),      // 77: malachi.v1.DeletePolicyResponse
+	(*PreviewPolicyRequest)(nil),      // 78: malachi.v1.PreviewPolicyRequest
+	(*PreviewPolicyResponse)(nil),     // 79: malachi.v1.PreviewPolicyResponse
+	(*Reductions)(nil),                // 80: malachi.v1.Reductions
+	(*Reduction)(nil),                 // 81: malachi.v1.Reduction
+	(*PolicyEffect)(nil),              // 82: malachi.v1.PolicyEffect
+	(*CompactionEstimate)(nil),        // 83: malachi.v1.CompactionEstimate
+	(*SegmentSum)(nil),                // 84: malachi.v1.SegmentSum
+	(*SetBrokerStateRequest)(nil),     // 85: malachi.v1.SetBrokerStateRequest
+	(*SetBrokerStateResponse)(nil),    // 86: malachi.v1.SetBrokerStateResponse
+	(*ClearFailedRequest)(nil),        // 87: malachi.v1.ClearFailedRequest
+	(*ClearFailedResponse)(nil),       // 88: malachi.v1.ClearFailedResponse
+	(*ResolveSegmentRequest)(nil),     // 89: malachi.v1.ResolveSegmentRequest
+	(*ResolveSegmentResponse)(nil),    // 90: malachi.v1.ResolveSegmentResponse
+	(*SegmentCopy)(nil),               // 91: malachi.v1.SegmentCopy
+	(*RaiseLevelRequest)(nil),         // 92: malachi.v1.RaiseLevelRequest
+	(*RaiseLevelResponse)(nil),        // 93: malachi.v1.RaiseLevelResponse
+	nil,                               // 94: malachi.v1.Topic.LabelsEntry
+	nil,                               // 95: malachi.v1.Topic.OverridesEntry
+	nil,                               // 96: malachi.v1.CreateTopicRequest.LabelsEntry
+	nil,                               // 97: malachi.v1.CreateTopicRequest.OverridesEntry
+	nil,                               // 98: malachi.v1.UpdateTopicRequest.OverridesEntry
+	nil,                               // 99: malachi.v1.LabelSet.LabelsEntry
+	nil,                               // 100: malachi.v1.TrimTopicRequest.BeforeKafkaOffsetsEntry
+	nil,                               // 101: malachi.v1.Broker.AddressesEntry
+	nil,                               // 102: malachi.v1.Broker.AttributesEntry
+	nil,                               // 103: malachi.v1.Policy.OriginsEntry
+	(*timestamppb.Timestamp)(nil),     // 104: google.protobuf.Timestamp
+	(*TopicMirror)(nil),               // 105: malachi.v1.TopicMirror
+	(*PageRequest)(nil),               // 106: malachi.v1.PageRequest
+	(*KeySlice)(nil),                  // 107: malachi.v1.KeySlice
+	(*durationpb.Duration)(nil),       // 108: google.protobuf.Duration
+	(*RestorableTopic)(nil),           // 109: malachi.v1.RestorableTopic
+	(*StoredObject)(nil),              // 110: malachi.v1.StoredObject
+	(AccessMode)(0),                   // 111: malachi.v1.AccessMode
+	(*GetStorageMapRequest)(nil),      // 112: malachi.v1.GetStorageMapRequest
+	(*ListVnodesRequest)(nil),         // 113: malachi.v1.ListVnodesRequest
+	(*SplitVnodeRequest)(nil),         // 114: malachi.v1.SplitVnodeRequest
+	(*AddVnodeRequest)(nil),           // 115: malachi.v1.AddVnodeRequest
+	(*CancelVnodeSplitRequest)(nil),   // 116: malachi.v1.CancelVnodeSplitRequest
+	(*GetTieringStatusRequest)(nil),   // 117: malachi.v1.GetTieringStatusRequest
+	(*SetTieringPausedRequest)(nil),   // 118: malachi.v1.SetTieringPausedRequest
+	(*ReclaimBucketRequest)(nil),      // 119: malachi.v1.ReclaimBucketRequest
+	(*MoveBucketRequest)(nil),         // 120: malachi.v1.MoveBucketRequest
+	(*FlushTopicRequest)(nil),         // 121: malachi.v1.FlushTopicRequest
+	(*FlushMetadataRequest)(nil),      // 122: malachi.v1.FlushMetadataRequest
+	(*SweepBucketsRequest)(nil),       // 123: malachi.v1.SweepBucketsRequest
+	(*PlanRestoreRequest)(nil),        // 124: malachi.v1.PlanRestoreRequest
+	(*RestorePoliciesRequest)(nil),    // 125: malachi.v1.RestorePoliciesRequest
+	(*RestoreTopicRequest)(nil),       // 126: malachi.v1.RestoreTopicRequest
+	(*AdoptTopicRequest)(nil),         // 127: malachi.v1.AdoptTopicRequest
+	(*GetStorageMapResponse)(nil),     // 128: malachi.v1.GetStorageMapResponse
+	(*ListVnodesResponse)(nil),        // 129: malachi.v1.ListVnodesResponse
+	(*SplitVnodeResponse)(nil),        // 130: malachi.v1.SplitVnodeResponse
+	(*AddVnodeResponse)(nil),          // 131: malachi.v1.AddVnodeResponse
+	(*CancelVnodeSplitResponse)(nil),  // 132: malachi.v1.CancelVnodeSplitResponse
+	(*GetTieringStatusResponse)(nil),  // 133: malachi.v1.GetTieringStatusResponse
+	(*SetTieringPausedResponse)(nil),  // 134: malachi.v1.SetTieringPausedResponse
+	(*ReclaimBucketResponse)(nil),     // 135: malachi.v1.ReclaimBucketResponse
+	(*MoveBucketResponse)(nil),        // 136: malachi.v1.MoveBucketResponse
+	(*FlushTopicResponse)(nil),        // 137: malachi.v1.FlushTopicResponse
+	(*FlushMetadataResponse)(nil),     // 138: malachi.v1.FlushMetadataResponse
+	(*SweepBucketsResponse)(nil),      // 139: malachi.v1.SweepBucketsResponse
+	(*PlanRestoreResponse)(nil),       // 140: malachi.v1.PlanRestoreResponse
+	(*RestorePoliciesResponse)(nil),   // 141: malachi.v1.RestorePoliciesResponse
+	(*RestoreTopicResponse)(nil),      // 142: malachi.v1.RestoreTopicResponse
+	(*AdoptTopicResponse)(nil),        // 143: malachi.v1.AdoptTopicResponse
 }
 var file_malachi_v1_admin_proto_depIdxs = []int32{
-	102, // 0: malachi.v1.Topic.create_time:type_name -> google.protobuf.Timestamp
-	92,  // 1: malachi.v1.Topic.labels:type_name -> malachi.v1.Topic.LabelsEntry
+	104, // 0: malachi.v1.Topic.create_time:type_name -> google.protobuf.Timestamp
+	94,  // 1: malachi.v1.Topic.labels:type_name -> malachi.v1.Topic.LabelsEntry
 	17,  // 2: malachi.v1.Topic.stats:type_name -> malachi.v1.TopicStats
-	93,  // 3: malachi.v1.Topic.overrides:type_name -> malachi.v1.Topic.OverridesEntry
-	102, // 4: malachi.v1.Topic.hold_end_time:type_name -> google.protobuf.Timestamp
-	103, // 5: malachi.v1.Topic.mirror:type_name -> malachi.v1.TopicMirror
-	94,  // 6: malachi.v1.CreateTopicRequest.labels:type_name -> malachi.v1.CreateTopicRequest.LabelsEntry
-	95,  // 7: malachi.v1.CreateTopicRequest.overrides:type_name -> malachi.v1.CreateTopicRequest.OverridesEntry
+	95,  // 3: malachi.v1.Topic.overrides:type_name -> malachi.v1.Topic.OverridesEntry
+	104, // 4: malachi.v1.Topic.hold_end_time:type_name -> google.protobuf.Timestamp
+	105, // 5: malachi.v1.Topic.mirror:type_name -> malachi.v1.TopicMirror
+	96,  // 6: malachi.v1.CreateTopicRequest.labels:type_name -> malachi.v1.CreateTopicRequest.LabelsEntry
+	97,  // 7: malachi.v1.CreateTopicRequest.overrides:type_name -> malachi.v1.CreateTopicRequest.OverridesEntry
 	5,   // 8: malachi.v1.CreateTopicResponse.topic:type_name -> malachi.v1.Topic
-	104, // 9: malachi.v1.ListTopicsRequest.page:type_name -> malachi.v1.PageRequest
+	106, // 9: malachi.v1.ListTopicsRequest.page:type_name -> malachi.v1.PageRequest
 	5,   // 10: malachi.v1.ListTopicsResponse.topics:type_name -> malachi.v1.Topic
-	104, // 11: malachi.v1.DescribeTopicRequest.page:type_name -> malachi.v1.PageRequest
+	106, // 11: malachi.v1.DescribeTopicRequest.page:type_name -> malachi.v1.PageRequest
 	5,   // 12: malachi.v1.DescribeTopicResponse.topic:type_name -> malachi.v1.Topic
 	21,  // 13: malachi.v1.DescribeTopicResponse.ranges:type_name -> malachi.v1.Range
 	12,  // 14: malachi.v1.DescribeTopicResponse.kafka:type_name -> malachi.v1.KafkaTopic
@@ -7871,189 +8032,192 @@ var file_malachi_v1_admin_proto_depIdxs = []int32{
 	20,  // 19: malachi.v1.TopicStats.fetched:type_name -> malachi.v1.Throughput
 	20,  // 20: malachi.v1.GetClusterStatsResponse.produced:type_name -> malachi.v1.Throughput
 	20,  // 21: malachi.v1.GetClusterStatsResponse.fetched:type_name -> malachi.v1.Throughput
-	105, // 22: malachi.v1.Range.slice:type_name -> malachi.v1.KeySlice
+	107, // 22: malachi.v1.Range.slice:type_name -> malachi.v1.KeySlice
 	0,   // 23: malachi.v1.Range.state:type_name -> malachi.v1.Range.State
 	21,  // 24: malachi.v1.SplitRangeResponse.ranges:type_name -> malachi.v1.Range
 	21,  // 25: malachi.v1.MergeRangesResponse.range:type_name -> malachi.v1.Range
 	27,  // 26: malachi.v1.UpdateTopicRequest.labels:type_name -> malachi.v1.LabelSet
-	96,  // 27: malachi.v1.UpdateTopicRequest.overrides:type_name -> malachi.v1.UpdateTopicRequest.OverridesEntry
-	97,  // 28: malachi.v1.LabelSet.labels:type_name -> malachi.v1.LabelSet.LabelsEntry
+	98,  // 27: malachi.v1.UpdateTopicRequest.overrides:type_name -> malachi.v1.UpdateTopicRequest.OverridesEntry
+	99,  // 28: malachi.v1.LabelSet.labels:type_name -> malachi.v1.LabelSet.LabelsEntry
 	5,   // 29: malachi.v1.UpdateTopicResponse.topic:type_name -> malachi.v1.Topic
-	78,  // 30: malachi.v1.UpdateTopicResponse.reductions:type_name -> malachi.v1.Reductions
+	80,  // 30: malachi.v1.UpdateTopicResponse.reductions:type_name -> malachi.v1.Reductions
 	26,  // 31: malachi.v1.PreviewTopicRequest.update:type_name -> malachi.v1.UpdateTopicRequest
-	76,  // 32: malachi.v1.PreviewTopicRequest.assume:type_name -> malachi.v1.PreviewPolicyRequest
+	78,  // 32: malachi.v1.PreviewTopicRequest.assume:type_name -> malachi.v1.PreviewPolicyRequest
 	31,  // 33: malachi.v1.PreviewTopicResponse.risks:type_name -> malachi.v1.Risk
-	78,  // 34: malachi.v1.PreviewTopicResponse.reductions:type_name -> malachi.v1.Reductions
+	80,  // 34: malachi.v1.PreviewTopicResponse.reductions:type_name -> malachi.v1.Reductions
 	1,   // 35: malachi.v1.Risk.kind:type_name -> malachi.v1.Risk.Kind
-	106, // 36: malachi.v1.DeleteTopicRequest.flush_timeout:type_name -> google.protobuf.Duration
-	102, // 37: malachi.v1.DeleteTopicResponse.undelete_deadline:type_name -> google.protobuf.Timestamp
-	104, // 38: malachi.v1.ListDeletedTopicsRequest.page:type_name -> malachi.v1.PageRequest
+	108, // 36: malachi.v1.DeleteTopicRequest.flush_timeout:type_name -> google.protobuf.Duration
+	104, // 37: malachi.v1.DeleteTopicResponse.undelete_deadline:type_name -> google.protobuf.Timestamp
+	106, // 38: malachi.v1.ListDeletedTopicsRequest.page:type_name -> malachi.v1.PageRequest
 	36,  // 39: malachi.v1.ListDeletedTopicsResponse.topics:type_name -> malachi.v1.DeletedTopic
-	102, // 40: malachi.v1.DeletedTopic.delete_time:type_name -> google.protobuf.Timestamp
-	102, // 41: malachi.v1.DeletedTopic.undelete_deadline:type_name -> google.protobuf.Timestamp
-	107, // 42: malachi.v1.UndeleteTopicResponse.topic:type_name -> malachi.v1.RestorableTopic
-	102, // 43: malachi.v1.UndeleteTopicResponse.oldest_upload_time:type_name -> google.protobuf.Timestamp
-	102, // 44: malachi.v1.TrimTopicRequest.before:type_name -> google.protobuf.Timestamp
-	98,  // 45: malachi.v1.TrimTopicRequest.before_kafka_offsets:type_name -> malachi.v1.TrimTopicRequest.BeforeKafkaOffsetsEntry
-	82,  // 46: malachi.v1.TrimTopicResponse.deleted:type_name -> malachi.v1.SegmentSum
-	104, // 47: malachi.v1.ListSegmentsRequest.page:type_name -> malachi.v1.PageRequest
-	45,  // 48: malachi.v1.ListSegmentsResponse.segments:type_name -> malachi.v1.Segment
+	104, // 40: malachi.v1.DeletedTopic.delete_time:type_name -> google.protobuf.Timestamp
+	104, // 41: malachi.v1.DeletedTopic.undelete_deadline:type_name -> google.protobuf.Timestamp
+	109, // 42: malachi.v1.UndeleteTopicResponse.topic:type_name -> malachi.v1.RestorableTopic
+	104, // 43: malachi.v1.UndeleteTopicResponse.oldest_upload_time:type_name -> google.protobuf.Timestamp
+	104, // 44: malachi.v1.TrimTopicRequest.before:type_name -> google.protobuf.Timestamp
+	100, // 45: malachi.v1.TrimTopicRequest.before_kafka_offsets:type_name -> malachi.v1.TrimTopicRequest.BeforeKafkaOffsetsEntry
+	84,  // 46: malachi.v1.TrimTopicResponse.deleted:type_name -> malachi.v1.SegmentSum
+	106, // 47: malachi.v1.ListSegmentsRequest.page:type_name -> malachi.v1.PageRequest
+	47,  // 48: malachi.v1.ListSegmentsResponse.segments:type_name -> malachi.v1.Segment
 	2,   // 49: malachi.v1.Segment.state:type_name -> malachi.v1.Segment.State
-	102, // 50: malachi.v1.Segment.create_time:type_name -> google.protobuf.Timestamp
-	102, // 51: malachi.v1.Segment.seal_time:type_name -> google.protobuf.Timestamp
-	108, // 52: malachi.v1.Segment.object:type_name -> malachi.v1.StoredObject
-	104, // 53: malachi.v1.GetClusterStatusRequest.page:type_name -> malachi.v1.PageRequest
-	56,  // 54: malachi.v1.GetClusterStatusResponse.brokers:type_name -> malachi.v1.Broker
-	57,  // 55: malachi.v1.GetClusterStatusResponse.groups:type_name -> malachi.v1.MetadataGroup
-	55,  // 56: malachi.v1.GetClusterStatusResponse.copies:type_name -> malachi.v1.Copies
-	109, // 57: malachi.v1.GetClusterStatusResponse.access_mode:type_name -> malachi.v1.AccessMode
-	52,  // 58: malachi.v1.GetClusterStatusResponse.redundancy:type_name -> malachi.v1.Redundancy
-	48,  // 59: malachi.v1.GetClusterStatusResponse.health:type_name -> malachi.v1.ClusterHealth
+	104, // 50: malachi.v1.Segment.create_time:type_name -> google.protobuf.Timestamp
+	104, // 51: malachi.v1.Segment.seal_time:type_name -> google.protobuf.Timestamp
+	110, // 52: malachi.v1.Segment.object:type_name -> malachi.v1.StoredObject
+	106, // 53: malachi.v1.GetClusterStatusRequest.page:type_name -> malachi.v1.PageRequest
+	58,  // 54: malachi.v1.GetClusterStatusResponse.brokers:type_name -> malachi.v1.Broker
+	59,  // 55: malachi.v1.GetClusterStatusResponse.groups:type_name -> malachi.v1.MetadataGroup
+	57,  // 56: malachi.v1.GetClusterStatusResponse.copies:type_name -> malachi.v1.Copies
+	111, // 57: malachi.v1.GetClusterStatusResponse.access_mode:type_name -> malachi.v1.AccessMode
+	54,  // 58: malachi.v1.GetClusterStatusResponse.redundancy:type_name -> malachi.v1.Redundancy
+	50,  // 59: malachi.v1.GetClusterStatusResponse.health:type_name -> malachi.v1.ClusterHealth
 	3,   // 60: malachi.v1.ClusterHealth.state:type_name -> malachi.v1.ClusterHealth.State
 	4,   // 61: malachi.v1.ClusterHealth.writes:type_name -> malachi.v1.ClusterHealth.Writes
-	51,  // 62: malachi.v1.ClusterHealth.causes:type_name -> malachi.v1.HealthCause
-	49,  // 63: malachi.v1.ClusterHealth.refusals:type_name -> malachi.v1.RefusedCalls
-	50,  // 64: malachi.v1.ClusterHealth.lagging_groups:type_name -> malachi.v1.GroupBacklog
-	50,  // 65: malachi.v1.ClusterHealth.stopped_groups:type_name -> malachi.v1.GroupBacklog
-	54,  // 66: malachi.v1.Redundancy.improvable:type_name -> malachi.v1.RedundancyCounts
-	53,  // 67: malachi.v1.Redundancy.brokers:type_name -> malachi.v1.FailureImpact
-	53,  // 68: malachi.v1.Redundancy.zones:type_name -> malachi.v1.FailureImpact
-	54,  // 69: malachi.v1.FailureImpact.stops:type_name -> malachi.v1.RedundancyCounts
-	106, // 70: malachi.v1.Broker.absent:type_name -> google.protobuf.Duration
-	99,  // 71: malachi.v1.Broker.addresses:type_name -> malachi.v1.Broker.AddressesEntry
-	100, // 72: malachi.v1.Broker.attributes:type_name -> malachi.v1.Broker.AttributesEntry
-	104, // 73: malachi.v1.ListBlockedRangesRequest.page:type_name -> malachi.v1.PageRequest
-	58,  // 74: malachi.v1.ListBlockedRangesResponse.ranges:type_name -> malachi.v1.BlockedRange
-	106, // 75: malachi.v1.PolicySettings.segment_max_age:type_name -> google.protobuf.Duration
-	62,  // 76: malachi.v1.PolicySettings.retention_max_age:type_name -> malachi.v1.MaxAge
-	63,  // 77: malachi.v1.PolicySettings.retention_max_bytes:type_name -> malachi.v1.MaxBytes
-	106, // 78: malachi.v1.PolicySettings.tiering_delay:type_name -> google.protobuf.Duration
-	62,  // 79: malachi.v1.PolicySettings.local_retention_max_age:type_name -> malachi.v1.MaxAge
-	63,  // 80: malachi.v1.PolicySettings.local_retention_max_bytes:type_name -> malachi.v1.MaxBytes
-	63,  // 81: malachi.v1.PolicySettings.split_bytes_per_second:type_name -> malachi.v1.MaxBytes
-	64,  // 82: malachi.v1.PolicySettings.split_records_per_second:type_name -> malachi.v1.MaxCount
-	62,  // 83: malachi.v1.PolicySettings.group_max_idle:type_name -> malachi.v1.MaxAge
-	62,  // 84: malachi.v1.PolicySettings.tombstone_retention:type_name -> malachi.v1.MaxAge
-	106, // 85: malachi.v1.MaxAge.max:type_name -> google.protobuf.Duration
-	61,  // 86: malachi.v1.Policy.settings:type_name -> malachi.v1.PolicySettings
-	61,  // 87: malachi.v1.Policy.effective:type_name -> malachi.v1.PolicySettings
-	101, // 88: malachi.v1.Policy.origins:type_name -> malachi.v1.Policy.OriginsEntry
-	104, // 89: malachi.v1.ListPoliciesRequest.page:type_name -> malachi.v1.PageRequest
-	65,  // 90: malachi.v1.ListPoliciesResponse.policies:type_name -> malachi.v1.Policy
-	61,  // 91: malachi.v1.CreatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	65,  // 92: malachi.v1.CreatePolicyResponse.policy:type_name -> malachi.v1.Policy
-	78,  // 93: malachi.v1.CreatePolicyResponse.reductions:type_name -> malachi.v1.Reductions
-	65,  // 94: malachi.v1.DescribePolicyResponse.policy:type_name -> malachi.v1.Policy
-	61,  // 95: malachi.v1.UpdatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	65,  // 96: malachi.v1.UpdatePolicyResponse.policy:type_name -> malachi.v1.Policy
-	78,  // 97: malachi.v1.UpdatePolicyResponse.reductions:type_name -> malachi.v1.Reductions
-	61,  // 98: malachi.v1.PreviewPolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	104, // 99: malachi.v1.PreviewPolicyRequest.page:type_name -> malachi.v1.PageRequest
-	76,  // 100: malachi.v1.PreviewPolicyRequest.assume:type_name -> malachi.v1.PreviewPolicyRequest
-	80,  // 101: malachi.v1.PreviewPolicyResponse.topics:type_name -> malachi.v1.PolicyEffect
-	78,  // 102: malachi.v1.PreviewPolicyResponse.reductions:type_name -> malachi.v1.Reductions
-	31,  // 103: malachi.v1.PreviewPolicyResponse.risks:type_name -> malachi.v1.Risk
-	61,  // 104: malachi.v1.PreviewPolicyResponse.suggested_settings:type_name -> malachi.v1.PolicySettings
-	79,  // 105: malachi.v1.Reductions.topics:type_name -> malachi.v1.Reduction
-	102, // 106: malachi.v1.Reduction.hold_end_time:type_name -> google.protobuf.Timestamp
-	82,  // 107: malachi.v1.PolicyEffect.deleted:type_name -> malachi.v1.SegmentSum
-	82,  // 108: malachi.v1.PolicyEffect.uploaded:type_name -> malachi.v1.SegmentSum
-	82,  // 109: malachi.v1.PolicyEffect.evicted:type_name -> malachi.v1.SegmentSum
-	81,  // 110: malachi.v1.PolicyEffect.compaction:type_name -> malachi.v1.CompactionEstimate
-	56,  // 111: malachi.v1.SetBrokerStateResponse.broker:type_name -> malachi.v1.Broker
-	45,  // 112: malachi.v1.ResolveSegmentResponse.segment:type_name -> malachi.v1.Segment
-	89,  // 113: malachi.v1.ResolveSegmentResponse.copies:type_name -> malachi.v1.SegmentCopy
-	6,   // 114: malachi.v1.AdminService.CreateTopic:input_type -> malachi.v1.CreateTopicRequest
-	8,   // 115: malachi.v1.AdminService.ListTopics:input_type -> malachi.v1.ListTopicsRequest
-	10,  // 116: malachi.v1.AdminService.DescribeTopic:input_type -> malachi.v1.DescribeTopicRequest
-	15,  // 117: malachi.v1.AdminService.GetTopicStats:input_type -> malachi.v1.GetTopicStatsRequest
-	18,  // 118: malachi.v1.AdminService.GetClusterStats:input_type -> malachi.v1.GetClusterStatsRequest
-	110, // 119: malachi.v1.AdminService.GetStorageMap:input_type -> malachi.v1.GetStorageMapRequest
-	26,  // 120: malachi.v1.AdminService.UpdateTopic:input_type -> malachi.v1.UpdateTopicRequest
-	29,  // 121: malachi.v1.AdminService.PreviewTopic:input_type -> malachi.v1.PreviewTopicRequest
-	32,  // 122: malachi.v1.AdminService.DeleteTopic:input_type -> malachi.v1.DeleteTopicRequest
-	34,  // 123: malachi.v1.AdminService.ListDeletedTopics:input_type -> malachi.v1.ListDeletedTopicsRequest
-	37,  // 124: malachi.v1.AdminService.UndeleteTopic:input_type -> malachi.v1.UndeleteTopicRequest
-	39,  // 125: malachi.v1.AdminService.RollTopic:input_type -> malachi.v1.RollTopicRequest
-	41,  // 126: malachi.v1.AdminService.TrimTopic:input_type -> malachi.v1.TrimTopicRequest
-	43,  // 127: malachi.v1.AdminService.ListSegments:input_type -> malachi.v1.ListSegmentsRequest
-	59,  // 128: malachi.v1.AdminService.ListBlockedRanges:input_type -> malachi.v1.ListBlockedRangesRequest
-	46,  // 129: malachi.v1.AdminService.GetClusterStatus:input_type -> malachi.v1.GetClusterStatusRequest
-	66,  // 130: malachi.v1.AdminService.ListPolicies:input_type -> malachi.v1.ListPoliciesRequest
-	68,  // 131: malachi.v1.AdminService.CreatePolicy:input_type -> malachi.v1.CreatePolicyRequest
-	70,  // 132: malachi.v1.AdminService.DescribePolicy:input_type -> malachi.v1.DescribePolicyRequest
-	72,  // 133: malachi.v1.AdminService.UpdatePolicy:input_type -> malachi.v1.UpdatePolicyRequest
-	74,  // 134: malachi.v1.AdminService.DeletePolicy:input_type -> malachi.v1.DeletePolicyRequest
-	76,  // 135: malachi.v1.AdminService.PreviewPolicy:input_type -> malachi.v1.PreviewPolicyRequest
-	83,  // 136: malachi.v1.AdminService.SetBrokerState:input_type -> malachi.v1.SetBrokerStateRequest
-	85,  // 137: malachi.v1.AdminService.ClearFailed:input_type -> malachi.v1.ClearFailedRequest
-	87,  // 138: malachi.v1.AdminService.ResolveSegment:input_type -> malachi.v1.ResolveSegmentRequest
-	22,  // 139: malachi.v1.AdminService.SplitRange:input_type -> malachi.v1.SplitRangeRequest
-	24,  // 140: malachi.v1.AdminService.MergeRanges:input_type -> malachi.v1.MergeRangesRequest
-	90,  // 141: malachi.v1.AdminService.RaiseLevel:input_type -> malachi.v1.RaiseLevelRequest
-	111, // 142: malachi.v1.AdminService.ListVnodes:input_type -> malachi.v1.ListVnodesRequest
-	112, // 143: malachi.v1.AdminService.SplitVnode:input_type -> malachi.v1.SplitVnodeRequest
-	113, // 144: malachi.v1.AdminService.AddVnode:input_type -> malachi.v1.AddVnodeRequest
-	114, // 145: malachi.v1.AdminService.CancelVnodeSplit:input_type -> malachi.v1.CancelVnodeSplitRequest
-	115, // 146: malachi.v1.AdminService.GetTieringStatus:input_type -> malachi.v1.GetTieringStatusRequest
-	116, // 147: malachi.v1.AdminService.SetTieringPaused:input_type -> malachi.v1.SetTieringPausedRequest
-	117, // 148: malachi.v1.AdminService.ReclaimBucket:input_type -> malachi.v1.ReclaimBucketRequest
-	118, // 149: malachi.v1.AdminService.MoveBucket:input_type -> malachi.v1.MoveBucketRequest
-	119, // 150: malachi.v1.AdminService.FlushTopic:input_type -> malachi.v1.FlushTopicRequest
-	120, // 151: malachi.v1.AdminService.FlushMetadata:input_type -> malachi.v1.FlushMetadataRequest
-	121, // 152: malachi.v1.AdminService.SweepBuckets:input_type -> malachi.v1.SweepBucketsRequest
-	122, // 153: malachi.v1.AdminService.PlanRestore:input_type -> malachi.v1.PlanRestoreRequest
-	123, // 154: malachi.v1.AdminService.RestorePolicies:input_type -> malachi.v1.RestorePoliciesRequest
-	124, // 155: malachi.v1.AdminService.RestoreTopic:input_type -> malachi.v1.RestoreTopicRequest
-	125, // 156: malachi.v1.AdminService.AdoptTopic:input_type -> malachi.v1.AdoptTopicRequest
-	7,   // 157: malachi.v1.AdminService.CreateTopic:output_type -> malachi.v1.CreateTopicResponse
-	9,   // 158: malachi.v1.AdminService.ListTopics:output_type -> malachi.v1.ListTopicsResponse
-	11,  // 159: malachi.v1.AdminService.DescribeTopic:output_type -> malachi.v1.DescribeTopicResponse
-	16,  // 160: malachi.v1.AdminService.GetTopicStats:output_type -> malachi.v1.GetTopicStatsResponse
-	19,  // 161: malachi.v1.AdminService.GetClusterStats:output_type -> malachi.v1.GetClusterStatsResponse
-	126, // 162: malachi.v1.AdminService.GetStorageMap:output_type -> malachi.v1.GetStorageMapResponse
-	28,  // 163: malachi.v1.AdminService.UpdateTopic:output_type -> malachi.v1.UpdateTopicResponse
-	30,  // 164: malachi.v1.AdminService.PreviewTopic:output_type -> malachi.v1.PreviewTopicResponse
-	33,  // 165: malachi.v1.AdminService.DeleteTopic:output_type -> malachi.v1.DeleteTopicResponse
-	35,  // 166: malachi.v1.AdminService.ListDeletedTopics:output_type -> malachi.v1.ListDeletedTopicsResponse
-	38,  // 167: malachi.v1.AdminService.UndeleteTopic:output_type -> malachi.v1.UndeleteTopicResponse
-	40,  // 168: malachi.v1.AdminService.RollTopic:output_type -> malachi.v1.RollTopicResponse
-	42,  // 169: malachi.v1.AdminService.TrimTopic:output_type -> malachi.v1.TrimTopicResponse
-	44,  // 170: malachi.v1.AdminService.ListSegments:output_type -> malachi.v1.ListSegmentsResponse
-	60,  // 171: malachi.v1.AdminService.ListBlockedRanges:output_type -> malachi.v1.ListBlockedRangesResponse
-	47,  // 172: malachi.v1.AdminService.GetClusterStatus:output_type -> malachi.v1.GetClusterStatusResponse
-	67,  // 173: malachi.v1.AdminService.ListPolicies:output_type -> malachi.v1.ListPoliciesResponse
-	69,  // 174: malachi.v1.AdminService.CreatePolicy:output_type -> malachi.v1.CreatePolicyResponse
-	71,  // 175: malachi.v1.AdminService.DescribePolicy:output_type -> malachi.v1.DescribePolicyResponse
-	73,  // 176: malachi.v1.AdminService.UpdatePolicy:output_type -> malachi.v1.UpdatePolicyResponse
-	75,  // 177: malachi.v1.AdminService.DeletePolicy:output_type -> malachi.v1.DeletePolicyResponse
-	77,  // 178: malachi.v1.AdminService.PreviewPolicy:output_type -> malachi.v1.PreviewPolicyResponse
-	84,  // 179: malachi.v1.AdminService.SetBrokerState:output_type -> malachi.v1.SetBrokerStateResponse
-	86,  // 180: malachi.v1.AdminService.ClearFailed:output_type -> malachi.v1.ClearFailedResponse
-	88,  // 181: malachi.v1.AdminService.ResolveSegment:output_type -> malachi.v1.ResolveSegmentResponse
-	23,  // 182: malachi.v1.AdminService.SplitRange:output_type -> malachi.v1.SplitRangeResponse
-	25,  // 183: malachi.v1.AdminService.MergeRanges:output_type -> malachi.v1.MergeRangesResponse
-	91,  // 184: malachi.v1.AdminService.RaiseLevel:output_type -> malachi.v1.RaiseLevelResponse
-	127, // 185: malachi.v1.AdminService.ListVnodes:output_type -> malachi.v1.ListVnodesResponse
-	128, // 186: malachi.v1.AdminService.SplitVnode:output_type -> malachi.v1.SplitVnodeResponse
-	129, // 187: malachi.v1.AdminService.AddVnode:output_type -> malachi.v1.AddVnodeResponse
-	130, // 188: malachi.v1.AdminService.CancelVnodeSplit:output_type -> malachi.v1.CancelVnodeSplitResponse
-	131, // 189: malachi.v1.AdminService.GetTieringStatus:output_type -> malachi.v1.GetTieringStatusResponse
-	132, // 190: malachi.v1.AdminService.SetTieringPaused:output_type -> malachi.v1.SetTieringPausedResponse
-	133, // 191: malachi.v1.AdminService.ReclaimBucket:output_type -> malachi.v1.ReclaimBucketResponse
-	134, // 192: malachi.v1.AdminService.MoveBucket:output_type -> malachi.v1.MoveBucketResponse
-	135, // 193: malachi.v1.AdminService.FlushTopic:output_type -> malachi.v1.FlushTopicResponse
-	136, // 194: malachi.v1.AdminService.FlushMetadata:output_type -> malachi.v1.FlushMetadataResponse
-	137, // 195: malachi.v1.AdminService.SweepBuckets:output_type -> malachi.v1.SweepBucketsResponse
-	138, // 196: malachi.v1.AdminService.PlanRestore:output_type -> malachi.v1.PlanRestoreResponse
-	139, // 197: malachi.v1.AdminService.RestorePolicies:output_type -> malachi.v1.RestorePoliciesResponse
-	140, // 198: malachi.v1.AdminService.RestoreTopic:output_type -> malachi.v1.RestoreTopicResponse
-	141, // 199: malachi.v1.AdminService.AdoptTopic:output_type -> malachi.v1.AdoptTopicResponse
-	157, // [157:200] is the sub-list for method output_type
-	114, // [114:157] is the sub-list for method input_type
-	114, // [114:114] is the sub-list for extension type_name
-	114, // [114:114] is the sub-list for extension extendee
-	0,   // [0:114] is the sub-list for field type_name
+	53,  // 62: malachi.v1.ClusterHealth.causes:type_name -> malachi.v1.HealthCause
+	51,  // 63: malachi.v1.ClusterHealth.refusals:type_name -> malachi.v1.RefusedCalls
+	52,  // 64: malachi.v1.ClusterHealth.lagging_groups:type_name -> malachi.v1.GroupBacklog
+	52,  // 65: malachi.v1.ClusterHealth.stopped_groups:type_name -> malachi.v1.GroupBacklog
+	53,  // 66: malachi.v1.ClusterHealth.warnings:type_name -> malachi.v1.HealthCause
+	56,  // 67: malachi.v1.Redundancy.improvable:type_name -> malachi.v1.RedundancyCounts
+	55,  // 68: malachi.v1.Redundancy.brokers:type_name -> malachi.v1.FailureImpact
+	55,  // 69: malachi.v1.Redundancy.zones:type_name -> malachi.v1.FailureImpact
+	56,  // 70: malachi.v1.FailureImpact.stops:type_name -> malachi.v1.RedundancyCounts
+	108, // 71: malachi.v1.Broker.absent:type_name -> google.protobuf.Duration
+	101, // 72: malachi.v1.Broker.addresses:type_name -> malachi.v1.Broker.AddressesEntry
+	102, // 73: malachi.v1.Broker.attributes:type_name -> malachi.v1.Broker.AttributesEntry
+	106, // 74: malachi.v1.ListBlockedRangesRequest.page:type_name -> malachi.v1.PageRequest
+	60,  // 75: malachi.v1.ListBlockedRangesResponse.ranges:type_name -> malachi.v1.BlockedRange
+	108, // 76: malachi.v1.PolicySettings.segment_max_age:type_name -> google.protobuf.Duration
+	64,  // 77: malachi.v1.PolicySettings.retention_max_age:type_name -> malachi.v1.MaxAge
+	65,  // 78: malachi.v1.PolicySettings.retention_max_bytes:type_name -> malachi.v1.MaxBytes
+	108, // 79: malachi.v1.PolicySettings.tiering_delay:type_name -> google.protobuf.Duration
+	64,  // 80: malachi.v1.PolicySettings.local_retention_max_age:type_name -> malachi.v1.MaxAge
+	65,  // 81: malachi.v1.PolicySettings.local_retention_max_bytes:type_name -> malachi.v1.MaxBytes
+	65,  // 82: malachi.v1.PolicySettings.split_bytes_per_second:type_name -> malachi.v1.MaxBytes
+	66,  // 83: malachi.v1.PolicySettings.split_records_per_second:type_name -> malachi.v1.MaxCount
+	64,  // 84: malachi.v1.PolicySettings.group_max_idle:type_name -> malachi.v1.MaxAge
+	64,  // 85: malachi.v1.PolicySettings.tombstone_retention:type_name -> malachi.v1.MaxAge
+	108, // 86: malachi.v1.MaxAge.max:type_name -> google.protobuf.Duration
+	63,  // 87: malachi.v1.Policy.settings:type_name -> malachi.v1.PolicySettings
+	63,  // 88: malachi.v1.Policy.effective:type_name -> malachi.v1.PolicySettings
+	103, // 89: malachi.v1.Policy.origins:type_name -> malachi.v1.Policy.OriginsEntry
+	106, // 90: malachi.v1.ListPoliciesRequest.page:type_name -> malachi.v1.PageRequest
+	67,  // 91: malachi.v1.ListPoliciesResponse.policies:type_name -> malachi.v1.Policy
+	63,  // 92: malachi.v1.CreatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	67,  // 93: malachi.v1.CreatePolicyResponse.policy:type_name -> malachi.v1.Policy
+	80,  // 94: malachi.v1.CreatePolicyResponse.reductions:type_name -> malachi.v1.Reductions
+	67,  // 95: malachi.v1.DescribePolicyResponse.policy:type_name -> malachi.v1.Policy
+	63,  // 96: malachi.v1.UpdatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	67,  // 97: malachi.v1.UpdatePolicyResponse.policy:type_name -> malachi.v1.Policy
+	80,  // 98: malachi.v1.UpdatePolicyResponse.reductions:type_name -> malachi.v1.Reductions
+	63,  // 99: malachi.v1.PreviewPolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	106, // 100: malachi.v1.PreviewPolicyRequest.page:type_name -> malachi.v1.PageRequest
+	78,  // 101: malachi.v1.PreviewPolicyRequest.assume:type_name -> malachi.v1.PreviewPolicyRequest
+	82,  // 102: malachi.v1.PreviewPolicyResponse.topics:type_name -> malachi.v1.PolicyEffect
+	80,  // 103: malachi.v1.PreviewPolicyResponse.reductions:type_name -> malachi.v1.Reductions
+	31,  // 104: malachi.v1.PreviewPolicyResponse.risks:type_name -> malachi.v1.Risk
+	63,  // 105: malachi.v1.PreviewPolicyResponse.suggested_settings:type_name -> malachi.v1.PolicySettings
+	81,  // 106: malachi.v1.Reductions.topics:type_name -> malachi.v1.Reduction
+	104, // 107: malachi.v1.Reduction.hold_end_time:type_name -> google.protobuf.Timestamp
+	84,  // 108: malachi.v1.PolicyEffect.deleted:type_name -> malachi.v1.SegmentSum
+	84,  // 109: malachi.v1.PolicyEffect.uploaded:type_name -> malachi.v1.SegmentSum
+	84,  // 110: malachi.v1.PolicyEffect.evicted:type_name -> malachi.v1.SegmentSum
+	83,  // 111: malachi.v1.PolicyEffect.compaction:type_name -> malachi.v1.CompactionEstimate
+	58,  // 112: malachi.v1.SetBrokerStateResponse.broker:type_name -> malachi.v1.Broker
+	47,  // 113: malachi.v1.ResolveSegmentResponse.segment:type_name -> malachi.v1.Segment
+	91,  // 114: malachi.v1.ResolveSegmentResponse.copies:type_name -> malachi.v1.SegmentCopy
+	6,   // 115: malachi.v1.AdminService.CreateTopic:input_type -> malachi.v1.CreateTopicRequest
+	8,   // 116: malachi.v1.AdminService.ListTopics:input_type -> malachi.v1.ListTopicsRequest
+	10,  // 117: malachi.v1.AdminService.DescribeTopic:input_type -> malachi.v1.DescribeTopicRequest
+	15,  // 118: malachi.v1.AdminService.GetTopicStats:input_type -> malachi.v1.GetTopicStatsRequest
+	18,  // 119: malachi.v1.AdminService.GetClusterStats:input_type -> malachi.v1.GetClusterStatsRequest
+	112, // 120: malachi.v1.AdminService.GetStorageMap:input_type -> malachi.v1.GetStorageMapRequest
+	26,  // 121: malachi.v1.AdminService.UpdateTopic:input_type -> malachi.v1.UpdateTopicRequest
+	29,  // 122: malachi.v1.AdminService.PreviewTopic:input_type -> malachi.v1.PreviewTopicRequest
+	32,  // 123: malachi.v1.AdminService.DeleteTopic:input_type -> malachi.v1.DeleteTopicRequest
+	34,  // 124: malachi.v1.AdminService.ListDeletedTopics:input_type -> malachi.v1.ListDeletedTopicsRequest
+	37,  // 125: malachi.v1.AdminService.UndeleteTopic:input_type -> malachi.v1.UndeleteTopicRequest
+	39,  // 126: malachi.v1.AdminService.PurgeTopic:input_type -> malachi.v1.PurgeTopicRequest
+	41,  // 127: malachi.v1.AdminService.RollTopic:input_type -> malachi.v1.RollTopicRequest
+	43,  // 128: malachi.v1.AdminService.TrimTopic:input_type -> malachi.v1.TrimTopicRequest
+	45,  // 129: malachi.v1.AdminService.ListSegments:input_type -> malachi.v1.ListSegmentsRequest
+	61,  // 130: malachi.v1.AdminService.ListBlockedRanges:input_type -> malachi.v1.ListBlockedRangesRequest
+	48,  // 131: malachi.v1.AdminService.GetClusterStatus:input_type -> malachi.v1.GetClusterStatusRequest
+	68,  // 132: malachi.v1.AdminService.ListPolicies:input_type -> malachi.v1.ListPoliciesRequest
+	70,  // 133: malachi.v1.AdminService.CreatePolicy:input_type -> malachi.v1.CreatePolicyRequest
+	72,  // 134: malachi.v1.AdminService.DescribePolicy:input_type -> malachi.v1.DescribePolicyRequest
+	74,  // 135: malachi.v1.AdminService.UpdatePolicy:input_type -> malachi.v1.UpdatePolicyRequest
+	76,  // 136: malachi.v1.AdminService.DeletePolicy:input_type -> malachi.v1.DeletePolicyRequest
+	78,  // 137: malachi.v1.AdminService.PreviewPolicy:input_type -> malachi.v1.PreviewPolicyRequest
+	85,  // 138: malachi.v1.AdminService.SetBrokerState:input_type -> malachi.v1.SetBrokerStateRequest
+	87,  // 139: malachi.v1.AdminService.ClearFailed:input_type -> malachi.v1.ClearFailedRequest
+	89,  // 140: malachi.v1.AdminService.ResolveSegment:input_type -> malachi.v1.ResolveSegmentRequest
+	22,  // 141: malachi.v1.AdminService.SplitRange:input_type -> malachi.v1.SplitRangeRequest
+	24,  // 142: malachi.v1.AdminService.MergeRanges:input_type -> malachi.v1.MergeRangesRequest
+	92,  // 143: malachi.v1.AdminService.RaiseLevel:input_type -> malachi.v1.RaiseLevelRequest
+	113, // 144: malachi.v1.AdminService.ListVnodes:input_type -> malachi.v1.ListVnodesRequest
+	114, // 145: malachi.v1.AdminService.SplitVnode:input_type -> malachi.v1.SplitVnodeRequest
+	115, // 146: malachi.v1.AdminService.AddVnode:input_type -> malachi.v1.AddVnodeRequest
+	116, // 147: malachi.v1.AdminService.CancelVnodeSplit:input_type -> malachi.v1.CancelVnodeSplitRequest
+	117, // 148: malachi.v1.AdminService.GetTieringStatus:input_type -> malachi.v1.GetTieringStatusRequest
+	118, // 149: malachi.v1.AdminService.SetTieringPaused:input_type -> malachi.v1.SetTieringPausedRequest
+	119, // 150: malachi.v1.AdminService.ReclaimBucket:input_type -> malachi.v1.ReclaimBucketRequest
+	120, // 151: malachi.v1.AdminService.MoveBucket:input_type -> malachi.v1.MoveBucketRequest
+	121, // 152: malachi.v1.AdminService.FlushTopic:input_type -> malachi.v1.FlushTopicRequest
+	122, // 153: malachi.v1.AdminService.FlushMetadata:input_type -> malachi.v1.FlushMetadataRequest
+	123, // 154: malachi.v1.AdminService.SweepBuckets:input_type -> malachi.v1.SweepBucketsRequest
+	124, // 155: malachi.v1.AdminService.PlanRestore:input_type -> malachi.v1.PlanRestoreRequest
+	125, // 156: malachi.v1.AdminService.RestorePolicies:input_type -> malachi.v1.RestorePoliciesRequest
+	126, // 157: malachi.v1.AdminService.RestoreTopic:input_type -> malachi.v1.RestoreTopicRequest
+	127, // 158: malachi.v1.AdminService.AdoptTopic:input_type -> malachi.v1.AdoptTopicRequest
+	7,   // 159: malachi.v1.AdminService.CreateTopic:output_type -> malachi.v1.CreateTopicResponse
+	9,   // 160: malachi.v1.AdminService.ListTopics:output_type -> malachi.v1.ListTopicsResponse
+	11,  // 161: malachi.v1.AdminService.DescribeTopic:output_type -> malachi.v1.DescribeTopicResponse
+	16,  // 162: malachi.v1.AdminService.GetTopicStats:output_type -> malachi.v1.GetTopicStatsResponse
+	19,  // 163: malachi.v1.AdminService.GetClusterStats:output_type -> malachi.v1.GetClusterStatsResponse
+	128, // 164: malachi.v1.AdminService.GetStorageMap:output_type -> malachi.v1.GetStorageMapResponse
+	28,  // 165: malachi.v1.AdminService.UpdateTopic:output_type -> malachi.v1.UpdateTopicResponse
+	30,  // 166: malachi.v1.AdminService.PreviewTopic:output_type -> malachi.v1.PreviewTopicResponse
+	33,  // 167: malachi.v1.AdminService.DeleteTopic:output_type -> malachi.v1.DeleteTopicResponse
+	35,  // 168: malachi.v1.AdminService.ListDeletedTopics:output_type -> malachi.v1.ListDeletedTopicsResponse
+	38,  // 169: malachi.v1.AdminService.UndeleteTopic:output_type -> malachi.v1.UndeleteTopicResponse
+	40,  // 170: malachi.v1.AdminService.PurgeTopic:output_type -> malachi.v1.PurgeTopicResponse
+	42,  // 171: malachi.v1.AdminService.RollTopic:output_type -> malachi.v1.RollTopicResponse
+	44,  // 172: malachi.v1.AdminService.TrimTopic:output_type -> malachi.v1.TrimTopicResponse
+	46,  // 173: malachi.v1.AdminService.ListSegments:output_type -> malachi.v1.ListSegmentsResponse
+	62,  // 174: malachi.v1.AdminService.ListBlockedRanges:output_type -> malachi.v1.ListBlockedRangesResponse
+	49,  // 175: malachi.v1.AdminService.GetClusterStatus:output_type -> malachi.v1.GetClusterStatusResponse
+	69,  // 176: malachi.v1.AdminService.ListPolicies:output_type -> malachi.v1.ListPoliciesResponse
+	71,  // 177: malachi.v1.AdminService.CreatePolicy:output_type -> malachi.v1.CreatePolicyResponse
+	73,  // 178: malachi.v1.AdminService.DescribePolicy:output_type -> malachi.v1.DescribePolicyResponse
+	75,  // 179: malachi.v1.AdminService.UpdatePolicy:output_type -> malachi.v1.UpdatePolicyResponse
+	77,  // 180: malachi.v1.AdminService.DeletePolicy:output_type -> malachi.v1.DeletePolicyResponse
+	79,  // 181: malachi.v1.AdminService.PreviewPolicy:output_type -> malachi.v1.PreviewPolicyResponse
+	86,  // 182: malachi.v1.AdminService.SetBrokerState:output_type -> malachi.v1.SetBrokerStateResponse
+	88,  // 183: malachi.v1.AdminService.ClearFailed:output_type -> malachi.v1.ClearFailedResponse
+	90,  // 184: malachi.v1.AdminService.ResolveSegment:output_type -> malachi.v1.ResolveSegmentResponse
+	23,  // 185: malachi.v1.AdminService.SplitRange:output_type -> malachi.v1.SplitRangeResponse
+	25,  // 186: malachi.v1.AdminService.MergeRanges:output_type -> malachi.v1.MergeRangesResponse
+	93,  // 187: malachi.v1.AdminService.RaiseLevel:output_type -> malachi.v1.RaiseLevelResponse
+	129, // 188: malachi.v1.AdminService.ListVnodes:output_type -> malachi.v1.ListVnodesResponse
+	130, // 189: malachi.v1.AdminService.SplitVnode:output_type -> malachi.v1.SplitVnodeResponse
+	131, // 190: malachi.v1.AdminService.AddVnode:output_type -> malachi.v1.AddVnodeResponse
+	132, // 191: malachi.v1.AdminService.CancelVnodeSplit:output_type -> malachi.v1.CancelVnodeSplitResponse
+	133, // 192: malachi.v1.AdminService.GetTieringStatus:output_type -> malachi.v1.GetTieringStatusResponse
+	134, // 193: malachi.v1.AdminService.SetTieringPaused:output_type -> malachi.v1.SetTieringPausedResponse
+	135, // 194: malachi.v1.AdminService.ReclaimBucket:output_type -> malachi.v1.ReclaimBucketResponse
+	136, // 195: malachi.v1.AdminService.MoveBucket:output_type -> malachi.v1.MoveBucketResponse
+	137, // 196: malachi.v1.AdminService.FlushTopic:output_type -> malachi.v1.FlushTopicResponse
+	138, // 197: malachi.v1.AdminService.FlushMetadata:output_type -> malachi.v1.FlushMetadataResponse
+	139, // 198: malachi.v1.AdminService.SweepBuckets:output_type -> malachi.v1.SweepBucketsResponse
+	140, // 199: malachi.v1.AdminService.PlanRestore:output_type -> malachi.v1.PlanRestoreResponse
+	141, // 200: malachi.v1.AdminService.RestorePolicies:output_type -> malachi.v1.RestorePoliciesResponse
+	142, // 201: malachi.v1.AdminService.RestoreTopic:output_type -> malachi.v1.RestoreTopicResponse
+	143, // 202: malachi.v1.AdminService.AdoptTopic:output_type -> malachi.v1.AdoptTopicResponse
+	159, // [159:203] is the sub-list for method output_type
+	115, // [115:159] is the sub-list for method input_type
+	115, // [115:115] is the sub-list for extension type_name
+	115, // [115:115] is the sub-list for extension extendee
+	0,   // [0:115] is the sub-list for field type_name
 }
 
 func init() { file_malachi_v1_admin_proto_init() }
@@ -8072,30 +8236,30 @@ func file_malachi_v1_admin_proto_init() {
 	file_malachi_v1_admin_proto_msgTypes[12].OneofWrappers = []any{}
 	file_malachi_v1_admin_proto_msgTypes[16].OneofWrappers = []any{}
 	file_malachi_v1_admin_proto_msgTypes[21].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[40].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[56].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[57].OneofWrappers = []any{
+	file_malachi_v1_admin_proto_msgTypes[42].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[58].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[59].OneofWrappers = []any{
 		(*MaxAge_Off)(nil),
 		(*MaxAge_Max)(nil),
 	}
-	file_malachi_v1_admin_proto_msgTypes[58].OneofWrappers = []any{
+	file_malachi_v1_admin_proto_msgTypes[60].OneofWrappers = []any{
 		(*MaxBytes_Off)(nil),
 		(*MaxBytes_Max)(nil),
 	}
-	file_malachi_v1_admin_proto_msgTypes[59].OneofWrappers = []any{
+	file_malachi_v1_admin_proto_msgTypes[61].OneofWrappers = []any{
 		(*MaxCount_Off)(nil),
 		(*MaxCount_Max)(nil),
 	}
-	file_malachi_v1_admin_proto_msgTypes[82].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[83].OneofWrappers = []any{}
 	file_malachi_v1_admin_proto_msgTypes[84].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[85].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[86].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_v1_admin_proto_rawDesc), len(file_malachi_v1_admin_proto_rawDesc)),
 			NumEnums:      5,
-			NumMessages:   97,
+			NumMessages:   99,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -473,6 +473,89 @@ func (TopicMirror_State) EnumDescriptor() ([]byte, []int) {
 	return file_malachi_v1_common_proto_rawDescGZIP(), []int{6, 0}
 }
 
+type KeyProblem_Kind int32
+
+const (
+	KeyProblem_KIND_UNSPECIFIED KeyProblem_Kind = 0
+	// The registry or a part of the topic did not respond in time. `scan` waits for them.
+	KeyProblem_PARTIAL KeyProblem_Kind = 1
+	// The caller's token can read only some keys.
+	KeyProblem_LIMITED KeyProblem_Kind = 2
+	// Only the usual encodings were looked up. `scan` finds all.
+	KeyProblem_NOT_SCANNED KeyProblem_Kind = 3
+	// Some keys name a schema that is not available, and may be this key.
+	KeyProblem_UNDECODED KeyProblem_Kind = 4
+	// Keys of several types have this value. `key_type` chooses one.
+	KeyProblem_SEVERAL_TYPES KeyProblem_Kind = 5
+	// Another key is stored as the same bytes.
+	KeyProblem_SHARED_BYTES KeyProblem_Kind = 6
+	// The key does not fit a schema, or that schema can spell it differently.
+	KeyProblem_MISFIT KeyProblem_Kind = 7
+	// The topic has no record with this key.
+	KeyProblem_ABSENT KeyProblem_Kind = 8
+	// The key has, or can have, records in another encoding.
+	KeyProblem_OTHER_ENCODINGS KeyProblem_Kind = 9
+	// Trimmed or expired records that have the key as plain text are not erased.
+	KeyProblem_PLAIN_REMAINS KeyProblem_Kind = 10
+)
+
+// Enum value maps for KeyProblem_Kind.
+var (
+	KeyProblem_Kind_name = map[int32]string{
+		0:  "KIND_UNSPECIFIED",
+		1:  "PARTIAL",
+		2:  "LIMITED",
+		3:  "NOT_SCANNED",
+		4:  "UNDECODED",
+		5:  "SEVERAL_TYPES",
+		6:  "SHARED_BYTES",
+		7:  "MISFIT",
+		8:  "ABSENT",
+		9:  "OTHER_ENCODINGS",
+		10: "PLAIN_REMAINS",
+	}
+	KeyProblem_Kind_value = map[string]int32{
+		"KIND_UNSPECIFIED": 0,
+		"PARTIAL":          1,
+		"LIMITED":          2,
+		"NOT_SCANNED":      3,
+		"UNDECODED":        4,
+		"SEVERAL_TYPES":    5,
+		"SHARED_BYTES":     6,
+		"MISFIT":           7,
+		"ABSENT":           8,
+		"OTHER_ENCODINGS":  9,
+		"PLAIN_REMAINS":    10,
+	}
+)
+
+func (x KeyProblem_Kind) Enum() *KeyProblem_Kind {
+	p := new(KeyProblem_Kind)
+	*p = x
+	return p
+}
+
+func (x KeyProblem_Kind) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (KeyProblem_Kind) Descriptor() protoreflect.EnumDescriptor {
+	return file_malachi_v1_common_proto_enumTypes[4].Descriptor()
+}
+
+func (KeyProblem_Kind) Type() protoreflect.EnumType {
+	return &file_malachi_v1_common_proto_enumTypes[4]
+}
+
+func (x KeyProblem_Kind) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use KeyProblem_Kind.Descriptor instead.
+func (KeyProblem_Kind) EnumDescriptor() ([]byte, []int) {
+	return file_malachi_v1_common_proto_rawDescGZIP(), []int{8, 0}
+}
+
 // A key, value or header value. Only the bytes are stored, not the form. With no form set, a key is
 // absent and a value is empty.
 type Payload struct {
@@ -1021,6 +1104,116 @@ func (x *TopicMirror) GetSourceTopicId() string {
 	return ""
 }
 
+// One way in which a topic stores a key. Compaction and erasure treat each form as a key.
+type KeyForm struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The stored bytes.
+	Key []byte `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	// The value of the header `__key_schema_id`; empty if the key has a prefix or no schema.
+	KeySchemaHeader []byte `protobuf:"bytes,2,opt,name=key_schema_header,json=keySchemaHeader,proto3" json:"key_schema_header,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
+}
+
+func (x *KeyForm) Reset() {
+	*x = KeyForm{}
+	mi := &file_malachi_v1_common_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KeyForm) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KeyForm) ProtoMessage() {}
+
+func (x *KeyForm) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_common_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KeyForm.ProtoReflect.Descriptor instead.
+func (*KeyForm) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_common_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *KeyForm) GetKey() []byte {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
+func (x *KeyForm) GetKeySchemaHeader() []byte {
+	if x != nil {
+		return x.KeySchemaHeader
+	}
+	return nil
+}
+
+// A reason why the search for a key's forms has failed, or may be incomplete.
+type KeyProblem struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// What the problem is.
+	Kind KeyProblem_Kind `protobuf:"varint,1,opt,name=kind,proto3,enum=malachi.v1.KeyProblem_Kind" json:"kind,omitempty"`
+	// Human-readable description.
+	Text          string `protobuf:"bytes,2,opt,name=text,proto3" json:"text,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KeyProblem) Reset() {
+	*x = KeyProblem{}
+	mi := &file_malachi_v1_common_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KeyProblem) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KeyProblem) ProtoMessage() {}
+
+func (x *KeyProblem) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_common_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KeyProblem.ProtoReflect.Descriptor instead.
+func (*KeyProblem) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_common_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *KeyProblem) GetKind() KeyProblem_Kind {
+	if x != nil {
+		return x.Kind
+	}
+	return KeyProblem_KIND_UNSPECIFIED
+}
+
+func (x *KeyProblem) GetText() string {
+	if x != nil {
+		return x.Text
+	}
+	return ""
+}
+
 var File_malachi_v1_common_proto protoreflect.FileDescriptor
 
 const file_malachi_v1_common_proto_rawDesc = "" +
@@ -1082,7 +1275,29 @@ const file_malachi_v1_common_proto_rawDesc = "" +
 	"\x11STATE_UNSPECIFIED\x10\x00\x12\v\n" +
 	"\aCOPYING\x10\x01\x12\x0f\n" +
 	"\vINTERRUPTED\x10\x02\x12\f\n" +
-	"\bPROMOTED\x10\x03*K\n" +
+	"\bPROMOTED\x10\x03\"G\n" +
+	"\aKeyForm\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\fR\x03key\x12*\n" +
+	"\x11key_schema_header\x18\x02 \x01(\fR\x0fkeySchemaHeader\"\x8f\x02\n" +
+	"\n" +
+	"KeyProblem\x12/\n" +
+	"\x04kind\x18\x01 \x01(\x0e2\x1b.malachi.v1.KeyProblem.KindR\x04kind\x12\x12\n" +
+	"\x04text\x18\x02 \x01(\tR\x04text\"\xbb\x01\n" +
+	"\x04Kind\x12\x14\n" +
+	"\x10KIND_UNSPECIFIED\x10\x00\x12\v\n" +
+	"\aPARTIAL\x10\x01\x12\v\n" +
+	"\aLIMITED\x10\x02\x12\x0f\n" +
+	"\vNOT_SCANNED\x10\x03\x12\r\n" +
+	"\tUNDECODED\x10\x04\x12\x11\n" +
+	"\rSEVERAL_TYPES\x10\x05\x12\x10\n" +
+	"\fSHARED_BYTES\x10\x06\x12\n" +
+	"\n" +
+	"\x06MISFIT\x10\a\x12\n" +
+	"\n" +
+	"\x06ABSENT\x10\b\x12\x13\n" +
+	"\x0fOTHER_ENCODINGS\x10\t\x12\x11\n" +
+	"\rPLAIN_REMAINS\x10\n" +
+	"*K\n" +
 	"\bEncoding\x12\x18\n" +
 	"\x14ENCODING_UNSPECIFIED\x10\x00\x12\b\n" +
 	"\x04TEXT\x10\x01\x12\b\n" +
@@ -1160,42 +1375,46 @@ func file_malachi_v1_common_proto_rawDescGZIP() []byte {
 	return file_malachi_v1_common_proto_rawDescData
 }
 
-var file_malachi_v1_common_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_malachi_v1_common_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
+var file_malachi_v1_common_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
+var file_malachi_v1_common_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
 var file_malachi_v1_common_proto_goTypes = []any{
 	(Encoding)(0),                 // 0: malachi.v1.Encoding
 	(Reason)(0),                   // 1: malachi.v1.Reason
 	(Gap_Kind)(0),                 // 2: malachi.v1.Gap.Kind
 	(TopicMirror_State)(0),        // 3: malachi.v1.TopicMirror.State
-	(*Payload)(nil),               // 4: malachi.v1.Payload
-	(*Header)(nil),                // 5: malachi.v1.Header
-	(*Record)(nil),                // 6: malachi.v1.Record
-	(*ErrorDetail)(nil),           // 7: malachi.v1.ErrorDetail
-	(*PageRequest)(nil),           // 8: malachi.v1.PageRequest
-	(*Gap)(nil),                   // 9: malachi.v1.Gap
-	(*TopicMirror)(nil),           // 10: malachi.v1.TopicMirror
-	nil,                           // 11: malachi.v1.ErrorDetail.MetadataEntry
-	(*structpb.Value)(nil),        // 12: google.protobuf.Value
-	(*timestamppb.Timestamp)(nil), // 13: google.protobuf.Timestamp
-	(*durationpb.Duration)(nil),   // 14: google.protobuf.Duration
+	(KeyProblem_Kind)(0),          // 4: malachi.v1.KeyProblem.Kind
+	(*Payload)(nil),               // 5: malachi.v1.Payload
+	(*Header)(nil),                // 6: malachi.v1.Header
+	(*Record)(nil),                // 7: malachi.v1.Record
+	(*ErrorDetail)(nil),           // 8: malachi.v1.ErrorDetail
+	(*PageRequest)(nil),           // 9: malachi.v1.PageRequest
+	(*Gap)(nil),                   // 10: malachi.v1.Gap
+	(*TopicMirror)(nil),           // 11: malachi.v1.TopicMirror
+	(*KeyForm)(nil),               // 12: malachi.v1.KeyForm
+	(*KeyProblem)(nil),            // 13: malachi.v1.KeyProblem
+	nil,                           // 14: malachi.v1.ErrorDetail.MetadataEntry
+	(*structpb.Value)(nil),        // 15: google.protobuf.Value
+	(*timestamppb.Timestamp)(nil), // 16: google.protobuf.Timestamp
+	(*durationpb.Duration)(nil),   // 17: google.protobuf.Duration
 }
 var file_malachi_v1_common_proto_depIdxs = []int32{
-	12, // 0: malachi.v1.Payload.json:type_name -> google.protobuf.Value
-	4,  // 1: malachi.v1.Header.value:type_name -> malachi.v1.Payload
-	4,  // 2: malachi.v1.Record.key:type_name -> malachi.v1.Payload
-	4,  // 3: malachi.v1.Record.value:type_name -> malachi.v1.Payload
-	5,  // 4: malachi.v1.Record.headers:type_name -> malachi.v1.Header
-	13, // 5: malachi.v1.Record.time:type_name -> google.protobuf.Timestamp
+	15, // 0: malachi.v1.Payload.json:type_name -> google.protobuf.Value
+	5,  // 1: malachi.v1.Header.value:type_name -> malachi.v1.Payload
+	5,  // 2: malachi.v1.Record.key:type_name -> malachi.v1.Payload
+	5,  // 3: malachi.v1.Record.value:type_name -> malachi.v1.Payload
+	6,  // 4: malachi.v1.Record.headers:type_name -> malachi.v1.Header
+	16, // 5: malachi.v1.Record.time:type_name -> google.protobuf.Timestamp
 	1,  // 6: malachi.v1.ErrorDetail.reason:type_name -> malachi.v1.Reason
-	11, // 7: malachi.v1.ErrorDetail.metadata:type_name -> malachi.v1.ErrorDetail.MetadataEntry
-	14, // 8: malachi.v1.ErrorDetail.retry_delay:type_name -> google.protobuf.Duration
+	14, // 7: malachi.v1.ErrorDetail.metadata:type_name -> malachi.v1.ErrorDetail.MetadataEntry
+	17, // 8: malachi.v1.ErrorDetail.retry_delay:type_name -> google.protobuf.Duration
 	2,  // 9: malachi.v1.Gap.kind:type_name -> malachi.v1.Gap.Kind
 	3,  // 10: malachi.v1.TopicMirror.state:type_name -> malachi.v1.TopicMirror.State
-	11, // [11:11] is the sub-list for method output_type
-	11, // [11:11] is the sub-list for method input_type
-	11, // [11:11] is the sub-list for extension type_name
-	11, // [11:11] is the sub-list for extension extendee
-	0,  // [0:11] is the sub-list for field type_name
+	4,  // 11: malachi.v1.KeyProblem.kind:type_name -> malachi.v1.KeyProblem.Kind
+	12, // [12:12] is the sub-list for method output_type
+	12, // [12:12] is the sub-list for method input_type
+	12, // [12:12] is the sub-list for extension type_name
+	12, // [12:12] is the sub-list for extension extendee
+	0,  // [0:12] is the sub-list for field type_name
 }
 
 func init() { file_malachi_v1_common_proto_init() }
@@ -1215,8 +1434,8 @@ func file_malachi_v1_common_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_v1_common_proto_rawDesc), len(file_malachi_v1_common_proto_rawDesc)),
-			NumEnums:      4,
-			NumMessages:   8,
+			NumEnums:      5,
+			NumMessages:   10,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

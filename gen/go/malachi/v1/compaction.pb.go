@@ -9,6 +9,7 @@ package malachiv1
 import (
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
+	durationpb "google.golang.org/protobuf/types/known/durationpb"
 	timestamppb "google.golang.org/protobuf/types/known/timestamppb"
 	reflect "reflect"
 	sync "sync"
@@ -233,13 +234,27 @@ type EraseKeyRequest struct {
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
 	// If set, erase only if the topic has this UID.
 	Uid string `protobuf:"bytes,2,opt,name=uid,proto3" json:"uid,omitempty"`
-	// The key, which is never logged. It stays in the tombstone: see `Erasure.marker`.
+	// The stored bytes of the key, which is never logged. It stays in the tombstone: see
+	// `Erasure.marker`. A key in `text` or `json` is refused if the topic has it only with a schema.
 	Key *Payload `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"`
 	// Check the request without changing anything.
 	DryRun bool `protobuf:"varint,4,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
 	// The value of the tombstone's header `__key_schema_id`, for a key whose records have that
 	// header. Consumers need it to decode the key. It has at most 256 bytes, and selects no records.
 	KeySchemaHeader []byte `protobuf:"bytes,5,opt,name=key_schema_header,json=keySchemaHeader,proto3" json:"key_schema_header,omitempty"`
+	// Instead of `key`: the key as in `Filter.decoded_key`, which is erased in every encoding. If the
+	// topic's keys have schemas, the call scans the topic. Its errors are those of ResolveKey. Brokers
+	// before 0.7.0 refuse the request.
+	DecodedKey *Payload `protobuf:"bytes,6,opt,name=decoded_key,json=decodedKey,proto3" json:"decoded_key,omitempty"`
+	// With `decoded_key`: the full name of the key's record or message, if several types have it.
+	KeyType string `protobuf:"bytes,7,opt,name=key_type,json=keyType,proto3" json:"key_type,omitempty"`
+	// With `decoded_key`: scan the topic even if its keys seem to have no schema.
+	Scan bool `protobuf:"varint,8,opt,name=scan,proto3" json:"scan,omitempty"`
+	// With `decoded_key`: erase even if the schemas of some keys are not available.
+	AcceptUndecoded bool `protobuf:"varint,9,opt,name=accept_undecoded,json=acceptUndecoded,proto3" json:"accept_undecoded,omitempty"`
+	// How long the tombstone stays after the records are removed, instead of the policy's
+	// `tombstone_retention`. It needs feature level 22. Brokers before 0.7.0 ignore it.
+	MarkerRetention *durationpb.Duration `protobuf:"bytes,10,opt,name=marker_retention,json=markerRetention,proto3" json:"marker_retention,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -309,6 +324,41 @@ func (x *EraseKeyRequest) GetKeySchemaHeader() []byte {
 	return nil
 }
 
+func (x *EraseKeyRequest) GetDecodedKey() *Payload {
+	if x != nil {
+		return x.DecodedKey
+	}
+	return nil
+}
+
+func (x *EraseKeyRequest) GetKeyType() string {
+	if x != nil {
+		return x.KeyType
+	}
+	return ""
+}
+
+func (x *EraseKeyRequest) GetScan() bool {
+	if x != nil {
+		return x.Scan
+	}
+	return false
+}
+
+func (x *EraseKeyRequest) GetAcceptUndecoded() bool {
+	if x != nil {
+		return x.AcceptUndecoded
+	}
+	return false
+}
+
+func (x *EraseKeyRequest) GetMarkerRetention() *durationpb.Duration {
+	if x != nil {
+		return x.MarkerRetention
+	}
+	return nil
+}
+
 type EraseKeyResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The topic's UID.
@@ -321,8 +371,13 @@ type EraseKeyResponse struct {
 	HasKeySchemaHeader bool `protobuf:"varint,4,opt,name=has_key_schema_header,json=hasKeySchemaHeader,proto3" json:"has_key_schema_header,omitempty"`
 	// The bucket does not record the erasure yet, so a restore would not resume it.
 	IsBackupPending bool `protobuf:"varint,5,opt,name=is_backup_pending,json=isBackupPending,proto3" json:"is_backup_pending,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// The forms of the key. In a dry run with `key.data`, the form has the `key_schema_header` to
+	// pass. Brokers before 0.7.0 return none.
+	Forms []*KeyForm `protobuf:"bytes,6,rep,name=forms,proto3" json:"forms,omitempty"`
+	// Why the erasure may miss records.
+	Warnings      []*KeyProblem `protobuf:"bytes,7,rep,name=warnings,proto3" json:"warnings,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *EraseKeyResponse) Reset() {
@@ -388,6 +443,20 @@ func (x *EraseKeyResponse) GetIsBackupPending() bool {
 		return x.IsBackupPending
 	}
 	return false
+}
+
+func (x *EraseKeyResponse) GetForms() []*KeyForm {
+	if x != nil {
+		return x.Forms
+	}
+	return nil
+}
+
+func (x *EraseKeyResponse) GetWarnings() []*KeyProblem {
+	if x != nil {
+		return x.Warnings
+	}
+	return nil
 }
 
 type GetCompactionRequest struct {
@@ -652,8 +721,12 @@ type Erasure struct {
 	// Number of the cluster's other buckets that could not be searched. They still hold the records if
 	// the topic once used them.
 	UnreachedBuckets uint32 `protobuf:"varint,23,opt,name=unreached_buckets,json=unreachedBuckets,proto3" json:"unreached_buckets,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// Number of records, other than tombstones, that the EraseKey call has removed so far. All erasures
+	// of one call, in all partitions and encodings, show the same total. It omits records that
+	// retention or compaction removed first. Unset if the call was made below feature level 22.
+	RemovedRecords *uint64 `protobuf:"varint,24,opt,name=removed_records,json=removedRecords,proto3,oneof" json:"removed_records,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *Erasure) Reset() {
@@ -742,22 +815,36 @@ func (x *Erasure) GetUnreachedBuckets() uint32 {
 	return 0
 }
 
+func (x *Erasure) GetRemovedRecords() uint64 {
+	if x != nil && x.RemovedRecords != nil {
+		return *x.RemovedRecords
+	}
+	return 0
+}
+
 var File_malachi_v1_compaction_proto protoreflect.FileDescriptor
 
 const file_malachi_v1_compaction_proto_rawDesc = "" +
 	"\n" +
 	"\x1bmalachi/v1/compaction.proto\x12\n" +
-	"malachi.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto\"+\n" +
+	"malachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto\"+\n" +
 	"\x13CompactTopicRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\"(\n" +
 	"\x14CompactTopicResponse\x12\x10\n" +
-	"\x03uid\x18\x01 \x01(\tR\x03uid\"\xa5\x01\n" +
+	"\x03uid\x18\x01 \x01(\tR\x03uid\"\xfb\x02\n" +
 	"\x0fEraseKeyRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\tR\x03uid\x12%\n" +
 	"\x03key\x18\x03 \x01(\v2\x13.malachi.v1.PayloadR\x03key\x12\x17\n" +
 	"\adry_run\x18\x04 \x01(\bR\x06dryRun\x12*\n" +
-	"\x11key_schema_header\x18\x05 \x01(\fR\x0fkeySchemaHeader\"\xc4\x01\n" +
+	"\x11key_schema_header\x18\x05 \x01(\fR\x0fkeySchemaHeader\x124\n" +
+	"\vdecoded_key\x18\x06 \x01(\v2\x13.malachi.v1.PayloadR\n" +
+	"decodedKey\x12\x19\n" +
+	"\bkey_type\x18\a \x01(\tR\akeyType\x12\x12\n" +
+	"\x04scan\x18\b \x01(\bR\x04scan\x12)\n" +
+	"\x10accept_undecoded\x18\t \x01(\bR\x0facceptUndecoded\x12D\n" +
+	"\x10marker_retention\x18\n" +
+	" \x01(\v2\x19.google.protobuf.DurationR\x0fmarkerRetention\"\xa3\x02\n" +
 	"\x10EraseKeyResponse\x12\x10\n" +
 	"\x03uid\x18\x01 \x01(\tR\x03uid\x12\x1d\n" +
 	"\n" +
@@ -765,7 +852,9 @@ const file_malachi_v1_compaction_proto_rawDesc = "" +
 	"\fout_of_reach\x18\x03 \x03(\tR\n" +
 	"outOfReach\x121\n" +
 	"\x15has_key_schema_header\x18\x04 \x01(\bR\x12hasKeySchemaHeader\x12*\n" +
-	"\x11is_backup_pending\x18\x05 \x01(\bR\x0fisBackupPending\"]\n" +
+	"\x11is_backup_pending\x18\x05 \x01(\bR\x0fisBackupPending\x12)\n" +
+	"\x05forms\x18\x06 \x03(\v2\x13.malachi.v1.KeyFormR\x05forms\x122\n" +
+	"\bwarnings\x18\a \x03(\v2\x16.malachi.v1.KeyProblemR\bwarnings\"]\n" +
 	"\x14GetCompactionRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\tR\x03uid\x12\x1d\n" +
@@ -789,7 +878,7 @@ const file_malachi_v1_compaction_proto_rawDesc = "" +
 	"\n" +
 	"done_bytes\x18\x01 \x01(\x04R\tdoneBytes\x12\x1f\n" +
 	"\vtotal_bytes\x18\x02 \x01(\x04R\n" +
-	"totalBytes\"\xb3\x04\n" +
+	"totalBytes\"\xf5\x04\n" +
 	"\aErasure\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12/\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x19.malachi.v1.Erasure.StateR\x05state\x12=\n" +
@@ -798,7 +887,8 @@ const file_malachi_v1_compaction_proto_rawDesc = "" +
 	"\fkept_objects\x18\x05 \x01(\rR\vkeptObjects\x122\n" +
 	"\x06marker\x18\x06 \x01(\x0e2\x1a.malachi.v1.Erasure.MarkerR\x06marker\x12H\n" +
 	"\x12marker_expire_time\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\x10markerExpireTime\x12+\n" +
-	"\x11unreached_buckets\x18\x17 \x01(\rR\x10unreachedBuckets\"H\n" +
+	"\x11unreached_buckets\x18\x17 \x01(\rR\x10unreachedBuckets\x12,\n" +
+	"\x0fremoved_records\x18\x18 \x01(\x04H\x00R\x0eremovedRecords\x88\x01\x01\"H\n" +
 	"\x05State\x12\x15\n" +
 	"\x11STATE_UNSPECIFIED\x10\x00\x12\r\n" +
 	"\tREWRITING\x10\x01\x12\v\n" +
@@ -809,7 +899,8 @@ const file_malachi_v1_compaction_proto_rawDesc = "" +
 	"\x04KEPT\x10\x01\x12\b\n" +
 	"\x04NONE\x10\x02\x12\f\n" +
 	"\bEXPIRING\x10\x03\x12\v\n" +
-	"\aREMOVED\x10\x042\x88\x02\n" +
+	"\aREMOVED\x10\x04B\x12\n" +
+	"\x10_removed_records2\x88\x02\n" +
 	"\x11CompactionService\x12Q\n" +
 	"\fCompactTopic\x12\x1f.malachi.v1.CompactTopicRequest\x1a .malachi.v1.CompactTopicResponse\x12E\n" +
 	"\bEraseKey\x12\x1b.malachi.v1.EraseKeyRequest\x1a\x1c.malachi.v1.EraseKeyResponse\x12Y\n" +
@@ -841,29 +932,36 @@ var file_malachi_v1_compaction_proto_goTypes = []any{
 	(*CompactionProgress)(nil),    // 8: malachi.v1.CompactionProgress
 	(*Erasure)(nil),               // 9: malachi.v1.Erasure
 	(*Payload)(nil),               // 10: malachi.v1.Payload
-	(*timestamppb.Timestamp)(nil), // 11: google.protobuf.Timestamp
+	(*durationpb.Duration)(nil),   // 11: google.protobuf.Duration
+	(*KeyForm)(nil),               // 12: malachi.v1.KeyForm
+	(*KeyProblem)(nil),            // 13: malachi.v1.KeyProblem
+	(*timestamppb.Timestamp)(nil), // 14: google.protobuf.Timestamp
 }
 var file_malachi_v1_compaction_proto_depIdxs = []int32{
 	10, // 0: malachi.v1.EraseKeyRequest.key:type_name -> malachi.v1.Payload
-	11, // 1: malachi.v1.GetCompactionResponse.last_pass_time:type_name -> google.protobuf.Timestamp
-	8,  // 2: malachi.v1.GetCompactionResponse.progress:type_name -> malachi.v1.CompactionProgress
-	9,  // 3: malachi.v1.GetCompactionResponse.erasures:type_name -> malachi.v1.Erasure
-	0,  // 4: malachi.v1.Erasure.state:type_name -> malachi.v1.Erasure.State
-	11, // 5: malachi.v1.Erasure.request_time:type_name -> google.protobuf.Timestamp
-	11, // 6: malachi.v1.Erasure.complete_time:type_name -> google.protobuf.Timestamp
-	1,  // 7: malachi.v1.Erasure.marker:type_name -> malachi.v1.Erasure.Marker
-	11, // 8: malachi.v1.Erasure.marker_expire_time:type_name -> google.protobuf.Timestamp
-	2,  // 9: malachi.v1.CompactionService.CompactTopic:input_type -> malachi.v1.CompactTopicRequest
-	4,  // 10: malachi.v1.CompactionService.EraseKey:input_type -> malachi.v1.EraseKeyRequest
-	6,  // 11: malachi.v1.CompactionService.GetCompaction:input_type -> malachi.v1.GetCompactionRequest
-	3,  // 12: malachi.v1.CompactionService.CompactTopic:output_type -> malachi.v1.CompactTopicResponse
-	5,  // 13: malachi.v1.CompactionService.EraseKey:output_type -> malachi.v1.EraseKeyResponse
-	7,  // 14: malachi.v1.CompactionService.GetCompaction:output_type -> malachi.v1.GetCompactionResponse
-	12, // [12:15] is the sub-list for method output_type
-	9,  // [9:12] is the sub-list for method input_type
-	9,  // [9:9] is the sub-list for extension type_name
-	9,  // [9:9] is the sub-list for extension extendee
-	0,  // [0:9] is the sub-list for field type_name
+	10, // 1: malachi.v1.EraseKeyRequest.decoded_key:type_name -> malachi.v1.Payload
+	11, // 2: malachi.v1.EraseKeyRequest.marker_retention:type_name -> google.protobuf.Duration
+	12, // 3: malachi.v1.EraseKeyResponse.forms:type_name -> malachi.v1.KeyForm
+	13, // 4: malachi.v1.EraseKeyResponse.warnings:type_name -> malachi.v1.KeyProblem
+	14, // 5: malachi.v1.GetCompactionResponse.last_pass_time:type_name -> google.protobuf.Timestamp
+	8,  // 6: malachi.v1.GetCompactionResponse.progress:type_name -> malachi.v1.CompactionProgress
+	9,  // 7: malachi.v1.GetCompactionResponse.erasures:type_name -> malachi.v1.Erasure
+	0,  // 8: malachi.v1.Erasure.state:type_name -> malachi.v1.Erasure.State
+	14, // 9: malachi.v1.Erasure.request_time:type_name -> google.protobuf.Timestamp
+	14, // 10: malachi.v1.Erasure.complete_time:type_name -> google.protobuf.Timestamp
+	1,  // 11: malachi.v1.Erasure.marker:type_name -> malachi.v1.Erasure.Marker
+	14, // 12: malachi.v1.Erasure.marker_expire_time:type_name -> google.protobuf.Timestamp
+	2,  // 13: malachi.v1.CompactionService.CompactTopic:input_type -> malachi.v1.CompactTopicRequest
+	4,  // 14: malachi.v1.CompactionService.EraseKey:input_type -> malachi.v1.EraseKeyRequest
+	6,  // 15: malachi.v1.CompactionService.GetCompaction:input_type -> malachi.v1.GetCompactionRequest
+	3,  // 16: malachi.v1.CompactionService.CompactTopic:output_type -> malachi.v1.CompactTopicResponse
+	5,  // 17: malachi.v1.CompactionService.EraseKey:output_type -> malachi.v1.EraseKeyResponse
+	7,  // 18: malachi.v1.CompactionService.GetCompaction:output_type -> malachi.v1.GetCompactionResponse
+	16, // [16:19] is the sub-list for method output_type
+	13, // [13:16] is the sub-list for method input_type
+	13, // [13:13] is the sub-list for extension type_name
+	13, // [13:13] is the sub-list for extension extendee
+	0,  // [0:13] is the sub-list for field type_name
 }
 
 func init() { file_malachi_v1_compaction_proto_init() }
@@ -872,6 +970,7 @@ func file_malachi_v1_compaction_proto_init() {
 		return
 	}
 	file_malachi_v1_common_proto_init()
+	file_malachi_v1_compaction_proto_msgTypes[7].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

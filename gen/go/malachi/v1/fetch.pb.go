@@ -22,6 +22,62 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+type ResolveKeyRequest_Purpose int32
+
+const (
+	// Return the key's last record.
+	ResolveKeyRequest_PURPOSE_UNSPECIFIED ResolveKeyRequest_Purpose = 0
+	// Return the forms that can have records.
+	ResolveKeyRequest_HISTORY ResolveKeyRequest_Purpose = 1
+	// Return the forms that need a tombstone to delete the key.
+	ResolveKeyRequest_TOMBSTONE ResolveKeyRequest_Purpose = 2
+	// Only report `has_encoded_keys`. It needs no key.
+	ResolveKeyRequest_PROBE ResolveKeyRequest_Purpose = 3
+)
+
+// Enum value maps for ResolveKeyRequest_Purpose.
+var (
+	ResolveKeyRequest_Purpose_name = map[int32]string{
+		0: "PURPOSE_UNSPECIFIED",
+		1: "HISTORY",
+		2: "TOMBSTONE",
+		3: "PROBE",
+	}
+	ResolveKeyRequest_Purpose_value = map[string]int32{
+		"PURPOSE_UNSPECIFIED": 0,
+		"HISTORY":             1,
+		"TOMBSTONE":           2,
+		"PROBE":               3,
+	}
+)
+
+func (x ResolveKeyRequest_Purpose) Enum() *ResolveKeyRequest_Purpose {
+	p := new(ResolveKeyRequest_Purpose)
+	*p = x
+	return p
+}
+
+func (x ResolveKeyRequest_Purpose) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (ResolveKeyRequest_Purpose) Descriptor() protoreflect.EnumDescriptor {
+	return file_malachi_v1_fetch_proto_enumTypes[0].Descriptor()
+}
+
+func (ResolveKeyRequest_Purpose) Type() protoreflect.EnumType {
+	return &file_malachi_v1_fetch_proto_enumTypes[0]
+}
+
+func (x ResolveKeyRequest_Purpose) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use ResolveKeyRequest_Purpose.Descriptor instead.
+func (ResolveKeyRequest_Purpose) EnumDescriptor() ([]byte, []int) {
+	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{16, 0}
+}
+
 // A position at which to start reading. The default is earliest.
 type StartPosition struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1578,6 +1634,187 @@ func (x *ReadLastResponse) GetDecoding() *DecodeReport {
 	return nil
 }
 
+type ResolveKeyRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Topic name.
+	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	// The key, as in `Filter.decoded_key`.
+	DecodedKey *Payload `protobuf:"bytes,2,opt,name=decoded_key,json=decodedKey,proto3" json:"decoded_key,omitempty"`
+	// What the caller needs.
+	Purpose ResolveKeyRequest_Purpose `protobuf:"varint,3,opt,name=purpose,proto3,enum=malachi.v1.ResolveKeyRequest_Purpose" json:"purpose,omitempty"`
+	// The full name of the key's record or message, if keys of several types have this value.
+	KeyType string `protobuf:"bytes,4,opt,name=key_type,json=keyType,proto3" json:"key_type,omitempty"`
+	// Scan the topic even if its keys seem to have no schema, or only the usual encodings.
+	Scan bool `protobuf:"varint,5,opt,name=scan,proto3" json:"scan,omitempty"`
+	// Form of the payloads of `record`. RAW is not supported.
+	Encoding Encoding `protobuf:"varint,6,opt,name=encoding,proto3,enum=malachi.v1.Encoding" json:"encoding,omitempty"`
+	// Return the key and the value of `record` as JSON, as in FetchRequest.
+	Decode        bool `protobuf:"varint,7,opt,name=decode,proto3" json:"decode,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ResolveKeyRequest) Reset() {
+	*x = ResolveKeyRequest{}
+	mi := &file_malachi_v1_fetch_proto_msgTypes[16]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ResolveKeyRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ResolveKeyRequest) ProtoMessage() {}
+
+func (x *ResolveKeyRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_fetch_proto_msgTypes[16]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ResolveKeyRequest.ProtoReflect.Descriptor instead.
+func (*ResolveKeyRequest) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{16}
+}
+
+func (x *ResolveKeyRequest) GetTopic() string {
+	if x != nil {
+		return x.Topic
+	}
+	return ""
+}
+
+func (x *ResolveKeyRequest) GetDecodedKey() *Payload {
+	if x != nil {
+		return x.DecodedKey
+	}
+	return nil
+}
+
+func (x *ResolveKeyRequest) GetPurpose() ResolveKeyRequest_Purpose {
+	if x != nil {
+		return x.Purpose
+	}
+	return ResolveKeyRequest_PURPOSE_UNSPECIFIED
+}
+
+func (x *ResolveKeyRequest) GetKeyType() string {
+	if x != nil {
+		return x.KeyType
+	}
+	return ""
+}
+
+func (x *ResolveKeyRequest) GetScan() bool {
+	if x != nil {
+		return x.Scan
+	}
+	return false
+}
+
+func (x *ResolveKeyRequest) GetEncoding() Encoding {
+	if x != nil {
+		return x.Encoding
+	}
+	return Encoding_ENCODING_UNSPECIFIED
+}
+
+func (x *ResolveKeyRequest) GetDecode() bool {
+	if x != nil {
+		return x.Decode
+	}
+	return false
+}
+
+type ResolveKeyResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The topic has a key subject, or one of its newest or oldest keys names a schema. A filter should
+	// then use `decoded_key` instead of `key`.
+	HasEncodedKeys bool `protobuf:"varint,1,opt,name=has_encoded_keys,json=hasEncodedKeys,proto3" json:"has_encoded_keys,omitempty"`
+	// The ways in which the topic stores the key, the most recently written first.
+	Forms []*KeyForm `protobuf:"bytes,2,rep,name=forms,proto3" json:"forms,omitempty"`
+	// The key's last record, if it was requested and exists. It can be a tombstone.
+	Record *FetchedRecord `protobuf:"bytes,3,opt,name=record,proto3" json:"record,omitempty"`
+	// Why the result may be incomplete or surprising.
+	Warnings []*KeyProblem `protobuf:"bytes,4,rep,name=warnings,proto3" json:"warnings,omitempty"`
+	// Lost records that the search has passed.
+	Gaps          []*Gap `protobuf:"bytes,5,rep,name=gaps,proto3" json:"gaps,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ResolveKeyResponse) Reset() {
+	*x = ResolveKeyResponse{}
+	mi := &file_malachi_v1_fetch_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ResolveKeyResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ResolveKeyResponse) ProtoMessage() {}
+
+func (x *ResolveKeyResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_fetch_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ResolveKeyResponse.ProtoReflect.Descriptor instead.
+func (*ResolveKeyResponse) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *ResolveKeyResponse) GetHasEncodedKeys() bool {
+	if x != nil {
+		return x.HasEncodedKeys
+	}
+	return false
+}
+
+func (x *ResolveKeyResponse) GetForms() []*KeyForm {
+	if x != nil {
+		return x.Forms
+	}
+	return nil
+}
+
+func (x *ResolveKeyResponse) GetRecord() *FetchedRecord {
+	if x != nil {
+		return x.Record
+	}
+	return nil
+}
+
+func (x *ResolveKeyResponse) GetWarnings() []*KeyProblem {
+	if x != nil {
+		return x.Warnings
+	}
+	return nil
+}
+
+func (x *ResolveKeyResponse) GetGaps() []*Gap {
+	if x != nil {
+		return x.Gaps
+	}
+	return nil
+}
+
 var File_malachi_v1_fetch_proto protoreflect.FileDescriptor
 
 const file_malachi_v1_fetch_proto_rawDesc = "" +
@@ -1730,12 +1967,34 @@ const file_malachi_v1_fetch_proto_rawDesc = "" +
 	"\n" +
 	"scanned_to\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\tscannedTo\x124\n" +
 	"\bdecoding\x18\b \x01(\v2\x18.malachi.v1.DecodeReportR\bdecodingB\x10\n" +
-	"\x0e_scanned_bytes2\xb8\x02\n" +
+	"\x0e_scanned_bytes\"\xe4\x02\n" +
+	"\x11ResolveKeyRequest\x12\x14\n" +
+	"\x05topic\x18\x01 \x01(\tR\x05topic\x124\n" +
+	"\vdecoded_key\x18\x02 \x01(\v2\x13.malachi.v1.PayloadR\n" +
+	"decodedKey\x12?\n" +
+	"\apurpose\x18\x03 \x01(\x0e2%.malachi.v1.ResolveKeyRequest.PurposeR\apurpose\x12\x19\n" +
+	"\bkey_type\x18\x04 \x01(\tR\akeyType\x12\x12\n" +
+	"\x04scan\x18\x05 \x01(\bR\x04scan\x120\n" +
+	"\bencoding\x18\x06 \x01(\x0e2\x14.malachi.v1.EncodingR\bencoding\x12\x16\n" +
+	"\x06decode\x18\a \x01(\bR\x06decode\"I\n" +
+	"\aPurpose\x12\x17\n" +
+	"\x13PURPOSE_UNSPECIFIED\x10\x00\x12\v\n" +
+	"\aHISTORY\x10\x01\x12\r\n" +
+	"\tTOMBSTONE\x10\x02\x12\t\n" +
+	"\x05PROBE\x10\x03\"\xf5\x01\n" +
+	"\x12ResolveKeyResponse\x12(\n" +
+	"\x10has_encoded_keys\x18\x01 \x01(\bR\x0ehasEncodedKeys\x12)\n" +
+	"\x05forms\x18\x02 \x03(\v2\x13.malachi.v1.KeyFormR\x05forms\x121\n" +
+	"\x06record\x18\x03 \x01(\v2\x19.malachi.v1.FetchedRecordR\x06record\x122\n" +
+	"\bwarnings\x18\x04 \x03(\v2\x16.malachi.v1.KeyProblemR\bwarnings\x12#\n" +
+	"\x04gaps\x18\x05 \x03(\v2\x0f.malachi.v1.GapR\x04gaps2\x8a\x03\n" +
 	"\fFetchService\x12A\n" +
 	"\x05Fetch\x12\x18.malachi.v1.FetchRequest\x1a\x19.malachi.v1.FetchResponse\"\x03\x90\x02\x01\x12J\n" +
 	"\tSubscribe\x12\x1c.malachi.v1.SubscribeRequest\x1a\x1d.malachi.v1.SubscribeResponse0\x01\x12M\n" +
 	"\tGetCursor\x12\x1c.malachi.v1.GetCursorRequest\x1a\x1d.malachi.v1.GetCursorResponse\"\x03\x90\x02\x01\x12J\n" +
-	"\bReadLast\x12\x1b.malachi.v1.ReadLastRequest\x1a\x1c.malachi.v1.ReadLastResponse\"\x03\x90\x02\x01B;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3"
+	"\bReadLast\x12\x1b.malachi.v1.ReadLastRequest\x1a\x1c.malachi.v1.ReadLastResponse\"\x03\x90\x02\x01\x12P\n" +
+	"\n" +
+	"ResolveKey\x12\x1d.malachi.v1.ResolveKeyRequest\x1a\x1e.malachi.v1.ResolveKeyResponse\"\x03\x90\x02\x01B;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3"
 
 var (
 	file_malachi_v1_fetch_proto_rawDescOnce sync.Once
@@ -1749,83 +2008,98 @@ func file_malachi_v1_fetch_proto_rawDescGZIP() []byte {
 	return file_malachi_v1_fetch_proto_rawDescData
 }
 
-var file_malachi_v1_fetch_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
+var file_malachi_v1_fetch_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
+var file_malachi_v1_fetch_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
 var file_malachi_v1_fetch_proto_goTypes = []any{
-	(*StartPosition)(nil),         // 0: malachi.v1.StartPosition
-	(*Filter)(nil),                // 1: malachi.v1.Filter
-	(*FetchRequest)(nil),          // 2: malachi.v1.FetchRequest
-	(*FetchResponse)(nil),         // 3: malachi.v1.FetchResponse
-	(*DecodeReport)(nil),          // 4: malachi.v1.DecodeReport
-	(*SchemaUse)(nil),             // 5: malachi.v1.SchemaUse
-	(*RecordSpan)(nil),            // 6: malachi.v1.RecordSpan
-	(*FetchedRecord)(nil),         // 7: malachi.v1.FetchedRecord
-	(*RawBatch)(nil),              // 8: malachi.v1.RawBatch
-	(*SubscribeRequest)(nil),      // 9: malachi.v1.SubscribeRequest
-	(*SubscribeResponse)(nil),     // 10: malachi.v1.SubscribeResponse
-	(*GetCursorRequest)(nil),      // 11: malachi.v1.GetCursorRequest
-	(*Delivered)(nil),             // 12: malachi.v1.Delivered
-	(*GetCursorResponse)(nil),     // 13: malachi.v1.GetCursorResponse
-	(*ReadLastRequest)(nil),       // 14: malachi.v1.ReadLastRequest
-	(*ReadLastResponse)(nil),      // 15: malachi.v1.ReadLastResponse
-	(*timestamppb.Timestamp)(nil), // 16: google.protobuf.Timestamp
-	(*Payload)(nil),               // 17: malachi.v1.Payload
-	(*Header)(nil),                // 18: malachi.v1.Header
-	(Encoding)(0),                 // 19: malachi.v1.Encoding
-	(*Gap)(nil),                   // 20: malachi.v1.Gap
-	(*KeySlice)(nil),              // 21: malachi.v1.KeySlice
+	(ResolveKeyRequest_Purpose)(0), // 0: malachi.v1.ResolveKeyRequest.Purpose
+	(*StartPosition)(nil),          // 1: malachi.v1.StartPosition
+	(*Filter)(nil),                 // 2: malachi.v1.Filter
+	(*FetchRequest)(nil),           // 3: malachi.v1.FetchRequest
+	(*FetchResponse)(nil),          // 4: malachi.v1.FetchResponse
+	(*DecodeReport)(nil),           // 5: malachi.v1.DecodeReport
+	(*SchemaUse)(nil),              // 6: malachi.v1.SchemaUse
+	(*RecordSpan)(nil),             // 7: malachi.v1.RecordSpan
+	(*FetchedRecord)(nil),          // 8: malachi.v1.FetchedRecord
+	(*RawBatch)(nil),               // 9: malachi.v1.RawBatch
+	(*SubscribeRequest)(nil),       // 10: malachi.v1.SubscribeRequest
+	(*SubscribeResponse)(nil),      // 11: malachi.v1.SubscribeResponse
+	(*GetCursorRequest)(nil),       // 12: malachi.v1.GetCursorRequest
+	(*Delivered)(nil),              // 13: malachi.v1.Delivered
+	(*GetCursorResponse)(nil),      // 14: malachi.v1.GetCursorResponse
+	(*ReadLastRequest)(nil),        // 15: malachi.v1.ReadLastRequest
+	(*ReadLastResponse)(nil),       // 16: malachi.v1.ReadLastResponse
+	(*ResolveKeyRequest)(nil),      // 17: malachi.v1.ResolveKeyRequest
+	(*ResolveKeyResponse)(nil),     // 18: malachi.v1.ResolveKeyResponse
+	(*timestamppb.Timestamp)(nil),  // 19: google.protobuf.Timestamp
+	(*Payload)(nil),                // 20: malachi.v1.Payload
+	(*Header)(nil),                 // 21: malachi.v1.Header
+	(Encoding)(0),                  // 22: malachi.v1.Encoding
+	(*Gap)(nil),                    // 23: malachi.v1.Gap
+	(*KeySlice)(nil),               // 24: malachi.v1.KeySlice
+	(*KeyForm)(nil),                // 25: malachi.v1.KeyForm
+	(*KeyProblem)(nil),             // 26: malachi.v1.KeyProblem
 }
 var file_malachi_v1_fetch_proto_depIdxs = []int32{
-	16, // 0: malachi.v1.StartPosition.time:type_name -> google.protobuf.Timestamp
-	17, // 1: malachi.v1.Filter.key:type_name -> malachi.v1.Payload
-	17, // 2: malachi.v1.Filter.key_prefix:type_name -> malachi.v1.Payload
-	18, // 3: malachi.v1.Filter.headers:type_name -> malachi.v1.Header
-	17, // 4: malachi.v1.Filter.contains:type_name -> malachi.v1.Payload
-	16, // 5: malachi.v1.Filter.time_from:type_name -> google.protobuf.Timestamp
-	16, // 6: malachi.v1.Filter.time_until:type_name -> google.protobuf.Timestamp
-	17, // 7: malachi.v1.Filter.decoded_key:type_name -> malachi.v1.Payload
-	0,  // 8: malachi.v1.FetchRequest.start:type_name -> malachi.v1.StartPosition
-	19, // 9: malachi.v1.FetchRequest.encoding:type_name -> malachi.v1.Encoding
-	1,  // 10: malachi.v1.FetchRequest.filter:type_name -> malachi.v1.Filter
-	7,  // 11: malachi.v1.FetchResponse.records:type_name -> malachi.v1.FetchedRecord
-	8,  // 12: malachi.v1.FetchResponse.batches:type_name -> malachi.v1.RawBatch
-	20, // 13: malachi.v1.FetchResponse.gaps:type_name -> malachi.v1.Gap
-	6,  // 14: malachi.v1.FetchResponse.spans:type_name -> malachi.v1.RecordSpan
-	4,  // 15: malachi.v1.FetchResponse.decoding:type_name -> malachi.v1.DecodeReport
-	21, // 16: malachi.v1.RecordSpan.slice:type_name -> malachi.v1.KeySlice
-	17, // 17: malachi.v1.FetchedRecord.key:type_name -> malachi.v1.Payload
-	17, // 18: malachi.v1.FetchedRecord.value:type_name -> malachi.v1.Payload
-	18, // 19: malachi.v1.FetchedRecord.headers:type_name -> malachi.v1.Header
-	16, // 20: malachi.v1.FetchedRecord.time:type_name -> google.protobuf.Timestamp
-	16, // 21: malachi.v1.FetchedRecord.append_time:type_name -> google.protobuf.Timestamp
-	5,  // 22: malachi.v1.FetchedRecord.key_schema:type_name -> malachi.v1.SchemaUse
-	5,  // 23: malachi.v1.FetchedRecord.value_schema:type_name -> malachi.v1.SchemaUse
-	0,  // 24: malachi.v1.SubscribeRequest.start:type_name -> malachi.v1.StartPosition
-	19, // 25: malachi.v1.SubscribeRequest.encoding:type_name -> malachi.v1.Encoding
-	1,  // 26: malachi.v1.SubscribeRequest.filter:type_name -> malachi.v1.Filter
-	3,  // 27: malachi.v1.SubscribeResponse.page:type_name -> malachi.v1.FetchResponse
-	0,  // 28: malachi.v1.GetCursorRequest.start:type_name -> malachi.v1.StartPosition
-	12, // 29: malachi.v1.GetCursorRequest.delivered:type_name -> malachi.v1.Delivered
-	16, // 30: malachi.v1.GetCursorRequest.timestamp:type_name -> google.protobuf.Timestamp
-	21, // 31: malachi.v1.Delivered.slice:type_name -> malachi.v1.KeySlice
-	19, // 32: malachi.v1.ReadLastRequest.encoding:type_name -> malachi.v1.Encoding
-	1,  // 33: malachi.v1.ReadLastRequest.filter:type_name -> malachi.v1.Filter
-	7,  // 34: malachi.v1.ReadLastResponse.records:type_name -> malachi.v1.FetchedRecord
-	20, // 35: malachi.v1.ReadLastResponse.gaps:type_name -> malachi.v1.Gap
-	16, // 36: malachi.v1.ReadLastResponse.scanned_to:type_name -> google.protobuf.Timestamp
-	4,  // 37: malachi.v1.ReadLastResponse.decoding:type_name -> malachi.v1.DecodeReport
-	2,  // 38: malachi.v1.FetchService.Fetch:input_type -> malachi.v1.FetchRequest
-	9,  // 39: malachi.v1.FetchService.Subscribe:input_type -> malachi.v1.SubscribeRequest
-	11, // 40: malachi.v1.FetchService.GetCursor:input_type -> malachi.v1.GetCursorRequest
-	14, // 41: malachi.v1.FetchService.ReadLast:input_type -> malachi.v1.ReadLastRequest
-	3,  // 42: malachi.v1.FetchService.Fetch:output_type -> malachi.v1.FetchResponse
-	10, // 43: malachi.v1.FetchService.Subscribe:output_type -> malachi.v1.SubscribeResponse
-	13, // 44: malachi.v1.FetchService.GetCursor:output_type -> malachi.v1.GetCursorResponse
-	15, // 45: malachi.v1.FetchService.ReadLast:output_type -> malachi.v1.ReadLastResponse
-	42, // [42:46] is the sub-list for method output_type
-	38, // [38:42] is the sub-list for method input_type
-	38, // [38:38] is the sub-list for extension type_name
-	38, // [38:38] is the sub-list for extension extendee
-	0,  // [0:38] is the sub-list for field type_name
+	19, // 0: malachi.v1.StartPosition.time:type_name -> google.protobuf.Timestamp
+	20, // 1: malachi.v1.Filter.key:type_name -> malachi.v1.Payload
+	20, // 2: malachi.v1.Filter.key_prefix:type_name -> malachi.v1.Payload
+	21, // 3: malachi.v1.Filter.headers:type_name -> malachi.v1.Header
+	20, // 4: malachi.v1.Filter.contains:type_name -> malachi.v1.Payload
+	19, // 5: malachi.v1.Filter.time_from:type_name -> google.protobuf.Timestamp
+	19, // 6: malachi.v1.Filter.time_until:type_name -> google.protobuf.Timestamp
+	20, // 7: malachi.v1.Filter.decoded_key:type_name -> malachi.v1.Payload
+	1,  // 8: malachi.v1.FetchRequest.start:type_name -> malachi.v1.StartPosition
+	22, // 9: malachi.v1.FetchRequest.encoding:type_name -> malachi.v1.Encoding
+	2,  // 10: malachi.v1.FetchRequest.filter:type_name -> malachi.v1.Filter
+	8,  // 11: malachi.v1.FetchResponse.records:type_name -> malachi.v1.FetchedRecord
+	9,  // 12: malachi.v1.FetchResponse.batches:type_name -> malachi.v1.RawBatch
+	23, // 13: malachi.v1.FetchResponse.gaps:type_name -> malachi.v1.Gap
+	7,  // 14: malachi.v1.FetchResponse.spans:type_name -> malachi.v1.RecordSpan
+	5,  // 15: malachi.v1.FetchResponse.decoding:type_name -> malachi.v1.DecodeReport
+	24, // 16: malachi.v1.RecordSpan.slice:type_name -> malachi.v1.KeySlice
+	20, // 17: malachi.v1.FetchedRecord.key:type_name -> malachi.v1.Payload
+	20, // 18: malachi.v1.FetchedRecord.value:type_name -> malachi.v1.Payload
+	21, // 19: malachi.v1.FetchedRecord.headers:type_name -> malachi.v1.Header
+	19, // 20: malachi.v1.FetchedRecord.time:type_name -> google.protobuf.Timestamp
+	19, // 21: malachi.v1.FetchedRecord.append_time:type_name -> google.protobuf.Timestamp
+	6,  // 22: malachi.v1.FetchedRecord.key_schema:type_name -> malachi.v1.SchemaUse
+	6,  // 23: malachi.v1.FetchedRecord.value_schema:type_name -> malachi.v1.SchemaUse
+	1,  // 24: malachi.v1.SubscribeRequest.start:type_name -> malachi.v1.StartPosition
+	22, // 25: malachi.v1.SubscribeRequest.encoding:type_name -> malachi.v1.Encoding
+	2,  // 26: malachi.v1.SubscribeRequest.filter:type_name -> malachi.v1.Filter
+	4,  // 27: malachi.v1.SubscribeResponse.page:type_name -> malachi.v1.FetchResponse
+	1,  // 28: malachi.v1.GetCursorRequest.start:type_name -> malachi.v1.StartPosition
+	13, // 29: malachi.v1.GetCursorRequest.delivered:type_name -> malachi.v1.Delivered
+	19, // 30: malachi.v1.GetCursorRequest.timestamp:type_name -> google.protobuf.Timestamp
+	24, // 31: malachi.v1.Delivered.slice:type_name -> malachi.v1.KeySlice
+	22, // 32: malachi.v1.ReadLastRequest.encoding:type_name -> malachi.v1.Encoding
+	2,  // 33: malachi.v1.ReadLastRequest.filter:type_name -> malachi.v1.Filter
+	8,  // 34: malachi.v1.ReadLastResponse.records:type_name -> malachi.v1.FetchedRecord
+	23, // 35: malachi.v1.ReadLastResponse.gaps:type_name -> malachi.v1.Gap
+	19, // 36: malachi.v1.ReadLastResponse.scanned_to:type_name -> google.protobuf.Timestamp
+	5,  // 37: malachi.v1.ReadLastResponse.decoding:type_name -> malachi.v1.DecodeReport
+	20, // 38: malachi.v1.ResolveKeyRequest.decoded_key:type_name -> malachi.v1.Payload
+	0,  // 39: malachi.v1.ResolveKeyRequest.purpose:type_name -> malachi.v1.ResolveKeyRequest.Purpose
+	22, // 40: malachi.v1.ResolveKeyRequest.encoding:type_name -> malachi.v1.Encoding
+	25, // 41: malachi.v1.ResolveKeyResponse.forms:type_name -> malachi.v1.KeyForm
+	8,  // 42: malachi.v1.ResolveKeyResponse.record:type_name -> malachi.v1.FetchedRecord
+	26, // 43: malachi.v1.ResolveKeyResponse.warnings:type_name -> malachi.v1.KeyProblem
+	23, // 44: malachi.v1.ResolveKeyResponse.gaps:type_name -> malachi.v1.Gap
+	3,  // 45: malachi.v1.FetchService.Fetch:input_type -> malachi.v1.FetchRequest
+	10, // 46: malachi.v1.FetchService.Subscribe:input_type -> malachi.v1.SubscribeRequest
+	12, // 47: malachi.v1.FetchService.GetCursor:input_type -> malachi.v1.GetCursorRequest
+	15, // 48: malachi.v1.FetchService.ReadLast:input_type -> malachi.v1.ReadLastRequest
+	17, // 49: malachi.v1.FetchService.ResolveKey:input_type -> malachi.v1.ResolveKeyRequest
+	4,  // 50: malachi.v1.FetchService.Fetch:output_type -> malachi.v1.FetchResponse
+	11, // 51: malachi.v1.FetchService.Subscribe:output_type -> malachi.v1.SubscribeResponse
+	14, // 52: malachi.v1.FetchService.GetCursor:output_type -> malachi.v1.GetCursorResponse
+	16, // 53: malachi.v1.FetchService.ReadLast:output_type -> malachi.v1.ReadLastResponse
+	18, // 54: malachi.v1.FetchService.ResolveKey:output_type -> malachi.v1.ResolveKeyResponse
+	50, // [50:55] is the sub-list for method output_type
+	45, // [45:50] is the sub-list for method input_type
+	45, // [45:45] is the sub-list for extension type_name
+	45, // [45:45] is the sub-list for extension extendee
+	0,  // [0:45] is the sub-list for field type_name
 }
 
 func init() { file_malachi_v1_fetch_proto_init() }
@@ -1849,13 +2123,14 @@ func file_malachi_v1_fetch_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_v1_fetch_proto_rawDesc), len(file_malachi_v1_fetch_proto_rawDesc)),
-			NumEnums:      0,
-			NumMessages:   16,
+			NumEnums:      1,
+			NumMessages:   18,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
 		GoTypes:           file_malachi_v1_fetch_proto_goTypes,
 		DependencyIndexes: file_malachi_v1_fetch_proto_depIdxs,
+		EnumInfos:         file_malachi_v1_fetch_proto_enumTypes,
 		MessageInfos:      file_malachi_v1_fetch_proto_msgTypes,
 	}.Build()
 	File_malachi_v1_fetch_proto = out.File

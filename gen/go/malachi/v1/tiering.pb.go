@@ -389,7 +389,9 @@ type BucketStatus struct {
 	// Problem found by the broker's check of the bucket. Run `malachi doctor bucket` for details.
 	Fault string `protobuf:"bytes,4,opt,name=fault,proto3" json:"fault,omitempty"`
 	// Error of the last read for a consumer; empty if it succeeded.
-	ReadFault     string `protobuf:"bytes,5,opt,name=read_fault,json=readFault,proto3" json:"read_fault,omitempty"`
+	ReadFault string `protobuf:"bytes,5,opt,name=read_fault,json=readFault,proto3" json:"read_fault,omitempty"`
+	// `read_fault` means that the store throttles requests.
+	ReadThrottled bool `protobuf:"varint,6,opt,name=read_throttled,json=readThrottled,proto3" json:"read_throttled,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -457,6 +459,13 @@ func (x *BucketStatus) GetReadFault() string {
 		return x.ReadFault
 	}
 	return ""
+}
+
+func (x *BucketStatus) GetReadThrottled() bool {
+	if x != nil {
+		return x.ReadThrottled
+	}
+	return false
 }
 
 type SetTieringPausedRequest struct {
@@ -771,7 +780,7 @@ type FlushTopicRequest struct {
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
 	// Flush only up to this cursor; empty flushes everything acknowledged before the call. An
 	// unfinished call fails with UNAVAILABLE and "cursor" in the error's metadata. Retry with it to
-	// avoid waiting for newer records.
+	// avoid waiting for newer records. The entry "remaining" changes while the flush makes progress.
 	Cursor        string `protobuf:"bytes,2,opt,name=cursor,proto3" json:"cursor,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2587,7 +2596,7 @@ const file_malachi_v1_tiering_proto_rawDesc = "" +
 	"\aBadPage\x12\x16\n" +
 	"\x06bucket\x18\x01 \x01(\tR\x06bucket\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x18\n" +
-	"\aproblem\x18\x03 \x01(\tR\aproblem\"\x8e\x01\n" +
+	"\aproblem\x18\x03 \x01(\tR\aproblem\"\xb5\x01\n" +
 	"\fBucketStatus\x12\x10\n" +
 	"\x03url\x18\x01 \x01(\tR\x03url\x12\x18\n" +
 	"\afailing\x18\x02 \x01(\tR\afailing\x12\x1d\n" +
@@ -2595,7 +2604,8 @@ const file_malachi_v1_tiering_proto_rawDesc = "" +
 	"bytes_read\x18\x03 \x01(\x04R\tbytesRead\x12\x14\n" +
 	"\x05fault\x18\x04 \x01(\tR\x05fault\x12\x1d\n" +
 	"\n" +
-	"read_fault\x18\x05 \x01(\tR\treadFault\"1\n" +
+	"read_fault\x18\x05 \x01(\tR\treadFault\x12%\n" +
+	"\x0eread_throttled\x18\x06 \x01(\bR\rreadThrottled\"1\n" +
 	"\x17SetTieringPausedRequest\x12\x16\n" +
 	"\x06paused\x18\x01 \x01(\bR\x06paused\"\x1a\n" +
 	"\x18SetTieringPausedResponse\"(\n" +

@@ -671,25 +671,242 @@ class UserLimits(Message[_UserLimitsFields]):
         open_calls: int
         ranges: int
 
-_WhoAmIRequestFields: TypeAlias = NoReturn
+_WhoAmIRequestFields: TypeAlias = Literal["topic", "group", "schema_subject"]
 
 class WhoAmIRequest(Message[_WhoAmIRequestFields]):
     """
     ```proto
     message malachi.v1.WhoAmIRequest
     ```
+
+    Attributes:
+        topic:
+            The topic that `permissions` are for. Empty means any topic.
+
+            ```proto
+            string topic = 1;
+            ```
+        group:
+            The consumer group of `topic` that `permissions` are for. Empty means any group.
+
+            ```proto
+            string group = 2;
+            ```
+        schema_subject:
+            The schema subject that `permissions` are for. Empty means any subject.
+
+            ```proto
+            string schema_subject = 3;
+            ```
     """
 
-    __slots__ = ()
+    __slots__ = ("topic", "group", "schema_subject")
 
     if TYPE_CHECKING:
 
         def __init__(
             self,
+            *,
+            topic: str = "",
+            group: str = "",
+            schema_subject: str = "",
         ) -> None:
             pass
 
-_WhoAmIResponseFields: TypeAlias = Literal["mode", "credential", "users", "grants", "key_id", "subject", "expire_time", "oidc", "claims", "hints", "read_keys", "cluster_name", "acls"]
+        topic: str
+        group: str
+        schema_subject: str
+
+_PermissionsFields: TypeAlias = Literal["allowed", "audited", "policies"]
+
+class Permissions(Message[_PermissionsFields]):
+    """
+    What a caller may do, by its grants, its ACLs and the access mode.
+
+    ```proto
+    message malachi.v1.Permissions
+    ```
+
+    Attributes:
+        allowed:
+            The actions that the broker allows now.
+
+            ```proto
+            repeated malachi.v1.Permissions.Action allowed = 1 [packed = true];
+            ```
+        audited:
+            Those of `allowed` that the mode AUDIT would record as denials.
+
+            ```proto
+            repeated malachi.v1.Permissions.Action audited = 2 [packed = true];
+            ```
+        policies:
+            With SEE_POLICIES: the policies that the caller may bind a topic to.
+
+            ```proto
+            repeated string policies = 3;
+            ```
+    """
+
+    __slots__ = ("allowed", "audited", "policies")
+
+    if TYPE_CHECKING:
+
+        def __init__(
+            self,
+            *,
+            allowed: list[Permissions.Action] | None = None,
+            audited: list[Permissions.Action] | None = None,
+            policies: list[str] | None = None,
+        ) -> None:
+            pass
+
+        allowed: list[Permissions.Action]
+        audited: list[Permissions.Action]
+        policies: list[str]
+
+    class Action(Enum):
+        """
+        ```proto
+        enum malachi.v1.Permissions.Action
+        ```
+
+        Attributes:
+            UNSPECIFIED:
+                ```proto
+                ACTION_UNSPECIFIED = 0
+                ```
+            VIEW_CLUSTER:
+                See the status of the cluster.
+
+                ```proto
+                VIEW_CLUSTER = 1
+                ```
+            OPERATE_CLUSTER:
+                Drain brokers, pause tiering and abort transactions.
+
+                ```proto
+                OPERATE_CLUSTER = 2
+                ```
+            ADMINISTER_CLUSTER:
+                Change policies, and restore, undelete and purge topics.
+
+                ```proto
+                ADMINISTER_CLUSTER = 3
+                ```
+            MANAGE_USERS:
+                See and change users and the access mode.
+
+                ```proto
+                MANAGE_USERS = 4
+                ```
+            SEE_POLICIES:
+                List and describe policies.
+
+                ```proto
+                SEE_POLICIES = 5
+                ```
+            SEE_TOPIC:
+                List and describe the topic.
+
+                ```proto
+                SEE_TOPIC = 6
+                ```
+            INSPECT_TOPIC:
+                See the topic's segments and compaction.
+
+                ```proto
+                INSPECT_TOPIC = 7
+                ```
+            CREATE_TOPIC:
+                Create the topic.
+
+                ```proto
+                CREATE_TOPIC = 8
+                ```
+            MANAGE_TOPIC:
+                Make any change to the topic, and erase its keys.
+
+                ```proto
+                MANAGE_TOPIC = 9
+                ```
+            ADD_PARTITIONS:
+                Add Kafka partitions to the topic.
+
+                ```proto
+                ADD_PARTITIONS = 10
+                ```
+            CHANGE_OVERRIDES:
+                Change the topic's overrides.
+
+                ```proto
+                CHANGE_OVERRIDES = 11
+                ```
+            DELETE_TOPIC:
+                Delete or trim the topic.
+
+                ```proto
+                DELETE_TOPIC = 12
+                ```
+            READ_RECORDS:
+                Read the topic's records.
+
+                ```proto
+                READ_RECORDS = 13
+                ```
+            WRITE_RECORDS:
+                Write records to the topic.
+
+                ```proto
+                WRITE_RECORDS = 14
+                ```
+            SEE_GROUP:
+                List and describe the group.
+
+                ```proto
+                SEE_GROUP = 15
+                ```
+            RESET_GROUP:
+                Reset the group.
+
+                ```proto
+                RESET_GROUP = 16
+                ```
+            SEE_SCHEMAS:
+                List schema subjects.
+
+                ```proto
+                SEE_SCHEMAS = 17
+                ```
+            CHANGE_SUBJECT:
+                Register versions of the subject.
+
+                ```proto
+                CHANGE_SUBJECT = 18
+                ```
+        """
+
+        UNSPECIFIED = 0
+        VIEW_CLUSTER = 1
+        OPERATE_CLUSTER = 2
+        ADMINISTER_CLUSTER = 3
+        MANAGE_USERS = 4
+        SEE_POLICIES = 5
+        SEE_TOPIC = 6
+        INSPECT_TOPIC = 7
+        CREATE_TOPIC = 8
+        MANAGE_TOPIC = 9
+        ADD_PARTITIONS = 10
+        CHANGE_OVERRIDES = 11
+        DELETE_TOPIC = 12
+        READ_RECORDS = 13
+        WRITE_RECORDS = 14
+        SEE_GROUP = 15
+        RESET_GROUP = 16
+        SEE_SCHEMAS = 17
+        CHANGE_SUBJECT = 18
+
+_WhoAmIResponseFields: TypeAlias = Literal["mode", "credential", "users", "grants", "key_id", "subject", "expire_time", "oidc", "claims", "hints", "read_keys", "cluster_name", "acls", "permissions"]
 
 class WhoAmIResponse(Message[_WhoAmIResponseFields]):
     """
@@ -774,9 +991,15 @@ class WhoAmIResponse(Message[_WhoAmIResponseFields]):
             ```proto
             repeated malachi.v1.Acl acls = 13;
             ```
+        permissions:
+            For the names in the request. Brokers before 0.7.0 leave it unset.
+
+            ```proto
+            optional malachi.v1.Permissions permissions = 14;
+            ```
     """
 
-    __slots__ = ("mode", "credential", "users", "grants", "key_id", "subject", "expire_time", "oidc", "claims", "hints", "read_keys", "cluster_name", "acls")
+    __slots__ = ("mode", "credential", "users", "grants", "key_id", "subject", "expire_time", "oidc", "claims", "hints", "read_keys", "cluster_name", "acls", "permissions")
 
     if TYPE_CHECKING:
 
@@ -796,6 +1019,7 @@ class WhoAmIResponse(Message[_WhoAmIResponseFields]):
             read_keys: ReadKeys | None = None,
             cluster_name: str = "",
             acls: list[Acl] | None = None,
+            permissions: Permissions | None = None,
         ) -> None:
             pass
 
@@ -812,6 +1036,7 @@ class WhoAmIResponse(Message[_WhoAmIResponseFields]):
         read_keys: ReadKeys | None
         cluster_name: str
         acls: list[Acl]
+        permissions: Permissions | None
 
     class Credential(Enum):
         """
@@ -1827,7 +2052,7 @@ class ScramMechanism(Enum):
 
 
 _DESC = file_desc(
-    b'\n\x17malachi/v1/access.proto\x12\nmalachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto"\x81\x02\n\x06Grants\x12\x14\n\x05write\x18\x01 \x03(\tR\x05write\x12\x12\n\x04read\x18\x02 \x03(\tR\x04read\x12\x18\n\x07consume\x18\x03 \x03(\tR\x07consume\x12\x16\n\x06manage\x18\x04 \x03(\tR\x06manage\x12\x16\n\x06policy\x18\x05 \x03(\tR\x06policy\x121\n\x07cluster\x18\x06 \x01(\x0e2\x17.malachi.v1.ClusterRoleR\x07cluster\x12\x14\n\x05group\x18\x07 \x03(\tR\x05group\x12 \n\x0btransaction\x18\x08 \x03(\tR\x0btransaction\x12\x18\n\x07subject\x18\t \x03(\tR\x07subject"\xe4\x02\n\x04User\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12*\n\x06grants\x18\x02 \x01(\x0b2\x12.malachi.v1.GrantsR\x06grants\x12&\n\x04keys\x18\x03 \x03(\x0b2\x12.malachi.v1.ApiKeyR\x04keys\x12.\n\x06limits\x18\x04 \x01(\x0b2\x16.malachi.v1.UserLimitsR\x06limits\x12\x12\n\x04oidc\x18\x05 \x03(\tR\x04oidc\x12\x18\n\x07version\x18\x06 \x01(\x04R\x07version\x123\n\tpasswords\x18\x07 \x01(\x0b2\x15.malachi.v1.PasswordsR\tpasswords\x12<\n\x0ccertificates\x18\x08 \x01(\x0b2\x18.malachi.v1.CertificatesR\x0ccertificates\x12#\n\x04acls\x18\t \x03(\x0b2\x0f.malachi.v1.AclR\x04acls"\x93\x04\n\x03Acl\x12\x1c\n\tprincipal\x18\x01 \x01(\tR\tprincipal\x12A\n\rresource_type\x18\x02 \x01(\x0e2\x1c.malachi.v1.Acl.ResourceTypeR\x0cresourceType\x12#\n\rresource_name\x18\x03 \x01(\tR\x0cresourceName\x12\x1a\n\x08prefixed\x18\x04 \x01(\x08R\x08prefixed\x127\n\toperation\x18\x05 \x01(\x0e2\x19.malachi.v1.Acl.OperationR\toperation"f\n\x0cResourceType\x12\x1d\n\x19RESOURCE_TYPE_UNSPECIFIED\x10\x00\x12\t\n\x05TOPIC\x10\x02\x12\t\n\x05GROUP\x10\x03\x12\x0b\n\x07CLUSTER\x10\x04\x12\x14\n\x10TRANSACTIONAL_ID\x10\x05"\xc8\x01\n\tOperation\x12\x19\n\x15OPERATION_UNSPECIFIED\x10\x00\x12\x07\n\x03ALL\x10\x02\x12\x08\n\x04READ\x10\x03\x12\t\n\x05WRITE\x10\x04\x12\n\n\x06CREATE\x10\x05\x12\n\n\x06DELETE\x10\x06\x12\t\n\x05ALTER\x10\x07\x12\x0c\n\x08DESCRIBE\x10\x08\x12\x12\n\x0eCLUSTER_ACTION\x10\t\x12\x14\n\x10DESCRIBE_CONFIGS\x10\n\x12\x11\n\rALTER_CONFIGS\x10\x0b\x12\x14\n\x10IDEMPOTENT_WRITE\x10\x0c"n\n\tPasswords\x12/\n\x05scram\x18\x01 \x03(\x0b2\x19.malachi.v1.ScramVerifierR\x05scram\x120\n\x05plain\x18\x02 \x01(\x0e2\x1a.malachi.v1.ScramMechanismR\x05plain"\xbb\x01\n\rScramVerifier\x128\n\tmechanism\x18\x01 \x01(\x0e2\x1a.malachi.v1.ScramMechanismR\tmechanism\x12\x1e\n\niterations\x18\x02 \x01(\rR\niterations\x12\x12\n\x04salt\x18\x03 \x01(\x0cR\x04salt\x12\x1d\n\nstored_key\x18\x04 \x01(\x0cR\tstoredKey\x12\x1d\n\nserver_key\x18\x05 \x01(\x0cR\tserverKey"*\n\x0cCertificates\x12\x1a\n\x08subjects\x18\x01 \x03(\tR\x08subjects"i\n\x06ApiKey\x12\x12\n\x04hash\x18\x01 \x01(\tR\x04hash\x12;\n\x0bexpire_time\x18\x02 \x01(\x0b2\x1a.google.protobuf.TimestampR\nexpireTime\x12\x0e\n\x02id\x18\x03 \x01(\tR\x02id"\xab\x01\n\nUserLimits\x123\n\x16write_bytes_per_second\x18\x01 \x01(\x04R\x13writeBytesPerSecond\x121\n\x15read_bytes_per_second\x18\x02 \x01(\x04R\x12readBytesPerSecond\x12\x1d\n\nopen_calls\x18\x03 \x01(\rR\topenCalls\x12\x16\n\x06ranges\x18\x04 \x01(\rR\x06ranges"\x0f\n\rWhoAmIRequest"\xe3\x04\n\x0eWhoAmIResponse\x12*\n\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12E\n\ncredential\x18\x02 \x01(\x0e2%.malachi.v1.WhoAmIResponse.CredentialR\ncredential\x12\x14\n\x05users\x18\x03 \x03(\tR\x05users\x12*\n\x06grants\x18\x04 \x01(\x0b2\x12.malachi.v1.GrantsR\x06grants\x12\x15\n\x06key_id\x18\x05 \x01(\tR\x05keyId\x12\x18\n\x07subject\x18\x06 \x01(\tR\x07subject\x12;\n\x0bexpire_time\x18\x07 \x01(\x0b2\x1a.google.protobuf.TimestampR\nexpireTime\x12,\n\x04oidc\x18\x08 \x01(\x0b2\x18.malachi.v1.OidcSettingsR\x04oidc\x12\x16\n\x06claims\x18\t \x03(\tR\x06claims\x12\x14\n\x05hints\x18\n \x03(\tR\x05hints\x121\n\tread_keys\x18\x0b \x01(\x0b2\x14.malachi.v1.ReadKeysR\x08readKeys\x12!\n\x0ccluster_name\x18\x0c \x01(\tR\x0bclusterName\x12#\n\x04acls\x18\r \x03(\x0b2\x0f.malachi.v1.AclR\x04acls"W\n\nCredential\x12\x1a\n\x16CREDENTIAL_UNSPECIFIED\x10\x00\x12\x07\n\x03KEY\x10\x01\x12\t\n\x05TOKEN\x10\x02\x12\x08\n\x04OIDC\x10\x03\x12\x0f\n\x0bCERTIFICATE\x10\x04"\xb4\x01\n\x0cOidcSettings\x12\x16\n\x06issuer\x18\x01 \x01(\tR\x06issuer\x12\x1b\n\tclient_id\x18\x02 \x01(\tR\x08clientId\x12\x1a\n\x08audience\x18\x03 \x01(\tR\x08audience\x12\x16\n\x06scopes\x18\x04 \x03(\tR\x06scopes\x12#\n\rclient_secret\x18\x05 \x01(\tR\x0cclientSecret\x12\x16\n\x06prompt\x18\x06 \x01(\tR\x06prompt"\xe3\x01\n\x12CreateTokenRequest\x12*\n\x06grants\x18\x01 \x01(\x0b2\x12.malachi.v1.GrantsR\x06grants\x12\x1d\n\nall_grants\x18\x02 \x01(\x08R\tallGrants\x125\n\x08lifetime\x18\x03 \x01(\x0b2\x19.google.protobuf.DurationR\x08lifetime\x12\x18\n\x07subject\x18\x04 \x01(\tR\x07subject\x121\n\tread_keys\x18\x05 \x01(\x0b2\x14.malachi.v1.ReadKeysR\x08readKeys"\x89\x01\n\x08ReadKeys\x12\x16\n\x06topics\x18\x01 \x03(\tR\x06topics\x12\'\n\x03key\x18\x02 \x01(\x0b2\x13.malachi.v1.PayloadH\x00R\x03key\x124\n\nkey_prefix\x18\x03 \x01(\x0b2\x13.malachi.v1.PayloadH\x00R\tkeyPrefixB\x06\n\x04keys"h\n\x13CreateTokenResponse\x12\x14\n\x05token\x18\x01 \x01(\tR\x05token\x12;\n\x0bexpire_time\x18\x02 \x01(\x0b2\x1a.google.protobuf.TimestampR\nexpireTime"u\n\x0ePutUserRequest\x12$\n\x04user\x18\x01 \x01(\x0b2\x10.malachi.v1.UserR\x04user\x12*\n\x0eexpect_version\x18\x02 \x01(\x04H\x00R\rexpectVersion\x88\x01\x01B\x11\n\x0f_expect_version"h\n\x0fPutUserResponse\x12$\n\x04user\x18\x01 \x01(\x0b2\x10.malachi.v1.UserR\x04user\x12/\n\x13unconfirmed_brokers\x18\x02 \x03(\tR\x12unconfirmedBrokers"\x83\x01\n\x11DeleteUserRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12*\n\x0eexpect_version\x18\x02 \x01(\x04H\x00R\rexpectVersion\x88\x01\x01\x12\x1b\n\tkeep_acls\x18\x03 \x01(\x08R\x08keepAclsB\x11\n\x0f_expect_version"E\n\x12DeleteUserResponse\x12/\n\x13unconfirmed_brokers\x18\x01 \x03(\tR\x12unconfirmedBrokers"S\n\x10ListUsersRequest\x12+\n\x04page\x18\x01 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name"\x93\x01\n\x11ListUsersResponse\x12&\n\x05users\x18\x01 \x03(\x0b2\x10.malachi.v1.UserR\x05users\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12.\n\nother_acls\x18\x03 \x03(\x0b2\x0f.malachi.v1.AclR\totherAcls"e\n\x11ChangeAclsRequest\x12\'\n\x06create\x18\x01 \x03(\x0b2\x0f.malachi.v1.AclR\x06create\x12\'\n\x06delete\x18\x02 \x03(\x0b2\x0f.malachi.v1.AclR\x06delete"E\n\x12ChangeAclsResponse\x12/\n\x13unconfirmed_brokers\x18\x01 \x03(\tR\x12unconfirmedBrokers"\\\n\x0fListAclsRequest\x12+\n\x04page\x18\x01 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page\x12\x1c\n\tprincipal\x18\x02 \x01(\tR\tprincipal"_\n\x10ListAclsResponse\x12#\n\x04acls\x18\x01 \x03(\x0b2\x0f.malachi.v1.AclR\x04acls\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken"c\n\x10SetAccessRequest\x12*\n\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12#\n\rrevoke_tokens\x18\x02 \x01(\x08R\x0crevokeTokens"p\n\x11SetAccessResponse\x12*\n\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12/\n\x13unconfirmed_brokers\x18\x02 \x03(\tR\x12unconfirmedBrokers"\x18\n\x16GetAccessStatusRequest"\xe8\x01\n\x17GetAccessStatusResponse\x12*\n\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12,\n\x07denials\x18\x02 \x03(\x0b2\x12.malachi.v1.DenialR\x07denials\x12&\n\x04keys\x18\x03 \x03(\x0b2\x12.malachi.v1.KeyUseR\x04keys\x12/\n\x13unreachable_brokers\x18\x04 \x03(\tR\x12unreachableBrokers\x12\x1a\n\x08warnings\x18\x05 \x03(\tR\x08warnings"\xeb\x01\n\x06Denial\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x18\n\x07address\x18\x02 \x01(\tR\x07address\x12,\n\x07missing\x18\x03 \x01(\x0b2\x12.malachi.v1.GrantsR\x07missing\x12\x18\n\x07message\x18\x04 \x01(\tR\x07message\x12\x1c\n\tprocedure\x18\x05 \x01(\tR\tprocedure\x12\x14\n\x05count\x18\x06 \x01(\x04R\x05count\x127\n\tlast_time\x18\x07 \x01(\x0b2\x1a.google.protobuf.TimestampR\x08lastTime"l\n\x06KeyUse\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x15\n\x06key_id\x18\x02 \x01(\tR\x05keyId\x127\n\tlast_time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampR\x08lastTime*M\n\x0bClusterRole\x12\x1c\n\x18CLUSTER_ROLE_UNSPECIFIED\x10\x00\x12\x08\n\x04VIEW\x10\x01\x12\x0b\n\x07OPERATE\x10\x02\x12\t\n\x05ADMIN\x10\x03*K\n\nAccessMode\x12\x1b\n\x17ACCESS_MODE_UNSPECIFIED\x10\x00\x12\x08\n\x04OPEN\x10\x01\x12\t\n\x05AUDIT\x10\x02\x12\x0b\n\x07ENFORCE\x10\x03*W\n\x0eScramMechanism\x12\x1f\n\x1bSCRAM_MECHANISM_UNSPECIFIED\x10\x00\x12\x11\n\rSCRAM_SHA_256\x10\x01\x12\x11\n\rSCRAM_SHA_512\x10\x022\xc9\x05\n\rAccessService\x12D\n\x06WhoAmI\x12\x19.malachi.v1.WhoAmIRequest\x1a\x1a.malachi.v1.WhoAmIResponse"\x03\x90\x02\x01\x12N\n\x0bCreateToken\x12\x1e.malachi.v1.CreateTokenRequest\x1a\x1f.malachi.v1.CreateTokenResponse\x12B\n\x07PutUser\x12\x1a.malachi.v1.PutUserRequest\x1a\x1b.malachi.v1.PutUserResponse\x12K\n\nDeleteUser\x12\x1d.malachi.v1.DeleteUserRequest\x1a\x1e.malachi.v1.DeleteUserResponse\x12M\n\tListUsers\x12\x1c.malachi.v1.ListUsersRequest\x1a\x1d.malachi.v1.ListUsersResponse"\x03\x90\x02\x01\x12K\n\nChangeAcls\x12\x1d.malachi.v1.ChangeAclsRequest\x1a\x1e.malachi.v1.ChangeAclsResponse\x12J\n\x08ListAcls\x12\x1b.malachi.v1.ListAclsRequest\x1a\x1c.malachi.v1.ListAclsResponse"\x03\x90\x02\x01\x12H\n\tSetAccess\x12\x1c.malachi.v1.SetAccessRequest\x1a\x1d.malachi.v1.SetAccessResponse\x12_\n\x0fGetAccessStatus\x12".malachi.v1.GetAccessStatusRequest\x1a#.malachi.v1.GetAccessStatusResponse"\x03\x90\x02\x01B;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
+    b'\n\x17malachi/v1/access.proto\x12\nmalachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto"\x81\x02\n\x06Grants\x12\x14\n\x05write\x18\x01 \x03(\tR\x05write\x12\x12\n\x04read\x18\x02 \x03(\tR\x04read\x12\x18\n\x07consume\x18\x03 \x03(\tR\x07consume\x12\x16\n\x06manage\x18\x04 \x03(\tR\x06manage\x12\x16\n\x06policy\x18\x05 \x03(\tR\x06policy\x121\n\x07cluster\x18\x06 \x01(\x0e2\x17.malachi.v1.ClusterRoleR\x07cluster\x12\x14\n\x05group\x18\x07 \x03(\tR\x05group\x12 \n\x0btransaction\x18\x08 \x03(\tR\x0btransaction\x12\x18\n\x07subject\x18\t \x03(\tR\x07subject"\xe4\x02\n\x04User\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12*\n\x06grants\x18\x02 \x01(\x0b2\x12.malachi.v1.GrantsR\x06grants\x12&\n\x04keys\x18\x03 \x03(\x0b2\x12.malachi.v1.ApiKeyR\x04keys\x12.\n\x06limits\x18\x04 \x01(\x0b2\x16.malachi.v1.UserLimitsR\x06limits\x12\x12\n\x04oidc\x18\x05 \x03(\tR\x04oidc\x12\x18\n\x07version\x18\x06 \x01(\x04R\x07version\x123\n\tpasswords\x18\x07 \x01(\x0b2\x15.malachi.v1.PasswordsR\tpasswords\x12<\n\x0ccertificates\x18\x08 \x01(\x0b2\x18.malachi.v1.CertificatesR\x0ccertificates\x12#\n\x04acls\x18\t \x03(\x0b2\x0f.malachi.v1.AclR\x04acls"\x93\x04\n\x03Acl\x12\x1c\n\tprincipal\x18\x01 \x01(\tR\tprincipal\x12A\n\rresource_type\x18\x02 \x01(\x0e2\x1c.malachi.v1.Acl.ResourceTypeR\x0cresourceType\x12#\n\rresource_name\x18\x03 \x01(\tR\x0cresourceName\x12\x1a\n\x08prefixed\x18\x04 \x01(\x08R\x08prefixed\x127\n\toperation\x18\x05 \x01(\x0e2\x19.malachi.v1.Acl.OperationR\toperation"f\n\x0cResourceType\x12\x1d\n\x19RESOURCE_TYPE_UNSPECIFIED\x10\x00\x12\t\n\x05TOPIC\x10\x02\x12\t\n\x05GROUP\x10\x03\x12\x0b\n\x07CLUSTER\x10\x04\x12\x14\n\x10TRANSACTIONAL_ID\x10\x05"\xc8\x01\n\tOperation\x12\x19\n\x15OPERATION_UNSPECIFIED\x10\x00\x12\x07\n\x03ALL\x10\x02\x12\x08\n\x04READ\x10\x03\x12\t\n\x05WRITE\x10\x04\x12\n\n\x06CREATE\x10\x05\x12\n\n\x06DELETE\x10\x06\x12\t\n\x05ALTER\x10\x07\x12\x0c\n\x08DESCRIBE\x10\x08\x12\x12\n\x0eCLUSTER_ACTION\x10\t\x12\x14\n\x10DESCRIBE_CONFIGS\x10\n\x12\x11\n\rALTER_CONFIGS\x10\x0b\x12\x14\n\x10IDEMPOTENT_WRITE\x10\x0c"n\n\tPasswords\x12/\n\x05scram\x18\x01 \x03(\x0b2\x19.malachi.v1.ScramVerifierR\x05scram\x120\n\x05plain\x18\x02 \x01(\x0e2\x1a.malachi.v1.ScramMechanismR\x05plain"\xbb\x01\n\rScramVerifier\x128\n\tmechanism\x18\x01 \x01(\x0e2\x1a.malachi.v1.ScramMechanismR\tmechanism\x12\x1e\n\niterations\x18\x02 \x01(\rR\niterations\x12\x12\n\x04salt\x18\x03 \x01(\x0cR\x04salt\x12\x1d\n\nstored_key\x18\x04 \x01(\x0cR\tstoredKey\x12\x1d\n\nserver_key\x18\x05 \x01(\x0cR\tserverKey"*\n\x0cCertificates\x12\x1a\n\x08subjects\x18\x01 \x03(\tR\x08subjects"i\n\x06ApiKey\x12\x12\n\x04hash\x18\x01 \x01(\tR\x04hash\x12;\n\x0bexpire_time\x18\x02 \x01(\x0b2\x1a.google.protobuf.TimestampR\nexpireTime\x12\x0e\n\x02id\x18\x03 \x01(\tR\x02id"\xab\x01\n\nUserLimits\x123\n\x16write_bytes_per_second\x18\x01 \x01(\x04R\x13writeBytesPerSecond\x121\n\x15read_bytes_per_second\x18\x02 \x01(\x04R\x12readBytesPerSecond\x12\x1d\n\nopen_calls\x18\x03 \x01(\rR\topenCalls\x12\x16\n\x06ranges\x18\x04 \x01(\rR\x06ranges"b\n\rWhoAmIRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group\x12%\n\x0eschema_subject\x18\x03 \x01(\tR\rschemaSubject"\x8f\x04\n\x0bPermissions\x128\n\x07allowed\x18\x01 \x03(\x0e2\x1e.malachi.v1.Permissions.ActionR\x07allowed\x128\n\x07audited\x18\x02 \x03(\x0e2\x1e.malachi.v1.Permissions.ActionR\x07audited\x12\x1a\n\x08policies\x18\x03 \x03(\tR\x08policies"\xef\x02\n\x06Action\x12\x16\n\x12ACTION_UNSPECIFIED\x10\x00\x12\x10\n\x0cVIEW_CLUSTER\x10\x01\x12\x13\n\x0fOPERATE_CLUSTER\x10\x02\x12\x16\n\x12ADMINISTER_CLUSTER\x10\x03\x12\x10\n\x0cMANAGE_USERS\x10\x04\x12\x10\n\x0cSEE_POLICIES\x10\x05\x12\r\n\tSEE_TOPIC\x10\x06\x12\x11\n\rINSPECT_TOPIC\x10\x07\x12\x10\n\x0cCREATE_TOPIC\x10\x08\x12\x10\n\x0cMANAGE_TOPIC\x10\t\x12\x12\n\x0eADD_PARTITIONS\x10\n\x12\x14\n\x10CHANGE_OVERRIDES\x10\x0b\x12\x10\n\x0cDELETE_TOPIC\x10\x0c\x12\x10\n\x0cREAD_RECORDS\x10\r\x12\x11\n\rWRITE_RECORDS\x10\x0e\x12\r\n\tSEE_GROUP\x10\x0f\x12\x0f\n\x0bRESET_GROUP\x10\x10\x12\x0f\n\x0bSEE_SCHEMAS\x10\x11\x12\x12\n\x0eCHANGE_SUBJECT\x10\x12"\x9e\x05\n\x0eWhoAmIResponse\x12*\n\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12E\n\ncredential\x18\x02 \x01(\x0e2%.malachi.v1.WhoAmIResponse.CredentialR\ncredential\x12\x14\n\x05users\x18\x03 \x03(\tR\x05users\x12*\n\x06grants\x18\x04 \x01(\x0b2\x12.malachi.v1.GrantsR\x06grants\x12\x15\n\x06key_id\x18\x05 \x01(\tR\x05keyId\x12\x18\n\x07subject\x18\x06 \x01(\tR\x07subject\x12;\n\x0bexpire_time\x18\x07 \x01(\x0b2\x1a.google.protobuf.TimestampR\nexpireTime\x12,\n\x04oidc\x18\x08 \x01(\x0b2\x18.malachi.v1.OidcSettingsR\x04oidc\x12\x16\n\x06claims\x18\t \x03(\tR\x06claims\x12\x14\n\x05hints\x18\n \x03(\tR\x05hints\x121\n\tread_keys\x18\x0b \x01(\x0b2\x14.malachi.v1.ReadKeysR\x08readKeys\x12!\n\x0ccluster_name\x18\x0c \x01(\tR\x0bclusterName\x12#\n\x04acls\x18\r \x03(\x0b2\x0f.malachi.v1.AclR\x04acls\x129\n\x0bpermissions\x18\x0e \x01(\x0b2\x17.malachi.v1.PermissionsR\x0bpermissions"W\n\nCredential\x12\x1a\n\x16CREDENTIAL_UNSPECIFIED\x10\x00\x12\x07\n\x03KEY\x10\x01\x12\t\n\x05TOKEN\x10\x02\x12\x08\n\x04OIDC\x10\x03\x12\x0f\n\x0bCERTIFICATE\x10\x04"\xb4\x01\n\x0cOidcSettings\x12\x16\n\x06issuer\x18\x01 \x01(\tR\x06issuer\x12\x1b\n\tclient_id\x18\x02 \x01(\tR\x08clientId\x12\x1a\n\x08audience\x18\x03 \x01(\tR\x08audience\x12\x16\n\x06scopes\x18\x04 \x03(\tR\x06scopes\x12#\n\rclient_secret\x18\x05 \x01(\tR\x0cclientSecret\x12\x16\n\x06prompt\x18\x06 \x01(\tR\x06prompt"\xe3\x01\n\x12CreateTokenRequest\x12*\n\x06grants\x18\x01 \x01(\x0b2\x12.malachi.v1.GrantsR\x06grants\x12\x1d\n\nall_grants\x18\x02 \x01(\x08R\tallGrants\x125\n\x08lifetime\x18\x03 \x01(\x0b2\x19.google.protobuf.DurationR\x08lifetime\x12\x18\n\x07subject\x18\x04 \x01(\tR\x07subject\x121\n\tread_keys\x18\x05 \x01(\x0b2\x14.malachi.v1.ReadKeysR\x08readKeys"\x89\x01\n\x08ReadKeys\x12\x16\n\x06topics\x18\x01 \x03(\tR\x06topics\x12\'\n\x03key\x18\x02 \x01(\x0b2\x13.malachi.v1.PayloadH\x00R\x03key\x124\n\nkey_prefix\x18\x03 \x01(\x0b2\x13.malachi.v1.PayloadH\x00R\tkeyPrefixB\x06\n\x04keys"h\n\x13CreateTokenResponse\x12\x14\n\x05token\x18\x01 \x01(\tR\x05token\x12;\n\x0bexpire_time\x18\x02 \x01(\x0b2\x1a.google.protobuf.TimestampR\nexpireTime"u\n\x0ePutUserRequest\x12$\n\x04user\x18\x01 \x01(\x0b2\x10.malachi.v1.UserR\x04user\x12*\n\x0eexpect_version\x18\x02 \x01(\x04H\x00R\rexpectVersion\x88\x01\x01B\x11\n\x0f_expect_version"h\n\x0fPutUserResponse\x12$\n\x04user\x18\x01 \x01(\x0b2\x10.malachi.v1.UserR\x04user\x12/\n\x13unconfirmed_brokers\x18\x02 \x03(\tR\x12unconfirmedBrokers"\x83\x01\n\x11DeleteUserRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12*\n\x0eexpect_version\x18\x02 \x01(\x04H\x00R\rexpectVersion\x88\x01\x01\x12\x1b\n\tkeep_acls\x18\x03 \x01(\x08R\x08keepAclsB\x11\n\x0f_expect_version"E\n\x12DeleteUserResponse\x12/\n\x13unconfirmed_brokers\x18\x01 \x03(\tR\x12unconfirmedBrokers"S\n\x10ListUsersRequest\x12+\n\x04page\x18\x01 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name"\x93\x01\n\x11ListUsersResponse\x12&\n\x05users\x18\x01 \x03(\x0b2\x10.malachi.v1.UserR\x05users\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12.\n\nother_acls\x18\x03 \x03(\x0b2\x0f.malachi.v1.AclR\totherAcls"e\n\x11ChangeAclsRequest\x12\'\n\x06create\x18\x01 \x03(\x0b2\x0f.malachi.v1.AclR\x06create\x12\'\n\x06delete\x18\x02 \x03(\x0b2\x0f.malachi.v1.AclR\x06delete"E\n\x12ChangeAclsResponse\x12/\n\x13unconfirmed_brokers\x18\x01 \x03(\tR\x12unconfirmedBrokers"\\\n\x0fListAclsRequest\x12+\n\x04page\x18\x01 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page\x12\x1c\n\tprincipal\x18\x02 \x01(\tR\tprincipal"_\n\x10ListAclsResponse\x12#\n\x04acls\x18\x01 \x03(\x0b2\x0f.malachi.v1.AclR\x04acls\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken"c\n\x10SetAccessRequest\x12*\n\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12#\n\rrevoke_tokens\x18\x02 \x01(\x08R\x0crevokeTokens"p\n\x11SetAccessResponse\x12*\n\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12/\n\x13unconfirmed_brokers\x18\x02 \x03(\tR\x12unconfirmedBrokers"\x18\n\x16GetAccessStatusRequest"\xe8\x01\n\x17GetAccessStatusResponse\x12*\n\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12,\n\x07denials\x18\x02 \x03(\x0b2\x12.malachi.v1.DenialR\x07denials\x12&\n\x04keys\x18\x03 \x03(\x0b2\x12.malachi.v1.KeyUseR\x04keys\x12/\n\x13unreachable_brokers\x18\x04 \x03(\tR\x12unreachableBrokers\x12\x1a\n\x08warnings\x18\x05 \x03(\tR\x08warnings"\xeb\x01\n\x06Denial\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x18\n\x07address\x18\x02 \x01(\tR\x07address\x12,\n\x07missing\x18\x03 \x01(\x0b2\x12.malachi.v1.GrantsR\x07missing\x12\x18\n\x07message\x18\x04 \x01(\tR\x07message\x12\x1c\n\tprocedure\x18\x05 \x01(\tR\tprocedure\x12\x14\n\x05count\x18\x06 \x01(\x04R\x05count\x127\n\tlast_time\x18\x07 \x01(\x0b2\x1a.google.protobuf.TimestampR\x08lastTime"l\n\x06KeyUse\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x15\n\x06key_id\x18\x02 \x01(\tR\x05keyId\x127\n\tlast_time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampR\x08lastTime*M\n\x0bClusterRole\x12\x1c\n\x18CLUSTER_ROLE_UNSPECIFIED\x10\x00\x12\x08\n\x04VIEW\x10\x01\x12\x0b\n\x07OPERATE\x10\x02\x12\t\n\x05ADMIN\x10\x03*K\n\nAccessMode\x12\x1b\n\x17ACCESS_MODE_UNSPECIFIED\x10\x00\x12\x08\n\x04OPEN\x10\x01\x12\t\n\x05AUDIT\x10\x02\x12\x0b\n\x07ENFORCE\x10\x03*W\n\x0eScramMechanism\x12\x1f\n\x1bSCRAM_MECHANISM_UNSPECIFIED\x10\x00\x12\x11\n\rSCRAM_SHA_256\x10\x01\x12\x11\n\rSCRAM_SHA_512\x10\x022\xc9\x05\n\rAccessService\x12D\n\x06WhoAmI\x12\x19.malachi.v1.WhoAmIRequest\x1a\x1a.malachi.v1.WhoAmIResponse"\x03\x90\x02\x01\x12N\n\x0bCreateToken\x12\x1e.malachi.v1.CreateTokenRequest\x1a\x1f.malachi.v1.CreateTokenResponse\x12B\n\x07PutUser\x12\x1a.malachi.v1.PutUserRequest\x1a\x1b.malachi.v1.PutUserResponse\x12K\n\nDeleteUser\x12\x1d.malachi.v1.DeleteUserRequest\x1a\x1e.malachi.v1.DeleteUserResponse\x12M\n\tListUsers\x12\x1c.malachi.v1.ListUsersRequest\x1a\x1d.malachi.v1.ListUsersResponse"\x03\x90\x02\x01\x12K\n\nChangeAcls\x12\x1d.malachi.v1.ChangeAclsRequest\x1a\x1e.malachi.v1.ChangeAclsResponse\x12J\n\x08ListAcls\x12\x1b.malachi.v1.ListAclsRequest\x1a\x1c.malachi.v1.ListAclsResponse"\x03\x90\x02\x01\x12H\n\tSetAccess\x12\x1c.malachi.v1.SetAccessRequest\x1a\x1d.malachi.v1.SetAccessResponse\x12_\n\x0fGetAccessStatus\x12".malachi.v1.GetAccessStatusRequest\x1a#.malachi.v1.GetAccessStatusResponse"\x03\x90\x02\x01B;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
     [
         duration_pb.desc(),
         timestamp_pb.desc(),
@@ -1845,6 +2070,8 @@ _DESC = file_desc(
         "ApiKey": ApiKey,
         "UserLimits": UserLimits,
         "WhoAmIRequest": WhoAmIRequest,
+        "Permissions": Permissions,
+        "Permissions.Action": Permissions.Action,
         "WhoAmIResponse": WhoAmIResponse,
         "WhoAmIResponse.Credential": WhoAmIResponse.Credential,
         "OidcSettings": OidcSettings,

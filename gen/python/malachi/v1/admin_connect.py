@@ -19,7 +19,7 @@ from connectrpc.server import ConnectASGIApplication, ConnectWSGIApplication, DE
 from protobuf import DescService
 
 from . import admin_pb
-from .admin_pb import ClearFailedRequest, ClearFailedResponse, CreatePolicyRequest, CreatePolicyResponse, CreateTopicRequest, CreateTopicResponse, DeletePolicyRequest, DeletePolicyResponse, DeleteTopicRequest, DeleteTopicResponse, DescribePolicyRequest, DescribePolicyResponse, DescribeTopicRequest, DescribeTopicResponse, GetClusterStatsRequest, GetClusterStatsResponse, GetClusterStatusRequest, GetClusterStatusResponse, GetTopicStatsRequest, GetTopicStatsResponse, ListBlockedRangesRequest, ListBlockedRangesResponse, ListDeletedTopicsRequest, ListDeletedTopicsResponse, ListPoliciesRequest, ListPoliciesResponse, ListSegmentsRequest, ListSegmentsResponse, ListTopicsRequest, ListTopicsResponse, MergeRangesRequest, MergeRangesResponse, PreviewPolicyRequest, PreviewPolicyResponse, PreviewTopicRequest, PreviewTopicResponse, RaiseLevelRequest, RaiseLevelResponse, ResolveSegmentRequest, ResolveSegmentResponse, RollTopicRequest, RollTopicResponse, SetBrokerStateRequest, SetBrokerStateResponse, SplitRangeRequest, SplitRangeResponse, TrimTopicRequest, TrimTopicResponse, UndeleteTopicRequest, UndeleteTopicResponse, UpdatePolicyRequest, UpdatePolicyResponse, UpdateTopicRequest, UpdateTopicResponse
+from .admin_pb import ClearFailedRequest, ClearFailedResponse, CreatePolicyRequest, CreatePolicyResponse, CreateTopicRequest, CreateTopicResponse, DeletePolicyRequest, DeletePolicyResponse, DeleteTopicRequest, DeleteTopicResponse, DescribePolicyRequest, DescribePolicyResponse, DescribeTopicRequest, DescribeTopicResponse, GetClusterStatsRequest, GetClusterStatsResponse, GetClusterStatusRequest, GetClusterStatusResponse, GetTopicStatsRequest, GetTopicStatsResponse, ListBlockedRangesRequest, ListBlockedRangesResponse, ListDeletedTopicsRequest, ListDeletedTopicsResponse, ListPoliciesRequest, ListPoliciesResponse, ListSegmentsRequest, ListSegmentsResponse, ListTopicsRequest, ListTopicsResponse, MergeRangesRequest, MergeRangesResponse, PreviewPolicyRequest, PreviewPolicyResponse, PreviewTopicRequest, PreviewTopicResponse, PurgeTopicRequest, PurgeTopicResponse, RaiseLevelRequest, RaiseLevelResponse, ResolveSegmentRequest, ResolveSegmentResponse, RollTopicRequest, RollTopicResponse, SetBrokerStateRequest, SetBrokerStateResponse, SplitRangeRequest, SplitRangeResponse, TrimTopicRequest, TrimTopicResponse, UndeleteTopicRequest, UndeleteTopicResponse, UpdatePolicyRequest, UpdatePolicyResponse, UpdateTopicRequest, UpdateTopicResponse
 from .storagemap_pb import GetStorageMapRequest, GetStorageMapResponse
 from .tiering_pb import AdoptTopicRequest, AdoptTopicResponse, FlushMetadataRequest, FlushMetadataResponse, FlushTopicRequest, FlushTopicResponse, GetTieringStatusRequest, GetTieringStatusResponse, MoveBucketRequest, MoveBucketResponse, PlanRestoreRequest, PlanRestoreResponse, ReclaimBucketRequest, ReclaimBucketResponse, RestorePoliciesRequest, RestorePoliciesResponse, RestoreTopicRequest, RestoreTopicResponse, SetTieringPausedRequest, SetTieringPausedResponse, SweepBucketsRequest, SweepBucketsResponse
 from .vnode_pb import AddVnodeRequest, AddVnodeResponse, CancelVnodeSplitRequest, CancelVnodeSplitResponse, ListVnodesRequest, ListVnodesResponse, SplitVnodeRequest, SplitVnodeResponse
@@ -104,6 +104,14 @@ class AdminService(Protocol):
         UndeleteTopic restores a deleted topic and its groups from the cluster's buckets, with a new UID.
         The topic is usable on return. Call AdoptTopic next, so that the old objects can be deleted. A
         repeated call changes nothing.
+        """
+        raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
+
+    async def purge_topic(self, request: PurgeTopicRequest, ctx: RequestContext[PurgeTopicRequest, PurgeTopicResponse], /) -> PurgeTopicResponse:
+        """
+        PurgeTopic ends the grace period of a deleted topic, and deletes its records from the buckets.
+        It cannot be undone, and needs feature level 22. It fails with CONFLICT while an undeleted or
+        restored topic of this cluster needs the objects. After any other error, repeat the call.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -459,6 +467,17 @@ class AdminServiceASGIApplication(ConnectASGIApplication[AdminService]):
                         stream_type=StreamType.UNARY,
                     ),
                     function=svc.undelete_topic,
+                ),
+                "/malachi.v1.AdminService/PurgeTopic": Endpoint.unary(
+                    method=MethodInfo(
+                        name="PurgeTopic",
+                        service_name="malachi.v1.AdminService",
+                        input=PurgeTopicRequest,
+                        output=PurgeTopicResponse,
+                        idempotency_level=IdempotencyLevel.UNKNOWN,
+                        stream_type=StreamType.UNARY,
+                    ),
+                    function=svc.purge_topic,
                 ),
                 "/malachi.v1.AdminService/RollTopic": Endpoint.unary(
                     method=MethodInfo(
@@ -1094,6 +1113,31 @@ class AdminServiceClient(ConnectClient):
                 service_name="malachi.v1.AdminService",
                 input=UndeleteTopicRequest,
                 output=UndeleteTopicResponse,
+                idempotency_level=IdempotencyLevel.UNKNOWN,
+                stream_type=StreamType.UNARY,
+            ),
+            headers=headers,
+            timeout_ms=timeout_ms,
+        )
+    async def purge_topic(
+        self,
+        request: PurgeTopicRequest,
+        *,
+        headers: Headers | Mapping[str, str] | None = None, 
+        timeout_ms: int | None = None,
+    ) -> PurgeTopicResponse:
+        """
+        PurgeTopic ends the grace period of a deleted topic, and deletes its records from the buckets.
+        It cannot be undone, and needs feature level 22. It fails with CONFLICT while an undeleted or
+        restored topic of this cluster needs the objects. After any other error, repeat the call.
+        """
+        return await self.execute_unary(
+            request=request,
+            method=MethodInfo(
+                name="PurgeTopic",
+                service_name="malachi.v1.AdminService",
+                input=PurgeTopicRequest,
+                output=PurgeTopicResponse,
                 idempotency_level=IdempotencyLevel.UNKNOWN,
                 stream_type=StreamType.UNARY,
             ),
@@ -1949,6 +1993,14 @@ class AdminServiceSync(Protocol):
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
+    def purge_topic(self, request: PurgeTopicRequest, ctx: RequestContext[PurgeTopicRequest, PurgeTopicResponse], /) -> PurgeTopicResponse:
+        """
+        PurgeTopic ends the grace period of a deleted topic, and deletes its records from the buckets.
+        It cannot be undone, and needs feature level 22. It fails with CONFLICT while an undeleted or
+        restored topic of this cluster needs the objects. After any other error, repeat the call.
+        """
+        raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
+
     def roll_topic(self, request: RollTopicRequest, ctx: RequestContext[RollTopicRequest, RollTopicResponse], /) -> RollTopicResponse:
         """
         RollTopic seals a topic's non-empty open segments. When it returns, all records acknowledged
@@ -2299,6 +2351,17 @@ class AdminServiceWSGIApplication(ConnectWSGIApplication):
                         stream_type=StreamType.UNARY,
                     ),
                     function=service.undelete_topic,
+                ),
+                "/malachi.v1.AdminService/PurgeTopic": EndpointSync.unary(
+                    method=MethodInfo(
+                        name="PurgeTopic",
+                        service_name="malachi.v1.AdminService",
+                        input=PurgeTopicRequest,
+                        output=PurgeTopicResponse,
+                        idempotency_level=IdempotencyLevel.UNKNOWN,
+                        stream_type=StreamType.UNARY,
+                    ),
+                    function=service.purge_topic,
                 ),
                 "/malachi.v1.AdminService/RollTopic": EndpointSync.unary(
                     method=MethodInfo(
@@ -2934,6 +2997,31 @@ class AdminServiceClientSync(ConnectClientSync):
                 service_name="malachi.v1.AdminService",
                 input=UndeleteTopicRequest,
                 output=UndeleteTopicResponse,
+                idempotency_level=IdempotencyLevel.UNKNOWN,
+                stream_type=StreamType.UNARY,
+            ),
+            headers=headers,
+            timeout_ms=timeout_ms,
+        )
+    def purge_topic(
+        self,
+        request: PurgeTopicRequest,
+        *,
+        headers: Headers | Mapping[str, str] | None = None, 
+        timeout_ms: int | None = None,
+    ) -> PurgeTopicResponse:
+        """
+        PurgeTopic ends the grace period of a deleted topic, and deletes its records from the buckets.
+        It cannot be undone, and needs feature level 22. It fails with CONFLICT while an undeleted or
+        restored topic of this cluster needs the objects. After any other error, repeat the call.
+        """
+        return self.execute_unary(
+            request=request,
+            method=MethodInfo(
+                name="PurgeTopic",
+                service_name="malachi.v1.AdminService",
+                input=PurgeTopicRequest,
+                output=PurgeTopicResponse,
                 idempotency_level=IdempotencyLevel.UNKNOWN,
                 stream_type=StreamType.UNARY,
             ),

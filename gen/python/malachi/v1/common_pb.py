@@ -468,6 +468,171 @@ class TopicMirror(Message[_TopicMirrorFields]):
         INTERRUPTED = 2
         PROMOTED = 3
 
+_KeyFormFields: TypeAlias = Literal["key", "key_schema_header"]
+
+class KeyForm(Message[_KeyFormFields]):
+    """
+    One way in which a topic stores a key. Compaction and erasure treat each form as a key.
+
+    ```proto
+    message malachi.v1.KeyForm
+    ```
+
+    Attributes:
+        key:
+            The stored bytes.
+
+            ```proto
+            bytes key = 1;
+            ```
+        key_schema_header:
+            The value of the header `__key_schema_id`; empty if the key has a prefix or no schema.
+
+            ```proto
+            bytes key_schema_header = 2;
+            ```
+    """
+
+    __slots__ = ("key", "key_schema_header")
+
+    if TYPE_CHECKING:
+
+        def __init__(
+            self,
+            *,
+            key: bytes = b"",
+            key_schema_header: bytes = b"",
+        ) -> None:
+            pass
+
+        key: bytes
+        key_schema_header: bytes
+
+_KeyProblemFields: TypeAlias = Literal["kind", "text"]
+
+class KeyProblem(Message[_KeyProblemFields]):
+    """
+    A reason why the search for a key's forms has failed, or may be incomplete.
+
+    ```proto
+    message malachi.v1.KeyProblem
+    ```
+
+    Attributes:
+        kind:
+            What the problem is.
+
+            ```proto
+            malachi.v1.KeyProblem.Kind kind = 1;
+            ```
+        text:
+            Human-readable description.
+
+            ```proto
+            string text = 2;
+            ```
+    """
+
+    __slots__ = ("kind", "text")
+
+    if TYPE_CHECKING:
+
+        def __init__(
+            self,
+            *,
+            kind: KeyProblem.Kind | None = None,
+            text: str = "",
+        ) -> None:
+            pass
+
+        kind: KeyProblem.Kind
+        text: str
+
+    class Kind(Enum):
+        """
+        ```proto
+        enum malachi.v1.KeyProblem.Kind
+        ```
+
+        Attributes:
+            UNSPECIFIED:
+                ```proto
+                KIND_UNSPECIFIED = 0
+                ```
+            PARTIAL:
+                The registry or a part of the topic did not respond in time. `scan` waits for them.
+
+                ```proto
+                PARTIAL = 1
+                ```
+            LIMITED:
+                The caller's token can read only some keys.
+
+                ```proto
+                LIMITED = 2
+                ```
+            NOT_SCANNED:
+                Only the usual encodings were looked up. `scan` finds all.
+
+                ```proto
+                NOT_SCANNED = 3
+                ```
+            UNDECODED:
+                Some keys name a schema that is not available, and may be this key.
+
+                ```proto
+                UNDECODED = 4
+                ```
+            SEVERAL_TYPES:
+                Keys of several types have this value. `key_type` chooses one.
+
+                ```proto
+                SEVERAL_TYPES = 5
+                ```
+            SHARED_BYTES:
+                Another key is stored as the same bytes.
+
+                ```proto
+                SHARED_BYTES = 6
+                ```
+            MISFIT:
+                The key does not fit a schema, or that schema can spell it differently.
+
+                ```proto
+                MISFIT = 7
+                ```
+            ABSENT:
+                The topic has no record with this key.
+
+                ```proto
+                ABSENT = 8
+                ```
+            OTHER_ENCODINGS:
+                The key has, or can have, records in another encoding.
+
+                ```proto
+                OTHER_ENCODINGS = 9
+                ```
+            PLAIN_REMAINS:
+                Trimmed or expired records that have the key as plain text are not erased.
+
+                ```proto
+                PLAIN_REMAINS = 10
+                ```
+        """
+
+        UNSPECIFIED = 0
+        PARTIAL = 1
+        LIMITED = 2
+        NOT_SCANNED = 3
+        UNDECODED = 4
+        SEVERAL_TYPES = 5
+        SHARED_BYTES = 6
+        MISFIT = 7
+        ABSENT = 8
+        OTHER_ENCODINGS = 9
+        PLAIN_REMAINS = 10
+
 class Encoding(Enum):
     """
     The form in which a consumer receives payloads.
@@ -923,7 +1088,7 @@ class Reason(Enum):
 
 
 _DESC = file_desc(
-    b'\n\x17malachi/v1/common.proto\x12\nmalachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1cgoogle/protobuf/struct.proto\x1a\x1fgoogle/protobuf/timestamp.proto"k\n\x07Payload\x12\x14\n\x04data\x18\x01 \x01(\x0cH\x00R\x04data\x12\x14\n\x04text\x18\x02 \x01(\tH\x00R\x04text\x12,\n\x04json\x18\x03 \x01(\x0b2\x16.google.protobuf.ValueH\x00R\x04jsonB\x06\n\x04form"Y\n\x06Header\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12)\n\x05value\x18\x02 \x01(\x0b2\x13.malachi.v1.PayloadR\x05value\x12\x12\n\x04null\x18\x03 \x01(\x08R\x04null"\xfe\x02\n\x06Record\x12%\n\x03key\x18\x01 \x01(\x0b2\x13.malachi.v1.PayloadR\x03key\x12)\n\x05value\x18\x02 \x01(\x0b2\x13.malachi.v1.PayloadR\x05value\x12,\n\x07headers\x18\x03 \x03(\x0b2\x12.malachi.v1.HeaderR\x07headers\x12.\n\x04time\x18\x04 \x01(\x0b2\x1a.google.protobuf.TimestampR\x04time\x12\x14\n\x05topic\x18\x05 \x01(\tR\x05topic\x12\x1c\n\ttombstone\x18\x06 \x01(\x08R\ttombstone\x12!\n\tpartition\x18\x07 \x01(\x05H\x00R\tpartition\x88\x01\x01\x12&\n\x0cto_partition\x18\x08 \x01(\x05H\x01R\x0btoPartition\x88\x01\x01\x12\x1b\n\x06offset\x18\t \x01(\x03H\x02R\x06offset\x88\x01\x01B\x0c\n\n_partitionB\x0f\n\r_to_partitionB\t\n\x07_offset"\x9e\x02\n\x0bErrorDetail\x12*\n\x06reason\x18\x01 \x01(\x0e2\x12.malachi.v1.ReasonR\x06reason\x12A\n\x08metadata\x18\x02 \x03(\x0b2%.malachi.v1.ErrorDetail.MetadataEntryR\x08metadata\x12:\n\x0bretry_delay\x18\x03 \x01(\x0b2\x19.google.protobuf.DurationR\nretryDelay\x12\'\n\x0foutcome_unknown\x18\x04 \x01(\x08R\x0eoutcomeUnknown\x1a;\n\rMetadataEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x028\x01"I\n\x0bPageRequest\x12\x1b\n\tpage_size\x18\x01 \x01(\x05R\x08pageSize\x12\x1d\n\npage_token\x18\x02 \x01(\tR\tpageToken"\xb4\x01\n\x03Gap\x12(\n\x04kind\x18\x01 \x01(\x0e2\x14.malachi.v1.Gap.KindR\x04kind\x12\x1d\n\x07offsets\x18\x02 \x01(\x04H\x00R\x07offsets\x88\x01\x01\x12\x14\n\x05range\x18\x03 \x01(\tR\x05range"B\n\x04Kind\x12\x14\n\x10KIND_UNSPECIFIED\x10\x00\x12\x0b\n\x07TRIMMED\x10\x01\x12\x08\n\x04LOST\x10\x02\x12\r\n\tCOMPACTED\x10\x03B\n\n\x08_offsets"\xdd\x01\n\x0bTopicMirror\x123\n\x05state\x18\x01 \x01(\x0e2\x1d.malachi.v1.TopicMirror.StateR\x05state\x12%\n\x0esource_cluster\x18\x02 \x01(\tR\rsourceCluster\x12&\n\x0fsource_topic_id\x18\x03 \x01(\tR\rsourceTopicId"J\n\x05State\x12\x15\n\x11STATE_UNSPECIFIED\x10\x00\x12\x0b\n\x07COPYING\x10\x01\x12\x0f\n\x0bINTERRUPTED\x10\x02\x12\x0c\n\x08PROMOTED\x10\x03*K\n\x08Encoding\x12\x18\n\x14ENCODING_UNSPECIFIED\x10\x00\x12\x08\n\x04TEXT\x10\x01\x12\x08\n\x04JSON\x10\x02\x12\x08\n\x04DATA\x10\x03\x12\x07\n\x03RAW\x10\x04*\x9f\x08\n\x06Reason\x12\x16\n\x12REASON_UNSPECIFIED\x10\x00\x12\x14\n\x10INVALID_ARGUMENT\x10\x01\x12\x16\n\x12INVALID_TOPIC_NAME\x10\x02\x12\x12\n\x0eINVALID_CURSOR\x10\x03\x12\x0e\n\nBEYOND_END\x10\x04\x12\x11\n\rUNKNOWN_RANGE\x10\x05\x12\x11\n\rINVALID_BATCH\x10\x06\x12\x12\n\x0eINVALID_RECORD\x10\x07\x12\x17\n\x13INVALID_JSON_NUMBER\x10\x08\x12\x12\n\x0eLIMIT_EXCEEDED\x10\t\x12\x11\n\rUNKNOWN_CODEC\x10\n\x12\x13\n\x0fTOPIC_NOT_FOUND\x10\x14\x12\x10\n\x0cTOPIC_EXISTS\x10\x15\x12\x0c\n\x08CONFLICT\x10\x16\x12\x15\n\x11SEGMENT_NOT_FOUND\x10\x17\x12\x13\n\x0fRANGE_NOT_FOUND\x10\x18\x12\x14\n\x10BROKER_NOT_FOUND\x10\x19\x12\x14\n\x10POLICY_NOT_FOUND\x10\x1a\x12\x15\n\x11POLICY_UNRESOLVED\x10\x1b\x12\x13\n\x0fGROUP_NOT_FOUND\x10\x1c\x12\x14\n\x10SCHEMA_NOT_FOUND\x10\x1d\x12\x0f\n\x0bUNAVAILABLE\x10(\x12\r\n\tNO_QUORUM\x10)\x12\x0f\n\x0bSTALE_ROUTE\x10*\x12\x0e\n\nOVERLOADED\x10+\x12\r\n\tDISK_FULL\x10,\x12\x12\n\x0eSTORAGE_FAILED\x10-\x12\x11\n\rSHUTTING_DOWN\x10.\x12\x0c\n\x08DEADLINE\x10/\x12\x11\n\rRANGE_BLOCKED\x100\x12\x11\n\rWRONG_CLUSTER\x101\x12\r\n\tDATA_LOST\x10<\x12\x10\n\x0cDATA_TRIMMED\x10=\x12\x10\n\x0cDATA_CORRUPT\x10>\x12\x12\n\x0eSTALE_SEQUENCE\x10P\x12\x13\n\x0fFENCED_PRODUCER\x10Q\x12\x0b\n\x07RESPLIT\x10R\x12\x14\n\x10CONDITION_FAILED\x10S\x12\x0f\n\x0bMEMBER_GONE\x10Z\x12\r\n\tNOT_OWNER\x10[\x12\x15\n\x11GROUP_HAS_MEMBERS\x10\\\x12\x13\n\x0fVNODE_NOT_FOUND\x10o\x12\x16\n\x12TOKEN_OUT_OF_RANGE\x10p\x12\x0f\n\x0bTOKEN_TAKEN\x10q\x12\x15\n\x11SPLIT_IN_PROGRESS\x10r\x12\x11\n\rARC_TOO_LARGE\x10s\x12\x13\n\x0fUNAUTHENTICATED\x10x\x12\x11\n\rTOKEN_EXPIRED\x10y\x12\x15\n\x11PERMISSION_DENIED\x10z\x12\x12\n\x0eUSER_NOT_FOUND\x10{\x12\x0f\n\x0bUSER_EXISTS\x10|\x12\x14\n\x10RECORD_NOT_FOUND\x10}\x12\x0c\n\x08INTERNAL\x10d\x12\x11\n\rUNIMPLEMENTED\x10eB;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
+    b'\n\x17malachi/v1/common.proto\x12\nmalachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1cgoogle/protobuf/struct.proto\x1a\x1fgoogle/protobuf/timestamp.proto"k\n\x07Payload\x12\x14\n\x04data\x18\x01 \x01(\x0cH\x00R\x04data\x12\x14\n\x04text\x18\x02 \x01(\tH\x00R\x04text\x12,\n\x04json\x18\x03 \x01(\x0b2\x16.google.protobuf.ValueH\x00R\x04jsonB\x06\n\x04form"Y\n\x06Header\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12)\n\x05value\x18\x02 \x01(\x0b2\x13.malachi.v1.PayloadR\x05value\x12\x12\n\x04null\x18\x03 \x01(\x08R\x04null"\xfe\x02\n\x06Record\x12%\n\x03key\x18\x01 \x01(\x0b2\x13.malachi.v1.PayloadR\x03key\x12)\n\x05value\x18\x02 \x01(\x0b2\x13.malachi.v1.PayloadR\x05value\x12,\n\x07headers\x18\x03 \x03(\x0b2\x12.malachi.v1.HeaderR\x07headers\x12.\n\x04time\x18\x04 \x01(\x0b2\x1a.google.protobuf.TimestampR\x04time\x12\x14\n\x05topic\x18\x05 \x01(\tR\x05topic\x12\x1c\n\ttombstone\x18\x06 \x01(\x08R\ttombstone\x12!\n\tpartition\x18\x07 \x01(\x05H\x00R\tpartition\x88\x01\x01\x12&\n\x0cto_partition\x18\x08 \x01(\x05H\x01R\x0btoPartition\x88\x01\x01\x12\x1b\n\x06offset\x18\t \x01(\x03H\x02R\x06offset\x88\x01\x01B\x0c\n\n_partitionB\x0f\n\r_to_partitionB\t\n\x07_offset"\x9e\x02\n\x0bErrorDetail\x12*\n\x06reason\x18\x01 \x01(\x0e2\x12.malachi.v1.ReasonR\x06reason\x12A\n\x08metadata\x18\x02 \x03(\x0b2%.malachi.v1.ErrorDetail.MetadataEntryR\x08metadata\x12:\n\x0bretry_delay\x18\x03 \x01(\x0b2\x19.google.protobuf.DurationR\nretryDelay\x12\'\n\x0foutcome_unknown\x18\x04 \x01(\x08R\x0eoutcomeUnknown\x1a;\n\rMetadataEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x028\x01"I\n\x0bPageRequest\x12\x1b\n\tpage_size\x18\x01 \x01(\x05R\x08pageSize\x12\x1d\n\npage_token\x18\x02 \x01(\tR\tpageToken"\xb4\x01\n\x03Gap\x12(\n\x04kind\x18\x01 \x01(\x0e2\x14.malachi.v1.Gap.KindR\x04kind\x12\x1d\n\x07offsets\x18\x02 \x01(\x04H\x00R\x07offsets\x88\x01\x01\x12\x14\n\x05range\x18\x03 \x01(\tR\x05range"B\n\x04Kind\x12\x14\n\x10KIND_UNSPECIFIED\x10\x00\x12\x0b\n\x07TRIMMED\x10\x01\x12\x08\n\x04LOST\x10\x02\x12\r\n\tCOMPACTED\x10\x03B\n\n\x08_offsets"\xdd\x01\n\x0bTopicMirror\x123\n\x05state\x18\x01 \x01(\x0e2\x1d.malachi.v1.TopicMirror.StateR\x05state\x12%\n\x0esource_cluster\x18\x02 \x01(\tR\rsourceCluster\x12&\n\x0fsource_topic_id\x18\x03 \x01(\tR\rsourceTopicId"J\n\x05State\x12\x15\n\x11STATE_UNSPECIFIED\x10\x00\x12\x0b\n\x07COPYING\x10\x01\x12\x0f\n\x0bINTERRUPTED\x10\x02\x12\x0c\n\x08PROMOTED\x10\x03"G\n\x07KeyForm\x12\x10\n\x03key\x18\x01 \x01(\x0cR\x03key\x12*\n\x11key_schema_header\x18\x02 \x01(\x0cR\x0fkeySchemaHeader"\x8f\x02\n\nKeyProblem\x12/\n\x04kind\x18\x01 \x01(\x0e2\x1b.malachi.v1.KeyProblem.KindR\x04kind\x12\x12\n\x04text\x18\x02 \x01(\tR\x04text"\xbb\x01\n\x04Kind\x12\x14\n\x10KIND_UNSPECIFIED\x10\x00\x12\x0b\n\x07PARTIAL\x10\x01\x12\x0b\n\x07LIMITED\x10\x02\x12\x0f\n\x0bNOT_SCANNED\x10\x03\x12\r\n\tUNDECODED\x10\x04\x12\x11\n\rSEVERAL_TYPES\x10\x05\x12\x10\n\x0cSHARED_BYTES\x10\x06\x12\n\n\x06MISFIT\x10\x07\x12\n\n\x06ABSENT\x10\x08\x12\x13\n\x0fOTHER_ENCODINGS\x10\t\x12\x11\n\rPLAIN_REMAINS\x10\n*K\n\x08Encoding\x12\x18\n\x14ENCODING_UNSPECIFIED\x10\x00\x12\x08\n\x04TEXT\x10\x01\x12\x08\n\x04JSON\x10\x02\x12\x08\n\x04DATA\x10\x03\x12\x07\n\x03RAW\x10\x04*\x9f\x08\n\x06Reason\x12\x16\n\x12REASON_UNSPECIFIED\x10\x00\x12\x14\n\x10INVALID_ARGUMENT\x10\x01\x12\x16\n\x12INVALID_TOPIC_NAME\x10\x02\x12\x12\n\x0eINVALID_CURSOR\x10\x03\x12\x0e\n\nBEYOND_END\x10\x04\x12\x11\n\rUNKNOWN_RANGE\x10\x05\x12\x11\n\rINVALID_BATCH\x10\x06\x12\x12\n\x0eINVALID_RECORD\x10\x07\x12\x17\n\x13INVALID_JSON_NUMBER\x10\x08\x12\x12\n\x0eLIMIT_EXCEEDED\x10\t\x12\x11\n\rUNKNOWN_CODEC\x10\n\x12\x13\n\x0fTOPIC_NOT_FOUND\x10\x14\x12\x10\n\x0cTOPIC_EXISTS\x10\x15\x12\x0c\n\x08CONFLICT\x10\x16\x12\x15\n\x11SEGMENT_NOT_FOUND\x10\x17\x12\x13\n\x0fRANGE_NOT_FOUND\x10\x18\x12\x14\n\x10BROKER_NOT_FOUND\x10\x19\x12\x14\n\x10POLICY_NOT_FOUND\x10\x1a\x12\x15\n\x11POLICY_UNRESOLVED\x10\x1b\x12\x13\n\x0fGROUP_NOT_FOUND\x10\x1c\x12\x14\n\x10SCHEMA_NOT_FOUND\x10\x1d\x12\x0f\n\x0bUNAVAILABLE\x10(\x12\r\n\tNO_QUORUM\x10)\x12\x0f\n\x0bSTALE_ROUTE\x10*\x12\x0e\n\nOVERLOADED\x10+\x12\r\n\tDISK_FULL\x10,\x12\x12\n\x0eSTORAGE_FAILED\x10-\x12\x11\n\rSHUTTING_DOWN\x10.\x12\x0c\n\x08DEADLINE\x10/\x12\x11\n\rRANGE_BLOCKED\x100\x12\x11\n\rWRONG_CLUSTER\x101\x12\r\n\tDATA_LOST\x10<\x12\x10\n\x0cDATA_TRIMMED\x10=\x12\x10\n\x0cDATA_CORRUPT\x10>\x12\x12\n\x0eSTALE_SEQUENCE\x10P\x12\x13\n\x0fFENCED_PRODUCER\x10Q\x12\x0b\n\x07RESPLIT\x10R\x12\x14\n\x10CONDITION_FAILED\x10S\x12\x0f\n\x0bMEMBER_GONE\x10Z\x12\r\n\tNOT_OWNER\x10[\x12\x15\n\x11GROUP_HAS_MEMBERS\x10\\\x12\x13\n\x0fVNODE_NOT_FOUND\x10o\x12\x16\n\x12TOKEN_OUT_OF_RANGE\x10p\x12\x0f\n\x0bTOKEN_TAKEN\x10q\x12\x15\n\x11SPLIT_IN_PROGRESS\x10r\x12\x11\n\rARC_TOO_LARGE\x10s\x12\x13\n\x0fUNAUTHENTICATED\x10x\x12\x11\n\rTOKEN_EXPIRED\x10y\x12\x15\n\x11PERMISSION_DENIED\x10z\x12\x12\n\x0eUSER_NOT_FOUND\x10{\x12\x0f\n\x0bUSER_EXISTS\x10|\x12\x14\n\x10RECORD_NOT_FOUND\x10}\x12\x0c\n\x08INTERNAL\x10d\x12\x11\n\rUNIMPLEMENTED\x10eB;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
     [
         duration_pb.desc(),
         struct_pb.desc(),
@@ -939,6 +1104,9 @@ _DESC = file_desc(
         "Gap.Kind": Gap.Kind,
         "TopicMirror": TopicMirror,
         "TopicMirror.State": TopicMirror.State,
+        "KeyForm": KeyForm,
+        "KeyProblem": KeyProblem,
+        "KeyProblem.Kind": KeyProblem.Kind,
         "Encoding": Encoding,
         "Reason": Reason,
     },

@@ -19,7 +19,7 @@ from connectrpc.server import ConnectASGIApplication, ConnectWSGIApplication, DE
 from protobuf import DescService
 
 from . import fetch_pb
-from .fetch_pb import FetchRequest, FetchResponse, GetCursorRequest, GetCursorResponse, ReadLastRequest, ReadLastResponse, SubscribeRequest, SubscribeResponse
+from .fetch_pb import FetchRequest, FetchResponse, GetCursorRequest, GetCursorResponse, ReadLastRequest, ReadLastResponse, ResolveKeyRequest, ResolveKeyResponse, SubscribeRequest, SubscribeResponse
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Iterator, Mapping
@@ -56,6 +56,16 @@ class FetchService(Protocol):
         """
         ReadLast returns the most recently appended records of a topic, and pages backwards from there.
         Without a filter, its cost depends on the number of ranges, not on the size of the topic.
+        """
+        raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
+
+    async def resolve_key(self, request: ResolveKeyRequest, ctx: RequestContext[ResolveKeyRequest, ResolveKeyResponse], /) -> ResolveKeyResponse:
+        """
+        ResolveKey looks up a key in every encoding of a schema registry. If it must scan the topic, it
+        runs until the call's deadline. Brokers before 0.7.0 return `unimplemented`.
+
+        If the key is ambiguous, the error's metadata entry `key_problem` is the name of a
+        `KeyProblem.Kind`.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -120,6 +130,17 @@ class FetchServiceASGIApplication(ConnectASGIApplication[FetchService]):
                         stream_type=StreamType.UNARY,
                     ),
                     function=svc.read_last,
+                ),
+                "/malachi.v1.FetchService/ResolveKey": Endpoint.unary(
+                    method=MethodInfo(
+                        name="ResolveKey",
+                        service_name="malachi.v1.FetchService",
+                        input=ResolveKeyRequest,
+                        output=ResolveKeyResponse,
+                        idempotency_level=IdempotencyLevel.NO_SIDE_EFFECTS,
+                        stream_type=StreamType.UNARY,
+                    ),
+                    function=svc.resolve_key,
                 ),
             },
             interceptors=interceptors,
@@ -237,6 +258,35 @@ class FetchServiceClient(ConnectClient):
             timeout_ms=timeout_ms,
             use_get=use_get,
         )
+    async def resolve_key(
+        self,
+        request: ResolveKeyRequest,
+        *,
+        headers: Headers | Mapping[str, str] | None = None, 
+        timeout_ms: int | None = None,
+        use_get: bool = False,
+    ) -> ResolveKeyResponse:
+        """
+        ResolveKey looks up a key in every encoding of a schema registry. If it must scan the topic, it
+        runs until the call's deadline. Brokers before 0.7.0 return `unimplemented`.
+
+        If the key is ambiguous, the error's metadata entry `key_problem` is the name of a
+        `KeyProblem.Kind`.
+        """
+        return await self.execute_unary(
+            request=request,
+            method=MethodInfo(
+                name="ResolveKey",
+                service_name="malachi.v1.FetchService",
+                input=ResolveKeyRequest,
+                output=ResolveKeyResponse,
+                idempotency_level=IdempotencyLevel.NO_SIDE_EFFECTS,
+                stream_type=StreamType.UNARY,
+            ),
+            headers=headers,
+            timeout_ms=timeout_ms,
+            use_get=use_get,
+        )
 
 class FetchServiceSync(Protocol):
     """
@@ -264,6 +314,16 @@ class FetchServiceSync(Protocol):
         """
         ReadLast returns the most recently appended records of a topic, and pages backwards from there.
         Without a filter, its cost depends on the number of ranges, not on the size of the topic.
+        """
+        raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
+
+    def resolve_key(self, request: ResolveKeyRequest, ctx: RequestContext[ResolveKeyRequest, ResolveKeyResponse], /) -> ResolveKeyResponse:
+        """
+        ResolveKey looks up a key in every encoding of a schema registry. If it must scan the topic, it
+        runs until the call's deadline. Brokers before 0.7.0 return `unimplemented`.
+
+        If the key is ambiguous, the error's metadata entry `key_problem` is the name of a
+        `KeyProblem.Kind`.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -326,6 +386,17 @@ class FetchServiceWSGIApplication(ConnectWSGIApplication):
                         stream_type=StreamType.UNARY,
                     ),
                     function=service.read_last,
+                ),
+                "/malachi.v1.FetchService/ResolveKey": EndpointSync.unary(
+                    method=MethodInfo(
+                        name="ResolveKey",
+                        service_name="malachi.v1.FetchService",
+                        input=ResolveKeyRequest,
+                        output=ResolveKeyResponse,
+                        idempotency_level=IdempotencyLevel.NO_SIDE_EFFECTS,
+                        stream_type=StreamType.UNARY,
+                    ),
+                    function=service.resolve_key,
                 ),
             },
             interceptors=interceptors,
@@ -436,6 +507,35 @@ class FetchServiceClientSync(ConnectClientSync):
                 service_name="malachi.v1.FetchService",
                 input=ReadLastRequest,
                 output=ReadLastResponse,
+                idempotency_level=IdempotencyLevel.NO_SIDE_EFFECTS,
+                stream_type=StreamType.UNARY,
+            ),
+            headers=headers,
+            timeout_ms=timeout_ms,
+            use_get=use_get,
+        )
+    def resolve_key(
+        self,
+        request: ResolveKeyRequest,
+        *,
+        headers: Headers | Mapping[str, str] | None = None, 
+        timeout_ms: int | None = None,
+        use_get: bool = False,
+    ) -> ResolveKeyResponse:
+        """
+        ResolveKey looks up a key in every encoding of a schema registry. If it must scan the topic, it
+        runs until the call's deadline. Brokers before 0.7.0 return `unimplemented`.
+
+        If the key is ambiguous, the error's metadata entry `key_problem` is the name of a
+        `KeyProblem.Kind`.
+        """
+        return self.execute_unary(
+            request=request,
+            method=MethodInfo(
+                name="ResolveKey",
+                service_name="malachi.v1.FetchService",
+                input=ResolveKeyRequest,
+                output=ResolveKeyResponse,
                 idempotency_level=IdempotencyLevel.NO_SIDE_EFFECTS,
                 stream_type=StreamType.UNARY,
             ),

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import Literal, TYPE_CHECKING, TypeAlias
 
-from protobuf import Message
+from protobuf import Enum, Message
 from protobuf._codegen import file_desc
 from protobuf.wkt.google.protobuf import timestamp_pb
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from protobuf import DescFile, Oneof
     from protobuf.wkt.google.protobuf.timestamp_pb import Timestamp
 
-    from .common_pb import Encoding, Gap, Header, Payload
+    from .common_pb import Encoding, Gap, Header, KeyForm, KeyProblem, Payload
     from .produce_pb import KeySlice
 
 
@@ -1201,9 +1201,188 @@ class ReadLastResponse(Message[_ReadLastResponseFields]):
         scanned_to: Timestamp | None
         decoding: DecodeReport | None
 
+_ResolveKeyRequestFields: TypeAlias = Literal["topic", "decoded_key", "purpose", "key_type", "scan", "encoding", "decode"]
+
+class ResolveKeyRequest(Message[_ResolveKeyRequestFields]):
+    """
+    ```proto
+    message malachi.v1.ResolveKeyRequest
+    ```
+
+    Attributes:
+        topic:
+            Topic name.
+
+            ```proto
+            string topic = 1;
+            ```
+        decoded_key:
+            The key, as in `Filter.decoded_key`.
+
+            ```proto
+            optional malachi.v1.Payload decoded_key = 2;
+            ```
+        purpose:
+            What the caller needs.
+
+            ```proto
+            malachi.v1.ResolveKeyRequest.Purpose purpose = 3;
+            ```
+        key_type:
+            The full name of the key's record or message, if keys of several types have this value.
+
+            ```proto
+            string key_type = 4;
+            ```
+        scan:
+            Scan the topic even if its keys seem to have no schema, or only the usual encodings.
+
+            ```proto
+            bool scan = 5;
+            ```
+        encoding:
+            Form of the payloads of `record`. RAW is not supported.
+
+            ```proto
+            malachi.v1.Encoding encoding = 6;
+            ```
+        decode:
+            Return the key and the value of `record` as JSON, as in FetchRequest.
+
+            ```proto
+            bool decode = 7;
+            ```
+    """
+
+    __slots__ = ("topic", "decoded_key", "purpose", "key_type", "scan", "encoding", "decode")
+
+    if TYPE_CHECKING:
+
+        def __init__(
+            self,
+            *,
+            topic: str = "",
+            decoded_key: Payload | None = None,
+            purpose: ResolveKeyRequest.Purpose | None = None,
+            key_type: str = "",
+            scan: bool = False,
+            encoding: Encoding | None = None,
+            decode: bool = False,
+        ) -> None:
+            pass
+
+        topic: str
+        decoded_key: Payload | None
+        purpose: ResolveKeyRequest.Purpose
+        key_type: str
+        scan: bool
+        encoding: Encoding
+        decode: bool
+
+    class Purpose(Enum):
+        """
+        ```proto
+        enum malachi.v1.ResolveKeyRequest.Purpose
+        ```
+
+        Attributes:
+            UNSPECIFIED:
+                Return the key's last record.
+
+                ```proto
+                PURPOSE_UNSPECIFIED = 0
+                ```
+            HISTORY:
+                Return the forms that can have records.
+
+                ```proto
+                HISTORY = 1
+                ```
+            TOMBSTONE:
+                Return the forms that need a tombstone to delete the key.
+
+                ```proto
+                TOMBSTONE = 2
+                ```
+            PROBE:
+                Only report `has_encoded_keys`. It needs no key.
+
+                ```proto
+                PROBE = 3
+                ```
+        """
+
+        UNSPECIFIED = 0
+        HISTORY = 1
+        TOMBSTONE = 2
+        PROBE = 3
+
+_ResolveKeyResponseFields: TypeAlias = Literal["has_encoded_keys", "forms", "record", "warnings", "gaps"]
+
+class ResolveKeyResponse(Message[_ResolveKeyResponseFields]):
+    """
+    ```proto
+    message malachi.v1.ResolveKeyResponse
+    ```
+
+    Attributes:
+        has_encoded_keys:
+            The topic has a key subject, or one of its newest or oldest keys names a schema. A filter should
+            then use `decoded_key` instead of `key`.
+
+            ```proto
+            bool has_encoded_keys = 1;
+            ```
+        forms:
+            The ways in which the topic stores the key, the most recently written first.
+
+            ```proto
+            repeated malachi.v1.KeyForm forms = 2;
+            ```
+        record:
+            The key's last record, if it was requested and exists. It can be a tombstone.
+
+            ```proto
+            optional malachi.v1.FetchedRecord record = 3;
+            ```
+        warnings:
+            Why the result may be incomplete or surprising.
+
+            ```proto
+            repeated malachi.v1.KeyProblem warnings = 4;
+            ```
+        gaps:
+            Lost records that the search has passed.
+
+            ```proto
+            repeated malachi.v1.Gap gaps = 5;
+            ```
+    """
+
+    __slots__ = ("has_encoded_keys", "forms", "record", "warnings", "gaps")
+
+    if TYPE_CHECKING:
+
+        def __init__(
+            self,
+            *,
+            has_encoded_keys: bool = False,
+            forms: list[KeyForm] | None = None,
+            record: FetchedRecord | None = None,
+            warnings: list[KeyProblem] | None = None,
+            gaps: list[Gap] | None = None,
+        ) -> None:
+            pass
+
+        has_encoded_keys: bool
+        forms: list[KeyForm]
+        record: FetchedRecord | None
+        warnings: list[KeyProblem]
+        gaps: list[Gap]
+
 
 _DESC = file_desc(
-    b'\n\x16malachi/v1/fetch.proto\x12\nmalachi.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto"\x7f\n\rStartPosition\x12\x1c\n\x08earliest\x18\x01 \x01(\x08H\x00R\x08earliest\x12\x18\n\x06latest\x18\x02 \x01(\x08H\x00R\x06latest\x120\n\x04time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampH\x00R\x04timeB\x04\n\x02at"\x91\x03\n\x06Filter\x12%\n\x03key\x18\x01 \x01(\x0b2\x13.malachi.v1.PayloadR\x03key\x122\n\nkey_prefix\x18\x02 \x01(\x0b2\x13.malachi.v1.PayloadR\tkeyPrefix\x12,\n\x07headers\x18\x03 \x03(\x0b2\x12.malachi.v1.HeaderR\x07headers\x12/\n\x08contains\x18\x04 \x01(\x0b2\x13.malachi.v1.PayloadR\x08contains\x127\n\ttime_from\x18\x05 \x01(\x0b2\x1a.google.protobuf.TimestampR\x08timeFrom\x129\n\ntime_until\x18\x06 \x01(\x0b2\x1a.google.protobuf.TimestampR\ttimeUntil\x12#\n\runescape_json\x18\x07 \x01(\x08R\x0cunescapeJson\x124\n\x0bdecoded_key\x18\x08 \x01(\x0b2\x13.malachi.v1.PayloadR\ndecodedKey"\xd2\x03\n\x0cFetchRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n\x06cursor\x18\x02 \x01(\tR\x06cursor\x12/\n\x05start\x18\x03 \x01(\x0b2\x19.malachi.v1.StartPositionR\x05start\x12\x1f\n\x0bmax_records\x18\x04 \x01(\x05R\nmaxRecords\x12\x1b\n\tmax_bytes\x18\x05 \x01(\x05R\x08maxBytes\x12\x17\n\x07wait_ms\x18\x06 \x01(\x05R\x06waitMs\x120\n\x08encoding\x18\x07 \x01(\x0e2\x14.malachi.v1.EncodingR\x08encoding\x12\x1e\n\x0bfail_on_gap\x18\x08 \x01(\x08R\tfailOnGap\x12 \n\x0cwant_at_tail\x18\t \x01(\x08R\nwantAtTail\x12\x10\n\x03end\x18\n \x01(\tR\x03end\x12*\n\x06filter\x18\x0b \x01(\x0b2\x12.malachi.v1.FilterR\x06filter\x12#\n\rbatch_version\x18\x0c \x01(\rR\x0cbatchVersion\x12\x16\n\x06decode\x18\r \x01(\x08R\x06decode\x12\x1d\n\nkey_cursor\x18\x0e \x01(\x08R\tkeyCursor"\x93\x03\n\rFetchResponse\x123\n\x07records\x18\x01 \x03(\x0b2\x19.malachi.v1.FetchedRecordR\x07records\x12.\n\x07batches\x18\x02 \x03(\x0b2\x14.malachi.v1.RawBatchR\x07batches\x12\x16\n\x06cursor\x18\x03 \x01(\tR\x06cursor\x12#\n\x04gaps\x18\x04 \x03(\x0b2\x0f.malachi.v1.GapR\x04gaps\x12\x1c\n\x07at_tail\x18\x05 \x01(\x08H\x00R\x06atTail\x88\x01\x01\x12\x16\n\x06server\x18\x06 \x01(\tR\x06server\x12,\n\x05spans\x18\x07 \x03(\x0b2\x16.malachi.v1.RecordSpanR\x05spans\x12(\n\rscanned_bytes\x18\x08 \x01(\x03H\x01R\x0cscannedBytes\x88\x01\x01\x124\n\x08decoding\x18\t \x01(\x0b2\x18.malachi.v1.DecodeReportR\x08decodingB\n\n\x08_at_tailB\x10\n\x0e_scanned_bytes"a\n\x0cDecodeReport\x12\x16\n\x06failed\x18\x01 \x01(\x05R\x06failed\x12\x16\n\x06reason\x18\x02 \x01(\tR\x06reason\x12!\n\x0cmatched_keys\x18\x03 \x01(\x08R\x0bmatchedKeys"_\n\tSchemaUse\x12\x0e\n\x02id\x18\x01 \x01(\x05R\x02id\x12\x12\n\x04type\x18\x02 \x01(\tR\x04type\x12\x14\n\x05error\x18\x03 \x01(\tR\x05error\x12\x18\n\x07message\x18\x04 \x01(\tR\x07message"j\n\nRecordSpan\x12*\n\x05slice\x18\x01 \x01(\x0b2\x14.malachi.v1.KeySliceR\x05slice\x12\x16\n\x06offset\x18\x02 \x01(\x04R\x06offset\x12\x18\n\x07records\x18\x03 \x01(\x05R\x07records"\xa9\x04\n\rFetchedRecord\x12%\n\x03key\x18\x01 \x01(\x0b2\x13.malachi.v1.PayloadR\x03key\x12)\n\x05value\x18\x02 \x01(\x0b2\x13.malachi.v1.PayloadR\x05value\x12,\n\x07headers\x18\x03 \x03(\x0b2\x12.malachi.v1.HeaderR\x07headers\x12.\n\x04time\x18\x04 \x01(\x0b2\x1a.google.protobuf.TimestampR\x04time\x12;\n\x0bappend_time\x18\x05 \x01(\x0b2\x1a.google.protobuf.TimestampR\nappendTime\x12\x0e\n\x02id\x18\x06 \x01(\tR\x02id\x12$\n\x0bvalue_bytes\x18\x07 \x01(\x05H\x00R\nvalueBytes\x88\x01\x01\x12\x1c\n\ttombstone\x18\x08 \x01(\x08R\ttombstone\x12!\n\tpartition\x18\t \x01(\x05H\x01R\tpartition\x88\x01\x01\x12\x1b\n\x06offset\x18\n \x01(\x03H\x02R\x06offset\x88\x01\x01\x124\n\nkey_schema\x18\x0b \x01(\x0b2\x15.malachi.v1.SchemaUseR\tkeySchema\x128\n\x0cvalue_schema\x18\x0c \x01(\x0b2\x15.malachi.v1.SchemaUseR\x0bvalueSchemaB\x0e\n\x0c_value_bytesB\x0c\n\n_partitionB\t\n\x07_offset"\xb9\x01\n\x08RawBatch\x12\x12\n\x04data\x18\x01 \x01(\x0cR\x04data\x12!\n\x0cskip_records\x18\x02 \x01(\x05R\x0bskipRecords\x12!\n\tpartition\x18\x03 \x01(\x05H\x00R\tpartition\x88\x01\x01\x12/\n\x11kafka_base_offset\x18\x04 \x01(\x03H\x01R\x0fkafkaBaseOffset\x88\x01\x01B\x0c\n\n_partitionB\x14\n\x12_kafka_base_offset"\xac\x03\n\x10SubscribeRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n\x06cursor\x18\x02 \x01(\tR\x06cursor\x12/\n\x05start\x18\x03 \x01(\x0b2\x19.malachi.v1.StartPositionR\x05start\x120\n\x08encoding\x18\x04 \x01(\x0e2\x14.malachi.v1.EncodingR\x08encoding\x12\x1f\n\x0bmax_records\x18\x05 \x01(\x05R\nmaxRecords\x12\x1b\n\tmax_bytes\x18\x06 \x01(\x05R\x08maxBytes\x12\x1e\n\x0bfail_on_gap\x18\x07 \x01(\x08R\tfailOnGap\x12!\n\x0cheartbeat_ms\x18\x08 \x01(\x05R\x0bheartbeatMs\x12*\n\x06filter\x18\t \x01(\x0b2\x12.malachi.v1.FilterR\x06filter\x12#\n\rbatch_version\x18\n \x01(\rR\x0cbatchVersion\x12\x16\n\x06decode\x18\x0b \x01(\x08R\x06decode\x12\x1d\n\nkey_cursor\x18\x0c \x01(\x08R\tkeyCursor"`\n\x11SubscribeResponse\x12-\n\x04page\x18\x01 \x01(\x0b2\x19.malachi.v1.FetchResponseR\x04page\x12\x1c\n\theartbeat\x18\x02 \x01(\x08R\theartbeat"\x81\x02\n\x10GetCursorRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12/\n\x05start\x18\x02 \x01(\x0b2\x19.malachi.v1.StartPositionR\x05start\x12\x16\n\x06cursor\x18\x03 \x01(\tR\x06cursor\x123\n\tdelivered\x18\x04 \x03(\x0b2\x15.malachi.v1.DeliveredR\tdelivered\x12\x1f\n\x0ballow_stale\x18\x05 \x01(\x08R\nallowStale\x128\n\ttimestamp\x18\x06 \x01(\x0b2\x1a.google.protobuf.TimestampR\ttimestamp"O\n\tDelivered\x12*\n\x05slice\x18\x01 \x01(\x0b2\x14.malachi.v1.KeySliceR\x05slice\x12\x16\n\x06offset\x18\x02 \x01(\x04R\x06offset"h\n\x11GetCursorResponse\x12\x16\n\x06cursor\x18\x01 \x01(\tR\x06cursor\x12\x18\n\x07servers\x18\x02 \x03(\tR\x07servers\x12!\n\x0cby_timestamp\x18\x03 \x01(\x08R\x0bbyTimestamp"\x92\x02\n\x0fReadLastRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05count\x18\x02 \x01(\x05R\x05count\x12\x16\n\x06before\x18\x03 \x01(\tR\x06before\x120\n\x08encoding\x18\x04 \x01(\x0e2\x14.malachi.v1.EncodingR\x08encoding\x12&\n\x0fmax_value_bytes\x18\x05 \x01(\x05R\rmaxValueBytes\x12*\n\x06filter\x18\x06 \x01(\x0b2\x12.malachi.v1.FilterR\x06filter\x12\x16\n\x06decode\x18\x07 \x01(\x08R\x06decode\x12\x1d\n\nkey_cursor\x18\x08 \x01(\x08R\tkeyCursor"\xf1\x02\n\x10ReadLastResponse\x123\n\x07records\x18\x01 \x03(\x0b2\x19.malachi.v1.FetchedRecordR\x07records\x12!\n\x0cstart_cursor\x18\x02 \x01(\tR\x0bstartCursor\x12\x16\n\x06cursor\x18\x03 \x01(\tR\x06cursor\x12\x1b\n\thas_older\x18\x04 \x01(\x08R\x08hasOlder\x12#\n\x04gaps\x18\x05 \x03(\x0b2\x0f.malachi.v1.GapR\x04gaps\x12(\n\rscanned_bytes\x18\x06 \x01(\x03H\x00R\x0cscannedBytes\x88\x01\x01\x129\n\nscanned_to\x18\x07 \x01(\x0b2\x1a.google.protobuf.TimestampR\tscannedTo\x124\n\x08decoding\x18\x08 \x01(\x0b2\x18.malachi.v1.DecodeReportR\x08decodingB\x10\n\x0e_scanned_bytes2\xb8\x02\n\x0cFetchService\x12A\n\x05Fetch\x12\x18.malachi.v1.FetchRequest\x1a\x19.malachi.v1.FetchResponse"\x03\x90\x02\x01\x12J\n\tSubscribe\x12\x1c.malachi.v1.SubscribeRequest\x1a\x1d.malachi.v1.SubscribeResponse0\x01\x12M\n\tGetCursor\x12\x1c.malachi.v1.GetCursorRequest\x1a\x1d.malachi.v1.GetCursorResponse"\x03\x90\x02\x01\x12J\n\x08ReadLast\x12\x1b.malachi.v1.ReadLastRequest\x1a\x1c.malachi.v1.ReadLastResponse"\x03\x90\x02\x01B;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
+    b'\n\x16malachi/v1/fetch.proto\x12\nmalachi.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto"\x7f\n\rStartPosition\x12\x1c\n\x08earliest\x18\x01 \x01(\x08H\x00R\x08earliest\x12\x18\n\x06latest\x18\x02 \x01(\x08H\x00R\x06latest\x120\n\x04time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampH\x00R\x04timeB\x04\n\x02at"\x91\x03\n\x06Filter\x12%\n\x03key\x18\x01 \x01(\x0b2\x13.malachi.v1.PayloadR\x03key\x122\n\nkey_prefix\x18\x02 \x01(\x0b2\x13.malachi.v1.PayloadR\tkeyPrefix\x12,\n\x07headers\x18\x03 \x03(\x0b2\x12.malachi.v1.HeaderR\x07headers\x12/\n\x08contains\x18\x04 \x01(\x0b2\x13.malachi.v1.PayloadR\x08contains\x127\n\ttime_from\x18\x05 \x01(\x0b2\x1a.google.protobuf.TimestampR\x08timeFrom\x129\n\ntime_until\x18\x06 \x01(\x0b2\x1a.google.protobuf.TimestampR\ttimeUntil\x12#\n\runescape_json\x18\x07 \x01(\x08R\x0cunescapeJson\x124\n\x0bdecoded_key\x18\x08 \x01(\x0b2\x13.malachi.v1.PayloadR\ndecodedKey"\xd2\x03\n\x0cFetchRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n\x06cursor\x18\x02 \x01(\tR\x06cursor\x12/\n\x05start\x18\x03 \x01(\x0b2\x19.malachi.v1.StartPositionR\x05start\x12\x1f\n\x0bmax_records\x18\x04 \x01(\x05R\nmaxRecords\x12\x1b\n\tmax_bytes\x18\x05 \x01(\x05R\x08maxBytes\x12\x17\n\x07wait_ms\x18\x06 \x01(\x05R\x06waitMs\x120\n\x08encoding\x18\x07 \x01(\x0e2\x14.malachi.v1.EncodingR\x08encoding\x12\x1e\n\x0bfail_on_gap\x18\x08 \x01(\x08R\tfailOnGap\x12 \n\x0cwant_at_tail\x18\t \x01(\x08R\nwantAtTail\x12\x10\n\x03end\x18\n \x01(\tR\x03end\x12*\n\x06filter\x18\x0b \x01(\x0b2\x12.malachi.v1.FilterR\x06filter\x12#\n\rbatch_version\x18\x0c \x01(\rR\x0cbatchVersion\x12\x16\n\x06decode\x18\r \x01(\x08R\x06decode\x12\x1d\n\nkey_cursor\x18\x0e \x01(\x08R\tkeyCursor"\x93\x03\n\rFetchResponse\x123\n\x07records\x18\x01 \x03(\x0b2\x19.malachi.v1.FetchedRecordR\x07records\x12.\n\x07batches\x18\x02 \x03(\x0b2\x14.malachi.v1.RawBatchR\x07batches\x12\x16\n\x06cursor\x18\x03 \x01(\tR\x06cursor\x12#\n\x04gaps\x18\x04 \x03(\x0b2\x0f.malachi.v1.GapR\x04gaps\x12\x1c\n\x07at_tail\x18\x05 \x01(\x08H\x00R\x06atTail\x88\x01\x01\x12\x16\n\x06server\x18\x06 \x01(\tR\x06server\x12,\n\x05spans\x18\x07 \x03(\x0b2\x16.malachi.v1.RecordSpanR\x05spans\x12(\n\rscanned_bytes\x18\x08 \x01(\x03H\x01R\x0cscannedBytes\x88\x01\x01\x124\n\x08decoding\x18\t \x01(\x0b2\x18.malachi.v1.DecodeReportR\x08decodingB\n\n\x08_at_tailB\x10\n\x0e_scanned_bytes"a\n\x0cDecodeReport\x12\x16\n\x06failed\x18\x01 \x01(\x05R\x06failed\x12\x16\n\x06reason\x18\x02 \x01(\tR\x06reason\x12!\n\x0cmatched_keys\x18\x03 \x01(\x08R\x0bmatchedKeys"_\n\tSchemaUse\x12\x0e\n\x02id\x18\x01 \x01(\x05R\x02id\x12\x12\n\x04type\x18\x02 \x01(\tR\x04type\x12\x14\n\x05error\x18\x03 \x01(\tR\x05error\x12\x18\n\x07message\x18\x04 \x01(\tR\x07message"j\n\nRecordSpan\x12*\n\x05slice\x18\x01 \x01(\x0b2\x14.malachi.v1.KeySliceR\x05slice\x12\x16\n\x06offset\x18\x02 \x01(\x04R\x06offset\x12\x18\n\x07records\x18\x03 \x01(\x05R\x07records"\xa9\x04\n\rFetchedRecord\x12%\n\x03key\x18\x01 \x01(\x0b2\x13.malachi.v1.PayloadR\x03key\x12)\n\x05value\x18\x02 \x01(\x0b2\x13.malachi.v1.PayloadR\x05value\x12,\n\x07headers\x18\x03 \x03(\x0b2\x12.malachi.v1.HeaderR\x07headers\x12.\n\x04time\x18\x04 \x01(\x0b2\x1a.google.protobuf.TimestampR\x04time\x12;\n\x0bappend_time\x18\x05 \x01(\x0b2\x1a.google.protobuf.TimestampR\nappendTime\x12\x0e\n\x02id\x18\x06 \x01(\tR\x02id\x12$\n\x0bvalue_bytes\x18\x07 \x01(\x05H\x00R\nvalueBytes\x88\x01\x01\x12\x1c\n\ttombstone\x18\x08 \x01(\x08R\ttombstone\x12!\n\tpartition\x18\t \x01(\x05H\x01R\tpartition\x88\x01\x01\x12\x1b\n\x06offset\x18\n \x01(\x03H\x02R\x06offset\x88\x01\x01\x124\n\nkey_schema\x18\x0b \x01(\x0b2\x15.malachi.v1.SchemaUseR\tkeySchema\x128\n\x0cvalue_schema\x18\x0c \x01(\x0b2\x15.malachi.v1.SchemaUseR\x0bvalueSchemaB\x0e\n\x0c_value_bytesB\x0c\n\n_partitionB\t\n\x07_offset"\xb9\x01\n\x08RawBatch\x12\x12\n\x04data\x18\x01 \x01(\x0cR\x04data\x12!\n\x0cskip_records\x18\x02 \x01(\x05R\x0bskipRecords\x12!\n\tpartition\x18\x03 \x01(\x05H\x00R\tpartition\x88\x01\x01\x12/\n\x11kafka_base_offset\x18\x04 \x01(\x03H\x01R\x0fkafkaBaseOffset\x88\x01\x01B\x0c\n\n_partitionB\x14\n\x12_kafka_base_offset"\xac\x03\n\x10SubscribeRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n\x06cursor\x18\x02 \x01(\tR\x06cursor\x12/\n\x05start\x18\x03 \x01(\x0b2\x19.malachi.v1.StartPositionR\x05start\x120\n\x08encoding\x18\x04 \x01(\x0e2\x14.malachi.v1.EncodingR\x08encoding\x12\x1f\n\x0bmax_records\x18\x05 \x01(\x05R\nmaxRecords\x12\x1b\n\tmax_bytes\x18\x06 \x01(\x05R\x08maxBytes\x12\x1e\n\x0bfail_on_gap\x18\x07 \x01(\x08R\tfailOnGap\x12!\n\x0cheartbeat_ms\x18\x08 \x01(\x05R\x0bheartbeatMs\x12*\n\x06filter\x18\t \x01(\x0b2\x12.malachi.v1.FilterR\x06filter\x12#\n\rbatch_version\x18\n \x01(\rR\x0cbatchVersion\x12\x16\n\x06decode\x18\x0b \x01(\x08R\x06decode\x12\x1d\n\nkey_cursor\x18\x0c \x01(\x08R\tkeyCursor"`\n\x11SubscribeResponse\x12-\n\x04page\x18\x01 \x01(\x0b2\x19.malachi.v1.FetchResponseR\x04page\x12\x1c\n\theartbeat\x18\x02 \x01(\x08R\theartbeat"\x81\x02\n\x10GetCursorRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12/\n\x05start\x18\x02 \x01(\x0b2\x19.malachi.v1.StartPositionR\x05start\x12\x16\n\x06cursor\x18\x03 \x01(\tR\x06cursor\x123\n\tdelivered\x18\x04 \x03(\x0b2\x15.malachi.v1.DeliveredR\tdelivered\x12\x1f\n\x0ballow_stale\x18\x05 \x01(\x08R\nallowStale\x128\n\ttimestamp\x18\x06 \x01(\x0b2\x1a.google.protobuf.TimestampR\ttimestamp"O\n\tDelivered\x12*\n\x05slice\x18\x01 \x01(\x0b2\x14.malachi.v1.KeySliceR\x05slice\x12\x16\n\x06offset\x18\x02 \x01(\x04R\x06offset"h\n\x11GetCursorResponse\x12\x16\n\x06cursor\x18\x01 \x01(\tR\x06cursor\x12\x18\n\x07servers\x18\x02 \x03(\tR\x07servers\x12!\n\x0cby_timestamp\x18\x03 \x01(\x08R\x0bbyTimestamp"\x92\x02\n\x0fReadLastRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05count\x18\x02 \x01(\x05R\x05count\x12\x16\n\x06before\x18\x03 \x01(\tR\x06before\x120\n\x08encoding\x18\x04 \x01(\x0e2\x14.malachi.v1.EncodingR\x08encoding\x12&\n\x0fmax_value_bytes\x18\x05 \x01(\x05R\rmaxValueBytes\x12*\n\x06filter\x18\x06 \x01(\x0b2\x12.malachi.v1.FilterR\x06filter\x12\x16\n\x06decode\x18\x07 \x01(\x08R\x06decode\x12\x1d\n\nkey_cursor\x18\x08 \x01(\x08R\tkeyCursor"\xf1\x02\n\x10ReadLastResponse\x123\n\x07records\x18\x01 \x03(\x0b2\x19.malachi.v1.FetchedRecordR\x07records\x12!\n\x0cstart_cursor\x18\x02 \x01(\tR\x0bstartCursor\x12\x16\n\x06cursor\x18\x03 \x01(\tR\x06cursor\x12\x1b\n\thas_older\x18\x04 \x01(\x08R\x08hasOlder\x12#\n\x04gaps\x18\x05 \x03(\x0b2\x0f.malachi.v1.GapR\x04gaps\x12(\n\rscanned_bytes\x18\x06 \x01(\x03H\x00R\x0cscannedBytes\x88\x01\x01\x129\n\nscanned_to\x18\x07 \x01(\x0b2\x1a.google.protobuf.TimestampR\tscannedTo\x124\n\x08decoding\x18\x08 \x01(\x0b2\x18.malachi.v1.DecodeReportR\x08decodingB\x10\n\x0e_scanned_bytes"\xe4\x02\n\x11ResolveKeyRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x124\n\x0bdecoded_key\x18\x02 \x01(\x0b2\x13.malachi.v1.PayloadR\ndecodedKey\x12?\n\x07purpose\x18\x03 \x01(\x0e2%.malachi.v1.ResolveKeyRequest.PurposeR\x07purpose\x12\x19\n\x08key_type\x18\x04 \x01(\tR\x07keyType\x12\x12\n\x04scan\x18\x05 \x01(\x08R\x04scan\x120\n\x08encoding\x18\x06 \x01(\x0e2\x14.malachi.v1.EncodingR\x08encoding\x12\x16\n\x06decode\x18\x07 \x01(\x08R\x06decode"I\n\x07Purpose\x12\x17\n\x13PURPOSE_UNSPECIFIED\x10\x00\x12\x0b\n\x07HISTORY\x10\x01\x12\r\n\tTOMBSTONE\x10\x02\x12\t\n\x05PROBE\x10\x03"\xf5\x01\n\x12ResolveKeyResponse\x12(\n\x10has_encoded_keys\x18\x01 \x01(\x08R\x0ehasEncodedKeys\x12)\n\x05forms\x18\x02 \x03(\x0b2\x13.malachi.v1.KeyFormR\x05forms\x121\n\x06record\x18\x03 \x01(\x0b2\x19.malachi.v1.FetchedRecordR\x06record\x122\n\x08warnings\x18\x04 \x03(\x0b2\x16.malachi.v1.KeyProblemR\x08warnings\x12#\n\x04gaps\x18\x05 \x03(\x0b2\x0f.malachi.v1.GapR\x04gaps2\x8a\x03\n\x0cFetchService\x12A\n\x05Fetch\x12\x18.malachi.v1.FetchRequest\x1a\x19.malachi.v1.FetchResponse"\x03\x90\x02\x01\x12J\n\tSubscribe\x12\x1c.malachi.v1.SubscribeRequest\x1a\x1d.malachi.v1.SubscribeResponse0\x01\x12M\n\tGetCursor\x12\x1c.malachi.v1.GetCursorRequest\x1a\x1d.malachi.v1.GetCursorResponse"\x03\x90\x02\x01\x12J\n\x08ReadLast\x12\x1b.malachi.v1.ReadLastRequest\x1a\x1c.malachi.v1.ReadLastResponse"\x03\x90\x02\x01\x12P\n\nResolveKey\x12\x1d.malachi.v1.ResolveKeyRequest\x1a\x1e.malachi.v1.ResolveKeyResponse"\x03\x90\x02\x01B;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
     [
         timestamp_pb.desc(),
         common_pb.desc(),
@@ -1226,6 +1405,9 @@ _DESC = file_desc(
         "GetCursorResponse": GetCursorResponse,
         "ReadLastRequest": ReadLastRequest,
         "ReadLastResponse": ReadLastResponse,
+        "ResolveKeyRequest": ResolveKeyRequest,
+        "ResolveKeyRequest.Purpose": ResolveKeyRequest.Purpose,
+        "ResolveKeyResponse": ResolveKeyResponse,
     },
 )
 

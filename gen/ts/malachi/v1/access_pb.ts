@@ -14,7 +14,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file malachi/v1/access.proto.
  */
 export const file_malachi_v1_access: GenFile = /*@__PURE__*/
-  fileDesc("ChdtYWxhY2hpL3YxL2FjY2Vzcy5wcm90bxIKbWFsYWNoaS52MSK1AQoGR3JhbnRzEg0KBXdyaXRlGAEgAygJEgwKBHJlYWQYAiADKAkSDwoHY29uc3VtZRgDIAMoCRIOCgZtYW5hZ2UYBCADKAkSDgoGcG9saWN5GAUgAygJEigKB2NsdXN0ZXIYBiABKA4yFy5tYWxhY2hpLnYxLkNsdXN0ZXJSb2xlEg0KBWdyb3VwGAcgAygJEhMKC3RyYW5zYWN0aW9uGAggAygJEg8KB3N1YmplY3QYCSADKAkimgIKBFVzZXISDAoEbmFtZRgBIAEoCRIiCgZncmFudHMYAiABKAsyEi5tYWxhY2hpLnYxLkdyYW50cxIgCgRrZXlzGAMgAygLMhIubWFsYWNoaS52MS5BcGlLZXkSJgoGbGltaXRzGAQgASgLMhYubWFsYWNoaS52MS5Vc2VyTGltaXRzEgwKBG9pZGMYBSADKAkSDwoHdmVyc2lvbhgGIAEoBBIoCglwYXNzd29yZHMYByABKAsyFS5tYWxhY2hpLnYxLlBhc3N3b3JkcxIuCgxjZXJ0aWZpY2F0ZXMYCCABKAsyGC5tYWxhY2hpLnYxLkNlcnRpZmljYXRlcxIdCgRhY2xzGAkgAygLMg8ubWFsYWNoaS52MS5BY2wi1wMKA0FjbBIRCglwcmluY2lwYWwYASABKAkSMwoNcmVzb3VyY2VfdHlwZRgCIAEoDjIcLm1hbGFjaGkudjEuQWNsLlJlc291cmNlVHlwZRIVCg1yZXNvdXJjZV9uYW1lGAMgASgJEhAKCHByZWZpeGVkGAQgASgIEiwKCW9wZXJhdGlvbhgFIAEoDjIZLm1hbGFjaGkudjEuQWNsLk9wZXJhdGlvbiJmCgxSZXNvdXJjZVR5cGUSHQoZUkVTT1VSQ0VfVFlQRV9VTlNQRUNJRklFRBAAEgkKBVRPUElDEAISCQoFR1JPVVAQAxILCgdDTFVTVEVSEAQSFAoQVFJBTlNBQ1RJT05BTF9JRBAFIsgBCglPcGVyYXRpb24SGQoVT1BFUkFUSU9OX1VOU1BFQ0lGSUVEEAASBwoDQUxMEAISCAoEUkVBRBADEgkKBVdSSVRFEAQSCgoGQ1JFQVRFEAUSCgoGREVMRVRFEAYSCQoFQUxURVIQBxIMCghERVNDUklCRRAIEhIKDkNMVVNURVJfQUNUSU9OEAkSFAoQREVTQ1JJQkVfQ09ORklHUxAKEhEKDUFMVEVSX0NPTkZJR1MQCxIUChBJREVNUE9URU5UX1dSSVRFEAwiYAoJUGFzc3dvcmRzEigKBXNjcmFtGAEgAygLMhkubWFsYWNoaS52MS5TY3JhbVZlcmlmaWVyEikKBXBsYWluGAIgASgOMhoubWFsYWNoaS52MS5TY3JhbU1lY2hhbmlzbSKIAQoNU2NyYW1WZXJpZmllchItCgltZWNoYW5pc20YASABKA4yGi5tYWxhY2hpLnYxLlNjcmFtTWVjaGFuaXNtEhIKCml0ZXJhdGlvbnMYAiABKA0SDAoEc2FsdBgDIAEoDBISCgpzdG9yZWRfa2V5GAQgASgMEhIKCnNlcnZlcl9rZXkYBSABKAwiIAoMQ2VydGlmaWNhdGVzEhAKCHN1YmplY3RzGAEgAygJIlMKBkFwaUtleRIMCgRoYXNoGAEgASgJEi8KC2V4cGlyZV90aW1lGAIgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIKCgJpZBgDIAEoCSJvCgpVc2VyTGltaXRzEh4KFndyaXRlX2J5dGVzX3Blcl9zZWNvbmQYASABKAQSHQoVcmVhZF9ieXRlc19wZXJfc2Vjb25kGAIgASgEEhIKCm9wZW5fY2FsbHMYAyABKA0SDgoGcmFuZ2VzGAQgASgNIg8KDVdob0FtSVJlcXVlc3Qi9AMKDldob0FtSVJlc3BvbnNlEiQKBG1vZGUYASABKA4yFi5tYWxhY2hpLnYxLkFjY2Vzc01vZGUSOQoKY3JlZGVudGlhbBgCIAEoDjIlLm1hbGFjaGkudjEuV2hvQW1JUmVzcG9uc2UuQ3JlZGVudGlhbBINCgV1c2VycxgDIAMoCRIiCgZncmFudHMYBCABKAsyEi5tYWxhY2hpLnYxLkdyYW50cxIOCgZrZXlfaWQYBSABKAkSDwoHc3ViamVjdBgGIAEoCRIvCgtleHBpcmVfdGltZRgHIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASJgoEb2lkYxgIIAEoCzIYLm1hbGFjaGkudjEuT2lkY1NldHRpbmdzEg4KBmNsYWltcxgJIAMoCRINCgVoaW50cxgKIAMoCRInCglyZWFkX2tleXMYCyABKAsyFC5tYWxhY2hpLnYxLlJlYWRLZXlzEhQKDGNsdXN0ZXJfbmFtZRgMIAEoCRIdCgRhY2xzGA0gAygLMg8ubWFsYWNoaS52MS5BY2wiVwoKQ3JlZGVudGlhbBIaChZDUkVERU5USUFMX1VOU1BFQ0lGSUVEEAASBwoDS0VZEAESCQoFVE9LRU4QAhIICgRPSURDEAMSDwoLQ0VSVElGSUNBVEUQBCJ6CgxPaWRjU2V0dGluZ3MSDgoGaXNzdWVyGAEgASgJEhEKCWNsaWVudF9pZBgCIAEoCRIQCghhdWRpZW5jZRgDIAEoCRIOCgZzY29wZXMYBCADKAkSFQoNY2xpZW50X3NlY3JldBgFIAEoCRIOCgZwcm9tcHQYBiABKAkiswEKEkNyZWF0ZVRva2VuUmVxdWVzdBIiCgZncmFudHMYASABKAsyEi5tYWxhY2hpLnYxLkdyYW50cxISCgphbGxfZ3JhbnRzGAIgASgIEisKCGxpZmV0aW1lGAMgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEg8KB3N1YmplY3QYBCABKAkSJwoJcmVhZF9rZXlzGAUgASgLMhQubWFsYWNoaS52MS5SZWFkS2V5cyJxCghSZWFkS2V5cxIOCgZ0b3BpY3MYASADKAkSIgoDa2V5GAIgASgLMhMubWFsYWNoaS52MS5QYXlsb2FkSAASKQoKa2V5X3ByZWZpeBgDIAEoCzITLm1hbGFjaGkudjEuUGF5bG9hZEgAQgYKBGtleXMiVQoTQ3JlYXRlVG9rZW5SZXNwb25zZRINCgV0b2tlbhgBIAEoCRIvCgtleHBpcmVfdGltZRgCIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXAiYAoOUHV0VXNlclJlcXVlc3QSHgoEdXNlchgBIAEoCzIQLm1hbGFjaGkudjEuVXNlchIbCg5leHBlY3RfdmVyc2lvbhgCIAEoBEgAiAEBQhEKD19leHBlY3RfdmVyc2lvbiJOCg9QdXRVc2VyUmVzcG9uc2USHgoEdXNlchgBIAEoCzIQLm1hbGFjaGkudjEuVXNlchIbChN1bmNvbmZpcm1lZF9icm9rZXJzGAIgAygJImQKEURlbGV0ZVVzZXJSZXF1ZXN0EgwKBG5hbWUYASABKAkSGwoOZXhwZWN0X3ZlcnNpb24YAiABKARIAIgBARIRCglrZWVwX2FjbHMYAyABKAhCEQoPX2V4cGVjdF92ZXJzaW9uIjEKEkRlbGV0ZVVzZXJSZXNwb25zZRIbChN1bmNvbmZpcm1lZF9icm9rZXJzGAEgAygJIkcKEExpc3RVc2Vyc1JlcXVlc3QSJQoEcGFnZRgBIAEoCzIXLm1hbGFjaGkudjEuUGFnZVJlcXVlc3QSDAoEbmFtZRgCIAEoCSJyChFMaXN0VXNlcnNSZXNwb25zZRIfCgV1c2VycxgBIAMoCzIQLm1hbGFjaGkudjEuVXNlchIXCg9uZXh0X3BhZ2VfdG9rZW4YAiABKAkSIwoKb3RoZXJfYWNscxgDIAMoCzIPLm1hbGFjaGkudjEuQWNsIlUKEUNoYW5nZUFjbHNSZXF1ZXN0Eh8KBmNyZWF0ZRgBIAMoCzIPLm1hbGFjaGkudjEuQWNsEh8KBmRlbGV0ZRgCIAMoCzIPLm1hbGFjaGkudjEuQWNsIjEKEkNoYW5nZUFjbHNSZXNwb25zZRIbChN1bmNvbmZpcm1lZF9icm9rZXJzGAEgAygJIksKD0xpc3RBY2xzUmVxdWVzdBIlCgRwYWdlGAEgASgLMhcubWFsYWNoaS52MS5QYWdlUmVxdWVzdBIRCglwcmluY2lwYWwYAiABKAkiSgoQTGlzdEFjbHNSZXNwb25zZRIdCgRhY2xzGAEgAygLMg8ubWFsYWNoaS52MS5BY2wSFwoPbmV4dF9wYWdlX3Rva2VuGAIgASgJIk8KEFNldEFjY2Vzc1JlcXVlc3QSJAoEbW9kZRgBIAEoDjIWLm1hbGFjaGkudjEuQWNjZXNzTW9kZRIVCg1yZXZva2VfdG9rZW5zGAIgASgIIlYKEVNldEFjY2Vzc1Jlc3BvbnNlEiQKBG1vZGUYASABKA4yFi5tYWxhY2hpLnYxLkFjY2Vzc01vZGUSGwoTdW5jb25maXJtZWRfYnJva2VycxgCIAMoCSIYChZHZXRBY2Nlc3NTdGF0dXNSZXF1ZXN0IrUBChdHZXRBY2Nlc3NTdGF0dXNSZXNwb25zZRIkCgRtb2RlGAEgASgOMhYubWFsYWNoaS52MS5BY2Nlc3NNb2RlEiMKB2RlbmlhbHMYAiADKAsyEi5tYWxhY2hpLnYxLkRlbmlhbBIgCgRrZXlzGAMgAygLMhIubWFsYWNoaS52MS5LZXlVc2USGwoTdW5yZWFjaGFibGVfYnJva2VycxgEIAMoCRIQCgh3YXJuaW5ncxgFIAMoCSKuAQoGRGVuaWFsEgwKBHVzZXIYASABKAkSDwoHYWRkcmVzcxgCIAEoCRIjCgdtaXNzaW5nGAMgASgLMhIubWFsYWNoaS52MS5HcmFudHMSDwoHbWVzc2FnZRgEIAEoCRIRCglwcm9jZWR1cmUYBSABKAkSDQoFY291bnQYBiABKAQSLQoJbGFzdF90aW1lGAcgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcCJVCgZLZXlVc2USDAoEdXNlchgBIAEoCRIOCgZrZXlfaWQYAiABKAkSLQoJbGFzdF90aW1lGAMgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcCpNCgtDbHVzdGVyUm9sZRIcChhDTFVTVEVSX1JPTEVfVU5TUEVDSUZJRUQQABIICgRWSUVXEAESCwoHT1BFUkFURRACEgkKBUFETUlOEAMqSwoKQWNjZXNzTW9kZRIbChdBQ0NFU1NfTU9ERV9VTlNQRUNJRklFRBAAEggKBE9QRU4QARIJCgVBVURJVBACEgsKB0VORk9SQ0UQAypXCg5TY3JhbU1lY2hhbmlzbRIfChtTQ1JBTV9NRUNIQU5JU01fVU5TUEVDSUZJRUQQABIRCg1TQ1JBTV9TSEFfMjU2EAESEQoNU0NSQU1fU0hBXzUxMhACMskFCg1BY2Nlc3NTZXJ2aWNlEkQKBldob0FtSRIZLm1hbGFjaGkudjEuV2hvQW1JUmVxdWVzdBoaLm1hbGFjaGkudjEuV2hvQW1JUmVzcG9uc2UiA5ACARJOCgtDcmVhdGVUb2tlbhIeLm1hbGFjaGkudjEuQ3JlYXRlVG9rZW5SZXF1ZXN0Gh8ubWFsYWNoaS52MS5DcmVhdGVUb2tlblJlc3BvbnNlEkIKB1B1dFVzZXISGi5tYWxhY2hpLnYxLlB1dFVzZXJSZXF1ZXN0GhsubWFsYWNoaS52MS5QdXRVc2VyUmVzcG9uc2USSwoKRGVsZXRlVXNlchIdLm1hbGFjaGkudjEuRGVsZXRlVXNlclJlcXVlc3QaHi5tYWxhY2hpLnYxLkRlbGV0ZVVzZXJSZXNwb25zZRJNCglMaXN0VXNlcnMSHC5tYWxhY2hpLnYxLkxpc3RVc2Vyc1JlcXVlc3QaHS5tYWxhY2hpLnYxLkxpc3RVc2Vyc1Jlc3BvbnNlIgOQAgESSwoKQ2hhbmdlQWNscxIdLm1hbGFjaGkudjEuQ2hhbmdlQWNsc1JlcXVlc3QaHi5tYWxhY2hpLnYxLkNoYW5nZUFjbHNSZXNwb25zZRJKCghMaXN0QWNscxIbLm1hbGFjaGkudjEuTGlzdEFjbHNSZXF1ZXN0GhwubWFsYWNoaS52MS5MaXN0QWNsc1Jlc3BvbnNlIgOQAgESSAoJU2V0QWNjZXNzEhwubWFsYWNoaS52MS5TZXRBY2Nlc3NSZXF1ZXN0Gh0ubWFsYWNoaS52MS5TZXRBY2Nlc3NSZXNwb25zZRJfCg9HZXRBY2Nlc3NTdGF0dXMSIi5tYWxhY2hpLnYxLkdldEFjY2Vzc1N0YXR1c1JlcXVlc3QaIy5tYWxhY2hpLnYxLkdldEFjY2Vzc1N0YXR1c1Jlc3BvbnNlIgOQAgFCO1o5Z2l0aHViLmNvbS9tYWxhY2hpbG9nL21hbGFjaGkvZ2VuL2dvL21hbGFjaGkvdjE7bWFsYWNoaXYxYgZwcm90bzM", [file_google_protobuf_duration, file_google_protobuf_timestamp, file_malachi_v1_common]);
+  fileDesc("ChdtYWxhY2hpL3YxL2FjY2Vzcy5wcm90bxIKbWFsYWNoaS52MSK1AQoGR3JhbnRzEg0KBXdyaXRlGAEgAygJEgwKBHJlYWQYAiADKAkSDwoHY29uc3VtZRgDIAMoCRIOCgZtYW5hZ2UYBCADKAkSDgoGcG9saWN5GAUgAygJEigKB2NsdXN0ZXIYBiABKA4yFy5tYWxhY2hpLnYxLkNsdXN0ZXJSb2xlEg0KBWdyb3VwGAcgAygJEhMKC3RyYW5zYWN0aW9uGAggAygJEg8KB3N1YmplY3QYCSADKAkimgIKBFVzZXISDAoEbmFtZRgBIAEoCRIiCgZncmFudHMYAiABKAsyEi5tYWxhY2hpLnYxLkdyYW50cxIgCgRrZXlzGAMgAygLMhIubWFsYWNoaS52MS5BcGlLZXkSJgoGbGltaXRzGAQgASgLMhYubWFsYWNoaS52MS5Vc2VyTGltaXRzEgwKBG9pZGMYBSADKAkSDwoHdmVyc2lvbhgGIAEoBBIoCglwYXNzd29yZHMYByABKAsyFS5tYWxhY2hpLnYxLlBhc3N3b3JkcxIuCgxjZXJ0aWZpY2F0ZXMYCCABKAsyGC5tYWxhY2hpLnYxLkNlcnRpZmljYXRlcxIdCgRhY2xzGAkgAygLMg8ubWFsYWNoaS52MS5BY2wi1wMKA0FjbBIRCglwcmluY2lwYWwYASABKAkSMwoNcmVzb3VyY2VfdHlwZRgCIAEoDjIcLm1hbGFjaGkudjEuQWNsLlJlc291cmNlVHlwZRIVCg1yZXNvdXJjZV9uYW1lGAMgASgJEhAKCHByZWZpeGVkGAQgASgIEiwKCW9wZXJhdGlvbhgFIAEoDjIZLm1hbGFjaGkudjEuQWNsLk9wZXJhdGlvbiJmCgxSZXNvdXJjZVR5cGUSHQoZUkVTT1VSQ0VfVFlQRV9VTlNQRUNJRklFRBAAEgkKBVRPUElDEAISCQoFR1JPVVAQAxILCgdDTFVTVEVSEAQSFAoQVFJBTlNBQ1RJT05BTF9JRBAFIsgBCglPcGVyYXRpb24SGQoVT1BFUkFUSU9OX1VOU1BFQ0lGSUVEEAASBwoDQUxMEAISCAoEUkVBRBADEgkKBVdSSVRFEAQSCgoGQ1JFQVRFEAUSCgoGREVMRVRFEAYSCQoFQUxURVIQBxIMCghERVNDUklCRRAIEhIKDkNMVVNURVJfQUNUSU9OEAkSFAoQREVTQ1JJQkVfQ09ORklHUxAKEhEKDUFMVEVSX0NPTkZJR1MQCxIUChBJREVNUE9URU5UX1dSSVRFEAwiYAoJUGFzc3dvcmRzEigKBXNjcmFtGAEgAygLMhkubWFsYWNoaS52MS5TY3JhbVZlcmlmaWVyEikKBXBsYWluGAIgASgOMhoubWFsYWNoaS52MS5TY3JhbU1lY2hhbmlzbSKIAQoNU2NyYW1WZXJpZmllchItCgltZWNoYW5pc20YASABKA4yGi5tYWxhY2hpLnYxLlNjcmFtTWVjaGFuaXNtEhIKCml0ZXJhdGlvbnMYAiABKA0SDAoEc2FsdBgDIAEoDBISCgpzdG9yZWRfa2V5GAQgASgMEhIKCnNlcnZlcl9rZXkYBSABKAwiIAoMQ2VydGlmaWNhdGVzEhAKCHN1YmplY3RzGAEgAygJIlMKBkFwaUtleRIMCgRoYXNoGAEgASgJEi8KC2V4cGlyZV90aW1lGAIgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIKCgJpZBgDIAEoCSJvCgpVc2VyTGltaXRzEh4KFndyaXRlX2J5dGVzX3Blcl9zZWNvbmQYASABKAQSHQoVcmVhZF9ieXRlc19wZXJfc2Vjb25kGAIgASgEEhIKCm9wZW5fY2FsbHMYAyABKA0SDgoGcmFuZ2VzGAQgASgNIkUKDVdob0FtSVJlcXVlc3QSDQoFdG9waWMYASABKAkSDQoFZ3JvdXAYAiABKAkSFgoOc2NoZW1hX3N1YmplY3QYAyABKAki8wMKC1Blcm1pc3Npb25zEi8KB2FsbG93ZWQYASADKA4yHi5tYWxhY2hpLnYxLlBlcm1pc3Npb25zLkFjdGlvbhIvCgdhdWRpdGVkGAIgAygOMh4ubWFsYWNoaS52MS5QZXJtaXNzaW9ucy5BY3Rpb24SEAoIcG9saWNpZXMYAyADKAki7wIKBkFjdGlvbhIWChJBQ1RJT05fVU5TUEVDSUZJRUQQABIQCgxWSUVXX0NMVVNURVIQARITCg9PUEVSQVRFX0NMVVNURVIQAhIWChJBRE1JTklTVEVSX0NMVVNURVIQAxIQCgxNQU5BR0VfVVNFUlMQBBIQCgxTRUVfUE9MSUNJRVMQBRINCglTRUVfVE9QSUMQBhIRCg1JTlNQRUNUX1RPUElDEAcSEAoMQ1JFQVRFX1RPUElDEAgSEAoMTUFOQUdFX1RPUElDEAkSEgoOQUREX1BBUlRJVElPTlMQChIUChBDSEFOR0VfT1ZFUlJJREVTEAsSEAoMREVMRVRFX1RPUElDEAwSEAoMUkVBRF9SRUNPUkRTEA0SEQoNV1JJVEVfUkVDT1JEUxAOEg0KCVNFRV9HUk9VUBAPEg8KC1JFU0VUX0dST1VQEBASDwoLU0VFX1NDSEVNQVMQERISCg5DSEFOR0VfU1VCSkVDVBASIqIECg5XaG9BbUlSZXNwb25zZRIkCgRtb2RlGAEgASgOMhYubWFsYWNoaS52MS5BY2Nlc3NNb2RlEjkKCmNyZWRlbnRpYWwYAiABKA4yJS5tYWxhY2hpLnYxLldob0FtSVJlc3BvbnNlLkNyZWRlbnRpYWwSDQoFdXNlcnMYAyADKAkSIgoGZ3JhbnRzGAQgASgLMhIubWFsYWNoaS52MS5HcmFudHMSDgoGa2V5X2lkGAUgASgJEg8KB3N1YmplY3QYBiABKAkSLwoLZXhwaXJlX3RpbWUYByABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEiYKBG9pZGMYCCABKAsyGC5tYWxhY2hpLnYxLk9pZGNTZXR0aW5ncxIOCgZjbGFpbXMYCSADKAkSDQoFaGludHMYCiADKAkSJwoJcmVhZF9rZXlzGAsgASgLMhQubWFsYWNoaS52MS5SZWFkS2V5cxIUCgxjbHVzdGVyX25hbWUYDCABKAkSHQoEYWNscxgNIAMoCzIPLm1hbGFjaGkudjEuQWNsEiwKC3Blcm1pc3Npb25zGA4gASgLMhcubWFsYWNoaS52MS5QZXJtaXNzaW9ucyJXCgpDcmVkZW50aWFsEhoKFkNSRURFTlRJQUxfVU5TUEVDSUZJRUQQABIHCgNLRVkQARIJCgVUT0tFThACEggKBE9JREMQAxIPCgtDRVJUSUZJQ0FURRAEInoKDE9pZGNTZXR0aW5ncxIOCgZpc3N1ZXIYASABKAkSEQoJY2xpZW50X2lkGAIgASgJEhAKCGF1ZGllbmNlGAMgASgJEg4KBnNjb3BlcxgEIAMoCRIVCg1jbGllbnRfc2VjcmV0GAUgASgJEg4KBnByb21wdBgGIAEoCSKzAQoSQ3JlYXRlVG9rZW5SZXF1ZXN0EiIKBmdyYW50cxgBIAEoCzISLm1hbGFjaGkudjEuR3JhbnRzEhIKCmFsbF9ncmFudHMYAiABKAgSKwoIbGlmZXRpbWUYAyABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SDwoHc3ViamVjdBgEIAEoCRInCglyZWFkX2tleXMYBSABKAsyFC5tYWxhY2hpLnYxLlJlYWRLZXlzInEKCFJlYWRLZXlzEg4KBnRvcGljcxgBIAMoCRIiCgNrZXkYAiABKAsyEy5tYWxhY2hpLnYxLlBheWxvYWRIABIpCgprZXlfcHJlZml4GAMgASgLMhMubWFsYWNoaS52MS5QYXlsb2FkSABCBgoEa2V5cyJVChNDcmVhdGVUb2tlblJlc3BvbnNlEg0KBXRva2VuGAEgASgJEi8KC2V4cGlyZV90aW1lGAIgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcCJgCg5QdXRVc2VyUmVxdWVzdBIeCgR1c2VyGAEgASgLMhAubWFsYWNoaS52MS5Vc2VyEhsKDmV4cGVjdF92ZXJzaW9uGAIgASgESACIAQFCEQoPX2V4cGVjdF92ZXJzaW9uIk4KD1B1dFVzZXJSZXNwb25zZRIeCgR1c2VyGAEgASgLMhAubWFsYWNoaS52MS5Vc2VyEhsKE3VuY29uZmlybWVkX2Jyb2tlcnMYAiADKAkiZAoRRGVsZXRlVXNlclJlcXVlc3QSDAoEbmFtZRgBIAEoCRIbCg5leHBlY3RfdmVyc2lvbhgCIAEoBEgAiAEBEhEKCWtlZXBfYWNscxgDIAEoCEIRCg9fZXhwZWN0X3ZlcnNpb24iMQoSRGVsZXRlVXNlclJlc3BvbnNlEhsKE3VuY29uZmlybWVkX2Jyb2tlcnMYASADKAkiRwoQTGlzdFVzZXJzUmVxdWVzdBIlCgRwYWdlGAEgASgLMhcubWFsYWNoaS52MS5QYWdlUmVxdWVzdBIMCgRuYW1lGAIgASgJInIKEUxpc3RVc2Vyc1Jlc3BvbnNlEh8KBXVzZXJzGAEgAygLMhAubWFsYWNoaS52MS5Vc2VyEhcKD25leHRfcGFnZV90b2tlbhgCIAEoCRIjCgpvdGhlcl9hY2xzGAMgAygLMg8ubWFsYWNoaS52MS5BY2wiVQoRQ2hhbmdlQWNsc1JlcXVlc3QSHwoGY3JlYXRlGAEgAygLMg8ubWFsYWNoaS52MS5BY2wSHwoGZGVsZXRlGAIgAygLMg8ubWFsYWNoaS52MS5BY2wiMQoSQ2hhbmdlQWNsc1Jlc3BvbnNlEhsKE3VuY29uZmlybWVkX2Jyb2tlcnMYASADKAkiSwoPTGlzdEFjbHNSZXF1ZXN0EiUKBHBhZ2UYASABKAsyFy5tYWxhY2hpLnYxLlBhZ2VSZXF1ZXN0EhEKCXByaW5jaXBhbBgCIAEoCSJKChBMaXN0QWNsc1Jlc3BvbnNlEh0KBGFjbHMYASADKAsyDy5tYWxhY2hpLnYxLkFjbBIXCg9uZXh0X3BhZ2VfdG9rZW4YAiABKAkiTwoQU2V0QWNjZXNzUmVxdWVzdBIkCgRtb2RlGAEgASgOMhYubWFsYWNoaS52MS5BY2Nlc3NNb2RlEhUKDXJldm9rZV90b2tlbnMYAiABKAgiVgoRU2V0QWNjZXNzUmVzcG9uc2USJAoEbW9kZRgBIAEoDjIWLm1hbGFjaGkudjEuQWNjZXNzTW9kZRIbChN1bmNvbmZpcm1lZF9icm9rZXJzGAIgAygJIhgKFkdldEFjY2Vzc1N0YXR1c1JlcXVlc3QitQEKF0dldEFjY2Vzc1N0YXR1c1Jlc3BvbnNlEiQKBG1vZGUYASABKA4yFi5tYWxhY2hpLnYxLkFjY2Vzc01vZGUSIwoHZGVuaWFscxgCIAMoCzISLm1hbGFjaGkudjEuRGVuaWFsEiAKBGtleXMYAyADKAsyEi5tYWxhY2hpLnYxLktleVVzZRIbChN1bnJlYWNoYWJsZV9icm9rZXJzGAQgAygJEhAKCHdhcm5pbmdzGAUgAygJIq4BCgZEZW5pYWwSDAoEdXNlchgBIAEoCRIPCgdhZGRyZXNzGAIgASgJEiMKB21pc3NpbmcYAyABKAsyEi5tYWxhY2hpLnYxLkdyYW50cxIPCgdtZXNzYWdlGAQgASgJEhEKCXByb2NlZHVyZRgFIAEoCRINCgVjb3VudBgGIAEoBBItCglsYXN0X3RpbWUYByABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wIlUKBktleVVzZRIMCgR1c2VyGAEgASgJEg4KBmtleV9pZBgCIAEoCRItCglsYXN0X3RpbWUYAyABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wKk0KC0NsdXN0ZXJSb2xlEhwKGENMVVNURVJfUk9MRV9VTlNQRUNJRklFRBAAEggKBFZJRVcQARILCgdPUEVSQVRFEAISCQoFQURNSU4QAypLCgpBY2Nlc3NNb2RlEhsKF0FDQ0VTU19NT0RFX1VOU1BFQ0lGSUVEEAASCAoET1BFThABEgkKBUFVRElUEAISCwoHRU5GT1JDRRADKlcKDlNjcmFtTWVjaGFuaXNtEh8KG1NDUkFNX01FQ0hBTklTTV9VTlNQRUNJRklFRBAAEhEKDVNDUkFNX1NIQV8yNTYQARIRCg1TQ1JBTV9TSEFfNTEyEAIyyQUKDUFjY2Vzc1NlcnZpY2USRAoGV2hvQW1JEhkubWFsYWNoaS52MS5XaG9BbUlSZXF1ZXN0GhoubWFsYWNoaS52MS5XaG9BbUlSZXNwb25zZSIDkAIBEk4KC0NyZWF0ZVRva2VuEh4ubWFsYWNoaS52MS5DcmVhdGVUb2tlblJlcXVlc3QaHy5tYWxhY2hpLnYxLkNyZWF0ZVRva2VuUmVzcG9uc2USQgoHUHV0VXNlchIaLm1hbGFjaGkudjEuUHV0VXNlclJlcXVlc3QaGy5tYWxhY2hpLnYxLlB1dFVzZXJSZXNwb25zZRJLCgpEZWxldGVVc2VyEh0ubWFsYWNoaS52MS5EZWxldGVVc2VyUmVxdWVzdBoeLm1hbGFjaGkudjEuRGVsZXRlVXNlclJlc3BvbnNlEk0KCUxpc3RVc2VycxIcLm1hbGFjaGkudjEuTGlzdFVzZXJzUmVxdWVzdBodLm1hbGFjaGkudjEuTGlzdFVzZXJzUmVzcG9uc2UiA5ACARJLCgpDaGFuZ2VBY2xzEh0ubWFsYWNoaS52MS5DaGFuZ2VBY2xzUmVxdWVzdBoeLm1hbGFjaGkudjEuQ2hhbmdlQWNsc1Jlc3BvbnNlEkoKCExpc3RBY2xzEhsubWFsYWNoaS52MS5MaXN0QWNsc1JlcXVlc3QaHC5tYWxhY2hpLnYxLkxpc3RBY2xzUmVzcG9uc2UiA5ACARJICglTZXRBY2Nlc3MSHC5tYWxhY2hpLnYxLlNldEFjY2Vzc1JlcXVlc3QaHS5tYWxhY2hpLnYxLlNldEFjY2Vzc1Jlc3BvbnNlEl8KD0dldEFjY2Vzc1N0YXR1cxIiLm1hbGFjaGkudjEuR2V0QWNjZXNzU3RhdHVzUmVxdWVzdBojLm1hbGFjaGkudjEuR2V0QWNjZXNzU3RhdHVzUmVzcG9uc2UiA5ACAUI7WjlnaXRodWIuY29tL21hbGFjaGlsb2cvbWFsYWNoaS9nZW4vZ28vbWFsYWNoaS92MTttYWxhY2hpdjFiBnByb3RvMw", [file_google_protobuf_duration, file_google_protobuf_timestamp, file_malachi_v1_common]);
 
 /**
  * What a caller may do. Grants only allow. A pattern is a name, a prefix followed by `*`, or `*`.
@@ -550,6 +550,26 @@ export const UserLimitsSchema: GenMessage<UserLimits> = /*@__PURE__*/
  * @generated from message malachi.v1.WhoAmIRequest
  */
 export type WhoAmIRequest = Message<"malachi.v1.WhoAmIRequest"> & {
+  /**
+   * The topic that `permissions` are for. Empty means any topic.
+   *
+   * @generated from field: string topic = 1;
+   */
+  topic: string;
+
+  /**
+   * The consumer group of `topic` that `permissions` are for. Empty means any group.
+   *
+   * @generated from field: string group = 2;
+   */
+  group: string;
+
+  /**
+   * The schema subject that `permissions` are for. Empty means any subject.
+   *
+   * @generated from field: string schema_subject = 3;
+   */
+  schemaSubject: string;
 };
 
 /**
@@ -558,6 +578,183 @@ export type WhoAmIRequest = Message<"malachi.v1.WhoAmIRequest"> & {
  */
 export const WhoAmIRequestSchema: GenMessage<WhoAmIRequest> = /*@__PURE__*/
   messageDesc(file_malachi_v1_access, 8);
+
+/**
+ * What a caller may do, by its grants, its ACLs and the access mode.
+ *
+ * @generated from message malachi.v1.Permissions
+ */
+export type Permissions = Message<"malachi.v1.Permissions"> & {
+  /**
+   * The actions that the broker allows now.
+   *
+   * @generated from field: repeated malachi.v1.Permissions.Action allowed = 1;
+   */
+  allowed: Permissions_Action[];
+
+  /**
+   * Those of `allowed` that the mode AUDIT would record as denials.
+   *
+   * @generated from field: repeated malachi.v1.Permissions.Action audited = 2;
+   */
+  audited: Permissions_Action[];
+
+  /**
+   * With SEE_POLICIES: the policies that the caller may bind a topic to.
+   *
+   * @generated from field: repeated string policies = 3;
+   */
+  policies: string[];
+};
+
+/**
+ * Describes the message malachi.v1.Permissions.
+ * Use `create(PermissionsSchema)` to create a new message.
+ */
+export const PermissionsSchema: GenMessage<Permissions> = /*@__PURE__*/
+  messageDesc(file_malachi_v1_access, 9);
+
+/**
+ * @generated from enum malachi.v1.Permissions.Action
+ */
+export enum Permissions_Action {
+  /**
+   * @generated from enum value: ACTION_UNSPECIFIED = 0;
+   */
+  ACTION_UNSPECIFIED = 0,
+
+  /**
+   * See the status of the cluster.
+   *
+   * @generated from enum value: VIEW_CLUSTER = 1;
+   */
+  VIEW_CLUSTER = 1,
+
+  /**
+   * Drain brokers, pause tiering and abort transactions.
+   *
+   * @generated from enum value: OPERATE_CLUSTER = 2;
+   */
+  OPERATE_CLUSTER = 2,
+
+  /**
+   * Change policies, and restore, undelete and purge topics.
+   *
+   * @generated from enum value: ADMINISTER_CLUSTER = 3;
+   */
+  ADMINISTER_CLUSTER = 3,
+
+  /**
+   * See and change users and the access mode.
+   *
+   * @generated from enum value: MANAGE_USERS = 4;
+   */
+  MANAGE_USERS = 4,
+
+  /**
+   * List and describe policies.
+   *
+   * @generated from enum value: SEE_POLICIES = 5;
+   */
+  SEE_POLICIES = 5,
+
+  /**
+   * List and describe the topic.
+   *
+   * @generated from enum value: SEE_TOPIC = 6;
+   */
+  SEE_TOPIC = 6,
+
+  /**
+   * See the topic's segments and compaction.
+   *
+   * @generated from enum value: INSPECT_TOPIC = 7;
+   */
+  INSPECT_TOPIC = 7,
+
+  /**
+   * Create the topic.
+   *
+   * @generated from enum value: CREATE_TOPIC = 8;
+   */
+  CREATE_TOPIC = 8,
+
+  /**
+   * Make any change to the topic, and erase its keys.
+   *
+   * @generated from enum value: MANAGE_TOPIC = 9;
+   */
+  MANAGE_TOPIC = 9,
+
+  /**
+   * Add Kafka partitions to the topic.
+   *
+   * @generated from enum value: ADD_PARTITIONS = 10;
+   */
+  ADD_PARTITIONS = 10,
+
+  /**
+   * Change the topic's overrides.
+   *
+   * @generated from enum value: CHANGE_OVERRIDES = 11;
+   */
+  CHANGE_OVERRIDES = 11,
+
+  /**
+   * Delete or trim the topic.
+   *
+   * @generated from enum value: DELETE_TOPIC = 12;
+   */
+  DELETE_TOPIC = 12,
+
+  /**
+   * Read the topic's records.
+   *
+   * @generated from enum value: READ_RECORDS = 13;
+   */
+  READ_RECORDS = 13,
+
+  /**
+   * Write records to the topic.
+   *
+   * @generated from enum value: WRITE_RECORDS = 14;
+   */
+  WRITE_RECORDS = 14,
+
+  /**
+   * List and describe the group.
+   *
+   * @generated from enum value: SEE_GROUP = 15;
+   */
+  SEE_GROUP = 15,
+
+  /**
+   * Reset the group.
+   *
+   * @generated from enum value: RESET_GROUP = 16;
+   */
+  RESET_GROUP = 16,
+
+  /**
+   * List schema subjects.
+   *
+   * @generated from enum value: SEE_SCHEMAS = 17;
+   */
+  SEE_SCHEMAS = 17,
+
+  /**
+   * Register versions of the subject.
+   *
+   * @generated from enum value: CHANGE_SUBJECT = 18;
+   */
+  CHANGE_SUBJECT = 18,
+}
+
+/**
+ * Describes the enum malachi.v1.Permissions.Action.
+ */
+export const Permissions_ActionSchema: GenEnum<Permissions_Action> = /*@__PURE__*/
+  enumDesc(file_malachi_v1_access, 9, 0);
 
 /**
  * @generated from message malachi.v1.WhoAmIResponse
@@ -651,6 +848,13 @@ export type WhoAmIResponse = Message<"malachi.v1.WhoAmIResponse"> & {
    * @generated from field: repeated malachi.v1.Acl acls = 13;
    */
   acls: Acl[];
+
+  /**
+   * For the names in the request. Brokers before 0.7.0 leave it unset.
+   *
+   * @generated from field: malachi.v1.Permissions permissions = 14;
+   */
+  permissions?: Permissions | undefined;
 };
 
 /**
@@ -658,7 +862,7 @@ export type WhoAmIResponse = Message<"malachi.v1.WhoAmIResponse"> & {
  * Use `create(WhoAmIResponseSchema)` to create a new message.
  */
 export const WhoAmIResponseSchema: GenMessage<WhoAmIResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 9);
+  messageDesc(file_malachi_v1_access, 10);
 
 /**
  * @generated from enum malachi.v1.WhoAmIResponse.Credential
@@ -704,7 +908,7 @@ export enum WhoAmIResponse_Credential {
  * Describes the enum malachi.v1.WhoAmIResponse.Credential.
  */
 export const WhoAmIResponse_CredentialSchema: GenEnum<WhoAmIResponse_Credential> = /*@__PURE__*/
-  enumDesc(file_malachi_v1_access, 9, 0);
+  enumDesc(file_malachi_v1_access, 10, 0);
 
 /**
  * How to sign in with OIDC.
@@ -760,7 +964,7 @@ export type OidcSettings = Message<"malachi.v1.OidcSettings"> & {
  * Use `create(OidcSettingsSchema)` to create a new message.
  */
 export const OidcSettingsSchema: GenMessage<OidcSettings> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 10);
+  messageDesc(file_malachi_v1_access, 11);
 
 /**
  * @generated from message malachi.v1.CreateTokenRequest
@@ -808,7 +1012,7 @@ export type CreateTokenRequest = Message<"malachi.v1.CreateTokenRequest"> & {
  * Use `create(CreateTokenRequestSchema)` to create a new message.
  */
 export const CreateTokenRequestSchema: GenMessage<CreateTokenRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 11);
+  messageDesc(file_malachi_v1_access, 12);
 
 /**
  * A `read` grant that is limited to some record keys. Each read must have a filter whose `key` or
@@ -851,7 +1055,7 @@ export type ReadKeys = Message<"malachi.v1.ReadKeys"> & {
  * Use `create(ReadKeysSchema)` to create a new message.
  */
 export const ReadKeysSchema: GenMessage<ReadKeys> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 12);
+  messageDesc(file_malachi_v1_access, 13);
 
 /**
  * @generated from message malachi.v1.CreateTokenResponse
@@ -877,7 +1081,7 @@ export type CreateTokenResponse = Message<"malachi.v1.CreateTokenResponse"> & {
  * Use `create(CreateTokenResponseSchema)` to create a new message.
  */
 export const CreateTokenResponseSchema: GenMessage<CreateTokenResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 13);
+  messageDesc(file_malachi_v1_access, 14);
 
 /**
  * @generated from message malachi.v1.PutUserRequest
@@ -902,7 +1106,7 @@ export type PutUserRequest = Message<"malachi.v1.PutUserRequest"> & {
  * Use `create(PutUserRequestSchema)` to create a new message.
  */
 export const PutUserRequestSchema: GenMessage<PutUserRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 14);
+  messageDesc(file_malachi_v1_access, 15);
 
 /**
  * @generated from message malachi.v1.PutUserResponse
@@ -929,7 +1133,7 @@ export type PutUserResponse = Message<"malachi.v1.PutUserResponse"> & {
  * Use `create(PutUserResponseSchema)` to create a new message.
  */
 export const PutUserResponseSchema: GenMessage<PutUserResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 15);
+  messageDesc(file_malachi_v1_access, 16);
 
 /**
  * @generated from message malachi.v1.DeleteUserRequest
@@ -961,7 +1165,7 @@ export type DeleteUserRequest = Message<"malachi.v1.DeleteUserRequest"> & {
  * Use `create(DeleteUserRequestSchema)` to create a new message.
  */
 export const DeleteUserRequestSchema: GenMessage<DeleteUserRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 16);
+  messageDesc(file_malachi_v1_access, 17);
 
 /**
  * @generated from message malachi.v1.DeleteUserResponse
@@ -980,7 +1184,7 @@ export type DeleteUserResponse = Message<"malachi.v1.DeleteUserResponse"> & {
  * Use `create(DeleteUserResponseSchema)` to create a new message.
  */
 export const DeleteUserResponseSchema: GenMessage<DeleteUserResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 17);
+  messageDesc(file_malachi_v1_access, 18);
 
 /**
  * @generated from message malachi.v1.ListUsersRequest
@@ -1004,7 +1208,7 @@ export type ListUsersRequest = Message<"malachi.v1.ListUsersRequest"> & {
  * Use `create(ListUsersRequestSchema)` to create a new message.
  */
 export const ListUsersRequestSchema: GenMessage<ListUsersRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 18);
+  messageDesc(file_malachi_v1_access, 19);
 
 /**
  * @generated from message malachi.v1.ListUsersResponse
@@ -1035,7 +1239,7 @@ export type ListUsersResponse = Message<"malachi.v1.ListUsersResponse"> & {
  * Use `create(ListUsersResponseSchema)` to create a new message.
  */
 export const ListUsersResponseSchema: GenMessage<ListUsersResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 19);
+  messageDesc(file_malachi_v1_access, 20);
 
 /**
  * @generated from message malachi.v1.ChangeAclsRequest
@@ -1061,7 +1265,7 @@ export type ChangeAclsRequest = Message<"malachi.v1.ChangeAclsRequest"> & {
  * Use `create(ChangeAclsRequestSchema)` to create a new message.
  */
 export const ChangeAclsRequestSchema: GenMessage<ChangeAclsRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 20);
+  messageDesc(file_malachi_v1_access, 21);
 
 /**
  * @generated from message malachi.v1.ChangeAclsResponse
@@ -1080,7 +1284,7 @@ export type ChangeAclsResponse = Message<"malachi.v1.ChangeAclsResponse"> & {
  * Use `create(ChangeAclsResponseSchema)` to create a new message.
  */
 export const ChangeAclsResponseSchema: GenMessage<ChangeAclsResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 21);
+  messageDesc(file_malachi_v1_access, 22);
 
 /**
  * @generated from message malachi.v1.ListAclsRequest
@@ -1104,7 +1308,7 @@ export type ListAclsRequest = Message<"malachi.v1.ListAclsRequest"> & {
  * Use `create(ListAclsRequestSchema)` to create a new message.
  */
 export const ListAclsRequestSchema: GenMessage<ListAclsRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 22);
+  messageDesc(file_malachi_v1_access, 23);
 
 /**
  * @generated from message malachi.v1.ListAclsResponse
@@ -1128,7 +1332,7 @@ export type ListAclsResponse = Message<"malachi.v1.ListAclsResponse"> & {
  * Use `create(ListAclsResponseSchema)` to create a new message.
  */
 export const ListAclsResponseSchema: GenMessage<ListAclsResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 23);
+  messageDesc(file_malachi_v1_access, 24);
 
 /**
  * @generated from message malachi.v1.SetAccessRequest
@@ -1152,7 +1356,7 @@ export type SetAccessRequest = Message<"malachi.v1.SetAccessRequest"> & {
  * Use `create(SetAccessRequestSchema)` to create a new message.
  */
 export const SetAccessRequestSchema: GenMessage<SetAccessRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 24);
+  messageDesc(file_malachi_v1_access, 25);
 
 /**
  * @generated from message malachi.v1.SetAccessResponse
@@ -1178,7 +1382,7 @@ export type SetAccessResponse = Message<"malachi.v1.SetAccessResponse"> & {
  * Use `create(SetAccessResponseSchema)` to create a new message.
  */
 export const SetAccessResponseSchema: GenMessage<SetAccessResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 25);
+  messageDesc(file_malachi_v1_access, 26);
 
 /**
  * @generated from message malachi.v1.GetAccessStatusRequest
@@ -1191,7 +1395,7 @@ export type GetAccessStatusRequest = Message<"malachi.v1.GetAccessStatusRequest"
  * Use `create(GetAccessStatusRequestSchema)` to create a new message.
  */
 export const GetAccessStatusRequestSchema: GenMessage<GetAccessStatusRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 26);
+  messageDesc(file_malachi_v1_access, 27);
 
 /**
  * @generated from message malachi.v1.GetAccessStatusResponse
@@ -1237,7 +1441,7 @@ export type GetAccessStatusResponse = Message<"malachi.v1.GetAccessStatusRespons
  * Use `create(GetAccessStatusResponseSchema)` to create a new message.
  */
 export const GetAccessStatusResponseSchema: GenMessage<GetAccessStatusResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 27);
+  messageDesc(file_malachi_v1_access, 28);
 
 /**
  * Repeated denials of one caller for one cause.
@@ -1296,7 +1500,7 @@ export type Denial = Message<"malachi.v1.Denial"> & {
  * Use `create(DenialSchema)` to create a new message.
  */
 export const DenialSchema: GenMessage<Denial> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 28);
+  messageDesc(file_malachi_v1_access, 29);
 
 /**
  * The most recent use of an API key or of one of its tokens.
@@ -1325,7 +1529,7 @@ export type KeyUse = Message<"malachi.v1.KeyUse"> & {
  * Use `create(KeyUseSchema)` to create a new message.
  */
 export const KeyUseSchema: GenMessage<KeyUse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 29);
+  messageDesc(file_malachi_v1_access, 30);
 
 /**
  * Each role includes the previous one.

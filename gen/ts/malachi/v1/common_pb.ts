@@ -12,7 +12,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file malachi/v1/common.proto.
  */
 export const file_malachi_v1_common: GenFile = /*@__PURE__*/
-  fileDesc("ChdtYWxhY2hpL3YxL2NvbW1vbi5wcm90bxIKbWFsYWNoaS52MSJZCgdQYXlsb2FkEg4KBGRhdGEYASABKAxIABIOCgR0ZXh0GAIgASgJSAASJgoEanNvbhgDIAEoCzIWLmdvb2dsZS5wcm90b2J1Zi5WYWx1ZUgAQgYKBGZvcm0iRwoGSGVhZGVyEgsKA2tleRgBIAEoCRIiCgV2YWx1ZRgCIAEoCzITLm1hbGFjaGkudjEuUGF5bG9hZBIMCgRudWxsGAMgASgIIrECCgZSZWNvcmQSIAoDa2V5GAEgASgLMhMubWFsYWNoaS52MS5QYXlsb2FkEiIKBXZhbHVlGAIgASgLMhMubWFsYWNoaS52MS5QYXlsb2FkEiMKB2hlYWRlcnMYAyADKAsyEi5tYWxhY2hpLnYxLkhlYWRlchIoCgR0aW1lGAQgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBINCgV0b3BpYxgFIAEoCRIRCgl0b21ic3RvbmUYBiABKAgSFgoJcGFydGl0aW9uGAcgASgFSACIAQESGQoMdG9fcGFydGl0aW9uGAggASgFSAGIAQESEwoGb2Zmc2V0GAkgASgDSAKIAQFCDAoKX3BhcnRpdGlvbkIPCg1fdG9fcGFydGl0aW9uQgkKB19vZmZzZXQi5AEKC0Vycm9yRGV0YWlsEiIKBnJlYXNvbhgBIAEoDjISLm1hbGFjaGkudjEuUmVhc29uEjcKCG1ldGFkYXRhGAIgAygLMiUubWFsYWNoaS52MS5FcnJvckRldGFpbC5NZXRhZGF0YUVudHJ5Ei4KC3JldHJ5X2RlbGF5GAMgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhcKD291dGNvbWVfdW5rbm93bhgEIAEoCBovCg1NZXRhZGF0YUVudHJ5EgsKA2tleRgBIAEoCRINCgV2YWx1ZRgCIAEoCToCOAEiNAoLUGFnZVJlcXVlc3QSEQoJcGFnZV9zaXplGAEgASgFEhIKCnBhZ2VfdG9rZW4YAiABKAkingEKA0dhcBIiCgRraW5kGAEgASgOMhQubWFsYWNoaS52MS5HYXAuS2luZBIUCgdvZmZzZXRzGAIgASgESACIAQESDQoFcmFuZ2UYAyABKAkiQgoES2luZBIUChBLSU5EX1VOU1BFQ0lGSUVEEAASCwoHVFJJTU1FRBABEggKBExPU1QQAhINCglDT01QQUNURUQQA0IKCghfb2Zmc2V0cyK4AQoLVG9waWNNaXJyb3ISLAoFc3RhdGUYASABKA4yHS5tYWxhY2hpLnYxLlRvcGljTWlycm9yLlN0YXRlEhYKDnNvdXJjZV9jbHVzdGVyGAIgASgJEhcKD3NvdXJjZV90b3BpY19pZBgDIAEoCSJKCgVTdGF0ZRIVChFTVEFURV9VTlNQRUNJRklFRBAAEgsKB0NPUFlJTkcQARIPCgtJTlRFUlJVUFRFRBACEgwKCFBST01PVEVEEAMqSwoIRW5jb2RpbmcSGAoURU5DT0RJTkdfVU5TUEVDSUZJRUQQABIICgRURVhUEAESCAoESlNPThACEggKBERBVEEQAxIHCgNSQVcQBCqfCAoGUmVhc29uEhYKElJFQVNPTl9VTlNQRUNJRklFRBAAEhQKEElOVkFMSURfQVJHVU1FTlQQARIWChJJTlZBTElEX1RPUElDX05BTUUQAhISCg5JTlZBTElEX0NVUlNPUhADEg4KCkJFWU9ORF9FTkQQBBIRCg1VTktOT1dOX1JBTkdFEAUSEQoNSU5WQUxJRF9CQVRDSBAGEhIKDklOVkFMSURfUkVDT1JEEAcSFwoTSU5WQUxJRF9KU09OX05VTUJFUhAIEhIKDkxJTUlUX0VYQ0VFREVEEAkSEQoNVU5LTk9XTl9DT0RFQxAKEhMKD1RPUElDX05PVF9GT1VORBAUEhAKDFRPUElDX0VYSVNUUxAVEgwKCENPTkZMSUNUEBYSFQoRU0VHTUVOVF9OT1RfRk9VTkQQFxITCg9SQU5HRV9OT1RfRk9VTkQQGBIUChBCUk9LRVJfTk9UX0ZPVU5EEBkSFAoQUE9MSUNZX05PVF9GT1VORBAaEhUKEVBPTElDWV9VTlJFU09MVkVEEBsSEwoPR1JPVVBfTk9UX0ZPVU5EEBwSFAoQU0NIRU1BX05PVF9GT1VORBAdEg8KC1VOQVZBSUxBQkxFECgSDQoJTk9fUVVPUlVNECkSDwoLU1RBTEVfUk9VVEUQKhIOCgpPVkVSTE9BREVEECsSDQoJRElTS19GVUxMECwSEgoOU1RPUkFHRV9GQUlMRUQQLRIRCg1TSFVUVElOR19ET1dOEC4SDAoIREVBRExJTkUQLxIRCg1SQU5HRV9CTE9DS0VEEDASEQoNV1JPTkdfQ0xVU1RFUhAxEg0KCURBVEFfTE9TVBA8EhAKDERBVEFfVFJJTU1FRBA9EhAKDERBVEFfQ09SUlVQVBA+EhIKDlNUQUxFX1NFUVVFTkNFEFASEwoPRkVOQ0VEX1BST0RVQ0VSEFESCwoHUkVTUExJVBBSEhQKEENPTkRJVElPTl9GQUlMRUQQUxIPCgtNRU1CRVJfR09ORRBaEg0KCU5PVF9PV05FUhBbEhUKEUdST1VQX0hBU19NRU1CRVJTEFwSEwoPVk5PREVfTk9UX0ZPVU5EEG8SFgoSVE9LRU5fT1VUX09GX1JBTkdFEHASDwoLVE9LRU5fVEFLRU4QcRIVChFTUExJVF9JTl9QUk9HUkVTUxByEhEKDUFSQ19UT09fTEFSR0UQcxITCg9VTkFVVEhFTlRJQ0FURUQQeBIRCg1UT0tFTl9FWFBJUkVEEHkSFQoRUEVSTUlTU0lPTl9ERU5JRUQQehISCg5VU0VSX05PVF9GT1VORBB7Eg8KC1VTRVJfRVhJU1RTEHwSFAoQUkVDT1JEX05PVF9GT1VORBB9EgwKCElOVEVSTkFMEGQSEQoNVU5JTVBMRU1FTlRFRBBlQjtaOWdpdGh1Yi5jb20vbWFsYWNoaWxvZy9tYWxhY2hpL2dlbi9nby9tYWxhY2hpL3YxO21hbGFjaGl2MWIGcHJvdG8z", [file_google_protobuf_duration, file_google_protobuf_struct, file_google_protobuf_timestamp]);
+  fileDesc("ChdtYWxhY2hpL3YxL2NvbW1vbi5wcm90bxIKbWFsYWNoaS52MSJZCgdQYXlsb2FkEg4KBGRhdGEYASABKAxIABIOCgR0ZXh0GAIgASgJSAASJgoEanNvbhgDIAEoCzIWLmdvb2dsZS5wcm90b2J1Zi5WYWx1ZUgAQgYKBGZvcm0iRwoGSGVhZGVyEgsKA2tleRgBIAEoCRIiCgV2YWx1ZRgCIAEoCzITLm1hbGFjaGkudjEuUGF5bG9hZBIMCgRudWxsGAMgASgIIrECCgZSZWNvcmQSIAoDa2V5GAEgASgLMhMubWFsYWNoaS52MS5QYXlsb2FkEiIKBXZhbHVlGAIgASgLMhMubWFsYWNoaS52MS5QYXlsb2FkEiMKB2hlYWRlcnMYAyADKAsyEi5tYWxhY2hpLnYxLkhlYWRlchIoCgR0aW1lGAQgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBINCgV0b3BpYxgFIAEoCRIRCgl0b21ic3RvbmUYBiABKAgSFgoJcGFydGl0aW9uGAcgASgFSACIAQESGQoMdG9fcGFydGl0aW9uGAggASgFSAGIAQESEwoGb2Zmc2V0GAkgASgDSAKIAQFCDAoKX3BhcnRpdGlvbkIPCg1fdG9fcGFydGl0aW9uQgkKB19vZmZzZXQi5AEKC0Vycm9yRGV0YWlsEiIKBnJlYXNvbhgBIAEoDjISLm1hbGFjaGkudjEuUmVhc29uEjcKCG1ldGFkYXRhGAIgAygLMiUubWFsYWNoaS52MS5FcnJvckRldGFpbC5NZXRhZGF0YUVudHJ5Ei4KC3JldHJ5X2RlbGF5GAMgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhcKD291dGNvbWVfdW5rbm93bhgEIAEoCBovCg1NZXRhZGF0YUVudHJ5EgsKA2tleRgBIAEoCRINCgV2YWx1ZRgCIAEoCToCOAEiNAoLUGFnZVJlcXVlc3QSEQoJcGFnZV9zaXplGAEgASgFEhIKCnBhZ2VfdG9rZW4YAiABKAkingEKA0dhcBIiCgRraW5kGAEgASgOMhQubWFsYWNoaS52MS5HYXAuS2luZBIUCgdvZmZzZXRzGAIgASgESACIAQESDQoFcmFuZ2UYAyABKAkiQgoES2luZBIUChBLSU5EX1VOU1BFQ0lGSUVEEAASCwoHVFJJTU1FRBABEggKBExPU1QQAhINCglDT01QQUNURUQQA0IKCghfb2Zmc2V0cyK4AQoLVG9waWNNaXJyb3ISLAoFc3RhdGUYASABKA4yHS5tYWxhY2hpLnYxLlRvcGljTWlycm9yLlN0YXRlEhYKDnNvdXJjZV9jbHVzdGVyGAIgASgJEhcKD3NvdXJjZV90b3BpY19pZBgDIAEoCSJKCgVTdGF0ZRIVChFTVEFURV9VTlNQRUNJRklFRBAAEgsKB0NPUFlJTkcQARIPCgtJTlRFUlJVUFRFRBACEgwKCFBST01PVEVEEAMiMQoHS2V5Rm9ybRILCgNrZXkYASABKAwSGQoRa2V5X3NjaGVtYV9oZWFkZXIYAiABKAwigwIKCktleVByb2JsZW0SKQoEa2luZBgBIAEoDjIbLm1hbGFjaGkudjEuS2V5UHJvYmxlbS5LaW5kEgwKBHRleHQYAiABKAkiuwEKBEtpbmQSFAoQS0lORF9VTlNQRUNJRklFRBAAEgsKB1BBUlRJQUwQARILCgdMSU1JVEVEEAISDwoLTk9UX1NDQU5ORUQQAxINCglVTkRFQ09ERUQQBBIRCg1TRVZFUkFMX1RZUEVTEAUSEAoMU0hBUkVEX0JZVEVTEAYSCgoGTUlTRklUEAcSCgoGQUJTRU5UEAgSEwoPT1RIRVJfRU5DT0RJTkdTEAkSEQoNUExBSU5fUkVNQUlOUxAKKksKCEVuY29kaW5nEhgKFEVOQ09ESU5HX1VOU1BFQ0lGSUVEEAASCAoEVEVYVBABEggKBEpTT04QAhIICgREQVRBEAMSBwoDUkFXEAQqnwgKBlJlYXNvbhIWChJSRUFTT05fVU5TUEVDSUZJRUQQABIUChBJTlZBTElEX0FSR1VNRU5UEAESFgoSSU5WQUxJRF9UT1BJQ19OQU1FEAISEgoOSU5WQUxJRF9DVVJTT1IQAxIOCgpCRVlPTkRfRU5EEAQSEQoNVU5LTk9XTl9SQU5HRRAFEhEKDUlOVkFMSURfQkFUQ0gQBhISCg5JTlZBTElEX1JFQ09SRBAHEhcKE0lOVkFMSURfSlNPTl9OVU1CRVIQCBISCg5MSU1JVF9FWENFRURFRBAJEhEKDVVOS05PV05fQ09ERUMQChITCg9UT1BJQ19OT1RfRk9VTkQQFBIQCgxUT1BJQ19FWElTVFMQFRIMCghDT05GTElDVBAWEhUKEVNFR01FTlRfTk9UX0ZPVU5EEBcSEwoPUkFOR0VfTk9UX0ZPVU5EEBgSFAoQQlJPS0VSX05PVF9GT1VORBAZEhQKEFBPTElDWV9OT1RfRk9VTkQQGhIVChFQT0xJQ1lfVU5SRVNPTFZFRBAbEhMKD0dST1VQX05PVF9GT1VORBAcEhQKEFNDSEVNQV9OT1RfRk9VTkQQHRIPCgtVTkFWQUlMQUJMRRAoEg0KCU5PX1FVT1JVTRApEg8KC1NUQUxFX1JPVVRFECoSDgoKT1ZFUkxPQURFRBArEg0KCURJU0tfRlVMTBAsEhIKDlNUT1JBR0VfRkFJTEVEEC0SEQoNU0hVVFRJTkdfRE9XThAuEgwKCERFQURMSU5FEC8SEQoNUkFOR0VfQkxPQ0tFRBAwEhEKDVdST05HX0NMVVNURVIQMRINCglEQVRBX0xPU1QQPBIQCgxEQVRBX1RSSU1NRUQQPRIQCgxEQVRBX0NPUlJVUFQQPhISCg5TVEFMRV9TRVFVRU5DRRBQEhMKD0ZFTkNFRF9QUk9EVUNFUhBREgsKB1JFU1BMSVQQUhIUChBDT05ESVRJT05fRkFJTEVEEFMSDwoLTUVNQkVSX0dPTkUQWhINCglOT1RfT1dORVIQWxIVChFHUk9VUF9IQVNfTUVNQkVSUxBcEhMKD1ZOT0RFX05PVF9GT1VORBBvEhYKElRPS0VOX09VVF9PRl9SQU5HRRBwEg8KC1RPS0VOX1RBS0VOEHESFQoRU1BMSVRfSU5fUFJPR1JFU1MQchIRCg1BUkNfVE9PX0xBUkdFEHMSEwoPVU5BVVRIRU5USUNBVEVEEHgSEQoNVE9LRU5fRVhQSVJFRBB5EhUKEVBFUk1JU1NJT05fREVOSUVEEHoSEgoOVVNFUl9OT1RfRk9VTkQQexIPCgtVU0VSX0VYSVNUUxB8EhQKEFJFQ09SRF9OT1RfRk9VTkQQfRIMCghJTlRFUk5BTBBkEhEKDVVOSU1QTEVNRU5URUQQZUI7WjlnaXRodWIuY29tL21hbGFjaGlsb2cvbWFsYWNoaS9nZW4vZ28vbWFsYWNoaS92MTttYWxhY2hpdjFiBnByb3RvMw", [file_google_protobuf_duration, file_google_protobuf_struct, file_google_protobuf_timestamp]);
 
 /**
  * A key, value or header value. Only the bytes are stored, not the form. With no form set, a key is
@@ -391,6 +391,148 @@ export enum TopicMirror_State {
  */
 export const TopicMirror_StateSchema: GenEnum<TopicMirror_State> = /*@__PURE__*/
   enumDesc(file_malachi_v1_common, 6, 0);
+
+/**
+ * One way in which a topic stores a key. Compaction and erasure treat each form as a key.
+ *
+ * @generated from message malachi.v1.KeyForm
+ */
+export type KeyForm = Message<"malachi.v1.KeyForm"> & {
+  /**
+   * The stored bytes.
+   *
+   * @generated from field: bytes key = 1;
+   */
+  key: Uint8Array;
+
+  /**
+   * The value of the header `__key_schema_id`; empty if the key has a prefix or no schema.
+   *
+   * @generated from field: bytes key_schema_header = 2;
+   */
+  keySchemaHeader: Uint8Array;
+};
+
+/**
+ * Describes the message malachi.v1.KeyForm.
+ * Use `create(KeyFormSchema)` to create a new message.
+ */
+export const KeyFormSchema: GenMessage<KeyForm> = /*@__PURE__*/
+  messageDesc(file_malachi_v1_common, 7);
+
+/**
+ * A reason why the search for a key's forms has failed, or may be incomplete.
+ *
+ * @generated from message malachi.v1.KeyProblem
+ */
+export type KeyProblem = Message<"malachi.v1.KeyProblem"> & {
+  /**
+   * What the problem is.
+   *
+   * @generated from field: malachi.v1.KeyProblem.Kind kind = 1;
+   */
+  kind: KeyProblem_Kind;
+
+  /**
+   * Human-readable description.
+   *
+   * @generated from field: string text = 2;
+   */
+  text: string;
+};
+
+/**
+ * Describes the message malachi.v1.KeyProblem.
+ * Use `create(KeyProblemSchema)` to create a new message.
+ */
+export const KeyProblemSchema: GenMessage<KeyProblem> = /*@__PURE__*/
+  messageDesc(file_malachi_v1_common, 8);
+
+/**
+ * @generated from enum malachi.v1.KeyProblem.Kind
+ */
+export enum KeyProblem_Kind {
+  /**
+   * @generated from enum value: KIND_UNSPECIFIED = 0;
+   */
+  KIND_UNSPECIFIED = 0,
+
+  /**
+   * The registry or a part of the topic did not respond in time. `scan` waits for them.
+   *
+   * @generated from enum value: PARTIAL = 1;
+   */
+  PARTIAL = 1,
+
+  /**
+   * The caller's token can read only some keys.
+   *
+   * @generated from enum value: LIMITED = 2;
+   */
+  LIMITED = 2,
+
+  /**
+   * Only the usual encodings were looked up. `scan` finds all.
+   *
+   * @generated from enum value: NOT_SCANNED = 3;
+   */
+  NOT_SCANNED = 3,
+
+  /**
+   * Some keys name a schema that is not available, and may be this key.
+   *
+   * @generated from enum value: UNDECODED = 4;
+   */
+  UNDECODED = 4,
+
+  /**
+   * Keys of several types have this value. `key_type` chooses one.
+   *
+   * @generated from enum value: SEVERAL_TYPES = 5;
+   */
+  SEVERAL_TYPES = 5,
+
+  /**
+   * Another key is stored as the same bytes.
+   *
+   * @generated from enum value: SHARED_BYTES = 6;
+   */
+  SHARED_BYTES = 6,
+
+  /**
+   * The key does not fit a schema, or that schema can spell it differently.
+   *
+   * @generated from enum value: MISFIT = 7;
+   */
+  MISFIT = 7,
+
+  /**
+   * The topic has no record with this key.
+   *
+   * @generated from enum value: ABSENT = 8;
+   */
+  ABSENT = 8,
+
+  /**
+   * The key has, or can have, records in another encoding.
+   *
+   * @generated from enum value: OTHER_ENCODINGS = 9;
+   */
+  OTHER_ENCODINGS = 9,
+
+  /**
+   * Trimmed or expired records that have the key as plain text are not erased.
+   *
+   * @generated from enum value: PLAIN_REMAINS = 10;
+   */
+  PLAIN_REMAINS = 10,
+}
+
+/**
+ * Describes the enum malachi.v1.KeyProblem.Kind.
+ */
+export const KeyProblem_KindSchema: GenEnum<KeyProblem_Kind> = /*@__PURE__*/
+  enumDesc(file_malachi_v1_common, 8, 0);
 
 /**
  * The form in which a consumer receives payloads.

@@ -4,9 +4,9 @@
 
 import type { GenEnum, GenFile, GenMessage, GenService } from "@bufbuild/protobuf/codegenv2";
 import { enumDesc, fileDesc, messageDesc, serviceDesc } from "@bufbuild/protobuf/codegenv2";
-import type { Timestamp } from "@bufbuild/protobuf/wkt";
-import { file_google_protobuf_timestamp } from "@bufbuild/protobuf/wkt";
-import type { Payload } from "./common_pb.js";
+import type { Duration, Timestamp } from "@bufbuild/protobuf/wkt";
+import { file_google_protobuf_duration, file_google_protobuf_timestamp } from "@bufbuild/protobuf/wkt";
+import type { KeyForm, KeyProblem, Payload } from "./common_pb.js";
 import { file_malachi_v1_common } from "./common_pb.js";
 import type { Message } from "@bufbuild/protobuf";
 
@@ -14,7 +14,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file malachi/v1/compaction.proto.
  */
 export const file_malachi_v1_compaction: GenFile = /*@__PURE__*/
-  fileDesc("ChttYWxhY2hpL3YxL2NvbXBhY3Rpb24ucHJvdG8SCm1hbGFjaGkudjEiJAoTQ29tcGFjdFRvcGljUmVxdWVzdBINCgV0b3BpYxgBIAEoCSIjChRDb21wYWN0VG9waWNSZXNwb25zZRILCgN1aWQYASABKAkiewoPRXJhc2VLZXlSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEgsKA3VpZBgCIAEoCRIgCgNrZXkYAyABKAsyEy5tYWxhY2hpLnYxLlBheWxvYWQSDwoHZHJ5X3J1bhgEIAEoCBIZChFrZXlfc2NoZW1hX2hlYWRlchgFIAEoDCKDAQoQRXJhc2VLZXlSZXNwb25zZRILCgN1aWQYASABKAkSEgoKZXJhc3VyZV9pZBgCIAEoBBIUCgxvdXRfb2ZfcmVhY2gYAyADKAkSHQoVaGFzX2tleV9zY2hlbWFfaGVhZGVyGAQgASgIEhkKEWlzX2JhY2t1cF9wZW5kaW5nGAUgASgIIkYKFEdldENvbXBhY3Rpb25SZXF1ZXN0Eg0KBXRvcGljGAEgASgJEgsKA3VpZBgCIAEoCRISCgplcmFzdXJlX2lkGAMgASgEIrMCChVHZXRDb21wYWN0aW9uUmVzcG9uc2USDwoHZW5hYmxlZBgBIAEoCBIWCg5wYXNzX3JlcXVlc3RlZBgCIAEoCBIXCg9jb21wYWN0ZWRfYnl0ZXMYAyABKAQSEwoLZGlydHlfYnl0ZXMYBCABKAQSMgoObGFzdF9wYXNzX3RpbWUYBSABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEjAKCHByb2dyZXNzGAYgASgLMh4ubWFsYWNoaS52MS5Db21wYWN0aW9uUHJvZ3Jlc3MSEQoJd2FpdHNfZm9yGAcgASgJEg0KBWVycm9yGAggASgJEiUKCGVyYXN1cmVzGAkgAygLMhMubWFsYWNoaS52MS5FcmFzdXJlEhQKDG91dF9vZl9yZWFjaBgKIAMoCSI9ChJDb21wYWN0aW9uUHJvZ3Jlc3MSEgoKZG9uZV9ieXRlcxgBIAEoBBITCgt0b3RhbF9ieXRlcxgCIAEoBCLUAwoHRXJhc3VyZRIKCgJpZBgBIAEoBBIoCgVzdGF0ZRgCIAEoDjIZLm1hbGFjaGkudjEuRXJhc3VyZS5TdGF0ZRIwCgxyZXF1ZXN0X3RpbWUYAyABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEjEKDWNvbXBsZXRlX3RpbWUYBCABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEhQKDGtlcHRfb2JqZWN0cxgFIAEoDRIqCgZtYXJrZXIYBiABKA4yGi5tYWxhY2hpLnYxLkVyYXN1cmUuTWFya2VyEjYKEm1hcmtlcl9leHBpcmVfdGltZRgHIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASGQoRdW5yZWFjaGVkX2J1Y2tldHMYFyABKA0iSAoFU3RhdGUSFQoRU1RBVEVfVU5TUEVDSUZJRUQQABINCglSRVdSSVRJTkcQARILCgdQVVJHSU5HEAISDAoIQ09NUExFVEUQAyJPCgZNYXJrZXISFgoSTUFSS0VSX1VOU1BFQ0lGSUVEEAASCAoES0VQVBABEggKBE5PTkUQAhIMCghFWFBJUklORxADEgsKB1JFTU9WRUQQBDKIAgoRQ29tcGFjdGlvblNlcnZpY2USUQoMQ29tcGFjdFRvcGljEh8ubWFsYWNoaS52MS5Db21wYWN0VG9waWNSZXF1ZXN0GiAubWFsYWNoaS52MS5Db21wYWN0VG9waWNSZXNwb25zZRJFCghFcmFzZUtleRIbLm1hbGFjaGkudjEuRXJhc2VLZXlSZXF1ZXN0GhwubWFsYWNoaS52MS5FcmFzZUtleVJlc3BvbnNlElkKDUdldENvbXBhY3Rpb24SIC5tYWxhY2hpLnYxLkdldENvbXBhY3Rpb25SZXF1ZXN0GiEubWFsYWNoaS52MS5HZXRDb21wYWN0aW9uUmVzcG9uc2UiA5ACAUI7WjlnaXRodWIuY29tL21hbGFjaGlsb2cvbWFsYWNoaS9nZW4vZ28vbWFsYWNoaS92MTttYWxhY2hpdjFiBnByb3RvMw", [file_google_protobuf_timestamp, file_malachi_v1_common]);
+  fileDesc("ChttYWxhY2hpL3YxL2NvbXBhY3Rpb24ucHJvdG8SCm1hbGFjaGkudjEiJAoTQ29tcGFjdFRvcGljUmVxdWVzdBINCgV0b3BpYxgBIAEoCSIjChRDb21wYWN0VG9waWNSZXNwb25zZRILCgN1aWQYASABKAkilAIKD0VyYXNlS2V5UmVxdWVzdBINCgV0b3BpYxgBIAEoCRILCgN1aWQYAiABKAkSIAoDa2V5GAMgASgLMhMubWFsYWNoaS52MS5QYXlsb2FkEg8KB2RyeV9ydW4YBCABKAgSGQoRa2V5X3NjaGVtYV9oZWFkZXIYBSABKAwSKAoLZGVjb2RlZF9rZXkYBiABKAsyEy5tYWxhY2hpLnYxLlBheWxvYWQSEAoIa2V5X3R5cGUYByABKAkSDAoEc2NhbhgIIAEoCBIYChBhY2NlcHRfdW5kZWNvZGVkGAkgASgIEjMKEG1hcmtlcl9yZXRlbnRpb24YCiABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24i0QEKEEVyYXNlS2V5UmVzcG9uc2USCwoDdWlkGAEgASgJEhIKCmVyYXN1cmVfaWQYAiABKAQSFAoMb3V0X29mX3JlYWNoGAMgAygJEh0KFWhhc19rZXlfc2NoZW1hX2hlYWRlchgEIAEoCBIZChFpc19iYWNrdXBfcGVuZGluZxgFIAEoCBIiCgVmb3JtcxgGIAMoCzITLm1hbGFjaGkudjEuS2V5Rm9ybRIoCgh3YXJuaW5ncxgHIAMoCzIWLm1hbGFjaGkudjEuS2V5UHJvYmxlbSJGChRHZXRDb21wYWN0aW9uUmVxdWVzdBINCgV0b3BpYxgBIAEoCRILCgN1aWQYAiABKAkSEgoKZXJhc3VyZV9pZBgDIAEoBCKzAgoVR2V0Q29tcGFjdGlvblJlc3BvbnNlEg8KB2VuYWJsZWQYASABKAgSFgoOcGFzc19yZXF1ZXN0ZWQYAiABKAgSFwoPY29tcGFjdGVkX2J5dGVzGAMgASgEEhMKC2RpcnR5X2J5dGVzGAQgASgEEjIKDmxhc3RfcGFzc190aW1lGAUgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIwCghwcm9ncmVzcxgGIAEoCzIeLm1hbGFjaGkudjEuQ29tcGFjdGlvblByb2dyZXNzEhEKCXdhaXRzX2ZvchgHIAEoCRINCgVlcnJvchgIIAEoCRIlCghlcmFzdXJlcxgJIAMoCzITLm1hbGFjaGkudjEuRXJhc3VyZRIUCgxvdXRfb2ZfcmVhY2gYCiADKAkiPQoSQ29tcGFjdGlvblByb2dyZXNzEhIKCmRvbmVfYnl0ZXMYASABKAQSEwoLdG90YWxfYnl0ZXMYAiABKAQihgQKB0VyYXN1cmUSCgoCaWQYASABKAQSKAoFc3RhdGUYAiABKA4yGS5tYWxhY2hpLnYxLkVyYXN1cmUuU3RhdGUSMAoMcmVxdWVzdF90aW1lGAMgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIxCg1jb21wbGV0ZV90aW1lGAQgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIUCgxrZXB0X29iamVjdHMYBSABKA0SKgoGbWFya2VyGAYgASgOMhoubWFsYWNoaS52MS5FcmFzdXJlLk1hcmtlchI2ChJtYXJrZXJfZXhwaXJlX3RpbWUYByABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEhkKEXVucmVhY2hlZF9idWNrZXRzGBcgASgNEhwKD3JlbW92ZWRfcmVjb3JkcxgYIAEoBEgAiAEBIkgKBVN0YXRlEhUKEVNUQVRFX1VOU1BFQ0lGSUVEEAASDQoJUkVXUklUSU5HEAESCwoHUFVSR0lORxACEgwKCENPTVBMRVRFEAMiTwoGTWFya2VyEhYKEk1BUktFUl9VTlNQRUNJRklFRBAAEggKBEtFUFQQARIICgROT05FEAISDAoIRVhQSVJJTkcQAxILCgdSRU1PVkVEEARCEgoQX3JlbW92ZWRfcmVjb3JkczKIAgoRQ29tcGFjdGlvblNlcnZpY2USUQoMQ29tcGFjdFRvcGljEh8ubWFsYWNoaS52MS5Db21wYWN0VG9waWNSZXF1ZXN0GiAubWFsYWNoaS52MS5Db21wYWN0VG9waWNSZXNwb25zZRJFCghFcmFzZUtleRIbLm1hbGFjaGkudjEuRXJhc2VLZXlSZXF1ZXN0GhwubWFsYWNoaS52MS5FcmFzZUtleVJlc3BvbnNlElkKDUdldENvbXBhY3Rpb24SIC5tYWxhY2hpLnYxLkdldENvbXBhY3Rpb25SZXF1ZXN0GiEubWFsYWNoaS52MS5HZXRDb21wYWN0aW9uUmVzcG9uc2UiA5ACAUI7WjlnaXRodWIuY29tL21hbGFjaGlsb2cvbWFsYWNoaS9nZW4vZ28vbWFsYWNoaS92MTttYWxhY2hpdjFiBnByb3RvMw", [file_google_protobuf_duration, file_google_protobuf_timestamp, file_malachi_v1_common]);
 
 /**
  * @generated from message malachi.v1.CompactTopicRequest
@@ -73,7 +73,8 @@ export type EraseKeyRequest = Message<"malachi.v1.EraseKeyRequest"> & {
   uid: string;
 
   /**
-   * The key, which is never logged. It stays in the tombstone: see `Erasure.marker`.
+   * The stored bytes of the key, which is never logged. It stays in the tombstone: see
+   * `Erasure.marker`. A key in `text` or `json` is refused if the topic has it only with a schema.
    *
    * @generated from field: malachi.v1.Payload key = 3;
    */
@@ -93,6 +94,44 @@ export type EraseKeyRequest = Message<"malachi.v1.EraseKeyRequest"> & {
    * @generated from field: bytes key_schema_header = 5;
    */
   keySchemaHeader: Uint8Array;
+
+  /**
+   * Instead of `key`: the key as in `Filter.decoded_key`, which is erased in every encoding. If the
+   * topic's keys have schemas, the call scans the topic. Its errors are those of ResolveKey. Brokers
+   * before 0.7.0 refuse the request.
+   *
+   * @generated from field: malachi.v1.Payload decoded_key = 6;
+   */
+  decodedKey?: Payload | undefined;
+
+  /**
+   * With `decoded_key`: the full name of the key's record or message, if several types have it.
+   *
+   * @generated from field: string key_type = 7;
+   */
+  keyType: string;
+
+  /**
+   * With `decoded_key`: scan the topic even if its keys seem to have no schema.
+   *
+   * @generated from field: bool scan = 8;
+   */
+  scan: boolean;
+
+  /**
+   * With `decoded_key`: erase even if the schemas of some keys are not available.
+   *
+   * @generated from field: bool accept_undecoded = 9;
+   */
+  acceptUndecoded: boolean;
+
+  /**
+   * How long the tombstone stays after the records are removed, instead of the policy's
+   * `tombstone_retention`. It needs feature level 22. Brokers before 0.7.0 ignore it.
+   *
+   * @generated from field: google.protobuf.Duration marker_retention = 10;
+   */
+  markerRetention?: Duration | undefined;
 };
 
 /**
@@ -140,6 +179,21 @@ export type EraseKeyResponse = Message<"malachi.v1.EraseKeyResponse"> & {
    * @generated from field: bool is_backup_pending = 5;
    */
   isBackupPending: boolean;
+
+  /**
+   * The forms of the key. In a dry run with `key.data`, the form has the `key_schema_header` to
+   * pass. Brokers before 0.7.0 return none.
+   *
+   * @generated from field: repeated malachi.v1.KeyForm forms = 6;
+   */
+  forms: KeyForm[];
+
+  /**
+   * Why the erasure may miss records.
+   *
+   * @generated from field: repeated malachi.v1.KeyProblem warnings = 7;
+   */
+  warnings: KeyProblem[];
 };
 
 /**
@@ -348,6 +402,15 @@ export type Erasure = Message<"malachi.v1.Erasure"> & {
    * @generated from field: uint32 unreached_buckets = 23;
    */
   unreachedBuckets: number;
+
+  /**
+   * Number of records, other than tombstones, that the EraseKey call has removed so far. All erasures
+   * of one call, in all partitions and encodings, show the same total. It omits records that
+   * retention or compaction removed first. Unset if the call was made below feature level 22.
+   *
+   * @generated from field: optional uint64 removed_records = 24;
+   */
+  removedRecords?: bigint | undefined;
 };
 
 /**

@@ -2,11 +2,11 @@
 // @generated from file malachi/v1/fetch.proto (package malachi.v1, syntax proto3)
 /* eslint-disable */
 
-import type { GenFile, GenMessage, GenService } from "@bufbuild/protobuf/codegenv2";
-import { fileDesc, messageDesc, serviceDesc } from "@bufbuild/protobuf/codegenv2";
+import type { GenEnum, GenFile, GenMessage, GenService } from "@bufbuild/protobuf/codegenv2";
+import { enumDesc, fileDesc, messageDesc, serviceDesc } from "@bufbuild/protobuf/codegenv2";
 import type { Timestamp } from "@bufbuild/protobuf/wkt";
 import { file_google_protobuf_timestamp } from "@bufbuild/protobuf/wkt";
-import type { Encoding, Gap, Header, Payload } from "./common_pb.js";
+import type { Encoding, Gap, Header, KeyForm, KeyProblem, Payload } from "./common_pb.js";
 import { file_malachi_v1_common } from "./common_pb.js";
 import type { KeySlice } from "./produce_pb.js";
 import { file_malachi_v1_produce } from "./produce_pb.js";
@@ -16,7 +16,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file malachi/v1/fetch.proto.
  */
 export const file_malachi_v1_fetch: GenFile = /*@__PURE__*/
-  fileDesc("ChZtYWxhY2hpL3YxL2ZldGNoLnByb3RvEgptYWxhY2hpLnYxImcKDVN0YXJ0UG9zaXRpb24SEgoIZWFybGllc3QYASABKAhIABIQCgZsYXRlc3QYAiABKAhIABIqCgR0aW1lGAMgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcEgAQgQKAmF0Ir8CCgZGaWx0ZXISIAoDa2V5GAEgASgLMhMubWFsYWNoaS52MS5QYXlsb2FkEicKCmtleV9wcmVmaXgYAiABKAsyEy5tYWxhY2hpLnYxLlBheWxvYWQSIwoHaGVhZGVycxgDIAMoCzISLm1hbGFjaGkudjEuSGVhZGVyEiUKCGNvbnRhaW5zGAQgASgLMhMubWFsYWNoaS52MS5QYXlsb2FkEi0KCXRpbWVfZnJvbRgFIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASLgoKdGltZV91bnRpbBgGIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASFQoNdW5lc2NhcGVfanNvbhgHIAEoCBIoCgtkZWNvZGVkX2tleRgIIAEoCzITLm1hbGFjaGkudjEuUGF5bG9hZCLPAgoMRmV0Y2hSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg4KBmN1cnNvchgCIAEoCRIoCgVzdGFydBgDIAEoCzIZLm1hbGFjaGkudjEuU3RhcnRQb3NpdGlvbhITCgttYXhfcmVjb3JkcxgEIAEoBRIRCgltYXhfYnl0ZXMYBSABKAUSDwoHd2FpdF9tcxgGIAEoBRImCghlbmNvZGluZxgHIAEoDjIULm1hbGFjaGkudjEuRW5jb2RpbmcSEwoLZmFpbF9vbl9nYXAYCCABKAgSFAoMd2FudF9hdF90YWlsGAkgASgIEgsKA2VuZBgKIAEoCRIiCgZmaWx0ZXIYCyABKAsyEi5tYWxhY2hpLnYxLkZpbHRlchIVCg1iYXRjaF92ZXJzaW9uGAwgASgNEg4KBmRlY29kZRgNIAEoCBISCgprZXlfY3Vyc29yGA4gASgIIsQCCg1GZXRjaFJlc3BvbnNlEioKB3JlY29yZHMYASADKAsyGS5tYWxhY2hpLnYxLkZldGNoZWRSZWNvcmQSJQoHYmF0Y2hlcxgCIAMoCzIULm1hbGFjaGkudjEuUmF3QmF0Y2gSDgoGY3Vyc29yGAMgASgJEh0KBGdhcHMYBCADKAsyDy5tYWxhY2hpLnYxLkdhcBIUCgdhdF90YWlsGAUgASgISACIAQESDgoGc2VydmVyGAYgASgJEiUKBXNwYW5zGAcgAygLMhYubWFsYWNoaS52MS5SZWNvcmRTcGFuEhoKDXNjYW5uZWRfYnl0ZXMYCCABKANIAYgBARIqCghkZWNvZGluZxgJIAEoCzIYLm1hbGFjaGkudjEuRGVjb2RlUmVwb3J0QgoKCF9hdF90YWlsQhAKDl9zY2FubmVkX2J5dGVzIkQKDERlY29kZVJlcG9ydBIOCgZmYWlsZWQYASABKAUSDgoGcmVhc29uGAIgASgJEhQKDG1hdGNoZWRfa2V5cxgDIAEoCCJFCglTY2hlbWFVc2USCgoCaWQYASABKAUSDAoEdHlwZRgCIAEoCRINCgVlcnJvchgDIAEoCRIPCgdtZXNzYWdlGAQgASgJIlIKClJlY29yZFNwYW4SIwoFc2xpY2UYASABKAsyFC5tYWxhY2hpLnYxLktleVNsaWNlEg4KBm9mZnNldBgCIAEoBBIPCgdyZWNvcmRzGAMgASgFIrwDCg1GZXRjaGVkUmVjb3JkEiAKA2tleRgBIAEoCzITLm1hbGFjaGkudjEuUGF5bG9hZBIiCgV2YWx1ZRgCIAEoCzITLm1hbGFjaGkudjEuUGF5bG9hZBIjCgdoZWFkZXJzGAMgAygLMhIubWFsYWNoaS52MS5IZWFkZXISKAoEdGltZRgEIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASLwoLYXBwZW5kX3RpbWUYBSABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEgoKAmlkGAYgASgJEhgKC3ZhbHVlX2J5dGVzGAcgASgFSACIAQESEQoJdG9tYnN0b25lGAggASgIEhYKCXBhcnRpdGlvbhgJIAEoBUgBiAEBEhMKBm9mZnNldBgKIAEoA0gCiAEBEikKCmtleV9zY2hlbWEYCyABKAsyFS5tYWxhY2hpLnYxLlNjaGVtYVVzZRIrCgx2YWx1ZV9zY2hlbWEYDCABKAsyFS5tYWxhY2hpLnYxLlNjaGVtYVVzZUIOCgxfdmFsdWVfYnl0ZXNCDAoKX3BhcnRpdGlvbkIJCgdfb2Zmc2V0IooBCghSYXdCYXRjaBIMCgRkYXRhGAEgASgMEhQKDHNraXBfcmVjb3JkcxgCIAEoBRIWCglwYXJ0aXRpb24YAyABKAVIAIgBARIeChFrYWZrYV9iYXNlX29mZnNldBgEIAEoA0gBiAEBQgwKCl9wYXJ0aXRpb25CFAoSX2thZmthX2Jhc2Vfb2Zmc2V0IrUCChBTdWJzY3JpYmVSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg4KBmN1cnNvchgCIAEoCRIoCgVzdGFydBgDIAEoCzIZLm1hbGFjaGkudjEuU3RhcnRQb3NpdGlvbhImCghlbmNvZGluZxgEIAEoDjIULm1hbGFjaGkudjEuRW5jb2RpbmcSEwoLbWF4X3JlY29yZHMYBSABKAUSEQoJbWF4X2J5dGVzGAYgASgFEhMKC2ZhaWxfb25fZ2FwGAcgASgIEhQKDGhlYXJ0YmVhdF9tcxgIIAEoBRIiCgZmaWx0ZXIYCSABKAsyEi5tYWxhY2hpLnYxLkZpbHRlchIVCg1iYXRjaF92ZXJzaW9uGAogASgNEg4KBmRlY29kZRgLIAEoCBISCgprZXlfY3Vyc29yGAwgASgIIk8KEVN1YnNjcmliZVJlc3BvbnNlEicKBHBhZ2UYASABKAsyGS5tYWxhY2hpLnYxLkZldGNoUmVzcG9uc2USEQoJaGVhcnRiZWF0GAIgASgIIskBChBHZXRDdXJzb3JSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEigKBXN0YXJ0GAIgASgLMhkubWFsYWNoaS52MS5TdGFydFBvc2l0aW9uEg4KBmN1cnNvchgDIAEoCRIoCglkZWxpdmVyZWQYBCADKAsyFS5tYWxhY2hpLnYxLkRlbGl2ZXJlZBITCgthbGxvd19zdGFsZRgFIAEoCBItCgl0aW1lc3RhbXAYBiABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wIkAKCURlbGl2ZXJlZBIjCgVzbGljZRgBIAEoCzIULm1hbGFjaGkudjEuS2V5U2xpY2USDgoGb2Zmc2V0GAIgASgEIkoKEUdldEN1cnNvclJlc3BvbnNlEg4KBmN1cnNvchgBIAEoCRIPCgdzZXJ2ZXJzGAIgAygJEhQKDGJ5X3RpbWVzdGFtcBgDIAEoCCLIAQoPUmVhZExhc3RSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg0KBWNvdW50GAIgASgFEg4KBmJlZm9yZRgDIAEoCRImCghlbmNvZGluZxgEIAEoDjIULm1hbGFjaGkudjEuRW5jb2RpbmcSFwoPbWF4X3ZhbHVlX2J5dGVzGAUgASgFEiIKBmZpbHRlchgGIAEoCzISLm1hbGFjaGkudjEuRmlsdGVyEg4KBmRlY29kZRgHIAEoCBISCgprZXlfY3Vyc29yGAggASgIIqACChBSZWFkTGFzdFJlc3BvbnNlEioKB3JlY29yZHMYASADKAsyGS5tYWxhY2hpLnYxLkZldGNoZWRSZWNvcmQSFAoMc3RhcnRfY3Vyc29yGAIgASgJEg4KBmN1cnNvchgDIAEoCRIRCgloYXNfb2xkZXIYBCABKAgSHQoEZ2FwcxgFIAMoCzIPLm1hbGFjaGkudjEuR2FwEhoKDXNjYW5uZWRfYnl0ZXMYBiABKANIAIgBARIuCgpzY2FubmVkX3RvGAcgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIqCghkZWNvZGluZxgIIAEoCzIYLm1hbGFjaGkudjEuRGVjb2RlUmVwb3J0QhAKDl9zY2FubmVkX2J5dGVzMrgCCgxGZXRjaFNlcnZpY2USQQoFRmV0Y2gSGC5tYWxhY2hpLnYxLkZldGNoUmVxdWVzdBoZLm1hbGFjaGkudjEuRmV0Y2hSZXNwb25zZSIDkAIBEkoKCVN1YnNjcmliZRIcLm1hbGFjaGkudjEuU3Vic2NyaWJlUmVxdWVzdBodLm1hbGFjaGkudjEuU3Vic2NyaWJlUmVzcG9uc2UwARJNCglHZXRDdXJzb3ISHC5tYWxhY2hpLnYxLkdldEN1cnNvclJlcXVlc3QaHS5tYWxhY2hpLnYxLkdldEN1cnNvclJlc3BvbnNlIgOQAgESSgoIUmVhZExhc3QSGy5tYWxhY2hpLnYxLlJlYWRMYXN0UmVxdWVzdBocLm1hbGFjaGkudjEuUmVhZExhc3RSZXNwb25zZSIDkAIBQjtaOWdpdGh1Yi5jb20vbWFsYWNoaWxvZy9tYWxhY2hpL2dlbi9nby9tYWxhY2hpL3YxO21hbGFjaGl2MWIGcHJvdG8z", [file_google_protobuf_timestamp, file_malachi_v1_common, file_malachi_v1_produce]);
+  fileDesc("ChZtYWxhY2hpL3YxL2ZldGNoLnByb3RvEgptYWxhY2hpLnYxImcKDVN0YXJ0UG9zaXRpb24SEgoIZWFybGllc3QYASABKAhIABIQCgZsYXRlc3QYAiABKAhIABIqCgR0aW1lGAMgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcEgAQgQKAmF0Ir8CCgZGaWx0ZXISIAoDa2V5GAEgASgLMhMubWFsYWNoaS52MS5QYXlsb2FkEicKCmtleV9wcmVmaXgYAiABKAsyEy5tYWxhY2hpLnYxLlBheWxvYWQSIwoHaGVhZGVycxgDIAMoCzISLm1hbGFjaGkudjEuSGVhZGVyEiUKCGNvbnRhaW5zGAQgASgLMhMubWFsYWNoaS52MS5QYXlsb2FkEi0KCXRpbWVfZnJvbRgFIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASLgoKdGltZV91bnRpbBgGIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASFQoNdW5lc2NhcGVfanNvbhgHIAEoCBIoCgtkZWNvZGVkX2tleRgIIAEoCzITLm1hbGFjaGkudjEuUGF5bG9hZCLPAgoMRmV0Y2hSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg4KBmN1cnNvchgCIAEoCRIoCgVzdGFydBgDIAEoCzIZLm1hbGFjaGkudjEuU3RhcnRQb3NpdGlvbhITCgttYXhfcmVjb3JkcxgEIAEoBRIRCgltYXhfYnl0ZXMYBSABKAUSDwoHd2FpdF9tcxgGIAEoBRImCghlbmNvZGluZxgHIAEoDjIULm1hbGFjaGkudjEuRW5jb2RpbmcSEwoLZmFpbF9vbl9nYXAYCCABKAgSFAoMd2FudF9hdF90YWlsGAkgASgIEgsKA2VuZBgKIAEoCRIiCgZmaWx0ZXIYCyABKAsyEi5tYWxhY2hpLnYxLkZpbHRlchIVCg1iYXRjaF92ZXJzaW9uGAwgASgNEg4KBmRlY29kZRgNIAEoCBISCgprZXlfY3Vyc29yGA4gASgIIsQCCg1GZXRjaFJlc3BvbnNlEioKB3JlY29yZHMYASADKAsyGS5tYWxhY2hpLnYxLkZldGNoZWRSZWNvcmQSJQoHYmF0Y2hlcxgCIAMoCzIULm1hbGFjaGkudjEuUmF3QmF0Y2gSDgoGY3Vyc29yGAMgASgJEh0KBGdhcHMYBCADKAsyDy5tYWxhY2hpLnYxLkdhcBIUCgdhdF90YWlsGAUgASgISACIAQESDgoGc2VydmVyGAYgASgJEiUKBXNwYW5zGAcgAygLMhYubWFsYWNoaS52MS5SZWNvcmRTcGFuEhoKDXNjYW5uZWRfYnl0ZXMYCCABKANIAYgBARIqCghkZWNvZGluZxgJIAEoCzIYLm1hbGFjaGkudjEuRGVjb2RlUmVwb3J0QgoKCF9hdF90YWlsQhAKDl9zY2FubmVkX2J5dGVzIkQKDERlY29kZVJlcG9ydBIOCgZmYWlsZWQYASABKAUSDgoGcmVhc29uGAIgASgJEhQKDG1hdGNoZWRfa2V5cxgDIAEoCCJFCglTY2hlbWFVc2USCgoCaWQYASABKAUSDAoEdHlwZRgCIAEoCRINCgVlcnJvchgDIAEoCRIPCgdtZXNzYWdlGAQgASgJIlIKClJlY29yZFNwYW4SIwoFc2xpY2UYASABKAsyFC5tYWxhY2hpLnYxLktleVNsaWNlEg4KBm9mZnNldBgCIAEoBBIPCgdyZWNvcmRzGAMgASgFIrwDCg1GZXRjaGVkUmVjb3JkEiAKA2tleRgBIAEoCzITLm1hbGFjaGkudjEuUGF5bG9hZBIiCgV2YWx1ZRgCIAEoCzITLm1hbGFjaGkudjEuUGF5bG9hZBIjCgdoZWFkZXJzGAMgAygLMhIubWFsYWNoaS52MS5IZWFkZXISKAoEdGltZRgEIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASLwoLYXBwZW5kX3RpbWUYBSABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEgoKAmlkGAYgASgJEhgKC3ZhbHVlX2J5dGVzGAcgASgFSACIAQESEQoJdG9tYnN0b25lGAggASgIEhYKCXBhcnRpdGlvbhgJIAEoBUgBiAEBEhMKBm9mZnNldBgKIAEoA0gCiAEBEikKCmtleV9zY2hlbWEYCyABKAsyFS5tYWxhY2hpLnYxLlNjaGVtYVVzZRIrCgx2YWx1ZV9zY2hlbWEYDCABKAsyFS5tYWxhY2hpLnYxLlNjaGVtYVVzZUIOCgxfdmFsdWVfYnl0ZXNCDAoKX3BhcnRpdGlvbkIJCgdfb2Zmc2V0IooBCghSYXdCYXRjaBIMCgRkYXRhGAEgASgMEhQKDHNraXBfcmVjb3JkcxgCIAEoBRIWCglwYXJ0aXRpb24YAyABKAVIAIgBARIeChFrYWZrYV9iYXNlX29mZnNldBgEIAEoA0gBiAEBQgwKCl9wYXJ0aXRpb25CFAoSX2thZmthX2Jhc2Vfb2Zmc2V0IrUCChBTdWJzY3JpYmVSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg4KBmN1cnNvchgCIAEoCRIoCgVzdGFydBgDIAEoCzIZLm1hbGFjaGkudjEuU3RhcnRQb3NpdGlvbhImCghlbmNvZGluZxgEIAEoDjIULm1hbGFjaGkudjEuRW5jb2RpbmcSEwoLbWF4X3JlY29yZHMYBSABKAUSEQoJbWF4X2J5dGVzGAYgASgFEhMKC2ZhaWxfb25fZ2FwGAcgASgIEhQKDGhlYXJ0YmVhdF9tcxgIIAEoBRIiCgZmaWx0ZXIYCSABKAsyEi5tYWxhY2hpLnYxLkZpbHRlchIVCg1iYXRjaF92ZXJzaW9uGAogASgNEg4KBmRlY29kZRgLIAEoCBISCgprZXlfY3Vyc29yGAwgASgIIk8KEVN1YnNjcmliZVJlc3BvbnNlEicKBHBhZ2UYASABKAsyGS5tYWxhY2hpLnYxLkZldGNoUmVzcG9uc2USEQoJaGVhcnRiZWF0GAIgASgIIskBChBHZXRDdXJzb3JSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEigKBXN0YXJ0GAIgASgLMhkubWFsYWNoaS52MS5TdGFydFBvc2l0aW9uEg4KBmN1cnNvchgDIAEoCRIoCglkZWxpdmVyZWQYBCADKAsyFS5tYWxhY2hpLnYxLkRlbGl2ZXJlZBITCgthbGxvd19zdGFsZRgFIAEoCBItCgl0aW1lc3RhbXAYBiABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wIkAKCURlbGl2ZXJlZBIjCgVzbGljZRgBIAEoCzIULm1hbGFjaGkudjEuS2V5U2xpY2USDgoGb2Zmc2V0GAIgASgEIkoKEUdldEN1cnNvclJlc3BvbnNlEg4KBmN1cnNvchgBIAEoCRIPCgdzZXJ2ZXJzGAIgAygJEhQKDGJ5X3RpbWVzdGFtcBgDIAEoCCLIAQoPUmVhZExhc3RSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg0KBWNvdW50GAIgASgFEg4KBmJlZm9yZRgDIAEoCRImCghlbmNvZGluZxgEIAEoDjIULm1hbGFjaGkudjEuRW5jb2RpbmcSFwoPbWF4X3ZhbHVlX2J5dGVzGAUgASgFEiIKBmZpbHRlchgGIAEoCzISLm1hbGFjaGkudjEuRmlsdGVyEg4KBmRlY29kZRgHIAEoCBISCgprZXlfY3Vyc29yGAggASgIIqACChBSZWFkTGFzdFJlc3BvbnNlEioKB3JlY29yZHMYASADKAsyGS5tYWxhY2hpLnYxLkZldGNoZWRSZWNvcmQSFAoMc3RhcnRfY3Vyc29yGAIgASgJEg4KBmN1cnNvchgDIAEoCRIRCgloYXNfb2xkZXIYBCABKAgSHQoEZ2FwcxgFIAMoCzIPLm1hbGFjaGkudjEuR2FwEhoKDXNjYW5uZWRfYnl0ZXMYBiABKANIAIgBARIuCgpzY2FubmVkX3RvGAcgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIqCghkZWNvZGluZxgIIAEoCzIYLm1hbGFjaGkudjEuRGVjb2RlUmVwb3J0QhAKDl9zY2FubmVkX2J5dGVzIqcCChFSZXNvbHZlS2V5UmVxdWVzdBINCgV0b3BpYxgBIAEoCRIoCgtkZWNvZGVkX2tleRgCIAEoCzITLm1hbGFjaGkudjEuUGF5bG9hZBI2CgdwdXJwb3NlGAMgASgOMiUubWFsYWNoaS52MS5SZXNvbHZlS2V5UmVxdWVzdC5QdXJwb3NlEhAKCGtleV90eXBlGAQgASgJEgwKBHNjYW4YBSABKAgSJgoIZW5jb2RpbmcYBiABKA4yFC5tYWxhY2hpLnYxLkVuY29kaW5nEg4KBmRlY29kZRgHIAEoCCJJCgdQdXJwb3NlEhcKE1BVUlBPU0VfVU5TUEVDSUZJRUQQABILCgdISVNUT1JZEAESDQoJVE9NQlNUT05FEAISCQoFUFJPQkUQAyLGAQoSUmVzb2x2ZUtleVJlc3BvbnNlEhgKEGhhc19lbmNvZGVkX2tleXMYASABKAgSIgoFZm9ybXMYAiADKAsyEy5tYWxhY2hpLnYxLktleUZvcm0SKQoGcmVjb3JkGAMgASgLMhkubWFsYWNoaS52MS5GZXRjaGVkUmVjb3JkEigKCHdhcm5pbmdzGAQgAygLMhYubWFsYWNoaS52MS5LZXlQcm9ibGVtEh0KBGdhcHMYBSADKAsyDy5tYWxhY2hpLnYxLkdhcDKKAwoMRmV0Y2hTZXJ2aWNlEkEKBUZldGNoEhgubWFsYWNoaS52MS5GZXRjaFJlcXVlc3QaGS5tYWxhY2hpLnYxLkZldGNoUmVzcG9uc2UiA5ACARJKCglTdWJzY3JpYmUSHC5tYWxhY2hpLnYxLlN1YnNjcmliZVJlcXVlc3QaHS5tYWxhY2hpLnYxLlN1YnNjcmliZVJlc3BvbnNlMAESTQoJR2V0Q3Vyc29yEhwubWFsYWNoaS52MS5HZXRDdXJzb3JSZXF1ZXN0Gh0ubWFsYWNoaS52MS5HZXRDdXJzb3JSZXNwb25zZSIDkAIBEkoKCFJlYWRMYXN0EhsubWFsYWNoaS52MS5SZWFkTGFzdFJlcXVlc3QaHC5tYWxhY2hpLnYxLlJlYWRMYXN0UmVzcG9uc2UiA5ACARJQCgpSZXNvbHZlS2V5Eh0ubWFsYWNoaS52MS5SZXNvbHZlS2V5UmVxdWVzdBoeLm1hbGFjaGkudjEuUmVzb2x2ZUtleVJlc3BvbnNlIgOQAgFCO1o5Z2l0aHViLmNvbS9tYWxhY2hpbG9nL21hbGFjaGkvZ2VuL2dvL21hbGFjaGkvdjE7bWFsYWNoaXYxYgZwcm90bzM", [file_google_protobuf_timestamp, file_malachi_v1_common, file_malachi_v1_produce]);
 
 /**
  * A position at which to start reading. The default is earliest.
@@ -960,6 +960,154 @@ export const ReadLastResponseSchema: GenMessage<ReadLastResponse> = /*@__PURE__*
   messageDesc(file_malachi_v1_fetch, 15);
 
 /**
+ * @generated from message malachi.v1.ResolveKeyRequest
+ */
+export type ResolveKeyRequest = Message<"malachi.v1.ResolveKeyRequest"> & {
+  /**
+   * Topic name.
+   *
+   * @generated from field: string topic = 1;
+   */
+  topic: string;
+
+  /**
+   * The key, as in `Filter.decoded_key`.
+   *
+   * @generated from field: malachi.v1.Payload decoded_key = 2;
+   */
+  decodedKey?: Payload | undefined;
+
+  /**
+   * What the caller needs.
+   *
+   * @generated from field: malachi.v1.ResolveKeyRequest.Purpose purpose = 3;
+   */
+  purpose: ResolveKeyRequest_Purpose;
+
+  /**
+   * The full name of the key's record or message, if keys of several types have this value.
+   *
+   * @generated from field: string key_type = 4;
+   */
+  keyType: string;
+
+  /**
+   * Scan the topic even if its keys seem to have no schema, or only the usual encodings.
+   *
+   * @generated from field: bool scan = 5;
+   */
+  scan: boolean;
+
+  /**
+   * Form of the payloads of `record`. RAW is not supported.
+   *
+   * @generated from field: malachi.v1.Encoding encoding = 6;
+   */
+  encoding: Encoding;
+
+  /**
+   * Return the key and the value of `record` as JSON, as in FetchRequest.
+   *
+   * @generated from field: bool decode = 7;
+   */
+  decode: boolean;
+};
+
+/**
+ * Describes the message malachi.v1.ResolveKeyRequest.
+ * Use `create(ResolveKeyRequestSchema)` to create a new message.
+ */
+export const ResolveKeyRequestSchema: GenMessage<ResolveKeyRequest> = /*@__PURE__*/
+  messageDesc(file_malachi_v1_fetch, 16);
+
+/**
+ * @generated from enum malachi.v1.ResolveKeyRequest.Purpose
+ */
+export enum ResolveKeyRequest_Purpose {
+  /**
+   * Return the key's last record.
+   *
+   * @generated from enum value: PURPOSE_UNSPECIFIED = 0;
+   */
+  PURPOSE_UNSPECIFIED = 0,
+
+  /**
+   * Return the forms that can have records.
+   *
+   * @generated from enum value: HISTORY = 1;
+   */
+  HISTORY = 1,
+
+  /**
+   * Return the forms that need a tombstone to delete the key.
+   *
+   * @generated from enum value: TOMBSTONE = 2;
+   */
+  TOMBSTONE = 2,
+
+  /**
+   * Only report `has_encoded_keys`. It needs no key.
+   *
+   * @generated from enum value: PROBE = 3;
+   */
+  PROBE = 3,
+}
+
+/**
+ * Describes the enum malachi.v1.ResolveKeyRequest.Purpose.
+ */
+export const ResolveKeyRequest_PurposeSchema: GenEnum<ResolveKeyRequest_Purpose> = /*@__PURE__*/
+  enumDesc(file_malachi_v1_fetch, 16, 0);
+
+/**
+ * @generated from message malachi.v1.ResolveKeyResponse
+ */
+export type ResolveKeyResponse = Message<"malachi.v1.ResolveKeyResponse"> & {
+  /**
+   * The topic has a key subject, or one of its newest or oldest keys names a schema. A filter should
+   * then use `decoded_key` instead of `key`.
+   *
+   * @generated from field: bool has_encoded_keys = 1;
+   */
+  hasEncodedKeys: boolean;
+
+  /**
+   * The ways in which the topic stores the key, the most recently written first.
+   *
+   * @generated from field: repeated malachi.v1.KeyForm forms = 2;
+   */
+  forms: KeyForm[];
+
+  /**
+   * The key's last record, if it was requested and exists. It can be a tombstone.
+   *
+   * @generated from field: malachi.v1.FetchedRecord record = 3;
+   */
+  record?: FetchedRecord | undefined;
+
+  /**
+   * Why the result may be incomplete or surprising.
+   *
+   * @generated from field: repeated malachi.v1.KeyProblem warnings = 4;
+   */
+  warnings: KeyProblem[];
+
+  /**
+   * Lost records that the search has passed.
+   *
+   * @generated from field: repeated malachi.v1.Gap gaps = 5;
+   */
+  gaps: Gap[];
+};
+
+/**
+ * Describes the message malachi.v1.ResolveKeyResponse.
+ * Use `create(ResolveKeyResponseSchema)` to create a new message.
+ */
+export const ResolveKeyResponseSchema: GenMessage<ResolveKeyResponse> = /*@__PURE__*/
+  messageDesc(file_malachi_v1_fetch, 17);
+
+/**
  * FetchService reads topics by cursor, without a consumer group.
  *
  * @generated from service malachi.v1.FetchService
@@ -1005,6 +1153,20 @@ export const FetchService: GenService<{
     methodKind: "unary";
     input: typeof ReadLastRequestSchema;
     output: typeof ReadLastResponseSchema;
+  },
+  /**
+   * ResolveKey looks up a key in every encoding of a schema registry. If it must scan the topic, it
+   * runs until the call's deadline. Brokers before 0.7.0 return `unimplemented`.
+   *
+   * If the key is ambiguous, the error's metadata entry `key_problem` is the name of a
+   * `KeyProblem.Kind`.
+   *
+   * @generated from rpc malachi.v1.FetchService.ResolveKey
+   */
+  resolveKey: {
+    methodKind: "unary";
+    input: typeof ResolveKeyRequestSchema;
+    output: typeof ResolveKeyResponseSchema;
   },
 }> = /*@__PURE__*/
   serviceDesc(file_malachi_v1_fetch, 0);

@@ -12,6 +12,10 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
+// ErrUnknownMember refuses a broker that a cluster recovery has forgotten. Versions before 0.7.0
+// recognize its text at the start of a refusal, so that must not change.
+var ErrUnknownMember = errors.New("unknown_member")
+
 // SetAdmitter enables Join. Until then, and without a cluster, Join returns a retriable error.
 func (s *Service) SetAdmitter(a Admitter) {
 	s.mu.Lock()
@@ -96,7 +100,7 @@ func (s *Service) Join(ctx context.Context, req *intrav1.JoinRequest) (*intrav1.
 	case errors.Is(err, storage.ErrDataDirRefused), errors.Is(err, storage.ErrNewerFormat),
 		errors.Is(err, storage.ErrInvalid):
 		s.log.WarnContext(ctx, "broker rejected", "broker", n.Broker.String(), "rpc", n.RPC, "error", err)
-		return &intrav1.JoinResponse{Refused: err.Error()}, nil
+		return &intrav1.JoinResponse{Refused: err.Error(), UnknownMember: new(errors.Is(err, ErrUnknownMember))}, nil
 	case err != nil:
 		return nil, err
 	}

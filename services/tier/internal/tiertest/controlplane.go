@@ -307,3 +307,9 @@ func (w *World) ChangeSchemas(_ context.Context, plan func(*registry.Table) (*re
 
 // CheckContact always succeeds.
 func (*World) CheckContact(string) error { return nil }
+
+// PurgeTopic implements sweep.ControlPlane.
+func (w *World) PurgeTopic(_ context.Context, name string, uid storage.TopicUID) error {
+	_, err := w.Apply(&metadata.PurgeTopic{Name: name, UID: uid})
+	return err
+}

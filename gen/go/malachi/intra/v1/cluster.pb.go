@@ -383,7 +383,10 @@ type JoinResponse struct {
 	RegisteredBoot  uint64 `protobuf:"varint,5,opt,name=registered_boot,json=registeredBoot,proto3" json:"registered_boot,omitempty"`
 	RegisteredGroup uint64 `protobuf:"varint,6,opt,name=registered_group,json=registeredGroup,proto3" json:"registered_group,omitempty"`
 	// Whether the start in the request was registered.
-	Registered    bool `protobuf:"varint,7,opt,name=registered,proto3" json:"registered,omitempty"`
+	Registered bool `protobuf:"varint,7,opt,name=registered,proto3" json:"registered,omitempty"`
+	// With refused: a cluster recovery has forgotten the broker, which can join again. Unset before
+	// version 0.7.0.
+	UnknownMember *bool `protobuf:"varint,20,opt,name=unknown_member,json=unknownMember,proto3,oneof" json:"unknown_member,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -463,6 +466,13 @@ func (x *JoinResponse) GetRegisteredGroup() uint64 {
 func (x *JoinResponse) GetRegistered() bool {
 	if x != nil {
 		return x.Registered
+	}
+	return false
+}
+
+func (x *JoinResponse) GetUnknownMember() bool {
+	if x != nil && x.UnknownMember != nil {
+		return *x.UnknownMember
 	}
 	return false
 }
@@ -800,7 +810,7 @@ const file_malachi_internal_v1_cluster_proto_rawDesc = "" +
 	"\x0emin_generation\x18\r \x01(\rR\rminGeneration\x1a=\n" +
 	"\x0fAttributesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x93\x02\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xd2\x02\n" +
 	"\fJoinResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\fR\tclusterId\x12\x18\n" +
@@ -813,7 +823,9 @@ const file_malachi_internal_v1_cluster_proto_rawDesc = "" +
 	"\x10registered_group\x18\x06 \x01(\x04R\x0fregisteredGroup\x12\x1e\n" +
 	"\n" +
 	"registered\x18\a \x01(\bR\n" +
-	"registered\"\x90\x01\n" +
+	"registered\x12*\n" +
+	"\x0eunknown_member\x18\x14 \x01(\bH\x00R\runknownMember\x88\x01\x01B\x11\n" +
+	"\x0f_unknown_member\"\x90\x01\n" +
 	"\vKnownBroker\x12\x16\n" +
 	"\x06broker\x18\x01 \x01(\x06R\x06broker\x12\x1f\n" +
 	"\vrpc_address\x18\x02 \x01(\tR\n" +
@@ -899,6 +911,7 @@ func file_malachi_internal_v1_cluster_proto_init() {
 	if File_malachi_internal_v1_cluster_proto != nil {
 		return
 	}
+	file_malachi_internal_v1_cluster_proto_msgTypes[3].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

@@ -266,12 +266,14 @@ func (x *TopicCompaction) GetMarkers() []*MarkerSet {
 }
 
 type MarkerSet struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Through       uint64                 `protobuf:"varint,1,opt,name=through,proto3" json:"through,omitempty"`
-	RequestTime   int64                  `protobuf:"fixed64,2,opt,name=request_time,json=requestTime,proto3" json:"request_time,omitempty"`
-	Pass          uint32                 `protobuf:"varint,3,opt,name=pass,proto3" json:"pass,omitempty"`
-	Time          int64                  `protobuf:"fixed64,4,opt,name=time,proto3" json:"time,omitempty"`
-	Ranges        []*RangeMarkers        `protobuf:"bytes,5,rep,name=ranges,proto3" json:"ranges,omitempty"`
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	Through     uint64                 `protobuf:"varint,1,opt,name=through,proto3" json:"through,omitempty"`
+	RequestTime int64                  `protobuf:"fixed64,2,opt,name=request_time,json=requestTime,proto3" json:"request_time,omitempty"`
+	Pass        uint32                 `protobuf:"varint,3,opt,name=pass,proto3" json:"pass,omitempty"`
+	Time        int64                  `protobuf:"fixed64,4,opt,name=time,proto3" json:"time,omitempty"`
+	Ranges      []*RangeMarkers        `protobuf:"bytes,5,rep,name=ranges,proto3" json:"ranges,omitempty"`
+	// From level 22.
+	Retention     int64 `protobuf:"varint,6,opt,name=retention,proto3" json:"retention,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -339,6 +341,13 @@ func (x *MarkerSet) GetRanges() []*RangeMarkers {
 		return x.Ranges
 	}
 	return nil
+}
+
+func (x *MarkerSet) GetRetention() int64 {
+	if x != nil {
+		return x.Retention
+	}
+	return 0
 }
 
 type RangeMarkers struct {
@@ -415,9 +424,13 @@ type ErasureRecord struct {
 	KeptObjects      uint32                 `protobuf:"varint,10,opt,name=kept_objects,json=keptObjects,proto3" json:"kept_objects,omitempty"`
 	UnreachedBuckets uint32                 `protobuf:"varint,11,opt,name=unreached_buckets,json=unreachedBuckets,proto3" json:"unreached_buckets,omitempty"`
 	// From level 21.
-	MarkerState   uint32 `protobuf:"varint,12,opt,name=marker_state,json=markerState,proto3" json:"marker_state,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	MarkerState uint32 `protobuf:"varint,12,opt,name=marker_state,json=markerState,proto3" json:"marker_state,omitempty"`
+	// From level 22.
+	Request         uint64 `protobuf:"fixed64,13,opt,name=request,proto3" json:"request,omitempty"`
+	Removed         uint64 `protobuf:"varint,14,opt,name=removed,proto3" json:"removed,omitempty"`
+	MarkerRetention int64  `protobuf:"varint,15,opt,name=marker_retention,json=markerRetention,proto3" json:"marker_retention,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *ErasureRecord) Reset() {
@@ -530,6 +543,27 @@ func (x *ErasureRecord) GetUnreachedBuckets() uint32 {
 func (x *ErasureRecord) GetMarkerState() uint32 {
 	if x != nil {
 		return x.MarkerState
+	}
+	return 0
+}
+
+func (x *ErasureRecord) GetRequest() uint64 {
+	if x != nil {
+		return x.Request
+	}
+	return 0
+}
+
+func (x *ErasureRecord) GetRemoved() uint64 {
+	if x != nil {
+		return x.Removed
+	}
+	return 0
+}
+
+func (x *ErasureRecord) GetMarkerRetention() int64 {
+	if x != nil {
+		return x.MarkerRetention
 	}
 	return 0
 }
@@ -830,17 +864,18 @@ const file_malachi_internal_v1_compaction_proto_rawDesc = "" +
 	"\vfinish_time\x18\x03 \x01(\x10R\n" +
 	"finishTime\x12>\n" +
 	"\berasures\x18\x04 \x03(\v2\".malachi.internal.v1.ErasureRecordR\berasures\x128\n" +
-	"\amarkers\x18\x05 \x03(\v2\x1e.malachi.internal.v1.MarkerSetR\amarkers\"\xab\x01\n" +
+	"\amarkers\x18\x05 \x03(\v2\x1e.malachi.internal.v1.MarkerSetR\amarkers\"\xc9\x01\n" +
 	"\tMarkerSet\x12\x18\n" +
 	"\athrough\x18\x01 \x01(\x04R\athrough\x12!\n" +
 	"\frequest_time\x18\x02 \x01(\x10R\vrequestTime\x12\x12\n" +
 	"\x04pass\x18\x03 \x01(\rR\x04pass\x12\x12\n" +
 	"\x04time\x18\x04 \x01(\x10R\x04time\x129\n" +
-	"\x06ranges\x18\x05 \x03(\v2!.malachi.internal.v1.RangeMarkersR\x06ranges\"a\n" +
+	"\x06ranges\x18\x05 \x03(\v2!.malachi.internal.v1.RangeMarkersR\x06ranges\x12\x1c\n" +
+	"\tretention\x18\x06 \x01(\x03R\tretention\"a\n" +
 	"\fRangeMarkers\x12\x1a\n" +
 	"\btimeline\x18\x01 \x01(\x06R\btimeline\x12\x1b\n" +
 	"\trange_seq\x18\x02 \x01(\rR\brangeSeq\x12\x18\n" +
-	"\aoffsets\x18\x03 \x03(\x04R\aoffsets\"\xfd\x02\n" +
+	"\aoffsets\x18\x03 \x03(\x04R\aoffsets\"\xdc\x03\n" +
 	"\rErasureRecord\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x16\n" +
 	"\x06digest\x18\x02 \x01(\fR\x06digest\x12\x1a\n" +
@@ -854,7 +889,10 @@ const file_malachi_internal_v1_compaction_proto_rawDesc = "" +
 	"\fkept_objects\x18\n" +
 	" \x01(\rR\vkeptObjects\x12+\n" +
 	"\x11unreached_buckets\x18\v \x01(\rR\x10unreachedBuckets\x12!\n" +
-	"\fmarker_state\x18\f \x01(\rR\vmarkerState\"\xb5\x01\n" +
+	"\fmarker_state\x18\f \x01(\rR\vmarkerState\x12\x18\n" +
+	"\arequest\x18\r \x01(\x06R\arequest\x12\x18\n" +
+	"\aremoved\x18\x0e \x01(\x04R\aremoved\x12)\n" +
+	"\x10marker_retention\x18\x0f \x01(\x03R\x0fmarkerRetention\"\xb5\x01\n" +
 	"\x0fRangeCompaction\x12\x14\n" +
 	"\x05clean\x18\x01 \x01(\x04R\x05clean\x12\x16\n" +
 	"\x06wanted\x18\x02 \x01(\x04R\x06wanted\x128\n" +

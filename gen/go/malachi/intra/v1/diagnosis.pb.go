@@ -173,8 +173,11 @@ type ExamineResponse struct {
 	RefusedWrites uint64             `protobuf:"varint,71,opt,name=refused_writes,json=refusedWrites,proto3" json:"refused_writes,omitempty"`
 	Refusals      []*v1.RefusedCalls `protobuf:"bytes,72,rep,name=refusals,proto3" json:"refusals,omitempty"`
 	Backlogs      []*v1.GroupBacklog `protobuf:"bytes,73,rep,name=backlogs,proto3" json:"backlogs,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// The values of the settings that must agree between brokers, by name. A value that can hold a
+	// secret is replaced by a digest.
+	SharedSettings map[string]string `protobuf:"bytes,80,rep,name=shared_settings,json=sharedSettings,proto3" json:"shared_settings,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *ExamineResponse) Reset() {
@@ -406,6 +409,13 @@ func (x *ExamineResponse) GetRefusals() []*v1.RefusedCalls {
 func (x *ExamineResponse) GetBacklogs() []*v1.GroupBacklog {
 	if x != nil {
 		return x.Backlogs
+	}
+	return nil
+}
+
+func (x *ExamineResponse) GetSharedSettings() map[string]string {
+	if x != nil {
+		return x.SharedSettings
 	}
 	return nil
 }
@@ -854,7 +864,7 @@ const file_malachi_internal_v1_diagnosis_proto_rawDesc = "" +
 	"\n" +
 	"#malachi/internal/v1/diagnosis.proto\x12\x13malachi.internal.v1\x1a\x16malachi/v1/admin.proto\"+\n" +
 	"\x0eExamineRequest\x12\x19\n" +
-	"\bfor_stop\x18\x01 \x01(\bR\aforStop\"\xe3\f\n" +
+	"\bfor_stop\x18\x01 \x01(\bR\aforStop\"\x89\x0e\n" +
 	"\x0fExamineResponse\x12\x1b\n" +
 	"\tnot_ready\x18\x01 \x01(\tR\bnotReady\x12\x1f\n" +
 	"\vclock_fault\x18\x02 \x01(\tR\n" +
@@ -890,8 +900,12 @@ const file_malachi_internal_v1_diagnosis_proto_rawDesc = "" +
 	"\rrefused_calls\x18F \x01(\x04R\frefusedCalls\x12%\n" +
 	"\x0erefused_writes\x18G \x01(\x04R\rrefusedWrites\x124\n" +
 	"\brefusals\x18H \x03(\v2\x18.malachi.v1.RefusedCallsR\brefusals\x124\n" +
-	"\bbacklogs\x18I \x03(\v2\x18.malachi.v1.GroupBacklogR\bbacklogs\x1a?\n" +
+	"\bbacklogs\x18I \x03(\v2\x18.malachi.v1.GroupBacklogR\bbacklogs\x12a\n" +
+	"\x0fshared_settings\x18P \x03(\v28.malachi.internal.v1.ExamineResponse.SharedSettingsEntryR\x0esharedSettings\x1a?\n" +
 	"\x11BucketFaultsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1aA\n" +
+	"\x13SharedSettingsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x14\n" +
 	"\x12_disk_left_secondsB\x1b\n" +
@@ -951,7 +965,7 @@ func file_malachi_internal_v1_diagnosis_proto_rawDescGZIP() []byte {
 }
 
 var file_malachi_internal_v1_diagnosis_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_malachi_internal_v1_diagnosis_proto_msgTypes = make([]protoimpl.MessageInfo, 9)
+var file_malachi_internal_v1_diagnosis_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
 var file_malachi_internal_v1_diagnosis_proto_goTypes = []any{
 	(StopPhase)(0),             // 0: malachi.internal.v1.StopPhase
 	(*ExamineRequest)(nil),     // 1: malachi.internal.v1.ExamineRequest
@@ -963,8 +977,9 @@ var file_malachi_internal_v1_diagnosis_proto_goTypes = []any{
 	(*LaggingGroup)(nil),       // 7: malachi.internal.v1.LaggingGroup
 	(*MinuteCounts)(nil),       // 8: malachi.internal.v1.MinuteCounts
 	nil,                        // 9: malachi.internal.v1.ExamineResponse.BucketFaultsEntry
-	(*v1.RefusedCalls)(nil),    // 10: malachi.v1.RefusedCalls
-	(*v1.GroupBacklog)(nil),    // 11: malachi.v1.GroupBacklog
+	nil,                        // 10: malachi.internal.v1.ExamineResponse.SharedSettingsEntry
+	(*v1.RefusedCalls)(nil),    // 11: malachi.v1.RefusedCalls
+	(*v1.GroupBacklog)(nil),    // 12: malachi.v1.GroupBacklog
 }
 var file_malachi_internal_v1_diagnosis_proto_depIdxs = []int32{
 	9,  // 0: malachi.internal.v1.ExamineResponse.bucket_faults:type_name -> malachi.internal.v1.ExamineResponse.BucketFaultsEntry
@@ -975,15 +990,16 @@ var file_malachi_internal_v1_diagnosis_proto_depIdxs = []int32{
 	4,  // 5: malachi.internal.v1.ExamineResponse.exhausted_budgets:type_name -> malachi.internal.v1.ExhaustedBudget
 	5,  // 6: malachi.internal.v1.ExamineResponse.refused_connections:type_name -> malachi.internal.v1.RefusedConnections
 	0,  // 7: malachi.internal.v1.ExamineResponse.stop_phase:type_name -> malachi.internal.v1.StopPhase
-	10, // 8: malachi.internal.v1.ExamineResponse.refusals:type_name -> malachi.v1.RefusedCalls
-	11, // 9: malachi.internal.v1.ExamineResponse.backlogs:type_name -> malachi.v1.GroupBacklog
-	1,  // 10: malachi.internal.v1.DiagnosisService.Examine:input_type -> malachi.internal.v1.ExamineRequest
-	2,  // 11: malachi.internal.v1.DiagnosisService.Examine:output_type -> malachi.internal.v1.ExamineResponse
-	11, // [11:12] is the sub-list for method output_type
-	10, // [10:11] is the sub-list for method input_type
-	10, // [10:10] is the sub-list for extension type_name
-	10, // [10:10] is the sub-list for extension extendee
-	0,  // [0:10] is the sub-list for field type_name
+	11, // 8: malachi.internal.v1.ExamineResponse.refusals:type_name -> malachi.v1.RefusedCalls
+	12, // 9: malachi.internal.v1.ExamineResponse.backlogs:type_name -> malachi.v1.GroupBacklog
+	10, // 10: malachi.internal.v1.ExamineResponse.shared_settings:type_name -> malachi.internal.v1.ExamineResponse.SharedSettingsEntry
+	1,  // 11: malachi.internal.v1.DiagnosisService.Examine:input_type -> malachi.internal.v1.ExamineRequest
+	2,  // 12: malachi.internal.v1.DiagnosisService.Examine:output_type -> malachi.internal.v1.ExamineResponse
+	12, // [12:13] is the sub-list for method output_type
+	11, // [11:12] is the sub-list for method input_type
+	11, // [11:11] is the sub-list for extension type_name
+	11, // [11:11] is the sub-list for extension extendee
+	0,  // [0:11] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_diagnosis_proto_init() }
@@ -998,7 +1014,7 @@ func file_malachi_internal_v1_diagnosis_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_internal_v1_diagnosis_proto_rawDesc), len(file_malachi_internal_v1_diagnosis_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   9,
+			NumMessages:   10,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

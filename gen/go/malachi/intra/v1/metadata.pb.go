@@ -532,6 +532,8 @@ type MetadataCommand struct {
 	//	*MetadataCommand_TrimRange
 	//	*MetadataCommand_AddTimeMarks
 	//	*MetadataCommand_PromoteMirror
+	//	*MetadataCommand_PurgeTopic
+	//	*MetadataCommand_AddMisfits
 	Body          isMetadataCommand_Body `protobuf_oneof:"body"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -923,6 +925,24 @@ func (x *MetadataCommand) GetPromoteMirror() *PromoteMirror {
 	return nil
 }
 
+func (x *MetadataCommand) GetPurgeTopic() *PurgeTopic {
+	if x != nil {
+		if x, ok := x.Body.(*MetadataCommand_PurgeTopic); ok {
+			return x.PurgeTopic
+		}
+	}
+	return nil
+}
+
+func (x *MetadataCommand) GetAddMisfits() *AddMisfits {
+	if x != nil {
+		if x, ok := x.Body.(*MetadataCommand_AddMisfits); ok {
+			return x.AddMisfits
+		}
+	}
+	return nil
+}
+
 type isMetadataCommand_Body interface {
 	isMetadataCommand_Body()
 }
@@ -1084,6 +1104,15 @@ type MetadataCommand_PromoteMirror struct {
 	PromoteMirror *PromoteMirror `protobuf:"bytes,42,opt,name=promote_mirror,json=promoteMirror,proto3,oneof"`
 }
 
+type MetadataCommand_PurgeTopic struct {
+	// From level 22.
+	PurgeTopic *PurgeTopic `protobuf:"bytes,43,opt,name=purge_topic,json=purgeTopic,proto3,oneof"`
+}
+
+type MetadataCommand_AddMisfits struct {
+	AddMisfits *AddMisfits `protobuf:"bytes,44,opt,name=add_misfits,json=addMisfits,proto3,oneof"`
+}
+
 func (*MetadataCommand_InitVnode) isMetadataCommand_Body() {}
 
 func (*MetadataCommand_GiveArc) isMetadataCommand_Body() {}
@@ -1159,6 +1188,10 @@ func (*MetadataCommand_TrimRange) isMetadataCommand_Body() {}
 func (*MetadataCommand_AddTimeMarks) isMetadataCommand_Body() {}
 
 func (*MetadataCommand_PromoteMirror) isMetadataCommand_Body() {}
+
+func (*MetadataCommand_PurgeTopic) isMetadataCommand_Body() {}
+
+func (*MetadataCommand_AddMisfits) isMetadataCommand_Body() {}
 
 // Extends a range's timestamp index. Level 21.
 type AddTimeMarks struct {
@@ -2893,6 +2926,8 @@ type DeleteTopic struct {
 	// 0 disables the check.
 	ExpectVersion uint64 `protobuf:"varint,4,opt,name=expect_version,json=expectVersion,proto3" json:"expect_version,omitempty"`
 	Time          int64  `protobuf:"fixed64,5,opt,name=time,proto3" json:"time,omitempty"`
+	// In nanoseconds; from level 22.
+	Grace         int64 `protobuf:"varint,6,opt,name=grace,proto3" json:"grace,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2962,6 +2997,135 @@ func (x *DeleteTopic) GetTime() int64 {
 	return 0
 }
 
+func (x *DeleteTopic) GetGrace() int64 {
+	if x != nil {
+		return x.Grace
+	}
+	return 0
+}
+
+// Ends the grace period of a deleted topic. Level 22.
+type PurgeTopic struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Uid           []byte                 `protobuf:"bytes,2,opt,name=uid,proto3" json:"uid,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PurgeTopic) Reset() {
+	*x = PurgeTopic{}
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PurgeTopic) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PurgeTopic) ProtoMessage() {}
+
+func (x *PurgeTopic) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PurgeTopic.ProtoReflect.Descriptor instead.
+func (*PurgeTopic) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{22}
+}
+
+func (x *PurgeTopic) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *PurgeTopic) GetUid() []byte {
+	if x != nil {
+		return x.Uid
+	}
+	return nil
+}
+
+// Adds to TopicPartitions.misfits, if the topic has this number of partitions. Level 22.
+type AddMisfits struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Uid           []byte                 `protobuf:"bytes,2,opt,name=uid,proto3" json:"uid,omitempty"`
+	Partitions    uint32                 `protobuf:"varint,3,opt,name=partitions,proto3" json:"partitions,omitempty"`
+	Misfits       uint32                 `protobuf:"varint,4,opt,name=misfits,proto3" json:"misfits,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AddMisfits) Reset() {
+	*x = AddMisfits{}
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AddMisfits) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AddMisfits) ProtoMessage() {}
+
+func (x *AddMisfits) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AddMisfits.ProtoReflect.Descriptor instead.
+func (*AddMisfits) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *AddMisfits) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *AddMisfits) GetUid() []byte {
+	if x != nil {
+		return x.Uid
+	}
+	return nil
+}
+
+func (x *AddMisfits) GetPartitions() uint32 {
+	if x != nil {
+		return x.Partitions
+	}
+	return 0
+}
+
+func (x *AddMisfits) GetMisfits() uint32 {
+	if x != nil {
+		return x.Misfits
+	}
+	return 0
+}
+
 type ForgetTopic struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
@@ -2972,7 +3136,7 @@ type ForgetTopic struct {
 
 func (x *ForgetTopic) Reset() {
 	*x = ForgetTopic{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[22]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2984,7 +3148,7 @@ func (x *ForgetTopic) String() string {
 func (*ForgetTopic) ProtoMessage() {}
 
 func (x *ForgetTopic) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[22]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2997,7 +3161,7 @@ func (x *ForgetTopic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForgetTopic.ProtoReflect.Descriptor instead.
 func (*ForgetTopic) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{22}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ForgetTopic) GetName() string {
@@ -3025,7 +3189,7 @@ type RangeKey struct {
 
 func (x *RangeKey) Reset() {
 	*x = RangeKey{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[23]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3037,7 +3201,7 @@ func (x *RangeKey) String() string {
 func (*RangeKey) ProtoMessage() {}
 
 func (x *RangeKey) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[23]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3050,7 +3214,7 @@ func (x *RangeKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeKey.ProtoReflect.Descriptor instead.
 func (*RangeKey) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{23}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *RangeKey) GetTopic() []byte {
@@ -3084,7 +3248,7 @@ type SegmentKey struct {
 
 func (x *SegmentKey) Reset() {
 	*x = SegmentKey{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[24]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3096,7 +3260,7 @@ func (x *SegmentKey) String() string {
 func (*SegmentKey) ProtoMessage() {}
 
 func (x *SegmentKey) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[24]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3109,7 +3273,7 @@ func (x *SegmentKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SegmentKey.ProtoReflect.Descriptor instead.
 func (*SegmentKey) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{24}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *SegmentKey) GetRange() *RangeKey {
@@ -3147,7 +3311,7 @@ type OpenSegment struct {
 
 func (x *OpenSegment) Reset() {
 	*x = OpenSegment{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[25]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3159,7 +3323,7 @@ func (x *OpenSegment) String() string {
 func (*OpenSegment) ProtoMessage() {}
 
 func (x *OpenSegment) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[25]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3172,7 +3336,7 @@ func (x *OpenSegment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OpenSegment.ProtoReflect.Descriptor instead.
 func (*OpenSegment) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{25}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *OpenSegment) GetTopicName() string {
@@ -3289,7 +3453,7 @@ type SealSegment struct {
 
 func (x *SealSegment) Reset() {
 	*x = SealSegment{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[26]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3301,7 +3465,7 @@ func (x *SealSegment) String() string {
 func (*SealSegment) ProtoMessage() {}
 
 func (x *SealSegment) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[26]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3314,7 +3478,7 @@ func (x *SealSegment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SealSegment.ProtoReflect.Descriptor instead.
 func (*SealSegment) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{26}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *SealSegment) GetTopicName() string {
@@ -3452,7 +3616,7 @@ type ReplaceRanges struct {
 
 func (x *ReplaceRanges) Reset() {
 	*x = ReplaceRanges{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[27]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3464,7 +3628,7 @@ func (x *ReplaceRanges) String() string {
 func (*ReplaceRanges) ProtoMessage() {}
 
 func (x *ReplaceRanges) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[27]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3477,7 +3641,7 @@ func (x *ReplaceRanges) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceRanges.ProtoReflect.Descriptor instead.
 func (*ReplaceRanges) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{27}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ReplaceRanges) GetTopicName() string {
@@ -3560,7 +3724,7 @@ type UpdateReplicas struct {
 
 func (x *UpdateReplicas) Reset() {
 	*x = UpdateReplicas{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[28]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3572,7 +3736,7 @@ func (x *UpdateReplicas) String() string {
 func (*UpdateReplicas) ProtoMessage() {}
 
 func (x *UpdateReplicas) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[28]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3585,7 +3749,7 @@ func (x *UpdateReplicas) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateReplicas.ProtoReflect.Descriptor instead.
 func (*UpdateReplicas) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{28}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *UpdateReplicas) GetTopicName() string {
@@ -3673,7 +3837,7 @@ type ResolveSegment struct {
 
 func (x *ResolveSegment) Reset() {
 	*x = ResolveSegment{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[29]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3685,7 +3849,7 @@ func (x *ResolveSegment) String() string {
 func (*ResolveSegment) ProtoMessage() {}
 
 func (x *ResolveSegment) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[29]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3698,7 +3862,7 @@ func (x *ResolveSegment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveSegment.ProtoReflect.Descriptor instead.
 func (*ResolveSegment) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{29}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ResolveSegment) GetTopicName() string {
@@ -3788,7 +3952,7 @@ type RaiseAttempt struct {
 
 func (x *RaiseAttempt) Reset() {
 	*x = RaiseAttempt{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[30]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3800,7 +3964,7 @@ func (x *RaiseAttempt) String() string {
 func (*RaiseAttempt) ProtoMessage() {}
 
 func (x *RaiseAttempt) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[30]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3813,7 +3977,7 @@ func (x *RaiseAttempt) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseAttempt.ProtoReflect.Descriptor instead.
 func (*RaiseAttempt) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{30}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *RaiseAttempt) GetTopicName() string {
@@ -3873,7 +4037,7 @@ type MarkTiered struct {
 
 func (x *MarkTiered) Reset() {
 	*x = MarkTiered{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[31]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3885,7 +4049,7 @@ func (x *MarkTiered) String() string {
 func (*MarkTiered) ProtoMessage() {}
 
 func (x *MarkTiered) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[31]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3898,7 +4062,7 @@ func (x *MarkTiered) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MarkTiered.ProtoReflect.Descriptor instead.
 func (*MarkTiered) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{31}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *MarkTiered) GetTopicName() string {
@@ -3978,7 +4142,7 @@ type ForgetObject struct {
 
 func (x *ForgetObject) Reset() {
 	*x = ForgetObject{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[32]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3990,7 +4154,7 @@ func (x *ForgetObject) String() string {
 func (*ForgetObject) ProtoMessage() {}
 
 func (x *ForgetObject) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[32]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4003,7 +4167,7 @@ func (x *ForgetObject) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForgetObject.ProtoReflect.Descriptor instead.
 func (*ForgetObject) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{32}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ForgetObject) GetTopicName() string {
@@ -4049,7 +4213,7 @@ type DropLocal struct {
 
 func (x *DropLocal) Reset() {
 	*x = DropLocal{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[33]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4061,7 +4225,7 @@ func (x *DropLocal) String() string {
 func (*DropLocal) ProtoMessage() {}
 
 func (x *DropLocal) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[33]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4074,7 +4238,7 @@ func (x *DropLocal) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropLocal.ProtoReflect.Descriptor instead.
 func (*DropLocal) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{33}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *DropLocal) GetTopicName() string {
@@ -4127,7 +4291,7 @@ type AdvanceStart struct {
 
 func (x *AdvanceStart) Reset() {
 	*x = AdvanceStart{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[34]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4139,7 +4303,7 @@ func (x *AdvanceStart) String() string {
 func (*AdvanceStart) ProtoMessage() {}
 
 func (x *AdvanceStart) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[34]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4152,7 +4316,7 @@ func (x *AdvanceStart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdvanceStart.ProtoReflect.Descriptor instead.
 func (*AdvanceStart) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{34}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *AdvanceStart) GetTopicName() string {
@@ -4209,7 +4373,7 @@ type CorrectTimes struct {
 
 func (x *CorrectTimes) Reset() {
 	*x = CorrectTimes{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[35]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4221,7 +4385,7 @@ func (x *CorrectTimes) String() string {
 func (*CorrectTimes) ProtoMessage() {}
 
 func (x *CorrectTimes) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[35]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4234,7 +4398,7 @@ func (x *CorrectTimes) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CorrectTimes.ProtoReflect.Descriptor instead.
 func (*CorrectTimes) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{35}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *CorrectTimes) GetTopicName() string {
@@ -4300,7 +4464,7 @@ type ForgetSegments struct {
 
 func (x *ForgetSegments) Reset() {
 	*x = ForgetSegments{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[36]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4312,7 +4476,7 @@ func (x *ForgetSegments) String() string {
 func (*ForgetSegments) ProtoMessage() {}
 
 func (x *ForgetSegments) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[36]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4325,7 +4489,7 @@ func (x *ForgetSegments) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForgetSegments.ProtoReflect.Descriptor instead.
 func (*ForgetSegments) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{36}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *ForgetSegments) GetTopicName() string {
@@ -4371,7 +4535,7 @@ type Fold struct {
 
 func (x *Fold) Reset() {
 	*x = Fold{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[37]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4383,7 +4547,7 @@ func (x *Fold) String() string {
 func (*Fold) ProtoMessage() {}
 
 func (x *Fold) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[37]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4396,7 +4560,7 @@ func (x *Fold) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Fold.ProtoReflect.Descriptor instead.
 func (*Fold) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{37}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *Fold) GetTopicName() string {
@@ -4450,7 +4614,7 @@ type Unfold struct {
 
 func (x *Unfold) Reset() {
 	*x = Unfold{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[38]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4462,7 +4626,7 @@ func (x *Unfold) String() string {
 func (*Unfold) ProtoMessage() {}
 
 func (x *Unfold) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[38]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4475,7 +4639,7 @@ func (x *Unfold) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Unfold.ProtoReflect.Descriptor instead.
 func (*Unfold) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{38}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *Unfold) GetTopicName() string {
@@ -4533,7 +4697,7 @@ type ImportTopic struct {
 
 func (x *ImportTopic) Reset() {
 	*x = ImportTopic{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[39]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4545,7 +4709,7 @@ func (x *ImportTopic) String() string {
 func (*ImportTopic) ProtoMessage() {}
 
 func (x *ImportTopic) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[39]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4558,7 +4722,7 @@ func (x *ImportTopic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportTopic.ProtoReflect.Descriptor instead.
 func (*ImportTopic) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{39}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *ImportTopic) GetTopic() *TopicRecord {
@@ -4590,7 +4754,7 @@ type ImportSegments struct {
 
 func (x *ImportSegments) Reset() {
 	*x = ImportSegments{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[40]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4602,7 +4766,7 @@ func (x *ImportSegments) String() string {
 func (*ImportSegments) ProtoMessage() {}
 
 func (x *ImportSegments) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[40]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4615,7 +4779,7 @@ func (x *ImportSegments) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportSegments.ProtoReflect.Descriptor instead.
 func (*ImportSegments) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{40}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *ImportSegments) GetTopicName() string {
@@ -4666,7 +4830,7 @@ type FinishImport struct {
 
 func (x *FinishImport) Reset() {
 	*x = FinishImport{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[41]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4678,7 +4842,7 @@ func (x *FinishImport) String() string {
 func (*FinishImport) ProtoMessage() {}
 
 func (x *FinishImport) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[41]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4691,7 +4855,7 @@ func (x *FinishImport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinishImport.ProtoReflect.Descriptor instead.
 func (*FinishImport) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{41}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *FinishImport) GetTopicName() string {
@@ -4745,7 +4909,7 @@ type MetadataResult struct {
 
 func (x *MetadataResult) Reset() {
 	*x = MetadataResult{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[42]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4757,7 +4921,7 @@ func (x *MetadataResult) String() string {
 func (*MetadataResult) ProtoMessage() {}
 
 func (x *MetadataResult) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[42]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4770,7 +4934,7 @@ func (x *MetadataResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetadataResult.ProtoReflect.Descriptor instead.
 func (*MetadataResult) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{42}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *MetadataResult) GetOutcome() Outcome {
@@ -4846,7 +5010,7 @@ type GroupResult struct {
 
 func (x *GroupResult) Reset() {
 	*x = GroupResult{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[43]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4858,7 +5022,7 @@ func (x *GroupResult) String() string {
 func (*GroupResult) ProtoMessage() {}
 
 func (x *GroupResult) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[43]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4871,7 +5035,7 @@ func (x *GroupResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupResult.ProtoReflect.Descriptor instead.
 func (*GroupResult) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{43}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *GroupResult) GetOutcome() Outcome {
@@ -4939,7 +5103,7 @@ type SegmentRecord struct {
 
 func (x *SegmentRecord) Reset() {
 	*x = SegmentRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[44]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4951,7 +5115,7 @@ func (x *SegmentRecord) String() string {
 func (*SegmentRecord) ProtoMessage() {}
 
 func (x *SegmentRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[44]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4964,7 +5128,7 @@ func (x *SegmentRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SegmentRecord.ProtoReflect.Descriptor instead.
 func (*SegmentRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{44}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *SegmentRecord) GetSeq() uint32 {
@@ -5198,7 +5362,7 @@ type FoldedRecord struct {
 
 func (x *FoldedRecord) Reset() {
 	*x = FoldedRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[45]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5210,7 +5374,7 @@ func (x *FoldedRecord) String() string {
 func (*FoldedRecord) ProtoMessage() {}
 
 func (x *FoldedRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[45]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5223,7 +5387,7 @@ func (x *FoldedRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FoldedRecord.ProtoReflect.Descriptor instead.
 func (*FoldedRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{45}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *FoldedRecord) GetSpan() *PageSpan {
@@ -5277,7 +5441,7 @@ type PageSpan struct {
 
 func (x *PageSpan) Reset() {
 	*x = PageSpan{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[46]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5289,7 +5453,7 @@ func (x *PageSpan) String() string {
 func (*PageSpan) ProtoMessage() {}
 
 func (x *PageSpan) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[46]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5302,7 +5466,7 @@ func (x *PageSpan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PageSpan.ProtoReflect.Descriptor instead.
 func (*PageSpan) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{46}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *PageSpan) GetPageFirst() uint32 {
@@ -5384,7 +5548,7 @@ type ObjectRecord struct {
 
 func (x *ObjectRecord) Reset() {
 	*x = ObjectRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[47]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5396,7 +5560,7 @@ func (x *ObjectRecord) String() string {
 func (*ObjectRecord) ProtoMessage() {}
 
 func (x *ObjectRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[47]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5409,7 +5573,7 @@ func (x *ObjectRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ObjectRecord.ProtoReflect.Descriptor instead.
 func (*ObjectRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{47}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *ObjectRecord) GetAttempt() uint32 {
@@ -5473,7 +5637,7 @@ type LossRecord struct {
 
 func (x *LossRecord) Reset() {
 	*x = LossRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[48]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5485,7 +5649,7 @@ func (x *LossRecord) String() string {
 func (*LossRecord) ProtoMessage() {}
 
 func (x *LossRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[48]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5498,7 +5662,7 @@ func (x *LossRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LossRecord.ProtoReflect.Descriptor instead.
 func (*LossRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{48}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *LossRecord) GetLostFrom() uint64 {
@@ -5580,7 +5744,7 @@ type LostPlace struct {
 
 func (x *LostPlace) Reset() {
 	*x = LostPlace{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[49]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5592,7 +5756,7 @@ func (x *LostPlace) String() string {
 func (*LostPlace) ProtoMessage() {}
 
 func (x *LostPlace) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[49]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5605,7 +5769,7 @@ func (x *LostPlace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LostPlace.ProtoReflect.Descriptor instead.
 func (*LostPlace) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{49}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *LostPlace) GetPosition() uint64 {
@@ -5655,7 +5819,7 @@ type RangeParent struct {
 
 func (x *RangeParent) Reset() {
 	*x = RangeParent{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[50]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5667,7 +5831,7 @@ func (x *RangeParent) String() string {
 func (*RangeParent) ProtoMessage() {}
 
 func (x *RangeParent) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[50]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5680,7 +5844,7 @@ func (x *RangeParent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeParent.ProtoReflect.Descriptor instead.
 func (*RangeParent) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{50}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *RangeParent) GetRange() *RangeKey {
@@ -5747,7 +5911,7 @@ type RangeRecord struct {
 
 func (x *RangeRecord) Reset() {
 	*x = RangeRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[51]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5759,7 +5923,7 @@ func (x *RangeRecord) String() string {
 func (*RangeRecord) ProtoMessage() {}
 
 func (x *RangeRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[51]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5772,7 +5936,7 @@ func (x *RangeRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeRecord.ProtoReflect.Descriptor instead.
 func (*RangeRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{51}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *RangeRecord) GetTimeline() uint64 {
@@ -5919,7 +6083,7 @@ type SegmentRecords struct {
 
 func (x *SegmentRecords) Reset() {
 	*x = SegmentRecords{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[52]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5931,7 +6095,7 @@ func (x *SegmentRecords) String() string {
 func (*SegmentRecords) ProtoMessage() {}
 
 func (x *SegmentRecords) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[52]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5944,7 +6108,7 @@ func (x *SegmentRecords) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SegmentRecords.ProtoReflect.Descriptor instead.
 func (*SegmentRecords) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{52}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *SegmentRecords) GetSegments() []*SegmentRecord {
@@ -5964,7 +6128,7 @@ type AppliedUpdate struct {
 
 func (x *AppliedUpdate) Reset() {
 	*x = AppliedUpdate{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[53]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5976,7 +6140,7 @@ func (x *AppliedUpdate) String() string {
 func (*AppliedUpdate) ProtoMessage() {}
 
 func (x *AppliedUpdate) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[53]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5989,7 +6153,7 @@ func (x *AppliedUpdate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AppliedUpdate.ProtoReflect.Descriptor instead.
 func (*AppliedUpdate) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{53}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *AppliedUpdate) GetNonce() []byte {
@@ -6021,6 +6185,9 @@ type TopicRecord struct {
 	State              TopicState             `protobuf:"varint,9,opt,name=state,proto3,enum=malachi.internal.v1.TopicState" json:"state,omitempty"`
 	DeleteNonce        []byte                 `protobuf:"bytes,10,opt,name=delete_nonce,json=deleteNonce,proto3" json:"delete_nonce,omitempty"`
 	DeleteTime         int64                  `protobuf:"fixed64,11,opt,name=delete_time,json=deleteTime,proto3" json:"delete_time,omitempty"`
+	// From level 22.
+	DeleteGrace int64 `protobuf:"varint,40,opt,name=delete_grace,json=deleteGrace,proto3" json:"delete_grace,omitempty"`
+	Purged      bool  `protobuf:"varint,41,opt,name=purged,proto3" json:"purged,omitempty"`
 	// Oldest first.
 	Updates []*AppliedUpdate `protobuf:"bytes,12,rep,name=updates,proto3" json:"updates,omitempty"`
 	Ranges  uint32           `protobuf:"varint,13,opt,name=ranges,proto3" json:"ranges,omitempty"`
@@ -6047,7 +6214,7 @@ type TopicRecord struct {
 
 func (x *TopicRecord) Reset() {
 	*x = TopicRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[54]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6059,7 +6226,7 @@ func (x *TopicRecord) String() string {
 func (*TopicRecord) ProtoMessage() {}
 
 func (x *TopicRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[54]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6072,7 +6239,7 @@ func (x *TopicRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicRecord.ProtoReflect.Descriptor instead.
 func (*TopicRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{54}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *TopicRecord) GetUid() []byte {
@@ -6150,6 +6317,20 @@ func (x *TopicRecord) GetDeleteTime() int64 {
 		return x.DeleteTime
 	}
 	return 0
+}
+
+func (x *TopicRecord) GetDeleteGrace() int64 {
+	if x != nil {
+		return x.DeleteGrace
+	}
+	return 0
+}
+
+func (x *TopicRecord) GetPurged() bool {
+	if x != nil {
+		return x.Purged
+	}
+	return false
 }
 
 func (x *TopicRecord) GetUpdates() []*AppliedUpdate {
@@ -6230,20 +6411,23 @@ func (x *TopicRecord) GetTransactions() uint32 {
 }
 
 type TombstoneRecord struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Uid           []byte                 `protobuf:"bytes,1,opt,name=uid,proto3" json:"uid,omitempty"`
-	Name          string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
-	Nonce         []byte                 `protobuf:"bytes,3,opt,name=nonce,proto3" json:"nonce,omitempty"`
-	DeleteNonce   []byte                 `protobuf:"bytes,4,opt,name=delete_nonce,json=deleteNonce,proto3" json:"delete_nonce,omitempty"`
-	DeleteTime    int64                  `protobuf:"fixed64,5,opt,name=delete_time,json=deleteTime,proto3" json:"delete_time,omitempty"`
-	MetaVersion   uint64                 `protobuf:"varint,6,opt,name=meta_version,json=metaVersion,proto3" json:"meta_version,omitempty"`
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	Uid         []byte                 `protobuf:"bytes,1,opt,name=uid,proto3" json:"uid,omitempty"`
+	Name        string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	Nonce       []byte                 `protobuf:"bytes,3,opt,name=nonce,proto3" json:"nonce,omitempty"`
+	DeleteNonce []byte                 `protobuf:"bytes,4,opt,name=delete_nonce,json=deleteNonce,proto3" json:"delete_nonce,omitempty"`
+	DeleteTime  int64                  `protobuf:"fixed64,5,opt,name=delete_time,json=deleteTime,proto3" json:"delete_time,omitempty"`
+	MetaVersion uint64                 `protobuf:"varint,6,opt,name=meta_version,json=metaVersion,proto3" json:"meta_version,omitempty"`
+	// From level 22.
+	DeleteGrace   int64 `protobuf:"varint,7,opt,name=delete_grace,json=deleteGrace,proto3" json:"delete_grace,omitempty"`
+	Purged        bool  `protobuf:"varint,8,opt,name=purged,proto3" json:"purged,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *TombstoneRecord) Reset() {
 	*x = TombstoneRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[55]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6255,7 +6439,7 @@ func (x *TombstoneRecord) String() string {
 func (*TombstoneRecord) ProtoMessage() {}
 
 func (x *TombstoneRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[55]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6268,7 +6452,7 @@ func (x *TombstoneRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TombstoneRecord.ProtoReflect.Descriptor instead.
 func (*TombstoneRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{55}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *TombstoneRecord) GetUid() []byte {
@@ -6313,6 +6497,20 @@ func (x *TombstoneRecord) GetMetaVersion() uint64 {
 	return 0
 }
 
+func (x *TombstoneRecord) GetDeleteGrace() int64 {
+	if x != nil {
+		return x.DeleteGrace
+	}
+	return 0
+}
+
+func (x *TombstoneRecord) GetPurged() bool {
+	if x != nil {
+		return x.Purged
+	}
+	return false
+}
+
 // Begins a snapshot.
 type MetadataSnapshotHeader struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -6340,7 +6538,7 @@ type MetadataSnapshotHeader struct {
 
 func (x *MetadataSnapshotHeader) Reset() {
 	*x = MetadataSnapshotHeader{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[56]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6352,7 +6550,7 @@ func (x *MetadataSnapshotHeader) String() string {
 func (*MetadataSnapshotHeader) ProtoMessage() {}
 
 func (x *MetadataSnapshotHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[56]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6365,7 +6563,7 @@ func (x *MetadataSnapshotHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetadataSnapshotHeader.ProtoReflect.Descriptor instead.
 func (*MetadataSnapshotHeader) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{56}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *MetadataSnapshotHeader) GetLevel() uint32 {
@@ -6464,7 +6662,7 @@ type GiveArc struct {
 
 func (x *GiveArc) Reset() {
 	*x = GiveArc{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[57]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6476,7 +6674,7 @@ func (x *GiveArc) String() string {
 func (*GiveArc) ProtoMessage() {}
 
 func (x *GiveArc) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[57]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6489,7 +6687,7 @@ func (x *GiveArc) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GiveArc.ProtoReflect.Descriptor instead.
 func (*GiveArc) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{57}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *GiveArc) GetTarget() uint32 {
@@ -6527,7 +6725,7 @@ type TakeArc struct {
 
 func (x *TakeArc) Reset() {
 	*x = TakeArc{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[58]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6539,7 +6737,7 @@ func (x *TakeArc) String() string {
 func (*TakeArc) ProtoMessage() {}
 
 func (x *TakeArc) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[58]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6552,7 +6750,7 @@ func (x *TakeArc) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TakeArc.ProtoReflect.Descriptor instead.
 func (*TakeArc) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{58}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *TakeArc) GetChecksum() uint64 {
@@ -6593,7 +6791,7 @@ type DropArc struct {
 
 func (x *DropArc) Reset() {
 	*x = DropArc{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[59]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6605,7 +6803,7 @@ func (x *DropArc) String() string {
 func (*DropArc) ProtoMessage() {}
 
 func (x *DropArc) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[59]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6618,7 +6816,7 @@ func (x *DropArc) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropArc.ProtoReflect.Descriptor instead.
 func (*DropArc) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{59}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *DropArc) GetTarget() uint32 {
@@ -6639,7 +6837,7 @@ type BuriedTopics struct {
 
 func (x *BuriedTopics) Reset() {
 	*x = BuriedTopics{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[60]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6651,7 +6849,7 @@ func (x *BuriedTopics) String() string {
 func (*BuriedTopics) ProtoMessage() {}
 
 func (x *BuriedTopics) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[60]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6664,7 +6862,7 @@ func (x *BuriedTopics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BuriedTopics.ProtoReflect.Descriptor instead.
 func (*BuriedTopics) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{60}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *BuriedTopics) GetUids() []byte {
@@ -6695,7 +6893,7 @@ type Compact struct {
 
 func (x *Compact) Reset() {
 	*x = Compact{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[61]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6707,7 +6905,7 @@ func (x *Compact) String() string {
 func (*Compact) ProtoMessage() {}
 
 func (x *Compact) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[61]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6720,7 +6918,7 @@ func (x *Compact) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Compact.ProtoReflect.Descriptor instead.
 func (*Compact) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{61}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *Compact) GetTopicName() string {
@@ -6855,7 +7053,7 @@ type BeginPass struct {
 
 func (x *BeginPass) Reset() {
 	*x = BeginPass{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[62]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6867,7 +7065,7 @@ func (x *BeginPass) String() string {
 func (*BeginPass) ProtoMessage() {}
 
 func (x *BeginPass) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[62]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6880,7 +7078,7 @@ func (x *BeginPass) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BeginPass.ProtoReflect.Descriptor instead.
 func (*BeginPass) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{62}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *BeginPass) GetPass() uint32 {
@@ -6904,13 +7102,16 @@ type ReplaceSegments struct {
 	Purged bool                   `protobuf:"varint,3,opt,name=purged,proto3" json:"purged,omitempty"`
 	// From level 21.
 	RemovedMarkers bool `protobuf:"varint,4,opt,name=removed_markers,json=removedMarkers,proto3" json:"removed_markers,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// From level 22.
+	MarkerSet     uint32           `protobuf:"varint,5,opt,name=marker_set,json=markerSet,proto3" json:"marker_set,omitempty"`
+	Erased        []*ErasedRecords `protobuf:"bytes,6,rep,name=erased,proto3" json:"erased,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ReplaceSegments) Reset() {
 	*x = ReplaceSegments{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[63]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6922,7 +7123,7 @@ func (x *ReplaceSegments) String() string {
 func (*ReplaceSegments) ProtoMessage() {}
 
 func (x *ReplaceSegments) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[63]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6935,7 +7136,7 @@ func (x *ReplaceSegments) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceSegments.ProtoReflect.Descriptor instead.
 func (*ReplaceSegments) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{63}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *ReplaceSegments) GetRange() *RangeKey {
@@ -6966,6 +7167,72 @@ func (x *ReplaceSegments) GetRemovedMarkers() bool {
 	return false
 }
 
+func (x *ReplaceSegments) GetMarkerSet() uint32 {
+	if x != nil {
+		return x.MarkerSet
+	}
+	return 0
+}
+
+func (x *ReplaceSegments) GetErased() []*ErasedRecords {
+	if x != nil {
+		return x.Erased
+	}
+	return nil
+}
+
+type ErasedRecords struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Request       uint64                 `protobuf:"fixed64,1,opt,name=request,proto3" json:"request,omitempty"`
+	Records       uint64                 `protobuf:"varint,2,opt,name=records,proto3" json:"records,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ErasedRecords) Reset() {
+	*x = ErasedRecords{}
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[66]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ErasedRecords) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ErasedRecords) ProtoMessage() {}
+
+func (x *ErasedRecords) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[66]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ErasedRecords.ProtoReflect.Descriptor instead.
+func (*ErasedRecords) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{66}
+}
+
+func (x *ErasedRecords) GetRequest() uint64 {
+	if x != nil {
+		return x.Request
+	}
+	return 0
+}
+
+func (x *ErasedRecords) GetRecords() uint64 {
+	if x != nil {
+		return x.Records
+	}
+	return 0
+}
+
 type FinishPass struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Pass   uint32                 `protobuf:"varint,1,opt,name=pass,proto3" json:"pass,omitempty"`
@@ -6974,13 +7241,15 @@ type FinishPass struct {
 	// From level 21.
 	RemovedMarkers bool     `protobuf:"varint,4,opt,name=removed_markers,json=removedMarkers,proto3" json:"removed_markers,omitempty"`
 	KeptMarkers    []uint64 `protobuf:"varint,5,rep,packed,name=kept_markers,json=keptMarkers,proto3" json:"kept_markers,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// From level 22.
+	MarkerSet     uint32 `protobuf:"varint,6,opt,name=marker_set,json=markerSet,proto3" json:"marker_set,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *FinishPass) Reset() {
 	*x = FinishPass{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[64]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6992,7 +7261,7 @@ func (x *FinishPass) String() string {
 func (*FinishPass) ProtoMessage() {}
 
 func (x *FinishPass) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[64]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7005,7 +7274,7 @@ func (x *FinishPass) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinishPass.ProtoReflect.Descriptor instead.
 func (*FinishPass) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{64}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *FinishPass) GetPass() uint32 {
@@ -7043,6 +7312,13 @@ func (x *FinishPass) GetKeptMarkers() []uint64 {
 	return nil
 }
 
+func (x *FinishPass) GetMarkerSet() uint32 {
+	if x != nil {
+		return x.MarkerSet
+	}
+	return 0
+}
+
 type FinishedRange struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Range         *RangeKey              `protobuf:"bytes,1,opt,name=range,proto3" json:"range,omitempty"`
@@ -7055,7 +7331,7 @@ type FinishedRange struct {
 
 func (x *FinishedRange) Reset() {
 	*x = FinishedRange{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[65]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7067,7 +7343,7 @@ func (x *FinishedRange) String() string {
 func (*FinishedRange) ProtoMessage() {}
 
 func (x *FinishedRange) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[65]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7080,7 +7356,7 @@ func (x *FinishedRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinishedRange.ProtoReflect.Descriptor instead.
 func (*FinishedRange) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{65}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *FinishedRange) GetRange() *RangeKey {
@@ -7122,7 +7398,7 @@ type CompleteErasures struct {
 
 func (x *CompleteErasures) Reset() {
 	*x = CompleteErasures{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[66]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7134,7 +7410,7 @@ func (x *CompleteErasures) String() string {
 func (*CompleteErasures) ProtoMessage() {}
 
 func (x *CompleteErasures) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[66]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7147,7 +7423,7 @@ func (x *CompleteErasures) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompleteErasures.ProtoReflect.Descriptor instead.
 func (*CompleteErasures) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{66}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *CompleteErasures) GetThrough() uint64 {
@@ -7186,14 +7462,16 @@ type TopicPartitions struct {
 	ResizeTime      int64 `protobuf:"fixed64,7,opt,name=resize_time,json=resizeTime,proto3" json:"resize_time,omitempty"`
 	PartitionerTime int64 `protobuf:"fixed64,8,opt,name=partitioner_time,json=partitionerTime,proto3" json:"partitioner_time,omitempty"`
 	// From level 21.
-	Mirror        *MirrorRecord `protobuf:"bytes,9,opt,name=mirror,proto3" json:"mirror,omitempty"`
+	Mirror *MirrorRecord `protobuf:"bytes,9,opt,name=mirror,proto3" json:"mirror,omitempty"`
+	// One bit for each partitioner that a stored key contradicts; from level 22.
+	Misfits       uint32 `protobuf:"varint,10,opt,name=misfits,proto3" json:"misfits,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *TopicPartitions) Reset() {
 	*x = TopicPartitions{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[67]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7205,7 +7483,7 @@ func (x *TopicPartitions) String() string {
 func (*TopicPartitions) ProtoMessage() {}
 
 func (x *TopicPartitions) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[67]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7218,7 +7496,7 @@ func (x *TopicPartitions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicPartitions.ProtoReflect.Descriptor instead.
 func (*TopicPartitions) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{67}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *TopicPartitions) GetCount() uint32 {
@@ -7284,6 +7562,13 @@ func (x *TopicPartitions) GetMirror() *MirrorRecord {
 	return nil
 }
 
+func (x *TopicPartitions) GetMisfits() uint32 {
+	if x != nil {
+		return x.Misfits
+	}
+	return 0
+}
+
 // MirrorRecord is the source of a mirror.
 type MirrorRecord struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -7297,7 +7582,7 @@ type MirrorRecord struct {
 
 func (x *MirrorRecord) Reset() {
 	*x = MirrorRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[68]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7309,7 +7594,7 @@ func (x *MirrorRecord) String() string {
 func (*MirrorRecord) ProtoMessage() {}
 
 func (x *MirrorRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[68]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7322,7 +7607,7 @@ func (x *MirrorRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MirrorRecord.ProtoReflect.Descriptor instead.
 func (*MirrorRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{68}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *MirrorRecord) GetState() uint32 {
@@ -7359,7 +7644,7 @@ type RangePartition struct {
 
 func (x *RangePartition) Reset() {
 	*x = RangePartition{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[69]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7371,7 +7656,7 @@ func (x *RangePartition) String() string {
 func (*RangePartition) ProtoMessage() {}
 
 func (x *RangePartition) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[69]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7384,7 +7669,7 @@ func (x *RangePartition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangePartition.ProtoReflect.Descriptor instead.
 func (*RangePartition) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{69}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *RangePartition) GetPinned() bool {
@@ -7434,7 +7719,7 @@ type TopicOverrides struct {
 
 func (x *TopicOverrides) Reset() {
 	*x = TopicOverrides{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[70]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7446,7 +7731,7 @@ func (x *TopicOverrides) String() string {
 func (*TopicOverrides) ProtoMessage() {}
 
 func (x *TopicOverrides) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[70]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7459,7 +7744,7 @@ func (x *TopicOverrides) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicOverrides.ProtoReflect.Descriptor instead.
 func (*TopicOverrides) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{70}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *TopicOverrides) GetCleanup() uint32 {
@@ -7533,7 +7818,7 @@ type TopicHold struct {
 
 func (x *TopicHold) Reset() {
 	*x = TopicHold{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[71]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7545,7 +7830,7 @@ func (x *TopicHold) String() string {
 func (*TopicHold) ProtoMessage() {}
 
 func (x *TopicHold) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[71]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7558,7 +7843,7 @@ func (x *TopicHold) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicHold.ProtoReflect.Descriptor instead.
 func (*TopicHold) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{71}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *TopicHold) GetEndTime() int64 {
@@ -7628,7 +7913,7 @@ var File_malachi_internal_v1_metadata_proto protoreflect.FileDescriptor
 
 const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\n" +
-	"\"malachi/internal/v1/metadata.proto\x12\x13malachi.internal.v1\x1a$malachi/internal/v1/compaction.proto\x1a malachi/internal/v1/cursor.proto\x1a$malachi/internal/v1/kafkagroup.proto\x1a malachi/internal/v1/schema.proto\x1a%malachi/internal/v1/transaction.proto\"\xbe\x15\n" +
+	"\"malachi/internal/v1/metadata.proto\x12\x13malachi.internal.v1\x1a$malachi/internal/v1/compaction.proto\x1a malachi/internal/v1/cursor.proto\x1a$malachi/internal/v1/kafkagroup.proto\x1a malachi/internal/v1/schema.proto\x1a%malachi/internal/v1/transaction.proto\"\xc6\x16\n" +
 	"\x0fMetadataCommand\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\rR\x05level\x12?\n" +
 	"\n" +
@@ -7675,7 +7960,11 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\n" +
 	"trim_range\x18( \x01(\v2\x1e.malachi.internal.v1.TrimRangeH\x00R\ttrimRange\x12I\n" +
 	"\x0eadd_time_marks\x18) \x01(\v2!.malachi.internal.v1.AddTimeMarksH\x00R\faddTimeMarks\x12K\n" +
-	"\x0epromote_mirror\x18* \x01(\v2\".malachi.internal.v1.PromoteMirrorH\x00R\rpromoteMirrorB\x06\n" +
+	"\x0epromote_mirror\x18* \x01(\v2\".malachi.internal.v1.PromoteMirrorH\x00R\rpromoteMirror\x12B\n" +
+	"\vpurge_topic\x18+ \x01(\v2\x1f.malachi.internal.v1.PurgeTopicH\x00R\n" +
+	"purgeTopic\x12B\n" +
+	"\vadd_misfits\x18, \x01(\v2\x1f.malachi.internal.v1.AddMisfitsH\x00R\n" +
+	"addMisfitsB\x06\n" +
 	"\x04body\"\xab\x01\n" +
 	"\fAddTimeMarks\x12\x1d\n" +
 	"\n" +
@@ -7844,13 +8133,26 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x04time\x18\x15 \x01(\x10R\x04timeB\x16\n" +
 	"\x14_deletion_protectionB\t\n" +
 	"\a_policyB\x0e\n" +
-	"\f_partitioner\"\x84\x01\n" +
+	"\f_partitioner\"\x9a\x01\n" +
 	"\vDeleteTopic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\fR\x03uid\x12\x14\n" +
 	"\x05nonce\x18\x03 \x01(\fR\x05nonce\x12%\n" +
 	"\x0eexpect_version\x18\x04 \x01(\x04R\rexpectVersion\x12\x12\n" +
-	"\x04time\x18\x05 \x01(\x10R\x04time\"3\n" +
+	"\x04time\x18\x05 \x01(\x10R\x04time\x12\x14\n" +
+	"\x05grace\x18\x06 \x01(\x03R\x05grace\"2\n" +
+	"\n" +
+	"PurgeTopic\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
+	"\x03uid\x18\x02 \x01(\fR\x03uid\"l\n" +
+	"\n" +
+	"AddMisfits\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
+	"\x03uid\x18\x02 \x01(\fR\x03uid\x12\x1e\n" +
+	"\n" +
+	"partitions\x18\x03 \x01(\rR\n" +
+	"partitions\x12\x18\n" +
+	"\amisfits\x18\x04 \x01(\rR\amisfits\"3\n" +
 	"\vForgetTopic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\fR\x03uid\"N\n" +
@@ -8152,7 +8454,7 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\bsegments\x18\x01 \x03(\v2\".malachi.internal.v1.SegmentRecordR\bsegments\"H\n" +
 	"\rAppliedUpdate\x12\x14\n" +
 	"\x05nonce\x18\x01 \x01(\fR\x05nonce\x12!\n" +
-	"\fmeta_version\x18\x02 \x01(\x04R\vmetaVersion\"\x98\a\n" +
+	"\fmeta_version\x18\x02 \x01(\x04R\vmetaVersion\"\xd3\a\n" +
 	"\vTopicRecord\x12\x10\n" +
 	"\x03uid\x18\x01 \x01(\fR\x03uid\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
@@ -8167,7 +8469,9 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\fdelete_nonce\x18\n" +
 	" \x01(\fR\vdeleteNonce\x12\x1f\n" +
 	"\vdelete_time\x18\v \x01(\x10R\n" +
-	"deleteTime\x12<\n" +
+	"deleteTime\x12!\n" +
+	"\fdelete_grace\x18( \x01(\x03R\vdeleteGrace\x12\x16\n" +
+	"\x06purged\x18) \x01(\bR\x06purged\x12<\n" +
 	"\aupdates\x18\f \x03(\v2\".malachi.internal.v1.AppliedUpdateR\aupdates\x12\x16\n" +
 	"\x06ranges\x18\r \x01(\rR\x06ranges\x12!\n" +
 	"\fcreated_with\x18\x0e \x01(\x06R\vcreatedWith\x12\x16\n" +
@@ -8182,7 +8486,7 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"partitions\x12A\n" +
 	"\toverrides\x18\x14 \x01(\v2#.malachi.internal.v1.TopicOverridesR\toverrides\x122\n" +
 	"\x04hold\x18\x1a \x01(\v2\x1e.malachi.internal.v1.TopicHoldR\x04hold\x12\"\n" +
-	"\ftransactions\x18\x1b \x01(\rR\ftransactions\"\xb4\x01\n" +
+	"\ftransactions\x18\x1b \x01(\rR\ftransactions\"\xef\x01\n" +
 	"\x0fTombstoneRecord\x12\x10\n" +
 	"\x03uid\x18\x01 \x01(\fR\x03uid\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
@@ -8190,7 +8494,9 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\fdelete_nonce\x18\x04 \x01(\fR\vdeleteNonce\x12\x1f\n" +
 	"\vdelete_time\x18\x05 \x01(\x10R\n" +
 	"deleteTime\x12!\n" +
-	"\fmeta_version\x18\x06 \x01(\x04R\vmetaVersion\"\x88\x03\n" +
+	"\fmeta_version\x18\x06 \x01(\x04R\vmetaVersion\x12!\n" +
+	"\fdelete_grace\x18\a \x01(\x03R\vdeleteGrace\x12\x16\n" +
+	"\x06purged\x18\b \x01(\bR\x06purged\"\x88\x03\n" +
 	"\x16MetadataSnapshotHeader\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\rR\x05level\x12\x14\n" +
 	"\x05vnode\x18\x02 \x01(\rR\x05vnode\x12!\n" +
@@ -8238,19 +8544,27 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\tBeginPass\x12\x12\n" +
 	"\x04pass\x18\x01 \x01(\rR\x04pass\x12\x1f\n" +
 	"\vgrace_ended\x18\x02 \x01(\x10R\n" +
-	"graceEnded\"\xc1\x01\n" +
+	"graceEnded\"\x9c\x02\n" +
 	"\x0fReplaceSegments\x123\n" +
 	"\x05range\x18\x01 \x01(\v2\x1d.malachi.internal.v1.RangeKeyR\x05range\x128\n" +
 	"\x05entry\x18\x02 \x01(\v2\".malachi.internal.v1.SegmentRecordR\x05entry\x12\x16\n" +
 	"\x06purged\x18\x03 \x01(\bR\x06purged\x12'\n" +
-	"\x0fremoved_markers\x18\x04 \x01(\bR\x0eremovedMarkers\"\xc0\x01\n" +
+	"\x0fremoved_markers\x18\x04 \x01(\bR\x0eremovedMarkers\x12\x1d\n" +
+	"\n" +
+	"marker_set\x18\x05 \x01(\rR\tmarkerSet\x12:\n" +
+	"\x06erased\x18\x06 \x03(\v2\".malachi.internal.v1.ErasedRecordsR\x06erased\"C\n" +
+	"\rErasedRecords\x12\x18\n" +
+	"\arequest\x18\x01 \x01(\x06R\arequest\x12\x18\n" +
+	"\arecords\x18\x02 \x01(\x04R\arecords\"\xdf\x01\n" +
 	"\n" +
 	"FinishPass\x12\x12\n" +
 	"\x04pass\x18\x01 \x01(\rR\x04pass\x12:\n" +
 	"\x06ranges\x18\x02 \x03(\v2\".malachi.internal.v1.FinishedRangeR\x06ranges\x12\x16\n" +
 	"\x06erased\x18\x03 \x01(\x04R\x06erased\x12'\n" +
 	"\x0fremoved_markers\x18\x04 \x01(\bR\x0eremovedMarkers\x12!\n" +
-	"\fkept_markers\x18\x05 \x03(\x04R\vkeptMarkers\"\x92\x01\n" +
+	"\fkept_markers\x18\x05 \x03(\x04R\vkeptMarkers\x12\x1d\n" +
+	"\n" +
+	"marker_set\x18\x06 \x01(\rR\tmarkerSet\"\x92\x01\n" +
 	"\rFinishedRange\x123\n" +
 	"\x05range\x18\x01 \x01(\v2\x1d.malachi.internal.v1.RangeKeyR\x05range\x12\x14\n" +
 	"\x05clean\x18\x02 \x01(\x04R\x05clean\x12\x1e\n" +
@@ -8261,7 +8575,7 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x10CompleteErasures\x12\x18\n" +
 	"\athrough\x18\x01 \x01(\x04R\athrough\x12!\n" +
 	"\fkept_objects\x18\x02 \x01(\rR\vkeptObjects\x12+\n" +
-	"\x11unreached_buckets\x18\x03 \x01(\rR\x10unreachedBuckets\"\xc5\x02\n" +
+	"\x11unreached_buckets\x18\x03 \x01(\rR\x10unreachedBuckets\"\xdf\x02\n" +
 	"\x0fTopicPartitions\x12\x14\n" +
 	"\x05count\x18\x01 \x01(\rR\x05count\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\rR\x05epoch\x12\x14\n" +
@@ -8272,7 +8586,9 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\vresize_time\x18\a \x01(\x10R\n" +
 	"resizeTime\x12)\n" +
 	"\x10partitioner_time\x18\b \x01(\x10R\x0fpartitionerTime\x129\n" +
-	"\x06mirror\x18\t \x01(\v2!.malachi.internal.v1.MirrorRecordR\x06mirror\"Y\n" +
+	"\x06mirror\x18\t \x01(\v2!.malachi.internal.v1.MirrorRecordR\x06mirror\x12\x18\n" +
+	"\amisfits\x18\n" +
+	" \x01(\rR\amisfits\"Y\n" +
 	"\fMirrorRecord\x12\x14\n" +
 	"\x05state\x18\x01 \x01(\rR\x05state\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\tR\acluster\x12\x19\n" +
@@ -8398,7 +8714,7 @@ func file_malachi_internal_v1_metadata_proto_rawDescGZIP() []byte {
 }
 
 var file_malachi_internal_v1_metadata_proto_enumTypes = make([]protoimpl.EnumInfo, 7)
-var file_malachi_internal_v1_metadata_proto_msgTypes = make([]protoimpl.MessageInfo, 72)
+var file_malachi_internal_v1_metadata_proto_msgTypes = make([]protoimpl.MessageInfo, 75)
 var file_malachi_internal_v1_metadata_proto_goTypes = []any{
 	(GroupChangeKind)(0),           // 0: malachi.internal.v1.GroupChangeKind
 	(SealReason)(0),                // 1: malachi.internal.v1.SealReason
@@ -8429,204 +8745,210 @@ var file_malachi_internal_v1_metadata_proto_goTypes = []any{
 	(*Label)(nil),                  // 26: malachi.internal.v1.Label
 	(*UpdateTopic)(nil),            // 27: malachi.internal.v1.UpdateTopic
 	(*DeleteTopic)(nil),            // 28: malachi.internal.v1.DeleteTopic
-	(*ForgetTopic)(nil),            // 29: malachi.internal.v1.ForgetTopic
-	(*RangeKey)(nil),               // 30: malachi.internal.v1.RangeKey
-	(*SegmentKey)(nil),             // 31: malachi.internal.v1.SegmentKey
-	(*OpenSegment)(nil),            // 32: malachi.internal.v1.OpenSegment
-	(*SealSegment)(nil),            // 33: malachi.internal.v1.SealSegment
-	(*ReplaceRanges)(nil),          // 34: malachi.internal.v1.ReplaceRanges
-	(*UpdateReplicas)(nil),         // 35: malachi.internal.v1.UpdateReplicas
-	(*ResolveSegment)(nil),         // 36: malachi.internal.v1.ResolveSegment
-	(*RaiseAttempt)(nil),           // 37: malachi.internal.v1.RaiseAttempt
-	(*MarkTiered)(nil),             // 38: malachi.internal.v1.MarkTiered
-	(*ForgetObject)(nil),           // 39: malachi.internal.v1.ForgetObject
-	(*DropLocal)(nil),              // 40: malachi.internal.v1.DropLocal
-	(*AdvanceStart)(nil),           // 41: malachi.internal.v1.AdvanceStart
-	(*CorrectTimes)(nil),           // 42: malachi.internal.v1.CorrectTimes
-	(*ForgetSegments)(nil),         // 43: malachi.internal.v1.ForgetSegments
-	(*Fold)(nil),                   // 44: malachi.internal.v1.Fold
-	(*Unfold)(nil),                 // 45: malachi.internal.v1.Unfold
-	(*ImportTopic)(nil),            // 46: malachi.internal.v1.ImportTopic
-	(*ImportSegments)(nil),         // 47: malachi.internal.v1.ImportSegments
-	(*FinishImport)(nil),           // 48: malachi.internal.v1.FinishImport
-	(*MetadataResult)(nil),         // 49: malachi.internal.v1.MetadataResult
-	(*GroupResult)(nil),            // 50: malachi.internal.v1.GroupResult
-	(*SegmentRecord)(nil),          // 51: malachi.internal.v1.SegmentRecord
-	(*FoldedRecord)(nil),           // 52: malachi.internal.v1.FoldedRecord
-	(*PageSpan)(nil),               // 53: malachi.internal.v1.PageSpan
-	(*ObjectRecord)(nil),           // 54: malachi.internal.v1.ObjectRecord
-	(*LossRecord)(nil),             // 55: malachi.internal.v1.LossRecord
-	(*LostPlace)(nil),              // 56: malachi.internal.v1.LostPlace
-	(*RangeParent)(nil),            // 57: malachi.internal.v1.RangeParent
-	(*RangeRecord)(nil),            // 58: malachi.internal.v1.RangeRecord
-	(*SegmentRecords)(nil),         // 59: malachi.internal.v1.SegmentRecords
-	(*AppliedUpdate)(nil),          // 60: malachi.internal.v1.AppliedUpdate
-	(*TopicRecord)(nil),            // 61: malachi.internal.v1.TopicRecord
-	(*TombstoneRecord)(nil),        // 62: malachi.internal.v1.TombstoneRecord
-	(*MetadataSnapshotHeader)(nil), // 63: malachi.internal.v1.MetadataSnapshotHeader
-	(*GiveArc)(nil),                // 64: malachi.internal.v1.GiveArc
-	(*TakeArc)(nil),                // 65: malachi.internal.v1.TakeArc
-	(*DropArc)(nil),                // 66: malachi.internal.v1.DropArc
-	(*BuriedTopics)(nil),           // 67: malachi.internal.v1.BuriedTopics
-	(*Compact)(nil),                // 68: malachi.internal.v1.Compact
-	(*BeginPass)(nil),              // 69: malachi.internal.v1.BeginPass
-	(*ReplaceSegments)(nil),        // 70: malachi.internal.v1.ReplaceSegments
-	(*FinishPass)(nil),             // 71: malachi.internal.v1.FinishPass
-	(*FinishedRange)(nil),          // 72: malachi.internal.v1.FinishedRange
-	(*CompleteErasures)(nil),       // 73: malachi.internal.v1.CompleteErasures
-	(*TopicPartitions)(nil),        // 74: malachi.internal.v1.TopicPartitions
-	(*MirrorRecord)(nil),           // 75: malachi.internal.v1.MirrorRecord
-	(*RangePartition)(nil),         // 76: malachi.internal.v1.RangePartition
-	(*TopicOverrides)(nil),         // 77: malachi.internal.v1.TopicOverrides
-	(*TopicHold)(nil),              // 78: malachi.internal.v1.TopicHold
-	(*PutKafkaGroup)(nil),          // 79: malachi.internal.v1.PutKafkaGroup
-	(*PutTransaction)(nil),         // 80: malachi.internal.v1.PutTransaction
-	(*ExpireTransactions)(nil),     // 81: malachi.internal.v1.ExpireTransactions
-	(*StorePositions)(nil),         // 82: malachi.internal.v1.StorePositions
-	(*SchemaEdit)(nil),             // 83: malachi.internal.v1.SchemaEdit
-	(*CursorPosition)(nil),         // 84: malachi.internal.v1.CursorPosition
-	(*KafkaOffset)(nil),            // 85: malachi.internal.v1.KafkaOffset
-	(*CompactedSegment)(nil),       // 86: malachi.internal.v1.CompactedSegment
-	(*RangeCompaction)(nil),        // 87: malachi.internal.v1.RangeCompaction
-	(*RetiredObjects)(nil),         // 88: malachi.internal.v1.RetiredObjects
-	(*TopicCompaction)(nil),        // 89: malachi.internal.v1.TopicCompaction
-	(*ErasureRecord)(nil),          // 90: malachi.internal.v1.ErasureRecord
+	(*PurgeTopic)(nil),             // 29: malachi.internal.v1.PurgeTopic
+	(*AddMisfits)(nil),             // 30: malachi.internal.v1.AddMisfits
+	(*ForgetTopic)(nil),            // 31: malachi.internal.v1.ForgetTopic
+	(*RangeKey)(nil),               // 32: malachi.internal.v1.RangeKey
+	(*SegmentKey)(nil),             // 33: malachi.internal.v1.SegmentKey
+	(*OpenSegment)(nil),            // 34: malachi.internal.v1.OpenSegment
+	(*SealSegment)(nil),            // 35: malachi.internal.v1.SealSegment
+	(*ReplaceRanges)(nil),          // 36: malachi.internal.v1.ReplaceRanges
+	(*UpdateReplicas)(nil),         // 37: malachi.internal.v1.UpdateReplicas
+	(*ResolveSegment)(nil),         // 38: malachi.internal.v1.ResolveSegment
+	(*RaiseAttempt)(nil),           // 39: malachi.internal.v1.RaiseAttempt
+	(*MarkTiered)(nil),             // 40: malachi.internal.v1.MarkTiered
+	(*ForgetObject)(nil),           // 41: malachi.internal.v1.ForgetObject
+	(*DropLocal)(nil),              // 42: malachi.internal.v1.DropLocal
+	(*AdvanceStart)(nil),           // 43: malachi.internal.v1.AdvanceStart
+	(*CorrectTimes)(nil),           // 44: malachi.internal.v1.CorrectTimes
+	(*ForgetSegments)(nil),         // 45: malachi.internal.v1.ForgetSegments
+	(*Fold)(nil),                   // 46: malachi.internal.v1.Fold
+	(*Unfold)(nil),                 // 47: malachi.internal.v1.Unfold
+	(*ImportTopic)(nil),            // 48: malachi.internal.v1.ImportTopic
+	(*ImportSegments)(nil),         // 49: malachi.internal.v1.ImportSegments
+	(*FinishImport)(nil),           // 50: malachi.internal.v1.FinishImport
+	(*MetadataResult)(nil),         // 51: malachi.internal.v1.MetadataResult
+	(*GroupResult)(nil),            // 52: malachi.internal.v1.GroupResult
+	(*SegmentRecord)(nil),          // 53: malachi.internal.v1.SegmentRecord
+	(*FoldedRecord)(nil),           // 54: malachi.internal.v1.FoldedRecord
+	(*PageSpan)(nil),               // 55: malachi.internal.v1.PageSpan
+	(*ObjectRecord)(nil),           // 56: malachi.internal.v1.ObjectRecord
+	(*LossRecord)(nil),             // 57: malachi.internal.v1.LossRecord
+	(*LostPlace)(nil),              // 58: malachi.internal.v1.LostPlace
+	(*RangeParent)(nil),            // 59: malachi.internal.v1.RangeParent
+	(*RangeRecord)(nil),            // 60: malachi.internal.v1.RangeRecord
+	(*SegmentRecords)(nil),         // 61: malachi.internal.v1.SegmentRecords
+	(*AppliedUpdate)(nil),          // 62: malachi.internal.v1.AppliedUpdate
+	(*TopicRecord)(nil),            // 63: malachi.internal.v1.TopicRecord
+	(*TombstoneRecord)(nil),        // 64: malachi.internal.v1.TombstoneRecord
+	(*MetadataSnapshotHeader)(nil), // 65: malachi.internal.v1.MetadataSnapshotHeader
+	(*GiveArc)(nil),                // 66: malachi.internal.v1.GiveArc
+	(*TakeArc)(nil),                // 67: malachi.internal.v1.TakeArc
+	(*DropArc)(nil),                // 68: malachi.internal.v1.DropArc
+	(*BuriedTopics)(nil),           // 69: malachi.internal.v1.BuriedTopics
+	(*Compact)(nil),                // 70: malachi.internal.v1.Compact
+	(*BeginPass)(nil),              // 71: malachi.internal.v1.BeginPass
+	(*ReplaceSegments)(nil),        // 72: malachi.internal.v1.ReplaceSegments
+	(*ErasedRecords)(nil),          // 73: malachi.internal.v1.ErasedRecords
+	(*FinishPass)(nil),             // 74: malachi.internal.v1.FinishPass
+	(*FinishedRange)(nil),          // 75: malachi.internal.v1.FinishedRange
+	(*CompleteErasures)(nil),       // 76: malachi.internal.v1.CompleteErasures
+	(*TopicPartitions)(nil),        // 77: malachi.internal.v1.TopicPartitions
+	(*MirrorRecord)(nil),           // 78: malachi.internal.v1.MirrorRecord
+	(*RangePartition)(nil),         // 79: malachi.internal.v1.RangePartition
+	(*TopicOverrides)(nil),         // 80: malachi.internal.v1.TopicOverrides
+	(*TopicHold)(nil),              // 81: malachi.internal.v1.TopicHold
+	(*PutKafkaGroup)(nil),          // 82: malachi.internal.v1.PutKafkaGroup
+	(*PutTransaction)(nil),         // 83: malachi.internal.v1.PutTransaction
+	(*ExpireTransactions)(nil),     // 84: malachi.internal.v1.ExpireTransactions
+	(*StorePositions)(nil),         // 85: malachi.internal.v1.StorePositions
+	(*SchemaEdit)(nil),             // 86: malachi.internal.v1.SchemaEdit
+	(*CursorPosition)(nil),         // 87: malachi.internal.v1.CursorPosition
+	(*KafkaOffset)(nil),            // 88: malachi.internal.v1.KafkaOffset
+	(*CompactedSegment)(nil),       // 89: malachi.internal.v1.CompactedSegment
+	(*RangeCompaction)(nil),        // 90: malachi.internal.v1.RangeCompaction
+	(*RetiredObjects)(nil),         // 91: malachi.internal.v1.RetiredObjects
+	(*TopicCompaction)(nil),        // 92: malachi.internal.v1.TopicCompaction
+	(*ErasureRecord)(nil),          // 93: malachi.internal.v1.ErasureRecord
 }
 var file_malachi_internal_v1_metadata_proto_depIdxs = []int32{
 	22,  // 0: malachi.internal.v1.MetadataCommand.init_vnode:type_name -> malachi.internal.v1.InitVnode
-	64,  // 1: malachi.internal.v1.MetadataCommand.give_arc:type_name -> malachi.internal.v1.GiveArc
-	65,  // 2: malachi.internal.v1.MetadataCommand.take_arc:type_name -> malachi.internal.v1.TakeArc
-	66,  // 3: malachi.internal.v1.MetadataCommand.drop_arc:type_name -> malachi.internal.v1.DropArc
+	66,  // 1: malachi.internal.v1.MetadataCommand.give_arc:type_name -> malachi.internal.v1.GiveArc
+	67,  // 2: malachi.internal.v1.MetadataCommand.take_arc:type_name -> malachi.internal.v1.TakeArc
+	68,  // 3: malachi.internal.v1.MetadataCommand.drop_arc:type_name -> malachi.internal.v1.DropArc
 	24,  // 4: malachi.internal.v1.MetadataCommand.create_topic:type_name -> malachi.internal.v1.CreateTopic
 	27,  // 5: malachi.internal.v1.MetadataCommand.update_topic:type_name -> malachi.internal.v1.UpdateTopic
 	28,  // 6: malachi.internal.v1.MetadataCommand.delete_topic:type_name -> malachi.internal.v1.DeleteTopic
-	29,  // 7: malachi.internal.v1.MetadataCommand.forget_topic:type_name -> malachi.internal.v1.ForgetTopic
-	32,  // 8: malachi.internal.v1.MetadataCommand.open_segment:type_name -> malachi.internal.v1.OpenSegment
-	33,  // 9: malachi.internal.v1.MetadataCommand.seal_segment:type_name -> malachi.internal.v1.SealSegment
-	35,  // 10: malachi.internal.v1.MetadataCommand.update_replicas:type_name -> malachi.internal.v1.UpdateReplicas
-	36,  // 11: malachi.internal.v1.MetadataCommand.resolve_segment:type_name -> malachi.internal.v1.ResolveSegment
-	37,  // 12: malachi.internal.v1.MetadataCommand.raise_attempt:type_name -> malachi.internal.v1.RaiseAttempt
-	38,  // 13: malachi.internal.v1.MetadataCommand.mark_tiered:type_name -> malachi.internal.v1.MarkTiered
-	39,  // 14: malachi.internal.v1.MetadataCommand.forget_object:type_name -> malachi.internal.v1.ForgetObject
-	40,  // 15: malachi.internal.v1.MetadataCommand.drop_local:type_name -> malachi.internal.v1.DropLocal
-	41,  // 16: malachi.internal.v1.MetadataCommand.advance_start:type_name -> malachi.internal.v1.AdvanceStart
-	43,  // 17: malachi.internal.v1.MetadataCommand.forget_segments:type_name -> malachi.internal.v1.ForgetSegments
-	46,  // 18: malachi.internal.v1.MetadataCommand.import_topic:type_name -> malachi.internal.v1.ImportTopic
-	47,  // 19: malachi.internal.v1.MetadataCommand.import_segments:type_name -> malachi.internal.v1.ImportSegments
-	48,  // 20: malachi.internal.v1.MetadataCommand.finish_import:type_name -> malachi.internal.v1.FinishImport
-	42,  // 21: malachi.internal.v1.MetadataCommand.correct_times:type_name -> malachi.internal.v1.CorrectTimes
+	31,  // 7: malachi.internal.v1.MetadataCommand.forget_topic:type_name -> malachi.internal.v1.ForgetTopic
+	34,  // 8: malachi.internal.v1.MetadataCommand.open_segment:type_name -> malachi.internal.v1.OpenSegment
+	35,  // 9: malachi.internal.v1.MetadataCommand.seal_segment:type_name -> malachi.internal.v1.SealSegment
+	37,  // 10: malachi.internal.v1.MetadataCommand.update_replicas:type_name -> malachi.internal.v1.UpdateReplicas
+	38,  // 11: malachi.internal.v1.MetadataCommand.resolve_segment:type_name -> malachi.internal.v1.ResolveSegment
+	39,  // 12: malachi.internal.v1.MetadataCommand.raise_attempt:type_name -> malachi.internal.v1.RaiseAttempt
+	40,  // 13: malachi.internal.v1.MetadataCommand.mark_tiered:type_name -> malachi.internal.v1.MarkTiered
+	41,  // 14: malachi.internal.v1.MetadataCommand.forget_object:type_name -> malachi.internal.v1.ForgetObject
+	42,  // 15: malachi.internal.v1.MetadataCommand.drop_local:type_name -> malachi.internal.v1.DropLocal
+	43,  // 16: malachi.internal.v1.MetadataCommand.advance_start:type_name -> malachi.internal.v1.AdvanceStart
+	45,  // 17: malachi.internal.v1.MetadataCommand.forget_segments:type_name -> malachi.internal.v1.ForgetSegments
+	48,  // 18: malachi.internal.v1.MetadataCommand.import_topic:type_name -> malachi.internal.v1.ImportTopic
+	49,  // 19: malachi.internal.v1.MetadataCommand.import_segments:type_name -> malachi.internal.v1.ImportSegments
+	50,  // 20: malachi.internal.v1.MetadataCommand.finish_import:type_name -> malachi.internal.v1.FinishImport
+	44,  // 21: malachi.internal.v1.MetadataCommand.correct_times:type_name -> malachi.internal.v1.CorrectTimes
 	21,  // 22: malachi.internal.v1.MetadataCommand.adopt_level:type_name -> malachi.internal.v1.AdoptLevel
-	34,  // 23: malachi.internal.v1.MetadataCommand.replace_ranges:type_name -> malachi.internal.v1.ReplaceRanges
+	36,  // 23: malachi.internal.v1.MetadataCommand.replace_ranges:type_name -> malachi.internal.v1.ReplaceRanges
 	14,  // 24: malachi.internal.v1.MetadataCommand.change_groups:type_name -> malachi.internal.v1.ChangeGroups
 	18,  // 25: malachi.internal.v1.MetadataCommand.expire_groups:type_name -> malachi.internal.v1.ExpireGroups
-	44,  // 26: malachi.internal.v1.MetadataCommand.fold:type_name -> malachi.internal.v1.Fold
-	45,  // 27: malachi.internal.v1.MetadataCommand.unfold:type_name -> malachi.internal.v1.Unfold
+	46,  // 26: malachi.internal.v1.MetadataCommand.fold:type_name -> malachi.internal.v1.Fold
+	47,  // 27: malachi.internal.v1.MetadataCommand.unfold:type_name -> malachi.internal.v1.Unfold
 	11,  // 28: malachi.internal.v1.MetadataCommand.set_key_runs:type_name -> malachi.internal.v1.SetKeyRuns
-	68,  // 29: malachi.internal.v1.MetadataCommand.compact:type_name -> malachi.internal.v1.Compact
-	79,  // 30: malachi.internal.v1.MetadataCommand.put_kafka_group:type_name -> malachi.internal.v1.PutKafkaGroup
-	80,  // 31: malachi.internal.v1.MetadataCommand.put_transaction:type_name -> malachi.internal.v1.PutTransaction
-	81,  // 32: malachi.internal.v1.MetadataCommand.expire_transactions:type_name -> malachi.internal.v1.ExpireTransactions
-	82,  // 33: malachi.internal.v1.MetadataCommand.store_positions:type_name -> malachi.internal.v1.StorePositions
-	83,  // 34: malachi.internal.v1.MetadataCommand.edit_schemas:type_name -> malachi.internal.v1.SchemaEdit
+	70,  // 29: malachi.internal.v1.MetadataCommand.compact:type_name -> malachi.internal.v1.Compact
+	82,  // 30: malachi.internal.v1.MetadataCommand.put_kafka_group:type_name -> malachi.internal.v1.PutKafkaGroup
+	83,  // 31: malachi.internal.v1.MetadataCommand.put_transaction:type_name -> malachi.internal.v1.PutTransaction
+	84,  // 32: malachi.internal.v1.MetadataCommand.expire_transactions:type_name -> malachi.internal.v1.ExpireTransactions
+	85,  // 33: malachi.internal.v1.MetadataCommand.store_positions:type_name -> malachi.internal.v1.StorePositions
+	86,  // 34: malachi.internal.v1.MetadataCommand.edit_schemas:type_name -> malachi.internal.v1.SchemaEdit
 	10,  // 35: malachi.internal.v1.MetadataCommand.trim_range:type_name -> malachi.internal.v1.TrimRange
 	8,   // 36: malachi.internal.v1.MetadataCommand.add_time_marks:type_name -> malachi.internal.v1.AddTimeMarks
 	25,  // 37: malachi.internal.v1.MetadataCommand.promote_mirror:type_name -> malachi.internal.v1.PromoteMirror
-	30,  // 38: malachi.internal.v1.AddTimeMarks.range:type_name -> malachi.internal.v1.RangeKey
-	9,   // 39: malachi.internal.v1.AddTimeMarks.marks:type_name -> malachi.internal.v1.TimeMark
-	30,  // 40: malachi.internal.v1.TrimRange.range:type_name -> malachi.internal.v1.RangeKey
-	30,  // 41: malachi.internal.v1.SetKeyRuns.range:type_name -> malachi.internal.v1.RangeKey
-	12,  // 42: malachi.internal.v1.SetKeyRuns.keys:type_name -> malachi.internal.v1.KeyRuns
-	13,  // 43: malachi.internal.v1.KeyRuns.runs:type_name -> malachi.internal.v1.KeyRun
-	15,  // 44: malachi.internal.v1.ChangeGroups.changes:type_name -> malachi.internal.v1.GroupChange
-	0,   // 45: malachi.internal.v1.GroupChange.kind:type_name -> malachi.internal.v1.GroupChangeKind
-	84,  // 46: malachi.internal.v1.GroupChange.start:type_name -> malachi.internal.v1.CursorPosition
-	16,  // 47: malachi.internal.v1.GroupChange.worked:type_name -> malachi.internal.v1.WorkedPosition
-	85,  // 48: malachi.internal.v1.GroupChange.offsets:type_name -> malachi.internal.v1.KafkaOffset
-	85,  // 49: malachi.internal.v1.GroupChange.replaced:type_name -> malachi.internal.v1.KafkaOffset
-	84,  // 50: malachi.internal.v1.WorkedPosition.at:type_name -> malachi.internal.v1.CursorPosition
-	19,  // 51: malachi.internal.v1.GroupRecord.members:type_name -> malachi.internal.v1.GroupMember
-	20,  // 52: malachi.internal.v1.GroupRecord.positions:type_name -> malachi.internal.v1.GroupPosition
-	85,  // 53: malachi.internal.v1.GroupRecord.offsets:type_name -> malachi.internal.v1.KafkaOffset
-	84,  // 54: malachi.internal.v1.GroupPosition.at:type_name -> malachi.internal.v1.CursorPosition
-	23,  // 55: malachi.internal.v1.InitVnode.arcs:type_name -> malachi.internal.v1.HashArc
-	26,  // 56: malachi.internal.v1.CreateTopic.labels:type_name -> malachi.internal.v1.Label
-	77,  // 57: malachi.internal.v1.CreateTopic.overrides:type_name -> malachi.internal.v1.TopicOverrides
-	78,  // 58: malachi.internal.v1.CreateTopic.hold:type_name -> malachi.internal.v1.TopicHold
-	75,  // 59: malachi.internal.v1.CreateTopic.mirror:type_name -> malachi.internal.v1.MirrorRecord
-	26,  // 60: malachi.internal.v1.UpdateTopic.labels:type_name -> malachi.internal.v1.Label
-	77,  // 61: malachi.internal.v1.UpdateTopic.overrides:type_name -> malachi.internal.v1.TopicOverrides
-	78,  // 62: malachi.internal.v1.UpdateTopic.hold:type_name -> malachi.internal.v1.TopicHold
-	30,  // 63: malachi.internal.v1.SegmentKey.range:type_name -> malachi.internal.v1.RangeKey
-	30,  // 64: malachi.internal.v1.OpenSegment.range:type_name -> malachi.internal.v1.RangeKey
-	31,  // 65: malachi.internal.v1.SealSegment.segment:type_name -> malachi.internal.v1.SegmentKey
-	1,   // 66: malachi.internal.v1.SealSegment.reason:type_name -> malachi.internal.v1.SealReason
-	32,  // 67: malachi.internal.v1.SealSegment.next:type_name -> malachi.internal.v1.OpenSegment
-	30,  // 68: malachi.internal.v1.ReplaceRanges.ranges:type_name -> malachi.internal.v1.RangeKey
-	33,  // 69: malachi.internal.v1.ReplaceRanges.seals:type_name -> malachi.internal.v1.SealSegment
-	31,  // 70: malachi.internal.v1.UpdateReplicas.segment:type_name -> malachi.internal.v1.SegmentKey
-	2,   // 71: malachi.internal.v1.UpdateReplicas.change:type_name -> malachi.internal.v1.ReplicaChange
-	31,  // 72: malachi.internal.v1.ResolveSegment.segment:type_name -> malachi.internal.v1.SegmentKey
-	56,  // 73: malachi.internal.v1.ResolveSegment.places:type_name -> malachi.internal.v1.LostPlace
-	31,  // 74: malachi.internal.v1.RaiseAttempt.segment:type_name -> malachi.internal.v1.SegmentKey
-	31,  // 75: malachi.internal.v1.MarkTiered.segment:type_name -> malachi.internal.v1.SegmentKey
-	31,  // 76: malachi.internal.v1.ForgetObject.segment:type_name -> malachi.internal.v1.SegmentKey
-	31,  // 77: malachi.internal.v1.DropLocal.segment:type_name -> malachi.internal.v1.SegmentKey
-	30,  // 78: malachi.internal.v1.AdvanceStart.range:type_name -> malachi.internal.v1.RangeKey
-	30,  // 79: malachi.internal.v1.ForgetSegments.range:type_name -> malachi.internal.v1.RangeKey
-	30,  // 80: malachi.internal.v1.Fold.range:type_name -> malachi.internal.v1.RangeKey
-	51,  // 81: malachi.internal.v1.Fold.entry:type_name -> malachi.internal.v1.SegmentRecord
-	30,  // 82: malachi.internal.v1.Unfold.range:type_name -> malachi.internal.v1.RangeKey
-	51,  // 83: malachi.internal.v1.Unfold.entries:type_name -> malachi.internal.v1.SegmentRecord
-	61,  // 84: malachi.internal.v1.ImportTopic.topic:type_name -> malachi.internal.v1.TopicRecord
-	58,  // 85: malachi.internal.v1.ImportTopic.ranges:type_name -> malachi.internal.v1.RangeRecord
-	30,  // 86: malachi.internal.v1.ImportSegments.range:type_name -> malachi.internal.v1.RangeKey
-	51,  // 87: malachi.internal.v1.ImportSegments.segments:type_name -> malachi.internal.v1.SegmentRecord
-	3,   // 88: malachi.internal.v1.MetadataResult.outcome:type_name -> malachi.internal.v1.Outcome
-	51,  // 89: malachi.internal.v1.MetadataResult.segment:type_name -> malachi.internal.v1.SegmentRecord
-	51,  // 90: malachi.internal.v1.MetadataResult.next:type_name -> malachi.internal.v1.SegmentRecord
-	50,  // 91: malachi.internal.v1.MetadataResult.groups:type_name -> malachi.internal.v1.GroupResult
-	3,   // 92: malachi.internal.v1.GroupResult.outcome:type_name -> malachi.internal.v1.Outcome
-	4,   // 93: malachi.internal.v1.SegmentRecord.state:type_name -> malachi.internal.v1.SegmentState
-	1,   // 94: malachi.internal.v1.SegmentRecord.seal_reason:type_name -> malachi.internal.v1.SealReason
-	55,  // 95: malachi.internal.v1.SegmentRecord.loss:type_name -> malachi.internal.v1.LossRecord
-	54,  // 96: malachi.internal.v1.SegmentRecord.object:type_name -> malachi.internal.v1.ObjectRecord
-	52,  // 97: malachi.internal.v1.SegmentRecord.folded:type_name -> malachi.internal.v1.FoldedRecord
-	86,  // 98: malachi.internal.v1.SegmentRecord.compacted:type_name -> malachi.internal.v1.CompactedSegment
-	53,  // 99: malachi.internal.v1.FoldedRecord.span:type_name -> malachi.internal.v1.PageSpan
-	56,  // 100: malachi.internal.v1.LossRecord.places:type_name -> malachi.internal.v1.LostPlace
-	30,  // 101: malachi.internal.v1.RangeParent.range:type_name -> malachi.internal.v1.RangeKey
-	5,   // 102: malachi.internal.v1.RangeRecord.state:type_name -> malachi.internal.v1.RangeState
-	57,  // 103: malachi.internal.v1.RangeRecord.parents:type_name -> malachi.internal.v1.RangeParent
-	12,  // 104: malachi.internal.v1.RangeRecord.keys:type_name -> malachi.internal.v1.KeyRuns
-	87,  // 105: malachi.internal.v1.RangeRecord.compaction:type_name -> malachi.internal.v1.RangeCompaction
-	88,  // 106: malachi.internal.v1.RangeRecord.retired:type_name -> malachi.internal.v1.RetiredObjects
-	76,  // 107: malachi.internal.v1.RangeRecord.partition:type_name -> malachi.internal.v1.RangePartition
-	9,   // 108: malachi.internal.v1.RangeRecord.times:type_name -> malachi.internal.v1.TimeMark
-	51,  // 109: malachi.internal.v1.SegmentRecords.segments:type_name -> malachi.internal.v1.SegmentRecord
-	26,  // 110: malachi.internal.v1.TopicRecord.labels:type_name -> malachi.internal.v1.Label
-	6,   // 111: malachi.internal.v1.TopicRecord.state:type_name -> malachi.internal.v1.TopicState
-	60,  // 112: malachi.internal.v1.TopicRecord.updates:type_name -> malachi.internal.v1.AppliedUpdate
-	89,  // 113: malachi.internal.v1.TopicRecord.compaction:type_name -> malachi.internal.v1.TopicCompaction
-	74,  // 114: malachi.internal.v1.TopicRecord.partitions:type_name -> malachi.internal.v1.TopicPartitions
-	77,  // 115: malachi.internal.v1.TopicRecord.overrides:type_name -> malachi.internal.v1.TopicOverrides
-	78,  // 116: malachi.internal.v1.TopicRecord.hold:type_name -> malachi.internal.v1.TopicHold
-	23,  // 117: malachi.internal.v1.MetadataSnapshotHeader.arcs:type_name -> malachi.internal.v1.HashArc
-	23,  // 118: malachi.internal.v1.GiveArc.arc:type_name -> malachi.internal.v1.HashArc
-	90,  // 119: malachi.internal.v1.Compact.request_erasure:type_name -> malachi.internal.v1.ErasureRecord
-	69,  // 120: malachi.internal.v1.Compact.begin_pass:type_name -> malachi.internal.v1.BeginPass
-	70,  // 121: malachi.internal.v1.Compact.replace_segments:type_name -> malachi.internal.v1.ReplaceSegments
-	71,  // 122: malachi.internal.v1.Compact.finish_pass:type_name -> malachi.internal.v1.FinishPass
-	73,  // 123: malachi.internal.v1.Compact.complete_erasures:type_name -> malachi.internal.v1.CompleteErasures
-	30,  // 124: malachi.internal.v1.ReplaceSegments.range:type_name -> malachi.internal.v1.RangeKey
-	51,  // 125: malachi.internal.v1.ReplaceSegments.entry:type_name -> malachi.internal.v1.SegmentRecord
-	72,  // 126: malachi.internal.v1.FinishPass.ranges:type_name -> malachi.internal.v1.FinishedRange
-	30,  // 127: malachi.internal.v1.FinishedRange.range:type_name -> malachi.internal.v1.RangeKey
-	75,  // 128: malachi.internal.v1.TopicPartitions.mirror:type_name -> malachi.internal.v1.MirrorRecord
-	129, // [129:129] is the sub-list for method output_type
-	129, // [129:129] is the sub-list for method input_type
-	129, // [129:129] is the sub-list for extension type_name
-	129, // [129:129] is the sub-list for extension extendee
-	0,   // [0:129] is the sub-list for field type_name
+	29,  // 38: malachi.internal.v1.MetadataCommand.purge_topic:type_name -> malachi.internal.v1.PurgeTopic
+	30,  // 39: malachi.internal.v1.MetadataCommand.add_misfits:type_name -> malachi.internal.v1.AddMisfits
+	32,  // 40: malachi.internal.v1.AddTimeMarks.range:type_name -> malachi.internal.v1.RangeKey
+	9,   // 41: malachi.internal.v1.AddTimeMarks.marks:type_name -> malachi.internal.v1.TimeMark
+	32,  // 42: malachi.internal.v1.TrimRange.range:type_name -> malachi.internal.v1.RangeKey
+	32,  // 43: malachi.internal.v1.SetKeyRuns.range:type_name -> malachi.internal.v1.RangeKey
+	12,  // 44: malachi.internal.v1.SetKeyRuns.keys:type_name -> malachi.internal.v1.KeyRuns
+	13,  // 45: malachi.internal.v1.KeyRuns.runs:type_name -> malachi.internal.v1.KeyRun
+	15,  // 46: malachi.internal.v1.ChangeGroups.changes:type_name -> malachi.internal.v1.GroupChange
+	0,   // 47: malachi.internal.v1.GroupChange.kind:type_name -> malachi.internal.v1.GroupChangeKind
+	87,  // 48: malachi.internal.v1.GroupChange.start:type_name -> malachi.internal.v1.CursorPosition
+	16,  // 49: malachi.internal.v1.GroupChange.worked:type_name -> malachi.internal.v1.WorkedPosition
+	88,  // 50: malachi.internal.v1.GroupChange.offsets:type_name -> malachi.internal.v1.KafkaOffset
+	88,  // 51: malachi.internal.v1.GroupChange.replaced:type_name -> malachi.internal.v1.KafkaOffset
+	87,  // 52: malachi.internal.v1.WorkedPosition.at:type_name -> malachi.internal.v1.CursorPosition
+	19,  // 53: malachi.internal.v1.GroupRecord.members:type_name -> malachi.internal.v1.GroupMember
+	20,  // 54: malachi.internal.v1.GroupRecord.positions:type_name -> malachi.internal.v1.GroupPosition
+	88,  // 55: malachi.internal.v1.GroupRecord.offsets:type_name -> malachi.internal.v1.KafkaOffset
+	87,  // 56: malachi.internal.v1.GroupPosition.at:type_name -> malachi.internal.v1.CursorPosition
+	23,  // 57: malachi.internal.v1.InitVnode.arcs:type_name -> malachi.internal.v1.HashArc
+	26,  // 58: malachi.internal.v1.CreateTopic.labels:type_name -> malachi.internal.v1.Label
+	80,  // 59: malachi.internal.v1.CreateTopic.overrides:type_name -> malachi.internal.v1.TopicOverrides
+	81,  // 60: malachi.internal.v1.CreateTopic.hold:type_name -> malachi.internal.v1.TopicHold
+	78,  // 61: malachi.internal.v1.CreateTopic.mirror:type_name -> malachi.internal.v1.MirrorRecord
+	26,  // 62: malachi.internal.v1.UpdateTopic.labels:type_name -> malachi.internal.v1.Label
+	80,  // 63: malachi.internal.v1.UpdateTopic.overrides:type_name -> malachi.internal.v1.TopicOverrides
+	81,  // 64: malachi.internal.v1.UpdateTopic.hold:type_name -> malachi.internal.v1.TopicHold
+	32,  // 65: malachi.internal.v1.SegmentKey.range:type_name -> malachi.internal.v1.RangeKey
+	32,  // 66: malachi.internal.v1.OpenSegment.range:type_name -> malachi.internal.v1.RangeKey
+	33,  // 67: malachi.internal.v1.SealSegment.segment:type_name -> malachi.internal.v1.SegmentKey
+	1,   // 68: malachi.internal.v1.SealSegment.reason:type_name -> malachi.internal.v1.SealReason
+	34,  // 69: malachi.internal.v1.SealSegment.next:type_name -> malachi.internal.v1.OpenSegment
+	32,  // 70: malachi.internal.v1.ReplaceRanges.ranges:type_name -> malachi.internal.v1.RangeKey
+	35,  // 71: malachi.internal.v1.ReplaceRanges.seals:type_name -> malachi.internal.v1.SealSegment
+	33,  // 72: malachi.internal.v1.UpdateReplicas.segment:type_name -> malachi.internal.v1.SegmentKey
+	2,   // 73: malachi.internal.v1.UpdateReplicas.change:type_name -> malachi.internal.v1.ReplicaChange
+	33,  // 74: malachi.internal.v1.ResolveSegment.segment:type_name -> malachi.internal.v1.SegmentKey
+	58,  // 75: malachi.internal.v1.ResolveSegment.places:type_name -> malachi.internal.v1.LostPlace
+	33,  // 76: malachi.internal.v1.RaiseAttempt.segment:type_name -> malachi.internal.v1.SegmentKey
+	33,  // 77: malachi.internal.v1.MarkTiered.segment:type_name -> malachi.internal.v1.SegmentKey
+	33,  // 78: malachi.internal.v1.ForgetObject.segment:type_name -> malachi.internal.v1.SegmentKey
+	33,  // 79: malachi.internal.v1.DropLocal.segment:type_name -> malachi.internal.v1.SegmentKey
+	32,  // 80: malachi.internal.v1.AdvanceStart.range:type_name -> malachi.internal.v1.RangeKey
+	32,  // 81: malachi.internal.v1.ForgetSegments.range:type_name -> malachi.internal.v1.RangeKey
+	32,  // 82: malachi.internal.v1.Fold.range:type_name -> malachi.internal.v1.RangeKey
+	53,  // 83: malachi.internal.v1.Fold.entry:type_name -> malachi.internal.v1.SegmentRecord
+	32,  // 84: malachi.internal.v1.Unfold.range:type_name -> malachi.internal.v1.RangeKey
+	53,  // 85: malachi.internal.v1.Unfold.entries:type_name -> malachi.internal.v1.SegmentRecord
+	63,  // 86: malachi.internal.v1.ImportTopic.topic:type_name -> malachi.internal.v1.TopicRecord
+	60,  // 87: malachi.internal.v1.ImportTopic.ranges:type_name -> malachi.internal.v1.RangeRecord
+	32,  // 88: malachi.internal.v1.ImportSegments.range:type_name -> malachi.internal.v1.RangeKey
+	53,  // 89: malachi.internal.v1.ImportSegments.segments:type_name -> malachi.internal.v1.SegmentRecord
+	3,   // 90: malachi.internal.v1.MetadataResult.outcome:type_name -> malachi.internal.v1.Outcome
+	53,  // 91: malachi.internal.v1.MetadataResult.segment:type_name -> malachi.internal.v1.SegmentRecord
+	53,  // 92: malachi.internal.v1.MetadataResult.next:type_name -> malachi.internal.v1.SegmentRecord
+	52,  // 93: malachi.internal.v1.MetadataResult.groups:type_name -> malachi.internal.v1.GroupResult
+	3,   // 94: malachi.internal.v1.GroupResult.outcome:type_name -> malachi.internal.v1.Outcome
+	4,   // 95: malachi.internal.v1.SegmentRecord.state:type_name -> malachi.internal.v1.SegmentState
+	1,   // 96: malachi.internal.v1.SegmentRecord.seal_reason:type_name -> malachi.internal.v1.SealReason
+	57,  // 97: malachi.internal.v1.SegmentRecord.loss:type_name -> malachi.internal.v1.LossRecord
+	56,  // 98: malachi.internal.v1.SegmentRecord.object:type_name -> malachi.internal.v1.ObjectRecord
+	54,  // 99: malachi.internal.v1.SegmentRecord.folded:type_name -> malachi.internal.v1.FoldedRecord
+	89,  // 100: malachi.internal.v1.SegmentRecord.compacted:type_name -> malachi.internal.v1.CompactedSegment
+	55,  // 101: malachi.internal.v1.FoldedRecord.span:type_name -> malachi.internal.v1.PageSpan
+	58,  // 102: malachi.internal.v1.LossRecord.places:type_name -> malachi.internal.v1.LostPlace
+	32,  // 103: malachi.internal.v1.RangeParent.range:type_name -> malachi.internal.v1.RangeKey
+	5,   // 104: malachi.internal.v1.RangeRecord.state:type_name -> malachi.internal.v1.RangeState
+	59,  // 105: malachi.internal.v1.RangeRecord.parents:type_name -> malachi.internal.v1.RangeParent
+	12,  // 106: malachi.internal.v1.RangeRecord.keys:type_name -> malachi.internal.v1.KeyRuns
+	90,  // 107: malachi.internal.v1.RangeRecord.compaction:type_name -> malachi.internal.v1.RangeCompaction
+	91,  // 108: malachi.internal.v1.RangeRecord.retired:type_name -> malachi.internal.v1.RetiredObjects
+	79,  // 109: malachi.internal.v1.RangeRecord.partition:type_name -> malachi.internal.v1.RangePartition
+	9,   // 110: malachi.internal.v1.RangeRecord.times:type_name -> malachi.internal.v1.TimeMark
+	53,  // 111: malachi.internal.v1.SegmentRecords.segments:type_name -> malachi.internal.v1.SegmentRecord
+	26,  // 112: malachi.internal.v1.TopicRecord.labels:type_name -> malachi.internal.v1.Label
+	6,   // 113: malachi.internal.v1.TopicRecord.state:type_name -> malachi.internal.v1.TopicState
+	62,  // 114: malachi.internal.v1.TopicRecord.updates:type_name -> malachi.internal.v1.AppliedUpdate
+	92,  // 115: malachi.internal.v1.TopicRecord.compaction:type_name -> malachi.internal.v1.TopicCompaction
+	77,  // 116: malachi.internal.v1.TopicRecord.partitions:type_name -> malachi.internal.v1.TopicPartitions
+	80,  // 117: malachi.internal.v1.TopicRecord.overrides:type_name -> malachi.internal.v1.TopicOverrides
+	81,  // 118: malachi.internal.v1.TopicRecord.hold:type_name -> malachi.internal.v1.TopicHold
+	23,  // 119: malachi.internal.v1.MetadataSnapshotHeader.arcs:type_name -> malachi.internal.v1.HashArc
+	23,  // 120: malachi.internal.v1.GiveArc.arc:type_name -> malachi.internal.v1.HashArc
+	93,  // 121: malachi.internal.v1.Compact.request_erasure:type_name -> malachi.internal.v1.ErasureRecord
+	71,  // 122: malachi.internal.v1.Compact.begin_pass:type_name -> malachi.internal.v1.BeginPass
+	72,  // 123: malachi.internal.v1.Compact.replace_segments:type_name -> malachi.internal.v1.ReplaceSegments
+	74,  // 124: malachi.internal.v1.Compact.finish_pass:type_name -> malachi.internal.v1.FinishPass
+	76,  // 125: malachi.internal.v1.Compact.complete_erasures:type_name -> malachi.internal.v1.CompleteErasures
+	32,  // 126: malachi.internal.v1.ReplaceSegments.range:type_name -> malachi.internal.v1.RangeKey
+	53,  // 127: malachi.internal.v1.ReplaceSegments.entry:type_name -> malachi.internal.v1.SegmentRecord
+	73,  // 128: malachi.internal.v1.ReplaceSegments.erased:type_name -> malachi.internal.v1.ErasedRecords
+	75,  // 129: malachi.internal.v1.FinishPass.ranges:type_name -> malachi.internal.v1.FinishedRange
+	32,  // 130: malachi.internal.v1.FinishedRange.range:type_name -> malachi.internal.v1.RangeKey
+	78,  // 131: malachi.internal.v1.TopicPartitions.mirror:type_name -> malachi.internal.v1.MirrorRecord
+	132, // [132:132] is the sub-list for method output_type
+	132, // [132:132] is the sub-list for method input_type
+	132, // [132:132] is the sub-list for extension type_name
+	132, // [132:132] is the sub-list for extension extendee
+	0,   // [0:132] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_metadata_proto_init() }
@@ -8678,10 +9000,12 @@ func file_malachi_internal_v1_metadata_proto_init() {
 		(*MetadataCommand_TrimRange)(nil),
 		(*MetadataCommand_AddTimeMarks)(nil),
 		(*MetadataCommand_PromoteMirror)(nil),
+		(*MetadataCommand_PurgeTopic)(nil),
+		(*MetadataCommand_AddMisfits)(nil),
 	}
 	file_malachi_internal_v1_metadata_proto_msgTypes[20].OneofWrappers = []any{}
-	file_malachi_internal_v1_metadata_proto_msgTypes[27].OneofWrappers = []any{}
-	file_malachi_internal_v1_metadata_proto_msgTypes[61].OneofWrappers = []any{
+	file_malachi_internal_v1_metadata_proto_msgTypes[29].OneofWrappers = []any{}
+	file_malachi_internal_v1_metadata_proto_msgTypes[63].OneofWrappers = []any{
 		(*Compact_RequestPass)(nil),
 		(*Compact_RequestErasure)(nil),
 		(*Compact_BeginPass)(nil),
@@ -8689,15 +9013,15 @@ func file_malachi_internal_v1_metadata_proto_init() {
 		(*Compact_FinishPass)(nil),
 		(*Compact_CompleteErasures)(nil),
 	}
-	file_malachi_internal_v1_metadata_proto_msgTypes[70].OneofWrappers = []any{}
-	file_malachi_internal_v1_metadata_proto_msgTypes[71].OneofWrappers = []any{}
+	file_malachi_internal_v1_metadata_proto_msgTypes[73].OneofWrappers = []any{}
+	file_malachi_internal_v1_metadata_proto_msgTypes[74].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_internal_v1_metadata_proto_rawDesc), len(file_malachi_internal_v1_metadata_proto_rawDesc)),
 			NumEnums:      7,
-			NumMessages:   72,
+			NumMessages:   75,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

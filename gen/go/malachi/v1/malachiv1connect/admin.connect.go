@@ -48,6 +48,8 @@ const (
 	AdminServiceListDeletedTopicsProcedure = "/malachi.v1.AdminService/ListDeletedTopics"
 	// AdminServiceUndeleteTopicProcedure is the procedure name of the AdminService's UndeleteTopic RPC.
 	AdminServiceUndeleteTopicProcedure = "/malachi.v1.AdminService/UndeleteTopic"
+	// AdminServicePurgeTopicProcedure is the procedure name of the AdminService's PurgeTopic RPC.
+	AdminServicePurgeTopicProcedure = "/malachi.v1.AdminService/PurgeTopic"
 	// AdminServiceRollTopicProcedure is the procedure name of the AdminService's RollTopic RPC.
 	AdminServiceRollTopicProcedure = "/malachi.v1.AdminService/RollTopic"
 	// AdminServiceTrimTopicProcedure is the procedure name of the AdminService's TrimTopic RPC.
@@ -206,6 +208,13 @@ var (
 			StreamType: connect.StreamTypeUnary,
 			Schema:     v1.File_malachi_v1_admin_proto.Services().ByName("AdminService").Methods().ByName("UndeleteTopic"),
 			Procedure:  AdminServiceUndeleteTopicProcedure,
+		}
+	})
+	adminServicePurgeTopicSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType: connect.StreamTypeUnary,
+			Schema:     v1.File_malachi_v1_admin_proto.Services().ByName("AdminService").Methods().ByName("PurgeTopic"),
+			Procedure:  AdminServicePurgeTopicProcedure,
 		}
 	})
 	adminServiceRollTopicSpec = sync.OnceValue(func() connect.Spec {
@@ -470,6 +479,10 @@ type AdminServiceClient interface {
 	// The topic is usable on return. Call AdoptTopic next, so that the old objects can be deleted. A
 	// repeated call changes nothing.
 	UndeleteTopic(context.Context, *v1.UndeleteTopicRequest) (*v1.UndeleteTopicResponse, error)
+	// PurgeTopic ends the grace period of a deleted topic, and deletes its records from the buckets.
+	// It cannot be undone, and needs feature level 22. It fails with CONFLICT while an undeleted or
+	// restored topic of this cluster needs the objects. After any other error, repeat the call.
+	PurgeTopic(context.Context, *v1.PurgeTopicRequest) (*v1.PurgeTopicResponse, error)
 	// RollTopic seals a topic's non-empty open segments. When it returns, all records acknowledged
 	// before the call are in sealed segments. It needs no bucket.
 	RollTopic(context.Context, *v1.RollTopicRequest) (*v1.RollTopicResponse, error)
@@ -592,6 +605,10 @@ type AdminServiceHandler interface {
 	// The topic is usable on return. Call AdoptTopic next, so that the old objects can be deleted. A
 	// repeated call changes nothing.
 	UndeleteTopic(context.Context, *v1.UndeleteTopicRequest) (*v1.UndeleteTopicResponse, error)
+	// PurgeTopic ends the grace period of a deleted topic, and deletes its records from the buckets.
+	// It cannot be undone, and needs feature level 22. It fails with CONFLICT while an undeleted or
+	// restored topic of this cluster needs the objects. After any other error, repeat the call.
+	PurgeTopic(context.Context, *v1.PurgeTopicRequest) (*v1.PurgeTopicResponse, error)
 	// RollTopic seals a topic's non-empty open segments. When it returns, all records acknowledged
 	// before the call are in sealed segments. It needs no bucket.
 	RollTopic(context.Context, *v1.RollTopicRequest) (*v1.RollTopicResponse, error)
@@ -696,6 +713,7 @@ func RegisterAdminServiceHandler(server *connect.Server, svc AdminServiceHandler
 		connect.Method{Spec: adminServiceDeleteTopicSpec(), Handler: adapter.deleteTopic},
 		connect.Method{Spec: adminServiceListDeletedTopicsSpec(), Handler: adapter.listDeletedTopics},
 		connect.Method{Spec: adminServiceUndeleteTopicSpec(), Handler: adapter.undeleteTopic},
+		connect.Method{Spec: adminServicePurgeTopicSpec(), Handler: adapter.purgeTopic},
 		connect.Method{Spec: adminServiceRollTopicSpec(), Handler: adapter.rollTopic},
 		connect.Method{Spec: adminServiceTrimTopicSpec(), Handler: adapter.trimTopic},
 		connect.Method{Spec: adminServiceListSegmentsSpec(), Handler: adapter.listSegments},
@@ -776,6 +794,10 @@ func (UnimplementedAdminServiceHandler) ListDeletedTopics(context.Context, *v1.L
 
 func (UnimplementedAdminServiceHandler) UndeleteTopic(context.Context, *v1.UndeleteTopicRequest) (*v1.UndeleteTopicResponse, error) {
 	return nil, connect.NewError(connect.CodeUnimplemented, "malachi.v1.AdminService.UndeleteTopic is not implemented")
+}
+
+func (UnimplementedAdminServiceHandler) PurgeTopic(context.Context, *v1.PurgeTopicRequest) (*v1.PurgeTopicResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, "malachi.v1.AdminService.PurgeTopic is not implemented")
 }
 
 func (UnimplementedAdminServiceHandler) RollTopic(context.Context, *v1.RollTopicRequest) (*v1.RollTopicResponse, error) {
@@ -993,6 +1015,14 @@ func (c *adminServiceClient) ListDeletedTopics(ctx context.Context, req *v1.List
 func (c *adminServiceClient) UndeleteTopic(ctx context.Context, req *v1.UndeleteTopicRequest) (*v1.UndeleteTopicResponse, error) {
 	var res v1.UndeleteTopicResponse
 	if err := c.client.CallUnary(ctx, adminServiceUndeleteTopicSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *adminServiceClient) PurgeTopic(ctx context.Context, req *v1.PurgeTopicRequest) (*v1.PurgeTopicResponse, error) {
+	var res v1.PurgeTopicResponse
+	if err := c.client.CallUnary(ctx, adminServicePurgeTopicSpec(), req, &res); err != nil {
 		return nil, err
 	}
 	return &res, nil
@@ -1382,6 +1412,18 @@ func (h adminServiceHandler) undeleteTopic(ctx context.Context, _ connect.Spec, 
 		return err
 	}
 	res, err := h.svc.UndeleteTopic(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h adminServiceHandler) purgeTopic(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.PurgeTopicRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.PurgeTopic(ctx, &req)
 	if err != nil {
 		return err
 	}

@@ -32,6 +32,8 @@ const (
 	FetchServiceGetCursorProcedure = "/malachi.v1.FetchService/GetCursor"
 	// FetchServiceReadLastProcedure is the procedure name of the FetchService's ReadLast RPC.
 	FetchServiceReadLastProcedure = "/malachi.v1.FetchService/ReadLast"
+	// FetchServiceResolveKeyProcedure is the procedure name of the FetchService's ResolveKey RPC.
+	FetchServiceResolveKeyProcedure = "/malachi.v1.FetchService/ResolveKey"
 )
 
 var (
@@ -66,6 +68,14 @@ var (
 			IdempotencyLevel: connect.IdempotencyNoSideEffects,
 		}
 	})
+	fetchServiceResolveKeySpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType:       connect.StreamTypeUnary,
+			Schema:           v1.File_malachi_v1_fetch_proto.Services().ByName("FetchService").Methods().ByName("ResolveKey"),
+			Procedure:        FetchServiceResolveKeyProcedure,
+			IdempotencyLevel: connect.IdempotencyNoSideEffects,
+		}
+	})
 )
 
 // FetchServiceClient is a client for the malachi.v1.FetchService service.
@@ -79,6 +89,12 @@ type FetchServiceClient interface {
 	// ReadLast returns the most recently appended records of a topic, and pages backwards from there.
 	// Without a filter, its cost depends on the number of ranges, not on the size of the topic.
 	ReadLast(context.Context, *v1.ReadLastRequest) (*v1.ReadLastResponse, error)
+	// ResolveKey looks up a key in every encoding of a schema registry. If it must scan the topic, it
+	// runs until the call's deadline. Brokers before 0.7.0 return `unimplemented`.
+	//
+	// If the key is ambiguous, the error's metadata entry `key_problem` is the name of a
+	// `KeyProblem.Kind`.
+	ResolveKey(context.Context, *v1.ResolveKeyRequest) (*v1.ResolveKeyResponse, error)
 }
 
 // NewFetchServiceClient constructs a client for the malachi.v1.FetchService service. Multiple
@@ -118,6 +134,12 @@ type FetchServiceHandler interface {
 	// ReadLast returns the most recently appended records of a topic, and pages backwards from there.
 	// Without a filter, its cost depends on the number of ranges, not on the size of the topic.
 	ReadLast(context.Context, *v1.ReadLastRequest) (*v1.ReadLastResponse, error)
+	// ResolveKey looks up a key in every encoding of a schema registry. If it must scan the topic, it
+	// runs until the call's deadline. Brokers before 0.7.0 return `unimplemented`.
+	//
+	// If the key is ambiguous, the error's metadata entry `key_problem` is the name of a
+	// `KeyProblem.Kind`.
+	ResolveKey(context.Context, *v1.ResolveKeyRequest) (*v1.ResolveKeyResponse, error)
 }
 
 // RegisterFetchServiceHandler registers svc as the malachi.v1.FetchService implementation on
@@ -129,6 +151,7 @@ func RegisterFetchServiceHandler(server *connect.Server, svc FetchServiceHandler
 		connect.Method{Spec: fetchServiceSubscribeSpec(), Handler: adapter.subscribe},
 		connect.Method{Spec: fetchServiceGetCursorSpec(), Handler: adapter.getCursor},
 		connect.Method{Spec: fetchServiceReadLastSpec(), Handler: adapter.readLast},
+		connect.Method{Spec: fetchServiceResolveKeySpec(), Handler: adapter.resolveKey},
 	)
 }
 
@@ -166,6 +189,10 @@ func (UnimplementedFetchServiceHandler) ReadLast(context.Context, *v1.ReadLastRe
 	return nil, connect.NewError(connect.CodeUnimplemented, "malachi.v1.FetchService.ReadLast is not implemented")
 }
 
+func (UnimplementedFetchServiceHandler) ResolveKey(context.Context, *v1.ResolveKeyRequest) (*v1.ResolveKeyResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, "malachi.v1.FetchService.ResolveKey is not implemented")
+}
+
 type fetchServiceClient struct {
 	client *connect.Client
 }
@@ -197,6 +224,14 @@ func (c *fetchServiceClient) GetCursor(ctx context.Context, req *v1.GetCursorReq
 func (c *fetchServiceClient) ReadLast(ctx context.Context, req *v1.ReadLastRequest) (*v1.ReadLastResponse, error) {
 	var res v1.ReadLastResponse
 	if err := c.client.CallUnary(ctx, fetchServiceReadLastSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *fetchServiceClient) ResolveKey(ctx context.Context, req *v1.ResolveKeyRequest) (*v1.ResolveKeyResponse, error) {
+	var res v1.ResolveKeyResponse
+	if err := c.client.CallUnary(ctx, fetchServiceResolveKeySpec(), req, &res); err != nil {
 		return nil, err
 	}
 	return &res, nil
@@ -242,6 +277,18 @@ func (h fetchServiceHandler) readLast(ctx context.Context, _ connect.Spec, strea
 		return err
 	}
 	res, err := h.svc.ReadLast(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h fetchServiceHandler) resolveKey(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.ResolveKeyRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.ResolveKey(ctx, &req)
 	if err != nil {
 		return err
 	}

@@ -1,30 +1,29 @@
-package codec
+package keyforms
 
 import (
 	"bytes"
 	"context"
 	"encoding/json/jsontext"
+	"errors"
 	"slices"
 	"time"
 
-	"github.com/malachilog/malachi/client"
-	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/internal/schema"
 )
 
 // This file finds a key by its predicted bytes, which the key index can serve.
 
-// CanPredict reports whether LookUpForms would find each sampled key.
-func (k *Resolver) CanPredict(ctx context.Context, p *Probe) bool {
+// canPredict reports whether lookUpForms would find each sampled key.
+func (k *Resolver) canPredict(ctx context.Context, p *probe) bool {
 	if k.loadVersions(ctx) != nil {
 		return false
 	}
-	return !slices.ContainsFunc(p.sample, func(r client.Record) bool { return HasEncodedKey(&r) && !k.isUsual(&r) })
+	return !slices.ContainsFunc(p.sample, func(r record) bool { return r.isEncoded() && !k.isUsual(&r) })
 }
 
 // isUsual reports whether a key has a live version of the key subject, and the bytes that our own
 // encoder would give it.
-func (k *Resolver) isUsual(r *client.Record) bool {
+func (k *Resolver) isUsual(r *record) bool {
 	payload, s, err := k.findSchema(r)
 	if err != nil || !slices.ContainsFunc(k.versions, func(v version) bool { return v.ID == s.ID }) {
 		return false
@@ -57,51 +56,40 @@ func listNames(text []byte) (names []string) {
 	}
 }
 
-// LookUpForms is FindForms without a scan. It tries each version of the key subject, with a prefix
+// lookUpForms is findForms without a scan. It tries each version of the key subject, with a prefix
 // and with a header, and the plain key. It fails if a token that is limited to some keys covers no
 // form.
-func (k *Resolver) LookUpForms(ctx context.Context, p *Probe, onlyNewest bool) (forms []Form, _ error) {
+func (k *Resolver) lookUpForms(ctx context.Context, p *probe, onlyNewest bool) (forms []form, _ error) {
 	if err := k.loadVersions(ctx); err != nil {
 		return nil, err
 	}
 	sampled := k.listEncodings(p.sample)
 	likely, _ := k.predictForms(k.addVersions(sampled, hasHeaders(sampled)))
 	all, _ := k.predictForms(k.addVersions(append(sampled, encoding{}), true))
-	rest := slices.DeleteFunc(all, func(f Form) bool { return hasForm(likely, f.Key) })
-	var denial error
+	rest := slices.DeleteFunc(all, func(f form) bool { return hasForm(likely, f.Key) })
 	isCovered := false
 	for i, f := range slices.Concat(likely, rest) {
 		// Without an index, each form that has no record costs a scan of its range, so the unlikely
 		// forms are sought only where they could replace the value.
 		var from time.Time
-		if onlyNewest && i >= len(likely) && len(forms) > 0 && forms[0].HasValue && !p.IsLimited {
+		if onlyNewest && i >= len(likely) && len(forms) > 0 && forms[0].HasValue && !p.isLimited {
 			from = forms[0].Last.AppendTime
 		}
 		last, found, err := k.readLast(ctx, f.Key, from)
-		if exit.Code(err) == exit.Denied {
-			denial = err
+		if errors.Is(err, ErrLimited) {
 			continue
 		} else if err != nil {
 			return nil, err
 		}
 		isCovered = true
-		if found && k.Owns(&last) {
-			forms = append(forms, Form{Key: f.Key})
+		if found && k.owns(&last) {
+			forms = append(forms, form{Key: f.Key})
 			k.addRecord(&forms[len(forms)-1], &last)
 			sortByArrival(forms)
 		}
 	}
 	if !isCovered {
-		return nil, denial
+		return nil, ErrLimited
 	}
-	return k.dropForeignTombstone(forms), k.decoder.Err()
-}
-
-func (k *Resolver) readLast(ctx context.Context, key []byte, from time.Time) (r client.Record, found bool, err error) {
-	cfg := k.Search
-	cfg.Filter, cfg.From, cfg.Limit = client.Filter{Key: key}, from, 1
-	for r, err = range k.session.Search(ctx, k.key.Topic, cfg) {
-		found = err == nil
-	}
-	return r, found, err
+	return k.dropForeignTombstone(forms), nil
 }

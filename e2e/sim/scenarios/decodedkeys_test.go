@@ -1,0 +1,128 @@
+package scenarios
+
+import (
+	"net/http"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/e2e/inv"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/schema"
+	"github.com/malachilog/malachi/internal/schema/schemaclient"
+)
+
+func avroString(id int32, s string) []byte { return append(frame(id, byte(2*len(s))), s...) }
+
+func (f *fixture) requireKeyProblem(req *v1.EraseKeyRequest, want v1.KeyProblem_Kind, advice string) {
+	f.t.Helper()
+	_, err := f.Client.Compaction().EraseKey(f.ctx, req)
+	if err == nil || client.AsError("", err).Metadata["key_problem"] != want.String() {
+		f.t.Fatalf("the erasure %v returns %v, want %v", req, err, want)
+	}
+	if !strings.Contains(err.Error(), advice) {
+		f.t.Errorf("got %v, want the advice %q", err, advice)
+	}
+	if started := f.getCompaction().GetErasures(); len(started) > 0 {
+		f.t.Errorf("a refusal has started %v", started)
+	}
+}
+
+// eraseAndCount waits for an erasure, and returns how many records it has removed.
+func (f *fixture) eraseAndCount(req *v1.EraseKeyRequest) uint64 {
+	f.t.Helper()
+	id := call(f, f.Client.Compaction().EraseKey, req).GetErasureId()
+	var e *v1.Erasure
+	f.until("the erasure is complete", func() bool {
+		e = f.getCompaction().GetErasures()[id-1]
+		return e.GetState() == v1.Erasure_COMPLETE
+	})
+	return e.GetRemovedRecords()
+}
+
+func (f *fixture) getByDecodedKey(key string) (status int) {
+	res, err := f.http.Get(f.Running()[0].URL() + "/v1/topics/" + topic + "/keys/" + key + "?decoded_key=true")
+	f.must(err)
+	defer res.Body.Close()
+	return res.StatusCode
+}
+
+func TestProgramErasesAKeyInEveryEncoding(t *testing.T) {
+	inv.Covers(t, "INV-K6")
+	simulate(t, setup{brokers: 1, bucket: true}, func(f *fixture) {
+		f.createPartitioned("murmur2")
+		id := f.register(topic+"-key", schemaclient.Schema{Text: `"string"`})
+		header := []client.Header{{Key: schema.KeyHeader, Value: frame(id)}}
+		for _, r := range []client.Record{
+			{Key: avroString(id, "anna"), Value: []byte("first")},
+			{Key: avroString(id, "anna"), Value: []byte("second")},
+			{Key: []byte("\x08anna"), Value: []byte("last"), Headers: header},
+			{Key: avroString(id, "ben"), Value: []byte("other")},
+		} {
+			f.must(f.Client.Produce(f.ctx, topic, r))
+			f.Sleep(time.Second)
+		}
+		found := call(f, f.fetcher().ResolveKey, &v1.ResolveKeyRequest{Topic: topic, DecodedKey: text("anna")})
+		f.requireTexts([]*v1.FetchedRecord{found.GetRecord()}, "last")
+		for _, key := range []string{"anna", `"anna"`} {
+			req := &v1.EraseKeyRequest{Topic: topic, Key: text(key)}
+			f.requireKeyProblem(req, v1.KeyProblem_OTHER_ENCODINGS, "decoded_key")
+		}
+		for i, step := range []struct {
+			req  *v1.EraseKeyRequest
+			want uint64
+		}{
+			{&v1.EraseKeyRequest{Topic: topic, Key: data([]byte("anna"))}, 0},
+			{&v1.EraseKeyRequest{Topic: topic, DecodedKey: text("anna")}, 3},
+			{&v1.EraseKeyRequest{Topic: topic, DecodedKey: text("anna")}, 0},
+			{&v1.EraseKeyRequest{Topic: topic, Key: text("nobody")}, 0},
+		} {
+			if got := f.eraseAndCount(step.req); got != step.want {
+				f.t.Errorf("erasure %d has removed %d records, want %d", i, got, step.want)
+			}
+		}
+		left, _ := f.fetchDecoded(nil)
+		f.requireTexts(slices.DeleteFunc(left, (*v1.FetchedRecord).GetTombstone), "other")
+		for key, want := range map[string]int{"anna": http.StatusNotFound, "ben": http.StatusOK} {
+			if got := f.getByDecodedKey(key); got != want {
+				f.t.Errorf("the key route returns %d for %s, want %d", got, key, want)
+			}
+		}
+	})
+}
+
+func TestErasureFindsARareEncodingAndSparesOtherKeys(t *testing.T) {
+	inv.Covers(t, "INV-K6")
+	simulate(t, setup{brokers: 1, bucket: true}, func(f *fixture) {
+		f.createTopic(topic, 1, "")
+		id := f.register("com.acme.Number", schemaclient.Schema{Text: `"long"`})
+		header := []client.Header{{Key: schema.KeyHeader, Value: frame(id)}}
+		filler := slices.Repeat([]client.Record{{Key: []byte("plain")}}, 100)
+		// With the header, the byte "2" is the number 25.
+		rare := []client.Record{{Key: frame(id, 2*7)}, {Key: []byte("2")}, {Key: []byte("2"), Headers: header}}
+		f.must(f.Client.Produce(f.ctx, topic, slices.Concat(filler, rare, filler)...))
+
+		f.requireKeyProblem(&v1.EraseKeyRequest{Topic: topic, Key: text("7")}, v1.KeyProblem_OTHER_ENCODINGS, "")
+		f.requireKeyProblem(&v1.EraseKeyRequest{Topic: topic, DecodedKey: text("25")}, v1.KeyProblem_SHARED_BYTES, "")
+		if got := f.eraseAndCount(&v1.EraseKeyRequest{Topic: topic, DecodedKey: text("7")}); got != 1 {
+			f.t.Errorf("the erasure has removed %d records, want 1", got)
+		}
+	})
+}
+
+func TestLevel21ErasesAndDeletesWithoutNewFormats(t *testing.T) {
+	simulate(t, setup{brokers: 1, bucket: true, level: 21}, func(f *fixture) {
+		uid := f.createNumbered(10, "")
+		f.expect(5, "topic erase t --key 1 --yes --marker-retention 1h", "level 22")
+		f.expect(0, "get t 1")
+		f.expect(0, "topic erase t --key 1 --yes --wait")
+		if e := f.getCompaction().GetErasures()[0]; e.RemovedRecords != nil {
+			f.t.Errorf("got %v, want no count", e)
+		}
+		f.deleteFlushed(topic)
+		f.expect(5, "topic purge t --yes --uid "+uid, "level 22")
+		f.expect(0, "topic undelete t")
+	})
+}

@@ -1,0 +1,116 @@
+package scenarios
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/malachilog/malachi/e2e/inv"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/tiering"
+	"github.com/malachilog/malachi/tiering/objectstore/memstore"
+)
+
+func (f *fixture) countObjectsOf(uid string) (n int) {
+	parsed, err := storage.ParseTopicUID(uid)
+	f.must(err)
+	prefix := tiering.TopicPrefix(f.clusterID(), parsed)
+	for _, key := range f.listKeys() {
+		if strings.HasPrefix(key, prefix) {
+			n++
+		}
+	}
+	return n
+}
+
+// awaitWarning waits until a healthy cluster has exactly one warning, and returns it.
+func (f *fixture) awaitWarning() (warning *v1.HealthCause) {
+	f.await("a warning in a healthy cluster", func() error {
+		h := call(f, f.admin().GetClusterStatus, &v1.GetClusterStatusRequest{IncludeHealth: true}).GetHealth()
+		if h.GetState() != v1.ClusterHealth_HEALTHY || len(h.GetWarnings()) != 1 {
+			return fmt.Errorf("the health is %v", h)
+		}
+		warning = h.GetWarnings()[0]
+		return nil
+	})
+	return warning
+}
+
+func TestEveryBrokerKeepsTheGracePeriodOfADeletion(t *testing.T) {
+	inv.Covers(t, "INV-B7")
+	simulate(t, undeletable, func(f *fixture) {
+		generous, hasty := f.Brokers()[0], f.Brokers()[1]
+		generous.Stop()
+		generous.Config.DeleteGrace = time.Hour
+		f.start(generous)
+		if w := f.awaitWarning(); w.GetSetting() != "delete_grace" {
+			f.t.Errorf("got the warning %v, want one about delete_grace", w)
+		}
+		uid := f.createNumbered(20, "")
+		call(f, f.adminOf(generous).DeleteTopic, &v1.DeleteTopicRequest{Name: topic})
+		f.Sleep(2 * shortGrace)
+		call(f, f.adminOf(hasty).SweepBuckets, &v1.SweepBucketsRequest{})
+		if f.countObjectsOf(uid) == 0 {
+			f.t.Fatal("a sweep has deleted the objects within the promised period")
+		}
+		call(f, f.adminOf(hasty).UndeleteTopic, &v1.UndeleteTopicRequest{Name: topic})
+		f.Client = f.newClient()
+		f.requireNumbered(20)
+	})
+}
+
+func TestPurgeSparesWhatAnotherTopicNeeds(t *testing.T) {
+	inv.Covers(t, "INV-B7")
+	simulate(t, setup{brokers: 1, bucket: true}, func(f *fixture) {
+		const purge = "topic purge t --yes --uid "
+		first := f.createNumbered(20, "")
+		f.expect(3, purge+first, "no deleted topic")
+		f.deleteFlushed(topic)
+		f.expect(2, "topic purge t --yes", "--uid")
+		f.expect(3, "topic purge other --yes --uid "+first)
+
+		second := call(f, f.admin().UndeleteTopic, &v1.UndeleteTopicRequest{Name: topic}).GetTopic().GetUid()
+		f.expect(5, purge+first, "topic t still reads")
+		f.requireNumbered(20)
+		f.deleteFlushed(topic)
+		f.expect(5, purge+first, "purge the later topic")
+
+		for _, uid := range []string{second, first, first} {
+			f.expect(0, purge+uid)
+			if n := f.countObjectsOf(uid); n != 0 {
+				f.t.Errorf("%d objects remain, want none", n)
+			}
+		}
+		f.expect(5, "topic undelete t", "has been purged")
+		if listed := call(f, f.admin().ListDeletedTopics, &v1.ListDeletedTopicsRequest{}); len(listed.Topics) > 0 {
+			f.t.Errorf("got %v, want no topic to undelete", listed)
+		}
+	})
+}
+
+func TestUndeleteThatAPurgeOvertakesIsRefused(t *testing.T) {
+	inv.Covers(t, "INV-B7")
+	simulate(t, setup{brokers: 1, bucket: true}, func(f *fixture) {
+		other := f.World.Bucket("other")
+		f.expect(0, "policy create other --tiering-bucket "+other.URL)
+		f.createTopic("other", 1, "other")
+		uid := f.createNumbered(10, "")
+		f.deleteFlushed(topic)
+		// The undelete waits for this bucket after it has read the deletion.
+		other.Inject(memstore.Fault{Kind: memstore.HangBefore})
+		defer other.Heal()
+		undeleted := make(chan error, 1)
+		go func() {
+			_, err := f.admin().UndeleteTopic(f.ctx, &v1.UndeleteTopicRequest{Name: topic})
+			undeleted <- err
+		}()
+		f.Sleep(time.Second)
+		// The purge is recorded, and then waits for that bucket too.
+		_, _ = f.admin().PurgeTopic(f.within(5*time.Second), &v1.PurgeTopicRequest{Name: topic, Uid: uid})
+		if err := <-undeleted; err == nil || !strings.Contains(err.Error(), "has been purged") {
+			f.t.Errorf("the undelete returns %v, want a refusal", err)
+		}
+	})
+}

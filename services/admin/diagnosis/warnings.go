@@ -1,0 +1,58 @@
+package diagnosis
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+)
+
+// TopicWarning is a warning from a topic's description.
+type TopicWarning struct{ Topic, Text string }
+
+// addWarnings leaves the state as it is. Every rolling change of a setting passes through a
+// difference, and would never end if it waited for a healthy cluster.
+func (a *assessment) addWarnings(out *v1.ClusterHealth) {
+	out.Warnings = slices.Concat(a.compareSettings(), a.warnOfMisplacedKeys())
+	for _, w := range out.Warnings {
+		out.Summary += " " + w.GetText()
+	}
+}
+
+// compareSettings returns a warning for each shared setting that differs. It leaves out the brokers
+// that have not reported the setting.
+func (a *assessment) compareSettings() (warnings []*v1.HealthCause) {
+	brokers := map[string]map[string][]string{} // by setting and value
+	for _, b := range a.Status.GetBrokers() {
+		for setting, value := range a.Reports[b.GetId()].GetSharedSettings() {
+			if brokers[setting] == nil {
+				brokers[setting] = map[string][]string{}
+			}
+			brokers[setting][value] = append(brokers[setting][value], a.nameBroker(b))
+		}
+	}
+	for _, setting := range slices.Sorted(maps.Keys(brokers)) {
+		var parts []string
+		for _, value := range slices.Sorted(maps.Keys(brokers[setting])) {
+			parts = append(parts, cmp.Or(value, "unset")+" on "+strings.Join(brokers[setting][value], ", "))
+		}
+		if len(parts) > 1 {
+			text := fmt.Sprintf("The setting %s should be the same on all brokers, but is %s.",
+				setting, strings.Join(parts, "; "))
+			warnings = append(warnings, &v1.HealthCause{Setting: setting, Text: text})
+		}
+	}
+	return warnings
+}
+
+func (a *assessment) warnOfMisplacedKeys() []*v1.HealthCause {
+	if len(a.Misplaced) == 0 {
+		return nil
+	}
+	first := slices.MinFunc(a.Misplaced, func(a, b TopicWarning) int { return cmp.Compare(a.Topic, b.Topic) })
+	text := fmt.Sprintf("Keys are misplaced in %s; %s.", count(len(a.Misplaced), "topic"), first.Text)
+	return []*v1.HealthCause{{Topic: first.Topic, Text: text}}
+}

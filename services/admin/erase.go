@@ -1,0 +1,147 @@
+package admin
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"time"
+
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/schema"
+	"github.com/malachilog/malachi/services/api/admission"
+	"github.com/malachilog/malachi/services/api/rpc"
+	"github.com/malachilog/malachi/services/controlplane"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/fetch/keyforms"
+	"github.com/malachilog/malachi/services/tier/compactor"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/compaction"
+)
+
+// maxKeySchemaHeaderBytes is ample for a schema's ID and the path of a Protobuf message.
+const maxKeySchemaHeaderBytes = 256
+
+// EraseKey starts an erasure. Its errors must not contain the key.
+func (s *Service) EraseKey(ctx context.Context, req *v1.EraseKeyRequest) (*v1.EraseKeyResponse, error) {
+	key, err := parseErasedKey(req)
+	if err != nil {
+		return nil, err
+	}
+	t, err := s.readTopicWithUID(ctx, req.GetTopic(), req.GetUid())
+	if err != nil {
+		return nil, err
+	}
+	if t, err = s.checkErasure(ctx, t, req); err != nil {
+		return nil, err
+	}
+	out := &v1.EraseKeyResponse{Uid: t.UID.String(), OutOfReach: listOutOfReach(s.deps.ControlPlane.CachedState(), t)}
+	out.HasKeySchemaHeader = len(req.GetKeySchemaHeader()) > 0
+	if out.Forms, out.Warnings, err = s.selectForms(ctx, t, key, req); err != nil {
+		return nil, err
+	}
+	keys := make([]compactor.Key, len(out.Forms))
+	for i, f := range out.Forms {
+		if err := s.checkMarkerSize(ctx, t, f.GetKey()); err != nil {
+			return nil, err
+		}
+		keys[i].Bytes = f.GetKey()
+		if value := f.GetKeySchemaHeader(); len(value) > 0 {
+			keys[i].Headers = []batch.RecordHeader{{Key: []byte(schema.KeyHeader), Value: value}}
+		}
+	}
+	if req.GetDryRun() {
+		return out, nil
+	}
+	// During a scan, the topic can have gained partitions or deletion protection.
+	if t, err = s.checkErasure(ctx, t, req); err != nil {
+		return nil, err
+	}
+	if err := admission.From(ctx).CheckHealth(); err != nil { // an erasure writes records
+		return nil, err
+	}
+	out.ErasureId, err = s.deps.Compactor.Erase(ctx, t, req.GetMarkerRetention().AsDuration(), keys...)
+	out.IsBackupPending = err == nil && !s.deps.Tier.BackUpErasure(ctx, t)
+	return out, err
+}
+
+// parseErasedKey checks a request, and returns its key or its decoded key.
+func parseErasedKey(req *v1.EraseKeyRequest) ([]byte, error) {
+	key, err := rpc.Bytes(cmp.Or(req.GetDecodedKey(), req.GetKey()))
+	isDecoded := req.GetDecodedKey() != nil
+	hasSearchOptions := req.GetKeyType() != "" || req.GetScan() || req.GetAcceptUndecoded()
+	var fault string
+	switch {
+	case err != nil:
+		return nil, err
+	case len(key) > storage.MaxLargeKeyBytes:
+		return nil, storage.LimitLargeKey.Exceeded(len(key))
+	case key == nil:
+		fault = "set key or decoded_key: records without a key cannot be erased"
+	case isDecoded && (req.GetKey() != nil || len(req.GetKeySchemaHeader()) > 0):
+		fault = "decoded_key excludes key and key_schema_header"
+	case !isDecoded && hasSearchOptions:
+		fault = "key_type, scan and accept_undecoded need decoded_key"
+	case len(req.GetKeySchemaHeader()) > maxKeySchemaHeaderBytes:
+		fault = fmt.Sprintf("key_schema_header has more than %d bytes", maxKeySchemaHeaderBytes)
+	case req.GetMarkerRetention() != nil && req.GetMarkerRetention().AsDuration() < time.Second:
+		fault = "marker_retention: want at least 1s, or leave it to the topic's policy"
+	default:
+		return key, nil
+	}
+	return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "%s", fault)
+}
+
+// checkErasure reads a topic again, and refuses what its metadata would refuse after the markers
+// were written.
+func (s *Service) checkErasure(
+	ctx context.Context, t *metadata.Topic, req *v1.EraseKeyRequest,
+) (*metadata.Topic, error) {
+	t, err := s.deps.Compactor.CheckErasable(ctx, t.Name, t.UID)
+	if err != nil || req.GetMarkerRetention() == nil {
+		return t, err
+	}
+	if !t.Compaction.HasRoomFor(storage.Time(req.GetMarkerRetention().AsDuration())) {
+		return nil, rpc.Fail(v1.Reason_CONFLICT, nil, "the markers of topic %s already have %d different values of "+
+			"marker_retention: use one of those", t.Name, compaction.MaxRetentions)
+	}
+	cp := s.deps.ControlPlane
+	return t, controlplane.CheckLevel(ctx, storage.LevelErasureRequests, cp.CachedState(), cp.ReadState)
+}
+
+// selectForms returns the stored keys to erase. It needs no grant to read: the caller learns only
+// whether, and as which bytes, the topic stores the key that it may erase.
+func (s *Service) selectForms(
+	ctx context.Context, t *metadata.Topic, key []byte, req *v1.EraseKeyRequest,
+) (_ []*v1.KeyForm, _ []*v1.KeyProblem, err error) {
+	q := keyforms.Query{Topic: t.Name, Text: key, Type: req.GetKeyType(), Scan: req.GetScan()}
+	resolver := keyforms.New(ctx, s.deps.NewKeySource(t), q)
+	forms := []*v1.KeyForm{{Key: key, KeySchemaHeader: req.GetKeySchemaHeader()}}
+	_, isData := req.GetKey().GetForm().(*v1.Payload_Data)
+	switch {
+	case req.GetDecodedKey() != nil:
+		forms, err = resolver.SelectForErasure(ctx, req.GetAcceptUndecoded())
+	case len(req.GetKeySchemaHeader()) > 0: // the caller knows the encoding
+	case !isData:
+		err = resolver.CheckText(ctx)
+	case req.GetDryRun():
+		forms = resolver.DescribeBytes(ctx)
+	}
+	return forms, resolver.Warnings, err
+}
+
+// checkMarkerSize refuses a key whose erase marker would be a large record in a topic that allows
+// none, because that record would stop the topic's older consumers (INV-P14).
+func (s *Service) checkMarkerSize(ctx context.Context, t *metadata.Topic, key []byte) error {
+	if len(key) <= storage.MaxKeyBytes {
+		return nil
+	}
+	state, err := s.deps.ControlPlane.ReadState(ctx)
+	if err != nil || state.SizesOf(t).AllowsLargeRecords() {
+		return err
+	}
+	return &storage.LimitError{
+		Limit: storage.LimitKey, Actual: len(key),
+		Advice: "if the topic has such a key from a time with a higher limit, raise record_max_bytes for the erasure",
+	}
+}
