@@ -76,16 +76,16 @@ function Shell({ error }: { error: Error | null }): ReactNode {
         <div className="cluster">
           {caller.me.clusterName && <strong>{visible(caller.me.clusterName)}</strong>}
           {!caller.me.clusterName && <strong title="Set cluster_name to name this cluster">{location.host}</strong>}
-          {caller.can("view") && <HealthLink />}
+          {caller.can("VIEW_CLUSTER") && <HealthLink />}
           <small>Times in {Intl.DateTimeFormat().resolvedOptions().timeZone}</small>
         </div>
         <nav aria-label="Main">
-          {caller.can("view") && item("/", "Overview", Activity)}
+          {caller.can("VIEW_CLUSTER") && item("/", "Overview", Activity)}
           {item("/topics", "Topics", Layers)}
-          {caller.canSeeAnyGroup && item("/groups", "Consumer groups", Users)}
-          {item("/schemas", "Schemas", Braces)}
-          {caller.can("view") && item("/transactions", "Transactions", GitCommitHorizontal)}
-          {caller.canSeePolicies && item("/policies", "Policies", SlidersHorizontal)}
+          {caller.can("SEE_GROUP") && item("/groups", "Consumer groups", Users)}
+          {caller.can("SEE_SCHEMAS") && item("/schemas", "Schemas", Braces)}
+          {caller.can("VIEW_CLUSTER") && item("/transactions", "Transactions", GitCommitHorizontal)}
+          {caller.can("SEE_POLICIES") && item("/policies", "Policies", SlidersHorizontal)}
           {item("/access", "Access", KeyRound)}
         </nav>
         <div className="account">
@@ -122,7 +122,7 @@ function Routes(): ReactNode {
   const [path] = useHashPath();
   return (
     <Switch>
-      <Route path="/">{caller.can("view") ? <Overview /> : <Redirect to="/topics" replace />}</Route>
+      <Route path="/">{caller.can("VIEW_CLUSTER") ? <Overview /> : <Redirect to="/topics" replace />}</Route>
       <Route path="/topics" component={Topics} />
       <Route path="/topics/:name/:tab?">{({ name, tab }) => <Topic name={name} tab={tab} />}</Route>
       <Route path="/groups" component={Groups} />

@@ -154,7 +154,7 @@ test("the forms encode JSON, and a topic can require it", async ({ ui, page, clu
   await ui.dialog.getByLabel("to confirm").fill(topic);
   await page.route(/EraseKey$/, (route) => route.abort());
   await ui.dialog.getByRole("button", { name: "Erase key" }).click();
-  expect((await erased).postDataBuffer()?.includes(order(0).key)).toBe(true);
+  expect((await erased).postDataBuffer()?.includes('"o-0"')).toBe(true);
 });
 
 test("a key is found and deleted in every encoding, and no other key is", async ({ ui, cluster }) => {
@@ -172,7 +172,7 @@ test("a key is found and deleted in every encoding, and no other key is", async 
   await ui.dialog.getByLabel("Key", { exact: true }).fill("4");
   await ui.dialog.getByLabel("to confirm").fill(topic);
   await ui.dialog.getByRole("button", { name: "Produce" }).click();
-  await expect(ui.dialog.getByRole("alert")).toContainText("Another key");
+  await expect(ui.dialog.getByRole("alert")).toContainText("another key");
   await ui.dialog.getByLabel("Key", { exact: true }).fill("2");
   await ui.dialog.getByRole("button", { name: "Produce" }).click();
   await expect(ui.dialog).toContainText("2 records were stored");
@@ -204,7 +204,7 @@ test("an erasure scans for rare encodings, covers older versions, and keeps othe
   await expect(ui.dialog.getByRole("alert")).toContainText("several types");
   await register(cluster, `${topic}-key`, record("User", { name: "shop", type: "string", default: "a" }));
   await erase('{"id":1,"shop":"a"}');
-  await expect(ui.dialog).toContainText("Erasures 1, 2 have started");
+  await expect(ui.dialog).toContainText("Erasure 2 has started, for 2 encodings");
   await expect(ui.dialog).toContainText("as plain text");
 });
 
@@ -219,7 +219,7 @@ test("an erasure warns of a version that the key does not fit", async ({ ui, clu
   await ui.dialog.getByLabel("Key", { exact: true }).fill("anna");
   await ui.dialog.getByRole("button", { name: "Erase key" }).click();
   await expect(ui.dialog).toContainText("Erasure 1 has started"); // version 2, and no plain key
-  await expect(ui.dialog).toContainText("Version 1 of the key's schema");
+  await expect(ui.dialog).toContainText("does not fit schema");
 });
 
 test("an erasure keeps the schema's header, and does not move on to another type", async ({ ui, cluster }) => {
@@ -239,12 +239,11 @@ test("an erasure keeps the schema's header, and does not move on to another type
   await ui.dialog.getByLabel("Key", { exact: true }).fill('{"id":1}');
   await ui.dialog.getByRole("button", { name: "Erase key" }).click();
   await expect(ui.dialog.getByRole("alert")).toContainText("several types");
-  const erased = ui.dialog.page().waitForRequest(/EraseKey$/);
+  const erased = ui.dialog.page().waitForResponse(/EraseKey$/);
   await ui.dialog.getByLabel("Key", { exact: true }).fill('{"id":2}');
   await ui.dialog.getByRole("button", { name: "Erase key" }).click();
-  expect((await erased).postDataBuffer()?.includes(encodeAvro(sale))).toBe(true);
+  expect((await (await erased).body()).includes(Buffer.from(encodeAvro(sale)))).toBe(true);
   await expect(ui.dialog).toContainText("Erasure 1 has started");
-  await expect(ui.dialog).not.toContainText("too old");
 });
 
 test("producing Avro's bytes warns of their length", async ({ ui, cluster }) => {

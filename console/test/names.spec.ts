@@ -1,7 +1,4 @@
-import { create } from "@bufbuild/protobuf";
-import { AccessMode, WhoAmIResponseSchema } from "@malachilog/client/v1/access_pb";
 import { expect, test } from "@playwright/test";
-import { Caller } from "../src/api/caller";
 import { visibleName } from "../src/lib/format";
 import { nameOfPath, groupPath } from "../src/lib/paths";
 import { parsePatterns, printPatterns } from "../src/lib/patterns";
@@ -19,11 +16,6 @@ test("any group name survives a URL and the form for grants", () => {
   expect(parsePatterns(printPatterns(names))).toEqual(names);
   expect(parsePatterns(" a b,c ")).toEqual(["a", "b", "c"]);
   expect(visibleName(" a  b c\n\u202e")).toBe("␠a␠ b c␊\\u202e");
-});
-
-test("a grant covers a group with a slash, but not its first part", () => {
-  const me = create(WhoAmIResponseSchema, { mode: AccessMode.ENFORCE, grants: { consume: ["orders/team/app"] } });
-  expect(["team/app", "team"].map((group) => new Caller(me).canChangeGroup("orders", group))).toEqual([true, false]);
 });
 
 test("positions keep every digit, or are refused", () => {

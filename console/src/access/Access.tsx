@@ -38,7 +38,7 @@ const modes: Partial<Record<AccessMode, ReactNode>> = {
 export function Access(): ReactNode {
   const caller = useCaller();
   const { me } = caller;
-  const action = caller.isAdmin ? (
+  const action = caller.can("MANAGE_USERS") ? (
     <DialogButton label="Create user" kind="primary" icon={<Plus />}>
       <EditUser />
     </DialogButton>
@@ -62,7 +62,7 @@ export function Access(): ReactNode {
           ]}
         />
       </Card>
-      {caller.isAdmin ? (
+      {caller.can("MANAGE_USERS") ? (
         <Administration />
       ) : (
         <p className="muted">

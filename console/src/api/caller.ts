@@ -1,40 +1,17 @@
-import {
-  AccessMode,
-  type Acl,
-  Acl_Operation,
-  Acl_ResourceType,
-  ClusterRole,
-  type WhoAmIResponse,
-  WhoAmIResponse_Credential,
-} from "@malachilog/client/v1/access_pb";
+import { Permissions_Action, type WhoAmIResponse, WhoAmIResponse_Credential } from "@malachilog/client/v1/access_pb";
+import { useQuery } from "@tanstack/react-query";
 import { createContext, use } from "react";
+import { access } from "./client";
 
-type Role = "view" | "operate" | "admin";
-type NamedAction = "write" | "read" | "consume" | "manage" | "policy" | "subject";
+type Action = keyof typeof Permissions_Action;
 
-const roles = { view: ClusterRole.VIEW, operate: ClusterRole.OPERATE, admin: ClusterRole.ADMIN };
-
-function matches(pattern: string | undefined, name: string | undefined): boolean {
-  if (pattern === undefined || name === undefined) return true;
-  return pattern.endsWith("*") ? name.startsWith(pattern.slice(0, -1)) : pattern === name;
-}
-
-/** Writes a name as grants have it. */
-function escapeName(name: string): string {
-  return name.replace(/[%*,"\p{Z}\p{C}]/gu, (c) => (c === "*" ? "%2A" : encodeURIComponent(c)));
-}
-
-/** Without a name, it reports whether the ACL allows the operation on any. It ignores implied operations. */
-function allows(acl: Acl, resource: Acl_ResourceType, operation: Acl_Operation, name: string | undefined): boolean {
-  if (acl.resourceType !== resource || (acl.operation !== operation && acl.operation !== Acl_Operation.ALL))
-    return false;
-  if (name === undefined) return true;
-  return acl.prefixed ? name.startsWith(acl.resourceName) : acl.resourceName === name || acl.resourceName === "*";
-}
-
-/** Decides which actions to offer. The broker enforces the grants and ACLs; this only mirrors them. */
+/** Says which actions to offer. The broker decides that by the rules that it enforces. */
 export class Caller {
-  constructor(readonly me: WhoAmIResponse) {}
+  constructor(
+    readonly me: WhoAmIResponse,
+    /** The broker has not yet answered for the names of this caller. */
+    readonly isPending = false,
+  ) {}
 
   get signedIn(): boolean {
     return this.me.credential !== WhoAmIResponse_Credential.CREDENTIAL_UNSPECIFIED;
@@ -45,68 +22,25 @@ export class Caller {
   }
 
   get mustSignIn(): boolean {
-    const useful: (Role | NamedAction)[] = ["view", "read", "write", "manage", "subject"];
-    return !this.signedIn && !useful.some((action) => this.can(action));
+    return !this.signedIn && !this.can("SEE_TOPIC") && !this.can("SEE_SCHEMAS");
   }
 
-  /** Managing users needs an admin in every mode. */
-  get isAdmin(): boolean {
-    return this.me.grants?.cluster === ClusterRole.ADMIN;
-  }
-
-  get canSeePolicies(): boolean {
-    return this.can("view") || this.can("manage");
-  }
-
-  get canSeeAnyGroup(): boolean {
-    return this.canSeePolicies || this.can("consume");
-  }
-
-  /** Whether the caller may see a topic's segments and all of its groups. */
-  canInspect(topic: string): boolean {
-    return this.can("view") || this.can("manage", topic);
-  }
-
-  /** Whether the caller may manage a topic, or has the ACL for one kind of change. */
-  canChangeTopic(topic: string, operation: Acl_Operation): boolean {
-    return this.can("manage", topic) || this.#hasAcl(Acl_ResourceType.TOPIC, operation, topic);
-  }
-
-  canChangeGroup(topic: string, group: string): boolean {
-    return this.can("manage", topic) || this.can("consume", topic, group);
-  }
-
-  /** Without a name, it reports whether the action is allowed on any. */
-  can(action: Role | NamedAction, name?: string, group?: string): boolean {
-    const { grants, mode } = this.me;
-    if (mode !== AccessMode.ENFORCE || this.isAdmin) return true;
-    if (this.#isAllowedByAcls(action, name, group)) return true;
-    if (!grants) return false;
-    if (action === "view" || action === "operate" || action === "admin") return grants.cluster >= roles[action];
-    if (action === "subject") return grants.subject.some((pattern) => matches(pattern, name && escapeName(name)));
-    return [...grants[action], ...(action === "read" ? grants.consume : [])].some((pattern) => {
-      const [topics, groups] = pattern.split(/\/(.*)/s); // a group's name can have slashes
-      return matches(topics, name) && matches(groups, group);
-    });
-  }
-
-  #hasAcl(resource: Acl_ResourceType, operation: Acl_Operation, name: string | undefined): boolean {
-    return this.me.acls.some((acl) => allows(acl, resource, operation, name));
-  }
-
-  #isAllowedByAcls(action: Role | NamedAction, name?: string, group?: string): boolean {
-    if (action === "write") return this.#hasAcl(Acl_ResourceType.TOPIC, Acl_Operation.WRITE, name);
-    if (action === "read") return this.#hasAcl(Acl_ResourceType.TOPIC, Acl_Operation.READ, name);
-    return (
-      action === "consume" &&
-      this.#isAllowedByAcls("read", name) &&
-      this.#hasAcl(Acl_ResourceType.GROUP, Acl_Operation.READ, group)
-    );
+  /** An older broker, as during an upgrade, reports no permissions. It still refuses what is not allowed. */
+  can(action: Action): boolean {
+    return !this.isPending && (this.me.permissions?.allowed.includes(Permissions_Action[action]) ?? true);
   }
 }
 
 export const CallerContext = createContext<Caller | undefined>(undefined);
 
-export function useCaller(): Caller {
-  return use(CallerContext) as Caller;
+/** Without a name, an action is allowed if it is allowed on any. That also applies if the broker does not answer. */
+export function useCaller(names?: { topic?: string | undefined; group?: string; schemaSubject?: string }): Caller {
+  const { me } = use(CallerContext) as Caller;
+  const { data, isFetched } = useQuery({
+    queryKey: ["permissions", names],
+    queryFn: ({ signal }) => access.whoAmI({ ...names }, { signal }),
+    enabled: names !== undefined,
+    staleTime: 5000,
+  });
+  return new Caller(data ?? me, names !== undefined && !isFetched);
 }

@@ -23,11 +23,11 @@ const rangeNumber = (id: string): string => `#${id.slice(id.lastIndexOf("-") + 1
 const placeOf = (p: GroupPositionInfo): string => p.kafkaPartition?.toString() ?? rangeNumber(p.range);
 
 export function Group({ topic, group }: { topic: string; group: string }): ReactNode {
-  const caller = useCaller();
+  const caller = useCaller({ topic, group });
   const query = useGroup(topic, group, 3000);
   const described = dataOf(query);
   const name = visibleName(group);
-  const actions = described && caller.canChangeGroup(topic, group) && (
+  const actions = described && caller.can("RESET_GROUP") && (
     <>
       <DialogButton label="Reset" title={`Reset ${name}`}>
         <ResetGroup described={described} />
@@ -71,11 +71,11 @@ function useLagTrend(lag: bigint | undefined, time: number): string | undefined 
 
 /** Shows where the group waits: in the ranges of stuck members, or in all if it has no members. */
 function NextRecords({ group: g }: { group: DescribeGroupResponse }): ReactNode {
-  const caller = useCaller();
+  const caller = useCaller({ topic: g.topic });
   const stuck = new Set(g.members.filter(isStuck).map((m) => m.member));
   const waiting = g.positions.filter((p) => p.lag && (g.members.length === 0 || stuck.has(p.member)));
   const [limit, setLimit] = useState(maxNextRecords);
-  if (waiting.length === 0 || !caller.can("read", g.topic)) return null;
+  if (waiting.length === 0 || !caller.can("READ_RECORDS")) return null;
   return (
     <Card
       title="First uncommitted records"

@@ -55,7 +55,7 @@ export function NextRecord({
   group: DescribeGroupResponse;
   position: GroupPositionInfo;
 }): ReactNode {
-  const caller = useCaller();
+  const caller = useCaller({ topic: group.topic, group: group.group });
   const query = useQuery({
     queryKey: ["next record", position.range, String(position.offset + position.expired)],
     queryFn: ({ signal }) => readNext(group, position, signal),
@@ -64,7 +64,7 @@ export function NextRecord({
     gcTime: 0,
   });
   // Without a commit, auto.offset.reset decides where the consumers start.
-  const canSkip = (position.kafkaOffset ?? 0n) >= 0n && caller.canChangeGroup(group.topic, group.group);
+  const canSkip = (position.kafkaOffset ?? 0n) >= 0n && caller.can("RESET_GROUP");
   const link = (r: ShownRecord): ReactNode => {
     const at = group.kafka ? positionOf(r) : undefined;
     return (

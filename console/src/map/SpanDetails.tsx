@@ -119,7 +119,8 @@ function TierLabel({ segment: s }: { segment: Segment }): ReactNode {
 }
 
 function Replicas({ segment: s }: { segment: Segment }): ReactNode {
-  const brokers = useQuery({ ...clusterQuery, enabled: useCaller().can("view"), staleTime: 5000 }).data?.brokers;
+  const brokers = useQuery({ ...clusterQuery, enabled: useCaller().can("VIEW_CLUSTER"), staleTime: 5000 }).data
+    ?.brokers;
   const name = nameBrokers(brokers);
   if (s.replicas.length + s.incoming.length + s.copiesWanted === 0) return "None on brokers";
   return (

@@ -106,7 +106,7 @@ function Tolerance({ cluster: { brokers, redundancy } }: { cluster: GetClusterSt
 function Brokers({ cluster }: { cluster: GetClusterStatusResponse }): ReactNode {
   const name = nameBrokers(cluster.brokers);
   const action = { header: "Action", cell: (b: Broker) => <BrokerAction broker={b} name={visible(name(b.id))} /> };
-  const actions = useCaller().can("operate") ? [action] : [];
+  const actions = useCaller().can("OPERATE_CLUSTER") ? [action] : [];
   return (
     <Table
       name="brokers"

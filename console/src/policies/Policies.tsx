@@ -31,7 +31,7 @@ export function Policies(): ReactNode {
   const topics = useQuery(topicsQuery);
   const countTopics = (p: Policy): number | undefined =>
     topics.isError ? undefined : topics.data?.filter((t) => t.policy === p.name).length;
-  const create = useCaller().can("admin") && (
+  const create = useCaller().can("ADMINISTER_CLUSTER") && (
     <DialogButton label="Create policy" kind="primary" icon={<Plus />}>
       <ActionForm
         submit="Create"

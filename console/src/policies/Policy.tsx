@@ -25,7 +25,7 @@ export function Policy({ name }: { name: string }): ReactNode {
   });
   const [draft, setDraft] = useState<Draft>();
   const policy = dataOf(query)?.policy;
-  const editable = useCaller().can("admin");
+  const editable = useCaller().can("ADMINISTER_CLUSTER");
   const edit = ({ field }: Setting, text: string): void => {
     const base = draft?.base ?? policy;
     if (!base) return;

@@ -1,75 +1,53 @@
 import type { Topic } from "@malachilog/client/v1/admin_pb";
+import type { EraseKeyResponse } from "@malachilog/client/v1/compaction_pb";
 import type { ReactNode } from "react";
-import { useCaller } from "../api/caller";
-import { compaction, fetcher, slow } from "../api/client";
+import { compaction, slow } from "../api/client";
 import { visible } from "../lib/format";
 import { useParam } from "../lib/location";
-import { ActionForm } from "../ui/Dialog";
+import { parseDuration } from "../lib/units";
+import { Warnings } from "../policies/ReviewChange";
+import { ActionForm, type Fields } from "../ui/Dialog";
 import { Checkbox, Facts, Notice, TextField } from "../ui/elements";
-import { useLatestSchema } from "./encode";
 import { exactKeyHint, isHexKey, parseExactKey } from "./filter";
-import { resolveErasures } from "./keys";
+import { scanning } from "./keys";
 import { producedEvent } from "./Produce";
-import { UncheckedSchema } from "./SubjectField";
 
-const headerWarning =
-  "The broker is too old to put the key's schema ID in the tombstone's header, so consumers that deserialize keys " +
-  "fail on it. Erase the key again after an upgrade.";
+async function startErasure(topic: string, uid: string, field: Fields): Promise<EraseKeyResponse> {
+  const key = { form: { case: "data", value: parseExactKey(field("key")) } } as const;
+  const markerRetention = field("retention") ? { seconds: parseDuration(field("retention")) / 10n ** 9n } : undefined;
+  const request = { topic, uid, markerRetention };
+  if (!isHexKey(field("key"))) {
+    const search = { decodedKey: key, keyType: field("type").trim(), scan: field("scan") === "on" };
+    return compaction.eraseKey({ ...request, ...search }, scanning);
+  }
+  const { forms, warnings } = await compaction.eraseKey({ ...request, key, dryRun: true }, slow);
+  if (!forms[0]) throw new Error("Nothing was erased, because the broker is older than this console.");
+  const { keySchemaHeader } = forms[0];
+  return { ...(await compaction.eraseKey({ ...request, key, keySchemaHeader }, slow)), warnings };
+}
 
 export function EraseKey({ topic: { name: topic, uid } }: { topic: Topic }): ReactNode {
-  const caller = useCaller();
   const filtered = useParam("key"); // of the record list
-  const keySchema = useLatestSchema(`${topic}-key`);
-  const erase = async (typed: string, scans: boolean): Promise<ReactNode> => {
-    const canRead = caller.can("read", topic);
-    if (!canRead && keySchema.data && !isHexKey(typed)) {
-      throw new Error("Finding a key that has a schema needs the grant to read. Enter the key's bytes in hex.");
-    }
-    const ids: bigint[] = [];
-    let outOfReach: string[] = [];
-    let isAbsent = true;
-    const warnings = new Set<string>();
-    const warn = (text: string): void => void warnings.add(text);
-    const forms = canRead
-      ? await resolveErasures(topic, typed, scans, warn)
-      : [{ key: parseExactKey(typed), headers: [] }];
-    for (const { key: value, headers } of forms) {
-      const key = { form: { case: "data", value } } as const;
-      // Expired records can still need the erasure, so a failed search is only a warning.
-      const last = canRead
-        ? await fetcher.readLast({ topic, filter: { key }, count: 1, maxValueBytes: 1 }).catch(() => undefined)
-        : undefined;
-      isAbsent &&= last?.records.length === 0 && !last.hasOlder;
-      const keySchemaHeader = headers.at(-1)?.value;
-      const started = await compaction.eraseKey({ topic, uid, key, keySchemaHeader }, slow);
-      if (keySchemaHeader?.length && !started.hasKeySchemaHeader) warn(headerWarning);
-      ids.push(started.erasureId);
-      outOfReach = started.outOfReach;
-    }
+  const erase = async (field: Fields): Promise<ReactNode> => {
+    const { erasureId, forms, warnings, outOfReach } = await startErasure(topic, uid, field);
     dispatchEvent(new Event(producedEvent));
     return (
       <>
         <Notice tone="good">
-          {ids.length === 1
-            ? `Erasure ${ids.join()} has started. The Details tab shows when it is complete.`
-            : `Erasures ${ids.join(", ")} have started, one for each encoding. The Details tab shows their progress.`}
+          Erasure {String(erasureId)} has started{forms.length > 1 && `, for ${forms.length} encodings`}. The Details
+          tab shows when it is complete.
         </Notice>
-        {isAbsent && <Notice tone="warn">The topic had no record with this key. Check its spelling.</Notice>}
-        {warnings.size > 0 && <Notice tone="warn">{[...warnings].join(" ")}</Notice>}
+        <Warnings texts={warnings.map((w) => w.text)} />
         <Facts rows={[["Copies can remain in", outOfReach.map((place) => <div key={place}>{visible(place)}</div>)]]} />
       </>
     );
   };
   return (
-    <ActionForm
-      submit="Erase key"
-      confirm={topic}
-      disabled={keySchema.isPending}
-      action={(field) => erase(field("key"), field("scan") === "on")}
-    >
+    <ActionForm submit="Erase key" confirm={topic} action={erase}>
       <p>
         This removes all records of a key from the brokers and the bucket, and cannot be undone. It leaves a tombstone,
-        which holds the key until tombstone_retention removes it.
+        which holds the key until it expires. A key with a schema is erased in every encoding, unless you enter its
+        bytes in hex.
       </p>
       <TextField
         label="Key"
@@ -78,11 +56,17 @@ export function EraseKey({ topic: { name: topic, uid } }: { topic: Topic }): Rea
         defaultValue={filtered.endsWith("*") ? "" : filtered}
         hint={exactKeyHint}
       />
-      {!keySchema.data && caller.can("read", topic) && (
-        <Checkbox label="Scan the whole topic for encodings with a schema" name="scan" />
-      )}
-      <UncheckedSchema error={keySchema.error} />
-      {keySchema.data && <Notice>The key is erased in every encoding, unless you enter its bytes in hex.</Notice>}
+      <TextField
+        label="Record or message"
+        name="type"
+        hint="The full name (key_type), if several types have this key"
+      />
+      <TextField
+        label="Marker retention"
+        name="retention"
+        hint="Such as 3d. By default, the policy's tombstone_retention."
+      />
+      <Checkbox label="Scan the whole topic, even if its keys seem to have no schema" name="scan" />
     </ActionForm>
   );
 }

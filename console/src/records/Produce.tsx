@@ -117,7 +117,7 @@ async function buildRecords(
 }
 
 export function Produce({ topic: { name, kafkaPartitions } }: { topic: Topic }): ReactNode {
-  const canRead = useCaller().can("read", name);
+  const canRead = useCaller({ topic: name }).can("READ_RECORDS");
   const [tombstone, setTombstone] = useState(false);
   const [keySchema, valueSchema] = [useLatestSchema(`${name}-key`), useLatestSchema(`${name}-value`)];
   const [chosen, setChosen] = useState<boolean>();

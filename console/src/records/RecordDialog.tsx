@@ -88,7 +88,9 @@ export function RecordDialog(props: {
                 {step("Next record", <ChevronDown />, rows[index + 1])}
                 <CopyButton label="Copy link" text={link} />
                 {stored && <CopyButton label="Copy record" text={() => toJsonLine(stored)} />}
-                {stored && caller.can("write") && <button onClick={() => setProducing(true)}>Produce again</button>}
+                {stored && caller.can("WRITE_RECORDS") && (
+                  <button onClick={() => setProducing(true)}>Produce again</button>
+                )}
               </div>
               {reread.error && <Failure error={reread.error} onRetry={() => void reread.refetch()} />}
               <Contents key={reference} topic={topic} record={record} stored={stored} />

@@ -8,10 +8,10 @@ import { isHexKey, parseExactKey } from "./filter";
 import { isJson } from "./payload";
 
 /** A registry that is down must not block work with plain records for long. */
-export const lookupMs = 3000;
+const lookupMs = 3000;
 
 /** Older brokers have no SchemaService. */
-export function isAbsent(error: unknown): boolean {
+function isAbsent(error: unknown): boolean {
   return hasCode(error, Code.NotFound) || hasCode(error, Code.Unimplemented);
 }
 

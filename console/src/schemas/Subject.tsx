@@ -21,7 +21,7 @@ export function Subject({ name }: { name: string }): ReactNode {
     enabled: newest !== undefined,
     placeholderData: keepPreviousData,
   }).data;
-  const register = useCaller().can("subject", name) && latest && (
+  const register = useCaller({ schemaSubject: name }).can("CHANGE_SUBJECT") && latest && (
     <DialogButton label="New version" title={`New version of ${visibleName(name)}`} kind="primary">
       <Register subject={name} latest={latest} />
     </DialogButton>

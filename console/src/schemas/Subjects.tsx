@@ -17,7 +17,7 @@ import { formatType } from "./Schema";
 export function Subjects(): ReactNode {
   const query = useQuery(registry.subjects());
   const wanted = useParam("q").toLowerCase();
-  const register = useCaller().can("subject") && query.data && (
+  const register = useCaller().can("CHANGE_SUBJECT") && query.data && (
     <DialogButton label="Register schema" kind="primary" icon={<Plus />}>
       <Register />
     </DialogButton>

@@ -61,6 +61,7 @@ function Erasures({ status }: { status: GetCompactionResponse }): ReactNode {
           },
           { header: "Requested", cell: (e) => e.requestTime && formatTime(e.requestTime) },
           { header: "Completed", cell: (e) => e.completeTime && formatTime(e.completeTime) },
+          { header: "Removed by its request", cell: (e) => e.removedRecords?.toString() },
           { header: "Marker", cell: (e) => Erasure_Marker[e.marker || Erasure_Marker.KEPT].toLowerCase() },
           { header: "Marker expires", cell: (e) => e.markerExpireTime && formatTime(e.markerExpireTime) },
         ]}

@@ -39,13 +39,18 @@ export function DeletedTopics(): ReactNode {
         (page) => admin.listDeletedTopics({ page }, { signal }),
         (r) => r.topics,
       ),
-    enabled: caller.can("view"),
+    enabled: caller.can("VIEW_CLUSTER"),
     refetchInterval: 15_000,
   });
   if (!data?.length) return null;
   return (
     <Card title="Recently deleted">
-      <Table name="deleted" rows={data} columns={caller.isAdmin ? adminColumns : columns} rowId={(t) => t.uid} />
+      <Table
+        name="deleted"
+        rows={data}
+        columns={caller.can("ADMINISTER_CLUSTER") ? adminColumns : columns}
+        rowId={(t) => t.uid}
+      />
     </Card>
   );
 }

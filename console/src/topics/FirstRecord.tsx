@@ -5,8 +5,9 @@ import { Code, Empty } from "../ui/elements";
 
 /** Shows how to write the first record of a cluster, or of an empty topic. */
 export function FirstRecord({ topic }: { topic?: string }): ReactNode {
-  const caller = useCaller();
-  if (!caller.can(topic ? "write" : "manage", topic)) {
+  const caller = useCaller({ topic });
+  if (caller.isPending) return null;
+  if (!caller.can(topic ? "WRITE_RECORDS" : "CREATE_TOPIC")) {
     return topic ? (
       <Empty title="This topic has no records" />
     ) : (

@@ -1,5 +1,4 @@
 // The settings of a partitioned topic, by their names in Kafka. The broker lists and checks them.
-import { Acl_Operation } from "@malachilog/client/v1/access_pb";
 import type { DescribeTopicResponse, KafkaSetting, Topic } from "@malachilog/client/v1/admin_pb";
 import { type ReactNode, useState } from "react";
 import { useCaller } from "../api/caller";
@@ -37,11 +36,11 @@ function describeSource({ overridden, inert }: Setting): ReactNode {
 }
 
 export function KafkaSettings({ described: { topic, kafka } }: { described: DescribeTopicResponse }): ReactNode {
-  const caller = useCaller();
+  const caller = useCaller({ topic: topic?.name });
   // The dialog belongs to the page, so that it can show a result after its row is gone.
   const [open, setOpen] = useState<{ setting?: Setting }>();
   if (!topic) return null;
-  const canChange = caller.canChangeTopic(topic.name, Acl_Operation.ALTER_CONFIGS);
+  const canChange = caller.can("CHANGE_OVERRIDES");
   const declared = topic.overrides[declaredReplicas];
   const change = (setting: Setting): ReactNode => (
     <button className="link" aria-label={`Change ${setting.name}`} onClick={() => setOpen({ setting })}>

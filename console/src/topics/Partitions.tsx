@@ -30,7 +30,8 @@ function describeState({ blockedBy, endOffset }: KafkaPartition): ReactNode {
 }
 
 export function Partitions({ described: { kafka } }: { described: DescribeTopicResponse }): ReactNode {
-  const brokers = useQuery({ ...clusterQuery, enabled: useCaller().can("view"), staleTime: 5000 }).data?.brokers;
+  const brokers = useQuery({ ...clusterQuery, enabled: useCaller().can("VIEW_CLUSTER"), staleTime: 5000 }).data
+    ?.brokers;
   if (!kafka) return <Empty title="This broker is too old to describe partitions. See the ranges in Details." />;
   return (
     <>

@@ -1,4 +1,3 @@
-import { Acl_Operation } from "@malachilog/client/v1/access_pb";
 import type { DescribeTopicResponse, Topic } from "@malachilog/client/v1/admin_pb";
 import type { ReactNode } from "react";
 import { Link } from "wouter";
@@ -31,7 +30,7 @@ export function HoldNotice({ topic }: { topic: Topic }): ReactNode {
 }
 
 export function Settings({ described }: { described: DescribeTopicResponse }): ReactNode {
-  const caller = useCaller();
+  const caller = useCaller({ topic: described.topic?.name });
   const { topic } = described;
   if (!topic) return null;
   const deletion = (
@@ -45,7 +44,7 @@ export function Settings({ described }: { described: DescribeTopicResponse }): R
       <Warnings texts={topic.warnings} />
       <GeneralSettings topic={topic} />
       {topic.kafkaPartitions > 0 && <KafkaSettings described={described} />}
-      {caller.canChangeTopic(topic.name, Acl_Operation.DELETE) && !topic.deletionProtection && (
+      {caller.can("DELETE_TOPIC") && !topic.deletionProtection && (
         <Card>
           <div className="card-head">
             <span>Delete this topic, with its records and consumer groups.</span>
@@ -58,7 +57,7 @@ export function Settings({ described }: { described: DescribeTopicResponse }): R
 }
 
 function GeneralSettings({ topic }: { topic: Topic }): ReactNode {
-  const caller = useCaller();
+  const caller = useCaller({ topic: topic.name });
   const labels = Object.entries(topic.labels)
     .toSorted()
     .map(([k, v]) => (
@@ -66,7 +65,11 @@ function GeneralSettings({ topic }: { topic: Topic }): ReactNode {
         {visible(`${k}=${v}`)}
       </div>
     ));
-  const policy = caller.canSeePolicies ? <Link href={`/policies/${topic.policy}`}>{topic.policy}</Link> : topic.policy;
+  const policy = caller.can("SEE_POLICIES") ? (
+    <Link href={`/policies/${topic.policy}`}>{topic.policy}</Link>
+  ) : (
+    topic.policy
+  );
   const conversion = (
     <>
       None. For Kafka consumers, run{" "}
@@ -77,7 +80,7 @@ function GeneralSettings({ topic }: { topic: Topic }): ReactNode {
     title,
     <div className="row actions">
       <div>{value}</div>
-      {caller.can("manage", topic.name) && (
+      {caller.can("MANAGE_TOPIC") && (
         <DialogButton label="Change" title={`${title} of ${topic.name}`} kind="link">
           {form}
         </DialogButton>

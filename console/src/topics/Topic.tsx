@@ -1,4 +1,3 @@
-import { Acl_Operation } from "@malachilog/client/v1/access_pb";
 import { type DescribeTopicResponse, Range_State } from "@malachilog/client/v1/admin_pb";
 import { useQuery } from "@tanstack/react-query";
 import type { ReactNode } from "react";
@@ -24,7 +23,7 @@ import { HoldNotice, Settings } from "./Settings";
 import { useTopicStats } from "./stats";
 
 export function Topic({ name, tab }: { name: string; tab: string | undefined }): ReactNode {
-  const caller = useCaller();
+  const caller = useCaller({ topic: name });
   const query = useQuery({
     queryKey: ["topic", name],
     queryFn: ({ signal }) => admin.describeTopic({ name, withKafka: true }, { signal }),
@@ -32,13 +31,13 @@ export function Topic({ name, tab }: { name: string; tab: string | undefined }):
   const topic = dataOf(query)?.topic;
   const isPartitioned = Boolean(topic?.kafkaPartitions);
   const isReadOnly = isMirror(topic);
-  const canSeeGroups = caller.canInspect(name) || caller.can("consume", name);
+  const canSeeGroups = caller.can("SEE_GROUP");
   const tabs = [
     { id: "mirror", label: "Mirror", allowed: isReadOnly, view: () => topic && <Mirror topic={topic} /> },
     {
       id: "records",
       label: "Records",
-      allowed: caller.can("read", name),
+      allowed: caller.can("READ_RECORDS"),
       view: () => <Records topic={name} isMirror={isReadOnly} />,
     },
     {
@@ -47,7 +46,7 @@ export function Topic({ name, tab }: { name: string; tab: string | undefined }):
       allowed: isPartitioned,
       view: (d: DescribeTopicResponse) => <Partitions described={d} />,
     },
-    { id: "map", label: "Storage map", allowed: caller.canInspect(name), view: () => <StorageMap topic={name} /> },
+    { id: "map", label: "Storage map", allowed: caller.can("INSPECT_TOPIC"), view: () => <StorageMap topic={name} /> },
     { id: "groups", label: "Consumer groups", allowed: canSeeGroups, view: () => <GroupList topic={name} /> },
     {
       id: "settings",
@@ -61,22 +60,22 @@ export function Topic({ name, tab }: { name: string; tab: string | undefined }):
   const current = tab && tab !== "mirror" ? tabs.find((t) => t.id === tab) : tabs[0];
   const actions = topic && (
     <>
-      {caller.can("manage", name) && !topic.kafkaPartitions && (
+      {caller.can("MANAGE_TOPIC") && !topic.kafkaPartitions && (
         <DialogButton label="Resize" title={`Resize ${name}`}>
           <ResizeTopic topic={topic} />
         </DialogButton>
       )}
-      {caller.canChangeTopic(name, Acl_Operation.ALTER) && isPartitioned && !isReadOnly && (
+      {caller.can("ADD_PARTITIONS") && isPartitioned && !isReadOnly && (
         <DialogButton label="Add partitions" title={`Add partitions to ${name}`}>
           <AddPartitions topic={topic} />
         </DialogButton>
       )}
-      {caller.can("manage", name) && !topic.deletionProtection && !isReadOnly && (
+      {caller.can("MANAGE_TOPIC") && !topic.deletionProtection && !isReadOnly && (
         <DialogButton label="Erase key" title={`Erase a key in ${name}`} kind="danger">
           <EraseKey topic={topic} />
         </DialogButton>
       )}
-      {caller.can("write", name) && !isReadOnly && (
+      {caller.can("WRITE_RECORDS") && !isReadOnly && (
         <DialogButton label="Produce" title={`Produce a record to ${name}`} kind="primary">
           <Produce topic={topic} />
         </DialogButton>
@@ -98,7 +97,8 @@ export function Topic({ name, tab }: { name: string; tab: string | undefined }):
                 </Link>
               ))}
             </nav>
-            {current?.view(described) ?? <Empty title="This view does not exist, or you have no grant for it" />}
+            {!caller.isPending &&
+              (current?.view(described) ?? <Empty title="This view does not exist, or you have no grant for it" />)}
           </>
         )}
       </Loaded>
@@ -144,7 +144,7 @@ function Figures({ name, described }: { name: string; described: DescribeTopicRe
 }
 
 function Details({ described: { topic, ranges } }: { described: DescribeTopicResponse }): ReactNode {
-  const caller = useCaller();
+  const caller = useCaller({ topic: topic?.name });
   if (!topic) return null;
   return (
     <>
@@ -159,7 +159,7 @@ function Details({ described: { topic, ranges } }: { described: DescribeTopicRes
           ]}
         />
       </Card>
-      {caller.canInspect(topic.name) && <Compaction topic={topic.name} />}
+      {caller.can("INSPECT_TOPIC") && <Compaction topic={topic.name} />}
       <Card title="Ranges">
         <Table
           name="ranges"

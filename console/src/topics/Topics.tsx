@@ -76,7 +76,7 @@ const columns: Column<Row>[] = [
 
 export function Topics(): ReactNode {
   const topics = useQuery(topicsQuery);
-  const create = useCaller().can("manage") && (
+  const create = useCaller().can("CREATE_TOPIC") && (
     <DialogButton label="Create topic" kind="primary" icon={<Plus />}>
       <CreateTopic />
     </DialogButton>

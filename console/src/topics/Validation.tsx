@@ -18,7 +18,7 @@ export function isValidationOverride(name: string): boolean {
 }
 
 export function Validation({ topic }: { topic: Topic }): ReactNode {
-  const policies = useQuery({ ...policiesQuery, enabled: useCaller().canSeePolicies });
+  const policies = useQuery({ ...policiesQuery, enabled: useCaller().can("SEE_POLICIES") });
   const inherited = policies.data?.find((p) => p.name === topic.policy)?.effective;
   return parts.map(({ label, setting, override }) => {
     const own = topic.overrides[override];

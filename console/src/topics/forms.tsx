@@ -28,8 +28,7 @@ function RangesField({ initial, max, hint }: { initial: number; max: number; hin
 
 function PolicyField({ current, onChange }: { current: string; onChange?: (name: string) => void }): ReactNode {
   const caller = useCaller();
-  const policies = useQuery(policiesQuery).data?.map((p) => p.name) ?? [];
-  const names = new Set([current, "default", ...policies.filter((name) => caller.can("policy", name))]);
+  const names = new Set([current, "default", ...(caller.me.permissions?.policies ?? [])]);
   return (
     <Field label="Policy">
       {(control) => (
@@ -53,8 +52,8 @@ function LabelsField({ initial = "" }: { initial?: string }): ReactNode {
 }
 
 export function CreateTopic(): ReactNode {
-  const caller = useCaller();
-  const patterns = caller.can("manage", "*") ? undefined : caller.me.grants?.manage.join(", ");
+  const caller = useCaller({ topic: "*" });
+  const patterns = caller.can("CREATE_TOPIC") ? undefined : caller.me.grants?.manage.join(", ");
   const [partitions, setPartitions] = useState("");
   return (
     <ActionForm
@@ -110,7 +109,7 @@ export function CreateTopic(): ReactNode {
               <option value="murmur2">murmur2, as in Java and franz-go</option>
               <option value="crc32">crc32, as in librdkafka</option>
               <option value="fnv1a">fnv1a, as in sarama</option>
-              <option value="xxhash">xxhash, as in an elastic topic</option>
+              <option value="xxhash">xxhash, which fits no Kafka producer</option>
             </select>
           )}
         </Field>

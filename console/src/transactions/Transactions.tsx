@@ -124,7 +124,9 @@ export function Transactions(): ReactNode {
 function Action({ transaction }: { transaction: Transaction }): ReactNode {
   const caller = useCaller();
   const isOpen = transaction.state === State.OPEN;
-  const allowed = isOpen ? caller.can("operate") : transaction.state === State.COMMITTING && caller.can("admin");
+  const allowed = isOpen
+    ? caller.can("OPERATE_CLUSTER")
+    : transaction.state === State.COMMITTING && caller.can("ADMINISTER_CLUSTER");
   return (
     allowed && (
       <DialogButton label={isOpen ? "Abort" : "Give up"} title="End a transaction" kind="link">
