@@ -105,7 +105,7 @@ RACE_ENV := CGO_ENABLED=1 GORACE='atexit_sleep_ms=0 clear_shadow_mmap_threshold=
 GC_ENV := GOGC=400 GOMEMLIMIT=3GiB
 
 # Prints the packages of the end-to-end tests or, with -v, all others.
-list_e2e = $$(go list ./... | grep $(1) -E '/(cmd/malachi$$|e2e/(access|clients|conformance|drill|kafka|kill|oidc|ops|schemas|sdk|sim|stack|upgrade))')
+list_e2e = $$(go list ./... | grep $(1) -E '/(cmd/malachi$$|e2e/(access|clients|conformance|drill|kafka|kill|oidc|ops|risks|schemas|sdk|sim|stack|upgrade))')
 
 .PHONY: test e2e
 test: PKGS = $(if $(ALL),./...,$(call list_e2e,-v))

@@ -148,6 +148,10 @@ test_programs() {
   if mention promtool; then need "the alert and dashboard tests" package promtool prometheus; fi
   if mention syslog-ng; then need "the syslog-ng test" package syslog-ng syslog-ng-mod-http; fi
   if mention 'LookPath."terraform'; then need "the Terraform tests" command -v terraform; fi
+  if mention '^package risks'; then
+    need "the browser tests" browser
+    need "the browser tests" make console/node_modules
+  fi
   if mention aws-provider; then need "the AWS module tests" make .tools/aws-provider .tools/moto; fi
   if mention '(kafka|schema)-programs|java-worker'; then
     need "the Java program tests" package javac default-jdk-headless

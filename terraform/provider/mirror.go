@@ -22,6 +22,6 @@ func isMirror(t *v1.Topic) bool {
 
 // refuseResizingMirror fails a plan whose apply the broker would refuse.
 func refuseResizingMirror(at path.Path, t *v1.Topic, diags *diag.Diagnostics) {
-	diags.AddAttributeError(at, fmt.Sprintf("topic %s is a mirror, whose partitions follow its source: "+
+	diags.AddAttributeError(at, fmt.Sprintf("topic %s is a read-only mirror, whose partitions follow its source: "+
 		"leave %s unset until you have run malachi mirror promote", t.GetName(), at), "")
 }

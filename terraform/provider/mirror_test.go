@@ -30,6 +30,6 @@ output "mirrors" {
 	}
 	for _, resize := range []string{"4", "null\n  kafka_partitions = 3", "null\n  kafka_partitions = 0"} {
 		w.configure(ordersWithRanges(resize))
-		w.wants(w.plan(1), "topic orders is a mirror")
+		w.wants(w.plan(1), "topic orders is a read-only mirror")
 	}
 }
