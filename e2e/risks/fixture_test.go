@@ -192,7 +192,11 @@ func (f *fixture) readValues(topic string) string {
 	return page.Message + strings.Join(values, " ")
 }
 
-// requestCompaction does nothing in a topic without compaction.
+// requestCompaction asks for a pass in a compacted topic. A repeated request would delay the pass.
 func (f *fixture) requestCompaction(topic string) {
-	f.client.Compaction().CompactTopic(f.Context(), &v1.CompactTopicRequest{Topic: topic})
+	service := f.client.Compaction()
+	state, _ := service.GetCompaction(f.Context(), &v1.GetCompactionRequest{Topic: topic})
+	if state.GetEnabled() && !state.GetPassRequested() {
+		testcluster.Call(f.T, service.CompactTopic, &v1.CompactTopicRequest{Topic: topic})
+	}
 }

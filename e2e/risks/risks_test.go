@@ -1,5 +1,6 @@
 // Package risks sends the same risky requests through curl, the CLI, the console, Terraform and
-// Kafka's admin protocol. Each client has its own broker, and each request its own topic and policy.
+// Kafka's admin protocol. Each client has its own broker, and each request its own topic and
+// policy.
 package risks
 
 import (
@@ -191,7 +192,8 @@ func TestEveryClientShowsTheSameRisksAndLeavesTheSameRecords(t *testing.T) {
 			if len(sent) != c.expresses {
 				t.Errorf("the client has expressed %d requests, want %d", len(sent), c.expresses)
 			}
-			// By the second round, retention has acted in the other topics, so what is left will stay.
+			// By the second round, retention has acted in the other topics, so what is left will
+			// stay.
 			for range 2 {
 				for _, r := range sent {
 					testwait.NoError(t, r.name, func() error { return f.checkLeft(r) })
@@ -236,6 +238,7 @@ func (f *fixture) try(r request, send sender, showsRisks bool) bool {
 		}
 		f.malachi("topic", "undelete", r.name) // checkLeft shows the result
 	}
+	f.requestCompaction(r.name)
 	return true
 }
 

@@ -149,7 +149,7 @@ var cases = []struct {
 	{"DEGRADED BrokerDown ClockWrong", "", []fault{offline, clock}},
 	{"DEGRADED DiskFillsSoon BucketBehind GroupBehind", "2h behind", []fault{nearlyFull, backlog, lags(7200, 0)}},
 
-	{"DEGRADED DeletionHeld", "2 protected topics, starting with t", []fault{held}},
+	{"DEGRADED DeletionHeld", "2 topics, starting with t", []fault{held}},
 	{"HEALTHY", "", []fault{committed("sink", 60)}},
 	{"DEGRADED TransactionStuck", "1 committed transaction,", []fault{committed("sink", 61)}},
 	{"DEGRADED TransactionStuck", `2 committed transactions, starting with "sink"`, []fault{committed("sink", 180)}},

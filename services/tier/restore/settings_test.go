@@ -20,6 +20,10 @@ func fillValue(t *testing.T, v reflect.Value) {
 		for i := range v.NumField() {
 			fillValue(t, v.Field(i))
 		}
+	case v.Kind() == reflect.Array:
+		for i := range v.Len() {
+			fillValue(t, v.Index(i))
+		}
 	case v.Kind() == reflect.Pointer:
 		v.Set(reflect.New(v.Type().Elem()))
 		fillValue(t, v.Elem())

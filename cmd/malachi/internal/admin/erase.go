@@ -53,6 +53,7 @@ cannot reach.`,
 	fl.Var(flags.Duration(&retention, 0), "marker-retention",
 		"how long the tombstone stays, instead of the policy's tombstone_retention")
 	wait := fl.Bool("wait", false, "wait until the erasure is complete")
+	dryRun := fl.Bool("dry-run", false, "check the request and list the key's encodings, but erase nothing")
 	yes := fl.BoolP("yes", "y", false, "skip the confirmation")
 	out := flags.Output(cmd, "output format", "none", "json", "yaml")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
@@ -67,7 +68,7 @@ cannot reach.`,
 		case *text != "":
 			key = []byte(*text)
 		}
-		if err := flags.MustConfirm(std, *yes); err != nil {
+		if err := flags.MustConfirm(std, *yes || *dryRun); err != nil {
 			return err
 		}
 		req := &v1.EraseKeyRequest{Topic: args[0], Key: codec.Data(key), DryRun: true}
@@ -82,6 +83,9 @@ cannot reach.`,
 		}
 		return session.With(cmd, func(s *session.Session) error {
 			e := &eraser{session: s, std: std, topic: args[0], key: key}
+			if *dryRun {
+				return e.preview(cmd.Context(), req, out.Value)
+			}
 			started, err := e.start(cmd.Context(), req, *yes)
 			if err != nil {
 				return err
@@ -132,6 +136,21 @@ func (e *eraser) plan(ctx context.Context, req *v1.EraseKeyRequest) (*v1.EraseKe
 	}
 	hints.Warn(e.std.Err, plan.GetWarnings())
 	return plan, hints.Explain("nothing was erased", err)
+}
+
+// preview prints the result of a dry run.
+func (e *eraser) preview(ctx context.Context, req *v1.EraseKeyRequest, format string) error {
+	plan, err := e.plan(ctx, req)
+	if err != nil {
+		return err
+	}
+	if format != "none" {
+		return terminal.Show(e.std.Out, format, plan, nil)
+	}
+	for _, f := range plan.GetForms() {
+		terminal.Say(e.std.Out, "would erase the stored key %q", f.GetKey())
+	}
+	return nil
 }
 
 // start erases the forms of a dry run, so that the topic is scanned only once. The dry run's UID

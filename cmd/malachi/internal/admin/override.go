@@ -57,7 +57,8 @@ A change that can delete records needs confirmation or --yes.`,
 		if err != nil {
 			return err
 		}
-		// An ACL does not allow a confirmation, so it is sent only if the change would wait for one.
+		// An ACL does not allow a confirmation, so it is sent only if the change would wait for
+		// one.
 		req.ConfirmDeletion = confirmed &&
 			slices.ContainsFunc(previewed.GetReductions().GetTopics(), (*v1.Reduction).GetHeldUntilConfirmed)
 		resp, err := session.CallAdmin(cmd, "override policy", api.UpdateTopic, req)

@@ -2,7 +2,6 @@ package admin
 
 import (
 	"slices"
-	"strings"
 	"testing"
 
 	"github.com/spf13/pflag"
