@@ -10,6 +10,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/tls"
+	"errors"
 	"fmt"
 	"io"
 	"net"
@@ -63,8 +64,28 @@ type conn struct {
 
 // RoundTrip implements http.RoundTripper.
 func (t *Transport) RoundTrip(r *http.Request) (*http.Response, error) {
+	if r.Context().Err() != nil {
+		return t.Base.RoundTrip(r) // it closes the body, and sends nothing
+	}
+	res, err := t.send(r)
+	if err != nil && suggestsDeadPool(r.Context(), err) {
+		t.CloseIdleConnections() // Base cannot close only the connections to one address
+	}
+	return res, err
+}
+
+// suggestsDeadPool reports whether a request has timed out, or its connection has failed. A gateway
+// may then have forgotten the idle connections too, and each would cost another attempt.
+func suggestsDeadPool(ctx context.Context, err error) bool {
+	if failed, ok := errors.AsType[*net.OpError](err); ok && failed.Op == "dial" {
+		return false
+	}
+	return !errors.Is(ctx.Err(), context.Canceled)
+}
+
+func (t *Transport) send(r *http.Request) (*http.Response, error) {
 	ctx := r.Context()
-	if ctx.Err() != nil || !t.isInline(r) {
+	if !t.isInline(r) {
 		return t.Base.RoundTrip(r)
 	}
 	request := buffers.Get().(*bytes.Buffer)

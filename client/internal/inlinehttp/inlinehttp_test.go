@@ -182,3 +182,36 @@ func TestSettingsOfTheBaseApply(t *testing.T) {
 		t.Errorf("the proxy got a request for %q: %v", host, err)
 	}
 }
+
+// expiring is a context whose cancellation looks like a timeout.
+type expiring struct{ context.Context }
+
+func (e expiring) Err() error {
+	if e.Context.Err() != nil {
+		return context.DeadlineExceeded
+	}
+	return nil
+}
+
+func TestOnlyATimeoutClosesTheIdleConnections(t *testing.T) {
+	for timesOut, want := range map[bool]int{true: 0, false: 2} {
+		w, ended := newWorld(t, ""), make(chan error)
+		w.Base.MaxIdleConnsPerHost = 3
+		for range 3 {
+			c, err := w.dial(t.Context(), &url.URL{Host: "broker"}, "http://broker")
+			if err != nil || !w.put(c) {
+				t.Fatal("the connection is not pooled:", err)
+			}
+		}
+		ctx, cancel := context.WithCancel(t.Context())
+		if timesOut {
+			ctx = expiring{ctx}
+		}
+		go func() { _, err := post(ctx, w, "http://broker"); ended <- err }()
+		testwait.Until(t, "the request has arrived", func() bool { return w.requests.Load() == 1 })
+		cancel()
+		if err := <-ended; len(w.idle["http://broker"]) != want {
+			t.Errorf("%d idle connections, want %d: %v", len(w.idle["http://broker"]), want, err)
+		}
+	}
+}

@@ -117,6 +117,8 @@ class Transport:
         except BaseException as error:
             if stream:
                 stream.close()
+            if stream and (isinstance(error, Expired) or is_network_error(error)):
+                self._close_idle(server)
             where, sent = f"{server} through the proxy {proxy.hostname}" if proxy else server, stream is not None
             if isinstance(error, Expired):
                 message = f"{where}: no response within {timeout:g} s"
@@ -132,6 +134,12 @@ class Transport:
             else:
                 stream.close()
         return response
+
+    def _close_idle(self, server: str) -> None:
+        """A gateway may have forgotten them all, and each would cost another attempt."""
+        with self._lock:
+            while stream := self._take_idle(server):
+                stream.close()
 
     def _take_idle(self, server: str) -> Stream | None:
         with self._lock:
