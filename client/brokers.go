@@ -83,7 +83,8 @@ type brokers struct {
 
 	fixedCluster bool // a restored cluster is not followed
 
-	healthChecks singleflight.Group // by base URL
+	healthChecks singleflight.Group        // by base URL
+	discoveredAt atomic.Pointer[time.Time] // see discoverer
 
 	mu         sync.Mutex
 	all        []*server

@@ -29,6 +29,34 @@ func (a *away) RoundTrip(r *http.Request) (*http.Response, error) {
 	return http.DefaultTransport.RoundTrip(r)
 }
 
+// advertising adds a broker to the responses of the calls that ask for it.
+type advertising struct {
+	away
+	server string
+}
+
+func (a *advertising) RoundTrip(r *http.Request) (*http.Response, error) {
+	res, err := a.away.RoundTrip(r)
+	if err == nil && r.Header.Get("Malachi-Discover") != "" {
+		res.Header.Set("Malachi-Servers", a.server)
+	}
+	return res, err
+}
+
+func TestAnyCallDiscoversBrokers(t *testing.T) {
+	f := newFake(0)
+	given, a := f.serve(t), &advertising{server: f.serve(t)}
+	defer http.DefaultClient.CloseIdleConnections()
+	c := open(t, given, func(cfg *Config) { cfg.HTTPClient = &http.Client{Transport: a} })
+	// The fake has no groups, so Unimplemented shows that it was reached.
+	for i, want := range []connect.Code{connect.CodeUnimplemented, connect.CodeUnavailable, connect.CodeUnimplemented} {
+		if _, err := c.Groups().ListGroups(t.Context(), &malachiv1.ListGroupsRequest{}); connect.CodeOf(err) != want {
+			t.Errorf("call %d: got %v, want %v", i, err, want)
+		}
+		a.host.Store(strings.TrimPrefix(given, "http://"))
+	}
+}
+
 // The only configured broker dies. The client must continue, and log both failover and recovery.
 func TestFailoverToDiscoveredBroker(t *testing.T) {
 	inv.Covers(t, "INV-C14")

@@ -376,6 +376,9 @@ func newBrokers(cfg Config, hc *http.Client, run func(func(context.Context))) *b
 				pin: pin, credential: cfg.Credential, base: base, trusted: configured && cfg.Cluster == "",
 			}
 		}
+		if !cfg.DisableDiscovery {
+			sender = discoverer{sender, b}
+		}
 		if cfg.Zone != "" {
 			sender = &zoneSender{next: sender, brokers: b, zone: cfg.Zone, base: base}
 		}

@@ -10,6 +10,12 @@ const ZoneHeader = "Malachi-Zone"
 // ZoneServerHeader names a broker of that zone, by its base URL, in responses from other zones.
 const ZoneServerHeader = "Malachi-Zone-Server"
 
+// DiscoverHeader asks for ServersHeader, with any value.
+const DiscoverHeader = "Malachi-Discover"
+
+// ServersHeader lists base URLs of the cluster's brokers, separated by spaces.
+const ServersHeader = "Malachi-Servers"
+
 // NextCursorHeader repeats the cursor of a large RAW page, so that a client can ask for the next
 // page before this one has arrived.
 const NextCursorHeader = "Malachi-Next-Cursor"

@@ -161,6 +161,7 @@ func (b *Broker) checkStarted() error {
 // serveAPI installs the services on the API port. Requests wait until Run has started.
 func (b *Broker) serveAPI(api rpc.Services) {
 	services := rpc.Handler(api, rpc.Deps{
+		Servers:   b.listAPIURLs,
 		Cluster:   b.cp.Status().Cluster.String(),
 		Logger:    b.log,
 		Observe:   b.telemetry.Call,

@@ -46,6 +46,7 @@ class FakeBroker(ThreadingHTTPServer):
         self.url = f"http://127.0.0.1:{self.server_port}"
         self.cluster = "ours"
         self.zone_servers: dict[str, str] = {}
+        self.advertised = ""
         self.calls: list[Call] = []
 
     def stop(self) -> None:
@@ -86,5 +87,7 @@ class _Request(BaseHTTPRequestHandler):
             self.send_header("malachi-cluster", self.server.cluster)
         if local := self.server.zone_servers.get(self.headers["malachi-zone"] or ""):
             self.send_header("malachi-zone-server", local)
+        if self.headers["malachi-discover"]:
+            self.send_header("malachi-servers", self.server.advertised)
         self.end_headers()
         self.wfile.write(body)

@@ -382,3 +382,26 @@ def test_tls_follows_a_change_of_the_authority(tmp_path: Path) -> None:
             client.admin.list_topics(ListTopicsRequest())
     finally:
         broker.stop()
+
+
+def test_any_call_discovers_the_other_brokers(serve: Serve) -> None:
+    given, other = serve(lambda _: Empty()), serve(lambda _: Empty())
+    given.advertised = f"{given.url} {other.url}"
+    with Client(given.url) as client:
+        client.admin.list_topics(ListTopicsRequest())
+        given.handle = lambda _: None
+        client.admin.list_topics(ListTopicsRequest())
+    assert other.calls[-1].method == "ListTopics"
+
+
+def test_a_timeout_closes_the_idle_connections_to_its_address() -> None:
+    transport = _http.Transport(THREADS, None)
+    with socket.create_server(("127.0.0.1", 0)) as silent, contextlib.closing(transport):
+        port = silent.getsockname()[1]
+        url = f"http://127.0.0.1:{port}"
+        for server in url, "other", url, url:
+            stream = run(connect(THREADS, "127.0.0.1", port, Limit(math.inf, None)))
+            transport._idle.append(_http._Idle(server, stream, math.inf))
+        with pytest.raises(MalachiError, match="no response"):
+            run(transport.post(url, "/", {}, b"", 0.01, None))
+        assert [idle.server for idle in transport._idle] == ["other"]

@@ -16,6 +16,8 @@ import { type Abortable, abortable, backoffMs, follow, sleep, throwIfAborted } f
 
 const clusterHeader = "Malachi-Cluster";
 const zoneHeader = "Malachi-Zone";
+const discoverHeader = "Malachi-Discover";
+const serversHeader = "Malachi-Servers";
 const zoneServerHeader = "Malachi-Zone-Server";
 /** Retries are logged once they have lasted this long, and then at most once per interval. */
 const retryWarning = { afterMs: 5000, intervalMs: 30_000 };
@@ -235,9 +237,16 @@ export class Connection {
       const headers = new Headers(options.headers);
       if (this.#cluster) headers.set(clusterHeader, this.#cluster);
       if (this.zone) headers.set(zoneHeader, this.zone);
+      // Brokers before 0.7.0 list the others only with routes and cursors.
+      if (this.needsDiscovery) headers.set(discoverHeader, "1");
       if (token) headers.set("Authorization", `Bearer ${token}`);
       const response = await send(broker, headers, attemptMs);
       this.#cluster ??= response.header.get(clusterHeader);
+      const servers = this.needsDiscovery && response.header.get(serversHeader);
+      if (servers) {
+        this.#brokers.discover(servers.split(" "));
+        this.needsDiscovery = false;
+      }
       const local = response.header.get(zoneServerHeader);
       if (local) {
         if (this.#discovery) this.#brokers.add(local);

@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { setImmediate } from "node:timers/promises";
-import { PollResponseSchema } from "../src/gen/malachi/v1/group_pb.js";
+import { GroupService, PollResponseSchema } from "../src/gen/malachi/v1/group_pb.js";
 import { GetRoutesResponseSchema, ProduceResponseSchema } from "../src/gen/malachi/v1/produce_pb.js";
 import { Client, GroupConsumer, Producer, ProduceService, Reason } from "../src/index.js";
 import { fakeFetch, reply } from "./fake.js";
@@ -24,6 +24,19 @@ test("a client moves to its zone, except without discovery or after a failure th
     const hosts = fetch.calls.filter(({ method }) => method === "GetRoutes").map(({ host }) => host);
     assert.equal(hosts.join(), discovery ? "far,near,near,far,far" : "far,far,far,far");
   }
+});
+
+test("any call discovers the other brokers", async () => {
+  const fetch = fakeFetch(({ host, headers }) => {
+    if (host === "far" && !headers.has("Malachi-Discover")) throw new TypeError("fetch failed");
+    const response = reply(GetRoutesResponseSchema, {});
+    response.headers.set("Malachi-Servers", "https://far https://other");
+    return response;
+  });
+  const groups = new Client({ servers, fetch }).service(GroupService);
+  await groups.listGroups({});
+  await groups.listGroups({});
+  assert.equal(fetch.calls.at(-1)?.host, "other");
 });
 
 test("a new batch takes the suggested sequence, and a resend keeps its own", async () => {

@@ -66,6 +66,8 @@ type Deps struct {
 	Health grpchealth.Checker
 	// Cluster is the id of the cluster; empty while it is not known.
 	Cluster string
+	// Servers, if not nil, returns the base URLs of the brokers, with the healthy ones first.
+	Servers func() []string
 	// Refuse, if not nil, returns the error with which every call is rejected.
 	Refuse func() error
 	// Admission admits every call. Nil: one without a gate, and with budgets of its own.
@@ -94,7 +96,7 @@ func Handler(s Services, d Deps) http.Handler {
 		AllowedMethods:  connectcors.AllowedMethods(),
 		AllowedHeaders:  []string{"*"}, // such as traceparent; the origin decides
 		ExposedHeaders: append(connectcors.ExposedHeaders(),
-			requestIDHeader, codec.ClusterHeader, codec.ZoneServerHeader, GapHeader),
+			requestIDHeader, codec.ClusterHeader, codec.ZoneServerHeader, codec.ServersHeader, GapHeader),
 		MaxAge: 7200,
 	})
 	api := browsers.Handler(d.Origins.rejectCrossSite(newRouter(s, d).mux))

@@ -68,6 +68,18 @@ func (s *admittedStream) Send(msg any) error {
 	return nil
 }
 
+// maxAdvertised keeps a response's headers within the 4 KiB that nginx allows by default.
+const maxAdvertised = 8
+
+// advertiseServers lets a client discover brokers with any call. Guests learn no addresses.
+func (s *server) advertiseServers(info *connect.CallInfo, ticket *admission.Ticket) {
+	if s.Servers == nil || info.RequestHeader().Get(codec.DiscoverHeader) == "" || ticket.IsGuest() {
+		return
+	}
+	servers := s.Servers()
+	info.ResponseHeader().Set(codec.ServersHeader, strings.Join(servers[:min(len(servers), maxAdvertised)], " "))
+}
+
 // intercept serves an RPC.
 func (s *server) intercept(next connect.ServerFunc) connect.ServerFunc {
 	return func(ctx context.Context, spec connect.Spec, stream connect.ServerStream) error {
@@ -99,6 +111,7 @@ func (s *server) intercept(next connect.ServerFunc) connect.ServerFunc {
 			info.ResponseHeader().Set("X-Accel-Buffering", "no") // nginx buffers streams by default
 		}
 		err := s.serve(ctx, call, info.ResponseHeader(), func(ctx context.Context, ticket *admission.Ticket) error {
+			s.advertiseServers(info, ticket)
 			return next(ctx, spec, &admittedStream{stream, ctx, info, ticket, call.Limit})
 		})
 		if err == nil {

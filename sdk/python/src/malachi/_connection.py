@@ -29,6 +29,7 @@ Response = TypeVar("Response")
 
 _CLUSTER_HEADER = "malachi-cluster"
 _ZONE_HEADER = "malachi-zone"
+_DISCOVER_HEADER, _SERVERS_HEADER = "malachi-discover", "malachi-servers"
 _ZONE_SERVER_HEADER = "malachi-zone-server"
 _CONTENT_TYPE = "application/proto"
 _QUIET_RETRY_SECONDS = 5
@@ -195,12 +196,7 @@ class Connection:
         try:
             if not broker.checked:
                 await self._probe(broker, min(timeout, self.request_timeout / 2), cancel)
-            headers = {_CLUSTER_HEADER: self._cluster} if self._cluster else {}
-            if self.zone:
-                headers[_ZONE_HEADER] = self.zone
-            if token:
-                headers["authorization"] = f"Bearer {token}"
-            response = await send(broker, headers)
+            response = await send(broker, self._build_headers(token))
             if failure := _error_of(response, broker):
                 raise failure
         except MalachiError as error:
@@ -214,8 +210,21 @@ class Connection:
                     return await self._attempt(send, timeout, cancel, affinity, may_renew=False)
             raise
         self._cluster = self._cluster or response.headers.get(_CLUSTER_HEADER)
+        if self.needs_discovery and (servers := response.headers.get(_SERVERS_HEADER)):
+            self.needs_discovery = False
+            self._brokers.discover(servers.split())
         self._follow_zone(broker, response)
         return response.body
+
+    def _build_headers(self, token: str | None) -> dict[str, str]:
+        headers = {_CLUSTER_HEADER: self._cluster} if self._cluster else {}
+        if self.zone:
+            headers[_ZONE_HEADER] = self.zone
+        if self.needs_discovery:  # brokers before 0.7.0 list the others only with routes and cursors
+            headers[_DISCOVER_HEADER] = "1"
+        if token:
+            headers["authorization"] = f"Bearer {token}"
+        return headers
 
     def _follow_zone(self, broker: Broker, response: HTTPResponse) -> None:
         if local := response.headers.get(_ZONE_SERVER_HEADER):
