@@ -9,10 +9,12 @@ import (
 // dropInvalid completes the records that a refusal lists, with the other records of their Produce
 // calls. It reports whether it has left the rest in p, to be resent.
 //
-// The rest keeps its sequence, and so its place before the lane's later batches. That is safe only
-// if no attempt can have stored p, because a broker deduplicates by that sequence.
+// The rest keeps its sequence, and so its place before the lane's later batches. A broker marks
+// its refusal as unknown if an earlier attempt may be stored. A delayed attempt can still arrive,
+// but it has the same sequence and all of the rest, so each range stores the rest once. The dropped
+// records keep the unknown outcome of that attempt.
 func (l *lane) dropInvalid(p *pendingBatch, refusal *Error) bool {
-	if l.topic.client.cfg.FailWholeBatch || p.combineOutcomes(refusal).OutcomeUnknown {
+	if l.topic.client.cfg.FailWholeBatch || refusal.OutcomeUnknown {
 		return false
 	}
 	fails := parseRuns(refusal.Metadata["invalid_records"], len(p.entries))

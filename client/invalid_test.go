@@ -36,7 +36,7 @@ func (s *refusingServer) Produce(_ context.Context, r *malachiv1.ProduceRequest)
 }
 
 func TestInvalidRecordFailsOnlyItsCall(t *testing.T) {
-	refuse := func(list string) error {
+	refuse := func(list string) *Error {
 		metadata := map[string]string{"record_index": "2", "invalid_records": list}
 		return &Error{Reason: malachiv1.Reason_INVALID_RECORD, Metadata: metadata}
 	}
@@ -50,7 +50,8 @@ func TestInvalidRecordFailsOnlyItsCall(t *testing.T) {
 		"two runs":           {errors: []error{refuse("2-2,4-99")}, want: "ad"},
 		"an incomplete list": {errors: []error{refuse("2-2"), refuse("2-2")}, want: "ad"},
 		"an older broker":    {errors: []error{refuse("")}},
-		"an unknown outcome": {errors: []error{lost, refuse("2-2")}},
+		"a lost request":     {errors: []error{lost, refuse("2-2")}, want: "ade"},
+		"a stored attempt":   {errors: []error{lost, withUnknownOutcome(refuse("2-2"))}},
 		"FailWholeBatch":     {errors: []error{refuse("2-2")}, whole: true},
 	} {
 		synctest.Test(t, func(t *testing.T) {
@@ -83,6 +84,8 @@ func TestInvalidRecordFailsOnlyItsCall(t *testing.T) {
 			own, ok := errors.AsType[*Failures](results[1])
 			if !ok || !AsError("", own.Failed[0].Err).OtherRecord || AsError("", own.Failed[1].Err).OtherRecord {
 				t.Errorf("%s: the invalid call has returned %v", name, results[1])
+			} else if AsError("", own.Failed[1].Err).OutcomeUnknown != (c.errors[0] == lost) {
+				t.Errorf("%s: the invalid record has the wrong outcome: %v", name, results[1])
 			}
 		})
 	}

@@ -23,6 +23,7 @@ class Fault:
 
 REFUSED, UNKNOWN, PERMANENT = Fault(), Fault(outcome_unknown=True), Fault(temporary=False)
 CONFLICT, SUPERSEDED, INVALID = Fault(temporary=False), Fault(temporary=False), Fault(temporary=False)
+INVALID_BUT_STORED = Fault(temporary=False, outcome_unknown=True)
 
 Call = Callable[[], list[Fault | None]]
 
@@ -33,6 +34,7 @@ class ModelBroker:
     def __init__(self, random: Random) -> None:
         self.log: list[int] = []
         self.latest = [0] * RANGES
+        self.contents: list[dict[int | None, list[int]]] = [{} for _ in range(RANGES)]  # by sequence
         self.stored = 0
         self.calm_until = random.choice([0, 2, 5])  # a sequence; successes let the lane send ahead
         self.random = random
@@ -58,7 +60,8 @@ class ModelBroker:
         if misrouted or (step.after or 0) > self.stored:
             return [CONFLICT] * len(items)
         if step.sequence > self.calm_until and self.random.randrange(10) == 0:  # validation can change
-            return [INVALID] * len(items)
+            is_found = sequence and any(self.contents[item % RANGES].get(sequence) for item in items)
+            return [INVALID_BUT_STORED if is_found else INVALID] * len(items)
         by_range = [self.append(r, sequence, [item for item in items if item % RANGES == r]) for r in range(RANGES)]
         faults = [by_range[item % RANGES] for item in items]
         if not any(faults):
@@ -75,6 +78,7 @@ class ModelBroker:
             return SUPERSEDED
         if sequence != self.latest[r]:
             self.log += items
+            self.contents[r][sequence] = items
         self.latest[r] = sequence or self.latest[r]
         return fault
 
@@ -122,9 +126,11 @@ def run(module: ModuleType, random: Random) -> None:
         while later := lane.send_ahead(now):
             ahead[later.sequence] = broker.transmit(later.sequence, later, delayed)
         faults = respond()
-        invalid = frozenset([0] if INVALID in faults else [])
+        invalid = frozenset([0] if INVALID in faults or INVALID_BUT_STORED in faults else [])
         evidence = _lane.Evidence(CONFLICT in faults, SUPERSEDED in faults, broker=1, invalid=invalid)
         final = lane.finish(faults, now, evidence, idempotent=bool(sequence))
+        if sequence and INVALID in faults and now < added_at[step.items[-1]] + 400:
+            assert len(final) == 1, "a valid item fails with an invalid one"
         if invalid and not set(step.items) & set(broker.log):  # the sequence is still unused
             sent.pop(step.sequence, None)
         assert not any(o.fault in (CONFLICT, SUPERSEDED) for o in final), "an item fails because of another batch"
@@ -166,8 +172,8 @@ MUTATIONS = {
     "a batch ahead names no predecessor": ("opened_at, later.after", "opened_at, 0", "acknowledged item is missing"),
     "a batch ahead expires as unsent": ("not batch.after and ", "", "failed item is stored"),
     "a batch ahead is aborted as unsent": ("  entry.unknown = True", "  pass", "failed item is stored"),
-    "a batch in doubt loses an item": ("e.stored or e.unknown", "e.stored", "two contents"),
-    "a partly stored batch loses an item": ("e.stored or e.unknown", "e.unknown", "two contents"),
+    "a stored batch loses an item": (" or any(map(may_be_stored, self.entries))", "", "two contents"),
+    "a lost response fails the valid items": ("return entry.stored or", "return entry.unknown or", "valid item fails"),
     "a refusal is final": ("evidence.conflict and", "False and", "because of another batch"),
     "a superseded batch fails": ("batch.followed and", "False and", "because of another batch"),
     "a batch overtakes another": ("self._batches[-1]", "min(self._batches, key=lambda b: b.attempts)", "out of order"),

@@ -232,12 +232,13 @@ export class Lane<T, F extends Fault> {
 
   /**
    * Removes and returns the invalid entries, if there are others that can be resent. The rest keeps
-   * its sequence, and so its place before later batches. That is safe only if no attempt can have
-   * stored any entry, because the broker deduplicates by that sequence.
+   * its sequence, and so its place before later batches. A broker marks its refusal as unknown if
+   * an earlier attempt may be stored. A delayed attempt can still arrive, but it has the same
+   * sequence and all of the rest, so each range stores the rest once.
    */
   #dropInvalid(batch: Batch<T, F>, invalid: ReadonlySet<number>): Outcome<T, F>[] {
     const { entries } = batch;
-    if (invalid.size >= entries.length || entries.some((e) => e.stored || e.unknown)) return [];
+    if (invalid.size >= entries.length || entries.some((e) => e.stored || e.fault?.outcomeUnknown)) return [];
     batch.entries = entries.filter((_, i) => !invalid.has(i));
     return entries.filter((_, i) => invalid.has(i));
   }

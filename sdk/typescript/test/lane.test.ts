@@ -9,6 +9,7 @@ const refused: lanes.Fault = { temporary: true, outcomeUnknown: false, retryDela
 const unknown = { ...refused, outcomeUnknown: true };
 const permanent = { ...refused, temporary: false };
 const [conflict, superseded, invalid] = [{ ...permanent }, { ...permanent }, { ...permanent }];
+const invalidButStored = { ...permanent, outcomeUnknown: true };
 
 type Faults = (lanes.Fault | undefined)[];
 
@@ -24,7 +25,8 @@ class ModelBroker {
   produceAfter({ sequence, items, after, broker }: lanes.Send<number>, random: Random): Faults {
     const misrouted = after !== undefined && broker > 0n && random(10) === 0;
     if (misrouted || (after ?? 0) > this.#stored) return items.map(() => conflict);
-    if (sequence > this.calmUntil && random(10) === 0) return items.map(() => invalid); // validation can change
+    const refusal = items.some((item) => this.log.includes(item)) ? invalidButStored : invalid;
+    if (sequence > this.calmUntil && random(10) === 0) return items.map(() => refusal); // validation can change
     const faults = this.produce(sequence, items, random);
     if (!faults.some(Boolean)) this.#stored = Math.max(this.#stored, sequence);
     return faults;
@@ -100,8 +102,11 @@ function run({ Lane }: typeof lanes, random: Random): void {
     for (let next; (next = lane.sendAhead(now));) ahead.set(next.sequence, transmit(next, true));
     const faults = respond();
     const evidence = { conflict: faults[0] === conflict, superseded: faults.includes(superseded), broker: 1n };
-    const listed = new Set(faults[0] === invalid ? [0] : []);
+    const listed = new Set(faults[0] === invalid || faults[0] === invalidButStored ? [0] : []);
     const finished = lane.finish(faults, idempotent, now, { ...evidence, invalid: listed });
+    if (faults[0] === invalid && now < newest + config.timeoutMs) {
+      assert.equal(finished.length, 1, "a valid item fails with an invalid one");
+    }
     const isUnused = !step.items.some((item) => broker.log.includes(item));
     if (listed.size > 0 && isUnused) sent.delete(step.sequence);
     for (const { item, fault, unknown } of finished) {
@@ -144,8 +149,8 @@ simulate("src/lane.ts", run, {
   "a batch ahead names no predecessor": ["after: next.after", "after: 0", /acknowledged item is missing/],
   "a batch ahead expires as unsent": ["!batch.after && ", "", /failed item is stored/],
   "a batch ahead is aborted as unsent": ["entry.unknown = true", "entry.unknown = false", /failed item is stored/],
-  "a batch in doubt loses an item": ["e.stored || e.unknown", "e.stored", /two contents/],
-  "a partly stored batch loses an item": ["e.stored || e.unknown", "e.unknown", /two contents/],
+  "a stored batch loses an item": ["e.stored || e.fault?.outcomeUnknown", "e.stored", /two contents/],
+  "a lost response fails the valid items": ["e.fault?.outcomeUnknown", "e.unknown", /valid item fails/],
   "a refusal is final": ["evidence.conflict === true", "false", /because of another batch/],
   "a superseded batch fails": ["previous.followed = true;", "", /because of another batch/],
   "a batch never closes": ["now > batch.closeAt", "false", /open too long/],

@@ -98,10 +98,15 @@ class _Batch(Generic[T, F]):
     def drop_invalid(self, invalid: frozenset[int]) -> list[Outcome[T, F]]:
         """Remove and return the invalid entries, if there are others that can be resent.
 
-        The rest keeps its sequence, and so its place before later batches. That is safe only if no
-        attempt can have stored any entry, because the broker deduplicates by that sequence.
+        The rest keeps its sequence, and so its place before later batches. A broker marks its
+        refusal as unknown if an earlier attempt may be stored. A delayed attempt can still arrive,
+        but it has the same sequence and all of the rest, so each range stores the rest once.
         """
-        if not 0 < len(invalid) < len(self.entries) or any(e.stored or e.unknown for e in self.entries):
+
+        def may_be_stored(entry: Outcome[T, F]) -> bool:
+            return entry.stored or (entry.fault is not None and entry.fault.outcome_unknown)
+
+        if not 0 < len(invalid) < len(self.entries) or any(map(may_be_stored, self.entries)):
             return []
         dropped = [entry for i, entry in enumerate(self.entries) if i in invalid]
         self.entries = [entry for i, entry in enumerate(self.entries) if i not in invalid]
