@@ -74,7 +74,7 @@ type progress map[storage.Slice]storage.Offset
 
 func encodeProgress(done progress) (out []*malachiv1.Delivered) {
 	for s, offset := range done {
-		slice := &malachiv1.KeySlice{Prefix: s.Prefix, Depth: uint32(s.Depth)}
+		slice := encodeSlice(s)
 		out = append(out, &malachiv1.Delivered{Slice: slice, Offset: uint64(offset)})
 	}
 	return out

@@ -108,13 +108,24 @@ func (g *fakeGroup) Poll(_ context.Context, r *malachiv1.PollRequest) (*malachiv
 		}
 		page.Cursor, page.AtTail = fmt.Sprint(g.ranges[0].end), new(len(page.Batches) == 0)
 	}
+	if r.GetEncoding() == malachiv1.Encoding_DATA {
+		wrap := func(b []byte) *malachiv1.Payload { return &malachiv1.Payload{Form: &malachiv1.Payload_Data{Data: b}} }
+		for p := (pageReader{batches: page.Batches}); p.readItem(); {
+			record := &malachiv1.FetchedRecord{Key: wrap(p.record.Key), Value: wrap(p.record.Value)}
+			page.Records = append(page.Records, record)
+		}
+		page.Batches, page.Spans = nil, []*malachiv1.RecordSpan{{Offset: from, Records: int32(len(page.Records))}}
+	}
 	return &malachiv1.PollResponse{
 		Member: "m", Page: page, AliveMs: fakeLeaseMs, Assignment: g.describeLocked(),
 	}, nil
 }
 
 func (g *fakeGroup) describeLocked() *malachiv1.Assignment {
-	return &malachiv1.Assignment{Interrupted: g.interrupted, Generation: g.generation, Version: g.generation}
+	return &malachiv1.Assignment{
+		Interrupted: g.interrupted, Generation: g.generation, Version: g.generation,
+		Ranges: []*malachiv1.AssignedRange{{}},
+	}
 }
 
 func (g *fakeGroup) Heartbeat(context.Context, *malachiv1.HeartbeatRequest) (*malachiv1.HeartbeatResponse, error) {

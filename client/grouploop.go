@@ -21,6 +21,10 @@ import (
 // errLoopDone ends a groupLoop that has nothing more to yield.
 var errLoopDone = errors.New("the loop is done")
 
+// A concurrent member reads small pages, so that the shares of its ranges follow its handlers'
+// progress. It reads larger ones while its handlers are faster than the polls.
+const sharedPageRecords, starvedPageRecords = 500, 4000
+
 // groupLoop is one call of Records, Batches, Handle or Process. It performs the steps that the
 // state machine chooses, on the application's goroutine.
 type groupLoop struct {
@@ -35,10 +39,11 @@ type groupLoop struct {
 	// Handle sets concurrency. Above 1, the loop has workers.
 	concurrency int
 	workers     *workers
+	interrupt   func() // ends the loop's own calls
+	starved     bool   // the workers have had to wait for a page of a backlog
 
 	background sync.WaitGroup
 	page       *pageReader
-	generation uint64 // of the page's assignment
 	polls      readAhead[pollResult]
 	polled     <-chan struct{} // closed when the requested page has arrived
 	moving     atomic.Bool     // see maybeMove
@@ -60,19 +65,17 @@ func (l *groupLoop) run(ctx context.Context) error {
 	l.polls.quick = l.client.quickResponse()
 	defer l.polls.drop()
 	l.dropped = false
-	l.current.Load().updateState((*member.State).Resume)
+	// Stop interrupts the loop's own calls, but no handler.
+	calls, cancelCalls := context.WithCancelCause(ctx)
+	defer cancelCalls(nil)
+	l.background.Go(func() { cancelCalls(l.sleep(calls, math.MaxInt64)) })
+	l.interrupt = func() { cancelCalls(errLoopDone) }
+	l.resumeMembership()
 	l.background.Go(func() {
 		for pause.For(ctx, min(l.cfg.Session/12, 250*time.Millisecond)) == nil {
 			l.current.Load().maintainSession(ctx)
 		}
 	})
-	// Stop interrupts the loop's own calls, but no handler.
-	calls, cancelCalls := context.WithCancelCause(ctx)
-	defer cancelCalls(nil)
-	l.background.Go(func() { cancelCalls(l.sleep(calls, math.MaxInt64)) })
-	if l.concurrency > 1 {
-		l.workers = newWorkers(l.concurrency, func() { cancelCalls(errLoopDone) })
-	}
 	err := l.prepareReading(calls)
 	for err == nil && !isClosed(l.stopped) {
 		if err = context.Cause(calls); err == nil {
@@ -80,7 +83,7 @@ func (l *groupLoop) run(ctx context.Context) error {
 		}
 	}
 	// Heartbeats continue meanwhile.
-	failure := l.workers.drain()
+	failure := l.workers.close()
 	if err == nil || errors.Is(err, errLoopDone) {
 		err = failure
 	}
@@ -88,6 +91,15 @@ func (l *groupLoop) run(ctx context.Context) error {
 		return nil
 	}
 	return err
+}
+
+// resumeMembership prepares the current membership for this loop.
+func (l *groupLoop) resumeMembership() {
+	m := l.current.Load()
+	m.updateState(func(s *member.State) { s.Resume(l.concurrency) })
+	if l.concurrency > 1 {
+		l.workers = newWorkers(m, l.interrupt)
+	}
 }
 
 // sleep waits for d. After Stop it returns errLoopDone.
@@ -134,7 +146,12 @@ func (l *groupLoop) prepareReading(ctx context.Context) error {
 // Stop cancels.
 func (l *groupLoop) performStep(appCtx, ctx context.Context, m *membership) error {
 	var err error
-	switch queryState(m, func(s *member.State) member.Step { return s.Next(m.readClock()) }) {
+	var step member.Step
+	m.updateState(func(s *member.State) {
+		step = s.Next(m.readClock())
+		l.workers.startTasksLocked(s)
+	})
+	switch step {
 	case member.Deliver:
 		return l.deliverItem(appCtx, m)
 	case member.DeliverBatch:
@@ -143,8 +160,11 @@ func (l *groupLoop) performStep(appCtx, ctx context.Context, m *membership) erro
 		l.startPoll(ctx, m)
 	case member.Wait:
 		err = l.awaitPage(ctx, m)
-	case member.Drain:
-		return l.workers.drain()
+	case member.AwaitTasks:
+		l.workers.awaitChange(ctx, m.readWaitLimit())
+	case member.Release:
+		// After a failure, the state machine releases the ranges with a poll.
+		_, _ = m.commitRequest(ctx, queryState(m, (*member.State).BuildRelease))
 	case member.Flush:
 		// A record that has failed is lost output, so the loop must end before its input is
 		// committed. After any other error, the flush is retried.
@@ -167,12 +187,12 @@ func (l *groupLoop) performStep(appCtx, ctx context.Context, m *membership) erro
 		l.polls.drop()
 		// The next membership gets the uncommitted records again. The workers must finish first, or
 		// a record could be processed twice at the same time.
-		if err := l.workers.drain(); err != nil {
+		if err := l.workers.close(); err != nil {
 			return err
 		}
 		return l.rejoinGroup(ctx, m)
 	case member.Stop:
-		if !queryState(m, func(s *member.State) bool { return s.ConfirmEnd(l.generation) }) {
+		if !queryState(m, (*member.State).ConfirmEnd) {
 			return nil
 		}
 		l.reader.end = "" // the next iteration has an end of its own
@@ -271,6 +291,7 @@ func (l *groupLoop) startPoll(ctx context.Context, m *membership) {
 	if l.reader.cfg.ExitAtEnd { // it only repeats a poll while it waits for other members
 		delay = min(time.Duration(l.idlePolls)*100*time.Millisecond, time.Second)
 	}
+	crowded, starved := queryState(m, (*member.State).ListCrowded), l.starved
 	l.polled = l.polls.request(ctx, latest.Cursor, func(ctx context.Context, cursor string, large bool) pollResult {
 		// A poll ahead commits the same flushed position. To the group it is a member that holds
 		// several pages or, if its page is dropped, a delayed request. If that releases a range,
@@ -280,6 +301,10 @@ func (l *groupLoop) startPoll(ctx context.Context, m *membership) {
 		_ = pause.For(ctx, delay) // sendPoll reports a cancellation
 		req := l.buildPoll(from, end, large)
 		shrink := func() { req.MaxRecords, req.MaxBytes = l.reader.choosePageSize(false) }
+		if l.concurrency > 1 {
+			l.shareRanges(req, crowded, starved)
+			shrink = func() { l.shareRanges(req, crowded, false) }
+		}
 		resp, err := m.sendPoll(ctx, req, shrink) // a large page may have timed out
 		if isPageTooLarge(err) {
 			resp, err = m.sendPoll(ctx, req, shrink)
@@ -304,12 +329,27 @@ func (l *groupLoop) buildPoll(from member.Request, end string, large bool) *mala
 	return req
 }
 
+// shareRanges makes a poll ask for records of all ranges. One raw batch could fill the page.
+func (l *groupLoop) shareRanges(req *malachiv1.PollRequest, crowded []storage.Slice, starved bool) {
+	req.ShareRanges, req.Encoding, req.Crowded = true, malachiv1.Encoding_DATA, nil
+	for _, s := range crowded {
+		req.Crowded = append(req.Crowded, encodeSlice(s))
+	}
+	req.MaxRecords, req.MaxBytes = l.reader.choosePageSize(false)
+	switch {
+	case l.cfg.MaxRecords > 0:
+	case starved:
+		req.MaxRecords = starvedPageRecords
+	default:
+		req.MaxRecords = sharedPageRecords
+	}
+}
+
 func (l *groupLoop) awaitPage(ctx context.Context, m *membership) error {
-	limit := queryState(m, func(s *member.State) storage.Time { return s.WaitLimit(m.readClock()) })
 	wasReady := isClosed(l.polled)
 	select {
 	case <-l.polled:
-	case <-time.After(time.Duration(limit)):
+	case <-time.After(m.readWaitLimit()):
 		return nil
 	}
 	p := l.polls.take(wasReady)
@@ -327,11 +367,13 @@ func (l *groupLoop) awaitPage(ctx context.Context, m *membership) error {
 	}
 	l.maybeMove(ctx, m, page.GetServer(), p.req.Member == "")
 	l.reportAssignment(p.resp.GetAssignment())
+	l.starved = !wasReady && l.page != nil && len(l.page.items) >= sharedPageRecords
 	l.page = l.reader.openPage(page)
-	l.generation = p.resp.GetAssignment().GetGeneration()
+	l.page.interleaveRecords(page)
 	m.updateState(func(s *member.State) {
 		s.AcceptPage(p.req, member.Page{
-			Cursor: page.GetCursor(), HasRecords: len(page.GetBatches()) > 0, HasGaps: len(page.GetGaps()) > 0,
+			Cursor: page.GetCursor(), Generation: p.resp.GetAssignment().GetGeneration(),
+			HasRecords: len(page.GetBatches())+len(page.GetRecords()) > 0, HasGaps: len(page.GetGaps()) > 0,
 			SplitPending: p.resp.GetSplitPending(), Last: page.GetAtTail() && l.assigned.Coming == 0,
 		})
 	})
@@ -357,5 +399,6 @@ func (l *groupLoop) rejoinGroup(ctx context.Context, m *membership) error {
 		}
 	}
 	l.resetMembership()
+	l.resumeMembership()
 	return nil
 }

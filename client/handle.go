@@ -39,8 +39,9 @@ type HandleConfig struct {
 	DeadLetterTopic string
 	// Concurrency is how many records are handled at a time: up to 1,024, default 1. Above 1, the
 	// records of a key keep their order, and those without a key have none. The member commits
-	// below its oldest unfinished record, and gets at most 10,000 records ahead of it. Stop and a
-	// rebalance wait for the records that have been taken. It cannot be combined with BeforeCommit.
+	// below its oldest unfinished record, and gets at most 10,000 records ahead of it. A record that
+	// waits for its retry delays only its key, and a rebalance only the ranges that move. It cannot
+	// be combined with BeforeCommit.
 	Concurrency int
 }
 
@@ -104,14 +105,14 @@ func (h *handling) processItem(ctx context.Context, m *membership, p *pageReader
 		return member.Failed, p.err
 	}
 	if err := h.processRecord(ctx, m, p.header.Slice, p.record); err != nil {
-		return member.Failed, dropIfLost(m, err)
+		return member.Failed, dropIfLost(queryState(m, (*member.State).Lost), err)
 	}
 	return member.Finished, nil
 }
 
 // dropIfLost returns nil if the member rejoins, so that the failed record is redelivered.
-func dropIfLost(m *membership, err error) error {
-	if queryState(m, (*member.State).Lost) != nil && !errors.Is(err, ErrRecordFailed) {
+func dropIfLost(lost, err error) error {
+	if lost != nil && !errors.Is(err, ErrRecordFailed) {
 		return nil
 	}
 	return err
@@ -121,73 +122,107 @@ func (h *handling) processRecord(ctx context.Context, m *membership, from storag
 	m.updateState(func(s *member.State) { s.SetWorking(m.readClock(), false) })
 	precaution := member.Proceed
 	if h.limits.DeadLetterTopic != "" {
-		precaution = queryState(m, (*member.State).NextPrecaution)
+		precaution = queryState(m, func(s *member.State) member.Precaution {
+			return s.NextPrecaution(storage.Time(r.AppendTime.UnixNano()), m.readClock())
+		})
 	}
-	if h.loop.workers != nil && precaution == member.Proceed {
-		return h.startTask(ctx, m, r)
-	}
-	// A precaution commits all earlier records, and a crash is traced only to one that runs alone.
-	if err := h.loop.workers.drain(); err != nil {
-		return err
+	// A precaution commits the earlier records, and a crash is traced only to one that runs alone.
+	workers := h.loop.workers
+	if workers != nil && precaution != member.Proceed {
+		if !workers.awaitWhile((*member.State).IsBusy) {
+			return errLoopDone // the loop returns the failure
+		}
+		if !queryState(m, (*member.State).CanRunAlone) {
+			precaution = member.Checkpoint
+		}
 	}
 	crashes, err := h.takePrecaution(ctx, m, precaution)
 	if err != nil || (crashes > 0 && h.succeeded[from] == r.ID) {
 		return err
 	}
-	handled, err := h.tryRecord(ctx, m, r, crashes, m.runWork)
-	if handled && h.cfg.BeforeCommit == nil { // or an eviction discards the handler's buffered output
+	a := &attempts{
+		record: r, made: crashes, failure: errCrashed,
+		backoff: pause.Backoff{First: h.limits.MinBackoff, Max: h.limits.MaxBackoff},
+	}
+	if crashes > 0 && h.cfg.WorkTimeout > 0 {
+		a.failure = fmt.Errorf("%w, or exceeded the work timeout", errCrashed)
+	}
+	if workers != nil && precaution != member.Announce {
+		h.addTask(ctx, m, a)
+		return nil
+	}
+	err = h.retryInPlace(ctx, m, a)
+	// With BeforeCommit, an eviction discards the handler's buffered output.
+	if err == nil && a.failure == nil && h.cfg.BeforeCommit == nil {
 		h.succeeded[from] = r.ID
 	}
 	return err
 }
 
-// startTask hands the delivered record to the workers, and waits until they can take another.
-func (h *handling) startTask(ctx context.Context, m *membership, r Record) error {
-	task := queryState(m, (*member.State).Detach)
-	h.loop.workers.submit(r.Key, func() error {
-		// It may have waited for its key. A lost lease also stops the key's later records.
-		err := cmp.Or(context.Cause(ctx), m.confirmLease(ctx))
-		if err == nil {
-			_, err = h.tryRecord(ctx, m, r, 0, func(f func()) { m.runTask(task, f) })
-		}
-		if err == nil {
-			m.updateState(func(s *member.State) { s.FinishTask(task) })
-		}
-		return dropIfLost(m, err)
-	})
-	return h.loop.workers.awaitRoom(func() bool { return queryState(m, (*member.State).Tasks) >= maxTasks })
+// attempts is the state of a record between its attempts.
+type attempts struct {
+	record  Record
+	made    int   // including crashes
+	failure error // of the last one
+	backoff pause.Backoff
 }
 
-// tryRecord makes the remaining attempts, each within runWork. Without an error, the handler has
-// succeeded, which it reports, or the dead letter is stored. It is safe for concurrent use.
-func (h *handling) tryRecord(
-	ctx context.Context, m *membership, r Record, attempts int, runWork func(func()),
-) (handled bool, _ error) {
-	failure := errCrashed
-	if attempts > 0 && h.cfg.WorkTimeout > 0 {
-		failure = fmt.Errorf("%w, or exceeded the work timeout", errCrashed)
+// addTask hands the delivered record to the workers.
+func (h *handling) addTask(ctx context.Context, m *membership, a *attempts) {
+	task := &member.Task{Key: a.record.Key, Bytes: len(a.record.Key) + len(a.record.Value)}
+	for _, header := range a.record.Headers {
+		task.Bytes += len(header.Key) + len(header.Value)
 	}
-	backoff := pause.Backoff{First: h.limits.MinBackoff, Max: h.limits.MaxBackoff}
-	for attempts < h.limits.MaxAttempts {
-		runWork(func() { failure = h.callHandler(ctx, r) })
-		if ctx.Err() != nil { // the cancellation may have interrupted the handler
-			return false, context.Cause(ctx)
-		} else if failure == nil {
-			return true, nil
+	task.Job = job(func() (time.Duration, error) {
+		return h.tryRecord(ctx, m, a, func(f func()) { m.runTask(task, f) })
+	})
+	h.loop.workers.updateTasks(func(s *member.State) { s.Detach(task) })
+}
+
+// retryInPlace makes all remaining attempts on the loop's goroutine.
+func (h *handling) retryInPlace(ctx context.Context, m *membership, a *attempts) error {
+	for {
+		backoff, err := h.tryRecord(ctx, m, a, m.runWork)
+		if backoff == 0 {
+			return err
 		}
-		if attempts++; attempts < h.limits.MaxAttempts {
-			if err := h.sleep(ctx, backoff.Next()); err != nil {
-				return false, err
-			}
+		if err := h.sleep(ctx, backoff); err != nil {
+			return err
 		}
-		if err := m.confirmLease(ctx); err != nil {
-			return false, err
+	}
+}
+
+// tryRecord makes the next attempt within runWork, and returns the backoff before another. Without
+// a backoff or an error, the handler has succeeded or the dead letter is stored. It is safe for
+// concurrent use.
+func (h *handling) tryRecord(
+	ctx context.Context, m *membership, a *attempts, runWork func(func()),
+) (time.Duration, error) {
+	if a.made < h.limits.MaxAttempts {
+		// The record may have waited for its key, or for a backoff.
+		if err := cmp.Or(context.Cause(ctx), m.confirmLease(ctx)); err != nil {
+			return 0, err
 		}
+		runWork(func() { a.failure = h.callHandler(ctx, a.record) })
+		a.made++
+	}
+	switch {
+	case ctx.Err() != nil: // the cancellation may have interrupted the handler
+		return 0, context.Cause(ctx)
+	case a.failure == nil:
+		return 0, nil
+	case a.made < h.limits.MaxAttempts && isClosed(h.stopped):
+		return 0, errLoopDone
+	case a.made < h.limits.MaxAttempts:
+		return max(a.backoff.Next(), time.Nanosecond), nil
+	}
+	if err := m.confirmLease(ctx); err != nil {
+		return 0, err
 	}
 	if h.limits.DeadLetterTopic == "" {
-		return false, fmt.Errorf("record %s failed %d times: %w", r.ID, attempts, failure)
+		return 0, fmt.Errorf("record %s failed %d times: %w", a.record.ID, a.made, a.failure)
 	}
-	return false, h.storeDeadLetter(ctx, r, attempts, failure)
+	return 0, h.storeDeadLetter(ctx, a.record, a.made, a.failure)
 }
 
 // takePrecaution lets the group trace a crash to the delivered record, and returns the number of

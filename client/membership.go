@@ -3,6 +3,7 @@ package client
 import (
 	"context"
 	"errors"
+	"math"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -51,6 +52,10 @@ func queryState[T any](m *membership, f func(*member.State) T) T {
 	return f(m.state)
 }
 
+func (m *membership) readWaitLimit() time.Duration {
+	return time.Duration(queryState(m, func(s *member.State) storage.Time { return s.WaitLimit(m.readClock()) }))
+}
+
 // runWork limits f, but not the time after it, by the work timeout.
 func (m *membership) runWork(f func()) {
 	m.updateState(func(s *member.State) { s.SetWorking(m.readClock(), true) })
@@ -85,24 +90,45 @@ func (m *membership) callGroup(ctx context.Context, op string, limit time.Durati
 			return err
 		}
 		m.server.CompareAndSwap(nil, s) // the member may have moved meanwhile
-		a := resp.GetAssignment()
-		owned := make([]storage.Slice, len(a.GetRanges()))
-		for i, r := range a.GetRanges() {
-			owned[i] = storage.Slice{Prefix: r.GetSlice().GetPrefix(), Depth: uint8(r.GetSlice().GetDepth())}
-		}
-		m.updateState(func(s *member.State) {
-			s.Renew(sent, storage.Time(resp.GetAliveMs())*storage.Time(time.Millisecond), member.Assignment{
-				Version: a.GetVersion(), Generation: a.GetGeneration(), CommitWanted: a.GetCommitWanted(),
-				Interrupted: a.GetInterrupted(), Owned: owned,
-				Revoked: slices.ContainsFunc(a.GetRanges(), (*malachiv1.AssignedRange).GetLeaving),
-			})
-		})
+		lease := storage.Time(resp.GetAliveMs()) * storage.Time(time.Millisecond)
+		m.updateState(func(s *member.State) { s.Renew(sent, lease, decodeAssignment(resp.GetAssignment())) })
 		return nil
 	})
 	if endsMembership(err) && queryState(m, (*member.State).ID) != "" {
 		m.updateState(func(s *member.State) { s.MarkLost(err) })
 	}
 	return err
+}
+
+func decodeAssignment(a *malachiv1.Assignment) member.Assignment {
+	out := member.Assignment{
+		Version: a.GetVersion(), Generation: a.GetGeneration(), CommitWanted: a.GetCommitWanted(),
+		Suspects: map[storage.Slice]storage.Time{},
+	}
+	// Brokers before 0.7.0 do not say which range is interrupted.
+	suspectsAll := a.GetInterrupted() && !slices.ContainsFunc(a.GetRanges(), (*malachiv1.AssignedRange).GetInterrupted)
+	for _, r := range a.GetRanges() {
+		slice := decodeSlice(r.GetSlice())
+		out.Owned = append(out.Owned, slice)
+		out.Revoked = out.Revoked || r.GetLeaving()
+		if r.GetLeaving() && a.GetCanRelease() {
+			out.Releasable = append(out.Releasable, slice)
+		}
+		if at := r.GetInterruptTime(); at != nil {
+			out.Suspects[slice] = storage.Time(at.AsTime().UnixNano())
+		} else if r.GetInterrupted() || suspectsAll {
+			out.Suspects[slice] = math.MaxInt64
+		}
+	}
+	return out
+}
+
+func decodeSlice(s *malachiv1.KeySlice) storage.Slice {
+	return storage.Slice{Prefix: s.GetPrefix(), Depth: uint8(s.GetDepth())}
+}
+
+func encodeSlice(s storage.Slice) *malachiv1.KeySlice {
+	return &malachiv1.KeySlice{Prefix: s.Prefix, Depth: uint32(s.Depth)}
 }
 
 func hasReason(err error, reasons ...malachiv1.Reason) bool {
@@ -167,6 +193,13 @@ func (m *membership) commitRequest(ctx context.Context, req member.Request) (cra
 	commit := &malachiv1.CommitRequest{
 		Topic: m.topic, Group: m.group, Member: req.Member,
 		Cursor: req.Commit.Cursor, Delivered: encodeProgress(req.Commit.Offsets), Fetched: req.Commit.Fetched,
+	}
+	commit.Generation = req.Generation
+	for _, r := range req.Releases {
+		commit.Releases = append(commit.Releases, &malachiv1.RangeRelease{
+			Slice: encodeSlice(r.Slice), Cursor: r.Commit.Cursor, Delivered: encodeProgress(r.Commit.Offsets),
+			Fetched: r.Commit.Fetched,
+		})
 	}
 	if a := req.Attempt; a.End > 0 {
 		commit.Attempt, commit.Fetched = encodeProgress(progress{a.Slice: a.End - 1})[0], req.Cursor

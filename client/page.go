@@ -5,6 +5,7 @@ import (
 
 	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/filter"
+	"github.com/malachilog/malachi/internal/core/group/member"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 )
@@ -18,6 +19,11 @@ type pageReader struct {
 	ids     bool
 	filter  *filter.Filter        // may be nil
 	batches []*malachiv1.RawBatch // not opened yet
+
+	// The page of a concurrent member has records instead of batches.
+	records []*malachiv1.FetchedRecord
+	items   []member.Item // of each record
+	order   []int         // the indexes of the unread records
 
 	header    batch.Header
 	partition *int32
@@ -42,10 +48,33 @@ func (c *Consumer) openPage(page *malachiv1.FetchResponse) *pageReader {
 	return &pageReader{topic: c.topic, ids: c.cfg.IDs, filter: c.filter, batches: page.GetBatches()}
 }
 
+// interleaveRecords makes p read the page's records from their ranges in turn. Without spans, only
+// the whole page can be committed.
+func (p *pageReader) interleaveRecords(page *malachiv1.FetchResponse) {
+	p.records = page.GetRecords()
+	p.items = make([]member.Item, len(p.records))
+	rest := p.items
+	for _, span := range page.GetSpans() {
+		for i := range min(int(span.GetRecords()), len(rest)) {
+			end := storage.Offset(span.GetOffset()) + storage.Offset(i) + 1
+			rest[0] = member.Item{Slice: decodeSlice(span.GetSlice()), End: end}
+			rest = rest[1:]
+		}
+	}
+	p.order = member.Interleave(p.items)
+}
+
 // readItem moves to the next item and reports whether there is one.
 func (p *pageReader) readItem() bool {
 	if p.repeat {
 		p.repeat = false
+		return true
+	}
+	if len(p.order) > 0 {
+		i := p.order[0]
+		p.order = p.order[1:]
+		p.record = fromFetched(p.records[i])
+		p.header.Slice, p.end = p.items[i].Slice, p.items[i].End
 		return true
 	}
 	for p.err = nil; p.err == nil; {

@@ -2,104 +2,123 @@ package client
 
 import (
 	"cmp"
+	"context"
 	"errors"
 	"sync"
+	"time"
+
+	"github.com/malachilog/malachi/internal/core/group/member"
 )
 
-const (
-	// maxConcurrency bounds HandleConfig.Concurrency.
-	maxConcurrency = 1024
-	// backlogPerWorker bounds the records that wait for their key, which Stop and a rebalance must
-	// wait for too.
-	backlogPerWorker = 4
-	// maxTasks bounds how far Handle gets ahead of its oldest unfinished record.
-	maxTasks = 10_000
-)
+// maxConcurrency bounds HandleConfig.Concurrency.
+const maxConcurrency = 1024
 
 var errHandlerExited = errors.New("the handler ended its goroutine")
 
-// workers runs jobs concurrently, but the jobs of one key in order. After a failure it starts no
-// more, so none overtakes the failed one.
+// job makes one attempt at a task. It returns the backoff before the next one, or 0 if the task is
+// finished. An error gives the task up.
+type job func() (time.Duration, error)
+
+// workers runs the attempts that the state machine of one membership starts. After a task is given
+// up, it starts no more.
 type workers struct {
-	limit     int
-	onFailure func()
-
-	mu      sync.Mutex
-	changed sync.Cond
-	queues  map[any][]func() error // the waiting jobs of each key that has a goroutine
-	waiting int
-	failure error
+	membership *membership
+	onFailure  func()
+	halt       func()
+	halted     <-chan struct{}
+	changed    chan struct{} // an attempt has ended
+	goroutines sync.WaitGroup
+	failure    error // guarded by membership.mu
 }
 
-func newWorkers(limit int, onFailure func()) *workers {
-	w := &workers{limit: limit, onFailure: onFailure, queues: map[any][]func() error{}}
-	w.changed.L = &w.mu
-	return w
-}
-
-// awaitRoom waits until another job may be submitted, and returns the first failure. isFarAhead may
-// only become false when a job ends.
-func (w *workers) awaitRoom(isFarAhead func() bool) error {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	for len(w.queues) > 0 && (len(w.queues) == w.limit || w.waiting >= backlogPerWorker*w.limit || isFarAhead()) {
-		w.changed.Wait()
+func newWorkers(m *membership, onFailure func()) *workers {
+	halted := make(chan struct{})
+	return &workers{
+		membership: m, onFailure: onFailure, changed: make(chan struct{}, 1),
+		halt: sync.OnceFunc(func() { close(halted) }), halted: halted,
 	}
-	return w.failure
 }
 
-// drain waits until no job runs, and returns the first failure. w may be nil.
-func (w *workers) drain() error {
+// updateTasks changes the state, and starts the attempts that the change allows.
+func (w *workers) updateTasks(change func(*member.State)) {
+	w.membership.updateState(func(s *member.State) {
+		change(s)
+		w.startTasksLocked(s)
+	})
+}
+
+// startTasksLocked does nothing if w is nil.
+func (w *workers) startTasksLocked(s *member.State) {
+	for w != nil && !isClosed(w.halted) {
+		t := s.StartTask()
+		if t == nil {
+			return
+		}
+		w.goroutines.Go(func() { w.runTask(t) })
+	}
+}
+
+// runTask makes one attempt, and waits for the backoff after it.
+func (w *workers) runTask(t *member.Task) {
+	if backoff := w.runAttempt(t); backoff > 0 {
+		select {
+		case <-time.After(backoff):
+			w.updateTasks(func(s *member.State) { s.RetryTask(t) })
+		case <-w.halted:
+		}
+	}
+}
+
+func (w *workers) runAttempt(t *member.Task) (backoff time.Duration) {
+	err := errHandlerExited // stays so after t.Fatal, for example
+	defer w.updateTasks(func(s *member.State) {
+		switch {
+		case err != nil:
+			w.halt()
+			if w.failure = cmp.Or(w.failure, dropIfLost(s.Lost(), err)); w.failure != nil {
+				w.onFailure()
+			}
+		case backoff > 0:
+			s.BackOffTask(t)
+		default:
+			s.FinishTask(t)
+		}
+		select {
+		case w.changed <- struct{}{}:
+		default:
+		}
+	})
+	backoff, err = t.Job.(job)()
+	return backoff
+}
+
+// awaitChange waits until an attempt ends, at most for limit.
+func (w *workers) awaitChange(ctx context.Context, limit time.Duration) {
+	select {
+	case <-w.changed:
+	case <-ctx.Done():
+	case <-time.After(limit):
+	}
+}
+
+// awaitWhile waits until a condition that needs a running task is false. It reports false if a task
+// has been given up.
+func (w *workers) awaitWhile(condition func(*member.State) bool) bool {
+	for !isClosed(w.halted) && queryState(w.membership, condition) {
+		<-w.changed
+	}
+	return !isClosed(w.halted)
+}
+
+// close finishes the tasks that the last commit needs, unless one of them backs off. It returns the
+// first failure when no handler runs any more. w may be nil.
+func (w *workers) close() error {
 	if w == nil {
 		return nil
 	}
-	return w.awaitRoom(func() bool { return true })
-}
-
-// submit adds a job. Jobs with a nil key have no order.
-func (w *workers) submit(key []byte, job func() error) {
-	var id any = string(key)
-	if key == nil {
-		id = new(byte)
-	}
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	queue, isRunning := w.queues[id]
-	w.queues[id] = append(queue, job)
-	w.waiting++
-	if !isRunning {
-		go w.runQueue(id) // drain waits for it
-	}
-}
-
-func (w *workers) runQueue(id any) {
-	job := w.takeJob(id, nil)
-	defer func() {
-		if job != nil { // as by t.Fatal
-			w.takeJob(id, errHandlerExited)
-		}
-	}()
-	for job != nil {
-		job = w.takeJob(id, job())
-	}
-}
-
-// takeJob records the result of a key's previous job. It returns nil if the goroutine must end.
-func (w *workers) takeJob(id any, result error) func() error {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	defer w.changed.Broadcast()
-	w.failure = cmp.Or(w.failure, result)
-	if result != nil {
-		w.onFailure()
-	}
-	queue := w.queues[id]
-	if len(queue) == 0 || w.failure != nil {
-		w.waiting -= len(queue)
-		delete(w.queues, id)
-		return nil
-	}
-	w.queues[id] = queue[1:]
-	w.waiting--
-	return queue[0]
+	w.updateTasks((*member.State).StopTasks)
+	w.awaitWhile(func(s *member.State) bool { return s.IsBusy() && !s.IsBackingOff() })
+	w.halt()
+	w.goroutines.Wait()
+	return w.failure
 }

@@ -69,6 +69,34 @@ func TestStopCommitsEveryRecordThatWasHandledConcurrently(t *testing.T) {
 	})
 }
 
+func TestBackoffHoldsItsKeyButNoHandler(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		g, m := startFakeGroup(t, 0, GroupConfig{})
+		for _, name := range []string{"a1", "b1", "a2", "c2"} {
+			if err := m.client.Produce(
+				t.Context(),
+				"t",
+				Record{Key: []byte{name[0]}, Value: []byte(name)},
+			); err != nil {
+				t.Fatal(err)
+			}
+		}
+		var finished []string
+		recovery, cfg := time.Now().Add(time.Second), HandleConfig{Concurrency: 2, MinBackoff: time.Minute}
+		err := m.Handle(t.Context(), cfg, func(_ context.Context, r Record) error {
+			if r.Value[1] == '1' && time.Now().Before(recovery) {
+				return errors.New("failed")
+			}
+			g.set(func() { finished = append(finished, string(r.Value)) })
+			return nil
+		})
+		isOrdered := slices.Index(finished, "a1") < slices.Index(finished, "a2")
+		if err != nil || g.committed != 4 || finished[0] != "c2" || !isOrdered {
+			t.Errorf("finished %v, committed %d: %v", finished, g.committed, err)
+		}
+	})
+}
+
 func TestWorkTimeoutAppliesToEachConcurrentRecord(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var lost error

@@ -78,6 +78,6 @@ python-apps: .tools/gotestsum sdk-packages ## run the Python SDK under gunicorn,
 	SDK_PACKAGES=$(abspath $(SDK_OUT)) $(GO_TEST) -count=1 -run TestPythonApps ./e2e/conformance -args -python-apps
 
 .PHONY: benchsdk
-benchsdk: sdk-packages ## compare the throughput of the three SDKs on one broker (RUNS=5, RECORDS=200000)
-	SDK_PACKAGES=$(abspath $(SDK_OUT)) go test -count=1 -timeout 30m -v -run TestThroughput ./e2e/conformance \
+benchsdk: sdk-packages ## compare the throughput and the busy handlers of the three SDKs on one broker (RUNS=5, RECORDS=200000, NAME=BusyHandlers)
+	SDK_PACKAGES=$(abspath $(SDK_OUT)) go test -count=1 -timeout 30m -v -run 'Test($(or $(NAME),Throughput|BusyHandlers))' ./e2e/conformance \
 	  -args -runs=$(or $(RUNS),5) $(if $(RECORDS),-records=$(RECORDS)) -baseline=$(abspath $(BASELINE))

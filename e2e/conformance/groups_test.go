@@ -243,7 +243,7 @@ func crashingRecordsBecomeDeadLetters(t *trial) {
 	var crashes atomic.Int32
 	restarting := protocol.Job{MaxAttempts: attempts, DeadLetterTopic: dead.topic, Name: "worker", ExitAtEnd: true}
 	for started := int32(0); crashes.Load() == started; started++ {
-		if started > attempts+3 {
+		if started > attempts+4 {
 			t.Fatalf("record %d has ended %d members", poison, started)
 		}
 		member := t.start("group", job{Job: restarting, handle: func(r protocol.Record) protocol.Action {

@@ -125,6 +125,8 @@ func (t *trial) start(op string, j job) *job {
 	j.Discovery = t.discovery && !t.sdk.browser
 	j.Group = cmp.Or(j.Group, "g")
 	j.MaxRecords = cmp.Or(j.MaxRecords, 5)
+	j.Concurrency = cmp.Or(j.Concurrency, 1)
+	j.BackoffMs = cmp.Or(j.BackoffMs, 1)
 	j.SessionMs = cmp.Or(j.SessionMs, 120_000) // no load makes it expire
 	j.t, j.interrupt, j.ended = t, make(chan protocol.Action, 1), make(chan struct{})
 	j.listening = make(chan struct{})

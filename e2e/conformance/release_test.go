@@ -44,7 +44,10 @@ func TestReleaseWorksWithThisVersion(t *testing.T) {
 
 func runAcrossVersions(t *testing.T, in installation, broker string) {
 	t.Helper()
-	selected := []string{"records", "burst", "split-and-merge", "cursor", "rebalance", "stop", "retries"}
+	selected := []string{
+		"records", "burst", "split-and-merge", "cursor", "rebalance", "stop", "retries", "crashes",
+		"concurrent-rebalance",
+	}
 	sdks, single := in.startNativeSDKs(t), startClusterOf(t, 1, broker)
 	for _, scenario := range scenarios {
 		if slices.Contains(selected, scenario.name) {

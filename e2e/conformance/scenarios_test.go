@@ -40,7 +40,7 @@ var scenarios = []struct {
 	{"lost-response", lostResponsesRepeatNothing},
 	{"burst", burstsAreStoredOnceAndInOrder},
 	{"split-and-merge", resendsSurviveSplitsAndMerges},
-	{"rebalance", rebalancesRepeatNothing},
+	{"rebalance", func(t *trial) { rebalancesRepeatNothing(t, protocol.Job{}) }},
 	{"heartbeat", busyMembersSendHeartbeats},
 	{"eviction", evictedMembersRejoin},
 	{"handler-throws", func(t *trial) { unprocessedRecordsAreRedelivered(t, protocol.Throw) }},
@@ -53,6 +53,10 @@ var scenarios = []struct {
 	{"retries", failedRecordsAreRetriedInOrder},
 	{"dead-letter-fails", recordsWaitForTheirDeadLetters},
 	{"crashes", crashingRecordsBecomeDeadLetters},
+	{"concurrent-rebalance", func(t *trial) { rebalancesRepeatNothing(t, concurrent) }},
+	{"concurrent-backoff", backoffsDelayOnlyTheirKeys},
+	{"concurrent-release", rebalancesWaitOnlyForTheRangesThatMove},
+	{"concurrent-crash", oneCrashStartsNoSearch},
 	{"flush", flushesFailAfterALostRecord},
 	{"producer-is-canceled", canceledWritesAreUnknown},
 	{"expired-token", expiredTokensAreRenewed},
@@ -68,6 +72,7 @@ func TestConformance(t *testing.T) {
 	for _, scenario := range scenarios {
 		t.Run(scenario.name, func(t *testing.T) { runWithEach(t, single, sdks, scenario.run) })
 	}
+	t.Run("discovery", func(t *testing.T) { onlyUsersDiscoverBrokers(t, single) })
 	// Browsers are left out, because nginx limits their requests to 1 MiB.
 	t.Run("large", func(t *testing.T) { runWithEach(t, single, native, largeRecordsTravelFromKafkaAndBack) })
 	t.Run("kill", func(t *testing.T) {
@@ -314,7 +319,7 @@ func resendsSurviveSplitsAndMerges(t *trial) {
 	t.mustReadExactly(64)
 }
 
-func rebalancesRepeatNothing(t *trial) {
+func rebalancesRepeatNothing(t *trial, member protocol.Job) {
 	t.createTopic(4)
 	var all, first, second ledger
 	var leave atomic.Bool
@@ -329,7 +334,7 @@ func rebalancesRepeatNothing(t *trial) {
 			return done()
 		})
 	}
-	a := t.start("group", job{handle: func(r protocol.Record) protocol.Action {
+	a := t.start("group", job{Job: member, handle: func(r protocol.Record) protocol.Action {
 		all.add(r)
 		first.add(r)
 		if leave.Load() {
@@ -338,7 +343,7 @@ func rebalancesRepeatNothing(t *trial) {
 		return ""
 	}})
 	writeUntil(a, "the first member works", first.has(1))
-	b := t.start("group", job{handle: func(r protocol.Record) protocol.Action {
+	b := t.start("group", job{Job: member, handle: func(r protocol.Record) protocol.Action {
 		return cmp.Or(all.add(r), second.add(r))
 	}})
 	writeUntil(b, "the second member works", second.has(1))
@@ -474,11 +479,14 @@ func jobsSurviveABrokerKill(t *trial, kill func()) {
 	if t.sdk.browser { // the others discover the remaining brokers
 		t.connectTo(t.urls...)
 	}
-	var alone, inGroup ledger
+	var alone, inGroup, inWorkers ledger
 	var written, limit atomic.Int64
 	limit.Store(1 << 40)
 	consumer := t.start("consume", job{Job: protocol.Job{MaxRecords: 100}, handle: alone.add})
 	member := t.start("group", job{Job: protocol.Job{MaxRecords: 100}, handle: inGroup.add})
+	workers := t.start("group", job{
+		Job: protocol.Job{Group: "workers", MaxRecords: 100, MaxAttempts: 1, Concurrency: 3}, handle: inWorkers.add,
+	})
 	first, second := t.sibling("first"), t.sibling("second")
 	pipeline := t.start("group", job{
 		Job:   protocol.Job{Group: "pipeline", MaxRecords: 100, ProcessInto: []string{first.topic, second.topic}},
@@ -496,6 +504,7 @@ func jobsSurviveABrokerKill(t *trial, kill func()) {
 	}})
 	consumer.await("it has records", alone.has(keys))
 	member.await("it has records", inGroup.has(keys))
+	workers.await("it has records", inWorkers.has(keys))
 	pipeline.await("it has committed", func() bool { return len(first.read()) > 0 })
 	kill()
 	limit.Store(written.Load() + 4*keys)
@@ -506,6 +515,9 @@ func jobsSurviveABrokerKill(t *trial, kill func()) {
 	alone.mustBeExact(t, count)
 	member.await("it has all records", inGroup.has(count))
 	inGroup.mustBeOrdered(t, count)
+	workers.await("it has all records", inWorkers.has(count))
+	inWorkers.mustBeOrdered(t, count)
+	workers.mustCancel()
 	consumer.mustCancel()
 	member.mustCancel()
 	for _, output := range []*trial{first, second} {

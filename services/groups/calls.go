@@ -6,6 +6,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/frontier"
 	"github.com/malachilog/malachi/internal/core/group"
+	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 )
@@ -47,8 +48,8 @@ func (s *Service) Heartbeat(ctx context.Context, req *v1.HeartbeatRequest) (*v1.
 	return &v1.HeartbeatResponse{Assignment: encodeAssignment(m), AliveMs: int32(m.alive.Milliseconds())}, nil
 }
 
-// Commit records a member's processed position. It releases no range, because the member may hold
-// more fetched records.
+// Commit records a member's processed position. It releases only the ranges that the request
+// names, because the member may hold more fetched records.
 func (s *Service) Commit(ctx context.Context, req *v1.CommitRequest) (*v1.CommitResponse, error) {
 	m, err := s.findMember(ctx, req.GetTopic(), req.GetGroup(), req.GetMember())
 	if err != nil {
@@ -62,7 +63,13 @@ func (s *Service) Commit(ctx context.Context, req *v1.CommitRequest) (*v1.Commit
 	if err != nil {
 		return nil, err
 	}
-	list := m.listCommits(done)
+	releases, err := s.parseReleases(ctx, m, req)
+	if err != nil {
+		return nil, err
+	}
+	list := func() []group.Commit {
+		return group.ListReleases(m.group, done, releases, req.GetGeneration(), m.lineage())
+	}
 	at, announced := findAttempt(done, attempt)
 	if announced {
 		list = func() []group.Commit { return group.ListAttempt(m.group, done, at, m.lineage()) }
@@ -74,6 +81,27 @@ func (s *Service) Commit(ctx context.Context, req *v1.CommitRequest) (*v1.Commit
 		Assignment: encodeAssignment(m), AliveMs: int32(m.alive.Milliseconds()),
 		Crashes: group.CountCrashes(m.group, at),
 	}, nil
+}
+
+func (s *Service) parseReleases(ctx context.Context, m *member, req *v1.CommitRequest) ([]group.Release, error) {
+	n := len(req.GetReleases())
+	if n > group.MaxReleases || (n > 0 && req.GetAttempt() != nil) {
+		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil,
+			"%d releases: want at most %d in one call, and none with an attempt", n, group.MaxReleases)
+	}
+	var out []group.Release
+	for _, r := range req.GetReleases() {
+		slice, err := parseSlice(r.GetSlice())
+		if err != nil {
+			return nil, err
+		}
+		processed, err := s.parseCommit(ctx, m, r.GetCursor(), r)
+		if err != nil {
+			return nil, err
+		}
+		out = append(out, group.Release{Slice: slice, Processed: processed})
+	}
+	return out, nil
 }
 
 // findAttempt returns the position of done that an attempt names. The attempt may be nil.

@@ -17,6 +17,8 @@ import (
 	"sync"
 	"time"
 
+	"google.golang.org/protobuf/types/known/timestamppb"
+
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/frontier"
 	"github.com/malachilog/malachi/internal/core/group"
@@ -318,13 +320,19 @@ func encodeAssignment(m *member) *v1.Assignment {
 		Version:      m.group.Version,
 		Members:      int32(len(m.group.Members)),
 		CommitWanted: group.IsCommitAwaited(m.group, m.id, m.lineage()),
-		Interrupted:  group.IsInterrupted(m.group, m.id),
+		CanRelease:   group.CanRelease(m.group, m.id, m.lineage()),
 	}
 	for _, p := range m.group.Positions {
 		if p.Owner == m.id {
-			out.Ranges = append(out.Ranges, &v1.AssignedRange{
+			r := &v1.AssignedRange{
 				Range: p.Range.String(), Slice: keySlice(p.Slice), Leaving: !p.Next.IsZero(),
-			})
+				Interrupted: p.IsSuspect(),
+			}
+			if r.Interrupted && p.RepeatedAt != 0 {
+				r.InterruptTime = timestamppb.New(time.Unix(0, int64(p.RepeatedAt)))
+			}
+			out.Ranges = append(out.Ranges, r)
+			out.Interrupted = out.Interrupted || r.Interrupted
 		} else if p.Next == m.id {
 			out.Coming++
 		}
@@ -334,4 +342,14 @@ func encodeAssignment(m *member) *v1.Assignment {
 
 func keySlice(s storage.Slice) *v1.KeySlice {
 	return &v1.KeySlice{Prefix: s.Prefix, Depth: uint32(s.Depth)}
+}
+
+// parseSlice is the inverse of keySlice.
+func parseSlice(s *v1.KeySlice) (storage.Slice, error) {
+	out := storage.Slice{Prefix: s.GetPrefix(), Depth: uint8(s.GetDepth())}
+	if s.GetDepth() > storage.MaxDepth || !out.Valid() {
+		return out, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil,
+			"slice with prefix %d and depth %d: want a slice from a response", s.GetPrefix(), s.GetDepth())
+	}
+	return out, nil
 }

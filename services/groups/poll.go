@@ -4,6 +4,8 @@ import (
 	"context"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/frontier"
 	"github.com/malachilog/malachi/internal/core/group"
@@ -101,6 +103,10 @@ func (s *Service) servePoll(ctx context.Context, req *v1.PollRequest, page *v1.F
 			return nil, err
 		}
 	}
+	crowded, err := parseCrowded(req.GetCrowded())
+	if err != nil {
+		return nil, err
+	}
 	var end *frontier.Frontier
 	if req.GetEnd() != "" {
 		end = new(frontier.Frontier)
@@ -133,7 +139,24 @@ func (s *Service) servePoll(ctx context.Context, req *v1.PollRequest, page *v1.F
 	if s.isPaced() && page.GetMaxRecords() == 0 {
 		page.MaxRecords = int32(m.pace.ChoosePageSize(m.group, m.id))
 	}
-	return s.readPage(ctx, m, &plan, page, fetch.Part{End: end, Shared: isSlow || req.GetShareRanges()})
+	part := fetch.Part{End: end, Shared: isSlow || req.GetShareRanges()}
+	return s.readPage(ctx, m, &plan, page, part, crowded)
+}
+
+func parseCrowded(list []*v1.KeySlice) (map[storage.Slice]bool, error) {
+	if len(list) > frontier.MaxPositions {
+		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "%d crowded slices: want at most %d",
+			len(list), frontier.MaxPositions)
+	}
+	crowded := map[storage.Slice]bool{}
+	for _, named := range list {
+		slice, err := parseSlice(named)
+		if err != nil {
+			return nil, err
+		}
+		crowded[slice] = true
+	}
+	return crowded, nil
 }
 
 func (s *Service) isPaced() bool { return s.deps.Level() >= storage.LevelPacedPolls }
@@ -180,6 +203,7 @@ func awaitAllowance(ctx context.Context, ticket *admission.Ticket, page *v1.Fetc
 // readPage returns the next page. The long poll ends early if the assignment changes.
 func (s *Service) readPage(
 	ctx context.Context, m *member, plan *group.PollPlan, page *v1.FetchRequest, part fetch.Part,
+	crowded map[storage.Slice]bool,
 ) (*v1.PollResponse, error) {
 	page.WaitMs = min(page.GetWaitMs(), int32(m.info.SessionMS/3)) // leave time for the next heartbeat
 	if len(plan.Held) > 0 {                                        // only the next call can release the range
@@ -190,12 +214,6 @@ func (s *Service) readPage(
 	defer done()
 	part.Wake = wake
 	part.Changed = func() bool { return !group.SameAssignment(m.group, s.deps.Records.CachedGroup(id), m.id) }
-	part.Cursor = func(f frontier.Frontier, records int) (string, error) {
-		if !s.isPaced() {
-			return encodeMemberCursor(m, plan, f, group.Pace{})
-		}
-		return encodeMemberCursor(m, plan, f, m.pace.Issue(records, s.deps.Now()))
-	}
 	if ticket := admission.From(ctx); !awaitAllowance(ctx, ticket, page) {
 		ticket.Waive()
 		return s.emptyPollResponse(m, plan)
@@ -203,9 +221,7 @@ func (s *Service) readPage(
 	if part.Changed() { // since the group was read
 		return s.emptyPollResponse(m, plan)
 	}
-	f := plan.Read
-	f.Topic = m.topic.UID
-	out, err := s.deps.Fetch.Page(ctx, m.topic, f, page, part)
+	out, err := s.fetchUncrowded(ctx, m, plan, page, part, crowded)
 	if err != nil {
 		return nil, err
 	}
@@ -217,6 +233,37 @@ func (s *Service) readPage(
 	resp := newPollResponse(m, out)
 	resp.SplitPending = len(m.group.Members) > 1 && !plan.ReadsWithin(committed)
 	return resp, nil
+}
+
+// fetchUncrowded reads the crowded ranges only if the others return no records. The first read is
+// then discarded, and the second one finds its gaps and errors again.
+func (s *Service) fetchUncrowded(
+	ctx context.Context, m *member, plan *group.PollPlan, page *v1.FetchRequest, part fetch.Part,
+	crowded map[storage.Slice]bool,
+) (*v1.FetchResponse, error) {
+	if rest := plan.Omit(crowded); rest != nil {
+		prompt := proto.CloneOf(page)
+		prompt.WaitMs, prompt.WantAtTail = 0, false
+		out, err := s.fetchPlanned(ctx, m, rest, prompt, part)
+		if err == nil && len(out.GetRecords())+len(out.GetBatches()) > 0 {
+			return out, nil
+		}
+	}
+	return s.fetchPlanned(ctx, m, plan, page, part)
+}
+
+func (s *Service) fetchPlanned(
+	ctx context.Context, m *member, plan *group.PollPlan, page *v1.FetchRequest, part fetch.Part,
+) (*v1.FetchResponse, error) {
+	part.Cursor = func(f frontier.Frontier, records int) (string, error) {
+		if !s.isPaced() {
+			return encodeMemberCursor(m, plan, f, group.Pace{})
+		}
+		return encodeMemberCursor(m, plan, f, m.pace.Issue(records, s.deps.Now()))
+	}
+	f := plan.Read
+	f.Topic = m.topic.UID
+	return s.deps.Fetch.Page(ctx, m.topic, f, page, part)
 }
 
 // mayInheritRanges reports whether a member may yet get the ranges of one that has died. It is

@@ -242,8 +242,10 @@ func (j *job) consumeGroup(ctx context.Context) (err error) {
 			return j.handle(ctx, "batch", records...)
 		})
 	case j.MaxAttempts > 0:
+		backoff := time.Duration(j.BackoffMs) * time.Millisecond
 		return j.member.Handle(ctx, client.HandleConfig{
-			MaxAttempts: j.MaxAttempts, DeadLetterTopic: j.DeadLetterTopic, MaxBackoff: time.Millisecond,
+			MaxAttempts: j.MaxAttempts, DeadLetterTopic: j.DeadLetterTopic, Concurrency: j.Concurrency,
+			MinBackoff: backoff, MaxBackoff: backoff,
 		}, j.handleRecord)
 	case j.BatchRecords == 0:
 		if err := j.loop(ctx, j.member.Records(ctx)); err != nil || !j.CommitAfterLoop {

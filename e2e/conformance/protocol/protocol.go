@@ -62,9 +62,11 @@ type Job struct {
 	// BatchRecords, if not 0, selects the batch interface.
 	BatchRecords int `json:"batchRecords"`
 	BatchWaitMs  int `json:"batchWaitMs"`
-	// MaxAttempts, if not 0, selects the handler interface, with a backoff of 1 ms.
+	// MaxAttempts, if not 0, selects the handler interface.
 	MaxAttempts     int    `json:"maxAttempts"`
 	DeadLetterTopic string `json:"deadLetterTopic"`
+	Concurrency     int    `json:"concurrency"`
+	BackoffMs       int    `json:"backoffMs"`
 	// Count is the number of 1 KiB records in a benchmark. They are slices of the first value in
 	// the reply to next, with 1,000 keys.
 	Count int `json:"count"`

@@ -1,6 +1,7 @@
 package group
 
 import (
+	"fmt"
 	"testing"
 
 	"pgregory.net/rapid"
@@ -22,20 +23,30 @@ type crashingApp struct {
 func (a *crashingApp) runMember() bool {
 	a.join("static")
 	m := a.members[len(a.members)-1]
-	m.cfg.CanFlush = true
+	m.cfg.CanFlush = !m.concurrent
 	for idle := 0; idle < 20; idle++ {
 		if m.Next(a.readClock()) != member.Deliver || len(m.page) == 0 {
-			a.runSteps(m, 1)
+			if !m.IsBusy() {
+				a.runSteps(m, 1)
+			} else if a.runTasks(m) {
+				return true
+			}
 			continue
 		}
 		r := m.page[0]
 		m.page, idle = m.page[1:], 0
 		m.MarkDelivered(r.Item)
-		_, deadly := a.poison[r.keyed]
-		if a.takePrecaution(m) >= a.maxAttempts {
+		precaution := m.NextPrecaution(0, a.readClock())
+		if precaution != member.Proceed && a.runTasks(m) {
+			return true
+		}
+		switch crashes := a.takePrecaution(m, precaution); {
+		case m.concurrent && precaution != member.Announce:
+			m.Detach(&member.Task{Key: fmt.Append(nil, r.key), Job: r.keyed})
+			continue
+		case crashes >= a.maxAttempts:
 			a.deadLetters[r.keyed] = true
-		} else if deadly {
-			a.poison[r.keyed]++
+		case a.crashesAt(r.keyed):
 			return true
 		}
 		m.buffer = append(m.buffer, r.keyed)
@@ -45,9 +56,29 @@ func (a *crashingApp) runMember() bool {
 	return false
 }
 
+func (a *crashingApp) crashesAt(r keyed) bool {
+	_, deadly := a.poison[r]
+	if deadly {
+		a.poison[r]++
+	}
+	return deadly
+}
+
+// runTasks finishes all tasks, and reports whether one has crashed the process.
+func (a *crashingApp) runTasks(m *consumer) bool {
+	for t := m.StartTask(); t != nil; t = m.StartTask() {
+		r := t.Job.(keyed)
+		if a.crashesAt(r) {
+			return true
+		}
+		m.buffer = append(m.buffer, r)
+		m.FinishTask(t)
+	}
+	return false
+}
+
 // takePrecaution returns the number of crashes at the delivered record.
-func (a *crashingApp) takePrecaution(m *consumer) uint32 {
-	precaution := m.NextPrecaution()
+func (a *crashingApp) takePrecaution(m *consumer, precaution member.Precaution) uint32 {
 	if precaution == member.Proceed {
 		return 0
 	}
@@ -73,6 +104,7 @@ func TestOnlyRecordsThatCrashMembersBecomeDeadLetters(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		a := &crashingApp{world: newWorld(t), poison: map[keyed]int{}, deadLetters: map[keyed]bool{}}
 		a.calm, a.maxAttempts = true, rapid.Uint32Range(1, 3).Draw(t, "attempts")
+		a.concurrent = rapid.Bool().Draw(t, "concurrent")
 		each := rapid.SampledFrom([]int{3, 40, 90}).Draw(t, "records per key")
 		splitAt := rapid.IntRange(0, each).Draw(t, "split")
 		for n := range each {
@@ -88,7 +120,7 @@ func TestOnlyRecordsThatCrashMembersBecomeDeadLetters(t *testing.T) {
 		}
 		for a.runMember() {
 			for r, crashes := range a.poison {
-				if crashes > int(a.maxAttempts)+4 {
+				if crashes > int(a.maxAttempts)+5 {
 					t.Fatalf("%+v has ended %d processes", r, crashes)
 				}
 			}
@@ -104,4 +136,33 @@ func TestOnlyRecordsThatCrashMembersBecomeDeadLetters(t *testing.T) {
 			}
 		}
 	})
+}
+
+func TestOnlyARepeatedCrashMakesARangeSuspect(t *testing.T) {
+	w := newWorld(nil)
+	w.calm = true
+	w.log.split(w.log.ranges[0])
+	w.join("static")
+	advanceFirst := func() {
+		at := w.record.Positions[0].Position
+		at.Offset++
+		w.applyCall(Heartbeat, w.record.Members[0].ID, []Commit{{Position: at}})
+	}
+	crash := func(when string, want [2]bool) {
+		t.Helper()
+		w.join("static")
+		if got := [2]bool{w.record.Positions[0].IsSuspect(), w.record.Positions[1].IsSuspect()}; got != want {
+			t.Errorf("a crash %s: suspects %v, want %v", when, got, want)
+		}
+	}
+	crash("of a new group", [2]bool{false, false})
+	advanceFirst()
+	crash("after progress in one range", [2]bool{false, true})
+	crash("without progress", [2]bool{true, true})
+	advanceFirst()
+	w.now += searchPeriod
+	crash("during the search", [2]bool{true, true})
+	advanceFirst()
+	w.now += second
+	crash("after the search", [2]bool{false, true})
 }

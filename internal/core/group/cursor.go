@@ -47,11 +47,16 @@ type PollPlan struct {
 	// Unconfirmed: the member could release a position, but its cursor predates
 	// the current assignment. It needs a new cursor and must poll with that.
 	Unconfirmed bool
+	// gained: the member has got a position since its cursor was issued. If the member has owned it
+	// before, the cursor can still name it.
+	gained bool
 }
 
 // PlanPoll plans the poll of a member that has fetched up to read and processed up to processed.
 func PlanPoll(g *Group, read, processed Cursor, v frontier.View) PollPlan {
-	plan := PollPlan{}
+	plan := PollPlan{gained: slices.ContainsFunc(g.Positions, func(p Position) bool {
+		return p.Owner == read.Member && p.Since > read.Generation
+	})}
 	fetched, finished := read.ownedFrontier(g, v), processed.ownedFrontier(g, v)
 	isRevoked := func(p frontier.Position) bool {
 		return g.anyOverlaps(p.Slice, func(r Position) bool { return !r.Next.IsZero() })
@@ -85,6 +90,29 @@ func PlanPoll(g *Group, read, processed Cursor, v frontier.View) PollPlan {
 	return plan
 }
 
+// Omit returns a plan that leaves the positions with these slices unread. It returns nil if that
+// would be none of them, or all.
+func (s *PollPlan) Omit(omitted map[storage.Slice]bool) *PollPlan {
+	if len(omitted) == 0 {
+		return nil
+	}
+	rest := *s
+	rest.Read.Positions, rest.Held = nil, slices.Clone(s.Held)
+	for _, p := range s.Read.Positions {
+		if omitted[p.Slice] {
+			rest.Held = append(rest.Held, p)
+		} else {
+			rest.Read.Positions = append(rest.Read.Positions, p)
+		}
+	}
+	n := len(rest.Read.Positions)
+	if n == 0 || n == len(s.Read.Positions) {
+		return nil
+	}
+	rest.Read.Rotation %= uint32(n)
+	return &rest
+}
+
 // anyOverlaps reports whether a position that overlaps s matches.
 func (g *Group) anyOverlaps(s storage.Slice, match func(Position) bool) bool {
 	from, to := findOverlap(g.Positions, s)
@@ -96,7 +124,7 @@ func (g *Group) anyOverlaps(s storage.Slice, match func(Position) bool) bool {
 // that page names all of its ranges.
 func (s *PollPlan) NeedsNewCursor(read Cursor) bool {
 	releases := slices.ContainsFunc(s.Commits, func(w Commit) bool { return w.Idle }) // with its next poll
-	return releases || s.Unconfirmed || !s.ReadsWithin(read.Frontier)
+	return releases || s.Unconfirmed || s.gained || !s.ReadsWithin(read.Frontier)
 }
 
 // ReadsWithin reports whether f names every range that the member reads next.

@@ -134,6 +134,8 @@ type Change struct {
 	Force bool
 	// CountCrashes maintains each position's CrashState. The feature level decides it.
 	CountCrashes bool
+	// FindsRepeats maintains CrashState.FirstCrash and RepeatedAt. The feature level decides it.
+	FindsRepeats bool
 	// SetsOrigin maintains Group.Origin. The feature level decides it.
 	SetsOrigin bool
 	// Offsets are those of a Kafka group (Store, Restore).
@@ -415,7 +417,7 @@ func (e *edit) commit(c *Change, w Commit) error {
 	case w.Offset > e.Positions[i].Offset:
 		// A repeated or delayed commit has no higher offset, and never moves the position back.
 		e.Positions[i].Offset, e.Committed = w.Offset, c.Time
-		e.Positions[i].CrashState = CrashState{}
+		e.Positions[i].CrashState = CrashState{RepeatedAt: e.Positions[i].RepeatedAt}
 	}
 	// advance may have replaced the positions, so search again. A release or an announcement counts
 	// only at exactly the committed position.
@@ -473,7 +475,7 @@ func (e *edit) inheritOwners(old []Position, next []frontier.Position) []Positio
 		first := true
 		from, to := findOverlap(old, p.Slice)
 		for _, o := range old[from:to] {
-			n.Interrupted = n.Interrupted || o.Interrupted
+			n.inherit(o.CrashState)
 			if o.Position == p {
 				n.CrashState = o.CrashState
 			}

@@ -24,9 +24,10 @@ import (
 // Ranges split and merge, and occasionally the cluster is restored from a bucket.
 
 const (
-	second  = storage.Time(1e9)
-	session = 30 * second
-	moment  = 2 * second
+	second   = storage.Time(1e9)
+	session  = 30 * second
+	moment   = 2 * second
+	handlers = 3 // of a concurrent member
 )
 
 // log is a topic: its ranges and their records, in order per key.
@@ -163,6 +164,8 @@ type world struct {
 	next    byte
 	owners  map[uint64]string // who had what in a generation
 
+	concurrent bool // all members are
+
 	// What a bucket has, each as it was when it was written.
 	manifest []bool
 	saved    *Group
@@ -179,7 +182,7 @@ func newWorld(t *rapid.T) *world {
 }
 
 func (w *world) apply(c Change) error {
-	c.CountCrashes = true
+	c.CountCrashes, c.FindsRepeats, c.Time = true, true, w.now+1
 	g, err := Apply(w.record, &c, w.log)
 	if err != nil {
 		return err
@@ -227,14 +230,17 @@ func (w *world) assigned(g *Group) {
 func (w *world) join(name string) {
 	w.next++
 	cfg := member.Config{Session: session, CommitEvery: 2 * second}
-	cfg.Manual = w.drawFault("manual", 4)
-	cfg.CanFlush = w.drawFault("buffered", 2)
+	cfg.Manual = !w.concurrent && w.drawFault("manual", 4)
+	cfg.CanFlush = !w.concurrent && w.drawFault("buffered", 2)
 	if w.drawFault("work timeout", 2) {
 		cfg.WorkTimeout = 10 * second
 	}
 	m := &consumer{State: member.New(cfg), cfg: cfg, id: MemberID{w.next}, name: name, next: map[storage.Position]int{}}
-	m.batching = w.drawFault("batches", 3)
-	m.concurrent = !m.batching && !cfg.Manual && !cfg.CanFlush && w.drawFault("concurrency", 2)
+	m.batching = !w.concurrent && w.drawFault("batches", 3)
+	m.concurrent = w.concurrent || (!m.batching && !cfg.Manual && !cfg.CanFlush && w.drawFault("concurrency", 2))
+	if m.concurrent {
+		m.Resume(handlers)
+	}
 	m.exitsAtEnd = w.drawFault("exit at the end", 4)
 	start := frontier.Begin(topicUID, []frontier.Range{w.log.ranges[0].Range})
 	if err := w.apply(Change{
@@ -375,7 +381,41 @@ func (w *world) step(keys []storage.Position) {
 // not redelivered, and that the remaining members read everything.
 func TestSimulatedGroupHasOneOwnerPerRange(t *testing.T) {
 	inv.Covers(t, "INV-G1", "INV-G3", "INV-G4", "INV-G5", "INV-G8", "INV-G9", "INV-G11", "INV-G12")
-	rounds := 20 // of 100 histories each: some faults need many
+	checkHistories(t, 20, history)
+}
+
+// Here all members are concurrent and have a backlog, so most rebalances find them with tasks.
+func TestSimulatedMembersReleaseRangesWhileOthersContinue(t *testing.T) {
+	inv.Covers(t, "INV-G1", "INV-G3", "INV-G12")
+	keys := []storage.Position{0, 1, 1 << 61, 1 << 62, 1 << 63, 1<<63 + 1, 3 << 62, 3<<62 + 1}
+	checkHistories(t, 5, func(t *rapid.T) {
+		w := newWorld(t)
+		w.concurrent = true
+		for i := range rapid.IntRange(1, 3).Draw(t, "splits") {
+			w.log.split(w.log.ranges[i])
+		}
+		for range 60 {
+			for range 3 {
+				w.log.append(rapid.SampledFrom(keys).Draw(t, "key"))
+			}
+			switch {
+			case w.drawFault("any fault", 4):
+				w.step(keys)
+			case len(w.members) < 2:
+				w.join("")
+			case w.drawFault("the newest member leaves", 2):
+				m := w.members[len(w.members)-1]
+				w.serveCommit(Leave, m.id, m.BuildRequest().Commit)
+				w.members = w.members[:len(w.members)-1]
+			}
+			w.all(nil, rapid.IntRange(1, 20).Draw(t, "steps"))
+		}
+		w.settle()
+	})
+}
+
+// checkHistories runs rounds of 100 histories each: some faults need many.
+func checkHistories(t *testing.T, rounds int, history func(*rapid.T)) {
 	if testing.Short() {
 		rounds = 1
 	}

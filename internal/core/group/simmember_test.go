@@ -35,7 +35,8 @@ type consumer struct {
 	owned      []storage.Slice // according to the last response
 
 	concurrent bool
-	running    []task
+	running    []*member.Task
+	backingOff []*member.Task
 
 	buffer  []keyed                  // handled, and not durable yet
 	next    map[storage.Position]int // what the application expects of each key
@@ -45,11 +46,6 @@ type consumer struct {
 type fetched struct {
 	keyed
 	member.Item
-}
-
-type task struct {
-	keyed
-	*member.Task
 }
 
 type response struct {
@@ -112,19 +108,21 @@ func (w *world) servePoll(id MemberID, req member.Request, budget int) *response
 	} else if out.gaps = w.skipLost(&f); len(out.gaps) > 0 {
 		budget = 0
 	}
-	for i := range f.Positions {
-		p := &f.Positions[i]
-		for r := w.log.ranges[p.Range.Seq]; budget > 0 && int(p.Offset) < len(r.records); budget-- {
-			p.Offset++
-			out.records = append(out.records, fetched{
-				r.records[p.Offset-1], member.Item{Slice: p.Slice, End: p.Offset},
-			})
+	for range budget { // the ranges take turns
+		for i := range f.Positions {
+			p := &f.Positions[i]
+			if r := w.log.ranges[p.Range.Seq]; budget > 0 && int(p.Offset) < len(r.records) {
+				budget--
+				p.Offset++
+				item := member.Item{Slice: p.Slice, End: p.Offset}
+				out.records = append(out.records, fetched{r.records[p.Offset-1], item})
+			}
 		}
 	}
 	f.Resolve(w.log)
 	out.Page = member.Page{
 		Cursor: w.encodeCursor(stand.Cursor(w.record, id, f)), HasRecords: len(out.records) > 0,
-		HasGaps: len(out.gaps) > 0, Last: budget > 0,
+		HasGaps: len(out.gaps) > 0, Last: budget > 0, Generation: w.record.Generation,
 	}
 	return out
 }
@@ -148,20 +146,27 @@ func (w *world) sendCall(m *consumer, serve func() (isMember bool)) error {
 		w.now += 5 * second
 	}
 	m.revoked = nil
-	var owned []storage.Slice
+	var owned, releasable []storage.Slice
+	suspects := map[storage.Slice]storage.Time{}
 	for _, p := range w.record.Positions {
 		if p.Owner == m.id {
 			owned = append(owned, p.Slice)
+		}
+		if p.Owner == m.id && p.IsSuspect() {
+			suspects[p.Slice] = p.RepeatedAt
 		}
 		if p.Owner == m.id && !p.Next.IsZero() {
 			m.revoked = append(m.revoked, p.Slice)
 		}
 	}
 	m.owned = owned
+	if CanRelease(w.record, m.id, w.log) && !w.drawFault("older broker", 8) {
+		releasable = m.revoked
+	}
 	m.Renew(sent, session, member.Assignment{
 		Version: w.record.Version, Generation: w.record.Generation,
 		Revoked: len(m.revoked) > 0, CommitWanted: IsCommitAwaited(w.record, m.id, w.log),
-		Interrupted: IsInterrupted(w.record, m.id), Owned: owned,
+		Owned: owned, Releasable: releasable, Suspects: suspects,
 	})
 	return nil
 }
@@ -173,6 +178,27 @@ func (w *world) sendHeartbeat(m *consumer) {
 func (w *world) sendCommit(m *consumer) {
 	req := m.BuildRequest()
 	err := w.sendCall(m, func() bool { return w.serveCommit(Heartbeat, m.id, req.Commit) })
+	m.EndCommit(w.readClock(), req, err)
+}
+
+// sendRelease also checks that the next owner repeats no record.
+func (w *world) sendRelease(m *consumer) {
+	req := m.BuildRelease()
+	var releases []Release
+	for _, r := range req.Releases {
+		releases = append(releases, Release{r.Slice, w.decodeMark(m.id, r.Commit)})
+	}
+	err := w.sendCall(m, func() bool {
+		commits := ListReleases(w.record, w.decodeMark(m.id, req.Commit), releases, req.Generation, w.log)
+		isMember := w.applyCall(Heartbeat, m.id, commits)
+		for key, n := range m.next {
+			isReleased := slices.ContainsFunc(commits, func(c Commit) bool { return c.Idle && c.Slice.Holds(key) })
+			if committed := w.log.before(w.record, key); isReleased && committed < n {
+				w.Fatalf("key %x is released after %d of %d finished records", key, committed, n)
+			}
+		}
+		return isMember
+	})
 	m.EndCommit(w.readClock(), req, err)
 }
 
@@ -207,7 +233,9 @@ func (w *world) runSteps(m *consumer, steps int) {
 			w.handleRecords(m, m.gathered...)
 		case member.Poll:
 			w.startPoll(m)
-		case member.Drain:
+		case member.Release:
+			w.sendRelease(m)
+		case member.AwaitTasks:
 			w.finishTask(m)
 		case member.Wait:
 			if !w.drawFault("slow task", 2) {
@@ -221,7 +249,7 @@ func (w *world) runSteps(m *consumer, steps int) {
 		case member.Heartbeat:
 			w.sendHeartbeat(m)
 		case member.Rewind, member.Abandon:
-			if m.Rewind() { // OnLost
+			if m.Rewind() || m.concurrent { // OnLost, or a drain after a failed release
 				m.buffer = nil
 				clear(m.next)
 			}
@@ -230,13 +258,16 @@ func (w *world) runSteps(m *consumer, steps int) {
 		case member.Stop:
 			w.stopAtEnd(m)
 		}
+		for t := m.StartTask(); t != nil; t = m.StartTask() {
+			m.running = append(m.running, t)
+		}
 	}
 }
 
 // stopAtEnd checks that the last page has covered every range that the member knows to be its own.
 func (w *world) stopAtEnd(m *consumer) {
 	then := m.accepted.group
-	if !m.ConfirmEnd(then.Generation) {
+	if !m.ConfirmEnd() {
 		return
 	}
 	for _, p := range then.Positions {
@@ -258,8 +289,12 @@ func (w *world) startPoll(m *consumer) {
 	w.sendPoll(m)
 }
 
-// finishTask handles the oldest running record of any key.
+// finishTask ends a backoff, and the attempt of any running task.
 func (w *world) finishTask(m *consumer) {
+	if len(m.backingOff) > 0 && !w.drawFault("long backoff", 2) {
+		m.RetryTask(m.backingOff[0])
+		m.backingOff = m.backingOff[1:]
+	}
 	if len(m.running) == 0 {
 		return
 	}
@@ -267,13 +302,20 @@ func (w *world) finishTask(m *consumer) {
 		w.sendHeartbeat(m)
 		return
 	}
-	key := rapid.SampledFrom(m.running).Draw(w.T, "task").key
-	i := slices.IndexFunc(m.running, func(t task) bool { return t.key == key })
-	w.checkOwner(m, m.running[i].keyed)
-	m.buffer = append(m.buffer, m.running[i].keyed)
-	w.storeBuffer(m)
-	m.FinishTask(m.running[i].Task)
+	i := rapid.IntRange(0, len(m.running)-1).Draw(w.T, "task")
+	task := m.running[i]
+	r := task.Job.(keyed)
 	m.running = slices.Delete(m.running, i, i+1)
+	w.checkRecord(m, r)
+	if w.drawFault("failed attempt", 5) {
+		m.BackOffTask(task)
+		m.backingOff = append(m.backingOff, task)
+		return
+	}
+	m.next[r.key] = r.n + 1
+	m.buffer = append(m.buffer, r)
+	w.storeBuffer(m)
+	m.FinishTask(task)
 }
 
 func (w *world) awaitPage(m *consumer) {
@@ -303,15 +345,9 @@ func (w *world) checkOwner(m *consumer, r keyed) {
 	}
 }
 
-func (w *world) deliverRecord(m *consumer) {
-	if len(m.page) == 0 {
-		m.FinishPage()
-		return
-	}
-	r := m.page[0]
-	m.page = m.page[1:]
-	m.gathered = m.gathered[:m.Gathered()]
-	w.checkOwner(m, r.keyed)
+// checkRecord checks that the member may work on r, and that r is the next record of its key.
+func (w *world) checkRecord(m *consumer, r keyed) {
+	w.checkOwner(m, r)
 	want := max(m.next[r.key], w.log.before(w.record, r.key))
 	for _, o := range m.gathered {
 		if o.key == r.key {
@@ -323,7 +359,24 @@ func (w *world) deliverRecord(m *consumer) {
 		w.Fatalf("%+v follows lost records, and no gap was reported", r)
 	case r.n != want:
 		w.Fatalf("member %s got %+v, want record %d of that key", m.id, r, want)
-	case holdsKey(m.revoked, r.key) && (!m.cfg.Manual || m.cfg.CanFlush):
+	}
+}
+
+func (w *world) deliverRecord(m *consumer) {
+	if len(m.page) == 0 {
+		m.FinishPage()
+		return
+	}
+	r := m.page[0]
+	m.page = m.page[1:]
+	if m.concurrent {
+		m.MarkDelivered(r.Item)
+		m.Detach(&member.Task{Key: fmt.Append(nil, r.key), Job: r.keyed})
+		return
+	}
+	m.gathered = m.gathered[:m.Gathered()]
+	w.checkRecord(m, r.keyed)
+	if holdsKey(m.revoked, r.key) && (!m.cfg.Manual || m.cfg.CanFlush) {
 		w.Fatalf("member %s got %+v after it learned that the range is revoked", m.id, r)
 	}
 	if m.batching {
@@ -332,11 +385,6 @@ func (w *world) deliverRecord(m *consumer) {
 		return
 	}
 	m.MarkDelivered(r.Item)
-	if m.concurrent {
-		m.next[r.key] = r.n + 1
-		m.running = append(m.running, task{r.keyed, m.Detach()})
-		return
-	}
 	w.handleRecords(m, r.keyed)
 }
 
@@ -349,10 +397,10 @@ func (w *world) handleRecords(m *consumer, records ...keyed) {
 	case w.drawFault("panic", 10):
 		m.EndDelivery(member.Failed)
 		w.commitExplicitly(m) // deferred by the application
-		m.Resume()
+		m.Resume(1)
 	case w.drawFault("stop", 10):
 		m.EndDelivery(member.Stopped)
-		m.Resume()
+		m.Resume(1)
 	case w.drawFault("hang", 20):
 		w.now += 20 * second
 		if m.ExpireWork(w.readClock(), errInjected) {
@@ -373,7 +421,7 @@ func (w *world) handleRecords(m *consumer, records ...keyed) {
 		m.EndDelivery(member.Finished)
 	}
 	if m.cfg.Manual && w.drawFault("abandon", 30) {
-		m.Resume()
+		m.Resume(1)
 	}
 }
 

@@ -63,8 +63,9 @@ def batch_options(job: Message) -> Message:
 def handler_options(job: Message) -> Message:
     return {
         "max_attempts": job["maxAttempts"],
-        "min_backoff": 0.001,
-        "max_backoff": 0.001,
+        "min_backoff": job["backoffMs"] / 1000,
+        "max_backoff": job["backoffMs"] / 1000,
+        "concurrency": job["concurrency"],
         "dead_letter_topic": job["deadLetterTopic"] or None,
     }
 

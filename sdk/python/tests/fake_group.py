@@ -27,7 +27,7 @@ class FakeGroup:
         self.produced: list[Record] = []
 
     def __call__(self, call: Call) -> Message[Any]:
-        assignment = pb.Assignment(interrupted=bool(self.crashes))
+        assignment = pb.Assignment(interrupted=bool(self.crashes), ranges=[pb.AssignedRange()])
         match call.method:
             case "Poll":
                 page = self.poll(pb.PollRequest.from_binary(call.body))

@@ -21,5 +21,6 @@ def mutate(module: ModuleType, rule: str, broken: str) -> ModuleType:
     if source.count(rule) != 1:
         raise LookupError(f"{module.__name__} must contain this once: {rule}")
     mutant = ModuleType(module.__name__)
+    mutant.__package__ = module.__package__
     exec(source.replace(rule, broken), mutant.__dict__)
     return mutant

@@ -8,7 +8,8 @@ import pytest
 from simulation import mutate, run_seeds
 
 from malachi import _member
-from malachi._member import Assignment, Config, Member, Page, Precaution, Request, Shape
+from malachi._member import Assignment, Config, Member, Page, Progress, Request, Shape
+from malachi._scheduler import Task
 
 TOTAL, ALIVE, SLICE = 30, 100, (0, 0)
 
@@ -65,6 +66,13 @@ class ModelGroup:
         self.seen_at.pop(request.member, None)
 
 
+def start_task(state: Member[int]) -> Task[Progress]:
+    state.detach(None, 0, None)
+    task = state.tasks.start()
+    assert task
+    return task
+
+
 class Process:
     """A consumer. Its loop and its heartbeats each wait for at most one event."""
 
@@ -74,14 +82,14 @@ class Process:
         self.shape = Shape(random.randint(1, 4), random.choice([None, 10]))
         self.concurrent = concurrent
         if concurrent:
-            self.config, self.shape = Config(ALIVE, 20), Shape(1)
+            self.config, self.shape = Config(ALIVE, 20), Shape(1, handlers=4)
         self.events: dict[str, Event] = {}
         self.restart()
 
     def restart(self) -> None:
         self.state: Member[int] = self.module.Member(self.config)
         self.output: list[int] = []  # buffered
-        self.running: dict[int, _member.Task] = {}
+        self.running: dict[int, Task[Progress]] = {}
         self.stopping = False
 
     def advance(self, *, faulty: bool) -> None:
@@ -158,7 +166,7 @@ class Process:
         assert group.owner() == state.id, "a record is delivered without ownership"
         assert group.processed.union(self.running).issuperset(range(records[0])), "a record is skipped"
         if self.concurrent:
-            self.running[records[0]] = state.detach()
+            self.running[records[0]] = start_task(state)
             return None
         if faulty and self.random.randrange(7) == 0:  # the application throws, and leaves or starts another loop
             self.random.choice([self.leave, state.resume])()
@@ -244,8 +252,8 @@ def test_simulation_of_tasks() -> None:
     run_seeds(functools.partial(run, concurrent=True), _member)
 
 
-@pytest.mark.parametrize(("rule", "broken"), [(" and self.tasks[0].finished", ""), ("if self.tasks:", "if False:")])
-def test_negative_control_of_tasks(rule: str, broken: str) -> None:
+def test_negative_control_of_tasks() -> None:
+    rule, broken = "if self.tasks.window:", "if False:"
     with pytest.raises(AssertionError, match="unprocessed"):
         run_seeds(functools.partial(run, concurrent=True), mutate(_member, rule, broken))
 
@@ -275,49 +283,44 @@ def test_a_rebalance_waits_for_one_record(shape: Shape) -> None:
     assert state.start_poll().commit.offsets == {SLICE: 1}
 
 
-def test_a_rebalance_waits_for_all_tasks() -> None:
-    state = member_with_page(10, Assignment())
-    state.deliver(Shape(1))
-    task = state.detach()
+def test_a_rebalance_at_an_older_broker_waits_for_all_tasks() -> None:
+    state, shape = member_with_page(10, Assignment()), Shape(1, handlers=2)
+    state.end_commit(state.build_request(), 0)
+    state.deliver(shape)
+    task = start_task(state)
     state.renew(0, ALIVE, Assignment(version=1, generation=1, revoked=True))
     assert not state.may_read_ahead(state.build_request())
-    assert state.next(0, Shape(1), stopping=False).name == "DRAIN"
+    assert state.next(0, shape, stopping=False).name == "AWAIT_TASKS"
     state.finish_task(task)
-    assert state.next(0, Shape(1), stopping=False).name == "FLUSH"
+    assert state.next(0, shape, stopping=False).name == "FLUSH"
 
 
-def test_a_crash_search_announces_the_first_records_and_then_commits_ever_less() -> None:
-    state, precautions = member_with_page(10_000, Assignment(interrupted=True)), []
-    while state.deliver(Shape(1)):
-        precautions.append(state.next_precaution())
-        state.finish()
-    assert precautions[:33] == [Precaution.ANNOUNCE] * 32 + [Precaution.CHECKPOINT]
-    commits = [offset for offset, precaution in enumerate(precautions) if precaution]
-    assert all(b - a <= 1 + a // 32 for a, b in itertools.pairwise(commits))
-    assert len(commits) < 300
-
-
-@pytest.mark.parametrize("kept", [True, False])
-def test_a_rebalance_restarts_the_crash_search_only_for_an_acquired_range(kept: bool) -> None:
-    state = member_with_page(100, Assignment(interrupted=True))
-    for _ in range(40):
-        state.deliver(Shape(1))
-        state.next_precaution()
-        state.finish()
-    state.renew(0, ALIVE, Assignment(1, 1, owned=frozenset([SLICE] if kept else [])))
-    state.renew(0, ALIVE, Assignment(2, 2, interrupted=True, owned=frozenset([SLICE])))
-    assert (state.next_precaution() is Precaution.ANNOUNCE) != kept
+def test_a_release_ends_before_the_first_parked_record() -> None:
+    state, shape = member_with_page(0, Assignment()), Shape(1, handlers=3)
+    stays, moves = (0, 1), (1, 1)
+    for cursor, places in ("a", [(stays, 1)]), ("b", [(moves, 1), (moves, 2), (moves, 3)]):
+        state.next(0, shape, stopping=False)
+        state.accept_page(state.start_poll(), "m", Page(cursor, [0] * len(places), places), 0)
+        task = start_task(state)
+    state.renew(0, ALIVE, Assignment(1, 7, True, True, frozenset([stays, moves]), frozenset([moves])))
+    assert state.next(0, shape, stopping=False).name == "DELIVER"
+    state.detach(None, 0, None)
+    state.finish_task(task)
+    assert state.next(0, shape, stopping=False).name == "RELEASE"
+    request = state.build_release()
+    assert (request.commit, request.generation) == (_member.Mark("end"), 7)
+    assert request.releases == {moves: _member.Mark("a", {moves: 1}, "b")}
 
 
 def test_a_member_that_has_waited_for_its_tasks_at_the_end_polls_again() -> None:
-    state, shape = _member.Member[int](_member.Config(session=9, commit_every=9)), _member.Shape(1)
+    state, shape = _member.Member[int](_member.Config(session=9, commit_every=9)), Shape(1, handlers=2)
     state.renew(0, 9, _member.Assignment())
     state.accept_page(state.start_poll(), "m", _member.Page("0", [], []), 0)
     state.accept_page(state.start_poll(), "m", _member.Page("1", [0], [((0, 0), 1)]), 0)
     state.deliver(shape)
-    task = state.detach()
+    task = start_task(state)
     state.accept_page(state.start_poll(), "m", _member.Page("1", [], [], last=True), 0)
-    assert state.next(0, shape, stopping=False) is _member.Step.DRAIN
+    assert state.next(0, shape, stopping=False) is _member.Step.AWAIT_TASKS
     state.finish_task(task)
     state.mark_flushed()
     state.end_commit(state.build_request(), 0)

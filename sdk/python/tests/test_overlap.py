@@ -83,6 +83,23 @@ def test_a_slow_record_delays_only_its_key_and_the_commit(serve: Serve, fails: b
     assert ("".join(finished), group.committed) == want
 
 
+def test_concurrent_retries_keep_the_order_and_name_the_failed_record(
+    serve: Serve, caplog: pytest.LogCaptureFixture
+) -> None:
+    calls = list[str]()
+
+    def handler(record: Record) -> None:
+        if record.id in "16":  # they have one key
+            calls.append(record.id)
+            if len(calls) != 3:
+                raise RuntimeError
+
+    with Client(serve(FakeGroup(10)).url) as client, pytest.raises(RuntimeError):
+        GroupConsumer(client, "t", "g", exit_at_end=True).handle(handler, concurrency=2, min_backoff=0.001)
+    assert "".join(calls) == "111666"
+    assert "record 6 of topic t failed 3 times" in caplog.text
+
+
 def test_concurrent_handlers_reuse_their_threads(serve: Serve) -> None:
     threads = set[threading.Thread]()
     with Client(serve(FakeGroup(10)).url) as client:

@@ -47,6 +47,8 @@ interface Job {
   batchRecords: number;
   batchWaitMs: number;
   maxAttempts: number;
+  concurrency: number;
+  backoffMs: number;
   deadLetterTopic: string;
   count: number;
   lastId: string;
@@ -197,14 +199,20 @@ export async function runJob(url: string): Promise<void> {
       for await (const record of client.history(topic, filter?.key as Uint8Array, decoding)) await handle(record);
     },
     async group() {
-      const { maxAttempts, deadLetterTopic, processInto } = job;
+      const { maxAttempts, deadLetterTopic, concurrency, backoffMs, processInto } = job;
       if (processInto) {
         await member.process(async (records, out) => {
           for (const target of processInto) for (const { key, value } of records) out.add(target, { key, value });
           await act(await ask("batch", { records: records.map(encode) }));
         });
       } else if (maxAttempts) {
-        await member.handle(handle, { maxAttempts, deadLetterTopic, minBackoffMs: 1, maxBackoffMs: 1 });
+        await member.handle(handle, {
+          maxAttempts,
+          deadLetterTopic,
+          concurrency,
+          minBackoffMs: backoffMs,
+          maxBackoffMs: backoffMs,
+        });
       } else if (job.batchRecords) {
         for await (const records of member.batches({ maxRecords: job.batchRecords, maxWaitMs: job.batchWaitMs })) {
           await act(await ask("batch", { records: records.map(encode) }), records);

@@ -28,7 +28,7 @@ import {
   sleep,
   throwIfAborted,
 } from "./wait.js";
-import { Workers } from "./workers.js";
+import { type Job, Workers } from "./workers.js";
 
 export interface GroupOptions extends PageOptions, Abortable {
   /** The start position of a new group. The default is `earliest`. */
@@ -75,15 +75,12 @@ export interface Output {
 /** Transforms a batch. It fails by throwing, or by returning a promise that rejects. */
 export type ProcessHandler = (batch: readonly ConsumerRecord[], out: Output) => unknown;
 
-type Delivery = Pick<MemberConfig, "maxRecords" | "maxWaitMs" | "commitEach">;
+type Delivery = Pick<MemberConfig, "maxRecords" | "maxWaitMs" | "commitEach" | "concurrency">;
 
-const singly: Delivery = { maxRecords: 1, maxWaitMs: 0, commitEach: false };
+const singly: Delivery = { maxRecords: 1, maxWaitMs: 0, commitEach: false, concurrency: 1 };
 
 /** The least time that `beforeCommit` gets after `stop` or an abort. */
 const minFlushLimitMs = 30_000;
-
-/** How far `handle` may get ahead of its oldest unfinished record. */
-const maxTasks = 10_000;
 
 /** The size of a page while a loop over single records waits for a backlog. */
 const backlogPageRecords = 4000;
@@ -177,7 +174,7 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
     const { maxRecords = 500, maxWaitMs = 1000 } = checkOptions(options);
     checkRange("maxRecords", maxRecords, 1, Infinity);
     checkRange("maxWaitMs", maxWaitMs, 0, Infinity);
-    return this.#run({ maxRecords, maxWaitMs, commitEach: true });
+    return this.#run({ maxRecords, maxWaitMs, commitEach: true, concurrency: 1 });
   }
 
   /**
@@ -193,32 +190,35 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
     if (concurrency > 1 && this.#config.canFlush) {
       throw invalid("concurrent handlers must wait for their own output: remove beforeCommit");
     }
-    const workers = concurrency > 1 ? new Workers(concurrency, () => this.#loop?.wake?.()) : undefined;
+    const workers = concurrency > 1 ? new Workers(() => this.#loop?.wake?.()) : undefined;
     // Per range, the ID of the last announced record for which the handler succeeded.
     const succeeded = new Map<string, string>();
     try {
-      for await (const records of this.#run(singly, options.deadLetterTopic, false, workers)) {
+      for await (const records of this.#run({ ...singly, concurrency }, options.deadLetterTopic, false, workers)) {
         const record = records[0] as ConsumerRecord;
         const loop = this.#loop as Loop;
-        const { state, search } = loop.membership;
+        const { state, search, now } = loop.membership;
         const location = options.deadLetterTopic ? state.locateDelivered() : undefined;
-        const precaution = location ? search.next(location.slice) : "proceed";
-        if (workers && precaution === "proceed") {
-          await this.#startTask(loop, workers, retrier, record);
-          continue;
-        }
-        // A precaution commits all earlier records, and traces only a record that runs alone.
-        if (workers && !(await drain(workers))) return;
-        const announced = precaution === "announce" ? location : undefined;
+        const precaution = location ? search.next(location.slice, record.appendTime.getTime(), now()) : "proceed";
+        // A precaution commits the earlier records, and traces only a record that runs alone.
+        if (workers && precaution !== "proceed" && !(await drain(workers))) return;
+        const announced =
+          precaution === "announce" && location && state.canRunAlone(location.slice) ? location : undefined;
         const crashes = precaution === "proceed" ? 0 : await this.#takePrecaution(loop, announced);
         const slice = announced?.slice;
         if (crashes === undefined) return;
         // The group counts an eviction as a crash. Buffered output may have been discarded with it.
         if (crashes > 0 && slice && succeeded.get(slice) === record.id && !this.#config.canFlush) continue;
-        const outcome = await retrier.process(record, crashes, () => this.#confirmLease(loop), loop.interrupt.signal);
+        const job = retrier.createJob(record, crashes, () => this.#confirmLease(loop), loop.interrupt.signal);
+        if (workers && !announced) {
+          this.#addTask(loop, workers, record, job);
+          continue;
+        }
+        const outcome = await retrier.retryInPlace(job, loop.interrupt.signal);
         if (outcome === "handled" && slice) succeeded.set(slice, record.id);
         if (outcome === "abandoned" && this.#stopping) return; // an evicted member rejoins instead
       }
+      if (workers?.failure) throw workers.failure.error; // of an attempt that outlasted the loop
     } finally {
       await retrier.close();
     }
@@ -367,6 +367,7 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
       clears: 0,
       flushing: Promise.resolve(),
     });
+    onAbort(interrupt.signal, () => loop.wake?.());
     if (this.#stopping) this.stop();
     const running = new AbortController();
     const heartbeats = this.#keepAlive(loop, running.signal);
@@ -382,6 +383,7 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
         if (!membership.state.needsFlush(membership.state.processed)) loop.clears = countClears();
         const step = membership.state.next(membership.now());
         if (step.kind === "stop") break;
+        workers?.startTasks(membership.state); // a withdrawn revocation frees parked tasks
         switch (step.kind) {
           case "deliver":
             yield step.records;
@@ -406,11 +408,14 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
           case "abandon":
             await this.#abandon(loop);
             break;
-          case "drain":
-            await workers?.drain();
+          case "awaitTasks":
+            await awaitWake(loop, step.ms);
+            break;
+          case "release":
+            await membership.commit(this.#callSignal(loop), undefined, step.release).catch(this.#unlessStopped);
             break;
           case "rejoin":
-            await workers?.drain(); // or a redelivery could overlap its original
+            await workers?.abandon(); // or a redelivery could overlap its original
             await this.#reportEviction(loop).catch(this.#unlessStopped);
             if (!interrupt.signal.aborted) loop.membership = join();
         }
@@ -423,7 +428,7 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
       interrupt.abort();
       if (workers) {
         workers.halted = true;
-        await workers.drain();
+        await workers.abandon();
       }
       await this.#endLoop(loop, outcome).finally(async () => {
         unlisten();
@@ -447,7 +452,7 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
 
   async #startPoll(loop: Loop, request: Request): Promise<void> {
     const {
-      maxRecords = loop.membership.starved && loop.delivery === singly ? backlogPageRecords : defaultPageRecords,
+      maxRecords = loop.membership.starved && loop.delivery.maxRecords === 1 ? backlogPageRecords : defaultPageRecords,
       maxBytes = 0,
       failOnGap = false,
       decode = false,
@@ -485,11 +490,7 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
   }
 
   async #awaitPage(loop: Loop, ms: number): Promise<void> {
-    if (!loop.poll?.accept) {
-      let timer: ReturnType<typeof setTimeout> | undefined;
-      await new Promise<void>((resolve) => (timer = setTimeout((loop.wake = resolve), ms)));
-      clearTimeout(timer);
-    }
+    if (!loop.poll?.accept) await awaitWake(loop, ms);
     const accept = loop.poll?.accept;
     if (!accept || loop.interrupt.signal.aborted || loop.committing) return;
     loop.poll = undefined;
@@ -510,7 +511,7 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
   }
 
   /** Makes the output before the mark durable, unless the membership has ended. */
-  #flush(loop: Loop, mark: Mark<ConsumerRecord>, signal: AbortSignal | undefined): Promise<void> {
+  #flush(loop: Loop, mark: Mark, signal: AbortSignal | undefined): Promise<void> {
     const { membership } = loop;
     const { beforeCommit } = this.#options;
     // A concurrent call of `beforeCommit` could succeed while an earlier one is still writing.
@@ -566,19 +567,20 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
     return (await loop.membership.confirmLease(this.#callSignal(loop)).catch(this.#unlessStopped)) ?? false;
   }
 
-  /** Hands the delivered record to the workers, and waits until they can take another. */
-  #startTask(loop: Loop, workers: Workers, retrier: Retrier, record: ConsumerRecord): Promise<void> {
-    const { state } = loop.membership;
-    const task = state.detach();
-    workers.submit(record.key, async () => {
-      const outcome = await retrier.process(record, 0, () => this.#confirmLease(loop), loop.interrupt.signal);
+  /** Hands the delivered record to the workers. */
+  #addTask({ membership: { state } }: Loop, workers: Workers, record: ConsumerRecord, attempt: Job): void {
+    const job: Job = async () => {
+      throwIfAborted(this.#options.signal);
+      const result = await attempt();
       throwIfAborted(this.#options.signal); // the abort may have interrupted the handler
-      // An evicted member rejoins. The key's later records are abandoned too, for lack of a lease.
-      if (outcome === "abandoned") return state.lost;
-      state.finishTask(task);
-      return true;
-    });
-    return workers.awaitRoom(() => state.tasks >= maxTasks);
+      return result;
+    };
+    const bytes = [record, ...record.headers].reduce(
+      (sum, { key, value }) => sum + (key?.length ?? 0) + value.length,
+      0,
+    );
+    state.detach({ key: record.key?.join(), bytes, job });
+    workers.startTasks(state);
   }
 
   /**
@@ -661,7 +663,13 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
   }
 }
 
-/** Waits for all jobs, and throws their first failure. Returns false if one has given up. */
+async function awaitWake(loop: Loop, ms: number): Promise<void> {
+  let timer: ReturnType<typeof setTimeout> | undefined;
+  await new Promise<void>((resolve) => (timer = setTimeout((loop.wake = resolve), ms)));
+  clearTimeout(timer);
+}
+
+/** Waits for all attempts, and throws their first failure. Returns false if one has given up. */
 async function drain(workers: Workers): Promise<boolean> {
   await workers.drain();
   if (workers.failure) throw workers.failure.error;

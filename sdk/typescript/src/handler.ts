@@ -7,6 +7,7 @@ import { CountingLog, type Logger } from "./log.js";
 import { Producer } from "./producer.js";
 import type { ConsumerRecord } from "./types.js";
 import { maxTimerMs, sleep, throwIfAborted } from "./wait.js";
+import type { Job, Outcome } from "./workers.js";
 
 const headerPrefix = "malachi-dead-letter-";
 const maxErrorBytes = 1024;
@@ -69,39 +70,48 @@ export class Retrier {
   }
 
   /**
-   * Returns when the record is handled or its dead letter is durable. It is abandoned if the member
-   * was evicted or `interrupt` has ended the retries. Earlier crashes count as attempts.
+   * Returns the job that handles a record, or stores its dead letter. It abandons the record if the
+   * member was evicted or `interrupt` has ended the retries. Earlier crashes count as attempts.
    */
-  async process(
+  createJob(
     record: ConsumerRecord,
     crashes: number,
     confirmLease: () => Promise<boolean>,
     interrupt: AbortSignal,
-  ): Promise<"handled" | "dead" | "abandoned"> {
+  ): Job {
     const { tracer } = this.#connection;
     const handler = this.#handler;
-    let failure: unknown = crashed;
     let attempts = crashes;
-    let backoffMs = this.#minBackoffMs;
-    while (await confirmLease()) {
-      if (attempts >= this.#maxAttempts) {
-        await this.#sendDeadLetter(record, attempts, failure);
-        return "dead";
+    let backoffMs = this.#minBackoffMs / 2;
+    return async () => {
+      let failure: unknown = crashed;
+      if (attempts < this.#maxAttempts) {
+        if (!(await confirmLease())) return "abandoned";
+        try {
+          await (tracer ? tracer.process(this.#source, record, () => handler(record)) : handler(record));
+          return "handled";
+        } catch (error) {
+          failure = error;
+        }
+        throwIfAborted(this.#signal); // the abort may be why the handler failed
+        backoffMs = Math.min(2 * backoffMs, this.#maxBackoffMs);
+        if (++attempts < this.#maxAttempts) return interrupt.aborted ? "abandoned" : backoffMs;
       }
-      try {
-        await (tracer ? tracer.process(this.#source, record, () => handler(record)) : handler(record));
-        return "handled";
-      } catch (error) {
-        failure = error;
-      }
-      if (++attempts < this.#maxAttempts) {
-        await sleep(Math.min(backoffMs, this.#maxBackoffMs), interrupt);
-        backoffMs *= 2;
-      }
-      throwIfAborted(this.#signal); // the abort may be why the handler failed
-      if (interrupt.aborted && attempts < this.#maxAttempts) break;
+      if (!(await confirmLease())) return "abandoned";
+      await this.#sendDeadLetter(record, attempts, failure);
+      return "dead";
+    };
+  }
+
+  /** Makes all attempts of a job, and waits for their backoffs. */
+  async retryInPlace(job: Job, interrupt: AbortSignal): Promise<Outcome> {
+    for (;;) {
+      const result = await job();
+      if (typeof result !== "number") return result;
+      await sleep(result, interrupt);
+      throwIfAborted(this.#signal);
+      if (interrupt.aborted) return "abandoned";
     }
-    return "abandoned";
   }
 
   async close(): Promise<void> {
@@ -111,7 +121,13 @@ export class Retrier {
   }
 
   async #sendDeadLetter(record: ConsumerRecord, attempts: number, failure: unknown): Promise<void> {
-    if (!this.#deadLetters) throw failure;
+    if (!this.#deadLetters) {
+      // The error is the application's, so only the log can name the record.
+      const { topic, group } = this.#source;
+      const text = `record ${record.id} of topic ${topic} failed ${attempts} times in group ${group}`;
+      this.#connection.logger.warn(`${text}, and stays uncommitted`);
+      throw failure;
+    }
     const letter = makeDeadLetter(this.#source, record, attempts, failure, this.#connection.logger);
     await this.#deadLetters.producer.send(letter, { signal: this.#signal });
     this.#deadLetters.log.add(`record ${record.id}, after ${attempts} attempts`);

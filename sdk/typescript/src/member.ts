@@ -11,6 +11,8 @@
  *     committed  the group has recorded it
  */
 
+import { interleave, keyspace, overlaps, type Ownership, Scheduler, type Task, type Work } from "./scheduler.js";
+
 /** Without a poll in flight, only a heartbeat can announce a rebalance. */
 const busyHeartbeatMs = 1000;
 
@@ -26,6 +28,8 @@ export interface MemberConfig {
   readonly maxWaitMs: number;
   /** Commit after each delivery, because the next one may take long. */
   readonly commitEach: boolean;
+  /** Above 1, the driver uses `detach`. */
+  readonly concurrency: number;
 }
 
 export type Step<T> =
@@ -36,15 +40,17 @@ export type Step<T> =
   /** Wait for that poll, at most for `ms`. */
   | { kind: "wait"; ms: number }
   /** Flush the application's output, and call `markFlushed`. After a failure, call `rewind`. */
-  | { kind: "flush"; mark: Mark<T> }
+  | { kind: "flush"; mark: Mark }
   /** Call Commit with `buildRequest`, and then `endCommit`. */
   | { kind: "commit" }
   /** The lease is running out. Call Heartbeat, and pass the response to `renew`. */
   | { kind: "heartbeat" }
   /** Other members have waited a whole session for a manual commit. The member has rewound. */
   | { kind: "abandon" }
-  /** Wait until the application has finished all tasks. */
-  | { kind: "drain" }
+  /** Wait until a task ends an attempt, at most for `ms`. */
+  | { kind: "awaitTasks"; ms: number }
+  /** A commit that also releases ranges. */
+  | { kind: "release"; release: Release }
   /** The membership is lost. Continue with a new `Member`. */
   | { kind: "rejoin" }
   /** Flush the mark of `finalMark`, if there is one, and leave. */
@@ -56,9 +62,8 @@ export interface Lease {
   readonly aliveMs: number;
 }
 
-export interface Assignment {
+export interface Assignment extends Ownership {
   readonly version: bigint;
-  readonly generation: bigint;
   /** Another member is waiting for one of the ranges. */
   readonly revoked: boolean;
   /** Another member is waiting for a commit. */
@@ -76,6 +81,8 @@ export interface Page<T> {
   /** Where runs of `records` start. Without them, only the whole page can be committed. */
   readonly spans: readonly (Location & { readonly records: number })[];
   readonly cursor: string;
+  /** The generation of the assignment in the same response. */
+  readonly generation: bigint;
   readonly hasGaps: boolean;
   /** A commit would let the group assign new ranges. */
   readonly splitPending: boolean;
@@ -101,23 +108,32 @@ export interface Request {
 }
 
 /** The point after `done` records of a page. A later mark has a higher serial. */
-export interface Mark<T> {
+export interface Mark {
   readonly start: Position;
-  readonly page: Pick<Page<T>, "records" | "spans" | "cursor">;
+  readonly page: Pick<Page<unknown>, "spans" | "cursor" | "generation"> & { readonly length: number };
   readonly done: number;
   readonly serial: number;
 }
 
-/** A delivery that the application handles while it receives later ones. */
-export interface Task<T> {
-  /** After the finished tasks that directly follow it. */
-  end: Mark<T>;
-  /** The number of earlier tasks. */
-  readonly number: number;
+/** The final position of each range to release. It is valid only within that slice. */
+export interface Release {
+  readonly generation: bigint;
+  readonly positions: ReadonlyMap<string, Position>;
 }
 
-function positionOf<T>({ start, page, done }: Mark<T>): Position {
-  if (done === page.records.length) return { cursor: page.cursor, offsets: new Map(), fetched: "" };
+/** Returns a page whose ranges take turns, and that has a span for each record. */
+function interleavePage<T>(page: Page<T>): Page<T> {
+  let index = 0;
+  const spans = page.spans.flatMap(({ slice, offset, records }) =>
+    Array.from({ length: records }, (_, i) => ({ slice, offset: offset + BigInt(i), records: 1, index: index++ })),
+  );
+  if (spans.length !== page.records.length) return page;
+  const mixed = interleave(spans);
+  return { ...page, spans: mixed, records: mixed.map((span) => page.records[span.index] as T) };
+}
+
+function positionOf({ start, page, done }: Mark): Position {
+  if (done === page.length) return { cursor: page.cursor, offsets: new Map(), fetched: "" };
   const offsets = new Map(start.offsets);
   for (const { slice, offset, records } of page.spans) {
     if (done > 0) offsets.set(slice, offset + BigInt(Math.min(done, records)));
@@ -131,19 +147,26 @@ export class Member<T> {
   #id = "";
   #lost = false;
   #lease: Lease = { sentAt: -Infinity, aliveMs: 0 };
-  #assignment: Assignment = { version: 0n, generation: 0n, revoked: false, commitWanted: false };
+  #assignment: Assignment = {
+    version: 0n,
+    generation: 0n,
+    revoked: false,
+    commitWanted: false,
+    owned: [],
+    releasable: [],
+  };
 
   #serial = 0;
   /** The cursor after the current page. */
   #fetched = "";
   /** The end of the records that were taken from pages. */
-  #taken: Mark<T> = {
+  #taken: Mark = {
     start: { cursor: "", offsets: new Map(), fetched: "" },
-    page: { records: [], spans: [], cursor: "" },
+    page: { length: 0, spans: [], cursor: "", generation: 0n },
     done: 0,
     serial: 0,
   };
-  #delivered: Mark<T> | undefined;
+  #delivered: Mark | undefined;
   #processed = this.#taken;
   #flushed = this.#taken;
   #committedSerial = 0;
@@ -152,9 +175,13 @@ export class Member<T> {
   /** Taken records that are not delivered yet. They can span pages. */
   #batch: T[] = [];
   #batchDueAt = 0;
-  /** The unfinished ones, in the order of delivery. Each keeps a page in memory. */
-  readonly #tasks: Task<T>[] = [];
-  #detached = 0;
+  /** The records of the current page. Marks do not keep them in memory. */
+  #records: readonly T[] = [];
+  #tasks: Scheduler<Mark>;
+  /** The broker can commit a part of a page. */
+  #hasSpans = true;
+  /** The latest page was the last, but tasks may have been unfinished. */
+  #tasksAreLast = false;
 
   #inPage = false;
   #polling = false;
@@ -170,6 +197,7 @@ export class Member<T> {
 
   constructor(config: MemberConfig) {
     this.#config = config;
+    this.#tasks = new Scheduler(config.concurrency);
   }
 
   /** The member ID. It is empty before the join, and after the membership has ended. */
@@ -182,17 +210,17 @@ export class Member<T> {
   }
 
   /** The end of the records that the application has finished. */
-  get processed(): Mark<T> {
+  get processed(): Mark {
     return this.#processed;
   }
 
   /** What an explicit commit covers: it includes the current delivery. */
-  get yielded(): Mark<T> {
+  get yielded(): Mark {
     return this.#delivered ?? this.#processed;
   }
 
   /** What to flush before leaving, if anything. */
-  get finalMark(): Mark<T> | undefined {
+  get finalMark(): Mark | undefined {
     return this.#unflushed && !this.#config.manual ? this.#processed : undefined;
   }
 
@@ -203,7 +231,7 @@ export class Member<T> {
   /** Whether the application is part of the way through a page that has no spans. */
   get #indivisible(): boolean {
     const { page, done } = this.#processed;
-    return this.#fetched !== "" && page.spans.length === 0 && done > 0 && done < page.records.length;
+    return this.#fetched !== "" && page.spans.length === 0 && done > 0 && done < page.length;
   }
 
   /** Returns the next step. It must not be called during a delivery. */
@@ -212,11 +240,11 @@ export class Member<T> {
     const { revoked, commitWanted, generation } = this.#assignment;
     const gathered = this.#batch.length;
     const mustRelease = revoked && this.#released !== generation;
-    if (this.tasks > 0 && !this.#lost && (this.#stopping || this.#atEnd || mustRelease)) {
-      this.#urgent = true;
-      this.#atEnd = false; // the member can get other ranges while it waits
-      return { kind: "drain" };
-    }
+    const mustDrain = mustRelease && this.#assignment.releasable.length === 0;
+    const taskStep = this.#tasks.limit > 1 && !this.#lost && this.#planTasks(mustDrain);
+    if (taskStep) return taskStep;
+    const hasTasks = this.#tasks.window.length > 0;
+    this.#urgent ||= mustRelease && this.#tasks.limit > 1 && this.#unflushed && !hasTasks;
     if (this.#stopping && (this.#lost || !this.#indivisible)) return { kind: "stop" };
     if (this.#lost) return { kind: "rejoin" };
     if (this.#atEnd && gathered === 0) return { kind: "stop" };
@@ -238,25 +266,59 @@ export class Member<T> {
       return { kind: "abandon" };
     }
     // Only undelivered records keep a revoked range here.
-    if (mustRelease && !this.#unflushed && !this.#indivisible) this.rewind();
+    if (mustRelease && !this.#unflushed && !hasTasks && !this.#indivisible) this.rewind();
     this.#urgent = false;
+    if (hasTasks && (this.#tasksAreLast || mustDrain || this.#tasks.draining || !this.#tasks.hasRoom)) {
+      return { kind: "awaitTasks", ms: this.#waitLimit(now) };
+    }
     if (this.#inPage) {
       this.#gather(now);
       return this.next(now);
     }
     if (!this.#polling) return this.#startPoll();
-    const uncommitted = (this.#unflushed && !manual) || this.#committedSerial < this.#flushed.serial;
+    return { kind: "wait", ms: this.#waitLimit(now) };
+  }
+
+  #waitLimit(now: number): number {
+    const uncommitted = (this.#unflushed && !this.#config.manual) || this.#committedSerial < this.#flushed.serial;
     const commitAt = uncommitted ? this.#commitAt : Infinity;
-    return { kind: "wait", ms: Math.min(now + 1000, commitAt, gathered > 0 ? this.#batchDueAt : Infinity) - now };
+    return Math.min(now + 1000, commitAt, this.#batch.length > 0 ? this.#batchDueAt : Infinity) - now;
+  }
+
+  /** Applies the latest assignment to the tasks, and returns the step that they need first. */
+  #planTasks(mustDrain: boolean): Step<T> | undefined {
+    this.#tasks.plan(this.#assignment, this.#hasSpans && (mustDrain || this.#stopping));
+    this.#advancePastTasks();
+    if (this.#tasks.mustRewind) {
+      this.markFlushed(this.#processed); // a concurrent member buffers no output
+      this.rewind();
+    }
+    const { window, backingOff } = this.#tasks;
+    if (this.#stopping && window.length > 0)
+      return backingOff > 0 ? { kind: "stop" } : { kind: "awaitTasks", ms: 1000 };
+    const offered = this.#tasks.offer();
+    if (offered.length === 0) return undefined;
+    const positions = new Map(offered.map((slice) => [slice, this.#findFinalPosition(slice)]));
+    return { kind: "release", release: { generation: this.#assignment.generation, positions } };
+  }
+
+  /** It can pass unfinished tasks of other slices, because the group ignores it there. */
+  #findFinalPosition(slice: string): Position {
+    let mark = this.#processed;
+    for (const task of this.#tasks.window) {
+      if (!task.finished && overlaps(slice, task.slice)) break;
+      mark = task.end;
+    }
+    return positionOf(mark);
   }
 
   #gather(now: number): void {
     const { start, page, done } = this.#taken;
-    const records = page.records.slice(done, done + this.#config.maxRecords - this.#batch.length);
+    const records = this.#records.slice(done, done + this.#config.maxRecords - this.#batch.length);
     if (this.#batch.length === 0) this.#batchDueAt = now + this.#config.maxWaitMs;
     for (const record of records) this.#batch.push(record);
     this.#taken = { start, page, done: done + records.length, serial: ++this.#serial };
-    this.#inPage = this.#taken.done < page.records.length;
+    this.#inPage = this.#taken.done < page.length;
     if (!this.#inPage) this.#urgent ||= this.#assignment.commitWanted;
   }
 
@@ -270,7 +332,8 @@ export class Member<T> {
   #startPoll(): Step<T> {
     const { manual, canFlush } = this.#config;
     if (!manual && !canFlush) this.markFlushed(this.#processed);
-    if (!this.#unflushed && this.#batch.length + this.tasks === 0) this.#released = this.#assignment.generation;
+    if (!this.#unflushed && this.#batch.length + this.#tasks.window.length === 0)
+      this.#released = this.#assignment.generation;
     this.#polling = true;
     return { kind: "poll", request: this.buildRequest() };
   }
@@ -288,13 +351,18 @@ export class Member<T> {
     this.#polling = false;
     this.#committedSerial = Math.max(this.#committedSerial, request.serial);
     this.#inPage = page.records.length > 0;
-    this.#atEnd = page.last && !this.#inPage && !joined;
+    this.#tasksAreLast = page.last && !this.#inPage && !joined;
+    // After its tasks, the member polls again, because it may have got other ranges.
+    this.#atEnd = this.#tasksAreLast && this.#tasks.window.length === 0;
     this.#urgent ||= (page.splitPending && !this.#config.manual) || (!this.#inPage && this.#assignment.commitWanted);
     if (this.#inPage || page.cursor !== this.#fetched) {
-      this.#taken = { start: positionOf(this.#taken), page, done: 0, serial: ++this.#serial };
+      const { records, spans, cursor, generation } = this.#tasks.limit > 1 ? interleavePage(page) : page;
+      const outline = { length: records.length, spans, cursor, generation };
+      this.#records = records;
+      this.#taken = { start: positionOf(this.#taken), page: outline, done: 0, serial: ++this.#serial };
     }
     this.#fetched = page.cursor;
-    const newest = this.#tasks.at(-1);
+    const newest = this.#tasks.window.at(-1);
     if (newest && !this.#inPage) {
       newest.end = this.#taken;
     } else if (!this.#inPage && this.#batch.length === 0) {
@@ -318,29 +386,45 @@ export class Member<T> {
    * Turns the delivery into a task, after which `finish` has no effect. While there are tasks,
    * every delivery must become one. It needs automatic commits without `canFlush`.
    */
-  detach(): Task<T> {
-    const task = { end: this.yielded, number: this.#detached++ };
+  detach({ key, bytes, job }: Work): void {
+    const end = this.yielded;
+    const slice = this.locateDelivered()?.slice ?? keyspace;
+    this.#hasSpans = end.page.spans.length > 0;
+    if (!this.#tasks.add({ key, bytes, job, slice, end }, end.page.generation)) {
+      // Its range is released, so it is processed as soon as the earlier records are.
+      const newest = this.#tasks.window.at(-1);
+      if (newest) newest.end = end;
+      else this.finish();
+    }
     this.#delivered = undefined;
-    this.#tasks.push(task);
-    return task;
   }
 
-  /** The number of tasks from the oldest unfinished one on. A crash would repeat them all. */
-  get tasks(): number {
-    return this.#detached - (this.#tasks[0]?.number ?? this.#detached);
+  /** The driver starts their attempts, and reports their backoffs. */
+  get tasks(): Pick<Scheduler<Mark>, "limit" | "start" | "backOff" | "retry"> {
+    return this.#tasks;
   }
 
   /** Tasks finish in any order. The processed position stays below the oldest unfinished one. */
-  finishTask(task: Task<T>): void {
-    const index = this.#tasks.indexOf(task);
-    const older = this.#tasks[index - 1];
-    this.#tasks.splice(index, 1);
-    if (older) {
-      older.end = task.end;
-    } else {
-      this.#processed = task.end;
-      this.#seenSerial = task.end.serial;
-    }
+  finishTask(task: Task<Mark>): void {
+    this.#tasks.finish(task);
+    this.#advancePastTasks();
+  }
+
+  #advancePastTasks(): void {
+    const newest = this.#tasks.takeProcessed().at(-1);
+    if (!newest) return;
+    this.#processed = newest.end;
+    this.#seenSerial = newest.end.serial;
+  }
+
+  /** Whether the delivered record may be announced, which commits all earlier ones. */
+  canRunAlone(slice: string): boolean {
+    return this.#tasks.canRunAlone(slice, this.yielded.page.generation);
+  }
+
+  /** Returns the slices that the next page should leave out, if it can. */
+  listCrowded(): string[] {
+    return this.#tasks.listCrowded(this.#assignment.owned.length);
   }
 
   /** Whether a request reads the next page, and no rebalance waits for a newer request. */
@@ -350,12 +434,12 @@ export class Member<T> {
   }
 
   /** Whether the mark is after the flushed position. */
-  needsFlush(mark: Mark<T>): boolean {
+  needsFlush(mark: Mark): boolean {
     return mark.serial > this.#flushed.serial;
   }
 
   /** Records that the output of all records before the mark is durable. */
-  markFlushed(mark: Mark<T>): void {
+  markFlushed(mark: Mark): void {
     if (!this.needsFlush(mark)) return;
     this.#flushed = mark;
     this.#blockingSince = Infinity;
@@ -372,6 +456,7 @@ export class Member<T> {
   rewind(): void {
     this.#taken = this.#processed = this.#flushed;
     this.#seenSerial = 0;
+    this.#tasks = new Scheduler(this.#tasks.limit);
     this.#delivered = undefined;
     this.#batch = [];
     this.#fetched = "";
@@ -382,7 +467,9 @@ export class Member<T> {
   /** Returns where the last delivered record is stored, if the broker has said so. */
   locateDelivered(): Location | undefined {
     let index = (this.#delivered?.done ?? 0) - 1;
-    for (const { slice, offset, records } of this.#delivered?.page.spans ?? []) {
+    const { spans = [], length = 0 } = this.#delivered?.page ?? {};
+    if (spans.length === length) return spans[index];
+    for (const { slice, offset, records } of spans) {
       if (index < records) return { slice, offset: offset + BigInt(index) };
       index -= records;
     }

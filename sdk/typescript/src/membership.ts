@@ -1,4 +1,5 @@
 import type { MessageInitShape } from "@bufbuild/protobuf";
+import { timestampMs } from "@bufbuild/protobuf/wkt";
 import type { Affinity, CallOptions, Connection } from "./connection.js";
 import { hasRecords, withEncodedRecords } from "./decoder.js";
 import { MalachiError } from "./errors.js";
@@ -6,8 +7,9 @@ import { Reason } from "./gen/malachi/v1/common_pb.js";
 import type { DeliveredSchema } from "./gen/malachi/v1/fetch_pb.js";
 import { type Assignment, GroupService, type PollRequestSchema, type PollResponse } from "./gen/malachi/v1/group_pb.js";
 import type { KeySlice } from "./gen/malachi/v1/produce_pb.js";
-import { type Location, Member, type MemberConfig, type Position, type Request } from "./member.js";
+import { type Location, Member, type MemberConfig, type Position, type Release, type Request } from "./member.js";
 import { openPage, type PageOptions } from "./records.js";
+import { parseSlice } from "./scheduler.js";
 import { CrashSearch } from "./search.js";
 import type { ConsumerRecord } from "./types.js";
 import { follow, leaseClock } from "./wait.js";
@@ -31,7 +33,7 @@ interface Ahead {
 /** Makes the calls of one membership, and reports their results to its state machine. */
 export class Membership {
   readonly state: Member<ConsumerRecord>;
-  readonly search = new CrashSearch();
+  readonly search: CrashSearch;
   readonly now = leaseClock();
   /** The group has evicted the member, and that has not been reported yet. */
   evicted = false;
@@ -57,6 +59,7 @@ export class Membership {
   ) {
     this.#interrupt = interrupt;
     this.state = new Member(config);
+    this.search = new CrashSearch(config.commitEveryMs, config.concurrency);
     this.#connection = connection;
     this.#group = group;
     this.#sessionMs = config.sessionMs;
@@ -78,7 +81,8 @@ export class Membership {
       const spans = (page?.spans ?? []).map((s) => ({ slice: nameSlice(s), offset: s.offset, records: s.records }));
       const records = page ? openPage(page, options, this.#connection.logger, this.#keepExactTimes) : [];
       const flags = { splitPending, hasGaps: !!page?.gaps.length, last: !!page?.atTail && !assignment?.coming };
-      this.state.acceptPage(request, member, { records, spans, cursor, ...flags }, this.now());
+      const generation = assignment?.generation ?? 0n;
+      this.state.acceptPage(request, member, { records, spans, cursor, generation, ...flags }, this.now());
       if (suggestsBacklog(records, fields)) this.#startAhead(fields);
       return cursor !== request.cursor;
     };
@@ -90,7 +94,9 @@ export class Membership {
 
   #sendPoll(request: Request, fields: PollFields, signal: AbortSignal | undefined): Promise<PollResponse | undefined> {
     const { cursor: worked, ...progress } = encodePosition(request.commit);
-    const body = { ...this.#group, ...fields, ...progress, worked, member: request.member, cursor: request.cursor };
+    const { member, cursor } = request;
+    const shares = { shareRanges: this.state.tasks.limit > 1, crowded: this.state.listCrowded().map(parseSlice) };
+    const body = { ...this.#group, ...fields, ...progress, ...shares, worked, member, cursor };
     const options = { signal, attemptMs: this.#connection.requestTimeoutMs + fields.waitMs, affinity: this.#affinity };
     return this.#call(() => this.#connection.unary(this.#pollMethod, body, options));
   }
@@ -136,11 +142,15 @@ export class Membership {
   /**
    * Commits the flushed position. Returns how many members have crashed on the announced record.
    */
-  async commit(signal: AbortSignal | undefined, announced?: Location): Promise<number> {
+  async commit(signal: AbortSignal | undefined, announced?: Location, release?: Release): Promise<number> {
     const request = this.state.buildRequest();
     if (!request.member) return 0;
     const attempt = announced && { attempt: encodeLocation(announced), fetched: request.cursor };
-    const body = { ...this.#group, member: request.member, ...encodePosition(request.commit), ...attempt };
+    const releases = release && {
+      generation: release.generation,
+      releases: Array.from(release.positions, ([slice, at]) => ({ slice: parseSlice(slice), ...encodePosition(at) })),
+    };
+    const body = { ...this.#group, member: request.member, ...encodePosition(request.commit), ...attempt, ...releases };
     const response = await this.#call(() =>
       this.#connection.unary(GroupService.method.commit, body, this.#limits(signal)),
     );
@@ -176,9 +186,12 @@ export class Membership {
     try {
       const { message } = await send();
       const { version = 0n, generation = 0n, commitWanted = false, ranges = [] } = message.assignment ?? {};
-      const revoked = ranges.some(({ leaving }) => leaving);
-      this.state.renew({ sentAt, aliveMs: message.aliveMs }, { version, generation, commitWanted, revoked });
-      if (message.assignment) this.search.observe(message.assignment, ranges.map(nameSlice));
+      const leaving = ranges.filter((range) => range.leaving).map(nameSlice);
+      const owned = ranges.map(nameSlice);
+      const releasable = message.assignment?.canRelease ? leaving : [];
+      const assignment = { version, generation, commitWanted, revoked: leaving.length > 0, owned, releasable };
+      this.state.renew({ sentAt, aliveMs: message.aliveMs }, assignment);
+      if (message.assignment) this.search.observe(generation, owned, findSuspects(message.assignment));
       return message;
     } catch (error) {
       if (!joined || !isMemberGone(error)) throw error;
@@ -197,13 +210,19 @@ function suggestsBacklog(records: ConsumerRecord[], { maxRecords, maxBytes }: Po
   return 2 * records.reduce((sum, { value }) => sum + value.length, 0) >= (maxBytes || 1 << 20);
 }
 
+function findSuspects({ interrupted, ranges }: Assignment): Map<string, number> {
+  const named = ranges.filter((range) => range.interrupted);
+  // Brokers before 0.7.0 do not say which range is interrupted.
+  const suspects = interrupted && named.length === 0 ? ranges : named;
+  return new Map(suspects.map((r) => [nameSlice(r), r.interruptTime ? timestampMs(r.interruptTime) : Infinity]));
+}
+
 function nameSlice({ slice }: { slice?: KeySlice | undefined }): string {
   return `${slice?.prefix ?? 0}/${slice?.depth ?? 0}`;
 }
 
 function encodeLocation({ slice, offset }: Location): Delivered {
-  const [prefix = 0, depth = 0] = slice.split("/").map(Number);
-  return { slice: { prefix, depth }, offset };
+  return { slice: parseSlice(slice), offset };
 }
 
 function encodePosition({ cursor, offsets, fetched }: Position): {

@@ -1,60 +1,70 @@
-/** Bounds the records that wait for their key, which `stop` and a rebalance must wait for too. */
-const backlogPerWorker = 4;
+import type { Mark, Member } from "./member.js";
+import type { Task } from "./scheduler.js";
 
-/** Resolves to false if it has given up, so that no later job may start. */
-type Job = () => Promise<boolean>;
+/** How a record has ended. It is abandoned after an eviction or a stop. */
+export type Outcome = "handled" | "dead" | "abandoned";
 
-/** Runs jobs concurrently, but the jobs of one key in order. */
+/** Makes the next attempt at a record. A number is the backoff before another, in milliseconds. */
+export type Job = () => Promise<Outcome | number>;
+
+/** Runs the attempts that a member's state machine starts. */
 export class Workers {
-  /** No further job starts, so none overtakes one that has failed or given up. */
+  /** No further attempt starts. */
   halted = false;
   failure: { readonly error: unknown } | undefined;
-  readonly #limit: number;
-  readonly #onHalt: () => void;
-  /** The waiting jobs of each key that is running. */
-  readonly #queues = new Map<unknown, Job[]>();
-  #waiting = 0;
-  #wake: (() => void) | undefined;
+  readonly #onChange: () => void;
+  readonly #running = new Set<Promise<void>>();
+  readonly #backoffs = new Set<ReturnType<typeof setTimeout>>();
 
-  constructor(limit: number, onHalt: () => void) {
-    this.#limit = limit;
-    this.#onHalt = onHalt;
+  /** `onChange` is called when an attempt has ended. */
+  constructor(onChange: () => void) {
+    this.#onChange = onChange;
   }
 
-  /** Jobs without a key have no order. */
-  submit(key: Uint8Array | null | undefined, job: Job): void {
-    const id = key?.join() ?? job;
-    const queue = this.#queues.get(id);
-    this.#waiting++;
-    if (queue) queue.push(job);
-    else void this.#runQueue(id, [job]);
-  }
-
-  /** Waits until another job may be submitted. Only one caller may wait at a time. */
-  async awaitRoom(isFarAhead: () => boolean): Promise<void> {
-    const isFull = (): boolean => this.#queues.size >= this.#limit || this.#waiting >= backlogPerWorker * this.#limit;
-    while (this.#queues.size > 0 && (isFull() || isFarAhead())) {
-      await new Promise<void>((resolve) => (this.#wake = resolve));
+  startTasks(state: Member<unknown>): void {
+    while (!this.halted && !state.lost) {
+      const task = state.tasks.start();
+      if (!task) return;
+      const attempt = this.#runAttempt(state, task).then(() => {
+        this.#running.delete(attempt);
+        this.startTasks(state);
+        this.#onChange();
+      });
+      this.#running.add(attempt);
     }
   }
 
-  /** Waits until no job runs. */
-  drain(): Promise<void> {
-    return this.awaitRoom(() => true);
+  /** Waits until no attempt runs. */
+  async drain(): Promise<void> {
+    while (this.#running.size > 0) await Promise.all(this.#running);
   }
 
-  async #runQueue(id: unknown, queue: Job[]): Promise<void> {
-    this.#queues.set(id, queue);
-    for (let job = queue.shift(); job; job = queue.shift()) {
-      this.#waiting--;
-      if (this.halted) continue;
-      const succeeded = await job().catch((error: unknown) => void (this.failure ??= { error }));
-      if (!succeeded) {
-        this.halted = true;
-        this.#onHalt();
-      }
-      this.#wake?.();
+  /** Drains, and gives up the tasks that back off. The loop or the membership has ended. */
+  async abandon(): Promise<void> {
+    await this.drain();
+    for (const timer of this.#backoffs) clearTimeout(timer);
+    this.#backoffs.clear();
+  }
+
+  async #runAttempt(state: Member<unknown>, task: Task<Mark>): Promise<void> {
+    try {
+      const result = await (task.job as Job)();
+      if (typeof result === "number") this.#backOff(state, task, result);
+      else if (result !== "abandoned") state.finishTask(task);
+      else if (!state.lost) this.halted = true; // an evicted member rejoins instead
+    } catch (error) {
+      this.failure ??= { error };
+      this.halted = true;
     }
-    this.#queues.delete(id);
+  }
+
+  #backOff(state: Member<unknown>, task: Task<Mark>, ms: number): void {
+    state.tasks.backOff(task);
+    const timer = setTimeout(() => {
+      this.#backoffs.delete(timer);
+      state.tasks.retry(task);
+      this.startTasks(state);
+    }, ms);
+    this.#backoffs.add(timer);
   }
 }

@@ -43,7 +43,10 @@ export class FakeGroup {
     const reason = this.failNext[call.method];
     this.failNext[call.method] = undefined;
     if (reason) return refuse("not_found", create(ErrorDetailSchema, { reason }));
-    const lease = { aliveMs: 600_000, assignment: { interrupted: this.crashes > 0, commitWanted: this.commitWanted } };
+    const lease = {
+      aliveMs: 600_000,
+      assignment: { ranges: [{}], interrupted: this.crashes > 0, commitWanted: this.commitWanted },
+    };
     switch (call.method) {
       case "Poll":
         return this.#poll(call, lease);

@@ -351,6 +351,22 @@ for (const fails of [false, true]) {
   });
 }
 
+test("concurrent retries keep the order, and the log names the failed record", async () => {
+  const { broker, member } = start({ exitAtEnd: true });
+  let calls = "";
+  const handling = member.handle(
+    ({ id }) => {
+      if (!"16".includes(id)) return; // they have one key
+      calls += id;
+      if (calls.length !== 3) throw new RangeError();
+    },
+    { concurrency: 2, minBackoffMs: 1 },
+  );
+  await assert.rejects(handling, RangeError);
+  assert.equal(calls, "111666");
+  assert.match(broker.warnings.join(), /record 6 of topic t failed 3 times/);
+});
+
 test("a full page makes the member fetch the next one, which commits nothing of it", async () => {
   const { broker, member } = start({ exitAtEnd: true, maxRecords: 4 });
   const polls: number[] = [];

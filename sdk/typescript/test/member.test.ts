@@ -7,10 +7,10 @@ import * as members from "../src/member.js";
 import { type Random, simulate } from "./simulation.js";
 
 const [total, aliveMs, slice] = [30, 100, "0/0"];
-const defaults = { sessionMs: aliveMs, commitEveryMs: 10, manual: false, canFlush: false };
+const defaults = { sessionMs: aliveMs, commitEveryMs: 10, manual: false, canFlush: false, concurrency: 1 };
 const singly = { maxRecords: 1, maxWaitMs: 0, commitEach: false };
-const settled = { version: 0n, generation: 0n, revoked: false, commitWanted: false };
-const noRecords = { records: [], spans: [], hasGaps: false, splitPending: false, last: false };
+const settled = { version: 0n, generation: 0n, revoked: false, commitWanted: false, owned: [slice], releasable: [] };
+const noRecords = { records: [], spans: [], generation: 0n, hasGaps: false, splitPending: false, last: false };
 
 /**
  * A group with one range, whose records are their offsets. Its oldest member owns the range, until
@@ -46,7 +46,7 @@ class ModelGroup {
     if (!this.#seenAt.has(member)) return undefined;
     this.#seenAt.set(member, now);
     const revoked = this.#revoked === member;
-    return { version: this.#version, generation: this.#version, revoked, commitWanted: revoked };
+    return { ...settled, version: this.#version, generation: this.#version, revoked, commitWanted: revoked };
   }
 
   commit({ member, commit }: members.Request, now: number): members.Assignment | undefined {
@@ -107,6 +107,7 @@ function run({ Member }: typeof members, random: Random): void {
   const config = { ...defaults, ...delivery, manual: random(3) === 0, canFlush: random(2) === 0 };
   const start = (): Process => ({ state: new Member(config), buffered: [], finished: 0, running: [] });
   const concurrent = !config.manual && !config.canFlush && delivery === singly && random(2) === 0;
+  if (concurrent) config.concurrency = 4;
   const processes = [start(), start()];
   const handled = new Set<number>();
   let [now, faulty] = [0, true];
@@ -119,7 +120,7 @@ function run({ Member }: typeof members, random: Random): void {
       then?.();
     };
   };
-  const flush = (process: Process, mark: members.Mark<number>): void => {
+  const flush = (process: Process, mark: members.Mark): void => {
     const fails = faulty && config.canFlush && random(10) === 0;
     if (fails) [process.stopping, process.finished] = [true, 0];
     for (const record of process.buffered.splice(0)) if (!fails) group.durable.add(record);
@@ -148,7 +149,9 @@ function run({ Member }: typeof members, random: Random): void {
     const [first = 0] = records;
     assert(first === 0 || handled.has(first - 1), "a record is skipped");
     if (concurrent) {
-      const task = state.detach();
+      state.detach({ key: undefined, bytes: 0 });
+      const task = state.tasks.start();
+      if (!task) return undefined; // it is parked
       handled.add(first);
       process.running.push(() => {
         if (state.holdsLease(now)) assert.equal(group.owner(now), state.id, "a task outlives its range");
@@ -254,7 +257,7 @@ for (const [cause, now, revoked, then] of [
   test(`${cause} causes a commit within a page`, () => {
     const state = withPage();
     assert.equal(state.next(0).kind, "deliver");
-    state.renew({ sentAt: 0, aliveMs }, { version: 1n, generation: 1n, revoked, commitWanted: revoked });
+    state.renew({ sentAt: 0, aliveMs }, { ...settled, version: 1n, generation: 1n, revoked, commitWanted: revoked });
     state.finish();
     assert.equal(state.next(now).kind, "flush");
     state.markFlushed(state.processed);
@@ -306,9 +309,8 @@ simulate("src/member.ts", run, {
     "if (this.#lost) return this.#startPoll();",
     /join carries/,
   ],
-  "a task is committed before an older one": ["if (older)", "if (false)", early],
   "an empty page commits tasks": ["newest && !this.#inPage", "false", early],
-  "a range is released with tasks": [" || mustRelease)", ")", /outlives its range/],
+  "a range is released with tasks": ["!hasTasks && !this.#indivisible", "!this.#indivisible", /outlives its range/],
   "an eviction is ignored": ["this.#lost = true;", "", /no progress/],
 });
 
@@ -317,15 +319,41 @@ function poll<T>(state: members.Member<T>, page: Partial<members.Page<T>> & { cu
   state.acceptPage(state.buildRequest(), "m", { ...noRecords, ...page }, 0);
 }
 
+function startTask<T>(state: members.Member<T>, job?: unknown) {
+  state.detach({ key: undefined, bytes: 0, job });
+  return state.tasks.start() ?? assert.fail("the task does not start");
+}
+
+test("a release ends before the first parked record", () => {
+  const state = new members.Member<number>({ ...defaults, ...singly, concurrency: 3 });
+  const [stays, moves] = ["0/1", "1/1"];
+  state.renew({ sentAt: 0, aliveMs }, settled);
+  poll(state, { cursor: "start" });
+  poll(state, { cursor: "a", records: [0], spans: [{ slice: stays, offset: 0n, records: 1 }] });
+  state.next(0);
+  startTask(state);
+  poll(state, { cursor: "b", records: [0, 1, 2], spans: [{ slice: moves, offset: 0n, records: 3 }] });
+  state.next(0);
+  const task = startTask(state);
+  const revocation = { generation: 7n, revoked: true, owned: [stays, moves], releasable: [moves] };
+  state.renew({ sentAt: 0, aliveMs }, { ...settled, ...revocation });
+  assert.equal(state.next(0).kind, "deliver");
+  state.detach({ key: undefined, bytes: 0 });
+  state.finishTask(task);
+  const positions = new Map([[moves, { cursor: "a", offsets: new Map([[moves, 1n]]), fetched: "b" }]]);
+  assert.deepEqual(state.next(0), { kind: "release", release: { generation: 7n, positions } });
+  assert.equal(state.buildRequest().commit.cursor, "start");
+});
+
 test("a slow task does not keep the pages of finished ones in memory", async () => {
-  const state = new members.Member<object>({ ...defaults, ...singly });
+  const state = new members.Member<object>({ ...defaults, ...singly, concurrency: 2 });
   state.renew({ sentAt: 0, aliveMs }, settled);
   poll(state, { cursor: "0" });
   const records = Array.from({ length: 100 }, (_, i) => {
     const record = {};
     poll(state, { records: [record], cursor: String(i + 1) });
     assert.equal(state.next(0).kind, "deliver");
-    const task = state.detach();
+    const task = startTask(state, record);
     if (i > 0) state.finishTask(task);
     return new WeakRef(record);
   });
@@ -333,18 +361,18 @@ test("a slow task does not keep the pages of finished ones in memory", async () 
   setFlagsFromString("--expose-gc");
   runInNewContext("gc()");
   assert(records.filter((record) => record.deref()).length < 10);
-  assert.equal(state.tasks, 100);
+  assert.equal(state.processed.page.cursor, "0");
 });
 
 test("a member that has waited for its tasks at the end polls again", () => {
-  const state = new members.Member<number>({ ...defaults, ...singly });
+  const state = new members.Member<number>({ ...defaults, ...singly, concurrency: 2 });
   state.renew({ sentAt: 0, aliveMs }, settled);
   poll(state, { cursor: "0" });
   poll(state, { records: [0], cursor: "1" });
   assert.equal(state.next(0).kind, "deliver");
-  const task = state.detach();
+  const task = startTask(state);
   poll(state, { cursor: "1", last: true });
-  assert.equal(state.next(0).kind, "drain");
+  assert.equal(state.next(0).kind, "awaitTasks");
   state.finishTask(task);
   assert.notEqual(state.next(0).kind, "stop");
 });

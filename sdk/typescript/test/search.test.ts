@@ -8,12 +8,12 @@ function run({ CrashSearch }: typeof searches, random: Random): void {
   let committed = 0;
   for (let generation = 1n; ; generation++) {
     assert(generation <= 4n, "the record is not found");
-    const search = new CrashSearch();
+    const search = new CrashSearch(1000, 1);
+    search.observe(generation, ["0/0"], new Map([["0/0", 0]]));
     let announced: number | undefined;
     let commits = 0;
     for (let offset = committed; offset <= fatal; offset++) {
-      search.observe({ interrupted: true, generation }, []); // as after a split, the slice is not assigned yet
-      const precaution = search.next("0/0");
+      const precaution = search.next("0/1", 0, 0); // as after a split, the slice is not assigned yet
       if (precaution === "proceed") continue;
       assert(++commits < 250, "the search commits too often");
       committed = offset;
@@ -23,25 +23,14 @@ function run({ CrashSearch }: typeof searches, random: Random): void {
     assert.equal(announced, fatal, "a finished record is blamed");
     break;
   }
-  const healthy = new CrashSearch();
-  healthy.observe({ interrupted: false, generation: 1n }, ["0/0"]);
-  assert.equal(healthy.next("0/0"), "proceed", "a healthy member commits");
-  healthy.observe({ interrupted: true, generation: 2n }, ["0/1", "1/1"]);
-  for (let i = 0; i < 33; i++) healthy.next("0/1");
-  assert.equal(healthy.next("1/1"), "announce");
-  assert.equal(healthy.next("0/1"), "checkpoint", "a finished record is blamed");
-  for (let i = 0; i < 33; i++) healthy.next("1/1");
-  healthy.observe({ interrupted: false, generation: 3n }, ["0/1"]);
-  healthy.observe({ interrupted: true, generation: 4n }, ["0/1", "1/1"]);
-  assert.notEqual(healthy.next("0/1"), "announce", "the search of a kept range restarts");
-  assert.equal(healthy.next("1/1"), "announce", "an acquired range is not searched");
 }
 
-simulate("src/search.ts", run, {
-  "checkpoints are left out": ["n < progress.due", "true", /not found/],
-  "an announcement is not withdrawn": ['afterAnnounced ? "checkpoint" : "proceed"', '"proceed"', /blamed/],
-  "each response restarts the search": ["generation <= this", "generation < this", /too often/],
-  "a healthy member searches": ["if (interrupted)", "", /healthy/],
-  "a rebalance resets every range": ["!owned.includes(slice)", "true", /kept range/],
-  "a rebalance resets no range": ["!owned.includes(slice)", "false", /acquired range/],
-});
+simulate(
+  "src/search.ts",
+  run,
+  {
+    "checkpoints are left out": ["progress.seen >= progress.due", "false", /not found/],
+    "the intervals do not grow": ["progress.seen >= progress.due", "true", /too often/],
+  },
+  200,
+);

@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { test } from "node:test";
-import { transformSync } from "esbuild";
+import { buildSync } from "esbuild";
 
 /** Returns a random integer below `n`. */
 export type Random = (n: number) => number;
@@ -24,12 +24,14 @@ export function simulate<M>(
   path: string,
   run: (module: M, random: Random) => void,
   mutations: Record<string, Mutation>,
+  seeds = 1000,
 ): void {
   const source = readFileSync(path, "utf8");
   const runSeeds = async (text: string): Promise<void> => {
-    const { code } = transformSync(text, { loader: "ts" });
+    const stdin = { contents: text, loader: "ts", resolveDir: "src" } as const;
+    const code = buildSync({ stdin, bundle: true, format: "esm", write: false }).outputFiles[0]?.text ?? "";
     const module = (await import(`data:text/javascript,${encodeURIComponent(code)}`)) as M;
-    for (let seed = 1; seed <= 1000; seed++) {
+    for (let seed = 1; seed <= seeds; seed++) {
       try {
         run(module, seeded(seed));
       } catch (cause) {

@@ -247,6 +247,7 @@ func (s *state) planGroupChange(c *GroupChange, apply func(old, next groupEntry)
 	}
 	change := c.Change
 	change.CountCrashes, change.SetsOrigin = s.level >= storage.LevelCrashCounts, s.level >= storage.LevelTransactions
+	change.FindsRepeats = s.level >= storage.LevelRepeatedCrashes
 	// A backup does not record which groups of a mirror have committed here. Most have not, so all
 	// are restored as copies of the source's groups.
 	change.Copies = c.Copies || (c.Kind == group.Restore && t.IsMirror())
@@ -379,6 +380,7 @@ func groupToProto(e groupEntry) *intrav1.GroupRecord {
 		p.Positions = append(p.Positions, &intrav1.GroupPosition{
 			At: frontier.PositionToProto(at.Position), Owner: place[at.Owner], Next: place[at.Next], Since: at.Since,
 			Interrupted: at.Interrupted, Attempting: at.Attempting, Crashes: at.Crashes,
+			FirstCrash: at.FirstCrash, RepeatedAt: int64(at.RepeatedAt),
 		})
 	}
 	return p
@@ -420,6 +422,7 @@ func (r *frameReader) readGroups(st *state, n uint64) error {
 				Since:    at.GetSince(),
 				CrashState: group.CrashState{
 					Interrupted: at.GetInterrupted(), Attempting: at.GetAttempting(), Crashes: at.GetCrashes(),
+					FirstCrash: at.GetFirstCrash(), RepeatedAt: storage.Time(at.GetRepeatedAt()),
 				},
 			})
 		}

@@ -175,3 +175,28 @@ func TestCrashesAreCountedFromTheirLevelAndSurviveASnapshot(t *testing.T) {
 		t.Errorf("%+v, want %+v", got, want)
 	}
 }
+
+func TestRepeatedCrashesSurviveASnapshot(t *testing.T) {
+	commands := append(goldenCrashCommands()[:4], &AdoptLevel{Level: storage.LevelRepeatedCrashes})
+	for i, want := range []group.CrashState{{Interrupted: true, FirstCrash: true}, {Interrupted: true, RepeatedAt: 7}} {
+		restart := goldenCrashCommands()[4].(*ChangeGroups)
+		restart.Changes[0].Member, restart.Changes[0].Time = group.MemberID{9, byte(i)}, 7
+		commands = append(commands, restart)
+		m, restored := New(storage.CurrentLevel), New(storage.CurrentLevel)
+		for _, c := range commands {
+			entry, err := Encode(c)
+			if err == nil {
+				_, err = m.Apply(entry)
+			}
+			if err != nil {
+				t.Fatal(err)
+			}
+		}
+		if err := restored.Restore(bytes.NewReader(snapshot(t, m))); err != nil {
+			t.Fatal(err)
+		}
+		if got := restored.View().Group(GroupID{uid(1), "readers"}).Positions[0].CrashState; got != want {
+			t.Errorf("%+v, want %+v", got, want)
+		}
+	}
+}

@@ -73,12 +73,22 @@ type Request struct {
 	// Attempt is the record that a Commit announces, in the page that ends at Cursor. Its End is 0
 	// if there is none.
 	Attempt Item
-	serial  uint64 // of Commit
+	// Releases are the ranges that a Commit releases, if the group is still in Generation.
+	Releases   []RangeRelease
+	Generation uint64
+	serial     uint64 // of Commit
+}
+
+// RangeRelease has the final position of a revoked range. The mark is valid only within the slice.
+type RangeRelease struct {
+	Slice  storage.Slice
+	Commit Mark
 }
 
 // Page describes the response to a Poll.
 type Page struct {
 	Cursor     string
+	Generation uint64 // of the assignment in the same response
 	HasRecords bool
 	HasGaps    bool
 	// SplitPending: a commit would let the group assign new ranges.
@@ -110,12 +120,13 @@ type State struct {
 	batch  gathering
 	search search
 
-	tasks        []*Task // in the order of delivery, from the oldest unfinished one
-	workingTasks []*Task // by the start of their work
+	pageGeneration uint64
+	tasks          *scheduler
+	workingTasks   []*Task // by the start of their work
 }
 
 // New returns a member that has not joined yet.
-func New(cfg Config) *State { return &State{cfg: cfg} }
+func New(cfg Config) *State { return &State{cfg: cfg, tasks: newScheduler(1)} }
 
 // Join records the response to the first Poll.
 func (s *State) Join(id, cursor string, now Clock) {
@@ -125,9 +136,10 @@ func (s *State) Join(id, cursor string, now Clock) {
 	s.postponeCommit(now, s.cfg.CommitEvery)
 }
 
-// Resume starts a loop. The previous loop's pages, tasks and Poll are gone.
-func (s *State) Resume() {
-	s.tasks = nil
+// Resume starts a loop. The previous loop's pages, tasks and Poll are gone. If concurrency is above
+// 1, the driver uses Detach.
+func (s *State) Resume(concurrency int) {
+	s.tasks = newScheduler(max(concurrency, 1))
 	s.batch = gathering{}
 	s.resuming = s.id != ""
 	s.urgent = !s.cfg.Manual
@@ -144,7 +156,7 @@ func (s *State) BuildRequest() Request {
 // StartPoll returns the request for the next page.
 func (s *State) StartPoll() Request {
 	s.polling = true
-	if !s.inPage && !s.unflushed && s.batch.items == 0 && len(s.tasks) == 0 { // there is nothing to drop
+	if !s.inPage && !s.unflushed && s.batch.items == 0 && !s.hasTasks() { // there is nothing to drop
 		s.released = s.assignment.Generation
 	}
 	return s.BuildRequest()
@@ -156,7 +168,7 @@ func (s *State) AcceptPage(req Request, p Page) {
 	s.committed = max(s.committed, req.serial)
 	s.polling = false
 	s.inPage = true
-	s.fetched = p.Cursor
+	s.fetched, s.pageGeneration = p.Cursor, p.Generation
 	s.unflushed = s.unflushed || p.HasGaps
 	s.urgent = s.urgent || (p.SplitPending && !s.cfg.Manual)
 	if !p.HasRecords {
@@ -173,8 +185,8 @@ func (s *State) FinishPage() {
 		s.batch.end = Mark{Cursor: s.fetched}
 		return
 	}
-	if n := len(s.tasks); n > 0 {
-		s.tasks[n-1].next = s.fetched
+	if n := len(s.tasks.window); n > 0 {
+		s.tasks.window[n-1].next = s.fetched
 		return
 	}
 	s.processed = Mark{Cursor: s.fetched}
@@ -249,7 +261,7 @@ func (s *State) Acknowledge() {
 
 // HasUnflushed reports whether the application holds records that may not be
 // committed yet.
-func (s *State) HasUnflushed() bool { return s.unflushed || s.pending || len(s.tasks) > 0 }
+func (s *State) HasUnflushed() bool { return s.unflushed || s.pending || s.hasTasks() }
 
 // Rewind continues at the flushed position; the driver must drop its page and
 // its Poll. It reports whether records that the application holds will be
@@ -263,6 +275,7 @@ func (s *State) Rewind() (redelivers bool) {
 	s.unflushed = false
 	s.inPage = false
 	s.polling = false
+	s.tasks = newScheduler(s.tasks.limit)
 	s.resuming = false
 	s.blocking = false
 	return redelivers

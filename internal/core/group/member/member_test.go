@@ -107,30 +107,11 @@ func TestRevocationInCommitResponseTriggersFlush(t *testing.T) {
 	expectStep(t, s, now, Flush)
 }
 
-func TestRebalanceRestartsCrashSearchOnlyForAcquiredRanges(t *testing.T) {
-	kept, moved := storage.Slice{Depth: 1}, storage.Slice{Prefix: 1, Depth: 1}
-	s := New(Config{})
-	assign := func(generation uint64, interrupted bool, owned ...storage.Slice) {
-		s.Renew(Clock{}, second, Assignment{Generation: generation, Interrupted: interrupted, Owned: owned})
-	}
-	expectAnnounced := func(r storage.Slice, want int) {
-		t.Helper()
-		got := 0
-		for range 2 * narrowing {
-			s.MarkDelivered(Item{Slice: r, End: 1})
-			if s.NextPrecaution() == Announce {
-				got++
-			}
-		}
-		if got != want {
-			t.Errorf("%d records of %v are announced, want %d", got, r, want)
-		}
-	}
-	assign(1, true, kept, moved)
-	expectAnnounced(kept, narrowing)
-	expectAnnounced(moved, narrowing)
-	assign(2, false, kept)
-	assign(3, true, kept, moved)
-	expectAnnounced(kept, 0)
-	expectAnnounced(moved, narrowing)
+func TestRevocationInCommitResponseEndsTheBatch(t *testing.T) {
+	s, now := startPage(Config{}), atSecond(1)
+	s.MarkFlushed()
+	s.Gather(Item{End: 2}, now, BatchLimits{Items: 9, Wait: 9 * second})
+	s.Renew(now, 30*second, Assignment{Version: 2, Generation: 2, Revoked: true})
+	s.EndCommit(now, s.BuildRequest(), nil)
+	expectStep(t, s, now, DeliverBatch)
 }

@@ -17,10 +17,13 @@ type Assignment struct {
 	Revoked bool
 	// CommitWanted: another member is waiting for a commit.
 	CommitWanted bool
-	// Interrupted: the previous owner of a range may have crashed.
-	Interrupted bool
 	// Owned has the slices of the member's ranges.
 	Owned []storage.Slice
+	// Releasable has the revoked slices, if the broker can release each by itself.
+	Releasable []storage.Slice
+	// Suspects has the slices in which a record may have ended earlier owners, each with the latest
+	// append time that this record can have.
+	Suspects map[storage.Slice]storage.Time
 }
 
 // session is the member's standing in its group.

@@ -32,8 +32,10 @@ const (
 	Rejoin
 	// Stop the loop: everything is read and, unless Manual, committed.
 	Stop
-	// Drain by waiting until the application has finished all tasks.
-	Drain
+	// AwaitTasks until one ends an attempt, at most for WaitLimit.
+	AwaitTasks
+	// Release ranges by a Commit with the request of BuildRelease, and call EndCommit.
+	Release
 )
 
 // schedule says when to commit and when to release ranges.
@@ -53,14 +55,13 @@ func (s *State) Next(now Clock) Step {
 		s.blockStart = now.Monotonic
 	}
 	s.blocking = blocking
-	if s.mustDrain() {
-		s.working, s.urgent = false, true
-		return Drain
+	if s.tasks.limit > 1 && s.lost == nil {
+		s.planTasks()
 	}
 	step := s.chooseStep(now)
 	s.working = step == Deliver || step == DeliverBatch || step == Flush
 	s.workStart = now.Monotonic
-	if step == Deliver || step == Wait { // an urgent commit would have come first
+	if step == Deliver || step == Wait || step == AwaitTasks { // an urgent commit would have come first
 		s.urgent = false
 	}
 	return step
@@ -79,6 +80,8 @@ func (s *State) chooseStep(now Clock) Step {
 		// The member may have been evicted, so it delivers nothing until a broker has confirmed
 		// that it still owns its ranges (INV-G1).
 		return Heartbeat
+	case len(s.tasks.listReleasable()) > 0:
+		return Release
 	case s.isBatchDue(now):
 		return DeliverBatch
 	case s.unflushed && isFlushDue:
@@ -86,6 +89,8 @@ func (s *State) chooseStep(now Clock) Step {
 		return Flush
 	case isCommitDue && s.committed < s.serial:
 		return Commit
+	case s.hasTasks() && (s.atEnd || s.tasks.draining):
+		return AwaitTasks
 	case s.atEnd:
 		return Stop
 	case s.resuming || s.canRelease():
@@ -95,6 +100,8 @@ func (s *State) chooseStep(now Clock) Step {
 		return Abandon
 	case !s.polling:
 		return Poll
+	case s.inPage && !s.tasks.hasRoom():
+		return AwaitTasks
 	case s.inPage:
 		return Deliver
 	}
@@ -105,7 +112,7 @@ func (s *State) chooseStep(now Clock) Step {
 // range.
 func (s *State) canRelease() bool {
 	hasUndelivered := s.inPage || s.polling
-	return s.isReleasePending() && !s.unflushed && hasUndelivered
+	return s.isReleasePending() && !s.unflushed && !s.hasTasks() && hasUndelivered
 }
 
 // isReleasePending reports whether a range is revoked, and the member may still hold records of it.
@@ -124,7 +131,7 @@ func (s *State) mustAbandon(now Clock) bool {
 	return isOverdue && cannotForceCommit && wouldHelp
 }
 
-// WaitLimit is how long a Wait step may last.
+// WaitLimit is how long a Wait or AwaitTasks step may last.
 func (s *State) WaitLimit(now Clock) storage.Time {
 	limit := retryDelay
 	if (s.unflushed && !s.cfg.Manual) || s.committed < s.serial {
@@ -140,10 +147,10 @@ func (s *State) WaitLimit(now Clock) storage.Time {
 // loop with the error of a failed flush or commit.
 func (s *State) AtEnd() bool { return s.atEnd }
 
-// ConfirmEnd reports whether a Stop step stands, given the generation of the last page. That page
-// was fetched ahead, and the member may have got other ranges since. It then reads on.
-func (s *State) ConfirmEnd(generation uint64) bool {
-	s.atEnd = s.assignment.Generation <= generation
+// ConfirmEnd reports whether a Stop step stands. The last page was fetched ahead, and the member
+// may have got other ranges since. It then reads on.
+func (s *State) ConfirmEnd() bool {
+	s.atEnd = s.assignment.Generation <= s.pageGeneration
 	return s.atEnd
 }
 
@@ -164,7 +171,7 @@ func (s *State) EndCommit(now Clock, req Request, err error) {
 	}
 	s.committed = max(s.committed, req.serial)
 	// The response may have announced a rebalance that needs a further flush.
-	stillUrgent := s.urgent && s.unflushed
+	stillUrgent := s.urgent && (s.unflushed || s.batch.items > 0)
 	s.postponeCommit(now, s.cfg.CommitEvery)
 	s.urgent = stillUrgent
 }

@@ -206,8 +206,8 @@ class BaseGroupConsumer:
                     return current.state.deliver(shape)
             if step is Step.STOP:
                 break
-            if self._workers and step in (Step.DRAIN, Step.REJOIN):  # a redelivery must not overlap
-                await self._workers.drain()
+            if self._workers:
+                await self._tend_workers(self._workers, step, current)
             if step is Step.FLUSH:
                 await self._flush(current)
                 continue
@@ -216,8 +216,20 @@ class BaseGroupConsumer:
             except MalachiError as error:
                 if error.code != Code.CANCELED or not self._stopping:
                     raise
-                break
+                if not current.state.tasks.window:  # or the next steps finish them
+                    break
         return None
+
+    async def _tend_workers(self, workers: Workers, step: Step, current: Membership) -> None:
+        workers.start_tasks(current)  # a withdrawn revocation frees parked tasks
+        if step is Step.REJOIN:  # a redelivery must not overlap
+            await workers.drain()
+        elif step is Step.AWAIT_TASKS and self._stopping:
+            await workers.wait_for_change(1, self._cancel)
+        elif step is Step.AWAIT_TASKS:
+            with current.lock:
+                seconds = min(current.state.wait_limit(current.now()), 1)
+            await workers.wait_for_change(seconds, self._cancel_or_stop)
 
     async def _perform(self, step: Step, current: Membership, shape: Shape) -> None:
         cancel = self._cancel if current.state.must_finish_page else self._cancel_or_stop
@@ -226,6 +238,8 @@ class BaseGroupConsumer:
                 await self._poll(current, shape)
             case Step.COMMIT:
                 await current.commit(cancel)
+            case Step.RELEASE:
+                await current.commit(cancel, release=True)
             case Step.HEARTBEAT:
                 await current.heartbeat(cancel)
             case Step.REWIND:
@@ -256,6 +270,7 @@ class BaseGroupConsumer:
         records = await open_page(self._runtime, page, self._on_gap, self._template.decode)
         last = self._exit_at_end and bool(page.at_tail) and not (response.assignment and response.assignment.coming)
         accepted = Page(page.cursor, records, locate_records(page), bool(page.gaps), response.split_pending, last)
+        accepted.generation = response.assignment.generation if response.assignment else 0
         with current.lock:
             state.accept_page(request, response.member, accepted, current.now())
         if not request.member:

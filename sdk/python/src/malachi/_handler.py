@@ -4,25 +4,35 @@ import math
 import signal
 from collections.abc import Callable
 from contextlib import nullcontext
+from dataclasses import dataclass
 
 from connectrpc.code import Code
 
 from ._connection import GET_ROUTES
 from ._errors import MalachiError, check_count, check_range, check_type, invalid
 from ._grouploop import BaseGroupConsumer
-from ._member import Precaution, Shape, Slice
+from ._member import Shape
 from ._membership import Membership
 from ._producer import BaseProducer
 from ._records import NO_DECODED_LETTERS, Record, encode_dead_letter, logger
 from ._runtime import NotAwaitedError
+from ._scheduler import Slice
+from ._search import Precaution
 from ._wait import Throttle, raise_if_canceled
-from ._workers import Workers
+from ._workers import Backoff, Workers
 from .v1.produce_pb import GetRoutesRequest
 
-# How far a member may get ahead of its oldest unfinished record.
-_MAX_TASKS = 10_000
-
 _CRASHED = "the process ended while it handled this record, or sent no heartbeat within the session timeout"
+
+
+@dataclass
+class _Attempts:
+    """The state of a record between its attempts."""
+
+    record: Record
+    made: int  # including crashes
+    delay: float  # after the next failure
+    handled: bool = False
 
 
 class Handling:
@@ -53,7 +63,8 @@ class Handling:
             raise invalid(NO_DECODED_LETTERS)
         if concurrency > 1 and member._config.can_flush:
             raise invalid("concurrent handlers must wait for their own output: remove before_commit")
-        self._workers = Workers(member._runtime, concurrency) if concurrency > 1 else None
+        self._workers = Workers(member._runtime) if concurrency > 1 else None
+        self._shape = Shape(1, handlers=concurrency)
         self._member = member
         self._handler = handler
         self._max_attempts = max_attempts
@@ -89,46 +100,52 @@ class Handling:
 
     async def _handle_records(self, loop: object) -> None:
         member, workers = self._member, self._workers
-        records, shape = None, Shape(1)
+        records, shape = None, self._shape
         while records := records or await member._next_delivery(loop, shape):
-            current, precaution = member._current, None
-            if self._producer:
-                with current.lock:
-                    precaution = current.state.next_precaution()
-            if workers and not precaution:
-                await self._start_task(workers, current, records.pop())
-                continue
-            # A precaution commits all earlier records, and traces only a record that runs alone.
-            if workers:
-                await workers.drain()
-                if workers.halted:
-                    break
-            processed = await self._process(current, records[0], precaution)
-            if not processed and member._stopping:
+            current, record = member._current, records.pop()
+            precaution = await self._choose_precaution(current, record) if current.state.search.is_active else None
+            if workers and workers.halted:
                 break
-            records = member._finish_delivery(loop, shape) if processed else None
+            crashes = await self._take_precaution(current, precaution) if precaution else 0
+            if crashes is not None and workers and precaution is not Precaution.ANNOUNCE:
+                self._add_task(workers, current, record)
+            elif crashes is not None and await self._process(current, record, crashes):
+                records = member._finish_delivery(loop, shape)
+            elif member._stopping:
+                break
         if workers:
+            workers.halted = True
             await workers.drain()
 
-    async def _start_task(self, workers: Workers, current: Membership, record: Record) -> None:
-        """Hand the delivered record to the workers, and wait until they can take another."""
-        member = self._member
+    async def _choose_precaution(self, current: Membership, record: Record) -> Precaution | None:
+        if not self._producer:
+            return None
         with current.lock:
-            task = current.state.detach()
+            precaution = current.state.next_precaution(record.append_time.timestamp(), current.now())
+        if not precaution or not self._workers:
+            return precaution
+        # A precaution commits the earlier records, and traces only a record that runs alone.
+        await self._workers.drain()
+        with current.lock:
+            return precaution if current.state.can_run_alone else Precaution.CHECKPOINT
 
-        async def job() -> bool:
-            # It may have waited for its key. After an eviction, this stops the key's other records.
+    def _add_task(self, workers: Workers, current: Membership, record: Record) -> None:
+        """Hand the delivered record to the workers."""
+        member, attempts = self._member, _Attempts(record, 0, self._min_backoff)
+
+        async def job() -> Backoff | bool:
+            # It may have waited for its key, or for a backoff.
+            raise_if_canceled(member._cancel)
             if member._current is not current or not await current.confirm_lease(member._cancel):
-                return current.state.lost
-            if not await self._process(current, record, None):
-                return current.state.lost  # then the member rejoins
+                return False
+            result = await self._try_record(current, attempts)
             raise_if_canceled(member._cancel)  # the handler may have given up because of it
-            with current.lock:
-                current.state.finish_task(task)
-            return True
+            return result
 
-        workers.submit(record.key, job)
-        await workers.wait_for_room(lambda: len(current.state.tasks) >= _MAX_TASKS)
+        size = len(record.key or b"") + len(record.value) + sum(len(name) + len(data) for name, data in record.headers)
+        with current.lock:
+            current.state.detach(record.key, size, job)
+        workers.start_tasks(current)
 
     def _is_stop(self, error: MalachiError) -> bool:
         return error.code == Code.CANCELED and self._member._stopping
@@ -145,33 +162,41 @@ class Handling:
             raise
         return True
 
-    async def _process(self, current: Membership, record: Record, precaution: Precaution | None) -> bool:
-        """Return False if the record is given up, after `stop` or an eviction."""
-        member = self._member
-        attempts = await self._take_precaution(current, precaution) if precaution else 0
-        if attempts is None:
-            return False
-        announced = current.state.announced if precaution else None
+    async def _process(self, current: Membership, record: Record, crashes: int) -> bool:
+        """Make all attempts in place. Return False to give up, after `stop` or an eviction."""
+        announced, can_flush = current.state.search.announced, self._member._config.can_flush
         # The group counts an eviction as a crash. Buffered output may have been discarded with it.
-        if attempts and announced and self._succeeded.get(announced) == record.id and not member._config.can_flush:
+        if crashes and announced and self._succeeded.get(announced) == record.id and not can_flush:
             return True
-        failure, delay = None, self._min_backoff
-        while attempts < self._max_attempts:
-            if failure is not None:
-                if not await self._pause(current, min(delay, self._max_backoff)):
-                    return False
-                delay *= 2
-            attempts += 1
+        attempts = _Attempts(record, crashes, self._min_backoff)
+        while isinstance(result := await self._try_record(current, attempts), Backoff):
+            if not await self._pause(current, result.seconds):
+                return False
+        if announced and attempts.handled:
+            self._succeeded[announced] = record.id
+        return result
+
+    async def _try_record(self, current: Membership, attempts: _Attempts) -> Backoff | bool:
+        """Make the next attempt, as a `Job` does. After the last one, store the dead letter."""
+        member, record, failure = self._member, attempts.record, None
+        if attempts.made < self._max_attempts:
+            attempts.made += 1
             if (failure := await self._attempt(record)) is None:
-                if announced:
-                    self._succeeded[announced] = record.id
+                attempts.handled = True
                 return True
             raise_if_canceled(member._cancel)
+        if attempts.made < self._max_attempts:
+            seconds = min(attempts.delay, self._max_backoff)
+            attempts.delay = 2 * seconds
+            return False if member._stopping else Backoff(seconds)
         if not self._producer:
+            # The exception is the application's, so only the log can name the record.
+            text = "record %s of topic %s failed %d times in group %s, and stays uncommitted"
+            logger.error(text, record.id, member._topic, attempts.made, member._group)
             raise failure or AssertionError("only a member with a dead-letter topic counts crashes")
         if not await current.confirm_lease(member._cancel):
             return False
-        await self._send_dead_letter(self._producer, record, attempts, _CRASHED if failure is None else failure)
+        await self._send_dead_letter(self._producer, record, attempts.made, _CRASHED if failure is None else failure)
         return True
 
     async def _attempt(self, record: Record) -> Exception | None:

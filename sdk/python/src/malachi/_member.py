@@ -14,20 +14,19 @@ Requests only ever carry the flushed position.
 
 import enum
 import math
-from collections import deque
 from dataclasses import dataclass, field, replace
 from typing import Generic, TypeAlias, TypeVar
 
+from ._scheduler import KEYSPACE, Scheduler, Slice, Task, interleave, overlaps
+from ._search import CrashSearch, Precaution
+
 T = TypeVar("T")
 
-Slice: TypeAlias = tuple[int, int]
 Place: TypeAlias = tuple[Slice, int]
 """The slice of a record's range, and the offset after the record."""
 
 # A member that is not polling has no other way to learn of a rebalance.
 _BUSY_HEARTBEAT = 1
-# In a crash search: the announced records per range, and the ratio of distance to commit interval.
-_NARROWING = 32
 
 
 class Step(enum.Enum):
@@ -38,16 +37,10 @@ class Step(enum.Enum):
     HEARTBEAT = enum.auto()  # the lease has expired: `renew`
     REWIND = enum.auto()  # `rewind`
     ABANDON = enum.auto()  # `rewind`: others have waited a whole session for a manual commit
-    DRAIN = enum.auto()  # wait until the application has finished all tasks
+    AWAIT_TASKS = enum.auto()  # until one ends an attempt, at most for `wait_limit`
+    RELEASE = enum.auto()  # commit with `build_release`, then `end_commit`
     REJOIN = enum.auto()  # with a new Member
     STOP = enum.auto()
-
-
-class Precaution(enum.Enum):
-    """What must happen before a record is handled, so that a crash is traced to it."""
-
-    CHECKPOINT = enum.auto()  # flush and commit
-    ANNOUNCE = enum.auto()  # flush and commit with `build_request(attempt=True)`
 
 
 @dataclass(frozen=True)
@@ -64,6 +57,7 @@ class Shape:
 
     records: int
     wait: float | None = None  # None: deliveries do not span pages
+    handlers: int = 1  # above 1, the driver uses `detach`
 
 
 @dataclass
@@ -87,6 +81,9 @@ class Request:
     commit: Mark
     serial: int
     attempt: Place | None = None
+    # The final position of each range to release in `generation`. It is valid only in that slice.
+    releases: dict[Slice, Mark] = field(default_factory=dict)
+    generation: int = 0
 
 
 @dataclass(frozen=True)
@@ -95,8 +92,9 @@ class Assignment:
     generation: int = 0
     revoked: bool = False  # another member is waiting for one of the ranges
     commit_wanted: bool = False
-    interrupted: bool = False  # the previous owner of a range may have crashed
     owned: frozenset[Slice] = frozenset()
+    releasable: frozenset[Slice] = frozenset()  # the revoked ones, if the broker can release each
+    suspects: dict[Slice, float] = field(default_factory=dict)  # see `CrashSearch`
 
 
 @dataclass
@@ -107,6 +105,7 @@ class Page(Generic[T]):
     has_gaps: bool = False
     split_pending: bool = False  # a commit would let the group assign new ranges
     last: bool = False  # the member has read everything that it was asked to read
+    generation: int = 0  # of the assignment in the same response
     done: int = 0
 
 
@@ -118,12 +117,19 @@ class _Batch(Generic[T]):
 
 
 @dataclass
-class Task:
-    """A delivered record that the application handles while it receives later ones."""
+class Progress:
+    """What a task adds to the processed position."""
 
-    step: Mark = field(default_factory=Mark)  # what it adds to the processed position
+    step: Mark = field(default_factory=Mark)
     next_page: str = ""  # if not empty, the cursor of a page that begins before any later task
-    finished: bool = False
+
+    def apply(self, mark: Mark) -> Mark:
+        """Return the mark after the task. It can modify its argument."""
+        if self.next_page:
+            return Mark(self.next_page)
+        mark.offsets.update(self.step.offsets)
+        mark.fetched, mark.short = self.step.fetched, self.step.short
+        return mark
 
 
 class Member(Generic[T]):
@@ -139,7 +145,9 @@ class Member(Generic[T]):
         self._page: Page[T] | None = None  # while it has records that are not processed or gathered
         self._batch: _Batch[T] | None = None
         self._pending = 0  # records that are delivered and not processed
-        self.tasks: deque[Task] = deque()  # in the order of delivery, from the oldest unfinished one
+        self.tasks: Scheduler[Progress] = Scheduler(1)
+        self._divisible = True  # the broker can commit a part of a page
+        self._tasks_are_last = False  # the latest page was the last, but tasks were unfinished
         self._processed = Mark()
         self._flushed = Mark()
         self._unflushed = False  # the application has processed records or gaps after `_flushed`
@@ -153,17 +161,17 @@ class Member(Generic[T]):
         self._released = 0  # the member holds no record of a range revoked in this generation
         self._blocking_since = math.inf  # other members have been waiting for a flush
 
-        self._search: dict[Slice, tuple[int, int]] | None = None  # records seen, and next checkpoint
-        self.announced: Slice | None = None  # the range, if the latest precaution was ANNOUNCE
+        self.search = CrashSearch(config.commit_every)
 
     def next(self, now: float, shape: Shape, *, stopping: bool) -> Step:
         """Return the next step. It must not be called during a delivery."""
         blocking = self._unflushed and self._assignment.commit_wanted
         self._blocking_since = min(self._blocking_since, now) if blocking else math.inf
-        if self.tasks and not self.lost and (stopping or self._at_end or self._holds_revoked):
-            self._urgent = True
-            self._at_end = False  # the member can get other ranges while it waits
-            return Step.DRAIN
+        self.tasks.limit = shape.handlers
+        if shape.handlers > 1 and not self.lost:
+            self._plan_tasks(stopping)
+            if stopping and self.tasks.window:
+                return Step.STOP if self.tasks.backing_off else Step.AWAIT_TASKS
         if stopping and (self.lost or not self.must_finish_page):
             return Step.STOP
         if self.lost:
@@ -174,6 +182,8 @@ class Member(Generic[T]):
             if step := self._choose_duty(now):
                 return step
             self._urgent = False
+            if self.tasks.window and self._must_await_tasks:
+                return Step.AWAIT_TASKS
             if not self._page:
                 return Step.POLL
             if shape.wait is None:
@@ -185,6 +195,23 @@ class Member(Generic[T]):
     def _holds_revoked(self) -> bool:
         return self._assignment.revoked and self._released != self._assignment.generation
 
+    @property
+    def _must_drain(self) -> bool:
+        return self._holds_revoked and not self._assignment.releasable
+
+    @property
+    def _must_await_tasks(self) -> bool:
+        return self._tasks_are_last or self._must_drain or self.tasks.draining or not self.tasks.has_room
+
+    def _plan_tasks(self, stopping: bool) -> None:
+        a = self._assignment
+        self.tasks.plan(a.generation, a.owned, a.releasable, drain=self._divisible and (stopping or self._must_drain))
+        self._advance_past_tasks()
+        if self.tasks.must_rewind:
+            self.mark_flushed()  # a concurrent member buffers no output
+            self.rewind()
+        self._urgent |= self._unflushed and self._holds_revoked and not self.tasks.window
+
     def _is_batch_due(self, now: float, shape: Shape, stopping: bool) -> bool:
         if not self._batch or self._resuming:
             return False
@@ -194,6 +221,8 @@ class Member(Generic[T]):
     def _choose_duty(self, now: float) -> Step | None:
         """Return what must happen before more records are fetched or delivered."""
         config, assignment = self._config, self._assignment
+        if self.tasks.list_releasable():
+            return Step.RELEASE
         due = self._urgent or self._at_end or now >= self._commit_at
         if self._unflushed and ((due and not config.manual) or (self._urgent and config.can_flush)):
             return Step.FLUSH
@@ -203,7 +232,7 @@ class Member(Generic[T]):
             return Step.STOP
         # Only undelivered records keep a revoked range here.
         can_release = self._holds_revoked and self._page and not self._unflushed and not self._processed.short
-        if self._resuming or can_release:
+        if self._resuming or (can_release and not self.tasks.window):
             return Step.REWIND
         # Before a merge, the others need the rest of the page processed anyway.
         overdue = now - self._blocking_since > config.session and (assignment.revoked or not self._page)
@@ -224,12 +253,12 @@ class Member(Generic[T]):
     def start_poll(self) -> Request:
         if self._unflushed and not self._config.manual and not self._config.can_flush:
             self.mark_flushed()
-        if not self._unflushed and not self._batch and not self.tasks:  # there is nothing to drop
+        if not self._unflushed and not self._batch and not self.tasks.window:  # there is nothing to drop
             self._released = self._assignment.generation
         return self.build_request()
 
     def wait_limit(self, now: float) -> float:
-        """Return how long a poll may wait for records."""
+        """Return how long to wait for records or tasks."""
         flush_at = self._commit_at if self._unflushed and not self._config.manual else math.inf
         return max(min(flush_at, self._batch.due if self._batch else math.inf) - now, 0)
 
@@ -241,9 +270,14 @@ class Member(Generic[T]):
         self._page, self._fetched = page, page.cursor
         self._unflushed |= page.has_gaps
         self._urgent |= page.split_pending and not self._config.manual
+        self._tasks_are_last = page.last and not page.records
         if not page.records:
-            self._at_end = page.last
+            # After its tasks, the member polls again, because it may have got other ranges.
+            self._at_end = page.last and not self.tasks.window
             self._finish_page()
+        elif self.tasks.limit > 1 and page.places:
+            order = interleave([where for where, _ in page.places])
+            page.records, page.places = [page.records[i] for i in order], [page.places[i] for i in order]
 
     def _finish_page(self) -> None:
         self._page = None
@@ -251,8 +285,8 @@ class Member(Generic[T]):
         if self._batch:
             self._batch.end = Mark(self._fetched)
             return
-        if self.tasks:
-            self.tasks[-1].next_page = self._fetched
+        if self.tasks.window:
+            self.tasks.window[-1].progress.next_page = self._fetched
             return
         self._processed = Mark(self._fetched)
         if not self._unflushed and self._flushed.cursor != self._fetched:
@@ -290,28 +324,44 @@ class Member(Generic[T]):
         elif self._page:
             self._advance(self._processed, self._page, count)
 
-    def detach(self) -> Task:
+    def detach(self, key: bytes | None, size: int, job: object) -> None:
         """Turn the delivered record into a task, instead of calling `finish`.
 
         While there are tasks, every delivery must become one, and no other loop may start. It needs
         automatic commits without `can_flush`.
         """
-        task, self._pending = Task(), 0
-        self.tasks.append(task)
-        if self._page:
-            self._advance(task.step, self._page, 1)
-        return task
+        progress, self._pending = Progress(), 0
+        if page := self._page:
+            self._divisible = bool(page.places)
+            where = page.places[page.done][0] if page.places else KEYSPACE
+            self.tasks.add(Task(progress, where, key, size, job), page.generation)
+            self._advance(progress.step, page, 1)
 
-    def finish_task(self, task: Task) -> None:
+    def finish_task(self, task: Task[Progress]) -> None:
         """Tasks finish in any order. The processed position stays below the oldest unfinished."""
-        task.finished = True
-        while self.tasks and self.tasks[0].finished:
-            oldest, mark = self.tasks.popleft(), self._processed
-            mark.offsets.update(oldest.step.offsets)
-            mark.fetched, mark.short = oldest.step.fetched, oldest.step.short
+        self.tasks.finish(task)
+        self._advance_past_tasks()
+
+    def _advance_past_tasks(self) -> None:
+        for progress in self.tasks.take_processed():
+            self._processed = progress.apply(self._processed)
             self._unflushed = True
-            if oldest.next_page:
-                self._processed = Mark(oldest.next_page)
+
+    def build_release(self) -> Request:
+        request = replace(self.build_request(), generation=self.tasks.generation)
+        for where in self.tasks.offer():
+            # The mark can pass unfinished tasks of other slices: the group ignores it there.
+            mark = self._processed.copy()
+            for task in self.tasks.window:
+                if not task.finished and overlaps(where, task.slice):
+                    break
+                mark = task.progress.apply(mark)
+            request.releases[where] = mark
+        return request
+
+    def list_crowded(self) -> list[Slice]:
+        """Return the slices that the next page should leave out, if it can."""
+        return self.tasks.list_crowded(len(self._assignment.owned))
 
     def may_read_ahead(self, request: Request) -> bool:
         """Report whether a request reads the next page, and no rebalance waits for a newer one."""
@@ -347,7 +397,7 @@ class Member(Generic[T]):
     @property
     def holds_records(self) -> bool:
         """Whether the application has received records that may not be committed yet."""
-        return self._unflushed or self._pending > 0 or bool(self.tasks)
+        return self._unflushed or self._pending > 0 or bool(self.tasks.window)
 
     def mark_flushed(self) -> None:
         """Record that the output of all processed records is durable."""
@@ -372,6 +422,7 @@ class Member(Generic[T]):
         self._fetched = ""
         self._processed = replace(self._flushed.copy(), short=False)
         self._page = self._batch = None
+        self.tasks = Scheduler(self.tasks.limit)
         self._pending = 0
         self._unflushed = self._resuming = self._at_end = False
 
@@ -381,13 +432,9 @@ class Member(Generic[T]):
         self._last_sent = max(self._last_sent, sent_at)
         if assignment.version < self._assignment.version:  # responses arrive in any order
             return
-        if self._search and assignment.generation != self._assignment.generation:
-            # A lost range is searched again if it returns, because another owner may have crashed.
-            self._search = {where: at for where, at in self._search.items() if where in assignment.owned}
         self._assignment = assignment
         self._urgent |= assignment.revoked or (assignment.commit_wanted and not self._page)
-        if assignment.interrupted and self._search is None:
-            self._search = {}
+        self.search.observe(assignment.generation, assignment.owned, assignment.suspects)
 
     def holds_lease(self, now: float) -> bool:
         return not self.lost and now < self._owned_until
@@ -396,23 +443,15 @@ class Member(Generic[T]):
         interval = min(self._config.session / 3, math.inf if polling else _BUSY_HEARTBEAT)
         return bool(self.id) and not self.lost and now - self._last_sent >= interval
 
-    def next_precaution(self) -> Precaution | None:
-        """Call it once for each delivered record, if the member has a dead-letter topic.
-
-        A member that inherits a range from a crashed one announces its first records, so that the
-        group can count a crash against exactly one. After those, it commits at growing intervals.
-        Each further crash thus leaves the committed position much closer to the record.
-        """
-        if self._search is None or not self._page or not self._page.places:
+    def next_precaution(self, appended: float, now: float) -> Precaution | None:
+        """Call it once for each delivered record, if the member has a dead-letter topic."""
+        if not self._page or not self._page.places:
             return None
         where, _ = self._page.places[self._page.done]
-        seen, due = self._search.get(where, (0, 0))
-        # Without a commit, a crash would be counted against the previous record.
-        precaution = Precaution.CHECKPOINT if self.announced else None
-        if seen < _NARROWING:
-            precaution = Precaution.ANNOUNCE
-        elif seen >= due:
-            precaution, due = Precaution.CHECKPOINT, seen + 1 + seen // _NARROWING
-        self._search[where] = seen + 1, due
-        self.announced = where if precaution is Precaution.ANNOUNCE else None
-        return precaution
+        return self.search.next(where, appended, now, concurrent=self.tasks.limit > 1)
+
+    @property
+    def can_run_alone(self) -> bool:
+        """Whether the delivered record may be announced, which commits all earlier ones."""
+        page = self._page
+        return page is not None and self.tasks.can_run_alone(page.places[page.done][0], page.generation)

@@ -2,6 +2,7 @@
 
 import contextlib
 import copy
+import math
 import threading
 from typing import Any, TypeVar
 
@@ -11,8 +12,9 @@ from ._brokers import Affinity
 from ._connection import Connection, method
 from ._consumer import POLL_WAIT_MS
 from ._errors import MalachiError
-from ._member import Assignment, Config, Member, Place, Request, Slice
+from ._member import Assignment, Config, Mark, Member, Place, Request
 from ._records import Record
+from ._scheduler import Slice
 from ._wait import Cancel, When, lease_clock
 from ._workers import Ahead
 from .v1 import group_pb as pb
@@ -59,6 +61,9 @@ class Membership:
         message.worked, message.fetched = request.commit.cursor, request.commit.fetched
         message.delivered = _encode_offsets(request.commit.offsets)
         message.wait_ms = round(min(wait * 1000, POLL_WAIT_MS))
+        with self.lock:
+            message.share_ranges = self.state.tasks.limit > 1
+            message.crowded = [_encode_slice(where) for where in self.state.list_crowded()]
         return message
 
     def start_ahead(self, end: str, *, may_grow: bool) -> None:
@@ -121,10 +126,16 @@ class Membership:
             await self.heartbeat(cancel)
         return False
 
-    async def commit(self, cancel: Cancel | None, *, attempt: bool = False) -> pb.CommitResponse | None:
+    async def commit(
+        self, cancel: Cancel | None, *, attempt: bool = False, release: bool = False
+    ) -> pb.CommitResponse | None:
         with self.lock:
-            request = self.state.build_request(attempt=attempt)
-        message = pb.CommitRequest(**self._position(request))
+            request = self.state.build_release() if release else self.state.build_request(attempt=attempt)
+        message = pb.CommitRequest(**self._position(request), generation=request.generation)
+        message.releases = [
+            pb.RangeRelease(slice=_encode_slice(where), **_encode_mark(mark))
+            for where, mark in request.releases.items()
+        ]
         if request.attempt:
             where, end = request.attempt
             message.attempt, message.fetched = _encode_offsets({where: end - 1})[0], request.cursor
@@ -176,9 +187,7 @@ class Membership:
             "topic": self._template.topic,
             "group": self._template.group,
             "member": request.member,
-            "cursor": request.commit.cursor,
-            "delivered": _encode_offsets(request.commit.offsets),
-            "fetched": request.commit.fetched,
+            **_encode_mark(request.commit),
         }
 
     async def _call(
@@ -195,9 +204,7 @@ class Membership:
                 raise
             self.state.lost = True
             return None
-        a = response.assignment or pb.Assignment()
-        revoked, owned = any(r.leaving for r in a.ranges), frozenset(_decode_slice(r.slice) for r in a.ranges)
-        assignment = Assignment(a.version, a.generation, revoked, a.commit_wanted, a.interrupted, owned)
+        assignment = _decode_assignment(response.assignment or pb.Assignment())
         with self.lock:
             self.state.renew(sent_at, response.alive_ms / 1000, assignment)
         return response
@@ -218,5 +225,27 @@ def _decode_slice(where: KeySlice | None) -> Slice:
     return (where.prefix, where.depth) if where else (0, 0)
 
 
+def _decode_assignment(a: pb.Assignment) -> Assignment:
+    ranges = {_decode_slice(r.slice): r for r in a.ranges}
+    revoked = frozenset(where for where, r in ranges.items() if r.leaving)
+    # Brokers before 0.7.0 do not say which range is interrupted.
+    suspects_all = a.interrupted and not any(r.interrupted for r in a.ranges)
+    suspects = {
+        where: r.interrupt_time.to_datetime().timestamp() if r.interrupt_time else math.inf
+        for where, r in ranges.items()
+        if r.interrupted or suspects_all
+    }
+    releasable = revoked if a.can_release else frozenset()
+    return Assignment(a.version, a.generation, bool(revoked), a.commit_wanted, frozenset(ranges), releasable, suspects)
+
+
+def _encode_slice(where: Slice) -> KeySlice:
+    return KeySlice(prefix=where[0], depth=where[1])
+
+
 def _encode_offsets(offsets: dict[Slice, int]) -> list[Delivered]:
-    return [Delivered(slice=KeySlice(prefix=prefix, depth=depth), offset=at) for (prefix, depth), at in offsets.items()]
+    return [Delivered(slice=_encode_slice(where), offset=at) for where, at in offsets.items()]
+
+
+def _encode_mark(mark: Mark) -> dict[str, Any]:
+    return {"cursor": mark.cursor, "delivered": _encode_offsets(mark.offsets), "fetched": mark.fetched}
