@@ -15,7 +15,8 @@ import (
 
 // The functions of this file decide how a change of settings can lose records. Clients only show
 // the result and ask for consent, so that all of them judge a request alike (INV-N3). Scripts fail
-// at a risk that needs consent, so a request that once passed without it must never start to need it.
+// at a risk that needs consent, so a request that once passed without it must never start to need
+// it.
 
 func newRisk(kind v1.Risk_Kind, needsConsent bool, format string, args ...any) *v1.Risk {
 	return &v1.Risk{Kind: kind, NeedsConsent: needsConsent, Text: fmt.Sprintf(format, args...)}
@@ -135,8 +136,8 @@ func overridesRetention(before, after *metadata.Topic) bool {
 	return was.Cleanup != will.Cleanup || was.Millis != will.Millis || was.Bytes != will.Bytes
 }
 
-// bindsToHiddenLoss reports whether binding a topic deletes records in a way that the policy's name does
-// not suggest: by a limit that it only inherits, or by a limit beside its compaction.
+// bindsToHiddenLoss reports whether binding a topic deletes records in a way that the policy's name
+// does not suggest: by a limit that it only inherits, or by a limit beside its compaction.
 func bindsToHiddenLoss(c root.Change, before *metadata.Topic, r root.Reduction) bool {
 	if before.Policy == r.Topic.Policy {
 		return false

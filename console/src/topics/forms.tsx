@@ -4,7 +4,6 @@ import { useQuery } from "@tanstack/react-query";
 import { type ReactNode, useState } from "react";
 import { useCaller } from "../api/caller";
 import { admin, slow } from "../api/client";
-import { policiesQuery } from "../api/queries";
 import { navigate } from "../lib/location";
 import { parsePairs } from "../lib/pairs";
 import { deletesRecords, Effects } from "../policies/ReviewChange";

@@ -137,7 +137,8 @@ type Change struct {
 	Confirmed bool
 	// OnlyLimits means that it names only a retention, so that it does not confirm compaction.
 	OnlyLimits bool
-	// HoldsInherited means that the feature level holds the inherited retention of compacted topics.
+	// HoldsInherited means that the feature level holds the inherited retention of compacted
+	// topics.
 	HoldsInherited bool
 }
 

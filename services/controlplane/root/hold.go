@@ -22,8 +22,8 @@ type heldChange struct {
 
 // Keeping describes what a topic keeps at some time.
 type Keeping struct {
-	// Configured follows from the topic's settings. Lasting adds the hold of an inherited retention,
-	// which has no end. Enforced also adds the hold of a protected topic.
+	// Configured follows from the topic's settings. Lasting adds the hold of an inherited
+	// retention, which has no end. Enforced also adds the hold of a protected topic.
 	Configured, Lasting, Enforced retainrules.Rules
 	// HoldEnd is when the hold of a protected topic ends, or 0 if there is none.
 	HoldEnd storage.Time

@@ -10,9 +10,9 @@ import (
 )
 
 // Retention deletes even the last record of a key, and whoever shortens a shared retention may not
-// know of the compacted topics that inherit it. Such a topic therefore continues to see its policy's
-// former limit until the change is confirmed or reverted (INV-F1). The root group records the
-// changes of policies, and a topic records its own changes in a retainrules.Inherited.
+// know of the compacted topics that inherit it. Such a topic therefore continues to see its
+// policy's former limit until the change is confirmed or reverted (INV-F1). The root group records
+// the changes of policies, and a topic records its own changes in a retainrules.Inherited.
 
 // maxLimitChanges bounds the unconfirmed changes of one limit that a policy records. It is frozen
 // with storage.LevelInheritedHolds.

@@ -61,8 +61,8 @@ func continueHold(st *root.State, k root.Keeping) (retainrules.Hold, error) {
 	return retainrules.Hold{Rules: k.Enforced, End: k.HoldEnd}, nil
 }
 
-// continueInheritedHold returns the hold with which a restored topic keeps the retention that awaits
-// a confirmation in the source.
+// continueInheritedHold returns the hold with which a restored topic keeps the retention that
+// awaits a confirmation in the source.
 func continueInheritedHold(st *root.State, t *metadata.Topic, source root.Keeping) retainrules.Inherited {
 	return st.InheritedHold(t, source.Lasting.Retention().Above(source.Configured.Retention()))
 }
@@ -136,8 +136,9 @@ func rulesOf(st *root.State, t *metadata.Topic) retainrules.Rules {
 	return retainrules.Of(p.Tiers())
 }
 
-// keepingOf returns what a topic kept in the source. If the bucket has no policies, that is the most
-// that it can have kept. If only the topic's policy is missing, not even its overrides applied.
+// keepingOf returns what a topic kept in the source. If the bucket has no policies, that is the
+// most that it can have kept. If only the topic's policy is missing, not even its overrides
+// applied.
 func (src sourcePolicies) keepingOf(t metadata.Topic, now storage.Time) (_ root.Keeping, known bool) {
 	if _, known := src.state.PolicyOf(&t); known || len(src.all) > 0 || t.Overrides.Cleanup == 0 {
 		return src.state.KeepingOf(&t, now), known

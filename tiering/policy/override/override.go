@@ -157,8 +157,8 @@ func (s Set) With(changes map[string]string) (_ Set, err error) {
 //
 //   - A size applies once it is declared again. It could refuse the batches of a running producer,
 //     or stop older consumers.
-//   - A retention of tombstones applies once its value changes. It deletes records, and tools repeat
-//     their declarations without anyone deciding so.
+//   - A retention of tombstones applies once its value changes. It deletes records, and tools
+//     repeat their declarations without anyone deciding so.
 func (s Set) AfterDeclaring(before Set, changes map[string]string, level storage.Level) Set {
 	if DeclaresSize(changes) && level >= storage.LevelLargeRecords {
 		s.KafkaSizes = true

@@ -93,8 +93,8 @@ func resolveTarget(cmd *cobra.Command) (at target, err error) {
 }
 
 // withCurrentProfile adds the key, the CA and the other settings of the current profile if it lists
-// all of the target's addresses. Whole URLs are compared, so that its key reaches no other port, and
-// never loses TLS.
+// all of the target's addresses. Whole URLs are compared, so that its key reaches no other port,
+// and never loses TLS.
 func (at target) withCurrentProfile() target {
 	all, err := readProfiles()
 	if err != nil { // a command that names its brokers needs no profile
