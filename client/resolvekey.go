@@ -16,7 +16,7 @@ type ResolvedKey struct {
 	Forms []*malachiv1.KeyForm
 	// Last is the key's last record, which can be a tombstone, or nil.
 	Last *Record
-	// Warnings say why the result may be incomplete, and Gaps are the losses that the search passed.
+	// Warnings say why the result may be incomplete, and Gaps are the losses on the way.
 	Warnings []*malachiv1.KeyProblem
 	Gaps     []Gap
 }

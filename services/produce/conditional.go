@@ -167,7 +167,7 @@ func (s *Service) confirmPlace(ctx context.Context, t *metadata.Topic) error {
 		return nil
 	}
 	now, err := s.deps.Topics.ReadTopic(ctx, t.Name)
-	if err == nil && now.Partitions != t.Partitions {
+	if err == nil && now.Partitions.Layout() != t.Partitions.Layout() {
 		err = ErrConverted
 	}
 	if err != nil {

@@ -98,7 +98,7 @@ func (s *Service) NoteMisfits(ctx context.Context, t *metadata.Topic, found part
 	ctx, cancel := context.WithTimeout(ctx, markTimeout)
 	defer cancel()
 	if s.deps.AddMisfits(ctx, t, found) == nil {
-		// From now on the metadata decides, so that naming a partitioner clears the mark everywhere.
+		// The metadata now decides, so that naming a partitioner clears the mark everywhere.
 		o.unstored.And(^uint32(found))
 		o.nextMark.Store(0)
 	}

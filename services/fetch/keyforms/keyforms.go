@@ -51,7 +51,7 @@ type Query struct {
 
 // Resolver finds the forms of one key, for one call.
 type Resolver struct {
-	// Warnings say why the result may be incomplete, and Gaps are the losses that reads have passed.
+	// Warnings say why the result may be incomplete, and Gaps are the losses on the way.
 	Warnings []*v1.KeyProblem
 	Gaps     []*v1.Gap
 

@@ -52,6 +52,7 @@ func (p placement) covers(t *metadata.Topic) bool {
 // canMove reports whether a request can be placed differently by b than by a, or by a placement
 // between them.
 func canMove(a, b partition.Topic, named bool) bool {
+	a, b = a.Layout(), b.Layout()
 	a.Choice = b.Choice                                                 // it places nothing
 	if a == b || (a.Count == 0 && b.Count == 0 && a.Epoch == b.Epoch) { // an elastic topic ignores its partitioner
 		return false
