@@ -145,6 +145,23 @@ type workspace struct {
 
 var workspaces = sync.Pool{New: func() any { return new(workspace) }}
 
+// Checking every key of tiny records would take 6% of a broker's CPU time. A batch comes from one
+// producer, so its first keys show another partitioner. After those, the checks are limited by the
+// size of the values.
+const freeChecks, bytesPerCheck = 32, 512
+
+// checkBudget is the bytes that the checks of a batch have not used.
+type checkBudget int
+
+func (b *checkBudget) allows(r *batch.Record) bool {
+	*b += checkBudget(len(r.Value))
+	if *b < bytesPerCheck {
+		return false
+	}
+	*b -= bytesPerCheck
+	return true
+}
+
 // build returns a batch that aliases w.
 func (im *Importer) build(w *workspace, src source, o batch.Options, keyless storage.Position) ([]byte, error) {
 	if src.count > len(src.payload) {
@@ -158,10 +175,11 @@ func (im *Importer) build(w *workspace, src source, o batch.Options, keyless sto
 	w.builder.Reset()
 	w.builder.Grow(size)
 	im.Keyless = 0
+	budget := checkBudget(freeChecks * bytesPerCheck)
 	err := src.forEach(func(r *batch.Record) error {
 		if r.Key == nil {
 			im.Keyless++
-		} else if !r.Tombstone {
+		} else if !r.Tombstone && budget.allows(r) {
 			im.Keys.Add(r.Key, src.partition)
 		}
 		return w.builder.Add(r, keyless)
