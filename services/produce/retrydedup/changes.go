@@ -46,7 +46,8 @@ func (p placement) lastChange(named bool) change {
 
 // covers reports whether t has no news for p.
 func (p placement) covers(t *metadata.Topic) bool {
-	return p.version != 0 && p.restored == t.RestoreTime && (p.partitions == t.Partitions || t.MetaVersion <= p.version)
+	hasSameLayout := p.partitions.Layout() == t.Partitions.Layout()
+	return p.version != 0 && p.restored == t.RestoreTime && (hasSameLayout || t.MetaVersion <= p.version)
 }
 
 // canMove reports whether a request can be placed differently by b than by a, or by a placement
