@@ -12,6 +12,7 @@ from connectrpc.code import Code
 from protobuf import Oneof
 from protobuf.wkt import Timestamp
 
+from ._ahead import Ahead
 from ._base import AsyncClientBase, BaseClient, SyncClientBase, connection_of
 from ._connection import method
 from ._errors import MalachiError, check_callbacks, check_count, check_type, invalid
@@ -20,7 +21,6 @@ from ._filter import Filter
 from ._records import Record, to_timestamp
 from ._runtime import run
 from ._wait import Cancel, backoff, raise_if_canceled
-from ._workers import Ahead
 from .v1.common_pb import Encoding, Gap
 from .v1.fetch_pb import FetchRequest, FetchResponse, StartPosition
 

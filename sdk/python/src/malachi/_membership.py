@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 
 from connectrpc.method import MethodInfo
 
+from ._ahead import Ahead
 from ._brokers import Affinity
 from ._connection import Connection, method
 from ._consumer import POLL_WAIT_MS
@@ -16,7 +17,6 @@ from ._member import Assignment, Config, Mark, Member, Place, Request
 from ._records import Record
 from ._scheduler import Slice
 from ._wait import Cancel, When, lease_clock
-from ._workers import Ahead
 from .v1 import group_pb as pb
 from .v1.common_pb import Reason
 from .v1.fetch_pb import Delivered, FetchResponse

@@ -1,26 +1,21 @@
-"""Work in the background: concurrent handlers, and calls that are made ahead."""
+"""The threads or tasks on which concurrent handlers run."""
 
 import asyncio
 import contextlib
 import heapq
 import math
-import os
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, field
 from queue import SimpleQueue
-from typing import TYPE_CHECKING, Generic, TypeAlias, TypeVar
+from typing import TypeAlias
 
 from ._errors import MalachiError
 from ._member import Progress
+from ._membership import Membership
 from ._runtime import THREADS, Runtime
 from ._scheduler import Task
-from ._wait import Cancel, When
-
-if TYPE_CHECKING:
-    from ._membership import Membership
-
-T = TypeVar("T")
+from ._wait import Cancel
 
 
 @dataclass(frozen=True)
@@ -35,7 +30,7 @@ Job: TypeAlias = Callable[[], Awaitable[Backoff | bool]]
 @dataclass(order=True)
 class _Attempt:
     due: float
-    current: "Membership" = field(compare=False)
+    current: Membership = field(compare=False)
     task: Task[Progress] = field(compare=False)
 
 
@@ -55,7 +50,7 @@ class Workers:
         self._has_news = False  # an attempt has ended since `wait_for_change` returned
         self._failure: BaseException | None = None
 
-    def start_tasks(self, current: "Membership") -> None:
+    def start_tasks(self, current: Membership) -> None:
         with self._changed.lock, current.lock:
             while not self.halted and not current.state.lost and (task := current.state.tasks.start()):
                 self._dispatch(_Attempt(0, current, task))
@@ -157,34 +152,3 @@ class Workers:
             with attempt.current.lock:
                 attempt.current.state.tasks.retry(attempt.task)
             self.start_tasks(attempt.current)
-
-
-class Ahead(Generic[T]):
-    """A read that starts before it is needed. If it fails, its owner just reads again."""
-
-    def __init__(self, runtime: Runtime, read: Callable[[Cancel], Awaitable[T | None]]) -> None:
-        self.done = False
-        self._dropped = False
-        self._result: T | None = None
-        self._changed = runtime.monitor()
-        self._pid = os.getpid()
-        self._is_alive: Callable[[], bool] = lambda: False
-        with contextlib.suppress(RuntimeError):  # some versions of Python start no threads at exit
-            self._is_alive = runtime.spawn(lambda: self._run(read), "malachi-fetch")
-
-    def drop(self) -> None:
-        self._dropped = True
-
-    async def take(self, cancel: Cancel | None) -> T | None:
-        if self._pid == os.getpid() and self._is_alive():  # a fork or the end of a loop ends the worker
-            await self._changed.wait_until(lambda: self.done, cancel)
-        return self._result
-
-    async def _run(self, read: Callable[[Cancel], Awaitable[T | None]]) -> None:
-        try:
-            with contextlib.suppress(MalachiError):
-                self._result = await read(When(lambda: self._dropped))
-        finally:
-            with self._changed.lock:
-                self.done = True
-                self._changed.notify()
