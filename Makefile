@@ -90,6 +90,10 @@ terraform-provider: ## build the Terraform provider into bin/plugins, for terraf
 	  -o "bin/plugins/registry.terraform.io/malachilog/malachi/$(PROVIDER_VERSION)/$$(go env GOOS)_$$(go env GOARCH)/terraform-provider-malachi_v$(PROVIDER_VERSION)" \
 	  ./terraform/provider/cmd/terraform-provider-malachi
 
+.PHONY: terraform-install
+terraform-install: terraform-provider ## install the Terraform provider for this user, where a plain terraform init finds it
+	bin/plugins/*/*/*/*/*/terraform-provider-malachi_v* install
+
 # gotestsum prints only the output of failed tests. .ci/run sets TEST_REPORTS to find the slowest.
 GO_TEST = $(CURDIR)/.tools/gotestsum --format pkgname --format-hide-empty-pkg --hide-summary skipped \
   $(if $(TEST_REPORTS),--jsonfile "$$(mktemp $(TEST_REPORTS)/XXXXXX)") -- -vet=off -timeout 20m $(TEST_FLAGS)

@@ -70,11 +70,12 @@ func writeTarball(path, dir string, items []item, at time.Time) error {
 	return errors.Join(writeTar(z, items, at), z.Close(), f.Close())
 }
 
-// archives builds the tarballs with the binary and its supporting files.
+// archives builds the tarballs with the binaries and their supporting files.
 func (r *release) archives(context.Context) error {
 	for _, t := range r.targets {
 		items := []item{
 			{name: "malachi", source: r.binary(t), mode: 0o755},
+			{name: providerName, source: r.provider(t), mode: 0o755},
 			{name: "LICENSE", source: filepath.Join(r.root, "LICENSE"), mode: 0o644},
 			{name: "THIRD-PARTY-LICENSES", source: r.licencesPath(), mode: 0o644},
 			{name: "server.example.yaml", source: filepath.Join(r.root, "deploy", "server.example.yaml"), mode: 0o644},

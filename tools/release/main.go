@@ -1,5 +1,5 @@
 // Command release builds the release artifacts: archives, .deb and .rpm packages, container images,
-// the Helm chart, the TypeScript and Python SDKs, an SBOM and checksums.
+// the Helm chart, the Terraform provider, the TypeScript and Python SDKs, an SBOM and checksums.
 //
 // It publishes nothing. Builds are reproducible, since all timestamps come from the commit. A
 // disallowed licence or a known vulnerability in called code fails the release.
@@ -175,6 +175,21 @@ func packageVersion(number, commit string, made time.Time) string {
 // binary returns the path of a target's binary.
 func (r *release) binary(t target) string { return filepath.Join(r.work, t.os+"_"+t.arch, "malachi") }
 
+const providerName = "terraform-provider-malachi"
+
+// provider returns the path of a target's Terraform provider.
+func (r *release) provider(t target) string {
+	return filepath.Join(filepath.Dir(r.binary(t)), providerName)
+}
+
+// programs returns the main packages to build.
+func (r *release) programs() []string {
+	if r.imageAndChart {
+		return []string{"./cmd/malachi"}
+	}
+	return []string{"./cmd/malachi", "./terraform/provider/cmd/" + providerName}
+}
+
 // file is the path of a file of the release.
 func (r *release) file(t target, end string) string {
 	return filepath.Join(r.out, fmt.Sprintf("malachi_%s_%s_%s%s", r.version, t.os, t.arch, end))
@@ -189,7 +204,8 @@ func (r *release) binaries(ctx context.Context) error {
 	for _, t := range targets {
 		cmd := r.command(ctx, "go", "build", "-buildvcs=false", "-trimpath", "-ldflags",
 			"-w -X github.com/malachilog/malachi/internal/version.commit="+r.commit,
-			"-o", r.binary(t), "./cmd/malachi")
+			"-o", filepath.Dir(r.binary(t))+"/")
+		cmd.Args = append(cmd.Args, r.programs()...)
 		cmd.Env = append(os.Environ(), "CGO_ENABLED=0", "GOOS="+t.os, "GOARCH="+t.arch, "GOWORK=off")
 		if out, err := cmd.CombinedOutput(); err != nil {
 			return fmt.Errorf("%s: %w: %s", t, err, out)

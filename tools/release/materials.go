@@ -76,8 +76,8 @@ func (r *release) modules(ctx context.Context) ([]*module, error) {
 	found := map[string]*module{}
 	for _, t := range r.targets {
 		cmd := r.command(ctx, "go", "list", "-deps", "-f",
-			"{{with .Module}}{{if not .Main}}{{.Path}}\t{{.Version}}\t{{.Dir}}\t{{$.Dir}}{{end}}{{end}}",
-			"./cmd/malachi")
+			"{{with .Module}}{{if not .Main}}{{.Path}}\t{{.Version}}\t{{.Dir}}\t{{$.Dir}}{{end}}{{end}}")
+		cmd.Args = append(cmd.Args, r.programs()...)
 		cmd.Env = append(os.Environ(), "CGO_ENABLED=0", "GOOS="+t.os, "GOARCH="+t.arch, "GOWORK=off")
 		out, err := cmd.Output()
 		if err != nil {
@@ -236,8 +236,10 @@ func (r *release) vulnerabilities(ctx context.Context) error {
 		return err
 	}
 	for _, t := range r.targets {
-		if err := scanBinary(ctx, db, r.binary(t)); err != nil {
-			return fmt.Errorf("%s: %w", t, err)
+		for _, program := range []string{r.binary(t), r.provider(t)} {
+			if err := scanBinary(ctx, db, program); err != nil {
+				return fmt.Errorf("%s for %s: %w", filepath.Base(program), t, err)
+			}
 		}
 	}
 	return nil

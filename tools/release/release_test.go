@@ -174,7 +174,8 @@ func TestFailedReleaseLeavesNoArtifacts(t *testing.T) {
 	root, out := t.TempDir(), filepath.Join(t.TempDir(), "dist")
 	for name, text := range map[string]string{
 		"go.mod": "module example.net/a\n\ngo 1.21\n", "cmd/malachi/main.go": "package main\n\nfunc main() {}\n",
-		"gen/console/dist/console/licenses.json": "[]", "internal/version/VERSION": "1.2.3\n",
+		"terraform/provider/cmd/" + providerName + "/main.go": "package main\n\nfunc main() {}\n",
+		"gen/console/dist/console/licenses.json":              "[]", "internal/version/VERSION": "1.2.3\n",
 	} {
 		path := filepath.Join(root, name)
 		if err := errors.Join(os.MkdirAll(filepath.Dir(path), 0o700),
@@ -207,7 +208,11 @@ func checkArchive(t *testing.T, archive []byte) {
 	if err != nil {
 		t.Fatal(err)
 	}
+	var installed string
 	names := unpack(t, z, t.TempDir(), func(path string) {
+		if filepath.Base(path) == providerName {
+			installed = run(t, []string{"HOME=" + t.TempDir()}, path, "install")
+		}
 		if filepath.Base(path) != "malachi" {
 			return
 		}
@@ -220,6 +225,9 @@ func checkArchive(t *testing.T, archive []byte) {
 			t.Error("the program is not static")
 		}
 	})
+	if want := ".terraform.d/plugins/registry.terraform.io/malachilog/malachi/"; !strings.Contains(installed, want) {
+		t.Errorf("the provider's install command printed %q, want a path with %s", installed, want)
+	}
 	if len(names) != 11 {
 		t.Errorf("the archive has %v", names)
 	}
