@@ -461,10 +461,6 @@ resource "malachi_storage_policy" "a" {
 		`Error: segment_max_bytes "1,5GB": want a size`,
 		`Error: replication_factor "-1": want a non-negative number`)
 	w.configure(`
-resource "malachi_topic" "a" {
-  name   = "a"
-  ranges = 512
-}
 resource "malachi_storage_policy" "a" {
   name               = "a"
   retention_max_age  = "7m"
@@ -477,7 +473,6 @@ resource "malachi_storage_policy" "b" {
   replication_factor = 3
 }`)
 	w.wants(w.plan(failed),
-		"Error: ranges 512: want a power of two, 1 to 256",
 		"Error: retention_max_age 7m0s: shorter than segment_max_age 1h0m0s",
 		"Error: replication_factor 9: want 1 to 7",
 		"Error: min_domains 2: spread_by names no attribute", "the policy needs 2 active brokers")

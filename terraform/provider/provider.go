@@ -1,8 +1,8 @@
 // Package provider is Malachi's Terraform provider. It uses the public API, and leaves validation
 // to the broker and the broker's validation functions.
 //
-// Terraform starts it for each plan and apply, and calls it concurrently. It stores nothing on
-// disk.
+// Terraform starts it for each plan and apply, and calls it concurrently. Only Install writes
+// to the disk.
 package provider
 
 import (
@@ -92,7 +92,7 @@ func (malachi) Resources(context.Context) []func() resource.Resource {
 	return []func() resource.Resource{
 		func() resource.Resource { return &topic{} }, func() resource.Resource { return &policy{} },
 		func() resource.Resource { return &group{} }, func() resource.Resource { return &user{} },
-		func() resource.Resource { return &subject{} },
+		func() resource.Resource { return &subject{} }, func() resource.Resource { return &acl{} },
 	}
 }
 

@@ -65,6 +65,25 @@ func (t *topic) planRanges(ctx context.Context, now, next topicModel, private pr
 	t.cluster.requireLevel(ctx, storage.LevelRangeSplits, diags)
 }
 
+// maxInitialRanges is the most ranges that CreateTopic accepts.
+const maxInitialRanges = 256
+
+// growNewTopic gives a topic more ranges than it could be created with. A failure is only a warning,
+// because an error would make Terraform replace the topic.
+func (t *topic) growNewTopic(ctx context.Context, created *v1.Topic, ranges int32, diags *diag.Diagnostics) {
+	call := &v1.UpdateTopicRequest{Name: created.GetName(), Uid: created.GetUid(), Ranges: &ranges}
+	_, err := callWithRetry(ctx, t.cluster, longCall, "update topic",
+		func(ctx context.Context) (*v1.UpdateTopicResponse, error) {
+			return t.cluster.Admin().UpdateTopic(ctx, call)
+		})
+	if err != nil {
+		diags.AddWarning(
+			fmt.Sprintf("topic %s has fewer than %d ranges: apply again", call.GetName(), ranges),
+			errorText(err),
+		)
+	}
+}
+
 // splitConcurrency limits the concurrent splits of a topic.
 const splitConcurrency = 4
 

@@ -6,7 +6,6 @@ import (
 	"crypto/rand"
 	"fmt"
 	"math/bits"
-	"strings"
 	"time"
 
 	"github.com/hashicorp/terraform-plugin-framework/attr"
@@ -66,20 +65,19 @@ func (*topic) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource
 				Optional:      true,
 				Computed:      true,
 				PlanModifiers: []planmodifier.Int64{int64planmodifier.UseStateForUnknown()},
-				Description: "Minimum number of ranges: a power of two, up to 256 at creation and 2048 later. " +
-					"Defaults to 1. " +
+				Description: "Minimum number of ranges: a power of two, up to 2048. Defaults to 1. " +
 					"Raising it splits ranges if the topic has fewer. Lowering it merges the topic into that many. " +
 					"Automatic splits are not drift.",
 			},
 			"kafka_partitions": schema.Int64Attribute{
-				Optional: true,
+				Optional: true, Computed: true, PlanModifiers: []planmodifier.Int64{unmanagedIfUnset{}},
 				Description: "Number of Kafka partitions, 1 to 2048, instead of `ranges`. " +
 					"Raising it converts the topic or adds partitions. " +
 					"0 makes the topic elastic, which invalidates all Kafka offsets. " +
 					"If it is unset, the partitions are not managed.",
 			},
 			"partitioner": schema.StringAttribute{
-				Optional: true,
+				Optional: true, Computed: true, PlanModifiers: []planmodifier.String{unmanagedIfUnset{}},
 				Description: "How Malachi's writers choose the Kafka partition of a key: `murmur2` as in Java, " +
 					"`crc32` as in librdkafka, `fnv1a`, or `xxhash`. Existing records stay in their partitions. " +
 					"If it is unset, the partitioner is not managed.",
@@ -196,11 +194,6 @@ func (t *topic) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, 
 }
 
 func (t *topic) planCreate(ctx context.Context, next topicModel, diags *diag.Diagnostics) {
-	if n := next.Ranges; !n.IsNull() && !n.IsUnknown() {
-		if err := metadata.ValidInitialRanges(int(n.ValueInt64())); err != nil {
-			diags.AddAttributeError(path.Root("ranges"), strings.TrimPrefix(errorText(err), "initial_"), "")
-		}
-	}
 	if hasKafkaPartitioner(next) {
 		t.cluster.requireLevel(ctx, storage.LevelPartitioners, diags)
 	} else if next.KafkaPartitions.ValueInt64() > 0 || len(next.Overrides.Elements()) > 0 {
@@ -335,8 +328,9 @@ func (t *topic) Create(ctx context.Context, req resource.CreateRequest, resp *re
 	if resp.Diagnostics.HasError() {
 		return
 	}
+	ranges := int32(m.Ranges.ValueInt64())
 	call := &v1.CreateTopicRequest{
-		Name: m.Name.ValueString(), InitialRanges: int32(m.Ranges.ValueInt64()), Labels: labels,
+		Name: m.Name.ValueString(), InitialRanges: min(ranges, maxInitialRanges), Labels: labels,
 		DeletionProtection: m.DeletionProtection.ValueBool(), Policy: m.Policy.ValueString(), Nonce: rand.Text(),
 		KafkaPartitions: int32(m.KafkaPartitions.ValueInt64()), Partitioner: m.Partitioner.ValueString(),
 		Overrides: normalizeOverrides(m.Overrides),
@@ -351,6 +345,9 @@ func (t *topic) Create(ctx context.Context, req resource.CreateRequest, resp *re
 	}
 	m.setFromTopic(created.GetTopic())
 	resp.Diagnostics.Append(resp.State.Set(ctx, m)...)
+	if ranges > maxInitialRanges {
+		t.growNewTopic(ctx, created.GetTopic(), ranges, &resp.Diagnostics)
+	}
 }
 
 func stringMap(from map[string]string) types.Map {
@@ -376,6 +373,17 @@ func (m *topicModel) setFromTopic(t *v1.Topic) {
 	}
 	if m.Ranges.IsNull() || m.Ranges.IsUnknown() {
 		m.Ranges = rangesOf(t)
+	}
+}
+
+// importPartitions sets the attributes from which Terraform generates the configuration of a
+// partitioned topic. That must have no ranges.
+func (m *topicModel) importPartitions(t *v1.Topic) {
+	if t.GetKafkaPartitions() > 0 {
+		m.KafkaPartitions, m.Ranges = types.Int64Value(int64(t.GetKafkaPartitions())), types.Int64Null()
+	}
+	if t.GetPartitioner() != "" && !t.GetPartitionerProvisional() {
+		m.Partitioner = types.StringValue(t.GetPartitioner())
 	}
 }
 
@@ -410,7 +418,11 @@ func (t *topic) Read(ctx context.Context, req resource.ReadRequest, resp *resour
 		if m.Ranges.IsNull() {
 			resp.Diagnostics.Append(resp.Private.SetKey(ctx, importedRanges, []byte("true"))...)
 		}
+		isImport := m.UID.IsNull()
 		m.setFromTopic(found.GetTopic())
+		if isImport {
+			m.importPartitions(found.GetTopic())
+		}
 		if has := rangesOf(found.GetTopic()); has.ValueInt64() < m.Ranges.ValueInt64() {
 			// More ranges come from automatic splits and are not drift.
 			m.Ranges = has
@@ -454,8 +466,7 @@ func (t *topic) update(ctx context.Context, now, next topicModel, merge bool) er
 		call.Policy = next.Policy.ValueStringPointer()
 	}
 	// Naming the present partitioner confirms it, if a broker has picked it.
-	isNew := !next.Partitioner.Equal(now.Partitioner)
-	if p := next.Partitioner; !p.IsNull() && (isNew || p.ValueString() != partitionerOf(found.GetTopic())) {
+	if p := next.Partitioner; !p.IsNull() && !p.Equal(now.Partitioner) {
 		call.Partitioner = p.ValueStringPointer()
 	}
 	if merge {

@@ -21,7 +21,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// user manages a user with all its grants, key hashes and limits.
+// user manages a user with all its grants, credentials and limits.
 type user struct{ managed }
 
 // Metadata implements resource.Resource.
@@ -92,6 +92,28 @@ func (*user) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource.
 					"expires": schema.StringAttribute{Optional: true, Validators: parsedBy(parseExpiry)},
 				}},
 			},
+			"password_wo": schema.StringAttribute{
+				Optional:   true,
+				Sensitive:  true,
+				WriteOnly:  true,
+				Validators: parsedBy(parsePassword),
+				Description: "[Password](../credentials.md#passwords) for Kafka clients. It is write-only, so the state " +
+					"does not have it. Needs Terraform 1.11 and feature level 18.",
+			},
+			"password_wo_version": schema.Int64Attribute{
+				Optional: true,
+				Description: "Change it to send `password_wo` again. Removing both removes the password. " +
+					"If they were never set, the password is not managed.",
+			},
+			"certificates": schema.SetAttribute{
+				Optional: true, Computed: true, ElementType: types.StringType,
+				PlanModifiers: []planmodifier.Set{unmanagedIfUnset{}},
+				Validators: []validator.Set{rule(func(s string) error {
+					return (&access.User{Name: "user", Certificates: []string{s}}).Validate()
+				})},
+				Description: "Subjects of all [client certificates](../credentials.md#client-certificates), such as " +
+					"`CN=billing,O=Acme`. `[]` removes them. If it is unset, they are not managed. Needs feature level 18.",
+			},
 			"write_rate": rate("produced"),
 			"read_rate":  rate("read"),
 			"open_calls": schema.Int64Attribute{
@@ -113,6 +135,7 @@ func (*user) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource.
 func (*user) ValidateConfig(
 	ctx context.Context, req resource.ValidateConfigRequest, resp *resource.ValidateConfigResponse,
 ) {
+	validatePassword(ctx, req.Config, &resp.Diagnostics)
 	for _, name := range []string{"open_calls", "ranges"} {
 		var limit types.Int64
 		resp.Diagnostics.Append(req.Config.GetAttribute(ctx, path.Root(name), &limit)...)
@@ -154,8 +177,15 @@ func (u *user) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, r
 			planned.Grants = append(planned.Grants, access.Grant{Action: action})
 		}
 	}
-	if planned.Level() > storage.LevelAccessControl {
-		u.cluster.requireLevel(ctx, planned.Level(), &resp.Diagnostics)
+	level := planned.Level()
+	var certificates types.Set
+	resp.Diagnostics.Append(req.Plan.GetAttribute(ctx, path.Root("certificates"), &certificates)...)
+	password, _ := readPassword(ctx, req.Config, &resp.Diagnostics)
+	if !password.IsNull() || len(certificates.Elements()) > 0 {
+		level = max(level, storage.LevelKafkaCredentials)
+	}
+	if level > storage.LevelAccessControl {
+		u.cluster.requireLevel(ctx, level, &resp.Diagnostics)
 	}
 	if resp.Diagnostics.HasError() || next.IsUnknown() || u.cluster.isManaged("user", next.ValueString()) {
 		return
@@ -178,17 +208,25 @@ func reportUserExists(name string, diags *diag.Diagnostics) {
 		fmt.Sprintf("user %q already exists: import it, or choose another name", name), "")
 }
 
-// put stores the planned user if the stored one has this version, so that a stale plan cannot bring
+// put stores the planned user if the stored one is still now, so that a stale plan cannot bring
 // back a key or grant that was revoked in the meantime.
-func (u *user) put(ctx context.Context, plan tfsdk.Plan, version uint64, state *tfsdk.State, diags *diag.Diagnostics) {
+func (u *user) put(
+	ctx context.Context, config tfsdk.Config, plan tfsdk.Plan, now userModel, state *tfsdk.State,
+	diags *diag.Diagnostics,
+) {
 	var m userModel
+	password, _ := readPassword(ctx, config, diags)
 	diags.Append(plan.Get(ctx, &m)...)
 	if diags.HasError() {
 		return
 	}
 	var resp *v1.PutUserResponse
 	wanted, err := m.toAPI()
+	if err == nil && !m.PasswordVersion.Equal(now.PasswordVersion) {
+		wanted.Passwords, err = newPasswords(password)
+	}
 	if err == nil {
+		version := uint64(now.Version.ValueInt64())
 		resp, err = callWithRetry(ctx, u.cluster, callTimeout, "put user",
 			func(ctx context.Context) (*v1.PutUserResponse, error) {
 				return u.cluster.Access().PutUser(ctx, &v1.PutUserRequest{User: wanted, ExpectVersion: &version})
@@ -215,7 +253,7 @@ func warnOfUnconfirmed(diags *diag.Diagnostics, name string, brokers []string) {
 
 // Create implements resource.Resource.
 func (u *user) Create(ctx context.Context, req resource.CreateRequest, resp *resource.CreateResponse) {
-	u.put(ctx, req.Plan, 0, &resp.State, &resp.Diagnostics)
+	u.put(ctx, req.Config, req.Plan, userModel{}, &resp.State, &resp.Diagnostics)
 }
 
 // Update implements resource.Resource.
@@ -223,7 +261,7 @@ func (u *user) Update(ctx context.Context, req resource.UpdateRequest, resp *res
 	var now userModel
 	resp.Diagnostics.Append(req.State.Get(ctx, &now)...)
 	if !resp.Diagnostics.HasError() {
-		u.put(ctx, req.Plan, uint64(now.Version.ValueInt64()), &resp.State, &resp.Diagnostics)
+		u.put(ctx, req.Config, req.Plan, now, &resp.State, &resp.Diagnostics)
 	}
 }
 
@@ -261,7 +299,7 @@ func (u *user) Delete(ctx context.Context, req resource.DeleteRequest, resp *res
 	}
 	deleted, err := callWithRetry(ctx, u.cluster, callTimeout, "delete user",
 		func(ctx context.Context) (*v1.DeleteUserResponse, error) {
-			// Another tool has declared the user's ACLs, and expects them to survive a replacement.
+			// Another resource or tool has declared the user's ACLs, and expects them to survive a replacement.
 			return u.cluster.Access().DeleteUser(ctx, &v1.DeleteUserRequest{Name: m.Name, KeepAcls: true})
 		})
 	if err != nil && reasonOf(err) != v1.Reason_USER_NOT_FOUND {

@@ -130,16 +130,23 @@ output "mode" {
 	}
 }
 
-func TestDocumentedUserApplies(t *testing.T) {
-	w, s := startEnforcing(t)
-	w.ownProcess() // which resolves key_file in the configuration's directory
+// readExample returns the first configuration after a heading of the guide.
+func readExample(t *testing.T, heading string) string {
+	t.Helper()
 	page, err := os.ReadFile("../../docs/terraform.md")
 	if err != nil {
 		t.Fatal(err)
 	}
-	_, example, _ := strings.Cut(string(page), "## Users and keys")
+	_, example, _ := strings.Cut(string(page), heading)
 	_, example, _ = strings.Cut(example, "```terraform\n")
 	example, _, _ = strings.Cut(example, "```")
+	return example
+}
+
+func TestDocumentedUserApplies(t *testing.T) {
+	w, s := startEnforcing(t)
+	w.ownProcess() // which resolves key_file in the configuration's directory
+	example := readExample(t, "## Users and keys")
 	w.file("admin.key", s.AdminKey())
 	w.file("billing.hash", access.KeyHash{1}.String()+"\n")
 	w.wants(w.apply(strings.Replace(example, "https://broker1:4040", s.URL(), 1)), "1 added")
@@ -173,9 +180,13 @@ resource "malachi_user" "shop" {
   keys       = [{ hash = "mlk_1", expires = "90d" }]
   write_rate = "fast"
   open_calls = -1
+
+  password_wo  = "mlk_1"
+  certificates = ["billing"]
 }`)
 	w.wants(w.plan(failed), `user name "-a"`, "want TOPIC/GROUP", "want view, operate or admin", "want CLAIM=VALUE",
-		"this is a secret key: give its hash", `expires "90d"`, `rate "fast"`, "open_calls -1")
+		"this is a secret key: give its hash", `expires "90d"`, `rate "fast"`, "open_calls -1",
+		"choose another password", "set both password_wo and password_wo_version", "CN=")
 	key := access.NewKey([32]byte{})
 	for settings, want := range map[string]string{
 		fmt.Sprintf("key = %q", access.KeyHash{}):                 "this is the hash of a key",

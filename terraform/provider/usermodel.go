@@ -17,23 +17,26 @@ import (
 
 // userModel holds a malachi_user whose configured values are all known. A nil list is null.
 type userModel struct {
-	Name        string       `tfsdk:"name"`
-	Write       []string     `tfsdk:"write"`
-	Read        []string     `tfsdk:"read"`
-	Consume     []string     `tfsdk:"consume"`
-	Group       []string     `tfsdk:"group"`
-	Transaction []string     `tfsdk:"transaction"`
-	Subject     []string     `tfsdk:"subject"`
-	Manage      []string     `tfsdk:"manage"`
-	Policy      []string     `tfsdk:"policy"`
-	Cluster     types.String `tfsdk:"cluster"`
-	OIDC        []string     `tfsdk:"oidc"`
-	Keys        []keyModel   `tfsdk:"keys"`
-	WriteRate   types.String `tfsdk:"write_rate"`
-	ReadRate    types.String `tfsdk:"read_rate"`
-	OpenCalls   types.Int64  `tfsdk:"open_calls"`
-	Ranges      types.Int64  `tfsdk:"ranges"`
-	Version     types.Int64  `tfsdk:"version"`
+	Name            string       `tfsdk:"name"`
+	Write           []string     `tfsdk:"write"`
+	Read            []string     `tfsdk:"read"`
+	Consume         []string     `tfsdk:"consume"`
+	Group           []string     `tfsdk:"group"`
+	Transaction     []string     `tfsdk:"transaction"`
+	Subject         []string     `tfsdk:"subject"`
+	Manage          []string     `tfsdk:"manage"`
+	Policy          []string     `tfsdk:"policy"`
+	Cluster         types.String `tfsdk:"cluster"`
+	OIDC            []string     `tfsdk:"oidc"`
+	Keys            []keyModel   `tfsdk:"keys"`
+	Certificates    []string     `tfsdk:"certificates"`
+	Password        types.String `tfsdk:"password_wo"` // null in plans and states
+	PasswordVersion types.Int64  `tfsdk:"password_wo_version"`
+	WriteRate       types.String `tfsdk:"write_rate"`
+	ReadRate        types.String `tfsdk:"read_rate"`
+	OpenCalls       types.Int64  `tfsdk:"open_calls"`
+	Ranges          types.Int64  `tfsdk:"ranges"`
+	Version         types.Int64  `tfsdk:"version"`
 }
 
 type keyModel struct {
@@ -98,6 +101,9 @@ func (m userModel) toAPI() (*v1.User, error) {
 			Ranges: uint32(m.Ranges.ValueInt64()),
 		},
 	}
+	if m.Certificates != nil {
+		u.Certificates = &v1.Certificates{Subjects: m.Certificates}
+	}
 	errs := []error{badRole, badWrite, badRead}
 	for _, k := range m.Keys {
 		key, err := k.toAPI()
@@ -128,6 +134,10 @@ func (m userModel) refreshedFrom(u *v1.User) userModel {
 	}
 	if g.GetCluster() != v1.ClusterRole_CLUSTER_ROLE_UNSPECIFIED {
 		out.Cluster = types.StringValue(strings.ToLower(g.GetCluster().String()))
+	}
+	out.Certificates = refreshList(m.Certificates, u.GetCertificates().GetSubjects())
+	if u.GetPasswords() != nil { // otherwise, the next apply sets it again
+		out.PasswordVersion = m.PasswordVersion
 	}
 	var keys []keyModel
 	for _, stored := range u.GetKeys() {

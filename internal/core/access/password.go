@@ -9,12 +9,14 @@ import (
 	"crypto/sha512"
 	"encoding/base64"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"hash"
 	"maps"
 	"math/big"
 	"slices"
 	"strings"
+	"unicode/utf8"
 
 	"github.com/malachilog/malachi/storage"
 )
@@ -79,6 +81,24 @@ type Password struct {
 
 // Format keeps the verifier out of logs and error messages.
 func (Password) Format(f fmt.State, _ rune) { _, _ = f.Write([]byte("[redacted]")) }
+
+// MaxPasswordBytes limits the text of a new password.
+const MaxPasswordBytes = 1024
+
+// CheckPasswordText refuses a new password with which a client could not sign in. The broker cannot
+// check that, because it gets only verifiers. The error never quotes the text.
+func CheckPasswordText(text string) error {
+	switch {
+	case text == "" || len(text) > MaxPasswordBytes:
+		return fmt.Errorf("want a password of 1 to %d bytes", MaxPasswordBytes)
+	case !utf8.ValidString(text) || strings.ContainsAny(text, "\x00\r\n"):
+		return errors.New("want the password as one line of UTF-8 text")
+	case IsBearer(text):
+		return errors.New("this looks like an API key or a token, which clients can send as it is: " +
+			"choose another password")
+	}
+	return nil
+}
 
 // NewPassword returns the verifier of a text, with a salt that is made of random bytes. Like Kafka,
 // it does not normalize the text.

@@ -7,7 +7,6 @@ import (
 	"io"
 	"os"
 	"strings"
-	"unicode/utf8"
 
 	"github.com/spf13/cobra"
 	"golang.org/x/term"
@@ -22,8 +21,6 @@ import (
 	"github.com/malachilog/malachi/internal/core/access"
 	"github.com/malachilog/malachi/services/api/gate"
 )
-
-const maxPasswordBytes = 1024
 
 func newPassword(std terminal.Streams) *cobra.Command {
 	return flags.Group("password", "Set and remove the passwords of Kafka clients",
@@ -119,7 +116,7 @@ func readPassword(ctx context.Context, std terminal.Streams, path string) (strin
 		return text, checkPassword(text)
 	}
 	// The limit leaves room for UTF-16, and whatever it cuts off is still too long.
-	in = io.LimitReader(in, 4*maxPasswordBytes)
+	in = io.LimitReader(in, 4*access.MaxPasswordBytes)
 	raw, err := io.ReadAll(transform.NewReader(in, unicode.BOMOverride(transform.Nop)))
 	if err != nil {
 		return "", exit.Usage("read the password: %w", err)
@@ -129,14 +126,8 @@ func readPassword(ctx context.Context, std terminal.Streams, path string) (strin
 }
 
 func checkPassword(text string) error {
-	switch {
-	case text == "" || len(text) > maxPasswordBytes:
-		return exit.Usage("want a password of 1 to %d bytes", maxPasswordBytes)
-	case !utf8.ValidString(text) || strings.ContainsAny(text, "\x00\r\n"):
-		return exit.Usage("want the password as one line of UTF-8 text")
-	case access.IsBearer(text):
-		return exit.Usage("this looks like an API key or a token, which clients can send as it is: " +
-			"choose another password")
+	if err := access.CheckPasswordText(text); err != nil {
+		return exit.Usage("%w", err)
 	}
 	return nil
 }

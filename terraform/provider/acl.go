@@ -1,0 +1,189 @@
+package provider
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/hashicorp/terraform-plugin-framework/diag"
+	"github.com/hashicorp/terraform-plugin-framework/resource"
+	"github.com/hashicorp/terraform-plugin-framework/resource/schema"
+	"github.com/hashicorp/terraform-plugin-framework/resource/schema/planmodifier"
+	"github.com/hashicorp/terraform-plugin-framework/resource/schema/stringdefault"
+	"github.com/hashicorp/terraform-plugin-framework/resource/schema/stringplanmodifier"
+	"github.com/hashicorp/terraform-plugin-framework/schema/validator"
+	"google.golang.org/protobuf/proto"
+
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/core/access"
+	"github.com/malachilog/malachi/storage"
+)
+
+// The pattern types of an ACL.
+const (
+	literal  = "LITERAL"
+	prefixed = "PREFIXED"
+)
+
+const aclIDFormat = "PRINCIPAL|OPERATION|RESOURCE_TYPE|PATTERN_TYPE|RESOURCE_NAME"
+
+// aclModel holds a malachi_acl whose values are all known.
+type aclModel struct {
+	Principal    string `tfsdk:"principal"`
+	Operation    string `tfsdk:"operation"`
+	ResourceType string `tfsdk:"resource_type"`
+	PatternType  string `tfsdk:"pattern_type"`
+	ResourceName string `tfsdk:"resource_name"`
+}
+
+func (m aclModel) toAPI() *v1.Acl {
+	return &v1.Acl{
+		Principal: m.Principal, ResourceName: m.ResourceName, Prefixed: m.PatternType == prefixed,
+		Operation:    v1.Acl_Operation(v1.Acl_Operation_value[m.Operation]),
+		ResourceType: v1.Acl_ResourceType(v1.Acl_ResourceType_value[m.ResourceType]),
+	}
+}
+
+func (m aclModel) validate() error {
+	a := m.toAPI()
+	return access.ACL{
+		Principal: a.Principal, Name: a.ResourceName, Prefixed: a.Prefixed,
+		Operation: access.Operation(a.Operation), Resource: access.Resource(a.ResourceType),
+	}.Validate()
+}
+
+// acl manages one Kafka ACL.
+type acl struct{ managed }
+
+// Metadata implements resource.Resource.
+func (*acl) Metadata(_ context.Context, _ resource.MetadataRequest, resp *resource.MetadataResponse) {
+	resp.TypeName = "malachi_acl"
+}
+
+// Schema implements resource.Resource.
+func (*acl) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource.SchemaResponse) {
+	replaces := []planmodifier.String{stringplanmodifier.RequiresReplace()}
+	enum := func(attribute string, numbers map[string]int32) schema.StringAttribute {
+		names := slices.DeleteFunc(slices.Sorted(maps.Keys(numbers)), func(s string) bool { return numbers[s] == 0 })
+		return schema.StringAttribute{
+			Required: true, PlanModifiers: replaces, Validators: []validator.String{oneOf(attribute, names...)},
+			Description: "One of `" + strings.Join(names, "`, `") + "`.",
+		}
+	}
+	resp.Schema = schema.Schema{
+		Description: "A [Kafka ACL](../acls.md) that allows one operation. Any change replaces it. Import it as `" +
+			aclIDFormat + "`. Needs feature level 21.",
+		Attributes: map[string]schema.Attribute{
+			"principal": schema.StringAttribute{
+				Required: true, PlanModifiers: replaces,
+				Description: "`User:` and the name of a user or the subject of a certificate.",
+			},
+			"operation":     enum("operation", v1.Acl_Operation_value),
+			"resource_type": enum("resource_type", v1.Acl_ResourceType_value),
+			"resource_name": schema.StringAttribute{
+				Required: true, PlanModifiers: replaces,
+				Description: "A name or a prefix, or `*` for all. The cluster's name is `kafka-cluster`.",
+			},
+			"pattern_type": schema.StringAttribute{
+				Optional: true, Computed: true, Default: stringdefault.StaticString(literal), PlanModifiers: replaces,
+				Validators:  []validator.String{oneOf("pattern_type", literal, prefixed)},
+				Description: "`LITERAL` (the default) or `PREFIXED`.",
+			},
+		},
+	}
+}
+
+// ModifyPlan implements resource.ResourceWithModifyPlan.
+func (a *acl) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, resp *resource.ModifyPlanResponse) {
+	isCreation := req.State.Raw.IsNull() && !req.Plan.Raw.IsNull()
+	if a.cluster == nil || !isCreation || !req.Plan.Raw.IsFullyKnown() {
+		return
+	}
+	var m aclModel
+	resp.Diagnostics.Append(req.Plan.Get(ctx, &m)...)
+	if err := m.validate(); err != nil {
+		resp.Diagnostics.AddError(errorText(err), "")
+		return
+	}
+	a.cluster.requireLevel(ctx, storage.LevelACLs, &resp.Diagnostics)
+}
+
+func (a *acl) change(ctx context.Context, m aclModel, req *v1.ChangeAclsRequest, diags *diag.Diagnostics) {
+	if diags.HasError() {
+		return
+	}
+	resp, err := callWithRetry(ctx, a.cluster, callTimeout, "change ACLs",
+		func(ctx context.Context) (*v1.ChangeAclsResponse, error) {
+			return a.cluster.Access().ChangeAcls(ctx, req)
+		})
+	if err != nil {
+		diags.AddError(errorText(err), "")
+	}
+	warnOfUnconfirmed(diags, strings.TrimPrefix(m.Principal, access.PrincipalPrefix), resp.GetUnconfirmedBrokers())
+}
+
+// Create implements resource.Resource. As in Kafka, it succeeds if the ACL exists.
+func (a *acl) Create(ctx context.Context, req resource.CreateRequest, resp *resource.CreateResponse) {
+	var m aclModel
+	resp.Diagnostics.Append(req.Plan.Get(ctx, &m)...)
+	a.change(ctx, m, &v1.ChangeAclsRequest{Create: []*v1.Acl{m.toAPI()}}, &resp.Diagnostics)
+	if !resp.Diagnostics.HasError() {
+		resp.State.Raw = req.Plan.Raw
+	}
+}
+
+// Read implements resource.Resource.
+func (a *acl) Read(ctx context.Context, req resource.ReadRequest, resp *resource.ReadResponse) {
+	var m aclModel
+	resp.Diagnostics.Append(req.State.Get(ctx, &m)...)
+	if resp.Diagnostics.HasError() {
+		return
+	}
+	wanted, list := m.toAPI(), &v1.ListAclsRequest{Principal: m.Principal, Page: &v1.PageRequest{}}
+	for {
+		page, err := callWithRetry(ctx, a.cluster, callTimeout, "list ACLs",
+			func(ctx context.Context) (*v1.ListAclsResponse, error) { return a.cluster.Access().ListAcls(ctx, list) })
+		switch {
+		case err != nil:
+			resp.Diagnostics.AddError(errorText(err), "")
+			return
+		case slices.ContainsFunc(page.GetAcls(), func(stored *v1.Acl) bool { return proto.Equal(stored, wanted) }):
+			return
+		case page.GetNextPageToken() == "":
+			resp.State.RemoveResource(ctx)
+			return
+		}
+		list.Page.PageToken = page.GetNextPageToken()
+	}
+}
+
+// Update implements resource.Resource. Terraform never calls it, because every change replaces the
+// ACL.
+func (*acl) Update(context.Context, resource.UpdateRequest, *resource.UpdateResponse) {}
+
+// Delete implements resource.Resource.
+func (a *acl) Delete(ctx context.Context, req resource.DeleteRequest, resp *resource.DeleteResponse) {
+	var m aclModel
+	resp.Diagnostics.Append(req.State.Get(ctx, &m)...)
+	a.change(ctx, m, &v1.ChangeAclsRequest{Delete: []*v1.Acl{m.toAPI()}}, &resp.Diagnostics)
+}
+
+// ImportState implements resource.ResourceWithImportState.
+func (*acl) ImportState(ctx context.Context, req resource.ImportStateRequest, resp *resource.ImportStateResponse) {
+	parts := strings.SplitN(req.ID, "|", 5)
+	if len(parts) != 5 || (parts[3] != literal && parts[3] != prefixed) {
+		resp.Diagnostics.AddError(
+			fmt.Sprintf("import %q: want %s, such as User:billing|READ|TOPIC|LITERAL|orders", req.ID, aclIDFormat), "")
+		return
+	}
+	m := aclModel{
+		Principal: parts[0], Operation: parts[1], ResourceType: parts[2], PatternType: parts[3], ResourceName: parts[4],
+	}
+	if err := m.validate(); err != nil {
+		resp.Diagnostics.AddError(fmt.Sprintf("import %q: %s", req.ID, errorText(err)), "")
+		return
+	}
+	resp.Diagnostics.Append(resp.State.Set(ctx, m)...)
+}
