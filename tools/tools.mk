@@ -61,11 +61,12 @@ AZURITE_NODE_VERSION := 22
 	$(CONDA) -p $@ terraform-provider-aws=$(AWS_PROVIDER_VERSION)
 	@touch $@
 
-# The AWS emulator that those tests apply against. Needs python3.
+# The AWS emulator that those tests apply against, and the AWS CLI. Needs python3.
 MOTO_VERSION := 5.2.7
-.tools/moto: .tools/versions/moto/$(MOTO_VERSION)
+AWS_CLI_VERSION := 1.45.11
+.tools/moto: .tools/versions/moto/$(MOTO_VERSION)-$(AWS_CLI_VERSION)
 	python3 -m venv $@ && $@/bin/pip install -q 'moto[ec2,s3]==$(MOTO_VERSION)' flask==3.1.3 flask-cors==6.0.5 \
-	  || { rm -rf $@; exit 1; }
+	  awscli==$(AWS_CLI_VERSION) || { rm -rf $@; exit 1; }
 	@touch $@
 
 .tools/protoc-gen-go: go.mod

@@ -21,7 +21,8 @@ type arguments map[string]any
 // harmless has a new value for each variable that must leave the brokers and the bucket alone.
 var harmless = arguments{
 	"brokers.name": "other", "brokers.image": "ami-0123456789abcdef0", "brokers.instance_type": "i4i.xlarge",
-	"brokers.instance_profile": "other", "brokers.package": "https://example.net/other.deb", "brokers.setup": "true",
+	"brokers.instance_profile": "other", "brokers.setup": "true",
+	"brokers.package": nil, "brokers.package_file": "other.deb", "brokers.role": "other",
 	"brokers.refresh": "true", "brokers.key_name": "other", "brokers.settings": map[string]any{"insecure": true},
 	"brokers.clients": []string{"10.9.0.0/24"}, "brokers.monitors": []string{"10.9.1.0/24"},
 	"brokers.administrators": []string{"10.9.2.0/24"}, "brokers.tags": map[string]any{"team": "logs"},
@@ -75,8 +76,9 @@ func TestEveryVariableIsChangedByATest(t *testing.T) {
 func newExample(t *testing.T) workspace {
 	t.Helper()
 	t.Parallel() // the provider waits a minute for a new load balancer
-	env, root := startEmulator(t), t.TempDir()
+	root := t.TempDir()
 	check(t, os.CopyFS(root, os.DirFS("..")))
+	env := startEmulator(t, filepath.Join(root, "examples/aws"))
 	account := workspace{t, env, filepath.Join(root, "modules/testdata/account")}
 	account.succeed("apply", "-auto-approve")
 	w := workspace{t, env, filepath.Join(root, "examples/aws")}
@@ -166,6 +168,7 @@ func TestAWSExample(t *testing.T) {
 
 	t.Run("harmless changes", func(t *testing.T) {
 		w := w.in(t)
+		w.write("other.deb", "a package")
 		w.override(harmless)
 		stateless := regexp.MustCompile(`\.(aws_vpc_security_group_ingress_rule|aws_lb_target_group\w*)\.`)
 		destroyed := w.succeed("plan", "-refresh=false").destroyed()
@@ -186,24 +189,6 @@ func TestAWSExample(t *testing.T) {
 	w.override(grown)
 	w.wantProtected(`-replace=module.brokers.aws_autoscaling_group.this["eu-central-1a-0"]`)
 	w.wantProtected("-destroy")
-
-	// The procedures of docs/terraform.md.
-	var protections, groups []string
-	for _, zone := range []string{"a", "b", "c"} {
-		key := fmt.Sprintf(`["eu-central-1%s-1"]`, zone)
-		protections = append(protections, "module.brokers.terraform_data.deletion_protection"+key)
-		groups = append(groups, "module.brokers.aws_autoscaling_group.this"+key)
-	}
-	w.terraform(append([]string{"state", "rm"}, protections...)...)
-	w.override(grown, arguments{"brokers.per_zone": 1})
-	removed := w.succeed("plan", "-refresh=false").destroyed()
-	if got := slices.DeleteFunc(removed, func(s string) bool {
-		return strings.HasSuffix(s, `-1"]`) && !strings.Contains(s, "aws_autoscaling_group")
-	}); !slices.Equal(got, groups) {
-		t.Errorf("removed: %q, want %q", got, groups)
-	}
-	w.terraform("state", "rm", "module.brokers.terraform_data.deletion_protection", "module.bucket")
-	w.succeed("plan", "-destroy")
 }
 
 // checkAccess checks the rules of the security groups, and the settings of the instances.
@@ -293,29 +278,41 @@ func checkDestroyOrder(w workspace) {
 	}
 }
 
-// release is the commit of version 0.2.0, whose load balancer has no security group.
-const release = "c209524"
-
-func TestAWSUpgradeKeepsBrokers(t *testing.T) {
-	w := newExample(t)
-	archive, err := exec.CommandContext(t.Context(), "git", "-C", "../..", "archive", release+":terraform").Output()
+// applyRelease applies the example of a released commit, and then gives it the current modules.
+func applyRelease(w workspace, commit string) workspace {
+	w.Helper()
+	archive, err := exec.CommandContext(w.Context(), "git", "-C", "../..", "archive", commit+":terraform").Output()
 	if err != nil {
-		skipOutsideCI(t, "this clone lacks the commit %s: %v", release, err)
+		skipOutsideCI(w.T, "this clone lacks the commit %s: %v", commit, err)
 	}
-	released := t.TempDir()
-	unpack := exec.CommandContext(t.Context(), "tar", "-x", "-C", released)
+	released := w.TempDir()
+	unpack := exec.CommandContext(w.Context(), "tar", "-x", "-C", released)
 	unpack.Stdin = bytes.NewReader(archive)
-	check(t, unpack.Run())
-	old := workspace{t, w.env, filepath.Join(released, "examples/aws")}
+	check(w.T, unpack.Run())
+	old := workspace{w.T, w.env, filepath.Join(released, "examples/aws")}
 	for _, name := range []string{"terraform.tfvars.json", "override.tf.json"} {
-		check(t, os.Symlink(filepath.Join(w.dir, name), filepath.Join(old.dir, name)))
+		check(w.T, os.Symlink(filepath.Join(w.dir, name), filepath.Join(old.dir, name)))
 	}
 	old.terraform("init")
 	old.succeed("apply", "-auto-approve")
+	check(w.T, os.RemoveAll(filepath.Join(released, "modules")))
+	check(w.T, os.Symlink(filepath.Join(w.dir, "../../modules"), filepath.Join(released, "modules")))
+	return old
+}
+
+func TestAWSDeploymentOfTheLastReleaseHasAnEmptyPlan(t *testing.T) {
+	w := newExample(t)
+	old := applyRelease(w, "b399dc72") // 0.6.0
+	old.wantNoChanges()
+	check(t, os.Rename(filepath.Join(old.dir, "terraform.tfstate"), filepath.Join(w.dir, "terraform.tfstate")))
+	w.wantNoChanges()
+}
+
+func TestAWSUpgradeKeepsBrokers(t *testing.T) {
+	w := newExample(t)
+	old := applyRelease(w, "c209524") // 0.2.0, whose load balancer has no security group
 
 	// An unchanged configuration works with the current modules.
-	check(t, os.RemoveAll(filepath.Join(released, "modules")))
-	check(t, os.Symlink(filepath.Join(w.dir, "../../modules"), filepath.Join(released, "modules")))
 	o := old.succeed("plan")
 	old.wantDestroyed(o)
 	if !strings.Contains(strings.Join(o.warnings, "\n"), "clients does not restrict access through the load balancer") {

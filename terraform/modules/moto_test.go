@@ -46,12 +46,12 @@ func check(t *testing.T, err error) {
 
 // startServer runs a program until the test ends, and returns the first submatch of ready in its
 // output.
-func startServer(t *testing.T, env []string, ready, program string, args ...string) string {
+func startServer(t *testing.T, dir string, env []string, ready, program string, args ...string) string {
 	t.Helper()
 	cmd := exec.CommandContext(t.Context(), program, args...)
 	out, err := cmd.StdoutPipe()
 	check(t, err)
-	cmd.Env, cmd.Stderr = env, cmd.Stdout
+	cmd.Dir, cmd.Env, cmd.Stderr = dir, env, cmd.Stdout
 	check(t, cmd.Start())
 	t.Cleanup(func() { _ = cmd.Wait() }) // the context has killed it
 	var seen []string
@@ -68,7 +68,8 @@ func startServer(t *testing.T, env []string, ready, program string, args ...stri
 
 // startEmulator starts moto and the AWS provider, and returns the environment for Terraform. One
 // provider process serves all commands in turn, because starting it would take most of their time.
-func startEmulator(t *testing.T) []string {
+// It resolves relative paths in dir.
+func startEmulator(t *testing.T, dir string) []string {
 	t.Helper()
 	if testing.Short() {
 		t.Skip("it needs terraform, the AWS provider and moto")
@@ -84,13 +85,13 @@ func startEmulator(t *testing.T) []string {
 		"AWS_ACCESS_KEY_ID=dummy", "AWS_SECRET_ACCESS_KEY=dummy", "TF_IN_AUTOMATION=1", "TF_INPUT=0",
 		"TF_CLI_ARGS=-no-color", "GOGC=400",
 	}
-	url := startServer(t, append(env, "MOTO_EC2_LOAD_DEFAULT_AMIS=false"), `Running on (http://127\.0\.0\.1:\d+)`,
+	url := startServer(t, dir, append(env, "MOTO_EC2_LOAD_DEFAULT_AMIS=false"), `Running on (http://127\.0\.0\.1:\d+)`,
 		python, "-m", "moto.server", "-H", "127.0.0.1", "-p", "0")
 	// S3 Control prepends the account ID to its endpoint's host. With moto as the proxy, that name
 	// needs no lookup, and no request can leave loopback.
 	env = append(env, "AWS_ENDPOINT_URL="+url, "AWS_ENDPOINT_URL_S3_CONTROL=http://localhost",
 		"HTTP_PROXY="+url, "HTTPS_PROXY="+url)
-	attach := startServer(t, append(env, "TF_LOG_SDK=off", "TF_LOG_PROVIDER_AWS=off"),
+	attach := startServer(t, dir, append(env, "TF_LOG_SDK=off", "TF_LOG_PROVIDER_AWS=off"),
 		`TF_REATTACH_PROVIDERS='(.*)'`, provider, "-debug")
 	return append(env, "TF_REATTACH_PROVIDERS="+attach)
 }
@@ -128,7 +129,12 @@ func (w workspace) writeJSON(name string, value any) {
 	w.Helper()
 	text, err := json.Marshal(value)
 	check(w.T, err)
-	check(w.T, os.WriteFile(filepath.Join(w.dir, name), text, 0o600))
+	w.write(name, string(text))
+}
+
+func (w workspace) write(name, text string) {
+	w.Helper()
+	check(w.T, os.WriteFile(filepath.Join(w.dir, name), []byte(text), 0o600))
 }
 
 // outcome is what a plan or an apply reports.

@@ -1,7 +1,25 @@
-# Three brokers in three zones, their bucket, and a load balancer.
+# Brokers in three zones, their bucket, and a load balancer.
 
 provider "aws" {
-  region = local.region
+  region = var.region
+}
+
+variable "region" {
+  type        = string
+  default     = "eu-central-1"
+  description = "Region of the VPC."
+}
+
+variable "per_zone" {
+  type        = number
+  default     = 1
+  description = "Number of brokers in each zone."
+}
+
+variable "instance_type" {
+  type        = string
+  default     = "i4i.large"
+  description = "Instance type with a local NVMe disk. The image and the package must have its architecture."
 }
 
 variable "vpc" {
@@ -92,7 +110,7 @@ variable "image" {
 
 variable "package" {
   type        = string
-  description = "URL of the .deb package that make release builds."
+  description = "Path of the .deb package that make release builds, or its public https:// URL."
 }
 
 variable "bucket" {
@@ -106,8 +124,8 @@ variable "certificates" {
 }
 
 locals {
-  region = "eu-central-1"
-  name   = "malachi"
+  name         = "malachi"
+  is_published = startswith(var.package, "https://")
 
   admin_keys = length(var.admin_keys) == 0 ? {} : { admin_keys = join(",", var.admin_keys) }
   client_ca  = var.client_ca ? { tls_client_ca = "/etc/malachi/client-ca.pem" } : {}
@@ -120,7 +138,7 @@ locals {
 module "bucket" {
   source = "../../modules/aws/bucket"
   name   = var.bucket
-  region = local.region
+  region = var.region
 }
 
 # It has no policy, because it carries the S3 traffic of everything in these subnets.
@@ -128,7 +146,7 @@ resource "aws_vpc_endpoint" "s3" {
   count             = length(var.s3_endpoint_route_tables) > 0 ? 1 : 0
   vpc_id            = var.vpc
   vpc_endpoint_type = "Gateway"
-  service_name      = "com.amazonaws.${local.region}.s3"
+  service_name      = "com.amazonaws.${var.region}.s3"
   route_table_ids   = var.s3_endpoint_route_tables
   tags              = { Name = "${local.name}-s3" }
 }
@@ -158,7 +176,11 @@ module "brokers" {
   vpc              = var.vpc
   subnets          = var.subnets
   image            = var.image
-  package          = var.package
+  instance_type    = var.instance_type
+  per_zone         = var.per_zone
+  package          = local.is_published ? var.package : null
+  package_file     = local.is_published ? null : var.package
+  role             = module.iam.role
   instance_profile = module.iam.instance_profile
   clients          = coalesce(var.clients, [var.network])
   kafka            = var.kafka
@@ -166,7 +188,7 @@ module "brokers" {
   administrators   = var.administrators
   key_name         = var.key_name
   setup            = "command -v aws >/dev/null || { apt-get update && apt-get install -y awscli; }"
-  refresh          = "region='${local.region}' secret='${var.certificates}'\n${file("${path.module}/certificates.sh")}"
+  refresh          = "region='${var.region}' secret='${var.certificates}'\n${file("${path.module}/certificates.sh")}"
   settings = merge({
     bucket      = module.bucket.url
     tls_cert    = "/etc/malachi/broker.pem"

@@ -65,9 +65,10 @@ variable "instance_profile" {
 
 variable "package" {
   type        = string
-  description = "URL of Malachi's .deb, which make release builds."
+  default     = null
+  description = "Public URL of Malachi's .deb, instead of package_file."
   validation {
-    condition     = startswith(var.package, "https://") && endswith(var.package, ".deb")
+    condition     = var.package == null || can(regex("^https://.*\\.deb$", var.package))
     error_message = "Must be an https:// URL that ends with .deb."
   }
 }
@@ -190,7 +191,7 @@ resource "aws_launch_template" "this" {
   update_default_version = true
   user_data = base64encode(join("\n", [
     "#!/bin/bash",
-    "package='${var.package}'",
+    local.get_package,
     "slot='${each.key}'",
     "setup='${base64encode(var.setup)}'",
     "refresh='${base64encode(var.refresh)}'",
@@ -202,7 +203,7 @@ resource "aws_launch_template" "this" {
       advertise  = aws_network_interface.this[each.key].private_ip
       attributes = join(",", concat(["zone=${each.value.zone}"], sort(setsubtract(local.attributes, local.zones))))
     })))}'",
-    file("${path.module}/boot.sh"),
+    local.boot_script,
   ]))
   tags = var.tags
 
@@ -224,6 +225,10 @@ resource "aws_launch_template" "this" {
   }
   lifecycle {
     ignore_changes = [name]
+    precondition {
+      condition     = (var.package == null) != (var.package_file == null)
+      error_message = "Set either package_file or package."
+    }
   }
 }
 
