@@ -23,12 +23,17 @@ function startCase(
     named.set(name, task);
     return task;
   };
+  const forEachTask =
+    (change: (task: schedulers.Task<string>) => void) =>
+    (...names: string[]): void => {
+      for (const name of names) change(find(name));
+    };
   return {
-    add: (...names) => names.forEach((name) => tasks.add(find(name), generation)),
-    "add-old": (...names) => names.forEach((name) => tasks.add(find(name), 1n)),
-    finish: (...names) => names.forEach((name) => tasks.finish(find(name))),
-    "back-off": (...names) => names.forEach((name) => tasks.backOff(find(name))),
-    retry: (...names) => names.forEach((name) => tasks.retry(find(name))),
+    add: forEachTask((task) => tasks.add(task, generation)),
+    "add-old": forEachTask((task) => tasks.add(task, 1n)),
+    finish: forEachTask((task) => tasks.finish(task)),
+    "back-off": forEachTask((task) => tasks.backOff(task)),
+    retry: forEachTask((task) => tasks.retry(task)),
     "fail-many"(count, bytes) {
       for (let i = 0; i < Number(count); i++) {
         tasks.add({ ...find("L-1"), bytes: Number(bytes) }, 1n);
@@ -50,7 +55,9 @@ function startCase(
       generation = BigInt(next);
       tasks.plan({ generation, owned: parseSlices(owned), releasable: parseSlices(releasable) }, false);
     },
-    drain: () => tasks.plan({ generation, owned: [], releasable: [] }, true),
+    drain() {
+      tasks.plan({ generation, owned: [], releasable: [] }, true);
+    },
     suspect(next, owned, suspects) {
       search.observe(BigInt(next), parseSlices(owned), new Map(parseSlices(suspects).map((slice) => [slice, 100])));
     },
