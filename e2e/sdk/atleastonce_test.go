@@ -212,7 +212,7 @@ func TestRebalanceAfterOneRecord(t *testing.T) {
 	t.Parallel()
 	_, c := startOrders(t, 4, 200)
 	all := &shared{got: map[string]int{}}
-	poll := &v1.PollRequest{Topic: "orders", Group: "bills"}
+	poll := &v1.PollRequest{Topic: "orders", Group: "bills", MaxRecords: 200}
 	pollOther := func() *v1.Assignment {
 		resp, err := c.Groups().Poll(t.Context(), poll)
 		requireOK(t, err)
