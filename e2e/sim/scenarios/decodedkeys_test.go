@@ -112,6 +112,24 @@ func TestErasureFindsARareEncodingAndSparesOtherKeys(t *testing.T) {
 	})
 }
 
+func TestPlainValueDoesNotEndTheSearchForEncodings(t *testing.T) {
+	inv.Covers(t, "INV-K6")
+	simulate(t, setup{brokers: 1, bucket: true}, func(f *fixture) {
+		f.createTopic(topic, 1, "")
+		id := f.register("com.acme.Name", schemaclient.Schema{Text: `"string"`})
+		filler := slices.Repeat([]client.Record{{Key: []byte("plain")}}, 100)
+		both := []client.Record{{Key: avroString(id, "anna")}, {Key: []byte("anna")}}
+		f.must(f.Client.Produce(f.ctx, topic, slices.Concat(filler, both, filler)...))
+		if got := f.eraseAndCount(&v1.EraseKeyRequest{Topic: topic, DecodedKey: text("anna")}); got != 2 {
+			f.t.Errorf("the erasure has removed %d records, want 2", got)
+		}
+
+		unknown := []client.Record{{Key: avroString(id+1, "ben")}, {Key: []byte("ben")}}
+		f.must(f.Client.Produce(f.ctx, topic, slices.Concat(unknown, filler)...))
+		f.expect(0, "topic erase t --key ben --yes", "could not be decoded")
+	})
+}
+
 func TestLevel21ErasesAndDeletesWithoutNewFormats(t *testing.T) {
 	simulate(t, setup{brokers: 1, bucket: true, level: 21}, func(f *fixture) {
 		uid := f.createNumbered(10, "")

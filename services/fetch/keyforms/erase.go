@@ -1,6 +1,7 @@
 package keyforms
 
 import (
+	"bytes"
 	"context"
 	"fmt"
 	"slices"
@@ -17,7 +18,7 @@ import (
 func (k *Resolver) SelectForErasure(ctx context.Context, acceptUndecoded bool) ([]*v1.KeyForm, error) {
 	plain := []form{{Key: k.key.Text}}
 	if !k.query.Scan && k.query.Type == "" && k.seemsPlain(ctx) {
-		return formsToProto(plain), nil
+		return formsToProto(plain), k.checkDecoded(true)
 	}
 	k.Warnings = nil // the scan replaces what the quick reads have found
 	k.undecoded = 0
@@ -48,13 +49,14 @@ func (k *Resolver) seemsPlain(ctx context.Context) bool {
 	if k.probeKeys(ctx).isEncoded {
 		return false
 	}
-	if value := k.findExactValue(ctx); value != nil {
-		return !value.isEncoded()
+	if value := k.findExactValue(ctx); value != nil && value.isEncoded() {
+		return false
 	}
+	// A plain value does not rule out other encodings of the same key.
 	ctx, cancel := withProbeTimeout(ctx)
 	defer cancel()
-	isOnlyEncoded, _ := k.searchEncodings(ctx) // it has warned of a failure
-	return !isOnlyEncoded
+	forms, _ := k.searchEncodings(ctx) // it has warned of a failure
+	return !slices.ContainsFunc(forms, func(f form) bool { return !bytes.Equal(f.Key, k.key.Text) })
 }
 
 // findExactValue returns the newest value whose stored key is the key's text, or nil if a quick
@@ -66,9 +68,9 @@ func (k *Resolver) findExactValue(ctx context.Context) *record {
 	return found
 }
 
-// searchEncodings reports whether the key has a value with a schema, and none with its text as the
-// stored key. After an error, that describes the part of the topic that was scanned.
-func (k *Resolver) searchEncodings(ctx context.Context) (isOnlyEncoded bool, _ error) {
+// searchEncodings returns the forms that have a value. After an error, it returns those in the
+// part of the topic that was scanned.
+func (k *Resolver) searchEncodings(ctx context.Context) ([]form, error) {
 	forms, err := k.scanForms(ctx, false)
 	if err != nil {
 		k.warn(v1.KeyProblem_NOT_SCANNED, "topic %s was not searched to its start for encodings of the key",
@@ -76,8 +78,7 @@ func (k *Resolver) searchEncodings(ctx context.Context) (isOnlyEncoded bool, _ e
 	} else if len(forms) == 0 {
 		k.warnOfAbsence()
 	}
-	forms = slices.DeleteFunc(forms, func(f form) bool { return !f.HasValue })
-	return len(forms) > 0 && !hasForm(forms, k.key.Text), err
+	return slices.DeleteFunc(forms, func(f form) bool { return !f.HasValue }), err
 }
 
 // CheckText fails if erasing the key's text would complete, and leave all its records (INV-K6).
@@ -95,7 +96,8 @@ func (k *Resolver) CheckText(ctx context.Context) error {
 		ctx, cancel = withProbeTimeout(ctx)
 		defer cancel()
 	}
-	isOnlyEncoded, err := k.searchEncodings(ctx)
+	forms, err := k.searchEncodings(ctx)
+	isOnlyEncoded := len(forms) > 0 && !hasForm(forms, k.key.Text)
 	switch {
 	case isOnlyEncoded:
 		return refuse(v1.KeyProblem_OTHER_ENCODINGS, "topic %s has this key only with a schema, so no record has "+
