@@ -75,7 +75,7 @@ func TestPurgeSparesWhatAnotherTopicNeeds(t *testing.T) {
 		f.expect(5, purge+first, "topic t still reads")
 		f.requireNumbered(20)
 		f.deleteFlushed(topic)
-		f.expect(5, purge+first, "purge the later topic")
+		f.expect(5, purge+first, "topic purge t --uid "+second)
 
 		for _, uid := range []string{second, first, first} {
 			f.expect(0, purge+uid)

@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
+	"slices"
 	"time"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -52,6 +54,16 @@ func (g *gracePeriods) apply(uid storage.TopicUID, v, topic verdict) verdict {
 	}
 	v.GraceEnd = time.Unix(0, int64(end))
 	return v
+}
+
+// findLastToEnd returns the deletion that determines g.later for a topic, or the zero value.
+func (g *gracePeriods) findLastToEnd(source storage.TopicUID) metadata.Deletion {
+	for _, d := range metadata.SelectCopies(slices.Collect(maps.Values(g.deletions)), source) {
+		if d.Grace.End(d.Time, g.fallback) == g.later.Find(source) {
+			return d
+		}
+	}
+	return metadata.Deletion{}
 }
 
 // applyToRun ends the wait for the key index of a purged topic. An undelete does not need the
@@ -106,8 +118,10 @@ func (s *Service) checkPurge(ctx context.Context, name string, uid storage.Topic
 		return fmt.Errorf("topic %s still reads its objects: run `malachi restore adopt` first: %w",
 			lent.readers[uid], storage.ErrConflict)
 	case periods.later.Find(uid) > s.topics.Now():
+		last := periods.findLastToEnd(uid)
 		return fmt.Errorf("it was undeleted and deleted again, and another undelete can need its objects: "+
-			"first purge the later topic in `malachi topic list --deleted`: %w", storage.ErrConflict)
+			"first purge the later topic with `malachi topic purge %s --uid %s`: %w",
+			last.Name, last.UID, storage.ErrConflict)
 	}
 	return s.checkDeleteAllowed()
 }
