@@ -25,3 +25,12 @@ func TestChecksConvergeOnTheWritersPartitioner(t *testing.T) {
 		}
 	}
 }
+
+func TestTopicWithOnlyKafkaWritersHasNoMisplacedKeys(t *testing.T) {
+	for choice, want := range map[Choice]bool{Open: false, Assumed: true, Chosen: true} {
+		topic := Topic{Count: 2, Choice: choice, Misfits: 1 << XXHash}
+		if got := topic.HasMisplacedKeys(); got != want {
+			t.Errorf("with choice %d, misplaced is %v, want %v", choice, got, want)
+		}
+	}
+}
