@@ -117,6 +117,21 @@ test("a topic's labels and policy are changed, after a preview", async ({ ui, pa
   await cluster.admin.deletePolicy({ name: "tiny", force: true });
 });
 
+test("turning compaction on turns off only an inherited retention", async ({ ui, page, cluster }) => {
+  const name = "ledger";
+  await cluster.admin.createPolicy({ name, settings: { retentionMaxBytes: { bound: { case: "max", value: 0n } } } });
+  await ui.open(`/policies/${name}`);
+  await page.getByRole("combobox", { name: "compaction", exact: true }).selectOption("on");
+  await ui.button("Preview").click();
+  await expect(ui.dialog).toContainText("The inherited retention is turned off");
+  await ui.button("Apply").click();
+  await expect(ui.dialog).toBeHidden();
+  const { policy } = await cluster.admin.describePolicy({ name });
+  expect(policy?.settings?.retentionMaxAge?.bound.case).toBe("off");
+  expect(policy?.settings?.retentionMaxBytes?.bound.case).toBe("max");
+  await cluster.admin.deletePolicy({ name });
+});
+
 test("compaction needs confirmation, and is shown with erasures", async ({ ui, page, cluster }) => {
   const topic = "prices";
   await cluster.addTopic(topic);

@@ -85,23 +85,22 @@ func (p *preview) listPolicyRisks() (risks []*v1.Risk) {
 }
 
 // suggestSettings turns off each limit that a policy would only inherit when its compaction is
-// turned on, unless the request asks to inherit it. A limit that is off can stay inherited if the
-// cluster would hold a later change of it.
+// turned on, unless the request asks to inherit it. That includes a limit that is off now: a hold
+// covers neither a confirmed change of "default", nor the topics that are created after a change.
 func (p *preview) suggestSettings() *v1.PolicySettings {
 	was, _ := p.Before.NamedPolicy(p.req.GetName())
 	will, _ := p.After.NamedPolicy(p.req.GetName())
 	if !p.req.GetSettings().GetCompaction() || was.Compaction || will.Name == root.DefaultPolicy {
 		return nil
 	}
-	isExposed := func(setting string, isOn bool) bool {
-		isChosen := will.Settings.Sets(setting) || slices.Contains(p.req.GetUnset(), setting)
-		return !isChosen && (isOn || p.After.Level < storage.LevelInheritedHolds)
+	isExposed := func(setting string) bool {
+		return !will.Settings.Sets(setting) && !slices.Contains(p.req.GetUnset(), setting)
 	}
 	out := &v1.PolicySettings{}
-	if isExposed("retention_max_age", will.RetentionMaxAge.On) {
+	if isExposed("retention_max_age") {
 		out.RetentionMaxAge = &v1.MaxAge{Bound: &v1.MaxAge_Off{Off: true}}
 	}
-	if isExposed("retention_max_bytes", will.RetentionMaxBytes.On) {
+	if isExposed("retention_max_bytes") {
 		out.RetentionMaxBytes = &v1.MaxBytes{Bound: &v1.MaxBytes_Off{Off: true}}
 	}
 	return out

@@ -7,7 +7,7 @@ import { ActionForm } from "../ui/Dialog";
 import { Facts, Notice, Stat, Stats } from "../ui/elements";
 import { Loaded } from "../ui/Loaded";
 import { Table } from "../ui/Table";
-import { parseChange } from "./settings";
+import { parseChange, printSettings } from "./settings";
 
 const effects = { deleted: "Deleted", uploaded: "Uploaded", evicted: "Evicted" };
 type Effect = keyof typeof effects;
@@ -17,7 +17,17 @@ function sum(topics: PolicyEffect[], kind: Effect, unit: "bytes" | "segments"): 
   return topics.reduce((total, topic) => total + (topic[kind]?.[unit] ?? 0n), 0n);
 }
 
-/** Shows what a change would do to stored data, and applies it. */
+function usePreview(name: string, edits: Record<string, string>): UseQueryResult<PreviewPolicyResponse> {
+  return useQuery({
+    queryKey: ["preview", name, edits],
+    queryFn: ({ signal }) =>
+      admin.previewPolicy({ name, ...parseChange(edits), confirmDeletion: true }, { signal, ...slow }),
+    refetchInterval: false,
+    gcTime: 0,
+  });
+}
+
+/** Adds the broker's suggestions to a change, shows what it would do to stored data, and applies it. */
 export function ReviewChange({
   policy,
   edits,
@@ -28,13 +38,9 @@ export function ReviewChange({
   onApplied: () => void;
 }): ReactNode {
   const { name, version } = policy;
-  const preview = useQuery({
-    queryKey: ["preview", name, edits],
-    queryFn: ({ signal }) =>
-      admin.previewPolicy({ name, ...parseChange(edits), confirmDeletion: true }, { signal, ...slow }),
-    refetchInterval: false,
-    gcTime: 0,
-  });
+  const suggested = printSettings(usePreview(name, edits).data?.suggestedSettings);
+  const change = { ...edits, ...suggested };
+  const preview = usePreview(name, change); // the same query, unless there are suggestions
   const confirmDeletion = deletesRecords(preview.data);
   return (
     <ActionForm
@@ -42,11 +48,17 @@ export function ReviewChange({
       confirm={confirmDeletion ? name : undefined}
       disabled={!preview.isSuccess}
       action={async () => {
-        await admin.updatePolicy({ name, expectVersion: version, ...parseChange(edits), confirmDeletion }, slow);
+        await admin.updatePolicy({ name, expectVersion: version, ...parseChange(change), confirmDeletion }, slow);
         onApplied();
       }}
     >
-      <Facts rows={Object.entries(edits).map(([setting, text]) => [setting, visible(text.trim()) || "inherit"])} />
+      <Facts rows={Object.entries(change).map(([setting, text]) => [setting, visible(text.trim()) || "inherit"])} />
+      {Object.keys(suggested).length > 0 && (
+        <p>
+          The inherited retention is turned off, so that the last record of each key stays. To let it expire, enter a
+          value or <code>inherit</code>.
+        </p>
+      )}
       <Effects preview={preview} />
     </ActionForm>
   );
