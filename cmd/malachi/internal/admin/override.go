@@ -59,8 +59,12 @@ A change that can delete records needs confirmation or --yes.`,
 		}
 		// An ACL does not allow a confirmation, so it is sent only if the change would wait for
 		// one.
+		// Overrides cannot make a protected topic keep less, so there it would confirm an earlier change.
+		awaitsConfirmation := func(r *v1.Reduction) bool {
+			return r.GetHeldUntilConfirmed() && !r.GetDeletionProtection()
+		}
 		req.ConfirmDeletion = confirmed &&
-			slices.ContainsFunc(previewed.GetReductions().GetTopics(), (*v1.Reduction).GetHeldUntilConfirmed)
+			slices.ContainsFunc(previewed.GetReductions().GetTopics(), awaitsConfirmation)
 		resp, err := session.CallAdmin(cmd, "override policy", api.UpdateTopic, req)
 		if err != nil {
 			return err
