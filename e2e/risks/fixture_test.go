@@ -192,7 +192,7 @@ func (f *fixture) readValues(topic string) string {
 	return page.Message + strings.Join(values, " ")
 }
 
-// requestCompaction asks for a pass in a compacted topic. A repeated request would delay the pass.
+// requestCompaction asks for a pass in a compacted topic, unless one is pending.
 func (f *fixture) requestCompaction(topic string) {
 	service := f.client.Compaction()
 	state, _ := service.GetCompaction(f.Context(), &v1.GetCompactionRequest{Topic: topic})

@@ -74,6 +74,28 @@ func TestPassKeepsTheLastRecordOfEachKey(t *testing.T) {
 	})
 }
 
+func TestRepeatedRequestsWaitOnlyForNewRecords(t *testing.T) {
+	bubble(t, func(t *testing.T, f *fixture) {
+		f.CountsControls = true
+		f.write("a", "a")
+		f.blockUploads(f.topic().Ranges()[0], 0) // so that the request stays pending
+		f.StartAll()
+		request := func(want storage.Offset) {
+			t.Helper()
+			f.must(f.service().RequestPass(t.Context(), name))
+			if got := f.topic().Ranges()[0].Compaction.Wanted; got != want {
+				t.Fatalf("the request ends at offset %d, want %d", got, want)
+			}
+		}
+		request(2)
+		_, _, err := f.Checkpoint(t.Context(), f.topic(), f.topic().Ranges()[0])
+		f.must(err)
+		request(2)
+		f.write("b")
+		request(4)
+	})
+}
+
 func TestPassStartsWhenTheNewBytesMatchTheCompactedOnes(t *testing.T) {
 	bubble(t, func(_ *testing.T, f *fixture) {
 		f.Ahead = -25 * time.Hour

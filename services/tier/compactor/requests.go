@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"slices"
 	"sort"
 	"time"
 
@@ -39,7 +40,23 @@ func (s *Service) RequestPass(ctx context.Context, name string) error {
 	if _, err := s.deps.Roll(ctx, name); err != nil {
 		return err
 	}
+	if t, err = s.readTopic(ctx, name, t.UID); err != nil {
+		return err
+	}
+	// A requested pass waits for one more segment, which has only the producer table. If a repeated
+	// request covered that segment too, the pass would wait for another, and might never start.
+	if t.WantsPass() && !slices.ContainsFunc(t.Ranges(), hasUnrequestedRecords) {
+		return nil
+	}
 	return s.propose(ctx, t, metadata.RequestPass{})
+}
+
+// hasUnrequestedRecords reports whether r may have sealed, dirty records that no request covers.
+func hasUnrequestedRecords(r *metadata.Range) bool {
+	covered := max(r.Compaction.Wanted, r.FirstDirty())
+	return slices.ContainsFunc(r.Sealed, func(seg *metadata.Segment) bool {
+		return seg.End.Holds(covered) && !seg.HasOnlyControls()
+	})
 }
 
 // describeHold returns why a hold keeps a topic's compaction from starting, or "".
