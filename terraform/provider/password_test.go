@@ -66,6 +66,22 @@ func TestDocumentedKafkaClientKeepsItsCredentials(t *testing.T) {
 	}
 }
 
+func TestOutputOfAUserOmitsItsPassword(t *testing.T) {
+	w, s := startEnforcing(t)
+	t.Setenv("MALACHI_KEY", s.AdminKey())
+	shown := w.apply(`
+resource "malachi_user" "a" {
+  name                = "a"
+  password_wo         = "first-secret"
+  password_wo_version = 1
+}
+output "user" { value = malachi_user.a }`)
+	shown += w.terraform(0, "show", "-json")
+	if strings.Contains(shown, "first-secret") {
+		t.Errorf("want no password in:\n%s", shown)
+	}
+}
+
 // isVerifierOf derives the server key of a password as RFC 5802 specifies.
 func isVerifierOf(t *testing.T, v *v1.ScramVerifier, text string) bool {
 	hash := sha256.New

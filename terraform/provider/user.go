@@ -92,9 +92,10 @@ func (*user) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource.
 					"expires": schema.StringAttribute{Optional: true, Validators: parsedBy(parseExpiry)},
 				}},
 			},
+			// Terraform never shows a write-only value. Marking it as sensitive too would fail every
+			// output of a whole user, even of one without a password.
 			"password_wo": schema.StringAttribute{
 				Optional:   true,
-				Sensitive:  true,
 				WriteOnly:  true,
 				Validators: parsedBy(parsePassword),
 				Description: "[Password](../credentials.md#passwords) for Kafka clients. It is write-only, so the state " +
