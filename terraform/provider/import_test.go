@@ -133,3 +133,21 @@ func TestImportLeavesOmittedPartitionsUnmanaged(t *testing.T) {
 	testcluster.Call(t, c.Admin().UpdateTopic, &v1.UpdateTopicRequest{Name: "a", KafkaPartitions: new(int32(8))})
 	w.plan(nothing)
 }
+
+func TestImportCanMakeATopicElastic(t *testing.T) {
+	w, c := start(t)
+	testcluster.Call(t, c.Admin().CreateTopic, &v1.CreateTopicRequest{Name: "a", KafkaPartitions: 3})
+	w.apply(`
+import {
+  to = malachi_topic.a
+  id = "a"
+}
+resource "malachi_topic" "a" {
+  name             = "a"
+  kafka_partitions = 0
+}`)
+	got := testcluster.Call(t, c.Admin().DescribeTopic, &v1.DescribeTopicRequest{Name: "a"}).GetTopic()
+	if got.GetKafkaPartitions() != 0 || got.GetActiveRanges() != 2 {
+		t.Errorf("got %v, want an elastic topic with 2 ranges", got)
+	}
+}

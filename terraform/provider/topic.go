@@ -475,7 +475,8 @@ func (t *topic) update(ctx context.Context, now, next topicModel, merge bool) er
 	if n := next.KafkaPartitions; !n.IsNull() && !n.Equal(now.KafkaPartitions) {
 		call.KafkaPartitions, timeout = new(int32(n.ValueInt64())), longCall
 		if n.ValueInt64() == 0 && found.GetTopic().GetKafkaPartitions() > 0 { // that leaves one range
-			call.Ranges = new(int32(next.Ranges.ValueInt64()))
+			// The plan that imports a partitioned topic has no ranges.
+			call.Ranges = new(int32(cmp.Or(next.Ranges.ValueInt64(), rangesOf(found.GetTopic()).ValueInt64())))
 		}
 	}
 	if proto.Size(call) > 0 {
