@@ -73,10 +73,14 @@ func TestTombstoneRetentionAppliesOnlyOnceItChangesAtItsLevel(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+		before := s
 		s = FromProto(next.AfterDeclaring(s, parsePairs(step.changes), step.level).ToProto())
 		want := tiering.Limit[time.Duration]{On: step.want != 0, Value: step.want}
 		if got := s.Apply(policy, 1, 0).TombstoneRetention; got != want {
 			t.Fatalf("after %s, tombstones stay for %+v, want %+v", step.changes, got, want)
+		}
+		if got := s.KeepsLike(before); got != (before.Apply(policy, 1, 0).TombstoneRetention == want) {
+			t.Errorf("after %s, KeepsLike is %t, want the opposite", step.changes, got)
 		}
 		if got := s.Extends(policy); got != (!want.On || s.Cleanup == Delete) {
 			t.Errorf("after %s, Extends is %t, want the opposite", step.changes, got)
