@@ -128,7 +128,7 @@ var kinds = []kind{
 	{"override TOPIC retention.ms=5000|retention.ms=-1|retention.ms=inherit|cleanup.policy=compact|" +
 		"delete.retention.ms=5000|delete.retention.ms=inherit|" +
 		"cleanup.policy=delete|cleanup.policy=inherit|min.compaction.lag.ms=2000 native|kafka|kafka-all", 4,
-		(*run).override, "PreviewTopic kafka/IncrementalAlterConfigs kafka/AlterConfigs"},
+		(*run).override, "kafka/IncrementalAlterConfigs kafka/AlterConfigs"},
 	{"delete-policy table|events force|force|force|plain", 2, (*run).deletePolicy, "DeletePolicy"},
 	{"ranges ANY 1|2|4", 4, (*run).setRanges, ""},
 	{"split TOPIC 0|1|2|3 stay|merge", 3, (*run).splitRange, "SplitRange MergeRanges"},

@@ -9,9 +9,10 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 )
 
-// Normally, the first range with a backlog fills a page, and the next page starts at the next range.
-// In a shared page, each range with a backlog has an equal share instead. That costs a read and a
-// decoded batch for each range, so it is only for consumers that are slower than their fetches.
+// Normally, the first range with a backlog fills a page, and the next page starts at the next
+// range. In a shared page, each range with a backlog has an equal share instead. That costs a read
+// and a decoded batch for each range, so it is only for consumers that are slower than their
+// fetches.
 
 // maxShares limits the ranges that share a page.
 var maxShares = sizes.Get("fetch.max-shares", 32)
@@ -23,7 +24,8 @@ const maxSharedBytes = 16 << 20
 type sharer interface {
 	// divide sets the size of each following turn to one of so many parts of the remaining room.
 	divide(parts int)
-	// beginTurn makes the sink Full after one part, until endTurn. That reports if the part was used.
+	// beginTurn makes the sink Full after one part, until endTurn. That reports if the part was
+	// used.
 	beginTurn()
 	endTurn() (isUsed bool)
 }

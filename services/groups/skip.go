@@ -80,7 +80,8 @@ func findRangeToSkip(committed frontier.Frontier, req *v1.ResetGroupRequest) (no
 	return committed.Positions[i], nil
 }
 
-// findRecordToSkip returns the committed position whose next record is the one that a request names.
+// findRecordToSkip returns the committed position whose next record is the one that a request
+// names.
 func (s *Service) findRecordToSkip(
 	ctx context.Context, t *metadata.Topic, committed frontier.Frontier, req *v1.ResetGroupRequest,
 ) (none frontier.Position, _ error) {

@@ -69,7 +69,8 @@ func TestGuideInstallsTheProviderBesideAWS(t *testing.T) {
 	workspace{t, append(os.Environ(), "NEW_HOME="+home), "../.."}.shell(
 		`export GOPATH=$(go env GOPATH) GOCACHE=$(go env GOCACHE) GOENV=$(go env GOENV) HOME=$NEW_HOME` + "\n" +
 			readBlocks(t, "Installing the provider", "sh"))
-	// Tests reach no registry, so the AWS provider comes from another directory that Terraform searches.
+	// Tests reach no registry, so the AWS provider comes from another directory that Terraform
+	// searches.
 	check(t, os.Mkdir(filepath.Join(w.dir, "terraform.d"), 0o700))
 	check(t, os.Symlink(requireTool(t, "aws-provider", "plugins"), filepath.Join(w.dir, "terraform.d/plugins")))
 	w.write("main.tf", strings.Replace(readBlocks(t, "Example", "terraform"), "127.0.0.1:4040", startBroker(t), 1)+`

@@ -66,7 +66,8 @@ var importIDs = map[string]string{
 	"user.shipping": "shipping", "acl.groups": "User:shipping|READ|GROUP|PREFIXED|a|b",
 }
 
-// generate imports the resources into a new state, and returns the configuration that Terraform writes.
+// generate imports the resources into a new state, and returns the configuration that Terraform
+// writes.
 func generate(t *testing.T, s *clienttest.Server) string {
 	w := newWorkspace(t, s.URL())
 	t.Setenv("MALACHI_KEY", s.AdminKey())

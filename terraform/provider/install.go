@@ -16,8 +16,8 @@ func Install(binary, home, version string) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	// Terraform ignores a pre-release unless a configuration names it exactly, so -dev becomes build
-	// metadata. The hash gives each build its own entry in a lock file.
+	// Terraform ignores a pre-release unless a configuration names it exactly, so -dev becomes
+	// build metadata. The hash gives each build its own entry in a lock file.
 	number, isDevelopment := strings.CutSuffix(version, "-dev")
 	if isDevelopment {
 		sum := sha256.Sum256(content)

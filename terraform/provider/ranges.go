@@ -68,8 +68,8 @@ func (t *topic) planRanges(ctx context.Context, now, next topicModel, private pr
 // maxInitialRanges is the most ranges that CreateTopic accepts.
 const maxInitialRanges = 256
 
-// growNewTopic gives a topic more ranges than it could be created with. A failure is only a warning,
-// because an error would make Terraform replace the topic.
+// growNewTopic gives a topic more ranges than it could be created with. A failure is only a
+// warning, because an error would make Terraform replace the topic.
 func (t *topic) growNewTopic(ctx context.Context, created *v1.Topic, ranges int32, diags *diag.Diagnostics) {
 	call := &v1.UpdateTopicRequest{Name: created.GetName(), Uid: created.GetUid(), Ranges: &ranges}
 	_, err := callWithRetry(ctx, t.cluster, longCall, "update topic",

@@ -300,7 +300,8 @@ func (u *user) Delete(ctx context.Context, req resource.DeleteRequest, resp *res
 	}
 	deleted, err := callWithRetry(ctx, u.cluster, callTimeout, "delete user",
 		func(ctx context.Context) (*v1.DeleteUserResponse, error) {
-			// Another resource or tool has declared the user's ACLs, and expects them to survive a replacement.
+			// Another resource or tool has declared the user's ACLs, and expects them to survive a
+			// replacement.
 			return u.cluster.Access().DeleteUser(ctx, &v1.DeleteUserRequest{Name: m.Name, KeepAcls: true})
 		})
 	if err != nil && reasonOf(err) != v1.Reason_USER_NOT_FOUND {

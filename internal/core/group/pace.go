@@ -70,7 +70,8 @@ func (p Pace) ChoosePageSize(g *Group, m MemberID) int {
 	return firstPage
 }
 
-// Issue returns the pace for the cursor of a page that is returned at now. p must come from Measure.
+// Issue returns the pace for the cursor of a page that is returned at now. p must come from
+// Measure.
 func (p Pace) Issue(records int, now time.Time) Pace {
 	if records > 0 {
 		p.Records, p.IssuedMS = uint32(records), now.UnixMilli()
