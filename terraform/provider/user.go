@@ -92,8 +92,8 @@ func (*user) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource.
 					"expires": schema.StringAttribute{Optional: true, Validators: parsedBy(parseExpiry)},
 				}},
 			},
-			// Terraform never shows a write-only value. Marking it as sensitive too would fail every
-			// output of a whole user, even of one without a password.
+			// Terraform never shows a write-only value. Marking it as sensitive too would fail
+			// every output of a whole user, even of one without a password.
 			"password_wo": schema.StringAttribute{
 				Optional:   true,
 				WriteOnly:  true,

@@ -59,7 +59,8 @@ A change that can delete records needs confirmation or --yes.`,
 		}
 		// An ACL does not allow a confirmation, so it is sent only if the change would wait for
 		// one.
-		// Overrides cannot make a protected topic keep less, so there it would confirm an earlier change.
+		// Overrides cannot make a protected topic keep less, so there it would confirm an earlier
+		// change.
 		awaitsConfirmation := func(r *v1.Reduction) bool {
 			return r.GetHeldUntilConfirmed() && !r.GetDeletionProtection()
 		}
