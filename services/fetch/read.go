@@ -396,8 +396,8 @@ func (s *Service) readRanges(
 			s.gatherTails(ctx, t, f, i, gathered-k, b)
 		}
 		before := b.progress()
-		// The next shared page starts after the first range with a backlog. Consecutive pages thus
-		// read mostly the same ranges, whose chunks from the bucket are still cached.
+		// The next shared page starts after the first range with a backlog, so that each range is
+		// first in turn.
 		mayRotate := len(b.shares.unfinished) == 0
 		err := s.readShare(ctx, t, f, i, b)
 		if b.progress() > before && mayRotate {

@@ -136,6 +136,22 @@ func TestRangesWithABacklogShareAPage(t *testing.T) {
 	})
 }
 
+// Small shares of many ranges would download each chunk many times.
+func TestRangesInTheBucketFillPagesInTurn(t *testing.T) {
+	simulate(t, tiered, func(f *fixture) {
+		f.setDefaults(&v1.PolicySettings{LocalRetentionMaxAge: maxAge(0)})
+		f.writeBacklog(200, 200, 200)
+		f.awaitEviction()
+		p := f.newPoller(80)
+		p.request.ShareRanges = true
+		for _, want := range [][polledRanges]int{{0: 80}, {1: 80}, {2: 80}, {0: 80}} {
+			if got := countByRange(p.poll()); got != want {
+				f.t.Errorf("a page has %v records of each range, want %v", got, want)
+			}
+		}
+	})
+}
+
 func TestShortRunsAdvanceEveryRange(t *testing.T) {
 	inv.Covers(t, "INV-N5")
 	simulate(t, setup{brokers: 1}, func(f *fixture) {
