@@ -369,7 +369,7 @@ func (l *groupLoop) awaitPage(ctx context.Context, m *membership) error {
 	l.reportAssignment(p.resp.GetAssignment())
 	l.starved = !wasReady && l.page != nil && len(l.page.items) >= sharedPageRecords
 	l.page = l.reader.openPage(page)
-	l.page.interleaveRecords(page)
+	l.page.orderRecords(page, p.resp.GetCanInterleave())
 	m.updateState(func(s *member.State) {
 		s.AcceptPage(p.req, member.Page{
 			Cursor: page.GetCursor(), Generation: p.resp.GetAssignment().GetGeneration(),

@@ -48,9 +48,9 @@ func (c *Consumer) openPage(page *malachiv1.FetchResponse) *pageReader {
 	return &pageReader{topic: c.topic, ids: c.cfg.IDs, filter: c.filter, batches: page.GetBatches()}
 }
 
-// interleaveRecords makes p read the page's records from their ranges in turn. Without spans, only
-// the whole page can be committed.
-func (p *pageReader) interleaveRecords(page *malachiv1.FetchResponse) {
+// orderRecords makes p read the page's records, from their ranges in turn if the broker allows it.
+// Without spans, only the whole page can be committed.
+func (p *pageReader) orderRecords(page *malachiv1.FetchResponse, canInterleave bool) {
 	p.records = page.GetRecords()
 	p.items = make([]member.Item, len(p.records))
 	rest := p.items
@@ -61,7 +61,13 @@ func (p *pageReader) interleaveRecords(page *malachiv1.FetchResponse) {
 			rest = rest[1:]
 		}
 	}
-	p.order = member.Interleave(p.items)
+	if canInterleave {
+		p.order = member.Interleave(p.items)
+		return
+	}
+	for i := range p.items {
+		p.order = append(p.order, i)
+	}
 }
 
 // readItem moves to the next item and reports whether there is one.

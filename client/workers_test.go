@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/e2e/inv"
+	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
 // handleKeys handles a record for each letter, with the letter as its key, and returns the offsets
@@ -114,4 +115,25 @@ func TestWorkTimeoutAppliesToEachConcurrentRecord(t *testing.T) {
 			t.Errorf("a waiting record was handled after the loss of its range: %v", finished)
 		}
 	})
+}
+
+func TestPageIsInterleavedOnlyIfTheBrokerAllowsIt(t *testing.T) {
+	page := &malachiv1.FetchResponse{
+		Records: []*malachiv1.FetchedRecord{{Id: "a"}, {Id: "b"}, {Id: "c"}},
+		Spans: []*malachiv1.RecordSpan{
+			{Slice: &malachiv1.KeySlice{Depth: 1}, Records: 2},
+			{Slice: &malachiv1.KeySlice{Prefix: 1, Depth: 1}, Offset: 2, Records: 1},
+		},
+	}
+	for canInterleave, want := range map[bool][]string{true: {"a", "c", "b"}, false: {"a", "b", "c"}} {
+		var p pageReader
+		var got []string
+		p.orderRecords(page, canInterleave)
+		for p.readItem() {
+			got = append(got, p.record.ID)
+		}
+		if !slices.Equal(got, want) {
+			t.Errorf("can_interleave is %v: got %v, want %v", canInterleave, got, want)
+		}
+	}
 }

@@ -26,7 +26,7 @@ func (s *Service) fetchPage(
 ) (*v1.FetchResponse, error) {
 	page := &protoPage{req: &r, ticket: ticket, binary: codecOf(ctx) == connect.CodecNameProto}
 	page.decoding = s.startDecoding(ctx, t.Name, &r)
-	r.EnterRange = func(t *metadata.Topic, in *metadata.Range) { page.place = placeOf(t, in) }
+	r.EnterRange = func(t *metadata.Topic, in *metadata.Range) { page.slice, page.place = in.Slice, placeOf(t, in) }
 	result, err := s.Read(ctx, ticket, t, f, r.Options, page)
 	report := s.finishDecoding(page.decoding, ticket)
 	if err != nil {
@@ -74,7 +74,8 @@ type protoPage struct {
 	ended           bool // there is no room or time for more
 	isMemoryShort   bool // also if a large batch has raised maxBytes again
 	lastSlice       storage.Slice
-	place           kafkaPlace // of the current range
+	slice           storage.Slice // of the current range
+	place           kafkaPlace    // of the current range
 	turn            turn
 }
 
@@ -288,27 +289,28 @@ func (p *protoPage) addRecord(h *batch.Header, m *filter.Match, taken *Taken) (o
 			p.encoded += proto.Size(rec)
 		}
 		p.out.Records = append(p.out.Records, rec)
-		p.addSpan(h, uint64(m.Offset))
+		p.addSpan(uint64(m.Offset))
 	}
 	p.records, p.bytes = p.records+1, p.bytes+size
 	taken.Records, taken.Bytes = taken.Records+1, taken.Bytes+size
 	return true, nil
 }
 
-// addSpan tells a group member where a record is stored.
-func (p *protoPage) addSpan(h *batch.Header, offset uint64) {
+// addSpan tells a group member where a record is stored. It names the range by its own slice,
+// because a batch that was written during a merge has a narrower one.
+func (p *protoPage) addSpan(offset uint64) {
 	if p.req.Part.Cursor == nil {
 		return
 	}
-	if n := len(p.out.Spans); n > 0 && p.lastSlice == h.Slice {
+	if n := len(p.out.Spans); n > 0 && p.lastSlice == p.slice {
 		if last := p.out.Spans[n-1]; last.Offset+uint64(last.Records) == offset {
 			last.Records++
 			return
 		}
 	}
-	p.lastSlice = h.Slice
+	p.lastSlice = p.slice
 	p.out.Spans = append(p.out.Spans, &v1.RecordSpan{
-		Slice: &v1.KeySlice{Prefix: h.Slice.Prefix, Depth: uint32(h.Slice.Depth)}, Offset: offset, Records: 1,
+		Slice: &v1.KeySlice{Prefix: p.slice.Prefix, Depth: uint32(p.slice.Depth)}, Offset: offset, Records: 1,
 	})
 }
 

@@ -128,6 +128,23 @@ func TestFetchOfSparseBatchesBetweenAnyCursors(t *testing.T) {
 	}
 }
 
+// A member may reorder the records of different slices. A write that was split before a merge, and
+// stored after it, has the slice of a parent.
+func TestSpansOfARangeHaveOneSlice(t *testing.T) {
+	f := newFakes(t)
+	f.add(t, 2)
+	f.add(t, 2)
+	f.batches[0].Header.Slice = storage.Slice{Depth: 1}
+	f.committed, f.written = 4, 4
+	s := f.service()
+	topic, at, _ := s.ResolveStart(t.Context(), "t", "", nil)
+	part := Part{Cursor: func(frontier.Frontier, int) (string, error) { return "", nil }}
+	spans := must(s.Page(t.Context(), topic, at, &v1.FetchRequest{}, part)).GetSpans()
+	if len(spans) != 1 || spans[0].GetSlice().GetDepth() != 0 {
+		t.Errorf("got the spans %v, want one with the range's slice", spans)
+	}
+}
+
 func TestGroupsSeeTheOffsetsAndTimesOfSparseRecords(t *testing.T) {
 	f := newFakes(t)
 	f.addSparse(100, 3, 4, 50)

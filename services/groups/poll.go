@@ -231,6 +231,7 @@ func (s *Service) readPage(
 		*out.AtTail = s.deps.Fetch.IsAtEnd(ctx, m.topic, committed, part.End)
 	}
 	resp := newPollResponse(m, out)
+	resp.CanInterleave = true
 	resp.SplitPending = len(m.group.Members) > 1 && !plan.ReadsWithin(committed)
 	return resp, nil
 }

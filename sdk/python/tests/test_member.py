@@ -325,3 +325,14 @@ def test_a_member_that_has_waited_for_its_tasks_at_the_end_polls_again() -> None
     state.mark_flushed()
     state.end_commit(state.build_request(), 0)
     assert state.next(0, shape, stopping=False) is _member.Step.POLL
+
+
+@pytest.mark.parametrize(("can_interleave", "wanted"), [(True, [0, 2, 1]), (False, [0, 1, 2])])
+def test_a_page_is_interleaved_only_if_the_broker_allows_it(*, can_interleave: bool, wanted: list[int]) -> None:
+    state, shape = member_with_page(0, Assignment()), Shape(1, handlers=3)
+    state.next(0, shape, stopping=False)
+    page = Page("a", [0, 1, 2], [((0, 1), 1), ((0, 1), 2), ((1, 1), 3)], can_interleave=can_interleave)
+    state.accept_page(state.start_poll(), "m", page, 0)
+    for record in wanted:
+        assert state.deliver(shape) == [record]
+        start_task(state)

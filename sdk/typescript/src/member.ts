@@ -80,6 +80,8 @@ export interface Page<T> {
   readonly records: readonly T[];
   /** Where runs of `records` start. Without them, only the whole page can be committed. */
   readonly spans: readonly (Location & { readonly records: number })[];
+  /** Each range has only one slice in `spans`. */
+  readonly canInterleave?: boolean;
   readonly cursor: string;
   /** The generation of the assignment in the same response. */
   readonly generation: bigint;
@@ -356,7 +358,8 @@ export class Member<T> {
     this.#atEnd = this.#tasksAreLast && this.#tasks.window.length === 0;
     this.#urgent ||= (page.splitPending && !this.#config.manual) || (!this.#inPage && this.#assignment.commitWanted);
     if (this.#inPage || page.cursor !== this.#fetched) {
-      const { records, spans, cursor, generation } = this.#tasks.limit > 1 ? interleavePage(page) : page;
+      const interleaves = this.#tasks.limit > 1 && page.canInterleave;
+      const { records, spans, cursor, generation } = interleaves ? interleavePage(page) : page;
       const outline = { length: records.length, spans, cursor, generation };
       this.#records = records;
       this.#taken = { start: positionOf(this.#taken), page: outline, done: 0, serial: ++this.#serial };

@@ -76,13 +76,14 @@ export class Membership {
     if (response && server !== "") this.#connection.move(this.#affinity, server, this.#interrupt);
     return (options) => {
       if (!response) return false;
-      const { page, member, splitPending, assignment } = response;
+      const { page, member, splitPending, canInterleave, assignment } = response;
       const cursor = page?.cursor ?? request.cursor;
       const spans = (page?.spans ?? []).map((s) => ({ slice: nameSlice(s), offset: s.offset, records: s.records }));
       const records = page ? openPage(page, options, this.#connection.logger, this.#keepExactTimes) : [];
       const flags = { splitPending, hasGaps: !!page?.gaps.length, last: !!page?.atTail && !assignment?.coming };
       const generation = assignment?.generation ?? 0n;
-      this.state.acceptPage(request, member, { records, spans, cursor, generation, ...flags }, this.now());
+      const accepted = { records, spans, cursor, generation, canInterleave, ...flags };
+      this.state.acceptPage(request, member, accepted, this.now());
       if (suggestsBacklog(records, fields)) this.#startAhead(fields);
       return cursor !== request.cursor;
     };

@@ -376,3 +376,20 @@ test("a member that has waited for its tasks at the end polls again", () => {
   state.finishTask(task);
   assert.notEqual(state.next(0).kind, "stop");
 });
+
+test("a page is interleaved only if the broker allows it", () => {
+  const spans = [
+    { slice: "0/1", offset: 0n, records: 2 },
+    { slice: "1/1", offset: 2n, records: 1 },
+  ];
+  for (const canInterleave of [true, false]) {
+    const state = new members.Member<number>({ ...defaults, ...singly, concurrency: 3 });
+    state.renew({ sentAt: 0, aliveMs }, settled);
+    poll(state, { cursor: "start" });
+    poll(state, { cursor: "a", records: [0, 1, 2], spans, canInterleave });
+    for (const record of canInterleave ? [0, 2, 1] : [0, 1, 2]) {
+      assert.deepEqual(state.next(0), { kind: "deliver", records: [record] });
+      startTask(state);
+    }
+  }
+});

@@ -268,7 +268,10 @@ type PollResponse struct {
 	EndApplied bool `protobuf:"varint,5,opt,name=end_applied,json=endApplied,proto3" json:"end_applied,omitempty"`
 	// The member has read past a split or merge. The group can assign the new ranges after its next
 	// commit.
-	SplitPending  bool `protobuf:"varint,6,opt,name=split_pending,json=splitPending,proto3" json:"split_pending,omitempty"`
+	SplitPending bool `protobuf:"varint,6,opt,name=split_pending,json=splitPending,proto3" json:"split_pending,omitempty"`
+	// All of the page's spans in one range have the same slice, so spans with different slices can be
+	// processed in any order. Brokers before 0.7.0 do not guarantee that.
+	CanInterleave bool `protobuf:"varint,7,opt,name=can_interleave,json=canInterleave,proto3" json:"can_interleave,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -341,6 +344,13 @@ func (x *PollResponse) GetEndApplied() bool {
 func (x *PollResponse) GetSplitPending() bool {
 	if x != nil {
 		return x.SplitPending
+	}
+	return false
+}
+
+func (x *PollResponse) GetCanInterleave() bool {
+	if x != nil {
+		return x.CanInterleave
 	}
 	return false
 }
@@ -2417,7 +2427,7 @@ const file_malachi_v1_group_proto_rawDesc = "" +
 	"\rbatch_version\x18\x12 \x01(\rR\fbatchVersion\x12\x16\n" +
 	"\x06decode\x18\x13 \x01(\bR\x06decode\x12!\n" +
 	"\fshare_ranges\x18\x14 \x01(\bR\vshareRanges\x12.\n" +
-	"\acrowded\x18\x15 \x03(\v2\x14.malachi.v1.KeySliceR\acrowded\"\xee\x01\n" +
+	"\acrowded\x18\x15 \x03(\v2\x14.malachi.v1.KeySliceR\acrowded\"\x95\x02\n" +
 	"\fPollResponse\x12\x16\n" +
 	"\x06member\x18\x01 \x01(\tR\x06member\x12-\n" +
 	"\x04page\x18\x02 \x01(\v2\x19.malachi.v1.FetchResponseR\x04page\x126\n" +
@@ -2427,7 +2437,8 @@ const file_malachi_v1_group_proto_rawDesc = "" +
 	"\balive_ms\x18\x04 \x01(\x05R\aaliveMs\x12\x1f\n" +
 	"\vend_applied\x18\x05 \x01(\bR\n" +
 	"endApplied\x12#\n" +
-	"\rsplit_pending\x18\x06 \x01(\bR\fsplitPending\"\x93\x02\n" +
+	"\rsplit_pending\x18\x06 \x01(\bR\fsplitPending\x12%\n" +
+	"\x0ecan_interleave\x18\a \x01(\bR\rcanInterleave\"\x93\x02\n" +
 	"\n" +
 	"Assignment\x12\x1e\n" +
 	"\n" +

@@ -271,6 +271,7 @@ class BaseGroupConsumer:
         last = self._exit_at_end and bool(page.at_tail) and not (response.assignment and response.assignment.coming)
         accepted = Page(page.cursor, records, locate_records(page), bool(page.gaps), response.split_pending, last)
         accepted.generation = response.assignment.generation if response.assignment else 0
+        accepted.can_interleave = response.can_interleave
         with current.lock:
             state.accept_page(request, response.member, accepted, current.now())
         if not request.member:

@@ -106,6 +106,7 @@ class Page(Generic[T]):
     split_pending: bool = False  # a commit would let the group assign new ranges
     last: bool = False  # the member has read everything that it was asked to read
     generation: int = 0  # of the assignment in the same response
+    can_interleave: bool = False  # each range has only one slice in `places`
     done: int = 0
 
 
@@ -275,7 +276,7 @@ class Member(Generic[T]):
             # After its tasks, the member polls again, because it may have got other ranges.
             self._at_end = page.last and not self.tasks.window
             self._finish_page()
-        elif self.tasks.limit > 1 and page.places:
+        elif self.tasks.limit > 1 and page.can_interleave and page.places:
             order = interleave([where for where, _ in page.places])
             page.records, page.places = [page.records[i] for i in order], [page.places[i] for i in order]
 
