@@ -63,6 +63,7 @@ func (s *Service) Commit(ctx context.Context, req *v1.CommitRequest) (*v1.Commit
 	if err != nil {
 		return nil, err
 	}
+	s.paces.measure(m, done, s.deps.Now())
 	releases, err := s.parseReleases(ctx, m, req)
 	if err != nil {
 		return nil, err
@@ -136,6 +137,7 @@ func (s *Service) Leave(ctx context.Context, req *v1.LeaveRequest) (*v1.LeaveRes
 	case req.GetTimedOut():
 		err = s.commitAndEvict(ctx, m, done)
 	default:
+		s.paces.measure(m, done, s.deps.Now())
 		err = s.commitWithRetry(ctx, m, group.Leave, m.listCommits(done))
 	}
 	if err != nil {

@@ -77,6 +77,7 @@ type Deps struct {
 type Service struct {
 	deps       Deps
 	heartbeats heartbeatCache
+	paces      paceCache
 	lags       lagCache
 	progress   progress
 

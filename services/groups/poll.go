@@ -94,7 +94,7 @@ func (s *Service) servePoll(ctx context.Context, req *v1.PollRequest, page *v1.F
 	}
 	arrived := s.deps.Now()
 	isSlow := s.isPaced() && !read.Pace.IsPrompt(arrived)
-	m.pace = read.Pace.Measure(arrived, m.info.SessionMS)
+	m.pace = s.paces.measure(m, read, arrived)
 	// read is how far the member has fetched, and processed how far it has processed. Unless it
 	// says otherwise, it has processed all that it has fetched.
 	processed := read
@@ -137,6 +137,9 @@ func (s *Service) servePoll(ctx context.Context, req *v1.PollRequest, page *v1.F
 		return s.emptyPollResponse(m, &plan)
 	}
 	if s.isPaced() && page.GetMaxRecords() == 0 {
+		if m.pace.Limit == 0 {
+			m.pace = s.paces.inherit(m)
+		}
 		page.MaxRecords = int32(m.pace.ChoosePageSize(m.group, m.id))
 	}
 	part := fetch.Part{End: end, Shared: isSlow || req.GetShareRanges()}

@@ -119,6 +119,9 @@ function SkipRecord({
     >
       <p className="mono name">{summarize(record)}</p>
       <p>The group will not process this record. Its other {kafka ? "partitions" : "ranges"} do not change.</p>
+      <p>
+        Check that your consumer's log names this record. A consumer that commits whole pages can fail at a later one.
+      </p>
       {mustStop && <p>Stop the Kafka consumers first. They cannot be evicted.</p>}
       {!kafka && position.member && <Checkbox name="force" required label="Evict the member that owns the range" />}
     </ActionForm>

@@ -108,6 +108,33 @@ func TestPlainPollLoopCommitsWithASlowHandler(t *testing.T) {
 	}
 }
 
+func TestRunsOfOnePageInheritThePageSize(t *testing.T) {
+	simulate(t, setup{brokers: 1}, func(f *fixture) {
+		f.writeBacklog(5000)
+		var sizes []int
+		for _, end := range []string{"leave", "commit", "commit", "leave", "crash", "crash", "leave"} {
+			p := f.newPoller(0)
+			p.request.Name = "job"
+			sizes = append(sizes, len(p.poll()))
+			member, cursor := p.request.GetMember(), p.request.GetCursor()
+			switch end {
+			case "leave":
+				call(
+					f,
+					f.Client.Groups().Leave,
+					&v1.LeaveRequest{Topic: topic, Group: "g", Member: member, Cursor: cursor},
+				)
+			case "commit":
+				req := &v1.CommitRequest{Topic: topic, Group: "g", Member: member, Cursor: cursor}
+				call(f, f.Client.Groups().Commit, req)
+			}
+		}
+		if want := []int{10, 100, 1000, 1000, 1000, 1000, 1}; !slices.Equal(sizes, want) {
+			f.t.Errorf("got pages of %v records, want %v", sizes, want)
+		}
+	})
+}
+
 func TestRangesWithABacklogShareAPage(t *testing.T) {
 	inv.Covers(t, "INV-N5")
 	simulate(t, setup{}, func(f *fixture) {
