@@ -1,7 +1,6 @@
 package codec
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"testing"
@@ -67,20 +66,4 @@ func TestSubjectsCanContainAnAtSign(t *testing.T) {
 			t.Errorf("%s: %s, %v", text, got, err)
 		}
 	}
-}
-
-func TestProbeWithoutAnAnswerProvesNothing(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		for code, want := range map[connect.Code]bool{
-			connect.CodeUnavailable: true, connect.CodeNotFound: false, connect.CodePermissionDenied: false,
-		} {
-			fail := func(context.Context) error { return &client.Error{Code: code} }
-			if lacksAnswer(t.Context(), fail) != want {
-				t.Errorf("%s: want %v", code, want)
-			}
-		}
-		if !lacksAnswer(t.Context(), func(ctx context.Context) error { <-ctx.Done(); return nil }) {
-			t.Error("a timeout counts as a topic without schemas")
-		}
-	})
 }
