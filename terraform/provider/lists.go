@@ -58,6 +58,9 @@ var lists = []list{
 			"warnings":            "Settings that may not do what their author expects.",
 
 			"partitioner_provisional": "Whether the first native record with a key will still choose the partitioner.",
+			"has_misplaced_keys":      "Whether a writer has put a key into another partition than the partitioner chooses.",
+			"fitting_partitioner":     "With misplaced keys: the partitioner that fits them, if there is one.",
+			"held_until_confirmed":    "Whether a shorter inherited retention waits for a confirmation.",
 
 			"mirror": "Null unless the topic is or was a mirror. It has `state` (`copying`, `interrupted` or " +
 				"`promoted`), `source_cluster` and `source_topic_id`.",
