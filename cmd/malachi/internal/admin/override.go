@@ -59,13 +59,16 @@ A change that can delete records needs confirmation or --yes.`,
 		}
 		// An ACL does not allow a confirmation, so it is sent only if the change would wait for
 		// one.
-		// Overrides cannot make a protected topic keep less, so there it would confirm an earlier
-		// change.
-		awaitsConfirmation := func(r *v1.Reduction) bool {
-			return r.GetHeldUntilConfirmed() && !r.GetDeletionProtection()
+		reductions := previewed.GetReductions().GetTopics()
+		if confirmed && slices.ContainsFunc(reductions, (*v1.Reduction).GetHeldUntilConfirmed) {
+			now, err := session.CallAdmin(cmd, "describe topic", api.DescribeTopic,
+				&v1.DescribeTopicRequest{Name: args[0], Page: &v1.PageRequest{PageSize: 1}})
+			if err != nil {
+				return err
+			}
+			// A confirmation ends every hold of the topic, also that of an earlier change.
+			req.ConfirmDeletion = !now.GetTopic().GetHeldUntilConfirmed() && !now.GetTopic().GetDeletionProtection()
 		}
-		req.ConfirmDeletion = confirmed &&
-			slices.ContainsFunc(previewed.GetReductions().GetTopics(), awaitsConfirmation)
 		resp, err := session.CallAdmin(cmd, "override policy", api.UpdateTopic, req)
 		if err != nil {
 			return err
