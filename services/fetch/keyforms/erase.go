@@ -13,8 +13,8 @@ import (
 )
 
 // SelectForErasure returns at least one form. It fails unless the forms hold all records of the key
-// that it can find, and no others. With acceptUndecoded, keys whose schema is not available cause
-// only a warning.
+// that it can find, and no others. With acceptUndecoded, or if the keys seem plain, keys whose
+// schema is not available cause only a warning.
 func (k *Resolver) SelectForErasure(ctx context.Context, acceptUndecoded bool) ([]*v1.KeyForm, error) {
 	plain := []form{{Key: k.key.Text}}
 	if !k.query.Scan && k.query.Type == "" && k.seemsPlain(ctx) {
