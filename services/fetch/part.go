@@ -20,7 +20,7 @@ type Part struct {
 	Changed func() bool
 	// Cursor encodes a frontier as the cursor of a page with so many records.
 	Cursor func(f frontier.Frontier, records int) (string, error)
-	// Shared gives each range with a backlog a share of the page.
+	// Shared gives each range with a local backlog a share of the page.
 	Shared bool
 	// End, if not nil, is where reading stops.
 	End *frontier.Frontier

@@ -54,8 +54,9 @@ func (b *pageBuilder) beginRound(ranges int) {
 // readShare is readPosition for the share of the position with index i.
 func (s *Service) readShare(ctx context.Context, t *metadata.Topic, f *frontier.Frontier, i int, b *pageBuilder) error {
 	if r := t.Range(f.Positions[i].Range); r != nil && b.shares.sink != nil {
-		// The bucket is read in chunks that are as large as a page. With small shares of many ranges,
-		// the cache would drop each chunk before its next use. Such a range therefore ends the shares.
+		// The bucket is read in chunks that are as large as a page. With small shares of many
+		// ranges, the cache would drop each chunk before its next use. Such a range therefore ends
+		// the shares.
 		if seg := r.SegmentAt(f.Positions[i].Offset); seg != nil && len(seg.Replicas) == 0 {
 			b.shares.sink, b.shares.turnBytes = nil, 0
 		}

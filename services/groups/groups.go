@@ -104,6 +104,8 @@ type member struct {
 	info  group.Member
 	alive time.Duration // session time left when the call arrived
 	pace  group.Pace    // in a poll: measured when the call arrived
+
+	inheritsPace bool
 }
 
 func (m *member) lineage() metadata.Lineage { return metadata.Lineage{Topic: m.topic} }

@@ -1,7 +1,6 @@
 package groups
 
 import (
-	"slices"
 	"sync"
 	"time"
 
@@ -22,7 +21,7 @@ type paceCache struct {
 
 // measure returns the pace of a member that has finished the page of a cursor at now.
 func (c *paceCache) measure(m *member, finished group.Cursor, now time.Time) group.Pace {
-	pace := finished.Pace.Measure(now, m.info.SessionMS)
+	pace := finished.Pace.Measure(now.UnixMilli(), m.info.SessionMS)
 	if finished.Pace.Records == 0 {
 		return pace
 	}
@@ -37,12 +36,18 @@ func (c *paceCache) measure(m *member, finished group.Cursor, now time.Time) gro
 
 // inherit returns the pace for a member that has none yet.
 func (c *paceCache) inherit(m *member) group.Pace {
-	// If its predecessors were repeatedly evicted without any commit, their pages were too large.
-	isUnsuspected := func(p group.Position) bool { return p.Owner == m.id && !p.IsSuspect() }
-	if !slices.ContainsFunc(m.group.Positions, isUnsuspected) {
+	if len(m.group.Members) > 1 { // the pace may be that of a faster member
 		return group.Pace{}
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.byGroup.Get(m.groupID().Key())
+}
+
+// forget is called when a member has received records at an inherited pace. If it never finishes
+// that page, its successor starts with a small one.
+func (c *paceCache) forget(m *member) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.byGroup.Remove(m.groupID().Key())
 }

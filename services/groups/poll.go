@@ -93,7 +93,7 @@ func (s *Service) servePoll(ctx context.Context, req *v1.PollRequest, page *v1.F
 		return nil, err
 	}
 	arrived := s.deps.Now()
-	isSlow := s.isPaced() && !read.Pace.IsPrompt(arrived)
+	isSlow := s.isPaced() && !read.Pace.IsPrompt(arrived.UnixMilli())
 	m.pace = s.paces.measure(m, read, arrived)
 	// read is how far the member has fetched, and processed how far it has processed. Unless it
 	// says otherwise, it has processed all that it has fetched.
@@ -138,7 +138,7 @@ func (s *Service) servePoll(ctx context.Context, req *v1.PollRequest, page *v1.F
 	}
 	if s.isPaced() && page.GetMaxRecords() == 0 {
 		if m.pace.Limit == 0 {
-			m.pace = s.paces.inherit(m)
+			m.pace, m.inheritsPace = s.paces.inherit(m), true
 		}
 		page.MaxRecords = int32(m.pace.ChoosePageSize(m.group, m.id))
 	}
@@ -263,7 +263,10 @@ func (s *Service) fetchPlanned(
 		if !s.isPaced() {
 			return encodeMemberCursor(m, plan, f, group.Pace{})
 		}
-		return encodeMemberCursor(m, plan, f, m.pace.Issue(records, s.deps.Now()))
+		if m.inheritsPace && records > 0 {
+			s.paces.forget(m)
+		}
+		return encodeMemberCursor(m, plan, f, m.pace.Issue(records, s.deps.Now().UnixMilli()))
 	}
 	f := plan.Read
 	f.Topic = m.topic.UID

@@ -110,14 +110,16 @@ func TestPlainPollLoopCommitsWithASlowHandler(t *testing.T) {
 
 func TestRunsOfOnePageInheritThePageSize(t *testing.T) {
 	simulate(t, setup{brokers: 1}, func(f *fixture) {
-		f.writeBacklog(5000)
+		f.writeBacklog(2110)
 		var sizes []int
-		for _, end := range []string{"leave", "commit", "commit", "leave", "crash", "crash", "leave"} {
+		for _, end := range []string{"leave", "commit", "commit", "commit", "empty", "commit", "crash", "leave"} {
 			p := f.newPoller(0)
 			p.request.Name = "job"
 			sizes = append(sizes, len(p.poll()))
 			member, cursor := p.request.GetMember(), p.request.GetCursor()
 			switch end {
+			case "empty":
+				f.must(f.Client.Produce(f.ctx, topic, slices.Repeat([]client.Record{{Value: []byte("v")}}, 3000)...))
 			case "leave":
 				call(
 					f,
@@ -129,7 +131,7 @@ func TestRunsOfOnePageInheritThePageSize(t *testing.T) {
 				call(f, f.Client.Groups().Commit, req)
 			}
 		}
-		if want := []int{10, 100, 1000, 1000, 1000, 1000, 1}; !slices.Equal(sizes, want) {
+		if want := []int{10, 100, 1000, 1000, 0, 1000, 1000, 1}; !slices.Equal(sizes, want) {
 			f.t.Errorf("got pages of %v records, want %v", sizes, want)
 		}
 	})

@@ -2,7 +2,6 @@ package group
 
 import (
 	"slices"
-	"time"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 )
@@ -30,12 +29,12 @@ type Pace struct {
 	FastestMS uint32 // the shortest time for a page, or 0
 }
 
-// Measure returns the pace of a member that asks for its next page at now.
-func (p Pace) Measure(now time.Time, sessionMS uint32) Pace {
+// Measure returns the pace of a member that asks for its next page at nowMS.
+func (p Pace) Measure(nowMS int64, sessionMS uint32) Pace {
 	if p.Records == 0 {
 		return p
 	}
-	session, elapsed := int64(sessionMS), p.elapsedMS(now)
+	session, elapsed := int64(sessionMS), p.elapsedMS(nowMS)
 	if elapsed > session { // the member was not evicted, so it sends heartbeats
 		return Pace{Limit: fullPage, FastestMS: p.FastestMS}
 	}
@@ -53,10 +52,10 @@ func (p Pace) Measure(now time.Time, sessionMS uint32) Pace {
 	return Pace{Limit: uint32(limit), FastestMS: uint32(fastest)}
 }
 
-func (p Pace) elapsedMS(now time.Time) int64 { return max(now.UnixMilli()-p.IssuedMS, 1) }
+func (p Pace) elapsedMS(nowMS int64) int64 { return max(nowMS-p.IssuedMS, 1) }
 
-// IsPrompt reports whether a member that asks for its next page at now is known to be fast.
-func (p Pace) IsPrompt(now time.Time) bool { return p.Records > 0 && p.elapsedMS(now) <= promptMS }
+// IsPrompt reports whether a member that asks for its next page at nowMS is known to be fast.
+func (p Pace) IsPrompt(nowMS int64) bool { return p.Records > 0 && p.elapsedMS(nowMS) <= promptMS }
 
 // ChoosePageSize returns the number of records for the next page of m.
 func (p Pace) ChoosePageSize(g *Group, m MemberID) int {
@@ -70,11 +69,11 @@ func (p Pace) ChoosePageSize(g *Group, m MemberID) int {
 	return firstPage
 }
 
-// Issue returns the pace for the cursor of a page that is returned at now. p must come from
+// Issue returns the pace for the cursor of a page that is returned at nowMS. p must come from
 // Measure.
-func (p Pace) Issue(records int, now time.Time) Pace {
+func (p Pace) Issue(records int, nowMS int64) Pace {
 	if records > 0 {
-		p.Records, p.IssuedMS = uint32(records), now.UnixMilli()
+		p.Records, p.IssuedMS = uint32(records), nowMS
 	}
 	return p
 }

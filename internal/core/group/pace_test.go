@@ -27,9 +27,9 @@ func TestPagesGrowToWhatFitsInTheSession(t *testing.T) {
 			if took > session {
 				t.Fatalf("%s: a page of %d records takes %v, want at most %v", name, size, took, session)
 			}
-			pace = pace.Issue(size, now)
+			pace = pace.Issue(size, now.UnixMilli())
 			now = now.Add(took)
-			pace = pace.Measure(now, uint32(session.Milliseconds()))
+			pace = pace.Measure(now.UnixMilli(), uint32(session.Milliseconds()))
 		}
 		if got := pace.ChoosePageSize(g, MemberID{1}); got != c.want {
 			t.Errorf("%s: got pages of %d records, want %d", name, got, c.want)
@@ -38,7 +38,7 @@ func TestPagesGrowToWhatFitsInTheSession(t *testing.T) {
 }
 
 func TestPageSizeAfterUnusualPages(t *testing.T) {
-	now := time.Unix(1e9, 0)
+	const now = 1_000_000
 	for name, c := range map[string]struct {
 		records int
 		took    time.Duration
@@ -50,7 +50,7 @@ func TestPageSizeAfterUnusualPages(t *testing.T) {
 		"heartbeats permit full pages":         {200, time.Minute, fullPage},
 		"the clock of another broker is ahead": {1, -time.Minute, 200},
 	} {
-		pace := Pace{Limit: 200, FastestMS: 30}.Issue(c.records, now).Measure(now.Add(c.took), 30_000)
+		pace := Pace{Limit: 200, FastestMS: 30}.Issue(c.records, now).Measure(now+c.took.Milliseconds(), 30_000)
 		if pace.Limit != c.want {
 			t.Errorf("%s: got a limit of %d, want %d", name, pace.Limit, c.want)
 		}

@@ -43,8 +43,8 @@ type PollRequest struct {
 	Name string `protobuf:"bytes,8,opt,name=name,proto3" json:"name,omitempty"`
 	// When joining: the session timeout, as in JoinRequest.
 	SessionMs int32 `protobuf:"varint,9,opt,name=session_ms,json=sessionMs,proto3" json:"session_ms,omitempty"`
-	// Maximum records per page, as in FetchRequest. With 0, from feature level 22, pages start with 10
-	// records, and grow to as many as the member processes well within its session, up to 1000.
+	// Maximum records per page, as in FetchRequest. With 0, from feature level 22, the broker chooses
+	// as many as the member processes well within its session, up to 1000.
 	MaxRecords int32 `protobuf:"varint,10,opt,name=max_records,json=maxRecords,proto3" json:"max_records,omitempty"`
 	// Maximum payload bytes per page, as in FetchRequest.
 	MaxBytes int32 `protobuf:"varint,11,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"`
@@ -65,8 +65,9 @@ type PollRequest struct {
 	BatchVersion uint32 `protobuf:"varint,18,opt,name=batch_version,json=batchVersion,proto3" json:"batch_version,omitempty"`
 	// Return keys and values that have a schema as JSON, as in FetchRequest.
 	Decode bool `protobuf:"varint,19,opt,name=decode,proto3" json:"decode,omitempty"`
-	// Give each range with a backlog a share of the page, however fast the member is. Without it, a
-	// member that finished its last page within a second gets one range after another, which is faster.
+	// Give each range with a backlog on the brokers' disks a share of the page, however fast the member
+	// is. Without it, a member that finished its last page within a second gets one range after
+	// another, which is faster.
 	ShareRanges bool `protobuf:"varint,20,opt,name=share_ranges,json=shareRanges,proto3" json:"share_ranges,omitempty"`
 	// Slices of which the member already holds more records than it can work on. Their ranges are
 	// read only if the others have no records. Brokers before 0.7.0 ignore this field in binary

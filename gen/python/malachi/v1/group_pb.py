@@ -91,8 +91,8 @@ class PollRequest(Message[_PollRequestFields]):
             int32 session_ms = 9;
             ```
         max_records:
-            Maximum records per page, as in FetchRequest. With 0, from feature level 22, pages start with 10
-            records, and grow to as many as the member processes well within its session, up to 1000.
+            Maximum records per page, as in FetchRequest. With 0, from feature level 22, the broker chooses
+            as many as the member processes well within its session, up to 1000.
 
             ```proto
             int32 max_records = 10;
@@ -153,8 +153,9 @@ class PollRequest(Message[_PollRequestFields]):
             bool decode = 19;
             ```
         share_ranges:
-            Give each range with a backlog a share of the page, however fast the member is. Without it, a
-            member that finished its last page within a second gets one range after another, which is faster.
+            Give each range with a backlog on the brokers' disks a share of the page, however fast the member
+            is. Without it, a member that finished its last page within a second gets one range after
+            another, which is faster.
 
             ```proto
             bool share_ranges = 20;

@@ -89,8 +89,8 @@ export type PollRequest = Message<"malachi.v1.PollRequest"> & {
   sessionMs: number;
 
   /**
-   * Maximum records per page, as in FetchRequest. With 0, from feature level 22, pages start with 10
-   * records, and grow to as many as the member processes well within its session, up to 1000.
+   * Maximum records per page, as in FetchRequest. With 0, from feature level 22, the broker chooses
+   * as many as the member processes well within its session, up to 1000.
    *
    * @generated from field: int32 max_records = 10;
    */
@@ -161,8 +161,9 @@ export type PollRequest = Message<"malachi.v1.PollRequest"> & {
   decode: boolean;
 
   /**
-   * Give each range with a backlog a share of the page, however fast the member is. Without it, a
-   * member that finished its last page within a second gets one range after another, which is faster.
+   * Give each range with a backlog on the brokers' disks a share of the page, however fast the member
+   * is. Without it, a member that finished its last page within a second gets one range after
+   * another, which is faster.
    *
    * @generated from field: bool share_ranges = 20;
    */
