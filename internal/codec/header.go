@@ -16,6 +16,6 @@ const DiscoverHeader = "Malachi-Discover"
 // ServersHeader lists base URLs of the cluster's brokers, separated by spaces.
 const ServersHeader = "Malachi-Servers"
 
-// NextCursorHeader repeats the cursor of a large RAW page, so that a client can ask for the next
+// NextCursorHeader repeats the cursor of a large page, so that a client can ask for the next
 // page before this one has arrived.
 const NextCursorHeader = "Malachi-Next-Cursor"

@@ -15,10 +15,13 @@ const (
 // findNextCursor returns the value of codec.NextCursorHeader for a response, or "".
 func findNextCursor(response any) string {
 	page, _ := response.(*v1.FetchResponse)
+	size := 0
 	if poll, ok := response.(*v1.PollResponse); ok {
 		page = poll.GetPage()
+		for _, r := range page.GetRecords() { // the Go SDK's concurrent members read DATA
+			size += len(r.GetValue().GetData())
+		}
 	}
-	size := 0
 	for _, b := range page.GetBatches() {
 		size += len(b.GetData())
 	}
