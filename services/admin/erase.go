@@ -32,6 +32,11 @@ func (s *Service) EraseKey(ctx context.Context, req *v1.EraseKeyRequest) (*v1.Er
 	if err != nil {
 		return nil, err
 	}
+	if req.GetKey() != nil { // its size is known without a scan
+		if err := s.checkMarkerSize(ctx, t, key); err != nil {
+			return nil, err
+		}
+	}
 	if t, err = s.checkErasure(ctx, t, req); err != nil {
 		return nil, err
 	}
