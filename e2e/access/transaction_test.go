@@ -184,8 +184,9 @@ func TestNoCallReachesTheStagingTopic(t *testing.T) {
 	everything := c.addUser(&v1.User{Name: "everything", Grants: &v1.Grants{
 		Write: star, Read: star, Consume: []string{"*/*"}, Manage: star, Group: star, Transaction: star,
 	}})
-	// Operators need the first two, and the third names topics in a bucket. None returns records.
-	exempt := []protoreflect.Name{"ListSegments", "ResolveSegment", "PlanRestore"}
+	// Operators need the first two, the third names topics in a bucket, and the fourth only
+	// evaluates grants. None returns records.
+	exempt := []protoreflect.Name{"ListSegments", "ResolveSegment", "PlanRestore", "WhoAmI"}
 	position := transactRequest("", "v", "shop.a")
 	position.Position = &v1.TransactPosition{Topic: staging, Group: "g"}
 	for _, who := range []struct {
