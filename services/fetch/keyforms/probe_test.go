@@ -28,15 +28,18 @@ func (e emptyTopic) GetSchema(ctx context.Context, _ *v1.GetSchemaRequest) (*v1.
 	return nil, ctx.Err()
 }
 
-func TestProbeWarnsUnlessTheRegistryResponds(t *testing.T) {
+func TestPlainKeyIsResolvedWithAWarningIfTheRegistryFails(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		for failure, want := range map[error]int{
 			nil: 1, storage.ErrUnavailable: 1, rpc.Fail(v1.Reason_SCHEMA_NOT_FOUND, nil, "no subject"): 0,
 		} {
 			k := &Resolver{source: emptyTopic{failure: failure}}
-			k.probeKeys(t.Context())
-			if len(k.Warnings) != want {
-				t.Errorf("%v: got the warnings %v, want %d", failure, k.Warnings, want)
+			got, err := k.Resolve(t.Context(), &v1.ResolveKeyRequest{Purpose: v1.ResolveKeyRequest_TOMBSTONE})
+			if err != nil {
+				t.Fatalf("%v: got %v, want the plain key", failure, err)
+			}
+			if len(got.GetForms()) != 1 || len(got.GetWarnings()) != want {
+				t.Errorf("%v: got %v, want one form and %d warnings", failure, got, want)
 			}
 		}
 	})
