@@ -1,4 +1,6 @@
+import { create, toBinary } from "@bufbuild/protobuf";
 import { Consumer, type ProducerRecord, SchemaService } from "@malachilog/client";
+import { ResolveKeyResponseSchema } from "@malachilog/client/v1/fetch_pb";
 import { expect } from "@playwright/test";
 import { readFileSync } from "node:fs";
 import type { Cluster } from "./cluster";
@@ -256,10 +258,13 @@ test("producing Avro's bytes warns of their length", async ({ ui, cluster }) => 
   await expect(ui.dialog).toContainText("written with a length");
 });
 
-test("a plain key is found without a scan while the registry is down", async ({ ui, page, cluster }) => {
+test("a plain key is found, with the broker's warning about the registry", async ({ ui, page, cluster }) => {
   await cluster.addTopic("avro.down");
   await cluster.produce("avro.down", [{ key: "k", value: "v" }]);
   await page.route(/SchemaService/, (route) => route.fulfill({ status: 503 }));
+  const warned = create(ResolveKeyResponseSchema, { warnings: [{ text: "encodings may be missed" }] });
+  const body = Buffer.from(toBinary(ResolveKeyResponseSchema, warned));
+  await page.route(/ResolveKey/, (route) => route.fulfill({ contentType: "application/proto", body }));
   await ui.open("/topics/avro.down?key=k");
   await expect(ui.records).toHaveCount(1);
   await expect(page.locator(".notice")).toHaveText(/may be missed/);
