@@ -1,7 +1,7 @@
 // The open single broker of `malachi dev`, which is what most people see first.
 import { create, fromBinary, toBinary } from "@bufbuild/protobuf";
 import { AdminService, Client, Consumer, GroupService, Producer } from "@malachilog/client";
-import { AccessMode, ClusterRole, WhoAmIResponseSchema } from "@malachilog/client/v1/access_pb";
+import { AccessMode, Permissions_Action as Action, WhoAmIResponseSchema } from "@malachilog/client/v1/access_pb";
 import {
   DescribeGroupRequestSchema,
   DescribeGroupResponseSchema,
@@ -304,22 +304,23 @@ devTest("transactions are listed, and ended only by the roles that may", async (
   const reply = (body: Uint8Array) => ({ contentType: "application/proto", body: Buffer.from(body) });
   const cause = "<img src=x> is blocked";
   const stuck = { id: " a\u202e", state: Transaction_State.COMMITTING, serial: 7n, groups: ["orders/team/app"], cause };
-  const grants = { cluster: ClusterRole.VIEW, transaction: ["billing-*"] };
+  const grants = { transaction: ["billing-*"] };
+  const permissions = { allowed: [Action.SEE_TOPIC] };
   await page.route("**/ListTransactions*", (route) => {
     const transactions = [stuck, { id: "b", state: Transaction_State.OPEN }];
     const list = create(ListTransactionsResponseSchema, { transactions });
     return route.fulfill(reply(toBinary(ListTransactionsResponseSchema, list)));
   });
   await page.route("**/WhoAmI*", (route) => {
-    const me = create(WhoAmIResponseSchema, { mode: AccessMode.ENFORCE, grants });
+    const me = create(WhoAmIResponseSchema, { mode: AccessMode.ENFORCE, grants, permissions });
     return route.fulfill(reply(toBinary(WhoAmIResponseSchema, me)));
   });
-  for (const [role, offered] of [
-    [ClusterRole.VIEW, []],
-    [ClusterRole.OPERATE, ["Abort"]],
-    [ClusterRole.ADMIN, ["Give up", "Abort"]],
+  for (const [action, offered] of [
+    [Action.VIEW_CLUSTER, []],
+    [Action.OPERATE_CLUSTER, ["Abort"]],
+    [Action.ADMINISTER_CLUSTER, ["Give up", "Abort"]],
   ] as const) {
-    grants.cluster = role;
+    permissions.allowed.push(action);
     await page.reload();
     await expect(rows.first()).toContainText(cause);
     await expect(rows.getByRole("button")).toHaveText(offered);
