@@ -14,8 +14,10 @@ import (
 )
 
 const (
-	firstPort = 10_000
-	portCount = 10_000 // also the distance from a port to its lock
+	// firstPort is above 10080, the highest port to which browsers and Node.js's fetch refuse to
+	// connect.
+	firstPort = 10_100
+	portCount = 9_900 // also the distance from a port to its lock
 )
 
 // Set holds reserved ports until Release. It is not safe for concurrent use.
