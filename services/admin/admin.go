@@ -96,7 +96,7 @@ type Deps struct {
 	// NewKeySource is fetch.Service.NewKeySource.
 	NewKeySource func(*metadata.Topic) keyforms.Source
 	// PurgeTopic is sweep.Service.PurgeTopic.
-	PurgeTopic func(ctx context.Context, name string, uid storage.TopicUID) (sweep.Sum, error)
+	PurgeTopic func(ctx context.Context, name string, uid storage.TopicUID) (sweep.Purged, error)
 	// Sweep garbage-collects the buckets. See sweep.Service.Buckets.
 	Sweep func(ctx context.Context, dryRun bool) ([]sweep.Swept, error)
 	// Plan returns the uploads, evictions and deletions that a policy would cause for a topic.

@@ -172,9 +172,14 @@ func (s *Service) PurgeTopic(ctx context.Context, req *v1.PurgeTopicRequest) (*v
 	if uid.IsZero() {
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "set uid: `malachi topic list --deleted` shows it")
 	}
-	removed, err := s.deps.PurgeTopic(ctx, req.GetName(), uid)
+	purged, err := s.deps.PurgeTopic(ctx, req.GetName(), uid)
 	if err != nil {
 		return nil, fmt.Errorf("purge topic %s: %w", req.GetName(), err)
 	}
-	return &v1.PurgeTopicResponse{Objects: uint64(removed.Count), Bytes: uint64(removed.Bytes)}, nil
+	out := &v1.PurgeTopicResponse{Objects: uint64(purged.Removed.Count), Bytes: uint64(purged.Removed.Bytes)}
+	for _, d := range purged.Copies {
+		out.RemainingCopies = append(out.RemainingCopies,
+			&v1.DeletedTopic{Name: d.Name, Uid: d.UID.String(), DeleteTime: rpc.Timestamp(d.Time)})
+	}
+	return out, nil
 }

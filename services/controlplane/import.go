@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/malachilog/malachi/internal/core/group"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -27,9 +28,12 @@ const (
 //
 // Consumer groups are imported first, so that no consumer joins before the positions are restored.
 // A rejected group is reported to refused and does not fail the import.
+//
+// sources are the topics whose objects t reads from this cluster's buckets. If one of them has been
+// purged, the import fails with storage.ErrConflict.
 func (c Topics) ImportTopic(
 	ctx context.Context, t *metadata.Topic, ranges []*metadata.Range, groups []metadata.GroupChange,
-	refused func(group string, why error),
+	refused func(group string, why error), sources ...storage.TopicUID,
 ) (*metadata.Topic, error) {
 	err := c.checkDiskSpace()
 	if err == nil {
@@ -42,7 +46,7 @@ func (c Topics) ImportTopic(
 		err = ConsumerGroups(c).restoreMemberships(ctx, groups)
 	}
 	if err == nil {
-		err = c.checkNotPurged(ctx, t)
+		err = c.checkNotPurged(ctx, t, sources)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("import topic %.250q: %w", t.Name, err)
@@ -134,17 +138,17 @@ func (c Topics) importGroups(
 	return nil
 }
 
-// checkNotPurged discards the import of an undelete whose source has been purged.
+// checkNotPurged discards an import whose source has been purged.
 //
 // The import has recorded its segments before this read, and a sweep reads the purges before the
 // borrowed objects. So either the sweep keeps the objects, or this read finds the purge (INV-B7).
-func (c Topics) checkNotPurged(ctx context.Context, t *metadata.Topic) error {
+func (c Topics) checkNotPurged(ctx context.Context, t *metadata.Topic, sources []storage.TopicUID) error {
 	all, err := c.core.ReadAll(ctx)
 	if err != nil {
 		return err
 	}
 	for _, d := range all.ListDeletions() {
-		if d.Grace.Purged && metadata.IsUndeletedFrom(t.UID, d.UID) {
+		if d.Grace.Purged && (slices.Contains(sources, d.UID) || metadata.IsUndeletedFrom(t.UID, d.UID)) {
 			_ = c.AbortImport(ctx, t) // otherwise the next sweep discards it
 			return fmt.Errorf("the deleted topic has been purged: %w", storage.ErrConflict)
 		}

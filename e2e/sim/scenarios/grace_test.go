@@ -10,6 +10,8 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering"
+	"github.com/malachilog/malachi/tiering/manifest"
+	"github.com/malachilog/malachi/tiering/objectstore"
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
 )
 
@@ -78,7 +80,10 @@ func TestPurgeSparesWhatAnotherTopicNeeds(t *testing.T) {
 		f.expect(5, purge+first, "topic purge t --uid "+second)
 
 		for _, uid := range []string{second, first, first} {
-			f.expect(0, purge+uid)
+			out := f.expect(0, purge+uid)
+			if strings.Contains(out, "topic purge t --uid "+first) != (uid == second) {
+				f.t.Errorf("only the purge of the second topic should name the first, but got: %s", out)
+			}
 			if n := f.countObjectsOf(uid); n != 0 {
 				f.t.Errorf("%d objects remain, want none", n)
 			}
@@ -111,6 +116,38 @@ func TestUndeleteThatAPurgeOvertakesIsRefused(t *testing.T) {
 		_, _ = f.admin().PurgeTopic(f.within(5*time.Second), &v1.PurgeTopicRequest{Name: topic, Uid: uid})
 		if err := <-undeleted; err == nil || !strings.Contains(err.Error(), "has been purged") {
 			f.t.Errorf("the undelete returns %v, want a refusal", err)
+		}
+	})
+}
+
+func TestRestoreThatAPurgeOvertakesIsRefused(t *testing.T) {
+	inv.Covers(t, "INV-B7")
+	simulate(t, setup{brokers: 1, bucket: true}, func(f *fixture) {
+		uid := f.createNumbered(10, "")
+		f.flush()
+		backup := f.copyBucket(func(objectstore.Info) bool { return true })
+		req := &v1.RestoreTopicRequest{From: f.Cluster.Bucket.URL, Cluster: f.Client.Cluster(), Uid: uid, As: "copy"}
+		// The restore looks for the groups after it has found the objects.
+		f.Cluster.Bucket.Inject(memstore.Fault{
+			Kind: memstore.HangBefore, Op: memstore.List, Prefix: manifest.GroupsPrefix(f.clusterID()),
+		})
+		restored := make(chan error, 1)
+		go func() {
+			_, err := f.admin().RestoreTopic(f.ctx, req)
+			restored <- err
+		}()
+		f.Sleep(3 * time.Second)
+		f.deleteTopic()
+		f.expect(0, "topic purge t --yes --uid "+uid)
+		f.Cluster.Bucket.Heal()
+		if err := <-restored; err == nil || !strings.Contains(err.Error(), "has been purged") {
+			f.t.Fatalf("the restore returns %v, want a refusal", err)
+		}
+
+		req.From = backup
+		call(f, f.admin().RestoreTopic, req)
+		if records, _ := f.readAll(req.As); len(records) != 10 {
+			f.t.Errorf("got %d records from the backup, want 10", len(records))
 		}
 	})
 }

@@ -68,7 +68,7 @@ type ControlPlane interface {
 	ChangeSchemas(context.Context, func(*registry.Table) (*registry.Table, error)) error
 	ImportTopic(
 		ctx context.Context, t *metadata.Topic, ranges []*metadata.Range, groups []metadata.GroupChange,
-		refused func(group string, why error),
+		refused func(group string, why error), sources ...storage.TopicUID,
 	) (*metadata.Topic, error)
 }
 
@@ -392,13 +392,37 @@ func (s *Service) importTopic(ctx context.Context, t *metadata.Topic, ranges []*
 		if first == nil {
 			first = fmt.Errorf("the first, %.250q: %w", name, why)
 		}
-	})
+	}, s.listOwnSources(ranges)...)
 	if err != nil || first == nil {
 		return err
 	}
 	r.Plan.Groups = slices.DeleteFunc(r.Plan.Groups, func(g manifest.GroupPosition) bool { return refused[g.Name] })
 	r.addNote(fmt.Sprintf("%d of its consumer groups were not restored; %v", len(refused), first))
 	return nil
+}
+
+// listOwnSources returns this cluster's topics whose objects the ranges read from a claimed bucket.
+// A purge deletes nothing from other buckets, such as a backup.
+func (s *Service) listOwnSources(ranges []*metadata.Range) (uids []storage.TopicUID) {
+	type source struct {
+		bucket string
+		topic  storage.TopicUID
+	}
+	sources := map[source]bool{}
+	for _, r := range ranges {
+		for _, seg := range r.Sealed {
+			if at := seg.Location(); at != nil && at.Origin != nil && at.Origin.Cluster == s.buckets.Cluster {
+				sources[source{at.Bucket, at.Origin.Topic}] = true
+			}
+		}
+	}
+	for from := range sources {
+		url := s.topics.Location(from.bucket).URL
+		if slices.ContainsFunc(s.buckets.Claimed(), func(own string) bool { return bucketurl.SameLocation(own, url) }) {
+			uids = append(uids, from.topic)
+		}
+	}
+	return uids
 }
 
 func restoreGroup(g manifest.GroupPosition) group.Change {

@@ -1,6 +1,7 @@
 package sweep
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -66,6 +67,16 @@ func (g *gracePeriods) findLastToEnd(source storage.TopicUID) metadata.Deletion 
 	return metadata.Deletion{}
 }
 
+// listKeptCopies returns the deleted topics that share records with a topic, and whose grace
+// periods have not ended.
+func (g *gracePeriods) listKeptCopies(uid storage.TopicUID, now storage.Time) []metadata.Deletion {
+	copies := metadata.SelectCopies(slices.Collect(maps.Values(g.deletions)), uid)
+	copies = slices.DeleteFunc(copies, func(d metadata.Deletion) bool { return d.Grace.End(d.Time, g.fallback) <= now })
+	// The latest comes first, because it must be purged first.
+	slices.SortFunc(copies, func(a, b metadata.Deletion) int { return cmp.Compare(b.Time, a.Time) })
+	return copies
+}
+
 // applyToRun ends the wait for the key index of a purged topic. An undelete does not need the
 // index, so no stored period prolongs that wait.
 func (g *gracePeriods) applyToRun(n tiering.RunName, v verdict) verdict {
@@ -75,22 +86,34 @@ func (g *gracePeriods) applyToRun(n tiering.RunName, v verdict) verdict {
 	return v
 }
 
+// Purged is the result of PurgeTopic.
+type Purged struct {
+	Removed Sum
+	// Copies are the deleted topics that still have the same records. A purge leaves them, because
+	// they can also have records that the purged topic lacks.
+	Copies []metadata.Deletion
+}
+
 // PurgeTopic ends the grace period of a deleted topic, and deletes its objects, pages and uploads.
 // Later sweeps delete its manifests, and finish a purge that has failed. Errors:
 // storage.ErrTopicNotFound, ErrConflict with the obstacle, ErrUnavailable, ErrOutcomeUnknown.
-func (s *Service) PurgeTopic(ctx context.Context, name string, uid storage.TopicUID) (removed Sum, _ error) {
-	if err := s.checkPurge(ctx, name, uid); err != nil {
-		return removed, err
+func (s *Service) PurgeTopic(ctx context.Context, name string, uid storage.TopicUID) (out Purged, _ error) {
+	periods, err := s.readGracePeriods(ctx)
+	if err != nil {
+		return out, err
+	}
+	if err := s.checkPurge(ctx, periods, name, uid); err != nil {
+		return out, err
 	}
 	if err := s.deps.ControlPlane.PurgeTopic(ctx, name, uid); err != nil {
-		return removed, err
+		return out, err
 	}
 	s.log.InfoContext(ctx, "ended the grace period of a deleted topic", "topic", name, "uid", uid.String())
 	var failures error
 	for _, url := range s.buckets.Claimed() {
 		r, err := s.sweepPurged(ctx, url, uid)
-		removed.Count += r.Removed.Count
-		removed.Bytes += r.Removed.Bytes
+		out.Removed.Count += r.Removed.Count
+		out.Removed.Bytes += r.Removed.Bytes
 		if left := r.Live.Count + r.Waiting.Count + r.Failed.Count; err == nil && left > 0 {
 			err = fmt.Errorf("%d objects remain: see `malachi sweep --dry-run`: %w", left, storage.ErrUnavailable)
 		}
@@ -98,16 +121,13 @@ func (s *Service) PurgeTopic(ctx context.Context, name string, uid storage.Topic
 			failures = errors.Join(failures, fmt.Errorf("bucket %s: %w", url, err))
 		}
 	}
-	return removed, failures
+	out.Copies = periods.listKeptCopies(uid, s.topics.Now())
+	return out, failures
 }
 
 // checkPurge refuses a purge that would leave objects. Their safety does not depend on it, because
 // every sweep checks the same conditions.
-func (s *Service) checkPurge(ctx context.Context, name string, uid storage.TopicUID) error {
-	periods, err := s.readGracePeriods(ctx)
-	if err != nil {
-		return err
-	}
+func (s *Service) checkPurge(ctx context.Context, periods *gracePeriods, name string, uid storage.TopicUID) error {
 	lent, err := s.readBorrowed(ctx)
 	switch {
 	case err != nil:

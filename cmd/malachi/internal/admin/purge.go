@@ -42,11 +42,16 @@ To empty a topic that still exists, use "malachi topic trim".`,
 		return session.With(cmd, func(s *session.Session) error {
 			resp, err := session.CallWithTimeout(cmd.Context(), s, purgeTimeout, "purge topic", s.Admin().PurgeTopic,
 				&v1.PurgeTopicRequest{Name: args[0], Uid: *uid})
-			if err == nil {
-				terminal.Say(std.Err, "purged topic %s: deleted %s with %s",
-					args[0], terminal.Count(resp.GetObjects(), "object"), terminal.Size(resp.GetBytes()))
+			if err != nil {
+				return err
 			}
-			return err
+			terminal.Say(std.Err, "purged topic %s: deleted %s with %s",
+				args[0], terminal.Count(resp.GetObjects(), "object"), terminal.Size(resp.GetBytes()))
+			for _, other := range resp.GetRemainingCopies() {
+				terminal.Say(std.Err, "warning: because of an undelete, another deleted topic still has its records: "+
+					"run `malachi topic purge %s --uid %s`", other.GetName(), other.GetUid())
+			}
+			return nil
 		})
 	}
 	return cmd

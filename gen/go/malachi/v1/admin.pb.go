@@ -2916,9 +2916,12 @@ type PurgeTopicResponse struct {
 	// Number of objects that this call has deleted.
 	Objects uint64 `protobuf:"varint,1,opt,name=objects,proto3" json:"objects,omitempty"`
 	// Total size of those objects.
-	Bytes         uint64 `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Bytes uint64 `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	// Other deleted topics that have the same records because of an undelete, and whose grace periods
+	// have not ended. Only their names, UIDs and deletion times are set.
+	RemainingCopies []*DeletedTopic `protobuf:"bytes,3,rep,name=remaining_copies,json=remainingCopies,proto3" json:"remaining_copies,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *PurgeTopicResponse) Reset() {
@@ -2963,6 +2966,13 @@ func (x *PurgeTopicResponse) GetBytes() uint64 {
 		return x.Bytes
 	}
 	return 0
+}
+
+func (x *PurgeTopicResponse) GetRemainingCopies() []*DeletedTopic {
+	if x != nil {
+		return x.RemainingCopies
+	}
+	return nil
 }
 
 type RollTopicRequest struct {
@@ -7400,10 +7410,11 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x12oldest_upload_time\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x10oldestUploadTime\"9\n" +
 	"\x11PurgeTopicRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
-	"\x03uid\x18\x02 \x01(\tR\x03uid\"D\n" +
+	"\x03uid\x18\x02 \x01(\tR\x03uid\"\x89\x01\n" +
 	"\x12PurgeTopicResponse\x12\x18\n" +
 	"\aobjects\x18\x01 \x01(\x04R\aobjects\x12\x14\n" +
-	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\"(\n" +
+	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12C\n" +
+	"\x10remaining_copies\x18\x03 \x03(\v2\x18.malachi.v1.DeletedTopicR\x0fremainingCopies\"(\n" +
 	"\x10RollTopicRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\"/\n" +
 	"\x11RollTopicResponse\x12\x1a\n" +
@@ -8054,170 +8065,171 @@ var file_malachi_v1_admin_proto_depIdxs = []int32{
 	104, // 41: malachi.v1.DeletedTopic.undelete_deadline:type_name -> google.protobuf.Timestamp
 	109, // 42: malachi.v1.UndeleteTopicResponse.topic:type_name -> malachi.v1.RestorableTopic
 	104, // 43: malachi.v1.UndeleteTopicResponse.oldest_upload_time:type_name -> google.protobuf.Timestamp
-	104, // 44: malachi.v1.TrimTopicRequest.before:type_name -> google.protobuf.Timestamp
-	100, // 45: malachi.v1.TrimTopicRequest.before_kafka_offsets:type_name -> malachi.v1.TrimTopicRequest.BeforeKafkaOffsetsEntry
-	84,  // 46: malachi.v1.TrimTopicResponse.deleted:type_name -> malachi.v1.SegmentSum
-	106, // 47: malachi.v1.ListSegmentsRequest.page:type_name -> malachi.v1.PageRequest
-	47,  // 48: malachi.v1.ListSegmentsResponse.segments:type_name -> malachi.v1.Segment
-	2,   // 49: malachi.v1.Segment.state:type_name -> malachi.v1.Segment.State
-	104, // 50: malachi.v1.Segment.create_time:type_name -> google.protobuf.Timestamp
-	104, // 51: malachi.v1.Segment.seal_time:type_name -> google.protobuf.Timestamp
-	110, // 52: malachi.v1.Segment.object:type_name -> malachi.v1.StoredObject
-	106, // 53: malachi.v1.GetClusterStatusRequest.page:type_name -> malachi.v1.PageRequest
-	58,  // 54: malachi.v1.GetClusterStatusResponse.brokers:type_name -> malachi.v1.Broker
-	59,  // 55: malachi.v1.GetClusterStatusResponse.groups:type_name -> malachi.v1.MetadataGroup
-	57,  // 56: malachi.v1.GetClusterStatusResponse.copies:type_name -> malachi.v1.Copies
-	111, // 57: malachi.v1.GetClusterStatusResponse.access_mode:type_name -> malachi.v1.AccessMode
-	54,  // 58: malachi.v1.GetClusterStatusResponse.redundancy:type_name -> malachi.v1.Redundancy
-	50,  // 59: malachi.v1.GetClusterStatusResponse.health:type_name -> malachi.v1.ClusterHealth
-	3,   // 60: malachi.v1.ClusterHealth.state:type_name -> malachi.v1.ClusterHealth.State
-	4,   // 61: malachi.v1.ClusterHealth.writes:type_name -> malachi.v1.ClusterHealth.Writes
-	53,  // 62: malachi.v1.ClusterHealth.causes:type_name -> malachi.v1.HealthCause
-	51,  // 63: malachi.v1.ClusterHealth.refusals:type_name -> malachi.v1.RefusedCalls
-	52,  // 64: malachi.v1.ClusterHealth.lagging_groups:type_name -> malachi.v1.GroupBacklog
-	52,  // 65: malachi.v1.ClusterHealth.stopped_groups:type_name -> malachi.v1.GroupBacklog
-	53,  // 66: malachi.v1.ClusterHealth.warnings:type_name -> malachi.v1.HealthCause
-	56,  // 67: malachi.v1.Redundancy.improvable:type_name -> malachi.v1.RedundancyCounts
-	55,  // 68: malachi.v1.Redundancy.brokers:type_name -> malachi.v1.FailureImpact
-	55,  // 69: malachi.v1.Redundancy.zones:type_name -> malachi.v1.FailureImpact
-	56,  // 70: malachi.v1.FailureImpact.stops:type_name -> malachi.v1.RedundancyCounts
-	108, // 71: malachi.v1.Broker.absent:type_name -> google.protobuf.Duration
-	101, // 72: malachi.v1.Broker.addresses:type_name -> malachi.v1.Broker.AddressesEntry
-	102, // 73: malachi.v1.Broker.attributes:type_name -> malachi.v1.Broker.AttributesEntry
-	106, // 74: malachi.v1.ListBlockedRangesRequest.page:type_name -> malachi.v1.PageRequest
-	60,  // 75: malachi.v1.ListBlockedRangesResponse.ranges:type_name -> malachi.v1.BlockedRange
-	108, // 76: malachi.v1.PolicySettings.segment_max_age:type_name -> google.protobuf.Duration
-	64,  // 77: malachi.v1.PolicySettings.retention_max_age:type_name -> malachi.v1.MaxAge
-	65,  // 78: malachi.v1.PolicySettings.retention_max_bytes:type_name -> malachi.v1.MaxBytes
-	108, // 79: malachi.v1.PolicySettings.tiering_delay:type_name -> google.protobuf.Duration
-	64,  // 80: malachi.v1.PolicySettings.local_retention_max_age:type_name -> malachi.v1.MaxAge
-	65,  // 81: malachi.v1.PolicySettings.local_retention_max_bytes:type_name -> malachi.v1.MaxBytes
-	65,  // 82: malachi.v1.PolicySettings.split_bytes_per_second:type_name -> malachi.v1.MaxBytes
-	66,  // 83: malachi.v1.PolicySettings.split_records_per_second:type_name -> malachi.v1.MaxCount
-	64,  // 84: malachi.v1.PolicySettings.group_max_idle:type_name -> malachi.v1.MaxAge
-	64,  // 85: malachi.v1.PolicySettings.tombstone_retention:type_name -> malachi.v1.MaxAge
-	108, // 86: malachi.v1.MaxAge.max:type_name -> google.protobuf.Duration
-	63,  // 87: malachi.v1.Policy.settings:type_name -> malachi.v1.PolicySettings
-	63,  // 88: malachi.v1.Policy.effective:type_name -> malachi.v1.PolicySettings
-	103, // 89: malachi.v1.Policy.origins:type_name -> malachi.v1.Policy.OriginsEntry
-	106, // 90: malachi.v1.ListPoliciesRequest.page:type_name -> malachi.v1.PageRequest
-	67,  // 91: malachi.v1.ListPoliciesResponse.policies:type_name -> malachi.v1.Policy
-	63,  // 92: malachi.v1.CreatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	67,  // 93: malachi.v1.CreatePolicyResponse.policy:type_name -> malachi.v1.Policy
-	80,  // 94: malachi.v1.CreatePolicyResponse.reductions:type_name -> malachi.v1.Reductions
-	67,  // 95: malachi.v1.DescribePolicyResponse.policy:type_name -> malachi.v1.Policy
-	63,  // 96: malachi.v1.UpdatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	67,  // 97: malachi.v1.UpdatePolicyResponse.policy:type_name -> malachi.v1.Policy
-	80,  // 98: malachi.v1.UpdatePolicyResponse.reductions:type_name -> malachi.v1.Reductions
-	63,  // 99: malachi.v1.PreviewPolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	106, // 100: malachi.v1.PreviewPolicyRequest.page:type_name -> malachi.v1.PageRequest
-	78,  // 101: malachi.v1.PreviewPolicyRequest.assume:type_name -> malachi.v1.PreviewPolicyRequest
-	82,  // 102: malachi.v1.PreviewPolicyResponse.topics:type_name -> malachi.v1.PolicyEffect
-	80,  // 103: malachi.v1.PreviewPolicyResponse.reductions:type_name -> malachi.v1.Reductions
-	31,  // 104: malachi.v1.PreviewPolicyResponse.risks:type_name -> malachi.v1.Risk
-	63,  // 105: malachi.v1.PreviewPolicyResponse.suggested_settings:type_name -> malachi.v1.PolicySettings
-	81,  // 106: malachi.v1.Reductions.topics:type_name -> malachi.v1.Reduction
-	104, // 107: malachi.v1.Reduction.hold_end_time:type_name -> google.protobuf.Timestamp
-	84,  // 108: malachi.v1.PolicyEffect.deleted:type_name -> malachi.v1.SegmentSum
-	84,  // 109: malachi.v1.PolicyEffect.uploaded:type_name -> malachi.v1.SegmentSum
-	84,  // 110: malachi.v1.PolicyEffect.evicted:type_name -> malachi.v1.SegmentSum
-	83,  // 111: malachi.v1.PolicyEffect.compaction:type_name -> malachi.v1.CompactionEstimate
-	58,  // 112: malachi.v1.SetBrokerStateResponse.broker:type_name -> malachi.v1.Broker
-	47,  // 113: malachi.v1.ResolveSegmentResponse.segment:type_name -> malachi.v1.Segment
-	91,  // 114: malachi.v1.ResolveSegmentResponse.copies:type_name -> malachi.v1.SegmentCopy
-	6,   // 115: malachi.v1.AdminService.CreateTopic:input_type -> malachi.v1.CreateTopicRequest
-	8,   // 116: malachi.v1.AdminService.ListTopics:input_type -> malachi.v1.ListTopicsRequest
-	10,  // 117: malachi.v1.AdminService.DescribeTopic:input_type -> malachi.v1.DescribeTopicRequest
-	15,  // 118: malachi.v1.AdminService.GetTopicStats:input_type -> malachi.v1.GetTopicStatsRequest
-	18,  // 119: malachi.v1.AdminService.GetClusterStats:input_type -> malachi.v1.GetClusterStatsRequest
-	112, // 120: malachi.v1.AdminService.GetStorageMap:input_type -> malachi.v1.GetStorageMapRequest
-	26,  // 121: malachi.v1.AdminService.UpdateTopic:input_type -> malachi.v1.UpdateTopicRequest
-	29,  // 122: malachi.v1.AdminService.PreviewTopic:input_type -> malachi.v1.PreviewTopicRequest
-	32,  // 123: malachi.v1.AdminService.DeleteTopic:input_type -> malachi.v1.DeleteTopicRequest
-	34,  // 124: malachi.v1.AdminService.ListDeletedTopics:input_type -> malachi.v1.ListDeletedTopicsRequest
-	37,  // 125: malachi.v1.AdminService.UndeleteTopic:input_type -> malachi.v1.UndeleteTopicRequest
-	39,  // 126: malachi.v1.AdminService.PurgeTopic:input_type -> malachi.v1.PurgeTopicRequest
-	41,  // 127: malachi.v1.AdminService.RollTopic:input_type -> malachi.v1.RollTopicRequest
-	43,  // 128: malachi.v1.AdminService.TrimTopic:input_type -> malachi.v1.TrimTopicRequest
-	45,  // 129: malachi.v1.AdminService.ListSegments:input_type -> malachi.v1.ListSegmentsRequest
-	61,  // 130: malachi.v1.AdminService.ListBlockedRanges:input_type -> malachi.v1.ListBlockedRangesRequest
-	48,  // 131: malachi.v1.AdminService.GetClusterStatus:input_type -> malachi.v1.GetClusterStatusRequest
-	68,  // 132: malachi.v1.AdminService.ListPolicies:input_type -> malachi.v1.ListPoliciesRequest
-	70,  // 133: malachi.v1.AdminService.CreatePolicy:input_type -> malachi.v1.CreatePolicyRequest
-	72,  // 134: malachi.v1.AdminService.DescribePolicy:input_type -> malachi.v1.DescribePolicyRequest
-	74,  // 135: malachi.v1.AdminService.UpdatePolicy:input_type -> malachi.v1.UpdatePolicyRequest
-	76,  // 136: malachi.v1.AdminService.DeletePolicy:input_type -> malachi.v1.DeletePolicyRequest
-	78,  // 137: malachi.v1.AdminService.PreviewPolicy:input_type -> malachi.v1.PreviewPolicyRequest
-	85,  // 138: malachi.v1.AdminService.SetBrokerState:input_type -> malachi.v1.SetBrokerStateRequest
-	87,  // 139: malachi.v1.AdminService.ClearFailed:input_type -> malachi.v1.ClearFailedRequest
-	89,  // 140: malachi.v1.AdminService.ResolveSegment:input_type -> malachi.v1.ResolveSegmentRequest
-	22,  // 141: malachi.v1.AdminService.SplitRange:input_type -> malachi.v1.SplitRangeRequest
-	24,  // 142: malachi.v1.AdminService.MergeRanges:input_type -> malachi.v1.MergeRangesRequest
-	92,  // 143: malachi.v1.AdminService.RaiseLevel:input_type -> malachi.v1.RaiseLevelRequest
-	113, // 144: malachi.v1.AdminService.ListVnodes:input_type -> malachi.v1.ListVnodesRequest
-	114, // 145: malachi.v1.AdminService.SplitVnode:input_type -> malachi.v1.SplitVnodeRequest
-	115, // 146: malachi.v1.AdminService.AddVnode:input_type -> malachi.v1.AddVnodeRequest
-	116, // 147: malachi.v1.AdminService.CancelVnodeSplit:input_type -> malachi.v1.CancelVnodeSplitRequest
-	117, // 148: malachi.v1.AdminService.GetTieringStatus:input_type -> malachi.v1.GetTieringStatusRequest
-	118, // 149: malachi.v1.AdminService.SetTieringPaused:input_type -> malachi.v1.SetTieringPausedRequest
-	119, // 150: malachi.v1.AdminService.ReclaimBucket:input_type -> malachi.v1.ReclaimBucketRequest
-	120, // 151: malachi.v1.AdminService.MoveBucket:input_type -> malachi.v1.MoveBucketRequest
-	121, // 152: malachi.v1.AdminService.FlushTopic:input_type -> malachi.v1.FlushTopicRequest
-	122, // 153: malachi.v1.AdminService.FlushMetadata:input_type -> malachi.v1.FlushMetadataRequest
-	123, // 154: malachi.v1.AdminService.SweepBuckets:input_type -> malachi.v1.SweepBucketsRequest
-	124, // 155: malachi.v1.AdminService.PlanRestore:input_type -> malachi.v1.PlanRestoreRequest
-	125, // 156: malachi.v1.AdminService.RestorePolicies:input_type -> malachi.v1.RestorePoliciesRequest
-	126, // 157: malachi.v1.AdminService.RestoreTopic:input_type -> malachi.v1.RestoreTopicRequest
-	127, // 158: malachi.v1.AdminService.AdoptTopic:input_type -> malachi.v1.AdoptTopicRequest
-	7,   // 159: malachi.v1.AdminService.CreateTopic:output_type -> malachi.v1.CreateTopicResponse
-	9,   // 160: malachi.v1.AdminService.ListTopics:output_type -> malachi.v1.ListTopicsResponse
-	11,  // 161: malachi.v1.AdminService.DescribeTopic:output_type -> malachi.v1.DescribeTopicResponse
-	16,  // 162: malachi.v1.AdminService.GetTopicStats:output_type -> malachi.v1.GetTopicStatsResponse
-	19,  // 163: malachi.v1.AdminService.GetClusterStats:output_type -> malachi.v1.GetClusterStatsResponse
-	128, // 164: malachi.v1.AdminService.GetStorageMap:output_type -> malachi.v1.GetStorageMapResponse
-	28,  // 165: malachi.v1.AdminService.UpdateTopic:output_type -> malachi.v1.UpdateTopicResponse
-	30,  // 166: malachi.v1.AdminService.PreviewTopic:output_type -> malachi.v1.PreviewTopicResponse
-	33,  // 167: malachi.v1.AdminService.DeleteTopic:output_type -> malachi.v1.DeleteTopicResponse
-	35,  // 168: malachi.v1.AdminService.ListDeletedTopics:output_type -> malachi.v1.ListDeletedTopicsResponse
-	38,  // 169: malachi.v1.AdminService.UndeleteTopic:output_type -> malachi.v1.UndeleteTopicResponse
-	40,  // 170: malachi.v1.AdminService.PurgeTopic:output_type -> malachi.v1.PurgeTopicResponse
-	42,  // 171: malachi.v1.AdminService.RollTopic:output_type -> malachi.v1.RollTopicResponse
-	44,  // 172: malachi.v1.AdminService.TrimTopic:output_type -> malachi.v1.TrimTopicResponse
-	46,  // 173: malachi.v1.AdminService.ListSegments:output_type -> malachi.v1.ListSegmentsResponse
-	62,  // 174: malachi.v1.AdminService.ListBlockedRanges:output_type -> malachi.v1.ListBlockedRangesResponse
-	49,  // 175: malachi.v1.AdminService.GetClusterStatus:output_type -> malachi.v1.GetClusterStatusResponse
-	69,  // 176: malachi.v1.AdminService.ListPolicies:output_type -> malachi.v1.ListPoliciesResponse
-	71,  // 177: malachi.v1.AdminService.CreatePolicy:output_type -> malachi.v1.CreatePolicyResponse
-	73,  // 178: malachi.v1.AdminService.DescribePolicy:output_type -> malachi.v1.DescribePolicyResponse
-	75,  // 179: malachi.v1.AdminService.UpdatePolicy:output_type -> malachi.v1.UpdatePolicyResponse
-	77,  // 180: malachi.v1.AdminService.DeletePolicy:output_type -> malachi.v1.DeletePolicyResponse
-	79,  // 181: malachi.v1.AdminService.PreviewPolicy:output_type -> malachi.v1.PreviewPolicyResponse
-	86,  // 182: malachi.v1.AdminService.SetBrokerState:output_type -> malachi.v1.SetBrokerStateResponse
-	88,  // 183: malachi.v1.AdminService.ClearFailed:output_type -> malachi.v1.ClearFailedResponse
-	90,  // 184: malachi.v1.AdminService.ResolveSegment:output_type -> malachi.v1.ResolveSegmentResponse
-	23,  // 185: malachi.v1.AdminService.SplitRange:output_type -> malachi.v1.SplitRangeResponse
-	25,  // 186: malachi.v1.AdminService.MergeRanges:output_type -> malachi.v1.MergeRangesResponse
-	93,  // 187: malachi.v1.AdminService.RaiseLevel:output_type -> malachi.v1.RaiseLevelResponse
-	129, // 188: malachi.v1.AdminService.ListVnodes:output_type -> malachi.v1.ListVnodesResponse
-	130, // 189: malachi.v1.AdminService.SplitVnode:output_type -> malachi.v1.SplitVnodeResponse
-	131, // 190: malachi.v1.AdminService.AddVnode:output_type -> malachi.v1.AddVnodeResponse
-	132, // 191: malachi.v1.AdminService.CancelVnodeSplit:output_type -> malachi.v1.CancelVnodeSplitResponse
-	133, // 192: malachi.v1.AdminService.GetTieringStatus:output_type -> malachi.v1.GetTieringStatusResponse
-	134, // 193: malachi.v1.AdminService.SetTieringPaused:output_type -> malachi.v1.SetTieringPausedResponse
-	135, // 194: malachi.v1.AdminService.ReclaimBucket:output_type -> malachi.v1.ReclaimBucketResponse
-	136, // 195: malachi.v1.AdminService.MoveBucket:output_type -> malachi.v1.MoveBucketResponse
-	137, // 196: malachi.v1.AdminService.FlushTopic:output_type -> malachi.v1.FlushTopicResponse
-	138, // 197: malachi.v1.AdminService.FlushMetadata:output_type -> malachi.v1.FlushMetadataResponse
-	139, // 198: malachi.v1.AdminService.SweepBuckets:output_type -> malachi.v1.SweepBucketsResponse
-	140, // 199: malachi.v1.AdminService.PlanRestore:output_type -> malachi.v1.PlanRestoreResponse
-	141, // 200: malachi.v1.AdminService.RestorePolicies:output_type -> malachi.v1.RestorePoliciesResponse
-	142, // 201: malachi.v1.AdminService.RestoreTopic:output_type -> malachi.v1.RestoreTopicResponse
-	143, // 202: malachi.v1.AdminService.AdoptTopic:output_type -> malachi.v1.AdoptTopicResponse
-	159, // [159:203] is the sub-list for method output_type
-	115, // [115:159] is the sub-list for method input_type
-	115, // [115:115] is the sub-list for extension type_name
-	115, // [115:115] is the sub-list for extension extendee
-	0,   // [0:115] is the sub-list for field type_name
+	36,  // 44: malachi.v1.PurgeTopicResponse.remaining_copies:type_name -> malachi.v1.DeletedTopic
+	104, // 45: malachi.v1.TrimTopicRequest.before:type_name -> google.protobuf.Timestamp
+	100, // 46: malachi.v1.TrimTopicRequest.before_kafka_offsets:type_name -> malachi.v1.TrimTopicRequest.BeforeKafkaOffsetsEntry
+	84,  // 47: malachi.v1.TrimTopicResponse.deleted:type_name -> malachi.v1.SegmentSum
+	106, // 48: malachi.v1.ListSegmentsRequest.page:type_name -> malachi.v1.PageRequest
+	47,  // 49: malachi.v1.ListSegmentsResponse.segments:type_name -> malachi.v1.Segment
+	2,   // 50: malachi.v1.Segment.state:type_name -> malachi.v1.Segment.State
+	104, // 51: malachi.v1.Segment.create_time:type_name -> google.protobuf.Timestamp
+	104, // 52: malachi.v1.Segment.seal_time:type_name -> google.protobuf.Timestamp
+	110, // 53: malachi.v1.Segment.object:type_name -> malachi.v1.StoredObject
+	106, // 54: malachi.v1.GetClusterStatusRequest.page:type_name -> malachi.v1.PageRequest
+	58,  // 55: malachi.v1.GetClusterStatusResponse.brokers:type_name -> malachi.v1.Broker
+	59,  // 56: malachi.v1.GetClusterStatusResponse.groups:type_name -> malachi.v1.MetadataGroup
+	57,  // 57: malachi.v1.GetClusterStatusResponse.copies:type_name -> malachi.v1.Copies
+	111, // 58: malachi.v1.GetClusterStatusResponse.access_mode:type_name -> malachi.v1.AccessMode
+	54,  // 59: malachi.v1.GetClusterStatusResponse.redundancy:type_name -> malachi.v1.Redundancy
+	50,  // 60: malachi.v1.GetClusterStatusResponse.health:type_name -> malachi.v1.ClusterHealth
+	3,   // 61: malachi.v1.ClusterHealth.state:type_name -> malachi.v1.ClusterHealth.State
+	4,   // 62: malachi.v1.ClusterHealth.writes:type_name -> malachi.v1.ClusterHealth.Writes
+	53,  // 63: malachi.v1.ClusterHealth.causes:type_name -> malachi.v1.HealthCause
+	51,  // 64: malachi.v1.ClusterHealth.refusals:type_name -> malachi.v1.RefusedCalls
+	52,  // 65: malachi.v1.ClusterHealth.lagging_groups:type_name -> malachi.v1.GroupBacklog
+	52,  // 66: malachi.v1.ClusterHealth.stopped_groups:type_name -> malachi.v1.GroupBacklog
+	53,  // 67: malachi.v1.ClusterHealth.warnings:type_name -> malachi.v1.HealthCause
+	56,  // 68: malachi.v1.Redundancy.improvable:type_name -> malachi.v1.RedundancyCounts
+	55,  // 69: malachi.v1.Redundancy.brokers:type_name -> malachi.v1.FailureImpact
+	55,  // 70: malachi.v1.Redundancy.zones:type_name -> malachi.v1.FailureImpact
+	56,  // 71: malachi.v1.FailureImpact.stops:type_name -> malachi.v1.RedundancyCounts
+	108, // 72: malachi.v1.Broker.absent:type_name -> google.protobuf.Duration
+	101, // 73: malachi.v1.Broker.addresses:type_name -> malachi.v1.Broker.AddressesEntry
+	102, // 74: malachi.v1.Broker.attributes:type_name -> malachi.v1.Broker.AttributesEntry
+	106, // 75: malachi.v1.ListBlockedRangesRequest.page:type_name -> malachi.v1.PageRequest
+	60,  // 76: malachi.v1.ListBlockedRangesResponse.ranges:type_name -> malachi.v1.BlockedRange
+	108, // 77: malachi.v1.PolicySettings.segment_max_age:type_name -> google.protobuf.Duration
+	64,  // 78: malachi.v1.PolicySettings.retention_max_age:type_name -> malachi.v1.MaxAge
+	65,  // 79: malachi.v1.PolicySettings.retention_max_bytes:type_name -> malachi.v1.MaxBytes
+	108, // 80: malachi.v1.PolicySettings.tiering_delay:type_name -> google.protobuf.Duration
+	64,  // 81: malachi.v1.PolicySettings.local_retention_max_age:type_name -> malachi.v1.MaxAge
+	65,  // 82: malachi.v1.PolicySettings.local_retention_max_bytes:type_name -> malachi.v1.MaxBytes
+	65,  // 83: malachi.v1.PolicySettings.split_bytes_per_second:type_name -> malachi.v1.MaxBytes
+	66,  // 84: malachi.v1.PolicySettings.split_records_per_second:type_name -> malachi.v1.MaxCount
+	64,  // 85: malachi.v1.PolicySettings.group_max_idle:type_name -> malachi.v1.MaxAge
+	64,  // 86: malachi.v1.PolicySettings.tombstone_retention:type_name -> malachi.v1.MaxAge
+	108, // 87: malachi.v1.MaxAge.max:type_name -> google.protobuf.Duration
+	63,  // 88: malachi.v1.Policy.settings:type_name -> malachi.v1.PolicySettings
+	63,  // 89: malachi.v1.Policy.effective:type_name -> malachi.v1.PolicySettings
+	103, // 90: malachi.v1.Policy.origins:type_name -> malachi.v1.Policy.OriginsEntry
+	106, // 91: malachi.v1.ListPoliciesRequest.page:type_name -> malachi.v1.PageRequest
+	67,  // 92: malachi.v1.ListPoliciesResponse.policies:type_name -> malachi.v1.Policy
+	63,  // 93: malachi.v1.CreatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	67,  // 94: malachi.v1.CreatePolicyResponse.policy:type_name -> malachi.v1.Policy
+	80,  // 95: malachi.v1.CreatePolicyResponse.reductions:type_name -> malachi.v1.Reductions
+	67,  // 96: malachi.v1.DescribePolicyResponse.policy:type_name -> malachi.v1.Policy
+	63,  // 97: malachi.v1.UpdatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	67,  // 98: malachi.v1.UpdatePolicyResponse.policy:type_name -> malachi.v1.Policy
+	80,  // 99: malachi.v1.UpdatePolicyResponse.reductions:type_name -> malachi.v1.Reductions
+	63,  // 100: malachi.v1.PreviewPolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	106, // 101: malachi.v1.PreviewPolicyRequest.page:type_name -> malachi.v1.PageRequest
+	78,  // 102: malachi.v1.PreviewPolicyRequest.assume:type_name -> malachi.v1.PreviewPolicyRequest
+	82,  // 103: malachi.v1.PreviewPolicyResponse.topics:type_name -> malachi.v1.PolicyEffect
+	80,  // 104: malachi.v1.PreviewPolicyResponse.reductions:type_name -> malachi.v1.Reductions
+	31,  // 105: malachi.v1.PreviewPolicyResponse.risks:type_name -> malachi.v1.Risk
+	63,  // 106: malachi.v1.PreviewPolicyResponse.suggested_settings:type_name -> malachi.v1.PolicySettings
+	81,  // 107: malachi.v1.Reductions.topics:type_name -> malachi.v1.Reduction
+	104, // 108: malachi.v1.Reduction.hold_end_time:type_name -> google.protobuf.Timestamp
+	84,  // 109: malachi.v1.PolicyEffect.deleted:type_name -> malachi.v1.SegmentSum
+	84,  // 110: malachi.v1.PolicyEffect.uploaded:type_name -> malachi.v1.SegmentSum
+	84,  // 111: malachi.v1.PolicyEffect.evicted:type_name -> malachi.v1.SegmentSum
+	83,  // 112: malachi.v1.PolicyEffect.compaction:type_name -> malachi.v1.CompactionEstimate
+	58,  // 113: malachi.v1.SetBrokerStateResponse.broker:type_name -> malachi.v1.Broker
+	47,  // 114: malachi.v1.ResolveSegmentResponse.segment:type_name -> malachi.v1.Segment
+	91,  // 115: malachi.v1.ResolveSegmentResponse.copies:type_name -> malachi.v1.SegmentCopy
+	6,   // 116: malachi.v1.AdminService.CreateTopic:input_type -> malachi.v1.CreateTopicRequest
+	8,   // 117: malachi.v1.AdminService.ListTopics:input_type -> malachi.v1.ListTopicsRequest
+	10,  // 118: malachi.v1.AdminService.DescribeTopic:input_type -> malachi.v1.DescribeTopicRequest
+	15,  // 119: malachi.v1.AdminService.GetTopicStats:input_type -> malachi.v1.GetTopicStatsRequest
+	18,  // 120: malachi.v1.AdminService.GetClusterStats:input_type -> malachi.v1.GetClusterStatsRequest
+	112, // 121: malachi.v1.AdminService.GetStorageMap:input_type -> malachi.v1.GetStorageMapRequest
+	26,  // 122: malachi.v1.AdminService.UpdateTopic:input_type -> malachi.v1.UpdateTopicRequest
+	29,  // 123: malachi.v1.AdminService.PreviewTopic:input_type -> malachi.v1.PreviewTopicRequest
+	32,  // 124: malachi.v1.AdminService.DeleteTopic:input_type -> malachi.v1.DeleteTopicRequest
+	34,  // 125: malachi.v1.AdminService.ListDeletedTopics:input_type -> malachi.v1.ListDeletedTopicsRequest
+	37,  // 126: malachi.v1.AdminService.UndeleteTopic:input_type -> malachi.v1.UndeleteTopicRequest
+	39,  // 127: malachi.v1.AdminService.PurgeTopic:input_type -> malachi.v1.PurgeTopicRequest
+	41,  // 128: malachi.v1.AdminService.RollTopic:input_type -> malachi.v1.RollTopicRequest
+	43,  // 129: malachi.v1.AdminService.TrimTopic:input_type -> malachi.v1.TrimTopicRequest
+	45,  // 130: malachi.v1.AdminService.ListSegments:input_type -> malachi.v1.ListSegmentsRequest
+	61,  // 131: malachi.v1.AdminService.ListBlockedRanges:input_type -> malachi.v1.ListBlockedRangesRequest
+	48,  // 132: malachi.v1.AdminService.GetClusterStatus:input_type -> malachi.v1.GetClusterStatusRequest
+	68,  // 133: malachi.v1.AdminService.ListPolicies:input_type -> malachi.v1.ListPoliciesRequest
+	70,  // 134: malachi.v1.AdminService.CreatePolicy:input_type -> malachi.v1.CreatePolicyRequest
+	72,  // 135: malachi.v1.AdminService.DescribePolicy:input_type -> malachi.v1.DescribePolicyRequest
+	74,  // 136: malachi.v1.AdminService.UpdatePolicy:input_type -> malachi.v1.UpdatePolicyRequest
+	76,  // 137: malachi.v1.AdminService.DeletePolicy:input_type -> malachi.v1.DeletePolicyRequest
+	78,  // 138: malachi.v1.AdminService.PreviewPolicy:input_type -> malachi.v1.PreviewPolicyRequest
+	85,  // 139: malachi.v1.AdminService.SetBrokerState:input_type -> malachi.v1.SetBrokerStateRequest
+	87,  // 140: malachi.v1.AdminService.ClearFailed:input_type -> malachi.v1.ClearFailedRequest
+	89,  // 141: malachi.v1.AdminService.ResolveSegment:input_type -> malachi.v1.ResolveSegmentRequest
+	22,  // 142: malachi.v1.AdminService.SplitRange:input_type -> malachi.v1.SplitRangeRequest
+	24,  // 143: malachi.v1.AdminService.MergeRanges:input_type -> malachi.v1.MergeRangesRequest
+	92,  // 144: malachi.v1.AdminService.RaiseLevel:input_type -> malachi.v1.RaiseLevelRequest
+	113, // 145: malachi.v1.AdminService.ListVnodes:input_type -> malachi.v1.ListVnodesRequest
+	114, // 146: malachi.v1.AdminService.SplitVnode:input_type -> malachi.v1.SplitVnodeRequest
+	115, // 147: malachi.v1.AdminService.AddVnode:input_type -> malachi.v1.AddVnodeRequest
+	116, // 148: malachi.v1.AdminService.CancelVnodeSplit:input_type -> malachi.v1.CancelVnodeSplitRequest
+	117, // 149: malachi.v1.AdminService.GetTieringStatus:input_type -> malachi.v1.GetTieringStatusRequest
+	118, // 150: malachi.v1.AdminService.SetTieringPaused:input_type -> malachi.v1.SetTieringPausedRequest
+	119, // 151: malachi.v1.AdminService.ReclaimBucket:input_type -> malachi.v1.ReclaimBucketRequest
+	120, // 152: malachi.v1.AdminService.MoveBucket:input_type -> malachi.v1.MoveBucketRequest
+	121, // 153: malachi.v1.AdminService.FlushTopic:input_type -> malachi.v1.FlushTopicRequest
+	122, // 154: malachi.v1.AdminService.FlushMetadata:input_type -> malachi.v1.FlushMetadataRequest
+	123, // 155: malachi.v1.AdminService.SweepBuckets:input_type -> malachi.v1.SweepBucketsRequest
+	124, // 156: malachi.v1.AdminService.PlanRestore:input_type -> malachi.v1.PlanRestoreRequest
+	125, // 157: malachi.v1.AdminService.RestorePolicies:input_type -> malachi.v1.RestorePoliciesRequest
+	126, // 158: malachi.v1.AdminService.RestoreTopic:input_type -> malachi.v1.RestoreTopicRequest
+	127, // 159: malachi.v1.AdminService.AdoptTopic:input_type -> malachi.v1.AdoptTopicRequest
+	7,   // 160: malachi.v1.AdminService.CreateTopic:output_type -> malachi.v1.CreateTopicResponse
+	9,   // 161: malachi.v1.AdminService.ListTopics:output_type -> malachi.v1.ListTopicsResponse
+	11,  // 162: malachi.v1.AdminService.DescribeTopic:output_type -> malachi.v1.DescribeTopicResponse
+	16,  // 163: malachi.v1.AdminService.GetTopicStats:output_type -> malachi.v1.GetTopicStatsResponse
+	19,  // 164: malachi.v1.AdminService.GetClusterStats:output_type -> malachi.v1.GetClusterStatsResponse
+	128, // 165: malachi.v1.AdminService.GetStorageMap:output_type -> malachi.v1.GetStorageMapResponse
+	28,  // 166: malachi.v1.AdminService.UpdateTopic:output_type -> malachi.v1.UpdateTopicResponse
+	30,  // 167: malachi.v1.AdminService.PreviewTopic:output_type -> malachi.v1.PreviewTopicResponse
+	33,  // 168: malachi.v1.AdminService.DeleteTopic:output_type -> malachi.v1.DeleteTopicResponse
+	35,  // 169: malachi.v1.AdminService.ListDeletedTopics:output_type -> malachi.v1.ListDeletedTopicsResponse
+	38,  // 170: malachi.v1.AdminService.UndeleteTopic:output_type -> malachi.v1.UndeleteTopicResponse
+	40,  // 171: malachi.v1.AdminService.PurgeTopic:output_type -> malachi.v1.PurgeTopicResponse
+	42,  // 172: malachi.v1.AdminService.RollTopic:output_type -> malachi.v1.RollTopicResponse
+	44,  // 173: malachi.v1.AdminService.TrimTopic:output_type -> malachi.v1.TrimTopicResponse
+	46,  // 174: malachi.v1.AdminService.ListSegments:output_type -> malachi.v1.ListSegmentsResponse
+	62,  // 175: malachi.v1.AdminService.ListBlockedRanges:output_type -> malachi.v1.ListBlockedRangesResponse
+	49,  // 176: malachi.v1.AdminService.GetClusterStatus:output_type -> malachi.v1.GetClusterStatusResponse
+	69,  // 177: malachi.v1.AdminService.ListPolicies:output_type -> malachi.v1.ListPoliciesResponse
+	71,  // 178: malachi.v1.AdminService.CreatePolicy:output_type -> malachi.v1.CreatePolicyResponse
+	73,  // 179: malachi.v1.AdminService.DescribePolicy:output_type -> malachi.v1.DescribePolicyResponse
+	75,  // 180: malachi.v1.AdminService.UpdatePolicy:output_type -> malachi.v1.UpdatePolicyResponse
+	77,  // 181: malachi.v1.AdminService.DeletePolicy:output_type -> malachi.v1.DeletePolicyResponse
+	79,  // 182: malachi.v1.AdminService.PreviewPolicy:output_type -> malachi.v1.PreviewPolicyResponse
+	86,  // 183: malachi.v1.AdminService.SetBrokerState:output_type -> malachi.v1.SetBrokerStateResponse
+	88,  // 184: malachi.v1.AdminService.ClearFailed:output_type -> malachi.v1.ClearFailedResponse
+	90,  // 185: malachi.v1.AdminService.ResolveSegment:output_type -> malachi.v1.ResolveSegmentResponse
+	23,  // 186: malachi.v1.AdminService.SplitRange:output_type -> malachi.v1.SplitRangeResponse
+	25,  // 187: malachi.v1.AdminService.MergeRanges:output_type -> malachi.v1.MergeRangesResponse
+	93,  // 188: malachi.v1.AdminService.RaiseLevel:output_type -> malachi.v1.RaiseLevelResponse
+	129, // 189: malachi.v1.AdminService.ListVnodes:output_type -> malachi.v1.ListVnodesResponse
+	130, // 190: malachi.v1.AdminService.SplitVnode:output_type -> malachi.v1.SplitVnodeResponse
+	131, // 191: malachi.v1.AdminService.AddVnode:output_type -> malachi.v1.AddVnodeResponse
+	132, // 192: malachi.v1.AdminService.CancelVnodeSplit:output_type -> malachi.v1.CancelVnodeSplitResponse
+	133, // 193: malachi.v1.AdminService.GetTieringStatus:output_type -> malachi.v1.GetTieringStatusResponse
+	134, // 194: malachi.v1.AdminService.SetTieringPaused:output_type -> malachi.v1.SetTieringPausedResponse
+	135, // 195: malachi.v1.AdminService.ReclaimBucket:output_type -> malachi.v1.ReclaimBucketResponse
+	136, // 196: malachi.v1.AdminService.MoveBucket:output_type -> malachi.v1.MoveBucketResponse
+	137, // 197: malachi.v1.AdminService.FlushTopic:output_type -> malachi.v1.FlushTopicResponse
+	138, // 198: malachi.v1.AdminService.FlushMetadata:output_type -> malachi.v1.FlushMetadataResponse
+	139, // 199: malachi.v1.AdminService.SweepBuckets:output_type -> malachi.v1.SweepBucketsResponse
+	140, // 200: malachi.v1.AdminService.PlanRestore:output_type -> malachi.v1.PlanRestoreResponse
+	141, // 201: malachi.v1.AdminService.RestorePolicies:output_type -> malachi.v1.RestorePoliciesResponse
+	142, // 202: malachi.v1.AdminService.RestoreTopic:output_type -> malachi.v1.RestoreTopicResponse
+	143, // 203: malachi.v1.AdminService.AdoptTopic:output_type -> malachi.v1.AdoptTopicResponse
+	160, // [160:204] is the sub-list for method output_type
+	116, // [116:160] is the sub-list for method input_type
+	116, // [116:116] is the sub-list for extension type_name
+	116, // [116:116] is the sub-list for extension extendee
+	0,   // [0:116] is the sub-list for field type_name
 }
 
 func init() { file_malachi_v1_admin_proto_init() }

@@ -249,7 +249,7 @@ func (w *World) NewNonce() (metadata.Nonce, error) {
 // ImportTopic implements tier.ControlPlane.
 func (w *World) ImportTopic(
 	_ context.Context, t *metadata.Topic, ranges []*metadata.Range, groups []metadata.GroupChange,
-	refused func(string, error),
+	refused func(string, error), _ ...storage.TopicUID,
 ) (*metadata.Topic, error) {
 	var bare []*metadata.Range
 	for _, r := range ranges {
