@@ -39,12 +39,8 @@ func (s *Service) bindTopic(st *root.State, src sourcePolicies, url string, r *R
 	}
 	t := &metadata.Topic{Settings: m.Settings, Partitions: m.Partitions}
 	m.Hold.Inherited = continueInheritedHold(st, t, source)
-	r.Kept = describeKept(st, t, r.Plan.Bytes)
-	if m.Hold.Inherited.Former != (retainrules.Retention{}) {
-		r.Kept += ", with deletion held until it is confirmed"
-	} else if m.Hold.End != 0 {
-		r.Kept += ", with deletion held until " + time.Unix(0, int64(m.Hold.End)).UTC().Format(time.RFC3339)
-	}
+	r.Kept = describeKept(st, t, r.Plan.Bytes) +
+		describeHold(m.Hold.Inherited.Former != retainrules.Retention{}, m.Hold.End)
 	return nil
 }
 
@@ -195,6 +191,23 @@ func formatOverrides(s override.Set) string {
 		all = append(all, name+"="+texts[name])
 	}
 	return strings.Join(all, " ")
+}
+
+// describeHold continues the text of describeKept. end is 0 without a timed hold.
+func describeHold(awaitsConfirmation bool, end storage.Time) string {
+	switch {
+	case awaitsConfirmation:
+		return ", with deletion held until it is confirmed"
+	case end != 0:
+		return ", with deletion held until " + time.Unix(0, int64(end)).UTC().Format(time.RFC3339)
+	}
+	return ""
+}
+
+// describeKeptAndHeld is describeKept and describeHold for a topic of this cluster.
+func describeKeptAndHeld(st *root.State, t *metadata.Topic, bytes uint64, now storage.Time) string {
+	k := st.KeepingOf(t, now)
+	return describeKept(st, t, bytes) + describeHold(k.AwaitsConfirmation(), k.HoldEnd)
 }
 
 // describeKept describes how long a topic keeps its restored data, which has a size, and whether it

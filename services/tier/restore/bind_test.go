@@ -3,6 +3,7 @@ package restore
 import (
 	"errors"
 	"math/rand/v2"
+	"strings"
 	"testing"
 	"time"
 
@@ -172,6 +173,10 @@ func TestRestoredTopicKeepsARetentionThatAwaitsConfirmation(t *testing.T) {
 		restored.Hold.Inherited = continueInheritedHold(st, restored, kept)
 		if got := st.KeepingOf(restored, 0).Enforced; got.Age.On {
 			t.Errorf("in a cluster with %s, the topic keeps %v, want no age limit", name, got)
+		}
+		text := describeKeptAndHeld(st, restored, 0, 0)
+		if !strings.HasPrefix(text, "forever") && !strings.HasSuffix(text, "held until it is confirmed") {
+			t.Errorf("in a cluster with %s, the description %q omits the hold", name, text)
 		}
 	}
 }

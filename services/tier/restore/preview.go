@@ -81,7 +81,7 @@ func (s *Service) Plans(
 				return err
 			}
 			if t := byName[cmp.Or(as, r.Name)]; t != nil && s.isRestoreOf(t, r.Plan.State, as != "") {
-				r.AlreadyRestored, r.Kept = true, describeKept(local.state, t, r.Plan.Bytes)
+				r.AlreadyRestored, r.Kept = true, describeKeptAndHeld(local.state, t, r.Plan.Bytes, s.topics.Now())
 				return s.previewRepeat(planning, url, t, r, want)
 			}
 			if why := conflicts.explain(r); why != "" {

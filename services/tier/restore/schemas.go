@@ -131,7 +131,7 @@ func (s *Service) completeSchemas(
 	}
 	notices, err := s.restoreSchemas(ctx, url, planned.Cluster, false)
 	r.addNote(strings.Join(notices, "; "))
-	r.AlreadyRestored, r.Kept = true, describeKept(s.topics.CachedState(), t, r.Plan.Bytes)
+	r.AlreadyRestored, r.Kept = true, describeKeptAndHeld(s.topics.CachedState(), t, r.Plan.Bytes, s.topics.Now())
 	if err == nil && as != "" {
 		err = s.Adopt(ctx, as, nil) // the earlier restore may have been interrupted
 	}

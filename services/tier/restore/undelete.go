@@ -382,7 +382,7 @@ func (u *Undeleter) selectFinalState(d metadata.Deletion, found []remnants) (*ma
 func (u *Undeleter) importUndeleted(ctx context.Context, d metadata.Deletion, out *Undeleted) (err error) {
 	t, ranges := toMetadata(out.Plan)
 	t.RestoreTime = u.topics.Now()
-	out.Kept = describeKept(u.topics.CachedState(), t, out.Plan.Bytes)
+	out.Kept = describeKeptAndHeld(u.topics.CachedState(), t, out.Plan.Bytes, t.RestoreTime)
 	if t.Nonce, err = u.deps.ControlPlane.NewNonce(); err != nil {
 		return err
 	}
