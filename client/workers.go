@@ -111,7 +111,7 @@ func (w *workers) awaitWhile(condition func(*member.State) bool) bool {
 }
 
 // close finishes the tasks that the last commit needs, unless one of them backs off. It returns the
-// first failure when no handler runs any more. w may be nil.
+// first failure when all handlers have returned. w may be nil.
 func (w *workers) close() error {
 	if w == nil {
 		return nil

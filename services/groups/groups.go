@@ -136,7 +136,8 @@ func (m *member) goneError() error {
 	return &rpc.Error{
 		Reason: v1.Reason_MEMBER_GONE,
 		Text: fmt.Sprintf("member %s of group %s has left, its session timed out, "+
-			"or another consumer took its name: join again to resume from the committed position. "+
+			"another consumer took its name, or the group was reset or restored: "+
+			"join again to resume from the committed position. "+
 			"If a page took longer than the session timeout, lower `max_records`, raise `session_ms`, "+
 			"or call Heartbeat while you process it", m.id, m.name),
 		Cause: group.ErrNoMember,

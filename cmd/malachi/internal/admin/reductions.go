@@ -20,8 +20,8 @@ compacted topic keeps its inherited retention until the change is confirmed.`
 func reportChange(std terminal.Streams, r *v1.Reductions, warnings []string, repeat string) {
 	reportReductions(std, r, "will keep")
 	if n := r.GetHeldCount(); n > 0 {
-		terminal.Say(std.Err, "malachi: deletion is held in %s: to lose nothing, change the setting back before the "+
-			"hold ends; to delete now, %s", terminal.Count(n, "topic"), repeat)
+		terminal.Say(std.Err, "malachi: deletion is held in %s: to lose nothing, change the setting back during the "+
+			"hold; to delete now, %s", terminal.Count(n, "topic"), repeat)
 	}
 	reportWarnings(std, warnings)
 }

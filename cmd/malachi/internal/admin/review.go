@@ -94,8 +94,12 @@ func (r *review) show(format string, p preview) error {
 		for _, risk := range p.GetRisks() {
 			row(risk.GetKind().String(), risk.GetText())
 		}
-		if len(p.GetRisks()) == 0 {
+		switch {
+		case len(p.GetRisks()) > 0:
+		case r.canConfirm():
 			row("none", "the change loses and reorders no records")
+		default: // a confirmed change can also end a hold
+			row("none", "the change loses and reorders no records; if you will run it with --yes, preview that too")
 		}
 	})
 }
