@@ -29,7 +29,7 @@ const (
 // Consumer groups are imported first, so that no consumer joins before the positions are restored.
 // A rejected group is reported to refused and does not fail the import.
 //
-// sources are the topics whose objects t reads from this cluster's buckets. If one of them has been
+// sources are the topics in this cluster's buckets from which t is made. If one of them has been
 // purged, the import fails with storage.ErrConflict.
 func (c Topics) ImportTopic(
 	ctx context.Context, t *metadata.Topic, ranges []*metadata.Range, groups []metadata.GroupChange,
@@ -148,9 +148,12 @@ func (c Topics) checkNotPurged(ctx context.Context, t *metadata.Topic, sources [
 		return err
 	}
 	for _, d := range all.ListDeletions() {
-		if d.Grace.Purged && (slices.Contains(sources, d.UID) || metadata.IsUndeletedFrom(t.UID, d.UID)) {
+		if d.Grace.Purged && slices.Contains(sources, d.UID) {
 			_ = c.AbortImport(ctx, t) // otherwise the next sweep discards it
-			return fmt.Errorf("the deleted topic has been purged: %w", storage.ErrConflict)
+			return fmt.Errorf(
+				"its source has been purged: restore it from a copy of the bucket: %w",
+				storage.ErrConflict,
+			)
 		}
 	}
 	return nil

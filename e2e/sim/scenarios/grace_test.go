@@ -15,10 +15,14 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
 )
 
-func (f *fixture) countObjectsOf(uid string) (n int) {
+func (f *fixture) formatPrefixOf(uid string) string {
 	parsed, err := storage.ParseTopicUID(uid)
 	f.must(err)
-	prefix := tiering.TopicPrefix(f.clusterID(), parsed)
+	return tiering.TopicPrefix(f.clusterID(), parsed)
+}
+
+func (f *fixture) countObjectsOf(uid string) (n int) {
+	prefix := f.formatPrefixOf(uid)
 	for _, key := range f.listKeys() {
 		if strings.HasPrefix(key, prefix) {
 			n++
@@ -122,24 +126,31 @@ func TestUndeleteThatAPurgeOvertakesIsRefused(t *testing.T) {
 
 func TestRestoreThatAPurgeOvertakesIsRefused(t *testing.T) {
 	inv.Covers(t, "INV-B7")
+	t.Run("before it has found the objects", func(t *testing.T) { purgeDuringRestore(t, false) })
+	t.Run("after it has found the objects", func(t *testing.T) { purgeDuringRestore(t, true) })
+}
+
+func purgeDuringRestore(t *testing.T, findsObjects bool) {
 	simulate(t, setup{brokers: 1, bucket: true}, func(f *fixture) {
 		uid := f.createNumbered(10, "")
 		f.flush()
 		backup := f.copyBucket(func(objectstore.Info) bool { return true })
 		req := &v1.RestoreTopicRequest{From: f.Cluster.Bucket.URL, Cluster: f.Client.Cluster(), Uid: uid, As: "copy"}
-		// The restore looks for the groups after it has found the objects.
-		f.Cluster.Bucket.Inject(memstore.Fault{
-			Kind: memstore.HangBefore, Op: memstore.List, Prefix: manifest.GroupsPrefix(f.clusterID()),
-		})
+		// The restore lists the objects, and then the backups of the groups.
+		hang := memstore.Fault{Kind: memstore.HangBefore, Op: memstore.List, Prefix: f.formatPrefixOf(uid)}
+		if findsObjects {
+			hang.Prefix = manifest.GroupsPrefix(f.clusterID())
+		}
+		f.Cluster.Bucket.Inject(hang)
 		restored := make(chan error, 1)
 		go func() {
 			_, err := f.admin().RestoreTopic(f.ctx, req)
 			restored <- err
 		}()
 		f.Sleep(3 * time.Second)
+		f.Cluster.Bucket.Heal() // the hanging request is repeated only after its timeout
 		f.deleteTopic()
 		f.expect(0, "topic purge t --yes --uid "+uid)
-		f.Cluster.Bucket.Heal()
 		if err := <-restored; err == nil || !strings.Contains(err.Error(), "has been purged") {
 			f.t.Fatalf("the restore returns %v, want a refusal", err)
 		}

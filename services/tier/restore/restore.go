@@ -381,7 +381,9 @@ func (r *Restorable) addNote(note string) {
 
 // importTopic writes a topic and its consumer groups to the metadata. Rejected groups are removed
 // from the plan and noted.
-func (s *Service) importTopic(ctx context.Context, t *metadata.Topic, ranges []*metadata.Range, r *Restorable) error {
+func (s *Service) importTopic(
+	ctx context.Context, t *metadata.Topic, ranges []*metadata.Range, r *Restorable, sources []storage.TopicUID,
+) error {
 	groups := make([]metadata.GroupChange, len(r.Plan.Groups))
 	for i, g := range r.Plan.Groups {
 		groups[i] = metadata.GroupChange{TopicName: t.Name, Topic: t.UID, Group: g.Name, Change: restoreGroup(g)}
@@ -392,7 +394,7 @@ func (s *Service) importTopic(ctx context.Context, t *metadata.Topic, ranges []*
 		if first == nil {
 			first = fmt.Errorf("the first, %.250q: %w", name, why)
 		}
-	}, s.listOwnSources(ranges)...)
+	}, sources...)
 	if err != nil || first == nil {
 		return err
 	}
@@ -401,14 +403,17 @@ func (s *Service) importTopic(ctx context.Context, t *metadata.Topic, ranges []*
 	return nil
 }
 
-// listOwnSources returns this cluster's topics whose objects the ranges read from a claimed bucket.
-// A purge deletes nothing from other buckets, such as a backup.
-func (s *Service) listOwnSources(ranges []*metadata.Range) (uids []storage.TopicUID) {
+// listOwnSources returns this cluster's topics whose manifest or objects a restore reads from a
+// claimed bucket. A purge deletes nothing from other buckets, such as a backup.
+func (s *Service) listOwnSources(url string, ref manifest.Ref, ranges []*metadata.Range) (uids []storage.TopicUID) {
 	type source struct {
 		bucket string
 		topic  storage.TopicUID
 	}
 	sources := map[source]bool{}
+	if ref.Cluster == s.buckets.Cluster { // after an early purge, the ranges have only holes
+		sources[source{url, ref.Topic}] = true
+	}
 	for _, r := range ranges {
 		for _, seg := range r.Sealed {
 			if at := seg.Location(); at != nil && at.Origin != nil && at.Origin.Cluster == s.buckets.Cluster {
@@ -417,8 +422,8 @@ func (s *Service) listOwnSources(ranges []*metadata.Range) (uids []storage.Topic
 		}
 	}
 	for from := range sources {
-		url := s.topics.Location(from.bucket).URL
-		if slices.ContainsFunc(s.buckets.Claimed(), func(own string) bool { return bucketurl.SameLocation(own, url) }) {
+		at := s.topics.Location(from.bucket).URL
+		if slices.ContainsFunc(s.buckets.Claimed(), func(own string) bool { return bucketurl.SameLocation(own, at) }) {
 			uids = append(uids, from.topic)
 		}
 	}
@@ -544,7 +549,7 @@ func (s *Service) Topic(
 	}
 	// The import takes several commands, and only the last makes the topic visible. After a crash,
 	// a repeated call replaces the unfinished import.
-	if err := s.importTopic(ctx, t, ranges, &r); err != nil {
+	if err := s.importTopic(ctx, t, ranges, &r, s.listOwnSources(url, ref, ranges)); err != nil {
 		return r, err
 	}
 	s.log.InfoContext(ctx, "topic restored", "topic", t.Name, "uid", t.UID.String(), "from", url,

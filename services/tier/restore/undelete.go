@@ -389,7 +389,7 @@ func (u *Undeleter) importUndeleted(ctx context.Context, d metadata.Deletion, ou
 	if err := u.checkDeadline(d); err != nil { // the plan can have taken long
 		return err
 	}
-	err = u.importTopic(ctx, t, ranges, &out.Restorable)
+	err = u.importTopic(ctx, t, ranges, &out.Restorable, []storage.TopicUID{d.UID})
 	if errors.Is(err, storage.ErrTopicExists) {
 		return fmt.Errorf("the name %s is taken: choose another with --as, or delete that topic and add --uid %s: %w",
 			t.Name, d.UID, storage.ErrTopicExists)
