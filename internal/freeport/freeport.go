@@ -17,7 +17,9 @@ const (
 	// firstPort is above 10080, the highest port to which browsers and Node.js's fetch refuse to
 	// connect.
 	firstPort = 10_100
-	portCount = 9_900 // also the distance from a port to its lock
+	portCount = 9_900
+	// lockDistance is the same in all versions, so that they exclude each other.
+	lockDistance = 10_000
 )
 
 // Set holds reserved ports until Release. It is not safe for concurrent use.
@@ -44,7 +46,7 @@ func (s *Set) Reserve(host string, n int) (addresses []string, _ error) {
 }
 
 func (s *Set) lock(address string, port int) error {
-	lock, err := net.ListenPacket("udp", "127.0.0.1:"+strconv.Itoa(port+portCount))
+	lock, err := net.ListenPacket("udp", "127.0.0.1:"+strconv.Itoa(port+lockDistance))
 	if err != nil {
 		return err
 	}
