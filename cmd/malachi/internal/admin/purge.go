@@ -48,8 +48,9 @@ To empty a topic that still exists, use "malachi topic trim".`,
 			terminal.Say(std.Err, "purged topic %s: deleted %s with %s",
 				args[0], terminal.Count(resp.GetObjects(), "object"), terminal.Size(resp.GetBytes()))
 			for _, other := range resp.GetRemainingCopies() {
-				terminal.Say(std.Err, "warning: because of an undelete, another deleted topic still has its records: "+
-					"run `malachi topic purge %s --uid %s`", other.GetName(), other.GetUid())
+				terminal.Say(std.Err, "warning: another deleted topic shares records with it, because of an undelete: "+
+					"to delete all records of that topic too, run `malachi topic purge %s --uid %s`",
+					other.GetName(), other.GetUid())
 			}
 			return nil
 		})

@@ -34,6 +34,8 @@ type review struct {
 	cmd         *cobra.Command
 	std         terminal.Streams
 	yes, dryRun bool
+	// isUnconfirmed means that the preview left out what --yes would delete.
+	isUnconfirmed bool
 }
 
 // addReview adds --yes and --dry-run to a command.
@@ -50,6 +52,7 @@ func (r *review) canConfirm() bool { return r.yes || terminal.Is(r.std.In) }
 // previewPolicy also adds the settings that the broker suggests to req.
 func (r *review) previewPolicy(req *v1.PreviewPolicyRequest) (*v1.PreviewPolicyResponse, error) {
 	req.ConfirmDeletion, req.OnlyReductions = r.canConfirm(), !r.dryRun
+	r.isUnconfirmed = !req.GetConfirmDeletion()
 	resp, err := session.CallAdmin(r.cmd, "preview the change", api.PreviewPolicy, req)
 	if err != nil {
 		return nil, err
@@ -73,6 +76,7 @@ func (r *review) previewPolicy(req *v1.PreviewPolicyRequest) (*v1.PreviewPolicyR
 
 // previewTopic returns nil for an older broker if the user has accepted every risk.
 func (r *review) previewTopic(req *v1.UpdateTopicRequest, acceptsAll bool) (*v1.PreviewTopicResponse, error) {
+	r.isUnconfirmed = req.Policy != nil && !req.GetConfirmDeletion()
 	resp, err := session.CallAdmin(r.cmd, "preview the change", api.PreviewTopic, &v1.PreviewTopicRequest{Update: req})
 	if e, ok := errors.AsType[*client.Error](err); ok && e.Code == connect.CodeUnimplemented {
 		if acceptsAll && !r.dryRun {
@@ -96,10 +100,10 @@ func (r *review) show(format string, p preview) error {
 		}
 		switch {
 		case len(p.GetRisks()) > 0:
-		case r.canConfirm():
+		case r.isUnconfirmed:
+			row("none", "the change loses and reorders no records without --yes; also check --dry-run --yes")
+		default:
 			row("none", "the change loses and reorders no records")
-		default: // a confirmed change can also end a hold
-			row("none", "the change loses and reorders no records; if you will run it with --yes, preview that too")
 		}
 	})
 }
