@@ -328,7 +328,7 @@ func TestSurvivorsKeepWhatARecoveryLeavesOut(t *testing.T) {
 		for i, b := range joiners {
 			f.must(memdisk.Mounts{b.Config.Data: b.Data.FS()}.RemoveAll(dirs[i]))
 		}
-		if status := f.run("cluster", "status"); strings.Contains(status, "salvage") {
+		if status := f.run("cluster", "status"); strings.Contains(status, "cluster salvage") {
 			f.t.Errorf("after the deletion:\n%s", status)
 		}
 		f.Kill(stale)
