@@ -228,7 +228,7 @@ func checkArchive(t *testing.T, archive []byte) {
 	if want := ".terraform.d/plugins/registry.terraform.io/malachilog/malachi/"; !strings.Contains(installed, want) {
 		t.Errorf("the provider's install command printed %q, want a path with %s", installed, want)
 	}
-	if len(names) != 11 {
+	if len(names) != 12 {
 		t.Errorf("the archive has %v", names)
 	}
 }
