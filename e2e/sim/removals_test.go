@@ -217,6 +217,7 @@ func (r *run) trimAtRecord(t *model.Topic, rounds []round, byOffset bool) {
 	if byOffset {
 		req.Before, req.BeforeKafkaOffsets = nil, map[int32]int64{*pivot.Partition: pivot.Offset}
 		isNamed = func(o client.Record) bool { return *o.Partition == *pivot.Partition && o.Offset < pivot.Offset }
+		t.TrimOffsets(pivot.Offset)
 	}
 	call(r, r.admin.TrimTopic, req)
 	for _, next := range rounds {

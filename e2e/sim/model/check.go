@@ -180,7 +180,7 @@ func (t *Topic) owesMarker(read Read, r *Record) bool {
 
 // checkGaps requires a reason for a gap, and a gap where a cursor skips an expired record.
 func (t *Topic) checkGaps(read Read, returned map[int]bool) error {
-	if !t.damaged && (read.Loss || (read.Gap && !t.MayShrink())) {
+	if !t.damaged && (read.Loss || (read.Gap && !t.cut && !t.MayShrink())) {
 		return Violate("gap", "the %s of %s reports a gap without a reason (lost: %v)", read.Reader, t.Name, read.Loss)
 	}
 	if read.Reader != Cursor {

@@ -69,6 +69,7 @@ type Topic struct {
 	offsets   map[Place]int       // the record IDs that Kafka clients have seen
 	floor     int64               // above the offsets of the deleted topics with its name
 	damaged   bool                // a disaster may have left holes in it
+	cut       bool                // a trim has removed offsets, with or without records
 	owesLoss  bool                // the cursor has passed a lost record, and has not had a gap since
 	leftOut   []*Record           // by a recovery, although a survivor has them
 }
@@ -277,6 +278,10 @@ func (r *Record) Trim() {
 	r.expire()
 	r.trimmed = r.trimmed || !r.pending
 }
+
+// TrimOffsets permits a gap after a trim before a Kafka offset, even if no record precedes it. A
+// gap counts offsets, and a producer table has one too. It permits the removal of no record.
+func (t *Topic) TrimOffsets(before int64) { t.cut = t.cut || before > 0 }
 
 // CompleteTrims requires the absence of the trimmed records, because all brokers know the trims.
 func (t *Topic) CompleteTrims() {

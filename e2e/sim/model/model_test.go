@@ -45,6 +45,14 @@ func (f *fixture) loseDisks(survives bool) {
 
 func (f *fixture) consume(ids ...int) error { return f.Check(f.read(Consumer, ids...)) }
 
+// consumeAfterTrim reads with a gap, after a trim that names no record.
+func (f *fixture) consumeAfterTrim(before int64, isLoss bool, ids ...int) error {
+	f.TrimOffsets(before)
+	read := f.read(Consumer, ids...)
+	read.Gap, read.Loss = true, isLoss
+	return f.Check(read)
+}
+
 // set changes the policy without a confirmation, and lets time pass.
 func (f *fixture) set(p Policy, then time.Duration, shown ...string) error {
 	err := f.cluster.Apply(Change{Sent: f.now, Shown: shown}, func() { f.cluster.Policies["default"] = p })
@@ -70,6 +78,10 @@ func TestModelTellsPermittedResultsFromViolations(t *testing.T) {
 		"a deleted row":    {"table", func(f *fixture) error { f.set(table, HoldTime, "t"); return f.consume(2, 3) }},
 		"an erasure":       {"", func(f *fixture) error { f.Erase("b"); return f.consume(1, 2, 0) }},
 		"a trimmed record": {"returned", func(f *fixture) error { f.Trim(); f.consume(); return f.consume(1) }},
+		"a trimmed offset": {"", func(f *fixture) error { return f.consumeAfterTrim(1, false, 1, 2, 3, 4) }},
+		"an empty trim":    {"gap", func(f *fixture) error { return f.consumeAfterTrim(0, false, 1, 2, 3, 4) }},
+		"a trim as a loss": {"gap", func(f *fixture) error { return f.consumeAfterTrim(1, true, 1, 2, 3, 4) }},
+		"too long a trim":  {"lost", func(f *fixture) error { return f.consumeAfterTrim(1, false, 2, 3, 4) }},
 		"an old value":     {"table", func(f *fixture) error { return f.CheckLookup("a", new(see(1, "a", "x"))) }},
 		"a disaster":       {"", func(f *fixture) error { f.loseDisks(false); return f.consume(1) }},
 		"a skipped record": {"order", func(f *fixture) error { return f.Check(f.readPart(Group, 2)) }},
