@@ -200,7 +200,7 @@ const (
 func (s *Service) readWindow(
 	t *metadata.Topic, r *metadata.Range, p *frontier.Position, b *pageBuilder,
 ) (reach, error) {
-	if b.feed.page == nil || r.Restored || hasLossFrom(r, p.Offset) {
+	if b.feed.page == nil || r.Restored || hasRemovalsFrom(t, r, p.Offset) {
 		return outsideWindow, nil
 	}
 	var batches []*window.Batch
@@ -260,14 +260,18 @@ func (s *Service) findWindowStart(p frontier.Position, b *pageBuilder) storage.O
 	return start
 }
 
-// hasLossFrom reports whether the segments from an offset on have a declared loss. A window may
-// have read those records earlier, but all readers must get the same gap.
-func hasLossFrom(r *metadata.Range, at storage.Offset) bool {
+// hasRemovalsFrom reports whether the segments from an offset on have a declared loss, or were
+// rewritten by a compaction pass that has not finished. A window may still have the removed
+// records, but all readers must get the same records and gaps (INV-E1).
+func hasRemovalsFrom(t *metadata.Topic, r *metadata.Range, at storage.Offset) bool {
 	for _, seg := range slices.Backward(r.Sealed) {
 		if !seg.End.Holds(at) {
 			break
 		}
 		if seg.Loss() != nil {
+			return true
+		}
+		if c := seg.Compacted(); c != nil && c.Pass > t.Compaction.Finished {
 			return true
 		}
 	}

@@ -23,6 +23,7 @@ import (
 	"github.com/malachilog/malachi/services/internal/fakecluster"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/compaction"
 	"github.com/malachilog/malachi/storage/rangelog/reader"
 )
 
@@ -409,11 +410,27 @@ func (l *liveLog) finishPass(records ...string) {
 	l.commit(records...)
 }
 
+// replaceSegment simulates a pass that has rewritten the sealed segment, and has not finished.
+func (l *liveLog) replaceSegment(records ...string) {
+	l.change(func() {
+		sealed := l.topic.Range(only.Range).Sealed
+		details := sealed[0].Details()
+		details.Compacted = &compaction.Segment{Pass: l.topic.Compaction.NextAttempt()}
+		sealed[0] = sealed[0].With(details)
+		l.batches, l.committed = nil, 0
+	})
+	l.commit(records...)
+}
+
 // The filler is not told of these changes, as if it were stuck in a read.
 func TestWindowServesNoDeletedRecord(t *testing.T) {
 	inv.Covers(t, "INV-E4")
 	for want, remove := range map[string]func(*liveLog){
 		"b": func(l *liveLog) { l.finishPass("bob=", "ann=b") },
+		"rewritten": func(l *liveLog) {
+			l.change(l.seal)
+			l.replaceSegment("bob=", "ann=rewritten")
+		},
 		"(TRIMMED)b": func(l *liveLog) {
 			l.change(l.seal)
 			l.change(func() { l.apply(l.t, &metadata.TrimRange{TopicName: "t", Range: only.Range, Before: 1}) })
