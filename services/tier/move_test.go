@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/tier"
 	. "github.com/malachilog/malachi/services/tier/internal/tiertest"
 	"github.com/malachilog/malachi/storage"
@@ -75,6 +76,34 @@ func TestMovedBucketIsReadAndWritten(t *testing.T) {
 		}
 		if writes(w.Others["mem:/"]) != before {
 			t.Error("the old place was written to")
+		}
+	})
+}
+
+func TestMovedBucketGetsTheDeletionsThatItsCopyLacks(t *testing.T) {
+	inv.Covers(t, "INV-F3")
+	Bubble(t, func(t *testing.T, w *World) {
+		w.SweepInterval = 1000 * time.Hour
+		topic := w.CreateTopic("orders", 1)
+		w.Seal(topic, 0, 1, BrokerA)
+		w.StartAll()
+		w.Await("the upload", w.Tiered)
+		w.Do(func() { w.Root.TieringPaused, w.Root.TieringVersion = true, w.Root.TieringVersion+1 })
+		destination := CopyOf(t, w.Store)
+		w.Do(func() { w.Others = map[string]*memstore.Store{"mem:/new": destination} })
+
+		s := w.Brokers[BrokerB].Service
+		now := storage.Time(time.Now().UnixNano())
+		w.MustApply(&metadata.DeleteTopic{Name: "orders", Nonce: w.NextNonce(), Time: now})
+		must(t, s.Manifests.WriteTombstone(t.Context(), w.Topic(topic.UID)))
+		w.MustApply(&metadata.ForgetTopic{Name: "orders", UID: topic.UID})
+		if got, err := s.MoveBucket(t.Context(), tier.Move{From: "mem:/", To: "mem:/new"}); err != nil || !got.Done {
+			t.Fatalf("the move returned %+v, %v", got, err)
+		}
+		w.Do(func() { w.Root.TieringPaused, w.Root.TieringVersion = false, w.Root.TieringVersion+1 })
+		Pass(30 * time.Second)
+		if m := newest(t, destination, topic.UID); m.State != manifest.TopicDeleting {
+			t.Errorf("the destination's newest manifest is %+v; want a tombstone", m)
 		}
 	})
 }

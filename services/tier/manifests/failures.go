@@ -16,10 +16,11 @@ const failureReportDelay = time.Minute
 
 // The contents of a backup.
 const (
-	ofManifest = "manifest"
-	ofGroups   = "consumer groups"
-	ofPolicies = "policies"
-	ofSchemas  = "schemas"
+	ofManifest  = "manifest"
+	ofGroups    = "consumer groups"
+	ofPolicies  = "policies"
+	ofDeletions = "topic deletions"
+	ofSchemas   = "schemas"
 )
 
 // backup identifies metadata that a restore needs: a topic's, or the cluster's in one bucket.

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -54,6 +55,40 @@ func (s *Service) Flush(ctx context.Context) error {
 		}
 	}
 	return nil
+}
+
+// flushMovedBuckets flushes the destination of each bucket move once. A topic that was deleted
+// between the copy and the move has its tombstone only in the source, and no scan visits it again.
+// A restore from the destination would revive it (INV-F3).
+func (s *Service) flushMovedBuckets(ctx context.Context) (failed error) {
+	st := s.topics.CachedState()
+	for _, url := range append(s.otherBuckets(st), s.topics.Bucket) {
+		at := st.Location(url)
+		if at.Moves == 0 || s.syncer.flushed[at] || s.checkAvailable(ctx, at) != nil {
+			continue
+		}
+		err := s.flushMovedBucket(ctx, url)
+		s.syncer.flushed[at] = err == nil
+		s.failures.observe(backup{kind: ofDeletions, in: at}, err)
+		failed = errors.Join(failed, err)
+	}
+	return failed
+}
+
+func (s *Service) flushMovedBucket(ctx context.Context, url string) error {
+	ctx, cancel := context.WithTimeout(ctx, formerBucketTimeout)
+	defer cancel()
+	// Either this read sees a deletion, or the deletion's WriteTombstone sees the move.
+	if _, err := s.deps.ControlPlane.ReadAll(ctx); err != nil {
+		return err
+	}
+	b, err := s.buckets.Get(ctx, url)
+	if err != nil {
+		return err
+	}
+	err = s.flushBucket(ctx, url)
+	b.FormerTopics.Observe(time.Now(), err)
+	return err
 }
 
 // isInUse reports whether a bucket is the default one, or is named by a policy.

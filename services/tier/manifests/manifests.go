@@ -95,6 +95,7 @@ func New(cfg Config, deps Deps) *Service {
 			failedRemovals: map[storage.TopicUID]*pause.Breaker{},
 			synced:         map[storage.TopicUID]map[root.Location]manifestState{},
 			written:        map[storage.TopicUID]map[root.Location]manifestState{},
+			flushed:        map[root.Location]bool{},
 			others:         map[root.Location]clusterState{},
 			schemas:        map[root.Location]manifestState{},
 			groups:         map[storage.TopicUID]*groupBackup{},

@@ -45,6 +45,7 @@ type syncer struct {
 	access  uint64   // the version of the access state, when the manifest was last written
 	others  map[root.Location]clusterState
 	schemas map[root.Location]manifestState // the last verified backup of the schema registry
+	flushed map[root.Location]bool          // the destinations of moves that have all tombstones
 }
 
 // clusterKey is the queue key for the cluster manifest.
@@ -89,6 +90,7 @@ func (s *Service) runSync(ctx context.Context, uid storage.TopicUID) {
 	if uid == clusterKey {
 		s.warn(ctx, failure, "policies", errors.Join(s.syncCluster(ctx), s.syncOtherBuckets(ctx)))
 		s.warn(ctx, failure, "schemas", s.syncSchemas(ctx))
+		s.warn(ctx, failure, "deletions", s.flushMovedBuckets(ctx))
 		return
 	}
 	t := s.findOwnTopic(uid)
