@@ -158,7 +158,9 @@ func (e *backEdges) readCommittedEnd(ctx context.Context, seg *metadata.Segment)
 
 func (e *backEdges) readServedEnds(ctx context.Context, open []*metadata.Segment) backup.Ends {
 	ends := e.router.Get().ReadServedEnds(ctx, open)
-	return func(id storage.SegmentID) (storage.End, error) { return ends[id].Committed, ends[id].Err }
+	return func(id storage.SegmentID) (storage.End, []storage.Offset, error) {
+		return ends[id].Committed, ends[id].Controls, ends[id].Err
+	}
 }
 
 func (e *backEdges) notifyWritten(id storage.SegmentID) { e.keyIndex.Get().NotifyWritten(id) }

@@ -471,3 +471,27 @@ func TestErasureIsInTheBucketWhenItStarts(t *testing.T) {
 		})
 	})
 }
+
+func TestFlushUploadsControlBatchesThatFollowIt(t *testing.T) {
+	cluster := setup{brokers: 1, bucket: true}
+	simulate(t, cluster, func(f *fixture) {
+		call(f, f.admin().CreateTopic, &v1.CreateTopicRequest{Name: topic, Nonce: topic, KafkaPartitions: 1})
+		f.createTopic("busy", 1, "")
+		f.must(f.Client.Produce(f.within(world.Patience), topic, client.Record{}))
+		f.flush()
+		// The trim saves the producer table in a new segment.
+		call(f, f.admin().TrimTopic, &v1.TrimTopicRequest{Topic: topic, BeforeKafkaOffsets: map[int32]int64{0: 1}})
+		f.must(f.Client.Produce(f.within(world.Patience), "busy", client.Record{}))
+		trimmed := time.Now()
+		call(f, f.admin().FlushMetadata, &v1.FlushMetadataRequest{})
+		if sealed := f.listSegments("busy", v1.Segment_SEALED); len(sealed) > 0 {
+			f.t.Errorf("the flush has waited for newer records: %v", sealed)
+		}
+		f.PowerLoss(f.Running()...)
+		n, from := f.newCluster(cluster), f.Cluster.Bucket.URL
+		n.requireExit(n.restoreFrom(from, "--topic", topic), 0, "")
+		if complete := n.requireComplete(from, nil); complete.Before(trimmed) {
+			f.t.Errorf("flushed after %v, but complete until %v", trimmed, complete)
+		}
+	})
+}

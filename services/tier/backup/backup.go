@@ -38,6 +38,8 @@ const (
 	pruneRounds = 30
 	// flushTimeout is how long a flush waits for its watermark.
 	flushTimeout = 5 * time.Second
+	// A flush is repeated at most maxFlushRepeats times, for concurrentFlushes topics at a time.
+	maxFlushRepeats, concurrentFlushes = 3, 8
 	// The status asks the bucket at most every statusInterval, and waits for statusTimeout.
 	statusInterval, statusTimeout = 30 * time.Second, time.Second
 )
@@ -55,8 +57,9 @@ type ControlPlane interface {
 	ReadTopic(ctx context.Context, name string) (*metadata.Topic, error)
 }
 
-// Ends returns the committed end of an open segment, or why it is unknown.
-type Ends func(storage.SegmentID) (storage.End, error)
+// Ends returns the committed end of an open segment, or why it is unknown. controls are the offsets
+// of its control batches, which can be past the end.
+type Ends func(storage.SegmentID) (end storage.End, controls []storage.Offset, err error)
 
 // Deps are a Service's collaborators.
 type Deps struct {
@@ -279,15 +282,39 @@ func (s *Service) pruneBucket(ctx context.Context, b objectstore.Bucket, newest 
 // RecordFlush writes a watermark after a flush of all topics. A failure is only logged, so that a
 // stuck transaction cannot fail a flush. A restore then reports more risks. The only error is
 // storage.ErrUnavailable, if ctx ends first.
-func (s *Service) RecordFlush(ctx context.Context) error {
+//
+// Compaction and retention append control batches even if all clients have stopped. A restore cannot
+// tell those from lost records, so a topic that has got some since its flush is flushed again.
+func (s *Service) RecordFlush(ctx context.Context, flushTopic func(name string) error) error {
 	if s.findAnyHome() == "" {
 		return nil
 	}
-	callCtx, cancel := context.WithTimeout(ctx, flushTimeout)
+	for repeats := 0; ; repeats++ {
+		behind, err := s.writeFlushWatermark(ctx)
+		if err != nil || len(behind) == 0 || repeats == maxFlushRepeats || s.topics.Paused() {
+			return s.reportFlushFailure(ctx, err)
+		}
+		var flushes each.ErrGroup
+		flushes.SetLimit(concurrentFlushes)
+		for _, name := range behind {
+			flushes.Go(func() error { return flushTopic(name) })
+		}
+		if err := flushes.Wait(); err != nil {
+			return s.reportFlushFailure(ctx, err)
+		}
+	}
+}
+
+// writeFlushWatermark returns the topics that lack only control batches to reach the new watermark.
+func (s *Service) writeFlushWatermark(ctx context.Context) (behind []string, _ error) {
+	ctx, cancel := context.WithTimeout(ctx, flushTimeout)
 	defer cancel()
-	s.ReadComplete(callCtx) // the newest key must not show an earlier time than the one before it
-	_, err := s.writeWatermark(callCtx, false)
-	return s.reportFlushFailure(ctx, err)
+	s.ReadComplete(ctx) // the newest key must not show an earlier time than the one before it
+	w, err := s.writeWatermark(ctx, false)
+	if err != nil {
+		return nil, err
+	}
+	return s.listBehindByControls(ctx, w), nil
 }
 
 // RecordTopicFlush records where a topic ends after its flush. A failure is only logged: consumers

@@ -61,15 +61,7 @@ func (c *cluster) ReadEnds(ctx context.Context, onlyTransactional bool) ([]water
 // describeTopics returns the ends of topics that come from a linearizable read. No later segment
 // existed at that read, so the primaries need not contact a quorum.
 func (s *Service) describeTopics(ctx context.Context, all []*metadata.Topic) ([]watermark.Topic, error) {
-	var open []*metadata.Segment
-	for _, t := range all {
-		for _, r := range t.Owners() {
-			if r.Open != nil {
-				open = append(open, r.Open)
-			}
-		}
-	}
-	ends, err := s.awaitEnds(ctx, open)
+	ends, err := s.awaitEnds(ctx, listOpenSegments(all))
 	if err != nil {
 		return nil, err
 	}
@@ -86,6 +78,17 @@ func (s *Service) describeTopics(ctx context.Context, all []*metadata.Topic) ([]
 	return out, nil
 }
 
+func listOpenSegments(all []*metadata.Topic) (open []*metadata.Segment) {
+	for _, t := range all {
+		for _, r := range t.Owners() {
+			if r.Open != nil {
+				open = append(open, r.Open)
+			}
+		}
+	}
+	return open
+}
+
 // awaitEnds waits until each segment's primary has reported its end, or its seal is recorded.
 func (s *Service) awaitEnds(ctx context.Context, open []*metadata.Segment) (map[storage.RangeID]storage.End, error) {
 	ends := map[storage.RangeID]storage.End{}
@@ -93,7 +96,7 @@ func (s *Service) awaitEnds(ctx context.Context, open []*metadata.Segment) (map[
 	for {
 		served := s.deps.ReadServedEnds(ctx, open)
 		open = slices.DeleteFunc(open, func(seg *metadata.Segment) bool {
-			end, err := served(seg.ID)
+			end, _, err := served(seg.ID)
 			isKnown := err == nil
 			if !isKnown {
 				end, isKnown = s.findSealedEnd(seg.ID)
