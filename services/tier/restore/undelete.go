@@ -389,7 +389,9 @@ func (u *Undeleter) importUndeleted(ctx context.Context, d metadata.Deletion, ou
 	if err := u.checkDeadline(d); err != nil { // the plan can have taken long
 		return err
 	}
-	err = u.importTopic(ctx, t, ranges, &out.Restorable, []storage.TopicUID{d.UID})
+	// The deleted topic may itself have borrowed objects, whose owner a purge must not overtake either.
+	sources := append(u.listOwnSources("", manifest.Ref{}, ranges), d.UID)
+	err = u.importTopic(ctx, t, ranges, &out.Restorable, sources)
 	if errors.Is(err, storage.ErrTopicExists) {
 		return fmt.Errorf("the name %s is taken: choose another with --as, or delete that topic and add --uid %s: %w",
 			t.Name, d.UID, storage.ErrTopicExists)
