@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -160,7 +161,11 @@ type follower struct {
 	stall chan struct{} // if not nil, the client accepts no page until it is closed
 	got   string
 	err   error
+
+	charged atomic.Int64
 }
+
+func (f *follower) Charge(bytes int) { f.charged.Add(int64(bytes)) }
 
 func (f *follower) Admit(ctx context.Context, _ admission.Call) (context.Context, admission.Pass, error) {
 	return ctx, f, nil
@@ -188,7 +193,7 @@ func (l *liveLog) follow(req *v1.SubscribeRequest) *follower {
 		})
 	}()
 	synctest.Wait()
-	l.change(func() { f.Charged = 0 })
+	f.charged.Store(0)
 	return f
 }
 
@@ -218,11 +223,12 @@ func TestWriteWakesAndChargesOnlyItsRecipients(t *testing.T) {
 		}
 		l.passTime(3 * defaultHeartbeat)
 		for _, f := range recipients {
-			if f.got != "aa" || f.Charged != 2*admission.MinCharge {
-				t.Errorf("a recipient has %q, for %d bytes", f.got, f.Charged)
+			if f.got != "aa" || f.charged.Load() != 2*admission.MinCharge {
+				t.Errorf("a recipient has %q, for %d bytes", f.got, f.charged.Load())
 			}
 		}
-		if slices.ContainsFunc(others, func(f *follower) bool { return f.got != "" || f.Charged > 0 || f.err != nil }) {
+		isAffected := func(f *follower) bool { return f.got != "" || f.charged.Load() > 0 || f.err != nil }
+		if slices.ContainsFunc(others, isAffected) {
 			t.Error("the feed of another key has a record, a charge or an error")
 		}
 	})
@@ -232,8 +238,8 @@ func TestFrequentHeartbeatsAreCharged(t *testing.T) {
 	withLiveLog(t, 0, func(t *testing.T, l *liveLog) {
 		f := l.follow(&v1.SubscribeRequest{Filter: filterKey("ann"), HeartbeatMs: 1000})
 		l.passTime(3 * time.Second)
-		if f.Charged != 3*admission.MinCharge {
-			t.Errorf("three heartbeats cost %d bytes", f.Charged)
+		if f.charged.Load() != 3*admission.MinCharge {
+			t.Errorf("three heartbeats cost %d bytes", f.charged.Load())
 		}
 	})
 }
