@@ -47,7 +47,7 @@ func (s *Service) FlushMetadata(ctx context.Context) error {
 	if err := s.Manifests.Flush(ctx); err != nil {
 		return err
 	}
-	return s.Backup.RecordFlush(ctx, func(name string) error { return s.Flush(ctx, name, nil) })
+	return s.Backup.RecordFlush(ctx, func(ctx context.Context, name string) error { return s.Flush(ctx, name, nil) })
 }
 
 // erasureBackupTimeout is how long the start of an erasure waits for the bucket.

@@ -285,24 +285,33 @@ func (s *Service) pruneBucket(ctx context.Context, b objectstore.Bucket, newest 
 //
 // Compaction and retention append control batches even if all clients have stopped. A restore cannot
 // tell those from lost records, so a topic that has got some since its flush is flushed again.
-func (s *Service) RecordFlush(ctx context.Context, flushTopic func(name string) error) error {
+func (s *Service) RecordFlush(ctx context.Context, flushTopic func(ctx context.Context, name string) error) error {
 	if s.findAnyHome() == "" {
 		return nil
 	}
-	for repeats := 0; ; repeats++ {
+	for repeatsLeft := maxFlushRepeats; ; {
 		behind, err := s.writeFlushWatermark(ctx)
-		if err != nil || len(behind) == 0 || repeats == maxFlushRepeats || s.topics.Paused() {
+		if err != nil || len(behind) == 0 || repeatsLeft == 0 || s.topics.Paused() {
 			return s.reportFlushFailure(ctx, err)
 		}
-		var flushes each.ErrGroup
-		flushes.SetLimit(concurrentFlushes)
-		for _, name := range behind {
-			flushes.Go(func() error { return flushTopic(name) })
-		}
-		if err := flushes.Wait(); err != nil {
-			return s.reportFlushFailure(ctx, err)
+		repeatsLeft--
+		if err := flushAgain(ctx, behind, flushTopic); err != nil {
+			s.warn(ctx, err)
+			repeatsLeft = 0 // the other topics still need one more watermark
 		}
 	}
+}
+
+// flushAgain flushes topics for a limited time, because the bucket already has their records.
+func flushAgain(ctx context.Context, names []string, flushTopic func(context.Context, string) error) error {
+	ctx, cancel := context.WithTimeout(ctx, flushTimeout)
+	defer cancel()
+	var flushes each.ErrGroup
+	flushes.SetLimit(concurrentFlushes)
+	for _, name := range names {
+		flushes.Go(func() error { return flushTopic(ctx, name) })
+	}
+	return flushes.Wait()
 }
 
 // writeFlushWatermark returns the topics that lack only control batches to reach the new watermark.

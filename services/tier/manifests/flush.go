@@ -62,7 +62,7 @@ func (s *Service) Flush(ctx context.Context) error {
 // A restore from the destination would revive it (INV-F3).
 func (s *Service) flushMovedBuckets(ctx context.Context) (failed error) {
 	st := s.topics.CachedState()
-	for _, url := range append(s.otherBuckets(st), s.topics.Bucket) {
+	for _, url := range append([]string{s.topics.Bucket}, s.otherBuckets(st)...) {
 		at := st.Location(url)
 		if at.Moves == 0 || s.syncer.flushed[at] || s.checkAvailable(ctx, at) != nil {
 			continue
@@ -76,8 +76,11 @@ func (s *Service) flushMovedBuckets(ctx context.Context) (failed error) {
 }
 
 func (s *Service) flushMovedBucket(ctx context.Context, url string) error {
-	ctx, cancel := context.WithTimeout(ctx, formerBucketTimeout)
-	defer cancel()
+	if url != s.topics.Bucket { // it must not delay the default bucket, and the sweep finishes the work
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, formerBucketTimeout)
+		defer cancel()
+	}
 	// Either this read sees a deletion, or the deletion's WriteTombstone sees the move.
 	if _, err := s.deps.ControlPlane.ReadAll(ctx); err != nil {
 		return err
