@@ -134,7 +134,7 @@ func (s *Service) runRound(ctx context.Context, tracker *watermark.Tracker, prun
 	defer cancel()
 	tracker.Advance(s.isUploaded)
 	s.raiseComplete(tracker.Complete)
-	w, err := s.writeWatermark(ctx, prunes)
+	w, err := s.writeWatermark(ctx, &cluster{Service: s}, prunes)
 	if err != nil {
 		s.failure.Store(&failure{err: err, isRepeated: s.failure.Load() != nil})
 		return err
@@ -213,11 +213,10 @@ func (s *Service) checkClock() error {
 }
 
 // writeWatermark takes a watermark, and writes it to each bucket that has topics.
-func (s *Service) writeWatermark(ctx context.Context, prunes bool) (*watermark.Watermark, error) {
+func (s *Service) writeWatermark(ctx context.Context, c *cluster, prunes bool) (*watermark.Watermark, error) {
 	if err := s.checkClock(); err != nil {
 		return nil, err
 	}
-	c := &cluster{Service: s}
 	w, err := watermark.Take(ctx, c)
 	if err != nil {
 		return nil, err
@@ -319,11 +318,9 @@ func (s *Service) writeFlushWatermark(ctx context.Context) (behind []string, _ e
 	ctx, cancel := context.WithTimeout(ctx, flushTimeout)
 	defer cancel()
 	s.ReadComplete(ctx) // the newest key must not show an earlier time than the one before it
-	w, err := s.writeWatermark(ctx, false)
-	if err != nil {
-		return nil, err
-	}
-	return s.listBehindByControls(ctx, w), nil
+	c := &cluster{Service: s}
+	_, err := s.writeWatermark(ctx, c, false)
+	return c.behind, err
 }
 
 // RecordTopicFlush records where a topic ends after its flush. A failure is only logged: consumers
@@ -369,7 +366,7 @@ func (s *Service) writeTopicWatermark(ctx context.Context, url, name string) err
 			return err
 		}
 	}
-	if w.Topics, err = s.describeTopics(ctx, []*metadata.Topic{t}); err != nil {
+	if w.Topics, _, err = s.describeTopics(ctx, []*metadata.Topic{t}); err != nil {
 		return err
 	}
 	b, err := s.buckets.Get(ctx, url)

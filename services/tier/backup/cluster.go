@@ -29,6 +29,9 @@ type cluster struct {
 	*Service
 	// homes has the bucket's URL for each tiered topic of the last ReadEnds.
 	homes map[storage.TopicUID]string
+	// behind names those of them whose bucket seems to lack only control batches. A mistake only adds
+	// or omits a flush, and the watermark stays true.
+	behind []string
 }
 
 // Now implements watermark.Cluster.
@@ -54,28 +57,41 @@ func (c *cluster) ReadEnds(ctx context.Context, onlyTransactional bool) ([]water
 		// Its primaries are not asked, so that it cannot delay the watermark.
 		others = append(others, watermark.Topic{UID: t.UID, Transactions: uint32(t.Transactions), Pending: true})
 	}
-	out, err := c.describeTopics(ctx, tiered)
+	out, behind, err := c.describeTopics(ctx, tiered)
+	c.behind = behind
 	return append(out, others...), err
 }
 
 // describeTopics returns the ends of topics that come from a linearizable read. No later segment
-// existed at that read, so the primaries need not contact a quorum.
-func (s *Service) describeTopics(ctx context.Context, all []*metadata.Topic) ([]watermark.Topic, error) {
+// existed at that read, so the primaries need not contact a quorum. For behind, see cluster.
+func (s *Service) describeTopics(
+	ctx context.Context, all []*metadata.Topic,
+) (out []watermark.Topic, behind []string, _ error) {
 	ends, err := s.awaitEnds(ctx, listOpenSegments(all))
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
-	out := make([]watermark.Topic, len(all))
+	hasRecordsToUpload := func(r *metadata.Range) bool {
+		return ends[r.ID].hasRecords || slices.ContainsFunc(r.Sealed, awaitsUploadOfRecords)
+	}
+	out = make([]watermark.Topic, len(all))
 	for i, t := range all {
 		out[i] = watermark.Topic{UID: t.UID, Name: t.Name, Transactions: uint32(t.Transactions)}
 		for _, r := range t.Ranges() {
-			if end := max(r.SealedEnd, ends[r.ID]); end > 0 {
+			if end := max(r.SealedEnd, ends[r.ID].end); end > 0 {
 				out[i].Ranges = append(out[i].Ranges, watermark.Range{ID: r.ID, End: end})
 				out[i].Pending = out[i].Pending || findUploadedEnd(r) < end
 			}
 		}
+		if out[i].Pending && !slices.ContainsFunc(t.Ranges(), hasRecordsToUpload) {
+			behind = append(behind, t.Name)
+		}
 	}
-	return out, nil
+	return out, behind, nil
+}
+
+func awaitsUploadOfRecords(seg *metadata.Segment) bool {
+	return awaitsUpload(seg) && !seg.HasOnlyControls()
 }
 
 func listOpenSegments(all []*metadata.Topic) (open []*metadata.Segment) {
@@ -89,14 +105,29 @@ func listOpenSegments(all []*metadata.Topic) (open []*metadata.Segment) {
 	return open
 }
 
+// openEnd is the committed end of a segment that was open.
+type openEnd struct {
+	end        storage.End
+	hasRecords bool // it is known to have more than control batches
+}
+
+// findFirstRecord returns a segment's first offset that is not that of a control batch.
+func findFirstRecord(seg *metadata.Segment, controls []storage.Offset) storage.Offset {
+	first := seg.Base
+	for slices.Contains(controls, first) {
+		first++
+	}
+	return first
+}
+
 // awaitEnds waits until each segment's primary has reported its end, or its seal is recorded.
-func (s *Service) awaitEnds(ctx context.Context, open []*metadata.Segment) (map[storage.RangeID]storage.End, error) {
-	ends := map[storage.RangeID]storage.End{}
+func (s *Service) awaitEnds(ctx context.Context, open []*metadata.Segment) (map[storage.RangeID]openEnd, error) {
+	ends := map[storage.RangeID]openEnd{}
 	began, backoff := time.Now(), newBackoff()
 	for {
 		served := s.deps.ReadServedEnds(ctx, open)
 		open = slices.DeleteFunc(open, func(seg *metadata.Segment) bool {
-			end, _, err := served(seg.ID)
+			end, controls, err := served(seg.ID)
 			isKnown := err == nil
 			if !isKnown {
 				end, isKnown = s.findSealedEnd(seg.ID)
@@ -104,7 +135,7 @@ func (s *Service) awaitEnds(ctx context.Context, open []*metadata.Segment) (map[
 			if !isKnown && errors.Is(err, storage.ErrUnknownSegment) && time.Since(began) >= openingTime {
 				s.deps.RequestSeal(seg.ID)
 			}
-			ends[seg.ID.Range] = end
+			ends[seg.ID.Range] = openEnd{end: end, hasRecords: err == nil && end.Holds(findFirstRecord(seg, controls))}
 			return isKnown
 		})
 		if len(open) == 0 {
