@@ -180,9 +180,11 @@ func (r *run) watchKafkaLags(target string) (check func()) {
 		return group.Lag
 	}
 	lags := map[*model.Topic]*uint64{}
+	unflushed := map[*model.Topic]uint64{} // they count as lag, but can be lost with the cluster
 	offsets := map[*model.Topic]map[int32]kmsg.OffsetFetchResponseTopicPartition{}
 	for _, t := range r.model.Topics {
 		if isPartitioned(t) && t.HasPolicy() && t.IsComplete() && r.findBucket(t) == r.bucket {
+			unflushed[t] = t.CountUnflushed()
 			if lags[t] = readLag(t); lags[t] != nil && target != "used-names" { // that target assigns new offsets
 				offsets[t] = r.fetchOffsets(t)
 			}
@@ -196,7 +198,7 @@ func (r *run) watchKafkaLags(target string) (check func()) {
 				}
 			}
 			if before := lags[t]; before != nil && t.IsComplete() {
-				if now := readLag(t); now != nil && *now < *before {
+				if now := readLag(t); now != nil && *now+unflushed[t] < *before {
 					r.violate("lag", "a restore has reduced the lag in %s from %d to %d", t.Name, *before, *now)
 				}
 			}

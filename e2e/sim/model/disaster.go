@@ -20,6 +20,16 @@ func (c *Cluster) Flush() {
 // MarkUploaded records that the bucket has the record.
 func (r *Record) MarkUploaded() { r.flushed = true }
 
+// CountUnflushed returns the number of records that the bucket may lack.
+func (t *Topic) CountUnflushed() (n uint64) {
+	for _, r := range t.records {
+		if !r.flushed {
+			n++
+		}
+	}
+	return n
+}
+
 // Lose takes back a record of which no intact copy remains.
 func (t *Topic) Lose(r *Record) {
 	t.Refuse(r)
