@@ -119,13 +119,19 @@ func TestPlainValueDoesNotEndTheSearchForEncodings(t *testing.T) {
 		id := f.register("com.acme.Name", schemaclient.Schema{Text: `"string"`})
 		filler := slices.Repeat([]client.Record{{Key: []byte("plain")}}, 100)
 		both := []client.Record{{Key: avroString(id, "anna")}, {Key: []byte("anna")}}
-		f.must(f.Client.Produce(f.ctx, topic, slices.Concat(filler, both, filler)...))
+		// One call keeps no order between keys, and the filler must hide the others from the sample.
+		produceInOrder := func(calls ...[]client.Record) {
+			for _, records := range calls {
+				f.must(f.Client.Produce(f.ctx, topic, records...))
+			}
+		}
+		produceInOrder(filler, both, filler)
 		if got := f.eraseAndCount(&v1.EraseKeyRequest{Topic: topic, DecodedKey: text("anna")}); got != 2 {
 			f.t.Errorf("the erasure has removed %d records, want 2", got)
 		}
 
 		unknown := []client.Record{{Key: avroString(id+1, "ben")}, {Key: []byte("ben")}}
-		f.must(f.Client.Produce(f.ctx, topic, slices.Concat(unknown, filler)...))
+		produceInOrder(unknown, filler)
 		f.expect(0, "topic erase t --key ben --yes", "could not be decoded")
 	})
 }
