@@ -93,6 +93,7 @@ func TestFullBrokerKeepsItsReserveAndCountsOnlyItsFiles(t *testing.T) {
 }
 
 func TestFullBrokerStaysFullWithoutItsPartialReplica(t *testing.T) {
+	skipIfShort(t)
 	for _, remedy := range readRunbook(t, "MalachiDiskFull")[1:] { // the first introduces them
 		t.Run(strings.Fields(remedy)[0], func(t *testing.T) {
 			simulate(t, setup{configure: useSmallReserve}, func(f *fixture) {
@@ -142,6 +143,7 @@ func TestBrokerThatStartsFullGivesUpTheCopiesThatItLacks(t *testing.T) {
 
 func TestBrokersDrainFailAndLeaveBesideAFullBroker(t *testing.T) {
 	inv.Covers(t, "INV-N2")
+	skipIfShort(t)
 	simulate(t, setup{brokers: 6}, func(f *fixture) {
 		full, leaving, lost := f.Brokers()[0], f.Brokers()[1], f.Brokers()[5]
 		f.createTopic(topic, 16, "")
@@ -167,6 +169,7 @@ func TestBrokersDrainFailAndLeaveBesideAFullBroker(t *testing.T) {
 
 // The disk fills before any segment reaches its size or age. The records take three times its room.
 func TestOpenSegmentsDoNotKeepADiskFull(t *testing.T) {
+	skipIfShort(t)
 	const records = 9 * fillersPerReserve
 	for name, limit := range map[string]string{
 		"size": "--retention-max-bytes=2MiB", "age": "--retention-max-age=0s", "bucket": "--tiering=on",
@@ -284,6 +287,7 @@ func TestTrimByOffsetsFreesAFullDisk(t *testing.T) {
 // The only segment has the producer table, which must be written again before the segment can go.
 func TestProducerTableDoesNotKeepTheDisksFull(t *testing.T) {
 	inv.Covers(t, "INV-X2")
+	skipIfShort(t)
 	remedies := map[string]func(*fixture){
 		"eviction": func(*fixture) {},
 		"retention": func(f *fixture) {
