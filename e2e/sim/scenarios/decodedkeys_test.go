@@ -42,6 +42,13 @@ func (f *fixture) eraseAndCount(req *v1.EraseKeyRequest) uint64 {
 	return e.GetRemovedRecords()
 }
 
+// produceInOrder makes a call for each list, because one call keeps no order between keys.
+func (f *fixture) produceInOrder(lists ...[]client.Record) {
+	for _, records := range lists {
+		f.must(f.Client.Produce(f.ctx, topic, records...))
+	}
+}
+
 func (f *fixture) getByDecodedKey(key string) (status int) {
 	res, err := f.http.Get(f.Running()[0].URL() + "/v1/topics/" + topic + "/keys/" + key + "?decoded_key=true")
 	f.must(err)
@@ -102,7 +109,7 @@ func TestErasureFindsARareEncodingAndSparesOtherKeys(t *testing.T) {
 		filler := slices.Repeat([]client.Record{{Key: []byte("plain")}}, 100)
 		// With the header, the byte "2" is the number 25.
 		rare := []client.Record{{Key: frame(id, 2*7)}, {Key: []byte("2")}, {Key: []byte("2"), Headers: header}}
-		f.must(f.Client.Produce(f.ctx, topic, slices.Concat(filler, rare, filler)...))
+		f.produceInOrder(filler, rare, filler)
 
 		f.requireKeyProblem(&v1.EraseKeyRequest{Topic: topic, Key: text("7")}, v1.KeyProblem_OTHER_ENCODINGS, "")
 		f.requireKeyProblem(&v1.EraseKeyRequest{Topic: topic, DecodedKey: text("25")}, v1.KeyProblem_SHARED_BYTES, "")
@@ -119,19 +126,13 @@ func TestPlainValueDoesNotEndTheSearchForEncodings(t *testing.T) {
 		id := f.register("com.acme.Name", schemaclient.Schema{Text: `"string"`})
 		filler := slices.Repeat([]client.Record{{Key: []byte("plain")}}, 100)
 		both := []client.Record{{Key: avroString(id, "anna")}, {Key: []byte("anna")}}
-		// One call keeps no order between keys, and the filler must hide the others from the sample.
-		produceInOrder := func(calls ...[]client.Record) {
-			for _, records := range calls {
-				f.must(f.Client.Produce(f.ctx, topic, records...))
-			}
-		}
-		produceInOrder(filler, both, filler)
+		f.produceInOrder(filler, both, filler)
 		if got := f.eraseAndCount(&v1.EraseKeyRequest{Topic: topic, DecodedKey: text("anna")}); got != 2 {
 			f.t.Errorf("the erasure has removed %d records, want 2", got)
 		}
 
 		unknown := []client.Record{{Key: avroString(id+1, "ben")}, {Key: []byte("ben")}}
-		produceInOrder(unknown, filler)
+		f.produceInOrder(unknown, filler)
 		f.expect(0, "topic erase t --key ben --yes", "could not be decoded")
 	})
 }
