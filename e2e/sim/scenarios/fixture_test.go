@@ -184,6 +184,18 @@ func (s *scenario) until(what string, done func() bool) {
 	})
 }
 
+// requireWithin asserts that something happens in a limited time. Unlike a timeout of until, its
+// failure counts as a detected mutation, which is sound because the clock is simulated.
+func (s *scenario) requireWithin(limit time.Duration, what string, done func() bool) {
+	s.t.Helper()
+	for began := time.Now(); !done(); s.Sleep(400 * time.Millisecond) {
+		s.must(s.Err())
+		if time.Since(began) > limit {
+			s.t.Fatalf("after %v, it is still not true that %s", limit, what)
+		}
+	}
+}
+
 // within returns a context with a time limit. Any goroutine may call it.
 func (s *scenario) within(limit time.Duration) context.Context {
 	ctx, cancel := context.WithTimeout(s.ctx, limit)

@@ -108,7 +108,7 @@ func TestFullBrokerStaysFullWithoutItsPartialReplica(t *testing.T) {
 				}
 				f.run("policy", "update", "default", "--segment-max-bytes", "1MiB")
 				f.followRemedy(remedy, small)
-				f.until("no disk is full", func() bool { return !f.isFiring("MalachiDiskFull") })
+				f.requireWithin(3*time.Minute, "no disk is full", func() bool { return !f.isFiring("MalachiDiskFull") })
 				f.takeCensus()
 			})
 		})
@@ -210,7 +210,7 @@ func TestCopiesThatCannotBeGivenUpCountAsMissing(t *testing.T) {
 				for _, b := range full {
 					b.Start()
 				}
-				f.until("both copies count as missing", func() bool {
+				f.requireWithin(3*time.Minute, "both copies count as missing", func() bool {
 					status, err := f.admin().GetClusterStatus(f.within(callTimeout), &v1.GetClusterStatusRequest{})
 					return err == nil && f.hasLogged(nil, "keeping an incomplete replica") &&
 						status.GetCopies().GetMissingBytes() == 2*int64(seg.GetBytes())
@@ -260,7 +260,7 @@ func TestShortDiskDeletesATrimmedOpenSegment(t *testing.T) {
 		f.must(f.trimPartition(2 * fillersPerReserve))
 		b := f.Brokers()[0]
 		f.addBallast(b, smallReserve*3/2)
-		f.until("the trimmed records take no space", func() bool {
+		f.requireWithin(3*time.Minute, "the trimmed records take no space", func() bool {
 			free, _, err := b.Data.FS().Space(".")
 			return err == nil && free > 3*smallReserve
 		})
@@ -272,14 +272,15 @@ func TestShortDiskDeletesATrimmedOpenSegment(t *testing.T) {
 
 func TestTrimByOffsetsFreesAFullDisk(t *testing.T) {
 	simulate(t, setup{brokers: 1, configure: useSmallReserve}, func(f *fixture) {
-		f.run("topic", "create", topic, "--kafka-partitions", "1")
-		for range 2 {
-			f.writeFillers(fillersPerReserve)
-			f.roll()
-		}
-		f.addBallast(f.Brokers()[0], smallReserve/4) // too little even for a producer table
+		// After a transaction, a trim must save the producer table, however old it is.
+		f.must(f.commitKafka(f.newKafkaProducer(1, "", kgo.TransactionalID("k")), 0, "first"))
+		f.writeFillers(2 * fillersPerReserve)
+		f.roll()
+		f.writeFillers(1)
+		f.addBallast(f.Brokers()[0], 0)
+		f.roll() // there is no room for the next replica, which the table needs
 		end := int64(f.listSegments(topic, v1.Segment_SEALED)[1].GetEnd())
-		f.await("the trim succeeds", func() error { return f.trimPartition(end) })
+		f.requireWithin(3*time.Minute, "the trim succeeds", func() bool { return f.trimPartition(end) == nil })
 		f.writeFillers(1)
 	})
 }

@@ -16,6 +16,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/raft"
 	"github.com/malachilog/malachi/services/controlplane/recovery"
 	"github.com/malachilog/malachi/services/segments/repair/salvage"
+	"github.com/malachilog/malachi/storage/vfs"
 )
 
 var metadataCopy = brokerFile{name: recovery.CopyFile}
@@ -186,7 +187,13 @@ func TestErasureScrubsTheMetadataCopy(t *testing.T) {
 		if len(searchFiles(b.Data.Files(), string(digest[:]))) == 0 {
 			f.t.Fatal("the copy lacks the digest of a pending erasure")
 		}
+		// A failure postpones the next periodic update of the copy until after the erasure.
+		obstacle := recovery.CopyFile + vfs.TempSuffix
+		f.must(b.Data.FS().MkdirAll(obstacle + "/child"))
 		f.start(b)
+		f.until("an update fails", func() bool { return f.hasLogged(b, "failed to update the copy") })
+		f.must(b.Data.FS().Remove(obstacle + "/child"))
+		f.must(b.Data.FS().Remove(obstacle))
 		f.until("the erasure is complete", func() bool {
 			return f.getCompaction().GetErasures()[0].GetState() == v1.Erasure_COMPLETE
 		})
