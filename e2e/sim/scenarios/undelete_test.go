@@ -27,6 +27,10 @@ import (
 
 const shortGrace = time.Minute
 
+// interruptionStep is the time of one metadata change, if each host has a latency of 10 ms. With
+// smaller steps, a series of interrupted undeletes would outlast shortGrace.
+const interruptionStep = 40 * time.Millisecond
+
 var undeletable = setup{bucket: true, configure: func(c *broker.Config) { c.DeleteGrace = shortGrace }}
 
 // expect runs a command line, and requires its exit code and parts of its output.
@@ -395,7 +399,7 @@ func TestInterruptedUndeleteIsFinishedByTheNext(t *testing.T) {
 		for _, b := range f.Brokers() {
 			b.Host.SetLatency(10 * time.Millisecond)
 		}
-		for limit := 10 * time.Millisecond; limit < 2*time.Second; limit += 20 * time.Millisecond {
+		for limit := 10 * time.Millisecond; limit < 2*time.Second; limit += interruptionStep {
 			if _, err := api.UndeleteTopic(f.within(limit), &v1.UndeleteTopicRequest{Name: topic}); err == nil {
 				break
 			}

@@ -238,7 +238,7 @@ func TestSweepDiscardsAnUndeleteThatWasNeverRepeated(t *testing.T) {
 		// Each call gets further. It has a new name, so it leaves the earlier imports.
 		for i := 1; i < 100; i++ {
 			req := &v1.UndeleteTopicRequest{Name: topic, As: fmt.Sprint("try", i)}
-			_, err := api.UndeleteTopic(f.within(time.Duration(i)*20*time.Millisecond), req)
+			_, err := api.UndeleteTopic(f.within(time.Duration(i)*interruptionStep), req)
 			if err == nil || strings.Contains(err.Error(), "already undeleted") { // by a call that timed out
 				break
 			}
