@@ -109,6 +109,12 @@ func TestEveryRefusalIsCountedOnce(t *testing.T) {
 	}
 	// A call is counted just after its response. A connection serves its Kafka requests in order.
 	check(t, failure(kafka.SeedBrokers()[0].Request(ctx, kmsg.NewPtrApiVersionsRequest())))
+	// These need no wait. The HTTP server sends a response without a body after its handler returns.
+	for _, series := range []string{"_others INVALID_ARGUMENT", "ListOffsets ELASTIC_TOPIC shop.a shop"} {
+		if got := c.countRefusals()[series]; got != want[series] {
+			t.Fatalf("%s has %v refusals, want %v", series, got, want[series])
+		}
+	}
 	testwait.Value(t, "the metrics have each refusal once", func() (any, error) {
 		if got := c.countRefusals(); !maps.Equal(got, want) {
 			return nil, fmt.Errorf("got %v, want %v", got, want)
