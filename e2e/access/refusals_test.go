@@ -109,7 +109,7 @@ func TestEveryRefusalIsCountedOnce(t *testing.T) {
 	}
 	// A call is counted just after its response. A connection serves its Kafka requests in order.
 	check(t, failure(kafka.SeedBrokers()[0].Request(ctx, kmsg.NewPtrApiVersionsRequest())))
-	// These need no wait. The HTTP server sends a response without a body after its handler returns.
+	// These need no wait, because an HTTP response without a body is sent after its handler.
 	for _, series := range []string{"_others INVALID_ARGUMENT", "ListOffsets ELASTIC_TOPIC shop.a shop"} {
 		if got := c.countRefusals()[series]; got != want[series] {
 			t.Fatalf("%s has %v refusals, want %v", series, got, want[series])

@@ -282,7 +282,7 @@ func (s *Service) pruneBucket(ctx context.Context, b objectstore.Bucket, newest 
 // stuck transaction cannot fail a flush. A restore then reports more risks. The only error is
 // storage.ErrUnavailable, if ctx ends first.
 //
-// Compaction and retention append control batches even if all clients have stopped. A restore cannot
+// Compaction and retention append control batches even if no client is writing. A restore cannot
 // tell those from lost records, so a topic that has got some since its flush is flushed again.
 func (s *Service) RecordFlush(ctx context.Context, flushTopic func(ctx context.Context, name string) error) error {
 	if s.findAnyHome() == "" {

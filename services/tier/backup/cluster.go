@@ -29,7 +29,7 @@ type cluster struct {
 	*Service
 	// homes has the bucket's URL for each tiered topic of the last ReadEnds.
 	homes map[storage.TopicUID]string
-	// behind names those of them whose bucket seems to lack only control batches. A mistake only adds
+	// behind names the topics whose bucket seems to lack only control batches. A mistake only adds
 	// or omits a flush, and the watermark stays true.
 	behind []string
 }

@@ -389,7 +389,7 @@ func (u *Undeleter) importUndeleted(ctx context.Context, d metadata.Deletion, ou
 	if err := u.checkDeadline(d); err != nil { // the plan can have taken long
 		return err
 	}
-	// The deleted topic may itself have borrowed objects, whose owner a purge must not overtake either.
+	// The deleted topic may itself borrow objects from a topic that is being purged.
 	sources := append(u.listOwnSources("", manifest.Ref{}, ranges), d.UID)
 	err = u.importTopic(ctx, t, ranges, &out.Restorable, sources)
 	if errors.Is(err, storage.ErrTopicExists) {
