@@ -205,7 +205,7 @@ func (x *chaos) checkIdle() {
 }
 
 // awaitSettled waits until every broker is ready. A cluster with zones must also report its full
-// redundancy, and no leftover ID. The time counts from this call.
+// redundancy, no leftover ID, and that any zone can fail. The time counts from this call.
 func (x *chaos) awaitSettled(o *outcome) {
 	began := time.Now()
 	x.c.awaitRecovery()
@@ -216,7 +216,8 @@ func (x *chaos) awaitSettled(o *outcome) {
 		status := x.c.status(x.c.nodes[0])
 		c, i := status.GetCopies(), status.GetRedundancy().GetImprovable()
 		if len(status.GetBrokers()) == len(x.c.nodes) && len(status.GetRedundancy().GetBrokers()) == len(x.c.nodes) &&
-			c.GetShortSegments()+c.GetShortOpen()+i.GetRaftGroups()+i.GetRanges()+i.GetSealedSegments() == 0 {
+			c.GetShortSegments()+c.GetShortOpen()+i.GetRaftGroups()+i.GetRanges()+i.GetSealedSegments() == 0 &&
+			toleratesAnyZoneFailure(status) {
 			return nil
 		}
 		_ = pause.For(x.t.Context(), 500*time.Millisecond)

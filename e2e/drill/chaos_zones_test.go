@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/testwait"
 )
 
@@ -37,6 +38,16 @@ func parseTopology(t *testing.T, topology string) []string {
 		t.Fatalf("topology %q: list the zones of at most 9 brokers in 3 zones, such as a,b,c,a,b", topology)
 	}
 	return zones
+}
+
+// toleratesAnyZoneFailure reports whether the next fault may begin. A broker counts as full or
+// degraded for a while after its fault has ended. Meanwhile, nothing can be improved, although a
+// segment may have its quorum in one zone.
+func toleratesAnyZoneFailure(status *v1.GetClusterStatusResponse) bool {
+	isImpaired := func(b *v1.Broker) bool { return b.GetState() != "serving" }
+	isNeeded := func(zone *v1.FailureImpact) bool { return !zone.GetCanFail() }
+	return !slices.ContainsFunc(status.GetBrokers(), isImpaired) &&
+		!slices.ContainsFunc(status.GetRedundancy().GetZones(), isNeeded)
 }
 
 // killZone does not wait for the brokers that it launches again.
