@@ -1280,8 +1280,14 @@ type PlanRestoreRequest struct {
 	RewindGroups bool `protobuf:"varint,9,opt,name=rewind_groups,json=rewindGroups,proto3" json:"rewind_groups,omitempty"`
 	// As in RestoreTopicRequest.
 	IgnoreSchemaConflicts bool `protobuf:"varint,23,opt,name=ignore_schema_conflicts,json=ignoreSchemaConflicts,proto3" json:"ignore_schema_conflicts,omitempty"`
-	unknownFields         protoimpl.UnknownFields
-	sizeCache             protoimpl.SizeCache
+	// Also plan the deleted topics that are named `topic`, which is then required.
+	WithDeleted bool `protobuf:"varint,24,opt,name=with_deleted,json=withDeleted,proto3" json:"with_deleted,omitempty"`
+	// As in RestoreTopicRequest.
+	AcceptOlderState bool `protobuf:"varint,25,opt,name=accept_older_state,json=acceptOlderState,proto3" json:"accept_older_state,omitempty"`
+	// As in RestoreTopicRequest.
+	RestoreId     string `protobuf:"bytes,26,opt,name=restore_id,json=restoreId,proto3" json:"restore_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *PlanRestoreRequest) Reset() {
@@ -1382,6 +1388,27 @@ func (x *PlanRestoreRequest) GetIgnoreSchemaConflicts() bool {
 		return x.IgnoreSchemaConflicts
 	}
 	return false
+}
+
+func (x *PlanRestoreRequest) GetWithDeleted() bool {
+	if x != nil {
+		return x.WithDeleted
+	}
+	return false
+}
+
+func (x *PlanRestoreRequest) GetAcceptOlderState() bool {
+	if x != nil {
+		return x.AcceptOlderState
+	}
+	return false
+}
+
+func (x *PlanRestoreRequest) GetRestoreId() string {
+	if x != nil {
+		return x.RestoreId
+	}
+	return ""
 }
 
 type PlanRestoreResponse struct {
@@ -1611,7 +1638,7 @@ type RestorableTopic struct {
 	Bytes   uint64 `protobuf:"varint,6,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	// Offsets that cannot be restored.
 	Holes []*RestoreHole `protobuf:"bytes,7,rep,name=holes,proto3" json:"holes,omitempty"`
-	// The topic was deleted in the source cluster, and is not restored.
+	// The topic was deleted in the source cluster, and is restored only with `with_deleted`.
 	Deleted bool `protobuf:"varint,8,opt,name=deleted,proto3" json:"deleted,omitempty"`
 	// Human-readable warning, such as that the newest manifest is corrupt.
 	Note string `protobuf:"bytes,9,opt,name=note,proto3" json:"note,omitempty"`
@@ -2329,8 +2356,15 @@ type RestoreTopicRequest struct {
 	RewindGroups bool `protobuf:"varint,7,opt,name=rewind_groups,json=rewindGroups,proto3" json:"rewind_groups,omitempty"`
 	// Restore the topic even if the IDs of its schemas name other schemas in this cluster.
 	IgnoreSchemaConflicts bool `protobuf:"varint,21,opt,name=ignore_schema_conflicts,json=ignoreSchemaConflicts,proto3" json:"ignore_schema_conflicts,omitempty"`
-	unknownFields         protoimpl.UnknownFields
-	sizeCache             protoimpl.SizeCache
+	// Restore the topic even if the source cluster has deleted it.
+	WithDeleted bool `protobuf:"varint,22,opt,name=with_deleted,json=withDeleted,proto3" json:"with_deleted,omitempty"`
+	// With `with_deleted`, accept a state that may lack the topic's last records, trims and erasures.
+	AcceptOlderState bool `protobuf:"varint,23,opt,name=accept_older_state,json=acceptOlderState,proto3" json:"accept_older_state,omitempty"`
+	// Optional random text of up to 64 bytes that all calls of one restore share. A broker then
+	// reuses its listing of a topic for up to 15 minutes, unless the topic has a newer manifest.
+	RestoreId     string `protobuf:"bytes,24,opt,name=restore_id,json=restoreId,proto3" json:"restore_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RestoreTopicRequest) Reset() {
@@ -2417,6 +2451,27 @@ func (x *RestoreTopicRequest) GetIgnoreSchemaConflicts() bool {
 		return x.IgnoreSchemaConflicts
 	}
 	return false
+}
+
+func (x *RestoreTopicRequest) GetWithDeleted() bool {
+	if x != nil {
+		return x.WithDeleted
+	}
+	return false
+}
+
+func (x *RestoreTopicRequest) GetAcceptOlderState() bool {
+	if x != nil {
+		return x.AcceptOlderState
+	}
+	return false
+}
+
+func (x *RestoreTopicRequest) GetRestoreId() string {
+	if x != nil {
+		return x.RestoreId
+	}
+	return ""
 }
 
 type RestoreTopicResponse struct {
@@ -2649,7 +2704,7 @@ const file_malachi_v1_tiering_proto_rawDesc = "" +
 	"ObjectNote\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12\x10\n" +
-	"\x03why\x18\x03 \x01(\tR\x03why\"\x8f\x03\n" +
+	"\x03why\x18\x03 \x01(\tR\x03why\"\xff\x03\n" +
 	"\x12PlanRestoreRequest\x12\x12\n" +
 	"\x04from\x18\x01 \x01(\tR\x04from\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\tR\acluster\x12)\n" +
@@ -2660,7 +2715,11 @@ const file_malachi_v1_tiering_proto_rawDesc = "" +
 	"\x02as\x18\a \x01(\tR\x02as\x12?\n" +
 	"\rcomplete_time\x18\b \x01(\v2\x1a.google.protobuf.TimestampR\fcompleteTime\x12#\n" +
 	"\rrewind_groups\x18\t \x01(\bR\frewindGroups\x126\n" +
-	"\x17ignore_schema_conflicts\x18\x17 \x01(\bR\x15ignoreSchemaConflicts\"\xbf\x03\n" +
+	"\x17ignore_schema_conflicts\x18\x17 \x01(\bR\x15ignoreSchemaConflicts\x12!\n" +
+	"\fwith_deleted\x18\x18 \x01(\bR\vwithDeleted\x12,\n" +
+	"\x12accept_older_state\x18\x19 \x01(\bR\x10acceptOlderState\x12\x1d\n" +
+	"\n" +
+	"restore_id\x18\x1a \x01(\tR\trestoreId\"\xbf\x03\n" +
 	"\x13PlanRestoreResponse\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\tR\acluster\x123\n" +
 	"\x06topics\x18\x02 \x03(\v2\x1b.malachi.v1.RestorableTopicR\x06topics\x12\x1a\n" +
@@ -2733,7 +2792,7 @@ const file_malachi_v1_tiering_proto_rawDesc = "" +
 	"\anotices\x18\x04 \x03(\tR\anotices\"3\n" +
 	"\vPolicyFault\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
-	"\x03why\x18\x02 \x01(\tR\x03why\"\xb4\x02\n" +
+	"\x03why\x18\x02 \x01(\tR\x03why\"\xa4\x03\n" +
 	"\x13RestoreTopicRequest\x12\x12\n" +
 	"\x04from\x18\x01 \x01(\tR\x04from\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\tR\acluster\x12\x10\n" +
@@ -2742,7 +2801,11 @@ const file_malachi_v1_tiering_proto_rawDesc = "" +
 	"\x13without_unreachable\x18\x05 \x01(\bR\x12withoutUnreachable\x12?\n" +
 	"\rcomplete_time\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\fcompleteTime\x12#\n" +
 	"\rrewind_groups\x18\a \x01(\bR\frewindGroups\x126\n" +
-	"\x17ignore_schema_conflicts\x18\x15 \x01(\bR\x15ignoreSchemaConflicts\"I\n" +
+	"\x17ignore_schema_conflicts\x18\x15 \x01(\bR\x15ignoreSchemaConflicts\x12!\n" +
+	"\fwith_deleted\x18\x16 \x01(\bR\vwithDeleted\x12,\n" +
+	"\x12accept_older_state\x18\x17 \x01(\bR\x10acceptOlderState\x12\x1d\n" +
+	"\n" +
+	"restore_id\x18\x18 \x01(\tR\trestoreId\"I\n" +
 	"\x14RestoreTopicResponse\x121\n" +
 	"\x05topic\x18\x01 \x01(\v2\x1b.malachi.v1.RestorableTopicR\x05topic\")\n" +
 	"\x11AdoptTopicRequest\x12\x14\n" +

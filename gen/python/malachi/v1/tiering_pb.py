@@ -892,7 +892,7 @@ class ObjectNote(Message[_ObjectNoteFields]):
         bytes: int
         why: str
 
-_PlanRestoreRequestFields: TypeAlias = Literal["from", "cluster", "without_policies", "topic", "without_unreachable", "page", "as", "complete_time", "rewind_groups", "ignore_schema_conflicts"]
+_PlanRestoreRequestFields: TypeAlias = Literal["from", "cluster", "without_policies", "topic", "without_unreachable", "page", "as", "complete_time", "rewind_groups", "ignore_schema_conflicts", "with_deleted", "accept_older_state", "restore_id"]
 
 class PlanRestoreRequest(Message[_PlanRestoreRequestFields]):
     """
@@ -962,9 +962,27 @@ class PlanRestoreRequest(Message[_PlanRestoreRequestFields]):
             ```proto
             bool ignore_schema_conflicts = 23;
             ```
+        with_deleted:
+            Also plan the deleted topics that are named `topic`, which is then required.
+
+            ```proto
+            bool with_deleted = 24;
+            ```
+        accept_older_state:
+            As in RestoreTopicRequest.
+
+            ```proto
+            bool accept_older_state = 25;
+            ```
+        restore_id:
+            As in RestoreTopicRequest.
+
+            ```proto
+            string restore_id = 26;
+            ```
     """
 
-    __slots__ = ("from_", "cluster", "without_policies", "topic", "without_unreachable", "page", "as_", "complete_time", "rewind_groups", "ignore_schema_conflicts")
+    __slots__ = ("from_", "cluster", "without_policies", "topic", "without_unreachable", "page", "as_", "complete_time", "rewind_groups", "ignore_schema_conflicts", "with_deleted", "accept_older_state", "restore_id")
 
     if TYPE_CHECKING:
 
@@ -981,6 +999,9 @@ class PlanRestoreRequest(Message[_PlanRestoreRequestFields]):
             complete_time: Timestamp | None = None,
             rewind_groups: bool = False,
             ignore_schema_conflicts: bool = False,
+            with_deleted: bool = False,
+            accept_older_state: bool = False,
+            restore_id: str = "",
         ) -> None:
             pass
 
@@ -994,6 +1015,9 @@ class PlanRestoreRequest(Message[_PlanRestoreRequestFields]):
         complete_time: Timestamp | None
         rewind_groups: bool
         ignore_schema_conflicts: bool
+        with_deleted: bool
+        accept_older_state: bool
+        restore_id: str
 
 _PlanRestoreResponseFields: TypeAlias = Literal["cluster", "topics", "policies", "next_page_token", "opens_protected_data", "omitted", "notices", "transaction_advice", "complete_time", "missing_topics"]
 
@@ -1213,7 +1237,7 @@ class RestorableTopic(Message[_RestorableTopicFields]):
             repeated malachi.v1.RestoreHole holes = 7;
             ```
         deleted:
-            The topic was deleted in the source cluster, and is not restored.
+            The topic was deleted in the source cluster, and is restored only with `with_deleted`.
 
             ```proto
             bool deleted = 8;
@@ -1709,7 +1733,7 @@ class PolicyFault(Message[_PolicyFaultFields]):
         name: str
         why: str
 
-_RestoreTopicRequestFields: TypeAlias = Literal["from", "cluster", "uid", "as", "without_unreachable", "complete_time", "rewind_groups", "ignore_schema_conflicts"]
+_RestoreTopicRequestFields: TypeAlias = Literal["from", "cluster", "uid", "as", "without_unreachable", "complete_time", "rewind_groups", "ignore_schema_conflicts", "with_deleted", "accept_older_state", "restore_id"]
 
 class RestoreTopicRequest(Message[_RestoreTopicRequestFields]):
     """
@@ -1766,9 +1790,28 @@ class RestoreTopicRequest(Message[_RestoreTopicRequestFields]):
             ```proto
             bool ignore_schema_conflicts = 21;
             ```
+        with_deleted:
+            Restore the topic even if the source cluster has deleted it.
+
+            ```proto
+            bool with_deleted = 22;
+            ```
+        accept_older_state:
+            With `with_deleted`, accept a state that may lack the topic's last records, trims and erasures.
+
+            ```proto
+            bool accept_older_state = 23;
+            ```
+        restore_id:
+            Optional random text of up to 64 bytes that all calls of one restore share. A broker then
+            reuses its listing of a topic for up to 15 minutes, unless the topic has a newer manifest.
+
+            ```proto
+            string restore_id = 24;
+            ```
     """
 
-    __slots__ = ("from_", "cluster", "uid", "as_", "without_unreachable", "complete_time", "rewind_groups", "ignore_schema_conflicts")
+    __slots__ = ("from_", "cluster", "uid", "as_", "without_unreachable", "complete_time", "rewind_groups", "ignore_schema_conflicts", "with_deleted", "accept_older_state", "restore_id")
 
     if TYPE_CHECKING:
 
@@ -1783,6 +1826,9 @@ class RestoreTopicRequest(Message[_RestoreTopicRequestFields]):
             complete_time: Timestamp | None = None,
             rewind_groups: bool = False,
             ignore_schema_conflicts: bool = False,
+            with_deleted: bool = False,
+            accept_older_state: bool = False,
+            restore_id: str = "",
         ) -> None:
             pass
 
@@ -1794,6 +1840,9 @@ class RestoreTopicRequest(Message[_RestoreTopicRequestFields]):
         complete_time: Timestamp | None
         rewind_groups: bool
         ignore_schema_conflicts: bool
+        with_deleted: bool
+        accept_older_state: bool
+        restore_id: str
 
 _RestoreTopicResponseFields: TypeAlias = Literal["topic"]
 
@@ -1893,7 +1942,7 @@ class AdoptTopicResponse(Message[_AdoptTopicResponseFields]):
 
 
 _DESC = file_desc(
-    b'\n\x18malachi/v1/tiering.proto\x12\nmalachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto"h\n\x0cStoredObject\x12\x16\n\x06bucket\x18\x01 \x01(\tR\x06bucket\x12\x10\n\x03key\x18\x02 \x01(\tR\x03key\x12\x14\n\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12\x18\n\x07foreign\x18\x04 \x01(\x08R\x07foreign"\x19\n\x17GetTieringStatusRequest"\x8d\x06\n\x18GetTieringStatusResponse\x12\x16\n\x06paused\x18\x01 \x01(\x08R\x06paused\x12\x14\n\x05clock\x18\x02 \x01(\tR\x05clock\x12)\n\x10waiting_segments\x18\x03 \x01(\x04R\x0fwaitingSegments\x12#\n\rwaiting_bytes\x18\x04 \x01(\x04R\x0cwaitingBytes\x12@\n\x0eoldest_waiting\x18\x05 \x01(\x0b2\x19.google.protobuf.DurationR\roldestWaiting\x12\'\n\x0fstored_segments\x18\x06 \x01(\x04R\x0estoredSegments\x12!\n\x0cstored_bytes\x18\x07 \x01(\x04R\x0bstoredBytes\x122\n\x07buckets\x18\x08 \x03(\x0b2\x18.malachi.v1.BucketStatusR\x07buckets\x12\'\n\x0fmissing_objects\x18\t \x01(\x04R\x0emissingObjects\x12\'\n\x0ffolded_segments\x18\n \x01(\x04R\x0efoldedSegments\x120\n\tbad_pages\x18\x0b \x03(\x0b2\x13.malachi.v1.BadPageR\x08badPages\x12C\n\x10folded_audit_age\x18\x0c \x01(\x0b2\x19.google.protobuf.DurationR\x0efoldedAuditAge\x12)\n\x10foreign_segments\x18\r \x01(\x04R\x0fforeignSegments\x12?\n\rcomplete_time\x18\x0e \x01(\x0b2\x1a.google.protobuf.TimestampR\x0ccompleteTime\x128\n\nbackup_age\x18\x0f \x01(\x0b2\x19.google.protobuf.DurationR\tbackupAge\x12B\n\x0fbackup_interval\x18\x10 \x01(\x0b2\x19.google.protobuf.DurationR\x0ebackupInterval"M\n\x07BadPage\x12\x16\n\x06bucket\x18\x01 \x01(\tR\x06bucket\x12\x10\n\x03key\x18\x02 \x01(\tR\x03key\x12\x18\n\x07problem\x18\x03 \x01(\tR\x07problem"\xb5\x01\n\x0cBucketStatus\x12\x10\n\x03url\x18\x01 \x01(\tR\x03url\x12\x18\n\x07failing\x18\x02 \x01(\tR\x07failing\x12\x1d\n\nbytes_read\x18\x03 \x01(\x04R\tbytesRead\x12\x14\n\x05fault\x18\x04 \x01(\tR\x05fault\x12\x1d\n\nread_fault\x18\x05 \x01(\tR\treadFault\x12%\n\x0eread_throttled\x18\x06 \x01(\x08R\rreadThrottled"1\n\x17SetTieringPausedRequest\x12\x16\n\x06paused\x18\x01 \x01(\x08R\x06paused"\x1a\n\x18SetTieringPausedResponse"(\n\x14ReclaimBucketRequest\x12\x10\n\x03url\x18\x01 \x01(\tR\x03url"\x17\n\x15ReclaimBucketResponse"y\n\x11MoveBucketRequest\x12\x12\n\x04from\x18\x01 \x01(\tR\x04from\x12\x0e\n\x02to\x18\x02 \x01(\tR\x02to\x12\x17\n\x07dry_run\x18\x03 \x01(\x08R\x06dryRun\x12\'\n\x0fwithout_missing\x18\x04 \x01(\x08R\x0ewithoutMissing"\x8d\x01\n\x12MoveBucketResponse\x12\x1a\n\x08segments\x18\x01 \x01(\x04R\x08segments\x12\x14\n\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12/\n\x07missing\x18\x03 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x07missing\x12\x14\n\x05moved\x18\x04 \x01(\x08R\x05moved"A\n\x11FlushTopicRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n\x06cursor\x18\x02 \x01(\tR\x06cursor"\x14\n\x12FlushTopicResponse"\x16\n\x14FlushMetadataRequest"\x17\n\x15FlushMetadataResponse".\n\x13SweepBucketsRequest\x12\x17\n\x07dry_run\x18\x01 \x01(\x08R\x06dryRun"I\n\x14SweepBucketsResponse\x121\n\x07buckets\x18\x01 \x03(\x0b2\x17.malachi.v1.BucketSweepR\x07buckets"\xd9\x02\n\x0bBucketSweep\x12\x16\n\x06bucket\x18\x01 \x01(\tR\x06bucket\x12)\n\x04live\x18\x02 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x04live\x12/\n\x07removed\x18\x03 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x07removed\x12/\n\x07waiting\x18\x04 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x07waiting\x12/\n\x07unknown\x18\x05 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x07unknown\x12/\n\x07strange\x18\x06 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x07strange\x12-\n\x06failed\x18\x07 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x06failed\x12\x14\n\x05fault\x18\x08 \x01(\tR\x05fault"i\n\tObjectSum\x12\x14\n\x05count\x18\x01 \x01(\x04R\x05count\x12\x14\n\x05bytes\x18\x02 \x01(\x04R\x05bytes\x120\n\x07objects\x18\x03 \x03(\x0b2\x16.malachi.v1.ObjectNoteR\x07objects"F\n\nObjectNote\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12\x10\n\x03why\x18\x03 \x01(\tR\x03why"\x8f\x03\n\x12PlanRestoreRequest\x12\x12\n\x04from\x18\x01 \x01(\tR\x04from\x12\x18\n\x07cluster\x18\x02 \x01(\tR\x07cluster\x12)\n\x10without_policies\x18\x03 \x01(\x08R\x0fwithoutPolicies\x12\x14\n\x05topic\x18\x04 \x01(\tR\x05topic\x12/\n\x13without_unreachable\x18\x05 \x01(\x08R\x12withoutUnreachable\x12+\n\x04page\x18\x06 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page\x12\x0e\n\x02as\x18\x07 \x01(\tR\x02as\x12?\n\rcomplete_time\x18\x08 \x01(\x0b2\x1a.google.protobuf.TimestampR\x0ccompleteTime\x12#\n\rrewind_groups\x18\t \x01(\x08R\x0crewindGroups\x126\n\x17ignore_schema_conflicts\x18\x17 \x01(\x08R\x15ignoreSchemaConflicts"\xbf\x03\n\x13PlanRestoreResponse\x12\x18\n\x07cluster\x18\x01 \x01(\tR\x07cluster\x123\n\x06topics\x18\x02 \x03(\x0b2\x1b.malachi.v1.RestorableTopicR\x06topics\x12\x1a\n\x08policies\x18\x03 \x03(\tR\x08policies\x12&\n\x0fnext_page_token\x18\x04 \x01(\tR\rnextPageToken\x120\n\x14opens_protected_data\x18\x05 \x01(\x08R\x12opensProtectedData\x122\n\x07omitted\x18\x06 \x03(\x0b2\x18.malachi.v1.OmittedTopicR\x07omitted\x12\x18\n\x07notices\x18\x07 \x03(\tR\x07notices\x12-\n\x12transaction_advice\x18\x08 \x01(\tR\x11transactionAdvice\x12?\n\rcomplete_time\x18\t \x01(\x0b2\x1a.google.protobuf.TimestampR\x0ccompleteTime\x12%\n\x0emissing_topics\x18\n \x03(\tR\rmissingTopics"\xa3\x01\n\x0cOmittedTopic\x12\x10\n\x03uid\x18\x01 \x01(\tR\x03uid\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name\x12;\n\x0bcreate_time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampR\ncreateTime\x12\x16\n\x06bucket\x18\x04 \x01(\tR\x06bucket\x12\x18\n\x07command\x18\x05 \x01(\tR\x07command"\xd1\x05\n\x0fRestorableTopic\x12\x10\n\x03uid\x18\x01 \x01(\tR\x03uid\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name\x12%\n\x0enot_restorable\x18\x03 \x01(\tR\rnotRestorable\x12\x1a\n\x08segments\x18\x04 \x01(\x04R\x08segments\x12\x18\n\x07records\x18\x05 \x01(\x04R\x07records\x12\x14\n\x05bytes\x18\x06 \x01(\x04R\x05bytes\x12-\n\x05holes\x18\x07 \x03(\x0b2\x17.malachi.v1.RestoreHoleR\x05holes\x12\x18\n\x07deleted\x18\x08 \x01(\x08R\x07deleted\x12\x12\n\x04note\x18\t \x01(\tR\x04note\x12\x12\n\x04kept\x18\n \x01(\tR\x04kept\x12\x16\n\x06groups\x18\x0b \x01(\x04R\x06groups\x12;\n\x0bcreate_time\x18\x0c \x01(\x0b2\x1a.google.protobuf.TimestampR\ncreateTime\x12)\n\x10already_restored\x18\r \x01(\x08R\x0falreadyRestored\x12\x16\n\x06notice\x18\x0e \x01(\tR\x06notice\x12A\n\x0ctransactions\x18\x0f \x01(\x0b2\x1d.malachi.v1.TopicTransactionsR\x0ctransactions\x12?\n\rcomplete_time\x18\x10 \x01(\x0b2\x1a.google.protobuf.TimestampR\x0ccompleteTime\x12D\n\x10last_upload_time\x18\x11 \x01(\x0b2\x1a.google.protobuf.TimestampR\x0elastUploadTime\x12"\n\rends_with_gap\x18\x12 \x01(\x08R\x0bendsWithGap\x12.\n\x05risks\x18\x13 \x01(\x0b2\x18.malachi.v1.RestoreRisksR\x05risks"\x93\x01\n\x0cRestoreRisks\x12)\n\x04torn\x18\x01 \x03(\x0b2\x15.malachi.v1.TornRangeR\x04torn\x12-\n\x06groups\x18\x02 \x03(\x0b2\x15.malachi.v1.GroupRiskR\x06groups\x12)\n\x10restarted_groups\x18\x03 \x03(\tR\x0frestartedGroups"M\n\tTornRange\x12\x14\n\x05range\x18\x01 \x01(\tR\x05range\x12\x12\n\x04from\x18\x02 \x01(\x04R\x04from\x12\x16\n\x06cursor\x18\x03 \x01(\tR\x06cursor"3\n\tGroupRisk\x12\x14\n\x05group\x18\x01 \x01(\tR\x05group\x12\x10\n\x03why\x18\x02 \x01(\tR\x03why"\xa3\x01\n\x11TopicTransactions\x12\x16\n\x06output\x18\x01 \x01(\x08R\x06output\x12\x14\n\x05input\x18\x02 \x01(\x08R\x05input\x12\x16\n\x06groups\x18\x03 \x03(\tR\x06groups\x12H\n\x12oldest_upload_time\x18\x04 \x01(\x0b2\x1a.google.protobuf.TimestampR\x10oldestUploadTime"Y\n\x0bRestoreHole\x12\x14\n\x05range\x18\x01 \x01(\tR\x05range\x12\x12\n\x04from\x18\x02 \x01(\x04R\x04from\x12\x0e\n\x02to\x18\x03 \x01(\x04R\x02to\x12\x10\n\x03why\x18\x04 \x01(\tR\x03why"F\n\x16RestorePoliciesRequest\x12\x12\n\x04from\x18\x01 \x01(\tR\x04from\x12\x18\n\x07cluster\x18\x02 \x01(\tR\x07cluster"\x92\x01\n\x17RestorePoliciesResponse\x12\x18\n\x07created\x18\x01 \x03(\tR\x07created\x12\x12\n\x04kept\x18\x02 \x03(\tR\x04kept\x12/\n\x06failed\x18\x03 \x03(\x0b2\x17.malachi.v1.PolicyFaultR\x06failed\x12\x18\n\x07notices\x18\x04 \x03(\tR\x07notices"3\n\x0bPolicyFault\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n\x03why\x18\x02 \x01(\tR\x03why"\xb4\x02\n\x13RestoreTopicRequest\x12\x12\n\x04from\x18\x01 \x01(\tR\x04from\x12\x18\n\x07cluster\x18\x02 \x01(\tR\x07cluster\x12\x10\n\x03uid\x18\x03 \x01(\tR\x03uid\x12\x0e\n\x02as\x18\x04 \x01(\tR\x02as\x12/\n\x13without_unreachable\x18\x05 \x01(\x08R\x12withoutUnreachable\x12?\n\rcomplete_time\x18\x06 \x01(\x0b2\x1a.google.protobuf.TimestampR\x0ccompleteTime\x12#\n\rrewind_groups\x18\x07 \x01(\x08R\x0crewindGroups\x126\n\x17ignore_schema_conflicts\x18\x15 \x01(\x08R\x15ignoreSchemaConflicts"I\n\x14RestoreTopicResponse\x121\n\x05topic\x18\x01 \x01(\x0b2\x1b.malachi.v1.RestorableTopicR\x05topic")\n\x11AdoptTopicRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic"F\n\x12AdoptTopicResponse\x12\x1a\n\x08segments\x18\x01 \x01(\x04R\x08segments\x12\x14\n\x05bytes\x18\x02 \x01(\x04R\x05bytesB;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
+    b'\n\x18malachi/v1/tiering.proto\x12\nmalachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto"h\n\x0cStoredObject\x12\x16\n\x06bucket\x18\x01 \x01(\tR\x06bucket\x12\x10\n\x03key\x18\x02 \x01(\tR\x03key\x12\x14\n\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12\x18\n\x07foreign\x18\x04 \x01(\x08R\x07foreign"\x19\n\x17GetTieringStatusRequest"\x8d\x06\n\x18GetTieringStatusResponse\x12\x16\n\x06paused\x18\x01 \x01(\x08R\x06paused\x12\x14\n\x05clock\x18\x02 \x01(\tR\x05clock\x12)\n\x10waiting_segments\x18\x03 \x01(\x04R\x0fwaitingSegments\x12#\n\rwaiting_bytes\x18\x04 \x01(\x04R\x0cwaitingBytes\x12@\n\x0eoldest_waiting\x18\x05 \x01(\x0b2\x19.google.protobuf.DurationR\roldestWaiting\x12\'\n\x0fstored_segments\x18\x06 \x01(\x04R\x0estoredSegments\x12!\n\x0cstored_bytes\x18\x07 \x01(\x04R\x0bstoredBytes\x122\n\x07buckets\x18\x08 \x03(\x0b2\x18.malachi.v1.BucketStatusR\x07buckets\x12\'\n\x0fmissing_objects\x18\t \x01(\x04R\x0emissingObjects\x12\'\n\x0ffolded_segments\x18\n \x01(\x04R\x0efoldedSegments\x120\n\tbad_pages\x18\x0b \x03(\x0b2\x13.malachi.v1.BadPageR\x08badPages\x12C\n\x10folded_audit_age\x18\x0c \x01(\x0b2\x19.google.protobuf.DurationR\x0efoldedAuditAge\x12)\n\x10foreign_segments\x18\r \x01(\x04R\x0fforeignSegments\x12?\n\rcomplete_time\x18\x0e \x01(\x0b2\x1a.google.protobuf.TimestampR\x0ccompleteTime\x128\n\nbackup_age\x18\x0f \x01(\x0b2\x19.google.protobuf.DurationR\tbackupAge\x12B\n\x0fbackup_interval\x18\x10 \x01(\x0b2\x19.google.protobuf.DurationR\x0ebackupInterval"M\n\x07BadPage\x12\x16\n\x06bucket\x18\x01 \x01(\tR\x06bucket\x12\x10\n\x03key\x18\x02 \x01(\tR\x03key\x12\x18\n\x07problem\x18\x03 \x01(\tR\x07problem"\xb5\x01\n\x0cBucketStatus\x12\x10\n\x03url\x18\x01 \x01(\tR\x03url\x12\x18\n\x07failing\x18\x02 \x01(\tR\x07failing\x12\x1d\n\nbytes_read\x18\x03 \x01(\x04R\tbytesRead\x12\x14\n\x05fault\x18\x04 \x01(\tR\x05fault\x12\x1d\n\nread_fault\x18\x05 \x01(\tR\treadFault\x12%\n\x0eread_throttled\x18\x06 \x01(\x08R\rreadThrottled"1\n\x17SetTieringPausedRequest\x12\x16\n\x06paused\x18\x01 \x01(\x08R\x06paused"\x1a\n\x18SetTieringPausedResponse"(\n\x14ReclaimBucketRequest\x12\x10\n\x03url\x18\x01 \x01(\tR\x03url"\x17\n\x15ReclaimBucketResponse"y\n\x11MoveBucketRequest\x12\x12\n\x04from\x18\x01 \x01(\tR\x04from\x12\x0e\n\x02to\x18\x02 \x01(\tR\x02to\x12\x17\n\x07dry_run\x18\x03 \x01(\x08R\x06dryRun\x12\'\n\x0fwithout_missing\x18\x04 \x01(\x08R\x0ewithoutMissing"\x8d\x01\n\x12MoveBucketResponse\x12\x1a\n\x08segments\x18\x01 \x01(\x04R\x08segments\x12\x14\n\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12/\n\x07missing\x18\x03 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x07missing\x12\x14\n\x05moved\x18\x04 \x01(\x08R\x05moved"A\n\x11FlushTopicRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n\x06cursor\x18\x02 \x01(\tR\x06cursor"\x14\n\x12FlushTopicResponse"\x16\n\x14FlushMetadataRequest"\x17\n\x15FlushMetadataResponse".\n\x13SweepBucketsRequest\x12\x17\n\x07dry_run\x18\x01 \x01(\x08R\x06dryRun"I\n\x14SweepBucketsResponse\x121\n\x07buckets\x18\x01 \x03(\x0b2\x17.malachi.v1.BucketSweepR\x07buckets"\xd9\x02\n\x0bBucketSweep\x12\x16\n\x06bucket\x18\x01 \x01(\tR\x06bucket\x12)\n\x04live\x18\x02 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x04live\x12/\n\x07removed\x18\x03 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x07removed\x12/\n\x07waiting\x18\x04 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x07waiting\x12/\n\x07unknown\x18\x05 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x07unknown\x12/\n\x07strange\x18\x06 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x07strange\x12-\n\x06failed\x18\x07 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x06failed\x12\x14\n\x05fault\x18\x08 \x01(\tR\x05fault"i\n\tObjectSum\x12\x14\n\x05count\x18\x01 \x01(\x04R\x05count\x12\x14\n\x05bytes\x18\x02 \x01(\x04R\x05bytes\x120\n\x07objects\x18\x03 \x03(\x0b2\x16.malachi.v1.ObjectNoteR\x07objects"F\n\nObjectNote\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12\x10\n\x03why\x18\x03 \x01(\tR\x03why"\xff\x03\n\x12PlanRestoreRequest\x12\x12\n\x04from\x18\x01 \x01(\tR\x04from\x12\x18\n\x07cluster\x18\x02 \x01(\tR\x07cluster\x12)\n\x10without_policies\x18\x03 \x01(\x08R\x0fwithoutPolicies\x12\x14\n\x05topic\x18\x04 \x01(\tR\x05topic\x12/\n\x13without_unreachable\x18\x05 \x01(\x08R\x12withoutUnreachable\x12+\n\x04page\x18\x06 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page\x12\x0e\n\x02as\x18\x07 \x01(\tR\x02as\x12?\n\rcomplete_time\x18\x08 \x01(\x0b2\x1a.google.protobuf.TimestampR\x0ccompleteTime\x12#\n\rrewind_groups\x18\t \x01(\x08R\x0crewindGroups\x126\n\x17ignore_schema_conflicts\x18\x17 \x01(\x08R\x15ignoreSchemaConflicts\x12!\n\x0cwith_deleted\x18\x18 \x01(\x08R\x0bwithDeleted\x12,\n\x12accept_older_state\x18\x19 \x01(\x08R\x10acceptOlderState\x12\x1d\n\nrestore_id\x18\x1a \x01(\tR\trestoreId"\xbf\x03\n\x13PlanRestoreResponse\x12\x18\n\x07cluster\x18\x01 \x01(\tR\x07cluster\x123\n\x06topics\x18\x02 \x03(\x0b2\x1b.malachi.v1.RestorableTopicR\x06topics\x12\x1a\n\x08policies\x18\x03 \x03(\tR\x08policies\x12&\n\x0fnext_page_token\x18\x04 \x01(\tR\rnextPageToken\x120\n\x14opens_protected_data\x18\x05 \x01(\x08R\x12opensProtectedData\x122\n\x07omitted\x18\x06 \x03(\x0b2\x18.malachi.v1.OmittedTopicR\x07omitted\x12\x18\n\x07notices\x18\x07 \x03(\tR\x07notices\x12-\n\x12transaction_advice\x18\x08 \x01(\tR\x11transactionAdvice\x12?\n\rcomplete_time\x18\t \x01(\x0b2\x1a.google.protobuf.TimestampR\x0ccompleteTime\x12%\n\x0emissing_topics\x18\n \x03(\tR\rmissingTopics"\xa3\x01\n\x0cOmittedTopic\x12\x10\n\x03uid\x18\x01 \x01(\tR\x03uid\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name\x12;\n\x0bcreate_time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampR\ncreateTime\x12\x16\n\x06bucket\x18\x04 \x01(\tR\x06bucket\x12\x18\n\x07command\x18\x05 \x01(\tR\x07command"\xd1\x05\n\x0fRestorableTopic\x12\x10\n\x03uid\x18\x01 \x01(\tR\x03uid\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name\x12%\n\x0enot_restorable\x18\x03 \x01(\tR\rnotRestorable\x12\x1a\n\x08segments\x18\x04 \x01(\x04R\x08segments\x12\x18\n\x07records\x18\x05 \x01(\x04R\x07records\x12\x14\n\x05bytes\x18\x06 \x01(\x04R\x05bytes\x12-\n\x05holes\x18\x07 \x03(\x0b2\x17.malachi.v1.RestoreHoleR\x05holes\x12\x18\n\x07deleted\x18\x08 \x01(\x08R\x07deleted\x12\x12\n\x04note\x18\t \x01(\tR\x04note\x12\x12\n\x04kept\x18\n \x01(\tR\x04kept\x12\x16\n\x06groups\x18\x0b \x01(\x04R\x06groups\x12;\n\x0bcreate_time\x18\x0c \x01(\x0b2\x1a.google.protobuf.TimestampR\ncreateTime\x12)\n\x10already_restored\x18\r \x01(\x08R\x0falreadyRestored\x12\x16\n\x06notice\x18\x0e \x01(\tR\x06notice\x12A\n\x0ctransactions\x18\x0f \x01(\x0b2\x1d.malachi.v1.TopicTransactionsR\x0ctransactions\x12?\n\rcomplete_time\x18\x10 \x01(\x0b2\x1a.google.protobuf.TimestampR\x0ccompleteTime\x12D\n\x10last_upload_time\x18\x11 \x01(\x0b2\x1a.google.protobuf.TimestampR\x0elastUploadTime\x12"\n\rends_with_gap\x18\x12 \x01(\x08R\x0bendsWithGap\x12.\n\x05risks\x18\x13 \x01(\x0b2\x18.malachi.v1.RestoreRisksR\x05risks"\x93\x01\n\x0cRestoreRisks\x12)\n\x04torn\x18\x01 \x03(\x0b2\x15.malachi.v1.TornRangeR\x04torn\x12-\n\x06groups\x18\x02 \x03(\x0b2\x15.malachi.v1.GroupRiskR\x06groups\x12)\n\x10restarted_groups\x18\x03 \x03(\tR\x0frestartedGroups"M\n\tTornRange\x12\x14\n\x05range\x18\x01 \x01(\tR\x05range\x12\x12\n\x04from\x18\x02 \x01(\x04R\x04from\x12\x16\n\x06cursor\x18\x03 \x01(\tR\x06cursor"3\n\tGroupRisk\x12\x14\n\x05group\x18\x01 \x01(\tR\x05group\x12\x10\n\x03why\x18\x02 \x01(\tR\x03why"\xa3\x01\n\x11TopicTransactions\x12\x16\n\x06output\x18\x01 \x01(\x08R\x06output\x12\x14\n\x05input\x18\x02 \x01(\x08R\x05input\x12\x16\n\x06groups\x18\x03 \x03(\tR\x06groups\x12H\n\x12oldest_upload_time\x18\x04 \x01(\x0b2\x1a.google.protobuf.TimestampR\x10oldestUploadTime"Y\n\x0bRestoreHole\x12\x14\n\x05range\x18\x01 \x01(\tR\x05range\x12\x12\n\x04from\x18\x02 \x01(\x04R\x04from\x12\x0e\n\x02to\x18\x03 \x01(\x04R\x02to\x12\x10\n\x03why\x18\x04 \x01(\tR\x03why"F\n\x16RestorePoliciesRequest\x12\x12\n\x04from\x18\x01 \x01(\tR\x04from\x12\x18\n\x07cluster\x18\x02 \x01(\tR\x07cluster"\x92\x01\n\x17RestorePoliciesResponse\x12\x18\n\x07created\x18\x01 \x03(\tR\x07created\x12\x12\n\x04kept\x18\x02 \x03(\tR\x04kept\x12/\n\x06failed\x18\x03 \x03(\x0b2\x17.malachi.v1.PolicyFaultR\x06failed\x12\x18\n\x07notices\x18\x04 \x03(\tR\x07notices"3\n\x0bPolicyFault\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n\x03why\x18\x02 \x01(\tR\x03why"\xa4\x03\n\x13RestoreTopicRequest\x12\x12\n\x04from\x18\x01 \x01(\tR\x04from\x12\x18\n\x07cluster\x18\x02 \x01(\tR\x07cluster\x12\x10\n\x03uid\x18\x03 \x01(\tR\x03uid\x12\x0e\n\x02as\x18\x04 \x01(\tR\x02as\x12/\n\x13without_unreachable\x18\x05 \x01(\x08R\x12withoutUnreachable\x12?\n\rcomplete_time\x18\x06 \x01(\x0b2\x1a.google.protobuf.TimestampR\x0ccompleteTime\x12#\n\rrewind_groups\x18\x07 \x01(\x08R\x0crewindGroups\x126\n\x17ignore_schema_conflicts\x18\x15 \x01(\x08R\x15ignoreSchemaConflicts\x12!\n\x0cwith_deleted\x18\x16 \x01(\x08R\x0bwithDeleted\x12,\n\x12accept_older_state\x18\x17 \x01(\x08R\x10acceptOlderState\x12\x1d\n\nrestore_id\x18\x18 \x01(\tR\trestoreId"I\n\x14RestoreTopicResponse\x121\n\x05topic\x18\x01 \x01(\x0b2\x1b.malachi.v1.RestorableTopicR\x05topic")\n\x11AdoptTopicRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic"F\n\x12AdoptTopicResponse\x12\x1a\n\x08segments\x18\x01 \x01(\x04R\x08segments\x12\x14\n\x05bytes\x18\x02 \x01(\x04R\x05bytesB;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
     [
         duration_pb.desc(),
         timestamp_pb.desc(),
