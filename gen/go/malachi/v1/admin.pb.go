@@ -2413,8 +2413,8 @@ type DeleteTopicRequest struct {
 	ExpectMetaVersion uint64 `protobuf:"varint,2,opt,name=expect_meta_version,json=expectMetaVersion,proto3" json:"expect_meta_version,omitempty"`
 	// If set, delete the topic only if it has this UID.
 	Uid string `protobuf:"bytes,3,opt,name=uid,proto3" json:"uid,omitempty"`
-	// The longest wait for the flush; 0 skips it. The default and the maximum are five seconds, or half
-	// of the call's remaining time if that is less.
+	// The longest wait for the flush; 0 skips it, and the drain too. The default and the maximum are five
+	// seconds, or half of the call's remaining time if that is less.
 	FlushTimeout  *durationpb.Duration `protobuf:"bytes,14,opt,name=flush_timeout,json=flushTimeout,proto3" json:"flush_timeout,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2486,8 +2486,10 @@ type DeleteTopicResponse struct {
 	NotFlushed string `protobuf:"bytes,12,opt,name=not_flushed,json=notFlushed,proto3" json:"not_flushed,omitempty"`
 	// Until when UndeleteTopic is accepted. Unset if the topic is not known to be tiered.
 	UndeleteDeadline *timestamppb.Timestamp `protobuf:"bytes,13,opt,name=undelete_deadline,json=undeleteDeadline,proto3" json:"undelete_deadline,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// Until when the brokers keep uploading what the bucket lacks. Unset if the topic does not drain.
+	DrainDeadline *timestamppb.Timestamp `protobuf:"bytes,14,opt,name=drain_deadline,json=drainDeadline,proto3" json:"drain_deadline,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *DeleteTopicResponse) Reset() {
@@ -2537,6 +2539,13 @@ func (x *DeleteTopicResponse) GetNotFlushed() string {
 func (x *DeleteTopicResponse) GetUndeleteDeadline() *timestamppb.Timestamp {
 	if x != nil {
 		return x.UndeleteDeadline
+	}
+	return nil
+}
+
+func (x *DeleteTopicResponse) GetDrainDeadline() *timestamppb.Timestamp {
+	if x != nil {
+		return x.DrainDeadline
 	}
 	return nil
 }
@@ -2660,7 +2669,9 @@ type DeletedTopic struct {
 	// Until when UndeleteTopic is accepted.
 	UndeleteDeadline *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=undelete_deadline,json=undeleteDeadline,proto3" json:"undelete_deadline,omitempty"`
 	// The name of the existing topic that an undelete has made of it, if any.
-	UndeletedAs   string `protobuf:"bytes,5,opt,name=undeleted_as,json=undeletedAs,proto3" json:"undeleted_as,omitempty"`
+	UndeletedAs string `protobuf:"bytes,5,opt,name=undeleted_as,json=undeletedAs,proto3" json:"undeleted_as,omitempty"`
+	// Set while the topic is draining: when the brokers discard what they have not uploaded.
+	DrainDeadline *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=drain_deadline,json=drainDeadline,proto3" json:"drain_deadline,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2730,6 +2741,13 @@ func (x *DeletedTopic) GetUndeletedAs() string {
 	return ""
 }
 
+func (x *DeletedTopic) GetDrainDeadline() *timestamppb.Timestamp {
+	if x != nil {
+		return x.DrainDeadline
+	}
+	return nil
+}
+
 type UndeleteTopicRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name that the topic had.
@@ -2737,7 +2755,9 @@ type UndeleteTopicRequest struct {
 	// The UID that the topic had. The default is the last deleted topic with the name.
 	Uid string `protobuf:"bytes,2,opt,name=uid,proto3" json:"uid,omitempty"`
 	// A new name for the topic.
-	As            string `protobuf:"bytes,3,opt,name=as,proto3" json:"as,omitempty"`
+	As string `protobuf:"bytes,3,opt,name=as,proto3" json:"as,omitempty"`
+	// If the topic is draining, discard what is not uploaded yet instead of waiting. It requires `uid`.
+	EndDrain      bool `protobuf:"varint,4,opt,name=end_drain,json=endDrain,proto3" json:"end_drain,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2793,13 +2813,20 @@ func (x *UndeleteTopicRequest) GetAs() string {
 	return ""
 }
 
+func (x *UndeleteTopicRequest) GetEndDrain() bool {
+	if x != nil {
+		return x.EndDrain
+	}
+	return false
+}
+
 type UndeleteTopicResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The new topic. With `already_restored`, only its name and UID are set.
 	Topic *RestorableTopic `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
 	// What was added to the Kafka offsets of all records and groups.
 	KafkaOffsetShift int64 `protobuf:"varint,2,opt,name=kafka_offset_shift,json=kafkaOffsetShift,proto3" json:"kafka_offset_shift,omitempty"`
-	// The oldest among the last uploads of the ranges. Unless the deletion's flush has finished, later
+	// The oldest among the last uploads of the ranges. Unless the deletion has saved everything, later
 	// records can be missing without a hole.
 	OldestUploadTime *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=oldest_upload_time,json=oldestUploadTime,proto3" json:"oldest_upload_time,omitempty"`
 	unknownFields    protoimpl.UnknownFields
@@ -7381,29 +7408,32 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12.\n" +
 	"\x13expect_meta_version\x18\x02 \x01(\x04R\x11expectMetaVersion\x12\x10\n" +
 	"\x03uid\x18\x03 \x01(\tR\x03uid\x12>\n" +
-	"\rflush_timeout\x18\x0e \x01(\v2\x19.google.protobuf.DurationR\fflushTimeout\"\x99\x01\n" +
+	"\rflush_timeout\x18\x0e \x01(\v2\x19.google.protobuf.DurationR\fflushTimeout\"\xdc\x01\n" +
 	"\x13DeleteTopicResponse\x12\x18\n" +
 	"\aflushed\x18\v \x01(\bR\aflushed\x12\x1f\n" +
 	"\vnot_flushed\x18\f \x01(\tR\n" +
 	"notFlushed\x12G\n" +
-	"\x11undelete_deadline\x18\r \x01(\v2\x1a.google.protobuf.TimestampR\x10undeleteDeadline\"_\n" +
+	"\x11undelete_deadline\x18\r \x01(\v2\x1a.google.protobuf.TimestampR\x10undeleteDeadline\x12A\n" +
+	"\x0edrain_deadline\x18\x0e \x01(\v2\x1a.google.protobuf.TimestampR\rdrainDeadline\"_\n" +
 	"\x18ListDeletedTopicsRequest\x12+\n" +
 	"\x04page\x18\x01 \x01(\v2\x17.malachi.v1.PageRequestR\x04page\x12\x16\n" +
 	"\x06prefix\x18\x02 \x01(\tR\x06prefix\"u\n" +
 	"\x19ListDeletedTopicsResponse\x120\n" +
 	"\x06topics\x18\x01 \x03(\v2\x18.malachi.v1.DeletedTopicR\x06topics\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xdd\x01\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xa0\x02\n" +
 	"\fDeletedTopic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\tR\x03uid\x12;\n" +
 	"\vdelete_time\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\n" +
 	"deleteTime\x12G\n" +
 	"\x11undelete_deadline\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\x10undeleteDeadline\x12!\n" +
-	"\fundeleted_as\x18\x05 \x01(\tR\vundeletedAs\"L\n" +
+	"\fundeleted_as\x18\x05 \x01(\tR\vundeletedAs\x12A\n" +
+	"\x0edrain_deadline\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\rdrainDeadline\"i\n" +
 	"\x14UndeleteTopicRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\tR\x03uid\x12\x0e\n" +
-	"\x02as\x18\x03 \x01(\tR\x02as\"\xc2\x01\n" +
+	"\x02as\x18\x03 \x01(\tR\x02as\x12\x1b\n" +
+	"\tend_drain\x18\x04 \x01(\bR\bendDrain\"\xc2\x01\n" +
 	"\x15UndeleteTopicResponse\x121\n" +
 	"\x05topic\x18\x01 \x01(\v2\x1b.malachi.v1.RestorableTopicR\x05topic\x12,\n" +
 	"\x12kafka_offset_shift\x18\x02 \x01(\x03R\x10kafkaOffsetShift\x12H\n" +
@@ -8059,177 +8089,179 @@ var file_malachi_v1_admin_proto_depIdxs = []int32{
 	1,   // 35: malachi.v1.Risk.kind:type_name -> malachi.v1.Risk.Kind
 	108, // 36: malachi.v1.DeleteTopicRequest.flush_timeout:type_name -> google.protobuf.Duration
 	104, // 37: malachi.v1.DeleteTopicResponse.undelete_deadline:type_name -> google.protobuf.Timestamp
-	106, // 38: malachi.v1.ListDeletedTopicsRequest.page:type_name -> malachi.v1.PageRequest
-	36,  // 39: malachi.v1.ListDeletedTopicsResponse.topics:type_name -> malachi.v1.DeletedTopic
-	104, // 40: malachi.v1.DeletedTopic.delete_time:type_name -> google.protobuf.Timestamp
-	104, // 41: malachi.v1.DeletedTopic.undelete_deadline:type_name -> google.protobuf.Timestamp
-	109, // 42: malachi.v1.UndeleteTopicResponse.topic:type_name -> malachi.v1.RestorableTopic
-	104, // 43: malachi.v1.UndeleteTopicResponse.oldest_upload_time:type_name -> google.protobuf.Timestamp
-	36,  // 44: malachi.v1.PurgeTopicResponse.remaining_copies:type_name -> malachi.v1.DeletedTopic
-	104, // 45: malachi.v1.TrimTopicRequest.before:type_name -> google.protobuf.Timestamp
-	100, // 46: malachi.v1.TrimTopicRequest.before_kafka_offsets:type_name -> malachi.v1.TrimTopicRequest.BeforeKafkaOffsetsEntry
-	84,  // 47: malachi.v1.TrimTopicResponse.deleted:type_name -> malachi.v1.SegmentSum
-	106, // 48: malachi.v1.ListSegmentsRequest.page:type_name -> malachi.v1.PageRequest
-	47,  // 49: malachi.v1.ListSegmentsResponse.segments:type_name -> malachi.v1.Segment
-	2,   // 50: malachi.v1.Segment.state:type_name -> malachi.v1.Segment.State
-	104, // 51: malachi.v1.Segment.create_time:type_name -> google.protobuf.Timestamp
-	104, // 52: malachi.v1.Segment.seal_time:type_name -> google.protobuf.Timestamp
-	110, // 53: malachi.v1.Segment.object:type_name -> malachi.v1.StoredObject
-	106, // 54: malachi.v1.GetClusterStatusRequest.page:type_name -> malachi.v1.PageRequest
-	58,  // 55: malachi.v1.GetClusterStatusResponse.brokers:type_name -> malachi.v1.Broker
-	59,  // 56: malachi.v1.GetClusterStatusResponse.groups:type_name -> malachi.v1.MetadataGroup
-	57,  // 57: malachi.v1.GetClusterStatusResponse.copies:type_name -> malachi.v1.Copies
-	111, // 58: malachi.v1.GetClusterStatusResponse.access_mode:type_name -> malachi.v1.AccessMode
-	54,  // 59: malachi.v1.GetClusterStatusResponse.redundancy:type_name -> malachi.v1.Redundancy
-	50,  // 60: malachi.v1.GetClusterStatusResponse.health:type_name -> malachi.v1.ClusterHealth
-	3,   // 61: malachi.v1.ClusterHealth.state:type_name -> malachi.v1.ClusterHealth.State
-	4,   // 62: malachi.v1.ClusterHealth.writes:type_name -> malachi.v1.ClusterHealth.Writes
-	53,  // 63: malachi.v1.ClusterHealth.causes:type_name -> malachi.v1.HealthCause
-	51,  // 64: malachi.v1.ClusterHealth.refusals:type_name -> malachi.v1.RefusedCalls
-	52,  // 65: malachi.v1.ClusterHealth.lagging_groups:type_name -> malachi.v1.GroupBacklog
-	52,  // 66: malachi.v1.ClusterHealth.stopped_groups:type_name -> malachi.v1.GroupBacklog
-	53,  // 67: malachi.v1.ClusterHealth.warnings:type_name -> malachi.v1.HealthCause
-	56,  // 68: malachi.v1.Redundancy.improvable:type_name -> malachi.v1.RedundancyCounts
-	55,  // 69: malachi.v1.Redundancy.brokers:type_name -> malachi.v1.FailureImpact
-	55,  // 70: malachi.v1.Redundancy.zones:type_name -> malachi.v1.FailureImpact
-	56,  // 71: malachi.v1.FailureImpact.stops:type_name -> malachi.v1.RedundancyCounts
-	108, // 72: malachi.v1.Broker.absent:type_name -> google.protobuf.Duration
-	101, // 73: malachi.v1.Broker.addresses:type_name -> malachi.v1.Broker.AddressesEntry
-	102, // 74: malachi.v1.Broker.attributes:type_name -> malachi.v1.Broker.AttributesEntry
-	106, // 75: malachi.v1.ListBlockedRangesRequest.page:type_name -> malachi.v1.PageRequest
-	60,  // 76: malachi.v1.ListBlockedRangesResponse.ranges:type_name -> malachi.v1.BlockedRange
-	108, // 77: malachi.v1.PolicySettings.segment_max_age:type_name -> google.protobuf.Duration
-	64,  // 78: malachi.v1.PolicySettings.retention_max_age:type_name -> malachi.v1.MaxAge
-	65,  // 79: malachi.v1.PolicySettings.retention_max_bytes:type_name -> malachi.v1.MaxBytes
-	108, // 80: malachi.v1.PolicySettings.tiering_delay:type_name -> google.protobuf.Duration
-	64,  // 81: malachi.v1.PolicySettings.local_retention_max_age:type_name -> malachi.v1.MaxAge
-	65,  // 82: malachi.v1.PolicySettings.local_retention_max_bytes:type_name -> malachi.v1.MaxBytes
-	65,  // 83: malachi.v1.PolicySettings.split_bytes_per_second:type_name -> malachi.v1.MaxBytes
-	66,  // 84: malachi.v1.PolicySettings.split_records_per_second:type_name -> malachi.v1.MaxCount
-	64,  // 85: malachi.v1.PolicySettings.group_max_idle:type_name -> malachi.v1.MaxAge
-	64,  // 86: malachi.v1.PolicySettings.tombstone_retention:type_name -> malachi.v1.MaxAge
-	108, // 87: malachi.v1.MaxAge.max:type_name -> google.protobuf.Duration
-	63,  // 88: malachi.v1.Policy.settings:type_name -> malachi.v1.PolicySettings
-	63,  // 89: malachi.v1.Policy.effective:type_name -> malachi.v1.PolicySettings
-	103, // 90: malachi.v1.Policy.origins:type_name -> malachi.v1.Policy.OriginsEntry
-	106, // 91: malachi.v1.ListPoliciesRequest.page:type_name -> malachi.v1.PageRequest
-	67,  // 92: malachi.v1.ListPoliciesResponse.policies:type_name -> malachi.v1.Policy
-	63,  // 93: malachi.v1.CreatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	67,  // 94: malachi.v1.CreatePolicyResponse.policy:type_name -> malachi.v1.Policy
-	80,  // 95: malachi.v1.CreatePolicyResponse.reductions:type_name -> malachi.v1.Reductions
-	67,  // 96: malachi.v1.DescribePolicyResponse.policy:type_name -> malachi.v1.Policy
-	63,  // 97: malachi.v1.UpdatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	67,  // 98: malachi.v1.UpdatePolicyResponse.policy:type_name -> malachi.v1.Policy
-	80,  // 99: malachi.v1.UpdatePolicyResponse.reductions:type_name -> malachi.v1.Reductions
-	63,  // 100: malachi.v1.PreviewPolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	106, // 101: malachi.v1.PreviewPolicyRequest.page:type_name -> malachi.v1.PageRequest
-	78,  // 102: malachi.v1.PreviewPolicyRequest.assume:type_name -> malachi.v1.PreviewPolicyRequest
-	82,  // 103: malachi.v1.PreviewPolicyResponse.topics:type_name -> malachi.v1.PolicyEffect
-	80,  // 104: malachi.v1.PreviewPolicyResponse.reductions:type_name -> malachi.v1.Reductions
-	31,  // 105: malachi.v1.PreviewPolicyResponse.risks:type_name -> malachi.v1.Risk
-	63,  // 106: malachi.v1.PreviewPolicyResponse.suggested_settings:type_name -> malachi.v1.PolicySettings
-	81,  // 107: malachi.v1.Reductions.topics:type_name -> malachi.v1.Reduction
-	104, // 108: malachi.v1.Reduction.hold_end_time:type_name -> google.protobuf.Timestamp
-	84,  // 109: malachi.v1.PolicyEffect.deleted:type_name -> malachi.v1.SegmentSum
-	84,  // 110: malachi.v1.PolicyEffect.uploaded:type_name -> malachi.v1.SegmentSum
-	84,  // 111: malachi.v1.PolicyEffect.evicted:type_name -> malachi.v1.SegmentSum
-	83,  // 112: malachi.v1.PolicyEffect.compaction:type_name -> malachi.v1.CompactionEstimate
-	58,  // 113: malachi.v1.SetBrokerStateResponse.broker:type_name -> malachi.v1.Broker
-	47,  // 114: malachi.v1.ResolveSegmentResponse.segment:type_name -> malachi.v1.Segment
-	91,  // 115: malachi.v1.ResolveSegmentResponse.copies:type_name -> malachi.v1.SegmentCopy
-	6,   // 116: malachi.v1.AdminService.CreateTopic:input_type -> malachi.v1.CreateTopicRequest
-	8,   // 117: malachi.v1.AdminService.ListTopics:input_type -> malachi.v1.ListTopicsRequest
-	10,  // 118: malachi.v1.AdminService.DescribeTopic:input_type -> malachi.v1.DescribeTopicRequest
-	15,  // 119: malachi.v1.AdminService.GetTopicStats:input_type -> malachi.v1.GetTopicStatsRequest
-	18,  // 120: malachi.v1.AdminService.GetClusterStats:input_type -> malachi.v1.GetClusterStatsRequest
-	112, // 121: malachi.v1.AdminService.GetStorageMap:input_type -> malachi.v1.GetStorageMapRequest
-	26,  // 122: malachi.v1.AdminService.UpdateTopic:input_type -> malachi.v1.UpdateTopicRequest
-	29,  // 123: malachi.v1.AdminService.PreviewTopic:input_type -> malachi.v1.PreviewTopicRequest
-	32,  // 124: malachi.v1.AdminService.DeleteTopic:input_type -> malachi.v1.DeleteTopicRequest
-	34,  // 125: malachi.v1.AdminService.ListDeletedTopics:input_type -> malachi.v1.ListDeletedTopicsRequest
-	37,  // 126: malachi.v1.AdminService.UndeleteTopic:input_type -> malachi.v1.UndeleteTopicRequest
-	39,  // 127: malachi.v1.AdminService.PurgeTopic:input_type -> malachi.v1.PurgeTopicRequest
-	41,  // 128: malachi.v1.AdminService.RollTopic:input_type -> malachi.v1.RollTopicRequest
-	43,  // 129: malachi.v1.AdminService.TrimTopic:input_type -> malachi.v1.TrimTopicRequest
-	45,  // 130: malachi.v1.AdminService.ListSegments:input_type -> malachi.v1.ListSegmentsRequest
-	61,  // 131: malachi.v1.AdminService.ListBlockedRanges:input_type -> malachi.v1.ListBlockedRangesRequest
-	48,  // 132: malachi.v1.AdminService.GetClusterStatus:input_type -> malachi.v1.GetClusterStatusRequest
-	68,  // 133: malachi.v1.AdminService.ListPolicies:input_type -> malachi.v1.ListPoliciesRequest
-	70,  // 134: malachi.v1.AdminService.CreatePolicy:input_type -> malachi.v1.CreatePolicyRequest
-	72,  // 135: malachi.v1.AdminService.DescribePolicy:input_type -> malachi.v1.DescribePolicyRequest
-	74,  // 136: malachi.v1.AdminService.UpdatePolicy:input_type -> malachi.v1.UpdatePolicyRequest
-	76,  // 137: malachi.v1.AdminService.DeletePolicy:input_type -> malachi.v1.DeletePolicyRequest
-	78,  // 138: malachi.v1.AdminService.PreviewPolicy:input_type -> malachi.v1.PreviewPolicyRequest
-	85,  // 139: malachi.v1.AdminService.SetBrokerState:input_type -> malachi.v1.SetBrokerStateRequest
-	87,  // 140: malachi.v1.AdminService.ClearFailed:input_type -> malachi.v1.ClearFailedRequest
-	89,  // 141: malachi.v1.AdminService.ResolveSegment:input_type -> malachi.v1.ResolveSegmentRequest
-	22,  // 142: malachi.v1.AdminService.SplitRange:input_type -> malachi.v1.SplitRangeRequest
-	24,  // 143: malachi.v1.AdminService.MergeRanges:input_type -> malachi.v1.MergeRangesRequest
-	92,  // 144: malachi.v1.AdminService.RaiseLevel:input_type -> malachi.v1.RaiseLevelRequest
-	113, // 145: malachi.v1.AdminService.ListVnodes:input_type -> malachi.v1.ListVnodesRequest
-	114, // 146: malachi.v1.AdminService.SplitVnode:input_type -> malachi.v1.SplitVnodeRequest
-	115, // 147: malachi.v1.AdminService.AddVnode:input_type -> malachi.v1.AddVnodeRequest
-	116, // 148: malachi.v1.AdminService.CancelVnodeSplit:input_type -> malachi.v1.CancelVnodeSplitRequest
-	117, // 149: malachi.v1.AdminService.GetTieringStatus:input_type -> malachi.v1.GetTieringStatusRequest
-	118, // 150: malachi.v1.AdminService.SetTieringPaused:input_type -> malachi.v1.SetTieringPausedRequest
-	119, // 151: malachi.v1.AdminService.ReclaimBucket:input_type -> malachi.v1.ReclaimBucketRequest
-	120, // 152: malachi.v1.AdminService.MoveBucket:input_type -> malachi.v1.MoveBucketRequest
-	121, // 153: malachi.v1.AdminService.FlushTopic:input_type -> malachi.v1.FlushTopicRequest
-	122, // 154: malachi.v1.AdminService.FlushMetadata:input_type -> malachi.v1.FlushMetadataRequest
-	123, // 155: malachi.v1.AdminService.SweepBuckets:input_type -> malachi.v1.SweepBucketsRequest
-	124, // 156: malachi.v1.AdminService.PlanRestore:input_type -> malachi.v1.PlanRestoreRequest
-	125, // 157: malachi.v1.AdminService.RestorePolicies:input_type -> malachi.v1.RestorePoliciesRequest
-	126, // 158: malachi.v1.AdminService.RestoreTopic:input_type -> malachi.v1.RestoreTopicRequest
-	127, // 159: malachi.v1.AdminService.AdoptTopic:input_type -> malachi.v1.AdoptTopicRequest
-	7,   // 160: malachi.v1.AdminService.CreateTopic:output_type -> malachi.v1.CreateTopicResponse
-	9,   // 161: malachi.v1.AdminService.ListTopics:output_type -> malachi.v1.ListTopicsResponse
-	11,  // 162: malachi.v1.AdminService.DescribeTopic:output_type -> malachi.v1.DescribeTopicResponse
-	16,  // 163: malachi.v1.AdminService.GetTopicStats:output_type -> malachi.v1.GetTopicStatsResponse
-	19,  // 164: malachi.v1.AdminService.GetClusterStats:output_type -> malachi.v1.GetClusterStatsResponse
-	128, // 165: malachi.v1.AdminService.GetStorageMap:output_type -> malachi.v1.GetStorageMapResponse
-	28,  // 166: malachi.v1.AdminService.UpdateTopic:output_type -> malachi.v1.UpdateTopicResponse
-	30,  // 167: malachi.v1.AdminService.PreviewTopic:output_type -> malachi.v1.PreviewTopicResponse
-	33,  // 168: malachi.v1.AdminService.DeleteTopic:output_type -> malachi.v1.DeleteTopicResponse
-	35,  // 169: malachi.v1.AdminService.ListDeletedTopics:output_type -> malachi.v1.ListDeletedTopicsResponse
-	38,  // 170: malachi.v1.AdminService.UndeleteTopic:output_type -> malachi.v1.UndeleteTopicResponse
-	40,  // 171: malachi.v1.AdminService.PurgeTopic:output_type -> malachi.v1.PurgeTopicResponse
-	42,  // 172: malachi.v1.AdminService.RollTopic:output_type -> malachi.v1.RollTopicResponse
-	44,  // 173: malachi.v1.AdminService.TrimTopic:output_type -> malachi.v1.TrimTopicResponse
-	46,  // 174: malachi.v1.AdminService.ListSegments:output_type -> malachi.v1.ListSegmentsResponse
-	62,  // 175: malachi.v1.AdminService.ListBlockedRanges:output_type -> malachi.v1.ListBlockedRangesResponse
-	49,  // 176: malachi.v1.AdminService.GetClusterStatus:output_type -> malachi.v1.GetClusterStatusResponse
-	69,  // 177: malachi.v1.AdminService.ListPolicies:output_type -> malachi.v1.ListPoliciesResponse
-	71,  // 178: malachi.v1.AdminService.CreatePolicy:output_type -> malachi.v1.CreatePolicyResponse
-	73,  // 179: malachi.v1.AdminService.DescribePolicy:output_type -> malachi.v1.DescribePolicyResponse
-	75,  // 180: malachi.v1.AdminService.UpdatePolicy:output_type -> malachi.v1.UpdatePolicyResponse
-	77,  // 181: malachi.v1.AdminService.DeletePolicy:output_type -> malachi.v1.DeletePolicyResponse
-	79,  // 182: malachi.v1.AdminService.PreviewPolicy:output_type -> malachi.v1.PreviewPolicyResponse
-	86,  // 183: malachi.v1.AdminService.SetBrokerState:output_type -> malachi.v1.SetBrokerStateResponse
-	88,  // 184: malachi.v1.AdminService.ClearFailed:output_type -> malachi.v1.ClearFailedResponse
-	90,  // 185: malachi.v1.AdminService.ResolveSegment:output_type -> malachi.v1.ResolveSegmentResponse
-	23,  // 186: malachi.v1.AdminService.SplitRange:output_type -> malachi.v1.SplitRangeResponse
-	25,  // 187: malachi.v1.AdminService.MergeRanges:output_type -> malachi.v1.MergeRangesResponse
-	93,  // 188: malachi.v1.AdminService.RaiseLevel:output_type -> malachi.v1.RaiseLevelResponse
-	129, // 189: malachi.v1.AdminService.ListVnodes:output_type -> malachi.v1.ListVnodesResponse
-	130, // 190: malachi.v1.AdminService.SplitVnode:output_type -> malachi.v1.SplitVnodeResponse
-	131, // 191: malachi.v1.AdminService.AddVnode:output_type -> malachi.v1.AddVnodeResponse
-	132, // 192: malachi.v1.AdminService.CancelVnodeSplit:output_type -> malachi.v1.CancelVnodeSplitResponse
-	133, // 193: malachi.v1.AdminService.GetTieringStatus:output_type -> malachi.v1.GetTieringStatusResponse
-	134, // 194: malachi.v1.AdminService.SetTieringPaused:output_type -> malachi.v1.SetTieringPausedResponse
-	135, // 195: malachi.v1.AdminService.ReclaimBucket:output_type -> malachi.v1.ReclaimBucketResponse
-	136, // 196: malachi.v1.AdminService.MoveBucket:output_type -> malachi.v1.MoveBucketResponse
-	137, // 197: malachi.v1.AdminService.FlushTopic:output_type -> malachi.v1.FlushTopicResponse
-	138, // 198: malachi.v1.AdminService.FlushMetadata:output_type -> malachi.v1.FlushMetadataResponse
-	139, // 199: malachi.v1.AdminService.SweepBuckets:output_type -> malachi.v1.SweepBucketsResponse
-	140, // 200: malachi.v1.AdminService.PlanRestore:output_type -> malachi.v1.PlanRestoreResponse
-	141, // 201: malachi.v1.AdminService.RestorePolicies:output_type -> malachi.v1.RestorePoliciesResponse
-	142, // 202: malachi.v1.AdminService.RestoreTopic:output_type -> malachi.v1.RestoreTopicResponse
-	143, // 203: malachi.v1.AdminService.AdoptTopic:output_type -> malachi.v1.AdoptTopicResponse
-	160, // [160:204] is the sub-list for method output_type
-	116, // [116:160] is the sub-list for method input_type
-	116, // [116:116] is the sub-list for extension type_name
-	116, // [116:116] is the sub-list for extension extendee
-	0,   // [0:116] is the sub-list for field type_name
+	104, // 38: malachi.v1.DeleteTopicResponse.drain_deadline:type_name -> google.protobuf.Timestamp
+	106, // 39: malachi.v1.ListDeletedTopicsRequest.page:type_name -> malachi.v1.PageRequest
+	36,  // 40: malachi.v1.ListDeletedTopicsResponse.topics:type_name -> malachi.v1.DeletedTopic
+	104, // 41: malachi.v1.DeletedTopic.delete_time:type_name -> google.protobuf.Timestamp
+	104, // 42: malachi.v1.DeletedTopic.undelete_deadline:type_name -> google.protobuf.Timestamp
+	104, // 43: malachi.v1.DeletedTopic.drain_deadline:type_name -> google.protobuf.Timestamp
+	109, // 44: malachi.v1.UndeleteTopicResponse.topic:type_name -> malachi.v1.RestorableTopic
+	104, // 45: malachi.v1.UndeleteTopicResponse.oldest_upload_time:type_name -> google.protobuf.Timestamp
+	36,  // 46: malachi.v1.PurgeTopicResponse.remaining_copies:type_name -> malachi.v1.DeletedTopic
+	104, // 47: malachi.v1.TrimTopicRequest.before:type_name -> google.protobuf.Timestamp
+	100, // 48: malachi.v1.TrimTopicRequest.before_kafka_offsets:type_name -> malachi.v1.TrimTopicRequest.BeforeKafkaOffsetsEntry
+	84,  // 49: malachi.v1.TrimTopicResponse.deleted:type_name -> malachi.v1.SegmentSum
+	106, // 50: malachi.v1.ListSegmentsRequest.page:type_name -> malachi.v1.PageRequest
+	47,  // 51: malachi.v1.ListSegmentsResponse.segments:type_name -> malachi.v1.Segment
+	2,   // 52: malachi.v1.Segment.state:type_name -> malachi.v1.Segment.State
+	104, // 53: malachi.v1.Segment.create_time:type_name -> google.protobuf.Timestamp
+	104, // 54: malachi.v1.Segment.seal_time:type_name -> google.protobuf.Timestamp
+	110, // 55: malachi.v1.Segment.object:type_name -> malachi.v1.StoredObject
+	106, // 56: malachi.v1.GetClusterStatusRequest.page:type_name -> malachi.v1.PageRequest
+	58,  // 57: malachi.v1.GetClusterStatusResponse.brokers:type_name -> malachi.v1.Broker
+	59,  // 58: malachi.v1.GetClusterStatusResponse.groups:type_name -> malachi.v1.MetadataGroup
+	57,  // 59: malachi.v1.GetClusterStatusResponse.copies:type_name -> malachi.v1.Copies
+	111, // 60: malachi.v1.GetClusterStatusResponse.access_mode:type_name -> malachi.v1.AccessMode
+	54,  // 61: malachi.v1.GetClusterStatusResponse.redundancy:type_name -> malachi.v1.Redundancy
+	50,  // 62: malachi.v1.GetClusterStatusResponse.health:type_name -> malachi.v1.ClusterHealth
+	3,   // 63: malachi.v1.ClusterHealth.state:type_name -> malachi.v1.ClusterHealth.State
+	4,   // 64: malachi.v1.ClusterHealth.writes:type_name -> malachi.v1.ClusterHealth.Writes
+	53,  // 65: malachi.v1.ClusterHealth.causes:type_name -> malachi.v1.HealthCause
+	51,  // 66: malachi.v1.ClusterHealth.refusals:type_name -> malachi.v1.RefusedCalls
+	52,  // 67: malachi.v1.ClusterHealth.lagging_groups:type_name -> malachi.v1.GroupBacklog
+	52,  // 68: malachi.v1.ClusterHealth.stopped_groups:type_name -> malachi.v1.GroupBacklog
+	53,  // 69: malachi.v1.ClusterHealth.warnings:type_name -> malachi.v1.HealthCause
+	56,  // 70: malachi.v1.Redundancy.improvable:type_name -> malachi.v1.RedundancyCounts
+	55,  // 71: malachi.v1.Redundancy.brokers:type_name -> malachi.v1.FailureImpact
+	55,  // 72: malachi.v1.Redundancy.zones:type_name -> malachi.v1.FailureImpact
+	56,  // 73: malachi.v1.FailureImpact.stops:type_name -> malachi.v1.RedundancyCounts
+	108, // 74: malachi.v1.Broker.absent:type_name -> google.protobuf.Duration
+	101, // 75: malachi.v1.Broker.addresses:type_name -> malachi.v1.Broker.AddressesEntry
+	102, // 76: malachi.v1.Broker.attributes:type_name -> malachi.v1.Broker.AttributesEntry
+	106, // 77: malachi.v1.ListBlockedRangesRequest.page:type_name -> malachi.v1.PageRequest
+	60,  // 78: malachi.v1.ListBlockedRangesResponse.ranges:type_name -> malachi.v1.BlockedRange
+	108, // 79: malachi.v1.PolicySettings.segment_max_age:type_name -> google.protobuf.Duration
+	64,  // 80: malachi.v1.PolicySettings.retention_max_age:type_name -> malachi.v1.MaxAge
+	65,  // 81: malachi.v1.PolicySettings.retention_max_bytes:type_name -> malachi.v1.MaxBytes
+	108, // 82: malachi.v1.PolicySettings.tiering_delay:type_name -> google.protobuf.Duration
+	64,  // 83: malachi.v1.PolicySettings.local_retention_max_age:type_name -> malachi.v1.MaxAge
+	65,  // 84: malachi.v1.PolicySettings.local_retention_max_bytes:type_name -> malachi.v1.MaxBytes
+	65,  // 85: malachi.v1.PolicySettings.split_bytes_per_second:type_name -> malachi.v1.MaxBytes
+	66,  // 86: malachi.v1.PolicySettings.split_records_per_second:type_name -> malachi.v1.MaxCount
+	64,  // 87: malachi.v1.PolicySettings.group_max_idle:type_name -> malachi.v1.MaxAge
+	64,  // 88: malachi.v1.PolicySettings.tombstone_retention:type_name -> malachi.v1.MaxAge
+	108, // 89: malachi.v1.MaxAge.max:type_name -> google.protobuf.Duration
+	63,  // 90: malachi.v1.Policy.settings:type_name -> malachi.v1.PolicySettings
+	63,  // 91: malachi.v1.Policy.effective:type_name -> malachi.v1.PolicySettings
+	103, // 92: malachi.v1.Policy.origins:type_name -> malachi.v1.Policy.OriginsEntry
+	106, // 93: malachi.v1.ListPoliciesRequest.page:type_name -> malachi.v1.PageRequest
+	67,  // 94: malachi.v1.ListPoliciesResponse.policies:type_name -> malachi.v1.Policy
+	63,  // 95: malachi.v1.CreatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	67,  // 96: malachi.v1.CreatePolicyResponse.policy:type_name -> malachi.v1.Policy
+	80,  // 97: malachi.v1.CreatePolicyResponse.reductions:type_name -> malachi.v1.Reductions
+	67,  // 98: malachi.v1.DescribePolicyResponse.policy:type_name -> malachi.v1.Policy
+	63,  // 99: malachi.v1.UpdatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	67,  // 100: malachi.v1.UpdatePolicyResponse.policy:type_name -> malachi.v1.Policy
+	80,  // 101: malachi.v1.UpdatePolicyResponse.reductions:type_name -> malachi.v1.Reductions
+	63,  // 102: malachi.v1.PreviewPolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	106, // 103: malachi.v1.PreviewPolicyRequest.page:type_name -> malachi.v1.PageRequest
+	78,  // 104: malachi.v1.PreviewPolicyRequest.assume:type_name -> malachi.v1.PreviewPolicyRequest
+	82,  // 105: malachi.v1.PreviewPolicyResponse.topics:type_name -> malachi.v1.PolicyEffect
+	80,  // 106: malachi.v1.PreviewPolicyResponse.reductions:type_name -> malachi.v1.Reductions
+	31,  // 107: malachi.v1.PreviewPolicyResponse.risks:type_name -> malachi.v1.Risk
+	63,  // 108: malachi.v1.PreviewPolicyResponse.suggested_settings:type_name -> malachi.v1.PolicySettings
+	81,  // 109: malachi.v1.Reductions.topics:type_name -> malachi.v1.Reduction
+	104, // 110: malachi.v1.Reduction.hold_end_time:type_name -> google.protobuf.Timestamp
+	84,  // 111: malachi.v1.PolicyEffect.deleted:type_name -> malachi.v1.SegmentSum
+	84,  // 112: malachi.v1.PolicyEffect.uploaded:type_name -> malachi.v1.SegmentSum
+	84,  // 113: malachi.v1.PolicyEffect.evicted:type_name -> malachi.v1.SegmentSum
+	83,  // 114: malachi.v1.PolicyEffect.compaction:type_name -> malachi.v1.CompactionEstimate
+	58,  // 115: malachi.v1.SetBrokerStateResponse.broker:type_name -> malachi.v1.Broker
+	47,  // 116: malachi.v1.ResolveSegmentResponse.segment:type_name -> malachi.v1.Segment
+	91,  // 117: malachi.v1.ResolveSegmentResponse.copies:type_name -> malachi.v1.SegmentCopy
+	6,   // 118: malachi.v1.AdminService.CreateTopic:input_type -> malachi.v1.CreateTopicRequest
+	8,   // 119: malachi.v1.AdminService.ListTopics:input_type -> malachi.v1.ListTopicsRequest
+	10,  // 120: malachi.v1.AdminService.DescribeTopic:input_type -> malachi.v1.DescribeTopicRequest
+	15,  // 121: malachi.v1.AdminService.GetTopicStats:input_type -> malachi.v1.GetTopicStatsRequest
+	18,  // 122: malachi.v1.AdminService.GetClusterStats:input_type -> malachi.v1.GetClusterStatsRequest
+	112, // 123: malachi.v1.AdminService.GetStorageMap:input_type -> malachi.v1.GetStorageMapRequest
+	26,  // 124: malachi.v1.AdminService.UpdateTopic:input_type -> malachi.v1.UpdateTopicRequest
+	29,  // 125: malachi.v1.AdminService.PreviewTopic:input_type -> malachi.v1.PreviewTopicRequest
+	32,  // 126: malachi.v1.AdminService.DeleteTopic:input_type -> malachi.v1.DeleteTopicRequest
+	34,  // 127: malachi.v1.AdminService.ListDeletedTopics:input_type -> malachi.v1.ListDeletedTopicsRequest
+	37,  // 128: malachi.v1.AdminService.UndeleteTopic:input_type -> malachi.v1.UndeleteTopicRequest
+	39,  // 129: malachi.v1.AdminService.PurgeTopic:input_type -> malachi.v1.PurgeTopicRequest
+	41,  // 130: malachi.v1.AdminService.RollTopic:input_type -> malachi.v1.RollTopicRequest
+	43,  // 131: malachi.v1.AdminService.TrimTopic:input_type -> malachi.v1.TrimTopicRequest
+	45,  // 132: malachi.v1.AdminService.ListSegments:input_type -> malachi.v1.ListSegmentsRequest
+	61,  // 133: malachi.v1.AdminService.ListBlockedRanges:input_type -> malachi.v1.ListBlockedRangesRequest
+	48,  // 134: malachi.v1.AdminService.GetClusterStatus:input_type -> malachi.v1.GetClusterStatusRequest
+	68,  // 135: malachi.v1.AdminService.ListPolicies:input_type -> malachi.v1.ListPoliciesRequest
+	70,  // 136: malachi.v1.AdminService.CreatePolicy:input_type -> malachi.v1.CreatePolicyRequest
+	72,  // 137: malachi.v1.AdminService.DescribePolicy:input_type -> malachi.v1.DescribePolicyRequest
+	74,  // 138: malachi.v1.AdminService.UpdatePolicy:input_type -> malachi.v1.UpdatePolicyRequest
+	76,  // 139: malachi.v1.AdminService.DeletePolicy:input_type -> malachi.v1.DeletePolicyRequest
+	78,  // 140: malachi.v1.AdminService.PreviewPolicy:input_type -> malachi.v1.PreviewPolicyRequest
+	85,  // 141: malachi.v1.AdminService.SetBrokerState:input_type -> malachi.v1.SetBrokerStateRequest
+	87,  // 142: malachi.v1.AdminService.ClearFailed:input_type -> malachi.v1.ClearFailedRequest
+	89,  // 143: malachi.v1.AdminService.ResolveSegment:input_type -> malachi.v1.ResolveSegmentRequest
+	22,  // 144: malachi.v1.AdminService.SplitRange:input_type -> malachi.v1.SplitRangeRequest
+	24,  // 145: malachi.v1.AdminService.MergeRanges:input_type -> malachi.v1.MergeRangesRequest
+	92,  // 146: malachi.v1.AdminService.RaiseLevel:input_type -> malachi.v1.RaiseLevelRequest
+	113, // 147: malachi.v1.AdminService.ListVnodes:input_type -> malachi.v1.ListVnodesRequest
+	114, // 148: malachi.v1.AdminService.SplitVnode:input_type -> malachi.v1.SplitVnodeRequest
+	115, // 149: malachi.v1.AdminService.AddVnode:input_type -> malachi.v1.AddVnodeRequest
+	116, // 150: malachi.v1.AdminService.CancelVnodeSplit:input_type -> malachi.v1.CancelVnodeSplitRequest
+	117, // 151: malachi.v1.AdminService.GetTieringStatus:input_type -> malachi.v1.GetTieringStatusRequest
+	118, // 152: malachi.v1.AdminService.SetTieringPaused:input_type -> malachi.v1.SetTieringPausedRequest
+	119, // 153: malachi.v1.AdminService.ReclaimBucket:input_type -> malachi.v1.ReclaimBucketRequest
+	120, // 154: malachi.v1.AdminService.MoveBucket:input_type -> malachi.v1.MoveBucketRequest
+	121, // 155: malachi.v1.AdminService.FlushTopic:input_type -> malachi.v1.FlushTopicRequest
+	122, // 156: malachi.v1.AdminService.FlushMetadata:input_type -> malachi.v1.FlushMetadataRequest
+	123, // 157: malachi.v1.AdminService.SweepBuckets:input_type -> malachi.v1.SweepBucketsRequest
+	124, // 158: malachi.v1.AdminService.PlanRestore:input_type -> malachi.v1.PlanRestoreRequest
+	125, // 159: malachi.v1.AdminService.RestorePolicies:input_type -> malachi.v1.RestorePoliciesRequest
+	126, // 160: malachi.v1.AdminService.RestoreTopic:input_type -> malachi.v1.RestoreTopicRequest
+	127, // 161: malachi.v1.AdminService.AdoptTopic:input_type -> malachi.v1.AdoptTopicRequest
+	7,   // 162: malachi.v1.AdminService.CreateTopic:output_type -> malachi.v1.CreateTopicResponse
+	9,   // 163: malachi.v1.AdminService.ListTopics:output_type -> malachi.v1.ListTopicsResponse
+	11,  // 164: malachi.v1.AdminService.DescribeTopic:output_type -> malachi.v1.DescribeTopicResponse
+	16,  // 165: malachi.v1.AdminService.GetTopicStats:output_type -> malachi.v1.GetTopicStatsResponse
+	19,  // 166: malachi.v1.AdminService.GetClusterStats:output_type -> malachi.v1.GetClusterStatsResponse
+	128, // 167: malachi.v1.AdminService.GetStorageMap:output_type -> malachi.v1.GetStorageMapResponse
+	28,  // 168: malachi.v1.AdminService.UpdateTopic:output_type -> malachi.v1.UpdateTopicResponse
+	30,  // 169: malachi.v1.AdminService.PreviewTopic:output_type -> malachi.v1.PreviewTopicResponse
+	33,  // 170: malachi.v1.AdminService.DeleteTopic:output_type -> malachi.v1.DeleteTopicResponse
+	35,  // 171: malachi.v1.AdminService.ListDeletedTopics:output_type -> malachi.v1.ListDeletedTopicsResponse
+	38,  // 172: malachi.v1.AdminService.UndeleteTopic:output_type -> malachi.v1.UndeleteTopicResponse
+	40,  // 173: malachi.v1.AdminService.PurgeTopic:output_type -> malachi.v1.PurgeTopicResponse
+	42,  // 174: malachi.v1.AdminService.RollTopic:output_type -> malachi.v1.RollTopicResponse
+	44,  // 175: malachi.v1.AdminService.TrimTopic:output_type -> malachi.v1.TrimTopicResponse
+	46,  // 176: malachi.v1.AdminService.ListSegments:output_type -> malachi.v1.ListSegmentsResponse
+	62,  // 177: malachi.v1.AdminService.ListBlockedRanges:output_type -> malachi.v1.ListBlockedRangesResponse
+	49,  // 178: malachi.v1.AdminService.GetClusterStatus:output_type -> malachi.v1.GetClusterStatusResponse
+	69,  // 179: malachi.v1.AdminService.ListPolicies:output_type -> malachi.v1.ListPoliciesResponse
+	71,  // 180: malachi.v1.AdminService.CreatePolicy:output_type -> malachi.v1.CreatePolicyResponse
+	73,  // 181: malachi.v1.AdminService.DescribePolicy:output_type -> malachi.v1.DescribePolicyResponse
+	75,  // 182: malachi.v1.AdminService.UpdatePolicy:output_type -> malachi.v1.UpdatePolicyResponse
+	77,  // 183: malachi.v1.AdminService.DeletePolicy:output_type -> malachi.v1.DeletePolicyResponse
+	79,  // 184: malachi.v1.AdminService.PreviewPolicy:output_type -> malachi.v1.PreviewPolicyResponse
+	86,  // 185: malachi.v1.AdminService.SetBrokerState:output_type -> malachi.v1.SetBrokerStateResponse
+	88,  // 186: malachi.v1.AdminService.ClearFailed:output_type -> malachi.v1.ClearFailedResponse
+	90,  // 187: malachi.v1.AdminService.ResolveSegment:output_type -> malachi.v1.ResolveSegmentResponse
+	23,  // 188: malachi.v1.AdminService.SplitRange:output_type -> malachi.v1.SplitRangeResponse
+	25,  // 189: malachi.v1.AdminService.MergeRanges:output_type -> malachi.v1.MergeRangesResponse
+	93,  // 190: malachi.v1.AdminService.RaiseLevel:output_type -> malachi.v1.RaiseLevelResponse
+	129, // 191: malachi.v1.AdminService.ListVnodes:output_type -> malachi.v1.ListVnodesResponse
+	130, // 192: malachi.v1.AdminService.SplitVnode:output_type -> malachi.v1.SplitVnodeResponse
+	131, // 193: malachi.v1.AdminService.AddVnode:output_type -> malachi.v1.AddVnodeResponse
+	132, // 194: malachi.v1.AdminService.CancelVnodeSplit:output_type -> malachi.v1.CancelVnodeSplitResponse
+	133, // 195: malachi.v1.AdminService.GetTieringStatus:output_type -> malachi.v1.GetTieringStatusResponse
+	134, // 196: malachi.v1.AdminService.SetTieringPaused:output_type -> malachi.v1.SetTieringPausedResponse
+	135, // 197: malachi.v1.AdminService.ReclaimBucket:output_type -> malachi.v1.ReclaimBucketResponse
+	136, // 198: malachi.v1.AdminService.MoveBucket:output_type -> malachi.v1.MoveBucketResponse
+	137, // 199: malachi.v1.AdminService.FlushTopic:output_type -> malachi.v1.FlushTopicResponse
+	138, // 200: malachi.v1.AdminService.FlushMetadata:output_type -> malachi.v1.FlushMetadataResponse
+	139, // 201: malachi.v1.AdminService.SweepBuckets:output_type -> malachi.v1.SweepBucketsResponse
+	140, // 202: malachi.v1.AdminService.PlanRestore:output_type -> malachi.v1.PlanRestoreResponse
+	141, // 203: malachi.v1.AdminService.RestorePolicies:output_type -> malachi.v1.RestorePoliciesResponse
+	142, // 204: malachi.v1.AdminService.RestoreTopic:output_type -> malachi.v1.RestoreTopicResponse
+	143, // 205: malachi.v1.AdminService.AdoptTopic:output_type -> malachi.v1.AdoptTopicResponse
+	162, // [162:206] is the sub-list for method output_type
+	118, // [118:162] is the sub-list for method input_type
+	118, // [118:118] is the sub-list for extension type_name
+	118, // [118:118] is the sub-list for extension extendee
+	0,   // [0:118] is the sub-list for field type_name
 }
 
 func init() { file_malachi_v1_admin_proto_init() }

@@ -89,7 +89,8 @@ class AdminService(Protocol):
     async def delete_topic(self, request: DeleteTopicRequest, ctx: RequestContext[DeleteTopicRequest, DeleteTopicResponse], /) -> DeleteTopicResponse:
         """
         DeleteTopic flushes a tiered topic for up to five seconds. Whether or not that has finished, it
-        then frees the name, and deletes the data in the background.
+        then frees the name, and deletes the data in the background. From feature level 22, a tiered topic
+        drains first: the brokers upload its remaining records and its groups, for at most an hour.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -103,7 +104,8 @@ class AdminService(Protocol):
         """
         UndeleteTopic restores a deleted topic and its groups from the cluster's buckets, with a new UID.
         The topic is usable on return. Call AdoptTopic next, so that the old objects can be deleted. A
-        repeated call changes nothing.
+        repeated call changes nothing. If the topic is draining, the call waits for a few seconds, and
+        then fails with UNAVAILABLE.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -1054,7 +1056,8 @@ class AdminServiceClient(ConnectClient):
     ) -> DeleteTopicResponse:
         """
         DeleteTopic flushes a tiered topic for up to five seconds. Whether or not that has finished, it
-        then frees the name, and deletes the data in the background.
+        then frees the name, and deletes the data in the background. From feature level 22, a tiered topic
+        drains first: the brokers upload its remaining records and its groups, for at most an hour.
         """
         return await self.execute_unary(
             request=request,
@@ -1104,7 +1107,8 @@ class AdminServiceClient(ConnectClient):
         """
         UndeleteTopic restores a deleted topic and its groups from the cluster's buckets, with a new UID.
         The topic is usable on return. Call AdoptTopic next, so that the old objects can be deleted. A
-        repeated call changes nothing.
+        repeated call changes nothing. If the topic is draining, the call waits for a few seconds, and
+        then fails with UNAVAILABLE.
         """
         return await self.execute_unary(
             request=request,
@@ -1975,7 +1979,8 @@ class AdminServiceSync(Protocol):
     def delete_topic(self, request: DeleteTopicRequest, ctx: RequestContext[DeleteTopicRequest, DeleteTopicResponse], /) -> DeleteTopicResponse:
         """
         DeleteTopic flushes a tiered topic for up to five seconds. Whether or not that has finished, it
-        then frees the name, and deletes the data in the background.
+        then frees the name, and deletes the data in the background. From feature level 22, a tiered topic
+        drains first: the brokers upload its remaining records and its groups, for at most an hour.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -1989,7 +1994,8 @@ class AdminServiceSync(Protocol):
         """
         UndeleteTopic restores a deleted topic and its groups from the cluster's buckets, with a new UID.
         The topic is usable on return. Call AdoptTopic next, so that the old objects can be deleted. A
-        repeated call changes nothing.
+        repeated call changes nothing. If the topic is draining, the call waits for a few seconds, and
+        then fails with UNAVAILABLE.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -2938,7 +2944,8 @@ class AdminServiceClientSync(ConnectClientSync):
     ) -> DeleteTopicResponse:
         """
         DeleteTopic flushes a tiered topic for up to five seconds. Whether or not that has finished, it
-        then frees the name, and deletes the data in the background.
+        then frees the name, and deletes the data in the background. From feature level 22, a tiered topic
+        drains first: the brokers upload its remaining records and its groups, for at most an hour.
         """
         return self.execute_unary(
             request=request,
@@ -2988,7 +2995,8 @@ class AdminServiceClientSync(ConnectClientSync):
         """
         UndeleteTopic restores a deleted topic and its groups from the cluster's buckets, with a new UID.
         The topic is usable on return. Call AdoptTopic next, so that the old objects can be deleted. A
-        repeated call changes nothing.
+        repeated call changes nothing. If the topic is draining, the call waits for a few seconds, and
+        then fails with UNAVAILABLE.
         """
         return self.execute_unary(
             request=request,

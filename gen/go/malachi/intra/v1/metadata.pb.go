@@ -534,6 +534,7 @@ type MetadataCommand struct {
 	//	*MetadataCommand_PromoteMirror
 	//	*MetadataCommand_PurgeTopic
 	//	*MetadataCommand_AddMisfits
+	//	*MetadataCommand_EndDrain
 	Body          isMetadataCommand_Body `protobuf_oneof:"body"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -943,6 +944,15 @@ func (x *MetadataCommand) GetAddMisfits() *AddMisfits {
 	return nil
 }
 
+func (x *MetadataCommand) GetEndDrain() *EndDrain {
+	if x != nil {
+		if x, ok := x.Body.(*MetadataCommand_EndDrain); ok {
+			return x.EndDrain
+		}
+	}
+	return nil
+}
+
 type isMetadataCommand_Body interface {
 	isMetadataCommand_Body()
 }
@@ -1113,6 +1123,10 @@ type MetadataCommand_AddMisfits struct {
 	AddMisfits *AddMisfits `protobuf:"bytes,44,opt,name=add_misfits,json=addMisfits,proto3,oneof"`
 }
 
+type MetadataCommand_EndDrain struct {
+	EndDrain *EndDrain `protobuf:"bytes,50,opt,name=end_drain,json=endDrain,proto3,oneof"`
+}
+
 func (*MetadataCommand_InitVnode) isMetadataCommand_Body() {}
 
 func (*MetadataCommand_GiveArc) isMetadataCommand_Body() {}
@@ -1192,6 +1206,8 @@ func (*MetadataCommand_PromoteMirror) isMetadataCommand_Body() {}
 func (*MetadataCommand_PurgeTopic) isMetadataCommand_Body() {}
 
 func (*MetadataCommand_AddMisfits) isMetadataCommand_Body() {}
+
+func (*MetadataCommand_EndDrain) isMetadataCommand_Body() {}
 
 // Extends a range's timestamp index. Level 21.
 type AddTimeMarks struct {
@@ -2927,7 +2943,9 @@ type DeleteTopic struct {
 	ExpectVersion uint64 `protobuf:"varint,4,opt,name=expect_version,json=expectVersion,proto3" json:"expect_version,omitempty"`
 	Time          int64  `protobuf:"fixed64,5,opt,name=time,proto3" json:"time,omitempty"`
 	// In nanoseconds; from level 22.
-	Grace         int64 `protobuf:"varint,6,opt,name=grace,proto3" json:"grace,omitempty"`
+	Grace int64 `protobuf:"varint,6,opt,name=grace,proto3" json:"grace,omitempty"`
+	// The topic drains until EndDrain; from level 22.
+	Drain         bool `protobuf:"varint,7,opt,name=drain,proto3" json:"drain,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3004,6 +3022,144 @@ func (x *DeleteTopic) GetGrace() int64 {
 	return 0
 }
 
+func (x *DeleteTopic) GetDrain() bool {
+	if x != nil {
+		return x.Drain
+	}
+	return false
+}
+
+// Ends the drain of a deleted topic. Level 22.
+type EndDrain struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Uid   []byte                 `protobuf:"bytes,2,opt,name=uid,proto3" json:"uid,omitempty"`
+	// The bucket has a backup of the groups from after the deletion.
+	SavedGroups   bool `protobuf:"varint,3,opt,name=saved_groups,json=savedGroups,proto3" json:"saved_groups,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EndDrain) Reset() {
+	*x = EndDrain{}
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EndDrain) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EndDrain) ProtoMessage() {}
+
+func (x *EndDrain) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EndDrain.ProtoReflect.Descriptor instead.
+func (*EndDrain) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{22}
+}
+
+func (x *EndDrain) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *EndDrain) GetUid() []byte {
+	if x != nil {
+		return x.Uid
+	}
+	return nil
+}
+
+func (x *EndDrain) GetSavedGroups() bool {
+	if x != nil {
+		return x.SavedGroups
+	}
+	return false
+}
+
+// The Go type metadata.Drain describes the fields. Level 22.
+type DrainRecord struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Ended         bool                   `protobuf:"varint,1,opt,name=ended,proto3" json:"ended,omitempty"`
+	SavedRecords  bool                   `protobuf:"varint,2,opt,name=saved_records,json=savedRecords,proto3" json:"saved_records,omitempty"`
+	SavedGroups   bool                   `protobuf:"varint,3,opt,name=saved_groups,json=savedGroups,proto3" json:"saved_groups,omitempty"`
+	NameReused    bool                   `protobuf:"varint,4,opt,name=name_reused,json=nameReused,proto3" json:"name_reused,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DrainRecord) Reset() {
+	*x = DrainRecord{}
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DrainRecord) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DrainRecord) ProtoMessage() {}
+
+func (x *DrainRecord) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DrainRecord.ProtoReflect.Descriptor instead.
+func (*DrainRecord) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *DrainRecord) GetEnded() bool {
+	if x != nil {
+		return x.Ended
+	}
+	return false
+}
+
+func (x *DrainRecord) GetSavedRecords() bool {
+	if x != nil {
+		return x.SavedRecords
+	}
+	return false
+}
+
+func (x *DrainRecord) GetSavedGroups() bool {
+	if x != nil {
+		return x.SavedGroups
+	}
+	return false
+}
+
+func (x *DrainRecord) GetNameReused() bool {
+	if x != nil {
+		return x.NameReused
+	}
+	return false
+}
+
 // Ends the grace period of a deleted topic. Level 22.
 type PurgeTopic struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -3015,7 +3171,7 @@ type PurgeTopic struct {
 
 func (x *PurgeTopic) Reset() {
 	*x = PurgeTopic{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[22]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3027,7 +3183,7 @@ func (x *PurgeTopic) String() string {
 func (*PurgeTopic) ProtoMessage() {}
 
 func (x *PurgeTopic) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[22]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3040,7 +3196,7 @@ func (x *PurgeTopic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeTopic.ProtoReflect.Descriptor instead.
 func (*PurgeTopic) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{22}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *PurgeTopic) GetName() string {
@@ -3070,7 +3226,7 @@ type AddMisfits struct {
 
 func (x *AddMisfits) Reset() {
 	*x = AddMisfits{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[23]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3082,7 +3238,7 @@ func (x *AddMisfits) String() string {
 func (*AddMisfits) ProtoMessage() {}
 
 func (x *AddMisfits) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[23]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3095,7 +3251,7 @@ func (x *AddMisfits) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddMisfits.ProtoReflect.Descriptor instead.
 func (*AddMisfits) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{23}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *AddMisfits) GetName() string {
@@ -3136,7 +3292,7 @@ type ForgetTopic struct {
 
 func (x *ForgetTopic) Reset() {
 	*x = ForgetTopic{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[24]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3148,7 +3304,7 @@ func (x *ForgetTopic) String() string {
 func (*ForgetTopic) ProtoMessage() {}
 
 func (x *ForgetTopic) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[24]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3161,7 +3317,7 @@ func (x *ForgetTopic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForgetTopic.ProtoReflect.Descriptor instead.
 func (*ForgetTopic) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{24}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ForgetTopic) GetName() string {
@@ -3189,7 +3345,7 @@ type RangeKey struct {
 
 func (x *RangeKey) Reset() {
 	*x = RangeKey{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[25]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3201,7 +3357,7 @@ func (x *RangeKey) String() string {
 func (*RangeKey) ProtoMessage() {}
 
 func (x *RangeKey) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[25]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3214,7 +3370,7 @@ func (x *RangeKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeKey.ProtoReflect.Descriptor instead.
 func (*RangeKey) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{25}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *RangeKey) GetTopic() []byte {
@@ -3248,7 +3404,7 @@ type SegmentKey struct {
 
 func (x *SegmentKey) Reset() {
 	*x = SegmentKey{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[26]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3260,7 +3416,7 @@ func (x *SegmentKey) String() string {
 func (*SegmentKey) ProtoMessage() {}
 
 func (x *SegmentKey) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[26]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3273,7 +3429,7 @@ func (x *SegmentKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SegmentKey.ProtoReflect.Descriptor instead.
 func (*SegmentKey) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{26}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *SegmentKey) GetRange() *RangeKey {
@@ -3311,7 +3467,7 @@ type OpenSegment struct {
 
 func (x *OpenSegment) Reset() {
 	*x = OpenSegment{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[27]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3323,7 +3479,7 @@ func (x *OpenSegment) String() string {
 func (*OpenSegment) ProtoMessage() {}
 
 func (x *OpenSegment) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[27]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3336,7 +3492,7 @@ func (x *OpenSegment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OpenSegment.ProtoReflect.Descriptor instead.
 func (*OpenSegment) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{27}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *OpenSegment) GetTopicName() string {
@@ -3453,7 +3609,7 @@ type SealSegment struct {
 
 func (x *SealSegment) Reset() {
 	*x = SealSegment{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[28]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3465,7 +3621,7 @@ func (x *SealSegment) String() string {
 func (*SealSegment) ProtoMessage() {}
 
 func (x *SealSegment) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[28]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3478,7 +3634,7 @@ func (x *SealSegment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SealSegment.ProtoReflect.Descriptor instead.
 func (*SealSegment) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{28}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *SealSegment) GetTopicName() string {
@@ -3616,7 +3772,7 @@ type ReplaceRanges struct {
 
 func (x *ReplaceRanges) Reset() {
 	*x = ReplaceRanges{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[29]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3628,7 +3784,7 @@ func (x *ReplaceRanges) String() string {
 func (*ReplaceRanges) ProtoMessage() {}
 
 func (x *ReplaceRanges) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[29]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3641,7 +3797,7 @@ func (x *ReplaceRanges) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceRanges.ProtoReflect.Descriptor instead.
 func (*ReplaceRanges) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{29}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ReplaceRanges) GetTopicName() string {
@@ -3724,7 +3880,7 @@ type UpdateReplicas struct {
 
 func (x *UpdateReplicas) Reset() {
 	*x = UpdateReplicas{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[30]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3736,7 +3892,7 @@ func (x *UpdateReplicas) String() string {
 func (*UpdateReplicas) ProtoMessage() {}
 
 func (x *UpdateReplicas) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[30]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3749,7 +3905,7 @@ func (x *UpdateReplicas) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateReplicas.ProtoReflect.Descriptor instead.
 func (*UpdateReplicas) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{30}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *UpdateReplicas) GetTopicName() string {
@@ -3837,7 +3993,7 @@ type ResolveSegment struct {
 
 func (x *ResolveSegment) Reset() {
 	*x = ResolveSegment{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[31]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3849,7 +4005,7 @@ func (x *ResolveSegment) String() string {
 func (*ResolveSegment) ProtoMessage() {}
 
 func (x *ResolveSegment) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[31]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3862,7 +4018,7 @@ func (x *ResolveSegment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveSegment.ProtoReflect.Descriptor instead.
 func (*ResolveSegment) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{31}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *ResolveSegment) GetTopicName() string {
@@ -3952,7 +4108,7 @@ type RaiseAttempt struct {
 
 func (x *RaiseAttempt) Reset() {
 	*x = RaiseAttempt{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[32]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3964,7 +4120,7 @@ func (x *RaiseAttempt) String() string {
 func (*RaiseAttempt) ProtoMessage() {}
 
 func (x *RaiseAttempt) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[32]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3977,7 +4133,7 @@ func (x *RaiseAttempt) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseAttempt.ProtoReflect.Descriptor instead.
 func (*RaiseAttempt) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{32}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *RaiseAttempt) GetTopicName() string {
@@ -4037,7 +4193,7 @@ type MarkTiered struct {
 
 func (x *MarkTiered) Reset() {
 	*x = MarkTiered{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[33]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4049,7 +4205,7 @@ func (x *MarkTiered) String() string {
 func (*MarkTiered) ProtoMessage() {}
 
 func (x *MarkTiered) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[33]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4062,7 +4218,7 @@ func (x *MarkTiered) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MarkTiered.ProtoReflect.Descriptor instead.
 func (*MarkTiered) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{33}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *MarkTiered) GetTopicName() string {
@@ -4142,7 +4298,7 @@ type ForgetObject struct {
 
 func (x *ForgetObject) Reset() {
 	*x = ForgetObject{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[34]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4154,7 +4310,7 @@ func (x *ForgetObject) String() string {
 func (*ForgetObject) ProtoMessage() {}
 
 func (x *ForgetObject) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[34]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4167,7 +4323,7 @@ func (x *ForgetObject) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForgetObject.ProtoReflect.Descriptor instead.
 func (*ForgetObject) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{34}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *ForgetObject) GetTopicName() string {
@@ -4213,7 +4369,7 @@ type DropLocal struct {
 
 func (x *DropLocal) Reset() {
 	*x = DropLocal{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[35]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4225,7 +4381,7 @@ func (x *DropLocal) String() string {
 func (*DropLocal) ProtoMessage() {}
 
 func (x *DropLocal) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[35]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4238,7 +4394,7 @@ func (x *DropLocal) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropLocal.ProtoReflect.Descriptor instead.
 func (*DropLocal) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{35}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *DropLocal) GetTopicName() string {
@@ -4291,7 +4447,7 @@ type AdvanceStart struct {
 
 func (x *AdvanceStart) Reset() {
 	*x = AdvanceStart{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[36]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4303,7 +4459,7 @@ func (x *AdvanceStart) String() string {
 func (*AdvanceStart) ProtoMessage() {}
 
 func (x *AdvanceStart) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[36]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4316,7 +4472,7 @@ func (x *AdvanceStart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdvanceStart.ProtoReflect.Descriptor instead.
 func (*AdvanceStart) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{36}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *AdvanceStart) GetTopicName() string {
@@ -4373,7 +4529,7 @@ type CorrectTimes struct {
 
 func (x *CorrectTimes) Reset() {
 	*x = CorrectTimes{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[37]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4385,7 +4541,7 @@ func (x *CorrectTimes) String() string {
 func (*CorrectTimes) ProtoMessage() {}
 
 func (x *CorrectTimes) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[37]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4398,7 +4554,7 @@ func (x *CorrectTimes) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CorrectTimes.ProtoReflect.Descriptor instead.
 func (*CorrectTimes) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{37}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *CorrectTimes) GetTopicName() string {
@@ -4464,7 +4620,7 @@ type ForgetSegments struct {
 
 func (x *ForgetSegments) Reset() {
 	*x = ForgetSegments{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[38]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4476,7 +4632,7 @@ func (x *ForgetSegments) String() string {
 func (*ForgetSegments) ProtoMessage() {}
 
 func (x *ForgetSegments) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[38]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4489,7 +4645,7 @@ func (x *ForgetSegments) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForgetSegments.ProtoReflect.Descriptor instead.
 func (*ForgetSegments) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{38}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *ForgetSegments) GetTopicName() string {
@@ -4535,7 +4691,7 @@ type Fold struct {
 
 func (x *Fold) Reset() {
 	*x = Fold{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[39]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4547,7 +4703,7 @@ func (x *Fold) String() string {
 func (*Fold) ProtoMessage() {}
 
 func (x *Fold) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[39]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4560,7 +4716,7 @@ func (x *Fold) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Fold.ProtoReflect.Descriptor instead.
 func (*Fold) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{39}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *Fold) GetTopicName() string {
@@ -4614,7 +4770,7 @@ type Unfold struct {
 
 func (x *Unfold) Reset() {
 	*x = Unfold{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[40]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4626,7 +4782,7 @@ func (x *Unfold) String() string {
 func (*Unfold) ProtoMessage() {}
 
 func (x *Unfold) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[40]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4639,7 +4795,7 @@ func (x *Unfold) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Unfold.ProtoReflect.Descriptor instead.
 func (*Unfold) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{40}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *Unfold) GetTopicName() string {
@@ -4697,7 +4853,7 @@ type ImportTopic struct {
 
 func (x *ImportTopic) Reset() {
 	*x = ImportTopic{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[41]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4709,7 +4865,7 @@ func (x *ImportTopic) String() string {
 func (*ImportTopic) ProtoMessage() {}
 
 func (x *ImportTopic) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[41]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4722,7 +4878,7 @@ func (x *ImportTopic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportTopic.ProtoReflect.Descriptor instead.
 func (*ImportTopic) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{41}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *ImportTopic) GetTopic() *TopicRecord {
@@ -4754,7 +4910,7 @@ type ImportSegments struct {
 
 func (x *ImportSegments) Reset() {
 	*x = ImportSegments{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[42]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4766,7 +4922,7 @@ func (x *ImportSegments) String() string {
 func (*ImportSegments) ProtoMessage() {}
 
 func (x *ImportSegments) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[42]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4779,7 +4935,7 @@ func (x *ImportSegments) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportSegments.ProtoReflect.Descriptor instead.
 func (*ImportSegments) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{42}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *ImportSegments) GetTopicName() string {
@@ -4830,7 +4986,7 @@ type FinishImport struct {
 
 func (x *FinishImport) Reset() {
 	*x = FinishImport{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[43]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4842,7 +4998,7 @@ func (x *FinishImport) String() string {
 func (*FinishImport) ProtoMessage() {}
 
 func (x *FinishImport) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[43]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4855,7 +5011,7 @@ func (x *FinishImport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinishImport.ProtoReflect.Descriptor instead.
 func (*FinishImport) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{43}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *FinishImport) GetTopicName() string {
@@ -4909,7 +5065,7 @@ type MetadataResult struct {
 
 func (x *MetadataResult) Reset() {
 	*x = MetadataResult{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[44]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4921,7 +5077,7 @@ func (x *MetadataResult) String() string {
 func (*MetadataResult) ProtoMessage() {}
 
 func (x *MetadataResult) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[44]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4934,7 +5090,7 @@ func (x *MetadataResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetadataResult.ProtoReflect.Descriptor instead.
 func (*MetadataResult) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{44}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *MetadataResult) GetOutcome() Outcome {
@@ -5010,7 +5166,7 @@ type GroupResult struct {
 
 func (x *GroupResult) Reset() {
 	*x = GroupResult{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[45]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5022,7 +5178,7 @@ func (x *GroupResult) String() string {
 func (*GroupResult) ProtoMessage() {}
 
 func (x *GroupResult) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[45]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5035,7 +5191,7 @@ func (x *GroupResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupResult.ProtoReflect.Descriptor instead.
 func (*GroupResult) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{45}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *GroupResult) GetOutcome() Outcome {
@@ -5103,7 +5259,7 @@ type SegmentRecord struct {
 
 func (x *SegmentRecord) Reset() {
 	*x = SegmentRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[46]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5115,7 +5271,7 @@ func (x *SegmentRecord) String() string {
 func (*SegmentRecord) ProtoMessage() {}
 
 func (x *SegmentRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[46]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5128,7 +5284,7 @@ func (x *SegmentRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SegmentRecord.ProtoReflect.Descriptor instead.
 func (*SegmentRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{46}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *SegmentRecord) GetSeq() uint32 {
@@ -5362,7 +5518,7 @@ type FoldedRecord struct {
 
 func (x *FoldedRecord) Reset() {
 	*x = FoldedRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[47]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5374,7 +5530,7 @@ func (x *FoldedRecord) String() string {
 func (*FoldedRecord) ProtoMessage() {}
 
 func (x *FoldedRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[47]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5387,7 +5543,7 @@ func (x *FoldedRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FoldedRecord.ProtoReflect.Descriptor instead.
 func (*FoldedRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{47}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *FoldedRecord) GetSpan() *PageSpan {
@@ -5441,7 +5597,7 @@ type PageSpan struct {
 
 func (x *PageSpan) Reset() {
 	*x = PageSpan{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[48]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5453,7 +5609,7 @@ func (x *PageSpan) String() string {
 func (*PageSpan) ProtoMessage() {}
 
 func (x *PageSpan) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[48]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5466,7 +5622,7 @@ func (x *PageSpan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PageSpan.ProtoReflect.Descriptor instead.
 func (*PageSpan) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{48}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *PageSpan) GetPageFirst() uint32 {
@@ -5548,7 +5704,7 @@ type ObjectRecord struct {
 
 func (x *ObjectRecord) Reset() {
 	*x = ObjectRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[49]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5560,7 +5716,7 @@ func (x *ObjectRecord) String() string {
 func (*ObjectRecord) ProtoMessage() {}
 
 func (x *ObjectRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[49]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5573,7 +5729,7 @@ func (x *ObjectRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ObjectRecord.ProtoReflect.Descriptor instead.
 func (*ObjectRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{49}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *ObjectRecord) GetAttempt() uint32 {
@@ -5637,7 +5793,7 @@ type LossRecord struct {
 
 func (x *LossRecord) Reset() {
 	*x = LossRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[50]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5649,7 +5805,7 @@ func (x *LossRecord) String() string {
 func (*LossRecord) ProtoMessage() {}
 
 func (x *LossRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[50]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5662,7 +5818,7 @@ func (x *LossRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LossRecord.ProtoReflect.Descriptor instead.
 func (*LossRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{50}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *LossRecord) GetLostFrom() uint64 {
@@ -5744,7 +5900,7 @@ type LostPlace struct {
 
 func (x *LostPlace) Reset() {
 	*x = LostPlace{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[51]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5756,7 +5912,7 @@ func (x *LostPlace) String() string {
 func (*LostPlace) ProtoMessage() {}
 
 func (x *LostPlace) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[51]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5769,7 +5925,7 @@ func (x *LostPlace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LostPlace.ProtoReflect.Descriptor instead.
 func (*LostPlace) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{51}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *LostPlace) GetPosition() uint64 {
@@ -5819,7 +5975,7 @@ type RangeParent struct {
 
 func (x *RangeParent) Reset() {
 	*x = RangeParent{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[52]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5831,7 +5987,7 @@ func (x *RangeParent) String() string {
 func (*RangeParent) ProtoMessage() {}
 
 func (x *RangeParent) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[52]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5844,7 +6000,7 @@ func (x *RangeParent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeParent.ProtoReflect.Descriptor instead.
 func (*RangeParent) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{52}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *RangeParent) GetRange() *RangeKey {
@@ -5911,7 +6067,7 @@ type RangeRecord struct {
 
 func (x *RangeRecord) Reset() {
 	*x = RangeRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[53]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5923,7 +6079,7 @@ func (x *RangeRecord) String() string {
 func (*RangeRecord) ProtoMessage() {}
 
 func (x *RangeRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[53]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5936,7 +6092,7 @@ func (x *RangeRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeRecord.ProtoReflect.Descriptor instead.
 func (*RangeRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{53}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *RangeRecord) GetTimeline() uint64 {
@@ -6083,7 +6239,7 @@ type SegmentRecords struct {
 
 func (x *SegmentRecords) Reset() {
 	*x = SegmentRecords{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[54]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6095,7 +6251,7 @@ func (x *SegmentRecords) String() string {
 func (*SegmentRecords) ProtoMessage() {}
 
 func (x *SegmentRecords) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[54]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6108,7 +6264,7 @@ func (x *SegmentRecords) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SegmentRecords.ProtoReflect.Descriptor instead.
 func (*SegmentRecords) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{54}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *SegmentRecords) GetSegments() []*SegmentRecord {
@@ -6128,7 +6284,7 @@ type AppliedUpdate struct {
 
 func (x *AppliedUpdate) Reset() {
 	*x = AppliedUpdate{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[55]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6140,7 +6296,7 @@ func (x *AppliedUpdate) String() string {
 func (*AppliedUpdate) ProtoMessage() {}
 
 func (x *AppliedUpdate) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[55]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6153,7 +6309,7 @@ func (x *AppliedUpdate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AppliedUpdate.ProtoReflect.Descriptor instead.
 func (*AppliedUpdate) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{55}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *AppliedUpdate) GetNonce() []byte {
@@ -6186,8 +6342,9 @@ type TopicRecord struct {
 	DeleteNonce        []byte                 `protobuf:"bytes,10,opt,name=delete_nonce,json=deleteNonce,proto3" json:"delete_nonce,omitempty"`
 	DeleteTime         int64                  `protobuf:"fixed64,11,opt,name=delete_time,json=deleteTime,proto3" json:"delete_time,omitempty"`
 	// From level 22.
-	DeleteGrace int64 `protobuf:"varint,40,opt,name=delete_grace,json=deleteGrace,proto3" json:"delete_grace,omitempty"`
-	Purged      bool  `protobuf:"varint,41,opt,name=purged,proto3" json:"purged,omitempty"`
+	DeleteGrace int64        `protobuf:"varint,40,opt,name=delete_grace,json=deleteGrace,proto3" json:"delete_grace,omitempty"`
+	Purged      bool         `protobuf:"varint,41,opt,name=purged,proto3" json:"purged,omitempty"`
+	Drain       *DrainRecord `protobuf:"bytes,42,opt,name=drain,proto3" json:"drain,omitempty"`
 	// Oldest first.
 	Updates []*AppliedUpdate `protobuf:"bytes,12,rep,name=updates,proto3" json:"updates,omitempty"`
 	Ranges  uint32           `protobuf:"varint,13,opt,name=ranges,proto3" json:"ranges,omitempty"`
@@ -6214,7 +6371,7 @@ type TopicRecord struct {
 
 func (x *TopicRecord) Reset() {
 	*x = TopicRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[56]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6226,7 +6383,7 @@ func (x *TopicRecord) String() string {
 func (*TopicRecord) ProtoMessage() {}
 
 func (x *TopicRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[56]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6239,7 +6396,7 @@ func (x *TopicRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicRecord.ProtoReflect.Descriptor instead.
 func (*TopicRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{56}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *TopicRecord) GetUid() []byte {
@@ -6333,6 +6490,13 @@ func (x *TopicRecord) GetPurged() bool {
 	return false
 }
 
+func (x *TopicRecord) GetDrain() *DrainRecord {
+	if x != nil {
+		return x.Drain
+	}
+	return nil
+}
+
 func (x *TopicRecord) GetUpdates() []*AppliedUpdate {
 	if x != nil {
 		return x.Updates
@@ -6419,15 +6583,16 @@ type TombstoneRecord struct {
 	DeleteTime  int64                  `protobuf:"fixed64,5,opt,name=delete_time,json=deleteTime,proto3" json:"delete_time,omitempty"`
 	MetaVersion uint64                 `protobuf:"varint,6,opt,name=meta_version,json=metaVersion,proto3" json:"meta_version,omitempty"`
 	// From level 22.
-	DeleteGrace   int64 `protobuf:"varint,7,opt,name=delete_grace,json=deleteGrace,proto3" json:"delete_grace,omitempty"`
-	Purged        bool  `protobuf:"varint,8,opt,name=purged,proto3" json:"purged,omitempty"`
+	DeleteGrace   int64        `protobuf:"varint,7,opt,name=delete_grace,json=deleteGrace,proto3" json:"delete_grace,omitempty"`
+	Purged        bool         `protobuf:"varint,8,opt,name=purged,proto3" json:"purged,omitempty"`
+	Drain         *DrainRecord `protobuf:"bytes,9,opt,name=drain,proto3" json:"drain,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *TombstoneRecord) Reset() {
 	*x = TombstoneRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[57]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6439,7 +6604,7 @@ func (x *TombstoneRecord) String() string {
 func (*TombstoneRecord) ProtoMessage() {}
 
 func (x *TombstoneRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[57]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6452,7 +6617,7 @@ func (x *TombstoneRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TombstoneRecord.ProtoReflect.Descriptor instead.
 func (*TombstoneRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{57}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *TombstoneRecord) GetUid() []byte {
@@ -6511,6 +6676,13 @@ func (x *TombstoneRecord) GetPurged() bool {
 	return false
 }
 
+func (x *TombstoneRecord) GetDrain() *DrainRecord {
+	if x != nil {
+		return x.Drain
+	}
+	return nil
+}
+
 // Begins a snapshot.
 type MetadataSnapshotHeader struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -6538,7 +6710,7 @@ type MetadataSnapshotHeader struct {
 
 func (x *MetadataSnapshotHeader) Reset() {
 	*x = MetadataSnapshotHeader{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[58]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6550,7 +6722,7 @@ func (x *MetadataSnapshotHeader) String() string {
 func (*MetadataSnapshotHeader) ProtoMessage() {}
 
 func (x *MetadataSnapshotHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[58]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6563,7 +6735,7 @@ func (x *MetadataSnapshotHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetadataSnapshotHeader.ProtoReflect.Descriptor instead.
 func (*MetadataSnapshotHeader) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{58}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *MetadataSnapshotHeader) GetLevel() uint32 {
@@ -6662,7 +6834,7 @@ type GiveArc struct {
 
 func (x *GiveArc) Reset() {
 	*x = GiveArc{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[59]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6674,7 +6846,7 @@ func (x *GiveArc) String() string {
 func (*GiveArc) ProtoMessage() {}
 
 func (x *GiveArc) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[59]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6687,7 +6859,7 @@ func (x *GiveArc) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GiveArc.ProtoReflect.Descriptor instead.
 func (*GiveArc) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{59}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *GiveArc) GetTarget() uint32 {
@@ -6725,7 +6897,7 @@ type TakeArc struct {
 
 func (x *TakeArc) Reset() {
 	*x = TakeArc{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[60]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6737,7 +6909,7 @@ func (x *TakeArc) String() string {
 func (*TakeArc) ProtoMessage() {}
 
 func (x *TakeArc) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[60]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6750,7 +6922,7 @@ func (x *TakeArc) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TakeArc.ProtoReflect.Descriptor instead.
 func (*TakeArc) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{60}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *TakeArc) GetChecksum() uint64 {
@@ -6791,7 +6963,7 @@ type DropArc struct {
 
 func (x *DropArc) Reset() {
 	*x = DropArc{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[61]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6803,7 +6975,7 @@ func (x *DropArc) String() string {
 func (*DropArc) ProtoMessage() {}
 
 func (x *DropArc) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[61]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6816,7 +6988,7 @@ func (x *DropArc) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropArc.ProtoReflect.Descriptor instead.
 func (*DropArc) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{61}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *DropArc) GetTarget() uint32 {
@@ -6837,7 +7009,7 @@ type BuriedTopics struct {
 
 func (x *BuriedTopics) Reset() {
 	*x = BuriedTopics{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[62]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6849,7 +7021,7 @@ func (x *BuriedTopics) String() string {
 func (*BuriedTopics) ProtoMessage() {}
 
 func (x *BuriedTopics) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[62]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6862,7 +7034,7 @@ func (x *BuriedTopics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BuriedTopics.ProtoReflect.Descriptor instead.
 func (*BuriedTopics) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{62}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *BuriedTopics) GetUids() []byte {
@@ -6893,7 +7065,7 @@ type Compact struct {
 
 func (x *Compact) Reset() {
 	*x = Compact{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[63]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6905,7 +7077,7 @@ func (x *Compact) String() string {
 func (*Compact) ProtoMessage() {}
 
 func (x *Compact) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[63]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6918,7 +7090,7 @@ func (x *Compact) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Compact.ProtoReflect.Descriptor instead.
 func (*Compact) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{63}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *Compact) GetTopicName() string {
@@ -7053,7 +7225,7 @@ type BeginPass struct {
 
 func (x *BeginPass) Reset() {
 	*x = BeginPass{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[64]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7065,7 +7237,7 @@ func (x *BeginPass) String() string {
 func (*BeginPass) ProtoMessage() {}
 
 func (x *BeginPass) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[64]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7078,7 +7250,7 @@ func (x *BeginPass) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BeginPass.ProtoReflect.Descriptor instead.
 func (*BeginPass) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{64}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *BeginPass) GetPass() uint32 {
@@ -7111,7 +7283,7 @@ type ReplaceSegments struct {
 
 func (x *ReplaceSegments) Reset() {
 	*x = ReplaceSegments{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[65]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7123,7 +7295,7 @@ func (x *ReplaceSegments) String() string {
 func (*ReplaceSegments) ProtoMessage() {}
 
 func (x *ReplaceSegments) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[65]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7136,7 +7308,7 @@ func (x *ReplaceSegments) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceSegments.ProtoReflect.Descriptor instead.
 func (*ReplaceSegments) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{65}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *ReplaceSegments) GetRange() *RangeKey {
@@ -7191,7 +7363,7 @@ type ErasedRecords struct {
 
 func (x *ErasedRecords) Reset() {
 	*x = ErasedRecords{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[66]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7203,7 +7375,7 @@ func (x *ErasedRecords) String() string {
 func (*ErasedRecords) ProtoMessage() {}
 
 func (x *ErasedRecords) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[66]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7216,7 +7388,7 @@ func (x *ErasedRecords) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ErasedRecords.ProtoReflect.Descriptor instead.
 func (*ErasedRecords) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{66}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *ErasedRecords) GetRequest() uint64 {
@@ -7249,7 +7421,7 @@ type FinishPass struct {
 
 func (x *FinishPass) Reset() {
 	*x = FinishPass{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[67]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7261,7 +7433,7 @@ func (x *FinishPass) String() string {
 func (*FinishPass) ProtoMessage() {}
 
 func (x *FinishPass) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[67]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7274,7 +7446,7 @@ func (x *FinishPass) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinishPass.ProtoReflect.Descriptor instead.
 func (*FinishPass) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{67}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *FinishPass) GetPass() uint32 {
@@ -7331,7 +7503,7 @@ type FinishedRange struct {
 
 func (x *FinishedRange) Reset() {
 	*x = FinishedRange{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[68]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7343,7 +7515,7 @@ func (x *FinishedRange) String() string {
 func (*FinishedRange) ProtoMessage() {}
 
 func (x *FinishedRange) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[68]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7356,7 +7528,7 @@ func (x *FinishedRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinishedRange.ProtoReflect.Descriptor instead.
 func (*FinishedRange) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{68}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *FinishedRange) GetRange() *RangeKey {
@@ -7398,7 +7570,7 @@ type CompleteErasures struct {
 
 func (x *CompleteErasures) Reset() {
 	*x = CompleteErasures{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[69]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7410,7 +7582,7 @@ func (x *CompleteErasures) String() string {
 func (*CompleteErasures) ProtoMessage() {}
 
 func (x *CompleteErasures) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[69]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7423,7 +7595,7 @@ func (x *CompleteErasures) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompleteErasures.ProtoReflect.Descriptor instead.
 func (*CompleteErasures) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{69}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *CompleteErasures) GetThrough() uint64 {
@@ -7471,7 +7643,7 @@ type TopicPartitions struct {
 
 func (x *TopicPartitions) Reset() {
 	*x = TopicPartitions{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[70]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7483,7 +7655,7 @@ func (x *TopicPartitions) String() string {
 func (*TopicPartitions) ProtoMessage() {}
 
 func (x *TopicPartitions) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[70]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7496,7 +7668,7 @@ func (x *TopicPartitions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicPartitions.ProtoReflect.Descriptor instead.
 func (*TopicPartitions) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{70}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *TopicPartitions) GetCount() uint32 {
@@ -7582,7 +7754,7 @@ type MirrorRecord struct {
 
 func (x *MirrorRecord) Reset() {
 	*x = MirrorRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[71]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7594,7 +7766,7 @@ func (x *MirrorRecord) String() string {
 func (*MirrorRecord) ProtoMessage() {}
 
 func (x *MirrorRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[71]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7607,7 +7779,7 @@ func (x *MirrorRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MirrorRecord.ProtoReflect.Descriptor instead.
 func (*MirrorRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{71}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *MirrorRecord) GetState() uint32 {
@@ -7644,7 +7816,7 @@ type RangePartition struct {
 
 func (x *RangePartition) Reset() {
 	*x = RangePartition{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[72]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7656,7 +7828,7 @@ func (x *RangePartition) String() string {
 func (*RangePartition) ProtoMessage() {}
 
 func (x *RangePartition) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[72]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7669,7 +7841,7 @@ func (x *RangePartition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangePartition.ProtoReflect.Descriptor instead.
 func (*RangePartition) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{72}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *RangePartition) GetPinned() bool {
@@ -7719,7 +7891,7 @@ type TopicOverrides struct {
 
 func (x *TopicOverrides) Reset() {
 	*x = TopicOverrides{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[73]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7731,7 +7903,7 @@ func (x *TopicOverrides) String() string {
 func (*TopicOverrides) ProtoMessage() {}
 
 func (x *TopicOverrides) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[73]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7744,7 +7916,7 @@ func (x *TopicOverrides) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicOverrides.ProtoReflect.Descriptor instead.
 func (*TopicOverrides) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{73}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *TopicOverrides) GetCleanup() uint32 {
@@ -7818,7 +7990,7 @@ type TopicHold struct {
 
 func (x *TopicHold) Reset() {
 	*x = TopicHold{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[74]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7830,7 +8002,7 @@ func (x *TopicHold) String() string {
 func (*TopicHold) ProtoMessage() {}
 
 func (x *TopicHold) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[74]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7843,7 +8015,7 @@ func (x *TopicHold) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicHold.ProtoReflect.Descriptor instead.
 func (*TopicHold) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{74}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *TopicHold) GetEndTime() int64 {
@@ -7913,7 +8085,7 @@ var File_malachi_internal_v1_metadata_proto protoreflect.FileDescriptor
 
 const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\n" +
-	"\"malachi/internal/v1/metadata.proto\x12\x13malachi.internal.v1\x1a$malachi/internal/v1/compaction.proto\x1a malachi/internal/v1/cursor.proto\x1a$malachi/internal/v1/kafkagroup.proto\x1a malachi/internal/v1/schema.proto\x1a%malachi/internal/v1/transaction.proto\"\xc6\x16\n" +
+	"\"malachi/internal/v1/metadata.proto\x12\x13malachi.internal.v1\x1a$malachi/internal/v1/compaction.proto\x1a malachi/internal/v1/cursor.proto\x1a$malachi/internal/v1/kafkagroup.proto\x1a malachi/internal/v1/schema.proto\x1a%malachi/internal/v1/transaction.proto\"\x84\x17\n" +
 	"\x0fMetadataCommand\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\rR\x05level\x12?\n" +
 	"\n" +
@@ -7964,7 +8136,8 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\vpurge_topic\x18+ \x01(\v2\x1f.malachi.internal.v1.PurgeTopicH\x00R\n" +
 	"purgeTopic\x12B\n" +
 	"\vadd_misfits\x18, \x01(\v2\x1f.malachi.internal.v1.AddMisfitsH\x00R\n" +
-	"addMisfitsB\x06\n" +
+	"addMisfits\x12<\n" +
+	"\tend_drain\x182 \x01(\v2\x1d.malachi.internal.v1.EndDrainH\x00R\bendDrainB\x06\n" +
 	"\x04body\"\xab\x01\n" +
 	"\fAddTimeMarks\x12\x1d\n" +
 	"\n" +
@@ -8133,14 +8306,25 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x04time\x18\x15 \x01(\x10R\x04timeB\x16\n" +
 	"\x14_deletion_protectionB\t\n" +
 	"\a_policyB\x0e\n" +
-	"\f_partitioner\"\x9a\x01\n" +
+	"\f_partitioner\"\xb0\x01\n" +
 	"\vDeleteTopic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\fR\x03uid\x12\x14\n" +
 	"\x05nonce\x18\x03 \x01(\fR\x05nonce\x12%\n" +
 	"\x0eexpect_version\x18\x04 \x01(\x04R\rexpectVersion\x12\x12\n" +
 	"\x04time\x18\x05 \x01(\x10R\x04time\x12\x14\n" +
-	"\x05grace\x18\x06 \x01(\x03R\x05grace\"2\n" +
+	"\x05grace\x18\x06 \x01(\x03R\x05grace\x12\x14\n" +
+	"\x05drain\x18\a \x01(\bR\x05drain\"S\n" +
+	"\bEndDrain\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
+	"\x03uid\x18\x02 \x01(\fR\x03uid\x12!\n" +
+	"\fsaved_groups\x18\x03 \x01(\bR\vsavedGroups\"\x8c\x01\n" +
+	"\vDrainRecord\x12\x14\n" +
+	"\x05ended\x18\x01 \x01(\bR\x05ended\x12#\n" +
+	"\rsaved_records\x18\x02 \x01(\bR\fsavedRecords\x12!\n" +
+	"\fsaved_groups\x18\x03 \x01(\bR\vsavedGroups\x12\x1f\n" +
+	"\vname_reused\x18\x04 \x01(\bR\n" +
+	"nameReused\"2\n" +
 	"\n" +
 	"PurgeTopic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
@@ -8454,7 +8638,7 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\bsegments\x18\x01 \x03(\v2\".malachi.internal.v1.SegmentRecordR\bsegments\"H\n" +
 	"\rAppliedUpdate\x12\x14\n" +
 	"\x05nonce\x18\x01 \x01(\fR\x05nonce\x12!\n" +
-	"\fmeta_version\x18\x02 \x01(\x04R\vmetaVersion\"\xd3\a\n" +
+	"\fmeta_version\x18\x02 \x01(\x04R\vmetaVersion\"\x8b\b\n" +
 	"\vTopicRecord\x12\x10\n" +
 	"\x03uid\x18\x01 \x01(\fR\x03uid\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
@@ -8471,7 +8655,8 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\vdelete_time\x18\v \x01(\x10R\n" +
 	"deleteTime\x12!\n" +
 	"\fdelete_grace\x18( \x01(\x03R\vdeleteGrace\x12\x16\n" +
-	"\x06purged\x18) \x01(\bR\x06purged\x12<\n" +
+	"\x06purged\x18) \x01(\bR\x06purged\x126\n" +
+	"\x05drain\x18* \x01(\v2 .malachi.internal.v1.DrainRecordR\x05drain\x12<\n" +
 	"\aupdates\x18\f \x03(\v2\".malachi.internal.v1.AppliedUpdateR\aupdates\x12\x16\n" +
 	"\x06ranges\x18\r \x01(\rR\x06ranges\x12!\n" +
 	"\fcreated_with\x18\x0e \x01(\x06R\vcreatedWith\x12\x16\n" +
@@ -8486,7 +8671,7 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"partitions\x12A\n" +
 	"\toverrides\x18\x14 \x01(\v2#.malachi.internal.v1.TopicOverridesR\toverrides\x122\n" +
 	"\x04hold\x18\x1a \x01(\v2\x1e.malachi.internal.v1.TopicHoldR\x04hold\x12\"\n" +
-	"\ftransactions\x18\x1b \x01(\rR\ftransactions\"\xef\x01\n" +
+	"\ftransactions\x18\x1b \x01(\rR\ftransactions\"\xa7\x02\n" +
 	"\x0fTombstoneRecord\x12\x10\n" +
 	"\x03uid\x18\x01 \x01(\fR\x03uid\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
@@ -8496,7 +8681,8 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"deleteTime\x12!\n" +
 	"\fmeta_version\x18\x06 \x01(\x04R\vmetaVersion\x12!\n" +
 	"\fdelete_grace\x18\a \x01(\x03R\vdeleteGrace\x12\x16\n" +
-	"\x06purged\x18\b \x01(\bR\x06purged\"\x88\x03\n" +
+	"\x06purged\x18\b \x01(\bR\x06purged\x126\n" +
+	"\x05drain\x18\t \x01(\v2 .malachi.internal.v1.DrainRecordR\x05drain\"\x88\x03\n" +
 	"\x16MetadataSnapshotHeader\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\rR\x05level\x12\x14\n" +
 	"\x05vnode\x18\x02 \x01(\rR\x05vnode\x12!\n" +
@@ -8714,7 +8900,7 @@ func file_malachi_internal_v1_metadata_proto_rawDescGZIP() []byte {
 }
 
 var file_malachi_internal_v1_metadata_proto_enumTypes = make([]protoimpl.EnumInfo, 7)
-var file_malachi_internal_v1_metadata_proto_msgTypes = make([]protoimpl.MessageInfo, 75)
+var file_malachi_internal_v1_metadata_proto_msgTypes = make([]protoimpl.MessageInfo, 77)
 var file_malachi_internal_v1_metadata_proto_goTypes = []any{
 	(GroupChangeKind)(0),           // 0: malachi.internal.v1.GroupChangeKind
 	(SealReason)(0),                // 1: malachi.internal.v1.SealReason
@@ -8745,210 +8931,215 @@ var file_malachi_internal_v1_metadata_proto_goTypes = []any{
 	(*Label)(nil),                  // 26: malachi.internal.v1.Label
 	(*UpdateTopic)(nil),            // 27: malachi.internal.v1.UpdateTopic
 	(*DeleteTopic)(nil),            // 28: malachi.internal.v1.DeleteTopic
-	(*PurgeTopic)(nil),             // 29: malachi.internal.v1.PurgeTopic
-	(*AddMisfits)(nil),             // 30: malachi.internal.v1.AddMisfits
-	(*ForgetTopic)(nil),            // 31: malachi.internal.v1.ForgetTopic
-	(*RangeKey)(nil),               // 32: malachi.internal.v1.RangeKey
-	(*SegmentKey)(nil),             // 33: malachi.internal.v1.SegmentKey
-	(*OpenSegment)(nil),            // 34: malachi.internal.v1.OpenSegment
-	(*SealSegment)(nil),            // 35: malachi.internal.v1.SealSegment
-	(*ReplaceRanges)(nil),          // 36: malachi.internal.v1.ReplaceRanges
-	(*UpdateReplicas)(nil),         // 37: malachi.internal.v1.UpdateReplicas
-	(*ResolveSegment)(nil),         // 38: malachi.internal.v1.ResolveSegment
-	(*RaiseAttempt)(nil),           // 39: malachi.internal.v1.RaiseAttempt
-	(*MarkTiered)(nil),             // 40: malachi.internal.v1.MarkTiered
-	(*ForgetObject)(nil),           // 41: malachi.internal.v1.ForgetObject
-	(*DropLocal)(nil),              // 42: malachi.internal.v1.DropLocal
-	(*AdvanceStart)(nil),           // 43: malachi.internal.v1.AdvanceStart
-	(*CorrectTimes)(nil),           // 44: malachi.internal.v1.CorrectTimes
-	(*ForgetSegments)(nil),         // 45: malachi.internal.v1.ForgetSegments
-	(*Fold)(nil),                   // 46: malachi.internal.v1.Fold
-	(*Unfold)(nil),                 // 47: malachi.internal.v1.Unfold
-	(*ImportTopic)(nil),            // 48: malachi.internal.v1.ImportTopic
-	(*ImportSegments)(nil),         // 49: malachi.internal.v1.ImportSegments
-	(*FinishImport)(nil),           // 50: malachi.internal.v1.FinishImport
-	(*MetadataResult)(nil),         // 51: malachi.internal.v1.MetadataResult
-	(*GroupResult)(nil),            // 52: malachi.internal.v1.GroupResult
-	(*SegmentRecord)(nil),          // 53: malachi.internal.v1.SegmentRecord
-	(*FoldedRecord)(nil),           // 54: malachi.internal.v1.FoldedRecord
-	(*PageSpan)(nil),               // 55: malachi.internal.v1.PageSpan
-	(*ObjectRecord)(nil),           // 56: malachi.internal.v1.ObjectRecord
-	(*LossRecord)(nil),             // 57: malachi.internal.v1.LossRecord
-	(*LostPlace)(nil),              // 58: malachi.internal.v1.LostPlace
-	(*RangeParent)(nil),            // 59: malachi.internal.v1.RangeParent
-	(*RangeRecord)(nil),            // 60: malachi.internal.v1.RangeRecord
-	(*SegmentRecords)(nil),         // 61: malachi.internal.v1.SegmentRecords
-	(*AppliedUpdate)(nil),          // 62: malachi.internal.v1.AppliedUpdate
-	(*TopicRecord)(nil),            // 63: malachi.internal.v1.TopicRecord
-	(*TombstoneRecord)(nil),        // 64: malachi.internal.v1.TombstoneRecord
-	(*MetadataSnapshotHeader)(nil), // 65: malachi.internal.v1.MetadataSnapshotHeader
-	(*GiveArc)(nil),                // 66: malachi.internal.v1.GiveArc
-	(*TakeArc)(nil),                // 67: malachi.internal.v1.TakeArc
-	(*DropArc)(nil),                // 68: malachi.internal.v1.DropArc
-	(*BuriedTopics)(nil),           // 69: malachi.internal.v1.BuriedTopics
-	(*Compact)(nil),                // 70: malachi.internal.v1.Compact
-	(*BeginPass)(nil),              // 71: malachi.internal.v1.BeginPass
-	(*ReplaceSegments)(nil),        // 72: malachi.internal.v1.ReplaceSegments
-	(*ErasedRecords)(nil),          // 73: malachi.internal.v1.ErasedRecords
-	(*FinishPass)(nil),             // 74: malachi.internal.v1.FinishPass
-	(*FinishedRange)(nil),          // 75: malachi.internal.v1.FinishedRange
-	(*CompleteErasures)(nil),       // 76: malachi.internal.v1.CompleteErasures
-	(*TopicPartitions)(nil),        // 77: malachi.internal.v1.TopicPartitions
-	(*MirrorRecord)(nil),           // 78: malachi.internal.v1.MirrorRecord
-	(*RangePartition)(nil),         // 79: malachi.internal.v1.RangePartition
-	(*TopicOverrides)(nil),         // 80: malachi.internal.v1.TopicOverrides
-	(*TopicHold)(nil),              // 81: malachi.internal.v1.TopicHold
-	(*PutKafkaGroup)(nil),          // 82: malachi.internal.v1.PutKafkaGroup
-	(*PutTransaction)(nil),         // 83: malachi.internal.v1.PutTransaction
-	(*ExpireTransactions)(nil),     // 84: malachi.internal.v1.ExpireTransactions
-	(*StorePositions)(nil),         // 85: malachi.internal.v1.StorePositions
-	(*SchemaEdit)(nil),             // 86: malachi.internal.v1.SchemaEdit
-	(*CursorPosition)(nil),         // 87: malachi.internal.v1.CursorPosition
-	(*KafkaOffset)(nil),            // 88: malachi.internal.v1.KafkaOffset
-	(*CompactedSegment)(nil),       // 89: malachi.internal.v1.CompactedSegment
-	(*RangeCompaction)(nil),        // 90: malachi.internal.v1.RangeCompaction
-	(*RetiredObjects)(nil),         // 91: malachi.internal.v1.RetiredObjects
-	(*TopicCompaction)(nil),        // 92: malachi.internal.v1.TopicCompaction
-	(*ErasureRecord)(nil),          // 93: malachi.internal.v1.ErasureRecord
+	(*EndDrain)(nil),               // 29: malachi.internal.v1.EndDrain
+	(*DrainRecord)(nil),            // 30: malachi.internal.v1.DrainRecord
+	(*PurgeTopic)(nil),             // 31: malachi.internal.v1.PurgeTopic
+	(*AddMisfits)(nil),             // 32: malachi.internal.v1.AddMisfits
+	(*ForgetTopic)(nil),            // 33: malachi.internal.v1.ForgetTopic
+	(*RangeKey)(nil),               // 34: malachi.internal.v1.RangeKey
+	(*SegmentKey)(nil),             // 35: malachi.internal.v1.SegmentKey
+	(*OpenSegment)(nil),            // 36: malachi.internal.v1.OpenSegment
+	(*SealSegment)(nil),            // 37: malachi.internal.v1.SealSegment
+	(*ReplaceRanges)(nil),          // 38: malachi.internal.v1.ReplaceRanges
+	(*UpdateReplicas)(nil),         // 39: malachi.internal.v1.UpdateReplicas
+	(*ResolveSegment)(nil),         // 40: malachi.internal.v1.ResolveSegment
+	(*RaiseAttempt)(nil),           // 41: malachi.internal.v1.RaiseAttempt
+	(*MarkTiered)(nil),             // 42: malachi.internal.v1.MarkTiered
+	(*ForgetObject)(nil),           // 43: malachi.internal.v1.ForgetObject
+	(*DropLocal)(nil),              // 44: malachi.internal.v1.DropLocal
+	(*AdvanceStart)(nil),           // 45: malachi.internal.v1.AdvanceStart
+	(*CorrectTimes)(nil),           // 46: malachi.internal.v1.CorrectTimes
+	(*ForgetSegments)(nil),         // 47: malachi.internal.v1.ForgetSegments
+	(*Fold)(nil),                   // 48: malachi.internal.v1.Fold
+	(*Unfold)(nil),                 // 49: malachi.internal.v1.Unfold
+	(*ImportTopic)(nil),            // 50: malachi.internal.v1.ImportTopic
+	(*ImportSegments)(nil),         // 51: malachi.internal.v1.ImportSegments
+	(*FinishImport)(nil),           // 52: malachi.internal.v1.FinishImport
+	(*MetadataResult)(nil),         // 53: malachi.internal.v1.MetadataResult
+	(*GroupResult)(nil),            // 54: malachi.internal.v1.GroupResult
+	(*SegmentRecord)(nil),          // 55: malachi.internal.v1.SegmentRecord
+	(*FoldedRecord)(nil),           // 56: malachi.internal.v1.FoldedRecord
+	(*PageSpan)(nil),               // 57: malachi.internal.v1.PageSpan
+	(*ObjectRecord)(nil),           // 58: malachi.internal.v1.ObjectRecord
+	(*LossRecord)(nil),             // 59: malachi.internal.v1.LossRecord
+	(*LostPlace)(nil),              // 60: malachi.internal.v1.LostPlace
+	(*RangeParent)(nil),            // 61: malachi.internal.v1.RangeParent
+	(*RangeRecord)(nil),            // 62: malachi.internal.v1.RangeRecord
+	(*SegmentRecords)(nil),         // 63: malachi.internal.v1.SegmentRecords
+	(*AppliedUpdate)(nil),          // 64: malachi.internal.v1.AppliedUpdate
+	(*TopicRecord)(nil),            // 65: malachi.internal.v1.TopicRecord
+	(*TombstoneRecord)(nil),        // 66: malachi.internal.v1.TombstoneRecord
+	(*MetadataSnapshotHeader)(nil), // 67: malachi.internal.v1.MetadataSnapshotHeader
+	(*GiveArc)(nil),                // 68: malachi.internal.v1.GiveArc
+	(*TakeArc)(nil),                // 69: malachi.internal.v1.TakeArc
+	(*DropArc)(nil),                // 70: malachi.internal.v1.DropArc
+	(*BuriedTopics)(nil),           // 71: malachi.internal.v1.BuriedTopics
+	(*Compact)(nil),                // 72: malachi.internal.v1.Compact
+	(*BeginPass)(nil),              // 73: malachi.internal.v1.BeginPass
+	(*ReplaceSegments)(nil),        // 74: malachi.internal.v1.ReplaceSegments
+	(*ErasedRecords)(nil),          // 75: malachi.internal.v1.ErasedRecords
+	(*FinishPass)(nil),             // 76: malachi.internal.v1.FinishPass
+	(*FinishedRange)(nil),          // 77: malachi.internal.v1.FinishedRange
+	(*CompleteErasures)(nil),       // 78: malachi.internal.v1.CompleteErasures
+	(*TopicPartitions)(nil),        // 79: malachi.internal.v1.TopicPartitions
+	(*MirrorRecord)(nil),           // 80: malachi.internal.v1.MirrorRecord
+	(*RangePartition)(nil),         // 81: malachi.internal.v1.RangePartition
+	(*TopicOverrides)(nil),         // 82: malachi.internal.v1.TopicOverrides
+	(*TopicHold)(nil),              // 83: malachi.internal.v1.TopicHold
+	(*PutKafkaGroup)(nil),          // 84: malachi.internal.v1.PutKafkaGroup
+	(*PutTransaction)(nil),         // 85: malachi.internal.v1.PutTransaction
+	(*ExpireTransactions)(nil),     // 86: malachi.internal.v1.ExpireTransactions
+	(*StorePositions)(nil),         // 87: malachi.internal.v1.StorePositions
+	(*SchemaEdit)(nil),             // 88: malachi.internal.v1.SchemaEdit
+	(*CursorPosition)(nil),         // 89: malachi.internal.v1.CursorPosition
+	(*KafkaOffset)(nil),            // 90: malachi.internal.v1.KafkaOffset
+	(*CompactedSegment)(nil),       // 91: malachi.internal.v1.CompactedSegment
+	(*RangeCompaction)(nil),        // 92: malachi.internal.v1.RangeCompaction
+	(*RetiredObjects)(nil),         // 93: malachi.internal.v1.RetiredObjects
+	(*TopicCompaction)(nil),        // 94: malachi.internal.v1.TopicCompaction
+	(*ErasureRecord)(nil),          // 95: malachi.internal.v1.ErasureRecord
 }
 var file_malachi_internal_v1_metadata_proto_depIdxs = []int32{
 	22,  // 0: malachi.internal.v1.MetadataCommand.init_vnode:type_name -> malachi.internal.v1.InitVnode
-	66,  // 1: malachi.internal.v1.MetadataCommand.give_arc:type_name -> malachi.internal.v1.GiveArc
-	67,  // 2: malachi.internal.v1.MetadataCommand.take_arc:type_name -> malachi.internal.v1.TakeArc
-	68,  // 3: malachi.internal.v1.MetadataCommand.drop_arc:type_name -> malachi.internal.v1.DropArc
+	68,  // 1: malachi.internal.v1.MetadataCommand.give_arc:type_name -> malachi.internal.v1.GiveArc
+	69,  // 2: malachi.internal.v1.MetadataCommand.take_arc:type_name -> malachi.internal.v1.TakeArc
+	70,  // 3: malachi.internal.v1.MetadataCommand.drop_arc:type_name -> malachi.internal.v1.DropArc
 	24,  // 4: malachi.internal.v1.MetadataCommand.create_topic:type_name -> malachi.internal.v1.CreateTopic
 	27,  // 5: malachi.internal.v1.MetadataCommand.update_topic:type_name -> malachi.internal.v1.UpdateTopic
 	28,  // 6: malachi.internal.v1.MetadataCommand.delete_topic:type_name -> malachi.internal.v1.DeleteTopic
-	31,  // 7: malachi.internal.v1.MetadataCommand.forget_topic:type_name -> malachi.internal.v1.ForgetTopic
-	34,  // 8: malachi.internal.v1.MetadataCommand.open_segment:type_name -> malachi.internal.v1.OpenSegment
-	35,  // 9: malachi.internal.v1.MetadataCommand.seal_segment:type_name -> malachi.internal.v1.SealSegment
-	37,  // 10: malachi.internal.v1.MetadataCommand.update_replicas:type_name -> malachi.internal.v1.UpdateReplicas
-	38,  // 11: malachi.internal.v1.MetadataCommand.resolve_segment:type_name -> malachi.internal.v1.ResolveSegment
-	39,  // 12: malachi.internal.v1.MetadataCommand.raise_attempt:type_name -> malachi.internal.v1.RaiseAttempt
-	40,  // 13: malachi.internal.v1.MetadataCommand.mark_tiered:type_name -> malachi.internal.v1.MarkTiered
-	41,  // 14: malachi.internal.v1.MetadataCommand.forget_object:type_name -> malachi.internal.v1.ForgetObject
-	42,  // 15: malachi.internal.v1.MetadataCommand.drop_local:type_name -> malachi.internal.v1.DropLocal
-	43,  // 16: malachi.internal.v1.MetadataCommand.advance_start:type_name -> malachi.internal.v1.AdvanceStart
-	45,  // 17: malachi.internal.v1.MetadataCommand.forget_segments:type_name -> malachi.internal.v1.ForgetSegments
-	48,  // 18: malachi.internal.v1.MetadataCommand.import_topic:type_name -> malachi.internal.v1.ImportTopic
-	49,  // 19: malachi.internal.v1.MetadataCommand.import_segments:type_name -> malachi.internal.v1.ImportSegments
-	50,  // 20: malachi.internal.v1.MetadataCommand.finish_import:type_name -> malachi.internal.v1.FinishImport
-	44,  // 21: malachi.internal.v1.MetadataCommand.correct_times:type_name -> malachi.internal.v1.CorrectTimes
+	33,  // 7: malachi.internal.v1.MetadataCommand.forget_topic:type_name -> malachi.internal.v1.ForgetTopic
+	36,  // 8: malachi.internal.v1.MetadataCommand.open_segment:type_name -> malachi.internal.v1.OpenSegment
+	37,  // 9: malachi.internal.v1.MetadataCommand.seal_segment:type_name -> malachi.internal.v1.SealSegment
+	39,  // 10: malachi.internal.v1.MetadataCommand.update_replicas:type_name -> malachi.internal.v1.UpdateReplicas
+	40,  // 11: malachi.internal.v1.MetadataCommand.resolve_segment:type_name -> malachi.internal.v1.ResolveSegment
+	41,  // 12: malachi.internal.v1.MetadataCommand.raise_attempt:type_name -> malachi.internal.v1.RaiseAttempt
+	42,  // 13: malachi.internal.v1.MetadataCommand.mark_tiered:type_name -> malachi.internal.v1.MarkTiered
+	43,  // 14: malachi.internal.v1.MetadataCommand.forget_object:type_name -> malachi.internal.v1.ForgetObject
+	44,  // 15: malachi.internal.v1.MetadataCommand.drop_local:type_name -> malachi.internal.v1.DropLocal
+	45,  // 16: malachi.internal.v1.MetadataCommand.advance_start:type_name -> malachi.internal.v1.AdvanceStart
+	47,  // 17: malachi.internal.v1.MetadataCommand.forget_segments:type_name -> malachi.internal.v1.ForgetSegments
+	50,  // 18: malachi.internal.v1.MetadataCommand.import_topic:type_name -> malachi.internal.v1.ImportTopic
+	51,  // 19: malachi.internal.v1.MetadataCommand.import_segments:type_name -> malachi.internal.v1.ImportSegments
+	52,  // 20: malachi.internal.v1.MetadataCommand.finish_import:type_name -> malachi.internal.v1.FinishImport
+	46,  // 21: malachi.internal.v1.MetadataCommand.correct_times:type_name -> malachi.internal.v1.CorrectTimes
 	21,  // 22: malachi.internal.v1.MetadataCommand.adopt_level:type_name -> malachi.internal.v1.AdoptLevel
-	36,  // 23: malachi.internal.v1.MetadataCommand.replace_ranges:type_name -> malachi.internal.v1.ReplaceRanges
+	38,  // 23: malachi.internal.v1.MetadataCommand.replace_ranges:type_name -> malachi.internal.v1.ReplaceRanges
 	14,  // 24: malachi.internal.v1.MetadataCommand.change_groups:type_name -> malachi.internal.v1.ChangeGroups
 	18,  // 25: malachi.internal.v1.MetadataCommand.expire_groups:type_name -> malachi.internal.v1.ExpireGroups
-	46,  // 26: malachi.internal.v1.MetadataCommand.fold:type_name -> malachi.internal.v1.Fold
-	47,  // 27: malachi.internal.v1.MetadataCommand.unfold:type_name -> malachi.internal.v1.Unfold
+	48,  // 26: malachi.internal.v1.MetadataCommand.fold:type_name -> malachi.internal.v1.Fold
+	49,  // 27: malachi.internal.v1.MetadataCommand.unfold:type_name -> malachi.internal.v1.Unfold
 	11,  // 28: malachi.internal.v1.MetadataCommand.set_key_runs:type_name -> malachi.internal.v1.SetKeyRuns
-	70,  // 29: malachi.internal.v1.MetadataCommand.compact:type_name -> malachi.internal.v1.Compact
-	82,  // 30: malachi.internal.v1.MetadataCommand.put_kafka_group:type_name -> malachi.internal.v1.PutKafkaGroup
-	83,  // 31: malachi.internal.v1.MetadataCommand.put_transaction:type_name -> malachi.internal.v1.PutTransaction
-	84,  // 32: malachi.internal.v1.MetadataCommand.expire_transactions:type_name -> malachi.internal.v1.ExpireTransactions
-	85,  // 33: malachi.internal.v1.MetadataCommand.store_positions:type_name -> malachi.internal.v1.StorePositions
-	86,  // 34: malachi.internal.v1.MetadataCommand.edit_schemas:type_name -> malachi.internal.v1.SchemaEdit
+	72,  // 29: malachi.internal.v1.MetadataCommand.compact:type_name -> malachi.internal.v1.Compact
+	84,  // 30: malachi.internal.v1.MetadataCommand.put_kafka_group:type_name -> malachi.internal.v1.PutKafkaGroup
+	85,  // 31: malachi.internal.v1.MetadataCommand.put_transaction:type_name -> malachi.internal.v1.PutTransaction
+	86,  // 32: malachi.internal.v1.MetadataCommand.expire_transactions:type_name -> malachi.internal.v1.ExpireTransactions
+	87,  // 33: malachi.internal.v1.MetadataCommand.store_positions:type_name -> malachi.internal.v1.StorePositions
+	88,  // 34: malachi.internal.v1.MetadataCommand.edit_schemas:type_name -> malachi.internal.v1.SchemaEdit
 	10,  // 35: malachi.internal.v1.MetadataCommand.trim_range:type_name -> malachi.internal.v1.TrimRange
 	8,   // 36: malachi.internal.v1.MetadataCommand.add_time_marks:type_name -> malachi.internal.v1.AddTimeMarks
 	25,  // 37: malachi.internal.v1.MetadataCommand.promote_mirror:type_name -> malachi.internal.v1.PromoteMirror
-	29,  // 38: malachi.internal.v1.MetadataCommand.purge_topic:type_name -> malachi.internal.v1.PurgeTopic
-	30,  // 39: malachi.internal.v1.MetadataCommand.add_misfits:type_name -> malachi.internal.v1.AddMisfits
-	32,  // 40: malachi.internal.v1.AddTimeMarks.range:type_name -> malachi.internal.v1.RangeKey
-	9,   // 41: malachi.internal.v1.AddTimeMarks.marks:type_name -> malachi.internal.v1.TimeMark
-	32,  // 42: malachi.internal.v1.TrimRange.range:type_name -> malachi.internal.v1.RangeKey
-	32,  // 43: malachi.internal.v1.SetKeyRuns.range:type_name -> malachi.internal.v1.RangeKey
-	12,  // 44: malachi.internal.v1.SetKeyRuns.keys:type_name -> malachi.internal.v1.KeyRuns
-	13,  // 45: malachi.internal.v1.KeyRuns.runs:type_name -> malachi.internal.v1.KeyRun
-	15,  // 46: malachi.internal.v1.ChangeGroups.changes:type_name -> malachi.internal.v1.GroupChange
-	0,   // 47: malachi.internal.v1.GroupChange.kind:type_name -> malachi.internal.v1.GroupChangeKind
-	87,  // 48: malachi.internal.v1.GroupChange.start:type_name -> malachi.internal.v1.CursorPosition
-	16,  // 49: malachi.internal.v1.GroupChange.worked:type_name -> malachi.internal.v1.WorkedPosition
-	88,  // 50: malachi.internal.v1.GroupChange.offsets:type_name -> malachi.internal.v1.KafkaOffset
-	88,  // 51: malachi.internal.v1.GroupChange.replaced:type_name -> malachi.internal.v1.KafkaOffset
-	87,  // 52: malachi.internal.v1.WorkedPosition.at:type_name -> malachi.internal.v1.CursorPosition
-	19,  // 53: malachi.internal.v1.GroupRecord.members:type_name -> malachi.internal.v1.GroupMember
-	20,  // 54: malachi.internal.v1.GroupRecord.positions:type_name -> malachi.internal.v1.GroupPosition
-	88,  // 55: malachi.internal.v1.GroupRecord.offsets:type_name -> malachi.internal.v1.KafkaOffset
-	87,  // 56: malachi.internal.v1.GroupPosition.at:type_name -> malachi.internal.v1.CursorPosition
-	23,  // 57: malachi.internal.v1.InitVnode.arcs:type_name -> malachi.internal.v1.HashArc
-	26,  // 58: malachi.internal.v1.CreateTopic.labels:type_name -> malachi.internal.v1.Label
-	80,  // 59: malachi.internal.v1.CreateTopic.overrides:type_name -> malachi.internal.v1.TopicOverrides
-	81,  // 60: malachi.internal.v1.CreateTopic.hold:type_name -> malachi.internal.v1.TopicHold
-	78,  // 61: malachi.internal.v1.CreateTopic.mirror:type_name -> malachi.internal.v1.MirrorRecord
-	26,  // 62: malachi.internal.v1.UpdateTopic.labels:type_name -> malachi.internal.v1.Label
-	80,  // 63: malachi.internal.v1.UpdateTopic.overrides:type_name -> malachi.internal.v1.TopicOverrides
-	81,  // 64: malachi.internal.v1.UpdateTopic.hold:type_name -> malachi.internal.v1.TopicHold
-	32,  // 65: malachi.internal.v1.SegmentKey.range:type_name -> malachi.internal.v1.RangeKey
-	32,  // 66: malachi.internal.v1.OpenSegment.range:type_name -> malachi.internal.v1.RangeKey
-	33,  // 67: malachi.internal.v1.SealSegment.segment:type_name -> malachi.internal.v1.SegmentKey
-	1,   // 68: malachi.internal.v1.SealSegment.reason:type_name -> malachi.internal.v1.SealReason
-	34,  // 69: malachi.internal.v1.SealSegment.next:type_name -> malachi.internal.v1.OpenSegment
-	32,  // 70: malachi.internal.v1.ReplaceRanges.ranges:type_name -> malachi.internal.v1.RangeKey
-	35,  // 71: malachi.internal.v1.ReplaceRanges.seals:type_name -> malachi.internal.v1.SealSegment
-	33,  // 72: malachi.internal.v1.UpdateReplicas.segment:type_name -> malachi.internal.v1.SegmentKey
-	2,   // 73: malachi.internal.v1.UpdateReplicas.change:type_name -> malachi.internal.v1.ReplicaChange
-	33,  // 74: malachi.internal.v1.ResolveSegment.segment:type_name -> malachi.internal.v1.SegmentKey
-	58,  // 75: malachi.internal.v1.ResolveSegment.places:type_name -> malachi.internal.v1.LostPlace
-	33,  // 76: malachi.internal.v1.RaiseAttempt.segment:type_name -> malachi.internal.v1.SegmentKey
-	33,  // 77: malachi.internal.v1.MarkTiered.segment:type_name -> malachi.internal.v1.SegmentKey
-	33,  // 78: malachi.internal.v1.ForgetObject.segment:type_name -> malachi.internal.v1.SegmentKey
-	33,  // 79: malachi.internal.v1.DropLocal.segment:type_name -> malachi.internal.v1.SegmentKey
-	32,  // 80: malachi.internal.v1.AdvanceStart.range:type_name -> malachi.internal.v1.RangeKey
-	32,  // 81: malachi.internal.v1.ForgetSegments.range:type_name -> malachi.internal.v1.RangeKey
-	32,  // 82: malachi.internal.v1.Fold.range:type_name -> malachi.internal.v1.RangeKey
-	53,  // 83: malachi.internal.v1.Fold.entry:type_name -> malachi.internal.v1.SegmentRecord
-	32,  // 84: malachi.internal.v1.Unfold.range:type_name -> malachi.internal.v1.RangeKey
-	53,  // 85: malachi.internal.v1.Unfold.entries:type_name -> malachi.internal.v1.SegmentRecord
-	63,  // 86: malachi.internal.v1.ImportTopic.topic:type_name -> malachi.internal.v1.TopicRecord
-	60,  // 87: malachi.internal.v1.ImportTopic.ranges:type_name -> malachi.internal.v1.RangeRecord
-	32,  // 88: malachi.internal.v1.ImportSegments.range:type_name -> malachi.internal.v1.RangeKey
-	53,  // 89: malachi.internal.v1.ImportSegments.segments:type_name -> malachi.internal.v1.SegmentRecord
-	3,   // 90: malachi.internal.v1.MetadataResult.outcome:type_name -> malachi.internal.v1.Outcome
-	53,  // 91: malachi.internal.v1.MetadataResult.segment:type_name -> malachi.internal.v1.SegmentRecord
-	53,  // 92: malachi.internal.v1.MetadataResult.next:type_name -> malachi.internal.v1.SegmentRecord
-	52,  // 93: malachi.internal.v1.MetadataResult.groups:type_name -> malachi.internal.v1.GroupResult
-	3,   // 94: malachi.internal.v1.GroupResult.outcome:type_name -> malachi.internal.v1.Outcome
-	4,   // 95: malachi.internal.v1.SegmentRecord.state:type_name -> malachi.internal.v1.SegmentState
-	1,   // 96: malachi.internal.v1.SegmentRecord.seal_reason:type_name -> malachi.internal.v1.SealReason
-	57,  // 97: malachi.internal.v1.SegmentRecord.loss:type_name -> malachi.internal.v1.LossRecord
-	56,  // 98: malachi.internal.v1.SegmentRecord.object:type_name -> malachi.internal.v1.ObjectRecord
-	54,  // 99: malachi.internal.v1.SegmentRecord.folded:type_name -> malachi.internal.v1.FoldedRecord
-	89,  // 100: malachi.internal.v1.SegmentRecord.compacted:type_name -> malachi.internal.v1.CompactedSegment
-	55,  // 101: malachi.internal.v1.FoldedRecord.span:type_name -> malachi.internal.v1.PageSpan
-	58,  // 102: malachi.internal.v1.LossRecord.places:type_name -> malachi.internal.v1.LostPlace
-	32,  // 103: malachi.internal.v1.RangeParent.range:type_name -> malachi.internal.v1.RangeKey
-	5,   // 104: malachi.internal.v1.RangeRecord.state:type_name -> malachi.internal.v1.RangeState
-	59,  // 105: malachi.internal.v1.RangeRecord.parents:type_name -> malachi.internal.v1.RangeParent
-	12,  // 106: malachi.internal.v1.RangeRecord.keys:type_name -> malachi.internal.v1.KeyRuns
-	90,  // 107: malachi.internal.v1.RangeRecord.compaction:type_name -> malachi.internal.v1.RangeCompaction
-	91,  // 108: malachi.internal.v1.RangeRecord.retired:type_name -> malachi.internal.v1.RetiredObjects
-	79,  // 109: malachi.internal.v1.RangeRecord.partition:type_name -> malachi.internal.v1.RangePartition
-	9,   // 110: malachi.internal.v1.RangeRecord.times:type_name -> malachi.internal.v1.TimeMark
-	53,  // 111: malachi.internal.v1.SegmentRecords.segments:type_name -> malachi.internal.v1.SegmentRecord
-	26,  // 112: malachi.internal.v1.TopicRecord.labels:type_name -> malachi.internal.v1.Label
-	6,   // 113: malachi.internal.v1.TopicRecord.state:type_name -> malachi.internal.v1.TopicState
-	62,  // 114: malachi.internal.v1.TopicRecord.updates:type_name -> malachi.internal.v1.AppliedUpdate
-	92,  // 115: malachi.internal.v1.TopicRecord.compaction:type_name -> malachi.internal.v1.TopicCompaction
-	77,  // 116: malachi.internal.v1.TopicRecord.partitions:type_name -> malachi.internal.v1.TopicPartitions
-	80,  // 117: malachi.internal.v1.TopicRecord.overrides:type_name -> malachi.internal.v1.TopicOverrides
-	81,  // 118: malachi.internal.v1.TopicRecord.hold:type_name -> malachi.internal.v1.TopicHold
-	23,  // 119: malachi.internal.v1.MetadataSnapshotHeader.arcs:type_name -> malachi.internal.v1.HashArc
-	23,  // 120: malachi.internal.v1.GiveArc.arc:type_name -> malachi.internal.v1.HashArc
-	93,  // 121: malachi.internal.v1.Compact.request_erasure:type_name -> malachi.internal.v1.ErasureRecord
-	71,  // 122: malachi.internal.v1.Compact.begin_pass:type_name -> malachi.internal.v1.BeginPass
-	72,  // 123: malachi.internal.v1.Compact.replace_segments:type_name -> malachi.internal.v1.ReplaceSegments
-	74,  // 124: malachi.internal.v1.Compact.finish_pass:type_name -> malachi.internal.v1.FinishPass
-	76,  // 125: malachi.internal.v1.Compact.complete_erasures:type_name -> malachi.internal.v1.CompleteErasures
-	32,  // 126: malachi.internal.v1.ReplaceSegments.range:type_name -> malachi.internal.v1.RangeKey
-	53,  // 127: malachi.internal.v1.ReplaceSegments.entry:type_name -> malachi.internal.v1.SegmentRecord
-	73,  // 128: malachi.internal.v1.ReplaceSegments.erased:type_name -> malachi.internal.v1.ErasedRecords
-	75,  // 129: malachi.internal.v1.FinishPass.ranges:type_name -> malachi.internal.v1.FinishedRange
-	32,  // 130: malachi.internal.v1.FinishedRange.range:type_name -> malachi.internal.v1.RangeKey
-	78,  // 131: malachi.internal.v1.TopicPartitions.mirror:type_name -> malachi.internal.v1.MirrorRecord
-	132, // [132:132] is the sub-list for method output_type
-	132, // [132:132] is the sub-list for method input_type
-	132, // [132:132] is the sub-list for extension type_name
-	132, // [132:132] is the sub-list for extension extendee
-	0,   // [0:132] is the sub-list for field type_name
+	31,  // 38: malachi.internal.v1.MetadataCommand.purge_topic:type_name -> malachi.internal.v1.PurgeTopic
+	32,  // 39: malachi.internal.v1.MetadataCommand.add_misfits:type_name -> malachi.internal.v1.AddMisfits
+	29,  // 40: malachi.internal.v1.MetadataCommand.end_drain:type_name -> malachi.internal.v1.EndDrain
+	34,  // 41: malachi.internal.v1.AddTimeMarks.range:type_name -> malachi.internal.v1.RangeKey
+	9,   // 42: malachi.internal.v1.AddTimeMarks.marks:type_name -> malachi.internal.v1.TimeMark
+	34,  // 43: malachi.internal.v1.TrimRange.range:type_name -> malachi.internal.v1.RangeKey
+	34,  // 44: malachi.internal.v1.SetKeyRuns.range:type_name -> malachi.internal.v1.RangeKey
+	12,  // 45: malachi.internal.v1.SetKeyRuns.keys:type_name -> malachi.internal.v1.KeyRuns
+	13,  // 46: malachi.internal.v1.KeyRuns.runs:type_name -> malachi.internal.v1.KeyRun
+	15,  // 47: malachi.internal.v1.ChangeGroups.changes:type_name -> malachi.internal.v1.GroupChange
+	0,   // 48: malachi.internal.v1.GroupChange.kind:type_name -> malachi.internal.v1.GroupChangeKind
+	89,  // 49: malachi.internal.v1.GroupChange.start:type_name -> malachi.internal.v1.CursorPosition
+	16,  // 50: malachi.internal.v1.GroupChange.worked:type_name -> malachi.internal.v1.WorkedPosition
+	90,  // 51: malachi.internal.v1.GroupChange.offsets:type_name -> malachi.internal.v1.KafkaOffset
+	90,  // 52: malachi.internal.v1.GroupChange.replaced:type_name -> malachi.internal.v1.KafkaOffset
+	89,  // 53: malachi.internal.v1.WorkedPosition.at:type_name -> malachi.internal.v1.CursorPosition
+	19,  // 54: malachi.internal.v1.GroupRecord.members:type_name -> malachi.internal.v1.GroupMember
+	20,  // 55: malachi.internal.v1.GroupRecord.positions:type_name -> malachi.internal.v1.GroupPosition
+	90,  // 56: malachi.internal.v1.GroupRecord.offsets:type_name -> malachi.internal.v1.KafkaOffset
+	89,  // 57: malachi.internal.v1.GroupPosition.at:type_name -> malachi.internal.v1.CursorPosition
+	23,  // 58: malachi.internal.v1.InitVnode.arcs:type_name -> malachi.internal.v1.HashArc
+	26,  // 59: malachi.internal.v1.CreateTopic.labels:type_name -> malachi.internal.v1.Label
+	82,  // 60: malachi.internal.v1.CreateTopic.overrides:type_name -> malachi.internal.v1.TopicOverrides
+	83,  // 61: malachi.internal.v1.CreateTopic.hold:type_name -> malachi.internal.v1.TopicHold
+	80,  // 62: malachi.internal.v1.CreateTopic.mirror:type_name -> malachi.internal.v1.MirrorRecord
+	26,  // 63: malachi.internal.v1.UpdateTopic.labels:type_name -> malachi.internal.v1.Label
+	82,  // 64: malachi.internal.v1.UpdateTopic.overrides:type_name -> malachi.internal.v1.TopicOverrides
+	83,  // 65: malachi.internal.v1.UpdateTopic.hold:type_name -> malachi.internal.v1.TopicHold
+	34,  // 66: malachi.internal.v1.SegmentKey.range:type_name -> malachi.internal.v1.RangeKey
+	34,  // 67: malachi.internal.v1.OpenSegment.range:type_name -> malachi.internal.v1.RangeKey
+	35,  // 68: malachi.internal.v1.SealSegment.segment:type_name -> malachi.internal.v1.SegmentKey
+	1,   // 69: malachi.internal.v1.SealSegment.reason:type_name -> malachi.internal.v1.SealReason
+	36,  // 70: malachi.internal.v1.SealSegment.next:type_name -> malachi.internal.v1.OpenSegment
+	34,  // 71: malachi.internal.v1.ReplaceRanges.ranges:type_name -> malachi.internal.v1.RangeKey
+	37,  // 72: malachi.internal.v1.ReplaceRanges.seals:type_name -> malachi.internal.v1.SealSegment
+	35,  // 73: malachi.internal.v1.UpdateReplicas.segment:type_name -> malachi.internal.v1.SegmentKey
+	2,   // 74: malachi.internal.v1.UpdateReplicas.change:type_name -> malachi.internal.v1.ReplicaChange
+	35,  // 75: malachi.internal.v1.ResolveSegment.segment:type_name -> malachi.internal.v1.SegmentKey
+	60,  // 76: malachi.internal.v1.ResolveSegment.places:type_name -> malachi.internal.v1.LostPlace
+	35,  // 77: malachi.internal.v1.RaiseAttempt.segment:type_name -> malachi.internal.v1.SegmentKey
+	35,  // 78: malachi.internal.v1.MarkTiered.segment:type_name -> malachi.internal.v1.SegmentKey
+	35,  // 79: malachi.internal.v1.ForgetObject.segment:type_name -> malachi.internal.v1.SegmentKey
+	35,  // 80: malachi.internal.v1.DropLocal.segment:type_name -> malachi.internal.v1.SegmentKey
+	34,  // 81: malachi.internal.v1.AdvanceStart.range:type_name -> malachi.internal.v1.RangeKey
+	34,  // 82: malachi.internal.v1.ForgetSegments.range:type_name -> malachi.internal.v1.RangeKey
+	34,  // 83: malachi.internal.v1.Fold.range:type_name -> malachi.internal.v1.RangeKey
+	55,  // 84: malachi.internal.v1.Fold.entry:type_name -> malachi.internal.v1.SegmentRecord
+	34,  // 85: malachi.internal.v1.Unfold.range:type_name -> malachi.internal.v1.RangeKey
+	55,  // 86: malachi.internal.v1.Unfold.entries:type_name -> malachi.internal.v1.SegmentRecord
+	65,  // 87: malachi.internal.v1.ImportTopic.topic:type_name -> malachi.internal.v1.TopicRecord
+	62,  // 88: malachi.internal.v1.ImportTopic.ranges:type_name -> malachi.internal.v1.RangeRecord
+	34,  // 89: malachi.internal.v1.ImportSegments.range:type_name -> malachi.internal.v1.RangeKey
+	55,  // 90: malachi.internal.v1.ImportSegments.segments:type_name -> malachi.internal.v1.SegmentRecord
+	3,   // 91: malachi.internal.v1.MetadataResult.outcome:type_name -> malachi.internal.v1.Outcome
+	55,  // 92: malachi.internal.v1.MetadataResult.segment:type_name -> malachi.internal.v1.SegmentRecord
+	55,  // 93: malachi.internal.v1.MetadataResult.next:type_name -> malachi.internal.v1.SegmentRecord
+	54,  // 94: malachi.internal.v1.MetadataResult.groups:type_name -> malachi.internal.v1.GroupResult
+	3,   // 95: malachi.internal.v1.GroupResult.outcome:type_name -> malachi.internal.v1.Outcome
+	4,   // 96: malachi.internal.v1.SegmentRecord.state:type_name -> malachi.internal.v1.SegmentState
+	1,   // 97: malachi.internal.v1.SegmentRecord.seal_reason:type_name -> malachi.internal.v1.SealReason
+	59,  // 98: malachi.internal.v1.SegmentRecord.loss:type_name -> malachi.internal.v1.LossRecord
+	58,  // 99: malachi.internal.v1.SegmentRecord.object:type_name -> malachi.internal.v1.ObjectRecord
+	56,  // 100: malachi.internal.v1.SegmentRecord.folded:type_name -> malachi.internal.v1.FoldedRecord
+	91,  // 101: malachi.internal.v1.SegmentRecord.compacted:type_name -> malachi.internal.v1.CompactedSegment
+	57,  // 102: malachi.internal.v1.FoldedRecord.span:type_name -> malachi.internal.v1.PageSpan
+	60,  // 103: malachi.internal.v1.LossRecord.places:type_name -> malachi.internal.v1.LostPlace
+	34,  // 104: malachi.internal.v1.RangeParent.range:type_name -> malachi.internal.v1.RangeKey
+	5,   // 105: malachi.internal.v1.RangeRecord.state:type_name -> malachi.internal.v1.RangeState
+	61,  // 106: malachi.internal.v1.RangeRecord.parents:type_name -> malachi.internal.v1.RangeParent
+	12,  // 107: malachi.internal.v1.RangeRecord.keys:type_name -> malachi.internal.v1.KeyRuns
+	92,  // 108: malachi.internal.v1.RangeRecord.compaction:type_name -> malachi.internal.v1.RangeCompaction
+	93,  // 109: malachi.internal.v1.RangeRecord.retired:type_name -> malachi.internal.v1.RetiredObjects
+	81,  // 110: malachi.internal.v1.RangeRecord.partition:type_name -> malachi.internal.v1.RangePartition
+	9,   // 111: malachi.internal.v1.RangeRecord.times:type_name -> malachi.internal.v1.TimeMark
+	55,  // 112: malachi.internal.v1.SegmentRecords.segments:type_name -> malachi.internal.v1.SegmentRecord
+	26,  // 113: malachi.internal.v1.TopicRecord.labels:type_name -> malachi.internal.v1.Label
+	6,   // 114: malachi.internal.v1.TopicRecord.state:type_name -> malachi.internal.v1.TopicState
+	30,  // 115: malachi.internal.v1.TopicRecord.drain:type_name -> malachi.internal.v1.DrainRecord
+	64,  // 116: malachi.internal.v1.TopicRecord.updates:type_name -> malachi.internal.v1.AppliedUpdate
+	94,  // 117: malachi.internal.v1.TopicRecord.compaction:type_name -> malachi.internal.v1.TopicCompaction
+	79,  // 118: malachi.internal.v1.TopicRecord.partitions:type_name -> malachi.internal.v1.TopicPartitions
+	82,  // 119: malachi.internal.v1.TopicRecord.overrides:type_name -> malachi.internal.v1.TopicOverrides
+	83,  // 120: malachi.internal.v1.TopicRecord.hold:type_name -> malachi.internal.v1.TopicHold
+	30,  // 121: malachi.internal.v1.TombstoneRecord.drain:type_name -> malachi.internal.v1.DrainRecord
+	23,  // 122: malachi.internal.v1.MetadataSnapshotHeader.arcs:type_name -> malachi.internal.v1.HashArc
+	23,  // 123: malachi.internal.v1.GiveArc.arc:type_name -> malachi.internal.v1.HashArc
+	95,  // 124: malachi.internal.v1.Compact.request_erasure:type_name -> malachi.internal.v1.ErasureRecord
+	73,  // 125: malachi.internal.v1.Compact.begin_pass:type_name -> malachi.internal.v1.BeginPass
+	74,  // 126: malachi.internal.v1.Compact.replace_segments:type_name -> malachi.internal.v1.ReplaceSegments
+	76,  // 127: malachi.internal.v1.Compact.finish_pass:type_name -> malachi.internal.v1.FinishPass
+	78,  // 128: malachi.internal.v1.Compact.complete_erasures:type_name -> malachi.internal.v1.CompleteErasures
+	34,  // 129: malachi.internal.v1.ReplaceSegments.range:type_name -> malachi.internal.v1.RangeKey
+	55,  // 130: malachi.internal.v1.ReplaceSegments.entry:type_name -> malachi.internal.v1.SegmentRecord
+	75,  // 131: malachi.internal.v1.ReplaceSegments.erased:type_name -> malachi.internal.v1.ErasedRecords
+	77,  // 132: malachi.internal.v1.FinishPass.ranges:type_name -> malachi.internal.v1.FinishedRange
+	34,  // 133: malachi.internal.v1.FinishedRange.range:type_name -> malachi.internal.v1.RangeKey
+	80,  // 134: malachi.internal.v1.TopicPartitions.mirror:type_name -> malachi.internal.v1.MirrorRecord
+	135, // [135:135] is the sub-list for method output_type
+	135, // [135:135] is the sub-list for method input_type
+	135, // [135:135] is the sub-list for extension type_name
+	135, // [135:135] is the sub-list for extension extendee
+	0,   // [0:135] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_metadata_proto_init() }
@@ -9002,10 +9193,11 @@ func file_malachi_internal_v1_metadata_proto_init() {
 		(*MetadataCommand_PromoteMirror)(nil),
 		(*MetadataCommand_PurgeTopic)(nil),
 		(*MetadataCommand_AddMisfits)(nil),
+		(*MetadataCommand_EndDrain)(nil),
 	}
 	file_malachi_internal_v1_metadata_proto_msgTypes[20].OneofWrappers = []any{}
-	file_malachi_internal_v1_metadata_proto_msgTypes[29].OneofWrappers = []any{}
-	file_malachi_internal_v1_metadata_proto_msgTypes[63].OneofWrappers = []any{
+	file_malachi_internal_v1_metadata_proto_msgTypes[31].OneofWrappers = []any{}
+	file_malachi_internal_v1_metadata_proto_msgTypes[65].OneofWrappers = []any{
 		(*Compact_RequestPass)(nil),
 		(*Compact_RequestErasure)(nil),
 		(*Compact_BeginPass)(nil),
@@ -9013,15 +9205,15 @@ func file_malachi_internal_v1_metadata_proto_init() {
 		(*Compact_FinishPass)(nil),
 		(*Compact_CompleteErasures)(nil),
 	}
-	file_malachi_internal_v1_metadata_proto_msgTypes[73].OneofWrappers = []any{}
-	file_malachi_internal_v1_metadata_proto_msgTypes[74].OneofWrappers = []any{}
+	file_malachi_internal_v1_metadata_proto_msgTypes[75].OneofWrappers = []any{}
+	file_malachi_internal_v1_metadata_proto_msgTypes[76].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_internal_v1_metadata_proto_rawDesc), len(file_malachi_internal_v1_metadata_proto_rawDesc)),
 			NumEnums:      7,
-			NumMessages:   75,
+			NumMessages:   77,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -471,13 +471,15 @@ type AdminServiceClient interface {
 	// it. Brokers before 0.7.0 do not have it.
 	PreviewTopic(context.Context, *v1.PreviewTopicRequest) (*v1.PreviewTopicResponse, error)
 	// DeleteTopic flushes a tiered topic for up to five seconds. Whether or not that has finished, it
-	// then frees the name, and deletes the data in the background.
+	// then frees the name, and deletes the data in the background. From feature level 22, a tiered topic
+	// drains first: the brokers upload its remaining records and its groups, for at most an hour.
 	DeleteTopic(context.Context, *v1.DeleteTopicRequest) (*v1.DeleteTopicResponse, error)
 	// ListDeletedTopics lists the deletions that are recent enough for UndeleteTopic.
 	ListDeletedTopics(context.Context, *v1.ListDeletedTopicsRequest) (*v1.ListDeletedTopicsResponse, error)
 	// UndeleteTopic restores a deleted topic and its groups from the cluster's buckets, with a new UID.
 	// The topic is usable on return. Call AdoptTopic next, so that the old objects can be deleted. A
-	// repeated call changes nothing.
+	// repeated call changes nothing. If the topic is draining, the call waits for a few seconds, and
+	// then fails with UNAVAILABLE.
 	UndeleteTopic(context.Context, *v1.UndeleteTopicRequest) (*v1.UndeleteTopicResponse, error)
 	// PurgeTopic ends the grace period of a deleted topic, and deletes its records from the buckets.
 	// It cannot be undone, and needs feature level 22. It fails with CONFLICT while an undeleted or
@@ -597,13 +599,15 @@ type AdminServiceHandler interface {
 	// it. Brokers before 0.7.0 do not have it.
 	PreviewTopic(context.Context, *v1.PreviewTopicRequest) (*v1.PreviewTopicResponse, error)
 	// DeleteTopic flushes a tiered topic for up to five seconds. Whether or not that has finished, it
-	// then frees the name, and deletes the data in the background.
+	// then frees the name, and deletes the data in the background. From feature level 22, a tiered topic
+	// drains first: the brokers upload its remaining records and its groups, for at most an hour.
 	DeleteTopic(context.Context, *v1.DeleteTopicRequest) (*v1.DeleteTopicResponse, error)
 	// ListDeletedTopics lists the deletions that are recent enough for UndeleteTopic.
 	ListDeletedTopics(context.Context, *v1.ListDeletedTopicsRequest) (*v1.ListDeletedTopicsResponse, error)
 	// UndeleteTopic restores a deleted topic and its groups from the cluster's buckets, with a new UID.
 	// The topic is usable on return. Call AdoptTopic next, so that the old objects can be deleted. A
-	// repeated call changes nothing.
+	// repeated call changes nothing. If the topic is draining, the call waits for a few seconds, and
+	// then fails with UNAVAILABLE.
 	UndeleteTopic(context.Context, *v1.UndeleteTopicRequest) (*v1.UndeleteTopicResponse, error)
 	// PurgeTopic ends the grace period of a deleted topic, and deletes its records from the buckets.
 	// It cannot be undone, and needs feature level 22. It fails with CONFLICT while an undeleted or
