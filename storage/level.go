@@ -268,6 +268,10 @@ const (
 	// LevelPacedPolls lets brokers put a member's pace into its cursor, which older versions would
 	// refuse.
 	LevelPacedPolls Level = 22
+	// LevelMirrorCheckpoints lets a copied group keep a checkpoint (group.Checkpoint).
+	LevelMirrorCheckpoints Level = 22
+	// LevelLateRecords lets a promoted topic record which late records it has (mirror.Late).
+	LevelLateRecords Level = 22
 	// LevelSkippedRecords lets a native group skip one record (group.Skip).
 	LevelSkippedRecords Level = 22
 )

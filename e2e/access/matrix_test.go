@@ -42,7 +42,8 @@ var allowed = map[string]string{
 	"CompactTopic EraseKey":                          "manage",
 	"CreateMirror AddMirrorPartitions PromoteMirror": "manage",
 	"CopyGroups ReportMirror":                        "manage",
-	"CopyBatches":                                    "", // it needs both write and manage
+	"CheckMirror RewindMirrorGroups":                 "manage",
+	"CopyBatches AppendLateBatch":                    "", // they need both write and manage
 	"ListMirrors":                                    "write read consume other-group manage view operate token",
 	"GetCompaction PreviewTopic":                     "manage view operate",
 	"SplitRange MergeRanges FlushTopic RollTopic":    "manage operate",
@@ -137,6 +138,9 @@ func (c caller) callAbout(ctx context.Context, m protoreflect.MethodDescriptor, 
 	}
 	if m.Name() == "Transact" {
 		proto.Merge(request, &v1.TransactRequest{Writes: []*v1.TopicWrite{{Topic: topic}}})
+	}
+	if m.Name() == "CheckMirror" {
+		proto.Merge(request, &v1.CheckMirrorRequest{Creation: &v1.CreateMirrorRequest{Topic: topic}})
 	}
 	if m.Name() == "PreviewTopic" {
 		proto.Merge(request, &v1.PreviewTopicRequest{Update: &v1.UpdateTopicRequest{Name: topic}})

@@ -15,6 +15,7 @@ import (
 	"time"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/internal/core/group"
 	"github.com/malachilog/malachi/internal/core/mirror"
 	"github.com/malachilog/malachi/internal/core/partition"
@@ -49,6 +50,7 @@ type Deps struct {
 
 // Service implements malachiv1connect.MirrorServiceHandler.
 type Service struct {
+	malachiv1connect.UnimplementedMirrorServiceHandler
 	deps Deps
 	cp   *controlplane.ControlPlane
 }

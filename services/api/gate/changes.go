@@ -64,6 +64,14 @@ func onNewMirror(actions []access.Action, request any, call admission.Call) []ac
 	return append(onTopic(actions, request, call), needPolicy(request.(*v1.CreateMirrorRequest).GetPolicy())...)
 }
 
+func onCheckedMirror(actions []access.Action, request any, call admission.Call) []access.Need {
+	return onNewMirror(actions, request.(*v1.CheckMirrorRequest).GetCreation(), call)
+}
+
+func onWritableTopic(actions []access.Action, request any, call admission.Call) []access.Need {
+	return append(onTopic(actions, request, call), onTopic(access.ToWrite, request, call)...)
+}
+
 // onTopicUpdate leaves it to the handler to require a grant for converting an elastic topic.
 func onTopicUpdate(_ []access.Action, request any, _ admission.Call) (needs []access.Need) {
 	r := request.(*v1.UpdateTopicRequest)

@@ -266,6 +266,7 @@ var rules = map[string]*rule{
 	api.CompactionServiceGetCompactionProcedure: {actions: inspect.actions, needs: onTopic, details: view.actions},
 
 	api.MirrorServiceCreateMirrorProcedure: {actions: manage.actions, needs: onNewMirror, audited: true},
+	api.MirrorServiceCheckMirrorProcedure:  {actions: manage.actions, needs: onCheckedMirror},
 	api.MirrorServiceListMirrorsProcedure: {
 		actions: access.ToSeeTopic, needs: ifNamed(onTopic), listsTopics: true,
 	},
@@ -274,6 +275,8 @@ var rules = map[string]*rule{
 	api.MirrorServiceReportMirrorProcedure:        {actions: manage.actions, needs: onTopic, flow: writes},
 	api.MirrorServiceAddMirrorPartitionsProcedure: manage,
 	api.MirrorServicePromoteMirrorProcedure:       manage,
+	api.MirrorServiceRewindMirrorGroupsProcedure:  manage,
+	api.MirrorServiceAppendLateBatchProcedure:     {actions: manage.actions, needs: onWritableTopic, flow: writes},
 
 	api.AdminServiceListPoliciesProcedure:   seePolicies,
 	api.AdminServiceDescribePolicyProcedure: seePolicies,

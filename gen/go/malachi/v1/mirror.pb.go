@@ -188,7 +188,9 @@ type MirrorReport struct {
 	// The offset that `stop` refers to, or 0.
 	StopOffset int64 `protobuf:"varint,5,opt,name=stop_offset,json=stopOffset,proto3" json:"stop_offset,omitempty"`
 	// The cause of the stop and its remedy, as text for people. ReportMirror ignores it.
-	StopText      string `protobuf:"bytes,6,opt,name=stop_text,json=stopText,proto3" json:"stop_text,omitempty"`
+	StopText string `protobuf:"bytes,6,opt,name=stop_text,json=stopText,proto3" json:"stop_text,omitempty"`
+	// The partition has never caught up. Versions before 0.7.0 do not set it.
+	FirstCopy     bool `protobuf:"varint,7,opt,name=first_copy,json=firstCopy,proto3" json:"first_copy,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -265,6 +267,13 @@ func (x *MirrorReport) GetStopText() string {
 	return ""
 }
 
+func (x *MirrorReport) GetFirstCopy() bool {
+	if x != nil {
+		return x.FirstCopy
+	}
+	return false
+}
+
 // Mirror describes a mirror.
 type Mirror struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -285,8 +294,13 @@ type Mirror struct {
 	MovedGroups []string `protobuf:"bytes,7,rep,name=moved_groups,json=movedGroups,proto3" json:"moved_groups,omitempty"`
 	// As in PromoteMirrorResponse. Empty until the promotion has finished.
 	CopiedEndOffsets []int64 `protobuf:"varint,8,rep,packed,name=copied_end_offsets,json=copiedEndOffsets,proto3" json:"copied_end_offsets,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// By partition, the source's offset after the last one that was copied or appended late. It is empty
+	// if `copied_end_offsets` is, and from brokers before 0.7.0.
+	LateEndOffsets []int64 `protobuf:"varint,9,rep,packed,name=late_end_offsets,json=lateEndOffsets,proto3" json:"late_end_offsets,omitempty"`
+	// The topic was promoted with `source_lost`. It is known only with `late_end_offsets`.
+	SourceLost    bool `protobuf:"varint,10,opt,name=source_lost,json=sourceLost,proto3" json:"source_lost,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Mirror) Reset() {
@@ -373,6 +387,20 @@ func (x *Mirror) GetCopiedEndOffsets() []int64 {
 		return x.CopiedEndOffsets
 	}
 	return nil
+}
+
+func (x *Mirror) GetLateEndOffsets() []int64 {
+	if x != nil {
+		return x.LateEndOffsets
+	}
+	return nil
+}
+
+func (x *Mirror) GetSourceLost() bool {
+	if x != nil {
+		return x.SourceLost
+	}
+	return false
 }
 
 type CreateMirrorRequest struct {
@@ -529,6 +557,87 @@ func (x *CreateMirrorResponse) GetMirror() *Mirror {
 	return nil
 }
 
+type CheckMirrorRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The request to check.
+	Creation      *CreateMirrorRequest `protobuf:"bytes,1,opt,name=creation,proto3" json:"creation,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CheckMirrorRequest) Reset() {
+	*x = CheckMirrorRequest{}
+	mi := &file_malachi_v1_mirror_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CheckMirrorRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CheckMirrorRequest) ProtoMessage() {}
+
+func (x *CheckMirrorRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_mirror_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CheckMirrorRequest.ProtoReflect.Descriptor instead.
+func (*CheckMirrorRequest) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_mirror_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *CheckMirrorRequest) GetCreation() *CreateMirrorRequest {
+	if x != nil {
+		return x.Creation
+	}
+	return nil
+}
+
+type CheckMirrorResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CheckMirrorResponse) Reset() {
+	*x = CheckMirrorResponse{}
+	mi := &file_malachi_v1_mirror_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CheckMirrorResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CheckMirrorResponse) ProtoMessage() {}
+
+func (x *CheckMirrorResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_mirror_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CheckMirrorResponse.ProtoReflect.Descriptor instead.
+func (*CheckMirrorResponse) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_mirror_proto_rawDescGZIP(), []int{6}
+}
+
 type ListMirrorsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// If set, list only this topic. The list is empty if the topic has never been a mirror, and the
@@ -542,7 +651,7 @@ type ListMirrorsRequest struct {
 
 func (x *ListMirrorsRequest) Reset() {
 	*x = ListMirrorsRequest{}
-	mi := &file_malachi_v1_mirror_proto_msgTypes[5]
+	mi := &file_malachi_v1_mirror_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -554,7 +663,7 @@ func (x *ListMirrorsRequest) String() string {
 func (*ListMirrorsRequest) ProtoMessage() {}
 
 func (x *ListMirrorsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_mirror_proto_msgTypes[5]
+	mi := &file_malachi_v1_mirror_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -567,7 +676,7 @@ func (x *ListMirrorsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListMirrorsRequest.ProtoReflect.Descriptor instead.
 func (*ListMirrorsRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_mirror_proto_rawDescGZIP(), []int{5}
+	return file_malachi_v1_mirror_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *ListMirrorsRequest) GetTopic() string {
@@ -596,7 +705,7 @@ type ListMirrorsResponse struct {
 
 func (x *ListMirrorsResponse) Reset() {
 	*x = ListMirrorsResponse{}
-	mi := &file_malachi_v1_mirror_proto_msgTypes[6]
+	mi := &file_malachi_v1_mirror_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -608,7 +717,7 @@ func (x *ListMirrorsResponse) String() string {
 func (*ListMirrorsResponse) ProtoMessage() {}
 
 func (x *ListMirrorsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_mirror_proto_msgTypes[6]
+	mi := &file_malachi_v1_mirror_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -621,7 +730,7 @@ func (x *ListMirrorsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListMirrorsResponse.ProtoReflect.Descriptor instead.
 func (*ListMirrorsResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_mirror_proto_rawDescGZIP(), []int{6}
+	return file_malachi_v1_mirror_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *ListMirrorsResponse) GetMirrors() []*Mirror {
@@ -653,7 +762,7 @@ type CopiedBatch struct {
 
 func (x *CopiedBatch) Reset() {
 	*x = CopiedBatch{}
-	mi := &file_malachi_v1_mirror_proto_msgTypes[7]
+	mi := &file_malachi_v1_mirror_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -665,7 +774,7 @@ func (x *CopiedBatch) String() string {
 func (*CopiedBatch) ProtoMessage() {}
 
 func (x *CopiedBatch) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_mirror_proto_msgTypes[7]
+	mi := &file_malachi_v1_mirror_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -678,7 +787,7 @@ func (x *CopiedBatch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopiedBatch.ProtoReflect.Descriptor instead.
 func (*CopiedBatch) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_mirror_proto_rawDescGZIP(), []int{7}
+	return file_malachi_v1_mirror_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *CopiedBatch) GetTopicIndex() int32 {
@@ -717,7 +826,7 @@ type CopyBatchesRequest struct {
 
 func (x *CopyBatchesRequest) Reset() {
 	*x = CopyBatchesRequest{}
-	mi := &file_malachi_v1_mirror_proto_msgTypes[8]
+	mi := &file_malachi_v1_mirror_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -729,7 +838,7 @@ func (x *CopyBatchesRequest) String() string {
 func (*CopyBatchesRequest) ProtoMessage() {}
 
 func (x *CopyBatchesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_mirror_proto_msgTypes[8]
+	mi := &file_malachi_v1_mirror_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -742,7 +851,7 @@ func (x *CopyBatchesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyBatchesRequest.ProtoReflect.Descriptor instead.
 func (*CopyBatchesRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_mirror_proto_rawDescGZIP(), []int{8}
+	return file_malachi_v1_mirror_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *CopyBatchesRequest) GetTopics() []string {
@@ -776,7 +885,7 @@ type CopyBatchesResponse struct {
 
 func (x *CopyBatchesResponse) Reset() {
 	*x = CopyBatchesResponse{}
-	mi := &file_malachi_v1_mirror_proto_msgTypes[9]
+	mi := &file_malachi_v1_mirror_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -788,7 +897,7 @@ func (x *CopyBatchesResponse) String() string {
 func (*CopyBatchesResponse) ProtoMessage() {}
 
 func (x *CopyBatchesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_mirror_proto_msgTypes[9]
+	mi := &file_malachi_v1_mirror_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -801,7 +910,7 @@ func (x *CopyBatchesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyBatchesResponse.ProtoReflect.Descriptor instead.
 func (*CopyBatchesResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_mirror_proto_rawDescGZIP(), []int{9}
+	return file_malachi_v1_mirror_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *CopyBatchesResponse) GetErrors() map[int32]*ProduceError {
@@ -826,7 +935,7 @@ type CopiedOffset struct {
 
 func (x *CopiedOffset) Reset() {
 	*x = CopiedOffset{}
-	mi := &file_malachi_v1_mirror_proto_msgTypes[10]
+	mi := &file_malachi_v1_mirror_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -838,7 +947,7 @@ func (x *CopiedOffset) String() string {
 func (*CopiedOffset) ProtoMessage() {}
 
 func (x *CopiedOffset) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_mirror_proto_msgTypes[10]
+	mi := &file_malachi_v1_mirror_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -851,7 +960,7 @@ func (x *CopiedOffset) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopiedOffset.ProtoReflect.Descriptor instead.
 func (*CopiedOffset) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_mirror_proto_rawDescGZIP(), []int{10}
+	return file_malachi_v1_mirror_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *CopiedOffset) GetPartition() int32 {
@@ -883,14 +992,17 @@ type CopiedGroup struct {
 	// At most one for each partition.
 	Offsets []*CopiedOffset `protobuf:"bytes,2,rep,name=offsets,proto3" json:"offsets,omitempty"`
 	// Delete all of the group's offsets in the topic, if it has any. `offsets` must be empty.
-	Deleted       bool `protobuf:"varint,3,opt,name=deleted,proto3" json:"deleted,omitempty"`
+	Deleted bool `protobuf:"varint,3,opt,name=deleted,proto3" json:"deleted,omitempty"`
+	// Earlier commits with which all mirrors of the source have caught up, for RewindMirrorGroups.
+	// `offsets` must be empty. It is ignored below feature level 22.
+	Checkpoint    []*CopiedOffset `protobuf:"bytes,4,rep,name=checkpoint,proto3" json:"checkpoint,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *CopiedGroup) Reset() {
 	*x = CopiedGroup{}
-	mi := &file_malachi_v1_mirror_proto_msgTypes[11]
+	mi := &file_malachi_v1_mirror_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -902,7 +1014,7 @@ func (x *CopiedGroup) String() string {
 func (*CopiedGroup) ProtoMessage() {}
 
 func (x *CopiedGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_mirror_proto_msgTypes[11]
+	mi := &file_malachi_v1_mirror_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -915,7 +1027,7 @@ func (x *CopiedGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopiedGroup.ProtoReflect.Descriptor instead.
 func (*CopiedGroup) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_mirror_proto_rawDescGZIP(), []int{11}
+	return file_malachi_v1_mirror_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *CopiedGroup) GetGroup() string {
@@ -939,6 +1051,13 @@ func (x *CopiedGroup) GetDeleted() bool {
 	return false
 }
 
+func (x *CopiedGroup) GetCheckpoint() []*CopiedOffset {
+	if x != nil {
+		return x.Checkpoint
+	}
+	return nil
+}
+
 type CopyGroupsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Topic name.
@@ -948,7 +1067,8 @@ type CopyGroupsRequest struct {
 	// Up to 1,000 groups. Offsets that are stored already cause no write.
 	Groups []*CopiedGroup `protobuf:"bytes,3,rep,name=groups,proto3" json:"groups,omitempty"`
 	// Accept a promoted mirror too. Until the promotion, a delayed call of a running copier can store
-	// older offsets, so the caller of PromoteMirror copies them once more.
+	// older offsets, so the caller of PromoteMirror copies them once more. In a promoted topic, offsets
+	// stop at `copied_end_offsets`, and the call fails with CONFLICT after `source_lost`.
 	AfterPromotion bool `protobuf:"varint,4,opt,name=after_promotion,json=afterPromotion,proto3" json:"after_promotion,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -956,7 +1076,7 @@ type CopyGroupsRequest struct {
 
 func (x *CopyGroupsRequest) Reset() {
 	*x = CopyGroupsRequest{}
-	mi := &file_malachi_v1_mirror_proto_msgTypes[12]
+	mi := &file_malachi_v1_mirror_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -968,7 +1088,7 @@ func (x *CopyGroupsRequest) String() string {
 func (*CopyGroupsRequest) ProtoMessage() {}
 
 func (x *CopyGroupsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_mirror_proto_msgTypes[12]
+	mi := &file_malachi_v1_mirror_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -981,7 +1101,7 @@ func (x *CopyGroupsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyGroupsRequest.ProtoReflect.Descriptor instead.
 func (*CopyGroupsRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_mirror_proto_rawDescGZIP(), []int{12}
+	return file_malachi_v1_mirror_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *CopyGroupsRequest) GetTopic() string {
@@ -1023,7 +1143,7 @@ type CopyGroupsResponse struct {
 
 func (x *CopyGroupsResponse) Reset() {
 	*x = CopyGroupsResponse{}
-	mi := &file_malachi_v1_mirror_proto_msgTypes[13]
+	mi := &file_malachi_v1_mirror_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1035,7 +1155,7 @@ func (x *CopyGroupsResponse) String() string {
 func (*CopyGroupsResponse) ProtoMessage() {}
 
 func (x *CopyGroupsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_mirror_proto_msgTypes[13]
+	mi := &file_malachi_v1_mirror_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1048,7 +1168,7 @@ func (x *CopyGroupsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyGroupsResponse.ProtoReflect.Descriptor instead.
 func (*CopyGroupsResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_mirror_proto_rawDescGZIP(), []int{13}
+	return file_malachi_v1_mirror_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *CopyGroupsResponse) GetErrors() map[string]*ProduceError {
@@ -1072,7 +1192,7 @@ type AddMirrorPartitionsRequest struct {
 
 func (x *AddMirrorPartitionsRequest) Reset() {
 	*x = AddMirrorPartitionsRequest{}
-	mi := &file_malachi_v1_mirror_proto_msgTypes[14]
+	mi := &file_malachi_v1_mirror_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1084,7 +1204,7 @@ func (x *AddMirrorPartitionsRequest) String() string {
 func (*AddMirrorPartitionsRequest) ProtoMessage() {}
 
 func (x *AddMirrorPartitionsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_mirror_proto_msgTypes[14]
+	mi := &file_malachi_v1_mirror_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1097,7 +1217,7 @@ func (x *AddMirrorPartitionsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddMirrorPartitionsRequest.ProtoReflect.Descriptor instead.
 func (*AddMirrorPartitionsRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_mirror_proto_rawDescGZIP(), []int{14}
+	return file_malachi_v1_mirror_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *AddMirrorPartitionsRequest) GetTopic() string {
@@ -1129,7 +1249,7 @@ type AddMirrorPartitionsResponse struct {
 
 func (x *AddMirrorPartitionsResponse) Reset() {
 	*x = AddMirrorPartitionsResponse{}
-	mi := &file_malachi_v1_mirror_proto_msgTypes[15]
+	mi := &file_malachi_v1_mirror_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1141,7 +1261,7 @@ func (x *AddMirrorPartitionsResponse) String() string {
 func (*AddMirrorPartitionsResponse) ProtoMessage() {}
 
 func (x *AddMirrorPartitionsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_mirror_proto_msgTypes[15]
+	mi := &file_malachi_v1_mirror_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1154,7 +1274,7 @@ func (x *AddMirrorPartitionsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddMirrorPartitionsResponse.ProtoReflect.Descriptor instead.
 func (*AddMirrorPartitionsResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_mirror_proto_rawDescGZIP(), []int{15}
+	return file_malachi_v1_mirror_proto_rawDescGZIP(), []int{17}
 }
 
 type ReportMirrorRequest struct {
@@ -1171,7 +1291,7 @@ type ReportMirrorRequest struct {
 
 func (x *ReportMirrorRequest) Reset() {
 	*x = ReportMirrorRequest{}
-	mi := &file_malachi_v1_mirror_proto_msgTypes[16]
+	mi := &file_malachi_v1_mirror_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1183,7 +1303,7 @@ func (x *ReportMirrorRequest) String() string {
 func (*ReportMirrorRequest) ProtoMessage() {}
 
 func (x *ReportMirrorRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_mirror_proto_msgTypes[16]
+	mi := &file_malachi_v1_mirror_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1196,7 +1316,7 @@ func (x *ReportMirrorRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportMirrorRequest.ProtoReflect.Descriptor instead.
 func (*ReportMirrorRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_mirror_proto_rawDescGZIP(), []int{16}
+	return file_malachi_v1_mirror_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ReportMirrorRequest) GetTopic() string {
@@ -1228,7 +1348,7 @@ type ReportMirrorResponse struct {
 
 func (x *ReportMirrorResponse) Reset() {
 	*x = ReportMirrorResponse{}
-	mi := &file_malachi_v1_mirror_proto_msgTypes[17]
+	mi := &file_malachi_v1_mirror_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1240,7 +1360,7 @@ func (x *ReportMirrorResponse) String() string {
 func (*ReportMirrorResponse) ProtoMessage() {}
 
 func (x *ReportMirrorResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_mirror_proto_msgTypes[17]
+	mi := &file_malachi_v1_mirror_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1253,7 +1373,7 @@ func (x *ReportMirrorResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportMirrorResponse.ProtoReflect.Descriptor instead.
 func (*ReportMirrorResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_mirror_proto_rawDescGZIP(), []int{17}
+	return file_malachi_v1_mirror_proto_rawDescGZIP(), []int{19}
 }
 
 type PromoteMirrorRequest struct {
@@ -1271,7 +1391,7 @@ type PromoteMirrorRequest struct {
 
 func (x *PromoteMirrorRequest) Reset() {
 	*x = PromoteMirrorRequest{}
-	mi := &file_malachi_v1_mirror_proto_msgTypes[18]
+	mi := &file_malachi_v1_mirror_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1283,7 +1403,7 @@ func (x *PromoteMirrorRequest) String() string {
 func (*PromoteMirrorRequest) ProtoMessage() {}
 
 func (x *PromoteMirrorRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_mirror_proto_msgTypes[18]
+	mi := &file_malachi_v1_mirror_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1296,7 +1416,7 @@ func (x *PromoteMirrorRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PromoteMirrorRequest.ProtoReflect.Descriptor instead.
 func (*PromoteMirrorRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_mirror_proto_rawDescGZIP(), []int{18}
+	return file_malachi_v1_mirror_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *PromoteMirrorRequest) GetTopic() string {
@@ -1331,7 +1451,7 @@ type PromoteMirrorResponse struct {
 
 func (x *PromoteMirrorResponse) Reset() {
 	*x = PromoteMirrorResponse{}
-	mi := &file_malachi_v1_mirror_proto_msgTypes[19]
+	mi := &file_malachi_v1_mirror_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1343,7 +1463,7 @@ func (x *PromoteMirrorResponse) String() string {
 func (*PromoteMirrorResponse) ProtoMessage() {}
 
 func (x *PromoteMirrorResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_mirror_proto_msgTypes[19]
+	mi := &file_malachi_v1_mirror_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1356,7 +1476,7 @@ func (x *PromoteMirrorResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PromoteMirrorResponse.ProtoReflect.Descriptor instead.
 func (*PromoteMirrorResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_mirror_proto_rawDescGZIP(), []int{19}
+	return file_malachi_v1_mirror_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *PromoteMirrorResponse) GetCopiedEndOffsets() []int64 {
@@ -1364,6 +1484,322 @@ func (x *PromoteMirrorResponse) GetCopiedEndOffsets() []int64 {
 		return x.CopiedEndOffsets
 	}
 	return nil
+}
+
+type RewindMirrorGroupsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Topic name.
+	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	// The topic's UID.
+	Uid string `protobuf:"bytes,2,opt,name=uid,proto3" json:"uid,omitempty"`
+	// Only list the groups. This is also possible before the promotion.
+	DryRun        bool `protobuf:"varint,3,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RewindMirrorGroupsRequest) Reset() {
+	*x = RewindMirrorGroupsRequest{}
+	mi := &file_malachi_v1_mirror_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RewindMirrorGroupsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RewindMirrorGroupsRequest) ProtoMessage() {}
+
+func (x *RewindMirrorGroupsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_mirror_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RewindMirrorGroupsRequest.ProtoReflect.Descriptor instead.
+func (*RewindMirrorGroupsRequest) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_mirror_proto_rawDescGZIP(), []int{22}
+}
+
+func (x *RewindMirrorGroupsRequest) GetTopic() string {
+	if x != nil {
+		return x.Topic
+	}
+	return ""
+}
+
+func (x *RewindMirrorGroupsRequest) GetUid() string {
+	if x != nil {
+		return x.Uid
+	}
+	return ""
+}
+
+func (x *RewindMirrorGroupsRequest) GetDryRun() bool {
+	if x != nil {
+		return x.DryRun
+	}
+	return false
+}
+
+// RewoundGroup is a copied group that is past its checkpoint.
+type RewoundGroup struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Group name.
+	Group string `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
+	// How many offsets it moves back, in all partitions together.
+	Offsets int64 `protobuf:"varint,2,opt,name=offsets,proto3" json:"offsets,omitempty"`
+	// It has no checkpoint in some partition, and moves to the log start there.
+	LacksCheckpoint bool `protobuf:"varint,3,opt,name=lacks_checkpoint,json=lacksCheckpoint,proto3" json:"lacks_checkpoint,omitempty"`
+	// Set if the group is not known to be rewound, as in CopyGroupsResponse.
+	Error         *ProduceError `protobuf:"bytes,4,opt,name=error,proto3" json:"error,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RewoundGroup) Reset() {
+	*x = RewoundGroup{}
+	mi := &file_malachi_v1_mirror_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RewoundGroup) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RewoundGroup) ProtoMessage() {}
+
+func (x *RewoundGroup) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_mirror_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RewoundGroup.ProtoReflect.Descriptor instead.
+func (*RewoundGroup) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_mirror_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *RewoundGroup) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+func (x *RewoundGroup) GetOffsets() int64 {
+	if x != nil {
+		return x.Offsets
+	}
+	return 0
+}
+
+func (x *RewoundGroup) GetLacksCheckpoint() bool {
+	if x != nil {
+		return x.LacksCheckpoint
+	}
+	return false
+}
+
+func (x *RewoundGroup) GetError() *ProduceError {
+	if x != nil {
+		return x.Error
+	}
+	return nil
+}
+
+type RewindMirrorGroupsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// By name. It is empty for a topic that was promoted without `source_lost`.
+	Groups []*RewoundGroup `protobuf:"bytes,1,rep,name=groups,proto3" json:"groups,omitempty"`
+	// The cluster's feature level allows checkpoints.
+	CanRewind     bool `protobuf:"varint,2,opt,name=can_rewind,json=canRewind,proto3" json:"can_rewind,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RewindMirrorGroupsResponse) Reset() {
+	*x = RewindMirrorGroupsResponse{}
+	mi := &file_malachi_v1_mirror_proto_msgTypes[24]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RewindMirrorGroupsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RewindMirrorGroupsResponse) ProtoMessage() {}
+
+func (x *RewindMirrorGroupsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_mirror_proto_msgTypes[24]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RewindMirrorGroupsResponse.ProtoReflect.Descriptor instead.
+func (*RewindMirrorGroupsResponse) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_mirror_proto_rawDescGZIP(), []int{24}
+}
+
+func (x *RewindMirrorGroupsResponse) GetGroups() []*RewoundGroup {
+	if x != nil {
+		return x.Groups
+	}
+	return nil
+}
+
+func (x *RewindMirrorGroupsResponse) GetCanRewind() bool {
+	if x != nil {
+		return x.CanRewind
+	}
+	return false
+}
+
+type AppendLateBatchRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Topic name.
+	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	// The topic's UID.
+	Uid string `protobuf:"bytes,2,opt,name=uid,proto3" json:"uid,omitempty"`
+	// The partition's number.
+	Partition int32 `protobuf:"varint,3,opt,name=partition,proto3" json:"partition,omitempty"`
+	// As in CopiedBatch.
+	Batch         []byte `protobuf:"bytes,4,opt,name=batch,proto3" json:"batch,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AppendLateBatchRequest) Reset() {
+	*x = AppendLateBatchRequest{}
+	mi := &file_malachi_v1_mirror_proto_msgTypes[25]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AppendLateBatchRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AppendLateBatchRequest) ProtoMessage() {}
+
+func (x *AppendLateBatchRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_mirror_proto_msgTypes[25]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AppendLateBatchRequest.ProtoReflect.Descriptor instead.
+func (*AppendLateBatchRequest) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_mirror_proto_rawDescGZIP(), []int{25}
+}
+
+func (x *AppendLateBatchRequest) GetTopic() string {
+	if x != nil {
+		return x.Topic
+	}
+	return ""
+}
+
+func (x *AppendLateBatchRequest) GetUid() string {
+	if x != nil {
+		return x.Uid
+	}
+	return ""
+}
+
+func (x *AppendLateBatchRequest) GetPartition() int32 {
+	if x != nil {
+		return x.Partition
+	}
+	return 0
+}
+
+func (x *AppendLateBatchRequest) GetBatch() []byte {
+	if x != nil {
+		return x.Batch
+	}
+	return nil
+}
+
+type AppendLateBatchResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The source's offset at which to continue. It can be before the batch's end.
+	NextOffset int64 `protobuf:"varint,1,opt,name=next_offset,json=nextOffset,proto3" json:"next_offset,omitempty"`
+	// How many of the batch's records are before `next_offset`.
+	RecordCount   int32 `protobuf:"varint,2,opt,name=record_count,json=recordCount,proto3" json:"record_count,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AppendLateBatchResponse) Reset() {
+	*x = AppendLateBatchResponse{}
+	mi := &file_malachi_v1_mirror_proto_msgTypes[26]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AppendLateBatchResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AppendLateBatchResponse) ProtoMessage() {}
+
+func (x *AppendLateBatchResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_mirror_proto_msgTypes[26]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AppendLateBatchResponse.ProtoReflect.Descriptor instead.
+func (*AppendLateBatchResponse) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_mirror_proto_rawDescGZIP(), []int{26}
+}
+
+func (x *AppendLateBatchResponse) GetNextOffset() int64 {
+	if x != nil {
+		return x.NextOffset
+	}
+	return 0
+}
+
+func (x *AppendLateBatchResponse) GetRecordCount() int32 {
+	if x != nil {
+		return x.RecordCount
+	}
+	return 0
 }
 
 var File_malachi_v1_mirror_proto protoreflect.FileDescriptor
@@ -1378,7 +1814,7 @@ const file_malachi_v1_mirror_proto_rawDesc = "" +
 	"\n" +
 	"end_offset\x18\x03 \x01(\x03H\x00R\tendOffset\x88\x01\x01\x120\n" +
 	"\x06report\x18\x04 \x01(\v2\x18.malachi.v1.MirrorReportR\x06reportB\r\n" +
-	"\v_end_offset\"\xa6\x03\n" +
+	"\v_end_offset\"\xc5\x03\n" +
 	"\fMirrorReport\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\x05R\tpartition\x12*\n" +
 	"\x11source_end_offset\x18\x02 \x01(\x03R\x0fsourceEndOffset\x12+\n" +
@@ -1386,7 +1822,9 @@ const file_malachi_v1_mirror_proto_rawDesc = "" +
 	"\x04stop\x18\x04 \x01(\x0e2\x1d.malachi.v1.MirrorReport.StopR\x04stop\x12\x1f\n" +
 	"\vstop_offset\x18\x05 \x01(\x03R\n" +
 	"stopOffset\x12\x1b\n" +
-	"\tstop_text\x18\x06 \x01(\tR\bstopText\"\xad\x01\n" +
+	"\tstop_text\x18\x06 \x01(\tR\bstopText\x12\x1d\n" +
+	"\n" +
+	"first_copy\x18\a \x01(\bR\tfirstCopy\"\xad\x01\n" +
 	"\x04Stop\x12\x14\n" +
 	"\x10STOP_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fSOURCE_REPLACED\x10\x01\x12\x12\n" +
@@ -1396,7 +1834,7 @@ const file_malachi_v1_mirror_proto_rawDesc = "" +
 	"\x03GAP\x10\x05\x12\x15\n" +
 	"\x11TOMBSTONES_MISSED\x10\x06\x12\x12\n" +
 	"\x0eRECORD_REFUSED\x10\a\x12\x11\n" +
-	"\rSOURCE_DENIED\x10\b\"\xd6\x02\n" +
+	"\rSOURCE_DENIED\x10\b\"\xa1\x03\n" +
 	"\x06Mirror\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\tR\x03uid\x12/\n" +
@@ -1408,7 +1846,11 @@ const file_malachi_v1_mirror_proto_rawDesc = "" +
 	"\n" +
 	"report_age\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\treportAge\x12!\n" +
 	"\fmoved_groups\x18\a \x03(\tR\vmovedGroups\x12,\n" +
-	"\x12copied_end_offsets\x18\b \x03(\x03R\x10copiedEndOffsets\"\xfe\x02\n" +
+	"\x12copied_end_offsets\x18\b \x03(\x03R\x10copiedEndOffsets\x12(\n" +
+	"\x10late_end_offsets\x18\t \x03(\x03R\x0elateEndOffsets\x12\x1f\n" +
+	"\vsource_lost\x18\n" +
+	" \x01(\bR\n" +
+	"sourceLost\"\xfe\x02\n" +
 	"\x13CreateMirrorRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12%\n" +
 	"\x0esource_cluster\x18\x02 \x01(\tR\rsourceCluster\x12&\n" +
@@ -1422,7 +1864,10 @@ const file_malachi_v1_mirror_proto_rawDesc = "" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"B\n" +
 	"\x14CreateMirrorResponse\x12*\n" +
-	"\x06mirror\x18\x01 \x01(\v2\x12.malachi.v1.MirrorR\x06mirror\"W\n" +
+	"\x06mirror\x18\x01 \x01(\v2\x12.malachi.v1.MirrorR\x06mirror\"Q\n" +
+	"\x12CheckMirrorRequest\x12;\n" +
+	"\bcreation\x18\x01 \x01(\v2\x1f.malachi.v1.CreateMirrorRequestR\bcreation\"\x15\n" +
+	"\x13CheckMirrorResponse\"W\n" +
 	"\x12ListMirrorsRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12+\n" +
 	"\x04page\x18\x02 \x01(\v2\x17.malachi.v1.PageRequestR\x04page\"k\n" +
@@ -1446,11 +1891,14 @@ const file_malachi_v1_mirror_proto_rawDesc = "" +
 	"\fCopiedOffset\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\x05R\tpartition\x12\x16\n" +
 	"\x06offset\x18\x02 \x01(\x03R\x06offset\x12\x1a\n" +
-	"\bmetadata\x18\x03 \x01(\fR\bmetadata\"q\n" +
+	"\bmetadata\x18\x03 \x01(\fR\bmetadata\"\xab\x01\n" +
 	"\vCopiedGroup\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x122\n" +
 	"\aoffsets\x18\x02 \x03(\v2\x18.malachi.v1.CopiedOffsetR\aoffsets\x12\x18\n" +
-	"\adeleted\x18\x03 \x01(\bR\adeleted\"\x95\x01\n" +
+	"\adeleted\x18\x03 \x01(\bR\adeleted\x128\n" +
+	"\n" +
+	"checkpoint\x18\x04 \x03(\v2\x18.malachi.v1.CopiedOffsetR\n" +
+	"checkpoint\"\x95\x01\n" +
 	"\x11CopyGroupsRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\tR\x03uid\x12/\n" +
@@ -1479,16 +1927,41 @@ const file_malachi_v1_mirror_proto_rawDesc = "" +
 	"\vsource_lost\x18\x03 \x01(\bR\n" +
 	"sourceLost\"E\n" +
 	"\x15PromoteMirrorResponse\x12,\n" +
-	"\x12copied_end_offsets\x18\x01 \x03(\x03R\x10copiedEndOffsets2\xe5\x04\n" +
+	"\x12copied_end_offsets\x18\x01 \x03(\x03R\x10copiedEndOffsets\"\\\n" +
+	"\x19RewindMirrorGroupsRequest\x12\x14\n" +
+	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n" +
+	"\x03uid\x18\x02 \x01(\tR\x03uid\x12\x17\n" +
+	"\adry_run\x18\x03 \x01(\bR\x06dryRun\"\x99\x01\n" +
+	"\fRewoundGroup\x12\x14\n" +
+	"\x05group\x18\x01 \x01(\tR\x05group\x12\x18\n" +
+	"\aoffsets\x18\x02 \x01(\x03R\aoffsets\x12)\n" +
+	"\x10lacks_checkpoint\x18\x03 \x01(\bR\x0flacksCheckpoint\x12.\n" +
+	"\x05error\x18\x04 \x01(\v2\x18.malachi.v1.ProduceErrorR\x05error\"m\n" +
+	"\x1aRewindMirrorGroupsResponse\x120\n" +
+	"\x06groups\x18\x01 \x03(\v2\x18.malachi.v1.RewoundGroupR\x06groups\x12\x1d\n" +
+	"\n" +
+	"can_rewind\x18\x02 \x01(\bR\tcanRewind\"t\n" +
+	"\x16AppendLateBatchRequest\x12\x14\n" +
+	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n" +
+	"\x03uid\x18\x02 \x01(\tR\x03uid\x12\x1c\n" +
+	"\tpartition\x18\x03 \x01(\x05R\tpartition\x12\x14\n" +
+	"\x05batch\x18\x04 \x01(\fR\x05batch\"]\n" +
+	"\x17AppendLateBatchResponse\x12\x1f\n" +
+	"\vnext_offset\x18\x01 \x01(\x03R\n" +
+	"nextOffset\x12!\n" +
+	"\frecord_count\x18\x02 \x01(\x05R\vrecordCount2\xfb\x06\n" +
 	"\rMirrorService\x12Q\n" +
 	"\fCreateMirror\x12\x1f.malachi.v1.CreateMirrorRequest\x1a .malachi.v1.CreateMirrorResponse\x12S\n" +
+	"\vCheckMirror\x12\x1e.malachi.v1.CheckMirrorRequest\x1a\x1f.malachi.v1.CheckMirrorResponse\"\x03\x90\x02\x01\x12S\n" +
 	"\vListMirrors\x12\x1e.malachi.v1.ListMirrorsRequest\x1a\x1f.malachi.v1.ListMirrorsResponse\"\x03\x90\x02\x01\x12N\n" +
 	"\vCopyBatches\x12\x1e.malachi.v1.CopyBatchesRequest\x1a\x1f.malachi.v1.CopyBatchesResponse\x12K\n" +
 	"\n" +
 	"CopyGroups\x12\x1d.malachi.v1.CopyGroupsRequest\x1a\x1e.malachi.v1.CopyGroupsResponse\x12f\n" +
 	"\x13AddMirrorPartitions\x12&.malachi.v1.AddMirrorPartitionsRequest\x1a'.malachi.v1.AddMirrorPartitionsResponse\x12Q\n" +
 	"\fReportMirror\x12\x1f.malachi.v1.ReportMirrorRequest\x1a .malachi.v1.ReportMirrorResponse\x12T\n" +
-	"\rPromoteMirror\x12 .malachi.v1.PromoteMirrorRequest\x1a!.malachi.v1.PromoteMirrorResponseB;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3"
+	"\rPromoteMirror\x12 .malachi.v1.PromoteMirrorRequest\x1a!.malachi.v1.PromoteMirrorResponse\x12c\n" +
+	"\x12RewindMirrorGroups\x12%.malachi.v1.RewindMirrorGroupsRequest\x1a&.malachi.v1.RewindMirrorGroupsResponse\x12Z\n" +
+	"\x0fAppendLateBatch\x12\".malachi.v1.AppendLateBatchRequest\x1a#.malachi.v1.AppendLateBatchResponseB;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3"
 
 var (
 	file_malachi_v1_mirror_proto_rawDescOnce sync.Once
@@ -1503,7 +1976,7 @@ func file_malachi_v1_mirror_proto_rawDescGZIP() []byte {
 }
 
 var file_malachi_v1_mirror_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_malachi_v1_mirror_proto_msgTypes = make([]protoimpl.MessageInfo, 23)
+var file_malachi_v1_mirror_proto_msgTypes = make([]protoimpl.MessageInfo, 30)
 var file_malachi_v1_mirror_proto_goTypes = []any{
 	(MirrorReport_Stop)(0),              // 0: malachi.v1.MirrorReport.Stop
 	(*MirrorPartition)(nil),             // 1: malachi.v1.MirrorPartition
@@ -1511,68 +1984,85 @@ var file_malachi_v1_mirror_proto_goTypes = []any{
 	(*Mirror)(nil),                      // 3: malachi.v1.Mirror
 	(*CreateMirrorRequest)(nil),         // 4: malachi.v1.CreateMirrorRequest
 	(*CreateMirrorResponse)(nil),        // 5: malachi.v1.CreateMirrorResponse
-	(*ListMirrorsRequest)(nil),          // 6: malachi.v1.ListMirrorsRequest
-	(*ListMirrorsResponse)(nil),         // 7: malachi.v1.ListMirrorsResponse
-	(*CopiedBatch)(nil),                 // 8: malachi.v1.CopiedBatch
-	(*CopyBatchesRequest)(nil),          // 9: malachi.v1.CopyBatchesRequest
-	(*CopyBatchesResponse)(nil),         // 10: malachi.v1.CopyBatchesResponse
-	(*CopiedOffset)(nil),                // 11: malachi.v1.CopiedOffset
-	(*CopiedGroup)(nil),                 // 12: malachi.v1.CopiedGroup
-	(*CopyGroupsRequest)(nil),           // 13: malachi.v1.CopyGroupsRequest
-	(*CopyGroupsResponse)(nil),          // 14: malachi.v1.CopyGroupsResponse
-	(*AddMirrorPartitionsRequest)(nil),  // 15: malachi.v1.AddMirrorPartitionsRequest
-	(*AddMirrorPartitionsResponse)(nil), // 16: malachi.v1.AddMirrorPartitionsResponse
-	(*ReportMirrorRequest)(nil),         // 17: malachi.v1.ReportMirrorRequest
-	(*ReportMirrorResponse)(nil),        // 18: malachi.v1.ReportMirrorResponse
-	(*PromoteMirrorRequest)(nil),        // 19: malachi.v1.PromoteMirrorRequest
-	(*PromoteMirrorResponse)(nil),       // 20: malachi.v1.PromoteMirrorResponse
-	nil,                                 // 21: malachi.v1.CreateMirrorRequest.OverridesEntry
-	nil,                                 // 22: malachi.v1.CopyBatchesResponse.ErrorsEntry
-	nil,                                 // 23: malachi.v1.CopyGroupsResponse.ErrorsEntry
-	(*durationpb.Duration)(nil),         // 24: google.protobuf.Duration
-	(*TopicMirror)(nil),                 // 25: malachi.v1.TopicMirror
-	(*PageRequest)(nil),                 // 26: malachi.v1.PageRequest
-	(*ProduceError)(nil),                // 27: malachi.v1.ProduceError
+	(*CheckMirrorRequest)(nil),          // 6: malachi.v1.CheckMirrorRequest
+	(*CheckMirrorResponse)(nil),         // 7: malachi.v1.CheckMirrorResponse
+	(*ListMirrorsRequest)(nil),          // 8: malachi.v1.ListMirrorsRequest
+	(*ListMirrorsResponse)(nil),         // 9: malachi.v1.ListMirrorsResponse
+	(*CopiedBatch)(nil),                 // 10: malachi.v1.CopiedBatch
+	(*CopyBatchesRequest)(nil),          // 11: malachi.v1.CopyBatchesRequest
+	(*CopyBatchesResponse)(nil),         // 12: malachi.v1.CopyBatchesResponse
+	(*CopiedOffset)(nil),                // 13: malachi.v1.CopiedOffset
+	(*CopiedGroup)(nil),                 // 14: malachi.v1.CopiedGroup
+	(*CopyGroupsRequest)(nil),           // 15: malachi.v1.CopyGroupsRequest
+	(*CopyGroupsResponse)(nil),          // 16: malachi.v1.CopyGroupsResponse
+	(*AddMirrorPartitionsRequest)(nil),  // 17: malachi.v1.AddMirrorPartitionsRequest
+	(*AddMirrorPartitionsResponse)(nil), // 18: malachi.v1.AddMirrorPartitionsResponse
+	(*ReportMirrorRequest)(nil),         // 19: malachi.v1.ReportMirrorRequest
+	(*ReportMirrorResponse)(nil),        // 20: malachi.v1.ReportMirrorResponse
+	(*PromoteMirrorRequest)(nil),        // 21: malachi.v1.PromoteMirrorRequest
+	(*PromoteMirrorResponse)(nil),       // 22: malachi.v1.PromoteMirrorResponse
+	(*RewindMirrorGroupsRequest)(nil),   // 23: malachi.v1.RewindMirrorGroupsRequest
+	(*RewoundGroup)(nil),                // 24: malachi.v1.RewoundGroup
+	(*RewindMirrorGroupsResponse)(nil),  // 25: malachi.v1.RewindMirrorGroupsResponse
+	(*AppendLateBatchRequest)(nil),      // 26: malachi.v1.AppendLateBatchRequest
+	(*AppendLateBatchResponse)(nil),     // 27: malachi.v1.AppendLateBatchResponse
+	nil,                                 // 28: malachi.v1.CreateMirrorRequest.OverridesEntry
+	nil,                                 // 29: malachi.v1.CopyBatchesResponse.ErrorsEntry
+	nil,                                 // 30: malachi.v1.CopyGroupsResponse.ErrorsEntry
+	(*durationpb.Duration)(nil),         // 31: google.protobuf.Duration
+	(*TopicMirror)(nil),                 // 32: malachi.v1.TopicMirror
+	(*PageRequest)(nil),                 // 33: malachi.v1.PageRequest
+	(*ProduceError)(nil),                // 34: malachi.v1.ProduceError
 }
 var file_malachi_v1_mirror_proto_depIdxs = []int32{
 	2,  // 0: malachi.v1.MirrorPartition.report:type_name -> malachi.v1.MirrorReport
-	24, // 1: malachi.v1.MirrorReport.lag:type_name -> google.protobuf.Duration
+	31, // 1: malachi.v1.MirrorReport.lag:type_name -> google.protobuf.Duration
 	0,  // 2: malachi.v1.MirrorReport.stop:type_name -> malachi.v1.MirrorReport.Stop
-	25, // 3: malachi.v1.Mirror.origin:type_name -> malachi.v1.TopicMirror
+	32, // 3: malachi.v1.Mirror.origin:type_name -> malachi.v1.TopicMirror
 	1,  // 4: malachi.v1.Mirror.partitions:type_name -> malachi.v1.MirrorPartition
-	24, // 5: malachi.v1.Mirror.age:type_name -> google.protobuf.Duration
-	24, // 6: malachi.v1.Mirror.report_age:type_name -> google.protobuf.Duration
-	21, // 7: malachi.v1.CreateMirrorRequest.overrides:type_name -> malachi.v1.CreateMirrorRequest.OverridesEntry
+	31, // 5: malachi.v1.Mirror.age:type_name -> google.protobuf.Duration
+	31, // 6: malachi.v1.Mirror.report_age:type_name -> google.protobuf.Duration
+	28, // 7: malachi.v1.CreateMirrorRequest.overrides:type_name -> malachi.v1.CreateMirrorRequest.OverridesEntry
 	3,  // 8: malachi.v1.CreateMirrorResponse.mirror:type_name -> malachi.v1.Mirror
-	26, // 9: malachi.v1.ListMirrorsRequest.page:type_name -> malachi.v1.PageRequest
-	3,  // 10: malachi.v1.ListMirrorsResponse.mirrors:type_name -> malachi.v1.Mirror
-	8,  // 11: malachi.v1.CopyBatchesRequest.batches:type_name -> malachi.v1.CopiedBatch
-	22, // 12: malachi.v1.CopyBatchesResponse.errors:type_name -> malachi.v1.CopyBatchesResponse.ErrorsEntry
-	11, // 13: malachi.v1.CopiedGroup.offsets:type_name -> malachi.v1.CopiedOffset
-	12, // 14: malachi.v1.CopyGroupsRequest.groups:type_name -> malachi.v1.CopiedGroup
-	23, // 15: malachi.v1.CopyGroupsResponse.errors:type_name -> malachi.v1.CopyGroupsResponse.ErrorsEntry
-	2,  // 16: malachi.v1.ReportMirrorRequest.reports:type_name -> malachi.v1.MirrorReport
-	27, // 17: malachi.v1.CopyBatchesResponse.ErrorsEntry.value:type_name -> malachi.v1.ProduceError
-	27, // 18: malachi.v1.CopyGroupsResponse.ErrorsEntry.value:type_name -> malachi.v1.ProduceError
-	4,  // 19: malachi.v1.MirrorService.CreateMirror:input_type -> malachi.v1.CreateMirrorRequest
-	6,  // 20: malachi.v1.MirrorService.ListMirrors:input_type -> malachi.v1.ListMirrorsRequest
-	9,  // 21: malachi.v1.MirrorService.CopyBatches:input_type -> malachi.v1.CopyBatchesRequest
-	13, // 22: malachi.v1.MirrorService.CopyGroups:input_type -> malachi.v1.CopyGroupsRequest
-	15, // 23: malachi.v1.MirrorService.AddMirrorPartitions:input_type -> malachi.v1.AddMirrorPartitionsRequest
-	17, // 24: malachi.v1.MirrorService.ReportMirror:input_type -> malachi.v1.ReportMirrorRequest
-	19, // 25: malachi.v1.MirrorService.PromoteMirror:input_type -> malachi.v1.PromoteMirrorRequest
-	5,  // 26: malachi.v1.MirrorService.CreateMirror:output_type -> malachi.v1.CreateMirrorResponse
-	7,  // 27: malachi.v1.MirrorService.ListMirrors:output_type -> malachi.v1.ListMirrorsResponse
-	10, // 28: malachi.v1.MirrorService.CopyBatches:output_type -> malachi.v1.CopyBatchesResponse
-	14, // 29: malachi.v1.MirrorService.CopyGroups:output_type -> malachi.v1.CopyGroupsResponse
-	16, // 30: malachi.v1.MirrorService.AddMirrorPartitions:output_type -> malachi.v1.AddMirrorPartitionsResponse
-	18, // 31: malachi.v1.MirrorService.ReportMirror:output_type -> malachi.v1.ReportMirrorResponse
-	20, // 32: malachi.v1.MirrorService.PromoteMirror:output_type -> malachi.v1.PromoteMirrorResponse
-	26, // [26:33] is the sub-list for method output_type
-	19, // [19:26] is the sub-list for method input_type
-	19, // [19:19] is the sub-list for extension type_name
-	19, // [19:19] is the sub-list for extension extendee
-	0,  // [0:19] is the sub-list for field type_name
+	4,  // 9: malachi.v1.CheckMirrorRequest.creation:type_name -> malachi.v1.CreateMirrorRequest
+	33, // 10: malachi.v1.ListMirrorsRequest.page:type_name -> malachi.v1.PageRequest
+	3,  // 11: malachi.v1.ListMirrorsResponse.mirrors:type_name -> malachi.v1.Mirror
+	10, // 12: malachi.v1.CopyBatchesRequest.batches:type_name -> malachi.v1.CopiedBatch
+	29, // 13: malachi.v1.CopyBatchesResponse.errors:type_name -> malachi.v1.CopyBatchesResponse.ErrorsEntry
+	13, // 14: malachi.v1.CopiedGroup.offsets:type_name -> malachi.v1.CopiedOffset
+	13, // 15: malachi.v1.CopiedGroup.checkpoint:type_name -> malachi.v1.CopiedOffset
+	14, // 16: malachi.v1.CopyGroupsRequest.groups:type_name -> malachi.v1.CopiedGroup
+	30, // 17: malachi.v1.CopyGroupsResponse.errors:type_name -> malachi.v1.CopyGroupsResponse.ErrorsEntry
+	2,  // 18: malachi.v1.ReportMirrorRequest.reports:type_name -> malachi.v1.MirrorReport
+	34, // 19: malachi.v1.RewoundGroup.error:type_name -> malachi.v1.ProduceError
+	24, // 20: malachi.v1.RewindMirrorGroupsResponse.groups:type_name -> malachi.v1.RewoundGroup
+	34, // 21: malachi.v1.CopyBatchesResponse.ErrorsEntry.value:type_name -> malachi.v1.ProduceError
+	34, // 22: malachi.v1.CopyGroupsResponse.ErrorsEntry.value:type_name -> malachi.v1.ProduceError
+	4,  // 23: malachi.v1.MirrorService.CreateMirror:input_type -> malachi.v1.CreateMirrorRequest
+	6,  // 24: malachi.v1.MirrorService.CheckMirror:input_type -> malachi.v1.CheckMirrorRequest
+	8,  // 25: malachi.v1.MirrorService.ListMirrors:input_type -> malachi.v1.ListMirrorsRequest
+	11, // 26: malachi.v1.MirrorService.CopyBatches:input_type -> malachi.v1.CopyBatchesRequest
+	15, // 27: malachi.v1.MirrorService.CopyGroups:input_type -> malachi.v1.CopyGroupsRequest
+	17, // 28: malachi.v1.MirrorService.AddMirrorPartitions:input_type -> malachi.v1.AddMirrorPartitionsRequest
+	19, // 29: malachi.v1.MirrorService.ReportMirror:input_type -> malachi.v1.ReportMirrorRequest
+	21, // 30: malachi.v1.MirrorService.PromoteMirror:input_type -> malachi.v1.PromoteMirrorRequest
+	23, // 31: malachi.v1.MirrorService.RewindMirrorGroups:input_type -> malachi.v1.RewindMirrorGroupsRequest
+	26, // 32: malachi.v1.MirrorService.AppendLateBatch:input_type -> malachi.v1.AppendLateBatchRequest
+	5,  // 33: malachi.v1.MirrorService.CreateMirror:output_type -> malachi.v1.CreateMirrorResponse
+	7,  // 34: malachi.v1.MirrorService.CheckMirror:output_type -> malachi.v1.CheckMirrorResponse
+	9,  // 35: malachi.v1.MirrorService.ListMirrors:output_type -> malachi.v1.ListMirrorsResponse
+	12, // 36: malachi.v1.MirrorService.CopyBatches:output_type -> malachi.v1.CopyBatchesResponse
+	16, // 37: malachi.v1.MirrorService.CopyGroups:output_type -> malachi.v1.CopyGroupsResponse
+	18, // 38: malachi.v1.MirrorService.AddMirrorPartitions:output_type -> malachi.v1.AddMirrorPartitionsResponse
+	20, // 39: malachi.v1.MirrorService.ReportMirror:output_type -> malachi.v1.ReportMirrorResponse
+	22, // 40: malachi.v1.MirrorService.PromoteMirror:output_type -> malachi.v1.PromoteMirrorResponse
+	25, // 41: malachi.v1.MirrorService.RewindMirrorGroups:output_type -> malachi.v1.RewindMirrorGroupsResponse
+	27, // 42: malachi.v1.MirrorService.AppendLateBatch:output_type -> malachi.v1.AppendLateBatchResponse
+	33, // [33:43] is the sub-list for method output_type
+	23, // [23:33] is the sub-list for method input_type
+	23, // [23:23] is the sub-list for extension type_name
+	23, // [23:23] is the sub-list for extension extendee
+	0,  // [0:23] is the sub-list for field type_name
 }
 
 func init() { file_malachi_v1_mirror_proto_init() }
@@ -1589,7 +2079,7 @@ func file_malachi_v1_mirror_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_v1_mirror_proto_rawDesc), len(file_malachi_v1_mirror_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   23,
+			NumMessages:   30,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -19,7 +19,7 @@ from connectrpc.server import ConnectASGIApplication, ConnectWSGIApplication, DE
 from protobuf import DescService
 
 from . import mirror_pb
-from .mirror_pb import AddMirrorPartitionsRequest, AddMirrorPartitionsResponse, CopyBatchesRequest, CopyBatchesResponse, CopyGroupsRequest, CopyGroupsResponse, CreateMirrorRequest, CreateMirrorResponse, ListMirrorsRequest, ListMirrorsResponse, PromoteMirrorRequest, PromoteMirrorResponse, ReportMirrorRequest, ReportMirrorResponse
+from .mirror_pb import AddMirrorPartitionsRequest, AddMirrorPartitionsResponse, AppendLateBatchRequest, AppendLateBatchResponse, CheckMirrorRequest, CheckMirrorResponse, CopyBatchesRequest, CopyBatchesResponse, CopyGroupsRequest, CopyGroupsResponse, CreateMirrorRequest, CreateMirrorResponse, ListMirrorsRequest, ListMirrorsResponse, PromoteMirrorRequest, PromoteMirrorResponse, ReportMirrorRequest, ReportMirrorResponse, RewindMirrorGroupsRequest, RewindMirrorGroupsResponse
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Iterable, Mapping
@@ -43,6 +43,12 @@ class MirrorService(Protocol):
         """
         CreateMirror creates a mirror. An existing topic never becomes one. If a deleted topic has used
         offsets under the name, the call fails with CONFLICT, unless it sets `reuse_offsets`.
+        """
+        raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
+
+    async def check_mirror(self, request: CheckMirrorRequest, ctx: RequestContext[CheckMirrorRequest, CheckMirrorResponse], /) -> CheckMirrorResponse:
+        """
+        CheckMirror fails as CreateMirror would, and creates nothing. Brokers before 0.7.0 lack it.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -88,6 +94,21 @@ class MirrorService(Protocol):
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
+    async def rewind_mirror_groups(self, request: RewindMirrorGroupsRequest, ctx: RequestContext[RewindMirrorGroupsRequest, RewindMirrorGroupsResponse], /) -> RewindMirrorGroupsResponse:
+        """
+        RewindMirrorGroups moves the copied groups of a topic back to their checkpoints, after a promotion
+        with `source_lost`. It can be repeated. Except for a dry run, it needs feature level 22.
+        """
+        raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
+
+    async def append_late_batch(self, request: AppendLateBatchRequest, ctx: RequestContext[AppendLateBatchRequest, AppendLateBatchResponse], /) -> AppendLateBatchResponse:
+        """
+        AppendLateBatch appends records that the source has beyond the copy to the same partition of a
+        promoted topic, where they get new offsets. The batch must begin at the partition's entry in
+        `late_end_offsets`, or the call fails with CONFLICT. It needs feature level 22.
+        """
+        raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
+
     @classmethod
     def desc(cls) -> DescService:
         """Returns the descriptor for this service."""
@@ -116,6 +137,17 @@ class MirrorServiceASGIApplication(ConnectASGIApplication[MirrorService]):
                         stream_type=StreamType.UNARY,
                     ),
                     function=svc.create_mirror,
+                ),
+                "/malachi.v1.MirrorService/CheckMirror": Endpoint.unary(
+                    method=MethodInfo(
+                        name="CheckMirror",
+                        service_name="malachi.v1.MirrorService",
+                        input=CheckMirrorRequest,
+                        output=CheckMirrorResponse,
+                        idempotency_level=IdempotencyLevel.NO_SIDE_EFFECTS,
+                        stream_type=StreamType.UNARY,
+                    ),
+                    function=svc.check_mirror,
                 ),
                 "/malachi.v1.MirrorService/ListMirrors": Endpoint.unary(
                     method=MethodInfo(
@@ -183,6 +215,28 @@ class MirrorServiceASGIApplication(ConnectASGIApplication[MirrorService]):
                     ),
                     function=svc.promote_mirror,
                 ),
+                "/malachi.v1.MirrorService/RewindMirrorGroups": Endpoint.unary(
+                    method=MethodInfo(
+                        name="RewindMirrorGroups",
+                        service_name="malachi.v1.MirrorService",
+                        input=RewindMirrorGroupsRequest,
+                        output=RewindMirrorGroupsResponse,
+                        idempotency_level=IdempotencyLevel.UNKNOWN,
+                        stream_type=StreamType.UNARY,
+                    ),
+                    function=svc.rewind_mirror_groups,
+                ),
+                "/malachi.v1.MirrorService/AppendLateBatch": Endpoint.unary(
+                    method=MethodInfo(
+                        name="AppendLateBatch",
+                        service_name="malachi.v1.MirrorService",
+                        input=AppendLateBatchRequest,
+                        output=AppendLateBatchResponse,
+                        idempotency_level=IdempotencyLevel.UNKNOWN,
+                        stream_type=StreamType.UNARY,
+                    ),
+                    function=svc.append_late_batch,
+                ),
             },
             interceptors=interceptors,
             read_max_bytes=read_max_bytes,
@@ -228,6 +282,31 @@ class MirrorServiceClient(ConnectClient):
             ),
             headers=headers,
             timeout_ms=timeout_ms,
+        )
+    async def check_mirror(
+        self,
+        request: CheckMirrorRequest,
+        *,
+        headers: Headers | Mapping[str, str] | None = None, 
+        timeout_ms: int | None = None,
+        use_get: bool = False,
+    ) -> CheckMirrorResponse:
+        """
+        CheckMirror fails as CreateMirror would, and creates nothing. Brokers before 0.7.0 lack it.
+        """
+        return await self.execute_unary(
+            request=request,
+            method=MethodInfo(
+                name="CheckMirror",
+                service_name="malachi.v1.MirrorService",
+                input=CheckMirrorRequest,
+                output=CheckMirrorResponse,
+                idempotency_level=IdempotencyLevel.NO_SIDE_EFFECTS,
+                stream_type=StreamType.UNARY,
+            ),
+            headers=headers,
+            timeout_ms=timeout_ms,
+            use_get=use_get,
         )
     async def list_mirrors(
         self,
@@ -375,6 +454,55 @@ class MirrorServiceClient(ConnectClient):
             headers=headers,
             timeout_ms=timeout_ms,
         )
+    async def rewind_mirror_groups(
+        self,
+        request: RewindMirrorGroupsRequest,
+        *,
+        headers: Headers | Mapping[str, str] | None = None, 
+        timeout_ms: int | None = None,
+    ) -> RewindMirrorGroupsResponse:
+        """
+        RewindMirrorGroups moves the copied groups of a topic back to their checkpoints, after a promotion
+        with `source_lost`. It can be repeated. Except for a dry run, it needs feature level 22.
+        """
+        return await self.execute_unary(
+            request=request,
+            method=MethodInfo(
+                name="RewindMirrorGroups",
+                service_name="malachi.v1.MirrorService",
+                input=RewindMirrorGroupsRequest,
+                output=RewindMirrorGroupsResponse,
+                idempotency_level=IdempotencyLevel.UNKNOWN,
+                stream_type=StreamType.UNARY,
+            ),
+            headers=headers,
+            timeout_ms=timeout_ms,
+        )
+    async def append_late_batch(
+        self,
+        request: AppendLateBatchRequest,
+        *,
+        headers: Headers | Mapping[str, str] | None = None, 
+        timeout_ms: int | None = None,
+    ) -> AppendLateBatchResponse:
+        """
+        AppendLateBatch appends records that the source has beyond the copy to the same partition of a
+        promoted topic, where they get new offsets. The batch must begin at the partition's entry in
+        `late_end_offsets`, or the call fails with CONFLICT. It needs feature level 22.
+        """
+        return await self.execute_unary(
+            request=request,
+            method=MethodInfo(
+                name="AppendLateBatch",
+                service_name="malachi.v1.MirrorService",
+                input=AppendLateBatchRequest,
+                output=AppendLateBatchResponse,
+                idempotency_level=IdempotencyLevel.UNKNOWN,
+                stream_type=StreamType.UNARY,
+            ),
+            headers=headers,
+            timeout_ms=timeout_ms,
+        )
 
 class MirrorServiceSync(Protocol):
     """
@@ -389,6 +517,12 @@ class MirrorServiceSync(Protocol):
         """
         CreateMirror creates a mirror. An existing topic never becomes one. If a deleted topic has used
         offsets under the name, the call fails with CONFLICT, unless it sets `reuse_offsets`.
+        """
+        raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
+
+    def check_mirror(self, request: CheckMirrorRequest, ctx: RequestContext[CheckMirrorRequest, CheckMirrorResponse], /) -> CheckMirrorResponse:
+        """
+        CheckMirror fails as CreateMirror would, and creates nothing. Brokers before 0.7.0 lack it.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -434,6 +568,21 @@ class MirrorServiceSync(Protocol):
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
+    def rewind_mirror_groups(self, request: RewindMirrorGroupsRequest, ctx: RequestContext[RewindMirrorGroupsRequest, RewindMirrorGroupsResponse], /) -> RewindMirrorGroupsResponse:
+        """
+        RewindMirrorGroups moves the copied groups of a topic back to their checkpoints, after a promotion
+        with `source_lost`. It can be repeated. Except for a dry run, it needs feature level 22.
+        """
+        raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
+
+    def append_late_batch(self, request: AppendLateBatchRequest, ctx: RequestContext[AppendLateBatchRequest, AppendLateBatchResponse], /) -> AppendLateBatchResponse:
+        """
+        AppendLateBatch appends records that the source has beyond the copy to the same partition of a
+        promoted topic, where they get new offsets. The batch must begin at the partition's entry in
+        `late_end_offsets`, or the call fails with CONFLICT. It needs feature level 22.
+        """
+        raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
+
     @classmethod
     def desc(cls) -> DescService:
         """Returns the descriptor for this service."""
@@ -460,6 +609,17 @@ class MirrorServiceWSGIApplication(ConnectWSGIApplication):
                         stream_type=StreamType.UNARY,
                     ),
                     function=service.create_mirror,
+                ),
+                "/malachi.v1.MirrorService/CheckMirror": EndpointSync.unary(
+                    method=MethodInfo(
+                        name="CheckMirror",
+                        service_name="malachi.v1.MirrorService",
+                        input=CheckMirrorRequest,
+                        output=CheckMirrorResponse,
+                        idempotency_level=IdempotencyLevel.NO_SIDE_EFFECTS,
+                        stream_type=StreamType.UNARY,
+                    ),
+                    function=service.check_mirror,
                 ),
                 "/malachi.v1.MirrorService/ListMirrors": EndpointSync.unary(
                     method=MethodInfo(
@@ -527,6 +687,28 @@ class MirrorServiceWSGIApplication(ConnectWSGIApplication):
                     ),
                     function=service.promote_mirror,
                 ),
+                "/malachi.v1.MirrorService/RewindMirrorGroups": EndpointSync.unary(
+                    method=MethodInfo(
+                        name="RewindMirrorGroups",
+                        service_name="malachi.v1.MirrorService",
+                        input=RewindMirrorGroupsRequest,
+                        output=RewindMirrorGroupsResponse,
+                        idempotency_level=IdempotencyLevel.UNKNOWN,
+                        stream_type=StreamType.UNARY,
+                    ),
+                    function=service.rewind_mirror_groups,
+                ),
+                "/malachi.v1.MirrorService/AppendLateBatch": EndpointSync.unary(
+                    method=MethodInfo(
+                        name="AppendLateBatch",
+                        service_name="malachi.v1.MirrorService",
+                        input=AppendLateBatchRequest,
+                        output=AppendLateBatchResponse,
+                        idempotency_level=IdempotencyLevel.UNKNOWN,
+                        stream_type=StreamType.UNARY,
+                    ),
+                    function=service.append_late_batch,
+                ),
             },
             interceptors=interceptors,
             read_max_bytes=read_max_bytes,
@@ -572,6 +754,31 @@ class MirrorServiceClientSync(ConnectClientSync):
             ),
             headers=headers,
             timeout_ms=timeout_ms,
+        )
+    def check_mirror(
+        self,
+        request: CheckMirrorRequest,
+        *,
+        headers: Headers | Mapping[str, str] | None = None, 
+        timeout_ms: int | None = None,
+        use_get: bool = False,
+    ) -> CheckMirrorResponse:
+        """
+        CheckMirror fails as CreateMirror would, and creates nothing. Brokers before 0.7.0 lack it.
+        """
+        return self.execute_unary(
+            request=request,
+            method=MethodInfo(
+                name="CheckMirror",
+                service_name="malachi.v1.MirrorService",
+                input=CheckMirrorRequest,
+                output=CheckMirrorResponse,
+                idempotency_level=IdempotencyLevel.NO_SIDE_EFFECTS,
+                stream_type=StreamType.UNARY,
+            ),
+            headers=headers,
+            timeout_ms=timeout_ms,
+            use_get=use_get,
         )
     def list_mirrors(
         self,
@@ -713,6 +920,55 @@ class MirrorServiceClientSync(ConnectClientSync):
                 service_name="malachi.v1.MirrorService",
                 input=PromoteMirrorRequest,
                 output=PromoteMirrorResponse,
+                idempotency_level=IdempotencyLevel.UNKNOWN,
+                stream_type=StreamType.UNARY,
+            ),
+            headers=headers,
+            timeout_ms=timeout_ms,
+        )
+    def rewind_mirror_groups(
+        self,
+        request: RewindMirrorGroupsRequest,
+        *,
+        headers: Headers | Mapping[str, str] | None = None, 
+        timeout_ms: int | None = None,
+    ) -> RewindMirrorGroupsResponse:
+        """
+        RewindMirrorGroups moves the copied groups of a topic back to their checkpoints, after a promotion
+        with `source_lost`. It can be repeated. Except for a dry run, it needs feature level 22.
+        """
+        return self.execute_unary(
+            request=request,
+            method=MethodInfo(
+                name="RewindMirrorGroups",
+                service_name="malachi.v1.MirrorService",
+                input=RewindMirrorGroupsRequest,
+                output=RewindMirrorGroupsResponse,
+                idempotency_level=IdempotencyLevel.UNKNOWN,
+                stream_type=StreamType.UNARY,
+            ),
+            headers=headers,
+            timeout_ms=timeout_ms,
+        )
+    def append_late_batch(
+        self,
+        request: AppendLateBatchRequest,
+        *,
+        headers: Headers | Mapping[str, str] | None = None, 
+        timeout_ms: int | None = None,
+    ) -> AppendLateBatchResponse:
+        """
+        AppendLateBatch appends records that the source has beyond the copy to the same partition of a
+        promoted topic, where they get new offsets. The batch must begin at the partition's entry in
+        `late_end_offsets`, or the call fails with CONFLICT. It needs feature level 22.
+        """
+        return self.execute_unary(
+            request=request,
+            method=MethodInfo(
+                name="AppendLateBatch",
+                service_name="malachi.v1.MirrorService",
+                input=AppendLateBatchRequest,
+                output=AppendLateBatchResponse,
                 idempotency_level=IdempotencyLevel.UNKNOWN,
                 stream_type=StreamType.UNARY,
             ),

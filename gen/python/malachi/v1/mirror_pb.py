@@ -82,7 +82,7 @@ class MirrorPartition(Message[_MirrorPartitionFields]):
         end_offset: int
         report: MirrorReport | None
 
-_MirrorReportFields: TypeAlias = Literal["partition", "source_end_offset", "lag", "stop", "stop_offset", "stop_text"]
+_MirrorReportFields: TypeAlias = Literal["partition", "source_end_offset", "lag", "stop", "stop_offset", "stop_text", "first_copy"]
 
 class MirrorReport(Message[_MirrorReportFields]):
     """
@@ -130,9 +130,15 @@ class MirrorReport(Message[_MirrorReportFields]):
             ```proto
             string stop_text = 6;
             ```
+        first_copy:
+            The partition has never caught up. Versions before 0.7.0 do not set it.
+
+            ```proto
+            bool first_copy = 7;
+            ```
     """
 
-    __slots__ = ("partition", "source_end_offset", "lag", "stop", "stop_offset", "stop_text")
+    __slots__ = ("partition", "source_end_offset", "lag", "stop", "stop_offset", "stop_text", "first_copy")
 
     if TYPE_CHECKING:
 
@@ -145,6 +151,7 @@ class MirrorReport(Message[_MirrorReportFields]):
             stop: MirrorReport.Stop | None = None,
             stop_offset: int = 0,
             stop_text: str = "",
+            first_copy: bool = False,
         ) -> None:
             pass
 
@@ -154,6 +161,7 @@ class MirrorReport(Message[_MirrorReportFields]):
         stop: MirrorReport.Stop
         stop_offset: int
         stop_text: str
+        first_copy: bool
 
     class Stop(Enum):
         """
@@ -230,7 +238,7 @@ class MirrorReport(Message[_MirrorReportFields]):
         RECORD_REFUSED = 7
         SOURCE_DENIED = 8
 
-_MirrorFields: TypeAlias = Literal["topic", "uid", "origin", "partitions", "age", "report_age", "moved_groups", "copied_end_offsets"]
+_MirrorFields: TypeAlias = Literal["topic", "uid", "origin", "partitions", "age", "report_age", "moved_groups", "copied_end_offsets", "late_end_offsets", "source_lost"]
 
 class Mirror(Message[_MirrorFields]):
     """
@@ -290,9 +298,22 @@ class Mirror(Message[_MirrorFields]):
             ```proto
             repeated int64 copied_end_offsets = 8 [packed = true];
             ```
+        late_end_offsets:
+            By partition, the source's offset after the last one that was copied or appended late. It is empty
+            if `copied_end_offsets` is, and from brokers before 0.7.0.
+
+            ```proto
+            repeated int64 late_end_offsets = 9 [packed = true];
+            ```
+        source_lost:
+            The topic was promoted with `source_lost`. It is known only with `late_end_offsets`.
+
+            ```proto
+            bool source_lost = 10;
+            ```
     """
 
-    __slots__ = ("topic", "uid", "origin", "partitions", "age", "report_age", "moved_groups", "copied_end_offsets")
+    __slots__ = ("topic", "uid", "origin", "partitions", "age", "report_age", "moved_groups", "copied_end_offsets", "late_end_offsets", "source_lost")
 
     if TYPE_CHECKING:
 
@@ -307,6 +328,8 @@ class Mirror(Message[_MirrorFields]):
             report_age: Duration | None = None,
             moved_groups: list[str] | None = None,
             copied_end_offsets: list[int] | None = None,
+            late_end_offsets: list[int] | None = None,
+            source_lost: bool = False,
         ) -> None:
             pass
 
@@ -318,6 +341,8 @@ class Mirror(Message[_MirrorFields]):
         report_age: Duration | None
         moved_groups: list[str]
         copied_end_offsets: list[int]
+        late_end_offsets: list[int]
+        source_lost: bool
 
 _CreateMirrorRequestFields: TypeAlias = Literal["topic", "source_cluster", "source_topic_id", "start_offsets", "policy", "overrides", "reuse_offsets", "nonce"]
 
@@ -435,6 +460,54 @@ class CreateMirrorResponse(Message[_CreateMirrorResponseFields]):
             pass
 
         mirror: Mirror | None
+
+_CheckMirrorRequestFields: TypeAlias = Literal["creation"]
+
+class CheckMirrorRequest(Message[_CheckMirrorRequestFields]):
+    """
+    ```proto
+    message malachi.v1.CheckMirrorRequest
+    ```
+
+    Attributes:
+        creation:
+            The request to check.
+
+            ```proto
+            optional malachi.v1.CreateMirrorRequest creation = 1;
+            ```
+    """
+
+    __slots__ = ("creation",)
+
+    if TYPE_CHECKING:
+
+        def __init__(
+            self,
+            *,
+            creation: CreateMirrorRequest | None = None,
+        ) -> None:
+            pass
+
+        creation: CreateMirrorRequest | None
+
+_CheckMirrorResponseFields: TypeAlias = NoReturn
+
+class CheckMirrorResponse(Message[_CheckMirrorResponseFields]):
+    """
+    ```proto
+    message malachi.v1.CheckMirrorResponse
+    ```
+    """
+
+    __slots__ = ()
+
+    if TYPE_CHECKING:
+
+        def __init__(
+            self,
+        ) -> None:
+            pass
 
 _ListMirrorsRequestFields: TypeAlias = Literal["topic", "page"]
 
@@ -686,7 +759,7 @@ class CopiedOffset(Message[_CopiedOffsetFields]):
         offset: int
         metadata: bytes
 
-_CopiedGroupFields: TypeAlias = Literal["group", "offsets", "deleted"]
+_CopiedGroupFields: TypeAlias = Literal["group", "offsets", "deleted", "checkpoint"]
 
 class CopiedGroup(Message[_CopiedGroupFields]):
     """
@@ -715,9 +788,16 @@ class CopiedGroup(Message[_CopiedGroupFields]):
             ```proto
             bool deleted = 3;
             ```
+        checkpoint:
+            Earlier commits with which all mirrors of the source have caught up, for RewindMirrorGroups.
+            `offsets` must be empty. It is ignored below feature level 22.
+
+            ```proto
+            repeated malachi.v1.CopiedOffset checkpoint = 4;
+            ```
     """
 
-    __slots__ = ("group", "offsets", "deleted")
+    __slots__ = ("group", "offsets", "deleted", "checkpoint")
 
     if TYPE_CHECKING:
 
@@ -727,12 +807,14 @@ class CopiedGroup(Message[_CopiedGroupFields]):
             group: str = "",
             offsets: list[CopiedOffset] | None = None,
             deleted: bool = False,
+            checkpoint: list[CopiedOffset] | None = None,
         ) -> None:
             pass
 
         group: str
         offsets: list[CopiedOffset]
         deleted: bool
+        checkpoint: list[CopiedOffset]
 
 _CopyGroupsRequestFields: TypeAlias = Literal["topic", "uid", "groups", "after_promotion"]
 
@@ -763,7 +845,8 @@ class CopyGroupsRequest(Message[_CopyGroupsRequestFields]):
             ```
         after_promotion:
             Accept a promoted mirror too. Until the promotion, a delayed call of a running copier can store
-            older offsets, so the caller of PromoteMirror copies them once more.
+            older offsets, so the caller of PromoteMirror copies them once more. In a promoted topic, offsets
+            stop at `copied_end_offsets`, and the call fails with CONFLICT after `source_lost`.
 
             ```proto
             bool after_promotion = 4;
@@ -1026,9 +1109,241 @@ class PromoteMirrorResponse(Message[_PromoteMirrorResponseFields]):
 
         copied_end_offsets: list[int]
 
+_RewindMirrorGroupsRequestFields: TypeAlias = Literal["topic", "uid", "dry_run"]
+
+class RewindMirrorGroupsRequest(Message[_RewindMirrorGroupsRequestFields]):
+    """
+    ```proto
+    message malachi.v1.RewindMirrorGroupsRequest
+    ```
+
+    Attributes:
+        topic:
+            Topic name.
+
+            ```proto
+            string topic = 1;
+            ```
+        uid:
+            The topic's UID.
+
+            ```proto
+            string uid = 2;
+            ```
+        dry_run:
+            Only list the groups. This is also possible before the promotion.
+
+            ```proto
+            bool dry_run = 3;
+            ```
+    """
+
+    __slots__ = ("topic", "uid", "dry_run")
+
+    if TYPE_CHECKING:
+
+        def __init__(
+            self,
+            *,
+            topic: str = "",
+            uid: str = "",
+            dry_run: bool = False,
+        ) -> None:
+            pass
+
+        topic: str
+        uid: str
+        dry_run: bool
+
+_RewoundGroupFields: TypeAlias = Literal["group", "offsets", "lacks_checkpoint", "error"]
+
+class RewoundGroup(Message[_RewoundGroupFields]):
+    """
+    RewoundGroup is a copied group that is past its checkpoint.
+
+    ```proto
+    message malachi.v1.RewoundGroup
+    ```
+
+    Attributes:
+        group:
+            Group name.
+
+            ```proto
+            string group = 1;
+            ```
+        offsets:
+            How many offsets it moves back, in all partitions together.
+
+            ```proto
+            int64 offsets = 2;
+            ```
+        lacks_checkpoint:
+            It has no checkpoint in some partition, and moves to the log start there.
+
+            ```proto
+            bool lacks_checkpoint = 3;
+            ```
+        error:
+            Set if the group is not known to be rewound, as in CopyGroupsResponse.
+
+            ```proto
+            optional malachi.v1.ProduceError error = 4;
+            ```
+    """
+
+    __slots__ = ("group", "offsets", "lacks_checkpoint", "error")
+
+    if TYPE_CHECKING:
+
+        def __init__(
+            self,
+            *,
+            group: str = "",
+            offsets: int = 0,
+            lacks_checkpoint: bool = False,
+            error: ProduceError | None = None,
+        ) -> None:
+            pass
+
+        group: str
+        offsets: int
+        lacks_checkpoint: bool
+        error: ProduceError | None
+
+_RewindMirrorGroupsResponseFields: TypeAlias = Literal["groups", "can_rewind"]
+
+class RewindMirrorGroupsResponse(Message[_RewindMirrorGroupsResponseFields]):
+    """
+    ```proto
+    message malachi.v1.RewindMirrorGroupsResponse
+    ```
+
+    Attributes:
+        groups:
+            By name. It is empty for a topic that was promoted without `source_lost`.
+
+            ```proto
+            repeated malachi.v1.RewoundGroup groups = 1;
+            ```
+        can_rewind:
+            The cluster's feature level allows checkpoints.
+
+            ```proto
+            bool can_rewind = 2;
+            ```
+    """
+
+    __slots__ = ("groups", "can_rewind")
+
+    if TYPE_CHECKING:
+
+        def __init__(
+            self,
+            *,
+            groups: list[RewoundGroup] | None = None,
+            can_rewind: bool = False,
+        ) -> None:
+            pass
+
+        groups: list[RewoundGroup]
+        can_rewind: bool
+
+_AppendLateBatchRequestFields: TypeAlias = Literal["topic", "uid", "partition", "batch"]
+
+class AppendLateBatchRequest(Message[_AppendLateBatchRequestFields]):
+    """
+    ```proto
+    message malachi.v1.AppendLateBatchRequest
+    ```
+
+    Attributes:
+        topic:
+            Topic name.
+
+            ```proto
+            string topic = 1;
+            ```
+        uid:
+            The topic's UID.
+
+            ```proto
+            string uid = 2;
+            ```
+        partition:
+            The partition's number.
+
+            ```proto
+            int32 partition = 3;
+            ```
+        batch:
+            As in CopiedBatch.
+
+            ```proto
+            bytes batch = 4;
+            ```
+    """
+
+    __slots__ = ("topic", "uid", "partition", "batch")
+
+    if TYPE_CHECKING:
+
+        def __init__(
+            self,
+            *,
+            topic: str = "",
+            uid: str = "",
+            partition: int = 0,
+            batch: bytes = b"",
+        ) -> None:
+            pass
+
+        topic: str
+        uid: str
+        partition: int
+        batch: bytes
+
+_AppendLateBatchResponseFields: TypeAlias = Literal["next_offset", "record_count"]
+
+class AppendLateBatchResponse(Message[_AppendLateBatchResponseFields]):
+    """
+    ```proto
+    message malachi.v1.AppendLateBatchResponse
+    ```
+
+    Attributes:
+        next_offset:
+            The source's offset at which to continue. It can be before the batch's end.
+
+            ```proto
+            int64 next_offset = 1;
+            ```
+        record_count:
+            How many of the batch's records are before `next_offset`.
+
+            ```proto
+            int32 record_count = 2;
+            ```
+    """
+
+    __slots__ = ("next_offset", "record_count")
+
+    if TYPE_CHECKING:
+
+        def __init__(
+            self,
+            *,
+            next_offset: int = 0,
+            record_count: int = 0,
+        ) -> None:
+            pass
+
+        next_offset: int
+        record_count: int
+
 
 _DESC = file_desc(
-    b'\n\x17malachi/v1/mirror.proto\x12\nmalachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto"\xb7\x01\n\x0fMirrorPartition\x12\x1c\n\tpartition\x18\x01 \x01(\x05R\tpartition\x12!\n\x0cstart_offset\x18\x02 \x01(\x03R\x0bstartOffset\x12"\n\nend_offset\x18\x03 \x01(\x03H\x00R\tendOffset\x88\x01\x01\x120\n\x06report\x18\x04 \x01(\x0b2\x18.malachi.v1.MirrorReportR\x06reportB\r\n\x0b_end_offset"\xa6\x03\n\x0cMirrorReport\x12\x1c\n\tpartition\x18\x01 \x01(\x05R\tpartition\x12*\n\x11source_end_offset\x18\x02 \x01(\x03R\x0fsourceEndOffset\x12+\n\x03lag\x18\x03 \x01(\x0b2\x19.google.protobuf.DurationR\x03lag\x121\n\x04stop\x18\x04 \x01(\x0e2\x1d.malachi.v1.MirrorReport.StopR\x04stop\x12\x1f\n\x0bstop_offset\x18\x05 \x01(\x03R\nstopOffset\x12\x1b\n\tstop_text\x18\x06 \x01(\tR\x08stopText"\xad\x01\n\x04Stop\x12\x14\n\x10STOP_UNSPECIFIED\x10\x00\x12\x13\n\x0fSOURCE_REPLACED\x10\x01\x12\x12\n\x0eSOURCE_DELETED\x10\x02\x12\x11\n\rSOURCE_BEHIND\x10\x03\x12\x0c\n\x08DIVERGED\x10\x04\x12\x07\n\x03GAP\x10\x05\x12\x15\n\x11TOMBSTONES_MISSED\x10\x06\x12\x12\n\x0eRECORD_REFUSED\x10\x07\x12\x11\n\rSOURCE_DENIED\x10\x08"\xd6\x02\n\x06Mirror\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x12/\n\x06origin\x18\x03 \x01(\x0b2\x17.malachi.v1.TopicMirrorR\x06origin\x12;\n\npartitions\x18\x04 \x03(\x0b2\x1b.malachi.v1.MirrorPartitionR\npartitions\x12+\n\x03age\x18\x05 \x01(\x0b2\x19.google.protobuf.DurationR\x03age\x128\n\nreport_age\x18\x06 \x01(\x0b2\x19.google.protobuf.DurationR\treportAge\x12!\n\x0cmoved_groups\x18\x07 \x03(\tR\x0bmovedGroups\x12,\n\x12copied_end_offsets\x18\x08 \x03(\x03R\x10copiedEndOffsets"\xfe\x02\n\x13CreateMirrorRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12%\n\x0esource_cluster\x18\x02 \x01(\tR\rsourceCluster\x12&\n\x0fsource_topic_id\x18\x03 \x01(\tR\rsourceTopicId\x12#\n\rstart_offsets\x18\x04 \x03(\x03R\x0cstartOffsets\x12\x16\n\x06policy\x18\x05 \x01(\tR\x06policy\x12L\n\toverrides\x18\x06 \x03(\x0b2..malachi.v1.CreateMirrorRequest.OverridesEntryR\toverrides\x12#\n\rreuse_offsets\x18\x07 \x01(\x08R\x0creuseOffsets\x12\x14\n\x05nonce\x18\x08 \x01(\tR\x05nonce\x1a<\n\x0eOverridesEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x028\x01"B\n\x14CreateMirrorResponse\x12*\n\x06mirror\x18\x01 \x01(\x0b2\x12.malachi.v1.MirrorR\x06mirror"W\n\x12ListMirrorsRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12+\n\x04page\x18\x02 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page"k\n\x13ListMirrorsResponse\x12,\n\x07mirrors\x18\x01 \x03(\x0b2\x12.malachi.v1.MirrorR\x07mirrors\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken"b\n\x0bCopiedBatch\x12\x1f\n\x0btopic_index\x18\x01 \x01(\x05R\ntopicIndex\x12\x1c\n\tpartition\x18\x02 \x01(\x05R\tpartition\x12\x14\n\x05batch\x18\x03 \x01(\x0cR\x05batch"s\n\x12CopyBatchesRequest\x12\x16\n\x06topics\x18\x01 \x03(\tR\x06topics\x12\x12\n\x04uids\x18\x02 \x03(\tR\x04uids\x121\n\x07batches\x18\x03 \x03(\x0b2\x17.malachi.v1.CopiedBatchR\x07batches"\xaf\x01\n\x13CopyBatchesResponse\x12C\n\x06errors\x18\x01 \x03(\x0b2+.malachi.v1.CopyBatchesResponse.ErrorsEntryR\x06errors\x1aS\n\x0bErrorsEntry\x12\x10\n\x03key\x18\x01 \x01(\x05R\x03key\x12.\n\x05value\x18\x02 \x01(\x0b2\x18.malachi.v1.ProduceErrorR\x05value:\x028\x01"`\n\x0cCopiedOffset\x12\x1c\n\tpartition\x18\x01 \x01(\x05R\tpartition\x12\x16\n\x06offset\x18\x02 \x01(\x03R\x06offset\x12\x1a\n\x08metadata\x18\x03 \x01(\x0cR\x08metadata"q\n\x0bCopiedGroup\x12\x14\n\x05group\x18\x01 \x01(\tR\x05group\x122\n\x07offsets\x18\x02 \x03(\x0b2\x18.malachi.v1.CopiedOffsetR\x07offsets\x12\x18\n\x07deleted\x18\x03 \x01(\x08R\x07deleted"\x95\x01\n\x11CopyGroupsRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x12/\n\x06groups\x18\x03 \x03(\x0b2\x17.malachi.v1.CopiedGroupR\x06groups\x12\'\n\x0fafter_promotion\x18\x04 \x01(\x08R\x0eafterPromotion"\xad\x01\n\x12CopyGroupsResponse\x12B\n\x06errors\x18\x01 \x03(\x0b2*.malachi.v1.CopyGroupsResponse.ErrorsEntryR\x06errors\x1aS\n\x0bErrorsEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12.\n\x05value\x18\x02 \x01(\x0b2\x18.malachi.v1.ProduceErrorR\x05value:\x028\x01"d\n\x1aAddMirrorPartitionsRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x12\x1e\n\npartitions\x18\x03 \x01(\x05R\npartitions"\x1d\n\x1bAddMirrorPartitionsResponse"q\n\x13ReportMirrorRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x122\n\x07reports\x18\x03 \x03(\x0b2\x18.malachi.v1.MirrorReportR\x07reports"\x16\n\x14ReportMirrorResponse"_\n\x14PromoteMirrorRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x12\x1f\n\x0bsource_lost\x18\x03 \x01(\x08R\nsourceLost"E\n\x15PromoteMirrorResponse\x12,\n\x12copied_end_offsets\x18\x01 \x03(\x03R\x10copiedEndOffsets2\xe5\x04\n\rMirrorService\x12Q\n\x0cCreateMirror\x12\x1f.malachi.v1.CreateMirrorRequest\x1a .malachi.v1.CreateMirrorResponse\x12S\n\x0bListMirrors\x12\x1e.malachi.v1.ListMirrorsRequest\x1a\x1f.malachi.v1.ListMirrorsResponse"\x03\x90\x02\x01\x12N\n\x0bCopyBatches\x12\x1e.malachi.v1.CopyBatchesRequest\x1a\x1f.malachi.v1.CopyBatchesResponse\x12K\n\nCopyGroups\x12\x1d.malachi.v1.CopyGroupsRequest\x1a\x1e.malachi.v1.CopyGroupsResponse\x12f\n\x13AddMirrorPartitions\x12&.malachi.v1.AddMirrorPartitionsRequest\x1a\'.malachi.v1.AddMirrorPartitionsResponse\x12Q\n\x0cReportMirror\x12\x1f.malachi.v1.ReportMirrorRequest\x1a .malachi.v1.ReportMirrorResponse\x12T\n\rPromoteMirror\x12 .malachi.v1.PromoteMirrorRequest\x1a!.malachi.v1.PromoteMirrorResponseB;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
+    b'\n\x17malachi/v1/mirror.proto\x12\nmalachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto"\xb7\x01\n\x0fMirrorPartition\x12\x1c\n\tpartition\x18\x01 \x01(\x05R\tpartition\x12!\n\x0cstart_offset\x18\x02 \x01(\x03R\x0bstartOffset\x12"\n\nend_offset\x18\x03 \x01(\x03H\x00R\tendOffset\x88\x01\x01\x120\n\x06report\x18\x04 \x01(\x0b2\x18.malachi.v1.MirrorReportR\x06reportB\r\n\x0b_end_offset"\xc5\x03\n\x0cMirrorReport\x12\x1c\n\tpartition\x18\x01 \x01(\x05R\tpartition\x12*\n\x11source_end_offset\x18\x02 \x01(\x03R\x0fsourceEndOffset\x12+\n\x03lag\x18\x03 \x01(\x0b2\x19.google.protobuf.DurationR\x03lag\x121\n\x04stop\x18\x04 \x01(\x0e2\x1d.malachi.v1.MirrorReport.StopR\x04stop\x12\x1f\n\x0bstop_offset\x18\x05 \x01(\x03R\nstopOffset\x12\x1b\n\tstop_text\x18\x06 \x01(\tR\x08stopText\x12\x1d\n\nfirst_copy\x18\x07 \x01(\x08R\tfirstCopy"\xad\x01\n\x04Stop\x12\x14\n\x10STOP_UNSPECIFIED\x10\x00\x12\x13\n\x0fSOURCE_REPLACED\x10\x01\x12\x12\n\x0eSOURCE_DELETED\x10\x02\x12\x11\n\rSOURCE_BEHIND\x10\x03\x12\x0c\n\x08DIVERGED\x10\x04\x12\x07\n\x03GAP\x10\x05\x12\x15\n\x11TOMBSTONES_MISSED\x10\x06\x12\x12\n\x0eRECORD_REFUSED\x10\x07\x12\x11\n\rSOURCE_DENIED\x10\x08"\xa1\x03\n\x06Mirror\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x12/\n\x06origin\x18\x03 \x01(\x0b2\x17.malachi.v1.TopicMirrorR\x06origin\x12;\n\npartitions\x18\x04 \x03(\x0b2\x1b.malachi.v1.MirrorPartitionR\npartitions\x12+\n\x03age\x18\x05 \x01(\x0b2\x19.google.protobuf.DurationR\x03age\x128\n\nreport_age\x18\x06 \x01(\x0b2\x19.google.protobuf.DurationR\treportAge\x12!\n\x0cmoved_groups\x18\x07 \x03(\tR\x0bmovedGroups\x12,\n\x12copied_end_offsets\x18\x08 \x03(\x03R\x10copiedEndOffsets\x12(\n\x10late_end_offsets\x18\t \x03(\x03R\x0elateEndOffsets\x12\x1f\n\x0bsource_lost\x18\n \x01(\x08R\nsourceLost"\xfe\x02\n\x13CreateMirrorRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12%\n\x0esource_cluster\x18\x02 \x01(\tR\rsourceCluster\x12&\n\x0fsource_topic_id\x18\x03 \x01(\tR\rsourceTopicId\x12#\n\rstart_offsets\x18\x04 \x03(\x03R\x0cstartOffsets\x12\x16\n\x06policy\x18\x05 \x01(\tR\x06policy\x12L\n\toverrides\x18\x06 \x03(\x0b2..malachi.v1.CreateMirrorRequest.OverridesEntryR\toverrides\x12#\n\rreuse_offsets\x18\x07 \x01(\x08R\x0creuseOffsets\x12\x14\n\x05nonce\x18\x08 \x01(\tR\x05nonce\x1a<\n\x0eOverridesEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x028\x01"B\n\x14CreateMirrorResponse\x12*\n\x06mirror\x18\x01 \x01(\x0b2\x12.malachi.v1.MirrorR\x06mirror"Q\n\x12CheckMirrorRequest\x12;\n\x08creation\x18\x01 \x01(\x0b2\x1f.malachi.v1.CreateMirrorRequestR\x08creation"\x15\n\x13CheckMirrorResponse"W\n\x12ListMirrorsRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12+\n\x04page\x18\x02 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page"k\n\x13ListMirrorsResponse\x12,\n\x07mirrors\x18\x01 \x03(\x0b2\x12.malachi.v1.MirrorR\x07mirrors\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken"b\n\x0bCopiedBatch\x12\x1f\n\x0btopic_index\x18\x01 \x01(\x05R\ntopicIndex\x12\x1c\n\tpartition\x18\x02 \x01(\x05R\tpartition\x12\x14\n\x05batch\x18\x03 \x01(\x0cR\x05batch"s\n\x12CopyBatchesRequest\x12\x16\n\x06topics\x18\x01 \x03(\tR\x06topics\x12\x12\n\x04uids\x18\x02 \x03(\tR\x04uids\x121\n\x07batches\x18\x03 \x03(\x0b2\x17.malachi.v1.CopiedBatchR\x07batches"\xaf\x01\n\x13CopyBatchesResponse\x12C\n\x06errors\x18\x01 \x03(\x0b2+.malachi.v1.CopyBatchesResponse.ErrorsEntryR\x06errors\x1aS\n\x0bErrorsEntry\x12\x10\n\x03key\x18\x01 \x01(\x05R\x03key\x12.\n\x05value\x18\x02 \x01(\x0b2\x18.malachi.v1.ProduceErrorR\x05value:\x028\x01"`\n\x0cCopiedOffset\x12\x1c\n\tpartition\x18\x01 \x01(\x05R\tpartition\x12\x16\n\x06offset\x18\x02 \x01(\x03R\x06offset\x12\x1a\n\x08metadata\x18\x03 \x01(\x0cR\x08metadata"\xab\x01\n\x0bCopiedGroup\x12\x14\n\x05group\x18\x01 \x01(\tR\x05group\x122\n\x07offsets\x18\x02 \x03(\x0b2\x18.malachi.v1.CopiedOffsetR\x07offsets\x12\x18\n\x07deleted\x18\x03 \x01(\x08R\x07deleted\x128\n\ncheckpoint\x18\x04 \x03(\x0b2\x18.malachi.v1.CopiedOffsetR\ncheckpoint"\x95\x01\n\x11CopyGroupsRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x12/\n\x06groups\x18\x03 \x03(\x0b2\x17.malachi.v1.CopiedGroupR\x06groups\x12\'\n\x0fafter_promotion\x18\x04 \x01(\x08R\x0eafterPromotion"\xad\x01\n\x12CopyGroupsResponse\x12B\n\x06errors\x18\x01 \x03(\x0b2*.malachi.v1.CopyGroupsResponse.ErrorsEntryR\x06errors\x1aS\n\x0bErrorsEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12.\n\x05value\x18\x02 \x01(\x0b2\x18.malachi.v1.ProduceErrorR\x05value:\x028\x01"d\n\x1aAddMirrorPartitionsRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x12\x1e\n\npartitions\x18\x03 \x01(\x05R\npartitions"\x1d\n\x1bAddMirrorPartitionsResponse"q\n\x13ReportMirrorRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x122\n\x07reports\x18\x03 \x03(\x0b2\x18.malachi.v1.MirrorReportR\x07reports"\x16\n\x14ReportMirrorResponse"_\n\x14PromoteMirrorRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x12\x1f\n\x0bsource_lost\x18\x03 \x01(\x08R\nsourceLost"E\n\x15PromoteMirrorResponse\x12,\n\x12copied_end_offsets\x18\x01 \x03(\x03R\x10copiedEndOffsets"\\\n\x19RewindMirrorGroupsRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x12\x17\n\x07dry_run\x18\x03 \x01(\x08R\x06dryRun"\x99\x01\n\x0cRewoundGroup\x12\x14\n\x05group\x18\x01 \x01(\tR\x05group\x12\x18\n\x07offsets\x18\x02 \x01(\x03R\x07offsets\x12)\n\x10lacks_checkpoint\x18\x03 \x01(\x08R\x0flacksCheckpoint\x12.\n\x05error\x18\x04 \x01(\x0b2\x18.malachi.v1.ProduceErrorR\x05error"m\n\x1aRewindMirrorGroupsResponse\x120\n\x06groups\x18\x01 \x03(\x0b2\x18.malachi.v1.RewoundGroupR\x06groups\x12\x1d\n\ncan_rewind\x18\x02 \x01(\x08R\tcanRewind"t\n\x16AppendLateBatchRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x12\x1c\n\tpartition\x18\x03 \x01(\x05R\tpartition\x12\x14\n\x05batch\x18\x04 \x01(\x0cR\x05batch"]\n\x17AppendLateBatchResponse\x12\x1f\n\x0bnext_offset\x18\x01 \x01(\x03R\nnextOffset\x12!\n\x0crecord_count\x18\x02 \x01(\x05R\x0brecordCount2\xfb\x06\n\rMirrorService\x12Q\n\x0cCreateMirror\x12\x1f.malachi.v1.CreateMirrorRequest\x1a .malachi.v1.CreateMirrorResponse\x12S\n\x0bCheckMirror\x12\x1e.malachi.v1.CheckMirrorRequest\x1a\x1f.malachi.v1.CheckMirrorResponse"\x03\x90\x02\x01\x12S\n\x0bListMirrors\x12\x1e.malachi.v1.ListMirrorsRequest\x1a\x1f.malachi.v1.ListMirrorsResponse"\x03\x90\x02\x01\x12N\n\x0bCopyBatches\x12\x1e.malachi.v1.CopyBatchesRequest\x1a\x1f.malachi.v1.CopyBatchesResponse\x12K\n\nCopyGroups\x12\x1d.malachi.v1.CopyGroupsRequest\x1a\x1e.malachi.v1.CopyGroupsResponse\x12f\n\x13AddMirrorPartitions\x12&.malachi.v1.AddMirrorPartitionsRequest\x1a\'.malachi.v1.AddMirrorPartitionsResponse\x12Q\n\x0cReportMirror\x12\x1f.malachi.v1.ReportMirrorRequest\x1a .malachi.v1.ReportMirrorResponse\x12T\n\rPromoteMirror\x12 .malachi.v1.PromoteMirrorRequest\x1a!.malachi.v1.PromoteMirrorResponse\x12c\n\x12RewindMirrorGroups\x12%.malachi.v1.RewindMirrorGroupsRequest\x1a&.malachi.v1.RewindMirrorGroupsResponse\x12Z\n\x0fAppendLateBatch\x12".malachi.v1.AppendLateBatchRequest\x1a#.malachi.v1.AppendLateBatchResponseB;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
     [
         duration_pb.desc(),
         common_pb.desc(),
@@ -1041,6 +1356,8 @@ _DESC = file_desc(
         "Mirror": Mirror,
         "CreateMirrorRequest": CreateMirrorRequest,
         "CreateMirrorResponse": CreateMirrorResponse,
+        "CheckMirrorRequest": CheckMirrorRequest,
+        "CheckMirrorResponse": CheckMirrorResponse,
         "ListMirrorsRequest": ListMirrorsRequest,
         "ListMirrorsResponse": ListMirrorsResponse,
         "CopiedBatch": CopiedBatch,
@@ -1056,6 +1373,11 @@ _DESC = file_desc(
         "ReportMirrorResponse": ReportMirrorResponse,
         "PromoteMirrorRequest": PromoteMirrorRequest,
         "PromoteMirrorResponse": PromoteMirrorResponse,
+        "RewindMirrorGroupsRequest": RewindMirrorGroupsRequest,
+        "RewoundGroup": RewoundGroup,
+        "RewindMirrorGroupsResponse": RewindMirrorGroupsResponse,
+        "AppendLateBatchRequest": AppendLateBatchRequest,
+        "AppendLateBatchResponse": AppendLateBatchResponse,
     },
 )
 

@@ -16,7 +16,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file malachi/v1/mirror.proto.
  */
 export const file_malachi_v1_mirror: GenFile = /*@__PURE__*/
-  fileDesc("ChdtYWxhY2hpL3YxL21pcnJvci5wcm90bxIKbWFsYWNoaS52MSKMAQoPTWlycm9yUGFydGl0aW9uEhEKCXBhcnRpdGlvbhgBIAEoBRIUCgxzdGFydF9vZmZzZXQYAiABKAMSFwoKZW5kX29mZnNldBgDIAEoA0gAiAEBEigKBnJlcG9ydBgEIAEoCzIYLm1hbGFjaGkudjEuTWlycm9yUmVwb3J0Qg0KC19lbmRfb2Zmc2V0IukCCgxNaXJyb3JSZXBvcnQSEQoJcGFydGl0aW9uGAEgASgFEhkKEXNvdXJjZV9lbmRfb2Zmc2V0GAIgASgDEiYKA2xhZxgDIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIrCgRzdG9wGAQgASgOMh0ubWFsYWNoaS52MS5NaXJyb3JSZXBvcnQuU3RvcBITCgtzdG9wX29mZnNldBgFIAEoAxIRCglzdG9wX3RleHQYBiABKAkirQEKBFN0b3ASFAoQU1RPUF9VTlNQRUNJRklFRBAAEhMKD1NPVVJDRV9SRVBMQUNFRBABEhIKDlNPVVJDRV9ERUxFVEVEEAISEQoNU09VUkNFX0JFSElORBADEgwKCERJVkVSR0VEEAQSBwoDR0FQEAUSFQoRVE9NQlNUT05FU19NSVNTRUQQBhISCg5SRUNPUkRfUkVGVVNFRBAHEhEKDVNPVVJDRV9ERU5JRUQQCCKHAgoGTWlycm9yEg0KBXRvcGljGAEgASgJEgsKA3VpZBgCIAEoCRInCgZvcmlnaW4YAyABKAsyFy5tYWxhY2hpLnYxLlRvcGljTWlycm9yEi8KCnBhcnRpdGlvbnMYBCADKAsyGy5tYWxhY2hpLnYxLk1pcnJvclBhcnRpdGlvbhImCgNhZ2UYBSABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SLQoKcmVwb3J0X2FnZRgGIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIUCgxtb3ZlZF9ncm91cHMYByADKAkSGgoSY29waWVkX2VuZF9vZmZzZXRzGAggAygDIpcCChNDcmVhdGVNaXJyb3JSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEhYKDnNvdXJjZV9jbHVzdGVyGAIgASgJEhcKD3NvdXJjZV90b3BpY19pZBgDIAEoCRIVCg1zdGFydF9vZmZzZXRzGAQgAygDEg4KBnBvbGljeRgFIAEoCRJBCglvdmVycmlkZXMYBiADKAsyLi5tYWxhY2hpLnYxLkNyZWF0ZU1pcnJvclJlcXVlc3QuT3ZlcnJpZGVzRW50cnkSFQoNcmV1c2Vfb2Zmc2V0cxgHIAEoCBINCgVub25jZRgIIAEoCRowCg5PdmVycmlkZXNFbnRyeRILCgNrZXkYASABKAkSDQoFdmFsdWUYAiABKAk6AjgBIjoKFENyZWF0ZU1pcnJvclJlc3BvbnNlEiIKBm1pcnJvchgBIAEoCzISLm1hbGFjaGkudjEuTWlycm9yIkoKEkxpc3RNaXJyb3JzUmVxdWVzdBINCgV0b3BpYxgBIAEoCRIlCgRwYWdlGAIgASgLMhcubWFsYWNoaS52MS5QYWdlUmVxdWVzdCJTChNMaXN0TWlycm9yc1Jlc3BvbnNlEiMKB21pcnJvcnMYASADKAsyEi5tYWxhY2hpLnYxLk1pcnJvchIXCg9uZXh0X3BhZ2VfdG9rZW4YAiABKAkiRAoLQ29waWVkQmF0Y2gSEwoLdG9waWNfaW5kZXgYASABKAUSEQoJcGFydGl0aW9uGAIgASgFEg0KBWJhdGNoGAMgASgMIlwKEkNvcHlCYXRjaGVzUmVxdWVzdBIOCgZ0b3BpY3MYASADKAkSDAoEdWlkcxgCIAMoCRIoCgdiYXRjaGVzGAMgAygLMhcubWFsYWNoaS52MS5Db3BpZWRCYXRjaCKbAQoTQ29weUJhdGNoZXNSZXNwb25zZRI7CgZlcnJvcnMYASADKAsyKy5tYWxhY2hpLnYxLkNvcHlCYXRjaGVzUmVzcG9uc2UuRXJyb3JzRW50cnkaRwoLRXJyb3JzRW50cnkSCwoDa2V5GAEgASgFEicKBXZhbHVlGAIgASgLMhgubWFsYWNoaS52MS5Qcm9kdWNlRXJyb3I6AjgBIkMKDENvcGllZE9mZnNldBIRCglwYXJ0aXRpb24YASABKAUSDgoGb2Zmc2V0GAIgASgDEhAKCG1ldGFkYXRhGAMgASgMIlgKC0NvcGllZEdyb3VwEg0KBWdyb3VwGAEgASgJEikKB29mZnNldHMYAiADKAsyGC5tYWxhY2hpLnYxLkNvcGllZE9mZnNldBIPCgdkZWxldGVkGAMgASgIInEKEUNvcHlHcm91cHNSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEgsKA3VpZBgCIAEoCRInCgZncm91cHMYAyADKAsyFy5tYWxhY2hpLnYxLkNvcGllZEdyb3VwEhcKD2FmdGVyX3Byb21vdGlvbhgEIAEoCCKZAQoSQ29weUdyb3Vwc1Jlc3BvbnNlEjoKBmVycm9ycxgBIAMoCzIqLm1hbGFjaGkudjEuQ29weUdyb3Vwc1Jlc3BvbnNlLkVycm9yc0VudHJ5GkcKC0Vycm9yc0VudHJ5EgsKA2tleRgBIAEoCRInCgV2YWx1ZRgCIAEoCzIYLm1hbGFjaGkudjEuUHJvZHVjZUVycm9yOgI4ASJMChpBZGRNaXJyb3JQYXJ0aXRpb25zUmVxdWVzdBINCgV0b3BpYxgBIAEoCRILCgN1aWQYAiABKAkSEgoKcGFydGl0aW9ucxgDIAEoBSIdChtBZGRNaXJyb3JQYXJ0aXRpb25zUmVzcG9uc2UiXAoTUmVwb3J0TWlycm9yUmVxdWVzdBINCgV0b3BpYxgBIAEoCRILCgN1aWQYAiABKAkSKQoHcmVwb3J0cxgDIAMoCzIYLm1hbGFjaGkudjEuTWlycm9yUmVwb3J0IhYKFFJlcG9ydE1pcnJvclJlc3BvbnNlIkcKFFByb21vdGVNaXJyb3JSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEgsKA3VpZBgCIAEoCRITCgtzb3VyY2VfbG9zdBgDIAEoCCIzChVQcm9tb3RlTWlycm9yUmVzcG9uc2USGgoSY29waWVkX2VuZF9vZmZzZXRzGAEgAygDMuUECg1NaXJyb3JTZXJ2aWNlElEKDENyZWF0ZU1pcnJvchIfLm1hbGFjaGkudjEuQ3JlYXRlTWlycm9yUmVxdWVzdBogLm1hbGFjaGkudjEuQ3JlYXRlTWlycm9yUmVzcG9uc2USUwoLTGlzdE1pcnJvcnMSHi5tYWxhY2hpLnYxLkxpc3RNaXJyb3JzUmVxdWVzdBofLm1hbGFjaGkudjEuTGlzdE1pcnJvcnNSZXNwb25zZSIDkAIBEk4KC0NvcHlCYXRjaGVzEh4ubWFsYWNoaS52MS5Db3B5QmF0Y2hlc1JlcXVlc3QaHy5tYWxhY2hpLnYxLkNvcHlCYXRjaGVzUmVzcG9uc2USSwoKQ29weUdyb3VwcxIdLm1hbGFjaGkudjEuQ29weUdyb3Vwc1JlcXVlc3QaHi5tYWxhY2hpLnYxLkNvcHlHcm91cHNSZXNwb25zZRJmChNBZGRNaXJyb3JQYXJ0aXRpb25zEiYubWFsYWNoaS52MS5BZGRNaXJyb3JQYXJ0aXRpb25zUmVxdWVzdBonLm1hbGFjaGkudjEuQWRkTWlycm9yUGFydGl0aW9uc1Jlc3BvbnNlElEKDFJlcG9ydE1pcnJvchIfLm1hbGFjaGkudjEuUmVwb3J0TWlycm9yUmVxdWVzdBogLm1hbGFjaGkudjEuUmVwb3J0TWlycm9yUmVzcG9uc2USVAoNUHJvbW90ZU1pcnJvchIgLm1hbGFjaGkudjEuUHJvbW90ZU1pcnJvclJlcXVlc3QaIS5tYWxhY2hpLnYxLlByb21vdGVNaXJyb3JSZXNwb25zZUI7WjlnaXRodWIuY29tL21hbGFjaGlsb2cvbWFsYWNoaS9nZW4vZ28vbWFsYWNoaS92MTttYWxhY2hpdjFiBnByb3RvMw", [file_google_protobuf_duration, file_malachi_v1_common, file_malachi_v1_produce]);
+  fileDesc("ChdtYWxhY2hpL3YxL21pcnJvci5wcm90bxIKbWFsYWNoaS52MSKMAQoPTWlycm9yUGFydGl0aW9uEhEKCXBhcnRpdGlvbhgBIAEoBRIUCgxzdGFydF9vZmZzZXQYAiABKAMSFwoKZW5kX29mZnNldBgDIAEoA0gAiAEBEigKBnJlcG9ydBgEIAEoCzIYLm1hbGFjaGkudjEuTWlycm9yUmVwb3J0Qg0KC19lbmRfb2Zmc2V0Iv0CCgxNaXJyb3JSZXBvcnQSEQoJcGFydGl0aW9uGAEgASgFEhkKEXNvdXJjZV9lbmRfb2Zmc2V0GAIgASgDEiYKA2xhZxgDIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIrCgRzdG9wGAQgASgOMh0ubWFsYWNoaS52MS5NaXJyb3JSZXBvcnQuU3RvcBITCgtzdG9wX29mZnNldBgFIAEoAxIRCglzdG9wX3RleHQYBiABKAkSEgoKZmlyc3RfY29weRgHIAEoCCKtAQoEU3RvcBIUChBTVE9QX1VOU1BFQ0lGSUVEEAASEwoPU09VUkNFX1JFUExBQ0VEEAESEgoOU09VUkNFX0RFTEVURUQQAhIRCg1TT1VSQ0VfQkVISU5EEAMSDAoIRElWRVJHRUQQBBIHCgNHQVAQBRIVChFUT01CU1RPTkVTX01JU1NFRBAGEhIKDlJFQ09SRF9SRUZVU0VEEAcSEQoNU09VUkNFX0RFTklFRBAIIrYCCgZNaXJyb3ISDQoFdG9waWMYASABKAkSCwoDdWlkGAIgASgJEicKBm9yaWdpbhgDIAEoCzIXLm1hbGFjaGkudjEuVG9waWNNaXJyb3ISLwoKcGFydGl0aW9ucxgEIAMoCzIbLm1hbGFjaGkudjEuTWlycm9yUGFydGl0aW9uEiYKA2FnZRgFIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhItCgpyZXBvcnRfYWdlGAYgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhQKDG1vdmVkX2dyb3VwcxgHIAMoCRIaChJjb3BpZWRfZW5kX29mZnNldHMYCCADKAMSGAoQbGF0ZV9lbmRfb2Zmc2V0cxgJIAMoAxITCgtzb3VyY2VfbG9zdBgKIAEoCCKXAgoTQ3JlYXRlTWlycm9yUmVxdWVzdBINCgV0b3BpYxgBIAEoCRIWCg5zb3VyY2VfY2x1c3RlchgCIAEoCRIXCg9zb3VyY2VfdG9waWNfaWQYAyABKAkSFQoNc3RhcnRfb2Zmc2V0cxgEIAMoAxIOCgZwb2xpY3kYBSABKAkSQQoJb3ZlcnJpZGVzGAYgAygLMi4ubWFsYWNoaS52MS5DcmVhdGVNaXJyb3JSZXF1ZXN0Lk92ZXJyaWRlc0VudHJ5EhUKDXJldXNlX29mZnNldHMYByABKAgSDQoFbm9uY2UYCCABKAkaMAoOT3ZlcnJpZGVzRW50cnkSCwoDa2V5GAEgASgJEg0KBXZhbHVlGAIgASgJOgI4ASI6ChRDcmVhdGVNaXJyb3JSZXNwb25zZRIiCgZtaXJyb3IYASABKAsyEi5tYWxhY2hpLnYxLk1pcnJvciJHChJDaGVja01pcnJvclJlcXVlc3QSMQoIY3JlYXRpb24YASABKAsyHy5tYWxhY2hpLnYxLkNyZWF0ZU1pcnJvclJlcXVlc3QiFQoTQ2hlY2tNaXJyb3JSZXNwb25zZSJKChJMaXN0TWlycm9yc1JlcXVlc3QSDQoFdG9waWMYASABKAkSJQoEcGFnZRgCIAEoCzIXLm1hbGFjaGkudjEuUGFnZVJlcXVlc3QiUwoTTGlzdE1pcnJvcnNSZXNwb25zZRIjCgdtaXJyb3JzGAEgAygLMhIubWFsYWNoaS52MS5NaXJyb3ISFwoPbmV4dF9wYWdlX3Rva2VuGAIgASgJIkQKC0NvcGllZEJhdGNoEhMKC3RvcGljX2luZGV4GAEgASgFEhEKCXBhcnRpdGlvbhgCIAEoBRINCgViYXRjaBgDIAEoDCJcChJDb3B5QmF0Y2hlc1JlcXVlc3QSDgoGdG9waWNzGAEgAygJEgwKBHVpZHMYAiADKAkSKAoHYmF0Y2hlcxgDIAMoCzIXLm1hbGFjaGkudjEuQ29waWVkQmF0Y2gimwEKE0NvcHlCYXRjaGVzUmVzcG9uc2USOwoGZXJyb3JzGAEgAygLMisubWFsYWNoaS52MS5Db3B5QmF0Y2hlc1Jlc3BvbnNlLkVycm9yc0VudHJ5GkcKC0Vycm9yc0VudHJ5EgsKA2tleRgBIAEoBRInCgV2YWx1ZRgCIAEoCzIYLm1hbGFjaGkudjEuUHJvZHVjZUVycm9yOgI4ASJDCgxDb3BpZWRPZmZzZXQSEQoJcGFydGl0aW9uGAEgASgFEg4KBm9mZnNldBgCIAEoAxIQCghtZXRhZGF0YRgDIAEoDCKGAQoLQ29waWVkR3JvdXASDQoFZ3JvdXAYASABKAkSKQoHb2Zmc2V0cxgCIAMoCzIYLm1hbGFjaGkudjEuQ29waWVkT2Zmc2V0Eg8KB2RlbGV0ZWQYAyABKAgSLAoKY2hlY2twb2ludBgEIAMoCzIYLm1hbGFjaGkudjEuQ29waWVkT2Zmc2V0InEKEUNvcHlHcm91cHNSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEgsKA3VpZBgCIAEoCRInCgZncm91cHMYAyADKAsyFy5tYWxhY2hpLnYxLkNvcGllZEdyb3VwEhcKD2FmdGVyX3Byb21vdGlvbhgEIAEoCCKZAQoSQ29weUdyb3Vwc1Jlc3BvbnNlEjoKBmVycm9ycxgBIAMoCzIqLm1hbGFjaGkudjEuQ29weUdyb3Vwc1Jlc3BvbnNlLkVycm9yc0VudHJ5GkcKC0Vycm9yc0VudHJ5EgsKA2tleRgBIAEoCRInCgV2YWx1ZRgCIAEoCzIYLm1hbGFjaGkudjEuUHJvZHVjZUVycm9yOgI4ASJMChpBZGRNaXJyb3JQYXJ0aXRpb25zUmVxdWVzdBINCgV0b3BpYxgBIAEoCRILCgN1aWQYAiABKAkSEgoKcGFydGl0aW9ucxgDIAEoBSIdChtBZGRNaXJyb3JQYXJ0aXRpb25zUmVzcG9uc2UiXAoTUmVwb3J0TWlycm9yUmVxdWVzdBINCgV0b3BpYxgBIAEoCRILCgN1aWQYAiABKAkSKQoHcmVwb3J0cxgDIAMoCzIYLm1hbGFjaGkudjEuTWlycm9yUmVwb3J0IhYKFFJlcG9ydE1pcnJvclJlc3BvbnNlIkcKFFByb21vdGVNaXJyb3JSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEgsKA3VpZBgCIAEoCRITCgtzb3VyY2VfbG9zdBgDIAEoCCIzChVQcm9tb3RlTWlycm9yUmVzcG9uc2USGgoSY29waWVkX2VuZF9vZmZzZXRzGAEgAygDIkgKGVJld2luZE1pcnJvckdyb3Vwc1JlcXVlc3QSDQoFdG9waWMYASABKAkSCwoDdWlkGAIgASgJEg8KB2RyeV9ydW4YAyABKAgicQoMUmV3b3VuZEdyb3VwEg0KBWdyb3VwGAEgASgJEg8KB29mZnNldHMYAiABKAMSGAoQbGFja3NfY2hlY2twb2ludBgDIAEoCBInCgVlcnJvchgEIAEoCzIYLm1hbGFjaGkudjEuUHJvZHVjZUVycm9yIloKGlJld2luZE1pcnJvckdyb3Vwc1Jlc3BvbnNlEigKBmdyb3VwcxgBIAMoCzIYLm1hbGFjaGkudjEuUmV3b3VuZEdyb3VwEhIKCmNhbl9yZXdpbmQYAiABKAgiVgoWQXBwZW5kTGF0ZUJhdGNoUmVxdWVzdBINCgV0b3BpYxgBIAEoCRILCgN1aWQYAiABKAkSEQoJcGFydGl0aW9uGAMgASgFEg0KBWJhdGNoGAQgASgMIkQKF0FwcGVuZExhdGVCYXRjaFJlc3BvbnNlEhMKC25leHRfb2Zmc2V0GAEgASgDEhQKDHJlY29yZF9jb3VudBgCIAEoBTL7BgoNTWlycm9yU2VydmljZRJRCgxDcmVhdGVNaXJyb3ISHy5tYWxhY2hpLnYxLkNyZWF0ZU1pcnJvclJlcXVlc3QaIC5tYWxhY2hpLnYxLkNyZWF0ZU1pcnJvclJlc3BvbnNlElMKC0NoZWNrTWlycm9yEh4ubWFsYWNoaS52MS5DaGVja01pcnJvclJlcXVlc3QaHy5tYWxhY2hpLnYxLkNoZWNrTWlycm9yUmVzcG9uc2UiA5ACARJTCgtMaXN0TWlycm9ycxIeLm1hbGFjaGkudjEuTGlzdE1pcnJvcnNSZXF1ZXN0Gh8ubWFsYWNoaS52MS5MaXN0TWlycm9yc1Jlc3BvbnNlIgOQAgESTgoLQ29weUJhdGNoZXMSHi5tYWxhY2hpLnYxLkNvcHlCYXRjaGVzUmVxdWVzdBofLm1hbGFjaGkudjEuQ29weUJhdGNoZXNSZXNwb25zZRJLCgpDb3B5R3JvdXBzEh0ubWFsYWNoaS52MS5Db3B5R3JvdXBzUmVxdWVzdBoeLm1hbGFjaGkudjEuQ29weUdyb3Vwc1Jlc3BvbnNlEmYKE0FkZE1pcnJvclBhcnRpdGlvbnMSJi5tYWxhY2hpLnYxLkFkZE1pcnJvclBhcnRpdGlvbnNSZXF1ZXN0GicubWFsYWNoaS52MS5BZGRNaXJyb3JQYXJ0aXRpb25zUmVzcG9uc2USUQoMUmVwb3J0TWlycm9yEh8ubWFsYWNoaS52MS5SZXBvcnRNaXJyb3JSZXF1ZXN0GiAubWFsYWNoaS52MS5SZXBvcnRNaXJyb3JSZXNwb25zZRJUCg1Qcm9tb3RlTWlycm9yEiAubWFsYWNoaS52MS5Qcm9tb3RlTWlycm9yUmVxdWVzdBohLm1hbGFjaGkudjEuUHJvbW90ZU1pcnJvclJlc3BvbnNlEmMKElJld2luZE1pcnJvckdyb3VwcxIlLm1hbGFjaGkudjEuUmV3aW5kTWlycm9yR3JvdXBzUmVxdWVzdBomLm1hbGFjaGkudjEuUmV3aW5kTWlycm9yR3JvdXBzUmVzcG9uc2USWgoPQXBwZW5kTGF0ZUJhdGNoEiIubWFsYWNoaS52MS5BcHBlbmRMYXRlQmF0Y2hSZXF1ZXN0GiMubWFsYWNoaS52MS5BcHBlbmRMYXRlQmF0Y2hSZXNwb25zZUI7WjlnaXRodWIuY29tL21hbGFjaGlsb2cvbWFsYWNoaS9nZW4vZ28vbWFsYWNoaS92MTttYWxhY2hpdjFiBnByb3RvMw", [file_google_protobuf_duration, file_malachi_v1_common, file_malachi_v1_produce]);
 
 /**
  * MirrorPartition is the state of one partition.
@@ -109,6 +109,13 @@ export type MirrorReport = Message<"malachi.v1.MirrorReport"> & {
    * @generated from field: string stop_text = 6;
    */
   stopText: string;
+
+  /**
+   * The partition has never caught up. Versions before 0.7.0 do not set it.
+   *
+   * @generated from field: bool first_copy = 7;
+   */
+  firstCopy: boolean;
 };
 
 /**
@@ -256,6 +263,21 @@ export type Mirror = Message<"malachi.v1.Mirror"> & {
    * @generated from field: repeated int64 copied_end_offsets = 8;
    */
   copiedEndOffsets: bigint[];
+
+  /**
+   * By partition, the source's offset after the last one that was copied or appended late. It is empty
+   * if `copied_end_offsets` is, and from brokers before 0.7.0.
+   *
+   * @generated from field: repeated int64 late_end_offsets = 9;
+   */
+  lateEndOffsets: bigint[];
+
+  /**
+   * The topic was promoted with `source_lost`. It is known only with `late_end_offsets`.
+   *
+   * @generated from field: bool source_lost = 10;
+   */
+  sourceLost: boolean;
 };
 
 /**
@@ -354,6 +376,38 @@ export const CreateMirrorResponseSchema: GenMessage<CreateMirrorResponse> = /*@_
   messageDesc(file_malachi_v1_mirror, 4);
 
 /**
+ * @generated from message malachi.v1.CheckMirrorRequest
+ */
+export type CheckMirrorRequest = Message<"malachi.v1.CheckMirrorRequest"> & {
+  /**
+   * The request to check.
+   *
+   * @generated from field: malachi.v1.CreateMirrorRequest creation = 1;
+   */
+  creation?: CreateMirrorRequest | undefined;
+};
+
+/**
+ * Describes the message malachi.v1.CheckMirrorRequest.
+ * Use `create(CheckMirrorRequestSchema)` to create a new message.
+ */
+export const CheckMirrorRequestSchema: GenMessage<CheckMirrorRequest> = /*@__PURE__*/
+  messageDesc(file_malachi_v1_mirror, 5);
+
+/**
+ * @generated from message malachi.v1.CheckMirrorResponse
+ */
+export type CheckMirrorResponse = Message<"malachi.v1.CheckMirrorResponse"> & {
+};
+
+/**
+ * Describes the message malachi.v1.CheckMirrorResponse.
+ * Use `create(CheckMirrorResponseSchema)` to create a new message.
+ */
+export const CheckMirrorResponseSchema: GenMessage<CheckMirrorResponse> = /*@__PURE__*/
+  messageDesc(file_malachi_v1_mirror, 6);
+
+/**
  * @generated from message malachi.v1.ListMirrorsRequest
  */
 export type ListMirrorsRequest = Message<"malachi.v1.ListMirrorsRequest"> & {
@@ -378,7 +432,7 @@ export type ListMirrorsRequest = Message<"malachi.v1.ListMirrorsRequest"> & {
  * Use `create(ListMirrorsRequestSchema)` to create a new message.
  */
 export const ListMirrorsRequestSchema: GenMessage<ListMirrorsRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_mirror, 5);
+  messageDesc(file_malachi_v1_mirror, 7);
 
 /**
  * @generated from message malachi.v1.ListMirrorsResponse
@@ -404,7 +458,7 @@ export type ListMirrorsResponse = Message<"malachi.v1.ListMirrorsResponse"> & {
  * Use `create(ListMirrorsResponseSchema)` to create a new message.
  */
 export const ListMirrorsResponseSchema: GenMessage<ListMirrorsResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_mirror, 6);
+  messageDesc(file_malachi_v1_mirror, 8);
 
 /**
  * CopiedBatch is a span of one partition's offsets.
@@ -439,7 +493,7 @@ export type CopiedBatch = Message<"malachi.v1.CopiedBatch"> & {
  * Use `create(CopiedBatchSchema)` to create a new message.
  */
 export const CopiedBatchSchema: GenMessage<CopiedBatch> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_mirror, 7);
+  messageDesc(file_malachi_v1_mirror, 9);
 
 /**
  * @generated from message malachi.v1.CopyBatchesRequest
@@ -473,7 +527,7 @@ export type CopyBatchesRequest = Message<"malachi.v1.CopyBatchesRequest"> & {
  * Use `create(CopyBatchesRequestSchema)` to create a new message.
  */
 export const CopyBatchesRequestSchema: GenMessage<CopyBatchesRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_mirror, 8);
+  messageDesc(file_malachi_v1_mirror, 10);
 
 /**
  * @generated from message malachi.v1.CopyBatchesResponse
@@ -492,7 +546,7 @@ export type CopyBatchesResponse = Message<"malachi.v1.CopyBatchesResponse"> & {
  * Use `create(CopyBatchesResponseSchema)` to create a new message.
  */
 export const CopyBatchesResponseSchema: GenMessage<CopyBatchesResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_mirror, 9);
+  messageDesc(file_malachi_v1_mirror, 11);
 
 /**
  * CopiedOffset is what a group has committed for a partition of the source.
@@ -527,7 +581,7 @@ export type CopiedOffset = Message<"malachi.v1.CopiedOffset"> & {
  * Use `create(CopiedOffsetSchema)` to create a new message.
  */
 export const CopiedOffsetSchema: GenMessage<CopiedOffset> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_mirror, 10);
+  messageDesc(file_malachi_v1_mirror, 12);
 
 /**
  * CopiedGroup has commits of one group. Those of its other partitions stay as they are.
@@ -555,6 +609,14 @@ export type CopiedGroup = Message<"malachi.v1.CopiedGroup"> & {
    * @generated from field: bool deleted = 3;
    */
   deleted: boolean;
+
+  /**
+   * Earlier commits with which all mirrors of the source have caught up, for RewindMirrorGroups.
+   * `offsets` must be empty. It is ignored below feature level 22.
+   *
+   * @generated from field: repeated malachi.v1.CopiedOffset checkpoint = 4;
+   */
+  checkpoint: CopiedOffset[];
 };
 
 /**
@@ -562,7 +624,7 @@ export type CopiedGroup = Message<"malachi.v1.CopiedGroup"> & {
  * Use `create(CopiedGroupSchema)` to create a new message.
  */
 export const CopiedGroupSchema: GenMessage<CopiedGroup> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_mirror, 11);
+  messageDesc(file_malachi_v1_mirror, 13);
 
 /**
  * @generated from message malachi.v1.CopyGroupsRequest
@@ -591,7 +653,8 @@ export type CopyGroupsRequest = Message<"malachi.v1.CopyGroupsRequest"> & {
 
   /**
    * Accept a promoted mirror too. Until the promotion, a delayed call of a running copier can store
-   * older offsets, so the caller of PromoteMirror copies them once more.
+   * older offsets, so the caller of PromoteMirror copies them once more. In a promoted topic, offsets
+   * stop at `copied_end_offsets`, and the call fails with CONFLICT after `source_lost`.
    *
    * @generated from field: bool after_promotion = 4;
    */
@@ -603,7 +666,7 @@ export type CopyGroupsRequest = Message<"malachi.v1.CopyGroupsRequest"> & {
  * Use `create(CopyGroupsRequestSchema)` to create a new message.
  */
 export const CopyGroupsRequestSchema: GenMessage<CopyGroupsRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_mirror, 12);
+  messageDesc(file_malachi_v1_mirror, 14);
 
 /**
  * @generated from message malachi.v1.CopyGroupsResponse
@@ -623,7 +686,7 @@ export type CopyGroupsResponse = Message<"malachi.v1.CopyGroupsResponse"> & {
  * Use `create(CopyGroupsResponseSchema)` to create a new message.
  */
 export const CopyGroupsResponseSchema: GenMessage<CopyGroupsResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_mirror, 13);
+  messageDesc(file_malachi_v1_mirror, 15);
 
 /**
  * @generated from message malachi.v1.AddMirrorPartitionsRequest
@@ -656,7 +719,7 @@ export type AddMirrorPartitionsRequest = Message<"malachi.v1.AddMirrorPartitions
  * Use `create(AddMirrorPartitionsRequestSchema)` to create a new message.
  */
 export const AddMirrorPartitionsRequestSchema: GenMessage<AddMirrorPartitionsRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_mirror, 14);
+  messageDesc(file_malachi_v1_mirror, 16);
 
 /**
  * @generated from message malachi.v1.AddMirrorPartitionsResponse
@@ -669,7 +732,7 @@ export type AddMirrorPartitionsResponse = Message<"malachi.v1.AddMirrorPartition
  * Use `create(AddMirrorPartitionsResponseSchema)` to create a new message.
  */
 export const AddMirrorPartitionsResponseSchema: GenMessage<AddMirrorPartitionsResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_mirror, 15);
+  messageDesc(file_malachi_v1_mirror, 17);
 
 /**
  * @generated from message malachi.v1.ReportMirrorRequest
@@ -702,7 +765,7 @@ export type ReportMirrorRequest = Message<"malachi.v1.ReportMirrorRequest"> & {
  * Use `create(ReportMirrorRequestSchema)` to create a new message.
  */
 export const ReportMirrorRequestSchema: GenMessage<ReportMirrorRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_mirror, 16);
+  messageDesc(file_malachi_v1_mirror, 18);
 
 /**
  * @generated from message malachi.v1.ReportMirrorResponse
@@ -715,7 +778,7 @@ export type ReportMirrorResponse = Message<"malachi.v1.ReportMirrorResponse"> & 
  * Use `create(ReportMirrorResponseSchema)` to create a new message.
  */
 export const ReportMirrorResponseSchema: GenMessage<ReportMirrorResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_mirror, 17);
+  messageDesc(file_malachi_v1_mirror, 19);
 
 /**
  * @generated from message malachi.v1.PromoteMirrorRequest
@@ -749,7 +812,7 @@ export type PromoteMirrorRequest = Message<"malachi.v1.PromoteMirrorRequest"> & 
  * Use `create(PromoteMirrorRequestSchema)` to create a new message.
  */
 export const PromoteMirrorRequestSchema: GenMessage<PromoteMirrorRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_mirror, 18);
+  messageDesc(file_malachi_v1_mirror, 20);
 
 /**
  * @generated from message malachi.v1.PromoteMirrorResponse
@@ -769,7 +832,174 @@ export type PromoteMirrorResponse = Message<"malachi.v1.PromoteMirrorResponse"> 
  * Use `create(PromoteMirrorResponseSchema)` to create a new message.
  */
 export const PromoteMirrorResponseSchema: GenMessage<PromoteMirrorResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_mirror, 19);
+  messageDesc(file_malachi_v1_mirror, 21);
+
+/**
+ * @generated from message malachi.v1.RewindMirrorGroupsRequest
+ */
+export type RewindMirrorGroupsRequest = Message<"malachi.v1.RewindMirrorGroupsRequest"> & {
+  /**
+   * Topic name.
+   *
+   * @generated from field: string topic = 1;
+   */
+  topic: string;
+
+  /**
+   * The topic's UID.
+   *
+   * @generated from field: string uid = 2;
+   */
+  uid: string;
+
+  /**
+   * Only list the groups. This is also possible before the promotion.
+   *
+   * @generated from field: bool dry_run = 3;
+   */
+  dryRun: boolean;
+};
+
+/**
+ * Describes the message malachi.v1.RewindMirrorGroupsRequest.
+ * Use `create(RewindMirrorGroupsRequestSchema)` to create a new message.
+ */
+export const RewindMirrorGroupsRequestSchema: GenMessage<RewindMirrorGroupsRequest> = /*@__PURE__*/
+  messageDesc(file_malachi_v1_mirror, 22);
+
+/**
+ * RewoundGroup is a copied group that is past its checkpoint.
+ *
+ * @generated from message malachi.v1.RewoundGroup
+ */
+export type RewoundGroup = Message<"malachi.v1.RewoundGroup"> & {
+  /**
+   * Group name.
+   *
+   * @generated from field: string group = 1;
+   */
+  group: string;
+
+  /**
+   * How many offsets it moves back, in all partitions together.
+   *
+   * @generated from field: int64 offsets = 2;
+   */
+  offsets: bigint;
+
+  /**
+   * It has no checkpoint in some partition, and moves to the log start there.
+   *
+   * @generated from field: bool lacks_checkpoint = 3;
+   */
+  lacksCheckpoint: boolean;
+
+  /**
+   * Set if the group is not known to be rewound, as in CopyGroupsResponse.
+   *
+   * @generated from field: malachi.v1.ProduceError error = 4;
+   */
+  error?: ProduceError | undefined;
+};
+
+/**
+ * Describes the message malachi.v1.RewoundGroup.
+ * Use `create(RewoundGroupSchema)` to create a new message.
+ */
+export const RewoundGroupSchema: GenMessage<RewoundGroup> = /*@__PURE__*/
+  messageDesc(file_malachi_v1_mirror, 23);
+
+/**
+ * @generated from message malachi.v1.RewindMirrorGroupsResponse
+ */
+export type RewindMirrorGroupsResponse = Message<"malachi.v1.RewindMirrorGroupsResponse"> & {
+  /**
+   * By name. It is empty for a topic that was promoted without `source_lost`.
+   *
+   * @generated from field: repeated malachi.v1.RewoundGroup groups = 1;
+   */
+  groups: RewoundGroup[];
+
+  /**
+   * The cluster's feature level allows checkpoints.
+   *
+   * @generated from field: bool can_rewind = 2;
+   */
+  canRewind: boolean;
+};
+
+/**
+ * Describes the message malachi.v1.RewindMirrorGroupsResponse.
+ * Use `create(RewindMirrorGroupsResponseSchema)` to create a new message.
+ */
+export const RewindMirrorGroupsResponseSchema: GenMessage<RewindMirrorGroupsResponse> = /*@__PURE__*/
+  messageDesc(file_malachi_v1_mirror, 24);
+
+/**
+ * @generated from message malachi.v1.AppendLateBatchRequest
+ */
+export type AppendLateBatchRequest = Message<"malachi.v1.AppendLateBatchRequest"> & {
+  /**
+   * Topic name.
+   *
+   * @generated from field: string topic = 1;
+   */
+  topic: string;
+
+  /**
+   * The topic's UID.
+   *
+   * @generated from field: string uid = 2;
+   */
+  uid: string;
+
+  /**
+   * The partition's number.
+   *
+   * @generated from field: int32 partition = 3;
+   */
+  partition: number;
+
+  /**
+   * As in CopiedBatch.
+   *
+   * @generated from field: bytes batch = 4;
+   */
+  batch: Uint8Array;
+};
+
+/**
+ * Describes the message malachi.v1.AppendLateBatchRequest.
+ * Use `create(AppendLateBatchRequestSchema)` to create a new message.
+ */
+export const AppendLateBatchRequestSchema: GenMessage<AppendLateBatchRequest> = /*@__PURE__*/
+  messageDesc(file_malachi_v1_mirror, 25);
+
+/**
+ * @generated from message malachi.v1.AppendLateBatchResponse
+ */
+export type AppendLateBatchResponse = Message<"malachi.v1.AppendLateBatchResponse"> & {
+  /**
+   * The source's offset at which to continue. It can be before the batch's end.
+   *
+   * @generated from field: int64 next_offset = 1;
+   */
+  nextOffset: bigint;
+
+  /**
+   * How many of the batch's records are before `next_offset`.
+   *
+   * @generated from field: int32 record_count = 2;
+   */
+  recordCount: number;
+};
+
+/**
+ * Describes the message malachi.v1.AppendLateBatchResponse.
+ * Use `create(AppendLateBatchResponseSchema)` to create a new message.
+ */
+export const AppendLateBatchResponseSchema: GenMessage<AppendLateBatchResponse> = /*@__PURE__*/
+  messageDesc(file_malachi_v1_mirror, 26);
 
 /**
  * MirrorService manages mirrors: read-only partitioned topics whose records have the offsets of a
@@ -792,6 +1022,16 @@ export const MirrorService: GenService<{
     methodKind: "unary";
     input: typeof CreateMirrorRequestSchema;
     output: typeof CreateMirrorResponseSchema;
+  },
+  /**
+   * CheckMirror fails as CreateMirror would, and creates nothing. Brokers before 0.7.0 lack it.
+   *
+   * @generated from rpc malachi.v1.MirrorService.CheckMirror
+   */
+  checkMirror: {
+    methodKind: "unary";
+    input: typeof CheckMirrorRequestSchema;
+    output: typeof CheckMirrorResponseSchema;
   },
   /**
    * ListMirrors lists mirrors by name, including promoted ones.
@@ -858,6 +1098,29 @@ export const MirrorService: GenService<{
     methodKind: "unary";
     input: typeof PromoteMirrorRequestSchema;
     output: typeof PromoteMirrorResponseSchema;
+  },
+  /**
+   * RewindMirrorGroups moves the copied groups of a topic back to their checkpoints, after a promotion
+   * with `source_lost`. It can be repeated. Except for a dry run, it needs feature level 22.
+   *
+   * @generated from rpc malachi.v1.MirrorService.RewindMirrorGroups
+   */
+  rewindMirrorGroups: {
+    methodKind: "unary";
+    input: typeof RewindMirrorGroupsRequestSchema;
+    output: typeof RewindMirrorGroupsResponseSchema;
+  },
+  /**
+   * AppendLateBatch appends records that the source has beyond the copy to the same partition of a
+   * promoted topic, where they get new offsets. The batch must begin at the partition's entry in
+   * `late_end_offsets`, or the call fails with CONFLICT. It needs feature level 22.
+   *
+   * @generated from rpc malachi.v1.MirrorService.AppendLateBatch
+   */
+  appendLateBatch: {
+    methodKind: "unary";
+    input: typeof AppendLateBatchRequestSchema;
+    output: typeof AppendLateBatchResponseSchema;
   },
 }> = /*@__PURE__*/
   serviceDesc(file_malachi_v1_mirror, 0);

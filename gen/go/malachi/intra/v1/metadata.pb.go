@@ -37,6 +37,8 @@ const (
 	GroupChangeKind_GROUP_CHANGE_KIND_STORE GroupChangeKind = 9
 	// From level 22. `start` has a position before a record, and the position after it.
 	GroupChangeKind_GROUP_CHANGE_KIND_SKIP GroupChangeKind = 10
+	// From level 22. `offsets` become the checkpoint of a copied group.
+	GroupChangeKind_GROUP_CHANGE_KIND_CHECKPOINT GroupChangeKind = 11
 )
 
 // Enum value maps for GroupChangeKind.
@@ -53,6 +55,7 @@ var (
 		8:  "GROUP_CHANGE_KIND_RESTORE",
 		9:  "GROUP_CHANGE_KIND_STORE",
 		10: "GROUP_CHANGE_KIND_SKIP",
+		11: "GROUP_CHANGE_KIND_CHECKPOINT",
 	}
 	GroupChangeKind_value = map[string]int32{
 		"GROUP_CHANGE_KIND_UNSPECIFIED": 0,
@@ -66,6 +69,7 @@ var (
 		"GROUP_CHANGE_KIND_RESTORE":     8,
 		"GROUP_CHANGE_KIND_STORE":       9,
 		"GROUP_CHANGE_KIND_SKIP":        10,
+		"GROUP_CHANGE_KIND_CHECKPOINT":  11,
 	}
 )
 
@@ -1919,7 +1923,9 @@ type GroupRecord struct {
 	// When a native group was created or last reset; from level 19.
 	Origin int64 `protobuf:"fixed64,11,opt,name=origin,proto3" json:"origin,omitempty"`
 	// All its offsets come from the source of a mirror; from level 21.
-	Copied        bool `protobuf:"varint,12,opt,name=copied,proto3" json:"copied,omitempty"`
+	Copied bool `protobuf:"varint,12,opt,name=copied,proto3" json:"copied,omitempty"`
+	// The offsets of a copied group with which all mirrors had caught up; from level 22.
+	Checkpoint    []*KafkaOffset `protobuf:"bytes,13,rep,name=checkpoint,proto3" json:"checkpoint,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2036,6 +2042,13 @@ func (x *GroupRecord) GetCopied() bool {
 		return x.Copied
 	}
 	return false
+}
+
+func (x *GroupRecord) GetCheckpoint() []*KafkaOffset {
+	if x != nil {
+		return x.Checkpoint
+	}
+	return nil
 }
 
 // Marks the memberless groups of a topic as idle, and deletes those that have been idle for
@@ -8201,7 +8214,7 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x0eWorkedPosition\x123\n" +
 	"\x02at\x18\x01 \x01(\v2#.malachi.internal.v1.CursorPositionR\x02at\x12\x12\n" +
 	"\x04idle\x18\x02 \x01(\bR\x04idle\x12\x18\n" +
-	"\aattempt\x18\x03 \x01(\bR\aattempt\"\xb5\x03\n" +
+	"\aattempt\x18\x03 \x01(\bR\aattempt\"\xf7\x03\n" +
 	"\vGroupRecord\x12\x1b\n" +
 	"\ttopic_uid\x18\x01 \x01(\fR\btopicUid\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x18\n" +
@@ -8218,7 +8231,10 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x05owner\x18\n" +
 	" \x01(\x06R\x05owner\x12\x16\n" +
 	"\x06origin\x18\v \x01(\x10R\x06origin\x12\x16\n" +
-	"\x06copied\x18\f \x01(\bR\x06copied\"\xaf\x01\n" +
+	"\x06copied\x18\f \x01(\bR\x06copied\x12@\n" +
+	"\n" +
+	"checkpoint\x18\r \x03(\v2 .malachi.internal.v1.KafkaOffsetR\n" +
+	"checkpoint\"\xaf\x01\n" +
 	"\fExpireGroups\x12\x1d\n" +
 	"\n" +
 	"topic_name\x18\x01 \x01(\tR\ttopicName\x12\x1b\n" +
@@ -8811,7 +8827,7 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\b_max_ageB\f\n" +
 	"\n" +
 	"_max_bytesB\x16\n" +
-	"\x14_tombstone_retention*\xd7\x02\n" +
+	"\x14_tombstone_retention*\xf9\x02\n" +
 	"\x0fGroupChangeKind\x12!\n" +
 	"\x1dGROUP_CHANGE_KIND_UNSPECIFIED\x10\x00\x12\x1a\n" +
 	"\x16GROUP_CHANGE_KIND_JOIN\x10\x01\x12\x19\n" +
@@ -8824,7 +8840,8 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x19GROUP_CHANGE_KIND_RESTORE\x10\b\x12\x1b\n" +
 	"\x17GROUP_CHANGE_KIND_STORE\x10\t\x12\x1a\n" +
 	"\x16GROUP_CHANGE_KIND_SKIP\x10\n" +
-	"*\xbb\x03\n" +
+	"\x12 \n" +
+	"\x1cGROUP_CHANGE_KIND_CHECKPOINT\x10\v*\xbb\x03\n" +
 	"\n" +
 	"SealReason\x12\x1b\n" +
 	"\x17SEAL_REASON_UNSPECIFIED\x10\x00\x12\x14\n" +
@@ -9057,89 +9074,90 @@ var file_malachi_internal_v1_metadata_proto_depIdxs = []int32{
 	19,  // 54: malachi.internal.v1.GroupRecord.members:type_name -> malachi.internal.v1.GroupMember
 	20,  // 55: malachi.internal.v1.GroupRecord.positions:type_name -> malachi.internal.v1.GroupPosition
 	90,  // 56: malachi.internal.v1.GroupRecord.offsets:type_name -> malachi.internal.v1.KafkaOffset
-	89,  // 57: malachi.internal.v1.GroupPosition.at:type_name -> malachi.internal.v1.CursorPosition
-	23,  // 58: malachi.internal.v1.InitVnode.arcs:type_name -> malachi.internal.v1.HashArc
-	26,  // 59: malachi.internal.v1.CreateTopic.labels:type_name -> malachi.internal.v1.Label
-	82,  // 60: malachi.internal.v1.CreateTopic.overrides:type_name -> malachi.internal.v1.TopicOverrides
-	83,  // 61: malachi.internal.v1.CreateTopic.hold:type_name -> malachi.internal.v1.TopicHold
-	80,  // 62: malachi.internal.v1.CreateTopic.mirror:type_name -> malachi.internal.v1.MirrorRecord
-	26,  // 63: malachi.internal.v1.UpdateTopic.labels:type_name -> malachi.internal.v1.Label
-	82,  // 64: malachi.internal.v1.UpdateTopic.overrides:type_name -> malachi.internal.v1.TopicOverrides
-	83,  // 65: malachi.internal.v1.UpdateTopic.hold:type_name -> malachi.internal.v1.TopicHold
-	34,  // 66: malachi.internal.v1.SegmentKey.range:type_name -> malachi.internal.v1.RangeKey
-	34,  // 67: malachi.internal.v1.OpenSegment.range:type_name -> malachi.internal.v1.RangeKey
-	35,  // 68: malachi.internal.v1.SealSegment.segment:type_name -> malachi.internal.v1.SegmentKey
-	1,   // 69: malachi.internal.v1.SealSegment.reason:type_name -> malachi.internal.v1.SealReason
-	36,  // 70: malachi.internal.v1.SealSegment.next:type_name -> malachi.internal.v1.OpenSegment
-	34,  // 71: malachi.internal.v1.ReplaceRanges.ranges:type_name -> malachi.internal.v1.RangeKey
-	37,  // 72: malachi.internal.v1.ReplaceRanges.seals:type_name -> malachi.internal.v1.SealSegment
-	35,  // 73: malachi.internal.v1.UpdateReplicas.segment:type_name -> malachi.internal.v1.SegmentKey
-	2,   // 74: malachi.internal.v1.UpdateReplicas.change:type_name -> malachi.internal.v1.ReplicaChange
-	35,  // 75: malachi.internal.v1.ResolveSegment.segment:type_name -> malachi.internal.v1.SegmentKey
-	60,  // 76: malachi.internal.v1.ResolveSegment.places:type_name -> malachi.internal.v1.LostPlace
-	35,  // 77: malachi.internal.v1.RaiseAttempt.segment:type_name -> malachi.internal.v1.SegmentKey
-	35,  // 78: malachi.internal.v1.MarkTiered.segment:type_name -> malachi.internal.v1.SegmentKey
-	35,  // 79: malachi.internal.v1.ForgetObject.segment:type_name -> malachi.internal.v1.SegmentKey
-	35,  // 80: malachi.internal.v1.DropLocal.segment:type_name -> malachi.internal.v1.SegmentKey
-	34,  // 81: malachi.internal.v1.AdvanceStart.range:type_name -> malachi.internal.v1.RangeKey
-	34,  // 82: malachi.internal.v1.ForgetSegments.range:type_name -> malachi.internal.v1.RangeKey
-	34,  // 83: malachi.internal.v1.Fold.range:type_name -> malachi.internal.v1.RangeKey
-	55,  // 84: malachi.internal.v1.Fold.entry:type_name -> malachi.internal.v1.SegmentRecord
-	34,  // 85: malachi.internal.v1.Unfold.range:type_name -> malachi.internal.v1.RangeKey
-	55,  // 86: malachi.internal.v1.Unfold.entries:type_name -> malachi.internal.v1.SegmentRecord
-	65,  // 87: malachi.internal.v1.ImportTopic.topic:type_name -> malachi.internal.v1.TopicRecord
-	62,  // 88: malachi.internal.v1.ImportTopic.ranges:type_name -> malachi.internal.v1.RangeRecord
-	34,  // 89: malachi.internal.v1.ImportSegments.range:type_name -> malachi.internal.v1.RangeKey
-	55,  // 90: malachi.internal.v1.ImportSegments.segments:type_name -> malachi.internal.v1.SegmentRecord
-	3,   // 91: malachi.internal.v1.MetadataResult.outcome:type_name -> malachi.internal.v1.Outcome
-	55,  // 92: malachi.internal.v1.MetadataResult.segment:type_name -> malachi.internal.v1.SegmentRecord
-	55,  // 93: malachi.internal.v1.MetadataResult.next:type_name -> malachi.internal.v1.SegmentRecord
-	54,  // 94: malachi.internal.v1.MetadataResult.groups:type_name -> malachi.internal.v1.GroupResult
-	3,   // 95: malachi.internal.v1.GroupResult.outcome:type_name -> malachi.internal.v1.Outcome
-	4,   // 96: malachi.internal.v1.SegmentRecord.state:type_name -> malachi.internal.v1.SegmentState
-	1,   // 97: malachi.internal.v1.SegmentRecord.seal_reason:type_name -> malachi.internal.v1.SealReason
-	59,  // 98: malachi.internal.v1.SegmentRecord.loss:type_name -> malachi.internal.v1.LossRecord
-	58,  // 99: malachi.internal.v1.SegmentRecord.object:type_name -> malachi.internal.v1.ObjectRecord
-	56,  // 100: malachi.internal.v1.SegmentRecord.folded:type_name -> malachi.internal.v1.FoldedRecord
-	91,  // 101: malachi.internal.v1.SegmentRecord.compacted:type_name -> malachi.internal.v1.CompactedSegment
-	57,  // 102: malachi.internal.v1.FoldedRecord.span:type_name -> malachi.internal.v1.PageSpan
-	60,  // 103: malachi.internal.v1.LossRecord.places:type_name -> malachi.internal.v1.LostPlace
-	34,  // 104: malachi.internal.v1.RangeParent.range:type_name -> malachi.internal.v1.RangeKey
-	5,   // 105: malachi.internal.v1.RangeRecord.state:type_name -> malachi.internal.v1.RangeState
-	61,  // 106: malachi.internal.v1.RangeRecord.parents:type_name -> malachi.internal.v1.RangeParent
-	12,  // 107: malachi.internal.v1.RangeRecord.keys:type_name -> malachi.internal.v1.KeyRuns
-	92,  // 108: malachi.internal.v1.RangeRecord.compaction:type_name -> malachi.internal.v1.RangeCompaction
-	93,  // 109: malachi.internal.v1.RangeRecord.retired:type_name -> malachi.internal.v1.RetiredObjects
-	81,  // 110: malachi.internal.v1.RangeRecord.partition:type_name -> malachi.internal.v1.RangePartition
-	9,   // 111: malachi.internal.v1.RangeRecord.times:type_name -> malachi.internal.v1.TimeMark
-	55,  // 112: malachi.internal.v1.SegmentRecords.segments:type_name -> malachi.internal.v1.SegmentRecord
-	26,  // 113: malachi.internal.v1.TopicRecord.labels:type_name -> malachi.internal.v1.Label
-	6,   // 114: malachi.internal.v1.TopicRecord.state:type_name -> malachi.internal.v1.TopicState
-	30,  // 115: malachi.internal.v1.TopicRecord.drain:type_name -> malachi.internal.v1.DrainRecord
-	64,  // 116: malachi.internal.v1.TopicRecord.updates:type_name -> malachi.internal.v1.AppliedUpdate
-	94,  // 117: malachi.internal.v1.TopicRecord.compaction:type_name -> malachi.internal.v1.TopicCompaction
-	79,  // 118: malachi.internal.v1.TopicRecord.partitions:type_name -> malachi.internal.v1.TopicPartitions
-	82,  // 119: malachi.internal.v1.TopicRecord.overrides:type_name -> malachi.internal.v1.TopicOverrides
-	83,  // 120: malachi.internal.v1.TopicRecord.hold:type_name -> malachi.internal.v1.TopicHold
-	30,  // 121: malachi.internal.v1.TombstoneRecord.drain:type_name -> malachi.internal.v1.DrainRecord
-	23,  // 122: malachi.internal.v1.MetadataSnapshotHeader.arcs:type_name -> malachi.internal.v1.HashArc
-	23,  // 123: malachi.internal.v1.GiveArc.arc:type_name -> malachi.internal.v1.HashArc
-	95,  // 124: malachi.internal.v1.Compact.request_erasure:type_name -> malachi.internal.v1.ErasureRecord
-	73,  // 125: malachi.internal.v1.Compact.begin_pass:type_name -> malachi.internal.v1.BeginPass
-	74,  // 126: malachi.internal.v1.Compact.replace_segments:type_name -> malachi.internal.v1.ReplaceSegments
-	76,  // 127: malachi.internal.v1.Compact.finish_pass:type_name -> malachi.internal.v1.FinishPass
-	78,  // 128: malachi.internal.v1.Compact.complete_erasures:type_name -> malachi.internal.v1.CompleteErasures
-	34,  // 129: malachi.internal.v1.ReplaceSegments.range:type_name -> malachi.internal.v1.RangeKey
-	55,  // 130: malachi.internal.v1.ReplaceSegments.entry:type_name -> malachi.internal.v1.SegmentRecord
-	75,  // 131: malachi.internal.v1.ReplaceSegments.erased:type_name -> malachi.internal.v1.ErasedRecords
-	77,  // 132: malachi.internal.v1.FinishPass.ranges:type_name -> malachi.internal.v1.FinishedRange
-	34,  // 133: malachi.internal.v1.FinishedRange.range:type_name -> malachi.internal.v1.RangeKey
-	80,  // 134: malachi.internal.v1.TopicPartitions.mirror:type_name -> malachi.internal.v1.MirrorRecord
-	135, // [135:135] is the sub-list for method output_type
-	135, // [135:135] is the sub-list for method input_type
-	135, // [135:135] is the sub-list for extension type_name
-	135, // [135:135] is the sub-list for extension extendee
-	0,   // [0:135] is the sub-list for field type_name
+	90,  // 57: malachi.internal.v1.GroupRecord.checkpoint:type_name -> malachi.internal.v1.KafkaOffset
+	89,  // 58: malachi.internal.v1.GroupPosition.at:type_name -> malachi.internal.v1.CursorPosition
+	23,  // 59: malachi.internal.v1.InitVnode.arcs:type_name -> malachi.internal.v1.HashArc
+	26,  // 60: malachi.internal.v1.CreateTopic.labels:type_name -> malachi.internal.v1.Label
+	82,  // 61: malachi.internal.v1.CreateTopic.overrides:type_name -> malachi.internal.v1.TopicOverrides
+	83,  // 62: malachi.internal.v1.CreateTopic.hold:type_name -> malachi.internal.v1.TopicHold
+	80,  // 63: malachi.internal.v1.CreateTopic.mirror:type_name -> malachi.internal.v1.MirrorRecord
+	26,  // 64: malachi.internal.v1.UpdateTopic.labels:type_name -> malachi.internal.v1.Label
+	82,  // 65: malachi.internal.v1.UpdateTopic.overrides:type_name -> malachi.internal.v1.TopicOverrides
+	83,  // 66: malachi.internal.v1.UpdateTopic.hold:type_name -> malachi.internal.v1.TopicHold
+	34,  // 67: malachi.internal.v1.SegmentKey.range:type_name -> malachi.internal.v1.RangeKey
+	34,  // 68: malachi.internal.v1.OpenSegment.range:type_name -> malachi.internal.v1.RangeKey
+	35,  // 69: malachi.internal.v1.SealSegment.segment:type_name -> malachi.internal.v1.SegmentKey
+	1,   // 70: malachi.internal.v1.SealSegment.reason:type_name -> malachi.internal.v1.SealReason
+	36,  // 71: malachi.internal.v1.SealSegment.next:type_name -> malachi.internal.v1.OpenSegment
+	34,  // 72: malachi.internal.v1.ReplaceRanges.ranges:type_name -> malachi.internal.v1.RangeKey
+	37,  // 73: malachi.internal.v1.ReplaceRanges.seals:type_name -> malachi.internal.v1.SealSegment
+	35,  // 74: malachi.internal.v1.UpdateReplicas.segment:type_name -> malachi.internal.v1.SegmentKey
+	2,   // 75: malachi.internal.v1.UpdateReplicas.change:type_name -> malachi.internal.v1.ReplicaChange
+	35,  // 76: malachi.internal.v1.ResolveSegment.segment:type_name -> malachi.internal.v1.SegmentKey
+	60,  // 77: malachi.internal.v1.ResolveSegment.places:type_name -> malachi.internal.v1.LostPlace
+	35,  // 78: malachi.internal.v1.RaiseAttempt.segment:type_name -> malachi.internal.v1.SegmentKey
+	35,  // 79: malachi.internal.v1.MarkTiered.segment:type_name -> malachi.internal.v1.SegmentKey
+	35,  // 80: malachi.internal.v1.ForgetObject.segment:type_name -> malachi.internal.v1.SegmentKey
+	35,  // 81: malachi.internal.v1.DropLocal.segment:type_name -> malachi.internal.v1.SegmentKey
+	34,  // 82: malachi.internal.v1.AdvanceStart.range:type_name -> malachi.internal.v1.RangeKey
+	34,  // 83: malachi.internal.v1.ForgetSegments.range:type_name -> malachi.internal.v1.RangeKey
+	34,  // 84: malachi.internal.v1.Fold.range:type_name -> malachi.internal.v1.RangeKey
+	55,  // 85: malachi.internal.v1.Fold.entry:type_name -> malachi.internal.v1.SegmentRecord
+	34,  // 86: malachi.internal.v1.Unfold.range:type_name -> malachi.internal.v1.RangeKey
+	55,  // 87: malachi.internal.v1.Unfold.entries:type_name -> malachi.internal.v1.SegmentRecord
+	65,  // 88: malachi.internal.v1.ImportTopic.topic:type_name -> malachi.internal.v1.TopicRecord
+	62,  // 89: malachi.internal.v1.ImportTopic.ranges:type_name -> malachi.internal.v1.RangeRecord
+	34,  // 90: malachi.internal.v1.ImportSegments.range:type_name -> malachi.internal.v1.RangeKey
+	55,  // 91: malachi.internal.v1.ImportSegments.segments:type_name -> malachi.internal.v1.SegmentRecord
+	3,   // 92: malachi.internal.v1.MetadataResult.outcome:type_name -> malachi.internal.v1.Outcome
+	55,  // 93: malachi.internal.v1.MetadataResult.segment:type_name -> malachi.internal.v1.SegmentRecord
+	55,  // 94: malachi.internal.v1.MetadataResult.next:type_name -> malachi.internal.v1.SegmentRecord
+	54,  // 95: malachi.internal.v1.MetadataResult.groups:type_name -> malachi.internal.v1.GroupResult
+	3,   // 96: malachi.internal.v1.GroupResult.outcome:type_name -> malachi.internal.v1.Outcome
+	4,   // 97: malachi.internal.v1.SegmentRecord.state:type_name -> malachi.internal.v1.SegmentState
+	1,   // 98: malachi.internal.v1.SegmentRecord.seal_reason:type_name -> malachi.internal.v1.SealReason
+	59,  // 99: malachi.internal.v1.SegmentRecord.loss:type_name -> malachi.internal.v1.LossRecord
+	58,  // 100: malachi.internal.v1.SegmentRecord.object:type_name -> malachi.internal.v1.ObjectRecord
+	56,  // 101: malachi.internal.v1.SegmentRecord.folded:type_name -> malachi.internal.v1.FoldedRecord
+	91,  // 102: malachi.internal.v1.SegmentRecord.compacted:type_name -> malachi.internal.v1.CompactedSegment
+	57,  // 103: malachi.internal.v1.FoldedRecord.span:type_name -> malachi.internal.v1.PageSpan
+	60,  // 104: malachi.internal.v1.LossRecord.places:type_name -> malachi.internal.v1.LostPlace
+	34,  // 105: malachi.internal.v1.RangeParent.range:type_name -> malachi.internal.v1.RangeKey
+	5,   // 106: malachi.internal.v1.RangeRecord.state:type_name -> malachi.internal.v1.RangeState
+	61,  // 107: malachi.internal.v1.RangeRecord.parents:type_name -> malachi.internal.v1.RangeParent
+	12,  // 108: malachi.internal.v1.RangeRecord.keys:type_name -> malachi.internal.v1.KeyRuns
+	92,  // 109: malachi.internal.v1.RangeRecord.compaction:type_name -> malachi.internal.v1.RangeCompaction
+	93,  // 110: malachi.internal.v1.RangeRecord.retired:type_name -> malachi.internal.v1.RetiredObjects
+	81,  // 111: malachi.internal.v1.RangeRecord.partition:type_name -> malachi.internal.v1.RangePartition
+	9,   // 112: malachi.internal.v1.RangeRecord.times:type_name -> malachi.internal.v1.TimeMark
+	55,  // 113: malachi.internal.v1.SegmentRecords.segments:type_name -> malachi.internal.v1.SegmentRecord
+	26,  // 114: malachi.internal.v1.TopicRecord.labels:type_name -> malachi.internal.v1.Label
+	6,   // 115: malachi.internal.v1.TopicRecord.state:type_name -> malachi.internal.v1.TopicState
+	30,  // 116: malachi.internal.v1.TopicRecord.drain:type_name -> malachi.internal.v1.DrainRecord
+	64,  // 117: malachi.internal.v1.TopicRecord.updates:type_name -> malachi.internal.v1.AppliedUpdate
+	94,  // 118: malachi.internal.v1.TopicRecord.compaction:type_name -> malachi.internal.v1.TopicCompaction
+	79,  // 119: malachi.internal.v1.TopicRecord.partitions:type_name -> malachi.internal.v1.TopicPartitions
+	82,  // 120: malachi.internal.v1.TopicRecord.overrides:type_name -> malachi.internal.v1.TopicOverrides
+	83,  // 121: malachi.internal.v1.TopicRecord.hold:type_name -> malachi.internal.v1.TopicHold
+	30,  // 122: malachi.internal.v1.TombstoneRecord.drain:type_name -> malachi.internal.v1.DrainRecord
+	23,  // 123: malachi.internal.v1.MetadataSnapshotHeader.arcs:type_name -> malachi.internal.v1.HashArc
+	23,  // 124: malachi.internal.v1.GiveArc.arc:type_name -> malachi.internal.v1.HashArc
+	95,  // 125: malachi.internal.v1.Compact.request_erasure:type_name -> malachi.internal.v1.ErasureRecord
+	73,  // 126: malachi.internal.v1.Compact.begin_pass:type_name -> malachi.internal.v1.BeginPass
+	74,  // 127: malachi.internal.v1.Compact.replace_segments:type_name -> malachi.internal.v1.ReplaceSegments
+	76,  // 128: malachi.internal.v1.Compact.finish_pass:type_name -> malachi.internal.v1.FinishPass
+	78,  // 129: malachi.internal.v1.Compact.complete_erasures:type_name -> malachi.internal.v1.CompleteErasures
+	34,  // 130: malachi.internal.v1.ReplaceSegments.range:type_name -> malachi.internal.v1.RangeKey
+	55,  // 131: malachi.internal.v1.ReplaceSegments.entry:type_name -> malachi.internal.v1.SegmentRecord
+	75,  // 132: malachi.internal.v1.ReplaceSegments.erased:type_name -> malachi.internal.v1.ErasedRecords
+	77,  // 133: malachi.internal.v1.FinishPass.ranges:type_name -> malachi.internal.v1.FinishedRange
+	34,  // 134: malachi.internal.v1.FinishedRange.range:type_name -> malachi.internal.v1.RangeKey
+	80,  // 135: malachi.internal.v1.TopicPartitions.mirror:type_name -> malachi.internal.v1.MirrorRecord
+	136, // [136:136] is the sub-list for method output_type
+	136, // [136:136] is the sub-list for method input_type
+	136, // [136:136] is the sub-list for extension type_name
+	136, // [136:136] is the sub-list for extension extendee
+	0,   // [0:136] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_metadata_proto_init() }

@@ -26,6 +26,8 @@ const (
 const (
 	// MirrorServiceCreateMirrorProcedure is the procedure name of the MirrorService's CreateMirror RPC.
 	MirrorServiceCreateMirrorProcedure = "/malachi.v1.MirrorService/CreateMirror"
+	// MirrorServiceCheckMirrorProcedure is the procedure name of the MirrorService's CheckMirror RPC.
+	MirrorServiceCheckMirrorProcedure = "/malachi.v1.MirrorService/CheckMirror"
 	// MirrorServiceListMirrorsProcedure is the procedure name of the MirrorService's ListMirrors RPC.
 	MirrorServiceListMirrorsProcedure = "/malachi.v1.MirrorService/ListMirrors"
 	// MirrorServiceCopyBatchesProcedure is the procedure name of the MirrorService's CopyBatches RPC.
@@ -40,6 +42,12 @@ const (
 	// MirrorServicePromoteMirrorProcedure is the procedure name of the MirrorService's PromoteMirror
 	// RPC.
 	MirrorServicePromoteMirrorProcedure = "/malachi.v1.MirrorService/PromoteMirror"
+	// MirrorServiceRewindMirrorGroupsProcedure is the procedure name of the MirrorService's
+	// RewindMirrorGroups RPC.
+	MirrorServiceRewindMirrorGroupsProcedure = "/malachi.v1.MirrorService/RewindMirrorGroups"
+	// MirrorServiceAppendLateBatchProcedure is the procedure name of the MirrorService's
+	// AppendLateBatch RPC.
+	MirrorServiceAppendLateBatchProcedure = "/malachi.v1.MirrorService/AppendLateBatch"
 )
 
 var (
@@ -48,6 +56,14 @@ var (
 			StreamType: connect.StreamTypeUnary,
 			Schema:     v1.File_malachi_v1_mirror_proto.Services().ByName("MirrorService").Methods().ByName("CreateMirror"),
 			Procedure:  MirrorServiceCreateMirrorProcedure,
+		}
+	})
+	mirrorServiceCheckMirrorSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType:       connect.StreamTypeUnary,
+			Schema:           v1.File_malachi_v1_mirror_proto.Services().ByName("MirrorService").Methods().ByName("CheckMirror"),
+			Procedure:        MirrorServiceCheckMirrorProcedure,
+			IdempotencyLevel: connect.IdempotencyNoSideEffects,
 		}
 	})
 	mirrorServiceListMirrorsSpec = sync.OnceValue(func() connect.Spec {
@@ -93,6 +109,20 @@ var (
 			Procedure:  MirrorServicePromoteMirrorProcedure,
 		}
 	})
+	mirrorServiceRewindMirrorGroupsSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType: connect.StreamTypeUnary,
+			Schema:     v1.File_malachi_v1_mirror_proto.Services().ByName("MirrorService").Methods().ByName("RewindMirrorGroups"),
+			Procedure:  MirrorServiceRewindMirrorGroupsProcedure,
+		}
+	})
+	mirrorServiceAppendLateBatchSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType: connect.StreamTypeUnary,
+			Schema:     v1.File_malachi_v1_mirror_proto.Services().ByName("MirrorService").Methods().ByName("AppendLateBatch"),
+			Procedure:  MirrorServiceAppendLateBatchProcedure,
+		}
+	})
 )
 
 // MirrorServiceClient is a client for the malachi.v1.MirrorService service.
@@ -100,6 +130,8 @@ type MirrorServiceClient interface {
 	// CreateMirror creates a mirror. An existing topic never becomes one. If a deleted topic has used
 	// offsets under the name, the call fails with CONFLICT, unless it sets `reuse_offsets`.
 	CreateMirror(context.Context, *v1.CreateMirrorRequest) (*v1.CreateMirrorResponse, error)
+	// CheckMirror fails as CreateMirror would, and creates nothing. Brokers before 0.7.0 lack it.
+	CheckMirror(context.Context, *v1.CheckMirrorRequest) (*v1.CheckMirrorResponse, error)
 	// ListMirrors lists mirrors by name, including promoted ones.
 	ListMirrors(context.Context, *v1.ListMirrorsRequest) (*v1.ListMirrorsResponse, error)
 	// CopyBatches appends batches to the partitions of any mirrors. A batch is accepted only at its
@@ -118,6 +150,13 @@ type MirrorServiceClient interface {
 	// It cannot be undone, and can be repeated. The brokers cannot see the source, so the caller must
 	// check that the copy is complete.
 	PromoteMirror(context.Context, *v1.PromoteMirrorRequest) (*v1.PromoteMirrorResponse, error)
+	// RewindMirrorGroups moves the copied groups of a topic back to their checkpoints, after a promotion
+	// with `source_lost`. It can be repeated. Except for a dry run, it needs feature level 22.
+	RewindMirrorGroups(context.Context, *v1.RewindMirrorGroupsRequest) (*v1.RewindMirrorGroupsResponse, error)
+	// AppendLateBatch appends records that the source has beyond the copy to the same partition of a
+	// promoted topic, where they get new offsets. The batch must begin at the partition's entry in
+	// `late_end_offsets`, or the call fails with CONFLICT. It needs feature level 22.
+	AppendLateBatch(context.Context, *v1.AppendLateBatchRequest) (*v1.AppendLateBatchResponse, error)
 }
 
 // NewMirrorServiceClient constructs a client for the malachi.v1.MirrorService service. Multiple
@@ -131,6 +170,8 @@ type MirrorServiceHandler interface {
 	// CreateMirror creates a mirror. An existing topic never becomes one. If a deleted topic has used
 	// offsets under the name, the call fails with CONFLICT, unless it sets `reuse_offsets`.
 	CreateMirror(context.Context, *v1.CreateMirrorRequest) (*v1.CreateMirrorResponse, error)
+	// CheckMirror fails as CreateMirror would, and creates nothing. Brokers before 0.7.0 lack it.
+	CheckMirror(context.Context, *v1.CheckMirrorRequest) (*v1.CheckMirrorResponse, error)
 	// ListMirrors lists mirrors by name, including promoted ones.
 	ListMirrors(context.Context, *v1.ListMirrorsRequest) (*v1.ListMirrorsResponse, error)
 	// CopyBatches appends batches to the partitions of any mirrors. A batch is accepted only at its
@@ -149,6 +190,13 @@ type MirrorServiceHandler interface {
 	// It cannot be undone, and can be repeated. The brokers cannot see the source, so the caller must
 	// check that the copy is complete.
 	PromoteMirror(context.Context, *v1.PromoteMirrorRequest) (*v1.PromoteMirrorResponse, error)
+	// RewindMirrorGroups moves the copied groups of a topic back to their checkpoints, after a promotion
+	// with `source_lost`. It can be repeated. Except for a dry run, it needs feature level 22.
+	RewindMirrorGroups(context.Context, *v1.RewindMirrorGroupsRequest) (*v1.RewindMirrorGroupsResponse, error)
+	// AppendLateBatch appends records that the source has beyond the copy to the same partition of a
+	// promoted topic, where they get new offsets. The batch must begin at the partition's entry in
+	// `late_end_offsets`, or the call fails with CONFLICT. It needs feature level 22.
+	AppendLateBatch(context.Context, *v1.AppendLateBatchRequest) (*v1.AppendLateBatchResponse, error)
 }
 
 // RegisterMirrorServiceHandler registers svc as the malachi.v1.MirrorService implementation on
@@ -157,12 +205,15 @@ func RegisterMirrorServiceHandler(server *connect.Server, svc MirrorServiceHandl
 	adapter := mirrorServiceHandler{svc: svc}
 	server.Register(
 		connect.Method{Spec: mirrorServiceCreateMirrorSpec(), Handler: adapter.createMirror},
+		connect.Method{Spec: mirrorServiceCheckMirrorSpec(), Handler: adapter.checkMirror},
 		connect.Method{Spec: mirrorServiceListMirrorsSpec(), Handler: adapter.listMirrors},
 		connect.Method{Spec: mirrorServiceCopyBatchesSpec(), Handler: adapter.copyBatches},
 		connect.Method{Spec: mirrorServiceCopyGroupsSpec(), Handler: adapter.copyGroups},
 		connect.Method{Spec: mirrorServiceAddMirrorPartitionsSpec(), Handler: adapter.addMirrorPartitions},
 		connect.Method{Spec: mirrorServiceReportMirrorSpec(), Handler: adapter.reportMirror},
 		connect.Method{Spec: mirrorServicePromoteMirrorSpec(), Handler: adapter.promoteMirror},
+		connect.Method{Spec: mirrorServiceRewindMirrorGroupsSpec(), Handler: adapter.rewindMirrorGroups},
+		connect.Method{Spec: mirrorServiceAppendLateBatchSpec(), Handler: adapter.appendLateBatch},
 	)
 }
 
@@ -171,6 +222,10 @@ type UnimplementedMirrorServiceHandler struct{}
 
 func (UnimplementedMirrorServiceHandler) CreateMirror(context.Context, *v1.CreateMirrorRequest) (*v1.CreateMirrorResponse, error) {
 	return nil, connect.NewError(connect.CodeUnimplemented, "malachi.v1.MirrorService.CreateMirror is not implemented")
+}
+
+func (UnimplementedMirrorServiceHandler) CheckMirror(context.Context, *v1.CheckMirrorRequest) (*v1.CheckMirrorResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, "malachi.v1.MirrorService.CheckMirror is not implemented")
 }
 
 func (UnimplementedMirrorServiceHandler) ListMirrors(context.Context, *v1.ListMirrorsRequest) (*v1.ListMirrorsResponse, error) {
@@ -197,6 +252,14 @@ func (UnimplementedMirrorServiceHandler) PromoteMirror(context.Context, *v1.Prom
 	return nil, connect.NewError(connect.CodeUnimplemented, "malachi.v1.MirrorService.PromoteMirror is not implemented")
 }
 
+func (UnimplementedMirrorServiceHandler) RewindMirrorGroups(context.Context, *v1.RewindMirrorGroupsRequest) (*v1.RewindMirrorGroupsResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, "malachi.v1.MirrorService.RewindMirrorGroups is not implemented")
+}
+
+func (UnimplementedMirrorServiceHandler) AppendLateBatch(context.Context, *v1.AppendLateBatchRequest) (*v1.AppendLateBatchResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, "malachi.v1.MirrorService.AppendLateBatch is not implemented")
+}
+
 type mirrorServiceClient struct {
 	client *connect.Client
 }
@@ -204,6 +267,14 @@ type mirrorServiceClient struct {
 func (c *mirrorServiceClient) CreateMirror(ctx context.Context, req *v1.CreateMirrorRequest) (*v1.CreateMirrorResponse, error) {
 	var res v1.CreateMirrorResponse
 	if err := c.client.CallUnary(ctx, mirrorServiceCreateMirrorSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *mirrorServiceClient) CheckMirror(ctx context.Context, req *v1.CheckMirrorRequest) (*v1.CheckMirrorResponse, error) {
+	var res v1.CheckMirrorResponse
+	if err := c.client.CallUnary(ctx, mirrorServiceCheckMirrorSpec(), req, &res); err != nil {
 		return nil, err
 	}
 	return &res, nil
@@ -257,6 +328,22 @@ func (c *mirrorServiceClient) PromoteMirror(ctx context.Context, req *v1.Promote
 	return &res, nil
 }
 
+func (c *mirrorServiceClient) RewindMirrorGroups(ctx context.Context, req *v1.RewindMirrorGroupsRequest) (*v1.RewindMirrorGroupsResponse, error) {
+	var res v1.RewindMirrorGroupsResponse
+	if err := c.client.CallUnary(ctx, mirrorServiceRewindMirrorGroupsSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *mirrorServiceClient) AppendLateBatch(ctx context.Context, req *v1.AppendLateBatchRequest) (*v1.AppendLateBatchResponse, error) {
+	var res v1.AppendLateBatchResponse
+	if err := c.client.CallUnary(ctx, mirrorServiceAppendLateBatchSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
 type mirrorServiceHandler struct{ svc MirrorServiceHandler }
 
 func (h mirrorServiceHandler) createMirror(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
@@ -265,6 +352,18 @@ func (h mirrorServiceHandler) createMirror(ctx context.Context, _ connect.Spec, 
 		return err
 	}
 	res, err := h.svc.CreateMirror(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h mirrorServiceHandler) checkMirror(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.CheckMirrorRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.CheckMirror(ctx, &req)
 	if err != nil {
 		return err
 	}
@@ -337,6 +436,30 @@ func (h mirrorServiceHandler) promoteMirror(ctx context.Context, _ connect.Spec,
 		return err
 	}
 	res, err := h.svc.PromoteMirror(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h mirrorServiceHandler) rewindMirrorGroups(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.RewindMirrorGroupsRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.RewindMirrorGroups(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h mirrorServiceHandler) appendLateBatch(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.AppendLateBatchRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.AppendLateBatch(ctx, &req)
 	if err != nil {
 		return err
 	}
