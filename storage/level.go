@@ -270,6 +270,9 @@ const (
 	LevelPacedPolls Level = 22
 	// LevelMirrorCheckpoints lets a copied group keep a checkpoint (group.Checkpoint).
 	LevelMirrorCheckpoints Level = 22
+	// LevelCopiedTimes lets a copier declare LogAppendTime, with which older versions would show
+	// the time of the copy in copied records.
+	LevelCopiedTimes Level = 22
 	// LevelLateRecords lets a promoted topic record which late records it has (mirror.Late).
 	LevelLateRecords Level = 22
 	// LevelSkippedRecords lets a native group skip one record (group.Skip).
