@@ -89,7 +89,8 @@ var kinds = []kind{
 	{"restore-damaged LAYOUT none|old-manifest|old-manifest|corrupt-manifest|no-pages whole|hole", 3,
 		(*run).restoreDamaged, ""},
 	{"undelete LAYOUT flushed|flushed|now once|interrupted|power-loss", 3, (*run).undelete, "UndeleteTopic PurgeTopic"},
-	{"mirror planned|planned|lost", 2, (*run).promoteMirror, "CreateMirror CopyBatches PromoteMirror"},
+	{"mirror planned|planned|lost", 2, (*run).promoteMirror,
+		"CreateMirror CopyBatches CopyGroups PromoteMirror RewindMirrorGroups AppendLateBatch"},
 	{"block-upload 0|1", 1, (*run).blockUpload, ""},
 	{"damage-indexes LAYOUT seg|page|keys", 2, (*run).damageIndexes, ""},
 	{"damage-batch 1|2|all|all", 2, (*run).damageBatch, ""},
@@ -185,7 +186,8 @@ var omittedCalls = map[string]string{
 	"kafka/AlterUserSCRAMCredentials kafka/DescribeUserSCRAMCredentials " +
 		"kafka/DescribeClientQuotas": "the users of a run never change; see e2e/kafka",
 	"ChangeAcls kafka/CreateACLs kafka/DeleteACLs": "the users of a run never change; see scenarios",
-	"CopyGroups AddMirrorPartitions ReportMirror":  "they need a source; see scenarios, which run the copier",
+	"AddMirrorPartitions ReportMirror":             "they need a source; see scenarios, which run the copier",
+
 	"kafka/Metadata":                  "it changes state only with kafka_auto_create, and then through CreateTopic",
 	"kafka/AlterPartitionAssignments": "it only changes how many replicas Metadata lists, through UpdateTopic",
 	"Join Reconcile":                  "a member that polls needs neither",

@@ -298,7 +298,7 @@ func (b *Broker) wireAPI(zoneMap *zones.Map) rpc.Services {
 	b.healthWatch = admin.NewHealthWatch(adminAPI, b.isHealthReporter)
 	b.mirrors = mirrors.New(mirrors.Deps{
 		ControlPlane: b.cp, Coordinator: view, GuardLayout: b.transactions.GuardLayout,
-		Append: appender.AppendCopies, ReadEnds: pages.ReadEnds,
+		Append: appender.AppendCopies, AppendLate: appender.AppendLate, ReadEnds: pages.ReadEnds,
 	})
 	api := rpc.Services{
 		Produce:     appender,

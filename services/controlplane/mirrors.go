@@ -3,9 +3,11 @@ package controlplane
 import (
 	"context"
 	"encoding/binary"
+	"errors"
 	"fmt"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/quota"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -26,4 +28,28 @@ func (c Topics) PromoteMirror(ctx context.Context, topic *metadata.Topic, isSour
 		return nil, fmt.Errorf("promote topic %s: %w", topic.Name, err)
 	}
 	return t, nil
+}
+
+// CheckNewMirror returns the error that CreateTopic would return for a mirror. It reserves nothing.
+func (c Topics) CheckNewMirror(ctx context.Context, n NewTopic) error {
+	cmd, err := c.planTopic(ctx, n)
+	if err == nil {
+		err = c.core.checkFeatureLevel(ctx, metadata.LevelOf(cmd))
+	}
+	if err != nil {
+		return err
+	}
+	view, holder, err := c.core.readTopic(ctx, n.Name)
+	switch {
+	case holder != nil:
+		return storage.ErrTopicExists
+	case !errors.Is(err, storage.ErrTopicNotFound):
+		return err
+	}
+	if err := view.CheckUnusedOffsets(n.Name); err != nil && !n.ReuseOffsets {
+		return err
+	}
+	_, err = c.core.quota.Apply(ctx, c.core, quota.Change{Topic: n.Name, Initial: n.Partitions},
+		func() (*metadata.Topic, error) { return nil, nil })
+	return err
 }

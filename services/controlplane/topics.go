@@ -100,6 +100,16 @@ func (c Topics) CreateTopic(ctx context.Context, n NewTopic) (*metadata.Topic, e
 }
 
 func (c Topics) createTopic(ctx context.Context, n NewTopic) (*metadata.Topic, error) {
+	cmd, err := c.planTopic(ctx, n)
+	if err != nil {
+		return nil, err
+	}
+	return c.core.quota.Apply(ctx, c.core, quota.Change{Topic: n.Name, Initial: max(cmd.InitialRanges, n.Partitions)},
+		func() (*metadata.Topic, error) { return c.claimName(ctx, n.Name, cmd.Nonce, cmd) })
+}
+
+// planTopic validates a new topic, and returns the command that creates it.
+func (c Topics) planTopic(ctx context.Context, n NewTopic) (*metadata.CreateTopic, error) {
 	if n.InitialRanges == 0 {
 		n.InitialRanges = 1
 	}
@@ -143,8 +153,7 @@ func (c Topics) createTopic(ctx context.Context, n NewTopic) (*metadata.Topic, e
 		return nil, fmt.Errorf("generate a uid: %w", err)
 	}
 	cmd.UID = placement.ChooseTopicUID(cmd.UID, n.Partitions, c.listActiveBrokers())
-	return c.core.quota.Apply(ctx, c.core, quota.Change{Topic: n.Name, Initial: max(n.InitialRanges, n.Partitions)},
-		func() (*metadata.Topic, error) { return c.claimName(ctx, n.Name, cmd.Nonce, cmd) })
+	return cmd, nil
 }
 
 func (c Topics) hasChoices() bool {

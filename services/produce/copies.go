@@ -2,6 +2,7 @@ package produce
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"time"
 
@@ -93,6 +94,45 @@ func requireRange(id storage.RangeID) func(*metadata.Topic, *metadata.Range) err
 		}
 		return nil
 	}
+}
+
+// lateProducer names the producer of a partition's late records. It is not UTF-8, unlike the name
+// of a client's producer.
+const lateProducer = "\xfflate/%d"
+
+// AppendLate appends the records of a copy that are before end to their partition of a promoted
+// topic, and counts them. Like copied records, they are not validated. A repeated call stores
+// nothing twice, within the limits of an idempotent producer.
+func (s *Service) AppendLate(ctx context.Context, c Copy, end int64) (records int, _ error) {
+	ctx, cancel := context.WithTimeout(ctx, defaultDeadline)
+	defer cancel()
+	options := batch.Options{
+		Codec: c.Header.Codec, Pinned: true, Slice: partition.WidestSlice(c.Partition),
+		Producer: deriveID(fmt.Sprintf(lateProducer, c.Partition)), Sequence: uint64(end),
+	}
+	var b batch.Builder
+	var d batch.Decoder
+	_, _ = d.Open(c.Data) // it has been checked
+	for r := new(batch.Record); d.Next(r) && int64(d.Offset()) < end; {
+		if err := b.Add(r, batch.KeylessPosition(options.Producer, options.Sequence)); err != nil {
+			return 0, err
+		}
+	}
+	if b.Records() == 0 {
+		return 0, nil
+	}
+	w, err := buildWrite(&b, options)
+	if err != nil {
+		return 0, err
+	}
+	call := newCall(s, c.Topic, []*write{w}, true)
+	call.claim = space.Plain
+	call.run(ctx)
+	// A batch with a higher end is stored, and no batch begins past a record that is missing.
+	if _, isSuperseded := errors.AsType[*storage.SupersededError](w.err); isSuperseded {
+		return b.Records(), nil
+	}
+	return b.Records(), requireAllStored([]*write{w}, w.state != rejected)
 }
 
 // findWritable is findTopic for a write. It refuses a mirror, unless that has just been promoted.

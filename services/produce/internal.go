@@ -67,7 +67,7 @@ func (s *Service) FindHolders(ctx context.Context, t *metadata.Topic, key []byte
 // appendOwn appends a record that no client may write.
 func (s *Service) appendOwn(
 	ctx context.Context, t *metadata.Topic, o batch.Options, r *batch.Record, keyless storage.Position,
-) (_ *write, err error) {
+) (*write, error) {
 	ctx, cancel := context.WithTimeout(ctx, defaultDeadline)
 	defer cancel()
 	var b batch.Builder
@@ -75,13 +75,19 @@ func (s *Service) appendOwn(
 	if err := b.Add(r, keyless); err != nil {
 		return nil, err
 	}
-	w := &write{}
-	if w.data, err = b.Build(nil, o); err != nil {
-		return nil, err
-	}
-	if w.header, err = batch.ParseHeader(w.data); err != nil {
+	w, err := buildWrite(&b, o)
+	if err != nil {
 		return nil, err
 	}
 	newCall(s, t, []*write{w}, true).run(ctx)
 	return w, requireAllStored([]*write{w}, w.state != rejected)
+}
+
+func buildWrite(b *batch.Builder, o batch.Options) (*write, error) {
+	data, err := b.Build(nil, o)
+	if err != nil {
+		return nil, err
+	}
+	header, err := batch.ParseHeader(data)
+	return &write{data: data, header: header}, err
 }

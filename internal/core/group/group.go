@@ -63,6 +63,7 @@ type Group struct {
 	Offsets    Offsets      // only in a Kafka group, whose members package classic manages
 	Origin     storage.Time // when a native group's position was last set; see Change.SetsOrigin
 	Copied     bool         // all Offsets come from changes with Change.Copies
+	Checkpoint Offsets      // of a copied group; see storeCheckpoint
 }
 
 // Limits of a group.
@@ -111,6 +112,8 @@ const (
 	Store Kind = 9
 	// Skip moves one position past a record, and removes the position's owner.
 	Skip Kind = 10
+	// Checkpoint sets offsets in the checkpoint of a copied group.
+	Checkpoint Kind = 11
 )
 
 // Change is one change of a group.
@@ -138,7 +141,7 @@ type Change struct {
 	FindsRepeats bool
 	// SetsOrigin maintains Group.Origin. The feature level decides it.
 	SetsOrigin bool
-	// Offsets are those of a Kafka group (Store, Restore).
+	// Offsets are those of a Kafka group (Store, Restore, Checkpoint).
 	Offsets Offsets
 	// Replaced has the offsets that the proposer read before it checked the committer's generation
 	// (Store). The change fails if another one has overtaken it in one of these partitions.
@@ -161,6 +164,8 @@ type Commit struct {
 // is one that does not exist.
 func Apply(g *Group, c *Change, v frontier.View) (*Group, error) {
 	switch {
+	case c.Kind == Checkpoint:
+		return storeCheckpoint(g, c)
 	case len(c.Offsets) > 0:
 		return storeOffsets(g, c)
 	case c.Kind == Restore:

@@ -126,7 +126,11 @@ func storeOffsets(g *Group, c *Change) (*Group, error) {
 	if err := next.Check(); err != nil {
 		return nil, err
 	}
-	return &Group{Version: g.Version + 1, Committed: c.Time, Offsets: next, Copied: c.Copies}, nil
+	stored := &Group{Version: g.Version + 1, Committed: c.Time, Offsets: next, Copied: c.Copies}
+	if c.Copies {
+		stored.Checkpoint = g.Checkpoint.LimitTo(next)
+	}
+	return stored, nil
 }
 
 // ToProto returns the stored form.

@@ -7,6 +7,7 @@ package mirror
 
 import (
 	"fmt"
+	"strings"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/group"
@@ -22,6 +23,10 @@ const ReportGroup = "__malachi_mirror"
 // topic for a deleted one of the same name.
 const SoftwareName = "malachi-mirror"
 
+// SoftwareVersion goes with SoftwareName. To all versions but FirstSoftwareVersion, a Malachi
+// source also lists its elastic topics, with INVALID_TOPIC_EXCEPTION.
+const FirstSoftwareVersion, SoftwareVersion = "1", "2"
+
 const nanosPerMilli = 1_000_000
 
 // Report is what a copier knows of one partition of the source.
@@ -33,14 +38,22 @@ type Report struct {
 	CaughtUp   storage.Time
 	Stop       v1.MirrorReport_Stop
 	StopOffset int64
+	// IsFirstCopy means that the partition has never caught up.
+	IsFirstCopy bool
 }
 
 // reportFormat takes under 64 bytes, so the reports of partition.Max partitions fit in one group.
 const reportFormat = "caught_up=%d stop=%d at=%d"
 
+// firstCopyMark can follow reportFormat. Version 0.6.0 ignores it.
+const firstCopyMark = " first"
+
 // ToOffset returns the stored form of r.
 func (r Report) ToOffset() group.Offset {
 	text := fmt.Sprintf(reportFormat, r.CaughtUp/nanosPerMilli, int32(r.Stop), r.StopOffset)
+	if r.IsFirstCopy {
+		text += firstCopyMark
+	}
 	return group.Offset{Partition: r.Partition, Next: r.SourceEnd, Metadata: text}
 }
 
@@ -54,6 +67,7 @@ func FindReport(g *group.Group, partition int32) (_ Report, ok bool) {
 	r := Report{Partition: partition, SourceEnd: stored.Next}
 	_, err := fmt.Sscanf(stored.Metadata, reportFormat, &r.CaughtUp, &r.Stop, &r.StopOffset)
 	r.CaughtUp *= nanosPerMilli
+	r.IsFirstCopy = strings.HasSuffix(stored.Metadata, firstCopyMark)
 	return r, err == nil
 }
 
@@ -61,7 +75,7 @@ func FindReport(g *group.Group, partition int32) (_ Report, ok bool) {
 func ExplainStop(topic string, partition int32, stop v1.MirrorReport_Stop, offset int64) string {
 	copyAgain := fmt.Sprintf("delete the topic and copy it again with --reuse-offsets, or keep it with "+
 		"`malachi mirror promote %s --source-lost`", topic)
-	acceptGap := "to continue without them, run the copier once with --accept-gap " + topic
+	acceptGap := "to continue without them, run the copier with --accept-gap " + topic
 	switch stop {
 	case v1.MirrorReport_STOP_UNSPECIFIED:
 		return ""

@@ -13,6 +13,7 @@ import (
 func TestReportsOfAllPartitionsFitInOneGroup(t *testing.T) {
 	want := Report{
 		SourceEnd: math.MaxInt64, CaughtUp: 4e18, Stop: v1.MirrorReport_RECORD_REFUSED, StopOffset: math.MaxInt64,
+		IsFirstCopy: true,
 	}
 	g := &group.Group{Copied: true}
 	for want.Partition = 0; want.Partition < partition.Max; want.Partition++ {

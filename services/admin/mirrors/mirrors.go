@@ -2,7 +2,8 @@
 // brokers store no foreign credentials. No state or goroutine outlives a call.
 //
 //   - mirrors.go creates, resizes and promotes mirrors.
-//   - copies.go stores batches and the offsets of groups.
+//   - copies.go stores batches, and late.go appends those that follow a promotion.
+//   - groups.go stores the offsets and checkpoints of groups, and rewinds them.
 //   - status.go stores the copiers' reports, and shows them.
 package mirrors
 
@@ -15,7 +16,6 @@ import (
 	"time"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/internal/core/group"
 	"github.com/malachilog/malachi/internal/core/mirror"
 	"github.com/malachilog/malachi/internal/core/partition"
@@ -44,13 +44,14 @@ type Deps struct {
 	GuardLayout resize.Guard
 	// Append is produce.Service.AppendCopies.
 	Append func(context.Context, []produce.Copy) []error
+	// AppendLate is produce.Service.AppendLate.
+	AppendLate func(_ context.Context, _ produce.Copy, end int64) (records int, _ error)
 	// ReadEnds is fetch.Service.ReadEnds.
 	ReadEnds func(context.Context, ...*metadata.Topic) wire.Ends
 }
 
 // Service implements malachiv1connect.MirrorServiceHandler.
 type Service struct {
-	malachiv1connect.UnimplementedMirrorServiceHandler
 	deps Deps
 	cp   *controlplane.ControlPlane
 }
@@ -91,13 +92,38 @@ func (s *Service) readCopying(ctx context.Context, name, uid string) (*metadata.
 
 // CreateMirror creates a mirror.
 func (s *Service) CreateMirror(ctx context.Context, req *v1.CreateMirrorRequest) (*v1.CreateMirrorResponse, error) {
+	n, err := s.parseCreation(ctx, req)
+	if err != nil {
+		return nil, err
+	}
+	t, err := s.cp.CreateTopic(ctx, *n)
+	if err != nil {
+		return nil, err
+	}
+	return &v1.CreateMirrorResponse{Mirror: s.describe(ctx, t, s.deps.ReadEnds(ctx, t))}, nil
+}
+
+// CheckMirror fails as CreateMirror would.
+func (s *Service) CheckMirror(ctx context.Context, req *v1.CheckMirrorRequest) (*v1.CheckMirrorResponse, error) {
+	n, err := s.parseCreation(ctx, req.GetCreation())
+	if err == nil {
+		err = s.cp.CheckNewMirror(ctx, *n)
+	}
+	if err != nil {
+		return nil, err
+	}
+	return &v1.CheckMirrorResponse{}, nil
+}
+
+// parseCreation validates a request, and authorizes its overrides.
+func (s *Service) parseCreation(ctx context.Context, req *v1.CreateMirrorRequest) (*controlplane.NewTopic, error) {
 	if err := checkName(req.GetTopic()); err != nil {
 		return nil, err
 	}
 	if n := len(req.GetStartOffsets()); n < 1 || n > partition.Max {
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "%d partitions: a mirror has 1 to %d", n, partition.Max)
 	}
-	n := controlplane.NewTopic{
+	n := &controlplane.NewTopic{
 		Name: req.GetTopic(), Partitions: len(req.GetStartOffsets()),
 		Bases: req.GetStartOffsets(), ReuseOffsets: req.GetReuseOffsets(),
 		Mirror: partition.Mirror{
@@ -121,11 +147,7 @@ func (s *Service) CreateMirror(ctx context.Context, req *v1.CreateMirrorRequest)
 		sum := sha256.Sum256([]byte(req.GetNonce()))
 		copy(n.Nonce[:], sum[:])
 	}
-	t, err := s.cp.CreateTopic(ctx, n)
-	if err != nil {
-		return nil, err
-	}
-	return &v1.CreateMirrorResponse{Mirror: s.describe(ctx, t, s.deps.ReadEnds(ctx, t))}, nil
+	return n, nil
 }
 
 // AddMirrorPartitions raises a mirror's number of partitions.
@@ -171,9 +193,11 @@ func (s *Service) PromoteMirror(ctx context.Context, req *v1.PromoteMirrorReques
 	if err != nil {
 		return nil, err
 	}
-	_, err = s.cp.ChangeGroup(ctx, metadata.GroupChange{
-		TopicName: t.Name, Topic: t.UID, Group: mirror.ReportGroup, Change: group.Change{Kind: group.Delete},
-	})
+	if !mirror.HoldsLate(mirror.ReportGroup, s.findReports(t)) {
+		_, err = s.cp.ChangeGroup(ctx, metadata.GroupChange{
+			TopicName: t.Name, Topic: t.UID, Group: mirror.ReportGroup, Change: group.Change{Kind: group.Delete},
+		})
+	}
 	if err != nil && !errors.Is(err, group.ErrNoGroup) {
 		return nil, fmt.Errorf("topic %s is promoted, but its reports remain: repeat the call: %w", t.Name, err)
 	}
@@ -194,6 +218,42 @@ func listCopiedEnds(t *metadata.Topic) (ends []int64) {
 		ends = append(ends, findCopiedEnd(p))
 	}
 	return ends
+}
+
+// requireCopiedEnds is listCopiedEnds for a call that cannot do without them. t must be current.
+func requireCopiedEnds(t *metadata.Topic) ([]int64, error) {
+	if err := checkPromoted(t); err != nil {
+		return nil, err
+	}
+	ends := listCopiedEnds(t)
+	if ends == nil {
+		return nil, fmt.Errorf("topic %s has been converted or restored, so the source's offsets no longer apply: %w",
+			t.Name, storage.ErrConflict)
+	}
+	return ends, nil
+}
+
+// checkPromoted fails until a promotion has finished. t must be current.
+func checkPromoted(t *metadata.Topic) error {
+	switch {
+	case t.Partitions.Mirror.State != partition.Promoted:
+		return fmt.Errorf("topic %s is not a promoted mirror: %w", t.Name, storage.ErrConflict)
+	case t.HasCopiedHead():
+		return fmt.Errorf("the promotion of topic %s has not finished: retry: %w", t.Name, storage.ErrUnavailable)
+	}
+	return nil
+}
+
+// hasLostSource reports whether a topic's copied ranges have ended otherwise than by a planned
+// promotion, which alone keeps their timeline.
+func hasLostSource(t *metadata.Topic) bool {
+	return slices.ContainsFunc(t.Partition(0), func(r *metadata.Range) bool {
+		return r.Partition.Copied && changesTimeline(r)
+	})
+}
+
+func changesTimeline(r *metadata.Range) bool {
+	return len(r.Children) > 0 && r.Children[0].Timeline != r.ID.Timeline
 }
 
 // awaitSeals returns a promoted topic once its copied ranges have their final ends.
@@ -229,8 +289,7 @@ func findEndBeforeJump(r *metadata.Range) storage.Offset {
 	// Retention removes the segment that records the loss. The child's timeline still shows the
 	// jump, because only --source-lost and a recovery change it.
 	end := r.SealedEnd.Next()
-	changesTimeline := len(r.Children) > 0 && r.Children[0].Timeline != r.ID.Timeline
-	if changesTimeline && end >= jumpOffsets {
+	if changesTimeline(r) && end >= jumpOffsets {
 		return end - jumpOffsets
 	}
 	return end

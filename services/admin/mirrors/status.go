@@ -41,7 +41,7 @@ func (s *Service) ReportMirror(ctx context.Context, req *v1.ReportMirrorRequest)
 	if n := len(req.GetReports()); n < 1 || n > t.Partitions.Count {
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "%d reports: want 1 to %d", n, t.Partitions.Count)
 	}
-	change := group.Change{Kind: group.Store, Copies: true}
+	change, stored := group.Change{Kind: group.Store}, s.findReports(t)
 	for _, r := range req.GetReports() {
 		lag := storage.Time(r.GetLag().AsDuration())
 		hasPartition := r.GetPartition() >= 0 && int(r.GetPartition()) < t.Partitions.Count
@@ -49,16 +49,14 @@ func (s *Service) ReportMirror(ctx context.Context, req *v1.ReportMirrorRequest)
 			return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil,
 				"the report of partition %d names no partition, or has a negative value", r.GetPartition())
 		}
+		previous, isReported := mirror.FindReport(stored, r.GetPartition())
+		hasCaughtUp := isReported && !previous.IsFirstCopy // perhaps through another copier
 		change.Offsets = append(change.Offsets, mirror.Report{
 			Partition: r.GetPartition(), SourceEnd: r.GetSourceEndOffset(), CaughtUp: max(arrived-lag, 0),
-			Stop: r.GetStop(), StopOffset: r.GetStopOffset(),
+			Stop: r.GetStop(), StopOffset: r.GetStopOffset(), IsFirstCopy: r.GetFirstCopy() && !hasCaughtUp,
 		}.ToOffset())
 	}
-	_, err = s.cp.ChangeGroup(ctx, metadata.GroupChange{
-		TopicName: t.Name, Topic: t.UID, Group: mirror.ReportGroup, Change: change,
-		Owner: metadata.OwnerOf(admission.From(ctx).User()),
-	})
-	if err != nil {
+	if err := s.changeGroup(ctx, t, mirror.ReportGroup, change); err != nil {
 		return nil, err
 	}
 	return &v1.ReportMirrorResponse{}, nil
@@ -139,7 +137,7 @@ func (s *Service) describe(ctx context.Context, t *metadata.Topic, ends wire.End
 		if r, isReported := mirror.FindReport(reports, number); isReported {
 			described.Report = &v1.MirrorReport{
 				Partition: number, SourceEndOffset: r.SourceEnd, Lag: durationpb.New(measureAge(r.CaughtUp)),
-				Stop: r.Stop, StopOffset: r.StopOffset,
+				Stop: r.Stop, StopOffset: r.StopOffset, FirstCopy: r.IsFirstCopy,
 				StopText: mirror.ExplainStop(t.Name, number, r.Stop, r.StopOffset),
 			}
 		}
@@ -147,6 +145,8 @@ func (s *Service) describe(ctx context.Context, t *metadata.Topic, ends wire.End
 	}
 	if !t.IsMirror() && !t.HasCopiedHead() {
 		out.CopiedEndOffsets = listCopiedEnds(t)
+		out.LateEndOffsets = s.listLateEnds(t, out.CopiedEndOffsets)
+		out.SourceLost = hasLostSource(t)
 	}
 	toSeeGroups := access.Need{Actions: []access.Action{access.View, access.Manage}, Name: t.Name}
 	if admission.From(ctx).Permits(toSeeGroups) {

@@ -4,6 +4,7 @@ import (
 	"slices"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/internal/core/mirror"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -90,6 +91,7 @@ func (s *state) findIdleGroups(c *ExpireGroups) (unmarked, expired []groupEntry,
 		switch {
 		case len(e.group.Members) > 0:
 		case isMirror && e.group.Copied: // its members are in the source
+		case mirror.HoldsLate(e.Name, e.group):
 		case e.idleSince == 0:
 			unmarked = append(unmarked, e)
 		case c.Time-e.idleSince < c.MaxIdle:

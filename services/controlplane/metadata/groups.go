@@ -82,6 +82,8 @@ func (c *ChangeGroups) requiredLevel() storage.Level {
 			levelIf(len(g.Replaced) > 0, storage.LevelReplacedOffsets),
 			levelIf(g.Copies, storage.LevelMirrors),
 			levelIf(g.Kind == group.Skip, storage.LevelSkippedRecords),
+			levelIf(g.Kind == group.Checkpoint, storage.LevelMirrorCheckpoints),
+			levelIf(g.FollowsPromotion && g.Group == mirror.ReportGroup, storage.LevelLateRecords),
 		)
 	}
 	return level
@@ -228,11 +230,11 @@ func (s *state) planGroupChange(c *GroupChange, apply func(old, next groupEntry)
 	if err := s.checkGroupName(rules, c.Group, len(c.Offsets) > 0 || c.Kind == group.Delete); err != nil {
 		return GroupResult{Outcome: OutcomeInvalid, Detail: err.Error()}
 	}
-	if refusal := t.checkMirrorGroup(c); refusal.Outcome != OutcomeOK {
-		return refusal
-	}
 	id := GroupID{t.UID, c.Group}
 	old, _ := s.groups.Get(groupEntry{GroupID: id})
+	if refusal := t.checkMirrorGroup(c, old.group); refusal.Outcome != OutcomeOK {
+		return refusal
+	}
 	if c.Kind == group.Restore && t.State != TopicImporting {
 		if old.group != nil {
 			return GroupResult{Outcome: OutcomeOK, Changed: id} // a retry of the import
@@ -369,6 +371,7 @@ func groupToProto(e groupEntry) *intrav1.GroupRecord {
 	p.IdleSince, p.Owner = int64(e.idleSince), uint64(e.owner)
 	p.Offsets, p.Origin = g.Offsets.ToProto(), int64(g.Origin)
 	p.Copied = g.Copied
+	p.Checkpoint = g.Checkpoint.ToProto()
 	place := map[group.MemberID]uint32{}
 	for i, m := range g.Members {
 		place[m.ID] = uint32(i) + 1
@@ -397,6 +400,7 @@ func (r *frameReader) readGroups(st *state, n uint64) error {
 		g := &group.Group{Version: p.Version, Generation: p.Generation, Committed: storage.Time(p.Committed)}
 		g.Offsets, g.Origin = group.OffsetsFromProto(p.Offsets), storage.Time(p.Origin)
 		g.Copied = p.Copied
+		g.Checkpoint = group.OffsetsFromProto(p.Checkpoint)
 		for _, m := range p.Members {
 			g.Members = append(g.Members, group.Member{
 				ID:         group.MemberID(d.id(m.GetId())),

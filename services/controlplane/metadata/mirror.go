@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/internal/core/group"
 	"github.com/malachilog/malachi/internal/core/mirror"
 	"github.com/malachilog/malachi/internal/core/partition"
 	"github.com/malachilog/malachi/storage"
@@ -67,7 +68,7 @@ func (t *Topic) ExplainNotCopying() string {
 }
 
 // checkMirrorGroup applies the rules of mirrors to a change of one of the topic's groups.
-func (t *Topic) checkMirrorGroup(c *GroupChange) GroupResult {
+func (t *Topic) checkMirrorGroup(c *GroupChange, stored *group.Group) GroupResult {
 	// A promotion fences running copiers, so only the command that has made it can follow (INV-B6).
 	followsPromotion := c.FollowsPromotion && t.Partitions.Mirror.State == partition.Promoted
 	switch {
@@ -79,8 +80,27 @@ func (t *Topic) checkMirrorGroup(c *GroupChange) GroupResult {
 			Outcome: OutcomeInvalid,
 			Detail:  fmt.Sprintf("group %s holds the reports of mirror %s: use another group", c.Group, t.Name),
 		}
+	case !c.Copies && mirror.HoldsLate(c.Group, stored):
+		// Without the group, the same late records would be appended again (INV-B32).
+		return GroupResult{
+			Outcome: OutcomeInvalid,
+			Detail:  fmt.Sprintf("group %s counts the late records of topic %s: use another group", c.Group, t.Name),
+		}
 	}
 	return GroupResult{Outcome: OutcomeOK}
+}
+
+// usedOffsetsText refuses a mirror under a name with a floor.
+const usedOffsetsText = "a deleted topic with this name has used Kafka offsets, so a consumer that has kept one " +
+	"could skip records: if there is no such consumer, run the copier with --reuse-offsets"
+
+// CheckUnusedOffsets returns storage.ErrConflict if a mirror with this name needs
+// CreateTopic.ReuseOffsets.
+func (v *View) CheckUnusedOffsets(name string) error {
+	if v.st.floorOf(name) > 0 {
+		return fmt.Errorf("%s: %w", usedOffsetsText, storage.ErrConflict)
+	}
+	return nil
 }
 
 // checkNewMirror returns why a command's mirror is invalid, or "".

@@ -251,3 +251,40 @@ func TestRecoveryKeepsWhichGroupsHaveMoved(t *testing.T) {
 		}
 	}
 }
+
+func TestCheckpointIsStoredAndNeverPassesItsGroup(t *testing.T) {
+	inv.Covers(t, "INV-B33")
+	m := withMirror(t)
+	must(t, m, &AdoptLevel{Level: storage.LevelMirrorCheckpoints})
+	for i, c := range []struct {
+		kind                 group.Kind
+		offset, start, wants int64
+	}{
+		{group.Store, 50, 10, 10}, {group.Checkpoint, 30, 10, 30}, {group.Store, 60, 40, 40},
+		{group.Store, 20, 10, 20}, {group.Store, 60, 10, 20}, // a reset in the source
+		{group.Checkpoint, 70, 10, 60}, {group.Store, 80, 10, 60},
+	} {
+		changeMirrorGroup(t, m, "g", group.Change{Kind: c.kind, Offsets: group.Offsets{{Next: c.offset}}, Copies: true})
+		m = reload(t, m.View())
+		g := m.View().Group(GroupID{uid(1), "g"})
+		if got := g.Offsets.With(g.PlanRewind([]int64{c.start}).To).Find(0).Next; got != c.wants {
+			t.Errorf("after change %d, the group resumes at %d, want %d", i, got, c.wants)
+		}
+	}
+}
+
+func TestCountOfLateRecordsNeverExpires(t *testing.T) {
+	inv.Covers(t, "INV-B32")
+	m := withMirror(t)
+	must(t, m, &AdoptLevel{Level: storage.LevelLateRecords})
+	must(t, m, &PromoteMirror{Name: "orders", UID: uid(1)})
+	for _, name := range []string{mirror.ReportGroup, "g"} {
+		must(t, m, &ChangeGroups{Changes: []GroupChange{{
+			TopicName: "orders", Topic: uid(1), Group: name, FollowsPromotion: true,
+			Change: group.Change{Kind: group.Store, Offsets: group.Offsets{mirror.Late{}.ToOffset(0)}, Copies: true},
+		}}})
+	}
+	if marked, _ := m.View().PreviewExpiry(&ExpireGroups{Topic: uid(1)}); marked != 1 {
+		t.Errorf("%d groups would expire, want only g", marked)
+	}
+}

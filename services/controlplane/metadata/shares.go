@@ -41,7 +41,8 @@ func sizeOfOffsets(g *group.Group) int {
 	if !g.IsKafka() {
 		return 0
 	}
-	return KafkaEntryBytes + KafkaOffsetBytes*len(g.Offsets) + g.Offsets.CountMetadata()
+	offsets := len(g.Offsets) + len(g.Checkpoint)
+	return KafkaEntryBytes + KafkaOffsetBytes*offsets + g.Offsets.CountMetadata() + g.Checkpoint.CountMetadata()
 }
 
 // Owner identifies the user that a group counts against: the last one that has made it grow. With

@@ -134,8 +134,7 @@ func (c *CreateTopic) apply(s *state) Result {
 	// mirror cannot, because it must keep the offsets of its source.
 	isMirror := c.Mirror.IsReadOnly()
 	if isMirror && !c.ReuseOffsets && s.floorOf(c.Name) > 0 {
-		return reject(OutcomeConflict, "a deleted topic with this name has used Kafka offsets, so a consumer "+
-			"that has kept one could skip records: if there is no such consumer, run the copier with --reuse-offsets")
+		return reject(OutcomeConflict, usedOffsetsText)
 	}
 	t := &Topic{UID: c.UID, Name: c.Name, Nonce: c.Nonce, CreateTime: c.Time, Settings: c.Settings,
 		InitialRanges: c.InitialRanges, MetaVersion: 1, State: TopicActive, createdWith: settingsHash(c)}
