@@ -178,6 +178,7 @@ func (s *Server) listVersions(
 		res.ErrorCode = kerr.RebootstrapRequired.Code // another broker has taken over the address
 	}
 	c.conn.library = identifyLibrary(req)
+	c.conn.seesElastic = c.conn.library == copier && req.ClientSoftwareVersion != mirror.FirstSoftwareVersion
 	level := s.deps.ControlPlane.CachedState().Level
 	advertiseFeatures(res, level)
 	for _, key := range slices.Sorted(maps.Keys(s.apis)) {

@@ -372,6 +372,7 @@ func (f *fetchCall) fillPage(ctx context.Context, r *read, p metadata.Partition)
 			continue
 		}
 		r.base = in.Partition.Base
+		r.isCopied = in.Partition.Copied
 		bytesBefore := r.bytes
 		r.room, r.leads = f.room, f.taken == 0
 		next, result, err := f.server.deps.Fetch.ReadRange(ctx, f.Ticket, r.topic.Topic,
@@ -511,6 +512,7 @@ func (f *fetchCall) export(r *read, e *records.Exporter, dst []byte, version int
 	codecs, compresses := chooseCodecs(f.conn.library, version, r.topic.Overrides.Declared)
 	for _, b := range r.batches {
 		start := len(dst)
+		r.format.IsCopied = b.isCopied
 		dst, err = e.Append(dst, b.Data, b.from, b.base, r.format)
 		if err != nil {
 			return dst, err

@@ -184,7 +184,7 @@ func (c *Call) addPartitioned(ctx context.Context, res *kmsg.MetadataResponse, n
 	s, visible := c.conn.server, admission.ListFilter(ctx)
 	topics, complete := s.ListTopics(ctx)
 	topics = slices.DeleteFunc(topics, func(t *metadata.Topic) bool {
-		return t.Partitions.Count == 0 || !visible(t.Name, "")
+		return (t.Partitions.Count == 0 && !c.conn.seesElastic) || !visible(t.Name, "")
 	})
 	stale := make([]bool, len(topics))
 	if !complete {
@@ -194,6 +194,10 @@ func (c *Call) addPartitioned(ctx context.Context, res *kmsg.MetadataResponse, n
 		cached, ok := s.deps.ControlPlane.CachedTopic(t.Name)
 		if err := c.addTopic(res, nodes, t, stale[i] || !ok || cached.UID != t.UID); err != nil {
 			return err
+		}
+		if t.Partitions.Count == 0 {
+			added := &res.Topics[len(res.Topics)-1]
+			added.ErrorCode, added.Partitions = kerr.InvalidTopicException.Code, nil
 		}
 	}
 	return nil

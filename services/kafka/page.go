@@ -28,6 +28,8 @@ type page struct {
 	format records.Format
 	// base is that of the range being read, and end is the Kafka offset at which to stop.
 	base, end int64
+	// isCopied means that the range being read has the records of a mirror.
+	isCopied bool
 
 	batches []pageBatch
 	bytes   int // at least their size in Kafka's format
@@ -39,8 +41,9 @@ type page struct {
 
 type pageBatch struct {
 	reader.Batch
-	from storage.Offset
-	base int64
+	from     storage.Offset
+	base     int64
+	isCopied bool
 }
 
 // Reset implements fetch.Sink. A page continues over several reads.
@@ -78,7 +81,7 @@ func (p *page) Add(b *reader.Batch, skip uint32) (fetch.Taken, error) {
 			p.format.MaxBytes, p.format.AtLeastOne = limit, p.leads
 			isPart = true
 		}
-		p.batches = append(p.batches, pageBatch{*b, from, p.base})
+		p.batches = append(p.batches, pageBatch{*b, from, p.base, p.isCopied})
 		p.bytes += size
 		p.filled = p.bytes >= p.maxBytes
 	}

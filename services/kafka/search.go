@@ -38,20 +38,27 @@ func (s *search) findFirst(
 	ctx context.Context, l *lookup, p metadata.Partition, minTime storage.Time,
 ) (ceiling storage.Time, _ error) {
 	ceiling = timeindex.None
-	query := fetch.TimeQuery{Least: minTime, Shadows: true}
 	for _, r := range p {
-		result, err := s.server.deps.Fetch.SearchRange(ctx, s.Ticket, l.topic, r, query)
-		s.scanned.Add(int64(result.Scanned))
-		if err != nil {
+		found, passed, err := s.searchRange(ctx, l, r, minTime)
+		if err != nil || found {
 			return ceiling, err
 		}
-		if result.Found {
-			l.answer(r.Partition.OffsetOf(result.Passed.End.Next()), result.Time)
-			break
-		}
-		ceiling = max(ceiling, result.Passed.Max)
+		ceiling = max(ceiling, passed)
 	}
 	return ceiling, nil
+}
+
+// searchRange is findFirst for one range.
+func (s *search) searchRange(
+	ctx context.Context, l *lookup, r *metadata.Range, minTime storage.Time,
+) (found bool, ceiling storage.Time, _ error) {
+	query := fetch.TimeQuery{Least: minTime, Shadows: true}
+	result, err := s.server.deps.Fetch.SearchRange(ctx, s.Ticket, l.topic, r, query)
+	s.scanned.Add(int64(result.Scanned))
+	if err == nil && result.Found {
+		l.answer(r.Partition.OffsetOf(result.Passed.End.Next()), result.Time)
+	}
+	return result.Found, result.Passed.Max, err
 }
 
 // findHighest answers with the first record that has the highest timestamp. The second attempt
@@ -71,6 +78,12 @@ func (s *search) findHighest(ctx context.Context, l *lookup, p metadata.Partitio
 // findFirstAppended is findFirst for a topic whose timestamps are its append times.
 func (s *search) findFirstAppended(ctx context.Context, l *lookup, p metadata.Partition, minTime storage.Time) error {
 	for _, r := range p {
+		if r.Partition.Copied { // its records keep the source's timestamps
+			if found, _, err := s.searchRange(ctx, l, r, minTime); err != nil || found {
+				return err
+			}
+			continue
+		}
 		from, err := s.server.deps.Fetch.SeekRange(ctx, l.topic, r, minTime)
 		if err != nil {
 			return err
@@ -151,6 +164,7 @@ func (s *search) scan(
 			maxBytes: searchStep,
 			room:     math.MaxInt,
 			base:     r.Partition.Base,
+			isCopied: r.Partition.Copied,
 			end:      r.Partition.OffsetOf(end),
 		}
 		next, _, err := s.server.deps.Fetch.ReadRange(ctx, ticket, l.topic,
@@ -171,20 +185,17 @@ func (s *search) scan(
 
 func (l *lookup) showsAppendTime() bool { return l.topic.Overrides.Declared.ShowsAppendTime() }
 
-func (l *lookup) latestTimeOf(h *batch.Header) storage.Time {
-	if l.showsAppendTime() {
-		return h.AppendTime
-	}
-	return h.MaxTime
-}
-
 // visitRecords visits the records whose timestamp is at least minTime, until visit returns
 // false.
 func (l *lookup) visitRecords(batches []pageBatch, minTime storage.Time, visit func(int64, storage.Time) bool) error {
 	var d batch.Decoder
-	showsAppendTime := l.showsAppendTime()
+	topicShowsAppendTime := l.showsAppendTime()
 	for _, b := range batches {
-		if l.latestTimeOf(&b.Header) < minTime {
+		showsAppendTime, latestTime := topicShowsAppendTime && !b.isCopied, b.Header.MaxTime
+		if showsAppendTime {
+			latestTime = b.Header.AppendTime
+		}
+		if latestTime < minTime {
 			continue
 		}
 		_, _ = d.Open(b.Data) // Err reports a failure

@@ -18,6 +18,9 @@ type Exporter struct{ decoder batch.Decoder }
 type Format struct {
 	// AppendTime gives each record its append time, as Kafka's LogAppendTime does.
 	AppendTime bool
+	// IsCopied means that the records are a mirror's, whose own times are the source's append
+	// times.
+	IsCopied bool
 	// MaxBytes, unless it is 0, ends the output before the first record that does not fit. With
 	// AtLeastOne, the first record always fits.
 	MaxBytes   int
@@ -65,7 +68,10 @@ func (e *Exporter) Append(dst, stored []byte, from storage.Offset, base int64, f
 			continue
 		}
 		if f.AppendTime { // clients give all records of a batch its time
-			r.Time, attributes = d.AppendTime(), flagAppendTime
+			attributes = flagAppendTime
+			if !f.IsCopied {
+				r.Time = d.AppendTime()
+			}
 			if toMillis(r.Time) != w.firstTime {
 				w = writer{out: w.finish(attributes)}
 			}
