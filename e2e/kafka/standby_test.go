@@ -2,6 +2,8 @@ package kafka
 
 import (
 	"fmt"
+	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 
@@ -121,4 +123,34 @@ func wantSubstring(text, want string) error {
 		return fmt.Errorf("%q lacks %q", text, want)
 	}
 	return nil
+}
+
+func TestStandbyCopiesSchemasWithTheirIDs(t *testing.T) {
+	t.Parallel()
+	s, _ := startStandby(t)
+	register := func(c *cluster, subject, kind string) {
+		file := filepath.Join(t.TempDir(), "schema.avsc")
+		check(t, os.WriteFile(file, fmt.Appendf(nil, `{"type": "array", "items": %q}`, kind), 0o600))
+		c.run(0, "schema", "register", subject, file)
+	}
+	register(s.source, "z", "int") // new IDs would follow the order of the names
+	register(s.source, "a", "long")
+	registry := "--registry=" + s.source.Brokers[0].URL() + "/registry"
+	compare := []string{"mirror", "status", "--compare", "--from", s.properties, registry}
+	s.wantOutput("a@1, z@1", 8, compare...)
+	s.catchUp(registry)
+	s.run(0, compare...)
+
+	copier := s.launchCopier(s.properties, registry)
+	register(s.source, "m", "string")
+	copier.await(t, "the new schema is copied", func() error {
+		return wantSubstring(copier.log.String(), "copied 1 schema version")
+	})
+	copier.kill()
+	s.wantOutput(s.source.run(0, "schema", "list"), 0, "schema", "list")
+
+	register(s.cluster, "n", "float")
+	register(s.source, "n", "double")
+	s.wantOutput("n@1", 8, compare...)
+	s.wantOutput("1 conflict", 7, "mirror", "run", "--exit-at-end", "--topics", "t", "--from", s.properties, registry)
 }

@@ -20,6 +20,9 @@ import (
 
 const fakePort = 9092
 
+// unstorable is a timestamp that gives its record a header key that is not UTF-8.
+const unstorable = 999
+
 // fakeKafka is a source for the responses that a Malachi cluster cannot be made to give. It has one
 // topic, in which broker i leads partition i, and all partitions have the same records.
 type fakeKafka struct {
@@ -147,7 +150,7 @@ func (k *fakeKafka) respond(req kmsg.Request) kmsg.Response {
 			s.fetch(req.(*kmsg.FetchRequest), res)
 		case *kmsg.ListGroupsResponse:
 			for name := range s.offsets {
-				res.Groups = append(res.Groups, kmsg.ListGroupsResponseGroup{Group: name})
+				res.Groups = append(res.Groups, kmsg.ListGroupsResponseGroup{Group: name, GroupState: "Empty"})
 			}
 		case *kmsg.FindCoordinatorResponse:
 			res.Host, res.Port = k.findAddress(), fakePort
@@ -204,6 +207,10 @@ func buildKafkaBatch(offset, millis int64) []byte {
 	const length, checksum = 8, 17
 	record := kbin.AppendVarintBytes([]byte{0, 0, 0}, []byte("key"))
 	record = append(kbin.AppendVarintBytes(record, []byte("value")), 0) // no headers
+	if millis == unstorable {
+		record = kbin.AppendVarint(record[:len(record)-1], 1)
+		record = kbin.AppendVarintBytes(kbin.AppendVarintString(record, "\xff"), nil)
+	}
 	b := (&kmsg.RecordBatch{
 		FirstOffset: offset, Magic: 2, FirstTimestamp: millis, MaxTimestamp: millis, ProducerID: -1, NumRecords: 1,
 		Records: kbin.AppendVarintBytes(nil, record),

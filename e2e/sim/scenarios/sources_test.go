@@ -28,7 +28,7 @@ func (f *fixture) requireRecordsAt(want ...int64) {
 func TestRecordThatCannotBeStoredIsSkippedOnlyWithConsent(t *testing.T) {
 	inv.Covers(t, "INV-B5")
 	simulateFakeSource(t, 1, func(k *fakeKafka, s *standby) {
-		k.change(func(state *fakeState) { state.millis[1] = -5 })
+		k.change(func(state *fakeState) { state.millis[1] = unstorable })
 		s.catchUp(7, "--skip t/0@0", "offset 1 cannot be stored", "--skip t/0@1")
 		s.requireRecordsAt(0)
 		s.expect(5, "mirror promote t --yes"+s.from, "--skip t/0@1")

@@ -32,6 +32,8 @@ type Batch struct {
 	Data []byte
 	// PlainBytes is its size before compression.
 	PlainBytes int
+	// From is its first offset.
+	From int64
 }
 
 // Converted is a page in the mirror's format.
@@ -41,6 +43,8 @@ type Converted struct {
 	// Batches cover the offsets from the step's From to Fetched.End.
 	Batches []Batch
 	Records int
+	// Clamped counts the records whose timestamps were outside the years 1970 to 2262.
+	Clamped int
 	// Refusal is the cause of Fetched.IsRefused. It has no record data.
 	Refusal error
 	// Skipped are the offsets that were left out as the step allows.
@@ -90,6 +94,9 @@ func (c *converter) forEachRecord(b *kafkaBatch, now storage.Time, visit func(r 
 	if err != nil {
 		return err
 	}
+	if b.Magic < currentMagic {
+		return forEachMessage(b, plain, now, visit)
+	}
 	in, previous := kbin.Reader{Src: plain}, int64(-1)
 	var r record
 	for i := range b.NumRecords {
@@ -127,6 +134,9 @@ func (pool *Converters) Convert(page *Page, partition int32, step copier.Step, n
 	page.forEachBatch(func(b *kafkaBatch) bool {
 		if b.end <= w.Fetched.End {
 			return true
+		}
+		if checked := step.Check.Offset; b.hadNoRecord && b.FirstOffset <= checked && checked < b.end {
+			w.Fetched.Found = copier.Mark{Offset: checked} // no compaction or erasure explains this
 		}
 		err := c.forEachRecord(b, now, func(r *record, isLast bool) bool { return w.add(r, b, isLast) })
 		if err != nil && b.end > step.From {
@@ -187,6 +197,9 @@ func (w *writer) add(r *record, from *kafkaBatch, isLast bool) bool {
 		return w.Refusal == nil
 	}
 	w.Records++
+	if r.isClamped {
+		w.Clamped++
+	}
 	w.Fetched.End = r.offset + 1
 	// One Kafka batch alone can exceed the limit by far. The next fetch returns it again.
 	w.isCut = !isLast && w.bytes > w.maxBytes
@@ -243,7 +256,7 @@ func (w *writer) flush(end int64) {
 			panic(fmt.Sprintf("source: the span %d to %d of checked records is invalid: %v", w.base, next, err))
 		}
 		// Build needs room for the uncompressed records, which a waiting batch must not keep.
-		w.Batches = append(w.Batches, Batch{bytes.Clone(built), plain})
+		w.Batches = append(w.Batches, Batch{bytes.Clone(built), plain, w.base})
 		w.built, w.bytes = built, w.bytes+len(built)
 		w.builder.Reset()
 		w.base, w.codec = next, batch.CodecNone

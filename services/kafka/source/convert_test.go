@@ -3,6 +3,7 @@ package source
 import (
 	"bytes"
 	"encoding/binary"
+	"errors"
 	"hash/crc32"
 	"io"
 	"math/rand/v2"
@@ -16,9 +17,12 @@ import (
 	"github.com/klauspost/compress/zstd"
 	"github.com/pierrec/lz4/v4"
 	"github.com/twmb/franz-go/pkg/kbin"
+	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/internal/core/mirror/copier"
+	"github.com/malachilog/malachi/services/kafka/records"
 	"github.com/malachilog/malachi/storage/batch"
 )
 
@@ -131,7 +135,7 @@ func TestUnreadableBatchesAreRefusedAtTheirStart(t *testing.T) {
 	old := append(kbin.AppendInt32(kbin.AppendInt64(nil, 9), 6), 0, 0, 0, 0, 1, codecGzip)
 	bomb := compressStream(t, codecZstd, make([]byte, maxPlainBytes+1))
 	for want, page := range map[string]*Page{
-		"before Kafka 0.11":      {batches: old},
+		"is malformed":           {batches: old},
 		"exceeds 64 MiB":         newPage(codecZstd, 1, bomb),
 		"after decompression":    newPage(codecSnappy, 1, binary.AppendUvarint(nil, 1<<30)),
 		"cannot be decompressed": newPage(codecGzip, 1, []byte("this is not gzip")),
@@ -160,6 +164,62 @@ func TestListContinuesWithinABatch(t *testing.T) {
 		entries, next, err := pool.List(page, from)
 		if err != nil || next != want || int64(len(entries)) != want-from {
 			t.Errorf("from %d: %d entries up to %d: %v", from, len(entries), next, err)
+		}
+	}
+}
+
+func appendMessage(dst []byte, offset int64, magic, codec byte, value []byte) []byte {
+	body := []byte{magic, codec}
+	if magic == 1 {
+		body = kbin.AppendInt64(body, 1234)
+	}
+	body = kbin.AppendNullableBytes(kbin.AppendNullableBytes(body, nil), value)
+	body = append(kbin.AppendUint32(nil, crc32.ChecksumIEEE(body)), body...)
+	return kbin.AppendBytes(kbin.AppendInt64(dst, offset), body)
+}
+
+func TestOldFormatsAreReadAsFranzGoReadsThem(t *testing.T) {
+	value := []byte("value")
+	for magic, first := range []int64{1, 0} { // compressed offsets are absolute, and then relative
+		inner := appendMessage(nil, first, byte(magic), codecNone, value)
+		inner = appendMessage(inner, first+1, byte(magic), codecNone, value)
+		page := &Page{batches: appendMessage(nil, 0, byte(magic), codecNone, value)}
+		page.batches = appendMessage(page.batches, 2, byte(magic), codecGzip, compressStream(t, codecGzip, inner))
+		convertAll(t, page, 3, value)
+
+		want, _ := kgo.ProcessFetchPartition(kgo.ProcessFetchPartitionOpts{Offset: 2},
+			&kmsg.FetchResponseTopicPartition{RecordBatches: page.batches}, kgo.DefaultDecompressor(), nil)
+		got, _, err := NewConverters().List(page, 2)
+		if err != nil || len(got) != 1 || len(want.Records) != 1 || got[0].Offset != want.Records[0].Offset {
+			t.Fatalf("magic %d: got %v, %v, want %+v", magic, got, err, want)
+		}
+		if millis := []int64{copier.NoTimestamp, 1234}[magic]; got[0].Millis != millis {
+			t.Errorf("magic %d: the timestamp is %d", magic, got[0].Millis)
+		}
+		page.batches[len(page.batches)-1]++
+		c := NewConverters().Convert(page, 0, copier.Step{Check: copier.NoMark}, 0)
+		if !errors.Is(c.Refusal, errChecksum) || c.Fetched.End != 1 {
+			t.Errorf("magic %d: a corrupt message ends the conversion at %d: %v", magic, c.Fetched.End, c.Refusal)
+		}
+	}
+}
+
+func TestOnlyAMarkerOrAnAbortedRecordContradictsAMissingRecord(t *testing.T) {
+	inv.Covers(t, "INV-B5")
+	aborted := []kmsg.FetchResponseTopicPartitionAbortedTransaction{{ProducerID: 7}}
+	for name, c := range map[string]struct {
+		page        Page
+		contradicts bool
+	}{
+		"marker":    {Page{batches: appendBatch(nil, 4, flagTransactional|flagControl, 1)}, true},
+		"aborted":   {Page{batches: appendBatch(nil, 4, flagTransactional, 1), aborted: aborted}, true},
+		"compacted": {Page{batches: appendBatch(nil, 5, flagTransactional|flagControl, 1)}, false},
+		"erased":    {Page{batches: records.AppendMarker(nil, 4, 0)}, false},
+	} {
+		last := copier.Mark{Offset: 4, Digest: 9}
+		found := NewConverters().Convert(&c.page, 0, copier.Step{From: 5, Check: last}, 0).Fetched.Found
+		if got := found != copier.NoMark && !found.Matches(last); got != c.contradicts {
+			t.Errorf("%s: found %+v", name, found)
 		}
 	}
 }

@@ -25,6 +25,7 @@ import (
 // The layout and the attributes of a Kafka batch.
 const (
 	offLength, lengthEnd, offMagic, offAttributes = 8, 12, 16, 21
+	currentMagic                                  = 2
 
 	codecMask                                      = 7
 	flagAppendTime, flagTransactional, flagControl = 1 << 3, 1 << 4, 1 << 5
@@ -54,6 +55,7 @@ const (
 var (
 	castagnoli   = crc32.MakeTable(crc32.Castagnoli)
 	errMalformed = errors.New("the batch is malformed")
+	errChecksum  = errors.New("the batch fails its checksum")
 )
 
 // kafkaBatch is a batch of a page.
@@ -64,6 +66,9 @@ type kafkaBatch struct {
 	err error
 	// isUnused means that it is a marker, empty or aborted.
 	isUnused bool
+	// hadNoRecord means that none of its offsets has ever had a committed record. That is not true
+	// of the markers without a producer, which a Malachi source sends for any unused offset.
+	hadNoRecord bool
 }
 
 // forEachBatch visits the whole batches of a page while visit returns true.
@@ -86,6 +91,7 @@ func (p *Page) forEachBatch(visit func(*kafkaBatch) bool) {
 		isControl := b.Attributes&flagControl != 0
 		isAborted := b.Attributes&flagTransactional != 0 && isAborting[b.ProducerID]
 		b.isUnused = b.err == nil && (isControl || isAborted || b.NumRecords == 0)
+		b.hadNoRecord = b.err == nil && (isAborted || (isControl && b.ProducerID >= 0))
 		// A damaged marker can be skipped. It still ends the transaction, or the producer's next
 		// one would count as aborted too.
 		if isControl && (b.err != nil || isAbortMarker(b.Records)) {
@@ -100,16 +106,12 @@ func (p *Page) forEachBatch(visit func(*kafkaBatch) bool) {
 func parseBatch(data []byte, size int) (b kafkaBatch) {
 	first := int64(binary.BigEndian.Uint64(data))
 	switch {
-	case data[offMagic] != 2:
-		// If such a message is compressed, its offset is that of its last record. The first is
-		// unknown, so the batch claims all offsets that no earlier one has.
-		b.err = errors.New("it has a message format from before Kafka 0.11, which is not supported")
-		b.end = first + 1
-		return b
-	case b.ReadFrom(data[:size]) != nil || b.LastOffsetDelta < 0 || b.NumRecords < 0:
+	case data[offMagic] < currentMagic:
+		return parseLegacy(data[:size])
+	case b.ReadFrom(data[:size]) != nil || b.Magic != currentMagic || b.LastOffsetDelta < 0 || b.NumRecords < 0:
 		b.err, b.LastOffsetDelta = errMalformed, 0
 	case crc32.Checksum(data[offAttributes:size], castagnoli) != uint32(b.CRC):
-		b.err = errors.New("the batch fails its checksum")
+		b.err = errChecksum
 	}
 	b.FirstOffset, b.end = first, first+int64(b.LastOffsetDelta)+1
 	return b
@@ -205,6 +207,7 @@ func (c *converter) decodeWide(data, out []byte) (size int64, err error) {
 type record struct {
 	batch.Record
 	offset, millis int64
+	isClamped      bool
 	// err says why it cannot be stored.
 	err error
 }
@@ -233,18 +236,24 @@ func (r *record) decode(records *kbin.Reader, b *kafkaBatch, now storage.Time) e
 	if !in.Ok() || len(in.Src) > 0 {
 		return errMalformed
 	}
+	r.setTime(b, now)
+	return nil
+}
+
+// setTime derives r.Time from r.millis. It clamps a timestamp outside the years 1970 to 2262, as of
+// a producer that sends microseconds.
+func (r *record) setTime(b *kafkaBatch, now storage.Time) {
 	if b.Attributes&flagAppendTime != 0 {
 		r.millis = b.MaxTimestamp
 	}
-	switch {
-	case r.millis == copier.NoTimestamp:
-		r.Time = now
-	case r.millis < 0 || r.millis > math.MaxInt64/nanosPerMilli:
-		r.err = errors.New("its timestamp is not between the years 1970 and 2262")
-	default:
-		r.Time = storage.Time(r.millis * nanosPerMilli)
+	if r.millis == copier.NoTimestamp {
+		r.Time, r.isClamped = now, false
+		return
 	}
-	return nil
+	clamped := min(max(r.millis, 0), math.MaxInt64/nanosPerMilli)
+	r.isClamped = clamped != r.millis
+	r.millis = clamped
+	r.Time = storage.Time(clamped * nanosPerMilli)
 }
 
 // MarkRecord returns the mark of a record of either side. It ignores r.Time.

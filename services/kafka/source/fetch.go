@@ -32,7 +32,9 @@ type Page struct {
 	Bounds copier.Bounds
 	// IsReconnected is as in copier.Fetched.
 	IsReconnected bool
-	Err           error
+	// IsByName means that the source has not checked the topic's ID.
+	IsByName bool
+	Err      error
 
 	batches []byte
 	aborted []kmsg.FetchResponseTopicPartitionAbortedTransaction
@@ -80,7 +82,7 @@ func (c *Client) Fetch(ctx context.Context, positions []Position, limits Limits)
 				Bounds: copier.Bounds{Start: p.LogStartOffset, Stable: p.LastStableOffset,
 					High: p.HighWatermark},
 				IsReconnected: isReconnected, Err: explain("fetch", kerr.ErrorForCode(p.ErrorCode)),
-				batches: p.RecordBatches, aborted: p.AbortedTransactions,
+				batches: p.RecordBatches, aborted: p.AbortedTransactions, IsByName: res.Version <= lastFetchByName,
 			}
 			if p.LastStableOffset < 0 { // a source without transactions
 				pages[i].Bounds.Stable = p.HighWatermark

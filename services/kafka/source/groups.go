@@ -3,6 +3,7 @@ package source
 import (
 	"cmp"
 	"context"
+	"maps"
 	"slices"
 
 	"github.com/twmb/franz-go/pkg/kerr"
@@ -17,16 +18,27 @@ const groupsPerRequest = 100
 // Commits are committed offsets by topic and group, in the order of their partitions.
 type Commits map[string]map[string][]group.Offset
 
-// ReadCommits returns what the selected groups have committed to the selected topics, and how many
-// groups the source lists, whether selected or not. With an error, it still returns the groups that
-// it could read. It ignores mirror.ReportGroup.
+// Set replaces the offsets of a group in a topic.
+func (c Commits) Set(topic, name string, offsets []group.Offset) {
+	if c[topic] == nil {
+		c[topic] = map[string][]group.Offset{}
+	}
+	c[topic][name] = offsets
+}
+
+// Groups has an entry for each group that the source lists, which is true if it has members.
+type Groups map[string]bool
+
+// ReadCommits returns what the selected groups have committed to the selected topics, and all
+// groups, whether selected or not. Those are listed first, so the commits of a group without
+// members include the last. With an error, it still returns the groups that it could read. It
+// ignores mirror.ReportGroup.
 func (c *Client) ReadCommits(
 	ctx context.Context, selectsGroup, selectsTopic func(string) bool,
-) (_ Commits, listed int, _ error) {
-	names, failure := c.listGroups(ctx)
-	names = slices.DeleteFunc(names, func(name string) bool { return name == mirror.ReportGroup })
-	listed = len(names)
-	names = slices.DeleteFunc(names, func(name string) bool { return !selectsGroup(name) })
+) (Commits, Groups, error) {
+	listed, failure := c.listGroups(ctx)
+	delete(listed, mirror.ReportGroup)
+	names := slices.DeleteFunc(slices.Sorted(maps.Keys(listed)), func(name string) bool { return !selectsGroup(name) })
 	out := Commits{}
 	for some := range slices.Chunk(names, groupsPerRequest) {
 		req := kmsg.NewPtrOffsetFetchRequest()
@@ -71,11 +83,8 @@ func (c Commits) add(g kmsg.OffsetFetchResponseGroup, selectsTopic func(string) 
 		if len(offsets) == 0 {
 			continue
 		}
-		if c[t.Topic] == nil {
-			c[t.Topic] = map[string][]group.Offset{}
-		}
 		slices.SortFunc(offsets, func(a, b group.Offset) int { return cmp.Compare(a.Partition, b.Partition) })
-		c[t.Topic][g.Group] = offsets
+		c.Set(t.Topic, g.Group, offsets)
 	}
 	return cmp.Or(kerr.ErrorForCode(g.ErrorCode), failure)
 }
@@ -110,7 +119,9 @@ func (c *Client) HasCommits(ctx context.Context, name, topic string, partitions 
 	return len(found) > 0, explain(op, err)
 }
 
-func (c *Client) listGroups(ctx context.Context) (names []string, failure error) {
+func (c *Client) listGroups(ctx context.Context) (listed Groups, failure error) {
+	listed = Groups{}
+	var stateless []string // Kafka lists no states before version 2.6
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 	for _, shard := range c.kafka.RequestSharded(ctx, kmsg.NewPtrListGroupsRequest()) {
@@ -121,9 +132,23 @@ func (c *Client) listGroups(ctx context.Context) (names []string, failure error)
 		}
 		failure = cmp.Or(failure, kerr.ErrorForCode(res.ErrorCode))
 		for _, g := range res.Groups {
-			names = append(names, g.Group)
+			listed[g.Group] = listed[g.Group] || hasMembers(g.GroupState)
+			if g.GroupState == "" {
+				stateless = append(stateless, g.Group)
+			}
 		}
 	}
-	slices.Sort(names)
-	return slices.Compact(names), explain("list groups", failure)
+	for some := range slices.Chunk(stateless, groupsPerRequest) {
+		res, err := (&kmsg.DescribeGroupsRequest{Groups: some}).RequestWith(ctx, c.kafka)
+		if err != nil {
+			return listed, explain("describe groups", err)
+		}
+		for _, g := range res.Groups {
+			listed[g.Group] = hasMembers(g.State)
+		}
+	}
+	return listed, explain("list groups", failure)
 }
+
+// hasMembers is also true for a state that is unknown.
+func hasMembers(state string) bool { return state != "Empty" && state != "Dead" }

@@ -5,7 +5,8 @@
 //   - properties.go, settings.go and tls.go read a client's properties file.
 //   - topics.go and groups.go read metadata, offsets and settings, and version.go refuses a source
 //     that is too old.
-//   - fetch.go reads batches, and convert.go makes sparse batches of them.
+//   - fetch.go reads batches, and convert.go makes sparse batches of them. decode.go and legacy.go
+//     know their formats.
 package source
 
 import (
@@ -38,7 +39,6 @@ const (
 	idleTimeout = 5 * time.Minute
 	// lastOffsetFetchByName is the last version of OffsetFetch whose responses name their topics.
 	lastOffsetFetchByName = 9
-	softwareVersion       = "1"
 )
 
 // Errors that waiting does not end. All others wrap storage.ErrUnavailable.
@@ -47,6 +47,8 @@ var (
 	ErrDenied    = errors.New("the source denies access")
 	ErrTooOld    = fmt.Errorf("the source is a Malachi cluster below feature level 21: upgrade it to 0.6.0 or "+
 		"later, and raise its feature level: %w", storage.ErrConflict)
+	ErrElastic = fmt.Errorf("the source's topic is elastic, so Kafka clients cannot read it: convert it with "+
+		"`malachi topic update --kafka-partitions`: %w", storage.ErrConflict)
 )
 
 // AccessAdvice says what the copier's user needs in the source.
@@ -92,7 +94,7 @@ func New(s *Settings, dial machine.DialFunc) (*Client, error) {
 		kgo.SeedBrokers(s.Servers...), kgo.ClientID(s.clientID), kgo.Dialer(s.secure(dial)),
 		kgo.MaxVersions(versions), kgo.WithHooks(c.connections), kgo.DisableClientMetrics(),
 		kgo.ConnIdleTimeout(idleTimeout), kgo.RequestTimeoutOverhead(fetchTimeout),
-		kgo.SoftwareNameAndVersion(mirror.SoftwareName, softwareVersion),
+		kgo.SoftwareNameAndVersion(mirror.SoftwareName, mirror.SoftwareVersion),
 		kgo.RequestRetries(2), // callers repeat requests, and say so
 	}
 	if s.sasl != nil {

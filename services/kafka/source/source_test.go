@@ -53,10 +53,12 @@ func TestConversionKeepsCommittedRecordsAtTheirOffsets(t *testing.T) {
 	const far = 3 * batch.MaxSpan
 	page := Page{aborted: []kmsg.FetchResponseTopicPartitionAbortedTransaction{{ProducerID: 7}}}
 	page.batches = appendBatch(appendBatch(nil, 0, flagTransactional, 1), 1, flagTransactional|flagControl, 1)
-	page.batches = appendBatch(appendBatch(appendBatch(page.batches, 2, flagTransactional, 1), 3, 0, -5), far, 0, 1)
+	page.batches = appendBatch(appendBatch(page.batches, 2, flagTransactional, 1), 3, 0, 1)
+	page.batches[len(page.batches)-1]++
+	page.batches = appendBatch(page.batches, far, 0, 1)
 	if c := NewConverters().Convert(&page, 0, copier.Step{Check: copier.NoMark},
 		0); c.Refusal == nil || c.Fetched.End != 3 {
-		t.Errorf("the record with an invalid time is not refused: %+v", c.Fetched)
+		t.Errorf("the corrupt batch is not refused: %+v", c.Fetched)
 	}
 	var offsets []int64
 	var end int64

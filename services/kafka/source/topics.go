@@ -54,7 +54,7 @@ func (c *Cluster) Identify(name string) (_ copier.Identity, ok bool) {
 	t := c.Topics[name]
 	isDenied := errors.Is(t.Err, ErrDenied)
 	return copier.Identity{Cluster: c.ID, TopicID: t.ID, Partitions: len(t.Partitions), IsDenied: isDenied},
-		t.Err == nil || isDenied
+		t.Err == nil || isDenied || errors.Is(t.Err, ErrElastic)
 }
 
 // Describe returns all topics. A list hides those that the user may not see, so it asks for the
@@ -97,6 +97,9 @@ func (c *Client) describe(ctx context.Context, topics []kmsg.MetadataRequestTopi
 			continue
 		}
 		topic := Topic{IsInternal: t.IsInternal, Err: explain("describe "+*t.Topic, kerr.ErrorForCode(t.ErrorCode))}
+		if topics == nil && t.ErrorCode == kerr.InvalidTopicException.Code { // see mirror.SoftwareVersion
+			topic.Err = ErrElastic
+		}
 		if t.TopicID != [16]byte{} {
 			topic.ID = base64.RawURLEncoding.EncodeToString(t.TopicID[:])
 		}

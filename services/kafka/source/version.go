@@ -26,7 +26,7 @@ func (c *Client) checkVersion(ctx context.Context, clusterID string) error {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 	req := kmsg.NewPtrApiVersionsRequest()
-	req.ClientSoftwareName, req.ClientSoftwareVersion = mirror.SoftwareName, softwareVersion
+	req.ClientSoftwareName, req.ClientSoftwareVersion = mirror.SoftwareName, mirror.SoftwareVersion
 	res, err := req.RequestWith(ctx, c.kafka)
 	if err == nil {
 		err = kerr.ErrorForCode(res.ErrorCode)

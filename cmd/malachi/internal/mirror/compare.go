@@ -71,33 +71,35 @@ func (c *clusters) findLast(ctx context.Context, at place, span copier.Span) (co
 	return last, nil
 }
 
-// listSource returns the next records of a partition's source, and the offset after them.
-func (c *clusters) listSource(
-	ctx context.Context, m *v1.Mirror, number int32, from int64, size int,
-) (entries []source.Entry, next int64, _ error) {
-	err := c.retryPartition(ctx, m, number, func(p source.Partition) (err error) {
-		entries, next, err = c.listAtLeader(ctx, p, from, size)
-		return err
+// fetchSource fetches a partition's source at an offset, until take has found something in a page.
+func (c *clusters) fetchSource(
+	ctx context.Context, m *v1.Mirror, number int32, from int64, size int, take func(*source.Page) (bool, error),
+) error {
+	limits := source.Limits{Bytes: size, PartitionBytes: size, Wait: longWait}
+	return c.retryPartition(ctx, m, number, func(p source.Partition) error {
+		for began := time.Now(); ctx.Err() == nil && time.Since(began) < session.CallTimeout; {
+			page := &c.source.Fetch(ctx, []source.Position{{Partition: p, Offset: from}}, limits)[0]
+			if page.Err != nil {
+				return page.Err
+			}
+			if isTaken, err := take(page); isTaken || err != nil {
+				return err
+			}
+			await(ctx, nil, minRound)
+		}
+		return fmt.Errorf("the source returns nothing at offset %d: %w", from, storage.ErrUnavailable)
 	})
-	return entries, next, err
 }
 
-func (c *clusters) listAtLeader(
-	ctx context.Context, p source.Partition, from int64, size int,
-) (entries []source.Entry, next int64, err error) {
-	limits := source.Limits{Bytes: size, PartitionBytes: size, Wait: longWait}
-	for began := time.Now(); ctx.Err() == nil && time.Since(began) < session.CallTimeout; {
-		page := &c.source.Fetch(ctx, []source.Position{{Partition: p, Offset: from}}, limits)[0]
-		if page.Err != nil {
-			return nil, 0, page.Err
-		}
-		entries, next, err = c.converters.List(page, from)
-		if err != nil || next > from {
-			return entries, next, err
-		}
-		await(ctx, nil, minRound)
-	}
-	return nil, 0, fmt.Errorf("the source returns nothing at offset %d: %w", from, storage.ErrUnavailable)
+// convertSource performs one fetch as a copier would.
+func (c *clusters) convertSource(
+	ctx context.Context, m *v1.Mirror, number int32, step copier.Step, size int,
+) (converted source.Converted, _ error) {
+	err := c.fetchSource(ctx, m, number, step.Offset(), size, func(page *source.Page) (bool, error) {
+		converted = c.converters.Convert(page, number, step, now())
+		return converted.Fetched.End > step.Offset() || converted.Refusal != nil, nil
+	})
+	return converted, err
 }
 
 // sides reads one partition of a mirror and of its source.
@@ -117,8 +119,13 @@ type partitionSides struct {
 	progress *progress
 }
 
-func (s partitionSides) listTheirs(ctx context.Context, from int64) ([]source.Entry, int64, error) {
-	return s.clusters.listSource(ctx, s.mirror, s.at.number, from, comparePageBytes)
+func (s partitionSides) listTheirs(ctx context.Context, from int64) (entries []source.Entry, next int64, _ error) {
+	take := func(page *source.Page) (_ bool, err error) {
+		entries, next, err = s.clusters.converters.List(page, from)
+		return next > from, err
+	}
+	err := s.clusters.fetchSource(ctx, s.mirror, s.at.number, from, comparePageBytes, take)
+	return entries, next, err
 }
 
 func (s partitionSides) scanOurs(ctx context.Context, span copier.Span, visit func(source.Entry)) error {

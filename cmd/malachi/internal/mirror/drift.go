@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"maps"
+	"math"
 	"slices"
 	"strings"
 
@@ -58,4 +59,25 @@ func listDeletedEarly(m *v1.Mirror, settings source.Configs, bounds []source.Bou
 		}
 	}
 	return numbers
+}
+
+// assessLeftOut names the source's settings that a mirror does not get.
+func (t *assessedTopic) assessLeftOut() {
+	chosen, unsupported, left := chooseOverrides(t.settings), listUnsupported(t.settings), map[string]string{}
+	for _, name := range t.settings.Own {
+		if value := t.settings.Values[name]; value != "" && chosen[name] == "" && unsupported[name] == "" {
+			left[name] = value
+		}
+	}
+	if len(left) > 0 {
+		t.add(kindLeftOut, "the mirror leaves out %s", formatSettings(left))
+	}
+	if len(unsupported) > 0 {
+		t.add(kindSettings, "only TopicNameStrategy is supported, so the mirror leaves out %s",
+			formatSettings(unsupported))
+	}
+	if limit, ok := parseLimit(t.settings.Values[override.NameBytes]); ok && limit != math.MaxInt64 {
+		t.add(kindLeftOut, "its size limit is not copied: to set the source's after the promotion, run "+
+			"`malachi topic override %s %s=%d`", t.name, override.NameBytes, limit)
+	}
 }

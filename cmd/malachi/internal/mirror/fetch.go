@@ -230,6 +230,11 @@ func (r *runner) fetch(ctx context.Context, work round) int {
 				failure = cmp.Or(failure, r.failRead(t.part, pages[i].Err))
 				continue
 			}
+			// During a pause, the topic can be deleted and created again without failing a fetch.
+			if pages[i].IsByName && time.Since(t.part.fetchedAt) > interval {
+				converted[i].Fetched.IsReconnected = true
+			}
+			t.part.fetchedAt = began
 			notes = append(notes, r.takeFetched(t, converted[i])...)
 		}
 		r.chargeRate(began, size)
@@ -276,6 +281,10 @@ func (r *runner) takeFetched(t task, c source.Converted) (notes []string) {
 	}
 	if !span.IsEmpty() {
 		r.enqueue(p, span, c.Batches, c.Records)
+		r.clamped += uint64(c.Clamped)
+		if c.Clamped > 0 && r.log.swap("timestamps of "+p.place.String(), "told") {
+			notes = append(notes, describeClamped(p.place, span, c.Clamped))
+		}
 		for _, left := range c.Skipped {
 			notes = append(notes, fmt.Sprintf("partition %s: --skip leaves out the offsets %d to %d",
 				p.place, left.From, left.To-1))
@@ -286,4 +295,9 @@ func (r *runner) takeFetched(t task, c source.Converted) (notes []string) {
 			p.place, c.Fetched.End, c.Refusal))
 	}
 	return notes
+}
+
+func describeClamped(at place, span copier.Span, records int) string {
+	return fmt.Sprintf("partition %s: timestamps are clamped to the years 1970 to 2262, starting with %s in the "+
+		"offsets %d to %d", at, terminal.Count(records, "record"), span.From, span.To-1)
 }

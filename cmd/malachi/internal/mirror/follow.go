@@ -34,10 +34,10 @@ func selectTopics(cluster *source.Cluster, selected patterns) (names []string) {
 // followTopics keeps the machines in step with both clusters' metadata.
 func (r *runner) followTopics(ctx context.Context) {
 	for ctx.Err() == nil {
-		mirrors, listErr := r.listMirrors(ctx, "")
+		mirrors, listErr := r.findMirrors(ctx, nil)
 		r.log.warn(ctx, "waiting to list the mirrors", listErr)
 		if listErr == nil {
-			r.adopt(slices.DeleteFunc(mirrors, func(m *v1.Mirror) bool { return !r.selected.matches(m.GetTopic()) }))
+			r.adopt(mirrors)
 		}
 		// A list needs every metadata shard. Without it, known topics still follow their leaders.
 		r.log.warn(ctx, "waiting to follow the source's topics", r.followSource(ctx, listErr == nil))
@@ -85,6 +85,7 @@ func (r *runner) followSource(ctx context.Context, isListed bool) error {
 	selected := selectTopics(cluster, r.selected)
 	var work layoutWork
 	r.view(func() {
+		r.inSource = cluster.Topics
 		work = r.planLayouts(cluster, selected)
 		r.hasAll = work.isEmpty() && !slices.Contains(isKnown, false)
 	})
@@ -196,9 +197,13 @@ func (r *runner) takeEnds(t *topic, m *v1.Mirror) {
 		if report != nil {
 			lag = report.GetLag().AsDuration()
 		}
-		p.machine.SetEnd(copier.Stored{End: listed.GetEndOffset(), IsReported: report != nil, Report: mirror.Report{
-			CaughtUp: now() - storage.Time(lag), Stop: report.GetStop(), StopOffset: report.GetStopOffset(),
-		}})
+		p.machine.SetEnd(copier.Stored{
+			End: listed.GetEndOffset(), IsReported: report != nil, HasMovedGroup: len(m.GetMovedGroups()) > 0,
+			Report: mirror.Report{
+				CaughtUp: now() - storage.Time(lag), Stop: report.GetStop(), StopOffset: report.GetStopOffset(),
+				IsFirstCopy: report.GetFirstCopy(),
+			},
+		})
 	}
 }
 

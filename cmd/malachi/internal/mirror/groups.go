@@ -37,21 +37,46 @@ func (c *clusters) readCommits(ctx context.Context, topics []string) (source.Com
 	}
 	selectsTopic := func(name string) bool { return isWanted[name] }
 	commits, listed, err := c.source.ReadCommits(ctx, c.groups.matches, selectsTopic)
-	c.listsNoGroup.Store(err == nil && listed == 0)
-	if c.listsNoGroup.Load() {
+	if err != nil {
+		c.listedGroups.Store(nil)
+		return commits, err
+	}
+	c.listedGroups.Store(&listed)
+	if len(listed) == 0 {
 		c.log.tell("the source lists no group", "if it has any, their offsets are not copied: "+source.AccessAdvice)
 	}
-	return commits, err
+	return commits, nil
 }
+
+// listsNoGroup reports whether the source listed no group at all in the last readCommits.
+func (c *clusters) listsNoGroup() bool {
+	listed := c.listedGroups.Load()
+	return listed != nil && len(*listed) == 0
+}
+
+// runsInSource reports whether a group had members in the last readCommits.
+func (c *clusters) runsInSource(name string) bool {
+	listed := c.listedGroups.Load()
+	return listed != nil && (*listed)[name]
+}
+
+// copyMode says how copyGroups stores offsets.
+type copyMode uint8
+
+const (
+	beforePromotion copyMode = iota
+	afterPromotion
+	asCheckpoint
+)
 
 // copyGroups returns the error of each group that the brokers have refused.
 func (c *clusters) copyGroups(
-	ctx context.Context, topic, uid string, groups map[string][]group.Offset, isAfterPromotion bool,
+	ctx context.Context, topic, uid string, groups map[string][]group.Offset, mode copyMode,
 ) (map[string]*v1.ProduceError, error) {
 	refused := map[string]*v1.ProduceError{}
 	names := slices.Sorted(maps.Keys(groups))
 	for len(names) > 0 {
-		req := &v1.CopyGroupsRequest{Topic: topic, Uid: uid, AfterPromotion: isAfterPromotion}
+		req := &v1.CopyGroupsRequest{Topic: topic, Uid: uid, AfterPromotion: mode == afterPromotion}
 		size := 0
 		// The last group can exceed the size, so half of it is left free.
 		for len(names) > 0 && size < maxCallBytes/2 && len(req.Groups) < maxCallGroups {
@@ -60,6 +85,9 @@ func (c *clusters) copyGroups(
 				g.Offsets = append(g.Offsets,
 					&v1.CopiedOffset{Partition: o.Partition, Offset: o.Next, Metadata: []byte(o.Metadata)})
 				size += len(o.Metadata) + offsetBytes
+			}
+			if mode == asCheckpoint {
+				g.Checkpoint, g.Offsets = g.Offsets, nil
 			}
 			req.Groups = append(req.Groups, g)
 			names = names[1:]
@@ -92,15 +120,17 @@ func (c *clusters) readOffsetsHere(ctx context.Context, topic, name string) (map
 // followGroups copies group offsets, and after them the deletions of groups and records, so that a
 // trim does not pass a group that has read the deleted records in the source.
 func (r *runner) followGroups(ctx context.Context) {
-	stored := source.Commits{}
+	stored, checkpoints := source.Commits{}, newCheckpoints()
 	allAt, startsAt := time.Now(), time.Now()
 	await(ctx, nil, 2*refreshPause) // for the first topics
 	for ctx.Err() == nil {
 		if time.Since(allAt) >= allGroupsInterval {
 			clear(stored)
+			clear(checkpoints.stored)
 			allAt = time.Now()
 		}
 		r.log.warn(ctx, "some groups are not copied yet", r.copyGroupsOnce(ctx, stored))
+		r.log.warn(ctx, checkpointWarning, r.advanceCheckpoint(ctx, checkpoints, stored))
 		if time.Since(startsAt) >= startsInterval {
 			startsAt = time.Now()
 			r.log.warn(ctx, "the groups that the source does not list are not checked yet", r.checkGroupsOnce(ctx))
@@ -159,7 +189,7 @@ func (r *runner) copyChangedGroups(ctx context.Context, t *topic, commits, store
 			}
 		}
 	})
-	refused, err := r.copyGroups(ctx, t.name, t.uid, changed, false)
+	refused, err := r.copyGroups(ctx, t.name, t.uid, changed, beforePromotion)
 	if err != nil {
 		return err
 	}
@@ -178,13 +208,22 @@ func (r *runner) copyChangedGroups(ctx context.Context, t *topic, commits, store
 	return err
 }
 
-// explainRefusal adds the command to the brokers' advice for a group that has committed here.
-func explainRefusal(topic, name string, refusal *v1.ProduceError) string {
-	if refusal.GetDetail().GetReason() != v1.Reason_CONFLICT {
-		return refusal.GetMessage()
-	}
+const hasMembersHere = "the group has members in this cluster: stop them first"
+
+func explainMoved(topic, name string) string {
 	return fmt.Sprintf("the group has committed in this cluster: to copy its offsets again, run `%s`",
 		shell.FormatGroupCommand("delete", topic, name))
+}
+
+// explainRefusal words the brokers' refusal of a group as the assessment does.
+func explainRefusal(topic, name string, refusal *v1.ProduceError) string {
+	switch refusal.GetDetail().GetReason() {
+	case v1.Reason_CONFLICT:
+		return explainMoved(topic, name)
+	case v1.Reason_GROUP_HAS_MEMBERS:
+		return hasMembersHere
+	}
+	return refusal.GetMessage()
 }
 
 // hasMoved reports whether a group was refused because its consumers use this cluster.

@@ -8,9 +8,7 @@ import (
 	"maps"
 	"slices"
 
-	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
-	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/group"
 	"github.com/malachilog/malachi/internal/each"
@@ -23,41 +21,38 @@ const noGroupNote = "the source may hide its groups: if it has none, pass --grou
 // errOmitted means that the source has omitted a group from its list, but has its offsets.
 var errOmitted = errors.New("the source's list of groups is incomplete")
 
-// copyLastGroups copies the groups before the promotion, and asks before it leaves any out. It only
-// names the groups that the source has deleted.
-func (p *promoter) copyLastGroups(ctx context.Context) error {
-	pending := p.listPending()
-	commits, err := p.retryCommits(ctx, pending, listNames(pending))
+// confirmFindings prints the assessment, and copies the groups before the promotion. It asks once
+// before it leaves out any topic, setting, group or schema.
+func (p *promoter) confirmFindings(ctx context.Context) error {
+	a, err := assessor{clusters: p.clusters}.assess(ctx, p.mirrors)
 	if err != nil {
 		return err
 	}
-	left := make([][]string, len(pending))
-	unlisted := make([]unlistedGroups, len(pending))
-	errs := make([]error, len(pending))
-	each.Run(len(pending), concurrency, func(i int) {
-		m := pending[i]
-		left[i], errs[i] = p.copyGroupsOf(ctx, m, commits[m.GetTopic()], false)
-		if errs[i] == nil {
-			unlisted[i], errs[i] = p.retryUnlistedGroups(ctx, m, commits[m.GetTopic()])
+	// Only an attempt shows every reason for which the brokers refuse a group.
+	refused := make([][]string, len(p.mirrors))
+	errs := make([]error, len(p.mirrors))
+	each.Run(len(p.mirrors), concurrency, func(i int) {
+		if t := a.topics[i]; t.isComparable() {
+			refused[i], errs[i] = p.copyGroupsOf(ctx, t.mirror, t.commits, beforePromotion)
 		}
 	})
-	if err := cmp.Or(errs...); err != nil {
-		return err
-	}
-	notes := slices.Concat(left...)
-	if p.listsNoGroup.Load() {
-		notes = append(notes, noGroupNote)
-	}
-	for i, m := range pending {
-		p.log.tellEach("topic "+m.GetTopic(), describeStale(m.GetTopic(), unlisted[i].stale))
-		notes = append(notes, describeHidden(m, unlisted[i])...)
+	notes := slices.Concat(refused...)
+	for _, f := range a.listFindings() {
+		if f.kind.effect == needsConsent {
+			notes = append(notes, f.String())
+		} else {
+			p.log.tellOnce(f.String())
+		}
 	}
 	p.acceptedNotes = map[string]bool{}
 	for _, note := range notes {
-		terminal.Say(p.std.Err, "malachi: %s", note)
+		p.log.tellOnce(note)
 		p.acceptedNotes[note] = true // the promotion continues only with consent
 	}
-	return flags.Confirm(ctx, p.std, p.yes || len(notes) == 0, "Promote without the source's offsets of these groups?")
+	if err := cmp.Or(a.err, cmp.Or(errs...)); err != nil {
+		return err
+	}
+	return flags.Confirm(ctx, p.std, p.yes || len(notes) == 0, "Promote although this cluster differs from the source?")
 }
 
 func describeHidden(m *v1.Mirror, unlisted unlistedGroups) (notes []string) {
@@ -70,32 +65,25 @@ func describeHidden(m *v1.Mirror, unlisted unlistedGroups) (notes []string) {
 // copyGroupsOf describes each group that keeps other offsets than it has in the source. After the
 // promotion, a transient refusal is an error instead, because no later step copies that group.
 func (p *promoter) copyGroupsOf(
-	ctx context.Context, m *v1.Mirror, groups map[string][]group.Offset, isAfterPromotion bool,
+	ctx context.Context, m *v1.Mirror, groups map[string][]group.Offset, mode copyMode,
 ) (notes []string, failure error) {
-	refused, err := p.copyGroups(ctx, m.GetTopic(), m.GetUid(), groups, isAfterPromotion)
+	refused, err := p.copyGroups(ctx, m.GetTopic(), m.GetUid(), groups, mode)
 	if err != nil {
 		return nil, err
 	}
 	for _, name := range slices.Sorted(maps.Keys(refused)) {
 		isTransient := !hasMoved(refused[name]) && refused[name].GetDetail().GetRetryDelay() != nil
-		if isAfterPromotion && isTransient {
+		if mode == afterPromotion && isTransient {
 			failure = errors.Join(failure, fmt.Errorf("group %s: %s", name, refused[name].GetMessage()))
 			continue
 		}
 		here, err := p.readOffsetsHere(ctx, m.GetTopic(), name)
-		// A group that cannot be described here counts as different.
-		isUnreadable := exit.Code(err) == exit.Denied || exit.Code(err) == exit.WrongUsage
-		if err != nil && !isUnreadable {
+		if err != nil && !isUnreadable(err) {
 			return nil, err
 		}
-		differs := func(o group.Offset) bool {
-			offset, ok := here[o.Partition]
-			// A group that has moved is expected to be ahead here.
-			return !ok || offset < o.Next || (offset > o.Next && !slices.Contains(m.GetMovedGroups(), name))
-		}
-		if slices.ContainsFunc(groups[name], differs) {
-			notes = append(notes, fmt.Sprintf("group %s has other offsets in the source of topic %s, which cannot be "+
-				"copied: %s", name, m.GetTopic(), explainRefusal(m.GetTopic(), name, refused[name])))
+		if hasOtherOffsets(m, name, groups[name], here) {
+			cause := explainRefusal(m.GetTopic(), name, refused[name])
+			notes = append(notes, "topic "+m.GetTopic()+": "+describeOtherOffsets(name, cause))
 		}
 	}
 	return notes, failure
@@ -120,13 +108,13 @@ func (p *promoter) copyGroupsAgain(
 				return
 			}
 		}
-		notes, copyErr := p.copyGroupsOf(ctx, m, commits[m.GetTopic()], true)
+		notes, copyErr := p.copyGroupsOf(ctx, m, commits[m.GetTopic()], afterPromotion)
 		unlisted, listErr := p.retryUnlistedGroups(ctx, m, commits[m.GetTopic()])
 		if failsIfOmitted && unlisted.hasOmitted {
 			errs[i] = errOmitted
 			return
 		}
-		if p.listsNoGroup.Load() {
+		if p.listsNoGroup() {
 			notes = append(notes, noGroupNote)
 		}
 		notes = append(notes, describeHidden(m, unlisted)...)
@@ -160,7 +148,7 @@ func (p *promoter) checkUnchanged(ctx context.Context, m *v1.Mirror, ends []int6
 	isUnchanged, err := endsAt(found[0], ends)
 	if err == nil && !isUnchanged {
 		p.log.tell("topic "+m.GetTopic(), "its group offsets are not copied again, because it has been written to "+
-			"since its promotion: check them with `malachi group list "+m.GetTopic()+"`")
+			"since its promotion: see `malachi mirror move-group --help`")
 	}
 	return isUnchanged, err
 }

@@ -1,6 +1,7 @@
 package mirror
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -11,6 +12,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/services/kafka/source"
+	"github.com/malachilog/malachi/tiering/policy/override"
 )
 
 const (
@@ -19,6 +21,9 @@ const (
 	// refusalPause follows a refused creation or resize, which a grant or an upgrade can allow.
 	refusalPause = time.Minute
 )
+
+var errNameTaken = errors.New("a topic that is not a mirror has this name: leave it out of --topics, or delete " +
+	"that topic and restart the copier")
 
 // layoutWork is what the mirrors lack of a source.
 type layoutWork struct {
@@ -107,22 +112,32 @@ func (r *runner) addPartitions(ctx context.Context, t *topic, count int) error {
 }
 
 func (r *runner) create(ctx context.Context, name string, cluster *source.Cluster, settings source.Configs) error {
-	found := cluster.Topics[name]
-	if err := errors.Join(found.Err, settings.Err); err != nil {
+	req, err := buildCreation(name, cluster, settings, r.source.ReadBounds(ctx, cluster.Topics[name].Partitions))
+	if err != nil {
 		return err
 	}
-	req := &v1.CreateMirrorRequest{
-		Topic: name, SourceCluster: cluster.ID, SourceTopicId: found.ID, Policy: r.flags.policy, Nonce: rand.Text(),
-		Overrides: chooseOverrides(settings), ReuseOffsets: r.flags.reuseOffsets && r.initial[name],
-	}
-	for _, b := range r.source.ReadBounds(ctx, found.Partitions) {
-		if b.Err != nil {
-			return b.Err
-		}
-		req.StartOffsets = append(req.StartOffsets, b.Start)
-	}
-	_, err := session.CallWithTimeout(ctx, r.here, layoutTimeout, "create mirror", r.here.Mirrors().CreateMirror, req)
+	req.Policy = r.flags.policy
+	req.ReuseOffsets = r.flags.reuseOffsets && r.initial[name]
+	_, err = session.CallWithTimeout(ctx, r.here, layoutTimeout, "create mirror", r.here.Mirrors().CreateMirror, req)
 	return err
+}
+
+// buildCreation fails if any of the source's responses is an error.
+func buildCreation(
+	name string, cluster *source.Cluster, settings source.Configs, bounds []source.Bounds,
+) (*v1.CreateMirrorRequest, error) {
+	found := cluster.Topics[name]
+	req := &v1.CreateMirrorRequest{
+		Topic: name, SourceCluster: cluster.ID, SourceTopicId: found.ID, Nonce: rand.Text(),
+		Overrides: dropDefaults(chooseOverrides(settings)),
+	}
+	delete(req.Overrides, override.NameTimestampType) // followSettings adds it if the feature level allows
+	err := cmp.Or(found.Err, settings.Err)
+	for _, b := range bounds {
+		req.StartOffsets = append(req.StartOffsets, b.Start)
+		err = cmp.Or(err, b.Err)
+	}
+	return req, err
 }
 
 // checkExisting succeeds if a name that is in use has a mirror, as after another copier's creation.
@@ -133,6 +148,5 @@ func (r *runner) checkExisting(ctx context.Context, name string) error {
 	}
 	// Another attempt would extend --reuse-offsets to a topic that is deleted after the start.
 	r.view(func() { r.isTaken[name] = true })
-	return errors.New("a topic that is not a mirror has this name: leave it out of --topics, or delete that topic " +
-		"and restart the copier")
+	return errNameTaken
 }

@@ -16,7 +16,7 @@ import (
 
 // totals sum up a copier.
 type totals struct {
-	records, bytes          uint64
+	records, bytes, clamped uint64
 	behind                  int64
 	topics, stopped, failed int
 	lag                     time.Duration // the highest
@@ -24,9 +24,9 @@ type totals struct {
 
 func (r *runner) sum() (t totals) {
 	r.view(func() {
-		t = totals{records: r.records, bytes: r.bytes, topics: len(r.topics)}
-		for _, isFailure := range r.skipped {
-			if isFailure {
+		t = totals{records: r.records, bytes: r.bytes, clamped: r.clamped, topics: len(r.topics)}
+		for name, isFailure := range r.skipped {
+			if _, exists := r.inSource[name]; isFailure && exists {
 				t.failed++
 			}
 		}
@@ -51,6 +51,7 @@ func (t totals) writeMetrics(w io.Writer) {
 	}{
 		{"records_total", "counter", "Records that this process has copied.", t.records},
 		{"bytes_total", "counter", "Bytes of the batches that this process has appended.", t.bytes},
+		{"clamped_timestamps_total", "counter", "Timestamps that were not between 1970 and 2262.", t.clamped},
 		{"lag_offsets", "gauge", "Offsets of the source that the mirrors lack.", t.behind},
 		{"lag_seconds", "gauge", "The longest time since a partition had caught up.", t.lag.Seconds()},
 		{"topics", "gauge", "Mirrors that are being copied.", t.topics},

@@ -3,32 +3,35 @@
 //
 //   - run.go starts the loops of a copier. They share the state in runner.go under one mutex, and
 //     end with the command's context.
-//   - follow.go, layout.go and overrides.go follow topics, partitions and settings, and plan.go
-//     previews that.
+//   - follow.go, layout.go and overrides.go follow topics, partitions and settings, and patterns.go
+//     selects them.
 //   - fetch.go, queue.go and append.go move the records, and last.go finds where to compare them.
-//   - groups.go and starts.go copy group offsets and log starts, and stale.go finds the groups that
-//     the source has deleted or hides.
+//   - groups.go, checkpoint.go, starts.go and schemas.go copy group offsets, checkpoints, log
+//     starts and schemas, and stale.go finds the groups that the source has deleted or hides.
 //   - report.go and metrics.go report the progress.
+//   - assess.go finds what keeps the source from being turned off, with drift.go for settings,
+//     consumers.go for groups, and promoted.go for late records. findings.go says what follows.
+//   - plan.go and status.go show an assessment, and compare.go compares records.
 //   - promote.go promotes mirrors, ready.go waits until it may, and handover.go copies the last
-//     group offsets and log starts.
-//   - status.go and compare.go show and compare mirrors, and drift.go compares their settings.
-//   - promoted.go finds the records that a source has beyond the copy of a promoted topic.
+//     group offsets and log starts. failover.go promotes without the source.
+//   - move.go and late.go let groups and records follow after a promotion.
 //   - retry.go repeats the reads of a promotion or a comparison after a change of leaders.
 package mirror
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"io"
 	"os"
-	"regexp"
 	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
 
+	"connectrpc.com/connect/v2"
 	"github.com/spf13/cobra"
 
 	"github.com/malachilog/malachi/client"
@@ -36,6 +39,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/files"
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
+	"github.com/malachilog/malachi/cmd/malachi/internal/subjects"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/pause"
@@ -56,63 +60,38 @@ const (
 // New returns the mirror command, which reaches sources through network.
 func New(std terminal.Streams, network machine.Network) *cobra.Command {
 	return flags.Group("mirror", "Copy Kafka topics with their offsets",
-		newRun(std, network), newStatus(std, network), newPromote(std, network))
-}
-
-// patterns are names in which * matches any text.
-type patterns []pattern
-
-type pattern struct {
-	text       string
-	expression *regexp.Regexp
-}
-
-func parsePatterns(list string) (all patterns) {
-	for word := range strings.SplitSeq(strings.ToValidUTF8(list, "\ufffd"), ",") {
-		word = strings.TrimSpace(word)
-		if word != "" {
-			// Valid UTF-8 always compiles once it is quoted.
-			expression := strings.ReplaceAll(regexp.QuoteMeta(word), `\*`, ".*")
-			all = append(all, pattern{word, regexp.MustCompile("(?s)^" + expression + "$")})
-		}
-	}
-	return all
-}
-
-func (p patterns) matches(name string) bool {
-	return slices.ContainsFunc(p, func(one pattern) bool { return one.expression.MatchString(name) })
-}
-
-// listLiterals returns the patterns that match only one name.
-func (p patterns) listLiterals() (names []string) {
-	for _, one := range p {
-		if !strings.Contains(one.text, "*") {
-			names = append(names, one.text)
-		}
-	}
-	return names
-}
-
-// tellUnmatched names each pattern of --topics that selects no topic.
-func (c *clusters) tellUnmatched(cluster *source.Cluster, selected patterns) {
-	for _, one := range selected {
-		if len(selectTopics(cluster, patterns{one})) > 0 {
-			continue
-		}
-		text := "no topic that the source shows to this user matches yet"
-		if strings.Contains(one.text, ".*") || strings.ContainsAny(one.text, `^$+?|()[]\`) {
-			text += ": patterns are not regular expressions, and only * is special, as in 'orders*'"
-		}
-		c.log.tell("--topics "+one.text, text)
-	}
+		newRun(std, network), newStatus(std, network), newPromote(std, network),
+		newMoveGroup(std, network), newAppendLate(std, network))
 }
 
 // sourceFlags are the flags that all subcommands have.
-type sourceFlags struct{ from, groups string }
+type sourceFlags struct {
+	from, topics, groups string
+	registry             *subjects.Source // nil without addAssessed
+}
 
 func (f *sourceFlags) add(cmd *cobra.Command) {
 	cmd.Flags().Var(flags.Path(&f.from, ""), "from", "`FILE` with a Kafka client's properties for the source")
+	cmd.Flags().StringVar(&f.topics, "topics", "", "comma-separated `PATTERNS` of topics, such as 'shop*,!*-test'")
+}
+
+// addAssessed is add for the commands that share the assessment.
+func (f *sourceFlags) addAssessed(cmd *cobra.Command) {
+	f.add(cmd)
 	cmd.Flags().StringVar(&f.groups, "groups", "*", "comma-separated `PATTERNS` of consumer groups, or '' for none")
+	f.registry = subjects.AddSourceFlags(cmd, "registry", "`URL` of the source's schema registry")
+}
+
+// parseTopics returns the topics that the arguments or --topics select, or else all.
+func (f sourceFlags) parseTopics(cmd *cobra.Command, names []string) (patterns, error) {
+	if !cmd.Flags().Changed("topics") {
+		return parsePatterns(cmp.Or(strings.Join(names, ","), "*")), nil
+	}
+	selected := parsePatterns(f.topics)
+	if len(names) > 0 || len(selected) == 0 {
+		return nil, exit.Usage("either name the topics, or pass patterns in --topics, such as --topics 'orders*'")
+	}
+	return selected, nil
 }
 
 func readFile(path string) ([]byte, error) {
@@ -138,19 +117,28 @@ type clusters struct {
 	source     *source.Client
 	settings   *source.Settings
 	converters *source.Converters
-	groups     patterns
-	log        *notices
+	schemas    *subjects.Follower // nil without --registry
+	// selected are the topics, and groups the consumer groups, that the command is about.
+	selected, groups patterns
+	log              *notices
 	// described is the last result of describeSource.
 	described atomic.Pointer[source.Cluster]
 	// mayRetry allows retrySource to repeat reads.
 	mayRetry atomic.Bool
-	// listsNoGroup means that the source listed no group at all in the last readCommits.
-	listsNoGroup atomic.Bool
+	// listedGroups is the source's list in the last readCommits, or nil if that has failed.
+	listedGroups atomic.Pointer[source.Groups]
 }
 
 // open does no network I/O with the source. The caller must close the result.
-func (f sourceFlags) open(cmd *cobra.Command, network machine.Network) (_ *clusters, err error) {
+func (f sourceFlags) open(cmd *cobra.Command, network machine.Network, names ...string) (_ *clusters, err error) {
 	c := &clusters{groups: parsePatterns(f.groups), log: &notices{w: cmd.ErrOrStderr(), last: map[string]string{}}}
+	c.selected, err = f.parseTopics(cmd, names)
+	if err != nil {
+		return nil, err
+	}
+	if f.from == "" && (cmd.Flags().Changed("groups") || cmd.Flags().Changed("registry")) {
+		return nil, exit.Usage("--groups and --registry read the source, so they need --from FILE")
+	}
 	if f.from != "" {
 		data, err := readFile(f.from)
 		if err != nil {
@@ -170,6 +158,13 @@ func (f sourceFlags) open(cmd *cobra.Command, network machine.Network) (_ *clust
 	if err != nil {
 		c.here.Quit()
 		return nil, exit.Usage("%s: %w", f.from, err)
+	}
+	if f.registry != nil {
+		c.schemas, err = f.registry.Follow(cmd, c.here.Registry())
+	}
+	if err != nil {
+		c.close()
+		return nil, err
 	}
 	return c, nil
 }
@@ -216,10 +211,11 @@ func (c *clusters) listMirrors(ctx context.Context, topic string) (all []*v1.Mir
 	return all, nil
 }
 
-// findMirrors returns the named mirrors, or all if there is no name.
+// findMirrors returns the named mirrors, or all selected ones if there is no name.
 func (c *clusters) findMirrors(ctx context.Context, names []string) (all []*v1.Mirror, _ error) {
 	if len(names) == 0 {
-		return c.listMirrors(ctx, "")
+		listed, err := c.listMirrors(ctx, "")
+		return slices.DeleteFunc(listed, func(m *v1.Mirror) bool { return !c.selected.matches(m.GetTopic()) }), err
 	}
 	for _, name := range slices.Compact(slices.Sorted(slices.Values(names))) {
 		if name == "" {
@@ -253,6 +249,12 @@ func findReason(err error) v1.Reason {
 	return v1.Reason_REASON_UNSPECIFIED
 }
 
+// isOldBroker reports whether a call has failed because the broker's version lacks it.
+func isOldBroker(err error) bool {
+	e, ok := errors.AsType[*client.Error](err)
+	return ok && e.Code == connect.CodeUnimplemented
+}
+
 // isTemporary reports whether a call to the brokers may succeed if it is repeated.
 func isTemporary(err error) bool { return exit.Code(err) == exit.Unavailable }
 
@@ -284,9 +286,13 @@ func (n *notices) tell(subject, text string) {
 // tellEach prints those texts about a subject that it has not printed before.
 func (n *notices) tellEach(subject string, texts []string) {
 	for _, text := range texts {
-		if n.swap(subject+": "+text, "told") {
-			terminal.Say(n.w, "malachi: %s: %s", subject, text)
-		}
+		n.tellOnce(subject + ": " + text)
+	}
+}
+
+func (n *notices) tellOnce(text string) {
+	if n.swap(text, "told") {
+		terminal.Say(n.w, "malachi: %s", text)
 	}
 }
 

@@ -1,6 +1,7 @@
 package mirror
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -38,16 +39,56 @@ func findCompaction(settings source.Configs) (isCompacted bool, window storage.T
 		storage.Time(min(millis, math.MaxInt64/unit) * unit)
 }
 
-// chooseOverrides returns the settings of a new mirror. It has no size limit, because its bytes
-// differ from the source's.
-func chooseOverrides(settings source.Configs) map[string]string {
-	names := []string{override.NameMillis, override.NameCleanup, override.NameMessageBytes}
-	if isCompacted, _ := findCompaction(settings); isCompacted {
-		names = append(names, override.NameTombstones, override.NameCompactionLag)
+// isCopied reports whether a mirror takes a setting from its source.
+func isCopied(s override.Setting, isCompacted bool) bool {
+	switch s.Name {
+	case override.NameBytes: // the same records have another size here
+		return false
+	case override.NameInSync: // only the policy can give this guarantee
+		return false
+	case override.NameTombstones, override.NameCompactionLag, override.NameMaxCompactionLag:
+		return isCompacted
 	}
-	chosen := map[string]string{override.NameBytes: "-1"}
-	for _, name := range names {
-		if value := settings.Values[name]; value != "" {
+	return !s.IsInert && s.Scope != override.Native
+}
+
+// listUnsupported returns the schema validation of a source that names its subjects in another way.
+// It would refuse valid records here.
+func listUnsupported(settings source.Configs) map[string]string {
+	unsupported := map[string]string{}
+	for _, validation := range []string{override.NameValidateKeys, override.NameValidateValues} {
+		strategy := strings.Replace(validation, "schema.validation", "subject.name.strategy", 1)
+		value := settings.Values[strategy]
+		if _, err := (override.Set{}).With(map[string]string{strategy: value}); value != "" && err != nil {
+			unsupported[strategy] = value
+			unsupported[validation] = cmp.Or(settings.Values[validation], "false")
+		}
+	}
+	return unsupported
+}
+
+// findDefault returns the value of a setting without an override, or "" if the policy decides.
+func findDefault(name string) string {
+	if name == override.NameTimestampDifference {
+		return override.Unlimited
+	}
+	s, _ := override.FindSetting(name)
+	return s.Default
+}
+
+func dropDefaults(settings map[string]string) map[string]string {
+	maps.DeleteFunc(settings, func(name, value string) bool { return value == findDefault(name) })
+	return settings
+}
+
+// chooseOverrides returns the settings with which a mirror behaves like its source, whether those
+// are the source topic's own or its brokers' defaults.
+func chooseOverrides(settings source.Configs) map[string]string {
+	isCompacted, _ := findCompaction(settings)
+	chosen, unsupported := map[string]string{override.NameBytes: "-1"}, listUnsupported(settings)
+	for name, value := range settings.Values {
+		s, isKnown := override.FindSetting(name)
+		if isKnown && value != "" && isCopied(s, isCompacted) && unsupported[name] == "" {
 			chosen[name] = value
 		}
 	}
@@ -63,18 +104,19 @@ func chooseOverrides(settings source.Configs) map[string]string {
 	return chosen
 }
 
-// compareOverrides returns the source's settings that only keep or allow more than the mirror's,
-// and the others that differ.
+// compareOverrides returns the source's settings that differ from the mirror's. A copier applies
+// the raised ones: they keep or allow more, or the mirror lacks them and they remove no record.
 func compareOverrides(wanted, current map[string]string) (raised, others map[string]string) {
 	raised, others = map[string]string{}, map[string]string{}
 	for name := range wanted {
 		want, isNumber := parseLimit(wanted[name])
 		have, hasNumber := parseLimit(current[name])
-		isSameSet := slices.Equal(parseSet(wanted[name]), parseSet(current[name]))
+		isSameSet := slices.Equal(parseSet(wanted[name]), parseSet(cmp.Or(current[name], findDefault(name))))
 		mayRise := name == override.NameMillis || name == override.NameMessageBytes
+		mayRemove := name == override.NameMillis || name == override.NameCleanup || name == override.NameTombstones
 		switch {
 		case isSameSet, name == override.NameBytes:
-		case mayRise && isNumber && hasNumber && want > have:
+		case mayRise && isNumber && hasNumber && want > have, current[name] == "" && !mayRemove:
 			raised[name] = wanted[name]
 		default:
 			others[name] = wanted[name]
@@ -106,6 +148,14 @@ func (r *runner) followSettings(ctx context.Context, t *topic, read source.Confi
 	described, err := session.Call(ctx, r.here, "describe topic", r.here.Admin().DescribeTopic,
 		&v1.DescribeTopicRequest{Name: t.name})
 	raised, others := compareOverrides(chooseOverrides(read), described.GetTopic().GetOverrides())
+	if value, isRaised := raised[override.NameTimestampType]; err == nil && isRaised {
+		var routes *v1.GetRoutesResponse
+		routes, err = session.Call(ctx, r.here, "read the feature level", r.here.Routes, t.name)
+		if storage.Level(routes.GetLevel()) < storage.LevelCopiedTimes {
+			delete(raised, override.NameTimestampType)
+			others[override.NameTimestampType] = value
+		}
+	}
 	if err == nil && len(raised) > 0 {
 		_, err = session.Call(ctx, r.here, "update topic", r.here.Admin().UpdateTopic,
 			&v1.UpdateTopicRequest{Name: t.name, Uid: t.uid, Overrides: raised})

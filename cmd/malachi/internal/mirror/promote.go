@@ -4,14 +4,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math"
 	"slices"
-	"strings"
 
 	"github.com/spf13/cobra"
 
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
-	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
@@ -19,7 +16,6 @@ import (
 	"github.com/malachilog/malachi/services/host/machine"
 	"github.com/malachilog/malachi/services/kafka/source"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/tiering/policy/override"
 )
 
 // refuse returns an error with the exit code of a conflict.
@@ -30,10 +26,10 @@ func refuse(format string, args ...any) error {
 // promoter promotes some mirrors together.
 type promoter struct {
 	*clusters
-	std     terminal.Streams
-	yes     bool
-	mirrors []*v1.Mirror // as they were last listed before the promotion
-	// acceptedNotes has the notes on groups that the user has confirmed.
+	std                    terminal.Streams
+	yes, isDryRun, rewinds bool
+	mirrors                []*v1.Mirror // as they were last listed before the promotion
+	// acceptedNotes has the findings that the user has confirmed.
 	acceptedNotes map[string]bool
 	// The source as it was last read. Bounds are by topic and partition.
 	cluster *source.Cluster
@@ -42,45 +38,55 @@ type promoter struct {
 
 func newPromote(std terminal.Streams, network machine.Network) *cobra.Command {
 	var f sourceFlags
-	var all, isLost, yes bool
+	var all, isLost bool
+	p := &promoter{std: std}
 	cmd := &cobra.Command{
 		Use: "promote [TOPIC...]", Short: "Make mirrors ordinary topics",
 		Long: `Make mirrors ordinary topics that accept writes. This cannot be undone.
 
 Stop the source's producers, and leave the copier running. With --from, the
 command waits until all named mirrors are complete and their sources have not
-grown for five seconds. It asks before it accepts other settings or group
-offsets than the source's. Name the topics of a transaction together.
+grown for five seconds. It asks before it leaves out topics, settings, group
+offsets or schemas. Name the topics of a transaction together.
+
+--dry-run lists every obstacle, and exits with 8 if there is one. After the
+promotion, its exit code 0 means that the source can be turned off.
 
 Exit code 7 means that a source has grown afterwards, or that a step has failed.
 After a failure or an interrupt, repeat the command before producers start here.
 
 With --source-lost, records that were not copied are lost, and new records get
-far higher offsets. The command prints where the copy of each partition ends.`,
+far higher offsets. The command prints where the copy of each partition ends.
+It names the groups whose output may be lost, and --rewind-groups moves them
+back, so that they repeat work instead of skipping it.`,
 		Example: "  malachi mirror promote orders --from kafka.properties\n" +
-			"  malachi mirror promote --all --source-lost",
+			"  malachi mirror promote --all --source-lost --rewind-groups",
 		ValidArgsFunction: session.CompleteTopic,
 		RunE: func(cmd *cobra.Command, names []string) error {
 			switch {
-			case all == (len(names) > 0):
-				return exit.Usage("either name the topics, or pass --all")
+			case (all || f.topics != "") == (len(names) > 0):
+				return exit.Usage("either name the topics, or pass --all or --topics")
 			case isLost == (f.from != ""):
 				return exit.Usage("pass either --from FILE, or --source-lost if the source cannot be reached any more")
-			case isLost && cmd.Flags().Changed("groups"):
-				return exit.Usage("--groups reads the source, so it cannot be used with --source-lost")
+			case p.rewinds && !isLost:
+				return exit.Usage("--rewind-groups needs --source-lost: a planned promotion loses no output")
 			}
-			c, err := f.open(cmd, network)
+			c, err := f.open(cmd, network, names...)
 			if err != nil {
 				return err
 			}
 			defer c.close()
-			return (&promoter{clusters: c, std: std, yes: yes}).run(cmd.Context(), names)
+			p.clusters = c
+			return p.run(cmd.Context(), names)
 		},
 	}
-	f.add(cmd)
+	f.addAssessed(cmd)
 	cmd.Flags().BoolVar(&all, "all", false, "promote all mirrors; with --from, all those of that cluster")
 	cmd.Flags().BoolVar(&isLost, "source-lost", false, "promote without checking the source")
-	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "do not ask for confirmation")
+	cmd.Flags().BoolVar(&p.rewinds, "rewind-groups", false,
+		"with --source-lost, move groups back to the commits with which all mirrors had caught up")
+	cmd.Flags().BoolVar(&p.isDryRun, "dry-run", false, "list the obstacles or the groups at risk, and change nothing")
+	cmd.Flags().BoolVarP(&p.yes, "yes", "y", false, "do not ask for confirmation")
 	return cmd
 }
 
@@ -89,9 +95,16 @@ func (p *promoter) run(ctx context.Context, names []string) error {
 		return err
 	}
 	if p.source == nil {
-		return p.promoteWithoutSource(ctx)
+		return p.failOver(ctx)
 	}
 	p.mayRetry.Store(true)
+	if p.isDryRun {
+		obstacles, err := p.rehearse(ctx, p.std.Out)
+		if obstacles > 0 {
+			return fmt.Errorf("found %s: %w", terminal.Count(obstacles, "obstacle"), exit.ErrCheck)
+		}
+		return err
+	}
 	if err := p.prepare(ctx); err != nil {
 		return fmt.Errorf("nothing was promoted: %w", err)
 	}
@@ -105,7 +118,9 @@ func (p *promoter) run(ctx context.Context, names []string) error {
 		// since, so the next list should have them.
 		err = p.finish(ctx, ends, false)
 	}
-	p.showSizeLimits(ctx)
+	if len(p.listPending()) > 0 {
+		p.log.tellOnce("the retention time of a copied record counts from its copy, so it can outlast the source's")
+	}
 	return err
 }
 
@@ -154,7 +169,8 @@ func (p *promoter) selectMirrors(ctx context.Context, names []string) (err error
 			return isOther
 		})
 	}
-	if len(p.mirrors) == 0 {
+	isAssessed := p.isDryRun && p.source != nil // which names the topics without a mirror
+	if len(p.mirrors) == 0 && !isAssessed {
 		return fmt.Errorf("there is no mirror to promote: see malachi mirror status: %w", exit.ErrNothingHere)
 	}
 	return nil
@@ -163,16 +179,6 @@ func (p *promoter) selectMirrors(ctx context.Context, names []string) (err error
 // listPending returns the mirrors that are not promoted yet.
 func (p *promoter) listPending() []*v1.Mirror {
 	return slices.DeleteFunc(slices.Clone(p.mirrors), isPromoted)
-}
-
-func (p *promoter) promoteWithoutSource(ctx context.Context) error {
-	pending := listNames(p.listPending())
-	question := fmt.Sprintf("Promote %s, and lose the records that were not copied?", strings.Join(pending, ", "))
-	if err := flags.Confirm(ctx, p.std, p.yes || len(pending) == 0, question); err != nil {
-		return err
-	}
-	_, err := p.promote(ctx)
-	return err
 }
 
 // copiedEnds has, by topic and partition, the offset after the last copied one.
@@ -235,7 +241,7 @@ func (p *promoter) checkEnds(ctx context.Context, ends copiedEnds) (complete []*
 				"offsets are not copied again")
 			continue
 		}
-		n := p.showMovedEnds(m.GetTopic(), copied)
+		n := p.showMovedEnds(m, copied)
 		if n == 0 {
 			complete = append(complete, m)
 		} else {
@@ -244,41 +250,22 @@ func (p *promoter) checkEnds(ctx context.Context, ends copiedEnds) (complete []*
 		moved += n
 	}
 	if moved > 0 {
-		return complete, fmt.Errorf("promoted, but the source has changed in %s: stop its producers, and produce the "+
-			"missing records here: %w", terminal.Count(moved, "partition"), exit.ErrPartly)
+		return complete, fmt.Errorf("promoted, but the source has changed in %s: stop its producers, and run "+
+			"`malachi mirror append-late`: %w", terminal.Count(moved, "partition"), exit.ErrPartly)
 	}
 	return complete, nil
 }
 
 // showMovedEnds names and counts the partitions whose source does not end at the copied end.
-func (p *promoter) showMovedEnds(topic string, ends []int64) (moved int) {
-	for number, b := range p.bounds[topic] {
-		var end int64 // of a partition that the source has added since
-		if number < len(ends) {
-			end = ends[number]
-		}
+func (p *promoter) showMovedEnds(m *v1.Mirror, ends []int64) (moved int) {
+	for number, b := range p.bounds[m.GetTopic()] {
+		end := findLateEnd(m, ends, number)
 		if b.High == end {
 			continue
 		}
 		moved++
-		text := fmt.Sprintf("partition %s/%d was copied up to offset %d, but its source now ends at %d",
-			topic, number, end, b.High)
-		if p.log.swap(text, "told") { // the ends can be checked twice
-			terminal.Say(p.std.Err, "malachi: %s", text)
-		}
+		p.log.tellOnce(fmt.Sprintf("partition %s/%d was copied up to offset %d, but its source now ends at %d",
+			m.GetTopic(), number, end, b.High))
 	}
 	return moved
-}
-
-func (p *promoter) showSizeLimits(ctx context.Context) {
-	names := listNames(p.listPending())
-	settings := p.source.ReadConfigs(ctx, names)
-	for _, name := range names {
-		p.log.warn(ctx, "topic "+name+" has no size limit, and that of its source is unknown", settings[name].Err)
-		limit, ok := parseLimit(settings[name].Values[override.NameBytes])
-		if ok && limit != math.MaxInt64 {
-			terminal.Say(p.std.Err, "topic %s has no size limit: to set the source's, run "+
-				"`malachi topic override %s %s=%d`", name, name, override.NameBytes, limit)
-		}
-	}
 }

@@ -45,7 +45,7 @@ func TestLastPauseEndsWithTheStandstill(t *testing.T) {
 
 func TestEndsOfManyPartitionsAreCut(t *testing.T) {
 	text := formatEnds(make([]int64, 1000))
-	if strings.Count(text, "@") != maxShownPartitions || !strings.Contains(text, "31@0, and 968 more") {
+	if strings.Count(text, "@") != maxShownItems || !strings.Contains(text, "31@0, and 968 more") {
 		t.Error(text)
 	}
 }

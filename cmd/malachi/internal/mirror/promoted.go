@@ -3,23 +3,11 @@ package mirror
 import (
 	"context"
 	"fmt"
-	"strings"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/partition"
 	"github.com/malachilog/malachi/services/kafka/source"
 )
-
-// maxShownPartitions limits the partitions that one line names.
-const maxShownPartitions = 32
-
-func joinPartitions(items []string) string {
-	if len(items) <= maxShownPartitions {
-		return strings.Join(items, ", ")
-	}
-	return fmt.Sprintf("%s, and %d more: `malachi mirror promote TOPIC --from FILE` names all that lack records",
-		strings.Join(items[:maxShownPartitions], ", "), len(items)-maxShownPartitions)
-}
 
 // formatEnds takes the ends by partition, and prints them as `consume --from` reads them.
 func formatEnds(ends []int64) string {
@@ -27,46 +15,52 @@ func formatEnds(ends []int64) string {
 	for number, end := range ends {
 		cursors = append(cursors, partition.Cursor{Number: int32(number), Offset: end}.String())
 	}
-	return joinPartitions(cursors)
+	return joinSome(cursors)
 }
 
-// addGrowth reports the records that the source of a promoted topic has beyond the copy.
-func (c *clusters) addGrowth(ctx context.Context, cluster *source.Cluster, m *v1.Mirror, t *topicStatus) error {
-	if err := cluster.Topics[t.Topic].Err; err != nil {
+// findLateEnd returns the first offset of a partition's source that a promoted topic lacks.
+func findLateEnd(m *v1.Mirror, copiedEnds []int64, number int) int64 {
+	for _, ends := range [][]int64{m.GetLateEndOffsets(), copiedEnds} {
+		if number < len(ends) {
+			return ends[number]
+		}
+	}
+	return 0 // the source has added the partition since
+}
+
+// assessPromoted finds the records and the commits that the source has received since a promotion.
+func (c *clusters) assessPromoted(ctx context.Context, cluster *source.Cluster, t *assessedTopic) (err error) {
+	m := t.mirror
+	found, exists := cluster.Topics[t.name]
+	switch {
+	case found.Err != nil, !exists: // it is normal to delete the source's topic by now
+		return found.Err
+	case !isSource(cluster, t.name, m.GetOrigin()):
+		t.add(kindNotCopied, "it is not copied: the promoted topic is from another cluster, or from an earlier topic")
+		return nil
+	case len(m.GetCopiedEndOffsets()) == 0:
+		t.add(kindLateRecords, "its source's ends are not checked, because the ends of the copy are unknown")
+		return nil
+	}
+	t.bounds, err = c.retryBounds(ctx, m)
+	if err != nil {
 		return err
-	}
-	if !isSource(cluster, t.Topic, m.GetOrigin()) { // it is normal to delete the source's topic by now
-		return nil
-	}
-	ends := m.GetCopiedEndOffsets()
-	if len(ends) == 0 {
-		t.Problems = append(t.Problems, "its source's ends are not checked, because the ends of the copy are unknown")
-		return nil
 	}
 	var grown []string
 	hasShrunk := false
-	for i, b := range c.source.ReadBounds(ctx, cluster.Topics[t.Topic].Partitions) {
-		if b.Err != nil {
-			return b.Err
-		}
-		end := partition.Cursor{Number: int32(i)}
-		if i < len(ends) { // otherwise the source has added the partition since
-			end.Offset = ends[i]
-		}
-		if i < len(t.Partitions) {
-			t.Partitions[i].SourceEnd = &b.High
-		}
+	for i, b := range t.bounds {
+		end := partition.Cursor{Number: int32(i), Offset: findLateEnd(m, m.GetCopiedEndOffsets(), i)}
 		hasShrunk = hasShrunk || b.High < end.Offset
 		if b.High > end.Offset {
 			grown = append(grown, fmt.Sprintf("%s to %d", end, b.High-1))
 		}
 	}
 	if hasShrunk {
-		t.Problems = append(t.Problems, "its source has lost records that were copied")
+		t.add(kindUnchecked, "its source has lost records that were copied")
 	}
 	if len(grown) > 0 {
-		t.Problems = append(t.Problems, "its source has records that were not copied: stop its producers, and "+
-			"produce the records at these offsets here: "+joinPartitions(grown))
+		t.add(kindLateRecords, "its source has records that were not copied, at the offsets %s: stop its producers, "+
+			"and run `malachi mirror append-late %s --from FILE`", joinSome(grown), t.name)
 	}
-	return nil
+	return c.assessGroups(ctx, t)
 }

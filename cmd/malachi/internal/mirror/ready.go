@@ -3,14 +3,15 @@ package mirror
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
+	"io"
 	"maps"
 	"math"
 	"slices"
 	"time"
 
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
-	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/mirror"
@@ -28,14 +29,16 @@ func (p *promoter) prepare(ctx context.Context) error {
 	if len(p.listPending()) == 0 {
 		return nil
 	}
-	watches := map[place]*copier.Promotion{}
-	if err := p.awaitCheckedEnds(ctx, watches); err != nil {
+	watches := watches{}
+	err := p.awaitCheckedEnds(ctx, watches)
+	if errors.Is(err, storage.ErrConflict) { // the next attempt should not fail for another reason
+		_, failure := p.rehearse(ctx, p.std.Err)
+		p.log.warn(ctx, "there may be more obstacles", failure)
+	}
+	if err != nil {
 		return err
 	}
-	if err := p.confirmSettings(ctx); err != nil {
-		return err
-	}
-	if err := p.copyLastGroups(ctx); err != nil {
+	if err := p.confirmFindings(ctx); err != nil {
 		return err
 	}
 	if err := p.copyLastStarts(ctx); err != nil {
@@ -44,9 +47,63 @@ func (p *promoter) prepare(ctx context.Context) error {
 	return p.awaitEnds(ctx, watches, true) // a confirmation can take any time
 }
 
+// rehearse prints the assessment, and counts its obstacles. Like a promotion, it watches whether
+// the source's ends stand still, and checks the last records.
+func (p *promoter) rehearse(ctx context.Context, w io.Writer) (obstacles int, _ error) {
+	s := assessor{clusters: p.clusters, watches: watches{}}
+	if pending := p.listPending(); len(pending) > 0 {
+		began := now()
+		if p.readSource(ctx, pending) == nil { // the assessment reports what cannot be read
+			for _, m := range pending {
+				_, _, _ = s.watches.observe(m, p.bounds[m.GetTopic()], began)
+			}
+		}
+		await(ctx, nil, time.Duration(copier.StillFor))
+	}
+	if err := p.relist(ctx); err != nil {
+		return 0, err
+	}
+	a, err := s.assess(ctx, p.mirrors)
+	if err != nil {
+		return 0, err
+	}
+	for _, t := range a.topics {
+		if t.isComparable() {
+			a.fail(&t.findings, runChecks(p.listLastChecks(ctx, t.mirror, t.bounds)))
+		}
+	}
+	for _, line := range a.format() {
+		terminal.Say(w, "%s", line)
+	}
+	return countObstacles(a.listFindings()), nil
+}
+
+// watches observes the ends of partitions over time.
+type watches map[place]*copier.Promotion
+
+// observe takes a mirror, and the bounds of its source, whose read began after the mirror's. It
+// returns the verdict on each partition, and the sum of their lags.
+func (w watches) observe(
+	m *v1.Mirror, bounds []source.Bounds, began storage.Time,
+) (verdicts []copier.Verdict, lag int64, _ error) {
+	for number, b := range bounds {
+		at := place{m.GetTopic(), int32(number)}
+		end, err := findListedEnd(m, at)
+		if err != nil {
+			return nil, 0, err
+		}
+		if w[at] == nil {
+			w[at] = &copier.Promotion{}
+		}
+		verdicts = append(verdicts, w[at].Observe(began, now(), end, b.Bounds))
+		lag += b.High - end
+	}
+	return verdicts, lag, nil
+}
+
 // awaitCheckedEnds waits until every partition is ready, and checks the last records. That takes
 // seconds for many partitions, so it begins while the ends have yet to stand still.
-func (p *promoter) awaitCheckedEnds(ctx context.Context, watches map[place]*copier.Promotion) error {
+func (p *promoter) awaitCheckedEnds(ctx context.Context, watches watches) error {
 	if err := p.awaitEnds(ctx, watches, false); err != nil {
 		return err
 	}
@@ -98,7 +155,7 @@ func (p *promoter) readBounds(ctx context.Context, cluster *source.Cluster, mirr
 
 // awaitEnds waits until every partition ends where its source does, and with mustStandStill until
 // it is ready. It waits for as long as the total lag keeps shrinking.
-func (p *promoter) awaitEnds(ctx context.Context, watches map[place]*copier.Promotion, mustStandStill bool) error {
+func (p *promoter) awaitEnds(ctx context.Context, watches watches, mustStandStill bool) error {
 	leastLag := int64(math.MaxInt64)
 	progressAt := time.Now()
 	for {
@@ -127,7 +184,7 @@ func (p *promoter) awaitEnds(ctx context.Context, watches map[place]*copier.Prom
 }
 
 // choosePause returns retryPause, or less if all ends will have stood still before then.
-func choosePause(watches map[place]*copier.Promotion, polledAt storage.Time) time.Duration {
+func choosePause(watches watches, polledAt storage.Time) time.Duration {
 	var stillAt storage.Time
 	for _, w := range watches {
 		stillAt = max(stillAt, w.StillAt())
@@ -160,7 +217,7 @@ func (p *promoter) relist(ctx context.Context) error {
 
 // observe reads both sides. It returns the worst reason to wait, and the sum of the lags.
 func (p *promoter) observe(
-	ctx context.Context, watches map[place]*copier.Promotion,
+	ctx context.Context, watches watches,
 ) (obstacle string, lag int64, _ error) {
 	// The mirrors come first, so that one can be ahead only if its source has lost records.
 	if err := p.relist(ctx); err != nil {
@@ -171,27 +228,22 @@ func (p *promoter) observe(
 	if err := p.readSource(ctx, pending); err != nil {
 		return "", 0, err
 	}
-	ended := now()
 	worst := copier.Ready
 	for _, m := range pending {
 		if err := checkPromotable(p.cluster, m); err != nil {
 			return "", 0, err
 		}
-		for i, b := range p.bounds[m.GetTopic()] {
-			at := place{m.GetTopic(), int32(i)}
-			end, err := findListedEnd(m, at)
-			if err != nil {
-				return "", 0, err
-			}
-			if watches[at] == nil {
-				watches[at] = &copier.Promotion{}
-			}
-			verdict := watches[at].Observe(began, ended, end, b.Bounds)
+		bounds := p.bounds[m.GetTopic()]
+		verdicts, behind, err := watches.observe(m, bounds, began)
+		if err != nil {
+			return "", 0, err
+		}
+		lag += behind
+		for number, verdict := range verdicts {
+			at := place{m.GetTopic(), int32(number)}
 			if verdict == copier.Ahead {
-				return "", 0, refuse("partition %s: %s", at,
-					mirror.ExplainStop(at.topic, at.number, v1.MirrorReport_SOURCE_BEHIND, b.High))
+				return "", 0, refuse("%s", explainAhead(at, bounds[number]))
 			}
-			lag += b.High - end
 			if verdict > worst {
 				worst = verdict
 				obstacle = explainVerdict(verdict, at)
@@ -214,6 +266,11 @@ func findListedEnd(m *v1.Mirror, at place) (int64, error) {
 	return listed.GetEndOffset(), nil
 }
 
+func explainAhead(at place, b source.Bounds) string {
+	cause := mirror.ExplainStop(at.topic, at.number, v1.MirrorReport_SOURCE_BEHIND, b.High)
+	return fmt.Sprintf("partition %s: %s", at, cause)
+}
+
 func explainVerdict(v copier.Verdict, at place) string {
 	switch v {
 	case copier.Moving:
@@ -229,18 +286,8 @@ func explainVerdict(v copier.Verdict, at place) string {
 }
 
 func checkPromotable(cluster *source.Cluster, m *v1.Mirror) error {
-	if m.GetOrigin().GetState() != v1.TopicMirror_COPYING {
-		return refuse("a restore, a recovery or a loss has interrupted mirror %s, so only --source-lost can "+
-			"promote it", m.GetTopic())
-	}
-	for _, p := range m.GetPartitions() {
-		// The command sees the causes of the other stops for itself.
-		switch p.GetReport().GetStop() {
-		case v1.MirrorReport_DIVERGED, v1.MirrorReport_SOURCE_BEHIND, v1.MirrorReport_GAP,
-			v1.MirrorReport_TOMBSTONES_MISSED, v1.MirrorReport_RECORD_REFUSED:
-			return refuse("partition %s/%d has stopped: %s", m.GetTopic(), p.GetPartition(),
-				p.GetReport().GetStopText())
-		}
+	if stops := listStops(m); len(stops) > 0 {
+		return refuse("topic %s: %s", m.GetTopic(), stops[0])
 	}
 	return checkIdentity(cluster, m)
 }
@@ -249,53 +296,43 @@ func checkPromotable(cluster *source.Cluster, m *v1.Mirror) error {
 func (p *promoter) checkLastRecords(ctx context.Context) error {
 	var checks []func() error
 	for _, m := range p.listPending() {
-		for i, listed := range m.GetPartitions() {
-			span := copier.Span{From: max(listed.GetStartOffset(), p.bounds[m.GetTopic()][i].Start),
-				To: listed.GetEndOffset()}
-			checks = append(checks, func() error { return p.checkLastRecord(ctx, m, int32(i), span) })
+		checks = append(checks, p.listLastChecks(ctx, m, p.bounds[m.GetTopic()])...)
+	}
+	return runChecks(checks)
+}
+
+// listLastChecks returns a check of the last copied record for each partition whose source should
+// still have it.
+func (c *clusters) listLastChecks(ctx context.Context, m *v1.Mirror, bounds []source.Bounds) (checks []func() error) {
+	for i, listed := range m.GetPartitions()[:min(len(m.GetPartitions()), len(bounds))] {
+		span := copier.Span{From: max(listed.GetStartOffset(), bounds[i].Start), To: listed.GetEndOffset()}
+		if ends := m.GetCopiedEndOffsets(); len(ends) > 0 {
+			span.To = ends[i]
+		}
+		if bounds[i].Err == nil && span.To <= bounds[i].High {
+			checks = append(checks, func() error { return c.checkLastRecord(ctx, m, int32(i), span) })
 		}
 	}
+	return checks
+}
+
+func runChecks(checks []func() error) error {
 	errs := make([]error, len(checks))
 	each.Run(len(checks), 2*concurrency, func(i int) { errs[i] = checks[i]() })
 	return cmp.Or(errs...)
 }
 
-func (p *promoter) checkLastRecord(ctx context.Context, m *v1.Mirror, number int32, span copier.Span) error {
+func (c *clusters) checkLastRecord(ctx context.Context, m *v1.Mirror, number int32, span copier.Span) error {
 	at := place{m.GetTopic(), number}
-	last, err := p.findLast(ctx, at, span)
+	last, err := c.findLast(ctx, at, span)
 	if err != nil || last == copier.NoMark {
 		return err
 	}
-	theirs, _, err := p.listSource(ctx, m, number, last.Offset, minFetchBytes)
-	sourceHasIt := len(theirs) > 0 && theirs[0].Offset == last.Offset // unless it has compacted it
-	if sourceHasIt && !theirs[0].Matches(last) {
+	theirs, err := c.convertSource(ctx, m, number, copier.Step{From: last.Offset + 1, Check: last}, minFetchBytes)
+	// The source may have compacted the record.
+	if found := theirs.Fetched.Found; err == nil && found != copier.NoMark && !found.Matches(last) {
 		return refuse("partition %s: %s", at, mirror.ExplainStop(at.topic, at.number, v1.MirrorReport_DIVERGED,
 			last.Offset))
 	}
 	return err
-}
-
-// confirmSettings asks before it promotes a mirror that keeps other records than its source.
-func (p *promoter) confirmSettings(ctx context.Context) error {
-	pending := p.listPending()
-	settings, err := p.retryConfigs(ctx, pending...)
-	if err != nil {
-		return err
-	}
-	notes := make([][]string, len(pending))
-	errs := make([]error, len(pending))
-	each.Run(len(pending), concurrency, func(i int) {
-		name := pending[i].GetTopic()
-		notes[i], errs[i] = p.describeDrift(ctx, pending[i], settings[name], p.bounds[name])
-	})
-	if err := cmp.Or(errs...); err != nil {
-		return err
-	}
-	for i, m := range pending {
-		for _, note := range notes[i] {
-			terminal.Say(p.std.Err, "malachi: topic %s: %s", m.GetTopic(), note)
-		}
-	}
-	isSame := len(slices.Concat(notes...)) == 0
-	return flags.Confirm(ctx, p.std, p.yes || isSame, "Promote although these topics differ from their sources?")
 }

@@ -66,7 +66,7 @@ func (r *runner) listDueReports(t *topic, isFinal bool) (reports []mirror.Report
 		// The time of catching up always advances, so it is news only after a report with lag.
 		wasBehind := p.reportedAt.Sub(time.Unix(0, int64(p.reported.CaughtUp))) > interval
 		hasChanged := report.SourceEnd != p.reported.SourceEnd || (wasBehind && report != p.reported)
-		isUrgent := report.Stop != p.reported.Stop
+		isUrgent := report.Stop != p.reported.Stop || report.IsFirstCopy != p.reported.IsFirstCopy
 		isDue = isDue || isUrgent || (hasChanged && age >= busyInterval) || age >= idleInterval
 		if isFinal || isUrgent || hasChanged || age >= idleInterval/2 {
 			reports = append(reports, report)
@@ -99,6 +99,7 @@ func (r *runner) reportTopic(ctx context.Context, t *topic, reports []mirror.Rep
 		req.Reports = append(req.Reports, &v1.MirrorReport{
 			Partition: report.Partition, SourceEndOffset: report.SourceEnd, Stop: report.Stop,
 			StopOffset: report.StopOffset, Lag: durationpb.New(measureLag(report.CaughtUp)),
+			FirstCopy: report.IsFirstCopy,
 		})
 	}
 	_, err := session.Call(ctx, r.here, "report progress", r.here.Mirrors().ReportMirror, req)

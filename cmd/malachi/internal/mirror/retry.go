@@ -88,11 +88,11 @@ func (c *clusters) retryConfigs(
 	return settings, err
 }
 
-// retryBounds returns the bounds of the source of each of a mirror's partitions. With an error,
+// retryBounds returns the bounds of all partitions of a mirror's source. With an error,
 // they can still have results for some partitions.
 func (c *clusters) retryBounds(ctx context.Context, m *v1.Mirror) (bounds []source.Bounds, _ error) {
 	err := c.retrySource(ctx, []*v1.Mirror{m}, func(cluster *source.Cluster) error {
-		bounds = c.source.ReadBounds(ctx, cluster.Topics[m.GetTopic()].Partitions[:len(m.GetPartitions())])
+		bounds = c.source.ReadBounds(ctx, cluster.Topics[m.GetTopic()].Partitions)
 		for _, b := range bounds {
 			if b.Err != nil {
 				return b.Err
@@ -108,6 +108,10 @@ func (c *clusters) retryPartition(
 	ctx context.Context, m *v1.Mirror, number int32, read func(source.Partition) error,
 ) error {
 	return c.retrySource(ctx, []*v1.Mirror{m}, func(cluster *source.Cluster) error {
-		return read(cluster.Topics[m.GetTopic()].Partitions[number])
+		partitions := cluster.Topics[m.GetTopic()].Partitions
+		if int(number) >= len(partitions) {
+			return refuse("the source has no partition %s", place{m.GetTopic(), number})
+		}
+		return read(partitions[number])
 	})
 }

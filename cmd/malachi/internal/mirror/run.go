@@ -24,11 +24,11 @@ const memoryLimit = 192 << 20
 
 type runFlags struct {
 	sourceFlags
-	topics, policy, metrics, acceptGap string
-	skips                              []string
-	rate                               uint64
-	plan, exitAtEnd, reuseOffsets      bool
-	deleteGroups                       bool
+	policy, metrics, acceptGap    string
+	skips                         []string
+	rate                          uint64
+	plan, exitAtEnd, reuseOffsets bool
+	deleteGroups                  bool
 }
 
 func newRun(std terminal.Streams, network machine.Network) *cobra.Command {
@@ -40,15 +40,15 @@ names and offsets. It follows new topics and partitions, and copies the offsets
 of consumer groups. It only reads the source, and keeps no local state, so it
 can be restarted at any time.
 
-In a pattern, * matches any text. Internal topics are never copied.`,
+In a pattern, * matches any text, and a leading ! excludes. Internal topics are
+never copied. With --registry, it also copies schemas with their IDs.`,
 		Example: "  malachi mirror run --from kafka.properties --topics 'orders*' --dry-run\n" +
 			"  malachi mirror run --from kafka.properties --topics 'orders*' --rate 50MB",
 		Args: flags.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error { return f.execute(cmd, std, network) },
 	}
-	f.add(cmd)
+	f.addAssessed(cmd)
 	fl := cmd.Flags()
-	fl.StringVar(&f.topics, "topics", "", "comma-separated `PATTERNS` of the topics to copy")
 	fl.StringVar(&f.policy, "policy", "", "`NAME` of the policy of new mirrors")
 	fl.Var(flags.Rate(&f.rate), "rate", "bytes per second to read from the source (default: no limit)")
 	fl.StringVar(&f.metrics, "metrics", "", "`ADDRESS` at which to serve /metrics and /livez")
@@ -56,7 +56,7 @@ In a pattern, * matches any text. Internal topics are never copied.`,
 	fl.BoolVar(&f.exitAtEnd, "exit-at-end", false, "exit when every partition has caught up or stopped")
 	fl.StringVar(&f.acceptGap, "accept-gap", "",
 		"`PATTERNS` of topics that continue without the records that the source deletes before they are copied")
-	fl.StringArrayVar(&f.skips, "skip", nil, "leave out `TOPIC/PARTITION@OFFSET` if it cannot be stored (repeatable)")
+	fl.StringArrayVar(&f.skips, "skip", nil, skipUsage)
 	fl.BoolVar(&f.reuseOffsets, "reuse-offsets", false, "at startup, create mirrors under the names of deleted topics")
 	fl.BoolVar(&f.deleteGroups, "delete-groups", false,
 		"delete the group offsets that the source no longer has; for a standby without consumers")
@@ -70,6 +70,8 @@ type place struct {
 }
 
 func (p place) String() string { return fmt.Sprintf("%s/%d", p.topic, p.number) }
+
+const skipUsage = "leave out `TOPIC/PARTITION@OFFSET` if it cannot be stored (repeatable)"
 
 func parseSkips(words []string) (map[place][]int64, error) {
 	skips := map[place][]int64{}
@@ -87,8 +89,7 @@ func parseSkips(words []string) (map[place][]int64, error) {
 
 func (f runFlags) execute(cmd *cobra.Command, std terminal.Streams, network machine.Network) error {
 	ctx := cmd.Context()
-	selected := parsePatterns(f.topics)
-	if f.from == "" || len(selected) == 0 {
+	if f.from == "" || f.topics == "" {
 		return exit.Usage("name the source with --from FILE, and its topics with --topics, such as --topics 'orders*'")
 	}
 	skips, err := parseSkips(f.skips)
@@ -101,7 +102,7 @@ func (f runFlags) execute(cmd *cobra.Command, std terminal.Streams, network mach
 	}
 	defer c.close()
 	if f.plan {
-		return c.showPlan(ctx, std.Out, selected)
+		return c.showPlan(ctx, std.Out, f)
 	}
 	// A simulation shares its process with brokers, and brings its own transport.
 	if os.Getenv("GOMEMLIMIT") == "" && c.here.Config().HTTPClient == nil {
@@ -142,6 +143,7 @@ func (r *runner) run(ctx context.Context, network machine.Network) error {
 	}
 	for _, loop := range []func(context.Context){
 		r.changeLayouts, r.followTopics, r.readLastRecords, r.appendChunks, r.sendReports, r.followGroups,
+		r.followSchemas,
 	} {
 		r.spawn(func() { loop(ctx) })
 	}
@@ -192,9 +194,15 @@ func (r *runner) isSettled() bool {
 
 // finish ends --exit-at-end.
 func (r *runner) finish(ctx context.Context) error {
-	groupsErr := r.copyGroupsOnce(ctx, source.Commits{})
+	copied := source.Commits{}
+	groupsErr := r.copyGroupsOnce(ctx, copied)
 	if groupsErr == nil {
 		groupsErr = r.checkGroupsOnce(ctx)
+	}
+	r.log.warn(ctx, checkpointWarning, r.advanceCheckpoint(ctx, newCheckpoints(), copied))
+	var schemasErr error
+	if r.schemas != nil && r.sum().topics > 0 {
+		schemasErr = r.copySchemasOnce(ctx)
 	}
 	r.copyStartsOnce(ctx)
 	r.report(ctx, true)
@@ -207,6 +215,8 @@ func (r *runner) finish(ctx context.Context) error {
 			terminal.Count(totals.stopped, "partition"), terminal.Count(totals.failed, "topic"), exit.ErrPartly)
 	case groupsErr != nil:
 		return fmt.Errorf("the records are copied, but not all groups: %w: %w", groupsErr, exit.ErrPartly)
+	case schemasErr != nil:
+		return fmt.Errorf("the records are copied, but not all schemas: %w: %w", schemasErr, exit.ErrPartly)
 	case totals.topics == 0 && len(r.skipped) == 0:
 		return fmt.Errorf("no topic of the source matches --topics: %w", exit.ErrNothingHere)
 	}

@@ -21,11 +21,11 @@ const interval = 5 * time.Second
 // runner is the state that the loops of a copier share.
 type runner struct {
 	*clusters
-	flags               runFlags
-	selected, acceptGap patterns
-	skips               map[place][]int64
-	initial             map[string]bool // the source's topics at startup
-	jobs                *each.ErrGroup
+	flags     runFlags
+	acceptGap patterns
+	skips     map[place][]int64
+	initial   map[string]bool // the source's topics at startup
+	jobs      *each.ErrGroup
 
 	refresh signal          // wakes followTopics
 	listed  signal          // wakes readLastRecords
@@ -40,21 +40,23 @@ type runner struct {
 	mu        sync.Mutex    // guards the rest, with all topics and partitions
 	changed   chan struct{} // closed by update
 	topics    map[string]*topic
-	byLeader  map[int32][]*part    // as of the last refresh
-	skipped   map[string]bool      // the topics that are not copied, and whether that is a failure
-	isTaken   map[string]bool      // the names under which this process creates no mirror any more
-	retryAt   map[string]time.Time // when to repeat a refused creation or resize
-	hasAll    bool                 // every selected topic is in topics or skipped
+	byLeader  map[int32][]*part       // as of the last refresh
+	skipped   map[string]bool         // the topics that are not copied, and whether that is a failure
+	isTaken   map[string]bool         // the names under which this process creates no mirror any more
+	retryAt   map[string]time.Time    // when to repeat a refused creation or resize
+	inSource  map[string]source.Topic // as of the last refresh
+	hasAll    bool                    // every selected topic is in topics or skipped
 	queue     queue
 	turn      uint64    // counts the fetches
 	readAfter time.Time // for --rate
 	records   uint64
 	bytes     uint64
+	clamped   uint64 // timestamps
 }
 
 func newRunner(c *clusters, f runFlags, skips map[place][]int64) *runner {
 	return &runner{
-		clusters: c, flags: f, selected: parsePatterns(f.topics), acceptGap: parsePatterns(f.acceptGap), skips: skips,
+		clusters: c, flags: f, acceptGap: parsePatterns(f.acceptGap), skips: skips,
 		refresh: make(signal, 1), listed: make(signal, 1), layouts: make(chan layoutWork), changed: make(chan struct{}),
 		initial: map[string]bool{}, hasLoop: map[int32]bool{}, topics: map[string]*topic{},
 		skipped: map[string]bool{}, isTaken: map[string]bool{}, retryAt: map[string]time.Time{},
@@ -85,6 +87,7 @@ type part struct {
 	isReading   bool      // its last record, from the mirror
 	isAppending bool      // a call has some of its chunks
 	notBefore   time.Time // of the next read from the source
+	fetchedAt   time.Time // when its last fetch began
 	served      uint64    // the turn of its last progress
 	failures    int       // of appends in a row
 	start       int64     // the mirror's log start

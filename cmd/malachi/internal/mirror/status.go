@@ -7,7 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"maps"
 	"slices"
 	"strings"
 	"time"
@@ -19,7 +18,6 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/internal/core/group"
 	"github.com/malachilog/malachi/internal/core/mirror"
 	"github.com/malachilog/malachi/internal/core/mirror/copier"
 	"github.com/malachilog/malachi/internal/each"
@@ -30,6 +28,11 @@ import (
 // These types are the JSON output. As in the API, 64-bit numbers are strings, and what is unknown
 // is left out.
 type (
+	statusOutput struct {
+		Mirrors          []topicStatus `json:"mirrors"`
+		Findings         []finding     `json:"findings,omitempty"`
+		CanTurnOffSource *bool         `json:"canTurnOffSource,omitempty"`
+	}
 	topicStatus struct {
 		Topic            string            `json:"topic"`
 		State            string            `json:"state"`
@@ -47,6 +50,7 @@ type (
 		Start     int64           `json:"startOffset,string"`
 		End       *int64          `json:"endOffset,omitempty,string"`
 		SourceEnd *int64          `json:"sourceEndOffset,omitempty,string"`
+		CopiedEnd *int64          `json:"copiedEndOffset,omitempty,string"`
 		Stop      string          `json:"stop,omitempty"`
 		StopText  string          `json:"stopText,omitempty"`
 		Compared  *comparedStatus `json:"compared,omitempty"`
@@ -71,24 +75,26 @@ func newStatus(std terminal.Streams, network machine.Network) *cobra.Command {
 	var compares bool
 	cmd := &cobra.Command{
 		Use: "status [TOPIC...]", Short: "Show the lag of mirrors, and why partitions have stopped",
-		Long: `Show mirrors as their copier last reported them. With --from, also read the
-source's ends, the offsets of its groups on both sides, and the settings that
-differ. It then also names the groups that the source hides or no longer has,
-and the records that the source of a promoted topic has beyond the copy.
+		Long: `Show mirrors as their copier last reported them. With --from, also assess
+whether the source can be turned off, and list every obstacle: topics that are
+not copied, lag, settings that differ, groups that still run in the source, and
+records that it has received since a promotion. Without names or --topics, all
+topics of the source count.
 
---compare reads all records that both sides should have, and exits with 8 if any
-differ. It allows for those that retention or compaction has removed.`,
+--compare reads all records that both sides should have. It allows for those
+that retention or compaction has removed. It exits with 8 if any differ, if a
+partition has stopped, or if a topic or a schema is not copied.`,
 		Example:           "  malachi mirror status\n  malachi mirror status orders --from kafka.properties --compare",
 		ValidArgsFunction: session.CompleteTopic,
 	}
-	f.add(cmd)
+	f.addAssessed(cmd)
 	cmd.Flags().BoolVar(&compares, "compare", false, "compare the records of both sides")
 	output := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, names []string) error {
-		if f.from == "" && (compares || cmd.Flags().Changed("groups")) {
-			return exit.Usage("--compare and --groups read the source: name it with --from FILE")
+		if f.from == "" && compares {
+			return exit.Usage("--compare reads the source: name it with --from FILE")
 		}
-		c, err := f.open(cmd, network)
+		c, err := f.open(cmd, network, names...)
 		if err != nil {
 			return err
 		}
@@ -101,10 +107,11 @@ differ. It allows for those that retention or compaction has removed.`,
 		for i, m := range mirrors {
 			all[i] = summarize(m)
 		}
+		var assessed *assessment
 		if c.source != nil {
-			err = c.addSource(cmd.Context(), mirrors, all, compares)
+			assessed, err = c.addSource(cmd.Context(), mirrors, all, compares)
 		}
-		return cmp.Or(showStatus(std.Out, output.Value, all), err)
+		return cmp.Or(showStatus(std.Out, output.Value, all, assessed), err)
 	}
 	return cmd
 }
@@ -123,6 +130,9 @@ func summarize(m *v1.Mirror) topicStatus {
 	var lag time.Duration
 	for _, p := range m.GetPartitions() {
 		s := partitionStatus{Partition: p.GetPartition(), Start: p.GetStartOffset(), End: p.EndOffset}
+		if ends := m.GetCopiedEndOffsets(); len(ends) > 0 {
+			s.CopiedEnd = &ends[s.Partition]
+		}
 		report := p.GetReport()
 		lag = max(lag, cmp.Or(report.GetLag(), m.GetAge()).AsDuration())
 		if report != nil {
@@ -152,95 +162,70 @@ func (t *topicStatus) sumLag() {
 }
 
 // addSource adds what the source says now. It goes on after an error, and returns one of them.
-func (c *clusters) addSource(ctx context.Context, mirrors []*v1.Mirror, all []topicStatus, compares bool) error {
-	patience := session.CallTimeout
-	if compares { // a plain status shows an outage instead of waiting for its end
-		patience = retryPatience
-		c.mayRetry.Store(true)
-	}
-	compared := &progress{w: c.log.w, shownAt: time.Now()}
-	names := listNames(mirrors)
-	cluster, err := c.describeSource(ctx, names, patience)
+func (c *clusters) addSource(
+	ctx context.Context, mirrors []*v1.Mirror, all []topicStatus, compares bool,
+) (*assessment, error) {
+	c.mayRetry.Store(compares) // a plain status shows an outage instead of waiting for its end
+	a, err := assessor{clusters: c}.assess(ctx, mirrors)
 	if err != nil {
-		return err
+		return nil, err
 	}
-	commits, commitsErr := c.retryCommits(ctx, nil, names)
-	failure := commitsErr
-	for i, m := range mirrors {
-		t := &all[i]
-		if isPromoted(m) {
-			failure = cmp.Or(failure, c.addGrowth(ctx, cluster, m, t))
+	failure := a.err
+	if compares {
+		failure = errors.Join(failure, c.compareTopics(ctx, a, all))
+	}
+	for i := range all {
+		all[i].addAssessed(a.topics[i])
+	}
+	return a, failure
+}
+
+// compareTopics also fails for the records that it cannot compare, because they are not copied.
+func (c *clusters) compareTopics(ctx context.Context, a *assessment, all []topicStatus) (failure error) {
+	compared := &progress{w: c.log.w, shownAt: time.Now()}
+	for i, t := range a.topics[:len(all)] {
+		switch {
+		case t.isComparable():
+			err := c.compareTopic(ctx, t.mirror, &all[i], t.settings, t.bounds, compared)
+			a.fail(&t.findings, err)
+			failure = errors.Join(failure, err)
+		case t.mirror.GetOrigin().GetState() != v1.TopicMirror_COPYING:
+			t.add(kindUnchecked, "not compared, because it is no longer copied")
+		default:
+			failure = cmp.Or(failure, checkIdentity(c.described.Load(), t.mirror))
 		}
-		if m.GetOrigin().GetState() != v1.TopicMirror_COPYING {
-			if compares {
-				t.Problems = append(t.Problems, "not compared, because it is no longer copied")
-			}
-			continue
-		}
-		if err := checkIdentity(cluster, m); err != nil {
-			t.Problems = append(t.Problems, exit.Message(err))
-			if compares {
-				failure = cmp.Or(failure, err)
-			}
-			continue
-		}
-		bounds, boundsErr := c.retryBounds(ctx, m)
-		t.addEnds(bounds)
-		if n := len(cluster.Topics[t.Topic].Partitions); n > len(t.Partitions) {
-			t.Problems = append(t.Problems, fmt.Sprintf("the source has %d partitions: run the copier to add them", n))
-		} else if boundsErr == nil && t.isCaughtUp() {
-			t.LagSeconds = new(0.0) // the copier's report of an idle partition can be 30 seconds old
-		}
-		groupsErr := c.addGroups(ctx, t, commits[t.Topic])
-		if commitsErr == nil {
-			unlisted, err := c.retryUnlistedGroups(ctx, m, commits[t.Topic])
-			t.Problems = slices.Concat(t.Problems, unlisted.hidden, describeStale(t.Topic, unlisted.stale))
-			groupsErr = cmp.Or(groupsErr, err)
-		}
-		settings, settingsErr := c.retryConfigs(ctx, m)
-		failure = cmp.Or(failure, boundsErr, groupsErr, settingsErr)
-		if bounds == nil || settingsErr != nil {
-			continue
-		}
-		notes, err := c.describeDrift(ctx, m, settings[t.Topic], bounds)
-		t.Problems = append(t.Problems, notes...)
-		failure = cmp.Or(failure, err)
-		if compares {
-			failure = errors.Join(failure, c.compareTopic(ctx, m, t, settings[t.Topic], bounds, compared))
-		}
+	}
+	if slices.ContainsFunc(a.listFindings(), func(f finding) bool { return f.kind.failsComparison }) {
+		return errors.Join(failure, fmt.Errorf("the copy is incomplete: see the obstacles: %w", exit.ErrCheck))
 	}
 	return failure
 }
 
-func (t *topicStatus) addEnds(bounds []source.Bounds) {
-	for number, b := range bounds {
+func (t *topicStatus) addAssessed(assessed *assessedTopic) {
+	t.Groups = assessed.groups
+	for _, f := range assessed.list {
+		if f.kind.isProblem {
+			t.Problems = append(t.Problems, f.Text)
+		}
+	}
+	for number, b := range assessed.bounds[:min(len(assessed.bounds), len(t.Partitions))] {
 		t.Partitions[number].SourceEnd = nil
 		if b.Err == nil {
 			t.Partitions[number].SourceEnd = &b.High
 		}
 	}
+	if isPromoted(assessed.mirror) {
+		return
+	}
 	t.sumLag()
+	if len(assessed.bounds) == len(t.Partitions) && t.isCaughtUp() {
+		t.LagSeconds = new(0.0) // the copier's report of an idle partition can be 30 seconds old
+	}
 }
 
 func (t *topicStatus) isCaughtUp() bool {
 	hasStopped := slices.ContainsFunc(t.Partitions, func(p partitionStatus) bool { return p.Stop != "" })
 	return !hasStopped && t.Lag != nil && *t.Lag == 0
-}
-
-// addGroups goes on after an error, and returns the first.
-func (c *clusters) addGroups(ctx context.Context, t *topicStatus, commits map[string][]group.Offset) (failure error) {
-	for _, name := range slices.Sorted(maps.Keys(commits)) {
-		here, err := c.readOffsetsHere(ctx, t.Topic, name)
-		failure = cmp.Or(failure, err)
-		for _, o := range commits[name] {
-			g := groupStatus{Group: name, Partition: o.Partition, SourceOffset: o.Next}
-			if offset, ok := here[o.Partition]; ok {
-				g.Offset = &offset
-			}
-			t.Groups = append(t.Groups, g)
-		}
-	}
-	return failure
 }
 
 // checkIdentity fails unless the source has the mirror's topic, with all its partitions.
@@ -249,7 +234,11 @@ func checkIdentity(cluster *source.Cluster, m *v1.Mirror) error {
 	if !isKnown {
 		return cluster.Topics[m.GetTopic()].Err
 	}
-	if stop := copier.Identify(m.GetOrigin(), identity, int32(len(m.GetPartitions())-1)); stop != copier.Running {
+	last := int32(len(m.GetPartitions()) - 1)
+	if isPromoted(m) { // it can have added partitions of its own
+		last = 0
+	}
+	if stop := copier.Identify(m.GetOrigin(), identity, last); stop != copier.Running {
 		return refuse("topic %s: %s", m.GetTopic(), mirror.ExplainStop(m.GetTopic(), 0, stop, 0))
 	}
 	return nil
@@ -314,9 +303,14 @@ func formatSeconds(seconds *float64, suffix string) string {
 	return time.Duration(*seconds*float64(time.Second)).Round(time.Second).String() + suffix
 }
 
-func showStatus(w io.Writer, format string, all []topicStatus) error {
+// showStatus takes a nil assessment without --from.
+func showStatus(w io.Writer, format string, all []topicStatus, a *assessment) error {
 	if format != "table" {
-		text, err := json.Marshal(map[string][]topicStatus{"mirrors": all})
+		out := statusOutput{Mirrors: all}
+		if a != nil {
+			out.Findings, out.CanTurnOffSource = a.listFindings(), new(a.canTurnOffSource())
+		}
+		text, err := json.Marshal(out)
 		if err != nil {
 			return err
 		}
@@ -330,8 +324,7 @@ func showStatus(w io.Writer, format string, all []topicStatus) error {
 		for _, p := range t.Partitions {
 			if p.Stop != "" {
 				stopped++
-				notes = append(notes, fmt.Sprintf("%s/%d has stopped (%s): %s", t.Topic, p.Partition, p.Stop,
-					p.StopText))
+				notes = append(notes, describeStop(t.Topic, p.Partition, p.Stop, p.StopText))
 			}
 		}
 		rows = append(rows, []any{t.Topic, strings.ToLower(t.State), len(t.Partitions), stopped, formatOffset(t.Lag),
@@ -341,6 +334,16 @@ func showStatus(w io.Writer, format string, all []topicStatus) error {
 		}
 		notes = append(notes, t.listNotes()...)
 	}
+	if a != nil {
+		for _, t := range a.topics[len(all):] {
+			rows = append(rows, []any{t.name, "not copied", len(t.bounds), "", "", "", ""})
+		}
+		isFinding := map[string]bool{}
+		for _, f := range a.listFindings() {
+			isFinding[f.Text] = true
+		}
+		notes = append(slices.DeleteFunc(notes, func(note string) bool { return isFinding[note] }), a.format()...)
+	}
 	if len(groups) > 2 {
 		rows = append(rows, groups...)
 	}
@@ -348,9 +351,6 @@ func showStatus(w io.Writer, format string, all []topicStatus) error {
 }
 
 func (t topicStatus) listNotes() (notes []string) {
-	for _, problem := range t.Problems {
-		notes = append(notes, t.Topic+": "+problem)
-	}
 	if len(t.MovedGroups) > 0 {
 		notes = append(notes, fmt.Sprintf("%s: these groups have committed here, so their offsets are not copied: %s",
 			t.Topic, strings.Join(t.MovedGroups, ", ")))

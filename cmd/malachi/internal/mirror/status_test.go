@@ -1,6 +1,7 @@
 package mirror
 
 import (
+	"slices"
 	"strings"
 	"testing"
 )
@@ -12,7 +13,8 @@ func TestStatusShowsLagAndStops(t *testing.T) {
 	s.sumLag()
 	for format, want := range map[string]string{"table": "t/0 has stopped (GAP): why", "json": `"7"`} {
 		var out strings.Builder
-		if err := showStatus(&out, format, []topicStatus{s}); err != nil || !strings.Contains(out.String(), want) {
+		err := showStatus(&out, format, []topicStatus{s}, nil)
+		if err != nil || !strings.Contains(out.String(), want) {
 			t.Errorf("%s: %q, %v", format, out.String(), err)
 		}
 	}
@@ -23,5 +25,15 @@ func TestSpellingsOfASettingDoNotDiffer(t *testing.T) {
 		map[string]string{"cleanup.policy": "compact,delete"})
 	if len(raised)+len(others) > 0 {
 		t.Errorf("the differences are %v and %v", raised, others)
+	}
+}
+
+func TestExclusionsWinInAnyOrder(t *testing.T) {
+	for list, want := range map[string]string{"a*,!ab": "a", "!ab, a*": "a", "!a*": "b", "a,!a": "", "": "", "!": ""} {
+		p := parsePatterns(list)
+		got := slices.DeleteFunc([]string{"a", "ab", "b"}, func(name string) bool { return !p.matches(name) })
+		if strings.Join(got, " ") != want || len(p.listLiterals()) > 0 {
+			t.Errorf("%q selects %v, and names %v", list, got, p.listLiterals())
+		}
 	}
 }

@@ -39,7 +39,7 @@ func newImport(std terminal.Streams) *cobra.Command {
 			"  malachi schema import --from https://sr.example.com --from-credentials sr.txt",
 		Args: flags.NoArgs,
 	}
-	from := addSourceFlags(cmd)
+	from := AddSourceFlags(cmd, "from", "`URL` of the registry to copy")
 	drop := cmd.Flags().
 		Bool("drop-rules", false, "leave out metadata, rule sets and other settings that are not supported")
 	out := flags.MessageOutput(cmd)
@@ -48,17 +48,8 @@ func newImport(std terminal.Streams) *cobra.Command {
 		if err != nil {
 			return err
 		}
-		existing, err := registry.ListSubjects(ctx, true) // first, because reading can take long
-		if err != nil {
-			return err
-		}
-		all, err := readContents(ctx, other)
-		if err != nil {
-			return from.explainFailure(ctx, err)
-		}
 		im := importer{registry: registry, dropRules: *drop, std: std, outcome: outcome{Conflicts: []conflict{}}}
-		err = im.run(ctx, all, len(existing) == 0)
-		if err = errors.Join(err, im.leaveImportMode(ctx)); err != nil {
+		if err := im.importFrom(ctx, from, other); err != nil {
 			if im.Imported == 0 {
 				return err
 			}
@@ -115,6 +106,20 @@ type importer struct {
 	// open is the subject that it has put into the mode IMPORT, or "", and mode is its previous
 	// one.
 	open, mode string
+}
+
+// importFrom takes a source, and the client that it has opened.
+func (im *importer) importFrom(ctx context.Context, from *Source, other *schemaclient.Client) error {
+	existing, err := im.registry.ListSubjects(ctx, true) // first, because reading can take long
+	if err != nil {
+		return err
+	}
+	all, err := readContents(ctx, other)
+	if err != nil {
+		return from.explainFailure(ctx, err)
+	}
+	err = im.run(ctx, all, len(existing) == 0)
+	return errors.Join(err, im.leaveImportMode(ctx))
 }
 
 func (im *importer) run(ctx context.Context, all contents, isEmpty bool) error {

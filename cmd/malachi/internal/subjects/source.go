@@ -31,27 +31,29 @@ const (
 	sourceAttempts = 8
 )
 
-// source is the registry that an import reads. It never gets the cluster's credential.
-type source struct {
+// Source is the registry that an import reads. It never gets the cluster's credential.
+type Source struct {
+	flag                             string // the one with the address, such as --from
 	address, credentialsFile, caFile string
 
 	http *http.Client
 	user *url.Userinfo // may be nil
 }
 
-func addSourceFlags(cmd *cobra.Command) *source {
-	s, fl := new(source), cmd.Flags()
-	fl.StringVar(&s.address, "from", "", "`URL` of the registry to copy")
-	fl.Var(flags.Path(&s.credentialsFile, ""), "from-credentials", "`FILE` with USER:PASSWORD for that registry")
-	fl.Var(flags.Path(&s.caFile, ""), "from-ca", "PEM `FILE` with the CAs of that registry (default: the system's)")
+// AddSourceFlags adds the flags NAME, NAME-credentials and NAME-ca.
+func AddSourceFlags(cmd *cobra.Command, name, usage string) *Source {
+	s, fl := &Source{flag: "--" + name}, cmd.Flags()
+	fl.StringVar(&s.address, name, "", usage)
+	fl.Var(flags.Path(&s.credentialsFile, ""), name+"-credentials", "`FILE` with USER:PASSWORD for that registry")
+	fl.Var(flags.Path(&s.caFile, ""), name+"-ca", "PEM `FILE` with the CAs of that registry (default: the system's)")
 	return s
 }
 
 // open validates the flags, and removes any credentials from address.
-func (s *source) open(cmd *cobra.Command) (*schemaclient.Client, error) {
+func (s *Source) open(cmd *cobra.Command) (*schemaclient.Client, error) {
 	u, err := url.Parse(strings.TrimSpace(s.address))
 	if err != nil || (u.Scheme != "http" && u.Scheme != "https") || u.Host == "" || u.RawQuery+u.Fragment != "" {
-		return nil, exit.Usage("--from: want the URL of a registry, such as https://registry.example.com:8081")
+		return nil, exit.Usage("%s: want the URL of a registry, such as https://registry.example.com:8081", s.flag)
 	}
 	s.user, u.User = u.User, nil
 	s.address = u.String()
@@ -59,7 +61,7 @@ func (s *source) open(cmd *cobra.Command) (*schemaclient.Client, error) {
 	if s.credentialsFile != "" {
 		origin = s.credentialsFile
 		if text, err = readText(cmd.InOrStdin(), s.credentialsFile); err != nil {
-			return nil, exit.Usage("--from-credentials: %w", err)
+			return nil, exit.Usage("%s-credentials: %w", s.flag, err)
 		}
 	}
 	if s.credentialsFile != "" || (s.user == nil && text != "") {
@@ -83,7 +85,7 @@ func (s *source) open(cmd *cobra.Command) (*schemaclient.Client, error) {
 }
 
 // Do implements schemaclient.Doer for requests without a body.
-func (s *source) Do(req *http.Request) (*http.Response, error) {
+func (s *Source) Do(req *http.Request) (*http.Response, error) {
 	if s.user != nil {
 		password, _ := s.user.Password()
 		req.SetBasicAuth(s.user.Username(), password)
@@ -100,20 +102,21 @@ func (s *source) Do(req *http.Request) (*http.Response, error) {
 }
 
 // explainFailure describes an error of readContents.
-func (s *source) explainFailure(ctx context.Context, err error) error {
+func (s *Source) explainFailure(ctx context.Context, err error) error {
 	err = fmt.Errorf("cannot read the registry at %s, so nothing was imported: %w", s.address, err)
 	e, isRefusal := errors.AsType[*schemaclient.Error](err)
 	switch {
 	case ctx.Err() != nil:
 		return exit.ErrInterrupted
 	case isRefusal && classify(e) == exit.ErrDenied:
-		return refusal{fmt.Errorf("%w: check --from-credentials", err), exit.ErrDenied}
+		return refusal{fmt.Errorf("%w: check %s-credentials", err, s.flag), exit.ErrDenied}
 	case isRefusal && e.Code == 0 && e.Status < http.StatusInternalServerError:
-		return refusal{fmt.Errorf("%w: check --from", err), storage.ErrInvalid}
+		return refusal{fmt.Errorf("%w: check %s", err, s.flag), storage.ErrInvalid}
 	case isRefusal:
 		return refusal{err, classify(e)}
 	case errors.As(err, new(*url.Error)):
-		return refusal{fmt.Errorf("%w: check --from, and --from-ca for a private CA", err), storage.ErrUnavailable}
+		err = fmt.Errorf("%w: check %s, and %[2]s-ca for a private CA", err, s.flag)
+		return refusal{err, storage.ErrUnavailable}
 	}
 	return err
 }

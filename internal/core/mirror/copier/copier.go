@@ -26,8 +26,8 @@ const Running = v1.MirrorReport_STOP_UNSPECIFIED
 
 // Config is what the operator allows.
 type Config struct {
-	// AcceptGap continues past records that the source deletes before they are copied. It also
-	// accepts the missing tombstones that are found before the first span.
+	// AcceptGap continues past records that the source deletes before they are copied, including
+	// tombstones.
 	AcceptGap bool
 	// Skips are the offsets of records or batches to leave out if they cannot be stored.
 	Skips []int64
@@ -58,10 +58,11 @@ type Machine struct {
 	last    Mark // the last record before next
 	bounds  Bounds
 
-	// acceptsGap starts as Config.AcceptGap, and is also set for a new, empty partition. It ends
-	// with the first fetch that has new offsets or shows that there are none. A gap is accepted if
-	// either acceptsGap or Config.AcceptGap is set, but missed tombstones only if both are.
-	acceptsGap    bool
+	// isNew is set for an empty partition without a report. It ends with the first fetch that has
+	// new offsets or shows that there are none.
+	isNew         bool
+	isFirstCopy   bool  // no copier has caught up yet
+	hasMovedGroup bool  // as in Stored
 	acceptedStart int64 // offsets below it may be missing
 	acceptedLag   bool  // see TakeAcceptedLag
 
@@ -75,7 +76,7 @@ type Machine struct {
 }
 
 // New returns a machine that knows neither side yet.
-func New(cfg Config) *Machine { return &Machine{cfg: cfg, last: NoMark, acceptsGap: cfg.AcceptGap} }
+func New(cfg Config) *Machine { return &Machine{cfg: cfg, last: NoMark} }
 
 // Next returns the step to perform. It changes nothing. A stopped partition keeps reading the
 // source's bounds, so the caller should pause between its steps.
@@ -113,14 +114,9 @@ func (m *Machine) IsHalted() bool {
 	return false
 }
 
-// hasLostRecords reports whether the source's offsets no longer mean the mirror's records.
-func (m *Machine) hasLostRecords() bool {
-	return m.stop == v1.MirrorReport_DIVERGED || m.stop == v1.MirrorReport_SOURCE_BEHIND
-}
-
 // CanCopyGroups reports whether the offsets of the source's groups mean the same records here. That
 // is unknown until the source has been checked.
-func (m *Machine) CanCopyGroups() bool { return m.hasChecked && !m.hasLostRecords() }
+func (m *Machine) CanCopyGroups() bool { return m.hasChecked && !IsLoss(m.stop) }
 
 func (m *Machine) halt(stop v1.MirrorReport_Stop, offset int64) {
 	m.stop, m.stopOffset = stop, offset
@@ -164,11 +160,16 @@ func (m *Machine) SetEnd(s Stored) {
 		m.hasStarted = true
 		m.caughtUp = s.Report.CaughtUp
 		// An added partition starts at 0, whereas its source may have deleted records already.
-		m.acceptsGap = m.acceptsGap || (s.End == 0 && !s.IsReported)
+		m.isNew = s.End == 0 && !s.IsReported
+		m.isFirstCopy = true
 		if s.Report.Stop == v1.MirrorReport_SOURCE_BEHIND {
 			m.stop, m.stopOffset = s.Report.Stop, s.Report.StopOffset
 		}
 	}
+	if s.IsReported && !s.Report.IsFirstCopy {
+		m.isFirstCopy = false
+	}
+	m.hasMovedGroup = s.HasMovedGroup
 	// The record that showed the difference may be gone by now.
 	if s.Report.Stop == v1.MirrorReport_DIVERGED {
 		m.halt(s.Report.Stop, s.Report.StopOffset)
@@ -181,7 +182,7 @@ func (m *Machine) SetEnd(s Stored) {
 	m.hasEnd = true
 	m.end, m.next = s.End, s.End
 	m.caughtUp = max(m.caughtUp, s.Report.CaughtUp)
-	if !m.hasLostRecords() { // any other cause is found again if it remains
+	if !IsLoss(m.stop) { // any other cause is found again if it remains
 		m.stop, m.stopOffset = Running, 0
 	}
 }
@@ -198,6 +199,13 @@ func (m *Machine) SetLast(step Step, last Mark) {
 	}
 }
 
+// acceptsGap reports whether the copy may continue at the source's start. A first copy begins with
+// the records that the source deletes next. Unless a group consumes it, leaving those out is the
+// same as having begun later.
+func (m *Machine) acceptsGap() bool {
+	return m.cfg.AcceptGap || m.isNew || (m.isFirstCopy && !m.hasMovedGroup)
+}
+
 // SetBounds takes the result of ReadBounds, and returns a span of unused offsets to append.
 func (m *Machine) SetBounds(step Step, b Bounds) Span {
 	if step.round != m.round {
@@ -205,7 +213,7 @@ func (m *Machine) SetBounds(step Step, b Bounds) Span {
 	}
 	m.bounds = b
 	m.hasBounds = true
-	if m.cfg.AcceptGap || m.acceptsGap {
+	if m.acceptsGap() {
 		m.acceptedStart = max(m.acceptedStart, b.Start)
 	}
 	// Only a record that the source had lost, and has not deleted since, can show that it is back.
@@ -256,7 +264,7 @@ func (m *Machine) SetFetched(step Step, f Fetched) Span {
 		m.stop, m.stopOffset = Running, 0
 	}
 	if m.mayHaveMissedTombstones(f) {
-		if !m.cfg.AcceptGap || !m.acceptsGap {
+		if !m.cfg.AcceptGap {
 			m.halt(v1.MirrorReport_TOMBSTONES_MISSED, 0)
 			return Span{}
 		}
@@ -266,7 +274,7 @@ func (m *Machine) SetFetched(step Step, f Fetched) Span {
 	m.hasChecked = true
 	// A fetch can be empty only because other partitions have filled the response.
 	if f.End > m.next || f.Bounds.Stable <= m.next {
-		m.acceptsGap = false
+		m.isNew = false
 	}
 	m.newest = target{f.Bounds.Stable, f.Sent}
 	m.noteProgress()
@@ -336,6 +344,7 @@ func (m *Machine) noteProgress() {
 		if *t != (target{}) && m.end >= t.offset {
 			m.caughtUp = max(m.caughtUp, t.at)
 			m.hasCaughtUp = true
+			m.isFirstCopy = false
 			*t = target{}
 		}
 	}
@@ -348,8 +357,9 @@ func (m *Machine) noteProgress() {
 // the source has been checked, so that a restart does not hide a stop.
 func (m *Machine) Report() (_ mirror.Report, ok bool) {
 	r := mirror.Report{SourceEnd: m.bounds.High, CaughtUp: m.caughtUp, Stop: m.stop, StopOffset: m.stopOffset}
+	r.IsFirstCopy = m.isFirstCopy
 	// Only the stored report tells the next copier of a loss, so no other stop may replace it.
-	if m.source.Stop != Running && !m.hasLostRecords() {
+	if m.source.Stop != Running && !IsLoss(m.stop) {
 		r.Stop, r.StopOffset = m.source.Stop, 0
 	}
 	return r, m.hasStarted && (m.hasChecked || m.source.Stop != Running)

@@ -8,6 +8,7 @@ import (
 
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/core/mirror"
 	"github.com/malachilog/malachi/internal/testseed"
 	"github.com/malachilog/malachi/storage"
 )
@@ -219,5 +220,46 @@ func TestLaterGapIsCrossedOnlyWithConsent(t *testing.T) {
 		if (span == Span{5, 8}) != accepts || (r.Stop == Running) != accepts {
 			t.Errorf("AcceptGap %v: span %v, stop %v", accepts, span, r.Stop)
 		}
+	}
+}
+
+func TestOnlyAFirstCopyWithoutConsumersFollowsTheSourcesStart(t *testing.T) {
+	inv.Covers(t, "INV-B5")
+	first := mirror.Report{IsFirstCopy: true}
+	for name, c := range map[string]struct {
+		stored  Stored
+		high    int64
+		follows bool
+	}{
+		"new":              {Stored{End: 1}, 9, true},
+		"restarted":        {Stored{End: 1, IsReported: true, Report: first}, 9, true},
+		"consumed":         {Stored{End: 1, IsReported: true, Report: first, HasMovedGroup: true}, 9, false},
+		"caught up":        {Stored{End: 1, IsReported: true, Report: first}, 5, false},
+		"caught up before": {Stored{End: 1, IsReported: true}, 9, false},
+	} {
+		m, bounds := start(), Bounds{0, c.high, c.high}
+		m.SetEnd(c.stored)
+		m.SetLast(m.Next(), NoMark)
+		m.SetBounds(m.Next(), bounds)
+		m.Appended(m.SetFetched(m.Next(), Fetched{Bounds: bounds, End: 5, Found: NoMark, Last: NoMark}))
+		m.Suspect()
+		if span := m.SetBounds(m.Next(), Bounds{8, 9, 9}); span.IsEmpty() == c.follows {
+			t.Errorf("%s: the span is %v", name, span)
+		}
+	}
+}
+
+func TestAcceptedLagCanRecur(t *testing.T) {
+	m, bounds := New(Config{AcceptGap: true}), Bounds{0, 9, 9}
+	m.SetSource(Source{IsKnown: true, IsCompacted: true})
+	m.SetEnd(Stored{End: 1, IsReported: true})
+	m.SetLast(m.Next(), Mark{})
+	m.SetBounds(m.Next(), bounds)
+	for end := int64(2); end < 5; end++ {
+		span := m.SetFetched(m.Next(), Fetched{Sent: storage.Time(end) * 60 * second, Bounds: bounds, End: end})
+		if span.To != end || !m.TakeAcceptedLag() {
+			t.Fatalf("the fetch up to %d gives %v", end, span)
+		}
+		m.Appended(span)
 	}
 }

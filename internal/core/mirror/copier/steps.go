@@ -75,6 +75,8 @@ type Stored struct {
 	// Report is the last one. Without IsReported, it has only CaughtUp: the mirror's creation.
 	Report     mirror.Report
 	IsReported bool
+	// HasMovedGroup means that a group has committed to the mirror.
+	HasMovedGroup bool
 }
 
 // Source is what the source's metadata says about a partition.
@@ -120,7 +122,8 @@ type Fetched struct {
 	// End is the offset after the last one that was read.
 	End int64
 	// Found is the record at the offset of Step.Check, and Last is the last one from Step.From on.
-	// Either can be NoMark.
+	// Either can be NoMark. If a marker or an aborted record has that offset, Found matches no
+	// record.
 	Found, Last Mark
 	// IsRefused means that the record or batch at End cannot be stored.
 	IsRefused bool

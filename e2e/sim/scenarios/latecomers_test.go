@@ -1,0 +1,157 @@
+package scenarios
+
+import (
+	"fmt"
+	"testing"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/malachilog/malachi/e2e/inv"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/core/mirror"
+	"github.com/malachilog/malachi/storage"
+)
+
+func TestGroupFollowsAfterThePromotion(t *testing.T) {
+	inv.Covers(t, "INV-B31")
+	simulateStandby(t, func(s *standby) {
+		move := "mirror move-group g" + s.from
+		join := func(f *fixture) (leave func()) { // in another topic, so that it commits nothing
+			f.expect(0, "topic create --kafka-partitions 1 idle")
+			k := f.newKafka(kgo.ConsumerGroup("g"), kgo.ConsumeTopics("idle"), kgo.DisableAutoCommit())
+			f.until("the member has joined", func() bool {
+				_, generation := k.GroupMetadata()
+				return generation > 0
+			})
+			return k.Close
+		}
+		s.expect(3, move, "no offsets of group g")
+		s.source.commitOffset(2, "g")
+		leave := join(s.source)
+		s.expect(0, "mirror promote t"+s.from, "group g still runs in the source")
+		s.sendWithKafka(numbered(10, 20, 1))
+		s.expect(5, move, "still runs in the source")
+		leave()
+		s.source.commitOffset(7, "g")
+		s.expect(8, "mirror promote t --dry-run"+s.from, "mirror move-group g")
+		leave = join(s.fixture)
+		s.expect(5, move, "has members in this cluster")
+		leave()
+		s.expect(0, move)
+		s.requireOffsets("g", "0@7")
+		s.expect(0, "mirror promote t --dry-run"+s.from)
+
+		s.source.sendWithKafka(numbered(20, 25, 1))
+		s.source.commitOffset(15, "g")
+		s.expect(0, move, "stops at the copied end")
+		s.requireOffsets("g", "0@10")
+		s.commitOffset(12, "g")
+		s.expect(5, move, "has committed in this cluster")
+		s.requireOffsets("g", "0@12")
+	})
+}
+
+func TestLateRecordsAreAppendedUnchangedAndOnce(t *testing.T) {
+	inv.Covers(t, "INV-B32")
+	skipIfShort(t)
+	simulate(t, setup{brokers: 1}, func(source *fixture) {
+		s := source.newStandby(2)
+		appendLate := "mirror append-late t --yes" + s.from
+		s.catchUp(0, "")
+		s.expect(5, appendLate, "is not promoted")
+		s.expect(0, "mirror promote t --groups="+s.from)
+		want := s.sendWithKafka([]*kgo.Record{{Partition: 1, Value: []byte("own")}})
+		describe := func(records []*kgo.Record) (text string) {
+			for _, r := range records {
+				text += fmt.Sprintf("%#v %#v %#v %d\n", r.Key, r.Value, append([]kgo.RecordHeader{}, r.Headers...),
+					r.Timestamp.UnixMilli())
+			}
+			return text
+		}
+		for range 2 {
+			want = append(want, source.sendWithKafka([]*kgo.Record{
+				{Partition: 1, Key: []byte("deleted")},
+				{Partition: 1, Key: []byte{}, Value: []byte{}, Timestamp: time.UnixMilli(5)},
+				{Partition: 1, Value: []byte("\n\x00\xff"), Headers: []kgo.RecordHeader{{Key: "null"}}},
+			})...)
+			s.expect(8, "mirror promote t --dry-run --groups="+s.from, "mirror append-late t")
+			s.expect(2, "mirror append-late t"+s.from, "t/1 lacks")
+			s.expect(0, appendLate, "appended 3 late records")
+			s.expect(0, "mirror promote t --groups="+s.from)
+			s.expect(2, "group delete t "+mirror.ReportGroup, "counts the late records")
+			s.expect(0, appendLate, "appended 0 late records")
+			if got := describe(s.fetchFrom(1, 10)); got != describe(want) {
+				s.t.Fatalf("got:\n%swant:\n%s", got, describe(want))
+			}
+		}
+		source.sendWithKafka(numbered(0, 5, 1))
+		source.trimBefore(13)
+		s.expect(0, appendLate, "has deleted those before 13", "appended 2 late records")
+		source.setPartitions(3)
+		source.sendWithKafka([]*kgo.Record{{Partition: 2, Value: []byte("v")}})
+		s.expect(5, appendLate, "has no partition 2")
+		s.setPartitions(4)
+		s.expect(0, appendLate, "appended 1 late record")
+		s.expect(0, "mirror promote t --dry-run --groups="+s.from, "can be turned off")
+	})
+}
+
+// The group reads t, and writes to a topic that has a copier of its own.
+func TestFailoverRewindsAGroupWhoseOutputIsMissing(t *testing.T) {
+	inv.Covers(t, "INV-B31", "INV-B33")
+	simulateStandby(t, func(s *standby) {
+		s.source.expect(0, "topic create --kafka-partitions 1 out")
+		s.catchUp(0, "--topics out")
+		defer s.startCopier(s.properties)()
+		process := func(upTo int64) {
+			s.source.sendWithKafka([]*kgo.Record{{Topic: "out", Value: []byte("v")}})
+			s.source.commitOffset(upTo, "g")
+			s.Sleep(20 * time.Second)
+		}
+		process(4)
+		s.catchUp(0, "--topics out")
+		process(8)
+		s.source.commitOffset(3, "new", "moved")
+		s.Sleep(20 * time.Second)
+		s.commitOffset(6, "moved")
+
+		const failOver = "mirror promote --all --source-lost --yes"
+		s.expect(0, failOver+" --rewind-groups --dry-run", "group g may skip", "by 4 offsets", "no checkpoint")
+		s.expect(0, failOver, "promoted topic t", "group g may skip")
+		s.requireOffsets("g", "0@8")
+		s.expect(0, failOver+" --rewind-groups", "rewound group g")
+		s.expect(0, failOver+" --rewind-groups", "no copied group is past")
+
+		s.expect(5, "mirror move-group g"+s.from, "--source-lost")
+		m := call(s.fixture, s.Client.Mirrors().ListMirrors, &v1.ListMirrorsRequest{Topic: topic}).GetMirrors()[0]
+		_, err := s.Client.Mirrors().CopyGroups(s.ctx, &v1.CopyGroupsRequest{
+			Topic: topic, Uid: m.GetUid(), AfterPromotion: true,
+			Groups: []*v1.CopiedGroup{{Group: "g", Offsets: []*v1.CopiedOffset{{Offset: 8}}}},
+		})
+		s.requireReason(err, v1.Reason_CONFLICT)
+		s.Sleep(20 * time.Second)
+		for name, want := range map[string]string{"g": "0@4", "new": "0@0", "moved": "0@6"} {
+			s.requireOffsets(name, want)
+		}
+	})
+}
+
+func TestMirrorsAtLevel21StoreNothingNew(t *testing.T) {
+	skipIfShort(t)
+	simulate(t, setup{brokers: 1}, func(source *fixture) {
+		s := &standby{fixture: source.newCluster(setup{brokers: 1, level: storage.LevelMirrors}), source: source}
+		s.from = " --from " + source.writeProperties()
+		source.newTeam(1)
+		source.override("message.timestamp.type", "LogAppendTime")
+		source.sendWithKafka(numbered(0, 10, 1))
+		source.commitOffset(5, "g")
+		s.catchUp(0, "", "topic override t message.timestamp.type=LogAppendTime")
+		s.expect(5, "mirror promote t --source-lost --rewind-groups --yes", "feature level 22")
+		s.expect(0, "mirror promote t --source-lost --yes", "promoted topic t", "group g may skip")
+		source.sendWithKafka(numbered(10, 12, 1))
+		s.expect(5, "mirror append-late t --yes"+s.from, "level 22")
+		s.expect(0, "cluster level 22")
+		s.expect(0, "mirror append-late t --yes"+s.from, "appended 2 late records")
+	})
+}
