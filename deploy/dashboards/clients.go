@@ -196,6 +196,10 @@ func mirrors() dashboard {
 				graph("Lag", "s", highestLines(gauge("malachi_mirror_lag_seconds", ofTopic), "topic")).
 					describe("Time since the slowest partition was last reported to have caught up. " +
 						"It grows between reports, by up to a minute, and while no copier runs."),
+				graph("Topics that are not copied", "short",
+					line("topics", sum(series("malachi_copier_skipped_topics"))+" or on () "+zero())).
+					describe("Selected topics that copiers cannot copy. `malachi mirror status --from` names them. " +
+						"It is 0 unless Prometheus scrapes the copiers."),
 			},
 		},
 	}

@@ -251,6 +251,14 @@ groups:
         annotations:
           summary: "The mirror {{ $labels.topic }} is {{ $value | humanizeDuration }} behind its source"
           runbook: docs/alerts.md#malachimirrorbehind
+      - alert: MalachiTopicsNotCopied
+        # Only a copier sees the source, so Prometheus must scrape its --metrics address.
+        expr: max by (malachi_cluster, instance) (malachi_copier_skipped_topics) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The copier {{ $labels.instance }} cannot copy {{ $value }} of its topics"
+          runbook: docs/alerts.md#malachitopicsnotcopied
       - alert: MalachiIngestRejectsRecords
         expr: sum by (malachi_cluster, cause) (increase(malachi_ingest_rejected_records_total[15m])) > 0
         labels: {severity: warning}

@@ -39,6 +39,7 @@ tests:
       - {series: 'malachi_group_lag_seconds{topic="orders", group="bills"}', values: '4000x98 stale 4000x20'}
       - {series: 'malachi_group_expired_records{topic="orders", group="bills"}', values: '0x100 90 0x18'}
       - {series: 'malachi_mirror_stopped{topic="orders"}', values: '2x120'}
+      - {series: 'malachi_copier_skipped_topics{instance="copier"}', values: '1x120'}
       - {series: 'malachi_mirror_lag_seconds{topic="orders"}', values: '4000x120'}
       - {series: 'malachi_ingest_rejected_records_total{cause="too_large"}', values: '0x100 1x19'}
       - {series: 'malachi_ingest_refused_requests_total{cause="not_found"}', values: '0x100 1x19'}
@@ -86,6 +87,7 @@ tests:
           - {labels: '{alertname="MalachiRedundancyLow"}', value: 1}
           - {labels: '{alertname="MalachiStagingLarge"}', value: 1}
           - {labels: '{alertname="MalachiStorageFailed"}', value: 1}
+          - {labels: '{alertname="MalachiTopicsNotCopied"}', value: 1}
           - {labels: '{alertname="MalachiTransactionStuck"}', value: 1}
           - {labels: '{alertname="MalachiUploadBacklogGrows"}', value: 1}
           - {labels: '{alertname="MalachiWritesFail"}', value: 1}
@@ -124,6 +126,7 @@ tests:
       - {series: 'malachi_group_lag_seconds{topic="orders", group="bills"}', values: '5x120'}
       - {series: 'malachi_group_expired_records{topic="orders", group="bills"}', values: '0x120'}
       - {series: 'malachi_mirror_stopped{topic="orders"}', values: '0x120'}
+      - {series: 'malachi_copier_skipped_topics{instance="copier"}', values: '0x120'}
       - {series: 'malachi_mirror_lag_seconds{topic="orders"}', values: '60x120'}
       - {series: 'malachi_ingest_rejected_records_total{cause="invalid"}', values: '0x10 7x109'}
       - {series: 'malachi_ingest_refused_requests_total{cause="temporary"}', values: '0+5x120'}

@@ -107,6 +107,9 @@ func unknown(expr string, has map[string][]string) (out []string) {
 // clusterLabel separates clusters. A scraped broker gets it as an optional target label.
 const clusterLabel = "malachi_cluster"
 
+// copierMetric is from a copier instead of a broker. TestMigrationGuide in e2e/kafka reads it.
+const copierMetric = "malachi_copier_skipped_topics"
+
 func TestClustersAreNotMixed(t *testing.T) {
 	t.Parallel()
 	for _, a := range alerts(t) {
@@ -222,6 +225,7 @@ func TestPanelsAndAlertsHaveTheirMetrics(t *testing.T) {
 		"malachi_kafka_request_duration_seconds_count":  {"api"},
 		"malachi_kafka_request_duration_seconds_bucket": {"api", "le"},
 	}
+	has[copierMetric] = nil
 	testwait.NoError(t, "all metrics exist", func() error {
 		for _, b := range cluster.Brokers {
 			scrape(t, b.OpsURL(), has)

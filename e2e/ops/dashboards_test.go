@@ -96,7 +96,7 @@ func (m monitor) checkAlertInputs(t *testing.T, cluster string) {
 			t.Errorf("%s: %s: %v", m.path, a.where, err)
 		}
 		for _, metric := range metricIn.FindAllStringSubmatch(a.expr, -1) {
-			if metric[1] == clusterLabel {
+			if metric[1] == clusterLabel || metric[1] == copierMetric {
 				continue
 			}
 			found, err := m.query(fmt.Sprintf("last_over_time(%s{%s=%q}[5m])", metric[1], clusterLabel, cluster))

@@ -238,6 +238,7 @@ func TestEveryAlertIsAssessedOrLeftOut(t *testing.T) {
 		"MalachiStagingLarge":      "it is harmless unless a disk fills, which has its own checks",
 		"MalachiAccessNotEnforced": "an open cluster works as configured, and the status shows the mode",
 		"MalachiMirrorBehind":      "it concerns a copier or its source, and `mirror status` shows it",
+		"MalachiTopicsNotCopied":   "only a copier sees the source, and `mirror status --from` shows it",
 		"MalachiMirrorStopped":     "it concerns a copier or its source, and `mirror status` shows it",
 	}
 	thresholds := map[string]string{
