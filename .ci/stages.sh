@@ -156,6 +156,7 @@ test_programs() {
   if mention '(kafka|schema)-programs|java-worker'; then
     need "the Java program tests" package javac default-jdk-headless
     need "the Java program tests" package mvn maven
+    need "the test of the migration guide" package jq jq
   fi
   if mention kafka-programs; then need "the Kafka program tests" make kafka-programs; fi
   if mention java-worker; then need "the Java worker's test" make .tools/java-worker; fi

@@ -47,7 +47,7 @@ func (r *reader) finish(c *cluster, topic string, partitions int32) {
 	}
 }
 
-// The test takes the steps of the migration guide, under load.
+// The test moves Streams and Flink applications under load.
 func TestApplicationsMoveFromKafkaWithTheirOffsets(t *testing.T) {
 	inv.Covers(t, "INV-B6")
 	streams, flink := findJava(t, "kafka-java"), compileJava(t, "kafka-flink", "testdata/CopyOnce.java")
