@@ -21,7 +21,10 @@ func hasOnlyRisks(result world.Result) bool {
 // unless a fault has prevented a watermark. A later write may belong to a transaction, as far as a
 // restore can know.
 func (r *run) acceptRisks(isCleanFlush bool) []int {
-	isFailure := func(e world.LogEntry) bool { return strings.Contains(e.String(), "failed to update the watermarks") }
+	isFailure := func(e world.LogEntry) bool {
+		return strings.Contains(e.String(), "failed to update the watermarks") ||
+			strings.Contains(e.String(), "a restore cannot prove that")
+	}
 	if isCleanFlush && !slices.ContainsFunc(r.world.Logs(slog.LevelInfo), isFailure) {
 		return nil
 	}

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"time"
 
 	"github.com/malachilog/malachi/internal/core/frontier"
@@ -47,7 +48,16 @@ func (s *Service) FlushMetadata(ctx context.Context) error {
 	if err := s.Manifests.Flush(ctx); err != nil {
 		return err
 	}
-	return s.Backup.RecordFlush(ctx, func(ctx context.Context, name string) error { return s.Flush(ctx, name, nil) })
+	return s.Backup.RecordFlush(ctx, func(ctx context.Context, name string, onProgress func()) error {
+		fewest := math.MaxInt
+		return s.Flush(ctx, name, func(p FlushProgress) {
+			steps := 2*p.Open + p.Segments + p.Missing // an open segment needs a seal and an upload
+			if steps < fewest {
+				fewest = steps
+				onProgress()
+			}
+		})
+	})
 }
 
 // erasureBackupTimeout is how long the start of an erasure waits for the bucket.
@@ -163,7 +173,7 @@ func (s *Service) awaitFlushed(
 }
 
 // requestProbes asks brokers to retry their uploads soon. After an outage, they would otherwise
-// back off for up to a minute.
+// back off for up to a minute. The request also overrides a tiering_delay.
 func (s *Service) requestProbes(ctx context.Context, uploaders map[storage.BrokerID]storage.SegmentID) {
 	ctx, cancel := context.WithTimeout(ctx, flushVerifyInterval)
 	defer cancel()

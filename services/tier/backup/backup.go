@@ -36,7 +36,7 @@ const (
 	writeInterval = time.Minute
 	// Old watermarks are deleted in every pruneRounds-th round.
 	pruneRounds = 30
-	// flushTimeout is how long a flush waits for its watermark.
+	// flushTimeout is how long a flush waits for its watermark, or for a repetition to progress.
 	flushTimeout = 5 * time.Second
 	// A flush is repeated at most maxFlushRepeats times, for concurrentFlushes topics at a time.
 	maxFlushRepeats, concurrentFlushes = 3, 8
@@ -278,13 +278,16 @@ func (s *Service) pruneBucket(ctx context.Context, b objectstore.Bucket, newest 
 	return err
 }
 
+// FlushTopic flushes a topic, and calls onProgress whenever less of that work remains.
+type FlushTopic func(ctx context.Context, name string, onProgress func()) error
+
 // RecordFlush writes a watermark after a flush of all topics. A failure is only logged, so that a
 // stuck transaction cannot fail a flush. A restore then reports more risks. The only error is
 // storage.ErrUnavailable, if ctx ends first.
 //
 // Compaction and retention append control batches even if no client is writing. A restore cannot
 // tell those from lost records, so a topic that has got some since its flush is flushed again.
-func (s *Service) RecordFlush(ctx context.Context, flushTopic func(ctx context.Context, name string) error) error {
+func (s *Service) RecordFlush(ctx context.Context, flushTopic FlushTopic) error {
 	if s.findAnyHome() == "" {
 		return nil
 	}
@@ -295,20 +298,30 @@ func (s *Service) RecordFlush(ctx context.Context, flushTopic func(ctx context.C
 		}
 		repeatsLeft--
 		if err := flushAgain(ctx, behind, flushTopic); err != nil {
-			s.warn(ctx, err)
+			s.warnOfFlush(ctx, err)
 			repeatsLeft = 0 // the other topics still need one more watermark
 		}
 	}
 }
 
-// flushAgain flushes topics for a limited time, because the bucket already has their records.
-func flushAgain(ctx context.Context, names []string, flushTopic func(context.Context, string) error) error {
-	ctx, cancel := context.WithTimeout(ctx, flushTimeout)
+// flushAgain flushes topics until none has made progress for flushTimeout. It need not wait longer,
+// because the bucket already has their records.
+func flushAgain(ctx context.Context, names []string, flushTopic FlushTopic) error {
+	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
+	stalled := time.AfterFunc(flushTimeout, cancel)
+	defer stalled.Stop()
+	onProgress := func() { stalled.Reset(flushTimeout) }
 	var flushes each.ErrGroup
 	flushes.SetLimit(concurrentFlushes)
 	for _, name := range names {
-		flushes.Go(func() error { return flushTopic(ctx, name) })
+		flushes.Go(func() error {
+			err := flushTopic(ctx, name, onProgress)
+			if err == nil {
+				onProgress()
+			}
+			return err
+		})
 	}
 	return flushes.Wait()
 }
@@ -339,8 +352,15 @@ func (s *Service) reportFlushFailure(ctx context.Context, err error) error {
 	if err != nil && ctx.Err() != nil {
 		return fmt.Errorf("the watermark is not written yet: %w: %w", storage.ErrUnavailable, ctx.Err())
 	}
-	s.warn(ctx, err)
+	s.warnOfFlush(ctx, err)
 	return nil
+}
+
+func (s *Service) warnOfFlush(ctx context.Context, err error) {
+	const message = "a flush has uploaded its records, but a restore cannot prove that; repeat `malachi tiering flush`"
+	if err != nil && ctx.Err() == nil && s.warnings.Allow(message) {
+		s.deps.Logger.Log(ctx, s.buckets.LogLevel(), message, "error", err)
+	}
 }
 
 func (s *Service) writeTopicWatermark(ctx context.Context, url, name string) error {
