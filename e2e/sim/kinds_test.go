@@ -88,7 +88,7 @@ var kinds = []kind{
 	{"cut-history LAYOUT age|age|time|offset|offset", 4, (*run).cutHistory, ""},
 	{"restore-damaged LAYOUT none|old-manifest|old-manifest|corrupt-manifest|no-pages whole|hole", 3,
 		(*run).restoreDamaged, ""},
-	{"undelete LAYOUT flushed|flushed|now once|interrupted|power-loss", 3, (*run).undelete, "UndeleteTopic PurgeTopic"},
+	{"undelete LAYOUT flushed|outage|now once|interrupted|power-loss", 3, (*run).undelete, "UndeleteTopic PurgeTopic"},
 	{"mirror planned|planned|lost", 2, (*run).promoteMirror,
 		"CreateMirror CopyBatches CopyGroups PromoteMirror RewindMirrorGroups AppendLateBatch"},
 	{"block-upload 0|1", 1, (*run).blockUpload, ""},

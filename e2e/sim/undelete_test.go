@@ -8,10 +8,12 @@ import (
 	"github.com/malachilog/malachi/e2e/sim/model"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/tiering/objectstore/memstore"
 )
 
 // undelete deletes a topic with a history, and requires that an undelete returns all that was
-// flushed, nothing that was trimmed or erased, and a gap for the rest (INV-B4).
+// flushed, nothing that was trimmed or erased, and a gap for the rest (INV-B4). After a drain, it
+// returns everything at the same Kafka offsets, even if the bucket failed at first (INV-B9).
 func (r *run) undelete(s step) string {
 	r.heal(nil)
 	t, remove := r.createOwn(number(s[1]), &v1.PolicySettings{KeyIndex: new(r.isOneIn(2))})
@@ -27,15 +29,22 @@ func (r *run) undelete(s step) string {
 	unflushed := r.newRecords(t, "k0", 4, model.Native)
 	r.send(t, unflushed...)
 
+	r.checkTopic(t) // the model learns the Kafka offsets
+
 	uid := call(r, r.admin.DescribeTopic, &v1.DescribeTopicRequest{Name: t.Name}).GetTopic().GetUid()
 	req := &v1.DeleteTopicRequest{Name: t.Name}
 	if s[2] == "now" {
 		req.FlushTimeout = durationpb.New(0)
 	}
+	drains := s[2] != "now" && r.level >= storage.LevelDrains
+	if s[2] == "outage" && drains {
+		r.bucket.Inject(memstore.Fault{Kind: memstore.Internal500, Op: memstore.Put})
+	}
 	deleted, err := try(r, r.admin.DeleteTopic, req)
 	r.must(ignoreNotFound(err))
+	r.bucket.Heal()
 	var accepted []int
-	if deleted.GetFlushed() {
+	if deleted.GetFlushed() || drains {
 		unflushed = nil
 	} else {
 		accepted = []int{exitPartly}
@@ -47,7 +56,7 @@ func (r *run) undelete(s step) string {
 	args := []string{"topic", "undelete", t.Name}
 	r.interruptRestore(args, s[3])
 	code := r.command(commandTime, args, accepted...)
-	t.Undelete(unflushed)
+	t.Undelete(unflushed, drains)
 	// A purge of the old topic takes nothing from the new one, and may be refused for it (INV-B7).
 	if r.level >= storage.LevelStoredGrace && r.isOneIn(2) {
 		if _, err := try(r, r.admin.PurgeTopic, &v1.PurgeTopicRequest{Name: t.Name, Uid: uid}); !r.isRefused(err) {

@@ -7,6 +7,8 @@ import (
 	"strings"
 	"time"
 
+	"google.golang.org/protobuf/types/known/timestamppb"
+
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/services/controlplane"
@@ -20,6 +22,7 @@ type Undeleter interface {
 	Grace() time.Duration
 	PredictDeadline(*metadata.Topic) storage.Time
 	ListDeleted(ctx context.Context, limit int, isWanted func(metadata.Deletion) bool) ([]restore.Deleted, error)
+	EndDrain(ctx context.Context, name string, uid storage.TopicUID) error
 	Undelete(ctx context.Context, name string, uid storage.TopicUID, want restore.Options) (restore.Undeleted, error)
 }
 
@@ -53,13 +56,30 @@ func (s *Service) DeleteTopic(ctx context.Context, req *v1.DeleteTopicRequest) (
 		ExpectVersion: req.GetExpectMetaVersion(),
 		Saved:         saved,
 		Grace:         s.deps.Undeleter.Grace(),
+		Drain:         s.shouldDrain(req, t),
+	}
+	if d.Drain {
+		out.DrainDeadline = timestamppb.New(time.Now().Add(metadata.Grace{Period: storage.Time(d.Grace)}.DrainLimit()))
 	}
 	if err := s.deps.ControlPlane.DeleteTopic(ctx, d); err != nil {
 		return nil, err
 	}
 	s.deps.Logger.InfoContext(ctx, "topic deleted",
-		"topic", d.Name, "uid", uid.String(), "flushed", out.GetFlushed(), "not_flushed", whyNot)
+		"topic", d.Name, "uid", uid.String(), "flushed", out.GetFlushed(), "not_flushed", whyNot, "drains", d.Drain)
 	return out, nil
+}
+
+// shouldDrain reports whether a deletion keeps the records until they are uploaded. t is nil if it
+// could not be read. It then drains too, and the drain ends immediately if it is not tiered.
+func (s *Service) shouldDrain(req *v1.DeleteTopicRequest, t *metadata.Topic) bool {
+	if skipsFlush(req) || s.deps.ControlPlane.CachedState().Level < storage.LevelDrains {
+		return false
+	}
+	return t == nil || s.deps.Undeleter.PredictDeadline(t) != 0
+}
+
+func skipsFlush(req *v1.DeleteTopicRequest) bool {
+	return req.GetFlushTimeout() != nil && req.GetFlushTimeout().AsDuration() == 0
 }
 
 // flushBeforeDeletion returns the topic of a request, or nil if it cannot be read. It leaves all
@@ -71,25 +91,28 @@ func (s *Service) flushBeforeDeletion(
 	if deadline, ok := ctx.Deadline(); ok {
 		limit = min(limit, time.Until(deadline)/2)
 	}
-	requested := req.GetFlushTimeout()
-	if requested.AsDuration() > 0 {
-		limit = min(limit, requested.AsDuration())
-	}
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 	t, err := s.readTopicWithUID(ctx, req.GetName(), req.GetUid())
+	if requested := req.GetFlushTimeout(); requested != nil { // it limits the flush and FindSaved, but not the read
+		var stop context.CancelFunc
+		ctx, stop = context.WithTimeout(ctx, requested.AsDuration())
+		defer stop()
+	}
 	switch {
 	case err != nil:
 		return nil, metadata.SavedUnknown, "the topic's metadata was unavailable"
 	case t.DeletionProtection:
 		return t, metadata.SavedUnknown, "the topic was protected when the call began"
-	case requested != nil && requested.AsDuration() == 0:
+	case skipsFlush(req):
 		whyNot = "the request left no time for it"
-		cancel() // FindSaved must not wait either
 	case req.GetExpectMetaVersion() != 0:
 		whyNot = "a flush would change the expected version"
 	default:
 		whyNot = s.deps.Tier.FlushBeforeDeletion(ctx, t)
+	}
+	if s.shouldDrain(req, t) {
+		return t, metadata.SavedPart, whyNot // the end of the drain records what was saved
 	}
 	saved := s.deps.Tier.FindSaved(ctx, t)
 	hasOlderBrokers := s.deps.ControlPlane.CachedState().Level < storage.LevelSavedDeletions
@@ -121,10 +144,14 @@ func (s *Service) ListDeletedTopics(
 		out.NextPageToken = rpc.PageToken("d:", formatKey(found[size-1].Deletion))
 	}
 	for _, d := range found {
-		out.Topics = append(out.Topics, &v1.DeletedTopic{
+		listed := &v1.DeletedTopic{
 			Name: d.Name, Uid: d.UID.String(), DeleteTime: rpc.Timestamp(d.Time),
 			UndeleteDeadline: rpc.Timestamp(d.Deadline), UndeletedAs: d.UndeletedAs,
-		})
+		}
+		if d.Drain.IsRunning() {
+			listed.DrainDeadline = rpc.Timestamp(d.Topic.DrainDeadline())
+		}
+		out.Topics = append(out.Topics, listed)
 	}
 	return out, nil
 }
@@ -137,6 +164,15 @@ func (s *Service) UndeleteTopic(ctx context.Context, req *v1.UndeleteTopicReques
 	uid, err := parseOptionalUID(req.GetUid())
 	if err != nil {
 		return nil, err
+	}
+	if req.GetEndDrain() {
+		if uid.IsZero() {
+			return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil,
+				"ending a drain needs the topic's uid: `malachi topic list --deleted` shows it")
+		}
+		if err := s.deps.Undeleter.EndDrain(ctx, req.GetName(), uid); err != nil {
+			return nil, fmt.Errorf("end the drain of topic %s: %w", req.GetName(), err)
+		}
 	}
 	// The topic may have been restored, and deleted before it had adopted its source's objects.
 	reads := &sourceLeases{all: &s.sources, closeIt: s.deps.Restore.CloseSource, done: map[string]func() error{}}

@@ -64,7 +64,7 @@ func (c ConsumerGroups) ReadGroup(ctx context.Context, topic, name string) (*met
 
 // CachedGroup finds a group in what this broker has applied, or nil.
 func (c ConsumerGroups) CachedGroup(id metadata.GroupID) *group.Group {
-	if t, view, _ := c.core.routes.Load().CachedByUID(id.Topic); t != nil {
+	if t, view, _ := c.core.routes.Load().CachedByUID(id.Topic); t != nil && !t.IsDraining() {
 		return view.Group(id)
 	}
 	return nil
@@ -109,13 +109,27 @@ func (c ConsumerGroups) CachedGroups(vnode uint32, yield func(NamedGroup) bool) 
 }
 
 // CachedGroupsOf returns the groups of a topic by name, as this broker has applied them.
-func (c ConsumerGroups) CachedGroupsOf(uid storage.TopicUID) (groups []NamedGroup) {
-	if t, view, _ := c.core.routes.Load().CachedByUID(uid); t != nil {
-		view.GroupsOf(uid, "", "", func(name string, g *group.Group) bool {
-			groups = append(groups, NamedGroup{name, t, g})
-			return true
-		})
+func (c ConsumerGroups) CachedGroupsOf(uid storage.TopicUID) []NamedGroup {
+	if t, view, _ := c.core.routes.Load().CachedByUID(uid); t != nil && !t.IsDraining() {
+		return listGroups(view, t)
 	}
+	return nil
+}
+
+// CachedDrainingGroups returns the groups of a topic by name, if the cache shows it as draining.
+// They cannot be stale, because no group changes during a drain.
+func (c ConsumerGroups) CachedDrainingGroups(uid storage.TopicUID) (_ []NamedGroup, isDraining bool) {
+	if t, view, _ := c.core.routes.Load().CachedByUID(uid); t != nil && t.IsDraining() {
+		return listGroups(view, t), true
+	}
+	return nil, false
+}
+
+func listGroups(view *metadata.View, t *metadata.Topic) (groups []NamedGroup) {
+	view.GroupsOf(t.UID, "", "", func(name string, g *group.Group) bool {
+		groups = append(groups, NamedGroup{name, t, g})
+		return true
+	})
 	return groups
 }
 

@@ -82,6 +82,7 @@ type TopicDelete struct {
 	Name          string
 	Saved         metadata.Saved
 	Grace         time.Duration    // stored from storage.LevelStoredGrace on
+	Drain         bool             // needs storage.LevelDrains
 	UID           storage.TopicUID // zero: the topic that has the name now
 	ExpectVersion uint64           // 0: any
 	Nonce         metadata.Nonce   // generated if zero
@@ -360,7 +361,7 @@ func (c Topics) updateTopic(ctx context.Context, u TopicUpdate) (*metadata.Topic
 // deletion_protection is set), storage.ErrUnavailable, storage.ErrOutcomeUnknown.
 func (c Topics) DeleteTopic(ctx context.Context, d TopicDelete) error {
 	cmd := &metadata.DeleteTopic{
-		Name: d.Name, UID: d.UID, Nonce: d.Nonce, ExpectVersion: d.ExpectVersion, Time: c.core.now(),
+		Name: d.Name, UID: d.UID, Nonce: d.Nonce, ExpectVersion: d.ExpectVersion, Time: c.core.now(), Drain: d.Drain,
 	}
 	if c.core.CachedState().Level >= storage.LevelStoredGrace {
 		cmd.Grace = storage.Time(d.Grace)
@@ -388,6 +389,11 @@ func (c Topics) deleteTopic(ctx context.Context, cmd *metadata.DeleteTopic, save
 	}
 	cmd.Nonce = saved.Mark(cmd.Nonce)
 	return c.core.applyCommand(ctx, cmd.Name, cmd)
+}
+
+// EndDrain ends the drain of a deleted topic. Errors as PurgeTopic.
+func (c Topics) EndDrain(ctx context.Context, cmd metadata.EndDrain) error {
+	return c.core.applyCommand(ctx, cmd.Name, &cmd)
 }
 
 // PurgeTopic ends the grace period of a deleted topic. Errors: *LevelError, and those of

@@ -62,8 +62,6 @@ func (s *Service) findFlushObstacle(ctx context.Context, t *metadata.Topic) stri
 		return "the topic is not tiered"
 	case s.Topics.Paused():
 		return "tiering is paused"
-	case p.Delay > 0:
-		return "the topic has a tiering_delay"
 	case s.isFailing(ctx, p.Bucket):
 		return "the bucket is failing"
 	}
@@ -132,7 +130,7 @@ func (s *Service) awaitUploads(ctx context.Context, t *metadata.Topic) error {
 // listUploaders returns the broker that uploads each waiting segment of a topic.
 func (s *Service) listUploaders(t *metadata.Topic) (all []storage.BrokerID) {
 	for seg := range topics.SealedSegments(t) {
-		if !awaitsUpload(seg) {
+		if !seg.AwaitsUpload() {
 			continue
 		}
 		if b := s.Topics.ChooseWorker(seg.Replicas); b != 0 {
@@ -184,13 +182,9 @@ func (s *Service) FindSaved(ctx context.Context, t *metadata.Topic) metadata.Sav
 
 func hasUploadBacklog(t *metadata.Topic) bool {
 	for seg := range topics.SealedSegments(t) {
-		if awaitsUpload(seg) {
+		if seg.AwaitsUpload() {
 			return true
 		}
 	}
 	return false
-}
-
-func awaitsUpload(seg *metadata.Segment) bool {
-	return seg.HasData() && seg.Location() == nil && seg.DeleteTime() == 0
 }

@@ -3,6 +3,8 @@ package tier_test
 import (
 	"bytes"
 	"errors"
+	"fmt"
+	"slices"
 	"testing"
 	"time"
 
@@ -104,6 +106,58 @@ func TestMovedBucketGetsTheDeletionsThatItsCopyLacks(t *testing.T) {
 		Pass(30 * time.Second)
 		if m := newest(t, destination, topic.UID); m.State != manifest.TopicDeleting {
 			t.Errorf("the destination's newest manifest is %+v; want a tombstone", m)
+		}
+	})
+}
+
+func TestFlushOfAMovedBucketResumesAndDelaysNoBackup(t *testing.T) {
+	inv.Covers(t, "INV-F3")
+	Bubble(t, func(t *testing.T, w *World) {
+		w.SweepInterval = 1000 * time.Hour
+		var all []*metadata.Topic
+		for i := range 300 { // more than a page
+			all = append(all, w.CreateTopic(fmt.Sprint("t", i), 1))
+		}
+		w.StartAll()
+		Pass(time.Minute)
+		w.Do(func() { w.Root.TieringPaused, w.Root.TieringVersion = true, w.Root.TieringVersion+1 })
+		destination := CopyOf(t, w.Store)
+		w.Do(func() { w.Others = map[string]*memstore.Store{"mem:/new": destination} })
+		for _, topic := range all {
+			w.MustApply(&metadata.DeleteTopic{Name: topic.Name, Nonce: w.NextNonce(), Time: 1})
+			w.MustApply(&metadata.ForgetTopic{Name: topic.Name, UID: topic.UID})
+		}
+		hung := newest(t, destination, all[0].UID).Ref().Key()
+		destination.Inject(memstore.Fault{Kind: memstore.HangBefore, Op: memstore.Get, Prefix: hung})
+		_, err := w.Brokers[BrokerB].Service.MoveBucket(t.Context(), tier.Move{From: "mem:/", To: "mem:/new"})
+		must(t, err)
+		w.Do(func() { w.Root.TieringPaused, w.Root.TieringVersion = false, w.Root.TieringVersion+1 })
+		w.Await("the first tombstones", func() bool {
+			return newest(t, destination, all[1].UID).State == manifest.TopicDeleting
+		})
+
+		Pass(time.Second)
+		before := ListKeys(t, destination, manifest.Prefix(w.Root.Cluster))
+		w.Do(func() { w.Root.PolicyVersion++ })
+		Pass(5 * time.Second)
+		if slices.Equal(before, ListKeys(t, destination, manifest.Prefix(w.Root.Cluster))) {
+			t.Error("the backup of the policies waits for the flush")
+		}
+
+		// A new leader would hang if it read the finished tombstones again.
+		w.KillAll()
+		destination.Heal()
+		finished := newest(t, destination, all[1].UID).Ref().Key()
+		destination.Inject(memstore.Fault{Kind: memstore.HangBefore, Op: memstore.Get, Prefix: finished})
+		w.StartAll()
+		Pass(time.Minute)
+		if reads := destination.Heal(); reads > 0 {
+			t.Errorf("a finished tombstone was read %d times", reads)
+		}
+		for _, topic := range all {
+			if newest(t, destination, topic.UID).State != manifest.TopicDeleting {
+				t.Fatalf("topic %s has no tombstone", topic.Name)
+			}
 		}
 	})
 }

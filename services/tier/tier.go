@@ -42,6 +42,7 @@ import (
 	"github.com/malachilog/malachi/services/tier/backup"
 	"github.com/malachilog/malachi/services/tier/buckets"
 	"github.com/malachilog/malachi/services/tier/compactor"
+	"github.com/malachilog/malachi/services/tier/drain"
 	"github.com/malachilog/malachi/services/tier/fold"
 	"github.com/malachilog/malachi/services/tier/manifests"
 	"github.com/malachilog/malachi/services/tier/rebuild"
@@ -108,6 +109,7 @@ type ControlPlane interface {
 	restore.ControlPlane
 	manifests.ControlPlane
 	sweep.ControlPlane
+	drain.ControlPlane
 	// CheckContact fails if the cache of a topic is no longer updated.
 	CheckContact(topic string) error
 	// MoveBucket records a bucket's new location.
@@ -183,6 +185,7 @@ type Service struct {
 	Sweep     *sweep.Service     // collects garbage
 	Rebuild   *rebuild.Service   // replaces missing and corrupt pages
 	Restore   *restore.Service   // restores topics from a bucket
+	Drain     *drain.Service     // ends the drains of deleted topics
 	Undeleter *restore.Undeleter // restores deleted topics
 }
 
@@ -280,6 +283,9 @@ func New(cfg Config, deps Deps) *Service {
 		Topics: s.Topics, Buckets: s.Buckets, Upload: s.Upload, Fold: s.Fold, Rebuild: s.Rebuild, ControlPlane: cp,
 		WriteManifest: s.Manifests.WriteTopic, Logger: log,
 	})
+	s.Drain = drain.New(drain.Deps{
+		Topics: s.Topics, Manifests: s.Manifests, ControlPlane: cp, SpaceToFree: deps.Disk.SpaceToFree, Logger: log,
+	})
 	s.Undeleter = restore.NewUndeleter(s.Restore, cfg.Grace)
 	return s
 }
@@ -295,6 +301,7 @@ func (s *Service) Run(ctx context.Context) {
 	running.Start(ctx, "manifest-sync", s.Manifests.Run)
 	running.Start(ctx, "watermark", s.Backup.Run)
 	running.Start(ctx, "upload", s.Upload.Run)
+	running.Start(ctx, "topic-drain", s.Drain.Run)
 	running.Start(ctx, "metadata-folding", s.Fold.Run)
 	running.Start(ctx, "page-rebuild", s.Rebuild.Run)
 	// Each of these starts several jobs.

@@ -14,6 +14,7 @@ const columns: Column<DeletedTopic>[] = [
   { header: "Deleted", cell: (t) => t.deleteTime && formatTime(t.deleteTime) },
   { header: "Undelete until", cell: (t) => t.undeleteDeadline && formatTime(t.undeleteDeadline) },
   { header: "Undeleted as", cell: (t) => t.undeletedAs },
+  { header: "Draining until", cell: (t) => t.drainDeadline && formatTime(t.drainDeadline) },
 ];
 
 const adminColumns: Column<DeletedTopic>[] = [

@@ -121,15 +121,18 @@ func (t *Topic) CheckSalvaged(salvaged []Seen) error {
 }
 
 // Undelete records that the topic was deleted and undeleted. It may lack only the given records
-// (INV-B4). Its groups continue, but its cursor does not, and all its Kafka offsets are new.
-func (t *Topic) Undelete(unflushed []*Record) {
+// (INV-B4). Its groups continue, but its cursor does not. It keeps its Kafka offsets after a
+// complete drain (INV-B9), and otherwise they are all new.
+func (t *Topic) Undelete(unflushed []*Record, drained bool) {
 	for _, r := range unflushed {
 		r.atRisk, t.damaged = true, true
 	}
-	for at := range t.offsets {
-		t.floor = max(t.floor, at.Offset+1)
+	if !drained {
+		for at := range t.offsets {
+			t.floor = max(t.floor, at.Offset+1)
+		}
+		t.Renumber()
 	}
-	t.Renumber()
 	t.CompleteTrims()
 	t.Rewind(Cursor, true)
 }

@@ -33,6 +33,9 @@ const interruptionStep = 40 * time.Millisecond
 
 var undeletable = setup{bucket: true, configure: func(c *broker.Config) { c.DeleteGrace = shortGrace }}
 
+// withoutDrains is a cluster in which a deletion saves only what its flush has uploaded.
+var withoutDrains = setup{bucket: true, level: storage.LevelDrains - 1}
+
 // expect runs a command line, and requires its exit code and parts of its output.
 func (f *fixture) expect(code int, line string, parts ...string) string {
 	f.t.Helper()
@@ -143,7 +146,7 @@ func (f *fixture) deleteWithKafka(names ...string) {
 
 func TestUndeleteReturnsRecordsAndGroups(t *testing.T) {
 	inv.Covers(t, "INV-B4")
-	simulate(t, undeletable, func(f *fixture) {
+	simulate(t, withoutDrains, func(f *fixture) {
 		uid := f.createNumbered(300, "")
 		f.expect(0, "group reset t kafka --to 0@5,1@7")
 		f.expect(0, "group reset t native --to latest")
@@ -173,7 +176,7 @@ func TestUndeleteReturnsRecordsAndGroups(t *testing.T) {
 func TestUndeleteReturnsWhatWasAcknowledgedBeforeTheDeletion(t *testing.T) {
 	inv.Covers(t, "INV-B4")
 	skipIfShort(t)
-	simulate(t, setup{bucket: true}, func(f *fixture) {
+	simulate(t, withoutDrains, func(f *fixture) {
 		l, sdk := f.newLedger(topic, 2, ""), f.newClient()
 		f.awaitClaims()
 		l.writeRounds(2)
@@ -254,8 +257,9 @@ func TestDeletionDoesNotWaitForAHungBucket(t *testing.T) {
 			}
 		}
 		f.Cluster.Bucket.Heal()
-		f.expect(7, "topic undelete t", "hole: ", "it was never uploaded", "last upload")
-		f.requireNumbered(10)
+		f.expect(0, "topic undelete t")
+		f.requireNumbered(20)
+		f.expect(0, "topic undelete "+others[len(others)-1]) // its request had no time left for a flush
 
 		listed, page := 0, &v1.PageRequest{PageSize: 30}
 		for more := true; more; more = page.PageToken != "" {
@@ -292,15 +296,14 @@ func TestDeletionWorksOnFullAndFailedDisks(t *testing.T) {
 func TestDeletionSaysWhyItDidNotFlush(t *testing.T) {
 	simulate(t, undeletable, func(f *fixture) {
 		f.expect(0, "policy create local --tiering off")
-		f.expect(0, "policy create late --tiering-delay 1h")
 		for i, c := range []struct{ policy, flags, want string }{
-			{"local", "", "not tiered"}, {"late", "", "tiering_delay"}, {"", "--now", "left no time"},
+			{"local", "", "not tiered"}, {"", "--now", "left no time"},
 		} {
 			f.createTopic(fmt.Sprint("t", i), 1, c.policy)
 			f.expect(0, fmt.Sprintf("topic delete t%d --yes %s", i, c.flags), c.want)
 		}
 		f.expect(5, "topic undelete t0", "it was not tiered, so")
-		if out := f.expect(0, "topic list --deleted", "\nt1 ", "\nt2 "); strings.Contains(out, "\nt0 ") {
+		if out := f.expect(0, "topic list --deleted", "\nt1 "); strings.Contains(out, "\nt0 ") {
 			f.t.Error(out)
 		}
 		f.createNumbered(10, "")

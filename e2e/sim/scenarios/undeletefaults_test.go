@@ -53,7 +53,7 @@ func (f *fixture) requireLosses(n int) {
 
 func TestUndeleteReportsTheLossOfOpenSegments(t *testing.T) {
 	inv.Covers(t, "INV-B4")
-	simulate(t, undeletable, func(f *fixture) {
+	simulate(t, withoutDrains, func(f *fixture) {
 		f.createNumbered(10, "")
 		f.flush()
 		f.sendWithKafka(numbered(10, 20, 2))
@@ -73,7 +73,7 @@ func TestUndeleteReportsTheLossOfOpenSegments(t *testing.T) {
 
 func TestUndeleteReportsWritesDuringAFinishedFlush(t *testing.T) {
 	inv.Covers(t, "INV-B4")
-	simulate(t, undeletable, func(f *fixture) {
+	simulate(t, withoutDrains, func(f *fixture) {
 		f.createNumbered(10, "")
 		ctx, stop := context.WithCancel(f.ctx)
 		defer stop()
@@ -94,7 +94,7 @@ func TestUndeleteReportsWritesDuringAFinishedFlush(t *testing.T) {
 
 func TestDeletionSkipsABucketThatIsKnownToFail(t *testing.T) {
 	skipIfShort(t)
-	simulate(t, setup{bucket: true}, func(f *fixture) {
+	simulate(t, withoutDrains, func(f *fixture) {
 		f.createNumbered(10, "")
 		f.flush()
 		f.Cluster.Bucket.Inject(memstore.Fault{Kind: memstore.Denied403})

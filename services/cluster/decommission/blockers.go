@@ -32,6 +32,11 @@ func (s *Service) findBlockers(b root.Broker) (out blockers) {
 		open, sealed := countReplicas(b.ID, topics)
 		out.open += open
 		out.sealed += sealed
+		for _, t := range s.deps.ControlPlane.CachedDeleting(v) {
+			if t.IsDraining() { // repair does not move these replicas, so the removal waits for their upload
+				out.sealed += t.CountUnsavedOn(b.ID)
+			}
+		}
 		out.unplaceable += countUnplaceable(b.ID, topics, brokers, s.replicationFactorOf)
 	}
 	if b.State == root.BrokerDraining {

@@ -137,6 +137,8 @@ func (d *decoder) decodeBody(p *intrav1.MetadataCommand, st *state) Command {
 		return d.decodeAddTimeMarks(b.AddTimeMarks)
 	case *intrav1.MetadataCommand_PromoteMirror:
 		return d.decodePromoteMirror(b.PromoteMirror)
+	case *intrav1.MetadataCommand_EndDrain:
+		return d.decodeEndDrain(b.EndDrain)
 	case *intrav1.MetadataCommand_PurgeTopic:
 		return d.decodePurgeTopic(b.PurgeTopic)
 	case *intrav1.MetadataCommand_AddMisfits:

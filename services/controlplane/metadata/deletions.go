@@ -16,19 +16,20 @@ type Deletion struct {
 	// FinalVersion is the MetaVersion of the topic's last state. Its last manifest can have a lower
 	// one, because a seal, upload or fold that was under way still applies to a deleted topic.
 	FinalVersion uint64
-	// Topic is that state while the replicas are being removed, and nil afterwards.
+	// Topic is that state until the replicas are removed, and nil afterwards.
 	Topic *Topic
 	// Recovered means that a cluster recovery has found the deletion in a bucket, and has applied
 	// it to an older state. A recovery marks that by reusing the nonce of the creation.
 	Recovered bool
 	Saved     Saved
 	Grace     Grace
+	Drain     Drain
 }
 
-// Saved says which of a topic's records were in a bucket just before its deletion.
+// Saved says which of a topic's records were in a bucket when its replicas were discarded.
 //
-// It is the second half of the deletion's nonce, which all versions keep in the tombstone. So it is
-// recorded atomically with the deletion, even while the bucket is failing.
+// Without a drain, it is the second half of the deletion's nonce, which all versions keep in the
+// tombstone. So it is recorded atomically with the deletion, even while the bucket is failing.
 type Saved string
 
 // The values of Saved. SavedUnknown is also that of a deletion by an older version.
@@ -47,6 +48,16 @@ func (s Saved) Mark(random Nonce) Nonce {
 	return random
 }
 
+func findSaved(deletion Nonce, d Drain) Saved {
+	switch {
+	case d.SavedRecords:
+		return SavedAll
+	case d.Started:
+		return SavedPart
+	}
+	return parseSaved(deletion)
+}
+
 func parseSaved(n Nonce) Saved {
 	if s := Saved(n[halfNonce:]); s == SavedAll || s == SavedPart || s == SavedNothing {
 		return s
@@ -61,7 +72,8 @@ func (c *Catalog) ListDeletions() (all []Deletion) {
 			if c.owns(i, t.Name) {
 				all = append(all, Deletion{
 					UID: t.UID, Name: t.Name, Time: t.DeleteTime, FinalVersion: t.MetaVersion, Topic: t,
-					Recovered: t.DeleteNonce == t.Nonce, Saved: parseSaved(t.DeleteNonce), Grace: t.Grace,
+					Recovered: t.DeleteNonce == t.Nonce, Saved: findSaved(t.DeleteNonce, t.Drain),
+					Grace: t.Grace, Drain: t.Drain,
 				})
 			}
 		}
@@ -69,7 +81,8 @@ func (c *Catalog) ListDeletions() (all []Deletion) {
 			if c.owns(i, t.Name) {
 				all = append(all, Deletion{
 					UID: t.UID, Name: t.Name, Time: t.DeleteTime, FinalVersion: t.MetaVersion - 1,
-					Recovered: t.DeleteNonce == t.Nonce, Saved: parseSaved(t.DeleteNonce), Grace: t.Grace,
+					Recovered: t.DeleteNonce == t.Nonce, Saved: findSaved(t.DeleteNonce, t.Drain),
+					Grace: t.Grace, Drain: t.Drain,
 				})
 			}
 			return true

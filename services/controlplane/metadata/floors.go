@@ -22,7 +22,19 @@ type floorEntry struct {
 	floor int64
 }
 
+// floorOf includes the draining topics of the name. Their floors are not stored yet, because they
+// fall to the exact end when the last open segment is sealed.
 func (s *state) floorOf(name string) int64 {
+	floor := s.storedFloorOf(name)
+	for uid, d := range s.listDrains(name) {
+		if t := s.topic(uid); d.IsRunning() && t.Partitions.Epoch > 0 {
+			floor = max(floor, t.Partitions.NextFloor(t.measureExtent()))
+		}
+	}
+	return floor
+}
+
+func (s *state) storedFloorOf(name string) int64 {
 	e, _ := s.floors.Get(floorEntry{hash: HashName(name)})
 	return e.floor
 }
@@ -37,7 +49,7 @@ func (s *state) leaveFloor(t *Topic, lostHistory bool) {
 		used = used.AfterRestore(extent)
 	}
 	floor := used.NextFloor(extent)
-	if old := s.floorOf(t.Name); floor > old || (floor > 0 && old >= partition.MaxFloor) {
+	if old := s.storedFloorOf(t.Name); floor > old || (floor > 0 && old >= partition.MaxFloor) {
 		s.floors.ReplaceOrInsert(floorEntry{HashName(t.Name), floor})
 	}
 }

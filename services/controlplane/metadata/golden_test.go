@@ -219,6 +219,7 @@ func goldenLogs() map[string][]Command {
 		"level15-kafkagroups": goldenKafkaGroupCommands(), "level14-partitions": goldenPartitionCommands(),
 		"level14-overrides": goldenOverrideCommands(), "level18-groups": goldenShareCommands(),
 		"level19-transactions": goldenTransactionCommands(),
+		"level22-drain":        goldenDrainCommands(),
 		"level22-grace":        goldenGraceCommands(),
 		"level22-misfits":      goldenMisfitCommands(),
 	}

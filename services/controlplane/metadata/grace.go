@@ -33,7 +33,7 @@ func (g Grace) End(deleted, fallback storage.Time) storage.Time {
 	return deleted.Add(g.Length(fallback))
 }
 
-// PurgeTopic ends the grace period of a deleted topic. It is idempotent.
+// PurgeTopic ends the grace period of a deleted topic, and its drain. It is idempotent.
 type PurgeTopic struct {
 	Name string
 	UID  storage.TopicUID
@@ -51,9 +51,12 @@ func (d *decoder) decodePurgeTopic(p *intrav1.PurgeTopic) *PurgeTopic {
 	return &PurgeTopic{Name: p.Name, UID: storage.TopicUID(d.id(p.Uid))}
 }
 
-// apply leaves MetaVersion as it is, because that names the topic's last manifest.
+// apply changes MetaVersion only to end a drain, because it names the topic's last manifest.
 func (c *PurgeTopic) apply(s *state) Result {
 	if t := s.topic(c.UID); t != nil && t.Name == c.Name && t.State == TopicDeleting {
+		if t.IsDraining() {
+			t = s.endDrain(t, false)
+		}
 		next := *t
 		next.Grace.Purged = true
 		s.put(&next)

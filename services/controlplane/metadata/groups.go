@@ -325,7 +325,8 @@ func (v *View) Groups(yield func(GroupID, *group.Group) bool) {
 	v.st.groups.Ascend(func(e groupEntry) bool { return yield(e.GroupID, e.group) })
 }
 
-// TopicsWithGroups calls yield for each topic that has a group until it returns false.
+// TopicsWithGroups calls yield for each topic that has a group until it returns false. It omits
+// draining topics, whose groups are kept only for their backup.
 func (v *View) TopicsWithGroups(yield func(*Topic) bool) {
 	var last storage.TopicUID
 	v.Groups(func(id GroupID, _ *group.Group) bool {
@@ -334,7 +335,7 @@ func (v *View) TopicsWithGroups(yield func(*Topic) bool) {
 		}
 		last = id.Topic
 		t := v.st.topic(last)
-		return t == nil || yield(t)
+		return t == nil || t.IsDraining() || yield(t)
 	})
 }
 

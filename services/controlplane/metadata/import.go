@@ -353,7 +353,10 @@ func (c *FinishImport) apply(s *state) Result {
 	next := *t
 	next.MetaVersion++
 	next.State = TopicActive
-	s.startAtFloor(&next, 0)
+	if !s.resumesOffsets(t) {
+		s.startAtFloor(&next, 0)
+	}
+	s.reuseName(t.Name)
 	s.importing.Delete(uidEntry{uid: t.UID})
 	s.put(&next)
 	s.nonces.ReplaceOrInsert(nonceEntry{name: t.Name, nonce: t.Nonce, uid: t.UID})

@@ -29,7 +29,10 @@ func (v *View) ObsoleteReason(n Name) (why string, since storage.Time) {
 	if t == nil {
 		return "", 0
 	}
-	if t.State == TopicDeleting {
+	if t.isDrainedReplica(n) {
+		return "its topic was deleted, and its segment needs no upload", t.DeleteTime
+	}
+	if t.IsDiscarded() {
 		return "its topic is being deleted", t.DeleteTime
 	}
 	if n.OfTopic { // segment state does not apply to topic-level objects
@@ -53,6 +56,16 @@ func (v *View) ObsoleteReason(n Name) (why string, since storage.Time) {
 	// The seq is below NextSegment, so the segment has existed. If it has no entry now,
 	// ForgetSegments has removed it.
 	return r.ObsoleteReason(t.SegmentOrCompacted(n.Segment), n)
+}
+
+// isDrainedReplica reports whether n is a replica that a draining topic no longer needs. Such a
+// topic keeps the replicas that lack an object (INV-B8).
+func (t *Topic) isDrainedReplica(n Name) bool {
+	if !t.IsDraining() || n.OfTopic || n.OfPage || n.Attempt != 0 {
+		return false
+	}
+	seg := t.Segment(n.Segment)
+	return seg != nil && seg.State != SegmentOpen && !seg.AwaitsUpload()
 }
 
 // ObsoleteReason is like View.ObsoleteReason, given the entry of n's segment, which may come from a

@@ -16,6 +16,8 @@ import (
 
 // world draws commands that mostly fit the state, and some that do not.
 type world struct {
+	withoutDrains bool // they would raise the feature level
+
 	t    *rapid.T
 	m    *Machine // whose state the commands are drawn for
 	next byte
@@ -70,6 +72,7 @@ func (w *world) command() Command {
 		}
 	case 3:
 		d := &DeleteTopic{Name: w.name(), Nonce: w.nonce(), Time: time}
+		d.Drain = !w.withoutDrains && rapid.Bool().Draw(w.t, "drain")
 		if rapid.Bool().Draw(w.t, "by uid") {
 			t := w.topic()
 			d.Name, d.UID, d.ExpectVersion = t.Name, t.UID, w.off("version", t.MetaVersion)
@@ -77,6 +80,9 @@ func (w *world) command() Command {
 		return d
 	case 4:
 		t := w.topic()
+		if t.IsDraining() && rapid.Bool().Draw(w.t, "end drain") {
+			return &EndDrain{Name: t.Name, UID: t.UID}
+		}
 		return &ForgetTopic{Name: t.Name, UID: t.UID}
 	case 5, 6:
 		t := w.topic()
@@ -466,6 +472,8 @@ func (h *history) check(t *rapid.T, v *View) {
 	v.st.byUID.Ascend(func(e uidEntry) bool {
 		topic := e.topic
 		if old := h.versions[topic.UID]; old != nil {
+			old := new(*old)
+			old.Drain.NameReused = old.Drain.NameReused || topic.Drain.NameReused // no manifest has it
 			if topic.MetaVersion < old.MetaVersion ||
 				(topic.MetaVersion == old.MetaVersion && !reflect.DeepEqual(topic, old)) {
 				t.Fatalf("topic %s changed from version %d to %d", topic.Name, old.MetaVersion, topic.MetaVersion)

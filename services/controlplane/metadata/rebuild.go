@@ -19,6 +19,7 @@ func (v *View) Rebuild(level storage.Level) *Rebuild {
 	b := &Rebuild{st: v.st.clone()}
 	b.st.level = max(b.st.level, level)
 	b.st.recoverKafkaGroups(v)
+	b.st.recoverDrains(v)
 	b.st.transactions = v.st.transactions.AfterRecovery()
 	return b
 }
@@ -65,6 +66,9 @@ func (b *Rebuild) Topic(name string) *Topic {
 	e, _ := b.st.byName.Get(nameEntry{name: name})
 	return e.topic
 }
+
+// TopicByUID returns a topic in any state, or nil.
+func (b *Rebuild) TopicByUID(uid storage.TopicUID) *Topic { return b.st.topic(uid) }
 
 // Put adds or replaces a topic, whose name must not be another active topic's.
 func (b *Rebuild) Put(t *Topic) {

@@ -120,7 +120,7 @@ func (w *frameWriter) writeState(st *state) {
 		w.writeFrame(frameTombstone, &intrav1.TombstoneRecord{
 			Uid: t.UID[:], Name: t.Name, Nonce: t.Nonce[:], DeleteNonce: t.DeleteNonce[:],
 			DeleteTime: int64(t.DeleteTime), MetaVersion: t.MetaVersion,
-			DeleteGrace: int64(t.Grace.Period), Purged: t.Grace.Purged,
+			DeleteGrace: int64(t.Grace.Period), Purged: t.Grace.Purged, Drain: t.Drain.toProto(),
 		})
 		return w.err == nil
 	})
@@ -146,7 +146,8 @@ func topicToProto(t *Topic) *intrav1.TopicRecord {
 		InitialRanges: uint32(t.InitialRanges), MetaVersion: t.MetaVersion, State: intrav1.TopicState(t.State),
 		DeleteTime: int64(t.DeleteTime), Ranges: uint32(len(t.ranges)), CreatedWith: t.createdWith,
 		RestoreTime: int64(t.RestoreTime), CorrectedUntil: int64(t.CorrectedUntil), Compaction: t.Compaction.ToProto(),
-		Partitions: t.Partitions.ToProto(), DeleteGrace: int64(t.Grace.Period), Purged: t.Grace.Purged}
+		Partitions: t.Partitions.ToProto(), DeleteGrace: int64(t.Grace.Period), Purged: t.Grace.Purged,
+		Drain: t.Drain.toProto()}
 	topicconfig.ToProto(t.Settings, p)
 	if !t.DeleteNonce.IsZero() {
 		p.DeleteNonce = t.DeleteNonce[:]
@@ -372,7 +373,7 @@ func (r *frameReader) readTombstone(st *state) error {
 	d := decoder{}
 	t := &Tombstone{UID: storage.TopicUID(d.id(p.Uid)), Name: p.Name, Nonce: Nonce(d.id(p.Nonce)),
 		DeleteNonce: Nonce(d.id(p.DeleteNonce)), DeleteTime: storage.Time(p.DeleteTime), MetaVersion: p.MetaVersion,
-		Grace: Grace{storage.Time(p.DeleteGrace), p.Purged}}
+		Grace: Grace{storage.Time(p.DeleteGrace), p.Purged}, Drain: drainFromProto(p.Drain)}
 	if d.bad {
 		return corrupt("tombstone")
 	}
@@ -457,6 +458,7 @@ func (d *decoder) decodeTopic(p *intrav1.TopicRecord) *Topic {
 		State:          TopicState(p.State),
 		DeleteTime:     storage.Time(p.DeleteTime),
 		Grace:          Grace{storage.Time(p.DeleteGrace), p.Purged},
+		Drain:          drainFromProto(p.Drain),
 		createdWith:    p.CreatedWith,
 		RestoreTime:    storage.Time(p.RestoreTime),
 		CorrectedUntil: storage.Time(p.CorrectedUntil),

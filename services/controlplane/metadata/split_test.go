@@ -31,8 +31,10 @@ func TestHalvesAnswerLikeTheUncutMachine(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		whole, target := New(storage.CurrentLevel), New(storage.CurrentLevel)
 		applyTo(t, whole, initCommand(everything))
-		applyTo(t, whole, &AdoptLevel{Level: storage.LevelShardSplits})
-		w := &world{t: t, m: whole}
+		level := rapid.SampledFrom([]storage.Level{storage.LevelShardSplits, storage.LevelDrains}).Draw(t, "level")
+		applyTo(t, whole, &AdoptLevel{Level: level})
+		applyTo(t, target, &AdoptLevel{Level: level})
+		w := &world{t: t, m: whole, withoutDrains: level < storage.LevelDrains}
 		var sent []Command
 		next := func() Command {
 			if len(sent) > 0 && rapid.IntRange(0, 3).Draw(t, "late") == 0 {

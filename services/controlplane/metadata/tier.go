@@ -8,9 +8,10 @@ import (
 // MaxBucketURL bounds the URL of a bucket, in bytes.
 const MaxBucketURL = 1024
 
-// findTierableSegment finds a sealed segment that tier commands may change.
+// findTierableSegment finds a sealed segment that tier commands may change. A draining topic
+// allows only uploads, because it drops the replicas of a segment once it has an object.
 func (s *state) findTierableSegment(
-	name string, uid storage.TopicUID, id storage.SegmentID,
+	name string, uid storage.TopicUID, id storage.SegmentID, isUpload bool,
 ) (*Topic, *Range, *Segment, Result) {
 	t, r, seg, refused := s.findSealedSegment(name, uid, id)
 	if seg == nil {
@@ -18,7 +19,7 @@ func (s *state) findTierableSegment(
 	}
 	res := Result{Outcome: OutcomeConflict, UID: t.UID, MetaVersion: t.MetaVersion, Segment: seg}
 	switch {
-	case t.State != TopicActive:
+	case t.State != TopicActive && !(isUpload && t.IsDraining()):
 		res.Detail = "the topic is being deleted"
 	case seg.DeleteTime() != 0:
 		res.Detail = "the segment precedes the start of its range"
@@ -69,7 +70,7 @@ func (d *decoder) decodeRaiseAttempt(p *intrav1.RaiseAttempt) *RaiseAttempt {
 }
 
 func (c *RaiseAttempt) apply(s *state) Result {
-	t, r, seg, res := s.findTierableSegment(c.TopicName, c.Topic, c.Segment)
+	t, r, seg, res := s.findTierableSegment(c.TopicName, c.Topic, c.Segment, true)
 	switch {
 	case seg == nil:
 		return res
@@ -147,7 +148,7 @@ func (d *decoder) decodeMarkTiered(p *intrav1.MarkTiered) *MarkTiered {
 }
 
 func (c *MarkTiered) apply(s *state) Result {
-	t, r, seg, res := s.findTierableSegment(c.TopicName, c.Topic, c.Segment)
+	t, r, seg, res := s.findTierableSegment(c.TopicName, c.Topic, c.Segment, true)
 	if seg == nil {
 		return res
 	}
@@ -238,7 +239,7 @@ func (d *decoder) decodeForgetObject(p *intrav1.ForgetObject) *ForgetObject {
 }
 
 func (c *ForgetObject) apply(s *state) Result {
-	t, r, seg, res := s.findTierableSegment(c.TopicName, c.Topic, c.Segment)
+	t, r, seg, res := s.findTierableSegment(c.TopicName, c.Topic, c.Segment, false)
 	if seg == nil {
 		return res
 	}
@@ -299,7 +300,7 @@ func (d *decoder) decodeDropLocal(p *intrav1.DropLocal) *DropLocal {
 }
 
 func (c *DropLocal) apply(s *state) Result {
-	t, r, seg, res := s.findTierableSegment(c.TopicName, c.Topic, c.Segment)
+	t, r, seg, res := s.findTierableSegment(c.TopicName, c.Topic, c.Segment, false)
 	switch {
 	case seg == nil:
 		return res

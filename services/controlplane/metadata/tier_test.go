@@ -288,7 +288,7 @@ func TestObsoleteNameStaysObsolete(t *testing.T) {
 				if condemned[n] && why == "" {
 					rt.Fatalf("%v is condemned no more after %T", n, cmd)
 				}
-				if topic := v.st.topic(n.Segment.Range.Topic); topic != nil && topic.State == TopicActive {
+				if topic := v.st.topic(n.Segment.Range.Topic); topic != nil && !topic.IsDiscarded() {
 					if s := topic.Segment(n.Segment); s != nil && s.Object != nil && s.Object.Attempt == n.Attempt &&
 						s.DeleteTime() == 0 && why != "" {
 						rt.Fatalf("the living object %v is condemned: %s", n, why)

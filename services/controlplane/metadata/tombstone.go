@@ -17,6 +17,7 @@ type Tombstone struct {
 	DeleteNonce Nonce
 	DeleteTime  storage.Time
 	Grace       Grace
+	Drain       Drain
 	MetaVersion uint64
 }
 
@@ -83,9 +84,11 @@ func (c *ForgetTopic) apply(s *state) Result {
 		return Result{
 			Outcome: OutcomeConflict, UID: t.UID, MetaVersion: t.MetaVersion, Detail: "the topic is not deleted",
 		}
+	case t.IsDraining():
+		return Result{Outcome: OutcomeConflict, UID: t.UID, MetaVersion: t.MetaVersion, Detail: "the topic is draining"}
 	}
 	tomb := &Tombstone{UID: t.UID, Name: t.Name, Nonce: t.Nonce, DeleteNonce: t.DeleteNonce, DeleteTime: t.DeleteTime,
-		MetaVersion: t.MetaVersion + 1, Grace: t.Grace}
+		MetaVersion: t.MetaVersion + 1, Grace: t.Grace, Drain: t.Drain}
 	s.byUID.Delete(uidEntry{uid: t.UID})
 	s.deleting.Delete(uidEntry{uid: t.UID})
 	s.addTombstone(tomb)

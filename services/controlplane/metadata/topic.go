@@ -434,6 +434,7 @@ type Topic struct {
 	DeleteNonce    Nonce
 	DeleteTime     storage.Time
 	Grace          Grace // of the deletion
+	Drain          Drain
 	Compaction     compaction.Topic
 	Partitions     partition.Topic
 	topicconfig.Settings

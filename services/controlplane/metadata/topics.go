@@ -155,6 +155,7 @@ func (c *CreateTopic) apply(s *state) Result {
 	} else {
 		s.startAtFloor(t, c.Floor)
 	}
+	s.reuseName(t.Name)
 	s.put(t)
 	s.nonces.ReplaceOrInsert(nonceEntry{name: c.Name, nonce: c.Nonce, uid: c.UID})
 	return topicResult(t, false)
@@ -331,10 +332,11 @@ type DeleteTopic struct {
 	ExpectVersion uint64
 	Time          storage.Time
 	Grace         storage.Time // see Grace.Period
+	Drain         bool         // keep the groups and the unsaved records until EndDrain
 }
 
 func (c *DeleteTopic) requiredLevel() storage.Level {
-	return levelIf(c.Grace != 0, storage.LevelStoredGrace)
+	return max(levelIf(c.Grace != 0, storage.LevelStoredGrace), levelIf(c.Drain, storage.LevelDrains))
 }
 
 func (c *DeleteTopic) routingName() (string, bool) { return c.Name, true }
@@ -344,6 +346,7 @@ func (c *DeleteTopic) encodeTo(p *intrav1.MetadataCommand) {
 		Name:          c.Name,
 		Uid:           optionalUID(c.UID),
 		Grace:         int64(c.Grace),
+		Drain:         c.Drain,
 		Nonce:         c.Nonce[:],
 		ExpectVersion: c.ExpectVersion,
 		Time:          int64(c.Time),
@@ -355,6 +358,7 @@ func (d *decoder) decodeDeleteTopic(p *intrav1.DeleteTopic) *DeleteTopic {
 		Name:          p.Name,
 		UID:           d.optionalUID(p.Uid),
 		Grace:         storage.Time(p.Grace),
+		Drain:         p.Drain,
 		Nonce:         Nonce(d.id(p.Nonce)),
 		ExpectVersion: p.ExpectVersion,
 		Time:          storage.Time(p.Time),
@@ -388,10 +392,12 @@ func (c *DeleteTopic) apply(s *state) Result {
 	next.DeleteNonce = c.Nonce
 	next.DeleteTime = c.Time
 	next.Grace = Grace{Period: c.Grace}
+	next.Drain = Drain{Started: c.Drain}
 	s.byName.Delete(nameEntry{name: t.Name})
 	s.put(&next)
-	s.forgetGroups(t.UID)
-	s.leaveFloor(t, false)
+	if !c.Drain {
+		s.discardTopic(t)
+	}
 	s.nonces.ReplaceOrInsert(nonceEntry{name: t.Name, nonce: c.Nonce, delete: true, uid: t.UID})
 	return topicResult(&next, false)
 }

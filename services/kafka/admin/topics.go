@@ -169,10 +169,9 @@ func (s service) deleteTopics(
 		started[t.UID] = true
 		out.Topic, out.TopicID = &t.Name, t.UID
 		deletions.Go(func() error {
+			timeout := max(time.Nanosecond, time.Until(flushEnd)) // zero would also skip the drain
 			_, errs[i] = kafka.CallNative(ctx, c, api.AdminServiceDeleteTopicProcedure, s.Native.DeleteTopic,
-				&v1.DeleteTopicRequest{
-					Name: t.Name, Uid: t.UID.String(), FlushTimeout: durationpb.New(max(0, time.Until(flushEnd))),
-				})
+				&v1.DeleteTopicRequest{Name: t.Name, Uid: t.UID.String(), FlushTimeout: durationpb.New(timeout)})
 			return nil
 		})
 	}

@@ -156,7 +156,11 @@ func (c *Coordinator) reconcileAll(ctx context.Context) (busy bool) {
 // reconcileTopic seals the open segments that need it, or removes a deleted topic. It reports
 // whether work is left.
 func (c *Coordinator) reconcileTopic(t *metadata.Topic, brokers map[storage.BrokerID]placement.Broker) (busy bool) {
-	if t.State == metadata.TopicDeleting {
+	if t.IsDraining() {
+		c.sealDraining(t)
+		return false
+	}
+	if t.IsDiscarded() {
 		c.startRemove(t.UID)
 		return true
 	}

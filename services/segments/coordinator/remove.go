@@ -12,6 +12,7 @@ import (
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/replication"
 )
 
 const (
@@ -25,9 +26,20 @@ const (
 	fenceRetry = 100 * time.Millisecond
 	// fenceConcurrency is how many segments of a deleted topic are fenced at a time.
 	fenceConcurrency = 64
+	// A new topic waits up to endsWait for the seals of a draining topic with its name.
+	endsWait, endsPoll = time.Second, 10 * time.Millisecond
 )
 
-// startRemove removes a deleted topic in the background, unless that is in progress.
+// sealDraining seals the open segments of a draining topic, so that they can be uploaded.
+func (c *Coordinator) sealDraining(t *metadata.Topic) {
+	for _, r := range t.Owners() {
+		if r.Open != nil {
+			c.startSeal(r.Open.ID, replication.ReasonDelete)
+		}
+	}
+}
+
+// startRemove removes a discarded topic in the background, unless that is in progress.
 func (c *Coordinator) startRemove(uid storage.TopicUID) {
 	c.spawnOne(uid, "remove "+uid.String(), func(ctx context.Context) {
 		recorded := c.deps.BeforeTopicRemoval == nil
@@ -128,7 +140,29 @@ func (c *Coordinator) FenceTopic(ctx context.Context, t *metadata.Topic) error {
 			segments.Go(func() error { return c.fenceSegment(ctx, r.Open) })
 		}
 	}
-	return segments.Wait()
+	if err := segments.Wait(); err != nil {
+		return err
+	}
+	c.awaitEnds(ctx, t.UID)
+	return nil
+}
+
+// awaitEnds waits briefly until a draining topic is sealed. The next topic of its name then
+// continues at its highest Kafka offset. Otherwise the offsets jump, which is safe too.
+func (c *Coordinator) awaitEnds(ctx context.Context, uid storage.TopicUID) {
+	limit := endsWait
+	if deadline, ok := ctx.Deadline(); ok {
+		limit = min(limit, time.Until(deadline)/2)
+	}
+	ctx, cancel := context.WithTimeout(ctx, limit)
+	defer cancel()
+	for {
+		t, ok := c.deps.ControlPlane.CachedTopicByUID(uid)
+		isSealing := ok && t.IsDraining() && t.Partitions.Epoch > 0 && t.HasOpenSegment()
+		if !isSealing || pause.For(ctx, endsPoll) != nil {
+			return
+		}
+	}
 }
 
 // fenceSegment fences replicas until fewer than a write quorum are left.

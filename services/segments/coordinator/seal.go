@@ -116,7 +116,7 @@ type sealOptions struct {
 func (c *Coordinator) runSealProtocol(
 	ctx context.Context, id storage.SegmentID, why replication.Reason, opts sealOptions,
 ) error {
-	t, err := c.deps.ControlPlane.CachedActiveTopic(id.Range.Topic)
+	t, err := c.findSealableTopic(id.Range.Topic)
 	if err != nil {
 		return fmt.Errorf("topic %s: %w", id.Range.Topic, err)
 	}
@@ -168,6 +168,14 @@ func (c *Coordinator) runSealProtocol(
 		p.machine.DeclareLost(lostBrokers, seg.Base)
 	}
 	return p.driveMachine(ctx)
+}
+
+// findSealableTopic returns an active or draining topic. Errors as metadata.View.ActiveTopic.
+func (c *Coordinator) findSealableTopic(uid storage.TopicUID) (*metadata.Topic, error) {
+	if t, ok := c.deps.ControlPlane.CachedTopicByUID(uid); ok && t.IsDraining() {
+		return t, nil
+	}
+	return c.deps.ControlPlane.CachedActiveTopic(uid)
 }
 
 // driveMachine executes the orders of the state machine, and passes their results back to it, until
@@ -630,7 +638,7 @@ func (p *sealRun) shouldOpenNext(out replication.Outcome) bool {
 	case replication.ReasonDelete, replication.ReasonRestart, replication.ReasonUnconfirmed, replication.ReasonOperator:
 		return false
 	}
-	return out.End > storage.EndBefore(p.seg.Base)
+	return !p.topic.IsDraining() && out.End > storage.EndBefore(p.seg.Base)
 }
 
 func (p *sealRun) logSealed(ctx context.Context, seg *metadata.Segment) {

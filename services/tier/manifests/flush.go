@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"time"
 
 	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -55,43 +54,6 @@ func (s *Service) Flush(ctx context.Context) error {
 		}
 	}
 	return nil
-}
-
-// flushMovedBuckets flushes the destination of each bucket move once. A topic that was deleted
-// between the copy and the move has its tombstone only in the source, and no scan visits it again.
-// A restore from the destination would revive it (INV-F3).
-func (s *Service) flushMovedBuckets(ctx context.Context) (failed error) {
-	st := s.topics.CachedState()
-	for _, url := range append([]string{s.topics.Bucket}, s.otherBuckets(st)...) {
-		at := st.Location(url)
-		if at.Moves == 0 || s.syncer.flushed[at] || s.checkAvailable(ctx, at) != nil {
-			continue
-		}
-		err := s.flushMovedBucket(ctx, url)
-		s.syncer.flushed[at] = err == nil
-		s.failures.observe(backup{kind: ofDeletions, in: at}, err)
-		failed = errors.Join(failed, err)
-	}
-	return failed
-}
-
-func (s *Service) flushMovedBucket(ctx context.Context, url string) error {
-	if url != s.topics.Bucket { // it must not delay the default bucket, and the sweep finishes the work
-		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, formerBucketTimeout)
-		defer cancel()
-	}
-	// Either this read sees a deletion, or the deletion's WriteTombstone sees the move.
-	if _, err := s.deps.ControlPlane.ReadAll(ctx); err != nil {
-		return err
-	}
-	b, err := s.buckets.Get(ctx, url)
-	if err != nil {
-		return err
-	}
-	err = s.flushBucket(ctx, url)
-	b.FormerTopics.Observe(time.Now(), err)
-	return err
 }
 
 // isInUse reports whether a bucket is the default one, or is named by a policy.
@@ -153,6 +115,14 @@ func (s *Service) flushBucket(ctx context.Context, url string) error {
 	if err != nil {
 		return err
 	}
+	if err := s.flushTopics(ctx, b, url, listed); err != nil {
+		return err
+	}
+	return s.flushCluster(ctx, b, url)
+}
+
+// flushTopics replaces the listed manifests of topics that were deleted, or have left the bucket.
+func (s *Service) flushTopics(ctx context.Context, b *buckets.Bucket, url string, listed []manifest.Ref) error {
 	var writes each.ErrGroup
 	writes.SetLimit(workersPerBucket)
 	// The work follows from the bucket's listing, because a restore sees only that. Each manifest
@@ -164,9 +134,11 @@ func (s *Service) flushBucket(ctx context.Context, url string) error {
 			writes.Go(func() error { return s.updateManifest(ctx, b, t) })
 		}
 	}
-	if err := writes.Wait(); err != nil {
-		return err
-	}
+	return writes.Wait()
+}
+
+// flushCluster writes the schemas, the brokers, the rights and the policies.
+func (s *Service) flushCluster(ctx context.Context, b *buckets.Bucket, url string) error {
 	if err := s.verifySchemas(ctx, b, s.deps.ControlPlane.CachedSchemas()); err != nil {
 		return err
 	}

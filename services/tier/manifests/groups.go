@@ -213,18 +213,32 @@ func (s *Service) deleteOldGroupBackup(ctx context.Context, b *buckets.Bucket, t
 	}
 }
 
+// readGroups returns the current consumer groups of an active or draining topic.
+func (s *Service) readGroups(ctx context.Context, t *metadata.Topic) ([]controlplane.NamedGroup, error) {
+	if groups, isDraining := s.deps.ControlPlane.CachedDrainingGroups(t.UID); isDraining {
+		return groups, nil
+	}
+	groups, _, err := s.deps.ControlPlane.ReadGroups(ctx, t.Name, "", "", math.MaxInt)
+	if err != nil {
+		return nil, buckets.ClusterError{Err: err}
+	}
+	// The read has updated the cache. If another topic has the name, its groups must not replace
+	// the backup, even if there are none.
+	if _, err := s.topics.CachedActiveTopic(t.UID); err != nil {
+		return nil, fmt.Errorf("topic %s: %w", t.Name, err)
+	}
+	return groups, nil
+}
+
 // readGroupPositions reads a topic's consumer groups and converts them to manifest form.
 func (s *Service) readGroupPositions(
 	ctx context.Context, t *metadata.Topic,
 ) (groups []controlplane.NamedGroup, out []manifest.GroupPosition, err error) {
-	groups, _, err = s.deps.ControlPlane.ReadGroups(ctx, t.Name, "", "", math.MaxInt)
+	groups, err = s.readGroups(ctx, t)
 	if err != nil {
-		return nil, nil, buckets.ClusterError{Err: err}
+		return nil, nil, err
 	}
 	for _, g := range groups {
-		if g.Topic.UID != t.UID {
-			return nil, nil, fmt.Errorf("topic %s was deleted and recreated: %w", t.Name, storage.ErrTopicNotFound)
-		}
 		at := PositionOf(t.UID, g.Name, g.Group)
 		if g.IsKafka() { // tells a restore that its consumers have joined
 			at.Generation = uint64(s.deps.ControlPlane.CachedKafkaGroup(g.Name).Generation)

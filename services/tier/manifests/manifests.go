@@ -54,6 +54,7 @@ type ControlPlane interface {
 	) (groups []controlplane.NamedGroup, more bool, err error)
 	// CachedGroupsOf returns a topic's consumer groups by name. They may be stale.
 	CachedGroupsOf(storage.TopicUID) []controlplane.NamedGroup
+	CachedDrainingGroups(storage.TopicUID) (_ []controlplane.NamedGroup, isDraining bool)
 	WatchGroupsByTopic() *watch.Watcher
 	CachedKafkaGroup(name string) membership.Record
 	CachedSchemas() *registry.Table
@@ -82,9 +83,9 @@ type Service struct {
 	buckets  *buckets.Buckets
 	syncer   syncer
 	failures failures
-	// Deletions have their own queue, so that they never delay a backup.
-	syncs, removals workQueue
-	ensuring        singleflight.Group // see EnsureManifest
+	// Deletions and bucket moves have their own queues, so that they never delay a backup.
+	syncs, removals, moves workQueue
+	ensuring               singleflight.Group // see EnsureManifest
 }
 
 // New returns the service. It does no I/O.

@@ -45,7 +45,9 @@ type syncer struct {
 	access  uint64   // the version of the access state, when the manifest was last written
 	others  map[root.Location]clusterState
 	schemas map[root.Location]manifestState // the last verified backup of the schema registry
-	flushed map[root.Location]bool          // the destinations of moves that have all tombstones
+
+	// Owned by the worker that flushes moved buckets.
+	flushed map[root.Location]bool // the destinations of moves that have all tombstones
 }
 
 // clusterKey is the queue key for the cluster manifest.
@@ -57,6 +59,7 @@ func (s *Service) Run(ctx context.Context) {
 	defer s.syncer.scanner.Close()
 	s.syncer.groupChecks = workqueue.NewQueue(s.deps.ControlPlane.WatchGroupsByTopic(), 0)
 	defer s.syncer.groupChecks.Close()
+	defer s.moves.workers.Wait()
 	defer s.removals.workers.Wait()
 	defer s.syncs.workers.Wait()
 	s.syncer.scanner.Run(ctx, func(ctx context.Context, t *metadata.Topic) storage.Time {
@@ -69,6 +72,7 @@ func (s *Service) Run(ctx context.Context) {
 	}, func(ctx context.Context, scanned watch.Changes) {
 		if s.topics.LeadsCluster() {
 			s.syncs.add(ctx, clusterKey, s.topics.Location(s.topics.Bucket), s.supervise(s.runSync))
+			s.moves.add(ctx, clusterKey, root.Location{}, s.supervise(s.flushMovedBuckets))
 		}
 		s.enqueueChangedGroups(ctx, scanned)
 		s.forgetDeletedTopics(scanned)
@@ -84,13 +88,13 @@ func (s *Service) supervise(job func(context.Context, storage.TopicUID)) func(co
 	}
 }
 
+const syncFailure = "failed to sync metadata to a bucket"
+
 // runSync syncs one topic, or the cluster manifest for clusterKey. A later scan retries failures.
 func (s *Service) runSync(ctx context.Context, uid storage.TopicUID) {
-	const failure = "failed to sync metadata to a bucket"
 	if uid == clusterKey {
-		s.warn(ctx, failure, "policies", errors.Join(s.syncCluster(ctx), s.syncOtherBuckets(ctx)))
-		s.warn(ctx, failure, "schemas", s.syncSchemas(ctx))
-		s.warn(ctx, failure, "deletions", s.flushMovedBuckets(ctx))
+		s.warn(ctx, syncFailure, "policies", errors.Join(s.syncCluster(ctx), s.syncOtherBuckets(ctx)))
+		s.warn(ctx, syncFailure, "schemas", s.syncSchemas(ctx))
 		return
 	}
 	t := s.findOwnTopic(uid)
@@ -102,7 +106,7 @@ func (s *Service) runSync(ctx context.Context, uid storage.TopicUID) {
 	defer func() { s.syncer.scanner.Schedule(uid, next) }()
 	s.failures.observe(backup{kind: ofManifest, topic: uid}, err)
 	if err != nil {
-		s.warn(ctx, failure, t.Name, err)
+		s.warn(ctx, syncFailure, t.Name, err)
 		return
 	}
 	if slices.ContainsFunc(t.Ranges(), hasExpired) {
@@ -116,7 +120,7 @@ func (s *Service) runSync(ctx context.Context, uid storage.TopicUID) {
 	s.failures.observe(backup{kind: ofGroups, topic: uid}, err)
 	next = min(next, s.findGroupsDue(uid))
 	if err != nil {
-		s.warn(ctx, failure, t.Name, err)
+		s.warn(ctx, syncFailure, t.Name, err)
 		next = workqueue.Again
 	}
 }

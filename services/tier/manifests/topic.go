@@ -274,6 +274,17 @@ func (s *Service) WriteTopic(ctx context.Context, name string, uid storage.Topic
 	return t.MetaVersion, err
 }
 
+// WriteDrainingGroups backs up the consumer groups of a draining topic. Errors as WriteTopic.
+func (s *Service) WriteDrainingGroups(ctx context.Context, t *metadata.Topic) error {
+	_, _, err := s.putGroups(ctx, s.topics.Location(s.topics.Policy(t).Bucket), t, 0)
+	return err
+}
+
+// WriteDrained writes the manifest of a draining topic to its bucket. Errors as WriteTopic.
+func (s *Service) WriteDrained(ctx context.Context, t *metadata.Topic) error {
+	return s.openAndWrite(ctx, s.topics.Location(s.topics.Policy(t).Bucket), t)
+}
+
 // WriteBeforeDelete writes a topic's manifest to a bucket from which replaced objects are about to
 // be deleted, and to the topic's current buckets. An older manifest could still name those objects.
 func (s *Service) WriteBeforeDelete(ctx context.Context, url string, t *metadata.Topic) error {

@@ -46,6 +46,9 @@ func (s *Service) writeForUpload(
 	ctx context.Context, b *buckets.Bucket, t *metadata.Topic, seg *metadata.Segment,
 ) error {
 	now, err := s.deps.ControlPlane.ReadTopic(ctx, t.Name)
+	if draining := s.topics.Draining(t.UID); draining != nil { // it no longer has the name
+		now, err = draining, nil
+	}
 	if err != nil {
 		return buckets.ClusterError{Err: err}
 	}
@@ -63,7 +66,7 @@ func (s *Service) writeForUpload(
 	return nil
 }
 
-// writeManifest writes t's manifest to b. t must come from a linearizable read.
+// writeManifest writes t's manifest to b. t must come from a linearizable read, or be deleted.
 func (s *Service) writeManifest(ctx context.Context, b *buckets.Bucket, t *metadata.Topic) error {
 	m := FromTopic(s.buckets.Cluster, t)
 	first := !slices.ContainsFunc(t.Ranges(), func(r *metadata.Range) bool { return b.ManifestRanges.Has(r.ID) })
@@ -126,6 +129,9 @@ func (s *Service) relinquishIfRolledBack(
 	ctx context.Context, b *buckets.Bucket, t *metadata.Topic, version uint64,
 ) error {
 	if version <= t.MetaVersion {
+		return nil
+	}
+	if t.IsDraining() { // it comes from the cache, and every later manifest is a tombstone too
 		return nil
 	}
 	now, err := s.deps.ControlPlane.ReadTopic(ctx, t.Name)

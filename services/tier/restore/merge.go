@@ -196,7 +196,7 @@ func (m *merger) mergeVnode(v *metadata.View) (*metadata.View, error) {
 		}
 	}
 	for own := range v.Deleting {
-		t := *own // its last manifest must not reuse a version of the lost brokers
+		t := *b.TopicByUID(own.UID) // its last manifest must not reuse a version of the lost brokers
 		t.MetaVersion = m.nextVersion(t.MetaVersion)
 		b.Put(&t)
 	}

@@ -56,6 +56,9 @@ type Input struct {
 	Groups []manifest.GroupPosition
 	// EndsWithGap ends each active range with a loss of unknown size, as a cluster recovery does.
 	EndsWithGap bool
+	// HasFinalEnds means that no offset past the manifest's ends was ever used. New records then
+	// get the next Kafka offsets, without a jump.
+	HasFinalEnds bool
 }
 
 // Hole is a span of offsets that cannot be restored.
@@ -136,7 +139,9 @@ func Plan(in Input) (*Topic, error) {
 	// the jump grows with the topic's age, faster than a partition is written: by a million per
 	// second.
 	extent.Length += time.Duration(max(in.Now-m.CreateTime, 0)).Microseconds()
-	state.Partitions = state.Partitions.AfterRestore(extent)
+	if !in.HasFinalEnds {
+		state.Partitions = state.Partitions.AfterRestore(extent)
+	}
 	for i, r := range next {
 		parent := state.Range(r.Parents[0].Range)
 		next[i].Partition = state.Partitions.Continue(parent.Partition, parent.SealedEnd)

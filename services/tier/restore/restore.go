@@ -63,6 +63,7 @@ type ControlPlane interface {
 	ReadGroups(
 		ctx context.Context, topic, prefix, after string, limit int,
 	) (groups []controlplane.NamedGroup, more bool, err error)
+	EndDrain(context.Context, metadata.EndDrain) error
 	NewNonce() (metadata.Nonce, error)
 	UpdatePolicy(context.Context, controlplane.PolicyUpdate) (root.Policy, error)
 	ChangeSchemas(context.Context, func(*registry.Table) (*registry.Table, error)) error
@@ -617,7 +618,7 @@ func (s *Service) checkRestorable(ctx context.Context, name string, uid storage.
 	}
 	if why, _ := s.topics.ObsoleteReason(metadata.Name{
 		Segment: storage.SegmentID{Range: storage.RangeID{Topic: uid}}, OfTopic: true,
-	}); why != "" {
+	}); why != "" || s.topics.Draining(uid) != nil {
 		return fmt.Errorf("restore topic %s: it was deleted in this cluster and can only be restored as a new topic: "+
 			"add --topic %[1]s --as %[1]s, or a new name: %[2]w", name, storage.ErrConflict)
 	}

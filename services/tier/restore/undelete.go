@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/internal/each"
+	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/tier/buckets"
 	"github.com/malachilog/malachi/services/tier/manifests"
@@ -115,7 +116,7 @@ type Undeleted struct {
 // Undelete restores the deleted topic with a name and a UID. A zero UID selects the name's last
 // deletion. Of want, it uses As, Allow and OnOpen. The caller should then call Adopt. A repeated
 // call sets AlreadyRestored. Errors: storage.ErrTopicNotFound, ErrTopicExists, ErrConflict with the
-// obstacle, ErrUnavailable, ErrOutcomeUnknown.
+// obstacle, ErrUnavailable (also if the topic is still draining), ErrOutcomeUnknown.
 func (u *Undeleter) Undelete(
 	ctx context.Context, name string, uid storage.TopicUID, want Options,
 ) (out Undeleted, _ error) {
@@ -131,9 +132,18 @@ func (u *Undeleter) Undelete(
 	if err != nil {
 		return out, err
 	}
-	// A repeated call gets this note too, because the first response may have been lost.
+	if d.Drain.IsRunning() { // the records that are still on their way would become permanent holes
+		if err := u.awaitDrain(ctx, d.Topic); err != nil {
+			return out, err
+		}
+		return u.Undelete(ctx, name, uid, want)
+	}
+	// A repeated call gets these notes too, because the first response may have been lost.
 	if d.Saved != metadata.SavedAll {
 		out.addNote("its newest records can be missing, because its deletion did not find all of them uploaded")
+	}
+	if mayLackGroups(d) {
+		out.addNote("its consumer groups can be missing or at older positions, because its deletion did not save them")
 	}
 	if t := findUndeleted(restored, d.UID); t != nil {
 		if want.As != "" && want.As != t.Name {
@@ -160,13 +170,70 @@ func (u *Undeleter) Undelete(
 	}
 	want.As = cmp.Or(want.As, name)
 	out.Name, out.UID = name, chooseUndeletedUID(restored, d.UID, want.As)
-	if err := u.planUndelete(ctx, d, want, &out.Restorable); err != nil {
+	isFirst := out.Notice == ""
+	if err := u.planUndelete(ctx, d, isFirst, want, &out.Restorable); err != nil {
 		return out, err
 	}
 	out.noteSubjects(u.topics.CachedState(), want.As)
 	out.Name = want.As
 	err = u.importUndeleted(ctx, d, &out)
 	return out, err
+}
+
+func mayLackGroups(d metadata.Deletion) bool {
+	if d.Drain.Started {
+		return !d.Drain.SavedGroups
+	}
+	return d.Saved != metadata.SavedAll
+}
+
+// An undelete waits up to drainWait, so that it need not be repeated after an ordinary deletion.
+const drainWait, drainPoll = 10 * time.Second, 50 * time.Millisecond
+
+// awaitDrain returns nil once the drain of t has ended.
+func (u *Undeleter) awaitDrain(ctx context.Context, t *metadata.Topic) error {
+	// These obstacles also stop the drain, and only an operator can remove them.
+	if _, err := u.findDestination(manifests.FromTopic(u.buckets.Cluster, t)); err != nil {
+		return err
+	}
+	limit := drainWait
+	if deadline, ok := ctx.Deadline(); ok {
+		limit = min(limit, time.Until(deadline)/2)
+	}
+	ctx, cancel := context.WithTimeout(ctx, limit)
+	defer cancel()
+	for pause.For(ctx, drainPoll) == nil {
+		if u.topics.Draining(t.UID) == nil {
+			return nil
+		}
+	}
+	return fmt.Errorf("it is still uploading its last records and groups, at most until %s: retry, or discard "+
+		"them with --end-drain --uid %s: %w",
+		time.Unix(0, int64(t.DrainDeadline())).UTC().Format(time.RFC3339), t.UID, storage.ErrUnavailable)
+}
+
+// EndDrain discards what a draining topic has not saved yet. It does nothing if the drain has
+// ended. Errors as Undelete.
+func (u *Undeleter) EndDrain(ctx context.Context, name string, uid storage.TopicUID) error {
+	if _, err := u.deps.ControlPlane.ReadState(ctx); err != nil {
+		return err
+	}
+	all, err := u.deps.ControlPlane.ReadAll(ctx)
+	if err != nil {
+		return err
+	}
+	d, err := selectDeletion(all.ListDeletions(), name, uid)
+	if err != nil || !d.Drain.IsRunning() {
+		return err
+	}
+	if _, err := u.findDestination(manifests.FromTopic(u.buckets.Cluster, d.Topic)); err != nil {
+		return err
+	}
+	if err := u.deps.ControlPlane.EndDrain(ctx, metadata.EndDrain{Name: name, UID: d.UID}); err != nil {
+		return err
+	}
+	u.log.WarnContext(ctx, "an operator has ended the drain of a deleted topic", "topic", name, "uid", d.UID.String())
+	return nil
 }
 
 func selectDeletion(all []metadata.Deletion, name string, uid storage.TopicUID) (metadata.Deletion, error) {
@@ -214,8 +281,10 @@ func (u *Undeleter) checkDeadline(d metadata.Deletion) error {
 	return nil
 }
 
-// planUndelete sets r.Plan, for the UID in r.
-func (u *Undeleter) planUndelete(ctx context.Context, d metadata.Deletion, want Options, r *Restorable) error {
+// planUndelete sets r.Plan, for the UID in r. isFirst means that d was never undeleted before.
+func (u *Undeleter) planUndelete(
+	ctx context.Context, d metadata.Deletion, isFirst bool, want Options, r *Restorable,
+) error {
 	found := u.searchBuckets(ctx, d)
 	m, err := u.selectFinalState(d, found)
 	if err != nil {
@@ -252,16 +321,27 @@ func (u *Undeleter) planUndelete(ctx context.Context, d metadata.Deletion, want 
 	in.Timeline = storage.Timeline(binary.LittleEndian.Uint64(r.UID[:]) | 1) // the random half
 	r.CreateTime = m.CreateTime
 	in.Now = u.topics.Now()
+	// If the bucket has lost the last manifests, m can be from before the seals of the drain.
+	lacksEnds := d.Drain.SavedRecords && slices.ContainsFunc(m.Ranges, hasOpenSegment)
+	if lacksEnds {
+		r.addNote("its newest records can be missing, because the bucket has lost its last manifest")
+	}
+	// An earlier undelete has used the next offsets, and so may the source of a mirror.
+	in.HasFinalEnds = d.Drain.KeepsOffsets() && !lacksEnds && isFirst && !m.Partitions.Mirror.IsReadOnly()
 	if r.Plan, err = Plan(in); err != nil {
 		return err
 	}
 	// What the open segments held is unknown, so no hole describes it.
 	hasRoom := r.Plan.countEntries()+len(m.Ranges) <= metadata.MaxSegments
-	if d.Saved != metadata.SavedAll && hasRoom {
+	if (d.Saved != metadata.SavedAll || lacksEnds) && hasRoom {
 		in.EndsWithGap = true
 		r.Plan, err = Plan(in)
 	}
 	return err
+}
+
+func hasOpenSegment(r manifest.Range) bool {
+	return len(r.Segments) > 0 && r.Segments[len(r.Segments)-1].State == manifest.SegmentOpen
 }
 
 // findDestination returns the bucket into which an undeleted topic will adopt its objects.

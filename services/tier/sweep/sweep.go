@@ -254,7 +254,7 @@ func tryClassify(ctx context.Context, uid storage.TopicUID, classify func() verd
 // marks are permanent.
 func (s *Service) classifyObject(ctx context.Context, n tiering.Name, folded *foldedObjects) verdict {
 	if v := s.deletionVerdict(metadata.Name{Segment: n.Segment, Attempt: n.Attempt}); v.DeleteReason != "" {
-		v.Held = s.isExpiredObject(n)
+		v.Held = v.Held || s.isExpiredObject(n)
 		return v
 	}
 	t, ok := s.topics.CachedTopicByUID(n.Segment.Range.Topic)
@@ -305,6 +305,7 @@ func (s *Service) deletionVerdict(n metadata.Name) (v verdict) {
 	}
 	t, known := s.topics.CachedTopicByUID(n.Segment.Range.Topic)
 	v.DeleteReason, v.TopicRemoved = why, !known
+	v.Held = known && t.IsDraining() // its newest manifest may still name the object
 	if known && t.State == metadata.TopicActive && t.Compaction.Attempt > 0 {
 		v.Compacted = t
 	}
@@ -374,7 +375,7 @@ func (s *Service) sweepTopics(ctx context.Context, topics watch.Changes) (replic
 		if !jobs.Try(ctx, jobs.Topic(id.Range.Topic), findReason) {
 			succeeded = false
 		}
-		if why == "" || s.isTopicDeleting(id) {
+		if why == "" || s.isTopicDiscarded(id) {
 			continue
 		}
 		if err := s.deps.Disk.Drop(ctx, id); err != nil {
@@ -390,9 +391,9 @@ func (s *Service) sweepTopics(ctx context.Context, topics watch.Changes) (replic
 	return len(local), succeeded
 }
 
-// isTopicDeleting reports whether a segment's topic is being deleted, in which case its coordinator
+// isTopicDiscarded reports whether a segment's topic is discarded, in which case its coordinator
 // removes the replicas.
-func (s *Service) isTopicDeleting(id storage.SegmentID) bool {
+func (s *Service) isTopicDiscarded(id storage.SegmentID) bool {
 	t, ok := s.topics.CachedTopicByUID(id.Range.Topic)
-	return ok && t.State == metadata.TopicDeleting
+	return ok && t.IsDiscarded()
 }

@@ -22,6 +22,7 @@ type ControlPlane interface {
 	Leader(vnode uint32) bool
 	CoordinatorOf(storage.TopicUID) (storage.BrokerID, bool)
 	CachedTopics(vnode uint32) []*metadata.Topic
+	CachedDeleting(vnode uint32) []*metadata.Topic
 	CachedTopicByUID(storage.TopicUID) (*metadata.Topic, bool)
 	CachedActiveTopic(storage.TopicUID) (*metadata.Topic, error)
 	// ObsoleteReason returns why and since when a name is permanently obsolete, or "" if that is
@@ -160,6 +161,30 @@ func SealedSegments(t *metadata.Topic) iter.Seq[*metadata.Segment] {
 func (v *View) Active(uid storage.TopicUID) *metadata.Topic {
 	t, _ := v.CachedActiveTopic(uid)
 	return t
+}
+
+// Draining returns the topic if it is deleted and draining, or nil.
+func (v *View) Draining(uid storage.TopicUID) *metadata.Topic {
+	if t, ok := v.CachedTopicByUID(uid); ok && t.IsDraining() {
+		return t
+	}
+	return nil
+}
+
+// ListDraining returns the draining topics among those that are due.
+func (v *View) ListDraining(due watch.Changes) (out []*metadata.Topic) {
+	if due.All {
+		for _, vnode := range v.Vnodes() {
+			out = append(out, v.CachedDeleting(vnode)...)
+		}
+		return slices.DeleteFunc(out, (*metadata.Topic).IsDiscarded)
+	}
+	for _, uid := range due.Topics {
+		if t := v.Draining(uid); t != nil {
+			out = append(out, t)
+		}
+	}
+	return out
 }
 
 // Leads reports whether this broker is the topic's coordinator.

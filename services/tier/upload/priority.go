@@ -17,10 +17,10 @@ type prioritized struct {
 	lastEnd time.Time
 }
 
-// Prioritize puts a topic's uploads first, for as long as its deletion can wait. The deletion
-// discards whatever is not uploaded by then. The throttle is lifted for all topics, because their
-// running uploads can hold the slots.
+// Prioritize puts a topic's uploads first, for as long as its deletion can wait. The throttle is
+// lifted for all topics, because their running uploads can hold the slots.
 func (s *Service) Prioritize(topic storage.TopicUID) {
+	s.flushes.renew(topic, time.Now())
 	h := &s.throttle.prioritized
 	h.mu.Lock()
 	defer h.mu.Unlock()

@@ -78,6 +78,7 @@ type Service struct {
 	attempts  sync.Map      // the keys are the running *attempt
 	verifying chan struct{} // see maxVerifying
 	trend     trend
+	flushes   flushes
 }
 
 // New returns the service. It does no I/O.
@@ -131,11 +132,42 @@ func (s *Service) Run(ctx context.Context) {
 	var running jobs.Group
 	defer running.Wait()
 	s.topics.ScanLoop(ctx, func(_ context.Context, t *metadata.Topic) storage.Time { return s.refreshQueue(t) },
-		func(ctx context.Context, _ watch.Changes) {
+		func(ctx context.Context, due watch.Changes) {
+			s.refreshUnscanned(ctx, due)
 			s.throttle.reserve(0) // or the first upload after a pause would take old writes for recent ones
 			s.trend.sample(time.Now(), s.queue.countOverdue)
 			s.startUploads(ctx, &running)
 		}, s.queue.freed)
+}
+
+// refreshUnscanned refreshes the topics that the scan does not visit: the draining ones, and those
+// whose delay a flush has just overridden.
+func (s *Service) refreshUnscanned(ctx context.Context, due watch.Changes) {
+	all := s.topics.ListDraining(due)
+	for _, uid := range s.flushes.takeBegun(time.Now()) {
+		if t := s.topics.Active(uid); t != nil && s.topics.Policy(t).Delay > 0 {
+			all = append(all, t)
+		}
+	}
+	for _, t := range all {
+		jobs.Try(ctx, jobs.Topic(t.UID), func() { s.refreshQueue(t) })
+	}
+}
+
+// planUploads returns a plan of which only the uploads apply.
+func (s *Service) planUploads(t *metadata.Topic) tiering.Plan {
+	p := s.topics.Policy(t)
+	if t.IsDraining() {
+		// No delay or limit applies. Retention has stopped, so a segment that is left out because
+		// it is due to expire would hold up the drain.
+		p = tiering.Policy{Resolved: p.Resolved, Tiering: p.Tiering, Bucket: p.Bucket}
+	}
+	if s.flushes.has(t.UID, time.Now()) {
+		p.Delay = 0
+	}
+	in := s.topics.Input(t, p)
+	in.OmitReasons = true
+	return tiering.NewPlan(in)
 }
 
 // refreshQueue recomputes which of a topic's local segments need uploading, and returns when time
@@ -149,7 +181,7 @@ func (s *Service) refreshQueue(t *metadata.Topic) storage.Time {
 	if !s.topics.Paused() && slices.ContainsFunc(t.Ranges(), func(r *metadata.Range) bool {
 		return len(r.Sealed) > 0
 	}) {
-		plan := s.topics.Plan(t, true)
+		plan := s.planUploads(t)
 		next = plan.Next
 		for _, a := range plan.Actions {
 			if a.Kind != tiering.Upload {
@@ -160,8 +192,10 @@ func (s *Service) refreshQueue(t *metadata.Topic) storage.Time {
 				wanted[seg.ID] = true
 				if u.since[seg.ID].IsZero() {
 					u.since[seg.ID] = time.Now()
-					// A flush waits for the upload, and full segments are a sign of load.
-					if seg.SealReason != metadata.SealFlush && seg.SealReason != metadata.SealSize {
+					// A flush or a drain waits for the upload, and full segments are a sign of
+					// load.
+					isAwaited := seg.SealReason == metadata.SealFlush || t.IsDraining()
+					if !isAwaited && seg.SealReason != metadata.SealSize {
 						u.burst.countSeal(time.Now())
 					}
 				}
@@ -215,12 +249,14 @@ func (s *Service) startUploads(ctx context.Context, running *jobs.Group) {
 	}
 }
 
-// Probe shortens the current backoff of a topic's bucket, because a flush waits for it.
+// Probe overrides a topic's tiering_delay and shortens the current backoff of its bucket, because a
+// flush waits for its uploads.
 func (s *Service) Probe(ctx context.Context, uid storage.TopicUID) {
 	t := s.topics.Active(uid)
 	if t == nil {
 		return
 	}
+	s.flushes.renew(uid, time.Now())
 	if b, err := s.buckets.Get(ctx, s.topics.Policy(t).Bucket); err == nil { // startUploads logs the error
 		b.Writes.Shorten(probePause)
 	}
@@ -242,7 +278,10 @@ func (s *Service) dueUploads(now time.Time) (due []job) {
 		delete(u.refused, uid)
 		taken := 0
 		current := s.topics.Active(uid)
-		if current == nil { // a deleted topic is no longer scanned, so its jobs are removed here
+		if current == nil {
+			current = s.topics.Draining(uid)
+		}
+		if current == nil { // a discarded topic is no longer scanned, so its jobs are removed here
 			for _, j := range jobs {
 				u.forgetSegment(j.seg.ID)
 			}

@@ -4,7 +4,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
+	"time"
 
+	"connectrpc.com/connect/v2"
 	"github.com/spf13/cobra"
 
 	"github.com/malachilog/malachi/client"
@@ -13,12 +16,17 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/pause"
 )
 
 // reportDeletion says whether a deletion can be undone. Older brokers send an empty response.
 func reportDeletion(std terminal.Streams, name string, resp *v1.DeleteTopicResponse) {
 	terminal.Say(std.Err, "deleted topic %s", name)
-	if why := resp.GetNotFlushed(); why != "" {
+	switch why := resp.GetNotFlushed(); {
+	case why != "" && resp.GetDrainDeadline() != nil:
+		terminal.Say(std.Err, "it was not flushed, because %s: the brokers keep uploading it until %s, unless "+
+			"they need the disk space", why, terminal.Cell(resp.GetDrainDeadline()))
+	case why != "":
 		terminal.Say(std.Err, "it was not flushed, because %s: records that were not uploaded are lost", why)
 	}
 	if deadline := resp.GetUndeleteDeadline(); deadline != nil {
@@ -27,19 +35,28 @@ func reportDeletion(std terminal.Streams, name string, resp *v1.DeleteTopicRespo
 	}
 }
 
-func listDeletedTopics(ctx context.Context, s *session.Session, std terminal.Streams, prefix, format string) error {
+func readDeletedTopics(ctx context.Context, s *session.Session, prefix string) (*v1.ListDeletedTopicsResponse, error) {
 	all := &v1.ListDeletedTopicsResponse{}
 	req := &v1.ListDeletedTopicsRequest{Prefix: prefix, Page: &v1.PageRequest{PageSize: listPage}}
 	for page, err := range session.Pages(ctx, s, "list deleted topics", s.Admin().ListDeletedTopics, req) {
 		if err != nil {
-			return err
+			return nil, err
 		}
 		all.Topics = append(all.Topics, page.GetTopics()...)
 	}
+	return all, nil
+}
+
+func listDeletedTopics(ctx context.Context, s *session.Session, std terminal.Streams, prefix, format string) error {
+	all, err := readDeletedTopics(ctx, s, prefix)
+	if err != nil {
+		return err
+	}
 	return terminal.Show(std.Out, format, all, func(row func(...any)) {
-		row("NAME", "UID", "DELETED", "UNDELETE UNTIL", "UNDELETED AS")
+		row("NAME", "UID", "DELETED", "UNDELETE UNTIL", "UNDELETED AS", "DRAINING UNTIL")
 		for _, t := range all.GetTopics() {
-			row(t.GetName(), t.GetUid(), t.GetDeleteTime(), t.GetUndeleteDeadline(), t.GetUndeletedAs())
+			row(t.GetName(), t.GetUid(), t.GetDeleteTime(), t.GetUndeleteDeadline(), t.GetUndeletedAs(),
+				t.GetDrainDeadline())
 		}
 	})
 }
@@ -51,10 +68,13 @@ func newTopicUndelete(std terminal.Streams) *cobra.Command {
 		Long: `Restore a deleted topic and its consumer groups from the cluster's buckets.
 "malachi topic list --deleted" shows until when that is possible.
 
-The topic gets a new UID, so its old cursors are refused. Under its old name, it
-also gets higher Kafka offsets, so stop its Kafka consumers first: a running one
-can read the topic again. The topic is usable while the command copies its
-objects. Repeat the command if it is interrupted.
+If the topic is still draining to its bucket, the command waits. After a
+complete drain, the topic keeps its Kafka offsets, unless its name was used
+meanwhile. Otherwise they move up, so stop its Kafka consumers first: a running
+one can read the topic again.
+
+The topic gets a new UID, so its old cursors are refused. It is usable while the
+command copies its objects. Repeat the command if it is interrupted.
 
 The exit code is 7 if records or groups may be missing, or if the copy is
 incomplete.`,
@@ -63,6 +83,7 @@ incomplete.`,
 	}
 	as := cmd.Flags().String("as", "", "give the topic this `NAME`")
 	uid := cmd.Flags().String("uid", "", "undelete the topic with this `UID`, instead of the last of its name")
+	endDrain := cmd.Flags().Bool("end-drain", false, "discard what is not uploaded yet instead of waiting; needs --uid")
 	out := flags.Output(cmd, "output format", "none", "json", "yaml")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		for _, name := range []string{"as", "uid"} { // as from an unset shell variable
@@ -70,7 +91,7 @@ incomplete.`,
 				return exit.Usage("--%s is empty: give it a value, or omit it", name)
 			}
 		}
-		req := &v1.UndeleteTopicRequest{Name: args[0], Uid: *uid, As: *as}
+		req := &v1.UndeleteTopicRequest{Name: args[0], Uid: *uid, As: *as, EndDrain: *endDrain}
 		return session.With(cmd, func(s *session.Session) error {
 			return undeleteTopic(cmd.Context(), s, std, req, out.Value)
 		})
@@ -82,7 +103,7 @@ incomplete.`,
 func undeleteTopic(
 	ctx context.Context, s *session.Session, std terminal.Streams, req *v1.UndeleteTopicRequest, format string,
 ) error {
-	resp, err := session.CallWithTimeout(ctx, s, session.LongCall, "undelete topic", s.Admin().UndeleteTopic, req)
+	resp, err := undeleteAfterDrain(ctx, s, std, req)
 	if e, ok := errors.AsType[*client.Error](err); ok && e.Reason == v1.Reason_TOPIC_NOT_FOUND {
 		return exit.Failed(ctx, "", "undelete topic", exit.Advise(e, "see malachi topic list --deleted"))
 	}
@@ -114,6 +135,35 @@ func undeleteTopic(
 	return nil
 }
 
+// undeleteAfterDrain repeats an undelete for as long as its topic is draining.
+func undeleteAfterDrain(
+	ctx context.Context, s *session.Session, std terminal.Streams, req *v1.UndeleteTopicRequest,
+) (*v1.UndeleteTopicResponse, error) {
+	for isFirst := true; ; isFirst = false {
+		// This precedes the call, because the drain can end just after the call has failed.
+		wasDraining := isDraining(ctx, s, req)
+		resp, err := session.CallWithTimeout(ctx, s, session.LongCall, "undelete topic", s.Admin().UndeleteTopic, req)
+		if e, ok := errors.AsType[*client.Error](err); !ok || e.Code != connect.CodeUnavailable || !wasDraining {
+			return resp, err
+		}
+		if isFirst {
+			terminal.Say(std.Err, "waiting: %s", exit.Message(err))
+		}
+		_ = pause.For(ctx, time.Second) // the next call reports a cancellation
+	}
+}
+
+// isDraining reports whether the topic of an undelete is known to be draining.
+func isDraining(ctx context.Context, s *session.Session, req *v1.UndeleteTopicRequest) bool {
+	all, _ := readDeletedTopics(ctx, s, req.GetName()) // the undelete reports any failure
+	for _, t := range slices.Backward(all.GetTopics()) {
+		if t.GetName() == req.GetName() && (req.GetUid() == "" || req.GetUid() == t.GetUid()) {
+			return t.GetDrainDeadline() != nil
+		}
+	}
+	return false
+}
+
 // reportUndelete describes an undeleted topic, and counts what it may lack.
 func reportUndelete(std terminal.Streams, resp *v1.UndeleteTopicResponse) (problems int) {
 	t := resp.GetTopic()
@@ -136,7 +186,7 @@ func reportUndelete(std terminal.Streams, resp *v1.UndeleteTopicResponse) (probl
 			"add that to offsets that are stored elsewhere", shift)
 	}
 	if t.GetTransactions() != nil {
-		terminal.Say(std.Err, "warning: a transaction that the deletion's flush did not cover can be torn")
+		terminal.Say(std.Err, "warning: a transaction that the deletion did not save whole can be torn")
 	}
 	if t.GetNotice() != "" {
 		terminal.Say(std.Err, "warning: %s", t.GetNotice())

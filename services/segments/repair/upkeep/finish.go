@@ -106,7 +106,7 @@ func (u *Upkeep) finishReplica(ctx context.Context, id storage.SegmentID) (finis
 	// The cache is enough here. This function truncates or drops a replica only because of a seal,
 	// which is final, and leaves it alone if the cache lacks its segment (INV-R8).
 	t, ok := u.deps.ControlPlane.CachedTopicByUID(id.Range.Topic)
-	if !ok || t.State == metadata.TopicDeleting {
+	if !ok || t.IsDiscarded() {
 		return true
 	}
 	seg := t.Segment(id)

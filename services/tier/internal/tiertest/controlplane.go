@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/malachilog/malachi/internal/core/group"
@@ -312,4 +313,21 @@ func (*World) CheckContact(string) error { return nil }
 func (w *World) PurgeTopic(_ context.Context, name string, uid storage.TopicUID) error {
 	_, err := w.Apply(&metadata.PurgeTopic{Name: name, UID: uid})
 	return err
+}
+
+// EndDrain implements tier.ControlPlane.
+func (w *World) EndDrain(_ context.Context, cmd metadata.EndDrain) error {
+	_, err := w.Apply(&cmd)
+	return err
+}
+
+// CachedDeleting implements tier.ControlPlane.
+func (w *World) CachedDeleting(uint32) []*metadata.Topic { return slices.Collect(w.View().Deleting) }
+
+// CachedDrainingGroups implements tier.ControlPlane.
+func (w *World) CachedDrainingGroups(uid storage.TopicUID) ([]controlplane.NamedGroup, bool) {
+	if t := w.Topic(uid); t == nil || !t.IsDraining() {
+		return nil, false
+	}
+	return w.CachedGroupsOf(uid), true
 }

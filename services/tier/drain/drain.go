@@ -1,0 +1,210 @@
+// Package drain ends the drains of deleted topics: see metadata.Drain. The segment coordinator
+// seals a draining topic, and package upload uploads it. Here, the topic's coordinator backs up its
+// groups, and ends the drain once the bucket has everything. Any broker that needs the disk space
+// ends it sooner.
+//
+// Run owns the goroutines. No progress is stored, because every step can be repeated after a crash
+// or by another coordinator.
+package drain
+
+import (
+	"context"
+	"log/slog"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/malachilog/malachi/internal/jobs"
+	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/controlplane/watch"
+	"github.com/malachilog/malachi/services/tier/manifests"
+	"github.com/malachilog/malachi/services/tier/topics"
+	"github.com/malachilog/malachi/storage"
+)
+
+const (
+	// stepTimeout limits one attempt of a step, and retryDelay follows a failure.
+	stepTimeout, retryDelay = 30 * time.Second, 5 * time.Second
+	// firstPoll is short, because most drains have only empty segments to seal.
+	firstPoll = 20 * time.Millisecond
+)
+
+// ControlPlane records the end of a drain.
+type ControlPlane interface {
+	EndDrain(context.Context, metadata.EndDrain) error
+	ReadState(context.Context) (*root.State, error)
+}
+
+// Deps are a Service's collaborators.
+type Deps struct {
+	Topics       *topics.View
+	Manifests    *manifests.Service
+	ControlPlane ControlPlane
+	// SpaceToFree returns the bytes that this broker's disk is short of.
+	SpaceToFree func() uint64
+	Logger      *slog.Logger
+}
+
+// Service follows every draining topic on one broker.
+type Service struct {
+	deps     Deps
+	topics   *topics.View
+	followed sync.Map // the keys are topic UIDs
+	warnings pause.Limiter
+}
+
+// New returns the service. It does no I/O.
+func New(deps Deps) *Service { return &Service{deps: deps, topics: deps.Topics} }
+
+// Run follows the drains until ctx is done.
+func (s *Service) Run(ctx context.Context) {
+	var running jobs.Group
+	defer running.Wait()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel() // after a panic, the wait would otherwise last as long as the drains
+	w := s.topics.Watch().IgnoreLeaders()
+	defer w.Close()
+	round := time.NewTicker(topics.RoundInterval) // finds a topic that the cache lacked during a shard split
+	defer round.Stop()
+	changes := watch.Changes{All: true}
+	for {
+		for _, t := range s.topics.ListDraining(changes) {
+			if _, isFollowed := s.followed.LoadOrStore(t.UID, nil); !isFollowed {
+				running.Go(ctx, func() { s.followDrain(ctx, t.UID) })
+			}
+		}
+		select {
+		case <-ctx.Done():
+			return
+		case <-w.C():
+			changes = w.Take()
+		case <-round.C:
+			changes = watch.Changes{All: true}
+		}
+	}
+}
+
+// drain is this broker's part in the drain of one topic.
+type drain struct {
+	*Service
+	uid         storage.TopicUID
+	firstSeen   time.Time
+	savedGroups atomic.Bool
+}
+
+// followDrain returns when the drain has ended. Its steps run concurrently, so that a hung bucket
+// cannot keep the disk space, and a former bucket cannot delay an undelete.
+func (s *Service) followDrain(ctx context.Context, uid storage.TopicUID) {
+	defer s.followed.Delete(uid)
+	d := &drain{Service: s, uid: uid, firstSeen: time.Now()}
+	var writers jobs.Group
+	defer writers.Wait()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	writers.Go(ctx, func() { d.repeatStep(ctx, d.recordDeletion) })
+	writers.Go(ctx, func() { d.repeatStep(ctx, d.saveAndEnd) })
+	d.repeatStep(ctx, d.giveUpIfDue)
+}
+
+// repeatStep calls step with the topic's latest state, until it is done or the drain has ended.
+func (d *drain) repeatStep(ctx context.Context, step func(context.Context, *metadata.Topic) (done bool, _ error)) {
+	backoff := pause.Backoff{First: firstPoll, Max: topics.PollInterval}
+	for {
+		t := d.topics.Draining(d.uid)
+		if t == nil {
+			return
+		}
+		var done bool
+		var err error
+		returned := jobs.Try(ctx, jobs.Topic(d.uid), func() {
+			ctx, cancel := context.WithTimeout(ctx, stepTimeout)
+			defer cancel()
+			done, err = step(ctx, t)
+		})
+		if done && err == nil {
+			return
+		}
+		wait := backoff.Next()
+		if err != nil || !returned {
+			wait = retryDelay
+		}
+		if pause.For(ctx, wait) != nil {
+			return
+		}
+		// The warning follows the pause, which the end of the drain interrupts. A step that has
+		// failed only because of that end is thus not reported.
+		if err != nil && d.warnings.Allow("step") {
+			d.deps.Logger.WarnContext(ctx, "failed to drain a deleted topic; will retry",
+				"topic", t.Name, "uid", t.UID.String(), "error", err)
+		}
+	}
+}
+
+// recordDeletion keeps a restore from reviving the topic while it drains (INV-B10).
+func (d *drain) recordDeletion(ctx context.Context, t *metadata.Topic) (done bool, _ error) {
+	if !d.topics.Leads(t.UID) {
+		return false, nil
+	}
+	return true, d.deps.Manifests.WriteTombstone(ctx, t)
+}
+
+// saveAndEnd ends the drain once the bucket has the records, the groups and a manifest with all
+// objects. It also saves the groups beforehand, in case the uploads never finish.
+func (d *drain) saveAndEnd(ctx context.Context, t *metadata.Topic) (done bool, _ error) {
+	if !d.topics.Leads(t.UID) || d.topics.Paused() || !d.topics.Policy(t).Tiering {
+		return false, nil
+	}
+	if !d.savedGroups.Load() {
+		if err := d.deps.Manifests.WriteDrainingGroups(ctx, t); err != nil {
+			return false, err
+		}
+		d.savedGroups.Store(true)
+	}
+	// The cache is enough: a draining topic opens no segment, and forgets no object.
+	if !t.IsSaved() {
+		return false, nil
+	}
+	if err := d.deps.Manifests.WriteDrained(ctx, t); err != nil {
+		return false, err
+	}
+	return true, d.proposeEnd(ctx, t)
+}
+
+func (d *drain) giveUpIfDue(ctx context.Context, t *metadata.Topic) (done bool, _ error) {
+	if d.observe(t).findReasonToGiveUp() == "" {
+		return false, nil
+	}
+	if _, err := d.deps.ControlPlane.ReadState(ctx); err != nil { // a cached policy must not discard records
+		return false, err
+	}
+	why := d.observe(t).findReasonToGiveUp()
+	if why == "" {
+		return false, nil
+	}
+	if err := d.proposeEnd(ctx, t); err != nil {
+		return false, err
+	}
+	d.deps.Logger.WarnContext(ctx, "gave up the drain of a deleted topic; an undelete can lack records and groups",
+		"topic", t.Name, "uid", t.UID.String(), "why", why)
+	return true, nil
+}
+
+func (d *drain) observe(t *metadata.Topic) situation {
+	policy := d.topics.Policy(t)
+	return situation{
+		leads:          d.topics.Leads(t.UID),
+		watched:        time.Since(d.firstSeen),
+		limit:          t.Grace.DrainLimit(),
+		isPastDeadline: d.topics.Now() >= t.DrainDeadline(),
+		trustsClock:    d.topics.ClockFault() == "",
+		isUntiered:     policy.Resolved && !policy.Tiering, // a deleted policy can be created again
+		needsSpace:     d.deps.SpaceToFree() > 0 && t.CountUnsavedOn(d.topics.Self) > 0,
+	}
+}
+
+func (d *drain) proposeEnd(ctx context.Context, t *metadata.Topic) error {
+	end := metadata.EndDrain{Name: t.Name, UID: t.UID, SavedGroups: d.savedGroups.Load()}
+	return d.deps.ControlPlane.EndDrain(ctx, end)
+}
