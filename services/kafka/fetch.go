@@ -373,6 +373,8 @@ func (f *fetchCall) fillPage(ctx context.Context, r *read, p metadata.Partition)
 		}
 		r.base = in.Partition.Base
 		r.isCopied = in.Partition.Copied
+		seg := in.SegmentAt(at)
+		r.isEvicted = seg != nil && len(seg.Replicas) == 0
 		bytesBefore := r.bytes
 		r.room, r.leads = f.room, f.taken == 0
 		next, result, err := f.server.deps.Fetch.ReadRange(ctx, f.Ticket, r.topic.Topic,

@@ -37,6 +37,8 @@ type page struct {
 	charge  int   // the least that they are charged
 	next    int64 // the Kafka offset after them
 	filled  bool  // there is no room for another batch
+
+	isEvicted bool // the read has begun in a segment that is only in the bucket
 }
 
 type pageBatch struct {
@@ -83,7 +85,9 @@ func (p *page) Add(b *reader.Batch, skip uint32) (fetch.Taken, error) {
 		}
 		p.batches = append(p.batches, pageBatch{*b, from, p.base, p.isCopied})
 		p.bytes += size
-		p.filled = p.bytes >= p.maxBytes
+		// The next batch is probably as large. If it were downloaded in vain, it would have to stay
+		// in the cache until the partition's next turn.
+		p.filled = p.bytes >= p.maxBytes || (p.isEvicted && !p.fits(size))
 	}
 	p.decoded += int(h.PlainBytes)
 	if isPart {

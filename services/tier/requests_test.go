@@ -130,7 +130,7 @@ func TestRestorePlanRequests(t *testing.T) {
 }
 
 func TestColdReadOfSmallObjects(t *testing.T) {
-	const count = 80
+	const count = 2 * coldread.MaxObjectsAhead
 	Bubble(t, func(t *testing.T, w *World) {
 		topic := w.CreateTopic("orders", 1)
 		w.Policy.LocalAge = tiering.Max(time.Duration(0))

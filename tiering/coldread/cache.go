@@ -44,6 +44,7 @@ type entry struct {
 	b    *block
 	cost int64
 	at   time.Time // insertion time
+	used time.Time // of the insertion or the last request
 }
 
 // cache is an LRU cache of at most limit bytes. Guarded by the Reader's mu.
@@ -51,6 +52,7 @@ type cache struct {
 	limit, bytes int64
 	byID         lru.Map[chunkID, *entry]
 	unread       lru.Map[chunkID, *entry] // prefetched and not yet requested
+	passed       lru.Map[chunkID, *entry] // its last reader has moved on
 	unreadBytes  int64
 	evicted      int64
 	wasted       int64
@@ -67,7 +69,32 @@ func (c *cache) get(id chunkID) *block {
 		return nil
 	}
 	c.markRead(e)
+	c.passed.Remove(id)
+	e.used = time.Now()
 	return e.b
+}
+
+// markPassed notes that a reader no longer needs the consecutive chunks before next.
+func (c *cache) markPassed(next chunkID) {
+	for id := next; id.n > 0; {
+		id.n--
+		e := c.byID.Peek(id)
+		// An unread chunk was prefetched for another reader.
+		if e == nil || c.passed.Peek(id) != nil || c.unread.Peek(id) != nil {
+			return
+		}
+		c.passed.Put(id, e)
+	}
+}
+
+// chooseVictim prefers a chunk that its reader has passed to a chunk that awaits its reader's next
+// turn. Idle blocks go first, or they would leave no room to share chunks between readers.
+func (c *cache) chooseVictim(now time.Time) *entry {
+	oldest := c.byID.Oldest()
+	if c.passed.Len() == 0 || now.Sub(oldest.used) >= unreadAfter {
+		return oldest
+	}
+	return c.passed.Oldest()
 }
 
 func (c *cache) markRead(e *entry) {
@@ -81,7 +108,7 @@ func (c *cache) add(id chunkID, b *block, ahead bool, now time.Time) {
 	if old := c.byID.Peek(id); old != nil {
 		c.remove(old)
 	}
-	e := &entry{id: id, b: b, cost: b.cost(id), at: now}
+	e := &entry{id: id, b: b, cost: b.cost(id), at: now, used: now}
 	if e.cost > c.limit {
 		if ahead {
 			c.wasted += e.cost
@@ -89,7 +116,7 @@ func (c *cache) add(id chunkID, b *block, ahead bool, now time.Time) {
 		return
 	}
 	for c.bytes+e.cost > c.limit {
-		c.evict(c.byID.Oldest())
+		c.evict(c.chooseVictim(now))
 	}
 	c.byID.Put(id, e)
 	c.bytes += e.cost
@@ -110,6 +137,7 @@ func (c *cache) evict(e *entry) {
 
 func (c *cache) remove(e *entry) {
 	c.markRead(e)
+	c.passed.Remove(e.id)
 	c.byID.Remove(e.id)
 	c.bytes -= e.cost
 }

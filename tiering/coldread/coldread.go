@@ -9,8 +9,8 @@
 // Config.GetBytes. Other reads fetch only the chunks of their batch. A read that has data to return
 // never waits for another chunk.
 //
-// An object that fits one chunk is fetched with its footer, in one GET. Read-ahead continues across
-// up to MaxObjectsAhead such objects, within the same memory limits.
+// An object of up to Config.SmallBytes is one chunk, and is fetched with its footer, in one GET.
+// Read-ahead continues across up to MaxObjectsAhead such objects, within the same memory limits.
 //
 // Concurrent requests for a chunk share one GET, which is canceled when its last waiter leaves. A
 // prefetch without waiters continues.
@@ -25,6 +25,9 @@
 // ever appears as an empty result (INV-C3).
 //
 // # Memory and goroutines
+//
+// Read-ahead takes at most half of the cache, and chunks that their reader has passed are evicted
+// first. The other half thus keeps each reader's current chunk until that reader's next turn.
 //
 // The LRU cache evicts before it inserts; available libraries evict afterwards and cannot guarantee
 // a bound. Data that does not fit is served uncached, so a small or empty cache costs GETs but
@@ -51,8 +54,12 @@ import (
 
 // Config is a Reader's values, sizes in bytes. The zero value of each takes the default.
 type Config struct {
-	// ChunkBytes is what is fetched and kept at a time. Default 1 MiB.
+	// ChunkBytes is what is fetched and kept at a time. The default is 1 MiB, and down to 128 KiB
+	// in a small cache.
 	ChunkBytes int64
+	// SmallBytes is the size up to which an object, or what a read asks for, takes one GET.
+	// The default is ChunkBytes if that is set, and otherwise 1 MiB.
+	SmallBytes int64
 	// GetBytes is the maximum GET size, a multiple of ChunkBytes. Default 16 MiB.
 	GetBytes int64
 	// CacheBytes bounds the cache, indexes and bookkeeping included. Default 256 MiB; negative:
@@ -71,14 +78,24 @@ type Config struct {
 }
 
 func (c Config) withDefaults() Config {
-	c.ChunkBytes = cmp.Or(c.ChunkBytes, sizes.Get[int64]("bucket.chunk-bytes", 1<<20))
-	c.GetBytes = cmp.Or(c.GetBytes, max(16<<20, c.ChunkBytes))
 	c.CacheBytes = max(0, cmp.Or(c.CacheBytes, sizes.Get[int64]("bucket.cache-bytes", 256<<20)))
+	c.SmallBytes = cmp.Or(c.SmallBytes, c.ChunkBytes, sizes.Get[int64]("bucket.chunk-bytes", 1<<20))
+	c.ChunkBytes = cmp.Or(c.ChunkBytes, chooseChunkBytes(c.SmallBytes, c.CacheBytes))
+	c.GetBytes = cmp.Or(c.GetBytes, max(16<<20, c.ChunkBytes))
 	c.InFlightBytes = cmp.Or(c.InFlightBytes, max(128<<20, c.GetBytes))
 	c.AheadBytes = max(0, min(cmp.Or(c.AheadBytes, 128<<20), c.CacheBytes/2))
 	c.ReaderAheadBytes = max(0, min(cmp.Or(c.ReaderAheadBytes, 96<<20), c.AheadBytes))
 	c.StallTimeout = cmp.Or(c.StallTimeout, 30*time.Second)
 	return c
+}
+
+// chooseChunkBytes halves a size until the cache holds a chunk for each of many partitions.
+func chooseChunkBytes(size, cacheBytes int64) int64 {
+	const wantedChunks, smallest = 256, 128 << 10
+	for cacheBytes > 0 && cacheBytes/size < wantedChunks && size > smallest {
+		size /= 2
+	}
+	return size
 }
 
 // Validate reports all invalid settings as storage.ErrInvalid.
@@ -103,7 +120,7 @@ const (
 	// unreadAfter is the age at which unused prefetched data can be evicted for new prefetches.
 	unreadAfter = 30 * time.Second
 	// maxWarming limits concurrent footer fetches by Prefetch.
-	maxWarming = 64
+	maxWarming = 2 * MaxObjectsAhead
 )
 
 // Deps is a Reader's collaborators.

@@ -185,8 +185,8 @@ func (r *Reader) canPrefetch(n int64) bool {
 
 // chunkBounds returns a chunk's byte range, clipped to the segment's batches.
 func (r *Reader) chunkBounds(t *segment.Summary, n int64) (pos, size int64) {
-	pos = max(n*r.cfg.ChunkBytes, t.HeaderBytes)
-	return pos, min((n+1)*r.cfg.ChunkBytes, t.Pos) - pos
+	pos = max(n*r.chunkBytes(t), t.HeaderBytes)
+	return pos, min((n+1)*r.chunkBytes(t), t.Pos) - pos
 }
 
 // deliverSlot is completeSlot for a caller that does not hold mu.

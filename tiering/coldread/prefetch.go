@@ -109,20 +109,41 @@ func (r *Reader) getBoundary(n int64, ahead Pace) int64 {
 	return (n/merge + 1) * merge
 }
 
-func (r *Reader) chunkCount(t *segment.Summary) int64 { return (t.Pos-1)/r.cfg.ChunkBytes + 1 }
+// chunkBytes returns the size of an object's chunks.
+func (r *Reader) chunkBytes(t *segment.Summary) int64 {
+	if t.Pos <= r.cfg.SmallBytes {
+		return r.cfg.SmallBytes
+	}
+	return r.cfg.ChunkBytes
+}
+
+func (r *Reader) chunkCount(t *segment.Summary) int64 { return (t.Pos-1)/r.chunkBytes(t) + 1 }
+
+// findMaxPace returns the largest window of a reader in an object. Among small objects, the window
+// counts objects.
+func (r *Reader) findMaxPace(o *Object) Pace {
+	if r.isSmall(o) && r.window > 0 {
+		return Pace(min(max(r.cfg.ReaderAheadBytes/o.Bytes, 1), MaxObjectsAhead))
+	}
+	return Pace(r.window)
+}
 
 func (r *Reader) isCachedOrInFlight(o *Object, n int64) bool {
 	id := chunkID{r, o.Key, n}
 	return r.cache.has(id) || r.inFlight[id] != nil
 }
 
-// prefetchSequential starts fetching chunk n and the window after it. Called with mu held.
-func (r *Reader) prefetchSequential(o *Object, t *segment.Summary, n int64, ahead Pace) {
+// prefetchSequential starts fetching the chunks from n to last, and the window after n. Called with
+// mu held.
+func (r *Reader) prefetchSequential(o *Object, t *segment.Summary, n, last int64, ahead Pace) {
 	if r.window == 0 {
 		return
 	}
-	if !r.isCachedOrInFlight(o, n) {
-		r.startFlight(o, t, n, n, min(r.getBoundary(n, ahead), r.chunkCount(t)))
+	// A GET starts only if the reader is about to need it, or each read would fetch one more chunk.
+	for c := n; c <= min(n+1, last); c++ {
+		if !r.isCachedOrInFlight(o, c) {
+			r.startFlight(o, t, c, last, min(r.getBoundary(last, ahead), r.chunkCount(t)))
+		}
 	}
 	r.readAhead(o, t, n+1, ahead)
 }
@@ -137,7 +158,7 @@ func (r *Reader) readAhead(o *Object, t *segment.Summary, n int64, ahead Pace) {
 			return
 		}
 		// A GET waits until the budget has room for all of it, or it would be split into many.
-		if size := min(end*r.cfg.ChunkBytes, t.Pos) - c*r.cfg.ChunkBytes; !r.isCachedOrInFlight(o, c) &&
+		if size := min(end*r.chunkBytes(t), t.Pos) - c*r.chunkBytes(t); !r.isCachedOrInFlight(o, c) &&
 			(!r.canPrefetch(size) || r.startFlight(o, t, c, c-1, end) == nil) {
 			return
 		}
@@ -155,25 +176,31 @@ func (r *Reader) NearEnd(o Object, from storage.Offset) (Pace, bool) {
 		return 0, false
 	}
 	pace := max(l.prefetch.ahead, 1)
-	return pace, e.b.summary.Pos-e.b.summary.Seek(from).Pos <= int64(pace)*r.cfg.ChunkBytes
+	return pace, e.b.summary.Pos-e.b.summary.Seek(from).Pos <= int64(pace)*r.chunkBytes(e.b.summary)
 }
 
-// MaxObjectsAhead is the most objects to prefetch for one reader. Each small object takes one chunk
-// of the reader's window.
-const MaxObjectsAhead = 32
+// MaxObjectsAhead is the most objects to prefetch for one reader.
+const MaxObjectsAhead = 128
+
+// refillShare is the fraction of a window of small objects that is read before it is filled again.
+// Otherwise each read would visit every object of the window.
+const refillShare = 16
 
 // Prefetch fetches an object's footer and first chunks in the background, so that a sequential
 // reader does not stall between segments. pace comes from NearEnd. It is idempotent and ignores
 // errors, which a later read reports. It reports whether the window extends to the next object,
 // which is then prefetched with pace-1.
 func (r *Reader) Prefetch(o Object, pace Pace) (more bool) {
-	pace = min(max(pace, 1), Pace(r.window))
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if o.check() != nil || r.closed || r.window == 0 {
 		return false
 	}
+	pace = min(max(pace, 1), r.findMaxPace(&o))
 	small := r.isSmall(&o)
+	if small && r.hasAlmostFullWindow(&o, pace) {
+		return false
+	}
 	state := prefetchState{pace, int64(pace), time.Now()}
 	if small {
 		state.until = 0 // the window adapts at every object
@@ -190,6 +217,14 @@ func (r *Reader) Prefetch(o Object, pace Pace) (more bool) {
 		r.work.Go(func() { r.warm(&o, pace) })
 	}
 	return small && pace > 1
+}
+
+// hasAlmostFullWindow reports whether a small object was prefetched with almost this pace, so that
+// most of the objects after it were too. Called with mu held.
+func (r *Reader) hasAlmostFullWindow(o *Object, pace Pace) bool {
+	earlier, _ := r.hints.find(hint{o.Key, o.Base, -1})
+	lacking := pace - earlier.prefetch.ahead
+	return lacking >= 0 && lacking < pace/refillShare && r.isCachedOrInFlight(o, 0)
 }
 
 // PrefetchSmall is Prefetch for an object that takes one GET. It fetches no other object, and
@@ -213,6 +248,6 @@ func (r *Reader) warm(o *Object, pace Pace) {
 // prefetchFromStart reads ahead from the first batch. Called with mu held.
 func (r *Reader) prefetchFromStart(o *Object, t *segment.Summary, pace Pace) {
 	if checkFooter(o, t) == nil {
-		r.readAhead(o, t, t.HeaderBytes/r.cfg.ChunkBytes, pace)
+		r.readAhead(o, t, t.HeaderBytes/r.chunkBytes(t), pace)
 	}
 }

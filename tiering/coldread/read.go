@@ -152,8 +152,8 @@ func (v *view) loadFooter(ctx context.Context, whole bool) error {
 	return checkFooter(v.o, v.t)
 }
 
-// isSmall reports whether an object fits a chunk, footer included, so that one GET fetches it.
-func (r *Reader) isSmall(o *Object) bool { return o.Bytes <= r.cfg.ChunkBytes }
+// isSmall reports whether an object is fetched with its footer, in one GET.
+func (r *Reader) isSmall(o *Object) bool { return o.Bytes <= r.cfg.SmallBytes }
 
 // chunksWithFooter returns the number of chunks that the GET of a footer includes.
 func chunksWithFooter(whole bool) int64 {
@@ -165,7 +165,7 @@ func chunksWithFooter(whole bool) int64 {
 
 // readAt fills p from pos, fetching chunks as needed.
 func (v *view) readAt(ctx context.Context, p []byte, pos int64) error {
-	c := v.r.cfg.ChunkBytes
+	c := v.r.chunkBytes(v.t)
 	for last := (pos + int64(len(p)) - 1) / c; len(p) > 0; {
 		if n := pos / c; n != v.at {
 			upto := last + 1
@@ -242,7 +242,7 @@ func (v *view) readHeader(ctx context.Context, at batchPosition) (batch.Header, 
 func (v *view) readPage(
 	ctx context.Context, from storage.Offset, limit storage.End, maxBytes int64, alloc func(n int) []byte,
 ) ([]reader.Batch, error) {
-	at := v.seek(from)
+	at := v.seek(from, maxBytes)
 	h, err := v.readHeader(ctx, at)
 	for err == nil && h.End() <= storage.EndBefore(from) {
 		at = batchPosition{at.pos + int64(h.Size()), h.End().Next()}
@@ -272,21 +272,29 @@ func (v *view) readPage(
 	defer lock.Release()
 	v.r.stats.Delivered += next.pos - at.pos
 	v.r.recordRead(v.o.Key, from, at, next, v.prefetch)
+	if next.pos == v.t.Pos && v.sequential { // no later read of this object follows
+		v.r.cache.markPassed(chunkID{v.r, v.o.Key, v.r.chunkCount(v.t)})
+	}
 	lock.Release()
 	return out, nil
 }
 
 // seek returns where to start reading for an offset, and starts read-ahead for a sequential reader.
-func (v *view) seek(from storage.Offset) batchPosition {
+func (v *view) seek(from storage.Offset, maxBytes int64) batchPosition {
 	e := v.t.Seek(from)
 	at := batchPosition{e.Pos, e.Offset}
 	v.r.mu.Lock()
 	defer v.r.mu.Unlock()
 	if on, last, ok := v.r.detectSequential(v.o.Key, from, at); ok && !v.isRetry {
 		v.sequential, at = v.r.window > 0, on
-		n := at.pos / v.r.cfg.ChunkBytes
-		v.prefetch = last.advance(n, Pace(v.r.window), time.Now())
-		v.r.prefetchSequential(v.o, v.t, n, v.prefetch.ahead)
+		size := v.r.chunkBytes(v.t)
+		n := at.pos / size
+		// Only the start of a read shows what the caller has used, because it can drop batches.
+		v.r.cache.markPassed(chunkID{v.r, v.o.Key, n})
+		v.prefetch = last.advance(n, v.r.findMaxPace(v.o), time.Now())
+		// The caller is about to read maxBytes, so those chunks need no budget for read-ahead.
+		wanted := max(1, min(maxBytes, v.r.cfg.SmallBytes)/size)
+		v.r.prefetchSequential(v.o, v.t, n, min(n+wanted, v.r.chunkCount(v.t))-1, v.prefetch.ahead)
 	}
 	return at
 }
@@ -294,7 +302,7 @@ func (v *view) seek(from storage.Offset) batchPosition {
 // pageSize returns how many bytes to read at pos: the rest of the chunk, capped by maxBytes and
 // limit, but at least the first batch's size.
 func (v *view) pageSize(pos, size, maxBytes int64, limit storage.End) int64 {
-	end := (pos/v.r.cfg.ChunkBytes + 1) * v.r.cfg.ChunkBytes
+	end := (pos/v.r.chunkBytes(v.t) + 1) * v.r.chunkBytes(v.t)
 	if i := sort.Search(len(v.t.Index), func(i int) bool {
 		return v.t.Index[i].Offset >= limit.Next()
 	}); i < len(v.t.Index) {
@@ -306,7 +314,7 @@ func (v *view) pageSize(pos, size, maxBytes int64, limit storage.End) int64 {
 // sliceOfChunk returns n bytes at pos from the current chunk without copying, or nil if they are
 // not all in it.
 func (v *view) sliceOfChunk(pos, n int64) []byte {
-	if v.at != pos/v.r.cfg.ChunkBytes || pos-v.start+n > int64(len(v.data)) {
+	if v.at != pos/v.r.chunkBytes(v.t) || pos-v.start+n > int64(len(v.data)) {
 		return nil
 	}
 	return v.data[pos-v.start:][:n:n]

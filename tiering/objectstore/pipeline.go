@@ -9,9 +9,11 @@ import (
 const (
 	// pipelineTasks is half of a bucket's default concurrency limit, so that one operation cannot
 	// take all of it.
-	pipelineTasks = 32
+	pipelineTasks = 128
 	// pipelineBytes bounds the memory that the tasks of one Pipeline declare.
 	pipelineBytes = 32 << 20
+	// TopicBytes is what a task declares that works on a whole topic, with requests of its own.
+	TopicBytes = 1 << 20
 )
 
 // Task does the part of a bulk operation that waits for a bucket. It runs concurrently with other

@@ -8,7 +8,6 @@ import (
 	"github.com/malachilog/malachi/internal/lru"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/tiering/coldread"
 )
 
 const (
@@ -16,6 +15,8 @@ const (
 	stepTimeout = 5 * time.Second
 	// maxVisits bounds the segments that are remembered.
 	maxVisits = 4096
+	// maxObjectsBehind bounds the requests that are wasted when a scan finds what it looks for.
+	maxObjectsBehind = 32
 )
 
 // backwardScans detects readers that go from each segment to the one before it, as lookups and
@@ -42,13 +43,13 @@ func (s *backwardScans) note(seg *metadata.Segment, now time.Time) int {
 	defer s.mu.Unlock()
 	this := visit{at: now}
 	if after := s.visits.Peek(segmentStart{seg.ID.Range, seg.End.Next()}); now.Sub(after.at) < stepTimeout {
-		this.steps = min(after.steps+1, coldread.MaxObjectsAhead)
+		this.steps = min(after.steps+1, maxObjectsBehind)
 	}
 	s.visits.Put(segmentStart{seg.ID.Range, seg.Base}, this)
 	if s.visits.Len() > maxVisits {
 		s.visits.RemoveOldest()
 	}
-	return int(min(int64(1)<<this.steps/4, coldread.MaxObjectsAhead))
+	return int(min(int64(1)<<this.steps/4, maxObjectsBehind))
 }
 
 // readBehind prefetches up to n small segments before seg.

@@ -36,7 +36,7 @@ func newHTTPClient(anonymous bool) *http.Client {
 			Proxy:               http.ProxyFromEnvironment,
 			DialContext:         (&net.Dialer{Timeout: 30 * time.Second}).DialContext,
 			TLSHandshakeTimeout: 10 * time.Second,
-			MaxIdleConnsPerHost: 128,
+			MaxIdleConnsPerHost: 256,
 			IdleConnTimeout:     time.Minute,
 			ReadBufferSize:      128 << 10,
 			WriteBufferSize:     128 << 10,

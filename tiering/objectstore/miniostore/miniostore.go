@@ -76,7 +76,7 @@ func Open(cfg Config, deps Deps) (*Store, error) {
 		DialContext: (&net.Dialer{Timeout: 5 * time.Second, KeepAlive: 30 * time.Second}).DialContext,
 		// The rest has the deadlines of the caller's context.
 		TLSHandshakeTimeout: 10 * time.Second, ExpectContinueTimeout: time.Second,
-		MaxIdleConns: 128, MaxIdleConnsPerHost: 128, IdleConnTimeout: 60 * time.Second,
+		MaxIdleConns: 256, MaxIdleConnsPerHost: 256, IdleConnTimeout: 60 * time.Second,
 		ReadBufferSize: 128 << 10, WriteBufferSize: 128 << 10,
 		DisableCompression: true, // objects must not be transformed
 	}

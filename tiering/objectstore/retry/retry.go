@@ -50,7 +50,7 @@ type Config struct {
 	IdleTimeout time.Duration
 	// MinRate is the minimum transfer rate in bytes per second. Default 256 KiB/s.
 	MinRate int64
-	// MaxConcurrent is the initial and maximum concurrency limit. Default 64.
+	// MaxConcurrent is the initial and maximum concurrency limit. Default 256.
 	MaxConcurrent int
 }
 
@@ -63,7 +63,7 @@ func (c Config) withDefaults() Config {
 	c.FirstPause, c.MaxPause = cmp.Or(c.FirstPause, 100*time.Millisecond), cmp.Or(c.MaxPause, 10*time.Second)
 	c.IdleTimeout = cmp.Or(c.IdleTimeout, time.Minute)
 	c.MinRate = cmp.Or(c.MinRate, 256<<10)
-	c.MaxConcurrent = cmp.Or(c.MaxConcurrent, 64)
+	c.MaxConcurrent = cmp.Or(c.MaxConcurrent, 256)
 	return c
 }
 

@@ -184,7 +184,7 @@ func Open(ctx context.Context, cfg Config, deps Deps) (*Store, error) {
 // own; the rest is the caller's context.
 func newHTTPClient() *awshttp.BuildableClient {
 	return awshttp.NewBuildableClient().WithTransportOptions(func(tr *http.Transport) {
-		tr.MaxIdleConns, tr.MaxIdleConnsPerHost = 128, 128
+		tr.MaxIdleConns, tr.MaxIdleConnsPerHost = 256, 256
 		tr.IdleConnTimeout = 60 * time.Second
 		tr.TLSHandshakeTimeout = 10 * time.Second
 		tr.DisableCompression = true // objects must not be transformed

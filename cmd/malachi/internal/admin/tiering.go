@@ -172,7 +172,7 @@ func flushTopics(
 	flushes := objectstore.NewPipeline(ctx)
 	defer flushes.Stop()
 	for i := 0; err == nil && i < len(names); i++ {
-		err = flushes.Add(0, func(ctx context.Context) func() error {
+		err = flushes.Add(objectstore.TopicBytes, func(ctx context.Context) func() error {
 			err := flushTopic(ctx, s, std, names[i])
 			return func() error {
 				if err == nil {
