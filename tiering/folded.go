@@ -131,24 +131,6 @@ func countAllowedEntries(ranges int, segmentMaxAge time.Duration) int {
 	return max(EvictAbove, min(MaxKeptEntries, EntryLimit-reserved))
 }
 
-// FindShortestInterval returns the shortest backup interval at which the entries of a topic last
-// for its local retention. ranges counts those with segments, and written those that get more. The
-// result is at most segmentMaxAge. For keepSmall, see Input.
-func FindShortestInterval(p Policy, ranges, written, keepSmall int, segmentMaxAge time.Duration) time.Duration {
-	if written == 0 || segmentMaxAge <= 0 {
-		return 0
-	}
-	local := time.Duration(keepSmall) * segmentMaxAge
-	if p.LocalAge.On {
-		local = p.LocalAge.Value
-	}
-	if p.RetentionAge.On {
-		local = min(local, p.RetentionAge.Value)
-	}
-	entriesPerRange := max(1, countAllowedEntries(ranges, segmentMaxAge)/written)
-	return min(local/time.Duration(entriesPerRange), segmentMaxAge)
-}
-
 // isSealedEarly reports whether s and a later segment would be one without the backup interval.
 func (p *planner) isSealedEarly(s, later *Segment) bool {
 	period := storage.Time(p.in.SegmentMaxAge)

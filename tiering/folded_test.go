@@ -210,25 +210,3 @@ func TestEarlySealsRaiseTheEntriesThatStayLocal(t *testing.T) {
 		}
 	}
 }
-
-func TestShortestIntervalLeavesEntriesForTheLocalRetention(t *testing.T) {
-	week := Max(7 * 24 * time.Hour)
-	for _, c := range []struct {
-		policy Policy
-		ranges int
-		want   time.Duration
-	}{
-		{Policy{}, 100, 64 * time.Hour / 800},
-		{Policy{}, 500, 64 * time.Hour / 100},
-		{Policy{}, 2048, time.Hour},
-		{Policy{LocalAge: week}, 100, week.Value / 800},
-		{Policy{LocalAge: week, RetentionAge: Max(time.Hour)}, 100, time.Hour / 800},
-	} {
-		if got := FindShortestInterval(c.policy, c.ranges, c.ranges, 64, time.Hour); got != c.want {
-			t.Errorf("%+v: got %v", c, got)
-		}
-	}
-	if got := FindShortestInterval(Policy{}, 300, 100, 64, time.Hour); got != 64*time.Hour/500 {
-		t.Errorf("idle ranges also reserve entries for an outage, but the interval is %v", got)
-	}
-}

@@ -142,7 +142,7 @@ type Input struct {
 	// ones in their range unless the policy has a local retention, and see EvictAbove.
 	KeepSmall int
 	// SegmentMaxAge, if not 0, makes the segments that the backup interval has cut from one period
-	// of this length count as one for KeepSmall.
+	// of this length count as one for KeepSmall. In a long history, they also expire together.
 	SegmentMaxAge time.Duration
 	// OmitReasons omits Plan.Reasons, which dominates the cost for large topics.
 	OmitReasons bool
@@ -343,7 +343,7 @@ func (p *planner) planExpiry() {
 
 func (p *planner) isTooOld(s *Segment) bool {
 	age := p.in.Policy.RetentionAge
-	return age.On && p.hasElapsed(s.retentionStart(), age.Value)
+	return age.On && p.hasElapsed(p.findAgeStart(s), age.Value)
 }
 
 // skipEmpty advances front[r] past empty and deleted segments.

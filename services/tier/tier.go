@@ -97,6 +97,7 @@ func (c Config) withDefaults() Config {
 	c.ScrubInterval = cmp.Or(c.ScrubInterval, time.Duration(sizes.Get("bucket.scrub-seconds", 24*60*60))*time.Second)
 	c.Fold = c.Fold.WithDefaults()
 	c.Compact.MinAge, c.Compact.Grace = max(c.ProducerExpiry, time.Hour), c.Grace
+	c.Backup.Grace = c.Grace
 	return c
 }
 

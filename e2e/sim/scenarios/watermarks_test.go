@@ -170,9 +170,13 @@ func TestIntervalFollowsTheCoveredRanges(t *testing.T) {
 				f.t.Errorf("the interval is %d s, want %d", got, seconds)
 			}
 		}
-		f.createTopic("idle", 256, "")
-		require(300)
+		f.createPolicy("brief", &v1.PolicySettings{LocalRetentionMaxAge: maxAge(time.Hour)})
+		f.createTopic("wide", 256, "brief") // it needs no longer interval of its own
 		f.createTopic(topic, 64, "")
+		require(300)
+		f.writeValue("wide", "v", 4096)
+		f.writeValue(topic, "v", 1024)
+		f.run("tiering", "flush")
 		require(320)
 		f.deleteTopic()
 		require(300)

@@ -49,6 +49,8 @@ type Config struct {
 	// Interval is the age at which segments are sealed. Zero adapts it to the number of ranges, and
 	// a negative value turns it off.
 	Interval time.Duration
+	// Grace is how long expired segments keep their metadata entries.
+	Grace time.Duration
 }
 
 // ControlPlane provides linearizable reads.

@@ -49,22 +49,31 @@ func (s *Service) loadLongerIntervals() map[storage.TopicUID]time.Duration {
 	return nil
 }
 
-// findShortestInterval counts only the ranges that have sealed records recently, because an idle
-// range adds no entries. A written one seals at least once in each maxInterval.
-func (s *Service) findShortestInterval(t *metadata.Topic) time.Duration {
-	ranges, written, since := 0, 0, s.topics.Now()-storage.Time(2*maxInterval)
+// measureBudget counts a range as written only if it has sealed records recently, because an idle
+// range adds neither entries nor requests. A written range seals at least once in each maxInterval.
+func (s *Service) measureBudget(t *metadata.Topic) tiering.Budget {
+	policy, _ := s.topics.CachedState().PolicyOf(t)
+	b := tiering.Budget{
+		Policy: s.topics.Policy(t), KeepSmall: s.topics.KeepSmall, SegmentMaxAge: policy.SegmentMaxAge,
+		DeleteGrace: s.cfg.Grace,
+	}
 	for _, r := range t.Ranges() {
 		if len(r.Sealed) > 0 {
-			ranges++
+			b.Ranges++
+		}
+		for _, seg := range r.Sealed {
+			if seg.State == metadata.SegmentFolded && seg.DeleteTime() == 0 {
+				b.Folded++
+			}
 		}
 	}
+	since := s.topics.Now() - storage.Time(2*maxInterval)
 	for _, r := range t.Owners() {
 		if last := r.LastWithData(); last != nil && last.SealTime > since {
-			written++
+			b.Written++
 		}
 	}
-	policy, _ := s.topics.CachedState().PolicyOf(t)
-	return tiering.FindShortestInterval(s.topics.Policy(t), ranges, written, s.topics.KeepSmall, policy.SegmentMaxAge)
+	return b
 }
 
 // isCovered reports whether the interval applies to a topic. Operators choose a delay or a long

@@ -10,7 +10,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// rangeCounts holds the number of active ranges of each topic that the interval covers.
+// rangeCounts holds the number of written ranges of each topic that the interval covers.
 type rangeCounts struct {
 	byTopic map[storage.TopicUID]int
 	total   int
@@ -27,7 +27,8 @@ func (c *rangeCounts) set(uid storage.TopicUID, n int) {
 	}
 }
 
-// countCoveredRanges visits only the topics that have changed.
+// countCoveredRanges visits only the topics that have changed. The periodic full scan finds the
+// ranges that have become idle.
 func (s *Service) countCoveredRanges(ctx context.Context, scanner topics.Scanner, counts *rangeCounts) {
 	changes, active := scanner.TakeDue()
 	if changes.All {
@@ -40,8 +41,9 @@ func (s *Service) countCoveredRanges(ctx context.Context, scanner topics.Scanner
 	for t := range active {
 		jobs.Try(ctx, jobs.Topic(t.UID), func() {
 			if !t.IsStaging() && s.isCovered(t) {
-				counts.set(t.UID, len(t.Owners()))
-				if needed := s.findShortestInterval(t); needed > minInterval {
+				budget := s.measureBudget(t)
+				counts.set(t.UID, budget.Written)
+				if needed := budget.FindShortestInterval(); needed > minInterval {
 					counts.longer[t.UID] = needed
 				}
 			}
