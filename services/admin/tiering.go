@@ -241,20 +241,17 @@ func (s *Service) withRestoreSource(ctx context.Context, from, cluster string, r
 // PlanRestore lists what can be restored from a bucket.
 func (s *Service) PlanRestore(ctx context.Context, req *v1.PlanRestoreRequest) (*v1.PlanRestoreResponse, error) {
 	out := &v1.PlanRestoreResponse{}
-	want := restore.Options{
-		Topic:              req.GetTopic(),
-		As:                 req.GetAs(),
-		WithoutPolicies:    req.GetWithoutPolicies(),
-		CompleteTime:       parseCompleteTime(req.GetCompleteTime()),
-		RewindGroups:       req.GetRewindGroups(),
-		WithoutUnreachable: req.GetWithoutUnreachable(),
-		Allow:              func(url string) error { return s.allowBucket(ctx, url) },
+	want, err := s.parseRestoreOptions(ctx, req)
+	if err != nil {
+		return nil, err
 	}
-	want.IgnoreSchemaConflicts = req.GetIgnoreSchemaConflicts()
+	want.Topic, want.WithoutPolicies = req.GetTopic(), req.GetWithoutPolicies()
+	if want.WithDeleted && want.Topic == "" {
+		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "with_deleted needs topic: name the deleted topic")
+	}
 	size := 0
 	if req.GetPage() != nil { // each topic costs reads of the bucket, so those of other pages are not planned
 		var after string
-		var err error
 		if size, after, err = rpc.Page(req.GetPage(), "u:"); err != nil {
 			return nil, err
 		}
@@ -306,6 +303,38 @@ func (s *Service) PlanRestore(ctx context.Context, req *v1.PlanRestoreRequest) (
 		}
 		return nil
 	})
+}
+
+// restoreRequest has the fields that PlanRestoreRequest and RestoreTopicRequest share.
+type restoreRequest interface {
+	GetAs() string
+	GetCompleteTime() *timestamppb.Timestamp
+	GetRewindGroups() bool
+	GetWithoutUnreachable() bool
+	GetIgnoreSchemaConflicts() bool
+	GetWithDeleted() bool
+	GetAcceptOlderState() bool
+	GetRestoreId() string
+}
+
+const maxRestoreIDBytes = 64
+
+func (s *Service) parseRestoreOptions(ctx context.Context, req restoreRequest) (restore.Options, error) {
+	if n := len(req.GetRestoreId()); n > maxRestoreIDBytes {
+		return restore.Options{}, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil,
+			"restore_id has %d bytes: want at most %d", n, maxRestoreIDBytes)
+	}
+	return restore.Options{
+		As:                    req.GetAs(),
+		CompleteTime:          parseCompleteTime(req.GetCompleteTime()),
+		RewindGroups:          req.GetRewindGroups(),
+		WithoutUnreachable:    req.GetWithoutUnreachable(),
+		IgnoreSchemaConflicts: req.GetIgnoreSchemaConflicts(),
+		WithDeleted:           req.GetWithDeleted(),
+		AcceptOlderState:      req.GetAcceptOlderState(),
+		RestoreID:             req.GetRestoreId(),
+		Allow:                 func(url string) error { return s.allowBucket(ctx, url) },
+	}, nil
 }
 
 func parseCompleteTime(t *timestamppb.Timestamp) *storage.Time {
@@ -409,17 +438,13 @@ func (s *Service) RestoreTopic(ctx context.Context, req *v1.RestoreTopicRequest)
 	if req.GetRewindGroups() && req.GetCompleteTime() == nil {
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "rewind_groups needs complete_time: see PlanRestore")
 	}
+	want, err := s.parseRestoreOptions(ctx, req)
+	if err != nil {
+		return nil, err
+	}
 	out := &v1.RestoreTopicResponse{}
 	return out, s.withRestoreSource(ctx, req.GetFrom(), req.GetCluster(), func(from source) error {
-		want := restore.Options{
-			As:                 req.GetAs(),
-			WithoutUnreachable: req.GetWithoutUnreachable(),
-			Allow:              func(url string) error { return s.allowBucket(ctx, url) },
-			OnOpen:             from.reads.acquireSource,
-			CompleteTime:       parseCompleteTime(req.GetCompleteTime()),
-			RewindGroups:       req.GetRewindGroups(),
-		}
-		want.IgnoreSchemaConflicts = req.GetIgnoreSchemaConflicts()
+		want.OnOpen = from.reads.acquireSource
 		r, err := s.deps.Restore.Topic(ctx, from.url, from.cluster, uid, want)
 		if err != nil {
 			return flattenAllowError(fmt.Errorf("restore topic %s from %s: %w", uid, req.GetFrom(), err))

@@ -2,7 +2,6 @@ package tier_test
 
 import (
 	"testing"
-	"time"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	. "github.com/malachilog/malachi/services/tier/internal/tiertest"
@@ -28,11 +27,18 @@ func TestAdoptionContinuesAfterAnUnusedReservation(t *testing.T) {
 		if _, err := s.Topic(t.Context(), "mem:/old", ClusterID, topic.UID, restore.Options{}); err != nil {
 			t.Fatal(err)
 		}
-		time.AfterFunc(roundTrip/2, func() { // while the object is downloaded
-			n.MustApply(&metadata.RaiseAttempt{TopicName: "orders", Topic: topic.UID, Segment: second, Renew: true})
+		const repeats = 5
+		n.Do(func() {
+			n.BeforeTier = func(cmd metadata.TierCommand) error {
+				if raise, ok := cmd.(*metadata.RaiseAttempt); ok && raise.Segment == second && raise.Expect < repeats {
+					n.MustApply(raise) // as if it were proposed twice
+				}
+				return nil
+			}
 		})
 		err := s.Adopt(t.Context(), "orders", nil)
-		if seg := n.Topic(topic.UID).Segment(second); err != nil || seg.Object.Origin != nil || seg.Attempt != 2 {
+		seg := n.Topic(topic.UID).Segment(second)
+		if err != nil || seg.Object.Origin != nil || seg.Attempt != repeats+1 {
 			t.Fatalf("the second segment is %+v: %v", seg, err)
 		}
 	})

@@ -430,6 +430,9 @@ func NewestReadable(
 // outdatedTombstoneLeap is more versions than a bucket can have missed.
 const outdatedTombstoneLeap = 1 << 48
 
+// IsOutdatedTombstone reports whether EnsureTombstone has made t from a state before the deletion.
+func (t *Topic) IsOutdatedTombstone() bool { return t.MetaVersion > outdatedTombstoneLeap }
+
 // EnsureTombstone makes the newest manifest of a deleted topic, which is r, a tombstone. The topic
 // must no longer be in the metadata, or its cluster could write the next version too.
 func EnsureTombstone(ctx context.Context, b objectstore.Bucket, r Ref) error {

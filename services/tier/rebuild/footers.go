@@ -22,6 +22,8 @@ type Object struct {
 	Size  int64
 	End   storage.End
 	Bytes uint64 // header and batches
+	// Records does not count control batches.
+	Records uint64
 	// Digest and Sealed (the last append time) are the footer's, and Created is the header's.
 	Digest          storage.Digest
 	Created, Sealed storage.Time
@@ -57,7 +59,7 @@ func ReadObject(ctx context.Context, b objectstore.Bucket, o objectstore.Info, n
 	}
 	return Object{
 		Name: n, Size: size, End: t.End, Bytes: uint64(t.Pos), Digest: t.Digest, Created: h.CreateTime,
-		Sealed: t.LastAppend, Transactional: t.Transactional,
+		Sealed: t.LastAppend, Transactional: t.Transactional, Records: t.DataRecords,
 	}, nil
 }
 
@@ -68,17 +70,25 @@ func FindObjects(
 	ctx context.Context, w *objectstore.Window, cluster storage.ClusterID, origin *metadata.Origin,
 	folded *metadata.Segment,
 ) ([]Object, error) {
-	r := folded.ID.Range
+	return FindAttempts(ctx, w, cluster, origin, folded, compaction.FirstAttempt)
+}
+
+// FindAttempts is FindObjects for the offsets of any entry, and for the attempts below a limit.
+func FindAttempts(
+	ctx context.Context, w *objectstore.Window, cluster storage.ClusterID, origin *metadata.Origin,
+	entry *metadata.Segment, below uint32,
+) ([]Object, error) {
+	r := entry.ID.Range
 	if origin != nil {
 		cluster, r.Topic = origin.Cluster, origin.Topic
 	}
 	var found []Object
 	footers := objectstore.NewPipeline(ctx)
 	defer footers.Stop()
-	err := w.Each(ctx, tiering.TopicPrefix(cluster, r.Topic), tiering.OffsetPrefix(cluster, r, folded.Base),
-		tiering.OffsetPrefix(cluster, r, folded.End.Next()), func(listed objectstore.Info) error {
+	err := w.Each(ctx, tiering.TopicPrefix(cluster, r.Topic), tiering.OffsetPrefix(cluster, r, entry.Base),
+		tiering.OffsetPrefix(cluster, r, entry.End.Next()), func(listed objectstore.Info) error {
 			n, err := tiering.ParseKey(cluster, listed.Key)
-			if err != nil || n.Attempt >= compaction.FirstAttempt {
+			if err != nil || n.Attempt >= below {
 				return nil
 			}
 			return footers.Add(0, func(ctx context.Context) func() error {

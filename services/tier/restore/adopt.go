@@ -7,7 +7,9 @@ import (
 	"fmt"
 	"slices"
 	"sort"
+	"time"
 
+	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/tier/buckets"
 	"github.com/malachilog/malachi/services/tier/fold"
@@ -202,16 +204,28 @@ func (a *adoption) count(ctx context.Context, seg *metadata.Segment, err error) 
 	return nil
 }
 
+// maxCopyAttempts ends an adoption whose copies of one segment keep being refused.
+const maxCopyAttempts = 20
+
 // copyObject runs concurrently, so it uses none of the fields that change.
 func (a *adoption) copyObject(ctx context.Context, t *metadata.Topic, seg *metadata.Segment) error {
 	err := a.deps.Upload.Copy(ctx, a.to, t, seg, a.policy)
-	if errors.Is(err, storage.ErrConflict) {
-		// After a leader change, the reservation of a key can conflict with its own first proposal.
-		if read, readErr := a.deps.ControlPlane.ReadTopic(ctx, t.Name); readErr == nil && read.UID == t.UID {
-			if now := read.SegmentOrCompacted(seg.ID); now != nil && isForeign(now) {
-				err = a.deps.Upload.Copy(ctx, a.to, read, now, a.policy)
-			}
+	// The reservation of a key can conflict with its own repeated proposal, or with another
+	// adoption. Under load, that happens several times in a row.
+	backoff := pause.Backoff{First: 10 * time.Millisecond, Max: time.Second}
+	for n := 1; n < maxCopyAttempts && errors.Is(err, storage.ErrConflict) && !a.topics.Paused(); n++ {
+		if err := pause.For(ctx, backoff.Next()); err != nil {
+			return err
 		}
+		read, readErr := a.deps.ControlPlane.ReadTopic(ctx, t.Name)
+		if readErr != nil || read.UID != t.UID {
+			break
+		}
+		now := read.SegmentOrCompacted(seg.ID)
+		if now == nil || !isForeign(now) {
+			break
+		}
+		err = a.deps.Upload.Copy(ctx, a.to, read, now, a.policy)
 	}
 	if errors.Is(err, storage.ErrConflict) && !a.needsSource(seg) {
 		return nil

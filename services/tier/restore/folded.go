@@ -129,7 +129,13 @@ type pageChecker struct {
 	src     Source
 	m       *manifest.Topic
 	in      *Input
-	windows map[string]*objectstore.Window // by URL
+	windows map[windowID]*objectstore.Window
+}
+
+// windowID separates a topic's own keys from its borrowed keys, which have another prefix.
+type windowID struct {
+	url        string
+	isBorrowed bool
 }
 
 // checkEntry returns the entries to restore for a folded one. Those that stay folded have their
@@ -138,7 +144,8 @@ type pageChecker struct {
 // The source is preferred, even without the page, so that a restore from a complete copy does not
 // depend on the original bucket.
 func (c *pageChecker) checkEntry(ctx context.Context, folded *metadata.Segment) ([]manifest.Segment, error) {
-	f, window := folded.Folded(), c.window(c.src.Bucket, c.src.URL)
+	f := folded.Folded()
+	window := c.window(c.src.Bucket, c.src.URL, f.Origin)
 	entries, objects, err := c.checkIn(ctx, window, c.src.URL, folded)
 	if entries != nil || err != nil {
 		return entries, err
@@ -157,7 +164,7 @@ func (c *pageChecker) checkEntry(ctx context.Context, folded *metadata.Segment) 
 			return nil, err
 		}
 		if other.bucket != nil {
-			entries, more, err := c.checkIn(ctx, c.window(other.bucket, other.url), other.url, folded)
+			entries, more, err := c.checkIn(ctx, c.window(other.bucket, other.url, f.Origin), other.url, folded)
 			if entries != nil || err != nil {
 				return entries, err
 			}
@@ -169,11 +176,12 @@ func (c *pageChecker) checkEntry(ctx context.Context, folded *metadata.Segment) 
 
 func isFolded(seg *metadata.Segment) bool { return seg.Folded() != nil }
 
-func (c *pageChecker) window(b objectstore.Bucket, url string) *objectstore.Window {
-	if c.windows[url] == nil {
-		c.windows[url] = &objectstore.Window{Bucket: b}
+func (c *pageChecker) window(b objectstore.Bucket, url string, origin *metadata.Origin) *objectstore.Window {
+	id := windowID{url, origin != nil}
+	if c.windows[id] == nil {
+		c.windows[id] = &objectstore.Window{Bucket: b}
 	}
-	return c.windows[url]
+	return c.windows[id]
 }
 
 // checkIn compares a folded entry's page with the listing of one bucket. If the bucket lacks the

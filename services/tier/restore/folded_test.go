@@ -2,10 +2,15 @@ package restore
 
 import (
 	"context"
+	"slices"
 	"sort"
 	"strings"
+	"sync/atomic"
 	"testing"
+	"testing/synctest"
+	"time"
 
+	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/tier/manifests"
 	"github.com/malachilog/malachi/storage"
@@ -16,21 +21,29 @@ import (
 	"github.com/malachilog/malachi/tiering/page"
 )
 
-// longHistory is a bucket with the pages of one range. It computes the listing of their objects
+// longHistory is a bucket with the pages of a topic. It computes the listing of their objects
 // instead of storing them.
 type longHistory struct {
 	*memstore.Store
 	manifest *manifest.Topic
-	segments int
-	lists    int
+	segments int // of each range
+	latency  time.Duration
+	lists    atomic.Int64
+	listings listingCache
 }
 
-func newLongHistory(t testing.TB, segments int) *longHistory {
-	t.Helper()
-	r := manifest.Range{
-		ID: rangeID(0, 0), State: manifest.RangeActive, SealedEnd: storage.End(segments), NextSegment: uint32(segments),
+// newLongHistory returns a topic with 2^depth ranges.
+func newLongHistory(t testing.TB, depth uint8, segments int) *longHistory {
+	h := &longHistory{Store: memstore.New(memstore.Config{}), manifest: topic(), segments: segments}
+	h.manifest.InitialRanges = 1 << depth
+	for seq := range uint32(1) << depth {
+		h.addRange(t, active(rangeID(0, seq), storage.Slice{Prefix: seq, Depth: depth}), segments)
 	}
-	h := &longHistory{Store: memstore.New(memstore.Config{}), manifest: topic(r), segments: segments}
+	return h
+}
+
+func (h *longHistory) addRange(t testing.TB, r manifest.Range, segments int) {
+	r.SealedEnd, r.NextSegment = storage.End(segments), uint32(segments)
 	for first := 0; first < segments; first += page.MaxEntries {
 		p := page.Page{Range: r.ID}
 		for i := first; i < min(first+page.MaxEntries, segments); i++ {
@@ -48,54 +61,91 @@ func newLongHistory(t testing.TB, segments int) *longHistory {
 			t.Fatal(err)
 		}
 		folded := metadata.NewFolded(r.ID, ref, 0, &metadata.Location{Bucket: "here"}, p.Entries)
-		h.manifest.Ranges[0].Segments = append(h.manifest.Ranges[0].Segments, manifests.FromSegment(folded))
+		r.Segments = append(r.Segments, manifests.FromSegment(folded))
 	}
-	return h
+	h.manifest.Ranges = append(h.manifest.Ranges, r)
 }
 
 func (h *longHistory) List(_ context.Context, prefix, after string, _ int) (p objectstore.Page, _ error) {
-	h.lists++
+	h.lists.Add(1)
+	<-time.After(h.latency)
+	ranges := slices.SortedFunc(slices.Values(h.manifest.Ranges), func(a, b manifest.Range) int {
+		return strings.Compare(a.ID.String(), b.ID.String())
+	})
 	key := func(i int) string {
-		id := storage.SegmentID{Range: h.manifest.Ranges[0].ID, Seq: uint32(i)}
-		return tiering.Name{Segment: id, Base: storage.Offset(i), Attempt: 1}.Key(h.manifest.Cluster)
+		id := storage.SegmentID{Range: ranges[i/h.segments].ID, Seq: uint32(i % h.segments)}
+		return tiering.Name{Segment: id, Base: storage.Offset(id.Seq), Attempt: 1}.Key(h.manifest.Cluster)
 	}
-	i := sort.Search(h.segments, func(i int) bool { return key(i) > after })
-	for ; i < h.segments && len(p.Objects) < objectstore.MaxList && strings.HasPrefix(key(i), prefix); i++ {
+	total := len(ranges) * h.segments
+	i := sort.Search(total, func(i int) bool { return key(i) > after })
+	for ; i < total && len(p.Objects) < objectstore.MaxList && strings.HasPrefix(key(i), prefix); i++ {
 		p.Objects = append(p.Objects, objectstore.Info{Key: key(i), Size: 10})
 	}
-	p.More = i < h.segments
+	p.More = i < total
 	return p, nil
 }
 
 // plan plans the restore, and returns the number of requests.
-func (h *longHistory) plan(t testing.TB) int {
+func (h *longHistory) plan(t testing.TB, restoreID string) int {
 	t.Helper()
-	requests := func() int { return h.lists + h.Calls(memstore.Get) + h.Calls(memstore.Head) }
+	requests := func() int { return int(h.lists.Load()) + h.Calls(memstore.Get) + h.Calls(memstore.Head) }
 	before := requests()
-	in, err := Gather(t.Context(), Source{Bucket: h, URL: "here"}, h.manifest)
+	src := Source{Bucket: h, URL: "here", restoreID: restoreID, listings: &h.listings}
+	in, err := Gather(t.Context(), src, h.manifest)
 	if err != nil {
 		t.Fatal(err)
 	}
 	in.Timeline = 1
 	p, err := Plan(in)
-	if err != nil || p.Segments != h.segments || len(p.Holes) > 0 ||
+	if err != nil || p.Segments != h.segments*len(h.manifest.Ranges) || len(p.Holes) > 0 ||
 		len(p.State.Ranges[0].Segments) != len(h.manifest.Ranges[0].Segments) {
 		t.Fatalf("%+v, %v", p, err)
 	}
 	return requests() - before
 }
 
-func TestPlanReadsEachPageAndListsOnce(t *testing.T) {
-	const pages, lists, ends = 10, 20, 2 // the ends are where unfolded objects would be
-	if got := newLongHistory(t, 20_000).plan(t); got != pages+lists+ends {
-		t.Errorf("%d requests", got)
+func TestRestoreListsConcurrentlyAndOnce(t *testing.T) {
+	const objects, fewest = 32_768, 33
+	for _, depth := range []uint8{0, 4, 8} {
+		synctest.Test(t, func(t *testing.T) {
+			h, began := newLongHistory(t, depth, objects>>depth), time.Now()
+			h.latency = time.Second
+			h.plan(t, "restore")
+			if again := h.plan(t, "restore"); again > 0 {
+				t.Errorf("the second plan takes %d requests", again)
+			}
+			trips, pages := int(time.Since(began)/h.latency), max(objects/page.MaxEntries, 1<<depth)
+			t.Logf("%d ranges: %d listings in %d round trips", 1<<depth, h.lists.Load(), trips)
+			if h.lists.Load() > fewest*12/10 || trips > 9 || h.Calls(memstore.Get) != pages {
+				t.Errorf("too many requests, with %d for %d pages", h.Calls(memstore.Get), pages)
+			}
+		})
 	}
 }
 
+func TestListingServesOneRestoreOfOneManifest(t *testing.T) {
+	inv.Covers(t, "INV-B22")
+	synctest.Test(t, func(t *testing.T) {
+		h := newLongHistory(t, 0, 10)
+		requireListing := func(id, when string) {
+			if h.plan(t, id) == 0 {
+				t.Errorf("a listing is reused %s", when)
+			}
+		}
+		for _, id := range []string{"", "", "first", "second"} {
+			requireListing(id, "by another restore")
+		}
+		h.manifest.MetaVersion++
+		requireListing("second", "for another manifest")
+		<-time.After(listingLifetime + time.Second)
+		requireListing("second", "after its lifetime")
+	})
+}
+
 func BenchmarkPlanOfAMillionSegments(b *testing.B) {
-	h := newLongHistory(b, 1_000_000)
+	h := newLongHistory(b, 0, 1_000_000)
 	for b.Loop() {
-		b.ReportMetric(float64(h.plan(b)), "requests")
+		b.ReportMetric(float64(h.plan(b, "")), "requests")
 	}
 }
 

@@ -5,14 +5,9 @@ import (
 	"errors"
 	"fmt"
 	"maps"
-	"slices"
 	"strings"
 
-	"github.com/malachilog/malachi/services/controlplane/metadata"
-	"github.com/malachilog/malachi/services/tier/rebuild"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/compaction"
-	"github.com/malachilog/malachi/tiering"
 	"github.com/malachilog/malachi/tiering/manifest"
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
@@ -25,6 +20,10 @@ type Source struct {
 	Open func(ctx context.Context, url string) (b objectstore.Bucket, as string, err error)
 	// WithoutUnreachable treats objects in other, unreachable buckets as missing.
 	WithoutUnreachable bool
+
+	// With a restoreID, Gather reuses the listings that were made under the same ID.
+	restoreID string
+	listings  *listingCache
 }
 
 // Unreachable reports that another bucket with segments of the topic cannot be accessed.
@@ -73,29 +72,24 @@ func Clusters(ctx context.Context, b objectstore.Bucket) (out []storage.ClusterI
 // *Unreachable.
 func Gather(ctx context.Context, src Source, m *manifest.Topic) (in Input, err error) {
 	in = Input{UID: m.UID, Name: m.Name, Unreachable: map[string]bool{}, Lost: map[storage.SegmentID]string{}}
-	pages := pageChecker{src: src, m: m, in: &in, windows: map[string]*objectstore.Window{}}
-	m, err = replaceFolded(m, func(folded *metadata.Segment) ([]manifest.Segment, error) {
-		return pages.checkEntry(ctx, folded)
-	})
+	listed, err := gatherListing(ctx, src, m, &in)
 	if err != nil {
 		return in, err
 	}
-	sizes, more, err := listObjects(ctx, src, m, foldedIntervals(m))
+	places, err := locateObjects(ctx, src, in.Manifest, listed, in.Unreachable)
 	if err != nil {
 		return in, err
 	}
-	in.Manifest, in.Unlisted = m, more
-	places, err := locateObjects(ctx, src, m, sizes, in.Unreachable)
 	in.Locate = func(r storage.RangeID, s *manifest.Segment) string {
 		return places[m.ObjectKey(r, s, s.Object.Attempt, s.Object.Origin)]
 	}
-	return in, err
+	return in, substituteInputs(ctx, src, in, places)
 }
 
-// locateObjects returns the bucket's URL for each object of m, or "" if it is missing. sizes holds
-// the listed sizes. It adds to unreachable as headInOther does.
+// locateObjects returns the bucket's URL for each object of m, or "" if it is missing. listed holds
+// the keys that are known to be in the source. It adds to unreachable as headInOther does.
 func locateObjects(
-	ctx context.Context, src Source, m *manifest.Topic, sizes map[string]int64, unreachable map[string]bool,
+	ctx context.Context, src Source, m *manifest.Topic, listed, unreachable map[string]bool,
 ) (map[string]string, error) {
 	places, heads := map[string]string{}, objectstore.NewPipeline(ctx)
 	defer heads.Stop()
@@ -108,7 +102,7 @@ func locateObjects(
 				continue
 			}
 			key := m.ObjectKey(r.ID, s, s.Object.Attempt, s.Object.Origin)
-			if hasAllRecords(sizes[key], s) {
+			if listed[key] {
 				places[key] = src.URL
 				continue
 			}
@@ -135,100 +129,10 @@ func locateObjects(
 	return places, heads.Wait()
 }
 
-// interval holds the keys between from and to.
-type interval struct{ from, to string }
-
-// foldedIntervals returns the keys that m's folded entries cover, in order.
-func foldedIntervals(m *manifest.Topic) (out []interval) {
-	for _, r := range m.Ranges {
-		for _, s := range r.Segments {
-			if s.Folded != nil && s.End.Holds(s.Base) {
-				from := tiering.OffsetPrefix(m.Cluster, r.ID, s.Base)
-				out = append(out, interval{from, tiering.OffsetPrefix(m.Cluster, r.ID, s.End.Next())})
-			}
-		}
-	}
-	slices.SortFunc(out, func(a, b interval) int { return strings.Compare(a.from, b.from) })
-	return out
-}
-
-// listObjects returns the sizes of the objects that m's plain entries name, by key, and the
-// complete objects that may be news to m. It does not list the intervals in skip.
-func listObjects(
-	ctx context.Context, src Source, m *manifest.Topic, skip []interval,
-) (sizes map[string]int64, more []rebuild.Object, err error) {
-	sizes = map[string]int64{}
-	ranges := map[storage.RangeID]*manifest.Range{}
-	for i := range m.Ranges {
-		r := &m.Ranges[i]
-		ranges[r.ID] = r
-		for k := range r.Segments {
-			if s := &r.Segments[k]; s.Object != nil {
-				sizes[m.ObjectKey(r.ID, s, s.Object.Attempt, s.Object.Origin)] = 0
-			}
-		}
-	}
-	footers := objectstore.NewPipeline(ctx)
-	defer footers.Stop()
-	visit := func(o objectstore.Info) error {
-		if _, named := sizes[o.Key]; named {
-			sizes[o.Key] = o.Size
-			return nil
-		}
-		n, err := tiering.ParseKey(m.Cluster, o.Key)
-		if err != nil || isAccountedFor(ranges[n.Segment.Range], n) {
-			return nil
-		}
-		return footers.Add(0, func(ctx context.Context) func() error {
-			found, err := rebuild.ReadObject(ctx, src.Bucket, o, n)
-			return func() error {
-				if errors.Is(err, storage.ErrCorrupt) {
-					return nil // an abandoned upload or corruption; Plan reports the hole
-				}
-				found.Bucket = src.URL
-				more = append(more, found)
-				return err
-			}
-		})
-	}
-	w, after := objectstore.Window{Bucket: src.Bucket}, ""
-	for _, next := range append(skip, interval{}) {
-		if err := w.Each(ctx, tiering.TopicPrefix(m.Cluster, m.UID), after, next.from, visit); err != nil {
-			return nil, nil, fmt.Errorf("objects of topic %s: %w", m.Name, err)
-		}
-		after = next.to
-	}
-	if err := footers.Wait(); err != nil {
-		return nil, nil, fmt.Errorf("objects of topic %s: %w", m.Name, err)
-	}
-	return sizes, more, nil
-}
-
 // hasAllRecords reports whether an object of this size can hold all of a segment's records. A
 // truncated footer can be rebuilt.
 func hasAllRecords(size int64, s *manifest.Segment) bool {
 	return size == int64(s.Object.Bytes) || (size < int64(s.Object.Bytes) && size >= int64(s.Bytes))
-}
-
-// isAccountedFor reports whether an object that no plain entry names cannot add to its range r:
-// the range has deleted or compacted the segment, or has folded it with this attempt or a later
-// one.
-func isAccountedFor(r *manifest.Range, n tiering.Name) bool {
-	compacted := n.Attempt >= compaction.FirstAttempt
-	if r == nil {
-		return compacted
-	}
-	s := findEntry(r, n.Segment.Seq)
-	if s != nil && s.Compacted != nil {
-		return s.Seq != n.Segment.Seq || n.Attempt < s.Compacted.Pass // otherwise it may be a copy
-	}
-	if compacted { // what it replaces is kept until a manifest lists it
-		return true
-	}
-	if s == nil {
-		return n.Segment.Seq < r.NextSegment
-	}
-	return s.Folded != nil && (!isLiveFolded(r, s) || (s.Folded.Origin.IsZero() && n.Attempt == 1))
 }
 
 // locateObject looks for an unlisted object with HEAD, first in the source and then in its recorded

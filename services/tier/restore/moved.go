@@ -33,7 +33,7 @@ func (s *Service) planNewest(
 		return first, err
 	}
 	moved, err := s.planTopic(ctx, newest, ref, newUID, want)
-	if moved.Deleted && isRenamed {
+	if moved.Deleted && !want.WithDeleted && isRenamed {
 		return first, err
 	}
 	// The source can be lost before it writes a backup there. Rewound groups need none.
@@ -84,7 +84,8 @@ func (s *Service) findNewerBucket(
 		if errors.Is(err, storage.ErrCorrupt) || errors.Is(err, storage.ErrNewerFormat) {
 			r.addNote("it may have a later state in " + named + ", where its manifests are unreadable")
 		}
-		if err != nil {
+		// The version of an outdated tombstone is high, but its state is not later than a deletion.
+		if err != nil || (r.Deleted && other.IsOutdatedTombstone()) {
 			continue
 		}
 		p, known := src.state.NamedPolicy(other.Policy)

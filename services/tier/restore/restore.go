@@ -8,7 +8,7 @@
 //
 // A restored range is never appended to, because consumers may have read past the uploaded data. It
 // is sealed, and a successor on a new timeline takes its writes. Consumers past its end are
-// notified of the loss. Deleted data stays deleted.
+// notified of the loss. Deleted data stays deleted, unless the caller asks for a deleted topic.
 //
 // The source's watermarks show until when a plan is complete, which transactions may be torn, and
 // where groups can resume without skipping input: see package watermark.
@@ -97,6 +97,7 @@ type Service struct {
 	schemas  atomic.Pointer[sourceSchemas]
 
 	watermarks watermarkCache
+	listings   listingCache
 }
 
 // New returns the service. It does no I/O.
@@ -162,6 +163,11 @@ type Options struct {
 	CompleteTime *storage.Time
 	// RewindGroups resumes the consumer groups where they stood at CompleteTime.
 	RewindGroups bool
+	// WithDeleted restores a topic that the source has deleted. AcceptOlderState does so even if
+	// the bucket may lack the topic's last trims and erasures.
+	WithDeleted, AcceptOlderState bool
+	// RestoreID, if not empty, lets the calls that share it list each topic only once.
+	RestoreID string
 
 	history *history // if nil, planTopic ignores the watermarks
 }
@@ -250,18 +256,25 @@ func (s *Service) planTopic(
 	if want.Topic != "" && m.Name != want.Topic {
 		return out, nil
 	}
+	if out.Deleted {
+		if out.Why, err = s.explainDeleted(ctx, b, url, m, want); out.Why != "" || err != nil {
+			return out, err
+		}
+		m.State = manifest.TopicActive // only in this copy
+	}
 	// The manifest can precede the topic's first transaction, so the watermark adds its roles.
 	if want.history != nil {
 		m.Transactions |= topicconfig.Roles(want.history.newest.Find(m.UID).Transactions) &
 			(topicconfig.Input | topicconfig.Output)
 	}
 	needs := max(levelOfTopic(m), want.history.findLevel())
-	if level := s.topics.CachedState().Level; level < needs && !out.Deleted {
+	if level := s.topics.CachedState().Level; level < needs {
 		out.Why = (&controlplane.LevelError{Needs: needs, Cluster: level}).Error()
 		return out, nil
 	}
 	in, err := Gather(ctx, Source{
 		Bucket: b, URL: url, Open: s.secondaryOpener(want), WithoutUnreachable: want.WithoutUnreachable,
+		restoreID: want.RestoreID, listings: &s.listings,
 	}, m)
 	if unreachable := (*Unreachable)(nil); errors.As(err, &unreachable) && ctx.Err() == nil {
 		s.log.WarnContext(ctx, "a bucket with segments of a topic is not accessible",
@@ -298,19 +311,21 @@ func (s *Service) planGathered(
 	if want.As != "" {
 		in.Name = want.As
 	}
-	if !out.Deleted {
-		if in.Groups, err = readGroups(ctx, b, m, &out); err != nil {
-			return out, err
-		}
+	if in.Groups, err = readGroups(ctx, b, m, &out); err != nil {
+		return out, err
 	}
 	m.Transactions |= findRoles(in)
-	if level := s.topics.CachedState().Level; m.Transactions != 0 && level < storage.LevelTransactions && !out.Deleted {
+	if level := s.topics.CachedState().Level; m.Transactions != 0 && level < storage.LevelTransactions {
 		out.Why = (&controlplane.LevelError{Needs: storage.LevelTransactions, Cluster: level}).Error()
 		return out, nil
 	}
 	if out.Plan, err = Plan(in); err != nil {
 		out.Why = err.Error()
 		return out, nil
+	}
+	if out.Deleted {
+		err = out.finishDeleted(in)
+		return out, err
 	}
 	if want.history == nil {
 		return out, nil

@@ -148,7 +148,7 @@ func (s *Survey) readBucket(ctx context.Context, at *surveyedBucket, open OpenFu
 	defer reads.Stop()
 	for _, uid := range uids {
 		earlier := s.topics[uid]
-		if err := reads.Add(0, func(ctx context.Context) func() error {
+		if err := reads.Add(objectstore.TopicBytes, func(ctx context.Context) func() error {
 			// The reads run concurrently, and do not modify the survey. The pipeline calls the
 			// returned functions one at a time, so those need no lock.
 			found, notes, err := s.readTopic(ctx, Source{Bucket: b, URL: at.url}, uid, earlier)
@@ -185,13 +185,13 @@ func (s *Survey) readTopic(
 	if m = found.newestState(cluster, s.findOwnTopic(uid)); m == nil || m.State == manifest.TopicDeleting {
 		return &found, notes, nil
 	}
-	_, more, err := listObjects(ctx, src, m, nil)
+	objects, err := listObjects(ctx, src, m, interval{})
 	if err != nil {
 		return &found, notes, err
 	}
 	r := Restorable{Note: note}
 	groups, err := readGroups(ctx, src.Bucket, m, &r)
-	found.more, found.groups = slices.Concat(found.more, more), slices.Concat(found.groups, groups)
+	found.more, found.groups = slices.Concat(found.more, objects.unlisted), slices.Concat(found.groups, groups)
 	if r.hasGroupBackup {
 		byBucket := map[string][]manifest.GroupPosition{src.URL: groups}
 		maps.Copy(byBucket, found.groupsByBucket)

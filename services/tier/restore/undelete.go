@@ -253,7 +253,8 @@ func selectDeletion(all []metadata.Deletion, name string, uid storage.TopicUID) 
 	return metadata.Deletion{}, fmt.Errorf("there is no such deletion: %w", storage.ErrTopicNotFound)
 }
 
-var errOutdatedState = fmt.Errorf("an older state could return trimmed or erased records: %w", storage.ErrConflict)
+var errOutdatedState = fmt.Errorf("an older state could return trimmed or erased records; to accept that, use "+
+	"`malachi restore` with --topic, --as and --accept-older-state: %w", storage.ErrConflict)
 
 // chooseUndeletedUID reuses the UID of an interrupted import, which the new import then replaces.
 func chooseUndeletedUID(restored []*metadata.Topic, source storage.TopicUID, name string) storage.TopicUID {
