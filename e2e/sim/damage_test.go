@@ -95,16 +95,7 @@ func (r *run) restoreDamaged(s step) string {
 		accepted = []int{exitPartly}
 		removeRound(t, objects, rounds[lost])
 	}
-	maps.Copy(objects, r.readBackup("/m1/cluster/")) // the policies
-	from := r.world.Bucket(r.uniqueName("backup"))
-	for _, key := range objects.list("") {
-		r.putObject(from, key, objects[key])
-	}
-	r.command(commandTime, []string{
-		"restore", "--yes", "--from", from.URL, "--cluster", r.client.Cluster(), "--topic", t.Name, "--as", t.Name,
-	}, accepted...)
-	from.Vanish()
-	t.Renumber()
+	r.restoreBackup(t, objects, accepted)
 	if now := r.describe(t).Topic; !maps.Equal(now.Overrides, before.Overrides) || now.Policy != before.Policy ||
 		now.Partitioner != before.Partitioner || now.ActiveRanges != before.ActiveRanges {
 		r.violate("topics", "a restore has changed %v to %v", before, now)

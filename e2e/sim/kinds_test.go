@@ -92,6 +92,7 @@ var kinds = []kind{
 	{"mirror planned|planned|lost", 2, (*run).promoteMirror,
 		"CreateMirror CopyBatches CopyGroups PromoteMirror RewindMirrorGroups AppendLateBatch"},
 	{"block-upload 0|1", 1, (*run).blockUpload, ""},
+	{"restore-replica LAYOUT live|deleted", 2, (*run).restoreReplica, ""},
 	{"damage-indexes LAYOUT seg|page|keys", 2, (*run).damageIndexes, ""},
 	{"damage-batch 1|2|all|all", 2, (*run).damageBatch, ""},
 

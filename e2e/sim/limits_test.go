@@ -56,6 +56,8 @@ var limitChoices = map[string]string{
 	"compaction.marker-seconds": "20 40",
 	"compaction.dirty-bytes":    "1",
 
+	"restore.stripe-objects": "1 3",
+
 	"bucket.part-bytes":    "4096 16384",
 	"bucket.chunk-bytes":   "1024 4096",
 	"bucket.cache-bytes":   "262144",

@@ -36,6 +36,9 @@ func (t *Topic) Lose(r *Record) {
 	t.damaged = true
 }
 
+// AllowLossGaps permits gaps that report a possible loss. No record may be missing for that reason.
+func (t *Topic) AllowLossGaps() { t.damaged = true }
+
 // LoseDisks permits the loss of the records since the last Flush. The next Consumer of each topic
 // decides which of them have survived. Those that a surviving disk holds must be there, or else be
 // passed to CheckSalvaged.

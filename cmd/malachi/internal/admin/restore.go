@@ -3,6 +3,7 @@ package admin
 import (
 	"cmp"
 	"context"
+	"crypto/rand"
 	"errors"
 	"fmt"
 	"slices"
@@ -28,6 +29,12 @@ type restoreFlags struct {
 	withoutUnreachable       bool
 	ignoreSchemas, adopt     bool
 	rewindGroups             bool
+	acceptOlderState         bool
+
+	// These have no flag.
+	id          string // see PlanRestoreRequest.RestoreId
+	withDeleted bool
+	asks        restoreQuestions
 }
 
 func newRestore(std terminal.Streams) *cobra.Command {
@@ -35,7 +42,9 @@ func newRestore(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "restore --from URL", Short: "Restore topics from a bucket", Args: flags.Subcommand,
 		Long: `Restore policies, topics and consumer groups from another cluster's bucket,
-which is only read. The command shows a plan and asks for confirmation.
+which is only read. The command shows a plan and asks for confirmation. Without
+--yes, it also asks whether to import users, rewind groups and adopt the topics.
+A deleted topic is restored only if --topic names it.
 
 Existing topics are not affected, and restored ones keep what they kept in the
 source. If the command is interrupted, run it again. Exit code 7 means that
@@ -63,6 +72,8 @@ Restored topics read from the source bucket until --adopt or
 		"restore topics even if their schema IDs name other schemas in this cluster")
 	fl.BoolVar(&f.adopt, "adopt", false, "then copy the restored topics into this cluster's bucket")
 	fl.BoolVar(&f.rewindGroups, "rewind-groups", false, "resume consumer groups from before the first lost record")
+	fl.BoolVar(&f.acceptOlderState, "accept-older-state", false,
+		"restore a deleted --topic even if trimmed or erased records can return")
 	fl.BoolVarP(&f.yes, "yes", "y", false, "skip the confirmation")
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
@@ -79,6 +90,13 @@ Restored topics read from the source bucket until --adopt or
 		if f.uid != "" && f.topic == "" {
 			return exit.Usage("--uid selects one of the topics of a name: add --topic")
 		}
+		if f.acceptOlderState && f.topic == "" {
+			return exit.Usage("--accept-older-state applies to one deleted topic: name it with --topic")
+		}
+		if terminal.Is(std.In) && !f.yes && !f.plan {
+			f.asks = restoreQuestions{users: true, rewind: !fl.Changed("rewind-groups"), adopt: !fl.Changed("adopt")}
+		}
+		f.id = rand.Text()
 		f.from = bucketurl.Absolute(f.from)
 		return session.With(cmd, func(s *session.Session) error {
 			return runRestore(cmd.Context(), s, f, out.Value, std)
@@ -96,19 +114,35 @@ Everyone who can reach it could read and delete the restored topics. To protect 
      or create the users and keys again.
   4. Run "malachi access set enforce".`
 
-func runRestore(ctx context.Context, s *session.Session, f restoreFlags, format string, std terminal.Streams) error {
-	watch := watchBuckets(ctx, s, &std)
+// planSelected returns the plan of the topics that the flags select.
+func planSelected(
+	ctx context.Context, s *session.Session, f restoreFlags, std terminal.Streams,
+) (*v1.PlanRestoreResponse, error) {
+	defer watchBuckets(ctx, s, &std).stop() // so that nothing interrupts the plan and the questions
 	plan, err := planWithRisks(ctx, s, f, std)
-	watch.stop() // so that nothing interrupts the plan and the question
 	if err != nil {
-		return err
+		return nil, err
 	}
 	selectTopics(plan, f)
 	switch {
 	case f.topic != "" && len(plan.GetTopics()) == 0:
-		return explainMissingTopic(plan, f)
+		return nil, explainMissingTopic(plan, f)
 	case len(plan.GetTopics())+len(plan.GetPolicies()) == 0:
-		return fmt.Errorf("the bucket has no manifests of cluster %s: %w", plan.GetCluster(), storage.ErrTopicNotFound)
+		return nil, fmt.Errorf("the bucket has no manifests of cluster %s: %w",
+			plan.GetCluster(), storage.ErrTopicNotFound)
+	case namesDeletedTopic(plan, f):
+		return planDeleted(ctx, s, f, std)
+	}
+	return plan, nil
+}
+
+func runRestore(ctx context.Context, s *session.Session, f restoreFlags, format string, std terminal.Streams) error {
+	plan, err := planSelected(ctx, s, f, std)
+	if err != nil {
+		return err
+	}
+	if plan, err = askRestoreQuestions(ctx, s, &f, plan, std); err != nil {
+		return err
 	}
 	err = terminal.Show(std.Out, format, plan, func(row func(...any)) { restoreTable(plan, row) })
 	for _, notice := range slices.Concat(plan.GetNotices(), describeCompleteness(plan, f.rewindGroups)) {
@@ -193,6 +227,9 @@ func restoreTable(plan *v1.PlanRestoreResponse, row func(...any)) {
 		}
 		if t.GetNotRestorable() == "" {
 			times := "complete until: " + formatBackupTime(t.GetCompleteTime())
+			if t.GetDeleted() {
+				times = "deleted in the source"
+			}
 			if at := t.GetLastUploadTime(); at != nil {
 				times += "; last upload: " + formatBackupTime(at)
 			}
@@ -236,7 +273,7 @@ func omitDeletedPredecessors(plan *v1.PlanRestoreResponse) []*v1.RestorableTopic
 		isInUse[t.GetName()] = true
 	}
 	return slices.DeleteFunc(slices.Clone(plan.GetTopics()), func(t *v1.RestorableTopic) bool {
-		return t.GetDeleted() && isInUse[t.GetName()]
+		return t.GetDeleted() && t.GetNotRestorable() != "" && isInUse[t.GetName()]
 	})
 }
 
@@ -299,7 +336,7 @@ func restoreTopics(
 	defer wait()
 	for i, t := range plan.GetTopics() {
 		if t.GetNotRestorable() != "" {
-			if !t.GetDeleted() {
+			if !t.GetDeleted() || namesDeletedTopic(plan, f) {
 				faults = append(faults, fmt.Errorf("topic %s cannot be restored: %s",
 					cmp.Or(t.GetName(), t.GetUid()), t.GetNotRestorable()))
 			}
@@ -346,11 +383,6 @@ func restoreTopics(
 		}
 		terminal.Say(std.Err, "%s %s: up to %s, %s, %skept %s", verb, name, terminal.Count(restored.GetRecords(),
 			"record"), terminal.Count(restored.GetBytes(), "byte"), groups, restored.GetKept())
-	}
-	if f.topic != "" && done == 0 && len(faults) == 0 {
-		faults = append(faults,
-			fmt.Errorf("topic %s cannot be restored because it was deleted; "+
-				"use `malachi topic undelete`, or an older copy of the bucket", f.topic))
 	}
 	terminal.Say(std.Err, "%s restored", terminal.Count(done, "topic"))
 	if done > 0 && f.as == "" && f.adopt {

@@ -37,6 +37,7 @@ func planRestore(
 		From: f.from, Cluster: f.cluster, WithoutPolicies: f.topic != "", Topic: f.topic, As: f.as,
 		WithoutUnreachable: f.withoutUnreachable, Page: &v1.PageRequest{PageSize: planPage},
 		IgnoreSchemaConflicts: f.ignoreSchemas, CompleteTime: complete, RewindGroups: f.rewindGroups,
+		WithDeleted: f.withDeleted, AcceptOlderState: f.acceptOlderState, RestoreId: f.id,
 	}
 	var planned []*v1.RestorableTopic
 	var advice string
@@ -88,12 +89,19 @@ func selectTopics(plan *v1.PlanRestoreResponse, f restoreFlags) {
 		add(t.GetName(), t.GetCreateTime().AsTime())
 	}
 	for _, t := range plan.GetTopics() {
-		if t.GetNotRestorable() == "" && t.GetCreateTime().AsTime().Before(newest[t.GetName()]) {
-			t.NotRestorable = fmt.Sprintf("a newer topic has its name; restore this one with "+
-				"`malachi restore --from '%s' --cluster %s --topic %s --uid %s --as NAME`",
-				strings.ReplaceAll(f.from, "'", `'\''`), plan.GetCluster(), t.GetName(), t.GetUid())
+		if t.GetDeleted() {
+			t.NotRestorable = fmt.Sprintf("it was deleted; restore it with `%s`", formatRestoreOf(plan, f, t))
+		} else if t.GetNotRestorable() == "" && t.GetCreateTime().AsTime().Before(newest[t.GetName()]) {
+			t.NotRestorable = fmt.Sprintf("a newer topic has its name; restore this one with `%s --as NAME`",
+				formatRestoreOf(plan, f, t))
 		}
 	}
+}
+
+// formatRestoreOf returns the command that restores exactly one topic of a plan.
+func formatRestoreOf(plan *v1.PlanRestoreResponse, f restoreFlags, t *v1.RestorableTopic) string {
+	return fmt.Sprintf("malachi restore --from '%s' --cluster %s --topic %s --uid %s",
+		strings.ReplaceAll(f.from, "'", `'\''`), plan.GetCluster(), t.GetName(), t.GetUid())
 }
 
 // restoreTopic restores a topic of a plan, or finishes an earlier restore of it.
@@ -106,6 +114,7 @@ func restoreTopic(
 				From: f.from, Cluster: plan.GetCluster(), Uid: t.GetUid(), As: f.as,
 				WithoutUnreachable: f.withoutUnreachable, IgnoreSchemaConflicts: f.ignoreSchemas,
 				CompleteTime: plan.GetCompleteTime(), RewindGroups: f.rewindGroups,
+				WithDeleted: t.GetDeleted(), AcceptOlderState: f.acceptOlderState, RestoreId: f.id,
 			})
 		e, ok := errors.AsType[*client.Error](err)
 		isComplete := ok && e.Reason == v1.Reason_TOPIC_EXISTS // another restore has added them

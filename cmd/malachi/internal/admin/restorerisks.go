@@ -70,7 +70,7 @@ func describeCompleteness(plan *v1.PlanRestoreResponse, rewinds bool) (lines []s
 	var complete *timestamppb.Timestamp
 	topics, gaps, groups := 0, 0, uint64(0)
 	for _, t := range plan.GetTopics() {
-		if t.GetNotRestorable() != "" {
+		if t.GetNotRestorable() != "" || t.GetDeleted() {
 			continue
 		}
 		if topics++; topics == 1 {

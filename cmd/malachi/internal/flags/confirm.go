@@ -11,8 +11,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 )
 
-// Confirm prompts before an irreversible action, unless yes is set. If ctx is cancelled, the
-// goroutine that reads stdin remains until the process exits.
+// Confirm prompts before an irreversible action, unless yes is set.
 func Confirm(ctx context.Context, std terminal.Streams, yes bool, question string) error {
 	if yes {
 		return nil
@@ -20,10 +19,29 @@ func Confirm(ctx context.Context, std terminal.Streams, yes bool, question strin
 	if err := MustConfirm(std, yes); err != nil {
 		return err
 	}
-	fmt.Fprintf(std.Err, "%s [y/N] ", terminal.Escape(question))
+	isConfirmed, err := Ask(ctx, std, question)
+	if err == nil && !isConfirmed {
+		return fmt.Errorf("not confirmed: nothing was done")
+	}
+	return err
+}
+
+// Ask prompts for yes or no. The default is no.
+func Ask(ctx context.Context, std terminal.Streams, question string) (bool, error) {
+	word, err := Prompt(ctx, std, question+" [y/N]")
+	return strings.EqualFold(word, "y") || strings.EqualFold(word, "yes"), err
+}
+
+// maxAnswerBytes is enough for a path.
+const maxAnswerBytes = 4096
+
+// Prompt reads a line from a terminal. If ctx is cancelled, the goroutine that reads stdin remains
+// until the process exits.
+func Prompt(ctx context.Context, std terminal.Streams, question string) (string, error) {
+	fmt.Fprintf(std.Err, "%s ", terminal.Escape(question))
 	answer := make(chan string, 1)
 	go func() {
-		line, _ := bufio.NewReader(io.LimitReader(std.In, 64)).ReadString('\n') // a read error means no
+		line, _ := bufio.NewReader(io.LimitReader(std.In, maxAnswerBytes)).ReadString('\n') // a read error means no
 		answer <- line
 	}()
 	line := ""
@@ -35,12 +53,9 @@ func Confirm(ctx context.Context, std terminal.Streams, yes bool, question strin
 		fmt.Fprintln(std.Err) // end the prompt's line
 	}
 	if ctx.Err() != nil {
-		return fmt.Errorf("not confirmed: nothing was done: %w", exit.ErrInterrupted)
+		return "", fmt.Errorf("not confirmed: nothing was done: %w", exit.ErrInterrupted)
 	}
-	if word := strings.ToLower(strings.TrimSpace(line)); word != "y" && word != "yes" {
-		return fmt.Errorf("not confirmed: nothing was done")
-	}
-	return nil
+	return strings.TrimSpace(line), nil
 }
 
 // MustConfirm fails early if Confirm would need a terminal and there is none.

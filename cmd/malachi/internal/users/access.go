@@ -50,19 +50,24 @@ confirm the change.`,
 			return exit.Usage("mode %q%s", args[0], flags.DidYouMean(args[0], modes, "want open, audit or enforce"))
 		}
 		mode := v1.AccessMode(v1.AccessMode_value[strings.ToUpper(args[0])])
-		if mode == v1.AccessMode_ENFORCE && !*yes {
-			if err := confirmEnforce(ctx, s, std); err != nil {
-				return err
-			}
-		}
-		resp, err := session.Call(ctx, s, "set access mode", s.Access().SetAccess, &v1.SetAccessRequest{Mode: mode})
-		if err != nil {
-			return err
-		}
-		terminal.Say(std.Err, "the access mode is %s", formatMode(resp.GetMode()))
-		return checkConfirmed(resp.GetUnconfirmedBrokers())
+		return SetMode(ctx, s, std, mode, *yes)
 	})
 	return cmd
+}
+
+// SetMode sets the access mode, as "malachi access set" does.
+func SetMode(ctx context.Context, s *session.Session, std terminal.Streams, mode v1.AccessMode, yes bool) error {
+	if mode == v1.AccessMode_ENFORCE && !yes {
+		if err := confirmEnforce(ctx, s, std); err != nil {
+			return err
+		}
+	}
+	resp, err := session.Call(ctx, s, "set access mode", s.Access().SetAccess, &v1.SetAccessRequest{Mode: mode})
+	if err != nil {
+		return err
+	}
+	terminal.Say(std.Err, "the access mode is %s", formatMode(resp.GetMode()))
+	return checkConfirmed(resp.GetUnconfirmedBrokers())
 }
 
 // confirmEnforce asks if enforcing would refuse callers that were active recently.

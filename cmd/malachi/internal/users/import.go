@@ -46,56 +46,61 @@ they are.`,
 	}
 	replace := cmd.Flags().Bool("replace", false, "overwrite existing users")
 	cmd.RunE = session.RunE(func(ctx context.Context, s *session.Session, args []string) error {
-		backup, err := readExport(args[0], std.In)
-		if err != nil {
-			return fmt.Errorf("%s: %w", args[0], err)
-		}
-		var existing existingUsers // with --replace, none needs protection
-		if !*replace && hasACLs(backup) {
-			existing, err = readExistingUsers(ctx, s)
-			if err != nil {
-				return err
-			}
-		}
-		others := slices.DeleteFunc(slices.Clone(backup.GetOtherAcls()), existing.wouldGain)
-		if err := createACLs(ctx, s, others); err != nil {
-			return err
-		}
-		var unconfirmed []string
-		users, imported := backup.GetUsers(), 0
-		for _, u := range users {
-			resp, err := importUser(ctx, s, u, existing, *replace)
-			switch {
-			case errors.Is(err, client.ErrUserExists):
-				terminal.Say(std.Err, "malachi: skipped %s, which exists and differs", u.GetName())
-			case errors.Is(err, errWouldGain):
-				terminal.Say(std.Err, "malachi: skipped %s: %v", u.GetName(), err)
-			case err != nil && imported > 0:
-				return fmt.Errorf("imported %d of %d users, then %s failed: %w: %w",
-					imported, len(users), u.GetName(), err, exit.ErrPartly)
-			case err != nil:
-				return fmt.Errorf("user %s: %w", u.GetName(), err)
-			default:
-				imported++
-				unconfirmed = append(unconfirmed, resp.GetUnconfirmedBrokers()...)
-			}
-		}
-		if imported < len(users) {
-			return fmt.Errorf("imported %d of %d users; --replace overwrites the others: %w",
-				imported, len(users), exit.ErrPartly)
-		}
-		if skipped := len(backup.GetOtherAcls()) - len(others); skipped > 0 {
-			return fmt.Errorf("skipped %s that would give existing users more access; --replace creates them: %w",
-				terminal.Count(skipped, "Kafka ACL"), exit.ErrPartly)
-		}
-		terminal.Say(std.Err, "imported %s", terminal.Count(imported, "user"))
-		me, err := session.Call(ctx, s, "read the access mode", s.Access().WhoAmI, &v1.WhoAmIRequest{})
-		if err == nil && me.GetMode() != v1.AccessMode_ENFORCE {
-			terminal.Say(std.Err, "malachi: their grants are not enforced until you run `malachi access set enforce`")
-		}
-		return checkConfirmed(slices.Compact(slices.Sorted(slices.Values(unconfirmed))))
+		return Import(ctx, s, std, args[0], *replace)
 	})
 	return cmd
+}
+
+// Import creates the users and ACLs of an export, as "malachi user import" does.
+func Import(ctx context.Context, s *session.Session, std terminal.Streams, path string, replace bool) error {
+	backup, err := readExport(path, std.In)
+	if err != nil {
+		return fmt.Errorf("%s: %w", path, err)
+	}
+	var existing existingUsers // with --replace, none needs protection
+	if !replace && hasACLs(backup) {
+		existing, err = readExistingUsers(ctx, s)
+		if err != nil {
+			return err
+		}
+	}
+	others := slices.DeleteFunc(slices.Clone(backup.GetOtherAcls()), existing.wouldGain)
+	if err := createACLs(ctx, s, others); err != nil {
+		return err
+	}
+	var unconfirmed []string
+	users, imported := backup.GetUsers(), 0
+	for _, u := range users {
+		resp, err := importUser(ctx, s, u, existing, replace)
+		switch {
+		case errors.Is(err, client.ErrUserExists):
+			terminal.Say(std.Err, "malachi: skipped %s, which exists and differs", u.GetName())
+		case errors.Is(err, errWouldGain):
+			terminal.Say(std.Err, "malachi: skipped %s: %v", u.GetName(), err)
+		case err != nil && imported > 0:
+			return fmt.Errorf("imported %d of %d users, then %s failed: %w: %w",
+				imported, len(users), u.GetName(), err, exit.ErrPartly)
+		case err != nil:
+			return fmt.Errorf("user %s: %w", u.GetName(), err)
+		default:
+			imported++
+			unconfirmed = append(unconfirmed, resp.GetUnconfirmedBrokers()...)
+		}
+	}
+	if imported < len(users) {
+		return fmt.Errorf("imported %d of %d users; --replace overwrites the others: %w",
+			imported, len(users), exit.ErrPartly)
+	}
+	if skipped := len(backup.GetOtherAcls()) - len(others); skipped > 0 {
+		return fmt.Errorf("skipped %s that would give existing users more access; --replace creates them: %w",
+			terminal.Count(skipped, "Kafka ACL"), exit.ErrPartly)
+	}
+	terminal.Say(std.Err, "imported %s", terminal.Count(imported, "user"))
+	me, err := session.Call(ctx, s, "read the access mode", s.Access().WhoAmI, &v1.WhoAmIRequest{})
+	if err == nil && me.GetMode() != v1.AccessMode_ENFORCE {
+		terminal.Say(std.Err, "malachi: their grants are not enforced until you run `malachi access set enforce`")
+	}
+	return checkConfirmed(slices.Compact(slices.Sorted(slices.Values(unconfirmed))))
 }
 
 // existingUsers is what the cluster had before an import. The zero value has no users.
