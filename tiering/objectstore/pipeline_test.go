@@ -14,7 +14,7 @@ import (
 )
 
 func TestPipelineIsOrderedAndBounded(t *testing.T) {
-	for bytes, want := range map[int64]int{0: 32, 8 << 20: 4, 1 << 30: 1} {
+	for bytes, want := range map[int64]int{0: 128, objectstore.TopicBytes: 32, 8 << 20: 4, 1 << 30: 1} {
 		synctest.Test(t, func(t *testing.T) {
 			p, used, most := objectstore.NewPipeline(t.Context()), 0, 0
 			defer p.Stop()

@@ -234,7 +234,7 @@ func TestHungRequestTimesOut(t *testing.T) {
 				w.Errorf("%s ended after %v", op, took)
 			}
 		})
-		if s := w.b.Stats(); s.Limit != 64 {
+		if s := w.b.Stats(); s.Limit != 256 {
 			w.Errorf("silence moved the limit: %+v", s)
 		}
 		w.healed(55)
