@@ -286,7 +286,7 @@ func TestCompactedSegmentsExpireWithTheirRecords(t *testing.T) {
 		f.StartAll()
 		f.compact()
 		f.expect("old", "a")
-		Pass(11 * time.Minute)
+		Pass(61 * time.Minute) // a long history expires once an hour
 		f.expect("a")
 	})
 }
