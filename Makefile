@@ -117,7 +117,7 @@ e2e: PKGS = $(call list_e2e)
 test: ## run the packages' tests; ALL=1 adds the end-to-end and long ones, RACE=1 the race detector, TEST_FLAGS=-count=1 skips the cache
 e2e: ## run the end-to-end tests: the CLI, the protocols and the simulated cluster; ALL=1 adds the long ones
 test e2e: .tools/gotestsum $(if $(ALL),.tools/versitygw .tools/fake-gcs-server)
-	$(WITH_TOOLS) $(WITH_BROKER) $(if $(RACE),$(RACE_ENV),$(GC_ENV)) $(GO_TEST) $(PARALLEL) $(if $(RACE),-race -p 2) \
+	$(WITH_TOOLS) $(WITH_BROKER) $(if $(RACE),$(RACE_ENV),$(GC_ENV)) $(GO_TEST) $(PARALLEL) $(if $(RACE),-race -p 2 -timeout 60m) \
 	  $(if $(ALL),,-short) $(PKGS)
 
 # Each package has its own command, so that a new long test does not discard the results of others.
