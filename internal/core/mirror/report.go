@@ -25,7 +25,10 @@ const SoftwareName = "malachi-mirror"
 
 // SoftwareVersion goes with SoftwareName. To all versions but FirstSoftwareVersion, a Malachi
 // source also lists its elastic topics, with INVALID_TOPIC_EXCEPTION.
-const FirstSoftwareVersion, SoftwareVersion = "1", "2"
+const (
+	FirstSoftwareVersion = "1"
+	SoftwareVersion      = "2"
+)
 
 const nanosPerMilli = 1_000_000
 
