@@ -265,6 +265,11 @@ const (
 	LevelInheritedHolds Level = 22
 	// LevelOwnTombstones lets delete.retention.ms apply (override.Set.OwnTombstones).
 	LevelOwnTombstones Level = 22
+	// LevelVerbatimBatches allows version 4 of the batch format, which holds Kafka batches.
+	LevelVerbatimBatches Level = 22
+	// LevelTopicCodecs lets a topic record which codecs its Kafka consumers have
+	// (override.Set.KafkaCodecs and OwnCompression).
+	LevelTopicCodecs Level = 22
 	// LevelPacedPolls lets brokers put a member's pace into its cursor, which older versions would
 	// refuse.
 	LevelPacedPolls Level = 22

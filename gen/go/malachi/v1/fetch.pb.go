@@ -323,9 +323,9 @@ type FetchRequest struct {
 	// Return only matching records. RAW returns the whole batches that contain a match.
 	Filter *Filter `protobuf:"bytes,11,opt,name=filter,proto3" json:"filter,omitempty"`
 	// With RAW: the newest batch format version that the client can read; 0 means 1. Newer batches
-	// are converted. In version 1, a tombstone is a record with an empty value. Version 3 has large
-	// records, and cannot be converted: the page ends before such a batch, and the next fails with
-	// CONFLICT.
+	// are converted. In version 1, a tombstone is a record with an empty value. Large records need
+	// version 3: for an older client, the page ends before such a batch, and the next fails with
+	// CONFLICT. Version 4 holds compressed Kafka batches.
 	BatchVersion uint32 `protobuf:"varint,12,opt,name=batch_version,json=batchVersion,proto3" json:"batch_version,omitempty"`
 	// Return keys and values in the wire format of a schema registry as JSON, in the form that
 	// `encoding` gives to JSON text. The filter's `contains` then searches that JSON, also with RAW,

@@ -229,9 +229,9 @@ class FetchRequest(Message[_FetchRequestFields]):
             ```
         batch_version:
             With RAW: the newest batch format version that the client can read; 0 means 1. Newer batches
-            are converted. In version 1, a tombstone is a record with an empty value. Version 3 has large
-            records, and cannot be converted: the page ends before such a batch, and the next fails with
-            CONFLICT.
+            are converted. In version 1, a tombstone is a record with an empty value. Large records need
+            version 3: for an older client, the page ends before such a batch, and the next fails with
+            CONFLICT. Version 4 holds compressed Kafka batches.
 
             ```proto
             uint32 batch_version = 12;

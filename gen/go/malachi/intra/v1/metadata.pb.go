@@ -7898,8 +7898,12 @@ type TopicOverrides struct {
 	KafkaSizes bool `protobuf:"varint,6,opt,name=kafka_sizes,json=kafkaSizes,proto3" json:"kafka_sizes,omitempty"`
 	// From level 22.
 	OwnTombstones bool `protobuf:"varint,7,opt,name=own_tombstones,json=ownTombstones,proto3" json:"own_tombstones,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// From level 22.
+	KafkaCodecs bool `protobuf:"varint,8,opt,name=kafka_codecs,json=kafkaCodecs,proto3" json:"kafka_codecs,omitempty"`
+	// From level 22.
+	OwnCompression bool `protobuf:"varint,9,opt,name=own_compression,json=ownCompression,proto3" json:"own_compression,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *TopicOverrides) Reset() {
@@ -7977,6 +7981,20 @@ func (x *TopicOverrides) GetKafkaSizes() bool {
 func (x *TopicOverrides) GetOwnTombstones() bool {
 	if x != nil {
 		return x.OwnTombstones
+	}
+	return false
+}
+
+func (x *TopicOverrides) GetKafkaCodecs() bool {
+	if x != nil {
+		return x.KafkaCodecs
+	}
+	return false
+}
+
+func (x *TopicOverrides) GetOwnCompression() bool {
+	if x != nil {
+		return x.OwnCompression
 	}
 	return false
 }
@@ -8799,7 +8817,7 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x06pinned\x18\x01 \x01(\bR\x06pinned\x12\x16\n" +
 	"\x06number\x18\x02 \x01(\x05R\x06number\x12\x12\n" +
 	"\x04base\x18\x03 \x01(\x03R\x04base\x12\x16\n" +
-	"\x06copied\x18\x04 \x01(\bR\x06copied\"\x88\x02\n" +
+	"\x06copied\x18\x04 \x01(\bR\x06copied\"\xd4\x02\n" +
 	"\x0eTopicOverrides\x12\x18\n" +
 	"\acleanup\x18\x01 \x01(\rR\acleanup\x12\x1b\n" +
 	"\x06millis\x18\x02 \x01(\x12H\x00R\x06millis\x88\x01\x01\x12\x19\n" +
@@ -8808,7 +8826,9 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\bdeclared\x18\x05 \x01(\tR\bdeclared\x12\x1f\n" +
 	"\vkafka_sizes\x18\x06 \x01(\bR\n" +
 	"kafkaSizes\x12%\n" +
-	"\x0eown_tombstones\x18\a \x01(\bR\rownTombstonesB\t\n" +
+	"\x0eown_tombstones\x18\a \x01(\bR\rownTombstones\x12!\n" +
+	"\fkafka_codecs\x18\b \x01(\bR\vkafkaCodecs\x12'\n" +
+	"\x0fown_compression\x18\t \x01(\bR\x0eownCompressionB\t\n" +
 	"\a_millisB\b\n" +
 	"\x06_bytes\"\x9e\x03\n" +
 	"\tTopicHold\x12\x19\n" +
