@@ -17,7 +17,7 @@ RACE ?=
 # In tests, a panic of a background job ends its broker, so that the test fails.
 test test-long test-seeded e2e quickstarts modules drill chaos sdk-test conformance console-test: export TEST_MALACHI_EXIT_ON_PANIC := 1
 
-# Tests use fixed seeds: see internal/testseed.
+# Tests use fixed seeds: see internal/testutil/testseed.
 SEED ?= 0
 test test-long test-seeded check e2e modules: export RAPID_SEED = $(patsubst 0,1,$(SEED))
 
@@ -105,7 +105,7 @@ PARALLEL := -p 4 -parallel 4
 # that follow cost more than clearing the old memory.
 RACE_ENV := CGO_ENABLED=1 GORACE='atexit_sleep_ms=0 clear_shadow_mmap_threshold=67108864'
 # Most tests have small heaps, and would spend a quarter of their time collecting garbage.
-# internal/testhost hides these variables from the brokers that tests start.
+# internal/testutil/testhost hides these variables from the brokers that tests start.
 GC_ENV := GOGC=400 GOMEMLIMIT=3GiB
 
 # Prints the packages of the end-to-end tests or, with -v, all others.

@@ -10,8 +10,8 @@ import (
 	"testing"
 
 	"github.com/malachilog/malachi/internal/process"
-	"github.com/malachilog/malachi/internal/testhost"
-	"github.com/malachilog/malachi/internal/testport"
+	"github.com/malachilog/malachi/internal/testutil/testhost"
+	"github.com/malachilog/malachi/internal/testutil/testport"
 )
 
 // The servers take turns with one data directory, as they do after a user installs MinIO.

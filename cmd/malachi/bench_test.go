@@ -18,8 +18,8 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
-	"github.com/malachilog/malachi/internal/testport"
-	"github.com/malachilog/malachi/internal/testwait"
+	"github.com/malachilog/malachi/internal/testutil/testport"
+	"github.com/malachilog/malachi/internal/testutil/testwait"
 )
 
 func runBenchLine(t *testing.T, args ...string) (code int, out, diag string) {

@@ -11,7 +11,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/malachilog/malachi/internal/testwait"
+	"github.com/malachilog/malachi/internal/testutil/testwait"
 )
 
 func TestSystemdIsNotifiedOfReadinessAndShutdown(t *testing.T) {

@@ -11,7 +11,7 @@ import (
 
 	"github.com/malachilog/malachi/client/clienttest"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
-	"github.com/malachilog/malachi/internal/testwait"
+	"github.com/malachilog/malachi/internal/testutil/testwait"
 )
 
 func TestPasswordPromptHidesItsInputAndRestoresTheEcho(t *testing.T) {

@@ -18,7 +18,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	api "github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/internal/core/access"
-	"github.com/malachilog/malachi/internal/testwait"
+	"github.com/malachilog/malachi/internal/testutil/testwait"
 )
 
 // cluster is bootstrapped with adminKey.

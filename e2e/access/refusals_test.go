@@ -20,8 +20,8 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/e2e/testcluster"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/internal/testport"
-	"github.com/malachilog/malachi/internal/testwait"
+	"github.com/malachilog/malachi/internal/testutil/testport"
+	"github.com/malachilog/malachi/internal/testutil/testwait"
 )
 
 var refusedLine = regexp.MustCompile(

@@ -14,8 +14,8 @@ import (
 	"testing"
 
 	"github.com/malachilog/malachi/internal/process"
-	"github.com/malachilog/malachi/internal/testport"
-	"github.com/malachilog/malachi/internal/testwait"
+	"github.com/malachilog/malachi/internal/testutil/testport"
+	"github.com/malachilog/malachi/internal/testutil/testwait"
 )
 
 // sdk is one SDK in one runtime.

@@ -14,7 +14,7 @@ import (
 	"github.com/malachilog/malachi/e2e/conformance/protocol"
 	"github.com/malachilog/malachi/e2e/testcluster"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/internal/testwait"
+	"github.com/malachilog/malachi/internal/testutil/testwait"
 )
 
 func largeRecordsTravelFromKafkaAndBack(t *trial) {

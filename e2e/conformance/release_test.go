@@ -8,7 +8,7 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/malachilog/malachi/internal/testhost"
+	"github.com/malachilog/malachi/internal/testutil/testhost"
 )
 
 var release = flag.String("release", "", "commit of the release that TestRelease uses")

@@ -19,7 +19,7 @@ import (
 	"testing"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/internal/testwait"
+	"github.com/malachilog/malachi/internal/testutil/testwait"
 	"github.com/malachilog/malachi/tiering/objectstore/objecttest"
 )
 

@@ -19,7 +19,7 @@ import (
 
 	"github.com/malachilog/malachi/e2e/testcluster"
 	"github.com/malachilog/malachi/internal/pause"
-	"github.com/malachilog/malachi/internal/testwait"
+	"github.com/malachilog/malachi/internal/testutil/testwait"
 )
 
 // longDrills reports whether long drills are enabled, as they are by `make drill`.

@@ -20,7 +20,7 @@ import (
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/internal/pause"
-	"github.com/malachilog/malachi/internal/testwait"
+	"github.com/malachilog/malachi/internal/testutil/testwait"
 )
 
 // cgroup is the directory of a memory cgroup.

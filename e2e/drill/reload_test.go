@@ -6,7 +6,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/malachilog/malachi/internal/testwait"
+	"github.com/malachilog/malachi/internal/testutil/testwait"
 )
 
 func TestRepairRateChangesWithoutARestart(t *testing.T) {

@@ -9,8 +9,8 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/e2e/testcluster"
-	"github.com/malachilog/malachi/internal/testhost"
-	"github.com/malachilog/malachi/internal/testwait"
+	"github.com/malachilog/malachi/internal/testutil/testhost"
+	"github.com/malachilog/malachi/internal/testutil/testwait"
 )
 
 func TestSecondSignalEndsTheStopWaitGracefully(t *testing.T) {

@@ -12,8 +12,8 @@ import (
 
 	"github.com/malachilog/malachi/e2e/testcluster"
 	"github.com/malachilog/malachi/internal/process"
-	"github.com/malachilog/malachi/internal/testhost"
-	"github.com/malachilog/malachi/internal/testwait"
+	"github.com/malachilog/malachi/internal/testutil/testhost"
+	"github.com/malachilog/malachi/internal/testutil/testwait"
 )
 
 // findInstalled returns the last path that matches a pattern, for a test of the long suite.

@@ -21,7 +21,7 @@ import (
 	"github.com/malachilog/malachi/e2e/testcluster"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/access"
-	"github.com/malachilog/malachi/internal/testwait"
+	"github.com/malachilog/malachi/internal/testutil/testwait"
 )
 
 // prepareTerraform returns the command that runs a file of testdata, and the file of its variables.

@@ -22,8 +22,8 @@ import (
 	"github.com/malachilog/malachi/e2e/testcluster"
 	"github.com/malachilog/malachi/internal/core/access"
 	"github.com/malachilog/malachi/internal/process"
-	"github.com/malachilog/malachi/internal/testhost"
-	"github.com/malachilog/malachi/internal/testport"
+	"github.com/malachilog/malachi/internal/testutil/testhost"
+	"github.com/malachilog/malachi/internal/testutil/testport"
 	"github.com/malachilog/malachi/services/api/oidc"
 )
 

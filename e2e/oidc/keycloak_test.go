@@ -17,7 +17,7 @@ import (
 	"golang.org/x/oauth2"
 
 	"github.com/malachilog/malachi/internal/process"
-	"github.com/malachilog/malachi/internal/testport"
+	"github.com/malachilog/malachi/internal/testutil/testport"
 	"github.com/malachilog/malachi/services/api/oidc"
 )
 

@@ -10,8 +10,8 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/malachilog/malachi/internal/testport"
-	"github.com/malachilog/malachi/internal/testwait"
+	"github.com/malachilog/malachi/internal/testutil/testport"
+	"github.com/malachilog/malachi/internal/testutil/testwait"
 	"github.com/malachilog/malachi/services/api/oidc"
 )
 

@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/internal/pause"
-	"github.com/malachilog/malachi/internal/testwait"
+	"github.com/malachilog/malachi/internal/testutil/testwait"
 )
 
 var programs = flag.String("programs", "", "absolute path of the directory with malachi and collector")

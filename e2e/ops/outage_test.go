@@ -18,9 +18,9 @@ import (
 
 	"github.com/malachilog/malachi/e2e/testcluster"
 	"github.com/malachilog/malachi/internal/process"
-	"github.com/malachilog/malachi/internal/testhost"
-	"github.com/malachilog/malachi/internal/testport"
-	"github.com/malachilog/malachi/internal/testwait"
+	"github.com/malachilog/malachi/internal/testutil/testhost"
+	"github.com/malachilog/malachi/internal/testutil/testport"
+	"github.com/malachilog/malachi/internal/testutil/testwait"
 )
 
 func prometheusTool(t *testing.T, name string) string {

@@ -17,7 +17,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/malachilog/malachi/internal/testhost"
+	"github.com/malachilog/malachi/internal/testutil/testhost"
 )
 
 // pageTimeout is the timeout for the whole page on a busy machine. It normally takes under a

@@ -7,7 +7,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/malachilog/malachi/internal/testport"
+	"github.com/malachilog/malachi/internal/testutil/testport"
 )
 
 // Each case selects a page's shell blocks by keyword, and adds setup and follow-up commands.

@@ -10,8 +10,8 @@ import (
 	"testing"
 
 	"github.com/malachilog/malachi/e2e/inv"
-	"github.com/malachilog/malachi/internal/testhost"
-	"github.com/malachilog/malachi/internal/testwait"
+	"github.com/malachilog/malachi/internal/testutil/testhost"
+	"github.com/malachilog/malachi/internal/testutil/testwait"
 )
 
 // The values that a topic can end with. It starts with a=1, a=2, b=3 and a tombstone of c.

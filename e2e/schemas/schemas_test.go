@@ -12,7 +12,7 @@ import (
 
 	"github.com/malachilog/malachi/internal/schema"
 	"github.com/malachilog/malachi/internal/schema/formats"
-	"github.com/malachilog/malachi/internal/testhost"
+	"github.com/malachilog/malachi/internal/testutil/testhost"
 	"github.com/malachilog/malachi/storage/batch"
 )
 

@@ -15,7 +15,7 @@ import (
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/client/clienttest"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/internal/testwait"
+	"github.com/malachilog/malachi/internal/testutil/testwait"
 )
 
 func connectAs(t *testing.T, s *clienttest.Server, cfg client.Config) *client.Client {

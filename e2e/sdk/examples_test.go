@@ -9,7 +9,7 @@ import (
 	"testing"
 
 	"github.com/malachilog/malachi/client/clienttest"
-	"github.com/malachilog/malachi/internal/testhost"
+	"github.com/malachilog/malachi/internal/testutil/testhost"
 )
 
 // TestExamplesPrintWhatTheySay runs each example of package client against a new broker.

@@ -10,7 +10,7 @@ import (
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/client/clienttest"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/internal/testwait"
+	"github.com/malachilog/malachi/internal/testutil/testwait"
 )
 
 // shared tracks the values that a group's members have received.

@@ -18,7 +18,7 @@ import (
 	"github.com/malachilog/malachi/client/clienttest"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	api "github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
-	"github.com/malachilog/malachi/internal/testwait"
+	"github.com/malachilog/malachi/internal/testutil/testwait"
 )
 
 func readTopic(t *testing.T, c *client.Client, topic string) (all []client.Record) {

@@ -16,7 +16,7 @@ import (
 
 	"github.com/malachilog/malachi/e2e/sim/world"
 	"github.com/malachilog/malachi/internal/pause"
-	"github.com/malachilog/malachi/internal/testrace"
+	"github.com/malachilog/malachi/internal/testutil/testrace"
 )
 
 var showLogs = flag.Bool("sim.logs", false, "print the brokers' logs")

@@ -20,7 +20,7 @@ import (
 
 	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/process"
-	"github.com/malachilog/malachi/internal/testwait"
+	"github.com/malachilog/malachi/internal/testutil/testwait"
 	"github.com/malachilog/malachi/services/broker"
 )
 

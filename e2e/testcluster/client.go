@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/client"
-	"github.com/malachilog/malachi/internal/testwait"
+	"github.com/malachilog/malachi/internal/testutil/testwait"
 )
 
 // attemptTimeout bounds one attempt of a call, so that a broker that hangs does not hold it.

@@ -11,7 +11,7 @@ import (
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/inv"
-	"github.com/malachilog/malachi/internal/testhost"
+	"github.com/malachilog/malachi/internal/testutil/testhost"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/segment"

@@ -15,7 +15,7 @@ import (
 	"github.com/malachilog/malachi/e2e/testcluster"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/partition"
-	"github.com/malachilog/malachi/internal/testhost"
+	"github.com/malachilog/malachi/internal/testutil/testhost"
 )
 
 // The formats of feature levels 7 to 15: the topic "table" is indexed, compacted and erased, and

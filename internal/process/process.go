@@ -18,7 +18,7 @@ import (
 	"syscall"
 	"time"
 
-	_ "github.com/malachilog/malachi/internal/testenv" // shared test set-up
+	_ "github.com/malachilog/malachi/internal/testutil/testenv" // shared test set-up
 )
 
 // ErrEnded means that the process exited before it became ready.

@@ -20,8 +20,8 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
-	"github.com/malachilog/malachi/internal/testseed"
-	"github.com/malachilog/malachi/internal/testwait"
+	"github.com/malachilog/malachi/internal/testutil/testseed"
+	"github.com/malachilog/malachi/internal/testutil/testwait"
 )
 
 func (h *filterHistory) enableKeyIndex() {

@@ -13,7 +13,7 @@ import (
 
 	"github.com/malachilog/malachi/client"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/internal/testport"
+	"github.com/malachilog/malachi/internal/testutil/testport"
 	"github.com/malachilog/malachi/services/controlplane"
 )
 

@@ -11,7 +11,7 @@ import (
 
 	"github.com/malachilog/malachi/e2e/testcluster"
 	"github.com/malachilog/malachi/internal/core/access"
-	"github.com/malachilog/malachi/internal/testport"
+	"github.com/malachilog/malachi/internal/testutil/testport"
 )
 
 func TestKafkaListenerUsesTheTLSOfTheAPI(t *testing.T) {

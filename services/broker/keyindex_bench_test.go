@@ -12,7 +12,7 @@ import (
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/testcluster"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/internal/testhost"
+	"github.com/malachilog/malachi/internal/testutil/testhost"
 )
 
 // BenchmarkKeyIndex runs on three broker processes. The operations that it compares alternate, and

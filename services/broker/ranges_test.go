@@ -14,7 +14,7 @@ import (
 	"github.com/malachilog/malachi/client/clienttest"
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/internal/testwait"
+	"github.com/malachilog/malachi/internal/testutil/testwait"
 )
 
 // Each key's records arrive once and in order, even from a cursor that predates the first split.

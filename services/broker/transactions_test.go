@@ -9,7 +9,7 @@ import (
 
 	"github.com/malachilog/malachi/client/clienttest"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/internal/testwait"
+	"github.com/malachilog/malachi/internal/testutil/testwait"
 )
 
 func TestTransactionsAreMonitoredAndStagingIsNotAUsersTopic(t *testing.T) {

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/internal/core/group"
-	"github.com/malachilog/malachi/internal/testwait"
+	"github.com/malachilog/malachi/internal/testutil/testwait"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/tiering"

@@ -8,7 +8,7 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/internal/core/group"
 	"github.com/malachilog/malachi/internal/core/group/classic"
-	"github.com/malachilog/malachi/internal/testwait"
+	"github.com/malachilog/malachi/internal/testutil/testwait"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/tiering"

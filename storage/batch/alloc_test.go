@@ -3,7 +3,7 @@ package batch
 import (
 	"testing"
 
-	"github.com/malachilog/malachi/internal/testrace"
+	"github.com/malachilog/malachi/internal/testutil/testrace"
 	"github.com/malachilog/malachi/storage"
 )
 

@@ -6,7 +6,7 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/malachilog/malachi/internal/testseed"
+	"github.com/malachilog/malachi/internal/testutil/testseed"
 	"github.com/malachilog/malachi/storage"
 )
 

@@ -14,7 +14,7 @@ import (
 	"testing/synctest"
 
 	"github.com/malachilog/malachi/e2e/inv"
-	"github.com/malachilog/malachi/internal/testrace"
+	"github.com/malachilog/malachi/internal/testutil/testrace"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/journal"

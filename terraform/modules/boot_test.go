@@ -16,7 +16,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/malachilog/malachi/internal/testhost"
+	"github.com/malachilog/malachi/internal/testutil/testhost"
 )
 
 // commands are stubs that record their calls in the file "log". curl, apt-get and aws fail the

@@ -12,7 +12,7 @@ import (
 	"testing"
 
 	"github.com/malachilog/malachi/e2e/testcluster"
-	"github.com/malachilog/malachi/internal/testhost"
+	"github.com/malachilog/malachi/internal/testutil/testhost"
 )
 
 // readBlocks returns the code blocks of one language below a heading of docs/terraform.md.

@@ -13,7 +13,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/malachilog/malachi/internal/testwait"
+	"github.com/malachilog/malachi/internal/testutil/testwait"
 )
 
 const repository = "../../.."

@@ -17,7 +17,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/malachilog/malachi/internal/testwait"
+	"github.com/malachilog/malachi/internal/testutil/testwait"
 )
 
 // commandTimeout only ends a command that would hang.

@@ -172,7 +172,7 @@ func findPackage(file string) string {
 var (
 	rapidChecks = []symbol{{"pgregory.net/rapid", "Check"}, {"pgregory.net/rapid", "MakeCheck"}}
 	readsShort  = append([]symbol{{"testing", "Short"}}, rapidChecks...)
-	readsSeed   = append([]symbol{{"internal/testseed", "For"}}, rapidChecks...)
+	readsSeed   = append([]symbol{{"internal/testutil/testseed", "For"}}, rapidChecks...)
 )
 
 // printTests prints the arguments of go test for each package's tests that use one of the symbols.

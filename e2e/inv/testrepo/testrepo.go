@@ -37,7 +37,7 @@ func New(t *testing.T, root string) *Repo {
 	for _, pattern := range []string{
 		".ci/*", ".gitignore", "Makefile", "tools/tools.mk", "sdk/sdk.mk", "console/console.mk", "e2e/sim/sim.mk",
 		"e2e/containers/containers.mk",
-		"internal/version/VERSION", "internal/testhost/*.go", "e2e/inv/mutate/*.go",
+		"internal/version/VERSION", "internal/testutil/testhost/*.go", "e2e/inv/mutate/*.go",
 	} {
 		paths, err := filepath.Glob(filepath.Join(root, pattern))
 		r.check(err)

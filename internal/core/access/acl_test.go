@@ -9,7 +9,7 @@ import (
 	"testing"
 
 	"github.com/malachilog/malachi/e2e/inv"
-	"github.com/malachilog/malachi/internal/testseed"
+	"github.com/malachilog/malachi/internal/testutil/testseed"
 	"github.com/malachilog/malachi/storage"
 )
 

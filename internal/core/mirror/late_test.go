@@ -7,7 +7,7 @@ import (
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/internal/core/group"
-	"github.com/malachilog/malachi/internal/testseed"
+	"github.com/malachilog/malachi/internal/testutil/testseed"
 )
 
 // lateCall is a call of AppendLateBatch that has taken some of its steps.

@@ -9,7 +9,7 @@ import (
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/internal/schema"
-	"github.com/malachilog/malachi/internal/testrace"
+	"github.com/malachilog/malachi/internal/testutil/testrace"
 	"github.com/malachilog/malachi/storage"
 )
 

@@ -10,7 +10,7 @@ import (
 	"testing"
 
 	"github.com/malachilog/malachi/internal/schema"
-	"github.com/malachilog/malachi/internal/testseed"
+	"github.com/malachilog/malachi/internal/testutil/testseed"
 )
 
 // generator draws from so few names and values that the branches of a union often look alike.

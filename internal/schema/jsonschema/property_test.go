@@ -11,7 +11,7 @@ import (
 	library "github.com/santhosh-tekuri/jsonschema/v6"
 
 	"github.com/malachilog/malachi/internal/schema"
-	"github.com/malachilog/malachi/internal/testseed"
+	"github.com/malachilog/malachi/internal/testutil/testseed"
 )
 
 // generator draws from so few names and scalars that schemas and values often meet.

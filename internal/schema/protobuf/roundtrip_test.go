@@ -11,7 +11,7 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	"github.com/malachilog/malachi/internal/schema"
-	"github.com/malachilog/malachi/internal/testseed"
+	"github.com/malachilog/malachi/internal/testutil/testseed"
 )
 
 // appendRandomFields writes fields in any order, and repeats some. The message can be invalid.

@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/e2e/inv"
-	"github.com/malachilog/malachi/internal/testwait"
+	"github.com/malachilog/malachi/internal/testutil/testwait"
 )
 
 // Connections above the limit are closed immediately, until another client disconnects.

@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/malachilog/malachi/internal/testport"
+	"github.com/malachilog/malachi/internal/testutil/testport"
 )
 
 // Members listen on current. Nothing listens on stale, and no interface has it.

@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/e2e/inv"
-	"github.com/malachilog/malachi/internal/testwait"
+	"github.com/malachilog/malachi/internal/testutil/testwait"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/replication"
 	"github.com/malachilog/malachi/storage/vfs/faultfs"

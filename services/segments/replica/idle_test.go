@@ -7,7 +7,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/malachilog/malachi/internal/testwait"
+	"github.com/malachilog/malachi/internal/testutil/testwait"
 	"github.com/malachilog/malachi/services/segments/replica/wire"
 	"github.com/malachilog/malachi/storage"
 )

@@ -5,7 +5,7 @@ import (
 	"testing"
 
 	"github.com/malachilog/malachi/internal/tasks"
-	"github.com/malachilog/malachi/internal/testwait"
+	"github.com/malachilog/malachi/internal/testutil/testwait"
 	"github.com/malachilog/malachi/storage"
 )
 

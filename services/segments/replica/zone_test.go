@@ -3,7 +3,7 @@ package replica
 import (
 	"testing"
 
-	"github.com/malachilog/malachi/internal/testwait"
+	"github.com/malachilog/malachi/internal/testutil/testwait"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/segments/router"
 	"github.com/malachilog/malachi/storage"

@@ -33,7 +33,7 @@ import (
 	"google.golang.org/api/option"
 	gcs "google.golang.org/api/storage/v1"
 
-	_ "github.com/malachilog/malachi/internal/testenv" // shared test set-up
+	_ "github.com/malachilog/malachi/internal/testutil/testenv" // shared test set-up
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
 

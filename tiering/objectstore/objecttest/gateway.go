@@ -14,7 +14,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/malachilog/malachi/internal/testrace"
+	"github.com/malachilog/malachi/internal/testutil/testrace"
 )
 
 // Gateway is a real S3 server, versitygw or MinIO, running as a subprocess with test credentials.

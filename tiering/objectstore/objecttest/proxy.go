@@ -13,7 +13,7 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/malachilog/malachi/internal/testport"
+	"github.com/malachilog/malachi/internal/testutil/testport"
 )
 
 // Proxy injects faults between a driver and a real server, which exercises the driver's HTTP

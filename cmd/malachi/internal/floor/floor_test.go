@@ -9,7 +9,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/malachilog/malachi/internal/testhost"
+	"github.com/malachilog/malachi/internal/testutil/testhost"
 )
 
 func TestMeasureSetsAllFieldsAndCleansUp(t *testing.T) {

@@ -15,7 +15,7 @@ import (
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
-	"github.com/malachilog/malachi/internal/testseed"
+	"github.com/malachilog/malachi/internal/testutil/testseed"
 )
 
 func TestTextFormat(t *testing.T) {

@@ -8,7 +8,7 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/group"
-	"github.com/malachilog/malachi/internal/testseed"
+	"github.com/malachilog/malachi/internal/testutil/testseed"
 )
 
 // A pipeline writes one output for each input, and then commits. Two copiers take turns, and their

@@ -28,7 +28,7 @@ import (
 	sm "github.com/lni/dragonboat/v4/statemachine"
 
 	"github.com/malachilog/malachi/e2e/inv"
-	"github.com/malachilog/malachi/internal/testport"
+	"github.com/malachilog/malachi/internal/testutil/testport"
 	"github.com/malachilog/malachi/services/host/machine"
 	"github.com/malachilog/malachi/services/host/transport"
 	"github.com/malachilog/malachi/storage"

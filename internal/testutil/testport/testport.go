@@ -5,7 +5,7 @@ import (
 	"testing"
 
 	"github.com/malachilog/malachi/internal/freeport"
-	_ "github.com/malachilog/malachi/internal/testenv" // shared test set-up
+	_ "github.com/malachilog/malachi/internal/testutil/testenv" // shared test set-up
 )
 
 // Reserve returns n addresses with consecutive ports, reserved until the test ends.
