@@ -109,7 +109,7 @@ func newServer(dir string, log *slog.Logger) *Server {
 
 func (s *Server) start() error {
 	ctx, cancel := context.WithCancel(context.Background())
-	b, err := broker.Open(ctx, s.cfg, broker.Deps{Logger: s.log})
+	b, err := broker.Open(ctx, s.cfg, broker.Deps{Logger: s.log, UnderTest: true})
 	if err != nil {
 		cancel()
 		return fmt.Errorf("start broker: %w", err)

@@ -16,6 +16,7 @@ import (
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/client/clienttest"
+	_ "github.com/malachilog/malachi/internal/testutil/testenv" // shared test set-up
 )
 
 func TestOneTraceLeadsFromProducerToHandler(t *testing.T) {

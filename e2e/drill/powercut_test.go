@@ -125,9 +125,6 @@ type powerDrill struct {
 	lostSectors, lostFiles int
 }
 
-// asTestBinary lets a broker read sizes.Variable, so that it takes Raft snapshots all the time.
-const asTestBinary = "-ldflags=-X=testing.testBinary=1"
-
 func newPowerDrill(t *testing.T, binary, fileSystem string, brokers int) *powerDrill {
 	d := &powerDrill{rng: rand.New(rand.NewPCG(1, uint64(brokers))), bucket: t.TempDir()}
 	for range brokers { // first, so that they are unmounted after the brokers have exited
@@ -192,10 +189,7 @@ func TestPowerCuts(t *testing.T) {
 	if testing.Short() {
 		t.Skip("make test ALL=1 runs it")
 	}
-	binary, isChild := runInMountNamespace(
-		t,
-		func() string { return testhost.Build(t, "power-cuts", "", asTestBinary) },
-	)
+	binary, isChild := runInMountNamespace(t, func() string { return testhost.Binary(t) })
 	if !isChild {
 		return
 	}
@@ -281,5 +275,5 @@ func buildWithoutFsync(t *testing.T) string {
 	if err != nil {
 		t.Fatal(err)
 	}
-	return testhost.Build(t, "power-cuts-without-fsync", "", asTestBinary, "-overlay="+overlay)
+	return testhost.Build(t, "power-cuts-without-fsync", "", "-overlay="+overlay)
 }

@@ -101,7 +101,7 @@ func (b *Broker) launchHere() {
 	go func() {
 		defer close(exited)
 		log := slog.New(slog.NewTextHandler(&b.Log, &slog.HandlerOptions{Level: &b.LogLevel}))
-		opened, err := broker.Open(ctx, cfg, broker.Deps{Logger: log, InterceptJob: b.InterceptJob})
+		opened, err := broker.Open(ctx, cfg, broker.Deps{Logger: log, UnderTest: true, InterceptJob: b.InterceptJob})
 		if err != nil {
 			if ctx.Err() == nil {
 				b.t.Errorf("open broker %d: %v", b.Number, err)

@@ -17,8 +17,6 @@ import (
 	"sync"
 	"syscall"
 	"time"
-
-	_ "github.com/malachilog/malachi/internal/testutil/testenv" // shared test set-up
 )
 
 // ErrEnded means that the process exited before it became ready.

@@ -1,6 +1,6 @@
 // Package sizes lets the simulated cluster reduce internal sizes and counts, so that a few records
-// cross the limits that otherwise take gigabytes. Only test binaries can do that: some sizes must
-// be the same on all brokers of a cluster.
+// cross the limits that otherwise take gigabytes. The sizes are not settings, because some of them
+// must be the same on all brokers of a cluster.
 package sizes
 
 import (
@@ -8,19 +8,15 @@ import (
 	"os"
 	"strconv"
 	"strings"
-	"testing"
 )
 
 // Variable is the environment variable that lists the reduced sizes, as NAME=NUMBER with spaces in
 // between.
 const Variable = "TEST_MALACHI_SIZES"
 
-// Get returns normal, unless this is a test binary and Variable has the name. Call it once, and not
-// for each record. A new name also needs a row in e2e/sim/limits_test.go.
+// Get returns normal, unless Variable has the name. Call it once, and not for each record. A new
+// name also needs a row in e2e/sim/limits_test.go.
 func Get[N int | int64 | uint64](name string, normal N) N {
-	if !testing.Testing() {
-		return normal
-	}
 	for entry := range strings.FieldsSeq(os.Getenv(Variable)) {
 		if text, found := strings.CutPrefix(entry, name+"="); found {
 			reduced, err := strconv.Atoi(text)

@@ -14,7 +14,7 @@ func TestOpenBindsEveryBackEdge(t *testing.T) {
 		Data: t.TempDir(), API: anyPort, Ops: anyPort, RPC: anyPort, Raft: anyPort, Gossip: anyPort, Kafka: anyPort,
 		Bootstrap: true, Vnodes: 1, ElectionTimeout: 200 * time.Millisecond, DiskReserve: 1 << 20,
 		JournalFileBytes: 16 << 20, JournalMaxBytes: 64 << 20,
-	}, Deps{})
+	}, Deps{UnderTest: true})
 	if err != nil {
 		t.Fatal(err)
 	}

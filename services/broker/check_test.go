@@ -97,7 +97,7 @@ func TestForeignRaftDirIsRejectedBeforeAdmission(t *testing.T) {
 	for name, refuse := range map[string]func() error{
 		"check": func() error { return cfg.Check(t.Context()) },
 		"start": func() error {
-			_, err := Open(t.Context(), cfg, Deps{})
+			_, err := Open(t.Context(), cfg, Deps{UnderTest: true})
 			return err
 		},
 	} {

@@ -59,7 +59,7 @@ func TestClearFailedResumesAppendsInProcess(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-D8")
 	cfg := config(t.TempDir())
-	b, err := broker.Open(t.Context(), cfg, broker.Deps{})
+	b, err := broker.Open(t.Context(), cfg, broker.Deps{UnderTest: true})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -100,7 +100,7 @@ func TestClearFailedResumesAppendsInProcess(t *testing.T) {
 	if err := <-done; !errors.Is(err, broker.ErrRestart) {
 		t.Fatalf("the run ended with %v", err)
 	}
-	again, err := broker.Open(t.Context(), b.SameAddresses(cfg), broker.Deps{})
+	again, err := broker.Open(t.Context(), b.SameAddresses(cfg), broker.Deps{UnderTest: true})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -70,7 +70,7 @@ func TestInvalidDataPathIsRejected(t *testing.T) {
 			Data: data, API: "127.0.0.1:0", Ops: "127.0.0.1:0", RPC: "127.0.0.1:0", Raft: "127.0.0.1:0",
 			Gossip: "127.0.0.1:0", Bootstrap: true,
 		},
-			Deps{})
+			Deps{UnderTest: true})
 		if !errors.Is(err, storage.ErrDataDirRefused) {
 			t.Errorf("%s: %v", data, err)
 		}

@@ -31,7 +31,10 @@ type Deps struct {
 	// ReloadRepairRate, if not nil, returns the current value of Config.EffectiveRepairRate. One
 	// goroutine calls it every few seconds.
 	ReloadRepairRate func() (uint64, error)
-	// InterceptJob is for tests that inject panics. In other tests, a job's panic ends the process.
+	// UnderTest makes a job's panic end the process, so that the test fails. It also keeps the
+	// broker's health independent of how full the host's disk is.
+	UnderTest bool
+	// InterceptJob is for tests that inject panics, which then do not end the process.
 	InterceptJob jobs.Interceptor
 	// InitialLevel is for tests that bootstrap a cluster at an earlier feature level.
 	InitialLevel storage.Level

@@ -50,7 +50,7 @@ func TestWaitingBrokerIsLiveButNotReady(t *testing.T) {
 		_, err := Open(ctx, Config{
 			Data: t.TempDir(), API: ports[0], Ops: ports[1], RPC: "127.0.0.1:0", Raft: "127.0.0.1:0",
 			Gossip: "127.0.0.1:0", Join: []string{ports[2]}, JournalFileBytes: 16 << 20, JournalMaxBytes: 64 << 20,
-		}, Deps{})
+		}, Deps{UnderTest: true})
 		ended <- err
 	}()
 	if code, text := get(t, "http://"+ports[1]+"/livez"); code != 200 {
@@ -108,7 +108,7 @@ func TestRequestsWaitForTheCoordinator(t *testing.T) {
 		Data: t.TempDir(), API: anyPort, Ops: anyPort, RPC: anyPort, Raft: anyPort, Gossip: anyPort,
 		Bootstrap: true, Vnodes: 1, ElectionTimeout: 200 * time.Millisecond, DiskReserve: 1 << 20,
 		JournalFileBytes: 16 << 20, JournalMaxBytes: 64 << 20,
-	}, Deps{})
+	}, Deps{UnderTest: true})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -2,23 +2,15 @@ package broker
 
 import (
 	"context"
-	"os"
-	"testing"
 
 	"golang.org/x/sync/errgroup"
 
 	"github.com/malachilog/malachi/internal/jobs"
 )
 
-// exitOnPanicVariable makes a job's panic end the process. The Makefile sets it for the brokers
-// that tests start as processes.
-const exitOnPanicVariable = "TEST_MALACHI_EXIT_ON_PANIC"
-
-func isTest() bool { return testing.Testing() || os.Getenv(exitOnPanicVariable) != "" }
-
 func (b *Broker) newSupervisor() *jobs.Supervisor {
 	return jobs.NewSupervisor(
-		jobs.Config{ExitOnPanic: isTest() && b.deps.InterceptJob == nil},
+		jobs.Config{ExitOnPanic: b.deps.UnderTest && b.deps.InterceptJob == nil},
 		jobs.Deps{Logger: b.log, Intercept: b.deps.InterceptJob},
 	)
 }

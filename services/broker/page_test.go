@@ -72,7 +72,7 @@ func TestConsoleCanBeDisabled(t *testing.T) {
 	t.Parallel()
 	cfg := config(t.TempDir())
 	cfg.DisableConsole = true
-	b, err := broker.Open(t.Context(), cfg, broker.Deps{})
+	b, err := broker.Open(t.Context(), cfg, broker.Deps{UnderTest: true})
 	if err != nil {
 		t.Fatal(err)
 	}

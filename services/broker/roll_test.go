@@ -43,7 +43,7 @@ var urls sync.Map // *client.Client -> URL
 // serve runs a broker and returns a client of it; stop drains both.
 func serve(t *testing.T, cfg broker.Config) (c *client.Client, stop func()) {
 	t.Helper()
-	b, err := broker.Open(t.Context(), cfg, broker.Deps{})
+	b, err := broker.Open(t.Context(), cfg, broker.Deps{UnderTest: true})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -150,7 +150,7 @@ func TestAllConfigErrorsAreReported(t *testing.T) {
 	inv.Covers(t, "INV-O5")
 	_, err := broker.Open(t.Context(),
 		broker.Config{API: "nonsense", Ops: "0.0.0.0:4041", SegmentMaxBytes: 5, JournalFileBytes: 7},
-		broker.Deps{})
+		broker.Deps{UnderTest: true})
 	if !errors.Is(err, storage.ErrInvalid) {
 		t.Fatal(err)
 	}

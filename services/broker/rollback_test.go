@@ -39,7 +39,7 @@ func TestRolledBackDiskStaysRefused(t *testing.T) {
 
 	cfg.Data = old
 	for i := range 14 {
-		b, err := broker.Open(t.Context(), cfg, broker.Deps{})
+		b, err := broker.Open(t.Context(), cfg, broker.Deps{UnderTest: true})
 		if !errors.Is(err, storage.ErrDataDirRefused) {
 			t.Fatalf("start %d on the old directory: %v, %v", i+1, b, err)
 		}

@@ -225,7 +225,7 @@ func (b *Broker) readDiskSpace() (free, total uint64) {
 	if err != nil {
 		b.log.Warn("failed to read the free disk space", "error", err)
 	}
-	if free > 2<<30 && isTest() { // a test has enough space, however full its host's disk is
+	if free > 2<<30 && b.deps.UnderTest { // a test has enough space, however full its host's disk is
 		total = min(total, 4*free)
 	}
 	return free, total

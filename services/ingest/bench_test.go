@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/client"
+	_ "github.com/malachilog/malachi/internal/testutil/testenv" // shared test set-up
 )
 
 // BenchmarkLinesAgainstSDK writes the same 1 KiB records to one broker through the Go SDK and as

@@ -12,6 +12,7 @@ import (
 	"github.com/malachilog/malachi/e2e/bench/report"
 	"github.com/malachilog/malachi/e2e/bench/target"
 	"github.com/malachilog/malachi/internal/load"
+	_ "github.com/malachilog/malachi/internal/testutil/testenv" // shared test set-up
 )
 
 var (

@@ -108,7 +108,7 @@ func (w *World) newDeps(name string, sockets *memnet.Process, disks ...*Disk) br
 	}
 	return broker.Deps{
 		Logger: w.newLogger(name, sockets), Network: network{sockets, w}, Gossip: sockets.ListenGossip,
-		Disks: mounts, Buckets: w.newOpener(sockets),
+		Disks: mounts, Buckets: w.newOpener(sockets), UnderTest: true,
 		TrimHeap: func(context.Context, func() uint64) {}, // all brokers share the heap
 	}
 }

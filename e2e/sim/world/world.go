@@ -27,6 +27,7 @@ import (
 	"github.com/lni/goutils/random"
 
 	"github.com/malachilog/malachi/e2e/sim/memnet"
+	_ "github.com/malachilog/malachi/internal/testutil/testenv" // shared test set-up
 )
 
 const (

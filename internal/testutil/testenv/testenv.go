@@ -2,8 +2,8 @@
 // keeps tests, and the processes that they start, away from the cloud metadata service, and
 // independent of the host's memory.
 //
-// Go has no hook for all test binaries, so this package is imported by the code that needs it: the
-// cloud drivers, and the packages that tests use to start brokers.
+// Go has no hook for all test binaries, so e2e/arch checks that this package is part of each one
+// that can use a cloud driver or start a broker.
 package testenv
 
 import (
@@ -21,6 +21,7 @@ func init() {
 		if os.Getenv("GCE_METADATA_HOST") == "" {
 			_ = os.Setenv("GCE_METADATA_HOST", "127.0.0.1:0")
 		}
+		_ = os.Setenv("TEST_MALACHI_EXIT_ON_PANIC", "1")
 		if os.Getenv("TEST_MALACHI_CONTAINER") == "" {
 			_ = os.Setenv("TEST_MALACHI_CONTAINER", "2GiB")
 		}

@@ -17,6 +17,7 @@ import (
 	"github.com/malachilog/malachi/internal/core/placement"
 	"github.com/malachilog/malachi/internal/core/space"
 	"github.com/malachilog/malachi/internal/core/traffic"
+	_ "github.com/malachilog/malachi/internal/testutil/testenv" // shared test set-up
 	"github.com/malachilog/malachi/services/cluster/redundancy"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"

@@ -13,6 +13,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/malachilog/malachi/e2e/inv"
+	_ "github.com/malachilog/malachi/internal/testutil/testenv" // shared test set-up
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	. "github.com/malachilog/malachi/services/tier/internal/tiertest"
 	"github.com/malachilog/malachi/storage"

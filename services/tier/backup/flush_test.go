@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/internal/pause"
+	_ "github.com/malachilog/malachi/internal/testutil/testenv" // shared test set-up
 )
 
 func TestRepeatedFlushEndsOnlyWithoutProgress(t *testing.T) {

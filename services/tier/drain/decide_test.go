@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/e2e/inv"
+	_ "github.com/malachilog/malachi/internal/testutil/testenv" // shared test set-up
 )
 
 func TestDrainIsGivenUpOnlyForTimeSpaceOrPolicy(t *testing.T) {

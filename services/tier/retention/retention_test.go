@@ -7,6 +7,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/malachilog/malachi/e2e/inv"
+	_ "github.com/malachilog/malachi/internal/testutil/testenv" // shared test set-up
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/tier"

@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	_ "github.com/malachilog/malachi/internal/testutil/testenv" // shared test set-up
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering"
 	"github.com/malachilog/malachi/tiering/manifest"

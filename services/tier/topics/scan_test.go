@@ -5,6 +5,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	_ "github.com/malachilog/malachi/internal/testutil/testenv" // shared test set-up
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/controlplane/watch"
 )

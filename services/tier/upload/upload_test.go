@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"github.com/malachilog/malachi/internal/panics"
+	_ "github.com/malachilog/malachi/internal/testutil/testenv" // shared test set-up
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering"

@@ -26,7 +26,6 @@ import (
 	"github.com/aws/smithy-go/middleware"
 
 	"github.com/malachilog/malachi/internal/secretfile"
-	_ "github.com/malachilog/malachi/internal/testutil/testenv" // shared test set-up
 	"github.com/malachilog/malachi/tiering/objectstore"
 	"github.com/malachilog/malachi/tiering/objectstore/multipart"
 	"github.com/malachilog/malachi/tiering/objectstore/s3code"

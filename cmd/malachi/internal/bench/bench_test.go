@@ -20,6 +20,7 @@ import (
 	"github.com/malachilog/malachi/client/clienttest"
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	_ "github.com/malachilog/malachi/internal/testutil/testenv" // shared test set-up
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m, goleak.IgnoreCurrent()) }

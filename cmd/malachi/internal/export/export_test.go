@@ -22,6 +22,7 @@ import (
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/client/clienttest"
 	"github.com/malachilog/malachi/e2e/inv"
+	_ "github.com/malachilog/malachi/internal/testutil/testenv" // shared test set-up
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/objectstore"
 	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"

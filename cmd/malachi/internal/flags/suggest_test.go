@@ -1,6 +1,10 @@
 package flags
 
-import "testing"
+import (
+	"testing"
+
+	_ "github.com/malachilog/malachi/internal/testutil/testenv" // shared test set-up
+)
 
 func TestNearest(t *testing.T) {
 	if got, _ := Nearest("topc", []string{"top", "topic"}); got != "topic" {

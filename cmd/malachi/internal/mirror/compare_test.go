@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/malachilog/malachi/internal/core/mirror/copier"
+	_ "github.com/malachilog/malachi/internal/testutil/testenv" // shared test set-up
 	"github.com/malachilog/malachi/services/kafka/source"
 )
 

@@ -8,6 +8,7 @@ import (
 
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
+	_ "github.com/malachilog/malachi/internal/testutil/testenv" // shared test set-up
 	"github.com/malachilog/malachi/tiering/doctor"
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
 )

@@ -7,6 +7,7 @@ import (
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
+	_ "github.com/malachilog/malachi/internal/testutil/testenv" // shared test set-up
 )
 
 func TestUnknownOutcomeHasItsOwnExitCode(t *testing.T) {

@@ -4,6 +4,7 @@ import (
 	"testing"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	_ "github.com/malachilog/malachi/internal/testutil/testenv" // shared test set-up
 	"github.com/malachilog/malachi/storage"
 )
 

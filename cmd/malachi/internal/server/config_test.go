@@ -16,6 +16,7 @@ import (
 
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/e2e/inv"
+	_ "github.com/malachilog/malachi/internal/testutil/testenv" // shared test set-up
 	"github.com/malachilog/malachi/services/broker"
 )
 

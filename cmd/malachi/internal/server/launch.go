@@ -98,6 +98,7 @@ func (l launch) runOnce(ctx context.Context, log *slog.Logger) (*broker.Broker, 
 	}
 	b, err := broker.Open(ctx, l.cfg, broker.Deps{
 		Logger: log, ReloadRepairRate: l.reloadRepairRate, SkipStopWait: l.skipStopWait,
+		UnderTest: os.Getenv("TEST_MALACHI_EXIT_ON_PANIC") != "",
 	})
 	if err != nil {
 		if ctx.Err() != nil {

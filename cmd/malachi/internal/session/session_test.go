@@ -4,6 +4,7 @@ import (
 	"testing"
 
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
+	_ "github.com/malachilog/malachi/internal/testutil/testenv" // shared test set-up
 )
 
 func TestParseServer(t *testing.T) {

@@ -11,6 +11,7 @@ import (
 
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	_ "github.com/malachilog/malachi/internal/testutil/testenv" // shared test set-up
 )
 
 func sampled(t *testing.T, at time.Time, texts map[string]string) *sample {

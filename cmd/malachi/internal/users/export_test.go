@@ -6,6 +6,7 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	_ "github.com/malachilog/malachi/internal/testutil/testenv" // shared test set-up
 )
 
 func TestGrantsOfANewerVersionAreNotLost(t *testing.T) {
