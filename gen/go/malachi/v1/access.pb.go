@@ -658,8 +658,10 @@ type User struct {
 	// Unset if the user has none. In PutUser, unset keeps the stored certificates, and an empty
 	// message removes them. Needs feature level 18.
 	Certificates *Certificates `protobuf:"bytes,8,opt,name=certificates,proto3" json:"certificates,omitempty"`
-	// Output only. The Kafka ACLs of the user's name and of its certificates.
-	Acls          []*Acl `protobuf:"bytes,9,rep,name=acls,proto3" json:"acls,omitempty"`
+	// Output only. The ALLOW ACLs of the user's name and of its certificates.
+	Acls []*Acl `protobuf:"bytes,9,rep,name=acls,proto3" json:"acls,omitempty"`
+	// Output only. The DENY ACLs of the user's name and of its certificates.
+	DenyAcls      []*Acl `protobuf:"bytes,10,rep,name=deny_acls,json=denyAcls,proto3" json:"deny_acls,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -757,12 +759,22 @@ func (x *User) GetAcls() []*Acl {
 	return nil
 }
 
+func (x *User) GetDenyAcls() []*Acl {
+	if x != nil {
+		return x.DenyAcls
+	}
+	return nil
+}
+
 // A Kafka ACL. It allows a principal one operation from any host, in addition to its user's grants.
-// It is stored apart from the user, which need not exist.
+// In a field whose name has `deny`, it denies the operation instead, despite any ACL or grant other
+// than an admin's. A denied operation includes no other, unless it is ALL. An ACL is stored apart
+// from the user, which need not exist.
 type Acl struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// `User:` and the name of a user or the subject of a certificate. `User:ANONYMOUS` stands for
-	// callers without a credential.
+	// callers without a credential. `User:*` stands for all users who have signed in, and in a DENY
+	// ACL also for callers without a credential.
 	Principal    string           `protobuf:"bytes,1,opt,name=principal,proto3" json:"principal,omitempty"`
 	ResourceType Acl_ResourceType `protobuf:"varint,2,opt,name=resource_type,json=resourceType,proto3,enum=malachi.v1.Acl_ResourceType" json:"resource_type,omitempty"`
 	// Up to 1,024 bytes. Unless it is a prefix, `*` stands for all names.
@@ -1317,11 +1329,14 @@ type WhoAmIResponse struct {
 	ReadKeys *ReadKeys `protobuf:"bytes,11,opt,name=read_keys,json=readKeys,proto3" json:"read_keys,omitempty"`
 	// The broker's `cluster_name` setting. While the mode is ENFORCE, it needs a credential.
 	ClusterName string `protobuf:"bytes,12,opt,name=cluster_name,json=clusterName,proto3" json:"cluster_name,omitempty"`
-	// The Kafka ACLs that apply in addition to `grants`. They are omitted for a token that has only
+	// The ALLOW ACLs that apply in addition to `grants`. They are omitted for a token that has only
 	// some grants.
 	Acls []*Acl `protobuf:"bytes,13,rep,name=acls,proto3" json:"acls,omitempty"`
 	// For the names in the request. Brokers before 0.7.0 leave it unset.
-	Permissions   *Permissions `protobuf:"bytes,14,opt,name=permissions,proto3" json:"permissions,omitempty"`
+	Permissions *Permissions `protobuf:"bytes,14,opt,name=permissions,proto3" json:"permissions,omitempty"`
+	// The DENY ACLs that limit `grants` and `acls`. They are omitted for a token that has only some
+	// grants, although they limit it too. While the mode is ENFORCE, they need a credential.
+	DenyAcls      []*Acl `protobuf:"bytes,15,rep,name=deny_acls,json=denyAcls,proto3" json:"deny_acls,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1450,6 +1465,13 @@ func (x *WhoAmIResponse) GetAcls() []*Acl {
 func (x *WhoAmIResponse) GetPermissions() *Permissions {
 	if x != nil {
 		return x.Permissions
+	}
+	return nil
+}
+
+func (x *WhoAmIResponse) GetDenyAcls() []*Acl {
+	if x != nil {
+		return x.DenyAcls
 	}
 	return nil
 }
@@ -1890,8 +1912,8 @@ type DeleteUserRequest struct {
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// For compare-and-set: the stored user's version.
 	ExpectVersion *uint64 `protobuf:"varint,2,opt,name=expect_version,json=expectVersion,proto3,oneof" json:"expect_version,omitempty"`
-	// Keep the user's Kafka ACLs, which are otherwise deleted with it. They then apply to the next
-	// user with its name or certificate.
+	// Keep the user's ALLOW ACLs, which are otherwise deleted with it. They then apply to the next
+	// user with its name or certificate. DENY ACLs are always kept.
 	KeepAcls      bool `protobuf:"varint,3,opt,name=keep_acls,json=keepAcls,proto3" json:"keep_acls,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2051,8 +2073,10 @@ type ListUsersResponse struct {
 	Users []*User                `protobuf:"bytes,1,rep,name=users,proto3" json:"users,omitempty"`
 	// Empty on the last page.
 	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
-	// In a backup of users: the Kafka ACLs that belong to none of them. ListUsers leaves it empty.
-	OtherAcls     []*Acl `protobuf:"bytes,3,rep,name=other_acls,json=otherAcls,proto3" json:"other_acls,omitempty"`
+	// In a backup of users: the ALLOW ACLs that belong to none of them. ListUsers leaves it empty.
+	OtherAcls []*Acl `protobuf:"bytes,3,rep,name=other_acls,json=otherAcls,proto3" json:"other_acls,omitempty"`
+	// The same for DENY ACLs.
+	OtherDenyAcls []*Acl `protobuf:"bytes,4,rep,name=other_deny_acls,json=otherDenyAcls,proto3" json:"other_deny_acls,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2108,12 +2132,23 @@ func (x *ListUsersResponse) GetOtherAcls() []*Acl {
 	return nil
 }
 
+func (x *ListUsersResponse) GetOtherDenyAcls() []*Acl {
+	if x != nil {
+		return x.OtherDenyAcls
+	}
+	return nil
+}
+
 type ChangeAclsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// ACLs to create, unless they exist. Together with `delete`, at most 10,000.
+	// ALLOW ACLs to create, unless they exist. The four lists have at most 10,000 ACLs in total.
 	Create []*Acl `protobuf:"bytes,1,rep,name=create,proto3" json:"create,omitempty"`
-	// ACLs to delete, if they exist. An ACL cannot be in both lists.
-	Delete        []*Acl `protobuf:"bytes,2,rep,name=delete,proto3" json:"delete,omitempty"`
+	// ALLOW ACLs to delete, if they exist. A request cannot both create and delete an ACL.
+	Delete []*Acl `protobuf:"bytes,2,rep,name=delete,proto3" json:"delete,omitempty"`
+	// DENY ACLs to create, unless they exist. Check `deny_applied` in the response.
+	CreateDeny []*Acl `protobuf:"bytes,3,rep,name=create_deny,json=createDeny,proto3" json:"create_deny,omitempty"`
+	// DENY ACLs to delete, if they exist.
+	DeleteDeny    []*Acl `protobuf:"bytes,4,rep,name=delete_deny,json=deleteDeny,proto3" json:"delete_deny,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2162,12 +2197,29 @@ func (x *ChangeAclsRequest) GetDelete() []*Acl {
 	return nil
 }
 
+func (x *ChangeAclsRequest) GetCreateDeny() []*Acl {
+	if x != nil {
+		return x.CreateDeny
+	}
+	return nil
+}
+
+func (x *ChangeAclsRequest) GetDeleteDeny() []*Acl {
+	if x != nil {
+		return x.DeleteDeny
+	}
+	return nil
+}
+
 type ChangeAclsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// If the request deletes ACLs: the brokers that did not confirm it within 5 seconds.
+	// If the request has `delete` or `create_deny`: the brokers that did not confirm it within 5
+	// seconds.
 	UnconfirmedBrokers []string `protobuf:"bytes,1,rep,name=unconfirmed_brokers,json=unconfirmedBrokers,proto3" json:"unconfirmed_brokers,omitempty"`
-	unknownFields      protoimpl.UnknownFields
-	sizeCache          protoimpl.SizeCache
+	// Set if the request has DENY ACLs, unless the broker is too old for them and has ignored them.
+	DenyApplied   bool `protobuf:"varint,2,opt,name=deny_applied,json=denyApplied,proto3" json:"deny_applied,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ChangeAclsResponse) Reset() {
@@ -2207,11 +2259,21 @@ func (x *ChangeAclsResponse) GetUnconfirmedBrokers() []string {
 	return nil
 }
 
+func (x *ChangeAclsResponse) GetDenyApplied() bool {
+	if x != nil {
+		return x.DenyApplied
+	}
+	return false
+}
+
 type ListAclsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Page  *PageRequest           `protobuf:"bytes,1,opt,name=page,proto3" json:"page,omitempty"`
 	// If set, list only the ACLs of this principal, such as `User:billing`.
-	Principal     string `protobuf:"bytes,2,opt,name=principal,proto3" json:"principal,omitempty"`
+	Principal string `protobuf:"bytes,2,opt,name=principal,proto3" json:"principal,omitempty"`
+	// Set this to confirm that the client reads `deny_acls`. Without it, a list of all principals
+	// fails while any DENY ACL exists, so that no backup omits one.
+	AcceptDeny    bool `protobuf:"varint,3,opt,name=accept_deny,json=acceptDeny,proto3" json:"accept_deny,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2260,11 +2322,21 @@ func (x *ListAclsRequest) GetPrincipal() string {
 	return ""
 }
 
+func (x *ListAclsRequest) GetAcceptDeny() bool {
+	if x != nil {
+		return x.AcceptDeny
+	}
+	return false
+}
+
 type ListAclsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	Acls  []*Acl                 `protobuf:"bytes,1,rep,name=acls,proto3" json:"acls,omitempty"`
+	// The ALLOW ACLs of this page.
+	Acls []*Acl `protobuf:"bytes,1,rep,name=acls,proto3" json:"acls,omitempty"`
 	// Empty on the last page.
 	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	// The DENY ACLs of this page.
+	DenyAcls      []*Acl `protobuf:"bytes,3,rep,name=deny_acls,json=denyAcls,proto3" json:"deny_acls,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2311,6 +2383,13 @@ func (x *ListAclsResponse) GetNextPageToken() string {
 		return x.NextPageToken
 	}
 	return ""
+}
+
+func (x *ListAclsResponse) GetDenyAcls() []*Acl {
+	if x != nil {
+		return x.DenyAcls
+	}
+	return nil
 }
 
 type SetAccessRequest struct {
@@ -2711,7 +2790,7 @@ const file_malachi_v1_access_proto_rawDesc = "" +
 	"\acluster\x18\x06 \x01(\x0e2\x17.malachi.v1.ClusterRoleR\acluster\x12\x14\n" +
 	"\x05group\x18\a \x03(\tR\x05group\x12 \n" +
 	"\vtransaction\x18\b \x03(\tR\vtransaction\x12\x18\n" +
-	"\asubject\x18\t \x03(\tR\asubject\"\xe4\x02\n" +
+	"\asubject\x18\t \x03(\tR\asubject\"\x92\x03\n" +
 	"\x04User\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12*\n" +
 	"\x06grants\x18\x02 \x01(\v2\x12.malachi.v1.GrantsR\x06grants\x12&\n" +
@@ -2721,7 +2800,9 @@ const file_malachi_v1_access_proto_rawDesc = "" +
 	"\aversion\x18\x06 \x01(\x04R\aversion\x123\n" +
 	"\tpasswords\x18\a \x01(\v2\x15.malachi.v1.PasswordsR\tpasswords\x12<\n" +
 	"\fcertificates\x18\b \x01(\v2\x18.malachi.v1.CertificatesR\fcertificates\x12#\n" +
-	"\x04acls\x18\t \x03(\v2\x0f.malachi.v1.AclR\x04acls\"\x93\x04\n" +
+	"\x04acls\x18\t \x03(\v2\x0f.malachi.v1.AclR\x04acls\x12,\n" +
+	"\tdeny_acls\x18\n" +
+	" \x03(\v2\x0f.malachi.v1.AclR\bdenyAcls\"\x93\x04\n" +
 	"\x03Acl\x12\x1c\n" +
 	"\tprincipal\x18\x01 \x01(\tR\tprincipal\x12A\n" +
 	"\rresource_type\x18\x02 \x01(\x0e2\x1c.malachi.v1.Acl.ResourceTypeR\fresourceType\x12#\n" +
@@ -2805,7 +2886,7 @@ const file_malachi_v1_access_proto_rawDesc = "" +
 	"\tSEE_GROUP\x10\x0f\x12\x0f\n" +
 	"\vRESET_GROUP\x10\x10\x12\x0f\n" +
 	"\vSEE_SCHEMAS\x10\x11\x12\x12\n" +
-	"\x0eCHANGE_SUBJECT\x10\x12\"\x9e\x05\n" +
+	"\x0eCHANGE_SUBJECT\x10\x12\"\xcc\x05\n" +
 	"\x0eWhoAmIResponse\x12*\n" +
 	"\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12E\n" +
 	"\n" +
@@ -2824,7 +2905,8 @@ const file_malachi_v1_access_proto_rawDesc = "" +
 	"\tread_keys\x18\v \x01(\v2\x14.malachi.v1.ReadKeysR\breadKeys\x12!\n" +
 	"\fcluster_name\x18\f \x01(\tR\vclusterName\x12#\n" +
 	"\x04acls\x18\r \x03(\v2\x0f.malachi.v1.AclR\x04acls\x129\n" +
-	"\vpermissions\x18\x0e \x01(\v2\x17.malachi.v1.PermissionsR\vpermissions\"W\n" +
+	"\vpermissions\x18\x0e \x01(\v2\x17.malachi.v1.PermissionsR\vpermissions\x12,\n" +
+	"\tdeny_acls\x18\x0f \x03(\v2\x0f.malachi.v1.AclR\bdenyAcls\"W\n" +
 	"\n" +
 	"Credential\x12\x1a\n" +
 	"\x16CREDENTIAL_UNSPECIFIED\x10\x00\x12\a\n" +
@@ -2872,23 +2954,32 @@ const file_malachi_v1_access_proto_rawDesc = "" +
 	"\x13unconfirmed_brokers\x18\x01 \x03(\tR\x12unconfirmedBrokers\"S\n" +
 	"\x10ListUsersRequest\x12+\n" +
 	"\x04page\x18\x01 \x01(\v2\x17.malachi.v1.PageRequestR\x04page\x12\x12\n" +
-	"\x04name\x18\x02 \x01(\tR\x04name\"\x93\x01\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\"\xcc\x01\n" +
 	"\x11ListUsersResponse\x12&\n" +
 	"\x05users\x18\x01 \x03(\v2\x10.malachi.v1.UserR\x05users\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12.\n" +
 	"\n" +
-	"other_acls\x18\x03 \x03(\v2\x0f.malachi.v1.AclR\totherAcls\"e\n" +
+	"other_acls\x18\x03 \x03(\v2\x0f.malachi.v1.AclR\totherAcls\x127\n" +
+	"\x0fother_deny_acls\x18\x04 \x03(\v2\x0f.malachi.v1.AclR\rotherDenyAcls\"\xc9\x01\n" +
 	"\x11ChangeAclsRequest\x12'\n" +
 	"\x06create\x18\x01 \x03(\v2\x0f.malachi.v1.AclR\x06create\x12'\n" +
-	"\x06delete\x18\x02 \x03(\v2\x0f.malachi.v1.AclR\x06delete\"E\n" +
+	"\x06delete\x18\x02 \x03(\v2\x0f.malachi.v1.AclR\x06delete\x120\n" +
+	"\vcreate_deny\x18\x03 \x03(\v2\x0f.malachi.v1.AclR\n" +
+	"createDeny\x120\n" +
+	"\vdelete_deny\x18\x04 \x03(\v2\x0f.malachi.v1.AclR\n" +
+	"deleteDeny\"h\n" +
 	"\x12ChangeAclsResponse\x12/\n" +
-	"\x13unconfirmed_brokers\x18\x01 \x03(\tR\x12unconfirmedBrokers\"\\\n" +
+	"\x13unconfirmed_brokers\x18\x01 \x03(\tR\x12unconfirmedBrokers\x12!\n" +
+	"\fdeny_applied\x18\x02 \x01(\bR\vdenyApplied\"}\n" +
 	"\x0fListAclsRequest\x12+\n" +
 	"\x04page\x18\x01 \x01(\v2\x17.malachi.v1.PageRequestR\x04page\x12\x1c\n" +
-	"\tprincipal\x18\x02 \x01(\tR\tprincipal\"_\n" +
+	"\tprincipal\x18\x02 \x01(\tR\tprincipal\x12\x1f\n" +
+	"\vaccept_deny\x18\x03 \x01(\bR\n" +
+	"acceptDeny\"\x8d\x01\n" +
 	"\x10ListAclsResponse\x12#\n" +
 	"\x04acls\x18\x01 \x03(\v2\x0f.malachi.v1.AclR\x04acls\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"c\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12,\n" +
+	"\tdeny_acls\x18\x03 \x03(\v2\x0f.malachi.v1.AclR\bdenyAcls\"c\n" +
 	"\x10SetAccessRequest\x12*\n" +
 	"\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12#\n" +
 	"\rrevoke_tokens\x18\x02 \x01(\bR\frevokeTokens\"p\n" +
@@ -3008,68 +3099,74 @@ var file_malachi_v1_access_proto_depIdxs = []int32{
 	10, // 4: malachi.v1.User.passwords:type_name -> malachi.v1.Passwords
 	12, // 5: malachi.v1.User.certificates:type_name -> malachi.v1.Certificates
 	9,  // 6: malachi.v1.User.acls:type_name -> malachi.v1.Acl
-	3,  // 7: malachi.v1.Acl.resource_type:type_name -> malachi.v1.Acl.ResourceType
-	4,  // 8: malachi.v1.Acl.operation:type_name -> malachi.v1.Acl.Operation
-	11, // 9: malachi.v1.Passwords.scram:type_name -> malachi.v1.ScramVerifier
-	2,  // 10: malachi.v1.Passwords.plain:type_name -> malachi.v1.ScramMechanism
-	2,  // 11: malachi.v1.ScramVerifier.mechanism:type_name -> malachi.v1.ScramMechanism
-	38, // 12: malachi.v1.ApiKey.expire_time:type_name -> google.protobuf.Timestamp
-	5,  // 13: malachi.v1.Permissions.allowed:type_name -> malachi.v1.Permissions.Action
-	5,  // 14: malachi.v1.Permissions.audited:type_name -> malachi.v1.Permissions.Action
-	1,  // 15: malachi.v1.WhoAmIResponse.mode:type_name -> malachi.v1.AccessMode
-	6,  // 16: malachi.v1.WhoAmIResponse.credential:type_name -> malachi.v1.WhoAmIResponse.Credential
-	7,  // 17: malachi.v1.WhoAmIResponse.grants:type_name -> malachi.v1.Grants
-	38, // 18: malachi.v1.WhoAmIResponse.expire_time:type_name -> google.protobuf.Timestamp
-	18, // 19: malachi.v1.WhoAmIResponse.oidc:type_name -> malachi.v1.OidcSettings
-	20, // 20: malachi.v1.WhoAmIResponse.read_keys:type_name -> malachi.v1.ReadKeys
-	9,  // 21: malachi.v1.WhoAmIResponse.acls:type_name -> malachi.v1.Acl
-	16, // 22: malachi.v1.WhoAmIResponse.permissions:type_name -> malachi.v1.Permissions
-	7,  // 23: malachi.v1.CreateTokenRequest.grants:type_name -> malachi.v1.Grants
-	39, // 24: malachi.v1.CreateTokenRequest.lifetime:type_name -> google.protobuf.Duration
-	20, // 25: malachi.v1.CreateTokenRequest.read_keys:type_name -> malachi.v1.ReadKeys
-	40, // 26: malachi.v1.ReadKeys.key:type_name -> malachi.v1.Payload
-	40, // 27: malachi.v1.ReadKeys.key_prefix:type_name -> malachi.v1.Payload
-	38, // 28: malachi.v1.CreateTokenResponse.expire_time:type_name -> google.protobuf.Timestamp
-	8,  // 29: malachi.v1.PutUserRequest.user:type_name -> malachi.v1.User
-	8,  // 30: malachi.v1.PutUserResponse.user:type_name -> malachi.v1.User
-	41, // 31: malachi.v1.ListUsersRequest.page:type_name -> malachi.v1.PageRequest
-	8,  // 32: malachi.v1.ListUsersResponse.users:type_name -> malachi.v1.User
-	9,  // 33: malachi.v1.ListUsersResponse.other_acls:type_name -> malachi.v1.Acl
-	9,  // 34: malachi.v1.ChangeAclsRequest.create:type_name -> malachi.v1.Acl
-	9,  // 35: malachi.v1.ChangeAclsRequest.delete:type_name -> malachi.v1.Acl
-	41, // 36: malachi.v1.ListAclsRequest.page:type_name -> malachi.v1.PageRequest
-	9,  // 37: malachi.v1.ListAclsResponse.acls:type_name -> malachi.v1.Acl
-	1,  // 38: malachi.v1.SetAccessRequest.mode:type_name -> malachi.v1.AccessMode
-	1,  // 39: malachi.v1.SetAccessResponse.mode:type_name -> malachi.v1.AccessMode
-	1,  // 40: malachi.v1.GetAccessStatusResponse.mode:type_name -> malachi.v1.AccessMode
-	36, // 41: malachi.v1.GetAccessStatusResponse.denials:type_name -> malachi.v1.Denial
-	37, // 42: malachi.v1.GetAccessStatusResponse.keys:type_name -> malachi.v1.KeyUse
-	7,  // 43: malachi.v1.Denial.missing:type_name -> malachi.v1.Grants
-	38, // 44: malachi.v1.Denial.last_time:type_name -> google.protobuf.Timestamp
-	38, // 45: malachi.v1.KeyUse.last_time:type_name -> google.protobuf.Timestamp
-	15, // 46: malachi.v1.AccessService.WhoAmI:input_type -> malachi.v1.WhoAmIRequest
-	19, // 47: malachi.v1.AccessService.CreateToken:input_type -> malachi.v1.CreateTokenRequest
-	22, // 48: malachi.v1.AccessService.PutUser:input_type -> malachi.v1.PutUserRequest
-	24, // 49: malachi.v1.AccessService.DeleteUser:input_type -> malachi.v1.DeleteUserRequest
-	26, // 50: malachi.v1.AccessService.ListUsers:input_type -> malachi.v1.ListUsersRequest
-	28, // 51: malachi.v1.AccessService.ChangeAcls:input_type -> malachi.v1.ChangeAclsRequest
-	30, // 52: malachi.v1.AccessService.ListAcls:input_type -> malachi.v1.ListAclsRequest
-	32, // 53: malachi.v1.AccessService.SetAccess:input_type -> malachi.v1.SetAccessRequest
-	34, // 54: malachi.v1.AccessService.GetAccessStatus:input_type -> malachi.v1.GetAccessStatusRequest
-	17, // 55: malachi.v1.AccessService.WhoAmI:output_type -> malachi.v1.WhoAmIResponse
-	21, // 56: malachi.v1.AccessService.CreateToken:output_type -> malachi.v1.CreateTokenResponse
-	23, // 57: malachi.v1.AccessService.PutUser:output_type -> malachi.v1.PutUserResponse
-	25, // 58: malachi.v1.AccessService.DeleteUser:output_type -> malachi.v1.DeleteUserResponse
-	27, // 59: malachi.v1.AccessService.ListUsers:output_type -> malachi.v1.ListUsersResponse
-	29, // 60: malachi.v1.AccessService.ChangeAcls:output_type -> malachi.v1.ChangeAclsResponse
-	31, // 61: malachi.v1.AccessService.ListAcls:output_type -> malachi.v1.ListAclsResponse
-	33, // 62: malachi.v1.AccessService.SetAccess:output_type -> malachi.v1.SetAccessResponse
-	35, // 63: malachi.v1.AccessService.GetAccessStatus:output_type -> malachi.v1.GetAccessStatusResponse
-	55, // [55:64] is the sub-list for method output_type
-	46, // [46:55] is the sub-list for method input_type
-	46, // [46:46] is the sub-list for extension type_name
-	46, // [46:46] is the sub-list for extension extendee
-	0,  // [0:46] is the sub-list for field type_name
+	9,  // 7: malachi.v1.User.deny_acls:type_name -> malachi.v1.Acl
+	3,  // 8: malachi.v1.Acl.resource_type:type_name -> malachi.v1.Acl.ResourceType
+	4,  // 9: malachi.v1.Acl.operation:type_name -> malachi.v1.Acl.Operation
+	11, // 10: malachi.v1.Passwords.scram:type_name -> malachi.v1.ScramVerifier
+	2,  // 11: malachi.v1.Passwords.plain:type_name -> malachi.v1.ScramMechanism
+	2,  // 12: malachi.v1.ScramVerifier.mechanism:type_name -> malachi.v1.ScramMechanism
+	38, // 13: malachi.v1.ApiKey.expire_time:type_name -> google.protobuf.Timestamp
+	5,  // 14: malachi.v1.Permissions.allowed:type_name -> malachi.v1.Permissions.Action
+	5,  // 15: malachi.v1.Permissions.audited:type_name -> malachi.v1.Permissions.Action
+	1,  // 16: malachi.v1.WhoAmIResponse.mode:type_name -> malachi.v1.AccessMode
+	6,  // 17: malachi.v1.WhoAmIResponse.credential:type_name -> malachi.v1.WhoAmIResponse.Credential
+	7,  // 18: malachi.v1.WhoAmIResponse.grants:type_name -> malachi.v1.Grants
+	38, // 19: malachi.v1.WhoAmIResponse.expire_time:type_name -> google.protobuf.Timestamp
+	18, // 20: malachi.v1.WhoAmIResponse.oidc:type_name -> malachi.v1.OidcSettings
+	20, // 21: malachi.v1.WhoAmIResponse.read_keys:type_name -> malachi.v1.ReadKeys
+	9,  // 22: malachi.v1.WhoAmIResponse.acls:type_name -> malachi.v1.Acl
+	16, // 23: malachi.v1.WhoAmIResponse.permissions:type_name -> malachi.v1.Permissions
+	9,  // 24: malachi.v1.WhoAmIResponse.deny_acls:type_name -> malachi.v1.Acl
+	7,  // 25: malachi.v1.CreateTokenRequest.grants:type_name -> malachi.v1.Grants
+	39, // 26: malachi.v1.CreateTokenRequest.lifetime:type_name -> google.protobuf.Duration
+	20, // 27: malachi.v1.CreateTokenRequest.read_keys:type_name -> malachi.v1.ReadKeys
+	40, // 28: malachi.v1.ReadKeys.key:type_name -> malachi.v1.Payload
+	40, // 29: malachi.v1.ReadKeys.key_prefix:type_name -> malachi.v1.Payload
+	38, // 30: malachi.v1.CreateTokenResponse.expire_time:type_name -> google.protobuf.Timestamp
+	8,  // 31: malachi.v1.PutUserRequest.user:type_name -> malachi.v1.User
+	8,  // 32: malachi.v1.PutUserResponse.user:type_name -> malachi.v1.User
+	41, // 33: malachi.v1.ListUsersRequest.page:type_name -> malachi.v1.PageRequest
+	8,  // 34: malachi.v1.ListUsersResponse.users:type_name -> malachi.v1.User
+	9,  // 35: malachi.v1.ListUsersResponse.other_acls:type_name -> malachi.v1.Acl
+	9,  // 36: malachi.v1.ListUsersResponse.other_deny_acls:type_name -> malachi.v1.Acl
+	9,  // 37: malachi.v1.ChangeAclsRequest.create:type_name -> malachi.v1.Acl
+	9,  // 38: malachi.v1.ChangeAclsRequest.delete:type_name -> malachi.v1.Acl
+	9,  // 39: malachi.v1.ChangeAclsRequest.create_deny:type_name -> malachi.v1.Acl
+	9,  // 40: malachi.v1.ChangeAclsRequest.delete_deny:type_name -> malachi.v1.Acl
+	41, // 41: malachi.v1.ListAclsRequest.page:type_name -> malachi.v1.PageRequest
+	9,  // 42: malachi.v1.ListAclsResponse.acls:type_name -> malachi.v1.Acl
+	9,  // 43: malachi.v1.ListAclsResponse.deny_acls:type_name -> malachi.v1.Acl
+	1,  // 44: malachi.v1.SetAccessRequest.mode:type_name -> malachi.v1.AccessMode
+	1,  // 45: malachi.v1.SetAccessResponse.mode:type_name -> malachi.v1.AccessMode
+	1,  // 46: malachi.v1.GetAccessStatusResponse.mode:type_name -> malachi.v1.AccessMode
+	36, // 47: malachi.v1.GetAccessStatusResponse.denials:type_name -> malachi.v1.Denial
+	37, // 48: malachi.v1.GetAccessStatusResponse.keys:type_name -> malachi.v1.KeyUse
+	7,  // 49: malachi.v1.Denial.missing:type_name -> malachi.v1.Grants
+	38, // 50: malachi.v1.Denial.last_time:type_name -> google.protobuf.Timestamp
+	38, // 51: malachi.v1.KeyUse.last_time:type_name -> google.protobuf.Timestamp
+	15, // 52: malachi.v1.AccessService.WhoAmI:input_type -> malachi.v1.WhoAmIRequest
+	19, // 53: malachi.v1.AccessService.CreateToken:input_type -> malachi.v1.CreateTokenRequest
+	22, // 54: malachi.v1.AccessService.PutUser:input_type -> malachi.v1.PutUserRequest
+	24, // 55: malachi.v1.AccessService.DeleteUser:input_type -> malachi.v1.DeleteUserRequest
+	26, // 56: malachi.v1.AccessService.ListUsers:input_type -> malachi.v1.ListUsersRequest
+	28, // 57: malachi.v1.AccessService.ChangeAcls:input_type -> malachi.v1.ChangeAclsRequest
+	30, // 58: malachi.v1.AccessService.ListAcls:input_type -> malachi.v1.ListAclsRequest
+	32, // 59: malachi.v1.AccessService.SetAccess:input_type -> malachi.v1.SetAccessRequest
+	34, // 60: malachi.v1.AccessService.GetAccessStatus:input_type -> malachi.v1.GetAccessStatusRequest
+	17, // 61: malachi.v1.AccessService.WhoAmI:output_type -> malachi.v1.WhoAmIResponse
+	21, // 62: malachi.v1.AccessService.CreateToken:output_type -> malachi.v1.CreateTokenResponse
+	23, // 63: malachi.v1.AccessService.PutUser:output_type -> malachi.v1.PutUserResponse
+	25, // 64: malachi.v1.AccessService.DeleteUser:output_type -> malachi.v1.DeleteUserResponse
+	27, // 65: malachi.v1.AccessService.ListUsers:output_type -> malachi.v1.ListUsersResponse
+	29, // 66: malachi.v1.AccessService.ChangeAcls:output_type -> malachi.v1.ChangeAclsResponse
+	31, // 67: malachi.v1.AccessService.ListAcls:output_type -> malachi.v1.ListAclsResponse
+	33, // 68: malachi.v1.AccessService.SetAccess:output_type -> malachi.v1.SetAccessResponse
+	35, // 69: malachi.v1.AccessService.GetAccessStatus:output_type -> malachi.v1.GetAccessStatusResponse
+	61, // [61:70] is the sub-list for method output_type
+	52, // [52:61] is the sub-list for method input_type
+	52, // [52:52] is the sub-list for extension type_name
+	52, // [52:52] is the sub-list for extension extendee
+	0,  // [0:52] is the sub-list for field type_name
 }
 
 func init() { file_malachi_v1_access_proto_init() }

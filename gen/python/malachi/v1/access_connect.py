@@ -69,7 +69,8 @@ class AccessService(Protocol):
     async def change_acls(self, request: ChangeAclsRequest, ctx: RequestContext[ChangeAclsRequest, ChangeAclsResponse], /) -> ChangeAclsResponse:
         """
         Creates and deletes Kafka ACLs, atomically. It needs feature level 21, and an admin or the ACL
-        ALTER on the cluster. Only an admin can create an ACL that allows more than it has itself.
+        ALTER on the cluster. Only an admin can create an ACL that its own ACLs do not include, allow
+        what it is denied itself, or delete a DENY ACL.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -355,7 +356,8 @@ class AccessServiceClient(ConnectClient):
     ) -> ChangeAclsResponse:
         """
         Creates and deletes Kafka ACLs, atomically. It needs feature level 21, and an admin or the ACL
-        ALTER on the cluster. Only an admin can create an ACL that allows more than it has itself.
+        ALTER on the cluster. Only an admin can create an ACL that its own ACLs do not include, allow
+        what it is denied itself, or delete a DENY ACL.
         """
         return await self.execute_unary(
             request=request,
@@ -483,7 +485,8 @@ class AccessServiceSync(Protocol):
     def change_acls(self, request: ChangeAclsRequest, ctx: RequestContext[ChangeAclsRequest, ChangeAclsResponse], /) -> ChangeAclsResponse:
         """
         Creates and deletes Kafka ACLs, atomically. It needs feature level 21, and an admin or the ACL
-        ALTER on the cluster. Only an admin can create an ACL that allows more than it has itself.
+        ALTER on the cluster. Only an admin can create an ACL that its own ACLs do not include, allow
+        what it is denied itself, or delete a DENY ACL.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -767,7 +770,8 @@ class AccessServiceClientSync(ConnectClientSync):
     ) -> ChangeAclsResponse:
         """
         Creates and deletes Kafka ACLs, atomically. It needs feature level 21, and an admin or the ACL
-        ALTER on the cluster. Only an admin can create an ACL that allows more than it has itself.
+        ALTER on the cluster. Only an admin can create an ACL that its own ACLs do not include, allow
+        what it is denied itself, or delete a DENY ACL.
         """
         return self.execute_unary(
             request=request,

@@ -123,7 +123,7 @@ class Grants(Message[_GrantsFields]):
         transaction: list[str]
         subject: list[str]
 
-_UserFields: TypeAlias = Literal["name", "grants", "keys", "limits", "oidc", "version", "passwords", "certificates", "acls"]
+_UserFields: TypeAlias = Literal["name", "grants", "keys", "limits", "oidc", "version", "passwords", "certificates", "acls", "deny_acls"]
 
 class User(Message[_UserFields]):
     """
@@ -185,14 +185,20 @@ class User(Message[_UserFields]):
             optional malachi.v1.Certificates certificates = 8;
             ```
         acls:
-            Output only. The Kafka ACLs of the user's name and of its certificates.
+            Output only. The ALLOW ACLs of the user's name and of its certificates.
 
             ```proto
             repeated malachi.v1.Acl acls = 9;
             ```
+        deny_acls:
+            Output only. The DENY ACLs of the user's name and of its certificates.
+
+            ```proto
+            repeated malachi.v1.Acl deny_acls = 10;
+            ```
     """
 
-    __slots__ = ("name", "grants", "keys", "limits", "oidc", "version", "passwords", "certificates", "acls")
+    __slots__ = ("name", "grants", "keys", "limits", "oidc", "version", "passwords", "certificates", "acls", "deny_acls")
 
     if TYPE_CHECKING:
 
@@ -208,6 +214,7 @@ class User(Message[_UserFields]):
             passwords: Passwords | None = None,
             certificates: Certificates | None = None,
             acls: list[Acl] | None = None,
+            deny_acls: list[Acl] | None = None,
         ) -> None:
             pass
 
@@ -220,13 +227,16 @@ class User(Message[_UserFields]):
         passwords: Passwords | None
         certificates: Certificates | None
         acls: list[Acl]
+        deny_acls: list[Acl]
 
 _AclFields: TypeAlias = Literal["principal", "resource_type", "resource_name", "prefixed", "operation"]
 
 class Acl(Message[_AclFields]):
     """
     A Kafka ACL. It allows a principal one operation from any host, in addition to its user's grants.
-    It is stored apart from the user, which need not exist.
+    In a field whose name has `deny`, it denies the operation instead, despite any ACL or grant other
+    than an admin's. A denied operation includes no other, unless it is ALL. An ACL is stored apart
+    from the user, which need not exist.
 
     ```proto
     message malachi.v1.Acl
@@ -235,7 +245,8 @@ class Acl(Message[_AclFields]):
     Attributes:
         principal:
             `User:` and the name of a user or the subject of a certificate. `User:ANONYMOUS` stands for
-            callers without a credential.
+            callers without a credential. `User:*` stands for all users who have signed in, and in a DENY
+            ACL also for callers without a credential.
 
             ```proto
             string principal = 1;
@@ -906,7 +917,7 @@ class Permissions(Message[_PermissionsFields]):
         SEE_SCHEMAS = 17
         CHANGE_SUBJECT = 18
 
-_WhoAmIResponseFields: TypeAlias = Literal["mode", "credential", "users", "grants", "key_id", "subject", "expire_time", "oidc", "claims", "hints", "read_keys", "cluster_name", "acls", "permissions"]
+_WhoAmIResponseFields: TypeAlias = Literal["mode", "credential", "users", "grants", "key_id", "subject", "expire_time", "oidc", "claims", "hints", "read_keys", "cluster_name", "acls", "permissions", "deny_acls"]
 
 class WhoAmIResponse(Message[_WhoAmIResponseFields]):
     """
@@ -985,7 +996,7 @@ class WhoAmIResponse(Message[_WhoAmIResponseFields]):
             string cluster_name = 12;
             ```
         acls:
-            The Kafka ACLs that apply in addition to `grants`. They are omitted for a token that has only
+            The ALLOW ACLs that apply in addition to `grants`. They are omitted for a token that has only
             some grants.
 
             ```proto
@@ -997,9 +1008,16 @@ class WhoAmIResponse(Message[_WhoAmIResponseFields]):
             ```proto
             optional malachi.v1.Permissions permissions = 14;
             ```
+        deny_acls:
+            The DENY ACLs that limit `grants` and `acls`. They are omitted for a token that has only some
+            grants, although they limit it too. While the mode is ENFORCE, they need a credential.
+
+            ```proto
+            repeated malachi.v1.Acl deny_acls = 15;
+            ```
     """
 
-    __slots__ = ("mode", "credential", "users", "grants", "key_id", "subject", "expire_time", "oidc", "claims", "hints", "read_keys", "cluster_name", "acls", "permissions")
+    __slots__ = ("mode", "credential", "users", "grants", "key_id", "subject", "expire_time", "oidc", "claims", "hints", "read_keys", "cluster_name", "acls", "permissions", "deny_acls")
 
     if TYPE_CHECKING:
 
@@ -1020,6 +1038,7 @@ class WhoAmIResponse(Message[_WhoAmIResponseFields]):
             cluster_name: str = "",
             acls: list[Acl] | None = None,
             permissions: Permissions | None = None,
+            deny_acls: list[Acl] | None = None,
         ) -> None:
             pass
 
@@ -1037,6 +1056,7 @@ class WhoAmIResponse(Message[_WhoAmIResponseFields]):
         cluster_name: str
         acls: list[Acl]
         permissions: Permissions | None
+        deny_acls: list[Acl]
 
     class Credential(Enum):
         """
@@ -1391,8 +1411,8 @@ class DeleteUserRequest(Message[_DeleteUserRequestFields]):
             optional uint64 expect_version = 2;
             ```
         keep_acls:
-            Keep the user's Kafka ACLs, which are otherwise deleted with it. They then apply to the next
-            user with its name or certificate.
+            Keep the user's ALLOW ACLs, which are otherwise deleted with it. They then apply to the next
+            user with its name or certificate. DENY ACLs are always kept.
 
             ```proto
             bool keep_acls = 3;
@@ -1482,7 +1502,7 @@ class ListUsersRequest(Message[_ListUsersRequestFields]):
         page: PageRequest | None
         name: str
 
-_ListUsersResponseFields: TypeAlias = Literal["users", "next_page_token", "other_acls"]
+_ListUsersResponseFields: TypeAlias = Literal["users", "next_page_token", "other_acls", "other_deny_acls"]
 
 class ListUsersResponse(Message[_ListUsersResponseFields]):
     """
@@ -1502,14 +1522,20 @@ class ListUsersResponse(Message[_ListUsersResponseFields]):
             string next_page_token = 2;
             ```
         other_acls:
-            In a backup of users: the Kafka ACLs that belong to none of them. ListUsers leaves it empty.
+            In a backup of users: the ALLOW ACLs that belong to none of them. ListUsers leaves it empty.
 
             ```proto
             repeated malachi.v1.Acl other_acls = 3;
             ```
+        other_deny_acls:
+            The same for DENY ACLs.
+
+            ```proto
+            repeated malachi.v1.Acl other_deny_acls = 4;
+            ```
     """
 
-    __slots__ = ("users", "next_page_token", "other_acls")
+    __slots__ = ("users", "next_page_token", "other_acls", "other_deny_acls")
 
     if TYPE_CHECKING:
 
@@ -1519,14 +1545,16 @@ class ListUsersResponse(Message[_ListUsersResponseFields]):
             users: list[User] | None = None,
             next_page_token: str = "",
             other_acls: list[Acl] | None = None,
+            other_deny_acls: list[Acl] | None = None,
         ) -> None:
             pass
 
         users: list[User]
         next_page_token: str
         other_acls: list[Acl]
+        other_deny_acls: list[Acl]
 
-_ChangeAclsRequestFields: TypeAlias = Literal["create", "delete"]
+_ChangeAclsRequestFields: TypeAlias = Literal["create", "delete", "create_deny", "delete_deny"]
 
 class ChangeAclsRequest(Message[_ChangeAclsRequestFields]):
     """
@@ -1536,20 +1564,32 @@ class ChangeAclsRequest(Message[_ChangeAclsRequestFields]):
 
     Attributes:
         create:
-            ACLs to create, unless they exist. Together with `delete`, at most 10,000.
+            ALLOW ACLs to create, unless they exist. The four lists have at most 10,000 ACLs in total.
 
             ```proto
             repeated malachi.v1.Acl create = 1;
             ```
         delete:
-            ACLs to delete, if they exist. An ACL cannot be in both lists.
+            ALLOW ACLs to delete, if they exist. A request cannot both create and delete an ACL.
 
             ```proto
             repeated malachi.v1.Acl delete = 2;
             ```
+        create_deny:
+            DENY ACLs to create, unless they exist. Check `deny_applied` in the response.
+
+            ```proto
+            repeated malachi.v1.Acl create_deny = 3;
+            ```
+        delete_deny:
+            DENY ACLs to delete, if they exist.
+
+            ```proto
+            repeated malachi.v1.Acl delete_deny = 4;
+            ```
     """
 
-    __slots__ = ("create", "delete")
+    __slots__ = ("create", "delete", "create_deny", "delete_deny")
 
     if TYPE_CHECKING:
 
@@ -1558,13 +1598,17 @@ class ChangeAclsRequest(Message[_ChangeAclsRequestFields]):
             *,
             create: list[Acl] | None = None,
             delete: list[Acl] | None = None,
+            create_deny: list[Acl] | None = None,
+            delete_deny: list[Acl] | None = None,
         ) -> None:
             pass
 
         create: list[Acl]
         delete: list[Acl]
+        create_deny: list[Acl]
+        delete_deny: list[Acl]
 
-_ChangeAclsResponseFields: TypeAlias = Literal["unconfirmed_brokers"]
+_ChangeAclsResponseFields: TypeAlias = Literal["unconfirmed_brokers", "deny_applied"]
 
 class ChangeAclsResponse(Message[_ChangeAclsResponseFields]):
     """
@@ -1574,14 +1618,21 @@ class ChangeAclsResponse(Message[_ChangeAclsResponseFields]):
 
     Attributes:
         unconfirmed_brokers:
-            If the request deletes ACLs: the brokers that did not confirm it within 5 seconds.
+            If the request has `delete` or `create_deny`: the brokers that did not confirm it within 5
+            seconds.
 
             ```proto
             repeated string unconfirmed_brokers = 1;
             ```
+        deny_applied:
+            Set if the request has DENY ACLs, unless the broker is too old for them and has ignored them.
+
+            ```proto
+            bool deny_applied = 2;
+            ```
     """
 
-    __slots__ = ("unconfirmed_brokers",)
+    __slots__ = ("unconfirmed_brokers", "deny_applied")
 
     if TYPE_CHECKING:
 
@@ -1589,12 +1640,14 @@ class ChangeAclsResponse(Message[_ChangeAclsResponseFields]):
             self,
             *,
             unconfirmed_brokers: list[str] | None = None,
+            deny_applied: bool = False,
         ) -> None:
             pass
 
         unconfirmed_brokers: list[str]
+        deny_applied: bool
 
-_ListAclsRequestFields: TypeAlias = Literal["page", "principal"]
+_ListAclsRequestFields: TypeAlias = Literal["page", "principal", "accept_deny"]
 
 class ListAclsRequest(Message[_ListAclsRequestFields]):
     """
@@ -1613,9 +1666,16 @@ class ListAclsRequest(Message[_ListAclsRequestFields]):
             ```proto
             string principal = 2;
             ```
+        accept_deny:
+            Set this to confirm that the client reads `deny_acls`. Without it, a list of all principals
+            fails while any DENY ACL exists, so that no backup omits one.
+
+            ```proto
+            bool accept_deny = 3;
+            ```
     """
 
-    __slots__ = ("page", "principal")
+    __slots__ = ("page", "principal", "accept_deny")
 
     if TYPE_CHECKING:
 
@@ -1624,13 +1684,15 @@ class ListAclsRequest(Message[_ListAclsRequestFields]):
             *,
             page: PageRequest | None = None,
             principal: str = "",
+            accept_deny: bool = False,
         ) -> None:
             pass
 
         page: PageRequest | None
         principal: str
+        accept_deny: bool
 
-_ListAclsResponseFields: TypeAlias = Literal["acls", "next_page_token"]
+_ListAclsResponseFields: TypeAlias = Literal["acls", "next_page_token", "deny_acls"]
 
 class ListAclsResponse(Message[_ListAclsResponseFields]):
     """
@@ -1640,6 +1702,8 @@ class ListAclsResponse(Message[_ListAclsResponseFields]):
 
     Attributes:
         acls:
+            The ALLOW ACLs of this page.
+
             ```proto
             repeated malachi.v1.Acl acls = 1;
             ```
@@ -1649,9 +1713,15 @@ class ListAclsResponse(Message[_ListAclsResponseFields]):
             ```proto
             string next_page_token = 2;
             ```
+        deny_acls:
+            The DENY ACLs of this page.
+
+            ```proto
+            repeated malachi.v1.Acl deny_acls = 3;
+            ```
     """
 
-    __slots__ = ("acls", "next_page_token")
+    __slots__ = ("acls", "next_page_token", "deny_acls")
 
     if TYPE_CHECKING:
 
@@ -1660,11 +1730,13 @@ class ListAclsResponse(Message[_ListAclsResponseFields]):
             *,
             acls: list[Acl] | None = None,
             next_page_token: str = "",
+            deny_acls: list[Acl] | None = None,
         ) -> None:
             pass
 
         acls: list[Acl]
         next_page_token: str
+        deny_acls: list[Acl]
 
 _SetAccessRequestFields: TypeAlias = Literal["mode", "revoke_tokens"]
 
@@ -2052,7 +2124,7 @@ class ScramMechanism(Enum):
 
 
 _DESC = file_desc(
-    b'\n\x17malachi/v1/access.proto\x12\nmalachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto"\x81\x02\n\x06Grants\x12\x14\n\x05write\x18\x01 \x03(\tR\x05write\x12\x12\n\x04read\x18\x02 \x03(\tR\x04read\x12\x18\n\x07consume\x18\x03 \x03(\tR\x07consume\x12\x16\n\x06manage\x18\x04 \x03(\tR\x06manage\x12\x16\n\x06policy\x18\x05 \x03(\tR\x06policy\x121\n\x07cluster\x18\x06 \x01(\x0e2\x17.malachi.v1.ClusterRoleR\x07cluster\x12\x14\n\x05group\x18\x07 \x03(\tR\x05group\x12 \n\x0btransaction\x18\x08 \x03(\tR\x0btransaction\x12\x18\n\x07subject\x18\t \x03(\tR\x07subject"\xe4\x02\n\x04User\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12*\n\x06grants\x18\x02 \x01(\x0b2\x12.malachi.v1.GrantsR\x06grants\x12&\n\x04keys\x18\x03 \x03(\x0b2\x12.malachi.v1.ApiKeyR\x04keys\x12.\n\x06limits\x18\x04 \x01(\x0b2\x16.malachi.v1.UserLimitsR\x06limits\x12\x12\n\x04oidc\x18\x05 \x03(\tR\x04oidc\x12\x18\n\x07version\x18\x06 \x01(\x04R\x07version\x123\n\tpasswords\x18\x07 \x01(\x0b2\x15.malachi.v1.PasswordsR\tpasswords\x12<\n\x0ccertificates\x18\x08 \x01(\x0b2\x18.malachi.v1.CertificatesR\x0ccertificates\x12#\n\x04acls\x18\t \x03(\x0b2\x0f.malachi.v1.AclR\x04acls"\x93\x04\n\x03Acl\x12\x1c\n\tprincipal\x18\x01 \x01(\tR\tprincipal\x12A\n\rresource_type\x18\x02 \x01(\x0e2\x1c.malachi.v1.Acl.ResourceTypeR\x0cresourceType\x12#\n\rresource_name\x18\x03 \x01(\tR\x0cresourceName\x12\x1a\n\x08prefixed\x18\x04 \x01(\x08R\x08prefixed\x127\n\toperation\x18\x05 \x01(\x0e2\x19.malachi.v1.Acl.OperationR\toperation"f\n\x0cResourceType\x12\x1d\n\x19RESOURCE_TYPE_UNSPECIFIED\x10\x00\x12\t\n\x05TOPIC\x10\x02\x12\t\n\x05GROUP\x10\x03\x12\x0b\n\x07CLUSTER\x10\x04\x12\x14\n\x10TRANSACTIONAL_ID\x10\x05"\xc8\x01\n\tOperation\x12\x19\n\x15OPERATION_UNSPECIFIED\x10\x00\x12\x07\n\x03ALL\x10\x02\x12\x08\n\x04READ\x10\x03\x12\t\n\x05WRITE\x10\x04\x12\n\n\x06CREATE\x10\x05\x12\n\n\x06DELETE\x10\x06\x12\t\n\x05ALTER\x10\x07\x12\x0c\n\x08DESCRIBE\x10\x08\x12\x12\n\x0eCLUSTER_ACTION\x10\t\x12\x14\n\x10DESCRIBE_CONFIGS\x10\n\x12\x11\n\rALTER_CONFIGS\x10\x0b\x12\x14\n\x10IDEMPOTENT_WRITE\x10\x0c"n\n\tPasswords\x12/\n\x05scram\x18\x01 \x03(\x0b2\x19.malachi.v1.ScramVerifierR\x05scram\x120\n\x05plain\x18\x02 \x01(\x0e2\x1a.malachi.v1.ScramMechanismR\x05plain"\xbb\x01\n\rScramVerifier\x128\n\tmechanism\x18\x01 \x01(\x0e2\x1a.malachi.v1.ScramMechanismR\tmechanism\x12\x1e\n\niterations\x18\x02 \x01(\rR\niterations\x12\x12\n\x04salt\x18\x03 \x01(\x0cR\x04salt\x12\x1d\n\nstored_key\x18\x04 \x01(\x0cR\tstoredKey\x12\x1d\n\nserver_key\x18\x05 \x01(\x0cR\tserverKey"*\n\x0cCertificates\x12\x1a\n\x08subjects\x18\x01 \x03(\tR\x08subjects"i\n\x06ApiKey\x12\x12\n\x04hash\x18\x01 \x01(\tR\x04hash\x12;\n\x0bexpire_time\x18\x02 \x01(\x0b2\x1a.google.protobuf.TimestampR\nexpireTime\x12\x0e\n\x02id\x18\x03 \x01(\tR\x02id"\xab\x01\n\nUserLimits\x123\n\x16write_bytes_per_second\x18\x01 \x01(\x04R\x13writeBytesPerSecond\x121\n\x15read_bytes_per_second\x18\x02 \x01(\x04R\x12readBytesPerSecond\x12\x1d\n\nopen_calls\x18\x03 \x01(\rR\topenCalls\x12\x16\n\x06ranges\x18\x04 \x01(\rR\x06ranges"b\n\rWhoAmIRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group\x12%\n\x0eschema_subject\x18\x03 \x01(\tR\rschemaSubject"\x8f\x04\n\x0bPermissions\x128\n\x07allowed\x18\x01 \x03(\x0e2\x1e.malachi.v1.Permissions.ActionR\x07allowed\x128\n\x07audited\x18\x02 \x03(\x0e2\x1e.malachi.v1.Permissions.ActionR\x07audited\x12\x1a\n\x08policies\x18\x03 \x03(\tR\x08policies"\xef\x02\n\x06Action\x12\x16\n\x12ACTION_UNSPECIFIED\x10\x00\x12\x10\n\x0cVIEW_CLUSTER\x10\x01\x12\x13\n\x0fOPERATE_CLUSTER\x10\x02\x12\x16\n\x12ADMINISTER_CLUSTER\x10\x03\x12\x10\n\x0cMANAGE_USERS\x10\x04\x12\x10\n\x0cSEE_POLICIES\x10\x05\x12\r\n\tSEE_TOPIC\x10\x06\x12\x11\n\rINSPECT_TOPIC\x10\x07\x12\x10\n\x0cCREATE_TOPIC\x10\x08\x12\x10\n\x0cMANAGE_TOPIC\x10\t\x12\x12\n\x0eADD_PARTITIONS\x10\n\x12\x14\n\x10CHANGE_OVERRIDES\x10\x0b\x12\x10\n\x0cDELETE_TOPIC\x10\x0c\x12\x10\n\x0cREAD_RECORDS\x10\r\x12\x11\n\rWRITE_RECORDS\x10\x0e\x12\r\n\tSEE_GROUP\x10\x0f\x12\x0f\n\x0bRESET_GROUP\x10\x10\x12\x0f\n\x0bSEE_SCHEMAS\x10\x11\x12\x12\n\x0eCHANGE_SUBJECT\x10\x12"\x9e\x05\n\x0eWhoAmIResponse\x12*\n\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12E\n\ncredential\x18\x02 \x01(\x0e2%.malachi.v1.WhoAmIResponse.CredentialR\ncredential\x12\x14\n\x05users\x18\x03 \x03(\tR\x05users\x12*\n\x06grants\x18\x04 \x01(\x0b2\x12.malachi.v1.GrantsR\x06grants\x12\x15\n\x06key_id\x18\x05 \x01(\tR\x05keyId\x12\x18\n\x07subject\x18\x06 \x01(\tR\x07subject\x12;\n\x0bexpire_time\x18\x07 \x01(\x0b2\x1a.google.protobuf.TimestampR\nexpireTime\x12,\n\x04oidc\x18\x08 \x01(\x0b2\x18.malachi.v1.OidcSettingsR\x04oidc\x12\x16\n\x06claims\x18\t \x03(\tR\x06claims\x12\x14\n\x05hints\x18\n \x03(\tR\x05hints\x121\n\tread_keys\x18\x0b \x01(\x0b2\x14.malachi.v1.ReadKeysR\x08readKeys\x12!\n\x0ccluster_name\x18\x0c \x01(\tR\x0bclusterName\x12#\n\x04acls\x18\r \x03(\x0b2\x0f.malachi.v1.AclR\x04acls\x129\n\x0bpermissions\x18\x0e \x01(\x0b2\x17.malachi.v1.PermissionsR\x0bpermissions"W\n\nCredential\x12\x1a\n\x16CREDENTIAL_UNSPECIFIED\x10\x00\x12\x07\n\x03KEY\x10\x01\x12\t\n\x05TOKEN\x10\x02\x12\x08\n\x04OIDC\x10\x03\x12\x0f\n\x0bCERTIFICATE\x10\x04"\xb4\x01\n\x0cOidcSettings\x12\x16\n\x06issuer\x18\x01 \x01(\tR\x06issuer\x12\x1b\n\tclient_id\x18\x02 \x01(\tR\x08clientId\x12\x1a\n\x08audience\x18\x03 \x01(\tR\x08audience\x12\x16\n\x06scopes\x18\x04 \x03(\tR\x06scopes\x12#\n\rclient_secret\x18\x05 \x01(\tR\x0cclientSecret\x12\x16\n\x06prompt\x18\x06 \x01(\tR\x06prompt"\xe3\x01\n\x12CreateTokenRequest\x12*\n\x06grants\x18\x01 \x01(\x0b2\x12.malachi.v1.GrantsR\x06grants\x12\x1d\n\nall_grants\x18\x02 \x01(\x08R\tallGrants\x125\n\x08lifetime\x18\x03 \x01(\x0b2\x19.google.protobuf.DurationR\x08lifetime\x12\x18\n\x07subject\x18\x04 \x01(\tR\x07subject\x121\n\tread_keys\x18\x05 \x01(\x0b2\x14.malachi.v1.ReadKeysR\x08readKeys"\x89\x01\n\x08ReadKeys\x12\x16\n\x06topics\x18\x01 \x03(\tR\x06topics\x12\'\n\x03key\x18\x02 \x01(\x0b2\x13.malachi.v1.PayloadH\x00R\x03key\x124\n\nkey_prefix\x18\x03 \x01(\x0b2\x13.malachi.v1.PayloadH\x00R\tkeyPrefixB\x06\n\x04keys"h\n\x13CreateTokenResponse\x12\x14\n\x05token\x18\x01 \x01(\tR\x05token\x12;\n\x0bexpire_time\x18\x02 \x01(\x0b2\x1a.google.protobuf.TimestampR\nexpireTime"u\n\x0ePutUserRequest\x12$\n\x04user\x18\x01 \x01(\x0b2\x10.malachi.v1.UserR\x04user\x12*\n\x0eexpect_version\x18\x02 \x01(\x04H\x00R\rexpectVersion\x88\x01\x01B\x11\n\x0f_expect_version"h\n\x0fPutUserResponse\x12$\n\x04user\x18\x01 \x01(\x0b2\x10.malachi.v1.UserR\x04user\x12/\n\x13unconfirmed_brokers\x18\x02 \x03(\tR\x12unconfirmedBrokers"\x83\x01\n\x11DeleteUserRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12*\n\x0eexpect_version\x18\x02 \x01(\x04H\x00R\rexpectVersion\x88\x01\x01\x12\x1b\n\tkeep_acls\x18\x03 \x01(\x08R\x08keepAclsB\x11\n\x0f_expect_version"E\n\x12DeleteUserResponse\x12/\n\x13unconfirmed_brokers\x18\x01 \x03(\tR\x12unconfirmedBrokers"S\n\x10ListUsersRequest\x12+\n\x04page\x18\x01 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name"\x93\x01\n\x11ListUsersResponse\x12&\n\x05users\x18\x01 \x03(\x0b2\x10.malachi.v1.UserR\x05users\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12.\n\nother_acls\x18\x03 \x03(\x0b2\x0f.malachi.v1.AclR\totherAcls"e\n\x11ChangeAclsRequest\x12\'\n\x06create\x18\x01 \x03(\x0b2\x0f.malachi.v1.AclR\x06create\x12\'\n\x06delete\x18\x02 \x03(\x0b2\x0f.malachi.v1.AclR\x06delete"E\n\x12ChangeAclsResponse\x12/\n\x13unconfirmed_brokers\x18\x01 \x03(\tR\x12unconfirmedBrokers"\\\n\x0fListAclsRequest\x12+\n\x04page\x18\x01 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page\x12\x1c\n\tprincipal\x18\x02 \x01(\tR\tprincipal"_\n\x10ListAclsResponse\x12#\n\x04acls\x18\x01 \x03(\x0b2\x0f.malachi.v1.AclR\x04acls\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken"c\n\x10SetAccessRequest\x12*\n\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12#\n\rrevoke_tokens\x18\x02 \x01(\x08R\x0crevokeTokens"p\n\x11SetAccessResponse\x12*\n\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12/\n\x13unconfirmed_brokers\x18\x02 \x03(\tR\x12unconfirmedBrokers"\x18\n\x16GetAccessStatusRequest"\xe8\x01\n\x17GetAccessStatusResponse\x12*\n\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12,\n\x07denials\x18\x02 \x03(\x0b2\x12.malachi.v1.DenialR\x07denials\x12&\n\x04keys\x18\x03 \x03(\x0b2\x12.malachi.v1.KeyUseR\x04keys\x12/\n\x13unreachable_brokers\x18\x04 \x03(\tR\x12unreachableBrokers\x12\x1a\n\x08warnings\x18\x05 \x03(\tR\x08warnings"\xeb\x01\n\x06Denial\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x18\n\x07address\x18\x02 \x01(\tR\x07address\x12,\n\x07missing\x18\x03 \x01(\x0b2\x12.malachi.v1.GrantsR\x07missing\x12\x18\n\x07message\x18\x04 \x01(\tR\x07message\x12\x1c\n\tprocedure\x18\x05 \x01(\tR\tprocedure\x12\x14\n\x05count\x18\x06 \x01(\x04R\x05count\x127\n\tlast_time\x18\x07 \x01(\x0b2\x1a.google.protobuf.TimestampR\x08lastTime"l\n\x06KeyUse\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x15\n\x06key_id\x18\x02 \x01(\tR\x05keyId\x127\n\tlast_time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampR\x08lastTime*M\n\x0bClusterRole\x12\x1c\n\x18CLUSTER_ROLE_UNSPECIFIED\x10\x00\x12\x08\n\x04VIEW\x10\x01\x12\x0b\n\x07OPERATE\x10\x02\x12\t\n\x05ADMIN\x10\x03*K\n\nAccessMode\x12\x1b\n\x17ACCESS_MODE_UNSPECIFIED\x10\x00\x12\x08\n\x04OPEN\x10\x01\x12\t\n\x05AUDIT\x10\x02\x12\x0b\n\x07ENFORCE\x10\x03*W\n\x0eScramMechanism\x12\x1f\n\x1bSCRAM_MECHANISM_UNSPECIFIED\x10\x00\x12\x11\n\rSCRAM_SHA_256\x10\x01\x12\x11\n\rSCRAM_SHA_512\x10\x022\xc9\x05\n\rAccessService\x12D\n\x06WhoAmI\x12\x19.malachi.v1.WhoAmIRequest\x1a\x1a.malachi.v1.WhoAmIResponse"\x03\x90\x02\x01\x12N\n\x0bCreateToken\x12\x1e.malachi.v1.CreateTokenRequest\x1a\x1f.malachi.v1.CreateTokenResponse\x12B\n\x07PutUser\x12\x1a.malachi.v1.PutUserRequest\x1a\x1b.malachi.v1.PutUserResponse\x12K\n\nDeleteUser\x12\x1d.malachi.v1.DeleteUserRequest\x1a\x1e.malachi.v1.DeleteUserResponse\x12M\n\tListUsers\x12\x1c.malachi.v1.ListUsersRequest\x1a\x1d.malachi.v1.ListUsersResponse"\x03\x90\x02\x01\x12K\n\nChangeAcls\x12\x1d.malachi.v1.ChangeAclsRequest\x1a\x1e.malachi.v1.ChangeAclsResponse\x12J\n\x08ListAcls\x12\x1b.malachi.v1.ListAclsRequest\x1a\x1c.malachi.v1.ListAclsResponse"\x03\x90\x02\x01\x12H\n\tSetAccess\x12\x1c.malachi.v1.SetAccessRequest\x1a\x1d.malachi.v1.SetAccessResponse\x12_\n\x0fGetAccessStatus\x12".malachi.v1.GetAccessStatusRequest\x1a#.malachi.v1.GetAccessStatusResponse"\x03\x90\x02\x01B;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
+    b'\n\x17malachi/v1/access.proto\x12\nmalachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto"\x81\x02\n\x06Grants\x12\x14\n\x05write\x18\x01 \x03(\tR\x05write\x12\x12\n\x04read\x18\x02 \x03(\tR\x04read\x12\x18\n\x07consume\x18\x03 \x03(\tR\x07consume\x12\x16\n\x06manage\x18\x04 \x03(\tR\x06manage\x12\x16\n\x06policy\x18\x05 \x03(\tR\x06policy\x121\n\x07cluster\x18\x06 \x01(\x0e2\x17.malachi.v1.ClusterRoleR\x07cluster\x12\x14\n\x05group\x18\x07 \x03(\tR\x05group\x12 \n\x0btransaction\x18\x08 \x03(\tR\x0btransaction\x12\x18\n\x07subject\x18\t \x03(\tR\x07subject"\x92\x03\n\x04User\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12*\n\x06grants\x18\x02 \x01(\x0b2\x12.malachi.v1.GrantsR\x06grants\x12&\n\x04keys\x18\x03 \x03(\x0b2\x12.malachi.v1.ApiKeyR\x04keys\x12.\n\x06limits\x18\x04 \x01(\x0b2\x16.malachi.v1.UserLimitsR\x06limits\x12\x12\n\x04oidc\x18\x05 \x03(\tR\x04oidc\x12\x18\n\x07version\x18\x06 \x01(\x04R\x07version\x123\n\tpasswords\x18\x07 \x01(\x0b2\x15.malachi.v1.PasswordsR\tpasswords\x12<\n\x0ccertificates\x18\x08 \x01(\x0b2\x18.malachi.v1.CertificatesR\x0ccertificates\x12#\n\x04acls\x18\t \x03(\x0b2\x0f.malachi.v1.AclR\x04acls\x12,\n\tdeny_acls\x18\n \x03(\x0b2\x0f.malachi.v1.AclR\x08denyAcls"\x93\x04\n\x03Acl\x12\x1c\n\tprincipal\x18\x01 \x01(\tR\tprincipal\x12A\n\rresource_type\x18\x02 \x01(\x0e2\x1c.malachi.v1.Acl.ResourceTypeR\x0cresourceType\x12#\n\rresource_name\x18\x03 \x01(\tR\x0cresourceName\x12\x1a\n\x08prefixed\x18\x04 \x01(\x08R\x08prefixed\x127\n\toperation\x18\x05 \x01(\x0e2\x19.malachi.v1.Acl.OperationR\toperation"f\n\x0cResourceType\x12\x1d\n\x19RESOURCE_TYPE_UNSPECIFIED\x10\x00\x12\t\n\x05TOPIC\x10\x02\x12\t\n\x05GROUP\x10\x03\x12\x0b\n\x07CLUSTER\x10\x04\x12\x14\n\x10TRANSACTIONAL_ID\x10\x05"\xc8\x01\n\tOperation\x12\x19\n\x15OPERATION_UNSPECIFIED\x10\x00\x12\x07\n\x03ALL\x10\x02\x12\x08\n\x04READ\x10\x03\x12\t\n\x05WRITE\x10\x04\x12\n\n\x06CREATE\x10\x05\x12\n\n\x06DELETE\x10\x06\x12\t\n\x05ALTER\x10\x07\x12\x0c\n\x08DESCRIBE\x10\x08\x12\x12\n\x0eCLUSTER_ACTION\x10\t\x12\x14\n\x10DESCRIBE_CONFIGS\x10\n\x12\x11\n\rALTER_CONFIGS\x10\x0b\x12\x14\n\x10IDEMPOTENT_WRITE\x10\x0c"n\n\tPasswords\x12/\n\x05scram\x18\x01 \x03(\x0b2\x19.malachi.v1.ScramVerifierR\x05scram\x120\n\x05plain\x18\x02 \x01(\x0e2\x1a.malachi.v1.ScramMechanismR\x05plain"\xbb\x01\n\rScramVerifier\x128\n\tmechanism\x18\x01 \x01(\x0e2\x1a.malachi.v1.ScramMechanismR\tmechanism\x12\x1e\n\niterations\x18\x02 \x01(\rR\niterations\x12\x12\n\x04salt\x18\x03 \x01(\x0cR\x04salt\x12\x1d\n\nstored_key\x18\x04 \x01(\x0cR\tstoredKey\x12\x1d\n\nserver_key\x18\x05 \x01(\x0cR\tserverKey"*\n\x0cCertificates\x12\x1a\n\x08subjects\x18\x01 \x03(\tR\x08subjects"i\n\x06ApiKey\x12\x12\n\x04hash\x18\x01 \x01(\tR\x04hash\x12;\n\x0bexpire_time\x18\x02 \x01(\x0b2\x1a.google.protobuf.TimestampR\nexpireTime\x12\x0e\n\x02id\x18\x03 \x01(\tR\x02id"\xab\x01\n\nUserLimits\x123\n\x16write_bytes_per_second\x18\x01 \x01(\x04R\x13writeBytesPerSecond\x121\n\x15read_bytes_per_second\x18\x02 \x01(\x04R\x12readBytesPerSecond\x12\x1d\n\nopen_calls\x18\x03 \x01(\rR\topenCalls\x12\x16\n\x06ranges\x18\x04 \x01(\rR\x06ranges"b\n\rWhoAmIRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group\x12%\n\x0eschema_subject\x18\x03 \x01(\tR\rschemaSubject"\x8f\x04\n\x0bPermissions\x128\n\x07allowed\x18\x01 \x03(\x0e2\x1e.malachi.v1.Permissions.ActionR\x07allowed\x128\n\x07audited\x18\x02 \x03(\x0e2\x1e.malachi.v1.Permissions.ActionR\x07audited\x12\x1a\n\x08policies\x18\x03 \x03(\tR\x08policies"\xef\x02\n\x06Action\x12\x16\n\x12ACTION_UNSPECIFIED\x10\x00\x12\x10\n\x0cVIEW_CLUSTER\x10\x01\x12\x13\n\x0fOPERATE_CLUSTER\x10\x02\x12\x16\n\x12ADMINISTER_CLUSTER\x10\x03\x12\x10\n\x0cMANAGE_USERS\x10\x04\x12\x10\n\x0cSEE_POLICIES\x10\x05\x12\r\n\tSEE_TOPIC\x10\x06\x12\x11\n\rINSPECT_TOPIC\x10\x07\x12\x10\n\x0cCREATE_TOPIC\x10\x08\x12\x10\n\x0cMANAGE_TOPIC\x10\t\x12\x12\n\x0eADD_PARTITIONS\x10\n\x12\x14\n\x10CHANGE_OVERRIDES\x10\x0b\x12\x10\n\x0cDELETE_TOPIC\x10\x0c\x12\x10\n\x0cREAD_RECORDS\x10\r\x12\x11\n\rWRITE_RECORDS\x10\x0e\x12\r\n\tSEE_GROUP\x10\x0f\x12\x0f\n\x0bRESET_GROUP\x10\x10\x12\x0f\n\x0bSEE_SCHEMAS\x10\x11\x12\x12\n\x0eCHANGE_SUBJECT\x10\x12"\xcc\x05\n\x0eWhoAmIResponse\x12*\n\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12E\n\ncredential\x18\x02 \x01(\x0e2%.malachi.v1.WhoAmIResponse.CredentialR\ncredential\x12\x14\n\x05users\x18\x03 \x03(\tR\x05users\x12*\n\x06grants\x18\x04 \x01(\x0b2\x12.malachi.v1.GrantsR\x06grants\x12\x15\n\x06key_id\x18\x05 \x01(\tR\x05keyId\x12\x18\n\x07subject\x18\x06 \x01(\tR\x07subject\x12;\n\x0bexpire_time\x18\x07 \x01(\x0b2\x1a.google.protobuf.TimestampR\nexpireTime\x12,\n\x04oidc\x18\x08 \x01(\x0b2\x18.malachi.v1.OidcSettingsR\x04oidc\x12\x16\n\x06claims\x18\t \x03(\tR\x06claims\x12\x14\n\x05hints\x18\n \x03(\tR\x05hints\x121\n\tread_keys\x18\x0b \x01(\x0b2\x14.malachi.v1.ReadKeysR\x08readKeys\x12!\n\x0ccluster_name\x18\x0c \x01(\tR\x0bclusterName\x12#\n\x04acls\x18\r \x03(\x0b2\x0f.malachi.v1.AclR\x04acls\x129\n\x0bpermissions\x18\x0e \x01(\x0b2\x17.malachi.v1.PermissionsR\x0bpermissions\x12,\n\tdeny_acls\x18\x0f \x03(\x0b2\x0f.malachi.v1.AclR\x08denyAcls"W\n\nCredential\x12\x1a\n\x16CREDENTIAL_UNSPECIFIED\x10\x00\x12\x07\n\x03KEY\x10\x01\x12\t\n\x05TOKEN\x10\x02\x12\x08\n\x04OIDC\x10\x03\x12\x0f\n\x0bCERTIFICATE\x10\x04"\xb4\x01\n\x0cOidcSettings\x12\x16\n\x06issuer\x18\x01 \x01(\tR\x06issuer\x12\x1b\n\tclient_id\x18\x02 \x01(\tR\x08clientId\x12\x1a\n\x08audience\x18\x03 \x01(\tR\x08audience\x12\x16\n\x06scopes\x18\x04 \x03(\tR\x06scopes\x12#\n\rclient_secret\x18\x05 \x01(\tR\x0cclientSecret\x12\x16\n\x06prompt\x18\x06 \x01(\tR\x06prompt"\xe3\x01\n\x12CreateTokenRequest\x12*\n\x06grants\x18\x01 \x01(\x0b2\x12.malachi.v1.GrantsR\x06grants\x12\x1d\n\nall_grants\x18\x02 \x01(\x08R\tallGrants\x125\n\x08lifetime\x18\x03 \x01(\x0b2\x19.google.protobuf.DurationR\x08lifetime\x12\x18\n\x07subject\x18\x04 \x01(\tR\x07subject\x121\n\tread_keys\x18\x05 \x01(\x0b2\x14.malachi.v1.ReadKeysR\x08readKeys"\x89\x01\n\x08ReadKeys\x12\x16\n\x06topics\x18\x01 \x03(\tR\x06topics\x12\'\n\x03key\x18\x02 \x01(\x0b2\x13.malachi.v1.PayloadH\x00R\x03key\x124\n\nkey_prefix\x18\x03 \x01(\x0b2\x13.malachi.v1.PayloadH\x00R\tkeyPrefixB\x06\n\x04keys"h\n\x13CreateTokenResponse\x12\x14\n\x05token\x18\x01 \x01(\tR\x05token\x12;\n\x0bexpire_time\x18\x02 \x01(\x0b2\x1a.google.protobuf.TimestampR\nexpireTime"u\n\x0ePutUserRequest\x12$\n\x04user\x18\x01 \x01(\x0b2\x10.malachi.v1.UserR\x04user\x12*\n\x0eexpect_version\x18\x02 \x01(\x04H\x00R\rexpectVersion\x88\x01\x01B\x11\n\x0f_expect_version"h\n\x0fPutUserResponse\x12$\n\x04user\x18\x01 \x01(\x0b2\x10.malachi.v1.UserR\x04user\x12/\n\x13unconfirmed_brokers\x18\x02 \x03(\tR\x12unconfirmedBrokers"\x83\x01\n\x11DeleteUserRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12*\n\x0eexpect_version\x18\x02 \x01(\x04H\x00R\rexpectVersion\x88\x01\x01\x12\x1b\n\tkeep_acls\x18\x03 \x01(\x08R\x08keepAclsB\x11\n\x0f_expect_version"E\n\x12DeleteUserResponse\x12/\n\x13unconfirmed_brokers\x18\x01 \x03(\tR\x12unconfirmedBrokers"S\n\x10ListUsersRequest\x12+\n\x04page\x18\x01 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name"\xcc\x01\n\x11ListUsersResponse\x12&\n\x05users\x18\x01 \x03(\x0b2\x10.malachi.v1.UserR\x05users\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12.\n\nother_acls\x18\x03 \x03(\x0b2\x0f.malachi.v1.AclR\totherAcls\x127\n\x0fother_deny_acls\x18\x04 \x03(\x0b2\x0f.malachi.v1.AclR\rotherDenyAcls"\xc9\x01\n\x11ChangeAclsRequest\x12\'\n\x06create\x18\x01 \x03(\x0b2\x0f.malachi.v1.AclR\x06create\x12\'\n\x06delete\x18\x02 \x03(\x0b2\x0f.malachi.v1.AclR\x06delete\x120\n\x0bcreate_deny\x18\x03 \x03(\x0b2\x0f.malachi.v1.AclR\ncreateDeny\x120\n\x0bdelete_deny\x18\x04 \x03(\x0b2\x0f.malachi.v1.AclR\ndeleteDeny"h\n\x12ChangeAclsResponse\x12/\n\x13unconfirmed_brokers\x18\x01 \x03(\tR\x12unconfirmedBrokers\x12!\n\x0cdeny_applied\x18\x02 \x01(\x08R\x0bdenyApplied"}\n\x0fListAclsRequest\x12+\n\x04page\x18\x01 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page\x12\x1c\n\tprincipal\x18\x02 \x01(\tR\tprincipal\x12\x1f\n\x0baccept_deny\x18\x03 \x01(\x08R\nacceptDeny"\x8d\x01\n\x10ListAclsResponse\x12#\n\x04acls\x18\x01 \x03(\x0b2\x0f.malachi.v1.AclR\x04acls\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12,\n\tdeny_acls\x18\x03 \x03(\x0b2\x0f.malachi.v1.AclR\x08denyAcls"c\n\x10SetAccessRequest\x12*\n\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12#\n\rrevoke_tokens\x18\x02 \x01(\x08R\x0crevokeTokens"p\n\x11SetAccessResponse\x12*\n\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12/\n\x13unconfirmed_brokers\x18\x02 \x03(\tR\x12unconfirmedBrokers"\x18\n\x16GetAccessStatusRequest"\xe8\x01\n\x17GetAccessStatusResponse\x12*\n\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12,\n\x07denials\x18\x02 \x03(\x0b2\x12.malachi.v1.DenialR\x07denials\x12&\n\x04keys\x18\x03 \x03(\x0b2\x12.malachi.v1.KeyUseR\x04keys\x12/\n\x13unreachable_brokers\x18\x04 \x03(\tR\x12unreachableBrokers\x12\x1a\n\x08warnings\x18\x05 \x03(\tR\x08warnings"\xeb\x01\n\x06Denial\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x18\n\x07address\x18\x02 \x01(\tR\x07address\x12,\n\x07missing\x18\x03 \x01(\x0b2\x12.malachi.v1.GrantsR\x07missing\x12\x18\n\x07message\x18\x04 \x01(\tR\x07message\x12\x1c\n\tprocedure\x18\x05 \x01(\tR\tprocedure\x12\x14\n\x05count\x18\x06 \x01(\x04R\x05count\x127\n\tlast_time\x18\x07 \x01(\x0b2\x1a.google.protobuf.TimestampR\x08lastTime"l\n\x06KeyUse\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x15\n\x06key_id\x18\x02 \x01(\tR\x05keyId\x127\n\tlast_time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampR\x08lastTime*M\n\x0bClusterRole\x12\x1c\n\x18CLUSTER_ROLE_UNSPECIFIED\x10\x00\x12\x08\n\x04VIEW\x10\x01\x12\x0b\n\x07OPERATE\x10\x02\x12\t\n\x05ADMIN\x10\x03*K\n\nAccessMode\x12\x1b\n\x17ACCESS_MODE_UNSPECIFIED\x10\x00\x12\x08\n\x04OPEN\x10\x01\x12\t\n\x05AUDIT\x10\x02\x12\x0b\n\x07ENFORCE\x10\x03*W\n\x0eScramMechanism\x12\x1f\n\x1bSCRAM_MECHANISM_UNSPECIFIED\x10\x00\x12\x11\n\rSCRAM_SHA_256\x10\x01\x12\x11\n\rSCRAM_SHA_512\x10\x022\xc9\x05\n\rAccessService\x12D\n\x06WhoAmI\x12\x19.malachi.v1.WhoAmIRequest\x1a\x1a.malachi.v1.WhoAmIResponse"\x03\x90\x02\x01\x12N\n\x0bCreateToken\x12\x1e.malachi.v1.CreateTokenRequest\x1a\x1f.malachi.v1.CreateTokenResponse\x12B\n\x07PutUser\x12\x1a.malachi.v1.PutUserRequest\x1a\x1b.malachi.v1.PutUserResponse\x12K\n\nDeleteUser\x12\x1d.malachi.v1.DeleteUserRequest\x1a\x1e.malachi.v1.DeleteUserResponse\x12M\n\tListUsers\x12\x1c.malachi.v1.ListUsersRequest\x1a\x1d.malachi.v1.ListUsersResponse"\x03\x90\x02\x01\x12K\n\nChangeAcls\x12\x1d.malachi.v1.ChangeAclsRequest\x1a\x1e.malachi.v1.ChangeAclsResponse\x12J\n\x08ListAcls\x12\x1b.malachi.v1.ListAclsRequest\x1a\x1c.malachi.v1.ListAclsResponse"\x03\x90\x02\x01\x12H\n\tSetAccess\x12\x1c.malachi.v1.SetAccessRequest\x1a\x1d.malachi.v1.SetAccessResponse\x12_\n\x0fGetAccessStatus\x12".malachi.v1.GetAccessStatusRequest\x1a#.malachi.v1.GetAccessStatusResponse"\x03\x90\x02\x01B;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
     [
         duration_pb.desc(),
         timestamp_pb.desc(),

@@ -14,7 +14,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file malachi/v1/access.proto.
  */
 export const file_malachi_v1_access: GenFile = /*@__PURE__*/
-  fileDesc("ChdtYWxhY2hpL3YxL2FjY2Vzcy5wcm90bxIKbWFsYWNoaS52MSK1AQoGR3JhbnRzEg0KBXdyaXRlGAEgAygJEgwKBHJlYWQYAiADKAkSDwoHY29uc3VtZRgDIAMoCRIOCgZtYW5hZ2UYBCADKAkSDgoGcG9saWN5GAUgAygJEigKB2NsdXN0ZXIYBiABKA4yFy5tYWxhY2hpLnYxLkNsdXN0ZXJSb2xlEg0KBWdyb3VwGAcgAygJEhMKC3RyYW5zYWN0aW9uGAggAygJEg8KB3N1YmplY3QYCSADKAkimgIKBFVzZXISDAoEbmFtZRgBIAEoCRIiCgZncmFudHMYAiABKAsyEi5tYWxhY2hpLnYxLkdyYW50cxIgCgRrZXlzGAMgAygLMhIubWFsYWNoaS52MS5BcGlLZXkSJgoGbGltaXRzGAQgASgLMhYubWFsYWNoaS52MS5Vc2VyTGltaXRzEgwKBG9pZGMYBSADKAkSDwoHdmVyc2lvbhgGIAEoBBIoCglwYXNzd29yZHMYByABKAsyFS5tYWxhY2hpLnYxLlBhc3N3b3JkcxIuCgxjZXJ0aWZpY2F0ZXMYCCABKAsyGC5tYWxhY2hpLnYxLkNlcnRpZmljYXRlcxIdCgRhY2xzGAkgAygLMg8ubWFsYWNoaS52MS5BY2wi1wMKA0FjbBIRCglwcmluY2lwYWwYASABKAkSMwoNcmVzb3VyY2VfdHlwZRgCIAEoDjIcLm1hbGFjaGkudjEuQWNsLlJlc291cmNlVHlwZRIVCg1yZXNvdXJjZV9uYW1lGAMgASgJEhAKCHByZWZpeGVkGAQgASgIEiwKCW9wZXJhdGlvbhgFIAEoDjIZLm1hbGFjaGkudjEuQWNsLk9wZXJhdGlvbiJmCgxSZXNvdXJjZVR5cGUSHQoZUkVTT1VSQ0VfVFlQRV9VTlNQRUNJRklFRBAAEgkKBVRPUElDEAISCQoFR1JPVVAQAxILCgdDTFVTVEVSEAQSFAoQVFJBTlNBQ1RJT05BTF9JRBAFIsgBCglPcGVyYXRpb24SGQoVT1BFUkFUSU9OX1VOU1BFQ0lGSUVEEAASBwoDQUxMEAISCAoEUkVBRBADEgkKBVdSSVRFEAQSCgoGQ1JFQVRFEAUSCgoGREVMRVRFEAYSCQoFQUxURVIQBxIMCghERVNDUklCRRAIEhIKDkNMVVNURVJfQUNUSU9OEAkSFAoQREVTQ1JJQkVfQ09ORklHUxAKEhEKDUFMVEVSX0NPTkZJR1MQCxIUChBJREVNUE9URU5UX1dSSVRFEAwiYAoJUGFzc3dvcmRzEigKBXNjcmFtGAEgAygLMhkubWFsYWNoaS52MS5TY3JhbVZlcmlmaWVyEikKBXBsYWluGAIgASgOMhoubWFsYWNoaS52MS5TY3JhbU1lY2hhbmlzbSKIAQoNU2NyYW1WZXJpZmllchItCgltZWNoYW5pc20YASABKA4yGi5tYWxhY2hpLnYxLlNjcmFtTWVjaGFuaXNtEhIKCml0ZXJhdGlvbnMYAiABKA0SDAoEc2FsdBgDIAEoDBISCgpzdG9yZWRfa2V5GAQgASgMEhIKCnNlcnZlcl9rZXkYBSABKAwiIAoMQ2VydGlmaWNhdGVzEhAKCHN1YmplY3RzGAEgAygJIlMKBkFwaUtleRIMCgRoYXNoGAEgASgJEi8KC2V4cGlyZV90aW1lGAIgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIKCgJpZBgDIAEoCSJvCgpVc2VyTGltaXRzEh4KFndyaXRlX2J5dGVzX3Blcl9zZWNvbmQYASABKAQSHQoVcmVhZF9ieXRlc19wZXJfc2Vjb25kGAIgASgEEhIKCm9wZW5fY2FsbHMYAyABKA0SDgoGcmFuZ2VzGAQgASgNIkUKDVdob0FtSVJlcXVlc3QSDQoFdG9waWMYASABKAkSDQoFZ3JvdXAYAiABKAkSFgoOc2NoZW1hX3N1YmplY3QYAyABKAki8wMKC1Blcm1pc3Npb25zEi8KB2FsbG93ZWQYASADKA4yHi5tYWxhY2hpLnYxLlBlcm1pc3Npb25zLkFjdGlvbhIvCgdhdWRpdGVkGAIgAygOMh4ubWFsYWNoaS52MS5QZXJtaXNzaW9ucy5BY3Rpb24SEAoIcG9saWNpZXMYAyADKAki7wIKBkFjdGlvbhIWChJBQ1RJT05fVU5TUEVDSUZJRUQQABIQCgxWSUVXX0NMVVNURVIQARITCg9PUEVSQVRFX0NMVVNURVIQAhIWChJBRE1JTklTVEVSX0NMVVNURVIQAxIQCgxNQU5BR0VfVVNFUlMQBBIQCgxTRUVfUE9MSUNJRVMQBRINCglTRUVfVE9QSUMQBhIRCg1JTlNQRUNUX1RPUElDEAcSEAoMQ1JFQVRFX1RPUElDEAgSEAoMTUFOQUdFX1RPUElDEAkSEgoOQUREX1BBUlRJVElPTlMQChIUChBDSEFOR0VfT1ZFUlJJREVTEAsSEAoMREVMRVRFX1RPUElDEAwSEAoMUkVBRF9SRUNPUkRTEA0SEQoNV1JJVEVfUkVDT1JEUxAOEg0KCVNFRV9HUk9VUBAPEg8KC1JFU0VUX0dST1VQEBASDwoLU0VFX1NDSEVNQVMQERISCg5DSEFOR0VfU1VCSkVDVBASIqIECg5XaG9BbUlSZXNwb25zZRIkCgRtb2RlGAEgASgOMhYubWFsYWNoaS52MS5BY2Nlc3NNb2RlEjkKCmNyZWRlbnRpYWwYAiABKA4yJS5tYWxhY2hpLnYxLldob0FtSVJlc3BvbnNlLkNyZWRlbnRpYWwSDQoFdXNlcnMYAyADKAkSIgoGZ3JhbnRzGAQgASgLMhIubWFsYWNoaS52MS5HcmFudHMSDgoGa2V5X2lkGAUgASgJEg8KB3N1YmplY3QYBiABKAkSLwoLZXhwaXJlX3RpbWUYByABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEiYKBG9pZGMYCCABKAsyGC5tYWxhY2hpLnYxLk9pZGNTZXR0aW5ncxIOCgZjbGFpbXMYCSADKAkSDQoFaGludHMYCiADKAkSJwoJcmVhZF9rZXlzGAsgASgLMhQubWFsYWNoaS52MS5SZWFkS2V5cxIUCgxjbHVzdGVyX25hbWUYDCABKAkSHQoEYWNscxgNIAMoCzIPLm1hbGFjaGkudjEuQWNsEiwKC3Blcm1pc3Npb25zGA4gASgLMhcubWFsYWNoaS52MS5QZXJtaXNzaW9ucyJXCgpDcmVkZW50aWFsEhoKFkNSRURFTlRJQUxfVU5TUEVDSUZJRUQQABIHCgNLRVkQARIJCgVUT0tFThACEggKBE9JREMQAxIPCgtDRVJUSUZJQ0FURRAEInoKDE9pZGNTZXR0aW5ncxIOCgZpc3N1ZXIYASABKAkSEQoJY2xpZW50X2lkGAIgASgJEhAKCGF1ZGllbmNlGAMgASgJEg4KBnNjb3BlcxgEIAMoCRIVCg1jbGllbnRfc2VjcmV0GAUgASgJEg4KBnByb21wdBgGIAEoCSKzAQoSQ3JlYXRlVG9rZW5SZXF1ZXN0EiIKBmdyYW50cxgBIAEoCzISLm1hbGFjaGkudjEuR3JhbnRzEhIKCmFsbF9ncmFudHMYAiABKAgSKwoIbGlmZXRpbWUYAyABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SDwoHc3ViamVjdBgEIAEoCRInCglyZWFkX2tleXMYBSABKAsyFC5tYWxhY2hpLnYxLlJlYWRLZXlzInEKCFJlYWRLZXlzEg4KBnRvcGljcxgBIAMoCRIiCgNrZXkYAiABKAsyEy5tYWxhY2hpLnYxLlBheWxvYWRIABIpCgprZXlfcHJlZml4GAMgASgLMhMubWFsYWNoaS52MS5QYXlsb2FkSABCBgoEa2V5cyJVChNDcmVhdGVUb2tlblJlc3BvbnNlEg0KBXRva2VuGAEgASgJEi8KC2V4cGlyZV90aW1lGAIgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcCJgCg5QdXRVc2VyUmVxdWVzdBIeCgR1c2VyGAEgASgLMhAubWFsYWNoaS52MS5Vc2VyEhsKDmV4cGVjdF92ZXJzaW9uGAIgASgESACIAQFCEQoPX2V4cGVjdF92ZXJzaW9uIk4KD1B1dFVzZXJSZXNwb25zZRIeCgR1c2VyGAEgASgLMhAubWFsYWNoaS52MS5Vc2VyEhsKE3VuY29uZmlybWVkX2Jyb2tlcnMYAiADKAkiZAoRRGVsZXRlVXNlclJlcXVlc3QSDAoEbmFtZRgBIAEoCRIbCg5leHBlY3RfdmVyc2lvbhgCIAEoBEgAiAEBEhEKCWtlZXBfYWNscxgDIAEoCEIRCg9fZXhwZWN0X3ZlcnNpb24iMQoSRGVsZXRlVXNlclJlc3BvbnNlEhsKE3VuY29uZmlybWVkX2Jyb2tlcnMYASADKAkiRwoQTGlzdFVzZXJzUmVxdWVzdBIlCgRwYWdlGAEgASgLMhcubWFsYWNoaS52MS5QYWdlUmVxdWVzdBIMCgRuYW1lGAIgASgJInIKEUxpc3RVc2Vyc1Jlc3BvbnNlEh8KBXVzZXJzGAEgAygLMhAubWFsYWNoaS52MS5Vc2VyEhcKD25leHRfcGFnZV90b2tlbhgCIAEoCRIjCgpvdGhlcl9hY2xzGAMgAygLMg8ubWFsYWNoaS52MS5BY2wiVQoRQ2hhbmdlQWNsc1JlcXVlc3QSHwoGY3JlYXRlGAEgAygLMg8ubWFsYWNoaS52MS5BY2wSHwoGZGVsZXRlGAIgAygLMg8ubWFsYWNoaS52MS5BY2wiMQoSQ2hhbmdlQWNsc1Jlc3BvbnNlEhsKE3VuY29uZmlybWVkX2Jyb2tlcnMYASADKAkiSwoPTGlzdEFjbHNSZXF1ZXN0EiUKBHBhZ2UYASABKAsyFy5tYWxhY2hpLnYxLlBhZ2VSZXF1ZXN0EhEKCXByaW5jaXBhbBgCIAEoCSJKChBMaXN0QWNsc1Jlc3BvbnNlEh0KBGFjbHMYASADKAsyDy5tYWxhY2hpLnYxLkFjbBIXCg9uZXh0X3BhZ2VfdG9rZW4YAiABKAkiTwoQU2V0QWNjZXNzUmVxdWVzdBIkCgRtb2RlGAEgASgOMhYubWFsYWNoaS52MS5BY2Nlc3NNb2RlEhUKDXJldm9rZV90b2tlbnMYAiABKAgiVgoRU2V0QWNjZXNzUmVzcG9uc2USJAoEbW9kZRgBIAEoDjIWLm1hbGFjaGkudjEuQWNjZXNzTW9kZRIbChN1bmNvbmZpcm1lZF9icm9rZXJzGAIgAygJIhgKFkdldEFjY2Vzc1N0YXR1c1JlcXVlc3QitQEKF0dldEFjY2Vzc1N0YXR1c1Jlc3BvbnNlEiQKBG1vZGUYASABKA4yFi5tYWxhY2hpLnYxLkFjY2Vzc01vZGUSIwoHZGVuaWFscxgCIAMoCzISLm1hbGFjaGkudjEuRGVuaWFsEiAKBGtleXMYAyADKAsyEi5tYWxhY2hpLnYxLktleVVzZRIbChN1bnJlYWNoYWJsZV9icm9rZXJzGAQgAygJEhAKCHdhcm5pbmdzGAUgAygJIq4BCgZEZW5pYWwSDAoEdXNlchgBIAEoCRIPCgdhZGRyZXNzGAIgASgJEiMKB21pc3NpbmcYAyABKAsyEi5tYWxhY2hpLnYxLkdyYW50cxIPCgdtZXNzYWdlGAQgASgJEhEKCXByb2NlZHVyZRgFIAEoCRINCgVjb3VudBgGIAEoBBItCglsYXN0X3RpbWUYByABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wIlUKBktleVVzZRIMCgR1c2VyGAEgASgJEg4KBmtleV9pZBgCIAEoCRItCglsYXN0X3RpbWUYAyABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wKk0KC0NsdXN0ZXJSb2xlEhwKGENMVVNURVJfUk9MRV9VTlNQRUNJRklFRBAAEggKBFZJRVcQARILCgdPUEVSQVRFEAISCQoFQURNSU4QAypLCgpBY2Nlc3NNb2RlEhsKF0FDQ0VTU19NT0RFX1VOU1BFQ0lGSUVEEAASCAoET1BFThABEgkKBUFVRElUEAISCwoHRU5GT1JDRRADKlcKDlNjcmFtTWVjaGFuaXNtEh8KG1NDUkFNX01FQ0hBTklTTV9VTlNQRUNJRklFRBAAEhEKDVNDUkFNX1NIQV8yNTYQARIRCg1TQ1JBTV9TSEFfNTEyEAIyyQUKDUFjY2Vzc1NlcnZpY2USRAoGV2hvQW1JEhkubWFsYWNoaS52MS5XaG9BbUlSZXF1ZXN0GhoubWFsYWNoaS52MS5XaG9BbUlSZXNwb25zZSIDkAIBEk4KC0NyZWF0ZVRva2VuEh4ubWFsYWNoaS52MS5DcmVhdGVUb2tlblJlcXVlc3QaHy5tYWxhY2hpLnYxLkNyZWF0ZVRva2VuUmVzcG9uc2USQgoHUHV0VXNlchIaLm1hbGFjaGkudjEuUHV0VXNlclJlcXVlc3QaGy5tYWxhY2hpLnYxLlB1dFVzZXJSZXNwb25zZRJLCgpEZWxldGVVc2VyEh0ubWFsYWNoaS52MS5EZWxldGVVc2VyUmVxdWVzdBoeLm1hbGFjaGkudjEuRGVsZXRlVXNlclJlc3BvbnNlEk0KCUxpc3RVc2VycxIcLm1hbGFjaGkudjEuTGlzdFVzZXJzUmVxdWVzdBodLm1hbGFjaGkudjEuTGlzdFVzZXJzUmVzcG9uc2UiA5ACARJLCgpDaGFuZ2VBY2xzEh0ubWFsYWNoaS52MS5DaGFuZ2VBY2xzUmVxdWVzdBoeLm1hbGFjaGkudjEuQ2hhbmdlQWNsc1Jlc3BvbnNlEkoKCExpc3RBY2xzEhsubWFsYWNoaS52MS5MaXN0QWNsc1JlcXVlc3QaHC5tYWxhY2hpLnYxLkxpc3RBY2xzUmVzcG9uc2UiA5ACARJICglTZXRBY2Nlc3MSHC5tYWxhY2hpLnYxLlNldEFjY2Vzc1JlcXVlc3QaHS5tYWxhY2hpLnYxLlNldEFjY2Vzc1Jlc3BvbnNlEl8KD0dldEFjY2Vzc1N0YXR1cxIiLm1hbGFjaGkudjEuR2V0QWNjZXNzU3RhdHVzUmVxdWVzdBojLm1hbGFjaGkudjEuR2V0QWNjZXNzU3RhdHVzUmVzcG9uc2UiA5ACAUI7WjlnaXRodWIuY29tL21hbGFjaGlsb2cvbWFsYWNoaS9nZW4vZ28vbWFsYWNoaS92MTttYWxhY2hpdjFiBnByb3RvMw", [file_google_protobuf_duration, file_google_protobuf_timestamp, file_malachi_v1_common]);
+  fileDesc("ChdtYWxhY2hpL3YxL2FjY2Vzcy5wcm90bxIKbWFsYWNoaS52MSK1AQoGR3JhbnRzEg0KBXdyaXRlGAEgAygJEgwKBHJlYWQYAiADKAkSDwoHY29uc3VtZRgDIAMoCRIOCgZtYW5hZ2UYBCADKAkSDgoGcG9saWN5GAUgAygJEigKB2NsdXN0ZXIYBiABKA4yFy5tYWxhY2hpLnYxLkNsdXN0ZXJSb2xlEg0KBWdyb3VwGAcgAygJEhMKC3RyYW5zYWN0aW9uGAggAygJEg8KB3N1YmplY3QYCSADKAkivgIKBFVzZXISDAoEbmFtZRgBIAEoCRIiCgZncmFudHMYAiABKAsyEi5tYWxhY2hpLnYxLkdyYW50cxIgCgRrZXlzGAMgAygLMhIubWFsYWNoaS52MS5BcGlLZXkSJgoGbGltaXRzGAQgASgLMhYubWFsYWNoaS52MS5Vc2VyTGltaXRzEgwKBG9pZGMYBSADKAkSDwoHdmVyc2lvbhgGIAEoBBIoCglwYXNzd29yZHMYByABKAsyFS5tYWxhY2hpLnYxLlBhc3N3b3JkcxIuCgxjZXJ0aWZpY2F0ZXMYCCABKAsyGC5tYWxhY2hpLnYxLkNlcnRpZmljYXRlcxIdCgRhY2xzGAkgAygLMg8ubWFsYWNoaS52MS5BY2wSIgoJZGVueV9hY2xzGAogAygLMg8ubWFsYWNoaS52MS5BY2wi1wMKA0FjbBIRCglwcmluY2lwYWwYASABKAkSMwoNcmVzb3VyY2VfdHlwZRgCIAEoDjIcLm1hbGFjaGkudjEuQWNsLlJlc291cmNlVHlwZRIVCg1yZXNvdXJjZV9uYW1lGAMgASgJEhAKCHByZWZpeGVkGAQgASgIEiwKCW9wZXJhdGlvbhgFIAEoDjIZLm1hbGFjaGkudjEuQWNsLk9wZXJhdGlvbiJmCgxSZXNvdXJjZVR5cGUSHQoZUkVTT1VSQ0VfVFlQRV9VTlNQRUNJRklFRBAAEgkKBVRPUElDEAISCQoFR1JPVVAQAxILCgdDTFVTVEVSEAQSFAoQVFJBTlNBQ1RJT05BTF9JRBAFIsgBCglPcGVyYXRpb24SGQoVT1BFUkFUSU9OX1VOU1BFQ0lGSUVEEAASBwoDQUxMEAISCAoEUkVBRBADEgkKBVdSSVRFEAQSCgoGQ1JFQVRFEAUSCgoGREVMRVRFEAYSCQoFQUxURVIQBxIMCghERVNDUklCRRAIEhIKDkNMVVNURVJfQUNUSU9OEAkSFAoQREVTQ1JJQkVfQ09ORklHUxAKEhEKDUFMVEVSX0NPTkZJR1MQCxIUChBJREVNUE9URU5UX1dSSVRFEAwiYAoJUGFzc3dvcmRzEigKBXNjcmFtGAEgAygLMhkubWFsYWNoaS52MS5TY3JhbVZlcmlmaWVyEikKBXBsYWluGAIgASgOMhoubWFsYWNoaS52MS5TY3JhbU1lY2hhbmlzbSKIAQoNU2NyYW1WZXJpZmllchItCgltZWNoYW5pc20YASABKA4yGi5tYWxhY2hpLnYxLlNjcmFtTWVjaGFuaXNtEhIKCml0ZXJhdGlvbnMYAiABKA0SDAoEc2FsdBgDIAEoDBISCgpzdG9yZWRfa2V5GAQgASgMEhIKCnNlcnZlcl9rZXkYBSABKAwiIAoMQ2VydGlmaWNhdGVzEhAKCHN1YmplY3RzGAEgAygJIlMKBkFwaUtleRIMCgRoYXNoGAEgASgJEi8KC2V4cGlyZV90aW1lGAIgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIKCgJpZBgDIAEoCSJvCgpVc2VyTGltaXRzEh4KFndyaXRlX2J5dGVzX3Blcl9zZWNvbmQYASABKAQSHQoVcmVhZF9ieXRlc19wZXJfc2Vjb25kGAIgASgEEhIKCm9wZW5fY2FsbHMYAyABKA0SDgoGcmFuZ2VzGAQgASgNIkUKDVdob0FtSVJlcXVlc3QSDQoFdG9waWMYASABKAkSDQoFZ3JvdXAYAiABKAkSFgoOc2NoZW1hX3N1YmplY3QYAyABKAki8wMKC1Blcm1pc3Npb25zEi8KB2FsbG93ZWQYASADKA4yHi5tYWxhY2hpLnYxLlBlcm1pc3Npb25zLkFjdGlvbhIvCgdhdWRpdGVkGAIgAygOMh4ubWFsYWNoaS52MS5QZXJtaXNzaW9ucy5BY3Rpb24SEAoIcG9saWNpZXMYAyADKAki7wIKBkFjdGlvbhIWChJBQ1RJT05fVU5TUEVDSUZJRUQQABIQCgxWSUVXX0NMVVNURVIQARITCg9PUEVSQVRFX0NMVVNURVIQAhIWChJBRE1JTklTVEVSX0NMVVNURVIQAxIQCgxNQU5BR0VfVVNFUlMQBBIQCgxTRUVfUE9MSUNJRVMQBRINCglTRUVfVE9QSUMQBhIRCg1JTlNQRUNUX1RPUElDEAcSEAoMQ1JFQVRFX1RPUElDEAgSEAoMTUFOQUdFX1RPUElDEAkSEgoOQUREX1BBUlRJVElPTlMQChIUChBDSEFOR0VfT1ZFUlJJREVTEAsSEAoMREVMRVRFX1RPUElDEAwSEAoMUkVBRF9SRUNPUkRTEA0SEQoNV1JJVEVfUkVDT1JEUxAOEg0KCVNFRV9HUk9VUBAPEg8KC1JFU0VUX0dST1VQEBASDwoLU0VFX1NDSEVNQVMQERISCg5DSEFOR0VfU1VCSkVDVBASIsYECg5XaG9BbUlSZXNwb25zZRIkCgRtb2RlGAEgASgOMhYubWFsYWNoaS52MS5BY2Nlc3NNb2RlEjkKCmNyZWRlbnRpYWwYAiABKA4yJS5tYWxhY2hpLnYxLldob0FtSVJlc3BvbnNlLkNyZWRlbnRpYWwSDQoFdXNlcnMYAyADKAkSIgoGZ3JhbnRzGAQgASgLMhIubWFsYWNoaS52MS5HcmFudHMSDgoGa2V5X2lkGAUgASgJEg8KB3N1YmplY3QYBiABKAkSLwoLZXhwaXJlX3RpbWUYByABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEiYKBG9pZGMYCCABKAsyGC5tYWxhY2hpLnYxLk9pZGNTZXR0aW5ncxIOCgZjbGFpbXMYCSADKAkSDQoFaGludHMYCiADKAkSJwoJcmVhZF9rZXlzGAsgASgLMhQubWFsYWNoaS52MS5SZWFkS2V5cxIUCgxjbHVzdGVyX25hbWUYDCABKAkSHQoEYWNscxgNIAMoCzIPLm1hbGFjaGkudjEuQWNsEiwKC3Blcm1pc3Npb25zGA4gASgLMhcubWFsYWNoaS52MS5QZXJtaXNzaW9ucxIiCglkZW55X2FjbHMYDyADKAsyDy5tYWxhY2hpLnYxLkFjbCJXCgpDcmVkZW50aWFsEhoKFkNSRURFTlRJQUxfVU5TUEVDSUZJRUQQABIHCgNLRVkQARIJCgVUT0tFThACEggKBE9JREMQAxIPCgtDRVJUSUZJQ0FURRAEInoKDE9pZGNTZXR0aW5ncxIOCgZpc3N1ZXIYASABKAkSEQoJY2xpZW50X2lkGAIgASgJEhAKCGF1ZGllbmNlGAMgASgJEg4KBnNjb3BlcxgEIAMoCRIVCg1jbGllbnRfc2VjcmV0GAUgASgJEg4KBnByb21wdBgGIAEoCSKzAQoSQ3JlYXRlVG9rZW5SZXF1ZXN0EiIKBmdyYW50cxgBIAEoCzISLm1hbGFjaGkudjEuR3JhbnRzEhIKCmFsbF9ncmFudHMYAiABKAgSKwoIbGlmZXRpbWUYAyABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SDwoHc3ViamVjdBgEIAEoCRInCglyZWFkX2tleXMYBSABKAsyFC5tYWxhY2hpLnYxLlJlYWRLZXlzInEKCFJlYWRLZXlzEg4KBnRvcGljcxgBIAMoCRIiCgNrZXkYAiABKAsyEy5tYWxhY2hpLnYxLlBheWxvYWRIABIpCgprZXlfcHJlZml4GAMgASgLMhMubWFsYWNoaS52MS5QYXlsb2FkSABCBgoEa2V5cyJVChNDcmVhdGVUb2tlblJlc3BvbnNlEg0KBXRva2VuGAEgASgJEi8KC2V4cGlyZV90aW1lGAIgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcCJgCg5QdXRVc2VyUmVxdWVzdBIeCgR1c2VyGAEgASgLMhAubWFsYWNoaS52MS5Vc2VyEhsKDmV4cGVjdF92ZXJzaW9uGAIgASgESACIAQFCEQoPX2V4cGVjdF92ZXJzaW9uIk4KD1B1dFVzZXJSZXNwb25zZRIeCgR1c2VyGAEgASgLMhAubWFsYWNoaS52MS5Vc2VyEhsKE3VuY29uZmlybWVkX2Jyb2tlcnMYAiADKAkiZAoRRGVsZXRlVXNlclJlcXVlc3QSDAoEbmFtZRgBIAEoCRIbCg5leHBlY3RfdmVyc2lvbhgCIAEoBEgAiAEBEhEKCWtlZXBfYWNscxgDIAEoCEIRCg9fZXhwZWN0X3ZlcnNpb24iMQoSRGVsZXRlVXNlclJlc3BvbnNlEhsKE3VuY29uZmlybWVkX2Jyb2tlcnMYASADKAkiRwoQTGlzdFVzZXJzUmVxdWVzdBIlCgRwYWdlGAEgASgLMhcubWFsYWNoaS52MS5QYWdlUmVxdWVzdBIMCgRuYW1lGAIgASgJIpwBChFMaXN0VXNlcnNSZXNwb25zZRIfCgV1c2VycxgBIAMoCzIQLm1hbGFjaGkudjEuVXNlchIXCg9uZXh0X3BhZ2VfdG9rZW4YAiABKAkSIwoKb3RoZXJfYWNscxgDIAMoCzIPLm1hbGFjaGkudjEuQWNsEigKD290aGVyX2RlbnlfYWNscxgEIAMoCzIPLm1hbGFjaGkudjEuQWNsIqEBChFDaGFuZ2VBY2xzUmVxdWVzdBIfCgZjcmVhdGUYASADKAsyDy5tYWxhY2hpLnYxLkFjbBIfCgZkZWxldGUYAiADKAsyDy5tYWxhY2hpLnYxLkFjbBIkCgtjcmVhdGVfZGVueRgDIAMoCzIPLm1hbGFjaGkudjEuQWNsEiQKC2RlbGV0ZV9kZW55GAQgAygLMg8ubWFsYWNoaS52MS5BY2wiRwoSQ2hhbmdlQWNsc1Jlc3BvbnNlEhsKE3VuY29uZmlybWVkX2Jyb2tlcnMYASADKAkSFAoMZGVueV9hcHBsaWVkGAIgASgIImAKD0xpc3RBY2xzUmVxdWVzdBIlCgRwYWdlGAEgASgLMhcubWFsYWNoaS52MS5QYWdlUmVxdWVzdBIRCglwcmluY2lwYWwYAiABKAkSEwoLYWNjZXB0X2RlbnkYAyABKAgibgoQTGlzdEFjbHNSZXNwb25zZRIdCgRhY2xzGAEgAygLMg8ubWFsYWNoaS52MS5BY2wSFwoPbmV4dF9wYWdlX3Rva2VuGAIgASgJEiIKCWRlbnlfYWNscxgDIAMoCzIPLm1hbGFjaGkudjEuQWNsIk8KEFNldEFjY2Vzc1JlcXVlc3QSJAoEbW9kZRgBIAEoDjIWLm1hbGFjaGkudjEuQWNjZXNzTW9kZRIVCg1yZXZva2VfdG9rZW5zGAIgASgIIlYKEVNldEFjY2Vzc1Jlc3BvbnNlEiQKBG1vZGUYASABKA4yFi5tYWxhY2hpLnYxLkFjY2Vzc01vZGUSGwoTdW5jb25maXJtZWRfYnJva2VycxgCIAMoCSIYChZHZXRBY2Nlc3NTdGF0dXNSZXF1ZXN0IrUBChdHZXRBY2Nlc3NTdGF0dXNSZXNwb25zZRIkCgRtb2RlGAEgASgOMhYubWFsYWNoaS52MS5BY2Nlc3NNb2RlEiMKB2RlbmlhbHMYAiADKAsyEi5tYWxhY2hpLnYxLkRlbmlhbBIgCgRrZXlzGAMgAygLMhIubWFsYWNoaS52MS5LZXlVc2USGwoTdW5yZWFjaGFibGVfYnJva2VycxgEIAMoCRIQCgh3YXJuaW5ncxgFIAMoCSKuAQoGRGVuaWFsEgwKBHVzZXIYASABKAkSDwoHYWRkcmVzcxgCIAEoCRIjCgdtaXNzaW5nGAMgASgLMhIubWFsYWNoaS52MS5HcmFudHMSDwoHbWVzc2FnZRgEIAEoCRIRCglwcm9jZWR1cmUYBSABKAkSDQoFY291bnQYBiABKAQSLQoJbGFzdF90aW1lGAcgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcCJVCgZLZXlVc2USDAoEdXNlchgBIAEoCRIOCgZrZXlfaWQYAiABKAkSLQoJbGFzdF90aW1lGAMgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcCpNCgtDbHVzdGVyUm9sZRIcChhDTFVTVEVSX1JPTEVfVU5TUEVDSUZJRUQQABIICgRWSUVXEAESCwoHT1BFUkFURRACEgkKBUFETUlOEAMqSwoKQWNjZXNzTW9kZRIbChdBQ0NFU1NfTU9ERV9VTlNQRUNJRklFRBAAEggKBE9QRU4QARIJCgVBVURJVBACEgsKB0VORk9SQ0UQAypXCg5TY3JhbU1lY2hhbmlzbRIfChtTQ1JBTV9NRUNIQU5JU01fVU5TUEVDSUZJRUQQABIRCg1TQ1JBTV9TSEFfMjU2EAESEQoNU0NSQU1fU0hBXzUxMhACMskFCg1BY2Nlc3NTZXJ2aWNlEkQKBldob0FtSRIZLm1hbGFjaGkudjEuV2hvQW1JUmVxdWVzdBoaLm1hbGFjaGkudjEuV2hvQW1JUmVzcG9uc2UiA5ACARJOCgtDcmVhdGVUb2tlbhIeLm1hbGFjaGkudjEuQ3JlYXRlVG9rZW5SZXF1ZXN0Gh8ubWFsYWNoaS52MS5DcmVhdGVUb2tlblJlc3BvbnNlEkIKB1B1dFVzZXISGi5tYWxhY2hpLnYxLlB1dFVzZXJSZXF1ZXN0GhsubWFsYWNoaS52MS5QdXRVc2VyUmVzcG9uc2USSwoKRGVsZXRlVXNlchIdLm1hbGFjaGkudjEuRGVsZXRlVXNlclJlcXVlc3QaHi5tYWxhY2hpLnYxLkRlbGV0ZVVzZXJSZXNwb25zZRJNCglMaXN0VXNlcnMSHC5tYWxhY2hpLnYxLkxpc3RVc2Vyc1JlcXVlc3QaHS5tYWxhY2hpLnYxLkxpc3RVc2Vyc1Jlc3BvbnNlIgOQAgESSwoKQ2hhbmdlQWNscxIdLm1hbGFjaGkudjEuQ2hhbmdlQWNsc1JlcXVlc3QaHi5tYWxhY2hpLnYxLkNoYW5nZUFjbHNSZXNwb25zZRJKCghMaXN0QWNscxIbLm1hbGFjaGkudjEuTGlzdEFjbHNSZXF1ZXN0GhwubWFsYWNoaS52MS5MaXN0QWNsc1Jlc3BvbnNlIgOQAgESSAoJU2V0QWNjZXNzEhwubWFsYWNoaS52MS5TZXRBY2Nlc3NSZXF1ZXN0Gh0ubWFsYWNoaS52MS5TZXRBY2Nlc3NSZXNwb25zZRJfCg9HZXRBY2Nlc3NTdGF0dXMSIi5tYWxhY2hpLnYxLkdldEFjY2Vzc1N0YXR1c1JlcXVlc3QaIy5tYWxhY2hpLnYxLkdldEFjY2Vzc1N0YXR1c1Jlc3BvbnNlIgOQAgFCO1o5Z2l0aHViLmNvbS9tYWxhY2hpbG9nL21hbGFjaGkvZ2VuL2dvL21hbGFjaGkvdjE7bWFsYWNoaXYxYgZwcm90bzM", [file_google_protobuf_duration, file_google_protobuf_timestamp, file_malachi_v1_common]);
 
 /**
  * What a caller may do. Grants only allow. A pattern is a name, a prefix followed by `*`, or `*`.
@@ -160,11 +160,18 @@ export type User = Message<"malachi.v1.User"> & {
   certificates?: Certificates | undefined;
 
   /**
-   * Output only. The Kafka ACLs of the user's name and of its certificates.
+   * Output only. The ALLOW ACLs of the user's name and of its certificates.
    *
    * @generated from field: repeated malachi.v1.Acl acls = 9;
    */
   acls: Acl[];
+
+  /**
+   * Output only. The DENY ACLs of the user's name and of its certificates.
+   *
+   * @generated from field: repeated malachi.v1.Acl deny_acls = 10;
+   */
+  denyAcls: Acl[];
 };
 
 /**
@@ -176,14 +183,17 @@ export const UserSchema: GenMessage<User> = /*@__PURE__*/
 
 /**
  * A Kafka ACL. It allows a principal one operation from any host, in addition to its user's grants.
- * It is stored apart from the user, which need not exist.
+ * In a field whose name has `deny`, it denies the operation instead, despite any ACL or grant other
+ * than an admin's. A denied operation includes no other, unless it is ALL. An ACL is stored apart
+ * from the user, which need not exist.
  *
  * @generated from message malachi.v1.Acl
  */
 export type Acl = Message<"malachi.v1.Acl"> & {
   /**
    * `User:` and the name of a user or the subject of a certificate. `User:ANONYMOUS` stands for
-   * callers without a credential.
+   * callers without a credential. `User:*` stands for all users who have signed in, and in a DENY
+   * ACL also for callers without a credential.
    *
    * @generated from field: string principal = 1;
    */
@@ -842,7 +852,7 @@ export type WhoAmIResponse = Message<"malachi.v1.WhoAmIResponse"> & {
   clusterName: string;
 
   /**
-   * The Kafka ACLs that apply in addition to `grants`. They are omitted for a token that has only
+   * The ALLOW ACLs that apply in addition to `grants`. They are omitted for a token that has only
    * some grants.
    *
    * @generated from field: repeated malachi.v1.Acl acls = 13;
@@ -855,6 +865,14 @@ export type WhoAmIResponse = Message<"malachi.v1.WhoAmIResponse"> & {
    * @generated from field: malachi.v1.Permissions permissions = 14;
    */
   permissions?: Permissions | undefined;
+
+  /**
+   * The DENY ACLs that limit `grants` and `acls`. They are omitted for a token that has only some
+   * grants, although they limit it too. While the mode is ENFORCE, they need a credential.
+   *
+   * @generated from field: repeated malachi.v1.Acl deny_acls = 15;
+   */
+  denyAcls: Acl[];
 };
 
 /**
@@ -1152,8 +1170,8 @@ export type DeleteUserRequest = Message<"malachi.v1.DeleteUserRequest"> & {
   expectVersion?: bigint | undefined;
 
   /**
-   * Keep the user's Kafka ACLs, which are otherwise deleted with it. They then apply to the next
-   * user with its name or certificate.
+   * Keep the user's ALLOW ACLs, which are otherwise deleted with it. They then apply to the next
+   * user with its name or certificate. DENY ACLs are always kept.
    *
    * @generated from field: bool keep_acls = 3;
    */
@@ -1227,11 +1245,18 @@ export type ListUsersResponse = Message<"malachi.v1.ListUsersResponse"> & {
   nextPageToken: string;
 
   /**
-   * In a backup of users: the Kafka ACLs that belong to none of them. ListUsers leaves it empty.
+   * In a backup of users: the ALLOW ACLs that belong to none of them. ListUsers leaves it empty.
    *
    * @generated from field: repeated malachi.v1.Acl other_acls = 3;
    */
   otherAcls: Acl[];
+
+  /**
+   * The same for DENY ACLs.
+   *
+   * @generated from field: repeated malachi.v1.Acl other_deny_acls = 4;
+   */
+  otherDenyAcls: Acl[];
 };
 
 /**
@@ -1246,18 +1271,32 @@ export const ListUsersResponseSchema: GenMessage<ListUsersResponse> = /*@__PURE_
  */
 export type ChangeAclsRequest = Message<"malachi.v1.ChangeAclsRequest"> & {
   /**
-   * ACLs to create, unless they exist. Together with `delete`, at most 10,000.
+   * ALLOW ACLs to create, unless they exist. The four lists have at most 10,000 ACLs in total.
    *
    * @generated from field: repeated malachi.v1.Acl create = 1;
    */
   create: Acl[];
 
   /**
-   * ACLs to delete, if they exist. An ACL cannot be in both lists.
+   * ALLOW ACLs to delete, if they exist. A request cannot both create and delete an ACL.
    *
    * @generated from field: repeated malachi.v1.Acl delete = 2;
    */
   delete: Acl[];
+
+  /**
+   * DENY ACLs to create, unless they exist. Check `deny_applied` in the response.
+   *
+   * @generated from field: repeated malachi.v1.Acl create_deny = 3;
+   */
+  createDeny: Acl[];
+
+  /**
+   * DENY ACLs to delete, if they exist.
+   *
+   * @generated from field: repeated malachi.v1.Acl delete_deny = 4;
+   */
+  deleteDeny: Acl[];
 };
 
 /**
@@ -1272,11 +1311,19 @@ export const ChangeAclsRequestSchema: GenMessage<ChangeAclsRequest> = /*@__PURE_
  */
 export type ChangeAclsResponse = Message<"malachi.v1.ChangeAclsResponse"> & {
   /**
-   * If the request deletes ACLs: the brokers that did not confirm it within 5 seconds.
+   * If the request has `delete` or `create_deny`: the brokers that did not confirm it within 5
+   * seconds.
    *
    * @generated from field: repeated string unconfirmed_brokers = 1;
    */
   unconfirmedBrokers: string[];
+
+  /**
+   * Set if the request has DENY ACLs, unless the broker is too old for them and has ignored them.
+   *
+   * @generated from field: bool deny_applied = 2;
+   */
+  denyApplied: boolean;
 };
 
 /**
@@ -1301,6 +1348,14 @@ export type ListAclsRequest = Message<"malachi.v1.ListAclsRequest"> & {
    * @generated from field: string principal = 2;
    */
   principal: string;
+
+  /**
+   * Set this to confirm that the client reads `deny_acls`. Without it, a list of all principals
+   * fails while any DENY ACL exists, so that no backup omits one.
+   *
+   * @generated from field: bool accept_deny = 3;
+   */
+  acceptDeny: boolean;
 };
 
 /**
@@ -1315,6 +1370,8 @@ export const ListAclsRequestSchema: GenMessage<ListAclsRequest> = /*@__PURE__*/
  */
 export type ListAclsResponse = Message<"malachi.v1.ListAclsResponse"> & {
   /**
+   * The ALLOW ACLs of this page.
+   *
    * @generated from field: repeated malachi.v1.Acl acls = 1;
    */
   acls: Acl[];
@@ -1325,6 +1382,13 @@ export type ListAclsResponse = Message<"malachi.v1.ListAclsResponse"> & {
    * @generated from field: string next_page_token = 2;
    */
   nextPageToken: string;
+
+  /**
+   * The DENY ACLs of this page.
+   *
+   * @generated from field: repeated malachi.v1.Acl deny_acls = 3;
+   */
+  denyAcls: Acl[];
 };
 
 /**
@@ -1707,7 +1771,8 @@ export const AccessService: GenService<{
   },
   /**
    * Creates and deletes Kafka ACLs, atomically. It needs feature level 21, and an admin or the ACL
-   * ALTER on the cluster. Only an admin can create an ACL that allows more than it has itself.
+   * ALTER on the cluster. Only an admin can create an ACL that its own ACLs do not include, allow
+   * what it is denied itself, or delete a DENY ACL.
    *
    * @generated from rpc malachi.v1.AccessService.ChangeAcls
    */

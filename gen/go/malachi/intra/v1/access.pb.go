@@ -347,7 +347,7 @@ type AccessRecord struct {
 	Secret  []byte                 `protobuf:"bytes,3,opt,name=secret,proto3" json:"secret,omitempty"`
 	// Sorted by name.
 	Users []*UserRecord `protobuf:"bytes,4,rep,name=users,proto3" json:"users,omitempty"`
-	// Sorted by their fields, in the order of the fields' numbers. Level 21.
+	// Sorted by `principal`, by `deny`, and then by the other fields in order. Level 21.
 	Acls          []*AclRecord `protobuf:"bytes,5,rep,name=acls,proto3" json:"acls,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -418,17 +418,19 @@ func (x *AccessRecord) GetAcls() []*AclRecord {
 	return nil
 }
 
-// A Kafka ACL that allows an operation from any host. Level 21.
+// A Kafka ACL that allows or denies an operation from any host. Level 21.
 type AclRecord struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// With `User:`.
+	// With `User:`. `User:*` needs level 22.
 	Principal string `protobuf:"bytes,1,opt,name=principal,proto3" json:"principal,omitempty"`
 	// An access.Resource.
 	Resource uint32 `protobuf:"varint,2,opt,name=resource,proto3" json:"resource,omitempty"`
 	Prefixed bool   `protobuf:"varint,3,opt,name=prefixed,proto3" json:"prefixed,omitempty"`
 	Name     string `protobuf:"bytes,4,opt,name=name,proto3" json:"name,omitempty"`
 	// An access.Operation.
-	Operation     uint32 `protobuf:"varint,5,opt,name=operation,proto3" json:"operation,omitempty"`
+	Operation uint32 `protobuf:"varint,5,opt,name=operation,proto3" json:"operation,omitempty"`
+	// Level 22.
+	Deny          bool `protobuf:"varint,6,opt,name=deny,proto3" json:"deny,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -496,6 +498,13 @@ func (x *AclRecord) GetOperation() uint32 {
 		return x.Operation
 	}
 	return 0
+}
+
+func (x *AclRecord) GetDeny() bool {
+	if x != nil {
+		return x.Deny
+	}
+	return false
 }
 
 type UserRecord struct {
@@ -1010,13 +1019,14 @@ const file_malachi_internal_v1_access_proto_rawDesc = "" +
 	"\x04mode\x18\x02 \x01(\rR\x04mode\x12\x16\n" +
 	"\x06secret\x18\x03 \x01(\fR\x06secret\x125\n" +
 	"\x05users\x18\x04 \x03(\v2\x1f.malachi.internal.v1.UserRecordR\x05users\x122\n" +
-	"\x04acls\x18\x05 \x03(\v2\x1e.malachi.internal.v1.AclRecordR\x04acls\"\x93\x01\n" +
+	"\x04acls\x18\x05 \x03(\v2\x1e.malachi.internal.v1.AclRecordR\x04acls\"\xa7\x01\n" +
 	"\tAclRecord\x12\x1c\n" +
 	"\tprincipal\x18\x01 \x01(\tR\tprincipal\x12\x1a\n" +
 	"\bresource\x18\x02 \x01(\rR\bresource\x12\x1a\n" +
 	"\bprefixed\x18\x03 \x01(\bR\bprefixed\x12\x12\n" +
 	"\x04name\x18\x04 \x01(\tR\x04name\x12\x1c\n" +
-	"\toperation\x18\x05 \x01(\rR\toperation\"\xb0\x03\n" +
+	"\toperation\x18\x05 \x01(\rR\toperation\x12\x12\n" +
+	"\x04deny\x18\x06 \x01(\bR\x04deny\"\xb0\x03\n" +
 	"\n" +
 	"UserRecord\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +

@@ -128,7 +128,8 @@ type AccessServiceClient interface {
 	// Lists users by name.
 	ListUsers(context.Context, *v1.ListUsersRequest) (*v1.ListUsersResponse, error)
 	// Creates and deletes Kafka ACLs, atomically. It needs feature level 21, and an admin or the ACL
-	// ALTER on the cluster. Only an admin can create an ACL that allows more than it has itself.
+	// ALTER on the cluster. Only an admin can create an ACL that its own ACLs do not include, allow
+	// what it is denied itself, or delete a DENY ACL.
 	ChangeAcls(context.Context, *v1.ChangeAclsRequest) (*v1.ChangeAclsResponse, error)
 	// Lists Kafka ACLs by principal. It needs an admin, or the ACL DESCRIBE on the cluster.
 	ListAcls(context.Context, *v1.ListAclsRequest) (*v1.ListAclsResponse, error)
@@ -157,7 +158,8 @@ type AccessServiceHandler interface {
 	// Lists users by name.
 	ListUsers(context.Context, *v1.ListUsersRequest) (*v1.ListUsersResponse, error)
 	// Creates and deletes Kafka ACLs, atomically. It needs feature level 21, and an admin or the ACL
-	// ALTER on the cluster. Only an admin can create an ACL that allows more than it has itself.
+	// ALTER on the cluster. Only an admin can create an ACL that its own ACLs do not include, allow
+	// what it is denied itself, or delete a DENY ACL.
 	ChangeAcls(context.Context, *v1.ChangeAclsRequest) (*v1.ChangeAclsResponse, error)
 	// Lists Kafka ACLs by principal. It needs an admin, or the ACL DESCRIBE on the cluster.
 	ListAcls(context.Context, *v1.ListAclsRequest) (*v1.ListAclsResponse, error)
