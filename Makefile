@@ -200,7 +200,7 @@ $(KEYCLOAK_HOME)/.built:
 	@touch $@
 
 .PHONY: quickstarts
-quickstarts: .tools/gotestsum .tools/grpcurl sdk-packages ## run examples/ and the quick starts of docs/clients.md (python3, node, npm, chromium)
+quickstarts: .tools/gotestsum .tools/grpcurl sdk-packages ## run examples/ and the quick starts of docs/develop/clients.md (python3, node, npm, chromium)
 	PATH=$(CURDIR)/.tools:$$PATH SDK_PACKAGES=$(abspath $(SDK_OUT)) $(GO_TEST) -count=1 ./e2e/clients
 
 # Reads the files of `malachi export` in its tests. Needs python3.

@@ -8,15 +8,15 @@ list_inputs() {
   lint) files_with && files '*.go' '*go.mod' '*go.sum' ;;
   lint-scripts) files_with .github && files '*.sh' ;;
   lint-sdks) files_with sdk console examples e2e/oidc e2e/schemas ;;
-  sdks) files_with sdk examples e2e/conformance docs/feeds.md && broker ;;
+  sdks) files_with sdk examples e2e/conformance docs/develop/feeds.md && broker ;;
   console) files_with sdk console e2e/oidc internal/settings/testdata && broker ;;
   chaos | chaos-long) files_with e2e/drill && broker ;;
-  quickstarts) files_with sdk examples e2e/clients e2e/conformance docs/{clients,state}.md && broker ;;
+  quickstarts) files_with sdk examples e2e/clients e2e/conformance docs/develop/{clients,state}.md && broker ;;
   deployments)
-    files_with deploy tools sdk cmd/demo e2e/{bench,stack} docs/{ingestion,reference/commands}.md &&
+    files_with deploy tools sdk cmd/demo e2e/{bench,stack} docs/{data/ingestion,reference/commands}.md &&
       broker && sources -C e2e/bench -test ./...
     ;;
-  containers) files_with deploy tools e2e/containers docs/{install,kubernetes}.md && broker ;;
+  containers) files_with deploy tools e2e/containers docs/{start/install,kubernetes}.md && broker ;;
   sim) files_with e2e/sim | grep -vE '\.md$|^e2e/sim/scenarios/' ;;
   *) files ;; # the stages of Go tests keep a result for each package or switch
   esac

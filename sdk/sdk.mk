@@ -57,7 +57,7 @@ bin/chat/main.mjs: $(TS)/dist/index.js $(wildcard $(CHAT)/*)
 run-chat sdk-test: export MALACHI_BIN ?= $(CURDIR)/bin/malachi
 
 .PHONY: run-chat
-run-chat: build bin/chat/main.mjs ## run the example of docs/feeds.md and a temporary broker: a chat on localhost:4080 (node; PORT=4080)
+run-chat: build bin/chat/main.mjs ## run the example of docs/develop/feeds.md and a temporary broker: a chat on localhost:4080 (node; PORT=4080)
 	node bin/chat/main.mjs
 
 .PHONY: sdk-test

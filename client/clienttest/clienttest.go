@@ -4,7 +4,7 @@
 // The broker's Raft library, dragonboat, needs the version of github.com/cockroachdb/pebble that
 // Malachi's go.mod names. It does not compile if your module requires a newer version, such as
 // 1.1.5. In that case, run "malachi dev" as a separate process, and connect with [client.New].
-// Package client imports neither library. See "Integration tests" in docs/clients.md.
+// Package client imports neither library. See "Integration tests" in docs/develop/clients.md.
 package clienttest
 
 import (

@@ -66,7 +66,7 @@ func apiPage(t *testing.T) string {
 	return "# API\n\n" +
 		"Every call is `POST /malachi.v1.SERVICE/CALL` on the API port, with JSON or Protobuf, over Connect,\n" +
 		"gRPC or gRPC-Web. JSON requests accept field names as shown here or in `camelCase`, and responses\n" +
-		"use `camelCase`. An omitted field is 0, false or empty. See [clients](../clients.md) for examples,\n" +
+		"use `camelCase`. An omitted field is 0, false or empty. See [clients](../develop/clients.md) for examples,\n" +
 		"and [errors](errors.md).\n" +
 		collapseBlankLines(services.String()+"\n## Messages\n"+messages.String()+"\n## Enums\n"+enums.String())
 }

@@ -50,7 +50,7 @@ That affects neither the health state nor readiness, so you can change it in a r
 	out.WriteString(`
 ## Policy settings
 
-Topic settings are stored in the cluster and change without a restart. [Policies](../policies.md)
+Topic settings are stored in the cluster and change without a restart. [Policies](../operate/policies.md)
 explains them and gives their built-in values. CLI flags use hyphens instead of underscores.
 
 | setting | description |

@@ -109,7 +109,7 @@ func errorsPage(t *testing.T) string {
 		"An API error has a Connect code and a `malachi.v1.ErrorDetail` with a stable reason. Retry a\n" +
 		"retryable error after its `retry_delay`; the producers and consumers of the SDKs do so\n" +
 		"automatically. If `outcome_unknown` is set, a write may have been stored. For partial failures, see\n" +
-		"[producing](../producing.md#http-and-grpc).\n\n" +
+		"[producing](../develop/producing.md#http-and-grpc).\n\n" +
 		"In JSON, the reason is in `details[0].debug`:\n\n" +
 		"```json\n" +
 		"{\"code\": \"not_found\", \"message\": \"…\",\n" +
@@ -208,7 +208,7 @@ func metricsPage(t *testing.T) string {
 	var out bytes.Buffer
 	out.WriteString("# Metrics\n\nBrokers serve these Prometheus metrics at `/metrics` on the operations port, " +
 		"along with Go runtime\n" +
-		"and process metrics. See [monitoring](../monitoring.md).\n\n" +
+		"and process metrics. See [monitoring](../operate/monitoring.md).\n\n" +
 		"| metric | type | labels | meaning |\n| --- | --- | --- | --- |\n")
 	label := regexp.MustCompile(`(\w+)="`)
 	for _, m := range regexp.MustCompile(`# HELP (malachi_\S+) (.*)\n# TYPE \S+ (\w+)\n(.*)`).FindAllStringSubmatch(
@@ -228,14 +228,14 @@ func metricsPage(t *testing.T) string {
 func limitsPage(*testing.T) string {
 	var out strings.Builder
 	out.WriteString("# Limits\n\n" +
-		"A topic can raise the first four limits, for [large records](../large-records.md). The others are\n" +
+		"A topic can raise the first four limits, for [large records](../develop/large-records.md). The others are\n" +
 		"fixed. The timeout and the size of a Kafka transaction are [settings](configuration.md). For\n" +
-		"hardware requirements, see [sizing](../sizing.md).\n\n" +
+		"hardware requirements, see [sizing](../deploy/sizing.md).\n\n" +
 		"## Requests\n\n" +
 		"Exceeding one of these limits fails with `LIMIT_EXCEEDED`. The HTTP status is 429, but a retry\n" +
 		"cannot succeed. The error's metadata has `limit`, `limit_UNIT` and, where known, `actual_UNIT` and\n" +
 		"`record_index`. A record's size includes its key and headers. The records of a request that go to\n" +
-		"one range form one batch. The [ingestion routes](../ingestion.md#responses) use status 413.\n\n" +
+		"one range form one batch. The [ingestion routes](../data/ingestion.md#responses) use status 413.\n\n" +
 		"| `limit` | applies to | maximum |\n" +
 		"| --- | --- | --- |\n")
 	for _, l := range []storage.Limit{
@@ -302,7 +302,7 @@ Kafka partition, has an open segment from its creation, or from its first write 
 off. With a replication factor of 3, three brokers thus allow that many ranges in all, which is
 fewer than the limit on topics above. Stay well below it: a sealed segment counts until its file is
 complete, and the time of a failover or a shutdown grows with the ranges. See
-[sizing](../sizing.md#many-ranges) for what each one costs.
+[sizing](../deploy/sizing.md#many-ranges) for what each one costs.
 `, journal.MaxLiveSegments-journal.MaxLiveSegments/16)
 	return out.String() + `
 ## Cluster size

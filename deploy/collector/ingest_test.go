@@ -84,11 +84,11 @@ func balance(t *testing.T, nodes []node) string {
 	return l.Addr().String()
 }
 
-// startRecipe runs a Collector with the configuration in docs/ingestion.md and both of its
+// startRecipe runs a Collector with the configuration in docs/data/ingestion.md and both of its
 // exporters, each to the topic of its name. It returns the address of the receiver.
 func startRecipe(t *testing.T, brokers string) string {
 	t.Helper()
-	page, err := os.ReadFile("../../docs/ingestion.md")
+	page, err := os.ReadFile("../../docs/data/ingestion.md")
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -1,5 +1,5 @@
 // Command collector is the OpenTelemetry collector with the parts that
-// deploy/compose/observe and docs/ingestion.md use, for machines without containers.
+// deploy/compose/observe and docs/data/ingestion.md use, for machines without containers.
 package main
 
 import (

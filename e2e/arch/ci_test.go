@@ -67,7 +67,7 @@ func TestFullCheckReportsEveryFailureAndResumes(t *testing.T) {
 	const haveOwnCaches = "build build-race e2e long mutations packages programs race test "
 	for file, stages := range map[string]string{
 		"docs/page.md":         "",
-		"docs/clients.md":      "quickstarts",
+		"docs/develop/clients.md":      "quickstarts",
 		"e2e/sim/a_test.go":    "lint sim",
 		"rule/rule.go":         "chaos chaos-long console containers deployments lint quickstarts sdks",
 		"e2e/drill/testdata/a": "chaos chaos-long",

@@ -11,7 +11,7 @@ import (
 // directory that contains it. It may import the packages of that directory and of lower layers, but
 // not those of another directory in its own layer. The imports of _test.go files are not checked.
 //
-// docs/architecture.md has a summary of this order.
+// docs/internals/architecture.md has a summary of this order.
 var layers = [][]string{
 	// Test code is at the top, so that the product cannot import it.
 	{"e2e", "services/internal/fakecluster", "services/tier/internal/tiertest", "tiering/objectstore/objecttest"},

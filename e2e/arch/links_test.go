@@ -12,7 +12,7 @@ import (
 func TestManualLinksResolve(t *testing.T) {
 	t.Parallel()
 	var pages []string
-	for _, pattern := range []string{"../../*.md", "../../docs/*.md", "../../docs/reference/*.md"} {
+	for _, pattern := range []string{"../../*.md", "../../docs/*.md", "../../docs/*/*.md"} {
 		matches, err := filepath.Glob(pattern)
 		if err != nil || len(matches) == 0 {
 			t.Fatalf("no pages match %s: %v", pattern, err)

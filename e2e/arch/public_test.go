@@ -9,7 +9,7 @@ import (
 	"testing"
 )
 
-// publicPackages lists the packages that programs in other modules rely on (docs/clients.md). They
+// publicPackages lists the packages that programs in other modules rely on (docs/develop/clients.md). They
 // are released, so none of them may move. Package storage is one because the SDK has a field of the
 // type storage.Offset.
 var publicPackages = []string{

@@ -12,7 +12,7 @@ import (
 	"testing"
 )
 
-// raftTree is the only directory that may depend on dragonboat. See docs/reasons.md.
+// raftTree is the only directory that may depend on dragonboat. See docs/internals/decisions.md.
 const raftTree = "services/controlplane/raft"
 
 // raftLibraries are the path prefixes of dragonboat, of its companion modules and of its log store.

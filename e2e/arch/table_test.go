@@ -8,7 +8,7 @@ import (
 )
 
 func TestPackageReferenceListsEveryPackage(t *testing.T) {
-	page, err := os.ReadFile("../../docs/reference/packages.md")
+	page, err := os.ReadFile("../../docs/internals/packages.md")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -23,12 +23,12 @@ func TestPackageReferenceListsEveryPackage(t *testing.T) {
 	}
 	for _, p := range load(t) {
 		if path := strings.TrimPrefix(p.ImportPath, module+"/"); !listed[path] {
-			t.Errorf("add %s to the package table of docs/reference/packages.md", path)
+			t.Errorf("add %s to the package table of docs/internals/packages.md", path)
 		}
 	}
 	for path := range listed {
 		if _, err := os.Stat("../../" + path); err != nil {
-			t.Errorf("remove %s from the package table of docs/reference/packages.md: %v", path, err)
+			t.Errorf("remove %s from the package table of docs/internals/packages.md: %v", path, err)
 		}
 	}
 }

@@ -18,7 +18,7 @@ import (
 	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
-// page runs the example from docs/clients.md and reports the displayed text to the test.
+// page runs the example from docs/develop/clients.md and reports the displayed text to the test.
 const page = `<body><script>
 new MutationObserver(() => fetch("/seen", { method: "POST", body: document.body.textContent })).observe(document.body, { childList: true });
 </script><script type="module" src="page.js"></script></body>`
@@ -97,7 +97,7 @@ func TestBrowserTailsCrossOrigin(t *testing.T) {
 	}
 }
 
-// bundle builds the page's program with the commands of docs/clients.md.
+// bundle builds the page's program with the commands of docs/develop/clients.md.
 func bundle(ctx context.Context, t *testing.T, dir, address string) {
 	t.Helper()
 	script := quickStart(t, dir, clientsPage, "Web page", address)

@@ -1,4 +1,4 @@
-// Package clients runs the quick starts in docs/clients.md verbatim, and the programs in examples/.
+// Package clients runs the quick starts in docs/develop/clients.md verbatim, and the programs in examples/.
 package clients
 
 import (
@@ -15,7 +15,7 @@ import (
 
 const (
 	root        = "../.."
-	clientsPage = root + "/docs/clients.md"
+	clientsPage = root + "/docs/develop/clients.md"
 	// orders is what each example prints.
 	orders = "order-1 created\norder-1 paid\norder-1 shipped\n"
 )
@@ -70,7 +70,7 @@ func TestQuickStarts(t *testing.T) {
 	})
 }
 
-// runStateGuide runs the Python blocks of docs/state.md as one program, in the quick start's
+// runStateGuide runs the Python blocks of docs/develop/state.md as one program, in the quick start's
 // directory.
 func runStateGuide(t *testing.T, dir string) {
 	t.Helper()
@@ -84,7 +84,7 @@ func runStateGuide(t *testing.T, dir string) {
 	if _, err := admin.CreateTopic(t.Context(), &v1.CreateTopicRequest{Name: "carts", Policy: "table"}); err != nil {
 		t.Fatal(err)
 	}
-	page, err := os.ReadFile(root + "/docs/state.md")
+	page, err := os.ReadFile(root + "/docs/develop/state.md")
 	if err != nil {
 		t.Fatal(err)
 	}

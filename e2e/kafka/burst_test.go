@@ -245,7 +245,7 @@ func (b *bystanders) replaySlowly(ctx context.Context) {
 }
 
 // watchMemory checks each broker's budgets. On Linux it also checks the resident size, which shows
-// memory that no budget counts, against the minimum in docs/sizing.md.
+// memory that no budget counts, against the minimum in docs/deploy/sizing.md.
 func (b *bystanders) watchMemory(ctx context.Context) {
 	limitsMiB := map[string]int{"requests": 384, "responses": 512, "resident": 2e9 >> 20}
 	for _, broker := range b.Brokers {

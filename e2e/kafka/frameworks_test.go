@@ -218,7 +218,7 @@ func putJSON(t *testing.T, url string, body []byte) error {
 
 // launchMirrorMaker copies the topic "orders" with the configuration of the migration guide.
 func (c *cluster) launchMirrorMaker(java []string, source *cluster) *program {
-	guide, err := os.ReadFile("../../docs/kafka-migration.md")
+	guide, err := os.ReadFile("../../docs/kafka/migration.md")
 	check(c.t, err)
 	_, config, _ := strings.Cut(string(guide), "```properties")
 	config, _, _ = strings.Cut(config, "```")

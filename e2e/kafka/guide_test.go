@@ -33,7 +33,7 @@ type guide struct {
 }
 
 func openGuide(t *testing.T, source, target *cluster) *guide {
-	page, err := os.ReadFile("../../docs/kafka-migration.md")
+	page, err := os.ReadFile("../../docs/kafka/migration.md")
 	check(t, err)
 	text := strings.NewReplacer("kafka1:9092", source.seeds[0], "broker1:9092", target.seeds[0]).Replace(string(page))
 	g := &guide{t: t, dir: t.TempDir()}

@@ -133,7 +133,7 @@ func TestDocumentedProceduresWork(t *testing.T) {
 		t.Skip("make test ALL=1 runs it")
 	}
 	var raw []byte
-	for _, name := range []string{"operations.md", "disaster-recovery.md"} {
+	for _, name := range []string{"operate/operations.md", "recover/disaster-recovery.md"} {
 		text, err := os.ReadFile("../../docs/" + name)
 		if err != nil {
 			t.Fatal(err)

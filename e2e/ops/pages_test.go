@@ -20,11 +20,11 @@ func TestSingleBrokerExamplesWork(t *testing.T) {
 		{page: "README.md", word: "printf", seen: `(?m)^one\ntwo$`},
 		{page: "README.md", word: "curl", seen: `paid\\": ?12.5`},
 		{
-			page: "docs/policies.md", word: "policy create", before: "malachi topic create orders",
+			page: "docs/operate/policies.md", word: "policy create", before: "malachi topic create orders",
 			seen: `(?m)^retention_max_age +3d`,
 		},
 		{
-			page: "docs/consuming.md", word: "topic create",
+			page: "docs/develop/consuming.md", word: "topic create",
 			next: "echo hello | malachi produce orders; until grep -q ^hello ../printed.out; do sleep 0.1; done; " +
 				"kill -INT %2; wait %2", seen: `(?m)^hello$`,
 		},
@@ -33,7 +33,7 @@ func TestSingleBrokerExamplesWork(t *testing.T) {
 			before: "malachi topic create orders; " + header, seen: `"member"`,
 		},
 		{
-			page: "docs/disaster-recovery.md", word: "flush",
+			page: "docs/recover/disaster-recovery.md", word: "flush",
 			before: "malachi topic create clicks; echo hello | malachi produce clicks", seen: `(?m)^hello$`,
 		},
 		{

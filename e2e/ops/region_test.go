@@ -110,7 +110,7 @@ var completeTime = regexp.MustCompile(`topics are complete until (\S+)\.`)
 
 func TestSecondRegionGuideSkipsNoInput(t *testing.T) {
 	inv.Covers(t, "INV-B1", "INV-B2", "INV-B3")
-	page := blocksOf(readWalkthrough(t, "../../docs/second-region.md"))
+	page := blocksOf(readWalkthrough(t, "../../docs/recover/second-region.md"))
 	if len(page) != 6 {
 		t.Fatalf("the guide has %d blocks", len(page))
 	}

@@ -40,7 +40,7 @@ func findRow(t *testing.T, page, name string) []string {
 
 func TestUpgradeGuideHasTheCurrentVersionAndLevel(t *testing.T) {
 	t.Parallel()
-	const page = "docs/upgrading.md"
+	const page = "docs/operate/upgrading.md"
 	// A release's own commit still lists it as the development version.
 	release := regexp.QuoteMeta(strings.TrimSuffix(version.Number(), "-dev"))
 	for _, want := range []string{
@@ -64,12 +64,12 @@ func TestPolicyGuideHasTheBuiltInValues(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, setting := range settings.All {
-		documented := strings.ReplaceAll(findRow(t, "docs/policies.md", setting.Name)[0], ",", "")
+		documented := strings.ReplaceAll(findRow(t, "docs/operate/policies.md", setting.Name)[0], ",", "")
 		if setting.Name == "replication_factor" || setting.Name == "min_replicas" {
 			continue // a cluster of one broker lowers both
 		}
 		if want := setting.Text(described.GetPolicy().GetEffective()); documented != want {
-			t.Errorf("docs/policies.md gives %s as %s, but it is %s", setting.Name, documented, want)
+			t.Errorf("docs/operate/policies.md gives %s as %s, but it is %s", setting.Name, documented, want)
 		}
 	}
 }
@@ -84,14 +84,14 @@ func TestGuidesRepeatCurrentValues(t *testing.T) {
 	for _, c := range []struct{ page, phrase, value string }{
 		{"README.md", "downloads Go %s.", toolchain},
 		{"README.md", "A record is at most %s", limit("record_bytes")},
-		{"docs/concepts.md", "%s by default, and", limit("record_bytes")},
-		{"docs/producing.md", "%s, unless its topic allows", limit("record_bytes")},
-		{"docs/large-records.md", "a record has at most %s", limit("record_bytes")},
-		{"docs/ingestion.md", "the body is larger than %s", limit("body_bytes")},
+		{"docs/start/concepts.md", "%s by default, and", limit("record_bytes")},
+		{"docs/develop/producing.md", "%s, unless its topic allows", limit("record_bytes")},
+		{"docs/develop/large-records.md", "a record has at most %s", limit("record_bytes")},
+		{"docs/data/ingestion.md", "the body is larger than %s", limit("body_bytes")},
 		{"docs/reference/http.md", "one batch of at most %s", limit("batch_bytes")},
-		{"docs/operations.md", "`replace_after`, which is `%s`", setting("replace_after")},
-		{"docs/sizing.md", "`journal_max_bytes` (%s)", setting("journal_max_bytes")},
-		{"docs/tiering.md", "has %s newer segments", setting("fold_segments")},
+		{"docs/operate/operations.md", "`replace_after`, which is `%s`", setting("replace_after")},
+		{"docs/deploy/sizing.md", "`journal_max_bytes` (%s)", setting("journal_max_bytes")},
+		{"docs/operate/tiering.md", "has %s newer segments", setting("fold_segments")},
 	} {
 		// Pages wrap lines, and put a space before a unit.
 		unspaced := strings.NewReplacer(" ", "", "\n", "").Replace
@@ -104,9 +104,9 @@ func TestGuidesRepeatCurrentValues(t *testing.T) {
 func TestReadmeRepeatsTheBenchmarkPage(t *testing.T) {
 	t.Parallel()
 	for _, system := range []string{"Malachi", "Kafka with fsync", "Kafka without fsync"} {
-		got, want := findRow(t, "README.md", system), findRow(t, "docs/benchmarks.md", system)[:3]
+		got, want := findRow(t, "README.md", system), findRow(t, "docs/internals/benchmarks.md", system)[:3]
 		if !slices.Equal(got, want) {
-			t.Errorf("the README has %q for %s, and docs/benchmarks.md has %q", got, system, want)
+			t.Errorf("the README has %q for %s, and docs/internals/benchmarks.md has %q", got, system, want)
 		}
 	}
 }

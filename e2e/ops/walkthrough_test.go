@@ -9,11 +9,11 @@ import (
 )
 
 func TestTutorialPrintsWhatItShows(t *testing.T) {
-	requireShownOutput(t, blocksOf(readWalkthrough(t, "../../docs/tutorial.md")))
+	requireShownOutput(t, blocksOf(readWalkthrough(t, "../../docs/start/tutorial.md")))
 }
 
 func TestProductionChecklistPasses(t *testing.T) {
-	blocks := blocksOf(readWalkthrough(t, "../../docs/production.md"))
+	blocks := blocksOf(readWalkthrough(t, "../../docs/deploy/production.md"))
 	// The first block names the reader's cluster. The fixture starts one, and sets the same names.
 	blocks[0].commands = readWalkthrough(t, "testdata/production.sh")
 	requireShownOutput(t, blocks)
@@ -25,14 +25,14 @@ const startBroker = `malachi dev --api 127.0.0.1:4040 --ready-file ready 2> dev.
 
 // The page's Python examples run in e2e/clients.
 func TestStateGuidePrintsWhatItShows(t *testing.T) {
-	page := readWalkthrough(t, "../../docs/state.md")
+	page := readWalkthrough(t, "../../docs/develop/state.md")
 	requireShownOutput(t, append([]block{{commands: startBroker}}, blocksOf(page)...))
 }
 
 func TestSizingBenchmarkRuns(t *testing.T) {
 	page := strings.NewReplacer("https://broker1:4040", "http://127.0.0.1:4040",
 		"--rate 50000/s", "--rate 500/s", "--duration 10m", "--duration 1s",
-	).Replace(readWalkthrough(t, "../../docs/sizing.md"))
+	).Replace(readWalkthrough(t, "../../docs/deploy/sizing.md"))
 	requireShownOutput(t, append([]block{{commands: startBroker}}, blocksOf(page)...))
 }
 

@@ -1,4 +1,4 @@
-# Sends a log file to Malachi; see docs/ingestion.md. This has not been run with Vector.
+# Sends a log file to Malachi; see docs/data/ingestion.md. This has not been run with Vector.
 sources:
   app:
     type: file

@@ -29,10 +29,10 @@ import (
 
 const protobufType = "application/x-protobuf"
 
-// findDocBlock returns the code block of docs/ingestion.md that contains a text.
+// findDocBlock returns the code block of docs/data/ingestion.md that contains a text.
 func findDocBlock(t *testing.T, text string) string {
 	t.Helper()
-	page, err := os.ReadFile("../../docs/ingestion.md")
+	page, err := os.ReadFile("../../docs/data/ingestion.md")
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -73,7 +73,7 @@ func (*acl) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource.S
 		}
 	}
 	resp.Schema = schema.Schema{
-		Description: "A [Kafka ACL](../acls.md) that allows one operation. Any change replaces it. Import it as `" +
+		Description: "A [Kafka ACL](../kafka/acls.md) that allows one operation. Any change replaces it. Import it as `" +
 			aclIDFormat + "`. Needs feature level 21.",
 		Attributes: map[string]schema.Attribute{
 			"principal": schema.StringAttribute{

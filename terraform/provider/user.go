@@ -98,7 +98,7 @@ func (*user) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource.
 				Optional:   true,
 				WriteOnly:  true,
 				Validators: parsedBy(parsePassword),
-				Description: "[Password](../credentials.md#passwords) for Kafka clients. It is write-only, so the state " +
+				Description: "[Password](../secure/passwords-and-certificates.md#passwords) for Kafka clients. It is write-only, so the state " +
 					"does not have it. Needs Terraform 1.11 and feature level 18.",
 			},
 			"password_wo_version": schema.Int64Attribute{
@@ -112,7 +112,7 @@ func (*user) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource.
 				Validators: []validator.Set{rule(func(s string) error {
 					return (&access.User{Name: "user", Certificates: []string{s}}).Validate()
 				})},
-				Description: "Subjects of all [client certificates](../credentials.md#client-certificates), such as " +
+				Description: "Subjects of all [client certificates](../secure/passwords-and-certificates.md#client-certificates), such as " +
 					"`CN=billing,O=Acme`. `[]` removes them. If it is unset, they are not managed. Needs feature level 18.",
 			},
 			"write_rate": rate("produced"),

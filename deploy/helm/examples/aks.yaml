@@ -1,5 +1,5 @@
 # AKS with Azure Blob Storage. Enable the OIDC issuer and workload identity on the cluster, and
-# federate a managed identity with the release's service account, as docs/buckets.md describes.
+# federate a managed identity with the release's service account, as docs/deploy/object-stores.md describes.
 secrets:
   tls: malachi-certificates
   gossip: malachi-gossip

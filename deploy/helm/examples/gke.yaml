@@ -1,5 +1,5 @@
 # GKE with Google Cloud Storage. Enable Workload Identity Federation on the cluster and its node
-# pool, and grant the role to the release's service account, as docs/buckets.md describes.
+# pool, and grant the role to the release's service account, as docs/deploy/object-stores.md describes.
 secrets:
   tls: malachi-certificates
   gossip: malachi-gossip

@@ -158,7 +158,7 @@ networkPolicy:
   monitoring: [] # NetworkPolicy `from` entries for the operations port; empty allows all
 
 # Monitoring: enable either otlp or serviceMonitor. Both label the metrics with
-# malachi_cluster=NAMESPACE/RELEASE. See docs/monitoring.md.
+# malachi_cluster=NAMESPACE/RELEASE. See docs/operate/monitoring.md.
 otlp:
   endpoint: "" # an OpenTelemetry Collector, such as http://collector.monitoring:4318
 serviceMonitor: # for the Prometheus operator

@@ -15,7 +15,7 @@ func TestImageKeepsRecordsInItsVolume(t *testing.T) {
 	archive := filepath.Base(archives[0])
 	tag := strings.ReplaceAll(strings.Split(archive, "_")[1], "+", "-")
 
-	start := readBlocks(t, "docs/install.md", 1)[0]
+	start := readBlocks(t, "docs/start/install.md", 1)[0]
 	for printed, actual := range map[string]string{
 		"malachi_VERSION_linux_ARCH.image.tar": `"$REPOSITORY"/bin/containers/current/` + archive,
 		"malachi:VERSION":                      "malachi:" + tag,

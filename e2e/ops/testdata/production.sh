@@ -1,5 +1,5 @@
 # shellcheck shell=bash disable=SC2034 # the commands of the page use the variables
-# Starts a cluster that meets docs/production.md, and sets the variables that the page uses.
+# Starts a cluster that meets docs/deploy/production.md, and sets the variables that the page uses.
 export HOME=$PWD XDG_CONFIG_HOME=$PWD/config
 CONFIG=$PWD/broker1.yaml OPS=https://127.0.0.1:4141 CA=$PWD/ca.pem BUCKET=dir:$PWD/bucket TOPIC=orders
 

@@ -20,7 +20,7 @@ interface JsonPage {
 declare global {
   /** The test provides it. */
   function getToken(): Promise<string>;
-  /** The function in docs/feeds.md. */
+  /** The function in docs/develop/feeds.md. */
   function follow(url: string, renew: typeof getToken, onPage: (page: JsonPage) => void): Promise<void>;
   var clients: typeof all;
 }

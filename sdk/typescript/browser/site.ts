@@ -64,7 +64,7 @@ export async function startSite(t: TestContext): Promise<Site> {
 
 async function servePage(t: TestContext): Promise<string> {
   const [bundle] = buildSync({ entryPoints: ["browser/page.ts"], bundle: true, write: false }).outputFiles;
-  const wrapper = /^async function follow\(.*?^}/ms.exec(readFileSync("../../docs/feeds.md", "utf8"));
+  const wrapper = /^async function follow\(.*?^}/ms.exec(readFileSync("../../docs/develop/feeds.md", "utf8"));
   assert(bundle && wrapper);
   const server = createServer(({ url }, response) => {
     if (url === "/page.js") response.setHeader("Content-Type", "text/javascript").end(bundle.text + wrapper[0]);

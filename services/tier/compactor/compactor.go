@@ -1,5 +1,5 @@
 // Package compactor compacts topics in their buckets, and erases keys. Package storage/compaction
-// has the rules, and docs/reference/protocols.md the reasons for them.
+// has the rules, and docs/internals/protocols.md the reasons for them.
 //
 // A topic's coordinator plans from the metadata alone, and runs one pass at a time. Starting a pass
 // fences all earlier ones, so a crash needs no recovery beyond planning again. Package sweep

@@ -261,7 +261,7 @@ func TestDuckDBReadsTheFiles(t *testing.T) {
 	if testing.Short() {
 		t.Skip("needs DuckDB")
 	}
-	page, err := os.ReadFile(repository + "/docs/export.md")
+	page, err := os.ReadFile(repository + "/docs/data/export.md")
 	check(t, err)
 	_, documented, _ := strings.Cut(string(page), "```sql\n")
 	documented, _, _ = strings.Cut(documented, "```")

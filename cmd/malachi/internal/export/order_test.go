@@ -105,7 +105,7 @@ func TestDocumentedQueriesReturnTheLastValues(t *testing.T) {
 	if testing.Short() {
 		t.Skip("needs DuckDB")
 	}
-	page, err := os.ReadFile(repository + "/docs/export.md")
+	page, err := os.ReadFile(repository + "/docs/data/export.md")
 	check(t, err)
 	_, section, _ := strings.Cut(string(page), "### Last value per key")
 	blocks := strings.Split(section, "```sql\n")
