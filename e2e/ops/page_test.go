@@ -42,8 +42,8 @@ func blocksOf(page string) (out []block) {
 			out[len(out)-1].commands += line
 		case opening == "```text" && len(out) > 0:
 			out[len(out)-1].shown += line
-		case opening == "" && strings.HasPrefix(line, "## "):
-			section = strings.TrimSpace(line[3:])
+		case opening == "" && (strings.HasPrefix(line, "# ") || strings.HasPrefix(line, "## ")):
+			section = strings.Trim(line, "# \n")
 		}
 	}
 	return out
@@ -113,7 +113,6 @@ func procedureBlocks(t *testing.T, page string) (blocks []block) {
 	for _, b := range blocksOf(page) {
 		bySection[b.section] = append(bySection[b.section], b)
 	}
-	delete(bySection, "Restore from a bucket") // needs no cluster; see pages_test.go
 	for _, p := range procedures {
 		if len(bySection[p.section]) == 0 {
 			t.Fatalf("section %q has no commands", p.section)
@@ -133,7 +132,7 @@ func TestDocumentedProceduresWork(t *testing.T) {
 		t.Skip("make test ALL=1 runs it")
 	}
 	var raw []byte
-	for _, name := range []string{"operate/operations.md", "recover/disaster-recovery.md"} {
+	for _, name := range []string{"operate/operations.md", "recover/disaster-recovery.md", "recover/lost-quorum.md"} {
 		text, err := os.ReadFile("../../docs/" + name)
 		if err != nil {
 			t.Fatal(err)

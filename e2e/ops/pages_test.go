@@ -33,11 +33,11 @@ func TestSingleBrokerExamplesWork(t *testing.T) {
 			before: "malachi topic create orders; " + header, seen: `"member"`,
 		},
 		{
-			page: "docs/recover/disaster-recovery.md", word: "flush",
+			page: "docs/recover/restore.md", word: "flush",
 			before: "malachi topic create clicks; echo hello | malachi produce clicks", seen: `(?m)^hello$`,
 		},
 		{
-			page: "docs/security.md", word: "openssl",
+			page: "docs/secure/tls.md", word: "openssl",
 			next: "printf 'data: here\\nadvertise: broker1\\nbootstrap: true\\n' | cat - printed.yaml > s.yaml; " +
 				"openssl verify -x509_strict -CAfile ca.pem broker1.pem && malachi server --config s.yaml --check",
 			seen: `is valid`,

@@ -25,7 +25,7 @@ const startBroker = `malachi dev --api 127.0.0.1:4040 --ready-file ready 2> dev.
 
 // The page's Python examples run in e2e/clients.
 func TestStateGuidePrintsWhatItShows(t *testing.T) {
-	page := readWalkthrough(t, "../../docs/develop/state.md")
+	page := readWalkthrough(t, "../../docs/develop/state.md") + readWalkthrough(t, "../../docs/operate/erasure.md")
 	requireShownOutput(t, append([]block{{commands: startBroker}}, blocksOf(page)...))
 }
 

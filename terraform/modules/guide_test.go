@@ -15,10 +15,10 @@ import (
 	"github.com/malachilog/malachi/internal/testutil/testhost"
 )
 
-// readBlocks returns the code blocks of one language below a heading of docs/terraform.md.
+// readBlocks returns the code blocks of one language below a heading of docs/deploy/aws.md.
 func readBlocks(t *testing.T, heading, language string) (code string) {
 	t.Helper()
-	page, err := os.ReadFile("../../docs/terraform.md")
+	page, err := os.ReadFile("../../docs/deploy/aws.md")
 	check(t, err)
 	_, section, _ := strings.Cut(string(page), "# "+heading+"\n")
 	section, _, _ = strings.Cut(section, "\n##")

@@ -120,7 +120,7 @@ variable "bucket" {
 
 variable "certificates" {
   type        = string
-  description = "Name of the Secrets Manager secret with the certificates. It may be empty at first; see docs/terraform.md."
+  description = "Name of the Secrets Manager secret with the certificates. It may be empty at first; see docs/deploy/aws.md."
 }
 
 locals {

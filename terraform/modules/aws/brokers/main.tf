@@ -259,7 +259,7 @@ resource "aws_autoscaling_group" "this" {
 # A plan lists neither instances nor disks, so this fails every plan that would remove a broker or
 # cut it off. It is a separate resource because prevent_destroy cannot depend on a variable: to
 # allow a removal, take it out of the state. Terraform's error quotes the next line.
-resource "terraform_data" "deletion_protection" { # Decommission the broker first: see "Removing brokers" in docs/terraform.md.
+resource "terraform_data" "deletion_protection" { # Decommission the broker first: see "Removing brokers" in docs/deploy/aws.md.
   for_each = local.brokers
   triggers_replace = [
     aws_autoscaling_group.this[each.key].id, aws_network_interface.this[each.key].id, aws_security_group.this.id,

@@ -39,7 +39,7 @@ resource "aws_s3_bucket" "this" {
 
 # AWS refuses to delete a bucket with objects, but by then Terraform has removed its policy and its
 # public access block. This fails the plan instead. Terraform's error quotes the next line.
-resource "terraform_data" "deletion_protection" { # See "Destroying a deployment" in docs/terraform.md.
+resource "terraform_data" "deletion_protection" { # See "Destroying a deployment" in docs/deploy/aws.md.
   triggers_replace = aws_s3_bucket.this.id
   lifecycle {
     prevent_destroy = true
