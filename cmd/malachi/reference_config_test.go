@@ -10,8 +10,8 @@ import (
 )
 
 // configurationPage generates the settings reference from the example configuration, which has an
-// introduction and then one commented key per paragraph. A test in package server checks that the
-// example has every key.
+// introduction and then a heading or one commented key per paragraph. A test in package server
+// checks that the example has every key.
 func configurationPage(t *testing.T) string {
 	example, err := os.ReadFile("../../deploy/server.example.yaml")
 	if err != nil {
@@ -28,10 +28,13 @@ func configurationPage(t *testing.T) string {
 If a setting that must agree differs between brokers, the cluster's status and the console warn.
 That affects neither the health state nor readiness, so you can change it in a rolling restart.
 
-| setting | default | description |
-| --- | --- | --- |
+A cluster on several machines needs the first group of settings, and the first four for TLS.
 `)
 	for _, paragraph := range paragraphs[2:] {
+		if subject, isHeading := strings.CutPrefix(paragraph, "## "); isHeading {
+			fmt.Fprintf(&out, "\n### %s\n\n| setting | default | description |\n| --- | --- | --- |\n", subject)
+			continue
+		}
 		lines := strings.Split(paragraph, "\n")
 		setting, isExample := strings.CutPrefix(lines[len(lines)-1], "# ")
 		key, value, ok := strings.Cut(setting, ": ")

@@ -19,6 +19,11 @@ func TestSingleBrokerExamplesWork(t *testing.T) {
 	for _, p := range []struct{ page, word, before, next, seen string }{
 		{page: "README.md", word: "printf", seen: `(?m)^one\ntwo$`},
 		{page: "README.md", word: "curl", seen: `paid\\": ?12.5`},
+		{page: "docs/start/local-development.md", word: "notes", seen: `SEALED .*\.seg`},
+		{
+			page: "docs/start/topic-kinds.md", word: "topic create",
+			next: "malachi topic describe orders", seen: `murmur2`,
+		},
 		{
 			page: "docs/operate/policies.md", word: "policy create", before: "malachi topic create orders",
 			seen: `(?m)^retention_max_age +3d`,

@@ -15,12 +15,14 @@ import (
 	"github.com/malachilog/malachi/internal/testutil/testhost"
 )
 
-// readBlocks returns the code blocks of one language below a heading of docs/deploy/aws.md.
+// readBlocks returns the code blocks of one language below a heading of the Terraform guides.
 func readBlocks(t *testing.T, heading, language string) (code string) {
 	t.Helper()
 	page, err := os.ReadFile("../../docs/deploy/aws.md")
 	check(t, err)
-	_, section, _ := strings.Cut(string(page), "# "+heading+"\n")
+	providerPage, err := os.ReadFile("../../docs/terraform.md")
+	check(t, err)
+	_, section, _ := strings.Cut(string(page)+string(providerPage), "# "+heading+"\n")
 	section, _, _ = strings.Cut(section, "\n##")
 	for _, match := range regexp.MustCompile("(?s)```"+language+"\n(.*?)```").FindAllStringSubmatch(section, -1) {
 		code += match[1]

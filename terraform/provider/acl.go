@@ -74,7 +74,7 @@ func (*acl) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource.S
 	}
 	resp.Schema = schema.Schema{
 		Description: "A [Kafka ACL](../kafka/acls.md) that allows one operation. Any change replaces it. Import it as `" +
-			aclIDFormat + "`. Needs feature level 21.",
+			aclIDFormat + "`.",
 		Attributes: map[string]schema.Attribute{
 			"principal": schema.StringAttribute{
 				Required: true, PlanModifiers: replaces,

@@ -35,7 +35,7 @@ func (*subject) Schema(_ context.Context, _ resource.SchemaRequest, resp *resour
 	resp.Schema = schema.Schema{
 		Description: "A subject of the built-in schema registry. A change of the schema registers a version, and the " +
 			"plan fails if that is invalid or incompatible. Destroying it soft-deletes the subject, so its records " +
-			"can still be decoded. Import it by its subject. Needs feature level 20.",
+			"can still be decoded. Import it by its subject.",
 		Attributes: map[string]schema.Attribute{
 			"subject": schema.StringAttribute{
 				Required:      true,

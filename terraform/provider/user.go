@@ -67,21 +67,20 @@ func (*user) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource.
 			"write":   grantSet(access.Write, "Topic patterns to produce to."),
 			"read":    grantSet(access.Read, "Topic patterns to read without a consumer group."),
 			"consume": grantSet(access.Consume, "`TOPIC/GROUP` patterns to consume as a group member."),
-			"group":   grantSet(access.Group, "Patterns of Kafka groups to use. Needs feature level 15."),
+			"group":   grantSet(access.Group, "Patterns of Kafka groups to use."),
 			"manage":  grantSet(access.Manage, "Topic patterns to create, change and delete, with their groups."),
 			"policy":  grantSet(access.Policy, "Patterns of policies that topics may be bound to, besides `default`."),
 			"transaction": grantSet(
 				access.Transaction,
-				"Patterns of transactional IDs to use, as a Kafka producer or a named native one. "+
-					"Needs feature level 19.",
+				"Patterns of transactional IDs to use, as a Kafka producer or a named native one.",
 			),
-			"subject": grantSet(access.Subject, "Patterns of schema subjects to change. Needs feature level 20."),
+			"subject": grantSet(access.Subject, "Patterns of schema subjects to change."),
 			"cluster": schema.StringAttribute{
 				Optional: true, Validators: parsedBy(parseRole),
 				Description: "Role on the whole cluster: `view`, `operate` or `admin`.",
 			},
 			"oidc": stringSet("An OIDC token that meets any of these conditions gets the grants. Each is "+
-				"`CLAIM=VALUE`, or `CLAIM == VALUE && CLAIM == VALUE` (feature level 7), whose terms must all match.",
+				"`CLAIM=VALUE`, or `CLAIM == VALUE && CLAIM == VALUE`, whose terms must all match.",
 				func(s string) error { return (&access.User{Name: "user", Claims: []string{s}}).Validate() }),
 			"keys": schema.SetNestedAttribute{
 				Optional: true,
@@ -99,7 +98,7 @@ func (*user) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource.
 				WriteOnly:  true,
 				Validators: parsedBy(parsePassword),
 				Description: "[Password](../secure/passwords-and-certificates.md#passwords) for Kafka clients. It is write-only, so the state " +
-					"does not have it. Needs Terraform 1.11 and feature level 18.",
+					"does not have it. Needs Terraform 1.11.",
 			},
 			"password_wo_version": schema.Int64Attribute{
 				Optional: true,
@@ -113,7 +112,7 @@ func (*user) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource.
 					return (&access.User{Name: "user", Certificates: []string{s}}).Validate()
 				})},
 				Description: "Subjects of all [client certificates](../secure/passwords-and-certificates.md#client-certificates), such as " +
-					"`CN=billing,O=Acme`. `[]` removes them. If it is unset, they are not managed. Needs feature level 18.",
+					"`CN=billing,O=Acme`. `[]` removes them. If it is unset, they are not managed.",
 			},
 			"write_rate": rate("produced"),
 			"read_rate":  rate("read"),
@@ -122,8 +121,7 @@ func (*user) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource.
 			},
 			"ranges": schema.Int64Attribute{
 				Optional: true,
-				Description: "Active ranges of all topics that the user may manage. The default, 0, is unlimited. " +
-					"Needs feature level 7.",
+				Description: "Active ranges of all topics that the user may manage. The default, 0, is unlimited.",
 			},
 			"version": schema.Int64Attribute{
 				Computed: true, Description: "Changes with the user. An apply fails if it changed after the plan.",

@@ -58,9 +58,7 @@ or --yes.
 
 --before deletes the records that were appended before a time, and --all those
 that exist when the trim begins. Consumers that had not read them get a gap.
-A segment's space is freed when all of its records are deleted.
-
-Below feature level 21, a trim deletes only whole sealed segments.`,
+A segment's space is freed when all of its records are deleted.`,
 		Example: `  malachi topic trim orders --before 2026-01-01 --dry-run
   malachi topic trim orders --before -30d
   malachi topic trim orders --all --yes`,

@@ -87,8 +87,7 @@ func newVnodeSplit(std terminal.Streams) *cobra.Command {
 vnode. Producers and consumers keep running. Metadata changes of the moved
 topics pause briefly. A finished split cannot be undone.
 
-The command waits for the split, which continues if the command is interrupted.
-It needs feature level 5.`,
+The command waits for the split, which continues if the command is interrupted.`,
 		Example: "  malachi vnode split 3\n  malachi vnode split 0 --token 0x03ffffffffffffff",
 		Args:    flags.OneArg("vnode"),
 	}

@@ -108,19 +108,22 @@ func TestDocumentedQueriesReturnTheLastValues(t *testing.T) {
 	page, err := os.ReadFile(repository + "/docs/data/export.md")
 	check(t, err)
 	_, section, _ := strings.Cut(string(page), "### Last value per key")
-	blocks := strings.Split(section, "```sql\n")
+	upgradeGuide, err := os.ReadFile(repository + "/docs/operate/upgrading.md")
+	check(t, err)
 	for _, c := range []struct {
-		format         string
-		version, block int
-	}{{"parquet", stateVersion, 1}, {"jsonl", stateVersion, 1}, {"parquet", 1, 2}} {
+		format  string
+		version int
+		text    string // whose first query is run
+	}{{"parquet", stateVersion, section}, {"jsonl", stateVersion, section}, {"parquet", 1, string(upgradeGuide)}} {
 		dir := t.TempDir()
 		bucket, err := openDestination(t.Context(), bucketurl.Opener{}, filepath.Join(dir, "orders"))
 		check(t, err)
 		exportInRuns(t, bucket, c.format, c.version)
 		check(t, bucket.Close())
-		query, _, _ := strings.Cut(blocks[c.block], "```")
+		_, query, _ := strings.Cut(c.text, "```sql\n")
+		query, _, _ = strings.Cut(query, "```")
 		if got := queryDuckDB(t, dir, strings.ReplaceAll(query, ".parquet", "."+c.format)); got != "k0|57\nk2|59\n" {
-			t.Errorf("%+v: got\n%s", c, got)
+			t.Errorf("%s, version %d: got\n%swant k0|57 and k2|59", c.format, c.version, got)
 		}
 	}
 }

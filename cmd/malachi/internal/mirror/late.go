@@ -29,8 +29,7 @@ topic. They keep their partitions, keys, values, headers and timestamps, and get
 new offsets. They follow the records that were written here meanwhile, so a late
 record can replace a newer value of its key.
 
-The topic remembers which records it has, so the command can be repeated. It
-needs feature level 22.`,
+The topic remembers which records it has, so the command can be repeated.`,
 		Example:           "  malachi mirror append-late orders --from kafka.properties",
 		ValidArgsFunction: session.CompleteTopic,
 		RunE: func(cmd *cobra.Command, names []string) (err error) {
