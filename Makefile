@@ -53,6 +53,14 @@ stack-test: build bin/collector .tools/minio ## test the stack on free ports, an
 	go test -count=1 -vet=off ./e2e/stack -args -stack
 	go test -count=1 -vet=off -timeout 20m -run '^TestDashboards$$' ./e2e/ops -args -programs=$(CURDIR)/bin
 
+MDBOOK ?= .tools/mdbook
+.PHONY: docs
+docs: $(MDBOOK) ## build the manual as a site with search, bin/site/index.html (micromamba, or MDBOOK=/path/to/mdbook)
+	rm -rf .cache/site
+	go run ./cmd/site .cache/site
+	$(MDBOOK) build docs 2>&1 | awk '{ print } /WARN/ { failed = 1 } END { exit failed }'
+	@echo "Open $(CURDIR)/bin/site/index.html in a browser."
+
 .PHONY: dashboards
 dashboards: ## generate deploy/grafana from deploy/dashboards
 	cd deploy && go run ./dashboards

@@ -38,6 +38,11 @@ AWS_PROVIDER_VERSION := 6.46.0
 .tools/minio-client: .tools/versions/minio-client/$(MINIO_CLIENT_VERSION)
 	$(CONDA) -p $(CURDIR)/$@ minio-client=$(MINIO_CLIENT_VERSION) && touch $@
 
+MDBOOK_VERSION := 0.5.2
+.tools/mdbook: .tools/versions/mdbook/$(MDBOOK_VERSION)
+	$(CONDA) -p .tools/conda-mdbook mdbook=$(MDBOOK_VERSION)
+	ln -f .tools/conda-mdbook/bin/mdbook $@ && touch $@
+
 # The emulator of Azure Blob Storage, from npm. It needs a newer Node.js than the SDKs do.
 AZURITE_VERSION := 3.37.0
 AZURITE_NODE_VERSION := 22
