@@ -24,15 +24,17 @@ import (
 
 // Files in the Raft directory. All others belong to dragonboat.
 const (
-	IdentityFile = "IDENTITY" // "cluster X broker Y
-	// "; written first and never changed
-	LevelFile = "LEVEL" // "level N
-	// "; the feature level required to open the directory
-	JoinedFile = "JOINED" // "generation N joining
-	// ", then "generation N
-	// "; present if the replicas joined existing groups
-	numbersFile = "REPLICAS" // "group G number N
-	// " for each replica newer than the generation, or of a group that a split added
+	// IdentityFile has the line "cluster X broker Y". It is written first, and never changed.
+	IdentityFile = "IDENTITY"
+	// LevelFile has the line "level N", with the feature level that opening the directory requires.
+	LevelFile = "LEVEL"
+	// JoinedFile exists if the replicas joined existing groups. Its line is "generation N joining"
+	// at first, and then "generation N".
+	JoinedFile = "JOINED"
+	// numbersFile has a line "group G number N" for each replica that is newer than the generation,
+	// or whose group was added by a split.
+	numbersFile = "REPLICAS"
+
 	recoveriesFile = "RECOVERIES"    // see Recovery
 	undoFile       = "UNDO"          // see Undo
 	lockFile       = "LOCK.malachi"  // held while the directory is open
