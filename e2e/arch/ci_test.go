@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	"github.com/malachilog/malachi/e2e/inv/testrepo"
+	"github.com/malachilog/malachi/internal/testutil/testguide"
 )
 
 // The real stages are replaced by ones that fail if $FAIL names them, and lack a prerequisite if
@@ -66,13 +67,13 @@ func TestFullCheckReportsEveryFailureAndResumes(t *testing.T) {
 	}
 	const haveOwnCaches = "build build-race e2e long mutations packages programs race test "
 	for file, stages := range map[string]string{
-		"docs/page.md":         "",
-		"docs/develop/clients.md":      "quickstarts",
-		"e2e/sim/a_test.go":    "lint sim",
-		"rule/rule.go":         "chaos chaos-long console containers deployments lint quickstarts sdks",
-		"e2e/drill/testdata/a": "chaos chaos-long",
-		"unknown.txt":          all,
-		testrepo.Tool:          all,
+		"docs/page.md":            "",
+		"docs/develop/clients.md": "quickstarts",
+		"e2e/sim/a_test.go":       "lint sim",
+		"rule/rule.go":            "chaos chaos-long console containers deployments lint quickstarts sdks",
+		"e2e/drill/testdata/a":    "chaos chaos-long",
+		"unknown.txt":             all,
+		testrepo.Tool:             all,
 	} {
 		r.Append(file, "\n")
 		want := slices.Compact(slices.Sorted(strings.FieldsSeq(haveOwnCaches + stages)))
@@ -185,7 +186,8 @@ func TestChildProcessesHaveDeclaredInputs(t *testing.T) {
 		}
 		name, text := strings.TrimPrefix(p.ImportPath, module+"/"), source.String()
 		isDeclared := strings.Contains(text, "testhost.DependOn(") || slices.Contains(exempt, name)
-		if strings.Contains(text, "exec.Command") && !isDeclared {
+		startsProcesses := strings.Contains(text, "exec.Command") || strings.Contains(text, "testguide.Shell")
+		if startsProcesses && !isDeclared {
 			t.Errorf("%s starts processes: declare what they read with testhost.DependOn, or exempt it here", name)
 		}
 	}

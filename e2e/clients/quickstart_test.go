@@ -3,14 +3,13 @@ package clients
 
 import (
 	"os"
-	"os/exec"
 	"path/filepath"
-	"regexp"
 	"strings"
 	"testing"
 
 	"github.com/malachilog/malachi/client/clienttest"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/testutil/testguide"
 )
 
 const (
@@ -84,14 +83,8 @@ func runStateGuide(t *testing.T, dir string) {
 	if _, err := admin.CreateTopic(t.Context(), &v1.CreateTopicRequest{Name: "carts", Policy: "table"}); err != nil {
 		t.Fatal(err)
 	}
-	page, err := os.ReadFile(root + "/docs/develop/state.md")
-	if err != nil {
-		t.Fatal(err)
-	}
-	program := ""
-	for _, block := range regexp.MustCompile("(?s)```python\n(.*?)```").FindAllStringSubmatch(string(page), -1) {
-		program += strings.ReplaceAll(block[1], "http://127.0.0.1:4040", broker.URL())
-	}
+	program := testguide.Read(t, root+"/docs/develop/state.md").Language("python").Join(t)
+	program = strings.ReplaceAll(program, "http://127.0.0.1:4040", broker.URL())
 	write(t, filepath.Join(dir, "state.py"), program)
 	run(t, dir, broker.URL(), ".venv/bin/python state.py", "balance 70\n{b'anna': b'tea'}\n")
 }
@@ -112,40 +105,31 @@ func run(t *testing.T, dir, server, script, want string) string {
 	if err != nil {
 		t.Fatal(err)
 	}
-	cmd := exec.CommandContext(t.Context(), "sh", "-c", script)
-	cmd.Dir, cmd.Env = dir, append(os.Environ(), "ROOT="+checkout, "MALACHI_SERVER="+server)
-	out, err := cmd.CombinedOutput()
-	if err != nil || !strings.Contains(string(out), want) {
-		t.Fatalf("%s\n%v:\n%s", script, err, out)
+	shell := testguide.Shell{Dir: dir, Env: append(os.Environ(), "ROOT="+checkout, "MALACHI_SERVER="+server)}
+	out, err := shell.Run(script)
+	if err != nil {
+		t.Fatal(err)
 	}
-	return string(out)
+	if !strings.Contains(out, want) {
+		t.Fatalf("%s\nprinted:\n%s\nwant %q", script, out, want)
+	}
+	return out
 }
 
 // quickStart writes the program in a section of a page to a directory, and returns the section's
 // commands.
 func quickStart(t *testing.T, dir, page, section, server string) string {
 	t.Helper()
-	source, err := os.ReadFile(page)
-	if err != nil {
-		t.Fatal(err)
-	}
 	local := strings.NewReplacer(
 		"127.0.0.1:4040", strings.TrimPrefix(server, "http://"), "/path/to/the/clone/bin/sdk", requirePackages(t))
-	_, text, found := strings.Cut(local.Replace(string(source)), "\n## "+section+"\n")
-	if !found {
-		t.Fatalf("%s has no section %s", page, section)
-	}
-	text, _, _ = strings.Cut(text, "\n## ")
-	script := "set -e\n"
+	blocks := testguide.Read(t, page).Section(section)
 	program := map[string]string{"Python": "orders.py", "TypeScript": "orders.ts", "Web page": "page.ts"}[section]
-	for _, block := range regexp.MustCompile("(?s)```(\\w+)\n(.*?)```").FindAllStringSubmatch(text, -1) {
-		if block[1] == "sh" {
-			script += block[2]
-		} else {
-			write(t, filepath.Join(dir, program), block[2])
+	for _, b := range blocks {
+		if b.Language != "sh" {
+			write(t, filepath.Join(dir, program), local.Replace(b.Code))
 		}
 	}
-	return script
+	return local.Replace(blocks.Language("sh").Join(t))
 }
 
 func write(t *testing.T, path, text string) {

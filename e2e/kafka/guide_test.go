@@ -18,6 +18,7 @@ import (
 	"github.com/malachilog/malachi/e2e/testcluster"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/access"
+	"github.com/malachilog/malachi/internal/testutil/testguide"
 	"github.com/malachilog/malachi/internal/testutil/testhost"
 	"github.com/malachilog/malachi/internal/testutil/testport"
 	"github.com/malachilog/malachi/internal/testutil/testwait"
@@ -27,7 +28,7 @@ import (
 type guide struct {
 	t      *testing.T
 	dir    string
-	blocks []string // that are left
+	blocks testguide.Blocks // that are left
 	// prelude has what earlier blocks have exported.
 	prelude string
 }
@@ -36,10 +37,7 @@ func openGuide(t *testing.T, source, target *cluster) *guide {
 	page, err := os.ReadFile("../../docs/kafka/migration.md")
 	check(t, err)
 	text := strings.NewReplacer("kafka1:9092", source.seeds[0], "broker1:9092", target.seeds[0]).Replace(string(page))
-	g := &guide{t: t, dir: t.TempDir()}
-	for _, match := range regexp.MustCompile("(?s)```\\w+\n(.*?)```").FindAllStringSubmatch(text, -1) {
-		g.blocks = append(g.blocks, match[1])
-	}
+	g := &guide{t: t, dir: t.TempDir(), blocks: testguide.Parse(text)}
 	g.prelude = fmt.Sprintf("cd %q\nexport PATH=$PWD:$PATH MALACHI_KEY_FILE=admin.key MALACHI_SERVER=%s\n",
 		g.dir, target.Brokers[0].URL())
 	check(t, os.Symlink(testhost.Binary(t), filepath.Join(g.dir, "malachi")))
@@ -64,14 +62,14 @@ func (g *guide) addTool(script, tool, class string) {
 // take returns the next block, which must contain a text.
 func (g *guide) take(text string) string {
 	g.t.Helper()
-	block := g.blocks[0]
+	block := g.blocks[0].Code
 	check(g.t, wantSubstring(block, text))
 	g.blocks = g.blocks[1:]
 	return block
 }
 
 func (g *guide) launch(block string) *program {
-	p := launch(g.t, []string{"bash", "-eo", "pipefail", "-c", g.prelude + block})
+	p := launch(g.t, testguide.Shell{Prelude: g.prelude}.Command(g.t.Context(), block).Args)
 	g.prelude += regexp.MustCompile(`export .*\n`).FindString(block)
 	return p
 }

@@ -2,52 +2,21 @@
 package ops
 
 import (
-	"bytes"
-	"context"
 	"fmt"
 	"io/fs"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"regexp"
 	"runtime"
 	"strings"
 	"sync/atomic"
-	"syscall"
 	"testing"
-	"time"
 
+	"github.com/malachilog/malachi/internal/testutil/testguide"
 	"github.com/malachilog/malachi/internal/testutil/testhost"
 )
 
-// pageTimeout is the timeout for the whole page on a busy machine. It normally takes under a
-// minute.
-const pageTimeout = 8 * time.Minute
-
-// block is a fenced block of shell commands, its section, and the output that the page shows in the
-// next text block.
-type block struct{ section, commands, shown string }
-
-func blocksOf(page string) (out []block) {
-	section, opening := "", "" // opening is the fence of the current block
-	for line := range strings.Lines(page) {
-		switch fence := strings.HasPrefix(line, "```"); {
-		case fence && opening == "":
-			if opening = strings.TrimSpace(line); opening == "```sh" {
-				out = append(out, block{section: section})
-			}
-		case fence:
-			opening = ""
-		case opening == "```sh":
-			out[len(out)-1].commands += line
-		case opening == "```text" && len(out) > 0:
-			out[len(out)-1].shown += line
-		case opening == "" && (strings.HasPrefix(line, "# ") || strings.HasPrefix(line, "## ")):
-			section = strings.Trim(line, "# \n")
-		}
-	}
-	return out
-}
+func blocksOf(page string) testguide.Blocks { return testguide.Parse(page).Language("sh") }
 
 var loopbacks atomic.Int32
 
@@ -63,13 +32,13 @@ func newLoopback() string {
 
 // runBlocks runs the blocks in one shell, so that definitions carry over, and returns the output of
 // each.
-func runBlocks(t *testing.T, blocks []block) (printed []string) {
+func runBlocks(t *testing.T, blocks testguide.Blocks) (printed []string) {
 	t.Helper()
 	testhost.TakeSlot(t)
 	dir, address := t.TempDir(), newLoopback()
 	var script strings.Builder
 	for i, b := range blocks {
-		commands := strings.ReplaceAll(b.commands, "127.0.0.1", address)
+		commands := strings.ReplaceAll(b.Code, "127.0.0.1", address)
 		fmt.Fprintf(&script, "exec > %s/%d.out 2>&1\n%s\n", dir, i, commands)
 	}
 	run(t, dir, script.String())
@@ -107,11 +76,11 @@ var procedures = []struct {
 }
 
 // procedureBlocks returns the shell blocks of page in the order of procedures.
-func procedureBlocks(t *testing.T, page string) (blocks []block) {
+func procedureBlocks(t *testing.T, page string) (blocks testguide.Blocks) {
 	t.Helper()
-	bySection := map[string][]block{}
+	bySection := map[string]testguide.Blocks{}
 	for _, b := range blocksOf(page) {
-		bySection[b.section] = append(bySection[b.section], b)
+		bySection[b.Section] = append(bySection[b.Section], b)
 	}
 	for _, p := range procedures {
 		if len(bySection[p.section]) == 0 {
@@ -142,7 +111,7 @@ func TestDocumentedProceduresWork(t *testing.T) {
 	blocks := procedureBlocks(t, string(raw))
 	printed := map[string]string{}
 	for i, out := range runBlocks(t, blocks) {
-		printed[blocks[i].section] += out
+		printed[blocks[i].Section] += out
 	}
 	for _, procedure := range procedures {
 		section := procedure.section
@@ -211,26 +180,15 @@ func run(t *testing.T, dir, script string) {
 	if err := os.Symlink(filepath.Dir(testhost.Binary(t)), filepath.Join(dir, "bin")); err != nil {
 		t.Fatal(err)
 	}
-	ctx, cancel := context.WithTimeout(t.Context(), pageTimeout)
-	defer cancel()
-	cmd := exec.CommandContext(ctx, "bash", "-c", "set -eo pipefail\n"+script)
-	cmd.Dir = work
+	shell := testguide.Shell{Dir: work}
 	for _, v := range os.Environ() {
 		if !strings.HasPrefix(v, "MALACHI_") {
-			cmd.Env = append(cmd.Env, v)
+			shell.Env = append(shell.Env, v)
 		}
 	}
-	cmd.Env = append(cmd.Env, "PATH="+filepath.Join(dir, "bin")+":"+os.Getenv("PATH"),
+	shell.Env = append(shell.Env, "PATH="+filepath.Join(dir, "bin")+":"+os.Getenv("PATH"),
 		"MALACHI_JOURNAL_FILE_BYTES=16MiB")
-	var fault bytes.Buffer
-	cmd.Stderr = &fault
-	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
-	end := func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
-	cmd.Cancel = end
-	err := cmd.Run()
-	if cmd.Process != nil {
-		_ = end() // none may be left
-	}
+	_, err := shell.Run(script)
 	if err == nil {
 		return
 	}
@@ -240,5 +198,5 @@ func run(t *testing.T, dir, script string) {
 		text, _ := os.ReadFile(name)
 		t.Logf("--- %s\n%s", filepath.Base(name), text[max(0, len(text)-3000):])
 	}
-	t.Fatalf("the commands of the page end with %v\n%s", err, fault.String())
+	t.Fatalf("the commands of the page end with %v", err)
 }

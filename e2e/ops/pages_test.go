@@ -53,15 +53,7 @@ func TestSingleBrokerExamplesWork(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			var commands string
-			for _, b := range blocksOf(string(raw)) {
-				if strings.Contains(b.commands, p.word) {
-					commands += b.commands
-				}
-			}
-			if commands == "" {
-				t.Fatal("the page has no such commands")
-			}
+			commands := blocksOf(string(raw)).Containing(p.word).Join(t)
 			dir, ports := t.TempDir(), testport.Reserve(t, 2)
 			_, rest, _ := strings.Cut(string(raw), p.word)
 			_, yaml, _ := strings.Cut(rest, "```yaml\n")

@@ -17,6 +17,7 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/e2e/testcluster"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/testutil/testguide"
 	"github.com/malachilog/malachi/internal/testutil/testhost"
 	"github.com/malachilog/malachi/internal/testutil/testport"
 	"github.com/malachilog/malachi/internal/testutil/testwait"
@@ -78,7 +79,7 @@ func (r *region) startReadOnlyProxy() *httptest.Server {
 }
 
 // defineVariables replaces the guide's first block.
-func defineVariables(t *testing.T, east, west *region, replica string) block {
+func defineVariables(t *testing.T, east, west *region, replica string) testguide.Block {
 	tools, err := filepath.Abs("../../.tools/minio-client/bin")
 	if err == nil {
 		_, err = os.Stat(filepath.Join(tools, "mc"))
@@ -103,7 +104,7 @@ func defineVariables(t *testing.T, east, west *region, replica string) block {
 	if err := os.WriteFile(file, []byte(commands), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	return block{commands: "source " + file}
+	return testguide.Block{Code: "source " + file}
 }
 
 var completeTime = regexp.MustCompile(`topics are complete until (\S+)\.`)
@@ -122,10 +123,10 @@ func TestSecondRegionGuideSkipsNoInput(t *testing.T) {
 		b.AllowedBuckets = []string{replica}
 	}
 	variables := defineVariables(t, east, west, replica)
-	runBlocks(t, []block{variables, {commands: "mc mb east/logs west/logs"}, replicate})
+	runBlocks(t, testguide.Blocks{variables, {Code: "mc mb east/logs west/logs"}, replicate})
 	// flush also waits until the replica has the objects.
 	flush := func(topic string) {
-		runBlocks(t, []block{variables, {commands: "malachi --server $EAST tiering flush " + topic + `
+		runBlocks(t, testguide.Blocks{variables, {Code: "malachi --server $EAST tiering flush " + topic + `
 			until missing=$(mc diff east/logs west/logs-replica) && [[ $missing != *'< '* ]]; do sleep 0.2; done`}})
 	}
 
@@ -137,11 +138,11 @@ func TestSecondRegionGuideSkipsNoInput(t *testing.T) {
 		shop.awaitProgress()
 		testwait.Until(t, "a flush has written a watermark", func() bool {
 			flush("")
-			listed := runBlocks(t, []block{variables, {commands: "mc find east/logs --path '*/w1/*'"}})
+			listed := runBlocks(t, testguide.Blocks{variables, {Code: "mc find east/logs --path '*/w1/*'"}})
 			return listed[1] != ""
 		})
 		flush("") // its uploads reach that watermark
-		requireShownOutput(t, []block{variables, rehearse})
+		requireShownOutput(t, testguide.Blocks{variables, rehearse})
 		shop.awaitProgress()
 		flush("debits") // tears transactions
 		shop.awaitProgress()
@@ -156,7 +157,7 @@ func TestSecondRegionGuideSkipsNoInput(t *testing.T) {
 	logStep := func(what string) { t.Logf("%s after %v", what, time.Since(began).Round(100*time.Millisecond)) }
 	west.Start()
 	logStep("the new cluster is ready")
-	report := requireShownOutput(t, []block{variables, plan, restore})[2]
+	report := requireShownOutput(t, testguide.Blocks{variables, plan, restore})[2]
 	logStep("the topics are restored")
 	orders := west.countValues("orders")
 	checkLoss(t, report, acked, orders, destroyed)
@@ -165,7 +166,7 @@ func TestSecondRegionGuideSkipsNoInput(t *testing.T) {
 	resumed := west.startPipelines()
 	resumed.awaitOutput(orders)
 	logStep("each restored order has its output")
-	runBlocks(t, []block{variables, adopt})
+	runBlocks(t, testguide.Blocks{variables, adopt})
 	logStep("the topics are adopted")
 	testwait.Until(t, "no segment is read from the replica", func() bool {
 		status := testcluster.Call(t, west.Client().Admin().GetTieringStatus, &v1.GetTieringStatusRequest{})

@@ -4,7 +4,6 @@ import (
 	"encoding/base64"
 	"encoding/json"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -12,39 +11,26 @@ import (
 	"testing"
 
 	"github.com/malachilog/malachi/e2e/testcluster"
+	"github.com/malachilog/malachi/internal/testutil/testguide"
 	"github.com/malachilog/malachi/internal/testutil/testhost"
 )
 
 // readBlocks returns the code blocks of one language below a heading of the Terraform guides.
-func readBlocks(t *testing.T, heading, language string) (code string) {
+func readBlocks(t *testing.T, heading, language string) string {
 	t.Helper()
-	page, err := os.ReadFile("../../docs/deploy/aws.md")
-	check(t, err)
-	providerPage, err := os.ReadFile("../../docs/terraform.md")
-	check(t, err)
-	_, section, _ := strings.Cut(string(page)+string(providerPage), "# "+heading+"\n")
-	section, _, _ = strings.Cut(section, "\n##")
-	for _, match := range regexp.MustCompile("(?s)```"+language+"\n(.*?)```").FindAllStringSubmatch(section, -1) {
-		code += match[1]
-	}
-	if code == "" {
-		t.Fatalf("the guide has no %s block below %q", language, heading)
-	}
-	return code
+	guides := testguide.Read(t, "../../docs/terraform.md", "../../docs/deploy/aws.md")
+	return guides.Section(heading).Language(language).Join(t)
 }
 
 func (w workspace) tryShell(script string) (string, error) {
-	cmd := exec.CommandContext(w.Context(), "bash", "-euo", "pipefail", "-c", script)
-	cmd.Dir, cmd.Env = w.dir, w.env
-	out, err := cmd.CombinedOutput()
-	return string(out), err
+	return testguide.Shell{Dir: w.dir, Env: w.env}.Run(script)
 }
 
 func (w workspace) shell(script string) string {
 	w.Helper()
 	out, err := w.tryShell(script)
 	if err != nil {
-		w.Fatalf("%s\n%v\n%s", script, err, out)
+		w.Fatal(err)
 	}
 	return out
 }

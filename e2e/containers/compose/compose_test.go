@@ -37,11 +37,11 @@ func TestComposeFollowsItsREADME(t *testing.T) {
 	if os.Getenv("TEST_DOCKER_BUILT_IN") == "true" {
 		createStandIns(t, s)
 	}
-	compose := fmt.Sprintf("cd '%s/deploy/compose' && docker compose --profile minio --profile obs", s.dir)
+	compose := fmt.Sprintf("cd '%s/deploy/compose' && docker compose --profile minio --profile obs", s.Dir)
 	s.cleanUp(compose+" logs --tail 40", compose+" down --volumes --rmi local --timeout 0")
 
 	s.run(start)
-	s.prelude = "cd deploy/compose\n" + regexp.MustCompile(`(?m)^malachi\(\).*`).FindString(start) + kafkaClients
+	s.Prelude = "cd deploy/compose\n" + regexp.MustCompile(`(?m)^malachi\(\).*`).FindString(start) + kafkaClients
 	s.run(monitor)
 
 	s.run(fmt.Sprintf("malachi topic create orders --kafka-partitions %d", partitions))
@@ -94,7 +94,7 @@ func checkOrders(s *shell, want []string) {
 func checkRecords(s *shell, consumer string, want []string) {
 	s.t.Helper()
 	s.run(consumer + " >records")
-	out, err := s.try("cat records")
+	out, err := s.Run("cat records")
 	got := slices.Sorted(strings.FieldsSeq(out))
 	want = slices.Sorted(slices.Values(want))
 	if err != nil || !slices.Equal(got, want) {

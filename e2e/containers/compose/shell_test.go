@@ -1,11 +1,8 @@
 package compose
 
 import (
-	"context"
 	"crypto/rand"
-	"fmt"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -13,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/malachilog/malachi/internal/testutil/testguide"
 	"github.com/malachilog/malachi/internal/testutil/testwait"
 )
 
@@ -28,10 +26,9 @@ var harmlessLine = regexp.MustCompile(`^(Can fail now:|warning +upload list )|bu
 
 // shell runs scripts in a temporary directory, against the engine of TEST_DOCKER_HOST.
 type shell struct {
-	t       *testing.T
-	dir     string
-	env     []string
-	prelude string // precedes each script
+	testguide.Shell
+
+	t *testing.T
 }
 
 // newShell passes on none of the user's COMPOSE_ or MALACHI_ variables. Scripts name what they
@@ -48,7 +45,7 @@ func newShell(t *testing.T) *shell {
 	if err != nil {
 		t.Fatal(err)
 	}
-	return &shell{t: t, dir: t.TempDir(), env: []string{
+	return &shell{t: t, Shell: testguide.Shell{Dir: t.TempDir(), Env: []string{
 		"PATH=" + filepath.Join(root, "bin") + ":" + os.Getenv("PATH"),
 		"HOME=" + t.TempDir(), // hides the user's connection profiles
 		"TMPDIR=" + t.TempDir(),
@@ -58,30 +55,14 @@ func newShell(t *testing.T) *shell {
 		"TEST_DOCKER_BUILT_IN=" + os.Getenv("TEST_DOCKER_BUILT_IN"),
 		"COMPOSE_PROJECT_NAME=malachi-test-" + strings.ToLower(rand.Text()[:8]),
 		"REPOSITORY=" + root,
-	}}
-}
-
-// try runs a script up to its first failure, and returns both of its output streams.
-func (s *shell) try(script string) (string, error) {
-	// The test's context would end before its cleanups. A build without caches takes minutes.
-	ctx, cancel := context.WithTimeout(context.Background(), 12*time.Minute)
-	defer cancel()
-	cmd := exec.CommandContext(ctx, "bash", "-euo", "pipefail", "-c", s.prelude+"\n"+script)
-	cmd.Dir = s.dir
-	cmd.Env = s.env
-	cmd.WaitDelay = 10 * time.Second
-	out, err := cmd.CombinedOutput()
-	if err != nil {
-		err = fmt.Errorf("%s: %w\n%s", script, err, out)
-	}
-	return string(out), err
+	}}}
 }
 
 // run fails the test if the script fails or prints an error.
 func (s *shell) run(script string) string {
 	s.t.Helper()
 	began := time.Now()
-	out, err := s.try(script)
+	out, err := s.Run(script)
 	if err != nil {
 		s.t.Fatal(err)
 	}
@@ -97,7 +78,7 @@ func (s *shell) run(script string) string {
 func (s *shell) await(what, script string) {
 	s.t.Helper()
 	testwait.NoError(s.t, what, func() error {
-		_, err := s.try(script)
+		_, err := s.Run(script)
 		return err
 	})
 }
@@ -106,10 +87,10 @@ func (s *shell) await(what, script string) {
 func (s *shell) cleanUp(printLogs, remove string) {
 	s.t.Cleanup(func() {
 		if s.t.Failed() {
-			logs, _ := s.try(printLogs)
+			logs, _ := s.Run(printLogs)
 			s.t.Log(logs)
 		}
-		if _, err := s.try(remove); err != nil {
+		if _, err := s.Run(remove); err != nil {
 			s.t.Error(err)
 		}
 	})
@@ -118,15 +99,9 @@ func (s *shell) cleanUp(printLogs, remove string) {
 // readBlocks returns the shell blocks of a page that run docker. There must be count of them.
 func readBlocks(t *testing.T, page string, count int) []string {
 	t.Helper()
-	text, err := os.ReadFile(filepath.Join(repository, page))
-	if err != nil {
-		t.Fatal(err)
-	}
 	var blocks []string
-	for _, match := range regexp.MustCompile("(?s)```sh\n(.*?)```").FindAllStringSubmatch(string(text), -1) {
-		if strings.Contains(match[1], "docker ") {
-			blocks = append(blocks, match[1])
-		}
+	for _, b := range testguide.Read(t, filepath.Join(repository, page)).Language("sh").Containing("docker ") {
+		blocks = append(blocks, b.Code)
 	}
 	if len(blocks) != count {
 		t.Fatalf("%s has %d shell blocks that run docker, but the test runs %d", page, len(blocks), count)

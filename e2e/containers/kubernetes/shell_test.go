@@ -13,15 +13,12 @@ import (
 	"regexp"
 	"strings"
 	"sync"
-	"syscall"
 	"testing"
 	"time"
 
+	"github.com/malachilog/malachi/internal/testutil/testguide"
 	"github.com/malachilog/malachi/internal/testutil/testwait"
 )
-
-// commandTimeout only ends a command that would hang.
-const commandTimeout = 6 * time.Minute
 
 // shell is an operator's terminal, with its own directory and Kubernetes namespace.
 type shell struct {
@@ -96,16 +93,12 @@ func (s *shell) step(name string) {
 }
 
 func (s *shell) command(ctx context.Context, script string) *exec.Cmd {
-	cmd := exec.CommandContext(ctx, "bash", "-c", "set -eo pipefail\n"+s.functions+script)
-	cmd.Dir, cmd.Env = s.dir, s.env
-	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
-	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
-	return cmd
+	return testguide.Shell{Dir: s.dir, Env: s.env, Prelude: s.functions}.Command(ctx, script)
 }
 
 // try returns a script's standard output. Its error includes all output.
 func (s *shell) try(script string) (string, error) {
-	ctx, cancel := context.WithTimeout(context.Background(), commandTimeout)
+	ctx, cancel := context.WithTimeout(context.Background(), testguide.Timeout)
 	defer cancel()
 	cmd := s.command(ctx, script)
 	var stderr bytes.Buffer
@@ -172,17 +165,11 @@ func (s *shell) poll(what string, try func() error) {
 // are pairs of a text in the block and its replacement.
 func (s *shell) block(section string, index int, placeholders ...string) string {
 	s.Helper()
-	page, err := os.ReadFile("../../../docs/kubernetes.md")
-	if err != nil {
-		s.Fatal(err)
-	}
-	_, text, _ := strings.Cut(string(page), "# "+section+"\n")
-	text, _, _ = strings.Cut(text, "\n##")
-	blocks := regexp.MustCompile("(?s)```sh\n(.*?)```").FindAllStringSubmatch(text, -1)
+	blocks := testguide.Read(s, "../../../docs/kubernetes.md").Section(section).Language("sh")
 	if index >= len(blocks) {
 		s.Fatalf("section %q has no shell block %d", section, index)
 	}
-	return strings.NewReplacer(placeholders...).Replace(blocks[index][1])
+	return strings.NewReplacer(placeholders...).Replace(blocks[index].Code)
 }
 
 // follow runs a block of the manual.
