@@ -281,7 +281,7 @@ fuzz: ## run every fuzz target for FUZZTIME
 
 .PHONY: invariants
 invariants: ## list invariants without a test, and check that disabling each safety rule fails its test: NAME=regexp SINCE=commit
-	$(WITH_TOOLS) $(GC_ENV) go run ./e2e/inv/invcheck -only '$(NAME)' -since '$(SINCE)' -deadline $(or $(DEADLINE),0)
+	$(WITH_TOOLS) $(GC_ENV) go run ./e2e/inv/invcheck -only '$(NAME)' -since '$(SINCE)'
 
 .PHONY: mutation-patches
 mutation-patches: ## regenerate every testdata/switches.patch after a rename, move or reformat

@@ -1,4 +1,4 @@
-# shellcheck shell=bash disable=SC2154 # .ci/run sets $logs, $tree, $deadline, and $name to the stage
+# shellcheck shell=bash disable=SC2154 # .ci/run sets $logs, $tree, $left_to_full_check and $name
 # The stages of .ci/run. Each installs what it needs, so that it can run alone.
 
 # Usage: need WHAT COMMAND...
@@ -114,23 +114,16 @@ stage_touched() {
   echo "comparing with $base"
   [ "$(git rev-parse "$base^{tree}")" != "$tree" ] || skip "everything, because no earlier commit differs"
   need "the Kafka client tests" package kcat kcat
-  if has_time; then make invariants SINCE="$base" DEADLINE="$deadline"; fi
-  has_time || skip "any switches that had not started in time"
+  make invariants SINCE="$base"
   packages=$(make -s long-packages SINCE="$base")
   for directory in $packages; do
-    if has_time "$directory"; then test_programs "$directory"; fi
-    if has_time "$directory"; then
-      make test-long SINCE="$base" ONLY="$directory"
-    else
-      skip "the long tests of $directory"
+    if [[ $directory =~ $left_to_full_check ]]; then
+      echo "only the full check runs the long tests of $directory"
+      continue
     fi
+    test_programs "$directory"
+    make test-long SINCE="$base" ONLY="$directory"
   done
-}
-
-# Usage: has_time [DIRECTORY]
-# Succeeds if more checks can start. The slowest packages fit no deadline.
-has_time() {
-  ((deadline == 0)) || [[ $(date +%s) -lt $deadline && ! ${1:-} =~ e2e/(drill|kafka|upgrade)|terraform/ ]]
 }
 
 # Usage: test_programs DIRECTORY...
@@ -196,6 +189,7 @@ container_programs() {
 stage_programs() {
   test_programs .
   deployment_programs
+  need "the documentation site" make .tools/mdbook
   need "the container tests" container_programs
 }
 
@@ -215,6 +209,11 @@ stage_containers() {
   if grep -qs "^SKIPPED in $name:" "$logs/skipped"; then return; fi
   compile make container-images
   make --jobs 2 --keep-going --output-sync kubernetes-test compose-test
+}
+
+stage_site() {
+  need "the documentation site" make .tools/mdbook
+  if [ -x .tools/mdbook ]; then make docs; fi
 }
 
 stage_quickstarts() {

@@ -52,6 +52,7 @@ jobs:
           - sim
           - deployments
           - quickstarts
+          - site
           - chaos-long
           - race
           - mutations

@@ -111,19 +111,17 @@ func TestGateFindsItsBaseWithoutAnUpstream(t *testing.T) {
 	}
 }
 
-func TestGateListsWhatItHasNoTimeFor(t *testing.T) {
+func TestGateRunsAllThatItSelects(t *testing.T) {
 	r := newChecks(t)
 	r.Append("GNUmakefile", "long-packages:\n\techo ./a ./e2e/kafka\ninvariants test-long:\n\t@echo ran $@$(ONLY)\n")
-	r.Append(".ci/stages.sh", "need() { :; }\nstage_limited() { deadline=$UNTIL; stage_touched; }\n")
-	for deadline, want := range map[string][2]string{
-		"0":           {"invariants test-long./a test-long./e2e/kafka", ""},
-		"99999999999": {"invariants test-long./a", "./e2e/kafka"},
-		"1":           {"", "./a ./e2e/kafka"},
+	r.Append(".ci/stages.sh", "need() { :; }\nstage_limited() { left_to_full_check=kafka; stage_touched; }\n")
+	for stage, want := range map[string]string{
+		"touched": "invariants test-long./a test-long./e2e/kafka",
+		"limited": "invariants test-long./a",
 	} {
-		out, err := r.Run("git commit -qm 1 --allow-empty && UNTIL=" + deadline + " .ci/run limited")
-		ran, skipped := findAll(`(?m)^ran (.*)`, out), findAll(`SKIPPED.* of (.*)`, out)
-		if err != nil || strings.Join(ran, " ") != want[0] || strings.Join(skipped, " ") != want[1] {
-			t.Errorf("with the deadline %s, want %q: %v\n%s", deadline, want, err, out)
+		out, err := r.Run("git commit -qm 1 --allow-empty && .ci/run " + stage)
+		if got := strings.Join(findAll(`(?m)^ran (.*)`, out), " "); err != nil || got != want {
+			t.Errorf("the stage %s ran %q, want %q: %v\n%s", stage, got, want, err, out)
 		}
 	}
 }

@@ -38,7 +38,6 @@ func main() {
 	long := flag.Bool("long", false, "only list the tests that -short skips or shortens")
 	seeded := flag.Bool("seeded", false, "only list the tests that depend on a seed")
 	since := flag.String("since", "", "select only what the changes since this commit touch")
-	deadline := flag.Int64("deadline", 0, "start no mutation after this Unix time")
 	flag.Parse()
 	scratch, err := os.MkdirTemp("", "invcheck")
 	switch {
@@ -54,10 +53,10 @@ func main() {
 	case *write:
 		err = checkPage(true)
 	case *only != "":
-		err = runMutations(scratch, *only, *since, *deadline)
+		err = runMutations(scratch, *only, *since)
 	default:
 		if err = errors.Join(checkPage(false), checkSwitchesListed(".")); err == nil {
-			err = runMutations(scratch, "", *since, *deadline)
+			err = runMutations(scratch, "", *since)
 		}
 	}
 	if err = errors.Join(err, os.RemoveAll(scratch)); err != nil {

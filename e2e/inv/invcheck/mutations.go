@@ -48,8 +48,8 @@ func readMutations() ([]mutation, error) {
 }
 
 // runMutations requires each selected test to pass with its rule, and to fail an assertion without
-// it. It starts none after the deadline, which is a Unix time or 0.
-func runMutations(dir, only, since string, deadline int64) error {
+// it.
+func runMutations(dir, only, since string) error {
 	all, err := readMutations()
 	if err != nil {
 		return err
@@ -82,12 +82,7 @@ func runMutations(dir, only, since string, deadline int64) error {
 	var bad []string
 	var g errgroup.Group
 	g.SetLimit(3 * runtime.NumCPU()) // most tests spend their time waiting
-	for i, m := range all {
-		if deadline != 0 && time.Now().Unix() >= deadline {
-			fmt.Printf("the time is up: %d mutations are left out\n", len(all)-i)
-			all = all[:i]
-			break
-		}
+	for _, m := range all {
 		g.Go(func() error {
 			start := time.Now()
 			why, err := r.checkMutation(m)
