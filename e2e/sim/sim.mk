@@ -7,8 +7,9 @@
 	[ ! -e $@ ] || mv $@ $@.old
 	mv $@.new $@ && rm -rf $@.old
 
+EXACT_GO := GOROOT= GOTOOLCHAIN=local $(CURDIR)/.tools/exactgo/bin/go
 SIM_TOOLS := $(if $(STOCK),,.tools/exactgo)
-SIM_TEST := $(if $(STOCK),go,GOROOT= GOTOOLCHAIN=local .tools/exactgo/bin/go) test -count=1 -vet=off -timeout 0 -v
+SIM_TEST := $(if $(STOCK),go,$(EXACT_GO)) test -count=1 -vet=off -timeout 0 -v
 sim-cluster sim-mutations: STEPS = 60
 
 # The packages that write, replicate, commit, tier, compact or restore. Every run counts their
@@ -41,6 +42,6 @@ sim-scenarios: ## run the scenarios on simulated clusters: NAME=Linearizable SEE
 	  -sim.seeds=$(or $(SEEDS),1) -sim.logs=$(or $(LOGS),false)
 
 .PHONY: bench-model
-bench-model: ## measure a cluster on simulated hardware, in virtual time: ROWS=regexp SET='name=value ...'
-	@cd e2e/sim/hardware && go test -vet=off -timeout 0 -tags mutexclock -ldflags=-checklinkname=0 \
+bench-model: .tools/exactgo ## measure a cluster on simulated hardware, in virtual time: ROWS=regexp SET='name=value ...'
+	@cd e2e/sim/hardware && $(EXACT_GO) test -vet=off -timeout 0 \
 	  -run '^TestTable$$' -args -model.rows='$(or $(value ROWS),.)' -model.set='$(SET)'
