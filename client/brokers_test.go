@@ -179,7 +179,7 @@ func TestUnresolvedLatestResumesAtStartTime(t *testing.T) {
 	}
 	for r, err := range again.Records(t.Context()) {
 		if err != nil || string(r.Value) != "new" {
-			t.Errorf("%q, %v", r.Value, err)
+			t.Errorf("got %q, %v; want %q", r.Value, err, "new")
 		}
 	}
 	if _, err := c.Consume("t", ConsumeConfig{From: Cursor(strings.Replace(k.Cursor(), "t1", "t2", 1))}); err == nil {

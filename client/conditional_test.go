@@ -75,7 +75,8 @@ func TestOnlyATimelyRefusalSettlesAnUnknownOutcome(t *testing.T) {
 				return detailed(connect.CodeFailedPrecondition, c.reason)
 			}))
 			if errors.Is(err, ErrConditionFailed) != c.refused || errors.Is(err, ErrOutcomeUnknown) == c.refused {
-				t.Errorf("%+v: %v", c, err)
+				t.Errorf("%+v: got %v, want a failed condition if it is refused, and otherwise an unknown outcome",
+					c, err)
 			}
 		})
 	}
@@ -115,12 +116,12 @@ func TestTombstonesWaitForTheirFeatureLevel(t *testing.T) {
 	f.set(func() { f.level = uint32(storage.LevelBatchV2) })
 	for _, bad := range []Record{{Key: r.Key, Value: r.Key, Tombstone: true}, {ToPartition: new(int32(-1))}} {
 		if err := c.Produce(t.Context(), "t", bad); !errors.Is(err, ErrInvalid) {
-			t.Errorf("%+v: %v", bad, err)
+			t.Errorf("%+v: got %v, want ErrInvalid", bad, err)
 		}
 	}
 	for _, newer := range []Record{{Tombstone: true}, {ToPartition: new(int32(0))}} {
 		if err := c.Produce(t.Context(), "t", newer); !errors.Is(err, ErrConflict) {
-			t.Errorf("%+v: %v", newer, err)
+			t.Errorf("%+v: got %v, want ErrConflict", newer, err)
 		}
 	}
 	if err := c.Produce(t.Context(), "t", r); err != nil {

@@ -319,7 +319,7 @@ func TestCorruptBatchIsReportedAndSkipped(t *testing.T) {
 		if err != nil {
 			if !errors.As(err, &reported) || !errors.Is(err, storage.ErrCorrupt) || reported.Base != 4 ||
 				reported.Records != 2 {
-				t.Fatalf("%v", err)
+				t.Fatalf("got %v, want ErrCorrupt, Base 4 and Records 2", err)
 			}
 			after = con.Cursor()
 			continue
@@ -345,7 +345,7 @@ func TestCursorTokensAreValidated(t *testing.T) {
 	done := progress{{Prefix: 5, Depth: 3}: 77, {Prefix: 0, Depth: 24}: 0}
 	cursor, got, err := parseToken(formatToken("abc_-", done))
 	if err != nil || cursor != "abc_-" || len(got) != 2 || got[storage.Slice{Prefix: 5, Depth: 3}] != 77 {
-		t.Errorf("%q, %v, %v", cursor, got, err)
+		t.Errorf("got %q, %v, %v; want the cursor abc_- and two slices, one of them at 77", cursor, got, err)
 	}
 	f := newFake(0)
 	c := open(t, f.serve(t), nil)
@@ -356,7 +356,7 @@ func TestCursorTokensAreValidated(t *testing.T) {
 	} {
 		if _, err := c.Consume("t", ConsumeConfig{From: Cursor(bad)}); !errors.Is(err, storage.ErrInvalid) &&
 			!errors.Is(err, storage.ErrTooLarge) {
-			t.Errorf("%.40q: %v", bad, err)
+			t.Errorf("%.40q: got %v, want ErrInvalid or ErrTooLarge", bad, err)
 		}
 	}
 	_, err = c.Consume("t", ConsumeConfig{MaxRecords: -1, MaxBytes: 1 << 30, Wait: time.Hour})
@@ -377,7 +377,7 @@ func FuzzToken(f *testing.F) {
 		}
 		c2, d2, err := parseToken(formatToken(cursor, done))
 		if err != nil || c2 != cursor || len(d2) != len(done) {
-			t.Fatalf("%q: %v", s, err)
+			t.Fatalf("%q: got %v, want the same cursor and slices again", s, err)
 		}
 	})
 }

@@ -327,7 +327,7 @@ func TestProduceContextEnds(t *testing.T) {
 	waitFor(t, f.arrived, 1)
 	cancel()
 	if err := <-out; !errors.Is(err, ErrOutcomeUnknown) || !errors.Is(err, context.Canceled) {
-		t.Errorf("%v", err)
+		t.Errorf("got %v, want ErrOutcomeUnknown and Canceled", err)
 	}
 	if err := c.Produce(ctx, "t", Record{}); !errors.Is(err, context.Canceled) || errors.Is(err, ErrOutcomeUnknown) {
 		t.Errorf("with a context that has ended: %v", err)
@@ -789,7 +789,7 @@ func TestFlushFailsUntilAnUnobservedFailureIsCleared(t *testing.T) {
 			}
 			mustFail := func() {
 				if err := c.Flush(t.Context()); !errors.Is(err, ErrRecordFailed) || !errors.Is(err, ErrDiskFull) {
-					t.Errorf("%s: %v", name, err)
+					t.Errorf("%s: got %v, want ErrRecordFailed and ErrDiskFull", name, err)
 				}
 			}
 			for range 2 {

@@ -68,7 +68,7 @@ func TestTruncatedBundleResponseIsRetried(t *testing.T) {
 			return (&bundle{}).exchange(t.Context(), c.brokers.pick(0))
 		}))
 		if got == nil || !got.Temporary() || !got.OutcomeUnknown {
-			t.Errorf("%q: %v", body, got)
+			t.Errorf("%q: got %v, want got set, Temporary and OutcomeUnknown", body, got)
 		}
 	}
 }

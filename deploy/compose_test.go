@@ -34,7 +34,7 @@ func build(t *testing.T) string {
 	cmd := exec.CommandContext(t.Context(), "go", "build", "-buildvcs=false", "-trimpath", "-o", out, "./cmd/malachi")
 	cmd.Dir = ".."
 	if text, err := cmd.CombinedOutput(); err != nil {
-		t.Fatalf("%v: %s", err, text)
+		t.Fatalf("got %v, want no error: %s", err, text)
 	}
 	return out
 }
@@ -50,7 +50,7 @@ func TestCompose(t *testing.T) {
 		}
 		p, err := load(t, env...)
 		if err != nil {
-			t.Fatalf("%s: %v", profile, err)
+			t.Fatalf("%s: got %v, want no error", profile, err)
 		}
 		var brokers, stores []string
 		for name, s := range p.Services {
@@ -116,7 +116,7 @@ func TestComposeScrapesEveryBroker(t *testing.T) {
 			}
 			mounted++
 			if _, err := os.Stat(v.Source); err != nil {
-				t.Errorf("%s: %v", name, err)
+				t.Errorf("%s: got %v, want no error", name, err)
 			}
 		}
 	}
@@ -192,7 +192,7 @@ func checkBroker(t *testing.T, malachi string, s types.ServiceConfig) {
 		cmd.Env = append(cmd.Env, k+"="+*v)
 	}
 	if text, err := cmd.CombinedOutput(); err != nil {
-		t.Errorf("%s: %v: %s", s.Name, err, text)
+		t.Errorf("%s: got %v, want no error: %s", s.Name, err, text)
 	}
 	if env["MALACHI_ADVERTISE"] != s.Name || !strings.Contains(env["MALACHI_FOUNDERS"]+",", s.Name+":4042,") ||
 		s.Volumes[0].Source != s.Name {
@@ -207,11 +207,11 @@ func checkBroker(t *testing.T, malachi string, s types.ServiceConfig) {
 // Without a key, Compose explains how to set one. The example must not contain a key.
 func TestComposeNeedsAKey(t *testing.T) {
 	if _, err := load(t, "COMPOSE_PROFILES=minio"); err == nil || !strings.Contains(err.Error(), ".env.example") {
-		t.Errorf("%v", err)
+		t.Errorf("got %v, want the text %q", err, ".env.example")
 	}
 	b, err := os.ReadFile("compose/.env.example")
 	if err != nil || !strings.Contains(string(b), "\nS3_SECRET_KEY=\n") {
-		t.Errorf("%v: %s", err, b)
+		t.Errorf("got %v, want the text %q: %s", err, "\nS3_SECRET_KEY=\n", b)
 	}
 }
 

@@ -50,7 +50,7 @@ func TestDashboardsMatchGrafanaSchema(t *testing.T) {
 			t.Fatal(err)
 		}
 		if err := validateDashboard(text); err != nil {
-			t.Errorf("%s: %v", file, err)
+			t.Errorf("%s: got %v, want no error", file, err)
 		}
 	}
 }

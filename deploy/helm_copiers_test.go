@@ -83,7 +83,7 @@ func TestChartPassesCopierFlags(t *testing.T) {
 func TestChartGivesACopierItsSecretsButNoBrokerKey(t *testing.T) {
 	out, err := render(t, "--values", "helm/examples/mirror.yaml")
 	if err != nil {
-		t.Fatal(out)
+		t.Fatalf("got %v, want no error:\n%s", err, out)
 	}
 	pod := decode(t, out).copiers[0].Spec.Template.Spec
 	for file, want := range map[string]string{

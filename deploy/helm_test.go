@@ -91,7 +91,7 @@ func decode(t *testing.T, rendered string) (o objects) {
 			Metadata struct{ Name string }
 		}
 		if err := yaml.Unmarshal([]byte(doc), &head); err != nil {
-			t.Fatalf("%v:\n%s", err, doc)
+			t.Fatalf("got %v, want no error:\n%s", err, doc)
 		}
 		if head.Kind == "" {
 			continue
@@ -117,7 +117,7 @@ func decode(t *testing.T, rendered string) (o objects) {
 			t.Fatalf("an object of kind %s is not expected", head.Kind)
 		}
 		if err := yaml.UnmarshalStrict([]byte(doc), into); err != nil {
-			t.Errorf("%s: %v", head.Kind, err)
+			t.Errorf("%s: got %v, want no error", head.Kind, err)
 		}
 		if head.Kind == "Service" {
 			o.services = append(o.services, service)
@@ -159,14 +159,14 @@ func checkPod(t *testing.T, malachi string, o objects) {
 func TestChartExamples(t *testing.T) {
 	examples, err := filepath.Glob("helm/examples/*.yaml")
 	if err != nil || len(examples) != 10 {
-		t.Fatalf("%v, %v", examples, err)
+		t.Fatalf("got %v, %v; want 10 examples", examples, err)
 	}
 	malachi := build(t)
 	for _, example := range examples {
 		t.Run(filepath.Base(example), func(t *testing.T) {
 			out, err := render(t, "--values", example)
 			if err != nil {
-				t.Fatal(out)
+				t.Fatalf("got %v, want no error:\n%s", err, out)
 			}
 			o := decode(t, out)
 			for _, kind := range []string{
@@ -206,7 +206,7 @@ func TestChartExamples(t *testing.T) {
 func TestChartPassesCloudCredentials(t *testing.T) {
 	out, err := render(t, "--values", "helm/examples/aks.yaml", "--set", "secrets.gcs=google,secrets.azure=microsoft")
 	if err != nil {
-		t.Fatal(out)
+		t.Fatalf("got %v, want no error:\n%s", err, out)
 	}
 	decode(t, out)
 	for _, want := range []string{
@@ -227,7 +227,7 @@ func TestChartVolume(t *testing.T) {
 	for _, size := range []string{"", "1Gi"} {
 		out, err := render(t, "--set", "config.insecure=true", "--set", "raftStorage.size="+size)
 		if err != nil {
-			t.Fatal(out)
+			t.Fatalf("got %v, want no error:\n%s", err, out)
 		}
 		o := decode(t, out)
 		files = append(files, o.config.Data["server.yaml"])
@@ -249,7 +249,7 @@ func TestChartChangesTheRepairRateWithoutARestart(t *testing.T) {
 	renderPod := func(setting string) core.PodTemplateSpec {
 		out, err := render(t, "--set", "config.insecure=true", "--set", setting)
 		if err != nil {
-			t.Fatal(out)
+			t.Fatalf("got %v, want no error:\n%s", err, out)
 		}
 		return decode(t, out).set.Spec.Template
 	}
@@ -272,7 +272,7 @@ func TestChartChangesTheRepairRateWithoutARestart(t *testing.T) {
 func TestChartNetwork(t *testing.T) {
 	out, err := render(t, "--values", "helm/examples/cert-manager.yaml")
 	if err != nil {
-		t.Fatal(out)
+		t.Fatalf("got %v, want no error:\n%s", err, out)
 	}
 	o := decode(t, out)
 	var open []string
@@ -296,7 +296,7 @@ func TestChartNetwork(t *testing.T) {
 func TestChartJobMatchesAlerts(t *testing.T) {
 	out, err := render(t, "--values", "helm/examples/cert-manager.yaml")
 	if err != nil {
-		t.Fatal(out)
+		t.Fatalf("got %v, want no error:\n%s", err, out)
 	}
 	o := decode(t, out)
 	var jobs []string
@@ -327,7 +327,7 @@ func TestChartNamesTheClusterOverOTLP(t *testing.T) {
 	} {
 		out, err := render(t, "--set", "config.insecure=true,otlp.endpoint=http://collector:4318"+values)
 		if err != nil {
-			t.Fatal(out)
+			t.Fatalf("got %v, want no error:\n%s", err, out)
 		}
 		var got []string
 		for _, e := range decode(t, out).set.Spec.Template.Spec.Containers[0].Env {
@@ -347,12 +347,12 @@ func TestChartSendsAKeyOnlyIfToldTo(t *testing.T) {
 	const base = "config.insecure=true,serviceMonitor.enabled=true"
 	out, err := render(t, "--set", base, "--set", "secrets.metrics=null")
 	if err != nil || regexp.MustCompile("(?i)admin_keys|authorization|PLAINTEXT").MatchString(out) {
-		t.Errorf("%v:\n%s", err, out)
+		t.Errorf("got %v, want no setting for access control:\n%s", err, out)
 	}
 	out, err = render(t, "--set", base, "--set", "secrets.metrics=scraper",
 		"--set", "config.admin_keys={sha256:"+strings.Repeat("ab", 32)+"}")
 	if err != nil {
-		t.Fatal(out)
+		t.Fatalf("got %v, want no error:\n%s", err, out)
 	}
 	o := decode(t, out)
 	if auth := o.monitor.Spec.Endpoints[0].Authorization; auth == nil || auth.Credentials.Name != "scraper" ||
@@ -372,7 +372,7 @@ func TestChartCertificateCoversClientNames(t *testing.T) {
 	} {
 		out, err := render(t, "--set-json", "certManager="+values, "--set", "certManager.issuer=a,secrets.gossip=b")
 		if err != nil {
-			t.Fatal(out)
+			t.Fatalf("got %v, want no error:\n%s", err, out)
 		}
 		spec := decode(t, out).cert.Spec
 		cert := x509.Certificate{DNSNames: spec.DNSNames}
@@ -382,7 +382,7 @@ func TestChartCertificateCoversClientNames(t *testing.T) {
 		for _, name := range append(names,
 			"logs", "logs.prod", "logs.prod.svc", "logs.prod.svc.cluster.local", "logs-2.logs-brokers.prod.svc") {
 			if err := cert.VerifyHostname(name); err != nil {
-				t.Errorf("%s: %s: %v", values, name, err)
+				t.Errorf("%s: got %s: %v, want no error", values, name, err)
 			}
 		}
 	}
@@ -393,7 +393,7 @@ func TestChartEnvironment(t *testing.T) {
 	out, err := render(t, "--set", "config.insecure=true", "--set-json",
 		`env={"OTEL_EXPORTER_OTLP_ENDPOINT": "http://collector:4318", "OTEL_METRIC_EXPORT_INTERVAL": 15000000}`)
 	if err != nil {
-		t.Fatal(out)
+		t.Fatalf("got %v, want no error:\n%s", err, out)
 	}
 	got := map[string]string{}
 	for _, e := range decode(t, out).set.Spec.Template.Spec.Containers[0].Env {
@@ -401,7 +401,7 @@ func TestChartEnvironment(t *testing.T) {
 	}
 	if got["OTEL_EXPORTER_OTLP_ENDPOINT"] != "http://collector:4318" ||
 		got["OTEL_METRIC_EXPORT_INTERVAL"] != "15000000" {
-		t.Errorf("%v", got)
+		t.Errorf("got %v, want the collector's endpoint and the export interval", got)
 	}
 }
 
@@ -413,7 +413,7 @@ func TestChartSetsTheSlotUnlessTheImageMayRefuseIt(t *testing.T) {
 	} {
 		out, err := render(t, "--set", "config.insecure=true", "--set", values)
 		if err != nil {
-			t.Fatal(out)
+			t.Fatalf("got %v, want no error:\n%s", err, out)
 		}
 		env := decode(t, out).set.Spec.Template.Spec.Containers[0].Env
 		if slices.Contains(env, core.EnvVar{Name: "MALACHI_SLOT", Value: "$(POD_NAME)"}) != want {
@@ -430,7 +430,7 @@ func TestChartRequiresZonesOnlyWithMinZones(t *testing.T) {
 	} {
 		out, err := render(t, "--set", "config.insecure=true", "--set", values)
 		if err != nil {
-			t.Fatal(out)
+			t.Fatalf("got %v, want no error:\n%s", err, out)
 		}
 		spread := decode(t, out).set.Spec.Template.Spec.TopologySpreadConstraints[0]
 		if got := *cmp.Or(spread.MinDomains, new(int32)); got != want ||
@@ -443,7 +443,7 @@ func TestChartRequiresZonesOnlyWithMinZones(t *testing.T) {
 // Helm passes a subchart's condition as a value.
 func TestChartWorksAsSubchart(t *testing.T) {
 	if out, err := render(t, "--set", "config.insecure=true", "--set", "enabled=true"); err != nil {
-		t.Error(out)
+		t.Errorf("got %v, want no error:\n%s", err, out)
 	}
 }
 
@@ -503,7 +503,7 @@ func TestChartSettings(t *testing.T) {
 	for _, values := range settings {
 		out, err := render(t, "--set-json", "config="+values)
 		if err != nil {
-			t.Fatal(out)
+			t.Fatalf("got %v, want no error:\n%s", err, out)
 		}
 		checkPod(t, malachi, decode(t, out))
 	}

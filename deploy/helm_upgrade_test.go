@@ -133,10 +133,10 @@ func TestChartProtectsPodsWithoutAStatefulSet(t *testing.T) {
 	live := newLiveRelease(renderValues(t, "").set.Spec.Template, "RRRRR")
 	delete(live, "/apis/apps/v1/namespaces/prod/statefulsets/logs")
 	if out, err := live.render(t, "replicas=5,storage.size=1Ti"); err != nil {
-		t.Error(out)
+		t.Errorf("got %v, want no error:\n%s", err, out)
 	}
 	if out, err := live.render(t, "replicas=3"); err == nil || !strings.Contains(out, "remove logs-4") {
-		t.Errorf("%v: %.300s", err, out)
+		t.Errorf("got %v, want the text %q: %.300s", err, "remove logs-4", out)
 	}
 }
 
@@ -200,7 +200,7 @@ func TestChartRemovesAnUnreadyPodOnlyIfItIsNoMember(t *testing.T) {
 		live["/api/v1/namespaces/prod/persistentvolumeclaims/data-logs-3"] = s.claim
 		out, err := live.render(t, "replicas=3")
 		if (err == nil) != c.isRemovable || strings.Contains(out, "may still be a member") == c.isRemovable {
-			t.Errorf("%s: %v: %.300s", name, err, out)
+			t.Errorf("%s: got %v, want the removal allowed: %t: %.300s", name, err, c.isRemovable, out)
 		}
 	}
 }
@@ -218,7 +218,7 @@ func TestChartKeepsTheSettingsOfOlderChartsWhileAPodUsesThem(t *testing.T) {
 		live["/api/v1/namespaces/prod/configmaps/logs"] = former
 		out, err := live.render(t, "config.log_level=debug")
 		if err != nil {
-			t.Fatal(out)
+			t.Fatalf("got %v, want no error:\n%s", err, out)
 		}
 		if got := decode(t, out).formerConfig.Data; !maps.Equal(got, want) {
 			t.Errorf("a pod mounts %s: the chart keeps %q, want %q", mounted, got, want)

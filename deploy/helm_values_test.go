@@ -18,7 +18,7 @@ func renderValues(t *testing.T, values string, args ...string) objects {
 	t.Helper()
 	out, err := render(t, append([]string{"--set", "config.insecure=true," + values}, args...)...)
 	if err != nil {
-		t.Fatal(out)
+		t.Fatalf("got %v, want no error:\n%s", err, out)
 	}
 	return decode(t, out)
 }
@@ -232,7 +232,7 @@ func TestChartWarnsOfExposedPorts(t *testing.T) {
 		cmd.Env = append(os.Environ(), "HOME="+t.TempDir(), "KUBECONFIG="+os.DevNull)
 		out, err := cmd.CombinedOutput()
 		if err != nil {
-			t.Fatalf("%v: %s", err, out)
+			t.Fatalf("got %v, want no error: %s", err, out)
 		}
 		for _, note := range []string{service, kafka, internal} {
 			if got := strings.Contains(string(out), note); got != slices.Contains(want, note) {

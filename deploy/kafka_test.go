@@ -47,14 +47,14 @@ func TestChartOpensTheKafkaPortOnlyOnRequest(t *testing.T) {
 		"config.insecure=true",
 	); err != nil ||
 		strings.Contains(strings.ToLower(out), "kafka") {
-		t.Errorf("%v:\n%s", err, out)
+		t.Errorf("got %v, want no mention of Kafka:\n%s", err, out)
 	}
 	malachi := build(t)
 	for _, address := range []string{"", "$(POD_NAME).example.net:9094"} {
 		out, err := render(t, "--set", "config.insecure=true,config.kafka_auto_create=true,ports.kafka=9092",
 			"--set", "kafkaAdvertise="+address)
 		if err != nil {
-			t.Fatal(out)
+			t.Fatalf("got %v, want no error:\n%s", err, out)
 		}
 		o := decode(t, out)
 		checkPod(t, malachi, o)
@@ -77,7 +77,7 @@ func TestChartOpensTheKafkaPortOnlyOnRequest(t *testing.T) {
 		"ports.kafka=9092,kafkaAdvertise=same:9092": "each broker needs its own address",
 	} {
 		if out, err := render(t, "--set", "config.insecure=true,"+values); err == nil || !strings.Contains(out, want) {
-			t.Errorf("%s: %v: %s", values, err, out)
+			t.Errorf("%s: got %v, want the text %q: %s", values, err, want, out)
 		}
 	}
 }

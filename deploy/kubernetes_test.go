@@ -146,12 +146,12 @@ func TestChartInKubernetes(t *testing.T) {
 	for _, name := range []string{"bucket", "kafka", "nvme", "single", "tls"} {
 		example := "helm/examples/" + name + ".yaml"
 		if out, err := c.helm(t, "install", name, "--values", example); err != nil {
-			t.Errorf("%s: %v: %s", name, err, out)
+			t.Errorf("%s: got %v, want no error: %s", name, err, out)
 			continue
 		}
 		if out, err := c.helm(t, "upgrade", name, "--values", example,
 			"--set", "replicas=5,config.log_level=debug,ports.api=5050,sharedNodes=true,image.tag=next"); err != nil {
-			t.Errorf("%s: %v: %s", name, err, out)
+			t.Errorf("%s: got %v, want no error: %s", name, err, out)
 		}
 	}
 	if out, err := c.helm(t,
@@ -161,7 +161,7 @@ func TestChartInKubernetes(t *testing.T) {
 	}
 	for _, mode := range []string{"maintenance=true", "maintenance=false"} {
 		if out, err := c.helm(t, "upgrade", "tls", "--reuse-values", "--set", mode); err != nil {
-			t.Errorf("%s: %v: %s", mode, err, out)
+			t.Errorf("%s: got %v, want no error: %s", mode, err, out)
 		}
 	}
 	// With --reuse-values, Helm would restore the values. Only the second null reaches the chart.

@@ -23,7 +23,7 @@ func TestS3DemoUploadsToEitherServer(t *testing.T) {
 	bin, data := t.TempDir(), t.TempDir()
 	if out, err := exec.CommandContext(t.Context(),
 		"go", "build", "-o", bin, ".").CombinedOutput(); err != nil {
-		t.Fatalf("%v: %s", err, out)
+		t.Fatalf("got %v, want no error: %s", err, out)
 	}
 	for _, name := range []string{"versitygw", "minio"} {
 		t.Run(name, func(t *testing.T) {

@@ -27,7 +27,7 @@ func TestHelpFitsTerminalAndPrintsPlainBooleans(t *testing.T) {
 		}
 		for line := range strings.SplitSeq(out.String(), "\n") {
 			if utf8.RuneCountInString(line) > cli.HelpWidth || strings.Contains(line, "[=true") {
-				t.Errorf("%q: %s", args, line)
+				t.Errorf("%q: got %s, want a line that fits the help's width, without [=true", args, line)
 			}
 		}
 		for _, sub := range cmd.Commands() {

@@ -58,7 +58,7 @@ func TestSystemdIsNotifiedOfReadinessAndShutdown(t *testing.T) {
 			t.Errorf("reported %q when it drains", got)
 		}
 		if err := cmd.Wait(); err != nil || !strings.Contains(said.String(), "serves") {
-			t.Errorf("%v: %s", err, said.String())
+			t.Errorf("got %v, want the text %q: %s", err, "serves", said.String())
 		}
 	}
 }

@@ -372,7 +372,7 @@ func TestPrintedCommandsWork(t *testing.T) {
 	sh.Dir = t.TempDir()
 	out, err := sh.CombinedOutput()
 	if err != nil {
-		t.Fatalf("%v\n%s", err, out)
+		t.Fatalf("got %v, want no error\n%s", err, out)
 	}
 	for _, want := range []string{
 		"greetings", "stored 1 record", "hello\n", `"name":"events"`, `"recordCount":1`, `{"text":"u1"}`,

@@ -180,7 +180,7 @@ func TestTerminalAsksBeforeATopicKeepsLess(t *testing.T) {
 		}
 		got := testcluster.Call(t, admin.DescribeTopic, &v1.DescribeTopicRequest{Name: "ledger"}).GetTopic()
 		if got.GetKeeps() != c.keeps || got.GetHoldEndTime() != nil {
-			t.Errorf("%+v: %v", c, got)
+			t.Errorf("%+v: got %v, want %q without a hold", c, got, c.keeps)
 		}
 	}
 }

@@ -140,7 +140,7 @@ func sendLogs(t *testing.T, receiver string, round, services int) {
 	}
 	_ = res.Body.Close()
 	if res.StatusCode != http.StatusOK {
-		t.Fatal(res.Status)
+		t.Fatalf("got %+v, want status OK", res.Status)
 	}
 }
 

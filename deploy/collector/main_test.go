@@ -58,7 +58,7 @@ func buildMalachi(t *testing.T) string {
 		"./cmd/malachi")
 	build.Dir = "../.."
 	if text, err := build.CombinedOutput(); err != nil {
-		t.Fatalf("%v: %s", err, text)
+		t.Fatalf("got %v, want no error: %s", err, text)
 	}
 	return malachi
 }
@@ -111,7 +111,7 @@ func TestCollector(t *testing.T) {
 			produce.Stdin = strings.NewReader("hello\n")
 			for _, cmd := range []*exec.Cmd{create, produce} {
 				if text, err := cmd.CombinedOutput(); err != nil {
-					t.Fatalf("%v: %s", err, text)
+					t.Fatalf("got %v, want no error: %s", err, text)
 				}
 			}
 			until(t, full, "deployment.environment.name: Str("+name+")", "produce "+name, "quorum "+name,

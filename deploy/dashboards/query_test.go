@@ -33,6 +33,6 @@ func TestOnlyOTLPValuesBecomeStale(t *testing.T) {
 		t.Fatal(err)
 	}
 	if output, err := exec.CommandContext(t.Context(), promtool, "test", "rules", file).CombinedOutput(); err != nil {
-		t.Errorf("%v: %s", err, output)
+		t.Errorf("got %v, want no error: %s", err, output)
 	}
 }

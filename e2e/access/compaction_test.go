@@ -82,7 +82,7 @@ func TestPreviewSamplesOnlyReadableTopics(t *testing.T) {
 			Topic: "shop.a", Settings: &v1.PolicySettings{Compaction: new(true)},
 		})
 		if err != nil || len(got.GetTopics()) != 1 || (got.Topics[0].Compaction.SupersededRecords > 0) != (i > 0) {
-			t.Errorf("%s: %v, %v", user.Name, got, err)
+			t.Errorf("%s: got %v, %v; want one topic, with superseded records shown: %t", user.Name, got, err, i > 0)
 		}
 	}
 	if strings.Contains(c.Brokers[0].Log.String(), "read shop.a") {

@@ -104,7 +104,7 @@ func TestLimitedTokenReadsOnlyItsKeys(t *testing.T) {
 	} {
 		status, body := c.get(c.Brokers[0].URL()+"/v1/topics/"+path, prefix)
 		if status != want || (status == http.StatusOK && !strings.Contains(body, `"ann/1"`)) {
-			t.Errorf("%s: %d %s", path, status, body)
+			t.Errorf("%s: got %d %s, want status %d, and the key ann/1 after a success", path, status, body, want)
 		}
 	}
 }

@@ -67,7 +67,7 @@ func TestTenantCannotReachAnotherTenant(t *testing.T) {
 		"path":     failure(shop.Fetch(ctx, &v1.FetchRequest{Topic: "shop./../bank.a"})),
 	} {
 		if err == nil || (strings.Contains(err.Error(), "bank") && name != "path") {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: got %v, want an error that does not reveal the topic", name, err)
 		}
 	}
 	_, _ = shop.Leave(ctx, &v1.LeaveRequest{Topic: "shop.a", Group: "g", Member: member})
@@ -163,7 +163,7 @@ func TestTokensAreNarrowAndShortLived(t *testing.T) {
 	}
 	if me, err := page.WhoAmI(ctx, &v1.WhoAmIRequest{}); err != nil || me.GetSubject() != "ann" ||
 		me.GetGrants().String() != (&v1.Grants{Write: []string{"shop.a"}}).String() {
-		t.Errorf("%v: %v", me, err)
+		t.Errorf("got %v: %v, want the subject ann, who may only write shop.a", me, err)
 	}
 	for _, request := range []*v1.CreateTokenRequest{{}, {AllGrants: true, Lifetime: durationpb.New(13 * time.Hour)}} {
 		wantCode(t, failure(shop.CreateToken(ctx, request)), connect.CodeInvalidArgument)
@@ -274,7 +274,7 @@ func TestSecretsAppearNowhere(t *testing.T) {
 		status, body := c.get(c.Brokers[0].OpsURL()+path, c.adminKey)
 		shown.WriteString(body)
 		if status != http.StatusOK {
-			t.Errorf("%s: %d", path, status)
+			t.Errorf("%s: got %d, want status OK", path, status)
 		}
 	}
 	testwait.NoError(t, "telemetry is exported", func() error { // the last call has reached each signal

@@ -205,12 +205,12 @@ func TestNoCallReachesTheStagingTopic(t *testing.T) {
 			err := as.callAbout(t.Context(), m, staging)
 			if e := client.AsError("call", err); e == nil ||
 				(e.Reason != v1.Reason_INVALID_TOPIC_NAME && !e.Is(client.ErrPermissionDenied)) {
-				t.Errorf("%v, %s: %v", who.mode, m.Name(), err)
+				t.Errorf("%v, %s: got %v, want INVALID_TOPIC_NAME or a denial", who.mode, m.Name(), err)
 			}
 		}
 		for _, req := range []*v1.TransactRequest{transactRequest("~q", "v", "shop.a", staging), position} {
 			if e := c.transact(who.credential, req); e == nil || e.Reason != v1.Reason_INVALID_TOPIC_NAME {
-				t.Errorf("%v, %v: %v", who.mode, req, e)
+				t.Errorf("%v, %v: got %v, want INVALID_TOPIC_NAME", who.mode, req, e)
 			}
 		}
 		for _, route := range []string{"POST /v1/topics/" + staging + "/records", "POST /v1/logs"} {

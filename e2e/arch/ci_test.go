@@ -53,7 +53,7 @@ func TestFullCheckReportsEveryFailureAndResumes(t *testing.T) {
 		t.Helper()
 		out, err := r.Run(command)
 		if (err != nil) != (len(failed) > 0) || !slices.Equal(findAll(`=== FAILED: ([\w-]+)`, out), failed) {
-			t.Fatalf("%s: %v\n%s", command, err, out)
+			t.Fatalf("%s: got %v, want the failed stages %q\n%s", command, err, failed, out)
 		}
 		return strings.Join(findAll(`=== ([\w-]+): started`, out), " ")
 	}
@@ -65,7 +65,7 @@ func TestFullCheckReportsEveryFailureAndResumes(t *testing.T) {
 	if got := run(".ci/run resume"); got != "generated long race sim" {
 		t.Errorf("resumed with %q", got)
 	}
-	const haveOwnCaches = "build build-race e2e long mutations packages programs race test "
+	const haveOwnCaches = "build build-race e2e long mutations packages programs race site test "
 	for file, stages := range map[string]string{
 		"docs/page.md":            "",
 		"docs/develop/clients.md": "quickstarts",
@@ -160,7 +160,7 @@ func TestHuntKeepsASeedUntilItPasses(t *testing.T) {
 	r.Append("GNUmakefile", "sim-cluster:\n\techo $(SEED) >>seeds; [ -e fixed ] || [ `head -1 seeds` != $(SEED) ]\n")
 	const hunt = ".ci/hunt 0 cluster"
 	if out, err := r.Run("! " + hunt + " && ! " + hunt + " && touch fixed && " + hunt); err != nil {
-		t.Fatalf("%v\n%s", err, out)
+		t.Fatalf("got %v, want no error\n%s", err, out)
 	}
 }
 

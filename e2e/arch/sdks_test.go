@@ -47,7 +47,7 @@ func TestSDKsHaveNoImportCycles(t *testing.T) {
 		}
 		for name := range imports {
 			if cycle := findCycle(imports, []string{name}); cycle != nil {
-				t.Errorf("%s: %s", files, strings.Join(cycle, " imports "))
+				t.Errorf("%s: got %s, want no cycle", files, strings.Join(cycle, " imports "))
 				break
 			}
 		}

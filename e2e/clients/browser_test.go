@@ -104,6 +104,6 @@ func bundle(ctx context.Context, t *testing.T, dir, address string) {
 	cmd := exec.CommandContext(ctx, "sh", "-c", script)
 	cmd.Dir = dir
 	if out, err := cmd.CombinedOutput(); err != nil {
-		t.Fatalf("%v:\n%s", err, out)
+		t.Fatalf("got %v, want no error:\n%s", err, out)
 	}
 }

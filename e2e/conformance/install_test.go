@@ -68,7 +68,7 @@ func installFrom(t *testing.T, root, packages string) installation {
 			cmd := exec.CommandContext(t.Context(), "sh", "-ec", script)
 			cmd.Dir, cmd.Env = in.dir, append(os.Environ(), "ROOT="+root, "SDK_PACKAGES="+packages)
 			if out, err := cmd.CombinedOutput(); err != nil {
-				t.Errorf("%s\n%v:\n%s", script, err, out)
+				t.Errorf("%s\ngot %v, want no error:\n%s", script, err, out)
 			}
 		})
 	}

@@ -41,7 +41,7 @@ func TestPythonApps(t *testing.T) {
 			-r requirements.txt "$SDK_PACKAGES"/*.whl`)
 	setup.Dir, setup.Env = t.TempDir(), append(os.Environ(), "ROOT="+root)
 	if out, err := setup.CombinedOutput(); err != nil {
-		t.Fatalf("%v:\n%s", err, out)
+		t.Fatalf("got %v, want no error:\n%s", err, out)
 	}
 	h := pythonHost{startCluster(t, 3), setup.Dir}
 	written := []string{"import", "inherited producer", "inherited client", "new client"}

@@ -192,6 +192,6 @@ func (c *cluster) awaitRecovery() {
 // report fails the test, unless err is nil or the test is over.
 func (c *cluster) report(what string, err error) {
 	if err != nil && c.t.Context().Err() == nil {
-		c.t.Errorf("%s: %v", what, err)
+		c.t.Errorf("%s: got %v, want no error", what, err)
 	}
 }

@@ -27,7 +27,7 @@ func TestSecondSignalEndsTheStopWaitGracefully(t *testing.T) {
 	pid := strconv.Itoa(b.Process.Cmd.Process.Pid)
 	stop := exec.CommandContext(t.Context(), b.Binary, "maintenance", "stop", "--pid", pid)
 	if out, err := stop.CombinedOutput(); err != nil {
-		t.Fatalf("%v: %s", err, out)
+		t.Fatalf("got %v, want no error: %s", err, out)
 	}
 	if code := b.Wait(); code != 0 || !strings.Contains(b.Log.String(), "stop_wait was skipped") {
 		t.Errorf("the broker exited with %d:\n%s", code, b.Log.String())

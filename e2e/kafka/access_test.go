@@ -138,7 +138,7 @@ func TestMetadataNamesEachTopicOnceAndCreatesNoInternalOne(t *testing.T) {
 	}
 	got := w.call(req).(*kmsg.MetadataResponse).Topics
 	if len(got) != 2 || got[0].ErrorCode != 0 || got[1].ErrorCode != kerr.UnknownTopicOrPartition.Code {
-		t.Errorf("%+v", got)
+		t.Errorf("got %+v, want a success, and then UNKNOWN_TOPIC_OR_PARTITION", got)
 	}
 }
 

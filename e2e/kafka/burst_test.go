@@ -166,7 +166,7 @@ func (b *bystanders) repeat(ctx context.Context, who string, step func() error) 
 	b.running.Go(func() {
 		for pause.For(ctx, 200*time.Millisecond) == nil {
 			if err := step(); err != nil && ctx.Err() == nil {
-				b.t.Errorf("%s: %v", who, err)
+				b.t.Errorf("%s: got %v, want no error", who, err)
 				return
 			}
 		}

@@ -106,10 +106,10 @@ func TestOperatorsManageAGroupOfTheConsumerProtocol(t *testing.T) {
 	d := w.describeConsumers()
 	if d.State != "Stable" || d.AssignorName != "uniform" || d.Members[0].MemberType != 1 ||
 		len(d.Members[0].Assignment.TopicPartitions[0].Partitions) != 3 {
-		t.Fatalf("%+v", d)
+		t.Fatalf("got %+v, want State Stable, AssignorName uniform, MemberType 1 and 3 partitions", d)
 	}
 	if g := w.describeGroup("g"); g.State != "Stable" || len(g.Members[0].MemberAssignment) == 0 {
-		t.Fatalf("%+v", g)
+		t.Fatalf("got %+v, want a stable group with an assignment", g)
 	}
 	wantText(t, c.resetGroup("g", fromEarliest), "stop them first")
 	wantError(t, w.deleteGroup("g"), kerr.NonEmptyGroup)
@@ -276,6 +276,6 @@ func TestBadHeartbeatsChangeNothing(t *testing.T) {
 		wantError(t, kerr.ErrorForCode(w.call(req).(*kmsg.ConsumerGroupHeartbeatResponse).ErrorCode), bad.want)
 	}
 	if d := w.describeConsumers(); len(d.Members) != 1 || d.Epoch != static.MemberEpoch {
-		t.Errorf("%+v", d)
+		t.Errorf("got %+v, want one member, at epoch %d", d, static.MemberEpoch)
 	}
 }

@@ -111,7 +111,7 @@ func TestOperatorsManageAKafkaGroup(t *testing.T) {
 	c.expect(all)
 	c.wantLag(0)
 	if g := w.describeGroup("g"); g.State != "Stable" || len(g.Members[0].MemberAssignment) == 0 {
-		t.Fatalf("%+v", g)
+		t.Fatalf("got %+v, want a stable group with an assignment", g)
 	}
 	wantText(t, c.resetGroup("g", fromEarliest), "stop them first")
 	_, err := c.native.Groups().DeleteGroup(t.Context(), &v1.DeleteGroupRequest{Topic: "t", Group: "g"})

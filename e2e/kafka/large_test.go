@@ -159,7 +159,7 @@ func TestSmallRecordsFlowBesideFiftyClientsOfLargeOnes(t *testing.T) {
 		load.Go(func() {
 			for range recordsEach {
 				if err := do(); err != nil {
-					t.Errorf("%s: %v", what, err)
+					t.Errorf("%s: got %v, want no error", what, err)
 				}
 			}
 		})

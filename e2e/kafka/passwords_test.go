@@ -127,7 +127,8 @@ func TestClientsSignInWithPasswords(t *testing.T) {
 		unknown := c.dial(0).authenticate(listMechanisms(password, password)[i])
 		wantError(t, wrong, kerr.SaslAuthenticationFailed)
 		if unknown == nil || wrong.Error() != unknown.Error() {
-			t.Errorf("%s: %v; %v", m.Name(), wrong, unknown)
+			t.Errorf("%s: got %v; %v, want the same error for a wrong password and an unknown user",
+				m.Name(), wrong, unknown)
 		}
 		t.Run("kcat/"+m.Name(), func(t *testing.T) {
 			c.produceWithKcat(t, "security.protocol=SASL_PLAINTEXT", "sasl.mechanism="+m.Name(),
@@ -268,7 +269,7 @@ func TestPasswordCallsRespondAsKafkaDoes(t *testing.T) {
 	}
 	for _, got := range [][]kmsg.DescribeUserSCRAMCredentialsResponseResult{describe(), describe("app")} {
 		if len(got) != 1 || len(got[0].CredentialInfos) != 2 || got[0].CredentialInfos[1].Iterations != 4096 {
-			t.Errorf("%+v", got)
+			t.Errorf("got %+v, want 1 result, 2 credential infos and Iterations 4096", got)
 		}
 	}
 	got := append(describe("keyed", "app", "app"), describe("new")...)

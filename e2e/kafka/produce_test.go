@@ -118,7 +118,7 @@ func TestKcatProduces(t *testing.T) {
 			"-X", "sasl.username=any", "-X", "sasl.password="+key)
 		cmd.Stdin = &lines
 		if out, err := cmd.CombinedOutput(); err != nil || (i > 0 && !bytes.Contains(out, []byte(", "+codec+")"))) {
-			t.Fatalf("%s: %v\n%s", codec, err, out)
+			t.Fatalf("%s: got %v, want batches in that codec\n%s", codec, err, out)
 		}
 	}
 	c.wantNumbered("t", n)

@@ -111,7 +111,7 @@ func (s *site) submit(browser *http.Client, address string, form url.Values) str
 	page, err := io.ReadAll(res.Body)
 	s.check(errors.Join(err, res.Body.Close()))
 	if res.StatusCode != http.StatusOK {
-		s.Fatalf("%s: %s\n%s", address, res.Status, page)
+		s.Fatalf("%s: got %s, want status OK\n%s", address, res.Status, page)
 	}
 	return string(page)
 }

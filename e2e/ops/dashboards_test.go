@@ -93,7 +93,7 @@ func (s screen) checkNoFallbacks() (err error) {
 func (m monitor) checkAlertInputs(t *testing.T, cluster string) {
 	for _, a := range alerts(t) {
 		if _, err := m.query(a.expr); err != nil {
-			t.Errorf("%s: %s: %v", m.path, a.where, err)
+			t.Errorf("%s: got %s: %v, want no error", m.path, a.where, err)
 		}
 		for _, metric := range metricIn.FindAllStringSubmatch(a.expr, -1) {
 			if metric[1] == clusterLabel || metric[1] == copierMetric {

@@ -65,7 +65,7 @@ func readDashboards(t *testing.T) []dashboard {
 			t.Fatal(err)
 		}
 		if err := json.Unmarshal(raw, &all[i]); err != nil {
-			t.Fatalf("%s: %v", file, err)
+			t.Fatalf("%s: got %v, want no error", file, err)
 		}
 	}
 	return all

@@ -63,7 +63,7 @@ func (s *site) shell(script string) string {
 	cmd.Stderr = &stderr
 	out, err := cmd.Output()
 	if err != nil {
-		s.t.Fatalf("%s: %v\n%s", script, err, &stderr)
+		s.t.Fatalf("%s: got %v, want no error\n%s", script, err, &stderr)
 	}
 	return strings.TrimSpace(string(out))
 }

@@ -43,7 +43,7 @@ func run[T any](t *testing.T, input, program string, args ...string) (lines []T)
 		}
 	}
 	if err != nil {
-		t.Fatalf("%v\n%s", err, &log)
+		t.Fatalf("got %v, want no error\n%s", err, &log)
 	}
 	return lines
 }
@@ -52,7 +52,7 @@ func compile(t *testing.T, source schema.Source) schema.Schema {
 	t.Helper()
 	s, err := formats.Compile(&source)
 	if err != nil {
-		t.Fatalf("%.1000s: %v", source.Text, err)
+		t.Fatalf("%.1000s: got %v, want no error", source.Text, err)
 	}
 	return s
 }
@@ -60,11 +60,11 @@ func compile(t *testing.T, source schema.Source) schema.Schema {
 func decode(t *testing.T, s schema.Schema, payload []byte) []byte {
 	t.Helper()
 	if err := s.Validate(payload, new(schema.Budget)); err != nil {
-		t.Fatalf("%q: %v", payload, err)
+		t.Fatalf("%q: got %v, want no error", payload, err)
 	}
 	text, err := s.AppendJSON(nil, payload, new(schema.Budget))
 	if err != nil || !json.Valid(text) {
-		t.Fatalf("%q: %s, %v", payload, text, err)
+		t.Fatalf("%q: got %s, %v; want valid JSON", payload, text, err)
 	}
 	return text
 }
@@ -219,7 +219,7 @@ func TestAvroAgreesWithItsJavaLibrary(t *testing.T) {
 		}
 		payload, err := writer.AppendPayload(nil, decode(t, writer, java.Payload), "", new(schema.Budget))
 		if err != nil {
-			t.Fatalf("%s: %v", writerText, err)
+			t.Fatalf("%s: got %v, want no error", writerText, err)
 		}
 		decode(t, writer, payload)
 	}

@@ -116,7 +116,7 @@ func TestMembersShareATopic(t *testing.T) {
 	leaveA, partsA := begin()
 	testwait.Until(t, "the first member has all records", func() bool { return all.len() == 1000 })
 	if got := partsA(); got != (client.Assigned{Ranges: 4, Members: 1}) {
-		t.Errorf("%+v", got)
+		t.Errorf("got %+v, want 4 ranges and 1 member", got)
 	}
 	leaveB, partsB := begin()
 	leaveC, partsC := begin()

@@ -68,7 +68,7 @@ func (s *soak) startLoad() *load {
 
 func (l *load) report(name string, err error) {
 	if err != nil && l.t.Context().Err() == nil {
-		l.t.Errorf("%s: %v", name, err)
+		l.t.Errorf("%s: got %v, want no error", name, err)
 		l.failed.Store(true)
 	}
 }

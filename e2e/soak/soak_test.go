@@ -86,7 +86,7 @@ func (s *soak) report() {
 		middle, last, err := Judge(one.samples, one.allowed)
 		s.t.Logf("%-30s %12.1f %12.1f  %.0f", name, middle, last, course)
 		if err != nil && isJudged {
-			s.t.Errorf("%s: %v", name, err)
+			s.t.Errorf("%s: got %v, want no error", name, err)
 		}
 	}
 	if !isJudged {

@@ -24,6 +24,6 @@ func TestLocalStack(t *testing.T) {
 		cmd.Env = append(cmd.Env, name+"="+port)
 	}
 	if out, err := cmd.CombinedOutput(); err != nil {
-		t.Fatalf("%v\n%s", err, out)
+		t.Fatalf("got %v, want no error\n%s", err, out)
 	}
 }

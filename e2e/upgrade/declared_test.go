@@ -173,7 +173,7 @@ func checkPassword(t *testing.T, b *broker, want *releasedAccounts) {
 	t.Helper()
 	for i, m := range listMechanisms(testPassword) {
 		if err := openKafka(t, b, kgo.SASL(m)).Ping(t.Context()); err != nil {
-			t.Fatalf("%s: %v", m.Name(), err)
+			t.Fatalf("%s: got %v, want no error", m.Name(), err)
 		}
 		checkRefused(t, b, listMechanisms("wrong")[i])
 	}

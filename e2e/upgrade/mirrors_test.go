@@ -39,7 +39,7 @@ func copyRecord(t *testing.T, c *client.Client, topic string, n int) {
 		Batches: []*v1.CopiedBatch{{Batch: data}},
 	})
 	if len(res.GetErrors()) > 0 {
-		t.Fatal(res)
+		t.Fatalf("got %+v, want no errors", res)
 	}
 }
 
@@ -51,7 +51,7 @@ func copyGroup(t *testing.T, c *client.Client, offset int64) {
 		Groups: []*v1.CopiedGroup{{Group: "remote", Offsets: []*v1.CopiedOffset{{Offset: offset}}}},
 	})
 	if len(res.GetErrors()) > 0 {
-		t.Fatal(res)
+		t.Fatalf("got %+v, want no errors", res)
 	}
 }
 

@@ -85,7 +85,7 @@ func callRegistry(t *testing.T, b *broker, method, path, body string) string {
 	defer res.Body.Close()
 	text, err := io.ReadAll(res.Body)
 	if err != nil || res.StatusCode != http.StatusOK {
-		t.Fatalf("%s %s: %s, %v", method, path, text, err)
+		t.Fatalf("%s %s: got %s, %v; want status OK", method, path, text, err)
 	}
 	return string(text)
 }

@@ -72,7 +72,7 @@ func TestDecodesLikeTheLibrary(t *testing.T) {
 				"buffer": bytes.NewBuffer(bytes.Clone(data)), "reader": iotest.OneByteReader(bytes.NewReader(data)),
 			} {
 				if err := c.UnmarshalRead(t.Context(), src, got); err != nil {
-					t.Fatalf("%s%s, %s: %v", name, what, how, err)
+					t.Fatalf("%s%s, %s: got %v, want no error", name, what, how, err)
 				}
 				if !proto.Equal(want, got) {
 					t.Errorf("%s%s, %s: got %v, want %v", name, what, how, got, want)

@@ -67,7 +67,7 @@ func TestNestingIgnoresBracketsInStrings(t *testing.T) {
 		`[{"a":"[[[\"[["},{}]`: false, `[{"a\\":[]}]`: true, `]]][[[`: true, `"\`: false,
 	} {
 		if err := new(Budget).CheckJSON([]byte(text), limit); errors.Is(err, storage.ErrTooLarge) != refused {
-			t.Errorf("%s: %v", text, err)
+			t.Errorf("%s: got %v, want ErrTooLarge: %t", text, err, refused)
 		}
 	}
 }

@@ -36,7 +36,7 @@ func TestOnlyAllowedBucketsAreAccepted(t *testing.T) {
 		"minio://127.0.0.1:9001/bkt/p?tls=false": false,
 	} {
 		if err := list.Allow(url); (err == nil) != good {
-			t.Errorf("%s: %v", url, err)
+			t.Errorf("%s: got %v, want success: %t", url, err, good)
 		}
 		if err := (Buckets{}).Allow(url); err != nil {
 			t.Errorf("%s, without a list: %v", url, err)
@@ -167,7 +167,7 @@ func TestRestoresCloseTheirSource(t *testing.T) {
 		} {
 			var own *rpc.Error
 			if err := call(); !errors.As(err, &own) || own.Metadata["config_key"] != "allowed_buckets" {
-				t.Errorf("%s: %v", name, err)
+				t.Errorf("%s: got %v, want an error that names allowed_buckets", name, err)
 			}
 		}
 		if len(p.open) != opened || slices.Max(valuesOf(p.open)) != 0 {
@@ -208,7 +208,7 @@ func TestDirectoryBucketRequiresAbsolutePath(t *testing.T) {
 		var own *rpc.Error
 		if err := call(); !errors.As(err, &own) || own.Reason != v1.Reason_INVALID_ARGUMENT ||
 			!strings.Contains(own.Text, "use an absolute path") {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: got %v, want INVALID_ARGUMENT and the text %q", name, err, "use an absolute path")
 		}
 	}
 }

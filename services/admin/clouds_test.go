@@ -21,7 +21,7 @@ func TestAllowlistDistinguishesCloudsAndAccounts(t *testing.T) {
 		"az://logs/b?account=acme&endpoint=http://127.0.0.1:1": false,
 	} {
 		if err := list.Allow(url); (err == nil) != want {
-			t.Errorf("%s: %v", url, err)
+			t.Errorf("%s: got %v, want success: %t", url, err, want)
 		}
 	}
 }

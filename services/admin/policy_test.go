@@ -125,7 +125,7 @@ func TestPolicyInUseCannotBeDeleted(t *testing.T) {
 			t.Errorf("%s: %v, deleted %q", c.name, err, c.w.deleted)
 		}
 		if c.w.listErr != nil && !errors.Is(err, c.w.listErr) {
-			t.Errorf("%s: %v", c.name, err)
+			t.Errorf("%s: got %v, want %v", c.name, err, c.w.listErr)
 		}
 	}
 }
@@ -141,7 +141,7 @@ func TestPreviewExcludesAlreadyPendingWork(t *testing.T) {
 			t.Fatal(err)
 		}
 		if r, err := m.Apply(b); err != nil || r.Outcome != metadata.OutcomeOK {
-			t.Fatalf("%T: %+v %v", c, r, err)
+			t.Fatalf("%T: got %+v %v, want OutcomeOK", c, r, err)
 		}
 	}
 	apply(&metadata.InitVnode{Cluster: storage.ClusterID{1}, RingVersion: 1, Arcs: []metadata.Arc{{Last: ^uint64(0)}}})
@@ -186,7 +186,7 @@ func TestPolicyDirectoriesMustBeAbsolute(t *testing.T) {
 		"dir:/shared": true, "dir:shared": false, "s3://logs?region=eu-central-1": true,
 	} {
 		if _, faults := parseSettings(&v1.PolicySettings{TieringBucket: &url}); (len(faults) == 0) != ok {
-			t.Errorf("%s: %v", url, faults)
+			t.Errorf("%s: got %v, want no fault: %t", url, faults, ok)
 		}
 	}
 }
@@ -198,6 +198,6 @@ func TestSampleOfAnEndlessTopicIsBounded(t *testing.T) {
 	out := &v1.CompactionEstimate{}
 	s.sampleTopic(t.Context(), "t", out)
 	if out.Complete || out.SampledRecords != 2*samplePages || out.SupersededRecords != samplePages-1 {
-		t.Fatal(out)
+		t.Fatalf("got %+v, want an incomplete sample of the first pages", out)
 	}
 }

@@ -55,7 +55,7 @@ func answer(t *testing.T, req *http.Request) (int, map[string]any) {
 	}
 	var out map[string]any
 	if err := json.Unmarshal(b, &out); err != nil {
-		t.Fatalf("%s: %v", b, err)
+		t.Fatalf("%s: got %v, want no error", b, err)
 	}
 	return res.StatusCode, out
 }
@@ -75,7 +75,7 @@ func TestCreateProduceAndFetchOverPlainHTTP(t *testing.T) {
 	t.Parallel()
 	s := clienttest.Start(t)
 	if code, out := post(t, s, "AdminService/CreateTopic", `{"name":"orders","initialRanges":4}`); code != 200 {
-		t.Fatalf("%d %v", code, out)
+		t.Fatalf("got %d %v, want status 200", code, out)
 	}
 	code, out := post(
 		t,
@@ -84,13 +84,13 @@ func TestCreateProduceAndFetchOverPlainHTTP(t *testing.T) {
 		`{"topic":"orders","records":[{"key":{"text":"u1"},"value":{"json":{"b":[1,2.5,"x"],"a":1}},"headers":[{"key":"h","value":{"text":"x"}}]}]}`,
 	)
 	if code != 200 {
-		t.Fatalf("%d %v", code, out)
+		t.Fatalf("got %d %v, want status 200", code, out)
 	}
 	code, out = post(t, s,
 		"FetchService/Fetch", `{"topic":"orders","cursor":"","maxRecords":10,"waitMs":0,"encoding":"TEXT"}`)
 	records, _ := out["records"].([]any)
 	if code != 200 || len(records) != 1 || out["cursor"] == "" {
-		t.Fatalf("%d %v", code, out)
+		t.Fatalf("got %d %v, want status 200, one record and a cursor", code, out)
 	}
 	rec := records[0].(map[string]any)
 	if got := rec["value"].(map[string]any)["text"]; got != `{"a":1,"b":[1,2.5,"x"]}` {
@@ -240,18 +240,18 @@ func TestAllProtocolsStoreSameBytes(t *testing.T) {
 		produce := malachiv1connect.NewProduceServiceClient(c)
 		fetch := malachiv1connect.NewFetchServiceClient(c)
 		if _, err := admin.CreateTopic(t.Context(), &v1.CreateTopicRequest{Name: name}); err != nil {
-			t.Fatalf("%s: %v", name, err)
+			t.Fatalf("%s: got %v, want no error", name, err)
 		}
 		if _, err := produce.Produce(t.Context(), &v1.ProduceRequest{Topic: name, Records: []*v1.Record{{
 			Key:   &v1.Payload{Form: &v1.Payload_Data{Data: []byte{}}},
 			Value: &v1.Payload{Form: &v1.Payload_Json{Json: value}},
 		}}}); err != nil {
-			t.Fatalf("%s: %v", name, err)
+			t.Fatalf("%s: got %v, want no error", name, err)
 		}
 		post(t, s, "ProduceService/Produce", `{"topic":"`+name+`","records":[{"value":{"json":`+string(asJSON)+`}}]}`)
 		page, err := fetch.Fetch(t.Context(), &v1.FetchRequest{Topic: name, Encoding: v1.Encoding_DATA})
 		if err != nil || len(page.GetRecords()) != 2 {
-			t.Fatalf("%s: %v, %v", name, page, err)
+			t.Fatalf("%s: got %v, %v; want 2 records", name, page, err)
 		}
 		a, b := page.GetRecords()[0], page.GetRecords()[1]
 		if !bytes.Equal(a.GetValue().GetData(), b.GetValue().GetData()) {
@@ -362,7 +362,7 @@ func TestLongPollWakesOnRecordOrTimesOut(t *testing.T) {
 	select {
 	case r := <-got:
 		if r.err != nil || len(r.page.GetRecords()) != 1 {
-			t.Fatalf("%v, %v", r.page, r.err)
+			t.Fatalf("got %v, %v; want 1 record", r.page, r.err)
 		}
 	case <-time.After(20 * time.Second):
 		t.Fatal("timed out waiting until the fetch is woken")
@@ -560,7 +560,7 @@ func TestOpsPortServesEndpoints(t *testing.T) {
 			t.Fatal(err)
 		}
 		if res.StatusCode != http.StatusOK {
-			t.Errorf("%s: %d %s", p, res.StatusCode, b)
+			t.Errorf("%s: got %d %s, want status OK", p, res.StatusCode, b)
 		}
 		if p == "/metrics" && !bytes.Contains(b, []byte("malachi_journal_barriers_total")) {
 			t.Error("no journal metrics")

@@ -41,7 +41,7 @@ func TestBootstrapWithMissingOrEmptyBucket(t *testing.T) {
 	for _, dir := range []string{t.TempDir(), filepath.Join(t.TempDir(), "not", "there")} {
 		if _, said := bootstrapWithBucket(t, "dir:"+dir); !strings.Contains(said, "bootstrapping a cluster") ||
 			strings.Contains(said, "level=WARN msg=\"the bucket") {
-			t.Errorf("%s", said)
+			t.Errorf("got %s, want a bootstrap without a warning about the bucket", said)
 		}
 	}
 }

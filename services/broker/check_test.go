@@ -103,7 +103,8 @@ func TestForeignRaftDirIsRejectedBeforeAdmission(t *testing.T) {
 	} {
 		if err := refuse(); !errors.Is(err, storage.ErrDataDirRefused) ||
 			!strings.Contains(err.Error(), "correct the paths, or empty both") {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: got %v, want ErrDataDirRefused and the text %q",
+				name, err, "correct the paths, or empty both")
 		}
 	}
 	if marker, err := os.ReadFile(filepath.Join(cfg.Data, "MALACHI")); err != nil ||

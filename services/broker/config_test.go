@@ -72,7 +72,7 @@ func TestInvalidDataPathIsRejected(t *testing.T) {
 		},
 			Deps{UnderTest: true})
 		if !errors.Is(err, storage.ErrDataDirRefused) {
-			t.Errorf("%s: %v", data, err)
+			t.Errorf("%s: got %v, want ErrDataDirRefused", data, err)
 		}
 	}
 }
@@ -90,7 +90,7 @@ func TestAddressesAreNormalized(t *testing.T) {
 		typed := clean
 		typed.Advertise, typed.Join = " Broker1", join
 		if err := typed.Validate(); err != nil {
-			t.Errorf("%q: %v", join, err)
+			t.Errorf("%q: got %v, want no error", join, err)
 		}
 		if got, want := typed.WithDefaults(),
 			clean.WithDefaults(); !reflect.DeepEqual(got, want) || typed.Host() != clean.Host() {

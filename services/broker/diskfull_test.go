@@ -70,7 +70,7 @@ func TestFullDiskServesReadsAndRecovers(t *testing.T) {
 	raw := func() malachiv1connect.ProduceServiceClient {
 		st, err := c.Admin().GetClusterStatus(t.Context(), &v1.GetClusterStatusRequest{})
 		if err != nil || st.GetBrokers()[0].GetState() == "storage_failed" {
-			t.Fatalf("%v, %v", st, err)
+			t.Fatalf("got %v, %v; want a broker whose storage works", st, err)
 		}
 		return malachiv1connect.NewProduceServiceClient(connect.NewClient(connecthttp.NewTransport(http.DefaultClient,
 			apiURL(t, c))))

@@ -65,7 +65,7 @@ func TestWaitingBrokerIsLiveButNotReady(t *testing.T) {
 			}
 		}
 		if code != 503 {
-			t.Errorf("%s: %d %s", path, code, text)
+			t.Errorf("%s: got %d %s, want status 503", path, code, text)
 		}
 	}
 	if _, text := get(t, "http://"+ports[1]+"/metrics"); !strings.Contains(text, "\nmalachi_ready_ratio 0\n") {
@@ -87,7 +87,7 @@ func TestWaitingBrokerIsLiveButNotReady(t *testing.T) {
 		}
 		_ = res.Body.Close()
 		if res.StatusCode != http.StatusServiceUnavailable || res.Header.Get("Retry-After") == "" {
-			t.Errorf("%s: %s %v", path, res.Status, res.Header)
+			t.Errorf("%s: got %s %v, want status 503 with Retry-After", path, res.Status, res.Header)
 		}
 	}
 	cancel()

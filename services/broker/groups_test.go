@@ -11,14 +11,14 @@ func TestPollingConsumersShareTopicAndRebalance(t *testing.T) {
 	t.Parallel()
 	s := clienttest.Start(t)
 	if code, out := post(t, s, "AdminService/CreateTopic", `{"name":"orders","initialRanges":4}`); code != 200 {
-		t.Fatalf("%d %v", code, out)
+		t.Fatalf("got %d %v, want status 200", code, out)
 	}
 	write := func(from, to int) {
 		t.Helper()
 		for i := from; i < to; i++ {
 			body := fmt.Sprintf(`{"topic":"orders","records":[{"key":{"text":"k%d"},"value":{"text":"%d"}}]}`, i, i)
 			if code, out := post(t, s, "ProduceService/Produce", body); code != 200 {
-				t.Fatalf("%d %v", code, out)
+				t.Fatalf("got %d %v, want status 200", code, out)
 			}
 		}
 	}
@@ -30,7 +30,7 @@ func TestPollingConsumersShareTopicAndRebalance(t *testing.T) {
 			fmt.Sprintf(`{"topic":"orders","group":"bills","member":%q,"cursor":%q,"maxRecords":5,"waitMs":20}`, member,
 				cursor))
 		if code != 200 {
-			t.Fatalf("%d %v", code, out)
+			t.Fatalf("got %d %v, want status 200", code, out)
 		}
 		page := out["page"].(map[string]any)
 		records, _ := page["records"].([]any)
@@ -54,7 +54,7 @@ func TestPollingConsumersShareTopicAndRebalance(t *testing.T) {
 	}
 	if code, out := post(t, s, "GroupService/Leave",
 		fmt.Sprintf(`{"topic":"orders","group":"bills","member":%q,"cursor":%q}`, a, ca)); code != 200 {
-		t.Fatalf("%d %v", code, out)
+		t.Fatalf("got %d %v, want status 200", code, out)
 	}
 	write(40, 80)
 	for quiet := 0; quiet < 3; quiet++ {
@@ -84,14 +84,14 @@ func TestInvalidGroupRequestsChangeNothing(t *testing.T) {
 	for _, name := range []string{"orders", "others"} {
 		if code, out := post(t, s,
 			"AdminService/CreateTopic", fmt.Sprintf(`{"name":%q,"initialRanges":2}`, name)); code != 200 {
-			t.Fatalf("%d %v", code, out)
+			t.Fatalf("got %d %v, want status 200", code, out)
 		}
 	}
 	join := func(topic string) (string, string) {
 		t.Helper()
 		code, out := post(t, s, "GroupService/Join", fmt.Sprintf(`{"topic":%q,"group":"g"}`, topic))
 		if code != 200 {
-			t.Fatalf("%d %v", code, out)
+			t.Fatalf("got %d %v, want status 200", code, out)
 		}
 		return out["member"].(string), out["cursor"].(string)
 	}
@@ -135,6 +135,6 @@ func TestInvalidGroupRequestsChangeNothing(t *testing.T) {
 	}
 	_, out := post(t, s, "GroupService/ListGroups", `{"topic":"orders"}`)
 	if names, _ := out["groups"].([]any); len(names) != 1 {
-		t.Errorf("%v", out)
+		t.Errorf("got %v, want 1 name", out)
 	}
 }

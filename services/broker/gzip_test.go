@@ -28,19 +28,19 @@ func TestGzipRequestsAreAcceptedWithinSizeLimit(t *testing.T) {
 			append(o, connecthttp.WithSendGzip())...))
 		if _, err := malachiv1connect.NewAdminServiceClient(c).CreateTopic(t.Context(),
 			&v1.CreateTopicRequest{Name: name}); err != nil {
-			t.Fatalf("%s: %v", name, err)
+			t.Fatalf("%s: got %v, want no error", name, err)
 		}
 		value := strings.Repeat(name, 1000)
 		if _, err := malachiv1connect.NewProduceServiceClient(c).Produce(t.Context(), &v1.ProduceRequest{
 			Topic: name, Records: []*v1.Record{{Value: &v1.Payload{Form: &v1.Payload_Text{Text: value}}}},
 		}); err != nil {
-			t.Fatalf("%s: %v", name, err)
+			t.Fatalf("%s: got %v, want no error", name, err)
 		}
 		page, err := malachiv1connect.NewFetchServiceClient(c).Fetch(t.Context(), &v1.FetchRequest{
 			Topic: name, Encoding: v1.Encoding_TEXT,
 		})
 		if err != nil || len(page.GetRecords()) != 1 || page.GetRecords()[0].GetValue().GetText() != value {
-			t.Errorf("%s: %v, %v", name, page, err)
+			t.Errorf("%s: got %v, %v; want one record with the value %q", name, page, err, value)
 		}
 	}
 	var bomb bytes.Buffer

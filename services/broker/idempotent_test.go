@@ -143,7 +143,7 @@ func TestInvalidProducerIsRejected(t *testing.T) {
 	} {
 		code, out := post(t, s, "ProduceService/Produce", `{"topic":"t",`+fields+`}`)
 		if code != http.StatusBadRequest || !strings.Contains(fmt.Sprint(out["message"]), want) {
-			t.Errorf("%s: %d %v", fields, code, out)
+			t.Errorf("%s: got %d %v, want status 400 and the text %q", fields, code, out, want)
 		}
 	}
 }

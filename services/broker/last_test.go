@@ -134,7 +134,7 @@ func TestReadLastBoundsItsResponse(t *testing.T) {
 		`{"topic":"none"}`:                 "TOPIC_NOT_FOUND",
 	} {
 		if _, out := post(t, s, "FetchService/ReadLast", body); reason(out) != want {
-			t.Errorf("%s: %v", body, out)
+			t.Errorf("%s: got %v, want the reason %v", body, out, want)
 		}
 	}
 }
@@ -250,7 +250,7 @@ func TestReadLastStartsAfterTrimmedRecords(t *testing.T) {
 	}
 	last, err := newFetchClient(s).ReadLast(t.Context(), &v1.ReadLastRequest{Topic: "t"})
 	if err != nil || len(last.GetRecords()) != 1 || last.GetHasOlder() {
-		t.Fatalf("%v: %v", last, err)
+		t.Fatalf("got %v: %v, want 1 record and not HasOlder", last, err)
 	}
 	if got := consumeValues(t, c, "t", client.Cursor(last.GetStartCursor()), client.Latest()); len(got) != 1 {
 		t.Errorf("after the start cursor: %q", got)

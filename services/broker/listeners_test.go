@@ -96,7 +96,7 @@ func TestKafkaResponsesNameTheListenerThatWasCalled(t *testing.T) {
 		}
 		producer := openKafka(t, want[0], kgo.AllowAutoTopicCreation())
 		if err := producer.ProduceSync(t.Context(), &kgo.Record{Topic: name}).FirstErr(); err != nil {
-			t.Fatalf("%s: %v", name, err)
+			t.Fatalf("%s: got %v, want no error", name, err)
 		}
 		if got := openKafka(t, want[0], opts...).PollFetches(t.Context()); got.NumRecords() != 1 {
 			t.Errorf("%s: %d records, %v", name, got.NumRecords(), got.Err())

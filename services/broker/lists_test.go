@@ -60,7 +60,7 @@ func TestCreatePolicyIsIdempotent(t *testing.T) {
 		})
 		if err == nil &&
 			(res.GetPolicy().GetName() != name || res.GetPolicy().GetSettings().GetReplicationFactor() != one) {
-			t.Errorf("%s: %v", name, res)
+			t.Errorf("%s: got %v, want that policy with one replica", name, res)
 		}
 		return err
 	}

@@ -48,7 +48,7 @@ func TestTheSmallestBrokerServesTheLargestRequests(t *testing.T) {
 		text, _ := io.ReadAll(res.Body)
 		res.Body.Close()
 		if res.StatusCode != http.StatusOK || !strings.Contains(string(text), call.text) {
-			t.Errorf("%s: %s: %.300s", call.path, res.Status, text)
+			t.Errorf("%s: got %s, want status OK and the text %q: %.300s", call.path, res.Status, call.text, text)
 		}
 	}
 }

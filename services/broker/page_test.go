@@ -37,7 +37,7 @@ func TestConsoleIsServedUnderAStrictPolicy(t *testing.T) {
 	res, zipped := load("", http.Header{})
 	index, err := gzip.NewReader(strings.NewReader(string(zipped)))
 	if err != nil {
-		t.Fatalf("%s: %v", res.Status, err)
+		t.Fatalf("%s: got %v, want no error", res.Status, err)
 	}
 	html, _ := io.ReadAll(index)
 	if policy := res.Header.Get("Content-Security-Policy"); !strings.HasPrefix(policy, "default-src 'none'") ||
@@ -49,7 +49,7 @@ func TestConsoleIsServedUnderAStrictPolicy(t *testing.T) {
 		res, body := load(strings.TrimPrefix(link[1], "./"), http.Header{})
 		total += len(body)
 		if res.StatusCode != http.StatusOK {
-			t.Errorf("%s: %s", link[1], res.Status)
+			t.Errorf("%s: got %s, want status OK", link[1], res.Status)
 		}
 		again, _ := load(strings.TrimPrefix(link[1], "./"), http.Header{"If-None-Match": {res.Header.Get("ETag")}})
 		if again.StatusCode != http.StatusNotModified {

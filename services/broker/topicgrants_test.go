@@ -76,7 +76,7 @@ func TestGrantsApplyWhereverTheTopicIsNamed(t *testing.T) {
 			req.Header.Set("Authorization", "Bearer "+keys[call.user])
 		}
 		if status, out := answer(t, req); status != call.status {
-			t.Errorf("%+v: %d %v", call, status, out)
+			t.Errorf("%+v: got %d %v, want status %d", call, status, out, call.status)
 		}
 	}
 }

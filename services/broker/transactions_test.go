@@ -34,7 +34,7 @@ func TestTransactionsAreMonitoredAndStagingIsNotAUsersTopic(t *testing.T) {
 	status, out := post(t, s, "TransactionService/Transact",
 		`{"writes":[{"topic":"orders","records":[{"value":{"text":"tea"}}]}]}`)
 	if status != http.StatusOK {
-		t.Fatal(out)
+		t.Fatalf("got %+v, want status OK", out)
 	}
 	testwait.NoError(t, "the metrics count the transaction and one topic", func() error {
 		text := scrape()

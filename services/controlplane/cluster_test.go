@@ -600,7 +600,7 @@ func TestRemovedVoterIsReplaced(t *testing.T) {
 	cl.agree(topics)
 	for _, g := range fourth.cp.RaftGroups() {
 		if slices.Contains(g.Voters, dead.id) || !slices.Contains(g.Voters, fourth.id) {
-			t.Fatalf("%+v", g)
+			t.Fatalf("got %+v, want the fourth broker to vote in place of the dead one", g)
 		}
 	}
 	dead.insists = true
@@ -891,7 +891,7 @@ func TestFollowerCanChangePolicyAndFeatureLevel(t *testing.T) {
 	one, least := 1, 7
 	p, err := c.UpdatePolicy(ctx, PolicyUpdate{Settings: root.Settings{ReplicationFactor: &one}})
 	if err != nil || p.ReplicationFactor != 1 || p.Version != 2 || c.CachedPolicy().Version != 2 {
-		t.Fatalf("%+v, %v", p, err)
+		t.Fatalf("got %+v, %v; want one replica at version 2, also in the cache", p, err)
 	}
 	<-changed
 	if _, err := c.UpdatePolicy(ctx, PolicyUpdate{
@@ -918,7 +918,7 @@ func TestFollowerCanChangePolicyAndFeatureLevel(t *testing.T) {
 		t.Fatal(err)
 	}
 	if brokers, err := c.ReadBrokers(ctx); err != nil || len(brokers) != 3 {
-		t.Fatalf("%v, %v", brokers, err)
+		t.Fatalf("got %v, %v; want 3 brokers", brokers, err)
 	}
 	if v := c.CachedPolicy().Version; v != 5 {
 		t.Fatalf("three changes made version %d of 2", v)
@@ -950,7 +950,7 @@ func namedPolicies(t *testing.T, cl *cluster) {
 		Name: "p", Create: true, Settings: root.Settings{ReplicationFactor: &two},
 	})
 	if err != nil || p.ReplicationFactor != 2 {
-		t.Fatalf("%+v, %v", p, err)
+		t.Fatalf("got %+v, %v; want ReplicationFactor 2", p, err)
 	}
 	if _, err := b.UpdatePolicy(ctx, PolicyUpdate{Name: "p", Create: true}); !errors.Is(err, storage.ErrConflict) {
 		t.Fatalf("created twice: %v", err)
@@ -1094,7 +1094,7 @@ func TestInterruptedJoinResumes(t *testing.T) {
 			return err
 		})
 		if err != nil || a.Cluster != cl.id || a.RaftAddresses[cl.nodes[0].id] == "" {
-			t.Fatalf("%+v, %v", a, err)
+			t.Fatalf("got %+v, %v; want the cluster's ID and the first broker's Raft address", a, err)
 		}
 		cp, err := Open(ctx, p.cfg, p.new, Deps{Addresses: cl})
 		if err == nil {

@@ -675,7 +675,7 @@ func TestImportAcceptsMaximumRangeHistory(t *testing.T) {
 	for _, when := range []string{"at once", "after a restart"} {
 		got, err := c.ReadTopic(t.Context(), "orders")
 		if err != nil || len(got.Ranges()) != len(ranges) || len(got.Owners()) != 1 || got.Owners()[0].ID != last.ID {
-			t.Fatalf("%s: %v", when, err)
+			t.Fatalf("%s: got %v, want %d ranges, of which only %v is active", when, err, len(ranges), last.ID)
 		}
 		if when == "at once" {
 			if err := c.Close(); err != nil {

@@ -147,7 +147,7 @@ func TestRolledBackOrClonedDiskIsRefused(t *testing.T) {
 			t.Fatal(err)
 		}
 		if err := c.Register(t.Context(), start.boot, start.group, nil); !errors.Is(err, storage.ErrDataDirRefused) {
-			t.Fatalf("%s: %v", name, err)
+			t.Fatalf("%s: got %v, want ErrDataDirRefused", name, err)
 		}
 		// Nothing but root's own replica runs until it is registered.
 		if _, err := c.CreateTopic(t.Context(), NewTopic{Name: "orders"}); !errors.Is(err, storage.ErrUnavailable) {

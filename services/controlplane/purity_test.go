@@ -151,7 +151,7 @@ func TestStateMachinesArePure(t *testing.T) {
 			}
 			files++
 			for _, what := range impurities(f) {
-				t.Errorf("%s %s", name, what)
+				t.Errorf("got %s %s, want a pure package", name, what)
 			}
 		}
 		if files < 2 {

@@ -45,7 +45,7 @@ func TestSurvivorSavesNewerMetadataWhileTheRecoveredBrokerIsDown(t *testing.T) {
 	}
 	done, err := stale.recovered([]storage.BrokerID{lost[0].id, lost[1].id}, true)
 	if err != nil || len(done.Recovered) != 5 {
-		t.Fatalf("%+v, %v", done, err)
+		t.Fatalf("got %+v, %v; want 5 in Recovered", done, err)
 	}
 	cl.start(stale)
 	added := []*peer{cl.add(), cl.add()}

@@ -67,7 +67,7 @@ func TestRecoverFromOneSurvivingVoter(t *testing.T) {
 	plan, err := left.recovered(nil, false)
 	if err != nil || len(plan.Recovered) != 5 || plan.Topics != 100 || len(plan.GivenUp) != 2 || len(plan.Left) != 1 ||
 		plan.Backup != "" {
-		t.Fatalf("%+v, %v", plan, err)
+		t.Fatalf("got %+v, %v; want 5 in Recovered, Topics 100, 2 in GivenUp, 1 in Left and no Backup", plan, err)
 	}
 	after, err := os.ReadDir(filepath.Dir(left.cfg.Dir))
 	if err != nil || len(after) != len(before) {
@@ -84,7 +84,7 @@ func TestRecoverFromOneSurvivingVoter(t *testing.T) {
 	}
 	done, err := left.recovered(nil, true)
 	if err != nil || done.Backup == "" {
-		t.Fatalf("%+v, %v", done, err)
+		t.Fatalf("got %+v, %v; want Backup set", done, err)
 	}
 	if _, err := os.Stat(filepath.Join(done.Backup, raft.IdentityFile)); err != nil {
 		t.Fatalf("what was there before is gone: %v", err)
@@ -108,7 +108,7 @@ func TestRecoverFromOneSurvivingVoter(t *testing.T) {
 	cl.agree(topics)
 	if st := left.cp.CachedState(); !st.WasDeclaredLost(dead[0].id) || !st.WasDeclaredLost(dead[1].id) ||
 		len(st.Brokers) != 3 {
-		t.Fatalf("%+v", st.Brokers)
+		t.Fatalf("got %+v, want 3 brokers, of which the two dead ones are declared lost", st.Brokers)
 	}
 }
 
@@ -137,7 +137,7 @@ func TestRecoverWithoutPositionsRecoversEachGroupOnce(t *testing.T) {
 		done, err := p.recovered(lost, true)
 		if idle := len(done.Recovered) == 0; !done.Uncompared || errors.Is(err, storage.ErrConflict) != idle ||
 			(err != nil && !idle) {
-			t.Fatalf("%+v, %v", done, err)
+			t.Fatalf("got %+v, %v; want an uncompared recovery, with a conflict: %t", done, err, idle)
 		}
 		for _, shard := range done.Recovered {
 			recovered[shard]++
@@ -205,7 +205,7 @@ func TestRecoverFromNonVoter(t *testing.T) {
 			other.Groups[k].Term = []uint64{0, 1 << 20}[(i+k)%2]
 		}
 		if done, err := p.recovered(lost, true, positions[i], other); err != nil || len(done.Followed) != 3-i {
-			t.Fatalf("%+v, %v", done, err)
+			t.Fatalf("got %+v, %v; want %d followed groups", done, err, 3-i)
 		}
 	}
 	cl.set(func() { cl.nodes, cl.gone = left, 3 })
@@ -246,7 +246,7 @@ func TestRecoverUsesTheMostCurrentSurvivor(t *testing.T) {
 	for _, p := range left {
 		done, err := p.recovered(lost, true, positions...)
 		if err != nil || (done.Backup != "") != (len(done.Recovered) > 0) {
-			t.Fatalf("%+v, %v", done, err)
+			t.Fatalf("got %+v, %v; want a backup only if a group was recovered", done, err)
 		}
 		recovered += len(done.Recovered)
 	}
@@ -303,7 +303,7 @@ func TestRecoverNothing(t *testing.T) {
 	}
 	if left, err := filepath.Glob(filepath.Dir(only.cfg.Dir) + "/*"); err != nil ||
 		slices.ContainsFunc(left, func(p string) bool { return filepath.Ext(p) == ".recovering" }) {
-		t.Fatalf("%v, %v", left, err)
+		t.Fatalf("got %v, %v; want no .recovering directory", left, err)
 	}
 }
 

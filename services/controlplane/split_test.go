@@ -311,7 +311,7 @@ func TestSplitNeedsItsFeatureLevel(t *testing.T) {
 		}
 	}
 	if list, err := p.cp.Splitter.List(t.Context()); err != nil || len(list) != 4 {
-		t.Fatalf("%+v, %v", list, err)
+		t.Fatalf("got %+v, %v; want 4 results", list, err)
 	}
 }
 
@@ -340,7 +340,8 @@ func TestRecoverDuringSplit(t *testing.T) {
 			})
 			if err != nil || len(report.Recovered) != 3 || report.Topics != len(cl.topics) ||
 				len(report.Refilled)+len(report.Missing) > 0 {
-				t.Fatalf("%+v, %v", report, err)
+				t.Fatalf("got %+v, %v; want 3 recovered groups with all topics, and none refilled or missing",
+					report, err)
 			}
 			cl.set(func() { cl.nodes, cl.manualSplits = []*peer{left}, false })
 			cl.start(left)

@@ -55,7 +55,7 @@ func requestEvents(t *testing.T, s *Service, deps rpc.Deps, query, lastID string
 		}
 		page := new(v1.FetchResponse)
 		if err := protojson.Unmarshal([]byte(e.Data), page); err != nil || page.GetCursor() != e.ID {
-			t.Fatalf("%+v: %v", e, err)
+			t.Fatalf("%+v: got %v, want the page's cursor as the event's ID", e, err)
 		}
 		out.gaps += len(page.GetGaps())
 		for _, r := range page.GetRecords() {
@@ -117,7 +117,7 @@ func TestNoContentForgesAnEvent(t *testing.T) {
 		for _, encoding := range []string{"text", "json", "data"} {
 			got := requestEvents(t, s, rpc.Deps{}, "key_prefix=a&encoding="+encoding, "")
 			if !slices.Equal(got.values, want) || got.lastEvent().ID != got.events[0].ID {
-				t.Errorf("%s: %q", encoding, got.Body)
+				t.Errorf("%s: got %q, want %q, and an unchanged ID", encoding, got.Body, want)
 			}
 		}
 	})
@@ -136,7 +136,7 @@ func TestGapIsAnOrdinaryMessage(t *testing.T) {
 			DeclaredLost: []storage.BrokerID{1}, Time: k.clock, Reason: metadata.SealOperator,
 		})
 		if got := requestEvents(t, s, rpc.Deps{}, "key=a", start); got.gaps != 1 {
-			t.Errorf("%s", got.Body)
+			t.Errorf("got %s, want one gap", got.Body)
 		}
 	})
 }
@@ -175,7 +175,7 @@ func TestRetryableErrorsDoNotEndAnEventSource(t *testing.T) {
 			}
 			e := got.lastEvent()
 			if e.Name != "interrupted" || e.ID != page.GetCursor() || !strings.Contains(e.Data, reason.String()) {
-				t.Errorf("%v: %+v", reason, e)
+				t.Errorf("%v: got %+v, want the event interrupted, with that reason and the last cursor", reason, e)
 			}
 			if delay, _ := strconv.Atoi(e.Retry); delay < 1000 || delay > 10_000 {
 				t.Errorf("%v: retry %q", reason, e.Retry)
@@ -235,7 +235,7 @@ func TestSearchForTheLastRecordsOutlastsARateLimit(t *testing.T) {
 		gate := &indebtedToken{until: time.Now().Add(2 * grace)}
 		deps := rpc.Deps{Admission: admission.New(admission.Config{}, admission.Deps{Gate: gate})}
 		if got := requestEvents(t, s, deps, "key=a&last=3", ""); !slices.Equal(got.values, []string{"2", "3", "4"}) {
-			t.Errorf("%s", got.Body)
+			t.Errorf("got %s, want the values 2, 3 and 4", got.Body)
 		}
 	})
 }

@@ -55,7 +55,7 @@ func (f *fakes) apply(t *testing.T, c metadata.Command) {
 	}
 	r, err := f.machine.Apply(b)
 	if err != nil || r.Outcome != metadata.OutcomeOK {
-		t.Fatalf("%T: %+v, %v", c, r, err)
+		t.Fatalf("%T: got %+v, %v; want OutcomeOK", c, r, err)
 	}
 	if topic, outcome := f.machine.View().Topic("t"); outcome == metadata.OutcomeOK {
 		f.topic = topic
@@ -539,7 +539,7 @@ func TestWaitingReaderMakesNoCalls(t *testing.T) {
 		f.quiet = true
 		if page, err := f.service().Fetch(t.Context(), &v1.FetchRequest{Topic: "t", WaitMs: 30_000}); err != nil ||
 			len(page.GetRecords()) != 0 {
-			t.Fatalf("%v, %v", page, err)
+			t.Fatalf("got %v, %v; want no records", page, err)
 		}
 		if f.reads > 1 {
 			t.Errorf("it read %d times", f.reads)
@@ -549,7 +549,7 @@ func TestWaitingReaderMakesNoCalls(t *testing.T) {
 			defer close(over)
 			if page, err := f.service().Fetch(t.Context(), &v1.FetchRequest{Topic: "t", WaitMs: 30_000}); err != nil ||
 				len(page.GetRecords()) != 1 {
-				t.Errorf("%v, %v", page, err)
+				t.Errorf("got %v, %v; want 1 record", page, err)
 			}
 		}()
 		synctest.Wait() // it waits for the segment to grow
@@ -636,7 +636,7 @@ func TestFetchStopsAtRequestedEnd(t *testing.T) {
 	for _, encoding := range []v1.Encoding{v1.Encoding_TEXT, v1.Encoding_RAW} {
 		page, err := s.Fetch(t.Context(), &v1.FetchRequest{Topic: "t", End: end.GetCursor(), Encoding: encoding})
 		if err != nil || len(page.GetRecords())+4*len(page.GetBatches()) != 4 {
-			t.Fatalf("%s: %v, %v", encoding, page, err)
+			t.Fatalf("%s: got %v, %v; want 4 records", encoding, page, err)
 		}
 		f.broken = storage.ErrStaleRoute // no read is needed
 		page, err = s.Fetch(t.Context(), &v1.FetchRequest{

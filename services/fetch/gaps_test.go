@@ -36,7 +36,7 @@ func TestLossIsReportedOnce(t *testing.T) {
 	s := f.service()
 	page, err := s.Fetch(t.Context(), &v1.FetchRequest{Topic: "t"})
 	if err != nil || len(page.GetRecords()) != 4 || len(page.GetGaps()) != 1 {
-		t.Fatalf("%v, %v", page, err)
+		t.Fatalf("got %v, %v; want 4 records and 1 gap", page, err)
 	}
 	if g := page.GetGaps()[0]; g.GetKind() != v1.Gap_LOST || g.Offsets == nil || g.GetOffsets() != 6 {
 		t.Errorf("gap %v", g)
@@ -47,7 +47,7 @@ func TestLossIsReportedOnce(t *testing.T) {
 	}
 	first, err := s.Fetch(t.Context(), &v1.FetchRequest{Topic: "t", MaxRecords: 4, FailOnGap: true})
 	if err != nil || len(first.GetRecords()) != 4 {
-		t.Fatalf("%v, %v", first, err)
+		t.Fatalf("got %v, %v; want 4 records", first, err)
 	}
 	for range 2 {
 		if _, err := s.Fetch(t.Context(), &v1.FetchRequest{
@@ -77,7 +77,7 @@ func TestLostBatchesAreOneGap(t *testing.T) {
 	for _, e := range []v1.Encoding{v1.Encoding_DATA, v1.Encoding_RAW} {
 		page, err := s.Fetch(t.Context(), &v1.FetchRequest{Topic: "t", Encoding: e})
 		if err != nil || len(page.GetRecords())+len(page.GetBatches()) == 0 || len(page.GetGaps()) != 1 {
-			t.Fatalf("%v, %v", page, err)
+			t.Fatalf("got %v, %v; want records and one gap", page, err)
 		}
 		if (e == v1.Encoding_DATA && len(page.GetRecords()) != 5) ||
 			(e == v1.Encoding_RAW && len(page.GetBatches()) != len(f.batches)-2) {
@@ -93,7 +93,7 @@ func TestLostBatchesAreOneGap(t *testing.T) {
 	}
 	first, err := s.Fetch(t.Context(), &v1.FetchRequest{Topic: "t", FailOnGap: true})
 	if err != nil || len(first.GetRecords()) != 4 || len(first.GetGaps()) != 0 {
-		t.Fatalf("%v, %v", first, err)
+		t.Fatalf("got %v, %v; want 4 records and no gaps", first, err)
 	}
 	if _, err := s.Fetch(t.Context(), &v1.FetchRequest{
 		Topic: "t", Cursor: first.GetCursor(), FailOnGap: true,
@@ -123,7 +123,7 @@ func TestLossIsSkippedBeforeRepair(t *testing.T) {
 	})
 	page, err := f.service().Fetch(t.Context(), &v1.FetchRequest{Topic: "t"})
 	if err != nil || len(page.GetRecords()) != 7 || len(page.GetGaps()) != 1 || page.GetGaps()[0].GetOffsets() != 3 {
-		t.Errorf("%v, %v", page, err)
+		t.Errorf("got %v, %v; want 7 records, 1 gap and Offsets 3", page, err)
 	}
 }
 
@@ -138,7 +138,7 @@ func TestUnknownLossHasNoCount(t *testing.T) {
 	})
 	page, err := f.service().Fetch(t.Context(), &v1.FetchRequest{Topic: "t"})
 	if err != nil || len(page.GetGaps()) != 1 || page.GetGaps()[0].Offsets != nil {
-		t.Fatalf("%v, %v", page, err)
+		t.Fatalf("got %v, %v; want 1 gap and no Offsets", page, err)
 	}
 }
 
@@ -152,7 +152,7 @@ func TestTimeBeforeAllRecords(t *testing.T) {
 	}
 	page, err := f.service().Fetch(t.Context(), &v1.FetchRequest{Topic: "t", Start: start})
 	if err != nil || len(page.GetRecords()) != 3 {
-		t.Errorf("%v, %v", page, err)
+		t.Errorf("got %v, %v; want 3 records", page, err)
 	}
 }
 
@@ -230,7 +230,7 @@ func TestEarliestStartReportsNoGap(t *testing.T) {
 		f.timeAt = 4
 		page, err := s.Fetch(t.Context(), &v1.FetchRequest{Topic: "t", Start: from, FailOnGap: true})
 		if err != nil || len(page.GetRecords()) != 2 || len(page.GetGaps()) != 0 {
-			t.Errorf("%s: %v, %v", name, page, err)
+			t.Errorf("%s: got %v, %v; want 2 records and no gaps", name, page, err)
 		}
 	}
 	if _, err := s.Fetch(t.Context(), &v1.FetchRequest{

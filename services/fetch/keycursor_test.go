@@ -160,7 +160,7 @@ func (r *keyReader) fetch(req *v1.FetchRequest) *v1.FetchResponse {
 	req.Topic, req.Filter, req.Encoding = "t", filterByKey(r.key), v1.Encoding_TEXT
 	page, err := r.s.Fetch(r.Context(), req)
 	if err != nil || len(page.GetGaps()) > 0 {
-		r.Fatalf("%v: %v, %v", req, page, err)
+		r.Fatalf("%v: got %v, %v; want no gaps", req, page, err)
 	}
 	return page
 }
@@ -382,7 +382,7 @@ func TestKeyCursorResumesAfterRestore(t *testing.T) {
 		for range 3 {
 			page, err := s.Fetch(t.Context(), &v1.FetchRequest{Topic: "t", Cursor: cursor, Filter: filterByKey("a")})
 			if err != nil {
-				t.Fatalf("%s: %v", name, err)
+				t.Fatalf("%s: got %v, want no error", name, err)
 			}
 			records, gaps, cursor = records+len(page.GetRecords()), gaps+len(page.GetGaps()), page.GetCursor()
 		}

@@ -79,12 +79,12 @@ func TestConsumerResumesAfterRestore(t *testing.T) {
 		}
 		page, err := read(cursor, false)
 		if err != nil || len(page.GetGaps()) != c.gaps {
-			t.Errorf("%s: %v, %v", name, page.GetGaps(), err)
+			t.Errorf("%s: got %v, %v; want %d gaps", name, page.GetGaps(), err, c.gaps)
 			continue
 		}
 		for _, g := range page.GetGaps() {
 			if g.GetKind() != v1.Gap_LOST || g.Offsets != nil {
-				t.Errorf("%s: %v", name, g)
+				t.Errorf("%s: got %v, want a LOST gap of unknown size", name, g)
 			}
 		}
 		next, err := frontier.Parse(page.GetCursor(), uid)

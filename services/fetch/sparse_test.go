@@ -77,7 +77,7 @@ func fetchOffsets(t *testing.T, s *Service, req *v1.FetchRequest) (out []storage
 			h := must(d.Open(raw.GetData()))
 			for d.Next(&batch.Record{}) {
 				if uint32(h.Version) != max(1, req.GetBatchVersion()) || d.AppendTime() != storage.Time(d.Offset()) {
-					t.Errorf("%v: %+v", req, h)
+					t.Errorf("%v: got %+v, want the requested version, with the original append times", req, h)
 				}
 				if d.Offset() >= h.Base+storage.Offset(raw.GetSkipRecords()) {
 					out = append(out, d.Offset())

@@ -107,7 +107,7 @@ func TestStaleBrokerRefusesNoValidCursor(t *testing.T) {
 			}
 			page, err := f.service().Fetch(t.Context(), req)
 			if err != nil || page.GetCursor() != cursorAt(t, f.fresh, 4) {
-				t.Errorf("%s: %v, %v", name, page, err)
+				t.Errorf("%s: got %v, %v; want a cursor at offset 4", name, page, err)
 			}
 		})
 	}
@@ -134,7 +134,7 @@ func TestNearestCursorMovesOnePosition(t *testing.T) {
 	f.openSegment(t)
 	_, err := f.service().Fetch(t.Context(), &v1.FetchRequest{Topic: "t", Cursor: cursorAt(t, f.topic, 4, 9)})
 	if _, _, detail, _ := rpc.Describe(err); detail.GetMetadata()["nearest_cursor"] != cursorAt(t, f.topic, 4, 0) {
-		t.Errorf("%v: %v", err, detail)
+		t.Errorf("got %v: %v, want the nearest cursor at offset 4", err, detail)
 	}
 }
 
@@ -156,7 +156,7 @@ func TestChangeBeforeTheWatchIsSeen(t *testing.T) {
 		s.deps.Topics = changesOnWatch{f}
 		page, err := s.Fetch(t.Context(), &v1.FetchRequest{Topic: "t", Cursor: cursorAt(t, stale, 2), WaitMs: 500})
 		if err != nil || len(page.GetRecords()) != 2 {
-			t.Errorf("%v, %v", page, err)
+			t.Errorf("got %v, %v; want 2 records", page, err)
 		}
 	})
 }
@@ -170,7 +170,7 @@ func TestSeekSkipsExpiredSegments(t *testing.T) {
 	start := &v1.StartPosition{At: &v1.StartPosition_Time{Time: rpc.Timestamp(1)}}
 	res, err := f.service().GetCursor(t.Context(), &v1.GetCursorRequest{Topic: "t", Start: start})
 	if err != nil || res.GetCursor() != cursorAt(t, f.topic, 2) {
-		t.Errorf("%v, %v", res, err)
+		t.Errorf("got %v, %v; want a cursor at offset 2", res, err)
 	}
 }
 

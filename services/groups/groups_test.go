@@ -55,7 +55,7 @@ func (c *cluster) apply(cmd metadata.Command) metadata.Result {
 	}
 	r, err := c.machine.Apply(b)
 	if err != nil || r.Outcome != metadata.OutcomeOK {
-		c.t.Fatalf("%T: %+v, %v", cmd, r, err)
+		c.t.Fatalf("%T: got %+v, %v; want OutcomeOK", cmd, r, err)
 	}
 	if !r.UID.IsZero() {
 		c.topicChanges.Publish([]storage.TopicUID{r.UID})
@@ -97,7 +97,7 @@ func (c *cluster) ChangeGroup(_ context.Context, change metadata.GroupChange) (*
 	case metadata.OutcomeNoGroup:
 		return nil, group.ErrNoGroup
 	default:
-		c.t.Fatalf("%+v: %+v", change, out)
+		c.t.Fatalf("%+v: got %+v, want a known outcome", change, out)
 		return nil, nil
 	}
 }
@@ -217,7 +217,7 @@ func TestJoinDuringHeartbeatEndsPoll(t *testing.T) {
 	c.before = func() { b.poll() }
 	a.poll()
 	if got := a.poll().GetAssignment(); len(got.GetRanges()) != 1 || got.GetRanges()[0].GetLeaving() {
-		t.Errorf("%v", got)
+		t.Errorf("got %v, want 1 range and not Leaving", got)
 	}
 }
 
@@ -316,7 +316,7 @@ func TestPendingRevocationShortensPoll(t *testing.T) {
 			Topic: "orders", Group: "bills", Member: a.member, Cursor: read, Worked: a.cursor, WaitMs: 10_000,
 		})
 		if err != nil || !out.GetAssignment().GetRanges()[1].GetLeaving() {
-			t.Fatalf("%v, %v", out, err)
+			t.Fatalf("got %v, %v; want Leaving", out, err)
 		}
 		if took := time.Since(began); took != time.Second {
 			t.Errorf("it has waited for %v", took)

@@ -190,7 +190,7 @@ func TestGroupsWithMembersComeFirst(t *testing.T) {
 		{TopicName: "orders", Topic: topic, Group: "abandoned", Change: reset},
 	}})
 	if got := s.listCoordinated(); len(got) != 2 || got[0].Name != "bills" {
-		t.Errorf("%+v", got)
+		t.Errorf("got %+v, want 2 results and Name bills", got)
 	}
 }
 
@@ -200,7 +200,7 @@ func TestAgeOfEvictedRecordsComesFromTheMetadata(t *testing.T) {
 	lag.noteStart(&metadata.Range{Sealed: []*metadata.Segment{evicted}, SealedEnd: evicted.End}, 5)
 	lag.estimateAge(nil, time.Now())
 	if lag.needsRead() || lag.chooseOldest().UnixNano() != 77 {
-		t.Errorf("%+v", lag)
+		t.Errorf("got %+v, want not needsRead and UnixNano 77", lag)
 	}
 }
 

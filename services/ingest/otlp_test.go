@@ -93,7 +93,7 @@ func (p *topic) readBodies(t *testing.T) (bodies []string) {
 	for _, record := range p.readNew(t) {
 		var log struct{ Body json.RawMessage }
 		if err := json.Unmarshal([]byte(strings.TrimPrefix(record, "shop=")), &log); err != nil {
-			t.Fatalf("%.200s: %v", record, err)
+			t.Fatalf("%.200s: got %v, want no error", record, err)
 		}
 		bodies = append(bodies, string(log.Body))
 	}
@@ -121,7 +121,7 @@ func TestOTLPJSONGivesTheDocumentedRecord(t *testing.T) {
 		"gzip",
 	)
 	if res.status != http.StatusOK || res.body != "{}" || res.header.Get("Content-Type") != jsonType {
-		t.Fatalf("%+v", res)
+		t.Fatalf("got %+v, want status 200 and an empty JSON object", res)
 	}
 	want := bytes.NewBufferString("shop=")
 	if err := json.Compact(want, []byte(findDocBlock(t, "severity_number"))); err != nil {
@@ -204,7 +204,8 @@ func TestOTLPPermanentErrorsStoreNothing(t *testing.T) {
 			err = proto.Unmarshal([]byte(res.body), &failure)
 		}
 		if err != nil || res.status != c.status || !strings.Contains(failure.GetMessage(), c.message) {
-			t.Errorf("%s: %d %q, %v", c.message, res.status, res.body, err)
+			t.Errorf("%s: got %d %q, %v; want status %d and the text %q",
+				c.message, res.status, res.body, err, c.status, c.message)
 		}
 	}
 	for topic, want := range map[string]codes.Code{"": codes.InvalidArgument, "none": codes.NotFound} {

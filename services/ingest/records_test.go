@@ -142,7 +142,8 @@ func TestTimeFieldSetsTheTimestamp(t *testing.T) {
 {"id":1}
 {"id":1,"at":"1970-01-01 00:00:00"}`)
 	if !strings.HasPrefix(res.body, `{"stored":2,"skipped":2,"firstError":"line 2: its field at is not a time`) {
-		t.Errorf("%d %s", res.status, res.body)
+		t.Errorf("got %d %s, want the prefix %q",
+			res.status, res.body, `{"stored":2,"skipped":2,"firstError":"line 2: its field at is not a time`)
 	}
 	post(t, p.url+"?key=1", curlType, "gets the time of arrival")
 	c, err := p.client.Consume("logs", client.ConsumeConfig{ExitAtEnd: true})
@@ -261,9 +262,7 @@ func TestForeignPagesCannotPost(t *testing.T) {
 	} {
 		for _, url := range []string{p.url, p.base + "/%761/topics/logs/records"} {
 			res := post(t, url, "text/plain", "x", "Origin", c.origin, "Sec-Fetch-Site", c.site)
-			if stored := len(
-				p.readNew(t),
-			) > 0; stored != c.allowed ||
+			if stored := len(p.readNew(t)) > 0; stored != c.allowed ||
 				(!c.allowed && res.status != http.StatusForbidden) {
 				t.Errorf("%+v to %s: status %d, stored %v", c, url, res.status, stored)
 			}

@@ -97,7 +97,7 @@ func TestSkippedLinesAreCountedOnceInALargeBody(t *testing.T) {
 	p := newTopic(t)
 	res := post(t, p.url+"?on_error=skip", ndjson, "x\n"+strings.Repeat("1\n", storage.MaxBatchRecords+1)+"x")
 	if !strings.HasPrefix(res.body, `{"stored":65537,"skipped":2,`) || len(p.readNew(t)) != 65537 {
-		t.Errorf("%+v", res)
+		t.Errorf("got %+v, want 65537 stored and 2 skipped records", res)
 	}
 }
 
@@ -114,7 +114,7 @@ func TestFragmentsAreNoPlainSuccess(t *testing.T) {
 		{jsonType, `{"a":"cut`, `{"stored":0,"skipped":1,`},
 	} {
 		if res := post(t, p.url+"?on_error=skip", c.contentType, c.body); !strings.Contains(res.body, c.want) {
-			t.Errorf("%q: %s", c.body, res.body)
+			t.Errorf("%q: got %s, want the text %q", c.body, res.body, c.want)
 		}
 	}
 }
@@ -190,7 +190,7 @@ func TestEncodingsAndCharsets(t *testing.T) {
 	}
 	const hugeWindow = "\x28\xb5\x2f\xfd\x00\x88\x09\x00\x00a" // 128 MiB
 	if res := post(t, p.url, "", hugeWindow, "Content-Encoding", "zstd"); !strings.Contains(res.body, "window") {
-		t.Errorf("%+v", res)
+		t.Errorf("got %+v, want the text %q", res, "window")
 	}
 }
 
@@ -276,7 +276,8 @@ func TestOTLPJSONRecordsAreJudgedSingly(t *testing.T) {
 	if err := json.Unmarshal([]byte(res.body), &response); err != nil ||
 		response.PartialSuccess.RejectedLogRecords != "4" ||
 		!strings.HasPrefix(response.PartialSuccess.ErrorMessage, "log record 0: it is not valid OTLP/JSON") {
-		t.Errorf("%+v", res)
+		t.Errorf("got %+v, want RejectedLogRecords 4 and the prefix %q",
+			res, "log record 0: it is not valid OTLP/JSON")
 	}
 	if got := p.readNew(t); !slices.EqualFunc(got, want, strings.Contains) {
 		t.Errorf("stored %.300q", got)

@@ -90,7 +90,8 @@ func TestProduceFailuresGiveRetryableStatuses(t *testing.T) {
 			body, retryable := w.Body.String(), c.status == 429 || c.status == 503
 			if w.Code != c.status || (w.Header().Get("Retry-After") != "") != retryable ||
 				strings.Contains(body, `"outcomeUnknown":true`) != c.uncertain || strings.Contains(body, "secret") {
-				t.Errorf("%s: %d %v %s", name, w.Code, w.Header(), body)
+				t.Errorf("%s: got %d %v %s, want status %d, Retry-After: %t, an unknown outcome: %t, and no secret",
+					name, w.Code, w.Header(), body, c.status, retryable, c.uncertain)
 			}
 			if !slices.Equal(slices.Compact(p.sequences), c.sequences) || len(slices.Compact(p.names)) != 1 {
 				t.Errorf("%s: sequences %v of producers %q", name, p.sequences, p.names)

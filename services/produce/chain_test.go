@@ -188,7 +188,7 @@ func TestTombstonesOverlapNoOtherRequest(t *testing.T) {
 		}
 		first.Appended(storage.SegmentID{Seq: 1})
 		if err := second.awaitStart(ended, &write{mayDelete: deletes[1]}); (err == nil) != (name == "none") {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: got %v, want success: %t", name, err, name == "none")
 		}
 	}
 }

@@ -58,7 +58,7 @@ func TestCallThatFailsAfterItsAppendsHasAnUnknownOutcome(t *testing.T) {
 		req := &v1.ProduceManyRequest{Topics: []string{"t"}, Batches: [][]byte{w.batch("b", "k")}}
 		err := w.service().appendMany(t.Context(), req, func(*v1.ProduceManyResponse) error { return io.ErrClosedPipe })
 		if _, _, detail, _ := rpc.Describe(err); !detail.GetOutcomeUnknown() {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: got %v, want OutcomeUnknown", name, err)
 		}
 	}
 }

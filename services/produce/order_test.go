@@ -54,7 +54,7 @@ func TestBlockedRangeDoesNotDelayOthers(t *testing.T) {
 				}
 				first, second := res.GetResults()[0].GetError().GetDetail(), res.GetResults()[1].GetError()
 				if first.GetReason() != v1.Reason_RANGE_BLOCKED || first.GetOutcomeUnknown() || second != nil {
-					t.Errorf("%v\n%v", first, second)
+					t.Errorf("got %v\n%v, want RANGE_BLOCKED with a known outcome, and then a success", first, second)
 				}
 			})
 		})

@@ -78,7 +78,7 @@ func (w *world) must(cmd metadata.Command) metadata.Result {
 	}
 	r, err := w.machine.Apply(b)
 	if err != nil || r.Outcome != metadata.OutcomeOK {
-		w.t.Fatalf("%T: %+v, %v", cmd, r, err)
+		w.t.Fatalf("%T: got %+v, %v; want OutcomeOK", cmd, r, err)
 	}
 	close(w.changed)
 	w.changed = make(chan struct{})
@@ -454,7 +454,7 @@ func TestUnknownOutcomeIsNotRetried(t *testing.T) {
 			Topic: "t", Batches: [][]byte{w.batch("1", "k")},
 		})
 		if err != nil || !res.GetResults()[0].GetError().GetDetail().GetOutcomeUnknown() {
-			t.Fatalf("%v, %v", res, err)
+			t.Fatalf("got %v, %v; want OutcomeUnknown", res, err)
 		}
 		if len(w.took) != 1 || len(w.took[0]) != 1 {
 			t.Errorf("it was appended at %v", w.took)
@@ -477,7 +477,7 @@ func TestCallerDeadlineYieldsUnknownOutcome(t *testing.T) {
 				t.Errorf("with %v it took %v", d, took)
 			}
 			if err != nil || !res.GetResults()[0].GetError().GetDetail().GetOutcomeUnknown() {
-				t.Errorf("%v, %v", res, err)
+				t.Errorf("got %v, %v; want OutcomeUnknown", res, err)
 			}
 		}
 	})
@@ -498,7 +498,8 @@ func TestBatchQueuedAfterSlowPrimaryIsReportedUnsent(t *testing.T) {
 		first, second := res.GetResults()[0].GetError(), res.GetResults()[1].GetError()
 		if !first.GetDetail().GetOutcomeUnknown() || second.GetDetail().GetOutcomeUnknown() ||
 			!strings.Contains(second.GetMessage(), "an earlier batch") {
-			t.Errorf("%v\n%v", first, second)
+			t.Errorf("got %v\n%v, want an unknown outcome, and then a refusal because of the earlier batch",
+				first, second)
 		}
 	})
 }
@@ -536,7 +537,7 @@ func TestBlockedRangeReturnsReasonNotStaleRoute(t *testing.T) {
 				var own *rpc.Error
 				if !errors.As(err, &own) || own.Reason != v1.Reason_RANGE_BLOCKED ||
 					errors.Is(err, storage.ErrOutcomeUnknown) || !strings.Contains(err.Error(), c.why) {
-					t.Errorf("%v", err)
+					t.Errorf("got %v, want RANGE_BLOCKED, not ErrOutcomeUnknown and the text %q", err, c.why)
 				}
 			})
 		})
@@ -570,11 +571,11 @@ func TestPartlyRejectedBatchReportsEachPart(t *testing.T) {
 					Topic: "t", Batches: [][]byte{w.batch("1", w.keyIn(1), w.keyIn(0), w.keyIn(1))},
 				})
 				if err != nil || len(res.GetResults()) != 1 {
-					t.Fatalf("%v, %v", res, err)
+					t.Fatalf("got %v, %v; want 1 result", res, err)
 				}
 				r := res.GetResults()[0]
 				if !r.GetError().GetDetail().GetOutcomeUnknown() || len(r.GetParts()) != 2 {
-					t.Fatalf("%v", r)
+					t.Fatalf("got %v, want OutcomeUnknown and 2 parts", r)
 				}
 				other, full := r.GetParts()[0], r.GetParts()[1]
 				if d := full.GetError().GetDetail(); d.GetReason() != v1.Reason_DISK_FULL || d.GetOutcomeUnknown() ||
@@ -706,7 +707,7 @@ func TestBadRequestsAppendNothing(t *testing.T) {
 		"a name that can't be":  {Topic: "no name", Batches: [][]byte{good}},
 	} {
 		if res, err := w.service().Produce(t.Context(), req); err == nil {
-			t.Errorf("%s: %v", name, res)
+			t.Errorf("%s: got %v, want an error", name, res)
 		}
 	}
 }
@@ -731,7 +732,7 @@ func TestUnknownRecordsFailTheCall(t *testing.T) {
 		}
 		res, err := New(Deps{}).collectResults(topicUID, []*write{first, second}, false, time.Now())
 		if (err != nil) != test.fails || len(res) != map[bool]int{true: 0, false: 2}[test.fails] {
-			t.Errorf("%s: %v, %v", name, res, err)
+			t.Errorf("%s: got %v, %v; want a failure: %t, or else two results", name, res, err, test.fails)
 		}
 		if _, _, detail, _ := rpc.Describe(err); test.fails && !detail.GetOutcomeUnknown() {
 			t.Errorf("%s: %v does not say that the outcome is unknown", name, detail)

@@ -162,7 +162,7 @@ func TestLargeRecordsWaitForASlotOfTheirUser(t *testing.T) {
 			}
 			time.AfterFunc(time.Hour, release)
 			if err := errors.Join(decode(busy, c.payload), decode(busy, c.payload)); err != nil {
-				t.Errorf("%s: %v", name, err)
+				t.Errorf("%s: got %v, want no error", name, err)
 			}
 		})
 	}

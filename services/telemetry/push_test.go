@@ -177,7 +177,7 @@ func TestInvalidOTLPSettingsDoNotFailStartup(t *testing.T) {
 			var said strings.Builder
 			m, err := New(Config{}, slog.New(slog.NewTextHandler(&said, nil)))
 			if err != nil || !strings.Contains(said.String(), name+` \"smoke\": want`) {
-				t.Fatalf("%v %s", err, &said)
+				t.Fatalf("got %v %s, want a warning about %s", err, &said, name)
 			}
 			if err := m.Close(t.Context()); err != nil {
 				t.Error(err)

@@ -81,7 +81,7 @@ func scrape(t testing.TB, m *Telemetry) string {
 	w := httptest.NewRecorder()
 	m.Handler().ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/metrics", nil))
 	if w.Code != http.StatusOK {
-		t.Fatalf("%d %s", w.Code, w.Body)
+		t.Fatalf("got %d %s, want status OK", w.Code, w.Body)
 	}
 	return w.Body.String()
 }

@@ -97,7 +97,7 @@ func TestTraces(t *testing.T) {
 	fetch := got["fetch orders-of-shop-0001"]
 	if len(got) != 3 || produce == nil || quorum == nil || fetch == nil ||
 		string(quorum.GetParentSpanId()) != string(produce.GetSpanId()) {
-		t.Fatalf("%v", got)
+		t.Fatalf("got %v, want the spans produce, its child quorum, and fetch", got)
 	}
 }
 

@@ -91,7 +91,7 @@ func TestRestoreOpensOnlyAllowedBuckets(t *testing.T) {
 			if c.why != "" {
 				if _, err := s.Restore.Topic(t.Context(), "mem:/old", ClusterID, topic.UID, c.want); !errors.Is(err,
 					storage.ErrInvalid) {
-					t.Errorf("%s: %v", name, err)
+					t.Errorf("%s: got %v, want ErrInvalid", name, err)
 				}
 				c.want.WithoutUnreachable = true
 			}

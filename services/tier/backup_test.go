@@ -134,7 +134,7 @@ func TestBucketStopsFailingOnceThePoliciesAreWritten(t *testing.T) {
 		w.Store.Heal()
 		Pass(2 * time.Minute)
 		if st := w.Brokers[BrokerA].Service.Status(); st.Buckets[0].Failing != "" || len(st.FailingBackups) > 0 {
-			t.Errorf("%+v", st)
+			t.Errorf("got %+v, want no Failing and no failing backups", st)
 		}
 	})
 }

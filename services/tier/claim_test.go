@@ -167,7 +167,7 @@ func TestReclaimMoved(t *testing.T) {
 		Pass(time.Minute)
 		for _, url := range []string{"", "mem:/", "mem:/moved"} {
 			if err := w.Brokers[BrokerB].Service.Reclaim(t.Context(), url); err != nil {
-				t.Errorf("%q: %v", url, err)
+				t.Errorf("%q: got %v, want no error", url, err)
 			}
 		}
 		if err := w.Brokers[BrokerB].Service.Reclaim(t.Context(), "mem:/another"); !errors.Is(err, storage.ErrInvalid) {
@@ -231,7 +231,7 @@ func TestEquivalentBucketURLsShareClaim(t *testing.T) {
 			for _, b := range w.Brokers {
 				for _, st := range b.Service.Status().Buckets {
 					if st.Fault != "" {
-						t.Fatalf("%s: %s", st.URL, st.Fault)
+						t.Fatalf("%s: got %s, want no Fault", st.URL, st.Fault)
 					}
 				}
 			}

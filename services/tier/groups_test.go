@@ -29,7 +29,7 @@ func reset(w *World, t *metadata.Topic, name string, o storage.Offset) {
 		},
 	})
 	if r.Groups[0].Outcome != metadata.OutcomeOK {
-		w.T.Fatalf("%+v", r)
+		w.T.Fatalf("got %+v, want OutcomeOK", r)
 	}
 }
 
@@ -169,12 +169,12 @@ func TestRestoreRecoversConsumerGroups(t *testing.T) {
 		s := n.Brokers[BrokerB].Service
 		plans, err := s.Restore.Plans(t.Context(), "mem:/old", ClusterID, restore.Options{})
 		if err != nil || len(plans) != 1 || len(plans[0].Plan.Groups) != 2 {
-			t.Fatalf("%+v, %v", plans, err)
+			t.Fatalf("got %+v, %v; want 1 plan and 2 groups", plans, err)
 		}
 		for _, as := range []string{"", "copy"} {
 			r, err := s.Restore.Topic(t.Context(), "mem:/old", ClusterID, topic.UID, restore.Options{As: as})
 			if err != nil || r.Note != "" || len(r.Plan.Groups) != 2 {
-				t.Fatalf("%+v, %v", r, err)
+				t.Fatalf("got %+v, %v; want no Note and 2 groups", r, err)
 			}
 			uid, v := r.Plan.State.UID, n.View()
 			old := storage.RangeID{Topic: uid}
@@ -196,7 +196,7 @@ func TestRestoreRecoversConsumerGroups(t *testing.T) {
 		}
 		r, err := s.Restore.Topic(t.Context(), "mem:/old", ClusterID, topic.UID, restore.Options{As: "without"})
 		if err != nil || r.Note == "" || len(r.Plan.Groups) != 0 {
-			t.Errorf("%+v, %v", r, err)
+			t.Errorf("got %+v, %v; want Note set and no groups", r, err)
 		}
 		if _, err := w.Store.Head(t.Context(), page.Objects[0].Key); err != nil && !objectstore.Unknown(err) {
 			t.Error("a restore has deleted from its source")

@@ -49,22 +49,22 @@ func TestHungMount(t *testing.T) {
 				seg := w.Seal(near, 0, 1, BrokerA)
 				Pass(time.Minute)
 				if w.Topic(near.UID).Segment(seg.ID).Object == nil {
-					t.Error("a segment for another bucket is not there after a minute")
+					t.Error("a segment for another bucket is not uploaded after a minute, want it uploaded")
 				}
 				Pass(time.Hour)
 				if hung != "list" {
 					if n := looks.Load(); n != 1 {
-						t.Errorf("%d looks hang", n)
+						t.Errorf("got %d hanging checks of the bucket, want 1", n)
 					}
 					if st := a.Service.Status().Buckets; len(st) != 2 ||
 						!strings.Contains(st[1].Fault, "not responding") || st[0].Fault != "" {
-						t.Errorf("%+v", st)
+						t.Errorf("got %+v, want only the second bucket not responding", st)
 					}
 				}
 				back()
 				w.Await("all in the buckets", w.Tiered)
 				if st := a.Service.Status().Buckets; len(st) != 2 || st[1].Fault != "" {
-					t.Errorf("when it is back: %+v", st)
+					t.Errorf("after the bucket has returned: got %+v, want no fault", st)
 				}
 
 				away()
@@ -80,7 +80,7 @@ func TestHungMount(t *testing.T) {
 				began := time.Now()
 				a.Kill()
 				if time.Since(began) > 10*time.Second {
-					t.Errorf("it has stopped after %v", time.Since(began))
+					t.Errorf("the service stopped after %v, want at most 10s", time.Since(began))
 				}
 			})
 		})

@@ -52,7 +52,7 @@ func TestBrokenConditionalPutIsReported(t *testing.T) {
 		Pass(10 * time.Minute)
 		if st := b.Service.Status().Buckets; len(st) != 1 || !strings.Contains(st[0].Fault, "If-None-Match") ||
 			st[0].Failing != "" {
-			t.Errorf("%+v", st)
+			t.Errorf("got %+v, want 1 result, the text %q and no Failing", st, "If-None-Match")
 		}
 		if w.Store.Heal() == 0 {
 			t.Error("no check ran")

@@ -97,7 +97,7 @@ func TestUploadsWaitForTheirManifest(t *testing.T) {
 		Pass(time.Hour)
 		if st := a.Service.Status(); st.Waiting != 1 || len(st.Buckets) != 1 ||
 			!strings.Contains(st.Buckets[0].Failing, "manifest") {
-			t.Errorf("%+v", st)
+			t.Errorf("got %+v, want Waiting 1, 1 bucket and the text %q", st, "manifest")
 		}
 		w.Store.Heal()
 		w.Await("all in the bucket", w.Tiered)

@@ -52,7 +52,7 @@ func TestMovedBucketIsReadAndWritten(t *testing.T) {
 		}
 		CopyObject(t, old, here, last)
 		if got, err := s.MoveBucket(t.Context(), move); err != nil || !got.Done {
-			t.Fatalf("%+v, %v", got, err)
+			t.Fatalf("got %+v, %v; want Done", got, err)
 		}
 		Pass(time.Second) // a claim renewal may be in flight
 		before := writes(w.Others["mem:/"])
@@ -74,7 +74,7 @@ func TestMovedBucketIsReadAndWritten(t *testing.T) {
 			t.Errorf("no manifest in the new place: %+v, %v", m, err)
 		}
 		if st := s.Status().Buckets; len(st) != 1 || st[0].URL != "mem:/new" {
-			t.Errorf("%+v", st)
+			t.Errorf("got %+v, want 1 result and URL mem:/new", st)
 		}
 		if writes(w.Others["mem:/"]) != before {
 			t.Error("the old place was written to")
@@ -181,7 +181,7 @@ func TestMoveRejectsBucketClaimedByClone(t *testing.T) {
 		w.StartAll()
 		if got, err := w.Brokers[BrokerB].Service.MoveBucket(t.Context(),
 			tier.Move{From: "mem:/", To: "mem:/new"}); !errors.Is(err, storage.ErrConflict) {
-			t.Errorf("%+v, %v", got, err)
+			t.Errorf("got %+v, %v; want ErrConflict", got, err)
 		}
 	})
 }

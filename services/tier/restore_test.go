@@ -115,11 +115,11 @@ func TestRestoreFromTheBucketAlone(t *testing.T) {
 		}
 		for _, p := range plans {
 			if (p.Plan == nil) != (p.Name == "gone") {
-				t.Errorf("%+v", p)
+				t.Errorf("got %+v, want a plan for every topic except gone", p)
 			}
 			if _, err := s.Restore.Topic(t.Context(), "mem:/old", from, p.UID,
 				restore.Options{}); (err == nil) != (p.Plan != nil) {
-				t.Errorf("%s: %v", p.Name, err)
+				t.Errorf("%s: got %v, want success: %t", p.Name, err, p.Plan != nil)
 			}
 		}
 		back := n.Topic(topic.UID)
@@ -198,19 +198,20 @@ func TestRestoreOfADamagedBucket(t *testing.T) {
 		s := n.Brokers[BrokerB].Service
 		r, err := s.Restore.Topic(t.Context(), "mem:/old", ClusterID, topic.UID, restore.Options{})
 		if err != nil || r.Note == "" || r.Plan.Segments != 2 {
-			t.Fatalf("%+v, %v", r, err)
+			t.Fatalf("got %+v, %v; want Note set and Segments 2", r, err)
 		}
 		if err := s.Restore.Adopt(t.Context(), "orders", nil); !errors.Is(err, storage.ErrCorrupt) {
 			t.Errorf("the failed object copy was not reported: %v", err)
 		}
 		back := n.Topic(topic.UID)
 		if back.Segment(bad.ID).Object.Origin == nil || back.Segment(good.ID).Object.Origin != nil {
-			t.Errorf("%+v, %+v", back.Segment(bad.ID).Object, back.Segment(good.ID).Object)
+			t.Errorf("got %+v, %+v; want only the intact object adopted",
+				back.Segment(bad.ID).Object, back.Segment(good.ID).Object)
 		}
 		// A second restore must preserve where the first one ended the range.
 		m := manifests.FromTopic(n.Cluster, back)
 		if !m.Ranges[0].Restored || m.Ranges[1].Restored {
-			t.Errorf("%+v", m.Ranges)
+			t.Errorf("got %+v, want only the first range restored", m.Ranges)
 		}
 	})
 }
@@ -233,7 +234,7 @@ func TestRestoreToleratesCorruptFooters(t *testing.T) {
 		w.KillAll()
 		if m, err := manifest.Newest(t.Context(), w.Store, ClusterID, topic.UID); err != nil ||
 			len(m.Ranges[0].Segments) != 1 || !w.Tiered() {
-			t.Fatalf("%+v, %v", m, err)
+			t.Fatalf("got %+v, %v; want 1 segment and Tiered", m, err)
 		}
 		for _, seg := range w.Topic(topic.UID).Ranges()[0].Sealed {
 			w.Store.Damage(tiering.Name{Segment: seg.ID, Base: seg.Base, Attempt: 1}.Key(ClusterID),
@@ -247,7 +248,7 @@ func TestRestoreToleratesCorruptFooters(t *testing.T) {
 		s := n.Brokers[BrokerB].Service
 		r, err := s.Restore.Topic(t.Context(), "mem:/old", ClusterID, topic.UID, restore.Options{})
 		if err != nil || r.Plan.Segments != 2 || len(r.Plan.Holes) != 0 {
-			t.Fatalf("%+v, %v", r.Plan, err)
+			t.Fatalf("got %+v, %v; want Segments 2 and no holes", r.Plan, err)
 		}
 		if got := batches(n.Brokers[BrokerA], n.Topic(topic.UID)); !bytes.Equal(got, was) {
 			t.Errorf("%d bytes came back, %d were there", len(got), len(was))
@@ -289,7 +290,7 @@ func TestRestoreRestartsRetention(t *testing.T) {
 			s := n.Brokers[BrokerA].Service
 			plans, err := s.Restore.Plans(t.Context(), "mem:/old", source, restore.Options{})
 			if err != nil || len(plans) != 1 || plans[0].Kept != "for 1h0m0s after the restore" {
-				t.Fatalf("%+v, %v", plans, err)
+				t.Fatalf("got %+v, %v; want 1 plan and Kept for 1h0m0s after the restore", plans, err)
 			}
 			if _, err := s.Restore.Topic(t.Context(), "mem:/old", source, topic.UID, restore.Options{}); !errors.Is(err,
 				storage.ErrUnavailable) {
@@ -360,11 +361,11 @@ func TestRestoreWithoutAnotherBucket(t *testing.T) {
 		s, before := n.Brokers[BrokerB].Service, away.Calls(memstore.Head)
 		plans, err := s.Restore.Plans(t.Context(), "mem:/old", ClusterID, restore.Options{})
 		if err != nil || len(plans) != 2 {
-			t.Fatalf("%+v, %v", plans, err)
+			t.Fatalf("got %+v, %v; want 2 plans", plans, err)
 		}
 		for _, p := range plans {
 			if (p.Plan == nil) != (p.Name == "moved") || (p.Plan == nil) != strings.Contains(p.Why, url) {
-				t.Errorf("%+v", p)
+				t.Errorf("got %+v, want a plan for every topic except moved, whose reason names %s", p, url)
 			}
 		}
 		if _, err := s.Restore.Topic(t.Context(), "mem:/old", ClusterID, moved.UID, restore.Options{}); !errors.Is(err,
@@ -379,13 +380,13 @@ func TestRestoreWithoutAnotherBucket(t *testing.T) {
 		); err != nil ||
 			len(one) != 1 ||
 			one[0].Plan == nil {
-			t.Errorf("%+v, %v", one, err)
+			t.Errorf("got %+v, %v; want 1 result and Plan set", one, err)
 		}
 		r, err := s.Restore.Topic(t.Context(), "mem:/old", ClusterID, moved.UID,
 			restore.Options{WithoutUnreachable: true})
 		if err != nil || r.Plan.Segments != 1 || len(r.Plan.Holes) != 20 ||
 			!strings.Contains(r.Plan.Holes[0].Why, url) {
-			t.Fatalf("%+v, %v", r.Plan, err)
+			t.Fatalf("got %+v, %v; want Segments 1, 20 holes and the text %q", r.Plan, err, url)
 		}
 		if n := away.Calls(memstore.Head) - before; n == 0 || n > 5 {
 			t.Errorf("a bucket that does not answer was asked %d times", n)

@@ -165,7 +165,7 @@ func TestRestoredFoldedTopicIsRestoredAgain(t *testing.T) {
 			defer b.Kill()
 			uid := restoreOrders(b, w, "mem:/first", first.Cluster, restore.Options{}, report)
 			if got := b.DescribeSegments(w, uid); strings.Count(got, "lost") != lost {
-				w.T.Errorf("%s:%s", what, got)
+				w.T.Errorf("%s: got %s, want %d losses", what, got, lost)
 			}
 		}
 		t := w.T.(*testing.T)

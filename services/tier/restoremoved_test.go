@@ -73,7 +73,7 @@ func TestRestoreFollowsATopicToItsNewestBucket(t *testing.T) {
 			plans, err := s.Plans(t.Context(), c.url, ClusterID, restore.Options{Topic: "orders", As: c.as})
 			must(t, err)
 			if plans[0].Deleted != c.deleted {
-				t.Errorf("%+v: %+v", c, plans)
+				t.Errorf("%+v: got %+v, want deleted: %v", c, plans, c.deleted)
 			}
 		}
 	})
@@ -192,7 +192,7 @@ func TestTopicWithAConflictingSchemaIDNeedsConsent(t *testing.T) {
 			refused := p.Name == "clicks"
 			if (p.Why != "") != refused || errors.Is(err, storage.ErrConflict) != refused ||
 				strings.Contains(r.Note, "wrong values") == refused {
-				t.Errorf("%+v: %v", p, err)
+				t.Errorf("%+v: got %v, want a refusal: %t, or else a warning of wrong values", p, err, refused)
 			}
 		}
 		must(t, restoreAll(t.Context(), n, "mem:/old", restore.Options{IgnoreSchemaConflicts: true}))

@@ -121,7 +121,7 @@ func TestStagingTopicDoesNotKeepTheDefaultPolicyFromARestore(t *testing.T) {
 		did, err := n.Brokers[BrokerA].Service.Restore.Policies(t.Context(), "mem:/old", ClusterID)
 		must(t, err)
 		if !slices.Contains(did.Created, root.DefaultPolicy) {
-			t.Errorf("%+v", did)
+			t.Errorf("got %+v, want the policy default created", did)
 		}
 	})
 }
@@ -181,7 +181,7 @@ func TestRestoreLeavesExistingTopicsAlone(t *testing.T) {
 		summary, err := n.Brokers[BrokerA].Service.Restore.Summarize(t.Context(), "mem:/old", ClusterID,
 			restore.Options{}, true)
 		if err != nil || !strings.Contains(strings.Join(summary.Notices, ""), "existing topic ledger") {
-			t.Errorf("%+v, %v", summary, err)
+			t.Errorf("got %+v, %v; want a notice about the existing topic ledger", summary, err)
 		}
 		must(t, restoreAll(t.Context(), n, "mem:/old", restore.Options{}))
 		for _, topic := range n.CachedTopics(0) {
@@ -227,7 +227,7 @@ func TestRestoreNamesTheTopicsOfOtherBuckets(t *testing.T) {
 		}
 		r, err := s.Topic(t.Context(), archiveURL, ClusterID, orders, restore.Options{})
 		if err != nil || r.Kept != "for 168h0m0s after the restore" {
-			t.Errorf("%+v, %v", r, err)
+			t.Errorf("got %+v, %v; want Kept for 168h0m0s after the restore", r, err)
 		}
 		if got := summarize("mem:/old", restore.Options{}).Omitted; len(got) > 0 {
 			t.Errorf("omitted after its restore: %+v", got)
@@ -332,7 +332,7 @@ func TestFlushRecordsDeletions(t *testing.T) {
 			must(t, err)
 			for _, p := range plans {
 				if p.Deleted != (p.Name != "accounts") {
-					t.Errorf("%+v", p)
+					t.Errorf("got %+v, want every topic deleted except accounts", p)
 				}
 			}
 		}

@@ -52,7 +52,7 @@ func TestRestoreFromOwnPrefixAfterRollback(t *testing.T) {
 		whole := func(when string) {
 			t.Helper()
 			if _, err := a.Sweep.SweepBuckets(t.Context(), false); err != nil {
-				t.Errorf("%s: %v", when, err)
+				t.Errorf("%s: got %v, want no error", when, err)
 			}
 			if got := batches(back.Brokers[BrokerB], back.Topic(r.Plan.State.UID)); !bytes.Equal(got, was) {
 				t.Fatalf("%s: %d of %d bytes are left", when, len(got), len(was))

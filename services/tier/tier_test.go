@@ -191,7 +191,7 @@ func TestSweepReportsAndKeepsUnknownObjects(t *testing.T) {
 		got, err := w.Brokers[BrokerA].Service.Sweep.SweepBuckets(t.Context(), false)
 		if err != nil || len(got) != 1 || got[0].Unknown.Count != 1 || got[0].Unparsable.Count != 1 ||
 			got[0].Live.Count != 1 || got[0].Removed.Count != 0 {
-			t.Errorf("%+v, %v", got, err)
+			t.Errorf("got %+v, %v; want one unknown, one unparsable and one live object, and none removed", got, err)
 		}
 		if w.Object(unknown) == nil || w.Object(strange) == nil || w.Object(stale) == nil {
 			t.Error("something is gone")

@@ -330,7 +330,7 @@ func TestBuilderLimits(t *testing.T) {
 		}
 		out, err := b.Build(nil, Options{})
 		if err != nil {
-			t.Fatalf("%s: %v", name, err)
+			t.Fatalf("%s: got %v, want no error", name, err)
 		}
 		if _, err := Check(out); err != nil {
 			t.Errorf("%s: built, but Check says %v", name, err)
@@ -402,7 +402,7 @@ func TestBuildAppendsAndRefuses(t *testing.T) {
 	}
 	out, err := b.Build([]byte("front"), Options{Codec: CodecS2})
 	if err != nil || string(out[:5]) != "front" {
-		t.Fatalf("%q, %v", out[:5], err)
+		t.Fatalf("got %q, %v; want the prefix front", out[:5], err)
 	}
 	if _, err := Check(out[5:]); err != nil {
 		t.Fatal(err)
@@ -412,7 +412,7 @@ func TestBuildAppendsAndRefuses(t *testing.T) {
 		"slice": {Slice: storage.Slice{Depth: 99}},
 	} {
 		if out, err := b.Build([]byte("x"), o); !errors.Is(err, storage.ErrInvalid) || string(out) != "x" {
-			t.Errorf("%s: %q, %v", name, out, err)
+			t.Errorf("%s: got %q, %v; want ErrInvalid and %q", name, out, err, "x")
 		}
 	}
 }
@@ -457,7 +457,7 @@ func TestPositionsInHeader(t *testing.T) {
 func TestCodecNames(t *testing.T) {
 	for _, c := range codecs {
 		if got, err := ParseCodec(c.String()); got != c || err != nil {
-			t.Errorf("%s: %v, %v", c, got, err)
+			t.Errorf("%s: got %v, %v; want %v", c, got, err, c)
 		}
 	}
 	if _, err := ParseCodec("gzip"); !errors.Is(err, ErrUnknownCodec) {

@@ -108,7 +108,7 @@ func TestFrozenBatches(t *testing.T) {
 		}
 		frozen, err := hex.DecodeString(strings.Join(strings.Fields(string(text)), ""))
 		if err != nil {
-			t.Fatalf("%s: %v", file, err)
+			t.Fatalf("%s: got %v, want no error", file, err)
 		}
 		text, err = os.ReadFile(name + ".json")
 		if err != nil {
@@ -116,7 +116,7 @@ func TestFrozenBatches(t *testing.T) {
 		}
 		var want fixture
 		if err := json.Unmarshal(text, &want); err != nil {
-			t.Fatalf("%s: %v", file, err)
+			t.Fatalf("%s: got %v, want no error", file, err)
 		}
 		h, got := decode(t, frozen)
 		if d := cmp.Diff(want.Records, got); d != "" {
@@ -131,7 +131,7 @@ func TestFrozenBatches(t *testing.T) {
 			t.Errorf("%s: header %+v, origins %v", file, h, origins)
 		}
 		if _, err := Check(frozen); err != nil {
-			t.Errorf("%s: %v", file, err)
+			t.Errorf("%s: got %v, want no error", file, err)
 		}
 		if h.Codec == CodecNone { // compressors may change how they say it, the plain form may not
 			if again := encodeFixture(t, want); !bytes.Equal(again, frozen) {
@@ -207,7 +207,7 @@ func checkFrozenLost(t *testing.T, file string, span uint32) {
 	}
 	h, err := Verify(b)
 	if err != nil || h.Kind != KindLost || h.Base != 1<<33 || h.Records != span || h.Size() != len(b) {
-		t.Errorf("%+v, %v", h, err)
+		t.Errorf("got %+v, %v; want a placeholder for %v offsets from 2^33", h, err, span)
 	}
 	if _, err := Check(b); !errors.Is(err, storage.ErrInvalid) {
 		t.Errorf("a producer may send it: %v", err)

@@ -108,7 +108,7 @@ func TestCheckRejectsInconsistentHeader(t *testing.T) {
 	} {
 		b := forge(payload, len(payload), 2, CodecNone, func(h *Header) { honest(h); lie(h) })
 		if _, err := Check(b); !errors.Is(err, storage.ErrInvalid) {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: got %v, want ErrInvalid", name, err)
 		}
 	}
 	late := keyed

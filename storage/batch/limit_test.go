@@ -74,7 +74,7 @@ func TestLimitNamesItselfAndTheSettingsThatRaiseIt(t *testing.T) {
 	for name, large := range listBarelyLarge() {
 		exceeded, ok := errors.AsType[*storage.LimitError](DefaultLimit.Check(&large))
 		if !ok || exceeded.Name != name || !strings.Contains(exceeded.Error(), "record_max_bytes") {
-			t.Errorf("%s: %v", name, exceeded)
+			t.Errorf("%s: got %v, want that limit, and advice to raise record_max_bytes", name, exceeded)
 		}
 		if err := (DefaultLimit + 1).Check(&large); err != nil {
 			t.Errorf("%s under a higher limit: %v", name, err)

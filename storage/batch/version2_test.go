@@ -105,7 +105,8 @@ func TestNativeProducersMayNotWriteWhatOnlyBrokersDo(t *testing.T) {
 		if _, err := CheckNative(
 			b,
 		); (err == nil) != (version == 1 || name == "tombstone" || name == "null-header" || name == "pinned") {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: got %v, want success: %t",
+				name, err, version == 1 || name == "tombstone" || name == "null-header" || name == "pinned")
 		}
 		b[offVersion] = 1 // which would pass the check of the feature level
 		if _, err := Check(resum(b)); (err == nil) != (version == 1) {
@@ -139,7 +140,7 @@ func TestSparseBuilderRefusesOffsetsOutOfPlace(t *testing.T) {
 	}
 	for _, o := range []SparseOptions{{Base: 6, End: 9}, {End: 5}, {End: MaxSpan + 1}, {Base: 5, End: 1}} {
 		if _, err := b.Build(nil, o); !errors.Is(err, storage.ErrInvalid) {
-			t.Errorf("%+v: %v", o, err)
+			t.Errorf("%+v: got %v, want ErrInvalid", o, err)
 		}
 	}
 }

@@ -180,7 +180,7 @@ func TestRefusalsChangeNothing(t *testing.T) {
 		before := snapshot(t, fs)
 		_, err := Open(fs, source())
 		if !errors.Is(err, storage.ErrDataDirRefused) || errors.Is(err, storage.ErrNewerFormat) != c.newer {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: got %v, want ErrDataDirRefused, with ErrNewerFormat: %t", name, err, c.newer)
 		}
 		if after := snapshot(t, fs); after != before {
 			t.Errorf("%s: the refused directory was changed from\n%s to\n%s", name, before, after)

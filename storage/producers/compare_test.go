@@ -40,7 +40,7 @@ func TestContainsComparesContentAndOrder(t *testing.T) {
 		"another header": {[]batch.Record{{Key: v, Headers: []batch.RecordHeader{{Key: k, Value: k}}}}, false},
 	} {
 		if got, err := Contains(stored, build(batch.CodecNone, c.resent...)); got != c.want || err != nil {
-			t.Errorf("%s: %v, %v", name, got, err)
+			t.Errorf("%s: got %v, %v; want %v", name, got, err, c.want)
 		}
 	}
 }

@@ -47,7 +47,7 @@ func decoded(t *testing.T, from *Table, of storage.Slice) *Table {
 	}
 	h, err := batch.Check(raw)
 	if err != nil || h.Kind != batch.KindControl || h.Records != 1 {
-		t.Fatalf("%+v, %v", h, err)
+		t.Fatalf("got %+v, %v; want a control batch of one offset", h, err)
 	}
 	out := NewTable()
 	out.Record(storage.RangeID{}, header(99, 0, 1, 0)) // the table stands for all that comes before it

@@ -89,7 +89,7 @@ func TestLostJournalTailIsDamage(t *testing.T) {
 				continue // a spare file: nothing of it mattered
 			}
 			if !errors.Is(err, storage.ErrCorrupt) {
-				t.Errorf("%s %s: %v", e.Name, name, err)
+				t.Errorf("%s %s: got %v, want ErrCorrupt", e.Name, name, err)
 			}
 			if after, err := fileBytes(clone, layout.FileName(id)); err != nil || len(after) < len(before) {
 				t.Errorf("%s %s: the segment file was cut from %d to %d bytes, %v",

@@ -93,7 +93,7 @@ func TestVerifySeesEveryByte(t *testing.T) {
 			m := image.CrashClone(nil)
 			c.check(change(m))
 			if _, err := layout.Verify(m, nil); !errors.Is(err, storage.ErrCorrupt) {
-				t.Errorf("%s: %v", what, err)
+				t.Errorf("%s: got %v, want ErrCorrupt", what, err)
 			}
 		}
 	})

@@ -216,7 +216,7 @@ func TestDamagedCopyIsReplaced(t *testing.T) {
 		t.Fatal(err)
 	}
 	if info, err := s.Info(other); err != nil || info.State != "sealed" || info.End != want2.End {
-		t.Errorf("%+v, %v", info, err)
+		t.Errorf("got %+v, %v; want a sealed segment that ends at %v", info, err, want2.End)
 	}
 	if got, err := s.Read(other, 40, want2.End, 1<<20, nil); err != nil || len(got) != 1 || got[0].Header.Base != 40 {
 		t.Errorf("%d batches, %v", len(got), err)

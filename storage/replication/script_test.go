@@ -55,7 +55,7 @@ func runScript(t *testing.T, text string) string {
 			comment = false
 			answer, err := s.do(strings.Fields(line))
 			if err != nil {
-				t.Fatalf("%q: %v", line, err)
+				t.Fatalf("%q: got %v, want no error", line, err)
 			}
 			said = append(said, answer)
 		}

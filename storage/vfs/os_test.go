@@ -334,7 +334,7 @@ func TestCleanName(t *testing.T) {
 		strings.Repeat("a/", 100) + "b": strings.Repeat("a/", 100) + "b",
 	} {
 		if got, err := vfs.CleanName(name); got != want || err != nil {
-			t.Errorf("%q: %q, %v", name, got, err)
+			t.Errorf("%q: got %q, %v; want %v", name, got, err, want)
 		}
 	}
 }
@@ -351,7 +351,7 @@ func TestOSOutOfDescriptors(t *testing.T) {
 	cmd := exec.Command(os.Args[0], "-test.run=^TestOSOutOfDescriptors$", "-test.v")
 	cmd.Env = append(os.Environ(), fewHelper+"="+t.TempDir())
 	if out, err := cmd.CombinedOutput(); err != nil || !strings.Contains(string(out), "--- PASS") {
-		t.Fatalf("%v\n%s", err, out)
+		t.Fatalf("got %v, want the text %q\n%s", err, "--- PASS", out)
 	}
 }
 
@@ -385,7 +385,7 @@ func few(t *testing.T, dir string) {
 	}
 	for name, call := range calls {
 		if err := call(); !errors.Is(err, vfs.ErrExhausted) {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: got %v, want ErrExhausted", name, err)
 		}
 	}
 	if err := f.SyncFS("."); err != nil && !errors.Is(err, errors.ErrUnsupported) {

@@ -8,7 +8,7 @@ func TestKernelReportsSyncfsErrors(t *testing.T) {
 		"4.19.0-27-cloud-amd64": false, "3.10.0-1160.el7.x86_64": false, "": false, "odd": false,
 	} {
 		if got := kernelReportsSyncfsErrors(release); got != want {
-			t.Errorf("%q: %v", release, got)
+			t.Errorf("%q: got %v, want %v", release, got, want)
 		}
 	}
 }

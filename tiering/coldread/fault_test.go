@@ -77,7 +77,8 @@ func oneFault(t *testing.T, m *made, kind memstore.FaultKind, skip, times int, r
 			}
 			if (kind != memstore.WrongBody && errors.Is(err, storage.ErrCorrupt)) ||
 				(kind == memstore.Delayed) != errors.Is(err, ErrGone) {
-				t.Fatalf("%s: %v", what, err)
+				t.Fatalf("%s: got %v, want ErrCorrupt only for a wrong body, and ErrGone only for a delayed object",
+					what, err)
 			}
 			continue
 		}
@@ -250,7 +251,7 @@ func TestMissingObjectReturnsErrGone(t *testing.T) {
 	}
 	gone("never there", 0)
 	if _, err := r.OffsetAt(t.Context(), m.Object, 1); !errors.Is(err, ErrGone) {
-		t.Errorf("%v", err)
+		t.Errorf("got %v, want ErrGone", err)
 	}
 	put(t, s, m) // it was not visible yet: nothing of that is remembered
 	got, err := r.Read(t.Context(), m.Object, 0, m.End, 1<<20, nil)

@@ -88,7 +88,7 @@ func TestPrefetchCrossesSegments(t *testing.T) {
 			synctest.Wait()
 			began, gets := time.Now(), s.Calls(memstore.Get)
 			if st := r.Stats(); st.AheadBytes == 0 || st.Flights != 0 {
-				t.Errorf("%+v", st)
+				t.Errorf("got %+v, want bytes read ahead, and no request in flight", st)
 			}
 			got, err := r.Read(t.Context(), two.Object, two.Base, two.End, 8000, nil)
 			if err != nil || time.Since(began) != 0 {
@@ -101,7 +101,7 @@ func TestPrefetchCrossesSegments(t *testing.T) {
 			st := r.Stats()
 			if over := st.Fetched - st.Delivered; st.Unread > 0 || st.AheadBytes > 0 ||
 				over > one.Bytes-one.Data+two.Bytes-two.Data+int64(len(got))*20_000 {
-				t.Errorf("%+v", st)
+				t.Errorf("got %+v, want nothing unread, and little more fetched than was needed", st)
 			}
 		})
 	}
@@ -120,7 +120,7 @@ func TestPrefetchIgnoresErrors(t *testing.T) {
 			t.Errorf("%d GETs", s.Calls(memstore.Get))
 		}
 		if _, err := r.Read(t.Context(), m.Object, 0, m.End, 1, nil); !errors.Is(err, ErrGone) {
-			t.Errorf("%v", err)
+			t.Errorf("got %v, want ErrGone", err)
 		}
 	})
 }
@@ -148,7 +148,7 @@ func TestPrefetchIsBounded(t *testing.T) {
 		}
 		st := r.Stats()
 		if st.AheadBytes < 400<<10 || st.Unread > 0 {
-			t.Errorf("%+v", st)
+			t.Errorf("got %+v, want at least 400 KiB read ahead, and none discarded", st)
 		}
 		last := segs[len(segs)-1]
 		r.Prefetch(last.Object, fast)
@@ -255,7 +255,7 @@ func TestRunEndsEverything(t *testing.T) {
 		for range 5 {
 			all.Go(func() {
 				if _, err := r.Read(t.Context(), m.Object, 0, m.End, 1, nil); !errors.Is(err, storage.ErrClosed) {
-					t.Errorf("%v", err)
+					t.Errorf("got %v, want ErrClosed", err)
 				}
 			})
 		}
@@ -263,11 +263,11 @@ func TestRunEndsEverything(t *testing.T) {
 		stop()
 		all.Wait()
 		if st := r.Stats(); len(w.cancelled) != 1 || st.Flights != 0 {
-			t.Errorf("%+v", st)
+			t.Errorf("got %+v, want 1 in cancelled and Flights 0", st)
 		}
 		r.Prefetch(m.Object, fast)
 		if _, err := r.OffsetAt(t.Context(), m.Object, 0); !errors.Is(err, storage.ErrClosed) {
-			t.Errorf("%v", err)
+			t.Errorf("got %v, want ErrClosed", err)
 		}
 	})
 }

@@ -96,7 +96,7 @@ func TestReadBoundaryCases(t *testing.T) {
 	put(t, s, m)
 	r, _ := start(t, Config{}, s)
 	if m.End != 106 || m.batches[1].Kind != batch.KindControl {
-		t.Fatalf("%+v", m.batches)
+		t.Fatalf("got %+v, want the end 106, and a control batch second", m.batches)
 	}
 	read := func(from storage.Offset, limit storage.End) (int, error) {
 		got, err := r.Read(t.Context(), m.Object, from, limit, 16<<20, nil)
@@ -146,7 +146,7 @@ func TestReadBoundaryCases(t *testing.T) {
 			t.Errorf("%s: %d batches, %v", what, len(got), err)
 		}
 		if _, err := r.OffsetAt(t.Context(), o, 1); !errors.Is(err, storage.ErrInvalid) {
-			t.Errorf("%s: %v", what, err)
+			t.Errorf("%s: got %v, want ErrInvalid", what, err)
 		}
 	}
 }
@@ -347,10 +347,10 @@ func TestValidateReportsAllErrors(t *testing.T) {
 	err := Config{ChunkBytes: 100, GetBytes: 150, InFlightBytes: 10, StallTimeout: -1}.Validate()
 	joined, ok := err.(interface{ Unwrap() []error })
 	if !ok || len(joined.Unwrap()) != 4 || !errors.Is(err, storage.ErrInvalid) {
-		t.Errorf("%v", err)
+		t.Errorf("got %v, want 4 in Unwrap and ErrInvalid", err)
 	}
 	if _, err := New(Config{GetBytes: 1}, Deps{}); !errors.Is(err, storage.ErrInvalid) {
-		t.Errorf("%v", err)
+		t.Errorf("got %v, want ErrInvalid", err)
 	}
 	if err := (Config{}).Validate(); err != nil {
 		t.Error(err)
@@ -428,7 +428,7 @@ func TestSharedMemory(t *testing.T) {
 		}
 	}
 	if st := readers[0].Stats(); st.CacheBytes+st.Entries+st.AheadBytes != 0 {
-		t.Errorf("%+v", st)
+		t.Errorf("got %+v, want an empty cache", st)
 	}
 }
 

@@ -200,7 +200,7 @@ func TestCheckBypassesCache(t *testing.T) {
 	put(t, s, m)
 	r, _ := start(t, Config{}, s)
 	if err := r.Check(t.Context(), m.Object); err != nil || r.Stats().Entries != 0 {
-		t.Errorf("%v, %+v", err, r.Stats())
+		t.Errorf("got %v, %+v; want Entries 0", err, r.Stats())
 	}
 	m.all(t, r, 1, nil)
 	if err := r.Check(t.Context(), m.Object); err != nil || !r.cache.has(chunkID{r, m.Key, footerChunk}) {

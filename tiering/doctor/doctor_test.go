@@ -44,7 +44,7 @@ func TestHealthyBucketPasses(t *testing.T) {
 	mem := memstore.New(memstore.Config{})
 	found := doctor.Examine(t.Context(), mem)
 	if len(found) != 12 || len(not(found)) > 0 {
-		t.Errorf("%+v", found)
+		t.Errorf("got %+v, want 12 findings, all OK", found)
 	}
 	if found := doctor.Brief(t.Context(), mem); len(found) > 0 {
 		t.Errorf("in brief: %+v", found)
@@ -257,7 +257,7 @@ func TestCanceledRunCleansUp(t *testing.T) {
 		defer cancel()
 		found := doctor.Examine(ctx, retry.Wrap(mem, retry.Config{}))
 		if mem.Heal() != 1 || len(not(found)) == 0 || found[len(found)-1].Level != doctor.OK {
-			t.Errorf("%+v", found)
+			t.Errorf("got %+v, want a problem, and a clean-up that succeeds", found)
 		}
 		clean(t, mem)
 	})
@@ -283,18 +283,19 @@ func TestDiagnosesRealS3Server(t *testing.T) {
 		// versitygw has no lifecycle API.
 		if found := examine(t, url); (want == "" && !slices.Equal(not(found), []string{"lifecycle: warning"})) ||
 			(want != "" && (len(found) != 1 || !strings.Contains(found[0].Text, want))) {
-			t.Errorf("%s: %+v", url, found)
+			t.Errorf("%s: got %+v, want the text %q or, if that is empty, only the lifecycle warning",
+				url, found, want)
 		}
 	}
 	t.Setenv("AWS_SECRET_ACCESS_KEY", "another")
 	if found := examine(t, "s3://"+bucket+s3); len(found) != 1 ||
 		!strings.Contains(found[0].Text, "does not accept the credentials") {
-		t.Errorf("%+v", found)
+		t.Errorf("got %+v, want 1 result and the text %q", found, "does not accept the credentials")
 	}
 	t.Setenv("AWS_ACCESS_KEY_ID", "nobody")
 	if found := examine(t, "s3://"+bucket+s3); len(found) != 1 ||
 		!strings.Contains(found[0].Text, "does not accept the credentials") {
-		t.Errorf("%+v", found)
+		t.Errorf("got %+v, want 1 result and the text %q", found, "does not accept the credentials")
 	}
 }
 
@@ -339,7 +340,7 @@ func TestListingsMustBeSortedAndResumable(t *testing.T) {
 		found := doctor.Examine(t.Context(), c.oddLister)
 		if !slices.Equal(not(found), []string{"list order: fault"}) ||
 			!slices.ContainsFunc(found, func(f doctor.Finding) bool { return strings.Contains(f.Text, c.says) }) {
-			t.Errorf("%s: %+v", name, found)
+			t.Errorf("%s: got %+v, want a fault of the list order, with the text %q", name, found, c.says)
 		}
 		clean(t, c.Store)
 	}

@@ -55,7 +55,7 @@ func TestBrokerListRoundTrips(t *testing.T) {
 	}
 	for _, text := range []string{"", "\n", "\n\n", file[:20]} {
 		if _, err := decodeBrokers(cluster, []byte(text)); !errors.Is(err, storage.ErrCorrupt) {
-			t.Errorf("%q: %v", text, err)
+			t.Errorf("%q: got %v, want ErrCorrupt", text, err)
 		}
 	}
 }

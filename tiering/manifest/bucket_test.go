@@ -84,7 +84,7 @@ func TestWriteOnce(t *testing.T) {
 		t.Errorf("another content: %v", err)
 	}
 	if got, err := Newest(t.Context(), s, theCluster, theTopic); err != nil || got.Name != m.Name {
-		t.Errorf("%v, %v", got, err)
+		t.Errorf("got %v, %v; want the manifest of %s", got, err, m.Name)
 	}
 	// Another build may write the same content in other bytes: here with an explicit default.
 	file := encode(t, sampleAt(8))
@@ -169,7 +169,7 @@ func TestUnknownIsNotAbsent(t *testing.T) {
 				t.Fatal("no fault")
 			}
 			if err == nil || errors.Is(err, objectstore.ErrNotFound) || errors.Is(err, storage.ErrCorrupt) {
-				t.Errorf("%+v: %v, %v", f, got, err)
+				t.Errorf("%+v: got %v, %v; want not ErrNotFound and not ErrCorrupt", f, got, err)
 			}
 		}
 	}
@@ -258,10 +258,10 @@ func TestTopics(t *testing.T) {
 	topics, strange, err := Topics(t.Context(), s, theCluster)
 	if err != nil || len(topics) != 3 || topics[0] != (storage.TopicUID{1}) || topics[2] != (storage.TopicUID{3}) ||
 		len(strange) != 1 || strange[0] != stray {
-		t.Errorf("%v, %v, %v", topics, strange, err)
+		t.Errorf("got %v, %v, %v; want topics 1 to 3, and the stray key %v", topics, strange, err, stray)
 	}
 	if c, err := NewestCluster(t.Context(), s, theCluster); err != nil || c.Version != sampleCluster().Version {
-		t.Errorf("%v, %v", c, err)
+		t.Errorf("got %v, %v; want the sample's version", c, err)
 	}
 }
 

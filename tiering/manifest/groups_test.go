@@ -33,7 +33,7 @@ func TestFrozenGroups(t *testing.T) {
 	file := frozen(t, "groups-v1", sampleGroups(4))
 	got, err := DecodeGroups(file)
 	if err != nil || cmp.Diff(sampleGroups(4), got) != "" {
-		t.Fatalf("%v, %s", err, cmp.Diff(sampleGroups(4), got))
+		t.Fatalf("got %v, %s; want no difference", err, cmp.Diff(sampleGroups(4), got))
 	}
 	if string(encode(t, got)) != string(file) {
 		t.Error("the same places are written in other bytes than they were")
@@ -163,7 +163,7 @@ func TestMalformedChunks(t *testing.T) {
 		"mixed versions": wrap(one, encode(t, &Groups{Cluster: theCluster, Topic: theTopic, Version: 5})),
 	} {
 		if _, err := DecodeGroups(file); !errors.Is(err, storage.ErrCorrupt) {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: got %v, want ErrCorrupt", name, err)
 		}
 	}
 }

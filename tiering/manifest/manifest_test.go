@@ -229,7 +229,7 @@ func TestFrozenCompaction(t *testing.T) {
 	for _, name := range []string{"topic-v3", "topic-v5-replaced"} {
 		file := frozen(t, name, want)
 		if got, err := DecodeTopic(file); err != nil || !cmp.Equal(want, got) || !bytes.Equal(file, encode(t, got)) {
-			t.Fatalf("%s: %v, %s", name, err, cmp.Diff(want, got))
+			t.Fatalf("%s: got %v, %s; want no difference, and the same bytes again", name, err, cmp.Diff(want, got))
 		}
 		s.Compacted.ReplacedBytes = 70
 	}
@@ -246,7 +246,7 @@ func TestPartitionedTopicIsFrozen(t *testing.T) {
 	}
 	file := frozen(t, "topic-v4", want)
 	if got, err := DecodeTopic(file); err != nil || !cmp.Equal(want, got) || !bytes.Equal(file, encode(t, got)) {
-		t.Fatalf("%v, %s", err, cmp.Diff(want, got))
+		t.Fatalf("got %v, %s; want no difference, and the same bytes again", err, cmp.Diff(want, got))
 	}
 	for _, want.Partitions.Count = range []int{2, 4} {
 		if want.Check() == nil {
@@ -398,7 +398,7 @@ func TestCheckRejectsInconsistentTopics(t *testing.T) {
 		m := sampleTopic()
 		change(m)
 		if _, err := m.Encode(); !errors.Is(err, storage.ErrInvalid) {
-			t.Errorf("%s: %v", what, err)
+			t.Errorf("%s: got %v, want ErrInvalid", what, err)
 		}
 	}
 	for what, change := range map[string]func(*Cluster){
@@ -431,7 +431,7 @@ func TestUnsetOffAndZeroStayApart(t *testing.T) {
 	if unset || !got["retention_max_age"].Off || got["local_retention_max_bytes"] != (Setting{
 		Key: "local_retention_max_bytes", Text: "0",
 	}) || got["spread_by"].Off {
-		t.Errorf("%+v", got)
+		t.Errorf("got %+v, want unset, off and 0 to stay distinct", got)
 	}
 }
 
@@ -457,7 +457,7 @@ func TestSegmentEntrySizeIsBounded(t *testing.T) {
 		t.Errorf("%d bytes for each segment", per)
 	}
 	if back, err := DecodeTopic(file); err != nil || len(back.Ranges[0].Segments) != n {
-		t.Errorf("%v", err)
+		t.Errorf("got %v, want %d segments", err, n)
 	}
 }
 

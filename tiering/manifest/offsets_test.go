@@ -20,7 +20,7 @@ func TestFrozenKafkaOffsets(t *testing.T) {
 	want.Groups = append(want.Groups, offsetsAt("k", group.Offset{Partition: 2, Next: 1 << 44, Metadata: "\xff"}))
 	file := frozen(t, "groups-v3", want)
 	if got, err := DecodeGroups(file); err != nil || !reflect.DeepEqual(got, want) || file[8] != offsetsVersion {
-		t.Fatalf("%+v, %v", got, err)
+		t.Fatalf("got %+v, %v; want %+v in version %d", got, err, want, offsetsVersion)
 	}
 }
 
@@ -43,7 +43,7 @@ func TestFrozenKafkaGroupNames(t *testing.T) {
 	want.Groups = append(want.Groups, offsetsAt("team/größe "+strings.Repeat("x", MaxName), group.Offset{Next: 1}))
 	file := frozen(t, "groups-v4", want)
 	if got, err := DecodeGroups(file); err != nil || !reflect.DeepEqual(got, want) || file[8] != namesVersion {
-		t.Fatalf("%+v, %v", got, err)
+		t.Fatalf("got %+v, %v; want %+v in version %d", got, err, want, namesVersion)
 	}
 }
 
@@ -52,6 +52,6 @@ func TestFrozenDeclaredSettings(t *testing.T) {
 	want.Overrides.Declared = "message.timestamp.type=LogAppendTime\nsegment.ms=5\n"
 	file := frozen(t, "topic-v6", want)
 	if got, err := DecodeTopic(file); err != nil || got.Overrides != want.Overrides || file[8] != declaredVersion {
-		t.Fatalf("%+v, %v", got, err)
+		t.Fatalf("got %+v, %v; want %+v in version %d", got, err, want, declaredVersion)
 	}
 }

@@ -105,7 +105,7 @@ func TestConfirms(t *testing.T) {
 	} {
 		got, err := want.Confirms("head", "o", c.size, c.sum)
 		if got != c.proves || !errors.Is(err, c.err) {
-			t.Errorf("%s: %t, %v", name, got, err)
+			t.Errorf("%s: got %t, %v; want %t, %v", name, got, err, c.proves, c.err)
 		}
 	}
 	// An object of parts, looked at by someone who knows only the whole: the bytes must be read.
@@ -271,7 +271,7 @@ func TestBodyDetectsTruncationAndCorruption(t *testing.T) {
 		b := objectstore.NewBody(t.Context(), io.NopCloser(c.r), objectstore.Whole, n, info)
 		got, err := io.ReadAll(iotest.HalfReader(b))
 		if !errors.Is(err, c.want) || (c.want == nil && !bytes.Equal(got, data)) {
-			t.Errorf("%s: %q, %v", name, got, err)
+			t.Errorf("%s: got %q, %v; want the error %v, or the data if that is nil", name, got, err, c.want)
 		}
 		if _, again := b.Read(make([]byte, 1)); err != nil && !errors.Is(again, c.want) {
 			t.Errorf("%s: the error does not stick: %v", name, again)

@@ -75,14 +75,14 @@ func TestParseKeyAcceptsOnlyCanonicalKeys(t *testing.T) {
 	_, ref := encodeSample(t)
 	key := ref.Key(c, r)
 	if gotRange, got, err := ParseKey(c, key); err != nil || gotRange != r || got != ref {
-		t.Fatalf("%s: %v, %v, %v", key, gotRange, got, err)
+		t.Fatalf("%s: got %v, %v, %v; want %v, %v", key, gotRange, got, err, r, ref)
 	}
 	for _, bad := range []string{
 		"", key + ".tmp", key[1:], strings.Replace(key, "0000000007", "7", 1), strings.Replace(key, ".page", "00.page", 1),
 		ref.Key(storage.ClusterID{8}, r), Ref{First: 2, Last: 1}.Key(c, r),
 	} {
 		if _, _, err := ParseKey(c, bad); !errors.Is(err, storage.ErrInvalid) {
-			t.Errorf("%q: %v", bad, err)
+			t.Errorf("%q: got %v, want ErrInvalid", bad, err)
 		}
 	}
 }

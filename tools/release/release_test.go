@@ -34,7 +34,7 @@ func TestInvalidMaintainerIsRejected(t *testing.T) {
 		r := release{root: t.TempDir(), out: t.TempDir(), maintainer: value}
 		if err := r.run(t.Context(), "linux/amd64"); err == nil ||
 			!strings.HasPrefix(err.Error(), fmt.Sprintf("MAINTAINER %q: want", value)) {
-			t.Errorf("%q: %v", value, err)
+			t.Errorf("%q: got %v, want an error that names MAINTAINER", value, err)
 		}
 	}
 }
@@ -114,7 +114,7 @@ func run(t *testing.T, env []string, name string, args ...string) string {
 	cmd.Env, cmd.Stderr = append(os.Environ(), env...), &stderr
 	out, err := cmd.Output()
 	if err != nil {
-		t.Fatalf("%s %q: %v: %s", name, args, err, &stderr)
+		t.Fatalf("%s %q: got %v, want no error: %s", name, args, err, &stderr)
 	}
 	return strings.TrimSpace(string(out))
 }
@@ -188,13 +188,13 @@ func TestFailedReleaseLeavesNoArtifacts(t *testing.T) {
 	} {
 		if out, err := exec.CommandContext(t.Context(),
 			"git", append([]string{"-C", root}, args...)...).CombinedOutput(); err != nil {
-			t.Fatalf("%v: %s", err, out)
+			t.Fatalf("got %v, want no error: %s", err, out)
 		}
 	}
 	r := release{root: root, out: out, vulndb: "none"} // so it fails once there is a bill of materials
 	if err := r.run(t.Context(), runtime.GOOS+"/"+runtime.GOARCH); err == nil ||
 		!strings.Contains(err.Error(), "vulnerabilities") {
-		t.Fatalf("%v", err)
+		t.Fatalf("got %v, want the text %q", err, "vulnerabilities")
 	}
 	if _, err := os.Stat(out); !errors.Is(err, os.ErrNotExist) {
 		t.Errorf("it leaves files: %v", err)
@@ -245,7 +245,7 @@ func checkImage(t *testing.T, path, version string) {
 		t.Fatal(err)
 	}
 	if cfg.Config.User != "10001:10001" || cfg.Architecture != runtime.GOARCH {
-		t.Errorf("%+v", cfg)
+		t.Errorf("got %+v, want user 10001 and this architecture", cfg)
 	}
 	root := t.TempDir()
 	files := mutate.Extract(image)
@@ -254,7 +254,7 @@ func checkImage(t *testing.T, path, version string) {
 	out, err := exec.CommandContext(t.Context(), filepath.Join(root, cfg.Config.Entrypoint[0]),
 		"version").CombinedOutput()
 	if err != nil || !strings.HasPrefix(string(out), "malachi "+version) {
-		t.Errorf("%v: %s", err, out)
+		t.Errorf("got %v, want version %s: %s", err, version, out)
 	}
 	if roots, err := os.ReadFile(filepath.Join(root, "etc/ssl/certs/ca-certificates.crt")); err != nil ||
 		bytes.Count(roots, []byte("BEGIN CERTIFICATE")) < 50 {
@@ -339,7 +339,7 @@ func TestCopyleftLicenceIsRejected(t *testing.T) {
 		"GNU Affero General Public License as published by "+
 		"the Free Software Foundation, either version 3 of the License, or (at your option) any later version.")
 	if err := m.check(); err == nil || !strings.Contains(err.Error(), "AGPL") {
-		t.Errorf("%v", err)
+		t.Errorf("got %v, want the text %q", err, "AGPL")
 	}
 }
 
@@ -357,7 +357,7 @@ func TestVulnerableCallIsDetected(t *testing.T) {
 	cmd := exec.CommandContext(t.Context(), "go", "build", "-mod=mod", "-o", "a", ".")
 	cmd.Dir, cmd.Env = dir, append(os.Environ(), "GOFLAGS=", "GOWORK=off")
 	if out, err := cmd.CombinedOutput(); err != nil {
-		t.Fatalf("%v: %s", err, out)
+		t.Fatalf("got %v, want no error: %s", err, out)
 	}
 	r := release{root: "../..", work: t.TempDir(), vulndb: vulndb}
 	db, err := r.database(t.Context())
@@ -366,7 +366,7 @@ func TestVulnerableCallIsDetected(t *testing.T) {
 	}
 	if err := scanBinary(t.Context(), db, filepath.Join(dir, "a")); err == nil ||
 		!strings.Contains(err.Error(), "GO-2021-0113") {
-		t.Errorf("%v", err)
+		t.Errorf("got %v, want the text %q", err, "GO-2021-0113")
 	}
 }
 

@@ -127,7 +127,7 @@ func (s *shell) numbers(script string) (out []int) {
 	for word := range strings.FieldsSeq(s.run(script)) {
 		n, err := strconv.Atoi(word)
 		if err != nil {
-			s.Fatalf("%s: %v", script, err)
+			s.Fatalf("%s: got %v, want no error", script, err)
 		}
 		out = append(out, n)
 	}

@@ -114,7 +114,7 @@ func (s *shell) run(script string) string {
 	s.Helper()
 	out, err := s.try(script)
 	if err != nil {
-		s.Fatalf("%s\n%v", script, err)
+		s.Fatalf("%s\ngot %v, want no error", script, err)
 	}
 	return out
 }

@@ -129,7 +129,7 @@ func TestRowsHaveValidSettings(t *testing.T) {
 	for _, r := range rows {
 		for _, g := range r.goals {
 			if _, err := parseSettings(r.settings + " " + g.peer); err != nil {
-				t.Errorf("%s: %v", r.name, err)
+				t.Errorf("%s: got %v, want no error", r.name, err)
 			}
 		}
 	}

@@ -203,7 +203,7 @@ func (d *damageTrial) try(damage fileDamage) string {
 			}
 		}
 		if err := l.verify(d.within(world.Patience), sdk); err != nil {
-			d.t.Errorf("%v: %v", damage, err)
+			d.t.Errorf("%v: got %v, want no error", damage, err)
 		}
 	}
 	return outcome

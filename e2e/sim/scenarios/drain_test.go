@@ -132,7 +132,7 @@ func TestDrainLeavesTheNameToANewTopic(t *testing.T) {
 			f.t.Errorf("the new topic starts at %d", got)
 		}
 		if out := f.expect(0, "group list"); strings.Contains(out, "old-group") {
-			f.t.Error(out)
+			f.t.Errorf("got:\n%s\nwant it without %q", out, "old-group")
 		}
 		f.run("tiering", "resume")
 		f.expect(0, "topic undelete t --as old", "1 consumer group")

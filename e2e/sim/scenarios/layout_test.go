@@ -155,7 +155,7 @@ func TestLayoutDetectsViolations(t *testing.T) {
 		l.checkSegment(&v1.Segment{Replicas: ids("two replicas")}, 2)
 		l.checkSegment(&v1.Segment{Replicas: ids("uploaded"), Object: &v1.StoredObject{}}, 3)
 		if !strings.Contains(fmt.Sprint(l.err), c.want) {
-			t.Errorf("%+v: %v", c, l.err)
+			t.Errorf("%+v: got %v, want the text %q", c, l.err, c.want)
 		}
 	}
 }

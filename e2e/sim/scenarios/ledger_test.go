@@ -306,7 +306,7 @@ func TestLedgerDetectsViolations(t *testing.T) {
 			records = append(records, client.Record{Key: []byte(r[:1]), Value: []byte(r[1:])})
 		}
 		if err := l.compare(records, l.acked); (err == nil) != legal {
-			t.Errorf("%s: %v", read, err)
+			t.Errorf("%s: got %v, want success: %t", read, err, legal)
 		}
 	}
 }

@@ -46,13 +46,13 @@ func TestAcceptedLossOfTombstonesIsLogged(t *testing.T) {
 			state.settings = map[string]string{"cleanup.policy": "compact", "delete.retention.ms": "20000"}
 		})
 		if out := s.catchUp(0, "--accept-gap t"); strings.Contains(out, "tombstones") {
-			s.t.Error(out)
+			s.t.Errorf("got:\n%s\nwant it without %q", out, "tombstones")
 		}
 		k.change(func(state *fakeState) { state.millis = append(state.millis, 4, 5) })
 		s.Sleep(30 * time.Second)
 		s.catchUp(7, "", "may have missed tombstones")
 		if out := s.catchUp(0, "--accept-gap t", note); strings.Count(out, "tombstones") != 1 {
-			s.t.Error(out)
+			s.t.Errorf("got %+v, want one note on tombstones", out)
 		}
 	})
 }
@@ -178,7 +178,7 @@ func TestRepeatedPromotionAcceptsOnlyLastingOmissions(t *testing.T) {
 		requireNothingAccepted := func(out string) {
 			s.t.Helper()
 			if strings.Contains(out, "accepted because") {
-				s.t.Error(out)
+				s.t.Errorf("got:\n%s\nwant it without %q", out, "accepted because")
 			}
 		}
 
@@ -211,7 +211,7 @@ func TestPromotedTopicIsComparedWithItsSource(t *testing.T) {
 		k.change(func(state *fakeState) { state.millis = state.millis[:2] })
 		out := s.expect(0, "mirror status"+s.from, "has lost records that were copied")
 		if strings.Contains(out, "have committed here") {
-			s.t.Error(out)
+			s.t.Errorf("got:\n%s\nwant it without %q", out, "have committed here")
 		}
 	})
 }

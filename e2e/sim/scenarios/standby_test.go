@@ -158,7 +158,7 @@ func TestChangedCleanupPolicyIsShownAndNeedsConfirmation(t *testing.T) {
 		s := source.newStandby(1)
 		s.catchUp(0, "")
 		if out := s.expect(0, "mirror status --compare"+s.from); strings.Contains(out, "settings differ") {
-			s.t.Error(out)
+			s.t.Errorf("got:\n%s\nwant it without %q", out, "settings differ")
 		}
 		source.override("cleanup.policy", "compact")
 		s.expect(0, "mirror status"+s.from, "cleanup.policy=delete", "malachi topic override t cleanup.policy=compact")
@@ -248,12 +248,12 @@ func TestStatusShowsASourceThatGrowsAfterThePromotion(t *testing.T) {
 		s.Sleep(20 * time.Second)
 		if out := s.expect(0, "mirror status -o json"+s.from); !strings.Contains(strings.ReplaceAll(out, " ", ""),
 			`"lagSeconds":0,`) {
-			s.t.Error(out)
+			s.t.Errorf("got %+v, want a lag of 0", out)
 		}
 		s.expect(0, "mirror promote t --groups="+s.from)
 		s.sendWithKafka(numbered(10, 20, 1)) // the topic's own records must not hide the source's
 		if out := s.expect(0, "mirror status"+s.from); strings.Contains(out, "were not copied") {
-			s.t.Error(out)
+			s.t.Errorf("got:\n%s\nwant it without %q", out, "were not copied")
 		}
 		s.source.sendWithKafka(numbered(10, 12, 1))
 		s.expect(0, "mirror status"+s.from, "records that were not copied", "0@10 to 11")
@@ -270,7 +270,7 @@ func TestStatusCountsRecordsThatWereCopiedAfterANewPartition(t *testing.T) {
 		s.catchUp(0, "")
 		s.expect(0, "mirror promote t --yes"+s.from)
 		if out := s.expect(0, "mirror status"+s.from); strings.Contains(out, "its source") {
-			s.t.Error(out)
+			s.t.Errorf("got:\n%s\nwant it without %q", out, "its source")
 		}
 	})
 }
@@ -397,7 +397,7 @@ func TestPromotionAsksBeforeItLeavesOutAGroup(t *testing.T) {
 		s.commitOffset(3, "behind")
 		out := s.expect(2, "mirror promote t"+s.from, "group behind has other offsets", "nothing was promoted")
 		if strings.Contains(out, "group ahead") {
-			s.t.Error(out)
+			s.t.Errorf("got:\n%s\nwant it without %q", out, "group ahead")
 		}
 		s.expect(0, "mirror promote t --yes"+s.from)
 		s.requireOffsets("ahead", "0@8")

@@ -262,7 +262,7 @@ func TestUpdateByUIDSparesALaterTopic(t *testing.T) {
 		} {
 			if _, err := f.admin().UpdateTopic(f.ctx, req); err == nil ||
 				client.AsError("", err).Reason != v1.Reason_TOPIC_NOT_FOUND {
-				f.t.Errorf("%v: %v", req, err)
+				f.t.Errorf("%v: got %v, want TOPIC_NOT_FOUND", req, err)
 			}
 			req.Uid = later
 			call(f, f.admin().UpdateTopic, req)

@@ -70,7 +70,7 @@ func (f *fixture) deleteFlushed(name string) {
 	f.t.Helper()
 	uid := call(f, f.admin().DescribeTopic, &v1.DescribeTopicRequest{Name: name}).GetTopic().GetUid()
 	if out := f.expect(0, "topic delete --yes "+name, "can be undone until"); strings.Contains(out, "not flushed") {
-		f.t.Fatal(out)
+		f.t.Fatalf("got:\n%s\nwant it without %q", out, "not flushed")
 	}
 	f.until("the topic is removed", func() bool {
 		return slices.ContainsFunc(f.Logs(slog.LevelInfo), func(e world.LogEntry) bool {
@@ -192,7 +192,7 @@ func TestUndeleteReturnsWhatWasAcknowledgedBeforeTheDeletion(t *testing.T) {
 		f.Sleep(time.Duration(f.rng.IntN(500)) * time.Millisecond)
 		acked := l.copyAcked()
 		if res := call(f, f.admin().DeleteTopic, &v1.DeleteTopicRequest{Name: topic}); !res.GetFlushed() {
-			f.t.Fatal(res)
+			f.t.Fatalf("got %+v, want Flushed", res)
 		}
 		stop()
 		writer.Wait()
@@ -304,7 +304,7 @@ func TestDeletionSaysWhyItDidNotFlush(t *testing.T) {
 		}
 		f.expect(5, "topic undelete t0", "it was not tiered, so")
 		if out := f.expect(0, "topic list --deleted", "\nt1 "); strings.Contains(out, "\nt0 ") {
-			f.t.Error(out)
+			f.t.Errorf("got:\n%s\nwant it without %q", out, "\nt0 ")
 		}
 		f.createNumbered(10, "")
 		found := call(f, f.admin().DescribeTopic, &v1.DescribeTopicRequest{Name: topic}).GetTopic()
@@ -332,7 +332,7 @@ func TestUndeleteIsRefusedOnceASweepCouldOvertakeIt(t *testing.T) {
 		f.expect(5, "topic undelete t", "could be undone only until")
 		other.Heal()
 		if out := f.expect(0, "topic list --deleted"); strings.Contains(out, uid) {
-			f.t.Error(out)
+			f.t.Errorf("got:\n%s\nwant it without %q", out, uid)
 		}
 	})
 }
@@ -433,7 +433,7 @@ func TestUndeleteNeverMergesTopicsOfOneName(t *testing.T) {
 		f.createNumbered(5, "")
 		f.expect(5, "topic undelete t", "--as", "--uid "+first)
 		if out := f.expect(0, "topic undelete t --as old"); strings.Contains(out, "moved up") {
-			f.t.Error(out)
+			f.t.Errorf("got:\n%s\nwant it without %q", out, "moved up")
 		}
 		f.expect(0, "topic list --deleted", "old")
 		f.requireNumbered(5)
@@ -541,7 +541,7 @@ func TestPrintedCommandUndoesAChangeOfAGroup(t *testing.T) {
 			f.expect(2, "group reset t kafka --to "+bad)
 		}
 		if out := f.expect(0, "group reset t kafka --to earliest --dry-run"); strings.Contains(out, "undo") {
-			f.t.Error(out)
+			f.t.Errorf("got:\n%s\nwant it without %q", out, "undo")
 		}
 	})
 }

@@ -121,7 +121,7 @@ func TestInvalidUsersAreRefusedWithoutEchoingSecrets(t *testing.T) {
 		"unknown action":     {Name: "u", Grants: Grants{{Group + 1, "", ""}}},
 	} {
 		if err := u.Validate(); !errors.Is(err, storage.ErrInvalid) || strings.Contains(err.Error(), key[4:]) {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: got %v, want ErrInvalid, without the key", name, err)
 		}
 	}
 }
@@ -148,7 +148,7 @@ func TestStateFollowsChangesAndIsImmutable(t *testing.T) {
 		}
 		next, err := last.Apply(change)
 		if valid != (err == nil) {
-			t.Fatalf("%+v: %v", change, err)
+			t.Fatalf("%+v: got %v, want success: %t", change, err, valid)
 		} else if !valid {
 			continue
 		}
@@ -244,7 +244,7 @@ func TestCredentialsEnd(t *testing.T) {
 	} {
 		_, err := c.st.Identify(c.proof, nil, c.now)
 		if d, _ := errors.AsType[*Denial](err); (err == nil) != (c.want == 0) || (d != nil && d.Cause != c.want) {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: got %v, want the cause %v", name, err, c.want)
 		}
 	}
 }
@@ -319,7 +319,7 @@ func FuzzToken(f *testing.F) {
 	f.Fuzz(func(t *testing.T, text string) {
 		p, err := ProveToken(text, secret)
 		if (err == nil) != (text == valid) {
-			t.Fatalf("%q: %v", text, err)
+			t.Fatalf("%q: got %v, want success: %t", text, err, text == valid)
 		}
 		if err == nil && (p.Key != hash || p.Expires != 100 || p.Subject != "ann" || p.scope[0] != issued.Scope[0]) {
 			t.Fatalf("the token says %+v", p)

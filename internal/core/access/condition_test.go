@@ -56,7 +56,7 @@ func TestMalformedConditionsAreRefused(t *testing.T) {
 		"a == b && c == " + strings.Repeat("d", MaxClaim),
 	} {
 		if err := validateCondition(condition); !errors.Is(err, storage.ErrInvalid) {
-			t.Errorf("%q: %v", condition, err)
+			t.Errorf("%q: got %v, want ErrInvalid", condition, err)
 		}
 	}
 }

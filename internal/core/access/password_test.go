@@ -52,7 +52,8 @@ func TestSCRAMAcceptsOnlyTheRightProofForItsChallenge(t *testing.T) {
 	proof, reply := e.Finish(rfcFinal)
 	if c, err := st.Identify(proof, nil, 1); c.Name() != "user" ||
 		reply != "v=6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4=" {
-		t.Errorf("%q, %q, %v", c.Name(), reply, err)
+		t.Errorf("got %q, %q, %v; want Name user and reply v=6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4=",
+			c.Name(), reply, err)
 	}
 	for name, attempt := range map[string][3]string{
 		"replay":         {rfcFirst, "another", rfcFinal},
@@ -64,7 +65,7 @@ func TestSCRAMAcceptsOnlyTheRightProofForItsChallenge(t *testing.T) {
 		e, _ := st.StartSCRAM(SHA256, attempt[0], attempt[1])
 		proof, reply := e.Finish(attempt[2])
 		if _, err := st.Identify(proof, nil, 1); !errors.Is(err, errWrongPassword) || reply != "" {
-			t.Errorf("%s: %q, %v", name, reply, err)
+			t.Errorf("%s: got %q, %v; want errWrongPassword and no reply", name, reply, err)
 		}
 	}
 	for _, first := range []string{
@@ -72,7 +73,7 @@ func TestSCRAMAcceptsOnlyTheRightProofForItsChallenge(t *testing.T) {
 		rfcFirst + strings.Repeat("a", maxFirstMessage),
 	} {
 		if _, err := st.StartSCRAM(SHA256, first, rfcNonce); !errors.Is(err, errMalformedSCRAM) {
-			t.Errorf("%.40q: %v", first, err)
+			t.Errorf("%.40q: got %v, want errMalformedSCRAM", first, err)
 		}
 	}
 }
@@ -99,7 +100,7 @@ func TestUnknownUserGetsAChallengeLikeTheOthers(t *testing.T) {
 	st := mustPut(t, Enforcing(Secret{1}), withPassword("a", "x", SHA512))
 	for _, name := range []string{"a", "unknown"} {
 		if got := challenge(st, name); !regexp.MustCompile(`^i=4096 [0-9a-z]{24,26}$`).MatchString(got) {
-			t.Errorf("%s: %q", name, got)
+			t.Errorf("%s: got %q, want 4096 iterations and a salt like Kafka's", name, got)
 		}
 	}
 	restored, _ := StateOf(st.Record())
@@ -110,7 +111,7 @@ func TestUnknownUserGetsAChallengeLikeTheOthers(t *testing.T) {
 	other, _ := Password{Mechanism: SHA512, Iterations: 8192, Salt: strings.Repeat("\xff", 40)}.withText("x")
 	st = mustPut(t, *st, &User{Name: "a", Passwords: []Password{other}})
 	if got := challenge(st, "unknown"); !strings.HasPrefix(got, "i=8192 ") || len(got) != len(challenge(st, "a")) {
-		t.Errorf("%q", got)
+		t.Errorf("got %q, want 8192 iterations, and the length of a real challenge", got)
 	}
 }
 
@@ -120,7 +121,7 @@ func TestPasswordEndsWhenItChanges(t *testing.T) {
 	st := mustPut(t, Enforcing(Secret{1}), old, withPassword("other", "other's", SHA256))
 	for _, attempt := range [][2]string{{"app", "other's"}, {"app", ""}, {"App", "old"}, {"unknown", "old"}} {
 		if _, err := st.Identify(st.ProvePassword(attempt[0], attempt[1]), nil, 1); !errors.Is(err, errWrongPassword) {
-			t.Errorf("%q: %v", attempt, err)
+			t.Errorf("%q: got %v, want errWrongPassword", attempt, err)
 		}
 	}
 	proof := st.ProvePassword("app", "old")
@@ -134,7 +135,7 @@ func TestPasswordEndsWhenItChanges(t *testing.T) {
 		"deleted": &deleted,
 	} {
 		if _, err := next.Identify(proof, nil, 1); !errors.Is(err, storage.ErrUnavailable) {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: got %v, want ErrUnavailable", name, err)
 		}
 		if u := next.User("app"); u != nil && u.Keeps(old) {
 			t.Errorf("%s: it is not a revocation", name)
@@ -166,7 +167,7 @@ func TestUserNamesOfKafkaAreValid(t *testing.T) {
 		strings.Repeat("a", MaxUserName+1): false,
 	} {
 		if err := (&User{Name: name}).Validate(); (err == nil) != want {
-			t.Errorf("%q: %v", name, err)
+			t.Errorf("%q: got %v, want success: %t", name, err, want)
 		}
 	}
 }

@@ -44,7 +44,7 @@ func TestCheckNamesTheLimit(t *testing.T) {
 		"filter_headers": {Headers: make([]batch.RecordHeader, 17)},
 	} {
 		if e, ok := errors.AsType[*storage.LimitError](f.Check()); !ok || e.Name != name {
-			t.Errorf("%s: %v", name, f.Check())
+			t.Errorf("%s: got %v, want that limit exceeded", name, f.Check())
 		}
 	}
 }

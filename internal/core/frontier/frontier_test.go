@@ -266,7 +266,7 @@ func TestCheckRejectsInvalidFrontier(t *testing.T) {
 		"after the whole": {Topic: topic, Positions: []Position{whole, whole}},
 	} {
 		if err := f.Check(); !errors.Is(err, ErrMalformed) {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: got %v, want ErrMalformed", name, err)
 		}
 	}
 	ok := Frontier{Topic: topic, Positions: []Position{half(0, 5), half(1, 0)}, Rotation: 1}

@@ -42,7 +42,7 @@ func TestKeyCursorMustCoverItsKey(t *testing.T) {
 	for _, f.Positions = range [][]Position{nil, {quarter(1)}, {quarter(0), quarter(1)}} {
 		token, _ := f.Token()
 		if _, err := ParseAny(token, topic); !errors.Is(err, ErrMalformed) {
-			t.Errorf("%v: %v", f.Positions, err)
+			t.Errorf("%v: got %v, want ErrMalformed", f.Positions, err)
 		}
 	}
 	f.Positions = []Position{quarter(0)}

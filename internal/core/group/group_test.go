@@ -38,7 +38,7 @@ func twoMembers(t *testing.T) (*Group, *log) {
 		t.Fatal(err)
 	}
 	if g.Positions[0].Owner != (MemberID{1}) || g.Positions[1].Owner != (MemberID{2}) {
-		t.Fatalf("%+v", g.Positions)
+		t.Fatalf("got %+v, want members 1 and 2 as the owners", g.Positions)
 	}
 	return g, l
 }
@@ -89,7 +89,7 @@ func TestInvalidChangeLeavesStateUnchanged(t *testing.T) {
 	back := at(0, 4)
 	next, err := Apply(g, &Change{Kind: Heartbeat, Member: MemberID{1}, Generation: 9, Commits: back}, l)
 	if err != nil || next.Positions[0].Offset != 4 {
-		t.Fatalf("%+v, %v", next, err)
+		t.Fatalf("got %+v, %v; want Offset 4", next, err)
 	}
 	back[0].Offset = 2 // a late copy
 	next, err = Apply(next, &Change{Kind: Heartbeat, Member: MemberID{1}, Generation: 9, Commits: back}, l)
@@ -159,7 +159,7 @@ func TestSameAssignmentIgnoresOtherMembers(t *testing.T) {
 		"the end of the group":    {g, nil, MemberID{1}, false},
 	} {
 		if got := SameAssignment(c.a, c.b, c.m); got != c.same {
-			t.Errorf("%s: %v", what, got)
+			t.Errorf("%s: got %v, want %v", what, got, c.same)
 		}
 	}
 }
@@ -180,7 +180,7 @@ func TestRangeWithUnprocessedRecordsIsNotReleased(t *testing.T) {
 		}
 	}
 	if p := g.Positions[1]; p.Owner != (MemberID{1}) || p.Next != (MemberID{3}) {
-		t.Fatalf("%+v", p)
+		t.Fatalf("got %+v, want member 1 as the owner, and member 3 next", p)
 	}
 	to := func(o storage.Offset) Cursor {
 		p := g.Positions[1].Position
@@ -228,7 +228,7 @@ func TestDelayedCommandReleasesNothing(t *testing.T) {
 	apply(Change{Kind: Join, Member: MemberID{3}, SessionMS: 30_000})
 	apply(call)
 	if p := g.Positions[1]; p.Offset != 5 || p.Owner != (MemberID{1}) || p.Next != (MemberID{3}) {
-		t.Errorf("%+v", p)
+		t.Errorf("got %+v, want offset 5, member 1 as the owner, and member 3 next", p)
 	}
 }
 

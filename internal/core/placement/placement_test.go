@@ -282,7 +282,7 @@ func TestTooFewBrokersAndInvalidArgumentsFail(t *testing.T) {
 		},
 	} {
 		if got, err := call(); !errors.Is(err, storage.ErrInvalid) {
-			t.Errorf("%s: %v, %v", name, got, err)
+			t.Errorf("%s: got %v, %v; want ErrInvalid", name, got, err)
 		}
 	}
 }
@@ -299,7 +299,7 @@ func TestDrainingAndOfflineBrokersAreNotChosen(t *testing.T) {
 			states[name](&brokers[1])
 			rules := Rules{Avoid: map[storage.BrokerID]bool{1: true, 3: true}, Keep: []storage.BrokerID{2}}
 			if got := mustChoose(t, key, brokers, 4, rules); slices.Contains(got, 2) || len(got) != 3 || got[0] != 4 {
-				t.Fatalf("%s: %v", name, got)
+				t.Fatalf("%s: got %v, want three brokers, with 4 first and without 2", name, got)
 			}
 		}
 	}

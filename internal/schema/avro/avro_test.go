@@ -17,7 +17,7 @@ func compile(t testing.TB, text string, references ...schema.Reference) schema.S
 	t.Helper()
 	s, err := Compile(&schema.Source{Text: text, References: references})
 	if err != nil {
-		t.Fatalf("%.200s: %v", text, err)
+		t.Fatalf("%.200s: got %v, want no error", text, err)
 	}
 	return s
 }
@@ -113,9 +113,7 @@ func TestValuesAreDecodedAndEncoded(t *testing.T) {
 			[]byte(c.json),
 			"",
 			new(schema.Budget),
-		); string(
-			payload,
-		) != "x"+c.payload {
+		); string(payload) != "x"+c.payload {
 			t.Errorf("%s: encoded %q, %v; want %q", c.schema, payload, err, c.payload)
 		}
 	}
@@ -255,9 +253,7 @@ func TestReferencesAreResolved(t *testing.T) {
 		nil,
 		[]byte("\x00\x02"),
 		new(schema.Budget),
-	); string(
-		got,
-	) != `{"to":{"likes":"RED"},"color":"GRÜN"}` {
+	); string(got) != `{"to":{"likes":"RED"},"color":"GRÜN"}` {
 		t.Errorf("got %s, %v", got, err)
 	}
 	_, err := Compile(&schema.Source{Text: record("Order", typed("to", `"Customer"`))})

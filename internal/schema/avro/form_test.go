@@ -16,7 +16,7 @@ func TestFormIgnoresOnlyHowASchemaIsWritten(t *testing.T) {
 	describe := func(text string) *schema.Form {
 		form, err := Describe(&schema.Source{Text: text})
 		if err != nil {
-			t.Fatalf("%s: %v", text, err)
+			t.Fatalf("%s: got %v, want no error", text, err)
 		}
 		return form
 	}

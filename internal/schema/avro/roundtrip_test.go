@@ -131,7 +131,7 @@ func TestEncodingADecodedRecordGivesTheSameValue(t *testing.T) {
 			payload := g.appendValue(nil, s.(*node))
 			text, err := s.AppendJSON(nil, payload, new(schema.Budget))
 			if err != nil {
-				t.Fatalf("%s: %q: %v", source, payload, err)
+				t.Fatalf("%s: got %q: %v, want no error", source, payload, err)
 			}
 			again, err := s.AppendPayload(nil, text, "", new(schema.Budget))
 			if !bytes.Equal(again, payload) || err != nil {

@@ -18,10 +18,10 @@ func TestValidationChecksLogicalTypesButDecodingDoesNot(t *testing.T) {
 		)
 		for i, payload := range payloads {
 			if err := s.Validate([]byte(payload), new(schema.Budget)); (err == nil) != (i == 0) {
-				t.Errorf("%s, %q: %v", text, payload, err)
+				t.Errorf("%s, %q: got %v, want success: %t", text, payload, err, i == 0)
 			}
 			if _, err := s.AppendJSON(nil, []byte(payload), new(schema.Budget)); err != nil {
-				t.Errorf("%s, %q: %v", text, payload, err)
+				t.Errorf("%s, %q: got %v, want no error", text, payload, err)
 			}
 		}
 	}
@@ -39,7 +39,7 @@ func TestSchemaThatStrictParsersRefuseHasAWarning(t *testing.T) {
 			"",
 		); !strings.Contains(got, want) ||
 			(want == "" && got != "") {
-			t.Errorf("%s: %q", field, got)
+			t.Errorf("%s: got %q, want %q", field, got, want)
 		}
 	}
 }

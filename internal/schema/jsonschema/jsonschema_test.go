@@ -24,7 +24,7 @@ func compile(t testing.TB, text string, references ...schema.Reference) schema.S
 	t.Helper()
 	s, err := Compile(&schema.Source{Text: text, References: references})
 	if err != nil {
-		t.Fatalf("%.500s: %v", text, err)
+		t.Fatalf("%.500s: got %v, want no error", text, err)
 	}
 	return s
 }
@@ -110,12 +110,12 @@ func TestJSONIsCompactAndOtherwiseUnchanged(t *testing.T) {
 		new(schema.Budget),
 	)
 	if want := `x{"b":[1.50,-0,1E999999],"a":"\u0061 <"}`; err != nil || string(out) != want {
-		t.Errorf("%s, %v", out, err)
+		t.Errorf("got %s, %v; want %v", out, err, want)
 	}
 	for _, text := range []string{``, `1 2`, `{"secret":1,"secret":1}`, `[secret]`, "\"\xff\""} {
 		out, err := s.AppendJSON([]byte("x"), []byte(text), new(schema.Budget))
 		if !errors.Is(err, storage.ErrInvalid) || strings.Contains(err.Error(), "secret") || string(out) != "x" {
-			t.Errorf("%s: %s, %v", text, out, err)
+			t.Errorf("%s: got %s, %v; want ErrInvalid, not the text %q and %q", text, out, err, "secret", "x")
 		}
 	}
 }
@@ -136,7 +136,7 @@ func TestReferencesResolveByName(t *testing.T) {
 	} {
 		s := compile(t, text, references...)
 		if err := validate(s, `{"id":"a"}`); !isRefusal(err, "field id") || validate(s, `{"id":1}`) != nil {
-			t.Errorf("%s: %v", text, err)
+			t.Errorf("%s: got %v, want only the invalid id refused", text, err)
 		}
 	}
 	data := `{"$ref":"customer.json"}`

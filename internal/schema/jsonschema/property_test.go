@@ -191,7 +191,7 @@ func marshal(v any) string {
 func compileDrawn(t *testing.T, text string) schema.Schema {
 	s, err := Compile(&schema.Source{Text: text})
 	if err != nil && !isRefusal(err, "refers to itself") {
-		t.Fatalf("%s: %v", text, err)
+		t.Fatalf("%s: got %v, want success, or a refusal of the cycle", text, err)
 	}
 	return s
 }

@@ -11,7 +11,7 @@ func formOf(t *testing.T, text string) *schema.Form {
 	t.Helper()
 	form, err := Describe(&schema.Source{Text: text})
 	if err != nil {
-		t.Fatalf("%s: %v", text, err)
+		t.Fatalf("%s: got %v, want no error", text, err)
 	}
 	return form
 }

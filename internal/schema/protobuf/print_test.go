@@ -39,12 +39,12 @@ func TestDescriptorIsPrintedWithTheSameRecords(t *testing.T) {
 		raw, _ := proto.Marshal(protodesc.ToFileDescriptorProto(files[0]))
 		descriptor := base64.StdEncoding.EncodeToString(raw)
 		if form, err := Describe(&schema.Source{Text: descriptor}); err != nil || !strings.Contains(form.Text, c.want) {
-			t.Fatalf("%s:\n%+v, %v", c.text, form, err)
+			t.Fatalf("%s: got %+v, %v; want the text %q", c.text, form, err, c.want)
 		}
 		for _, text := range []string{c.text, descriptor} {
 			s, _ := Compile(&schema.Source{Text: text})
 			if got := s.(schema.Warner).ListWarnings(); (len(got) > 0) != c.warns {
-				t.Errorf("%s: %q", text, got)
+				t.Errorf("%s: got %q, want a warning: %t", text, got, c.warns)
 			}
 		}
 	}

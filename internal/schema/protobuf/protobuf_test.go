@@ -22,7 +22,7 @@ func compile(t testing.TB, text string, references ...schema.Reference) schema.S
 	t.Helper()
 	s, err := Compile(&schema.Source{Text: text, References: references})
 	if err != nil {
-		t.Fatalf("%.200s: %v", text, err)
+		t.Fatalf("%.200s: got %v, want no error", text, err)
 	}
 	return s
 }
@@ -63,7 +63,7 @@ func roundTrip(t *testing.T, s schema.Schema, message, text string) string {
 	t.Helper()
 	payload, err := s.AppendPayload([]byte("x"), []byte(text), message, new(schema.Budget))
 	if err != nil {
-		t.Fatalf("%s: %v", text, err)
+		t.Fatalf("%s: got %v, want no error", text, err)
 	}
 	if back, err := s.AppendJSON([]byte("x"), payload[1:], new(schema.Budget)); string(back) != "x"+text {
 		t.Errorf("%s became %s, %v", text, back, err)
@@ -94,7 +94,7 @@ func TestIndexesNameAMessage(t *testing.T) {
 		"": false, "\x01": false, "\x02": false, "\x02\x04": false, "\x02\x01": false, "\x04\x00\x00": false,
 	} {
 		if err := s.Validate([]byte(payload), new(schema.Budget)); (err == nil) != valid {
-			t.Errorf("%q: %v", payload, err)
+			t.Errorf("%q: got %v, want success: %t", payload, err, valid)
 		}
 	}
 	if compile(t, written).Validate([]byte("\x04\x02\x00"), new(schema.Budget)) == nil {
@@ -184,7 +184,7 @@ func TestEdition2024IsTakenOnlyAsADescriptor(t *testing.T) {
 	} {
 		_, err := Compile(&schema.Source{Text: text})
 		if !errors.Is(err, storage.ErrInvalid) || !strings.Contains(err.Error(), "use edition 2023, or register") {
-			t.Errorf("%s: %v", text, err)
+			t.Errorf("%s: got %v, want ErrInvalid and the text %q", text, err, "use edition 2023, or register")
 		}
 	}
 	s := compile(t, toBase64(&descriptorpb.FileDescriptorProto{

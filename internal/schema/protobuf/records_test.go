@@ -48,7 +48,7 @@ func (o oracle) compare(t *testing.T, body, text []byte) error {
 	t.Helper()
 	m, err := o.parse(body)
 	if err != nil {
-		t.Fatalf("%q: %v", body, err)
+		t.Fatalf("%q: got %v, want no error", body, err)
 	}
 	theirs, err := o.format(m)
 	var got, want any
@@ -95,7 +95,7 @@ func TestRecordsAgreeWithTheLibrary(t *testing.T) {
 			for _, text := range texts {
 				body := []byte(roundTrip(t, s, "", text))[1:]
 				if err := o.compare(t, body, []byte(text)); err != nil {
-					t.Errorf("%s: %v", text, err)
+					t.Errorf("%s: got %v, want no error", text, err)
 				}
 				m, _ := o.parse(body)
 				theirs, _ := proto.MarshalOptions{Deterministic: true}.MarshalAppend([]byte{0}, m)
@@ -225,7 +225,7 @@ func TestBadJSONIsRefusedWithoutItsValues(t *testing.T) {
 func checkPayload(t *testing.T, s schema.Schema, payload []byte) []byte {
 	text, err := s.AppendJSON(nil, payload, new(schema.Budget))
 	if err == nil && !json.Valid(text) {
-		t.Fatalf("%q: %s", payload, text)
+		t.Fatalf("%q: got %s, want valid JSON", payload, text)
 	}
 	if s.Validate(payload, new(schema.Budget)) != nil || errors.Is(err, storage.ErrTooLarge) {
 		return nil

@@ -53,7 +53,7 @@ func (w *world) events() (out []map[string]any) {
 	for d := json.NewDecoder(&w.log); d.More(); {
 		var e map[string]any
 		if err := d.Decode(&e); err != nil || e["audit"] != true {
-			w.t.Fatalf("%v: %v", e, err)
+			w.t.Fatalf("%v: got %v, want an audit event", e, err)
 		}
 		out = append(out, e)
 	}
@@ -359,7 +359,7 @@ func TestAuditModeSuggestsTheLeastGrant(t *testing.T) {
 		}
 		denials, keys := w.Usage()
 		if len(denials) != 1 || denials[0].Grant.String() != "write t" || denials[0].Count != 3 || len(keys) != 1 {
-			t.Fatalf("%+v, %+v", denials, keys)
+			t.Fatalf("got %+v, %+v; want 1 denial, String write t, Count 3 and 1 key", denials, keys)
 		}
 		first := w.events()
 		<-time.After(time.Minute + time.Second)
@@ -434,7 +434,7 @@ func TestChangesAreAudited(t *testing.T) {
 			_, hash := keyOf("u")
 			if e := w.events(); len(e) != 1 || e[0]["outcome"] != outcome || e[0]["resource"] != "t/g" ||
 				e[0]["key_id"] != hash.ID() || strings.Contains(fmt.Sprint(e[0]["change"]), "force") != (result == nil) {
-				t.Errorf("%s: %v", outcome, e)
+				t.Errorf("%s: got %v, want one event with that outcome, the resource t/g and the key's ID", outcome, e)
 			}
 		}
 	})

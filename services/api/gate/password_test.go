@@ -96,7 +96,7 @@ func TestUnknownUserFailsLikeAWrongPassword(t *testing.T) {
 		for range 20 {
 			known, unknown := w.signIn("app", "wrong"), w.signIn("nobody", "wrong")
 			if known == nil || unknown == nil || (isDenial(known) && isDenial(unknown) && !errors.Is(known, unknown)) {
-				t.Fatalf("%v; %v", known, unknown)
+				t.Fatalf("got %v; %v, want the same denial for a known and an unknown name", known, unknown)
 			}
 			if detailOf(known).GetReason() == v1.Reason_OVERLOADED && !isDenial(unknown) {
 				limited++

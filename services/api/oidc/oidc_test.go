@@ -212,7 +212,7 @@ func TestAudiences(t *testing.T) {
 			{map[string]any{"aud": nil, "azp": "wiki"}, false},
 		} {
 			if _, err := v.Prove(t.Context(), sign(t, jose.ES256, s.key.Load(), c.claims)); (err == nil) != c.accepted {
-				t.Errorf("%v: %v", c.claims, err)
+				t.Errorf("%v: got %v, want success: %t", c.claims, err, c.accepted)
 			}
 		}
 	})

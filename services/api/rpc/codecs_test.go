@@ -136,7 +136,7 @@ func TestLargeRequestsStaySmall(t *testing.T) {
 		var own *Error
 		if refused := errors.As(err, &own) && own.Reason == v1.Reason_LIMIT_EXCEEDED; refused != c.refused ||
 			(!refused && err != nil) {
-			t.Errorf("%s: %v", c.name, err)
+			t.Errorf("%s: got %v, want a refusal: %t", c.name, err, c.refused)
 		}
 	}
 }

@@ -72,6 +72,6 @@ func TestOversizedRequestGetsItsError(t *testing.T) {
 	}
 	if res, err := http.ReadResponse(bufio.NewReader(conn), req); err != nil ||
 		res.StatusCode != http.StatusTooManyRequests {
-		t.Errorf("%v, %v", res, err)
+		t.Errorf("got %v, %v; want status TooManyRequests", res, err)
 	}
 }

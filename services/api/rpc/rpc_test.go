@@ -143,7 +143,7 @@ func TestCanonicalJSON(t *testing.T) {
 		// A float64 loses digits of them.
 		var e *Error
 		if _, err := canonicalizeJSON([]byte(in)); !errors.As(err, &e) || e.Reason != v1.Reason_INVALID_JSON_NUMBER {
-			t.Errorf("%s: %v", in, err)
+			t.Errorf("%s: got %v, want INVALID_JSON_NUMBER", in, err)
 		}
 		request := bytes.NewBufferString(`{"records":[{"value":{"json":` + in + `}}]}`)
 		if err := newJSONCodec(nil).UnmarshalRead(t.Context(), request, &v1.ProduceRequest{}); !errors.As(err, &e) ||
@@ -166,7 +166,7 @@ func TestCanonicalJSON(t *testing.T) {
 		_, err := Bytes(&v1.Payload{Form: &v1.Payload_Json{Json: v}})
 		var e *Error
 		if !errors.As(err, &e) || e.Reason != v1.Reason_INVALID_JSON_NUMBER || !strings.Contains(e.Text, "text") {
-			t.Errorf("%s: %v", in, err)
+			t.Errorf("%s: got %v, want INVALID_JSON_NUMBER and the text %q", in, err, "text")
 		}
 		if _, err := canonicalizeJSON([]byte(in)); !errors.As(err, &e) || e.Reason != v1.Reason_INVALID_JSON_NUMBER {
 			t.Errorf("%s, from its text: %v", in, err)
@@ -325,7 +325,7 @@ func TestMissingContentTypeIsNamed(t *testing.T) {
 		}
 		if res.StatusCode != want ||
 			(want == 415 && !strings.Contains(string(body), "Content-Type: application/json")) {
-			t.Errorf("%q: %d %s", kind, res.StatusCode, body)
+			t.Errorf("%q: got %d %s, want status %d", kind, res.StatusCode, body, want)
 		}
 	}
 }

@@ -28,9 +28,7 @@ func TestPanicInAnUpgradedProtocolIsLogged(t *testing.T) {
 	defer func() { _ = conn.Close() }()
 	line := make([]byte, 1<<20)
 	n, _ := logged.Read(line)
-	if text := string(
-		bytes.TrimSpace(line[:n]),
-	); !strings.Contains(text, "ERROR") ||
+	if text := string(bytes.TrimSpace(line[:n])); !strings.Contains(text, "ERROR") ||
 		!strings.Contains(text, "broken") {
 		t.Errorf("logged %q", text)
 	}

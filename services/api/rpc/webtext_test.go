@@ -121,7 +121,7 @@ func TestWebTextRequestsAreCheckedAfterDecoding(t *testing.T) {
 		for _, body := range []io.Reader{strings.NewReader(c.body), withoutLength} {
 			res, err := http.Post(url+malachiv1connect.ProduceServiceProduceProcedure, webTextType, body)
 			if err != nil {
-				t.Fatalf("%s: %v", name, err)
+				t.Fatalf("%s: got %v, want no error", name, err)
 			}
 			var all strings.Builder // the status is in the header or in the last frame
 			res.Header.Write(&all)

@@ -33,7 +33,7 @@ func viewAfter(t *testing.T, on []storage.BrokerID, more ...metadata.Command) *m
 			t.Fatal(err)
 		}
 		if r, err := m.Apply(b); err != nil || r.Outcome != metadata.OutcomeOK {
-			t.Fatalf("%T: %+v, %v", c, r, err)
+			t.Fatalf("%T: got %+v, %v; want OutcomeOK", c, r, err)
 		}
 	}
 	return m.View()

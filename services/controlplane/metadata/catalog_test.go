@@ -21,7 +21,7 @@ func TestCatalogCoversTheRing(t *testing.T) {
 				t.Fatal(err)
 			}
 			if r, err := m.Apply(b); err != nil || r.Outcome != OutcomeOK {
-				t.Fatalf("%T: %+v, %v", c, r, err)
+				t.Fatalf("%T: got %+v, %v; want OutcomeOK", c, r, err)
 			}
 		}
 		return m.View()

@@ -70,7 +70,7 @@ func TestGroupsAreDeletedWithTheirTopic(t *testing.T) {
 		initCommand(everything), create("bills", 1), joining(1), acting(1, 1, at(0, 0, 0, 30)),
 	} {
 		if r := apply(t, m, c); r.Outcome != OutcomeOK {
-			t.Fatalf("%+v: %+v", c, r)
+			t.Fatalf("%+v: got %+v, want OutcomeOK", c, r)
 		}
 	}
 	id := GroupID{uid(1), "readers"}
@@ -81,7 +81,7 @@ func TestGroupsAreDeletedWithTheirTopic(t *testing.T) {
 	for _, v := range []*View{m.View(), back.View()} {
 		if g := v.Group(id); g == nil || g.Positions[0].Offset != 30 || g.Positions[0].Owner != member(1) ||
 			g.Members[0].Heartbeats != 1 {
-			t.Fatalf("%+v", g)
+			t.Fatalf("got %+v, want offset 30, owned by member 1 after one heartbeat", g)
 		}
 	}
 	apply(t, back, &DeleteTopic{Name: "bills", Nonce: nonce(22), Time: 900})
@@ -89,7 +89,7 @@ func TestGroupsAreDeletedWithTheirTopic(t *testing.T) {
 		t.Fatalf("a group of a deleted topic: %+v", g)
 	}
 	if r := apply(t, back, acting(1, 1)); r.Groups[0].Outcome != OutcomeNotFound {
-		t.Fatalf("%+v", r)
+		t.Fatalf("got %+v, want OutcomeNotFound", r)
 	}
 }
 
@@ -111,7 +111,7 @@ func TestGroupsAreImportedWithTheirTopic(t *testing.T) {
 	}
 	for _, o := range []storage.Offset{12, 100} {
 		if r := must(t, m, restoring(o)); r.Groups[0].Outcome != OutcomeOK {
-			t.Fatalf("%+v", r)
+			t.Fatalf("got %+v, want OutcomeOK", r)
 		}
 	}
 	back := New(storage.CurrentLevel) // in the middle of the import
@@ -125,7 +125,7 @@ func TestGroupsAreImportedWithTheirTopic(t *testing.T) {
 	}
 	if g := back.View().Group(id); g == nil || g.Positions[0].Position != at(0, 0, 0, 31) || g.Generation != 7 ||
 		g.Committed != 100 || len(g.Members) > 0 {
-		t.Errorf("%+v", g)
+		t.Errorf("got %+v, want offset 31, generation 7, commit time 100 and no members", g)
 	}
 	late := restoring(3)
 	late.Changes[0].Group = "late"

@@ -98,21 +98,21 @@ func TestImportIsAtomic(t *testing.T) {
 	top, o := m.View().Topic("orders")
 	if o != OutcomeOK || top.Policy != "week" || top.RestoreTime != 960 || len(top.Owners()) != 1 ||
 		top.Owners()[0].ID.Timeline != 77 || top.Segments() != 3 {
-		t.Fatalf("%+v", top)
+		t.Fatalf("got %+v, want OutcomeOK, Policy week, RestoreTime 960, 1 owner, Timeline 77 and Segments 3", top)
 	}
 	refused(t, m, finishImport(10, true), OutcomeConflict)
 	refused(t, m, importTopic(12), OutcomeExists)
 	seg := top.Ranges()[0].Sealed[0]
 	if !seg.HasData() || seg.Object.Origin == nil || seg.Object.Origin.Topic != uid(2) ||
 		top.Ranges()[0].Sealed[1].HasData() {
-		t.Errorf("%+v", seg)
+		t.Errorf("got %+v, want data from topic 2, followed by a segment without data", seg)
 	}
 	// A foreign object is replaced by an own copy, once.
 	must(t, m, raise(1, 0))
 	must(t, m, mark(top.Ranges()[0].Sealed[0], 1))
 	refused(t, m, raise(1, 1), OutcomeConflict)
 	if o := segmentOf(m, 1).Object; o.Origin != nil || o.Attempt != 1 {
-		t.Errorf("%+v", o)
+		t.Errorf("got %+v, want no Origin and Attempt 1", o)
 	}
 }
 
@@ -133,7 +133,7 @@ func TestRestoreTimeIsCorrectedAfterClockJump(t *testing.T) {
 	}
 	if top := topicOf(t, m, 1); top.RestoreTime != 7000 || top.Ranges()[0].Sealed[0].SealTime != 2008 ||
 		top.Ranges()[0].Sealed[0].CreateTime != 0 {
-		t.Errorf("%+v", top)
+		t.Errorf("got %+v, want RestoreTime 7000, SealTime 2008 and CreateTime 0", top)
 	}
 }
 

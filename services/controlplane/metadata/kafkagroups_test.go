@@ -66,7 +66,7 @@ func TestKafkaGroupSurvivesSnapshotSplitAndRecovery(t *testing.T) {
 	}
 	want := group.Offsets{{Next: 7, Metadata: "\xff"}, {Partition: 1, Next: 4}}
 	if g := v.Group(GroupID{uid(1), "readers"}); g == nil || !slices.Equal(g.Offsets, want) || len(g.Members) > 0 {
-		t.Errorf("%+v", g)
+		t.Errorf("got %+v, want %v and no members", g, want)
 	}
 }
 
@@ -75,7 +75,7 @@ func TestKafkaOffsetsReplaceNoNativeGroupAndAreLimited(t *testing.T) {
 	expect := func(c *ChangeGroups, want Outcome) {
 		t.Helper()
 		if got := must(t, m, c).Groups[0]; got.Outcome != want {
-			t.Fatalf("%+v", got)
+			t.Fatalf("got %+v, want the outcome %v", got, want)
 		}
 	}
 	must(t, m, initCommand(everything))

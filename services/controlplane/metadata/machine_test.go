@@ -419,7 +419,7 @@ func TestHigherLevelStopsTheMachine(t *testing.T) {
 		must(t, m, create("orders", 1))
 		before := snapshot(t, m)
 		if _, err := m.Apply(entry); !errors.Is(err, storage.ErrNewerFormat) {
-			t.Fatalf("%s: %v", name, err)
+			t.Fatalf("%s: got %v, want ErrNewerFormat", name, err)
 		}
 		// Nothing that follows is applied either: what was skipped might change what it means.
 		b, err := Encode(create("after", 2))

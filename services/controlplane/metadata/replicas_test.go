@@ -42,7 +42,7 @@ func TestReplicasMoveBetweenBrokers(t *testing.T) {
 	must(t, m, change(id, 0, ReplicaIncoming, brokerD))
 	if s := seg(); len(s.Replicas) != 3 || !slices.Equal(s.Incoming(), []storage.BrokerID{brokerD}) ||
 		s.ReplicaVersion != 1 {
-		t.Fatalf("%+v", s)
+		t.Fatalf("got %+v, want 3 replicas at version 1, with broker D incoming", s)
 	}
 	if r := must(t, m, change(id, 0, ReplicaIncoming, brokerD)); !r.Already {
 		t.Fatal("the retry was taken for a new step")
@@ -56,7 +56,7 @@ func TestReplicasMoveBetweenBrokers(t *testing.T) {
 	s := seg()
 	if !slices.Equal(s.Replicas, []storage.BrokerID{brokerB, brokerC, brokerD}) || s.Incoming() != nil ||
 		s.ReplicaVersion != 3 || s.Digest != 30 {
-		t.Fatalf("%+v", s)
+		t.Fatalf("got %+v, want brokers B, C and D at version 3, with digest 30", s)
 	}
 	// Delayed duplicates.
 	for _, late := range []*UpdateReplicas{
@@ -148,7 +148,7 @@ func TestResolveRecordsALoss(t *testing.T) {
 	}
 	s := topicOf(t, m, 1).Segment(id)
 	if end, bytes, digest := s.Remaining(); end != 6 || bytes != 700 || digest != 77 || s.End != 10 || s.Digest != 30 {
-		t.Fatalf("%+v", s)
+		t.Fatalf("got %+v, want end 6, bytes 700, digest 77, End 10 and Digest 30", s)
 	}
 	refused(t, m, resolve(1, 21, 6), OutcomeInvalid) // a loss only grows
 	must(t, m, resolve(1, 21, 0))                    // all of it
@@ -179,7 +179,7 @@ func TestLostRegionsAreValidatedAndOnlyGrow(t *testing.T) {
 	must(t, m, resolve(0, 20, 10, b))
 	if s := topicOf(t, m, 1).Segment(id); s.Loss().From != 10 || len(s.Loss().Regions) != 1 || !s.HasData() ||
 		s.LocalWanted != MaxReplicas {
-		t.Fatalf("%+v, %+v", s, s.Loss())
+		t.Fatalf("got %+v, %+v; want a segment with data, one lost region and a loss from offset 10", s, s.Loss())
 	}
 	refused(t, m, resolve(1, 21, 10, b), OutcomeInvalid)    // nothing new
 	refused(t, m, resolve(1, 21, 10, a, c), OutcomeInvalid) // what is lost stays lost
@@ -211,7 +211,7 @@ func TestOnlyOperatorCanSealWithoutLostReplicas(t *testing.T) {
 	r := must(t, m, s)
 	// Lost records may have been read, so their offsets are not reused.
 	if end, _, _ := r.Segment.Remaining(); end != 10 || r.Segment.End != 10+1<<40 || r.Segment.LossKnown() {
-		t.Fatalf("%+v", r.Segment)
+		t.Fatalf("got %+v, want 10 records, followed by a jump for an unknown loss", r.Segment)
 	}
 	o = open("orders", 1, 1, 10, 12)
 	refused(t, m, o, OutcomeConflict) // the next segment starts after the gap

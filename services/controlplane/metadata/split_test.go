@@ -134,7 +134,7 @@ func TestInvalidArcDoesNotStopTheTarget(t *testing.T) {
 		"uninitialized": chunksOf(t, target.View())[0], "with an outgoing arc": chunksOf(t, source.View())[0],
 	} {
 		if r := apply(t, target, bad); r.Outcome != OutcomeInvalid || target.View().Initialized() {
-			t.Fatalf("%s: %+v", name, r)
+			t.Fatalf("%s: got %+v, want OutcomeInvalid and not Initialized", name, r)
 		}
 	}
 	must(t, target, good)

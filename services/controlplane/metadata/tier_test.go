@@ -98,7 +98,7 @@ func TestEvictionRequiresObject(t *testing.T) {
 	}
 	refused(t, m, forget, OutcomeConflict) // the object is the only copy
 	if s := segmentOf(m, 0); len(s.Replicas) != 0 || s.Object == nil {
-		t.Errorf("%+v", s)
+		t.Errorf("got %+v, want no replicas and Object set", s)
 	}
 }
 
@@ -148,7 +148,7 @@ func TestRenewedObjectStaysValidUntilReplaced(t *testing.T) {
 		return why == ""
 	}
 	if s := segmentOf(m, 0); s.Object.Attempt != 1 || !alive(1) || alive(2) || !alive(3) {
-		t.Errorf("%+v", s.Object)
+		t.Errorf("got %+v, want attempt 1, with only attempt 2 dead", s.Object)
 	}
 	refused(t, m, mark(segmentOf(m, 0), 2), OutcomeConflict)
 	if r := must(t, m, mark(segmentOf(m, 0), 1)); !r.Already { // a late copy of the first mark
@@ -156,7 +156,7 @@ func TestRenewedObjectStaysValidUntilReplaced(t *testing.T) {
 	}
 	must(t, m, mark(segmentOf(m, 0), 3))
 	if s := segmentOf(m, 0); s.Object.Attempt != 3 || alive(1) || !alive(3) {
-		t.Errorf("%+v", s.Object)
+		t.Errorf("got %+v, want attempt 3 alive, and attempt 1 dead", s.Object)
 	}
 	refused(t, m, mark(segmentOf(m, 0), 4), OutcomeConflict)
 }
@@ -185,7 +185,7 @@ func TestStartAdvancesOnlyToSealedSegmentEnds(t *testing.T) {
 	topic, _ := m.View().Topic("orders")
 	r := topic.ranges[0]
 	if r.Start != 20 || len(r.Sealed) != 1 || r.Sealed[0].ID.Seq != 2 || r.NextSegment != 4 || topic.segments != 2 {
-		t.Errorf("%+v", r)
+		t.Errorf("got %+v, want Start 20, 1 in Sealed, Seq 2, NextSegment 4 and segments 2", r)
 	}
 	if why, _ := m.View().ObsoleteReason(Name{
 		Segment: storage.SegmentID{Range: rangeID(1, 0), Seq: 0}, Attempt: 1,
@@ -326,7 +326,7 @@ func TestLossOutdatesTheObject(t *testing.T) {
 	must(t, m, lose)
 	old := Name{Segment: s.ID, Attempt: 1}
 	if now := segmentOf(m, 0); !now.Outdated() || now.WantedReplicas(3) != 3 {
-		t.Fatalf("%+v", now)
+		t.Fatalf("got %+v, want an outdated object, and 3 replicas wanted", now)
 	}
 	refused(t, m, drop(), OutcomeConflict)
 	must(t, m, raise(0, 1))
@@ -337,7 +337,7 @@ func TestLossOutdatesTheObject(t *testing.T) {
 	anew.Time = 1
 	must(t, m, anew)
 	if now := segmentOf(m, 0); now.Outdated() || now.Object.Attempt != 2 {
-		t.Errorf("%+v", now.Object)
+		t.Errorf("got %+v, want not Outdated and Attempt 2", now.Object)
 	}
 	if why, _ := m.View().ObsoleteReason(old); why == "" {
 		t.Error("the outdated object is never deleted")

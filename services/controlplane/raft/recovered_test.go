@@ -20,7 +20,7 @@ func TestRecoveryOmitsOnlyLongerLogsOfTheOldHistory(t *testing.T) {
 		"started after recovery": {Committed{Term: 5, Entry: 90, InSnapshot: map[uint64]bool{7: true}}, false},
 	} {
 		if got := r.Omits(c.log); got != c.want {
-			t.Errorf("%s: %v", name, got)
+			t.Errorf("%s: got %v, want %v", name, got, c.want)
 		}
 	}
 }

@@ -47,7 +47,7 @@ func TestConnectionIsReplacedWhenBrokerReturns(t *testing.T) {
 		made.Add(RootShard, uint64(other), nodeHostID(other))
 		at, key, err := made.Resolve(RootShard, uint64(other))
 		if at != "b:1" || err != nil {
-			t.Fatalf("%q, %v", at, err)
+			t.Fatalf("got %q, %v; want %q", at, err, "b:1")
 		}
 		keys[key] = true
 	}

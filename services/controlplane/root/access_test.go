@@ -45,7 +45,7 @@ func TestOlderVersionsRefuseAccessCommands(t *testing.T) {
 			t.Fatal(err)
 		}
 		if _, err := New(storage.LevelAccessControl - 1).Apply(entry); !errors.Is(err, storage.ErrNewerFormat) {
-			t.Errorf("%T: %v", c, err)
+			t.Errorf("%T: got %v, want ErrNewerFormat", c, err)
 		}
 	}
 }

@@ -151,7 +151,7 @@ func TestRetiredReplicas(t *testing.T) {
 	want(t, m, &RetireReplicas{ID: broker, ExpectGeneration: MaxGeneration}, OutcomeLimit)
 	want(t, m, &RetireReplicas{ID: 0x55}, OutcomeUnknownBroker)
 	if b, _ := m.State().Broker(broker); b.Ready() || b.Generation != MaxGeneration {
-		t.Fatalf("%+v", b)
+		t.Fatalf("got %+v, want an unready broker at the highest generation", b)
 	}
 }
 
@@ -203,7 +203,7 @@ func TestPolicy(t *testing.T) {
 	want(t, m, update(1, 1, Settings{ReplicationFactor: ptr(3)}), OutcomeOK)
 	if p := m.State().Policy; p.ReplicationFactor != 3 || p.Quorum() != 2 || p.EffectiveMinReplicas() != 2 ||
 		p.Version != 2 {
-		t.Fatalf("%+v", p)
+		t.Fatalf("got %+v, want ReplicationFactor 3, Quorum 2, EffectiveMinReplicas 2 and Version 2", p)
 	}
 	if r := want(t, m, update(1, 1, Settings{ReplicationFactor: ptr(3)}), OutcomeOK); !r.Already {
 		t.Fatal("changed twice")
@@ -216,7 +216,7 @@ func TestPolicy(t *testing.T) {
 	if p.Quorum() != 3 || p.SpreadBy != "rack" || p.MinDomains != 2 || p.Placement != PlacementHard ||
 		p.SegmentMaxBytes != 1<<20 ||
 		p.SegmentMaxAge != time.Minute || p.MinReplicas != 3 {
-		t.Fatalf("%+v", p)
+		t.Fatalf("got %+v, want all updated settings", p)
 	}
 	want(t, m, update(1, 1, Settings{ReplicationFactor: ptr(3)}), OutcomeOK) // a delayed duplicate
 	if !reflect.DeepEqual(p, m.State().Policy) {

@@ -239,7 +239,7 @@ func TestHigherLevelStopsTheMachine(t *testing.T) {
 		if _, err := m.Apply(entry); !errors.Is(err, storage.ErrNewerFormat) ||
 			!errors.Is(m.Stopped(), storage.ErrNewerFormat) ||
 			!bytes.Equal(before, snapshot(t, m)) {
-			t.Fatalf("%s: %v", name, err)
+			t.Fatalf("%s: got %v, want a machine that stops unchanged, with ErrNewerFormat", name, err)
 		}
 	}
 }

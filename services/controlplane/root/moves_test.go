@@ -43,7 +43,7 @@ func TestBucketMoveCarriesClaimAndIsReversible(t *testing.T) {
 	if st := m.State(); st.Claim("b") != claimOf(1) || st.Claim("a").Epoch != 0 ||
 		st.Location("a") != (Location{"b", 1}) ||
 		st.Location("b") != st.Location("a") {
-		t.Errorf("%+v", st.Buckets)
+		t.Errorf("got %+v, want bucket a and its claim moved to b", st.Buckets)
 	}
 	want(t, m, &ClaimBucket{URL: "a", Next: claimOf(1)}, OutcomeConflict)
 	want(t, m, &MoveBucket{From: "a", To: "c", ExpectVersion: 2}, OutcomeOK)
@@ -51,12 +51,12 @@ func TestBucketMoveCarriesClaimAndIsReversible(t *testing.T) {
 	want(t, m, &ClaimBucket{URL: "a2", Next: claimOf(5)}, OutcomeOK)
 	want(t, m, &MoveBucket{From: "c", To: "a2", ExpectVersion: 3, KeepClaim: true}, OutcomeOK)
 	if st := m.State(); st.Claim("a2") != claimOf(5) || st.Location("a").URL != "a2" {
-		t.Errorf("%+v", st.Buckets)
+		t.Errorf("got %+v, want bucket a moved to a2, with claim 5", st.Buckets)
 	}
 	want(t, m, &MoveBucket{From: "a2", To: "a", ExpectVersion: 4}, OutcomeOK) // moves it back
 	if st := m.State(); st.Location("a") != (Location{"a", 1}) || st.Location("c") != st.Location("a") ||
 		st.Location("a2") != st.Location("a") {
-		t.Errorf("%+v", st.Buckets)
+		t.Errorf("got %+v, want c and a2 to be aliases of a", st.Buckets)
 	}
 }
 

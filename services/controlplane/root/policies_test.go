@@ -180,7 +180,7 @@ func TestMissingPolicyRetainsAllData(t *testing.T) {
 	}, OutcomeOK)
 	want(t, m, &UpdatePolicy{Name: "p", Create: true, Nonce: nonce(3), ExpectVersion: 2}, OutcomeOK)
 	if p, ok := m.State().NamedPolicy("p"); !ok || !p.Tiers().Resolved || !p.Tiers().RetentionAge.On {
-		t.Fatalf("%+v", p)
+		t.Fatalf("got %+v, want Resolved and On", p)
 	}
 	want(t, m, &DeletePolicy{Name: "p", Nonce: nonce(4), ExpectVersion: 2}, OutcomeConflict)
 	want(t, m, &DeletePolicy{Name: "p", Nonce: nonce(5), ExpectVersion: 3}, OutcomeOK)

@@ -55,7 +55,7 @@ func TestCanceledSplitNeverReturns(t *testing.T) {
 	want(t, m, startSplit(0, 3, 5, 1), OutcomeConflict)
 	want(t, m, &ConfirmVnode{Vnode: 2}, OutcomeInvalid)
 	if ring := m.State().Ring; !reflect.DeepEqual(ring.Vnodes, before) || ring.NextID() != 3 {
-		t.Fatalf("%+v", ring)
+		t.Fatalf("got %+v, want the former vnodes, and 3 as the next ID", ring)
 	}
 }
 

@@ -42,7 +42,7 @@ func TestOversizedArcIsRefused(t *testing.T) {
 		Vnode: s.ring().Vnode(1), Source: source, Target: s.group(1).head(), Unready: func() string { return "" },
 	})
 	if _, cancels := step.Root.(*root.CancelSplit); !cancels || !errors.Is(err, storage.ErrArcTooLarge) {
-		t.Fatalf("%+v, %v", step, err)
+		t.Fatalf("got %+v, %v; want a cancellation with ErrArcTooLarge", step, err)
 	}
 }
 

@@ -32,7 +32,7 @@ func TestClockJumpIsDetected(t *testing.T) {
 	} {
 		if until, by := (baseline{start: start, last: c.last}).detectJump(start.Add(2 * year)); by != c.by ||
 			(by != 0 && until != c.last) {
-			t.Errorf("%s: %v %v", c.name, until, by)
+			t.Errorf("%s: got %v %v, want %v %v", c.name, until, by, c.last, c.by)
 		}
 	}
 }

@@ -32,7 +32,7 @@ func TestKeyFile(t *testing.T) {
 	put(t, path, keyLines(1))
 	k, err := OpenKeys(path, Deps{Logger: log.logger()})
 	if err != nil || len(k.Keys()) != 1 || k.Keys()[0][0] != 1 {
-		t.Fatalf("%v", err)
+		t.Fatalf("got %v, want the one valid key", err)
 	}
 	var used [][]byte
 	refuse := errors.New("not now")
@@ -178,10 +178,10 @@ func TestWatchUnderTLS(t *testing.T) {
 	}
 	defer c.Close()
 	if b, err := io.ReadAll(c); string(b) != "hello" || err != nil {
-		t.Fatalf("%q, %v", b, err)
+		t.Fatalf("got %q, %v; want %q", b, err, "hello")
 	}
 	if err := <-done; err != nil || log.text() != "" {
-		t.Fatalf("%v %s", err, log.text())
+		t.Fatalf("got %v %s, want no text", err, log.text())
 	}
 }
 
@@ -209,7 +209,7 @@ func TestRequireSecure(t *testing.T) {
 		err := RequireSecure(c.addr, c.secure, c.insecure)
 		if (err == nil) != c.ok ||
 			(err != nil && (!errors.Is(err, storage.ErrInvalid) || strings.Contains(err.Error(), "\n"))) {
-			t.Errorf("%+v: %v", c, err)
+			t.Errorf("%+v: got %v, want success: %t, or else ErrInvalid on one line", c, err, c.ok)
 		}
 	}
 	if err := RequireSecure("0.0.0.0:4042", false, false); !strings.Contains(err.Error(),

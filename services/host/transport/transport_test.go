@@ -222,12 +222,12 @@ func TestMutualTLSSucceeds(t *testing.T) {
 	stranger := mustOpen(t, issue(t, theirs, want{name: "stranger"}), Deps{})
 	addr := serve(t, a.mutualServer(acceptAny))
 	if who, err := call(t, b.Transport(), addr); err != nil || who != "b" {
-		t.Fatalf("%q, %v", who, err)
+		t.Fatalf("got %q, %v; want %q", who, err, "b")
 	}
 	// By a name that the certificate has, too; not by one that it lacks.
 	_, port, _ := net.SplitHostPort(addr)
 	if who, err := call(t, b.Transport(), "localhost:"+port); err != nil || who != "b" {
-		t.Fatalf("%q, %v", who, err)
+		t.Fatalf("got %q, %v; want %q", who, err, "b")
 	}
 	elsewhere := mustOpen(t, issue(t, ours, want{name: "c", hosts: []string{"elsewhere"}}), Deps{})
 	if _, err := call(t, b.Transport(), serve(t, elsewhere.mutualServer(acceptAny))); err == nil ||
@@ -279,7 +279,7 @@ func TestOnlyBrokersAreServed(t *testing.T) {
 	api := mustOpen(t, f, Deps{})
 	if who, err := call(t, &http.Transport{TLSClientConfig: &tls.Config{RootCAs: roots}},
 		serve(t, api.Server())); err != nil || who != "nobody" {
-		t.Fatalf("%q, %v", who, err)
+		t.Fatalf("got %q, %v; want %q", who, err, "nobody")
 	}
 	if api.Mutual() || !a.Mutual() {
 		t.Fatal("mutual TLS is reported incorrectly")
@@ -316,7 +316,7 @@ func TestBrokerNames(t *testing.T) {
 	} {
 		other := mustOpen(t, issue(t, a, want{name: host, hosts: []string{host}}), Deps{})
 		if who, err := call(t, other.Transport(), addr); (err == nil) != good {
-			t.Errorf("%s: %q, %v", host, who, err)
+			t.Errorf("%s: got %q, %v; want success: %t", host, who, err, good)
 		}
 	}
 	if !hasName(s.current.Load().cert.Leaf, []string{"127.0.0.1"}) ||
@@ -426,7 +426,7 @@ func TestChangedFilesAreReloaded(t *testing.T) {
 	step := func(name string) {
 		t.Helper()
 		if who, err := call(t, tr, addr); err != nil || !strings.HasPrefix(who, "b") {
-			t.Fatalf("%s: %q, %v", name, who, err)
+			t.Fatalf("%s: got %q, %v; want the prefix %q", name, who, err, "b")
 		}
 	}
 	for _, s := range []struct {
@@ -597,7 +597,7 @@ func TestCertificateMustBeForTheAdvertisedName(t *testing.T) {
 		var fault *FileError
 		if err := Check(files, host, nil, ""); !errors.As(err, &fault) ||
 			!strings.Contains(err.Error(), "not valid for "+host) {
-			t.Errorf("%s: %v", host, err)
+			t.Errorf("%s: got %v, want a certificate that is not valid for that host", host, err)
 		}
 	}
 	s, err := Open(files, Deps{})

@@ -20,7 +20,7 @@ func TestBinaryFilesAreNamed(t *testing.T) {
 		_, _, whole := Normalize([]byte(text))
 		for _, err := range []error{streamed, whole} {
 			if (err == nil) != (name == "") || !strings.Contains(fmt.Sprint(err), name) {
-				t.Errorf("%.20q: %v", text, err)
+				t.Errorf("%.20q: got %v, want an error that names %q, unless that is empty", text, err, name)
 			}
 		}
 		if _, err := NewLines(strings.NewReader(text), 1000, true).Next(); err != nil {

@@ -15,12 +15,12 @@ func TestKeyFieldWithDotsAndEncodings(t *testing.T) {
 		"{\"k8s.pod.name\":\"e\",\"user\":\"M\xfcller\"}": "e",
 	} {
 		if key, err := KeyField([]byte(line), "k8s.pod.name"); err != nil || string(key) != want {
-			t.Errorf("%q: %q, %v", line, key, err)
+			t.Errorf("%q: got %q, %v; want %v", line, key, err, want)
 		}
 	}
 	for line, cause := range map[string]string{"{\"id\":\"M\xfcller\"}": "iconv", `{"id":"\ud83d"}`: "Unicode"} {
 		if key, err := KeyField([]byte(line), "id"); err == nil || !strings.Contains(err.Error(), cause) {
-			t.Errorf("%q: %q, %v", line, key, err)
+			t.Errorf("%q: got %q, %v; want the text %q", line, key, err, cause)
 		}
 	}
 }
@@ -30,7 +30,7 @@ func TestOnlySmallIntegersAreNormalized(t *testing.T) {
 		"50e-1": "5", "-0.0e9": "0", "1e-999999": "1e-999999", "1e999999": "1e999999", "true": "true",
 	} {
 		if got := normalizeInteger([]byte(text)); string(got) != want {
-			t.Errorf("%s: %s", text, got)
+			t.Errorf("%s: got %s, want %v", text, got, want)
 		}
 	}
 }

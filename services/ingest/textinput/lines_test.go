@@ -94,7 +94,7 @@ func TestUnsupportedEncodingsAreRefused(t *testing.T) {
 		_, err := NewLines(strings.NewReader(in), 100, false).Next()
 		if want == "" {
 			if err != nil {
-				t.Errorf("%q: %v", in, err)
+				t.Errorf("%q: got %v, want no error", in, err)
 			}
 			continue
 		}

@@ -108,7 +108,7 @@ func TestTargetsHaveTheirOwnProducersAndPositions(t *testing.T) {
 		want := uint64(crc32.Checksum([]byte("kvdeleted"), castagnoli))<<32 | 7
 		if err != nil || seen[h.Producer] || !h.Kafka || h.Epoch != 7 || h.Sequence != want ||
 			(to.Pinned && uint64(h.Lowest) != bits.Reverse64(uint64(to.Partition))) {
-			t.Errorf("%+v: %+v, %v", to, h, err)
+			t.Errorf("%+v: got %+v, %v; want a new Kafka producer at epoch 7 and sequence %v", to, h, err, want)
 		}
 		seen[h.Producer] = true
 	}

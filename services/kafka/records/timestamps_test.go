@@ -35,7 +35,7 @@ func TestTimestampsAreCheckedAgainstTheTopicsRules(t *testing.T) {
 			t.Errorf("%+v: got %d, %v", c, got, err)
 		}
 		if c.want == refused && (!errors.Is(err, ErrTimestamp) || !strings.Contains(err.Error(), c.text)) {
-			t.Errorf("%+v: %v", c, err)
+			t.Errorf("%+v: got %v, want ErrTimestamp and the text %q", c, err, c.text)
 		}
 	}
 }

@@ -29,7 +29,7 @@ func TestSASLSettingsOfJavaAndKcat(t *testing.T) {
 	} {
 		s, err := ParseSettings([]byte(head+c.text), os.ReadFile)
 		if err != nil {
-			t.Fatalf("%q: %v", c.text, err)
+			t.Fatalf("%q: got %v, want no error", c.text, err)
 		}
 		_, first, err := s.sasl.Authenticate(t.Context(), "a:1")
 		if err != nil || s.sasl.Name() != c.mechanism || !strings.HasPrefix(string(first), c.first) {
@@ -119,7 +119,7 @@ func TestBrokenJAASContinuationIsExplained(t *testing.T) {
 	for _, end := range []string{" \\ \n", "\n"} {
 		_, err := ParseSettings([]byte(head+end+`username="u" password="p";`), os.ReadFile)
 		if !errors.Is(err, errMalformedJAAS) {
-			t.Errorf("%q: %v", end, err)
+			t.Errorf("%q: got %v, want errMalformedJAAS", end, err)
 		}
 	}
 }

@@ -20,7 +20,7 @@ func TestPropertiesAreReadAsJavaWritesThem(t *testing.T) {
 		"\ufeff# c\r\na.b = x\\\r\n  y\r\n", "a.b:\\u0078y", "! c\\\na.b xy", "\xff\xfea\x00.\x00b\x00=\x00x\x00y\x00",
 	} {
 		if all, err := parseProperties([]byte(text)); err != nil || len(all) != 1 || all["a.b"].value != "xy" {
-			t.Errorf("%q: %v, %v", text, all, err)
+			t.Errorf("%q: got %v, %v; want only a.b=xy", text, all, err)
 		}
 	}
 }
@@ -33,7 +33,7 @@ func TestSettingErrorsQuoteNoSecret(t *testing.T) {
 	} {
 		_, err := ParseSettings([]byte(head+tail), os.ReadFile)
 		if err == nil || !strings.Contains(err.Error(), want) || strings.Contains(err.Error(), "hunter2") {
-			t.Errorf("%q: %v", tail, err)
+			t.Errorf("%q: got %v, want the text %q and not the text %q", tail, err, want, "hunter2")
 		}
 	}
 }

@@ -27,7 +27,7 @@ func newTopic(t *testing.T, partitions int, later ...int) *metadata.Topic {
 			t.Fatal(err)
 		}
 		if r, err := machine.Apply(entry); err != nil || r.Outcome != metadata.OutcomeOK {
-			t.Fatalf("%T: %+v, %v", cmd, r, err)
+			t.Fatalf("%T: got %+v, %v; want OutcomeOK", cmd, r, err)
 		}
 	}
 	apply(&metadata.InitVnode{Cluster: storage.ClusterID{7}, RingVersion: 1, Arcs: []metadata.Arc{{Last: ^uint64(0)}}})

@@ -203,17 +203,17 @@ func TestGUIDAndVersionAreFound(t *testing.T) {
 		f.set("/schemas/guids/ab000000-0000-0000-0000-0000000000cd/ids", `[{"context":".","id":1}]`)
 		k, err := f.Find(f.Context(), schema.Name{GUID: schema.GUID{0: 0xab, 15: 0xcd}}, time.Time{})
 		if err != nil || k.ID != 1 || k.Type != schema.Avro {
-			f.Errorf("%+v, %v", k, err)
+			f.Errorf("got %+v, %v; want the Avro schema 1", k, err)
 		}
 		f.set("/subjects/a%2F..%3Fb/versions/latest", `{"id":1,"version":4,"schema":"\"int\""}`)
 		v, err := f.FindVersion(f.Context(), "a/..?b", registry.Latest)
 		if err != nil || v != (registry.Version{Number: 4, ID: 1}) {
-			f.Errorf("%+v, %v", v, err)
+			f.Errorf("got %+v, %v; want version 4 with ID 1", v, err)
 		}
 		f.expectRequests(requestsPerLookup + 2)
 		for _, subject := range []string{"..", "absent"} {
 			if _, err := f.FindVersion(f.Context(), subject, 1); !errors.Is(err, registry.ErrVersionNotFound) {
-				f.Errorf("%s: %v", subject, err)
+				f.Errorf("%s: got %v, want ErrVersionNotFound", subject, err)
 			}
 		}
 		f.expectRequests(1)
@@ -319,7 +319,7 @@ func TestReferencesComeOnceAndAfterTheirOwn(t *testing.T) {
 		}
 		want := []schema.Reference{{Name: "c", Text: "C"}, {Name: "a", Text: "A"}, {Name: "b", Text: "B"}}
 		if source, _ := k.ReadSource(); source.Text != "main" || !slices.Equal(source.References, want) {
-			f.Errorf("%+v", source)
+			f.Errorf("got %+v, want Text main and %v", source, want)
 		}
 		f.expectRequests(requestsPerLookup + len(want))
 	})
@@ -479,7 +479,7 @@ func TestConfigNamesOneURLWithoutCredentials(t *testing.T) {
 		{URL: "https://a.example/,https://b.example/"}:         false,
 	} {
 		if err := cfg.Check(); (err == nil) != valid || (err != nil && strings.Contains(err.Error(), "secret")) {
-			t.Errorf("%+v: %v", cfg, err)
+			t.Errorf("%+v: got %v, want success: %t, and no secret", cfg, err, valid)
 		}
 	}
 }

@@ -78,7 +78,7 @@ func FuzzRequests(f *testing.F) {
 			}
 			w := api.send(request, body, nil)
 			if w.Code >= http.StatusInternalServerError {
-				t.Fatalf("%q: %d %s\n%s", line, w.Code, w.Body, &log)
+				t.Fatalf("%q: got %d %s, want a status below 500\n%s", line, w.Code, w.Body, &log)
 			}
 			if _, pattern := routes.Handler(r); pattern != "" && w.Code >= http.StatusBadRequest {
 				var refusal struct {
@@ -87,7 +87,8 @@ func FuzzRequests(f *testing.F) {
 				}
 				err := json.Unmarshal(w.Body.Bytes(), &refusal, json.RejectUnknownMembers(true))
 				if err != nil || statusOf(refusal.Code) != w.Code || refusal.Message == "" {
-					t.Fatalf("%q: %d %s", line, w.Code, w.Body)
+					t.Fatalf("%q: got %d %s, want a message, and an error code that fits the status",
+						line, w.Code, w.Body)
 				}
 			}
 			api.checkIDs(seen)

@@ -211,10 +211,10 @@ func TestDecommissioningTargetIsReplaced(t *testing.T) {
 	target := w.step(c, seg.ID).Broker
 	w.Absent[target] = replaceAfter + time.Second
 	if cmd := w.step(c, seg.ID); cmd.Change != metadata.ReplicaDrop || cmd.Broker != target {
-		t.Fatalf("%+v", cmd)
+		t.Fatalf("got %+v, want to drop the replica of %v", cmd, target)
 	}
 	if cmd := w.step(c, seg.ID); cmd.Change != metadata.ReplicaIncoming || cmd.Broker == target {
-		t.Fatalf("%+v", cmd)
+		t.Fatalf("got %+v, want a new replica on another broker than %v", cmd, target)
 	}
 }
 

@@ -99,7 +99,7 @@ func TestObjectIsCheckedBeforeRecordingLoss(t *testing.T) {
 			w.Do(func() { w.Assembled, w.AssembleErr = step.holds, step.err })
 			if _, err := c.Resolve(t.Context(), seg.ID, offset(0), false); !errors.Is(err, storage.ErrConflict) ||
 				!strings.Contains(err.Error(), step.says) {
-				t.Errorf("%s: %v", step.says, err)
+				t.Errorf("%s: got %v, want ErrConflict and the text %q", step.says, err, step.says)
 			}
 		}
 		w.Do(func() { w.Assembled, w.AssembleErr = rangelog.Recorded{End: 6, Bytes: 600, Digest: 6}, nil })
@@ -142,7 +142,7 @@ func TestOnlyUnrecoverableBatchesAreDeclaredLost(t *testing.T) {
 		if err != nil || plan.CanLoseFrom == nil || *plan.CanLoseFrom != 7 ||
 			!strings.HasPrefix(plan.Advice, "1 offsets, starting at 7") ||
 			!strings.Contains(plan.Advice, "2 later offsets") {
-			t.Fatalf("%+v, %v", plan, err)
+			t.Fatalf("got %+v, %v; want one lost offset at 7, and 2 later ones", plan, err)
 		}
 		if _, err := c.Resolve(t.Context(), seg.ID, offset(7), false); err != nil {
 			t.Fatal(err)

@@ -293,7 +293,7 @@ func TestAppendRequiresQuorum(t *testing.T) {
 	}
 	f.gate.Unlock()
 	if o := <-waits; o.err != nil || o.a.Base != 21 {
-		t.Fatal(o)
+		t.Fatalf("got %+v, want Base 21", o)
 	}
 	g.gate.Unlock()
 	testwait.Until(c.t, "all hold it", func() bool { return f.end() == 22 && g.end() == 22 })

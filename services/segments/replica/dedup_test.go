@@ -62,7 +62,7 @@ func (h *timeline) must(cmd metadata.Command) metadata.Result {
 	}
 	r, err := h.machine.Apply(b)
 	if err != nil || r.Outcome != metadata.OutcomeOK {
-		h.t.Fatalf("%T: %+v, %v", cmd, r, err)
+		h.t.Fatalf("%T: got %+v, %v; want OutcomeOK", cmd, r, err)
 	}
 	return r
 }
@@ -214,7 +214,7 @@ func TestResendWaitsForTheOriginal(t *testing.T) {
 	c.brokers[1].gate.Unlock()
 	o := <-first
 	if o.err != nil || o.a.Duplicate {
-		t.Fatal(o)
+		t.Fatalf("got %+v, want not Duplicate", o)
 	}
 	c.isDuplicate(<-again, o.a)
 	c.isDuplicate(<-s.send(c, 2, seg, 1), o.a)
@@ -521,7 +521,7 @@ func TestOtherRecordsUnderAUsedSequenceAreRefused(t *testing.T) {
 	mustRefuse := func(when string, o outcome, unknown bool) {
 		t.Helper()
 		if !errors.Is(o.err, storage.ErrStaleSequence) || errors.Is(o.err, storage.ErrOutcomeUnknown) != unknown {
-			t.Errorf("%s: %+v", when, o)
+			t.Errorf("%s: got %+v, want ErrStaleSequence, with an unknown outcome: %t", when, o, unknown)
 		}
 	}
 	c.brokers[1].gate.Lock()

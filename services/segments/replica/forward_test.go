@@ -82,7 +82,7 @@ func TestForwardReturnsPartialResultsAtDeadline(t *testing.T) {
 		t.Fatal(err)
 	}
 	if a := res.GetAnswers(); !a[0].GetError().GetOutcomeUnknown() || a[1].GetError() != nil {
-		t.Errorf("%v", a)
+		t.Errorf("got %v, want an unknown outcome, and then a success", a)
 	}
 }
 

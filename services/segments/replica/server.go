@@ -360,12 +360,10 @@ func (v *Server) Ends(_ context.Context, req *intrav1.EndsRequest) (*intrav1.End
 		}
 		end, err := v.s.Committed(id)
 		out.Ends = append(out.Ends, &intrav1.SegmentEnd{
-			Committed: uint64(
-				end,
-			),
-			Controls: v.listControls(id),
-			Unused:   v.s.CountUnused(id),
-			Error:    rpc.PeerError(err),
+			Committed: uint64(end),
+			Controls:  v.listControls(id),
+			Unused:    v.s.CountUnused(id),
+			Error:     rpc.PeerError(err),
 		})
 	}
 	return out, nil

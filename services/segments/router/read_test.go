@@ -21,7 +21,7 @@ func TestReadIsCorruptOnlyIfNoSourceCanStillHaveTheData(t *testing.T) {
 	} {
 		err := joinReadErrors(slices.Clone(c.sources))
 		if errors.Is(err, storage.ErrUnavailable) == c.final || (c.final && errors.Is(err, storage.ErrUnknownSegment)) {
-			t.Errorf("%v: %v", c.sources, err)
+			t.Errorf("%v: got %v, want a final error: %t", c.sources, err, c.final)
 		}
 	}
 }

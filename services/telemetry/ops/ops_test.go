@@ -23,7 +23,7 @@ func TestProfilesAreLocalOnlyByDefault(t *testing.T) {
 		w := httptest.NewRecorder()
 		s.restrictToLoopback(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {})).ServeHTTP(w, r)
 		if w.Code != c.want {
-			t.Errorf("%+v: %d", c, w.Code)
+			t.Errorf("%+v: got %d, want status %d", c, w.Code, c.want)
 		}
 	}
 }

@@ -93,7 +93,7 @@ func TestCorruptObjectIsReuploaded(t *testing.T) {
 		}
 		w.Await("all in the bucket", w.Tiered)
 		if now := w.Topic(topic.UID).Segment(seg.ID); now.Object.Attempt < 2 || read(BrokerC) != nil {
-			t.Errorf("%+v", now.Object)
+			t.Errorf("got %+v, want a readable object of a later attempt", now.Object)
 		}
 	})
 }

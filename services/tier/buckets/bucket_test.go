@@ -85,7 +85,7 @@ func TestOpenErrorIsClearedOnSuccess(t *testing.T) {
 				})
 				if _, err := bs.Get(t.Context(), "mem:/"); err == nil || len(bs.Status()) != 1 ||
 					bs.Status()[0].Fault == "" {
-					t.Fatalf("%v, %+v", err, bs.Status())
+					t.Fatalf("got %v, %+v; want 1 statu and Fault set", err, bs.Status())
 				}
 				<-time.After(openRetryInterval + time.Second)
 				b, err := bs.Get(t.Context(), "mem:/")

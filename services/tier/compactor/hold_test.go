@@ -32,7 +32,7 @@ func TestRecoveryKeepsHolds(t *testing.T) {
 		})
 		f.Root = *next
 		if res.Outcome != root.OutcomeOK {
-			t.Fatal(res)
+			t.Fatalf("got %+v, want OutcomeOK", res)
 		}
 		f.StartAll()
 		f.put(0, "k", "v")

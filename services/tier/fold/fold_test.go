@@ -240,11 +240,8 @@ func TestFoldedEntryOutlivesTheManifestThatNamesIt(t *testing.T) {
 		w.Store.Heal()
 		w.Await("removed", func() bool { return w.CountFolded(topic) == 0 })
 		w.MustSweep()
-		if n := len(
-			ListKeys(t, w.Store, tiering.SegmentPrefix(ClusterID)),
-		) + len(
-			ListKeys(t, w.Store, page.Prefix(ClusterID)),
-		); n != 1 {
+		objects := ListKeys(t, w.Store, tiering.SegmentPrefix(ClusterID))
+		if n := len(objects) + len(ListKeys(t, w.Store, page.Prefix(ClusterID))); n != 1 {
 			t.Errorf("%d objects and pages are left, want the newest segment", n)
 		}
 	})

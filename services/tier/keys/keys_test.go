@@ -400,9 +400,7 @@ func TestLookupInALongHistoryMakesFewRequests(t *testing.T) {
 			got, err := w.Brokers[brokers[1]].Fetcher().ReadLast(t.Context(), &v1.ReadLastRequest{
 				Topic: w.topic.Name, Count: 1, Filter: &v1.Filter{Key: &v1.Payload{Form: &v1.Payload_Data{Data: key}}},
 			})
-			if found := len(
-				got.GetRecords(),
-			) == 1; err != nil || found != (o < 7*segments) ||
+			if found := len(got.GetRecords()) == 1; err != nil || found != (o < 7*segments) ||
 				(!found && got.GetHasOlder()) {
 				t.Fatalf("key %s: %v, %v", key, got, err)
 			}

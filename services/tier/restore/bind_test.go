@@ -129,7 +129,7 @@ func TestSegmentLimitsOfANewClusterAreNoModification(t *testing.T) {
 	})}
 	here, did := here.withPolicies(src, src.all)
 	if p := here.state.Policy; !p.KeyIndex || p.SegmentMaxAge != time.Minute {
-		t.Errorf("%+v, %+v", p, did)
+		t.Errorf("got %+v, %+v; want the key index, and segments of one minute", p, did)
 	}
 }
 
@@ -141,7 +141,7 @@ func TestRestoredPolicyInheritsNoShorterTombstoneRetention(t *testing.T) {
 	})}
 	here, did := here.withPolicies(src, src.all)
 	if p, _ := here.state.NamedPolicy("table"); !p.Compaction || p.TombstoneRetention.On {
-		t.Errorf("%+v, %+v", p, did)
+		t.Errorf("got %+v, %+v; want Compaction and not On", p, did)
 	}
 }
 

@@ -19,7 +19,7 @@ func TestOnlyTopicsThatCanUseAConflictingSchemaAreRefused(t *testing.T) {
 			t.Errorf("%s, without records: %q", name, why)
 		}
 		if why := c.conflicts.explain(&Restorable{Name: "t", Plan: &Topic{Segments: 1}}); (why != "") != c.refused {
-			t.Errorf("%s: %q", name, why)
+			t.Errorf("%s: got %q, want a refusal: %t", name, why, c.refused)
 		}
 	}
 }

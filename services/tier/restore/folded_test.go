@@ -99,7 +99,7 @@ func (h *longHistory) plan(t testing.TB, restoreID string) int {
 	p, err := Plan(in)
 	if err != nil || p.Segments != h.segments*len(h.manifest.Ranges) || len(p.Holes) > 0 ||
 		len(p.State.Ranges[0].Segments) != len(h.manifest.Ranges[0].Segments) {
-		t.Fatalf("%+v, %v", p, err)
+		t.Fatalf("got %+v, %v; want all segments of the manifest, without holes", p, err)
 	}
 	return requests() - before
 }

@@ -53,12 +53,12 @@ func TestOpenAs(t *testing.T) {
 		f, err := buckets.OpenAs(t.Context(), s, "k", size, c.known)
 		if c.front == nil {
 			if !errors.Is(err, storage.ErrCorrupt) {
-				t.Errorf("%s: %v", what, err)
+				t.Errorf("%s: got %v, want ErrCorrupt", what, err)
 			}
 			continue
 		}
 		if err != nil {
-			t.Errorf("%s: %v", what, err)
+			t.Errorf("%s: got %v, want no error", what, err)
 			continue
 		}
 		got, err := io.ReadAll(io.NewSectionReader(f, 0, size))

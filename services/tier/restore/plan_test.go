@@ -168,7 +168,7 @@ func TestSplitAndMergedRangesAreRestored(t *testing.T) {
 	low, high := child(1, halves[0]), child(2, halves[1])
 	out := plan(t, input(topic(root, low, high)))
 	if len(out.State.Ranges) != 5 || !slices.Equal(ended(out), []storage.RangeID{low.ID, high.ID}) {
-		t.Fatalf("%+v", out)
+		t.Fatalf("got %+v, want 5 ranges, with both halves ended", out)
 	}
 	for _, r := range out.State.Ranges {
 		if (r.ID.Timeline == 77) != (r.State == manifest.RangeActive) {
@@ -182,7 +182,7 @@ func TestSplitAndMergedRangesAreRestored(t *testing.T) {
 	}
 	out = plan(t, input(topic(root, low, high, merged)))
 	if len(out.State.Ranges) != 5 || !slices.Equal(ended(out), []storage.RangeID{merged.ID}) {
-		t.Errorf("%+v", out)
+		t.Errorf("got %+v, want 5 ranges, with the merged one ended", out)
 	}
 	// What was restored once, and not copied, is restored again from where it lies.
 	again := *out.State
@@ -197,7 +197,7 @@ func TestSplitAndMergedRangesAreRestored(t *testing.T) {
 	first := out.State.Ranges[0].Segments[0].Object
 	if first.Origin != (manifest.Origin{Cluster: cluster, Topic: orders}) || first.Bucket != "dir:/there" ||
 		out.State.Ranges[0].ID.Topic != (storage.TopicUID{5}) {
-		t.Errorf("%+v", first)
+		t.Errorf("got %+v, want the source's object in dir:/there, under the new UID", first)
 	}
 }
 

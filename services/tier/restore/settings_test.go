@@ -57,7 +57,7 @@ func shardAfter(t *testing.T, commands ...metadata.Command) *metadata.Machine {
 			t.Fatal(err)
 		}
 		if res, err := m.Apply(entry); err != nil || res.Outcome != metadata.OutcomeOK {
-			t.Fatalf("%T: %v %s", cmd, err, res.Detail)
+			t.Fatalf("%T: got %v %s, want OutcomeOK", cmd, err, res.Detail)
 		}
 	}
 	return m

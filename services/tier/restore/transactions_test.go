@@ -100,7 +100,7 @@ func TestRecoveryListsTransactionsAndMergesStaging(t *testing.T) {
 	got := m.out.Transactions
 	if !got.HasStaging || len(got.Aborted) != 1 || got.Aborted[0].ID != "open" || len(got.Resumed) != 1 ||
 		got.Resumed[0].ID != "committing" || fmt.Sprint(got.Topics) != "[{orders 2 [billing]}]" {
-		t.Fatalf("%+v", got)
+		t.Fatalf("got %+v, want one aborted and one resumed transaction, and the topic orders", got)
 	}
 	if table := after.Transactions(); table.Find("open").State != transaction.Idle ||
 		table.Find("committing").State != transaction.Committing {

@@ -62,7 +62,7 @@ func TestUploadMatchesMetadata(t *testing.T) {
 	s := memstore.New(memstore.Config{})
 	res, err := run(t.Context(), s, file, job)
 	if err != nil || res.Bytes != int64(len(file)) || !bytes.Equal(stored(t, s, job), file) {
-		t.Fatalf("%+v, %v", res, err)
+		t.Fatalf("got %+v, %v; want the whole file stored", res, err)
 	}
 	for at := 0; at < len(file); at += 13 {
 		bad := bytes.Clone(file)
@@ -136,7 +136,7 @@ func TestKeyIsNeverOverwritten(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, err := run(t.Context(), s, file, job); !errors.Is(err, objectstore.ErrExists) {
-		t.Errorf("%v", err)
+		t.Errorf("got %v, want ErrExists", err)
 	}
 	if got := stored(t, s, job); string(got) != "another's" {
 		t.Errorf("it was overwritten by %d bytes", len(got))

@@ -12,7 +12,7 @@ func TestSegmentFileNamesAreNumeric(t *testing.T) {
 	known := storage.SegmentID{Range: storage.RangeID{Topic: storage.TopicUID{1, 2, 3}, Seq: 7}}
 	for _, id := range []storage.SegmentID{known, {Range: known.Range, Seq: 1<<32 - 1}, {}} {
 		if got, ok := parseSegmentPath(FileName(id)); !ok || got != id {
-			t.Errorf("%s: %v, %v", FileName(id), got, ok)
+			t.Errorf("%s: got %v, %v; want %v", FileName(id), got, ok, id)
 		}
 	}
 	for _, name := range []string{

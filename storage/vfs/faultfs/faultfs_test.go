@@ -207,7 +207,7 @@ func TestHalfWrite(t *testing.T) {
 		}
 		f.FailAtWith(f.Ops(), faultfs.Fault{Effect: faultfs.Half, Err: syscall.EIO})
 		if n, err := w.WriteAt(p, c.off); n != 0 || !errors.Is(err, syscall.EIO) {
-			t.Errorf("%+v: %d, %v", c, n, err)
+			t.Errorf("%+v: got %d, %v; want n 0 and EIO", c, n, err)
 		}
 		want := strings.Repeat("o", int(c.off)) + strings.Repeat("n", c.reaches) +
 			strings.Repeat("o", 16384-int(c.off)-c.reaches)

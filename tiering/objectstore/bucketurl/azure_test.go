@@ -13,7 +13,7 @@ func TestAzureURLs(t *testing.T) {
 	got, err := bucketurl.Parse("az://logs/a/b/?account=acme&storage_class=cool")
 	if err != nil || got.Prefix != "a/b" || got.Azure.Container != "logs" || got.Azure.Account != "acme" ||
 		got.Azure.StorageClass != "cool" {
-		t.Errorf("%+v, %v", got, err)
+		t.Errorf("got %+v, %v; want Prefix a/b, Container logs, Account acme and StorageClass cool", got, err)
 	}
 	for want, urls := range map[string][]string{
 		"want az://CONTAINER": {

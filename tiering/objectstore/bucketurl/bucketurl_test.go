@@ -52,11 +52,11 @@ func TestParse(t *testing.T) {
 	} {
 		got, err := bucketurl.Parse(raw)
 		if err != nil {
-			t.Errorf("%s: %v", raw, err)
+			t.Errorf("%s: got %v, want no error", raw, err)
 			continue
 		}
 		if d := cmp.Diff(want, got, cmpopts.IgnoreUnexported(bucketurl.Target{})); d != "" {
-			t.Errorf("%s: %s", raw, d)
+			t.Errorf("%s: got %s, want no difference", raw, d)
 		}
 		if got.String() != raw {
 			t.Errorf("%s is shown as %s", raw, got)
@@ -71,7 +71,7 @@ func TestReadOnly(t *testing.T) {
 	} {
 		got, err := bucketurl.ReadOnly(in)
 		if got != want || err != nil {
-			t.Errorf("%s: %q, %v", in, got, err)
+			t.Errorf("%s: got %q, %v; want %v", in, got, err, want)
 		}
 	}
 }
@@ -179,7 +179,7 @@ func FuzzParse(f *testing.F) {
 		target, err := bucketurl.Parse(raw)
 		if err != nil {
 			if !errors.Is(err, objectstore.ErrInvalid) {
-				t.Errorf("%q: %v", raw, err)
+				t.Errorf("%q: got %v, want ErrInvalid", raw, err)
 			}
 			return
 		}

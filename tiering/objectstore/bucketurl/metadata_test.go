@@ -38,7 +38,7 @@ func TestTestsDoNotContactMetadataService(t *testing.T) {
 			_, err = b.Head(t.Context(), "o")
 		}
 		if err == nil || !strings.Contains(err.Error(), "credentials") {
-			t.Errorf("%s: %v", url, err)
+			t.Errorf("%s: got %v, want the text %q", url, err, "credentials")
 		}
 	}
 }

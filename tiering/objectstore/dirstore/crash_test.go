@@ -269,7 +269,7 @@ func TestPutIntoARecreatedDirectoryIsDurable(t *testing.T) {
 		_, second := s.Put(t.Context(), key, c, objectstore.PutOptions{})
 		_, err := read(t.Context(), open(t, f.CrashClone(nil)), key)
 		if err := errors.Join(first, other, second, err); err != nil {
-			t.Errorf("%s: %v", key, err)
+			t.Errorf("%s: got %v, want no error", key, err)
 		}
 	}
 }
@@ -464,7 +464,7 @@ func TestReadOnly(t *testing.T) {
 		t.Fatal(err)
 	}
 	if got, err := read(t.Context(), s, "a/o"); err != nil || got != "bytes" {
-		t.Errorf("%q, %v", got, err)
+		t.Errorf("got %q, %v; want %q", got, err, "bytes")
 	}
 	if _, err := s.Head(t.Context(), "a/o"); err != nil {
 		t.Error(err)
@@ -473,7 +473,7 @@ func TestReadOnly(t *testing.T) {
 		t.Errorf("head: %v", err)
 	}
 	if page, err := s.List(t.Context(), "", "", 0); err != nil || len(page.Objects) != 1 {
-		t.Errorf("%+v, %v", page, err)
+		t.Errorf("got %+v, %v; want 1 object", page, err)
 	}
 	_, perr := s.Put(t.Context(), "b", objectstore.ContentOf(nil), objectstore.PutOptions{})
 	_, uerr := s.StartUpload(t.Context(), "b", objectstore.PutOptions{})
@@ -481,7 +481,7 @@ func TestReadOnly(t *testing.T) {
 		"put": perr, "upload": uerr, "delete": s.Delete(t.Context(), []string{"a/o"})[0],
 	} {
 		if !errors.Is(err, objectstore.ErrDenied) {
-			t.Errorf("%s: %v", what, err)
+			t.Errorf("%s: got %v, want ErrDenied", what, err)
 		}
 	}
 	if after := f.Dump(); after != before {
@@ -519,11 +519,11 @@ func TestUnwritableBucketIsReadable(t *testing.T) {
 		ff.InjectWith(refuse)
 		s, err := dirstore.Open(t.Context(), ff, dirstore.Config{Existing: true})
 		if err != nil {
-			t.Errorf("%v: %v", why, err)
+			t.Errorf("%v: got %v, want no error", why, err)
 			continue
 		}
 		if got, err := read(t.Context(), s, "a/o"); err != nil || got != "bytes" {
-			t.Errorf("%v: %q, %v", why, got, err)
+			t.Errorf("%v: got %q, %v; want %q", why, got, err, "bytes")
 		}
 		if _, err := s.Head(t.Context(), "a/o"); err != nil {
 			t.Error(err)
@@ -534,7 +534,7 @@ func TestUnwritableBucketIsReadable(t *testing.T) {
 			"put": perr, "upload": uerr, "delete": s.Delete(t.Context(), []string{"a/o"})[0],
 		} {
 			if !errors.Is(err, kind) || !errors.Is(err, why) {
-				t.Errorf("%s, %v: %v", what, why, err)
+				t.Errorf("%s, %v: got %v, want %v with that cause", what, why, err, kind)
 			}
 		}
 		refuses = false
@@ -567,7 +567,7 @@ func TestFileDirectoryConflictIsRejected(t *testing.T) {
 	}
 	for _, key := range []string{"a", "f/x", "f/x/y", "a/b/c"} {
 		if err := put(key); !errors.Is(err, objectstore.ErrInvalid) {
-			t.Errorf("%s: %v", key, err)
+			t.Errorf("%s: got %v, want ErrInvalid", key, err)
 		}
 	}
 	for _, key := range []string{"a/b", "f"} {

@@ -100,7 +100,7 @@ func TestDeleteRemovesOnlyEmptyDirectories(t *testing.T) {
 	}
 	for name, stays := range map[string]bool{"a/b": false, "a/kept/o": true, "a/link/o": true} {
 		if _, err := os.Stat(filepath.Join(dir, name)); (err == nil) != stays {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: got %v, want success: %t", name, err, stays)
 		}
 	}
 }

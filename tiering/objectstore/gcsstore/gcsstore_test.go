@@ -159,7 +159,7 @@ func TestMissingObjectDiffersFromMissingBucket(t *testing.T) {
 	url := serve(t, refuse(404, "notFound", "The specified bucket does not exist."))
 	for op, err := range callAll(t, open(t, url, "bkt")) {
 		if !errors.Is(err, objectstore.ErrNoBucket) {
-			t.Errorf("%s: %v", op, err)
+			t.Errorf("%s: got %v, want ErrNoBucket", op, err)
 		}
 	}
 }
@@ -187,7 +187,7 @@ func TestListSkipsEmptyPages(t *testing.T) {
 	}), "bkt")
 	page, err := b.List(t.Context(), "", "a", 1)
 	if err != nil || len(page.Objects) != 1 || page.Objects[0].Key != "b" || page.More {
-		t.Errorf("%+v, %v", page, err)
+		t.Errorf("got %+v, %v; want 1 object, Key b and not More", page, err)
 	}
 	b = open(t, serve(t, respond(200, `{"kind":"storage#objects","nextPageToken":"1"}`)), "bkt")
 	if _, err := b.List(t.Context(), "", "", 0); !errors.Is(err, objectstore.ErrUnavailable) {
@@ -203,7 +203,7 @@ func TestTranscodingAndIgnoredRangesAreRejected(t *testing.T) {
 			io.WriteString(w, "the whole object")
 		}), "bkt")
 		if _, _, err := b.Get(t.Context(), "o", objectstore.Range{Offset: 4, Length: 5}); !errors.Is(err, want) {
-			t.Errorf("%s: %v", encoding, err)
+			t.Errorf("%s: got %v, want %v", encoding, err, want)
 		}
 	}
 }

@@ -68,7 +68,7 @@ func TestMissingCredentialsNameTheFix(t *testing.T) {
 				!strings.Contains(text, "set GOOGLE_APPLICATION_CREDENTIALS") ||
 				strings.Contains(text, "secret") ||
 				strings.Contains(text, "\n") {
-				t.Errorf("%s: %v", op, err)
+				t.Errorf("%s: got %v, want ErrDenied, with one line of advice and no secret", op, err)
 			}
 		}
 	}

@@ -243,7 +243,7 @@ func TestHungRequestTimesOut(t *testing.T) {
 		w.every(func(op string, call func(context.Context) error) {
 			w.mem.Inject(memstore.Fault{Kind: memstore.HangBefore, Times: 1})
 			if err := call(w.Context()); err != nil {
-				w.Errorf("%s: %v", op, err)
+				w.Errorf("%s: got %v, want no error", op, err)
 			}
 			w.healed(1)
 		})

@@ -19,7 +19,7 @@ func TestPutDamaged(t *testing.T) {
 		b := open(t, g, s3store.Config{Bucket: g.Bucket(t), Endpoint: p.URL, Checksums: sums})
 		err := b.PutDamaged(t.Context(), "o")
 		if !errors.Is(err, objectstore.ErrCorrupt) {
-			t.Errorf("%s: %v", sums, err)
+			t.Errorf("%s: got %v, want ErrCorrupt", sums, err)
 		}
 		var e *objectstore.Error
 		if errors.As(err, &e) && (e.Status == 400) != (sums != s3store.NoChecksums) {

@@ -53,7 +53,7 @@ func TestCorruptionIsDetectedWithoutCRC32C(t *testing.T) {
 		}
 		_, err := b.Put(t.Context(), "o", c, objectstore.PutOptions{})
 		if !errors.Is(err, objectstore.ErrCorrupt) {
-			t.Errorf("%s: %v", sums, err)
+			t.Errorf("%s: got %v, want ErrCorrupt", sums, err)
 		}
 		if n := p.Heal(); n == 0 {
 			t.Errorf("%s: the fault met nothing", sums)
@@ -211,7 +211,7 @@ func TestCredentialServiceFails(t *testing.T) {
 		"get": get, "head": head, "put": put, "delete": b.Delete(t.Context(), []string{"o"})[0],
 	} {
 		if !errors.Is(err, objectstore.ErrUnavailable) || errors.Is(err, objectstore.ErrNotFound) {
-			t.Errorf("%s: %v", what, err)
+			t.Errorf("%s: got %v, want ErrUnavailable and not ErrNotFound", what, err)
 		}
 	}
 }

@@ -47,7 +47,7 @@ func TestInvalidDeclarationsAreRefused(t *testing.T) {
 	} {
 		if _, err := (Set{}).With(map[string]string{name: value}); !errors.Is(err, storage.ErrInvalid) ||
 			!strings.Contains(err.Error(), name) {
-			t.Errorf("%s=%.30q: %v", name, value, err)
+			t.Errorf("%s=%.30q: got %v, want ErrInvalid and the text %q", name, value, err, name)
 		}
 	}
 }
@@ -73,7 +73,8 @@ func TestValuesThatDoNotApplyAreStoredWithAWarning(t *testing.T) {
 		s, err := Set{}.With(map[string]string{name: value})
 		warnings := s.Declared.ListWarnings()
 		if err != nil || s.Declared.Find(name) != value || len(warnings) != 1 || !strings.Contains(warnings[0], name) {
-			t.Errorf("%s=%s: %v, %q", name, value, err, warnings)
+			t.Errorf("%s=%s: got %v, %q; want the value stored, with one warning that names it",
+				name, value, err, warnings)
 		}
 	}
 }
@@ -84,7 +85,7 @@ func TestMaximumCompactionLag(t *testing.T) {
 	} {
 		s, err := Set{}.With(map[string]string{NameMaxCompactionLag: value})
 		if got := s.Declared.MaxCompactionLag(); err != nil || got != want {
-			t.Errorf("%s: %v, %v", value, got, err)
+			t.Errorf("%s: got %v, %v; want %v", value, got, err, want)
 		}
 		if isNew := s.Declared.Level() == storage.LevelKafka44Settings; isNew != (want > 0) {
 			t.Errorf("%s needs level %d", value, s.Declared.Level())

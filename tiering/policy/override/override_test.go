@@ -71,7 +71,7 @@ func TestInvalidOverridesAreRefused(t *testing.T) {
 		"cleanup.policy=", "cleanup.policy=compact,", "segment=1",
 	} {
 		if _, err := parse(Set{}, text); !errors.Is(err, storage.ErrInvalid) {
-			t.Errorf("%s: %v", text, err)
+			t.Errorf("%s: got %v, want ErrInvalid", text, err)
 		}
 	}
 }

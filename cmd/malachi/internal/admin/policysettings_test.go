@@ -40,7 +40,7 @@ func TestPolicyFlagsRoundTrip(t *testing.T) {
 			set, unset, err := read()
 			switch {
 			case err != nil:
-				t.Errorf("%s %s: %v", f.Name, word, err)
+				t.Errorf("%s %s: got %v, want no error", f.Name, word, err)
 			case word == wordInherit:
 				if !slices.Equal(unset, []string{f.Name}) || set.String() != (&v1.PolicySettings{}).String() {
 					t.Errorf("%s inherit: %v %v", f.Name, set, unset)

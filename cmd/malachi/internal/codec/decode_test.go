@@ -39,7 +39,7 @@ func TestRecordsStayBytesOnlyWhileTheRegistryIsDown(t *testing.T) {
 		var failure error = &client.Error{Reason: v1.Reason_UNAVAILABLE, Message: "down"}
 		d, decode := decodeAfter(t, &failure)
 		if r, err := decode(); err != nil || string(r.Value) != "\x02" || r.Decoded.Value.Error != "schema 7: down" {
-			t.Fatalf("%q, %+v, %v", r.Value, r.Decoded, err)
+			t.Fatalf("got %q, %+v, %v; want %q and Error schema 7: down", r.Value, r.Decoded, err, "\x02")
 		}
 		failure, d.now = nil, func() time.Time { return time.Now().Add(2 * failureTTL) }
 		if r, err := decode(); err != nil || string(r.Value) != "1" {
@@ -64,7 +64,7 @@ func TestSubjectsCanContainAnAtSign(t *testing.T) {
 	} {
 		subject, version, err := ParseSubject(text)
 		if got := fmt.Sprint(subject, " ", version); (err != nil) != (want == "") || (err == nil && got != want) {
-			t.Errorf("%s: %s, %v", text, got, err)
+			t.Errorf("%s: got %s, %v; want %q, or an error if that is empty", text, got, err, want)
 		}
 	}
 }

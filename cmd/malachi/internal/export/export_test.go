@@ -252,7 +252,7 @@ for row in db.sql(sys.argv[1]).fetchall(): print(*row, sep="|")`, query)
 	cmd.Dir = dir
 	out, err := cmd.CombinedOutput()
 	if err != nil {
-		t.Fatalf("%s: %v\n%s", query, err, out)
+		t.Fatalf("%s: got %v, want no error\n%s", query, err, out)
 	}
 	return string(out)
 }

@@ -118,15 +118,8 @@ func (t *table) convert(record *client.Record, plain *row, format string) (_ row
 	headers := make([]any, len(plain.Headers))
 	for i, h := range plain.Headers {
 		cells := toCells(h.Value, h.ValueBytes)
-		headers[i], size = []any{
-			h.Key,
-			cells[0],
-			cells[1],
-		}, size+2*headerOverhead+len(
-			h.Key,
-		)+len(
-			record.Headers[i].Value,
-		)
+		headers[i] = []any{h.Key, cells[0], cells[1]}
+		size += 2*headerOverhead + len(h.Key) + len(record.Headers[i].Value)
 	}
 	own := []any{
 		key[0], key[1], value[0], value[1], headers, plain.Time, plain.AppendTime, plain.ID, plain.Sequence, partition,

@@ -15,7 +15,7 @@ func TestStatusShowsLagAndStops(t *testing.T) {
 		var out strings.Builder
 		err := showStatus(&out, format, []topicStatus{s}, nil)
 		if err != nil || !strings.Contains(out.String(), want) {
-			t.Errorf("%s: %q, %v", format, out.String(), err)
+			t.Errorf("%s: got %q, %v; want the text %q", format, out.String(), err, want)
 		}
 	}
 }

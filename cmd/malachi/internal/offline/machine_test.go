@@ -29,7 +29,7 @@ func TestFreeSpaceIsComparedWithReserve(t *testing.T) {
 		m := hostCheck{cfg: broker.Config{DiskReserve: c.reserve}}
 		m.checkFreeSpace(c.free, c.total)
 		if m.findings[0].Level != c.want {
-			t.Errorf("%+v: %+v", c, m.findings)
+			t.Errorf("%+v: got %+v, want the level %v", c, m.findings, c.want)
 		}
 	}
 }
@@ -49,7 +49,7 @@ func TestUnreadableDataDirCausesNoPortFaults(t *testing.T) {
 	m.checkPorts()
 	if len(m.findings) != 2 || m.findings[0].Level != doctor.Fault || m.findings[1].Level != doctor.Warning ||
 		strings.Contains(m.findings[1].Text, "end what") {
-		t.Errorf("%+v", m.findings)
+		t.Errorf("got %+v, want a fault, and then a warning", m.findings)
 	}
 }
 
@@ -81,7 +81,7 @@ func TestHungBrokerIsDetected(t *testing.T) {
 		m.checkSeeds(t.Context())
 		if len(m.findings) != 2 || m.findings[0].Level != c.ready || !strings.Contains(m.findings[0].Text, c.text) ||
 			m.findings[1].Level != c.seed {
-			t.Errorf("%+v", m.findings)
+			t.Errorf("got %+v, want the levels %v and %v, and the text %q", m.findings, c.ready, c.seed, c.text)
 		}
 	}
 }

@@ -38,7 +38,7 @@ func TestUncomparedRecoveryNeedsItsOwnFlag(t *testing.T) {
 		"--dry-run":             {recoverFlags{plan: true}, false},
 	} {
 		if err := c.flags.checkLosses(plan); (err != nil) != c.refused {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: got %v, want a failure: %t", name, err, c.refused)
 		}
 	}
 }
@@ -62,7 +62,7 @@ func TestRecoveryThatLosesTopicsNeedsAFlag(t *testing.T) {
 			Report: c.report, Merged: &restore.Merged{Buckets: c.buckets, Metadata: recovery.Metadata{Root: st}},
 		}
 		if err := (&recoverFlags{}).checkLosses(plan); (err != nil) != c.refused {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: got %v, want a failure: %t", name, err, c.refused)
 		}
 		if err := (&recoverFlags{partial: true}).checkLosses(plan); err != nil {
 			t.Errorf("%s, with the flag: %v", name, err)

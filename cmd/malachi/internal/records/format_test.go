@@ -35,7 +35,7 @@ func TestTextFormat(t *testing.T) {
 	} {
 		f, err := textFormat(template, func(b []byte) []byte { return b })
 		if err != nil {
-			t.Errorf("%q: %v", template, err)
+			t.Errorf("%q: got %v, want no error", template, err)
 			continue
 		}
 		if got, err := f(nil, "topic", &r); err != nil || string(got) != want {
@@ -51,7 +51,7 @@ func TestTextFormat(t *testing.T) {
 	}
 	for _, bad := range []string{"%", "%x", "a%", `\`, `\q`, `\xg`} {
 		if _, err := textFormat(bad, terminal.Visible); exit.Code(err) != exit.WrongUsage {
-			t.Errorf("%q: %v", bad, err)
+			t.Errorf("%q: got %v, want a usage error", bad, err)
 		}
 	}
 }

@@ -56,7 +56,7 @@ func TestKeysAreExtractedFromLines(t *testing.T) {
 		case err != nil && isLineError(err):
 			got = bad
 		case err != nil:
-			t.Errorf("%s: %v", c.line, err)
+			t.Errorf("%s: got %v, want no error", c.line, err)
 		}
 		if got != c.key {
 			t.Errorf("%s: key %s, want %s", c.line, got, c.key)
@@ -111,7 +111,7 @@ func TestJSONRecordsRoundTrip(t *testing.T) {
 		}
 		got, err := in.parseLine(line)
 		if err != nil {
-			t.Fatalf("%s: %v", line, err)
+			t.Fatalf("%s: got %v, want no error", line, err)
 		}
 		if got.Time.Equal(r.Time) {
 			got.Time = r.Time
@@ -133,7 +133,7 @@ func TestJSONRecordsRoundTrip(t *testing.T) {
 		`{"value":{"json":1e400}}`, `{"value":"a"}`, `{"time":"1500-01-01T00:00:00Z"}`,
 	} {
 		if _, err := in.parseLine([]byte(line)); err == nil || !isLineError(err) {
-			t.Errorf("%s: %v", line, err)
+			t.Errorf("%s: got %v, want an error of the line", line, err)
 		}
 	}
 	r, err := in.parseLine([]byte(` {"value":{"json":{"b":1.0,"a":2}}} `))

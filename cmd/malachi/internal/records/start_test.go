@@ -53,7 +53,7 @@ func TestParsedTimeIsReported(t *testing.T) {
 		var out bytes.Buffer
 		flags.ReportAppendTime(&out, "--from", in, now)
 		if out.String() != want {
-			t.Errorf("%s: %s", in, out.String())
+			t.Errorf("%s: got %s, want %v", in, out.String(), want)
 		}
 	}
 }

@@ -282,7 +282,7 @@ func TestConfigurationToleratesEncodingsAndQuotes(t *testing.T) {
 	const text = "data: /home/m/1.10\nvnodes: 10\nsegment_max_age: 2h\nbootstrap: true\nattributes: [zone=a, rack=7]\n"
 	want, err := loadConfig(write(t, text), nil)
 	if err != nil || want.Data != "/home/m/1.10" || want.Vnodes != 10 || want.Attributes["rack"] != "7" {
-		t.Fatalf("%+v, %v", want, err)
+		t.Fatalf("got %+v, %v; want the directory /home/m/1.10, 10 vnodes and rack 7", want, err)
 	}
 	wide := func(order binary.AppendByteOrder) string {
 		var b []byte
@@ -321,6 +321,6 @@ func TestConfigurationToleratesEncodingsAndQuotes(t *testing.T) {
 func TestListAcceptsTrailingComma(t *testing.T) {
 	cfg, err := loadConfig(write(t, "data: /a\nbootstrap: true\njoin: \" broker2:4042 ,Broker3:4042, \"\n"), nil)
 	if want := []string{"broker2:4042", "Broker3:4042"}; err != nil || !reflect.DeepEqual(cfg.Join, want) {
-		t.Errorf("%q, %v", cfg.Join, err)
+		t.Errorf("got %q, %v; want %v", cfg.Join, err, want)
 	}
 }

@@ -44,7 +44,7 @@ func TestImportReportsTakenIDsAndRules(t *testing.T) {
 			" ",
 		); exit.Code(err) != code ||
 			!strings.Contains(got, want) {
-			t.Fatalf("%v: %v\n%s", args, err, got)
+			t.Fatalf("%v: got %v, want exit code %v and the text %q\n%s", args, err, code, want, got)
 		}
 	}
 	from := strings.Replace(other.URL, "://", "://user:secret@", 1)

@@ -15,7 +15,7 @@ func TestYAMLKeepsEveryCharacter(t *testing.T) {
 		var got map[string]string
 		err := ShowJSON(&out, "yaml", []byte(`{"label":"`+want+`"}`))
 		if err = errors.Join(err, yaml.Unmarshal(out.Bytes(), &got)); err != nil || got["label"] != want {
-			t.Errorf("%U: %q, %v", r, got, err)
+			t.Errorf("%U: got %q, %v; want the label %q", r, got, err, want)
 		}
 	}
 }

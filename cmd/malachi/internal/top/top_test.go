@@ -88,7 +88,7 @@ func TestHungBrokerDoesNotSkewRates(t *testing.T) {
 		got := now.ratesSince(before, 1).Brokers
 		if got[1].Written.Records != 100 || got[0].Missing == "" || got[2].Missing == "" ||
 			before.missing["hangs"] == "" {
-			t.Errorf("%+v", got)
+			t.Errorf("got %+v, want 100 records from the second broker, and the others missing", got)
 		}
 	})
 }
@@ -121,6 +121,6 @@ func TestTheBrokersAssessmentReplacesInferredProblems(t *testing.T) {
 	v := s.ratesSince(s, 10)
 	got := strings.Join(v.Problems, "\n")
 	if v.Health != "DOWN" || !strings.HasPrefix(got, "Full. (ID a; runbook") || strings.Contains(got, "blocked") {
-		t.Errorf("%+v", v)
+		t.Errorf("got %+v, want Health DOWN, the prefix %q and not the text %q", v, "Full. (ID a; runbook", "blocked")
 	}
 }

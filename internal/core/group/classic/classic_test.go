@@ -86,7 +86,7 @@ func TestRebalanceRemovesMembersThatOnlyHeartbeat(t *testing.T) {
 	g.Tick(5 * second)
 	flush(g)
 	if r.Leader != "new" || len(r.Members) != 1 {
-		t.Fatalf("%+v", r)
+		t.Fatalf("got %+v, want Leader new and 1 member", r)
 	}
 	want(t, g.Heartbeat(Caller{ID: "new", Generation: r.Generation}, 9*second), nil)
 	g.Tick(10 * second)

@@ -88,7 +88,7 @@ func (w *world) apply(cmd metadata.Command) bool {
 	w.raftBytes += len(entry)
 	r, err := w.machine.Apply(entry)
 	if err != nil || r.Outcome == metadata.OutcomeInvalid {
-		w.t.Fatalf("%+v: %+v, %v", cmd, r, err)
+		w.t.Fatalf("%+v: got %+v, %v; want a valid command", cmd, r, err)
 	}
 	return r.Outcome == metadata.OutcomeOK
 }

@@ -237,7 +237,7 @@ func TestBrokerWithoutBootstrapSettingJoins(t *testing.T) {
 	}
 	seed.SetAdmitter(&members{})
 	if got := <-end; got.err != nil || got.out.Cluster != (storage.ClusterID{7}) || got.out.Bootstrapped {
-		t.Fatalf("%+v", got)
+		t.Fatalf("got %+v, want to join cluster 7", got)
 	}
 }
 
@@ -260,7 +260,7 @@ func TestPermanentRejectionEndsDiscovery(t *testing.T) {
 		got := <-p.settle(within(t, 10*time.Second))
 		if !errors.Is(got.err, storage.ErrDataDirRefused) ||
 			!strings.Contains(got.err.Error(), "broker 2 was removed") || !p.marker.Cluster().IsZero() {
-			t.Fatalf("%v: %+v", cause, got)
+			t.Fatalf("%v: got %+v, want ErrDataDirRefused, the text %q and IsZero", cause, got, "broker 2 was removed")
 		}
 		p.stop()
 	}
@@ -304,17 +304,17 @@ func TestInitBootstrapsCluster(t *testing.T) {
 	other.stop()
 	res, err := order(p, true)
 	if err != nil || res.GetClusterId()[0] != 1 {
-		t.Fatalf("%v, %v", res, err)
+		t.Fatalf("got %v, %v; want cluster 1", res, err)
 	}
 	if got := <-end; got.err != nil || !got.out.Bootstrapped || got.out.Cluster != (storage.ClusterID{1}) {
-		t.Fatalf("%+v", got)
+		t.Fatalf("got %+v, want to bootstrap cluster 1", got)
 	}
 	refused(p, true, "belongs to cluster 01")
 	p.SetAdmitter(&members{})
 	late := newPeer(t, 3, Config{RPC: at[3], Seeds: at[:1]}, &memMarker{next: 3})
 	end = late.settle(ctx)
 	if got := <-end; got.err != nil || got.out.Bootstrapped || got.out.Cluster != (storage.ClusterID{1}) {
-		t.Fatalf("%+v", got)
+		t.Fatalf("got %+v, want to join cluster 1", got)
 	}
 }
 
@@ -382,7 +382,7 @@ func TestWipedBootstrapBrokerWaitsAndRejoins(t *testing.T) {
 	newPeer(t, 3, Config{RPC: at[2]}, &memMarker{cluster: storage.ClusterID{7}}).SetAdmitter(&members{})
 	if got := <-end; got.err != nil || got.out.Cluster != (storage.ClusterID{7}) || got.out.Bootstrapped ||
 		got.out.At != at[2] {
-		t.Fatalf("%+v", got)
+		t.Fatalf("got %+v, want to join cluster 7 at %v", got, at[2])
 	}
 }
 
@@ -414,7 +414,7 @@ func TestSharedDNSNameAllowsJoinButNotBootstrap(t *testing.T) {
 		t.Fatal(err)
 	}
 	if got := <-end; got.err != nil || got.out.Cluster != (storage.ClusterID{7}) {
-		t.Errorf("%+v", got)
+		t.Errorf("got %+v, want cluster 7", got)
 	}
 }
 
@@ -433,7 +433,7 @@ func TestClusterIsDiscoveredFromBucket(t *testing.T) {
 	} {
 		p := founder(found)
 		if got := <-p.settle(ctx); got.err != nil || !got.out.Bootstrapped || len(got.out.OtherClusters) != len(found) {
-			t.Errorf("%s: %+v", name, got)
+			t.Errorf("%s: got %+v, want a bootstrap that reports %d other clusters", name, got, len(found))
 		}
 		p.stop()
 	}
@@ -442,7 +442,7 @@ func TestClusterIsDiscoveredFromBucket(t *testing.T) {
 	p.until(t, at[1]+" (in cluster "+other.String(), command(at[0], true))
 	newPeer(t, 2, Config{RPC: at[1]}, &memMarker{cluster: other}).SetAdmitter(&members{})
 	if got := <-end; got.err != nil || got.out.Cluster != other || got.out.Bootstrapped {
-		t.Errorf("%+v", got)
+		t.Errorf("got %+v, want to join cluster %v", got, other)
 	}
 	p.stop()
 
@@ -450,7 +450,7 @@ func TestClusterIsDiscoveredFromBucket(t *testing.T) {
 	p = founder([]BucketCluster{{other, at[1:]}})
 	p.bucketClusters = []BucketCluster{{other, testport.Reserve(t, 1)}}
 	if out, v, err := p.runRound(ctx, nil); err != nil || out.Cluster != other {
-		t.Errorf("%+v, %+v, %v", out, v, err)
+		t.Errorf("got %+v, %+v, %v; want cluster %v", out, v, err, other)
 	}
 }
 
@@ -486,7 +486,7 @@ func TestInitDetectsExistingCluster(t *testing.T) {
 	out, _, err := p.runRound(within(t, 10*time.Second), o)
 	if end := <-o.done; err != nil || !out.Cluster.IsZero() || !errors.Is(end.err, storage.ErrConflict) ||
 		!strings.Contains(end.err.Error(), "already exists at "+at[0]) {
-		t.Fatalf("%+v, %v, %+v", out, err, end)
+		t.Fatalf("got %+v, %v, %+v; want no new cluster, and a conflict that names %s", out, err, end, at[0])
 	}
 	if st := p.localState(); st.Intent.wantsBootstrap() {
 		t.Fatalf("the order outlived its round: %+v", st)
@@ -500,7 +500,7 @@ func TestSeedsOfTwoClusters(t *testing.T) {
 		{Asked: "c:1", Reached: true, Broker: 3, Cluster: storage.ClusterID{2}},
 	})
 	if v.Do != Wait || !strings.Contains(v.Why, "name brokers of one cluster") {
-		t.Fatalf("%+v", v)
+		t.Fatalf("got %+v, want to wait until the addresses name one cluster", v)
 	}
 }
 
@@ -569,7 +569,7 @@ func TestNewcomersAreBounded(t *testing.T) {
 	} {
 		if _, err := p.Join(t.Context(), req); !errors.Is(err, storage.ErrInvalid) &&
 			!errors.Is(err, storage.ErrTooLarge) {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: got %v, want ErrInvalid or ErrTooLarge", name, err)
 		}
 	}
 	if len(came.came) > 0 {

@@ -173,7 +173,7 @@ func TestOperatorsDecommissionOfARunningBrokerStands(t *testing.T) {
 	var m Machine
 	replaced := Observation{Fresh: true, Peers: []Peer{{ID: 1, Offline: true, Succeeded: true}}}
 	if d := m.Step(replaced); len(d.Changes) != 1 {
-		t.Fatalf("%+v", d)
+		t.Fatalf("got %+v, want 1 change", d)
 	}
 	for i, state := range []root.BrokerState{root.BrokerDecommissioning, root.BrokerActive, root.BrokerDecommissioning} {
 		d := m.Step(Observation{Peers: []Peer{{ID: 1, State: state, Responds: true}}})

@@ -126,7 +126,7 @@ func TestLossIsRefusedWithoutAFloor(t *testing.T) {
 		"a missing middle file": {[]walSummary{summarize(7, 1, intact), summarize(11, 41, intact)}, true},
 	} {
 		if _, err := findLoss(7, c.files, nil); (err != nil) != c.refused {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: got %v, want a failure: %t", name, err, c.refused)
 		}
 	}
 }

@@ -312,7 +312,7 @@ func TestNewConnectionsUseRotatedCertificate(t *testing.T) {
 	}
 	files.issue(2)
 	if changed, err := source.Reload(); !changed || err != nil {
-		t.Fatalf("%v, %v", changed, err)
+		t.Fatalf("got %v, %v; want a change", changed, err)
 	}
 	if n := shown(); n != 2 {
 		t.Errorf("after the renewal the port shows certificate %d", n)
@@ -326,7 +326,7 @@ func TestAcceptsAddressesThatDragonboatRejects(t *testing.T) {
 			if strings.Contains(addr, "::1") && errors.Is(err, syscall.EADDRNOTAVAIL) {
 				t.Skip("no IPv6 here")
 			}
-			t.Errorf("%s: %v", addr, err)
+			t.Errorf("%s: got %v, want no error", addr, err)
 			continue
 		}
 		if p.Number() == "" || p.Number() == "0" || !p.Validate("host_1:4043") {

@@ -87,7 +87,8 @@ func TestOnlyCorruptBatchIsLost(t *testing.T) {
 			}
 			got, err := b.Assemble(t.Context(), &seg)
 			if err != nil || got.End != made.End || got.Bytes != made.Bytes || len(got.Lost) != len(rotten.lost) {
-				t.Fatalf("%+v, %v", got, err)
+				t.Fatalf("got %+v, %v; want the original end and size, with %d lost regions",
+					got, err, len(rotten.lost))
 			}
 			for i, k := range rotten.lost {
 				if p := got.Lost[i]; p.Pos != at[k].pos || int64(p.Bytes) != at[k+1].pos-at[k].pos ||
@@ -188,7 +189,7 @@ func TestBatchesBetweenTwoCorruptHeadersAreKept(t *testing.T) {
 		Object: &metadata.Object{Attempt: 1},
 	})
 	if err != nil || got.End != made.End || len(got.Lost) != 2 {
-		t.Fatalf("%+v, %v", got, err)
+		t.Fatalf("got %+v, %v; want the original end, with 2 lost regions", got, err)
 	}
 	for i, k := range []int{first, second} {
 		if p := got.Lost[i]; p.Pos != at[k].pos || p.Records != 3 {
@@ -209,7 +210,7 @@ func TestUnreachableBrokerIsReportedInsteadOfLoss(t *testing.T) {
 	}
 	got, err := b.Assemble(t.Context(), seg)
 	if err != nil || len(got.Lost) != 1 || !slices.Equal(got.Unreachable, []storage.BrokerID{2}) {
-		t.Errorf("%+v, %v", got, err)
+		t.Errorf("got %+v, %v; want one lost region, and broker 2 unreachable", got, err)
 	}
 }
 
