@@ -25,9 +25,8 @@ func (a *assessment) checkShortage() {
 	}
 	for _, b := range a.Status.GetBrokers() {
 		if bytes, isShort := promised[b.GetId()]; isShort {
-			text := "needs " + values.RoughSize(
-				uint64(bytes),
-			) + " to publish staged transactions, and has no room for more"
+			text := "needs " + values.RoughSize(uint64(bytes)) +
+				" to publish staged transactions, and has no room for more"
 			a.addBroker(b, "MalachiDiskFillsSoon", text, "Add space, or see `malachi transaction list`.")
 		}
 	}
