@@ -27,9 +27,9 @@ func TestEveryCheckNamesATopicThatIsNotCopied(t *testing.T) {
 		s.catchUp(0, "--topics * --dry-run", causes...)
 		s.catchUp(0, "--topics x-new --dry-run --policy missing", "skip", "missing")
 		s.expect(0, "mirror status"+s.from, append(causes, "4 obstacles")...)
-		s.expect(8, "mirror status --compare"+s.from, causes...)
+		s.expect(8, "mirror status --topics * --compare"+s.from, causes...)
 		s.expect(8, "mirror promote --all --dry-run"+s.from, causes...)
-		s.expect(2, "mirror promote --all"+s.from, causes...)
+		s.expect(2, "mirror promote --topics *"+s.from, causes...)
 		s.catchUp(7, "--topics *", "3 topics skipped")
 
 		selected := " --topics !x-*" + s.from
@@ -43,6 +43,29 @@ func TestEveryCheckNamesATopicThatIsNotCopied(t *testing.T) {
 		s.source.deleteTopic()
 		s.source.expect(0, "topic create --kafka-partitions 1 t") // as a forgotten producer would
 		s.expect(8, "mirror promote --dry-run"+selected, "from an earlier topic")
+	})
+}
+
+func TestPartialMirrorIsComparedAndPromotedWithoutPatterns(t *testing.T) {
+	simulateStandby(t, func(s *standby) {
+		s.source.commitOffset(5, "g")
+		s.source.expect(0, "topic create --kafka-partitions 1 stays")
+		const named = "topic stays: it is not copied"
+		s.expect(0, "mirror status --compare"+s.from, named, "cannot be turned off")
+		s.expect(0, "mirror promote --all"+s.from, named, "promoted topic t")
+		s.expect(8, "mirror promote --all --dry-run"+s.from, named)
+	})
+}
+
+func TestEarlierPromotionDoesNotHoldUpTheNext(t *testing.T) {
+	simulateStandby(t, func(s *standby) {
+		s.source.commitOffset(5, "g")
+		s.expect(0, "mirror promote --all"+s.from, "promoted topic t")
+		s.sendWithKafka(numbered(10, 20, 1))
+		s.commitOffset(0, "g") // the group replays the topic here
+		s.source.expect(0, "topic create --kafka-partitions 1 next")
+		s.catchUp(0, "--topics next")
+		s.expect(0, "mirror promote --all"+s.from, "promoted topic next")
 	})
 }
 

@@ -52,6 +52,8 @@ type assessor struct {
 	reuseOffsets bool
 	// watches has earlier observations, without which a growing source only seems to be ahead.
 	watches watches
+	// skipsPromoted leaves out promoted topics, whose source may deny access by now.
+	skipsPromoted bool
 }
 
 // assess takes the selected mirrors. It fails only if the source cannot be described. Any other
@@ -144,6 +146,8 @@ func (s assessor) assessTopic(ctx context.Context, cluster *source.Cluster, t *a
 	switch {
 	case m == nil:
 		return s.assessUncopied(ctx, cluster, t)
+	case isPromoted(m) && s.skipsPromoted:
+		return nil
 	case isPromoted(m):
 		return s.assessPromoted(ctx, cluster, t)
 	}
@@ -210,17 +214,27 @@ func (s assessor) assessEnds(t *assessedTopic, began storage.Time) error {
 	return err
 }
 
+// classifyUncopied returns the kind of finding for a topic that is not copied. Without --topics,
+// the user may mirror only some topics on purpose. The others then still need the source, but
+// neither fail a comparison nor hold up a promotion.
+func (c *clusters) classifyUncopied() kind {
+	if c.hasTopicsFlag {
+		return kindNotCopied
+	}
+	return kindUnselected
+}
+
 // assessUncopied finds out why a topic of the source has no mirror.
 func (s assessor) assessUncopied(ctx context.Context, cluster *source.Cluster, t *assessedTopic) error {
 	t.settings = s.source.ReadConfigs(ctx, []string{t.name})[t.name]
 	t.bounds = s.source.ReadBounds(ctx, cluster.Topics[t.name].Partitions)
 	t.refusal = s.checkCreation(ctx, cluster, t)
 	if t.refusal != nil {
-		t.add(kindNotCopied, "it is not copied: %s", exit.Message(t.refusal))
+		t.add(s.classifyUncopied(), "it is not copied: %s", exit.Message(t.refusal))
 		return ctx.Err()
 	}
-	t.add(kindNotCopied, "it is not copied: see the copier's --topics and its log, or exclude the topic with "+
-		"--topics '!%s'", t.name)
+	t.add(s.classifyUncopied(), "it is not copied: see the copier's --topics and its log, or exclude the topic "+
+		"with --topics '!%s'", t.name)
 	t.assessLeftOut()
 	return nil
 }

@@ -33,6 +33,7 @@ var (
 	kindPartitions   = kind{name: "PARTITIONS", effect: delays, isProblem: true}
 	kindBehind       = kind{name: "BEHIND", effect: delays}
 	kindNotCopied    = kind{name: "NOT_COPIED", effect: needsConsent, failsComparison: true}
+	kindUnselected   = kind{name: "NOT_COPIED", effect: remains}
 	kindSchemas      = kind{name: "SCHEMAS", effect: needsConsent, failsComparison: true}
 	kindSettings     = kind{name: "SETTINGS", effect: needsConsent, isProblem: true}
 	kindHiddenGroup  = kind{name: "HIDDEN_GROUP", effect: needsConsent, isProblem: true}

@@ -22,9 +22,9 @@ const noGroupNote = "the source may hide its groups: if it has none, pass --grou
 var errOmitted = errors.New("the source's list of groups is incomplete")
 
 // confirmFindings prints the assessment, and copies the groups before the promotion. It asks once
-// before it leaves out any topic, setting, group or schema.
+// before it leaves out any selected topic, setting, group or schema.
 func (p *promoter) confirmFindings(ctx context.Context) error {
-	a, err := assessor{clusters: p.clusters}.assess(ctx, p.mirrors)
+	a, err := assessor{clusters: p.clusters, skipsPromoted: !p.hasTopicsFlag}.assess(ctx, p.mirrors)
 	if err != nil {
 		return err
 	}

@@ -120,7 +120,9 @@ type clusters struct {
 	schemas    *subjects.Follower // nil without --registry
 	// selected are the topics, and groups the consumer groups, that the command is about.
 	selected, groups patterns
-	log              *notices
+	// hasTopicsFlag means that the user expects a mirror of every selected topic.
+	hasTopicsFlag bool
+	log           *notices
 	// described is the last result of describeSource.
 	described atomic.Pointer[source.Cluster]
 	// mayRetry allows retrySource to repeat reads.
@@ -132,6 +134,7 @@ type clusters struct {
 // open does no network I/O with the source. The caller must close the result.
 func (f sourceFlags) open(cmd *cobra.Command, network machine.Network, names ...string) (_ *clusters, err error) {
 	c := &clusters{groups: parsePatterns(f.groups), log: &notices{w: cmd.ErrOrStderr(), last: map[string]string{}}}
+	c.hasTopicsFlag = f.topics != ""
 	c.selected, err = f.parseTopics(cmd, names)
 	if err != nil {
 		return nil, err

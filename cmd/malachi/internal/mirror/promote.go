@@ -46,8 +46,8 @@ func newPromote(std terminal.Streams, network machine.Network) *cobra.Command {
 
 Stop the source's producers, and leave the copier running. With --from, the
 command waits until all named mirrors are complete and their sources have not
-grown for five seconds. It asks before it leaves out topics, settings, group
-offsets or schemas. Name the topics of a transaction together.
+grown for five seconds. It asks before it leaves out settings, group offsets,
+schemas or a topic in --topics. Name the topics of a transaction together.
 
 --dry-run lists every obstacle, and exits with 8 if there is one. After the
 promotion, its exit code 0 means that the source can be turned off.

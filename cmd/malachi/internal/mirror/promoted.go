@@ -36,7 +36,8 @@ func (c *clusters) assessPromoted(ctx context.Context, cluster *source.Cluster, 
 	case found.Err != nil, !exists: // it is normal to delete the source's topic by now
 		return found.Err
 	case !isSource(cluster, t.name, m.GetOrigin()):
-		t.add(kindNotCopied, "it is not copied: the promoted topic is from another cluster, or from an earlier topic")
+		t.add(c.classifyUncopied(),
+			"it is not copied: the promoted topic is from another cluster, or from an earlier topic")
 		return nil
 	case len(m.GetCopiedEndOffsets()) == 0:
 		t.add(kindLateRecords, "its source's ends are not checked, because the ends of the copy are unknown")

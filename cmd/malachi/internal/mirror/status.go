@@ -83,7 +83,7 @@ topics of the source count.
 
 --compare reads all records that both sides should have. It allows for those
 that retention or compaction has removed. It exits with 8 if any differ, if a
-partition has stopped, or if a topic or a schema is not copied.`,
+partition has stopped, or if a schema or a topic in --topics is not copied.`,
 		Example:           "  malachi mirror status\n  malachi mirror status orders --from kafka.properties --compare",
 		ValidArgsFunction: session.CompleteTopic,
 	}
