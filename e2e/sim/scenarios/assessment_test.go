@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
@@ -66,6 +67,41 @@ func TestEarlierPromotionDoesNotHoldUpTheNext(t *testing.T) {
 		s.source.expect(0, "topic create --kafka-partitions 1 next")
 		s.catchUp(0, "--topics next")
 		s.expect(0, "mirror promote --all"+s.from, "promoted topic next")
+	})
+}
+
+// Kafka before 2.6 lists its groups without their states.
+func TestRunningGroupIsFoundInASourceThatListsNoStates(t *testing.T) {
+	simulateFakeSource(t, 1, func(k *fakeKafka, s *standby) {
+		describeAs := func(described kmsg.DescribeGroupsResponseGroup) {
+			k.intercept(func(_ kmsg.Request, res kmsg.Response) {
+				switch res := res.(type) {
+				case *kmsg.ApiVersionsResponse:
+					for i, api := range res.ApiKeys {
+						if api.ApiKey == kmsg.ListGroups.Int16() {
+							res.ApiKeys[i].MaxVersion = 3
+						}
+					}
+					res.ApiKeys = append(res.ApiKeys,
+						kmsg.ApiVersionsResponseApiKey{ApiKey: kmsg.DescribeGroups.Int16(), MaxVersion: 5})
+				case *kmsg.DescribeGroupsResponse:
+					res.Groups = append(res.Groups, described)
+				}
+			})
+		}
+		k.change(func(state *fakeState) { state.offsets["g"] = 1 })
+		describeAs(kmsg.DescribeGroupsResponseGroup{Group: "g", State: "Stable"})
+		s.catchUp(0, "")
+		s.expect(0, "mirror promote t"+s.from, "group g still runs")
+		k.change(func(state *fakeState) { state.offsets["g"] = 2 })
+		move := "mirror move-group g" + s.from
+		s.expect(5, move, "still runs")
+		describeAs(kmsg.DescribeGroupsResponseGroup{Group: "g", ErrorCode: kerr.GroupAuthorizationFailed.Code})
+		s.expect(5, move, "still runs")
+		s.requireOffsets("g", "0@1")
+		describeAs(kmsg.DescribeGroupsResponseGroup{Group: "g", State: "Empty"})
+		s.expect(0, move)
+		s.requireOffsets("g", "0@2")
 	})
 }
 

@@ -3,6 +3,7 @@ package mirror
 import (
 	"cmp"
 	"math/rand/v2"
+	"slices"
 	"testing"
 
 	"github.com/malachilog/malachi/e2e/inv"
@@ -64,5 +65,13 @@ func TestLateRecordsAreAppendedOnceThroughCrashes(t *testing.T) {
 	}
 	if total == 0 {
 		t.Error("nothing was appended")
+	}
+}
+
+func TestCommitsStopAtTheCopiedEndOfEachPartition(t *testing.T) {
+	commits := group.Offsets{{Partition: 0, Next: 9}, {Partition: 1, Next: 3}, {Partition: 2, Next: 9}}
+	want := group.Offsets{{Partition: 0, Next: 5}, {Partition: 1, Next: 3}, {Partition: 2, Next: 0}}
+	if got := LimitToCopy(commits, []int64{5, 7, 0}); !slices.Equal(got, want) {
+		t.Errorf("got %v, want %v", got, want)
 	}
 }
