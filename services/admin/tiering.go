@@ -13,6 +13,7 @@ import (
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/access"
+	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/tier"
@@ -38,7 +39,7 @@ type Tier interface {
 // Backup updates the buckets on request, and reports how current they are.
 type Backup interface {
 	FlushTo(ctx context.Context, topic, cursor string, onProgress func(tier.FlushProgress)) error
-	FlushMetadata(context.Context) error
+	FlushMetadata(ctx context.Context, mayFlush func(topic string) bool) error
 	FlushBeforeDeletion(context.Context, *metadata.Topic) (whyNot string)
 	FindSaved(context.Context, *metadata.Topic) metadata.Saved
 	BackUpErasure(context.Context, *metadata.Topic) bool
@@ -167,7 +168,11 @@ func (s *Service) FlushTopic(ctx context.Context, req *v1.FlushTopicRequest) (*v
 
 // FlushMetadata writes the policies and the deletions of topics to the buckets.
 func (s *Service) FlushMetadata(ctx context.Context, _ *v1.FlushMetadataRequest) (*v1.FlushMetadataResponse, error) {
-	if err := s.deps.Tier.FlushMetadata(ctx); err != nil {
+	mayFlush := func(topic string) bool { // as for FlushTopic
+		need := access.Need{Actions: []access.Action{access.Manage, access.Operate}, Name: topic}
+		return admission.From(ctx).Permits(need)
+	}
+	if err := s.deps.Tier.FlushMetadata(ctx, mayFlush); err != nil {
 		return nil, err
 	}
 	return &v1.FlushMetadataResponse{}, nil

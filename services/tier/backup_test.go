@@ -18,6 +18,8 @@ import (
 // backupKinds are parts of the keys of the metadata that a restore needs.
 var backupKinds = []string{"/s1/", "/m1/", "/m1/cluster/", "/g1/", "/BROKERS", "/OWNER"}
 
+func anyTopic(string) bool { return true }
+
 // backUpEverything starts a cluster whose bucket has each kind of backup.
 func backUpEverything(t *testing.T, w *World) {
 	w.Root.Level, w.ScrubInterval = storage.LevelSchemas, 20*time.Minute
@@ -39,7 +41,7 @@ func TestLostBackupsAreRewritten(t *testing.T) {
 	for name, repair := range map[string]func(*World) error{
 		"flush": func(w *World) error {
 			s := w.Brokers[BrokerA].Service
-			return errors.Join(s.Flush(w.T.Context(), "orders", nil), s.FlushMetadata(w.T.Context()))
+			return errors.Join(s.Flush(w.T.Context(), "orders", nil), s.FlushMetadata(w.T.Context(), anyTopic))
 		},
 		"daily check": func(w *World) error {
 			Pass(w.ScrubInterval + time.Minute)
@@ -88,7 +90,7 @@ func TestBackupThatCannotBeRewrittenIsReported(t *testing.T) {
 		s := w.Brokers[BrokerA].Service
 		DeleteKeysWith(t, w.Store, "/s1/")
 		w.Store.Inject(memstore.Fault{Kind: memstore.Denied403, Op: memstore.Put, Prefix: ClusterID.String() + "/s1/"})
-		if s.Flush(t.Context(), "orders", nil) == nil || s.FlushMetadata(t.Context()) == nil {
+		if s.Flush(t.Context(), "orders", nil) == nil || s.FlushMetadata(t.Context(), anyTopic) == nil {
 			t.Error("a flush succeeded without the schemas")
 		}
 		Pass(2 * time.Minute)

@@ -43,12 +43,12 @@ func (s *Service) Flush(ctx context.Context, name string, progress func(FlushPro
 }
 
 // FlushMetadata writes the policies and all deletions of topics to the buckets, and then a
-// watermark. See manifests.Service.Flush.
-func (s *Service) FlushMetadata(ctx context.Context) error {
+// watermark. See manifests.Service.Flush. It seals segments only in topics that pass mayFlush.
+func (s *Service) FlushMetadata(ctx context.Context, mayFlush func(topic string) bool) error {
 	if err := s.Manifests.Flush(ctx); err != nil {
 		return err
 	}
-	return s.Backup.RecordFlush(ctx, func(ctx context.Context, name string, onProgress func()) error {
+	return s.Backup.RecordFlush(ctx, mayFlush, func(ctx context.Context, name string, onProgress func()) error {
 		fewest := math.MaxInt
 		return s.Flush(ctx, name, func(p FlushProgress) {
 			steps := 2*p.Open + p.Segments + p.Missing // an open segment needs a seal and an upload

@@ -111,7 +111,7 @@ func TestStagingTopicDoesNotKeepTheDefaultPolicyFromARestore(t *testing.T) {
 		backUpTwoBuckets(w)
 		setPolicy(w, root.DefaultPolicy, root.Settings{SegmentMaxAge: new(time.Minute)}) // applies to staging too
 		w.StartAll()
-		must(t, w.Brokers[BrokerA].Service.FlushMetadata(t.Context()))
+		must(t, w.Brokers[BrokerA].Service.FlushMetadata(t.Context(), anyTopic))
 		w.KillAll()
 		n := newTarget(w)
 		defer n.KillAll()
@@ -289,7 +289,7 @@ func TestFlushUpdatesTheFormerBucketOfATopic(t *testing.T) {
 		must(t, s.Flush(t.Context(), "clicks", nil))
 		Pass(time.Second)
 		w.Store.Heal()
-		must(t, s.FlushMetadata(t.Context()))
+		must(t, s.FlushMetadata(t.Context(), anyTopic))
 		w.KillAll()
 		n := newTarget(w)
 		defer n.KillAll()
@@ -318,11 +318,11 @@ func TestFlushRecordsDeletions(t *testing.T) {
 		w.MustApply(&metadata.ForgetTopic{Name: "orders", UID: orders})
 		s := w.Brokers[BrokerB].Service
 		w.Others[archiveURL].Inject(memstore.Fault{Kind: memstore.Denied403, Op: memstore.Put})
-		if err := s.FlushMetadata(t.Context()); !errors.Is(err, storage.ErrUnavailable) {
+		if err := s.FlushMetadata(t.Context(), anyTopic); !errors.Is(err, storage.ErrUnavailable) {
 			t.Errorf("the flush returned %v while a bucket refused writes", err)
 		}
 		w.Others[archiveURL].Heal()
-		must(t, s.FlushMetadata(t.Context()))
+		must(t, s.FlushMetadata(t.Context(), anyTopic))
 		w.KillAll()
 		n := newTarget(w)
 		defer n.KillAll()
@@ -342,8 +342,10 @@ func TestFlushRecordsDeletions(t *testing.T) {
 func TestTopicOfADeletedPolicyIsFoundFromTheDefaultBucket(t *testing.T) {
 	inv.Covers(t, "INV-F3")
 	for name, backUp := range map[string]func(*testing.T, *World){
-		"later":         func(*testing.T, *World) { Pass(2 * time.Minute) },
-		"after a flush": func(t *testing.T, w *World) { must(t, w.Brokers[BrokerA].Service.FlushMetadata(t.Context())) },
+		"later": func(*testing.T, *World) { Pass(2 * time.Minute) },
+		"after a flush": func(t *testing.T, w *World) {
+			must(t, w.Brokers[BrokerA].Service.FlushMetadata(t.Context(), anyTopic))
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			Bubble(t, func(t *testing.T, w *World) {

@@ -103,7 +103,7 @@ func TestRecoveryDoesNotReturnAReplacedPasswordToPlain(t *testing.T) {
 			Put: &access.User{Name: "ann", Passwords: []access.Password{old, next}, Plain: access.SHA512},
 		})
 		w.Store.Damage(ClusterID.String()+"/RIGHTS", 30) // a flush writes it again
-		must(t, w.Brokers[BrokerA].Service.FlushMetadata(t.Context()))
+		must(t, w.Brokers[BrokerA].Service.FlushMetadata(t.Context(), anyTopic))
 		if got, _ := recoverAccess(w, stale); len(got.User("ann").Passwords) > 0 {
 			t.Error("PLAIN accepts the old password again")
 		}

@@ -15,6 +15,7 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/e2e/sim/world"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/core/access"
 	"github.com/malachilog/malachi/services/broker"
 	"github.com/malachilog/malachi/tiering"
 	"github.com/malachilog/malachi/tiering/objectstore"
@@ -492,6 +493,37 @@ func TestFlushUploadsControlBatchesThatFollowIt(t *testing.T) {
 		n.requireExit(n.restoreFrom(from, "--topic", topic), 0, "")
 		if complete := n.requireComplete(from, nil); complete.Before(trimmed) {
 			f.t.Errorf("flushed after %v, but complete until %v", trimmed, complete)
+		}
+	})
+}
+
+func TestTenantsFlushSealsOnlyItsOwnTopics(t *testing.T) {
+	simulate(t, setup{brokers: 1, bucket: true}, func(f *fixture) {
+		f.addAdmin()
+		for _, name := range []string{"own", "other"} {
+			call(f, f.admin().CreateTopic, &v1.CreateTopicRequest{Name: name, Nonce: name, KafkaPartitions: 1})
+			f.must(f.Client.Produce(f.within(world.Patience), name, client.Record{}))
+			f.expect(0, "tiering flush "+name)
+			// The trim saves the producer table in a new segment.
+			call(f, f.admin().TrimTopic, &v1.TrimTopicRequest{Topic: name, BeforeKafkaOffsets: map[int32]int64{0: 1}})
+		}
+		b, key := f.Running()[0], access.NewKey([32]byte{4})
+		operator := f.accessAt(b, adminKey)
+		call(f, operator.PutUser, &v1.PutUserRequest{User: &v1.User{
+			Name: "tenant", Grants: &v1.Grants{Manage: []string{"own"}},
+			Keys: []*v1.ApiKey{{Hash: hashOf(key).String()}},
+		}})
+		tenant, err := f.NewClient(client.Config{Servers: []string{b.URL()}, Credential: client.StaticCredential(key)})
+		f.must(err)
+		countSealed := func(name string) int { return len(f.listSegments(name, v1.Segment_SEALED)) }
+		own, other := countSealed("own"), countSealed("other")
+
+		call(f, operator.SetAccess, &v1.SetAccessRequest{Mode: v1.AccessMode_ENFORCE})
+		call(f, tenant.Admin().FlushMetadata, &v1.FlushMetadataRequest{})
+		call(f, operator.SetAccess, &v1.SetAccessRequest{Mode: v1.AccessMode_OPEN}) // the fixture has no key
+		own, other = countSealed("own")-own, countSealed("other")-other
+		if own != 1 || other != 0 {
+			f.t.Errorf("the flush has sealed %d of the tenant's segments and %d others, want 1 and 0", own, other)
 		}
 	})
 }

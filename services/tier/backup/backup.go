@@ -288,13 +288,15 @@ type FlushTopic func(ctx context.Context, name string, onProgress func()) error
 // storage.ErrUnavailable, if ctx ends first.
 //
 // Compaction and retention append control batches even if no client is writing. A restore cannot
-// tell those from lost records, so a topic that has got some since its flush is flushed again.
-func (s *Service) RecordFlush(ctx context.Context, flushTopic FlushTopic) error {
+// tell those from lost records, so a topic that has got some since its flush is flushed again,
+// if the caller may flush it.
+func (s *Service) RecordFlush(ctx context.Context, mayFlush func(topic string) bool, flushTopic FlushTopic) error {
 	if s.findAnyHome() == "" {
 		return nil
 	}
 	for repeatsLeft := maxFlushRepeats; ; {
 		behind, err := s.writeFlushWatermark(ctx)
+		behind = slices.DeleteFunc(behind, func(name string) bool { return !mayFlush(name) })
 		if err != nil || len(behind) == 0 || repeatsLeft == 0 || s.topics.Paused() {
 			return s.reportFlushFailure(ctx, err)
 		}
