@@ -143,6 +143,28 @@ func TestDrainLeavesTheNameToANewTopic(t *testing.T) {
 	})
 }
 
+func TestDrainOutlastsTheTopicsPolicy(t *testing.T) {
+	inv.Covers(t, "INV-B9")
+	simulate(t, undeletable, func(f *fixture) {
+		f.expect(0, "policy create brief")
+		f.createNumbered(10, "brief")
+		f.flush()
+		f.run("tiering", "pause")
+		f.sendWithKafka(numbered(10, 20, 2))
+		f.expect(0, "group reset t g --to 0@7,1@8")
+		f.deleteWithin(time.Second)
+		call(f, f.admin().DeletePolicy, &v1.DeletePolicyRequest{Name: "brief"})
+		f.run("tiering", "resume")
+		f.until("the drain has ended", func() bool { return !f.isDraining() })
+		f.expect(0, "policy create brief")
+		f.expect(0, "topic undelete t")
+		f.requireNumbered(20)
+		if got, want := f.showGroup("g"), "0@7,1@8"; got != want {
+			f.t.Errorf("the group is at %s, want %s", got, want)
+		}
+	})
+}
+
 func TestDrainSavesWritesThatRaceWithTheDeletion(t *testing.T) {
 	inv.Covers(t, "INV-B9")
 	simulate(t, setup{bucket: true}, func(f *fixture) {
