@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/watch"
 	"github.com/malachilog/malachi/services/tier/buckets"
 	"github.com/malachilog/malachi/services/tier/restore"
 	"github.com/malachilog/malachi/storage"
@@ -63,6 +64,13 @@ func (s *Service) Status() Status {
 	oldest := storage.Time(0)
 	for t := range s.Topics.All() {
 		oldest = s.addTopicStatus(&out, t, bad, oldest)
+	}
+	// The backlog of a deleted topic is discarded unless it is uploaded in time.
+	for _, t := range s.Topics.ListDraining(watch.Changes{All: true}) {
+		var draining Status
+		oldest = s.addTopicStatus(&draining, t, bad, oldest)
+		out.Waiting += draining.Waiting
+		out.Bytes += draining.Bytes
 	}
 	if oldest != 0 {
 		out.Oldest = max(0, time.Duration(now-oldest))
