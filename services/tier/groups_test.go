@@ -1,6 +1,7 @@
 package tier_test
 
 import (
+	"errors"
 	"testing"
 	"time"
 
@@ -201,5 +202,31 @@ func TestRestoreRecoversConsumerGroups(t *testing.T) {
 		if _, err := w.Store.Head(t.Context(), page.Objects[0].Key); err != nil && !objectstore.Unknown(err) {
 			t.Error("a restore has deleted from its source")
 		}
+	})
+}
+
+// A backup can be delayed until the drain of its topic has ended, and another topic has the name.
+func TestReusedNameLeavesTheDeletedTopicsGroupBackup(t *testing.T) {
+	inv.Covers(t, "INV-B9")
+	Bubble(t, func(t *testing.T, w *World) {
+		old, _ := w.FlushedTopic(t)
+		reset(w, old, "readers", 1)
+		s := w.Brokers[BrokerA].Service
+		must(t, s.Flush(t.Context(), old.Name, nil))
+		now := storage.Time(time.Now().UnixNano())
+		w.MustApply(&metadata.DeleteTopic{Name: old.Name, Nonce: w.NextNonce(), Time: now})
+		requireBackupStays := func() {
+			t.Helper()
+			if err := s.Manifests.WriteDrainingGroups(t.Context(), old); !errors.Is(err, storage.ErrTopicNotFound) {
+				t.Errorf("the delayed backup got %v, want %v", err, storage.ErrTopicNotFound)
+			}
+			if _, g := groups(w, old); len(g.Groups) != 1 || g.Groups[0].Name != "readers" {
+				t.Errorf("the backup has %+v, want only the group readers", g.Groups)
+			}
+		}
+		successor := w.CreateTopic(old.Name, 1)
+		requireBackupStays()
+		reset(w, successor, "newcomers", 0)
+		requireBackupStays()
 	})
 }
