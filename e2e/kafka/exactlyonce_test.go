@@ -16,8 +16,10 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/e2e/testcluster"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/testutil/testhost"
 	"github.com/malachilog/malachi/internal/testutil/testport"
 	"github.com/malachilog/malachi/internal/testutil/testwait"
 )
@@ -262,6 +264,36 @@ func TestFlinkSinksAreExact(t *testing.T) {
 	java, checkpoints := compileJava(t, "kafka-flink", "testdata/CopyOnce.java"), t.TempDir()
 	p := startPipeline(t, 2, 0, "INCREMENTING", "POOLING")
 	p.run(1, func(int) *program { return launch(t, java, "CopyOnce", p.servers, checkpoints) })
+	p.finish("flink")
+}
+
+// Flink takes its offsets from the checkpoint, and not from its group. If they had moved, it would
+// read the topic again.
+func TestFlinkContinuesExactlyAfterAnUndelete(t *testing.T) {
+	inv.Covers(t, "INV-B9", "INV-W1")
+	java, checkpoints := compileJava(t, "kafka-flink", "testdata/CopyOnce.java"), t.TempDir()
+	base := testcluster.New(t, 1)
+	base.Brokers[0].Bucket = "dir:" + t.TempDir()
+	p := &pipeline{cluster: start(t, base), partitions: 2, outputs: []string{"INCREMENTING", "POOLING"}}
+	for _, topic := range append([]string{"in"}, p.outputs...) {
+		p.createPartitioned(topic, int32(p.partitions))
+	}
+	resume := func(when string) {
+		p.writeSteadily(p.cluster)
+		p.instances = []*program{launch(t, java, "CopyOnce", p.seeds[0], checkpoints)}
+		p.awaitProgress(when)
+	}
+	resume("before the deletion")
+	p.instances[0].kill()
+	p.stopInput()
+	const unread = 100
+	end := int(p.sent.Add(unread))
+	p.send(spread("in", end-unread, end, p.partitions)...)
+
+	a, _ := p.connectAdmin()
+	check(t, a.remove("in"))
+	launch(t, []string{testhost.Binary(t), "--server", p.Brokers[0].URL()}, "topic", "undelete", "in").finish(t)
+	resume("after the undelete")
 	p.finish("flink")
 }
 
