@@ -73,7 +73,7 @@ func (v *View) Location(url string) root.Location { return v.CachedState().Locat
 func (v *View) Policy(t *metadata.Topic) tiering.Policy {
 	p := v.PolicyOf(t)
 	if !p.Resolved && t.IsDraining() {
-		// A policy is often deleted right after its last topic, as by `terraform destroy`. The drain
+		// A policy is often deleted right after its last topic, as Terraform does. The drain
 		// must go on, but only to a bucket that was chosen for this topic's records.
 		if url := findLastBucket(t); url != "" {
 			p = tiering.Policy{Resolved: true, Tiering: true, Bucket: url}
