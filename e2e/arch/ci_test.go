@@ -10,7 +10,6 @@ import (
 	"testing"
 
 	"github.com/malachilog/malachi/e2e/inv/testrepo"
-	"github.com/malachilog/malachi/internal/testutil/testguide"
 )
 
 // The real stages are replaced by ones that fail if $FAIL names them, and lack a prerequisite if

@@ -9,9 +9,9 @@ import (
 	"testing"
 )
 
-// publicPackages lists the packages that programs in other modules rely on (docs/develop/clients.md). They
-// are released, so none of them may move. Package storage is one because the SDK has a field of the
-// type storage.Offset.
+// publicPackages lists the packages that programs in other modules rely on
+// (docs/develop/clients.md). They are released, so none of them may move. Package storage is one
+// because the SDK has a field of the type storage.Offset.
 var publicPackages = []string{
 	"client", "client/clienttest", "client/tracing",
 	"gen/go/malachi/v1", "gen/go/malachi/v1/malachiv1connect",

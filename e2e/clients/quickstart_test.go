@@ -1,4 +1,5 @@
-// Package clients runs the quick starts in docs/develop/clients.md verbatim, and the programs in examples/.
+// Package clients runs the quick starts in docs/develop/clients.md verbatim, and the programs in
+// examples/.
 package clients
 
 import (
@@ -69,8 +70,8 @@ func TestQuickStarts(t *testing.T) {
 	})
 }
 
-// runStateGuide runs the Python blocks of docs/develop/state.md as one program, in the quick start's
-// directory.
+// runStateGuide runs the Python blocks of docs/develop/state.md as one program, in the quick
+// start's directory.
 func runStateGuide(t *testing.T, dir string) {
 	t.Helper()
 	table := &v1.PolicySettings{Compaction: new(true), TieringBucket: new("dir:" + t.TempDir())}

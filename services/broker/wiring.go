@@ -47,7 +47,8 @@ func (b *Broker) wireServices() (rpc.Services, error) {
 }
 
 // wireDataPath constructs the services that store, replicate, repair and route segments, in
-// dependency order. docs/internals/architecture.md draws the calls between replica, router and coordinator.
+// dependency order. docs/internals/architecture.md draws the calls between replica, router and
+// coordinator.
 func (b *Broker) wireDataPath(zoneMap *zones.Map) {
 	appended := func() uint64 { return b.store.Stats().Appended }
 	pacer := pacing.NewPacer(appended)

@@ -13,7 +13,8 @@ type Block struct {
 	Section  string // the last heading before it, of any level
 	Language string
 	Code     string
-	// Shown is the output that the guide shows for a shell block, in the text blocks that follow it.
+	// Shown is the output that the guide shows for a shell block, in the text blocks that follow
+	// it.
 	Shown string
 }
 

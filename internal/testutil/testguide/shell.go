@@ -11,7 +11,8 @@ import (
 // Timeout only ends a script that would hang. A build without caches takes minutes.
 const Timeout = 12 * time.Minute
 
-// Shell is a reader's terminal. Unlike a reader's, it ends a script at the first command that fails.
+// Shell is a reader's terminal. Unlike a reader's, it ends a script at the first command that
+// fails.
 type Shell struct {
 	Dir     string
 	Env     []string
