@@ -158,7 +158,9 @@ test("ACLs are listed, decide what the console offers, and are deleted", async (
       { ...on, principal: "User:later", operation: Acl_Operation.WRITE },
       { ...on, principal: "User:shop", operation: Acl_Operation.READ },
       { ...on, principal: "User:shop", operation: Acl_Operation.ALTER_CONFIGS },
+      { ...on, principal: "User:shop", operation: Acl_Operation.DELETE },
     ],
+    createDeny: [{ ...on, principal: "User:*", operation: Acl_Operation.DELETE }],
   });
 
   await ui.open("/topics/shop.carts/settings", key);
@@ -170,15 +172,25 @@ test("ACLs are listed, decide what the console offers, and are deleted", async (
   for (const name of ["Produce", "Delete", "Add partitions"]) await expect(ui.button(name)).toHaveCount(0);
   await ui.go("/access");
   await expect(ui.fact("Kafka ACLs")).toContainText("READ on TOPIC prefix shop.");
+  await expect(ui.fact("Kafka ACLs")).toContainText("DENY DELETE on TOPIC prefix shop.");
   await ui.button("Sign out").click();
 
   await ui.open("/access");
-  await expect(ui.rows("acls")).toHaveText([/User:later no user yet/, /User:shop READ/, /User:shop ALTER_CONFIGS/]);
-  await expect(ui.rows("users").filter({ hasText: "shop" })).toContainText("2 Kafka ACLs");
+  await expect(ui.rows("acls")).toHaveText([
+    /User:later no user yet/,
+    /User:shop ALLOW\s*READ/,
+    /ALLOW\s*DELETE/,
+    /ALLOW\s*ALTER_CONFIGS/,
+    /User:\* DENY\s*DELETE/,
+  ]);
+  await expect(ui.rows("users").filter({ hasText: "shop" })).toContainText("3 Kafka ACLs");
   await ui.inspect("acls");
   await ui.button("Delete WRITE on TOPIC prefix shop.").click();
   await ui.button("Delete ACL").click();
-  await expect(ui.rows("acls")).toHaveCount(2);
+  await expect(ui.rows("acls")).toHaveCount(4);
+  await ui.button("Delete DENY DELETE on TOPIC prefix shop.").click();
+  await ui.button("Delete ACL").click();
+  await expect(ui.rows("acls")).toHaveCount(3);
   await ui.button("Delete shop").click();
   await ui.confirm("shop", "Delete user");
   expect((await access.listAcls({})).acls).toEqual([]);

@@ -24,13 +24,18 @@ import (
 type creation = kmsg.CreateACLsRequestCreation
 
 // allow parses an ACL such as "app READ TOPIC shop.*". The last * of a longer name marks a prefix.
+// A ! before the operation denies it instead.
 func allow(text string) creation {
 	words := strings.Fields(text + " kafka-cluster")
 	a := creation{
 		Principal: "User:" + words[0], Host: "*", ResourceName: words[3], PermissionType: kmsg.ACLPermissionTypeAllow,
 		ResourcePatternType: kmsg.ACLResourcePatternTypeLiteral,
 	}
-	a.Operation, _ = kmsg.ParseACLOperation(words[1])
+	operation, denies := strings.CutPrefix(words[1], "!")
+	if denies {
+		a.PermissionType = kmsg.ACLPermissionTypeDeny
+	}
+	a.Operation, _ = kmsg.ParseACLOperation(operation)
 	a.ResourceType, _ = kmsg.ParseACLResourceType(words[2])
 	if prefix, ok := strings.CutSuffix(a.ResourceName, "*"); ok && prefix != "" {
 		a.ResourceName, a.ResourcePatternType = prefix, kmsg.ACLResourcePatternTypePrefixed
@@ -40,12 +45,17 @@ func allow(text string) creation {
 
 // formatACL is the inverse of allow.
 func formatACL(
-	principal string, o kmsg.ACLOperation, r kmsg.ACLResourceType, p kmsg.ACLResourcePatternType, name string,
+	principal string, permission kmsg.ACLPermissionType, o kmsg.ACLOperation,
+	r kmsg.ACLResourceType, p kmsg.ACLResourcePatternType, name string,
 ) string {
 	if p == kmsg.ACLResourcePatternTypePrefixed {
 		name += "*"
 	}
-	text := fmt.Sprint(strings.TrimPrefix(principal, "User:"), " ", o, " ", r, " ", name)
+	operation := o.String()
+	if permission == kmsg.ACLPermissionTypeDeny {
+		operation = "!" + operation
+	}
+	text := fmt.Sprint(strings.TrimPrefix(principal, "User:"), " ", operation, " ", r, " ", name)
 	return strings.TrimSuffix(text, " kafka-cluster")
 }
 
@@ -101,8 +111,8 @@ func (a adminClient) listACLs(f kmsg.DeleteACLsRequestFilter) (all []string) {
 	check(a.t, errorOf(res.ErrorCode, res.ErrorMessage))
 	for _, r := range res.Resources {
 		for _, e := range r.ACLs {
-			all = append(all,
-				formatACL(e.Principal, e.Operation, r.ResourceType, r.ResourcePatternType, r.ResourceName))
+			all = append(all, formatACL(e.Principal, e.PermissionType, e.Operation,
+				r.ResourceType, r.ResourcePatternType, r.ResourceName))
 		}
 	}
 	slices.Sort(all)
@@ -123,8 +133,8 @@ func (a adminClient) deleteACLs(f kmsg.DeleteACLsRequestFilter) (deleted []strin
 	err := errorOf(res.ErrorCode, res.ErrorMessage)
 	for _, e := range res.MatchingACLs {
 		if e.ErrorCode == 0 {
-			deleted = append(deleted,
-				formatACL(e.Principal, e.Operation, e.ResourceType, e.ResourcePatternType, e.ResourceName))
+			deleted = append(deleted, formatACL(e.Principal, e.PermissionType, e.Operation,
+				e.ResourceType, e.ResourcePatternType, e.ResourceName))
 		}
 		err = errors.Join(err, errorOf(e.ErrorCode, e.ErrorMessage))
 	}
@@ -154,7 +164,7 @@ func TestACLsReadBackAsDeclared(t *testing.T) {
 	declared := []string{
 		"app ALL TOPIC shop.*", "app READ TOPIC shop.carts", "app DESCRIBE TOPIC *", "app WRITE GROUP a,%b",
 		"app IDEMPOTENT_WRITE CLUSTER", "app WRITE TRANSACTIONAL_ID app-*", "ANONYMOUS READ TOPIC news",
-		"CN=etl,O=Acme READ TOPIC shop.carts",
+		"CN=etl,O=Acme READ TOPIC shop.carts", "app !WRITE GROUP a,%b", "* READ TOPIC news", "* !ALL GROUP x*",
 	}
 	check(t, a.createACLs(declared...))
 	check(t, a.createACLs(declared[0], declared[0]))
@@ -174,22 +184,30 @@ func TestACLsReadBackAsDeclared(t *testing.T) {
 	c.Brokers[0].Start()
 	a = c.asAdmin()
 
-	// A grant is shown as an ACL, but cannot be deleted as one.
+	// A tool that deletes undeclared ACLs does not meet the grants.
 	c.addUser(&v1.User{Name: "app", Grants: &v1.Grants{Write: []string{"shop.*"}}})
 	deleted, err := a.deleteACLs(carts)
-	wantText(t, err, "malachi user revoke")
+	check(t, err)
 	if len(deleted) != 4 {
 		t.Errorf("deleted %q", deleted)
 	}
-	a.wantACLs(carts, "app WRITE TOPIC shop.*")
+	a.wantACLs(carts)
 	carts.Operation = kmsg.ACLOperationUnknown
 	_, err = a.deleteACLs(carts)
 	wantError(t, err, kerr.InvalidRequest)
 	c.awaitLog("procedure=/malachi.v1.AccessService/ChangeAcls")
 
-	// A program that knows no ACLs leaves none to the next user of the name.
+	// A program that knows no ACLs leaves only DENY ACLs to the next user of the name.
 	testcluster.Call(t, c.native.Access().DeleteUser, &v1.DeleteUserRequest{Name: "app"})
-	a.wantACLs(aclsOf("app"))
+	a.wantACLs(aclsOf("app"), "app !WRITE GROUP a,%b")
+
+	// Without declared ACLs, a grant is shown as an ACL, but cannot be deleted as one.
+	c.addUser(&v1.User{Name: "app", Grants: &v1.Grants{Write: []string{"shop.*"}}})
+	_, err = a.deleteACLs(anyACL())
+	check(t, err)
+	a.wantACLs(anyACL(), "app WRITE TOPIC shop.*")
+	_, err = a.deleteACLs(anyACL())
+	wantText(t, err, "malachi user revoke")
 }
 
 func TestACLsThatCannotBeHonoredAreRefused(t *testing.T) {
@@ -197,9 +215,8 @@ func TestACLsThatCannotBeHonoredAreRefused(t *testing.T) {
 	t.Parallel()
 	a := startEnforcing(t).asAdmin()
 	for reason, change := range map[string]func(*creation){
-		"only allow":        func(e *creation) { e.PermissionType = kmsg.ACLPermissionTypeDeny },
+		"ALLOW or DENY":     func(e *creation) { e.PermissionType = kmsg.ACLPermissionTypeAny },
 		"every host":        func(e *creation) { e.Host = "10.0.0.1" },
-		"for all users":     func(e *creation) { e.Principal = "User:*" },
 		"want User:NAME":    func(e *creation) { e.Principal = "Group:sre" },
 		"LITERAL or":        func(e *creation) { e.ResourcePatternType = kmsg.ACLResourcePatternTypeMatch },
 		"resource type 6":   func(e *creation) { e.ResourceType = kmsg.ACLResourceTypeDelegationToken },
@@ -214,8 +231,8 @@ func TestACLsThatCannotBeHonoredAreRefused(t *testing.T) {
 		wantText(t, errs[0], reason)
 		check(t, errs[1])
 	}
-	exception := allow("app READ TOPIC secret")
-	exception.PermissionType = kmsg.ACLPermissionTypeDeny
+	exception := allow("app !READ TOPIC secret")
+	exception.Host = "10.0.0.1"
 	wantText(t, a.tryACLs(allow("app READ TOPIC *"), exception)[0], "also has a DENY")
 	a.wantACLs(anyACL(), "other READ TOPIC t")
 }
@@ -310,7 +327,12 @@ func TestChangingACLsGainsNoOtherRight(t *testing.T) {
 	leadKey := c.addUser(&v1.User{Name: "lead"})
 	lead := c.adminWith(leadKey)
 	check(t, lead.createACLs("app READ TOPIC shop.carts"))
-	for _, more := range []string{"lead READ TOPIC bank", "app READ TOPIC shop*", "app ALL CLUSTER"} {
+	check(t, lead.createACLs("* !READ TOPIC shop.cards"))
+	_, err := lead.deleteACLs(aclsOf("*"))
+	wantError(t, err, kerr.ClusterAuthorizationFailed)
+	for _, more := range []string{
+		"lead READ TOPIC bank", "app READ TOPIC shop*", "app ALL CLUSTER", "app ALL TOPIC shop.c*", "* !ALL TOPIC *",
+	} {
 		wantError(t, lead.createACLs(more), kerr.ClusterAuthorizationFailed)
 	}
 	wantError(t, alterPasswords(t, lead.k, nil, upsert("auditor", "secret", 1)), kerr.ClusterAuthorizationFailed)
@@ -330,7 +352,7 @@ func TestChangingACLsGainsNoOtherRight(t *testing.T) {
 	testcluster.Call(t, c.native.Access().SetAccess, &v1.SetAccessRequest{Mode: v1.AccessMode_OPEN})
 	anonymous, _ := c.connectAdmin()
 	wantError(t, anonymous.createACLs("ANONYMOUS ALL TOPIC *"), kerr.ClusterAuthorizationFailed)
-	_, err := anonymous.deleteACLs(anyACL())
+	_, err = anonymous.deleteACLs(anyACL())
 	wantError(t, err, kerr.ClusterAuthorizationFailed)
 	anonymous.wantACLs(anyACL())
 }
@@ -343,7 +365,7 @@ func TestConcurrentChangesOfACLsAndUsersAllApply(t *testing.T) {
 	var want []string
 	var calls sync.WaitGroup
 	for i := range 10 {
-		text, own := fmt.Sprint("app READ TOPIC t", i), c.asAdmin()
+		text, own := fmt.Sprint("app ", strings.Repeat("!", i%2), "READ TOPIC t", i), c.asAdmin()
 		want = append(want, text)
 		calls.Go(func() {
 			_, err := c.native.Access().PutUser(t.Context(), &v1.PutUserRequest{
@@ -362,10 +384,10 @@ func TestConcurrentChangesOfACLsAndUsersAllApply(t *testing.T) {
 	a.wantACLs(anyACL(), want...)
 
 	var paged int
-	req := &v1.ListAclsRequest{Page: &v1.PageRequest{PageSize: 3}}
+	req := &v1.ListAclsRequest{AcceptDeny: true, Page: &v1.PageRequest{PageSize: 3}}
 	for more := true; more; more = req.GetPage().GetPageToken() != "" {
 		page := testcluster.Call(t, c.native.Access().ListAcls, req)
-		paged, req.Page.PageToken = paged+len(page.GetAcls()), page.GetNextPageToken()
+		paged, req.Page.PageToken = paged+len(page.GetAcls())+len(page.GetDenyAcls()), page.GetNextPageToken()
 	}
 	if paged != len(want) {
 		t.Errorf("the pages have %d ACLs", paged)
@@ -482,6 +504,34 @@ func TestACLsAllowNoMoreThroughTheNativeAPI(t *testing.T) {
 		}
 	}
 	running.Wait()
+}
+
+// These are the requests of 0.6.0's `user export` and of its Terraform provider.
+func TestOlderClientsNeitherMisreadNorOmitADeny(t *testing.T) {
+	inv.Covers(t, "INV-O12")
+	t.Parallel()
+	c := startEnforcing(t)
+	c.addUser(&v1.User{Name: "app"})
+	check(t, c.asAdmin().createACLs("app !READ TOPIC t"))
+	_, err := c.native.Access().ListAcls(t.Context(), &v1.ListAclsRequest{})
+	wantText(t, err, "upgrade it")
+	own := testcluster.Call(t, c.native.Access().ListAcls, &v1.ListAclsRequest{Principal: "User:app"})
+	user := testcluster.Call(t, c.native.Access().ListUsers, &v1.ListUsersRequest{}).GetUsers()[0]
+	if len(own.GetAcls())+len(user.GetAcls()) > 0 {
+		t.Errorf("got %v and %v, want no ALLOW ACL", own, user)
+	}
+	testcluster.Call(t, c.native.Access().ChangeAcls, &v1.ChangeAclsRequest{Delete: own.GetDenyAcls()})
+	c.asAdmin().wantACLs(anyACL(), "app !READ TOPIC t")
+}
+
+func TestDenyLimitsTheGrantsOfAnOpenConnection(t *testing.T) {
+	t.Parallel()
+	c := startEnforcing(t, "t")
+	k := c.connect(withKey(c.addUser(&v1.User{Name: "app", Grants: &v1.Grants{Write: []string{"*"}}})))
+	check(t, k.ProduceSync(t.Context(), numbered("t", 0)).FirstErr())
+	check(t, c.asAdmin().createACLs("* !WRITE TOPIC t"))
+	wantError(t, k.ProduceSync(t.Context(), numbered("t", 1)).FirstErr(), kerr.TopicAuthorizationFailed)
+	check(t, c.connectAsAdmin().ProduceSync(t.Context(), numbered("t", 2)).FirstErr())
 }
 
 func TestRangeLimitCoversTheTopicsOfACLs(t *testing.T) {

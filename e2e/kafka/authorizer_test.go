@@ -26,7 +26,7 @@ import (
 )
 
 const (
-	comparedUsers = 80
+	comparedUsers = 120
 	// anchorTopic has an offset of each group, so that the groups exist until they are deleted.
 	anchorTopic = "anchor"
 
@@ -52,12 +52,32 @@ func generateTenant(random *rand.Rand, number int) tenant {
 	const operations = "ALL READ WRITE CREATE DELETE ALTER DESCRIBE CLUSTER_ACTION DESCRIBE_CONFIGS ALTER_CONFIGS " +
 		"IDEMPOTENT_WRITE "
 	likely := map[string]string{"GROUP": "READ READ READ DELETE DELETE DELETE", "TOPIC": "READ READ READ"}
+	// A third of the tenants has no DENY ACL, a third has some, and a third has exceptions from
+	// ALL.
+	denyPercent := 50 * (number % 3)
+	if denyPercent == 100 {
+		for _, resource := range []string{"TOPIC @.*", "GROUP *", "TRANSACTIONAL_ID *", "CLUSTER"} {
+			if random.IntN(4) > 0 {
+				u.acls = append(u.acls, strings.ReplaceAll("@ ALL "+resource, "@", u.name))
+			}
+		}
+	}
 	for range 1 + random.IntN(8) {
 		resource, name := choose("TOPIC TOPIC TOPIC GROUP GROUP TRANSACTIONAL_ID CLUSTER"), ""
 		if resource != "CLUSTER" {
 			name = " " + choose("* @.a @.ab @.* @.a* @.ab* @.abc* @.")
 		}
-		u.acls = append(u.acls, fmt.Sprint(u.name, " ", choose(operations+likely[resource]), " ", resource, name))
+		principal, operation := u.name, choose(operations+likely[resource])
+		if random.IntN(100) < denyPercent {
+			operation = "!" + choose(operation+" "+operation+" DESCRIBE")
+		}
+		// An ACL for all users must not decide the calls of other tenants, as any WRITE on a topic
+		// does for InitProducerId.
+		allowsWrites := resource == "TOPIC" && (operation == "WRITE" || operation == "ALL")
+		if strings.Contains(name, u.name) && !allowsWrites {
+			principal = choose("@ @ *")
+		}
+		u.acls = append(u.acls, fmt.Sprint(principal, " ", operation, " ", resource, name))
 	}
 	slices.Sort(u.acls)
 	u.acls = slices.Compact(u.acls)
@@ -343,7 +363,8 @@ func startAuthorizingKafka(t *testing.T, tenants []tenant) *cluster {
 func isKnownToBeStricter(u tenant, call string) bool {
 	deletesInCluster := slices.Contains(u.acls, u.name+" ALL CLUSTER") ||
 		slices.Contains(u.acls, u.name+" DELETE CLUSTER")
-	return call == "DeleteTopics" && deletesInCluster
+	cannotSeeACLs := slices.Contains(u.acls, u.name+" !DESCRIBE CLUSTER")
+	return (call == "DeleteTopics" && deletesInCluster) || (call == "DeleteAcls" && cannotSeeACLs)
 }
 
 func generateFilter(random *rand.Rand, u tenant) kmsg.DeleteACLsRequestFilter {
@@ -355,6 +376,7 @@ func generateFilter(random *rand.Rand, u tenant) kmsg.DeleteACLsRequestFilter {
 		func() { f.ResourceName = &like.ResourceName },
 		func() { f.ResourceName = &u.listNames()[1] },
 		func() { f.Operation = like.Operation },
+		func() { f.PermissionType = like.PermissionType },
 		func() { f.Host = new("*") },
 	} {
 		if random.IntN(2) == 0 {

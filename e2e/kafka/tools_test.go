@@ -151,14 +151,15 @@ func listToolSteps() [][]string {
 		{groups + "--group GROUP --topic orders:0 --delete-offsets", `orders +0 +Successful`},
 		{groups + "--all-groups --describe", `LAG.*\nGROUP +orders +1 +0 .*\s*$`},
 		{groups + "--group GROUP --delete", "successful"},
-		{"AclCommand --add --allow-principal User:etl --consumer --topic orders --group etl"},
-		{"AclCommand --remove --force --allow-principal User:etl --operation Describe --topic orders"},
 		{
 			"AclCommand --list",
-			`principal=User:etl, host=\*, operation=READ`,
 			`resourceType=TOPIC, name=orders, patternType=PREFIXED.*\s+\(principal=User:billing, host=\*, operation=WRITE`,
 			`resourceType=GROUP, name=GROUP, patternType=LITERAL.*\s+\(principal=User:billing,`,
 		},
+		{"AclCommand --add --allow-principal User:etl --consumer --topic orders --group etl"},
+		{"AclCommand --remove --force --allow-principal User:etl --operation Describe --topic orders"},
+		{"AclCommand --add --deny-principal User:* --operation Write --topic orders"},
+		{"AclCommand --list", `User:etl, host=\*, operation=READ`, `User:\*, .*WRITE, permissionType=DENY`},
 	}
 }
 

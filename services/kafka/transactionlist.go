@@ -94,7 +94,7 @@ func (s *Server) describeTransactions(
 	for _, id := range req.TransactionalIDs {
 		out := kmsg.DescribeTransactionsResponseTransactionState{TransactionalID: id, StartTimestamp: -1}
 		r := table.Find(id)
-		err := cmp.Or(c.AuthorizeTransaction(ctx, id, access.View, access.TransactionDescribe), failure)
+		err := cmp.Or(c.requireTransaction(ctx, id, toDescribeTransaction), failure)
 		if err == nil && (r.Native || r.Producer == 0) {
 			err = kerr.TransactionalIDNotFound
 		}

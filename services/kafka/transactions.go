@@ -37,9 +37,16 @@ func (s *Server) registerTransactions() {
 	Register(s, API{}, s.describeProducers)
 }
 
-// AuthorizeTransaction checks a transactional ID, and that the caller may use it or has one of the
-// other actions.
-func (c *Call) AuthorizeTransaction(ctx context.Context, id string, others ...access.Action) error {
+// toDescribeTransaction allows seeing a transactional ID.
+var toDescribeTransaction = []access.Action{access.Transaction, access.View, access.TransactionDescribe}
+
+// AuthorizeTransaction checks a transactional ID, and that the caller may use it.
+func (c *Call) AuthorizeTransaction(ctx context.Context, id string) error {
+	return c.requireTransaction(ctx, id, []access.Action{access.Transaction, access.TransactionWrite})
+}
+
+// requireTransaction checks a transactional ID, and that the caller has one of the actions.
+func (c *Call) requireTransaction(ctx context.Context, id string, actions []access.Action) error {
 	if id == "" || len(id) > storage.LimitTransactionalID.Max || !utf8.ValidString(id) ||
 		strings.HasPrefix(id, transaction.PrivatePrefix) {
 		text := fmt.Sprintf("a transactional.id must have 1 to %d bytes of UTF-8, and must not start with %s",
@@ -47,7 +54,6 @@ func (c *Call) AuthorizeTransaction(ctx context.Context, id string, others ...ac
 		c.Warn(ctx, "refused the transactional.id of a Kafka client", "error", text)
 		return Fail(kerr.InvalidRequest, "%s", text)
 	}
-	actions := append([]access.Action{access.Transaction, access.TransactionWrite}, others...)
 	err := c.Ticket.Require(ctx, access.Need{Actions: actions, Name: access.EscapeGroup(id)})
 	if denial, ok := errors.AsType[*access.Denial](err); ok {
 		return Fail(kerr.TransactionalIDAuthorizationFailed, "%s", denial.Text)
@@ -59,7 +65,7 @@ func (c *Call) AuthorizeTransaction(ctx context.Context, id string, others ...ac
 // serves any ID, so brokers need not agree on it.
 func (c *Call) LocateTransaction(ctx context.Context, id string) (storage.BrokerID, error) {
 	s := c.conn.server
-	if err := c.AuthorizeTransaction(ctx, id, access.View, access.TransactionDescribe); err != nil {
+	if err := c.requireTransaction(ctx, id, toDescribeTransaction); err != nil {
 		return 0, err
 	}
 	ctx, cancel := context.WithTimeout(ctx, metadataTimeout)

@@ -89,10 +89,8 @@ func (s *Service) Run(ctx context.Context) { s.builtIn.refresh.Run(ctx) }
 // UsesOutside reports whether records are decoded with another registry than the built-in one.
 func (s *Service) UsesOutside() bool { return s.deps.Outside != nil }
 
-var (
-	onSubject = []access.Action{access.Subject, access.View}
-	onTopic   = []access.Action{access.Read, access.Write, access.Manage, access.TopicRead, access.TopicWrite}
-)
+// topicUses are the uses of a topic that show its schemas. An ACL can deny each separately.
+var topicUses = [][]access.Action{access.ToRead, access.ToWrite, {access.View, access.Manage}}
 
 // MaySee reports whether the caller may know a subject and its schemas. That takes a grant for the
 // subject, or for the topic whose name it has with or without the suffix -key or -value.
@@ -102,18 +100,24 @@ func MaySee(ctx context.Context, subject string) bool {
 		topic = strings.TrimSuffix(subject, "-key")
 	}
 	ticket := admission.From(ctx)
-	return ticket.Permits(access.Need{Actions: onTopic, Name: access.EscapeGroup(topic)}) ||
-		ticket.Permits(access.Need{Actions: onSubject, Name: access.EscapeGroup(subject)})
+	for _, actions := range topicUses {
+		if ticket.Permits(access.Need{Actions: actions, Name: access.EscapeGroup(topic)}) {
+			return true
+		}
+	}
+	return ticket.Permits(access.Need{Actions: []access.Action{access.Subject}, Name: access.EscapeGroup(subject)})
 }
 
 // isVisible keeps a writer from reading any schema by putting its ID into a record.
 func (k *Known) isVisible(ctx context.Context) bool {
+	hasSubject := false
 	for use := range k.Uses {
 		if MaySee(ctx, use.Subject) {
 			return true
 		}
+		hasSubject = true
 	}
-	return admission.From(ctx).Permits(access.Need{Actions: []access.Action{access.View}})
+	return !hasSubject && admission.From(ctx).Permits(access.Need{Actions: []access.Action{access.View}})
 }
 
 // find returns a schema that accept takes. It gives up only on a state that is newer than since.

@@ -14,11 +14,11 @@ import (
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema/stringdefault"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema/stringplanmodifier"
 	"github.com/hashicorp/terraform-plugin-framework/schema/validator"
+	"github.com/hashicorp/terraform-plugin-framework/types"
 	"google.golang.org/protobuf/proto"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/access"
-	"github.com/malachilog/malachi/storage"
 )
 
 // The pattern types of an ACL.
@@ -27,7 +27,13 @@ const (
 	prefixed = "PREFIXED"
 )
 
-const aclIDFormat = "PRINCIPAL|OPERATION|RESOURCE_TYPE|PATTERN_TYPE|RESOURCE_NAME"
+// The permissions of an ACL.
+const (
+	allowPermission = "ALLOW"
+	denyPermission  = "DENY"
+)
+
+const aclIDFormat = "[DENY|]PRINCIPAL|OPERATION|RESOURCE_TYPE|PATTERN_TYPE|RESOURCE_NAME"
 
 // aclModel holds a malachi_acl whose values are all known.
 type aclModel struct {
@@ -36,6 +42,18 @@ type aclModel struct {
 	ResourceType string `tfsdk:"resource_type"`
 	PatternType  string `tfsdk:"pattern_type"`
 	ResourceName string `tfsdk:"resource_name"`
+	// Permission is null in the state of a provider before 0.7.0.
+	Permission types.String `tfsdk:"permission"`
+}
+
+func (m aclModel) denies() bool { return m.Permission.ValueString() == denyPermission }
+
+// toLists puts the ACL into the list for its permission.
+func (m aclModel) toLists() (allow, deny []*v1.Acl) {
+	if m.denies() {
+		return nil, []*v1.Acl{m.toAPI()}
+	}
+	return []*v1.Acl{m.toAPI()}, nil
 }
 
 func (m aclModel) toAPI() *v1.Acl {
@@ -46,12 +64,12 @@ func (m aclModel) toAPI() *v1.Acl {
 	}
 }
 
-func (m aclModel) validate() error {
+func (m aclModel) toACL() access.ACL {
 	a := m.toAPI()
 	return access.ACL{
-		Principal: a.Principal, Name: a.ResourceName, Prefixed: a.Prefixed,
+		Principal: a.Principal, Name: a.ResourceName, Prefixed: a.Prefixed, Deny: m.denies(),
 		Operation: access.Operation(a.Operation), Resource: access.Resource(a.ResourceType),
-	}.Validate()
+	}
 }
 
 // acl manages one Kafka ACL.
@@ -73,18 +91,25 @@ func (*acl) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource.S
 		}
 	}
 	resp.Schema = schema.Schema{
-		Description: "A [Kafka ACL](../kafka/acls.md) that allows one operation. Any change replaces it. Import it as `" +
-			aclIDFormat + "`.",
+		Description: "A [Kafka ACL](../kafka/acls.md) that allows or denies one operation. " +
+			"Any change replaces it. Import it as `" + aclIDFormat + "`.",
 		Attributes: map[string]schema.Attribute{
 			"principal": schema.StringAttribute{
 				Required: true, PlanModifiers: replaces,
-				Description: "`User:` and the name of a user or the subject of a certificate.",
+				Description: "`User:` and the name of a user or the subject of a certificate, or `User:*` for all.",
 			},
 			"operation":     enum("operation", v1.Acl_Operation_value),
 			"resource_type": enum("resource_type", v1.Acl_ResourceType_value),
 			"resource_name": schema.StringAttribute{
 				Required: true, PlanModifiers: replaces,
 				Description: "A name or a prefix, or `*` for all. The cluster's name is `kafka-cluster`.",
+			},
+			"permission": schema.StringAttribute{
+				Optional: true, Computed: true, Default: stringdefault.StaticString(allowPermission),
+				PlanModifiers: replaces,
+				Validators:    []validator.String{oneOf("permission", allowPermission, denyPermission)},
+				Description: "`ALLOW` (the default) or `DENY`. Give a DENY ACL `create_before_destroy`, " +
+					"so that it also applies while it is replaced.",
 			},
 			"pattern_type": schema.StringAttribute{
 				Optional: true, Computed: true, Default: stringdefault.StaticString(literal), PlanModifiers: replaces,
@@ -103,11 +128,11 @@ func (a *acl) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, re
 	}
 	var m aclModel
 	resp.Diagnostics.Append(req.Plan.Get(ctx, &m)...)
-	if err := m.validate(); err != nil {
+	if err := m.toACL().Validate(); err != nil {
 		resp.Diagnostics.AddError(errorText(err), "")
 		return
 	}
-	a.cluster.requireLevel(ctx, storage.LevelACLs, &resp.Diagnostics)
+	a.cluster.requireLevel(ctx, m.toACL().Level(), &resp.Diagnostics)
 }
 
 func (a *acl) change(ctx context.Context, m aclModel, req *v1.ChangeAclsRequest, diags *diag.Diagnostics) {
@@ -120,6 +145,8 @@ func (a *acl) change(ctx context.Context, m aclModel, req *v1.ChangeAclsRequest,
 		})
 	if err != nil {
 		diags.AddError(errorText(err), "")
+	} else if len(req.GetCreateDeny()) > 0 && !resp.GetDenyApplied() {
+		diags.AddError("the broker is too old for DENY ACLs: upgrade the cluster", "")
 	}
 	warnOfUnconfirmed(diags, strings.TrimPrefix(m.Principal, access.PrincipalPrefix), resp.GetUnconfirmedBrokers())
 }
@@ -128,7 +155,8 @@ func (a *acl) change(ctx context.Context, m aclModel, req *v1.ChangeAclsRequest,
 func (a *acl) Create(ctx context.Context, req resource.CreateRequest, resp *resource.CreateResponse) {
 	var m aclModel
 	resp.Diagnostics.Append(req.Plan.Get(ctx, &m)...)
-	a.change(ctx, m, &v1.ChangeAclsRequest{Create: []*v1.Acl{m.toAPI()}}, &resp.Diagnostics)
+	allow, deny := m.toLists()
+	a.change(ctx, m, &v1.ChangeAclsRequest{Create: allow, CreateDeny: deny}, &resp.Diagnostics)
 	if !resp.Diagnostics.HasError() {
 		resp.State.Raw = req.Plan.Raw
 	}
@@ -141,15 +169,23 @@ func (a *acl) Read(ctx context.Context, req resource.ReadRequest, resp *resource
 	if resp.Diagnostics.HasError() {
 		return
 	}
+	if m.Permission.IsNull() {
+		m.Permission = types.StringValue(allowPermission)
+		resp.Diagnostics.Append(resp.State.Set(ctx, m)...)
+	}
 	wanted, list := m.toAPI(), &v1.ListAclsRequest{Principal: m.Principal, Page: &v1.PageRequest{}}
 	for {
 		page, err := callWithRetry(ctx, a.cluster, callTimeout, "list ACLs",
 			func(ctx context.Context) (*v1.ListAclsResponse, error) { return a.cluster.Access().ListAcls(ctx, list) })
+		listed := page.GetAcls()
+		if m.denies() {
+			listed = page.GetDenyAcls()
+		}
 		switch {
 		case err != nil:
 			resp.Diagnostics.AddError(errorText(err), "")
 			return
-		case slices.ContainsFunc(page.GetAcls(), func(stored *v1.Acl) bool { return proto.Equal(stored, wanted) }):
+		case slices.ContainsFunc(listed, func(stored *v1.Acl) bool { return proto.Equal(stored, wanted) }):
 			return
 		case page.GetNextPageToken() == "":
 			resp.State.RemoveResource(ctx)
@@ -167,12 +203,18 @@ func (*acl) Update(context.Context, resource.UpdateRequest, *resource.UpdateResp
 func (a *acl) Delete(ctx context.Context, req resource.DeleteRequest, resp *resource.DeleteResponse) {
 	var m aclModel
 	resp.Diagnostics.Append(req.State.Get(ctx, &m)...)
-	a.change(ctx, m, &v1.ChangeAclsRequest{Delete: []*v1.Acl{m.toAPI()}}, &resp.Diagnostics)
+	allow, deny := m.toLists()
+	a.change(ctx, m, &v1.ChangeAclsRequest{Delete: allow, DeleteDeny: deny}, &resp.Diagnostics)
 }
 
 // ImportState implements resource.ResourceWithImportState.
 func (*acl) ImportState(ctx context.Context, req resource.ImportStateRequest, resp *resource.ImportStateResponse) {
-	parts := strings.SplitN(req.ID, "|", 5)
+	permission := allowPermission
+	id, denies := strings.CutPrefix(req.ID, denyPermission+"|")
+	if denies {
+		permission = denyPermission
+	}
+	parts := strings.SplitN(id, "|", 5)
 	if len(parts) != 5 || (parts[3] != literal && parts[3] != prefixed) {
 		resp.Diagnostics.AddError(
 			fmt.Sprintf("import %q: want %s, such as User:billing|READ|TOPIC|LITERAL|orders", req.ID, aclIDFormat), "")
@@ -180,8 +222,9 @@ func (*acl) ImportState(ctx context.Context, req resource.ImportStateRequest, re
 	}
 	m := aclModel{
 		Principal: parts[0], Operation: parts[1], ResourceType: parts[2], PatternType: parts[3], ResourceName: parts[4],
+		Permission: types.StringValue(permission),
 	}
-	if err := m.validate(); err != nil {
+	if err := m.toACL().Validate(); err != nil {
 		resp.Diagnostics.AddError(fmt.Sprintf("import %q: %s", req.ID, errorText(err)), "")
 		return
 	}

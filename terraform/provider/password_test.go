@@ -96,3 +96,33 @@ func isVerifierOf(t *testing.T, v *v1.ScramVerifier, text string) bool {
 	mac.Write([]byte("Server Key"))
 	return hmac.Equal(mac.Sum(nil), v.GetServerKey())
 }
+
+func TestDenyACLIsNeverTakenForAnAllowACL(t *testing.T) {
+	w, s := startEnforcing(t)
+	t.Setenv("MALACHI_KEY", s.AdminKey())
+	users := s.Client(t).Access()
+	const config = `resource "malachi_acl" "cards" {
+  principal     = "User:*"
+  permission    = "DENY"
+  operation     = "READ"
+  resource_type = "TOPIC"
+  resource_name = "cards"
+}`
+	wantACLs := func(allow, deny int) []*v1.Acl {
+		t.Helper()
+		got := testcluster.Call(t, users.ListAcls, &v1.ListAclsRequest{AcceptDeny: true})
+		if len(got.GetAcls()) != allow || len(got.GetDenyAcls()) != deny {
+			t.Fatalf("got %v, want %d ALLOW and %d DENY ACLs", got, allow, deny)
+		}
+		return got.GetDenyAcls()
+	}
+	w.apply(config)
+	stored := wantACLs(0, 1)
+	testcluster.Call(t, users.ChangeAcls, &v1.ChangeAclsRequest{Create: stored, DeleteDeny: stored})
+	w.wants(w.apply(config), "1 added")
+	w.terraform(0, "state", "rm", "malachi_acl.cards")
+	w.terraform(0, "import", "malachi_acl.cards", "DENY|User:*|READ|TOPIC|LITERAL|cards")
+	w.plan(0)
+	w.apply("")
+	wantACLs(1, 0)
+}

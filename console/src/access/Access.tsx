@@ -12,7 +12,7 @@ import { Dialog, DialogButton } from "../ui/Dialog";
 import { Badge, Card, Empty, Facts, Notice, Page } from "../ui/elements";
 import { Loaded } from "../ui/Loaded";
 import { SearchBox, Table } from "../ui/Table";
-import { AclList, Acls } from "./Acls";
+import { AclList, Acls, aclsIn } from "./Acls";
 import { CreateKey, DeleteUser, EditUser, RevokeKey } from "./forms";
 import { GrantList } from "./grants";
 import { SignInForm } from "./SignIn";
@@ -57,7 +57,7 @@ export function Access(): ReactNode {
             ["Mode", modes[me.mode]],
             ["Signed in as", caller.signedIn ? visible(caller.name) : "Not signed in"],
             ["Grants", (caller.signedIn || me.mode === AccessMode.ENFORCE) && <GrantList grants={me.grants} />],
-            ["Kafka ACLs", me.acls.length > 0 && <AclList acls={me.acls} />],
+            ["Kafka ACLs", aclsIn(me).length > 0 && <AclList acls={aclsIn(me)} />],
             ["Token expires", me.expireTime && formatTime(me.expireTime)],
           ]}
         />
@@ -137,6 +137,7 @@ function Administration(): ReactNode {
                     <>
                       <GrantList grants={u.grants} />
                       {u.acls.length > 0 && <div>{plural(u.acls.length, "Kafka ACL")}</div>}
+                      {u.denyAcls.length > 0 && <div>{plural(u.denyAcls.length, "DENY ACL")}</div>}
                     </>
                   ),
                 },

@@ -119,7 +119,7 @@ export function DeleteUser({ user: { name } }: { user: User }): ReactNode {
       confirm={name}
       action={async () => warnUnconfirmed(await access.deleteUser({ name }, slow))}
     >
-      <p>This revokes all of the user's credentials, deletes its Kafka ACLs, and ends its open streams.</p>
+      <p>This revokes all of the user's credentials, deletes its ALLOW ACLs, and ends its open streams.</p>
     </ActionForm>
   );
 }

@@ -13,7 +13,7 @@ import (
 )
 
 // Each change is made while one broker is down, and is followed by a power loss of the others. The
-// user has no grant for the topic, so only its ACL decides.
+// user has no grant for the topic, so only its ACLs decide.
 func TestACLChangesOutlastPowerLosses(t *testing.T) {
 	skipIfShort(t)
 	simulate(t, setup{}, func(f *fixture) {
@@ -27,13 +27,19 @@ func TestACLChangesOutlastPowerLosses(t *testing.T) {
 		setMode := func(mode v1.AccessMode) {
 			call(f, f.accessAt(f.Running()[0], adminKey).SetAccess, &v1.SetAccessRequest{Mode: mode})
 			for _, b := range f.Running() { // a linearizable read
-				call(f, f.accessAt(b, adminKey).ListAcls, &v1.ListAclsRequest{})
+				call(f, f.accessAt(b, adminKey).ListAcls, &v1.ListAclsRequest{AcceptDeny: true})
 			}
 		}
-		for round := range 4 {
-			change, want := &v1.ChangeAclsRequest{Create: acls}, error(nil)
+		everyone := []*v1.Acl{
+			{Principal: "User:*", ResourceType: v1.Acl_TOPIC, ResourceName: name, Operation: v1.Acl_ALL},
+		}
+		for round, change := range []*v1.ChangeAclsRequest{
+			{Create: acls}, {CreateDeny: everyone}, {DeleteDeny: everyone}, {Delete: acls},
+			{Create: everyone}, {CreateDeny: acls},
+		} {
+			var want error
 			if round%2 == 1 {
-				change, want = &v1.ChangeAclsRequest{Delete: acls}, kerr.TopicAuthorizationFailed
+				want = kerr.TopicAuthorizationFailed
 			}
 			f.Kill(f.pickAny())
 			call(f, f.accessAt(f.pickAny(), adminKey).ChangeAcls, change)

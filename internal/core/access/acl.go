@@ -21,6 +21,8 @@ const (
 const (
 	// PrincipalPrefix precedes the name of a user, or the subject of a certificate.
 	PrincipalPrefix = "User:"
+	// Everyone is the principal of all users. In a DENY ACL, it includes anonymous callers.
+	Everyone = PrincipalPrefix + wildcard
 	// ClusterName is the only name of ResourceCluster.
 	ClusterName = "kafka-cluster"
 
@@ -50,7 +52,8 @@ func (r Resource) String() string {
 	return [...]string{"topic", "group", "cluster", "transactional ID"}[r-ResourceTopic]
 }
 
-// Operation is what an ACL allows. The values are Kafka's. They are stored and must not change.
+// Operation is what an ACL allows or denies. The values are Kafka's. They are stored and must not
+// change.
 type Operation uint8
 
 // Operations.
@@ -92,14 +95,48 @@ func (o Operation) includes(other Operation) bool {
 	return o == OpAlterConfigs && other == OpDescribeConfigs
 }
 
-// ACL allows a principal one operation from any host, as in Kafka. It is stored apart from the
-// users, so tools can declare ACLs, users and credentials in any order.
+// ACL allows or denies a principal one operation from any host, as in Kafka. It is stored apart
+// from the users, so tools can declare ACLs, users and credentials in any order.
 type ACL struct {
 	Principal string // with PrincipalPrefix
 	Resource  Resource
 	Prefixed  bool
 	Name      string // without escapes; "*" stands for all names unless it is a prefix
 	Operation Operation
+	Deny      bool
+}
+
+// Level returns the feature level that the ACL requires.
+func (a ACL) Level() storage.Level {
+	if a.Deny || a.Principal == Everyone {
+		return storage.LevelDenyACLs
+	}
+	return storage.LevelACLs
+}
+
+// appliesTo reports whether the ACL decides an operation. As in Kafka, allowing READ also allows
+// DESCRIBE, but denying READ does not deny DESCRIBE.
+func (a ACL) appliesTo(o Operation) bool {
+	if a.Deny {
+		return a.Operation == o || a.Operation == OpAll
+	}
+	return a.Operation.includes(o)
+}
+
+// withoutWildcard writes all names as the empty prefix, because a group can be named "*".
+func (a ACL) withoutWildcard() ACL {
+	if !a.Prefixed && a.Name == wildcard {
+		a.Prefixed, a.Name = true, ""
+	}
+	return a
+}
+
+// overlaps reports whether both ACLs decide some operation on some name.
+func (a ACL) overlaps(b ACL) bool {
+	a, b = a.withoutWildcard(), b.withoutWildcard()
+	shareName := a.Name == b.Name || (a.Prefixed && strings.HasPrefix(b.Name, a.Name)) ||
+		(b.Prefixed && strings.HasPrefix(a.Name, b.Name))
+	return a.Resource == b.Resource && shareName && (a.appliesTo(b.Operation) || b.appliesTo(a.Operation))
 }
 
 // PrincipalOf returns the principal of a user.
@@ -121,12 +158,10 @@ func (a ACL) Validate() error {
 	case !isUser:
 		return invalid("principal %s: want %sNAME; for a group of people, create a user with --oidc",
 			Quote(a.Principal), PrincipalPrefix)
-	case name == wildcard:
-		return invalid("principal %s: Malachi has no ACLs for all users: create one for each user", a.Principal)
 	case name == Anonymous: // in Kafka, it is an ordinary user
 		return invalid("principal %s: no client can sign in with this name: for callers without a credential, use %s",
 			a.Principal, PrincipalOf(Anonymous))
-	case !isUserName(name) && !isSubject():
+	case name != wildcard && !isUserName(name) && !isSubject():
 		return invalid("principal %s: want a user name of at most %d printable ASCII characters, or the subject of "+
 			"a certificate, such as %sCN=billing,O=Acme", Quote(a.Principal), MaxUserName, PrincipalPrefix)
 	case !a.Resource.isKnown():
@@ -144,7 +179,7 @@ func (a ACL) Validate() error {
 	return nil
 }
 
-// String describes the ACL without its principal, as in `READ on the topic "orders"`.
+// String describes the operation and the resource, as in `READ on the topic "orders"`.
 func (a ACL) String() string {
 	switch {
 	case a.Resource == ResourceCluster:
@@ -161,18 +196,22 @@ func (a ACL) String() string {
 func (a ACL) size() int { return len(a.Principal) + len(a.Name) + entryOverhead }
 
 func compareACLs(a, b ACL) int {
-	return cmp.Or(strings.Compare(a.Principal, b.Principal), compareResources(a, b),
+	return cmp.Or(strings.Compare(a.Principal, b.Principal), compareFlags(a.Deny, b.Deny), compareResources(a, b),
 		cmp.Compare(a.Operation, b.Operation))
 }
 
 // compareResources puts the literal names of a resource before its prefixes.
 func compareResources(a, b ACL) int {
+	return cmp.Or(cmp.Compare(a.Resource, b.Resource), compareFlags(a.Prefixed, b.Prefixed),
+		strings.Compare(a.Name, b.Name))
+}
+
+// compareFlags puts false before true.
+func compareFlags(a, b bool) int {
 	switch {
-	case a.Resource != b.Resource:
-		return cmp.Compare(a.Resource, b.Resource)
-	case a.Prefixed == b.Prefixed:
-		return strings.Compare(a.Name, b.Name)
-	case a.Prefixed:
+	case a == b:
+		return 0
+	case a:
 		return 1
 	}
 	return -1
@@ -190,6 +229,16 @@ func SortACLs(all []ACL) ACLs {
 func (as ACLs) Has(a ACL) bool {
 	_, found := slices.BinarySearchFunc(as, a, compareACLs)
 	return found
+}
+
+// Denying returns a copy of the DENY ACLs.
+func (as ACLs) Denying() (out ACLs) {
+	for _, a := range as {
+		if a.Deny {
+			out = append(out, a)
+		}
+	}
+	return out
 }
 
 // After returns the ACLs that sort after a.
@@ -214,63 +263,51 @@ func (as ACLs) ofName(name string) ACLs {
 	return as[first:end:end]
 }
 
-// seek returns the ACLs of one principal from a resource's name on.
+// split separates the ALLOW and DENY ACLs of one principal.
+func (as ACLs) split() (allowed, denied ACLs) {
+	i := sort.Search(len(as), func(i int) bool { return as[i].Deny })
+	return as[:i:i], as[i:]
+}
+
+// seek returns one result of split from a resource's name on.
 func (as ACLs) seek(from ACL) ACLs {
 	i, _ := slices.BinarySearchFunc(as, from, compareResources)
 	return as[i:]
 }
 
-// covers reports whether the ACLs of one principal allow everything that another ACL does.
-func (as ACLs) covers(other ACL) bool {
-	if !other.Prefixed && other.Name == wildcard {
-		other.Prefixed, other.Name = true, ""
+// find searches one result of split for an ACL that decides the wanted operation on all the wanted
+// names, which have no wildcard. It returns nil if there is none.
+func (as ACLs) find(wanted ACL) *ACL {
+	found := as.findLiteral(wanted.Resource, wildcard, wanted.Operation)
+	if found == nil && !wanted.Prefixed {
+		found = as.findLiteral(wanted.Resource, wanted.Name, wanted.Operation)
 	}
-	return as.allows(other)
-}
-
-// allows is covers for an ACL without a wildcard: a group can be named "*". All names are the empty
-// prefix.
-func (as ACLs) allows(wanted ACL) bool {
-	if as.hasLiteral(wanted.Resource, wildcard, wanted.Operation) {
-		return true
+	if found != nil {
+		return found
 	}
-	if !wanted.Prefixed && as.hasLiteral(wanted.Resource, wanted.Name, wanted.Operation) {
-		return true
-	}
-	for _, a := range as.seek(ACL{Resource: wanted.Resource, Prefixed: true}) {
+	prefixes := as.seek(ACL{Resource: wanted.Resource, Prefixed: true})
+	for i, a := range prefixes {
 		if a.Resource != wanted.Resource || a.Name > wanted.Name { // a prefix sorts before its names
 			break
 		}
-		if strings.HasPrefix(wanted.Name, a.Name) && a.Operation.includes(wanted.Operation) {
-			return true
+		if strings.HasPrefix(wanted.Name, a.Name) && a.appliesTo(wanted.Operation) {
+			return &prefixes[i]
 		}
 	}
-	return false
+	return nil
 }
 
-func (as ACLs) hasLiteral(r Resource, name string, o Operation) bool {
-	for _, a := range as.seek(ACL{Resource: r, Name: name}) {
+func (as ACLs) findLiteral(r Resource, name string, o Operation) *ACL {
+	literals := as.seek(ACL{Resource: r, Name: name})
+	for i, a := range literals {
 		if a.Resource != r || a.Prefixed || a.Name != name {
 			break
 		}
-		if a.Operation.includes(o) {
-			return true
+		if a.appliesTo(o) {
+			return &literals[i]
 		}
 	}
-	return false
-}
-
-// allowsAny reports whether the ACLs of one principal allow an operation on any name.
-func (as ACLs) allowsAny(r Resource, o Operation) bool {
-	for _, a := range as.seek(ACL{Resource: r}) {
-		if a.Resource != r {
-			break
-		}
-		if a.Operation.includes(o) {
-			return true
-		}
-	}
-	return false
+	return nil
 }
 
 // ACLs returns all ACLs of the cluster.

@@ -1,6 +1,7 @@
 package access
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"math/rand/v2"
@@ -39,7 +40,7 @@ func callerWith(t *testing.T, acls ...ACL) Caller {
 	t.Helper()
 	_, hash := testKey(1)
 	for i := range acls {
-		acls[i].Principal = "User:u"
+		acls[i].Principal = cmp.Or(acls[i].Principal, "User:u")
 	}
 	s := applyAll(t, State{}, Change{CreateACLs: acls, Put: &User{Name: "u", Keys: []Key{{Hash: hash}}}})
 	return identify(t, s, &Proof{Kind: ByKey, Key: hash})
@@ -63,22 +64,34 @@ func authorizeNaively(all []ACL, r Resource, o Operation, name string) bool {
 	implied := map[Operation][]Operation{
 		OpDescribe: {OpRead, OpWrite, OpDelete, OpAlter}, OpDescribeConfigs: {OpAlterConfigs},
 	}
-	return slices.ContainsFunc(all, func(a ACL) bool {
+	isAllowed := false
+	for _, a := range all {
 		matches := a.Name == name || a.Name == "*"
 		if a.Prefixed {
 			matches = strings.HasPrefix(name, a.Name)
 		}
-		return a.Resource == r && matches && slices.Contains(append(implied[o], o, OpAll), a.Operation)
-	})
+		switch {
+		case a.Resource != r || !matches:
+		case a.Deny && (a.Operation == o || a.Operation == OpAll):
+			return false
+		case !a.Deny && slices.Contains(append(implied[o], o, OpAll), a.Operation):
+			isAllowed = true
+		}
+	}
+	return isAllowed
 }
 
 func TestACLsAllowWhatTheyDoInKafka(t *testing.T) {
 	inv.Covers(t, "INV-O12")
 	random := rand.New(rand.NewPCG(testseed.For(t), 0))
 	for range 300 {
-		all := make([]ACL, 1+random.IntN(12))
+		all := make([]ACL, 1+random.IntN(60))
 		for i := range all {
 			all[i] = generateACL(random)
+			all[i].Deny = random.IntN(3) == 0
+			if random.IntN(3) == 0 {
+				all[i].Principal = Everyone
+			}
 		}
 		c := callerWith(t, all...)
 		for _, name := range aclNames {
@@ -128,7 +141,7 @@ func TestNobodyButAnAdminGivesMoreThanItHas(t *testing.T) {
 					!authorizeNaively([]ACL{own}, wanted.Resource, o, name))
 			}
 		}
-		mayGive := callerWith(t, own).CheckGiving(wanted) == nil
+		mayGive := callerWith(t, own).CheckCreating(wanted) == nil
 		if mayGive {
 			given++
 		}
@@ -137,7 +150,7 @@ func TestNobodyButAnAdminGivesMoreThanItHas(t *testing.T) {
 		if (mayGive && allowsMore) || (!mayGive && !allowsMore && !isRefusedForItsForm) {
 			t.Fatalf("the owner of %v gives %v: %v", own, wanted, mayGive)
 		}
-		if admin.CheckGiving(wanted) != nil {
+		if admin.CheckCreating(wanted) != nil {
 			t.Fatalf("an admin cannot give %v", wanted)
 		}
 	}
@@ -170,7 +183,7 @@ func TestACLsApplyOnlyToTheirPrincipal(t *testing.T) {
 	principals := []string{"ANONYMOUS", "CN=app", "CN=other", "ap", "app", "app2"}
 	var acls []ACL
 	for _, name := range principals {
-		acls = append(acls, ACL{PrincipalPrefix + name, ResourceTopic, false, name, OpRead})
+		acls = append(acls, ACL{PrincipalPrefix + name, ResourceTopic, false, name, OpRead, false})
 	}
 	_, hash := testKey(1)
 	app := &User{Name: "app", Keys: []Key{{Hash: hash}}, Certificates: []string{"CN=app", "CN=other"}}
@@ -198,6 +211,7 @@ func TestACLsFollowChangesAndSurviveASnapshot(t *testing.T) {
 		for range random.IntN(20) {
 			a := generateACL(random)
 			a.Principal, a.Operation = fmt.Sprint("User:u", random.IntN(2)), OpRead
+			a.Deny = random.IntN(2) == 0
 			out = append(out, a)
 		}
 		return out
@@ -230,21 +244,21 @@ func TestACLsFollowChangesAndSurviveASnapshot(t *testing.T) {
 func TestInvalidACLsAreRefusedWithoutEchoingSecrets(t *testing.T) {
 	key, _ := testKey(1)
 	for _, a := range []ACL{
-		{"u", ResourceTopic, false, "t", OpRead},
-		{"Group:u", ResourceTopic, false, "t", OpRead},
-		{"User:", ResourceTopic, false, "t", OpRead},
-		{"User:*", ResourceTopic, false, "t", OpRead},
-		{"User:" + Anonymous, ResourceTopic, false, "t", OpRead},
-		{"User:" + AdminKeyUser, ResourceTopic, false, "t", OpRead},
-		{"User:CN=" + key, ResourceTopic, false, "t", OpRead},
-		{"User:u", ResourceTransactionalID + 1, false, "t", OpRead},
-		{"User:u", ResourceTopic, false, "t", OpAll - 1},
-		{"User:u", ResourceTopic, false, "t", OpIdempotentWrite + 1},
-		{"User:u", ResourceCluster, false, "*", OpAlter},
-		{"User:u", ResourceTopic, true, "", OpRead},
-		{"User:u", ResourceGroup, false, "\xff", OpRead},
-		{"User:u", ResourceGroup, false, key, OpRead},
-		{"User:u", ResourceGroup, false, strings.Repeat("g", MaxACLName+1), OpRead},
+		{"u", ResourceTopic, false, "t", OpRead, false},
+		{"Group:u", ResourceTopic, false, "t", OpRead, false},
+		{"User:", ResourceTopic, false, "t", OpRead, false},
+		{"User:**", ResourceTopic, false, "t", OpRead, false},
+		{"User:" + Anonymous, ResourceTopic, false, "t", OpRead, false},
+		{"User:" + AdminKeyUser, ResourceTopic, false, "t", OpRead, false},
+		{"User:CN=" + key, ResourceTopic, false, "t", OpRead, false},
+		{"User:u", ResourceTransactionalID + 1, false, "t", OpRead, false},
+		{"User:u", ResourceTopic, false, "t", OpAll - 1, false},
+		{"User:u", ResourceTopic, false, "t", OpIdempotentWrite + 1, false},
+		{"User:u", ResourceCluster, false, "*", OpAlter, false},
+		{"User:u", ResourceTopic, true, "", OpRead, false},
+		{"User:u", ResourceGroup, false, "\xff", OpRead, false},
+		{"User:u", ResourceGroup, false, key, OpRead, false},
+		{"User:u", ResourceGroup, false, strings.Repeat("g", MaxACLName+1), OpRead, false},
 	} {
 		_, err := new(State).Apply(Change{CreateACLs: []ACL{a}})
 		if !errors.Is(err, storage.ErrInvalid) || strings.Contains(err.Error(), key) {
@@ -253,7 +267,7 @@ func TestInvalidACLsAreRefusedWithoutEchoingSecrets(t *testing.T) {
 	}
 	var many []ACL
 	for i := range MaxACLs + 1 {
-		many = append(many, ACL{"User:u", ResourceTopic, false, fmt.Sprint("t", i), OpRead})
+		many = append(many, ACL{"User:u", ResourceTopic, false, fmt.Sprint("t", i), OpRead, false})
 	}
 	full := applyAll(t, State{}, Change{CreateACLs: many[1:]})
 	if _, err := full.Apply(Change{ExpectVersion: 1, CreateACLs: many}); !errors.Is(err, storage.ErrTooLarge) {

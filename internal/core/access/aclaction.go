@@ -1,11 +1,15 @@
 package access
 
-import "strings"
+import (
+	"slices"
+	"strings"
+)
 
 // The actions that ACLs allow. They are narrower than those of grants, and are never stored.
 //
 // A Need lists both kinds. ACLs meet only these, so a call is closed to ACLs until its need names
-// the operations that Kafka requires for the same effect.
+// the operations that Kafka requires for the same effect. Denying the first of them also limits
+// the grants: see Need.listEffects.
 const (
 	TopicRead Action = iota + firstACLAction
 	TopicWrite
@@ -52,6 +56,8 @@ var (
 	ToDescribeConfigs = []Action{Manage, View, TopicDescribeConfigs}
 )
 
+var toAdminister = Need{Actions: []Action{Admin}}
+
 // term is one operation that an action requires.
 type term struct {
 	resource  Resource
@@ -92,7 +98,7 @@ var terms = [...][]term{
 // IsOfACLs reports whether ACLs allow the action, rather than grants.
 func (a Action) IsOfACLs() bool { return a >= firstACLAction && int(a) < len(terms) }
 
-// narrowest returns what the term of a need asks for, in the form that ACLs.allows takes.
+// narrowest returns what the term of a need asks for, in the form that ACLs.find takes.
 func (t term) narrowest(n Need) ACL {
 	pattern := n.Name
 	if t.onGroup {
@@ -106,45 +112,50 @@ func (t term) narrowest(n Need) ACL {
 }
 
 // isOnAnyName reports whether an ACL for any name meets the term of a need.
-func (t term) isOnAnyName(n Need) bool { return n.AnyName || (t.onGroup && n.AnyGroup) }
-
-// meet reports whether the ACLs of one principal allow any action of a need.
-func (as ACLs) meet(n Need) bool {
-	if len(as) == 0 {
-		return false
-	}
-	for _, action := range n.Actions {
-		if action.IsOfACLs() && as.meetAll(terms[action], n) {
-			return true
-		}
-	}
-	return false
+func (t term) isOnAnyName(n Need) bool {
+	return t.resource != ResourceCluster && (n.AnyName || (t.onGroup && n.AnyGroup))
 }
 
-func (as ACLs) meetAll(all []term, n Need) bool {
-	for _, t := range all {
-		var isMet bool
-		if t.isOnAnyName(n) {
-			isMet = as.allowsAny(t.resource, t.operation)
-		} else {
-			isMet = as.allows(t.narrowest(n))
-		}
-		if !isMet {
-			return false
-		}
+// These tables have the possible effects of a call that Kafka lacks, by the first action of its
+// need. Policies and subjects are not resources of ACLs.
+var (
+	effectsOnCluster = map[Action][]Action{View: {ClusterDescribe}, Operate: {ClusterAlter}}
+	effectsOnName    = map[Action][]Action{
+		Write: {TopicWrite}, Read: {TopicRead}, Consume: {OffsetsCommit}, View: {TopicDescribe},
+		Group: {GroupDescribe}, Transaction: {TransactionDescribe},
+		// An erasure deletes records, for example, and so can a new policy.
+		Manage: {TopicCreate, TopicDelete, TopicAlter, TopicAlterConfigs},
 	}
-	return true
+)
+
+// listEffects returns the actions of ACLs that describe a call. A grant allows the call only if
+// none of them is denied.
+func (n Need) listEffects() []Action {
+	var inKafka []Action
+	if i := slices.IndexFunc(n.Actions, Action.IsOfACLs); i >= 0 {
+		inKafka = n.Actions[i : i+1]
+	}
+	isOnResource := len(inKafka) > 0 && terms[inKafka[0]][0].resource != ResourceCluster
+	switch {
+	case len(n.Actions) == 1 && n.Actions[0].OnCluster():
+		return effectsOnCluster[n.Actions[0]]
+	case len(n.Actions) == 0, n.AnyName && isOnResource: // each name that is used gets its own check
+		return nil
+	case n.AnyName, isOnResource:
+		return inKafka
+	}
+	return slices.Concat(inKafka, effectsOnName[n.Actions[0]])
 }
 
 // describeACLs names the ACLs that would meet the need, or returns "" if none can.
 func (n Need) describeACLs() string {
 	for _, action := range n.Actions {
-		if !action.IsOfACLs() {
+		if !action.IsOfACLs() || n.GrantsOnly {
 			continue
 		}
 		var parts []string
 		for _, t := range terms[action] {
-			if t.isOnAnyName(n) && t.resource != ResourceCluster {
+			if t.isOnAnyName(n) {
 				parts = append(parts, t.operation.String()+" on any "+t.resource.String())
 			} else {
 				parts = append(parts, t.narrowest(n).String())
@@ -157,6 +168,7 @@ func (n Need) describeACLs() string {
 
 // Need returns the need of a caller who puts the grant into a token. ACLs meet it if they allow the
 // grant's main use. That is safe, because each call of the token must also be allowed to its user.
+// For the same reason, the grant may include some names that the user is denied.
 func (g Grant) Need() Need {
 	n := Need{Actions: []Action{g.Action}, Name: g.Name, Group: g.Group}
 	uses := map[Action]Action{

@@ -58,9 +58,7 @@ type Caller struct {
 	// KeyExpires is the expiry of Proof.Key, or 0.
 	KeyExpires storage.Time
 
-	// acls has an entry for each of the caller's principals that has any. As in Kafka, the ACLs of
-	// different principals do not combine.
-	acls []ACLs
+	acls aclRights
 }
 
 // Identify returns the caller for a proof. adminKeys are admins whatever the state says. Errors:
@@ -104,23 +102,6 @@ func (s *State) Identify(p *Proof, adminKeys []KeyHash, now storage.Time) (c Cal
 	return c, err
 }
 
-// findACLs returns the ACLs of a caller's users. A certificate's subject is a principal only for
-// the caller that has presented it.
-func (s *State) findACLs(c Caller) (found []ACLs) {
-	add := func(name string) {
-		if own := s.acls.ofName(name); len(own) > 0 {
-			found = append(found, own)
-		}
-	}
-	for _, u := range c.Users {
-		add(namePrincipal(u.Name))
-	}
-	if c.Kind == ByCertificate {
-		add(c.Subject)
-	}
-	return found
-}
-
 // Name returns the name of the caller's first user, or "" if it has none.
 func (c Caller) Name() string {
 	if len(c.Users) == 0 {
@@ -133,31 +114,54 @@ func (c Caller) Name() string {
 func (c Caller) May(n Need) bool { return c.userMay(n) && (c.Kind != ByToken || c.scope.Meet(n)) }
 
 func (c Caller) userMay(n Need) bool {
-	return slices.ContainsFunc(c.Users, func(u *User) bool { return u.Grants.Meet(n) }) || c.aclsMeet(n)
+	return (c.grantsMeet(n) && c.acls.findLimit(n) == nil) || c.acls.meet(n)
 }
 
-func (c Caller) aclsMeet(n Need) bool {
-	return slices.ContainsFunc(c.acls, func(own ACLs) bool { return own.meet(n) })
+func (c Caller) grantsMeet(n Need) bool {
+	return slices.ContainsFunc(c.Users, func(u *User) bool { return u.Grants.Meet(n) })
 }
 
-// CheckGiving returns a *Denial if an ACL allows more than the caller has, so that the right to
-// change ACLs gains nothing else. An admin can give any.
-func (c Caller) CheckGiving(a ACL) error {
-	isAdmin := c.May(Need{Actions: []Action{Admin}})
-	if isAdmin || slices.ContainsFunc(c.ACLs(), func(own ACLs) bool { return own.covers(a) }) {
+// CheckCreating returns a *Denial if an ACL goes beyond what the caller has, so that the right to
+// change ACLs gains nothing else. That includes a DENY ACL, with which one team could otherwise
+// lock out all others. An admin can create any ACL.
+func (c Caller) CheckCreating(a ACL) error {
+	if c.May(toAdminister) {
 		return nil
 	}
-	return &Denial{Cause: NotPermitted, Text: fmt.Sprintf(
-		"the user %s cannot allow %s, because it has no such ACL itself: ask an admin to create it", c.Name(), a)}
+	covers := func(allowed ACLs) bool { return allowed.find(a.withoutWildcard()) != nil }
+	isCovered := slices.ContainsFunc(c.acls.own, covers) || covers(c.acls.everyone)
+	if !isCovered || c.isNarrowed() {
+		return notPermitted("the user %s cannot allow or deny %s, because it has no such ACL itself: "+
+			"ask an admin to create it", c.Name(), a)
+	}
+	for _, denied := range c.acls.denied {
+		if i := slices.IndexFunc(denied, a.overlaps); i >= 0 && !a.Deny {
+			return notPermitted("the user %s cannot allow %s, because it is denied %s: ask an admin to create it",
+				c.Name(), a, denied[i])
+		}
+	}
+	return nil
 }
 
-// ACLs returns the ACLs of each of the caller's principals. A token with only some grants gets
-// none, although they can allow its calls.
-func (c Caller) ACLs() []ACLs {
-	if c.Kind == ByToken && !c.scope.Meet(Need{Actions: []Action{Admin}}) {
+// CheckDeleting returns a *Denial if a caller who may change ACLs must not delete this one.
+func (c Caller) CheckDeleting(a ACL) error {
+	if a.Deny && !c.May(toAdminister) {
+		return notPermitted("the user %s cannot delete the ACL that denies %s: only an admin can delete a DENY ACL",
+			c.Name(), a)
+	}
+	return nil
+}
+
+// isNarrowed reports whether the credential is a token with only some of its user's rights.
+func (c Caller) isNarrowed() bool { return c.Kind == ByToken && !c.scope.Meet(toAdminister) }
+
+// ACLs returns the ACLs that apply to the caller. A token with only some grants gets none, although
+// they can allow and deny its calls.
+func (c Caller) ACLs() ACLs {
+	if c.isNarrowed() {
 		return nil
 	}
-	return c.acls
+	return SortACLs(slices.Concat(c.acls.everyone, slices.Concat(c.acls.own...), slices.Concat(c.acls.denied...)))
 }
 
 // Check returns nil if the caller meets a need, and otherwise a *Denial that names the grant.
@@ -166,7 +170,11 @@ func (c Caller) Check(n Need) error {
 		return nil
 	}
 	d := &Denial{Cause: NotPermitted, Grant: n.Grant()}
-	switch {
+	switch deny := c.acls.findLimit(n); {
+	case deny != nil && c.Kind == 0: // no grant would help
+		return errNoCredential
+	case deny != nil && !c.userMay(n):
+		return notPermitted("an ACL denies %s %s: ask an admin to delete or narrow it", deny.Principal, deny)
 	case c.Kind == 0:
 		d.Cause, d.Text = NotAuthenticated, errNoCredential.Text
 	case c.userMay(n):
@@ -176,7 +184,7 @@ func (c Caller) Check(n Need) error {
 		d.Text = fmt.Sprintf("no user matches the OIDC subject %s: ask an admin for the grant `%s`; "+
 			"`malachi whoami` shows the claims", Quote(c.Subject), d.Grant)
 		return d
-	case len(c.acls) > 0 && n.describeACLs() != "": // its access is managed with Kafka's tools
+	case len(c.acls.own) > 0 && n.describeACLs() != "": // its access is managed with Kafka's tools
 		d.Text = fmt.Sprintf("the user %s has no ACLs that allow %s: ask an admin to add them",
 			c.Name(), n.describeACLs())
 		if n.AnyName {
@@ -205,7 +213,7 @@ func (c Caller) CheckSignedIn() error {
 func (c Caller) Grants() Grants {
 	var out Grants
 	for _, g := range c.scope {
-		if c.aclsMeet(g.Need()) {
+		if c.acls.meet(g.Need()) {
 			out = append(out, g)
 		}
 	}
@@ -249,6 +257,10 @@ func (d *Denial) Error() string { return d.Text }
 // Unauthenticated returns the denial of an invalid credential.
 func Unauthenticated(format string, args ...any) *Denial {
 	return &Denial{Cause: NotAuthenticated, Text: fmt.Sprintf(format, args...)}
+}
+
+func notPermitted(format string, args ...any) *Denial {
+	return &Denial{Cause: NotPermitted, Text: fmt.Sprintf(format, args...)}
 }
 
 var (

@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"math"
 
+	"google.golang.org/protobuf/proto"
+
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/storage"
 )
@@ -139,7 +141,7 @@ func aclRecords(all []ACL) (out []*intrav1.AclRecord) {
 	for _, a := range all {
 		out = append(out, &intrav1.AclRecord{
 			Principal: a.Principal, Resource: uint32(a.Resource), Prefixed: a.Prefixed, Name: a.Name,
-			Operation: uint32(a.Operation),
+			Operation: uint32(a.Operation), Deny: a.Deny,
 		})
 	}
 	return out
@@ -149,10 +151,25 @@ func aclsOf(records []*intrav1.AclRecord) (out []ACL) {
 	for _, r := range records {
 		out = append(out, ACL{
 			Principal: r.GetPrincipal(), Resource: Resource(clampToByte(r.GetResource())), Prefixed: r.GetPrefixed(),
-			Name: r.GetName(), Operation: Operation(clampToByte(r.GetOperation())),
+			Name: r.GetName(), Operation: Operation(clampToByte(r.GetOperation())), Deny: r.GetDeny(),
 		})
 	}
 	return out
+}
+
+// Encode returns the ACLs as an AccessRecord that has nothing else.
+func (as ACLs) Encode() ([]byte, error) {
+	return proto.Marshal(&intrav1.AccessRecord{Acls: aclRecords(as)})
+}
+
+// DecodeACLs is the inverse of ACLs.Encode. Errors: storage.ErrCorrupt.
+func DecodeACLs(encoded []byte) (ACLs, error) {
+	var r intrav1.AccessRecord
+	if proto.Unmarshal(encoded, &r) != nil {
+		return nil, errMalformed
+	}
+	s, err := StateOf(&r)
+	return s.acls, err
 }
 
 // clampToByte keeps an unknown enum value unknown, where truncation could make it valid.

@@ -187,6 +187,8 @@ type Need struct {
 	AnyName bool
 	// AnyGroup means that a Consume grant for any group of the topic is enough.
 	AnyGroup bool
+	// GrantsOnly means that ACLs can deny the call, but cannot allow it.
+	GrantsOnly bool
 }
 
 // Grant returns the narrowest grant that meets the need.

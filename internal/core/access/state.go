@@ -70,8 +70,17 @@ func (s *State) Owner(key KeyHash) *User { return s.byKey[key] }
 
 // Allows reports whether a user's grants or ACLs meet a need, with any of its credentials.
 func (s *State) Allows(u *User, n Need) bool {
-	return u.Grants.Meet(n) || s.acls.ofName(namePrincipal(u.Name)).meet(n) ||
-		slices.ContainsFunc(u.Certificates, func(subject string) bool { return s.acls.ofName(subject).meet(n) })
+	allows := func(p Proof) bool {
+		c := Caller{Proof: &p, Users: []*User{u}}
+		c.acls = s.findACLs(c)
+		return c.userMay(n)
+	}
+	if u.Name == Anonymous {
+		return allows(Proof{})
+	}
+	return allows(Proof{Kind: ByKey}) || slices.ContainsFunc(u.Certificates, func(subject string) bool {
+		return allows(Proof{Kind: ByCertificate, Subject: subject})
+	})
 }
 
 func (s *State) index(name string) (int, bool) {
@@ -99,8 +108,8 @@ func (c Change) Level() storage.Level {
 	if c.Put != nil {
 		level = c.Put.Level()
 	}
-	if len(c.CreateACLs)+len(c.DeleteACLs) > 0 {
-		level = max(level, storage.LevelACLs)
+	for _, a := range slices.Concat(c.CreateACLs, c.DeleteACLs) {
+		level = max(level, a.Level())
 	}
 	return level
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"strings"
 
 	"google.golang.org/protobuf/proto"
 
@@ -41,23 +42,25 @@ func (s *Service) ChangeAcls(ctx context.Context, req *v1.ChangeAclsRequest) (*v
 	if err != nil {
 		return nil, err
 	}
-	out := &v1.ChangeAclsResponse{}
-	if len(remove) > 0 { // even if they were gone: this can be the retry of an unconfirmed deletion
+	out := &v1.ChangeAclsResponse{DenyApplied: len(req.GetCreateDeny())+len(req.GetDeleteDeny()) > 0}
+	// Even if nothing has changed, this can be the retry of an unconfirmed revocation.
+	if len(req.GetDelete())+len(req.GetCreateDeny()) > 0 {
 		out.UnconfirmedBrokers = s.confirm(ctx, st.Version())
 	}
 	return out, nil
 }
 
 func parseACLChange(req *v1.ChangeAclsRequest) (create, remove access.ACLs, _ error) {
-	if n := len(req.GetCreate()) + len(req.GetDelete()); n > MaxChangedACLs {
+	n := len(req.GetCreate()) + len(req.GetDelete()) + len(req.GetCreateDeny()) + len(req.GetDeleteDeny())
+	if n > MaxChangedACLs {
 		return nil, nil, fmt.Errorf("the call changes %d ACLs, but at most %d are allowed: change them in steps: %w",
 			n, MaxChangedACLs, storage.ErrTooLarge)
 	}
-	created, err := gate.ParseACLs(req.GetCreate())
+	created, err := gate.ParseACLs(req.GetCreate(), req.GetCreateDeny())
 	if err != nil {
 		return nil, nil, fmt.Errorf("create: %w", err)
 	}
-	deleted, err := gate.ParseACLs(req.GetDelete())
+	deleted, err := gate.ParseACLs(req.GetDelete(), req.GetDeleteDeny())
 	if err != nil {
 		return nil, nil, fmt.Errorf("delete: %w", err)
 	}
@@ -75,9 +78,9 @@ func (s *Service) ListAcls(ctx context.Context, req *v1.ListAclsRequest) (*v1.Li
 	if err != nil {
 		return nil, err
 	}
-	last := &v1.Acl{} // without a token, it sorts before all ACLs
-	if proto.Unmarshal([]byte(after), last) != nil {
-		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "page_token is not valid for this list")
+	last, err := decodeLastACL(after)
+	if err != nil {
+		return nil, err
 	}
 	st, err := s.deps.ControlPlane.ReadState(ctx)
 	if err != nil {
@@ -86,15 +89,44 @@ func (s *Service) ListAcls(ctx context.Context, req *v1.ListAclsRequest) (*v1.Li
 	all := st.Access.ACLs()
 	if req.GetPrincipal() != "" {
 		all = all.Of(req.GetPrincipal())
+	} else if !req.GetAcceptDeny() && len(all.Denying()) > 0 {
+		// Restoring a backup without them would give access that is denied now.
+		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil,
+			"the cluster has DENY ACLs, which this client would omit: upgrade it, or set accept_deny")
 	}
-	all = all.After(gate.ACLOf(last))
-	out := &v1.ListAclsResponse{Acls: gate.ACLsToProto(all[:min(size, len(all))])}
+	all = all.After(last)
+	out := &v1.ListAclsResponse{}
+	out.Acls, out.DenyAcls = gate.ACLsToProto(all[:min(size, len(all))])
 	if len(all) > size {
-		token, err := proto.Marshal(out.GetAcls()[size-1])
+		position, err := encodeLastACL(all[size-1])
 		if err != nil {
 			return nil, fmt.Errorf("encode the page token: %w", err)
 		}
-		out.NextPageToken = rpc.PageToken(aclPage, string(token))
+		out.NextPageToken = rpc.PageToken(aclPage, position)
 	}
 	return out, nil
+}
+
+// denyMark precedes a DENY ACL in a page token. No Protobuf message starts with this byte.
+const denyMark = "\x00"
+
+func encodeLastACL(a access.ACL) (string, error) {
+	allow, deny := gate.ACLsToProto([]access.ACL{a})
+	encoded, err := proto.Marshal(slices.Concat(allow, deny)[0])
+	if a.Deny {
+		return denyMark + string(encoded), err
+	}
+	return string(encoded), err
+}
+
+// decodeLastACL is the inverse of encodeLastACL. The result for "" sorts before all ACLs.
+func decodeLastACL(position string) (access.ACL, error) {
+	encoded, isDeny := strings.CutPrefix(position, denyMark)
+	m := &v1.Acl{}
+	if proto.Unmarshal([]byte(encoded), m) != nil {
+		return access.ACL{}, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "page_token is not valid for this list")
+	}
+	last := gate.ACLsOf([]*v1.Acl{m}, nil)[0]
+	last.Deny = isDeny
+	return last, nil
 }

@@ -87,8 +87,11 @@ func (s *Service) WhoAmI(ctx context.Context, req *v1.WhoAmIRequest) (*v1.WhoAmI
 		ReadKeys:   gate.ReadKeysToProto(c),
 		Hints:      s.deps.Issuers.Explain(c.Proof),
 	}
+	out.Acls, out.DenyAcls = gate.ACLsToProto(c.ACLs())
 	if out.Mode != v1.AccessMode_ENFORCE || out.Credential != v1.WhoAmIResponse_CREDENTIAL_UNSPECIFIED {
 		out.ClusterName = s.cfg.ClusterName
+	} else {
+		out.DenyAcls = nil // they name the topics that matter most
 	}
 	for _, u := range c.Users {
 		out.Users = append(out.Users, u.Name)
@@ -98,7 +101,6 @@ func (s *Service) WhoAmI(ctx context.Context, req *v1.WhoAmIRequest) (*v1.WhoAmI
 		policies = append(policies, p.Name)
 	}
 	out.Permissions = gate.ListPermissions(c, access.Mode(out.Mode), req, policies)
-	out.Acls = gate.ACLsToProto(access.SortACLs(slices.Concat(c.ACLs()...)))
 	if c.Key != (access.KeyHash{}) {
 		out.KeyId = c.Key.ID()
 	}
@@ -278,7 +280,8 @@ func (s *Service) DeleteUser(ctx context.Context, req *v1.DeleteUserRequest) (*v
 		proposed = true
 		change := &access.Change{Delete: old.Name}
 		if !req.GetKeepAcls() {
-			change.DeleteACLs = st.ACLsOf(old)
+			// DENY ACLs stay, because a tool that does not know them may be replacing the user.
+			change.DeleteACLs = slices.DeleteFunc(st.ACLsOf(old), func(a access.ACL) bool { return a.Deny })
 		}
 		return change, nil
 	})
@@ -378,23 +381,22 @@ func parseUser(m *v1.User) (*access.User, error) {
 
 // ListUsersOf returns a backup of the users and ACLs of a state, which need not be the current one.
 func ListUsersOf(st *access.State) *v1.ListUsersResponse {
-	out := &v1.ListUsersResponse{}
+	var users []*v1.User
 	for _, u := range st.Users("") {
-		out.Users = append(out.Users, userToProto(st, u))
+		users = append(users, userToProto(st, u))
 	}
-	out.OtherAcls = gate.FindOtherACLs(gate.ACLsToProto(st.ACLs()), out.GetUsers())
-	return out
+	return gate.NewUserBackup(users, st.ACLs())
 }
 
 func userToProto(st *access.State, u *access.User) *v1.User {
 	m := &v1.User{
 		Name: u.Name, Grants: gate.GrantsToProto(u.Grants), Oidc: u.Claims, Version: u.Version,
-		Acls: gate.ACLsToProto(st.ACLsOf(u)),
 		Limits: &v1.UserLimits{
 			WriteBytesPerSecond: u.Limits.WriteRate, ReadBytesPerSecond: u.Limits.ReadRate,
 			OpenCalls: u.Limits.OpenCalls, Ranges: u.Limits.Ranges,
 		},
 	}
+	m.Acls, m.DenyAcls = gate.ACLsToProto(st.ACLsOf(u))
 	for _, k := range u.Keys {
 		m.Keys = append(m.Keys, &v1.ApiKey{Hash: k.Hash.String(), Id: k.Hash.ID(), ExpireTime: timeToProto(k.Expires)})
 	}

@@ -50,10 +50,7 @@ func onNewTopic(actions []access.Action, request any, _ admission.Call) []access
 	r := request.(*v1.CreateTopicRequest)
 	isAsInKafka := !hasNativeOverride(r.GetOverrides()) && setsOnly(r, "name", "nonce", "if_not_exists", "policy",
 		"initial_ranges", "kafka_partitions", "partitioner", "overrides")
-	if !isAsInKafka {
-		actions = manage.actions
-	}
-	needs := []access.Need{{Actions: actions, Name: r.GetName()}}
+	needs := []access.Need{{Actions: actions, Name: r.GetName(), GrantsOnly: !isAsInKafka}}
 	if r.GetIfNotExists() { // the response can describe another user's topic
 		needs = append(needs, access.Need{Actions: access.ToSeeTopic, Name: r.GetName()})
 	}
@@ -104,14 +101,18 @@ func onTopicPreview(actions []access.Action, request any, call admission.Call) [
 	return []access.Need{need}
 }
 
+// onDeletedTopic follows Kafka, which deletes no topic for a caller who is denied DESCRIBE on it.
+func onDeletedTopic(actions []access.Action, request any, call admission.Call) []access.Need {
+	return append(onTopic(actions, request, call), onTopic(access.ToSeeTopic, request, call)...)
+}
+
 // onDeletedGroup follows Kafka's OffsetDelete, which also needs READ on the topic. Otherwise an ACL
 // for a group's name would reach the native groups of that name in the topics of other tenants.
 func onDeletedGroup(actions []access.Action, request any, call admission.Call) []access.Need {
-	switch {
-	case request.(*v1.DeleteGroupRequest).GetForce(): // Kafka deletes no group that has members
-		actions = anyOf(access.Consume, access.Manage)
-	case !call.Nested: // a nested call is a part of Kafka's DeleteGroups or OffsetDelete
+	if !call.Nested { // a nested call is a part of Kafka's DeleteGroups or OffsetDelete
 		actions = anyOf(access.Consume, access.Manage, access.OffsetsDelete)
 	}
-	return onTopic(actions, request, call)
+	needs := onTopic(actions, request, call)
+	needs[0].GrantsOnly = request.(*v1.DeleteGroupRequest).GetForce() // Kafka deletes no group that has members
+	return needs
 }

@@ -131,7 +131,7 @@ var (
 
 	// Like users, ACLs are protected in every mode, or anyone could prepare access for later.
 	changeACLs = &rule{
-		actions: anyOf(access.Admin, access.ClusterAlter), needs: onCluster, check: checkNewACLs, everyMode: true,
+		actions: anyOf(access.Admin, access.ClusterAlter), needs: onCluster, check: checkACLChange, everyMode: true,
 		audited: true,
 	}
 	seeACLs = &rule{
@@ -251,7 +251,7 @@ var rules = map[string]*rule{
 	api.AdminServiceListTopicsProcedure:    {actions: access.ToSeeTopic, listsTopics: true},
 	api.AdminServiceDescribeTopicProcedure: {actions: access.ToSeeTopic, needs: onTopic},
 	api.AdminServiceGetTopicStatsProcedure: {actions: access.ToSeeTopic, needs: onEachTopic},
-	api.AdminServiceDeleteTopicProcedure:   remove,
+	api.AdminServiceDeleteTopicProcedure:   {actions: remove.actions, needs: onDeletedTopic, audited: true},
 	api.AdminServiceTrimTopicProcedure:     remove,
 	api.AdminServiceListSegmentsProcedure:  {actions: inspect.actions, needs: onTopic, seesStaging: true},
 	api.AdminServiceGetStorageMapProcedure: inspect,

@@ -91,8 +91,8 @@ func findLimited(st *access.State, topic string) (users []*access.User) {
 
 // manages reports whether a user can add ranges to a topic, by a grant or an ACL.
 func manages(st *access.State, u *access.User, topic string) bool {
-	actions := []access.Action{access.Manage, access.TopicCreate, access.TopicAlter, access.ClusterCreate}
-	return st.Allows(u, access.Need{Actions: actions, Name: topic})
+	return st.Allows(u, access.Need{Actions: access.ToCreateTopic, Name: topic}) ||
+		st.Allows(u, access.Need{Actions: []access.Action{access.Manage, access.TopicAlter}, Name: topic})
 }
 
 // check lets the repetition of an applied change pass, because it adds nothing.

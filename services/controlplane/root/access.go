@@ -26,10 +26,12 @@ func (d *decoder) decodeChangeAccess(p *intrav1.ChangeAccess) *ChangeAccess {
 
 func (c *ChangeAccess) apply(s *State) (*State, Result) {
 	changed, err := s.Access.Apply(c.Change)
+	// Earlier versions can decode an ACL for User:*, and refuse it.
+	isTooNew := s.Level < storage.LevelDenyACLs && c.requiredLevel() >= storage.LevelDenyACLs
 	switch {
 	case errors.Is(err, storage.ErrConflict):
 		return s, Result{Outcome: OutcomeConflict, Detail: "users were modified concurrently"}
-	case err != nil: // proposers apply the change first, and report the precise error
+	case err != nil, isTooNew: // proposers apply the change first, and report the precise error
 		return s, Result{Outcome: OutcomeInvalid, Detail: "invalid access change"}
 	}
 	next := *s

@@ -117,25 +117,26 @@ func TestKafkaCredentialsNeedTheirLevel(t *testing.T) {
 
 func goldenACLCommands() []Command {
 	found := founding(2)
-	found.Level, found.AccessSecret = 21, access.Secret{1}
+	found.Level, found.AccessSecret = 22, access.Secret{1}
 	read := access.ACL{Principal: "User:app", Resource: access.ResourceTopic, Name: "t", Operation: access.OpRead}
 	all := access.ACL{
 		Principal: "User:CN=etl", Resource: access.ResourceGroup, Prefixed: true, Name: "etl-", Operation: access.OpAll,
 	}
-	everyone := read
-	everyone.Principal = "User:*"
+	everyone, deny := read, read
+	everyone.Principal, deny.Deny = "User:*", true
 	return []Command{
 		found,
 		&ChangeAccess{access.Change{ExpectVersion: 1, CreateACLs: []access.ACL{read, all}}},
-		&ChangeAccess{access.Change{ExpectVersion: 2, CreateACLs: []access.ACL{everyone}}}, // it is refused
-		&ChangeAccess{access.Change{ExpectVersion: 2, Delete: "app", DeleteACLs: []access.ACL{read}}},
+		&ChangeAccess{access.Change{ExpectVersion: 2, CreateACLs: []access.ACL{everyone}}},
+		&ChangeAccess{access.Change{ExpectVersion: 3, CreateACLs: []access.ACL{deny}}},
+		&ChangeAccess{access.Change{ExpectVersion: 4, Delete: "app", DeleteACLs: []access.ACL{read}}},
 	}
 }
 
 func TestACLsNeedTheirLevel(t *testing.T) {
-	for i, c := range goldenACLCommands()[1:] {
-		if level := LevelOf(c); level != 21 {
-			t.Errorf("command %d has level %d", i, level)
+	for i, want := range []int{21, 22, 22, 21} {
+		if level := LevelOf(goldenACLCommands()[1+i]); int(level) != want {
+			t.Errorf("command %d has level %d, want %d", i, level, want)
 		}
 	}
 }

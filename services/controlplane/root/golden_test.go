@@ -113,7 +113,9 @@ func TestGoldenLog(t *testing.T) {
 	golden(t, "testdata/level7-conditions.golden", goldenConditionCommands())
 	golden(t, "testdata/level7-ranges.golden", goldenRangeLimitCommands())
 	golden(t, "testdata/level18-credentials.golden", goldenCredentialCommands())
-	golden(t, "testdata/level21-acls.golden", goldenACLCommands())
+	// This log has a refused ACL for User:*, which would now be encoded with a later level.
+	replayGolden(t, "testdata/level21-acls.golden", 4)
+	golden(t, "testdata/level22-deny.golden", goldenACLCommands())
 	golden(t, "testdata/level15-groups.golden", goldenGroupGrantCommands())
 	golden(t, "testdata/level16-holds.golden", goldenHoldCommands())
 }
@@ -144,8 +146,17 @@ func golden(t *testing.T, path string, commands []Command) {
 	if b.String() != string(golden) {
 		t.Fatalf("%s differs:\n%s", path, b.String())
 	}
-	// Now from the file alone.
-	m = New(storage.CurrentLevel)
+	replayGolden(t, path, len(commands))
+}
+
+// replayGolden checks the answers and the snapshot of a log from its file alone.
+func replayGolden(t *testing.T, path string, wantEntries int) {
+	t.Helper()
+	golden, err := os.ReadFile(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	m := New(storage.CurrentLevel)
 	var answer []byte
 	entries := 0
 	for i, l := range strings.Split(string(golden), "\n") {
@@ -173,7 +184,7 @@ func golden(t *testing.T, path string, commands []Command) {
 			}
 		}
 	}
-	if entries != len(commands) {
+	if entries != wantEntries {
 		t.Fatalf("%d entries in the file", entries)
 	}
 }

@@ -31,9 +31,7 @@ func (f aclFilter) matches(a access.ACL) bool {
 	matchesType := f.ResourceType == kmsg.ACLResourceTypeAny || f.ResourceType == kmsg.ACLResourceType(a.Resource)
 	matchesResource := matchesType && f.matchesName(a)
 	matchesOperation := f.Operation == kmsg.ACLOperationAny || f.Operation == kmsg.ACLOperation(a.Operation)
-	// Every stored ACL allows its operation.
-	matchesPermission := f.PermissionType == kmsg.ACLPermissionTypeAny ||
-		f.PermissionType == kmsg.ACLPermissionTypeAllow
+	matchesPermission := f.PermissionType == kmsg.ACLPermissionTypeAny || f.PermissionType == permissionOf(a)
 	return matchesResource && matchesCaller && matchesOperation && matchesPermission
 }
 
@@ -55,4 +53,11 @@ func patternOf(a access.ACL) kmsg.ACLResourcePatternType {
 		return kmsg.ACLResourcePatternTypePrefixed
 	}
 	return kmsg.ACLResourcePatternTypeLiteral
+}
+
+func permissionOf(a access.ACL) kmsg.ACLPermissionType {
+	if a.Deny {
+		return kmsg.ACLPermissionTypeDeny
+	}
+	return kmsg.ACLPermissionTypeAllow
 }

@@ -16,13 +16,10 @@ type shownACL struct {
 	grant access.Grant
 }
 
-// translateGrants returns the closest ACLs for a user's grants, without repeats and without its
-// declared ACLs. The grants for policies and subjects have none.
+// translateGrants returns the closest ACLs for a user's grants, without repeats. The grants for
+// policies and subjects have none.
 func translateGrants(user *v1.User) (out []shownACL) {
 	seen := map[access.ACL]bool{}
-	for _, declared := range user.GetAcls() {
-		seen[gate.ACLOf(declared)] = true
-	}
 	const topic, group, cluster = access.ResourceTopic, access.ResourceGroup, access.ResourceCluster
 	const transactionalID = access.ResourceTransactionalID
 	grants, _ := gate.ParseGrants(user.GetGrants()) // they are stored, and so valid

@@ -3,6 +3,7 @@ package admin
 import (
 	"context"
 	"errors"
+	"slices"
 
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kmsg"
@@ -39,24 +40,27 @@ func reportOnACL(ctx context.Context, c *kafka.Call, err error) (int16, *string)
 	return report(ctx, c, denyCluster(err))
 }
 
-// visitACLs calls visit once for each ACL that the caller sees: the declared ones, and for an admin
-// also those that stand for grants. It stops at the first error.
+// visitACLs calls visit once for each declared ACL, and stops at the first error. If there are
+// none, an admin sees the ACLs that stand for grants instead. They are hidden otherwise, because a
+// tool that deletes every ACL that it has not declared would never finish.
 func (s service) visitACLs(ctx context.Context, c *kafka.Call, visit func(shownACL) error) error {
 	page := &v1.PageRequest{PageSize: aclPageSize}
+	hasDeclared := false
 	for more := true; more; more = page.GetPageToken() != "" {
 		listed, err := kafka.CallNative(ctx, c, api.AccessServiceListAclsProcedure, s.Access.ListAcls,
-			&v1.ListAclsRequest{Page: page})
+			&v1.ListAclsRequest{Page: page, AcceptDeny: true})
 		if err != nil {
 			return err
 		}
-		for _, m := range listed.GetAcls() {
-			if err := visit(shownACL{ACL: gate.ACLOf(m)}); err != nil {
+		for _, a := range gate.ACLsIn(listed) {
+			hasDeclared = true
+			if err := visit(shownACL{ACL: a}); err != nil {
 				return err
 			}
 		}
 		page.PageToken = listed.GetNextPageToken()
 	}
-	if !c.Ticket.Permits(access.Need{Actions: []access.Action{access.Admin}}) {
+	if hasDeclared || !c.Ticket.Permits(access.Need{Actions: []access.Action{access.Admin}}) {
 		return nil
 	}
 	var failure error
@@ -101,7 +105,7 @@ func (s service) describeACLs(
 		}
 		res.Resources[i].ACLs = append(res.Resources[i].ACLs, kmsg.DescribeACLsResponseResourceACL{
 			Principal: a.Principal, Host: anyHost, Operation: kmsg.ACLOperation(a.Operation),
-			PermissionType: kmsg.ACLPermissionTypeAllow,
+			PermissionType: permissionOf(a.ACL),
 		})
 		return c.ReserveEntries(1, len(a.Name)+len(a.Principal))
 	})
@@ -124,11 +128,11 @@ func parseCreation(requested kmsg.CreateACLsRequestCreation) (access.ACL, error)
 		Principal: requested.Principal, Resource: access.Resource(requested.ResourceType), Name: requested.ResourceName,
 		Prefixed:  requested.ResourcePatternType == kmsg.ACLResourcePatternTypePrefixed,
 		Operation: access.Operation(requested.Operation),
+		Deny:      requested.PermissionType == kmsg.ACLPermissionTypeDeny,
 	}
 	switch {
-	case requested.PermissionType != kmsg.ACLPermissionTypeAllow:
-		return a, kafka.Fail(kerr.InvalidRequest, "permission %s: ACLs in Malachi only allow: "+
-			"narrow the ALLOW ACLs of the principal instead", requested.PermissionType)
+	case !a.Deny && requested.PermissionType != kmsg.ACLPermissionTypeAllow:
+		return a, kafka.Fail(kerr.InvalidRequest, "permission %s: want ALLOW or DENY", requested.PermissionType)
 	case requested.Host != anyHost:
 		return a, kafka.Fail(kerr.InvalidRequest, "host %s: ACLs in Malachi apply to every host: "+
 			"use *, and restrict addresses with a firewall", access.Quote(requested.Host))
@@ -149,24 +153,23 @@ func (s service) createACLs(
 	ctx, cancel := withTimeout(ctx, 0)
 	defer cancel()
 	var valid []access.ACL
-	refusals, denied := make([]error, len(req.Creations)), map[string]bool{}
-	for _, requested := range req.Creations {
-		denied[requested.Principal] = denied[requested.Principal] ||
-			requested.PermissionType == kmsg.ACLPermissionTypeDeny
-	}
+	refusals := make([]error, len(req.Creations))
+	lacksDeny := slices.ContainsFunc(req.Creations, func(requested kmsg.CreateACLsRequestCreation) bool {
+		a, err := parseCreation(requested)
+		return a.Deny && err != nil
+	})
 	for i, requested := range req.Creations {
 		a, err := parseCreation(requested)
-		if err == nil && (denied[a.Principal] || denied[access.PrincipalPrefix+"*"]) {
-			err = kafka.Fail(kerr.InvalidRequest, "the request also has a DENY ACL for the principal, which "+
-				"Malachi refuses, and this ACL could allow too much without it: remove the DENY ACL")
+		if err == nil && !a.Deny && lacksDeny {
+			err = kafka.Fail(kerr.InvalidRequest, "the request also has a DENY ACL that is refused, "+
+				"and this ACL could allow too much without it: correct the DENY ACL")
 		}
 		if err == nil {
 			valid = append(valid, a)
 		}
 		refusals[i] = err
 	}
-	_, err := kafka.CallNative(ctx, c, api.AccessServiceChangeAclsProcedure, s.Access.ChangeAcls,
-		&v1.ChangeAclsRequest{Create: gate.ACLsToProto(valid)})
+	err := s.changeACLs(ctx, c, valid, nil)
 	res.Results = make([]kmsg.CreateACLsResponseResult, len(refusals))
 	for i, failure := range refusals {
 		if failure == nil || isDenial(err) {
@@ -195,7 +198,7 @@ func (s service) deleteACLs(
 		return err
 	}
 	if err == nil {
-		err = s.revokeACLs(ctx, c, declared)
+		err = s.changeACLs(ctx, c, nil, declared)
 	}
 	for i, f := range req.Filters {
 		failure := err
@@ -223,7 +226,7 @@ func (s service) matchFilters(
 			match := kmsg.DeleteACLsResponseResultMatchingACL{
 				ResourceType: kmsg.ACLResourceType(a.Resource), ResourceName: a.Name,
 				ResourcePatternType: patternOf(a.ACL), Principal: a.Principal, Host: anyHost,
-				Operation: kmsg.ACLOperation(a.Operation), PermissionType: kmsg.ACLPermissionTypeAllow,
+				Operation: kmsg.ACLOperation(a.Operation), PermissionType: permissionOf(a.ACL),
 			}
 			if a.grant == (access.Grant{}) {
 				declared = append(declared, a.ACL)
@@ -242,11 +245,11 @@ func (s service) matchFilters(
 	return access.SortACLs(declared), err
 }
 
-func (s service) revokeACLs(ctx context.Context, c *kafka.Call, all []access.ACL) error {
+func (s service) changeACLs(ctx context.Context, c *kafka.Call, create, remove []access.ACL) error {
 	changed, err := kafka.CallNative(ctx, c, api.AccessServiceChangeAclsProcedure, s.Access.ChangeAcls,
-		&v1.ChangeAclsRequest{Delete: gate.ACLsToProto(all)})
+		gate.NewACLChange(create, remove))
 	if brokers := changed.GetUnconfirmedBrokers(); len(brokers) > 0 {
-		c.Warn(ctx, "some brokers did not confirm deleted ACLs, and may honor them until they reconnect",
+		c.Warn(ctx, "some brokers did not confirm changed ACLs, and may honor the old ones until they reconnect",
 			"brokers", brokers)
 	}
 	return err

@@ -25,7 +25,7 @@ func authorizeAssignments(ctx context.Context, c *kafka.Call, name string, in cl
 			if metadata.ValidTopicName(topic) != nil { // as in the assignments of other protocols
 				continue
 			}
-			err := authorizeOffsets(ctx, c, topic, name, access.Manage)
+			err := requireOffsets(ctx, c, topic, name, toCommit...)
 			if denial, ok := errors.AsType[*access.Denial](err); ok { // clients expect no topic error here
 				return kafka.Fail(kerr.GroupAuthorizationFailed, "%s", denial.Text)
 			}

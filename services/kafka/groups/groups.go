@@ -130,9 +130,9 @@ func New(cfg Config, deps Deps) *Service {
 	return s
 }
 
-// authorize checks a group's name, and that the caller may join it or has one of the other actions.
-func (s *Service) authorize(ctx context.Context, c *kafka.Call, name string, others ...access.Action) error {
-	return s.require(ctx, c, name, append([]access.Action{access.Group, access.GroupRead}, others...))
+// authorize checks a group's name, and that the caller may join it.
+func (s *Service) authorize(ctx context.Context, c *kafka.Call, name string) error {
+	return s.require(ctx, c, name, []access.Action{access.Group, access.GroupRead})
 }
 
 // The actions that allow seeing and deleting a group. An ACL for joining does not allow deletion.

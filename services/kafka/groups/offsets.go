@@ -48,25 +48,24 @@ type topicWork struct {
 	isFromOutside bool
 }
 
+// The actions that allow committing and seeing a group's offsets in a topic.
+var (
+	toCommit     = []access.Action{access.Consume, access.Manage, access.OffsetsCommit}
+	toSeeOffsets = []access.Action{access.Consume, access.Manage, access.View, access.OffsetsDescribe}
+)
+
 // prepareTopic names and authorizes a topic of a request.
 func prepareTopic(
-	ctx context.Context, c *kafka.Call, version int16, w topicWork, name string, others ...access.Action,
+	ctx context.Context, c *kafka.Call, version int16, w topicWork, name string, actions []access.Action,
 ) topicWork {
 	if w.err == nil && version >= topicIDVersion {
 		w.name, w.err = c.NameTopic(ctx, w.id)
 	}
 	w.stored = new(group.Group)
 	if w.err == nil {
-		w.err = authorizeOffsets(ctx, c, w.name, name, others...)
+		w.err = requireOffsets(ctx, c, w.name, name, actions...)
 	}
 	return w
-}
-
-// authorizeOffsets checks that the caller may commit a group's offsets in a topic, or has one of
-// the other actions.
-func authorizeOffsets(ctx context.Context, c *kafka.Call, topic, name string, others ...access.Action) error {
-	return requireOffsets(ctx, c, topic, name, slices.Concat([]access.Action{access.Consume}, others,
-		[]access.Action{access.OffsetsCommit})...)
 }
 
 // requireOffsets checks that the caller has one of the actions for a topic and a group.
@@ -141,7 +140,7 @@ func (s *Service) tryCommit(ctx context.Context, c *kafka.Call, req *kmsg.Offset
 	topics, before := make([]topicWork, len(req.Topics)), make([]group.Offsets, len(req.Topics))
 	for i, t := range req.Topics {
 		topics[i] = prepareTopic(ctx, c, req.Version, topicWork{name: t.Topic, id: t.TopicID, err: refusal}, req.Group,
-			access.Manage)
+			toCommit)
 	}
 	runEach(ctx, topics, func(ctx context.Context, i int) error {
 		err := s.readTopic(ctx, req.Group, &topics[i])
@@ -350,7 +349,7 @@ func (s *Service) fetchGroupOffsets(
 	topics := make([]topicWork, len(requested.Topics))
 	for i, t := range requested.Topics {
 		topics[i] = prepareTopic(ctx, c, version, topicWork{name: t.Topic, id: t.TopicID, err: refusal}, name,
-			access.Manage, access.View, access.OffsetsDescribe)
+			toSeeOffsets)
 	}
 	runEach(ctx, topics, func(ctx context.Context, i int) error { return read(ctx, name, &topics[i]) })
 	for i, w := range topics {

@@ -133,7 +133,7 @@ func (r *resolver) listCandidates(ctx context.Context, selector consumer.Selecto
 // permits reports whether, by the cached grants, the caller may both fetch and commit.
 func (r *resolver) permits(topic string) bool {
 	commit := access.Need{
-		Actions: []access.Action{access.Consume, access.Manage, access.OffsetsCommit},
+		Actions: toCommit,
 		Name:    topic, Group: access.EscapeGroup(r.group),
 	}
 	fetch := access.Need{Actions: access.ToRead, Name: topic}
@@ -145,7 +145,7 @@ func (r *resolver) authorize(ctx context.Context, topic string) error {
 	if r.permits(topic) {
 		return nil
 	}
-	err := authorizeOffsets(ctx, r.call, topic, r.group, access.Manage)
+	err := requireOffsets(ctx, r.call, topic, r.group, toCommit...)
 	if err != nil {
 		return err
 	}

@@ -9,7 +9,6 @@ import (
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
-	"github.com/malachilog/malachi/internal/core/access"
 	"github.com/malachilog/malachi/internal/core/group"
 	"github.com/malachilog/malachi/internal/core/group/classic"
 	"github.com/malachilog/malachi/internal/core/group/consumer"
@@ -31,7 +30,7 @@ func (s *Service) commitInTransaction(
 	refusal := cmp.Or(c.AuthorizeTransaction(ctx, req.TransactionalID), s.authorize(ctx, c, req.Group))
 	topics, positions := make([]topicWork, len(req.Topics)), make([]transaction.Position, len(req.Topics))
 	for i, t := range req.Topics {
-		topics[i] = prepareTopic(ctx, c, 0, topicWork{name: t.Topic, err: refusal}, req.Group, access.Manage)
+		topics[i] = prepareTopic(ctx, c, 0, topicWork{name: t.Topic, err: refusal}, req.Group, toCommit)
 	}
 	runEach(ctx, topics, func(ctx context.Context, i int) (err error) {
 		positions[i], err = s.preparePosition(ctx, c, req.Group, &topics[i], req.Topics[i].Partitions)

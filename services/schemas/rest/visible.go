@@ -56,7 +56,7 @@ func (c *call) requireVisible(ctx context.Context, subject string) error {
 	if schemas.MaySee(ctx, subject) {
 		return nil
 	}
-	err := c.require(ctx, subject, access.Subject, access.View)
+	err := c.require(ctx, subject, access.Subject)
 	denial, _ := errors.AsType[*access.Denial](err)
 	switch {
 	case denial == nil || denial.Cause != access.NotPermitted:

@@ -16,17 +16,23 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
 
-// Rights has a digest of each user, credential, grant and ACL of an access state. A cluster
-// recovery revokes what a stale survivor has beyond them. Rights can grant nothing, so whoever can
-// write to the bucket gains no access. tiering/manifest/FORMAT.md describes the object.
+// Rights has a digest of each user, credential, grant and ALLOW ACL of an access state, and its
+// DENY ACLs. A cluster recovery revokes what a stale survivor has beyond them. Rights can grant
+// nothing, so whoever can write to the bucket gains no access. tiering/manifest/FORMAT.md describes
+// the object.
 type Rights struct {
 	// Version is that of the access state.
 	Version uint64
 	mode    access.Mode
 	digests []uint64 // sorted
+	denied  access.ACLs
 }
 
-const rightsMagic = "MLRIGHT1"
+const (
+	rightsMagic = "MLRIGHT1"
+	// denyingMagic starts an object that has DENY ACLs.
+	denyingMagic = "MLRIGHT2"
+)
 
 func rightsKey(c storage.ClusterID) string { return c.String() + "/RIGHTS" }
 
@@ -71,7 +77,7 @@ func dropFrom[S ~[]E, E any](all S, drop func(E) bool) S {
 	return slices.DeleteFunc(slices.Clone(all), drop)
 }
 
-func encodeRights(st *access.State) []byte {
+func encodeRights(st *access.State) ([]byte, error) {
 	digests := []uint64{digestSecret(st)}
 	for _, u := range st.Users("") {
 		filterUser(u, func(digest uint64) bool {
@@ -80,18 +86,45 @@ func encodeRights(st *access.State) []byte {
 		})
 	}
 	for _, a := range st.ACLs() {
-		digests = append(digests, digestACL(a))
+		if !a.Deny {
+			digests = append(digests, digestACL(a))
+		}
 	}
 	slices.Sort(digests)
 	out := []byte(rightsMagic)
+	if denied := st.ACLs().Denying(); len(denied) > 0 {
+		encoded, err := denied.Encode()
+		if err != nil {
+			return nil, fmt.Errorf("encode the DENY ACLs: %w", err)
+		}
+		out = binary.BigEndian.AppendUint64([]byte(denyingMagic), uint64(len(encoded)))
+		out = append(out, encoded...)
+	}
 	for _, word := range append([]uint64{st.Version(), uint64(st.Mode())}, digests...) {
 		out = binary.BigEndian.AppendUint64(out, word)
 	}
-	return binary.BigEndian.AppendUint64(out, computeDigest(out))
+	return binary.BigEndian.AppendUint64(out, computeDigest(out)), nil
+}
+
+// cutDenied returns the DENY ACLs at the start of the object, and the words that follow them.
+func cutDenied(file []byte) (denied access.ACLs, words []byte, ok bool) {
+	if words, ok = bytes.CutPrefix(file, []byte(rightsMagic)); ok {
+		return nil, words, true
+	}
+	body, ok := bytes.CutPrefix(file, []byte(denyingMagic))
+	if !ok || len(body) < 8 {
+		return nil, nil, false
+	}
+	size, body := binary.BigEndian.Uint64(body), body[8:]
+	if size > uint64(len(body)) {
+		return nil, nil, false
+	}
+	all, err := access.DecodeACLs(body[:size])
+	return all.Denying(), body[size:], err == nil // an ALLOW ACL must never come from a bucket
 }
 
 func decodeRights(file []byte) (Rights, error) {
-	body, ok := bytes.CutPrefix(file, []byte(rightsMagic))
+	denied, body, ok := cutDenied(file)
 	if !ok || len(body) < 3*8 || len(body)%8 != 0 {
 		return Rights{}, storage.ErrCorrupt
 	}
@@ -104,7 +137,7 @@ func decodeRights(file []byte) (Rights, error) {
 	if words[last] != computeDigest(file[:len(file)-8]) || version > math.MaxInt64 || mode > uint64(access.Enforce) {
 		return Rights{}, storage.ErrCorrupt
 	}
-	return Rights{Version: version, mode: access.Mode(mode), digests: words[2:last]}, nil
+	return Rights{Version: version, mode: access.Mode(mode), digests: words[2:last], denied: denied}, nil
 }
 
 // writeRights overwrites the object, and can thus overtake another writer with a newer state. It
@@ -115,7 +148,11 @@ func (s *Service) writeRights(ctx context.Context, b objectstore.Bucket) error {
 		if err != nil || st.Access.Version() == written {
 			return err
 		}
-		_, err = b.Put(ctx, rightsKey(s.buckets.Cluster), objectstore.ContentOf(encodeRights(&st.Access)),
+		file, err := encodeRights(&st.Access)
+		if err != nil {
+			return err
+		}
+		_, err = b.Put(ctx, rightsKey(s.buckets.Cluster), objectstore.ContentOf(file),
 			objectstore.PutOptions{Metadata: true})
 		if err != nil {
 			return err
@@ -131,7 +168,7 @@ func ReadRights(ctx context.Context, b objectstore.Bucket, c storage.ClusterID) 
 	if err != nil {
 		return Rights{}, err
 	}
-	file, err := io.ReadAll(io.LimitReader(body, access.MaxStateBytes))
+	file, err := io.ReadAll(io.LimitReader(body, 2*access.MaxStateBytes))
 	if err = errors.Join(err, body.Close()); err != nil {
 		return Rights{}, err
 	}
@@ -143,9 +180,17 @@ func (r Rights) has(digest uint64) bool {
 	return found
 }
 
-// Restrict returns an older state without what r lacks, in the stricter of the two modes, and names
-// the users and principals that it has changed. If the token secret was replaced, the state gets
-// fresh.
+// Level returns the feature level that the result of Restrict needs because of r, or 0.
+func (r Rights) Level() storage.Level {
+	if len(r.denied) > 0 {
+		return storage.LevelDenyACLs
+	}
+	return 0
+}
+
+// Restrict returns an older state without the rights that r lacks, with the DENY ACLs of both, and
+// in the stricter of the two modes. It names the users and principals that it has changed. If the
+// token secret was replaced, the state gets fresh.
 func (r Rights) Restrict(old access.State, fresh access.Secret) (_ access.State, changed []string, _ error) {
 	changes := []access.Change{{Mode: max(old.Mode(), r.mode)}}
 	if !r.has(digestSecret(&old)) {
@@ -158,10 +203,17 @@ func (r Rights) Restrict(old access.State, fresh access.Secret) (_ access.State,
 		}
 	}
 	for _, a := range old.ACLs() {
-		if !r.has(digestACL(a)) {
+		if !a.Deny && !r.has(digestACL(a)) {
 			changes[0].DeleteACLs = append(changes[0].DeleteACLs, a)
 			changed = append(changed, a.Principal)
 		}
+	}
+	missed := dropFrom(r.denied, old.ACLs().Has)
+	for _, a := range missed {
+		changed = append(changed, a.Principal)
+	}
+	if len(missed) > 0 { // last, because the deletions make room
+		changes = append(changes, access.Change{CreateACLs: missed})
 	}
 	changed = slices.Compact(changed) // the ACLs of a principal are adjacent
 	next := old

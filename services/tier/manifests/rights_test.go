@@ -11,21 +11,34 @@ func TestRightsRevokeACLsAndCreateNone(t *testing.T) {
 	kept := access.ACL{Principal: "User:a", Resource: access.ResourceTopic, Name: "t", Operation: access.OpRead}
 	revoked, added := kept, kept
 	revoked.Prefixed, added.Operation = true, access.OpWrite
-	stale, err := new(access.State).Apply(access.Change{CreateACLs: []access.ACL{kept, revoked}})
+	lifted, missed := kept, added
+	lifted.Deny, missed.Deny = true, true
+	stale, err := new(access.State).Apply(access.Change{CreateACLs: []access.ACL{kept, revoked, lifted}})
 	if err != nil {
 		t.Fatal(err)
 	}
-	newest, err := stale.Apply(
-		access.Change{ExpectVersion: 1, CreateACLs: []access.ACL{added}, DeleteACLs: []access.ACL{revoked}})
+	newest, err := stale.Apply(access.Change{
+		ExpectVersion: 1, CreateACLs: []access.ACL{added, missed}, DeleteACLs: []access.ACL{revoked, lifted},
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
-	rights, err := decodeRights(encodeRights(&newest))
+	file, err := encodeRights(&newest)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for size := range len(file) {
+		if _, err := decodeRights(file[:size]); err == nil {
+			t.Errorf("the first %d bytes are accepted, want an error", size)
+		}
+	}
+	rights, err := decodeRights(file)
 	if err != nil {
 		t.Fatal(err)
 	}
 	got, changed, err := rights.Restrict(stale, access.Secret{1})
-	if err != nil || !slices.Equal(got.ACLs(), access.ACLs{kept}) || !slices.Equal(changed, []string{"User:a"}) {
-		t.Errorf("the recovery keeps %v, and names %q: %v", got.ACLs(), changed, err)
+	want := access.ACLs{kept, lifted, missed}
+	if err != nil || !slices.Equal(got.ACLs(), want) || !slices.Equal(changed, []string{"User:a"}) {
+		t.Errorf("the recovery keeps %v, and names %q: %v; want %v", got.ACLs(), changed, err, want)
 	}
 }

@@ -84,7 +84,7 @@ type merger struct {
 // and changes nothing. Errors: those of the disk, and storage.ErrCorrupt if a
 // broker could not load the result.
 func (s *Survey) Merge(on Survivor) (*Merged, error) {
-	m := &merger{Survey: s, Survivor: on, level: s.survivor.Root.Level}
+	m := &merger{Survey: s, Survivor: on, level: max(s.survivor.Root.Level, s.rights.Level())}
 	m.out.Notes = slices.Clone(s.notes)
 	if s.cluster != nil {
 		m.level = max(m.level, s.cluster.Level)

@@ -38,7 +38,8 @@ func (m *merger) repeatRevocations(st *root.State) error {
 		return fmt.Errorf("repeat the revocations: %w", err)
 	}
 	m.notef("this broker has missed changes to access control. Revocations and a stricter mode are kept, but new " +
-		"users, credentials, grants and ACLs are lost. If no admin can sign in, set admin_keys")
+		"users, credentials, grants and ALLOW ACLs are lost, and deleted DENY ACLs return. " +
+		"If no admin can sign in, set admin_keys")
 	if len(changed) > 0 {
 		m.notef("these users are deleted, or lose credentials, grants or ACLs: %s", listSome(changed))
 	}

@@ -18,6 +18,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/access"
 	"github.com/malachilog/malachi/services/api/gate"
+	"github.com/malachilog/malachi/storage"
 )
 
 // aclPage is how many ACLs one call lists or creates.
@@ -39,20 +40,20 @@ func parsePrincipal(word string) (string, error) {
 }
 
 // listACLs returns the ACLs of a principal, or all if it is empty.
-func listACLs(ctx context.Context, s *session.Session, principal string) (all []*v1.Acl, _ error) {
-	req := &v1.ListAclsRequest{Principal: principal, Page: &v1.PageRequest{PageSize: aclPage}}
+func listACLs(ctx context.Context, s *session.Session, principal string) (all []access.ACL, _ error) {
+	req := &v1.ListAclsRequest{Principal: principal, AcceptDeny: true, Page: &v1.PageRequest{PageSize: aclPage}}
 	for page, err := range session.Pages(ctx, s, "list ACLs", s.Access().ListAcls, req) {
 		if err != nil {
 			return nil, err
 		}
-		all = append(all, page.GetAcls()...)
+		all = append(all, gate.ACLsIn(page)...)
 	}
-	return all, nil
+	return access.SortACLs(all), nil
 }
 
 // listStoredACLs is listACLs for commands that also work with older brokers. A cluster that has
 // such a broker is below the feature level of ACLs, and so has none.
-func listStoredACLs(ctx context.Context, s *session.Session, principal string) ([]*v1.Acl, error) {
+func listStoredACLs(ctx context.Context, s *session.Session, principal string) ([]access.ACL, error) {
 	all, err := listACLs(ctx, s, principal)
 	if e, ok := errors.AsType[*client.Error](err); ok && e.Code == connect.CodeUnimplemented {
 		return nil, nil
@@ -70,35 +71,44 @@ func readBackup(ctx context.Context, s *session.Session) (*v1.ListUsersResponse,
 	if err != nil {
 		return nil, err
 	}
-	return &v1.ListUsersResponse{Users: users, OtherAcls: gate.FindOtherACLs(acls, users)}, nil
+	return gate.NewUserBackup(users, acls), nil
 }
 
-// createACLs creates any number of ACLs. It makes no call for none, which an older broker refuses.
-func createACLs(ctx context.Context, s *session.Session, all []*v1.Acl) error {
+// createACLs creates any number of ACLs, and returns the brokers that did not confirm a DENY ACL.
+// It makes no call for none, which an older broker refuses.
+func createACLs(ctx context.Context, s *session.Session, all []access.ACL) (unconfirmed []string, _ error) {
 	for chunk := range slices.Chunk(all, aclPage) {
-		_, err := session.Call(ctx, s, "create ACLs", s.Access().ChangeAcls, &v1.ChangeAclsRequest{Create: chunk})
+		req := gate.NewACLChange(chunk, nil)
+		resp, err := session.Call(ctx, s, "create ACLs", s.Access().ChangeAcls, req)
 		if err != nil {
-			return err
+			return nil, err
 		}
+		if len(req.GetCreateDeny()) > 0 && !resp.GetDenyApplied() {
+			return nil, fmt.Errorf("the broker is too old for DENY ACLs: upgrade the cluster: %w", storage.ErrConflict)
+		}
+		unconfirmed = append(unconfirmed, resp.GetUnconfirmedBrokers()...)
 	}
-	return nil
+	return unconfirmed, nil
 }
 
-func aclTable(all []*v1.Acl) func(row func(...any)) {
+func aclTable(all []access.ACL) func(row func(...any)) {
 	return func(row func(...any)) {
-		row("PRINCIPAL", "OPERATION", "RESOURCE", "PATTERN", "NAME")
+		row("PRINCIPAL", "PERMISSION", "OPERATION", "RESOURCE", "PATTERN", "NAME")
 		for _, a := range all {
-			pattern := "LITERAL"
-			if a.GetPrefixed() {
+			permission, pattern := "ALLOW", "LITERAL"
+			if a.Deny {
+				permission = "DENY"
+			}
+			if a.Prefixed {
 				pattern = "PREFIXED"
 			}
-			row(a.GetPrincipal(), a.GetOperation(), a.GetResourceType(), pattern, a.GetResourceName())
+			row(a.Principal, permission, a.Operation, v1.Acl_ResourceType(a.Resource), pattern, a.Name)
 		}
 	}
 }
 
 // addACLRows lists ACLs below another table, if there are any.
-func addACLRows(all []*v1.Acl, row func(...any)) {
+func addACLRows(all []access.ACL, row func(...any)) {
 	if len(all) > 0 {
 		row()
 		aclTable(all)(row)
@@ -111,6 +121,9 @@ func formatAccess(u *v1.User) string {
 	if n := len(u.GetAcls()); n > 0 {
 		text = strings.TrimPrefix(text+", "+terminal.Count(n, "Kafka ACL"), ", ")
 	}
+	if n := len(u.GetDenyAcls()); n > 0 {
+		text = strings.TrimPrefix(text+", "+terminal.Count(n, "DENY ACL"), ", ")
+	}
 	return text
 }
 
@@ -118,7 +131,7 @@ func newACLList(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "list [PRINCIPAL]", Aliases: []string{"ls"}, Short: "List Kafka ACLs", Args: flags.ArgsBetween(0, 1),
 		Long: `List the ACLs that Kafka's tools have created, including those of principals
-that have no user yet. Each allows its operation from any host.`,
+that have no user yet. Each allows or denies its operation from any host.`,
 		Example: "  malachi acl list\n  malachi acl list User:billing",
 	}
 	out := flags.MessageOutput(cmd)
@@ -133,7 +146,9 @@ that have no user yet. Each allows its operation from any host.`,
 		if err != nil {
 			return err
 		}
-		return terminal.Show(std.Out, out.Value, &v1.ListAclsResponse{Acls: all}, aclTable(all))
+		listed := &v1.ListAclsResponse{}
+		listed.Acls, listed.DenyAcls = gate.ACLsToProto(all)
+		return terminal.Show(std.Out, out.Value, listed, aclTable(all))
 	})
 	return cmd
 }
@@ -141,7 +156,7 @@ that have no user yet. Each allows its operation from any host.`,
 func newACLDelete(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "delete PRINCIPAL", Aliases: []string{"rm"}, Short: "Delete a principal's Kafka ACLs",
-		Long: `Delete all Kafka ACLs of a principal, or those that the flags select. This needs
+		Long: `Delete all ALLOW ACLs of a principal, or those that the flags select. This needs
 confirmation or --yes. A tool that has declared the ACLs can create them again.
 Exit code 7 means that some brokers did not confirm the change.`,
 		Example: "  malachi acl delete User:billing --name orders --operation write",
@@ -149,6 +164,7 @@ Exit code 7 means that some brokers did not confirm the change.`,
 	}
 	name := cmd.Flags().String("name", "", "delete only the ACLs with this resource `NAME` or prefix")
 	operation := cmd.Flags().String("operation", "", "delete only the ACLs with this `OPERATION`, such as read")
+	deny := cmd.Flags().Bool("deny", false, "delete DENY ACLs instead, which can give access")
 	yes := cmd.Flags().BoolP("yes", "y", false, "skip the confirmation")
 	cmd.RunE = session.RunE(func(ctx context.Context, s *session.Session, args []string) error {
 		principal, err := parsePrincipal(args[0])
@@ -160,14 +176,15 @@ Exit code 7 means that some brokers did not confirm the change.`,
 			return err
 		}
 		// A flag that is given but empty, as from an unset variable, must not select everything.
-		all = slices.DeleteFunc(all, func(a *v1.Acl) bool {
-			hasOtherName := cmd.Flags().Changed("name") && a.GetResourceName() != *name
+		all = slices.DeleteFunc(all, func(a access.ACL) bool {
+			hasOtherName := cmd.Flags().Changed("name") && a.Name != *name
 			hasOtherOperation := cmd.Flags().Changed("operation") &&
-				!strings.EqualFold(a.GetOperation().String(), *operation)
-			return hasOtherName || hasOtherOperation
+				!strings.EqualFold(a.Operation.String(), *operation)
+			return hasOtherName || hasOtherOperation || a.Deny != *deny
 		})
 		if len(all) == 0 {
-			return fmt.Errorf("nothing was deleted: %s has no such ACL: see `malachi acl list`: %w",
+			return fmt.Errorf("nothing was deleted: %s has no such ACL: see `malachi acl list`, "+
+				"and give --deny for a DENY ACL: %w",
 				access.Quote(principal), exit.ErrNothingHere)
 		}
 		if err := terminal.ShowTable(std.Out, aclTable(all)); err != nil {
@@ -177,7 +194,7 @@ Exit code 7 means that some brokers did not confirm the change.`,
 		if err := flags.Confirm(ctx, std, *yes, "Delete "+count+"?"); err != nil {
 			return err
 		}
-		resp, err := session.Call(ctx, s, "delete ACLs", s.Access().ChangeAcls, &v1.ChangeAclsRequest{Delete: all})
+		resp, err := session.Call(ctx, s, "delete ACLs", s.Access().ChangeAcls, gate.NewACLChange(nil, all))
 		if err != nil {
 			return err
 		}

@@ -40,8 +40,8 @@ certificates work again, including any that were revoked since the export.
 
 A user that exists and differs is skipped unless --replace is given, and the
 exit code is 7. The file's Kafka ACLs are created too, but an existing user gets
-new ones only with --replace. Users and ACLs that are not in the file stay as
-they are.`,
+new ALLOW ACLs only with --replace. DENY ACLs are always created, and first.
+Users and ACLs that are not in the file stay as they are.`,
 		Example: "  malachi user import users.json",
 	}
 	replace := cmd.Flags().Bool("replace", false, "overwrite existing users")
@@ -58,17 +58,22 @@ func Import(ctx context.Context, s *session.Session, std terminal.Streams, path 
 		return fmt.Errorf("%s: %w", path, err)
 	}
 	var existing existingUsers // with --replace, none needs protection
-	if !replace && hasACLs(backup) {
+	acls := listBackupACLs(backup)
+	if !replace && len(acls) > 0 {
 		existing, err = readExistingUsers(ctx, s)
 		if err != nil {
 			return err
 		}
 	}
-	others := slices.DeleteFunc(slices.Clone(backup.GetOtherAcls()), existing.wouldGain)
-	if err := createACLs(ctx, s, others); err != nil {
+	// DENY ACLs come first, so that an interrupted import gives nobody too much.
+	unconfirmed, err := createACLs(ctx, s, acls.Denying())
+	if err != nil {
 		return err
 	}
-	var unconfirmed []string
+	others := slices.DeleteFunc(gate.ACLsOf(backup.GetOtherAcls(), nil), existing.wouldGain)
+	if _, err := createACLs(ctx, s, others); err != nil {
+		return err
+	}
 	users, imported := backup.GetUsers(), 0
 	for _, u := range users {
 		resp, err := importUser(ctx, s, u, existing, replace)
@@ -106,55 +111,53 @@ func Import(ctx context.Context, s *session.Session, std terminal.Streams, path 
 // existingUsers is what the cluster had before an import. The zero value has no users.
 type existingUsers struct {
 	principals map[string]bool
-	acls       map[access.ACL]bool
+	acls       access.ACLs
 }
 
 func readExistingUsers(ctx context.Context, s *session.Session) (existingUsers, error) {
 	current, err := readBackup(ctx, s)
-	e := existingUsers{principals: map[string]bool{}, acls: map[access.ACL]bool{}}
+	e := existingUsers{principals: map[string]bool{}, acls: listBackupACLs(current)}
 	for _, u := range current.GetUsers() {
 		e.principals[access.PrincipalOf(u.GetName())] = true
 		for _, subject := range u.GetCertificates().GetSubjects() {
 			e.principals[access.PrincipalPrefix+subject] = true
 		}
-		for _, a := range u.GetAcls() {
-			e.acls[gate.ACLOf(a)] = true
-		}
 	}
-	for _, a := range current.GetOtherAcls() {
-		e.acls[gate.ACLOf(a)] = true
-	}
-	// The ACLs of callers without a credential apply even if no such user is stored. Only in an
+	// The ACLs of everyone, and of callers without a credential, need no stored user. Only in an
 	// empty cluster can none of them have been revoked.
 	if len(e.principals)+len(e.acls) > 0 {
 		e.principals[access.PrincipalOf(access.Anonymous)] = true
+		e.principals[access.Everyone] = true
 	}
 	return e, err
 }
 
 // wouldGain reports whether an ACL is new to an existing user. It may have been revoked on purpose.
-func (e existingUsers) wouldGain(a *v1.Acl) bool {
-	return e.principals[a.GetPrincipal()] && !e.acls[gate.ACLOf(a)]
+func (e existingUsers) wouldGain(a access.ACL) bool {
+	return e.principals[a.Principal] && !e.acls.Has(a)
 }
 
-func hasACLs(backup *v1.ListUsersResponse) bool {
-	return len(backup.GetOtherAcls()) > 0 ||
-		slices.ContainsFunc(backup.GetUsers(), func(u *v1.User) bool { return len(u.GetAcls()) > 0 })
+func listBackupACLs(backup *v1.ListUsersResponse) access.ACLs {
+	all := gate.ACLsOf(backup.GetOtherAcls(), backup.GetOtherDenyAcls())
+	for _, u := range backup.GetUsers() {
+		all = append(all, gate.ACLsIn(u)...)
+	}
+	return access.SortACLs(all)
 }
 
-// importUser stores a user and then its ACLs. Errors: client.ErrUserExists, errWouldGain, and those
-// of the calls.
+// importUser stores a user and then its ALLOW ACLs. Errors: client.ErrUserExists, errWouldGain, and
+// those of the calls.
 func importUser(
 	ctx context.Context, s *session.Session, u *v1.User, existing existingUsers, replace bool,
 ) (*v1.PutUserResponse, error) {
-	if slices.ContainsFunc(u.GetAcls(), existing.wouldGain) {
+	acls := gate.ACLsOf(u.GetAcls(), nil)
+	if slices.ContainsFunc(acls, existing.wouldGain) {
 		return nil, errWouldGain
 	}
 	// Unset, these would keep what the stored user has.
 	u.Passwords = cmp.Or(u.GetPasswords(), &v1.Passwords{})
 	u.Certificates = cmp.Or(u.GetCertificates(), &v1.Certificates{})
-	acls := u.GetAcls()
-	u.Acls = nil
+	u.Acls, u.DenyAcls = nil, nil
 	req := &v1.PutUserRequest{User: u}
 	if !replace {
 		req.ExpectVersion = new(uint64(0))
@@ -163,7 +166,7 @@ func importUser(
 	if err != nil {
 		return nil, err
 	}
-	if err := createACLs(ctx, s, acls); err != nil {
+	if _, err := createACLs(ctx, s, acls); err != nil {
 		return nil, fmt.Errorf(
 			"it was stored without some of its ACLs, which --replace adds: %w: %w",
 			err,
@@ -204,7 +207,7 @@ func readExport(path string, in io.Reader) (*v1.ListUsersResponse, error) {
 		}
 		seen[u.GetName()] = true
 	}
-	if _, err := gate.ParseACLs(export.GetOtherAcls()); err != nil {
+	if _, err := gate.ParseACLs(export.GetOtherAcls(), export.GetOtherDenyAcls()); err != nil {
 		return nil, fmt.Errorf("otherAcls: %w", err)
 	}
 	return &export, nil
@@ -218,7 +221,7 @@ func validateUser(u *v1.User) (err error) {
 	if parsed.Grants, err = gate.ParseGrants(u.GetGrants()); err != nil {
 		return err
 	}
-	if _, err := gate.ParseACLs(u.GetAcls()); err != nil {
+	if _, err := gate.ParseACLs(u.GetAcls(), u.GetDenyAcls()); err != nil {
 		return err
 	}
 	for _, k := range u.GetKeys() {

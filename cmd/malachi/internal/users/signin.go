@@ -13,6 +13,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/api/gate"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -57,7 +58,7 @@ func identityTable(me *v1.WhoAmIResponse) func(row func(...any)) {
 			row()
 			row(describeKeyLimit(me.GetReadKeys()))
 		}
-		addACLRows(me.GetAcls(), row)
+		addACLRows(gate.ACLsIn(me), row)
 		if matchesNoUser(me) {
 			row()
 			row("No user has a condition that this token meets. An admin can add one with")

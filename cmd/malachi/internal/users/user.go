@@ -253,7 +253,7 @@ secret. For a backup, use "malachi user export".`,
 			return err
 		}
 		all := backup.GetUsers()
-		if n := len(backup.GetOtherAcls()); n > 0 && out.Value == "table" {
+		if n := len(backup.GetOtherAcls()) + len(backup.GetOtherDenyAcls()); n > 0 && out.Value == "table" {
 			terminal.Say(std.Err, "malachi: principals without a user have %s: see `malachi acl list`",
 				terminal.Count(n, "Kafka ACL"))
 		}
@@ -278,9 +278,18 @@ func newUserDescribe(std terminal.Streams) *cobra.Command {
 			return err
 		}
 		if u.GetVersion() == 0 { // anonymous can have ACLs before it is stored
-			if u.Acls, err = listStoredACLs(ctx, s, access.PrincipalOf(u.GetName())); err != nil {
+			own, err := listStoredACLs(ctx, s, access.PrincipalOf(u.GetName()))
+			if err != nil {
 				return err
 			}
+			u.Acls, u.DenyAcls = gate.ACLsToProto(own)
+		}
+		shared, err := listStoredACLs(ctx, s, access.Everyone)
+		if err != nil {
+			return err
+		}
+		if u.GetName() == access.Anonymous {
+			shared = access.ACLs(shared).Denying()
 		}
 		return terminal.Show(std.Out, out.Value, gate.HideVerifiers(u), func(row func(...any)) {
 			userTable(u)(row)
@@ -288,7 +297,7 @@ func newUserDescribe(std terminal.Streams) *cobra.Command {
 				row()
 				keyTable(u)(row)
 			}
-			addACLRows(u.GetAcls(), row)
+			addACLRows(append(gate.ACLsIn(u), shared...), row)
 		})
 	})
 	return cmd
@@ -297,7 +306,7 @@ func newUserDescribe(std terminal.Streams) *cobra.Command {
 func newUserDelete(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "delete USER", Aliases: []string{"rm"}, Short: "Delete a user and revoke its credentials",
-		Long: `Delete a user and its Kafka ACLs. This revokes its keys, tokens, password and
+		Long: `Delete a user and its ALLOW ACLs. This revokes its keys, tokens, password and
 certificates. Exit code 7 means that some brokers did not confirm the change.`,
 		Args: flags.OneArg("user"),
 	}

@@ -89,7 +89,7 @@ func updateUser(
 		if err != nil {
 			return nil, err
 		}
-		u.Acls = nil // PutUser ignores them, and they can be many
+		u.Acls, u.DenyAcls = nil, nil // PutUser ignores them, and they can be many
 		resp, err := putUser(ctx, s, "update user", &v1.PutUserRequest{User: u, ExpectVersion: new(u.GetVersion())})
 		if (!errors.Is(err, client.ErrConflict) && !errors.Is(err, client.ErrUserExists)) || conflicts == maxConflicts {
 			return resp, err
