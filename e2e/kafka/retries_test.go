@@ -1,50 +1,139 @@
 package kafka
 
 import (
-	"encoding/binary"
 	"fmt"
-	"io"
 	"net"
 	"slices"
 	"strings"
-	"sync/atomic"
 	"testing"
 
 	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/e2e/testcluster"
+	listener "github.com/malachilog/malachi/services/kafka"
 )
 
-// failure is a temporary failure of one API. Without a code, the connection closes.
-type failure struct {
-	api  kmsg.Key
-	code *kerr.Error
-}
-
-func (f failure) String() string {
-	if f.code == nil {
-		return f.api.Name() + "-closed"
+// listRetryClients returns programs that get a broker and trials, each as TASK,NAME,TOPIC. One
+// process runs all trials concurrently, each with new clients whose ID is its name. It prints
+// "NAME reported ERROR" for each error that reaches the application, and then repeats the task
+// once. It prints "NAME done" after a success, or if the library lacks the task.
+func listRetryClients(t *testing.T) map[string][]string {
+	python, modules := findTool(t, "kafka-python")+"/bin/python", findTool(t, "kafkajs")+"/node_modules"
+	return map[string][]string{
+		"java":            append(findJava(t, "kafka-java"), "testdata/Retries.java"),
+		"confluent-kafka": {python, "testdata/retries.py", "confluent-kafka"},
+		"kafka-python":    {python, "testdata/retries.py", "kafka-python"},
+		"kcat":            {python, "testdata/retries.py", "kcat"},
+		"kafkajs":         {"env", "NODE_PATH=" + modules, "node", "testdata/retries.cjs"},
+		"sarama":          {findTool(t, "sarama"), "retries"},
 	}
-	return f.api.Name() + "-" + f.code.Message
 }
 
-// startFailures lists what an outage can do to the calls before a member's first record.
-var startFailures = []failure{
-	{kmsg.FindCoordinator, kerr.CoordinatorNotAvailable},
-	{kmsg.JoinGroup, kerr.NotCoordinator},
-	{kmsg.SyncGroup, kerr.NotCoordinator},
-	{kmsg.OffsetFetch, kerr.CoordinatorLoadInProgress},
-	{kmsg.OffsetFetch, nil},
-	{kmsg.ListOffsets, kerr.NotLeaderForPartition},
+// tasks has the tasks that use each API. For any other API, the task is one call of an admin
+// client, and has the API's name. "consume" reads a record in a classic group and commits it, and
+// "consume-new" does so with the consumer protocol.
+var tasks = map[kmsg.Key]string{
+	kmsg.Metadata:               "produce consume Metadata",
+	kmsg.Produce:                "produce transact",
+	kmsg.InitProducerID:         "produce transact",
+	kmsg.FindCoordinator:        "consume consume-new transact",
+	kmsg.Fetch:                  "consume",
+	kmsg.ListOffsets:            "consume",
+	kmsg.JoinGroup:              "consume",
+	kmsg.SyncGroup:              "consume",
+	kmsg.Heartbeat:              "consume",
+	kmsg.LeaveGroup:             "consume",
+	kmsg.ConsumerGroupHeartbeat: "consume-new",
+	kmsg.OffsetCommit:           "consume consume-new",
+	kmsg.OffsetFetch:            "consume consume-new",
+	kmsg.AddPartitionsToTxn:     "transact",
+	kmsg.AddOffsetsToTxn:        "transact",
+	kmsg.TxnOffsetCommit:        "transact",
+	kmsg.EndTxn:                 "transact",
 }
 
-// Clients differ in which errors they retry in which call. Each failure gets a run of its own,
-// because a later rebalance would free a consumer that an earlier failure has left stuck.
-func TestClientsStartThroughTemporaryErrors(t *testing.T) {
-	inv.Covers(t, "INV-W4")
-	clients := listGroupClients(t)
+// lastingCodes do not stand for an outage, so a client is right to report them.
+var lastingCodes = []*kerr.Error{kerr.UnknownTopicOrPartition, kerr.UnknownTopicID, kerr.CorruptMessage}
+
+// reportedCalls has the calls of producers and consumers in which no other code would keep an
+// outage from the application.
+var reportedCalls = []string{
+	// KafkaJS repeats these calls after no error.
+	"kafkajs transact AddOffsetsToTxn", "kafkajs transact TxnOffsetCommit", "kafkajs transact EndTxn",
+	// librdkafka can report any error of a subscribed topic, although it keeps asking.
+	"confluent-kafka consume Metadata", "kcat consume Metadata",
+}
+
+// mayReport reports whether the client may leave the retry to the application. Most admin clients
+// always do that.
+func (tr *trial) mayReport(client string) bool {
+	return tr.isAdmin() || slices.Contains(lastingCodes, tr.code) ||
+		slices.Contains(reportedCalls, client+" "+tr.task+" "+tr.api.Name())
+}
+
+func listFailures() []failure {
+	all := []failure{{kmsg.OffsetFetch, nil}} // see Call.Dismiss
+	for api := range kmsg.Key(kmsg.MaxKey + 1) {
+		for _, code := range listener.ListRetryableCodes(api) {
+			all = append(all, failure{api, code})
+		}
+	}
+	return all
+}
+
+// planTrials gives each failure clients of its own, because a later rebalance would free a consumer
+// that an earlier failure has left stuck.
+func (c *cluster) planTrials(client string, producer *kgo.Client) (all []*trial) {
+	for _, f := range listFailures() {
+		names, isListed := tasks[f.api]
+		if !isListed {
+			names = f.api.Name()
+		}
+		for task := range strings.FieldsSeq(names) {
+			tr := &trial{failure: f, task: task, name: fmt.Sprint(client, "-", task, "-", f), topic: "in", times: 1}
+			if f.api == kmsg.OffsetFetch && !tr.mayReport(client) && (client == "kcat" || client == "confluent-kafka") {
+				tr.times = 6 // librdkafka must not give up, because it would keep its partitions
+			}
+			if f == (failure{kmsg.Metadata, kerr.LeaderNotAvailable}) && client == "confluent-kafka" {
+				tr.times = 3 // its first requests overlap, so a single failure can go unnoticed
+			}
+			if f.api == kmsg.Heartbeat || f.isOfSession() { // the consumer must not finish before these
+				tr.topic = tr.name
+				c.createPartitioned(tr.topic, 1)
+				tr.release = func() { producer.Produce(c.t.Context(), numbered(tr.topic, 0), nil) }
+			}
+			all = append(all, tr)
+		}
+	}
+	return all
+}
+
+// judge compares the output of a program with what the proxy has seen. It reports whether the
+// client has met the failure.
+func (tr *trial) judge(t *testing.T, client, output string) bool {
+	tr.mu.Lock()
+	defer tr.mu.Unlock()
+	_, report, hasReported := strings.Cut(output, tr.name+" reported ")
+	report, _, _ = strings.Cut(report, "\n")
+	switch {
+	case !strings.Contains(output, tr.name+" done\n"):
+		t.Errorf("%s: got no progress after %d failures, want the task to finish: %s", tr.name, tr.injected, report)
+	case hasReported && !tr.mayReport(client):
+		t.Errorf("%s: the application got %q, want a retry", tr.name, report)
+	case tr.injected > 0 && !tr.isRepeated && !tr.mayReport(client) && tr.api != kmsg.LeaveGroup:
+		t.Errorf("%s: the client has ignored the error, want a retry", tr.name)
+	case hasReported:
+		t.Logf("%s: the application had to retry: %.100s", tr.name, report)
+	}
+	return tr.injected > 0
+}
+
+func TestClientsSurviveEveryRetryableCode(t *testing.T) {
+	inv.Covers(t, "INV-W4", "INV-W13")
+	clients := listRetryClients(t)
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	check(t, err)
 	defer l.Close()
@@ -53,116 +142,41 @@ func TestClientsStartThroughTemporaryErrors(t *testing.T) {
 	c := start(t, base)
 	proxy := &failingProxy{broker: c.seeds[0]}
 	go proxy.serve(l)
+	c.createPartitioned("in", 1)
+	c.createPartitioned("out", 1)
+	producer := c.connect()
+	check(t, producer.ProduceSync(t.Context(), numbered("in", 0)).FirstErr())
+	// The first transaction of a cluster can meet real temporary errors.
+	first := c.connectTransactor("first")
+	first.begin(numbered("out", 0))
+	check(t, first.end(kgo.TryCommit))
+
+	injected, clientsRun := map[failure]bool{}, 0
 	for client, command := range clients {
-		for _, f := range startFailures {
-			name := fmt.Sprint(client, "-", f)
-			c.createPartitioned(name, 1)
-			t.Run(name, func(t *testing.T) {
-				times := int32(1)
-				if f.api == kmsg.OffsetFetch && (client == "kcat" || client == "confluent-kafka") {
-					times = 6 // librdkafka must not give up, because it would keep its partitions
+		t.Run(client, func(t *testing.T) {
+			clientsRun++
+			trials, args := c.planTrials(client, producer), []string{l.Addr().String()}
+			for _, tr := range trials {
+				proxy.trials.Store(tr.name, tr)
+				args = append(args, tr.task+","+tr.name+","+tr.topic)
+			}
+			p := launch(t, command, args...)
+			defer func() { // also if the program is stuck
+				output, met := p.out.String(), 0
+				for _, tr := range trials {
+					if tr.judge(t, client, output) {
+						injected[tr.failure] = true
+						met++
+					}
 				}
-				proxy.failure.Store(&f)
-				proxy.remaining.Store(times)
-				got := strings.Fields(launch(t, command, l.Addr().String(), name, "100").finish(t))
-				if len(got) != 100 || got[0] != "100" || got[99] != "199" {
-					t.Errorf("it consumed %v", got)
-				}
-				if proxy.remaining.Load() > 0 {
-					t.Error("it has not met every failure")
-				}
-			})
+				t.Logf("the client has met the failures of %d of %d trials", met, len(trials))
+			}()
+			p.finish(t)
+		})
+	}
+	for _, f := range listFailures() {
+		if !injected[f] && clientsRun == len(clients) {
+			t.Errorf("no client has met %v, want a task that makes this call", f)
 		}
 	}
-}
-
-// failingProxy forwards requests to a broker, and fails some of them.
-type failingProxy struct {
-	broker    string
-	failure   atomic.Pointer[failure]
-	remaining atomic.Int32 // how many more calls get the failure
-}
-
-func (p *failingProxy) serve(l net.Listener) {
-	for {
-		client, err := l.Accept()
-		if err != nil {
-			return
-		}
-		go p.forward(client)
-	}
-}
-
-func (p *failingProxy) forward(client net.Conn) {
-	defer client.Close()
-	broker, err := net.Dial("tcp", p.broker)
-	if err != nil {
-		return
-	}
-	defer broker.Close()
-	for request := readFrame(client); request != nil; request = readFrame(client) {
-		writeFrame(broker, request)
-		response := readFrame(broker)
-		api, version := kmsg.Key(binary.BigEndian.Uint16(request)), int16(binary.BigEndian.Uint16(request[2:]))
-		if f := p.failure.Load(); response != nil && f != nil && f.api == api && p.remaining.Add(-1) >= 0 {
-			response = f.rewrite(response, version)
-		}
-		if response == nil {
-			return
-		}
-		writeFrame(client, response)
-	}
-}
-
-// readFrame returns a message without its size, or nil if the connection ends.
-func readFrame(conn net.Conn) []byte {
-	var size uint32
-	if binary.Read(conn, binary.BigEndian, &size) != nil {
-		return nil
-	}
-	frame := make([]byte, size)
-	if _, err := io.ReadFull(conn, frame); err != nil {
-		return nil
-	}
-	return frame
-}
-
-// writeFrame leaves a failure to the next read.
-func writeFrame(conn net.Conn, frame []byte) {
-	conn.Write(append(binary.BigEndian.AppendUint32(nil, uint32(len(frame))), frame...))
-}
-
-// rewrite returns a response about one partition with the failure's code, or nil without a code.
-func (f failure) rewrite(frame []byte, version int16) []byte {
-	if f.code == nil {
-		return nil
-	}
-	response, header, code := f.api.Response(), 4, f.code.Code
-	response.SetVersion(version)
-	if response.IsFlexible() {
-		header++ // its tags
-	}
-	if err := response.ReadFrom(frame[header:]); err != nil {
-		panic(err)
-	}
-	switch r := response.(type) {
-	case *kmsg.FindCoordinatorResponse:
-		r.ErrorCode = code
-		for i := range r.Coordinators {
-			r.Coordinators[i].ErrorCode = code
-		}
-	case *kmsg.JoinGroupResponse:
-		r.ErrorCode, r.MemberID = code, ""
-	case *kmsg.SyncGroupResponse:
-		r.ErrorCode, r.MemberAssignment = code, nil
-	case *kmsg.OffsetFetchResponse:
-		if len(r.Groups) > 0 {
-			r.Groups[0].ErrorCode, r.Groups[0].Topics[0].Partitions[0].ErrorCode = code, code
-		} else {
-			r.ErrorCode, r.Topics[0].Partitions[0].ErrorCode = code, code
-		}
-	case *kmsg.ListOffsetsResponse:
-		r.Topics[0].Partitions[0].ErrorCode = code
-	}
-	return response.AppendTo(slices.Clone(frame[:header]))
 }

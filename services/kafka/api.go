@@ -81,6 +81,7 @@ type Call struct {
 	ResponseBytes int
 
 	conn       *conn
+	api        kmsg.Key
 	turn       *pipeline.Request // nil unless it is a Produce request
 	size       int               // of the request
 	failure    *kerr.Error       // the first one in the response

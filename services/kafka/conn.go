@@ -253,6 +253,7 @@ func (c *conn) serveFrame(ctx context.Context, f frame, turn *pipeline.Request) 
 		Began:    time.Now(),
 		Draining: c.server.draining.Done(),
 		conn:     c,
+		api:      kmsg.Key(f.request.Key()),
 		turn:     turn,
 		size:     f.size,
 	}

@@ -80,12 +80,19 @@ const maxMessages = 1000
 
 // Report returns the code and message that a response carries for an error, or 0 and nil for nil.
 // The request is counted under its first one. An error from Fail or package kerr keeps its code,
-// and any other is taken to be about a topic or partition.
+// and any other is taken to be about a topic or partition. A retryable code is replaced unless
+// retryableCodes lists it for the API.
 func (c *Call) Report(ctx context.Context, err error) (int16, *string) {
 	if err == nil {
 		return 0, nil
 	}
 	code, text := describeError(err)
+	if sent := restrictCode(c.api, code); sent != code {
+		if errors.Is(err, code) { // it has no native reason, and is counted under the code that is sent
+			err = Fail(sent, "%s", text)
+		}
+		code = sent
+	}
 	c.failure = cmp.Or(c.failure, code)
 	c.noteFailure("", err)
 	if code == kerr.UnknownServerError {

@@ -21,13 +21,12 @@ func (a *API) refuseOversized() *API {
 	refusal.serve = func(ctx context.Context, c *Call, req kmsg.Request, res kmsg.Response) error {
 		c.Warn(ctx, "refused an oversized Kafka request",
 			"error", limitRequest(kmsg.NameForKey(req.Key()), a.MaxBytes).Exceeded(c.size))
-		c.failure = a.TooLarge
-		c.noteFailure("", a.TooLarge)
-		code := reflect.ValueOf(res).Elem().FieldByName("ErrorCode")
-		if !code.IsValid() {
-			return c.refuseCommit(ctx, res, a.TooLarge.Code)
+		code, _ := c.Report(ctx, a.TooLarge)
+		field := reflect.ValueOf(res).Elem().FieldByName("ErrorCode")
+		if !field.IsValid() {
+			return c.refuseCommit(ctx, res, code)
 		}
-		code.SetInt(int64(a.TooLarge.Code))
+		field.SetInt(int64(code))
 		c.conn.setReadTimeout(bodyTimeout)
 		_, err := c.conn.in.Discard(c.size)
 		return err

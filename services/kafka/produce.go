@@ -56,7 +56,7 @@ func (s *Server) initProducer(
 	case denied:
 		err = kerr.ClusterAuthorizationFailed
 	case err != nil:
-		err = kerr.CoordinatorNotAvailable
+		err = kerr.CoordinatorLoadInProgress
 	default:
 		res.ProducerID = rand.Int64()
 	}

@@ -200,7 +200,7 @@ func TestOutageIsNotAMissingOffset(t *testing.T) {
 	})
 }
 
-// TestClientsStartThroughTemporaryErrors in e2e/kafka shows that clients survive both failures.
+// TestClientsSurviveEveryRetryableCode in e2e/kafka shows that clients survive both failures.
 func TestIsolatedBrokerMakesClientsFetchOffsetsElsewhere(t *testing.T) {
 	inv.Covers(t, "INV-W4")
 	simulate(t, setup{}, func(f *fixture) {

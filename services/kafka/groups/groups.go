@@ -225,7 +225,7 @@ func explain(ctx context.Context, c *kafka.Call, name string, err error) (int16,
 		}
 	}
 	if isTransient(err) {
-		err = kerr.NotCoordinator // all clients retry it, except in OffsetFetch: see reportFetch
+		err = kerr.NotCoordinator
 	}
 	return c.Report(ctx, err)
 }

@@ -315,15 +315,6 @@ func (s *Service) fetchOffsets(
 	return nil
 }
 
-// reportFetch is report for OffsetFetch, which librdkafka does not repeat after NOT_COORDINATOR.
-// Its consumer would keep its partitions, and never read them.
-func reportFetch(ctx context.Context, c *kafka.Call, name string, err error) int16 {
-	if isTransient(err) {
-		err = kerr.CoordinatorLoadInProgress
-	}
-	return report(ctx, c, name, err)
-}
-
 // fetchGroupOffsets serves one group of an OffsetFetch request. A failure must never look like a
 // group without an offset, because the consumer would then reset its position (INV-W4).
 func (s *Service) fetchGroupOffsets(
@@ -345,7 +336,7 @@ func (s *Service) fetchGroupOffsets(
 		version = min(version, topicIDVersion-1)
 		requested.Topics, refusal = listCommitted(ctx, name, readAll)
 	}
-	res.Group, res.ErrorCode = name, reportFetch(ctx, c, name, refusal)
+	res.Group, res.ErrorCode = name, report(ctx, c, name, refusal)
 	topics := make([]topicWork, len(requested.Topics))
 	for i, t := range requested.Topics {
 		topics[i] = prepareTopic(ctx, c, version, topicWork{name: t.Topic, id: t.TopicID, err: refusal}, name,
@@ -358,7 +349,7 @@ func (s *Service) fetchGroupOffsets(
 			w.err = nil
 		}
 		out := kmsg.OffsetFetchResponseGroupTopic{Topic: w.name, TopicID: w.id}
-		code := reportFetch(ctx, c, name, w.err)
+		code := report(ctx, c, name, w.err)
 		// Clients expect only these two errors in a partition, so any other fails the whole group.
 		if code != 0 && code != kerr.TopicAuthorizationFailed.Code && code != kerr.UnknownTopicID.Code {
 			res.ErrorCode = code

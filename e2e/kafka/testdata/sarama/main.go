@@ -23,6 +23,10 @@ func main() {
 		sendBurst(os.Args[2:])
 		return
 	}
+	if os.Args[1] == "retries" {
+		runTrials(os.Args[2:3], os.Args[3:])
+		return
+	}
 	brokers, name := os.Args[1:2], os.Args[2]
 	first, err := strconv.Atoi(os.Args[3])
 	check(err)

@@ -22,11 +22,10 @@ const (
 	maxIntervalMS = 3000
 	// heartbeatsPerSession lets a session outlast many lost heartbeats.
 	heartbeatsPerSession = 10
-	// waitingHeartbeatFactor is how many times more often a member sends heartbeats while it waits
-	// for a partition.
-	waitingHeartbeatFactor = 6
 )
 
+// intervalOf is no shorter for a member that waits for a partition, because librdkafka uses the
+// interval as the timeout of its heartbeats.
 func intervalOf(m *Member) int32 { return min(m.SessionMS/heartbeatsPerSession, maxIntervalMS) }
 
 // Heartbeat is a ConsumerGroupHeartbeat request. Nil and zero fields are unchanged, except in a
@@ -167,9 +166,6 @@ func (g *Group) reply(r ref, h *Heartbeat, now storage.Time) Reply {
 	m, s := g.table.members[r], g.compareWithPlan(r)
 	g.sessions[r].ask(len(s.revoked) > 0, now)
 	out := Reply{Epoch: m.Epoch, IntervalMS: intervalOf(m)}
-	if s.awaited > 0 {
-		out.IntervalMS /= waitingHeartbeatFactor
-	}
 	// Clients report their partitions after an error, which can have been a lost assignment.
 	if h.Generation != m.Epoch || h.Owned != nil || len(s.revoked) > 0 {
 		out.Assignment, out.HasAssignment = s.assigned, true

@@ -58,3 +58,14 @@ func TestClassicSizeIsKnownWithoutEncoding(t *testing.T) {
 		t.Errorf("got %d bytes, want %d", got, want)
 	}
 }
+
+// librdkafka uses the interval as the timeout of a heartbeat.
+func TestWaitingMemberKeepsTheFullInterval(t *testing.T) {
+	s := Subscription{Selector: NewSelector([]string{"t"}), Topics: []Topic{{Name: "t", Partitions: 2}}}
+	g, _ := startStatic(t, s)
+	h := &Heartbeat{Caller: classic.Caller{ID: "waiting"}, SessionMS: 45_000, Names: s.Names, Resolved: s}
+	reply, err := g.Heartbeat(h, 0)
+	if err != nil || len(reply.Assignment) > 0 || reply.IntervalMS != maxIntervalMS {
+		t.Errorf("got %+v, %v, want no partition yet and an interval of %d ms", reply, err, maxIntervalMS)
+	}
+}

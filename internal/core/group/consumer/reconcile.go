@@ -33,7 +33,6 @@ type memberStatus struct {
 	revoked  []partitionRef    // what it has been told to release
 	surplus  []partitionRef    // what it is assigned, but should not own
 	free     []partitionRef    // what it should own, and nobody does
-	awaited  int               // how many it should own that another member does
 }
 
 func (s *memberStatus) needsStep() bool { return len(s.revoked)+len(s.surplus)+len(s.free) > 0 }
@@ -52,8 +51,6 @@ func (g *Group) compareWithPlan(member ref) (s memberStatus) {
 				}
 			case isPlanned && o.member == 0:
 				s.free = append(s.free, partitionRef{r, number})
-			case isPlanned:
-				s.awaited++
 			}
 		}
 	}
