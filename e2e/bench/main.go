@@ -33,6 +33,8 @@ Workloads:
   w2        1 KiB records, 1,000 in flight
   w3        16 producers, each with one batch of 100 records of 1 KiB in flight
   w4        100 B records, 1,000 in flight
+  lz4, zstd compressed JSON to 36 partitions, with TLS, three groups, a replay and
+            an upload; the Go SDK uses S2 in place of LZ4
   steady    the load of w2 while segments are uploaded and evicted
   idle      memory and CPU with -topics topics of one record each
   backlog   reading -backlog bytes after a restart, and again from the cache
@@ -222,6 +224,7 @@ func showMetrics(m report.Metrics) string {
 		report.Megabytes, report.P50, report.P99, report.Amplification, report.ServerCores, report.OtherCores,
 		report.JITCores, report.ResidentMB, report.EvictedShare, report.ColdRead, report.PauseSeconds,
 		report.CPUPerWrite, report.CPUPerWideWrite, report.KiBPerFeed, report.FeedCores, report.CPUPerPage,
+		report.CPUPerGB, report.ReplayCPUPerGB, report.UploadCPUPerGB, report.StoredShare,
 	} {
 		if v, found := m[name]; found {
 			shown = append(shown, fmt.Sprintf("%s=%.4g", name, v))

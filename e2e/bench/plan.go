@@ -13,6 +13,7 @@ import (
 
 // defaultPlan measures the published comparisons in every round, and the other targets once.
 const defaultPlan = "w1,w2,w3,w4:malachi,loop,kafka,kafka-fsync,nats,nats-fsync " +
+	"lz4,zstd:malachi,malachi-kafka,kafka " +
 	"w2:malachi-tls,malachi-headers,malachi-otlp " +
 	"backlog,rate,topics:malachi,nats-fsync w1,w2,backlog:malachi-kafka keyed:malachi-kafka,kafka " +
 	"feeds-10,feeds-4k:malachi,nats-fsync feeds-10k:malachi steady,idle,mixed,feeds-idle,feeds-kill:malachi@1"
@@ -38,6 +39,10 @@ type step struct {
 	round    int // from 1
 	workload workload.Workload
 	system   system
+}
+
+func (s step) needsBucket() bool {
+	return s.workload.Tiers || (s.workload.Events && s.system.isMalachi())
 }
 
 // parsePlan returns the runs in order. Each group has the form WORKLOADS:TARGETS. A round runs each

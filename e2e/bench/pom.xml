@@ -21,5 +21,12 @@
       <artifactId>log4j-core</artifactId>
       <version>2.25.5</version>
     </dependency>
+    <dependency>
+      <!-- On other processors, the JVM falls back on its own ciphers. -->
+      <groupId>software.amazon.cryptools</groupId>
+      <artifactId>AmazonCorrettoCryptoProvider</artifactId>
+      <version>2.5.0</version>
+      <classifier>linux-x86_64</classifier>
+    </dependency>
   </dependencies>
 </project>

@@ -8,6 +8,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"time"
 
 	"github.com/malachilog/malachi/e2e/bench/report"
@@ -39,7 +40,7 @@ func newRunner(ctx context.Context, o options, steps []step) (*runner, error) {
 				r.binaries[build], err = target.FindBuild(ctx, cmp.Or(build, o.malachi), o.tools)
 			}
 		}
-		if err == nil && s.workload.Tiers {
+		if err == nil && s.needsBucket() {
 			err = r.checkTool("versitygw")
 		}
 		if err != nil {
@@ -74,20 +75,22 @@ func (r *runner) newCluster(s step) (target.Cluster, string) {
 	case report.Loop:
 		return &target.Loop{}, dir
 	case report.Kafka, report.KafkaFsync:
-		return &target.Kafka{Jars: r.tool("kafka")}, filepath.Join(r.Dir, report.Kafka)
+		k := &target.Kafka{Jars: r.tool("kafka"), Secure: s.workload.Events}
+		return k, filepath.Join(r.Dir, fmt.Sprint("kafka-tls-", k.Secure))
 	case report.NATS, report.NATSFsync:
 		return &target.NATS{Binary: r.tool("nats-server"), Fsync: s.system.kind == report.NATSFsync}, dir
 	}
-	m := &target.Malachi{Binary: r.binaries[s.system.build], Secure: s.system.kind == report.MalachiTLS}
+	m := &target.Malachi{Binary: r.binaries[s.system.build]}
+	m.Secure = s.system.kind == report.MalachiTLS || s.workload.Events
 	if s.system.kind == report.MalachiOTLP {
 		m.Collector = &target.Collector{}
 	}
 	m.TraceHeaders = m.Collector != nil || s.system.kind == report.MalachiHeaders
+	if s.needsBucket() {
+		m.Bucket = &target.Bucket{Binary: r.tool("versitygw"), Dir: filepath.Join(r.bucketDir, filepath.Base(r.Dir))}
+	}
 	if s.system.kind == report.MalachiKafka {
 		return target.KafkaListener{Malachi: m}, dir
-	}
-	if s.workload.Tiers {
-		m.Bucket = &target.Bucket{Binary: r.tool("versitygw"), Dir: filepath.Join(r.bucketDir, filepath.Base(r.Dir))}
 	}
 	return m, dir
 }
@@ -143,13 +146,18 @@ func (r *runner) start(ctx context.Context, c target.Cluster, dir string) error 
 }
 
 // warmUpJVM runs the write loads in turn, so that the JIT compiler sees the code of each. It gives
-// most of the time to w1, which makes the most requests.
+// most of the time to w1, which makes the most requests. A cluster with TLS runs only its own loads.
 func (r *runner) warmUpJVM(ctx context.Context, k *target.Kafka) error {
 	all := workload.All() // starts with w1 to w4
 	loads := []workload.Workload{all[0], all[1], all[0], all[2], all[0], all[3], all[0]}
+	duration := 3 * time.Second
+	if k.Secure {
+		loads = slices.DeleteFunc(all, func(w workload.Workload) bool { return !w.Events })
+		duration = 10 * time.Second
+	}
 	for i, end := 0, time.Now().Add(r.jvmWarmup); time.Now().Before(end); i++ {
-		k.Fsync = i/len(loads)%3 == 1 // in every third cycle
-		cfg := workload.Config{Dir: r.Dir, Duration: min(3*time.Second, r.jvmWarmup)}
+		k.Fsync = !k.Secure && i/len(loads)%3 == 1 // in every third cycle
+		cfg := workload.Config{Dir: r.Dir, Duration: min(duration, r.jvmWarmup)}
 		m, err := loads[i%len(loads)].Run(ctx, cfg, k)
 		if err != nil {
 			return fmt.Errorf("warm up Kafka: %w", err)

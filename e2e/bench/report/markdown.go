@@ -32,6 +32,15 @@ func mainColumns() (all []column) {
 	return all
 }
 
+func eventColumns() (all []column) {
+	for _, codec := range []string{"lz4", "zstd"} {
+		all = append(all, column{codec + ": write and three groups", codec, CPUPerGB},
+			column{"replay", codec, ReplayCPUPerGB}, column{"upload", codec, UploadCPUPerGB},
+			column{"stored bytes per byte", codec, StoredShare})
+	}
+	return all
+}
+
 func writeColumns(metric string) (all []column) {
 	for _, l := range writeLoads() {
 		all = append(all, column{l.name, l.workload, metric})
@@ -80,6 +89,14 @@ func (rs Results) Markdown() string {
 			return rs.figure(c.workload, target, c.metric)
 		})
 	}
+	ratios := func(title, target string, columns []column) table {
+		return rs.tabulate(title, columns, func(base string, c column) summary {
+			if base == target {
+				return summary{}
+			}
+			return rs.ratio(c.workload, target, base, c.metric)
+		})
+	}
 	text := "Figures are medians, with the minimum and maximum if there was more than one round. Ratios are\n" +
 		"computed within each round.\n\n"
 	for _, l := range writeLoads() {
@@ -88,13 +105,9 @@ func (rs Results) Markdown() string {
 	for _, t := range []table{
 		rs.goalTable(),
 		figures("Latency and throughput", mainColumns()),
-		rs.tabulate("Malachi's figure divided by that of each system", mainColumns(),
-			func(base string, c column) summary {
-				if base == Malachi {
-					return summary{}
-				}
-				return rs.ratio(c.workload, Malachi, base, c.metric)
-			}),
+		ratios("Malachi's figure divided by that of each system", Malachi, mainColumns()),
+		figures("Compressed JSON: CPU seconds of the servers per GB", eventColumns()),
+		ratios("Compressed JSON: Malachi with a Kafka client, divided by each system", MalachiKafka, eventColumns()),
 		figures("Acknowledgement p99, ms", writeColumns(P99)),
 		figures("Device bytes per payload byte", writeColumns(Amplification)),
 		figures("CPU time of the servers per record, µs", writeColumns(CPUPerRecord)),

@@ -38,6 +38,12 @@ const (
 	BehindSeconds = "group_behind_s"
 	CPUPerRange   = "server_cpu_ms_per_range"
 
+	// A GB counts uncompressed keys and values.
+	CPUPerGB       = "server_cpu_s_per_gb"
+	ReplayCPUPerGB = "replay_cpu_s_per_gb"
+	UploadCPUPerGB = "upload_cpu_s_per_gb"
+	StoredShare    = "stored_bytes_per_byte"
+
 	UndisturbedP99 = "undisturbed_delivery_p99_ms"
 	Slowdown       = "delivery_p99_slowdown"
 

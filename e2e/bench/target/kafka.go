@@ -2,6 +2,7 @@ package target
 
 import (
 	"context"
+	"crypto/tls"
 	"encoding/base64"
 	"errors"
 	"fmt"
@@ -19,6 +20,8 @@ import (
 const (
 	kafkaPort           = 19200
 	kafkaControllerPort = 19300
+	// securePortShift lets a cluster with TLS run beside one without.
+	securePortShift = 10
 )
 
 // kafkaSettings are those of all brokers. The defaults of the socket buffers and of the replicas'
@@ -26,7 +29,8 @@ const (
 // their disk space, at once.
 const kafkaSettings = `process.roles=broker,controller
 controller.listener.names=CONTROLLER
-listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT
+inter.broker.listener.name=DATA
+group.initial.rebalance.delay.ms=0
 auto.create.topics.enable=false
 min.insync.replicas=2
 socket.send.buffer.bytes=-1
@@ -38,9 +42,10 @@ log.segment.delete.delay.ms=100
 log.initial.task.delay.ms=100
 `
 
-// kafkaJVMOptions are the heap size and collector settings of Kafka's start scripts.
+// kafkaJVMOptions are the heap size and collector settings of Kafka's start scripts. The last
+// one keeps the compiler's threads alive, so that their CPU time can be told from the rest.
 const kafkaJVMOptions = "-Xms1g -Xmx1g -XX:+UseG1GC -XX:MaxGCPauseMillis=20 -XX:InitiatingHeapOccupancyPercent=35 " +
-	"-XX:+ExplicitGCInvokesConcurrent -XX:MaxInlineLevel=15"
+	"-XX:+ExplicitGCInvokesConcurrent -XX:MaxInlineLevel=15 -XX:-UseDynamicNumberOfCompilerThreads"
 
 // Kafka runs brokers that are also the KRaft controllers, with the java on PATH.
 type Kafka struct {
@@ -49,28 +54,67 @@ type Kafka struct {
 	// Fsync gives new topics `flush.messages=1`, so that every replica fsyncs each append. It may
 	// change while the cluster runs.
 	Fsync bool
+	// Secure enables TLS for clients and replication. Only Connect and OpenEvents support it.
+	Secure bool
 
 	servers
 	admin *kadm.Client
+	tls   *tls.Config
+}
+
+func (k *Kafka) shiftPort(port int) int {
+	if k.Secure {
+		return port + securePortShift
+	}
+	return port
+}
+
+// nativeCiphers puts Corretto's native security provider first, as a tuned installation does. The
+// displaced provider takes the place of the provider for smart cards.
+const nativeCiphers = `security.provider.1=com.amazon.corretto.crypto.provider.AmazonCorrettoCryptoProvider
+security.provider.9=SUN
+`
+
+// prepareSecurity writes the files for TLS, if any, and returns the settings that use them.
+func (k *Kafka) prepareSecurity(dir string) (settings string, jvmOptions []string, _ error) {
+	const protocols = "listener.security.protocol.map=CONTROLLER:PLAINTEXT,DATA:"
+	if !k.Secure {
+		return protocols + "PLAINTEXT\n", nil, nil
+	}
+	keys, err := createCredentials(dir)
+	if err != nil {
+		return "", nil, err
+	}
+	k.tls = keys.tls
+	store, providers := filepath.Join(dir, "store.pem"), filepath.Join(dir, "java.security")
+	settings = protocols + "SSL\nssl.keystore.type=PEM\nssl.truststore.type=PEM\n" +
+		fmt.Sprintf("ssl.keystore.location=%s\nssl.truststore.location=%[1]s\n", store)
+	return settings, []string{"-Djava.security.properties=" + providers}, errors.Join(
+		os.WriteFile(store, slices.Concat(keys.keyPEM, keys.certPEM), 0o600),
+		os.WriteFile(providers, []byte(nativeCiphers), 0o600))
 }
 
 // Start implements Cluster.
 func (k *Kafka) Start(ctx context.Context, dir string) error {
+	security, jvmOptions, err := k.prepareSecurity(dir)
+	if err != nil {
+		return err
+	}
 	var voters []string
 	for i := range replicas {
-		voters = append(voters, fmt.Sprintf("%d@%s", i, loopback(kafkaControllerPort+i)))
+		voters = append(voters, fmt.Sprintf("%d@%s", i, loopback(k.shiftPort(kafkaControllerPort)+i)))
 	}
 	classPath, clusterID := filepath.Join(k.Jars, "*"), base64.RawURLEncoding.EncodeToString([]byte("benchpeers-kafka"))
 	var formats errgroup.Group
 	for i := range replicas {
 		data := filepath.Join(dir, fmt.Sprint(i))
-		file, address := data+".properties", loopback(kafkaPort+i)
-		config := kafkaSettings + fmt.Sprintf(
-			"node.id=%d\nlog.dirs=%s\nlisteners=PLAINTEXT://%s,CONTROLLER://%s\ncontroller.quorum.voters=%s\n",
-			i, data, address, loopback(kafkaControllerPort+i), strings.Join(voters, ","))
+		file, address := data+".properties", loopback(k.shiftPort(kafkaPort)+i)
+		config := kafkaSettings + security + fmt.Sprintf(
+			"node.id=%d\nlog.dirs=%s\nlisteners=DATA://%s,CONTROLLER://%s\ncontroller.quorum.voters=%s\n",
+			i, data, address, loopback(k.shiftPort(kafkaControllerPort)+i), strings.Join(voters, ","))
 		k.servers = append(k.servers, &Process{
 			Dir: data, ready: acceptsConnections(address),
-			args: slices.Concat([]string{"java", "-cp", classPath}, strings.Fields(kafkaJVMOptions),
+			args: slices.Concat([]string{"java", "-cp", classPath}, strings.Fields(kafkaJVMOptions), jvmOptions,
 				[]string{"kafka.Kafka", file}),
 		})
 		formats.Go(func() error {
@@ -91,7 +135,7 @@ func (k *Kafka) Start(ctx context.Context, dir string) error {
 	if err := StartAll(ctx, k.servers...); err != nil {
 		return err
 	}
-	c, err := newKafkaClient(kafkaPort)
+	c, err := k.Connect()
 	if err != nil {
 		return err
 	}
@@ -135,8 +179,11 @@ func (k *Kafka) CreatePartitioned(ctx context.Context, topic string, partitions 
 }
 
 // Connect implements Partitioned.
-func (*Kafka) Connect(options ...kgo.Opt) (*kgo.Client, error) {
-	return newKafkaClient(kafkaPort, options...)
+func (k *Kafka) Connect(options ...kgo.Opt) (*kgo.Client, error) {
+	if k.Secure {
+		options = append(options, kgo.DialTLSConfig(k.tls))
+	}
+	return newKafkaClient(k.shiftPort(kafkaPort), options...)
 }
 
 // Clear implements Reusable.

@@ -16,9 +16,12 @@ func newKafkaClient(firstPort int, options ...kgo.Opt) (*kgo.Client, error) {
 	}
 	// Short delays keep the first write to a new topic from using up the warm-up.
 	const delay = 50 * time.Millisecond
-	return kgo.NewClient(append(options, kgo.SeedBrokers(seeds...), kgo.MetadataMinAge(delay),
+	defaults := []kgo.Opt{
+		kgo.SeedBrokers(seeds...), kgo.MetadataMinAge(delay),
 		kgo.RetryBackoffFn(func(int) time.Duration { return delay }), kgo.RequiredAcks(kgo.AllISRAcks()),
-		kgo.ProducerBatchCompression(kgo.NoCompression()), kgo.ProducerLinger(0))...)
+		kgo.ProducerBatchCompression(kgo.NoCompression()), kgo.ProducerLinger(0),
+	}
+	return kgo.NewClient(append(defaults, options...)...)
 }
 
 func consumeKafka(ctx context.Context, firstPort int, topic string, f func([]byte) bool) error {

@@ -4,8 +4,7 @@ import (
 	"context"
 
 	"github.com/twmb/franz-go/pkg/kgo"
-
-	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/twmb/franz-go/pkg/sasl/plain"
 )
 
 // listenerPort is that of the first broker's Kafka listener. It differs from kafkaPort, because
@@ -26,14 +25,15 @@ func (l KafkaListener) CreateTopic(ctx context.Context, topic string) error {
 	return l.CreatePartitioned(ctx, topic, 1)
 }
 
-// CreatePartitioned implements Partitioned.
-func (l KafkaListener) CreatePartitioned(ctx context.Context, topic string, partitions int32) error {
-	_, err := l.admin.Admin().CreateTopic(ctx, &v1.CreateTopicRequest{Name: topic, KafkaPartitions: partitions})
-	return err
-}
-
 // Connect implements Partitioned.
-func (KafkaListener) Connect(options ...kgo.Opt) (*kgo.Client, error) {
+func (l KafkaListener) Connect(options ...kgo.Opt) (*kgo.Client, error) {
+	if l.Secure {
+		login := plain.Plain(func(ctx context.Context) (plain.Auth, error) {
+			key, err := l.user.Credential(ctx)
+			return plain.Auth{User: userName, Pass: key}, err
+		})
+		options = append(options, kgo.DialTLSConfig(l.user.TLS), kgo.SASL(login))
+	}
 	return newKafkaClient(listenerPort, options...)
 }
 

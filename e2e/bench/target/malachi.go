@@ -142,7 +142,13 @@ func closeClient(c *client.Client) {
 
 // CreateTopic implements Cluster.
 func (m *Malachi) CreateTopic(ctx context.Context, topic string) error {
-	_, err := m.admin.Admin().CreateTopic(ctx, &v1.CreateTopicRequest{Name: topic, Policy: m.policy})
+	return m.CreatePartitioned(ctx, topic, 0)
+}
+
+// CreatePartitioned implements EventStore and Partitioned.
+func (m *Malachi) CreatePartitioned(ctx context.Context, topic string, partitions int32) error {
+	request := &v1.CreateTopicRequest{Name: topic, Policy: m.policy, KafkaPartitions: partitions}
+	_, err := m.admin.Admin().CreateTopic(ctx, request)
 	return err
 }
 
@@ -200,8 +206,12 @@ func (m *Malachi) ConsumeInNewGroup(ctx context.Context, topic string, f func([]
 }
 
 func passValues(ctx context.Context, records iter.Seq2[client.Record, error], f func([]byte) bool) error {
+	return passRecords(ctx, records, func(r client.Record) bool { return f(r.Value) })
+}
+
+func passRecords(ctx context.Context, records iter.Seq2[client.Record, error], f func(client.Record) bool) error {
 	for r, err := range records {
-		if err != nil || !f(r.Value) {
+		if err != nil || !f(r) {
 			return err
 		}
 	}

@@ -22,9 +22,12 @@ import (
 	"github.com/malachilog/malachi/internal/core/access"
 )
 
-// credentials are the keys of one secure Malachi cluster.
+const userName = "bench"
+
+// credentials are the keys of one secure cluster.
 type credentials struct {
-	settings          string // lines of the brokers' configuration
+	settings          string // lines of Malachi's configuration
+	certPEM, keyPEM   []byte
 	tls               *tls.Config
 	adminKey, userKey string
 	userHash          access.KeyHash
@@ -60,10 +63,11 @@ func createCredentials(dir string) (*credentials, error) {
 		return nil, err
 	}
 	cert, gossipKey := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: certDER}), randomBytes()
+	c.certPEM, c.keyPEM = cert, pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: keyDER})
 	c.tls.RootCAs.AppendCertsFromPEM(cert)
 	c.settings = fmt.Sprintf("admin_keys: [%q]\n", adminHash.String())
 	for setting, content := range map[string][]byte{
-		"tls_ca": cert, "tls_cert": cert, "tls_key": pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: keyDER}),
+		"tls_ca": cert, "tls_cert": cert, "tls_key": c.keyPEM,
 		"gossip_keys": base64.StdEncoding.AppendEncode(nil, gossipKey[:]),
 	} {
 		path := filepath.Join(dir, setting)
@@ -79,7 +83,8 @@ func createCredentials(dir string) (*credentials, error) {
 func (m *Malachi) addUser(ctx context.Context, key access.KeyHash) error {
 	topics := []string{TopicPrefix + "*"}
 	_, err := m.admin.Access().PutUser(ctx, &v1.PutUserRequest{User: &v1.User{
-		Name: "bench", Grants: &v1.Grants{Write: topics, Read: topics}, Keys: []*v1.ApiKey{{Hash: key.String()}},
+		Name: userName, Keys: []*v1.ApiKey{{Hash: key.String()}},
+		Grants: &v1.Grants{Write: topics, Read: topics, Group: topics, Consume: []string{TopicPrefix + "*/*"}},
 	}})
 	if err != nil {
 		return err

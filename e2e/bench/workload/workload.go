@@ -52,6 +52,8 @@ type Workload struct {
 	Partitions bool
 	// Transactions is true if the cluster must be a *target.Malachi or a target.Partitioned.
 	Transactions bool
+	// Events is true if the cluster is a target.EventStore with TLS, and Malachi has a bucket.
+	Events bool
 	// Targets, if not nil, lists the only targets that can run it.
 	Targets []string
 	// Restarts is true if servers are restarted, which undoes their warm-up.
@@ -65,12 +67,15 @@ type Workload struct {
 func All() []Workload {
 	many := closedLoop{producers: 50, size: 1024, inFlight: 1}
 	feedServers, onlyMalachi := []string{report.Malachi, report.NATS, report.NATSFsync}, []string{report.Malachi}
+	eventStores := []string{report.Malachi, report.MalachiKafka, report.Kafka, report.KafkaFsync}
 	return []Workload{
 		{Name: "w1", Run: closedLoop{producers: 1, size: 1024, inFlight: 1}.measure},
 		{Name: "w2", Run: pipelined().measure},
 		{Name: "w3", Run: closedLoop{producers: 16, size: 1024, inFlight: 1, batch: 100}.measure},
 		{Name: "w4", Run: closedLoop{producers: 1, size: 100, inFlight: 1000}.measure},
 		{Name: "w5", Run: many.measure},
+		{Name: "lz4", Events: true, Targets: eventStores, Run: eventLoad{}.measure},
+		{Name: "zstd", Events: true, Targets: eventStores, Run: eventLoad{usesZstd: true}.measure},
 		{Name: "t1", Transactions: true, Run: closedLoop{producers: 1, size: 1024, inFlight: 1}.inTransactions(0)},
 		{Name: "t2", Partitions: true, Run: pipelined().inTransactions(100 * time.Millisecond)},
 		{Name: "t5", Transactions: true, Run: many.inTransactions(0)},
