@@ -6,6 +6,7 @@ import (
 	"os"
 	"path/filepath"
 
+	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/malachilog/malachi/client"
@@ -77,7 +78,8 @@ func (k kafkaEvents) Read(ctx context.Context, group string, f func(Event) bool)
 	defer c.Close()
 	for {
 		fetches := c.PollFetches(ctx)
-		if err := fetches.Err(); err != nil {
+		// The client rejoins by itself while Kafka is still creating its topic of offsets.
+		if err := fetches.Err(); err != nil && !kerr.IsRetriable(err) {
 			return err
 		}
 		for r := range fetches.RecordsAll() {
