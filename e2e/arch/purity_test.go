@@ -15,7 +15,7 @@ var pure = []string{
 	"internal/core/...",
 
 	// These stay next to the code that runs them.
-	"storage", "storage/batch", "storage/compaction", "storage/keyindex", "storage/producers",
+	"storage", "storage/batch/...", "storage/compaction", "storage/keyindex", "storage/producers",
 	"storage/replication/...", "storage/timeindex",
 	"internal/schema", "internal/schema/registry",
 	"tiering", "tiering/page", "tiering/policy/...", "tiering/watermark",

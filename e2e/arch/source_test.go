@@ -24,7 +24,7 @@ func TestSDKDoesNotPullInTheBroker(t *testing.T) {
 	got := list(append([]string{"-test", "-f", "{{with .Module}}{{.Path}}{{end}}"}, own...)...)
 	want := []string{
 		"connectrpc.com/connect/v2", "github.com/cespare/xxhash/v2",
-		"github.com/google/go-cmp", "github.com/klauspost/compress", module,
+		"github.com/google/go-cmp", "github.com/klauspost/compress", module, "github.com/pierrec/lz4/v4",
 		"go.uber.org/goleak", "golang.org/x/sync", "google.golang.org/protobuf", "pgregory.net/rapid",
 	}
 	if !slices.Equal(got, want) {

@@ -28,11 +28,14 @@ const (
 	HeaderSize = storage.BatchHeaderBytes // bytes before the payload
 	Magic      = 0x5441424d               // "MBAT" read as little endian
 	// Version is the newest version. A batch is written in the lowest version that can hold it.
-	Version = 3
+	Version = 4
 	// MaxSpan is the largest number of offsets that a sparse or lost batch occupies.
 	MaxSpan = 1<<31 - 1
 
-	largeVersion = 3 // of a batch with a large record
+	// LargeVersion is the first version that can hold a large record.
+	LargeVersion = 3
+
+	verbatimVersion = 4
 
 	minRecordBytes    = 4 // flags, value length, header count, time delta
 	minTombstoneBytes = 3
@@ -56,8 +59,9 @@ const (
 	KindSparse  Kind = 4
 )
 
-// Flags in the kind byte of a data batch, from version 2.
+// Flags in the kind byte, from version 2.
 const (
+	flagLarge  = 1 << 5 // from version 4
 	flagKafka  = 1 << 6
 	flagPinned = 1 << 7
 )
@@ -142,7 +146,10 @@ var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 type Header struct {
 	Version uint8
 	Kind    Kind
-	Codec   Codec
+	// Codec compresses the payload or, in a verbatim batch, any batch that is rebuilt from it.
+	Codec Codec
+	// LargeFlag marks a verbatim batch with a large record: see HasLargeRecord.
+	LargeFlag bool
 	// Kafka means that Kafka's rules for duplicates apply. Pinned means that the batch belongs at
 	// Lowest whatever its keys are, and is never split.
 	Kafka, Pinned bool
@@ -202,7 +209,7 @@ func (h *Header) CountUnused() uint64 {
 }
 
 // HasLargeRecord reports whether a record of the batch exceeds DefaultLimit.
-func (h *Header) HasLargeRecord() bool { return h.Version >= largeVersion }
+func (h *Header) HasLargeRecord() bool { return h.Version == LargeVersion || h.LargeFlag }
 
 func (h *Header) isSpan() bool { return h.Kind == KindLost || h.Kind == KindSparse }
 
@@ -238,6 +245,9 @@ func ParseHeader(b []byte) (Header, error) {
 		return Header{}, fmt.Errorf("batch version 0: %w", storage.ErrInvalid)
 	}
 	h.Version, h.Kind, h.Codec = b[offVersion], Kind(b[offKind]&^(flagKafka|flagPinned)), Codec(b[offCodec])
+	if h.IsVerbatim() {
+		h.Kind, h.LargeFlag = h.Kind&^flagLarge, h.Kind&flagLarge != 0
+	}
 	h.Kafka, h.Pinned = b[offKind]&flagKafka != 0, b[offKind]&flagPinned != 0
 	h.Slice = storage.Slice{Prefix: le.Uint32(b[offPrefix:]), Depth: b[offDepth]}
 	h.PayloadBytes, h.PlainBytes = le.Uint32(b[offPayloadBytes:]), le.Uint32(b[offPlainBytes:])
@@ -317,6 +327,8 @@ func (h Header) checkVersion2() error {
 		fault = "must have version 1"
 	case h.HasLargeRecord() && !h.HasData() && !h.IsShadow():
 		fault = "cannot have a large record"
+	case h.IsVerbatim() && (!h.HasData() || !h.hasVerbatimSizes()):
+		fault = "cannot be verbatim"
 	case h.Records > MaxSpan:
 		fault = "spans too many offsets"
 	case h.Kept > min(h.Records, storage.MaxBatchRecords), h.Kept > 0 && !sparse:
@@ -382,6 +394,9 @@ func (h *Header) encode(b []byte) {
 	b[offVersion], b[offKind], b[offCodec], b[offDepth] = h.Version, byte(h.Kind), byte(h.Codec), h.Slice.Depth
 	if h.Kafka {
 		b[offKind] |= flagKafka
+	}
+	if h.LargeFlag {
+		b[offKind] |= flagLarge
 	}
 	if h.Pinned {
 		b[offKind] |= flagPinned

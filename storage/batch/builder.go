@@ -153,7 +153,7 @@ func (b *Builder) header(o Options) (Header, error) {
 		h.Version = 2
 	}
 	if b.hasLarge {
-		h.Version = largeVersion
+		h.Version = LargeVersion
 	}
 	if o.Pinned {
 		h.Lowest, h.Highest = o.Slice.First(), o.Slice.First()

@@ -16,6 +16,12 @@ func appendCopiedID(dst []byte, partition int32, offset storage.Offset) []byte {
 	return binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint16(dst, uint16(partition)), uint64(offset))
 }
 
+// appendLaterID appends the ID of the record that is some offsets after the record with an ID.
+func appendLaterID(dst, id []byte, ahead storage.Offset) []byte {
+	be := binary.BigEndian
+	return appendCopiedID(dst, int32(be.Uint16(id)), storage.Offset(be.Uint64(id[2:]))+ahead)
+}
+
 // AddCopied is Add for a record of a mirror, at a Kafka offset. The batch must be built with the
 // append time 0, so that all its records get the one that the primary stamps.
 func (b *SparseBuilder) AddCopied(r *Record, partition int32, offset storage.Offset) error {
@@ -29,7 +35,7 @@ func CopiedID(partition int32, offset storage.Offset) string {
 }
 
 // CheckCopied is Check for a batch that a client has built for a partition of a mirror. It must be
-// sparse, and have only records from AddCopied that are not erase markers.
+// from BuildCopied, or have only records from AddCopied that are not erase markers.
 func CheckCopied(b []byte, partition int32) (Header, error) {
 	var want [copiedIDBytes]byte
 	h, err := checkBatch(b, allFlags&^flagErase, func(o recordOrigin) error {
@@ -40,6 +46,9 @@ func CheckCopied(b []byte, partition int32) (Header, error) {
 	})
 	if err == nil && h.Kind != KindSparse {
 		return Header{}, fmt.Errorf("a mirror accepts only sparse batches: %w", storage.ErrInvalid)
+	}
+	if h.IsVerbatim() && !bytes.HasPrefix(b[HeaderSize:], appendCopiedID(want[:0], partition, h.Base)) {
+		return Header{}, fmt.Errorf("the batch has the IDs of other offsets: %w", storage.ErrInvalid)
 	}
 	return h, err
 }

@@ -44,7 +44,7 @@ func (d *Decoder) Open(b []byte) (Header, error) {
 			d.buf = make([]byte, h.PlainBytes)
 		}
 		plain = d.buf[:h.PlainBytes]
-		if err := decompress(plain, b[HeaderSize:], h.Codec); err != nil {
+		if err := h.decompress(plain, b[HeaderSize:]); err != nil {
 			return Header{}, d.fail(err)
 		}
 	}
@@ -73,7 +73,7 @@ func (d *Decoder) Next(r *Record) bool {
 	if d.left == 0 {
 		return false
 	}
-	if d.header.Kind == KindSparse {
+	if d.header.hasOrigins() {
 		if err := d.readOrigin(); err != nil {
 			d.left, d.err = 0, err
 			return false
@@ -83,6 +83,9 @@ func (d *Decoder) Next(r *Record) bool {
 	if err := d.w.next(r); err != nil {
 		d.left, d.err = 0, err
 		return false
+	}
+	if d.w.isVerbatim {
+		d.end = d.header.Base + storage.Offset(d.w.section.end())
 	}
 	if d.left--; d.left == 0 {
 		d.err = d.w.checkEnd() // the last record is valid; Err reports trailing bytes
@@ -118,7 +121,7 @@ func Check(b []byte) (Header, error) { return checkBatch(b, allFlags, nil) }
 // topic's Limit, and the partition of a pinned batch.
 func CheckNative(b []byte) (Header, error) {
 	h, err := checkBatch(b, allFlags&^flagErase, nil)
-	if h.Kind == KindSparse || h.Kafka {
+	if h.Kind == KindSparse || h.Kafka || h.IsVerbatim() {
 		return Header{}, fmt.Errorf("only brokers write sparse and Kafka batches: %w", storage.ErrInvalid)
 	}
 	return h, err
@@ -139,11 +142,17 @@ func checkBatch(b []byte, allowed byte, checkOrigin func(recordOrigin) error) (H
 		return Header{}, err
 	}
 	defer releasePlain(buf)
+	if err := h.checkFrames(b, plain); err != nil {
+		return Header{}, err
+	}
 	if err := checkRecords(h, plain, allowed, checkOrigin); err != nil {
 		return Header{}, err
 	}
 	return h, nil
 }
+
+// hasOrigins reports whether a recordOrigin precedes each record.
+func (h *Header) hasOrigins() bool { return h.Kind == KindSparse && !h.IsVerbatim() }
 
 // recordOrigin precedes a record in a sparse batch. age is how much later the batch was appended.
 type recordOrigin struct {
@@ -169,7 +178,7 @@ func checkRecords(h Header, plain []byte, allowed byte, checkOrigin func(recordO
 	latest, keyless := h.FirstTime, h.KeylessPosition()
 	hasUnknownPositions := false // only the builder knew the position of some records
 	for i := range h.Stored() {
-		if h.Kind == KindSparse {
+		if h.hasOrigins() {
 			err := d.readOrigin()
 			d.end++
 			if err == nil && checkOrigin != nil {

@@ -19,7 +19,7 @@ func Downgrade(data []byte) ([]byte, error) {
 	if h.Kind != KindData {
 		return nil, fmt.Errorf("downgrade a %s batch: %w", h.Kind, storage.ErrInvalid)
 	}
-	b := Builder{buf: make([]byte, 0, HeaderSize+h.PlainBytes+h.Records)}
+	b := Builder{buf: make([]byte, 0, h.MaxRebuiltSize()+int(h.Records))}
 	for r := (Record{}); d.Next(&r); {
 		if err := b.addVersion1(r, &h); err != nil {
 			return nil, err

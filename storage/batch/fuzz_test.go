@@ -77,6 +77,9 @@ func FuzzCheck(f *testing.F) {
 		if err != nil || got != h || len(records) != int(h.Stored()) {
 			t.Fatalf("passes Check, but decodes to %d of %d records: %v", len(records), h.Records, err)
 		}
+		if h.IsVerbatim() {
+			requireUnwraps(t, b)
+		}
 		if h.Kind == KindSparse {
 			_, origins := readOrigins(t, b)
 			again := buildSparse(t, records, origins, SparseOptions{h.Base, h.End(), h.AppendTime, h.Slice, CodecNone})

@@ -22,11 +22,12 @@ import (
 var freeze = flag.Bool("freeze", false, "write missing fixtures")
 
 type fixture struct {
-	Options Options
-	Stamp   *stamp `json:",omitempty"`
-	Records []Record
-	Sparse  *SparseOptions `json:",omitempty"`
-	Origins []origin       `json:",omitempty"`
+	Options    Options
+	Stamp      *stamp `json:",omitempty"`
+	Records    []Record
+	Sparse     *SparseOptions `json:",omitempty"`
+	IsVerbatim bool           `json:",omitempty"`
+	Origins    []origin       `json:",omitempty"`
 }
 
 type stamp struct {
@@ -60,7 +61,16 @@ func fixtures() map[string]fixture {
 	null := Record{Value: none, Headers: append([]RecordHeader{{[]byte("null"), none, true}}, mixed[3].Headers...)}
 	sparse := Options{Kind: KindSparse, Codec: CodecNone}
 	span := &SparseOptions{Base: 100, End: 100 + MaxSpan, AppendTime: 900, Slice: pinned.Slice}
+	verbatim := plain
+	verbatim.Codec = CodecZstd
+	long := Record{Key: []byte{}, Value: bytes.Repeat([]byte("value "), 60), Time: 1_700_000_000_123_000_000}
 	return map[string]fixture{
+		"verbatim": {IsVerbatim: true, Options: verbatim, Records: []Record{long, tombstone, null, long, long, long}},
+		"verbatim-copied": {
+			IsVerbatim: true, Options: Options{Kind: KindSparse, Codec: CodecZstd}, Records: []Record{long, null},
+			Sparse:  &SparseOptions{Base: 100, End: 200},
+			Origins: []origin{{103, 0, CopiedID(7, 103)}, {150, 0, CopiedID(7, 150)}},
+		},
 		"tombstone":    {Options: plain, Records: []Record{mixed[0], tombstone, {Value: none, Tombstone: true}}},
 		"erase-marker": {Options: plain, Records: []Record{marker}},
 		"null-header":  {Options: plain, Records: []Record{null}},
@@ -97,7 +107,7 @@ func TestFrozenBatches(t *testing.T) {
 		}
 	}
 	files, err := filepath.Glob("testdata/*.hex")
-	if err != nil || len(files) < 13 {
+	if err != nil || len(files) < 15 {
 		t.Fatalf("%d fixtures, %v", len(files), err)
 	}
 	for _, file := range files {
@@ -142,6 +152,9 @@ func TestFrozenBatches(t *testing.T) {
 }
 
 func encodeFixture(t testing.TB, f fixture) []byte {
+	if f.IsVerbatim {
+		return buildVerbatim(t, f)
+	}
 	if f.Sparse != nil {
 		return buildSparse(t, f.Records, f.Origins, *f.Sparse)
 	}

@@ -18,8 +18,10 @@ const maxIDBytes = 48
 func (d *Decoder) ID(r *Record) string {
 	h, id := &d.header, make([]byte, 0, maxIDBytes)
 	switch {
-	case h.Kind == KindSparse:
+	case h.hasOrigins():
 		id = d.id
+	case h.Kind == KindSparse:
+		id = appendLaterID(id, d.plain[:copiedIDBytes], d.Offset()-h.Base)
 	case h.Producer.IsZero(): // these IDs are always shorter, so the two forms cannot collide
 		id = binary.BigEndian.AppendUint64(id, uint64(h.AppendTime))
 		id = append(binary.AppendUvarint(id, uint64(h.Slice.Prefix)), h.Slice.Depth)
@@ -50,9 +52,9 @@ type ordinals struct {
 	counts map[storage.Position]uint64
 	only   storage.Position
 	all    bool
-	// next and rest are the offset and the payload of the first record that is not counted.
-	next storage.Offset
-	rest []byte
+	// next and reader are at the first record that is not counted.
+	next   storage.Offset
+	reader recordReader
 }
 
 // countEarlier returns how many records before the current one share its position, at.
@@ -60,12 +62,14 @@ func (d *Decoder) countEarlier(at storage.Position) uint64 {
 	c := &d.ordinals
 	if c.counts == nil || (!c.all && at != c.only) {
 		*c = ordinals{
-			counts: map[storage.Position]uint64{}, only: at, all: c.counts != nil, next: d.header.Base, rest: d.plain,
+			counts: map[storage.Position]uint64{}, only: at, all: c.counts != nil, next: d.header.Base,
+			reader: newRecordReader(&d.header, d.plain),
 		}
 	}
 	if c.next < d.Offset() {
 		var r Record
-		for w := newRecordReader(&d.header, c.rest); c.next < d.Offset() && w.next(&r) == nil; c.next++ {
+		c.reader.headers, c.reader.keep = nil, false // the current record still uses the decoder's
+		for ; c.next < d.Offset() && c.reader.next(&r) == nil; c.next++ {
 			if p := d.header.positionOf(&r); c.all || p == at {
 				c.counts[p]++
 			}
@@ -73,7 +77,7 @@ func (d *Decoder) countEarlier(at storage.Position) uint64 {
 	}
 	if c.next == d.Offset() {
 		c.counts[at]++
-		c.next, c.rest = d.end, d.w.rest
+		c.next, c.reader = d.end, d.w
 	}
 	return c.counts[at] - 1
 }

@@ -182,6 +182,9 @@ type recordReader struct {
 	keep    bool
 	allowed byte // record flags
 	bounds  *bounds
+
+	isVerbatim bool
+	section    sectionState
 }
 
 func newRecordReader(h *Header, plain []byte) recordReader {
@@ -192,12 +195,19 @@ func newRecordReader(h *Header, plain []byte) recordReader {
 	if h.Version == 1 {
 		w.allowed = flagKey
 	}
+	if h.IsVerbatim() {
+		w.rest, w.isVerbatim = nil, true
+		w.section = sectionState{later: plain[h.sectionsStart():], span: h.Records}
+	}
 	return w
 }
 
 // next reads one record into r; its slices alias the payload, its headers also w.headers, which the
 // next call overwrites.
 func (w *recordReader) next(r *Record) error {
+	if w.isVerbatim {
+		return w.nextVerbatim(r)
+	}
 	if len(w.rest) == 0 {
 		return fmt.Errorf("batch payload ends before its last record: %w", storage.ErrInvalid)
 	}
@@ -338,6 +348,9 @@ func errVarint() error {
 
 // checkEnd rejects trailing bytes after the last record.
 func (w *recordReader) checkEnd() error {
+	if w.isVerbatim && (!w.isSectionDone() || len(w.section.later) > 0) {
+		return errSection
+	}
 	if len(w.rest) != 0 {
 		return fmt.Errorf("batch payload has %d bytes after its last record: %w", len(w.rest), storage.ErrInvalid)
 	}

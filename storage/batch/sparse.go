@@ -102,7 +102,7 @@ func (b *SparseBuilder) Build(dst []byte, o SparseOptions) ([]byte, error) {
 		Slice: o.Slice, Lowest: o.Slice.First(), Highest: o.Slice.Last(),
 	}
 	if b.hasLarge {
-		h.Version = largeVersion
+		h.Version = LargeVersion
 	}
 	for _, e := range b.entries {
 		h.AppendTime = max(h.AppendTime, e.appended)

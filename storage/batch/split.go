@@ -1,6 +1,7 @@
 package batch
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 
@@ -44,7 +45,7 @@ func Split(b []byte, into []storage.Slice) ([]Part, error) {
 		return nil, fmt.Errorf("split batch: %w", err)
 	}
 	defer releasePlain(buf)
-	if err := checkRecords(h, plain, allFlags, nil); err != nil {
+	if err := cmp.Or(h.checkFrames(b, plain), checkRecords(h, plain, allFlags, nil)); err != nil {
 		return nil, fmt.Errorf("split batch: %w", err)
 	}
 	return splitRecords(&h, plain, into)
