@@ -11,7 +11,7 @@ import (
 )
 
 // batchVersion is the newest batch format that pageReader decodes.
-const batchVersion = 3
+const batchVersion = 4
 
 // pageReader decodes the records of a page one at a time.
 type pageReader struct {

@@ -134,11 +134,17 @@ func request(topic string, epoch int16, sequence int32, all ...kmsg.Record) *kms
 }
 
 func requestWith(topic string, b kmsg.RecordBatch, all ...kmsg.Record) *kmsg.ProduceRequest {
-	b.Magic, b.LastOffsetDelta, b.NumRecords = 2, int32(len(all)-1), int32(len(all))
+	b.NumRecords = int32(len(all))
 	for _, r := range all {
 		r.Length = int32(len(r.AppendTo(nil)) - 1)
 		b.Records = r.AppendTo(b.Records)
 	}
+	return requestEncoded(topic, b)
+}
+
+// requestEncoded completes a batch that has its records and their number.
+func requestEncoded(topic string, b kmsg.RecordBatch) *kmsg.ProduceRequest {
+	b.Magic, b.LastOffsetDelta = 2, b.NumRecords-1
 	raw := b.AppendTo(nil)
 	b.Length, b.CRC = int32(len(raw)-12), int32(crc32.Checksum(raw[21:], crc32.MakeTable(crc32.Castagnoli)))
 	return &kmsg.ProduceRequest{Version: 8, Acks: -1, TimeoutMillis: 30_000, Topics: []kmsg.ProduceRequestTopic{

@@ -106,6 +106,7 @@ func fromKafka(records []*kgo.Record) (seen []model.Seen) {
 			native.Headers = append(native.Headers, client.Header(h))
 		}
 		s := toSeen(native)
+		s.Codec = r.Attrs.CompressionType()
 		s.Place = &model.Place{Partition: r.Partition, Offset: r.Offset}
 		seen = append(seen, s)
 	}

@@ -55,6 +55,7 @@ type write struct {
 // kafkaProducer is replaced when a topic that it knows is converted or created again.
 type kafkaProducer struct {
 	*kgo.Client
+	codec       uint8
 	conversions map[*model.Topic]int
 }
 
@@ -108,11 +109,21 @@ func (r *run) openKafka(w *writer, p *kafkaProducer, t *model.Topic, options ...
 			kgo.NoCompression(), kgo.GzipCompression(), kgo.SnappyCompression(), kgo.Lz4Compression(),
 			kgo.ZstdCompression(),
 		}
+		codec := uint8(r.rng.IntN(len(codecs)))
 		options = append(options, kgo.Dialer(w.line.Dial), kgo.ProducerBatchMaxBytes(1024),
-			kgo.ProducerBatchCompression(codecs[r.rng.IntN(len(codecs))]))
-		*p = kafkaProducer{r.newKafkaProducer(append(options, r.signInAs(w.name)...)...), map[*model.Topic]int{}}
+			kgo.ProducerBatchCompression(codecs[codec]))
+		k := r.newKafkaProducer(append(options, r.signInAs(w.name)...)...)
+		*p = kafkaProducer{Client: k, conversions: map[*model.Topic]int{}, codec: codec}
 	}
 	p.conversions[t] = t.Conversions
+}
+
+// encode is toKafka, and tells the model the producer's codec.
+func (p *kafkaProducer) encode(t *model.Topic, records ...*model.Record) []*kgo.Record {
+	for _, record := range records {
+		record.Codec = p.codec
+	}
+	return toKafka(t, records...)
 }
 
 // stageRecords returns n records that the model does not expect yet. Their values compress well.
@@ -209,7 +220,7 @@ func (r *run) startWrite(s step) string {
 		send = func() { r.must(w.setAsideUncompared(request())) }
 	case "kafka":
 		r.openKafka(w, &w.plain, t)
-		all := toKafka(t, records...)
+		all := w.plain.encode(t, records...)
 		for i := 0; i < len(all) && isPartitioned(t); i++ {
 			writes[i].sent = all[i]
 		}
@@ -316,7 +327,7 @@ func (r *run) stage(s step) string {
 	t.Transactional = true
 	for range 2 {
 		records := r.stageRecords(w, t, 1+r.rng.IntN(5), model.Murmur2)
-		r.produceAll(w.transactional.Client, toKafka(t, records...))
+		r.produceAll(w.transactional.Client, w.transactional.encode(t, records...))
 		w.staged = append(w.staged, listWrites(t, records)...)
 	}
 	return ""

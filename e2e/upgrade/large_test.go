@@ -108,8 +108,8 @@ func TestRepeatedInvalidSizeAllowsNoLargeRecords(t *testing.T) {
 	}
 }
 
-// Brokers of 0.5.0 may still join the target, and could not read the records.
-func TestRestoreOfLargeRecordsNeedsTheirLevel(t *testing.T) {
+// Older brokers may still join the target, and could not read the records.
+func TestRestoreOfNewerBatchesNeedsTheirLevel(t *testing.T) {
 	if testing.Short() {
 		t.Skip("make test ALL=1 runs it")
 	}
@@ -136,16 +136,20 @@ func TestRestoreOfLargeRecordsNeedsTheirLevel(t *testing.T) {
 	findObstacle := func() string {
 		return testcluster.Call(t, admin.PlanRestore, plan).GetTopics()[0].GetNotRestorable()
 	}
-	if why := findObstacle(); !strings.Contains(why, "level 21") {
+	if why := findObstacle(); !strings.Contains(why, "level 22") {
 		t.Errorf("at the released level, the plan says %q", why)
 	}
 	watermarks, err := filepath.Glob(filepath.Join(source.Dir, "bucket", "*", "w1"))
 	if err != nil || len(watermarks) != 1 || os.RemoveAll(watermarks[0]) != nil {
 		t.Fatalf("cannot remove the watermarks %q: %v", watermarks, err)
 	}
-	if why := findObstacle(); !strings.Contains(why, "level 21") {
+	if why := findObstacle(); !strings.Contains(why, "level 22") {
 		t.Errorf("without watermarks, the plan says %q", why)
 	}
 	testcluster.Call(t, admin.RaiseLevel, &v1.RaiseLevelRequest{Level: int32(storage.LevelLargeRecords)})
+	if why := findObstacle(); !strings.Contains(why, "level 22") {
+		t.Errorf("below the level of verbatim batches, the plan says %q", why)
+	}
+	testcluster.Call(t, admin.RaiseLevel, &v1.RaiseLevelRequest{Level: int32(storage.LevelVerbatimBatches)})
 	testwait.Until(t, "the topic can be restored", func() bool { return findObstacle() == "" })
 }

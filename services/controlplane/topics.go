@@ -142,6 +142,9 @@ func (c Topics) planTopic(ctx context.Context, n NewTopic) (*metadata.CreateTopi
 	if n.Partitions > 0 && c.core.CachedState().Level >= storage.LevelLargeRecords {
 		cmd.Overrides.KafkaSizes = true
 	}
+	if n.Partitions > 0 && c.core.CachedState().Level >= storage.LevelTopicCodecs {
+		cmd.Overrides.KafkaCodecs = true
+	}
 	var err error
 	if cmd.Policy, err = c.resolvePolicyName(ctx, n.Policy); err != nil {
 		return nil, err

@@ -53,7 +53,7 @@ const valuesPerHeader = 3
 
 // errOldClient stops a client before a batch that it cannot decode. Given the batch, it would
 // report damage, and let the application skip the records (INV-C17). No client retries this reason.
-var errOldClient = rpc.Fail(v1.Reason_CONFLICT, map[string]string{"batch_version": fmt.Sprint(batch.Version)},
+var errOldClient = rpc.Fail(v1.Reason_CONFLICT, map[string]string{"batch_version": fmt.Sprint(batch.LargeVersion)},
 	"the next batch has a large record, which this client cannot decode: upgrade the Go SDK or the CLI to 0.6.0")
 
 // protoPage is the Sink that builds a FetchResponse.
@@ -140,14 +140,18 @@ func (p *protoPage) takesWhole(h *batch.Header) bool {
 func (p *protoPage) addWhole(h *batch.Header, data []byte, skip, records uint32) (_ Taken, err error) {
 	scanned := len(data)
 	if uint32(h.Version) > p.req.batchVersion {
-		if h.HasLargeRecord() {
+		if h.HasLargeRecord() && p.req.batchVersion < batch.LargeVersion {
 			return Taken{}, errOldClient
 		}
 		scanned = batch.HeaderSize + int(h.PlainBytes)
-		if ok, err := p.reserve(scanned); !ok {
+		if ok, err := p.reserve(h.MaxRebuiltSize()); !ok {
 			return Taken{}, err
 		}
-		if data, err = batch.Downgrade(data); err != nil {
+		convert := batch.Unwrap
+		if p.req.batchVersion == 1 {
+			convert = batch.Downgrade
+		}
+		if data, err = convert(data); err != nil {
 			return Taken{}, err
 		}
 	}

@@ -701,7 +701,7 @@ func (b *pageBuilder) addBatch(e *reader.Batch, p *frontier.Position, end storag
 	// end can fall inside a sparse batch, as when compaction has merged two batches. The records
 	// from end on must not be delivered, so cut the batch there.
 	if h.Kind == batch.KindSparse && h.End().Holds(end) {
-		if !b.buffers.ReserveResponse(int(h.PlainBytes)) {
+		if !b.buffers.ReserveResponse(h.MaxRebuiltSize()) {
 			return fmt.Errorf("no memory to decode the next batch: %w", storage.ErrOverloaded)
 		}
 		if e.Header, e.Data, err = batch.Truncate(e.Data, storage.EndBefore(end)); err != nil {

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"maps"
 	"slices"
-	"strings"
 	"sync"
 	"time"
 
@@ -14,7 +13,6 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/malachilog/malachi/internal/core/access"
-	"github.com/malachilog/malachi/internal/core/mirror"
 	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/api/gate"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -179,7 +177,6 @@ func (s *Server) listVersions(
 		res.ErrorCode = kerr.RebootstrapRequired.Code // another broker has taken over the address
 	}
 	c.conn.library = identifyLibrary(req)
-	c.conn.seesElastic = c.conn.library == copier && req.ClientSoftwareVersion != mirror.FirstSoftwareVersion
 	level := s.deps.ControlPlane.CachedState().Level
 	advertiseFeatures(res, level)
 	for _, key := range slices.Sorted(maps.Keys(s.apis)) {
@@ -199,9 +196,8 @@ func isAdvertised(key kmsg.Key, level storage.Level, client library) bool {
 	if level >= storage.LevelConsumerProtocol {
 		return true
 	}
-	// Without this entry, a librdkafka that is set to the consumer protocol waits forever.
 	if key == kmsg.ConsumerGroupHeartbeat {
-		return client == librdkafka
+		return client.awaitsConsumerProtocol
 	}
 	return key != kmsg.ConsumerGroupDescribe
 }
@@ -226,37 +222,4 @@ func advertiseFeatures(res *kmsg.ApiVersionsResponse, level storage.Level) {
 		})
 		res.FinalizedFeaturesEpoch = max(res.FinalizedFeaturesEpoch, int64(f.level))
 	}
-}
-
-// library is a client library that needs special treatment, or 0.
-type library uint8
-
-const (
-	java library = iota + 1
-	librdkafka
-	franzGo
-	// copier fills a mirror. It uses franz-go's codecs, and checks topic IDs itself.
-	copier
-	// nameless asks in the first version, as kafka-go's Reader does.
-	nameless
-)
-
-// adoptsTopicIDs reports whether the library follows a topic name to its next ID. franz-go does
-// not.
-func (l library) adoptsTopicIDs() bool { return l == java || l == librdkafka || l == copier }
-
-func identifyLibrary(req *kmsg.ApiVersionsRequest) library {
-	switch name := req.ClientSoftwareName; {
-	case name == "apache-kafka-java":
-		return java
-	case strings.Contains(name+req.ClientSoftwareVersion, "rdkafka"), strings.HasPrefix(name, "confluent-kafka"):
-		return librdkafka
-	case name == "kgo":
-		return franzGo
-	case name == mirror.SoftwareName:
-		return copier
-	case req.Version == 0:
-		return nameless
-	}
-	return 0
 }

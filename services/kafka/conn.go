@@ -69,9 +69,7 @@ type conn struct {
 	overlap overlap
 	gaps    pipeline.Gaps // only the newest request uses them
 	library library       // by its own account
-	// seesElastic means that the client is a copier, which reports the topics that it cannot read.
-	seesElastic bool
-	fetches     *fetchSession // may be nil
+	fetches *fetchSession // may be nil
 	// listener is the name of the listener that accepted it.
 	listener string
 	// passedOver is a partition whose next record did not fit the last Fetch response, or zero.

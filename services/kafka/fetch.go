@@ -35,8 +35,6 @@ const (
 	entryBytes = 64
 	// entryMemory is what a waiting request keeps for a topic or a partition.
 	entryMemory = 512
-	// lastKafkaGoVersion is the highest version that the Reader of kafka-go sends.
-	lastKafkaGoVersion = 10
 	// firstSessionVersion is the first version of Fetch with sessions.
 	firstSessionVersion = 7
 	// topicIDVersion is the first version of Fetch and of Produce that names topics by ID.
@@ -50,10 +48,12 @@ type fetchCall struct {
 	server    *Server
 	reads     []*read // of the slots that were due
 	room      int     // bytes that the response can still take
+	allowance int     // uncompressed bytes that the rate limit still allows it
 	taken     int     // bytes that it has
 	ready     int     // bytes that count towards the client's minimum
 	markers   bool    // the client skips them
 	zone      string  // of the client, or ""
+	version   int16
 	primaries primaries
 	backoff   pause.Backoff // between polls while a partition is blocked
 }
@@ -92,13 +92,13 @@ func (s *Server) fetch(ctx context.Context, c *Call, req *kmsg.FetchRequest, res
 	c.Ticket.SetZone(req.Rack)
 	f := &fetchCall{
 		Call: c, subscription: subscribed, server: s, zone: c.Ticket.Zone(),
+		version: req.Version, allowance: max(allowance, 1),
 		backoff: pause.Backoff{First: time.Millisecond, Max: blockedInterval},
 	}
 	entries := f.findSources(ctx, req.Version)
 	f.primaries.server, f.primaries.isSinglePartition = s, subscribed.size == 1
-	// kafka-go delivers a marker as a record. Other clients need it, or retention can overtake
-	// them.
-	f.markers = req.Version > lastKafkaGoVersion || subscribed.size > 1 || c.conn.library != nameless
+	// A client needs markers, or retention can overtake it.
+	f.markers = c.conn.library.skipsMarkers(req.Version, subscribed.size)
 	// The entries count too, unless they would leave little room for records.
 	f.room = max(min(int(req.MaxBytes)-min(entries, int(req.MaxBytes)/2), maxFetchBytes, allowance), 1)
 	*req = kmsg.FetchRequest{MinBytes: req.MinBytes} // frees the rest for the wait
@@ -108,7 +108,7 @@ func (s *Server) fetch(ctx context.Context, c *Call, req *kmsg.FetchRequest, res
 			break
 		}
 	}
-	f.finish(ctx, res.Version)
+	f.finish(ctx)
 	f.redirectRefusals(ctx)
 	f.respond(res, incremental)
 	return nil
@@ -131,7 +131,7 @@ func (f *fetchCall) findSource(ctx context.Context, from *source, version int16)
 	}
 	// The consumer of a deleted topic continues in one that reuses its name, as it does without
 	// IDs.
-	if topics := f.server.deps.ControlPlane; errors.Is(err, kerr.UnknownTopicID) && !f.conn.library.adoptsTopicIDs() {
+	if topics := f.server.deps.ControlPlane; errors.Is(err, kerr.UnknownTopicID) && !f.conn.library.adoptsTopicIDs {
 		if t, ok := topics.CachedTopic(topics.CachedNameOf(from.key.id)); ok {
 			from.name, err = t.Name, nil
 		}
@@ -363,6 +363,7 @@ func (f *fetchCall) fillPage(ctx context.Context, r *read, p metadata.Partition)
 	r.maxBytes = max(min(r.maxBytes, r.bytes+f.room), 1)
 	if r.bytes == 0 {
 		r.format.AppendTime = r.topic.Overrides.Declared.ShowsAppendTime()
+		r.codecs = chooseCodecs(&f.conn.library, f.version, &r.topic.Overrides)
 	}
 	for !r.Full() && f.room > 0 {
 		in, at := p.Locate(r.next)
@@ -373,15 +374,21 @@ func (f *fetchCall) fillPage(ctx context.Context, r *read, p metadata.Partition)
 		}
 		r.base = in.Partition.Base
 		r.isCopied = in.Partition.Copied
+		// The records of a copy keep their own times, which only their batch's header can hide.
+		r.mayCopy = !r.format.AppendTime || (f.conn.library.readsAppendTime && !r.isCopied)
 		seg := in.SegmentAt(at)
 		r.isEvicted = seg != nil && len(seg.Replicas) == 0
 		bytesBefore := r.bytes
+		r.allowance = f.allowance
 		r.room, r.leads = f.room, f.taken == 0
 		next, result, err := f.server.deps.Fetch.ReadRange(ctx, f.Ticket, r.topic.Topic,
 			frontier.Position{Range: in.ID, Slice: in.Slice, Offset: at},
 			fetch.Options{MaxBytes: r.maxBytes - r.bytes}, &r.page)
 		r.next = in.Partition.OffsetOf(next)
 		f.room, f.taken = f.room-(r.bytes-bytesBefore), f.taken+r.bytes-bytesBefore
+		if f.allowance = r.allowance; f.allowance <= 0 {
+			f.room = 0
+		}
 		if r.filled && r.bytes == 0 { // or each further partition could read a batch in vain
 			f.room = 0
 		}
@@ -422,7 +429,7 @@ func (f *fetchCall) reportJump(ctx context.Context, r *read) {
 }
 
 // finish converts the pages, and completes the entries of the response.
-func (f *fetchCall) finish(ctx context.Context, version int16) {
+func (f *fetchCall) finish(ctx context.Context) {
 	size, charge := 0, 0
 	for _, r := range f.reads {
 		size, charge = size+r.bytes, charge+r.charge
@@ -432,7 +439,7 @@ func (f *fetchCall) finish(ctx context.Context, version int16) {
 	free := f.borrow(size)
 	f.conn.passedOver = pipeline.Partition{}
 	for _, r := range f.reads {
-		data, err := f.export(r, &exporter, free[:0:r.bytes], version)
+		data, err := f.export(r, &exporter, free[:0:r.bytes])
 		free = free[r.bytes:]
 		isTooLarge := r.filled && len(data) == 0 && err == nil
 		if isTooLarge && f.conn.passedOver == (pipeline.Partition{}) {
@@ -507,21 +514,16 @@ func (f *fetchCall) respond(res *kmsg.FetchResponse, incremental bool) {
 }
 
 // export appends a page to dst, up to the first batch that cannot be decoded.
-func (f *fetchCall) export(r *read, e *records.Exporter, dst []byte, version int16) (_ []byte, err error) {
-	if len(r.batches) == 0 { // the topic may be unknown
-		return dst, nil
-	}
-	codecs, compresses := chooseCodecs(f.conn.library, version, r.topic.Overrides.Declared)
-	for _, b := range r.batches {
-		start := len(dst)
+func (f *fetchCall) export(r *read, e *records.Exporter, dst []byte) (_ []byte, err error) {
+	for i := 0; i < len(r.batches) && err == nil; i++ {
+		b, start := &r.batches[i], len(dst)
+		if b.copy.Bytes > 0 {
+			dst, err = b.copy.Append(dst, b.Data, b.base, r.format)
+			continue
+		}
 		r.format.IsCopied = b.isCopied
 		dst, err = e.Append(dst, b.Data, b.from, b.base, r.format)
-		if err != nil {
-			return dst, err
-		}
-		if compresses {
-			dst = dst[:start+f.server.compressors.Compress(dst[start:], &b.Header, codecs)]
-		}
+		dst = dst[:start+f.server.compressors.Compress(dst[start:], r.codecs.Choose(&b.Header, b.Data))]
 	}
-	return dst, nil
+	return dst, err
 }

@@ -163,7 +163,7 @@ func (c *Call) addTopic(res *kmsg.MetadataResponse, nodes *Nodes, t *metadata.To
 	}
 	out := kmsg.NewMetadataResponseTopic()
 	out.Topic = new(t.Name)
-	if !stale || c.conn.library.adoptsTopicIDs() {
+	if !stale || c.conn.library.adoptsTopicIDs {
 		out.TopicID = t.UID
 	}
 	nodes, out.Partitions = s.viewForTopic(nodes, t.Name), make([]kmsg.MetadataResponseTopicPartition, count)
@@ -184,7 +184,7 @@ func (c *Call) addPartitioned(ctx context.Context, res *kmsg.MetadataResponse, n
 	s, visible := c.conn.server, admission.ListFilter(ctx)
 	topics, complete := s.ListTopics(ctx)
 	topics = slices.DeleteFunc(topics, func(t *metadata.Topic) bool {
-		return (t.Partitions.Count == 0 && !c.conn.seesElastic) || !visible(t.Name, "")
+		return (t.Partitions.Count == 0 && !c.conn.library.seesElastic) || !visible(t.Name, "")
 	})
 	stale := make([]bool, len(topics))
 	if !complete {

@@ -26,6 +26,11 @@ type page struct {
 	leads bool
 	// format says how the batches will be converted. Add sets its MaxBytes if it must cut one.
 	format records.Format
+	codecs records.Codecs
+	// mayCopy allows sending the sections of verbatim batches unchanged.
+	mayCopy bool
+	// allowance is what the response can still be charged. A copy can cost far more than its size.
+	allowance int
 	// base is that of the range being read, and end is the Kafka offset at which to stop.
 	base, end int64
 	// isCopied means that the range being read has the records of a mirror.
@@ -46,6 +51,7 @@ type pageBatch struct {
 	from     storage.Offset
 	base     int64
 	isCopied bool
+	copy     records.Copy // zero if the batch is converted
 }
 
 // Reset implements fetch.Sink. A page continues over several reads.
@@ -67,34 +73,47 @@ func (p *page) Add(b *reader.Batch, skip uint32) (fetch.Taken, error) {
 	h := &b.Header
 	from, size := h.Base+storage.Offset(skip), p.format.MaxExportBytes(h)
 	isPart := skip > 0
-	if records.HasRecords(h, b.Data, from) {
+	limit := p.maxBytes
+	if p.leads {
+		limit = p.room
+	}
+	var copied records.Copy
+	if p.mayCopy {
+		copied = records.PlanCopy(h, b.Data, from, limit, p.codecs.OfProducer)
+	}
+	isCopy := copied.Bytes > 0
+	if isCopy {
+		size = copied.Bytes
+	}
+	if isCopy || records.HasRecords(h, b.Data, from) {
 		if !p.fits(size) {
 			p.filled = true
 			return fetch.Taken{}, nil
 		}
-		if !p.ticket.ReserveResponse(p.ticket.CostOf(size - len(b.Data))) { // the read has reserved the rest
+		if !p.ticket.ReserveResponse(p.ticket.CostOf(max(size-len(b.Data), 0))) { // the read has reserved the rest
 			return fetch.Taken{}, ErrNoMemory
-		}
-		limit := p.maxBytes
-		if p.leads {
-			limit = p.room
 		}
 		if size > limit {
 			p.format.MaxBytes, p.format.AtLeastOne = limit, p.leads
 			isPart = true
 		}
-		p.batches = append(p.batches, pageBatch{*b, from, p.base, p.isCopied})
+		p.batches = append(p.batches, pageBatch{*b, from, p.base, p.isCopied, copied})
 		p.bytes += size
 		// The next batch is probably as large. If it were downloaded in vain, it would have to stay
 		// in the cache until the partition's next turn.
 		p.filled = p.bytes >= p.maxBytes || (p.isEvicted && !p.fits(size))
 	}
 	p.decoded += int(h.PlainBytes)
-	if isPart {
-		p.charge += int(h.PlainBytes) / minPartShare
-	} else {
-		p.charge += int(h.PlainBytes)
+	charge := int(h.PlainBytes)
+	if isCopy {
+		charge = max(copied.CountShare(h), charge/minPartShare)
+		// After a cut, a later batch would make the consumer skip records.
+		p.filled = p.filled || copied.IsCut || charge >= p.allowance
+	} else if isPart {
+		charge /= minPartShare
 	}
+	p.charge += charge
+	p.allowance -= charge
 	p.next = p.base + int64(h.End())
 	return fetch.Taken{Records: min(h.Stored(), h.Records-skip), Offsets: h.Records - skip, Bytes: len(b.Data)}, nil
 }

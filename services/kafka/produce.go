@@ -31,9 +31,6 @@ const (
 	// The bounds of a request's timeout. The upper one lets a client hear of a blocked range before
 	// its own usual timeout of 30 s.
 	minProduceTimeout, maxProduceTimeout = time.Second, 20 * time.Second
-	// franzGoTimeout is half the time in which franz-go must have sent a request. It would
-	// otherwise send all of it again, and might never get further on a slow cluster.
-	franzGoTimeout = 5 * time.Second
 	// A write waits up to failoverWait for a blocked partition. If that fails, no write waits for
 	// it during blockedMemory, because each wait delays the other partitions of its connection.
 	failoverWait, blockedMemory = 5 * time.Second, time.Minute
@@ -169,10 +166,7 @@ func (p *produceCall) runStep(ctx context.Context, step func(context.Context)) {
 	defer cancel()
 	step(ctx)
 	p.busy += time.Since(began)
-	timeout := maxProduceTimeout
-	if p.conn.library == franzGo {
-		timeout = franzGoTimeout
-	}
+	timeout := cmp.Or(p.conn.library.produceTimeout, maxProduceTimeout)
 	isLong := p.busy >= timeout || p.decoded > maxDecodedBytes
 	if isLong && !p.noResponse { // without acks, a refused batch is never sent again
 		p.refusal = cmp.Or(p.refusal, errLongRequest)
@@ -352,8 +346,7 @@ func (p *produceCall) prepareWrites(ctx context.Context, topics []topicWrites) (
 			w.topic, w.target = name, t
 			w.err = cmp.Or(err, w.err)
 			if w.err == nil {
-				// The other clients finish their batches at one leader before they use the next.
-				w.place.MayOvertake = p.conn.library == java && t.Partitions.Count == 0 &&
+				w.place.MayOvertake = p.conn.library.overtakes && t.Partitions.Count == 0 &&
 					p.request.TransactionID == nil
 				w.err = cmp.Or(checkNumber(t, w.response.Partition), p.conn.checkSequence(w))
 			}

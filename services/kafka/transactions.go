@@ -92,7 +92,7 @@ func (s *Server) ensureStaging(ctx context.Context, c *Call) error {
 		return err
 	}
 	c.Warn(ctx, "refused a Kafka transaction", "error", tooLow)
-	if c.conn.library == java {
+	if c.conn.library.showsInvalidRequest {
 		return Fail(kerr.InvalidRequest, "transactional.id is set: %v", tooLow)
 	}
 	return Fail(kerr.TransactionalIDAuthorizationFailed, "transactional.id is set: %v", tooLow)

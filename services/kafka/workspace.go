@@ -34,6 +34,7 @@ func (s *Server) newWorkspace(ticket *admission.Ticket) *workspace {
 	space := &workspace{ticket: ticket}
 	space.importer = records.Importer{
 		Decoders: s.decoders, Reserve: space.reserve, Borrow: space.borrow, Now: storage.Time(time.Now().UnixNano()),
+		AllowsVerbatim: s.deps.ControlPlane.CachedState().Level >= storage.LevelVerbatimBatches,
 	}
 	return space
 }

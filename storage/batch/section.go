@@ -106,7 +106,7 @@ func (h *Header) decompressSections(plain, payload []byte) error {
 	return nil
 }
 
-// checkFrames checks that every Kafka consumer can decompress the sections of b (INV-W13). plain
+// checkFrames checks that every Kafka consumer can decompress the sections of b (INV-W15). plain
 // is its uncompressed payload.
 func (h *Header) checkFrames(b, plain []byte) error {
 	if !h.IsVerbatim() {

@@ -124,7 +124,7 @@ func TestVerbatimBatchReadsLikeARebuiltOne(t *testing.T) {
 }
 
 func TestOnlyStandardRecordsAreStoredVerbatim(t *testing.T) {
-	inv.Covers(t, "INV-W13")
+	inv.Covers(t, "INV-W15")
 	// Each has a length, attributes, a time, an offset, a key, a value and headers.
 	for name, second := range map[string]string{
 		"standard":          "\x0c\x00\x00\x02\x01\x01\x00",
@@ -164,7 +164,7 @@ func TestLargestVerbatimBatchCanBeRebuilt(t *testing.T) {
 
 // A copier builds its own batches, so the broker repeats all checks of VerbatimBuilder.
 func TestClientsCannotForgeVerbatimBatches(t *testing.T) {
-	inv.Covers(t, "INV-W13")
+	inv.Covers(t, "INV-W15")
 	plain := compressiontest.MakeRecords(30)
 	checkForged := func(f compressiontest.Frame, edit func(*Section)) error {
 		s := Section{Records: 30, Codec: f.Codec, Data: f.Data}

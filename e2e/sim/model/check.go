@@ -46,6 +46,7 @@ type Seen struct {
 	Key, Value string
 	Time       time.Time
 	Headers    []Header
+	Codec      uint8  // of the Kafka batch, as in Record
 	Place      *Place // only from Kafka clients
 	Stamp             // only from the readers that return record IDs
 }

@@ -84,6 +84,10 @@ type Stamp struct {
 
 // checkFields compares all fields of a record but its key, its value and its place.
 func (t *Topic) checkFields(r *Record, s Seen, reader Reader) error {
+	if s.Codec != 0 && s.Codec != r.Codec {
+		return Violate("field", "in the %s of %s, record %d has the codec %d, want its producer's %d or none",
+			reader, t.Name, r.ID, s.Codec, r.Codec)
+	}
 	if !s.Time.Equal(r.Time()) || !slices.Equal(s.Headers, r.Headers()) {
 		return Violate("field", "in the %s of %s, record %d has the time %v and the headers %q, want %v and %q",
 			reader, t.Name, r.ID, s.Time, s.Headers, r.Time(), r.Headers())

@@ -105,6 +105,8 @@ type Record struct {
 	// ID is unique in the simulation, and positive.
 	ID         int
 	Key, Value string // the value of a tombstone is ""
+	// Codec is Kafka's number for the codec of its Kafka producer, or 0.
+	Codec uint8
 
 	fate    fate
 	written time.Time

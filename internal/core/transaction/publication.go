@@ -118,8 +118,17 @@ type round struct {
 // part is the records of a round for one destination.
 type part struct {
 	batch.Builder
-	to    Destination
-	codec batch.Codec
+	// verbatim has the records instead, as long as it has taken every staged batch.
+	verbatim batch.VerbatimBuilder
+	to       Destination
+	codec    batch.Codec
+}
+
+func (p *part) build(o batch.Options) ([]byte, error) {
+	if p.verbatim.Records() > 0 {
+		return p.verbatim.Build(o, o.Slice.First())
+	}
+	return p.View(new([]byte), o)
 }
 
 // cutRound returns the batches of the current round, and where the next one starts. The rounds
@@ -197,9 +206,26 @@ func (c *round) add(to Destination, b Staged, keyless storage.Position) error {
 		c.byDestination[to], c.parts = into, append(c.parts, into)
 	}
 	into.codec = max(into.codec, b.Header.Codec)
-	into.Grow(int(b.Header.PlainBytes))
 	c.bytes, c.records = c.bytes+int(b.Header.PlainBytes), c.records+int(b.Header.Records)
-	_, _ = c.decoder.Open(b.Data) // Err reports a failure
+	if to.Partition != ByKey && into.Records() == 0 && into.verbatim.AddBatch(b.Data) {
+		return nil
+	}
+	// A round has one batch for each destination, so the earlier records must be rebuilt too.
+	if into.verbatim.Records() > 0 {
+		earlier, err := into.verbatim.Build(batch.Options{Pinned: true}, keyless)
+		if err == nil {
+			err = c.addRecords(into, earlier, keyless)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return c.addRecords(into, b.Data, keyless)
+}
+
+func (c *round) addRecords(into *part, data []byte, keyless storage.Position) error {
+	h, _ := c.decoder.Open(data) // Err reports a failure
+	into.Grow(int(h.PlainBytes))
 	for c.decoder.Next(&c.record) {
 		if err := into.Add(&c.record, keyless); err != nil {
 			return err
@@ -216,7 +242,7 @@ func (c *round) build(r *Record, options batch.Options) (outputs []Output, _ err
 			// The epoch keeps the record IDs of two partitions apart. A lane's range ignores it.
 			o.Pinned, o.Slice, o.Epoch = true, partition.WidestSlice(part.to.Partition), uint32(part.to.Partition)
 		}
-		data, err := part.View(new([]byte), o)
+		data, err := part.build(o)
 		if err != nil {
 			return nil, err
 		}

@@ -77,7 +77,8 @@ func ApplyOverrides(
 		return before, err
 	}
 	set, err := before.With(changes)
-	dependsOnLevel := override.DeclaresSize(changes) || changes[override.NameTombstones] != ""
+	dependsOnLevel := override.DeclaresSize(changes) || changes[override.NameTombstones] != "" ||
+		changes[override.NameCompression] != ""
 	if err != nil || !dependsOnLevel {
 		return set, err
 	}

@@ -10,15 +10,7 @@ import (
 	"github.com/malachilog/malachi/services/api/rpc/decompress"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
-)
-
-// Kafka's compression codecs.
-const (
-	codecNone = iota
-	codecGzip
-	codecSnappy
-	codecLZ4
-	codecZstd
+	"github.com/malachilog/malachi/storage/batch/compression"
 )
 
 // The Java client wraps Snappy blocks in the framing of the xerial library.
@@ -31,12 +23,12 @@ const (
 const likelyRatio = 16
 
 // decompress returns the uncompressed records, which are valid until the next call.
-func (im *Importer) decompress(codec byte, data []byte) ([]byte, error) {
+func (im *Importer) decompress(codec compression.Codec, data []byte) ([]byte, error) {
 	switch {
-	case codec == codecNone:
+	case codec == compression.None:
 		im.Decoded += len(data)
 		return data, nil
-	case codec > codecZstd:
+	case codec > compression.Zstd:
 		return nil, fmt.Errorf("codec %d: %w", codec, batch.ErrUnknownCodec)
 	}
 	for size := min(likelyRatio*len(data), storage.MaxBatchBytes); ; {
@@ -64,9 +56,16 @@ func (im *Importer) decompress(codec byte, data []byte) ([]byte, error) {
 }
 
 // measure returns the uncompressed size of data, and decompresses it into the buffer if it fits.
-func (im *Importer) measure(codec byte, data []byte) (size int64, _ error) {
-	if codec != codecSnappy {
-		names := [...]string{codecGzip: decompress.Gzip, codecLZ4: decompress.LZ4, codecZstd: decompress.Zstd}
+func (im *Importer) measure(codec compression.Codec, data []byte) (size int64, _ error) {
+	n, strictErr := codec.Decode(im.buffer, data)
+	if im.isOneFrame = strictErr == nil; im.isOneFrame {
+		return int64(n), nil
+	}
+	// The buffer is too small, or only a more lenient decoder can read the data.
+	if codec != compression.Snappy {
+		names := [...]string{
+			compression.Gzip: decompress.Gzip, compression.LZ4: decompress.LZ4, compression.Zstd: decompress.Zstd,
+		}
 		return im.Decoders.Measure(names[codec], data, im.buffer, storage.MaxBatchBytes)
 	}
 	if len(data) < xerialHeaderBytes || !bytes.HasPrefix(data, []byte(xerialMagic)) {

@@ -4,14 +4,16 @@ import (
 	"bytes"
 	"crypto/rand"
 	"fmt"
-	"reflect"
 	"slices"
 	"testing"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/batch/compression"
+	"github.com/malachilog/malachi/storage/batch/compression/compressiontest"
 )
 
 func makeLogRecords(n int) (all []kmsg.Record) {
@@ -50,28 +52,65 @@ func consume(t *testing.T, batches []byte) (values []string, codec uint8) {
 	return values, got.Records[0].Attrs.CompressionType()
 }
 
-func TestCompressedRecordsLeaveCompressed(t *testing.T) {
+func TestCopyIsTheBatchThatWasSent(t *testing.T) {
+	plain := encode(-1, append(makeLogRecords(500), samples...)...)
+	for i, sent := range compressAll(plain) {
+		stored, h := store(t, seal(set(sent, offMaxTime, 1))) // the broker corrects this field
+		c := PlanCopy(h, stored, 0, len(sent), AllCodecs)
+		got, err := c.Append(nil, stored, 0, Format{})
+		if err != nil || !bytes.Equal(got, sent) || c.Bytes != len(got) {
+			t.Errorf("encoding %d: got %d other bytes, want the %d that were sent: %v", i, len(got), len(sent), err)
+		}
+		for name, c := range map[string]Copy{
+			"from its second record": PlanCopy(h, stored, 1, len(sent), AllCodecs),
+			"beyond the size limit":  PlanCopy(h, stored, 0, len(sent)-1, AllCodecs),
+			"without its codec":      PlanCopy(h, stored, 0, len(sent), 0),
+		} {
+			if c.Bytes > 0 {
+				t.Errorf("encoding %d is copied %s", i, name)
+			}
+		}
+		stored[len(stored)-1]++
+		if _, err := c.Append(nil, stored, 0, Format{}); err == nil {
+			t.Errorf("encoding %d is copied although it is damaged", i)
+		}
+	}
+}
+
+func TestOnlyStandardFramesAreKeptAndOnlyAtTheirLevel(t *testing.T) {
+	inv.Covers(t, "INV-W15", "INV-O8")
+	plain := compressiontest.MakeRecords(30)
+	header := encode(-1, make([]kmsg.Record, 30)...)[:HeaderBytes]
+	standard := compressiontest.ListStandard(plain)
+	for _, hasLevel := range []bool{false, true} {
+		im := newImporter(new(int))
+		im.AllowsVerbatim = hasLevel
+		for i, f := range append(standard, compressiontest.ListNonstandard(plain)...) {
+			stored, err := im.Import(seal(append(set(header, offAttributes+1, byte(f.Codec)), f.Data...)), Target{})
+			h, _ := batch.ParseHeader(stored)
+			if want := hasLevel && i < len(standard); err != nil || h.IsVerbatim() != want {
+				t.Errorf("%s is verbatim: %t, want %t: %v", f.Name, h.IsVerbatim(), want, err)
+			} else if got := export(t, stored)[HeaderBytes:]; !bytes.Equal(got, plain) {
+				t.Errorf("%s has the records %x, want %x", f.Name, got, plain)
+			}
+		}
+	}
+}
+
+func TestConvertedRecordsGetTheCodecOfTheProducerOrTheTopic(t *testing.T) {
 	pool, plain := NewCompressors(), encode(-1, makeLogRecords(500)...)
 	want, _ := consume(t, plain)
-	// By the producer's codec: gzip, snappy, lz4, zstd, and Java's snappy.
-	for accepted, codecs := range map[Codecs][]uint8{
-		{}:                      {codecGzip, codecGzip, codecGzip, codecGzip, codecGzip},
-		{LZ4: true}:             {codecGzip, codecLZ4, codecLZ4, codecGzip, codecLZ4},
-		{LZ4: true, Zstd: true}: {codecZstd, codecLZ4, codecLZ4, codecZstd, codecLZ4},
-	} {
-		for i, sent := range compressAll(plain) {
-			stored, h := store(t, sent)
+	for i, sent := range compressAll(plain) {
+		stored, h := store(t, sent)
+		for codecs, wantCodec := range map[Codecs]compression.Codec{
+			{}:                          compression.None,
+			{Declared: compression.LZ4}: compression.LZ4,
+			{OfProducer: AllCodecs}:     compression.Codec(sent[offAttributes+1]),
+		} {
 			out := export(t, stored)
-			out = out[:pool.Compress(out, h, accepted)]
-			got, codec := consume(t, out)
-			if !reflect.DeepEqual(got, want) || codec != codecs[i] {
-				t.Errorf("encoding %d for %+v: codec %d, or the records differ", i, accepted, codec)
-			}
-			// Kafka returns the bytes that it was sent.
-			ratio := float64(len(out)) / float64(len(sent))
-			t.Logf("encoding %d for %+v: %.2f", i, accepted, ratio)
-			if ratio > 1.2 {
-				t.Errorf("encoding %d for %+v: %d bytes were sent, and %d fetched", i, accepted, len(sent), len(out))
+			got, codec := consume(t, out[:pool.Compress(out, codecs.Choose(h, stored))])
+			if !slices.Equal(got, want) || codec != uint8(wantCodec) {
+				t.Errorf("encoding %d for %+v: got the codec %d or other records, want %s", i, codecs, codec, wantCodec)
 			}
 		}
 	}
@@ -86,9 +125,8 @@ func TestRecordsThatHardlyShrinkLeaveUncompressed(t *testing.T) {
 	}
 	for i, sent := range append(compressAll(encode(-1, random...)), encode(-1, makeLogRecords(500)...)) {
 		stored, h := store(t, sent)
-		out := export(t, stored)
-		if size := Compressors(nil).Compress(out, h, Codecs{}); size != len(out) { // it needs no compressor
-			t.Errorf("encoding %d has shrunk from %d to %d bytes", i, len(out), size)
+		if got := (Codecs{AllCodecs, compression.LZ4}).Choose(h, stored); got != compression.None {
+			t.Errorf("encoding %d gets %s, want no codec", i, got)
 		}
 	}
 }
@@ -96,11 +134,10 @@ func TestRecordsThatHardlyShrinkLeaveUncompressed(t *testing.T) {
 // A compacted batch with append times becomes several Kafka batches, and a cut one can be tiny.
 func TestEachExportedBatchIsCompressedOnlyIfItShrinks(t *testing.T) {
 	large, tiny := encode(-1, makeLogRecords(100)...), encode(-1, samples[0])
-	_, h := store(t, compressAll(large)[0])
 	pool := NewCompressors()
 	compress := func(b []byte) []byte {
 		b = bytes.Clone(b)
-		return b[:pool.Compress(b, h, Codecs{})]
+		return b[:pool.Compress(b, compression.Gzip)]
 	}
 	if !bytes.Equal(compress(tiny), tiny) || len(compress(large)) >= len(large) {
 		t.Error("the tiny batch has changed, or the large one has not shrunk")
@@ -115,14 +152,14 @@ func TestEachExportedBatchIsCompressedOnlyIfItShrinks(t *testing.T) {
 
 func BenchmarkCompress(b *testing.B) {
 	plain := encode(-1, makeLogRecords(500)...)
-	for name, m := range map[string]method{"gzip-fast": fastGzip, "gzip": denseGzip, "lz4": fastLZ4, "zstd": denseZstd} {
-		b.Run(name, func(b *testing.B) {
+	for codec := compression.Gzip; codec <= compression.Zstd; codec++ {
+		b.Run(codec.String(), func(b *testing.B) {
 			var c compressor
 			work := make([]byte, len(plain))
 			b.SetBytes(int64(len(plain)))
 			for b.Loop() {
 				copy(work, plain)
-				c.compressBatch(work, m)
+				c.compressBatch(work, codec)
 			}
 		})
 	}

@@ -16,6 +16,7 @@ import (
 	"github.com/malachilog/malachi/services/api/rpc/decompress"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/batch/compression"
 )
 
 // Target says where a Kafka batch goes.
@@ -74,6 +75,8 @@ type Importer struct {
 	Reserve func(bytes int) error
 	// Borrow returns a buffer that stays valid while the Importer is used.
 	Borrow func(bytes int) []byte
+	// AllowsVerbatim means that the cluster has storage.LevelVerbatimBatches.
+	AllowsVerbatim bool
 	// Now is the time of records without a timestamp.
 	Now storage.Time
 	// Decoded counts the uncompressed bytes so far, including those of refused batches.
@@ -83,8 +86,9 @@ type Importer struct {
 	// Keys checks the keys of the batches. The caller sets it for each one.
 	Keys partition.Check
 
-	buffer []byte
-	record batch.Record
+	buffer     []byte
+	isOneFrame bool // package compression has filled the buffer
+	record     batch.Record
 }
 
 // Import converts exactly one Kafka batch. The result shares no memory with it, and is compressed
@@ -98,7 +102,7 @@ func (im *Importer) Import(b []byte, to Target) ([]byte, error) {
 		(!transactional || to.StagedBy.IsZero()) {
 		return nil, invalid("a transactional batch needs a producer ID, and a request with its transactional ID")
 	}
-	be, codec := binary.BigEndian, b[offAttributes+1]&codecMask
+	be, codec := binary.BigEndian, compression.Codec(b[offAttributes+1]&codecMask)
 	payload, err := im.decompress(codec, b[HeaderBytes:])
 	if err != nil {
 		return nil, err
@@ -111,29 +115,33 @@ func (im *Importer) Import(b []byte, to Target) ([]byte, error) {
 	if to.Pinned {
 		options.Slice = partition.WidestSlice(to.Partition)
 	}
+	sum, err := im.inspect(src, IsIdempotent(b))
+	if err != nil {
+		return nil, err
+	}
 	if IsIdempotent(b) {
-		var sum uint32
-		if err := src.forEach(func(r *batch.Record) error {
-			sum = crc32.Update(crc32.Update(sum, castagnoli, r.Key), castagnoli, r.Value)
-			return nil
-		}); err != nil {
-			return nil, err
-		}
 		options.Kafka, options.Producer = true, to.deriveID(b[offProducer:offEpoch])
 		options.Epoch = uint32(be.Uint16(b[offEpoch:]))
 		options.Sequence = uint64(sum)<<32 | uint64(be.Uint32(b[offSequence:]))
 		keyless = batch.KeylessPosition(options.Producer, options.Sequence)
 	}
-	if codec == codecNone {
-		return im.build(new(workspace), src, options, keyless)
+	// The second copy is for compressing, validating or splitting it.
+	if err := im.Reserve(2 * (batch.HeaderSize + src.maxStoredBytes())); err != nil {
+		return nil, err
 	}
-	options.Codec = batch.CodecS2
-	if codec == codecZstd || codec == codecGzip {
-		options.Codec = batch.CodecZstd // the producer prefers size to speed
+	if codec == compression.None {
+		return new(workspace).build(src, options, keyless)
 	}
+	var verbatim batch.VerbatimBuilder
+	section := batch.Section{Records: uint32(src.count), BaseMillis: src.firstTime, Codec: codec, Data: b[HeaderBytes:]}
+	if im.AllowsVerbatim && im.isOneFrame && verbatim.Add(section, payload) {
+		return verbatim.Build(options, keyless)
+	}
+	// A batch that is valid but not standard is rebuilt, so that every consumer can read it.
+	options.Codec = batch.CodecLike(codec)
 	w := workspaces.Get().(*workspace)
 	defer workspaces.Put(w)
-	out, err := im.build(w, src, options, keyless)
+	out, err := w.build(src, options, keyless)
 	return bytes.Clone(out), err
 }
 
@@ -162,18 +170,9 @@ func (b *checkBudget) allows(r *batch.Record) bool {
 	return true
 }
 
-// build returns a batch that aliases w.
-func (im *Importer) build(w *workspace, src source, o batch.Options, keyless storage.Position) ([]byte, error) {
-	if src.count > len(src.payload) {
-		return nil, errMalformed
-	}
-	size := len(src.payload) + src.count*binary.MaxVarintLen64 // only a time delta can grow
-	// The second copy is for compressing or splitting it.
-	if err := im.Reserve(2 * (batch.HeaderSize + size)); err != nil {
-		return nil, err
-	}
-	w.builder.Reset()
-	w.builder.Grow(size)
+// inspect checks the encoding, the times and the keys of the records. It returns the checksum of
+// their keys and values if that is needed.
+func (im *Importer) inspect(src source, needsSum bool) (sum uint32, _ error) {
 	im.Keyless = 0
 	budget := checkBudget(freeChecks * bytesPerCheck)
 	err := src.forEach(func(r *batch.Record) error {
@@ -182,8 +181,19 @@ func (im *Importer) build(w *workspace, src source, o batch.Options, keyless sto
 		} else if !r.Tombstone && budget.allows(r) {
 			im.Keys.Add(r.Key, src.partition)
 		}
-		return w.builder.Add(r, keyless)
+		if needsSum {
+			sum = crc32.Update(crc32.Update(sum, castagnoli, r.Key), castagnoli, r.Value)
+		}
+		return nil
 	})
+	return sum, err
+}
+
+// build returns a batch that aliases w.
+func (w *workspace) build(src source, o batch.Options, keyless storage.Position) ([]byte, error) {
+	w.builder.Reset()
+	w.builder.Grow(src.maxStoredBytes())
+	err := src.forEach(func(r *batch.Record) error { return w.builder.Add(r, keyless) })
 	switch {
 	case errors.Is(err, batch.ErrFull):
 		return nil, storage.LimitBatch.Exceeded(0)
@@ -236,6 +246,9 @@ type source struct {
 	record     *batch.Record // receives each record in turn
 	reserve    func(bytes int) error
 }
+
+// maxStoredBytes bounds the records in a rebuilt batch, in which only a time delta can grow.
+func (s source) maxStoredBytes() int { return len(s.payload) + s.count*binary.MaxVarintLen64 }
 
 // forEach visits the records. Each is valid only during its visit.
 func (s source) forEach(visit func(*batch.Record) error) error {

@@ -1,5 +1,6 @@
-// Package records converts between Kafka's record batches (magic 2) and Malachi's batches, so that
-// only one format is stored. It does no I/O and starts no goroutines.
+// Package records converts between Kafka's record batches (magic 2) and Malachi's batches. The
+// records of a compressed batch normally pass through unchanged, in a verbatim batch. The package
+// does no I/O and starts no goroutines.
 package records
 
 import (

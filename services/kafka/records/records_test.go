@@ -17,6 +17,7 @@ import (
 	"github.com/malachilog/malachi/services/api/rpc/decompress"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/batch/compression"
 )
 
 var decoders = decompress.NewPool()
@@ -24,7 +25,7 @@ var decoders = decompress.NewPool()
 func newImporter(reserved *int) *Importer {
 	return &Importer{
 		Decoders: decoders, Borrow: func(n int) []byte { return make([]byte, n) },
-		Reserve: func(n int) error { *reserved += n; return nil },
+		Reserve: func(n int) error { *reserved += n; return nil }, AllowsVerbatim: true,
 	}
 }
 
@@ -122,7 +123,8 @@ func TestBadBatchesAreRefused(t *testing.T) {
 		ErrTimestamp:          {encode(7, kmsg.Record{TimestampDelta64: 1 << 50})},
 		batch.ErrUnknownCodec: {seal(set(good, 22, 5))},
 		storage.ErrInvalid: {
-			encode(7), slices.Concat(good, good), seal(set(good, 22, flagControl)), seal(set(good, 22, codecLZ4)),
+			encode(7), slices.Concat(good, good), seal(set(good, 22, flagControl)),
+			seal(set(good, 22, byte(compression.LZ4))),
 			seal(set(good, offSequence, 0x80)), seal(slices.Concat(good, []byte{0})),
 		},
 		storage.ErrTooLarge: {
@@ -166,6 +168,9 @@ func TestClientReadsExportedOffsetsAndSkipsTheMarker(t *testing.T) {
 func FuzzImport(f *testing.F) {
 	for i, b := range append(compressAll(encode(7, samples...)), encode(7, samples...), encode(-1, samples...)) {
 		f.Add(b, i%2 == 0)
+	}
+	for _, b := range compressAll(encode(7, makeLogRecords(5)...)) {
+		f.Add(b, true)
 	}
 	f.Fuzz(func(t *testing.T, b []byte, pinned bool) {
 		stored, err := newImporter(new(int)).Import(seal(bytes.Clone(b)), Target{Pinned: pinned})

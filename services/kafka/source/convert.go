@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"runtime"
 	"slices"
+	"sync/atomic"
 
 	"github.com/cespare/xxhash/v2"
 	"github.com/klauspost/compress/zstd"
@@ -53,6 +54,9 @@ type Converted struct {
 
 // Converters decodes pages. It is safe for concurrent use.
 type Converters struct {
+	// AllowsVerbatim is set once the mirrors' cluster has storage.LevelVerbatimBatches.
+	AllowsVerbatim atomic.Bool
+
 	idle     chan *converter
 	large    chan struct{}
 	decoders decompress.Pool
@@ -129,7 +133,8 @@ func (pool *Converters) Convert(page *Page, partition int32, step copier.Step, n
 	c.builder.Reset()
 	w := &writer{
 		Converted: out, builder: &c.builder, built: c.built, partition: partition, step: step, base: step.From,
-		maxBytes: maxGrowth*page.Bytes() + spareBytes,
+		maxBytes: maxGrowth*page.Bytes() + spareBytes, allowsVerbatim: pool.AllowsVerbatim.Load(),
+		verbatim: batch.VerbatimBuilder{RefusesLarge: true}, // such a record gets a batch of its own
 	}
 	page.forEachBatch(func(b *kafkaBatch) bool {
 		if b.end <= w.Fetched.End {
@@ -173,6 +178,11 @@ type writer struct {
 	step      copier.Step
 	maxBytes  int
 
+	allowsVerbatim bool
+	// The open batch is either in builder or in verbatim.
+	verbatim    batch.VerbatimBuilder
+	verbatimEnd int64 // the offset after the last Kafka batch that verbatim has taken
+
 	base     int64 // of the open batch
 	codec    batch.Codec
 	bytes    int
@@ -188,8 +198,12 @@ func (w *writer) add(r *record, from *kafkaBatch, isLast bool) bool {
 	if r.offset < max(w.step.From, w.Fetched.End) {
 		return true
 	}
+	if r.offset == from.FirstOffset {
+		w.storeVerbatim(from)
+	}
+	isStored := r.offset < w.verbatimEnd
 	err := r.err
-	if err == nil {
+	if err == nil && !isStored {
 		err = w.store(r, from)
 	}
 	if err != nil {
@@ -202,16 +216,40 @@ func (w *writer) add(r *record, from *kafkaBatch, isLast bool) bool {
 	}
 	w.Fetched.End = r.offset + 1
 	// One Kafka batch alone can exceed the limit by far. The next fetch returns it again.
-	w.isCut = !isLast && w.bytes > w.maxBytes
+	w.isCut = !isLast && !isStored && w.bytes > w.maxBytes
 	if isLast || w.isCut { // a digest of every record would slow the copy; an earlier mark is valid too
 		w.Fetched.Last = MarkRecord(&r.Record, r.offset, r.millis)
 	}
 	return !w.isCut
 }
 
+// storeVerbatim stores a whole Kafka batch unchanged, if it can.
+func (w *writer) storeVerbatim(b *kafkaBatch) {
+	hasOwnTimes, hasAllOffsets := b.Attributes&flagAppendTime == 0, int64(b.NumRecords) == b.end-b.FirstOffset
+	if !w.allowsVerbatim || b.plain == nil || b.Magic != currentMagic || !hasOwnTimes || !hasAllOffsets {
+		return
+	}
+	isFull := w.verbatim.Records() > 0 && w.verbatim.Bytes()+len(b.plain) > targetBytes
+	if isFull || b.end-w.base > batch.MaxSpan {
+		w.flush(b.FirstOffset)
+	}
+	base := w.base
+	if w.builder.Records() > 0 { // their batch ends here, but only if this one is taken
+		base = b.FirstOffset
+	}
+	section := batch.Section{
+		Offset: uint32(b.FirstOffset - base), Records: uint32(b.NumRecords), BaseMillis: b.FirstTimestamp,
+		Codec: b.codec(), Data: b.Records,
+	}
+	if w.verbatim.Add(section, b.plain) {
+		w.flush(base)
+		w.verbatimEnd = b.end
+	}
+}
+
 func (w *writer) store(r *record, from *kafkaBatch) error {
 	isFull := w.builder.Records() > 0 && w.builder.Bytes()+r.Bytes() > targetBytes
-	if isFull || r.IsLarge() || r.offset-w.base >= batch.MaxSpan {
+	if isFull || w.verbatim.Records() > 0 || r.IsLarge() || r.offset-w.base >= batch.MaxSpan {
 		w.flush(r.offset)
 	}
 	err := w.builder.AddCopied(&r.Record, w.partition, storage.Offset(r.offset))
@@ -222,11 +260,8 @@ func (w *writer) store(r *record, from *kafkaBatch) error {
 	if err != nil {
 		return err
 	}
-	switch from.Attributes & codecMask {
-	case codecGzip, codecZstd: // the producer prefers size to speed
-		w.codec = batch.CodecZstd
-	case codecSnappy, codecLZ4:
-		w.codec = batch.CodecS2
+	if codec := batch.CodecLike(from.codec()); codec != batch.CodecNone {
+		w.codec = codec
 	}
 	w.hasLarge = w.hasLarge || r.Bytes() > targetBytes
 	if r.IsLarge() { // older clients cannot read its batch
@@ -248,19 +283,27 @@ func (w *writer) refuse(span copier.Span, cause error) {
 func (w *writer) flush(end int64) {
 	for w.base < end {
 		next := w.base + min(end-w.base, batch.MaxSpan)
-		plain := w.builder.Bytes()
-		built, err := w.builder.Build(w.built[:0], batch.SparseOptions{
-			Base: storage.Offset(w.base), End: storage.End(next), Codec: w.codec,
-		})
+		built, err := w.build(next)
 		if err != nil {
 			panic(fmt.Sprintf("source: the span %d to %d of checked records is invalid: %v", w.base, next, err))
 		}
-		// Build needs room for the uncompressed records, which a waiting batch must not keep.
-		w.Batches = append(w.Batches, Batch{bytes.Clone(built), plain, w.base})
-		w.built, w.bytes = built, w.bytes+len(built)
+		w.Batches = append(w.Batches, built)
+		w.bytes += len(built.Data)
 		w.builder.Reset()
 		w.base, w.codec = next, batch.CodecNone
 	}
+}
+
+// build returns the open batch. The builders have spare room, which a waiting batch must not keep.
+func (w *writer) build(end int64) (_ Batch, err error) {
+	base := storage.Offset(w.base)
+	if w.verbatimEnd > w.base {
+		plain := w.verbatim.Bytes()
+		data, err := w.verbatim.BuildCopied(w.partition, base, uint32(end-w.base))
+		return Batch{bytes.Clone(data), plain, w.base}, err
+	}
+	w.built, err = w.builder.Build(w.built[:0], batch.SparseOptions{Base: base, End: storage.End(end), Codec: w.codec})
+	return Batch{bytes.Clone(w.built), w.builder.Bytes(), w.base}, err
 }
 
 // BuildUnused returns the empty batches that cover a span.

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"encoding/binary"
 	"errors"
+	"fmt"
 	"hash/crc32"
 	"io"
 	"math/rand/v2"
@@ -19,11 +20,14 @@ import (
 	"github.com/twmb/franz-go/pkg/kbin"
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
+	"pgregory.net/rapid"
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/internal/core/mirror/copier"
 	"github.com/malachilog/malachi/services/kafka/records"
 	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/batch/compression"
+	"github.com/malachilog/malachi/storage/batch/compression/compressiontest"
 )
 
 // encodeRecords returns n records with the same value, and without keys.
@@ -36,22 +40,22 @@ func encodeRecords(n int32, value []byte) (out []byte) {
 }
 
 // newPage returns a page with a batch of n records at offset 0.
-func newPage(codec int16, n int32, records []byte) *Page {
+func newPage(codec compression.Codec, n int32, records []byte) *Page {
 	b := (&kmsg.RecordBatch{
-		Magic: 2, Attributes: codec, LastOffsetDelta: n - 1, NumRecords: n, Records: records,
+		Magic: 2, Attributes: int16(codec), LastOffsetDelta: n - 1, NumRecords: n, Records: records,
 	}).AppendTo(nil)
 	binary.BigEndian.PutUint32(b[offLength:], uint32(len(b)-lengthEnd))
 	binary.BigEndian.PutUint32(b[offMagic+1:], crc32.Checksum(b[offAttributes:], castagnoli))
 	return &Page{batches: b}
 }
 
-func compressStream(t *testing.T, codec int16, plain []byte) []byte {
+func compressStream(t *testing.T, codec compression.Codec, plain []byte) []byte {
 	var out bytes.Buffer
 	var w io.WriteCloser
 	switch codec {
-	case codecGzip:
+	case compression.Gzip:
 		w = gzip.NewWriter(&out)
-	case codecLZ4:
+	case compression.LZ4:
 		w = lz4.NewWriter(&out)
 	default:
 		w, _ = zstd.NewWriter(&out, zstd.WithEncoderConcurrency(1)) // the option is valid
@@ -110,13 +114,13 @@ func TestEveryCodecIsConverted(t *testing.T) {
 	for _, n := range []int32{3, 1000} { // the second exceeds a converter's own buffer
 		plain := encodeRecords(n, value)
 		for name, page := range map[string]*Page{
-			"none":      newPage(codecNone, n, plain),
-			"gzip":      newPage(codecGzip, n, compressStream(t, codecGzip, plain)),
-			"snappy":    newPage(codecSnappy, n, s2.EncodeSnappy(nil, plain)),
-			"xerial":    newPage(codecSnappy, n, xerial.Encode(nil, plain)),
-			"lz4":       newPage(codecLZ4, n, compressStream(t, codecLZ4, plain)),
-			"zstd":      newPage(codecZstd, n, compressStream(t, codecZstd, plain)),
-			"wide zstd": newPage(codecZstd, n, frameWide(plain)),
+			"none":      newPage(compression.None, n, plain),
+			"gzip":      newPage(compression.Gzip, n, compressStream(t, compression.Gzip, plain)),
+			"snappy":    newPage(compression.Snappy, n, s2.EncodeSnappy(nil, plain)),
+			"xerial":    newPage(compression.Snappy, n, xerial.Encode(nil, plain)),
+			"lz4":       newPage(compression.LZ4, n, compressStream(t, compression.LZ4, plain)),
+			"zstd":      newPage(compression.Zstd, n, compressStream(t, compression.Zstd, plain)),
+			"wide zstd": newPage(compression.Zstd, n, frameWide(plain)),
 		} {
 			t.Run(name, func(t *testing.T) { convertAll(t, page, n, value) })
 		}
@@ -127,18 +131,19 @@ func TestBatchThatCompressesWorseHereIsConvertedInParts(t *testing.T) {
 	// The source stores the value once, whereas each sparse batch has room for only one.
 	value := make([]byte, 300<<10)
 	_, _ = rand.NewChaCha8([32]byte{}).Read(value) // it cannot fail
-	convertAll(t, newPage(codecZstd, 30, compressStream(t, codecZstd, encodeRecords(30, value))), 30, value)
+	frame := compressStream(t, compression.Zstd, encodeRecords(30, value))
+	convertAll(t, newPage(compression.Zstd, 30, frame), 30, value)
 }
 
 func TestUnreadableBatchesAreRefusedAtTheirStart(t *testing.T) {
 	// An old compressed message has the offset of its last record.
-	old := append(kbin.AppendInt32(kbin.AppendInt64(nil, 9), 6), 0, 0, 0, 0, 1, codecGzip)
-	bomb := compressStream(t, codecZstd, make([]byte, maxPlainBytes+1))
+	old := append(kbin.AppendInt32(kbin.AppendInt64(nil, 9), 6), 0, 0, 0, 0, 1, byte(compression.Gzip))
+	bomb := compressStream(t, compression.Zstd, make([]byte, maxPlainBytes+1))
 	for want, page := range map[string]*Page{
 		"is malformed":           {batches: old},
-		"exceeds 64 MiB":         newPage(codecZstd, 1, bomb),
-		"after decompression":    newPage(codecSnappy, 1, binary.AppendUvarint(nil, 1<<30)),
-		"cannot be decompressed": newPage(codecGzip, 1, []byte("this is not gzip")),
+		"exceeds 64 MiB":         newPage(compression.Zstd, 1, bomb),
+		"after decompression":    newPage(compression.Snappy, 1, binary.AppendUvarint(nil, 1<<30)),
+		"cannot be decompressed": newPage(compression.Gzip, 1, []byte("this is not gzip")),
 	} {
 		c := NewConverters().Convert(page, 0, copier.Step{Check: copier.NoMark}, 0)
 		if c.Refusal == nil || !strings.Contains(c.Refusal.Error(), want) || c.Fetched.End != 0 {
@@ -159,7 +164,7 @@ func TestTruncatedBatchIsLeftForTheNextFetch(t *testing.T) {
 
 func TestListContinuesWithinABatch(t *testing.T) {
 	const n = maxEntries + 5
-	pool, page := NewConverters(), newPage(codecNone, n, encodeRecords(n, nil))
+	pool, page := NewConverters(), newPage(compression.None, n, encodeRecords(n, nil))
 	for from, want := range map[int64]int64{0: maxEntries, maxEntries: n} {
 		entries, next, err := pool.List(page, from)
 		if err != nil || next != want || int64(len(entries)) != want-from {
@@ -168,8 +173,8 @@ func TestListContinuesWithinABatch(t *testing.T) {
 	}
 }
 
-func appendMessage(dst []byte, offset int64, magic, codec byte, value []byte) []byte {
-	body := []byte{magic, codec}
+func appendMessage(dst []byte, offset int64, magic byte, codec compression.Codec, value []byte) []byte {
+	body := []byte{magic, byte(codec)}
 	if magic == 1 {
 		body = kbin.AppendInt64(body, 1234)
 	}
@@ -181,10 +186,11 @@ func appendMessage(dst []byte, offset int64, magic, codec byte, value []byte) []
 func TestOldFormatsAreReadAsFranzGoReadsThem(t *testing.T) {
 	value := []byte("value")
 	for magic, first := range []int64{1, 0} { // compressed offsets are absolute, and then relative
-		inner := appendMessage(nil, first, byte(magic), codecNone, value)
-		inner = appendMessage(inner, first+1, byte(magic), codecNone, value)
-		page := &Page{batches: appendMessage(nil, 0, byte(magic), codecNone, value)}
-		page.batches = appendMessage(page.batches, 2, byte(magic), codecGzip, compressStream(t, codecGzip, inner))
+		inner := appendMessage(nil, first, byte(magic), compression.None, value)
+		inner = appendMessage(inner, first+1, byte(magic), compression.None, value)
+		page := &Page{batches: appendMessage(nil, 0, byte(magic), compression.None, value)}
+		page.batches = appendMessage(page.batches, 2, byte(magic), compression.Gzip,
+			compressStream(t, compression.Gzip, inner))
 		convertAll(t, page, 3, value)
 
 		want, _ := kgo.ProcessFetchPartition(kgo.ProcessFetchPartitionOpts{Offset: 2},
@@ -222,4 +228,60 @@ func TestOnlyAMarkerOrAnAbortedRecordContradictsAMissingRecord(t *testing.T) {
 			t.Errorf("%s: found %+v", name, found)
 		}
 	}
+}
+
+// describeCopies checks that the batches of partition 3 cover a span. It lists their records, and
+// counts those in verbatim batches.
+func describeCopies(t *testing.T, c Converted, from int64) (all []string, verbatim uint32) {
+	for _, b := range c.Batches {
+		h, err := batch.CheckCopied(b.Data, 3)
+		if err != nil || int64(h.Base) != from {
+			t.Fatalf("got a batch at offset %d, want %d: %v", h.Base, from, err)
+		}
+		from = int64(h.End())
+		if h.IsVerbatim() {
+			verbatim += h.Kept
+		}
+		var d batch.Decoder
+		d.Open(b.Data)
+		for r := new(batch.Record); d.Next(r); {
+			all = append(all, fmt.Sprintf("%d %s %d %q", d.Offset(), d.ID(r), r.Time, r.Value))
+		}
+	}
+	if from != c.Fetched.End {
+		t.Fatalf("the batches end at offset %d, want %d", from, c.Fetched.End)
+	}
+	return all, verbatim
+}
+
+func TestVerbatimCopiesHaveTheSameRecordsAndOffsets(t *testing.T) {
+	inv.Covers(t, "INV-B5")
+	const n = 10
+	plain := compressiontest.MakeRecords(n)
+	standard := compressiontest.ListStandard(plain)
+	frames := slices.Concat(standard, compressiontest.ListNonstandard(plain), []compressiontest.Frame{{Data: plain}})
+	rebuilding, keeping := NewConverters(), NewConverters()
+	keeping.AllowsVerbatim.Store(true)
+	rapid.Check(t, func(rt *rapid.T) {
+		step := copier.Step{From: rapid.Int64Range(0, 1).Draw(rt, "from"), Check: copier.NoMark}
+		page, offset, wantVerbatim := new(Page), int64(0), uint32(0)
+		for _, i := range rapid.SliceOfN(rapid.IntRange(0, len(frames)-1), 1, 6).Draw(rt, "frames") {
+			offset += rapid.SampledFrom([]int64{0, 1, batch.MaxSpan - 5, 3 * batch.MaxSpan}).Draw(rt, "gap")
+			page.batches = append(kbin.AppendInt64(page.batches, offset),
+				newPage(frames[i].Codec, n, frames[i].Data).batches[offLength:]...)
+			if i < len(standard) && offset >= step.From {
+				wantVerbatim += n
+			}
+			offset += n
+		}
+		kept, rebuilt := keeping.Convert(page, 3, step, 0), rebuilding.Convert(page, 3, step, 0)
+		got, verbatim := describeCopies(t, kept, step.From)
+		want, early := describeCopies(t, rebuilt, step.From)
+		if !slices.Equal(got, want) || kept.Fetched != rebuilt.Fetched {
+			rt.Fatalf("got %q and %+v, want %q and %+v", got, kept.Fetched, want, rebuilt.Fetched)
+		}
+		if verbatim < wantVerbatim || early > 0 {
+			rt.Fatalf("%d records are verbatim, and %d below the level; want %d and 0", verbatim, early, wantVerbatim)
+		}
+	})
 }

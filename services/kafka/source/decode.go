@@ -20,6 +20,7 @@ import (
 	"github.com/malachilog/malachi/services/api/rpc/decompress"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/batch/compression"
 )
 
 // The layout and the attributes of a Kafka batch.
@@ -29,15 +30,6 @@ const (
 
 	codecMask                                      = 7
 	flagAppendTime, flagTransactional, flagControl = 1 << 3, 1 << 4, 1 << 5
-)
-
-// Kafka's compression codecs.
-const (
-	codecNone = iota
-	codecGzip
-	codecSnappy
-	codecLZ4
-	codecZstd
 )
 
 const (
@@ -69,7 +61,11 @@ type kafkaBatch struct {
 	// hadNoRecord means that none of its offsets has ever had a committed record. That is not true
 	// of the markers without a producer, which a Malachi source sends for any unused offset.
 	hadNoRecord bool
+	// plain is set while its records are visited, unless only a lenient decoder can read them.
+	plain []byte
 }
+
+func (b *kafkaBatch) codec() compression.Codec { return compression.Codec(b.Attributes & codecMask) }
 
 // forEachBatch visits the whole batches of a page while visit returns true.
 func (p *Page) forEachBatch(visit func(*kafkaBatch) bool) {
@@ -130,14 +126,19 @@ func isAbortMarker(records []byte) bool {
 
 // decompress returns a batch's records, which are valid until release is called.
 func (c *converter) decompress(b *kafkaBatch) (plain []byte, release func(), _ error) {
-	codec, release := b.Attributes&codecMask, func() {}
-	if codec == codecNone {
+	codec, release := b.codec(), func() {}
+	if codec == compression.None {
+		b.plain = b.Records
 		return b.Records, release, nil
 	}
 	if c.buffer == nil {
 		c.buffer = make([]byte, keptBytes)
 	}
 	out := c.buffer
+	if n, err := codec.Decode(out, b.Records); err == nil {
+		b.plain = out[:n]
+		return b.plain, release, nil
+	}
 	size, err := c.measure(codec, b.Records, out)
 	if err == nil && size > keptBytes && size <= maxPlainBytes {
 		c.pool.large <- struct{}{} // it is held only for CPU work
@@ -154,12 +155,14 @@ func (c *converter) decompress(b *kafkaBatch) (plain []byte, release func(), _ e
 }
 
 // measure returns the uncompressed size of data, and decompresses it into out if it fits.
-func (c *converter) measure(codec int16, data, out []byte) (size int64, _ error) {
-	if codec > codecZstd {
+func (c *converter) measure(codec compression.Codec, data, out []byte) (size int64, _ error) {
+	if codec > compression.Zstd {
 		return 0, batch.ErrUnknownCodec
 	}
-	if codec != codecSnappy {
-		names := [...]string{codecGzip: decompress.Gzip, codecLZ4: decompress.LZ4, codecZstd: decompress.Zstd}
+	if codec != compression.Snappy {
+		names := [...]string{
+			compression.Gzip: decompress.Gzip, compression.LZ4: decompress.LZ4, compression.Zstd: decompress.Zstd,
+		}
 		size, err := c.pool.decoders.Measure(names[codec], data, out, maxPlainBytes)
 		if errors.Is(err, zstd.ErrWindowSizeExceeded) || errors.Is(err, zstd.ErrDecoderSizeExceeded) {
 			return c.decodeWide(data, out)

@@ -51,7 +51,7 @@ func parseLegacy(data []byte) kafkaBatch {
 	b.MaxTimestamp = m.millis
 	b.NumRecords = 1 // or more
 	b.Records = data
-	if b.Attributes&codecMask != codecNone {
+	if b.Attributes&codecMask != 0 {
 		b.Records = m.value
 	}
 	return b
@@ -65,7 +65,7 @@ func forEachMessage(b *kafkaBatch, plain []byte, now storage.Time, visit func(r 
 		if err != nil {
 			return err
 		}
-		if m.offset <= last || m.offset >= b.end || m.attributes&codecMask != codecNone {
+		if m.offset <= last || m.offset >= b.end || m.attributes&codecMask != 0 {
 			return errMalformed
 		}
 		last = m.offset

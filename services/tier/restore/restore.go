@@ -340,6 +340,8 @@ func (s *Service) planGathered(
 // levelOfTopic returns the feature level that a topic's segment entries and settings need.
 func levelOfTopic(m *manifest.Topic) storage.Level {
 	switch {
+	case m.Overrides.NeedsLevelCodecs():
+		return storage.LevelTopicCodecs
 	case m.Overrides.OwnTombstones:
 		return storage.LevelOwnTombstones
 	case m.Compaction.NeedsLevelRequests() || m.Partitions.Misfits != 0:

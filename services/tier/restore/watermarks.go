@@ -60,9 +60,9 @@ type history struct {
 	newest *watermark.Watermark
 	// chosen is the watermark of Options.CompleteTime, or nil.
 	chosen *watermark.Watermark
-	// needsLevel means that the source has reached the level of watermarks. It is only exact if
-	// this cluster has not.
-	needsLevel bool
+	// level is the feature level that the source's objects need. It is only exact if this cluster
+	// has a lower one.
+	level storage.Level
 	// isCopy means that this cluster copies one of its own topics.
 	isCopy bool
 }
@@ -77,14 +77,18 @@ func (s *Service) readHistory(
 	if h.refs, err = manifest.ListWatermarks(ctx, h.bucket, cluster, listedWatermarks); err != nil {
 		return nil, err
 	}
-	h.needsLevel = len(h.refs) > 0
-	if !h.needsLevel && s.topics.CachedState().Level < storage.LevelWatermarks {
-		// The source may have been lost before its first watermark, or this is a copy that lags.
+	if len(h.refs) > 0 {
+		h.level = storage.LevelWatermarks
+	}
+	if s.topics.CachedState().Level < storage.LevelVerbatimBatches {
+		// Watermarks do not show a later level, and the source may have been lost before the first.
 		source, err := s.readPolicies(ctx, url, cluster)
 		if err != nil && !isUnusable(err) {
 			return nil, err
 		}
-		h.needsLevel = err == nil && source.state.Level >= storage.LevelWatermarks
+		if err == nil && source.state.Level >= storage.LevelWatermarks {
+			h.level = min(source.state.Level, storage.LevelVerbatimBatches)
+		}
 	}
 	acceptAny := func(*watermark.Watermark) bool { return true }
 	h.newest, err = h.findNewest(ctx, storage.Never, acceptAny)
@@ -96,13 +100,13 @@ func (s *Service) readHistory(
 }
 
 // findLevel returns the feature level that the source's objects need. A cluster that writes
-// watermarks also writes segments and large records that older versions cannot read, and no
+// watermarks also writes segments and batches that older versions cannot read, and no
 // manifest says which topics have them. h may be nil.
 func (h *history) findLevel() storage.Level {
-	if h == nil || !h.needsLevel {
+	if h == nil {
 		return 0
 	}
-	return storage.LevelWatermarks
+	return h.level
 }
 
 func isUnusable(err error) bool {

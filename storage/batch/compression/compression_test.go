@@ -33,7 +33,7 @@ func TestStandardFramesFillABufferExactly(t *testing.T) {
 }
 
 func TestNonstandardFramesAreRefused(t *testing.T) {
-	inv.Covers(t, "INV-W13")
+	inv.Covers(t, "INV-W15")
 	plain := compressiontest.MakeRecords(30)
 	for _, f := range compressiontest.ListNonstandard(plain) {
 		if _, err := decodeStandard(f.Codec, f.Data, len(plain)); err == nil {

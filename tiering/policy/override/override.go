@@ -103,6 +103,12 @@ type Set struct {
 	// OwnTombstones makes NameTombstones replace the policy's tombstone retention in a compacted
 	// topic. AfterDeclaring sets it.
 	OwnTombstones bool
+	// KafkaCodecs means that the consumers have the codecs that their libraries normally include.
+	// From storage.LevelTopicCodecs, a new partitioned topic has it.
+	KafkaCodecs bool
+	// OwnCompression means that all consumers have the codecs that NameCompression asks for.
+	// AfterDeclaring sets it.
+	OwnCompression bool
 }
 
 // IsZero reports whether nothing is overridden.
@@ -113,6 +119,7 @@ func (s Set) KeepsLike(other Set) bool {
 	sameLag := s.Declared.CompactionLag() == other.Declared.CompactionLag()
 	sameTombstones := !s.OwnTombstones || !s.changesTombstones(other)
 	s.Declared, s.KafkaSizes = other.Declared, other.KafkaSizes
+	s.KafkaCodecs, s.OwnCompression = other.KafkaCodecs, other.OwnCompression
 	return sameLag && sameTombstones && s == other
 }
 
@@ -149,17 +156,25 @@ func (s Set) With(changes map[string]string) (_ Set, err error) {
 	if s.Declared.Find(NameTombstones) == "" {
 		s.OwnTombstones = false
 	}
+	if !s.hasCompression() {
+		s.OwnCompression = false
+	}
 	return s, nil
 }
 
-// AfterDeclaring completes s, which is before.With(changes), for a request at a feature level. Two
+// AfterDeclaring completes s, which is before.With(changes), for a request at a feature level. Some
 // settings were only stored at earlier levels, and raising the level must not make them apply:
 //
 //   - A size applies once it is declared again. It could refuse the batches of a running producer,
 //     or stop older consumers.
 //   - A retention of tombstones applies once its value changes. It deletes records, and tools
 //     repeat their declarations without anyone deciding so.
+//   - A compression applies to all consumers once its value changes. Some could lack its codec.
 func (s Set) AfterDeclaring(before Set, changes map[string]string, level storage.Level) Set {
+	changesCompression := s.Declared.Find(NameCompression) != before.Declared.Find(NameCompression)
+	if changesCompression && level >= storage.LevelTopicCodecs {
+		s.OwnCompression = s.hasCompression()
+	}
 	if DeclaresSize(changes) && level >= storage.LevelLargeRecords {
 		s.KafkaSizes = true
 	}
@@ -168,6 +183,14 @@ func (s Set) AfterDeclaring(before Set, changes map[string]string, level storage
 	}
 	return s
 }
+
+// hasCompression reports whether NameCompression has a valid value.
+func (s Set) hasCompression() bool {
+	return slices.Contains(compressions, s.Declared.Find(NameCompression))
+}
+
+// NeedsLevelCodecs reports whether s needs storage.LevelTopicCodecs.
+func (s Set) NeedsLevelCodecs() bool { return s.KafkaCodecs || s.OwnCompression }
 
 // changesTombstones reports whether s has a value of NameTombstones that before does not have.
 func (s Set) changesTombstones(before Set) bool {
@@ -274,6 +297,7 @@ func (s Set) ToProto() *intrav1.TopicOverrides {
 	p := &intrav1.TopicOverrides{
 		Cleanup: uint32(s.Cleanup), FormerPartitions: s.FormerPartitions, Declared: string(s.Declared),
 		KafkaSizes: s.KafkaSizes, OwnTombstones: s.OwnTombstones,
+		KafkaCodecs: s.KafkaCodecs, OwnCompression: s.OwnCompression,
 	}
 	if s.Millis.IsSet {
 		p.Millis = new(s.Millis.Value)
@@ -293,5 +317,6 @@ func FromProto(p *intrav1.TopicOverrides) Set {
 		Cleanup: Cleanup(p.Cleanup), FormerPartitions: p.FormerPartitions, Declared: Declared(p.Declared),
 		Millis: Limit{p.Millis != nil, p.GetMillis()}, Bytes: Limit{p.Bytes != nil, p.GetBytes()},
 		KafkaSizes: p.KafkaSizes, OwnTombstones: p.OwnTombstones,
+		KafkaCodecs: p.KafkaCodecs, OwnCompression: p.OwnCompression,
 	}
 }

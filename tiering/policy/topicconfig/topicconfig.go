@@ -85,6 +85,8 @@ func Level(s Settings) storage.Level {
 		return storage.LevelInheritedHolds
 	case s.Overrides.OwnTombstones:
 		return storage.LevelOwnTombstones
+	case s.Overrides.NeedsLevelCodecs():
+		return storage.LevelTopicCodecs
 	case s.Overrides.KafkaSizes:
 		return storage.LevelLargeRecords
 	case s.Overrides.Declared.Level() >= storage.LevelSchemas:
@@ -109,6 +111,8 @@ func UpdateLevel(u Update) storage.Level {
 		return storage.LevelInheritedHolds
 	case u.Overrides != nil && u.Overrides.OwnTombstones:
 		return storage.LevelOwnTombstones
+	case u.Overrides != nil && u.Overrides.NeedsLevelCodecs():
+		return storage.LevelTopicCodecs
 	case u.Overrides != nil && u.Overrides.KafkaSizes:
 		return storage.LevelLargeRecords
 	case u.Overrides != nil && u.Overrides.Declared.Level() >= storage.LevelSchemas:

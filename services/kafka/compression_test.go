@@ -1,0 +1,60 @@
+package kafka
+
+import (
+	"testing"
+
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/services/kafka/records"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/batch/compression"
+	"github.com/malachilog/malachi/tiering/policy/override"
+)
+
+func TestConsumerGetsOnlyCodecsThatItIsKnownToHave(t *testing.T) {
+	inv.Covers(t, "INV-W14")
+	const java, all = "apache-kafka-java", records.AllCodecs
+	const level, none, zstd = storage.LevelTopicCodecs, compression.None, compression.Zstd
+	declare := func(before override.Set, value string, level storage.Level) override.Set {
+		changes := map[string]string{override.NameCompression: value}
+		s, err := before.With(changes)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return override.FromProto(s.AfterDeclaring(before, changes, level).ToProto())
+	}
+	old, fresh := override.Set{}, override.Set{KafkaCodecs: true}
+	dormant, own := declare(old, "zstd", level-1), declare(old, "zstd", level)
+	inJava := records.SetOf(compression.Gzip, compression.LZ4)
+	for name, test := range map[string]struct {
+		client     string
+		version    int16
+		topic      override.Set
+		ofProducer records.CodecSet
+		declared   compression.Codec
+	}{
+		"old topic, Java":       {java, 12, old, inJava, none},
+		"old topic, librdkafka": {"librdkafka", 12, old, records.SetOf(compression.LZ4), none},
+		"old topic, franz-go":   {"kgo", 12, old, all, none},
+		"old topic, unknown":    {"other", 12, old, 0, none},
+		"new topic, Java":       {java, 12, fresh, all, none},
+		"new topic, librdkafka": {"confluent-kafka-go", 12, fresh, all, none},
+		"new topic, unknown":    {"other", 12, fresh, 0, none},
+		"dormant, Java":         {java, 12, dormant, inJava, none},
+		"dormant, franz-go":     {"kgo", 12, dormant, all, zstd},
+		"dormant uncompressed":  {"kgo", 12, declare(old, "uncompressed", level-1), 0, none},
+		"repeated":              {"other", 12, declare(dormant, "zstd", level), 0, none},
+		"changed":               {"other", 12, declare(dormant, "producer", level), all, none},
+		"first set":             {"other", 12, own, records.SetOf(zstd), zstd},
+		"Fetch before zstd":     {"other", 9, own, 0, none},
+		"removed":               {"other", 12, declare(own, override.Inherit, level), 0, none},
+		"invalid":               {"other", 12, declare(own, "brotli", level), 0, none},
+	} {
+		l := identifyLibrary(&kmsg.ApiVersionsRequest{Version: 3, ClientSoftwareName: test.client})
+		want := records.Codecs{OfProducer: test.ofProducer, Declared: test.declared}
+		if got := chooseCodecs(&l, test.version, &test.topic); got != want {
+			t.Errorf("%s: got %+v, want %+v", name, got, want)
+		}
+	}
+}
