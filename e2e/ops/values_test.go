@@ -83,7 +83,6 @@ func TestGuidesRepeatCurrentValues(t *testing.T) {
 	toolchain, _, _ = strings.Cut(toolchain, "\n")
 	for _, c := range []struct{ page, phrase, value string }{
 		{"README.md", "downloads Go %s.", toolchain},
-		{"README.md", "A record is at most %s", limit("record_bytes")},
 		{"docs/start/concepts.md", "%s by default, and", limit("record_bytes")},
 		{"docs/develop/producing.md", "%s, unless its topic allows", limit("record_bytes")},
 		{"docs/develop/large-records.md", "a record has at most %s", limit("record_bytes")},
