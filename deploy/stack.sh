@@ -48,7 +48,7 @@ END
   pids+=($!)
   echo "Prometheus: http://127.0.0.1:$prometheus"
 else
-  echo "There is no Prometheus on the PATH: the metrics are on http://127.0.0.1:$((api + 1))/metrics"
+  echo "There is no Prometheus on the PATH, so the dashboards get no data: see docs/start/local-development.md"
 fi
 
 ./bin/collector "${collector[@]}" --config "yaml:receivers::otlp::protocols: {grpc: {endpoint: 127.0.0.1:$((otlp - 1))}, http: {endpoint: 127.0.0.1:$otlp}}" >"$data/collector.log" 2>&1 &
@@ -60,7 +60,17 @@ pids+=($!)
 for i in 0 1 2; do soon curl -fs "http://127.0.0.1:$((api + 100 * i + 1))/readyz"; done
 ./bin/malachi cluster status
 if [ -z "${SMOKE:-}" ]; then
-  echo "The brokers are ready: export MALACHI_SERVER=$MALACHI_SERVER MALACHI_KEY_FILE=$MALACHI_KEY_FILE. Press Ctrl-C to stop."
+  cat <<END
+
+The brokers are ready. To generate traffic for the dashboards, run this in another terminal:
+
+  export MALACHI_SERVER=$MALACHI_SERVER
+  export MALACHI_KEY_FILE=$(printf %q "$MALACHI_KEY_FILE")
+  $(printf %q "$PWD/bin/malachi") bench --server http://127.0.0.1:$api --rate 100/s --consumers 1 --duration 10m --no-floor
+
+Console: http://127.0.0.1:$api/ (sign in with the key in that file)
+Press Ctrl-C to stop.
+END
   wait "${pids[-1]}"
   exit
 fi

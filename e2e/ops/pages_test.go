@@ -22,7 +22,7 @@ func TestSingleBrokerExamplesWork(t *testing.T) {
 		{page: "docs/start/local-development.md", word: "notes", seen: `SEALED .*\.seg`},
 		{
 			page: "docs/start/topic-kinds.md", word: "topic create",
-			next: "malachi topic describe orders", seen: `murmur2`,
+			next: "malachi topic describe trades", seen: `murmur2`,
 		},
 		{
 			page: "docs/operate/policies.md", word: "policy create", before: "malachi topic create orders",
