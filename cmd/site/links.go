@@ -19,6 +19,15 @@ var (
 
 func isPage(name string) bool { return strings.HasSuffix(name, ".md") }
 
+// siteName returns a file's name in the site. The site is built inside the module, where a copy of
+// a Go file would become a package of ./... unless it has another suffix.
+func siteName(name string) string {
+	if strings.HasSuffix(name, ".go") {
+		return name + ".txt"
+	}
+	return name
+}
+
 // collector follows the links of a repository's pages.
 type collector struct {
 	repository fs.FS
@@ -37,14 +46,14 @@ func collect(repository fs.FS, tracked []string) (map[string]string, error) {
 }
 
 func (c *collector) add(name string) error {
-	if _, isAdded := c.files[name]; isAdded {
+	if _, isAdded := c.files[siteName(name)]; isAdded {
 		return nil
 	}
 	content, err := fs.ReadFile(c.repository, name)
 	if err != nil {
 		return err
 	}
-	c.addContent(name, string(content))
+	c.addContent(siteName(name), string(content))
 	return nil
 }
 
@@ -74,7 +83,7 @@ func (c *collector) follow(page, file, anchor string) string {
 	} else if anchor != "" && !hasHeading(c.files[target], anchor) {
 		c.broken = append(c.broken, fmt.Errorf("%s has a broken link: %s has no heading %s", page, target, anchor))
 	}
-	return file + anchor
+	return siteName(file) + anchor
 }
 
 // addDirectory adds a directory's README or, if it has none, a list of its files under that name.

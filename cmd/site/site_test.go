@@ -51,6 +51,14 @@ func TestDirectoryListsOnlyTrackedFiles(t *testing.T) {
 	}
 }
 
+func TestSiteAddsNoGoPackage(t *testing.T) {
+	got, err := collectTexts(map[string]string{"README.md": "[text](main.go)", "main.go": "package main"})
+	want := map[string]string{"README.md": "[text](main.go.txt)", "main.go.txt": "package main"}
+	if err != nil || !maps.Equal(got, want) {
+		t.Errorf("the site has %q and the error %v, want %q", got, err, want)
+	}
+}
+
 // readManual returns the pages below docs by their path, and fails if a link is broken.
 func readManual(t *testing.T) map[string]string {
 	t.Helper()
