@@ -12,7 +12,7 @@ func TestStaleDetectionCannotPass(t *testing.T) {
 		t.Skip("make test ALL=1 runs it")
 	}
 	if os.Getenv("IS_CHECKER") != "" {
-		if err := runMutations(t.TempDir(), "", "", 0); err != nil {
+		if err := runMutations(t.TempDir(), "", ""); err != nil {
 			t.Fatal(err)
 		}
 		return
