@@ -258,7 +258,7 @@ func newTopicUpdate(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:               "update TOPIC",
 		ValidArgsFunction: session.CompleteTopic,
-		Short:             "Change a topic's ranges, partitions, partitioner, labels or protection",
+		Short:             "Change ranges, partitions, partitioner, labels or protection",
 		Long: `Change a topic's ranges, partitions, partitioner, labels or deletion protection.
 
 --ranges splits and merges the topic into equal ranges. Producers and consumers
