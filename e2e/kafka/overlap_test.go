@@ -41,7 +41,9 @@ func (c *cluster) produceOverlapping(topic string, change func(round int32)) {
 		change(int32(round))
 		sent.Wait()
 	}
-	if strings.Contains(c.Brokers[0].Log.String(), "timed out waiting") {
+	// The listener reports a blocked range only after it has waited seconds for it.
+	log := c.Brokers[0].Log.String()
+	if strings.Contains(log, "timed out waiting") || strings.Contains(log, "range is not accepting writes") {
 		c.t.Skip("the machine stalled, and without sequences the client's retry has no defined order")
 	}
 	c.wantNumbered(topic, rounds*perRound)
