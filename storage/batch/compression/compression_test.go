@@ -2,6 +2,8 @@ package compression_test
 
 import (
 	"bytes"
+	"math/bits"
+	"slices"
 	"testing"
 
 	"github.com/malachilog/malachi/e2e/inv"
@@ -50,6 +52,56 @@ func TestNonstandardFramesAreRefused(t *testing.T) {
 			if err == nil && len(got) > 0 && size != len(f.Data) {
 				t.Errorf("%s counts as standard with %d bytes instead of %d", f.Name, size, len(f.Data))
 			}
+		}
+	}
+}
+
+func TestZstdDistancesAreFollowedAcrossBlocks(t *testing.T) {
+	inv.Covers(t, "INV-W15")
+	// A value above 3 is a distance plus 3. The others select among the recent distances, which
+	// start as 1, 4 and 8. Without literals, they mean the second, the third, and the first minus 1.
+	type sequence struct{ literals, value byte }
+	for name, test := range map[string]struct {
+		before     []sequence // the last one, which subtracts 1 from the latest distance
+		isStandard bool
+	}{
+		"initial":               {nil, false},
+		"new 1":                 {[]sequence{{1, 8}, {1, 4}}, false},
+		"new 2":                 {[]sequence{{1, 5}}, true},
+		"counted down":          {[]sequence{{1, 5}, {0, 3}}, false},
+		"first":                 {[]sequence{{1, 1}}, false},
+		"second":                {[]sequence{{1, 2}}, true},
+		"second and back":       {[]sequence{{1, 2}, {0, 1}}, false},
+		"third":                 {[]sequence{{1, 3}}, true},
+		"third after two":       {[]sequence{{1, 8}, {1, 9}, {0, 2}}, false},
+		"third after a swap":    {[]sequence{{1, 8}, {1, 9}, {1, 2}, {1, 3}}, false},
+		"third after rotations": {[]sequence{{1, 3}, {1, 3}, {1, 3}}, false},
+	} {
+		frame := []byte("\x28\xb5\x2f\xfd\x00\x50" + "\x40\x00\x00" + "abcdefgh")
+		for _, s := range append(test.before, sequence{0, 3}) {
+			// Each table has one symbol, so the stream has only the value.
+			block := append([]byte{s.literals << 3}, make([]byte, s.literals)...)
+			block = append(block, 1, 0b01_01_01_00, s.literals, byte(bits.Len8(s.value)-1), 0, s.value)
+			frame = slices.Concat(frame, []byte{byte(len(block)<<3 | 4), 0, 0}, block)
+		}
+		frame = append(frame, 1, 0, 0) // an empty last block
+		if plain, err := decodeStandard(compression.Zstd, frame, 100); plain == nil || (err == nil) != test.isStandard {
+			t.Errorf("%s: got %q and %v, want records and standard=%t", name, plain, err, test.isStandard)
+		}
+	}
+}
+
+func TestZstdDistanceZeroIsFoundWhereverItsBytesAre(t *testing.T) {
+	inv.Covers(t, "INV-W15")
+	// Two sequences without literals copy 3 bytes each, from the distances 1 and then 0. The tables
+	// of their lengths have one symbol, and the predefined table has their distances.
+	const block = "\x00\x02\x44\x00\x00" + "\x2f\x2e"
+	for size := 1; size <= 16; size++ {
+		frame := append([]byte("\x28\xb5\x2f\xfd\x00\x50"), byte(size<<3), 0, 0)
+		frame = append(append(frame, "abcdefghijklmnop"[:size]...), byte(len(block)<<3|5), 0, 0)
+		plain, err := decodeStandard(compression.Zstd, append(frame, block...), 100)
+		if len(plain) != size+6 || err == nil {
+			t.Errorf("after %d bytes, got %q and %v, want 6 more bytes and a refusal", size, plain, err)
 		}
 	}
 }

@@ -2,7 +2,6 @@ package compression
 
 import (
 	"io"
-	"math/bits"
 	"sync"
 
 	"github.com/klauspost/compress/zstd"
@@ -72,14 +71,26 @@ func decodeZstd(dst, frame []byte) (int, error) {
 	return copy(dst, out), nil // this moves nothing unless the decoder has replaced the buffer
 }
 
-// checkZstd applies the limits of RFC 8878, section 3.1.1.3, that Go's decoder does not enforce.
-func checkZstd(frame []byte) error {
+// checkZstd applies the rules of RFC 8878, section 3.1.1.3, that Go's decoder does not enforce.
+func checkZstd(frame, plain []byte) error {
+	// Decoding all sequences again is slow, and only needed to find the distance 0. Unless its
+	// sequence starts a block, it directly follows a match of distance 1. Go's decoder then repeats
+	// one byte for both matches.
+	const minMatch = 3
+	if !hasRun(plain, 1+2*minMatch) && checkZstdBlocks(frame, true) == nil {
+		return nil
+	}
+	return checkZstdBlocks(frame, false)
+}
+
+func checkZstdBlocks(frame []byte, isQuick bool) error {
+	sequences := zstdSequences{recent: [3]uint64{1, 4, 8}, isQuick: isQuick}
 	return forEachZstdBlock(frame, func(block []byte) error {
 		// Versions of the C library before 1.5.4 refuse both of these sizes.
 		const emptyBlock, fullBlock = 2, 128 << 10
 		in := cursor{rest: block}
 		hasUsualSize := emptyBlock < len(block) && len(block) < fullBlock
-		if !hasUsualSize || !skipZstdLiterals(&in) || !hasZstdSequences(&in) || in.isTruncated {
+		if !hasUsualSize || !skipZstdLiterals(&in) || !sequences.check(&in) || in.isTruncated {
 			return errBlock
 		}
 		return nil
@@ -112,74 +123,16 @@ func skipZstdLiterals(in *cursor) bool {
 	return literals >= minForFourStreams || (format == 0 && literals > 0)
 }
 
-// hasZstdWeights reports whether the table that codes a Huffman tree has only possible weights.
-// The C library has no room for others, even if they are not used.
+// hasZstdWeights checks the table and the stream that code a Huffman tree.
 func hasZstdWeights(in *cursor) bool {
-	const firstDirect, maxWeight = 128, 11
-	if in.readNumber(1) >= firstDirect {
+	const firstDirect, maxWeight, initialStates = 128, 11, 2
+	size := in.readNumber(1)
+	if size >= firstDirect {
 		return true
 	}
-	_, symbols := skipZstdTable(in)
-	return symbols <= maxWeight+1
-}
-
-// hasZstdSequences reports whether the tables of a block's sequences are within their limits.
-func hasZstdSequences(in *cursor) bool {
-	const oneSymbol, described = 1, 2
-	switch count := in.readNumber(1); {
-	case count == 0:
-		return true
-	case count == 255:
-		in.take(2)
-	case count >= 128:
-		in.take(1)
-	}
-	modes := in.readNumber(1)
-	// The tables are for the lengths of literals, the distances, and the lengths of matches.
-	for i, limit := range [...]struct{ accuracy, symbols int }{{9, 36}, {8, 32}, {9, 53}} {
-		switch modes >> (6 - 2*i) & 3 {
-		case oneSymbol:
-			in.take(1)
-		case described:
-			if accuracy, symbols := skipZstdTable(in); accuracy > limit.accuracy || symbols > limit.symbols {
-				return false
-			}
-		}
-	}
-	return true
-}
-
-// skipZstdTable reads the description of an FSE table: see RFC 8878, section 4.1.1.
-func skipZstdTable(in *cursor) (accuracy, symbols int) {
-	var pending, pendingBits int
-	readBits := func(n int) int {
-		for ; pendingBits < n; pendingBits += 8 {
-			pending |= int(in.readNumber(1)) << pendingBits
-		}
-		value := pending & (1<<n - 1)
-		pending >>= n
-		pendingBits -= n
-		return value
-	}
-	accuracy = readBits(4) + 5
-	for points := 1 << accuracy; points > 0 && !in.isTruncated; symbols++ {
-		// The value is from 0 to points+1. The unused codes let the lowest values save a bit.
-		width := bits.Len(uint(points + 1))
-		short := 1<<width - 1 - (points + 1)
-		value := readBits(width - 1)
-		if value >= short && readBits(1) == 1 {
-			value += 1<<(width-1) - short
-		}
-		switch probability := value - 1; probability {
-		case -1: // less than one
-			points--
-		case 0: // the number of further zeros follows
-			for zeros := 3; zeros == 3; symbols += zeros {
-				zeros = readBits(2)
-			}
-		default:
-			points -= probability
-		}
-	}
-	return accuracy, symbols
+	tree := cursor{rest: in.take(size)}
+	// The C library has no room for impossible weights, even if they are not used.
+	d, ok := readDistribution(&tree, maxWeight+1)
+	// Go's decoder takes a missing state for 0.
+	return ok && openBitStream(tree.rest).unread >= initialStates*d.accuracy
 }

@@ -92,6 +92,10 @@ func ListNonstandard(plain []byte) []Frame {
 	const lastMatch = "\x05\x00\x00\x00" + "\x1f\x00\x01\x00\xb4" + "\x00\x00\x00\x00"
 	// The block has one literal, a copy of 4 bytes, and a repeat of 195.
 	const repeat = "\x00\x00\x00\x09" + "\xc8\x01" + "\x00\x00" + "\x01\x01" + "\x15\x00\xbb"
+	// The block has one sequence. It copies 3 bytes from the latest distance, which is 1, minus 1.
+	const zeroDistance = "\x00\x01\x54\x00\x01\x00\x03"
+	// The block has 7 literals. The stream of their tree's weights ends after one of its two states.
+	const truncatedWeights = "\x72\x80\x01\x04\x30\x15\x00\x23\x80\x00"
 	oldXerial := xerial.Encode(nil, plain)
 	clear(oldXerial[8:16])
 	members := slices.Concat(encode(gzip.NewWriter(nil), head), encode(gzip.NewWriter(nil), tail))
@@ -105,23 +109,30 @@ func ListNonstandard(plain []byte) []Frame {
 		{"lz4 that ends with a match", compression.LZ4, slices.Concat(headLZ4[:len(headLZ4)-4], []byte(lastMatch))},
 		{"zstd with two frames", compression.Zstd, slices.Concat(encodeZstd(head), encodeZstd(tail))},
 		{"zstd with a large table", compression.Zstd, MakeZstdWithTable(plain, 9)},
+		{"zstd with the distance 0", compression.Zstd, makeZstd(plain, 3, zeroDistance)},
+		{"zstd with truncated weights", compression.Zstd, makeZstd(plain, 7, truncatedWeights)},
 	}
 }
 
 // MakeZstdWithTable returns a frame whose table of distances has an accuracy of 8 or 9 bits. Only 8
 // is allowed. plain is as in ListNonstandard.
 func MakeZstdWithTable(plain []byte, accuracy uint32) []byte {
-	const raw, repeated, lastCompressed = 0, 2, 5
-	le, frame := binary.LittleEndian, []byte("\x28\xb5\x2f\xfd\x00\x50")
-	addBlock := func(kind, size int, data []byte) {
-		frame = slices.Concat(frame, le.AppendUint32(nil, uint32(size<<3|kind))[:3], data)
-	}
-	addBlock(raw, len(plain)-zeros, plain[:len(plain)-zeros])
-	addBlock(repeated, zeros-3, []byte{0})
 	// One sequence copies 3 bytes. The first of the table's two symbols has all states but one.
-	table := uint16((accuracy - 5) | (2<<accuracy-2)<<4 | 3<<(accuracy+5))
+	le, table := binary.LittleEndian, uint16((accuracy-5)|(2<<accuracy-2)<<4|3<<(accuracy+5))
 	block := le.AppendUint16([]byte{0, 1, 0b01_10_01_00, 0}, table)
 	block = le.AppendUint16(append(block, 0), 1<<accuracy)
-	addBlock(lastCompressed, len(block), block)
+	return makeZstd(plain, 3, string(block))
+}
+
+// makeZstd returns a frame in which a compressed block stands for the last zeros of plain.
+func makeZstd(plain []byte, lastZeros int, block string) []byte {
+	const raw, repeated, lastCompressed = 0, 2, 5
+	frame := []byte("\x28\xb5\x2f\xfd\x00\x50")
+	addBlock := func(kind, size int, data []byte) {
+		frame = slices.Concat(frame, binary.LittleEndian.AppendUint32(nil, uint32(size<<3|kind))[:3], data)
+	}
+	addBlock(raw, len(plain)-zeros, plain[:len(plain)-zeros])
+	addBlock(repeated, zeros-lastZeros, []byte{0})
+	addBlock(lastCompressed, len(block), []byte(block))
 	return frame
 }
