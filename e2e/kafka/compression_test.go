@@ -124,6 +124,23 @@ func TestMirrorKeepsCompressedBatches(t *testing.T) {
 	s.wantCount("t", len(values))
 }
 
+func TestFetchOfCopiesHasABoundedSizeAfterDecompression(t *testing.T) {
+	t.Parallel()
+	const records, recordBytes, limit = 80, 1 << 20, 64 << 20
+	c := start(t, testcluster.New(t, 1))
+	c.createPartitioned("t", 1)
+	k := c.connect(kgo.ProducerBatchCompression(kgo.Lz4Compression()), kgo.ProducerBatchMaxBytes(2*recordBytes))
+	for range records {
+		check(t, k.ProduceSync(t.Context(), &kgo.Record{Topic: "t", Value: make([]byte, recordBytes)}).FirstErr())
+	}
+	consumer := c.connect(kgo.ConsumeTopics("t"))
+	first := len(c.poll(consumer, 1))
+	if first != limit/recordBytes {
+		t.Fatalf("the first response has %d records of 1 MiB, want %d", first, limit/recordBytes)
+	}
+	c.poll(consumer, records-first)
+}
+
 func TestRateLimitCountsCopiesUncompressed(t *testing.T) {
 	t.Parallel()
 	const records, partitions = 12_000, 4

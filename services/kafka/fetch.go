@@ -25,6 +25,9 @@ import (
 const (
 	maxFetchBytes = 8 << 20
 	maxFetchWait  = time.Minute
+	// maxFetchPlainBytes ends a response of copies. Some clients decompress all of it at once, so
+	// records that compress well could otherwise exhaust their memory.
+	maxFetchPlainBytes = 64 << 20
 	// pollInterval is how often all partitions are read, in case a primary cannot be watched.
 	pollInterval = time.Second
 	// readTimeout is how long a request may read, besides its wait. franz-go gives up after 10 s.
@@ -48,7 +51,7 @@ type fetchCall struct {
 	server    *Server
 	reads     []*read // of the slots that were due
 	room      int     // bytes that the response can still take
-	allowance int     // uncompressed bytes that the rate limit still allows it
+	allowance int     // uncompressed bytes that it can still take
 	taken     int     // bytes that it has
 	ready     int     // bytes that count towards the client's minimum
 	markers   bool    // the client skips them
@@ -92,7 +95,7 @@ func (s *Server) fetch(ctx context.Context, c *Call, req *kmsg.FetchRequest, res
 	c.Ticket.SetZone(req.Rack)
 	f := &fetchCall{
 		Call: c, subscription: subscribed, server: s, zone: c.Ticket.Zone(),
-		version: req.Version, allowance: max(allowance, 1),
+		version: req.Version, allowance: min(max(allowance, 1), maxFetchPlainBytes),
 		backoff: pause.Backoff{First: time.Millisecond, Max: blockedInterval},
 	}
 	entries := f.findSources(ctx, req.Version)
