@@ -3,12 +3,16 @@ package scenarios
 import (
 	"bytes"
 	"maps"
+	"strings"
 	"testing"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/batch/compression/compressiontest"
 )
 
 func TestErasureTakesAVerbatimBatchApart(t *testing.T) {
@@ -41,6 +45,54 @@ func TestErasureTakesAVerbatimBatchApart(t *testing.T) {
 		})
 		if erased, kept := searchAll("anna wrote"), searchAll("ben wrote"); len(erased) > 0 || len(kept) == 0 {
 			f.t.Errorf("the erased value is in %v, and the other in %v", erased, kept)
+		}
+	})
+}
+
+// verbatimMillis is the time of the records that copyVerbatim sends.
+const verbatimMillis = 1000
+
+// copyVerbatim copies one compressed Kafka batch to the start of partition 0.
+func (m *mirrored) copyVerbatim(records uint32) error {
+	plain := compressiontest.MakeRecords(int(records))
+	frame := compressiontest.ListStandard(plain)[0]
+	var b batch.VerbatimBuilder
+	b.Add(batch.Section{Records: records, BaseMillis: verbatimMillis, Codec: frame.Codec, Data: frame.Data}, plain)
+	data, err := b.BuildCopied(0, 0, records)
+	m.must(err)
+	res, err := m.Client.Mirrors().CopyBatches(m.ctx, &v1.CopyBatchesRequest{
+		Topics: []string{topic}, Uids: []string{m.uid}, Batches: []*v1.CopiedBatch{{Batch: data}},
+	})
+	if len(res.GetErrors()) > 0 {
+		m.t.Fatalf("got %v, want no errors", res)
+	}
+	return err
+}
+
+// Older brokers may still join, so the broker cannot rely on the copier's own check.
+func TestMirrorAcceptsVerbatimBatchesOnlyAtTheirLevel(t *testing.T) {
+	inv.Covers(t, "INV-O8")
+	simulate(t, setup{brokers: 1, level: storage.LevelVerbatimBatches - 1}, func(f *fixture) {
+		m := f.createMirror(0)
+		if err := m.copyVerbatim(30); err == nil || !strings.Contains(err.Error(), "level 22") {
+			f.t.Fatalf("got %v, want an error that names the level", err)
+		}
+		call(f, f.admin().RaiseLevel, &v1.RaiseLevelRequest{Level: int32(storage.LevelVerbatimBatches)})
+		f.must(m.copyVerbatim(30))
+		m.requireCount(30)
+	})
+}
+
+func TestVerbatimBatchOfAMirrorKeepsItsTimesUnderLogAppendTime(t *testing.T) {
+	inv.Covers(t, "INV-B5")
+	simulate(t, setup{brokers: 1}, func(f *fixture) {
+		m := f.createMirror(0)
+		f.override("message.timestamp.type", "LogAppendTime")
+		f.must(m.copyVerbatim(30))
+		for _, r := range f.poll(f.newKafka(kgo.ConsumeTopics(topic)), 30) {
+			if got := r.Timestamp.UnixMilli(); got != verbatimMillis {
+				f.t.Fatalf("offset %d has the time %d, want the source's %d", r.Offset, got, verbatimMillis)
+			}
 		}
 	})
 }
