@@ -82,6 +82,24 @@ func TestConsumersGetTheCodecOfTheProducerOrTheTopic(t *testing.T) {
 	}
 }
 
+// Some libraries ignore LogAppendTime, and would show the producer's times of a copy.
+func TestUnknownLibraryGetsAppendTimesInItsRecords(t *testing.T) {
+	t.Parallel()
+	c := start(t, testcluster.New(t, 1))
+	a, _ := c.connectAdmin()
+	check(t, a.create("t", 1, "message.timestamp.type=LogAppendTime", "compression.type=producer"))
+	w := c.dial(0)
+	check(t, w.produce(requestFrame("t", compressiontest.ListStandard(compressiontest.MakeRecords(30))[0], 30)))
+	res := w.call(&kmsg.FetchRequest{Version: 11, MaxBytes: 1 << 20, Topics: []kmsg.FetchRequestTopic{
+		{Topic: "t", Partitions: []kmsg.FetchRequestTopicPartition{{PartitionMaxBytes: 1 << 20}}},
+	}})
+	var b kmsg.RecordBatch
+	check(t, b.ReadFrom(res.(*kmsg.FetchResponse).Topics[0].Partitions[0].RecordBatches))
+	if want := c.read("t")[0].AppendTime.UnixMilli(); b.FirstTimestamp != want {
+		t.Errorf("the records count from the time %d, want the append time %d", b.FirstTimestamp, want)
+	}
+}
+
 // A transaction joins its batches in one stored batch, which a small Fetch takes apart again.
 func TestTransactionKeepsItsCompressedBatches(t *testing.T) {
 	t.Parallel()
