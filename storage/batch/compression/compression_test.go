@@ -59,7 +59,8 @@ func TestNonstandardFramesAreRefused(t *testing.T) {
 func TestZstdDistancesAreFollowedAcrossBlocks(t *testing.T) {
 	inv.Covers(t, "INV-W15")
 	// A value above 3 is a distance plus 3. The others select among the recent distances, which
-	// start as 1, 4 and 8. Without literals, they mean the second, the third, and the first minus 1.
+	// start as 1, 4 and 8. Without literals, they mean the second, the third, and the first
+	// minus 1.
 	type sequence struct{ literals, value byte }
 	for name, test := range map[string]struct {
 		before     []sequence // the last one, which subtracts 1 from the latest distance

@@ -94,7 +94,7 @@ func ListNonstandard(plain []byte) []Frame {
 	const repeat = "\x00\x00\x00\x09" + "\xc8\x01" + "\x00\x00" + "\x01\x01" + "\x15\x00\xbb"
 	// The block has one sequence. It copies 3 bytes from the latest distance, which is 1, minus 1.
 	const zeroDistance = "\x00\x01\x54\x00\x01\x00\x03"
-	// The block has 7 literals. The stream of their tree's weights ends after one of its two states.
+	// The block has 7 literals. The stream of their tree's weights has one of its two states.
 	const truncatedWeights = "\x72\x80\x01\x04\x30\x15\x00\x23\x80\x00"
 	oldXerial := xerial.Encode(nil, plain)
 	clear(oldXerial[8:16])
