@@ -506,7 +506,8 @@ func TestACLsAllowNoMoreThroughTheNativeAPI(t *testing.T) {
 	running.Wait()
 }
 
-// These are the requests of 0.6.0's `user export` and of its Terraform provider.
+// These are the requests of 0.6.0's `user export` and Terraform provider, and of `user list`, which
+// made the backups of earlier versions.
 func TestOlderClientsNeitherMisreadNorOmitADeny(t *testing.T) {
 	inv.Covers(t, "INV-O12")
 	t.Parallel()
@@ -515,13 +516,19 @@ func TestOlderClientsNeitherMisreadNorOmitADeny(t *testing.T) {
 	check(t, c.asAdmin().createACLs("app !READ TOPIC t"))
 	_, err := c.native.Access().ListAcls(t.Context(), &v1.ListAclsRequest{})
 	wantText(t, err, "upgrade it")
+	_, err = c.native.Access().ListUsers(t.Context(), &v1.ListUsersRequest{})
+	wantText(t, err, "upgrade it")
 	own := testcluster.Call(t, c.native.Access().ListAcls, &v1.ListAclsRequest{Principal: "User:app"})
-	user := testcluster.Call(t, c.native.Access().ListUsers, &v1.ListUsersRequest{}).GetUsers()[0]
+	user := testcluster.Call(t, c.native.Access().ListUsers, &v1.ListUsersRequest{Name: "app"}).GetUsers()[0]
 	if len(own.GetAcls())+len(user.GetAcls()) > 0 {
 		t.Errorf("got %v and %v, want no ALLOW ACL", own, user)
 	}
 	testcluster.Call(t, c.native.Access().ChangeAcls, &v1.ChangeAclsRequest{Delete: own.GetDenyAcls()})
 	c.asAdmin().wantACLs(anyACL(), "app !READ TOPIC t")
+
+	// The listener lists all users too, but makes no backup.
+	res := c.asAdmin().call(&kmsg.DescribeUserSCRAMCredentialsRequest{}).(*kmsg.DescribeUserSCRAMCredentialsResponse)
+	check(t, errorOf(res.ErrorCode, res.ErrorMessage))
 }
 
 func TestDenyLimitsTheGrantsOfAnOpenConnection(t *testing.T) {

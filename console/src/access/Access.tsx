@@ -87,7 +87,7 @@ function Administration(): ReactNode {
     queryKey: ["users"],
     queryFn: ({ signal }) =>
       listAll(
-        (page) => access.listUsers({ page }, { signal }),
+        (page) => access.listUsers({ page, acceptDeny: true }, { signal }),
         (r) => r.users,
       ),
     refetchInterval: 15_000,

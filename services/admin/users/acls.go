@@ -89,10 +89,8 @@ func (s *Service) ListAcls(ctx context.Context, req *v1.ListAclsRequest) (*v1.Li
 	all := st.Access.ACLs()
 	if req.GetPrincipal() != "" {
 		all = all.Of(req.GetPrincipal())
-	} else if !req.GetAcceptDeny() && len(all.Denying()) > 0 {
-		// Restoring a backup without them would give access that is denied now.
-		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil,
-			"the cluster has DENY ACLs, which this client would omit: upgrade it, or set accept_deny")
+	} else if err := checkOmittedDeny(all, req.GetAcceptDeny()); err != nil {
+		return nil, err
 	}
 	all = all.After(last)
 	out := &v1.ListAclsResponse{}
@@ -105,6 +103,16 @@ func (s *Service) ListAcls(ctx context.Context, req *v1.ListAclsRequest) (*v1.Li
 		out.NextPageToken = rpc.PageToken(aclPage, position)
 	}
 	return out, nil
+}
+
+// checkOmittedDeny refuses a complete list of users or ACLs to a client that does not know DENY
+// ACLs. The list can be its backup, and restoring that would give access that is denied now.
+func checkOmittedDeny(all access.ACLs, acceptsDeny bool) error {
+	if acceptsDeny || len(all.Denying()) == 0 {
+		return nil
+	}
+	return rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil,
+		"the cluster has DENY ACLs, which this client would omit: upgrade it, or set accept_deny")
 }
 
 // denyMark precedes a DENY ACL in a page token. No Protobuf message starts with this byte.

@@ -309,6 +309,8 @@ func (s *Service) ListUsers(ctx context.Context, req *v1.ListUsersRequest) (*v1.
 		if users = []*access.User{st.Access.User(name)}; users[0] == nil {
 			return nil, userNotFound(name)
 		}
+	} else if err := checkOmittedDeny(st.Access.ACLs(), req.GetAcceptDeny()); err != nil {
+		return nil, err
 	}
 	out, bytes := &v1.ListUsersResponse{}, 0
 	for i, u := range users {

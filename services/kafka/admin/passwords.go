@@ -60,7 +60,7 @@ func reportOnUser(ctx context.Context, c *kafka.Call, err error) (int16, *string
 func listUsers(
 	ctx context.Context, c *kafka.Call, native api.AccessServiceHandler, name string, visit func(*v1.User),
 ) error {
-	for req := (&v1.ListUsersRequest{Name: name, Page: &v1.PageRequest{}}); ; {
+	for req := (&v1.ListUsersRequest{Name: name, AcceptDeny: true, Page: &v1.PageRequest{}}); ; {
 		page, err := kafka.CallNative(ctx, c, api.AccessServiceListUsersProcedure, native.ListUsers, req)
 		if reasonOf(err) == v1.Reason_USER_NOT_FOUND {
 			return nil

@@ -86,7 +86,7 @@ func offerUsers(
 	}
 	lacksUsers := plan.GetOpensProtectedData()
 	if me.GetMode() == v1.AccessMode_ENFORCE { // as after a bootstrap with admin_keys
-		listed, err := session.Call(ctx, s, "list users", s.Access().ListUsers, &v1.ListUsersRequest{})
+		listed, err := session.Call(ctx, s, "list users", s.Access().ListUsers, &v1.ListUsersRequest{AcceptDeny: true})
 		if err != nil {
 			return err
 		}

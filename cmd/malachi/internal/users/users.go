@@ -52,7 +52,7 @@ func readUser(ctx context.Context, s *session.Session, name string) (*v1.User, e
 
 func listUsers(ctx context.Context, s *session.Session) ([]*v1.User, error) {
 	var all []*v1.User
-	req := &v1.ListUsersRequest{Page: &v1.PageRequest{}}
+	req := &v1.ListUsersRequest{AcceptDeny: true, Page: &v1.PageRequest{}}
 	for page, err := range session.Pages(ctx, s, "list users", s.Access().ListUsers, req) {
 		if err != nil {
 			return nil, err

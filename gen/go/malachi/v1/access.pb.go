@@ -2019,7 +2019,10 @@ type ListUsersRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Page  *PageRequest           `protobuf:"bytes,1,opt,name=page,proto3" json:"page,omitempty"`
 	// If set, return only this user, or fail with USER_NOT_FOUND.
-	Name          string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	// Set this to confirm that the client makes no backup from this list alone, or saves the DENY
+	// ACLs of ListAcls with it. Without it, a list of all users fails while any DENY ACL exists.
+	AcceptDeny    bool `protobuf:"varint,3,opt,name=accept_deny,json=acceptDeny,proto3" json:"accept_deny,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2066,6 +2069,13 @@ func (x *ListUsersRequest) GetName() string {
 		return x.Name
 	}
 	return ""
+}
+
+func (x *ListUsersRequest) GetAcceptDeny() bool {
+	if x != nil {
+		return x.AcceptDeny
+	}
+	return false
 }
 
 type ListUsersResponse struct {
@@ -2951,10 +2961,12 @@ const file_malachi_v1_access_proto_rawDesc = "" +
 	"\tkeep_acls\x18\x03 \x01(\bR\bkeepAclsB\x11\n" +
 	"\x0f_expect_version\"E\n" +
 	"\x12DeleteUserResponse\x12/\n" +
-	"\x13unconfirmed_brokers\x18\x01 \x03(\tR\x12unconfirmedBrokers\"S\n" +
+	"\x13unconfirmed_brokers\x18\x01 \x03(\tR\x12unconfirmedBrokers\"t\n" +
 	"\x10ListUsersRequest\x12+\n" +
 	"\x04page\x18\x01 \x01(\v2\x17.malachi.v1.PageRequestR\x04page\x12\x12\n" +
-	"\x04name\x18\x02 \x01(\tR\x04name\"\xcc\x01\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1f\n" +
+	"\vaccept_deny\x18\x03 \x01(\bR\n" +
+	"acceptDeny\"\xcc\x01\n" +
 	"\x11ListUsersResponse\x12&\n" +
 	"\x05users\x18\x01 \x03(\v2\x10.malachi.v1.UserR\x05users\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12.\n" +
