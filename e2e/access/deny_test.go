@@ -92,6 +92,21 @@ func TestDenyLimitsGrantsInEveryRPC(t *testing.T) {
 	}
 }
 
+func TestDeniedOverrideFailsAlsoWithOtherChanges(t *testing.T) {
+	t.Parallel()
+	c := startCluster(t, 1)
+	key := c.addUser(&v1.User{Name: "app", Grants: &v1.Grants{Manage: []string{"*"}}})
+	c.deny("app", v1.Acl_ALTER, v1.Acl_CLUSTER, access.ClusterName)
+	for _, req := range []*v1.UpdateTopicRequest{
+		{Overrides: map[string]string{"replication.factor": "1"}},
+		{Overrides: map[string]string{"replication.factor": "1", "retention.ms": "1"}},
+		{Overrides: map[string]string{"replication.factor": "1"}, DeletionProtection: new(true)},
+	} {
+		req.Name = "shop.none"
+		wantCode(t, failure(c.as(key, 0).UpdateTopic(t.Context(), req)), connect.CodePermissionDenied)
+	}
+}
+
 func TestDenyReachesTokensStreamsListsAndSchemas(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-O12")

@@ -87,6 +87,9 @@ func onTopicUpdate(_ []access.Action, request any, _ admission.Call) (needs []ac
 		need(access.TopicAlterConfigs)
 	case changesSettings && len(r.GetOverrides()) == 1:
 		need(access.ClusterAlter)
+	case reassigns: // other changes must not get it past a DENY ACL
+		need()
+		need(access.ClusterAlter)
 	default:
 		need()
 	}
