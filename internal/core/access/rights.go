@@ -15,6 +15,10 @@ type aclRights struct {
 // findACLs returns the ACLs of a caller's users. A certificate's subject is a principal only for
 // the caller that has presented it.
 func (s *State) findACLs(c Caller) (r aclRights) {
+	// An OIDC token without a user proves little, because a public issuer gives one to anybody.
+	if len(c.Users) == 0 {
+		return r
+	}
 	add := func(name string) {
 		allowed, denied := s.acls.ofName(name).split()
 		if len(denied) > 0 {
@@ -33,12 +37,12 @@ func (s *State) findACLs(c Caller) (r aclRights) {
 		add(c.Subject)
 	}
 	add(wildcard)
-	// An OIDC token without a user proves little, because a public issuer gives one to anybody.
-	if c.Kind == 0 || len(c.Users) == 0 {
+	if c.Kind == 0 {
 		r.everyone = nil
 	}
-	// Like Kafka's super users, admins cannot be locked out.
-	if len(r.denied) > 0 && c.grantsMeet(toAdminister) {
+	// Like Kafka's super users, admins cannot be locked out. A token with only some of an admin's
+	// rights is for somebody else, such as a browser.
+	if len(r.denied) > 0 && c.grantsMeet(toAdminister) && !c.isNarrowed() {
 		r.denied = nil
 	}
 	return r

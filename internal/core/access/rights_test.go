@@ -42,6 +42,11 @@ func TestACLsOfEveryoneFollowTheCredential(t *testing.T) {
 		"OIDC with two users":   {Proof{Kind: ByOIDC, Claims: []string{"g=app", "g=interns"}}, "news"},
 		"OIDC without a user":   {Proof{Kind: ByOIDC}, ""},
 		"admin":                 {Proof{Kind: ByKey, Key: adminKey}, "news shop.orders shop.cards"},
+
+		"admin's token with some grants": {Proof{Kind: ByToken, Key: adminKey, scope: read}, "shop.orders"},
+		"admin's token with all grants": {
+			Proof{Kind: ByToken, Key: adminKey, scope: adminKeyUser.Grants}, "news shop.orders shop.cards",
+		},
 	} {
 		c := identify(t, s, &test.proof)
 		got := slices.DeleteFunc([]string{"news", "shop.orders", "shop.cards"}, func(topic string) bool {
@@ -54,6 +59,19 @@ func TestACLsOfEveryoneFollowTheCredential(t *testing.T) {
 	err := identify(t, s, &Proof{Kind: ByKey, Key: appKey}).Check(Need{Actions: ToRead, Name: "shop.cards"})
 	if d, _ := errors.AsType[*Denial](err); d == nil || d.Grantable || !strings.Contains(d.Text, "denies User:* ALL") {
 		t.Errorf("got %#v, want a denial that names the ACL and suggests no grant", err)
+	}
+}
+
+// A public issuer gives a token to anybody, and DENY ACLs name the topics that matter most.
+func TestOIDCCallerWithoutAUserLearnsNoACL(t *testing.T) {
+	s := applyAll(t, State{}, Change{CreateACLs: []ACL{{Everyone, ResourceTopic, true, "shop.c", OpAll, true}}})
+	c := identify(t, s, &Proof{Kind: ByOIDC})
+	if got := c.ACLs(); len(got) > 0 {
+		t.Errorf("got %v, want no ACLs", got)
+	}
+	err := c.Check(Need{Actions: ToRead, Name: "shop.cards"})
+	if err == nil || !strings.Contains(err.Error(), "no user matches") {
+		t.Errorf("got %v, want the denial of a caller without a user", err)
 	}
 }
 
