@@ -437,3 +437,49 @@ func TestACLsAllowAndDenyAsInApacheKafka(t *testing.T) {
 		}
 	}
 }
+
+// Kafka has no grants, so the reference for a user with grants is a user with ALLOW ACLs.
+func TestDenyLimitsGrantsAsItLimitsACLs(t *testing.T) {
+	inv.Covers(t, "INV-O12")
+	t.Parallel()
+	c, all := startEnforcing(t), []string{"*"}
+	grants := &v1.Grants{
+		Write: all, Consume: []string{"*/*"}, Manage: all, Group: all, Transaction: all,
+		Cluster: v1.ClusterRole_OPERATE,
+	}
+	var tenants []tenant
+	for i, deny := range []string{
+		"READ TOPIC", "WRITE TOPIC", "CREATE TOPIC", "DELETE TOPIC", "ALTER TOPIC", "DESCRIBE TOPIC",
+		"DESCRIBE_CONFIGS TOPIC", "ALTER_CONFIGS TOPIC", "READ GROUP", "DELETE GROUP", "DESCRIBE GROUP",
+		"WRITE TRANSACTIONAL_ID", "DESCRIBE TRANSACTIONAL_ID", "DESCRIBE CLUSTER", "DESCRIBE_CONFIGS CLUSTER",
+	} {
+		if !strings.HasSuffix(deny, "CLUSTER") {
+			deny += " @.*"
+		}
+		reference := newTenant(fmt.Sprint("acls", i), "!"+deny, "ALL TOPIC *", "ALL GROUP *", "ALL TRANSACTIONAL_ID *",
+			"DESCRIBE CLUSTER", "DESCRIBE_CONFIGS CLUSTER")
+		granted := newTenant(fmt.Sprint("grants", i), "!"+deny)
+		c.addUser(&v1.User{Name: reference.name})
+		c.addUser(&v1.User{Name: granted.name, Grants: grants})
+		tenants = append(tenants, reference, granted)
+	}
+	outcomes := c.probeTenants(tenants)
+	for i := 0; i < len(tenants); i += 2 {
+		reference, granted := tenants[i], tenants[i+1]
+		for what, want := range outcomes[i] {
+			what = strings.ReplaceAll(what, reference.name, granted.name)
+			if got := outcomes[i+1][what]; want == denied && got != denied {
+				t.Errorf("%s with %q: got %q, want %q", what, granted.acls, got, want)
+			}
+		}
+	}
+}
+
+// newTenant takes ACLs without their principal, in which @ stands for the tenant's name.
+func newTenant(name string, acls ...string) tenant {
+	u := tenant{name: name}
+	for _, a := range acls {
+		u.acls = append(u.acls, strings.ReplaceAll("@ "+a, "@", name))
+	}
+	return u
+}
