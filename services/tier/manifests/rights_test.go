@@ -1,6 +1,7 @@
 package manifests
 
 import (
+	"encoding/binary"
 	"slices"
 	"testing"
 
@@ -40,5 +41,25 @@ func TestRightsRevokeACLsAndCreateNone(t *testing.T) {
 	want := access.ACLs{kept, lifted, missed}
 	if err != nil || !slices.Equal(got.ACLs(), want) || !slices.Equal(changed, []string{"User:a"}) {
 		t.Errorf("the recovery keeps %v, and names %q: %v; want %v", got.ACLs(), changed, err, want)
+	}
+}
+
+// Whoever can write to the bucket can also compute the object's digest.
+func TestRightsIgnoreAnAllowACLInTheBucket(t *testing.T) {
+	forged, err := access.ACLs{
+		{Principal: access.Everyone, Resource: access.ResourceTopic, Name: "*", Operation: access.OpAll},
+	}.Encode()
+	if err != nil {
+		t.Fatal(err)
+	}
+	file := append(binary.BigEndian.AppendUint64([]byte(denyingMagic), uint64(len(forged))), forged...)
+	file = binary.BigEndian.AppendUint64(file, 1) // the version
+	file = binary.BigEndian.AppendUint64(file, uint64(access.Enforce))
+	rights, err := decodeRights(binary.BigEndian.AppendUint64(file, computeDigest(file)))
+	if err != nil {
+		t.Fatal(err)
+	}
+	if got, _, err := rights.Restrict(access.State{}, access.Secret{1}); err != nil || len(got.ACLs()) > 0 {
+		t.Errorf("got %v, %v, want no ACLs", got.ACLs(), err)
 	}
 }
