@@ -142,6 +142,27 @@ func TestSuccessorOfADrainedTopicJumpsOnlyIfAnEndIsUnknown(t *testing.T) {
 	}
 }
 
+// A consumer that has moved early can have an offset of the source that the mirror never reached.
+func TestSuccessorOfAMirrorStartsAboveItsSource(t *testing.T) {
+	inv.Covers(t, "INV-W1")
+	for name, commands := range map[string][]Command{
+		"draining":    {&DeleteTopic{Name: "orders", Nonce: nonce(20), Time: 900, Drain: true}},
+		"drained":     {&DeleteTopic{Name: "orders", Nonce: nonce(20), Time: 900, Drain: true}, endOrders()},
+		"not drained": {&DeleteTopic{Name: "orders", Nonce: nonce(20), Time: 900}},
+	} {
+		m := withMirror(t)
+		must(t, m, &AdoptLevel{Level: storage.LevelDrains})
+		must(t, m, seal("orders", 1, 0, 30, 11))
+		for _, c := range commands {
+			must(t, m, c)
+		}
+		must(t, m, createPartitioned("orders", 3, 2))
+		if got := topicOf(t, m, 3).Partition(0).Start(); got < partition.Jump {
+			t.Errorf("%s: the successor starts at %d, want at least %d", name, got, int64(partition.Jump))
+		}
+	}
+}
+
 func TestUndeleteKeepsItsOffsetsOnlyIfNoOtherRecordCanHaveHadThem(t *testing.T) {
 	inv.Covers(t, "INV-B9", "INV-W1")
 	undeleted := UndeletedUID(uid(5), uid(1))

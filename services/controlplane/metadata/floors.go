@@ -28,7 +28,7 @@ func (s *state) floorOf(name string) int64 {
 	floor := s.storedFloorOf(name)
 	for uid, d := range s.listDrains(name) {
 		if t := s.topic(uid); d.IsRunning() && t.Partitions.Epoch > 0 {
-			floor = max(floor, t.Partitions.NextFloor(t.measureExtent()))
+			floor = max(floor, s.computeFloor(t, false))
 		}
 	}
 	return floor
@@ -44,14 +44,22 @@ func (s *state) leaveFloor(t *Topic, lostHistory bool) {
 	if s.level < storage.LevelOffsetFloors || t.Partitions.Epoch == 0 { // Kafka clients have never read it
 		return
 	}
-	used, extent := t.Partitions, t.measureExtent()
-	if lostHistory {
-		used = used.AfterRestore(extent)
-	}
-	floor := used.NextFloor(extent)
+	floor := s.computeFloor(t, lostHistory)
 	if old := s.storedFloorOf(t.Name); floor > old || (floor > 0 && old >= partition.MaxFloor) {
 		s.floors.ReplaceOrInsert(floorEntry{HashName(t.Name), floor})
 	}
+}
+
+// computeFloor returns the lowest offset that the next topic with t's name can use.
+func (s *state) computeFloor(t *Topic, lostHistory bool) int64 {
+	used, extent := t.Partitions, t.measureExtent()
+	// The source of a mirror can have given out later offsets, and a consumer can have kept one. A
+	// mirror without any offset leaves no floor, so that a new copy needs no ReuseOffsets.
+	mayTrailSource := s.level >= storage.LevelDrains && used.Mirror.IsReadOnly() && extent.Highest > 0
+	if lostHistory || mayTrailSource {
+		used = used.AfterRestore(extent)
+	}
+	return used.NextFloor(extent)
 }
 
 // measureExtent includes the offsets that the open segments may have used.
