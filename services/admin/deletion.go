@@ -22,7 +22,7 @@ type Undeleter interface {
 	Grace() time.Duration
 	PredictDeadline(*metadata.Topic) storage.Time
 	ListDeleted(ctx context.Context, limit int, isWanted func(metadata.Deletion) bool) ([]restore.Deleted, error)
-	EndDrain(ctx context.Context, name string, uid storage.TopicUID) error
+	EndDrain(ctx context.Context, name string, uid storage.TopicUID, want restore.Options) error
 	Undelete(ctx context.Context, name string, uid storage.TopicUID, want restore.Options) (restore.Undeleted, error)
 }
 
@@ -165,14 +165,9 @@ func (s *Service) UndeleteTopic(ctx context.Context, req *v1.UndeleteTopicReques
 	if err != nil {
 		return nil, err
 	}
-	if req.GetEndDrain() {
-		if uid.IsZero() {
-			return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil,
-				"ending a drain needs the topic's uid: `malachi topic list --deleted` shows it")
-		}
-		if err := s.deps.Undeleter.EndDrain(ctx, req.GetName(), uid); err != nil {
-			return nil, fmt.Errorf("end the drain of topic %s: %w", req.GetName(), err)
-		}
+	if req.GetEndDrain() && uid.IsZero() {
+		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil,
+			"ending a drain needs the topic's uid: `malachi topic list --deleted` shows it")
 	}
 	// The topic may have been restored, and deleted before it had adopted its source's objects.
 	reads := &sourceLeases{all: &s.sources, closeIt: s.deps.Restore.CloseSource, done: map[string]func() error{}}
@@ -181,11 +176,17 @@ func (s *Service) UndeleteTopic(ctx context.Context, req *v1.UndeleteTopicReques
 			s.deps.Logger.WarnContext(ctx, "failed to close a bucket after an undelete", "error", err)
 		}
 	}()
-	done, err := s.deps.Undeleter.Undelete(ctx, req.GetName(), uid, restore.Options{
+	want := restore.Options{
 		As:     req.GetAs(),
 		Allow:  func(url string) error { return s.allowBucket(ctx, url) },
 		OnOpen: reads.acquireSource,
-	})
+	}
+	if req.GetEndDrain() {
+		if err := s.deps.Undeleter.EndDrain(ctx, req.GetName(), uid, want); err != nil {
+			return nil, flattenAllowError(fmt.Errorf("end the drain of topic %s: %w", req.GetName(), err))
+		}
+	}
+	done, err := s.deps.Undeleter.Undelete(ctx, req.GetName(), uid, want)
 	if err != nil {
 		return nil, flattenAllowError(fmt.Errorf("undelete topic %s: %w", req.GetName(), err))
 	}

@@ -233,6 +233,33 @@ func (f *fixture) endStuckDrain(cause string) {
 	}
 }
 
+func TestUndeleteThatFailsDoesNotEndTheDrain(t *testing.T) {
+	inv.Covers(t, "INV-B9")
+	simulate(t, oneWithBucket, func(f *fixture) {
+		uid := f.createNumbered(10, "")
+		f.flush()
+		f.sendWithKafka(numbered(10, 20, 2))
+		f.failUploads()
+		f.deleteWithin(maxDeletionTime, "keep uploading")
+		f.expect(0, "topic create t")
+		requireRefusal := func(as string, want connect.Code) {
+			req := &v1.UndeleteTopicRequest{Name: topic, Uid: uid, As: as, EndDrain: true}
+			_, err := f.admin().UndeleteTopic(f.within(world.Patience), req)
+			if isDraining := f.isDraining(); connect.CodeOf(err) != want || !isDraining {
+				f.t.Fatalf("got %v, and draining: %t; want %v, and a running drain", err, isDraining, want)
+			}
+		}
+		requireRefusal(topic, connect.CodeAlreadyExists)
+		f.Cluster.Bucket.Inject(memstore.Fault{Kind: memstore.Internal500})
+		requireRefusal("old", connect.CodeUnavailable)
+		f.Cluster.Bucket.Heal()
+		f.expect(0, "topic undelete t --as old")
+		if records, gaps := f.readAll("old"); len(records) != 20 || len(gaps) > 0 {
+			f.t.Errorf("got %d records and the gaps %v, want 20 records and no gap", len(records), gaps)
+		}
+	})
+}
+
 func TestDeletionFreesAFullDiskWithinAMinute(t *testing.T) {
 	inv.Covers(t, "INV-B10")
 	skipIfShort(t)

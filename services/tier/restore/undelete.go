@@ -212,9 +212,9 @@ func (u *Undeleter) awaitDrain(ctx context.Context, t *metadata.Topic) error {
 		time.Unix(0, int64(t.DrainDeadline())).UTC().Format(time.RFC3339), t.UID, storage.ErrUnavailable)
 }
 
-// EndDrain discards what a draining topic has not saved yet. It does nothing if the drain has
-// ended. Errors as Undelete.
-func (u *Undeleter) EndDrain(ctx context.Context, name string, uid storage.TopicUID) error {
+// EndDrain discards what a draining topic has not saved yet, unless an Undelete with want would
+// then fail. It does nothing if the drain has ended. Errors as Undelete.
+func (u *Undeleter) EndDrain(ctx context.Context, name string, uid storage.TopicUID, want Options) error {
 	if _, err := u.deps.ControlPlane.ReadState(ctx); err != nil {
 		return err
 	}
@@ -226,14 +226,37 @@ func (u *Undeleter) EndDrain(ctx context.Context, name string, uid storage.Topic
 	if err != nil || !d.Drain.IsRunning() {
 		return err
 	}
-	if _, err := u.findDestination(manifests.FromTopic(u.buckets.Cluster, d.Topic)); err != nil {
-		return err
+	// A bucket outage holds up both the drain and the undelete. Ending the drain would then lose
+	// records, and return the topic no sooner.
+	if err := u.rehearseUndelete(ctx, all, d, want); err != nil {
+		return fmt.Errorf("nothing was discarded, because the undelete would fail: %w", err)
 	}
 	if err := u.deps.ControlPlane.EndDrain(ctx, metadata.EndDrain{Name: name, UID: d.UID}); err != nil {
 		return err
 	}
 	u.log.WarnContext(ctx, "an operator has ended the drain of a deleted topic", "topic", name, "uid", d.UID.String())
 	return nil
+}
+
+// rehearseUndelete returns an obstacle to the undelete of d. It changes nothing.
+func (u *Undeleter) rehearseUndelete(
+	ctx context.Context, all *metadata.Catalog, d metadata.Deletion, want Options,
+) error {
+	want.As = cmp.Or(want.As, d.Name)
+	for t := range all.Topics() {
+		if t.State == metadata.TopicActive && t.Name == want.As {
+			return explainTakenName(want.As, d.UID)
+		}
+	}
+	if err := u.checkDeadline(d); err != nil {
+		return err
+	}
+	return u.planUndelete(ctx, d, true, want, &Restorable{UID: chooseUndeletedUID(nil, d.UID, want.As)})
+}
+
+func explainTakenName(name string, deleted storage.TopicUID) error {
+	return fmt.Errorf("the name %s is taken: choose another with --as, or delete that topic and add --uid %s: %w",
+		name, deleted, storage.ErrTopicExists)
 }
 
 func selectDeletion(all []metadata.Deletion, name string, uid storage.TopicUID) (metadata.Deletion, error) {
@@ -474,8 +497,7 @@ func (u *Undeleter) importUndeleted(ctx context.Context, d metadata.Deletion, ou
 	sources := append(u.listOwnSources("", manifest.Ref{}, ranges), d.UID)
 	err = u.importTopic(ctx, t, ranges, &out.Restorable, sources)
 	if errors.Is(err, storage.ErrTopicExists) {
-		return fmt.Errorf("the name %s is taken: choose another with --as, or delete that topic and add --uid %s: %w",
-			t.Name, d.UID, storage.ErrTopicExists)
+		return explainTakenName(t.Name, d.UID)
 	}
 	if err != nil {
 		return err
