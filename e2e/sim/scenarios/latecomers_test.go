@@ -52,6 +52,45 @@ func TestGroupFollowsAfterThePromotion(t *testing.T) {
 	})
 }
 
+func TestGroupMovesOnlyOnceAllItsPartitionsExist(t *testing.T) {
+	inv.Covers(t, "INV-B31")
+	simulateStandby(t, func(s *standby) {
+		move := "mirror move-group g" + s.from
+		s.source.setPartitions(2)
+		s.source.expect(0, "group reset t g --to 0@4,1@0")
+		s.expect(5, move, "is not moved", "run the copier")
+		s.catchUp(0, "")
+		s.expect(0, "mirror promote t"+s.from)
+
+		s.source.setPartitions(3)
+		s.source.sendWithKafka([]*kgo.Record{{Partition: 2, Value: []byte("late")}})
+		s.source.expect(0, "group reset t g --to 0@6,1@0,2@1")
+		s.expect(5, move, "is not moved", "topic update t --kafka-partitions 3")
+		s.setPartitions(3)
+		s.expect(0, move, "stops at the copied end")
+		s.requireOffsets("g", "0@6,1@0,2@0")
+	})
+}
+
+// The source's offsets name other records than those that were copied.
+func TestLatecomersOfASourceWithAnotherHistoryAreRefused(t *testing.T) {
+	inv.Covers(t, "INV-B31", "INV-B32")
+	simulateFakeSource(t, 1, func(k *fakeKafka, s *standby) {
+		k.change(func(state *fakeState) { state.offsets["g"] = 1 })
+		s.catchUp(0, "")
+		s.expect(0, "mirror promote t"+s.from)
+		for want, millis := range map[string][]int64{
+			"has lost records that were copied": {1, 2},
+			"another record at offset 2":        {1, 2, 7, 8},
+		} {
+			k.change(func(state *fakeState) { state.millis, state.offsets["g"] = millis, int64(len(millis)) })
+			s.expect(5, "mirror move-group g"+s.from, want)
+			s.expect(5, "mirror append-late t --yes"+s.from, want)
+		}
+		s.requireOffsets("g", "0@1")
+	})
+}
+
 func TestLateRecordsAreAppendedUnchangedAndOnce(t *testing.T) {
 	inv.Covers(t, "INV-B32")
 	skipIfShort(t)

@@ -13,6 +13,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/core/group"
 	"github.com/malachilog/malachi/internal/core/mirror"
 	"github.com/malachilog/malachi/services/host/machine"
 	"github.com/malachilog/malachi/services/kafka/source"
@@ -56,7 +57,7 @@ func (c *clusters) moveGroup(ctx context.Context, w io.Writer, name string) erro
 	}
 	mirrors, err := c.findMirrors(ctx, slices.Collect(maps.Keys(commits)))
 	for _, m := range mirrors {
-		err = errors.Join(err, c.checkMovable(ctx, m, name))
+		err = errors.Join(err, c.checkMovable(ctx, m, name, commits[m.GetTopic()][name]))
 	}
 	if err != nil {
 		return fmt.Errorf("group %s is not moved (--topics can exclude a topic): %w", name, err)
@@ -105,13 +106,20 @@ func (c *clusters) readStoppedGroup(ctx context.Context, name string) (commits s
 	return commits, nil
 }
 
-func (c *clusters) checkMovable(ctx context.Context, m *v1.Mirror, name string) error {
+func (c *clusters) checkMovable(ctx context.Context, m *v1.Mirror, name string, offsets []group.Offset) error {
+	needed := int(offsets[len(offsets)-1].Partition) + 1 // they are in the order of their partitions
 	switch {
 	case m.GetSourceLost():
 		return refuse("topic %s was promoted with --source-lost, so the source's offsets could skip work: use "+
 			"`malachi group reset`", m.GetTopic())
 	case slices.Contains(m.GetMovedGroups(), name):
 		return refuse("topic %s: %s", m.GetTopic(), explainMoved(m.GetTopic(), name))
+	case needed > len(m.GetPartitions()) && isPromoted(m):
+		return refuse("topic %s lacks a partition in which the group has committed: add it with "+
+			"`malachi topic update %[1]s --kafka-partitions %d`", m.GetTopic(), needed)
+	case needed > len(m.GetPartitions()):
+		return refuse("topic %s lacks a partition in which the group has committed: run the copier to add it",
+			m.GetTopic())
 	}
 	_, err := c.readSameHistory(ctx, m)
 	return err
