@@ -216,8 +216,10 @@ func requestLike(t *v1.Topic) *v1.CreateTopicRequest {
 		Name: t.GetName(), Labels: t.GetLabels(), DeletionProtection: t.GetDeletionProtection(),
 		Policy: t.GetPolicy(), KafkaPartitions: t.GetKafkaPartitions(), Overrides: maps.Clone(t.GetOverrides()),
 	}
-	// It may have had no effect in t, but would delete the tombstones of a new topic.
+	// These may have had no effect in t. In a new topic, they would delete tombstones, or send
+	// consumers a codec that they lack.
 	delete(req.Overrides, override.NameTombstones)
+	delete(req.Overrides, override.NameCompression)
 	if req.KafkaPartitions == 0 {
 		req.InitialRanges = t.GetInitialRanges()
 	} else {
