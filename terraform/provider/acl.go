@@ -14,7 +14,6 @@ import (
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema/stringdefault"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema/stringplanmodifier"
 	"github.com/hashicorp/terraform-plugin-framework/schema/validator"
-	"github.com/hashicorp/terraform-plugin-framework/types"
 	"google.golang.org/protobuf/proto"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
@@ -42,11 +41,10 @@ type aclModel struct {
 	ResourceType string `tfsdk:"resource_type"`
 	PatternType  string `tfsdk:"pattern_type"`
 	ResourceName string `tfsdk:"resource_name"`
-	// Permission is null in the state of a provider before 0.7.0.
-	Permission types.String `tfsdk:"permission"`
+	Permission   string `tfsdk:"permission"`
 }
 
-func (m aclModel) denies() bool { return m.Permission.ValueString() == denyPermission }
+func (m aclModel) denies() bool { return m.Permission == denyPermission }
 
 // toLists puts the ACL into the list for its permission.
 func (m aclModel) toLists() (allow, deny []*v1.Acl) {
@@ -169,10 +167,6 @@ func (a *acl) Read(ctx context.Context, req resource.ReadRequest, resp *resource
 	if resp.Diagnostics.HasError() {
 		return
 	}
-	if m.Permission.IsNull() {
-		m.Permission = types.StringValue(allowPermission)
-		resp.Diagnostics.Append(resp.State.Set(ctx, m)...)
-	}
 	wanted, list := m.toAPI(), &v1.ListAclsRequest{Principal: m.Principal, Page: &v1.PageRequest{}}
 	for {
 		page, err := callWithRetry(ctx, a.cluster, callTimeout, "list ACLs",
@@ -222,7 +216,7 @@ func (*acl) ImportState(ctx context.Context, req resource.ImportStateRequest, re
 	}
 	m := aclModel{
 		Principal: parts[0], Operation: parts[1], ResourceType: parts[2], PatternType: parts[3], ResourceName: parts[4],
-		Permission: types.StringValue(permission),
+		Permission: permission,
 	}
 	if err := m.toACL().Validate(); err != nil {
 		resp.Diagnostics.AddError(fmt.Sprintf("import %q: %s", req.ID, errorText(err)), "")
