@@ -4,6 +4,7 @@ package testrepo
 import (
 	_ "embed"
 	"errors"
+	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -31,6 +32,9 @@ func New(t *testing.T, root string) *Repo {
 	for _, file := range txtar.Parse(files).Files {
 		r.Append(file.Name, string(file.Data))
 	}
+	// Go keeps one list of inputs for each test binary, whatever its directory. Concurrent checks
+	// would replace each other's list if their binaries were equal.
+	r.Append("user/directory_test.go", fmt.Sprintf("package user; import \"os\"; var _ = os.Getenv(%q)", r.Dir))
 	for _, slow := range []string{"dpkg-query", "node", "python3"} {
 		r.Append("bin/"+slow, "#!/bin/sh\n")
 	}
