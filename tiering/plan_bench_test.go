@@ -15,7 +15,7 @@ func BenchmarkPlan(b *testing.B) {
 			in.OmitReasons = true
 			for b.Loop() {
 				if got := NewPlan(in); len(got.Actions) != 0 {
-					b.Fatal(got.Actions[0])
+					b.Fatalf("got the action %+v, want none", got.Actions[0])
 				}
 			}
 		})

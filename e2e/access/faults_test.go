@@ -279,13 +279,8 @@ func TestLimitsApplyToRealCalls(t *testing.T) {
 		read := &v1.FetchRequest{Topic: "shop.a", MaxRecords: 1}
 		check(t, failure(shop.Fetch(ctx, read)))
 		testwait.NoError(t, "the limit applies", func() error { // the response is charged after it is sent
-			if _, err := shop.Fetch(
-				ctx,
-				&v1.FetchRequest{Topic: "shop.none"},
-			); !strings.Contains(
-				fmt.Sprint(err),
-				"limit",
-			) {
+			_, err := shop.Fetch(ctx, &v1.FetchRequest{Topic: "shop.none"})
+			if !strings.Contains(fmt.Sprint(err), "limit") {
 				return fmt.Errorf("%s: not limited: %w", protocol, err)
 			}
 			return nil

@@ -128,12 +128,8 @@ func TestTenantCannotReachAnotherTenant(t *testing.T) {
 		if list.GetNextPageToken() == "" {
 			break
 		}
-		if after, _ := base64.RawURLEncoding.DecodeString(
-			list.GetNextPageToken(),
-		); !strings.Contains(
-			string(after),
-			"shop",
-		) {
+		after, _ := base64.RawURLEncoding.DecodeString(list.GetNextPageToken())
+		if !strings.Contains(string(after), "shop") {
 			t.Errorf("a page token has %q", after)
 		}
 	}

@@ -193,19 +193,9 @@ func runPlan(o options, plan []string) (results report.Results, err error) {
 			result.Error = err.Error()
 			failed++
 		}
-		fmt.Fprintf(
-			os.Stderr,
-			"[%d/%d, %s] round %d %s %s: %s%s\n",
-			i+1,
-			len(steps),
-			time.Since(started).
-				Round(time.Second),
-			s.round,
-			result.Workload,
-			result.Target,
-			showMetrics(m),
-			result.Error,
-		)
+		elapsed := time.Since(started).Round(time.Second)
+		fmt.Fprintf(os.Stderr, "[%d/%d, %s] round %d %s %s: %s%s\n",
+			i+1, len(steps), elapsed, s.round, result.Workload, result.Target, showMetrics(m), result.Error)
 		results = append(results, result)
 		if err := lines.Encode(result); err != nil {
 			return results, err

@@ -147,7 +147,7 @@ func TestFirstPartitionerOfACopiedTopicMovesNoKey(t *testing.T) {
 	c := startKeyed(t, 4, "", false)
 	c.put(1, "k", "v")
 	if warning := c.setPartitioner("murmur2").GetOrderWarning(); warning != "" {
-		t.Error(warning)
+		t.Errorf("got the warning %q, want none", warning)
 	}
 	if c.setPartitioner("crc32").GetOrderWarning() == "" {
 		t.Error("the second partitioner is not pointed out")

@@ -21,9 +21,7 @@ func (c *cluster) produceOverlapping(topic string, change func(round int32)) {
 	k := c.connect(
 		kgo.DisableIdempotentWrite(),
 		kgo.MaxProduceRequestsInflightPerBroker(20),
-		kgo.ProducerBatchMaxBytes(
-			512,
-		),
+		kgo.ProducerBatchMaxBytes(512),
 		kgo.ProduceRequestTimeout(testwait.Limit),
 		kgo.RequestTimeoutOverhead(testwait.Limit),
 	)

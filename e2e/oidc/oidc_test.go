@@ -53,7 +53,7 @@ func testClientCredentials(s *site) {
 	s.run(0, "whoami"+first, "robots", "OIDC", "write t")
 	s.run(0, "topic describe t"+first)
 	if out := s.run(0, "access status"+asAdmin); strings.Contains(out, "never fetched") {
-		s.Error(out)
+		s.Errorf("got %q, want the issuer's keys to be fetched", out)
 	}
 	s.run(4, "consume t"+first, "lacks the grant `read t`")
 	s.run(4, "whoami"+s.saveToken("stranger", "stranger"), "audience")
@@ -189,7 +189,7 @@ func testIDToken(s *site) {
 	s.startBroker(api, oidc.Config{ClientID: "web"})
 	s.run(6, "whoami", "another cluster", "malachi logout")
 	if out := s.run(0, "logout"); strings.Contains(out, "did not revoke") {
-		s.Error(out)
+		s.Errorf("got %q, want no warning about the revocation", out)
 	}
 	s.run(0, "whoami", "anonymous")
 }

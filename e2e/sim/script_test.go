@@ -136,6 +136,6 @@ func TestShrinkingKeepsOnlyTheCause(t *testing.T) {
 	s.limits["cause"] = 1
 	got := shrink(s, func(s script) bool { return strings.Count(s.String(), "cause") == 4 })
 	if got.String() != "seed 7 brokers 3\nlimit cause 1\ncause\ncause\ncause\n" {
-		t.Error(got)
+		t.Errorf("got the script %q, want only the four lines with a cause", got)
 	}
 }

@@ -221,7 +221,7 @@ func TestIndexHitsOfRemovedRecordsAreSkipped(t *testing.T) {
 	forwards, _ := fetchOffsets(t, s, &v1.FetchRequest{Filter: key})
 	backwards, _ := readBackwards(t.Context(), t, s, 1, key)
 	if got := append(forwards, listOffsets(t, backwards)...); !slices.Equal(got, []storage.Offset{50, 50}) {
-		t.Error(got)
+		t.Errorf("got the offsets %v, want 50 in each direction", got)
 	}
 }
 

@@ -38,7 +38,7 @@ func BenchmarkLinesAgainstSDK(b *testing.B) {
 		},
 		func() {
 			if res := post(b, p.url, curlType, body); res.status != http.StatusOK {
-				b.Error(res)
+				b.Errorf("got %+v, want status 200", res)
 			}
 		},
 	}

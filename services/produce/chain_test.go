@@ -221,6 +221,6 @@ func TestDirectRequestIsNotForwarded(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, _, detail, _ := rpc.Describe(err); detail.GetMetadata()["server"] != "http://primary" {
-		t.Error(detail)
+		t.Errorf("got %v, want the server http://primary", detail)
 	}
 }

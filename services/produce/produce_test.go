@@ -665,14 +665,9 @@ func TestPartIsResplitAfterRangeSplit(t *testing.T) {
 	for _, p := range c.s.resultToProto(&res[0]).GetParts() {
 		reported = append(reported, p.GetRecordIndexes())
 	}
-	if n := c.s.resultToProto(&res[0]).
-		GetRanges(); !slices.EqualFunc(
-		reported,
-		[][]int32{{0, 2}, {1}, {3}},
-		slices.Equal,
-	) ||
-		n != 3 {
-		t.Errorf("reported %v in %d ranges", reported, n)
+	want, ranges := [][]int32{{0, 2}, {1}, {3}}, c.s.resultToProto(&res[0]).GetRanges()
+	if !slices.EqualFunc(reported, want, slices.Equal) || ranges != 3 {
+		t.Errorf("got the parts %v in %d ranges, want %v in 3", reported, ranges, want)
 	}
 }
 

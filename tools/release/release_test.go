@@ -396,15 +396,8 @@ func TestGoInstall(t *testing.T) {
 		{[]string{"-C", clone, "install", "-buildvcs=false", "./cmd/malachi"}, number},
 	} {
 		run(t, env, "go", c.args...)
-		if got := run(
-			t,
-			nil,
-			filepath.Join(dir, "malachi"),
-			"version",
-		); !strings.HasPrefix(
-			got,
-			"malachi "+c.want+" (",
-		) {
+		got := run(t, nil, filepath.Join(dir, "malachi"), "version")
+		if !strings.HasPrefix(got, "malachi "+c.want+" (") {
 			t.Errorf("after go %q: got %q, want version %s", c.args, got, c.want)
 		}
 	}

@@ -342,9 +342,8 @@ func TestDecommissionWaitsForTheOnlyReplicaOfADrainingTopic(t *testing.T) {
 func TestFlushOverridesATieringDelay(t *testing.T) {
 	simulate(t, setup{bucket: true}, func(f *fixture) {
 		countObjects := func() int {
-			return len(
-				slices.DeleteFunc(f.listKeys(), func(key string) bool { return !strings.HasSuffix(key, ".seg") }),
-			)
+			isOther := func(key string) bool { return !strings.HasSuffix(key, ".seg") }
+			return len(slices.DeleteFunc(f.listKeys(), isOther))
 		}
 		f.expect(0, "policy create late --tiering-delay 6h")
 		f.createNumbered(10, "late")

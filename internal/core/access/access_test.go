@@ -252,18 +252,9 @@ func TestCredentialsEnd(t *testing.T) {
 func TestStateDoesNotPrintItsSecret(t *testing.T) {
 	inv.Covers(t, "INV-O3")
 	secret := Secret{201, 202}
-	if text := fmt.Sprintf(
-		"%v %+v %#v %x",
-		secret,
-		Change{Secret: secret},
-		secret,
-		secret,
-	); strings.Contains(
-		text,
-		"201",
-	) ||
-		strings.Contains(text, "c9") {
-		t.Error(text)
+	text := fmt.Sprintf("%v %+v %#v %x", secret, Change{Secret: secret}, secret, secret)
+	if strings.Contains(text, "201") || strings.Contains(text, "c9") {
+		t.Errorf("got %q, want no byte of the secret", text)
 	}
 }
 

@@ -100,16 +100,9 @@ func TestIndexesNameAMessage(t *testing.T) {
 	if compile(t, written).Validate([]byte("\x04\x02\x00"), new(schema.Budget)) == nil {
 		t.Error("the entry of a map is a record")
 	}
-	if _, err := s.AppendPayload(
-		nil,
-		[]byte(`{}`),
-		"B.MEntry",
-		new(schema.Budget),
-	); !errors.Is(
-		err,
-		storage.ErrInvalid,
-	) {
-		t.Error(err)
+	_, refusal := s.AppendPayload(nil, []byte(`{}`), "B.MEntry", new(schema.Budget))
+	if !errors.Is(refusal, storage.ErrInvalid) {
+		t.Errorf("got %v, want %v", refusal, storage.ErrInvalid)
 	}
 }
 

@@ -214,7 +214,7 @@ func TestBlockedStagingIsReportedWithoutALink(t *testing.T) {
 		e.Blocked.Ranges = []*v1.BlockedRange{{Topic: transaction.StagingTopic}}
 	}).GetCauses()[0]
 	if c.GetAlert() != "MalachiRangesBlocked" || c.GetTopic() != "" {
-		t.Error(c)
+		t.Errorf("got %v, want the alert MalachiRangesBlocked without a topic", c)
 	}
 }
 
@@ -225,7 +225,7 @@ func TestOnlyTheWorstGroupsAreNamed(t *testing.T) {
 	}
 	causes := assess(reports(r), reports(r)).GetCauses()
 	if len(causes) != maxGroups+1 || causes[0].Group != "19" || !strings.Contains(causes[maxGroups].Text, "20") {
-		t.Error(causes)
+		t.Errorf("got %v, want %d groups from 19 on, and a cause that counts all 20", causes, maxGroups)
 	}
 }
 
@@ -282,13 +282,13 @@ func TestRiskySettingsArePointedOutInAHealthyCluster(t *testing.T) {
 	got := assess(func(e *Evidence) { e.DefaultReplicas, e.Uncompacted = 1, []string{"b", "a"} })
 	if got.State != v1.ClusterHealth_HEALTHY || !strings.Contains(got.Summary, "--replication-factor 3") ||
 		!strings.Contains(got.Summary, "nothing is compacted in 2 topics, starting with a") {
-		t.Error(got)
+		t.Errorf("got %v, want HEALTHY, with advice on replication and compaction", got)
 	}
 }
 
 func TestEveryIncompleteSegmentGetsItsCommand(t *testing.T) {
 	got := assess(func(e *Evidence) { e.Incomplete = []Segment{{"a", "1"}, {"a", "2"}} }).GetCauses()
 	if len(got) != 2 || !strings.Contains(got[1].GetDetail(), "malachi segment resolve a 2") {
-		t.Error(got)
+		t.Errorf("got %v, want two causes, the second with the command for segment 2", got)
 	}
 }

@@ -349,7 +349,7 @@ func BenchmarkReductionsOf10000HeldTopics(b *testing.B) {
 	})
 	for b.Loop() {
 		if n := len((Change{before, after, 1}).Reductions(slices.Values(topics))); n != len(topics) {
-			b.Fatal(n)
+			b.Fatalf("got %d reductions, want %d", n, len(topics))
 		}
 	}
 }

@@ -171,16 +171,9 @@ func TestStreamReachesOnlyItsBroker(t *testing.T) {
 	if a, err := c.ship(link); err == nil {
 		t.Errorf("another broker responded: %v", a)
 	}
-	if _, err := link.Peers.Upgrade(
-		t.Context(),
-		2,
-		c.brokers[2].addr,
-		wire.StreamProtocol,
-	); !errors.Is(
-		err,
-		rpc.ErrNoUpgrade,
-	) {
-		t.Errorf("upgrade at another broker's address: %v", err)
+	_, refusal := link.Peers.Upgrade(t.Context(), 2, c.brokers[2].addr, wire.StreamProtocol)
+	if !errors.Is(refusal, rpc.ErrNoUpgrade) {
+		t.Errorf("upgrade at another broker's address: got %v, want %v", refusal, rpc.ErrNoUpgrade)
 	}
 }
 

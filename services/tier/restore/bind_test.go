@@ -148,7 +148,7 @@ func TestRestoredPolicyInheritsNoShorterTombstoneRetention(t *testing.T) {
 func TestPlanShowsCompaction(t *testing.T) {
 	st := stateWith(storage.CurrentLevel, map[string]root.Settings{root.DefaultPolicy: {Compaction: new(true)}})
 	if got := describeKept(st, &metadata.Topic{}, 0); got != "forever, compacted to the last record of each key" {
-		t.Error(got)
+		t.Errorf("got %q, want a topic that is kept forever and compacted", got)
 	}
 }
 

@@ -19,10 +19,10 @@ import (
 func TestRestoreConflictAdviceDependsOnRename(t *testing.T) {
 	taken := exit.Explain("http://a:1", &client.Error{Code: connect.CodeAlreadyExists, Reason: v1.Reason_TOPIC_EXISTS})
 	if why := explainRestoreError(taken, ""); !strings.Contains(why, "--topic and --as") {
-		t.Error(why)
+		t.Errorf("got %q, want advice to pass --topic and --as", why)
 	}
 	if why := explainRestoreError(taken, "big2"); strings.Contains(why, "--topic") || !strings.Contains(why, "big2") {
-		t.Error(why)
+		t.Errorf("got %q, want the name big2, and no --topic", why)
 	}
 }
 

@@ -24,7 +24,7 @@ func TestUnknownEndIsNeitherEqualNorDifferent(t *testing.T) {
 func TestAdviceOnAnOpenTransactionWarnsOfFlinksLoss(t *testing.T) {
 	advice := explainVerdict(copier.InTransaction, place{"t", 0})
 	if !strings.Contains(advice, "loses records") || !strings.Contains(advice, "flink stop") {
-		t.Error(advice)
+		t.Errorf("got %q, want a warning of lost records, and the command for Flink", advice)
 	}
 }
 
@@ -46,6 +46,6 @@ func TestLastPauseEndsWithTheStandstill(t *testing.T) {
 func TestEndsOfManyPartitionsAreCut(t *testing.T) {
 	text := formatEnds(make([]int64, 1000))
 	if strings.Count(text, "@") != maxShownItems || !strings.Contains(text, "31@0, and 968 more") {
-		t.Error(text)
+		t.Errorf("got %q, want %d ends and the count of the others", text, maxShownItems)
 	}
 }

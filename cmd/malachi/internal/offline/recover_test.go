@@ -110,7 +110,7 @@ func TestRecoveryPlanWarnsOfTornTransactions(t *testing.T) {
 		return out.String()
 	}
 	if got := describe(restore.RecoveredTransactions{}); strings.Contains(got, "transaction") {
-		t.Error(got)
+		t.Errorf("got %q, want no mention of transactions", got)
 	}
 	got := describe(restore.RecoveredTransactions{
 		HasStaging: true,

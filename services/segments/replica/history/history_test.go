@@ -52,16 +52,8 @@ func TestProducerTableIsReadFromAFoldedSegment(t *testing.T) {
 	entries := []*metadata.Segment{
 		metadata.NewFolded(storage.RangeID{}, page.Ref{}, 0, &metadata.Location{}, p.Entries),
 	}
-	if _, err := h.loadLastTable(
-		t.Context(),
-		&metadata.Topic{},
-		entries,
-		1,
-		sealed,
-	); !errors.Is(
-		err,
-		storage.ErrUnavailable,
-	) {
-		t.Errorf("the table was not read from the segment's object: %v", err)
+	_, failure := h.loadLastTable(t.Context(), &metadata.Topic{}, entries, 1, sealed)
+	if !errors.Is(failure, storage.ErrUnavailable) {
+		t.Errorf("the table was not read from the segment's object: %v", failure)
 	}
 }

@@ -110,13 +110,8 @@ func TestFrameIsAShipResponse(t *testing.T) {
 }
 
 func TestOversizedFrameIsRefusedUnread(t *testing.T) {
-	if _, err := readFrame(
-		bufio.NewReader(bytes.NewReader([]byte{0, 0, 0, 2})),
-		nil,
-	); !errors.Is(
-		err,
-		storage.ErrTooLarge,
-	) {
-		t.Error(err)
+	in := bufio.NewReader(bytes.NewReader([]byte{0, 0, 0, 2}))
+	if _, err := readFrame(in, nil); !errors.Is(err, storage.ErrTooLarge) {
+		t.Errorf("got %v, want %v", err, storage.ErrTooLarge)
 	}
 }
