@@ -106,7 +106,9 @@ func (*user) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource.
 					"If they were never set, the password is not managed.",
 			},
 			"certificates": schema.SetAttribute{
-				Optional: true, Computed: true, ElementType: types.StringType,
+				Optional:      true,
+				Computed:      true,
+				ElementType:   types.StringType,
 				PlanModifiers: []planmodifier.Set{unmanagedIfUnset{}},
 				Validators: []validator.Set{rule(func(s string) error {
 					return (&access.User{Name: "user", Certificates: []string{s}}).Validate()
@@ -120,7 +122,7 @@ func (*user) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource.
 				Optional: true, Description: "Concurrent calls on each broker. The default, 0, is unlimited.",
 			},
 			"ranges": schema.Int64Attribute{
-				Optional: true,
+				Optional:    true,
 				Description: "Active ranges of all topics that the user may manage. The default, 0, is unlimited.",
 			},
 			"version": schema.Int64Attribute{
