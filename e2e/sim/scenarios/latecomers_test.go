@@ -5,7 +5,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
@@ -173,6 +175,42 @@ func TestFailoverRewindsAGroupWhoseOutputIsMissing(t *testing.T) {
 		for name, want := range map[string]string{"g": "0@4", "new": "0@0", "moved": "0@6"} {
 			s.requireOffsets(name, want)
 		}
+	})
+}
+
+// The group reads t, and starts to write to a new topic. The copier selects that topic, but cannot
+// create its mirror, because the source does not return its settings.
+func TestFailoverRewindsAGroupWhoseOutputHasNoMirrorYet(t *testing.T) {
+	inv.Covers(t, "INV-B33")
+	simulateFakeSource(t, 1, func(k *fakeKafka, s *standby) {
+		const output = "t-out"
+		stop := s.startCopier(s.properties)
+		defer stop()
+		s.awaitCopy(3)
+		process := func(upTo int64) {
+			k.change(func(state *fakeState) { state.offsets["g"] = upTo })
+			s.Sleep(20 * time.Second)
+		}
+		process(1)
+		k.intercept(func(_ kmsg.Request, res kmsg.Response) {
+			switch res := res.(type) {
+			case *kmsg.MetadataResponse:
+				described := res.Topics[0]
+				described.Topic, described.TopicID = new(output), [16]byte{2}
+				res.Topics = append(res.Topics, described)
+			case *kmsg.ListOffsetsResponse: // it has as many records as t
+				res.Topics = append(res.Topics,
+					kmsg.ListOffsetsResponseTopic{Topic: output, Partitions: res.Topics[0].Partitions})
+			case *kmsg.DescribeConfigsResponse:
+				res.Resources = append(res.Resources,
+					kmsg.DescribeConfigsResponseResource{ResourceName: output, ErrorCode: kerr.RequestTimedOut.Code})
+			}
+		})
+		process(3)
+		s.requireText(stop().Stderr, "topic "+output+": not copied yet")
+		s.requireOffsets("g", "0@3")
+		s.expect(0, "mirror promote t --source-lost --rewind-groups --yes")
+		s.requireOffsets("g", "0@1")
 	})
 }
 
