@@ -81,7 +81,11 @@ test.beforeAll(async ({ cluster }) => {
   await cluster.changeRanges(topic, 6, () => admin.splitRange({ topic, range: "1" }));
   await cluster.changeRanges(topic, 8, () => admin.splitRange({ topic, range: "2" }));
   await phase();
-  await change(() => admin.flushTopic({ topic }, { timeoutMs: 60_000 }));
+  // A flush would also override the following delay for a few seconds.
+  await expect(async () => {
+    const { segments } = await admin.listSegments({ topic });
+    expect(segments.filter((s) => (s.end ?? s.base) > s.base && s.sealTime && !s.object)).toEqual([]);
+  }).toPass();
   await setLocal(BigInt(rounds * 50_000), 3600n);
   await commitEnd(cluster, "search-index");
   await cluster.changeRanges(topic, 9, () => admin.mergeRanges({ topic, ranges: ["4", "5"] }));
