@@ -33,10 +33,11 @@ func (c Tiering) ScrubRaftLogs(ctx context.Context) error {
 	for _, vnode := range c.core.Vnodes() {
 		r := c.core.replicaOf(vnode)
 		// This changes nothing. It brings the replica up to date, and is the entry that stays.
-		_, err := c.core.proposeVnode(ctx, r, &metadata.AdoptLevel{Level: storage.LevelAdoption}, storage.RangeID{})
-		if err == nil {
-			err = c.core.host.TruncateLog(ctx, r.shard)
-		}
+		noChange := &metadata.AdoptLevel{Level: storage.LevelAdoption}
+		err := c.core.host.TruncateLog(ctx, r.shard, func() error {
+			_, err := c.core.proposeVnode(ctx, r, noChange, storage.RangeID{})
+			return err
+		})
 		if err != nil {
 			return fmt.Errorf("truncate the Raft log of metadata shard %d: %w", vnode, err)
 		}

@@ -10,6 +10,30 @@ import (
 	"github.com/malachilog/malachi/services/host/machine"
 )
 
+// startSoleVoter returns a host of the root group, and a function that applies a command to it.
+func startSoleVoter(ctx context.Context, t *testing.T, dir string) (h *Host, propose func() error) {
+	t.Helper()
+	cfg := Config{Dir: dir, Address: ":0", ElectionTimeout: time.Second, CommandTimeout: time.Minute}
+	deps := Deps{
+		Logger: slog.New(slog.DiscardHandler), Addresses: &LocalAddresses{},
+		Network: machine.OSNetwork{}, Disks: machine.OSDisks{},
+	}
+	none := func(uint64, uint64) {}
+	h, err := Open(ctx, cfg, soleVoterID, deps, Events{Leader: none, Deleted: none, Members: func(uint64) {}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { h.Close() })
+	create := func() AdaptedMachine { return AdaptedMachine{paddedMachine{bytes: 1}} }
+	if err := h.Start(RootShard, true, true, create); err != nil {
+		t.Fatal(err)
+	}
+	return h, func() error {
+		_, err := h.Propose(ctx, RootShard, []byte("command"))
+		return err
+	}
+}
+
 // An old snapshot takes space, and can hold keys that have been erased since.
 func TestReadingTheLogKeepsNoOldSnapshot(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
@@ -20,27 +44,39 @@ func TestReadingTheLogKeepsNoOldSnapshot(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	cfg := Config{Dir: t.TempDir(), Address: ":0", ElectionTimeout: time.Second, CommandTimeout: time.Minute}
-	deps := Deps{
-		Logger: slog.New(slog.DiscardHandler), Addresses: &LocalAddresses{},
-		Network: machine.OSNetwork{}, Disks: machine.OSDisks{},
-	}
-	none := func(uint64, uint64) {}
-	h, err := Open(ctx, cfg, soleVoterID, deps, Events{Leader: none, Deleted: none, Members: func(uint64) {}})
-	must(err)
-	defer h.Close()
-	must(h.Start(RootShard, true, true, func() AdaptedMachine { return AdaptedMachine{paddedMachine{bytes: 1}} }))
+	dir := t.TempDir()
+	h, propose := startSoleVoter(ctx, t, dir)
 	for range 3 {
-		_, err = h.Propose(ctx, RootShard, []byte("command"))
-		must(err)
-		must(h.TruncateLog(ctx, RootShard))
-		_, err = h.guard.listCommitted(RootShard, 0)
+		must(h.TruncateLog(ctx, RootShard, propose))
+		_, err := h.guard.listCommitted(RootShard, 0)
 		must(err)
 		_, err = h.Committed(RootShard, 0)
 		must(err)
 	}
-	snapshots, err := filepath.Glob(filepath.Join(cfg.Dir, "*/*/snapshot-*/*/*/*.gbsnap"))
+	snapshots, err := filepath.Glob(filepath.Join(dir, "*/*/snapshot-*/*/*/*.gbsnap"))
 	if len(snapshots) != 1 {
 		t.Errorf("want one snapshot, found %v: %v", snapshots, err)
+	}
+}
+
+func TestTruncationContinuesAfterARejectedSnapshot(t *testing.T) {
+	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
+	defer cancel()
+	h, propose := startSoleVoter(ctx, t, t.TempDir())
+	if err := h.TruncateLog(ctx, RootShard, propose); err != nil {
+		t.Fatal(err)
+	}
+
+	// Without a command, the library sees what it sees just after it has reported one.
+	calls := 0
+	err := h.TruncateLog(ctx, RootShard, func() error {
+		calls++
+		if calls == 1 {
+			return nil
+		}
+		return propose()
+	})
+	if err != nil || calls < 2 {
+		t.Errorf("got error %v after %d commands, want success after at least 2", err, calls)
 	}
 }

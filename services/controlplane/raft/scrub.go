@@ -2,17 +2,19 @@ package raft
 
 import (
 	"context"
+	"errors"
 	"fmt"
 
 	"github.com/lni/dragonboat/v4"
 )
 
 // TruncateLog snapshots the local replica of a group, and drops the entries before the last applied
-// one. It fails unless an entry was applied since the previous snapshot. ctx needs a deadline.
-func (h *Host) TruncateLog(ctx context.Context, shard uint64) error {
-	index, err := h.nh.SyncRequestSnapshot(ctx, shard, dragonboat.SnapshotOption{OverrideCompactionOverhead: true})
+// one. propose must apply a command, because a snapshot needs a new entry. It can be called several
+// times. ctx needs a deadline.
+func (h *Host) TruncateLog(ctx context.Context, shard uint64, propose func() error) error {
+	index, err := h.takeSnapshot(ctx, shard, propose)
 	if err != nil {
-		return requestError(ctx, err, false)
+		return err
 	}
 	log, err := h.nh.GetLogReader(shard)
 	if err != nil {
@@ -24,6 +26,26 @@ func (h *Host) TruncateLog(ctx context.Context, shard uint64) error {
 		}
 		if !Pause(ctx, nil) {
 			return requestError(ctx, ctx.Err(), false)
+		}
+	}
+}
+
+// takeSnapshot returns the index of a new snapshot that includes a command of propose.
+//
+// The library rejects a request while it saves another snapshot. It also reports a command's result
+// before it counts the entry as applied, and rejects a request in between. After a rejection, it
+// may accept a request only for a later entry.
+func (h *Host) takeSnapshot(ctx context.Context, shard uint64, propose func() error) (uint64, error) {
+	for {
+		if err := propose(); err != nil {
+			return 0, err
+		}
+		index, err := h.nh.SyncRequestSnapshot(ctx, shard, dragonboat.SnapshotOption{OverrideCompactionOverhead: true})
+		if err == nil {
+			return index, nil
+		}
+		if !errors.Is(err, dragonboat.ErrRejected) || !Pause(ctx, nil) {
+			return 0, requestError(ctx, err, false)
 		}
 	}
 }

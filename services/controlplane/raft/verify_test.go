@@ -61,9 +61,14 @@ func runSoleVoter(t *testing.T, disks machine.Disks, dir string, snapshotBytes i
 		func() AdaptedMachine { return AdaptedMachine{paddedMachine{bytes: snapshotBytes}} },
 	)
 	for i := 0; i < len(sizes) && err == nil; i++ {
-		_, err = h.Propose(ctx, RootShard, make([]byte, sizes[i]))
-		if i == 0 && err == nil {
-			err = h.TruncateLog(ctx, RootShard)
+		propose := func() error {
+			_, err := h.Propose(ctx, RootShard, make([]byte, sizes[i]))
+			return err
+		}
+		if i == 0 {
+			err = h.TruncateLog(ctx, RootShard, propose)
+		} else {
+			err = propose()
 		}
 	}
 	if err != nil {
