@@ -43,6 +43,7 @@ var limitChoices = map[string]string{
 	"fetch.scan-bytes":         "1000 5000",
 	"fetch.max-shares":         "2 3",
 	"fetch.tails-per-round":    "2 3",
+	"router.tails-per-poll":    "2 3",
 	"fetch.offsets-per-lookup": "1",
 	"fetch.segments-per-mark":  "1 3",
 	"wire.announce-bytes":      "1",

@@ -165,6 +165,7 @@ func (b *Broker) newRouter(zoneMap *zones.Map) *router.Router {
 		Peers:       b.net.peers,
 		AppendIf:    b.conditional.Append,
 		Cold:        b.tier.Buckets,
+		Level:       func() storage.Level { return b.cp.CachedState().Level },
 		Impaired:    b.isImpaired,
 		Near:        zoneMap.IsNear,
 		Damaged:     b.repair.Upkeep.Damaged,

@@ -21,6 +21,7 @@ type Tails interface {
 	ReadTails(
 		ctx context.Context, open []*metadata.Segment, from []storage.Offset, maxBytes, maxRecords int, inZone bool,
 	) ([]wire.End, [][]reader.Batch)
+	FindLocalEnd(seg *metadata.Segment, from storage.Offset) (_ storage.End, ok bool)
 	ReadBelow(
 		ctx context.Context, seg *metadata.Segment, from storage.Offset, committed storage.End, maxBytes int,
 		alloc func(n int) []byte,
@@ -28,7 +29,8 @@ type Tails interface {
 }
 
 // tail is what the current pass knows of a remote open segment. The pass began after the request,
-// so its end covers every write that the primary had acknowledged by then.
+// so an end from the primary covers every write that it had acknowledged by then. Only a long poll
+// takes the end from a watch, which wakes the next poll for any later write.
 type tail struct {
 	end storage.End
 	err error
@@ -66,12 +68,13 @@ func (s *Service) gatherTails(
 	var from []storage.Offset
 	for k := range n {
 		p := f.Positions[(first+k)%len(f.Positions)]
-		switch seg := s.findRemote(t, p, b); {
-		case seg == nil:
-		case b.onlyGrown && !s.deps.Replicas.Grown(seg, p.Offset):
-			// What arrives from now on is for the next pass, or each range could add a round trip.
-			b.tails[seg.ID] = tail{end: storage.EndBefore(p.Offset)}
-		default:
+		seg := s.findRemote(t, p, b)
+		if seg == nil {
+			continue
+		}
+		if end, ok := s.findWatchedEnd(seg, p.Offset, b); ok {
+			b.tails[seg.ID] = tail{end: end}
+		} else {
 			open, from = append(open, seg), append(from, p.Offset)
 		}
 	}
@@ -96,6 +99,18 @@ func (s *Service) gatherTails(
 		b.tails[seg.ID] = tail{ends[i].Committed, ends[i].Err, from[i], batches[i]}
 		b.noteUnresponsive(seg.Primary(), began, ends[i].Err)
 	}
+}
+
+// findWatchedEnd returns the end up to which a long poll can read a segment without calling its
+// primary. What arrives from now on is for the next pass, or each range could add a round trip.
+func (s *Service) findWatchedEnd(seg *metadata.Segment, at storage.Offset, b *pageBuilder) (_ storage.End, ok bool) {
+	switch {
+	case !b.onlyGrown:
+		return 0, false
+	case !s.deps.Replicas.Grown(seg, at):
+		return storage.EndBefore(at), true
+	}
+	return s.deps.Tails.FindLocalEnd(seg, at)
 }
 
 // readSegment is pageBuilder.readAt, but does not ask a primary again for what the pass knows.

@@ -22,6 +22,7 @@ type primaries struct {
 	rounds   int
 	onlyEnds bool
 	hung     storage.BrokerID
+	isLocal  bool // this broker watches every range, and follows it
 }
 
 func newPrimaries(t *testing.T) (*primaries, *Service) {
@@ -66,6 +67,10 @@ func (p *primaries) ReadTails(
 	return ends, batches
 }
 
+func (p *primaries) FindLocalEnd(_ *metadata.Segment, from storage.Offset) (storage.End, bool) {
+	return p.committed, p.isLocal && p.committed.Holds(from)
+}
+
 // ReadBelow is a follower, which also has the uncommitted record.
 func (p *primaries) ReadBelow(
 	ctx context.Context, seg *metadata.Segment, from storage.Offset, end storage.End, most int, alloc func(int) []byte,
@@ -80,6 +85,19 @@ func TestPageOfManyRangesTakesOneRoundAndNoWatch(t *testing.T) {
 		page, err := s.Fetch(t.Context(), &v1.FetchRequest{Topic: "t", WaitMs: 60_000})
 		if n := len(page.GetRecords()); n != 3*remoteRanges || p.rounds != 1 || p.reads+len(p.watchers) > 0 {
 			t.Errorf("%d records in %d rounds, %d reads and %d watches: %v", n, p.rounds, p.reads, len(p.watchers), err)
+		}
+	}
+}
+
+// A fetch without a wait must see every acknowledged write, of which a watch may not know yet.
+func TestOnlyALongPollTakesItsEndsFromWatches(t *testing.T) {
+	for waitMS, want := range map[int32]int{0: 1, 60_000: 0} {
+		p, s := newPrimaries(t)
+		p.isLocal = true
+		page, err := s.Fetch(t.Context(), &v1.FetchRequest{Topic: "t", WaitMs: waitMS})
+		if n := len(page.GetRecords()); n != 3*remoteRanges || p.rounds != want || p.reads > 0 {
+			t.Errorf("wait_ms %d: got %d records in %d rounds and %d reads (%v), want %d in %d rounds",
+				waitMS, n, p.rounds, p.reads, err, 3*remoteRanges, want)
 		}
 	}
 }

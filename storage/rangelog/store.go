@@ -402,6 +402,18 @@ func (s *Store) Info(id storage.SegmentID) (Info, error) {
 	}, nil
 }
 
+// DurableEnd returns the end of a live replica's durable batches, or 0 if the segment has none
+// here. It does no I/O.
+func (s *Store) DurableEnd(id storage.SegmentID) storage.End {
+	r := s.lookup(id)
+	if r == nil {
+		return 0
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.m.Durable()
+}
+
 // countControls returns the number of offsets without a record, in a summary of all batches.
 func countControls(t *segment.Summary) uint64 { return uint64(t.End.Next()-t.Base) - t.DataRecords }
 

@@ -6,11 +6,9 @@ import (
 	"fmt"
 	"net"
 	"sync"
-	"time"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/internal/sizes"
-	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/services/segments/replica/wire"
 	"github.com/malachilog/malachi/storage"
@@ -27,6 +25,7 @@ type Server struct {
 	seeObject SeeObject
 	receiver  wire.Receiver
 	forwards  wire.Sequencer
+	waits     waits
 }
 
 // SeeObject reports whether this broker can find the object of a segment in its bucket.
@@ -305,75 +304,6 @@ func (v *Server) Read(ctx context.Context, req *intrav1.ReadRequest) (*intrav1.R
 		out.Batches = append(out.Batches, b.Data)
 	}
 	return out, nil
-}
-
-// Tail long-polls for the committed end of a segment.
-func (v *Server) Tail(ctx context.Context, req *intrav1.TailRequest) (*intrav1.TailResponse, error) {
-	id, err := rpc.ParseSegmentKey(req.GetSegment())
-	if err != nil {
-		return nil, err
-	}
-	if req.GetContact() {
-		if err := v.s.ConfirmQuorum(ctx, id); err != nil {
-			return nil, err
-		}
-	}
-	wake := make(chan struct{}, 1)
-	defer v.s.Watch(id, tasks.Signal(wake))()
-	wait := time.NewTimer(min(time.Duration(req.GetWaitMs())*time.Millisecond, wire.MaxTailWait))
-	defer wait.Stop()
-	for {
-		end, err := v.s.Committed(id)
-		if err != nil {
-			return nil, err
-		}
-		if req.GetWaitMs() == 0 {
-			return &intrav1.TailResponse{
-				Committed: uint64(end), Controls: v.listControls(id), Unused: v.s.CountUnused(id),
-			}, nil
-		}
-		if uint64(end) > req.GetBeyond() {
-			return &intrav1.TailResponse{Committed: uint64(end)}, nil
-		}
-		select {
-		case <-wake:
-		case <-wait.C:
-			return &intrav1.TailResponse{Committed: uint64(end)}, nil
-		case <-v.s.closing:
-			return nil, fmt.Errorf("the broker is shutting down: %w", storage.ErrClosed)
-		case <-ctx.Done():
-			return nil, ctx.Err()
-		}
-	}
-}
-
-// Ends returns the committed ends of segments.
-func (v *Server) Ends(_ context.Context, req *intrav1.EndsRequest) (*intrav1.EndsResponse, error) {
-	if n := len(req.GetSegments()); n > wire.MaxEnds {
-		return nil, fmt.Errorf("%d segments exceed the limit of %d: %w", n, wire.MaxEnds, storage.ErrTooLarge)
-	}
-	out := &intrav1.EndsResponse{}
-	for _, key := range req.GetSegments() {
-		id, err := rpc.ParseSegmentKey(key)
-		if err != nil {
-			return nil, err
-		}
-		end, err := v.s.Committed(id)
-		out.Ends = append(out.Ends, &intrav1.SegmentEnd{
-			Committed: uint64(end),
-			Controls:  v.listControls(id),
-			Unused:    v.s.CountUnused(id),
-			Error:     rpc.PeerError(err),
-		})
-	}
-	return out, nil
-}
-
-func (v *Server) listControls(id storage.SegmentID) (out []uint64) {
-	for _, o := range v.s.ControlOffsets(id) {
-		out = append(out, uint64(o))
-	}
-	return out
 }
 
 // OffsetAt calls Service.OffsetAt or Service.ReadTimes.

@@ -266,21 +266,30 @@ func (r *Router) Grown(seg *metadata.Segment, at storage.Offset) bool {
 	return seg.Primary() == r.cfg.Self || r.tails.mayHaveOffset(seg.ID, at)
 }
 
-// pollPrimary long-polls the primary of an open segment for its committed end.
-func (r *Router) pollPrimary(
-	ctx context.Context, seg *metadata.Segment, beyond storage.End, wait time.Duration,
-) (storage.End, error) {
-	remote, err := wire.NewRemote(r.deps.Peers, seg.Primary())
+// pollPrimary long-polls a primary for the committed ends of open segments.
+func (r *Router) pollPrimary(ctx context.Context, p tailPoll) ([]wire.End, error) {
+	remote, err := wire.NewRemote(r.deps.Peers, p.primary)
 	if err != nil {
-		return 0, err
+		return nil, err
 	}
-	call, cancel := context.WithTimeout(ctx, wait+wire.ReadTimeout)
+	call, cancel := context.WithTimeout(ctx, p.wait+wire.ReadTimeout)
 	defer cancel()
-	end, err := remote.Tail(call, &intrav1.TailRequest{
-		Segment: rpc.SegmentKey(seg.ID), Beyond: uint64(beyond), WaitMs: uint32(wait / time.Millisecond),
-	})
-	if ctx.Err() == nil {
-		r.reportPrimaryFailure(seg.ID, err)
+	var ends []wire.End
+	if p.isShared {
+		ends, err = remote.AwaitEnds(call, p.list, p.known, p.wait)
+	} else {
+		ends = make([]wire.End, 1)
+		ends[0].Committed, err = remote.Tail(call, p.known[0].Segment, p.known[0].Committed, p.wait)
 	}
-	return end, err
+	if ctx.Err() != nil { // a shutdown says nothing about the primary
+		return ends, err
+	}
+	for i, known := range p.known {
+		if err != nil {
+			r.reportPrimaryFailure(known.Segment, err)
+		} else {
+			r.reportPrimaryFailure(known.Segment, ends[i].Err)
+		}
+	}
+	return ends, err
 }

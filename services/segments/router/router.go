@@ -3,7 +3,7 @@
 //
 // An open segment is written and read at its primary. A sealed segment is read from the nearest
 // replica, or else from object storage. Appends to a remote primary are batched (forward.go), and
-// consumers that wait on the same remote segment share one long poll (tails.go). InZone reads
+// consumers that wait on the segments of one primary share long polls (tails.go). InZone reads
 // open segments from a follower instead, if that keeps the records in this broker's zone (zone.go).
 // A fetch of many ranges asks each primary once (gather.go).
 //
@@ -55,8 +55,9 @@ type Local interface {
 	Watch(storage.SegmentID, tasks.Waker) (cancel func())
 }
 
-// Store reads this broker's replicas.
+// Store reads this broker's replicas. See rangelog.Store for the contracts.
 type Store interface {
+	DurableEnd(storage.SegmentID) storage.End
 	Read(
 		id storage.SegmentID, from storage.Offset, limit storage.End, maxBytes int, alloc func(n int) []byte,
 	) ([]reader.Batch, error)
@@ -82,6 +83,8 @@ type Deps struct {
 	AppendIf func(context.Context, *intrav1.AppendIfRequest) (*intrav1.AppendIfResponse, error)
 	// Cold is nil without tiered storage.
 	Cold Cold
+	// Level returns the cluster's feature level. It is required for Watch.
+	Level func() storage.Level
 	// Impaired reports whether a call to a broker is likely to fail.
 	Impaired func(storage.BrokerID) bool
 	// Near reports whether a broker is in this broker's zone.
@@ -114,7 +117,9 @@ func New(cfg Config, deps Deps) *Router {
 	cfg.ReadBytes = cmp.Or(cfg.ReadBytes, 256<<20)
 	r := &Router{cfg: cfg, deps: deps, work: tasks.NewGroup(), forwarders: map[forwarderKey]*forwarder{}}
 	r.tails = &tails{
-		poll: r.pollPrimary, start: r.work.Start, supervisor: deps.Supervisor, bySegment: map[storage.SegmentID]*tail{},
+		poll: r.pollPrimary, start: r.work.Start, supervisor: deps.Supervisor,
+		canShare:  func() bool { return deps.Level() >= storage.LevelSharedTails },
+		bySegment: map[storage.SegmentID]*tail{}, byPrimary: map[storage.BrokerID][]*tailList{},
 	}
 	return r
 }

@@ -62,6 +62,17 @@ func (r InZone) ReadBelow(
 	return r.Router.Read(ctx, seg, from, maxBytes, alloc)
 }
 
+// FindLocalEnd returns the committed end that the watch of a remote open segment has last reported,
+// if ReadBelow can serve from an offset below it without a remote call. Like a result of Grown, it
+// can lack recent writes.
+func (r InZone) FindLocalEnd(seg *metadata.Segment, from storage.Offset) (_ storage.End, ok bool) {
+	if follower, ok := r.findFollower(seg); !ok || follower != r.cfg.Self {
+		return 0, false
+	}
+	end, known := r.tails.useEnd(seg.ID)
+	return end, known && end.Holds(from) && r.deps.Store.DurableEnd(seg.ID) >= end
+}
+
 func (r *Router) findFollower(seg *metadata.Segment) (storage.BrokerID, bool) {
 	near := func(b storage.BrokerID) bool { return b == r.cfg.Self || r.deps.Near(b) } // also without zones
 	return chooseFollower(seg, r.cfg.Self, near, func(b storage.BrokerID) bool {

@@ -47,6 +47,8 @@ type emptyReplica struct {
 
 func (*emptyReplica) Watch(storage.SegmentID, tasks.Waker) func() { return func() {} }
 
+func (*emptyReplica) DurableEnd(storage.SegmentID) storage.End { return 0 }
+
 func (e *emptyReplica) Read(
 	storage.SegmentID, storage.Offset, storage.End, int, func(int) []byte,
 ) ([]reader.Batch, error) {
@@ -134,13 +136,14 @@ func TestBackgroundReadsSurvivePanics(t *testing.T) {
 		r.readFollower(t.Context(), followerRead{broker: 2, committed: 1})
 
 		polls, grown := 0, make(chan struct{}, 1)
-		r.tails.poll = func(context.Context, *metadata.Segment, storage.End, time.Duration) (storage.End, error) {
+		r.tails.poll = func(context.Context, tailPoll) ([]wire.End, error) {
 			if polls++; polls == 1 {
 				panic("injected")
 			}
-			return 8, nil
+			return []wire.End{{Committed: storage.End(6 + polls)}}, nil
 		}
-		r.tails.watchSegment(&metadata.Segment{ID: id}, 7, tasks.Signal(grown))
+		r.tails.canShare = func() bool { return true }
+		r.tails.watchSegment(remoteSegment(1), 7, tasks.Signal(grown))
 		<-grown
 		if got := supervisor.ListJobs(); len(got) != 2 {
 			t.Errorf("reported: %+v", got)

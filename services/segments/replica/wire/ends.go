@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"time"
 
 	"connectrpc.com/connect/v2"
 	"golang.org/x/sync/errgroup"
@@ -63,10 +64,37 @@ func (r *Remote) callEnds(ctx context.Context, ids []storage.SegmentID) ([]End, 
 	if err != nil {
 		return nil, err
 	}
-	if len(res.GetEnds()) != len(ids) {
-		return nil, fmt.Errorf("got %d ends for %d segments", len(res.GetEnds()), len(ids))
+	return r.decodeEnds(res, len(ids))
+}
+
+// KnownEnd is what a broker has last seen of a remote open segment.
+type KnownEnd struct {
+	Segment   storage.SegmentID
+	Committed storage.End
+	Failed    bool
+}
+
+// AwaitEnds returns the ends of segments as soon as one differs from what is known, or after wait.
+// It also ends the wait of the previous call for the same list. The ends have no controls.
+func (r *Remote) AwaitEnds(ctx context.Context, list uint64, known []KnownEnd, wait time.Duration) ([]End, error) {
+	req := &intrav1.AwaitEndsRequest{List: list, WaitMs: uint32(wait.Milliseconds())}
+	for _, k := range known {
+		req.Segments = append(req.Segments, &intrav1.KnownEnd{
+			Segment: rpc.SegmentKey(k.Segment), Committed: uint64(k.Committed), Failed: k.Failed,
+		})
 	}
-	ends := make([]End, len(ids))
+	res, err := r.client.AwaitEnds(ctx, req)
+	if err != nil {
+		return nil, r.wrapError(ctx, err)
+	}
+	return r.decodeEnds(res, len(known))
+}
+
+func (r *Remote) decodeEnds(res *intrav1.EndsResponse, segments int) ([]End, error) {
+	if len(res.GetEnds()) != segments {
+		return nil, fmt.Errorf("got %d ends for %d segments", len(res.GetEnds()), segments)
+	}
+	ends := make([]End, segments)
 	for i, e := range res.GetEnds() {
 		ends[i] = End{
 			Committed: storage.End(e.GetCommitted()), Controls: toOffsets(e.GetControls()), Unused: e.GetUnused(),

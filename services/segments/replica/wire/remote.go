@@ -23,7 +23,7 @@ import (
 const (
 	// ReadTimeout bounds one read from another broker.
 	ReadTimeout = 5 * time.Second
-	// MaxTailWait is the longest time that a primary holds a Tail request.
+	// MaxTailWait is the longest time that a primary holds a Tail or AwaitEnds request.
 	MaxTailWait = 20 * time.Second
 )
 
@@ -179,9 +179,13 @@ func sumBytes(batches [][]byte) (n int) {
 	return n
 }
 
-// Tail long-polls for a committed end past req.Beyond.
-func (r *Remote) Tail(ctx context.Context, req *intrav1.TailRequest) (storage.End, error) {
-	res, err := r.client.Tail(ctx, req)
+// Tail returns the committed end of a segment as soon as it is past beyond, or after wait.
+func (r *Remote) Tail(
+	ctx context.Context, id storage.SegmentID, beyond storage.End, wait time.Duration,
+) (storage.End, error) {
+	res, err := r.client.Tail(ctx, &intrav1.TailRequest{
+		Segment: rpc.SegmentKey(id), Beyond: uint64(beyond), WaitMs: uint32(wait.Milliseconds()),
+	})
 	return storage.End(res.GetCommitted()), r.wrapError(ctx, err)
 }
 

@@ -1742,6 +1742,129 @@ func (x *EndsRequest) GetSegments() []*SegmentKey {
 	return nil
 }
 
+type AwaitEndsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// A random ID of the caller's list. A request ends the wait of an earlier one with the same ID.
+	List          uint64      `protobuf:"fixed64,1,opt,name=list,proto3" json:"list,omitempty"`
+	Segments      []*KnownEnd `protobuf:"bytes,2,rep,name=segments,proto3" json:"segments,omitempty"`
+	WaitMs        uint32      `protobuf:"varint,3,opt,name=wait_ms,json=waitMs,proto3" json:"wait_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AwaitEndsRequest) Reset() {
+	*x = AwaitEndsRequest{}
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[28]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AwaitEndsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AwaitEndsRequest) ProtoMessage() {}
+
+func (x *AwaitEndsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[28]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AwaitEndsRequest.ProtoReflect.Descriptor instead.
+func (*AwaitEndsRequest) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{28}
+}
+
+func (x *AwaitEndsRequest) GetList() uint64 {
+	if x != nil {
+		return x.List
+	}
+	return 0
+}
+
+func (x *AwaitEndsRequest) GetSegments() []*KnownEnd {
+	if x != nil {
+		return x.Segments
+	}
+	return nil
+}
+
+func (x *AwaitEndsRequest) GetWaitMs() uint32 {
+	if x != nil {
+		return x.WaitMs
+	}
+	return 0
+}
+
+// KnownEnd is what the caller has last seen of a segment.
+type KnownEnd struct {
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	Segment   *SegmentKey            `protobuf:"bytes,1,opt,name=segment,proto3" json:"segment,omitempty"`
+	Committed uint64                 `protobuf:"varint,2,opt,name=committed,proto3" json:"committed,omitempty"`
+	// The caller has seen an error, so the wait ends only if the segment has none.
+	Failed        bool `protobuf:"varint,3,opt,name=failed,proto3" json:"failed,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KnownEnd) Reset() {
+	*x = KnownEnd{}
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[29]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KnownEnd) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KnownEnd) ProtoMessage() {}
+
+func (x *KnownEnd) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[29]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KnownEnd.ProtoReflect.Descriptor instead.
+func (*KnownEnd) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{29}
+}
+
+func (x *KnownEnd) GetSegment() *SegmentKey {
+	if x != nil {
+		return x.Segment
+	}
+	return nil
+}
+
+func (x *KnownEnd) GetCommitted() uint64 {
+	if x != nil {
+		return x.Committed
+	}
+	return 0
+}
+
+func (x *KnownEnd) GetFailed() bool {
+	if x != nil {
+		return x.Failed
+	}
+	return false
+}
+
 type EndsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// One per segment of the request, in its order.
@@ -1752,7 +1875,7 @@ type EndsResponse struct {
 
 func (x *EndsResponse) Reset() {
 	*x = EndsResponse{}
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[28]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1764,7 +1887,7 @@ func (x *EndsResponse) String() string {
 func (*EndsResponse) ProtoMessage() {}
 
 func (x *EndsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[28]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1777,7 +1900,7 @@ func (x *EndsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndsResponse.ProtoReflect.Descriptor instead.
 func (*EndsResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{28}
+	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *EndsResponse) GetEnds() []*SegmentEnd {
@@ -1800,7 +1923,7 @@ type SegmentEnd struct {
 
 func (x *SegmentEnd) Reset() {
 	*x = SegmentEnd{}
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[29]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1812,7 +1935,7 @@ func (x *SegmentEnd) String() string {
 func (*SegmentEnd) ProtoMessage() {}
 
 func (x *SegmentEnd) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[29]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1825,7 +1948,7 @@ func (x *SegmentEnd) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SegmentEnd.ProtoReflect.Descriptor instead.
 func (*SegmentEnd) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{29}
+	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *SegmentEnd) GetCommitted() uint64 {
@@ -1868,7 +1991,7 @@ type OffsetAtRequest struct {
 
 func (x *OffsetAtRequest) Reset() {
 	*x = OffsetAtRequest{}
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[30]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1880,7 +2003,7 @@ func (x *OffsetAtRequest) String() string {
 func (*OffsetAtRequest) ProtoMessage() {}
 
 func (x *OffsetAtRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[30]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1893,7 +2016,7 @@ func (x *OffsetAtRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OffsetAtRequest.ProtoReflect.Descriptor instead.
 func (*OffsetAtRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{30}
+	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *OffsetAtRequest) GetSegment() *SegmentKey {
@@ -1927,7 +2050,7 @@ type OffsetAtResponse struct {
 
 func (x *OffsetAtResponse) Reset() {
 	*x = OffsetAtResponse{}
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[31]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1939,7 +2062,7 @@ func (x *OffsetAtResponse) String() string {
 func (*OffsetAtResponse) ProtoMessage() {}
 
 func (x *OffsetAtResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[31]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1952,7 +2075,7 @@ func (x *OffsetAtResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OffsetAtResponse.ProtoReflect.Descriptor instead.
 func (*OffsetAtResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{31}
+	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *OffsetAtResponse) GetOffset() uint64 {
@@ -1978,7 +2101,7 @@ type CopyRequest struct {
 
 func (x *CopyRequest) Reset() {
 	*x = CopyRequest{}
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[32]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1990,7 +2113,7 @@ func (x *CopyRequest) String() string {
 func (*CopyRequest) ProtoMessage() {}
 
 func (x *CopyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[32]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2003,7 +2126,7 @@ func (x *CopyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyRequest.ProtoReflect.Descriptor instead.
 func (*CopyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{32}
+	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *CopyRequest) GetSegment() *SegmentKey {
@@ -2027,7 +2150,7 @@ type CopyResponse struct {
 
 func (x *CopyResponse) Reset() {
 	*x = CopyResponse{}
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[33]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2039,7 +2162,7 @@ func (x *CopyResponse) String() string {
 func (*CopyResponse) ProtoMessage() {}
 
 func (x *CopyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[33]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2052,7 +2175,7 @@ func (x *CopyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyResponse.ProtoReflect.Descriptor instead.
 func (*CopyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{33}
+	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *CopyResponse) GetState() string {
@@ -2101,7 +2224,7 @@ type ReadRawRequest struct {
 
 func (x *ReadRawRequest) Reset() {
 	*x = ReadRawRequest{}
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[34]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2113,7 +2236,7 @@ func (x *ReadRawRequest) String() string {
 func (*ReadRawRequest) ProtoMessage() {}
 
 func (x *ReadRawRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[34]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2126,7 +2249,7 @@ func (x *ReadRawRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadRawRequest.ProtoReflect.Descriptor instead.
 func (*ReadRawRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{34}
+	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *ReadRawRequest) GetSegment() *SegmentKey {
@@ -2161,7 +2284,7 @@ type ReadRawResponse struct {
 
 func (x *ReadRawResponse) Reset() {
 	*x = ReadRawResponse{}
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[35]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2173,7 +2296,7 @@ func (x *ReadRawResponse) String() string {
 func (*ReadRawResponse) ProtoMessage() {}
 
 func (x *ReadRawResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[35]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2186,7 +2309,7 @@ func (x *ReadRawResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadRawResponse.ProtoReflect.Descriptor instead.
 func (*ReadRawResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{35}
+	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *ReadRawResponse) GetData() []byte {
@@ -2213,7 +2336,7 @@ type ProducersRequest struct {
 
 func (x *ProducersRequest) Reset() {
 	*x = ProducersRequest{}
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[36]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2225,7 +2348,7 @@ func (x *ProducersRequest) String() string {
 func (*ProducersRequest) ProtoMessage() {}
 
 func (x *ProducersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[36]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2238,7 +2361,7 @@ func (x *ProducersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProducersRequest.ProtoReflect.Descriptor instead.
 func (*ProducersRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{36}
+	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *ProducersRequest) GetSegment() *SegmentKey {
@@ -2265,7 +2388,7 @@ type ProducersResponse struct {
 
 func (x *ProducersResponse) Reset() {
 	*x = ProducersResponse{}
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[37]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2277,7 +2400,7 @@ func (x *ProducersResponse) String() string {
 func (*ProducersResponse) ProtoMessage() {}
 
 func (x *ProducersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[37]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2290,7 +2413,7 @@ func (x *ProducersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProducersResponse.ProtoReflect.Descriptor instead.
 func (*ProducersResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{37}
+	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ProducersResponse) GetTable() []byte {
@@ -2311,7 +2434,7 @@ type PrefixRequest struct {
 
 func (x *PrefixRequest) Reset() {
 	*x = PrefixRequest{}
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[38]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2323,7 +2446,7 @@ func (x *PrefixRequest) String() string {
 func (*PrefixRequest) ProtoMessage() {}
 
 func (x *PrefixRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[38]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2336,7 +2459,7 @@ func (x *PrefixRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrefixRequest.ProtoReflect.Descriptor instead.
 func (*PrefixRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{38}
+	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *PrefixRequest) GetSegment() *SegmentKey {
@@ -2368,7 +2491,7 @@ type PrefixResponse struct {
 
 func (x *PrefixResponse) Reset() {
 	*x = PrefixResponse{}
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[39]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2380,7 +2503,7 @@ func (x *PrefixResponse) String() string {
 func (*PrefixResponse) ProtoMessage() {}
 
 func (x *PrefixResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[39]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2393,7 +2516,7 @@ func (x *PrefixResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrefixResponse.ProtoReflect.Descriptor instead.
 func (*PrefixResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{39}
+	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *PrefixResponse) GetFound() bool {
@@ -2444,7 +2567,7 @@ type SeeObjectRequest struct {
 
 func (x *SeeObjectRequest) Reset() {
 	*x = SeeObjectRequest{}
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[40]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2456,7 +2579,7 @@ func (x *SeeObjectRequest) String() string {
 func (*SeeObjectRequest) ProtoMessage() {}
 
 func (x *SeeObjectRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[40]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2469,7 +2592,7 @@ func (x *SeeObjectRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SeeObjectRequest.ProtoReflect.Descriptor instead.
 func (*SeeObjectRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{40}
+	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *SeeObjectRequest) GetSegment() *SegmentKey {
@@ -2502,7 +2625,7 @@ type SeeObjectResponse struct {
 
 func (x *SeeObjectResponse) Reset() {
 	*x = SeeObjectResponse{}
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[41]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2514,7 +2637,7 @@ func (x *SeeObjectResponse) String() string {
 func (*SeeObjectResponse) ProtoMessage() {}
 
 func (x *SeeObjectResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[41]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2527,7 +2650,7 @@ func (x *SeeObjectResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SeeObjectResponse.ProtoReflect.Descriptor instead.
 func (*SeeObjectResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{41}
+	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *SeeObjectResponse) GetSeen() bool {
@@ -2545,7 +2668,7 @@ type ClearFailedRequest struct {
 
 func (x *ClearFailedRequest) Reset() {
 	*x = ClearFailedRequest{}
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[42]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2557,7 +2680,7 @@ func (x *ClearFailedRequest) String() string {
 func (*ClearFailedRequest) ProtoMessage() {}
 
 func (x *ClearFailedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[42]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2570,7 +2693,7 @@ func (x *ClearFailedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClearFailedRequest.ProtoReflect.Descriptor instead.
 func (*ClearFailedRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{42}
+	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{44}
 }
 
 type ClearFailedResponse struct {
@@ -2581,7 +2704,7 @@ type ClearFailedResponse struct {
 
 func (x *ClearFailedResponse) Reset() {
 	*x = ClearFailedResponse{}
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[43]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2593,7 +2716,7 @@ func (x *ClearFailedResponse) String() string {
 func (*ClearFailedResponse) ProtoMessage() {}
 
 func (x *ClearFailedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[43]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2606,7 +2729,7 @@ func (x *ClearFailedResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClearFailedResponse.ProtoReflect.Descriptor instead.
 func (*ClearFailedResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{43}
+	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{45}
 }
 
 type NoteCommittedRequest struct {
@@ -2618,7 +2741,7 @@ type NoteCommittedRequest struct {
 
 func (x *NoteCommittedRequest) Reset() {
 	*x = NoteCommittedRequest{}
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[44]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2630,7 +2753,7 @@ func (x *NoteCommittedRequest) String() string {
 func (*NoteCommittedRequest) ProtoMessage() {}
 
 func (x *NoteCommittedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[44]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2643,7 +2766,7 @@ func (x *NoteCommittedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NoteCommittedRequest.ProtoReflect.Descriptor instead.
 func (*NoteCommittedRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{44}
+	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *NoteCommittedRequest) GetNotes() []*CommitNote {
@@ -2668,7 +2791,7 @@ type CommitNote struct {
 
 func (x *CommitNote) Reset() {
 	*x = CommitNote{}
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[45]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2680,7 +2803,7 @@ func (x *CommitNote) String() string {
 func (*CommitNote) ProtoMessage() {}
 
 func (x *CommitNote) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[45]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2693,7 +2816,7 @@ func (x *CommitNote) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitNote.ProtoReflect.Descriptor instead.
 func (*CommitNote) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{45}
+	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *CommitNote) GetSegment() *SegmentKey {
@@ -2732,7 +2855,7 @@ type NoteCommittedResponse struct {
 
 func (x *NoteCommittedResponse) Reset() {
 	*x = NoteCommittedResponse{}
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[46]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2744,7 +2867,7 @@ func (x *NoteCommittedResponse) String() string {
 func (*NoteCommittedResponse) ProtoMessage() {}
 
 func (x *NoteCommittedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[46]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2757,7 +2880,7 @@ func (x *NoteCommittedResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NoteCommittedResponse.ProtoReflect.Descriptor instead.
 func (*NoteCommittedResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{46}
+	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{48}
 }
 
 var File_malachi_internal_v1_replica_proto protoreflect.FileDescriptor
@@ -2871,7 +2994,15 @@ const file_malachi_internal_v1_replica_proto_rawDesc = "" +
 	"\bcontrols\x18\x02 \x03(\x04R\bcontrols\x12\x16\n" +
 	"\x06unused\x18\x03 \x01(\x04R\x06unused\"J\n" +
 	"\vEndsRequest\x12;\n" +
-	"\bsegments\x18\x01 \x03(\v2\x1f.malachi.internal.v1.SegmentKeyR\bsegments\"C\n" +
+	"\bsegments\x18\x01 \x03(\v2\x1f.malachi.internal.v1.SegmentKeyR\bsegments\"z\n" +
+	"\x10AwaitEndsRequest\x12\x12\n" +
+	"\x04list\x18\x01 \x01(\x06R\x04list\x129\n" +
+	"\bsegments\x18\x02 \x03(\v2\x1d.malachi.internal.v1.KnownEndR\bsegments\x12\x17\n" +
+	"\await_ms\x18\x03 \x01(\rR\x06waitMs\"{\n" +
+	"\bKnownEnd\x129\n" +
+	"\asegment\x18\x01 \x01(\v2\x1f.malachi.internal.v1.SegmentKeyR\asegment\x12\x1c\n" +
+	"\tcommitted\x18\x02 \x01(\x04R\tcommitted\x12\x16\n" +
+	"\x06failed\x18\x03 \x01(\bR\x06failed\"C\n" +
 	"\fEndsResponse\x123\n" +
 	"\x04ends\x18\x01 \x03(\v2\x1f.malachi.internal.v1.SegmentEndR\x04ends\"\x94\x01\n" +
 	"\n" +
@@ -2962,7 +3093,7 @@ const file_malachi_internal_v1_replica_proto_rawDesc = "" +
 	"\x19REFUSAL_POLICY_UNRESOLVED\x10\x16\x12\x1a\n" +
 	"\x16REFUSAL_STALE_SEQUENCE\x10\x17\x12\x1b\n" +
 	"\x17REFUSAL_FENCED_PRODUCER\x10\x18\x12\x13\n" +
-	"\x0fREFUSAL_RESPLIT\x10\x192\xa4\r\n" +
+	"\x0fREFUSAL_RESPLIT\x10\x192\xfb\r\n" +
 	"\x0eReplicaService\x12K\n" +
 	"\x04Ship\x12 .malachi.internal.v1.ShipRequest\x1a!.malachi.internal.v1.ShipResponse\x12f\n" +
 	"\rNoteCommitted\x12).malachi.internal.v1.NoteCommittedRequest\x1a*.malachi.internal.v1.NoteCommittedResponse\x12T\n" +
@@ -2976,7 +3107,8 @@ const file_malachi_internal_v1_replica_proto_rawDesc = "" +
 	"\x04Drop\x12 .malachi.internal.v1.DropRequest\x1a!.malachi.internal.v1.DropResponse\x12K\n" +
 	"\x04Read\x12 .malachi.internal.v1.ReadRequest\x1a!.malachi.internal.v1.ReadResponse\x12K\n" +
 	"\x04Tail\x12 .malachi.internal.v1.TailRequest\x1a!.malachi.internal.v1.TailResponse\x12K\n" +
-	"\x04Ends\x12 .malachi.internal.v1.EndsRequest\x1a!.malachi.internal.v1.EndsResponse\x12W\n" +
+	"\x04Ends\x12 .malachi.internal.v1.EndsRequest\x1a!.malachi.internal.v1.EndsResponse\x12U\n" +
+	"\tAwaitEnds\x12%.malachi.internal.v1.AwaitEndsRequest\x1a!.malachi.internal.v1.EndsResponse\x12W\n" +
 	"\bOffsetAt\x12$.malachi.internal.v1.OffsetAtRequest\x1a%.malachi.internal.v1.OffsetAtResponse\x12K\n" +
 	"\x04Copy\x12 .malachi.internal.v1.CopyRequest\x1a!.malachi.internal.v1.CopyResponse\x12T\n" +
 	"\aReadRaw\x12#.malachi.internal.v1.ReadRawRequest\x1a$.malachi.internal.v1.ReadRawResponse\x12Q\n" +
@@ -2998,7 +3130,7 @@ func file_malachi_internal_v1_replica_proto_rawDescGZIP() []byte {
 }
 
 var file_malachi_internal_v1_replica_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_malachi_internal_v1_replica_proto_msgTypes = make([]protoimpl.MessageInfo, 47)
+var file_malachi_internal_v1_replica_proto_msgTypes = make([]protoimpl.MessageInfo, 49)
 var file_malachi_internal_v1_replica_proto_goTypes = []any{
 	(Refusal)(0),                  // 0: malachi.internal.v1.Refusal
 	(*PeerError)(nil),             // 1: malachi.internal.v1.PeerError
@@ -3029,105 +3161,111 @@ var file_malachi_internal_v1_replica_proto_goTypes = []any{
 	(*TailRequest)(nil),           // 26: malachi.internal.v1.TailRequest
 	(*TailResponse)(nil),          // 27: malachi.internal.v1.TailResponse
 	(*EndsRequest)(nil),           // 28: malachi.internal.v1.EndsRequest
-	(*EndsResponse)(nil),          // 29: malachi.internal.v1.EndsResponse
-	(*SegmentEnd)(nil),            // 30: malachi.internal.v1.SegmentEnd
-	(*OffsetAtRequest)(nil),       // 31: malachi.internal.v1.OffsetAtRequest
-	(*OffsetAtResponse)(nil),      // 32: malachi.internal.v1.OffsetAtResponse
-	(*CopyRequest)(nil),           // 33: malachi.internal.v1.CopyRequest
-	(*CopyResponse)(nil),          // 34: malachi.internal.v1.CopyResponse
-	(*ReadRawRequest)(nil),        // 35: malachi.internal.v1.ReadRawRequest
-	(*ReadRawResponse)(nil),       // 36: malachi.internal.v1.ReadRawResponse
-	(*ProducersRequest)(nil),      // 37: malachi.internal.v1.ProducersRequest
-	(*ProducersResponse)(nil),     // 38: malachi.internal.v1.ProducersResponse
-	(*PrefixRequest)(nil),         // 39: malachi.internal.v1.PrefixRequest
-	(*PrefixResponse)(nil),        // 40: malachi.internal.v1.PrefixResponse
-	(*SeeObjectRequest)(nil),      // 41: malachi.internal.v1.SeeObjectRequest
-	(*SeeObjectResponse)(nil),     // 42: malachi.internal.v1.SeeObjectResponse
-	(*ClearFailedRequest)(nil),    // 43: malachi.internal.v1.ClearFailedRequest
-	(*ClearFailedResponse)(nil),   // 44: malachi.internal.v1.ClearFailedResponse
-	(*NoteCommittedRequest)(nil),  // 45: malachi.internal.v1.NoteCommittedRequest
-	(*CommitNote)(nil),            // 46: malachi.internal.v1.CommitNote
-	(*NoteCommittedResponse)(nil), // 47: malachi.internal.v1.NoteCommittedResponse
-	(*SegmentKey)(nil),            // 48: malachi.internal.v1.SegmentKey
-	(*RangeKey)(nil),              // 49: malachi.internal.v1.RangeKey
-	(*TimeMark)(nil),              // 50: malachi.internal.v1.TimeMark
+	(*AwaitEndsRequest)(nil),      // 29: malachi.internal.v1.AwaitEndsRequest
+	(*KnownEnd)(nil),              // 30: malachi.internal.v1.KnownEnd
+	(*EndsResponse)(nil),          // 31: malachi.internal.v1.EndsResponse
+	(*SegmentEnd)(nil),            // 32: malachi.internal.v1.SegmentEnd
+	(*OffsetAtRequest)(nil),       // 33: malachi.internal.v1.OffsetAtRequest
+	(*OffsetAtResponse)(nil),      // 34: malachi.internal.v1.OffsetAtResponse
+	(*CopyRequest)(nil),           // 35: malachi.internal.v1.CopyRequest
+	(*CopyResponse)(nil),          // 36: malachi.internal.v1.CopyResponse
+	(*ReadRawRequest)(nil),        // 37: malachi.internal.v1.ReadRawRequest
+	(*ReadRawResponse)(nil),       // 38: malachi.internal.v1.ReadRawResponse
+	(*ProducersRequest)(nil),      // 39: malachi.internal.v1.ProducersRequest
+	(*ProducersResponse)(nil),     // 40: malachi.internal.v1.ProducersResponse
+	(*PrefixRequest)(nil),         // 41: malachi.internal.v1.PrefixRequest
+	(*PrefixResponse)(nil),        // 42: malachi.internal.v1.PrefixResponse
+	(*SeeObjectRequest)(nil),      // 43: malachi.internal.v1.SeeObjectRequest
+	(*SeeObjectResponse)(nil),     // 44: malachi.internal.v1.SeeObjectResponse
+	(*ClearFailedRequest)(nil),    // 45: malachi.internal.v1.ClearFailedRequest
+	(*ClearFailedResponse)(nil),   // 46: malachi.internal.v1.ClearFailedResponse
+	(*NoteCommittedRequest)(nil),  // 47: malachi.internal.v1.NoteCommittedRequest
+	(*CommitNote)(nil),            // 48: malachi.internal.v1.CommitNote
+	(*NoteCommittedResponse)(nil), // 49: malachi.internal.v1.NoteCommittedResponse
+	(*SegmentKey)(nil),            // 50: malachi.internal.v1.SegmentKey
+	(*RangeKey)(nil),              // 51: malachi.internal.v1.RangeKey
+	(*TimeMark)(nil),              // 52: malachi.internal.v1.TimeMark
 }
 var file_malachi_internal_v1_replica_proto_depIdxs = []int32{
 	0,  // 0: malachi.internal.v1.PeerError.refusal:type_name -> malachi.internal.v1.Refusal
 	3,  // 1: malachi.internal.v1.ShipRequest.appends:type_name -> malachi.internal.v1.SegmentAppend
-	48, // 2: malachi.internal.v1.SegmentAppend.segment:type_name -> malachi.internal.v1.SegmentKey
+	50, // 2: malachi.internal.v1.SegmentAppend.segment:type_name -> malachi.internal.v1.SegmentKey
 	5,  // 3: malachi.internal.v1.ShipResponse.answers:type_name -> malachi.internal.v1.SegmentAnswer
 	0,  // 4: malachi.internal.v1.SegmentAnswer.refusal:type_name -> malachi.internal.v1.Refusal
 	7,  // 5: malachi.internal.v1.ForwardRequest.batches:type_name -> malachi.internal.v1.ForwardedBatch
-	48, // 6: malachi.internal.v1.ForwardedBatch.segment:type_name -> malachi.internal.v1.SegmentKey
+	50, // 6: malachi.internal.v1.ForwardedBatch.segment:type_name -> malachi.internal.v1.SegmentKey
 	9,  // 7: malachi.internal.v1.ForwardResponse.answers:type_name -> malachi.internal.v1.ForwardAnswer
 	1,  // 8: malachi.internal.v1.ForwardAnswer.error:type_name -> malachi.internal.v1.PeerError
-	49, // 9: malachi.internal.v1.ForwardAnswer.original_range:type_name -> malachi.internal.v1.RangeKey
-	48, // 10: malachi.internal.v1.AskRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	48, // 11: malachi.internal.v1.DrainRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	48, // 12: malachi.internal.v1.FenceRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	48, // 13: malachi.internal.v1.ExtendRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	48, // 14: malachi.internal.v1.SealRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	48, // 15: malachi.internal.v1.DropRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	48, // 16: malachi.internal.v1.ReadRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	48, // 17: malachi.internal.v1.TailRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	48, // 18: malachi.internal.v1.EndsRequest.segments:type_name -> malachi.internal.v1.SegmentKey
-	30, // 19: malachi.internal.v1.EndsResponse.ends:type_name -> malachi.internal.v1.SegmentEnd
-	1,  // 20: malachi.internal.v1.SegmentEnd.error:type_name -> malachi.internal.v1.PeerError
-	48, // 21: malachi.internal.v1.OffsetAtRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	50, // 22: malachi.internal.v1.OffsetAtResponse.times:type_name -> malachi.internal.v1.TimeMark
-	48, // 23: malachi.internal.v1.CopyRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	48, // 24: malachi.internal.v1.ReadRawRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	48, // 25: malachi.internal.v1.ProducersRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	48, // 26: malachi.internal.v1.PrefixRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	48, // 27: malachi.internal.v1.SeeObjectRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	46, // 28: malachi.internal.v1.NoteCommittedRequest.notes:type_name -> malachi.internal.v1.CommitNote
-	48, // 29: malachi.internal.v1.CommitNote.segment:type_name -> malachi.internal.v1.SegmentKey
-	2,  // 30: malachi.internal.v1.ReplicaService.Ship:input_type -> malachi.internal.v1.ShipRequest
-	45, // 31: malachi.internal.v1.ReplicaService.NoteCommitted:input_type -> malachi.internal.v1.NoteCommittedRequest
-	6,  // 32: malachi.internal.v1.ReplicaService.Forward:input_type -> malachi.internal.v1.ForwardRequest
-	10, // 33: malachi.internal.v1.ReplicaService.OpenReplica:input_type -> malachi.internal.v1.OpenReplicaRequest
-	12, // 34: malachi.internal.v1.ReplicaService.Ask:input_type -> malachi.internal.v1.AskRequest
-	14, // 35: malachi.internal.v1.ReplicaService.Drain:input_type -> malachi.internal.v1.DrainRequest
-	16, // 36: malachi.internal.v1.ReplicaService.Fence:input_type -> malachi.internal.v1.FenceRequest
-	18, // 37: malachi.internal.v1.ReplicaService.Extend:input_type -> malachi.internal.v1.ExtendRequest
-	20, // 38: malachi.internal.v1.ReplicaService.Seal:input_type -> malachi.internal.v1.SealRequest
-	22, // 39: malachi.internal.v1.ReplicaService.Drop:input_type -> malachi.internal.v1.DropRequest
-	24, // 40: malachi.internal.v1.ReplicaService.Read:input_type -> malachi.internal.v1.ReadRequest
-	26, // 41: malachi.internal.v1.ReplicaService.Tail:input_type -> malachi.internal.v1.TailRequest
-	28, // 42: malachi.internal.v1.ReplicaService.Ends:input_type -> malachi.internal.v1.EndsRequest
-	31, // 43: malachi.internal.v1.ReplicaService.OffsetAt:input_type -> malachi.internal.v1.OffsetAtRequest
-	33, // 44: malachi.internal.v1.ReplicaService.Copy:input_type -> malachi.internal.v1.CopyRequest
-	35, // 45: malachi.internal.v1.ReplicaService.ReadRaw:input_type -> malachi.internal.v1.ReadRawRequest
-	39, // 46: malachi.internal.v1.ReplicaService.Prefix:input_type -> malachi.internal.v1.PrefixRequest
-	37, // 47: malachi.internal.v1.ReplicaService.Producers:input_type -> malachi.internal.v1.ProducersRequest
-	41, // 48: malachi.internal.v1.ReplicaService.SeeObject:input_type -> malachi.internal.v1.SeeObjectRequest
-	43, // 49: malachi.internal.v1.ReplicaService.ClearFailed:input_type -> malachi.internal.v1.ClearFailedRequest
-	4,  // 50: malachi.internal.v1.ReplicaService.Ship:output_type -> malachi.internal.v1.ShipResponse
-	47, // 51: malachi.internal.v1.ReplicaService.NoteCommitted:output_type -> malachi.internal.v1.NoteCommittedResponse
-	8,  // 52: malachi.internal.v1.ReplicaService.Forward:output_type -> malachi.internal.v1.ForwardResponse
-	11, // 53: malachi.internal.v1.ReplicaService.OpenReplica:output_type -> malachi.internal.v1.OpenReplicaResponse
-	13, // 54: malachi.internal.v1.ReplicaService.Ask:output_type -> malachi.internal.v1.AskResponse
-	15, // 55: malachi.internal.v1.ReplicaService.Drain:output_type -> malachi.internal.v1.DrainResponse
-	17, // 56: malachi.internal.v1.ReplicaService.Fence:output_type -> malachi.internal.v1.FenceResponse
-	19, // 57: malachi.internal.v1.ReplicaService.Extend:output_type -> malachi.internal.v1.ExtendResponse
-	21, // 58: malachi.internal.v1.ReplicaService.Seal:output_type -> malachi.internal.v1.SealResponse
-	23, // 59: malachi.internal.v1.ReplicaService.Drop:output_type -> malachi.internal.v1.DropResponse
-	25, // 60: malachi.internal.v1.ReplicaService.Read:output_type -> malachi.internal.v1.ReadResponse
-	27, // 61: malachi.internal.v1.ReplicaService.Tail:output_type -> malachi.internal.v1.TailResponse
-	29, // 62: malachi.internal.v1.ReplicaService.Ends:output_type -> malachi.internal.v1.EndsResponse
-	32, // 63: malachi.internal.v1.ReplicaService.OffsetAt:output_type -> malachi.internal.v1.OffsetAtResponse
-	34, // 64: malachi.internal.v1.ReplicaService.Copy:output_type -> malachi.internal.v1.CopyResponse
-	36, // 65: malachi.internal.v1.ReplicaService.ReadRaw:output_type -> malachi.internal.v1.ReadRawResponse
-	40, // 66: malachi.internal.v1.ReplicaService.Prefix:output_type -> malachi.internal.v1.PrefixResponse
-	38, // 67: malachi.internal.v1.ReplicaService.Producers:output_type -> malachi.internal.v1.ProducersResponse
-	42, // 68: malachi.internal.v1.ReplicaService.SeeObject:output_type -> malachi.internal.v1.SeeObjectResponse
-	44, // 69: malachi.internal.v1.ReplicaService.ClearFailed:output_type -> malachi.internal.v1.ClearFailedResponse
-	50, // [50:70] is the sub-list for method output_type
-	30, // [30:50] is the sub-list for method input_type
-	30, // [30:30] is the sub-list for extension type_name
-	30, // [30:30] is the sub-list for extension extendee
-	0,  // [0:30] is the sub-list for field type_name
+	51, // 9: malachi.internal.v1.ForwardAnswer.original_range:type_name -> malachi.internal.v1.RangeKey
+	50, // 10: malachi.internal.v1.AskRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	50, // 11: malachi.internal.v1.DrainRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	50, // 12: malachi.internal.v1.FenceRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	50, // 13: malachi.internal.v1.ExtendRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	50, // 14: malachi.internal.v1.SealRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	50, // 15: malachi.internal.v1.DropRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	50, // 16: malachi.internal.v1.ReadRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	50, // 17: malachi.internal.v1.TailRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	50, // 18: malachi.internal.v1.EndsRequest.segments:type_name -> malachi.internal.v1.SegmentKey
+	30, // 19: malachi.internal.v1.AwaitEndsRequest.segments:type_name -> malachi.internal.v1.KnownEnd
+	50, // 20: malachi.internal.v1.KnownEnd.segment:type_name -> malachi.internal.v1.SegmentKey
+	32, // 21: malachi.internal.v1.EndsResponse.ends:type_name -> malachi.internal.v1.SegmentEnd
+	1,  // 22: malachi.internal.v1.SegmentEnd.error:type_name -> malachi.internal.v1.PeerError
+	50, // 23: malachi.internal.v1.OffsetAtRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	52, // 24: malachi.internal.v1.OffsetAtResponse.times:type_name -> malachi.internal.v1.TimeMark
+	50, // 25: malachi.internal.v1.CopyRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	50, // 26: malachi.internal.v1.ReadRawRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	50, // 27: malachi.internal.v1.ProducersRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	50, // 28: malachi.internal.v1.PrefixRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	50, // 29: malachi.internal.v1.SeeObjectRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	48, // 30: malachi.internal.v1.NoteCommittedRequest.notes:type_name -> malachi.internal.v1.CommitNote
+	50, // 31: malachi.internal.v1.CommitNote.segment:type_name -> malachi.internal.v1.SegmentKey
+	2,  // 32: malachi.internal.v1.ReplicaService.Ship:input_type -> malachi.internal.v1.ShipRequest
+	47, // 33: malachi.internal.v1.ReplicaService.NoteCommitted:input_type -> malachi.internal.v1.NoteCommittedRequest
+	6,  // 34: malachi.internal.v1.ReplicaService.Forward:input_type -> malachi.internal.v1.ForwardRequest
+	10, // 35: malachi.internal.v1.ReplicaService.OpenReplica:input_type -> malachi.internal.v1.OpenReplicaRequest
+	12, // 36: malachi.internal.v1.ReplicaService.Ask:input_type -> malachi.internal.v1.AskRequest
+	14, // 37: malachi.internal.v1.ReplicaService.Drain:input_type -> malachi.internal.v1.DrainRequest
+	16, // 38: malachi.internal.v1.ReplicaService.Fence:input_type -> malachi.internal.v1.FenceRequest
+	18, // 39: malachi.internal.v1.ReplicaService.Extend:input_type -> malachi.internal.v1.ExtendRequest
+	20, // 40: malachi.internal.v1.ReplicaService.Seal:input_type -> malachi.internal.v1.SealRequest
+	22, // 41: malachi.internal.v1.ReplicaService.Drop:input_type -> malachi.internal.v1.DropRequest
+	24, // 42: malachi.internal.v1.ReplicaService.Read:input_type -> malachi.internal.v1.ReadRequest
+	26, // 43: malachi.internal.v1.ReplicaService.Tail:input_type -> malachi.internal.v1.TailRequest
+	28, // 44: malachi.internal.v1.ReplicaService.Ends:input_type -> malachi.internal.v1.EndsRequest
+	29, // 45: malachi.internal.v1.ReplicaService.AwaitEnds:input_type -> malachi.internal.v1.AwaitEndsRequest
+	33, // 46: malachi.internal.v1.ReplicaService.OffsetAt:input_type -> malachi.internal.v1.OffsetAtRequest
+	35, // 47: malachi.internal.v1.ReplicaService.Copy:input_type -> malachi.internal.v1.CopyRequest
+	37, // 48: malachi.internal.v1.ReplicaService.ReadRaw:input_type -> malachi.internal.v1.ReadRawRequest
+	41, // 49: malachi.internal.v1.ReplicaService.Prefix:input_type -> malachi.internal.v1.PrefixRequest
+	39, // 50: malachi.internal.v1.ReplicaService.Producers:input_type -> malachi.internal.v1.ProducersRequest
+	43, // 51: malachi.internal.v1.ReplicaService.SeeObject:input_type -> malachi.internal.v1.SeeObjectRequest
+	45, // 52: malachi.internal.v1.ReplicaService.ClearFailed:input_type -> malachi.internal.v1.ClearFailedRequest
+	4,  // 53: malachi.internal.v1.ReplicaService.Ship:output_type -> malachi.internal.v1.ShipResponse
+	49, // 54: malachi.internal.v1.ReplicaService.NoteCommitted:output_type -> malachi.internal.v1.NoteCommittedResponse
+	8,  // 55: malachi.internal.v1.ReplicaService.Forward:output_type -> malachi.internal.v1.ForwardResponse
+	11, // 56: malachi.internal.v1.ReplicaService.OpenReplica:output_type -> malachi.internal.v1.OpenReplicaResponse
+	13, // 57: malachi.internal.v1.ReplicaService.Ask:output_type -> malachi.internal.v1.AskResponse
+	15, // 58: malachi.internal.v1.ReplicaService.Drain:output_type -> malachi.internal.v1.DrainResponse
+	17, // 59: malachi.internal.v1.ReplicaService.Fence:output_type -> malachi.internal.v1.FenceResponse
+	19, // 60: malachi.internal.v1.ReplicaService.Extend:output_type -> malachi.internal.v1.ExtendResponse
+	21, // 61: malachi.internal.v1.ReplicaService.Seal:output_type -> malachi.internal.v1.SealResponse
+	23, // 62: malachi.internal.v1.ReplicaService.Drop:output_type -> malachi.internal.v1.DropResponse
+	25, // 63: malachi.internal.v1.ReplicaService.Read:output_type -> malachi.internal.v1.ReadResponse
+	27, // 64: malachi.internal.v1.ReplicaService.Tail:output_type -> malachi.internal.v1.TailResponse
+	31, // 65: malachi.internal.v1.ReplicaService.Ends:output_type -> malachi.internal.v1.EndsResponse
+	31, // 66: malachi.internal.v1.ReplicaService.AwaitEnds:output_type -> malachi.internal.v1.EndsResponse
+	34, // 67: malachi.internal.v1.ReplicaService.OffsetAt:output_type -> malachi.internal.v1.OffsetAtResponse
+	36, // 68: malachi.internal.v1.ReplicaService.Copy:output_type -> malachi.internal.v1.CopyResponse
+	38, // 69: malachi.internal.v1.ReplicaService.ReadRaw:output_type -> malachi.internal.v1.ReadRawResponse
+	42, // 70: malachi.internal.v1.ReplicaService.Prefix:output_type -> malachi.internal.v1.PrefixResponse
+	40, // 71: malachi.internal.v1.ReplicaService.Producers:output_type -> malachi.internal.v1.ProducersResponse
+	44, // 72: malachi.internal.v1.ReplicaService.SeeObject:output_type -> malachi.internal.v1.SeeObjectResponse
+	46, // 73: malachi.internal.v1.ReplicaService.ClearFailed:output_type -> malachi.internal.v1.ClearFailedResponse
+	53, // [53:74] is the sub-list for method output_type
+	32, // [32:53] is the sub-list for method input_type
+	32, // [32:32] is the sub-list for extension type_name
+	32, // [32:32] is the sub-list for extension extendee
+	0,  // [0:32] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_replica_proto_init() }
@@ -3143,7 +3281,7 @@ func file_malachi_internal_v1_replica_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_internal_v1_replica_proto_rawDesc), len(file_malachi_internal_v1_replica_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   47,
+			NumMessages:   49,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

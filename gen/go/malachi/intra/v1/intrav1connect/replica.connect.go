@@ -51,6 +51,8 @@ const (
 	ReplicaServiceTailProcedure = "/malachi.internal.v1.ReplicaService/Tail"
 	// ReplicaServiceEndsProcedure is the procedure name of the ReplicaService's Ends RPC.
 	ReplicaServiceEndsProcedure = "/malachi.internal.v1.ReplicaService/Ends"
+	// ReplicaServiceAwaitEndsProcedure is the procedure name of the ReplicaService's AwaitEnds RPC.
+	ReplicaServiceAwaitEndsProcedure = "/malachi.internal.v1.ReplicaService/AwaitEnds"
 	// ReplicaServiceOffsetAtProcedure is the procedure name of the ReplicaService's OffsetAt RPC.
 	ReplicaServiceOffsetAtProcedure = "/malachi.internal.v1.ReplicaService/OffsetAt"
 	// ReplicaServiceCopyProcedure is the procedure name of the ReplicaService's Copy RPC.
@@ -159,6 +161,13 @@ var (
 			Procedure:  ReplicaServiceEndsProcedure,
 		}
 	})
+	replicaServiceAwaitEndsSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType: connect.StreamTypeUnary,
+			Schema:     v1.File_malachi_internal_v1_replica_proto.Services().ByName("ReplicaService").Methods().ByName("AwaitEnds"),
+			Procedure:  ReplicaServiceAwaitEndsProcedure,
+		}
+	})
 	replicaServiceOffsetAtSpec = sync.OnceValue(func() connect.Spec {
 		return connect.Spec{
 			StreamType: connect.StreamTypeUnary,
@@ -241,6 +250,8 @@ type ReplicaServiceClient interface {
 	Tail(context.Context, *v1.TailRequest) (*v1.TailResponse, error)
 	// Ends returns the committed ends of many segments without waiting.
 	Ends(context.Context, *v1.EndsRequest) (*v1.EndsResponse, error)
+	// AwaitEnds is Ends after a wait for any of the segments to change. It needs feature level 22.
+	AwaitEnds(context.Context, *v1.AwaitEndsRequest) (*v1.EndsResponse, error)
 	// OffsetAt returns the first offset appended at or after a time.
 	OffsetAt(context.Context, *v1.OffsetAtRequest) (*v1.OffsetAtResponse, error)
 	// Copy returns the state of the broker's replica.
@@ -296,6 +307,8 @@ type ReplicaServiceHandler interface {
 	Tail(context.Context, *v1.TailRequest) (*v1.TailResponse, error)
 	// Ends returns the committed ends of many segments without waiting.
 	Ends(context.Context, *v1.EndsRequest) (*v1.EndsResponse, error)
+	// AwaitEnds is Ends after a wait for any of the segments to change. It needs feature level 22.
+	AwaitEnds(context.Context, *v1.AwaitEndsRequest) (*v1.EndsResponse, error)
 	// OffsetAt returns the first offset appended at or after a time.
 	OffsetAt(context.Context, *v1.OffsetAtRequest) (*v1.OffsetAtResponse, error)
 	// Copy returns the state of the broker's replica.
@@ -332,6 +345,7 @@ func RegisterReplicaServiceHandler(server *connect.Server, svc ReplicaServiceHan
 		connect.Method{Spec: replicaServiceReadSpec(), Handler: adapter.read},
 		connect.Method{Spec: replicaServiceTailSpec(), Handler: adapter.tail},
 		connect.Method{Spec: replicaServiceEndsSpec(), Handler: adapter.ends},
+		connect.Method{Spec: replicaServiceAwaitEndsSpec(), Handler: adapter.awaitEnds},
 		connect.Method{Spec: replicaServiceOffsetAtSpec(), Handler: adapter.offsetAt},
 		connect.Method{Spec: replicaServiceCopySpec(), Handler: adapter.copy},
 		connect.Method{Spec: replicaServiceReadRawSpec(), Handler: adapter.readRaw},
@@ -395,6 +409,10 @@ func (UnimplementedReplicaServiceHandler) Tail(context.Context, *v1.TailRequest)
 
 func (UnimplementedReplicaServiceHandler) Ends(context.Context, *v1.EndsRequest) (*v1.EndsResponse, error) {
 	return nil, connect.NewError(connect.CodeUnimplemented, "malachi.internal.v1.ReplicaService.Ends is not implemented")
+}
+
+func (UnimplementedReplicaServiceHandler) AwaitEnds(context.Context, *v1.AwaitEndsRequest) (*v1.EndsResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, "malachi.internal.v1.ReplicaService.AwaitEnds is not implemented")
 }
 
 func (UnimplementedReplicaServiceHandler) OffsetAt(context.Context, *v1.OffsetAtRequest) (*v1.OffsetAtResponse, error) {
@@ -528,6 +546,14 @@ func (c *replicaServiceClient) Tail(ctx context.Context, req *v1.TailRequest) (*
 func (c *replicaServiceClient) Ends(ctx context.Context, req *v1.EndsRequest) (*v1.EndsResponse, error) {
 	var res v1.EndsResponse
 	if err := c.client.CallUnary(ctx, replicaServiceEndsSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *replicaServiceClient) AwaitEnds(ctx context.Context, req *v1.AwaitEndsRequest) (*v1.EndsResponse, error) {
+	var res v1.EndsResponse
+	if err := c.client.CallUnary(ctx, replicaServiceAwaitEndsSpec(), req, &res); err != nil {
 		return nil, err
 	}
 	return &res, nil
@@ -741,6 +767,18 @@ func (h replicaServiceHandler) ends(ctx context.Context, _ connect.Spec, stream 
 		return err
 	}
 	res, err := h.svc.Ends(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h replicaServiceHandler) awaitEnds(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.AwaitEndsRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.AwaitEnds(ctx, &req)
 	if err != nil {
 		return err
 	}
