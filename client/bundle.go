@@ -26,12 +26,15 @@ const (
 
 	// A full bundle stays below nginx's default limit of 1 MiB.
 	maxBundleBatches = 64
-	maxBundledBytes  = 8 << 10 // of one batch, before compression
+	maxBundleBytes   = 512 << 10
 )
 
 // bundler collects the bundles for one broker.
 type bundler struct {
 	inFlight atomic.Int32 // batches, bundled or not
+	// wasBusy means that many batches were in flight when the last bundle was sent. A producer that
+	// writes to many ranges in bursts then bundles the first batches of each burst too.
+	wasBusy atomic.Bool
 
 	mu            sync.Mutex
 	open          *bundle
@@ -43,6 +46,7 @@ type bundler struct {
 type bundle struct {
 	request malachiv1.ProduceManyRequest
 	lanes   []chan<- bundledResult // by batch; nil once it has its result
+	bytes   int                    // of the batches
 }
 
 // bundledResult has either the broker's result for a batch, or the error of the whole call.
@@ -66,7 +70,7 @@ func (c *Client) joinBundle(s *server, topicName string, batch []byte) <-chan bu
 		return nil
 	}
 	b := s.bundler.open
-	if b == nil || len(b.lanes) == maxBundleBatches {
+	if b == nil || len(b.lanes) == maxBundleBatches || b.bytes+len(batch) > maxBundleBytes {
 		b = &bundle{}
 		s.bundler.open = b
 		c.start(func(ctx context.Context) { c.sendBundle(ctx, s, b) })
@@ -75,6 +79,7 @@ func (c *Client) joinBundle(s *server, topicName string, batch []byte) <-chan bu
 	b.request.Topics = append(b.request.Topics, topicName)
 	b.request.Batches = append(b.request.Batches, batch)
 	b.lanes = append(b.lanes, done)
+	b.bytes += len(batch)
 	return done
 }
 
@@ -86,6 +91,7 @@ func (c *Client) sendBundle(ctx context.Context, s *server, b *bundle) {
 		s.bundler.open = nil
 	}
 	s.bundler.mu.Unlock()
+	s.bundler.wasBusy.Store(s.bundler.inFlight.Load() > bundleAbove)
 
 	guard := watchdog{brokers: c.brokers}
 	err := AsError("produce", guard.callWithin(ctx, s, 0, c.cfg.RequestTimeout, b.exchange))
@@ -144,9 +150,10 @@ func (l *lane) submitBatch(
 		return f.result, f.err
 	}
 	c := l.topic.client
-	busy, firstAttempt := s.bundler.inFlight.Add(1) > bundleAbove, p.entries[0].failed == nil
+	busy := s.bundler.inFlight.Add(1) > bundleAbove || s.bundler.wasBusy.Load()
 	defer s.bundler.inFlight.Add(-1)
-	if busy && firstAttempt && p.builder.Bytes() <= maxBundledBytes && time.Until(deadline) > c.cfg.RequestTimeout {
+	firstAttempt := p.entries[0].failed == nil
+	if busy && firstAttempt && p.builder.Bytes() < largeBatchBytes && time.Until(deadline) > c.cfg.RequestTimeout {
 		if done := c.joinBundle(s, l.topic.name, p.wire); done != nil {
 			r := <-done
 			if r.err == nil || r.err.Temporary() {

@@ -116,3 +116,16 @@ func TestBrokerWithoutBundlesIsNotTakenForUnreachable(t *testing.T) {
 		c.sendBundle(t.Context(), s, &bundle{})
 	}
 }
+
+func TestBurstIsBundledFromItsFirstBatchUntilTheLoadDrops(t *testing.T) {
+	s := &bundlingServer{stores: true, indexes: []int32{0}}
+	c := s.openBusy(t)
+	record := Record{Value: make([]byte, 16<<10)} // the default batch of a Kafka producer
+	for i, want := range []int32{1, 2, 2} {
+		err := c.Produce(t.Context(), "t", record)
+		if got := s.bundles.Load(); err != nil || got != want {
+			t.Fatalf("after write %d, got %d bundles and error %v, want %d bundles", i+1, got, err, want)
+		}
+		c.brokers.all[0].bundler.inFlight.Store(0)
+	}
+}
