@@ -2672,8 +2672,11 @@ type DeletedTopic struct {
 	UndeletedAs string `protobuf:"bytes,5,opt,name=undeleted_as,json=undeletedAs,proto3" json:"undeleted_as,omitempty"`
 	// Set while the topic is draining: when the brokers discard what they have not uploaded.
 	DrainDeadline *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=drain_deadline,json=drainDeadline,proto3" json:"drain_deadline,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// The brokers gave up the drain before the bucket had all records and groups. An undelete then
+	// lacks some of them, or is refused.
+	DrainAbandoned bool `protobuf:"varint,7,opt,name=drain_abandoned,json=drainAbandoned,proto3" json:"drain_abandoned,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *DeletedTopic) Reset() {
@@ -2746,6 +2749,13 @@ func (x *DeletedTopic) GetDrainDeadline() *timestamppb.Timestamp {
 		return x.DrainDeadline
 	}
 	return nil
+}
+
+func (x *DeletedTopic) GetDrainAbandoned() bool {
+	if x != nil {
+		return x.DrainAbandoned
+	}
+	return false
 }
 
 type UndeleteTopicRequest struct {
@@ -7420,7 +7430,7 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x06prefix\x18\x02 \x01(\tR\x06prefix\"u\n" +
 	"\x19ListDeletedTopicsResponse\x120\n" +
 	"\x06topics\x18\x01 \x03(\v2\x18.malachi.v1.DeletedTopicR\x06topics\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xa0\x02\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xc9\x02\n" +
 	"\fDeletedTopic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\tR\x03uid\x12;\n" +
@@ -7428,7 +7438,8 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"deleteTime\x12G\n" +
 	"\x11undelete_deadline\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\x10undeleteDeadline\x12!\n" +
 	"\fundeleted_as\x18\x05 \x01(\tR\vundeletedAs\x12A\n" +
-	"\x0edrain_deadline\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\rdrainDeadline\"i\n" +
+	"\x0edrain_deadline\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\rdrainDeadline\x12'\n" +
+	"\x0fdrain_abandoned\x18\a \x01(\bR\x0edrainAbandoned\"i\n" +
 	"\x14UndeleteTopicRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\tR\x03uid\x12\x0e\n" +

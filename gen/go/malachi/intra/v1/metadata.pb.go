@@ -2958,7 +2958,9 @@ type DeleteTopic struct {
 	// In nanoseconds; from level 22.
 	Grace int64 `protobuf:"varint,6,opt,name=grace,proto3" json:"grace,omitempty"`
 	// The topic drains until EndDrain; from level 22.
-	Drain         bool `protobuf:"varint,7,opt,name=drain,proto3" json:"drain,omitempty"`
+	Drain bool `protobuf:"varint,7,opt,name=drain,proto3" json:"drain,omitempty"`
+	// The bucket of the topic's policy, for a drain that outlives that policy; from level 22.
+	DrainBucket   string `protobuf:"bytes,8,opt,name=drain_bucket,json=drainBucket,proto3" json:"drain_bucket,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3042,6 +3044,13 @@ func (x *DeleteTopic) GetDrain() bool {
 	return false
 }
 
+func (x *DeleteTopic) GetDrainBucket() string {
+	if x != nil {
+		return x.DrainBucket
+	}
+	return ""
+}
+
 // Ends the drain of a deleted topic. Level 22.
 type EndDrain struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3111,6 +3120,7 @@ type DrainRecord struct {
 	SavedRecords  bool                   `protobuf:"varint,2,opt,name=saved_records,json=savedRecords,proto3" json:"saved_records,omitempty"`
 	SavedGroups   bool                   `protobuf:"varint,3,opt,name=saved_groups,json=savedGroups,proto3" json:"saved_groups,omitempty"`
 	NameReused    bool                   `protobuf:"varint,4,opt,name=name_reused,json=nameReused,proto3" json:"name_reused,omitempty"`
+	Bucket        string                 `protobuf:"bytes,5,opt,name=bucket,proto3" json:"bucket,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3171,6 +3181,13 @@ func (x *DrainRecord) GetNameReused() bool {
 		return x.NameReused
 	}
 	return false
+}
+
+func (x *DrainRecord) GetBucket() string {
+	if x != nil {
+		return x.Bucket
+	}
+	return ""
 }
 
 // Ends the grace period of a deleted topic. Level 22.
@@ -8340,7 +8357,7 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x04time\x18\x15 \x01(\x10R\x04timeB\x16\n" +
 	"\x14_deletion_protectionB\t\n" +
 	"\a_policyB\x0e\n" +
-	"\f_partitioner\"\xb0\x01\n" +
+	"\f_partitioner\"\xd3\x01\n" +
 	"\vDeleteTopic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\fR\x03uid\x12\x14\n" +
@@ -8348,17 +8365,19 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x0eexpect_version\x18\x04 \x01(\x04R\rexpectVersion\x12\x12\n" +
 	"\x04time\x18\x05 \x01(\x10R\x04time\x12\x14\n" +
 	"\x05grace\x18\x06 \x01(\x03R\x05grace\x12\x14\n" +
-	"\x05drain\x18\a \x01(\bR\x05drain\"S\n" +
+	"\x05drain\x18\a \x01(\bR\x05drain\x12!\n" +
+	"\fdrain_bucket\x18\b \x01(\tR\vdrainBucket\"S\n" +
 	"\bEndDrain\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\fR\x03uid\x12!\n" +
-	"\fsaved_groups\x18\x03 \x01(\bR\vsavedGroups\"\x8c\x01\n" +
+	"\fsaved_groups\x18\x03 \x01(\bR\vsavedGroups\"\xa4\x01\n" +
 	"\vDrainRecord\x12\x14\n" +
 	"\x05ended\x18\x01 \x01(\bR\x05ended\x12#\n" +
 	"\rsaved_records\x18\x02 \x01(\bR\fsavedRecords\x12!\n" +
 	"\fsaved_groups\x18\x03 \x01(\bR\vsavedGroups\x12\x1f\n" +
 	"\vname_reused\x18\x04 \x01(\bR\n" +
-	"nameReused\"2\n" +
+	"nameReused\x12\x16\n" +
+	"\x06bucket\x18\x05 \x01(\tR\x06bucket\"2\n" +
 	"\n" +
 	"PurgeTopic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
