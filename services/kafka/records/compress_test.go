@@ -2,6 +2,7 @@ package records
 
 import (
 	"bytes"
+	"encoding/binary"
 	"crypto/rand"
 	"fmt"
 	"slices"
@@ -73,6 +74,32 @@ func TestCopyIsTheBatchThatWasSent(t *testing.T) {
 		stored[len(stored)-1]++
 		if _, err := c.Append(nil, stored, 0, Format{}); err == nil {
 			t.Errorf("encoding %d is copied although it is damaged", i)
+		}
+	}
+}
+
+func TestEachSectionIsCopiedAtItsOwnOffset(t *testing.T) {
+	const count, base = 500, 7000
+	sent := compressAll(encode(-1, makeLogRecords(count)...))[0]
+	one, _ := store(t, sent)
+	var joined batch.VerbatimBuilder
+	for range 2 {
+		if !joined.AddBatch(one) {
+			t.Fatal("the builder refused a verbatim batch")
+		}
+	}
+	stored, err := joined.Build(batch.Options{Pinned: true}, 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	h, _ := batch.ParseHeader(stored)
+	got, err := PlanCopy(&h, stored, 0, 2*len(sent), AllCodecs).Append(nil, stored, base, Format{})
+	if err != nil || len(got) != 2*len(sent) {
+		t.Fatalf("got %d bytes and %v, want two batches of %d bytes", len(got), err, len(sent))
+	}
+	for i, want := range []uint64{base, base + count} {
+		if first := binary.BigEndian.Uint64(got[i*len(sent):]); first != want {
+			t.Errorf("batch %d starts at offset %d, want %d", i, first, want)
 		}
 	}
 }

@@ -56,6 +56,24 @@ func TestNonstandardFramesAreRefused(t *testing.T) {
 	}
 }
 
+func TestLZ4BlockMustEndAsTheCLibraryExpects(t *testing.T) {
+	inv.Covers(t, "INV-W15")
+	const header, endMark, minMatch = "\x04\x22\x4d\x18\x60\x40\x82", "\x00\x00\x00\x00", 4
+	for _, c := range []struct {
+		match, literals int
+		isStandard      bool
+	}{{7, 5, true}, {6, 5, false}, {8, 4, false}, {18, 4, false}, {4, 8, true}, {4, 7, false}} {
+		// The block has one literal, a match at the distance 1, and the last literals.
+		block := []byte{0x10 | byte(c.match-minMatch), 0, 1, 0, byte(c.literals << 4)}
+		block = append(block, make([]byte, c.literals)...)
+		frame := slices.Concat([]byte(header), []byte{byte(len(block)), 0, 0, 0}, block, []byte(endMark))
+		if _, err := decodeStandard(compression.LZ4, frame, 1+c.match+c.literals); (err == nil) != c.isStandard {
+			t.Errorf("a match of %d bytes before %d literals: got %v, want it accepted: %v",
+				c.match, c.literals, err, c.isStandard)
+		}
+	}
+}
+
 func TestZstdDistancesAreFollowedAcrossBlocks(t *testing.T) {
 	inv.Covers(t, "INV-W15")
 	// A value above 3 is a distance plus 3. The others select among the recent distances, which
