@@ -285,7 +285,7 @@ func New(cfg Config, deps Deps) *Service {
 		WriteManifest: s.Manifests.WriteTopic, Logger: log,
 	})
 	s.Drain = drain.New(drain.Deps{
-		Topics: s.Topics, Manifests: s.Manifests, ControlPlane: cp, SpaceToFree: deps.Disk.SpaceToFree, Logger: log,
+		Topics: s.Topics, Manifests: s.Manifests, ControlPlane: cp, Disk: deps.Disk, Logger: log,
 	})
 	s.Undeleter = restore.NewUndeleter(s.Restore, cfg.Grace)
 	return s

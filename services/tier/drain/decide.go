@@ -7,6 +7,9 @@ import "time"
 // that are already uploaded. A full disk is still freed within a minute of the deletion.
 const minTrial = 40 * time.Second
 
+// minShortage outlasts several rounds of eviction, which can free space without losing records.
+const minShortage = 15 * time.Second
+
 // The reasons to give up a drain.
 const (
 	outOfTime  = "its time limit has passed"
@@ -22,8 +25,27 @@ type situation struct {
 	// isPastDeadline is by the wall clock, which also counts the time before a restart.
 	isPastDeadline, trustsClock bool
 	isUntiered                  bool
-	// needsSpace means that the broker is short of space, and has a replica without an object.
-	needsSpace bool
+	// shortFor is how long the broker has been short of space without a break.
+	shortFor time.Duration
+	// freesSpace means that the topic's replicas without an object are worth discarding.
+	freesSpace bool
+}
+
+// disk is the space of one broker.
+type disk struct {
+	// free counts from the disk reserve, at which writes are refused, and toFree up to the three
+	// reserves that eviction restores.
+	free, toFree uint64
+}
+
+// isShort reports whether less than two and a half reserves are free. Three are no shortage,
+// because eviction keeps a disk there for as long as its topics' local retention would exceed it.
+func (d disk) isShort() bool { return 3*d.toFree > d.free }
+
+// isWorthDiscarding reports whether one of some drains holds enough bytes to be given up. Those
+// that continue hold less than an eighth of the free space together, and none does on a full disk.
+func (d disk) isWorthDiscarding(bytes uint64, drains int) bool {
+	return bytes*uint64(drains) >= d.free/8
 }
 
 // findReasonToGiveUp returns why the broker must end the drain although records or groups may be
@@ -38,7 +60,7 @@ func (s situation) findReasonToGiveUp() string {
 		return ""
 	case s.leads && s.isPastDeadline && s.trustsClock:
 		return outOfTime
-	case s.needsSpace:
+	case s.shortFor >= minShortage && s.freesSpace:
 		return outOfSpace
 	}
 	return ""

@@ -19,8 +19,10 @@ func TestDrainIsGivenUpOnlyForTimeSpaceOrPolicy(t *testing.T) {
 		"not the coordinator":  {situation{watched: time.Hour, isUntiered: true}, ""},
 		"just restarted":       {situation{leads: true, isPastDeadline: true, trustsClock: true}, ""},
 		"wrong clock":          {situation{leads: true, watched: minTrial, isPastDeadline: true}, ""},
-		"full disk":            {situation{watched: minTrial, needsSpace: true}, outOfSpace},
-		"full disk, new drain": {situation{watched: minTrial - 1, needsSpace: true}, ""},
+		"full disk":            {situation{watched: minTrial, shortFor: minShortage, freesSpace: true}, outOfSpace},
+		"full disk, new drain": {situation{watched: minTrial - 1, shortFor: minShortage, freesSpace: true}, ""},
+		"brief shortage":       {situation{watched: minTrial, shortFor: minShortage - 1, freesSpace: true}, ""},
+		"nothing to gain":      {situation{watched: minTrial, shortFor: minTrial}, ""},
 		"tiering off":          {situation{leads: true, isUntiered: true}, notTiered},
 		"restarted a while ago": {
 			situation{leads: true, watched: minTrial, isPastDeadline: true, trustsClock: true}, outOfTime,
@@ -29,6 +31,42 @@ func TestDrainIsGivenUpOnlyForTimeSpaceOrPolicy(t *testing.T) {
 		c.in.limit = time.Hour
 		if got := c.in.findReasonToGiveUp(); got != c.want {
 			t.Errorf("%s: got %q, want %q", name, got, c.want)
+		}
+	}
+}
+
+const reserve = 1000
+
+// diskWith returns a disk with so many free bytes, including its reserve.
+func diskWith(free uint64) disk {
+	return disk{free: free - min(free, reserve), toFree: 3*reserve - min(free, 3*reserve)}
+}
+
+func TestDiskThatEvictionKeepsAtItsLimitIsNotShort(t *testing.T) {
+	inv.Covers(t, "INV-B10")
+	for free, want := range map[uint64]bool{0: true, reserve: true, 2499: true, 2500: false, 2999: false, 9000: false} {
+		if got := diskWith(free).isShort(); got != want {
+			t.Errorf("%d free bytes with a reserve of %d are a shortage: got %v, want %v", free, reserve, got, want)
+		}
+	}
+	if (disk{}).isShort() {
+		t.Error("a disk whose space is unknown is short, want it not to be")
+	}
+}
+
+func TestSmallDrainIsGivenUpOnlyOnAFullDisk(t *testing.T) {
+	for _, c := range []struct {
+		free, bytes uint64
+		drains      int
+		want        bool
+	}{
+		{free: reserve + 800, bytes: 99, drains: 1, want: false},
+		{free: reserve + 800, bytes: 100, drains: 1, want: true},
+		{free: reserve + 800, bytes: 1, drains: 100, want: true},
+		{free: reserve, bytes: 1, drains: 1, want: true},
+	} {
+		if got := diskWith(c.free).isWorthDiscarding(c.bytes, c.drains); got != c.want {
+			t.Errorf("%+v: got %v", c, got)
 		}
 	}
 }

@@ -10,6 +10,7 @@ package drain
 import (
 	"context"
 	"log/slog"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -22,6 +23,7 @@ import (
 	"github.com/malachilog/malachi/services/tier/manifests"
 	"github.com/malachilog/malachi/services/tier/topics"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/rangelog"
 )
 
 const (
@@ -37,21 +39,28 @@ type ControlPlane interface {
 	ReadState(context.Context) (*root.State, error)
 }
 
+// Disk is this broker's storage. See tier.Disk for the contracts.
+type Disk interface {
+	SpaceToFree() uint64
+	FreeBytes() (_ uint64, known bool)
+	Info(storage.SegmentID) (rangelog.Info, error)
+}
+
 // Deps are a Service's collaborators.
 type Deps struct {
 	Topics       *topics.View
 	Manifests    *manifests.Service
 	ControlPlane ControlPlane
-	// SpaceToFree returns the bytes that this broker's disk is short of.
-	SpaceToFree func() uint64
-	Logger      *slog.Logger
+	Disk         Disk
+	Logger       *slog.Logger
 }
 
 // Service follows every draining topic on one broker.
 type Service struct {
 	deps     Deps
 	topics   *topics.View
-	followed sync.Map // the keys are topic UIDs
+	followed sync.Map     // the keys are topic UIDs
+	count    atomic.Int64 // of those keys
 	warnings pause.Limiter
 }
 
@@ -92,12 +101,16 @@ type drain struct {
 	uid         storage.TopicUID
 	firstSeen   time.Time
 	savedGroups atomic.Bool
+	// shortSince is when the current shortage of space was first seen. giveUpIfDue owns it.
+	shortSince time.Time
 }
 
 // followDrain returns when the drain has ended. Its steps run concurrently, so that a hung bucket
 // cannot keep the disk space, and a former bucket cannot delay an undelete.
 func (s *Service) followDrain(ctx context.Context, uid storage.TopicUID) {
 	defer s.followed.Delete(uid)
+	s.count.Add(1)
+	defer s.count.Add(-1)
 	d := &drain{Service: s, uid: uid, firstSeen: time.Now()}
 	var writers jobs.Group
 	defer writers.Wait()
@@ -193,15 +206,42 @@ func (d *drain) giveUpIfDue(ctx context.Context, t *metadata.Topic) (done bool, 
 
 func (d *drain) observe(t *metadata.Topic) situation {
 	policy := d.topics.Policy(t)
-	return situation{
+	seen := situation{
 		leads:          d.topics.Leads(t.UID),
 		watched:        time.Since(d.firstSeen),
 		limit:          t.Grace.DrainLimit(),
 		isPastDeadline: d.topics.Now() >= t.DrainDeadline(),
 		trustsClock:    d.topics.ClockFault() == "",
 		isUntiered:     policy.Resolved && !policy.Tiering, // a deleted policy can be created again
-		needsSpace:     d.deps.SpaceToFree() > 0 && t.CountUnsavedOn(d.topics.Self) > 0,
 	}
+	free, _ := d.deps.Disk.FreeBytes() // if it is unknown, there is nothing to free
+	space := disk{free: free, toFree: d.deps.Disk.SpaceToFree()}
+	if !space.isShort() {
+		d.shortSince = time.Time{}
+		return seen
+	}
+	if d.shortSince.IsZero() {
+		d.shortSince = time.Now()
+	}
+	seen.shortFor = time.Since(d.shortSince)
+	seen.freesSpace = t.CountUnsavedOn(d.topics.Self) > 0 &&
+		space.isWorthDiscarding(d.sumUnsavedBytes(t), int(d.count.Load()))
+	return seen
+}
+
+// sumUnsavedBytes returns the size of this broker's replicas of a topic that have no object.
+func (d *drain) sumUnsavedBytes(t *metadata.Topic) (bytes uint64) {
+	for seg := range t.Unsaved {
+		if !slices.Contains(seg.Replicas, d.topics.Self) {
+			continue
+		}
+		if seg.State != metadata.SegmentOpen {
+			bytes += seg.DataBytes
+		} else if info, err := d.deps.Disk.Info(seg.ID); err == nil {
+			bytes += uint64(info.Queued)
+		}
+	}
+	return bytes
 }
 
 func (d *drain) proposeEnd(ctx context.Context, t *metadata.Topic) error {
