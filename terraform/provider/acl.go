@@ -70,8 +70,20 @@ func (m aclModel) toACL() access.ACL {
 	}
 }
 
-// acl manages one Kafka ACL.
+// key identifies the ACL among the marks of a cluster.
+func (m aclModel) key() string { return fmt.Sprintf("%q", m) }
+
+// acl manages one Kafka ACL. An ACL has no identity besides its attributes, so two resources can
+// stand for the same one: a resource and its replacement, neighbors under `count`, or duplicates.
 type acl struct{ managed }
+
+// The kinds under which ACLs are marked. Terraform starts one provider for the plan and another for
+// the apply, which share no marks.
+const (
+	keptACL     = "kept acl"     // the plan leaves a resource unchanged
+	releasedACL = "released acl" // the plan destroys or changes a resource
+	createdACL  = "created acl"  // the apply creates a resource
+)
 
 // Metadata implements resource.Resource.
 func (*acl) Metadata(_ context.Context, _ resource.MetadataRequest, resp *resource.MetadataResponse) {
@@ -120,17 +132,40 @@ func (*acl) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource.S
 
 // ModifyPlan implements resource.ResourceWithModifyPlan.
 func (a *acl) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, resp *resource.ModifyPlanResponse) {
-	isCreation := req.State.Raw.IsNull() && !req.Plan.Raw.IsNull()
-	if a.cluster == nil || !isCreation || !req.Plan.Raw.IsFullyKnown() {
+	if a.cluster == nil {
 		return
 	}
 	var m aclModel
-	resp.Diagnostics.Append(req.Plan.Get(ctx, &m)...)
-	if err := m.toACL().Validate(); err != nil {
-		resp.Diagnostics.AddError(errorText(err), "")
-		return
+	switch {
+	case !req.State.Raw.IsNull():
+		resp.Diagnostics.Append(req.State.Get(ctx, &m)...)
+		a.planExisting(m, req.Plan.Raw.Equal(req.State.Raw), &resp.Diagnostics)
+	case !req.Plan.Raw.IsNull() && req.Plan.Raw.IsFullyKnown():
+		resp.Diagnostics.Append(req.Plan.Get(ctx, &m)...)
+		if err := m.toACL().Validate(); err != nil {
+			resp.Diagnostics.AddError(errorText(err), "")
+			return
+		}
+		a.cluster.requireLevel(ctx, m.toACL().Level(), &resp.Diagnostics)
 	}
-	a.cluster.requireLevel(ctx, m.toACL().Level(), &resp.Diagnostics)
+}
+
+// planExisting refuses a plan that deletes the ACL of an unchanged resource. Delete cannot protect
+// that ACL, because the apply makes no call for unchanged resources. Each resource sets its mark
+// before it checks, so whichever is planned last sees the other.
+func (a *acl) planExisting(m aclModel, isUnchanged bool, diags *diag.Diagnostics) {
+	own, other := releasedACL, keptACL
+	if isUnchanged {
+		own, other = keptACL, releasedACL
+	}
+	a.cluster.markManaged(own, m.key())
+	if a.cluster.isManaged(other, m.key()) {
+		diags.AddError(
+			fmt.Sprintf("this plan would delete an ACL that another resource still declares: %s %s for %s",
+				m.Permission, m.toACL(), m.Principal),
+			"Two resources in the state have this ACL. Run `terraform state rm` for the resource that you are "+
+				"removing or changing, and plan again.")
+	}
 }
 
 func (a *acl) change(ctx context.Context, m aclModel, req *v1.ChangeAclsRequest, diags *diag.Diagnostics) {
@@ -153,11 +188,16 @@ func (a *acl) change(ctx context.Context, m aclModel, req *v1.ChangeAclsRequest,
 func (a *acl) Create(ctx context.Context, req resource.CreateRequest, resp *resource.CreateResponse) {
 	var m aclModel
 	resp.Diagnostics.Append(req.Plan.Get(ctx, &m)...)
-	allow, deny := m.toLists()
-	a.change(ctx, m, &v1.ChangeAclsRequest{Create: allow, CreateDeny: deny}, &resp.Diagnostics)
+	a.cluster.markManaged(createdACL, m.key()) // before the call: see Delete
+	a.create(ctx, m, &resp.Diagnostics)
 	if !resp.Diagnostics.HasError() {
 		resp.State.Raw = req.Plan.Raw
 	}
+}
+
+func (a *acl) create(ctx context.Context, m aclModel, diags *diag.Diagnostics) {
+	allow, deny := m.toLists()
+	a.change(ctx, m, &v1.ChangeAclsRequest{Create: allow, CreateDeny: deny}, diags)
 }
 
 // Read implements resource.Resource.
@@ -193,12 +233,20 @@ func (a *acl) Read(ctx context.Context, req resource.ReadRequest, resp *resource
 // ACL.
 func (*acl) Update(context.Context, resource.UpdateRequest, *resource.UpdateResponse) {}
 
-// Delete implements resource.Resource.
+// Delete implements resource.Resource. It leaves an ACL that this apply creates for any resource.
 func (a *acl) Delete(ctx context.Context, req resource.DeleteRequest, resp *resource.DeleteResponse) {
 	var m aclModel
 	resp.Diagnostics.Append(req.State.Get(ctx, &m)...)
+	if a.cluster.isManaged(createdACL, m.key()) {
+		return
+	}
 	allow, deny := m.toLists()
 	a.change(ctx, m, &v1.ChangeAclsRequest{Delete: allow, DeleteDeny: deny}, &resp.Diagnostics)
+	// A Create that began during the deletion may have reached the broker first. A Create that has
+	// not set its mark yet reaches the broker after the deletion.
+	if a.cluster.isManaged(createdACL, m.key()) {
+		a.create(ctx, m, &resp.Diagnostics)
+	}
 }
 
 // ImportState implements resource.ResourceWithImportState.

@@ -51,7 +51,8 @@ type cluster struct {
 	topicChanges map[string]topicChange
 	// level caches the cluster's feature level, which never decreases.
 	level storage.Level
-	// managed holds the resources in the state. Creating one of them is a replacement.
+	// managed holds the resources in the state. Creating one of them is a replacement. For ACLs,
+	// the kind also says whether the resource stays: see keptACL.
 	managed map[string]bool
 }
 

@@ -1,0 +1,126 @@
+package provider
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"net/http/httptest"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+
+	"github.com/hashicorp/terraform-plugin-framework/resource"
+	"github.com/hashicorp/terraform-plugin-framework/tfsdk"
+
+	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/e2e/testcluster"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/services/api/rpc"
+)
+
+// aclsOf declares an ALLOW and a DENY ACL for each user, by its index.
+func aclsOf(createsFirst bool, users ...string) (hcl string) {
+	for _, permission := range []string{allowPermission, denyPermission} {
+		hcl += fmt.Sprintf(`
+resource "malachi_acl" %q {
+  count         = %d
+  principal     = "User:${["%s"][count.index]}"
+  permission    = %[1]q
+  operation     = "READ"
+  resource_type = "TOPIC"
+  resource_name = "cards"
+  lifecycle { create_before_destroy = %[4]t }
+}`, permission, len(users), strings.Join(users, `", "`), createsFirst)
+	}
+	return hcl
+}
+
+func wantACLsOf(t *testing.T, c *client.Client, want ...string) {
+	t.Helper()
+	listed := testcluster.Call(t, c.Access().ListAcls, &v1.ListAclsRequest{AcceptDeny: true})
+	for permission, acls := range map[string][]*v1.Acl{"ALLOW": listed.GetAcls(), "DENY": listed.GetDenyAcls()} {
+		var got []string
+		for _, a := range acls {
+			got = append(got, strings.TrimPrefix(a.GetPrincipal(), "User:"))
+		}
+		if !slices.Equal(got, want) {
+			t.Errorf("got %s ACLs for %v, want them for %v", permission, got, want)
+		}
+	}
+}
+
+func TestDeclaredACLSurvivesReplacements(t *testing.T) {
+	for _, createsFirst := range []bool{true, false} {
+		t.Run(fmt.Sprint("create_before_destroy=", createsFirst), func(t *testing.T) {
+			w, s := startEnforcing(t)
+			t.Setenv("MALACHI_KEY", s.AdminKey())
+			c := s.Client(t)
+			w.apply(aclsOf(createsFirst, "a", "b", "c"))
+			w.configure(aclsOf(createsFirst, "b", "c"))
+			w.terraform(0, "apply", "-auto-approve")
+			wantACLsOf(t, c, "b", "c")
+			w.terraform(0, "apply", "-auto-approve", "-replace=malachi_acl.ALLOW[0]", "-replace=malachi_acl.DENY[0]")
+			wantACLsOf(t, c, "b", "c")
+			w.terraform(0, "destroy", "-auto-approve")
+			wantACLsOf(t, c)
+		})
+	}
+}
+
+func TestPlanRefusesToDeleteTheACLOfADuplicate(t *testing.T) {
+	w, s := startEnforcing(t)
+	t.Setenv("MALACHI_KEY", s.AdminKey())
+	w.apply(aclsOf(true, "a", "a"))
+	for _, users := range [][]string{{"a"}, {"a", "b"}} {
+		w.configure(aclsOf(true, users...))
+		w.wants(w.plan(failed), "terraform state rm",
+			`another resource still declares: ALLOW READ on the topic "cards" for User:a`,
+			`another resource still declares: DENY READ on the topic "cards" for User:a`)
+	}
+	w.terraform(0, "state", "rm", "malachi_acl.ALLOW[1]", "malachi_acl.DENY[1]")
+	w.apply(aclsOf(true, "a", "b"))
+	wantACLsOf(t, s.Client(t), "a", "b")
+}
+
+// slowDeletion is a broker with one ACL, which calls meanwhile before it applies a deletion.
+type slowDeletion struct {
+	malachiv1connect.UnimplementedAccessServiceHandler
+	exists    atomic.Bool
+	meanwhile func()
+}
+
+func (b *slowDeletion) ChangeAcls(_ context.Context, req *v1.ChangeAclsRequest) (*v1.ChangeAclsResponse, error) {
+	if len(req.GetDeleteDeny()) > 0 {
+		b.meanwhile()
+	}
+	b.exists.Store(len(req.GetCreateDeny()) > 0)
+	return &v1.ChangeAclsResponse{DenyApplied: true}, nil
+}
+
+func TestACLSurvivesADeletionThatItsCreationOvertakes(t *testing.T) {
+	ctx, a := t.Context(), &acl{managed{&cluster{}}}
+	var described resource.SchemaResponse
+	a.Schema(ctx, resource.SchemaRequest{}, &described)
+	state := tfsdk.State{Schema: described.Schema}
+	if diags := state.Set(ctx, aclModel{
+		Principal: "User:a", Operation: "READ", ResourceType: "TOPIC", PatternType: literal, ResourceName: "cards",
+		Permission: denyPermission,
+	}); diags.HasError() {
+		t.Fatal(diags)
+	}
+	broker := &slowDeletion{meanwhile: func() {
+		a.Create(ctx, resource.CreateRequest{Plan: tfsdk.Plan(state)}, &resource.CreateResponse{})
+	}}
+	web := httptest.NewServer(rpc.Handler(rpc.Services{Access: broker}, rpc.Deps{
+		Logger: slog.New(slog.DiscardHandler),
+	}))
+	defer web.Close()
+	a.cluster.Client = testcluster.OpenClient(t, client.Config{Servers: []string{web.URL}})
+	var deleted resource.DeleteResponse
+	a.Delete(ctx, resource.DeleteRequest{State: state}, &deleted)
+	if !broker.exists.Load() || deleted.Diagnostics.HasError() {
+		t.Errorf("got exists = %t and %v, want the ACL and no error", broker.exists.Load(), deleted.Diagnostics)
+	}
+}
