@@ -8,16 +8,20 @@ import (
 	"strings"
 
 	"github.com/hashicorp/terraform-plugin-framework/diag"
+	"github.com/hashicorp/terraform-plugin-framework/path"
 	"github.com/hashicorp/terraform-plugin-framework/resource"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema/planmodifier"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema/stringdefault"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema/stringplanmodifier"
 	"github.com/hashicorp/terraform-plugin-framework/schema/validator"
+	"github.com/hashicorp/terraform-plugin-framework/tfsdk"
+	"github.com/hashicorp/terraform-plugin-framework/types"
 	"google.golang.org/protobuf/proto"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/access"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
 )
 
 // The pattern types of an ACL.
@@ -135,6 +139,9 @@ func (a *acl) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, re
 	if a.cluster == nil {
 		return
 	}
+	if !req.Plan.Raw.IsNull() {
+		warnOfIneffectiveDeny(ctx, req.Plan, &resp.Diagnostics)
+	}
 	var m aclModel
 	switch {
 	case !req.State.Raw.IsNull():
@@ -147,6 +154,27 @@ func (a *acl) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, re
 			return
 		}
 		a.cluster.requireLevel(ctx, m.toACL().Level(), &resp.Diagnostics)
+	}
+}
+
+// warnOfIneffectiveDeny warns of a DENY ACL that no topic can match. Every prefix of a valid name
+// is a valid name, so one check serves both pattern types.
+func warnOfIneffectiveDeny(ctx context.Context, plan tfsdk.Plan, diags *diag.Diagnostics) {
+	var permission, resourceType, patternType, name types.String
+	at := path.Root("resource_name")
+	diags.Append(plan.GetAttribute(ctx, path.Root("permission"), &permission)...)
+	diags.Append(plan.GetAttribute(ctx, path.Root("resource_type"), &resourceType)...)
+	diags.Append(plan.GetAttribute(ctx, path.Root("pattern_type"), &patternType)...)
+	diags.Append(plan.GetAttribute(ctx, at, &name)...)
+	deniesTopic := permission.ValueString() == denyPermission && resourceType.ValueString() == v1.Acl_TOPIC.String()
+	isWildcard := name.ValueString() == "*" && patternType.ValueString() != prefixed
+	if !deniesTopic || isWildcard || name.IsUnknown() {
+		return
+	}
+	if err := metadata.ValidTopicName(name.ValueString()); err != nil {
+		diags.AddAttributeWarning(at, fmt.Sprintf("the DENY ACL for %s denies nothing: no topic can match it", name),
+			errorText(err)+`. For a prefix, set pattern_type = "PREFIXED" and omit the "*". `+
+				`For all topics, use the LITERAL name "*".`)
 	}
 }
 

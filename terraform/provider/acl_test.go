@@ -124,3 +124,23 @@ func TestACLSurvivesADeletionThatItsCreationOvertakes(t *testing.T) {
 		t.Errorf("got exists = %t and %v, want the ACL and no error", broker.exists.Load(), deleted.Diagnostics)
 	}
 }
+
+func TestPlanWarnsOfADenyThatMatchesNoTopic(t *testing.T) {
+	w, s := startEnforcing(t)
+	t.Setenv("MALACHI_KEY", s.AdminKey())
+	deny := func(resourceType, patternType, name string) string {
+		return fmt.Sprintf(`
+resource "malachi_acl" "%s_%s" {
+  principal     = "User:a"
+  permission    = "DENY"
+  operation     = "READ"
+  resource_type = %[1]q
+  pattern_type  = %[2]q
+  resource_name = %[3]q
+}`, resourceType, patternType, name)
+	}
+	effective := deny("TOPIC", literal, "*") + deny("TOPIC", prefixed, "c.") + deny("GROUP", literal, "c.*")
+	w.wantNoWarning(w.apply(effective))
+	w.configure(deny("TOPIC", literal, "c.*") + deny("TOPIC", prefixed, "*"))
+	w.wants(w.plan(changes), `the DENY ACL for "c.*" denies nothing`, `the DENY ACL for "*" denies nothing`)
+}
