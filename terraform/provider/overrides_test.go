@@ -174,3 +174,15 @@ func TestOverridesTakeTheNamesAndUnitsOfPolicies(t *testing.T) {
 	w.apply(spelled)
 	wantOverrides(t, c, stored)
 }
+
+func TestApplyShowsTheWarningsOfATopic(t *testing.T) {
+	w, c := start(t)
+	for _, codec := range []string{"ZSTD", "none"} { // a creation and an update
+		out := w.apply(ordersWithOverrides(fmt.Sprintf(`{ "compression.type" = %q }`, codec), false))
+		warnings := describeOrders(t, c).GetTopic().GetWarnings()
+		if len(warnings) == 0 {
+			t.Fatalf("got no warning from the broker for compression.type=%s, want one", codec)
+		}
+		w.wants(out, warnings...)
+	}
+}

@@ -343,10 +343,19 @@ func (t *topic) Create(ctx context.Context, req resource.CreateRequest, resp *re
 		resp.Diagnostics.AddError(errorText(err), "")
 		return
 	}
+	showWarnings(created.GetTopic(), &resp.Diagnostics)
 	m.setFromTopic(created.GetTopic())
 	resp.Diagnostics.Append(resp.State.Set(ctx, m)...)
 	if ranges > maxInitialRanges {
 		t.growNewTopic(ctx, created.GetTopic(), ranges, &resp.Diagnostics)
+	}
+}
+
+// showWarnings reports the settings that the broker has accepted, but that may not do what their
+// author expects.
+func showWarnings(t *v1.Topic, diags *diag.Diagnostics) {
+	for _, text := range t.GetWarnings() {
+		diags.AddWarning(text, "")
 	}
 }
 
@@ -440,7 +449,8 @@ func (t *topic) Update(ctx context.Context, req resource.UpdateRequest, resp *re
 	if resp.Diagnostics.HasError() {
 		return
 	}
-	if err := t.update(ctx, now, next, mergesRanges(ctx, now.Ranges, next.Ranges, req.Private)); err != nil {
+	merge := mergesRanges(ctx, now.Ranges, next.Ranges, req.Private)
+	if err := t.update(ctx, now, next, merge, &resp.Diagnostics); err != nil {
 		resp.Diagnostics.AddError(errorText(err), "")
 		return
 	}
@@ -450,7 +460,7 @@ func (t *topic) Update(ctx context.Context, req resource.UpdateRequest, resp *re
 	resp.State.Raw = req.Plan.Raw
 }
 
-func (t *topic) update(ctx context.Context, now, next topicModel, merge bool) error {
+func (t *topic) update(ctx context.Context, now, next topicModel, merge bool, diags *diag.Diagnostics) error {
 	found, err := t.describeSame(ctx, now.Name.ValueString(), now.UID.ValueString())
 	if err != nil {
 		return err
@@ -481,11 +491,13 @@ func (t *topic) update(ctx context.Context, now, next topicModel, merge bool) er
 	}
 	if proto.Size(call) > 0 {
 		call.Name, call.Uid = now.Name.ValueString(), found.GetTopic().GetUid()
-		_, err = callWithRetry(ctx, t.cluster, timeout, "update topic",
+		var updated *v1.UpdateTopicResponse
+		updated, err = callWithRetry(ctx, t.cluster, timeout, "update topic",
 			func(ctx context.Context) (*v1.UpdateTopicResponse, error) {
 				return t.cluster.Admin().UpdateTopic(ctx, call)
 			})
 		t.cluster.clearPlannedChange(changeKey{topic: call.GetName()})
+		showWarnings(updated.GetTopic(), diags)
 	}
 	if err != nil || call.Ranges != nil || next.Ranges.Equal(now.Ranges) {
 		return err
