@@ -25,3 +25,14 @@ func refuseResizingMirror(at path.Path, t *v1.Topic, diags *diag.Diagnostics) {
 	diags.AddAttributeError(at, fmt.Sprintf("topic %s is a read-only mirror, whose partitions follow its source: "+
 		"leave %s unset until you have run malachi mirror promote", t.GetName(), at), "")
 }
+
+// omitMirroredSettings unsets the attributes that a mirror takes from its source, unless they were
+// set before the refresh. A generated configuration would otherwise undo what the copier changes.
+func (m *topicModel) omitMirroredSettings(before topicModel) {
+	if before.KafkaPartitions.IsNull() {
+		m.KafkaPartitions = before.KafkaPartitions
+	}
+	if before.Overrides.IsNull() {
+		m.Overrides = before.Overrides
+	}
+}

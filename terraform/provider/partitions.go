@@ -51,6 +51,15 @@ func (t *topic) planPartitions(
 		}
 	}
 	if n := next.KafkaPartitions; !n.IsNull() && !n.IsUnknown() && !n.Equal(now.KafkaPartitions) {
+		found, err := t.describeWithRetry(ctx, now.Name.ValueString())
+		if err != nil {
+			diags.AddError(errorText(err), "")
+			return
+		}
+		if has := found.GetTopic(); isMirror(has) && int64(has.GetKafkaPartitions()) != n.ValueInt64() {
+			refuseResizingMirror(path.Root("kafka_partitions"), has, diags)
+			return
+		}
 		call.KafkaPartitions = new(int32(n.ValueInt64()))
 		if n.ValueInt64() > 0 {
 			t.cluster.requireLevel(ctx, storage.LevelPartitions, diags)

@@ -427,10 +427,13 @@ func (t *topic) Read(ctx context.Context, req resource.ReadRequest, resp *resour
 		if m.Ranges.IsNull() {
 			resp.Diagnostics.Append(resp.Private.SetKey(ctx, importedRanges, []byte("true"))...)
 		}
-		isImport := m.UID.IsNull()
+		before, isImport := m, m.UID.IsNull()
 		m.setFromTopic(found.GetTopic())
 		if isImport {
 			m.importPartitions(found.GetTopic())
+		}
+		if isMirror(found.GetTopic()) {
+			m.omitMirroredSettings(before)
 		}
 		if has := rangesOf(found.GetTopic()); has.ValueInt64() < m.Ranges.ValueInt64() {
 			// More ranges come from automatic splits and are not drift.
