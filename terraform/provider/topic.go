@@ -536,7 +536,7 @@ func (t *topic) Delete(ctx context.Context, req resource.DeleteRequest, resp *re
 	counting, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	found, _ := t.describe(counting, m.Name.ValueString())
-	_, err := callWithRetry(ctx, t.cluster, callTimeout, "delete topic",
+	deleted, err := callWithRetry(ctx, t.cluster, callTimeout, "delete topic",
 		func(ctx context.Context) (*v1.DeleteTopicResponse, error) {
 			return t.cluster.Admin().DeleteTopic(ctx, &v1.DeleteTopicRequest{
 				Name: m.Name.ValueString(), Uid: m.UID.ValueString(),
@@ -544,7 +544,7 @@ func (t *topic) Delete(ctx context.Context, req resource.DeleteRequest, resp *re
 		})
 	if err != nil && reasonOf(err) != v1.Reason_TOPIC_NOT_FOUND {
 		resp.Diagnostics.AddError(errorText(err), "")
-	} else if n := countRecords(found); err == nil && n > 0 {
-		resp.Diagnostics.AddWarning(fmt.Sprintf("topic %s with %d records was deleted", m.Name.ValueString(), n), "")
+	} else if err == nil {
+		reportDeletion(m.Name.ValueString(), found, deleted, &resp.Diagnostics)
 	}
 }
