@@ -1,6 +1,7 @@
 package provider
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"strings"
@@ -96,18 +97,25 @@ func parseStart(s string) (client.Start, error) {
 // ModifyPlan implements resource.ResourceWithModifyPlan.
 func (g *group) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, resp *resource.ModifyPlanResponse) {
 	var now, next groupModel
-	if g.cluster == nil || req.Plan.Raw.IsNull() {
+	if g.cluster == nil {
 		return
 	}
-	resp.Diagnostics.Append(req.Plan.Get(ctx, &next)...)
+	destroy := req.Plan.Raw.IsNull()
+	if !destroy {
+		resp.Diagnostics.Append(req.Plan.Get(ctx, &next)...)
+	}
 	if !req.State.Raw.IsNull() {
 		resp.Diagnostics.Append(req.State.Get(ctx, &now)...)
 		g.cluster.markManaged("group", now.Topic.ValueString(), now.Group.ValueString())
 	}
+	isSameGroup := next.Topic.Equal(now.Topic) && next.Group.Equal(now.Group)
+	if !req.State.Raw.IsNull() && !isSameGroup {
+		g.planDelete(ctx, now, &resp.Diagnostics)
+	}
 	switch {
-	case resp.Diagnostics.HasError() || next.Topic.IsUnknown() || next.Group.IsUnknown():
+	case destroy || resp.Diagnostics.HasError() || next.Topic.IsUnknown() || next.Group.IsUnknown():
 		return
-	case !next.Topic.Equal(now.Topic) || !next.Group.Equal(now.Group):
+	case !isSameGroup:
 		g.planCreate(ctx, next, &resp.Diagnostics)
 		return
 	case !next.needsReset(now):
@@ -138,6 +146,13 @@ func (g *group) planCreate(ctx context.Context, m groupModel, diags *diag.Diagno
 		m.reportNameTaken(diags)
 	default:
 		g.cluster.requireLevel(ctx, storage.LevelConsumerGroups, diags)
+	}
+}
+
+// planDelete warns that a group's position will be lost.
+func (g *group) planDelete(ctx context.Context, m groupModel, diags *diag.Diagnostics) {
+	if at, exists := g.readPosition(ctx, m); exists {
+		diags.AddWarning(fmt.Sprintf("group %s will be deleted with its position", m), at.explainRestore(m))
 	}
 }
 
@@ -242,15 +257,24 @@ func (g *group) Delete(ctx context.Context, req resource.DeleteRequest, resp *re
 	if resp.Diagnostics.HasError() {
 		return
 	}
-	_, err := callWithRetry(ctx, g.cluster, callTimeout, "delete group",
+	at, existed := g.readPosition(ctx, m)
+	deleted, err := callWithRetry(ctx, g.cluster, callTimeout, "delete group",
 		func(ctx context.Context) (*v1.DeleteGroupResponse, error) {
 			return g.cluster.Groups().DeleteGroup(ctx, &v1.DeleteGroupRequest{
 				Topic: m.Topic.ValueString(), Group: m.Group.ValueString(),
 			})
 		})
-	if r := reasonOf(err); err != nil && r != v1.Reason_GROUP_NOT_FOUND && r != v1.Reason_TOPIC_NOT_FOUND {
+	if err != nil && !isGroupAbsent(err) {
 		resp.Diagnostics.AddError(errorText(err), "")
+	} else if existed { // also if a retry has found the group deleted
+		// The response has the last commit, which can be later than the position that was read.
+		at.undoCommand = cmp.Or(deleted.GetUndoCommand(), at.undoCommand)
+		resp.Diagnostics.AddWarning(fmt.Sprintf("group %s was deleted with its position", m), at.explainRestore(m))
 	}
+}
+
+func isGroupAbsent(err error) bool {
+	return reasonOf(err) == v1.Reason_GROUP_NOT_FOUND || reasonOf(err) == v1.Reason_TOPIC_NOT_FOUND
 }
 
 // ImportState implements resource.ResourceWithImportState.

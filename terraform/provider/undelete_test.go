@@ -1,11 +1,14 @@
 package provider
 
 import (
+	"regexp"
+	"strings"
 	"testing"
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/testcluster"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/testutil/testwait"
 )
 
 // startTiered runs a broker with a bucket.
@@ -41,4 +44,96 @@ func TestDeletingAnEmptyTopicWithoutTieringIsSilent(t *testing.T) {
 	w, _ := start(t)
 	w.apply(ordersWithOverrides("null", false))
 	w.wantNoWarning(w.apply(""))
+}
+
+const billing = `
+resource "malachi_group" "billing" {
+  topic = malachi_topic.orders.name
+  group = "billing"
+  start = "latest"
+}`
+
+// findResets returns the positions of the commands that restore the group billing.
+func findResets(t *testing.T, out string, want int) (positions []string) {
+	t.Helper()
+	for _, match := range regexp.MustCompile(`group reset orders billing --to (\S+)`).FindAllStringSubmatch(out, -1) {
+		positions = append(positions, match[1])
+	}
+	if len(positions) != want {
+		t.Fatalf("got the positions %q, want %d in:\n%s", positions, want, out)
+	}
+	return positions
+}
+
+func undeleteOrders(t *testing.T, c *client.Client) {
+	t.Helper()
+	testwait.NoError(t, "the undelete", func() error { // it is refused during the drain
+		_, err := c.Admin().UndeleteTopic(t.Context(), &v1.UndeleteTopicRequest{Name: "orders"})
+		return err
+	})
+	testcluster.Call(t, c.Admin().AdoptTopic, &v1.AdoptTopicRequest{Topic: "orders"})
+}
+
+func resetBilling(t *testing.T, c *client.Client, cursor string) {
+	t.Helper()
+	testcluster.Call(t, c.Groups().ResetGroup, &v1.ResetGroupRequest{
+		Topic: "orders", Group: "billing", To: &v1.ResetGroupRequest_Cursor{Cursor: cursor},
+	})
+}
+
+func wantLag(t *testing.T, c *client.Client, want uint64) {
+	t.Helper()
+	found := testcluster.Call(t, c.Groups().DescribeGroup, &v1.DescribeGroupRequest{Topic: "orders", Group: "billing"})
+	if found.GetLag() != want {
+		t.Errorf("got a lag of %d, want %d", found.GetLag(), want)
+	}
+}
+
+func TestWarningsRestoreADeletedGroup(t *testing.T) {
+	w, c := startTiered(t)
+	orders := ordersWithOverrides("null", false)
+	w.apply(orders)
+	produceOrders(t, c, 3)
+	w.apply(orders + billing)
+	produceOrders(t, c, 7)
+
+	w.configure(orders + strings.Replace(billing, `group = "billing"`, `group = "renamed"`, 1))
+	w.wants(w.plan(changes), "group billing of topic orders will be deleted with its position")
+	w.configure(orders)
+	planned := findResets(t, w.terraform(0, "plan", "-no-color", "-out=saved"), 2)
+	applied := findResets(t, w.terraform(0, "apply", "-no-color", "saved"), 2)
+	if planned[0] != applied[0] {
+		t.Errorf("got the cursor %s in the plan, want %s as in the apply", planned[0], applied[0])
+	}
+	resetBilling(t, c, applied[0])
+	wantLag(t, c, 7)
+
+	w.configure(orders + billing)
+	w.terraform(0, "import", "malachi_group.billing", "orders/billing")
+	w.terraform(0, "plan", "-destroy", "-out=saved")
+	from, err := parseStart(findResets(t, w.terraform(0, "apply", "-no-color", "saved"), 2)[1])
+	if err != nil {
+		t.Fatal(err)
+	}
+	undeleteOrders(t, c)
+	if _, err := c.ResetGroup(t.Context(), "orders", "billing", client.GroupReset{To: from}); err != nil {
+		t.Fatal(err)
+	}
+	w.terraform(0, "import", "malachi_topic.orders", "orders")
+	w.terraform(0, "import", "malachi_group.billing", "orders/billing")
+	w.apply(orders + billing)
+	wantLag(t, c, 10) // the first three records are within clockMargin
+}
+
+func TestWarningsRestoreADeletedKafkaGroup(t *testing.T) {
+	w, c := startTiered(t)
+	w.apply(ordersWithRanges("null\n  kafka_partitions = 1\n  deletion_protection = false") + billing)
+	produceOrders(t, c, 10)
+	testcluster.Call(t, c.Groups().DeleteGroup, &v1.DeleteGroupRequest{Topic: "orders", Group: "billing"})
+	resetBilling(t, c, "0@3")
+	w.wants(w.terraform(0, "plan", "-no-color", "-destroy", "-out=saved"), "group reset orders billing --to 0@3")
+	offsets := findResets(t, w.terraform(0, "apply", "-no-color", "saved"), 1)[0]
+	undeleteOrders(t, c)
+	resetBilling(t, c, offsets)
+	wantLag(t, c, 7)
 }
