@@ -41,6 +41,10 @@ type cluster struct {
 	*client.Client
 	servers string // for messages
 
+	// undeletable holds, by name, until when a deleted topic can be undeleted. It is read once.
+	undeletable     map[string]time.Time
+	undeletableOnce sync.Once
+
 	mu            sync.Mutex
 	offlineReason string // if set, the plan runs without a broker
 	warnedOffline bool

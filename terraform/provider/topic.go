@@ -166,6 +166,9 @@ func (t *topic) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, 
 		t.planCreate(ctx, next, &resp.Diagnostics)
 	case destroy || !next.Name.Equal(now.Name):
 		t.planDelete(ctx, now.Name.ValueString(), "", &resp.Diagnostics)
+		if !destroy { // Terraform hides the warnings of the creation that follows
+			t.cluster.warnOfDeletedTopic(ctx, next.Name.ValueString(), &resp.Diagnostics)
+		}
 	default:
 		if next.Policy.IsUnknown() {
 			resp.Diagnostics.AddAttributeWarning(path.Root("policy"),
@@ -214,6 +217,7 @@ func (t *topic) planCreate(ctx context.Context, next topicModel, diags *diag.Dia
 	case !answered:
 	case reasonOf(err) == v1.Reason_TOPIC_NOT_FOUND:
 		t.planPolicy(ctx, next.Policy, diags)
+		t.cluster.warnOfDeletedTopic(ctx, name, diags)
 	case err != nil:
 		diags.AddError(errorText(err), "")
 	default:

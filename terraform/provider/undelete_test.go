@@ -1,14 +1,20 @@
 package provider
 
 import (
+	"context"
+	"log/slog"
+	"net/http/httptest"
 	"regexp"
 	"strings"
+	"sync/atomic"
 	"testing"
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/testcluster"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/internal/testutil/testwait"
+	"github.com/malachilog/malachi/services/api/rpc"
 )
 
 // startTiered runs a broker with a bucket.
@@ -136,4 +142,60 @@ func TestWarningsRestoreADeletedKafkaGroup(t *testing.T) {
 	undeleteOrders(t, c)
 	resetBilling(t, c, offsets)
 	wantLag(t, c, 7)
+}
+
+func TestPlanWarnsOfTakingTheNameOfADeletedTopic(t *testing.T) {
+	w, c := startTiered(t)
+	const policy = "resource \"malachi_storage_policy\" \"week\" {\n  name = \"week\"\n}\n"
+	const taken = "a new topic orders takes the name of a deleted topic that can be undeleted until 2"
+	orders := policy + ordersWithRanges("1\n  policy = malachi_storage_policy.week.name\n  deletion_protection = false")
+	w.wantNoWarning(w.apply(orders))
+	produceOrders(t, c, 3)
+	w.terraform(0, "destroy", "-auto-approve")
+	w.wants(w.plan(changes), taken)
+
+	w.terraform(0, "apply", "-auto-approve", "-target=malachi_storage_policy.week")
+	w.wantNoWarning(w.apply(strings.Replace(orders, `name = "orders"`, `name = "renamed"`, 1)))
+	w.configure(orders)
+	w.wants(w.plan(changes), taken)
+
+	w.terraform(0, "state", "rm", "malachi_topic.orders")
+	undeleteOrders(t, c)
+	w.terraform(0, "import", "malachi_topic.orders", "orders")
+	w.wantNoWarning(w.plan(nothing))
+}
+
+// deletions is a broker without topics, which refuses to list the deleted ones.
+type deletions struct {
+	malachiv1connect.UnimplementedAdminServiceHandler
+	refusal error
+	calls   atomic.Int32
+}
+
+func (*deletions) DescribeTopic(context.Context, *v1.DescribeTopicRequest) (*v1.DescribeTopicResponse, error) {
+	return nil, rpc.Fail(v1.Reason_TOPIC_NOT_FOUND, nil, "not found")
+}
+
+func (d *deletions) ListDeletedTopics(
+	context.Context, *v1.ListDeletedTopicsRequest,
+) (*v1.ListDeletedTopicsResponse, error) {
+	d.calls.Add(1)
+	return nil, d.refusal
+}
+
+func TestPlanListsDeletedTopicsOnceAndIgnoresARefusal(t *testing.T) {
+	_, unimplemented := malachiv1connect.UnimplementedAdminServiceHandler{}.ListDeletedTopics(t.Context(), nil)
+	for _, refusal := range []error{unimplemented, rpc.Fail(v1.Reason_PERMISSION_DENIED, nil, "needs view")} {
+		broker := &deletions{refusal: refusal}
+		web := httptest.NewServer(rpc.Handler(rpc.Services{Admin: broker}, rpc.Deps{
+			Logger: slog.New(slog.DiscardHandler),
+		}))
+		t.Cleanup(web.Close)
+		w := newWorkspace(t, web.URL)
+		w.configure("resource \"malachi_topic\" \"t\" {\n  count = 5\n  name = \"t${count.index}\"\n}\n")
+		w.wantNoWarning(w.plan(changes))
+		if got := broker.calls.Load(); got != 1 {
+			t.Errorf("after %v: got %d calls, want 1", refusal, got)
+		}
+	}
 }
