@@ -24,7 +24,8 @@ const (
 	// bundlePause is how long a broker gets no bundles after one has failed.
 	bundlePause = 10 * time.Second
 
-	// A full bundle stays below nginx's default limit of 1 MiB.
+	// A full bundle stays below nginx's default limit of 1 MiB. Its size counts before compression,
+	// as a broker charges it to the caller's rate limit.
 	maxBundleBatches = 64
 	maxBundleBytes   = 512 << 10
 )
@@ -57,7 +58,7 @@ type bundledResult struct {
 
 // joinBundle adds a batch to the next bundle for s, or returns nil if s may not take bundles. The
 // channel gets one value, at the latest when the call times out or the client closes.
-func (c *Client) joinBundle(s *server, topicName string, batch []byte) <-chan bundledResult {
+func (c *Client) joinBundle(s *server, topicName string, p *pendingBatch) <-chan bundledResult {
 	s.bundler.mu.Lock()
 	defer s.bundler.mu.Unlock()
 	if !s.bundler.lastSucceeded {
@@ -70,16 +71,16 @@ func (c *Client) joinBundle(s *server, topicName string, batch []byte) <-chan bu
 		return nil
 	}
 	b := s.bundler.open
-	if b == nil || len(b.lanes) == maxBundleBatches || b.bytes+len(batch) > maxBundleBytes {
+	if b == nil || len(b.lanes) == maxBundleBatches || b.bytes+p.builder.Bytes() > maxBundleBytes {
 		b = &bundle{}
 		s.bundler.open = b
 		c.start(func(ctx context.Context) { c.sendBundle(ctx, s, b) })
 	}
 	done := make(chan bundledResult, 1)
 	b.request.Topics = append(b.request.Topics, topicName)
-	b.request.Batches = append(b.request.Batches, batch)
+	b.request.Batches = append(b.request.Batches, p.wire)
 	b.lanes = append(b.lanes, done)
-	b.bytes += len(batch)
+	b.bytes += p.builder.Bytes()
 	return done
 }
 
@@ -154,7 +155,7 @@ func (l *lane) submitBatch(
 	defer s.bundler.inFlight.Add(-1)
 	firstAttempt := p.entries[0].failed == nil
 	if busy && firstAttempt && p.builder.Bytes() < largeBatchBytes && time.Until(deadline) > c.cfg.RequestTimeout {
-		if done := c.joinBundle(s, l.topic.name, p.wire); done != nil {
+		if done := c.joinBundle(s, l.topic.name, p); done != nil {
 			r := <-done
 			if r.err == nil || r.err.Temporary() {
 				return r.result, r.err
