@@ -29,8 +29,8 @@ type Tails interface {
 }
 
 // tail is what the current pass knows of a remote open segment. The pass began after the request,
-// so an end from the primary covers every write that it had acknowledged by then. Only a long poll
-// takes the end from a watch, which wakes the next poll for any later write.
+// so an end from the primary covers every write that it had acknowledged by then. A long poll can
+// take the end from a watch instead: see findWatchedEnd.
 type tail struct {
 	end storage.End
 	err error
@@ -109,6 +109,10 @@ func (s *Service) findWatchedEnd(seg *metadata.Segment, at storage.Offset, b *pa
 		return 0, false
 	case !s.deps.Replicas.Grown(seg, at):
 		return storage.EndBefore(at), true
+	case b.opts.Part.Cursor == nil:
+		// The watch can lack a write that was acknowledged before this request. A group member
+		// gets it with the next poll, but another caller may fetch only once after its own writes.
+		return 0, false
 	}
 	return s.deps.Tails.FindLocalEnd(seg, at)
 }

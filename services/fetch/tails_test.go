@@ -7,6 +7,7 @@ import (
 	"time"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/core/frontier"
 	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/segments/replica/wire"
@@ -89,15 +90,21 @@ func TestPageOfManyRangesTakesOneRoundAndNoWatch(t *testing.T) {
 	}
 }
 
-// A fetch without a wait must see every acknowledged write, of which a watch may not know yet.
-func TestOnlyALongPollTakesItsEndsFromWatches(t *testing.T) {
-	for waitMS, want := range map[int32]int{0: 1, 60_000: 0} {
+// Other callers must see their own acknowledged writes, of which a watch may not know yet.
+func TestOnlyTheLongPollOfAGroupTakesItsEndsFromWatches(t *testing.T) {
+	ofGroup := Part{Cursor: func(frontier.Frontier, int) (string, error) { return "cursor", nil }}
+	for name, c := range map[string]struct {
+		part   Part
+		waitMS int32
+		rounds int
+	}{"long poll of a group": {ofGroup, 60_000, 0}, "group": {ofGroup, 0, 1}, "long poll": {Part{}, 60_000, 1}} {
 		p, s := newPrimaries(t)
 		p.isLocal = true
-		page, err := s.Fetch(t.Context(), &v1.FetchRequest{Topic: "t", WaitMs: waitMS})
-		if n := len(page.GetRecords()); n != 3*remoteRanges || p.rounds != want || p.reads > 0 {
-			t.Errorf("wait_ms %d: got %d records in %d rounds and %d reads (%v), want %d in %d rounds",
-				waitMS, n, p.rounds, p.reads, err, 3*remoteRanges, want)
+		from := metadata.Lineage{Topic: p.topic}.Beginning()
+		page, err := s.Page(t.Context(), p.topic, from, &v1.FetchRequest{Topic: "t", WaitMs: c.waitMS}, c.part)
+		if n := len(page.GetRecords()); n != 3*remoteRanges || p.rounds != c.rounds || p.reads > 0 {
+			t.Errorf("%s: got %d records in %d rounds and %d reads (%v), want %d in %d rounds",
+				name, n, p.rounds, p.reads, err, 3*remoteRanges, c.rounds)
 		}
 	}
 }

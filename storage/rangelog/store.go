@@ -402,8 +402,8 @@ func (s *Store) Info(id storage.SegmentID) (Info, error) {
 	}, nil
 }
 
-// DurableEnd returns the end of a live replica's durable batches, or 0 if the segment has none
-// here. It does no I/O.
+// DurableEnd returns the end of a live replica's durable batches, or 0 if the segment has no
+// readable one here. It does no I/O.
 func (s *Store) DurableEnd(id storage.SegmentID) storage.End {
 	r := s.lookup(id)
 	if r == nil {
@@ -411,6 +411,9 @@ func (s *Store) DurableEnd(id storage.SegmentID) storage.End {
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
+	if r.m.Damaged() != nil || r.m.Unverified() {
+		return 0
+	}
 	return r.m.Durable()
 }
 

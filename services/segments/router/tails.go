@@ -196,7 +196,7 @@ func (s *tails) planPoll(list *tailList, loop int) (_ tailPoll, ok bool) {
 	return p, true
 }
 
-// publishEnds notifies the watchers of a poll's results, and drops the tails that nobody watches.
+// publishEnds notifies the watchers of a poll's results, and drops the tails that nobody uses.
 // The results belong to the first tails, because others only append to a list.
 func (s *tails) publishEnds(list *tailList, loop int, ends []wire.End) {
 	s.mu.Lock()

@@ -66,7 +66,8 @@ func (r InZone) ReadBelow(
 // if ReadBelow can serve from an offset below it without a remote call. Like a result of Grown, it
 // can lack recent writes.
 func (r InZone) FindLocalEnd(seg *metadata.Segment, from storage.Offset) (_ storage.End, ok bool) {
-	if follower, ok := r.findFollower(seg); !ok || follower != r.cfg.Self {
+	// Each read of a slow disk would wait before it asks the primary, one range after another.
+	if follower, ok := r.findFollower(seg); !ok || follower != r.cfg.Self || r.lagging.has(follower) {
 		return 0, false
 	}
 	end, known := r.tails.useEnd(seg.ID)

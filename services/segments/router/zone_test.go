@@ -39,7 +39,7 @@ func TestNearestHealthyReplicaIsChosen(t *testing.T) {
 	}
 }
 
-// emptyReplica never has a record.
+// emptyReplica never has a readable record, although its journal has some.
 type emptyReplica struct {
 	Local
 	onRead func()
@@ -47,7 +47,7 @@ type emptyReplica struct {
 
 func (*emptyReplica) Watch(storage.SegmentID, tasks.Waker) func() { return func() {} }
 
-func (*emptyReplica) DurableEnd(storage.SegmentID) storage.End { return 0 }
+func (*emptyReplica) DurableEnd(storage.SegmentID) storage.End { return 7 }
 
 func (e *emptyReplica) Read(
 	storage.SegmentID, storage.Offset, storage.End, int, func(int) []byte,
@@ -89,6 +89,23 @@ func TestSlowFollowerDelaysOnlyOneRead(t *testing.T) {
 		<-time.After(hungAfter)
 		if !r.hung.has(2) {
 			t.Error("a hung disk is not avoided after a read with a short deadline")
+		}
+	})
+}
+
+func TestSlowLocalReplicaIsNotOffered(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		replica, never := &emptyReplica{onRead: func() {}}, func(storage.BrokerID) bool { return false }
+		r := InZone{New(Config{Self: 2}, Deps{Local: replica, Store: replica, Near: never, Impaired: never})}
+		defer r.work.Stop()
+		_, r.tails = watchPrimary(t, true)
+		seg := &metadata.Segment{ID: id, State: metadata.SegmentOpen, Replicas: []storage.BrokerID{1, 2}}
+		r.Watch(seg, 7, tasks.Signal(make(chan struct{}, 1)))
+		synctest.Wait()
+		_, before := r.FindLocalEnd(seg, 0)
+		r.readFollower(t.Context(), followerRead{broker: 2, committed: 7})
+		if _, after := r.FindLocalEnd(seg, 0); !before || after {
+			t.Errorf("offered before a slow read: %v, and after it: %v; want only before", before, after)
 		}
 	})
 }
