@@ -21,6 +21,7 @@ import (
 type Undeleter interface {
 	Grace() time.Duration
 	PredictDeadline(*metadata.Topic) storage.Time
+	FindBucket(*metadata.Topic) string
 	ListDeleted(ctx context.Context, limit int, isWanted func(metadata.Deletion) bool) ([]restore.Deleted, error)
 	EndDrain(ctx context.Context, name string, uid storage.TopicUID, want restore.Options) error
 	Undelete(ctx context.Context, name string, uid storage.TopicUID, want restore.Options) (restore.Undeleted, error)
@@ -40,6 +41,9 @@ func (s *Service) DeleteTopic(ctx context.Context, req *v1.DeleteTopicRequest) (
 	}
 	// No failure of the flush stops the deletion, which must be able to free a full disk.
 	t, saved, whyNot := s.flushBeforeDeletion(ctx, req)
+	if t == nil && s.shouldDrain(req, t) {
+		t = s.rereadForDrain(ctx, req)
+	}
 	if err := ctx.Err(); err != nil { // the caller has given up, and the flush was cut short
 		return nil, fmt.Errorf("delete topic %s: %w: %w", req.GetName(), storage.ErrUnavailable, err)
 	}
@@ -58,6 +62,9 @@ func (s *Service) DeleteTopic(ctx context.Context, req *v1.DeleteTopicRequest) (
 		Grace:         s.deps.Undeleter.Grace(),
 		Drain:         s.shouldDrain(req, t),
 	}
+	if d.Drain && t != nil {
+		d.DrainBucket = s.deps.Undeleter.FindBucket(t)
+	}
 	if d.Drain {
 		out.DrainDeadline = timestamppb.New(time.Now().Add(metadata.Grace{Period: storage.Time(d.Grace)}.DrainLimit()))
 	}
@@ -67,6 +74,21 @@ func (s *Service) DeleteTopic(ctx context.Context, req *v1.DeleteTopicRequest) (
 	s.deps.Logger.InfoContext(ctx, "topic deleted",
 		"topic", d.Name, "uid", uid.String(), "flushed", out.GetFlushed(), "not_flushed", whyNot, "drains", d.Drain)
 	return out, nil
+}
+
+// rereadForDrain returns the topic of a request, or nil. An election can outlast the flush's time
+// limit, and a drain without the topic's bucket would depend on the policy.
+func (s *Service) rereadForDrain(ctx context.Context, req *v1.DeleteTopicRequest) *metadata.Topic {
+	if deadline, ok := ctx.Deadline(); ok {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, time.Until(deadline)/2)
+		defer cancel()
+	}
+	t, err := s.readTopicWithUID(ctx, req.GetName(), req.GetUid())
+	if err != nil {
+		return nil // the deletion reports a lasting failure
+	}
+	return t
 }
 
 // shouldDrain reports whether a deletion keeps the records until they are uploaded. t is nil if it

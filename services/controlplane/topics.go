@@ -83,6 +83,7 @@ type TopicDelete struct {
 	Saved         metadata.Saved
 	Grace         time.Duration    // stored from storage.LevelStoredGrace on
 	Drain         bool             // needs storage.LevelDrains
+	DrainBucket   string           // see metadata.Drain.Bucket; needs Drain
 	UID           storage.TopicUID // zero: the topic that has the name now
 	ExpectVersion uint64           // 0: any
 	Nonce         metadata.Nonce   // generated if zero
@@ -364,7 +365,8 @@ func (c Topics) updateTopic(ctx context.Context, u TopicUpdate) (*metadata.Topic
 // deletion_protection is set), storage.ErrUnavailable, storage.ErrOutcomeUnknown.
 func (c Topics) DeleteTopic(ctx context.Context, d TopicDelete) error {
 	cmd := &metadata.DeleteTopic{
-		Name: d.Name, UID: d.UID, Nonce: d.Nonce, ExpectVersion: d.ExpectVersion, Time: c.core.now(), Drain: d.Drain,
+		Name: d.Name, UID: d.UID, Nonce: d.Nonce, ExpectVersion: d.ExpectVersion, Time: c.core.now(),
+		Drain: d.Drain, DrainBucket: d.DrainBucket,
 	}
 	if c.core.CachedState().Level >= storage.LevelStoredGrace {
 		cmd.Grace = storage.Time(d.Grace)

@@ -165,6 +165,44 @@ func TestDrainOutlastsTheTopicsPolicy(t *testing.T) {
 	})
 }
 
+// As in `terraform destroy` during an outage, the policy is deleted before the first upload.
+func TestDrainWithoutAnUploadOutlastsTheTopicsPolicy(t *testing.T) {
+	inv.Covers(t, "INV-B9")
+	for _, name := range []string{"default", "own"} {
+		t.Run(name, func(t *testing.T) {
+			simulate(t, setup{bucket: true}, func(f *fixture) {
+				bucket, createPolicy := f.Cluster.Bucket, "policy create brief"
+				if name == "own" {
+					bucket = f.World.Bucket("own")
+					createPolicy += " --tiering-bucket " + bucket.URL
+				}
+				f.expect(0, createPolicy)
+				uid := f.createNumbered(10, "brief")
+				f.expect(0, "group reset t g --to 0@2,1@3")
+				bucket.Inject(memstore.Fault{Kind: memstore.Internal500})
+				f.deleteWithin(maxDeletionTime, "keep uploading")
+				call(f, f.admin().DeletePolicy, &v1.DeletePolicyRequest{Name: "brief"})
+				f.Sleep(10 * time.Second)
+				bucket.Heal()
+				f.Sleep(2 * time.Minute)
+				if n := f.countSegmentFiles(uid); n > 0 || f.isDraining() {
+					f.t.Fatalf("got %d replicas, and draining: %t; want a finished drain", n, f.isDraining())
+				}
+				isOfTopic := func(key string) bool {
+					return strings.Contains(key, uid) && strings.HasSuffix(key, ".seg")
+				}
+				if got, want := slices.ContainsFunc(f.listKeys(), isOfTopic), name == "default"; got != want {
+					f.t.Errorf("the default bucket has the records: got %t, want %t", got, want)
+				}
+				f.expect(0, createPolicy)
+				f.expect(0, "topic undelete t")
+				f.requireNumbered(10)
+				f.requireOffsets("g", "0@2,1@3")
+			})
+		})
+	}
+}
+
 func TestDrainSavesWritesThatRaceWithTheDeletion(t *testing.T) {
 	inv.Covers(t, "INV-B9")
 	simulate(t, setup{bucket: true}, func(f *fixture) {

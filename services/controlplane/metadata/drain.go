@@ -19,10 +19,16 @@ type Drain struct {
 	SavedGroups bool
 	// NameReused means that another topic may have had the name since the deletion.
 	NameReused bool
+	// Bucket is the URL to which the topic was tiered at its deletion, before any bucket move. It
+	// is empty if that is unknown, and after the drain.
+	Bucket string
 }
 
 // IsRunning reports whether the drain has started and not ended.
 func (d Drain) IsRunning() bool { return d.Started && !d.Ended }
+
+// IsAbandoned reports whether the drain has ended before the bucket had all records and groups.
+func (d Drain) IsAbandoned() bool { return d.Ended && (!d.SavedRecords || !d.SavedGroups) }
 
 // KeepsOffsets reports whether an undelete can use the topic's Kafka offsets again. Its ends are
 // then exact, and no client can have seen a later offset under its name.
@@ -34,6 +40,7 @@ func (d Drain) toProto() *intrav1.DrainRecord {
 	}
 	return &intrav1.DrainRecord{
 		Ended: d.Ended, SavedRecords: d.SavedRecords, SavedGroups: d.SavedGroups, NameReused: d.NameReused,
+		Bucket: d.Bucket,
 	}
 }
 
@@ -44,6 +51,7 @@ func drainFromProto(p *intrav1.DrainRecord) Drain {
 		SavedRecords: p.GetSavedRecords(),
 		SavedGroups:  p.GetSavedGroups(),
 		NameReused:   p.GetNameReused(),
+		Bucket:       p.GetBucket(),
 	}
 }
 
@@ -147,6 +155,7 @@ func (s *state) endDrain(t *Topic, savedGroups bool) *Topic {
 		return false
 	})
 	next := *t
+	next.Drain.Bucket = "" // the tombstone does not need it
 	next.MetaVersion++
 	next.Drain.Ended = true
 	next.Drain.SavedRecords = t.IsSaved()

@@ -13,7 +13,8 @@ import (
 func startDrainCommands() []Command {
 	return []Command{
 		&AdoptLevel{Level: storage.LevelDrains}, createPartitioned("orders", 1, 1), open("orders", 1, 0, 0, 10),
-		commitOrders(7), &DeleteTopic{Name: "orders", Nonce: nonce(20), Time: 900, Grace: 50, Drain: true},
+		commitOrders(7),
+		&DeleteTopic{Name: "orders", Nonce: nonce(20), Time: 900, Grace: 50, Drain: true, DrainBucket: "s3://orders"},
 	}
 }
 
@@ -95,6 +96,14 @@ func TestDrainKeepsWhatTheBucketLacks(t *testing.T) {
 		}
 		if len(slices.Collect(v.TopicsWithGroups)) > 0 {
 			t.Errorf("after %v: the deleted topic's groups are listed", c.steps)
+		}
+	}
+}
+
+func TestDrainKeepsItsBucketUntilItEnds(t *testing.T) {
+	for step, want := range map[string]string{"seal": "s3://orders", "end": ""} {
+		if got := topicOf(t, drainOrders(t, step), 1).Drain.Bucket; got != want {
+			t.Errorf("after %s: got the bucket %q, want %q", step, got, want)
 		}
 	}
 }

@@ -333,10 +333,14 @@ type DeleteTopic struct {
 	Time          storage.Time
 	Grace         storage.Time // see Grace.Period
 	Drain         bool         // keep the groups and the unsaved records until EndDrain
+	DrainBucket   string       // see Drain.Bucket
 }
 
 func (c *DeleteTopic) requiredLevel() storage.Level {
-	return max(levelIf(c.Grace != 0, storage.LevelStoredGrace), levelIf(c.Drain, storage.LevelDrains))
+	return max(
+		levelIf(c.Grace != 0, storage.LevelStoredGrace),
+		levelIf(c.Drain || c.DrainBucket != "", storage.LevelDrains),
+	)
 }
 
 func (c *DeleteTopic) routingName() (string, bool) { return c.Name, true }
@@ -347,6 +351,7 @@ func (c *DeleteTopic) encodeTo(p *intrav1.MetadataCommand) {
 		Uid:           optionalUID(c.UID),
 		Grace:         int64(c.Grace),
 		Drain:         c.Drain,
+		DrainBucket:   c.DrainBucket,
 		Nonce:         c.Nonce[:],
 		ExpectVersion: c.ExpectVersion,
 		Time:          int64(c.Time),
@@ -359,6 +364,7 @@ func (d *decoder) decodeDeleteTopic(p *intrav1.DeleteTopic) *DeleteTopic {
 		UID:           d.optionalUID(p.Uid),
 		Grace:         storage.Time(p.Grace),
 		Drain:         p.Drain,
+		DrainBucket:   p.DrainBucket,
 		Nonce:         Nonce(d.id(p.Nonce)),
 		ExpectVersion: p.ExpectVersion,
 		Time:          storage.Time(p.Time),
@@ -368,6 +374,9 @@ func (d *decoder) decodeDeleteTopic(p *intrav1.DeleteTopic) *DeleteTopic {
 func (c *DeleteTopic) apply(s *state) Result {
 	if c.Nonce.IsZero() {
 		return reject(OutcomeInvalid, "no nonce")
+	}
+	if c.DrainBucket != "" && (!c.Drain || len(c.DrainBucket) > s.rules().maxBucketURL) {
+		return reject(OutcomeInvalid, "the bucket has no drain, or its URL is too long")
 	}
 	// Check the nonce first, because the name may have been reused.
 	if e, ok := s.nonces.Get(nonceEntry{name: c.Name, nonce: c.Nonce, delete: true}); ok {
@@ -392,7 +401,7 @@ func (c *DeleteTopic) apply(s *state) Result {
 	next.DeleteNonce = c.Nonce
 	next.DeleteTime = c.Time
 	next.Grace = Grace{Period: c.Grace}
-	next.Drain = Drain{Started: c.Drain}
+	next.Drain = Drain{Started: c.Drain, Bucket: c.DrainBucket}
 	s.byName.Delete(nameEntry{name: t.Name})
 	s.put(&next)
 	if !c.Drain {

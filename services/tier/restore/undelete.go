@@ -51,6 +51,15 @@ func (u *Undeleter) PredictDeadline(t *metadata.Topic) storage.Time {
 	return u.computeDeadline(metadata.Deletion{Time: u.topics.Now()})
 }
 
+// FindBucket returns the URL to which a topic is tiered, or "". It includes this broker's default,
+// and no bucket move.
+func (u *Undeleter) FindBucket(t *metadata.Topic) string {
+	if p := u.topics.Policy(t); p.Tiering {
+		return p.Bucket
+	}
+	return ""
+}
+
 // Deleted is a deletion that is recent enough for an undelete.
 type Deleted struct {
 	metadata.Deletion

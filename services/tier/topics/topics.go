@@ -75,7 +75,7 @@ func (v *View) Policy(t *metadata.Topic) tiering.Policy {
 	if !p.Resolved && t.IsDraining() {
 		// A policy is often deleted right after its last topic, as Terraform does. The drain
 		// must go on, but only to a bucket that was chosen for this topic's records.
-		if url := findLastBucket(t); url != "" {
+		if url := t.Drain.Bucket; url != "" {
 			p = tiering.Policy{Resolved: true, Tiering: true, Bucket: url}
 		}
 	}
@@ -87,23 +87,6 @@ func (v *View) Policy(t *metadata.Topic) tiering.Policy {
 		p.Delay = 0 // an operator is waiting for a pass, which needs the uploads
 	}
 	return p
-}
-
-// findLastBucket returns the bucket of the newest segment that a topic has uploaded, or "".
-func findLastBucket(t *metadata.Topic) (url string) {
-	var newest storage.Time
-	for _, r := range t.Ranges() {
-		for _, seg := range slices.Backward(r.Sealed) {
-			if seg.SealTime < newest {
-				break
-			}
-			if at := seg.Location(); at != nil && at.Origin == nil { // restore sources are read-only
-				url, newest = at.Bucket, seg.SealTime
-				break
-			}
-		}
-	}
-	return url
 }
 
 // IsOwnBucket reports whether url is the brokers' bucket or that of the default policy. No restore
