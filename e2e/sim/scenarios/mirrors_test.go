@@ -273,6 +273,49 @@ func TestGroupThatMovesAheadOfItsMirrorWaits(t *testing.T) {
 	})
 }
 
+func TestPlannedPromotionLimitsCopiedGroups(t *testing.T) {
+	inv.Covers(t, "INV-B31")
+	simulate(t, setup{}, func(f *fixture) {
+		m := f.createMirror(100, 0)
+		m.copy(0, 100, 110, copied(100, "a", "1"))
+		m.copy(1, 0, 10, copied(0, "b", "2"))
+		req := &v1.CopyGroupsRequest{Topic: topic, Uid: m.uid}
+		for _, name := range []string{"ahead", "moved"} {
+			offsets := []*v1.CopiedOffset{{Offset: 120}, {Partition: 1, Offset: 5}}
+			req.Groups = append(req.Groups, &v1.CopiedGroup{Group: name, Offsets: offsets})
+		}
+		call(f, f.Client.Mirrors().CopyGroups, req)
+		f.commitOffset(115, "moved")
+		m.promote(false)
+		f.requireOffsets("ahead", "0@110,1@5")
+		f.requireOffsets("moved", "0@115,1@5")
+
+		f.sendWithKafka(numbered(0, 40, 2))
+		f.commitOffset(125, "ahead")
+		m.promote(false)
+		f.requireOffsets("ahead", "0@125,1@5")
+	})
+}
+
+func TestPlannedPromotionCannotBecomeAFailover(t *testing.T) {
+	simulate(t, setup{}, func(f *fixture) {
+		m := f.createMirror(0)
+		m.copy(0, 0, 10, copied(0, "a", "1"))
+		m.promote(false)
+		_, err := f.Client.Mirrors().PromoteMirror(f.ctx,
+			&v1.PromoteMirrorRequest{Topic: topic, Uid: m.uid, SourceLost: true})
+		f.requireReason(err, v1.Reason_CONFLICT)
+		const refusal = "topic t is already promoted without --source-lost"
+		f.expect(5, "mirror promote t --source-lost --yes", refusal)
+
+		// The source was lost before the planned promotion had reached this mirror.
+		call(f, f.Client.Mirrors().CreateMirror,
+			&v1.CreateMirrorRequest{Topic: "rest", Nonce: "rest", SourceCluster: "source", StartOffsets: []int64{0}})
+		f.expect(0, "mirror promote --all --source-lost --yes", refusal, "promoted topic rest")
+		f.expect(0, "mirror promote --all --source-lost --yes", refusal, "topic rest is already promoted\n")
+	})
+}
+
 func TestConsumerWithAnOffsetOfALostSourceSkipsNothing(t *testing.T) {
 	inv.Covers(t, "INV-B5")
 	simulate(t, setup{}, func(f *fixture) {

@@ -129,6 +129,42 @@ func (s *Service) changeGroup(ctx context.Context, t *metadata.Topic, name strin
 	return err
 }
 
+// limitCopiedGroups moves the copied groups that are past the copied ends back to those ends, where
+// the topic's own records begin (INV-B31). It must follow a planned promotion, after which no
+// copier can store a higher offset. A repeated call thus changes nothing. The cached groups must
+// include the promotion.
+func (s *Service) limitCopiedGroups(ctx context.Context, t *metadata.Topic, ends []int64) error {
+	limits := slices.Clone(ends)
+	for number := range limits { // below the log start, a consumer could reset itself to the end
+		limits[number] = max(limits[number], t.Partition(int32(number)).Start())
+	}
+	groups := s.cp.CachedGroupsOf(t.UID)
+	errs := make([]error, len(groups))
+	each.Run(len(groups), concurrency, func(i int) {
+		g := groups[i]
+		if !g.Copied || g.Name == mirror.ReportGroup {
+			return
+		}
+		change := group.Change{Kind: group.Store, Offsets: dropStored(mirror.LimitToCopy(g.Offsets, limits), g.Offsets)}
+		for _, o := range change.Offsets { // a concurrent CopyGroups can store a lower offset, which must stay
+			replaced := group.Offset{Partition: o.Partition, Next: g.Offsets.Find(o.Partition).Next}
+			change.Replaced = append(change.Replaced, replaced)
+		}
+		if len(change.Offsets) == 0 {
+			return
+		}
+		// Members are no obstacle, because a lower offset makes none of them skip a record. The
+		// state machine refuses the change if the group has committed here meanwhile.
+		if err := s.changeGroup(ctx, t, g.Name, change); err != nil {
+			// The cause is not wrapped, because even a conflict ends with a repeated call.
+			errs[i] = fmt.Errorf("topic %s is promoted, but group %s is still past the copied records (%s): "+
+				"repeat the call before producers start: %w", t.Name, g.Name, describeError(err).GetMessage(),
+				storage.ErrUnavailable)
+		}
+	})
+	return cmp.Or(errs...)
+}
+
 // RewindMirrorGroups moves copied groups back to their checkpoints. It must follow the promotion,
 // which keeps a running copier from moving them forward again.
 func (s *Service) RewindMirrorGroups(

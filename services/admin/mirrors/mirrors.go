@@ -3,7 +3,7 @@
 //
 //   - mirrors.go creates, resizes and promotes mirrors.
 //   - copies.go stores batches, and late.go appends those that follow a promotion.
-//   - groups.go stores the offsets and checkpoints of groups, and rewinds them.
+//   - groups.go stores the offsets and checkpoints of groups, and limits or rewinds them.
 //   - status.go stores the copiers' reports, and shows them.
 package mirrors
 
@@ -193,6 +193,14 @@ func (s *Service) PromoteMirror(ctx context.Context, req *v1.PromoteMirrorReques
 	if err != nil {
 		return nil, err
 	}
+	// Without copied ends, the topic's records have been renumbered since.
+	ends := listCopiedEnds(t)
+	isPlanned := ends != nil && !hasLostSource(t)
+	if isPlanned {
+		if err := s.limitCopiedGroups(ctx, t, ends); err != nil {
+			return nil, err
+		}
+	}
 	if !mirror.HoldsLate(mirror.ReportGroup, s.findReports(t)) {
 		_, err = s.cp.ChangeGroup(ctx, metadata.GroupChange{
 			TopicName: t.Name, Topic: t.UID, Group: mirror.ReportGroup, Change: group.Change{Kind: group.Delete},
@@ -201,7 +209,13 @@ func (s *Service) PromoteMirror(ctx context.Context, req *v1.PromoteMirrorReques
 	if err != nil && !errors.Is(err, group.ErrNoGroup) {
 		return nil, fmt.Errorf("topic %s is promoted, but its reports remain: repeat the call: %w", t.Name, err)
 	}
-	return &v1.PromoteMirrorResponse{CopiedEndOffsets: listCopiedEnds(t)}, nil
+	// This comes last, so that the call still completes an interrupted promotion.
+	if isPlanned && req.GetSourceLost() {
+		return nil, fmt.Errorf("topic %s is already promoted without --source-lost, so its offsets do not jump: "+
+			"if a consumer was ahead of the copy, move it back to the copied ends in `malachi mirror status %[1]s "+
+			"-o json`: %w", t.Name, storage.ErrConflict)
+	}
+	return &v1.PromoteMirrorResponse{CopiedEndOffsets: ends}, nil
 }
 
 // listCopiedEnds returns nil if the records of a promoted topic may have other offsets than they

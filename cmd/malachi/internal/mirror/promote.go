@@ -58,7 +58,9 @@ After a failure or an interrupt, repeat the command before producers start here.
 With --source-lost, records that were not copied are lost, and new records get
 far higher offsets. The command prints where the copy of each partition ends.
 It names the groups whose output may be lost, and --rewind-groups moves them
-back, so that they repeat work instead of skipping it.`,
+back, so that they repeat work instead of skipping it. A topic that was already
+promoted with --from keeps its offsets. The command names such a topic, and
+exits with 5 if there is no other.`,
 		Example: "  malachi mirror promote orders --from kafka.properties\n" +
 			"  malachi mirror promote --all --source-lost --rewind-groups",
 		ValidArgsFunction: session.CompleteTopic,
@@ -190,8 +192,7 @@ func (p *promoter) promote(ctx context.Context) (copiedEnds, error) {
 	errs := make([]error, len(p.mirrors))
 	each.Run(len(p.mirrors), 4*concurrency, func(i int) {
 		m := p.mirrors[i]
-		req := &v1.PromoteMirrorRequest{Topic: m.GetTopic(), Uid: m.GetUid()}
-		req.SourceLost = p.source == nil && !isPromoted(m)
+		req := &v1.PromoteMirrorRequest{Topic: m.GetTopic(), Uid: m.GetUid(), SourceLost: p.source == nil}
 		results[i], errs[i] = session.CallWithTimeout(ctx, p.here, layoutTimeout, "promote "+m.GetTopic(),
 			p.here.Mirrors().PromoteMirror, req)
 	})
@@ -210,6 +211,14 @@ func (p *promoter) promote(ctx context.Context) (copiedEnds, error) {
 		if p.source == nil && len(copied) > 0 {
 			terminal.Say(p.std.Out, "topic %s lacks any records of its source from these offsets on: %s", m.GetTopic(),
 				formatEnds(copied))
+		}
+	}
+	// The source can be lost in the middle of a planned promotion, and --all also selects the
+	// topics of earlier migrations. The brokers' refusal of those must not fail the others.
+	for i, m := range p.mirrors {
+		if p.source == nil && len(ends) > 0 && isPromoted(m) && findReason(errs[i]) == v1.Reason_CONFLICT {
+			p.log.tellOnce(exit.Message(errs[i]))
+			errs[i] = nil
 		}
 	}
 	err := errors.Join(errs...)
