@@ -68,8 +68,14 @@ func topics() dashboard {
 					mean("malachi_topic_fetch_time_seconds_total", "malachi_topic_fetch_pages_total")).
 					describe("Excludes the waits of long polls."),
 			},
-			{graph("Topics of the cluster with a held deletion", "short",
-				line("topics", highest(gauge("malachi_retention_held_topics"))))},
+			{
+				graph("Topics of the cluster with a held deletion", "short",
+					line("topics", highest(gauge("malachi_retention_held_topics")))),
+				graph("Oldest drain of a deleted topic", "s",
+					line("age", highest(gauge("malachi_tier_oldest_drain_seconds")))).
+					describe("Records that are not uploaded by the deadline are discarded. " +
+						"`malachi topic list --deleted` shows the deadline."),
+			},
 		},
 	}
 }

@@ -208,6 +208,14 @@ groups:
         annotations:
           summary: "An unconfirmed change that deletes records is held in {{ $value }} topics"
           runbook: docs/alerts.md#malachideletionheld
+      - alert: MalachiDrainStuck
+        # The records are discarded after an hour, or sooner with a short delete_grace.
+        expr: max by (malachi_cluster) (last_over_time(malachi_tier_oldest_drain_seconds[90s])) > 120
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "A deleted topic is still draining after {{ $value | humanizeDuration }}"
+          runbook: docs/alerts.md#malachidrainstuck
       - alert: MalachiTransactionStuck
         expr: max by (malachi_cluster) (last_over_time(malachi_transactions_oldest_commit_seconds[90s])) > 60
         for: 2m

@@ -47,6 +47,8 @@ type ControlPlane interface {
 	// CachedState returns the cached root state. The caller must not modify it.
 	CachedState() *root.State
 	CachedHolds() []root.Reduction
+	Vnodes() []uint32
+	CachedDeleting(vnode uint32) []*metadata.Topic
 	CachedTopicsOfAllShards() iter.Seq[*metadata.Topic]
 	Status() controlplane.Status
 	VnodeOfTopic(storage.TopicUID) (uint32, bool)

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/admin/diagnosis"
 	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -169,6 +170,7 @@ func (s *Service) ListDeletedTopics(
 		listed := &v1.DeletedTopic{
 			Name: d.Name, Uid: d.UID.String(), DeleteTime: rpc.Timestamp(d.Time),
 			UndeleteDeadline: rpc.Timestamp(d.Deadline), UndeletedAs: d.UndeletedAs,
+			DrainAbandoned: d.Drain.IsAbandoned(),
 		}
 		if d.Drain.IsRunning() {
 			listed.DrainDeadline = rpc.Timestamp(d.Topic.DrainDeadline())
@@ -176,6 +178,18 @@ func (s *Service) ListDeletedTopics(
 		out.Topics = append(out.Topics, listed)
 	}
 	return out, nil
+}
+
+// listDrains returns the running drains from the cache. It visits no active topic.
+func (s *Service) listDrains() (all []diagnosis.Drain) {
+	for _, vnode := range s.deps.ControlPlane.Vnodes() {
+		for _, t := range s.deps.ControlPlane.CachedDeleting(vnode) {
+			if t.IsDraining() {
+				all = append(all, diagnosis.Drain{Topic: t.Name, Started: t.DeleteTime, Deadline: t.DrainDeadline()})
+			}
+		}
+	}
+	return all
 }
 
 // UndeleteTopic restores a deleted topic.

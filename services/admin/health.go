@@ -55,6 +55,7 @@ func (s *Service) GetClusterStatus(
 		}
 	}
 	e.Holds = firstReductions(s.deps.ControlPlane.CachedHolds())
+	e.Drains = s.listDrains()
 	e.Shortage = s.deps.Examiner.Shortage()
 	e.Transactions, e.Now = s.deps.Examiner.Transactions(), now()
 	var calls each.ErrGroup // in an outage, each call uses up its timeout

@@ -348,6 +348,7 @@ func (b *Broker) registerGauges() error {
 				BacklogGrowth:  st.BacklogGrowth,
 				StoredBytes:    st.TieredBytes,
 				Oldest:         st.Oldest,
+				OldestDrain:    st.OldestDrain,
 				BackupAge:      b.tier.Backup.Age(),
 				FailingBackups: len(st.FailingBackups),
 				Missing:        st.Missing,

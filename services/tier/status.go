@@ -23,6 +23,8 @@ type Status struct {
 	// loss if all disks fail (the RPO). It includes non-empty open segments on this broker. It is 0
 	// if there is no backlog.
 	Oldest time.Duration
+	// OldestDrain is the age of the oldest running drain of a deleted topic, or 0.
+	OldestDrain time.Duration
 	// BacklogGrowth is upload.Service.BacklogGrowth.
 	BacklogGrowth uint64
 	// Tiered and TieredBytes count the uploaded segments.
@@ -71,6 +73,7 @@ func (s *Service) Status() Status {
 		oldest = s.addTopicStatus(&draining, t, bad, oldest)
 		out.Waiting += draining.Waiting
 		out.Bytes += draining.Bytes
+		out.OldestDrain = max(out.OldestDrain, time.Duration(now-t.DeleteTime))
 	}
 	if oldest != 0 {
 		out.Oldest = max(0, time.Duration(now-oldest))

@@ -15,6 +15,7 @@ const columns: Column<DeletedTopic>[] = [
   { header: "Undelete until", cell: (t) => t.undeleteDeadline && formatTime(t.undeleteDeadline) },
   { header: "Undeleted as", cell: (t) => t.undeletedAs },
   { header: "Draining until", cell: (t) => t.drainDeadline && formatTime(t.drainDeadline) },
+  { header: "Drain", cell: (t) => (t.drainAbandoned ? "abandoned" : t.drainDeadline && "running") },
 ];
 
 const adminColumns: Column<DeletedTopic>[] = [

@@ -341,6 +341,40 @@ func TestUndeleteReportsGroupsThatTheDrainDidNotSave(t *testing.T) {
 	})
 }
 
+func TestStuckAndAbandonedDrainsAreShown(t *testing.T) {
+	cfg := setup{brokers: 1, bucket: true, configure: func(c *broker.Config) { c.DeleteGrace = 6 * time.Minute }}
+	simulate(t, cfg, func(f *fixture) {
+		findCause := func() string {
+			status := call(f, f.admin().GetClusterStatus, &v1.GetClusterStatusRequest{IncludeHealth: true})
+			for _, c := range status.GetHealth().GetCauses() {
+				if c.GetAlert() == "MalachiDrainStuck" {
+					return c.GetText()
+				}
+			}
+			return ""
+		}
+		f.createNumbered(10, "")
+		f.deleteFlushed(topic)
+		if out := f.expect(0, "topic list --deleted"); strings.Contains(out, "abandoned") {
+			f.t.Errorf("after a complete drain, got:\n%s\nwant it without %q", out, "abandoned")
+		}
+		f.Client = f.newClient()
+		f.createNumbered(10, "")
+		f.failUploads()
+		f.deleteWithin(maxDeletionTime, "keep uploading")
+		f.Sleep(125 * time.Second)
+		f.expect(0, "topic list --deleted", "running")
+		if got, want := findCause(), "1 deleted topic, starting with t,"; !strings.Contains(got, want) {
+			f.t.Errorf("got the cause %q, want one with %q", got, want)
+		}
+		f.Sleep(time.Minute)
+		f.expect(0, "topic list --deleted", "abandoned")
+		if got := findCause(); got != "" {
+			f.t.Errorf("after the deadline, got the cause %q, want none", got)
+		}
+	})
+}
+
 func TestBucketRecordsTheDeletionOfADrainingTopic(t *testing.T) {
 	inv.Covers(t, "INV-B10", "INV-F3")
 	simulate(t, setup{bucket: true}, func(f *fixture) {

@@ -18,6 +18,7 @@ const (
 	maxLagSeconds      = 3600
 	maxErasureSeconds  = 86400
 	maxCommitSeconds   = 60
+	maxDrainSeconds    = 120
 	minCertificateDays = 7
 	maxBadShare        = 0.01 // of failed batches, and of slow commits
 )

@@ -35,6 +35,8 @@ type Evidence struct {
 	Uncompacted []string
 	// Holds lists the topics whose deletion is held, starting with the hold that ends first.
 	Holds *v1.Reductions
+	// Drains lists the deleted topics that are draining.
+	Drains []Drain
 	// Unadopted lists the restored topics that still read their source's objects.
 	Unadopted []string
 	// Misplaced lists the topics whose writers place keys differently.
@@ -80,6 +82,7 @@ func Assess(e Evidence) *v1.ClusterHealth {
 	a.checkShortages()
 	a.checkHosts()
 	a.checkTiering()
+	a.checkDrains()
 	a.checkCompaction()
 	a.checkHolds()
 	a.checkGroups()

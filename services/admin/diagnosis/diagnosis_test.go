@@ -75,6 +75,14 @@ func oldBroker(e *Evidence)  { delete(e.Reports, "b") }
 
 func held(e *Evidence) { e.Holds = &v1.Reductions{Count: 2, Topics: []*v1.Reduction{{Topic: "t"}}} }
 
+// drainOfAge adds a drain of this age, and one that has just started.
+func drainOfAge(seconds storage.Time) fault {
+	return func(e *Evidence) {
+		e.Now = seconds * 1e9
+		e.Drains = []Drain{{Topic: "new", Started: e.Now, Deadline: e.Now + 1}, {Topic: "t", Deadline: 3600e9}}
+	}
+}
+
 // committed adds a commit of this age, a later one, and an old open transaction.
 func committed(id string, seconds storage.Time) fault {
 	record := func(id string, state transaction.State, u transaction.Unfinished) transaction.Record {
@@ -150,6 +158,9 @@ var cases = []struct {
 	{"DEGRADED DiskFillsSoon BucketBehind GroupBehind", "2h behind", []fault{nearlyFull, backlog, lags(7200, 0)}},
 
 	{"DEGRADED DeletionHeld", "2 topics, starting with t", []fault{held}},
+	{"HEALTHY", "", []fault{drainOfAge(120)}},
+	{"DEGRADED DrainStuck", "1 deleted topic, starting with t,", []fault{drainOfAge(121)}},
+	{"DEGRADED BucketFails DrainStuck", "discarded at 1970-01-01T01:00:00Z", []fault{bucket, drainOfAge(121)}},
 	{"HEALTHY", "", []fault{committed("sink", 60)}},
 	{"DEGRADED TransactionStuck", "1 committed transaction,", []fault{committed("sink", 61)}},
 	{"DEGRADED TransactionStuck", `2 committed transactions, starting with "sink"`, []fault{committed("sink", 180)}},
@@ -244,6 +255,7 @@ func TestEveryAlertIsAssessedOrLeftOut(t *testing.T) {
 	thresholds := map[string]string{
 		"MalachiErasureIncomplete": fmt.Sprintf("> %d\n", maxErasureSeconds),
 		"MalachiTransactionStuck":  fmt.Sprintf("> %d\n", maxCommitSeconds),
+		"MalachiDrainStuck":        fmt.Sprintf("> %d\n", maxDrainSeconds),
 		"MalachiDiskFillsSoon":     fmt.Sprintf("< %d\n", minDiskSeconds),
 		"MalachiBucketBehind":      fmt.Sprintf("> %d\n", maxUploadSeconds),
 		"MalachiGroupBehind":       fmt.Sprintf("> %d\n", maxLagSeconds),

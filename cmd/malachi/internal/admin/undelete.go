@@ -53,12 +53,23 @@ func listDeletedTopics(ctx context.Context, s *session.Session, std terminal.Str
 		return err
 	}
 	return terminal.Show(std.Out, format, all, func(row func(...any)) {
-		row("NAME", "UID", "DELETED", "UNDELETE UNTIL", "UNDELETED AS", "DRAINING UNTIL")
+		row("NAME", "UID", "DELETED", "UNDELETE UNTIL", "UNDELETED AS", "DRAINING UNTIL", "DRAIN")
 		for _, t := range all.GetTopics() {
 			row(t.GetName(), t.GetUid(), t.GetDeleteTime(), t.GetUndeleteDeadline(), t.GetUndeletedAs(),
-				t.GetDrainDeadline())
+				t.GetDrainDeadline(), describeDrain(t))
 		}
 	})
+}
+
+// describeDrain returns "" after a complete drain, and for a deletion without a drain.
+func describeDrain(t *v1.DeletedTopic) string {
+	switch {
+	case t.GetDrainAbandoned():
+		return "abandoned"
+	case t.GetDrainDeadline() != nil:
+		return "running"
+	}
+	return ""
 }
 
 func newTopicUndelete(std terminal.Streams) *cobra.Command {
