@@ -29,7 +29,9 @@ topic. They keep their partitions, keys, values, headers and timestamps, and get
 new offsets. They follow the records that were written here meanwhile, so a late
 record can replace a newer value of its key.
 
-The topic remembers which records it has, so the command can be repeated.`,
+The topic remembers which records it has, so the command can be repeated. After
+an interruption, it can append a part of a batch twice if the source then
+returns a shorter batch than before.`,
 		Example:           "  malachi mirror append-late orders --from kafka.properties",
 		ValidArgsFunction: session.CompleteTopic,
 		RunE: func(cmd *cobra.Command, names []string) (err error) {
