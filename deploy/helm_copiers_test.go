@@ -62,6 +62,21 @@ func TestChartAddsCopiersWithoutChangingTheBrokers(t *testing.T) {
 	}
 }
 
+func TestChartGivesACopierOnlyTheOTLPVariables(t *testing.T) {
+	o := renderValues(t, oneCopier+",otlp.endpoint=http://collector:4318,env.OTEL_METRIC_EXPORT_INTERVAL=5000,"+
+		"env.AWS_PROFILE=bucket")
+	for name, want := range map[string]string{
+		"OTEL_EXPORTER_OTLP_ENDPOINT": "http://collector:4318",
+		"OTEL_RESOURCE_ATTRIBUTES":    "malachi.cluster=prod/logs",
+		"OTEL_METRIC_EXPORT_INTERVAL": "5000",
+		"AWS_PROFILE":                 "",
+	} {
+		if got := findVariable(o.copiers[0].Spec.Template.Spec, name); got != want {
+			t.Errorf("%s is %q, want %q", name, got, want)
+		}
+	}
+}
+
 func TestChartPassesCopierFlags(t *testing.T) {
 	for values, want := range map[string]string{
 		``:                                   "",

@@ -203,9 +203,9 @@ func mirrors() dashboard {
 					describe("Time since the slowest partition was last reported to have caught up. " +
 						"It grows between reports, by up to a minute, and while no copier runs."),
 				graph("Topics that are not copied", "short",
-					line("topics", sum(series("malachi_copier_skipped_topics"))+" or on () "+zero())).
+					line("topics", sum(gauge("malachi_copier_skipped_topics")))).
 					describe("Selected topics that copiers cannot copy. `malachi mirror status --from` names them. " +
-						"It is 0 unless Prometheus scrapes the copiers."),
+						"It has no data unless a copier reports with this cluster's label."),
 			},
 		},
 	}

@@ -260,8 +260,8 @@ groups:
           summary: "The mirror {{ $labels.topic }} is {{ $value | humanizeDuration }} behind its source"
           runbook: docs/alerts.md#malachimirrorbehind
       - alert: MalachiTopicsNotCopied
-        # Only a copier sees the source, so Prometheus must scrape its --metrics address.
-        expr: max by (malachi_cluster, instance) (malachi_copier_skipped_topics) > 0
+        # Only a copier sees the source, so this needs its metrics, over OTLP or from --metrics.
+        expr: max by (malachi_cluster, instance) (last_over_time(malachi_copier_skipped_topics[90s])) > 0
         for: 5m
         labels: {severity: warning}
         annotations:

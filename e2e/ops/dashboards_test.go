@@ -71,6 +71,10 @@ func (s screen) lacks(title, pattern string) error {
 // checkFilled requires that each query has a result, and that each panel is readable.
 func (s screen) checkFilled() (err error) {
 	for title, legends := range s {
+		if title == "mirrors/Topics that are not copied" { // the test runs no copier, which must not look like 0
+			err = errors.Join(err, s.has(title, noData))
+			continue
+		}
 		err = errors.Join(err, s.lacks(title, noData+"|"))
 		if len(legends) > maxLegends && title != "alerts" && !strings.Contains(title, "$") {
 			err = errors.Join(err, fmt.Errorf("%s has %d lines", title, len(legends)))

@@ -21,6 +21,7 @@ type Identity struct{ ClusterID, ClusterName, BrokerID, Zone string }
 // identity holds the resource of all signals. It is a prometheus.Collector of target_info.
 type identity struct {
 	cfg     Config
+	service string
 	current atomic.Pointer[resource.Resource]
 }
 
@@ -28,7 +29,7 @@ type identity struct {
 func (i *identity) set(id Identity) {
 	var attrs []attribute.KeyValue
 	for key, value := range map[attribute.Key]string{
-		"service.name":            "malachi",
+		"service.name":            i.service,
 		"service.version":         i.cfg.Version,
 		"service.instance.id":     i.cfg.Instance,
 		clusterKey:                cmp.Or(id.ClusterName, id.ClusterID),

@@ -111,7 +111,7 @@ func newPush(ctx context.Context, id *identity, outages *outages) (*push, error)
 const defaultExportInterval = 15 * time.Second
 
 // newReader returns the reader that exports the instruments and the other sources periodically.
-func (p *push) newReader(ctx context.Context, topics *topicCollector, process prometheus.Gatherer) sdk.Reader {
+func (p *push) newReader(ctx context.Context, others ...sdk.Producer) sdk.Reader {
 	const variable = "OTEL_METRIC_EXPORT_INTERVAL"
 	interval, text := defaultExportInterval, strings.TrimSpace(os.Getenv(variable))
 	if ms, err := strconv.Atoi(text); err == nil && ms > 0 {
@@ -119,10 +119,19 @@ func (p *push) newReader(ctx context.Context, topics *topicCollector, process pr
 	} else if text != "" {
 		warnIgnored(ctx, p.guard.log, variable, text, "a number of milliseconds, such as 15000")
 	}
-	temporality := p.Temporality(sdk.InstrumentKindCounter)
-	return sdk.NewPeriodicReader(p, sdk.WithInterval(interval),
-		sdk.WithProducer(&topicProducer{topics: topics, temporality: temporality, start: time.Now()}),
-		sdk.WithProducer(newProcessProducer(process, p.Temporality(sdk.InstrumentKindObservableCounter))))
+	options := []sdk.PeriodicReaderOption{sdk.WithInterval(interval)}
+	for _, producer := range others {
+		options = append(options, sdk.WithProducer(producer))
+	}
+	return sdk.NewPeriodicReader(p, options...)
+}
+
+// listProducers returns a broker's sources of metrics besides its instruments.
+func (p *push) listProducers(topics *topicCollector, process prometheus.Gatherer) []sdk.Producer {
+	return []sdk.Producer{
+		&topicProducer{topics: topics, temporality: p.Temporality(sdk.InstrumentKindCounter), start: time.Now()},
+		newProcessProducer(process, p.Temporality(sdk.InstrumentKindObservableCounter)),
+	}
 }
 
 // otlpProtocol returns the OTLP protocol for METRICS, TRACES or LOGS from the standard variables,

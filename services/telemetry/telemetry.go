@@ -1,6 +1,7 @@
 // Package telemetry exports the broker's metrics to Prometheus, and its metrics, traces and logs
-// over OTLP. It is the only package that imports the OpenTelemetry SDK. It measures per call and
-// per batch, never per record, and exports no user data.
+// over OTLP. It also exports a copier's metrics. It is the only package that imports the
+// OpenTelemetry SDK. It measures per call and per batch, never per record, and exports no user
+// data.
 package telemetry
 
 import (
@@ -25,7 +26,7 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
 
-// Config identifies this broker to a collector.
+// Config identifies this process to a collector.
 type Config struct {
 	Version, Instance string
 	// Log, if not nil, is the handler whose records can be exported.
@@ -79,7 +80,7 @@ type (
 // New creates the instruments, and exporters if the environment names an OpenTelemetry collector.
 // Export never blocks the broker, and its errors are only logged.
 func New(cfg Config, log *slog.Logger) (*Telemetry, error) {
-	t := &Telemetry{registry: prometheus.NewRegistry(), identity: identity{cfg: cfg}}
+	t := &Telemetry{registry: prometheus.NewRegistry(), identity: identity{cfg: cfg, service: "malachi"}}
 	t.identity.set(Identity{})
 	t.topics = topicCollector{flows: &t.flows}
 	err := t.openExporters(context.Background(), &outages{log: log})
@@ -174,17 +175,16 @@ func (t *Telemetry) openExporters(ctx context.Context, outages *outages) error {
 	process := prometheus.NewRegistry()
 	process.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	t.registry.MustRegister(process, &t.topics, &t.identity)
-	exporter, err := promexporter.New(promexporter.WithRegisterer(t.registry), promexporter.WithoutScopeInfo(),
-		promexporter.WithoutTargetInfo())
+	exporter, err := newScrapeReader(t.registry)
 	if err != nil {
-		return fmt.Errorf("make prometheus exporter: %w", err)
+		return err
 	}
 	// No measurement is made within a span.
 	options := []sdk.Option{sdk.WithReader(exporter), sdk.WithExemplarFilter(exemplar.AlwaysOffFilter)}
 	if t.push, err = newPush(ctx, &t.identity, outages); err != nil {
 		outages.log.WarnContext(ctx, "metrics are not pushed to an OpenTelemetry collector", "error", err)
 	} else if t.push != nil {
-		options = append(options, sdk.WithReader(t.push.newReader(ctx, &t.topics, process)))
+		options = append(options, sdk.WithReader(t.push.newReader(ctx, t.push.listProducers(&t.topics, process)...)))
 	}
 	t.provider = sdk.NewMeterProvider(options...)
 	if t.traces, err = newTraces(ctx, &t.identity, outages, &t.topics); err != nil {
@@ -194,6 +194,16 @@ func (t *Telemetry) openExporters(ctx context.Context, outages *outages) error {
 		outages.log.WarnContext(ctx, "logs are not pushed to an OpenTelemetry collector", "error", err)
 	}
 	return nil
+}
+
+// newScrapeReader returns the reader that adds the instruments to a registry.
+func newScrapeReader(registry prometheus.Registerer) (sdk.Reader, error) {
+	exporter, err := promexporter.New(promexporter.WithRegisterer(registry), promexporter.WithoutScopeInfo(),
+		promexporter.WithoutTargetInfo())
+	if err != nil {
+		return nil, fmt.Errorf("make prometheus exporter: %w", err)
+	}
+	return exporter, nil
 }
 
 func withCause(cause string) metric.AddOption {

@@ -4,14 +4,19 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
+	"log/slog"
 	"net"
 	"net/http"
+	"os"
 	"time"
 
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
+	"github.com/malachilog/malachi/cmd/malachi/internal/session"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/mirror/copier"
+	"github.com/malachilog/malachi/internal/version"
 	"github.com/malachilog/malachi/services/host/machine"
+	"github.com/malachilog/malachi/services/telemetry"
 )
 
 // totals sum up a copier.
@@ -44,23 +49,46 @@ func (r *runner) sum() (t totals) {
 	return t
 }
 
-func (t totals) writeMetrics(w io.Writer) {
-	for _, m := range []struct {
-		name, kind, help string
-		value            any
-	}{
-		{"records_total", "counter", "Records that this process has copied.", t.records},
-		{"bytes_total", "counter", "Bytes of the batches that this process has appended.", t.bytes},
-		{"clamped_timestamps_total", "counter", "Timestamps that were not between 1970 and 2262.", t.clamped},
-		{"lag_offsets", "gauge", "Offsets of the source that the mirrors lack.", t.behind},
-		{"lag_seconds", "gauge", "The longest time since a partition had caught up.", t.lag.Seconds()},
-		{"topics", "gauge", "Mirrors that are being copied.", t.topics},
-		{"skipped_topics", "gauge", "Selected topics that cannot be copied.", t.failed},
-		{"stopped_partitions", "gauge", "Partitions that have stopped.", t.stopped},
-	} {
-		fmt.Fprintf(w, "# HELP %[1]s %[2]s\n# TYPE %[1]s %[3]s\n%[1]s %[4]v\n",
-			"malachi_copier_"+m.name, m.help, m.kind, m.value)
+// openMetrics starts the export over OTLP if the environment asks for it.
+func (r *runner) openMetrics(ctx context.Context) (*telemetry.Copier, error) {
+	host, _ := os.Hostname() // the process ID alone must do otherwise
+	cfg := telemetry.Config{Version: version.Number(), Instance: fmt.Sprintf("%s/%d", host, os.Getpid())}
+	return telemetry.NewCopier(ctx, cfg, slog.New(slog.NewTextHandler(r.log.w, nil)), func() telemetry.CopierTotals {
+		t := r.sum()
+		return telemetry.CopierTotals{
+			Records: t.records, Bytes: t.bytes, ClampedTimestamps: t.clamped, LagOffsets: t.behind, Lag: t.lag,
+			Topics: t.topics, SkippedTopics: t.failed, StoppedPartitions: t.stopped,
+		}
+	})
+}
+
+// identifyCluster gives pushed metrics the cluster label that the brokers give theirs.
+func (r *runner) identifyCluster(ctx context.Context, metrics *telemetry.Copier) {
+	for metrics.NeedsCluster() && ctx.Err() == nil {
+		id, err := r.readIdentity(ctx)
+		if err == nil {
+			metrics.Identify(id)
+			return
+		}
+		if !isTemporary(err) {
+			r.log.warn(ctx, "the metrics name no cluster, so the dashboards omit them: set the brokers' cluster_name, "+
+				"or malachi.cluster in OTEL_RESOURCE_ATTRIBUTES", err)
+			return
+		}
+		await(ctx, nil, interval)
 	}
+}
+
+// readIdentity asks for the cluster's ID only if it has no name, because the ID needs the role
+// "view".
+func (r *runner) readIdentity(ctx context.Context) (telemetry.Identity, error) {
+	me, err := session.Call(ctx, r.here, "read the cluster's name", r.here.Access().WhoAmI, &v1.WhoAmIRequest{})
+	if err != nil || me.GetClusterName() != "" {
+		return telemetry.Identity{ClusterName: me.GetClusterName()}, err
+	}
+	status, err := session.Call(ctx, r.here, "read the cluster's ID", r.here.Admin().GetClusterStatus,
+		&v1.GetClusterStatusRequest{})
+	return telemetry.Identity{ClusterID: status.GetClusterId()}, err
 }
 
 // listenForMetrics returns a usage error only for a malformed address. A service manager does not
@@ -76,13 +104,10 @@ func listenForMetrics(ctx context.Context, network machine.Network, address stri
 	return listener, nil
 }
 
-func (r *runner) serveMetrics(ctx context.Context, listener net.Listener) {
+func (r *runner) serveMetrics(ctx context.Context, listener net.Listener, metrics http.Handler) {
 	mux := http.NewServeMux()
 	mux.HandleFunc("GET /livez", func(w http.ResponseWriter, _ *http.Request) { fmt.Fprintln(w, "ok") })
-	mux.HandleFunc("GET /metrics", func(w http.ResponseWriter, _ *http.Request) {
-		w.Header().Set("Content-Type", "text/plain; version=0.0.4; charset=utf-8")
-		r.sum().writeMetrics(w)
-	})
+	mux.Handle("GET /metrics", metrics)
 	server := &http.Server{Handler: mux, ReadTimeout: interval, WriteTimeout: interval, IdleTimeout: time.Minute}
 	context.AfterFunc(ctx, func() { _ = server.Close() }) // the command is ending
 	if err := server.Serve(listener); !errors.Is(err, http.ErrServerClosed) {

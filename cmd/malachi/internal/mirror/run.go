@@ -41,7 +41,9 @@ of consumer groups. It only reads the source, and keeps no local state, so it
 can be restarted at any time.
 
 In a pattern, * matches any text, and a leading ! excludes. Internal topics are
-never copied. With --registry, it also copies schemas with their IDs.`,
+never copied. With --registry, it also copies schemas with their IDs.
+
+With OTEL_EXPORTER_OTLP_ENDPOINT, it sends its metrics to a collector.`,
 		Example: "  malachi mirror run --from kafka.properties --topics 'orders*' --dry-run\n" +
 			"  malachi mirror run --from kafka.properties --topics 'orders*' --rate 50MB",
 		Args: flags.NoArgs,
@@ -124,6 +126,11 @@ func (f runFlags) execute(cmd *cobra.Command, std terminal.Streams, network mach
 
 // run returns nil when ctx ends, or at the end of --exit-at-end. Its goroutines have then ended.
 func (r *runner) run(ctx context.Context, network machine.Network) error {
+	metrics, err := r.openMetrics(ctx)
+	if err != nil {
+		return err
+	}
+	defer metrics.Close(context.WithoutCancel(ctx))
 	ctx, cancel := context.WithCancel(ctx)
 	r.jobs, ctx = each.WithContext(ctx)
 	defer func() {
@@ -136,8 +143,9 @@ func (r *runner) run(ctx context.Context, network machine.Network) error {
 		if err != nil {
 			return err
 		}
-		r.spawn(func() { r.serveMetrics(ctx, listener) })
+		r.spawn(func() { r.serveMetrics(ctx, listener, metrics.Handler()) })
 	}
+	r.spawn(func() { r.identifyCluster(ctx, metrics) })
 	if err := r.begin(ctx); err != nil {
 		return err
 	}

@@ -93,6 +93,13 @@ containers:
         value: "true"
       {{- end }}
       {{- end }}
+      {{- /* The brokers' other variables and their envFrom can hold the bucket's credentials. */}}
+      {{- range $name, $value := include "malachi.env" $root | fromJson }}
+      {{- if hasPrefix "OTEL_" $name }}
+      - name: {{ $name }}
+        value: {{ quote $value }}
+      {{- end }}
+      {{- end }}
       {{- if not $copier.resources }}
       # Makes Go collect garbage before the container reaches its limit.
       - name: GOMEMLIMIT

@@ -129,16 +129,9 @@ containers:
             key: {{ $key }}
       {{- end }}
       {{- end }}
-      {{- $env := deepCopy (.Values.env | default dict) }}
-      {{- with (.Values.otlp).endpoint }}
-      {{- /* The cluster gets the same name as from the ServiceMonitor. The last value of a key wins. */}}
-      {{- $cluster := printf "malachi.cluster=%s/%s" $.Release.Namespace $.Release.Name }}
-      {{- $_ := set $env "OTEL_RESOURCE_ATTRIBUTES" (list $cluster $env.OTEL_RESOURCE_ATTRIBUTES | compact | join ",") }}
-      {{- $_ = set $env "OTEL_EXPORTER_OTLP_ENDPOINT" . }}
-      {{- end }}
-      {{- range $name, $value := $env }}
+      {{- range $name, $value := include "malachi.env" . | fromJson }}
       - name: {{ $name }}
-        value: {{ ternary $value (toJson $value) (kindIs "string" $value) | quote }}
+        value: {{ quote $value }}
       {{- end }}
     ports:
       {{- range $name, $port := .Values.ports }}
@@ -249,4 +242,19 @@ has lost its node is Pending too, but its claim was created for an earlier pod.
   {{- $latest := toDate $layout $claim.metadata.creationTimestamp | dateModify "10s" }}
   {{- if (toDate $layout $pod.metadata.creationTimestamp).Before $latest }}true{{ end }}
 {{- end }}
+{{- end }}
+
+{{/* The variables from env and otlp, as a JSON object of strings. */}}
+{{- define "malachi.env" }}
+{{- $env := dict }}
+{{- range $name, $value := .Values.env }}
+  {{- $_ := set $env $name (ternary $value (toJson $value) (kindIs "string" $value)) }}
+{{- end }}
+{{- with (.Values.otlp).endpoint }}
+  {{- /* The cluster gets the same name as from the ServiceMonitor. The last value of a key wins. */}}
+  {{- $cluster := printf "malachi.cluster=%s/%s" $.Release.Namespace $.Release.Name }}
+  {{- $_ := set $env "OTEL_RESOURCE_ATTRIBUTES" (list $cluster ($.Values.env).OTEL_RESOURCE_ATTRIBUTES | compact | join ",") }}
+  {{- $_ = set $env "OTEL_EXPORTER_OTLP_ENDPOINT" . }}
+{{- end }}
+{{- toJson $env }}
 {{- end }}
