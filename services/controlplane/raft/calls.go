@@ -4,41 +4,68 @@ import (
 	"context"
 	"sync"
 	"time"
+
+	"github.com/lni/dragonboat/v4"
 )
 
-// detachedCalls owns the calls of dragonboat that outlive their caller. They must end before it
-// closes, because a call that overlaps its Close can dereference nil. The zero value is ready.
-type detachedCalls struct {
+// libraryCalls owns the calls of dragonboat that can still run when the host closes: those of
+// requests, and those that outlive their caller. They must end before dragonboat closes, because a
+// call that overlaps its Close can dereference nil. The zero value is ready.
+type libraryCalls struct {
 	mu      sync.Mutex
 	stopped bool
 	cancels sync.Map // context.Context -> context.CancelFunc
 	running sync.WaitGroup
 }
 
-// start runs call in a goroutine. After stop, it returns false instead.
-func (d *detachedCalls) start(timeout time.Duration, call func(context.Context)) bool {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	if d.stopped {
-		return false
+// enter registers a call, which must use the returned context. After stop, it returns false.
+func (c *libraryCalls) enter(ctx context.Context, timeout time.Duration) (_ context.Context, leave func(), ok bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.stopped {
+		return nil, nil, false
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), timeout)
-	d.cancels.Store(ctx, cancel)
-	d.running.Go(func() {
-		defer d.cancels.Delete(ctx)
-		defer cancel()
-		call(ctx)
-	})
-	return true
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	c.cancels.Store(ctx, cancel)
+	c.running.Add(1)
+	return ctx, func() {
+		cancel()
+		c.cancels.Delete(ctx)
+		c.running.Done()
+	}, true
+}
+
+// start runs call in a goroutine. After stop, it returns false instead.
+func (c *libraryCalls) start(timeout time.Duration, call func(context.Context)) bool {
+	ctx, leave, ok := c.enter(context.Background(), timeout)
+	if ok {
+		go func() {
+			defer leave()
+			call(ctx)
+		}()
+	}
+	return ok
+}
+
+// runCall runs call on the caller's goroutine. After stop, it returns dragonboat.ErrClosed instead.
+func runCall[T any](
+	ctx context.Context, c *libraryCalls, timeout time.Duration, call func(context.Context) (T, error),
+) (none T, _ error) {
+	ctx, leave, ok := c.enter(ctx, timeout)
+	if !ok {
+		return none, dragonboat.ErrClosed
+	}
+	defer leave()
+	return call(ctx)
 }
 
 // stop cancels the calls, and waits for them.
-func (d *detachedCalls) stop() {
-	d.mu.Lock()
-	d.stopped = true
-	d.mu.Unlock()
-	for _, cancel := range d.cancels.Range {
+func (c *libraryCalls) stop() {
+	c.mu.Lock()
+	c.stopped = true
+	c.mu.Unlock()
+	for _, cancel := range c.cancels.Range {
 		cancel.(context.CancelFunc)()
 	}
-	d.running.Wait()
+	c.running.Wait()
 }

@@ -159,7 +159,7 @@ func (g *historyGuard) Admit(m *raftpb.Message, source string, deliver func(raft
 	if !r.asking[m.From] {
 		// This message is held, so that the leader need not wait for its next heartbeat.
 		held, committed := *m, r.committed
-		r.asking[m.From] = g.host.detached.start(2*g.host.attemptTimeout(), func(ctx context.Context) {
+		r.asking[m.From] = g.host.calls.start(2*g.host.attemptTimeout(), func(ctx context.Context) {
 			if g.checkLeader(ctx, r, &held, source, committed) {
 				deliver(held)
 			}
@@ -192,7 +192,7 @@ func (g *historyGuard) ObserveSent(m *raftpb.Message) {
 func (g *historyGuard) Respond(request []byte) []byte {
 	result := make(chan verdict, 1)
 	answer := func(ctx context.Context) { result <- g.host.answerHistory(ctx, request) }
-	if !g.isOpen.Load() || !g.host.detached.start(g.host.attemptTimeout(), answer) {
+	if !g.isOpen.Load() || !g.host.calls.start(g.host.attemptTimeout(), answer) {
 		return []byte(verdictUndecided)
 	}
 	return []byte(<-result)

@@ -15,6 +15,7 @@ import (
 
 	"github.com/lni/dragonboat/v4"
 	"github.com/lni/dragonboat/v4/config"
+	sm "github.com/lni/dragonboat/v4/statemachine"
 
 	"github.com/malachilog/malachi/services/controlplane/raft/diskreserve"
 	"github.com/malachilog/malachi/services/controlplane/raft/logstore"
@@ -55,7 +56,7 @@ type Host struct {
 	deleted  sync.Map   // the shards of DeleteGroups
 
 	readTimes sync.Map // by shard, the duration of the last read of Membership
-	detached  detachedCalls
+	calls     libraryCalls
 	guard     *historyGuard
 }
 
@@ -401,7 +402,7 @@ func (h *Host) ChangeMembers(ctx context.Context, shard, version uint64, ch vote
 func (h *Host) Close() {
 	closed := make(chan struct{})
 	go func() {
-		h.detached.stop()
+		h.calls.stop()
 		h.nh.Close()
 		close(closed)
 	}()
@@ -436,9 +437,9 @@ func (h *Host) Propose(ctx context.Context, shard uint64, cmd []byte) ([]byte, e
 	wasQueued := false
 	for wait := proposeAttempt; ; wait = wait * 3 / 2 {
 		// Uncapped, because a large command can take seconds and each retry adds load.
-		attempt, stop := context.WithTimeout(ctx, wait)
-		res, err := h.nh.SyncPropose(attempt, session, cmd)
-		stop()
+		res, err := runCall(ctx, &h.calls, wait, func(ctx context.Context) (sm.Result, error) {
+			return h.nh.SyncPropose(ctx, session, cmd)
+		})
 		switch {
 		case err == nil:
 			return res.Data, nil

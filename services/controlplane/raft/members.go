@@ -22,7 +22,7 @@ func (h *Host) Membership(ctx context.Context, shard uint64) (voters.Members, er
 	defer cancel()
 	var members voters.Members
 	done, began := make(chan error, 1), time.Now()
-	started := h.detached.start(h.attemptTimeout(), func(ctx context.Context) {
+	started := h.calls.start(h.attemptTimeout(), func(ctx context.Context) {
 		var err error
 		if members, err = h.readMembership(ctx, shard); err == nil {
 			h.readTimes.Store(shard, time.Since(began))

@@ -21,7 +21,9 @@ func retryRead[T any](ctx context.Context, h *Host, read func(context.Context) (
 	ctx, cancel := h.WithCommandTimeout(ctx)
 	defer cancel()
 	for {
-		v, err := overlapAttempts(ctx, h.attemptTimeout(), read)
+		v, err := runCall(ctx, &h.calls, h.attemptTimeout(), func(ctx context.Context) (T, error) {
+			return overlapAttempts(ctx, h.attemptTimeout(), read)
+		})
 		switch {
 		case err == nil:
 			return v, nil
