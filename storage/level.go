@@ -284,6 +284,6 @@ const (
 	LevelLateRecords Level = 22
 	// LevelSkippedRecords lets a native group skip one record (group.Skip).
 	LevelSkippedRecords Level = 22
-	// LevelSharedTails lets a broker await new records of many segments in one call to their primary.
+	// LevelSharedTails lets a broker await many segments in one call to their primary.
 	LevelSharedTails Level = 22
 )

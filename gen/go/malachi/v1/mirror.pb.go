@@ -1383,7 +1383,8 @@ type PromoteMirrorRequest struct {
 	// The topic's UID.
 	Uid string `protobuf:"bytes,2,opt,name=uid,proto3" json:"uid,omitempty"`
 	// The source may have had more records. New ones then get far higher offsets, so that a consumer
-	// with one of the source's offsets skips none of them. An INTERRUPTED mirror requires it.
+	// with one of the source's offsets skips none of them. An INTERRUPTED mirror requires it. The call
+	// fails with CONFLICT if the topic was already promoted without it.
 	SourceLost    bool `protobuf:"varint,3,opt,name=source_lost,json=sourceLost,proto3" json:"source_lost,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -90,7 +90,8 @@ class MirrorService(Protocol):
         """
         PromoteMirror makes a mirror an ordinary topic, and returns when no further record can be copied.
         It cannot be undone, and can be repeated. The brokers cannot see the source, so the caller must
-        check that the copy is complete.
+        check that the copy is complete. Without `source_lost`, the call moves each copied group that is
+        past the copied ends back to them.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -439,7 +440,8 @@ class MirrorServiceClient(ConnectClient):
         """
         PromoteMirror makes a mirror an ordinary topic, and returns when no further record can be copied.
         It cannot be undone, and can be repeated. The brokers cannot see the source, so the caller must
-        check that the copy is complete.
+        check that the copy is complete. Without `source_lost`, the call moves each copied group that is
+        past the copied ends back to them.
         """
         return await self.execute_unary(
             request=request,
@@ -564,7 +566,8 @@ class MirrorServiceSync(Protocol):
         """
         PromoteMirror makes a mirror an ordinary topic, and returns when no further record can be copied.
         It cannot be undone, and can be repeated. The brokers cannot see the source, so the caller must
-        check that the copy is complete.
+        check that the copy is complete. Without `source_lost`, the call moves each copied group that is
+        past the copied ends back to them.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -911,7 +914,8 @@ class MirrorServiceClientSync(ConnectClientSync):
         """
         PromoteMirror makes a mirror an ordinary topic, and returns when no further record can be copied.
         It cannot be undone, and can be repeated. The brokers cannot see the source, so the caller must
-        check that the copy is complete.
+        check that the copy is complete. Without `source_lost`, the call moves each copied group that is
+        past the copied ends back to them.
         """
         return self.execute_unary(
             request=request,

@@ -1054,7 +1054,8 @@ class PromoteMirrorRequest(Message[_PromoteMirrorRequestFields]):
             ```
         source_lost:
             The source may have had more records. New ones then get far higher offsets, so that a consumer
-            with one of the source's offsets skips none of them. An INTERRUPTED mirror requires it.
+            with one of the source's offsets skips none of them. An INTERRUPTED mirror requires it. The call
+            fails with CONFLICT if the topic was already promoted without it.
 
             ```proto
             bool source_lost = 3;

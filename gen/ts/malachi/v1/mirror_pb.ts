@@ -800,7 +800,8 @@ export type PromoteMirrorRequest = Message<"malachi.v1.PromoteMirrorRequest"> & 
 
   /**
    * The source may have had more records. New ones then get far higher offsets, so that a consumer
-   * with one of the source's offsets skips none of them. An INTERRUPTED mirror requires it.
+   * with one of the source's offsets skips none of them. An INTERRUPTED mirror requires it. The call
+   * fails with CONFLICT if the topic was already promoted without it.
    *
    * @generated from field: bool source_lost = 3;
    */
@@ -1090,7 +1091,8 @@ export const MirrorService: GenService<{
   /**
    * PromoteMirror makes a mirror an ordinary topic, and returns when no further record can be copied.
    * It cannot be undone, and can be repeated. The brokers cannot see the source, so the caller must
-   * check that the copy is complete.
+   * check that the copy is complete. Without `source_lost`, the call moves each copied group that is
+   * past the copied ends back to them.
    *
    * @generated from rpc malachi.v1.MirrorService.PromoteMirror
    */

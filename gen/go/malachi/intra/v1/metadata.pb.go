@@ -2959,7 +2959,7 @@ type DeleteTopic struct {
 	Grace int64 `protobuf:"varint,6,opt,name=grace,proto3" json:"grace,omitempty"`
 	// The topic drains until EndDrain; from level 22.
 	Drain bool `protobuf:"varint,7,opt,name=drain,proto3" json:"drain,omitempty"`
-	// The bucket of the topic's policy, for a drain that outlives that policy; from level 22.
+	// The bucket to which the topic is tiered, for a drain that outlives its policy; from level 22.
 	DrainBucket   string `protobuf:"bytes,8,opt,name=drain_bucket,json=drainBucket,proto3" json:"drain_bucket,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

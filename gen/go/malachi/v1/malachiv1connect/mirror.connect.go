@@ -148,7 +148,8 @@ type MirrorServiceClient interface {
 	ReportMirror(context.Context, *v1.ReportMirrorRequest) (*v1.ReportMirrorResponse, error)
 	// PromoteMirror makes a mirror an ordinary topic, and returns when no further record can be copied.
 	// It cannot be undone, and can be repeated. The brokers cannot see the source, so the caller must
-	// check that the copy is complete.
+	// check that the copy is complete. Without `source_lost`, the call moves each copied group that is
+	// past the copied ends back to them.
 	PromoteMirror(context.Context, *v1.PromoteMirrorRequest) (*v1.PromoteMirrorResponse, error)
 	// RewindMirrorGroups moves the copied groups of a topic back to their checkpoints, after a promotion
 	// with `source_lost`. It can be repeated. Except for a dry run, it needs feature level 22.
@@ -188,7 +189,8 @@ type MirrorServiceHandler interface {
 	ReportMirror(context.Context, *v1.ReportMirrorRequest) (*v1.ReportMirrorResponse, error)
 	// PromoteMirror makes a mirror an ordinary topic, and returns when no further record can be copied.
 	// It cannot be undone, and can be repeated. The brokers cannot see the source, so the caller must
-	// check that the copy is complete.
+	// check that the copy is complete. Without `source_lost`, the call moves each copied group that is
+	// past the copied ends back to them.
 	PromoteMirror(context.Context, *v1.PromoteMirrorRequest) (*v1.PromoteMirrorResponse, error)
 	// RewindMirrorGroups moves the copied groups of a topic back to their checkpoints, after a promotion
 	// with `source_lost`. It can be repeated. Except for a dry run, it needs feature level 22.
