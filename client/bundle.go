@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"io"
+	"runtime"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -87,6 +88,9 @@ func (c *Client) joinBundle(s *server, topicName string, p *pendingBatch) <-chan
 // sendBundle closes b after its linger, and gives each of its lanes a result.
 func (c *Client) sendBundle(ctx context.Context, s *server, b *bundle) {
 	_ = pause.For(ctx, bundleLinger) // the call reports a closed client
+	// Compressing a burst can take longer than the linger. The lanes that only wait for a core run
+	// first, and join this bundle instead of starting the next.
+	runtime.Gosched()
 	s.bundler.mu.Lock()
 	if s.bundler.open == b {
 		s.bundler.open = nil
