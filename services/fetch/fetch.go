@@ -252,8 +252,8 @@ func (s *Service) readPage(
 	defer waiting.Stop()
 	inGrace := false // a range was blocked, and the wait has been extended to blockedGrace
 	backoff := pause.Backoff{First: time.Millisecond, Max: blockedPause}
-	// Watches of remote ranges cost calls as long as they grow. A consumer of many busy ranges never
-	// waits, so it watches only after a pass has found nothing.
+	// Watches of remote ranges cost calls as long as they grow. A consumer of many busy ranges
+	// never waits, so it watches only after a pass has found nothing.
 	watchLater := r.Wait > 0 && len(f.Positions) > 1 && !s.allRangesNotify(t, b.selectPositions(t, f))
 	// A long poll skips remote ranges that recently had no new data, because their watches will
 	// wake it.
