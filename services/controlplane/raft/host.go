@@ -381,8 +381,11 @@ func (h *Host) DeleteRemovedReplicas() error {
 
 // ChangeMembers applies a membership change if the membership is still at version.
 func (h *Host) ChangeMembers(ctx context.Context, shard, version uint64, ch voters.Change) error {
-	ctx, cancel := context.WithTimeout(ctx, MemberAttempt)
-	defer cancel()
+	ctx, leave, ok := h.calls.enter(ctx, MemberAttempt)
+	if !ok {
+		return dragonboat.ErrClosed
+	}
+	defer leave()
 	target := nodeHostID(ch.Broker)
 	switch ch.Kind {
 	case voters.Follow:
