@@ -110,8 +110,8 @@ func (s *Service) findWatchedEnd(seg *metadata.Segment, at storage.Offset, b *pa
 	case !s.deps.Replicas.Grown(seg, at):
 		return storage.EndBefore(at), true
 	case b.opts.Part.Cursor == nil:
-		// The watch can lack a write that was acknowledged before this request. A group member
-		// gets it with the next poll, but another caller may fetch only once after its own writes.
+		// The watch can lack the newest writes. A group member gets them with its next poll. Other
+		// callers may fetch only once, so they get either nothing of a range, or all of it.
 		return 0, false
 	}
 	return s.deps.Tails.FindLocalEnd(seg, at)
