@@ -40,12 +40,19 @@ type disk struct {
 
 // isShort reports whether less than two and a half reserves are free. Three are no shortage,
 // because eviction keeps a disk there for as long as its topics' local retention would exceed it.
+// Space that is promised to transactions raises toFree, and so both levels.
 func (d disk) isShort() bool { return 3*d.toFree > d.free }
 
-// isWorthDiscarding reports whether one of some drains holds enough bytes to be given up. Those
-// that continue hold less than an eighth of the free space together, and none does on a full disk.
-func (d disk) isWorthDiscarding(bytes uint64, drains int) bool {
-	return bytes*uint64(drains) >= d.free/8
+// backlog sums up the drains that have replicas without an object on one broker.
+type backlog struct {
+	bytes  uint64
+	drains int
+}
+
+// isWorthDiscarding reports whether a drain with so many bytes must be given up. Drains that are
+// larger than the average go first, until the rest hold less than an eighth of the free space.
+func (d disk) isWorthDiscarding(bytes uint64, all backlog) bool {
+	return all.bytes >= d.free/8 && bytes*uint64(all.drains) >= all.bytes
 }
 
 // findReasonToGiveUp returns why the broker must end the drain although records or groups may be

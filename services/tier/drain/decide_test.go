@@ -54,19 +54,34 @@ func TestDiskThatEvictionKeepsAtItsLimitIsNotShort(t *testing.T) {
 	}
 }
 
-func TestSmallDrainIsGivenUpOnlyOnAFullDisk(t *testing.T) {
-	for _, c := range []struct {
+func TestLargestDrainsAreGivenUpFirstAndOnlyForAGain(t *testing.T) {
+	for name, c := range map[string]struct {
 		free, bytes uint64
-		drains      int
+		all         backlog
 		want        bool
 	}{
-		{free: reserve + 800, bytes: 99, drains: 1, want: false},
-		{free: reserve + 800, bytes: 100, drains: 1, want: true},
-		{free: reserve + 800, bytes: 1, drains: 100, want: true},
-		{free: reserve, bytes: 1, drains: 1, want: true},
+		"small":                      {reserve + 800, 99, backlog{99, 1}, false},
+		"large":                      {reserve + 800, 100, backlog{100, 1}, true},
+		"largest of a small backlog": {reserve + 800, 50, backlog{99, 50}, false},
+		"small beside a large one":   {reserve + 800, 99, backlog{9000, 2}, false},
+		"one of many equal ones":     {reserve + 800, 1, backlog{100, 100}, true},
+		"small on a full disk":       {reserve, 1, backlog{1, 1}, true},
 	} {
-		if got := diskWith(c.free).isWorthDiscarding(c.bytes, c.drains); got != c.want {
-			t.Errorf("%+v: got %v", c, got)
+		if got := diskWith(c.free).isWorthDiscarding(c.bytes, c.all); got != c.want {
+			t.Errorf("%s: got %v, want %v", name, got, c.want)
 		}
+	}
+}
+
+func TestBacklogHasTheLatestShareOfEachDrain(t *testing.T) {
+	s := New(Deps{})
+	first, second := &drain{Service: s}, &drain{Service: s}
+	first.setShare(backlog{10, 1})
+	second.setShare(backlog{5, 1})
+	if got, want := first.setShare(backlog{7, 1}), (backlog{12, 2}); got != want {
+		t.Errorf("after a drain has shrunk, got %+v, want %+v", got, want)
+	}
+	if got, want := first.setShare(backlog{}), (backlog{5, 1}); got != want {
+		t.Errorf("after a drain has ended, got %+v, want %+v", got, want)
 	}
 }

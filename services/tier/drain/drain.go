@@ -59,9 +59,11 @@ type Deps struct {
 type Service struct {
 	deps     Deps
 	topics   *topics.View
-	followed sync.Map     // the keys are topic UIDs
-	count    atomic.Int64 // of those keys
+	followed sync.Map // the keys are topic UIDs
 	warnings pause.Limiter
+
+	mu      sync.Mutex
+	backlog backlog // measured only while the broker is short of space
 }
 
 // New returns the service. It does no I/O.
@@ -101,17 +103,18 @@ type drain struct {
 	uid         storage.TopicUID
 	firstSeen   time.Time
 	savedGroups atomic.Bool
-	// shortSince is when the current shortage of space was first seen. giveUpIfDue owns it.
-	shortSince time.Time
+
+	// Owned by giveUpIfDue.
+	shortSince time.Time // when the current shortage of space was first seen
+	share      backlog   // of Service.backlog
 }
 
 // followDrain returns when the drain has ended. Its steps run concurrently, so that a hung bucket
 // cannot keep the disk space, and a former bucket cannot delay an undelete.
 func (s *Service) followDrain(ctx context.Context, uid storage.TopicUID) {
 	defer s.followed.Delete(uid)
-	s.count.Add(1)
-	defer s.count.Add(-1)
 	d := &drain{Service: s, uid: uid, firstSeen: time.Now()}
+	defer d.setShare(backlog{})
 	var writers jobs.Group
 	defer writers.Wait()
 	ctx, cancel := context.WithCancel(ctx)
@@ -218,30 +221,43 @@ func (d *drain) observe(t *metadata.Topic) situation {
 	space := disk{free: free, toFree: d.deps.Disk.SpaceToFree()}
 	if !space.isShort() {
 		d.shortSince = time.Time{}
+		d.setShare(backlog{})
 		return seen
 	}
 	if d.shortSince.IsZero() {
 		d.shortSince = time.Now()
 	}
 	seen.shortFor = time.Since(d.shortSince)
-	seen.freesSpace = t.CountUnsavedOn(d.topics.Self) > 0 &&
-		space.isWorthDiscarding(d.sumUnsavedBytes(t), int(d.count.Load()))
+	own := d.measureShare(t)
+	all := d.setShare(own)
+	seen.freesSpace = own.drains > 0 && space.isWorthDiscarding(own.bytes, all)
 	return seen
 }
 
-// sumUnsavedBytes returns the size of this broker's replicas of a topic that have no object.
-func (d *drain) sumUnsavedBytes(t *metadata.Topic) (bytes uint64) {
+// setShare replaces this drain's part of the broker's backlog, and returns that backlog.
+func (d *drain) setShare(share backlog) backlog {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.backlog.bytes = d.backlog.bytes - d.share.bytes + share.bytes
+	d.backlog.drains = d.backlog.drains - d.share.drains + share.drains
+	d.share = share
+	return d.backlog
+}
+
+// measureShare sums up this broker's replicas of a topic that have no object.
+func (d *drain) measureShare(t *metadata.Topic) (share backlog) {
 	for seg := range t.Unsaved {
 		if !slices.Contains(seg.Replicas, d.topics.Self) {
 			continue
 		}
+		share.drains = 1
 		if seg.State != metadata.SegmentOpen {
-			bytes += seg.DataBytes
+			share.bytes += seg.DataBytes
 		} else if info, err := d.deps.Disk.Info(seg.ID); err == nil {
-			bytes += uint64(info.Queued)
+			share.bytes += uint64(info.Queued)
 		}
 	}
-	return bytes
+	return share
 }
 
 func (d *drain) proposeEnd(ctx context.Context, t *metadata.Topic) error {
