@@ -2,8 +2,8 @@ package records
 
 import (
 	"bytes"
-	"encoding/binary"
 	"crypto/rand"
+	"encoding/binary"
 	"fmt"
 	"slices"
 	"testing"
