@@ -258,6 +258,8 @@ const (
 	LevelStoredGrace Level = 22
 	// LevelDrains lets a deleted topic upload its remaining records and groups (metadata.Drain).
 	LevelDrains Level = 22
+	// LevelDisjointShifts makes a restore under a used name also skip the Kafka offsets of its source.
+	LevelDisjointShifts Level = 22
 	// LevelDenyACLs allows DENY ACLs, and ACLs for the principal User:*.
 	LevelDenyACLs Level = 22
 	// LevelKeyCursors lets brokers issue key cursors, which older versions would refuse.

@@ -16,6 +16,7 @@ import (
 	"github.com/malachilog/malachi/e2e/sim/model"
 	"github.com/malachilog/malachi/e2e/sim/world"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/storage"
 )
 
 // source is a bucket of a lost cluster, and its content when that was lost.
@@ -368,6 +369,9 @@ func (r *run) prepareTarget(history string) (check func()) {
 			r.must(r.write(r.client, t.Name, client.Record{}))
 			r.must(r.delete(t.Name))
 			t.Renumber()
+			if r.level < storage.LevelDisjointShifts {
+				t.AllowReusedOffsets()
+			}
 		}
 	case "compacting":
 		call(r, r.admin.UpdatePolicy,

@@ -268,6 +268,9 @@ func (t *Topic) Renumber() {
 	}
 }
 
+// AllowReusedOffsets permits other records at the Kafka offsets that readers have seen.
+func (t *Topic) AllowReusedOffsets() { clear(t.offsets) }
+
 // Trim deletes all present records. Only those whose write is in progress may stay.
 func (t *Topic) Trim() {
 	for _, r := range t.records {

@@ -85,8 +85,14 @@ func (s *state) startAtFloor(t *Topic, minFloor int64) {
 	for _, r := range t.ranges {
 		lowest = min(lowest, r.Partition.Base)
 	}
+	extent := t.measureExtent()
+	// Clients know the records of a restored topic by the offsets that they had in its source. If
+	// the records must move, they move past all of those offsets, so that none gets a second record.
+	if s.level >= storage.LevelDisjointShifts && t.Partitions.Count > 0 && lowest < floor {
+		floor = max(floor, t.Partitions.NextFloor(extent))
+	}
 	var shift int64
-	if t.Partitions, shift = t.Partitions.StartAt(floor, lowest, t.measureExtent()); shift == 0 {
+	if t.Partitions, shift = t.Partitions.StartAt(floor, lowest, extent); shift == 0 {
 		return
 	}
 	t.ranges = slices.Clone(t.ranges)

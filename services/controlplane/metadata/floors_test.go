@@ -146,6 +146,37 @@ func TestRestoredSuccessorKeepsItsGroupsAtTheirRecords(t *testing.T) {
 	}
 }
 
+func TestShiftedRestoreReusesNoOffsetOfItsSource(t *testing.T) {
+	inv.Covers(t, "INV-W1")
+	const nameFloor = 2
+	for name, c := range map[string]struct {
+		level      storage.Level
+		base, want int64
+	}{
+		"below the floor of the name": {storage.LevelDisjointShifts, nameFloor - 1, partition.Jump},
+		"at the floor of the name":    {storage.LevelDisjointShifts, nameFloor, nameFloor},
+		"an earlier level":            {storage.LevelDisjointShifts - 1, nameFloor - 1, nameFloor},
+	} {
+		m := newMachine(t)
+		must(t, m, &AdoptLevel{Level: c.level})
+		must(t, m, createPartitioned("orders", 9, 1))
+		must(t, m, open("orders", 9, 0, 0, 10))
+		must(t, m, seal("orders", 9, 0, nameFloor, 11))
+		removeTopic(t, m, "orders", 9)
+
+		restored := importTopic(10)
+		restored.Topic.Partitions = partition.Topic{Count: 1, Epoch: 1, Floor: partition.Jump}
+		restored.Ranges[0].Partition = partition.Range{Pinned: true, Base: c.base}
+		restored.Ranges[1].Partition = partition.Range{Pinned: true, Base: partition.Jump}
+		must(t, m, restored)
+		must(t, m, importSegments(0, importedSegment(1, 0, 30)))
+		must(t, m, finishImport(10, false))
+		if topic, _ := m.View().Topic("orders"); topic.Partition(0).Start() != c.want {
+			t.Errorf("%s: the restored topic starts at %d, want %d", name, topic.Partition(0).Start(), c.want)
+		}
+	}
+}
+
 func TestDeletionThatARecoveryFindsLeavesAFloor(t *testing.T) {
 	inv.Covers(t, "INV-W1")
 	m := newMachine(t)
