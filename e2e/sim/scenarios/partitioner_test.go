@@ -57,7 +57,7 @@ func TestFirstMisplacedKeyMarksTheTopic(t *testing.T) {
 		describe := func() *v1.Topic {
 			return call(f, f.admin().DescribeTopic, &v1.DescribeTopicRequest{Name: topic}).GetTopic()
 		}
-		f.expect(0, "topic create t --kafka-partitions 2", "fits no Kafka producer")
+		f.expect(0, "topic create t --kafka-partitions 2", "need the same partitioner")
 		produce := malachiv1connect.NewProduceServiceClient(f.connectTo(f.Running()[0])).Produce
 		call(f, produce, newKeyedRequest("native"))
 		for _, p := range []partitioning.Partitioner{partitioning.Murmur2, partitioning.CRC32} {

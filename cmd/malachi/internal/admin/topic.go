@@ -134,9 +134,9 @@ func newTopicCreate(std terminal.Streams) *cobra.Command {
 			return err
 		}
 		if t := resp.GetTopic(); t.GetKafkaPartitions() > 1 && t.GetPartitionerProvisional() && !resp.GetExisted() {
-			terminal.Say(std.Err, "if Malachi's clients write keys first, they use xxhash, which fits no Kafka "+
-				"producer: to share keys with those, run `malachi topic update %s --partitioner NAME` with murmur2 "+
-				"for Java, crc32 for librdkafka or fnv1a for sarama", t.GetName())
+			terminal.Say(std.Err, "if both Kafka producers and Malachi's clients will write keys, they need the same "+
+				"partitioner. Before the first write, run `malachi topic update %s --partitioner NAME`, where NAME is "+
+				"murmur2 for Java, crc32 for librdkafka or fnv1a for sarama", t.GetName())
 		}
 		reportWarnings(std, resp.GetTopic().GetWarnings())
 		return terminal.Show(std.Out, out.Value, resp, topicTable(resp.GetTopic()))
