@@ -4,9 +4,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"time"
 
 	"github.com/lni/dragonboat/v4"
 )
+
+// scrubCallTimeout limits one call of the library. The caller's deadline is normally earlier.
+const scrubCallTimeout = time.Hour
 
 // TruncateLog snapshots the local replica of a group, and drops the entries before the last applied
 // one. propose must apply a command, because a snapshot needs a new entry. It can be called several
@@ -40,7 +44,9 @@ func (h *Host) takeSnapshot(ctx context.Context, shard uint64, propose func() er
 		if err := propose(); err != nil {
 			return 0, err
 		}
-		index, err := h.nh.SyncRequestSnapshot(ctx, shard, dragonboat.SnapshotOption{OverrideCompactionOverhead: true})
+		index, err := runCall(ctx, &h.calls, scrubCallTimeout, func(ctx context.Context) (uint64, error) {
+			return h.nh.SyncRequestSnapshot(ctx, shard, dragonboat.SnapshotOption{OverrideCompactionOverhead: true})
+		})
 		if err == nil {
 			return index, nil
 		}
@@ -57,19 +63,31 @@ func (h *Host) ReplaceLogFiles(ctx context.Context) error {
 	defer h.Reserve.SetDiscarding(false)
 	// It keeps one more file than it has write buffers, and each buffer can have a file in use.
 	for range 2*logDBConfig().KVMaxWriteBufferNumber + 1 {
-		// The library has no call for a flush, but compacting a recent deletion needs one.
-		if err := h.nh.RemoveData(unusedShard, 1); err != nil {
-			return fmt.Errorf("flush the Raft log: %w", err)
-		}
-		compaction, err := h.nh.RequestCompaction(unusedShard, 1)
-		if err != nil {
-			return fmt.Errorf("flush the Raft log: %w", err)
-		}
-		select {
-		case <-compaction.ResultC():
-		case <-ctx.Done():
-			return requestError(ctx, ctx.Err(), false)
+		if err := h.flushLog(ctx); err != nil {
+			return err
 		}
 	}
 	return nil
+}
+
+func (h *Host) flushLog(ctx context.Context) error {
+	call, leave, ok := h.calls.enter(ctx, scrubCallTimeout)
+	if !ok {
+		return requestError(ctx, dragonboat.ErrClosed, false)
+	}
+	defer leave()
+	// The library has no call for a flush, but compacting a recent deletion needs one.
+	if err := h.nh.RemoveData(unusedShard, 1); err != nil {
+		return fmt.Errorf("flush the Raft log: %w", err)
+	}
+	compaction, err := h.nh.RequestCompaction(unusedShard, 1)
+	if err != nil {
+		return fmt.Errorf("flush the Raft log: %w", err)
+	}
+	select {
+	case <-compaction.ResultC():
+		return nil
+	case <-call.Done():
+		return requestError(ctx, call.Err(), false)
+	}
 }
