@@ -217,7 +217,8 @@ func TestReusedNameLeavesTheDeletedTopicsGroupBackup(t *testing.T) {
 		w.MustApply(&metadata.DeleteTopic{Name: old.Name, Nonce: w.NextNonce(), Time: now})
 		requireBackupStays := func() {
 			t.Helper()
-			if err := s.Manifests.WriteDrainingGroups(t.Context(), old); !errors.Is(err, storage.ErrTopicNotFound) {
+			to := s.Topics.Location(s.Topics.Bucket)
+			if err := s.Manifests.WriteDrainingGroups(t.Context(), to, old); !errors.Is(err, storage.ErrTopicNotFound) {
 				t.Errorf("the delayed backup got %v, want %v", err, storage.ErrTopicNotFound)
 			}
 			if _, g := groups(w, old); len(g.Groups) != 1 || g.Groups[0].Name != "readers" {

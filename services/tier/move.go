@@ -116,7 +116,7 @@ func (s *Service) checkMoveTarget(
 	if err != nil {
 		return nil, err
 	}
-	for t := range all.Topics() {
+	for t := range all.TopicsWithDrains() {
 		var inSource []*metadata.Segment
 		for seg := range topics.SealedSegments(t) {
 			if seg.Location() == nil || seg.DeleteTime() != 0 {

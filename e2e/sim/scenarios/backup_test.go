@@ -35,13 +35,17 @@ func (s *scenario) pickDuration(most time.Duration) time.Duration {
 // copyBucket returns the URL of a copy with the objects that have arrived.
 func (f *fixture) copyBucket(hasArrived func(objectstore.Info) bool) string {
 	to := f.World.Bucket(fmt.Sprint("copy-", f.rng.Uint64()))
+	f.copyObjects(to, hasArrived)
+	return to.URL
+}
+
+func (f *fixture) copyObjects(to *world.Bucket, hasArrived func(objectstore.Info) bool) {
 	f.must(objectstore.Each(f.ctx, f.Cluster.Bucket, "", func(o objectstore.Info) (err error) {
 		if hasArrived(o) {
 			_, err = to.Put(f.ctx, o.Key, objectstore.ContentOf(f.readObject(o.Key)), objectstore.PutOptions{})
 		}
 		return err
 	}))
-	return to.URL
 }
 
 func (f *fixture) restoreFrom(url string, flags ...string) world.Result {

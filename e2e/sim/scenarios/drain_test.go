@@ -17,6 +17,7 @@ import (
 	"github.com/malachilog/malachi/services/broker"
 	"github.com/malachilog/malachi/tiering"
 	"github.com/malachilog/malachi/tiering/manifest"
+	"github.com/malachilog/malachi/tiering/objectstore"
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
 )
 
@@ -201,6 +202,58 @@ func TestDrainWithoutAnUploadOutlastsTheTopicsPolicy(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestDrainClaimsABucketThatHasNeverWorked(t *testing.T) {
+	inv.Covers(t, "INV-B9")
+	simulate(t, setup{bucket: true}, func(f *fixture) {
+		bucket := f.World.Bucket("own")
+		bucket.Inject(memstore.Fault{Kind: memstore.Internal500})
+		f.expect(0, "policy create own --tiering-bucket "+bucket.URL)
+		f.expect(0, "topic create t --kafka-partitions 2 --policy own")
+		f.sendWithKafka(numbered(0, 10, 2))
+		f.deleteWithin(maxDeletionTime, "keep uploading")
+		f.Sleep(time.Minute) // the attempts to claim it for the active topic have ended
+		bucket.Heal()
+		f.Sleep(2 * time.Minute)
+		if f.isDraining() {
+			f.t.Fatal("the topic is still draining, want a finished drain")
+		}
+		f.expect(0, "topic undelete t")
+		f.requireNumbered(10)
+	})
+}
+
+func TestDrainFollowsAMovedBucket(t *testing.T) {
+	inv.Covers(t, "INV-B9")
+	simulate(t, undeletable, func(f *fixture) {
+		f.expect(0, "policy create brief")
+		f.createNumbered(10, "brief")
+		from, to := f.Cluster.Bucket, f.World.Bucket("moved")
+		f.copyObjects(to, func(objectstore.Info) bool { return true })
+		f.flush()
+		f.failUploads()
+		f.sendWithKafka(numbered(10, 20, 2))
+		f.expect(0, "group reset t g --to 0@7,1@8")
+		f.deleteWithin(maxDeletionTime, "keep uploading")
+		call(f, f.admin().DeletePolicy, &v1.DeletePolicyRequest{Name: "brief"})
+		f.Sleep(10 * time.Second) // the drain saves the group in the old bucket
+
+		f.run("tiering", "pause")
+		move := &v1.MoveBucketRequest{From: from.URL, To: to.URL}
+		if got := call(f, f.admin().MoveBucket, move); got.GetMoved() {
+			f.t.Fatalf("got %v, want a refusal, because the copy lacks the flushed segments", got)
+		}
+		f.copyObjects(to, func(o objectstore.Info) bool { return strings.HasSuffix(o.Key, ".seg") })
+		f.run("tiering", "move", from.URL, to.URL)
+		from.Vanish()
+		f.run("tiering", "resume")
+		f.until("the drain has ended", func() bool { return !f.isDraining() })
+		f.expect(0, "policy create brief")
+		f.expect(0, "topic undelete t", "1 consumer group")
+		f.requireNumbered(20)
+		f.requireOffsets("g", "0@7,1@8")
+	})
 }
 
 func TestDrainSavesWritesThatRaceWithTheDeletion(t *testing.T) {

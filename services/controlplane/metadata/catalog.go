@@ -85,11 +85,20 @@ func (c *Catalog) FindTopic(uid storage.TopicUID) (found *Topic, deleted bool) {
 
 // Topics yields the topics that are active or being imported.
 func (c *Catalog) Topics() iter.Seq[*Topic] {
+	return c.selectTopics(func(t *Topic) bool { return t.State != TopicDeleting })
+}
+
+// TopicsWithDrains is like Topics, and also yields the deleted topics that are still draining.
+func (c *Catalog) TopicsWithDrains() iter.Seq[*Topic] {
+	return c.selectTopics(func(t *Topic) bool { return !t.IsDiscarded() })
+}
+
+func (c *Catalog) selectTopics(isSelected func(*Topic) bool) iter.Seq[*Topic] {
 	return func(yield func(*Topic) bool) {
 		more := true
 		for i := 0; more && i < len(c.views); i++ {
 			c.views[i].st.byUID.Ascend(func(e uidEntry) bool {
-				if e.topic.State != TopicDeleting && c.owns(i, e.topic.Name) {
+				if isSelected(e.topic) && c.owns(i, e.topic.Name) {
 					more = yield(e.topic)
 				}
 				return more

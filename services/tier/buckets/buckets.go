@@ -275,7 +275,7 @@ func (bs *Buckets) checkUnused(ctx context.Context, url string) error {
 		return fmt.Errorf("bucket %s does not exist and cannot be created while %w: %w",
 			url, errMetadataUnavailable, err)
 	}
-	for t := range all.Topics() {
+	for t := range all.TopicsWithDrains() {
 		for seg := range topics.SealedSegments(t) {
 			if at := seg.Location(); at != nil && bs.topics.Location(at.Bucket).URL == url {
 				return fmt.Errorf("bucket %s does not exist, but topic %s has records in it: "+

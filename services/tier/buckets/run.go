@@ -38,6 +38,7 @@ func (bs *Buckets) renewLoop(ctx context.Context) {
 		changes, changed := scanner.TakeDue()
 		users.remove(changes)
 		bs.addUsers(users, changed)
+		bs.addUsers(users, slices.Values(bs.topics.ListDraining(changes))) // one may need its bucket's first claim
 		for _, url := range bs.listClaimed(users) {
 			if b, err := bs.Get(ctx, url); err == nil {
 				running.Go(ctx, func() { bs.renewClaim(ctx, b) })
@@ -69,10 +70,11 @@ func (bs *Buckets) renewClaim(ctx context.Context, b *Bucket) {
 }
 
 // Claimed returns the URLs of the buckets that this cluster writes or has written to: the default
-// bucket, those in topic policies, and those with a recorded claim.
+// bucket, those of active and draining topics, and those with a recorded claim.
 func (bs *Buckets) Claimed() []string {
 	users := bucketUsers{}
 	bs.addUsers(users, bs.topics.All())
+	bs.addUsers(users, slices.Values(bs.topics.ListDraining(watch.Changes{All: true})))
 	return bs.listClaimed(users)
 }
 

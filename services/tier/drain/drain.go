@@ -100,9 +100,9 @@ func (s *Service) Run(ctx context.Context) {
 // drain is this broker's part in the drain of one topic.
 type drain struct {
 	*Service
-	uid         storage.TopicUID
-	firstSeen   time.Time
-	savedGroups atomic.Bool
+	uid       storage.TopicUID
+	firstSeen time.Time
+	groupsAt  atomic.Pointer[root.Location] // where the groups were last saved
 
 	// Owned by giveUpIfDue.
 	shortSince time.Time // when the current shortage of space was first seen
@@ -172,11 +172,12 @@ func (d *drain) saveAndEnd(ctx context.Context, t *metadata.Topic) (done bool, _
 	if !d.topics.Leads(t.UID) || d.topics.Paused() || !d.topics.Policy(t).Tiering {
 		return false, nil
 	}
-	if !d.savedGroups.Load() {
-		if err := d.deps.Manifests.WriteDrainingGroups(ctx, t); err != nil {
+	if !d.hasSavedGroups(t) {
+		at := d.locateBucket(t)
+		if err := d.deps.Manifests.WriteDrainingGroups(ctx, at, t); err != nil {
 			return false, err
 		}
-		d.savedGroups.Store(true)
+		d.groupsAt.Store(&at)
 	}
 	// The cache is enough: a draining topic opens no segment, and forgets no object.
 	if !t.IsSaved() {
@@ -186,6 +187,16 @@ func (d *drain) saveAndEnd(ctx context.Context, t *metadata.Topic) (done bool, _
 		return false, err
 	}
 	return true, d.proposeEnd(ctx, t)
+}
+
+func (d *drain) locateBucket(t *metadata.Topic) root.Location {
+	return d.topics.Location(d.topics.Policy(t).Bucket)
+}
+
+// hasSavedGroups is false again after a bucket move, because the copy can be older than the backup.
+func (d *drain) hasSavedGroups(t *metadata.Topic) bool {
+	at := d.groupsAt.Load()
+	return at != nil && *at == d.locateBucket(t)
 }
 
 func (d *drain) giveUpIfDue(ctx context.Context, t *metadata.Topic) (done bool, _ error) {
@@ -261,6 +272,6 @@ func (d *drain) measureShare(t *metadata.Topic) (share backlog) {
 }
 
 func (d *drain) proposeEnd(ctx context.Context, t *metadata.Topic) error {
-	end := metadata.EndDrain{Name: t.Name, UID: t.UID, SavedGroups: d.savedGroups.Load()}
+	end := metadata.EndDrain{Name: t.Name, UID: t.UID, SavedGroups: d.hasSavedGroups(t)}
 	return d.deps.ControlPlane.EndDrain(ctx, end)
 }

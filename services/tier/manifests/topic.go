@@ -275,8 +275,8 @@ func (s *Service) WriteTopic(ctx context.Context, name string, uid storage.Topic
 }
 
 // WriteDrainingGroups backs up the consumer groups of a draining topic. Errors as WriteTopic.
-func (s *Service) WriteDrainingGroups(ctx context.Context, t *metadata.Topic) error {
-	_, _, err := s.putGroups(ctx, s.topics.Location(s.topics.Policy(t).Bucket), t, 0)
+func (s *Service) WriteDrainingGroups(ctx context.Context, to root.Location, t *metadata.Topic) error {
+	_, _, err := s.putGroups(ctx, to, t, 0)
 	return err
 }
 
