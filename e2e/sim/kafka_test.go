@@ -95,7 +95,7 @@ func request[R kmsg.Response](r *run, req kmsg.Request, codes func(R) []int16) e
 func requestWith[R kmsg.Response](r *run, versions *kversion.Versions, req kmsg.Request, codes func(R) []int16) error {
 	// One client makes all attempts, so that it moves on from a seed broker that is down.
 	k := r.newKafka(kgo.MaxVersions(versions))
-	defer k.Close()
+	defer func() { k.Close() }()
 	return r.retry(kmsg.NameForKey(req.Key()), kafkaTime, func(ctx context.Context) error {
 		res, err := k.Request(ctx, req)
 		if err != nil {
@@ -103,6 +103,11 @@ func requestWith[R kmsg.Response](r *run, versions *kversion.Versions, req kmsg.
 		}
 		for _, code := range codes(res.(R)) {
 			err = errors.Join(err, kerr.ErrorForCode(code))
+		}
+		// franz-go ignores the error code of this response, and would keep the former coordinator.
+		if req.Key() == kmsg.OffsetDelete.Int16() && errors.Is(err, kerr.NotCoordinator) {
+			k.Close()
+			k = r.newKafka(kgo.MaxVersions(versions))
 		}
 		return err
 	})
