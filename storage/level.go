@@ -258,7 +258,7 @@ const (
 	LevelStoredGrace Level = 22
 	// LevelDrains lets a deleted topic upload its remaining records and groups (metadata.Drain).
 	LevelDrains Level = 22
-	// LevelDisjointShifts makes a restore under a used name also skip the Kafka offsets of its source.
+	// LevelDisjointShifts makes a restore under a used name also skip the offsets of its source.
 	LevelDisjointShifts Level = 22
 	// LevelDenyACLs allows DENY ACLs, and ACLs for the principal User:*.
 	LevelDenyACLs Level = 22

@@ -87,7 +87,7 @@ func (s *state) startAtFloor(t *Topic, minFloor int64) {
 	}
 	extent := t.measureExtent()
 	// Clients know the records of a restored topic by the offsets that they had in its source. If
-	// the records must move, they move past all of those offsets, so that none gets a second record.
+	// the records must move, they move past all those offsets, so that none gets a second record.
 	if s.level >= storage.LevelDisjointShifts && t.Partitions.Count > 0 && lowest < floor {
 		floor = max(floor, t.Partitions.NextFloor(extent))
 	}
