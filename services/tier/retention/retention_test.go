@@ -256,7 +256,7 @@ func TestUnreachableBucketDoesNotBlockEviction(t *testing.T) {
 	}
 	Bubble(t, func(t *testing.T, w *World) {
 		topic := w.CreateTopic("orders", 1)
-		const unreachable, overlapping = 40, 32
+		const unreachable, overlapping = 160, 128 // the second is the length of an objectstore.Pipeline
 		for range unreachable {
 			w.Seal(topic, 0, 1, BrokerA)
 		}
@@ -276,7 +276,7 @@ func TestUnreachableBucketDoesNotBlockEviction(t *testing.T) {
 			}
 		}
 		if n := w.Store.Heal(); n == 0 || n > overlapping+1 {
-			t.Errorf("the bucket was asked %d times", n)
+			t.Errorf("the bucket was asked %d times, want 1 to %d", n, overlapping+1)
 		}
 	})
 }
