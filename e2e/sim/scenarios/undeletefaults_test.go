@@ -168,7 +168,9 @@ func TestErasureWaitsForSalvageFromBeforeAnUndelete(t *testing.T) {
 	})
 }
 
-func TestRunningGroupMemberEndsAndItsSuccessorResumesAfterAnUndelete(t *testing.T) {
+// A running member ends if one of its calls finds the topic missing. Otherwise it joins the group
+// of the undeleted topic. Its polls race with the deletion, so either can happen.
+func TestGroupsWithRunningMembersResumeAfterAnUndelete(t *testing.T) {
 	skipIfShort(t)
 	simulate(t, setup{bucket: true}, func(f *fixture) {
 		f.createNumbered(10, "")
@@ -178,21 +180,29 @@ func TestRunningGroupMemberEndsAndItsSuccessorResumesAfterAnUndelete(t *testing.
 		f.must(k.CommitUncommittedOffsets(f.ctx))
 		member, err := f.Client.ConsumeGroup(topic, "native", client.GroupConfig{Commit: client.CommitManual})
 		f.must(err)
-		read := 0
-		for _, err = range member.Records(f.within(world.Patience)) {
-			if read++; err == nil && read == 10 {
+		first := string(numbered(10, 11, 2)[0].Value)
+		ctx, seen := f.within(time.Minute), map[string]bool{}
+		for r, err := range member.Records(ctx) {
+			if err != nil {
+				if hasContinued := ctx.Err() != nil && len(seen) == 20; !hasContinued && classify(err) != notFound {
+					f.t.Errorf("the member has ended with %v after %d records, want a missing topic or all 20",
+						err, len(seen))
+				}
+				break
+			}
+			if value := string(r.Value); value < first && seen[value] {
+				f.t.Fatalf("the member has read %s again, want only uncommitted records", value)
+			}
+			seen[string(r.Value)] = true
+			if len(seen) == 10 {
 				f.must(member.Commit(f.ctx))
 				f.sendWithKafka(numbered(10, 20, 2))
 				f.deleteFlushed(topic)
 				f.expect(0, "topic undelete t", "2 consumer groups")
 			}
 		}
-		if classify(err) != notFound {
-			f.t.Errorf("the running member has ended with %v", err)
-		}
 		_ = member.Leave(f.ctx)
 		k.Close()
-		first := string(numbered(10, 11, 2)[0].Value)
 		for _, r := range f.poll(f.newKafka(options...), 10) {
 			if string(r.Value) < first {
 				f.t.Errorf("the Kafka group has read %s again", r.Value)
