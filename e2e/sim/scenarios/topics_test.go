@@ -164,22 +164,26 @@ func TestDelayedDeletionSparesANewTopic(t *testing.T) {
 	})
 }
 
-// newHastyDeletion gives up the read for its flush, which would otherwise wait for a new leader.
+// newHastyDeletion skips the flush and the drain, so that its proposal follows a single read.
 func newHastyDeletion(uid string) *v1.DeleteTopicRequest {
-	return &v1.DeleteTopicRequest{Name: topic, Uid: uid, FlushTimeout: durationpb.New(time.Nanosecond)}
+	return &v1.DeleteTopicRequest{Name: topic, Uid: uid, FlushTimeout: durationpb.New(0)}
 }
 
-// delayProposals calls propose at both followers while the shard's leader is cut off, and then
-// meanwhile at one of them. The former leader gets the follower's first proposal only after it has
-// learned of its successor, so it can forward that copy instead of dropping it.
+// delayProposals calls propose at both followers, and then meanwhile at one of them. It cuts off
+// the shard's leader after propose has read the topic. The former leader gets the follower's first
+// proposal only after it has learned of its successor, so it can forward that copy instead of
+// dropping it.
 func (f *fixture) delayProposals(propose, meanwhile func(malachiv1connect.AdminServiceClient)) {
 	former := f.findShardLeader(f.pickAny())
 	others := without(f.Brokers(), former...)
-	f.isolate(former, others)
+	const latency = 20 * time.Millisecond
+	former[0].Host.SetLatency(latency)
 	var calls sync.WaitGroup
 	for _, b := range others {
 		calls.Go(func() { propose(f.adminOf(b)) })
 	}
+	f.Sleep(4*latency + latency/2) // a follower's read takes two round trips
+	f.isolate(former, others)
 	calls.Wait()
 	meanwhile(f.adminOf(others[0]))
 	follower := without(others, f.findShardLeader(others[0])...)
