@@ -332,9 +332,10 @@ func TestIntactReplicaRepairsTheObjectBeforeItsEviction(t *testing.T) {
 		}
 		w.StartAll()
 		w.Await("all in the bucket", w.Tiered)
-		for _, seg := range w.Topic(topic.UID).Ranges()[0].Sealed {
+		for i, seg := range w.Topic(topic.UID).Ranges()[0].Sealed {
 			w.Store.Damage(w.KeyOf(seg), int64(seg.DataBytes)-20)
-			w.Do(func() { w.Brokers[BrokerC].Disk[seg.ID][seg.DataBytes-20] ^= 1 })
+			corrupt := seg.Replicas[i%len(seg.Replicas)] // any broker can be the last one to evict
+			w.Do(func() { w.Brokers[corrupt].Disk[seg.ID][seg.DataBytes-20] ^= 1 })
 		}
 		w.Do(func() {
 			w.Policy.LocalAge, w.Root.PolicyVersion = tiering.Max(time.Duration(0)), w.Root.PolicyVersion+1
