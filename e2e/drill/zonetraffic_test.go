@@ -36,9 +36,9 @@ func TestZoneTraffic(t *testing.T) {
 	})
 }
 
-// measureCrossings runs a keyed producer and a tailing group in each zone, and returns the bytes on
-// the links per stored byte. Each client uses only its zone's broker, because the links of this
-// process are not counted.
+// measureCrossings runs a keyed producer and a tailing consumer in each zone, and returns the bytes
+// on the links per stored byte. Each client uses only its zone's broker, because the links of this
+// process are not counted. A group would get some records from that broker even without a zone.
 func (w *network) measureCrossings(hint string) float64 {
 	const perZone, size = 96, 256 << 10
 	topic, total := rand.Text(), perZone*len(w.zones)
@@ -61,12 +61,12 @@ func (w *network) measureCrossings(hint string) float64 {
 			return err
 		})
 		clients.Go(func() error {
-			member, err := c.ConsumeGroup(topic, b.zone, client.GroupConfig{})
+			consumer, err := c.Consume(topic, client.ConsumeConfig{})
 			if err != nil {
 				return err
 			}
 			n := 0
-			for _, err := range member.Records(ctx) {
+			for _, err := range consumer.Records(ctx) {
 				if err != nil {
 					return err
 				}
@@ -74,7 +74,7 @@ func (w *network) measureCrossings(hint string) float64 {
 					break
 				}
 			}
-			return member.Leave(ctx)
+			return nil
 		})
 	}
 	if err := clients.Wait(); err != nil {
