@@ -12,7 +12,7 @@ type Level uint32
 
 // CurrentLevel is the highest level this build supports, and the level of clusters it bootstraps.
 // In an older cluster, the build writes at that cluster's level.
-const CurrentLevel Level = 22
+const CurrentLevel Level = 23
 
 // Level 1, first written by 0.1.0.
 const (
@@ -289,3 +289,5 @@ const (
 	// LevelSharedTails lets a broker await many segments in one call to their primary.
 	LevelSharedTails Level = 22
 )
+
+// Level 23, first written by 0.8.0.

@@ -35,6 +35,7 @@ var releases = []struct {
 	{"0.4.0", "f7006454", 15},
 	{"0.5.0", "cfaa4112", 20},
 	{"0.6.0", "b399dc72", 21},
+	{"0.7.0", "a977fe51", 22},
 }
 
 // buildRelease builds a commit of this repository.
