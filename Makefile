@@ -157,7 +157,7 @@ precompile: ## compile all packages and their tests
 	$(if $(RACE),$(RACE_ENV)) go list $(if $(RACE),-race) -export -test -deps $(PKGS) >/dev/null
 
 # Packages whose tests start brokers, or wait for elections and timeouts.
-WAITING := gen/|client|deploy|cmd/malachi$$|cmd/malachi/internal/(bench|export|floor|records)|e2e/(access|clients|drill|kill|ops|sdk|sim$$|sim/(scenarios|world)|upgrade)|services/(api/rpc|broker|cluster/bootstrap/discovery|cluster/membership|controlplane|tier)$$|services/controlplane/(metadata|voters|root)|tiering/(coldread|doctor|objectstore)
+WAITING := gen/|client|deploy|cmd/malachi$$|cmd/malachi/internal/(bench|export|floor|records)|e2e/(access|clients|drill|kill|ops|sdk|sim$$|sim/(scale|scenarios|world)|upgrade)|services/(api/rpc|broker|cluster/bootstrap/discovery|cluster/membership|controlplane|tier)$$|services/controlplane/(metadata|voters|root)|tiering/(coldread|doctor|objectstore)
 
 .PHONY: check
 check: ## vet, and the tests that take seconds; unchanged packages are cached

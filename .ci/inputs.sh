@@ -17,7 +17,7 @@ list_inputs() {
       broker && sources -C e2e/bench -test ./...
     ;;
   containers) files_with deploy tools e2e/containers docs/{start/install,kubernetes}.md && broker ;;
-  sim) files_with e2e/sim | grep -vE '\.md$|^e2e/sim/scenarios/' ;;
+  sim) files_with e2e/sim | grep -vE '\.md$|^e2e/sim/(scale|scenarios)/' ;;
   *) files ;; # the stages of Go tests keep a result for each package or switch
   esac
 }

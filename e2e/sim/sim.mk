@@ -41,6 +41,11 @@ sim-scenarios: ## run the scenarios on simulated clusters: NAME=Linearizable SEE
 	go test -count=1 -vet=off -timeout 0 -run '$(NAME)' -v ./e2e/sim/scenarios -args -sim.seed=$(SEED) \
 	  -sim.seeds=$(or $(SEEDS),1) -sim.logs=$(or $(LOGS),false)
 
+.PHONY: scale
+scale: ## check splits, balance and growth on simulated clusters: NAME=regexp SEED=n SEEDS=3 LARGE=true LOGS=true
+	go test -count=1 -vet=off -timeout 0 -run '$(NAME)' -v ./e2e/sim/scale -args -sim.seed=$(patsubst 0,1,$(SEED)) \
+	  -sim.seeds=$(or $(SEEDS),3) -sim.large=$(or $(LARGE),false) -sim.logs=$(or $(LOGS),false)
+
 .PHONY: bench-model
 bench-model: .tools/exactgo ## measure a cluster on simulated hardware, in virtual time: ROWS=regexp SET='name=value ...'
 	@cd e2e/sim/hardware && $(EXACT_GO) test -vet=off -timeout 0 \

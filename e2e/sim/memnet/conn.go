@@ -119,7 +119,10 @@ func (c *conn) send(s segment) {
 		return
 	}
 	c.net.addToDigest(s.data)
-	c.owner.host.messages[min(c.port, c.peer.port)]++ // the other one is ephemeral
+	port := min(c.port, c.peer.port) // the other one is ephemeral
+	c.owner.host.messages[port]++
+	c.owner.host.bytesOut[port] += len(s.data)
+	c.peer.owner.host.bytesIn[port] += len(s.data)
 	s.arrives = time.Now().Add(c.net.drawDelay(c.owner.host, c.peer.owner.host))
 	if c.peer.inbox = append(c.peer.inbox, s); len(c.peer.inbox) == 1 {
 		c.peer.readable.Broadcast()

@@ -60,6 +60,8 @@ type Host struct {
 	lastPort  uint16
 	messages  map[uint16]int // see Sent
 	dials     map[uint16]int
+	bytesIn   map[uint16]int // see Bytes
+	bytesOut  map[uint16]int
 }
 
 // AddHost adds a host. Its address is in 127.1.0.0/16, so that code which bypasses the simulation
@@ -71,6 +73,7 @@ func (n *Network) AddHost(name string) *Host {
 	h := &Host{
 		net: n, name: name, ip: netip.AddrFrom4([4]byte{127, 1, byte(i >> 8), byte(i)}),
 		listeners: map[uint16]*listener{}, messages: map[uint16]int{}, dials: map[uint16]int{},
+		bytesIn: map[uint16]int{}, bytesOut: map[uint16]int{},
 	}
 	n.hosts = append(n.hosts, h)
 	return h
@@ -103,6 +106,14 @@ func (h *Host) Sent(port uint16) (messages, dials int) {
 	h.net.mu.Lock()
 	defer h.net.mu.Unlock()
 	return h.messages[port], h.dials[port]
+}
+
+// Bytes counts what the host has received and sent on the connections to or from a service's port.
+// It counts nothing on a network with a flow rate.
+func (h *Host) Bytes(port uint16) (in, out int) {
+	h.net.mu.Lock()
+	defer h.net.mu.Unlock()
+	return h.bytesIn[port], h.bytesOut[port]
 }
 
 // pickPort returns an ephemeral port.

@@ -36,6 +36,14 @@ func (b *Broker) Sent() (t Traffic) {
 	return t
 }
 
+// ClientBytes returns what all the broker's processes have received from and sent to native and
+// Kafka clients so far.
+func (b *Broker) ClientBytes() (in, out int) {
+	apiIn, apiOut := b.Host.Bytes(apiPort)
+	kafkaIn, kafkaOut := b.Host.Bytes(kafkaPort)
+	return apiIn + kafkaIn, apiOut + kafkaOut
+}
+
 // restartDelay is that of the server command.
 const restartDelay = time.Second
 
