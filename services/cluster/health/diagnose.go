@@ -6,8 +6,8 @@
 // The verdict affects availability only. Brokers may disagree for a moment, and
 // no data is deleted and no quorum is changed because of it.
 //
-// diagnose.go decides and is pure. Monitor and Disk observe; their Run methods
-// own all goroutines. Nothing is stored.
+// diagnose.go decides, peers.go chooses whom to probe, and both are pure. Monitor
+// and Disk observe; their Run methods own all goroutines. Nothing is stored.
 package health
 
 import (
@@ -25,6 +25,8 @@ import (
 type Report struct {
 	// DiskStalled is set while a write to one of its disks is overdue.
 	DiskStalled bool
+	// DiskHung is set once that has lasted for confirmSweeps intervals.
+	DiskHung bool
 	// Unreachable are the brokers that did not answer its last probe.
 	Unreachable []storage.BrokerID
 	// SegmentsBehind is the result of Deps.SegmentsBehind. It affects no verdict.
@@ -103,12 +105,12 @@ func findBrokenLinks(brokers []storage.BrokerID, reports map[storage.BrokerID]Re
 }
 
 const (
-	// confirmRounds is how many diagnoses in a row degrade a broker. When one
-	// dies or returns, its peers notice up to three rounds apart. Until then
-	// that looks like one broken link, and may point at its healthy end.
-	confirmRounds = 4
-	// clearRounds is how many diagnoses in a row restore it.
-	clearRounds = 2
+	// confirmSweeps is how many sweeps in a row must find a fault to degrade a
+	// broker. When one dies or returns, its peers notice up to three sweeps apart.
+	// Until then that looks like one broken link, and may point at its healthy end.
+	confirmSweeps = 4
+	// clearSweeps is how many sweeps in a row restore it.
+	clearSweeps = 2
 )
 
 // verdict is a broker's debounced diagnosis.
@@ -117,14 +119,17 @@ type verdict struct {
 	contrary int    // consecutive diagnoses that disagree
 }
 
-// applyDiagnosis returns the verdict after one more round.
-func (v verdict) applyDiagnosis(reason string) verdict {
-	needed := confirmRounds
+// applyDiagnosis returns the verdict after one more round. sweep is the number of rounds in a
+// sweep. A hung disk needs no confirmation, because its broker has timed it.
+func (v verdict) applyDiagnosis(reason string, diskHung bool, sweep int) verdict {
+	needed := confirmSweeps
 	if v.reason != "" {
-		needed = clearRounds
+		needed = clearSweeps
 	}
 	v.contrary++
-	if (reason == "") == (v.reason == "") || v.contrary >= needed {
+	agrees := (reason == "") == (v.reason == "")
+	isConfirmed := v.contrary > (needed-1)*sweep || (diskHung && reason != "")
+	if agrees || isConfirmed {
 		return verdict{reason: reason}
 	}
 	return v

@@ -13,9 +13,6 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// peersPerInterval bounds the probe rate: larger clusters have longer rounds.
-const peersPerInterval = 16
-
 // Config of a Monitor.
 type Config struct {
 	Self storage.BrokerID
@@ -51,6 +48,10 @@ type Monitor struct {
 	cfg  Config
 	deps Deps
 
+	// Only Run uses these.
+	round int
+	peers []*peer
+
 	mu          sync.Mutex
 	unreachable []storage.BrokerID          // replaced, never modified
 	relayed     map[storage.BrokerID]Report // likewise
@@ -69,7 +70,11 @@ func NewMonitor(cfg Config, deps Deps) *Monitor {
 
 // Report returns this broker's observations. The caller must not modify them.
 func (m *Monitor) Report() Report {
-	report := Report{DiskStalled: m.deps.DiskDelay() > m.cfg.Interval, SegmentsBehind: m.deps.SegmentsBehind()}
+	hung := m.DiskHung()
+	report := Report{
+		DiskStalled: hung || m.deps.DiskDelay() > m.cfg.Interval, DiskHung: hung,
+		SegmentsBehind: m.deps.SegmentsBehind(),
+	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	report.Unreachable, report.Relayed = m.unreachable, m.relayed
@@ -87,7 +92,7 @@ func (m *Monitor) SegmentsBehind() int {
 
 // DiskHung reports whether a local disk has stalled for long enough to degrade
 // this broker, even if no other broker can take over.
-func (m *Monitor) DiskHung() bool { return m.deps.DiskDelay() > confirmRounds*m.cfg.Interval }
+func (m *Monitor) DiskHung() bool { return m.deps.DiskDelay() > confirmSweeps*m.cfg.Interval }
 
 // Reason returns why a broker is degraded, or "" if it is not.
 func (m *Monitor) Reason(id storage.BrokerID) string {
@@ -114,9 +119,9 @@ func (m *Monitor) WhileHealthy() context.Context {
 // Run probes until ctx ends.
 func (m *Monitor) Run(ctx context.Context) {
 	for ctx.Err() == nil {
-		peers := m.deps.Peers()
-		round, cancel := context.WithTimeout(ctx, m.cfg.Interval*time.Duration(1+len(peers)/peersPerInterval))
-		for id, reason := range m.updateVerdicts(m.collectReports(round, peers)) {
+		round, cancel := context.WithTimeout(ctx, m.cfg.Interval)
+		responses := m.probePeers(round)
+		for id, reason := range m.updateVerdicts(m.collectReports(responses)) {
 			if reason == "" {
 				m.deps.Logger.InfoContext(ctx, "broker is no longer degraded", "broker", id.String())
 			} else {
@@ -128,31 +133,48 @@ func (m *Monitor) Run(ctx context.Context) {
 	}
 }
 
-// collectReports probes all peers at once, and adds this broker's own report.
-func (m *Monitor) collectReports(ctx context.Context, peers []storage.BrokerID) map[storage.BrokerID]Report {
-	responses := make([]Report, len(peers))
-	errs := make([]error, len(peers))
+// probePeers makes the probes of one round concurrently, and returns their responses.
+func (m *Monitor) probePeers(ctx context.Context) (responses []Report) {
+	m.round++
+	m.peers = orderPeers(m.cfg.Self, m.deps.Peers(), m.peers)
+	targets := chooseTargets(m.peers)
+	responses = make([]Report, len(targets))
 	var probes each.Group
-	for i, id := range peers {
-		probes.Go(func() { responses[i], errs[i] = m.deps.Probe(ctx, id) })
+	for i, p := range targets {
+		probes.Go(func() {
+			response, err := m.deps.Probe(ctx, p.id)
+			responses[i] = response
+			response.Relayed = nil // it is used in this round only
+			p.round, p.report, p.failed = m.round, response, err != nil
+		})
 	}
 	probes.Wait()
+	for _, p := range m.peers {
+		p.isAccused = slices.ContainsFunc(responses, func(r Report) bool { return r.Relayed[p.id].DiskStalled })
+	}
+	return responses
+}
+
+// collectReports returns the last report of each live broker, including this one. responses are
+// those of this round.
+func (m *Monitor) collectReports(responses []Report) map[storage.BrokerID]Report {
 	reports, relayed := map[storage.BrokerID]Report{}, map[storage.BrokerID]Report{}
 	var unreachable []storage.BrokerID
 	behind := 0
-	for i, id := range peers {
-		report := Report{DiskStalled: responses[i].DiskStalled, Unreachable: responses[i].Unreachable}
+	for _, p := range m.peers {
+		last := p.report
+		report := Report{DiskStalled: last.DiskStalled, DiskHung: last.DiskHung, Unreachable: last.Unreachable}
 		if report.hasFault() {
-			relayed[id] = report
-		} else if errs[i] != nil {
-			report = findRelayed(id, responses)
+			relayed[p.id] = report
+		} else if p.failed {
+			report = findRelayed(p.id, responses)
 		}
-		if !m.deps.Absent(id) {
-			reports[id] = report
-			behind += responses[i].SegmentsBehind
+		if !m.deps.Absent(p.id) {
+			reports[p.id] = report
+			behind += last.SegmentsBehind
 		}
-		if errs[i] != nil {
-			unreachable = append(unreachable, id)
+		if p.failed {
+			unreachable = append(unreachable, p.id)
 		}
 	}
 	m.mu.Lock()
@@ -170,8 +192,8 @@ func (m *Monitor) updateVerdicts(reports map[storage.BrokerID]Report) map[storag
 	changed := map[storage.BrokerID]string{}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	for id := range reports {
-		next[id] = m.verdicts[id].applyDiagnosis(diagnosis[id])
+	for id, report := range reports {
+		next[id] = m.verdicts[id].applyDiagnosis(diagnosis[id], report.DiskHung, countSweepRounds(len(m.peers)))
 		if next[id].reason != m.verdicts[id].reason {
 			changed[id] = next[id].reason
 		}

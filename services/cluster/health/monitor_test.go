@@ -23,20 +23,33 @@ type (
 type fault struct {
 	hung    ids
 	full    storage.BrokerID
-	dropped []link // calls time out
-	refused []link // calls fail at once
-	absent  []link // the caller counts the callee as down
+	hungAt  time.Time // when those disks hung; the default is long ago
+	dropped []link    // calls time out
+	refused []link    // calls fail at once
+	absent  []link    // the caller counts the callee as down
 }
 
 // startMonitors runs brokers 1 to 3 with staggered rounds, in virtual time.
 func startMonitors(t *testing.T, current *atomic.Pointer[fault]) map[storage.BrokerID]*Monitor {
+	return startCluster(t, 3, current, new(atomic.Int64))
+}
+
+// startCluster is startMonitors for any number of brokers. It also counts their probes.
+func startCluster(
+	t *testing.T, size storage.BrokerID, current *atomic.Pointer[fault], probes *atomic.Int64,
+) map[storage.BrokerID]*Monitor {
 	monitors := map[storage.BrokerID]*Monitor{}
-	for self := storage.BrokerID(1); self <= 3; self++ {
+	for self := storage.BrokerID(1); self <= size; self++ {
+		var peers ids
+		for i := range size - 1 {
+			peers = append(peers, (self+i)%size+1)
+		}
 		monitors[self] = NewMonitor(Config{Self: self, Interval: time.Second}, Deps{
 			Logger: slog.New(slog.DiscardHandler),
-			Peers:  func() ids { return ids{self%3 + 1, (self+1)%3 + 1} },
+			Peers:  func() ids { return peers },
 			Absent: func(id storage.BrokerID) bool { return slices.Contains(current.Load().absent, link{self, id}) },
 			Probe: func(ctx context.Context, to storage.BrokerID) (Report, error) {
+				probes.Add(1)
 				switch f := current.Load(); {
 				case slices.Contains(f.dropped, link{self, to}):
 					<-ctx.Done()
@@ -49,8 +62,8 @@ func startMonitors(t *testing.T, current *atomic.Pointer[fault]) map[storage.Bro
 			SegmentsBehind: func() int { return int(self) },
 			ReadOnly:       func(id storage.BrokerID) bool { return current.Load().full == id },
 			DiskDelay: func() time.Duration {
-				if slices.Contains(current.Load().hung, self) {
-					return time.Hour
+				if f := current.Load(); slices.Contains(f.hung, self) {
+					return time.Since(f.hungAt)
 				}
 				return 0
 			},
@@ -60,7 +73,7 @@ func startMonitors(t *testing.T, current *atomic.Pointer[fault]) map[storage.Bro
 	t.Cleanup(running.Wait)
 	for _, m := range monitors {
 		running.Go(func() { m.Run(t.Context()) })
-		<-time.After(300 * time.Millisecond)
+		<-time.After(900 * time.Millisecond / time.Duration(size))
 	}
 	return monitors
 }
@@ -193,4 +206,74 @@ func expectAgreement(t *testing.T, f *fault) {
 		}
 		current.Store(&fault{})
 	}
+}
+
+// expectDegraded requires that every broker regards just these as degraded.
+func expectDegraded(t *testing.T, when string, monitors map[storage.BrokerID]*Monitor, want ...storage.BrokerID) {
+	t.Helper()
+	for at, m := range monitors {
+		for id := range monitors {
+			if reason := m.Reason(id); (reason != "") != slices.Contains(want, id) {
+				t.Fatalf("%s: broker %d says %q of %d, want %v degraded", when, at, reason, id, want)
+			}
+		}
+	}
+}
+
+func TestLargeClusterFindsAHungDiskAsSoonAsASmallOne(t *testing.T) {
+	inv.Covers(t, "INV-R17")
+	synctest.Test(t, func(t *testing.T) {
+		const size = 100
+		var current atomic.Pointer[fault]
+		var probes atomic.Int64
+		current.Store(&fault{})
+		monitors := startCluster(t, size, &current, &probes)
+
+		current.Store(&fault{hung: ids{7}, hungAt: time.Now()})
+		<-time.After((confirmSweeps - 1) * time.Second)
+		current.Store(&fault{})
+		for range 10 {
+			expectDegraded(t, "after a short stall", monitors)
+			<-time.After(time.Second)
+		}
+
+		probes.Store(0)
+		current.Store(&fault{hung: ids{7}, hungAt: time.Now()})
+		<-time.After((confirmSweeps+1)*time.Second + time.Millisecond)
+		expectDegraded(t, "with a hung disk", monitors, 7)
+		if got, want := probes.Load(), int64(size*(fanOut+1)*(confirmSweeps+2)); got > want {
+			t.Errorf("got %d probes, want at most %d", got, want)
+		}
+	})
+}
+
+func TestLargeClusterFindsEveryCutLink(t *testing.T) {
+	inv.Covers(t, "INV-R17")
+	synctest.Test(t, func(t *testing.T) {
+		const size, sweep = 40, 3 * time.Second
+		var current atomic.Pointer[fault]
+		current.Store(&fault{})
+		monitors := startCluster(t, size, &current, new(atomic.Int64))
+
+		// One failed probe stays in the reports for a whole sweep.
+		current.Store(&fault{refused: []link{{1, 2}}})
+		<-time.After(sweep)
+		current.Store(&fault{})
+		for range 12 {
+			expectDegraded(t, "after one failed probe", monitors)
+			<-time.After(time.Second)
+		}
+
+		// Broker 1 has a cut link to every second broker, and one more link is cut in one direction.
+		cuts := []link{{3, 39}}
+		for id := storage.BrokerID(2); id <= size; id += 2 {
+			cuts = append(cuts, link{1, id}, link{id, 1})
+		}
+		current.Store(&fault{dropped: cuts})
+		<-time.After((confirmSweeps + 2) * sweep)
+		expectDegraded(t, "with cut links", monitors, 1, 39)
+		current.Store(&fault{})
+		<-time.After((clearSweeps + 2) * sweep)
+		expectDegraded(t, "after the cuts", monitors)
+	})
 }

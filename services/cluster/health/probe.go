@@ -53,7 +53,9 @@ func (m *Monitor) Probe(context.Context, *intrav1.ProbeRequest) (*intrav1.ProbeR
 }
 
 func encodeReport(report Report) *intrav1.ProbeResponse {
-	res := &intrav1.ProbeResponse{DiskStalled: report.DiskStalled, SegmentsBehind: uint32(report.SegmentsBehind)}
+	res := &intrav1.ProbeResponse{
+		DiskStalled: report.DiskStalled, DiskHung: report.DiskHung, SegmentsBehind: uint32(report.SegmentsBehind),
+	}
 	for _, peer := range report.Unreachable {
 		res.Unreachable = append(res.Unreachable, uint64(peer))
 	}
@@ -66,7 +68,9 @@ func encodeReport(report Report) *intrav1.ProbeResponse {
 }
 
 func decodeReport(res *intrav1.ProbeResponse) Report {
-	report := Report{DiskStalled: res.GetDiskStalled(), SegmentsBehind: int(res.GetSegmentsBehind())}
+	report := Report{
+		DiskStalled: res.GetDiskStalled(), DiskHung: res.GetDiskHung(), SegmentsBehind: int(res.GetSegmentsBehind()),
+	}
 	for _, peer := range res.GetUnreachable() {
 		report.Unreachable = append(report.Unreachable, storage.BrokerID(peer))
 	}

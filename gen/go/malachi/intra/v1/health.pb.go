@@ -69,7 +69,10 @@ type ProbeResponse struct {
 	// The responses to its last probes that report a fault, by broker. They relay nothing themselves.
 	Relayed map[uint64]*ProbeResponse `protobuf:"bytes,4,rep,name=relayed,proto3" json:"relayed,omitempty" protobuf_key:"fixed64,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// Unset before the first measurement, and by version 0.5.0 and earlier.
-	Space         *DiskSpace `protobuf:"bytes,5,opt,name=space,proto3" json:"space,omitempty"`
+	Space *DiskSpace `protobuf:"bytes,5,opt,name=space,proto3" json:"space,omitempty"`
+	// The write has been overdue for long enough to degrade the broker. Version 0.7.0 and earlier
+	// never set it.
+	DiskHung      bool `protobuf:"varint,6,opt,name=disk_hung,json=diskHung,proto3" json:"disk_hung,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -137,6 +140,13 @@ func (x *ProbeResponse) GetSpace() *DiskSpace {
 		return x.Space
 	}
 	return nil
+}
+
+func (x *ProbeResponse) GetDiskHung() bool {
+	if x != nil {
+		return x.DiskHung
+	}
+	return false
 }
 
 // The last measurement of a broker's data disk.
@@ -233,13 +243,14 @@ var File_malachi_internal_v1_health_proto protoreflect.FileDescriptor
 const file_malachi_internal_v1_health_proto_rawDesc = "" +
 	"\n" +
 	" malachi/internal/v1/health.proto\x12\x13malachi.internal.v1\"\x0e\n" +
-	"\fProbeRequest\"\xde\x02\n" +
+	"\fProbeRequest\"\xfb\x02\n" +
 	"\rProbeResponse\x12!\n" +
 	"\fdisk_stalled\x18\x01 \x01(\bR\vdiskStalled\x12 \n" +
 	"\vunreachable\x18\x02 \x03(\x06R\vunreachable\x12'\n" +
 	"\x0fsegments_behind\x18\x03 \x01(\rR\x0esegmentsBehind\x12I\n" +
 	"\arelayed\x18\x04 \x03(\v2/.malachi.internal.v1.ProbeResponse.RelayedEntryR\arelayed\x124\n" +
-	"\x05space\x18\x05 \x01(\v2\x1e.malachi.internal.v1.DiskSpaceR\x05space\x1a^\n" +
+	"\x05space\x18\x05 \x01(\v2\x1e.malachi.internal.v1.DiskSpaceR\x05space\x12\x1b\n" +
+	"\tdisk_hung\x18\x06 \x01(\bR\bdiskHung\x1a^\n" +
 	"\fRelayedEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x06R\x03key\x128\n" +
 	"\x05value\x18\x02 \x01(\v2\".malachi.internal.v1.ProbeResponseR\x05value:\x028\x01\"\xe2\x01\n" +
