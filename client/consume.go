@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"iter"
 	"maps"
+	"math/rand/v2"
 	"sync/atomic"
 	"time"
 
@@ -108,7 +109,8 @@ type Consumer struct {
 	upTo  storage.Offset
 	open  bool // slice and upTo are valid
 
-	hasDefaultSize bool // the application has not limited the pages
+	hasDefaultSize bool   // the application has not limited the pages
+	hintSeed       uint32 // random, so that consumers get different brokers
 
 	// Concurrent fetches share these.
 	preferred atomic.Pointer[server]    // tried first, may be nil
@@ -164,7 +166,7 @@ func (c *Client) Consume(topicName string, cfg ConsumeConfig) (*Consumer, error)
 	cfg.ExitAtEnd = cfg.ExitAtEnd || cfg.Until != Start{}
 	reader := &Consumer{
 		client: c, topic: topicName, cfg: cfg, filter: compiled, encoding: malachiv1.Encoding_RAW,
-		start: start, cursor: cursor, done: done, hasDefaultSize: hasDefaultSize,
+		start: start, cursor: cursor, done: done, hasDefaultSize: hasDefaultSize, hintSeed: rand.Uint32(),
 	}
 	reader.applyDecode()
 	return reader, nil
@@ -356,6 +358,7 @@ func (c *Consumer) fetchPage(ctx context.Context, cursor string, large bool) pag
 		WantAtTail:   c.cfg.ExitAtEnd,
 		End:          c.end,
 		Decode:       c.decodes(),
+		HintSeed:     c.hintSeed,
 	}
 	req.MaxRecords, req.MaxBytes = c.choosePageSize(large)
 	if c.cfg.ExitAtEnd {

@@ -30,8 +30,9 @@ type Options struct {
 	// EnterRange, if not nil, is called before the batches of a range are passed to the sink.
 	EnterRange func(*metadata.Topic, *metadata.Range)
 
-	records  int  // the most that the sink takes, or 0 if that is unknown
-	isStream bool // the page is one of many in the same call
+	records  int    // the most that the sink takes, or 0 if that is unknown
+	isStream bool   // the page is one of many in the same call
+	hintSeed uint32 // see serving.Consumer
 }
 
 // Sink takes the batches of one page, in the form of any protocol.

@@ -16,6 +16,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/frontier"
 	"github.com/malachilog/malachi/internal/core/partition"
+	"github.com/malachilog/malachi/internal/core/serving"
 	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/internal/schema"
@@ -201,6 +202,7 @@ func (s *Service) parseRequest(ctx context.Context, req *v1.FetchRequest) (r req
 	r.Wait = admission.From(ctx).LimitWait(time.Duration(wait) * time.Millisecond)
 	r.encoding = resolveEncoding(ctx, req.GetEncoding())
 	r.FailOnGap, r.WantTail = req.GetFailOnGap(), req.GetWantAtTail()
+	r.hintSeed = req.GetHintSeed()
 	r.batchVersion, r.decode = max(1, req.GetBatchVersion()), req.GetDecode()
 	if r.Filter, err = parseFilter(req.GetFilter()); err != nil {
 		return r, err
@@ -472,7 +474,7 @@ func (s *Service) watchSegments(w *watches, t *metadata.Topic, f *frontier.Front
 // finishPage completes the result, and reports the page to the metrics.
 func (s *Service) finishPage(t *metadata.Topic, f *frontier.Frontier, b *pageBuilder) {
 	if b.ticket.Zone() == "" { // the primary may be in another zone
-		b.result.Server = s.preferredServer(t, b.selectPositions(t, f))
+		b.result.Server = s.preferredServer(t, f, b)
 	}
 	if s.deps.Observe != nil && !b.opts.Part.Uncounted {
 		s.deps.Observe(t.UID, b.records, b.bytes, time.Since(b.began), nil)
@@ -500,24 +502,25 @@ func (s *Service) emptyPage(
 	return nil
 }
 
-// preferredServer returns the base URL of the broker that is primary for the most of f's ranges, or
-// "" if none has more than this one.
-func (s *Service) preferredServer(t *metadata.Topic, f *frontier.Frontier) string {
+// preferredServer returns the base URL of the broker that should serve the consumer, or "" if that
+// is this one or any will do.
+func (s *Service) preferredServer(t *metadata.Topic, f *frontier.Frontier, b *pageBuilder) string {
 	if s.deps.API == nil {
 		return ""
 	}
-	best, ranges := s.deps.Self, map[storage.BrokerID]int{}
-	for _, p := range f.Positions {
-		if r := t.Range(p.Range); r != nil && r.Open != nil {
-			ranges[r.Open.Primary()]++
+	var best storage.BrokerID
+	if choose := b.opts.Part.ChooseServer; choose != nil {
+		best = choose(t)
+	} else {
+		consumer := serving.Consumer{Seed: uint64(b.opts.hintSeed)}
+		for _, p := range b.selectPositions(t, f).Positions {
+			if r := t.Range(p.Range); r != nil && r.Open != nil {
+				consumer.Ranges = append(consumer.Ranges, serving.Range{ID: r.ID, Primary: r.Open.Primary()})
+			}
 		}
+		best = consumer.Choose()
 	}
-	for id, n := range ranges {
-		if n > ranges[best] || (n == ranges[best] && best != s.deps.Self && id < best) {
-			best = id
-		}
-	}
-	if best == s.deps.Self {
+	if best == 0 || best == s.deps.Self {
 		return ""
 	}
 	return s.deps.API(best)

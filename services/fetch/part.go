@@ -9,6 +9,7 @@ import (
 	"github.com/malachilog/malachi/internal/core/frontier"
 	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 )
 
@@ -20,6 +21,8 @@ type Part struct {
 	Changed func() bool
 	// Cursor encodes a frontier as the cursor of a page with so many records.
 	Cursor func(f frontier.Frontier, records int) (string, error)
+	// ChooseServer, if not nil, returns the broker that should serve the next page, or 0 for any.
+	ChooseServer func(*metadata.Topic) storage.BrokerID
 	// Shared gives each range with a local backlog a share of the page.
 	Shared bool
 	// End, if not nil, is where reading stops.

@@ -142,7 +142,7 @@ func (s *Service) servePoll(ctx context.Context, req *v1.PollRequest, page *v1.F
 		}
 		page.MaxRecords = int32(m.pace.ChoosePageSize(m.group, m.id))
 	}
-	part := fetch.Part{End: end, Shared: isSlow || req.GetShareRanges()}
+	part := fetch.Part{End: end, Shared: isSlow || req.GetShareRanges(), ChooseServer: m.chooseServer}
 	return s.readPage(ctx, m, &plan, page, part, crowded)
 }
 

@@ -166,6 +166,27 @@ def test_a_consumer_fetches_ahead_without_moving_its_cursor(serve: Serve) -> Non
 
 
 @pytest.mark.parametrize("reachable", [True, False])
+def test_a_consumer_follows_its_pages_only_to_a_broker_that_responds(serve: Serve, reachable: bool) -> None:
+    seeds: set[int] = set()
+
+    def handle(call: Call) -> Message[Any]:
+        if call.method != "Fetch":
+            return GetCursorResponse(cursor="c", servers=[other.url]) if call.method == "GetCursor" else GetRoutesResponse()
+        seeds.add(FetchRequest.from_binary(call.body).hint_seed)
+        return FetchResponse(cursor="c", server=other.url, records=[FetchedRecord()])
+
+    other = serve(handle if reachable else lambda _: Refusal("unavailable"))
+    with Client(serve(handle).url) as client:
+        for _ in range(2):
+            for _ in zip(range(4), Consumer(client, "t"), strict=False):
+                for thread in threading.enumerate():
+                    if thread.name == "malachi-probe":
+                        thread.join()
+    assert any(call.method == "Fetch" for call in other.calls) == reachable
+    assert len(seeds) == 2
+
+
+@pytest.mark.parametrize("reachable", [True, False])
 def test_a_member_follows_its_pages_only_to_a_broker_that_responds(serve: Serve, reachable: bool) -> None:
     def handle(call: Call) -> Message[Any]:
         if call.method != "Poll":

@@ -50,7 +50,7 @@ export interface ClientOptions {
 /** The forms in which a client accepts {@link ClientOptions}. */
 export type ClientInput = Omit<ClientOptions, "servers"> & { servers: Servers };
 
-/** The broker that a group member's calls use while it works. */
+/** The broker that a consumer's calls use while it works. */
 export interface Affinity {
   broker?: Broker;
   moving?: boolean;
@@ -208,7 +208,7 @@ export class Connection {
   }
 
   /**
-   * Moves a member to a known broker, or to a random one, so that a group's reads are spread. It is
+   * Moves a consumer to a known broker, or to a random one, so that reads are spread. It is
    * probed in the background first, so an unreachable address delays no call. A zone overrides it.
    */
   move(affinity: Affinity, server: string | undefined, signal: AbortSignal): void {

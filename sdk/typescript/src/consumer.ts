@@ -2,7 +2,7 @@ import { create } from "@bufbuild/protobuf";
 import { timestampFromMs } from "@bufbuild/protobuf/wkt";
 import { Code } from "@connectrpc/connect";
 import { checkName, toMilliseconds } from "./arguments.js";
-import { type BaseClient, type CallOptions, type Connection, connectionOf } from "./connection.js";
+import { type Affinity, type BaseClient, type CallOptions, type Connection, connectionOf } from "./connection.js";
 import { hasRecords, withEncodedRecords } from "./decoder.js";
 import { invalid, MalachiError } from "./errors.js";
 import { type Filter, Matcher } from "./filter.js";
@@ -51,6 +51,8 @@ export class Consumer implements AsyncIterable<ConsumerRecord> {
   readonly #start: StartPosition;
   readonly #matcher: Matcher | undefined;
   readonly #fetchMethod = withEncodedRecords(FetchService.method.fetch);
+  readonly #affinity: Affinity = {};
+  readonly #hintSeed = Math.floor(Math.random() * 2 ** 32);
   #cursor: string;
   #ready: Promise<void> | undefined;
 
@@ -102,6 +104,7 @@ export class Consumer implements AsyncIterable<ConsumerRecord> {
       for (let ahead: Promise<FetchResponse | undefined> | undefined; ;) {
         const page = await this.#fetch(this.#cursor, end, ahead);
         const last = exitAtEnd && page.atTail && !hasRecords(page);
+        if (page.server) this.#connection.move(this.#affinity, page.server, fetching.signal);
         // The next page arrives while the loop works on this one. It gets a single attempt, so that
         // a slow loop does not use up the time for retries.
         if (!last)
@@ -148,9 +151,11 @@ export class Consumer implements AsyncIterable<ConsumerRecord> {
     const { maxRecords = 0, maxBytes = 0, failOnGap = false, decode = false } = this.#options;
     const waitMs = end ? 0 : pollWaitMs;
     const position = { topic: this.#topic, cursor, end, wantAtTail: end !== "", filter: this.#matcher?.message };
-    const request = { ...position, maxRecords, maxBytes, failOnGap, decode, waitMs, encoding: Encoding.DATA };
+    const fields = { maxRecords, maxBytes, failOnGap, decode, waitMs, encoding: Encoding.DATA };
+    const request = { ...position, ...fields, hintSeed: this.#hintSeed };
     const attemptMs = this.#connection.requestTimeoutMs + waitMs;
-    return (await this.#connection.unary(this.#fetchMethod, request, { ...options, attemptMs })).message;
+    const call = { ...options, attemptMs, affinity: this.#affinity };
+    return (await this.#connection.unary(this.#fetchMethod, request, call)).message;
   }
 }
 

@@ -1,9 +1,10 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { setImmediate } from "node:timers/promises";
+import { FetchResponseSchema, GetCursorResponseSchema } from "../src/gen/malachi/v1/fetch_pb.js";
 import { GroupService, PollResponseSchema } from "../src/gen/malachi/v1/group_pb.js";
 import { GetRoutesResponseSchema, ProduceResponseSchema } from "../src/gen/malachi/v1/produce_pb.js";
-import { Client, GroupConsumer, Producer, ProduceService, Reason } from "../src/index.js";
+import { Client, Consumer, GroupConsumer, Producer, ProduceService, Reason } from "../src/index.js";
 import { fakeFetch, reply } from "./fake.js";
 
 const servers = ["https://far"];
@@ -67,6 +68,22 @@ test("a member follows its pages to another broker, but only if that responds", 
     const member = new GroupConsumer(new Client({ servers, fetch }), "t", "g");
     await member.handle(() => undefined);
     const used = new Set(fetch.calls.filter(({ method }) => method === "Poll").map(({ host }) => host));
+    assert.deepEqual([...used], reachable ? ["far", "other"] : ["far"]);
+  }
+});
+
+test("a consumer follows its pages to another broker, but only if that responds", async () => {
+  for (const reachable of [true, false]) {
+    const fetch = fakeFetch(async ({ host, method }) => {
+      await setImmediate();
+      if (host === "other" && !reachable) throw new TypeError("fetch failed");
+      if (method === "Fetch") return reply(FetchResponseSchema, { cursor: "c", server: "https://other", records: [{}] });
+      return reply(GetCursorResponseSchema, method === "GetCursor" ? { cursor: "c", servers: ["https://other"] } : {});
+    });
+    const pages = new Consumer(new Client({ servers, fetch }), "t").pages();
+    for (let i = 0; i < 6; i++) await pages.next();
+    await pages.return();
+    const used = new Set(fetch.calls.filter(({ method }) => method === "Fetch").map(({ host }) => host));
     assert.deepEqual([...used], reachable ? ["far", "other"] : ["far"]);
   }
 });

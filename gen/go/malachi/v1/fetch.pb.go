@@ -334,7 +334,11 @@ type FetchRequest struct {
 	// Return a key cursor, whose size does not depend on the number of ranges of an elastic topic. It
 	// needs `filter.key`, and fails with INVALID_CURSOR in a read without that key. A read from a key
 	// cursor always returns one. Below feature level 22, the cursor is an ordinary one.
-	KeyCursor     bool `protobuf:"varint,14,opt,name=key_cursor,json=keyCursor,proto3" json:"key_cursor,omitempty"`
+	KeyCursor bool `protobuf:"varint,14,opt,name=key_cursor,json=keyCursor,proto3" json:"key_cursor,omitempty"`
+	// A random number that a consumer keeps. It selects the range whose primary the response's `server`
+	// names, so that the consumers of a topic spread over the brokers. In JSON, brokers before 0.8.0
+	// refuse it.
+	HintSeed      uint32 `protobuf:"varint,15,opt,name=hint_seed,json=hintSeed,proto3" json:"hint_seed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -467,6 +471,13 @@ func (x *FetchRequest) GetKeyCursor() bool {
 	return false
 }
 
+func (x *FetchRequest) GetHintSeed() uint32 {
+	if x != nil {
+		return x.HintSeed
+	}
+	return 0
+}
+
 type FetchResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Ordered per key. There is no order between keys.
@@ -480,7 +491,7 @@ type FetchResponse struct {
 	// Whether the cursor has reached the end of all acknowledged records, or `end`. Set only if
 	// requested and known.
 	AtTail *bool `protobuf:"varint,5,opt,name=at_tail,json=atTail,proto3,oneof" json:"at_tail,omitempty"`
-	// Routing hint: base URL of the primary of most ranges read, if it is another broker.
+	// Routing hint: base URL of the primary of one of the ranges read, if it is another broker.
 	Server string `protobuf:"bytes,6,opt,name=server,proto3" json:"server,omitempty"`
 	// Only from Poll: where `records` are stored, in the same order. A group member needs this to
 	// commit part of a page. Older brokers omit it.
@@ -1837,7 +1848,7 @@ const file_malachi_v1_fetch_proto_rawDesc = "" +
 	"time_until\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\ttimeUntil\x12#\n" +
 	"\runescape_json\x18\a \x01(\bR\funescapeJson\x124\n" +
 	"\vdecoded_key\x18\b \x01(\v2\x13.malachi.v1.PayloadR\n" +
-	"decodedKey\"\xd2\x03\n" +
+	"decodedKey\"\xef\x03\n" +
 	"\fFetchRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n" +
 	"\x06cursor\x18\x02 \x01(\tR\x06cursor\x12/\n" +
@@ -1856,7 +1867,8 @@ const file_malachi_v1_fetch_proto_rawDesc = "" +
 	"\rbatch_version\x18\f \x01(\rR\fbatchVersion\x12\x16\n" +
 	"\x06decode\x18\r \x01(\bR\x06decode\x12\x1d\n" +
 	"\n" +
-	"key_cursor\x18\x0e \x01(\bR\tkeyCursor\"\x93\x03\n" +
+	"key_cursor\x18\x0e \x01(\bR\tkeyCursor\x12\x1b\n" +
+	"\thint_seed\x18\x0f \x01(\rR\bhintSeed\"\x93\x03\n" +
 	"\rFetchResponse\x123\n" +
 	"\arecords\x18\x01 \x03(\v2\x19.malachi.v1.FetchedRecordR\arecords\x12.\n" +
 	"\abatches\x18\x02 \x03(\v2\x14.malachi.v1.RawBatchR\abatches\x12\x16\n" +

@@ -29,7 +29,7 @@ class Broker:
 
 @dataclass
 class Affinity:
-    """The broker that a group member's calls use while it works."""
+    """The broker that a consumer's calls use while it works."""
 
     broker: Broker | None = None
     moving: bool = False

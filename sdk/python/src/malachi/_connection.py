@@ -151,8 +151,8 @@ class Connection:
         """Move to the next broker, after a failure inside a successful response."""
         self._brokers.fail_over(self._brokers.current)
 
-    def move(self, affinity: Affinity, server: str | None, cancel: Cancel) -> None:
-        """Move a member to a known broker, or to a random one, so that a group's reads are spread.
+    def move(self, affinity: Affinity, server: str | None, cancel: Cancel | None) -> None:
+        """Move a consumer to a known broker, or to a random one, so that reads are spread.
 
         It is probed in the background first, so an unreachable address delays no call. A zone
         overrides this.
@@ -165,7 +165,7 @@ class Connection:
                 await self._probe(to, self.request_timeout / 2, cancel)
                 affinity.broker = to
             except MalachiError:
-                if not cancel.is_set():
+                if not (cancel and cancel.is_set()):
                     to.failed_at = time.monotonic()
             finally:
                 affinity.moving = False

@@ -2,6 +2,7 @@
 
 import copy
 import itertools
+import secrets
 import time
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, Iterator
 from dataclasses import dataclass
@@ -14,6 +15,7 @@ from protobuf.wkt import Timestamp
 
 from ._ahead import Ahead
 from ._base import AsyncClientBase, BaseClient, SyncClientBase, connection_of
+from ._brokers import Affinity
 from ._connection import method
 from ._errors import MalachiError, check_callbacks, check_count, check_type, invalid
 from ._fetch import get_cursor, open_page, suggests_backlog
@@ -119,6 +121,7 @@ class BaseConsumer:
         self._on_gap = on_gap
         self._cancel = cancel
         self._ahead: dict[str, Ahead[FetchResponse]] = {}  # at most one, by its cursor
+        self._affinity = Affinity()
         self._request = FetchRequest(
             topic=topic,
             filter=filter._wire if filter else None,
@@ -129,6 +132,7 @@ class BaseConsumer:
             decode=decode,
             want_at_tail=exit_at_end,
             wait_ms=0 if exit_at_end else POLL_WAIT_MS,
+            hint_seed=secrets.randbits(32),  # applications often seed `random` alike in every process
         )
 
     async def _position(self) -> None:
@@ -150,6 +154,8 @@ class BaseConsumer:
             self.cursor = finished.cursor
         while True:
             page = await self._fetch()
+            if page.server:
+                self._connection.move(self._affinity, page.server, self._cancel)
             records = await open_page(self._connection.runtime, page, self._on_gap, self._request.decode, self._filter)
             if suggests_backlog(records, self._request.max_records, self._request.max_bytes):
                 await self._fetch_ahead(page.cursor)
@@ -164,7 +170,10 @@ class BaseConsumer:
         """Make one attempt without a wait, so that it soon ends even if the loop is abandoned."""
         connection, request = self._connection, copy.copy(self._request)
         request.cursor, request.wait_ms = cursor, 0
-        self._ahead = {cursor: Ahead(connection.runtime, lambda _: connection.call(_FETCH, request, retry_timeout=0))}
+        ahead = Ahead(
+            connection.runtime, lambda _: connection.call(_FETCH, request, retry_timeout=0, affinity=self._affinity)
+        )
+        self._ahead = {cursor: ahead}
         await connection.runtime.share()  # sends it, even if the loop's body never waits
 
     async def _fetch(self) -> FetchResponse:
@@ -176,7 +185,9 @@ class BaseConsumer:
         timeout = self._connection.request_timeout + self._request.wait_ms / 1000
         deadline = time.monotonic() + self._connection.retry_timeout
         for failures in itertools.takewhile(lambda _: time.monotonic() < deadline, itertools.count(1)):
-            page = await self._connection.call(_FETCH, self._request, cancel=self._cancel, attempt_timeout=timeout)
+            page = await self._connection.call(
+                _FETCH, self._request, cancel=self._cancel, attempt_timeout=timeout, affinity=self._affinity
+            )
             if not self._exit_at_end or page.at_tail or page.cursor != self.cursor:
                 return page
             await self._connection.runtime.sleep(backoff(failures), self._cancel)
