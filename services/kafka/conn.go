@@ -67,9 +67,10 @@ type conn struct {
 	peer    string
 	idle    time.Duration // the longest wait for the next request; 0 before the first
 	overlap overlap
-	gaps    pipeline.Gaps // only the newest request uses them
-	library library       // by its own account
-	fetches *fetchSession // may be nil
+	gaps    pipeline.Gaps  // only the newest request uses them
+	moves   pipeline.Moves // likewise
+	library library        // by its own account
+	fetches *fetchSession  // may be nil
 	// listener is the name of the listener that accepted it.
 	listener string
 	// passedOver is a partition whose next record did not fit the last Fetch response, or zero.

@@ -233,6 +233,13 @@ func (f *fetchCall) readSlot(ctx context.Context, l *slot) *read {
 		r.response.Default()
 		r.response.Partition, r.response.HighWatermark = l.number, -1
 		l.read, f.reads = r, append(f.reads, r)
+		// A consumer with a zone reads in that zone, wherever the leader is.
+		if l.topic.Topic != nil && f.zone == "" {
+			if err := f.checkLeader(l.topic.Topic, l.number); err != nil {
+				r.err = err // it completes the response, so the slot is not read again
+				return r
+			}
+		}
 	}
 	if l.topic.Topic != nil {
 		f.ready -= f.countReady(r)

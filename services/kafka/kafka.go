@@ -3,7 +3,7 @@
 //   - conn.go frames and admits requests, and api.go dispatches them. Register adds an API.
 //   - lists.go bounds the lists of requests and responses.
 //   - sasl.go takes a connection's credential, which is checked again for each request.
-//   - metadata.go and nodes.go describe topics and brokers.
+//   - metadata.go and nodes.go describe topics and brokers. moves.go sends clients to a new leader.
 //   - portions.go reads a Produce request in portions, scanner.go decodes them, workspace.go
 //     converts their batches, and produce.go appends those. topicrules.go applies the topic's
 //     settings to them.

@@ -26,6 +26,9 @@ type library struct {
 	seesElastic bool
 	// overtakes: it sends to a partition's new leader while batches are in flight to the old one.
 	overtakes bool
+	// resendsInOrder: after a retryable error, its idempotent producer sends the same batches again,
+	// with the same sequences.
+	resendsInOrder bool
 	// produceTimeout, if not 0, is half the time in which it must have sent a request. It would
 	// otherwise send all of it again, and might never get further on a slow cluster.
 	produceTimeout time.Duration
@@ -46,6 +49,7 @@ func identifyLibrary(req *kmsg.ApiVersionsRequest) library {
 			readsAppendTime:     true,
 			adoptsTopicIDs:      true,
 			overtakes:           true,
+			resendsInOrder:      true,
 			showsInvalidRequest: true,
 		}
 	case strings.Contains(name+version, "rdkafka"), strings.HasPrefix(name, "confluent-kafka"):
@@ -54,10 +58,13 @@ func identifyLibrary(req *kmsg.ApiVersionsRequest) library {
 			usualCodecs:            records.AllCodecs,
 			readsAppendTime:        true,
 			adoptsTopicIDs:         true,
+			resendsInOrder:         true,
 			awaitsConsumerProtocol: true,
 		}
 	case name == "kgo": // franz-go
-		return library{codecs: records.AllCodecs, readsAppendTime: true, produceTimeout: 5 * time.Second}
+		return library{
+			codecs: records.AllCodecs, readsAppendTime: true, resendsInOrder: true, produceTimeout: 5 * time.Second,
+		}
 	case name == mirror.SoftwareName: // the copier of a mirror
 		return library{
 			codecs:          records.AllCodecs,

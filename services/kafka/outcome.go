@@ -18,7 +18,7 @@ const unknownRoute = "kafka/Unknown"
 // many causes, so an error that has a native reason is counted under that.
 func (c *Call) noteFailure(topic string, err error) {
 	switch code, hasCode := errors.AsType[*kerr.Error](err); {
-	case err == nil, errors.Is(err, errUnproven):
+	case err == nil, errors.Is(err, errUnproven), errors.Is(err, errMoved):
 	case code == kerr.MemberIDRequired, code == kerr.RebalanceInProgress, code == kerr.ConcurrentTransactions:
 		// These are normal steps of their protocols.
 	case errors.Is(err, ErrElastic):

@@ -350,6 +350,9 @@ func (p *produceCall) prepareWrites(ctx context.Context, topics []topicWrites) (
 					p.request.TransactionID == nil
 				w.err = cmp.Or(checkNumber(t, w.response.Partition), p.conn.checkSequence(w))
 			}
+			if w.err == nil && p.mayMove(w) {
+				w.err = p.checkLeader(t, w.response.Partition)
+			}
 		}
 		writes = append(writes, topic.writes...)
 	}

@@ -48,7 +48,7 @@ func (c *conn) checkSequence(w *write) error {
 func (c *Call) reportFailure(ctx context.Context, w *write) {
 	c.noteFailure(w.topic, w.err)
 	w.response.ErrorCode, w.response.ErrorMessage = c.Report(ctx, w.err)
-	if !errors.Is(w.err, errUnproven) {
+	if !errors.Is(w.err, errUnproven) && !errors.Is(w.err, errMoved) {
 		c.Warn(ctx, "a batch of a Kafka producer failed",
 			"topic", fmt.Sprintf("%.300s", access.Redact(w.topic)), "error", *w.response.ErrorMessage)
 	}
