@@ -9,6 +9,7 @@ import (
 	"net"
 	"time"
 
+	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
 	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/services/cluster/bootstrap"
@@ -186,6 +187,10 @@ func (b *Broker) openControlPlane(ctx context.Context) error {
 		SaveLevel:   b.saveFeatureLevel,
 		Impaired:    b.health.Impaired,
 		FenceTopic:  b.backEdges.fenceTopic,
+		Commits: func(id storage.BrokerID) (intrav1connect.CommitServiceClient, error) {
+			peer, err := b.net.peers.Client(id)
+			return intrav1connect.NewCommitServiceClient(peer), err
+		},
 	}
 	if b.net.usesMutualTLS() {
 		deps.TLS = b.net.source

@@ -273,6 +273,7 @@ func (n *network) servePeerServices(b *Broker) {
 		intrav1connect.RegisterGroupServiceHandler(s, bootstrap.RaftGroupServer{
 			Self: b.self, Replicas: b.cp.Reconciler,
 		})
+		intrav1connect.RegisterCommitServiceHandler(s, b.cp.ConsumerGroups)
 		intrav1connect.RegisterReplicaServiceHandler(s, replicas)
 		intrav1connect.RegisterTailServiceHandler(s, router.TailServer{
 			Local: b.replicas, CountBytes: b.store.CountLiveBytes,

@@ -9,6 +9,7 @@ import (
 	"net"
 	"time"
 
+	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
 	"github.com/malachilog/malachi/internal/core/placement"
 	"github.com/malachilog/malachi/internal/sizes"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -192,6 +193,9 @@ type Deps struct {
 	// Ask calls Reconciler.Numbers for this broker on all known peers, and waits up to timeout for
 	// each. It is optional.
 	Ask func(ctx context.Context, timeout time.Duration) (Assignment, error)
+	// Commits returns a client for ConsumerGroups.Gather on another broker. Default: only the
+	// commits that arrive at a shard's leader are gathered.
+	Commits func(storage.BrokerID) (intrav1connect.CommitServiceClient, error)
 	// KeepOmitted durably saves the state of a replica before it is replaced by a recovered one
 	// that lacks some of it. It is optional.
 	KeepOmitted func(Omitted) error

@@ -173,7 +173,11 @@ func (c *Core) applyRangeCommand(
 	var res metadata.Result
 	proposed := false
 	err := c.atOwner(ctx, name, func(r *vnodeReplica) (stale bool, err error) {
-		res, err = c.proposeVnode(ctx, r, cmd, rng)
+		if commit, wait := r.findWaitingCommit(cmd); wait > 0 {
+			res, err = c.gatherCommit(ctx, r, commit, wait)
+		} else {
+			res, err = c.proposeVnode(ctx, r, cmd, rng)
+		}
 		proposed = proposed || err == nil
 		return err == nil && split.IsStaleRoute(res), err
 	})

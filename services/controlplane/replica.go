@@ -6,7 +6,9 @@ import (
 	"io"
 	"slices"
 	"sync/atomic"
+	"time"
 
+	"github.com/malachilog/malachi/services/controlplane/gather"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/raft"
 	"github.com/malachilog/malachi/services/controlplane/root"
@@ -64,6 +66,9 @@ type vnodeReplica struct {
 	stale   atomic.Bool   // the last probe of its leader failed, and no read has succeeded since
 	settled atomic.Bool   // a read has succeeded since the start
 	leader  atomic.Uint64 // replica id; 0: none is known
+
+	committers gather.Committers
+	commits    gather.Batcher
 }
 
 func (r *vnodeReplica) create() raft.AdaptedMachine {
@@ -131,6 +136,9 @@ func (m *vnodeApplier) Apply(cmd []byte) (raft.Result, error) {
 		m.segments = append(m.segments, res.Segment.ID)
 	default:
 		m.segments = append(m.segments, res.Segment.ID, res.Next.ID)
+	}
+	if len(res.Committers) > 0 {
+		m.r.committers.Record(res.Committers, time.Now())
 	}
 	for _, id := range res.ChangedGroups() {
 		m.groups, m.groupTopics = append(m.groups, id.Key()), append(m.groupTopics, id.Topic)

@@ -34,6 +34,8 @@ type topic struct {
 	interval time.Duration
 	// members is the size of the topic's consumer group, which has the topic's name.
 	members int
+	// moreGroups is the number of further groups of that size.
+	moreGroups int
 	// readers is the number of consumers without a group. Each reads the whole topic.
 	readers int
 	// work is the time that a consumer takes for each record.
@@ -44,7 +46,7 @@ type topic struct {
 type load struct {
 	rig   *rig
 	topic topic
-	// sent, acked and delivered count records. Every reader and the group add to delivered.
+	// sent, acked and delivered count records. Every reader and every group adds to delivered.
 	sent, acked, delivered atomic.Int64
 
 	mu        sync.Mutex
@@ -78,6 +80,9 @@ func (r *rig) addTopic(spec topic) *load {
 		r.workers.Go(func() { l.produce(slice, send, rng) })
 	}
 	l.addMembers(spec.members)
+	for i := range spec.moreGroups * spec.members {
+		l.startConsumer(l.nameGroup(1+i/spec.members), func() {})
+	}
 	for range spec.readers {
 		l.startConsumer("", func() {})
 	}
@@ -218,6 +223,14 @@ func findKeys(slice, slices, count int) (keys [][]byte) {
 		}
 	}
 	return keys
+}
+
+// nameGroup returns the name of one of the topic's groups, counted from 0.
+func (l *load) nameGroup(index int) string {
+	if index == 0 {
+		return l.topic.name
+	}
+	return fmt.Sprint(l.topic.name, "-", index)
 }
 
 // addMembers adds members to the topic's group.

@@ -86,11 +86,22 @@ func (r *rig) watch(period time.Duration) meters {
 }
 
 // drive counts the bytes of one broker's segment files.
-type drive struct{ written, copied, read atomic.Int64 }
+type drive struct {
+	written, copied, read atomic.Int64
+	// hang, if not nil, blocks every sync of the broker's data disk until it is closed.
+	hang atomic.Pointer[chan struct{}]
+}
 
 func (r *rig) driveOf(broker string) *drive {
 	d, _ := r.drives.LoadOrStore(broker, &drive{})
 	return d.(*drive)
+}
+
+func (r *rig) wrapDisk(broker, point string, files vfs.FS) vfs.FS {
+	if strings.HasSuffix(point, "-raft") {
+		return files
+	}
+	return meteredFS{files, r.driveOf(broker)}
 }
 
 type meteredFS struct {
@@ -105,17 +116,27 @@ func (m meteredFS) OpenWrite(name string) (vfs.File, error) { return m.open(name
 func (m meteredFS) open(name string, open func(string) (vfs.File, error)) (vfs.File, error) {
 	f, err := open(name)
 	switch {
-	case err != nil || !strings.Contains(name, layout.SegmentsDir):
+	case err != nil:
 		return f, err
+	case !strings.Contains(name, layout.SegmentsDir):
+		return meteredFile{f, m.drive, new(atomic.Int64), new(atomic.Int64)}, nil
 	case strings.HasSuffix(name, layout.HealSuffix):
-		return meteredFile{f, &m.drive.copied, &m.drive.read}, nil
+		return meteredFile{f, m.drive, &m.drive.copied, &m.drive.read}, nil
 	}
-	return meteredFile{f, &m.drive.written, &m.drive.read}, nil
+	return meteredFile{f, m.drive, &m.drive.written, &m.drive.read}, nil
 }
 
 type meteredFile struct {
 	vfs.File
+	drive         *drive
 	written, read *atomic.Int64
+}
+
+func (f meteredFile) Sync() error {
+	if hang := f.drive.hang.Load(); hang != nil {
+		<-*hang
+	}
+	return f.File.Sync()
 }
 
 func (f meteredFile) WriteAt(b []byte, offset int64) (int, error) {

@@ -16,7 +16,6 @@ import (
 	"github.com/malachilog/malachi/e2e/testcluster"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/broker"
-	"github.com/malachilog/malachi/storage/vfs"
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
 
@@ -113,7 +112,7 @@ func (r *rig) startCluster() {
 	r.SetHardware(world.Hardware{
 		BucketLatency: 50 * time.Millisecond,
 		DiskBytes:     1 << 40,
-		WrapDisk:      func(name, _ string, files vfs.FS) vfs.FS { return meteredFS{files, r.driveOf(name)} },
+		WrapDisk:      r.wrapDisk,
 		WrapBucket:    func(b objectstore.Bucket) objectstore.Bucket { return b },
 	})
 	configure := func(c *broker.Config) {

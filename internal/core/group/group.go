@@ -118,9 +118,11 @@ const (
 
 // Change is one change of a group.
 type Change struct {
-	Kind   Kind
-	Time   storage.Time
-	Member MemberID // of Join, Heartbeat, Leave and Evict
+	Kind Kind
+	Time storage.Time
+	// Member is that of a Join, Heartbeat, Leave or Evict. A Store ignores it, but can have one to
+	// tell its consumer from others.
+	Member MemberID
 	// Name and SessionMS are the new member's (Join).
 	Name      string
 	SessionMS uint32
@@ -149,6 +151,11 @@ type Change struct {
 	// Copies means that the change comes from the source of a mirror (Store, Delete, Restore). Only
 	// a Restore then replaces what was committed in this cluster.
 	Copies bool
+}
+
+// IsCommit reports whether the change is one that a consumer repeats while it runs.
+func (c *Change) IsCommit() bool {
+	return (c.Kind == Heartbeat || c.Kind == Store) && !c.Member.IsZero()
 }
 
 // Commit is an offset up to which a member has processed a range.

@@ -2,6 +2,7 @@ package metadata
 
 import (
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/internal/core/group"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -86,6 +87,8 @@ type Result struct {
 	Groups      []GroupResult // ChangeGroups: one for each change
 	Expired     []GroupID     // ExpireGroups: the deleted groups; not in Raft results
 	Unwatched   bool          // only transactions or schemas have changed; not in Raft results
+	// Committers has the member of each commit in ChangeGroups. It is not in Raft results.
+	Committers []group.MemberID
 }
 
 // State limits. A command that would exceed one is rejected with OutcomeLimit.

@@ -9,6 +9,7 @@ import (
 	"strings"
 
 	"github.com/cespare/xxhash/v2"
+	"google.golang.org/protobuf/proto"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/internal/core/frontier"
@@ -175,10 +176,30 @@ func (d *decoder) decodeChangeGroups(p *intrav1.ChangeGroups) *ChangeGroups {
 	return c
 }
 
+// DecodeGroupChange parses an encoded ChangeGroups with one change. It returns storage.ErrInvalid
+// for anything that would make a replica reject the whole command, or stop.
+func DecodeGroupChange(entry []byte, understood storage.Level) (GroupChange, error) {
+	var p intrav1.MetadataCommand
+	err := proto.Unmarshal(entry, &p)
+	if err != nil || storage.Level(p.Level) > understood || len(p.GetChangeGroups().GetChanges()) != 1 {
+		return GroupChange{}, fmt.Errorf("the command is not one known change of a group: %w", storage.ErrInvalid)
+	}
+	var d decoder
+	change := d.decodeChangeGroups(p.GetChangeGroups()).Changes[0]
+	if d.bad {
+		return GroupChange{}, fmt.Errorf("malformed command: %w", storage.ErrInvalid)
+	}
+	return change, nil
+}
+
 func (c *ChangeGroups) apply(s *state) Result {
 	r := Result{Outcome: OutcomeOK, Groups: make([]GroupResult, len(c.Changes))}
 	for i := range c.Changes {
-		r.Groups[i] = s.changeGroup(&c.Changes[i])
+		change := &c.Changes[i]
+		r.Groups[i] = s.changeGroup(change)
+		if change.IsCommit() {
+			r.Committers = append(r.Committers, change.Member)
+		}
 	}
 	return r
 }

@@ -2,6 +2,8 @@ package metadata
 
 import (
 	"bytes"
+	"errors"
+	"reflect"
 	"slices"
 	"testing"
 
@@ -197,6 +199,31 @@ func TestRepeatedCrashesSurviveASnapshot(t *testing.T) {
 		}
 		if got := restored.View().Group(GroupID{uid(1), "readers"}).Positions[0].CrashState; got != want {
 			t.Errorf("%+v, want %+v", got, want)
+		}
+	}
+}
+
+// A replica rejects a whole command for one malformed change, so none may get into a batch.
+func TestDecodeGroupChangeAcceptsOnlyOneWellFormedChange(t *testing.T) {
+	valid := acting(1, 1, at(0, 0, 0, 30))
+	for name, tc := range map[string]struct {
+		cmd   Command
+		level storage.Level
+		want  error
+	}{
+		"valid":           {valid, storage.CurrentLevel, nil},
+		"malformed":       {acting(1, 1, at(0, 0, 99, 30)), storage.CurrentLevel, storage.ErrInvalid},
+		"newer":           {valid, storage.FirstLevel, storage.ErrInvalid},
+		"no change":       {&ChangeGroups{}, storage.CurrentLevel, storage.ErrInvalid},
+		"another command": {create("bills", 1), storage.CurrentLevel, storage.ErrInvalid},
+	} {
+		entry, err := Encode(tc.cmd)
+		if err != nil {
+			t.Fatal(err)
+		}
+		got, err := DecodeGroupChange(entry, tc.level)
+		if !errors.Is(err, tc.want) || (err == nil && !reflect.DeepEqual(got, valid.Changes[0])) {
+			t.Errorf("%s: got %+v and %v, want error %v", name, got, err, tc.want)
 		}
 	}
 }

@@ -1,0 +1,90 @@
+package controlplane
+
+import (
+	"context"
+	"errors"
+	"io"
+	"net"
+	"testing"
+	"time"
+
+	"connectrpc.com/connect/v2"
+
+	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
+	"github.com/malachilog/malachi/internal/core/group"
+	"github.com/malachilog/malachi/internal/testutil/testwait"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/storage"
+)
+
+// gatherLink calls a broker, unless it has an error to return instead.
+type gatherLink struct {
+	to    *ControlPlane
+	err   error
+	calls int
+}
+
+func (l *gatherLink) Gather(ctx context.Context, req *intrav1.GatherRequest) (*intrav1.GatherResponse, error) {
+	l.calls++
+	if l.err != nil {
+		return nil, l.err
+	}
+	return l.to.Gather(ctx, req)
+}
+
+func TestCommitIsRepeatedOnlyIfTheLeaderCannotHaveIt(t *testing.T) {
+	t.Parallel()
+	cl := newCluster(t).everywhere(func(c *Config) { c.BalanceAfter = time.Hour })
+	for range 3 {
+		cl.start(cl.add())
+	}
+	cl.settled(3, 0)
+	topic := cl.nodes[0].create("orders")
+	var leader, follower *ControlPlane
+	testwait.Until(t, "the shard has a leader", func() bool {
+		for _, cp := range cl.controlPlanes() {
+			if id, known := cp.CoordinatorOf(topic.UID); known && id == cp.id.Broker {
+				leader = cp
+			} else if known {
+				follower = cp
+			}
+		}
+		return leader != nil && follower != nil
+	})
+	link := &gatherLink{to: leader}
+	follower.deps.Commits = func(storage.BrokerID) (intrav1connect.CommitServiceClient, error) { return link, nil }
+	var crowd []group.MemberID
+	for i := range byte(100) {
+		crowd = append(crowd, group.MemberID{1: i})
+	}
+	follower.routes.Load().find("orders").committers.Record(crowd, time.Now().Add(time.Hour)) // so that it lasts
+
+	var stored int64
+	for i, tc := range []struct {
+		name          string
+		failure, want error
+	}{
+		{"delivered", nil, nil},
+		{"an older leader", connect.NewError(connect.CodeUnimplemented, "no such method"), nil},
+		{"a stopped leader", &net.OpError{Op: "dial", Err: io.EOF}, nil},
+		{"a broken connection", &net.OpError{Op: "read", Err: io.EOF}, storage.ErrOutcomeUnknown},
+	} {
+		link.err, link.calls = tc.failure, 0
+		offset := int64(i + 1)
+		store := group.Change{Kind: group.Store, Member: group.MemberID{byte(offset)}, Offsets: group.Offsets{{Next: offset}}}
+		g, err := follower.ChangeGroup(t.Context(),
+			metadata.GroupChange{TopicName: "orders", Topic: topic.UID, Group: "g", Change: store})
+		if !errors.Is(err, tc.want) || link.calls != 1 {
+			t.Fatalf("%s: got %v after %d calls, want %v after one", tc.name, err, link.calls, tc.want)
+		}
+		if err == nil {
+			stored = offset
+		} else if _, g, err = follower.ReadGroup(t.Context(), "orders", "g"); err != nil {
+			t.Fatal(err)
+		}
+		if g == nil || g.Offsets.Find(0).Next != stored {
+			t.Errorf("%s: got group %+v, want offset %d", tc.name, g, stored)
+		}
+	}
+}
