@@ -171,7 +171,11 @@ def test_a_consumer_follows_its_pages_only_to_a_broker_that_responds(serve: Serv
 
     def handle(call: Call) -> Message[Any]:
         if call.method != "Fetch":
-            return GetCursorResponse(cursor="c", servers=[other.url]) if call.method == "GetCursor" else GetRoutesResponse()
+            return (
+                GetCursorResponse(cursor="c", servers=[other.url])
+                if call.method == "GetCursor"
+                else GetRoutesResponse()
+            )
         seeds.add(FetchRequest.from_binary(call.body).hint_seed)
         return FetchResponse(cursor="c", server=other.url, records=[FetchedRecord()])
 

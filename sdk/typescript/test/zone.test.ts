@@ -77,7 +77,8 @@ test("a consumer follows its pages to another broker, but only if that responds"
     const fetch = fakeFetch(async ({ host, method }) => {
       await setImmediate();
       if (host === "other" && !reachable) throw new TypeError("fetch failed");
-      if (method === "Fetch") return reply(FetchResponseSchema, { cursor: "c", server: "https://other", records: [{}] });
+      if (method === "Fetch")
+        return reply(FetchResponseSchema, { cursor: "c", server: "https://other", records: [{}] });
       return reply(GetCursorResponseSchema, method === "GetCursor" ? { cursor: "c", servers: ["https://other"] } : {});
     });
     const pages = new Consumer(new Client({ servers, fetch }), "t").pages();
