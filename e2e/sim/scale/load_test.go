@@ -40,6 +40,9 @@ type topic struct {
 	readers int
 	// work is the time that a consumer takes for each record.
 	work time.Duration
+	// stagger adds a time below it to that, which is random but constant for each consumer. The groups
+	// of a topic would otherwise commit at the same moments.
+	stagger time.Duration
 }
 
 // load is the producer and the consumers of one topic. It is safe for concurrent use.
@@ -251,9 +254,10 @@ func (l *load) addMembers(n int) {
 // startConsumer starts a member of a group, or a reader if group is "". It has a client of its own.
 func (l *load) startConsumer(group string, onRecord func()) {
 	r := l.rig
+	extra := rand.N(l.topic.stagger + 1)
 	process := func() {
 		l.mu.Lock()
-		work := l.work
+		work := l.work + extra
 		l.mu.Unlock()
 		if work == 0 || pause.For(r.ctx, work) == nil {
 			onRecord()

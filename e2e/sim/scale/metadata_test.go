@@ -18,7 +18,7 @@ func (r *rig) addCommitters(topics, groupsEach int) {
 	for i := range topics {
 		r.addTopic(topic{
 			name: fmt.Sprint("t", i), ranges: 2, rate: 0.1, interval: 1050 * time.Millisecond,
-			members: 2, moreGroups: groupsEach - 1,
+			members: 2, moreGroups: groupsEach - 1, stagger: 900 * time.Millisecond,
 		})
 	}
 }
