@@ -308,14 +308,15 @@ complete, and the time of a failover or a shutdown grows with the ranges. See
 ## Cluster size
 
 Keep a cluster below about 30 brokers, because every broker replicates all metadata. This is a
-design guideline and is not enforced. Adding metadata shards does not raise it. These costs grow with
-the number of brokers:
+design guideline and is not enforced. Adding metadata shards does not raise it. The largest simulated
+clusters had 30 brokers with 1,000 committing group members, and 100 idle brokers: see the
+[measurements](measurements.md#messages-by-cluster-size). These costs grow with the number of
+brokers:
 
 - Every broker applies every metadata command, and a shard's leader sends it to all the others, as
   it does its heartbeats. The busiest of 100 idle brokers sends about 1,600 Raft messages a second.
-- Each broker probes all others. Beyond 16 brokers the rounds get longer, so a hung disk or a cut
-  link is detected after 6 s with 30 brokers and 21 s with 100, instead of 3 s. Gossip still detects
-  a stopped broker.
+- Each broker probes 16 others at a time. A hung disk is detected within 5 s, but a cut link takes
+  about 3 s for every 16 brokers. Gossip detects a stopped broker.
 - Any three brokers in different zones can share a segment. With many ranges, two simultaneous
   failures in different zones thus block some ranges.
 - While consumers wait for records, their broker holds one connection for each of their open

@@ -72,7 +72,8 @@ func TestCommitIsRepeatedOnlyIfTheLeaderCannotHaveIt(t *testing.T) {
 	} {
 		link.err, link.calls = tc.failure, 0
 		offset := int64(i + 1)
-		store := group.Change{Kind: group.Store, Member: group.MemberID{byte(offset)}, Offsets: group.Offsets{{Next: offset}}}
+		member := group.MemberID{byte(offset)}
+		store := group.Change{Kind: group.Store, Member: member, Offsets: group.Offsets{{Next: offset}}}
 		g, err := follower.ChangeGroup(t.Context(),
 			metadata.GroupChange{TopicName: "orders", Topic: topic.UID, Group: "g", Change: store})
 		if !errors.Is(err, tc.want) || link.calls != 1 {

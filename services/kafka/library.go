@@ -26,8 +26,8 @@ type library struct {
 	seesElastic bool
 	// overtakes: it sends to a partition's new leader while batches are in flight to the old one.
 	overtakes bool
-	// resendsInOrder: after a retryable error, its idempotent producer sends the same batches again,
-	// with the same sequences.
+	// resendsInOrder: after a retryable error, its idempotent producer sends the same batches
+	// again, with the same sequences.
 	resendsInOrder bool
 	// produceTimeout, if not 0, is half the time in which it must have sent a request. It would
 	// otherwise send all of it again, and might never get further on a slow cluster.

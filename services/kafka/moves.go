@@ -35,9 +35,9 @@ func (c *Call) checkLeader(t *metadata.Topic, number int32) error {
 // mayMove reports whether a batch can be refused without harm (INV-W10). Later batches may already
 // be on their way, even if the connection looks idle.
 //
-// An idempotent producer must retry, and its sequences keep those batches behind this one. Any other
-// producer could reorder or drop them, and one without acks would never learn of the refusal. The
-// batches of a transaction are staged, and not forwarded to their partition.
+// An idempotent producer must retry, and its sequences keep those batches behind this one. Any
+// other producer could reorder or drop them, and one without acks would never learn of the refusal.
+// The batches of a transaction are staged, and not forwarded to their partition.
 func (p *produceCall) mayMove(w *write) bool {
 	return w.idempotent && !p.noResponse && p.request.TransactionID == nil && p.conn.library.resendsInOrder
 }

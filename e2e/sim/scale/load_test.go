@@ -40,8 +40,8 @@ type topic struct {
 	readers int
 	// work is the time that a consumer takes for each record.
 	work time.Duration
-	// stagger adds a time below it to that, which is random but constant for each consumer. The groups
-	// of a topic would otherwise commit at the same moments.
+	// stagger adds a time below it to that, which is random but constant for each consumer. The
+	// groups of a topic would otherwise commit at the same moments.
 	stagger time.Duration
 }
 
@@ -60,7 +60,8 @@ type load struct {
 	failures  []error
 }
 
-// addTopic creates a topic, and starts its producer and its consumers. They run until the test ends.
+// addTopic creates a topic, and starts its producer and its consumers. They run until the test
+// ends.
 func (r *rig) addTopic(spec topic) *load {
 	r.t.Helper()
 	spec.ranges = cmp.Or(spec.ranges, 1)
@@ -169,7 +170,8 @@ func (l *load) newProducer() sendFunc {
 			kgo.ProducerBatchCompression(kgo.NoCompression()), kgo.RecordPartitioner(kgo.ManualPartitioner()))
 		r.must(err)
 		return func(slice int, _, value []byte, done func(error)) {
-			// The records have no keys, because no partitioner would put them into these partitions.
+			// The records have no keys, because no partitioner would put them into these
+			// partitions.
 			record := &kgo.Record{Partition: int32(slice), Value: value}
 			k.Produce(r.ctx, record, func(_ *kgo.Record, err error) { done(err) })
 		}
@@ -306,8 +308,8 @@ func (l *load) consumeNative(group string, process func()) error {
 func (l *load) consumeKafka(group string, process func()) error {
 	options := []kgo.Opt{kgo.ConsumeTopics(l.topic.name)}
 	if group != "" {
-		// A commit that overlaps a rebalance waits for a mutex, which stops the simulated clock. The
-		// loop therefore commits by itself, once a second like a native member.
+		// A commit that overlaps a rebalance waits for a mutex, which stops the simulated clock.
+		// The loop therefore commits by itself, once a second like a native member.
 		options = append(options, kgo.ConsumerGroup(group), kgo.Balancers(kgo.RangeBalancer()),
 			kgo.DisableAutoCommit(), kgo.BlockRebalanceOnPoll())
 	}

@@ -135,7 +135,8 @@ func TestQuorumsSurviveTheLossOfAddedBrokers(t *testing.T) {
 			for _, b := range added {
 				b.Signal()
 			}
-			r.timeUntil("the brokers to stop", time.Second, world.Patience, func() bool { return len(r.Running()) == 3 })
+			haveStopped := func() bool { return len(r.Running()) == 3 }
+			r.timeUntil("the brokers to stop", time.Second, world.Patience, haveStopped)
 		},
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -46,8 +46,8 @@ type meters struct {
 	writes, reads series
 	// replicaWrites is what the broker has appended to segment files, as a primary or a follower.
 	replicaWrites series
-	// copied is what repairs and decommissions have written to the broker, and diskReads what it has
-	// read from segment files.
+	// copied is what repairs and decommissions have written to the broker, and diskReads what it
+	// has read from segment files.
 	copied, diskReads series
 }
 

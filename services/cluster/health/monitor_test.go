@@ -264,7 +264,8 @@ func TestLargeClusterFindsEveryCutLink(t *testing.T) {
 			<-time.After(time.Second)
 		}
 
-		// Broker 1 has a cut link to every second broker, and one more link is cut in one direction.
+		// Broker 1 has a cut link to every second broker, and one more link is cut in one
+		// direction.
 		cuts := []link{{3, 39}}
 		for id := storage.BrokerID(2); id <= size; id += 2 {
 			cuts = append(cuts, link{1, id}, link{id, 1})

@@ -17,8 +17,8 @@ const (
 	// MaxWait is the longest that a commit waits for others. A shard whose members commit once a
 	// second therefore has at most 20 commands a second.
 	MaxWait = 50 * time.Millisecond
-	// minWait is about the cost of sending a commit to the shard's leader. A commit that may not wait
-	// as long is proposed where it arrives.
+	// minWait is about the cost of sending a commit to the shard's leader. A commit that may not
+	// wait as long is proposed where it arrives.
 	minWait = 2 * time.Millisecond
 	// waitShare limits a wait to a tenth of the time since the member's last commit. A member that
 	// commits after each record thus keeps its throughput.

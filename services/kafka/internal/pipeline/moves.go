@@ -7,7 +7,8 @@ import "time"
 const MoveAfter = 10 * time.Second
 
 // Moves decides when a connection's client is told that a partition has another leader. Clients
-// would otherwise learn that at their next metadata refresh, minutes later. The zero value is empty.
+// would otherwise learn that at their next metadata refresh, minutes later. The zero value is
+// empty.
 type Moves struct{ forwarded map[Partition]forwarding }
 
 type forwarding struct {
