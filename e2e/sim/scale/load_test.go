@@ -2,6 +2,7 @@ package scale
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
 	"math/rand/v2"
 	"strconv"
@@ -321,7 +322,9 @@ func (l *load) consumeKafka(group string, process func()) error {
 	var committed time.Time
 	for {
 		fetches := k.PollFetches(l.rig.ctx)
-		if err := fetches.Err(); err != nil {
+		err := fetches.Err()
+		// The client reports the loss of its coordinator, but joins again by itself.
+		if _, rejoins := errors.AsType[*kgo.ErrGroupSession](err); err != nil && !rejoins {
 			return err
 		}
 		for range fetches.NumRecords() {
