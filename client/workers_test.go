@@ -70,7 +70,7 @@ func TestStopCommitsEveryRecordThatWasHandledConcurrently(t *testing.T) {
 	})
 }
 
-func TestBackoffHoldsItsKeyButNoHandler(t *testing.T) {
+func TestBackoffOfABadRecordHoldsItsKeyButNoHandler(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		g, m := startFakeGroup(t, 0, GroupConfig{})
 		for _, name := range []string{"a1", "b1", "a2", "c2"} {
@@ -94,6 +94,32 @@ func TestBackoffHoldsItsKeyButNoHandler(t *testing.T) {
 		isOrdered := slices.Index(finished, "a1") < slices.Index(finished, "a2")
 		if err != nil || g.committed != 4 || finished[0] != "c2" || !isOrdered {
 			t.Errorf("finished %v, committed %d: %v", finished, g.committed, err)
+		}
+	})
+}
+
+func TestOutageUsesTheAttemptsOfOneRecordForEachHandler(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const records, handlers = 200, 4
+		g, m := startFakeGroup(t, 0, GroupConfig{})
+		for i := range records {
+			if err := m.client.Produce(t.Context(), "t", Record{Key: []byte{byte(i)}}); err != nil {
+				t.Fatal(err)
+			}
+		}
+		recovery, failed := time.Now().Add(10*time.Second), 0
+		cfg := HandleConfig{Concurrency: handlers, MinBackoff: time.Minute}
+		err := m.Handle(t.Context(), cfg, func(context.Context, Record) error {
+			if time.Now().Before(recovery) {
+				g.set(func() { failed++ })
+				return errors.New("connection refused")
+			}
+			return nil
+		})
+		// The first failure could be a bad record.
+		if err != nil || failed != handlers+1 || g.committed != records {
+			t.Errorf("%d records failed and %d are committed, want %d and %d: %v",
+				failed, g.committed, handlers+1, records, err)
 		}
 	})
 }

@@ -13,16 +13,17 @@ import (
 // concurrent leaves room for other events within a browser's six connections to a job.
 var concurrent = protocol.Job{MaxAttempts: 2, Concurrency: 3}
 
-// More keys fail than there are handlers, and more records follow them than the backlog holds.
+// As many keys fail as there are handlers, and more records follow them than the backlog holds. The
+// bad records are scattered, because failures in a row are an outage.
 func backoffsDelayOnlyTheirKeys(t *trial) {
-	const rounds, failing = 6, 4
+	const rounds, failing = 8, 3
 	t.createTopic(1)
 	t.write(numbered(0, rounds*keys))
 	var healthy ledger
 	patient := concurrent
 	patient.BackoffMs = 3_600_000
 	member := t.start("group", job{Job: patient, handle: func(r protocol.Record) protocol.Action {
-		if n := numberOf(r); n >= 1 && n <= failing {
+		if n := numberOf(r); n == 1 || n == 8 || n == 15 {
 			return protocol.Throw
 		}
 		healthy.add(r)

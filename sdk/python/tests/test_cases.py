@@ -46,8 +46,14 @@ class Case:
     def change(self, words: list[str]) -> None:
         tasks = self.tasks
         match words:
+            case ["succeed", count]:
+                for _ in range(int(count)):
+                    tasks.add(task := _scheduler.Task("", SLICES["L"], None, 0), 1)
+                    assert tasks.start() is task
+                    tasks.finish(task)
             case ["fail-many", count, size]:
                 for _ in range(int(count)):
+                    self.change(["succeed", "4"])
                     tasks.add(task := _scheduler.Task("", SLICES["L"], None, int(size)), 1)
                     assert tasks.start() is task
                     tasks.back_off(task)
@@ -86,6 +92,8 @@ MUTATIONS = {
     "an offered range continues": (" or where not in releasable", ""),
     "an old page of a released range is handled": ("generation < since", "False"),
     "backoffs take any memory": (" and not too_large", ""),
+    "an outage frees the handlers": ("keeps_handler = self._doubt > 0", "keeps_handler = False"),
+    "an outage has no backlog": ("self._is_outage = True", "pass"),
 }
 
 

@@ -9,8 +9,13 @@
  *
  * A parked task is unfinished, so no commit passes it. If the broker cannot release single ranges,
  * or an offer has failed, the member drains instead: it holds the whole keyspace, and then returns
- * to its commit. This is a port of Go's internal/core/group/member, and runs
- * sdk/testdata/members.txt.
+ * to its commit.
+ *
+ * The backoffs of a bad record free their handler. In an outage of the handler's database, that
+ * would let the whole window use its attempts at once. So a task whose first attempt fails soon
+ * after another keeps its handler, until first attempts succeed again.
+ *
+ * This is a port of Go's internal/core/group/member, and runs sdk/testdata/members.txt.
  */
 
 /** How far a member may get ahead of its oldest unfinished task. */
@@ -19,6 +24,8 @@ export const maxWindow = 10_000;
 const maxWindowBytes = 64 << 20;
 /** Bounds the tasks that wait for their key. */
 const backlogPerHandler = 4;
+/** So many first attempts must succeed in a row before a failure counts as a bad record. */
+const healthyRun = 4;
 /** The most releases that a broker takes in one call. */
 const maxOffers = 16;
 
@@ -71,6 +78,8 @@ export interface Task<M> extends Work {
   failed?: boolean;
   finished?: boolean;
   parked?: boolean;
+  /** During its backoffs. */
+  keepsHandler?: boolean;
 }
 
 export interface Ownership {
@@ -96,6 +105,15 @@ export class Scheduler<M> {
   /** They wait for their key, and its first task has not failed. */
   readonly #waiting = new Set<Task<M>>();
 
+  /** The successes that are missing for a healthy run. */
+  #doubt = 0;
+  /** They back off, and keep their handler. */
+  #resting: Task<M>[] = [];
+  /** The unfinished tasks that have failed since the last healthy run. */
+  readonly #suspects = new Set<Task<M>>();
+  /** Failures have come in a row, and cannot be those of one bad key. */
+  #isOutage = false;
+
   draining = false;
   #generation = 0n;
   /** Each with the number of its unfinished tasks that are not parked. */
@@ -113,9 +131,21 @@ export class Scheduler<M> {
   /** Whether the member should take another record. */
   get hasRoom(): boolean {
     const backlog = backlogPerHandler * this.limit;
-    const hasIdleHandler = this.#running + this.#ready.length < this.limit;
+    const hasIdleHandler = this.#countTaken() + this.#ready.length < this.limit;
     const tooLarge = this.#bytes >= maxWindowBytes && this.#unfinished >= this.limit + backlog;
-    return hasIdleHandler && this.#waiting.size < backlog && this.window.length < maxWindow && !tooLarge;
+    return hasIdleHandler && !this.#isBacklogFull() && this.window.length < maxWindow && !tooLarge;
+  }
+
+  /** Returns the number of handlers that run a task, or are kept for one. */
+  #countTaken(): number {
+    return this.#running + this.#resting.length;
+  }
+
+  #isBacklogFull(): boolean {
+    let backlog = this.#waiting.size;
+    // In an outage, reading past a frequent key would only find more records that fail.
+    if (this.#isOutage) for (const { key } of this.#suspects) backlog += (this.#queues.get(key)?.length ?? 1) - 1;
+    return backlog >= backlogPerHandler * this.limit;
   }
 
   /** Whether a drain has ended, and has left records that must be fetched again. */
@@ -156,25 +186,54 @@ export class Scheduler<M> {
 
   /** Returns the next task to attempt. The attempt ends with `finish` or `backOff`. */
   start(): Task<M> | undefined {
-    const task = this.#running < this.limit ? this.#ready.shift() : undefined;
-    if (!task) return undefined;
+    const task = this.#ready[0];
+    if (!task || this.#countTaken() >= this.limit) return undefined;
+    // The keys that the member has found past a full backlog take turns in an outage.
+    if (this.#isOutage && !task.failed && this.#countTaken() > 0 && this.#isBacklogFull()) return undefined;
+    this.#ready.shift();
     this.#running++;
     task.started = true;
     return task;
   }
 
-  /** Frees the task's handler until `retry`. The task stays first in its key's queue. */
+  /** Ends a failed attempt until `retry`. The task stays first in its key's queue. */
   backOff(task: Task<M>): void {
     this.#running--;
     this.backingOff++;
-    task.failed = true;
+    // The retries of scattered bad records can all fail at once, so only first attempts count.
+    if (!task.failed) this.#noteFirstFailure(task);
+    if (task.keepsHandler) this.#resting.push(task);
     // Otherwise the key's later tasks would soon stop all other keys.
     for (const later of this.#queues.get(task.key) ?? []) this.#waiting.delete(later);
   }
 
+  #noteFirstFailure(task: Task<M>): void {
+    task.failed = true;
+    task.keepsHandler = this.#doubt > 0;
+    // A resting task is first in its key's queue, so it has another key than this task.
+    if (this.#doubt === healthyRun && this.#resting.length > 0) this.#isOutage = true;
+    this.#doubt = healthyRun;
+    this.#suspects.add(task);
+  }
+
+  #noteFirstSuccess(): void {
+    this.#doubt = Math.max(this.#doubt - 1, 0);
+    if (this.#doubt > 0) return;
+    this.#isOutage = false;
+    this.#suspects.clear();
+    const freed = this.#resting.shift();
+    if (freed) freed.keepsHandler = false;
+  }
+
   retry(task: Task<M>): void {
     this.backingOff--;
-    this.#ready.push(task);
+    if (!task.keepsHandler) {
+      this.#ready.push(task);
+      return;
+    }
+    // It goes first, so that no other task takes its handler.
+    this.#resting = this.#resting.filter((other) => other !== task);
+    this.#ready.unshift(task);
   }
 
   finish(task: Task<M>): void {
@@ -190,6 +249,8 @@ export class Scheduler<M> {
     this.#running--;
     this.#countHeld(task, -1);
     this.#markFinished(task);
+    this.#suspects.delete(task);
+    if (!task.failed) this.#noteFirstSuccess();
   }
 
   #markFinished(task: Task<M>): void {

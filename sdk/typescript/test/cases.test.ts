@@ -28,7 +28,14 @@ function startCase(
     (...names: string[]): void => {
       for (const name of names) change(find(name));
     };
+  const succeed = (count: string): void => {
+    for (let i = 0; i < Number(count); i++) {
+      tasks.add({ end: "", slice: "0/1", key: undefined, bytes: 0 }, 1n);
+      tasks.finish(tasks.start() ?? assert.fail("the task does not start"));
+    }
+  };
   return {
+    succeed,
     add: forEachTask((task) => tasks.add(task, generation)),
     "add-old": forEachTask((task) => tasks.add(task, 1n)),
     finish: forEachTask((task) => tasks.finish(task)),
@@ -36,6 +43,7 @@ function startCase(
     retry: forEachTask((task) => tasks.retry(task)),
     "fail-many"(count, bytes) {
       for (let i = 0; i < Number(count); i++) {
+        succeed("4");
         tasks.add({ ...find("L-1"), bytes: Number(bytes) }, 1n);
         tasks.backOff(tasks.start() ?? assert.fail("the task does not start"));
       }
@@ -90,6 +98,8 @@ const schedulerMutations: Record<string, Mutation> = {
   "an offered range continues": [" || !releasable.includes(slice)", "", /line/],
   "an old page of a released range is handled": ["generation < since", "false", /line/],
   "backoffs take any memory": [" && !tooLarge", "", /line/],
+  "an outage frees the handlers": ["keepsHandler = this.#doubt > 0", "keepsHandler = false", /line/],
+  "an outage has no backlog": ["this.#isOutage = true", "this.#isOutage = false", /line/],
 };
 simulate("src/scheduler.ts", (module: typeof schedulers) => runCases(module, searches), schedulerMutations, 1);
 

@@ -43,8 +43,14 @@ func (c *sharedCase) runStep(op string, args []string) (out []string) {
 	case "handlers":
 		c.State, c.named = New(Config{CommitEvery: second}), map[string]*Task{}
 		c.Resume(parseNumber(args[0]))
+	case "succeed":
+		for range parseNumber(args[0]) {
+			c.tasks.add(&Task{}, 1)
+			c.tasks.finish(c.tasks.start())
+		}
 	case "fail-many":
 		for range parseNumber(args[0]) {
+			c.runStep("succeed", []string{"4"})
 			c.tasks.add(&Task{Bytes: parseNumber(args[1])}, 1)
 			c.tasks.backOff(c.tasks.start())
 		}

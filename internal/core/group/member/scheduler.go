@@ -32,6 +32,7 @@ type scheduler struct {
 	running    int
 	backingOff int
 
+	outage
 	handover
 }
 
@@ -44,16 +45,44 @@ func newScheduler(limit int) *scheduler {
 
 // hasRoom reports whether the member should take another record.
 func (c *scheduler) hasRoom() bool {
-	hasIdleHandler := c.running+len(c.ready) < c.limit
+	hasIdleHandler := c.countTaken()+len(c.ready) < c.limit
 	isTooLarge := c.bytes >= maxWindowBytes && c.unfinished >= (1+backlogPerHandler)*c.limit
-	return hasIdleHandler && len(c.waiting) < backlogPerHandler*c.limit && len(c.window) < maxWindow && !isTooLarge
+	return hasIdleHandler && !c.isBacklogFull() && len(c.window) < maxWindow && !isTooLarge
+}
+
+// countTaken returns the number of handlers that run a task, or are kept for one.
+func (c *scheduler) countTaken() int { return c.running + len(c.resting) }
+
+// isBacklogFull also counts the tasks behind the suspects in an outage. Otherwise the member
+// would read past a frequent key, only to find more records that fail.
+func (c *scheduler) isBacklogFull() bool {
+	backlog := len(c.waiting)
+	if c.isConfirmed {
+		for _, t := range c.suspects {
+			if t.Key != nil {
+				backlog += len(c.queues[string(t.Key)]) - 1
+			}
+		}
+	}
+	return backlog >= backlogPerHandler*c.limit
+}
+
+// canStart reports whether the first ready task may start.
+func (c *scheduler) canStart() bool {
+	if len(c.ready) == 0 || c.countTaken() >= c.limit {
+		return false
+	}
+	// The member may have read past a full backlog before the outage was confirmed. The keys that
+	// it has found there take turns.
+	mustWait := c.isConfirmed && !c.ready[0].failed && c.countTaken() > 0 && c.isBacklogFull()
+	return !mustWait
 }
 
 // isBusy reports whether a task is running, or can start.
-func (c *scheduler) isBusy() bool { return c.running+len(c.ready) > 0 }
+func (c *scheduler) isBusy() bool { return c.running > 0 || c.canStart() }
 
 // isIdle reports whether all unfinished tasks are parked.
-func (c *scheduler) isIdle() bool { return !c.isBusy() && c.backingOff == 0 }
+func (c *scheduler) isIdle() bool { return c.running+len(c.ready)+c.backingOff == 0 }
 
 // add takes a task from a page of the given generation. It drops the task if the member has
 // released its range since.
@@ -87,7 +116,7 @@ func (c *scheduler) enqueue(t *Task) {
 
 // start returns the next task to attempt, or nil.
 func (c *scheduler) start() *Task {
-	if len(c.ready) == 0 || c.running >= c.limit {
+	if !c.canStart() {
 		return nil
 	}
 	t := c.ready[0]
@@ -97,11 +126,12 @@ func (c *scheduler) start() *Task {
 	return t
 }
 
-// backOff frees the handler of a task whose attempt has failed. The task stays first in its key's
-// queue. The later tasks of that key leave the backlog, or they would soon stop all other keys.
+// backOff ends an attempt that has failed. The task stays first in its key's queue. The later tasks
+// of that key leave the backlog, or they would soon stop all other keys.
 func (c *scheduler) backOff(t *Task) {
 	c.running--
 	c.backingOff++
+	c.noteFailure(t)
 	t.failed = true
 	if t.Key != nil {
 		for _, later := range c.queues[string(t.Key)] {
@@ -113,7 +143,13 @@ func (c *scheduler) backOff(t *Task) {
 // retry ends the backoff of a task.
 func (c *scheduler) retry(t *Task) {
 	c.backingOff--
-	c.ready = append(c.ready, t)
+	if !t.keepsHandler {
+		c.ready = append(c.ready, t)
+		return
+	}
+	// It goes first, so that no other task takes its handler.
+	c.resting = removeTask(c.resting, t)
+	c.ready = slices.Insert(c.ready, 0, t)
 }
 
 // finish ends a running task, and lets the next task of its key start.
@@ -122,6 +158,7 @@ func (c *scheduler) finish(t *Task) {
 	c.running--
 	c.countHeld(t, -1)
 	c.markFinished(t)
+	c.noteFinish(t)
 	if key == nil {
 		return
 	}

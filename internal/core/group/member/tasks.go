@@ -22,6 +22,8 @@ type Task struct {
 	finished bool
 	parked   bool // see handover
 
+	keepsHandler bool // during its backoffs; see outage
+
 	workStart storage.Time
 }
 

@@ -8,7 +8,13 @@ A revoked range is handed over in three stages, while the member's other ranges 
 
 A parked task is unfinished, so no commit passes it. If the broker cannot release single ranges, or
 an offer has failed, the member drains instead: it holds the whole keyspace, and then returns to its
-commit. This is a port of Go's internal/core/group/member, and runs sdk/testdata/members.txt.
+commit.
+
+The backoffs of a bad record free their handler. In an outage of the handler's database, that would
+let the whole window use its attempts at once. So a task whose first attempt fails soon after another
+keeps its handler, until first attempts succeed again.
+
+This is a port of Go's internal/core/group/member, and runs sdk/testdata/members.txt.
 """
 
 from collections import Counter, deque
@@ -28,6 +34,8 @@ MAX_WINDOW = 10_000
 _MAX_WINDOW_BYTES = 64 << 20
 # Bounds the tasks that wait for their key.
 _BACKLOG_PER_HANDLER = 4
+# So many first attempts must succeed in a row before a failure counts as a bad record.
+_HEALTHY_RUN = 4
 # The most releases that a broker takes in one call.
 _MAX_OFFERS = 16
 
@@ -63,6 +71,7 @@ class Task(Generic[P]):
     failed: bool = False  # an attempt has
     finished: bool = False
     parked: bool = False
+    keeps_handler: bool = False  # during its backoffs
 
 
 class Scheduler(Generic[P]):
@@ -79,6 +88,11 @@ class Scheduler(Generic[P]):
         self._ready: deque[Task[P]] = deque()  # they wait only for a handler
         self._waiting: set[Task[P]] = set()  # for their key, unless its first task has failed
 
+        self._doubt = 0  # the successes that are missing for a healthy run
+        self._resting: list[Task[P]] = []  # they back off, and keep their handler
+        self._suspects: set[Task[P]] = set()  # unfinished, and have failed since the last healthy run
+        self._is_outage = False  # failures have come in a row, and cannot be those of one bad key
+
         self.draining = False
         self.generation = 0  # of the last plan
         self._held: dict[Slice, int] = {}  # each with its unfinished tasks that are not parked
@@ -90,9 +104,21 @@ class Scheduler(Generic[P]):
     def has_room(self) -> bool:
         """Whether the member should take another record."""
         backlog = _BACKLOG_PER_HANDLER * self.limit
-        has_idle_handler = self._running + len(self._ready) < self.limit
+        has_idle_handler = self._taken + len(self._ready) < self.limit
         too_large = self._bytes >= _MAX_WINDOW_BYTES and self._unfinished >= self.limit + backlog
-        return has_idle_handler and len(self._waiting) < backlog and len(self.window) < MAX_WINDOW and not too_large
+        return has_idle_handler and not self._is_backlog_full and len(self.window) < MAX_WINDOW and not too_large
+
+    @property
+    def _taken(self) -> int:
+        """The number of handlers that run a task, or are kept for one."""
+        return self._running + len(self._resting)
+
+    @property
+    def _is_backlog_full(self) -> bool:
+        backlog = len(self._waiting)
+        if self._is_outage:  # reading past a frequent key would only find more records that fail
+            backlog += sum(len(self._queues[task.key]) - 1 for task in self._suspects if task.key is not None)
+        return backlog >= _BACKLOG_PER_HANDLER * self.limit
 
     @property
     def must_rewind(self) -> bool:
@@ -132,7 +158,10 @@ class Scheduler(Generic[P]):
 
     def start(self) -> Task[P] | None:
         """Return the next task to attempt. The attempt ends with `finish` or `back_off`."""
-        if not self._ready or self._running >= self.limit:
+        if not self._ready or self._taken >= self.limit:
+            return None
+        # The keys that the member has found past a full backlog take turns in an outage.
+        if self._is_outage and not self._ready[0].failed and self._taken > 0 and self._is_backlog_full:
             return None
         task = self._ready.popleft()
         self._running += 1
@@ -140,22 +169,51 @@ class Scheduler(Generic[P]):
         return task
 
     def back_off(self, task: Task[P]) -> None:
-        """Free the task's handler until `retry`. The task stays first in its key's queue."""
+        """End a failed attempt until `retry`. The task stays first in its key's queue."""
         self._running -= 1
         self.backing_off += 1
-        task.failed = True
+        if not task.failed:  # the retries of scattered bad records can all fail at once
+            self._note_first_failure(task)
+        if task.keeps_handler:
+            self._resting.append(task)
         if task.key is not None:  # or the key's later tasks would soon stop all other keys
             self._waiting.difference_update(self._queues[task.key])
 
+    def _note_first_failure(self, task: Task[P]) -> None:
+        task.failed = True
+        task.keeps_handler = self._doubt > 0
+        # A resting task is first in its key's queue, so it has another key than this task.
+        if self._doubt == _HEALTHY_RUN and self._resting:
+            self._is_outage = True
+        self._doubt = _HEALTHY_RUN
+        self._suspects.add(task)
+
+    def _note_first_success(self) -> None:
+        self._doubt = max(self._doubt - 1, 0)
+        if self._doubt > 0:
+            return
+        self._is_outage = False
+        self._suspects.clear()
+        if self._resting:
+            self._resting.pop(0).keeps_handler = False
+
     def retry(self, task: Task[P]) -> None:
         self.backing_off -= 1
-        self._ready.append(task)
+        if not task.keeps_handler:
+            self._ready.append(task)
+            return
+        # It goes first, so that no other task takes its handler.
+        self._resting.remove(task)
+        self._ready.appendleft(task)
 
     def finish(self, task: Task[P]) -> None:
         key = task.key
         self._running -= 1
         self._count_held(task, -1)
         self._mark_finished(task)
+        self._suspects.discard(task)
+        if not task.failed:
+            self._note_first_success()
         if key is None:
             return
         later = self._queues[key]
