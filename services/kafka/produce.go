@@ -71,7 +71,7 @@ type write struct {
 	sentBytes  int
 	order      batchOrder
 	keyless    int // records without a key, once it is converted
-	keys       partition.Check
+	misfits    partition.Misfits
 	idempotent bool
 	place      pipeline.Batch // if it is idempotent
 	response   kmsg.ProduceResponseTopicPartition
@@ -191,11 +191,6 @@ func (p *produceCall) pace(ctx context.Context) {
 func (p *produceCall) storeRound(ctx context.Context, writes []*write) (postponed []*write, wanted int) {
 	space := p.server.newWorkspace(p.Ticket)
 	defer space.release()
-	for _, w := range writes {
-		if w.err == nil {
-			w.keys = p.server.deps.Produce.NewKeyCheck(w.target, space.importer.Now)
-		}
-	}
 	if p.request.TransactionID != nil {
 		p.stageBatches(ctx, space, writes)
 	} else {
@@ -221,7 +216,7 @@ func (p *produceCall) noteMisfits(ctx context.Context, writes []*write) {
 	var found partition.Misfits
 	for i, w := range writes {
 		if w.err == nil {
-			found |= w.keys.Found
+			found |= w.misfits
 		}
 		if isLastOfTopic := i+1 == len(writes) || writes[i+1].target != w.target; isLastOfTopic && w.target != nil {
 			p.server.deps.Produce.NoteMisfits(ctx, w.target, found)

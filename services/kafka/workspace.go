@@ -6,6 +6,7 @@ import (
 
 	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/kafka/records"
+	"github.com/malachilog/malachi/services/produce"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -21,6 +22,7 @@ var errPostponed = errors.New("the workspace is full")
 // the remaining batches instead.
 type workspace struct {
 	ticket   *admission.Ticket
+	produce  *produce.Service
 	importer records.Importer
 	reserved int
 	releases []func()
@@ -31,7 +33,7 @@ type workspace struct {
 }
 
 func (s *Server) newWorkspace(ticket *admission.Ticket) *workspace {
-	space := &workspace{ticket: ticket}
+	space := &workspace{ticket: ticket, produce: s.deps.Produce}
 	space.importer = records.Importer{
 		Decoders: s.decoders, Reserve: space.reserve, Borrow: space.borrow, Now: storage.Time(time.Now().UnixNano()),
 		AllowsVerbatim: s.deps.ControlPlane.CachedState().Level >= storage.LevelVerbatimBatches,
@@ -63,7 +65,9 @@ func (s *workspace) convert(w *write, to records.Target) {
 		return
 	}
 	to.Timestamps = findTimestampRules(w.target.Overrides.Declared)
-	s.importer.Keys = w.keys
+	// A transaction stages the batch in another topic, so the check must not depend on to.
+	s.importer.Keys = s.produce.NewKeyCheck(w.target, s.importer.Now)
+	s.importer.KeysPartition = w.response.Partition
 	converted, err := s.importer.Import(w.batch, to)
 	if errors.Is(err, errPostponed) {
 		s.isFull = true
@@ -72,7 +76,7 @@ func (s *workspace) convert(w *write, to records.Target) {
 		return
 	}
 	s.wanted = 0
-	w.keys = s.importer.Keys
+	w.misfits = s.importer.Keys.Found
 	w.keyless = s.importer.Keyless
 	w.batch, w.err = converted, wrapBatchError(err)
 }

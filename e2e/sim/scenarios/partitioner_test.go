@@ -86,6 +86,39 @@ func TestFirstMisplacedKeyMarksTheTopic(t *testing.T) {
 	})
 }
 
+func TestTransactionsMarkOnlyMisplacedKeys(t *testing.T) {
+	inv.Covers(t, "INV-F5")
+	simulate(t, setup{brokers: 1}, func(f *fixture) {
+		f.expect(0, "topic create t --kafka-partitions 3 --partitioner crc32")
+		k := f.connectKafkaProducer(kgo.TransactionalID("k"))
+		commit := func(p partitioning.Partitioner) {
+			f.must(k.BeginTransaction())
+			for i := range 30 {
+				key := fmt.Append(nil, i)
+				home := partitioning.Topic{Count: 3, Partitioner: p}.HomeOf(key)
+				f.must(k.ProduceSync(f.ctx, &kgo.Record{Key: key, Value: key, Partition: home}).FirstErr())
+			}
+			f.must(k.EndTransaction(f.within(time.Minute), kgo.TryCommit))
+		}
+		requireNoWarning := func() {
+			status := call(f, f.admin().GetClusterStatus, &v1.GetClusterStatusRequest{IncludeHealth: true})
+			if got := status.GetHealth().GetWarnings(); len(got) > 0 {
+				f.t.Fatalf("got the warnings %v, want none", got)
+			}
+		}
+		commit(partitioning.CRC32)
+		requireNoWarning()
+
+		commit(partitioning.Murmur2)
+		if w := f.awaitWarning(); !strings.Contains(w.GetText(), "--partitioner murmur2") {
+			f.t.Fatalf("got the warning %v, want one that names murmur2", w)
+		}
+		f.expect(0, "topic update t --partitioner crc32")
+		commit(partitioning.CRC32)
+		requireNoWarning()
+	})
+}
+
 func TestKeysFromBelowTheLevelAreExamined(t *testing.T) {
 	simulate(t, setup{brokers: 1, level: 21}, func(f *fixture) {
 		f.createPartitioned("")

@@ -83,8 +83,10 @@ type Importer struct {
 	Decoded int
 	// Keyless counts the records without a key in the last batch that was converted.
 	Keyless int
-	// Keys checks the keys of the batches. The caller sets it for each one.
-	Keys partition.Check
+	// Keys checks that a batch's keys belong in KeysPartition, which its producer has chosen. The
+	// caller sets both for each batch.
+	Keys          partition.Check
+	KeysPartition int32
 
 	buffer     []byte
 	isOneFrame bool // package compression has filled the buffer
@@ -109,7 +111,7 @@ func (im *Importer) Import(b []byte, to Target) ([]byte, error) {
 	}
 	src := source{
 		payload: payload, count: int(be.Uint32(b[offCount:])), firstTime: int64(be.Uint64(b[offFirstTime:])),
-		now: im.Now, timestamps: to.Timestamps, record: &im.record, reserve: im.Reserve, partition: to.Partition,
+		now: im.Now, timestamps: to.Timestamps, record: &im.record, reserve: im.Reserve,
 	}
 	options, keyless := batch.Options{Pinned: to.Pinned}, storage.Position(rand.Uint64())
 	if to.Pinned {
@@ -179,7 +181,7 @@ func (im *Importer) inspect(src source, needsSum bool) (sum uint32, _ error) {
 		if r.Key == nil {
 			im.Keyless++
 		} else if !r.Tombstone && budget.allows(r) {
-			im.Keys.Add(r.Key, src.partition)
+			im.Keys.Add(r.Key, im.KeysPartition)
 		}
 		if needsSum {
 			sum = crc32.Update(crc32.Update(sum, castagnoli, r.Key), castagnoli, r.Value)
@@ -239,7 +241,6 @@ var errMalformed = invalid("the records of the batch are malformed")
 type source struct {
 	payload    []byte
 	count      int
-	partition  int32
 	firstTime  int64
 	now        storage.Time
 	timestamps TimestampRules
