@@ -288,6 +288,8 @@ const (
 	LevelSkippedRecords Level = 22
 	// LevelSharedTails lets a broker await many segments in one call to their primary.
 	LevelSharedTails Level = 22
+	// LevelHealthMetrics enables no format. A broker that supports it exports the cluster's health.
+	LevelHealthMetrics Level = 22
 )
 
 // Level 23, first written by 0.8.0.

@@ -76,6 +76,6 @@ func (b *Broker) listMonitoredBrokers() (all []telemetry.Broker) {
 // version exports the health. The choice needs no quorum, whose loss must be reported too.
 func (b *Broker) isHealthReporter() bool {
 	return !slices.ContainsFunc(b.cp.CachedState().Brokers, func(r root.Broker) bool {
-		return r.ID < b.self && r.Ready() && r.AdvertisedLevel >= storage.CurrentLevel && !b.isImpaired(r.ID)
+		return r.ID < b.self && r.Ready() && r.AdvertisedLevel >= storage.LevelHealthMetrics && !b.isImpaired(r.ID)
 	})
 }
