@@ -70,8 +70,8 @@ conformance: .tools/gotestsum sdk-packages ## run all three SDKs against real br
 	SDK_PACKAGES=$(abspath $(SDK_OUT)) $(GO_TEST) -count=1 -run 'Test$(NAME)' ./e2e/conformance
 
 .PHONY: sdk-compat
-sdk-compat: .tools/gotestsum sdk-packages ## run the SDKs against a broker of 0.6.0, and its SDKs against this broker
-	SDK_PACKAGES=$(abspath $(SDK_OUT)) $(GO_TEST) -count=1 -run TestRelease ./e2e/conformance -args -release=b399dc72
+sdk-compat: .tools/gotestsum sdk-packages ## run the SDKs against a broker of 0.7.0, and its SDKs against this broker
+	SDK_PACKAGES=$(abspath $(SDK_OUT)) $(GO_TEST) -count=1 -run TestRelease ./e2e/conformance -args -release=a977fe51
 
 .PHONY: python-apps
 python-apps: .tools/gotestsum sdk-packages ## run the Python SDK under gunicorn, uvicorn, Celery, multiprocessing and OpenTelemetry

@@ -21,7 +21,7 @@ IMAGES := bin/containers
 BUILD_IMAGE := go run -C tools ./release -image-and-chart
 
 .PHONY: container-images
-container-images: $(IMAGES)/current $(IMAGES)/0.6.0 $(IMAGES)/tools.tar $(IMAGES)/load.tar ## build the images and charts of the container tests into bin/containers
+container-images: $(IMAGES)/current $(IMAGES)/0.7.0 $(IMAGES)/tools.tar $(IMAGES)/load.tar ## build the images and charts of the container tests into bin/containers
 
 # This file changes only when the image or the chart would.
 $(IMAGES)/current.inputs: build
@@ -34,9 +34,9 @@ $(IMAGES)/current: $(IMAGES)/current.inputs
 	$(BUILD_IMAGE) -out ../$@.new
 	rm -rf $@ && mv $@.new $@
 
-$(IMAGES)/0.6.0:
+$(IMAGES)/0.7.0:
 	sources=$$(mktemp -d) && trap 'rm -rf "$$sources"' EXIT && \
-	  git clone -q --shared --no-checkout . "$$sources" && git -C "$$sources" checkout -q b399dc72 && \
+	  git clone -q --shared --no-checkout . "$$sources" && git -C "$$sources" checkout -q a977fe51 && \
 	  $(BUILD_IMAGE) -root "$$sources" -out ../$@.new
 	mv $@.new $@
 

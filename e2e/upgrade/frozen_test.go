@@ -55,6 +55,8 @@ type releasedState struct {
 	Access *releasedAccess
 	// Accounts is set from level 18 on.
 	Accounts *releasedAccounts
+	// KeyCursor is set from level 22 on.
+	KeyCursor string
 }
 
 func toJSON(t *testing.T, m proto.Message) json.RawMessage {
@@ -94,6 +96,7 @@ func TestFreeze(t *testing.T) {
 		t.Skip("makes the frozen directories of a release: see testdata/README.md")
 	}
 	t.Setenv("MALACHI_DATA", "/proc/self/cwd/data") // the Raft log records its absolute path
+	t.Setenv("MALACHI_DELETE_GRACE", century.String())
 	for _, end := range []syscall.Signal{syscall.SIGTERM, syscall.SIGKILL} {
 		b := newSingle(t, *freeze)
 		b.FoldSegments, b.FoldAfter = 2, time.Second
@@ -141,6 +144,11 @@ func TestFreeze(t *testing.T) {
 		importSchema(t, b)
 		writeDocuments(t, b, *freeze)
 		writeMirrors(t, b)
+		writeLatecomers(t, b)
+		writeVisits(t, b)
+		keyCursor := writeJobs(t, b, *freeze)
+		writeInheritedHold(t, b, *freeze)
+		writeDeletedTopics(t, b, *freeze)
 		splitVnode(t, b, *freeze)
 		b.malachi(*freeze, "tiering", "flush")
 		c := connect(t, "none", b)
@@ -158,7 +166,9 @@ func TestFreeze(t *testing.T) {
 		writePlacedAppend(t, b)
 		writeDocument(t, c, lastDocument)
 		copyRecord(t, c, "copying", 1)
+		writeVisit(t, b, len(visitCodecs)-1)
 		s := ask(t, c)
+		s.KeyCursor = keyCursor
 		s.Level, s.Vnodes, s.Accounts = readLevel(t, c), describeVnodes(t, c), accounts
 		reader, err := c.Consume("orders", client.ConsumeConfig{MaxRecords: 10, ExitAtEnd: true})
 		if err != nil {
@@ -397,6 +407,16 @@ func checkLaterFormats(t *testing.T, b *broker, c *client.Client, before release
 	}
 	if before.Level >= mirrorsLevel {
 		checkMirrors(t, b, c, restored)
+	}
+	if before.Level >= visitsLevel {
+		checkVisits(t, b, c, restored)
+		checkJobs(t, b, c, before.KeyCursor)
+		checkInheritedHold(t, c)
+	}
+	// A restore brings back no checkpoints, counts of late records or deleted topics.
+	if before.Level >= visitsLevel && !restored {
+		checkLatecomers(t, c)
+		checkDeletedTopics(t, b, c)
 	}
 }
 

@@ -2,6 +2,7 @@ package upgrade
 
 import (
 	"fmt"
+	"slices"
 	"testing"
 
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -22,8 +23,8 @@ const (
 	firstCopied, copiedStep = 5000, 10
 )
 
-// copyRecord copies the n-th record of a source, and the unused offsets after it.
-func copyRecord(t *testing.T, c *client.Client, topic string, n int) {
+// buildSourceBatch returns the n-th record of a source, and the unused offsets after it.
+func buildSourceBatch(t *testing.T, n int) []byte {
 	t.Helper()
 	offset := storage.Offset(firstCopied + n*copiedStep)
 	var b batch.SparseBuilder
@@ -34,9 +35,14 @@ func copyRecord(t *testing.T, c *client.Client, topic string, n int) {
 	if err != nil {
 		t.Fatal(err)
 	}
+	return data
+}
+
+func copyRecord(t *testing.T, c *client.Client, topic string, n int) {
+	t.Helper()
 	res := testcluster.Call(t, c.Mirrors().CopyBatches, &v1.CopyBatchesRequest{
 		Topics: []string{topic}, Uids: []string{describeTopic(t, c, topic).GetUid()},
-		Batches: []*v1.CopiedBatch{{Batch: data}},
+		Batches: []*v1.CopiedBatch{{Batch: buildSourceBatch(t, n)}},
 	})
 	if len(res.GetErrors()) > 0 {
 		t.Fatalf("got %+v, want no errors", res)
@@ -98,5 +104,47 @@ func checkMirrors(t *testing.T, b *broker, c *client.Client, restored bool) {
 			}
 		}
 		k.Close()
+	}
+}
+
+// writeLatecomers adds what needs feature level 22: a checkpoint, a late record, and a mirror with
+// the source's append times.
+func writeLatecomers(t *testing.T, b *broker) {
+	t.Helper()
+	c := connect(t, "none", b)
+	for _, topic := range []string{"standby", "late"} {
+		testcluster.Call(t, c.Mirrors().CreateMirror, &v1.CreateMirrorRequest{
+			Topic: topic, SourceCluster: "source", SourceTopicId: topic, StartOffsets: []int64{firstCopied},
+			Overrides: map[string]string{"message.timestamp.type": "LogAppendTime"},
+		})
+		copyRecord(t, c, topic, 0)
+	}
+	for _, group := range []*v1.CopiedGroup{
+		{Group: "remote", Offsets: []*v1.CopiedOffset{{Offset: firstCopied + copiedStep}}},
+		{Group: "remote", Checkpoint: []*v1.CopiedOffset{{Offset: firstCopied + 1}}},
+	} {
+		testcluster.Call(t, c.Mirrors().CopyGroups, &v1.CopyGroupsRequest{
+			Topic: "standby", Uid: describeTopic(t, c, "standby").GetUid(), Groups: []*v1.CopiedGroup{group},
+		})
+	}
+	uid := describeTopic(t, c, "late").GetUid()
+	testcluster.Call(t, c.Mirrors().PromoteMirror, &v1.PromoteMirrorRequest{Topic: "late", Uid: uid})
+	testcluster.Call(t, c.Mirrors().AppendLateBatch, &v1.AppendLateBatchRequest{
+		Topic: "late", Uid: uid, Batch: buildSourceBatch(t, 1),
+	})
+	checkLatecomers(t, c)
+}
+
+func checkLatecomers(t *testing.T, c *client.Client) {
+	t.Helper()
+	groups := testcluster.Call(t, c.Mirrors().RewindMirrorGroups, &v1.RewindMirrorGroupsRequest{
+		Topic: "standby", Uid: describeTopic(t, c, "standby").GetUid(), DryRun: true,
+	}).GetGroups()
+	if len(groups) != 1 || groups[0].GetLacksCheckpoint() || groups[0].GetOffsets() != copiedStep-1 {
+		t.Errorf("a rewind would move %v, want one group by %d offsets", groups, copiedStep-1)
+	}
+	late := testcluster.Call(t, c.Mirrors().ListMirrors, &v1.ListMirrorsRequest{Topic: "late"}).GetMirrors()[0]
+	if got, want := late.GetLateEndOffsets(), []int64{firstCopied + 2*copiedStep}; !slices.Equal(got, want) {
+		t.Errorf("the late records end at %v, want %v", got, want)
 	}
 }

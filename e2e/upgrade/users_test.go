@@ -41,6 +41,8 @@ type releasedAccess struct {
 	Users []json.RawMessage
 	// ACLs is set from level 21 on.
 	ACLs []json.RawMessage
+	// DenyACLs is set from level 22 on.
+	DenyACLs []json.RawMessage
 	// Token has expired, which a broker reports only if it could verify and decode the token.
 	// RevokedToken was signed with an earlier secret.
 	Token, RevokedToken string
@@ -95,7 +97,11 @@ func writeUsers(t *testing.T, b *broker) *releasedAccess {
 		}
 		return res.GetToken()
 	}
-	s := &releasedAccess{Users: describeUsers(t, admin), ACLs: describeACLs(t, admin), RevokedToken: createToken()}
+	testcluster.Call(t, admin.Access().ChangeAcls, &v1.ChangeAclsRequest{CreateDeny: []*v1.Acl{
+		{Principal: "User:*", ResourceType: v1.Acl_TOPIC, ResourceName: "secrets", Operation: v1.Acl_READ},
+	}})
+	s := &releasedAccess{Users: describeUsers(t, admin), RevokedToken: createToken()}
+	s.ACLs, s.DenyACLs = describeACLs(t, admin)
 	setAccess(t, admin, &v1.SetAccessRequest{Mode: v1.AccessMode_ENFORCE, RevokeTokens: true})
 	s.Token = createToken()
 	testwait.Until(t, "the token has expired", func() bool { return hasExpired(identify(t, b, s.Token)) })
@@ -127,17 +133,21 @@ func writeKafkaUser(t *testing.T, admin *client.Client) {
 	}})
 }
 
-func describeACLs(t *testing.T, admin *client.Client) (acls []json.RawMessage) {
+func describeACLs(t *testing.T, admin *client.Client) (allow, deny []json.RawMessage) {
 	t.Helper()
-	for _, acl := range testcluster.Call(t, admin.Access().ListAcls, &v1.ListAclsRequest{}).GetAcls() {
-		acls = append(acls, toJSON(t, acl))
+	res := testcluster.Call(t, admin.Access().ListAcls, &v1.ListAclsRequest{AcceptDeny: true})
+	for _, acl := range res.GetAcls() {
+		allow = append(allow, toJSON(t, acl))
 	}
-	return acls
+	for _, acl := range res.GetDenyAcls() {
+		deny = append(deny, toJSON(t, acl))
+	}
+	return allow, deny
 }
 
 func describeUsers(t *testing.T, admin *client.Client) (users []json.RawMessage) {
 	t.Helper()
-	res, err := admin.Access().ListUsers(t.Context(), &v1.ListUsersRequest{})
+	res, err := admin.Access().ListUsers(t.Context(), &v1.ListUsersRequest{AcceptDeny: true})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -162,7 +172,9 @@ func checkUsers(t *testing.T, b *broker, want *releasedAccess) {
 	t.Helper()
 	admin, billing := connectAs(t, b, testKey(operatorKey)), connectAs(t, b, testKey(billingKey))
 	checkContains(t, "users", describeUsers(t, admin), want.Users)
-	checkContains(t, "ACLs", describeACLs(t, admin), want.ACLs)
+	allow, deny := describeACLs(t, admin)
+	checkContains(t, "ACLs", allow, want.ACLs)
+	checkContains(t, "DENY ACLs", deny, want.DenyACLs)
 	if got, _ := read(t, billing, "bills", client.Earliest()); got != written["bills"] {
 		t.Errorf("the user billing read %d records, want %d", got, written["bills"])
 	}

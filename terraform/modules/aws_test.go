@@ -302,7 +302,7 @@ func applyRelease(w workspace, commit string) workspace {
 
 func TestAWSDeploymentOfTheLastReleaseHasAnEmptyPlan(t *testing.T) {
 	w := newExample(t)
-	old := applyRelease(w, "b399dc72") // 0.6.0
+	old := applyRelease(w, "a977fe51") // 0.7.0
 	old.wantNoChanges()
 	check(t, os.Rename(filepath.Join(old.dir, "terraform.tfstate"), filepath.Join(w.dir, "terraform.tfstate")))
 	w.wantNoChanges()
