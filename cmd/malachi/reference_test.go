@@ -11,6 +11,7 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -149,12 +150,17 @@ func metricsPage(t *testing.T) string {
 	}
 	zero := func() bool { return false }
 	none := func() int { return 0 }
+	sizes := func() []telemetry.TopicSize { return []telemetry.TopicSize{{Topic: "t"}} }
+	partition := &v1.RangeNumber{KafkaPartition: new(int32(0))}
 	if err := m.ObserveReady(zero); err != nil {
 		t.Fatal(err)
 	}
 	if err := m.Observe(telemetry.Gauges{
-		Brokers:          func() []telemetry.Broker { return []telemetry.Broker{{IsSelf: true}} },
-		Health:           func() *v1.ClusterHealth { return &v1.ClusterHealth{} },
+		Brokers: func() []telemetry.Broker { return []telemetry.Broker{{IsSelf: true}} },
+		Health: func() *v1.ClusterHealth {
+			return &v1.ClusterHealth{HotRanges: []*v1.HotRange{{Range: &v1.RangeNumber{}}, {Range: partition}}}
+		},
+		SealedSizes: sizes, OpenSizes: sizes,
 		KafkaConnections: func() int64 { return 0 },
 		KafkaJumps:       func() uint64 { return 0 },
 		KafkaKeyless:     func() uint64 { return 0 },
@@ -177,8 +183,10 @@ func metricsPage(t *testing.T) string {
 		Topics: none, Leaderless: none, Offline: none,
 		Disk: func() (uint64, uint64) { return 0, 0 }, DiskReserve: func() uint64 { return 0 },
 		Short: func() (int, int64) { return 0, 0 }, Blocked: none, HeldTopics: none, SchemaBytes: none,
-		Lags:            func() map[storage.BrokerID]int64 { return map[storage.BrokerID]int64{0: 0} },
-		Groups:          func() []telemetry.GroupLag { return make([]telemetry.GroupLag, 1) },
+		Lags: func() map[storage.BrokerID]int64 { return map[storage.BrokerID]int64{0: 0} },
+		Groups: func() []telemetry.GroupLag {
+			return []telemetry.GroupLag{{StuckRange: &v1.RangeNumber{}}, {StuckRange: partition}}
+		},
 		TopicName:       func(storage.TopicUID) (string, bool) { return "", true },
 		Tier:            func() telemetry.Tier { return telemetry.Tier{} },
 		Compaction:      func() telemetry.Compaction { return telemetry.Compaction{} },
@@ -211,14 +219,16 @@ func metricsPage(t *testing.T) string {
 		"and process metrics. See [monitoring](../operate/monitoring.md).\n\n" +
 		"| metric | type | labels | meaning |\n| --- | --- | --- | --- |\n")
 	label := regexp.MustCompile(`(\w+)="`)
-	for _, m := range regexp.MustCompile(`# HELP (malachi_\S+) (.*)\n# TYPE \S+ (\w+)\n(.*)`).FindAllStringSubmatch(
-		w.Body.String(), -1) {
+	family := regexp.MustCompile(`# HELP (malachi_\S+) (.*)\n# TYPE \S+ (\w+)\n((?:malachi_.*\n)+)`)
+	for _, m := range family.FindAllStringSubmatch(w.Body.String(), -1) {
 		var labels []string
 		for _, l := range label.FindAllStringSubmatch(m[4], -1) {
 			if l[1] != "le" {
 				labels = append(labels, "`"+l[1]+"`")
 			}
 		}
+		slices.Sort(labels)
+		labels = slices.Compact(labels)
 		fmt.Fprintf(&out, "| `%s` | %s | %s | %s |\n", m[1], m[3], strings.Join(labels, ", "), m[2])
 	}
 	out.WriteString("\nA broker reports up to 1,998 topics and groups individually, and sums the rest as `_others`.\n")

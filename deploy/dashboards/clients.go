@@ -20,11 +20,47 @@ func refusalList(matchers ...string) panel {
 	return list("Who was refused in the last 5 minutes", "none", "orange", expr, zero(), labels...)
 }
 
-// listGroups lists the lagging groups whose number of members meets a condition.
+// nameRange merges the labels "range" and "partition", of which a series has one, into "range".
+func nameRange(expr string) string {
+	expr = fmt.Sprintf(`label_replace(%s, "range", "· range $1", "range", "(.+)")`, expr)
+	return fmt.Sprintf(`label_replace(%s, "range", "· partition $1", "partition", "(.+)")`, expr)
+}
+
+func hotTopics(matchers ...string) panel {
+	expr := highest(nameRange(gauge("malachi_topic_hot_range_percent", matchers...)), "topic", "range")
+	return list("Hot keys: one range has too many writes", "percent", "orange", expr, zero(), "topic", "range").
+		describe("The range's share of its topic's records. More ranges or consumers do not spread one key. " +
+			"See \"Hot keys\" in docs/operate/operations.md.")
+}
+
+const stuckRangeLag = "malachi_group_stuck_range_lag_seconds"
+
+func stuckGroups(matchers ...string) panel {
+	expr := highest(nameRange(gauge(stuckRangeLag, matchers...)), "group", "topic", "range")
+	expr = fmt.Sprintf(`label_replace(%s, "topic", "· topic $1", "topic", "(.+)")`, expr)
+	return list("Stuck groups: behind on one range", "s", "orange", expr, zero(), "group", "topic", "range").
+		describe("One range has most of the lag, so more members do not help. " +
+			"Look for a hot key, a stalled member or a record that always fails.")
+}
+
+// storedBytes adds the open segments, of which each primary reports its own, to the sealed ones.
+// Either can be absent.
+func storedBytes(matchers ...string) query {
+	tag := func(expr, state string) string {
+		return fmt.Sprintf(`label_replace(%s, "state", %q, "", "")`, expr, state)
+	}
+	sealed := highest(gauge("malachi_topic_sealed_bytes", matchers...), "topic")
+	open := sum(gauge("malachi_topic_open_bytes", matchers...), "topic")
+	return sumLines(tag(sealed, "sealed")+" or "+tag(open, "open"), "topic")
+}
+
+// listGroups lists the lagging groups whose number of members meets a condition, unless they are
+// stuck on one range.
 func listGroups(title, condition string, matchers []string) panel {
 	expr := fmt.Sprintf("%s >= %d and %s %s",
 		highest(gauge("malachi_group_lag_seconds", matchers...), "group", "topic"), noticeableLag,
 		highest(gauge("malachi_group_members", matchers...), "group", "topic"), condition)
+	expr += " unless on (group, topic) " + gauge(stuckRangeLag, matchers...)
 	expr = fmt.Sprintf(`label_replace(%s, "topic", "· topic $1", "topic", "(.+)")`, expr)
 	return list(title, "s", "orange", expr, zero(), "group", "topic").
 		describe("Groups whose oldest uncommitted record is at least a minute old.")
@@ -44,12 +80,18 @@ func topics() dashboard {
 		return lines(sum(rate(total, ofTopic), "topic")+" / ("+sum(rate(count, ofTopic), "topic")+" > 0)", "topic")
 	}
 	failures := func(metric string) query { return activeLines(eventRate(metric, ofTopic), "topic") }
-	anyTopic := series("", `__name__=~"malachi_topic_(produce|fetch)_bytes_total|`+refusedCalls+`"`)
+	anyTopic := series("",
+		`__name__=~"malachi_topic_((produce|fetch)_bytes_total|(sealed|open)_bytes)|`+refusedCalls+`"`)
 	return dashboard{
-		name: "topics", title: "topics", description: "Errors, throughput and latency by topic.",
+		name: "topics", title: "topics", description: "Errors, throughput, latency and size by topic.",
 		variables: []object{multiSelector("topic", "Topic", anyTopic)},
 		rows: [][]panel{
 			{refusalList(ofTopic)},
+			{
+				hotTopics(ofTopic),
+				graph("Stored bytes", "bytes", storedBytes(ofTopic)).
+					describe("Retained segments, local or tiered, after compression and before replication."),
+			},
 			{
 				graph("Refused calls by topic", "reqps",
 					activeLines(eventRate(refusedCalls, ofTopic, `topic!=""`), "topic", "reason")),
@@ -92,7 +134,7 @@ func groups() dashboard {
 			multiSelector("group", "Group", series("malachi_group_lag_records", ofTopic)),
 		},
 		rows: [][]panel{
-			{stoppedGroups(ofTopic, ofGroup), slowGroups(ofTopic, ofGroup)},
+			{stoppedGroups(ofTopic, ofGroup), slowGroups(ofTopic, ofGroup), stuckGroups(ofTopic, ofGroup)},
 			{
 				graph("Lag (time)", "s", draw(lag)),
 				graph("Lag (records)", "short", draw(byGroup("malachi_group_lag_records"))),

@@ -48,6 +48,7 @@ func overview() dashboard {
 			heading("Whom does it affect?"),
 			{refusalList()},
 			{stoppedGroups(), slowGroups()},
+			{stuckGroups(), hotTopics()},
 			{
 				graph("Throughput (records)", "cps",
 					line("written", sum(rate("malachi_produce_records_total", `outcome="ok"`))+" or "+zero()),

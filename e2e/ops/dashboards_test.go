@@ -170,6 +170,7 @@ func TestDashboards(t *testing.T) {
 	east.kafka.AddConsumeTopics("orders") // an elastic topic
 	east.groups["reports"].isDead.Store(true)
 	east.groups["routing"].isSlow.Store(true)
+	east.groups["tally"].isSlow.Store(true)
 	east.deniesBucket.Store(true)
 	s.issueCertificate(east.Brokers[1], 3)
 	east.Brokers[2].Kill()
@@ -183,6 +184,10 @@ func TestDashboards(t *testing.T) {
 			s.has(refused, "OVERLOADED write_bytes_per_second .*user web.*"),
 			s.has("overview/Stopped groups: behind, without members", "reports .*clicks=.*"),
 			s.has("overview/Slow groups: behind, with members", "routing .*parcels=.*"),
+			s.lacks("overview/Slow groups: behind, with members", "tally .*"),
+			s.has("overview/Stuck groups: behind on one range", `tally .*votes · range \d=.*`),
+			s.has("overview/Hot keys: one range has too many writes", `votes · range \d=100`),
+			s.has("topics/Stored bytes", "votes"),
 			s.has("overview/Failed bucket requests", ".* denied"),
 			s.has("overview/Failing checks", expiring),
 			s.has("overview/Unreachable brokers", east.nameBroker(2)+"=1"),

@@ -178,9 +178,11 @@ func formatWrite(topic string) string {
 }
 
 func (w *workload) startClients() {
-	w.startApplication("shop", "orders", "billing")
-	w.startApplication("web", "clicks", "reports")
-	w.startApplication("depot", "parcels", "routing")
+	w.startApplication("shop", "orders", "billing", 1)
+	w.startApplication("web", "clicks", "reports", 1)
+	w.startApplication("depot", "parcels", "routing", 1)
+	w.startApplication("poll", "votes", "tally", 4)
+	w.repeat(200*time.Millisecond, func() { w.call(w.adminKey, "ProduceService/Produce", formatWrite("votes")) })
 
 	w.admin("topic create prices --kafka-partitions 1 --override cleanup.policy=compact")
 	var err error
@@ -220,9 +222,9 @@ func (w *workload) createMirrors(n int) {
 	}
 }
 
-// startApplication starts a producer and a member of a group.
-func (w *workload) startApplication(user, topic, group string) {
-	w.admin("topic create " + topic)
+// startApplication starts a producer and a member of a group. All records have one key.
+func (w *workload) startApplication(user, topic, group string, ranges int) {
+	w.admin(fmt.Sprintf("topic create %s --ranges %d", topic, ranges))
 	// Without any write grant, a call would be refused before its topic is read.
 	w.admin(fmt.Sprintf("user create %s --write %s --write drafts --consume %[2]s/%s", user, topic, group))
 	key := w.admin("key create " + user + " --out -")

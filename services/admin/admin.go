@@ -74,6 +74,7 @@ type State struct {
 
 // Stats serves the calls that aggregate.
 type Stats interface {
+	ListHotRanges(context.Context) []*v1.HotRange
 	GetTopicStats(context.Context, *v1.GetTopicStatsRequest) (*v1.GetTopicStatsResponse, error)
 	GetClusterStats(context.Context, *v1.GetClusterStatsRequest) (*v1.GetClusterStatsResponse, error)
 	GetStorageMap(context.Context, *v1.GetStorageMapRequest) (*v1.GetStorageMapResponse, error)

@@ -71,6 +71,11 @@ func (s *Service) GetClusterStatus(
 		e.Incomplete = s.deps.Examiner.findIncomplete(ctx)
 		return nil
 	})
+	var hot []*v1.HotRange
+	calls.Go(func() error {
+		hot = s.ListHotRanges(ctx)
+		return nil
+	})
 	if req.GetPage() != nil {
 		calls.Go(func() (err error) {
 			out, err = s.describeCluster(ctx, req.GetPage())
@@ -83,6 +88,7 @@ func (s *Service) GetClusterStatus(
 	}
 	out = cmp.Or(out, e.Status)
 	out.Health = diagnosis.Assess(e)
+	out.Health.HotRanges = hot
 	return out, nil
 }
 

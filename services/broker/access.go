@@ -61,7 +61,8 @@ func (b *Broker) startGate() {
 	b.background.Go(func() error { b.gate.Run(b.backgroundCtx); return nil })
 }
 
-// wireAccess creates the AccessService. The control plane must have read the root group.
+// wireAccess lets the gate read the users, and warns of an open cluster. The control plane must
+// have read the root group.
 func (b *Broker) wireAccess() {
 	b.backEdges.users.Bind(b.cp)
 	switch host, _, _ := net.SplitHostPort(b.cfg.API); {
@@ -79,10 +80,16 @@ func (b *Broker) wireAccess() {
 		b.log.Warn("the API accepts any Host header, so a web page can reach it through a visitor's browser " +
 			"(DNS rebinding): set allowed_hosts, configure TLS, or enforce access control")
 	}
-	b.users = users.New(users.Config{
+}
+
+func (b *Broker) newUsers() *users.Service {
+	return users.New(users.Config{
 		Self: b.self, AdminKeys: b.cfg.AdminKeys, MutualTLS: b.net.usesMutualTLS(), OIDC: b.cfg.OIDC.SignInSettings(),
 		ClusterName: b.cfg.ClusterName, ClientCA: b.cfg.TLS.ClientCA != "",
-	}, users.Deps{ControlPlane: b.cp, Gate: b.gate, Peers: b.net.peers, Issuers: b.oidc})
+	}, users.Deps{
+		ControlPlane: b.cp, Gate: b.gate, Peers: b.net.peers, Issuers: b.oidc,
+		Topics: b.cp.CachedTopicsOfAllShards, MeasureRanges: b.stats.MeasureRanges,
+	})
 }
 
 // watchAccess tells the gate about changes of the users, so that it can end their streams.

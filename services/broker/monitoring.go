@@ -1,12 +1,15 @@
 package broker
 
 import (
+	"math"
 	"slices"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/admin"
+	"github.com/malachilog/malachi/services/admin/stats"
 	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/cluster/zones"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/kafka"
 	"github.com/malachilog/malachi/services/telemetry"
@@ -52,10 +55,54 @@ func (b *Broker) listBacklogs() (all []*v1.GroupBacklog) {
 	for _, l := range b.groups.Lags() {
 		all = append(all, &v1.GroupBacklog{
 			Topic: l.Topic, Group: l.Group, LagRecords: l.Records, LagSeconds: int64(l.Oldest.Seconds()),
-			Members: int32(l.Members),
+			Members: int32(l.Members), StuckRange: l.StuckRange,
 		})
 	}
 	return all
+}
+
+// findSplitRate returns the rates above which a topic's policy splits a range. A rate of 0 splits
+// for any traffic, and so does not say what is too much.
+func (b *Broker) findSplitRate(t *metadata.Topic) stats.Rate {
+	policy, _ := b.cp.CachedPolicyOf(t)
+	rate := stats.Rate{Records: math.Inf(1), Bytes: math.Inf(1)}
+	if limit := policy.SplitRecordsPerSecond; limit.On && limit.Value > 0 {
+		rate.Records = float64(limit.Value)
+	}
+	if limit := policy.SplitBytesPerSecond; limit.On && limit.Value > 0 {
+		rate.Bytes = float64(limit.Value)
+	}
+	return rate
+}
+
+// listSealedSizes covers the topics that this broker coordinates. Empty ones get no series.
+func (b *Broker) listSealedSizes() (sizes []telemetry.TopicSize) {
+	for _, vnode := range b.cp.Vnodes() {
+		if !b.cp.Leader(vnode) {
+			continue
+		}
+		for _, t := range b.cp.CachedTopics(vnode) {
+			if bytes := stats.CountSealedBytes(t); bytes > 0 {
+				sizes = append(sizes, telemetry.TopicSize{Topic: t.Name, Bytes: bytes})
+			}
+		}
+	}
+	return sizes
+}
+
+func (b *Broker) listOpenSizes() (sizes []telemetry.TopicSize) {
+	byTopic := map[storage.TopicUID]uint64{}
+	for _, load := range b.replicas.Serving() {
+		if !load.Empty {
+			byTopic[load.Segment.Range.Topic] += uint64(load.Bytes)
+		}
+	}
+	for uid, bytes := range byTopic {
+		if t, exists := b.cp.CachedTopicByUID(uid); exists && t.State == metadata.TopicActive {
+			sizes = append(sizes, telemetry.TopicSize{Topic: t.Name, Bytes: bytes})
+		}
+	}
+	return sizes
 }
 
 // listMonitoredBrokers leaves out the brokers that were admitted, but have never started.

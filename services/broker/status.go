@@ -48,6 +48,14 @@ func (b *Broker) newStats() *stats.Service {
 			w, r := b.telemetry.Flow(topic)
 			return stats.Rate(w), stats.Rate(r)
 		},
+		RangeFlows: func() map[storage.RangeID]stats.Rate {
+			rates := map[storage.RangeID]stats.Rate{}
+			for id, rate := range b.telemetry.RangeFlows() {
+				rates[id] = stats.Rate(rate)
+			}
+			return rates
+		},
+		SplitRate: b.findSplitRate, CachedTopic: b.cp.CachedTopicByUID,
 	})
 }
 

@@ -97,6 +97,7 @@ func (b *Broker) newReplicas() *replica.Service {
 
 		RequestSeal: b.backEdges.requestSeal,
 		Written:     b.backEdges.notifyWritten,
+		Appended:    b.telemetry.Appended,
 		ReadFolded:  b.backEdges.readFolded,
 		ReadSealed:  b.backEdges.readSegment,
 	})
@@ -234,6 +235,7 @@ func (b *Broker) wireAPI(zoneMap *zones.Map) rpc.Services {
 	view := b.newClusterView()
 	b.examiner = b.newExaminer(view)
 	b.stats = b.newStats()
+	b.users = b.newUsers()
 	b.former = b.newFormer()
 	appender := produce.New(produce.Deps{
 		Self:          b.self,
@@ -376,6 +378,8 @@ func (b *Broker) registerGauges() error {
 		Groups:          b.groupLags,
 		Mirrors:         b.listMirrorLags,
 		TopicName:       b.topicName,
+		SealedSizes:     b.listSealedSizes,
+		OpenSizes:       b.listOpenSizes,
 		CertificateEnds: b.net.certificateExpiry(),
 
 		KafkaConnections: b.kafka.Connections,

@@ -7,6 +7,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/frontier"
 	"github.com/malachilog/malachi/internal/core/group"
 	"github.com/malachilog/malachi/internal/jobs"
@@ -36,6 +37,8 @@ type Lag struct {
 	// Expired counts the records that retention deleted before the group committed them.
 	Expired uint64
 	Members int
+	// StuckRange is the range that has most of an old lag, or nil. It is read-only.
+	StuckRange *v1.RangeNumber
 }
 
 // lagCache holds lags that are measured in the background, because that needs calls to other
@@ -135,6 +138,7 @@ func (s *Service) publishLags(ctx context.Context, all []groupLag) {
 			Topic: g.Topic.Name, Group: g.Name, Records: total.Records, Expired: total.Expired,
 			Oldest: s.computeAge(g.report.chooseOldest()), Members: s.countMembers(g.NamedGroup),
 		}
+		out[i].StuckRange = g.report.findStuck(out[i].Oldest, out[i].Members)
 	}
 	if ctx.Err() == nil {
 		s.lags.latest.Store(&out)
@@ -219,6 +223,9 @@ func (s *Service) countLags(
 			lag.at.Positions = slices.DeleteFunc(slices.Clone(lag.at.Positions), func(p frontier.Position) bool {
 				return unavailable[p.Range] && lag.ranges[p.Range].Records == 0
 			})
+			if slices.ContainsFunc(g.Topic.Owners(), func(r *metadata.Range) bool { return unavailable[r.ID] }) {
+				lag.crowded = nil // an unavailable range can have any share of the lag
+			}
 			lag.inputs, lag.ranges = inputs[i], nil
 			lag.estimateAge(g.report, s.deps.Now())
 			g.report = lag

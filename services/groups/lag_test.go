@@ -102,14 +102,14 @@ func TestLagsAreCounted(t *testing.T) {
 				t.Errorf("%+v, want %+v", got, want)
 			}
 		}
-		look(Lag{"orders", "bills", 0, 0, 0, 1})
+		look(Lag{"orders", "bills", 0, 0, 0, 1, nil})
 		w.add(time.Now())
 		w.add(time.Now())
 		<-time.After(lagInterval + time.Millisecond)
-		look(Lag{"orders", "bills", 2, lagInterval, 0, 1})
+		look(Lag{"orders", "bills", 2, lagInterval, 0, 1, nil})
 		reads := w.looks()
 		<-time.After(lagInterval)
-		look(Lag{"orders", "bills", 2, 2 * lagInterval, 0, 1})
+		look(Lag{"orders", "bills", 2, 2 * lagInterval, 0, 1, nil})
 		if now := w.looks(); now != reads || reads == 0 {
 			t.Errorf("read %d times, and %d before", now, reads)
 		}
@@ -207,7 +207,7 @@ func TestAgeOfEvictedRecordsComesFromTheMetadata(t *testing.T) {
 func TestLagsDoNotFreezeAfterAPanic(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		_, s := newCluster(t, 1)
-		s.lags.latest.Store(&[]Lag{{"orders", "bills", 0, 0, 0, 1}})
+		s.lags.latest.Store(&[]Lag{{"orders", "bills", 0, 0, 0, 1, nil}})
 		s.Lags()
 		s.deps.Records = nil // causes the panic
 		if panics.Catch(func() { s.RunLagLoop(t.Context()) }) == nil {
@@ -259,7 +259,7 @@ func TestLagIsReportedWhileARangeIsUnavailable(t *testing.T) {
 			Topics: c, Replicas: step.replicas, Blocked: func(storage.RangeID) string { return "" },
 		})
 		seen = s.measureAllLags(t.Context(), seen)
-		if got, want := s.Lags(), []Lag{{"orders", "bills", step.records, time.Hour, 0, 1}}; !slices.Equal(got, want) {
+		if got, want := s.Lags(), []Lag{{"orders", "bills", step.records, time.Hour, 0, 1, nil}}; !slices.Equal(got, want) {
 			t.Errorf("step %d: %+v, want %+v", i, got, want)
 		}
 	}

@@ -73,6 +73,7 @@ func (s *Service) DescribeGroup(ctx context.Context, req *v1.DescribeGroupReques
 	if !lag.total.Incomplete {
 		if age, err := s.measureAge(ctx, t, lag); err == nil {
 			out.LagMs = new(age.Milliseconds())
+			out.StuckRange = lag.findStuck(age, len(g.Members))
 		}
 	}
 	stalls := s.measureStalls(t.UID, g, lag)

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/frontier"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/fetch"
@@ -18,6 +19,8 @@ type lagReport struct {
 	at     frontier.Frontier
 	total  fetch.Backlog
 	ranges map[storage.RangeID]fetch.Backlog
+	// crowded is the range that has most of the records, or nil.
+	crowded *v1.RangeNumber
 
 	// Set by measureAge: the append time of the next record at each position,
 	// and the earliest of them. Zero if there is no such record.
@@ -63,6 +66,7 @@ func measureRanges(
 			out.noteStart(r, max(from, r.FirstVisible()))
 		}
 	}
+	out.noteCrowded(t)
 	return out
 }
 

@@ -63,8 +63,8 @@ func watchLag(t *testing.T, s *Service) func(records uint64, age time.Duration, 
 		seen = s.measureAllLags(t.Context(), seen)
 		g := describeBills(t, s)
 		members, apiAge := len(g.GetMembers()), time.Duration(g.GetLagMs())*time.Millisecond
-		want := Lag{"orders", "bills", records, age, expired, members}
-		api := Lag{"orders", "bills", g.GetLag(), apiAge, g.GetExpired(), members}
+		want := Lag{"orders", "bills", records, age, expired, members, nil}
+		api := Lag{"orders", "bills", g.GetLag(), apiAge, g.GetExpired(), members, nil}
 		if metrics := s.Lags(); api != want || len(metrics) != 1 || metrics[0] != want {
 			t.Errorf("API %+v, metrics %+v, want %+v", api, metrics, want)
 		}

@@ -65,6 +65,9 @@ type Gauges struct {
 	Mirrors func() []MirrorLag
 	// TopicName finds the name of a topic that exists.
 	TopicName func(storage.TopicUID) (string, bool)
+	// SealedSizes lists the topics that this broker coordinates, and OpenSizes the topics whose
+	// open segments it serves. If they are nil, their metrics are omitted.
+	SealedSizes, OpenSizes func() []TopicSize
 	// Tier is the state of the object tier.
 	Tier func() Tier
 	// Compaction is the state of compaction and erasure.
@@ -107,6 +110,7 @@ type GroupLag struct {
 	Oldest       time.Duration
 	Expired      uint64 // records that retention deleted unread
 	Members      int
+	StuckRange   *v1.RangeNumber // nil unless one range has most of an old lag
 }
 
 // snapshot holds the values of one scrape. Scrapes can run concurrently.
@@ -309,6 +313,10 @@ func (t *Telemetry) Observe(g Gauges) error {
 	if g.Brokers != nil {
 		s.addBrokers(g.Brokers)
 		s.addHealth(g.Health, g.Brokers)
+		s.addHotRanges(g.Health)
+	}
+	if g.SealedSizes != nil {
+		s.addTopicSizes(g.SealedSizes, g.OpenSizes)
 	}
 	s.addCompaction()
 	s.addRedundancy(g.Survey)
@@ -390,6 +398,8 @@ func (s *instrumentSet) addGroupLag(lags func() []GroupLag) {
 	expired := s.newGauge("malachi.group.expired_records", "{record}",
 		"Records that retention deleted before a consumer group committed them, until the group passes the gap.")
 	members := s.newGauge("malachi.group.members", "{member}", "Members of a consumer group.")
+	stuck := s.newGauge("malachi.group.stuck_range_lag", "s",
+		"The lag of a consumer group that is stuck on one range or partition. Other groups have no series.")
 	s.reads = append(s.reads, func(o metric.Observer, _ *snapshot) {
 		observeLag := func(l GroupLag) {
 			attrs := metric.WithAttributeSet(attribute.NewSet(attribute.String("topic", l.Topic),
@@ -398,6 +408,9 @@ func (s *instrumentSet) addGroupLag(lags func() []GroupLag) {
 			o.ObserveInt64(expired, int64(l.Expired), attrs)
 			o.ObserveInt64(members, int64(l.Members), attrs)
 			o.ObserveInt64(oldest, int64(l.Oldest/time.Second), attrs)
+			if l.StuckRange != nil {
+				o.ObserveInt64(stuck, int64(l.Oldest/time.Second), attrs, metric.WithAttributes(labelRange(l.StuckRange)))
+			}
 		}
 		all := lags()
 		for _, l := range all[:min(len(all), maxSeries)] {

@@ -60,12 +60,13 @@ type Telemetry struct {
 	ingestRefused                  metric.Int64Counter
 	networkBytes                   metric.Int64Counter
 
-	flows    flows
-	topics   topicCollector
-	disk     fillEstimator
-	recent   recentCounts
-	refusals refusals
-	identity identity
+	flows      flows
+	rangeFlows rangeFlows
+	topics     topicCollector
+	disk       fillEstimator
+	recent     recentCounts
+	refusals   refusals
+	identity   identity
 
 	options sync.Map // the options by key or outcome, so that recording allocates nothing
 }

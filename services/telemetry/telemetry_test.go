@@ -54,7 +54,7 @@ func openedAs(t testing.TB, groups int, cfg Config) *Telemetry {
 	no, none := func() bool { return false }, func() int { return 0 }
 	lags := make([]GroupLag, groups)
 	for i := range lags {
-		lags[i] = GroupLag{"orders", fmt.Sprint("bills-", i), 2, time.Duration(i) * time.Second, 3, 1}
+		lags[i] = GroupLag{"orders", fmt.Sprint("bills-", i), 2, time.Duration(i) * time.Second, 3, 1, nil}
 	}
 	if err := m.Observe(Gauges{
 		Compaction: func() Compaction { return Compaction{} },

@@ -3,7 +3,7 @@ import { type ReactNode, useState } from "react";
 import { Link } from "wouter";
 import { useCaller } from "../api/caller";
 import { groups, slow } from "../api/client";
-import { formatAge, formatCount, formatSlice, formatTime, plural, visibleName } from "../lib/format";
+import { formatAge, formatCount, formatRange, formatSlice, formatTime, plural, visibleName } from "../lib/format";
 import { navigate } from "../lib/location";
 import { allTopics, groupPath } from "../lib/paths";
 import { Runbook } from "../overview/Runbook";
@@ -119,6 +119,12 @@ function Description({ group: g, time }: { group: DescribeGroupResponse; time: n
           {g.kafka
             ? "Check the log on its host. If a record always fails, stop the consumers, and skip it. "
             : "If a record always fails, you can skip it. "}
+          <Runbook alert="GroupBehind" />
+        </Notice>
+      )}
+      {g.stuckRange && (
+        <Notice tone="warn">
+          Most of the lag is in {formatRange(g.stuckRange)}, so more members will not help.{" "}
           <Runbook alert="GroupBehind" />
         </Notice>
       )}

@@ -71,3 +71,8 @@ export function visible(text: string, { keepLines = false } = {}): string {
 export function visibleName(name: string): string {
   return visible(name).replace(/^\s|\s$|\s(?=\s)/g, "\u2420");
 }
+
+/** Names a range as its topic's clients know it. */
+export function formatRange(range: { seq: number; kafkaPartition?: number } | undefined): string {
+  return range?.kafkaPartition === undefined ? `range ${range?.seq ?? 0}` : `partition ${range.kafkaPartition}`;
+}

@@ -3,7 +3,7 @@ import type { ClusterHealth, GroupBacklog, RefusedCalls } from "@malachilog/clie
 import type { ReactNode } from "react";
 import { Link } from "wouter";
 import { Members } from "../groups/Groups";
-import { formatAge, formatCount, visible, visibleName } from "../lib/format";
+import { formatAge, formatCount, formatRange, visible, visibleName } from "../lib/format";
 import { groupPath } from "../lib/paths";
 import { Badge, Card, Known, Stat } from "../ui/elements";
 import { Table } from "../ui/Table";
@@ -71,7 +71,8 @@ export function Backlogs({ health }: { health: ClusterHealth }): ReactNode {
   if (groups.length === 0) return null;
   const linkTo = (g: GroupBacklog): ReactNode => (
     <div className="name">
-      <Link href={groupPath(g.topic, g.group)}>{visibleName(g.group)}</Link>
+      <Link href={groupPath(g.topic, g.group)}>{visibleName(g.group)}</Link>{" "}
+      {g.stuckRange && <Badge tone="warn">stuck on {formatRange(g.stuckRange)}</Badge>}
     </div>
   );
   return (

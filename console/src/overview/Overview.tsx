@@ -8,6 +8,7 @@ import { admin } from "../api/client";
 import { nameBrokers, topicsQuery } from "../api/queries";
 import { formatAge, formatBytes, formatCount, plural, visible } from "../lib/format";
 import { FirstRecord } from "../topics/FirstRecord";
+import { HotRanges } from "../topics/HotRange";
 import { Badge, Card, Known, Page, Stat, Stats } from "../ui/elements";
 import { Loaded } from "../ui/Loaded";
 import { Table } from "../ui/Table";
@@ -52,6 +53,7 @@ export function Overview(): ReactNode {
       {status?.health && <Refusals health={status.health} />}
       <Throughput />
       {status?.health && <Backlogs health={status.health} />}
+      {status?.health && <HotRanges health={status.health} />}
       <Card title="Brokers">
         {status && <Tolerance cluster={status} />}
         <Loaded query={cluster}>{(data) => <Brokers cluster={data} />}</Loaded>

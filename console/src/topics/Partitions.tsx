@@ -8,6 +8,8 @@ import { formatCount, plural, visible } from "../lib/format";
 import { Badge, Card, Empty, Known, Notice, TextField } from "../ui/elements";
 import { Table } from "../ui/Table";
 import { ChangeForm } from "./ChangeForm";
+import { rateColumn } from "./HotRange";
+import { useStatsOf } from "./stats";
 
 const maxPartitions = 2048;
 
@@ -29,9 +31,10 @@ function describeState({ blockedBy, endOffset }: KafkaPartition): ReactNode {
   return endOffset === undefined ? <Badge tone="warn">unreachable</Badge> : <Badge tone="good">online</Badge>;
 }
 
-export function Partitions({ described: { kafka } }: { described: DescribeTopicResponse }): ReactNode {
+export function Partitions({ described: { topic, kafka } }: { described: DescribeTopicResponse }): ReactNode {
   const brokers = useQuery({ ...clusterQuery, enabled: useCaller().can("VIEW_CLUSTER"), staleTime: 5000 }).data
     ?.brokers;
+  const stats = useStatsOf(topic?.name ?? "");
   if (!kafka) return <Empty title="This broker is too old to describe partitions. See the ranges in Details." />;
   return (
     <>
@@ -49,6 +52,7 @@ export function Partitions({ described: { kafka } }: { described: DescribeTopicR
             { header: "Partition", sort: (p) => p.partition, cell: (p) => p.partition },
             { header: "Leader", sort: (p) => p.leaderAddress, cell: (p) => describeLeader(p, brokers) },
             { header: "State", sort: (p) => p.blockedBy, cell: describeState },
+            rateColumn(stats, (p, range) => p.partition === range.kafkaPartition),
             { header: "Start offset", numeric: true, cell: (p) => formatCount(p.startOffset) },
             {
               header: "End offset",

@@ -17,10 +17,11 @@ import { dataOf, Loaded } from "../ui/Loaded";
 import { Table } from "../ui/Table";
 import { Compaction } from "./Compaction";
 import { ResizeTopic } from "./forms";
+import { HotRangeNotice, rateColumn } from "./HotRange";
 import { isMirror, Mirror, MirrorNotice } from "./Mirror";
 import { AddPartitions, Partitions } from "./Partitions";
 import { HoldNotice, Settings } from "./Settings";
-import { useTopicStats } from "./stats";
+import { useStatsOf, useTopicStats } from "./stats";
 
 export function Topic({ name, tab }: { name: string; tab: string | undefined }): ReactNode {
   const caller = useCaller({ topic: name });
@@ -125,26 +126,30 @@ function Figures({ name, described }: { name: string; described: DescribeTopicRe
     </Stat>
   );
   return (
-    <Stats>
-      <Stat label="Size">
-        <Known value={stats?.bytes} loading={loading} format={formatBytes} />
-      </Stat>
-      <Stat label="Records">
-        <Known value={stats?.records} loading={loading} format={formatCount} />
-      </Stat>
-      {flow("Produced", "produced")}
-      {flow("Fetched", "fetched")}
-      {described.topic?.kafkaPartitions ? (
-        <Stat label="Partitions">{described.topic.kafkaPartitions}</Stat>
-      ) : (
-        <Stat label="Ranges">{described.topic?.activeRanges}</Stat>
-      )}
-    </Stats>
+    <>
+      <HotRangeNotice hot={stats?.hotRange} />
+      <Stats>
+        <Stat label="Size">
+          <Known value={stats?.bytes} loading={loading} format={formatBytes} />
+        </Stat>
+        <Stat label="Records">
+          <Known value={stats?.records} loading={loading} format={formatCount} />
+        </Stat>
+        {flow("Produced", "produced")}
+        {flow("Fetched", "fetched")}
+        {described.topic?.kafkaPartitions ? (
+          <Stat label="Partitions">{described.topic.kafkaPartitions}</Stat>
+        ) : (
+          <Stat label="Ranges">{described.topic?.activeRanges}</Stat>
+        )}
+      </Stats>
+    </>
   );
 }
 
 function Details({ described: { topic, ranges } }: { described: DescribeTopicResponse }): ReactNode {
   const caller = useCaller({ topic: topic?.name });
+  const stats = useStatsOf(topic?.name ?? "");
   if (!topic) return null;
   return (
     <>
@@ -185,6 +190,7 @@ function Details({ described: { topic, ranges } }: { described: DescribeTopicRes
                   </Badge>
                 ),
             },
+            rateColumn(stats, (r, { seq }) => r.state === Range_State.ACTIVE && r.seq === seq),
             { header: "Start offset", numeric: true, cell: (r) => formatCount(r.start) },
             { header: "End offset", numeric: true, cell: (r) => <Known value={r.committedEnd} format={formatCount} /> },
             { header: "Segments", numeric: true, sort: (r) => r.segments, cell: (r) => formatCount(r.segments) },

@@ -14,6 +14,7 @@ import { type Column, SearchBox, Table } from "../ui/Table";
 import { DeletedTopics } from "./Deleted";
 import { FirstRecord } from "./FirstRecord";
 import { CreateTopic } from "./forms";
+import { HotRangeBadge } from "./HotRange";
 import { MirrorBadge } from "./Mirror";
 import { useTopicStats } from "./stats";
 
@@ -49,12 +50,13 @@ const columns: Column<Row>[] = [
   {
     header: "Name",
     sort: ({ topic }) => topic.name,
-    cell: ({ topic }) => (
+    cell: ({ topic, stats }) => (
       <div className="row name">
         <Link href={`/topics/${topic.name}`}>{topic.name}</Link>
         {topic.kafkaPartitions > 0 && <Badge>Kafka</Badge>}
         <MirrorBadge topic={topic} />
         {topic.compacted && <Badge>compacted</Badge>}
+        <HotRangeBadge hot={stats?.hotRange} />
         {Object.entries(topic.labels)
           .toSorted()
           .slice(0, 3)

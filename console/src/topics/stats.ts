@@ -15,7 +15,9 @@ async function measure(names: readonly string[], signal: AbortSignal): Promise<M
   let next = 0;
   const work = async (): Promise<void> => {
     while (next < names.length) {
-      const response = await admin.getTopicStats({ topics: names.slice(next, (next += perCall)) }, { signal });
+      const topics = names.slice(next, (next += perCall));
+      // Only the page of one topic shows the rates of ranges.
+      const response = await admin.getTopicStats({ topics, withRanges: names.length === 1 }, { signal });
       for (const stats of response.topics) measured.byTopic.set(stats.topic, stats);
       measured.partial ||= response.unreachableBrokers.length > 0;
     }
@@ -33,4 +35,10 @@ export function useTopicStats(names: readonly string[]): UseQueryResult<Measured
     refetchInterval: Math.max(3000, names.length * 10),
     gcTime: 10_000,
   });
+}
+
+/** Returns the statistics of one topic, with the rates of its ranges. */
+export function useStatsOf(name: string): TopicStats | undefined {
+  const query = useTopicStats([name]);
+  return query.isError ? undefined : query.data?.byTopic.get(name);
 }

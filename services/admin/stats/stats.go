@@ -40,6 +40,11 @@ type Deps struct {
 	Segment func(storage.SegmentID) (rangelog.Info, error)
 	// Flow returns a topic's rates on this broker. The zero UID selects all topics.
 	Flow func(storage.TopicUID) (produced, fetched Rate)
+	// RangeFlows returns this broker's share of the write rates of ranges.
+	RangeFlows func() map[storage.RangeID]Rate
+	// SplitRate returns the rates above which a topic's policy splits a range, or infinities.
+	SplitRate   func(*metadata.Topic) Rate
+	CachedTopic func(storage.TopicUID) (*metadata.Topic, bool)
 	// Others returns all other brokers, and Offline reports whether one is not worth asking.
 	Others   func() []storage.BrokerID
 	Offline  func(storage.BrokerID) bool
@@ -68,8 +73,8 @@ func (s *Service) GetTopicStats(ctx context.Context, req *v1.GetTopicStatsReques
 	if err != nil {
 		return nil, err
 	}
-	reports, unanswered := s.askBrokers(ctx, topics)
-	out := &v1.GetTopicStatsResponse{UnreachableBrokers: unanswered}
+	reports, unanswered := s.askBrokers(ctx, topics, true)
+	out, rates := &v1.GetTopicStatsResponse{UnreachableBrokers: unanswered}, sumRangeRates(reports)
 	for i, t := range topics {
 		shares := map[storage.BrokerID]*intrav1.TopicMeasure{}
 		for id, report := range reports {
@@ -77,6 +82,10 @@ func (s *Service) GetTopicStats(ctx context.Context, req *v1.GetTopicStatsReques
 		}
 		out.Topics = append(out.Topics, s.sumTopic(ctx, t, shares))
 		out.Topics[i].UnindexedOffsets = s.sumUnindexed(t, shares)
+		out.Topics[i].HotRange = rates.findHot(t, s.deps.SplitRate(t))
+		if req.GetWithRanges() {
+			out.Topics[i].Ranges = rates.listRanges(t)
+		}
 	}
 	return out, nil
 }
@@ -105,7 +114,7 @@ func (s *Service) GetClusterStats(
 	ctx context.Context,
 	_ *v1.GetClusterStatsRequest,
 ) (*v1.GetClusterStatsResponse, error) {
-	reports, unanswered := s.askBrokers(ctx, []*metadata.Topic{nil})
+	reports, unanswered := s.askBrokers(ctx, []*metadata.Topic{nil}, false)
 	out := &v1.GetClusterStatsResponse{
 		Produced:           &v1.Throughput{},
 		Fetched:            &v1.Throughput{},
@@ -150,7 +159,7 @@ func (s *Service) readTopics(ctx context.Context, names []string) ([]*metadata.T
 // askBrokers returns the reports of the brokers that respond, and the IDs of the others. A nil
 // topic stands for the rates of all topics.
 func (s *Service) askBrokers(
-	ctx context.Context, topics []*metadata.Topic,
+	ctx context.Context, topics []*metadata.Topic, wantsRangeRates bool,
 ) (reports map[storage.BrokerID]*intrav1.MeasureResponse, unanswered []string) {
 	brokers := append(s.deps.Others(), s.deps.Self)
 	slices.Sort(brokers)
@@ -161,7 +170,8 @@ func (s *Service) askBrokers(
 	var calls each.Group
 	for _, id := range brokers {
 		calls.Go(func() {
-			if report, err := s.askBroker(ctx, id, topics); err == nil && len(report.GetTopics()) == len(topics) {
+			report, err := s.askBroker(ctx, id, topics, wantsRangeRates)
+			if err == nil && len(report.GetTopics()) == len(topics) {
 				mu.Lock()
 				defer mu.Unlock()
 				reports[id] = report
@@ -178,9 +188,9 @@ func (s *Service) askBrokers(
 }
 
 func (s *Service) askBroker(
-	ctx context.Context, id storage.BrokerID, topics []*metadata.Topic,
+	ctx context.Context, id storage.BrokerID, topics []*metadata.Topic, wantsRangeRates bool,
 ) (*intrav1.MeasureResponse, error) {
-	req := &intrav1.MeasureRequest{}
+	req := &intrav1.MeasureRequest{WantsRangeRates: wantsRangeRates}
 	for _, t := range topics {
 		if t == nil {
 			req.Topics = append(req.Topics, &intrav1.TopicQuery{Uid: make([]byte, len(storage.TopicUID{}))})
@@ -224,11 +234,19 @@ func countSealedBytes(r *metadata.Range) (bytes uint64) {
 	return bytes
 }
 
+// CountSealedBytes returns the size of a topic's retained sealed segments, before replication.
+func CountSealedBytes(t *metadata.Topic) (bytes uint64) {
+	for _, r := range t.Ranges() {
+		bytes += countSealedBytes(r)
+	}
+	return bytes
+}
+
 // MeasureRanges returns the retained bytes of each range of the topics. It omits the open segments
 // of brokers that do not respond, and checks no grant.
 func (s *Service) MeasureRanges(ctx context.Context, topics []*metadata.Topic) map[storage.RangeID]uint64 {
 	sizes := map[storage.RangeID]uint64{}
-	reports, _ := s.askBrokers(ctx, topics)
+	reports, _ := s.askBrokers(ctx, topics, false)
 	for i, t := range topics {
 		for _, r := range t.Ranges() {
 			sizes[r.ID] = countSealedBytes(r)
@@ -302,6 +320,9 @@ func (s *Service) Measure(_ context.Context, req *intrav1.MeasureRequest) (*intr
 			}
 		}
 		out.Topics = append(out.Topics, share)
+	}
+	if req.GetWantsRangeRates() {
+		out.RangeRates = s.listRangeRates(req.GetTopics())
 	}
 	return out, nil
 }

@@ -18,13 +18,29 @@ import (
 	"github.com/malachilog/malachi/storage/rangelog"
 )
 
+func applyCommands(t *testing.T, commands ...metadata.Command) *metadata.View {
+	t.Helper()
+	first := []metadata.Command{&metadata.InitVnode{
+		Cluster: storage.ClusterID{1}, RingVersion: 1, Arcs: []metadata.Arc{{Last: ^uint64(0)}},
+	}}
+	machine := metadata.New(storage.CurrentLevel)
+	for _, c := range append(first, commands...) {
+		data, err := metadata.Encode(c)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if r, err := machine.Apply(data); err != nil || r.Outcome != metadata.OutcomeOK {
+			t.Fatal(r, err)
+		}
+	}
+	return machine.View()
+}
+
 // newTopics returns a lookup of topics with one open segment each: "near" on broker 1, and "far" on
 // broker 2.
 func newTopics(t *testing.T) func(context.Context, string) (*metadata.Topic, error) {
 	t.Helper()
-	commands := []metadata.Command{&metadata.InitVnode{
-		Cluster: storage.ClusterID{1}, RingVersion: 1, Arcs: []metadata.Arc{{Last: ^uint64(0)}},
-	}}
+	var commands []metadata.Command
 	for name, n := range map[string]byte{"near": 1, "far": 2} {
 		uid := storage.TopicUID{n}
 		commands = append(commands,
@@ -35,17 +51,7 @@ func newTopics(t *testing.T) func(context.Context, string) (*metadata.Topic, err
 				Header: []byte("h"),
 			})
 	}
-	machine := metadata.New(storage.CurrentLevel)
-	for _, c := range commands {
-		data, err := metadata.Encode(c)
-		if err != nil {
-			t.Fatal(err)
-		}
-		if r, err := machine.Apply(data); err != nil || r.Outcome != metadata.OutcomeOK {
-			t.Fatal(r, err)
-		}
-	}
-	view := machine.View()
+	view := applyCommands(t, commands...)
 	return func(_ context.Context, name string) (*metadata.Topic, error) {
 		if topic, _ := view.Topic(name); topic != nil {
 			return topic, nil
@@ -57,7 +63,9 @@ func newTopics(t *testing.T) func(context.Context, string) (*metadata.Topic, err
 // newBroker returns the dependencies of a broker whose figures are multiples of its ID.
 func newBroker(id storage.BrokerID) Deps {
 	return Deps{
-		Self: id,
+		Self:       id,
+		RangeFlows: func() map[storage.RangeID]Rate { return nil },
+		SplitRate:  func(*metadata.Topic) Rate { return Rate{} },
 		Segment: func(storage.SegmentID) (rangelog.Info, error) {
 			return rangelog.Info{End: storage.End(10 * id), Queued: int64(100 * id)}, nil
 		},

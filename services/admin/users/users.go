@@ -9,6 +9,7 @@ import (
 	"context"
 	"crypto/rand"
 	"fmt"
+	"iter"
 	"math"
 	"slices"
 	"time"
@@ -21,6 +22,8 @@ import (
 	"github.com/malachilog/malachi/services/api/gate"
 	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/services/controlplane"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/quota"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/storage"
 )
@@ -30,6 +33,9 @@ const (
 	DefaultTokenLifetime = 15 * time.Minute
 	MaxTokenLifetime     = 12 * time.Hour
 )
+
+// measuredTopics limits the topics of one call between brokers.
+const measuredTopics = 1000
 
 // ControlPlane reads and changes the root state. See controlplane.Core.
 type ControlPlane interface {
@@ -62,6 +68,9 @@ type Deps struct {
 	Gate         *gate.Gate
 	Peers        *rpc.Peers
 	Issuers      Issuers
+	// Topics yields the cached topics, and MeasureRanges is that of package stats.
+	Topics        func() iter.Seq[*metadata.Topic]
+	MeasureRanges func(context.Context, []*metadata.Topic) map[storage.RangeID]uint64
 }
 
 // Service implements the public AccessService and the AccessPeerService.
@@ -321,7 +330,26 @@ func (s *Service) ListUsers(ctx context.Context, req *v1.ListUsersRequest) (*v1.
 		out.Users = append(out.Users, userToProto(&st.Access, u))
 		bytes += proto.Size(out.Users[i])
 	}
+	if req.GetWithStoredBytes() && req.GetName() != "" {
+		out.StoredBytes = new(s.countStoredBytes(ctx, &st.Access, users[0]))
+	}
 	return out, nil
+}
+
+// countStoredBytes covers the same topics as a user's limit of ranges.
+func (s *Service) countStoredBytes(ctx context.Context, st *access.State, u *access.User) (total uint64) {
+	var managed []*metadata.Topic
+	for t := range s.deps.Topics() {
+		if !t.IsStaging() && quota.Manages(st, u, t.Name) {
+			managed = append(managed, t)
+		}
+	}
+	for topics := range slices.Chunk(managed, measuredTopics) {
+		for _, bytes := range s.deps.MeasureRanges(ctx, topics) {
+			total += bytes
+		}
+	}
+	return total
 }
 
 // SetAccess changes the mode or the token secret.

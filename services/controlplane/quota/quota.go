@@ -82,15 +82,15 @@ func findLimited(st *access.State, topic string) (users []*access.User) {
 		return nil
 	}
 	for _, u := range st.Users("") {
-		if u.Limits.Ranges > 0 && manages(st, u, topic) {
+		if u.Limits.Ranges > 0 && Manages(st, u, topic) {
 			users = append(users, u)
 		}
 	}
 	return users
 }
 
-// manages reports whether a user can add ranges to a topic, by a grant or an ACL.
-func manages(st *access.State, u *access.User, topic string) bool {
+// Manages reports whether a user can add ranges to a topic, by a grant or an ACL.
+func Manages(st *access.State, u *access.User, topic string) bool {
 	return st.Allows(u, access.Need{Actions: access.ToCreateTopic, Name: topic}) ||
 		st.Allows(u, access.Need{Actions: []access.Action{access.Manage, access.TopicAlter}, Name: topic})
 }
@@ -99,7 +99,7 @@ func manages(st *access.State, u *access.User, topic string) bool {
 func (c Change) check(st *access.State, u *access.User, topics iter.Seq[*metadata.Topic]) error {
 	active, added := 0, c.Initial
 	for t := range topics {
-		if manages(st, u, t.Name) && !t.IsStaging() {
+		if Manages(st, u, t.Name) && !t.IsStaging() {
 			active += len(t.Owners())
 		}
 		if t.Name != c.Topic {

@@ -76,6 +76,7 @@ func (s *Service) runMaintenance() {
 	kept := int64(0)
 	keeping := int64(0)
 	for _, p := range s.maintained.takeAll() {
+		p.reportAppends() // also the last ones before a seal
 		if !s.hasPrimary(p) {
 			continue
 		}
@@ -98,6 +99,17 @@ func (s *Service) runMaintenance() {
 	}
 	for _, p := range s.listPrimaries() {
 		p.limitFollowerBuffers(s.followerBufferBytes)
+	}
+}
+
+// appendCounts are the appends that Deps.Appended has not been told about.
+type appendCounts struct{ records, bytes int }
+
+func (p *primary) reportAppends() {
+	var counts appendCounts
+	withLock(&p.mu, func() { counts, p.unreported = p.unreported, appendCounts{} })
+	if counts.records > 0 && p.s.deps.Appended != nil {
+		p.s.deps.Appended(p.id.Range, counts.records, counts.bytes)
 	}
 }
 

@@ -49,6 +49,7 @@ type primary struct {
 	bytes      int64        // of data, appended since the open
 	unused     uint64       // offsets without a record in its sparse batches
 	meter      traffic.Meter
+	unreported appendCounts
 	maxBytes   int64 // SegmentMaxBytes, as of maxBytesAt
 	maxBytesAt time.Time
 	// inflight is the number of uncommitted bytes. waiters holds those appends, ordered by end.
@@ -320,6 +321,8 @@ func (p *primary) tryAppend(a pendingAppend, first bool) error {
 		p.unused += h.CountUnused()
 	}
 	p.meter.CountBatch(&h, b)
+	p.unreported.records += int(h.Stored())
+	p.unreported.bytes += len(b)
 	p.addBytes(int64(len(b))) // exclude tables, which can be larger than a small segment
 	return nil
 }

@@ -141,6 +141,9 @@ type Deps struct {
 	ReadFolded func(context.Context, *metadata.Segment) (metadata.Page, error)
 	// Committed receives the commit latency of each batch. It is optional and must not block.
 	Committed func(waited time.Duration)
+	// Appended receives, a few times a second, what a primary has appended since the last call. It
+	// is optional and must not block.
+	Appended func(id storage.RangeID, records, bytes int)
 	// Written is called soon after a segment that is served here has committed records, and at
 	// other times. It is optional and must not block.
 	Written func(storage.SegmentID)

@@ -158,6 +158,14 @@ func listWarnings(g *v1.DescribeGroupResponse) (out []string) {
 	if n := g.GetExpired(); n > 0 {
 		out = append(out, terminal.Count(n, "record")+" expired: deleted by retention before the group committed them")
 	}
+	if r := g.GetStuckRange(); r != nil {
+		place := fmt.Sprint("range ", r.GetSeq())
+		if r.KafkaPartition != nil {
+			place = fmt.Sprint("partition ", r.GetKafkaPartition())
+		}
+		out = append(out, "most of the lag is in "+place+", so more members will not help: look for a hot key, "+
+			"a stalled member or a record that always fails")
+	}
 	if advice := g.GetIdleAdvice(); advice != "" {
 		out = append(out, advice)
 	}

@@ -268,7 +268,7 @@ secret. For a backup, use "malachi user export".`,
 
 func newUserDescribe(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "describe USER", Short: "Show a user's grants, ACLs, limits and credentials",
+		Use: "describe USER", Short: "Show a user's grants, ACLs, limits, stored bytes and credentials",
 		Args: flags.OneArg("user"), SuggestFor: []string{"show", "get"},
 	}
 	out := flags.MessageOutput(cmd)
@@ -291,8 +291,20 @@ func newUserDescribe(std terminal.Streams) *cobra.Command {
 		if u.GetName() == access.Anonymous {
 			shared = access.ACLs(shared).Denying()
 		}
+		var sized *v1.ListUsersResponse
+		if u.GetVersion() > 0 {
+			sized, err = session.Call(ctx, s, "measure the user's topics", s.Access().ListUsers,
+				&v1.ListUsersRequest{Name: u.GetName(), WithStoredBytes: true})
+			if err != nil {
+				return err
+			}
+		}
 		return terminal.Show(std.Out, out.Value, gate.HideVerifiers(u), func(row func(...any)) {
 			userTable(u)(row)
+			if bytes := sized.GetStoredBytes(); bytes > 0 {
+				row()
+				row("The topics that this user may manage store " + terminal.Size(bytes) + ".")
+			}
 			if len(u.GetKeys()) > 0 {
 				row()
 				keyTable(u)(row)

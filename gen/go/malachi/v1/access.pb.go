@@ -2022,9 +2022,11 @@ type ListUsersRequest struct {
 	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
 	// Set this to confirm that the client makes no backup from this list alone, or saves the DENY
 	// ACLs of ListAcls with it. Without it, a list of all users fails while any DENY ACL exists.
-	AcceptDeny    bool `protobuf:"varint,3,opt,name=accept_deny,json=acceptDeny,proto3" json:"accept_deny,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	AcceptDeny bool `protobuf:"varint,3,opt,name=accept_deny,json=acceptDeny,proto3" json:"accept_deny,omitempty"`
+	// With `name`: also return `stored_bytes`. Brokers before 0.8.0 ignore this field in binary requests.
+	WithStoredBytes bool `protobuf:"varint,4,opt,name=with_stored_bytes,json=withStoredBytes,proto3" json:"with_stored_bytes,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *ListUsersRequest) Reset() {
@@ -2078,6 +2080,13 @@ func (x *ListUsersRequest) GetAcceptDeny() bool {
 	return false
 }
 
+func (x *ListUsersRequest) GetWithStoredBytes() bool {
+	if x != nil {
+		return x.WithStoredBytes
+	}
+	return false
+}
+
 type ListUsersResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Users []*User                `protobuf:"bytes,1,rep,name=users,proto3" json:"users,omitempty"`
@@ -2087,6 +2096,9 @@ type ListUsersResponse struct {
 	OtherAcls []*Acl `protobuf:"bytes,3,rep,name=other_acls,json=otherAcls,proto3" json:"other_acls,omitempty"`
 	// The same for DENY ACLs.
 	OtherDenyAcls []*Acl `protobuf:"bytes,4,rep,name=other_deny_acls,json=otherDenyAcls,proto3" json:"other_deny_acls,omitempty"`
+	// With `with_stored_bytes`: the total size of the topics that the user may manage, as in TopicStats.
+	// It lacks the open segments of brokers that do not respond.
+	StoredBytes   *uint64 `protobuf:"varint,5,opt,name=stored_bytes,json=storedBytes,proto3,oneof" json:"stored_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2147,6 +2159,13 @@ func (x *ListUsersResponse) GetOtherDenyAcls() []*Acl {
 		return x.OtherDenyAcls
 	}
 	return nil
+}
+
+func (x *ListUsersResponse) GetStoredBytes() uint64 {
+	if x != nil && x.StoredBytes != nil {
+		return *x.StoredBytes
+	}
+	return 0
 }
 
 type ChangeAclsRequest struct {
@@ -2961,18 +2980,21 @@ const file_malachi_v1_access_proto_rawDesc = "" +
 	"\tkeep_acls\x18\x03 \x01(\bR\bkeepAclsB\x11\n" +
 	"\x0f_expect_version\"E\n" +
 	"\x12DeleteUserResponse\x12/\n" +
-	"\x13unconfirmed_brokers\x18\x01 \x03(\tR\x12unconfirmedBrokers\"t\n" +
+	"\x13unconfirmed_brokers\x18\x01 \x03(\tR\x12unconfirmedBrokers\"\xa0\x01\n" +
 	"\x10ListUsersRequest\x12+\n" +
 	"\x04page\x18\x01 \x01(\v2\x17.malachi.v1.PageRequestR\x04page\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1f\n" +
 	"\vaccept_deny\x18\x03 \x01(\bR\n" +
-	"acceptDeny\"\xcc\x01\n" +
+	"acceptDeny\x12*\n" +
+	"\x11with_stored_bytes\x18\x04 \x01(\bR\x0fwithStoredBytes\"\x85\x02\n" +
 	"\x11ListUsersResponse\x12&\n" +
 	"\x05users\x18\x01 \x03(\v2\x10.malachi.v1.UserR\x05users\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12.\n" +
 	"\n" +
 	"other_acls\x18\x03 \x03(\v2\x0f.malachi.v1.AclR\totherAcls\x127\n" +
-	"\x0fother_deny_acls\x18\x04 \x03(\v2\x0f.malachi.v1.AclR\rotherDenyAcls\"\xc9\x01\n" +
+	"\x0fother_deny_acls\x18\x04 \x03(\v2\x0f.malachi.v1.AclR\rotherDenyAcls\x12&\n" +
+	"\fstored_bytes\x18\x05 \x01(\x04H\x00R\vstoredBytes\x88\x01\x01B\x0f\n" +
+	"\r_stored_bytes\"\xc9\x01\n" +
 	"\x11ChangeAclsRequest\x12'\n" +
 	"\x06create\x18\x01 \x03(\v2\x0f.malachi.v1.AclR\x06create\x12'\n" +
 	"\x06delete\x18\x02 \x03(\v2\x0f.malachi.v1.AclR\x06delete\x120\n" +
@@ -3193,6 +3215,7 @@ func file_malachi_v1_access_proto_init() {
 	}
 	file_malachi_v1_access_proto_msgTypes[15].OneofWrappers = []any{}
 	file_malachi_v1_access_proto_msgTypes[17].OneofWrappers = []any{}
+	file_malachi_v1_access_proto_msgTypes[20].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

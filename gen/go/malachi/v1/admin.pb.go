@@ -75,7 +75,7 @@ func (x Range_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Range_State.Descriptor instead.
 func (Range_State) EnumDescriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{16, 0}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{18, 0}
 }
 
 type Risk_Kind int32
@@ -150,7 +150,7 @@ func (x Risk_Kind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Risk_Kind.Descriptor instead.
 func (Risk_Kind) EnumDescriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{26, 0}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{28, 0}
 }
 
 type Segment_State int32
@@ -205,7 +205,7 @@ func (x Segment_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Segment_State.Descriptor instead.
 func (Segment_State) EnumDescriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{42, 0}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{44, 0}
 }
 
 type ClusterHealth_State int32
@@ -260,7 +260,7 @@ func (x ClusterHealth_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ClusterHealth_State.Descriptor instead.
 func (ClusterHealth_State) EnumDescriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{45, 0}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{47, 0}
 }
 
 type ClusterHealth_Writes int32
@@ -316,7 +316,7 @@ func (x ClusterHealth_Writes) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ClusterHealth_Writes.Descriptor instead.
 func (ClusterHealth_Writes) EnumDescriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{45, 1}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{47, 1}
 }
 
 type Topic struct {
@@ -1261,7 +1261,9 @@ func (x *KafkaSetting) GetInert() bool {
 type GetTopicStatsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// 1 to 100 topic names.
-	Topics        []string `protobuf:"bytes,1,rep,name=topics,proto3" json:"topics,omitempty"`
+	Topics []string `protobuf:"bytes,1,rep,name=topics,proto3" json:"topics,omitempty"`
+	// Also return the rate of each range. Brokers before 0.8.0 ignore this field in binary requests.
+	WithRanges    bool `protobuf:"varint,2,opt,name=with_ranges,json=withRanges,proto3" json:"with_ranges,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1301,6 +1303,13 @@ func (x *GetTopicStatsRequest) GetTopics() []string {
 		return x.Topics
 	}
 	return nil
+}
+
+func (x *GetTopicStatsRequest) GetWithRanges() bool {
+	if x != nil {
+		return x.WithRanges
+	}
+	return false
 }
 
 type GetTopicStatsResponse struct {
@@ -1374,8 +1383,13 @@ type TopicStats struct {
 	// Number of offsets that the key index does not cover yet. Unset if the policy has no `key_index`,
 	// or if a broker that is online did not respond.
 	UnindexedOffsets *uint64 `protobuf:"varint,6,opt,name=unindexed_offsets,json=unindexedOffsets,proto3,oneof" json:"unindexed_offsets,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// With `with_ranges`: the active ranges, except those whose primary did not respond or is older
+	// than 0.8.0.
+	Ranges []*RangeStats `protobuf:"bytes,7,rep,name=ranges,proto3" json:"ranges,omitempty"`
+	// Unset if the topic has no hot range, or if the rate of a range is unknown.
+	HotRange      *HotRange `protobuf:"bytes,8,opt,name=hot_range,json=hotRange,proto3" json:"hot_range,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *TopicStats) Reset() {
@@ -1450,6 +1464,146 @@ func (x *TopicStats) GetUnindexedOffsets() uint64 {
 	return 0
 }
 
+func (x *TopicStats) GetRanges() []*RangeStats {
+	if x != nil {
+		return x.Ranges
+	}
+	return nil
+}
+
+func (x *TopicStats) GetHotRange() *HotRange {
+	if x != nil {
+		return x.HotRange
+	}
+	return nil
+}
+
+type RangeStats struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Range *RangeNumber           `protobuf:"bytes,1,opt,name=range,proto3" json:"range,omitempty"`
+	// The writes that its primaries have appended. The bytes are counted after compression.
+	Produced      *Throughput `protobuf:"bytes,2,opt,name=produced,proto3" json:"produced,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RangeStats) Reset() {
+	*x = RangeStats{}
+	mi := &file_malachi_v1_admin_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RangeStats) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RangeStats) ProtoMessage() {}
+
+func (x *RangeStats) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_admin_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RangeStats.ProtoReflect.Descriptor instead.
+func (*RangeStats) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *RangeStats) GetRange() *RangeNumber {
+	if x != nil {
+		return x.Range
+	}
+	return nil
+}
+
+func (x *RangeStats) GetProduced() *Throughput {
+	if x != nil {
+		return x.Produced
+	}
+	return nil
+}
+
+// A range that receives far more than an even share of its topic's records, usually because of one
+// key. A topic's only range is hot while it exceeds a rate at which the policy splits ranges.
+type HotRange struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Topic name.
+	Topic string       `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	Range *RangeNumber `protobuf:"bytes,2,opt,name=range,proto3" json:"range,omitempty"`
+	// Its share of the topic's recent records, from 0 to 1.
+	Share float64 `protobuf:"fixed64,3,opt,name=share,proto3" json:"share,omitempty"`
+	// As in RangeStats.
+	Produced      *Throughput `protobuf:"bytes,4,opt,name=produced,proto3" json:"produced,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *HotRange) Reset() {
+	*x = HotRange{}
+	mi := &file_malachi_v1_admin_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *HotRange) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*HotRange) ProtoMessage() {}
+
+func (x *HotRange) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_admin_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use HotRange.ProtoReflect.Descriptor instead.
+func (*HotRange) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *HotRange) GetTopic() string {
+	if x != nil {
+		return x.Topic
+	}
+	return ""
+}
+
+func (x *HotRange) GetRange() *RangeNumber {
+	if x != nil {
+		return x.Range
+	}
+	return nil
+}
+
+func (x *HotRange) GetShare() float64 {
+	if x != nil {
+		return x.Share
+	}
+	return 0
+}
+
+func (x *HotRange) GetProduced() *Throughput {
+	if x != nil {
+		return x.Produced
+	}
+	return nil
+}
+
 type GetClusterStatsRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -1458,7 +1612,7 @@ type GetClusterStatsRequest struct {
 
 func (x *GetClusterStatsRequest) Reset() {
 	*x = GetClusterStatsRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[13]
+	mi := &file_malachi_v1_admin_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1470,7 +1624,7 @@ func (x *GetClusterStatsRequest) String() string {
 func (*GetClusterStatsRequest) ProtoMessage() {}
 
 func (x *GetClusterStatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[13]
+	mi := &file_malachi_v1_admin_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1483,7 +1637,7 @@ func (x *GetClusterStatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterStatsRequest.ProtoReflect.Descriptor instead.
 func (*GetClusterStatsRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{13}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{15}
 }
 
 type GetClusterStatsResponse struct {
@@ -1500,7 +1654,7 @@ type GetClusterStatsResponse struct {
 
 func (x *GetClusterStatsResponse) Reset() {
 	*x = GetClusterStatsResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[14]
+	mi := &file_malachi_v1_admin_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1512,7 +1666,7 @@ func (x *GetClusterStatsResponse) String() string {
 func (*GetClusterStatsResponse) ProtoMessage() {}
 
 func (x *GetClusterStatsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[14]
+	mi := &file_malachi_v1_admin_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1525,7 +1679,7 @@ func (x *GetClusterStatsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterStatsResponse.ProtoReflect.Descriptor instead.
 func (*GetClusterStatsResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{14}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *GetClusterStatsResponse) GetProduced() *Throughput {
@@ -1560,7 +1714,7 @@ type Throughput struct {
 
 func (x *Throughput) Reset() {
 	*x = Throughput{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[15]
+	mi := &file_malachi_v1_admin_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1572,7 +1726,7 @@ func (x *Throughput) String() string {
 func (*Throughput) ProtoMessage() {}
 
 func (x *Throughput) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[15]
+	mi := &file_malachi_v1_admin_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1585,7 +1739,7 @@ func (x *Throughput) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Throughput.ProtoReflect.Descriptor instead.
 func (*Throughput) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{15}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Throughput) GetRecordsPerSecond() float64 {
@@ -1637,7 +1791,7 @@ type Range struct {
 
 func (x *Range) Reset() {
 	*x = Range{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[16]
+	mi := &file_malachi_v1_admin_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1649,7 +1803,7 @@ func (x *Range) String() string {
 func (*Range) ProtoMessage() {}
 
 func (x *Range) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[16]
+	mi := &file_malachi_v1_admin_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1662,7 +1816,7 @@ func (x *Range) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Range.ProtoReflect.Descriptor instead.
 func (*Range) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{16}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Range) GetId() string {
@@ -1775,7 +1929,7 @@ type SplitRangeRequest struct {
 
 func (x *SplitRangeRequest) Reset() {
 	*x = SplitRangeRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[17]
+	mi := &file_malachi_v1_admin_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1787,7 +1941,7 @@ func (x *SplitRangeRequest) String() string {
 func (*SplitRangeRequest) ProtoMessage() {}
 
 func (x *SplitRangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[17]
+	mi := &file_malachi_v1_admin_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1800,7 +1954,7 @@ func (x *SplitRangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitRangeRequest.ProtoReflect.Descriptor instead.
 func (*SplitRangeRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{17}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *SplitRangeRequest) GetTopic() string {
@@ -1827,7 +1981,7 @@ type SplitRangeResponse struct {
 
 func (x *SplitRangeResponse) Reset() {
 	*x = SplitRangeResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[18]
+	mi := &file_malachi_v1_admin_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1839,7 +1993,7 @@ func (x *SplitRangeResponse) String() string {
 func (*SplitRangeResponse) ProtoMessage() {}
 
 func (x *SplitRangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[18]
+	mi := &file_malachi_v1_admin_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1852,7 +2006,7 @@ func (x *SplitRangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitRangeResponse.ProtoReflect.Descriptor instead.
 func (*SplitRangeResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{18}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *SplitRangeResponse) GetRanges() []*Range {
@@ -1874,7 +2028,7 @@ type MergeRangesRequest struct {
 
 func (x *MergeRangesRequest) Reset() {
 	*x = MergeRangesRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[19]
+	mi := &file_malachi_v1_admin_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1886,7 +2040,7 @@ func (x *MergeRangesRequest) String() string {
 func (*MergeRangesRequest) ProtoMessage() {}
 
 func (x *MergeRangesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[19]
+	mi := &file_malachi_v1_admin_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1899,7 +2053,7 @@ func (x *MergeRangesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MergeRangesRequest.ProtoReflect.Descriptor instead.
 func (*MergeRangesRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{19}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *MergeRangesRequest) GetTopic() string {
@@ -1925,7 +2079,7 @@ type MergeRangesResponse struct {
 
 func (x *MergeRangesResponse) Reset() {
 	*x = MergeRangesResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[20]
+	mi := &file_malachi_v1_admin_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1937,7 +2091,7 @@ func (x *MergeRangesResponse) String() string {
 func (*MergeRangesResponse) ProtoMessage() {}
 
 func (x *MergeRangesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[20]
+	mi := &file_malachi_v1_admin_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1950,7 +2104,7 @@ func (x *MergeRangesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MergeRangesResponse.ProtoReflect.Descriptor instead.
 func (*MergeRangesResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{20}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *MergeRangesResponse) GetRange() *Range {
@@ -1994,7 +2148,7 @@ type UpdateTopicRequest struct {
 
 func (x *UpdateTopicRequest) Reset() {
 	*x = UpdateTopicRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[21]
+	mi := &file_malachi_v1_admin_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2006,7 +2160,7 @@ func (x *UpdateTopicRequest) String() string {
 func (*UpdateTopicRequest) ProtoMessage() {}
 
 func (x *UpdateTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[21]
+	mi := &file_malachi_v1_admin_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2019,7 +2173,7 @@ func (x *UpdateTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateTopicRequest.ProtoReflect.Descriptor instead.
 func (*UpdateTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{21}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *UpdateTopicRequest) GetName() string {
@@ -2108,7 +2262,7 @@ type LabelSet struct {
 
 func (x *LabelSet) Reset() {
 	*x = LabelSet{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[22]
+	mi := &file_malachi_v1_admin_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2120,7 +2274,7 @@ func (x *LabelSet) String() string {
 func (*LabelSet) ProtoMessage() {}
 
 func (x *LabelSet) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[22]
+	mi := &file_malachi_v1_admin_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2133,7 +2287,7 @@ func (x *LabelSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LabelSet.ProtoReflect.Descriptor instead.
 func (*LabelSet) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{22}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *LabelSet) GetLabels() map[string]string {
@@ -2161,7 +2315,7 @@ type UpdateTopicResponse struct {
 
 func (x *UpdateTopicResponse) Reset() {
 	*x = UpdateTopicResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[23]
+	mi := &file_malachi_v1_admin_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2173,7 +2327,7 @@ func (x *UpdateTopicResponse) String() string {
 func (*UpdateTopicResponse) ProtoMessage() {}
 
 func (x *UpdateTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[23]
+	mi := &file_malachi_v1_admin_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2186,7 +2340,7 @@ func (x *UpdateTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateTopicResponse.ProtoReflect.Descriptor instead.
 func (*UpdateTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{23}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *UpdateTopicResponse) GetTopic() *Topic {
@@ -2237,7 +2391,7 @@ type PreviewTopicRequest struct {
 
 func (x *PreviewTopicRequest) Reset() {
 	*x = PreviewTopicRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[24]
+	mi := &file_malachi_v1_admin_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2249,7 +2403,7 @@ func (x *PreviewTopicRequest) String() string {
 func (*PreviewTopicRequest) ProtoMessage() {}
 
 func (x *PreviewTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[24]
+	mi := &file_malachi_v1_admin_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2262,7 +2416,7 @@ func (x *PreviewTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PreviewTopicRequest.ProtoReflect.Descriptor instead.
 func (*PreviewTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{24}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *PreviewTopicRequest) GetUpdate() *UpdateTopicRequest {
@@ -2293,7 +2447,7 @@ type PreviewTopicResponse struct {
 
 func (x *PreviewTopicResponse) Reset() {
 	*x = PreviewTopicResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[25]
+	mi := &file_malachi_v1_admin_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2305,7 +2459,7 @@ func (x *PreviewTopicResponse) String() string {
 func (*PreviewTopicResponse) ProtoMessage() {}
 
 func (x *PreviewTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[25]
+	mi := &file_malachi_v1_admin_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2318,7 +2472,7 @@ func (x *PreviewTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PreviewTopicResponse.ProtoReflect.Descriptor instead.
 func (*PreviewTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{25}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *PreviewTopicResponse) GetRisks() []*Risk {
@@ -2357,7 +2511,7 @@ type Risk struct {
 
 func (x *Risk) Reset() {
 	*x = Risk{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[26]
+	mi := &file_malachi_v1_admin_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2369,7 +2523,7 @@ func (x *Risk) String() string {
 func (*Risk) ProtoMessage() {}
 
 func (x *Risk) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[26]
+	mi := &file_malachi_v1_admin_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2382,7 +2536,7 @@ func (x *Risk) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Risk.ProtoReflect.Descriptor instead.
 func (*Risk) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{26}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *Risk) GetKind() Risk_Kind {
@@ -2422,7 +2576,7 @@ type DeleteTopicRequest struct {
 
 func (x *DeleteTopicRequest) Reset() {
 	*x = DeleteTopicRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[27]
+	mi := &file_malachi_v1_admin_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2434,7 +2588,7 @@ func (x *DeleteTopicRequest) String() string {
 func (*DeleteTopicRequest) ProtoMessage() {}
 
 func (x *DeleteTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[27]
+	mi := &file_malachi_v1_admin_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2447,7 +2601,7 @@ func (x *DeleteTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTopicRequest.ProtoReflect.Descriptor instead.
 func (*DeleteTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{27}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *DeleteTopicRequest) GetName() string {
@@ -2494,7 +2648,7 @@ type DeleteTopicResponse struct {
 
 func (x *DeleteTopicResponse) Reset() {
 	*x = DeleteTopicResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[28]
+	mi := &file_malachi_v1_admin_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2506,7 +2660,7 @@ func (x *DeleteTopicResponse) String() string {
 func (*DeleteTopicResponse) ProtoMessage() {}
 
 func (x *DeleteTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[28]
+	mi := &file_malachi_v1_admin_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2519,7 +2673,7 @@ func (x *DeleteTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTopicResponse.ProtoReflect.Descriptor instead.
 func (*DeleteTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{28}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *DeleteTopicResponse) GetFlushed() bool {
@@ -2562,7 +2716,7 @@ type ListDeletedTopicsRequest struct {
 
 func (x *ListDeletedTopicsRequest) Reset() {
 	*x = ListDeletedTopicsRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[29]
+	mi := &file_malachi_v1_admin_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2574,7 +2728,7 @@ func (x *ListDeletedTopicsRequest) String() string {
 func (*ListDeletedTopicsRequest) ProtoMessage() {}
 
 func (x *ListDeletedTopicsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[29]
+	mi := &file_malachi_v1_admin_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2587,7 +2741,7 @@ func (x *ListDeletedTopicsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListDeletedTopicsRequest.ProtoReflect.Descriptor instead.
 func (*ListDeletedTopicsRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{29}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ListDeletedTopicsRequest) GetPage() *PageRequest {
@@ -2616,7 +2770,7 @@ type ListDeletedTopicsResponse struct {
 
 func (x *ListDeletedTopicsResponse) Reset() {
 	*x = ListDeletedTopicsResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[30]
+	mi := &file_malachi_v1_admin_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2628,7 +2782,7 @@ func (x *ListDeletedTopicsResponse) String() string {
 func (*ListDeletedTopicsResponse) ProtoMessage() {}
 
 func (x *ListDeletedTopicsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[30]
+	mi := &file_malachi_v1_admin_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2641,7 +2795,7 @@ func (x *ListDeletedTopicsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListDeletedTopicsResponse.ProtoReflect.Descriptor instead.
 func (*ListDeletedTopicsResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{30}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ListDeletedTopicsResponse) GetTopics() []*DeletedTopic {
@@ -2681,7 +2835,7 @@ type DeletedTopic struct {
 
 func (x *DeletedTopic) Reset() {
 	*x = DeletedTopic{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[31]
+	mi := &file_malachi_v1_admin_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2693,7 +2847,7 @@ func (x *DeletedTopic) String() string {
 func (*DeletedTopic) ProtoMessage() {}
 
 func (x *DeletedTopic) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[31]
+	mi := &file_malachi_v1_admin_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2706,7 +2860,7 @@ func (x *DeletedTopic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeletedTopic.ProtoReflect.Descriptor instead.
 func (*DeletedTopic) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{31}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *DeletedTopic) GetName() string {
@@ -2774,7 +2928,7 @@ type UndeleteTopicRequest struct {
 
 func (x *UndeleteTopicRequest) Reset() {
 	*x = UndeleteTopicRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[32]
+	mi := &file_malachi_v1_admin_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2786,7 +2940,7 @@ func (x *UndeleteTopicRequest) String() string {
 func (*UndeleteTopicRequest) ProtoMessage() {}
 
 func (x *UndeleteTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[32]
+	mi := &file_malachi_v1_admin_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2799,7 +2953,7 @@ func (x *UndeleteTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndeleteTopicRequest.ProtoReflect.Descriptor instead.
 func (*UndeleteTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{32}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *UndeleteTopicRequest) GetName() string {
@@ -2845,7 +2999,7 @@ type UndeleteTopicResponse struct {
 
 func (x *UndeleteTopicResponse) Reset() {
 	*x = UndeleteTopicResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[33]
+	mi := &file_malachi_v1_admin_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2857,7 +3011,7 @@ func (x *UndeleteTopicResponse) String() string {
 func (*UndeleteTopicResponse) ProtoMessage() {}
 
 func (x *UndeleteTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[33]
+	mi := &file_malachi_v1_admin_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2870,7 +3024,7 @@ func (x *UndeleteTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndeleteTopicResponse.ProtoReflect.Descriptor instead.
 func (*UndeleteTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{33}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *UndeleteTopicResponse) GetTopic() *RestorableTopic {
@@ -2906,7 +3060,7 @@ type PurgeTopicRequest struct {
 
 func (x *PurgeTopicRequest) Reset() {
 	*x = PurgeTopicRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[34]
+	mi := &file_malachi_v1_admin_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2918,7 +3072,7 @@ func (x *PurgeTopicRequest) String() string {
 func (*PurgeTopicRequest) ProtoMessage() {}
 
 func (x *PurgeTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[34]
+	mi := &file_malachi_v1_admin_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2931,7 +3085,7 @@ func (x *PurgeTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeTopicRequest.ProtoReflect.Descriptor instead.
 func (*PurgeTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{34}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *PurgeTopicRequest) GetName() string {
@@ -2963,7 +3117,7 @@ type PurgeTopicResponse struct {
 
 func (x *PurgeTopicResponse) Reset() {
 	*x = PurgeTopicResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[35]
+	mi := &file_malachi_v1_admin_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2975,7 +3129,7 @@ func (x *PurgeTopicResponse) String() string {
 func (*PurgeTopicResponse) ProtoMessage() {}
 
 func (x *PurgeTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[35]
+	mi := &file_malachi_v1_admin_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2988,7 +3142,7 @@ func (x *PurgeTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeTopicResponse.ProtoReflect.Descriptor instead.
 func (*PurgeTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{35}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *PurgeTopicResponse) GetObjects() uint64 {
@@ -3022,7 +3176,7 @@ type RollTopicRequest struct {
 
 func (x *RollTopicRequest) Reset() {
 	*x = RollTopicRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[36]
+	mi := &file_malachi_v1_admin_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3034,7 +3188,7 @@ func (x *RollTopicRequest) String() string {
 func (*RollTopicRequest) ProtoMessage() {}
 
 func (x *RollTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[36]
+	mi := &file_malachi_v1_admin_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3047,7 +3201,7 @@ func (x *RollTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RollTopicRequest.ProtoReflect.Descriptor instead.
 func (*RollTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{36}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *RollTopicRequest) GetTopic() string {
@@ -3067,7 +3221,7 @@ type RollTopicResponse struct {
 
 func (x *RollTopicResponse) Reset() {
 	*x = RollTopicResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[37]
+	mi := &file_malachi_v1_admin_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3079,7 +3233,7 @@ func (x *RollTopicResponse) String() string {
 func (*RollTopicResponse) ProtoMessage() {}
 
 func (x *RollTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[37]
+	mi := &file_malachi_v1_admin_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3092,7 +3246,7 @@ func (x *RollTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RollTopicResponse.ProtoReflect.Descriptor instead.
 func (*RollTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{37}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *RollTopicResponse) GetSegments() int32 {
@@ -3126,7 +3280,7 @@ type TrimTopicRequest struct {
 
 func (x *TrimTopicRequest) Reset() {
 	*x = TrimTopicRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[38]
+	mi := &file_malachi_v1_admin_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3138,7 +3292,7 @@ func (x *TrimTopicRequest) String() string {
 func (*TrimTopicRequest) ProtoMessage() {}
 
 func (x *TrimTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[38]
+	mi := &file_malachi_v1_admin_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3151,7 +3305,7 @@ func (x *TrimTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrimTopicRequest.ProtoReflect.Descriptor instead.
 func (*TrimTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{38}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *TrimTopicRequest) GetTopic() string {
@@ -3222,7 +3376,7 @@ type TrimTopicResponse struct {
 
 func (x *TrimTopicResponse) Reset() {
 	*x = TrimTopicResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[39]
+	mi := &file_malachi_v1_admin_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3234,7 +3388,7 @@ func (x *TrimTopicResponse) String() string {
 func (*TrimTopicResponse) ProtoMessage() {}
 
 func (x *TrimTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[39]
+	mi := &file_malachi_v1_admin_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3247,7 +3401,7 @@ func (x *TrimTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrimTopicResponse.ProtoReflect.Descriptor instead.
 func (*TrimTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{39}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *TrimTopicResponse) GetDeleted() *SegmentSum {
@@ -3299,7 +3453,7 @@ type ListSegmentsRequest struct {
 
 func (x *ListSegmentsRequest) Reset() {
 	*x = ListSegmentsRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[40]
+	mi := &file_malachi_v1_admin_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3311,7 +3465,7 @@ func (x *ListSegmentsRequest) String() string {
 func (*ListSegmentsRequest) ProtoMessage() {}
 
 func (x *ListSegmentsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[40]
+	mi := &file_malachi_v1_admin_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3324,7 +3478,7 @@ func (x *ListSegmentsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSegmentsRequest.ProtoReflect.Descriptor instead.
 func (*ListSegmentsRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{40}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *ListSegmentsRequest) GetTopic() string {
@@ -3359,7 +3513,7 @@ type ListSegmentsResponse struct {
 
 func (x *ListSegmentsResponse) Reset() {
 	*x = ListSegmentsResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[41]
+	mi := &file_malachi_v1_admin_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3371,7 +3525,7 @@ func (x *ListSegmentsResponse) String() string {
 func (*ListSegmentsResponse) ProtoMessage() {}
 
 func (x *ListSegmentsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[41]
+	mi := &file_malachi_v1_admin_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3384,7 +3538,7 @@ func (x *ListSegmentsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSegmentsResponse.ProtoReflect.Descriptor instead.
 func (*ListSegmentsResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{41}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *ListSegmentsResponse) GetSegments() []*Segment {
@@ -3442,7 +3596,7 @@ type Segment struct {
 
 func (x *Segment) Reset() {
 	*x = Segment{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[42]
+	mi := &file_malachi_v1_admin_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3454,7 +3608,7 @@ func (x *Segment) String() string {
 func (*Segment) ProtoMessage() {}
 
 func (x *Segment) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[42]
+	mi := &file_malachi_v1_admin_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3467,7 +3621,7 @@ func (x *Segment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Segment.ProtoReflect.Descriptor instead.
 func (*Segment) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{42}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *Segment) GetId() string {
@@ -3602,7 +3756,7 @@ type GetClusterStatusRequest struct {
 
 func (x *GetClusterStatusRequest) Reset() {
 	*x = GetClusterStatusRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[43]
+	mi := &file_malachi_v1_admin_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3614,7 +3768,7 @@ func (x *GetClusterStatusRequest) String() string {
 func (*GetClusterStatusRequest) ProtoMessage() {}
 
 func (x *GetClusterStatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[43]
+	mi := &file_malachi_v1_admin_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3627,7 +3781,7 @@ func (x *GetClusterStatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterStatusRequest.ProtoReflect.Descriptor instead.
 func (*GetClusterStatusRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{43}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *GetClusterStatusRequest) GetPage() *PageRequest {
@@ -3674,7 +3828,7 @@ type GetClusterStatusResponse struct {
 
 func (x *GetClusterStatusResponse) Reset() {
 	*x = GetClusterStatusResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[44]
+	mi := &file_malachi_v1_admin_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3686,7 +3840,7 @@ func (x *GetClusterStatusResponse) String() string {
 func (*GetClusterStatusResponse) ProtoMessage() {}
 
 func (x *GetClusterStatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[44]
+	mi := &file_malachi_v1_admin_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3699,7 +3853,7 @@ func (x *GetClusterStatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterStatusResponse.ProtoReflect.Descriptor instead.
 func (*GetClusterStatusResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{44}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *GetClusterStatusResponse) GetClusterId() string {
@@ -3809,14 +3963,16 @@ type ClusterHealth struct {
 	StoppedGroups []*GroupBacklog `protobuf:"bytes,9,rep,name=stopped_groups,json=stoppedGroups,proto3" json:"stopped_groups,omitempty"`
 	// Risks that can be intended or temporary, such as a setting that differs between brokers. The
 	// summary includes their texts.
-	Warnings      []*HealthCause `protobuf:"bytes,10,rep,name=warnings,proto3" json:"warnings,omitempty"`
+	Warnings []*HealthCause `protobuf:"bytes,10,rep,name=warnings,proto3" json:"warnings,omitempty"`
+	// The ten busiest hot ranges. Brokers before 0.8.0 report none.
+	HotRanges     []*HotRange `protobuf:"bytes,11,rep,name=hot_ranges,json=hotRanges,proto3" json:"hot_ranges,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ClusterHealth) Reset() {
 	*x = ClusterHealth{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[45]
+	mi := &file_malachi_v1_admin_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3828,7 +3984,7 @@ func (x *ClusterHealth) String() string {
 func (*ClusterHealth) ProtoMessage() {}
 
 func (x *ClusterHealth) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[45]
+	mi := &file_malachi_v1_admin_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3841,7 +3997,7 @@ func (x *ClusterHealth) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterHealth.ProtoReflect.Descriptor instead.
 func (*ClusterHealth) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{45}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *ClusterHealth) GetState() ClusterHealth_State {
@@ -3914,6 +4070,13 @@ func (x *ClusterHealth) GetWarnings() []*HealthCause {
 	return nil
 }
 
+func (x *ClusterHealth) GetHotRanges() []*HotRange {
+	if x != nil {
+		return x.HotRanges
+	}
+	return nil
+}
+
 // Recent calls that failed in the same way. "_others" stands for values that are not kept apart.
 type RefusedCalls struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3941,7 +4104,7 @@ type RefusedCalls struct {
 
 func (x *RefusedCalls) Reset() {
 	*x = RefusedCalls{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[46]
+	mi := &file_malachi_v1_admin_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3953,7 +4116,7 @@ func (x *RefusedCalls) String() string {
 func (*RefusedCalls) ProtoMessage() {}
 
 func (x *RefusedCalls) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[46]
+	mi := &file_malachi_v1_admin_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3966,7 +4129,7 @@ func (x *RefusedCalls) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RefusedCalls.ProtoReflect.Descriptor instead.
 func (*RefusedCalls) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{46}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *RefusedCalls) GetMethod() string {
@@ -4044,14 +4207,16 @@ type GroupBacklog struct {
 	// Age of the oldest of them.
 	LagSeconds int64 `protobuf:"varint,4,opt,name=lag_seconds,json=lagSeconds,proto3" json:"lag_seconds,omitempty"`
 	// Number of members.
-	Members       int32 `protobuf:"varint,5,opt,name=members,proto3" json:"members,omitempty"`
+	Members int32 `protobuf:"varint,5,opt,name=members,proto3" json:"members,omitempty"`
+	// As in DescribeGroupResponse.
+	StuckRange    *RangeNumber `protobuf:"bytes,6,opt,name=stuck_range,json=stuckRange,proto3" json:"stuck_range,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *GroupBacklog) Reset() {
 	*x = GroupBacklog{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[47]
+	mi := &file_malachi_v1_admin_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4063,7 +4228,7 @@ func (x *GroupBacklog) String() string {
 func (*GroupBacklog) ProtoMessage() {}
 
 func (x *GroupBacklog) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[47]
+	mi := &file_malachi_v1_admin_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4076,7 +4241,7 @@ func (x *GroupBacklog) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupBacklog.ProtoReflect.Descriptor instead.
 func (*GroupBacklog) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{47}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *GroupBacklog) GetTopic() string {
@@ -4114,6 +4279,13 @@ func (x *GroupBacklog) GetMembers() int32 {
 	return 0
 }
 
+func (x *GroupBacklog) GetStuckRange() *RangeNumber {
+	if x != nil {
+		return x.StuckRange
+	}
+	return nil
+}
+
 // A reason why the cluster is not healthy.
 type HealthCause struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -4137,7 +4309,7 @@ type HealthCause struct {
 
 func (x *HealthCause) Reset() {
 	*x = HealthCause{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[48]
+	mi := &file_malachi_v1_admin_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4149,7 +4321,7 @@ func (x *HealthCause) String() string {
 func (*HealthCause) ProtoMessage() {}
 
 func (x *HealthCause) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[48]
+	mi := &file_malachi_v1_admin_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4162,7 +4334,7 @@ func (x *HealthCause) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HealthCause.ProtoReflect.Descriptor instead.
 func (*HealthCause) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{48}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *HealthCause) GetText() string {
@@ -4234,7 +4406,7 @@ type Redundancy struct {
 
 func (x *Redundancy) Reset() {
 	*x = Redundancy{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[49]
+	mi := &file_malachi_v1_admin_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4246,7 +4418,7 @@ func (x *Redundancy) String() string {
 func (*Redundancy) ProtoMessage() {}
 
 func (x *Redundancy) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[49]
+	mi := &file_malachi_v1_admin_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4259,7 +4431,7 @@ func (x *Redundancy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Redundancy.ProtoReflect.Descriptor instead.
 func (*Redundancy) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{49}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *Redundancy) GetImprovable() *RedundancyCounts {
@@ -4306,7 +4478,7 @@ type FailureImpact struct {
 
 func (x *FailureImpact) Reset() {
 	*x = FailureImpact{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[50]
+	mi := &file_malachi_v1_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4318,7 +4490,7 @@ func (x *FailureImpact) String() string {
 func (*FailureImpact) ProtoMessage() {}
 
 func (x *FailureImpact) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[50]
+	mi := &file_malachi_v1_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4331,7 +4503,7 @@ func (x *FailureImpact) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailureImpact.ProtoReflect.Descriptor instead.
 func (*FailureImpact) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{50}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *FailureImpact) GetName() string {
@@ -4370,7 +4542,7 @@ type RedundancyCounts struct {
 
 func (x *RedundancyCounts) Reset() {
 	*x = RedundancyCounts{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[51]
+	mi := &file_malachi_v1_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4382,7 +4554,7 @@ func (x *RedundancyCounts) String() string {
 func (*RedundancyCounts) ProtoMessage() {}
 
 func (x *RedundancyCounts) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[51]
+	mi := &file_malachi_v1_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4395,7 +4567,7 @@ func (x *RedundancyCounts) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RedundancyCounts.ProtoReflect.Descriptor instead.
 func (*RedundancyCounts) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{51}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *RedundancyCounts) GetRaftGroups() int64 {
@@ -4438,7 +4610,7 @@ type Copies struct {
 
 func (x *Copies) Reset() {
 	*x = Copies{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[52]
+	mi := &file_malachi_v1_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4450,7 +4622,7 @@ func (x *Copies) String() string {
 func (*Copies) ProtoMessage() {}
 
 func (x *Copies) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[52]
+	mi := &file_malachi_v1_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4463,7 +4635,7 @@ func (x *Copies) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Copies.ProtoReflect.Descriptor instead.
 func (*Copies) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{52}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *Copies) GetShortSegments() int64 {
@@ -4538,7 +4710,7 @@ type Broker struct {
 
 func (x *Broker) Reset() {
 	*x = Broker{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[53]
+	mi := &file_malachi_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4550,7 +4722,7 @@ func (x *Broker) String() string {
 func (*Broker) ProtoMessage() {}
 
 func (x *Broker) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[53]
+	mi := &file_malachi_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4563,7 +4735,7 @@ func (x *Broker) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Broker.ProtoReflect.Descriptor instead.
 func (*Broker) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{53}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *Broker) GetId() string {
@@ -4692,7 +4864,7 @@ type MetadataGroup struct {
 
 func (x *MetadataGroup) Reset() {
 	*x = MetadataGroup{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[54]
+	mi := &file_malachi_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4704,7 +4876,7 @@ func (x *MetadataGroup) String() string {
 func (*MetadataGroup) ProtoMessage() {}
 
 func (x *MetadataGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[54]
+	mi := &file_malachi_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4717,7 +4889,7 @@ func (x *MetadataGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetadataGroup.ProtoReflect.Descriptor instead.
 func (*MetadataGroup) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{54}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *MetadataGroup) GetVnode() int32 {
@@ -4776,7 +4948,7 @@ type BlockedRange struct {
 
 func (x *BlockedRange) Reset() {
 	*x = BlockedRange{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[55]
+	mi := &file_malachi_v1_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4788,7 +4960,7 @@ func (x *BlockedRange) String() string {
 func (*BlockedRange) ProtoMessage() {}
 
 func (x *BlockedRange) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[55]
+	mi := &file_malachi_v1_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4801,7 +4973,7 @@ func (x *BlockedRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BlockedRange.ProtoReflect.Descriptor instead.
 func (*BlockedRange) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{55}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *BlockedRange) GetTopic() string {
@@ -4835,7 +5007,7 @@ type ListBlockedRangesRequest struct {
 
 func (x *ListBlockedRangesRequest) Reset() {
 	*x = ListBlockedRangesRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[56]
+	mi := &file_malachi_v1_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4847,7 +5019,7 @@ func (x *ListBlockedRangesRequest) String() string {
 func (*ListBlockedRangesRequest) ProtoMessage() {}
 
 func (x *ListBlockedRangesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[56]
+	mi := &file_malachi_v1_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4860,7 +5032,7 @@ func (x *ListBlockedRangesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBlockedRangesRequest.ProtoReflect.Descriptor instead.
 func (*ListBlockedRangesRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{56}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *ListBlockedRangesRequest) GetPage() *PageRequest {
@@ -4883,7 +5055,7 @@ type ListBlockedRangesResponse struct {
 
 func (x *ListBlockedRangesResponse) Reset() {
 	*x = ListBlockedRangesResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[57]
+	mi := &file_malachi_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4895,7 +5067,7 @@ func (x *ListBlockedRangesResponse) String() string {
 func (*ListBlockedRangesResponse) ProtoMessage() {}
 
 func (x *ListBlockedRangesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[57]
+	mi := &file_malachi_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4908,7 +5080,7 @@ func (x *ListBlockedRangesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBlockedRangesResponse.ProtoReflect.Descriptor instead.
 func (*ListBlockedRangesResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{57}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *ListBlockedRangesResponse) GetRanges() []*BlockedRange {
@@ -5002,7 +5174,7 @@ type PolicySettings struct {
 
 func (x *PolicySettings) Reset() {
 	*x = PolicySettings{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[58]
+	mi := &file_malachi_v1_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5014,7 +5186,7 @@ func (x *PolicySettings) String() string {
 func (*PolicySettings) ProtoMessage() {}
 
 func (x *PolicySettings) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[58]
+	mi := &file_malachi_v1_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5027,7 +5199,7 @@ func (x *PolicySettings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicySettings.ProtoReflect.Descriptor instead.
 func (*PolicySettings) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{58}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *PolicySettings) GetReplicationFactor() int32 {
@@ -5226,7 +5398,7 @@ type MaxAge struct {
 
 func (x *MaxAge) Reset() {
 	*x = MaxAge{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[59]
+	mi := &file_malachi_v1_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5238,7 +5410,7 @@ func (x *MaxAge) String() string {
 func (*MaxAge) ProtoMessage() {}
 
 func (x *MaxAge) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[59]
+	mi := &file_malachi_v1_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5251,7 +5423,7 @@ func (x *MaxAge) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MaxAge.ProtoReflect.Descriptor instead.
 func (*MaxAge) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{59}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *MaxAge) GetBound() isMaxAge_Bound {
@@ -5310,7 +5482,7 @@ type MaxBytes struct {
 
 func (x *MaxBytes) Reset() {
 	*x = MaxBytes{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[60]
+	mi := &file_malachi_v1_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5322,7 +5494,7 @@ func (x *MaxBytes) String() string {
 func (*MaxBytes) ProtoMessage() {}
 
 func (x *MaxBytes) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[60]
+	mi := &file_malachi_v1_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5335,7 +5507,7 @@ func (x *MaxBytes) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MaxBytes.ProtoReflect.Descriptor instead.
 func (*MaxBytes) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{60}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *MaxBytes) GetBound() isMaxBytes_Bound {
@@ -5394,7 +5566,7 @@ type MaxCount struct {
 
 func (x *MaxCount) Reset() {
 	*x = MaxCount{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[61]
+	mi := &file_malachi_v1_admin_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5406,7 +5578,7 @@ func (x *MaxCount) String() string {
 func (*MaxCount) ProtoMessage() {}
 
 func (x *MaxCount) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[61]
+	mi := &file_malachi_v1_admin_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5419,7 +5591,7 @@ func (x *MaxCount) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MaxCount.ProtoReflect.Descriptor instead.
 func (*MaxCount) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{61}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *MaxCount) GetBound() isMaxCount_Bound {
@@ -5485,7 +5657,7 @@ type Policy struct {
 
 func (x *Policy) Reset() {
 	*x = Policy{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[62]
+	mi := &file_malachi_v1_admin_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5497,7 +5669,7 @@ func (x *Policy) String() string {
 func (*Policy) ProtoMessage() {}
 
 func (x *Policy) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[62]
+	mi := &file_malachi_v1_admin_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5510,7 +5682,7 @@ func (x *Policy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Policy.ProtoReflect.Descriptor instead.
 func (*Policy) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{62}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *Policy) GetName() string {
@@ -5572,7 +5744,7 @@ type ListPoliciesRequest struct {
 
 func (x *ListPoliciesRequest) Reset() {
 	*x = ListPoliciesRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[63]
+	mi := &file_malachi_v1_admin_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5584,7 +5756,7 @@ func (x *ListPoliciesRequest) String() string {
 func (*ListPoliciesRequest) ProtoMessage() {}
 
 func (x *ListPoliciesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[63]
+	mi := &file_malachi_v1_admin_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5597,7 +5769,7 @@ func (x *ListPoliciesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPoliciesRequest.ProtoReflect.Descriptor instead.
 func (*ListPoliciesRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{63}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *ListPoliciesRequest) GetPage() *PageRequest {
@@ -5619,7 +5791,7 @@ type ListPoliciesResponse struct {
 
 func (x *ListPoliciesResponse) Reset() {
 	*x = ListPoliciesResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[64]
+	mi := &file_malachi_v1_admin_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5631,7 +5803,7 @@ func (x *ListPoliciesResponse) String() string {
 func (*ListPoliciesResponse) ProtoMessage() {}
 
 func (x *ListPoliciesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[64]
+	mi := &file_malachi_v1_admin_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5644,7 +5816,7 @@ func (x *ListPoliciesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPoliciesResponse.ProtoReflect.Descriptor instead.
 func (*ListPoliciesResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{64}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *ListPoliciesResponse) GetPolicies() []*Policy {
@@ -5677,7 +5849,7 @@ type CreatePolicyRequest struct {
 
 func (x *CreatePolicyRequest) Reset() {
 	*x = CreatePolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[65]
+	mi := &file_malachi_v1_admin_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5689,7 +5861,7 @@ func (x *CreatePolicyRequest) String() string {
 func (*CreatePolicyRequest) ProtoMessage() {}
 
 func (x *CreatePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[65]
+	mi := &file_malachi_v1_admin_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5702,7 +5874,7 @@ func (x *CreatePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreatePolicyRequest.ProtoReflect.Descriptor instead.
 func (*CreatePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{65}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *CreatePolicyRequest) GetName() string {
@@ -5744,7 +5916,7 @@ type CreatePolicyResponse struct {
 
 func (x *CreatePolicyResponse) Reset() {
 	*x = CreatePolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[66]
+	mi := &file_malachi_v1_admin_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5756,7 +5928,7 @@ func (x *CreatePolicyResponse) String() string {
 func (*CreatePolicyResponse) ProtoMessage() {}
 
 func (x *CreatePolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[66]
+	mi := &file_malachi_v1_admin_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5769,7 +5941,7 @@ func (x *CreatePolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreatePolicyResponse.ProtoReflect.Descriptor instead.
 func (*CreatePolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{66}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *CreatePolicyResponse) GetPolicy() *Policy {
@@ -5796,7 +5968,7 @@ type DescribePolicyRequest struct {
 
 func (x *DescribePolicyRequest) Reset() {
 	*x = DescribePolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[67]
+	mi := &file_malachi_v1_admin_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5808,7 +5980,7 @@ func (x *DescribePolicyRequest) String() string {
 func (*DescribePolicyRequest) ProtoMessage() {}
 
 func (x *DescribePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[67]
+	mi := &file_malachi_v1_admin_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5821,7 +5993,7 @@ func (x *DescribePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribePolicyRequest.ProtoReflect.Descriptor instead.
 func (*DescribePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{67}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *DescribePolicyRequest) GetName() string {
@@ -5840,7 +6012,7 @@ type DescribePolicyResponse struct {
 
 func (x *DescribePolicyResponse) Reset() {
 	*x = DescribePolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[68]
+	mi := &file_malachi_v1_admin_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5852,7 +6024,7 @@ func (x *DescribePolicyResponse) String() string {
 func (*DescribePolicyResponse) ProtoMessage() {}
 
 func (x *DescribePolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[68]
+	mi := &file_malachi_v1_admin_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5865,7 +6037,7 @@ func (x *DescribePolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribePolicyResponse.ProtoReflect.Descriptor instead.
 func (*DescribePolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{68}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *DescribePolicyResponse) GetPolicy() *Policy {
@@ -5895,7 +6067,7 @@ type UpdatePolicyRequest struct {
 
 func (x *UpdatePolicyRequest) Reset() {
 	*x = UpdatePolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[69]
+	mi := &file_malachi_v1_admin_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5907,7 +6079,7 @@ func (x *UpdatePolicyRequest) String() string {
 func (*UpdatePolicyRequest) ProtoMessage() {}
 
 func (x *UpdatePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[69]
+	mi := &file_malachi_v1_admin_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5920,7 +6092,7 @@ func (x *UpdatePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdatePolicyRequest.ProtoReflect.Descriptor instead.
 func (*UpdatePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{69}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *UpdatePolicyRequest) GetName() string {
@@ -5969,7 +6141,7 @@ type UpdatePolicyResponse struct {
 
 func (x *UpdatePolicyResponse) Reset() {
 	*x = UpdatePolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[70]
+	mi := &file_malachi_v1_admin_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5981,7 +6153,7 @@ func (x *UpdatePolicyResponse) String() string {
 func (*UpdatePolicyResponse) ProtoMessage() {}
 
 func (x *UpdatePolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[70]
+	mi := &file_malachi_v1_admin_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5994,7 +6166,7 @@ func (x *UpdatePolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdatePolicyResponse.ProtoReflect.Descriptor instead.
 func (*UpdatePolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{70}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *UpdatePolicyResponse) GetPolicy() *Policy {
@@ -6024,7 +6196,7 @@ type DeletePolicyRequest struct {
 
 func (x *DeletePolicyRequest) Reset() {
 	*x = DeletePolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[71]
+	mi := &file_malachi_v1_admin_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6036,7 +6208,7 @@ func (x *DeletePolicyRequest) String() string {
 func (*DeletePolicyRequest) ProtoMessage() {}
 
 func (x *DeletePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[71]
+	mi := &file_malachi_v1_admin_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6049,7 +6221,7 @@ func (x *DeletePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeletePolicyRequest.ProtoReflect.Descriptor instead.
 func (*DeletePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{71}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *DeletePolicyRequest) GetName() string {
@@ -6081,7 +6253,7 @@ type DeletePolicyResponse struct {
 
 func (x *DeletePolicyResponse) Reset() {
 	*x = DeletePolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[72]
+	mi := &file_malachi_v1_admin_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6093,7 +6265,7 @@ func (x *DeletePolicyResponse) String() string {
 func (*DeletePolicyResponse) ProtoMessage() {}
 
 func (x *DeletePolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[72]
+	mi := &file_malachi_v1_admin_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6106,7 +6278,7 @@ func (x *DeletePolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeletePolicyResponse.ProtoReflect.Descriptor instead.
 func (*DeletePolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{72}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{74}
 }
 
 // Previews a policy change for all affected topics, or the binding of one topic to the policy.
@@ -6137,7 +6309,7 @@ type PreviewPolicyRequest struct {
 
 func (x *PreviewPolicyRequest) Reset() {
 	*x = PreviewPolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[73]
+	mi := &file_malachi_v1_admin_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6149,7 +6321,7 @@ func (x *PreviewPolicyRequest) String() string {
 func (*PreviewPolicyRequest) ProtoMessage() {}
 
 func (x *PreviewPolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[73]
+	mi := &file_malachi_v1_admin_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6162,7 +6334,7 @@ func (x *PreviewPolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PreviewPolicyRequest.ProtoReflect.Descriptor instead.
 func (*PreviewPolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{73}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *PreviewPolicyRequest) GetName() string {
@@ -6251,7 +6423,7 @@ type PreviewPolicyResponse struct {
 
 func (x *PreviewPolicyResponse) Reset() {
 	*x = PreviewPolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[74]
+	mi := &file_malachi_v1_admin_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6263,7 +6435,7 @@ func (x *PreviewPolicyResponse) String() string {
 func (*PreviewPolicyResponse) ProtoMessage() {}
 
 func (x *PreviewPolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[74]
+	mi := &file_malachi_v1_admin_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6276,7 +6448,7 @@ func (x *PreviewPolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PreviewPolicyResponse.ProtoReflect.Descriptor instead.
 func (*PreviewPolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{74}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *PreviewPolicyResponse) GetTopics() []*PolicyEffect {
@@ -6345,7 +6517,7 @@ type Reductions struct {
 
 func (x *Reductions) Reset() {
 	*x = Reductions{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[75]
+	mi := &file_malachi_v1_admin_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6357,7 +6529,7 @@ func (x *Reductions) String() string {
 func (*Reductions) ProtoMessage() {}
 
 func (x *Reductions) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[75]
+	mi := &file_malachi_v1_admin_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6370,7 +6542,7 @@ func (x *Reductions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Reductions.ProtoReflect.Descriptor instead.
 func (*Reductions) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{75}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *Reductions) GetCount() int32 {
@@ -6422,7 +6594,7 @@ type Reduction struct {
 
 func (x *Reduction) Reset() {
 	*x = Reduction{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[76]
+	mi := &file_malachi_v1_admin_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6434,7 +6606,7 @@ func (x *Reduction) String() string {
 func (*Reduction) ProtoMessage() {}
 
 func (x *Reduction) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[76]
+	mi := &file_malachi_v1_admin_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6447,7 +6619,7 @@ func (x *Reduction) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Reduction.ProtoReflect.Descriptor instead.
 func (*Reduction) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{76}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *Reduction) GetTopic() string {
@@ -6510,7 +6682,7 @@ type PolicyEffect struct {
 
 func (x *PolicyEffect) Reset() {
 	*x = PolicyEffect{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[77]
+	mi := &file_malachi_v1_admin_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6522,7 +6694,7 @@ func (x *PolicyEffect) String() string {
 func (*PolicyEffect) ProtoMessage() {}
 
 func (x *PolicyEffect) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[77]
+	mi := &file_malachi_v1_admin_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6535,7 +6707,7 @@ func (x *PolicyEffect) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyEffect.ProtoReflect.Descriptor instead.
 func (*PolicyEffect) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{77}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *PolicyEffect) GetTopic() string {
@@ -6590,7 +6762,7 @@ type CompactionEstimate struct {
 
 func (x *CompactionEstimate) Reset() {
 	*x = CompactionEstimate{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[78]
+	mi := &file_malachi_v1_admin_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6602,7 +6774,7 @@ func (x *CompactionEstimate) String() string {
 func (*CompactionEstimate) ProtoMessage() {}
 
 func (x *CompactionEstimate) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[78]
+	mi := &file_malachi_v1_admin_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6615,7 +6787,7 @@ func (x *CompactionEstimate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompactionEstimate.ProtoReflect.Descriptor instead.
 func (*CompactionEstimate) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{78}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *CompactionEstimate) GetSampledRecords() uint64 {
@@ -6650,7 +6822,7 @@ type SegmentSum struct {
 
 func (x *SegmentSum) Reset() {
 	*x = SegmentSum{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[79]
+	mi := &file_malachi_v1_admin_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6662,7 +6834,7 @@ func (x *SegmentSum) String() string {
 func (*SegmentSum) ProtoMessage() {}
 
 func (x *SegmentSum) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[79]
+	mi := &file_malachi_v1_admin_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6675,7 +6847,7 @@ func (x *SegmentSum) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SegmentSum.ProtoReflect.Descriptor instead.
 func (*SegmentSum) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{79}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *SegmentSum) GetSegments() int64 {
@@ -6704,7 +6876,7 @@ type SetBrokerStateRequest struct {
 
 func (x *SetBrokerStateRequest) Reset() {
 	*x = SetBrokerStateRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[80]
+	mi := &file_malachi_v1_admin_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6716,7 +6888,7 @@ func (x *SetBrokerStateRequest) String() string {
 func (*SetBrokerStateRequest) ProtoMessage() {}
 
 func (x *SetBrokerStateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[80]
+	mi := &file_malachi_v1_admin_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6729,7 +6901,7 @@ func (x *SetBrokerStateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetBrokerStateRequest.ProtoReflect.Descriptor instead.
 func (*SetBrokerStateRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{80}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *SetBrokerStateRequest) GetBroker() string {
@@ -6755,7 +6927,7 @@ type SetBrokerStateResponse struct {
 
 func (x *SetBrokerStateResponse) Reset() {
 	*x = SetBrokerStateResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[81]
+	mi := &file_malachi_v1_admin_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6767,7 +6939,7 @@ func (x *SetBrokerStateResponse) String() string {
 func (*SetBrokerStateResponse) ProtoMessage() {}
 
 func (x *SetBrokerStateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[81]
+	mi := &file_malachi_v1_admin_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6780,7 +6952,7 @@ func (x *SetBrokerStateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetBrokerStateResponse.ProtoReflect.Descriptor instead.
 func (*SetBrokerStateResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{81}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *SetBrokerStateResponse) GetBroker() *Broker {
@@ -6800,7 +6972,7 @@ type ClearFailedRequest struct {
 
 func (x *ClearFailedRequest) Reset() {
 	*x = ClearFailedRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[82]
+	mi := &file_malachi_v1_admin_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6812,7 +6984,7 @@ func (x *ClearFailedRequest) String() string {
 func (*ClearFailedRequest) ProtoMessage() {}
 
 func (x *ClearFailedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[82]
+	mi := &file_malachi_v1_admin_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6825,7 +6997,7 @@ func (x *ClearFailedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClearFailedRequest.ProtoReflect.Descriptor instead.
 func (*ClearFailedRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{82}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *ClearFailedRequest) GetBroker() string {
@@ -6843,7 +7015,7 @@ type ClearFailedResponse struct {
 
 func (x *ClearFailedResponse) Reset() {
 	*x = ClearFailedResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[83]
+	mi := &file_malachi_v1_admin_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6855,7 +7027,7 @@ func (x *ClearFailedResponse) String() string {
 func (*ClearFailedResponse) ProtoMessage() {}
 
 func (x *ClearFailedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[83]
+	mi := &file_malachi_v1_admin_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6868,7 +7040,7 @@ func (x *ClearFailedResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClearFailedResponse.ProtoReflect.Descriptor instead.
 func (*ClearFailedResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{83}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{85}
 }
 
 type ResolveSegmentRequest struct {
@@ -6888,7 +7060,7 @@ type ResolveSegmentRequest struct {
 
 func (x *ResolveSegmentRequest) Reset() {
 	*x = ResolveSegmentRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[84]
+	mi := &file_malachi_v1_admin_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6900,7 +7072,7 @@ func (x *ResolveSegmentRequest) String() string {
 func (*ResolveSegmentRequest) ProtoMessage() {}
 
 func (x *ResolveSegmentRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[84]
+	mi := &file_malachi_v1_admin_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6913,7 +7085,7 @@ func (x *ResolveSegmentRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveSegmentRequest.ProtoReflect.Descriptor instead.
 func (*ResolveSegmentRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{84}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *ResolveSegmentRequest) GetTopic() string {
@@ -6960,7 +7132,7 @@ type ResolveSegmentResponse struct {
 
 func (x *ResolveSegmentResponse) Reset() {
 	*x = ResolveSegmentResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[85]
+	mi := &file_malachi_v1_admin_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6972,7 +7144,7 @@ func (x *ResolveSegmentResponse) String() string {
 func (*ResolveSegmentResponse) ProtoMessage() {}
 
 func (x *ResolveSegmentResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[85]
+	mi := &file_malachi_v1_admin_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6985,7 +7157,7 @@ func (x *ResolveSegmentResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveSegmentResponse.ProtoReflect.Descriptor instead.
 func (*ResolveSegmentResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{85}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{87}
 }
 
 func (x *ResolveSegmentResponse) GetSegment() *Segment {
@@ -7035,7 +7207,7 @@ type SegmentCopy struct {
 
 func (x *SegmentCopy) Reset() {
 	*x = SegmentCopy{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[86]
+	mi := &file_malachi_v1_admin_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7047,7 +7219,7 @@ func (x *SegmentCopy) String() string {
 func (*SegmentCopy) ProtoMessage() {}
 
 func (x *SegmentCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[86]
+	mi := &file_malachi_v1_admin_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7060,7 +7232,7 @@ func (x *SegmentCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SegmentCopy.ProtoReflect.Descriptor instead.
 func (*SegmentCopy) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{86}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *SegmentCopy) GetBroker() string {
@@ -7108,7 +7280,7 @@ type RaiseLevelRequest struct {
 
 func (x *RaiseLevelRequest) Reset() {
 	*x = RaiseLevelRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[87]
+	mi := &file_malachi_v1_admin_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7120,7 +7292,7 @@ func (x *RaiseLevelRequest) String() string {
 func (*RaiseLevelRequest) ProtoMessage() {}
 
 func (x *RaiseLevelRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[87]
+	mi := &file_malachi_v1_admin_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7133,7 +7305,7 @@ func (x *RaiseLevelRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseLevelRequest.ProtoReflect.Descriptor instead.
 func (*RaiseLevelRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{87}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{89}
 }
 
 func (x *RaiseLevelRequest) GetLevel() int32 {
@@ -7153,7 +7325,7 @@ type RaiseLevelResponse struct {
 
 func (x *RaiseLevelResponse) Reset() {
 	*x = RaiseLevelResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[88]
+	mi := &file_malachi_v1_admin_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7165,7 +7337,7 @@ func (x *RaiseLevelResponse) String() string {
 func (*RaiseLevelResponse) ProtoMessage() {}
 
 func (x *RaiseLevelResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[88]
+	mi := &file_malachi_v1_admin_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7178,7 +7350,7 @@ func (x *RaiseLevelResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseLevelResponse.ProtoReflect.Descriptor instead.
 func (*RaiseLevelResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{88}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{90}
 }
 
 func (x *RaiseLevelResponse) GetLevel() int32 {
@@ -7291,12 +7463,14 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"overridden\x18\x03 \x01(\bR\n" +
 	"overridden\x12\x14\n" +
-	"\x05inert\x18\x04 \x01(\bR\x05inert\".\n" +
+	"\x05inert\x18\x04 \x01(\bR\x05inert\"O\n" +
 	"\x14GetTopicStatsRequest\x12\x16\n" +
-	"\x06topics\x18\x01 \x03(\tR\x06topics\"x\n" +
+	"\x06topics\x18\x01 \x03(\tR\x06topics\x12\x1f\n" +
+	"\vwith_ranges\x18\x02 \x01(\bR\n" +
+	"withRanges\"x\n" +
 	"\x15GetTopicStatsResponse\x12.\n" +
 	"\x06topics\x18\x01 \x03(\v2\x16.malachi.v1.TopicStatsR\x06topics\x12/\n" +
-	"\x13unreachable_brokers\x18\x02 \x03(\tR\x12unreachableBrokers\"\xa0\x02\n" +
+	"\x13unreachable_brokers\x18\x02 \x03(\tR\x12unreachableBrokers\"\x83\x03\n" +
 	"\n" +
 	"TopicStats\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1d\n" +
@@ -7304,11 +7478,22 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x05bytes\x18\x03 \x01(\x04H\x01R\x05bytes\x88\x01\x01\x122\n" +
 	"\bproduced\x18\x04 \x01(\v2\x16.malachi.v1.ThroughputR\bproduced\x120\n" +
 	"\afetched\x18\x05 \x01(\v2\x16.malachi.v1.ThroughputR\afetched\x120\n" +
-	"\x11unindexed_offsets\x18\x06 \x01(\x04H\x02R\x10unindexedOffsets\x88\x01\x01B\n" +
+	"\x11unindexed_offsets\x18\x06 \x01(\x04H\x02R\x10unindexedOffsets\x88\x01\x01\x12.\n" +
+	"\x06ranges\x18\a \x03(\v2\x16.malachi.v1.RangeStatsR\x06ranges\x121\n" +
+	"\thot_range\x18\b \x01(\v2\x14.malachi.v1.HotRangeR\bhotRangeB\n" +
 	"\n" +
 	"\b_recordsB\b\n" +
 	"\x06_bytesB\x14\n" +
-	"\x12_unindexed_offsets\"\x18\n" +
+	"\x12_unindexed_offsets\"o\n" +
+	"\n" +
+	"RangeStats\x12-\n" +
+	"\x05range\x18\x01 \x01(\v2\x17.malachi.v1.RangeNumberR\x05range\x122\n" +
+	"\bproduced\x18\x02 \x01(\v2\x16.malachi.v1.ThroughputR\bproduced\"\x99\x01\n" +
+	"\bHotRange\x12\x14\n" +
+	"\x05topic\x18\x01 \x01(\tR\x05topic\x12-\n" +
+	"\x05range\x18\x02 \x01(\v2\x17.malachi.v1.RangeNumberR\x05range\x12\x14\n" +
+	"\x05share\x18\x03 \x01(\x01R\x05share\x122\n" +
+	"\bproduced\x18\x04 \x01(\v2\x16.malachi.v1.ThroughputR\bproduced\"\x18\n" +
 	"\x16GetClusterStatsRequest\"\xb0\x01\n" +
 	"\x17GetClusterStatsResponse\x122\n" +
 	"\bproduced\x18\x01 \x01(\v2\x16.malachi.v1.ThroughputR\bproduced\x120\n" +
@@ -7535,7 +7720,7 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	" \x01(\v2\x16.malachi.v1.RedundancyR\n" +
 	"redundancy\x121\n" +
 	"\x06health\x18\v \x01(\v2\x19.malachi.v1.ClusterHealthR\x06health\x12!\n" +
-	"\fcluster_name\x18\f \x01(\tR\vclusterName\"\x93\x05\n" +
+	"\fcluster_name\x18\f \x01(\tR\vclusterName\"\xc8\x05\n" +
 	"\rClusterHealth\x125\n" +
 	"\x05state\x18\x01 \x01(\x0e2\x1f.malachi.v1.ClusterHealth.StateR\x05state\x128\n" +
 	"\x06writes\x18\x02 \x01(\x0e2 .malachi.v1.ClusterHealth.WritesR\x06writes\x12\x18\n" +
@@ -7547,7 +7732,9 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x0elagging_groups\x18\b \x03(\v2\x18.malachi.v1.GroupBacklogR\rlaggingGroups\x12?\n" +
 	"\x0estopped_groups\x18\t \x03(\v2\x18.malachi.v1.GroupBacklogR\rstoppedGroups\x123\n" +
 	"\bwarnings\x18\n" +
-	" \x03(\v2\x17.malachi.v1.HealthCauseR\bwarnings\"C\n" +
+	" \x03(\v2\x17.malachi.v1.HealthCauseR\bwarnings\x123\n" +
+	"\n" +
+	"hot_ranges\x18\v \x03(\v2\x14.malachi.v1.HotRangeR\thotRanges\"C\n" +
 	"\x05State\x12\x15\n" +
 	"\x11STATE_UNSPECIFIED\x10\x00\x12\v\n" +
 	"\aHEALTHY\x10\x01\x12\f\n" +
@@ -7567,7 +7754,7 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\tclient_id\x18\x06 \x01(\tR\bclientId\x12\x16\n" +
 	"\x06writes\x18\a \x01(\bR\x06writes\x12\x14\n" +
 	"\x05count\x18\b \x01(\x04R\x05count\x12\x16\n" +
-	"\x06advice\x18\t \x01(\tR\x06advice\"\x96\x01\n" +
+	"\x06advice\x18\t \x01(\tR\x06advice\"\xd0\x01\n" +
 	"\fGroupBacklog\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x1f\n" +
@@ -7575,7 +7762,9 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"lagRecords\x12\x1f\n" +
 	"\vlag_seconds\x18\x04 \x01(\x03R\n" +
 	"lagSeconds\x12\x18\n" +
-	"\amembers\x18\x05 \x01(\x05R\amembers\"\xad\x01\n" +
+	"\amembers\x18\x05 \x01(\x05R\amembers\x128\n" +
+	"\vstuck_range\x18\x06 \x01(\v2\x17.malachi.v1.RangeNumberR\n" +
+	"stuckRange\"\xad\x01\n" +
 	"\vHealthCause\x12\x12\n" +
 	"\x04text\x18\x01 \x01(\tR\x04text\x12\x14\n" +
 	"\x05alert\x18\x02 \x01(\tR\x05alert\x12\x16\n" +
@@ -7914,7 +8103,7 @@ func file_malachi_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_malachi_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
-var file_malachi_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 99)
+var file_malachi_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 101)
 var file_malachi_v1_admin_proto_goTypes = []any{
 	(Range_State)(0),                  // 0: malachi.v1.Range.State
 	(Risk_Kind)(0),                    // 1: malachi.v1.Risk.Kind
@@ -7934,345 +8123,356 @@ var file_malachi_v1_admin_proto_goTypes = []any{
 	(*GetTopicStatsRequest)(nil),      // 15: malachi.v1.GetTopicStatsRequest
 	(*GetTopicStatsResponse)(nil),     // 16: malachi.v1.GetTopicStatsResponse
 	(*TopicStats)(nil),                // 17: malachi.v1.TopicStats
-	(*GetClusterStatsRequest)(nil),    // 18: malachi.v1.GetClusterStatsRequest
-	(*GetClusterStatsResponse)(nil),   // 19: malachi.v1.GetClusterStatsResponse
-	(*Throughput)(nil),                // 20: malachi.v1.Throughput
-	(*Range)(nil),                     // 21: malachi.v1.Range
-	(*SplitRangeRequest)(nil),         // 22: malachi.v1.SplitRangeRequest
-	(*SplitRangeResponse)(nil),        // 23: malachi.v1.SplitRangeResponse
-	(*MergeRangesRequest)(nil),        // 24: malachi.v1.MergeRangesRequest
-	(*MergeRangesResponse)(nil),       // 25: malachi.v1.MergeRangesResponse
-	(*UpdateTopicRequest)(nil),        // 26: malachi.v1.UpdateTopicRequest
-	(*LabelSet)(nil),                  // 27: malachi.v1.LabelSet
-	(*UpdateTopicResponse)(nil),       // 28: malachi.v1.UpdateTopicResponse
-	(*PreviewTopicRequest)(nil),       // 29: malachi.v1.PreviewTopicRequest
-	(*PreviewTopicResponse)(nil),      // 30: malachi.v1.PreviewTopicResponse
-	(*Risk)(nil),                      // 31: malachi.v1.Risk
-	(*DeleteTopicRequest)(nil),        // 32: malachi.v1.DeleteTopicRequest
-	(*DeleteTopicResponse)(nil),       // 33: malachi.v1.DeleteTopicResponse
-	(*ListDeletedTopicsRequest)(nil),  // 34: malachi.v1.ListDeletedTopicsRequest
-	(*ListDeletedTopicsResponse)(nil), // 35: malachi.v1.ListDeletedTopicsResponse
-	(*DeletedTopic)(nil),              // 36: malachi.v1.DeletedTopic
-	(*UndeleteTopicRequest)(nil),      // 37: malachi.v1.UndeleteTopicRequest
-	(*UndeleteTopicResponse)(nil),     // 38: malachi.v1.UndeleteTopicResponse
-	(*PurgeTopicRequest)(nil),         // 39: malachi.v1.PurgeTopicRequest
-	(*PurgeTopicResponse)(nil),        // 40: malachi.v1.PurgeTopicResponse
-	(*RollTopicRequest)(nil),          // 41: malachi.v1.RollTopicRequest
-	(*RollTopicResponse)(nil),         // 42: malachi.v1.RollTopicResponse
-	(*TrimTopicRequest)(nil),          // 43: malachi.v1.TrimTopicRequest
-	(*TrimTopicResponse)(nil),         // 44: malachi.v1.TrimTopicResponse
-	(*ListSegmentsRequest)(nil),       // 45: malachi.v1.ListSegmentsRequest
-	(*ListSegmentsResponse)(nil),      // 46: malachi.v1.ListSegmentsResponse
-	(*Segment)(nil),                   // 47: malachi.v1.Segment
-	(*GetClusterStatusRequest)(nil),   // 48: malachi.v1.GetClusterStatusRequest
-	(*GetClusterStatusResponse)(nil),  // 49: malachi.v1.GetClusterStatusResponse
-	(*ClusterHealth)(nil),             // 50: malachi.v1.ClusterHealth
-	(*RefusedCalls)(nil),              // 51: malachi.v1.RefusedCalls
-	(*GroupBacklog)(nil),              // 52: malachi.v1.GroupBacklog
-	(*HealthCause)(nil),               // 53: malachi.v1.HealthCause
-	(*Redundancy)(nil),                // 54: malachi.v1.Redundancy
-	(*FailureImpact)(nil),             // 55: malachi.v1.FailureImpact
-	(*RedundancyCounts)(nil),          // 56: malachi.v1.RedundancyCounts
-	(*Copies)(nil),                    // 57: malachi.v1.Copies
-	(*Broker)(nil),                    // 58: malachi.v1.Broker
-	(*MetadataGroup)(nil),             // 59: malachi.v1.MetadataGroup
-	(*BlockedRange)(nil),              // 60: malachi.v1.BlockedRange
-	(*ListBlockedRangesRequest)(nil),  // 61: malachi.v1.ListBlockedRangesRequest
-	(*ListBlockedRangesResponse)(nil), // 62: malachi.v1.ListBlockedRangesResponse
-	(*PolicySettings)(nil),            // 63: malachi.v1.PolicySettings
-	(*MaxAge)(nil),                    // 64: malachi.v1.MaxAge
-	(*MaxBytes)(nil),                  // 65: malachi.v1.MaxBytes
-	(*MaxCount)(nil),                  // 66: malachi.v1.MaxCount
-	(*Policy)(nil),                    // 67: malachi.v1.Policy
-	(*ListPoliciesRequest)(nil),       // 68: malachi.v1.ListPoliciesRequest
-	(*ListPoliciesResponse)(nil),      // 69: malachi.v1.ListPoliciesResponse
-	(*CreatePolicyRequest)(nil),       // 70: malachi.v1.CreatePolicyRequest
-	(*CreatePolicyResponse)(nil),      // 71: malachi.v1.CreatePolicyResponse
-	(*DescribePolicyRequest)(nil),     // 72: malachi.v1.DescribePolicyRequest
-	(*DescribePolicyResponse)(nil),    // 73: malachi.v1.DescribePolicyResponse
-	(*UpdatePolicyRequest)(nil),       // 74: malachi.v1.UpdatePolicyRequest
-	(*UpdatePolicyResponse)(nil),      // 75: malachi.v1.UpdatePolicyResponse
-	(*DeletePolicyRequest)(nil),       // 76: malachi.v1.DeletePolicyRequest
-	(*DeletePolicyResponse)(nil),      // 77: malachi.v1.DeletePolicyResponse
-	(*PreviewPolicyRequest)(nil),      // 78: malachi.v1.PreviewPolicyRequest
-	(*PreviewPolicyResponse)(nil),     // 79: malachi.v1.PreviewPolicyResponse
-	(*Reductions)(nil),                // 80: malachi.v1.Reductions
-	(*Reduction)(nil),                 // 81: malachi.v1.Reduction
-	(*PolicyEffect)(nil),              // 82: malachi.v1.PolicyEffect
-	(*CompactionEstimate)(nil),        // 83: malachi.v1.CompactionEstimate
-	(*SegmentSum)(nil),                // 84: malachi.v1.SegmentSum
-	(*SetBrokerStateRequest)(nil),     // 85: malachi.v1.SetBrokerStateRequest
-	(*SetBrokerStateResponse)(nil),    // 86: malachi.v1.SetBrokerStateResponse
-	(*ClearFailedRequest)(nil),        // 87: malachi.v1.ClearFailedRequest
-	(*ClearFailedResponse)(nil),       // 88: malachi.v1.ClearFailedResponse
-	(*ResolveSegmentRequest)(nil),     // 89: malachi.v1.ResolveSegmentRequest
-	(*ResolveSegmentResponse)(nil),    // 90: malachi.v1.ResolveSegmentResponse
-	(*SegmentCopy)(nil),               // 91: malachi.v1.SegmentCopy
-	(*RaiseLevelRequest)(nil),         // 92: malachi.v1.RaiseLevelRequest
-	(*RaiseLevelResponse)(nil),        // 93: malachi.v1.RaiseLevelResponse
-	nil,                               // 94: malachi.v1.Topic.LabelsEntry
-	nil,                               // 95: malachi.v1.Topic.OverridesEntry
-	nil,                               // 96: malachi.v1.CreateTopicRequest.LabelsEntry
-	nil,                               // 97: malachi.v1.CreateTopicRequest.OverridesEntry
-	nil,                               // 98: malachi.v1.UpdateTopicRequest.OverridesEntry
-	nil,                               // 99: malachi.v1.LabelSet.LabelsEntry
-	nil,                               // 100: malachi.v1.TrimTopicRequest.BeforeKafkaOffsetsEntry
-	nil,                               // 101: malachi.v1.Broker.AddressesEntry
-	nil,                               // 102: malachi.v1.Broker.AttributesEntry
-	nil,                               // 103: malachi.v1.Policy.OriginsEntry
-	(*timestamppb.Timestamp)(nil),     // 104: google.protobuf.Timestamp
-	(*TopicMirror)(nil),               // 105: malachi.v1.TopicMirror
-	(*PageRequest)(nil),               // 106: malachi.v1.PageRequest
-	(*KeySlice)(nil),                  // 107: malachi.v1.KeySlice
-	(*durationpb.Duration)(nil),       // 108: google.protobuf.Duration
-	(*RestorableTopic)(nil),           // 109: malachi.v1.RestorableTopic
-	(*StoredObject)(nil),              // 110: malachi.v1.StoredObject
-	(AccessMode)(0),                   // 111: malachi.v1.AccessMode
-	(*GetStorageMapRequest)(nil),      // 112: malachi.v1.GetStorageMapRequest
-	(*ListVnodesRequest)(nil),         // 113: malachi.v1.ListVnodesRequest
-	(*SplitVnodeRequest)(nil),         // 114: malachi.v1.SplitVnodeRequest
-	(*AddVnodeRequest)(nil),           // 115: malachi.v1.AddVnodeRequest
-	(*CancelVnodeSplitRequest)(nil),   // 116: malachi.v1.CancelVnodeSplitRequest
-	(*GetTieringStatusRequest)(nil),   // 117: malachi.v1.GetTieringStatusRequest
-	(*SetTieringPausedRequest)(nil),   // 118: malachi.v1.SetTieringPausedRequest
-	(*ReclaimBucketRequest)(nil),      // 119: malachi.v1.ReclaimBucketRequest
-	(*MoveBucketRequest)(nil),         // 120: malachi.v1.MoveBucketRequest
-	(*FlushTopicRequest)(nil),         // 121: malachi.v1.FlushTopicRequest
-	(*FlushMetadataRequest)(nil),      // 122: malachi.v1.FlushMetadataRequest
-	(*SweepBucketsRequest)(nil),       // 123: malachi.v1.SweepBucketsRequest
-	(*PlanRestoreRequest)(nil),        // 124: malachi.v1.PlanRestoreRequest
-	(*RestorePoliciesRequest)(nil),    // 125: malachi.v1.RestorePoliciesRequest
-	(*RestoreTopicRequest)(nil),       // 126: malachi.v1.RestoreTopicRequest
-	(*AdoptTopicRequest)(nil),         // 127: malachi.v1.AdoptTopicRequest
-	(*GetStorageMapResponse)(nil),     // 128: malachi.v1.GetStorageMapResponse
-	(*ListVnodesResponse)(nil),        // 129: malachi.v1.ListVnodesResponse
-	(*SplitVnodeResponse)(nil),        // 130: malachi.v1.SplitVnodeResponse
-	(*AddVnodeResponse)(nil),          // 131: malachi.v1.AddVnodeResponse
-	(*CancelVnodeSplitResponse)(nil),  // 132: malachi.v1.CancelVnodeSplitResponse
-	(*GetTieringStatusResponse)(nil),  // 133: malachi.v1.GetTieringStatusResponse
-	(*SetTieringPausedResponse)(nil),  // 134: malachi.v1.SetTieringPausedResponse
-	(*ReclaimBucketResponse)(nil),     // 135: malachi.v1.ReclaimBucketResponse
-	(*MoveBucketResponse)(nil),        // 136: malachi.v1.MoveBucketResponse
-	(*FlushTopicResponse)(nil),        // 137: malachi.v1.FlushTopicResponse
-	(*FlushMetadataResponse)(nil),     // 138: malachi.v1.FlushMetadataResponse
-	(*SweepBucketsResponse)(nil),      // 139: malachi.v1.SweepBucketsResponse
-	(*PlanRestoreResponse)(nil),       // 140: malachi.v1.PlanRestoreResponse
-	(*RestorePoliciesResponse)(nil),   // 141: malachi.v1.RestorePoliciesResponse
-	(*RestoreTopicResponse)(nil),      // 142: malachi.v1.RestoreTopicResponse
-	(*AdoptTopicResponse)(nil),        // 143: malachi.v1.AdoptTopicResponse
+	(*RangeStats)(nil),                // 18: malachi.v1.RangeStats
+	(*HotRange)(nil),                  // 19: malachi.v1.HotRange
+	(*GetClusterStatsRequest)(nil),    // 20: malachi.v1.GetClusterStatsRequest
+	(*GetClusterStatsResponse)(nil),   // 21: malachi.v1.GetClusterStatsResponse
+	(*Throughput)(nil),                // 22: malachi.v1.Throughput
+	(*Range)(nil),                     // 23: malachi.v1.Range
+	(*SplitRangeRequest)(nil),         // 24: malachi.v1.SplitRangeRequest
+	(*SplitRangeResponse)(nil),        // 25: malachi.v1.SplitRangeResponse
+	(*MergeRangesRequest)(nil),        // 26: malachi.v1.MergeRangesRequest
+	(*MergeRangesResponse)(nil),       // 27: malachi.v1.MergeRangesResponse
+	(*UpdateTopicRequest)(nil),        // 28: malachi.v1.UpdateTopicRequest
+	(*LabelSet)(nil),                  // 29: malachi.v1.LabelSet
+	(*UpdateTopicResponse)(nil),       // 30: malachi.v1.UpdateTopicResponse
+	(*PreviewTopicRequest)(nil),       // 31: malachi.v1.PreviewTopicRequest
+	(*PreviewTopicResponse)(nil),      // 32: malachi.v1.PreviewTopicResponse
+	(*Risk)(nil),                      // 33: malachi.v1.Risk
+	(*DeleteTopicRequest)(nil),        // 34: malachi.v1.DeleteTopicRequest
+	(*DeleteTopicResponse)(nil),       // 35: malachi.v1.DeleteTopicResponse
+	(*ListDeletedTopicsRequest)(nil),  // 36: malachi.v1.ListDeletedTopicsRequest
+	(*ListDeletedTopicsResponse)(nil), // 37: malachi.v1.ListDeletedTopicsResponse
+	(*DeletedTopic)(nil),              // 38: malachi.v1.DeletedTopic
+	(*UndeleteTopicRequest)(nil),      // 39: malachi.v1.UndeleteTopicRequest
+	(*UndeleteTopicResponse)(nil),     // 40: malachi.v1.UndeleteTopicResponse
+	(*PurgeTopicRequest)(nil),         // 41: malachi.v1.PurgeTopicRequest
+	(*PurgeTopicResponse)(nil),        // 42: malachi.v1.PurgeTopicResponse
+	(*RollTopicRequest)(nil),          // 43: malachi.v1.RollTopicRequest
+	(*RollTopicResponse)(nil),         // 44: malachi.v1.RollTopicResponse
+	(*TrimTopicRequest)(nil),          // 45: malachi.v1.TrimTopicRequest
+	(*TrimTopicResponse)(nil),         // 46: malachi.v1.TrimTopicResponse
+	(*ListSegmentsRequest)(nil),       // 47: malachi.v1.ListSegmentsRequest
+	(*ListSegmentsResponse)(nil),      // 48: malachi.v1.ListSegmentsResponse
+	(*Segment)(nil),                   // 49: malachi.v1.Segment
+	(*GetClusterStatusRequest)(nil),   // 50: malachi.v1.GetClusterStatusRequest
+	(*GetClusterStatusResponse)(nil),  // 51: malachi.v1.GetClusterStatusResponse
+	(*ClusterHealth)(nil),             // 52: malachi.v1.ClusterHealth
+	(*RefusedCalls)(nil),              // 53: malachi.v1.RefusedCalls
+	(*GroupBacklog)(nil),              // 54: malachi.v1.GroupBacklog
+	(*HealthCause)(nil),               // 55: malachi.v1.HealthCause
+	(*Redundancy)(nil),                // 56: malachi.v1.Redundancy
+	(*FailureImpact)(nil),             // 57: malachi.v1.FailureImpact
+	(*RedundancyCounts)(nil),          // 58: malachi.v1.RedundancyCounts
+	(*Copies)(nil),                    // 59: malachi.v1.Copies
+	(*Broker)(nil),                    // 60: malachi.v1.Broker
+	(*MetadataGroup)(nil),             // 61: malachi.v1.MetadataGroup
+	(*BlockedRange)(nil),              // 62: malachi.v1.BlockedRange
+	(*ListBlockedRangesRequest)(nil),  // 63: malachi.v1.ListBlockedRangesRequest
+	(*ListBlockedRangesResponse)(nil), // 64: malachi.v1.ListBlockedRangesResponse
+	(*PolicySettings)(nil),            // 65: malachi.v1.PolicySettings
+	(*MaxAge)(nil),                    // 66: malachi.v1.MaxAge
+	(*MaxBytes)(nil),                  // 67: malachi.v1.MaxBytes
+	(*MaxCount)(nil),                  // 68: malachi.v1.MaxCount
+	(*Policy)(nil),                    // 69: malachi.v1.Policy
+	(*ListPoliciesRequest)(nil),       // 70: malachi.v1.ListPoliciesRequest
+	(*ListPoliciesResponse)(nil),      // 71: malachi.v1.ListPoliciesResponse
+	(*CreatePolicyRequest)(nil),       // 72: malachi.v1.CreatePolicyRequest
+	(*CreatePolicyResponse)(nil),      // 73: malachi.v1.CreatePolicyResponse
+	(*DescribePolicyRequest)(nil),     // 74: malachi.v1.DescribePolicyRequest
+	(*DescribePolicyResponse)(nil),    // 75: malachi.v1.DescribePolicyResponse
+	(*UpdatePolicyRequest)(nil),       // 76: malachi.v1.UpdatePolicyRequest
+	(*UpdatePolicyResponse)(nil),      // 77: malachi.v1.UpdatePolicyResponse
+	(*DeletePolicyRequest)(nil),       // 78: malachi.v1.DeletePolicyRequest
+	(*DeletePolicyResponse)(nil),      // 79: malachi.v1.DeletePolicyResponse
+	(*PreviewPolicyRequest)(nil),      // 80: malachi.v1.PreviewPolicyRequest
+	(*PreviewPolicyResponse)(nil),     // 81: malachi.v1.PreviewPolicyResponse
+	(*Reductions)(nil),                // 82: malachi.v1.Reductions
+	(*Reduction)(nil),                 // 83: malachi.v1.Reduction
+	(*PolicyEffect)(nil),              // 84: malachi.v1.PolicyEffect
+	(*CompactionEstimate)(nil),        // 85: malachi.v1.CompactionEstimate
+	(*SegmentSum)(nil),                // 86: malachi.v1.SegmentSum
+	(*SetBrokerStateRequest)(nil),     // 87: malachi.v1.SetBrokerStateRequest
+	(*SetBrokerStateResponse)(nil),    // 88: malachi.v1.SetBrokerStateResponse
+	(*ClearFailedRequest)(nil),        // 89: malachi.v1.ClearFailedRequest
+	(*ClearFailedResponse)(nil),       // 90: malachi.v1.ClearFailedResponse
+	(*ResolveSegmentRequest)(nil),     // 91: malachi.v1.ResolveSegmentRequest
+	(*ResolveSegmentResponse)(nil),    // 92: malachi.v1.ResolveSegmentResponse
+	(*SegmentCopy)(nil),               // 93: malachi.v1.SegmentCopy
+	(*RaiseLevelRequest)(nil),         // 94: malachi.v1.RaiseLevelRequest
+	(*RaiseLevelResponse)(nil),        // 95: malachi.v1.RaiseLevelResponse
+	nil,                               // 96: malachi.v1.Topic.LabelsEntry
+	nil,                               // 97: malachi.v1.Topic.OverridesEntry
+	nil,                               // 98: malachi.v1.CreateTopicRequest.LabelsEntry
+	nil,                               // 99: malachi.v1.CreateTopicRequest.OverridesEntry
+	nil,                               // 100: malachi.v1.UpdateTopicRequest.OverridesEntry
+	nil,                               // 101: malachi.v1.LabelSet.LabelsEntry
+	nil,                               // 102: malachi.v1.TrimTopicRequest.BeforeKafkaOffsetsEntry
+	nil,                               // 103: malachi.v1.Broker.AddressesEntry
+	nil,                               // 104: malachi.v1.Broker.AttributesEntry
+	nil,                               // 105: malachi.v1.Policy.OriginsEntry
+	(*timestamppb.Timestamp)(nil),     // 106: google.protobuf.Timestamp
+	(*TopicMirror)(nil),               // 107: malachi.v1.TopicMirror
+	(*PageRequest)(nil),               // 108: malachi.v1.PageRequest
+	(*RangeNumber)(nil),               // 109: malachi.v1.RangeNumber
+	(*KeySlice)(nil),                  // 110: malachi.v1.KeySlice
+	(*durationpb.Duration)(nil),       // 111: google.protobuf.Duration
+	(*RestorableTopic)(nil),           // 112: malachi.v1.RestorableTopic
+	(*StoredObject)(nil),              // 113: malachi.v1.StoredObject
+	(AccessMode)(0),                   // 114: malachi.v1.AccessMode
+	(*GetStorageMapRequest)(nil),      // 115: malachi.v1.GetStorageMapRequest
+	(*ListVnodesRequest)(nil),         // 116: malachi.v1.ListVnodesRequest
+	(*SplitVnodeRequest)(nil),         // 117: malachi.v1.SplitVnodeRequest
+	(*AddVnodeRequest)(nil),           // 118: malachi.v1.AddVnodeRequest
+	(*CancelVnodeSplitRequest)(nil),   // 119: malachi.v1.CancelVnodeSplitRequest
+	(*GetTieringStatusRequest)(nil),   // 120: malachi.v1.GetTieringStatusRequest
+	(*SetTieringPausedRequest)(nil),   // 121: malachi.v1.SetTieringPausedRequest
+	(*ReclaimBucketRequest)(nil),      // 122: malachi.v1.ReclaimBucketRequest
+	(*MoveBucketRequest)(nil),         // 123: malachi.v1.MoveBucketRequest
+	(*FlushTopicRequest)(nil),         // 124: malachi.v1.FlushTopicRequest
+	(*FlushMetadataRequest)(nil),      // 125: malachi.v1.FlushMetadataRequest
+	(*SweepBucketsRequest)(nil),       // 126: malachi.v1.SweepBucketsRequest
+	(*PlanRestoreRequest)(nil),        // 127: malachi.v1.PlanRestoreRequest
+	(*RestorePoliciesRequest)(nil),    // 128: malachi.v1.RestorePoliciesRequest
+	(*RestoreTopicRequest)(nil),       // 129: malachi.v1.RestoreTopicRequest
+	(*AdoptTopicRequest)(nil),         // 130: malachi.v1.AdoptTopicRequest
+	(*GetStorageMapResponse)(nil),     // 131: malachi.v1.GetStorageMapResponse
+	(*ListVnodesResponse)(nil),        // 132: malachi.v1.ListVnodesResponse
+	(*SplitVnodeResponse)(nil),        // 133: malachi.v1.SplitVnodeResponse
+	(*AddVnodeResponse)(nil),          // 134: malachi.v1.AddVnodeResponse
+	(*CancelVnodeSplitResponse)(nil),  // 135: malachi.v1.CancelVnodeSplitResponse
+	(*GetTieringStatusResponse)(nil),  // 136: malachi.v1.GetTieringStatusResponse
+	(*SetTieringPausedResponse)(nil),  // 137: malachi.v1.SetTieringPausedResponse
+	(*ReclaimBucketResponse)(nil),     // 138: malachi.v1.ReclaimBucketResponse
+	(*MoveBucketResponse)(nil),        // 139: malachi.v1.MoveBucketResponse
+	(*FlushTopicResponse)(nil),        // 140: malachi.v1.FlushTopicResponse
+	(*FlushMetadataResponse)(nil),     // 141: malachi.v1.FlushMetadataResponse
+	(*SweepBucketsResponse)(nil),      // 142: malachi.v1.SweepBucketsResponse
+	(*PlanRestoreResponse)(nil),       // 143: malachi.v1.PlanRestoreResponse
+	(*RestorePoliciesResponse)(nil),   // 144: malachi.v1.RestorePoliciesResponse
+	(*RestoreTopicResponse)(nil),      // 145: malachi.v1.RestoreTopicResponse
+	(*AdoptTopicResponse)(nil),        // 146: malachi.v1.AdoptTopicResponse
 }
 var file_malachi_v1_admin_proto_depIdxs = []int32{
-	104, // 0: malachi.v1.Topic.create_time:type_name -> google.protobuf.Timestamp
-	94,  // 1: malachi.v1.Topic.labels:type_name -> malachi.v1.Topic.LabelsEntry
+	106, // 0: malachi.v1.Topic.create_time:type_name -> google.protobuf.Timestamp
+	96,  // 1: malachi.v1.Topic.labels:type_name -> malachi.v1.Topic.LabelsEntry
 	17,  // 2: malachi.v1.Topic.stats:type_name -> malachi.v1.TopicStats
-	95,  // 3: malachi.v1.Topic.overrides:type_name -> malachi.v1.Topic.OverridesEntry
-	104, // 4: malachi.v1.Topic.hold_end_time:type_name -> google.protobuf.Timestamp
-	105, // 5: malachi.v1.Topic.mirror:type_name -> malachi.v1.TopicMirror
-	96,  // 6: malachi.v1.CreateTopicRequest.labels:type_name -> malachi.v1.CreateTopicRequest.LabelsEntry
-	97,  // 7: malachi.v1.CreateTopicRequest.overrides:type_name -> malachi.v1.CreateTopicRequest.OverridesEntry
+	97,  // 3: malachi.v1.Topic.overrides:type_name -> malachi.v1.Topic.OverridesEntry
+	106, // 4: malachi.v1.Topic.hold_end_time:type_name -> google.protobuf.Timestamp
+	107, // 5: malachi.v1.Topic.mirror:type_name -> malachi.v1.TopicMirror
+	98,  // 6: malachi.v1.CreateTopicRequest.labels:type_name -> malachi.v1.CreateTopicRequest.LabelsEntry
+	99,  // 7: malachi.v1.CreateTopicRequest.overrides:type_name -> malachi.v1.CreateTopicRequest.OverridesEntry
 	5,   // 8: malachi.v1.CreateTopicResponse.topic:type_name -> malachi.v1.Topic
-	106, // 9: malachi.v1.ListTopicsRequest.page:type_name -> malachi.v1.PageRequest
+	108, // 9: malachi.v1.ListTopicsRequest.page:type_name -> malachi.v1.PageRequest
 	5,   // 10: malachi.v1.ListTopicsResponse.topics:type_name -> malachi.v1.Topic
-	106, // 11: malachi.v1.DescribeTopicRequest.page:type_name -> malachi.v1.PageRequest
+	108, // 11: malachi.v1.DescribeTopicRequest.page:type_name -> malachi.v1.PageRequest
 	5,   // 12: malachi.v1.DescribeTopicResponse.topic:type_name -> malachi.v1.Topic
-	21,  // 13: malachi.v1.DescribeTopicResponse.ranges:type_name -> malachi.v1.Range
+	23,  // 13: malachi.v1.DescribeTopicResponse.ranges:type_name -> malachi.v1.Range
 	12,  // 14: malachi.v1.DescribeTopicResponse.kafka:type_name -> malachi.v1.KafkaTopic
 	13,  // 15: malachi.v1.KafkaTopic.partitions:type_name -> malachi.v1.KafkaPartition
 	14,  // 16: malachi.v1.KafkaTopic.settings:type_name -> malachi.v1.KafkaSetting
 	17,  // 17: malachi.v1.GetTopicStatsResponse.topics:type_name -> malachi.v1.TopicStats
-	20,  // 18: malachi.v1.TopicStats.produced:type_name -> malachi.v1.Throughput
-	20,  // 19: malachi.v1.TopicStats.fetched:type_name -> malachi.v1.Throughput
-	20,  // 20: malachi.v1.GetClusterStatsResponse.produced:type_name -> malachi.v1.Throughput
-	20,  // 21: malachi.v1.GetClusterStatsResponse.fetched:type_name -> malachi.v1.Throughput
-	107, // 22: malachi.v1.Range.slice:type_name -> malachi.v1.KeySlice
-	0,   // 23: malachi.v1.Range.state:type_name -> malachi.v1.Range.State
-	21,  // 24: malachi.v1.SplitRangeResponse.ranges:type_name -> malachi.v1.Range
-	21,  // 25: malachi.v1.MergeRangesResponse.range:type_name -> malachi.v1.Range
-	27,  // 26: malachi.v1.UpdateTopicRequest.labels:type_name -> malachi.v1.LabelSet
-	98,  // 27: malachi.v1.UpdateTopicRequest.overrides:type_name -> malachi.v1.UpdateTopicRequest.OverridesEntry
-	99,  // 28: malachi.v1.LabelSet.labels:type_name -> malachi.v1.LabelSet.LabelsEntry
-	5,   // 29: malachi.v1.UpdateTopicResponse.topic:type_name -> malachi.v1.Topic
-	80,  // 30: malachi.v1.UpdateTopicResponse.reductions:type_name -> malachi.v1.Reductions
-	26,  // 31: malachi.v1.PreviewTopicRequest.update:type_name -> malachi.v1.UpdateTopicRequest
-	78,  // 32: malachi.v1.PreviewTopicRequest.assume:type_name -> malachi.v1.PreviewPolicyRequest
-	31,  // 33: malachi.v1.PreviewTopicResponse.risks:type_name -> malachi.v1.Risk
-	80,  // 34: malachi.v1.PreviewTopicResponse.reductions:type_name -> malachi.v1.Reductions
-	1,   // 35: malachi.v1.Risk.kind:type_name -> malachi.v1.Risk.Kind
-	108, // 36: malachi.v1.DeleteTopicRequest.flush_timeout:type_name -> google.protobuf.Duration
-	104, // 37: malachi.v1.DeleteTopicResponse.undelete_deadline:type_name -> google.protobuf.Timestamp
-	104, // 38: malachi.v1.DeleteTopicResponse.drain_deadline:type_name -> google.protobuf.Timestamp
-	106, // 39: malachi.v1.ListDeletedTopicsRequest.page:type_name -> malachi.v1.PageRequest
-	36,  // 40: malachi.v1.ListDeletedTopicsResponse.topics:type_name -> malachi.v1.DeletedTopic
-	104, // 41: malachi.v1.DeletedTopic.delete_time:type_name -> google.protobuf.Timestamp
-	104, // 42: malachi.v1.DeletedTopic.undelete_deadline:type_name -> google.protobuf.Timestamp
-	104, // 43: malachi.v1.DeletedTopic.drain_deadline:type_name -> google.protobuf.Timestamp
-	109, // 44: malachi.v1.UndeleteTopicResponse.topic:type_name -> malachi.v1.RestorableTopic
-	104, // 45: malachi.v1.UndeleteTopicResponse.oldest_upload_time:type_name -> google.protobuf.Timestamp
-	36,  // 46: malachi.v1.PurgeTopicResponse.remaining_copies:type_name -> malachi.v1.DeletedTopic
-	104, // 47: malachi.v1.TrimTopicRequest.before:type_name -> google.protobuf.Timestamp
-	100, // 48: malachi.v1.TrimTopicRequest.before_kafka_offsets:type_name -> malachi.v1.TrimTopicRequest.BeforeKafkaOffsetsEntry
-	84,  // 49: malachi.v1.TrimTopicResponse.deleted:type_name -> malachi.v1.SegmentSum
-	106, // 50: malachi.v1.ListSegmentsRequest.page:type_name -> malachi.v1.PageRequest
-	47,  // 51: malachi.v1.ListSegmentsResponse.segments:type_name -> malachi.v1.Segment
-	2,   // 52: malachi.v1.Segment.state:type_name -> malachi.v1.Segment.State
-	104, // 53: malachi.v1.Segment.create_time:type_name -> google.protobuf.Timestamp
-	104, // 54: malachi.v1.Segment.seal_time:type_name -> google.protobuf.Timestamp
-	110, // 55: malachi.v1.Segment.object:type_name -> malachi.v1.StoredObject
-	106, // 56: malachi.v1.GetClusterStatusRequest.page:type_name -> malachi.v1.PageRequest
-	58,  // 57: malachi.v1.GetClusterStatusResponse.brokers:type_name -> malachi.v1.Broker
-	59,  // 58: malachi.v1.GetClusterStatusResponse.groups:type_name -> malachi.v1.MetadataGroup
-	57,  // 59: malachi.v1.GetClusterStatusResponse.copies:type_name -> malachi.v1.Copies
-	111, // 60: malachi.v1.GetClusterStatusResponse.access_mode:type_name -> malachi.v1.AccessMode
-	54,  // 61: malachi.v1.GetClusterStatusResponse.redundancy:type_name -> malachi.v1.Redundancy
-	50,  // 62: malachi.v1.GetClusterStatusResponse.health:type_name -> malachi.v1.ClusterHealth
-	3,   // 63: malachi.v1.ClusterHealth.state:type_name -> malachi.v1.ClusterHealth.State
-	4,   // 64: malachi.v1.ClusterHealth.writes:type_name -> malachi.v1.ClusterHealth.Writes
-	53,  // 65: malachi.v1.ClusterHealth.causes:type_name -> malachi.v1.HealthCause
-	51,  // 66: malachi.v1.ClusterHealth.refusals:type_name -> malachi.v1.RefusedCalls
-	52,  // 67: malachi.v1.ClusterHealth.lagging_groups:type_name -> malachi.v1.GroupBacklog
-	52,  // 68: malachi.v1.ClusterHealth.stopped_groups:type_name -> malachi.v1.GroupBacklog
-	53,  // 69: malachi.v1.ClusterHealth.warnings:type_name -> malachi.v1.HealthCause
-	56,  // 70: malachi.v1.Redundancy.improvable:type_name -> malachi.v1.RedundancyCounts
-	55,  // 71: malachi.v1.Redundancy.brokers:type_name -> malachi.v1.FailureImpact
-	55,  // 72: malachi.v1.Redundancy.zones:type_name -> malachi.v1.FailureImpact
-	56,  // 73: malachi.v1.FailureImpact.stops:type_name -> malachi.v1.RedundancyCounts
-	108, // 74: malachi.v1.Broker.absent:type_name -> google.protobuf.Duration
-	101, // 75: malachi.v1.Broker.addresses:type_name -> malachi.v1.Broker.AddressesEntry
-	102, // 76: malachi.v1.Broker.attributes:type_name -> malachi.v1.Broker.AttributesEntry
-	106, // 77: malachi.v1.ListBlockedRangesRequest.page:type_name -> malachi.v1.PageRequest
-	60,  // 78: malachi.v1.ListBlockedRangesResponse.ranges:type_name -> malachi.v1.BlockedRange
-	108, // 79: malachi.v1.PolicySettings.segment_max_age:type_name -> google.protobuf.Duration
-	64,  // 80: malachi.v1.PolicySettings.retention_max_age:type_name -> malachi.v1.MaxAge
-	65,  // 81: malachi.v1.PolicySettings.retention_max_bytes:type_name -> malachi.v1.MaxBytes
-	108, // 82: malachi.v1.PolicySettings.tiering_delay:type_name -> google.protobuf.Duration
-	64,  // 83: malachi.v1.PolicySettings.local_retention_max_age:type_name -> malachi.v1.MaxAge
-	65,  // 84: malachi.v1.PolicySettings.local_retention_max_bytes:type_name -> malachi.v1.MaxBytes
-	65,  // 85: malachi.v1.PolicySettings.split_bytes_per_second:type_name -> malachi.v1.MaxBytes
-	66,  // 86: malachi.v1.PolicySettings.split_records_per_second:type_name -> malachi.v1.MaxCount
-	64,  // 87: malachi.v1.PolicySettings.group_max_idle:type_name -> malachi.v1.MaxAge
-	64,  // 88: malachi.v1.PolicySettings.tombstone_retention:type_name -> malachi.v1.MaxAge
-	108, // 89: malachi.v1.MaxAge.max:type_name -> google.protobuf.Duration
-	63,  // 90: malachi.v1.Policy.settings:type_name -> malachi.v1.PolicySettings
-	63,  // 91: malachi.v1.Policy.effective:type_name -> malachi.v1.PolicySettings
-	103, // 92: malachi.v1.Policy.origins:type_name -> malachi.v1.Policy.OriginsEntry
-	106, // 93: malachi.v1.ListPoliciesRequest.page:type_name -> malachi.v1.PageRequest
-	67,  // 94: malachi.v1.ListPoliciesResponse.policies:type_name -> malachi.v1.Policy
-	63,  // 95: malachi.v1.CreatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	67,  // 96: malachi.v1.CreatePolicyResponse.policy:type_name -> malachi.v1.Policy
-	80,  // 97: malachi.v1.CreatePolicyResponse.reductions:type_name -> malachi.v1.Reductions
-	67,  // 98: malachi.v1.DescribePolicyResponse.policy:type_name -> malachi.v1.Policy
-	63,  // 99: malachi.v1.UpdatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	67,  // 100: malachi.v1.UpdatePolicyResponse.policy:type_name -> malachi.v1.Policy
-	80,  // 101: malachi.v1.UpdatePolicyResponse.reductions:type_name -> malachi.v1.Reductions
-	63,  // 102: malachi.v1.PreviewPolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	106, // 103: malachi.v1.PreviewPolicyRequest.page:type_name -> malachi.v1.PageRequest
-	78,  // 104: malachi.v1.PreviewPolicyRequest.assume:type_name -> malachi.v1.PreviewPolicyRequest
-	82,  // 105: malachi.v1.PreviewPolicyResponse.topics:type_name -> malachi.v1.PolicyEffect
-	80,  // 106: malachi.v1.PreviewPolicyResponse.reductions:type_name -> malachi.v1.Reductions
-	31,  // 107: malachi.v1.PreviewPolicyResponse.risks:type_name -> malachi.v1.Risk
-	63,  // 108: malachi.v1.PreviewPolicyResponse.suggested_settings:type_name -> malachi.v1.PolicySettings
-	81,  // 109: malachi.v1.Reductions.topics:type_name -> malachi.v1.Reduction
-	104, // 110: malachi.v1.Reduction.hold_end_time:type_name -> google.protobuf.Timestamp
-	84,  // 111: malachi.v1.PolicyEffect.deleted:type_name -> malachi.v1.SegmentSum
-	84,  // 112: malachi.v1.PolicyEffect.uploaded:type_name -> malachi.v1.SegmentSum
-	84,  // 113: malachi.v1.PolicyEffect.evicted:type_name -> malachi.v1.SegmentSum
-	83,  // 114: malachi.v1.PolicyEffect.compaction:type_name -> malachi.v1.CompactionEstimate
-	58,  // 115: malachi.v1.SetBrokerStateResponse.broker:type_name -> malachi.v1.Broker
-	47,  // 116: malachi.v1.ResolveSegmentResponse.segment:type_name -> malachi.v1.Segment
-	91,  // 117: malachi.v1.ResolveSegmentResponse.copies:type_name -> malachi.v1.SegmentCopy
-	6,   // 118: malachi.v1.AdminService.CreateTopic:input_type -> malachi.v1.CreateTopicRequest
-	8,   // 119: malachi.v1.AdminService.ListTopics:input_type -> malachi.v1.ListTopicsRequest
-	10,  // 120: malachi.v1.AdminService.DescribeTopic:input_type -> malachi.v1.DescribeTopicRequest
-	15,  // 121: malachi.v1.AdminService.GetTopicStats:input_type -> malachi.v1.GetTopicStatsRequest
-	18,  // 122: malachi.v1.AdminService.GetClusterStats:input_type -> malachi.v1.GetClusterStatsRequest
-	112, // 123: malachi.v1.AdminService.GetStorageMap:input_type -> malachi.v1.GetStorageMapRequest
-	26,  // 124: malachi.v1.AdminService.UpdateTopic:input_type -> malachi.v1.UpdateTopicRequest
-	29,  // 125: malachi.v1.AdminService.PreviewTopic:input_type -> malachi.v1.PreviewTopicRequest
-	32,  // 126: malachi.v1.AdminService.DeleteTopic:input_type -> malachi.v1.DeleteTopicRequest
-	34,  // 127: malachi.v1.AdminService.ListDeletedTopics:input_type -> malachi.v1.ListDeletedTopicsRequest
-	37,  // 128: malachi.v1.AdminService.UndeleteTopic:input_type -> malachi.v1.UndeleteTopicRequest
-	39,  // 129: malachi.v1.AdminService.PurgeTopic:input_type -> malachi.v1.PurgeTopicRequest
-	41,  // 130: malachi.v1.AdminService.RollTopic:input_type -> malachi.v1.RollTopicRequest
-	43,  // 131: malachi.v1.AdminService.TrimTopic:input_type -> malachi.v1.TrimTopicRequest
-	45,  // 132: malachi.v1.AdminService.ListSegments:input_type -> malachi.v1.ListSegmentsRequest
-	61,  // 133: malachi.v1.AdminService.ListBlockedRanges:input_type -> malachi.v1.ListBlockedRangesRequest
-	48,  // 134: malachi.v1.AdminService.GetClusterStatus:input_type -> malachi.v1.GetClusterStatusRequest
-	68,  // 135: malachi.v1.AdminService.ListPolicies:input_type -> malachi.v1.ListPoliciesRequest
-	70,  // 136: malachi.v1.AdminService.CreatePolicy:input_type -> malachi.v1.CreatePolicyRequest
-	72,  // 137: malachi.v1.AdminService.DescribePolicy:input_type -> malachi.v1.DescribePolicyRequest
-	74,  // 138: malachi.v1.AdminService.UpdatePolicy:input_type -> malachi.v1.UpdatePolicyRequest
-	76,  // 139: malachi.v1.AdminService.DeletePolicy:input_type -> malachi.v1.DeletePolicyRequest
-	78,  // 140: malachi.v1.AdminService.PreviewPolicy:input_type -> malachi.v1.PreviewPolicyRequest
-	85,  // 141: malachi.v1.AdminService.SetBrokerState:input_type -> malachi.v1.SetBrokerStateRequest
-	87,  // 142: malachi.v1.AdminService.ClearFailed:input_type -> malachi.v1.ClearFailedRequest
-	89,  // 143: malachi.v1.AdminService.ResolveSegment:input_type -> malachi.v1.ResolveSegmentRequest
-	22,  // 144: malachi.v1.AdminService.SplitRange:input_type -> malachi.v1.SplitRangeRequest
-	24,  // 145: malachi.v1.AdminService.MergeRanges:input_type -> malachi.v1.MergeRangesRequest
-	92,  // 146: malachi.v1.AdminService.RaiseLevel:input_type -> malachi.v1.RaiseLevelRequest
-	113, // 147: malachi.v1.AdminService.ListVnodes:input_type -> malachi.v1.ListVnodesRequest
-	114, // 148: malachi.v1.AdminService.SplitVnode:input_type -> malachi.v1.SplitVnodeRequest
-	115, // 149: malachi.v1.AdminService.AddVnode:input_type -> malachi.v1.AddVnodeRequest
-	116, // 150: malachi.v1.AdminService.CancelVnodeSplit:input_type -> malachi.v1.CancelVnodeSplitRequest
-	117, // 151: malachi.v1.AdminService.GetTieringStatus:input_type -> malachi.v1.GetTieringStatusRequest
-	118, // 152: malachi.v1.AdminService.SetTieringPaused:input_type -> malachi.v1.SetTieringPausedRequest
-	119, // 153: malachi.v1.AdminService.ReclaimBucket:input_type -> malachi.v1.ReclaimBucketRequest
-	120, // 154: malachi.v1.AdminService.MoveBucket:input_type -> malachi.v1.MoveBucketRequest
-	121, // 155: malachi.v1.AdminService.FlushTopic:input_type -> malachi.v1.FlushTopicRequest
-	122, // 156: malachi.v1.AdminService.FlushMetadata:input_type -> malachi.v1.FlushMetadataRequest
-	123, // 157: malachi.v1.AdminService.SweepBuckets:input_type -> malachi.v1.SweepBucketsRequest
-	124, // 158: malachi.v1.AdminService.PlanRestore:input_type -> malachi.v1.PlanRestoreRequest
-	125, // 159: malachi.v1.AdminService.RestorePolicies:input_type -> malachi.v1.RestorePoliciesRequest
-	126, // 160: malachi.v1.AdminService.RestoreTopic:input_type -> malachi.v1.RestoreTopicRequest
-	127, // 161: malachi.v1.AdminService.AdoptTopic:input_type -> malachi.v1.AdoptTopicRequest
-	7,   // 162: malachi.v1.AdminService.CreateTopic:output_type -> malachi.v1.CreateTopicResponse
-	9,   // 163: malachi.v1.AdminService.ListTopics:output_type -> malachi.v1.ListTopicsResponse
-	11,  // 164: malachi.v1.AdminService.DescribeTopic:output_type -> malachi.v1.DescribeTopicResponse
-	16,  // 165: malachi.v1.AdminService.GetTopicStats:output_type -> malachi.v1.GetTopicStatsResponse
-	19,  // 166: malachi.v1.AdminService.GetClusterStats:output_type -> malachi.v1.GetClusterStatsResponse
-	128, // 167: malachi.v1.AdminService.GetStorageMap:output_type -> malachi.v1.GetStorageMapResponse
-	28,  // 168: malachi.v1.AdminService.UpdateTopic:output_type -> malachi.v1.UpdateTopicResponse
-	30,  // 169: malachi.v1.AdminService.PreviewTopic:output_type -> malachi.v1.PreviewTopicResponse
-	33,  // 170: malachi.v1.AdminService.DeleteTopic:output_type -> malachi.v1.DeleteTopicResponse
-	35,  // 171: malachi.v1.AdminService.ListDeletedTopics:output_type -> malachi.v1.ListDeletedTopicsResponse
-	38,  // 172: malachi.v1.AdminService.UndeleteTopic:output_type -> malachi.v1.UndeleteTopicResponse
-	40,  // 173: malachi.v1.AdminService.PurgeTopic:output_type -> malachi.v1.PurgeTopicResponse
-	42,  // 174: malachi.v1.AdminService.RollTopic:output_type -> malachi.v1.RollTopicResponse
-	44,  // 175: malachi.v1.AdminService.TrimTopic:output_type -> malachi.v1.TrimTopicResponse
-	46,  // 176: malachi.v1.AdminService.ListSegments:output_type -> malachi.v1.ListSegmentsResponse
-	62,  // 177: malachi.v1.AdminService.ListBlockedRanges:output_type -> malachi.v1.ListBlockedRangesResponse
-	49,  // 178: malachi.v1.AdminService.GetClusterStatus:output_type -> malachi.v1.GetClusterStatusResponse
-	69,  // 179: malachi.v1.AdminService.ListPolicies:output_type -> malachi.v1.ListPoliciesResponse
-	71,  // 180: malachi.v1.AdminService.CreatePolicy:output_type -> malachi.v1.CreatePolicyResponse
-	73,  // 181: malachi.v1.AdminService.DescribePolicy:output_type -> malachi.v1.DescribePolicyResponse
-	75,  // 182: malachi.v1.AdminService.UpdatePolicy:output_type -> malachi.v1.UpdatePolicyResponse
-	77,  // 183: malachi.v1.AdminService.DeletePolicy:output_type -> malachi.v1.DeletePolicyResponse
-	79,  // 184: malachi.v1.AdminService.PreviewPolicy:output_type -> malachi.v1.PreviewPolicyResponse
-	86,  // 185: malachi.v1.AdminService.SetBrokerState:output_type -> malachi.v1.SetBrokerStateResponse
-	88,  // 186: malachi.v1.AdminService.ClearFailed:output_type -> malachi.v1.ClearFailedResponse
-	90,  // 187: malachi.v1.AdminService.ResolveSegment:output_type -> malachi.v1.ResolveSegmentResponse
-	23,  // 188: malachi.v1.AdminService.SplitRange:output_type -> malachi.v1.SplitRangeResponse
-	25,  // 189: malachi.v1.AdminService.MergeRanges:output_type -> malachi.v1.MergeRangesResponse
-	93,  // 190: malachi.v1.AdminService.RaiseLevel:output_type -> malachi.v1.RaiseLevelResponse
-	129, // 191: malachi.v1.AdminService.ListVnodes:output_type -> malachi.v1.ListVnodesResponse
-	130, // 192: malachi.v1.AdminService.SplitVnode:output_type -> malachi.v1.SplitVnodeResponse
-	131, // 193: malachi.v1.AdminService.AddVnode:output_type -> malachi.v1.AddVnodeResponse
-	132, // 194: malachi.v1.AdminService.CancelVnodeSplit:output_type -> malachi.v1.CancelVnodeSplitResponse
-	133, // 195: malachi.v1.AdminService.GetTieringStatus:output_type -> malachi.v1.GetTieringStatusResponse
-	134, // 196: malachi.v1.AdminService.SetTieringPaused:output_type -> malachi.v1.SetTieringPausedResponse
-	135, // 197: malachi.v1.AdminService.ReclaimBucket:output_type -> malachi.v1.ReclaimBucketResponse
-	136, // 198: malachi.v1.AdminService.MoveBucket:output_type -> malachi.v1.MoveBucketResponse
-	137, // 199: malachi.v1.AdminService.FlushTopic:output_type -> malachi.v1.FlushTopicResponse
-	138, // 200: malachi.v1.AdminService.FlushMetadata:output_type -> malachi.v1.FlushMetadataResponse
-	139, // 201: malachi.v1.AdminService.SweepBuckets:output_type -> malachi.v1.SweepBucketsResponse
-	140, // 202: malachi.v1.AdminService.PlanRestore:output_type -> malachi.v1.PlanRestoreResponse
-	141, // 203: malachi.v1.AdminService.RestorePolicies:output_type -> malachi.v1.RestorePoliciesResponse
-	142, // 204: malachi.v1.AdminService.RestoreTopic:output_type -> malachi.v1.RestoreTopicResponse
-	143, // 205: malachi.v1.AdminService.AdoptTopic:output_type -> malachi.v1.AdoptTopicResponse
-	162, // [162:206] is the sub-list for method output_type
-	118, // [118:162] is the sub-list for method input_type
-	118, // [118:118] is the sub-list for extension type_name
-	118, // [118:118] is the sub-list for extension extendee
-	0,   // [0:118] is the sub-list for field type_name
+	22,  // 18: malachi.v1.TopicStats.produced:type_name -> malachi.v1.Throughput
+	22,  // 19: malachi.v1.TopicStats.fetched:type_name -> malachi.v1.Throughput
+	18,  // 20: malachi.v1.TopicStats.ranges:type_name -> malachi.v1.RangeStats
+	19,  // 21: malachi.v1.TopicStats.hot_range:type_name -> malachi.v1.HotRange
+	109, // 22: malachi.v1.RangeStats.range:type_name -> malachi.v1.RangeNumber
+	22,  // 23: malachi.v1.RangeStats.produced:type_name -> malachi.v1.Throughput
+	109, // 24: malachi.v1.HotRange.range:type_name -> malachi.v1.RangeNumber
+	22,  // 25: malachi.v1.HotRange.produced:type_name -> malachi.v1.Throughput
+	22,  // 26: malachi.v1.GetClusterStatsResponse.produced:type_name -> malachi.v1.Throughput
+	22,  // 27: malachi.v1.GetClusterStatsResponse.fetched:type_name -> malachi.v1.Throughput
+	110, // 28: malachi.v1.Range.slice:type_name -> malachi.v1.KeySlice
+	0,   // 29: malachi.v1.Range.state:type_name -> malachi.v1.Range.State
+	23,  // 30: malachi.v1.SplitRangeResponse.ranges:type_name -> malachi.v1.Range
+	23,  // 31: malachi.v1.MergeRangesResponse.range:type_name -> malachi.v1.Range
+	29,  // 32: malachi.v1.UpdateTopicRequest.labels:type_name -> malachi.v1.LabelSet
+	100, // 33: malachi.v1.UpdateTopicRequest.overrides:type_name -> malachi.v1.UpdateTopicRequest.OverridesEntry
+	101, // 34: malachi.v1.LabelSet.labels:type_name -> malachi.v1.LabelSet.LabelsEntry
+	5,   // 35: malachi.v1.UpdateTopicResponse.topic:type_name -> malachi.v1.Topic
+	82,  // 36: malachi.v1.UpdateTopicResponse.reductions:type_name -> malachi.v1.Reductions
+	28,  // 37: malachi.v1.PreviewTopicRequest.update:type_name -> malachi.v1.UpdateTopicRequest
+	80,  // 38: malachi.v1.PreviewTopicRequest.assume:type_name -> malachi.v1.PreviewPolicyRequest
+	33,  // 39: malachi.v1.PreviewTopicResponse.risks:type_name -> malachi.v1.Risk
+	82,  // 40: malachi.v1.PreviewTopicResponse.reductions:type_name -> malachi.v1.Reductions
+	1,   // 41: malachi.v1.Risk.kind:type_name -> malachi.v1.Risk.Kind
+	111, // 42: malachi.v1.DeleteTopicRequest.flush_timeout:type_name -> google.protobuf.Duration
+	106, // 43: malachi.v1.DeleteTopicResponse.undelete_deadline:type_name -> google.protobuf.Timestamp
+	106, // 44: malachi.v1.DeleteTopicResponse.drain_deadline:type_name -> google.protobuf.Timestamp
+	108, // 45: malachi.v1.ListDeletedTopicsRequest.page:type_name -> malachi.v1.PageRequest
+	38,  // 46: malachi.v1.ListDeletedTopicsResponse.topics:type_name -> malachi.v1.DeletedTopic
+	106, // 47: malachi.v1.DeletedTopic.delete_time:type_name -> google.protobuf.Timestamp
+	106, // 48: malachi.v1.DeletedTopic.undelete_deadline:type_name -> google.protobuf.Timestamp
+	106, // 49: malachi.v1.DeletedTopic.drain_deadline:type_name -> google.protobuf.Timestamp
+	112, // 50: malachi.v1.UndeleteTopicResponse.topic:type_name -> malachi.v1.RestorableTopic
+	106, // 51: malachi.v1.UndeleteTopicResponse.oldest_upload_time:type_name -> google.protobuf.Timestamp
+	38,  // 52: malachi.v1.PurgeTopicResponse.remaining_copies:type_name -> malachi.v1.DeletedTopic
+	106, // 53: malachi.v1.TrimTopicRequest.before:type_name -> google.protobuf.Timestamp
+	102, // 54: malachi.v1.TrimTopicRequest.before_kafka_offsets:type_name -> malachi.v1.TrimTopicRequest.BeforeKafkaOffsetsEntry
+	86,  // 55: malachi.v1.TrimTopicResponse.deleted:type_name -> malachi.v1.SegmentSum
+	108, // 56: malachi.v1.ListSegmentsRequest.page:type_name -> malachi.v1.PageRequest
+	49,  // 57: malachi.v1.ListSegmentsResponse.segments:type_name -> malachi.v1.Segment
+	2,   // 58: malachi.v1.Segment.state:type_name -> malachi.v1.Segment.State
+	106, // 59: malachi.v1.Segment.create_time:type_name -> google.protobuf.Timestamp
+	106, // 60: malachi.v1.Segment.seal_time:type_name -> google.protobuf.Timestamp
+	113, // 61: malachi.v1.Segment.object:type_name -> malachi.v1.StoredObject
+	108, // 62: malachi.v1.GetClusterStatusRequest.page:type_name -> malachi.v1.PageRequest
+	60,  // 63: malachi.v1.GetClusterStatusResponse.brokers:type_name -> malachi.v1.Broker
+	61,  // 64: malachi.v1.GetClusterStatusResponse.groups:type_name -> malachi.v1.MetadataGroup
+	59,  // 65: malachi.v1.GetClusterStatusResponse.copies:type_name -> malachi.v1.Copies
+	114, // 66: malachi.v1.GetClusterStatusResponse.access_mode:type_name -> malachi.v1.AccessMode
+	56,  // 67: malachi.v1.GetClusterStatusResponse.redundancy:type_name -> malachi.v1.Redundancy
+	52,  // 68: malachi.v1.GetClusterStatusResponse.health:type_name -> malachi.v1.ClusterHealth
+	3,   // 69: malachi.v1.ClusterHealth.state:type_name -> malachi.v1.ClusterHealth.State
+	4,   // 70: malachi.v1.ClusterHealth.writes:type_name -> malachi.v1.ClusterHealth.Writes
+	55,  // 71: malachi.v1.ClusterHealth.causes:type_name -> malachi.v1.HealthCause
+	53,  // 72: malachi.v1.ClusterHealth.refusals:type_name -> malachi.v1.RefusedCalls
+	54,  // 73: malachi.v1.ClusterHealth.lagging_groups:type_name -> malachi.v1.GroupBacklog
+	54,  // 74: malachi.v1.ClusterHealth.stopped_groups:type_name -> malachi.v1.GroupBacklog
+	55,  // 75: malachi.v1.ClusterHealth.warnings:type_name -> malachi.v1.HealthCause
+	19,  // 76: malachi.v1.ClusterHealth.hot_ranges:type_name -> malachi.v1.HotRange
+	109, // 77: malachi.v1.GroupBacklog.stuck_range:type_name -> malachi.v1.RangeNumber
+	58,  // 78: malachi.v1.Redundancy.improvable:type_name -> malachi.v1.RedundancyCounts
+	57,  // 79: malachi.v1.Redundancy.brokers:type_name -> malachi.v1.FailureImpact
+	57,  // 80: malachi.v1.Redundancy.zones:type_name -> malachi.v1.FailureImpact
+	58,  // 81: malachi.v1.FailureImpact.stops:type_name -> malachi.v1.RedundancyCounts
+	111, // 82: malachi.v1.Broker.absent:type_name -> google.protobuf.Duration
+	103, // 83: malachi.v1.Broker.addresses:type_name -> malachi.v1.Broker.AddressesEntry
+	104, // 84: malachi.v1.Broker.attributes:type_name -> malachi.v1.Broker.AttributesEntry
+	108, // 85: malachi.v1.ListBlockedRangesRequest.page:type_name -> malachi.v1.PageRequest
+	62,  // 86: malachi.v1.ListBlockedRangesResponse.ranges:type_name -> malachi.v1.BlockedRange
+	111, // 87: malachi.v1.PolicySettings.segment_max_age:type_name -> google.protobuf.Duration
+	66,  // 88: malachi.v1.PolicySettings.retention_max_age:type_name -> malachi.v1.MaxAge
+	67,  // 89: malachi.v1.PolicySettings.retention_max_bytes:type_name -> malachi.v1.MaxBytes
+	111, // 90: malachi.v1.PolicySettings.tiering_delay:type_name -> google.protobuf.Duration
+	66,  // 91: malachi.v1.PolicySettings.local_retention_max_age:type_name -> malachi.v1.MaxAge
+	67,  // 92: malachi.v1.PolicySettings.local_retention_max_bytes:type_name -> malachi.v1.MaxBytes
+	67,  // 93: malachi.v1.PolicySettings.split_bytes_per_second:type_name -> malachi.v1.MaxBytes
+	68,  // 94: malachi.v1.PolicySettings.split_records_per_second:type_name -> malachi.v1.MaxCount
+	66,  // 95: malachi.v1.PolicySettings.group_max_idle:type_name -> malachi.v1.MaxAge
+	66,  // 96: malachi.v1.PolicySettings.tombstone_retention:type_name -> malachi.v1.MaxAge
+	111, // 97: malachi.v1.MaxAge.max:type_name -> google.protobuf.Duration
+	65,  // 98: malachi.v1.Policy.settings:type_name -> malachi.v1.PolicySettings
+	65,  // 99: malachi.v1.Policy.effective:type_name -> malachi.v1.PolicySettings
+	105, // 100: malachi.v1.Policy.origins:type_name -> malachi.v1.Policy.OriginsEntry
+	108, // 101: malachi.v1.ListPoliciesRequest.page:type_name -> malachi.v1.PageRequest
+	69,  // 102: malachi.v1.ListPoliciesResponse.policies:type_name -> malachi.v1.Policy
+	65,  // 103: malachi.v1.CreatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	69,  // 104: malachi.v1.CreatePolicyResponse.policy:type_name -> malachi.v1.Policy
+	82,  // 105: malachi.v1.CreatePolicyResponse.reductions:type_name -> malachi.v1.Reductions
+	69,  // 106: malachi.v1.DescribePolicyResponse.policy:type_name -> malachi.v1.Policy
+	65,  // 107: malachi.v1.UpdatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	69,  // 108: malachi.v1.UpdatePolicyResponse.policy:type_name -> malachi.v1.Policy
+	82,  // 109: malachi.v1.UpdatePolicyResponse.reductions:type_name -> malachi.v1.Reductions
+	65,  // 110: malachi.v1.PreviewPolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	108, // 111: malachi.v1.PreviewPolicyRequest.page:type_name -> malachi.v1.PageRequest
+	80,  // 112: malachi.v1.PreviewPolicyRequest.assume:type_name -> malachi.v1.PreviewPolicyRequest
+	84,  // 113: malachi.v1.PreviewPolicyResponse.topics:type_name -> malachi.v1.PolicyEffect
+	82,  // 114: malachi.v1.PreviewPolicyResponse.reductions:type_name -> malachi.v1.Reductions
+	33,  // 115: malachi.v1.PreviewPolicyResponse.risks:type_name -> malachi.v1.Risk
+	65,  // 116: malachi.v1.PreviewPolicyResponse.suggested_settings:type_name -> malachi.v1.PolicySettings
+	83,  // 117: malachi.v1.Reductions.topics:type_name -> malachi.v1.Reduction
+	106, // 118: malachi.v1.Reduction.hold_end_time:type_name -> google.protobuf.Timestamp
+	86,  // 119: malachi.v1.PolicyEffect.deleted:type_name -> malachi.v1.SegmentSum
+	86,  // 120: malachi.v1.PolicyEffect.uploaded:type_name -> malachi.v1.SegmentSum
+	86,  // 121: malachi.v1.PolicyEffect.evicted:type_name -> malachi.v1.SegmentSum
+	85,  // 122: malachi.v1.PolicyEffect.compaction:type_name -> malachi.v1.CompactionEstimate
+	60,  // 123: malachi.v1.SetBrokerStateResponse.broker:type_name -> malachi.v1.Broker
+	49,  // 124: malachi.v1.ResolveSegmentResponse.segment:type_name -> malachi.v1.Segment
+	93,  // 125: malachi.v1.ResolveSegmentResponse.copies:type_name -> malachi.v1.SegmentCopy
+	6,   // 126: malachi.v1.AdminService.CreateTopic:input_type -> malachi.v1.CreateTopicRequest
+	8,   // 127: malachi.v1.AdminService.ListTopics:input_type -> malachi.v1.ListTopicsRequest
+	10,  // 128: malachi.v1.AdminService.DescribeTopic:input_type -> malachi.v1.DescribeTopicRequest
+	15,  // 129: malachi.v1.AdminService.GetTopicStats:input_type -> malachi.v1.GetTopicStatsRequest
+	20,  // 130: malachi.v1.AdminService.GetClusterStats:input_type -> malachi.v1.GetClusterStatsRequest
+	115, // 131: malachi.v1.AdminService.GetStorageMap:input_type -> malachi.v1.GetStorageMapRequest
+	28,  // 132: malachi.v1.AdminService.UpdateTopic:input_type -> malachi.v1.UpdateTopicRequest
+	31,  // 133: malachi.v1.AdminService.PreviewTopic:input_type -> malachi.v1.PreviewTopicRequest
+	34,  // 134: malachi.v1.AdminService.DeleteTopic:input_type -> malachi.v1.DeleteTopicRequest
+	36,  // 135: malachi.v1.AdminService.ListDeletedTopics:input_type -> malachi.v1.ListDeletedTopicsRequest
+	39,  // 136: malachi.v1.AdminService.UndeleteTopic:input_type -> malachi.v1.UndeleteTopicRequest
+	41,  // 137: malachi.v1.AdminService.PurgeTopic:input_type -> malachi.v1.PurgeTopicRequest
+	43,  // 138: malachi.v1.AdminService.RollTopic:input_type -> malachi.v1.RollTopicRequest
+	45,  // 139: malachi.v1.AdminService.TrimTopic:input_type -> malachi.v1.TrimTopicRequest
+	47,  // 140: malachi.v1.AdminService.ListSegments:input_type -> malachi.v1.ListSegmentsRequest
+	63,  // 141: malachi.v1.AdminService.ListBlockedRanges:input_type -> malachi.v1.ListBlockedRangesRequest
+	50,  // 142: malachi.v1.AdminService.GetClusterStatus:input_type -> malachi.v1.GetClusterStatusRequest
+	70,  // 143: malachi.v1.AdminService.ListPolicies:input_type -> malachi.v1.ListPoliciesRequest
+	72,  // 144: malachi.v1.AdminService.CreatePolicy:input_type -> malachi.v1.CreatePolicyRequest
+	74,  // 145: malachi.v1.AdminService.DescribePolicy:input_type -> malachi.v1.DescribePolicyRequest
+	76,  // 146: malachi.v1.AdminService.UpdatePolicy:input_type -> malachi.v1.UpdatePolicyRequest
+	78,  // 147: malachi.v1.AdminService.DeletePolicy:input_type -> malachi.v1.DeletePolicyRequest
+	80,  // 148: malachi.v1.AdminService.PreviewPolicy:input_type -> malachi.v1.PreviewPolicyRequest
+	87,  // 149: malachi.v1.AdminService.SetBrokerState:input_type -> malachi.v1.SetBrokerStateRequest
+	89,  // 150: malachi.v1.AdminService.ClearFailed:input_type -> malachi.v1.ClearFailedRequest
+	91,  // 151: malachi.v1.AdminService.ResolveSegment:input_type -> malachi.v1.ResolveSegmentRequest
+	24,  // 152: malachi.v1.AdminService.SplitRange:input_type -> malachi.v1.SplitRangeRequest
+	26,  // 153: malachi.v1.AdminService.MergeRanges:input_type -> malachi.v1.MergeRangesRequest
+	94,  // 154: malachi.v1.AdminService.RaiseLevel:input_type -> malachi.v1.RaiseLevelRequest
+	116, // 155: malachi.v1.AdminService.ListVnodes:input_type -> malachi.v1.ListVnodesRequest
+	117, // 156: malachi.v1.AdminService.SplitVnode:input_type -> malachi.v1.SplitVnodeRequest
+	118, // 157: malachi.v1.AdminService.AddVnode:input_type -> malachi.v1.AddVnodeRequest
+	119, // 158: malachi.v1.AdminService.CancelVnodeSplit:input_type -> malachi.v1.CancelVnodeSplitRequest
+	120, // 159: malachi.v1.AdminService.GetTieringStatus:input_type -> malachi.v1.GetTieringStatusRequest
+	121, // 160: malachi.v1.AdminService.SetTieringPaused:input_type -> malachi.v1.SetTieringPausedRequest
+	122, // 161: malachi.v1.AdminService.ReclaimBucket:input_type -> malachi.v1.ReclaimBucketRequest
+	123, // 162: malachi.v1.AdminService.MoveBucket:input_type -> malachi.v1.MoveBucketRequest
+	124, // 163: malachi.v1.AdminService.FlushTopic:input_type -> malachi.v1.FlushTopicRequest
+	125, // 164: malachi.v1.AdminService.FlushMetadata:input_type -> malachi.v1.FlushMetadataRequest
+	126, // 165: malachi.v1.AdminService.SweepBuckets:input_type -> malachi.v1.SweepBucketsRequest
+	127, // 166: malachi.v1.AdminService.PlanRestore:input_type -> malachi.v1.PlanRestoreRequest
+	128, // 167: malachi.v1.AdminService.RestorePolicies:input_type -> malachi.v1.RestorePoliciesRequest
+	129, // 168: malachi.v1.AdminService.RestoreTopic:input_type -> malachi.v1.RestoreTopicRequest
+	130, // 169: malachi.v1.AdminService.AdoptTopic:input_type -> malachi.v1.AdoptTopicRequest
+	7,   // 170: malachi.v1.AdminService.CreateTopic:output_type -> malachi.v1.CreateTopicResponse
+	9,   // 171: malachi.v1.AdminService.ListTopics:output_type -> malachi.v1.ListTopicsResponse
+	11,  // 172: malachi.v1.AdminService.DescribeTopic:output_type -> malachi.v1.DescribeTopicResponse
+	16,  // 173: malachi.v1.AdminService.GetTopicStats:output_type -> malachi.v1.GetTopicStatsResponse
+	21,  // 174: malachi.v1.AdminService.GetClusterStats:output_type -> malachi.v1.GetClusterStatsResponse
+	131, // 175: malachi.v1.AdminService.GetStorageMap:output_type -> malachi.v1.GetStorageMapResponse
+	30,  // 176: malachi.v1.AdminService.UpdateTopic:output_type -> malachi.v1.UpdateTopicResponse
+	32,  // 177: malachi.v1.AdminService.PreviewTopic:output_type -> malachi.v1.PreviewTopicResponse
+	35,  // 178: malachi.v1.AdminService.DeleteTopic:output_type -> malachi.v1.DeleteTopicResponse
+	37,  // 179: malachi.v1.AdminService.ListDeletedTopics:output_type -> malachi.v1.ListDeletedTopicsResponse
+	40,  // 180: malachi.v1.AdminService.UndeleteTopic:output_type -> malachi.v1.UndeleteTopicResponse
+	42,  // 181: malachi.v1.AdminService.PurgeTopic:output_type -> malachi.v1.PurgeTopicResponse
+	44,  // 182: malachi.v1.AdminService.RollTopic:output_type -> malachi.v1.RollTopicResponse
+	46,  // 183: malachi.v1.AdminService.TrimTopic:output_type -> malachi.v1.TrimTopicResponse
+	48,  // 184: malachi.v1.AdminService.ListSegments:output_type -> malachi.v1.ListSegmentsResponse
+	64,  // 185: malachi.v1.AdminService.ListBlockedRanges:output_type -> malachi.v1.ListBlockedRangesResponse
+	51,  // 186: malachi.v1.AdminService.GetClusterStatus:output_type -> malachi.v1.GetClusterStatusResponse
+	71,  // 187: malachi.v1.AdminService.ListPolicies:output_type -> malachi.v1.ListPoliciesResponse
+	73,  // 188: malachi.v1.AdminService.CreatePolicy:output_type -> malachi.v1.CreatePolicyResponse
+	75,  // 189: malachi.v1.AdminService.DescribePolicy:output_type -> malachi.v1.DescribePolicyResponse
+	77,  // 190: malachi.v1.AdminService.UpdatePolicy:output_type -> malachi.v1.UpdatePolicyResponse
+	79,  // 191: malachi.v1.AdminService.DeletePolicy:output_type -> malachi.v1.DeletePolicyResponse
+	81,  // 192: malachi.v1.AdminService.PreviewPolicy:output_type -> malachi.v1.PreviewPolicyResponse
+	88,  // 193: malachi.v1.AdminService.SetBrokerState:output_type -> malachi.v1.SetBrokerStateResponse
+	90,  // 194: malachi.v1.AdminService.ClearFailed:output_type -> malachi.v1.ClearFailedResponse
+	92,  // 195: malachi.v1.AdminService.ResolveSegment:output_type -> malachi.v1.ResolveSegmentResponse
+	25,  // 196: malachi.v1.AdminService.SplitRange:output_type -> malachi.v1.SplitRangeResponse
+	27,  // 197: malachi.v1.AdminService.MergeRanges:output_type -> malachi.v1.MergeRangesResponse
+	95,  // 198: malachi.v1.AdminService.RaiseLevel:output_type -> malachi.v1.RaiseLevelResponse
+	132, // 199: malachi.v1.AdminService.ListVnodes:output_type -> malachi.v1.ListVnodesResponse
+	133, // 200: malachi.v1.AdminService.SplitVnode:output_type -> malachi.v1.SplitVnodeResponse
+	134, // 201: malachi.v1.AdminService.AddVnode:output_type -> malachi.v1.AddVnodeResponse
+	135, // 202: malachi.v1.AdminService.CancelVnodeSplit:output_type -> malachi.v1.CancelVnodeSplitResponse
+	136, // 203: malachi.v1.AdminService.GetTieringStatus:output_type -> malachi.v1.GetTieringStatusResponse
+	137, // 204: malachi.v1.AdminService.SetTieringPaused:output_type -> malachi.v1.SetTieringPausedResponse
+	138, // 205: malachi.v1.AdminService.ReclaimBucket:output_type -> malachi.v1.ReclaimBucketResponse
+	139, // 206: malachi.v1.AdminService.MoveBucket:output_type -> malachi.v1.MoveBucketResponse
+	140, // 207: malachi.v1.AdminService.FlushTopic:output_type -> malachi.v1.FlushTopicResponse
+	141, // 208: malachi.v1.AdminService.FlushMetadata:output_type -> malachi.v1.FlushMetadataResponse
+	142, // 209: malachi.v1.AdminService.SweepBuckets:output_type -> malachi.v1.SweepBucketsResponse
+	143, // 210: malachi.v1.AdminService.PlanRestore:output_type -> malachi.v1.PlanRestoreResponse
+	144, // 211: malachi.v1.AdminService.RestorePolicies:output_type -> malachi.v1.RestorePoliciesResponse
+	145, // 212: malachi.v1.AdminService.RestoreTopic:output_type -> malachi.v1.RestoreTopicResponse
+	146, // 213: malachi.v1.AdminService.AdoptTopic:output_type -> malachi.v1.AdoptTopicResponse
+	170, // [170:214] is the sub-list for method output_type
+	126, // [126:170] is the sub-list for method input_type
+	126, // [126:126] is the sub-list for extension type_name
+	126, // [126:126] is the sub-list for extension extendee
+	0,   // [0:126] is the sub-list for field type_name
 }
 
 func init() { file_malachi_v1_admin_proto_init() }
@@ -8289,32 +8489,32 @@ func file_malachi_v1_admin_proto_init() {
 	file_malachi_v1_admin_proto_msgTypes[6].OneofWrappers = []any{}
 	file_malachi_v1_admin_proto_msgTypes[8].OneofWrappers = []any{}
 	file_malachi_v1_admin_proto_msgTypes[12].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[16].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[21].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[42].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[58].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[59].OneofWrappers = []any{
+	file_malachi_v1_admin_proto_msgTypes[18].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[23].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[44].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[60].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[61].OneofWrappers = []any{
 		(*MaxAge_Off)(nil),
 		(*MaxAge_Max)(nil),
 	}
-	file_malachi_v1_admin_proto_msgTypes[60].OneofWrappers = []any{
+	file_malachi_v1_admin_proto_msgTypes[62].OneofWrappers = []any{
 		(*MaxBytes_Off)(nil),
 		(*MaxBytes_Max)(nil),
 	}
-	file_malachi_v1_admin_proto_msgTypes[61].OneofWrappers = []any{
+	file_malachi_v1_admin_proto_msgTypes[63].OneofWrappers = []any{
 		(*MaxCount_Off)(nil),
 		(*MaxCount_Max)(nil),
 	}
-	file_malachi_v1_admin_proto_msgTypes[84].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[85].OneofWrappers = []any{}
 	file_malachi_v1_admin_proto_msgTypes[86].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[87].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[88].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_v1_admin_proto_rawDesc), len(file_malachi_v1_admin_proto_rawDesc)),
 			NumEnums:      5,
-			NumMessages:   99,
+			NumMessages:   101,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -1214,6 +1214,61 @@ func (x *KeyProblem) GetText() string {
 	return ""
 }
 
+// Names a range of a topic, or its Kafka partition.
+type RangeNumber struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Number of the range in its topic.
+	Seq uint32 `protobuf:"varint,1,opt,name=seq,proto3" json:"seq,omitempty"`
+	// The Kafka partition that has the range's records; unset if the topic is elastic.
+	KafkaPartition *int32 `protobuf:"varint,2,opt,name=kafka_partition,json=kafkaPartition,proto3,oneof" json:"kafka_partition,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *RangeNumber) Reset() {
+	*x = RangeNumber{}
+	mi := &file_malachi_v1_common_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RangeNumber) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RangeNumber) ProtoMessage() {}
+
+func (x *RangeNumber) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_common_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RangeNumber.ProtoReflect.Descriptor instead.
+func (*RangeNumber) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_common_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *RangeNumber) GetSeq() uint32 {
+	if x != nil {
+		return x.Seq
+	}
+	return 0
+}
+
+func (x *RangeNumber) GetKafkaPartition() int32 {
+	if x != nil && x.KafkaPartition != nil {
+		return *x.KafkaPartition
+	}
+	return 0
+}
+
 var File_malachi_v1_common_proto protoreflect.FileDescriptor
 
 const file_malachi_v1_common_proto_rawDesc = "" +
@@ -1297,7 +1352,11 @@ const file_malachi_v1_common_proto_rawDesc = "" +
 	"\x06ABSENT\x10\b\x12\x13\n" +
 	"\x0fOTHER_ENCODINGS\x10\t\x12\x11\n" +
 	"\rPLAIN_REMAINS\x10\n" +
-	"*K\n" +
+	"\"a\n" +
+	"\vRangeNumber\x12\x10\n" +
+	"\x03seq\x18\x01 \x01(\rR\x03seq\x12,\n" +
+	"\x0fkafka_partition\x18\x02 \x01(\x05H\x00R\x0ekafkaPartition\x88\x01\x01B\x12\n" +
+	"\x10_kafka_partition*K\n" +
 	"\bEncoding\x12\x18\n" +
 	"\x14ENCODING_UNSPECIFIED\x10\x00\x12\b\n" +
 	"\x04TEXT\x10\x01\x12\b\n" +
@@ -1376,7 +1435,7 @@ func file_malachi_v1_common_proto_rawDescGZIP() []byte {
 }
 
 var file_malachi_v1_common_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
-var file_malachi_v1_common_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
+var file_malachi_v1_common_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
 var file_malachi_v1_common_proto_goTypes = []any{
 	(Encoding)(0),                 // 0: malachi.v1.Encoding
 	(Reason)(0),                   // 1: malachi.v1.Reason
@@ -1392,21 +1451,22 @@ var file_malachi_v1_common_proto_goTypes = []any{
 	(*TopicMirror)(nil),           // 11: malachi.v1.TopicMirror
 	(*KeyForm)(nil),               // 12: malachi.v1.KeyForm
 	(*KeyProblem)(nil),            // 13: malachi.v1.KeyProblem
-	nil,                           // 14: malachi.v1.ErrorDetail.MetadataEntry
-	(*structpb.Value)(nil),        // 15: google.protobuf.Value
-	(*timestamppb.Timestamp)(nil), // 16: google.protobuf.Timestamp
-	(*durationpb.Duration)(nil),   // 17: google.protobuf.Duration
+	(*RangeNumber)(nil),           // 14: malachi.v1.RangeNumber
+	nil,                           // 15: malachi.v1.ErrorDetail.MetadataEntry
+	(*structpb.Value)(nil),        // 16: google.protobuf.Value
+	(*timestamppb.Timestamp)(nil), // 17: google.protobuf.Timestamp
+	(*durationpb.Duration)(nil),   // 18: google.protobuf.Duration
 }
 var file_malachi_v1_common_proto_depIdxs = []int32{
-	15, // 0: malachi.v1.Payload.json:type_name -> google.protobuf.Value
+	16, // 0: malachi.v1.Payload.json:type_name -> google.protobuf.Value
 	5,  // 1: malachi.v1.Header.value:type_name -> malachi.v1.Payload
 	5,  // 2: malachi.v1.Record.key:type_name -> malachi.v1.Payload
 	5,  // 3: malachi.v1.Record.value:type_name -> malachi.v1.Payload
 	6,  // 4: malachi.v1.Record.headers:type_name -> malachi.v1.Header
-	16, // 5: malachi.v1.Record.time:type_name -> google.protobuf.Timestamp
+	17, // 5: malachi.v1.Record.time:type_name -> google.protobuf.Timestamp
 	1,  // 6: malachi.v1.ErrorDetail.reason:type_name -> malachi.v1.Reason
-	14, // 7: malachi.v1.ErrorDetail.metadata:type_name -> malachi.v1.ErrorDetail.MetadataEntry
-	17, // 8: malachi.v1.ErrorDetail.retry_delay:type_name -> google.protobuf.Duration
+	15, // 7: malachi.v1.ErrorDetail.metadata:type_name -> malachi.v1.ErrorDetail.MetadataEntry
+	18, // 8: malachi.v1.ErrorDetail.retry_delay:type_name -> google.protobuf.Duration
 	2,  // 9: malachi.v1.Gap.kind:type_name -> malachi.v1.Gap.Kind
 	3,  // 10: malachi.v1.TopicMirror.state:type_name -> malachi.v1.TopicMirror.State
 	4,  // 11: malachi.v1.KeyProblem.kind:type_name -> malachi.v1.KeyProblem.Kind
@@ -1429,13 +1489,14 @@ func file_malachi_v1_common_proto_init() {
 	}
 	file_malachi_v1_common_proto_msgTypes[2].OneofWrappers = []any{}
 	file_malachi_v1_common_proto_msgTypes[5].OneofWrappers = []any{}
+	file_malachi_v1_common_proto_msgTypes[9].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_v1_common_proto_rawDesc), len(file_malachi_v1_common_proto_rawDesc)),
 			NumEnums:      5,
-			NumMessages:   10,
+			NumMessages:   11,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -1731,7 +1731,10 @@ type DescribeGroupResponse struct {
 	// and no `cursor`.
 	Kafka bool `protobuf:"varint,12,opt,name=kafka,proto3" json:"kafka,omitempty"`
 	// If members are idle because the group has too few ranges: an explanation and the remedy.
-	IdleAdvice    string `protobuf:"bytes,13,opt,name=idle_advice,json=idleAdvice,proto3" json:"idle_advice,omitempty"`
+	IdleAdvice string `protobuf:"bytes,13,opt,name=idle_advice,json=idleAdvice,proto3" json:"idle_advice,omitempty"`
+	// Set if the group has members, its lag is a minute old, and one of several ranges or partitions
+	// has four fifths of it. More members do not help then. Brokers before 0.8.0 leave it unset.
+	StuckRange    *RangeNumber `protobuf:"bytes,20,opt,name=stuck_range,json=stuckRange,proto3" json:"stuck_range,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1855,6 +1858,13 @@ func (x *DescribeGroupResponse) GetIdleAdvice() string {
 		return x.IdleAdvice
 	}
 	return ""
+}
+
+func (x *DescribeGroupResponse) GetStuckRange() *RangeNumber {
+	if x != nil {
+		return x.StuckRange
+	}
+	return nil
 }
 
 type GroupMemberInfo struct {
@@ -2550,7 +2560,7 @@ const file_malachi_v1_group_proto_rawDesc = "" +
 	"\a_lag_ms\"B\n" +
 	"\x14DescribeGroupRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
-	"\x05group\x18\x02 \x01(\tR\x05group\"\xdd\x03\n" +
+	"\x05group\x18\x02 \x01(\tR\x05group\"\x97\x04\n" +
 	"\x15DescribeGroupResponse\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x1e\n" +
@@ -2569,7 +2579,9 @@ const file_malachi_v1_group_proto_rawDesc = "" +
 	"\aexpired\x18\v \x01(\x04R\aexpired\x12\x14\n" +
 	"\x05kafka\x18\f \x01(\bR\x05kafka\x12\x1f\n" +
 	"\vidle_advice\x18\r \x01(\tR\n" +
-	"idleAdviceB\x06\n" +
+	"idleAdvice\x128\n" +
+	"\vstuck_range\x18\x14 \x01(\v2\x17.malachi.v1.RangeNumberR\n" +
+	"stuckRangeB\x06\n" +
 	"\x04_lagB\t\n" +
 	"\a_lag_ms\"\xa7\x01\n" +
 	"\x0fGroupMemberInfo\x12\x16\n" +
@@ -2681,7 +2693,8 @@ var file_malachi_v1_group_proto_goTypes = []any{
 	(*FetchResponse)(nil),         // 32: malachi.v1.FetchResponse
 	(*timestamppb.Timestamp)(nil), // 33: google.protobuf.Timestamp
 	(*PageRequest)(nil),           // 34: malachi.v1.PageRequest
-	(*FetchedRecord)(nil),         // 35: malachi.v1.FetchedRecord
+	(*RangeNumber)(nil),           // 35: malachi.v1.RangeNumber
+	(*FetchedRecord)(nil),         // 36: malachi.v1.FetchedRecord
 }
 var file_malachi_v1_group_proto_depIdxs = []int32{
 	28, // 0: malachi.v1.PollRequest.delivered:type_name -> malachi.v1.Delivered
@@ -2710,36 +2723,37 @@ var file_malachi_v1_group_proto_depIdxs = []int32{
 	33, // 23: malachi.v1.DescribeGroupResponse.commit_time:type_name -> google.protobuf.Timestamp
 	22, // 24: malachi.v1.DescribeGroupResponse.members:type_name -> malachi.v1.GroupMemberInfo
 	23, // 25: malachi.v1.DescribeGroupResponse.positions:type_name -> malachi.v1.GroupPositionInfo
-	31, // 26: malachi.v1.GroupPositionInfo.slice:type_name -> malachi.v1.KeySlice
-	29, // 27: malachi.v1.ResetGroupRequest.start:type_name -> malachi.v1.StartPosition
-	35, // 28: malachi.v1.ResetGroupResponse.skipped:type_name -> malachi.v1.FetchedRecord
-	0,  // 29: malachi.v1.GroupService.Poll:input_type -> malachi.v1.PollRequest
-	4,  // 30: malachi.v1.GroupService.Join:input_type -> malachi.v1.JoinRequest
-	6,  // 31: malachi.v1.GroupService.Heartbeat:input_type -> malachi.v1.HeartbeatRequest
-	8,  // 32: malachi.v1.GroupService.Commit:input_type -> malachi.v1.CommitRequest
-	11, // 33: malachi.v1.GroupService.Leave:input_type -> malachi.v1.LeaveRequest
-	13, // 34: malachi.v1.GroupService.GetAssignment:input_type -> malachi.v1.GetAssignmentRequest
-	15, // 35: malachi.v1.GroupService.Reconcile:input_type -> malachi.v1.ReconcileRequest
-	17, // 36: malachi.v1.GroupService.ListGroups:input_type -> malachi.v1.ListGroupsRequest
-	20, // 37: malachi.v1.GroupService.DescribeGroup:input_type -> malachi.v1.DescribeGroupRequest
-	24, // 38: malachi.v1.GroupService.ResetGroup:input_type -> malachi.v1.ResetGroupRequest
-	26, // 39: malachi.v1.GroupService.DeleteGroup:input_type -> malachi.v1.DeleteGroupRequest
-	1,  // 40: malachi.v1.GroupService.Poll:output_type -> malachi.v1.PollResponse
-	5,  // 41: malachi.v1.GroupService.Join:output_type -> malachi.v1.JoinResponse
-	7,  // 42: malachi.v1.GroupService.Heartbeat:output_type -> malachi.v1.HeartbeatResponse
-	10, // 43: malachi.v1.GroupService.Commit:output_type -> malachi.v1.CommitResponse
-	12, // 44: malachi.v1.GroupService.Leave:output_type -> malachi.v1.LeaveResponse
-	14, // 45: malachi.v1.GroupService.GetAssignment:output_type -> malachi.v1.GetAssignmentResponse
-	16, // 46: malachi.v1.GroupService.Reconcile:output_type -> malachi.v1.ReconcileResponse
-	18, // 47: malachi.v1.GroupService.ListGroups:output_type -> malachi.v1.ListGroupsResponse
-	21, // 48: malachi.v1.GroupService.DescribeGroup:output_type -> malachi.v1.DescribeGroupResponse
-	25, // 49: malachi.v1.GroupService.ResetGroup:output_type -> malachi.v1.ResetGroupResponse
-	27, // 50: malachi.v1.GroupService.DeleteGroup:output_type -> malachi.v1.DeleteGroupResponse
-	40, // [40:51] is the sub-list for method output_type
-	29, // [29:40] is the sub-list for method input_type
-	29, // [29:29] is the sub-list for extension type_name
-	29, // [29:29] is the sub-list for extension extendee
-	0,  // [0:29] is the sub-list for field type_name
+	35, // 26: malachi.v1.DescribeGroupResponse.stuck_range:type_name -> malachi.v1.RangeNumber
+	31, // 27: malachi.v1.GroupPositionInfo.slice:type_name -> malachi.v1.KeySlice
+	29, // 28: malachi.v1.ResetGroupRequest.start:type_name -> malachi.v1.StartPosition
+	36, // 29: malachi.v1.ResetGroupResponse.skipped:type_name -> malachi.v1.FetchedRecord
+	0,  // 30: malachi.v1.GroupService.Poll:input_type -> malachi.v1.PollRequest
+	4,  // 31: malachi.v1.GroupService.Join:input_type -> malachi.v1.JoinRequest
+	6,  // 32: malachi.v1.GroupService.Heartbeat:input_type -> malachi.v1.HeartbeatRequest
+	8,  // 33: malachi.v1.GroupService.Commit:input_type -> malachi.v1.CommitRequest
+	11, // 34: malachi.v1.GroupService.Leave:input_type -> malachi.v1.LeaveRequest
+	13, // 35: malachi.v1.GroupService.GetAssignment:input_type -> malachi.v1.GetAssignmentRequest
+	15, // 36: malachi.v1.GroupService.Reconcile:input_type -> malachi.v1.ReconcileRequest
+	17, // 37: malachi.v1.GroupService.ListGroups:input_type -> malachi.v1.ListGroupsRequest
+	20, // 38: malachi.v1.GroupService.DescribeGroup:input_type -> malachi.v1.DescribeGroupRequest
+	24, // 39: malachi.v1.GroupService.ResetGroup:input_type -> malachi.v1.ResetGroupRequest
+	26, // 40: malachi.v1.GroupService.DeleteGroup:input_type -> malachi.v1.DeleteGroupRequest
+	1,  // 41: malachi.v1.GroupService.Poll:output_type -> malachi.v1.PollResponse
+	5,  // 42: malachi.v1.GroupService.Join:output_type -> malachi.v1.JoinResponse
+	7,  // 43: malachi.v1.GroupService.Heartbeat:output_type -> malachi.v1.HeartbeatResponse
+	10, // 44: malachi.v1.GroupService.Commit:output_type -> malachi.v1.CommitResponse
+	12, // 45: malachi.v1.GroupService.Leave:output_type -> malachi.v1.LeaveResponse
+	14, // 46: malachi.v1.GroupService.GetAssignment:output_type -> malachi.v1.GetAssignmentResponse
+	16, // 47: malachi.v1.GroupService.Reconcile:output_type -> malachi.v1.ReconcileResponse
+	18, // 48: malachi.v1.GroupService.ListGroups:output_type -> malachi.v1.ListGroupsResponse
+	21, // 49: malachi.v1.GroupService.DescribeGroup:output_type -> malachi.v1.DescribeGroupResponse
+	25, // 50: malachi.v1.GroupService.ResetGroup:output_type -> malachi.v1.ResetGroupResponse
+	27, // 51: malachi.v1.GroupService.DeleteGroup:output_type -> malachi.v1.DeleteGroupResponse
+	41, // [41:52] is the sub-list for method output_type
+	30, // [30:41] is the sub-list for method input_type
+	30, // [30:30] is the sub-list for extension type_name
+	30, // [30:30] is the sub-list for extension extendee
+	0,  // [0:30] is the sub-list for field type_name
 }
 
 func init() { file_malachi_v1_group_proto_init() }

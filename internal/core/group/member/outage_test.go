@@ -81,7 +81,7 @@ func TestOutageMakesNoMoreDeadLettersThanRetriesInTheHandler(t *testing.T) {
 					w := workload{handlers: handlers, keyOf: keyOf, ticks: 100 * backoffTicks}
 					w.fails = func(n, tick int) bool { return tick >= start && draw(n, tick, 100) >= luckyPercent }
 					_, limit := w.run(true)
-					// The first failures could be bad records, and the runs draw different lucky calls.
+					// The first failures could be bad records, and the lucky calls differ.
 					limit += handlers + 2*limit*luckyPercent/100
 					if _, got := w.run(false); got > limit {
 						t.Errorf("%s, %d handlers, from tick %d, %d%% succeed: got %d dead letters, want at most %d",

@@ -22,10 +22,11 @@ const (
 )
 
 type MeasureRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Topics        []*TopicQuery          `protobuf:"bytes,1,rep,name=topics,proto3" json:"topics,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	Topics          []*TopicQuery          `protobuf:"bytes,1,rep,name=topics,proto3" json:"topics,omitempty"`
+	WantsRangeRates bool                   `protobuf:"varint,2,opt,name=wants_range_rates,json=wantsRangeRates,proto3" json:"wants_range_rates,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *MeasureRequest) Reset() {
@@ -63,6 +64,13 @@ func (x *MeasureRequest) GetTopics() []*TopicQuery {
 		return x.Topics
 	}
 	return nil
+}
+
+func (x *MeasureRequest) GetWantsRangeRates() bool {
+	if x != nil {
+		return x.WantsRangeRates
+	}
+	return false
 }
 
 type TopicQuery struct {
@@ -121,7 +129,9 @@ func (x *TopicQuery) GetOpen() []*SegmentKey {
 type MeasureResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// One per query, in order.
-	Topics        []*TopicMeasure `protobuf:"bytes,1,rep,name=topics,proto3" json:"topics,omitempty"`
+	Topics []*TopicMeasure `protobuf:"bytes,1,rep,name=topics,proto3" json:"topics,omitempty"`
+	// Of the topics of the queries, or of all topics for the zero UID. Unset before 0.8.0.
+	RangeRates    *RangeRates `protobuf:"bytes,2,opt,name=range_rates,json=rangeRates,proto3" json:"range_rates,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -163,6 +173,119 @@ func (x *MeasureResponse) GetTopics() []*TopicMeasure {
 	return nil
 }
 
+func (x *MeasureResponse) GetRangeRates() *RangeRates {
+	if x != nil {
+		return x.RangeRates
+	}
+	return nil
+}
+
+// The ranges to which the broker has recently appended as their primary.
+type RangeRates struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Ranges        []*RangeRate           `protobuf:"bytes,1,rep,name=ranges,proto3" json:"ranges,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RangeRates) Reset() {
+	*x = RangeRates{}
+	mi := &file_malachi_internal_v1_stats_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RangeRates) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RangeRates) ProtoMessage() {}
+
+func (x *RangeRates) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_stats_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RangeRates.ProtoReflect.Descriptor instead.
+func (*RangeRates) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_stats_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *RangeRates) GetRanges() []*RangeRate {
+	if x != nil {
+		return x.Ranges
+	}
+	return nil
+}
+
+type RangeRate struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Range *RangeKey              `protobuf:"bytes,1,opt,name=range,proto3" json:"range,omitempty"`
+	// Per second.
+	Records       float64 `protobuf:"fixed64,2,opt,name=records,proto3" json:"records,omitempty"`
+	Bytes         float64 `protobuf:"fixed64,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RangeRate) Reset() {
+	*x = RangeRate{}
+	mi := &file_malachi_internal_v1_stats_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RangeRate) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RangeRate) ProtoMessage() {}
+
+func (x *RangeRate) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_stats_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RangeRate.ProtoReflect.Descriptor instead.
+func (*RangeRate) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_stats_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *RangeRate) GetRange() *RangeKey {
+	if x != nil {
+		return x.Range
+	}
+	return nil
+}
+
+func (x *RangeRate) GetRecords() float64 {
+	if x != nil {
+		return x.Records
+	}
+	return 0
+}
+
+func (x *RangeRate) GetBytes() float64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
+}
+
 type TopicMeasure struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Sums over the open segments of the query.
@@ -187,7 +310,7 @@ type TopicMeasure struct {
 
 func (x *TopicMeasure) Reset() {
 	*x = TopicMeasure{}
-	mi := &file_malachi_internal_v1_stats_proto_msgTypes[3]
+	mi := &file_malachi_internal_v1_stats_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -199,7 +322,7 @@ func (x *TopicMeasure) String() string {
 func (*TopicMeasure) ProtoMessage() {}
 
 func (x *TopicMeasure) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_stats_proto_msgTypes[3]
+	mi := &file_malachi_internal_v1_stats_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -212,7 +335,7 @@ func (x *TopicMeasure) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicMeasure.ProtoReflect.Descriptor instead.
 func (*TopicMeasure) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_stats_proto_rawDescGZIP(), []int{3}
+	return file_malachi_internal_v1_stats_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *TopicMeasure) GetOffsets() uint64 {
@@ -289,15 +412,25 @@ var File_malachi_internal_v1_stats_proto protoreflect.FileDescriptor
 
 const file_malachi_internal_v1_stats_proto_rawDesc = "" +
 	"\n" +
-	"\x1fmalachi/internal/v1/stats.proto\x12\x13malachi.internal.v1\x1a\"malachi/internal/v1/metadata.proto\"I\n" +
+	"\x1fmalachi/internal/v1/stats.proto\x12\x13malachi.internal.v1\x1a\"malachi/internal/v1/metadata.proto\"u\n" +
 	"\x0eMeasureRequest\x127\n" +
-	"\x06topics\x18\x01 \x03(\v2\x1f.malachi.internal.v1.TopicQueryR\x06topics\"S\n" +
+	"\x06topics\x18\x01 \x03(\v2\x1f.malachi.internal.v1.TopicQueryR\x06topics\x12*\n" +
+	"\x11wants_range_rates\x18\x02 \x01(\bR\x0fwantsRangeRates\"S\n" +
 	"\n" +
 	"TopicQuery\x12\x10\n" +
 	"\x03uid\x18\x01 \x01(\fR\x03uid\x123\n" +
-	"\x04open\x18\x02 \x03(\v2\x1f.malachi.internal.v1.SegmentKeyR\x04open\"L\n" +
+	"\x04open\x18\x02 \x03(\v2\x1f.malachi.internal.v1.SegmentKeyR\x04open\"\x8e\x01\n" +
 	"\x0fMeasureResponse\x129\n" +
-	"\x06topics\x18\x01 \x03(\v2!.malachi.internal.v1.TopicMeasureR\x06topics\"\xdd\x02\n" +
+	"\x06topics\x18\x01 \x03(\v2!.malachi.internal.v1.TopicMeasureR\x06topics\x12@\n" +
+	"\vrange_rates\x18\x02 \x01(\v2\x1f.malachi.internal.v1.RangeRatesR\n" +
+	"rangeRates\"D\n" +
+	"\n" +
+	"RangeRates\x126\n" +
+	"\x06ranges\x18\x01 \x03(\v2\x1e.malachi.internal.v1.RangeRateR\x06ranges\"p\n" +
+	"\tRangeRate\x123\n" +
+	"\x05range\x18\x01 \x01(\v2\x1d.malachi.internal.v1.RangeKeyR\x05range\x12\x18\n" +
+	"\arecords\x18\x02 \x01(\x01R\arecords\x12\x14\n" +
+	"\x05bytes\x18\x03 \x01(\x01R\x05bytes\"\xdd\x02\n" +
 	"\fTopicMeasure\x12\x18\n" +
 	"\aoffsets\x18\x01 \x01(\x04R\aoffsets\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12\x1e\n" +
@@ -327,25 +460,31 @@ func file_malachi_internal_v1_stats_proto_rawDescGZIP() []byte {
 	return file_malachi_internal_v1_stats_proto_rawDescData
 }
 
-var file_malachi_internal_v1_stats_proto_msgTypes = make([]protoimpl.MessageInfo, 4)
+var file_malachi_internal_v1_stats_proto_msgTypes = make([]protoimpl.MessageInfo, 6)
 var file_malachi_internal_v1_stats_proto_goTypes = []any{
 	(*MeasureRequest)(nil),  // 0: malachi.internal.v1.MeasureRequest
 	(*TopicQuery)(nil),      // 1: malachi.internal.v1.TopicQuery
 	(*MeasureResponse)(nil), // 2: malachi.internal.v1.MeasureResponse
-	(*TopicMeasure)(nil),    // 3: malachi.internal.v1.TopicMeasure
-	(*SegmentKey)(nil),      // 4: malachi.internal.v1.SegmentKey
+	(*RangeRates)(nil),      // 3: malachi.internal.v1.RangeRates
+	(*RangeRate)(nil),       // 4: malachi.internal.v1.RangeRate
+	(*TopicMeasure)(nil),    // 5: malachi.internal.v1.TopicMeasure
+	(*SegmentKey)(nil),      // 6: malachi.internal.v1.SegmentKey
+	(*RangeKey)(nil),        // 7: malachi.internal.v1.RangeKey
 }
 var file_malachi_internal_v1_stats_proto_depIdxs = []int32{
 	1, // 0: malachi.internal.v1.MeasureRequest.topics:type_name -> malachi.internal.v1.TopicQuery
-	4, // 1: malachi.internal.v1.TopicQuery.open:type_name -> malachi.internal.v1.SegmentKey
-	3, // 2: malachi.internal.v1.MeasureResponse.topics:type_name -> malachi.internal.v1.TopicMeasure
-	0, // 3: malachi.internal.v1.StatsService.Measure:input_type -> malachi.internal.v1.MeasureRequest
-	2, // 4: malachi.internal.v1.StatsService.Measure:output_type -> malachi.internal.v1.MeasureResponse
-	4, // [4:5] is the sub-list for method output_type
-	3, // [3:4] is the sub-list for method input_type
-	3, // [3:3] is the sub-list for extension type_name
-	3, // [3:3] is the sub-list for extension extendee
-	0, // [0:3] is the sub-list for field type_name
+	6, // 1: malachi.internal.v1.TopicQuery.open:type_name -> malachi.internal.v1.SegmentKey
+	5, // 2: malachi.internal.v1.MeasureResponse.topics:type_name -> malachi.internal.v1.TopicMeasure
+	3, // 3: malachi.internal.v1.MeasureResponse.range_rates:type_name -> malachi.internal.v1.RangeRates
+	4, // 4: malachi.internal.v1.RangeRates.ranges:type_name -> malachi.internal.v1.RangeRate
+	7, // 5: malachi.internal.v1.RangeRate.range:type_name -> malachi.internal.v1.RangeKey
+	0, // 6: malachi.internal.v1.StatsService.Measure:input_type -> malachi.internal.v1.MeasureRequest
+	2, // 7: malachi.internal.v1.StatsService.Measure:output_type -> malachi.internal.v1.MeasureResponse
+	7, // [7:8] is the sub-list for method output_type
+	6, // [6:7] is the sub-list for method input_type
+	6, // [6:6] is the sub-list for extension type_name
+	6, // [6:6] is the sub-list for extension extendee
+	0, // [0:6] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_stats_proto_init() }
@@ -360,7 +499,7 @@ func file_malachi_internal_v1_stats_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_internal_v1_stats_proto_rawDesc), len(file_malachi_internal_v1_stats_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   4,
+			NumMessages:   6,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
