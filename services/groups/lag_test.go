@@ -259,7 +259,8 @@ func TestLagIsReportedWhileARangeIsUnavailable(t *testing.T) {
 			Topics: c, Replicas: step.replicas, Blocked: func(storage.RangeID) string { return "" },
 		})
 		seen = s.measureAllLags(t.Context(), seen)
-		if got, want := s.Lags(), []Lag{{"orders", "bills", step.records, time.Hour, 0, 1, nil}}; !slices.Equal(got, want) {
+		want := []Lag{{"orders", "bills", step.records, time.Hour, 0, 1, nil}}
+		if got := s.Lags(); !slices.Equal(got, want) {
 			t.Errorf("step %d: %+v, want %+v", i, got, want)
 		}
 	}

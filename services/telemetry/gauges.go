@@ -409,7 +409,8 @@ func (s *instrumentSet) addGroupLag(lags func() []GroupLag) {
 			o.ObserveInt64(members, int64(l.Members), attrs)
 			o.ObserveInt64(oldest, int64(l.Oldest/time.Second), attrs)
 			if l.StuckRange != nil {
-				o.ObserveInt64(stuck, int64(l.Oldest/time.Second), attrs, metric.WithAttributes(labelRange(l.StuckRange)))
+				place := metric.WithAttributes(labelRange(l.StuckRange))
+				o.ObserveInt64(stuck, int64(l.Oldest/time.Second), attrs, place)
 			}
 		}
 		all := lags()

@@ -52,7 +52,7 @@ export function Partitions({ described: { topic, kafka } }: { described: Describ
             { header: "Partition", sort: (p) => p.partition, cell: (p) => p.partition },
             { header: "Leader", sort: (p) => p.leaderAddress, cell: (p) => describeLeader(p, brokers) },
             { header: "State", sort: (p) => p.blockedBy, cell: describeState },
-            rateColumn(stats, (p, range) => p.partition === range.kafkaPartition),
+            rateColumn<KafkaPartition>(stats, (p, range) => p.partition === range.kafkaPartition),
             { header: "Start offset", numeric: true, cell: (p) => formatCount(p.startOffset) },
             {
               header: "End offset",

@@ -1,4 +1,4 @@
-import { type DescribeTopicResponse, Range_State } from "@malachilog/client/v1/admin_pb";
+import { type DescribeTopicResponse, type Range, Range_State } from "@malachilog/client/v1/admin_pb";
 import { useQuery } from "@tanstack/react-query";
 import type { ReactNode } from "react";
 import { Link } from "wouter";
@@ -190,7 +190,7 @@ function Details({ described: { topic, ranges } }: { described: DescribeTopicRes
                   </Badge>
                 ),
             },
-            rateColumn(stats, (r, { seq }) => r.state === Range_State.ACTIVE && r.seq === seq),
+            rateColumn<Range>(stats, (r, { seq }) => r.state === Range_State.ACTIVE && r.seq === seq),
             { header: "Start offset", numeric: true, cell: (r) => formatCount(r.start) },
             { header: "End offset", numeric: true, cell: (r) => <Known value={r.committedEnd} format={formatCount} /> },
             { header: "Segments", numeric: true, sort: (r) => r.segments, cell: (r) => formatCount(r.segments) },
