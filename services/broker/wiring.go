@@ -148,6 +148,7 @@ func (b *Broker) newRepair(healer *healing.Healer, keeper *salvage.Keeper, pacer
 		FindFolded:   b.tier.Buckets.Segment,
 		Unfold:       b.tier.Fold.Unfold,
 		CheckObject:  b.tier.Audit.CheckEvictable,
+		TierPolicy:   b.tier.Topics.Policy,
 		Pacer:        pacer,
 		Keeper:       keeper,
 		Replicas: func(id storage.BrokerID) repair.Replicas {

@@ -1,6 +1,7 @@
 package repair
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"iter"
@@ -77,7 +78,7 @@ func (s *Service) addReplicas(ctx context.Context, topics iter.Seq[*metadata.Top
 		if cmd == nil || dropsReplica(seg, cmd) {
 			continue
 		}
-		if _, ok := s.findReleasable(t, seg, cmd, brokers); ok && !s.releaseFails.Load() {
+		if r := s.planRelease(t, seg, cmd, brokers); r.waits || (r.evicts && !s.unreleased.Load().has(seg.ID)) {
 			continue
 		}
 		busy = true
@@ -97,10 +98,11 @@ func weighIncoming(seg *metadata.Segment) uint64 {
 }
 
 // dropReplicas removes unneeded replicas from the metadata: those on departing brokers, of evicted
-// segments, or above the replication factor. It is a separate scan because it reads the other
-// replicas in full first. It reports whether it found work.
+// segments, or above the replication factor. It is a separate scan because it first checks objects,
+// and reads other replicas in full. It reports whether it found work.
 func (s *Service) dropReplicas(ctx context.Context, topics iter.Seq[*metadata.Topic]) bool {
-	var busy, releaseFails atomic.Bool
+	var busy atomic.Bool
+	unreleased := new(segmentSet)
 	brokers, refresh := s.brokersByID(), s.newPolicyRefresher(ctx)
 	admit, stop := context.WithCancel(ctx)
 	defer stop()
@@ -119,13 +121,16 @@ func (s *Service) dropReplicas(ctx context.Context, topics iter.Seq[*metadata.To
 		if cmd == nil {
 			continue
 		}
-		if b, ok := s.findReleasable(t, seg, cmd, brokers); ok && !releaseFails.Load() {
+		// A failing bucket is asked about no more segments than can be copied at once.
+		if r := s.planRelease(t, seg, cmd, brokers); r.evicts && unreleased.count() < maxSmallIncoming {
 			pool.Start(admit, 0, func() {
-				if err := s.releaseReplica(ctx, seg, cmd, b); err != nil {
-					s.log.DebugContext(ctx, "copying uploaded segments, because one could not be evicted",
+				if err := s.releaseReplicas(ctx, seg, cmd, r); err != nil {
+					s.log.DebugContext(ctx, "copying an uploaded segment, because it could not be evicted",
 						"segment", seg.ID.String(), "error", err)
-					releaseFails.Store(true)
+					unreleased.add(seg.ID)
+					return
 				}
+				busy.Store(true)
 			})
 		}
 		if admit.Err() != nil || (dropsReplica(seg, cmd) && !pool.Start(admit, upkeep.SizeOf(seg), func() {
@@ -138,7 +143,7 @@ func (s *Service) dropReplicas(ctx context.Context, topics iter.Seq[*metadata.To
 		}
 	}
 	pool.Wait()
-	s.releaseFails.Store(releaseFails.Load())
+	s.unreleased.Store(unreleased)
 	return busy.Load()
 }
 
@@ -176,7 +181,7 @@ func (s *Service) repeatScan(
 	defer queue.Close()
 	for next := interval; pause.For(ctx, next) == nil; {
 		began := time.Now()
-		if scan(ctx, s.listCached(s.takeUnsettled(ctx, queue))) { // even with none, which resets releaseFails
+		if scan(ctx, s.listCached(s.takeUnsettled(ctx, queue))) { // even with none, which resets unreleased
 			next = busyPlanInterval
 		} else {
 			next = pause.ScanInterval(time.Since(began), interval, planInterval)
@@ -257,7 +262,7 @@ func dropsReplica(seg *metadata.Segment, cmd *metadata.UpdateReplicas) bool {
 // A planned drop of a confirmed replica is therefore proposed only if it is planned again after a
 // linearizable read of the policy (INV-C15), and if verifyOtherReplicas agrees (INV-R1). The caller
 // can also replace a planned rebuild by a drop, which is justified by the segment's verified object
-// and not by the policy: see findReleasable.
+// and not by the policy: see decideRelease.
 func (s *Service) planReplicaChange(
 	t *metadata.Topic, seg *metadata.Segment, brokers brokerMap, incomingBytes uint64,
 ) *metadata.UpdateReplicas {
@@ -333,10 +338,10 @@ func (s *Service) planReplicaChange(
 	case len(leave) > 0 && len(stay) >= wanted:
 		// Enough confirmed replicas stay. Incoming replicas do not count here.
 		return step(metadata.ReplicaDrop, leave[0])
-	case len(stay) > max(wanted, policy.ReplicationFactor):
-		// There is a surplus above the replication factor. A surplus that eviction has caused is
-		// left to the brokers that hold it.
-		keep := choose(policy.ReplicationFactor)
+	case len(stay) > cmp.Or(wanted, policy.ReplicationFactor):
+		// There is a surplus. If the segment is evicted, the replicas up to the replication factor
+		// are left to the brokers that hold them.
+		keep := choose(cmp.Or(min(wanted, policy.ReplicationFactor), policy.ReplicationFactor))
 		for _, b := range slices.Backward(stay) {
 			if !slices.Contains(keep, b) {
 				return step(metadata.ReplicaDrop, b)
@@ -413,9 +418,9 @@ func (s *Service) partitionReplicas(seg *metadata.Segment, brokers brokerMap) (s
 
 // verifyOtherReplicas reports whether enough intact replicas remain after a drop. It reads them,
 // because a listed broker may have been offline at the seal, or its replica may have become
-// corrupt. An expired segment needs none, and neither does an evicted one whose object this broker
-// can verify. It trusts cmd.Wanted, as the state machine does, so the caller must have confirmed
-// the policy.
+// corrupt. If this broker can verify the object, one replica is enough, and an evicted segment needs
+// none. Neither does an expired one. It trusts cmd.Wanted, as the state machine does, so the caller
+// must have confirmed the policy.
 func (s *Service) verifyOtherReplicas(ctx context.Context, seg *metadata.Segment, cmd *metadata.UpdateReplicas) bool {
 	if seg.DeleteTime() != 0 {
 		return true
@@ -426,21 +431,25 @@ func (s *Service) verifyOtherReplicas(ctx context.Context, seg *metadata.Segment
 	if len(stay) < wanted {
 		return false
 	}
-	if wanted == 0 && seg.Object != nil && s.deps.CheckObject(ctx, seg) == nil {
-		return true
+	// Even an evicted segment needs one intact replica, unless its object is verified.
+	needed := max(wanted, 1)
+	if seg.Object != nil && !seg.Outdated() && s.deps.CheckObject(ctx, seg) == nil {
+		needed = min(wanted, 1)
 	}
 	recorded, proved := healing.Recorded(seg), 0
-	for _, b := range stay {
+	// The newest replica comes first: it was just written, so it is probably in the page cache.
+	for _, b := range slices.Backward(stay) {
+		if proved == needed {
+			break
+		}
 		prefix, err := s.verifyPrefix(ctx, b, seg.ID, recorded.End)
 		if err == nil && prefix.Found && prefix.Recorded == recorded {
 			proved++
 		}
 	}
-	// Even an evicted segment needs one intact replica here, because its object could not be
-	// verified.
-	if proved < max(wanted, 1) {
+	if proved < needed {
 		s.log.DebugContext(ctx, "keeping a surplus replica: too few others are verified",
-			"segment", seg.ID.String(), "proved", proved, "wanted", wanted)
+			"segment", seg.ID.String(), "proved", proved, "needed", needed)
 		return false
 	}
 	return true
@@ -502,8 +511,14 @@ func (s *Service) CountBytesToCopy() (bytes uint64) {
 			continue
 		}
 		stay, _ := s.partitionReplicas(seg, brokers)
-		copies := len(seg.Incoming())
-		if missing := seg.WantedReplicas(s.effectivePolicy(t, seg, 0).ReplicationFactor) - len(stay); missing > copies {
+		factor, copies := s.effectivePolicy(t, seg, 0).ReplicationFactor, len(seg.Incoming())
+		wanted := seg.WantedReplicas(factor)
+		if len(stay) < wanted && copies == 0 && !s.unreleased.Load().has(seg.ID) {
+			if r := decideRelease(s.describeRebuild(t, seg, factor, brokers)); r.evicts {
+				wanted = r.keep
+			}
+		}
+		if missing := wanted - len(stay); missing > copies {
 			copies = min(missing, copies+countSpareBrokers(seg, brokers))
 		}
 		bytes += uint64(copies) * upkeep.SizeOf(seg)

@@ -495,7 +495,6 @@ func TestThinSegmentGetsReplicaInPlaceOfUnhealthyOne(t *testing.T) {
 
 func TestRepairDoesNotWaitForADegradedBroker(t *testing.T) {
 	inv.Covers(t, "INV-R17")
-	const brokerE storage.BrokerID = 0xe5
 	w := newWorld(t, brokerA, brokerB, brokerC, brokerD, brokerE)
 	c := w.service()
 	seg := w.AddSealed(w.AddTopic("t"), brokerA, brokerB, brokerC)
@@ -591,11 +590,11 @@ func TestSettledTopicIsPlannedOnlyAfterAChange(t *testing.T) {
 func TestFailedReleaseIsForgottenOnceAllTopicsAreSettled(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newWorld(t, brokerA).service()
-		s.releaseFails.Store(true)
+		s.unreleased.Load().add(storage.SegmentID{Seq: 1})
 		go s.repeatScan(t.Context(), planInterval, s.dropReplicas)
 		<-time.After(planInterval)
 		synctest.Wait()
-		if s.releaseFails.Load() {
+		if s.unreleased.Load().count() > 0 {
 			t.Error("the next repair would copy the segments that it could evict")
 		}
 	})

@@ -2,8 +2,8 @@
 //
 //   - On the broker that coordinates a topic, plan.go decides which brokers gain or lose a replica
 //     and writes that to the metadata. A replica is dropped only after enough others have been
-//     verified. release.go evicts the lost replicas of old uploaded segments instead of copying
-//     them.
+//     verified. release.go evicts the replicas of uploaded segments on lost and departing brokers,
+//     instead of copying them.
 //   - On every broker, package upkeep brings the local disk in line with the metadata and scrubs
 //     it. It uses package healing to rebuild a replica, and package salvage to keep the records
 //     that a cluster recovery left out. If the disk has no room for a replica, withdraw.go removes
@@ -34,6 +34,7 @@ import (
 	"github.com/malachilog/malachi/services/segments/replica/wire"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/replication"
+	"github.com/malachilog/malachi/tiering"
 )
 
 // Config identifies the broker.
@@ -94,6 +95,8 @@ type Deps struct {
 	// CheckObject returns nil if the object of a segment is intact in the bucket and local copies
 	// may be evicted.
 	CheckObject func(context.Context, *metadata.Segment) error
+	// TierPolicy returns a topic's cached policy, with the brokers' default bucket.
+	TierPolicy func(*metadata.Topic) tiering.Policy
 	// FindFolded reads the entry of a folded segment from its page, and Unfold restores it in the
 	// metadata: see buckets.Buckets.Segment and fold.Service.Unfold.
 	FindFolded func(context.Context, *metadata.Topic, storage.SegmentID) (*metadata.Segment, error)
@@ -115,15 +118,15 @@ type Service struct {
 	cfg  Config
 	deps Deps
 	log  *slog.Logger
-	// releaseFails means that the last scan could not evict a replica, so replicas are copied
-	// instead.
-	releaseFails atomic.Bool
-	refusals     refusals
+	// unreleased holds the segments that the last scan could not evict, which are copied instead.
+	unreleased atomic.Pointer[segmentSet]
+	refusals   refusals
 }
 
 // New returns the service. It does no I/O.
 func New(cfg Config, deps Deps) *Service {
 	s := &Service{cfg: cfg, deps: deps, log: deps.Logger}
+	s.unreleased.Store(new(segmentSet))
 	s.Upkeep = upkeep.New(upkeep.Deps{
 		Self:         cfg.Self,
 		Boot:         cfg.Boot,

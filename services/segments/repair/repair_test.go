@@ -12,6 +12,7 @@ import (
 	"github.com/malachilog/malachi/services/internal/fakecluster"
 	"github.com/malachilog/malachi/services/segments/coordinator"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/tiering"
 )
 
 const (
@@ -39,7 +40,13 @@ func (w *world) service() *Service {
 		ControlPlane: w, Coordinator: c, Healer: w, Local: w, Store: w, Logger: slog.New(slog.DiscardHandler),
 		Absent: w.AbsentFor, Brokers: w.Candidates,
 		CheckObject: func(context.Context, *metadata.Segment) error { return w.ObjectErr },
-		Replicas:    func(b storage.BrokerID) Replicas { return w.Brokers[b] },
+		TierPolicy: func(t *metadata.Topic) tiering.Policy {
+			policy, _ := w.CachedPolicyOf(t)
+			tiers := policy.Tiers()
+			tiers.Bucket = policy.TieringBucket
+			return tiers
+		},
+		Replicas: func(b storage.BrokerID) Replicas { return w.Brokers[b] },
 	})
 }
 

@@ -8,7 +8,6 @@ import (
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/services/cluster/redundancy"
-	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/controlplane/watch"
 	"github.com/malachilog/malachi/storage"
 )
@@ -51,9 +50,6 @@ func TestLostReplicaOfUploadedSegmentIsCopiedOnlyIfNeeded(t *testing.T) {
 	}{
 		"verified object":   {offline, evicted},
 		"unverified object": {func(w *world) { offline(w); w.ObjectErr = storage.ErrCorrupt }, copied},
-		"online broker leaves": {func(w *world) {
-			w.UpdateBroker(brokerC, func(b *root.Broker) { b.State = root.BrokerDecommissioning })
-		}, copied},
 		"no spare broker": {
 			func(w *world) { offline(w); w.Absent[brokerD] = time.Second }, []storage.BrokerID{brokerA, brokerB, brokerC},
 		},
