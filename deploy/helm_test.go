@@ -21,6 +21,7 @@ import (
 	core "k8s.io/api/core/v1"
 	networking "k8s.io/api/networking/v1"
 	policy "k8s.io/api/policy/v1"
+	rbac "k8s.io/api/rbac/v1"
 	"k8s.io/apimachinery/pkg/labels"
 	"sigs.k8s.io/yaml"
 )
@@ -73,6 +74,8 @@ type objects struct {
 	monitor  prometheus.ServiceMonitor
 	cert     certmanager.Certificate
 	budget   policy.PodDisruptionBudget
+	role     rbac.Role
+	binding  rbac.RoleBinding
 	kinds    []string
 
 	copiers       []apps.Deployment
@@ -103,7 +106,7 @@ func decode(t *testing.T, rendered string) (o objects) {
 			"StatefulSet": &o.set, "ConfigMap": &o.config, "Service": &service,
 			"ServiceAccount": &core.ServiceAccount{}, "PodDisruptionBudget": &o.budget,
 			"NetworkPolicy": &o.network, "ServiceMonitor": &o.monitor,
-			"Certificate": &o.cert, "Deployment": &copier,
+			"Certificate": &o.cert, "Deployment": &copier, "Role": &o.role, "RoleBinding": &o.binding,
 		}[head.Kind]
 		if head.Kind == "ConfigMap" && head.Metadata.Name == "logs" {
 			into = &o.formerConfig

@@ -57,6 +57,7 @@ func (live liveRelease) render(t *testing.T, values string) (string, error) {
 	for group, kinds := range map[string][]string{
 		"": {"Pod", "ConfigMap", "Service", "ServiceAccount", "PersistentVolumeClaim"}, "apps": {"StatefulSet"},
 		"policy": {"PodDisruptionBudget"}, "networking.k8s.io": {"NetworkPolicy"},
+		"rbac.authorization.k8s.io": {"Role", "RoleBinding"},
 	} {
 		list := meta.APIResourceList{GroupVersion: strings.TrimPrefix(group+"/v1", "/")}
 		for _, kind := range kinds {

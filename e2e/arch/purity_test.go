@@ -21,6 +21,7 @@ var pure = []string{
 	"tiering", "tiering/page", "tiering/policy/...", "tiering/watermark",
 	"services/controlplane/metadata", "services/controlplane/root", "services/controlplane/split",
 	"services/controlplane/voters", "services/cluster/decommission/succession", "services/broker/departure",
+	"services/cluster/decommission/scalein",
 }
 
 // impureImports lists the packages that a pure package must not import.

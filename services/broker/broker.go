@@ -95,6 +95,7 @@ type Broker struct {
 	repair       *repair.Service
 	decommission *decommission.Service
 	slot         *decommission.Slot
+	scaleIn      *decommission.ScaleIn // nil without Config.StatefulSet
 	ops          *ops.Server
 	tier         *tier.Service
 	keyIndex     *keys.Service
@@ -151,8 +152,15 @@ func Open(ctx context.Context, cfg Config, deps Deps) (*Broker, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
+	if cfg.StatefulSet != "" {
+		return openPod(ctx, cfg, deps.WithDefaults())
+	}
+	return openWithRetries(ctx, cfg, deps.WithDefaults())
+}
+
+func openWithRetries(ctx context.Context, cfg Config, deps Deps) (*Broker, error) {
 	joined := new(discovery.Outcome)
-	return retryOnPortConflict(cfg, func() (*Broker, error) { return open(ctx, cfg, deps.WithDefaults(), joined) })
+	return retryOnPortConflict(cfg, func() (*Broker, error) { return open(ctx, cfg, deps, joined) })
 }
 
 // retryOnPortConflict repeats open if an automatically chosen port was taken.
@@ -220,7 +228,7 @@ func open(ctx context.Context, cfg Config, deps Deps, joined *discovery.Outcome)
 	}
 	for _, step := range []func(context.Context) error{b.bootstrapOrJoin, b.openControlPlane} {
 		if err := step(ctx); err != nil {
-			return nil, explainRaftDamage(b.fs, b.self, b.explainDiskFull(err))
+			return nil, b.explainDecommission(ctx, explainRaftDamage(b.fs, b.self, b.explainDiskFull(err)))
 		}
 	}
 	api, err := b.wireServices()

@@ -18,17 +18,15 @@ const (
 	stopRoundInterval = 500 * time.Millisecond
 	// stopRoundTimeout bounds a round. Version 0.5.0 can take a second to respond.
 	stopRoundTimeout = 2 * time.Second
+	// resumeInterval is the pause between the attempts to settle an unfinished scale-in.
+	resumeInterval = 2 * time.Second
 )
 
 // delayStop returns once ctx is done and this broker's stop would block no writes, but at most
-// StopWait later. It also returns when running is done.
+// StopWait later. It also returns when running is done, which is how a scale-in ends.
 func (b *Broker) delayStop(ctx, running context.Context) {
-	select {
-	case <-ctx.Done():
-	case <-running.Done():
-		return
-	}
-	if b.cfg.StopWait == 0 {
+	b.awaitStopRequest(ctx, running)
+	if running.Err() != nil || b.cfg.StopWait == 0 {
 		return
 	}
 	leaving := &departure.Decision{Phase: departure.Leaving}
@@ -63,8 +61,32 @@ func (b *Broker) delayStop(ctx, running context.Context) {
 	}
 }
 
-// observeDeparture asks all peers concurrently.
+// awaitStopRequest returns when ctx or running is done. Meanwhile it settles a scale-in that the
+// previous start has left unfinished.
+func (b *Broker) awaitStopRequest(ctx, running context.Context) {
+	for {
+		var retry <-chan time.Time
+		if b.scaleIn != nil && b.scaleIn.Resume(running) {
+			retry = time.After(resumeInterval)
+		}
+		select {
+		case <-retry:
+		case <-ctx.Done():
+			return
+		case <-running.Done():
+			return
+		}
+	}
+}
+
+// observeDeparture checks for a scale-in, and otherwise asks all peers concurrently. Each round
+// checks, because a pod can be scaled away while it waits to restart.
 func (b *Broker) observeDeparture(ctx context.Context, began time.Time) departure.Observation {
+	if b.scaleIn != nil {
+		if why := b.scaleIn.Hold(ctx); why != "" {
+			return departure.Observation{Elapsed: time.Since(began), Held: why}
+		}
+	}
 	ctx, cancel := context.WithTimeout(ctx, stopRoundTimeout)
 	defer cancel()
 	ids := b.listPeers()

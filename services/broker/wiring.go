@@ -233,6 +233,7 @@ func (b *Broker) wireAPI(zoneMap *zones.Map) rpc.Services {
 		Self: b.self, State: b.cp.CachedState, SetState: b.cp.SetBrokerState, Brokers: b.history.Brokers,
 		Probe: b.node.ProbeBroker, ReadSurvey: b.surveyor().Read, Logger: b.log, IsNew: b.joined.At != "",
 	})
+	b.scaleIn = b.newScaleIn()
 	view := b.newClusterView()
 	b.examiner = b.newExaminer(view)
 	b.stats = b.newStats()

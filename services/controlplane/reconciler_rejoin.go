@@ -23,6 +23,8 @@ var ErrRemoved = errors.New("this broker was removed from the cluster")
 type Assignment struct {
 	// Removed is set if the broker was permanently removed from the cluster.
 	Removed bool
+	// Decommissioned is set if that ended a decommission, so the cluster needs none of its replicas.
+	Decommissioned bool
 	// Numbers holds its current or next replica number in each group that has a quorum.
 	Numbers map[uint64]uint32
 	// Recoveries are those that the peers know of. They include all of the groups in Numbers.
@@ -38,7 +40,7 @@ func (rc *Reconciler) Numbers(ctx context.Context, b storage.BrokerID) (Assignme
 	st := rc.core.CachedState()
 	if st.WasRemoved(b) {
 		recoveries, err := rc.core.host.ReadRecoveries()
-		return Assignment{Removed: true, Recoveries: recoveries}, err
+		return Assignment{Removed: true, Decommissioned: !st.WasDeclaredLost(b), Recoveries: recoveries}, err
 	}
 	rec, known := st.Broker(b)
 	numbers := map[uint64]uint32{}

@@ -66,6 +66,9 @@ type Marker struct {
 	// GivenUp lists the space-separated IDs of brokers that an operator declared lost in a recovery
 	// run on this directory.
 	GivenUp string `json:"given_up,omitempty"`
+	// ScalingIn is set while this broker's decommission, if any, is due to a scale-in of its
+	// StatefulSet. Versions before 0.8.0 drop it.
+	ScalingIn bool `json:"scaling_in,omitempty"`
 	// Time is when a broker last ran here with a clock that it trusted, in ns since 1970.
 	Time storage.Time `json:"time,omitempty"`
 	// StorageFailed is the error that stopped writes, until an operator or a completed recovery

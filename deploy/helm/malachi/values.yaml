@@ -1,5 +1,12 @@
-# Number of brokers, 1 to 64. Decommission the highest ordinals before you lower it.
+# Number of brokers, 1 to 64. Decommission the highest ordinals before you lower it. With
+# scaling.enabled, this is only the number at the installation.
 replicas: 3
+
+# Lets `kubectl scale` or an autoscaler set the number of brokers. A pod that they remove
+# decommissions its broker. See "Scale with kubectl or an autoscaler" in docs/kubernetes.md.
+scaling:
+  enabled: false
+  maxReplicas: null # required with kafkaExternal, which gets a Service for each of this many pods
 
 # New pods mount their volumes, but start no broker. Running pods stay until you delete them. See
 # "Maintenance mode" in docs/kubernetes.md.

@@ -50,6 +50,7 @@ type setup struct {
 	bucket, slots bool
 	configure     func(*broker.Config)
 	interceptJob  jobs.Interceptor
+	readReplicas  func(context.Context) (int, error)
 	level         storage.Level
 }
 
@@ -109,8 +110,8 @@ func simulate(t *testing.T, cluster setup, test func(*fixture)) {
 func (s *scenario) newCluster(cfg setup) *fixture {
 	s.clusters++
 	c, err := s.NewCluster(world.ClusterConfig{
-		Level: cfg.level,
-		Name:  string(rune('a' + s.clusters)), Brokers: cfg.brokers, Zones: cfg.zones, InterceptJob: cfg.interceptJob,
+		Level: cfg.level, ReadReplicas: cfg.readReplicas,
+		Name: string(rune('a' + s.clusters)), Brokers: cfg.brokers, Zones: cfg.zones, InterceptJob: cfg.interceptJob,
 		Configure: func(c *broker.Config) {
 			if !cfg.bucket {
 				c.Bucket = ""

@@ -134,6 +134,7 @@ func (b *Broker) start(reportExit func(error)) {
 	cfg, deps := b.Config, b.world.newDeps(b.Name, p.sockets, b.Data, b.Raft)
 	deps.InterceptJob = b.cluster.cfg.InterceptJob
 	deps.InitialLevel = b.cluster.cfg.Level
+	deps.ReadReplicas = b.cluster.cfg.ReadReplicas
 	deps.SkipStopWait = wait.Done()
 	if !b.ExactJoin {
 		cfg.Join = append(b.cluster.listSeeds(), cfg.Join...)

@@ -28,6 +28,8 @@ type ClusterConfig struct {
 	Key string
 	// InterceptJob, if not nil, injects panics into the jobs of all brokers.
 	InterceptJob jobs.Interceptor
+	// ReadReplicas stands in for Kubernetes, for brokers with a StatefulSet.
+	ReadReplicas func(context.Context) (int, error)
 	// Configure, if not nil, adjusts the settings of each broker, including those added later.
 	Configure func(*broker.Config)
 }

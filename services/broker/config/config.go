@@ -20,6 +20,7 @@ import (
 	"github.com/malachilog/malachi/services/api/oidc"
 	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/services/broker/memory"
+	"github.com/malachilog/malachi/services/cluster/decommission/scalein"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/host/transport"
 	"github.com/malachilog/malachi/services/schemas/outsideregistry"
@@ -76,6 +77,9 @@ type Config struct {
 	// Slot names this broker's place in its deployment, such as a pod name. A broker with a new
 	// data directory replaces the offline broker that had its slot. Default: none.
 	Slot string
+	// StatefulSet names the Kubernetes StatefulSet whose scale this broker follows. Slot must be the
+	// name of its pod. Default: none.
+	StatefulSet string
 	// TLS names PEM files. A certificate enables TLS on the API and operations ports, and a CA also
 	// enables mTLS between brokers. GossipKeys is a file of gossip encryption keys.
 	TLS        transport.Files
@@ -192,6 +196,11 @@ func (c Config) WithDefaults() Config {
 		c.Advertise = c.commonListenHost()
 	}
 	c.Founders, c.Join = normalizeAddresses(c.Founders), removeDuplicates(normalizeAddresses(c.Join))
+	// All pods share one configuration, so those that a scale-out adds must ignore the founders.
+	if n, ok := scalein.Ordinal(c.StatefulSet, c.Slot); c.StatefulSet != "" && ok && n >= len(c.Founders) {
+		c.Join = removeDuplicates(slices.Concat(c.Join, c.Founders))
+		c.Founders, c.BootstrapExpect = nil, 0
+	}
 	if c.ElectionTimeout == 0 {
 		c.ElectionTimeout = time.Second
 	}
@@ -306,6 +315,12 @@ func (c Config) Validate() error {
 	}
 	if c.StopWait < 0 {
 		fault("stop_wait %v is negative", c.StopWait)
+	}
+	if _, ok := scalein.Ordinal(c.StatefulSet, c.Slot); c.StatefulSet != "" && !ok {
+		fault("statefulset %.80q: slot must be the name of one of its pods, but is %.80q", c.StatefulSet, c.Slot)
+	}
+	if c.StatefulSet != "" && c.StopWait == 0 {
+		fault("statefulset needs stop_wait, which is the time that a broker has for its decommission")
 	}
 	if c.DrainGrace < 0 {
 		fault("drain_grace %v is negative", c.DrainGrace)

@@ -51,6 +51,8 @@ type Peer struct {
 type Observation struct {
 	// Elapsed is the time since the broker was asked to stop.
 	Elapsed time.Duration
+	// Held is why the broker must keep serving in any case, or "". The other fields are then unset.
+	Held string
 	// Ready means that this broker serves writes, which needs a metadata quorum.
 	Ready bool
 	Peers []Peer
@@ -89,6 +91,10 @@ func (m *Machine) Step(o Observation) Decision {
 }
 
 func (m *Machine) decide(o Observation) Decision {
+	if o.Held != "" {
+		m.usefulAt = o.Elapsed
+		return Decision{Phase: Waiting, Reason: o.Held}
+	}
 	if len(o.Peers) < 2 { // such a cluster never tolerates a stop
 		return Decision{Phase: Leaving, Stop: true}
 	}

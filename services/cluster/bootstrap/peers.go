@@ -47,7 +47,9 @@ func (s RaftGroupServer) Numbers(ctx context.Context, req *intrav1.NumbersReques
 	if err != nil {
 		return nil, err
 	}
-	res := &intrav1.NumbersResponse{Removed: assignment.Removed, Numbers: assignment.Numbers}
+	res := &intrav1.NumbersResponse{
+		Removed: assignment.Removed, Decommissioned: assignment.Decommissioned, Numbers: assignment.Numbers,
+	}
 	for _, r := range assignment.Recoveries {
 		res.Recoveries = append(res.Recoveries,
 			&intrav1.GroupRecovery{Group: r.Shard, Term: r.Term, Entry: r.Entry, Replica: r.Replica})
@@ -133,6 +135,7 @@ func (n *Node) FetchReplicaNumbers(ctx context.Context, timeout time.Duration) (
 		defer mu.Unlock()
 		responses++
 		assignment.Removed = assignment.Removed || one.Removed
+		assignment.Decommissioned = assignment.Decommissioned || one.Decommissioned
 		assignment.Recoveries = append(assignment.Recoveries, one.Recoveries...)
 		for group, number := range one.Numbers {
 			assignment.Numbers[group] = max(assignment.Numbers[group], number)
@@ -161,7 +164,7 @@ func (n *Node) fetchAssignment(ctx context.Context, c *connect.Client) (out cont
 	}
 	res, err := intrav1connect.NewGroupServiceClient(c).Numbers(ctx,
 		&intrav1.NumbersRequest{Broker: uint64(n.cfg.Self)})
-	out.Removed, out.Numbers = res.GetRemoved(), res.GetNumbers()
+	out.Removed, out.Decommissioned, out.Numbers = res.GetRemoved(), res.GetDecommissioned(), res.GetNumbers()
 	for _, r := range res.GetRecoveries() {
 		out.Recoveries = append(out.Recoveries, controlplane.Recovery{
 			Shard: r.GetGroup(), Term: r.GetTerm(), Entry: r.GetEntry(), Replica: r.GetReplica(),

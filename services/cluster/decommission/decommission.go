@@ -1,7 +1,7 @@
 // Package decommission removes a decommissioning broker from the cluster once it holds no replica
 // and is no longer a Raft voter, and reports what a drain or decommission is waiting for. The
 // coordinator, repair and the control plane move the replicas and voters. slot.go decommissions the
-// broker that this one has replaced.
+// broker that this one has replaced, and scale.go this broker itself after a scale-in.
 //
 // Every broker runs the service. It keeps no durable state. Removal is permanent, so it is
 // confirmed with a linearizable read of all metadata shards.

@@ -14,7 +14,8 @@ import (
 // Suffixes of the sibling directories that a recovery creates.
 const (
 	recoveringSuffix = ".recovering"
-	backupSuffix     = ".before-recover"
+	// BackupSuffix precedes the time in the name of the directory that a recovery has replaced.
+	BackupSuffix = ".before-recover"
 )
 
 // PrepareSibling returns the unused path at which a recovery builds the replacement of an idle Raft
@@ -106,7 +107,7 @@ func ExchangeDir(disks machine.Disks, dir, copied string) (backup string, err er
 	if err := disks.Exchange(copied, dir); err != nil {
 		return "", fmt.Errorf("replace %s with the recovered copy (the original is unchanged): %w", dir, err)
 	}
-	backup = fmt.Sprintf("%s%s-%s", dir, backupSuffix, time.Now().UTC().Format("20060102T150405"))
+	backup = fmt.Sprintf("%s%s-%s", dir, BackupSuffix, time.Now().UTC().Format("20060102T150405"))
 	if err := disks.Rename(copied, backup); err != nil {
 		return "", fmt.Errorf("recovery succeeded, but the original directory could not be kept: %w", err)
 	}

@@ -111,6 +111,7 @@ var settings = []setting{
 		return err
 	}},
 	{"slot", stringSetter(func(c *serverConfig) *string { return &c.Slot })},
+	{"statefulset", stringSetter(func(c *serverConfig) *string { return &c.StatefulSet })},
 	{"tls_cert", pathSetter(func(c *serverConfig) *string { return &c.TLS.Cert })},
 	{"tls_key", pathSetter(func(c *serverConfig) *string { return &c.TLS.Key })},
 	{"tls_ca", pathSetter(func(c *serverConfig) *string { return &c.TLS.CA })},

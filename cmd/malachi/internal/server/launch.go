@@ -72,6 +72,10 @@ func (l launch) run(ctx context.Context, std terminal.Streams) error {
 	for {
 		b, err := l.runOnce(ctx, log)
 		if b != nil && errors.Is(err, broker.ErrRemoved) { // exit with 0, so that a service manager does not restart it
+			if l.cfg.StatefulSet != "" { // its next start clears the directories
+				terminal.Say(std.Err, "broker %s was removed from the cluster and has stopped.", b.ID())
+				return nil
+			}
 			terminal.Say(std.Err, "broker %s was decommissioned and has stopped. To rejoin, "+
 				"move its data directory %s away first. If a cluster recovery declared the broker lost, "+
 				"keep that directory: it may hold the last copy of some records.", b.ID(), files.Absolute(l.cfg.Data))
@@ -98,7 +102,8 @@ func (l launch) runOnce(ctx context.Context, log *slog.Logger) (*broker.Broker, 
 	}
 	b, err := broker.Open(ctx, l.cfg, broker.Deps{
 		Logger: log, ReloadRepairRate: l.reloadRepairRate, SkipStopWait: l.skipStopWait,
-		UnderTest: os.Getenv("TEST_MALACHI_EXIT_ON_PANIC") != "",
+		ReadReplicas: newReplicaReader(l.cfg.StatefulSet),
+		UnderTest:    os.Getenv("TEST_MALACHI_EXIT_ON_PANIC") != "",
 	})
 	if err != nil {
 		if ctx.Err() != nil {

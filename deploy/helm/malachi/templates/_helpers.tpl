@@ -53,6 +53,37 @@ helm.sh/chart: {{ printf "malachi-%s" .Chart.Version | replace "+" "_" | trunc 6
 {{- else }}0{{ end }}
 {{- end }}
 
+{{/* Not empty if kubectl or an autoscaler sets the number of brokers. */}}
+{{- define "malachi.scaling" -}}
+{{ if (.Values.scaling).enabled }}true{{ end }}
+{{- end }}
+
+{{/*
+The replicas of the StatefulSet. With scaling, an upgrade keeps the live number. Omitting the field
+would not do: Kubernetes sets it to 1, both at the installation and when the field is removed.
+*/}}
+{{- define "malachi.replicas" }}
+{{- $count := int .Values.replicas }}
+{{- if include "malachi.scaling" . }}
+  {{- with lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}
+    {{- $count = int .spec.replicas }}
+  {{- else }}
+    {{- /* While volumes are expanded, the pods run without their StatefulSet. */}}
+    {{- range $n := until (ternary 64 0 .Release.IsUpgrade) }}
+      {{- with lookup "v1" "Pod" $.Release.Namespace (printf "%s-%d" $.Release.Name $n) }}
+        {{- if not (dig "metadata" "deletionTimestamp" "" .) }}{{ $count = add1 $n }}{{ end }}
+      {{- end }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+{{- $count }}
+{{- end }}
+
+{{/* The number of pods that need a Kafka address. */}}
+{{- define "malachi.maxReplicas" -}}
+{{ max (include "malachi.replicas" .) (ternary (.Values.scaling).maxReplicas 0 (ne (include "malachi.scaling" .) "")) }}
+{{- end }}
+
 {{/* Converts a duration such as 10s or 2m to seconds. */}}
 {{- define "malachi.seconds" -}}
 {{ if hasSuffix "m" . }}{{ mul (trimSuffix "m" . | int) 60 }}{{ else }}{{ trimSuffix "s" . }}{{ end }}
@@ -133,6 +164,20 @@ Every template that iterates over a map of the values starts with this.
 {{- end }}
 {{- if hasKey .Values.config "stop_wait" }}
   {{- fail "config.stop_wait: the chart sets this itself: set stopWait instead" }}
+{{- end }}
+{{- if hasKey .Values.config "statefulset" }}
+  {{- fail "config.statefulset: the chart sets this itself: set scaling.enabled instead" }}
+{{- end }}
+{{- if include "malachi.scaling" . }}
+  {{- if regexMatch `^v?0\.[0-7]\.` (.Values.image.tag | default "") }}
+    {{- fail (printf "scaling.enabled: requires version 0.8.0 of the image, but image.tag is %s: remove one of the two" .Values.image.tag) }}
+  {{- end }}
+  {{- if not (and (include "malachi.slots" .) (include "malachi.stopWait" . | int)) }}
+    {{- fail "scaling.enabled: a pod needs its slot, and time for its decommission: set slots: true and stopWait: 3600" }}
+  {{- end }}
+  {{- if and (include "malachi.kafkaExternal" .) (not .Values.scaling.maxReplicas) }}
+    {{- fail "scaling.maxReplicas: with kafkaExternal, each added pod needs a Service: set this to the highest number of brokers" }}
+  {{- end }}
 {{- end }}
 {{- if hasKey .Values.config "kafka_listeners" }}
   {{- fail "config.kafka_listeners: the chart sets this itself: set kafkaExternal instead" }}

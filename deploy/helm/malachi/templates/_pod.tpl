@@ -10,7 +10,7 @@
 {{- $settings := include "malachi.settings" . }}
 {{- $secrets := include "malachi.secrets" . | fromYaml }}
 serviceAccountName: {{ .Release.Name }}
-automountServiceAccountToken: false
+automountServiceAccountToken: {{ ne (include "malachi.scaling" .) "" }}
 enableServiceLinks: false
 {{- $grace := add .Values.stopDelay (include "malachi.seconds" (.Values.config.drain_grace | default "10s") | int) 60 }}
 # stopDelay, drain_grace, a minute to flush, and stopWait. A failed probe does not allow stopWait.

@@ -26,6 +26,9 @@ so a broker that restarts during a failed upgrade still has the settings with wh
 {{- with include "malachi.stopWait" . | int }}
   {{- $_ := set $set "stop_wait" (printf "%ds" .) }}
 {{- end }}
+{{- if include "malachi.scaling" . }}
+  {{- $_ := set $set "statefulset" .Release.Name }}
+{{- end }}
 {{- if include "malachi.tls" . }}
   {{- range $key, $file := dict "tls_cert" "tls.crt" "tls_key" "tls.key" "tls_ca" "ca.crt" }}
     {{- $_ := set $set $key (print "/etc/malachi/tls/" $file) }}
@@ -92,7 +95,7 @@ so a broker that restarts during a failed upgrade still has the settings with wh
 {{- $root := first . }}
 {{- $what := printf "%s %q" (index . 1) (last .) }}
 {{- $taken := dict }}
-{{- range $n := until (int $root.Values.replicas) }}
+{{- range $n := until (include "malachi.maxReplicas" $root | int) }}
   {{- $address := include "malachi.expand" (list $root.Release.Name $n (last $)) }}
   {{- if or (hasKey $taken $address) (not (regexMatch `^([^:/ ,&]+|\[[[:xdigit:]:]+\]):[0-9]+$` $address)) }}
     {{- fail (printf "%s: each broker needs its own address: use a form such as $(POD_NAME).kafka.example.net:9092 or $(NODE_IP):3007$(POD_INDEX)" $what) }}

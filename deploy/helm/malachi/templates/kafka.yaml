@@ -2,7 +2,7 @@
 {{- with $external := include "malachi.kafkaExternal" . | fromYaml }}
 {{- $nodePorts := dict }}
 {{- include "malachi.checkAdvertise" (list $ "kafkaExternal.advertise" .advertise) }}
-{{- range $n := until (int $.Values.replicas) }}
+{{- range $n := until (include "malachi.maxReplicas" $ | int) }}
 {{- $port := include "malachi.expand" (list $.Release.Name $n $external.advertise) | regexFind "[0-9]+$" }}
 ---
 apiVersion: v1

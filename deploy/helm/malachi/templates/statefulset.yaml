@@ -5,7 +5,7 @@ metadata:
   name: {{ .Release.Name }}
   labels: {{- include "malachi.labels" . | nindent 4 }}
 spec:
-  replicas: {{ .Values.replicas }}
+  replicas: {{ include "malachi.replicas" . }}
   serviceName: {{ .Release.Name }}-brokers
   # Bootstrapping needs all pods running. Updates still roll one pod at a time.
   podManagementPolicy: Parallel

@@ -2,13 +2,13 @@
 {{- /* What depends on the running pods. `helm template` sees none, and renders nothing here. */}}
 {{- $name := .Release.Name }}
 {{- $set := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
-{{- $wanted := int .Values.replicas }}
+{{- $wanted := include "malachi.replicas" . | int }}
 {{- $checksum := include "malachi.checksum" . }}
 {{- $volumes := dig "spec" "template" "spec" "volumes" list $set }}
 {{- $unready := "" }}
 {{- $refusal := "" }}
 {{- $count := max $wanted (dig "spec" "replicas" 0 $set) | int }}
-{{- if and .Release.IsUpgrade (not $set) }}
+{{- if and .Release.IsUpgrade (not $set) (not (include "malachi.scaling" .)) }}
   {{- /* While volumes are expanded, the pods run without their StatefulSet. */}}
   {{- range $n := until 64 }}
     {{- if and (eq $n $count) (lookup "v1" "Pod" $.Release.Namespace (printf "%s-%d" $name $n)) }}

@@ -177,9 +177,12 @@ type NumbersResponse struct {
 	// Replica number by group. Groups without a quorum are omitted.
 	Numbers map[uint64]uint32 `protobuf:"bytes,2,rep,name=numbers,proto3" json:"numbers,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	// The cluster recoveries that the responding broker knows of.
-	Recoveries    []*GroupRecovery `protobuf:"bytes,3,rep,name=recoveries,proto3" json:"recoveries,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Recoveries []*GroupRecovery `protobuf:"bytes,3,rep,name=recoveries,proto3" json:"recoveries,omitempty"`
+	// The broker was removed at the end of its decommission, and no recovery has declared it lost.
+	// Versions before 0.8.0 do not set it.
+	Decommissioned bool `protobuf:"varint,4,opt,name=decommissioned,proto3" json:"decommissioned,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *NumbersResponse) Reset() {
@@ -231,6 +234,13 @@ func (x *NumbersResponse) GetRecoveries() []*GroupRecovery {
 		return x.Recoveries
 	}
 	return nil
+}
+
+func (x *NumbersResponse) GetDecommissioned() bool {
+	if x != nil {
+		return x.Decommissioned
+	}
+	return false
 }
 
 // Says where a cluster recovery cut the log of a Raft group.
@@ -316,13 +326,14 @@ const file_malachi_internal_v1_groups_proto_rawDesc = "" +
 	"\x06broker\x18\x01 \x01(\x06R\x06broker\x12\x12\n" +
 	"\x04boot\x18\x02 \x01(\x04R\x04boot\"(\n" +
 	"\x0eNumbersRequest\x12\x16\n" +
-	"\x06broker\x18\x01 \x01(\x06R\x06broker\"\xf8\x01\n" +
+	"\x06broker\x18\x01 \x01(\x06R\x06broker\"\xa0\x02\n" +
 	"\x0fNumbersResponse\x12\x18\n" +
 	"\aremoved\x18\x01 \x01(\bR\aremoved\x12K\n" +
 	"\anumbers\x18\x02 \x03(\v21.malachi.internal.v1.NumbersResponse.NumbersEntryR\anumbers\x12B\n" +
 	"\n" +
 	"recoveries\x18\x03 \x03(\v2\".malachi.internal.v1.GroupRecoveryR\n" +
-	"recoveries\x1a:\n" +
+	"recoveries\x12&\n" +
+	"\x0edecommissioned\x18\x04 \x01(\bR\x0edecommissioned\x1a:\n" +
 	"\fNumbersEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\rR\x05value:\x028\x01\"i\n" +
