@@ -21,7 +21,8 @@ func TestChartLetsPodsReadOnlyTheirScale(t *testing.T) {
 		pod := o.set.Spec.Template.Spec
 		if *pod.AutomountServiceAccountToken != isOn || slices.Contains(o.kinds, "Role") != isOn ||
 			(o.expandEnv(0)["MALACHI_STATEFULSET"] == "logs") != isOn {
-			t.Errorf("%q: got the kinds %v and the variables %v, want scaling %v", values, o.kinds, o.expandEnv(0), isOn)
+			t.Errorf("%q: got the kinds %v and the variables %v, want scaling %v",
+				values, o.kinds, o.expandEnv(0), isOn)
 		}
 		if policy := o.set.Spec.PersistentVolumeClaimRetentionPolicy; policy != nil {
 			t.Errorf("%q: got the retention policy %v, want Kubernetes to keep all claims", values, policy)

@@ -93,7 +93,8 @@ func discardDirs(ctx context.Context, cfg Config, deps Deps, id storage.BrokerID
 			return err
 		}
 	}
-	deps.Logger.InfoContext(ctx, "this pod's broker was decommissioned; joining as a new broker", "former_id", id.String())
+	deps.Logger.InfoContext(ctx, "this pod's broker was decommissioned; joining as a new broker",
+		"former_id", id.String())
 	return nil
 }
 

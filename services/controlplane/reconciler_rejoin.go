@@ -23,7 +23,7 @@ var ErrRemoved = errors.New("this broker was removed from the cluster")
 type Assignment struct {
 	// Removed is set if the broker was permanently removed from the cluster.
 	Removed bool
-	// Decommissioned is set if that ended a decommission, so the cluster needs none of its replicas.
+	// Decommissioned is set if that ended a decommission, so none of its replicas is needed.
 	Decommissioned bool
 	// Numbers holds its current or next replica number in each group that has a quorum.
 	Numbers map[uint64]uint32

@@ -12,8 +12,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// scalePatience is how long failing steps delay a stop. It outlasts an election, or a restart of the
-// Kubernetes API server.
+// scalePatience is how long failing steps delay a stop. It outlasts an election, or a restart of
+// the Kubernetes API server.
 const scalePatience = 30 * time.Second
 
 // ScaleDeps are the collaborators of a ScaleIn.

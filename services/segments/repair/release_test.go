@@ -24,7 +24,7 @@ const (
 
 type ids = []storage.BrokerID
 
-// newShrinkingWorld returns six brokers with a bucket, of which D, E and F are being decommissioned.
+// newShrinkingWorld returns six brokers with a bucket, and decommissions D, E and F.
 func newShrinkingWorld(t *testing.T) (*world, *metadata.Topic) {
 	w := newWorld(t, brokerA, brokerB, brokerC, brokerD, brokerE, brokerF)
 	w.SetIntact(true)

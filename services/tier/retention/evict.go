@@ -29,7 +29,7 @@ func (s *Service) evictLoop(ctx context.Context) {
 	s.topics.ScanLoop(ctx, func(_ context.Context, t *metadata.Topic) storage.Time {
 		next := storage.Never
 		for seg := range topics.SealedSegments(t) {
-			// If some replicas are to stay, repair chooses them, because it knows which brokers leave.
+			// If some replicas are to stay, repair chooses them: it knows which brokers leave.
 			isSurplus := seg.LocalWanted == 0 && slices.Contains(seg.Replicas, s.topics.Self)
 			if !isSurplus || seg.Object == nil || seg.Outdated() || seg.DeleteTime() != 0 {
 				continue

@@ -58,7 +58,8 @@ func TestOnlyAScaleInThatLeavesEnoughBrokersDecommissions(t *testing.T) {
 		}
 		got, obstacle := Decide(scale, newCluster(c.states, c.factor))
 		if got != c.want || (obstacle != "") != c.hasObstacle {
-			t.Errorf("%s: got action %d and the obstacle %q, want %d and %v", name, got, obstacle, c.want, c.hasObstacle)
+			t.Errorf("%s: got action %d and the obstacle %q, want %d and %v",
+				name, got, obstacle, c.want, c.hasObstacle)
 		}
 	}
 }
