@@ -227,7 +227,9 @@ func metricsPage(t *testing.T) string {
 				labels = append(labels, "`"+l[1]+"`")
 			}
 		}
-		slices.Sort(labels)
+		slices.SortFunc(labels, func(a, b string) int {
+			return strings.Compare(strings.Trim(a, "`"), strings.Trim(b, "`"))
+		})
 		labels = slices.Compact(labels)
 		fmt.Fprintf(&out, "| `%s` | %s | %s | %s |\n", m[1], m[3], strings.Join(labels, ", "), m[2])
 	}
