@@ -138,7 +138,8 @@ election_timeout: 1s
 # first write is slower.
 eager_heads: true
 
-# How long a range must exceed its policy's split rate before it splits, at least 100ms.
+# How long a range must exceed its policy's split rate, or a consumer group must fall behind, before
+# the range splits. At least 100ms, and the same on all brokers.
 split_after: 1m
 
 ## Disks and memory

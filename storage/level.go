@@ -293,3 +293,11 @@ const (
 )
 
 // Level 23, first written by 0.8.0.
+const (
+	// LevelDemand records why ranges were split or merged automatically, and allows the policy
+	// settings split_for_consumers and merge_after.
+	LevelDemand Level = 23
+	// LevelBalance lets load decide placements: all brokers report their traffic, a segment can be
+	// sealed for balance, and a partition can record its Kafka leader.
+	LevelBalance Level = 23
+)

@@ -227,9 +227,7 @@ func metricsPage(t *testing.T) string {
 				labels = append(labels, "`"+l[1]+"`")
 			}
 		}
-		slices.SortFunc(labels, func(a, b string) int {
-			return strings.Compare(strings.Trim(a, "`"), strings.Trim(b, "`"))
-		})
+		slices.Sort(labels)
 		labels = slices.Compact(labels)
 		fmt.Fprintf(&out, "| `%s` | %s | %s | %s |\n", m[1], m[3], strings.Join(labels, ", "), m[2])
 	}

@@ -69,6 +69,9 @@ var limitChoices = map[string]string{
 	"metadata.frame-bytes":      "1 300",
 	"metadata.snapshot-entries": "30 100",
 
+	"split-after-seconds":  "6",
+	"balance.roll-seconds": "3",
+
 	"fold-segments":  "2 3",
 	"disk-reserve":   "2097152",
 	"response-bytes": "67108864",
@@ -106,6 +109,7 @@ func (l limits) configure(c *broker.Config) {
 	c.DiskReserve = cmp.Or(uint64(l["disk-reserve"]), c.DiskReserve)
 	c.ResponseBytes = int64(l["response-bytes"])
 	c.KafkaSessionTimeout = sessionTimeout
+	c.SplitAfter = cmp.Or(time.Duration(l["split-after-seconds"])*time.Second, c.SplitAfter)
 	if l["fold-segments"] > 0 {
 		c.FoldSegments, c.FoldAfter = l["fold-segments"], time.Second
 	}

@@ -157,7 +157,9 @@ var All = []Setting{
 	},
 	{Name: "split_bytes_per_second", Usage: "split a range above this sustained throughput, such as 32MiB, or off"},
 	{Name: "split_records_per_second", Usage: "split a range above this sustained record rate, or off"},
-	{Name: "max_ranges", Usage: "stop automatic splits at this many ranges, 1 to 2048 (1 disables them)"},
+	{Name: "max_ranges", Usage: "stop automatic splits at this many ranges, 1 to 2048 (1 disables splits and merges)"},
+	{Name: "split_for_consumers", Usage: "split ranges for a group that falls behind with idle members: on or off"},
+	{Name: "merge_after", Usage: "merge automatically split ranges that are quiet for this long, such as 1d, or off"},
 	{
 		Name:  "group_max_idle",
 		Usage: "delete a consumer group that has had no members for this long, such as 7d, or off",

@@ -37,6 +37,7 @@ type ControlPlane interface {
 	UpdateTopic(context.Context, controlplane.TopicUpdate) (*metadata.Topic, error)
 	DeleteTopic(context.Context, controlplane.TopicDelete) error
 	CheckPartitions(ctx context.Context, name string, n int) error
+	SetMinRanges(ctx context.Context, t *metadata.Topic, n int) (*metadata.Topic, error)
 	ReadTopic(ctx context.Context, name string) (*metadata.Topic, error)
 	ListTopics(
 		ctx context.Context, prefix, after string, limit int, visible func(string) bool,
@@ -187,6 +188,7 @@ var toSeeSettings = []access.Action{access.Read, access.Write, access.Manage, ac
 
 func (s *Service) describeTopic(ctx context.Context, t *metadata.Topic) *v1.Topic {
 	out := topicToProto(t)
+	out.LastAutomaticResize = describeLastDecision(ctx, t)
 	if !admission.From(ctx).Permits(access.Need{Actions: toSeeSettings, Name: t.Name}) {
 		out.Overrides = nil
 		return out
@@ -211,6 +213,7 @@ func topicToProto(t *metadata.Topic) *v1.Topic {
 		DeletionProtection:     t.DeletionProtection,
 		InitialRanges:          int32(t.InitialRanges),
 		ActiveRanges:           int32(len(t.Owners())),
+		MinRanges:              int32(t.MinRanges),
 		KafkaPartitions:        int32(t.Partitions.Count),
 		Partitioner:            namePartitioner(t),
 		PartitionerProvisional: t.Partitions.Count > 0 && t.Partitions.Choice == partition.Open,
@@ -364,7 +367,7 @@ func (s *Service) parseTopicUpdate(
 		}
 		u.Partitioner = &p
 	}
-	if u.IsEmpty() && req.Ranges == nil && req.KafkaPartitions == nil {
+	if u.IsEmpty() && req.Ranges == nil && req.MinRanges == nil && req.KafkaPartitions == nil {
 		return u, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "update topic %s: the request sets nothing to change",
 			req.GetName())
 	}

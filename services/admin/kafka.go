@@ -15,7 +15,7 @@ import (
 type Kafka struct {
 	// FindLeader returns a partition's leader and its advertised address. Both are zero if this
 	// broker has no Kafka listener.
-	FindLeader func(topic storage.TopicUID, partition int32) (_ storage.BrokerID, address string)
+	FindLeader func(t *metadata.Topic, partition int32) (_ storage.BrokerID, address string)
 	// ListSettings returns a topic's settings as DescribeConfigs shows them.
 	ListSettings func(*root.State, *metadata.Topic) []*v1.KafkaSetting
 }
@@ -60,7 +60,7 @@ func (s *Service) describePartition(
 	if head.CommittedEnd != nil {
 		out.EndOffset = new(head.GetKafkaBaseOffset() + int64(head.GetCommittedEnd()))
 	}
-	if leader, address := s.deps.Kafka.FindLeader(t.UID, number); leader != 0 {
+	if leader, address := s.deps.Kafka.FindLeader(t, number); leader != 0 {
 		out.Leader, out.LeaderNodeId, out.LeaderAddress = leader.String(), leader.NodeID(), address
 	}
 	return out

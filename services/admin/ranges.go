@@ -84,6 +84,9 @@ func (s *Service) replaceRanges(ctx context.Context, name string, named ...strin
 
 // validateResize checks the numbers of ranges and partitions in a request.
 func validateResize(req *v1.UpdateTopicRequest) error {
+	if n := req.GetMinRanges(); req.MinRanges != nil && (n < 1 || n > metadata.MaxActiveRanges) {
+		return rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "min_ranges %d: want 1 to %d", n, metadata.MaxActiveRanges)
+	}
 	switch n := req.GetRanges(); {
 	case req.Ranges == nil:
 	case metadata.ValidRanges(int64(n)) != nil:
@@ -148,6 +151,9 @@ func (s *Service) resizeTopic(
 	if req.KafkaPartitions != nil {
 		err = job.Run(ctx, resize.ToPartitions(int(req.GetKafkaPartitions())))
 	}
+	if err == nil { // first, so that no automatic merge undoes a part of the resize
+		job.Topic, err = s.setMinRanges(ctx, job.Topic, req)
+	}
 	if err == nil && req.Ranges != nil {
 		err = job.Run(ctx, resize.ToRanges(int(req.GetRanges())))
 	}
@@ -158,6 +164,36 @@ func (s *Service) resizeTopic(
 		Topic: s.describeTopic(ctx, job.Topic), Splits: job.Splits, Merges: job.Merges,
 		OrderWarning: describeMovedKeys(t, job.Topic, req.Partitioner != nil),
 	}, nil
+}
+
+// setMinRanges stops automatic merges at the number of ranges that a request asks for, if any.
+func (s *Service) setMinRanges(
+	ctx context.Context, t *metadata.Topic, req *v1.UpdateTopicRequest,
+) (*metadata.Topic, error) {
+	n := int(req.GetMinRanges())
+	// Below the level, no split is recorded as automatic, so none can be undone. A partitioned
+	// topic is about to refuse the resize.
+	if n == 0 && s.deps.ControlPlane.CachedState().Level >= storage.LevelDemand && !t.IsPinned() {
+		n = int(req.GetRanges())
+	}
+	if n == 0 || n == t.MinRanges {
+		return t, nil
+	}
+	return s.deps.ControlPlane.SetMinRanges(ctx, t, n)
+}
+
+// describeLastDecision returns the last automatic split or merge of a topic, or nil.
+func describeLastDecision(ctx context.Context, t *metadata.Topic) *v1.AutomaticResize {
+	d := t.LastDecision
+	if d == nil {
+		return nil
+	}
+	toSeeGroups := access.Need{Actions: []access.Action{access.View, access.Consume, access.Manage}, Name: t.Name}
+	return &v1.AutomaticResize{
+		Time: rpc.Timestamp(d.Time), Cause: v1.AutomaticResize_Cause(d.Cause),
+		RangesBefore: int32(d.RangesBefore), RangesAfter: int32(d.RangesAfter),
+		Reason: d.Explain(admission.From(ctx).Permits(toSeeGroups)),
+	}
 }
 
 // namePartitioner returns Topic.partitioner of the API.

@@ -51,6 +51,8 @@ import (
 	"github.com/malachilog/malachi/services/produce/retrydedup"
 	"github.com/malachilog/malachi/services/schemas"
 	"github.com/malachilog/malachi/services/segments/coordinator"
+	"github.com/malachilog/malachi/services/segments/coordinator/autoresize"
+	"github.com/malachilog/malachi/services/segments/coordinator/rates"
 	"github.com/malachilog/malachi/services/segments/repair"
 	"github.com/malachilog/malachi/services/segments/repair/pacing"
 	"github.com/malachilog/malachi/services/segments/replica"
@@ -91,7 +93,9 @@ type Broker struct {
 	cp           *controlplane.ControlPlane
 	replicas     *replica.Service
 	router       *router.Router
+	rates        *rates.Service
 	coord        *coordinator.Coordinator
+	autoresize   *autoresize.Service
 	repair       *repair.Service
 	decommission *decommission.Service
 	slot         *decommission.Slot

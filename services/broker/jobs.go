@@ -31,6 +31,7 @@ func (b *Broker) startJobs(ctx context.Context, loops *errgroup.Group) {
 	loops.Go(func() error { return b.cp.Run(ctx) })
 	for _, run := range []func(context.Context){
 		b.router.Run, b.monitorHealth, b.tier.Run, b.transactions.Run, b.keyIndex.Run, b.groups.Run, b.pages.Run,
+		b.autoresize.Run,
 	} {
 		loops.Go(func() error { run(ctx); return nil })
 	}
@@ -39,6 +40,7 @@ func (b *Broker) startJobs(ctx context.Context, loops *errgroup.Group) {
 		loops.Go(func() error { jobs.Run(ctx, name, loop); return nil })
 	}
 	loops.Go(func() error { return jobs.RunUntilError(ctx, "broker-registration", b.refreshLoop) })
+	start("traffic-reports", b.rates.Run)
 	start("recovery-check", b.watchRecoveries)
 	start("decommission", b.decommission.Run)
 	start("slot-takeover", b.slot.Run)

@@ -9,6 +9,7 @@ import (
 
 	native "github.com/malachilog/malachi/services/admin"
 	"github.com/malachilog/malachi/services/broker/connlimit"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/kafka"
 	"github.com/malachilog/malachi/services/kafka/admin"
 	"github.com/malachilog/malachi/services/kafka/groups"
@@ -49,12 +50,12 @@ func (b *Broker) wireKafka(appender *produce.Service, adminAPI *native.Service) 
 
 // viewKafka lets the native API show what Kafka clients see. The listener is wired after that API.
 func (b *Broker) viewKafka() native.Kafka {
-	findLeader := func(topic storage.TopicUID, partition int32) (storage.BrokerID, string) {
+	findLeader := func(t *metadata.Topic, partition int32) (storage.BrokerID, string) {
 		if b.net.kafka == nil {
 			return 0, ""
 		}
 		nodes := b.backEdges.kafka.Get().Nodes()
-		leader := nodes.Leader(topic, partition)
+		leader := nodes.Leader(t, partition)
 		node, found := nodes.Find(leader)
 		if !found {
 			return 0, ""

@@ -282,6 +282,7 @@ func (n *network) servePeerServices(b *Broker) {
 		intrav1connect.RegisterHealthServiceHandler(s, b.health)
 		intrav1connect.RegisterAccessPeerServiceHandler(s, b.users)
 		intrav1connect.RegisterStatsServiceHandler(s, b.stats)
+		intrav1connect.RegisterTrafficServiceHandler(s, b.rates)
 		intrav1connect.RegisterKeyIndexServiceHandler(s, b.keyIndex)
 		intrav1connect.RegisterCompactionServiceHandler(s, b.tier.Compact)
 		intrav1connect.RegisterDiagnosisServiceHandler(s, b.examiner)

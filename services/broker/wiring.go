@@ -19,6 +19,8 @@ import (
 	"github.com/malachilog/malachi/services/schemas/outsideregistry"
 	"github.com/malachilog/malachi/services/schemas/rest"
 	"github.com/malachilog/malachi/services/segments/coordinator"
+	"github.com/malachilog/malachi/services/segments/coordinator/autoresize"
+	"github.com/malachilog/malachi/services/segments/coordinator/rates"
 	"github.com/malachilog/malachi/services/segments/repair"
 	"github.com/malachilog/malachi/services/segments/repair/healing"
 	"github.com/malachilog/malachi/services/segments/repair/pacing"
@@ -64,6 +66,9 @@ func (b *Broker) wireDataPath(zoneMap *zones.Map) {
 	healer := b.newHealer()
 	b.backEdges.healer.Bind(healer)
 
+	b.rates = rates.New(rates.Config{Self: b.self, SplitAfter: b.cfg.SplitAfter}, rates.Deps{
+		Traffic: b.replicas.Traffic, Shards: b.cp, Peers: b.net.peers, Logger: b.log,
+	})
 	b.coord = b.newCoordinator()
 	b.backEdges.coordinator.Bind(b.coord)
 
@@ -119,10 +124,11 @@ func (b *Broker) newHealer() *healing.Healer {
 
 func (b *Broker) newCoordinator() *coordinator.Coordinator {
 	return coordinator.New(coordinator.Config{
-		Self: b.self, Boot: b.boot, EagerHeads: b.cfg.EagerHeads, SplitAfter: b.cfg.SplitAfter,
+		Self: b.self, Boot: b.boot, EagerHeads: b.cfg.EagerHeads,
 	}, coordinator.Deps{
 		ControlPlane:       b.cp,
 		Brokers:            b.history.Brokers,
+		Rates:              b.rates.Snapshot,
 		Peers:              b.net.peers,
 		Local:              b.replicas,
 		Store:              b.store,
@@ -225,6 +231,10 @@ func (b *Broker) wireAPI(zoneMap *zones.Map) rpc.Services {
 		Records: b.cp, Fetch: pages, Logger: b.log,
 		Level: func() storage.Level { return b.cp.CachedState().Level },
 		Await: b.backEdges.awaitTransactions,
+	})
+	b.autoresize = autoresize.New(autoresize.Config{Self: b.self, SplitAfter: b.cfg.SplitAfter}, autoresize.Deps{
+		ControlPlane: b.cp, Rates: b.rates, CountBacklogs: b.groups.CountBacklogs,
+		Replace: b.coord.ReplaceAutomatically, Logger: b.log,
 	})
 	b.decommission = decommission.New(decommission.Deps{
 		Self: b.self, ControlPlane: b.cp, Brokers: b.listBrokersWithSpace, Forget: b.members.Forget, Logger: b.log,

@@ -7,6 +7,7 @@ import (
 	"io"
 	"time"
 
+	"github.com/malachilog/malachi/internal/core/demand"
 	"github.com/malachilog/malachi/internal/core/partition"
 	"github.com/malachilog/malachi/internal/core/placement"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -195,6 +196,12 @@ func (c Topics) AddMisfits(ctx context.Context, t *metadata.Topic, m partition.M
 	cmd := &metadata.AddMisfits{Name: t.Name, UID: t.UID, Partitions: t.Partitions.Count, Misfits: m}
 	_, err := c.changeTopic(ctx, t.Name, cmd)
 	return err
+}
+
+// SetMinRanges stops the automatic merges of t at n ranges. Errors: *LevelError, and those of
+// UpdateTopic.
+func (c Topics) SetMinRanges(ctx context.Context, t *metadata.Topic, n int) (*metadata.Topic, error) {
+	return c.changeTopic(ctx, t.Name, &metadata.SetMinRanges{Name: t.Name, UID: t.UID, Ranges: n})
 }
 
 // listActiveBrokers returns the brokers that are expected to lead partitions.
@@ -424,7 +431,8 @@ func (c Topics) ReplaceRanges(ctx context.Context, cmd metadata.ReplaceRanges) (
 	if cmd.Partitions != nil && c.hasChoices() {
 		cmd.Time = c.core.now()
 	}
-	change := quota.Change{Topic: cmd.TopicName}
+	isForConsumers := cmd.Decision != nil && cmd.Decision.Cause == demand.CauseConsumers
+	change := quota.Change{Topic: cmd.TopicName, StopsAtHalf: isForConsumers}
 	if !cmd.Converts() {
 		change.Replaced = cmd.Ranges
 	}

@@ -336,7 +336,7 @@ func (f *fetchCall) redirect(r *read) bool {
 		return false
 	}
 	s, t := f.server, r.topic.Topic
-	near, found := f.Nodes().findNear(s.cfg.Self, f.zone, t.UID, r.number,
+	near, found := f.Nodes().findNear(s.cfg.Self, f.zone, t, r.number,
 		CountReplicas(s.deps.ControlPlane.CachedState(), t))
 	if found {
 		r.response.PreferredReadReplica, r.next = near, r.offset

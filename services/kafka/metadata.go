@@ -168,7 +168,7 @@ func (c *Call) addTopic(res *kmsg.MetadataResponse, nodes *Nodes, t *metadata.To
 	}
 	nodes, out.Partitions = s.viewForTopic(nodes, t.Name), make([]kmsg.MetadataResponseTopicPartition, count)
 	for i := range count {
-		replicas, online := nodes.ListReplicas(t.UID, i, factor)
+		replicas, online := nodes.ListReplicas(t, i, factor)
 		out.Partitions[i] = kmsg.MetadataResponseTopicPartition{
 			Partition: i, Leader: replicas[0], LeaderEpoch: -1, Replicas: replicas, ISR: replicas[:online],
 			OfflineReplicas: replicas[online:],

@@ -25,7 +25,7 @@ func (c *Call) checkLeader(t *metadata.Topic, number int32) error {
 	}
 	s := c.conn.server
 	isForwarded := open.Primary() != s.cfg.Self &&
-		s.viewForTopic(c.Nodes(), t.Name).Leader(t.UID, number) != s.cfg.Self
+		s.viewForTopic(c.Nodes(), t.Name).Leader(t, number) != s.cfg.Self
 	if c.conn.moves.IsDue(pipeline.Partition{Topic: t.UID, Number: number}, isForwarded, time.Now()) {
 		return errMoved
 	}

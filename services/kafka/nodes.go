@@ -166,10 +166,16 @@ func (n *Nodes) Find(id storage.BrokerID) (kmsg.MetadataResponseBroker, bool) {
 	return kmsg.MetadataResponseBroker{}, false
 }
 
-// Leader returns the broker that clients should use for a partition, by rendezvous hashing. It is
-// usually the primary, but does not follow it: each change can reorder the requests in flight.
-func (n *Nodes) Leader(topic storage.TopicUID, partition int32) storage.BrokerID {
-	return placement.ChooseFirst(placement.KeyOfPartition(topic, partition), n.leaders)
+// Leader returns the broker that clients should use for a partition. It is usually the primary, but
+// does not follow a failover, because each change can reorder the requests in flight.
+func (n *Nodes) Leader(t *metadata.Topic, partition int32) storage.BrokerID {
+	return t.ChooseLeader(partition, n.leaders)
+}
+
+// Coordinator returns the broker that clients should use for the group or the transactional ID that
+// has a key, by rendezvous hashing.
+func (n *Nodes) Coordinator(key storage.TopicUID) storage.BrokerID {
+	return placement.ChooseFirst(placement.KeyOfPartition(key, 0), n.leaders)
 }
 
 // CountReplicas returns the replication factor that clients see: that of the topic's policy, or a
@@ -183,8 +189,8 @@ func CountReplicas(state *root.State, t *metadata.Topic) int {
 // ListReplicas returns the node IDs of up to factor brokers for a partition: its leader, then
 // online ones in other zones if possible, then offline ones. Any broker serves any partition, so
 // they need not hold its segments, and the list stays the same when those move.
-func (n *Nodes) ListReplicas(topic storage.TopicUID, partition int32, factor int) (ids []int32, online int) {
-	for i, replica := range n.chooseReplicas(topic, partition, factor) {
+func (n *Nodes) ListReplicas(t *metadata.Topic, partition int32, factor int) (ids []int32, online int) {
+	for i, replica := range n.chooseReplicas(t, partition, factor) {
 		ids = append(ids, replica.id.NodeID())
 		if i == 0 || replica.rank != rankOffline {
 			online++
@@ -193,9 +199,10 @@ func (n *Nodes) ListReplicas(topic storage.TopicUID, partition int32, factor int
 	return ids, online
 }
 
-func (n *Nodes) chooseReplicas(topic storage.TopicUID, partition int32, factor int) []node {
-	key, chosen := placement.KeyOfPartition(topic, partition), make([]node, 0, factor)
-	for best := n.leaders; len(chosen) == 0 || (len(chosen) < factor && len(best) > 0); best = n.listBest(chosen) {
+func (n *Nodes) chooseReplicas(t *metadata.Topic, partition int32, factor int) []node {
+	key, chosen := placement.KeyOfPartition(t.UID, partition), make([]node, 0, factor)
+	leader := []storage.BrokerID{n.Leader(t, partition)}
+	for best := leader; len(chosen) == 0 || (len(chosen) < factor && len(best) > 0); best = n.listBest(chosen) {
 		next := node{id: placement.ChooseFirst(key, best)}
 		if i := slices.IndexFunc(n.all, func(b node) bool { return b.id == next.id }); i >= 0 {
 			next = n.all[i]
@@ -227,7 +234,7 @@ func (n *Nodes) listBest(chosen []node) (best []storage.BrokerID) {
 // findNear returns a replica that a consumer in a zone should read a partition from, instead of the
 // broker self. Java follows only to a broker that Metadata lists as a replica.
 func (n *Nodes) findNear(
-	self storage.BrokerID, zone string, t storage.TopicUID, partition int32, factor int,
+	self storage.BrokerID, zone string, t *metadata.Topic, partition int32, factor int,
 ) (int32, bool) {
 	if slices.Contains(n.all, node{self, zone, rankServing}) {
 		return 0, false

@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"github.com/malachilog/malachi/internal/core/placement"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/storage"
 )
@@ -105,12 +106,12 @@ func TestReplicasSpanTheZonesAndStayListedInAnOutage(t *testing.T) {
 		}
 		for partition := range int32(20) {
 			n, zones := s.Nodes(), map[string]bool{}
-			for _, replica := range n.chooseReplicas(storage.TopicUID{}, partition, 3) {
+			for _, replica := range n.chooseReplicas(&metadata.Topic{}, partition, 3) {
 				zones[replica.zone] = true
 			}
-			ids, online := n.ListReplicas(storage.TopicUID{}, partition, 3)
+			ids, online := n.ListReplicas(&metadata.Topic{}, partition, 3)
 			if len(ids) != 3 || online != c.online || len(zones) != c.zones ||
-				ids[0] != n.Leader(storage.TopicUID{}, partition).NodeID() {
+				ids[0] != n.Leader(&metadata.Topic{}, partition).NodeID() {
 				t.Errorf("%s: partition %d has %v in %v, of which %d are online", name, partition, ids, zones, online)
 			}
 		}

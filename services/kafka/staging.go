@@ -145,7 +145,7 @@ func (s *Server) isNearStaging(number int32) bool {
 	if open := t.RangeAt(partition.PositionOf(number)).Open; open != nil {
 		return open.Primary() == s.cfg.Self
 	}
-	return s.Nodes().Leader(t.UID, number) == s.cfg.Self
+	return s.Nodes().Leader(t, number) == s.cfg.Self
 }
 
 // stageInto lets the connection's next request overlap this one if it stages all its sent batches.

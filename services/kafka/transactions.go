@@ -79,7 +79,7 @@ func (c *Call) LocateTransaction(ctx context.Context, id string) (storage.Broker
 func (c *Call) findCoordinator(id string) storage.BrokerID {
 	var key storage.TopicUID
 	binary.BigEndian.PutUint64(key[:], metadata.HashName(id))
-	return c.conn.server.viewForTopic(c.Nodes(), transaction.StagingTopic).Leader(key, 0)
+	return c.conn.server.viewForTopic(c.Nodes(), transaction.StagingTopic).Coordinator(key)
 }
 
 // ensureStaging refuses transactions below their feature level. It returns an authorization error,

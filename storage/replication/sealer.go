@@ -28,6 +28,7 @@ const (
 	ReasonFlush           Reason = "flush"            // a tiering flush
 	ReasonSplit           Reason = "split"            // the range is splitting
 	ReasonMerge           Reason = "merge"            // the range is merging with its sibling
+	ReasonBalance         Reason = "balance"          // the range moves away from an overloaded broker
 )
 
 // Planned reports whether the seal proceeds even if the primary is still serving.

@@ -109,6 +109,7 @@ func TestPolicySettingsUpdateInPlace(t *testing.T) {
 		"local_retention_max_age": {"1d", "off"}, "local_retention_max_bytes": {"2 GiB", "1000 MB"},
 		"split_bytes_per_second": {"off", "1MiB"}, "split_records_per_second": {"1000", "off"},
 		"max_ranges": {"16", "1"}, "group_max_idle": {"7d", "off"}, "key_index": {"true", "false"},
+		"split_for_consumers": {"false", "true"}, "merge_after": {"off", "12h"},
 		"compaction": {"false", "false"}, "tombstone_retention": {"7 days", "off"},
 		"validate_keys": {"true", "false"}, "validate_values": {"false", "true"},
 		"record_max_bytes": {"7MiB", "8 MB"},

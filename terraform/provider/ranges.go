@@ -94,7 +94,7 @@ func (t *topic) growTopic(ctx context.Context, found *v1.DescribeTopicResponse, 
 		before := found.GetTopic()
 		missing := n - int(before.GetActiveRanges())
 		if missing <= 0 {
-			return nil
+			return t.keepRanges(ctx, before, n)
 		}
 		var splits errgroup.Group
 		splits.SetLimit(splitConcurrency)
@@ -120,6 +120,20 @@ func (t *topic) growTopic(ctx context.Context, found *v1.DescribeTopicResponse, 
 				fmt.Errorf("topic %s stays at %d of %d ranges: apply again", before.GetName(), has, n))
 		}
 	}
+}
+
+// keepRanges stops automatic merges at n ranges. Only a topic that was split automatically can
+// merge below its present number, and only brokers that report such a split accept the request.
+func (t *topic) keepRanges(ctx context.Context, found *v1.Topic, n int) error {
+	if found.GetLastAutomaticResize() == nil {
+		return nil
+	}
+	call := &v1.UpdateTopicRequest{Name: found.GetName(), Uid: found.GetUid(), MinRanges: new(int32(n))}
+	_, err := callWithRetry(ctx, t.cluster, callTimeout, "update topic",
+		func(ctx context.Context) (*v1.UpdateTopicResponse, error) {
+			return t.cluster.Admin().UpdateTopic(ctx, call)
+		})
+	return err
 }
 
 // widestRanges returns the active ranges with the largest share of the keyspace.

@@ -86,6 +86,8 @@ export const sections: Record<string, Setting[]> = {
     setting(field.splitBytesPerSecond, orOff(size), "Split a range that sustains this many bytes per second"),
     setting(field.splitRecordsPerSecond, orOff(rate), "Split a range that sustains this many records per second"),
     setting(field.maxRanges, count, "Stop automatic splits at this many ranges"),
+    setting(field.splitForConsumers, toggle, "Split ranges for a group that falls behind with idle members"),
+    setting(field.mergeAfter, orOff(duration), "Merge automatically split ranges that are quiet for this long"),
   ],
 };
 

@@ -151,6 +151,7 @@ function Details({ described: { topic, ranges } }: { described: DescribeTopicRes
   const caller = useCaller({ topic: topic?.name });
   const stats = useStatsOf(topic?.name ?? "");
   if (!topic) return null;
+  const resize = topic.lastAutomaticResize;
   return (
     <>
       <HoldNotice topic={topic} />
@@ -166,6 +167,12 @@ function Details({ described: { topic, ranges } }: { described: DescribeTopicRes
       </Card>
       {caller.can("INSPECT_TOPIC") && <Compaction topic={topic.name} />}
       <Card title="Ranges">
+        {resize?.time && (
+          <p>
+            Last automatic resize: {resize.rangesBefore} to {resize.rangesAfter} ranges at {formatTime(resize.time)},
+            because {visible(resize.reason)}.
+          </p>
+        )}
         <Table
           name="ranges"
           rows={ranges}

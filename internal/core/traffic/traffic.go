@@ -1,93 +1,56 @@
-// Package traffic measures how the writes to a range divide between its halves.
+// Package traffic measures the writes to ranges. A primary counts them with a Meter, and a
+// coordinator turns the counts of all primaries into rates with a Table. It is pure.
 package traffic
 
-import (
-	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/batch"
+// A sample divides a range's slice into Parts equal parts, which is enough for Levels splits.
+const (
+	Levels = 4
+	Parts  = 1 << Levels
 )
 
-// Volume is what was written to a range in some period, for the lower and upper half of its
-// slice.
-type Volume struct {
-	Bytes, Records [2]uint64
+// Volume is an amount of writes.
+type Volume struct{ Bytes, Records uint64 }
+
+// Plus returns the sum of v and o.
+func (v Volume) Plus(o Volume) Volume { return Volume{v.Bytes + o.Bytes, v.Records + o.Records} }
+
+// Rate is an amount of writes per second.
+type Rate struct{ Bytes, Records float64 }
+
+// Plus returns the sum of r and o.
+func (r Rate) Plus(o Rate) Rate { return Rate{r.Bytes + o.Bytes, r.Records + o.Records} }
+
+// Times returns r multiplied by a factor.
+func (r Rate) Times(factor float64) Rate { return Rate{r.Bytes * factor, r.Records * factor} }
+
+// Exceeds reports whether r has more bytes or more records than limit.
+func (r Rate) Exceeds(limit Rate) bool { return r.Bytes > limit.Bytes || r.Records > limit.Records }
+
+// Keys says how writes divide among the parts of a slice, in keyspace order. It is read-only.
+type Keys [Parts]Volume
+
+// Counts is what was written to a range in some period.
+type Counts struct {
+	Volume
+	// Keys is nil unless the range was sampled. It can cover less than the whole Volume.
+	Keys *Keys
 }
 
-// Plus returns the sum of t and o.
-func (t Volume) Plus(o Volume) Volume {
-	for half := range t.Bytes {
-		t.Bytes[half] += o.Bytes[half]
-		t.Records[half] += o.Records[half]
-	}
-	return t
+// Plus returns the sum of c and o.
+func (c Counts) Plus(o Counts) Counts {
+	return Counts{Volume: c.Volume.Plus(o.Volume), Keys: addKeys(c.Keys, o.Keys)}
 }
 
-// Meter counts a primary's traffic per half from the batch headers. A batch that spans both halves
-// would have to be decoded, so for a busy range one such batch per period is kept as a sample for
-// all.
-type Meter struct {
-	// WantsSample keeps the next batch that spans both halves.
-	WantsSample bool
-
-	upper  storage.Position // where the upper half begins
-	halves Volume
-	both   Volume // index 0 counts the batches that span both halves
-	sample []byte // one of those batches; immutable
-}
-
-// NewMeter returns a meter for the range with this slice.
-func NewMeter(s storage.Slice) Meter { return Meter{upper: s.First() + (s.Last()-s.First())/2 + 1} }
-
-// CountBatch counts an appended batch, and may keep it as the sample.
-func (m *Meter) CountBatch(h *batch.Header, b []byte) {
-	to, half := &m.halves, 0
+func addKeys(a, b *Keys) *Keys {
 	switch {
-	case h.Lowest >= m.upper:
-		half = 1
-	case h.Highest >= m.upper:
-		to = &m.both
-		if m.WantsSample {
-			m.sample, m.WantsSample = b, false
-		}
+	case a == nil:
+		return b
+	case b == nil:
+		return a
 	}
-	to.Bytes[half] += uint64(len(b))
-	to.Records[half] += uint64(h.Stored())
-}
-
-// TakeCounts returns and resets the counters. wanted requests a sample in the next period.
-func (m *Meter) TakeCounts(wanted bool) Meter {
-	out := *m
-	*m = Meter{upper: m.upper, WantsSample: wanted}
-	return out
-}
-
-// Estimate divides the spanning batches between the halves according to the sample, or
-// evenly without one.
-func (m *Meter) Estimate() Volume {
-	if m.both.Records[0] == 0 {
-		return m.halves
+	var sum Keys
+	for i := range sum {
+		sum[i] = a[i].Plus(b[i])
 	}
-	shares := Volume{Bytes: [2]uint64{1, 1}, Records: [2]uint64{1, 1}}
-	var d batch.Decoder
-	if h, err := d.Open(m.sample); err == nil {
-		shares = Volume{}
-		var r batch.Record
-		for d.Next(&r) {
-			half, at := 0, h.KeylessPosition()
-			if r.Key != nil {
-				at = storage.PositionOfKey(r.Key)
-			}
-			if at >= m.upper {
-				half = 1
-			}
-			shares.Bytes[half] += uint64(r.Bytes()) + 1 // an empty record also takes space
-			shares.Records[half]++
-		}
-	}
-	share := func(n uint64, shares [2]uint64) [2]uint64 {
-		low := uint64(float64(n) * float64(shares[0]) / float64(shares[0]+shares[1]))
-		return [2]uint64{low, n - low}
-	}
-	return m.halves.Plus(Volume{
-		Bytes: share(m.both.Bytes[0], shares.Bytes), Records: share(m.both.Records[0], shares.Records),
-	})
+	return &sum
 }

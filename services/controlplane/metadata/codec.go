@@ -143,6 +143,8 @@ func (d *decoder) decodeBody(p *intrav1.MetadataCommand, st *state) Command {
 		return d.decodePurgeTopic(b.PurgeTopic)
 	case *intrav1.MetadataCommand_AddMisfits:
 		return d.decodeAddMisfits(b.AddMisfits)
+	case *intrav1.MetadataCommand_SetMinRanges:
+		return d.decodeSetMinRanges(b.SetMinRanges)
 	}
 	return nil
 }

@@ -222,6 +222,8 @@ func goldenLogs() map[string][]Command {
 		"level22-drain":        goldenDrainCommands(),
 		"level22-grace":        goldenGraceCommands(),
 		"level22-misfits":      goldenMisfitCommands(),
+		"level23-balance":      goldenBalanceCommands(),
+		"level23-demand":       goldenDemandCommands(),
 	}
 }
 

@@ -32,6 +32,7 @@ func (t *Topic) requiredLevel() storage.Level {
 		levelIf(t.Compaction.NeedsLevelMarkers(), storage.LevelExpiringMarkers),
 		levelIf(t.Compaction.NeedsLevelRequests(), storage.LevelErasureRequests),
 		levelIf(t.Partitions.Misfits != 0, storage.LevelMisfits),
+		levelIf(t.MinRanges > 0 || t.LastDecision != nil, storage.LevelDemand),
 	)
 }
 

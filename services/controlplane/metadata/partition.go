@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"github.com/malachilog/malachi/internal/core/partition"
+	"github.com/malachilog/malachi/internal/core/placement"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/policy/topicconfig"
 )
@@ -31,6 +32,15 @@ func (r *Range) KeySlice() storage.Slice {
 // IsPinned reports whether the active ranges are pinned: the topic is partitioned, or has not
 // finished becoming elastic.
 func (t *Topic) IsPinned() bool { return len(t.owners) > 0 && t.owners[0].Partition.Pinned }
+
+// ChooseLeader returns which of the brokers that can lead is the leader of a partition: the one
+// that balancing has recorded, or else the one that the hash gives.
+func (t *Topic) ChooseLeader(number int32, leaders []storage.BrokerID) storage.BrokerID {
+	if r := t.RangeAt(partition.PositionOf(number)); r != nil && r.Leader != 0 && slices.Contains(leaders, r.Leader) {
+		return r.Leader
+	}
+	return placement.ChooseFirst(placement.KeyOfPartition(t.UID, number), leaders)
+}
 
 // PartitionOf returns the Kafka partition that has the records of a range, or nil if the topic is
 // elastic.

@@ -91,6 +91,10 @@ func (b *Rebuild) Put(t *Topic) {
 		if slices.ContainsFunc(r.Sealed, func(s *Segment) bool { return s.State == SegmentFolded }) {
 			b.st.level = max(b.st.level, storage.LevelFolding)
 		}
+		isEarlyRoll := func(s *Segment) bool { return s.SealReason == SealBalance }
+		if r.Leader != 0 || slices.ContainsFunc(r.Sealed, isEarlyRoll) {
+			b.st.level = max(b.st.level, storage.LevelBalance)
+		}
 		if slices.ContainsFunc(r.Sealed, (*Segment).hasReplacedBytes) {
 			b.st.level = max(b.st.level, storage.LevelReplacedBytes)
 		}

@@ -4,6 +4,7 @@ import (
 	"slices"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/internal/core/demand"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -25,6 +26,9 @@ type ReplaceRanges struct {
 	UnlessUpdatedAfter uint64
 	// Time accompanies Partitions from storage.LevelPartitionerChoice on.
 	Time storage.Time
+	// Decision is set if the change is automatic. An automatic merge is refused unless it undoes an
+	// automatic split and keeps the topic's MinRanges.
+	Decision *demand.Decision
 }
 
 // IsOvertaken reports whether t violates UnlessUpdatedAfter. That is final, because a topic always
@@ -40,6 +44,7 @@ func (c *ReplaceRanges) requiredLevel() storage.Level {
 		levelIf(c.needsPartitionLevel(), storage.LevelPartitions),
 		levelIf(c.Time != 0, storage.LevelPartitionerChoice),
 		levelIf(c.UnlessUpdatedAfter != 0, storage.LevelLayoutFence),
+		levelIf(c.Decision != nil, storage.LevelDemand),
 	)
 }
 
@@ -55,6 +60,7 @@ func (c *ReplaceRanges) encodeTo(p *intrav1.MetadataCommand) {
 		Partitions:         c.Partitions,
 		UnlessUpdatedAfter: c.UnlessUpdatedAfter,
 		Time:               int64(c.Time),
+		Decision:           decisionToProto(c.Decision),
 	}
 	for _, id := range c.Ranges {
 		body.Ranges = append(body.Ranges, rangeKey(id))
@@ -69,6 +75,7 @@ func (d *decoder) decodeReplaceRanges(p *intrav1.ReplaceRanges) *ReplaceRanges {
 	c := &ReplaceRanges{
 		TopicName: p.TopicName, Topic: storage.TopicUID(d.id(p.TopicUid)), AtMost: p.AtMost, Partitions: p.Partitions,
 		UnlessUpdatedAfter: p.UnlessUpdatedAfter, Time: storage.Time(p.Time),
+		Decision: decisionFromProto(p.Decision),
 	}
 	for _, id := range p.Ranges {
 		c.Ranges = append(c.Ranges, d.rangeID(id))
@@ -117,6 +124,8 @@ func (c *ReplaceRanges) apply(s *state) Result {
 		return no(OutcomeConflict, "the topic was updated meanwhile: retry")
 	case t.checkPartitioning(c) != "":
 		return no(OutcomeInvalid, t.checkPartitioning(c))
+	case c.Decision != nil && len(old) == 2 && !t.mayMergeAutomatically(old[0], old[1]):
+		return no(OutcomeInvalid, "these ranges were asked for, and do not merge automatically")
 	case activeAfter > rules.maxActiveRanges:
 		return no(OutcomeLimit, "the topic has reached the limit of active ranges: malachi topic update "+t.Name+
 			" --ranges 1024 merges some")
@@ -154,12 +163,18 @@ func (c *ReplaceRanges) apply(s *state) Result {
 		id := storage.RangeID{Topic: t.UID, Timeline: old[0].ID.Timeline, Seq: seq + 1 + uint32(k)}
 		at, _ := next.rangeIndex(id)
 		added[k] = &Range{ID: id, Slice: slice, State: RangeActive, Parents: parents}
+		added[k].AutomaticSplits = c.countAutomaticSplits(old)
 		next.ranges = slices.Insert(next.ranges, at, added[k])
 	}
 	if !next.placeSuccessors(c, added) {
 		return no(OutcomeLimit, "the topic has no Kafka offsets left: move its records with malachi copy")
 	}
 	next.owners = ownersOf(next.ranges)
+	if c.Decision != nil {
+		decision := *c.Decision
+		decision.RangesAfter = activeAfter
+		next.LastDecision = &decision
+	}
 	s.put(&next)
 	return topicResult(&next, false)
 }

@@ -40,7 +40,7 @@ type rules struct {
 // byLevel holds the rules of each feature level. Released levels must never change. The package's
 // constants match the newest level.
 var byLevel = RulesByLevel(map[storage.Level]rules{
-	1: levelOne(), 2: levelTwo(), 3: levelThree(), 14: levelFourteen(), 15: levelFifteen(),
+	1: levelOne(), 2: levelTwo(), 3: levelThree(), 14: levelFourteen(), 15: levelFifteen(), 23: levelTwentyThree(),
 })
 
 // RulesByLevel returns the rules of every feature level, with the first at index 0. A level that is
@@ -100,6 +100,12 @@ func levelFourteen() rules {
 func levelFifteen() rules {
 	r := levelFourteen()
 	r.maxKafkaBytes = 128 << 20
+	return r
+}
+
+func levelTwentyThree() rules {
+	r := levelFifteen()
+	r.lastSealReason = SealBalance
 	return r
 }
 

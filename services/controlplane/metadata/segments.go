@@ -45,9 +45,13 @@ type OpenSegment struct {
 	PrimaryBoot       storage.Boot
 	Header            []byte
 	Time              storage.Time
+	// Leader replaces Range.Leader, so that a partition's leader moves together with its primary.
+	Leader storage.BrokerID
 }
 
-func (*OpenSegment) requiredLevel() storage.Level { return storage.FirstLevel }
+func (c *OpenSegment) requiredLevel() storage.Level {
+	return levelIf(c.Leader != 0, storage.LevelBalance)
+}
 
 func (c *OpenSegment) routingName() (string, bool) { return c.TopicName, true }
 
@@ -69,6 +73,7 @@ func (c *OpenSegment) toProto() *intrav1.OpenSegment {
 		PrimaryBoot:       uint64(c.PrimaryBoot),
 		Header:            c.Header,
 		Time:              int64(c.Time),
+		Leader:            uint64(c.Leader),
 	}
 }
 
@@ -86,6 +91,7 @@ func (d *decoder) decodeOpenSegment(p *intrav1.OpenSegment) *OpenSegment {
 		PrimaryBoot:       storage.Boot(p.PrimaryBoot),
 		Header:            p.Header,
 		Time:              storage.Time(p.Time),
+		Leader:            storage.BrokerID(p.Leader),
 	}
 }
 
@@ -136,6 +142,7 @@ func (s *state) withOpenSegment(t *Topic, r *Range, c *OpenSegment) (*Range, Res
 	}
 	next := *r
 	next.NextSegment++
+	next.Leader = c.Leader
 	next.Open = Segment{ID: storage.SegmentID{Range: r.ID, Seq: c.Seq}, State: SegmentOpen, Base: c.Base,
 		Replicas: internReplicas(s.interner, c.Replicas), Quorum: uint8(c.Quorum),
 		ReplicationFactor: uint8(c.ReplicationFactor), CreateTime: c.Time,
@@ -210,7 +217,10 @@ type SealSegment struct {
 }
 
 func (c *SealSegment) requiredLevel() storage.Level {
-	return levelIf(c.hasControls(), storage.LevelControlCounts)
+	return max(
+		levelIf(c.hasControls(), storage.LevelControlCounts),
+		levelIf(c.Reason == SealBalance || (c.Next != nil && c.Next.Leader != 0), storage.LevelBalance),
+	)
 }
 
 func (c *SealSegment) hasControls() bool { return c.Controls > 0 }
@@ -294,7 +304,11 @@ func (c *SealSegment) apply(s *state) Result {
 	if seg.State != SegmentOpen {
 		return recordedSeal(t, r, seg, c)
 	}
-	if detail := s.rules().malformedSeal(seg, c); detail != "" {
+	rules := s.rules()
+	if c.Reason == SealBalance { // the vnode may not have adopted the level yet
+		rules = rulesOf(max(s.level, storage.LevelBalance))
+	}
+	if detail := rules.malformedSeal(seg, c); detail != "" {
 		return Result{Outcome: OutcomeInvalid, UID: t.UID, MetaVersion: t.MetaVersion, Detail: detail}
 	}
 	sealed := applySeal(r, seg, c)

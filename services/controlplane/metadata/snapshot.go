@@ -147,7 +147,7 @@ func topicToProto(t *Topic) *intrav1.TopicRecord {
 		DeleteTime: int64(t.DeleteTime), Ranges: uint32(len(t.ranges)), CreatedWith: t.createdWith,
 		RestoreTime: int64(t.RestoreTime), CorrectedUntil: int64(t.CorrectedUntil), Compaction: t.Compaction.ToProto(),
 		Partitions: t.Partitions.ToProto(), DeleteGrace: int64(t.Grace.Period), Purged: t.Grace.Purged,
-		Drain: t.Drain.toProto()}
+		Drain: t.Drain.toProto(), MinRanges: uint32(t.MinRanges), LastDecision: decisionToProto(t.LastDecision)}
 	topicconfig.ToProto(t.Settings, p)
 	if !t.DeleteNonce.IsZero() {
 		p.DeleteNonce = t.DeleteNonce[:]
@@ -164,7 +164,8 @@ func rangeToProto(r *Range) *intrav1.RangeRecord {
 		Start: uint64(r.Start), Trimmed: uint64(r.Trimmed), Times: r.Times.ToProto(),
 		SealedEnd: uint64(r.SealedEnd), Segments: uint32(r.Len()), Restored: r.Restored,
 		NextTimeline: uint64(r.NextTimeline), Keys: keyRunsToProto(r.Keys), Compaction: r.Compaction.ToProto(),
-		Retired: r.Retired.ToProto(), Partition: r.Partition.ToProto(), ExpiredUntil: int64(r.ExpiredUntil)}
+		Retired: r.Retired.ToProto(), Partition: r.Partition.ToProto(), ExpiredUntil: int64(r.ExpiredUntil),
+		AutomaticSplits: uint32(r.AutomaticSplits), Leader: uint64(r.Leader)}
 	for _, pa := range r.Parents {
 		p.Parents = append(p.Parents, &intrav1.RangeParent{Range: rangeKey(pa.Range), SlicePrefix: pa.Slice.Prefix,
 			SliceDepth: uint32(pa.Slice.Depth), End: uint64(pa.End)})
@@ -464,6 +465,8 @@ func (d *decoder) decodeTopic(p *intrav1.TopicRecord) *Topic {
 		CorrectedUntil: storage.Time(p.CorrectedUntil),
 		Compaction:     compaction.TopicFromProto(p.Compaction),
 		Partitions:     partition.TopicFromProto(p.Partitions),
+		MinRanges:      int(p.MinRanges),
+		LastDecision:   decisionFromProto(p.LastDecision),
 	}
 	if len(p.DeleteNonce) > 0 {
 		t.DeleteNonce = Nonce(d.id(p.DeleteNonce))
@@ -486,7 +489,8 @@ func (d *decoder) decodeRange(p *intrav1.RangeRecord, topic storage.TopicUID) *R
 		Trimmed:      storage.Offset(p.Trimmed), Restored: p.Restored, Partition: partition.RangeFromProto(p.Partition),
 		NextTimeline: storage.Timeline(p.NextTimeline), Keys: decodeKeyRuns(p.Keys),
 		Times:      timeindex.FromProto(p.Times),
-		Compaction: compaction.RangeFromProto(p.Compaction), Retired: compaction.RetiredFromProto(p.Retired)}
+		Compaction: compaction.RangeFromProto(p.Compaction), Retired: compaction.RetiredFromProto(p.Retired),
+		AutomaticSplits: uint8(min(p.AutomaticSplits, storage.MaxDepth)), Leader: storage.BrokerID(p.Leader)}
 	for _, pa := range p.Parents {
 		r.Parents = append(r.Parents, Parent{Range: d.rangeID(pa.Range), End: storage.End(pa.End),
 			Slice: storage.Slice{Prefix: pa.SlicePrefix, Depth: uint8(min(pa.SliceDepth, 255))}})

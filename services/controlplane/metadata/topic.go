@@ -4,6 +4,7 @@ import (
 	"math"
 	"slices"
 
+	"github.com/malachilog/malachi/internal/core/demand"
 	"github.com/malachilog/malachi/internal/core/partition"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/compaction"
@@ -98,6 +99,7 @@ const (
 	SealFenced           SealReason = 13
 	SealNoQuorum         SealReason = 14
 	SealFlush            SealReason = 15
+	SealBalance          SealReason = 16
 )
 
 // The names match replication.Reason.
@@ -117,6 +119,7 @@ var sealReasons = [...]string{
 	SealFenced:           "fenced",
 	SealNoQuorum:         "no-quorum",
 	SealFlush:            "flush",
+	SealBalance:          "balance",
 }
 
 // String returns the reason's name, or "" for none.
@@ -340,6 +343,9 @@ type Range struct {
 	ExpiredUntil storage.Time
 	// Restored means that a restore sealed the range, and any later records are lost.
 	Restored bool
+	// AutomaticSplits is how many levels of automatic splits lie between the range and the last one
+	// that somebody asked for. Automatic merges can undo that many.
+	AutomaticSplits uint8
 	// NextTimeline is the timeline of a sealing range's successor. Only a cluster
 	// recovery and the promotion of a mirror make sealing ranges.
 	NextTimeline storage.Timeline
@@ -360,6 +366,9 @@ type Range struct {
 	Retired    compaction.Retired
 	// Partition is its place in a Kafka partition.
 	Partition partition.Range
+	// Leader is the broker that Kafka clients get for the partition while it can lead, or 0 for the
+	// one that the hash gives.
+	Leader storage.BrokerID
 }
 
 // Len returns the number of entries, including open and abandoned segments.
@@ -437,6 +446,8 @@ type Topic struct {
 	Drain          Drain
 	Compaction     compaction.Topic
 	Partitions     partition.Topic
+	MinRanges      int              // see SetMinRanges
+	LastDecision   *demand.Decision // the last automatic split or merge, or nil
 	topicconfig.Settings
 
 	createdWith uint64 // hash of the settings at creation

@@ -39,6 +39,9 @@ type Change struct {
 	Replaced []storage.RangeID
 	// Total, if not 0, is the number of ranges that a series of splits leaves the topic with.
 	Total int
+	// StopsAtHalf leaves half of each limit to other changes. It is for splits that any consumer
+	// can cause, which must not keep a user from creating topics.
+	StopsAtHalf bool
 }
 
 // Apply calls apply unless the change would exceed a limit. Errors: *storage.LimitError, and those
@@ -113,6 +116,10 @@ func (c Change) check(st *access.State, u *access.User, topics iter.Seq[*metadat
 				added = 1
 			}
 		}
+	}
+	if c.StopsAtHalf && added > 0 && active+added > int(u.Limits.Ranges)/2 {
+		return fmt.Errorf("the user %s would have more than half of its %d ranges: %w",
+			u.Name, u.Limits.Ranges, storage.ErrTooLarge)
 	}
 	if added == 0 || active+added <= int(u.Limits.Ranges) {
 		return nil

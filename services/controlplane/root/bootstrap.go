@@ -79,6 +79,9 @@ func (c *Found) apply(s *State) (*State, Result) {
 	}
 	empty := *s
 	empty.Level = c.Level
+	if c.Level >= storage.LevelDemand {
+		empty.bootstrapLevel = c.Level
+	}
 	next := empty.withInitialPolicy(c.Brokers)
 	next.Cluster, next.BootstrapNonce = c.Cluster, c.Nonce
 	if c.AccessSecret != (access.Secret{}) {

@@ -55,6 +55,7 @@ func (s *State) PolicyOf(t *metadata.Topic) (Policy, bool) {
 	p.RetentionMaxBytes = off.RetentionMaxBytes
 	p.Tiering, p.Compaction = false, false
 	p.SplitBytesPerSecond, p.SplitRecordsPerSecond = off.SplitBytesPerSecond, off.SplitRecordsPerSecond
+	p.SplitForConsumers, p.MergeAfter = off.SplitForConsumers, off.MergeAfter
 	p.LocalRetentionMaxAge = off.LocalRetentionMaxAge
 	p.LocalRetentionMaxBytes = off.LocalRetentionMaxBytes
 	p.unresolved = true
@@ -167,7 +168,7 @@ func (s *State) policyIndex(name string) (int, bool) {
 func (s *State) withPolicies(all []NamedPolicy, version uint64) *State {
 	next := *s
 	next.Policies, next.PolicyVersion, next.highestFactor = all, version, 0
-	def := s.rules().builtIn
+	def := s.builtIn()
 	if i, ok := next.policyIndex(DefaultPolicy); ok {
 		def = all[i].Settings.applyTo(def)
 	}

@@ -25,7 +25,8 @@ func everySetting() Settings {
 		Tiering: ptr(false), TieringBucket: ptr("s3://b/p"), TieringStorageClass: ptr("STANDARD_IA"),
 		TieringDelay:         ptr(time.Second),
 		LocalRetentionMaxAge: age(0), LocalRetentionMaxBytes: size(0), SplitBytesPerSecond: size(1 << 20),
-		SplitRecordsPerSecond: size(1000), MaxRanges: ptr(8),
+		SplitRecordsPerSecond: size(1000), MaxRanges: ptr(8), SplitForConsumers: new(false),
+		MergeAfter:   age(time.Hour),
 		GroupMaxIdle: age(time.Hour), ValidateKeys: ptr(true), ValidateValues: ptr(true),
 		KeyIndex: new(true), Compaction: new(false), TombstoneRetention: age(time.Hour),
 		RecordMaxBytes: new(uint64(2 << 20)),
@@ -57,7 +58,8 @@ func TestSettingsAreInheritedIndependently(t *testing.T) {
 			values["off"] = p
 			zero := reflect.New(whole.Field(i).Type.Elem())
 			zero.Elem().FieldByName("On").SetBool(true)
-			if f.name != "group_max_idle" && f.name != "tombstone_retention" { // which refuse zero
+			refuseZero := []string{"group_max_idle", "tombstone_retention", "merge_after"}
+			if !slices.Contains(refuseZero, f.name) {
 				values["zero"] = zero
 			}
 		}

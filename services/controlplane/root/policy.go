@@ -74,6 +74,9 @@ type Policy struct {
 	SplitBytesPerSecond   tiering.Limit[uint64]
 	SplitRecordsPerSecond tiering.Limit[uint64]
 	MaxRanges             int
+	// SplitForConsumers and MergeAfter enable the other rules of package demand.
+	SplitForConsumers bool
+	MergeAfter        tiering.Limit[time.Duration]
 
 	// GroupMaxIdle is how long a consumer group without members is kept.
 	GroupMaxIdle tiering.Limit[time.Duration]
@@ -173,6 +176,8 @@ func (r *rules) validatePolicy(p Policy) []string {
 	fault(p.Placement == PlacementHard && p.SpreadBy == "", "placement hard: spread_by names no attribute")
 	fault(r.maxRanges > 0 && (p.MaxRanges < 1 || p.MaxRanges > r.maxRanges), "max_ranges %d: want 1 to %d",
 		p.MaxRanges, r.maxRanges)
+	fault(p.MergeAfter.On && p.MergeAfter.Value < time.Second, "merge_after %v: want 1s or more, or off",
+		p.MergeAfter.Value)
 	fault(p.GroupMaxIdle.On && p.GroupMaxIdle.Value < time.Second, "group_max_idle %v: want 1s or more, or off",
 		p.GroupMaxIdle.Value)
 	return slices.Concat(out, r.validateSegmentLimits(p.SegmentMaxBytes, p.SegmentMaxAge), r.validateTiering(p))

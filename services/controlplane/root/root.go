@@ -124,7 +124,8 @@ type State struct {
 	// bucket.
 	Access access.State
 
-	policyNonces []metadata.Nonce // of the newest changes, oldest first
+	policyNonces   []metadata.Nonce // of the newest changes, oldest first
+	bootstrapLevel storage.Level    // 0 if it was below storage.LevelDemand
 }
 
 // WasRemoved reports whether a broker was permanently removed from the cluster.

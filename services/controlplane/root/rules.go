@@ -37,7 +37,7 @@ type rules struct {
 // byLevel holds the rules of each feature level. Released levels must never change. The package's
 // constants match the newest level.
 var byLevel = metadata.RulesByLevel(map[storage.Level]rules{
-	1: levelOne(), 3: levelThree(), 16: levelSixteen(), 21: levelTwentyOne(),
+	1: levelOne(), 3: levelThree(), 16: levelSixteen(), 21: levelTwentyOne(), 23: levelTwentyThree(),
 })
 
 func levelOne() rules {
@@ -86,6 +86,21 @@ func levelTwentyOne() rules {
 	r := levelSixteen()
 	r.minRecordMaxBytes, r.maxRecordMaxBytes = storage.MaxRecordBytes, storage.MaxLargeRecordBytes
 	return r
+}
+
+func levelTwentyThree() rules {
+	r := levelTwentyOne()
+	r.builtIn.SplitForConsumers, r.builtIn.MergeAfter = true, tiering.Max(24*time.Hour)
+	return r
+}
+
+// builtIn returns what "default" inherits. An upgrade must not start to change the ranges of
+// existing topics, so two of the values are those of the level at which the cluster was created.
+// They are not settings of "default", which Terraform would see as drift and remove.
+func (s *State) builtIn() Policy {
+	p, atBootstrap := s.rules().builtIn, rulesOf(s.bootstrapLevel).builtIn
+	p.SplitForConsumers, p.MergeAfter = atBootstrap.SplitForConsumers, atBootstrap.MergeAfter
+	return p
 }
 
 // rulesOf returns the rules of a feature level, treating 0 as the first.

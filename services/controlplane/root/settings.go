@@ -37,6 +37,8 @@ type Settings struct {
 	SplitBytesPerSecond    *tiering.Limit[uint64]        `name:"split_bytes_per_second" level:"3"`
 	SplitRecordsPerSecond  *tiering.Limit[uint64]        `name:"split_records_per_second" level:"3"`
 	MaxRanges              *int                          `name:"max_ranges" level:"3"`
+	SplitForConsumers      *bool                         `name:"split_for_consumers" level:"23"`
+	MergeAfter             *tiering.Limit[time.Duration] `name:"merge_after" level:"23"`
 	GroupMaxIdle           *tiering.Limit[time.Duration] `name:"group_max_idle" level:"4"`
 	KeyIndex               *bool                         `name:"key_index" level:"10"`
 	Compaction             *bool                         `name:"compaction" level:"12"`

@@ -42,6 +42,7 @@ func (s *Snapshot) Write(w io.Writer) error {
 		p.Vnodes = append(p.Vnodes, r)
 	}
 	p.Access = s.st.Access.Record()
+	p.BootstrapLevel = uint32(s.st.bootstrapLevel)
 	p.LastSplitVnode = s.st.Ring.lastSplit
 	for _, n := range s.st.Ring.canceled {
 		p.CanceledSplits = append(p.CanceledSplits, n[:])
@@ -125,6 +126,7 @@ func readSnapshot(in io.Reader, understood storage.Level) (*State, storage.Level
 		Ring:           Ring{Version: p.RingVersion, lastSplit: p.LastSplitVnode},
 		TieringPaused:  p.TieringPaused,
 		TieringVersion: p.TieringVersion,
+		bootstrapLevel: storage.Level(p.BootstrapLevel),
 	}
 	if len(p.ClusterId) == 16 && len(p.FoundNonce) == 16 {
 		st.Cluster, st.BootstrapNonce = storage.ClusterID(p.ClusterId), metadata.Nonce(p.FoundNonce)

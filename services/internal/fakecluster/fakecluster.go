@@ -71,6 +71,7 @@ type Cluster struct {
 	Doubted      []storage.SegmentID
 	LiveSegments []storage.SegmentID // returned by Live
 	Listed       []storage.SegmentID
+	Traffic      *traffic.Snapshot
 	history      *redundancy.History
 	plane        controlplane.ControlPlane // provides watchers that never fire
 }
@@ -79,7 +80,7 @@ type Cluster struct {
 func New(t testing.TB, ids ...storage.BrokerID) *Cluster {
 	w := &Cluster{
 		T: t, Self: BrokerA, machine: metadata.New(storage.CurrentLevel), Brokers: map[storage.BrokerID]*Broker{},
-		Absent: map[storage.BrokerID]time.Duration{}, changed: make(chan struct{}),
+		Absent: map[storage.BrokerID]time.Duration{}, changed: make(chan struct{}), Traffic: &traffic.Snapshot{},
 		State: &root.State{Cluster: storage.ClusterID{7}, Level: storage.CurrentLevel, Policy: root.Policy{
 			Version: 1, ReplicationFactor: 3, Acks: root.AcksQuorum, MinDomains: 1, Placement: root.PlacementSoft,
 			SegmentMaxBytes: root.DefaultSegmentMaxBytes, SegmentMaxAge: root.DefaultSegmentMaxAge,
@@ -549,8 +550,12 @@ func (w *Cluster) Assemble(_ context.Context, seg *metadata.Segment) (healing.As
 // Serving fakes the replica service method.
 func (w *Cluster) Serving() []replica.Load { return nil }
 
-// Traffic fakes the replica service method.
-func (w *Cluster) Traffic(map[storage.RangeID]bool) map[storage.RangeID]traffic.Volume { return nil }
+// Rates returns Traffic.
+func (w *Cluster) Rates() *traffic.Snapshot {
+	w.Mu.Lock()
+	defer w.Mu.Unlock()
+	return w.Traffic
+}
 
 // Rejoin fakes the replica service method.
 func (w *Cluster) Rejoin(context.Context, storage.SegmentID) error { return nil }

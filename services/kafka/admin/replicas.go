@@ -74,7 +74,7 @@ func (s service) reassignTopic(
 		if p.Replicas == nil {
 			return kerr.NoReassignmentInProgress
 		}
-		listed, _ := nodes.ListReplicas(t.UID, p.Partition, current)
+		listed, _ := nodes.ListReplicas(t, p.Partition, current)
 		slices.Sort(listed)
 		slices.Sort(p.Replicas)
 		factors[len(p.Replicas)], numbers[p.Partition] = true, true
@@ -131,7 +131,7 @@ func (s service) describeLogDirs(
 	for _, t := range topics {
 		out, factor := kmsg.DescribeLogDirsResponseDirTopic{Topic: t.Name}, kafka.CountReplicas(state, t)
 		for number := range int32(t.Partitions.Count) {
-			if listed, _ := nodes.ListReplicas(t.UID, number, factor); !slices.Contains(listed, s.cfg.Self.NodeID()) ||
+			if listed, _ := nodes.ListReplicas(t, number, factor); !slices.Contains(listed, s.cfg.Self.NodeID()) ||
 				(req.Topics != nil && !wanted[t.Name][number]) {
 				continue
 			}

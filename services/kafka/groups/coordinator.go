@@ -41,7 +41,7 @@ func (s *Service) locate(name string) storage.BrokerID {
 	}
 	var key storage.TopicUID
 	binary.BigEndian.PutUint64(key[:], metadata.HashName(name))
-	return nodes.Leader(key, 0)
+	return nodes.Coordinator(key)
 }
 
 // apply runs a step on a group that this broker coordinates, and stores what that changes. caller

@@ -5,7 +5,8 @@
 //   - leaders.go moves the primaries of Kafka partitions back to their leaders.
 //   - handover.go moves the primaries of this broker away before it stops.
 //   - placement.go chooses the replicas of the next segment, and open.go opens it.
-//   - replace.go splits and merges ranges. Every primary requests splits through package autosplit.
+//   - balance.go lets the loads of loads.go change that choice, and rolls segments early for them.
+//   - replace.go splits and merges ranges, on request or as package autoresize decides.
 //   - remove.go deletes the data of deleted topics.
 //   - rpc.go forwards requests to a topic's coordinator.
 //
@@ -36,7 +37,6 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/controlplane/watch"
-	"github.com/malachilog/malachi/services/segments/coordinator/autosplit"
 	"github.com/malachilog/malachi/services/segments/coordinator/sealqueue"
 	"github.com/malachilog/malachi/services/segments/replica"
 	"github.com/malachilog/malachi/services/segments/replica/wire"
@@ -53,9 +53,6 @@ type Config struct {
 	// Workers limits concurrent seals, and separately concurrent opens. Those in progress share
 	// their RPCs and fsyncs. Default 128.
 	Workers int
-	// SplitAfter is how long a range must exceed its policy's rates before it is split
-	// automatically. Default 1 min.
-	SplitAfter time.Duration
 	// EagerHeads opens the first segment of a range when its topic is created, so that the first
 	// produce does not wait for it. False: the first produce opens it.
 	EagerHeads bool
@@ -67,9 +64,6 @@ func (c *Config) setDefaults() {
 	}
 	if c.Workers == 0 {
 		c.Workers = 128
-	}
-	if c.SplitAfter == 0 {
-		c.SplitAfter = time.Minute
 	}
 }
 
@@ -125,7 +119,6 @@ type Replicas interface {
 // Local reports on the segments that this broker is the primary of.
 type Local interface {
 	Serving() []replica.Load
-	Traffic(busy map[storage.RangeID]bool) map[storage.RangeID]traffic.Volume
 	Full() <-chan struct{}
 }
 
@@ -152,6 +145,8 @@ type Deps struct {
 	Replicas func(storage.BrokerID) Replicas
 	// Brokers returns the registered brokers with their current health.
 	Brokers func() []placement.Broker
+	// Rates returns the write rates of all ranges.
+	Rates func() *traffic.Snapshot
 	// Peers connects to the other brokers.
 	Peers *rpc.Peers
 	// BeforeTopicRemoval, if set, is called once a topic is deleted, whatever the state of its
@@ -177,6 +172,7 @@ type Coordinator struct {
 	extends      chan struct{}    // see maxExtends
 	running      chan struct{}    // closed by Run
 	sealLog      sealLog
+	loads        loads
 	sealFailed   atomic.Bool // a background seal has left its segment open since the last full pass
 
 	mu               sync.Mutex
@@ -214,6 +210,7 @@ func New(cfg Config, deps Deps) *Coordinator {
 		opens:           make(chan struct{}, cfg.Workers),
 		extends:         make(chan struct{}, maxExtends),
 		running:         make(chan struct{}),
+		loads:           loads{plans: map[storage.RangeID]plan{}},
 		blocked:         map[storage.RangeID]string{},
 		eagerOpens:      make(chan struct{}, cfg.Workers),
 		busy:            map[string]bool{},
@@ -235,11 +232,7 @@ func (c *Coordinator) Run(ctx context.Context) error {
 	close(c.running)
 	g.Start(ctx, "segment-reconciliation", c.reconcileLoop)
 	g.Start(ctx, "segment-roll", c.rollLoop)
-	g.Start(ctx, "automatic-split", func(ctx context.Context) {
-		autosplit.New(c.cfg.SplitAfter, autosplit.Deps{
-			Traffic: c.deps.Local.Traffic, Rates: c.splitThresholds, Split: c.startAutoSplit, Now: c.deps.Now,
-		}).Run(ctx)
-	})
+	g.Start(ctx, "segment-balance", c.balanceLoop)
 	g.Wait()
 	return nil
 }

@@ -41,6 +41,7 @@ func (w *world) coordinator() *Coordinator {
 func (w *world) deps() Deps {
 	return Deps{
 		ControlPlane: w, Local: w, Store: w, Logger: slog.New(slog.DiscardHandler), Brokers: w.Candidates,
+		Rates: w.Rates,
 		Replicas: func(b storage.BrokerID) Replicas {
 			if f := w.Brokers[b]; f != nil {
 				return f

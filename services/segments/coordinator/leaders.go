@@ -24,7 +24,7 @@ func (c *Coordinator) rollToLeaders(brokers map[storage.BrokerID]placement.Broke
 				continue
 			}
 			for _, r := range t.Owners() {
-				leader := placement.ChooseFirst(placement.KeyOfPartition(t.UID, r.Partition.Number), leaders)
+				leader := t.ChooseLeader(r.Partition.Number, leaders)
 				if !c.shouldRollTo(brokers[leader], r, brokers) {
 					continue
 				}
@@ -38,14 +38,22 @@ func (c *Coordinator) rollToLeaders(brokers map[storage.BrokerID]placement.Broke
 	return rolls > 0
 }
 
-// listSettledLeaders returns the brokers that Kafka clients get as leaders, or nil while any broker
-// is settling, because the leaders or the best replica sets may then change again.
-func (c *Coordinator) listSettledLeaders(brokers map[storage.BrokerID]placement.Broker) (leaders []storage.BrokerID) {
-	st, now := c.deps.ControlPlane.CachedState(), storage.Time(c.deps.Now().UnixNano())
-	for id, b := range brokers {
+// listSettledLeaders is listLeaders, but returns nil while any broker is settling, because the
+// leaders or the best replica sets may then change again.
+func (c *Coordinator) listSettledLeaders(brokers map[storage.BrokerID]placement.Broker) []storage.BrokerID {
+	now := storage.Time(c.deps.Now().UnixNano())
+	for _, b := range brokers {
 		if b.Settling || b.SettledAt > now {
 			return nil
 		}
+	}
+	return c.listLeaders(brokers)
+}
+
+// listLeaders returns the brokers that Kafka clients get as leaders.
+func (c *Coordinator) listLeaders(brokers map[storage.BrokerID]placement.Broker) (leaders []storage.BrokerID) {
+	st := c.deps.ControlPlane.CachedState()
+	for id, b := range brokers {
 		if registered, _ := st.Broker(id); b.CanLead() && registered.Addresses["kafka"] != "" {
 			leaders = append(leaders, id)
 		}

@@ -180,7 +180,7 @@ func (c *Coordinator) findActiveRange(id storage.RangeID) (*metadata.Topic, *met
 func (c *Coordinator) proposeOpen(
 	ctx context.Context, t *metadata.Topic, r *metadata.Range,
 ) (*metadata.Segment, error) {
-	cmd, err := c.buildOpenCommand(t, r, r.SealedEnd, c.chooseCreateTime(t, r, 0))
+	cmd, err := c.buildOpenCommand(t, r, r.SealedEnd, c.chooseCreateTime(t, r, 0), "")
 	if err != nil {
 		c.setBlocked(r.ID, err.Error())
 		return nil, err

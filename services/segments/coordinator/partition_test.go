@@ -4,10 +4,10 @@ import (
 	"testing"
 	"testing/synctest"
 
+	"github.com/malachilog/malachi/internal/core/demand"
 	"github.com/malachilog/malachi/internal/core/partition"
 	"github.com/malachilog/malachi/internal/core/placement"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
-	"github.com/malachilog/malachi/services/segments/coordinator/autosplit"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering"
 )
@@ -24,11 +24,11 @@ func TestOnlyElasticTopicsSplitAutomatically(t *testing.T) {
 			if err := c.Repartition(t.Context(), step.partitions, 0, w.Topic(uid).Owners()[0].ID); err != nil {
 				t.Fatal(err)
 			}
-			watched := c.splitThresholds(uid) != autosplit.Rates{}
-			c.startAutoSplit(w.Topic(uid).Owners()[0].ID) // as a broker with a stale cache would
-			synctest.Wait()
-			if n := len(w.Topic(uid).Owners()); n != step.ranges || watched != (step.partitions == 0) {
-				t.Fatalf("%+v: %d ranges, and watched is %v", step, n, watched)
+			// A broker with a stale cache can decide this for a topic that has become partitioned.
+			decision := demand.Decision{Cause: demand.CauseBytes}
+			_, err := c.ReplaceAutomatically(t.Context(), decision, w.Topic(uid).Owners()[0].ID)
+			if n := len(w.Topic(uid).Owners()); n != step.ranges {
+				t.Fatalf("%+v: got %d ranges, and the error %v", step, n, err)
 			}
 		}
 	})

@@ -6,23 +6,22 @@ import (
 	"maps"
 	"time"
 
+	"github.com/malachilog/malachi/internal/core/balance"
 	"github.com/malachilog/malachi/internal/core/placement"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/replication"
 	"github.com/malachilog/malachi/storage/segment"
 )
 
-// chooseNextReplicas returns the policy and replica set for the next segment of a range. Errors:
+// chooseNextReplicas returns the policy of a range's next segment, and its placeSegment. Errors:
 // *placement.Shortage (a storage.ErrUnavailable), and those of NextPolicy.
 func (c *Coordinator) chooseNextReplicas(r *metadata.Range) (policy root.Policy, set []storage.BrokerID, err error) {
 	if policy, err = c.NextPolicy(r); err != nil {
 		return policy, nil, err
 	}
-	id := storage.SegmentID{Range: r.ID, Seq: r.NextSegment}
-	if set, err = c.placeSegment(id, policy); err != nil {
-		err = fmt.Errorf("place %s: %w", id, err)
-	}
+	set, err = c.placeSegment(storage.SegmentID{Range: r.ID, Seq: r.NextSegment}, policy)
 	return policy, set, err
 }
 
@@ -73,25 +72,35 @@ func findLastSegment(t *metadata.Topic, r *metadata.Range) *metadata.Segment {
 	return nil
 }
 
+// placeSegment returns the replica set of a segment without regard to loads. The set that the
+// segment gets is at least as healthy and as redundant.
 func (c *Coordinator) placeSegment(id storage.SegmentID, policy root.Policy) ([]storage.BrokerID, error) {
-	rules := policy.PlacementRules()
-	rules.Avoid = c.listAvoided(id.Range)
-	return placement.ChooseForWrites(c.chooseKey(id), c.deps.Brokers(), policy.ReplicationFactor, rules)
+	choice, err := c.hashSegment(id, policy)
+	if err != nil {
+		return nil, err
+	}
+	return choice.Unbalanced(), nil
 }
 
-// chooseKey returns the placement key of a segment. All segments of a partition share one, so that
-// their primary is the broker that Kafka clients connect to.
-func (c *Coordinator) chooseKey(id storage.SegmentID) uint64 {
-	t, ok := c.deps.ControlPlane.CachedTopicByUID(id.Range.Topic)
-	if ok && t.Partitions.Count > 0 {
-		if r := t.Range(id.Range); r != nil {
-			return placement.KeyOfPartition(t.UID, r.Partition.Number)
+// hashSegment places a segment by rendezvous hashing. All segments of a partition share one key, so
+// that their primary is the broker that Kafka clients connect to.
+func (c *Coordinator) hashSegment(id storage.SegmentID, policy root.Policy) (_ *balance.Choice, err error) {
+	choice := &balance.Choice{
+		Key: placement.KeyOfSegment(id), Brokers: c.deps.Brokers(), Rules: policy.PlacementRules(),
+	}
+	choice.Rules.Avoid = c.listAvoided(id.Range)
+	if t, ok := c.deps.ControlPlane.CachedTopicByUID(id.Range.Topic); ok {
+		if r := t.Range(id.Range); r != nil && t.Partitions.Count > 0 {
+			choice.Key, choice.Primary = placement.KeyOfPartition(t.UID, r.Partition.Number), r.Leader
+		} else if len(t.Owners()) > 1 {
+			choice.Key = placement.KeyInRotation(id, choice.Brokers)
 		}
 	}
-	if ok && len(t.Owners()) > 1 {
-		return placement.KeyInRotation(id, c.deps.Brokers())
+	choice.Hashed, err = placement.ChooseForWrites(choice.Key, choice.Brokers, policy.ReplicationFactor, choice.Rules)
+	if err != nil {
+		return nil, fmt.Errorf("place %s: %w", id, err)
 	}
-	return placement.KeyOfSegment(id)
+	return choice, nil
 }
 
 // avoidFor is how long placement prefers other brokers after one has failed a range.
@@ -141,20 +150,25 @@ func (c *Coordinator) listAvoided(id storage.RangeID) map[storage.BrokerID]bool 
 }
 
 // buildOpenCommand builds the command that opens the next segment of a range at base. The current
-// replication factor and quorum are stored with the segment and fixed from then on. Errors: those
-// of chooseNextReplicas.
+// replication factor and quorum are stored with the segment and fixed from then on. why is as in
+// placeByLoad. Errors: those of chooseNextReplicas.
 func (c *Coordinator) buildOpenCommand(
-	t *metadata.Topic, r *metadata.Range, base storage.End, at storage.Time,
+	t *metadata.Topic, r *metadata.Range, base storage.End, at storage.Time, why replication.Reason,
 ) (*metadata.OpenSegment, error) {
-	policy, set, err := c.chooseNextReplicas(r)
-	if err != nil {
-		return nil, err
-	}
-	nonce, err := c.deps.ControlPlane.NewNonce()
+	policy, err := c.NextPolicy(r)
 	if err != nil {
 		return nil, err
 	}
 	id := storage.SegmentID{Range: r.ID, Seq: r.NextSegment}
+	choice, err := c.hashSegment(id, policy)
+	if err != nil {
+		return nil, err
+	}
+	set := c.placeByLoad(t, r, choice, why)
+	nonce, err := c.deps.ControlPlane.NewNonce()
+	if err != nil {
+		return nil, err
+	}
 	h := segment.Header{ID: id, Topic: t.Name, Slice: r.Slice, Base: base.Next(), CreateTime: at}
 	h.IndexesTimes = c.deps.ControlPlane.CachedState().Level >= storage.LevelTimeIndex
 	for _, p := range r.Parents {
@@ -177,5 +191,6 @@ func (c *Coordinator) buildOpenCommand(
 		PrimaryBoot:       c.bootOf(set[0]),
 		Header:            raw,
 		Time:              at,
+		Leader:            chooseRecordedLeader(t, r, choice, set[0]),
 	}, nil
 }

@@ -65,6 +65,7 @@ func (c *Coordinator) reconcileLoop(ctx context.Context) {
 // left.
 func (c *Coordinator) reconcileChanges(ctx context.Context, changes watch.Changes) (busy bool) {
 	c.noteChange(0)
+	c.updateLoads(changes)
 	if changes.All {
 		return c.reconcileAll(ctx)
 	}

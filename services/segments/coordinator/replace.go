@@ -7,6 +7,7 @@ import (
 	"time"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/internal/core/demand"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/services/controlplane"
@@ -46,11 +47,34 @@ func (c *Coordinator) Repartition(
 	return err
 }
 
+// ReplaceAutomatically is like Replace, for a step of a decision that this broker has made as the
+// topic's coordinator.
+func (c *Coordinator) ReplaceAutomatically(
+	ctx context.Context, decision demand.Decision, ids ...storage.RangeID,
+) ([]storage.RangeID, error) {
+	t, err := c.deps.ControlPlane.CachedActiveTopic(ids[0].Topic)
+	if err != nil {
+		return nil, fmt.Errorf("topic %s: %w", ids[0].Topic, err)
+	}
+	var on terms
+	if len(ids) == 1 { // other splits can have used up the room since the decision
+		policy, _ := c.deps.ControlPlane.CachedPolicyOf(t)
+		on.atMost = uint32(policy.MaxRanges)
+	}
+	// Below the level, only traffic causes splits. They are then recorded as if they were
+	// requested.
+	if c.deps.ControlPlane.CachedState().Level >= storage.LevelDemand {
+		on.decision = &decision
+	}
+	return c.replaceLocally(ctx, on, ids)
+}
+
 // terms holds the optional fields of metadata.ReplaceRanges.
 type terms struct {
 	atMost             uint32
 	partitions         *uint32
 	unlessUpdatedAfter uint64
+	decision           *demand.Decision // never sent to another coordinator
 }
 
 func (c *Coordinator) replace(ctx context.Context, on terms, ids []storage.RangeID) ([]storage.RangeID, error) {
@@ -146,7 +170,7 @@ func (c *Coordinator) replaceOnce(
 ) (next *metadata.Topic, final bool, err error) {
 	cmd := metadata.ReplaceRanges{
 		TopicName: t.Name, Topic: t.UID, Ranges: ids, AtMost: on.atMost, Partitions: on.partitions,
-		UnlessUpdatedAfter: on.unlessUpdatedAfter,
+		UnlessUpdatedAfter: on.unlessUpdatedAfter, Decision: on.decision,
 	}
 	final = cmd.IsOvertaken(t)
 	var open []storage.SegmentID
@@ -308,7 +332,8 @@ func (s *Server) ReplaceRanges(
 	if len(ids) == 0 || !s.c.isCoordinatorOf(ids[0].Topic) {
 		return nil, fmt.Errorf("the topic is coordinated elsewhere: %w", storage.ErrStaleRoute)
 	}
-	next, err := s.c.replaceLocally(ctx, terms{req.GetAtMost(), req.Partitions, req.GetUnlessUpdatedAfter()}, ids)
+	on := terms{atMost: req.GetAtMost(), partitions: req.Partitions, unlessUpdatedAfter: req.GetUnlessUpdatedAfter()}
+	next, err := s.c.replaceLocally(ctx, on, ids)
 	if err != nil {
 		return nil, err
 	}

@@ -60,6 +60,7 @@ var sealReasons = map[replication.Reason]metadata.SealReason{
 	replication.ReasonFlush:           metadata.SealFlush,
 	replication.ReasonSplit:           metadata.SealSplit,
 	replication.ReasonMerge:           metadata.SealMerge,
+	replication.ReasonBalance:         metadata.SealBalance,
 }
 
 // sealSegment runs the seal protocol until the metadata shows the segment as sealed, by any
@@ -607,7 +608,7 @@ func (p *sealRun) proposeSeal(ctx context.Context, out replication.Outcome) erro
 		}
 	}
 	if p.shouldOpenNext(out) && r.State == metadata.RangeActive {
-		if cmd.Next, err = c.buildOpenCommand(p.topic, r, out.End, at); err != nil {
+		if cmd.Next, err = c.buildOpenCommand(p.topic, r, out.End, at, p.why); err != nil {
 			c.log.WarnContext(ctx, "the next segment cannot be placed yet",
 				"topic", p.topic.Name, "range", r.ID.String(), "error", err)
 		}

@@ -34,6 +34,7 @@ func newWorld(t testing.TB, ids ...storage.BrokerID) *world {
 // service returns a repair service with a real coordinator. Neither is running.
 func (w *world) service() *Service {
 	c := coordinator.New(coordinator.Config{Self: w.Self, Boot: 1}, coordinator.Deps{
+		Rates:        w.Rates,
 		ControlPlane: w, Local: w, Store: w, Logger: slog.New(slog.DiscardHandler), Brokers: w.Candidates,
 	})
 	return New(Config{Self: w.Self, Boot: 1}, Deps{

@@ -69,7 +69,7 @@ func TestPeriodicJobsSkipIdleAndDroppedPrimaries(t *testing.T) {
 	}
 	testwait.Until(t, "the primary is idle", func() bool { return !maintain() })
 	s.Traffic(map[storage.RangeID]bool{id.Range: true})
-	if !s.findPrimary(id).meter.WantsSample {
+	if !s.findPrimary(id).meter.IsSampling() {
 		t.Error("a busy range is not sampled after a pause")
 	}
 	s.Traffic(nil)

@@ -176,8 +176,8 @@ type Service struct {
 	opening     map[storage.SegmentID]bool // being created, with this broker as their primary
 	rejoining   map[storage.SegmentID]bool
 	expected    map[storage.SegmentID]map[tasks.Waker]struct{} // watchers of segments that are not open yet
-	busy        map[storage.RangeID]bool                       // see Traffic
-	pastTraffic map[storage.RangeID]traffic.Volume             // of segments that are not served any more
+	sampled     map[storage.RangeID]bool                       // see Traffic
+	pastTraffic map[storage.RangeID]traffic.Counts             // of segments that are not served any more
 }
 
 // New returns the service. It does no I/O.
@@ -214,7 +214,7 @@ func New(cfg Config, deps Deps) *Service {
 		rejoining:           map[storage.SegmentID]bool{},
 		expected:            map[storage.SegmentID]map[tasks.Waker]struct{}{},
 		followerBufferBytes: cfg.MaxLag,
-		pastTraffic:         map[storage.RangeID]traffic.Volume{},
+		pastTraffic:         map[storage.RangeID]traffic.Counts{},
 		opening:             map[storage.SegmentID]bool{},
 	}
 	s.maintained.isMember = func(p *primary) *atomic.Bool { return &p.maintained }
@@ -362,7 +362,9 @@ func (s *Service) Open(ctx context.Context, o wire.Open) error {
 	// If a concurrent open has finished first, its primary stays, because it may have assigned
 	// offsets.
 	if s.primaries[h.ID] == nil {
-		p.meter.WantsSample = s.busy[h.ID.Range]
+		if s.sampled[h.ID.Range] {
+			p.meter.StartSampling()
+		}
 		s.primaries[h.ID] = p
 		delete(s.opening, h.ID)
 		s.notifyOpened(h.ID)

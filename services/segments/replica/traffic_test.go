@@ -58,12 +58,20 @@ func TestTrafficIsMeasuredPerRangeHalf(t *testing.T) {
 	check := func(name string, low, upper uint64) {
 		t.Helper()
 		got := s.Traffic(busy)
-		if r := got[id.Range].Records; r != [2]uint64{low, upper} || len(got) > 1 {
-			t.Errorf("%s: %v, want %d and %d", name, got, low, upper)
+		var halves [2]uint64
+		if keys := got[id.Range].Keys; keys != nil {
+			for i, part := range keys {
+				halves[2*i/len(keys)] += part.Records
+			}
+		}
+		// The records of a sample are rounded in each part.
+		isNear := func(got, want uint64) bool { return max(got, want)-min(got, want) <= want/5 }
+		if got[id.Range].Records != low+upper || !isNear(halves[0], low) || !isNear(halves[1], upper) || len(got) > 1 {
+			t.Errorf("%s: got %v in %v, want %d and %d", name, halves, got, low, upper)
 		}
 	}
-	open(0)
 	check("nothing", 0, 0)
+	open(0)
 	write(3, 0)
 	write(0, 5)
 	check("each for a half", 3, 5)

@@ -26,6 +26,7 @@ func TestPolicyFlagsRoundTrip(t *testing.T) {
 		"local_retention_max_bytes": {"64MB", "0B", "off"},
 		"split_bytes_per_second":    {"64MiB", "0B", "off"}, "split_records_per_second": {"5000", "0", "off"},
 		"max_ranges": {"16", "0"}, "group_max_idle": {"7d", "0s", "off"}, "key_index": {"on", "off"},
+		"split_for_consumers": {"on", "off"}, "merge_after": {"1d", "0s", "off"},
 		"compaction": {"on", "off"}, "tombstone_retention": {"7d", "0s", "off"},
 	}
 	var names []string

@@ -203,9 +203,9 @@ func newTopicDescribe(std terminal.Streams) *cobra.Command {
 		Aliases:    []string{"show"},
 		SuggestFor: []string{"describe", "show", "info"},
 		Short:      "Show a topic with its ranges or Kafka partitions",
-		Long: `Show a topic, its vnode and its ranges. For a partitioned topic, show its
-partitions with their leaders, and its settings as Kafka's tools see them;
--o wide adds its ranges.`,
+		Long: `Show a topic, its vnode, its ranges, and its last automatic split or merge. For
+a partitioned topic, show its partitions with their leaders, and its settings as
+Kafka's tools see them; -o wide adds its ranges.`,
 		Args:              flags.OneArg("topic"),
 		ValidArgsFunction: session.CompleteTopic,
 	}
@@ -226,6 +226,7 @@ partitions with their leaders, and its settings as Kafka's tools see them;
 			}
 			addPartitionRows(resp, row)
 			addSettingRows(resp, row)
+			addResizeRows(resp.GetTopic(), row)
 			addKeepingRows(resp.GetTopic(), row)
 			addValidationRows(ctx, s, resp.GetTopic(), row)
 			_ = addStats(ctx, s, []*v1.Topic{resp.GetTopic()}) // older brokers have none
@@ -237,6 +238,20 @@ partitions with their leaders, and its settings as Kafka's tools see them;
 		})
 	})
 	return cmd
+}
+
+// addResizeRows says what the cluster last did to a topic's ranges, and why.
+func addResizeRows(t *v1.Topic, row func(...any)) {
+	last := t.GetLastAutomaticResize()
+	if last == nil {
+		return
+	}
+	row()
+	row(fmt.Sprintf("Last automatic resize: %d to %d ranges at %s, because %s.",
+		last.GetRangesBefore(), last.GetRangesAfter(), terminal.Cell(last.GetTime()), last.GetReason()))
+	if t.GetMinRanges() > 1 {
+		row(fmt.Sprintf("Automatic merges stop at %d ranges.", t.GetMinRanges()))
+	}
 }
 
 func describeIndexProgress(left, total uint64) string {

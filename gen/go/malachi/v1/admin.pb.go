@@ -23,6 +23,66 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+// What has led to a change.
+type AutomaticResize_Cause int32
+
+const (
+	AutomaticResize_CAUSE_UNSPECIFIED AutomaticResize_Cause = 0
+	// A range exceeded `split_bytes_per_second`.
+	AutomaticResize_BYTES AutomaticResize_Cause = 1
+	// A range exceeded `split_records_per_second`.
+	AutomaticResize_RECORDS AutomaticResize_Cause = 2
+	// A consumer group fell behind while members were idle.
+	AutomaticResize_CONSUMERS AutomaticResize_Cause = 3
+	// Ranges were quiet for `merge_after`.
+	AutomaticResize_QUIET AutomaticResize_Cause = 4
+)
+
+// Enum value maps for AutomaticResize_Cause.
+var (
+	AutomaticResize_Cause_name = map[int32]string{
+		0: "CAUSE_UNSPECIFIED",
+		1: "BYTES",
+		2: "RECORDS",
+		3: "CONSUMERS",
+		4: "QUIET",
+	}
+	AutomaticResize_Cause_value = map[string]int32{
+		"CAUSE_UNSPECIFIED": 0,
+		"BYTES":             1,
+		"RECORDS":           2,
+		"CONSUMERS":         3,
+		"QUIET":             4,
+	}
+)
+
+func (x AutomaticResize_Cause) Enum() *AutomaticResize_Cause {
+	p := new(AutomaticResize_Cause)
+	*p = x
+	return p
+}
+
+func (x AutomaticResize_Cause) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (AutomaticResize_Cause) Descriptor() protoreflect.EnumDescriptor {
+	return file_malachi_v1_admin_proto_enumTypes[0].Descriptor()
+}
+
+func (AutomaticResize_Cause) Type() protoreflect.EnumType {
+	return &file_malachi_v1_admin_proto_enumTypes[0]
+}
+
+func (x AutomaticResize_Cause) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use AutomaticResize_Cause.Descriptor instead.
+func (AutomaticResize_Cause) EnumDescriptor() ([]byte, []int) {
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{1, 0}
+}
+
 type Range_State int32
 
 const (
@@ -62,11 +122,11 @@ func (x Range_State) String() string {
 }
 
 func (Range_State) Descriptor() protoreflect.EnumDescriptor {
-	return file_malachi_v1_admin_proto_enumTypes[0].Descriptor()
+	return file_malachi_v1_admin_proto_enumTypes[1].Descriptor()
 }
 
 func (Range_State) Type() protoreflect.EnumType {
-	return &file_malachi_v1_admin_proto_enumTypes[0]
+	return &file_malachi_v1_admin_proto_enumTypes[1]
 }
 
 func (x Range_State) Number() protoreflect.EnumNumber {
@@ -75,7 +135,7 @@ func (x Range_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Range_State.Descriptor instead.
 func (Range_State) EnumDescriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{18, 0}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{19, 0}
 }
 
 type Risk_Kind int32
@@ -137,11 +197,11 @@ func (x Risk_Kind) String() string {
 }
 
 func (Risk_Kind) Descriptor() protoreflect.EnumDescriptor {
-	return file_malachi_v1_admin_proto_enumTypes[1].Descriptor()
+	return file_malachi_v1_admin_proto_enumTypes[2].Descriptor()
 }
 
 func (Risk_Kind) Type() protoreflect.EnumType {
-	return &file_malachi_v1_admin_proto_enumTypes[1]
+	return &file_malachi_v1_admin_proto_enumTypes[2]
 }
 
 func (x Risk_Kind) Number() protoreflect.EnumNumber {
@@ -150,7 +210,7 @@ func (x Risk_Kind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Risk_Kind.Descriptor instead.
 func (Risk_Kind) EnumDescriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{28, 0}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{29, 0}
 }
 
 type Segment_State int32
@@ -192,11 +252,11 @@ func (x Segment_State) String() string {
 }
 
 func (Segment_State) Descriptor() protoreflect.EnumDescriptor {
-	return file_malachi_v1_admin_proto_enumTypes[2].Descriptor()
+	return file_malachi_v1_admin_proto_enumTypes[3].Descriptor()
 }
 
 func (Segment_State) Type() protoreflect.EnumType {
-	return &file_malachi_v1_admin_proto_enumTypes[2]
+	return &file_malachi_v1_admin_proto_enumTypes[3]
 }
 
 func (x Segment_State) Number() protoreflect.EnumNumber {
@@ -205,7 +265,7 @@ func (x Segment_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Segment_State.Descriptor instead.
 func (Segment_State) EnumDescriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{44, 0}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{45, 0}
 }
 
 type ClusterHealth_State int32
@@ -247,11 +307,11 @@ func (x ClusterHealth_State) String() string {
 }
 
 func (ClusterHealth_State) Descriptor() protoreflect.EnumDescriptor {
-	return file_malachi_v1_admin_proto_enumTypes[3].Descriptor()
+	return file_malachi_v1_admin_proto_enumTypes[4].Descriptor()
 }
 
 func (ClusterHealth_State) Type() protoreflect.EnumType {
-	return &file_malachi_v1_admin_proto_enumTypes[3]
+	return &file_malachi_v1_admin_proto_enumTypes[4]
 }
 
 func (x ClusterHealth_State) Number() protoreflect.EnumNumber {
@@ -260,7 +320,7 @@ func (x ClusterHealth_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ClusterHealth_State.Descriptor instead.
 func (ClusterHealth_State) EnumDescriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{47, 0}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{48, 0}
 }
 
 type ClusterHealth_Writes int32
@@ -303,11 +363,11 @@ func (x ClusterHealth_Writes) String() string {
 }
 
 func (ClusterHealth_Writes) Descriptor() protoreflect.EnumDescriptor {
-	return file_malachi_v1_admin_proto_enumTypes[4].Descriptor()
+	return file_malachi_v1_admin_proto_enumTypes[5].Descriptor()
 }
 
 func (ClusterHealth_Writes) Type() protoreflect.EnumType {
-	return &file_malachi_v1_admin_proto_enumTypes[4]
+	return &file_malachi_v1_admin_proto_enumTypes[5]
 }
 
 func (x ClusterHealth_Writes) Number() protoreflect.EnumNumber {
@@ -316,7 +376,7 @@ func (x ClusterHealth_Writes) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ClusterHealth_Writes.Descriptor instead.
 func (ClusterHealth_Writes) EnumDescriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{47, 1}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{48, 1}
 }
 
 type Topic struct {
@@ -372,9 +432,14 @@ type Topic struct {
 	// The topic's policy or its overrides turn compaction on.
 	Compacted bool `protobuf:"varint,40,opt,name=compacted,proto3" json:"compacted,omitempty"`
 	// Set if the topic is a mirror, or has been one.
-	Mirror        *TopicMirror `protobuf:"bytes,41,opt,name=mirror,proto3" json:"mirror,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Mirror *TopicMirror `protobuf:"bytes,41,opt,name=mirror,proto3" json:"mirror,omitempty"`
+	// The number of ranges at which automatic merges stop, if `ranges` or `min_ranges` of UpdateTopic
+	// has set one. They also never undo a split that was not automatic.
+	MinRanges int32 `protobuf:"varint,60,opt,name=min_ranges,json=minRanges,proto3" json:"min_ranges,omitempty"`
+	// The last automatic split or merge; unset if there was none at feature level 23 or later.
+	LastAutomaticResize *AutomaticResize `protobuf:"bytes,61,opt,name=last_automatic_resize,json=lastAutomaticResize,proto3" json:"last_automatic_resize,omitempty"`
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *Topic) Reset() {
@@ -568,6 +633,102 @@ func (x *Topic) GetMirror() *TopicMirror {
 	return nil
 }
 
+func (x *Topic) GetMinRanges() int32 {
+	if x != nil {
+		return x.MinRanges
+	}
+	return 0
+}
+
+func (x *Topic) GetLastAutomaticResize() *AutomaticResize {
+	if x != nil {
+		return x.LastAutomaticResize
+	}
+	return nil
+}
+
+// A change of a topic's ranges that the cluster has made automatically.
+type AutomaticResize struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// When the change began.
+	Time *timestamppb.Timestamp `protobuf:"bytes,1,opt,name=time,proto3" json:"time,omitempty"`
+	// What has led to the change.
+	Cause AutomaticResize_Cause `protobuf:"varint,2,opt,name=cause,proto3,enum=malachi.v1.AutomaticResize_Cause" json:"cause,omitempty"`
+	// Number of active ranges before the change.
+	RangesBefore int32 `protobuf:"varint,3,opt,name=ranges_before,json=rangesBefore,proto3" json:"ranges_before,omitempty"`
+	// Number of active ranges after the change.
+	RangesAfter int32 `protobuf:"varint,4,opt,name=ranges_after,json=rangesAfter,proto3" json:"ranges_after,omitempty"`
+	// The cause with its figures, for people. It names a group only if the caller may see groups.
+	Reason        string `protobuf:"bytes,5,opt,name=reason,proto3" json:"reason,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AutomaticResize) Reset() {
+	*x = AutomaticResize{}
+	mi := &file_malachi_v1_admin_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AutomaticResize) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AutomaticResize) ProtoMessage() {}
+
+func (x *AutomaticResize) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_admin_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AutomaticResize.ProtoReflect.Descriptor instead.
+func (*AutomaticResize) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *AutomaticResize) GetTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.Time
+	}
+	return nil
+}
+
+func (x *AutomaticResize) GetCause() AutomaticResize_Cause {
+	if x != nil {
+		return x.Cause
+	}
+	return AutomaticResize_CAUSE_UNSPECIFIED
+}
+
+func (x *AutomaticResize) GetRangesBefore() int32 {
+	if x != nil {
+		return x.RangesBefore
+	}
+	return 0
+}
+
+func (x *AutomaticResize) GetRangesAfter() int32 {
+	if x != nil {
+		return x.RangesAfter
+	}
+	return 0
+}
+
+func (x *AutomaticResize) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
 type CreateTopicRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// 1 to 249 characters of A-Z a-z 0-9 . _ -, beginning with a letter, a digit or `_`.
@@ -602,7 +763,7 @@ type CreateTopicRequest struct {
 
 func (x *CreateTopicRequest) Reset() {
 	*x = CreateTopicRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[1]
+	mi := &file_malachi_v1_admin_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -614,7 +775,7 @@ func (x *CreateTopicRequest) String() string {
 func (*CreateTopicRequest) ProtoMessage() {}
 
 func (x *CreateTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[1]
+	mi := &file_malachi_v1_admin_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -627,7 +788,7 @@ func (x *CreateTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTopicRequest.ProtoReflect.Descriptor instead.
 func (*CreateTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{1}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *CreateTopicRequest) GetName() string {
@@ -718,7 +879,7 @@ type CreateTopicResponse struct {
 
 func (x *CreateTopicResponse) Reset() {
 	*x = CreateTopicResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[2]
+	mi := &file_malachi_v1_admin_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -730,7 +891,7 @@ func (x *CreateTopicResponse) String() string {
 func (*CreateTopicResponse) ProtoMessage() {}
 
 func (x *CreateTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[2]
+	mi := &file_malachi_v1_admin_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -743,7 +904,7 @@ func (x *CreateTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTopicResponse.ProtoReflect.Descriptor instead.
 func (*CreateTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{2}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *CreateTopicResponse) GetTopic() *Topic {
@@ -772,7 +933,7 @@ type ListTopicsRequest struct {
 
 func (x *ListTopicsRequest) Reset() {
 	*x = ListTopicsRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[3]
+	mi := &file_malachi_v1_admin_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -784,7 +945,7 @@ func (x *ListTopicsRequest) String() string {
 func (*ListTopicsRequest) ProtoMessage() {}
 
 func (x *ListTopicsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[3]
+	mi := &file_malachi_v1_admin_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -797,7 +958,7 @@ func (x *ListTopicsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTopicsRequest.ProtoReflect.Descriptor instead.
 func (*ListTopicsRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{3}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *ListTopicsRequest) GetPage() *PageRequest {
@@ -826,7 +987,7 @@ type ListTopicsResponse struct {
 
 func (x *ListTopicsResponse) Reset() {
 	*x = ListTopicsResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[4]
+	mi := &file_malachi_v1_admin_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -838,7 +999,7 @@ func (x *ListTopicsResponse) String() string {
 func (*ListTopicsResponse) ProtoMessage() {}
 
 func (x *ListTopicsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[4]
+	mi := &file_malachi_v1_admin_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -851,7 +1012,7 @@ func (x *ListTopicsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTopicsResponse.ProtoReflect.Descriptor instead.
 func (*ListTopicsResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{4}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *ListTopicsResponse) GetTopics() []*Topic {
@@ -881,7 +1042,7 @@ type DescribeTopicRequest struct {
 
 func (x *DescribeTopicRequest) Reset() {
 	*x = DescribeTopicRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[5]
+	mi := &file_malachi_v1_admin_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -893,7 +1054,7 @@ func (x *DescribeTopicRequest) String() string {
 func (*DescribeTopicRequest) ProtoMessage() {}
 
 func (x *DescribeTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[5]
+	mi := &file_malachi_v1_admin_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -906,7 +1067,7 @@ func (x *DescribeTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeTopicRequest.ProtoReflect.Descriptor instead.
 func (*DescribeTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{5}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *DescribeTopicRequest) GetName() string {
@@ -946,7 +1107,7 @@ type DescribeTopicResponse struct {
 
 func (x *DescribeTopicResponse) Reset() {
 	*x = DescribeTopicResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[6]
+	mi := &file_malachi_v1_admin_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -958,7 +1119,7 @@ func (x *DescribeTopicResponse) String() string {
 func (*DescribeTopicResponse) ProtoMessage() {}
 
 func (x *DescribeTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[6]
+	mi := &file_malachi_v1_admin_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -971,7 +1132,7 @@ func (x *DescribeTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeTopicResponse.ProtoReflect.Descriptor instead.
 func (*DescribeTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{6}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *DescribeTopicResponse) GetTopic() *Topic {
@@ -1026,7 +1187,7 @@ type KafkaTopic struct {
 
 func (x *KafkaTopic) Reset() {
 	*x = KafkaTopic{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[7]
+	mi := &file_malachi_v1_admin_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1038,7 +1199,7 @@ func (x *KafkaTopic) String() string {
 func (*KafkaTopic) ProtoMessage() {}
 
 func (x *KafkaTopic) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[7]
+	mi := &file_malachi_v1_admin_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1051,7 +1212,7 @@ func (x *KafkaTopic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KafkaTopic.ProtoReflect.Descriptor instead.
 func (*KafkaTopic) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{7}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *KafkaTopic) GetPartitions() []*KafkaPartition {
@@ -1101,7 +1262,7 @@ type KafkaPartition struct {
 
 func (x *KafkaPartition) Reset() {
 	*x = KafkaPartition{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[8]
+	mi := &file_malachi_v1_admin_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1113,7 +1274,7 @@ func (x *KafkaPartition) String() string {
 func (*KafkaPartition) ProtoMessage() {}
 
 func (x *KafkaPartition) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[8]
+	mi := &file_malachi_v1_admin_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1126,7 +1287,7 @@ func (x *KafkaPartition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KafkaPartition.ProtoReflect.Descriptor instead.
 func (*KafkaPartition) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{8}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *KafkaPartition) GetPartition() int32 {
@@ -1202,7 +1363,7 @@ type KafkaSetting struct {
 
 func (x *KafkaSetting) Reset() {
 	*x = KafkaSetting{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[9]
+	mi := &file_malachi_v1_admin_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1214,7 +1375,7 @@ func (x *KafkaSetting) String() string {
 func (*KafkaSetting) ProtoMessage() {}
 
 func (x *KafkaSetting) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[9]
+	mi := &file_malachi_v1_admin_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1227,7 +1388,7 @@ func (x *KafkaSetting) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KafkaSetting.ProtoReflect.Descriptor instead.
 func (*KafkaSetting) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{9}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *KafkaSetting) GetName() string {
@@ -1270,7 +1431,7 @@ type GetTopicStatsRequest struct {
 
 func (x *GetTopicStatsRequest) Reset() {
 	*x = GetTopicStatsRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[10]
+	mi := &file_malachi_v1_admin_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1282,7 +1443,7 @@ func (x *GetTopicStatsRequest) String() string {
 func (*GetTopicStatsRequest) ProtoMessage() {}
 
 func (x *GetTopicStatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[10]
+	mi := &file_malachi_v1_admin_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1295,7 +1456,7 @@ func (x *GetTopicStatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetTopicStatsRequest.ProtoReflect.Descriptor instead.
 func (*GetTopicStatsRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{10}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *GetTopicStatsRequest) GetTopics() []string {
@@ -1324,7 +1485,7 @@ type GetTopicStatsResponse struct {
 
 func (x *GetTopicStatsResponse) Reset() {
 	*x = GetTopicStatsResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[11]
+	mi := &file_malachi_v1_admin_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1336,7 +1497,7 @@ func (x *GetTopicStatsResponse) String() string {
 func (*GetTopicStatsResponse) ProtoMessage() {}
 
 func (x *GetTopicStatsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[11]
+	mi := &file_malachi_v1_admin_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1349,7 +1510,7 @@ func (x *GetTopicStatsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetTopicStatsResponse.ProtoReflect.Descriptor instead.
 func (*GetTopicStatsResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{11}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *GetTopicStatsResponse) GetTopics() []*TopicStats {
@@ -1394,7 +1555,7 @@ type TopicStats struct {
 
 func (x *TopicStats) Reset() {
 	*x = TopicStats{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[12]
+	mi := &file_malachi_v1_admin_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1406,7 +1567,7 @@ func (x *TopicStats) String() string {
 func (*TopicStats) ProtoMessage() {}
 
 func (x *TopicStats) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[12]
+	mi := &file_malachi_v1_admin_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1419,7 +1580,7 @@ func (x *TopicStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicStats.ProtoReflect.Descriptor instead.
 func (*TopicStats) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{12}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *TopicStats) GetTopic() string {
@@ -1489,7 +1650,7 @@ type RangeStats struct {
 
 func (x *RangeStats) Reset() {
 	*x = RangeStats{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[13]
+	mi := &file_malachi_v1_admin_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1501,7 +1662,7 @@ func (x *RangeStats) String() string {
 func (*RangeStats) ProtoMessage() {}
 
 func (x *RangeStats) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[13]
+	mi := &file_malachi_v1_admin_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1514,7 +1675,7 @@ func (x *RangeStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeStats.ProtoReflect.Descriptor instead.
 func (*RangeStats) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{13}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *RangeStats) GetRange() *RangeNumber {
@@ -1548,7 +1709,7 @@ type HotRange struct {
 
 func (x *HotRange) Reset() {
 	*x = HotRange{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[14]
+	mi := &file_malachi_v1_admin_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1560,7 +1721,7 @@ func (x *HotRange) String() string {
 func (*HotRange) ProtoMessage() {}
 
 func (x *HotRange) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[14]
+	mi := &file_malachi_v1_admin_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1573,7 +1734,7 @@ func (x *HotRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HotRange.ProtoReflect.Descriptor instead.
 func (*HotRange) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{14}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *HotRange) GetTopic() string {
@@ -1612,7 +1773,7 @@ type GetClusterStatsRequest struct {
 
 func (x *GetClusterStatsRequest) Reset() {
 	*x = GetClusterStatsRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[15]
+	mi := &file_malachi_v1_admin_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1624,7 +1785,7 @@ func (x *GetClusterStatsRequest) String() string {
 func (*GetClusterStatsRequest) ProtoMessage() {}
 
 func (x *GetClusterStatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[15]
+	mi := &file_malachi_v1_admin_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1637,7 +1798,7 @@ func (x *GetClusterStatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterStatsRequest.ProtoReflect.Descriptor instead.
 func (*GetClusterStatsRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{15}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{16}
 }
 
 type GetClusterStatsResponse struct {
@@ -1654,7 +1815,7 @@ type GetClusterStatsResponse struct {
 
 func (x *GetClusterStatsResponse) Reset() {
 	*x = GetClusterStatsResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[16]
+	mi := &file_malachi_v1_admin_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1666,7 +1827,7 @@ func (x *GetClusterStatsResponse) String() string {
 func (*GetClusterStatsResponse) ProtoMessage() {}
 
 func (x *GetClusterStatsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[16]
+	mi := &file_malachi_v1_admin_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1679,7 +1840,7 @@ func (x *GetClusterStatsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterStatsResponse.ProtoReflect.Descriptor instead.
 func (*GetClusterStatsResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{16}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *GetClusterStatsResponse) GetProduced() *Throughput {
@@ -1714,7 +1875,7 @@ type Throughput struct {
 
 func (x *Throughput) Reset() {
 	*x = Throughput{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[17]
+	mi := &file_malachi_v1_admin_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1726,7 +1887,7 @@ func (x *Throughput) String() string {
 func (*Throughput) ProtoMessage() {}
 
 func (x *Throughput) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[17]
+	mi := &file_malachi_v1_admin_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1739,7 +1900,7 @@ func (x *Throughput) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Throughput.ProtoReflect.Descriptor instead.
 func (*Throughput) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{17}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Throughput) GetRecordsPerSecond() float64 {
@@ -1791,7 +1952,7 @@ type Range struct {
 
 func (x *Range) Reset() {
 	*x = Range{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[18]
+	mi := &file_malachi_v1_admin_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1803,7 +1964,7 @@ func (x *Range) String() string {
 func (*Range) ProtoMessage() {}
 
 func (x *Range) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[18]
+	mi := &file_malachi_v1_admin_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1816,7 +1977,7 @@ func (x *Range) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Range.ProtoReflect.Descriptor instead.
 func (*Range) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{18}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Range) GetId() string {
@@ -1929,7 +2090,7 @@ type SplitRangeRequest struct {
 
 func (x *SplitRangeRequest) Reset() {
 	*x = SplitRangeRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[19]
+	mi := &file_malachi_v1_admin_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1941,7 +2102,7 @@ func (x *SplitRangeRequest) String() string {
 func (*SplitRangeRequest) ProtoMessage() {}
 
 func (x *SplitRangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[19]
+	mi := &file_malachi_v1_admin_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1954,7 +2115,7 @@ func (x *SplitRangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitRangeRequest.ProtoReflect.Descriptor instead.
 func (*SplitRangeRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{19}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *SplitRangeRequest) GetTopic() string {
@@ -1981,7 +2142,7 @@ type SplitRangeResponse struct {
 
 func (x *SplitRangeResponse) Reset() {
 	*x = SplitRangeResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[20]
+	mi := &file_malachi_v1_admin_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1993,7 +2154,7 @@ func (x *SplitRangeResponse) String() string {
 func (*SplitRangeResponse) ProtoMessage() {}
 
 func (x *SplitRangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[20]
+	mi := &file_malachi_v1_admin_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2006,7 +2167,7 @@ func (x *SplitRangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitRangeResponse.ProtoReflect.Descriptor instead.
 func (*SplitRangeResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{20}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *SplitRangeResponse) GetRanges() []*Range {
@@ -2028,7 +2189,7 @@ type MergeRangesRequest struct {
 
 func (x *MergeRangesRequest) Reset() {
 	*x = MergeRangesRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[21]
+	mi := &file_malachi_v1_admin_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2040,7 +2201,7 @@ func (x *MergeRangesRequest) String() string {
 func (*MergeRangesRequest) ProtoMessage() {}
 
 func (x *MergeRangesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[21]
+	mi := &file_malachi_v1_admin_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2053,7 +2214,7 @@ func (x *MergeRangesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MergeRangesRequest.ProtoReflect.Descriptor instead.
 func (*MergeRangesRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{21}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *MergeRangesRequest) GetTopic() string {
@@ -2079,7 +2240,7 @@ type MergeRangesResponse struct {
 
 func (x *MergeRangesResponse) Reset() {
 	*x = MergeRangesResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[22]
+	mi := &file_malachi_v1_admin_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2091,7 +2252,7 @@ func (x *MergeRangesResponse) String() string {
 func (*MergeRangesResponse) ProtoMessage() {}
 
 func (x *MergeRangesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[22]
+	mi := &file_malachi_v1_admin_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2104,7 +2265,7 @@ func (x *MergeRangesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MergeRangesResponse.ProtoReflect.Descriptor instead.
 func (*MergeRangesResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{22}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *MergeRangesResponse) GetRange() *Range {
@@ -2141,14 +2302,17 @@ type UpdateTopicRequest struct {
 	// Changes the partitioner, as in Topic. Existing records stay in their partitions.
 	Partitioner *string `protobuf:"bytes,21,opt,name=partitioner,proto3,oneof" json:"partitioner,omitempty"`
 	// If set, update the topic only if it has this UID. Brokers before 0.5.0 ignore it.
-	Uid           string `protobuf:"bytes,22,opt,name=uid,proto3" json:"uid,omitempty"`
+	Uid string `protobuf:"bytes,22,opt,name=uid,proto3" json:"uid,omitempty"`
+	// Stops automatic merges at this many ranges, 1 to 2048, without splitting any. `ranges` also
+	// sets this minimum. Needs feature level 23.
+	MinRanges     *int32 `protobuf:"varint,23,opt,name=min_ranges,json=minRanges,proto3,oneof" json:"min_ranges,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *UpdateTopicRequest) Reset() {
 	*x = UpdateTopicRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[23]
+	mi := &file_malachi_v1_admin_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2160,7 +2324,7 @@ func (x *UpdateTopicRequest) String() string {
 func (*UpdateTopicRequest) ProtoMessage() {}
 
 func (x *UpdateTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[23]
+	mi := &file_malachi_v1_admin_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2173,7 +2337,7 @@ func (x *UpdateTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateTopicRequest.ProtoReflect.Descriptor instead.
 func (*UpdateTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{23}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *UpdateTopicRequest) GetName() string {
@@ -2253,6 +2417,13 @@ func (x *UpdateTopicRequest) GetUid() string {
 	return ""
 }
 
+func (x *UpdateTopicRequest) GetMinRanges() int32 {
+	if x != nil && x.MinRanges != nil {
+		return *x.MinRanges
+	}
+	return 0
+}
+
 type LabelSet struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Labels        map[string]string      `protobuf:"bytes,1,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
@@ -2262,7 +2433,7 @@ type LabelSet struct {
 
 func (x *LabelSet) Reset() {
 	*x = LabelSet{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[24]
+	mi := &file_malachi_v1_admin_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2274,7 +2445,7 @@ func (x *LabelSet) String() string {
 func (*LabelSet) ProtoMessage() {}
 
 func (x *LabelSet) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[24]
+	mi := &file_malachi_v1_admin_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2287,7 +2458,7 @@ func (x *LabelSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LabelSet.ProtoReflect.Descriptor instead.
 func (*LabelSet) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{24}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *LabelSet) GetLabels() map[string]string {
@@ -2315,7 +2486,7 @@ type UpdateTopicResponse struct {
 
 func (x *UpdateTopicResponse) Reset() {
 	*x = UpdateTopicResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[25]
+	mi := &file_malachi_v1_admin_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2327,7 +2498,7 @@ func (x *UpdateTopicResponse) String() string {
 func (*UpdateTopicResponse) ProtoMessage() {}
 
 func (x *UpdateTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[25]
+	mi := &file_malachi_v1_admin_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2340,7 +2511,7 @@ func (x *UpdateTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateTopicResponse.ProtoReflect.Descriptor instead.
 func (*UpdateTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{25}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *UpdateTopicResponse) GetTopic() *Topic {
@@ -2391,7 +2562,7 @@ type PreviewTopicRequest struct {
 
 func (x *PreviewTopicRequest) Reset() {
 	*x = PreviewTopicRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[26]
+	mi := &file_malachi_v1_admin_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2403,7 +2574,7 @@ func (x *PreviewTopicRequest) String() string {
 func (*PreviewTopicRequest) ProtoMessage() {}
 
 func (x *PreviewTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[26]
+	mi := &file_malachi_v1_admin_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2416,7 +2587,7 @@ func (x *PreviewTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PreviewTopicRequest.ProtoReflect.Descriptor instead.
 func (*PreviewTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{26}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *PreviewTopicRequest) GetUpdate() *UpdateTopicRequest {
@@ -2447,7 +2618,7 @@ type PreviewTopicResponse struct {
 
 func (x *PreviewTopicResponse) Reset() {
 	*x = PreviewTopicResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[27]
+	mi := &file_malachi_v1_admin_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2459,7 +2630,7 @@ func (x *PreviewTopicResponse) String() string {
 func (*PreviewTopicResponse) ProtoMessage() {}
 
 func (x *PreviewTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[27]
+	mi := &file_malachi_v1_admin_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2472,7 +2643,7 @@ func (x *PreviewTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PreviewTopicResponse.ProtoReflect.Descriptor instead.
 func (*PreviewTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{27}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *PreviewTopicResponse) GetRisks() []*Risk {
@@ -2511,7 +2682,7 @@ type Risk struct {
 
 func (x *Risk) Reset() {
 	*x = Risk{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[28]
+	mi := &file_malachi_v1_admin_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2523,7 +2694,7 @@ func (x *Risk) String() string {
 func (*Risk) ProtoMessage() {}
 
 func (x *Risk) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[28]
+	mi := &file_malachi_v1_admin_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2536,7 +2707,7 @@ func (x *Risk) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Risk.ProtoReflect.Descriptor instead.
 func (*Risk) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{28}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *Risk) GetKind() Risk_Kind {
@@ -2576,7 +2747,7 @@ type DeleteTopicRequest struct {
 
 func (x *DeleteTopicRequest) Reset() {
 	*x = DeleteTopicRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[29]
+	mi := &file_malachi_v1_admin_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2588,7 +2759,7 @@ func (x *DeleteTopicRequest) String() string {
 func (*DeleteTopicRequest) ProtoMessage() {}
 
 func (x *DeleteTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[29]
+	mi := &file_malachi_v1_admin_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2601,7 +2772,7 @@ func (x *DeleteTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTopicRequest.ProtoReflect.Descriptor instead.
 func (*DeleteTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{29}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *DeleteTopicRequest) GetName() string {
@@ -2648,7 +2819,7 @@ type DeleteTopicResponse struct {
 
 func (x *DeleteTopicResponse) Reset() {
 	*x = DeleteTopicResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[30]
+	mi := &file_malachi_v1_admin_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2660,7 +2831,7 @@ func (x *DeleteTopicResponse) String() string {
 func (*DeleteTopicResponse) ProtoMessage() {}
 
 func (x *DeleteTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[30]
+	mi := &file_malachi_v1_admin_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2673,7 +2844,7 @@ func (x *DeleteTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTopicResponse.ProtoReflect.Descriptor instead.
 func (*DeleteTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{30}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *DeleteTopicResponse) GetFlushed() bool {
@@ -2716,7 +2887,7 @@ type ListDeletedTopicsRequest struct {
 
 func (x *ListDeletedTopicsRequest) Reset() {
 	*x = ListDeletedTopicsRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[31]
+	mi := &file_malachi_v1_admin_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2728,7 +2899,7 @@ func (x *ListDeletedTopicsRequest) String() string {
 func (*ListDeletedTopicsRequest) ProtoMessage() {}
 
 func (x *ListDeletedTopicsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[31]
+	mi := &file_malachi_v1_admin_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2741,7 +2912,7 @@ func (x *ListDeletedTopicsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListDeletedTopicsRequest.ProtoReflect.Descriptor instead.
 func (*ListDeletedTopicsRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{31}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ListDeletedTopicsRequest) GetPage() *PageRequest {
@@ -2770,7 +2941,7 @@ type ListDeletedTopicsResponse struct {
 
 func (x *ListDeletedTopicsResponse) Reset() {
 	*x = ListDeletedTopicsResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[32]
+	mi := &file_malachi_v1_admin_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2782,7 +2953,7 @@ func (x *ListDeletedTopicsResponse) String() string {
 func (*ListDeletedTopicsResponse) ProtoMessage() {}
 
 func (x *ListDeletedTopicsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[32]
+	mi := &file_malachi_v1_admin_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2795,7 +2966,7 @@ func (x *ListDeletedTopicsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListDeletedTopicsResponse.ProtoReflect.Descriptor instead.
 func (*ListDeletedTopicsResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{32}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *ListDeletedTopicsResponse) GetTopics() []*DeletedTopic {
@@ -2835,7 +3006,7 @@ type DeletedTopic struct {
 
 func (x *DeletedTopic) Reset() {
 	*x = DeletedTopic{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[33]
+	mi := &file_malachi_v1_admin_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2847,7 +3018,7 @@ func (x *DeletedTopic) String() string {
 func (*DeletedTopic) ProtoMessage() {}
 
 func (x *DeletedTopic) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[33]
+	mi := &file_malachi_v1_admin_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2860,7 +3031,7 @@ func (x *DeletedTopic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeletedTopic.ProtoReflect.Descriptor instead.
 func (*DeletedTopic) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{33}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *DeletedTopic) GetName() string {
@@ -2928,7 +3099,7 @@ type UndeleteTopicRequest struct {
 
 func (x *UndeleteTopicRequest) Reset() {
 	*x = UndeleteTopicRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[34]
+	mi := &file_malachi_v1_admin_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2940,7 +3111,7 @@ func (x *UndeleteTopicRequest) String() string {
 func (*UndeleteTopicRequest) ProtoMessage() {}
 
 func (x *UndeleteTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[34]
+	mi := &file_malachi_v1_admin_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2953,7 +3124,7 @@ func (x *UndeleteTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndeleteTopicRequest.ProtoReflect.Descriptor instead.
 func (*UndeleteTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{34}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *UndeleteTopicRequest) GetName() string {
@@ -2999,7 +3170,7 @@ type UndeleteTopicResponse struct {
 
 func (x *UndeleteTopicResponse) Reset() {
 	*x = UndeleteTopicResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[35]
+	mi := &file_malachi_v1_admin_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3011,7 +3182,7 @@ func (x *UndeleteTopicResponse) String() string {
 func (*UndeleteTopicResponse) ProtoMessage() {}
 
 func (x *UndeleteTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[35]
+	mi := &file_malachi_v1_admin_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3024,7 +3195,7 @@ func (x *UndeleteTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndeleteTopicResponse.ProtoReflect.Descriptor instead.
 func (*UndeleteTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{35}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *UndeleteTopicResponse) GetTopic() *RestorableTopic {
@@ -3060,7 +3231,7 @@ type PurgeTopicRequest struct {
 
 func (x *PurgeTopicRequest) Reset() {
 	*x = PurgeTopicRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[36]
+	mi := &file_malachi_v1_admin_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3072,7 +3243,7 @@ func (x *PurgeTopicRequest) String() string {
 func (*PurgeTopicRequest) ProtoMessage() {}
 
 func (x *PurgeTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[36]
+	mi := &file_malachi_v1_admin_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3085,7 +3256,7 @@ func (x *PurgeTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeTopicRequest.ProtoReflect.Descriptor instead.
 func (*PurgeTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{36}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *PurgeTopicRequest) GetName() string {
@@ -3117,7 +3288,7 @@ type PurgeTopicResponse struct {
 
 func (x *PurgeTopicResponse) Reset() {
 	*x = PurgeTopicResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[37]
+	mi := &file_malachi_v1_admin_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3129,7 +3300,7 @@ func (x *PurgeTopicResponse) String() string {
 func (*PurgeTopicResponse) ProtoMessage() {}
 
 func (x *PurgeTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[37]
+	mi := &file_malachi_v1_admin_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3142,7 +3313,7 @@ func (x *PurgeTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeTopicResponse.ProtoReflect.Descriptor instead.
 func (*PurgeTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{37}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *PurgeTopicResponse) GetObjects() uint64 {
@@ -3176,7 +3347,7 @@ type RollTopicRequest struct {
 
 func (x *RollTopicRequest) Reset() {
 	*x = RollTopicRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[38]
+	mi := &file_malachi_v1_admin_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3188,7 +3359,7 @@ func (x *RollTopicRequest) String() string {
 func (*RollTopicRequest) ProtoMessage() {}
 
 func (x *RollTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[38]
+	mi := &file_malachi_v1_admin_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3201,7 +3372,7 @@ func (x *RollTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RollTopicRequest.ProtoReflect.Descriptor instead.
 func (*RollTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{38}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *RollTopicRequest) GetTopic() string {
@@ -3221,7 +3392,7 @@ type RollTopicResponse struct {
 
 func (x *RollTopicResponse) Reset() {
 	*x = RollTopicResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[39]
+	mi := &file_malachi_v1_admin_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3233,7 +3404,7 @@ func (x *RollTopicResponse) String() string {
 func (*RollTopicResponse) ProtoMessage() {}
 
 func (x *RollTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[39]
+	mi := &file_malachi_v1_admin_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3246,7 +3417,7 @@ func (x *RollTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RollTopicResponse.ProtoReflect.Descriptor instead.
 func (*RollTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{39}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *RollTopicResponse) GetSegments() int32 {
@@ -3280,7 +3451,7 @@ type TrimTopicRequest struct {
 
 func (x *TrimTopicRequest) Reset() {
 	*x = TrimTopicRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[40]
+	mi := &file_malachi_v1_admin_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3292,7 +3463,7 @@ func (x *TrimTopicRequest) String() string {
 func (*TrimTopicRequest) ProtoMessage() {}
 
 func (x *TrimTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[40]
+	mi := &file_malachi_v1_admin_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3305,7 +3476,7 @@ func (x *TrimTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrimTopicRequest.ProtoReflect.Descriptor instead.
 func (*TrimTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{40}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *TrimTopicRequest) GetTopic() string {
@@ -3376,7 +3547,7 @@ type TrimTopicResponse struct {
 
 func (x *TrimTopicResponse) Reset() {
 	*x = TrimTopicResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[41]
+	mi := &file_malachi_v1_admin_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3388,7 +3559,7 @@ func (x *TrimTopicResponse) String() string {
 func (*TrimTopicResponse) ProtoMessage() {}
 
 func (x *TrimTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[41]
+	mi := &file_malachi_v1_admin_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3401,7 +3572,7 @@ func (x *TrimTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrimTopicResponse.ProtoReflect.Descriptor instead.
 func (*TrimTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{41}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *TrimTopicResponse) GetDeleted() *SegmentSum {
@@ -3453,7 +3624,7 @@ type ListSegmentsRequest struct {
 
 func (x *ListSegmentsRequest) Reset() {
 	*x = ListSegmentsRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[42]
+	mi := &file_malachi_v1_admin_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3465,7 +3636,7 @@ func (x *ListSegmentsRequest) String() string {
 func (*ListSegmentsRequest) ProtoMessage() {}
 
 func (x *ListSegmentsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[42]
+	mi := &file_malachi_v1_admin_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3478,7 +3649,7 @@ func (x *ListSegmentsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSegmentsRequest.ProtoReflect.Descriptor instead.
 func (*ListSegmentsRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{42}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *ListSegmentsRequest) GetTopic() string {
@@ -3513,7 +3684,7 @@ type ListSegmentsResponse struct {
 
 func (x *ListSegmentsResponse) Reset() {
 	*x = ListSegmentsResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[43]
+	mi := &file_malachi_v1_admin_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3525,7 +3696,7 @@ func (x *ListSegmentsResponse) String() string {
 func (*ListSegmentsResponse) ProtoMessage() {}
 
 func (x *ListSegmentsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[43]
+	mi := &file_malachi_v1_admin_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3538,7 +3709,7 @@ func (x *ListSegmentsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSegmentsResponse.ProtoReflect.Descriptor instead.
 func (*ListSegmentsResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{43}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *ListSegmentsResponse) GetSegments() []*Segment {
@@ -3596,7 +3767,7 @@ type Segment struct {
 
 func (x *Segment) Reset() {
 	*x = Segment{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[44]
+	mi := &file_malachi_v1_admin_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3608,7 +3779,7 @@ func (x *Segment) String() string {
 func (*Segment) ProtoMessage() {}
 
 func (x *Segment) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[44]
+	mi := &file_malachi_v1_admin_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3621,7 +3792,7 @@ func (x *Segment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Segment.ProtoReflect.Descriptor instead.
 func (*Segment) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{44}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *Segment) GetId() string {
@@ -3756,7 +3927,7 @@ type GetClusterStatusRequest struct {
 
 func (x *GetClusterStatusRequest) Reset() {
 	*x = GetClusterStatusRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[45]
+	mi := &file_malachi_v1_admin_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3768,7 +3939,7 @@ func (x *GetClusterStatusRequest) String() string {
 func (*GetClusterStatusRequest) ProtoMessage() {}
 
 func (x *GetClusterStatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[45]
+	mi := &file_malachi_v1_admin_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3781,7 +3952,7 @@ func (x *GetClusterStatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterStatusRequest.ProtoReflect.Descriptor instead.
 func (*GetClusterStatusRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{45}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *GetClusterStatusRequest) GetPage() *PageRequest {
@@ -3828,7 +3999,7 @@ type GetClusterStatusResponse struct {
 
 func (x *GetClusterStatusResponse) Reset() {
 	*x = GetClusterStatusResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[46]
+	mi := &file_malachi_v1_admin_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3840,7 +4011,7 @@ func (x *GetClusterStatusResponse) String() string {
 func (*GetClusterStatusResponse) ProtoMessage() {}
 
 func (x *GetClusterStatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[46]
+	mi := &file_malachi_v1_admin_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3853,7 +4024,7 @@ func (x *GetClusterStatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterStatusResponse.ProtoReflect.Descriptor instead.
 func (*GetClusterStatusResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{46}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *GetClusterStatusResponse) GetClusterId() string {
@@ -3972,7 +4143,7 @@ type ClusterHealth struct {
 
 func (x *ClusterHealth) Reset() {
 	*x = ClusterHealth{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[47]
+	mi := &file_malachi_v1_admin_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3984,7 +4155,7 @@ func (x *ClusterHealth) String() string {
 func (*ClusterHealth) ProtoMessage() {}
 
 func (x *ClusterHealth) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[47]
+	mi := &file_malachi_v1_admin_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3997,7 +4168,7 @@ func (x *ClusterHealth) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterHealth.ProtoReflect.Descriptor instead.
 func (*ClusterHealth) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{47}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *ClusterHealth) GetState() ClusterHealth_State {
@@ -4104,7 +4275,7 @@ type RefusedCalls struct {
 
 func (x *RefusedCalls) Reset() {
 	*x = RefusedCalls{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[48]
+	mi := &file_malachi_v1_admin_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4116,7 +4287,7 @@ func (x *RefusedCalls) String() string {
 func (*RefusedCalls) ProtoMessage() {}
 
 func (x *RefusedCalls) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[48]
+	mi := &file_malachi_v1_admin_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4129,7 +4300,7 @@ func (x *RefusedCalls) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RefusedCalls.ProtoReflect.Descriptor instead.
 func (*RefusedCalls) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{48}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *RefusedCalls) GetMethod() string {
@@ -4216,7 +4387,7 @@ type GroupBacklog struct {
 
 func (x *GroupBacklog) Reset() {
 	*x = GroupBacklog{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[49]
+	mi := &file_malachi_v1_admin_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4228,7 +4399,7 @@ func (x *GroupBacklog) String() string {
 func (*GroupBacklog) ProtoMessage() {}
 
 func (x *GroupBacklog) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[49]
+	mi := &file_malachi_v1_admin_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4241,7 +4412,7 @@ func (x *GroupBacklog) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupBacklog.ProtoReflect.Descriptor instead.
 func (*GroupBacklog) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{49}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *GroupBacklog) GetTopic() string {
@@ -4309,7 +4480,7 @@ type HealthCause struct {
 
 func (x *HealthCause) Reset() {
 	*x = HealthCause{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[50]
+	mi := &file_malachi_v1_admin_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4321,7 +4492,7 @@ func (x *HealthCause) String() string {
 func (*HealthCause) ProtoMessage() {}
 
 func (x *HealthCause) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[50]
+	mi := &file_malachi_v1_admin_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4334,7 +4505,7 @@ func (x *HealthCause) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HealthCause.ProtoReflect.Descriptor instead.
 func (*HealthCause) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{50}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *HealthCause) GetText() string {
@@ -4406,7 +4577,7 @@ type Redundancy struct {
 
 func (x *Redundancy) Reset() {
 	*x = Redundancy{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[51]
+	mi := &file_malachi_v1_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4418,7 +4589,7 @@ func (x *Redundancy) String() string {
 func (*Redundancy) ProtoMessage() {}
 
 func (x *Redundancy) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[51]
+	mi := &file_malachi_v1_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4431,7 +4602,7 @@ func (x *Redundancy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Redundancy.ProtoReflect.Descriptor instead.
 func (*Redundancy) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{51}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *Redundancy) GetImprovable() *RedundancyCounts {
@@ -4478,7 +4649,7 @@ type FailureImpact struct {
 
 func (x *FailureImpact) Reset() {
 	*x = FailureImpact{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[52]
+	mi := &file_malachi_v1_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4490,7 +4661,7 @@ func (x *FailureImpact) String() string {
 func (*FailureImpact) ProtoMessage() {}
 
 func (x *FailureImpact) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[52]
+	mi := &file_malachi_v1_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4503,7 +4674,7 @@ func (x *FailureImpact) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailureImpact.ProtoReflect.Descriptor instead.
 func (*FailureImpact) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{52}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *FailureImpact) GetName() string {
@@ -4542,7 +4713,7 @@ type RedundancyCounts struct {
 
 func (x *RedundancyCounts) Reset() {
 	*x = RedundancyCounts{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[53]
+	mi := &file_malachi_v1_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4554,7 +4725,7 @@ func (x *RedundancyCounts) String() string {
 func (*RedundancyCounts) ProtoMessage() {}
 
 func (x *RedundancyCounts) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[53]
+	mi := &file_malachi_v1_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4567,7 +4738,7 @@ func (x *RedundancyCounts) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RedundancyCounts.ProtoReflect.Descriptor instead.
 func (*RedundancyCounts) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{53}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *RedundancyCounts) GetRaftGroups() int64 {
@@ -4610,7 +4781,7 @@ type Copies struct {
 
 func (x *Copies) Reset() {
 	*x = Copies{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[54]
+	mi := &file_malachi_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4622,7 +4793,7 @@ func (x *Copies) String() string {
 func (*Copies) ProtoMessage() {}
 
 func (x *Copies) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[54]
+	mi := &file_malachi_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4635,7 +4806,7 @@ func (x *Copies) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Copies.ProtoReflect.Descriptor instead.
 func (*Copies) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{54}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *Copies) GetShortSegments() int64 {
@@ -4710,7 +4881,7 @@ type Broker struct {
 
 func (x *Broker) Reset() {
 	*x = Broker{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[55]
+	mi := &file_malachi_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4722,7 +4893,7 @@ func (x *Broker) String() string {
 func (*Broker) ProtoMessage() {}
 
 func (x *Broker) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[55]
+	mi := &file_malachi_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4735,7 +4906,7 @@ func (x *Broker) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Broker.ProtoReflect.Descriptor instead.
 func (*Broker) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{55}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *Broker) GetId() string {
@@ -4864,7 +5035,7 @@ type MetadataGroup struct {
 
 func (x *MetadataGroup) Reset() {
 	*x = MetadataGroup{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[56]
+	mi := &file_malachi_v1_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4876,7 +5047,7 @@ func (x *MetadataGroup) String() string {
 func (*MetadataGroup) ProtoMessage() {}
 
 func (x *MetadataGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[56]
+	mi := &file_malachi_v1_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4889,7 +5060,7 @@ func (x *MetadataGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetadataGroup.ProtoReflect.Descriptor instead.
 func (*MetadataGroup) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{56}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *MetadataGroup) GetVnode() int32 {
@@ -4948,7 +5119,7 @@ type BlockedRange struct {
 
 func (x *BlockedRange) Reset() {
 	*x = BlockedRange{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[57]
+	mi := &file_malachi_v1_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4960,7 +5131,7 @@ func (x *BlockedRange) String() string {
 func (*BlockedRange) ProtoMessage() {}
 
 func (x *BlockedRange) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[57]
+	mi := &file_malachi_v1_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4973,7 +5144,7 @@ func (x *BlockedRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BlockedRange.ProtoReflect.Descriptor instead.
 func (*BlockedRange) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{57}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *BlockedRange) GetTopic() string {
@@ -5007,7 +5178,7 @@ type ListBlockedRangesRequest struct {
 
 func (x *ListBlockedRangesRequest) Reset() {
 	*x = ListBlockedRangesRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[58]
+	mi := &file_malachi_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5019,7 +5190,7 @@ func (x *ListBlockedRangesRequest) String() string {
 func (*ListBlockedRangesRequest) ProtoMessage() {}
 
 func (x *ListBlockedRangesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[58]
+	mi := &file_malachi_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5032,7 +5203,7 @@ func (x *ListBlockedRangesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBlockedRangesRequest.ProtoReflect.Descriptor instead.
 func (*ListBlockedRangesRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{58}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *ListBlockedRangesRequest) GetPage() *PageRequest {
@@ -5055,7 +5226,7 @@ type ListBlockedRangesResponse struct {
 
 func (x *ListBlockedRangesResponse) Reset() {
 	*x = ListBlockedRangesResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[59]
+	mi := &file_malachi_v1_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5067,7 +5238,7 @@ func (x *ListBlockedRangesResponse) String() string {
 func (*ListBlockedRangesResponse) ProtoMessage() {}
 
 func (x *ListBlockedRangesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[59]
+	mi := &file_malachi_v1_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5080,7 +5251,7 @@ func (x *ListBlockedRangesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBlockedRangesResponse.ProtoReflect.Descriptor instead.
 func (*ListBlockedRangesResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{59}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *ListBlockedRangesResponse) GetRanges() []*BlockedRange {
@@ -5144,8 +5315,14 @@ type PolicySettings struct {
 	SplitBytesPerSecond *MaxBytes `protobuf:"bytes,17,opt,name=split_bytes_per_second,json=splitBytesPerSecond,proto3" json:"split_bytes_per_second,omitempty"`
 	// Split a range that sustains more than this many records per second.
 	SplitRecordsPerSecond *MaxCount `protobuf:"bytes,18,opt,name=split_records_per_second,json=splitRecordsPerSecond,proto3" json:"split_records_per_second,omitempty"`
-	// Stop automatic splits at this many ranges, 1 to 2048. 1 disables them.
+	// Stop automatic splits at this many ranges, 1 to 2048. 1 disables automatic splits and merges.
 	MaxRanges *int32 `protobuf:"varint,19,opt,name=max_ranges,json=maxRanges,proto3,oneof" json:"max_ranges,omitempty"`
+	// Split ranges for a consumer group that falls behind while two or more members are idle. On by
+	// default in clusters that were created at feature level 23 or later; needs that level.
+	SplitForConsumers *bool `protobuf:"varint,27,opt,name=split_for_consumers,json=splitForConsumers,proto3,oneof" json:"split_for_consumers,omitempty"`
+	// Merge automatically split ranges that have been quiet for this long. The default is a day in
+	// clusters that were created at feature level 23 or later, and otherwise off; needs that level.
+	MergeAfter *MaxAge `protobuf:"bytes,28,opt,name=merge_after,json=mergeAfter,proto3" json:"merge_after,omitempty"`
 	// Delete a consumer group that has had no members for this long. Off by default; needs feature
 	// level 4.
 	GroupMaxIdle *MaxAge `protobuf:"bytes,20,opt,name=group_max_idle,json=groupMaxIdle,proto3" json:"group_max_idle,omitempty"`
@@ -5174,7 +5351,7 @@ type PolicySettings struct {
 
 func (x *PolicySettings) Reset() {
 	*x = PolicySettings{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[60]
+	mi := &file_malachi_v1_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5186,7 +5363,7 @@ func (x *PolicySettings) String() string {
 func (*PolicySettings) ProtoMessage() {}
 
 func (x *PolicySettings) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[60]
+	mi := &file_malachi_v1_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5199,7 +5376,7 @@ func (x *PolicySettings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicySettings.ProtoReflect.Descriptor instead.
 func (*PolicySettings) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{60}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *PolicySettings) GetReplicationFactor() int32 {
@@ -5335,6 +5512,20 @@ func (x *PolicySettings) GetMaxRanges() int32 {
 	return 0
 }
 
+func (x *PolicySettings) GetSplitForConsumers() bool {
+	if x != nil && x.SplitForConsumers != nil {
+		return *x.SplitForConsumers
+	}
+	return false
+}
+
+func (x *PolicySettings) GetMergeAfter() *MaxAge {
+	if x != nil {
+		return x.MergeAfter
+	}
+	return nil
+}
+
 func (x *PolicySettings) GetGroupMaxIdle() *MaxAge {
 	if x != nil {
 		return x.GroupMaxIdle
@@ -5398,7 +5589,7 @@ type MaxAge struct {
 
 func (x *MaxAge) Reset() {
 	*x = MaxAge{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[61]
+	mi := &file_malachi_v1_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5410,7 +5601,7 @@ func (x *MaxAge) String() string {
 func (*MaxAge) ProtoMessage() {}
 
 func (x *MaxAge) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[61]
+	mi := &file_malachi_v1_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5423,7 +5614,7 @@ func (x *MaxAge) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MaxAge.ProtoReflect.Descriptor instead.
 func (*MaxAge) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{61}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *MaxAge) GetBound() isMaxAge_Bound {
@@ -5482,7 +5673,7 @@ type MaxBytes struct {
 
 func (x *MaxBytes) Reset() {
 	*x = MaxBytes{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[62]
+	mi := &file_malachi_v1_admin_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5494,7 +5685,7 @@ func (x *MaxBytes) String() string {
 func (*MaxBytes) ProtoMessage() {}
 
 func (x *MaxBytes) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[62]
+	mi := &file_malachi_v1_admin_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5507,7 +5698,7 @@ func (x *MaxBytes) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MaxBytes.ProtoReflect.Descriptor instead.
 func (*MaxBytes) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{62}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *MaxBytes) GetBound() isMaxBytes_Bound {
@@ -5566,7 +5757,7 @@ type MaxCount struct {
 
 func (x *MaxCount) Reset() {
 	*x = MaxCount{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[63]
+	mi := &file_malachi_v1_admin_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5578,7 +5769,7 @@ func (x *MaxCount) String() string {
 func (*MaxCount) ProtoMessage() {}
 
 func (x *MaxCount) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[63]
+	mi := &file_malachi_v1_admin_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5591,7 +5782,7 @@ func (x *MaxCount) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MaxCount.ProtoReflect.Descriptor instead.
 func (*MaxCount) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{63}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *MaxCount) GetBound() isMaxCount_Bound {
@@ -5657,7 +5848,7 @@ type Policy struct {
 
 func (x *Policy) Reset() {
 	*x = Policy{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[64]
+	mi := &file_malachi_v1_admin_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5669,7 +5860,7 @@ func (x *Policy) String() string {
 func (*Policy) ProtoMessage() {}
 
 func (x *Policy) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[64]
+	mi := &file_malachi_v1_admin_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5682,7 +5873,7 @@ func (x *Policy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Policy.ProtoReflect.Descriptor instead.
 func (*Policy) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{64}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *Policy) GetName() string {
@@ -5744,7 +5935,7 @@ type ListPoliciesRequest struct {
 
 func (x *ListPoliciesRequest) Reset() {
 	*x = ListPoliciesRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[65]
+	mi := &file_malachi_v1_admin_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5756,7 +5947,7 @@ func (x *ListPoliciesRequest) String() string {
 func (*ListPoliciesRequest) ProtoMessage() {}
 
 func (x *ListPoliciesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[65]
+	mi := &file_malachi_v1_admin_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5769,7 +5960,7 @@ func (x *ListPoliciesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPoliciesRequest.ProtoReflect.Descriptor instead.
 func (*ListPoliciesRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{65}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *ListPoliciesRequest) GetPage() *PageRequest {
@@ -5791,7 +5982,7 @@ type ListPoliciesResponse struct {
 
 func (x *ListPoliciesResponse) Reset() {
 	*x = ListPoliciesResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[66]
+	mi := &file_malachi_v1_admin_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5803,7 +5994,7 @@ func (x *ListPoliciesResponse) String() string {
 func (*ListPoliciesResponse) ProtoMessage() {}
 
 func (x *ListPoliciesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[66]
+	mi := &file_malachi_v1_admin_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5816,7 +6007,7 @@ func (x *ListPoliciesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPoliciesResponse.ProtoReflect.Descriptor instead.
 func (*ListPoliciesResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{66}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *ListPoliciesResponse) GetPolicies() []*Policy {
@@ -5849,7 +6040,7 @@ type CreatePolicyRequest struct {
 
 func (x *CreatePolicyRequest) Reset() {
 	*x = CreatePolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[67]
+	mi := &file_malachi_v1_admin_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5861,7 +6052,7 @@ func (x *CreatePolicyRequest) String() string {
 func (*CreatePolicyRequest) ProtoMessage() {}
 
 func (x *CreatePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[67]
+	mi := &file_malachi_v1_admin_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5874,7 +6065,7 @@ func (x *CreatePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreatePolicyRequest.ProtoReflect.Descriptor instead.
 func (*CreatePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{67}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *CreatePolicyRequest) GetName() string {
@@ -5916,7 +6107,7 @@ type CreatePolicyResponse struct {
 
 func (x *CreatePolicyResponse) Reset() {
 	*x = CreatePolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[68]
+	mi := &file_malachi_v1_admin_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5928,7 +6119,7 @@ func (x *CreatePolicyResponse) String() string {
 func (*CreatePolicyResponse) ProtoMessage() {}
 
 func (x *CreatePolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[68]
+	mi := &file_malachi_v1_admin_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5941,7 +6132,7 @@ func (x *CreatePolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreatePolicyResponse.ProtoReflect.Descriptor instead.
 func (*CreatePolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{68}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *CreatePolicyResponse) GetPolicy() *Policy {
@@ -5968,7 +6159,7 @@ type DescribePolicyRequest struct {
 
 func (x *DescribePolicyRequest) Reset() {
 	*x = DescribePolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[69]
+	mi := &file_malachi_v1_admin_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5980,7 +6171,7 @@ func (x *DescribePolicyRequest) String() string {
 func (*DescribePolicyRequest) ProtoMessage() {}
 
 func (x *DescribePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[69]
+	mi := &file_malachi_v1_admin_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5993,7 +6184,7 @@ func (x *DescribePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribePolicyRequest.ProtoReflect.Descriptor instead.
 func (*DescribePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{69}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *DescribePolicyRequest) GetName() string {
@@ -6012,7 +6203,7 @@ type DescribePolicyResponse struct {
 
 func (x *DescribePolicyResponse) Reset() {
 	*x = DescribePolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[70]
+	mi := &file_malachi_v1_admin_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6024,7 +6215,7 @@ func (x *DescribePolicyResponse) String() string {
 func (*DescribePolicyResponse) ProtoMessage() {}
 
 func (x *DescribePolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[70]
+	mi := &file_malachi_v1_admin_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6037,7 +6228,7 @@ func (x *DescribePolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribePolicyResponse.ProtoReflect.Descriptor instead.
 func (*DescribePolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{70}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *DescribePolicyResponse) GetPolicy() *Policy {
@@ -6067,7 +6258,7 @@ type UpdatePolicyRequest struct {
 
 func (x *UpdatePolicyRequest) Reset() {
 	*x = UpdatePolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[71]
+	mi := &file_malachi_v1_admin_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6079,7 +6270,7 @@ func (x *UpdatePolicyRequest) String() string {
 func (*UpdatePolicyRequest) ProtoMessage() {}
 
 func (x *UpdatePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[71]
+	mi := &file_malachi_v1_admin_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6092,7 +6283,7 @@ func (x *UpdatePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdatePolicyRequest.ProtoReflect.Descriptor instead.
 func (*UpdatePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{71}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *UpdatePolicyRequest) GetName() string {
@@ -6141,7 +6332,7 @@ type UpdatePolicyResponse struct {
 
 func (x *UpdatePolicyResponse) Reset() {
 	*x = UpdatePolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[72]
+	mi := &file_malachi_v1_admin_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6153,7 +6344,7 @@ func (x *UpdatePolicyResponse) String() string {
 func (*UpdatePolicyResponse) ProtoMessage() {}
 
 func (x *UpdatePolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[72]
+	mi := &file_malachi_v1_admin_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6166,7 +6357,7 @@ func (x *UpdatePolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdatePolicyResponse.ProtoReflect.Descriptor instead.
 func (*UpdatePolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{72}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *UpdatePolicyResponse) GetPolicy() *Policy {
@@ -6196,7 +6387,7 @@ type DeletePolicyRequest struct {
 
 func (x *DeletePolicyRequest) Reset() {
 	*x = DeletePolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[73]
+	mi := &file_malachi_v1_admin_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6208,7 +6399,7 @@ func (x *DeletePolicyRequest) String() string {
 func (*DeletePolicyRequest) ProtoMessage() {}
 
 func (x *DeletePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[73]
+	mi := &file_malachi_v1_admin_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6221,7 +6412,7 @@ func (x *DeletePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeletePolicyRequest.ProtoReflect.Descriptor instead.
 func (*DeletePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{73}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *DeletePolicyRequest) GetName() string {
@@ -6253,7 +6444,7 @@ type DeletePolicyResponse struct {
 
 func (x *DeletePolicyResponse) Reset() {
 	*x = DeletePolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[74]
+	mi := &file_malachi_v1_admin_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6265,7 +6456,7 @@ func (x *DeletePolicyResponse) String() string {
 func (*DeletePolicyResponse) ProtoMessage() {}
 
 func (x *DeletePolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[74]
+	mi := &file_malachi_v1_admin_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6278,7 +6469,7 @@ func (x *DeletePolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeletePolicyResponse.ProtoReflect.Descriptor instead.
 func (*DeletePolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{74}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{75}
 }
 
 // Previews a policy change for all affected topics, or the binding of one topic to the policy.
@@ -6309,7 +6500,7 @@ type PreviewPolicyRequest struct {
 
 func (x *PreviewPolicyRequest) Reset() {
 	*x = PreviewPolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[75]
+	mi := &file_malachi_v1_admin_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6321,7 +6512,7 @@ func (x *PreviewPolicyRequest) String() string {
 func (*PreviewPolicyRequest) ProtoMessage() {}
 
 func (x *PreviewPolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[75]
+	mi := &file_malachi_v1_admin_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6334,7 +6525,7 @@ func (x *PreviewPolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PreviewPolicyRequest.ProtoReflect.Descriptor instead.
 func (*PreviewPolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{75}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *PreviewPolicyRequest) GetName() string {
@@ -6423,7 +6614,7 @@ type PreviewPolicyResponse struct {
 
 func (x *PreviewPolicyResponse) Reset() {
 	*x = PreviewPolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[76]
+	mi := &file_malachi_v1_admin_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6435,7 +6626,7 @@ func (x *PreviewPolicyResponse) String() string {
 func (*PreviewPolicyResponse) ProtoMessage() {}
 
 func (x *PreviewPolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[76]
+	mi := &file_malachi_v1_admin_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6448,7 +6639,7 @@ func (x *PreviewPolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PreviewPolicyResponse.ProtoReflect.Descriptor instead.
 func (*PreviewPolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{76}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *PreviewPolicyResponse) GetTopics() []*PolicyEffect {
@@ -6517,7 +6708,7 @@ type Reductions struct {
 
 func (x *Reductions) Reset() {
 	*x = Reductions{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[77]
+	mi := &file_malachi_v1_admin_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6529,7 +6720,7 @@ func (x *Reductions) String() string {
 func (*Reductions) ProtoMessage() {}
 
 func (x *Reductions) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[77]
+	mi := &file_malachi_v1_admin_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6542,7 +6733,7 @@ func (x *Reductions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Reductions.ProtoReflect.Descriptor instead.
 func (*Reductions) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{77}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *Reductions) GetCount() int32 {
@@ -6594,7 +6785,7 @@ type Reduction struct {
 
 func (x *Reduction) Reset() {
 	*x = Reduction{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[78]
+	mi := &file_malachi_v1_admin_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6606,7 +6797,7 @@ func (x *Reduction) String() string {
 func (*Reduction) ProtoMessage() {}
 
 func (x *Reduction) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[78]
+	mi := &file_malachi_v1_admin_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6619,7 +6810,7 @@ func (x *Reduction) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Reduction.ProtoReflect.Descriptor instead.
 func (*Reduction) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{78}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *Reduction) GetTopic() string {
@@ -6682,7 +6873,7 @@ type PolicyEffect struct {
 
 func (x *PolicyEffect) Reset() {
 	*x = PolicyEffect{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[79]
+	mi := &file_malachi_v1_admin_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6694,7 +6885,7 @@ func (x *PolicyEffect) String() string {
 func (*PolicyEffect) ProtoMessage() {}
 
 func (x *PolicyEffect) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[79]
+	mi := &file_malachi_v1_admin_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6707,7 +6898,7 @@ func (x *PolicyEffect) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyEffect.ProtoReflect.Descriptor instead.
 func (*PolicyEffect) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{79}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *PolicyEffect) GetTopic() string {
@@ -6762,7 +6953,7 @@ type CompactionEstimate struct {
 
 func (x *CompactionEstimate) Reset() {
 	*x = CompactionEstimate{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[80]
+	mi := &file_malachi_v1_admin_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6774,7 +6965,7 @@ func (x *CompactionEstimate) String() string {
 func (*CompactionEstimate) ProtoMessage() {}
 
 func (x *CompactionEstimate) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[80]
+	mi := &file_malachi_v1_admin_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6787,7 +6978,7 @@ func (x *CompactionEstimate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompactionEstimate.ProtoReflect.Descriptor instead.
 func (*CompactionEstimate) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{80}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *CompactionEstimate) GetSampledRecords() uint64 {
@@ -6822,7 +7013,7 @@ type SegmentSum struct {
 
 func (x *SegmentSum) Reset() {
 	*x = SegmentSum{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[81]
+	mi := &file_malachi_v1_admin_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6834,7 +7025,7 @@ func (x *SegmentSum) String() string {
 func (*SegmentSum) ProtoMessage() {}
 
 func (x *SegmentSum) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[81]
+	mi := &file_malachi_v1_admin_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6847,7 +7038,7 @@ func (x *SegmentSum) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SegmentSum.ProtoReflect.Descriptor instead.
 func (*SegmentSum) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{81}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *SegmentSum) GetSegments() int64 {
@@ -6876,7 +7067,7 @@ type SetBrokerStateRequest struct {
 
 func (x *SetBrokerStateRequest) Reset() {
 	*x = SetBrokerStateRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[82]
+	mi := &file_malachi_v1_admin_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6888,7 +7079,7 @@ func (x *SetBrokerStateRequest) String() string {
 func (*SetBrokerStateRequest) ProtoMessage() {}
 
 func (x *SetBrokerStateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[82]
+	mi := &file_malachi_v1_admin_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6901,7 +7092,7 @@ func (x *SetBrokerStateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetBrokerStateRequest.ProtoReflect.Descriptor instead.
 func (*SetBrokerStateRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{82}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *SetBrokerStateRequest) GetBroker() string {
@@ -6927,7 +7118,7 @@ type SetBrokerStateResponse struct {
 
 func (x *SetBrokerStateResponse) Reset() {
 	*x = SetBrokerStateResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[83]
+	mi := &file_malachi_v1_admin_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6939,7 +7130,7 @@ func (x *SetBrokerStateResponse) String() string {
 func (*SetBrokerStateResponse) ProtoMessage() {}
 
 func (x *SetBrokerStateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[83]
+	mi := &file_malachi_v1_admin_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6952,7 +7143,7 @@ func (x *SetBrokerStateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetBrokerStateResponse.ProtoReflect.Descriptor instead.
 func (*SetBrokerStateResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{83}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *SetBrokerStateResponse) GetBroker() *Broker {
@@ -6972,7 +7163,7 @@ type ClearFailedRequest struct {
 
 func (x *ClearFailedRequest) Reset() {
 	*x = ClearFailedRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[84]
+	mi := &file_malachi_v1_admin_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6984,7 +7175,7 @@ func (x *ClearFailedRequest) String() string {
 func (*ClearFailedRequest) ProtoMessage() {}
 
 func (x *ClearFailedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[84]
+	mi := &file_malachi_v1_admin_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6997,7 +7188,7 @@ func (x *ClearFailedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClearFailedRequest.ProtoReflect.Descriptor instead.
 func (*ClearFailedRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{84}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *ClearFailedRequest) GetBroker() string {
@@ -7015,7 +7206,7 @@ type ClearFailedResponse struct {
 
 func (x *ClearFailedResponse) Reset() {
 	*x = ClearFailedResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[85]
+	mi := &file_malachi_v1_admin_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7027,7 +7218,7 @@ func (x *ClearFailedResponse) String() string {
 func (*ClearFailedResponse) ProtoMessage() {}
 
 func (x *ClearFailedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[85]
+	mi := &file_malachi_v1_admin_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7040,7 +7231,7 @@ func (x *ClearFailedResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClearFailedResponse.ProtoReflect.Descriptor instead.
 func (*ClearFailedResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{85}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{86}
 }
 
 type ResolveSegmentRequest struct {
@@ -7060,7 +7251,7 @@ type ResolveSegmentRequest struct {
 
 func (x *ResolveSegmentRequest) Reset() {
 	*x = ResolveSegmentRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[86]
+	mi := &file_malachi_v1_admin_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7072,7 +7263,7 @@ func (x *ResolveSegmentRequest) String() string {
 func (*ResolveSegmentRequest) ProtoMessage() {}
 
 func (x *ResolveSegmentRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[86]
+	mi := &file_malachi_v1_admin_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7085,7 +7276,7 @@ func (x *ResolveSegmentRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveSegmentRequest.ProtoReflect.Descriptor instead.
 func (*ResolveSegmentRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{86}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{87}
 }
 
 func (x *ResolveSegmentRequest) GetTopic() string {
@@ -7132,7 +7323,7 @@ type ResolveSegmentResponse struct {
 
 func (x *ResolveSegmentResponse) Reset() {
 	*x = ResolveSegmentResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[87]
+	mi := &file_malachi_v1_admin_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7144,7 +7335,7 @@ func (x *ResolveSegmentResponse) String() string {
 func (*ResolveSegmentResponse) ProtoMessage() {}
 
 func (x *ResolveSegmentResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[87]
+	mi := &file_malachi_v1_admin_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7157,7 +7348,7 @@ func (x *ResolveSegmentResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveSegmentResponse.ProtoReflect.Descriptor instead.
 func (*ResolveSegmentResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{87}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *ResolveSegmentResponse) GetSegment() *Segment {
@@ -7207,7 +7398,7 @@ type SegmentCopy struct {
 
 func (x *SegmentCopy) Reset() {
 	*x = SegmentCopy{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[88]
+	mi := &file_malachi_v1_admin_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7219,7 +7410,7 @@ func (x *SegmentCopy) String() string {
 func (*SegmentCopy) ProtoMessage() {}
 
 func (x *SegmentCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[88]
+	mi := &file_malachi_v1_admin_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7232,7 +7423,7 @@ func (x *SegmentCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SegmentCopy.ProtoReflect.Descriptor instead.
 func (*SegmentCopy) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{88}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{89}
 }
 
 func (x *SegmentCopy) GetBroker() string {
@@ -7280,7 +7471,7 @@ type RaiseLevelRequest struct {
 
 func (x *RaiseLevelRequest) Reset() {
 	*x = RaiseLevelRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[89]
+	mi := &file_malachi_v1_admin_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7292,7 +7483,7 @@ func (x *RaiseLevelRequest) String() string {
 func (*RaiseLevelRequest) ProtoMessage() {}
 
 func (x *RaiseLevelRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[89]
+	mi := &file_malachi_v1_admin_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7305,7 +7496,7 @@ func (x *RaiseLevelRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseLevelRequest.ProtoReflect.Descriptor instead.
 func (*RaiseLevelRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{89}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{90}
 }
 
 func (x *RaiseLevelRequest) GetLevel() int32 {
@@ -7325,7 +7516,7 @@ type RaiseLevelResponse struct {
 
 func (x *RaiseLevelResponse) Reset() {
 	*x = RaiseLevelResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[90]
+	mi := &file_malachi_v1_admin_proto_msgTypes[91]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7337,7 +7528,7 @@ func (x *RaiseLevelResponse) String() string {
 func (*RaiseLevelResponse) ProtoMessage() {}
 
 func (x *RaiseLevelResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[90]
+	mi := &file_malachi_v1_admin_proto_msgTypes[91]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7350,7 +7541,7 @@ func (x *RaiseLevelResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseLevelResponse.ProtoReflect.Descriptor instead.
 func (*RaiseLevelResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{90}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{91}
 }
 
 func (x *RaiseLevelResponse) GetLevel() int32 {
@@ -7365,7 +7556,7 @@ var File_malachi_v1_admin_proto protoreflect.FileDescriptor
 const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"\x16malachi/v1/admin.proto\x12\n" +
-	"malachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/access.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto\x1a\x1bmalachi/v1/storagemap.proto\x1a\x18malachi/v1/tiering.proto\x1a\x16malachi/v1/vnode.proto\"\xbe\b\n" +
+	"malachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/access.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto\x1a\x1bmalachi/v1/storagemap.proto\x1a\x18malachi/v1/tiering.proto\x1a\x16malachi/v1/vnode.proto\"\xae\t\n" +
 	"\x05Topic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\tR\x03uid\x12;\n" +
@@ -7391,13 +7582,28 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x12has_misplaced_keys\x18\x1a \x01(\bR\x10hasMisplacedKeys\x12/\n" +
 	"\x13fitting_partitioner\x18\x1b \x01(\tR\x12fittingPartitioner\x12\x1c\n" +
 	"\tcompacted\x18( \x01(\bR\tcompacted\x12/\n" +
-	"\x06mirror\x18) \x01(\v2\x17.malachi.v1.TopicMirrorR\x06mirror\x1a9\n" +
+	"\x06mirror\x18) \x01(\v2\x17.malachi.v1.TopicMirrorR\x06mirror\x12\x1d\n" +
+	"\n" +
+	"min_ranges\x18< \x01(\x05R\tminRanges\x12O\n" +
+	"\x15last_automatic_resize\x18= \x01(\v2\x1b.malachi.v1.AutomaticResizeR\x13lastAutomaticResize\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a<\n" +
 	"\x0eOverridesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xd3\x04\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xac\x02\n" +
+	"\x0fAutomaticResize\x12.\n" +
+	"\x04time\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\x04time\x127\n" +
+	"\x05cause\x18\x02 \x01(\x0e2!.malachi.v1.AutomaticResize.CauseR\x05cause\x12#\n" +
+	"\rranges_before\x18\x03 \x01(\x05R\frangesBefore\x12!\n" +
+	"\franges_after\x18\x04 \x01(\x05R\vrangesAfter\x12\x16\n" +
+	"\x06reason\x18\x05 \x01(\tR\x06reason\"P\n" +
+	"\x05Cause\x12\x15\n" +
+	"\x11CAUSE_UNSPECIFIED\x10\x00\x12\t\n" +
+	"\x05BYTES\x10\x01\x12\v\n" +
+	"\aRECORDS\x10\x02\x12\r\n" +
+	"\tCONSUMERS\x10\x03\x12\t\n" +
+	"\x05QUIET\x10\x04\"\xd3\x04\n" +
 	"\x12CreateTopicRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12%\n" +
 	"\x0einitial_ranges\x18\x02 \x01(\x05R\rinitialRanges\x12B\n" +
@@ -7540,7 +7746,7 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n" +
 	"\x06ranges\x18\x02 \x03(\tR\x06ranges\">\n" +
 	"\x13MergeRangesResponse\x12'\n" +
-	"\x05range\x18\x01 \x01(\v2\x11.malachi.v1.RangeR\x05range\"\xe8\x04\n" +
+	"\x05range\x18\x01 \x01(\v2\x11.malachi.v1.RangeR\x05range\"\x9b\x05\n" +
 	"\x12UpdateTopicRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12.\n" +
 	"\x13expect_meta_version\x18\x02 \x01(\x04R\x11expectMetaVersion\x12,\n" +
@@ -7552,7 +7758,9 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\toverrides\x18\b \x03(\v2-.malachi.v1.UpdateTopicRequest.OverridesEntryR\toverrides\x12)\n" +
 	"\x10confirm_deletion\x18\x14 \x01(\bR\x0fconfirmDeletion\x12%\n" +
 	"\vpartitioner\x18\x15 \x01(\tH\x04R\vpartitioner\x88\x01\x01\x12\x10\n" +
-	"\x03uid\x18\x16 \x01(\tR\x03uid\x1a<\n" +
+	"\x03uid\x18\x16 \x01(\tR\x03uid\x12\"\n" +
+	"\n" +
+	"min_ranges\x18\x17 \x01(\x05H\x05R\tminRanges\x88\x01\x01\x1a<\n" +
 	"\x0eOverridesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x16\n" +
@@ -7560,7 +7768,8 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\a_policyB\t\n" +
 	"\a_rangesB\x13\n" +
 	"\x11_kafka_partitionsB\x0e\n" +
-	"\f_partitioner\"\x7f\n" +
+	"\f_partitionerB\r\n" +
+	"\v_min_ranges\"\x7f\n" +
 	"\bLabelSet\x128\n" +
 	"\x06labels\x18\x01 \x03(\v2 .malachi.v1.LabelSet.LabelsEntryR\x06labels\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
@@ -7839,7 +8048,7 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x19ListBlockedRangesResponse\x120\n" +
 	"\x06ranges\x18\x01 \x03(\v2\x18.malachi.v1.BlockedRangeR\x06ranges\x12+\n" +
 	"\x11unanswered_vnodes\x18\x02 \x03(\x05R\x10unansweredVnodes\x12&\n" +
-	"\x0fnext_page_token\x18\x03 \x01(\tR\rnextPageToken\"\xe8\f\n" +
+	"\x0fnext_page_token\x18\x03 \x01(\tR\rnextPageToken\"\xea\r\n" +
 	"\x0ePolicySettings\x122\n" +
 	"\x12replication_factor\x18\x01 \x01(\x05H\x00R\x11replicationFactor\x88\x01\x01\x12&\n" +
 	"\fmin_replicas\x18\x02 \x01(\x05H\x01R\vminReplicas\x88\x01\x01\x12\x17\n" +
@@ -7863,16 +8072,19 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x18split_records_per_second\x18\x12 \x01(\v2\x14.malachi.v1.MaxCountR\x15splitRecordsPerSecond\x12\"\n" +
 	"\n" +
 	"max_ranges\x18\x13 \x01(\x05H\n" +
-	"R\tmaxRanges\x88\x01\x01\x128\n" +
+	"R\tmaxRanges\x88\x01\x01\x123\n" +
+	"\x13split_for_consumers\x18\x1b \x01(\bH\vR\x11splitForConsumers\x88\x01\x01\x123\n" +
+	"\vmerge_after\x18\x1c \x01(\v2\x12.malachi.v1.MaxAgeR\n" +
+	"mergeAfter\x128\n" +
 	"\x0egroup_max_idle\x18\x14 \x01(\v2\x12.malachi.v1.MaxAgeR\fgroupMaxIdle\x12 \n" +
-	"\tkey_index\x18\x15 \x01(\bH\vR\bkeyIndex\x88\x01\x01\x12#\n" +
+	"\tkey_index\x18\x15 \x01(\bH\fR\bkeyIndex\x88\x01\x01\x12#\n" +
 	"\n" +
-	"compaction\x18\x16 \x01(\bH\fR\n" +
+	"compaction\x18\x16 \x01(\bH\rR\n" +
 	"compaction\x88\x01\x01\x12C\n" +
 	"\x13tombstone_retention\x18\x17 \x01(\v2\x12.malachi.v1.MaxAgeR\x12tombstoneRetention\x12(\n" +
-	"\rvalidate_keys\x18\x18 \x01(\bH\rR\fvalidateKeys\x88\x01\x01\x12,\n" +
-	"\x0fvalidate_values\x18\x19 \x01(\bH\x0eR\x0evalidateValues\x88\x01\x01\x12-\n" +
-	"\x10record_max_bytes\x18\x1a \x01(\x04H\x0fR\x0erecordMaxBytes\x88\x01\x01B\x15\n" +
+	"\rvalidate_keys\x18\x18 \x01(\bH\x0eR\fvalidateKeys\x88\x01\x01\x12,\n" +
+	"\x0fvalidate_values\x18\x19 \x01(\bH\x0fR\x0evalidateValues\x88\x01\x01\x12-\n" +
+	"\x10record_max_bytes\x18\x1a \x01(\x04H\x10R\x0erecordMaxBytes\x88\x01\x01B\x15\n" +
 	"\x13_replication_factorB\x0f\n" +
 	"\r_min_replicasB\a\n" +
 	"\x05_acksB\f\n" +
@@ -7886,7 +8098,8 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\b_tieringB\x11\n" +
 	"\x0f_tiering_bucketB\x18\n" +
 	"\x16_tiering_storage_classB\r\n" +
-	"\v_max_rangesB\f\n" +
+	"\v_max_rangesB\x16\n" +
+	"\x14_split_for_consumersB\f\n" +
 	"\n" +
 	"_key_indexB\r\n" +
 	"\v_compactionB\x10\n" +
@@ -8102,377 +8315,383 @@ func file_malachi_v1_admin_proto_rawDescGZIP() []byte {
 	return file_malachi_v1_admin_proto_rawDescData
 }
 
-var file_malachi_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
-var file_malachi_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 101)
+var file_malachi_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 6)
+var file_malachi_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 102)
 var file_malachi_v1_admin_proto_goTypes = []any{
-	(Range_State)(0),                  // 0: malachi.v1.Range.State
-	(Risk_Kind)(0),                    // 1: malachi.v1.Risk.Kind
-	(Segment_State)(0),                // 2: malachi.v1.Segment.State
-	(ClusterHealth_State)(0),          // 3: malachi.v1.ClusterHealth.State
-	(ClusterHealth_Writes)(0),         // 4: malachi.v1.ClusterHealth.Writes
-	(*Topic)(nil),                     // 5: malachi.v1.Topic
-	(*CreateTopicRequest)(nil),        // 6: malachi.v1.CreateTopicRequest
-	(*CreateTopicResponse)(nil),       // 7: malachi.v1.CreateTopicResponse
-	(*ListTopicsRequest)(nil),         // 8: malachi.v1.ListTopicsRequest
-	(*ListTopicsResponse)(nil),        // 9: malachi.v1.ListTopicsResponse
-	(*DescribeTopicRequest)(nil),      // 10: malachi.v1.DescribeTopicRequest
-	(*DescribeTopicResponse)(nil),     // 11: malachi.v1.DescribeTopicResponse
-	(*KafkaTopic)(nil),                // 12: malachi.v1.KafkaTopic
-	(*KafkaPartition)(nil),            // 13: malachi.v1.KafkaPartition
-	(*KafkaSetting)(nil),              // 14: malachi.v1.KafkaSetting
-	(*GetTopicStatsRequest)(nil),      // 15: malachi.v1.GetTopicStatsRequest
-	(*GetTopicStatsResponse)(nil),     // 16: malachi.v1.GetTopicStatsResponse
-	(*TopicStats)(nil),                // 17: malachi.v1.TopicStats
-	(*RangeStats)(nil),                // 18: malachi.v1.RangeStats
-	(*HotRange)(nil),                  // 19: malachi.v1.HotRange
-	(*GetClusterStatsRequest)(nil),    // 20: malachi.v1.GetClusterStatsRequest
-	(*GetClusterStatsResponse)(nil),   // 21: malachi.v1.GetClusterStatsResponse
-	(*Throughput)(nil),                // 22: malachi.v1.Throughput
-	(*Range)(nil),                     // 23: malachi.v1.Range
-	(*SplitRangeRequest)(nil),         // 24: malachi.v1.SplitRangeRequest
-	(*SplitRangeResponse)(nil),        // 25: malachi.v1.SplitRangeResponse
-	(*MergeRangesRequest)(nil),        // 26: malachi.v1.MergeRangesRequest
-	(*MergeRangesResponse)(nil),       // 27: malachi.v1.MergeRangesResponse
-	(*UpdateTopicRequest)(nil),        // 28: malachi.v1.UpdateTopicRequest
-	(*LabelSet)(nil),                  // 29: malachi.v1.LabelSet
-	(*UpdateTopicResponse)(nil),       // 30: malachi.v1.UpdateTopicResponse
-	(*PreviewTopicRequest)(nil),       // 31: malachi.v1.PreviewTopicRequest
-	(*PreviewTopicResponse)(nil),      // 32: malachi.v1.PreviewTopicResponse
-	(*Risk)(nil),                      // 33: malachi.v1.Risk
-	(*DeleteTopicRequest)(nil),        // 34: malachi.v1.DeleteTopicRequest
-	(*DeleteTopicResponse)(nil),       // 35: malachi.v1.DeleteTopicResponse
-	(*ListDeletedTopicsRequest)(nil),  // 36: malachi.v1.ListDeletedTopicsRequest
-	(*ListDeletedTopicsResponse)(nil), // 37: malachi.v1.ListDeletedTopicsResponse
-	(*DeletedTopic)(nil),              // 38: malachi.v1.DeletedTopic
-	(*UndeleteTopicRequest)(nil),      // 39: malachi.v1.UndeleteTopicRequest
-	(*UndeleteTopicResponse)(nil),     // 40: malachi.v1.UndeleteTopicResponse
-	(*PurgeTopicRequest)(nil),         // 41: malachi.v1.PurgeTopicRequest
-	(*PurgeTopicResponse)(nil),        // 42: malachi.v1.PurgeTopicResponse
-	(*RollTopicRequest)(nil),          // 43: malachi.v1.RollTopicRequest
-	(*RollTopicResponse)(nil),         // 44: malachi.v1.RollTopicResponse
-	(*TrimTopicRequest)(nil),          // 45: malachi.v1.TrimTopicRequest
-	(*TrimTopicResponse)(nil),         // 46: malachi.v1.TrimTopicResponse
-	(*ListSegmentsRequest)(nil),       // 47: malachi.v1.ListSegmentsRequest
-	(*ListSegmentsResponse)(nil),      // 48: malachi.v1.ListSegmentsResponse
-	(*Segment)(nil),                   // 49: malachi.v1.Segment
-	(*GetClusterStatusRequest)(nil),   // 50: malachi.v1.GetClusterStatusRequest
-	(*GetClusterStatusResponse)(nil),  // 51: malachi.v1.GetClusterStatusResponse
-	(*ClusterHealth)(nil),             // 52: malachi.v1.ClusterHealth
-	(*RefusedCalls)(nil),              // 53: malachi.v1.RefusedCalls
-	(*GroupBacklog)(nil),              // 54: malachi.v1.GroupBacklog
-	(*HealthCause)(nil),               // 55: malachi.v1.HealthCause
-	(*Redundancy)(nil),                // 56: malachi.v1.Redundancy
-	(*FailureImpact)(nil),             // 57: malachi.v1.FailureImpact
-	(*RedundancyCounts)(nil),          // 58: malachi.v1.RedundancyCounts
-	(*Copies)(nil),                    // 59: malachi.v1.Copies
-	(*Broker)(nil),                    // 60: malachi.v1.Broker
-	(*MetadataGroup)(nil),             // 61: malachi.v1.MetadataGroup
-	(*BlockedRange)(nil),              // 62: malachi.v1.BlockedRange
-	(*ListBlockedRangesRequest)(nil),  // 63: malachi.v1.ListBlockedRangesRequest
-	(*ListBlockedRangesResponse)(nil), // 64: malachi.v1.ListBlockedRangesResponse
-	(*PolicySettings)(nil),            // 65: malachi.v1.PolicySettings
-	(*MaxAge)(nil),                    // 66: malachi.v1.MaxAge
-	(*MaxBytes)(nil),                  // 67: malachi.v1.MaxBytes
-	(*MaxCount)(nil),                  // 68: malachi.v1.MaxCount
-	(*Policy)(nil),                    // 69: malachi.v1.Policy
-	(*ListPoliciesRequest)(nil),       // 70: malachi.v1.ListPoliciesRequest
-	(*ListPoliciesResponse)(nil),      // 71: malachi.v1.ListPoliciesResponse
-	(*CreatePolicyRequest)(nil),       // 72: malachi.v1.CreatePolicyRequest
-	(*CreatePolicyResponse)(nil),      // 73: malachi.v1.CreatePolicyResponse
-	(*DescribePolicyRequest)(nil),     // 74: malachi.v1.DescribePolicyRequest
-	(*DescribePolicyResponse)(nil),    // 75: malachi.v1.DescribePolicyResponse
-	(*UpdatePolicyRequest)(nil),       // 76: malachi.v1.UpdatePolicyRequest
-	(*UpdatePolicyResponse)(nil),      // 77: malachi.v1.UpdatePolicyResponse
-	(*DeletePolicyRequest)(nil),       // 78: malachi.v1.DeletePolicyRequest
-	(*DeletePolicyResponse)(nil),      // 79: malachi.v1.DeletePolicyResponse
-	(*PreviewPolicyRequest)(nil),      // 80: malachi.v1.PreviewPolicyRequest
-	(*PreviewPolicyResponse)(nil),     // 81: malachi.v1.PreviewPolicyResponse
-	(*Reductions)(nil),                // 82: malachi.v1.Reductions
-	(*Reduction)(nil),                 // 83: malachi.v1.Reduction
-	(*PolicyEffect)(nil),              // 84: malachi.v1.PolicyEffect
-	(*CompactionEstimate)(nil),        // 85: malachi.v1.CompactionEstimate
-	(*SegmentSum)(nil),                // 86: malachi.v1.SegmentSum
-	(*SetBrokerStateRequest)(nil),     // 87: malachi.v1.SetBrokerStateRequest
-	(*SetBrokerStateResponse)(nil),    // 88: malachi.v1.SetBrokerStateResponse
-	(*ClearFailedRequest)(nil),        // 89: malachi.v1.ClearFailedRequest
-	(*ClearFailedResponse)(nil),       // 90: malachi.v1.ClearFailedResponse
-	(*ResolveSegmentRequest)(nil),     // 91: malachi.v1.ResolveSegmentRequest
-	(*ResolveSegmentResponse)(nil),    // 92: malachi.v1.ResolveSegmentResponse
-	(*SegmentCopy)(nil),               // 93: malachi.v1.SegmentCopy
-	(*RaiseLevelRequest)(nil),         // 94: malachi.v1.RaiseLevelRequest
-	(*RaiseLevelResponse)(nil),        // 95: malachi.v1.RaiseLevelResponse
-	nil,                               // 96: malachi.v1.Topic.LabelsEntry
-	nil,                               // 97: malachi.v1.Topic.OverridesEntry
-	nil,                               // 98: malachi.v1.CreateTopicRequest.LabelsEntry
-	nil,                               // 99: malachi.v1.CreateTopicRequest.OverridesEntry
-	nil,                               // 100: malachi.v1.UpdateTopicRequest.OverridesEntry
-	nil,                               // 101: malachi.v1.LabelSet.LabelsEntry
-	nil,                               // 102: malachi.v1.TrimTopicRequest.BeforeKafkaOffsetsEntry
-	nil,                               // 103: malachi.v1.Broker.AddressesEntry
-	nil,                               // 104: malachi.v1.Broker.AttributesEntry
-	nil,                               // 105: malachi.v1.Policy.OriginsEntry
-	(*timestamppb.Timestamp)(nil),     // 106: google.protobuf.Timestamp
-	(*TopicMirror)(nil),               // 107: malachi.v1.TopicMirror
-	(*PageRequest)(nil),               // 108: malachi.v1.PageRequest
-	(*RangeNumber)(nil),               // 109: malachi.v1.RangeNumber
-	(*KeySlice)(nil),                  // 110: malachi.v1.KeySlice
-	(*durationpb.Duration)(nil),       // 111: google.protobuf.Duration
-	(*RestorableTopic)(nil),           // 112: malachi.v1.RestorableTopic
-	(*StoredObject)(nil),              // 113: malachi.v1.StoredObject
-	(AccessMode)(0),                   // 114: malachi.v1.AccessMode
-	(*GetStorageMapRequest)(nil),      // 115: malachi.v1.GetStorageMapRequest
-	(*ListVnodesRequest)(nil),         // 116: malachi.v1.ListVnodesRequest
-	(*SplitVnodeRequest)(nil),         // 117: malachi.v1.SplitVnodeRequest
-	(*AddVnodeRequest)(nil),           // 118: malachi.v1.AddVnodeRequest
-	(*CancelVnodeSplitRequest)(nil),   // 119: malachi.v1.CancelVnodeSplitRequest
-	(*GetTieringStatusRequest)(nil),   // 120: malachi.v1.GetTieringStatusRequest
-	(*SetTieringPausedRequest)(nil),   // 121: malachi.v1.SetTieringPausedRequest
-	(*ReclaimBucketRequest)(nil),      // 122: malachi.v1.ReclaimBucketRequest
-	(*MoveBucketRequest)(nil),         // 123: malachi.v1.MoveBucketRequest
-	(*FlushTopicRequest)(nil),         // 124: malachi.v1.FlushTopicRequest
-	(*FlushMetadataRequest)(nil),      // 125: malachi.v1.FlushMetadataRequest
-	(*SweepBucketsRequest)(nil),       // 126: malachi.v1.SweepBucketsRequest
-	(*PlanRestoreRequest)(nil),        // 127: malachi.v1.PlanRestoreRequest
-	(*RestorePoliciesRequest)(nil),    // 128: malachi.v1.RestorePoliciesRequest
-	(*RestoreTopicRequest)(nil),       // 129: malachi.v1.RestoreTopicRequest
-	(*AdoptTopicRequest)(nil),         // 130: malachi.v1.AdoptTopicRequest
-	(*GetStorageMapResponse)(nil),     // 131: malachi.v1.GetStorageMapResponse
-	(*ListVnodesResponse)(nil),        // 132: malachi.v1.ListVnodesResponse
-	(*SplitVnodeResponse)(nil),        // 133: malachi.v1.SplitVnodeResponse
-	(*AddVnodeResponse)(nil),          // 134: malachi.v1.AddVnodeResponse
-	(*CancelVnodeSplitResponse)(nil),  // 135: malachi.v1.CancelVnodeSplitResponse
-	(*GetTieringStatusResponse)(nil),  // 136: malachi.v1.GetTieringStatusResponse
-	(*SetTieringPausedResponse)(nil),  // 137: malachi.v1.SetTieringPausedResponse
-	(*ReclaimBucketResponse)(nil),     // 138: malachi.v1.ReclaimBucketResponse
-	(*MoveBucketResponse)(nil),        // 139: malachi.v1.MoveBucketResponse
-	(*FlushTopicResponse)(nil),        // 140: malachi.v1.FlushTopicResponse
-	(*FlushMetadataResponse)(nil),     // 141: malachi.v1.FlushMetadataResponse
-	(*SweepBucketsResponse)(nil),      // 142: malachi.v1.SweepBucketsResponse
-	(*PlanRestoreResponse)(nil),       // 143: malachi.v1.PlanRestoreResponse
-	(*RestorePoliciesResponse)(nil),   // 144: malachi.v1.RestorePoliciesResponse
-	(*RestoreTopicResponse)(nil),      // 145: malachi.v1.RestoreTopicResponse
-	(*AdoptTopicResponse)(nil),        // 146: malachi.v1.AdoptTopicResponse
+	(AutomaticResize_Cause)(0),        // 0: malachi.v1.AutomaticResize.Cause
+	(Range_State)(0),                  // 1: malachi.v1.Range.State
+	(Risk_Kind)(0),                    // 2: malachi.v1.Risk.Kind
+	(Segment_State)(0),                // 3: malachi.v1.Segment.State
+	(ClusterHealth_State)(0),          // 4: malachi.v1.ClusterHealth.State
+	(ClusterHealth_Writes)(0),         // 5: malachi.v1.ClusterHealth.Writes
+	(*Topic)(nil),                     // 6: malachi.v1.Topic
+	(*AutomaticResize)(nil),           // 7: malachi.v1.AutomaticResize
+	(*CreateTopicRequest)(nil),        // 8: malachi.v1.CreateTopicRequest
+	(*CreateTopicResponse)(nil),       // 9: malachi.v1.CreateTopicResponse
+	(*ListTopicsRequest)(nil),         // 10: malachi.v1.ListTopicsRequest
+	(*ListTopicsResponse)(nil),        // 11: malachi.v1.ListTopicsResponse
+	(*DescribeTopicRequest)(nil),      // 12: malachi.v1.DescribeTopicRequest
+	(*DescribeTopicResponse)(nil),     // 13: malachi.v1.DescribeTopicResponse
+	(*KafkaTopic)(nil),                // 14: malachi.v1.KafkaTopic
+	(*KafkaPartition)(nil),            // 15: malachi.v1.KafkaPartition
+	(*KafkaSetting)(nil),              // 16: malachi.v1.KafkaSetting
+	(*GetTopicStatsRequest)(nil),      // 17: malachi.v1.GetTopicStatsRequest
+	(*GetTopicStatsResponse)(nil),     // 18: malachi.v1.GetTopicStatsResponse
+	(*TopicStats)(nil),                // 19: malachi.v1.TopicStats
+	(*RangeStats)(nil),                // 20: malachi.v1.RangeStats
+	(*HotRange)(nil),                  // 21: malachi.v1.HotRange
+	(*GetClusterStatsRequest)(nil),    // 22: malachi.v1.GetClusterStatsRequest
+	(*GetClusterStatsResponse)(nil),   // 23: malachi.v1.GetClusterStatsResponse
+	(*Throughput)(nil),                // 24: malachi.v1.Throughput
+	(*Range)(nil),                     // 25: malachi.v1.Range
+	(*SplitRangeRequest)(nil),         // 26: malachi.v1.SplitRangeRequest
+	(*SplitRangeResponse)(nil),        // 27: malachi.v1.SplitRangeResponse
+	(*MergeRangesRequest)(nil),        // 28: malachi.v1.MergeRangesRequest
+	(*MergeRangesResponse)(nil),       // 29: malachi.v1.MergeRangesResponse
+	(*UpdateTopicRequest)(nil),        // 30: malachi.v1.UpdateTopicRequest
+	(*LabelSet)(nil),                  // 31: malachi.v1.LabelSet
+	(*UpdateTopicResponse)(nil),       // 32: malachi.v1.UpdateTopicResponse
+	(*PreviewTopicRequest)(nil),       // 33: malachi.v1.PreviewTopicRequest
+	(*PreviewTopicResponse)(nil),      // 34: malachi.v1.PreviewTopicResponse
+	(*Risk)(nil),                      // 35: malachi.v1.Risk
+	(*DeleteTopicRequest)(nil),        // 36: malachi.v1.DeleteTopicRequest
+	(*DeleteTopicResponse)(nil),       // 37: malachi.v1.DeleteTopicResponse
+	(*ListDeletedTopicsRequest)(nil),  // 38: malachi.v1.ListDeletedTopicsRequest
+	(*ListDeletedTopicsResponse)(nil), // 39: malachi.v1.ListDeletedTopicsResponse
+	(*DeletedTopic)(nil),              // 40: malachi.v1.DeletedTopic
+	(*UndeleteTopicRequest)(nil),      // 41: malachi.v1.UndeleteTopicRequest
+	(*UndeleteTopicResponse)(nil),     // 42: malachi.v1.UndeleteTopicResponse
+	(*PurgeTopicRequest)(nil),         // 43: malachi.v1.PurgeTopicRequest
+	(*PurgeTopicResponse)(nil),        // 44: malachi.v1.PurgeTopicResponse
+	(*RollTopicRequest)(nil),          // 45: malachi.v1.RollTopicRequest
+	(*RollTopicResponse)(nil),         // 46: malachi.v1.RollTopicResponse
+	(*TrimTopicRequest)(nil),          // 47: malachi.v1.TrimTopicRequest
+	(*TrimTopicResponse)(nil),         // 48: malachi.v1.TrimTopicResponse
+	(*ListSegmentsRequest)(nil),       // 49: malachi.v1.ListSegmentsRequest
+	(*ListSegmentsResponse)(nil),      // 50: malachi.v1.ListSegmentsResponse
+	(*Segment)(nil),                   // 51: malachi.v1.Segment
+	(*GetClusterStatusRequest)(nil),   // 52: malachi.v1.GetClusterStatusRequest
+	(*GetClusterStatusResponse)(nil),  // 53: malachi.v1.GetClusterStatusResponse
+	(*ClusterHealth)(nil),             // 54: malachi.v1.ClusterHealth
+	(*RefusedCalls)(nil),              // 55: malachi.v1.RefusedCalls
+	(*GroupBacklog)(nil),              // 56: malachi.v1.GroupBacklog
+	(*HealthCause)(nil),               // 57: malachi.v1.HealthCause
+	(*Redundancy)(nil),                // 58: malachi.v1.Redundancy
+	(*FailureImpact)(nil),             // 59: malachi.v1.FailureImpact
+	(*RedundancyCounts)(nil),          // 60: malachi.v1.RedundancyCounts
+	(*Copies)(nil),                    // 61: malachi.v1.Copies
+	(*Broker)(nil),                    // 62: malachi.v1.Broker
+	(*MetadataGroup)(nil),             // 63: malachi.v1.MetadataGroup
+	(*BlockedRange)(nil),              // 64: malachi.v1.BlockedRange
+	(*ListBlockedRangesRequest)(nil),  // 65: malachi.v1.ListBlockedRangesRequest
+	(*ListBlockedRangesResponse)(nil), // 66: malachi.v1.ListBlockedRangesResponse
+	(*PolicySettings)(nil),            // 67: malachi.v1.PolicySettings
+	(*MaxAge)(nil),                    // 68: malachi.v1.MaxAge
+	(*MaxBytes)(nil),                  // 69: malachi.v1.MaxBytes
+	(*MaxCount)(nil),                  // 70: malachi.v1.MaxCount
+	(*Policy)(nil),                    // 71: malachi.v1.Policy
+	(*ListPoliciesRequest)(nil),       // 72: malachi.v1.ListPoliciesRequest
+	(*ListPoliciesResponse)(nil),      // 73: malachi.v1.ListPoliciesResponse
+	(*CreatePolicyRequest)(nil),       // 74: malachi.v1.CreatePolicyRequest
+	(*CreatePolicyResponse)(nil),      // 75: malachi.v1.CreatePolicyResponse
+	(*DescribePolicyRequest)(nil),     // 76: malachi.v1.DescribePolicyRequest
+	(*DescribePolicyResponse)(nil),    // 77: malachi.v1.DescribePolicyResponse
+	(*UpdatePolicyRequest)(nil),       // 78: malachi.v1.UpdatePolicyRequest
+	(*UpdatePolicyResponse)(nil),      // 79: malachi.v1.UpdatePolicyResponse
+	(*DeletePolicyRequest)(nil),       // 80: malachi.v1.DeletePolicyRequest
+	(*DeletePolicyResponse)(nil),      // 81: malachi.v1.DeletePolicyResponse
+	(*PreviewPolicyRequest)(nil),      // 82: malachi.v1.PreviewPolicyRequest
+	(*PreviewPolicyResponse)(nil),     // 83: malachi.v1.PreviewPolicyResponse
+	(*Reductions)(nil),                // 84: malachi.v1.Reductions
+	(*Reduction)(nil),                 // 85: malachi.v1.Reduction
+	(*PolicyEffect)(nil),              // 86: malachi.v1.PolicyEffect
+	(*CompactionEstimate)(nil),        // 87: malachi.v1.CompactionEstimate
+	(*SegmentSum)(nil),                // 88: malachi.v1.SegmentSum
+	(*SetBrokerStateRequest)(nil),     // 89: malachi.v1.SetBrokerStateRequest
+	(*SetBrokerStateResponse)(nil),    // 90: malachi.v1.SetBrokerStateResponse
+	(*ClearFailedRequest)(nil),        // 91: malachi.v1.ClearFailedRequest
+	(*ClearFailedResponse)(nil),       // 92: malachi.v1.ClearFailedResponse
+	(*ResolveSegmentRequest)(nil),     // 93: malachi.v1.ResolveSegmentRequest
+	(*ResolveSegmentResponse)(nil),    // 94: malachi.v1.ResolveSegmentResponse
+	(*SegmentCopy)(nil),               // 95: malachi.v1.SegmentCopy
+	(*RaiseLevelRequest)(nil),         // 96: malachi.v1.RaiseLevelRequest
+	(*RaiseLevelResponse)(nil),        // 97: malachi.v1.RaiseLevelResponse
+	nil,                               // 98: malachi.v1.Topic.LabelsEntry
+	nil,                               // 99: malachi.v1.Topic.OverridesEntry
+	nil,                               // 100: malachi.v1.CreateTopicRequest.LabelsEntry
+	nil,                               // 101: malachi.v1.CreateTopicRequest.OverridesEntry
+	nil,                               // 102: malachi.v1.UpdateTopicRequest.OverridesEntry
+	nil,                               // 103: malachi.v1.LabelSet.LabelsEntry
+	nil,                               // 104: malachi.v1.TrimTopicRequest.BeforeKafkaOffsetsEntry
+	nil,                               // 105: malachi.v1.Broker.AddressesEntry
+	nil,                               // 106: malachi.v1.Broker.AttributesEntry
+	nil,                               // 107: malachi.v1.Policy.OriginsEntry
+	(*timestamppb.Timestamp)(nil),     // 108: google.protobuf.Timestamp
+	(*TopicMirror)(nil),               // 109: malachi.v1.TopicMirror
+	(*PageRequest)(nil),               // 110: malachi.v1.PageRequest
+	(*RangeNumber)(nil),               // 111: malachi.v1.RangeNumber
+	(*KeySlice)(nil),                  // 112: malachi.v1.KeySlice
+	(*durationpb.Duration)(nil),       // 113: google.protobuf.Duration
+	(*RestorableTopic)(nil),           // 114: malachi.v1.RestorableTopic
+	(*StoredObject)(nil),              // 115: malachi.v1.StoredObject
+	(AccessMode)(0),                   // 116: malachi.v1.AccessMode
+	(*GetStorageMapRequest)(nil),      // 117: malachi.v1.GetStorageMapRequest
+	(*ListVnodesRequest)(nil),         // 118: malachi.v1.ListVnodesRequest
+	(*SplitVnodeRequest)(nil),         // 119: malachi.v1.SplitVnodeRequest
+	(*AddVnodeRequest)(nil),           // 120: malachi.v1.AddVnodeRequest
+	(*CancelVnodeSplitRequest)(nil),   // 121: malachi.v1.CancelVnodeSplitRequest
+	(*GetTieringStatusRequest)(nil),   // 122: malachi.v1.GetTieringStatusRequest
+	(*SetTieringPausedRequest)(nil),   // 123: malachi.v1.SetTieringPausedRequest
+	(*ReclaimBucketRequest)(nil),      // 124: malachi.v1.ReclaimBucketRequest
+	(*MoveBucketRequest)(nil),         // 125: malachi.v1.MoveBucketRequest
+	(*FlushTopicRequest)(nil),         // 126: malachi.v1.FlushTopicRequest
+	(*FlushMetadataRequest)(nil),      // 127: malachi.v1.FlushMetadataRequest
+	(*SweepBucketsRequest)(nil),       // 128: malachi.v1.SweepBucketsRequest
+	(*PlanRestoreRequest)(nil),        // 129: malachi.v1.PlanRestoreRequest
+	(*RestorePoliciesRequest)(nil),    // 130: malachi.v1.RestorePoliciesRequest
+	(*RestoreTopicRequest)(nil),       // 131: malachi.v1.RestoreTopicRequest
+	(*AdoptTopicRequest)(nil),         // 132: malachi.v1.AdoptTopicRequest
+	(*GetStorageMapResponse)(nil),     // 133: malachi.v1.GetStorageMapResponse
+	(*ListVnodesResponse)(nil),        // 134: malachi.v1.ListVnodesResponse
+	(*SplitVnodeResponse)(nil),        // 135: malachi.v1.SplitVnodeResponse
+	(*AddVnodeResponse)(nil),          // 136: malachi.v1.AddVnodeResponse
+	(*CancelVnodeSplitResponse)(nil),  // 137: malachi.v1.CancelVnodeSplitResponse
+	(*GetTieringStatusResponse)(nil),  // 138: malachi.v1.GetTieringStatusResponse
+	(*SetTieringPausedResponse)(nil),  // 139: malachi.v1.SetTieringPausedResponse
+	(*ReclaimBucketResponse)(nil),     // 140: malachi.v1.ReclaimBucketResponse
+	(*MoveBucketResponse)(nil),        // 141: malachi.v1.MoveBucketResponse
+	(*FlushTopicResponse)(nil),        // 142: malachi.v1.FlushTopicResponse
+	(*FlushMetadataResponse)(nil),     // 143: malachi.v1.FlushMetadataResponse
+	(*SweepBucketsResponse)(nil),      // 144: malachi.v1.SweepBucketsResponse
+	(*PlanRestoreResponse)(nil),       // 145: malachi.v1.PlanRestoreResponse
+	(*RestorePoliciesResponse)(nil),   // 146: malachi.v1.RestorePoliciesResponse
+	(*RestoreTopicResponse)(nil),      // 147: malachi.v1.RestoreTopicResponse
+	(*AdoptTopicResponse)(nil),        // 148: malachi.v1.AdoptTopicResponse
 }
 var file_malachi_v1_admin_proto_depIdxs = []int32{
-	106, // 0: malachi.v1.Topic.create_time:type_name -> google.protobuf.Timestamp
-	96,  // 1: malachi.v1.Topic.labels:type_name -> malachi.v1.Topic.LabelsEntry
-	17,  // 2: malachi.v1.Topic.stats:type_name -> malachi.v1.TopicStats
-	97,  // 3: malachi.v1.Topic.overrides:type_name -> malachi.v1.Topic.OverridesEntry
-	106, // 4: malachi.v1.Topic.hold_end_time:type_name -> google.protobuf.Timestamp
-	107, // 5: malachi.v1.Topic.mirror:type_name -> malachi.v1.TopicMirror
-	98,  // 6: malachi.v1.CreateTopicRequest.labels:type_name -> malachi.v1.CreateTopicRequest.LabelsEntry
-	99,  // 7: malachi.v1.CreateTopicRequest.overrides:type_name -> malachi.v1.CreateTopicRequest.OverridesEntry
-	5,   // 8: malachi.v1.CreateTopicResponse.topic:type_name -> malachi.v1.Topic
-	108, // 9: malachi.v1.ListTopicsRequest.page:type_name -> malachi.v1.PageRequest
-	5,   // 10: malachi.v1.ListTopicsResponse.topics:type_name -> malachi.v1.Topic
-	108, // 11: malachi.v1.DescribeTopicRequest.page:type_name -> malachi.v1.PageRequest
-	5,   // 12: malachi.v1.DescribeTopicResponse.topic:type_name -> malachi.v1.Topic
-	23,  // 13: malachi.v1.DescribeTopicResponse.ranges:type_name -> malachi.v1.Range
-	12,  // 14: malachi.v1.DescribeTopicResponse.kafka:type_name -> malachi.v1.KafkaTopic
-	13,  // 15: malachi.v1.KafkaTopic.partitions:type_name -> malachi.v1.KafkaPartition
-	14,  // 16: malachi.v1.KafkaTopic.settings:type_name -> malachi.v1.KafkaSetting
-	17,  // 17: malachi.v1.GetTopicStatsResponse.topics:type_name -> malachi.v1.TopicStats
-	22,  // 18: malachi.v1.TopicStats.produced:type_name -> malachi.v1.Throughput
-	22,  // 19: malachi.v1.TopicStats.fetched:type_name -> malachi.v1.Throughput
-	18,  // 20: malachi.v1.TopicStats.ranges:type_name -> malachi.v1.RangeStats
-	19,  // 21: malachi.v1.TopicStats.hot_range:type_name -> malachi.v1.HotRange
-	109, // 22: malachi.v1.RangeStats.range:type_name -> malachi.v1.RangeNumber
-	22,  // 23: malachi.v1.RangeStats.produced:type_name -> malachi.v1.Throughput
-	109, // 24: malachi.v1.HotRange.range:type_name -> malachi.v1.RangeNumber
-	22,  // 25: malachi.v1.HotRange.produced:type_name -> malachi.v1.Throughput
-	22,  // 26: malachi.v1.GetClusterStatsResponse.produced:type_name -> malachi.v1.Throughput
-	22,  // 27: malachi.v1.GetClusterStatsResponse.fetched:type_name -> malachi.v1.Throughput
-	110, // 28: malachi.v1.Range.slice:type_name -> malachi.v1.KeySlice
-	0,   // 29: malachi.v1.Range.state:type_name -> malachi.v1.Range.State
-	23,  // 30: malachi.v1.SplitRangeResponse.ranges:type_name -> malachi.v1.Range
-	23,  // 31: malachi.v1.MergeRangesResponse.range:type_name -> malachi.v1.Range
-	29,  // 32: malachi.v1.UpdateTopicRequest.labels:type_name -> malachi.v1.LabelSet
-	100, // 33: malachi.v1.UpdateTopicRequest.overrides:type_name -> malachi.v1.UpdateTopicRequest.OverridesEntry
-	101, // 34: malachi.v1.LabelSet.labels:type_name -> malachi.v1.LabelSet.LabelsEntry
-	5,   // 35: malachi.v1.UpdateTopicResponse.topic:type_name -> malachi.v1.Topic
-	82,  // 36: malachi.v1.UpdateTopicResponse.reductions:type_name -> malachi.v1.Reductions
-	28,  // 37: malachi.v1.PreviewTopicRequest.update:type_name -> malachi.v1.UpdateTopicRequest
-	80,  // 38: malachi.v1.PreviewTopicRequest.assume:type_name -> malachi.v1.PreviewPolicyRequest
-	33,  // 39: malachi.v1.PreviewTopicResponse.risks:type_name -> malachi.v1.Risk
-	82,  // 40: malachi.v1.PreviewTopicResponse.reductions:type_name -> malachi.v1.Reductions
-	1,   // 41: malachi.v1.Risk.kind:type_name -> malachi.v1.Risk.Kind
-	111, // 42: malachi.v1.DeleteTopicRequest.flush_timeout:type_name -> google.protobuf.Duration
-	106, // 43: malachi.v1.DeleteTopicResponse.undelete_deadline:type_name -> google.protobuf.Timestamp
-	106, // 44: malachi.v1.DeleteTopicResponse.drain_deadline:type_name -> google.protobuf.Timestamp
-	108, // 45: malachi.v1.ListDeletedTopicsRequest.page:type_name -> malachi.v1.PageRequest
-	38,  // 46: malachi.v1.ListDeletedTopicsResponse.topics:type_name -> malachi.v1.DeletedTopic
-	106, // 47: malachi.v1.DeletedTopic.delete_time:type_name -> google.protobuf.Timestamp
-	106, // 48: malachi.v1.DeletedTopic.undelete_deadline:type_name -> google.protobuf.Timestamp
-	106, // 49: malachi.v1.DeletedTopic.drain_deadline:type_name -> google.protobuf.Timestamp
-	112, // 50: malachi.v1.UndeleteTopicResponse.topic:type_name -> malachi.v1.RestorableTopic
-	106, // 51: malachi.v1.UndeleteTopicResponse.oldest_upload_time:type_name -> google.protobuf.Timestamp
-	38,  // 52: malachi.v1.PurgeTopicResponse.remaining_copies:type_name -> malachi.v1.DeletedTopic
-	106, // 53: malachi.v1.TrimTopicRequest.before:type_name -> google.protobuf.Timestamp
-	102, // 54: malachi.v1.TrimTopicRequest.before_kafka_offsets:type_name -> malachi.v1.TrimTopicRequest.BeforeKafkaOffsetsEntry
-	86,  // 55: malachi.v1.TrimTopicResponse.deleted:type_name -> malachi.v1.SegmentSum
-	108, // 56: malachi.v1.ListSegmentsRequest.page:type_name -> malachi.v1.PageRequest
-	49,  // 57: malachi.v1.ListSegmentsResponse.segments:type_name -> malachi.v1.Segment
-	2,   // 58: malachi.v1.Segment.state:type_name -> malachi.v1.Segment.State
-	106, // 59: malachi.v1.Segment.create_time:type_name -> google.protobuf.Timestamp
-	106, // 60: malachi.v1.Segment.seal_time:type_name -> google.protobuf.Timestamp
-	113, // 61: malachi.v1.Segment.object:type_name -> malachi.v1.StoredObject
-	108, // 62: malachi.v1.GetClusterStatusRequest.page:type_name -> malachi.v1.PageRequest
-	60,  // 63: malachi.v1.GetClusterStatusResponse.brokers:type_name -> malachi.v1.Broker
-	61,  // 64: malachi.v1.GetClusterStatusResponse.groups:type_name -> malachi.v1.MetadataGroup
-	59,  // 65: malachi.v1.GetClusterStatusResponse.copies:type_name -> malachi.v1.Copies
-	114, // 66: malachi.v1.GetClusterStatusResponse.access_mode:type_name -> malachi.v1.AccessMode
-	56,  // 67: malachi.v1.GetClusterStatusResponse.redundancy:type_name -> malachi.v1.Redundancy
-	52,  // 68: malachi.v1.GetClusterStatusResponse.health:type_name -> malachi.v1.ClusterHealth
-	3,   // 69: malachi.v1.ClusterHealth.state:type_name -> malachi.v1.ClusterHealth.State
-	4,   // 70: malachi.v1.ClusterHealth.writes:type_name -> malachi.v1.ClusterHealth.Writes
-	55,  // 71: malachi.v1.ClusterHealth.causes:type_name -> malachi.v1.HealthCause
-	53,  // 72: malachi.v1.ClusterHealth.refusals:type_name -> malachi.v1.RefusedCalls
-	54,  // 73: malachi.v1.ClusterHealth.lagging_groups:type_name -> malachi.v1.GroupBacklog
-	54,  // 74: malachi.v1.ClusterHealth.stopped_groups:type_name -> malachi.v1.GroupBacklog
-	55,  // 75: malachi.v1.ClusterHealth.warnings:type_name -> malachi.v1.HealthCause
-	19,  // 76: malachi.v1.ClusterHealth.hot_ranges:type_name -> malachi.v1.HotRange
-	109, // 77: malachi.v1.GroupBacklog.stuck_range:type_name -> malachi.v1.RangeNumber
-	58,  // 78: malachi.v1.Redundancy.improvable:type_name -> malachi.v1.RedundancyCounts
-	57,  // 79: malachi.v1.Redundancy.brokers:type_name -> malachi.v1.FailureImpact
-	57,  // 80: malachi.v1.Redundancy.zones:type_name -> malachi.v1.FailureImpact
-	58,  // 81: malachi.v1.FailureImpact.stops:type_name -> malachi.v1.RedundancyCounts
-	111, // 82: malachi.v1.Broker.absent:type_name -> google.protobuf.Duration
-	103, // 83: malachi.v1.Broker.addresses:type_name -> malachi.v1.Broker.AddressesEntry
-	104, // 84: malachi.v1.Broker.attributes:type_name -> malachi.v1.Broker.AttributesEntry
-	108, // 85: malachi.v1.ListBlockedRangesRequest.page:type_name -> malachi.v1.PageRequest
-	62,  // 86: malachi.v1.ListBlockedRangesResponse.ranges:type_name -> malachi.v1.BlockedRange
-	111, // 87: malachi.v1.PolicySettings.segment_max_age:type_name -> google.protobuf.Duration
-	66,  // 88: malachi.v1.PolicySettings.retention_max_age:type_name -> malachi.v1.MaxAge
-	67,  // 89: malachi.v1.PolicySettings.retention_max_bytes:type_name -> malachi.v1.MaxBytes
-	111, // 90: malachi.v1.PolicySettings.tiering_delay:type_name -> google.protobuf.Duration
-	66,  // 91: malachi.v1.PolicySettings.local_retention_max_age:type_name -> malachi.v1.MaxAge
-	67,  // 92: malachi.v1.PolicySettings.local_retention_max_bytes:type_name -> malachi.v1.MaxBytes
-	67,  // 93: malachi.v1.PolicySettings.split_bytes_per_second:type_name -> malachi.v1.MaxBytes
-	68,  // 94: malachi.v1.PolicySettings.split_records_per_second:type_name -> malachi.v1.MaxCount
-	66,  // 95: malachi.v1.PolicySettings.group_max_idle:type_name -> malachi.v1.MaxAge
-	66,  // 96: malachi.v1.PolicySettings.tombstone_retention:type_name -> malachi.v1.MaxAge
-	111, // 97: malachi.v1.MaxAge.max:type_name -> google.protobuf.Duration
-	65,  // 98: malachi.v1.Policy.settings:type_name -> malachi.v1.PolicySettings
-	65,  // 99: malachi.v1.Policy.effective:type_name -> malachi.v1.PolicySettings
-	105, // 100: malachi.v1.Policy.origins:type_name -> malachi.v1.Policy.OriginsEntry
-	108, // 101: malachi.v1.ListPoliciesRequest.page:type_name -> malachi.v1.PageRequest
-	69,  // 102: malachi.v1.ListPoliciesResponse.policies:type_name -> malachi.v1.Policy
-	65,  // 103: malachi.v1.CreatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	69,  // 104: malachi.v1.CreatePolicyResponse.policy:type_name -> malachi.v1.Policy
-	82,  // 105: malachi.v1.CreatePolicyResponse.reductions:type_name -> malachi.v1.Reductions
-	69,  // 106: malachi.v1.DescribePolicyResponse.policy:type_name -> malachi.v1.Policy
-	65,  // 107: malachi.v1.UpdatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	69,  // 108: malachi.v1.UpdatePolicyResponse.policy:type_name -> malachi.v1.Policy
-	82,  // 109: malachi.v1.UpdatePolicyResponse.reductions:type_name -> malachi.v1.Reductions
-	65,  // 110: malachi.v1.PreviewPolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	108, // 111: malachi.v1.PreviewPolicyRequest.page:type_name -> malachi.v1.PageRequest
-	80,  // 112: malachi.v1.PreviewPolicyRequest.assume:type_name -> malachi.v1.PreviewPolicyRequest
-	84,  // 113: malachi.v1.PreviewPolicyResponse.topics:type_name -> malachi.v1.PolicyEffect
-	82,  // 114: malachi.v1.PreviewPolicyResponse.reductions:type_name -> malachi.v1.Reductions
-	33,  // 115: malachi.v1.PreviewPolicyResponse.risks:type_name -> malachi.v1.Risk
-	65,  // 116: malachi.v1.PreviewPolicyResponse.suggested_settings:type_name -> malachi.v1.PolicySettings
-	83,  // 117: malachi.v1.Reductions.topics:type_name -> malachi.v1.Reduction
-	106, // 118: malachi.v1.Reduction.hold_end_time:type_name -> google.protobuf.Timestamp
-	86,  // 119: malachi.v1.PolicyEffect.deleted:type_name -> malachi.v1.SegmentSum
-	86,  // 120: malachi.v1.PolicyEffect.uploaded:type_name -> malachi.v1.SegmentSum
-	86,  // 121: malachi.v1.PolicyEffect.evicted:type_name -> malachi.v1.SegmentSum
-	85,  // 122: malachi.v1.PolicyEffect.compaction:type_name -> malachi.v1.CompactionEstimate
-	60,  // 123: malachi.v1.SetBrokerStateResponse.broker:type_name -> malachi.v1.Broker
-	49,  // 124: malachi.v1.ResolveSegmentResponse.segment:type_name -> malachi.v1.Segment
-	93,  // 125: malachi.v1.ResolveSegmentResponse.copies:type_name -> malachi.v1.SegmentCopy
-	6,   // 126: malachi.v1.AdminService.CreateTopic:input_type -> malachi.v1.CreateTopicRequest
-	8,   // 127: malachi.v1.AdminService.ListTopics:input_type -> malachi.v1.ListTopicsRequest
-	10,  // 128: malachi.v1.AdminService.DescribeTopic:input_type -> malachi.v1.DescribeTopicRequest
-	15,  // 129: malachi.v1.AdminService.GetTopicStats:input_type -> malachi.v1.GetTopicStatsRequest
-	20,  // 130: malachi.v1.AdminService.GetClusterStats:input_type -> malachi.v1.GetClusterStatsRequest
-	115, // 131: malachi.v1.AdminService.GetStorageMap:input_type -> malachi.v1.GetStorageMapRequest
-	28,  // 132: malachi.v1.AdminService.UpdateTopic:input_type -> malachi.v1.UpdateTopicRequest
-	31,  // 133: malachi.v1.AdminService.PreviewTopic:input_type -> malachi.v1.PreviewTopicRequest
-	34,  // 134: malachi.v1.AdminService.DeleteTopic:input_type -> malachi.v1.DeleteTopicRequest
-	36,  // 135: malachi.v1.AdminService.ListDeletedTopics:input_type -> malachi.v1.ListDeletedTopicsRequest
-	39,  // 136: malachi.v1.AdminService.UndeleteTopic:input_type -> malachi.v1.UndeleteTopicRequest
-	41,  // 137: malachi.v1.AdminService.PurgeTopic:input_type -> malachi.v1.PurgeTopicRequest
-	43,  // 138: malachi.v1.AdminService.RollTopic:input_type -> malachi.v1.RollTopicRequest
-	45,  // 139: malachi.v1.AdminService.TrimTopic:input_type -> malachi.v1.TrimTopicRequest
-	47,  // 140: malachi.v1.AdminService.ListSegments:input_type -> malachi.v1.ListSegmentsRequest
-	63,  // 141: malachi.v1.AdminService.ListBlockedRanges:input_type -> malachi.v1.ListBlockedRangesRequest
-	50,  // 142: malachi.v1.AdminService.GetClusterStatus:input_type -> malachi.v1.GetClusterStatusRequest
-	70,  // 143: malachi.v1.AdminService.ListPolicies:input_type -> malachi.v1.ListPoliciesRequest
-	72,  // 144: malachi.v1.AdminService.CreatePolicy:input_type -> malachi.v1.CreatePolicyRequest
-	74,  // 145: malachi.v1.AdminService.DescribePolicy:input_type -> malachi.v1.DescribePolicyRequest
-	76,  // 146: malachi.v1.AdminService.UpdatePolicy:input_type -> malachi.v1.UpdatePolicyRequest
-	78,  // 147: malachi.v1.AdminService.DeletePolicy:input_type -> malachi.v1.DeletePolicyRequest
-	80,  // 148: malachi.v1.AdminService.PreviewPolicy:input_type -> malachi.v1.PreviewPolicyRequest
-	87,  // 149: malachi.v1.AdminService.SetBrokerState:input_type -> malachi.v1.SetBrokerStateRequest
-	89,  // 150: malachi.v1.AdminService.ClearFailed:input_type -> malachi.v1.ClearFailedRequest
-	91,  // 151: malachi.v1.AdminService.ResolveSegment:input_type -> malachi.v1.ResolveSegmentRequest
-	24,  // 152: malachi.v1.AdminService.SplitRange:input_type -> malachi.v1.SplitRangeRequest
-	26,  // 153: malachi.v1.AdminService.MergeRanges:input_type -> malachi.v1.MergeRangesRequest
-	94,  // 154: malachi.v1.AdminService.RaiseLevel:input_type -> malachi.v1.RaiseLevelRequest
-	116, // 155: malachi.v1.AdminService.ListVnodes:input_type -> malachi.v1.ListVnodesRequest
-	117, // 156: malachi.v1.AdminService.SplitVnode:input_type -> malachi.v1.SplitVnodeRequest
-	118, // 157: malachi.v1.AdminService.AddVnode:input_type -> malachi.v1.AddVnodeRequest
-	119, // 158: malachi.v1.AdminService.CancelVnodeSplit:input_type -> malachi.v1.CancelVnodeSplitRequest
-	120, // 159: malachi.v1.AdminService.GetTieringStatus:input_type -> malachi.v1.GetTieringStatusRequest
-	121, // 160: malachi.v1.AdminService.SetTieringPaused:input_type -> malachi.v1.SetTieringPausedRequest
-	122, // 161: malachi.v1.AdminService.ReclaimBucket:input_type -> malachi.v1.ReclaimBucketRequest
-	123, // 162: malachi.v1.AdminService.MoveBucket:input_type -> malachi.v1.MoveBucketRequest
-	124, // 163: malachi.v1.AdminService.FlushTopic:input_type -> malachi.v1.FlushTopicRequest
-	125, // 164: malachi.v1.AdminService.FlushMetadata:input_type -> malachi.v1.FlushMetadataRequest
-	126, // 165: malachi.v1.AdminService.SweepBuckets:input_type -> malachi.v1.SweepBucketsRequest
-	127, // 166: malachi.v1.AdminService.PlanRestore:input_type -> malachi.v1.PlanRestoreRequest
-	128, // 167: malachi.v1.AdminService.RestorePolicies:input_type -> malachi.v1.RestorePoliciesRequest
-	129, // 168: malachi.v1.AdminService.RestoreTopic:input_type -> malachi.v1.RestoreTopicRequest
-	130, // 169: malachi.v1.AdminService.AdoptTopic:input_type -> malachi.v1.AdoptTopicRequest
-	7,   // 170: malachi.v1.AdminService.CreateTopic:output_type -> malachi.v1.CreateTopicResponse
-	9,   // 171: malachi.v1.AdminService.ListTopics:output_type -> malachi.v1.ListTopicsResponse
-	11,  // 172: malachi.v1.AdminService.DescribeTopic:output_type -> malachi.v1.DescribeTopicResponse
-	16,  // 173: malachi.v1.AdminService.GetTopicStats:output_type -> malachi.v1.GetTopicStatsResponse
-	21,  // 174: malachi.v1.AdminService.GetClusterStats:output_type -> malachi.v1.GetClusterStatsResponse
-	131, // 175: malachi.v1.AdminService.GetStorageMap:output_type -> malachi.v1.GetStorageMapResponse
-	30,  // 176: malachi.v1.AdminService.UpdateTopic:output_type -> malachi.v1.UpdateTopicResponse
-	32,  // 177: malachi.v1.AdminService.PreviewTopic:output_type -> malachi.v1.PreviewTopicResponse
-	35,  // 178: malachi.v1.AdminService.DeleteTopic:output_type -> malachi.v1.DeleteTopicResponse
-	37,  // 179: malachi.v1.AdminService.ListDeletedTopics:output_type -> malachi.v1.ListDeletedTopicsResponse
-	40,  // 180: malachi.v1.AdminService.UndeleteTopic:output_type -> malachi.v1.UndeleteTopicResponse
-	42,  // 181: malachi.v1.AdminService.PurgeTopic:output_type -> malachi.v1.PurgeTopicResponse
-	44,  // 182: malachi.v1.AdminService.RollTopic:output_type -> malachi.v1.RollTopicResponse
-	46,  // 183: malachi.v1.AdminService.TrimTopic:output_type -> malachi.v1.TrimTopicResponse
-	48,  // 184: malachi.v1.AdminService.ListSegments:output_type -> malachi.v1.ListSegmentsResponse
-	64,  // 185: malachi.v1.AdminService.ListBlockedRanges:output_type -> malachi.v1.ListBlockedRangesResponse
-	51,  // 186: malachi.v1.AdminService.GetClusterStatus:output_type -> malachi.v1.GetClusterStatusResponse
-	71,  // 187: malachi.v1.AdminService.ListPolicies:output_type -> malachi.v1.ListPoliciesResponse
-	73,  // 188: malachi.v1.AdminService.CreatePolicy:output_type -> malachi.v1.CreatePolicyResponse
-	75,  // 189: malachi.v1.AdminService.DescribePolicy:output_type -> malachi.v1.DescribePolicyResponse
-	77,  // 190: malachi.v1.AdminService.UpdatePolicy:output_type -> malachi.v1.UpdatePolicyResponse
-	79,  // 191: malachi.v1.AdminService.DeletePolicy:output_type -> malachi.v1.DeletePolicyResponse
-	81,  // 192: malachi.v1.AdminService.PreviewPolicy:output_type -> malachi.v1.PreviewPolicyResponse
-	88,  // 193: malachi.v1.AdminService.SetBrokerState:output_type -> malachi.v1.SetBrokerStateResponse
-	90,  // 194: malachi.v1.AdminService.ClearFailed:output_type -> malachi.v1.ClearFailedResponse
-	92,  // 195: malachi.v1.AdminService.ResolveSegment:output_type -> malachi.v1.ResolveSegmentResponse
-	25,  // 196: malachi.v1.AdminService.SplitRange:output_type -> malachi.v1.SplitRangeResponse
-	27,  // 197: malachi.v1.AdminService.MergeRanges:output_type -> malachi.v1.MergeRangesResponse
-	95,  // 198: malachi.v1.AdminService.RaiseLevel:output_type -> malachi.v1.RaiseLevelResponse
-	132, // 199: malachi.v1.AdminService.ListVnodes:output_type -> malachi.v1.ListVnodesResponse
-	133, // 200: malachi.v1.AdminService.SplitVnode:output_type -> malachi.v1.SplitVnodeResponse
-	134, // 201: malachi.v1.AdminService.AddVnode:output_type -> malachi.v1.AddVnodeResponse
-	135, // 202: malachi.v1.AdminService.CancelVnodeSplit:output_type -> malachi.v1.CancelVnodeSplitResponse
-	136, // 203: malachi.v1.AdminService.GetTieringStatus:output_type -> malachi.v1.GetTieringStatusResponse
-	137, // 204: malachi.v1.AdminService.SetTieringPaused:output_type -> malachi.v1.SetTieringPausedResponse
-	138, // 205: malachi.v1.AdminService.ReclaimBucket:output_type -> malachi.v1.ReclaimBucketResponse
-	139, // 206: malachi.v1.AdminService.MoveBucket:output_type -> malachi.v1.MoveBucketResponse
-	140, // 207: malachi.v1.AdminService.FlushTopic:output_type -> malachi.v1.FlushTopicResponse
-	141, // 208: malachi.v1.AdminService.FlushMetadata:output_type -> malachi.v1.FlushMetadataResponse
-	142, // 209: malachi.v1.AdminService.SweepBuckets:output_type -> malachi.v1.SweepBucketsResponse
-	143, // 210: malachi.v1.AdminService.PlanRestore:output_type -> malachi.v1.PlanRestoreResponse
-	144, // 211: malachi.v1.AdminService.RestorePolicies:output_type -> malachi.v1.RestorePoliciesResponse
-	145, // 212: malachi.v1.AdminService.RestoreTopic:output_type -> malachi.v1.RestoreTopicResponse
-	146, // 213: malachi.v1.AdminService.AdoptTopic:output_type -> malachi.v1.AdoptTopicResponse
-	170, // [170:214] is the sub-list for method output_type
-	126, // [126:170] is the sub-list for method input_type
-	126, // [126:126] is the sub-list for extension type_name
-	126, // [126:126] is the sub-list for extension extendee
-	0,   // [0:126] is the sub-list for field type_name
+	108, // 0: malachi.v1.Topic.create_time:type_name -> google.protobuf.Timestamp
+	98,  // 1: malachi.v1.Topic.labels:type_name -> malachi.v1.Topic.LabelsEntry
+	19,  // 2: malachi.v1.Topic.stats:type_name -> malachi.v1.TopicStats
+	99,  // 3: malachi.v1.Topic.overrides:type_name -> malachi.v1.Topic.OverridesEntry
+	108, // 4: malachi.v1.Topic.hold_end_time:type_name -> google.protobuf.Timestamp
+	109, // 5: malachi.v1.Topic.mirror:type_name -> malachi.v1.TopicMirror
+	7,   // 6: malachi.v1.Topic.last_automatic_resize:type_name -> malachi.v1.AutomaticResize
+	108, // 7: malachi.v1.AutomaticResize.time:type_name -> google.protobuf.Timestamp
+	0,   // 8: malachi.v1.AutomaticResize.cause:type_name -> malachi.v1.AutomaticResize.Cause
+	100, // 9: malachi.v1.CreateTopicRequest.labels:type_name -> malachi.v1.CreateTopicRequest.LabelsEntry
+	101, // 10: malachi.v1.CreateTopicRequest.overrides:type_name -> malachi.v1.CreateTopicRequest.OverridesEntry
+	6,   // 11: malachi.v1.CreateTopicResponse.topic:type_name -> malachi.v1.Topic
+	110, // 12: malachi.v1.ListTopicsRequest.page:type_name -> malachi.v1.PageRequest
+	6,   // 13: malachi.v1.ListTopicsResponse.topics:type_name -> malachi.v1.Topic
+	110, // 14: malachi.v1.DescribeTopicRequest.page:type_name -> malachi.v1.PageRequest
+	6,   // 15: malachi.v1.DescribeTopicResponse.topic:type_name -> malachi.v1.Topic
+	25,  // 16: malachi.v1.DescribeTopicResponse.ranges:type_name -> malachi.v1.Range
+	14,  // 17: malachi.v1.DescribeTopicResponse.kafka:type_name -> malachi.v1.KafkaTopic
+	15,  // 18: malachi.v1.KafkaTopic.partitions:type_name -> malachi.v1.KafkaPartition
+	16,  // 19: malachi.v1.KafkaTopic.settings:type_name -> malachi.v1.KafkaSetting
+	19,  // 20: malachi.v1.GetTopicStatsResponse.topics:type_name -> malachi.v1.TopicStats
+	24,  // 21: malachi.v1.TopicStats.produced:type_name -> malachi.v1.Throughput
+	24,  // 22: malachi.v1.TopicStats.fetched:type_name -> malachi.v1.Throughput
+	20,  // 23: malachi.v1.TopicStats.ranges:type_name -> malachi.v1.RangeStats
+	21,  // 24: malachi.v1.TopicStats.hot_range:type_name -> malachi.v1.HotRange
+	111, // 25: malachi.v1.RangeStats.range:type_name -> malachi.v1.RangeNumber
+	24,  // 26: malachi.v1.RangeStats.produced:type_name -> malachi.v1.Throughput
+	111, // 27: malachi.v1.HotRange.range:type_name -> malachi.v1.RangeNumber
+	24,  // 28: malachi.v1.HotRange.produced:type_name -> malachi.v1.Throughput
+	24,  // 29: malachi.v1.GetClusterStatsResponse.produced:type_name -> malachi.v1.Throughput
+	24,  // 30: malachi.v1.GetClusterStatsResponse.fetched:type_name -> malachi.v1.Throughput
+	112, // 31: malachi.v1.Range.slice:type_name -> malachi.v1.KeySlice
+	1,   // 32: malachi.v1.Range.state:type_name -> malachi.v1.Range.State
+	25,  // 33: malachi.v1.SplitRangeResponse.ranges:type_name -> malachi.v1.Range
+	25,  // 34: malachi.v1.MergeRangesResponse.range:type_name -> malachi.v1.Range
+	31,  // 35: malachi.v1.UpdateTopicRequest.labels:type_name -> malachi.v1.LabelSet
+	102, // 36: malachi.v1.UpdateTopicRequest.overrides:type_name -> malachi.v1.UpdateTopicRequest.OverridesEntry
+	103, // 37: malachi.v1.LabelSet.labels:type_name -> malachi.v1.LabelSet.LabelsEntry
+	6,   // 38: malachi.v1.UpdateTopicResponse.topic:type_name -> malachi.v1.Topic
+	84,  // 39: malachi.v1.UpdateTopicResponse.reductions:type_name -> malachi.v1.Reductions
+	30,  // 40: malachi.v1.PreviewTopicRequest.update:type_name -> malachi.v1.UpdateTopicRequest
+	82,  // 41: malachi.v1.PreviewTopicRequest.assume:type_name -> malachi.v1.PreviewPolicyRequest
+	35,  // 42: malachi.v1.PreviewTopicResponse.risks:type_name -> malachi.v1.Risk
+	84,  // 43: malachi.v1.PreviewTopicResponse.reductions:type_name -> malachi.v1.Reductions
+	2,   // 44: malachi.v1.Risk.kind:type_name -> malachi.v1.Risk.Kind
+	113, // 45: malachi.v1.DeleteTopicRequest.flush_timeout:type_name -> google.protobuf.Duration
+	108, // 46: malachi.v1.DeleteTopicResponse.undelete_deadline:type_name -> google.protobuf.Timestamp
+	108, // 47: malachi.v1.DeleteTopicResponse.drain_deadline:type_name -> google.protobuf.Timestamp
+	110, // 48: malachi.v1.ListDeletedTopicsRequest.page:type_name -> malachi.v1.PageRequest
+	40,  // 49: malachi.v1.ListDeletedTopicsResponse.topics:type_name -> malachi.v1.DeletedTopic
+	108, // 50: malachi.v1.DeletedTopic.delete_time:type_name -> google.protobuf.Timestamp
+	108, // 51: malachi.v1.DeletedTopic.undelete_deadline:type_name -> google.protobuf.Timestamp
+	108, // 52: malachi.v1.DeletedTopic.drain_deadline:type_name -> google.protobuf.Timestamp
+	114, // 53: malachi.v1.UndeleteTopicResponse.topic:type_name -> malachi.v1.RestorableTopic
+	108, // 54: malachi.v1.UndeleteTopicResponse.oldest_upload_time:type_name -> google.protobuf.Timestamp
+	40,  // 55: malachi.v1.PurgeTopicResponse.remaining_copies:type_name -> malachi.v1.DeletedTopic
+	108, // 56: malachi.v1.TrimTopicRequest.before:type_name -> google.protobuf.Timestamp
+	104, // 57: malachi.v1.TrimTopicRequest.before_kafka_offsets:type_name -> malachi.v1.TrimTopicRequest.BeforeKafkaOffsetsEntry
+	88,  // 58: malachi.v1.TrimTopicResponse.deleted:type_name -> malachi.v1.SegmentSum
+	110, // 59: malachi.v1.ListSegmentsRequest.page:type_name -> malachi.v1.PageRequest
+	51,  // 60: malachi.v1.ListSegmentsResponse.segments:type_name -> malachi.v1.Segment
+	3,   // 61: malachi.v1.Segment.state:type_name -> malachi.v1.Segment.State
+	108, // 62: malachi.v1.Segment.create_time:type_name -> google.protobuf.Timestamp
+	108, // 63: malachi.v1.Segment.seal_time:type_name -> google.protobuf.Timestamp
+	115, // 64: malachi.v1.Segment.object:type_name -> malachi.v1.StoredObject
+	110, // 65: malachi.v1.GetClusterStatusRequest.page:type_name -> malachi.v1.PageRequest
+	62,  // 66: malachi.v1.GetClusterStatusResponse.brokers:type_name -> malachi.v1.Broker
+	63,  // 67: malachi.v1.GetClusterStatusResponse.groups:type_name -> malachi.v1.MetadataGroup
+	61,  // 68: malachi.v1.GetClusterStatusResponse.copies:type_name -> malachi.v1.Copies
+	116, // 69: malachi.v1.GetClusterStatusResponse.access_mode:type_name -> malachi.v1.AccessMode
+	58,  // 70: malachi.v1.GetClusterStatusResponse.redundancy:type_name -> malachi.v1.Redundancy
+	54,  // 71: malachi.v1.GetClusterStatusResponse.health:type_name -> malachi.v1.ClusterHealth
+	4,   // 72: malachi.v1.ClusterHealth.state:type_name -> malachi.v1.ClusterHealth.State
+	5,   // 73: malachi.v1.ClusterHealth.writes:type_name -> malachi.v1.ClusterHealth.Writes
+	57,  // 74: malachi.v1.ClusterHealth.causes:type_name -> malachi.v1.HealthCause
+	55,  // 75: malachi.v1.ClusterHealth.refusals:type_name -> malachi.v1.RefusedCalls
+	56,  // 76: malachi.v1.ClusterHealth.lagging_groups:type_name -> malachi.v1.GroupBacklog
+	56,  // 77: malachi.v1.ClusterHealth.stopped_groups:type_name -> malachi.v1.GroupBacklog
+	57,  // 78: malachi.v1.ClusterHealth.warnings:type_name -> malachi.v1.HealthCause
+	21,  // 79: malachi.v1.ClusterHealth.hot_ranges:type_name -> malachi.v1.HotRange
+	111, // 80: malachi.v1.GroupBacklog.stuck_range:type_name -> malachi.v1.RangeNumber
+	60,  // 81: malachi.v1.Redundancy.improvable:type_name -> malachi.v1.RedundancyCounts
+	59,  // 82: malachi.v1.Redundancy.brokers:type_name -> malachi.v1.FailureImpact
+	59,  // 83: malachi.v1.Redundancy.zones:type_name -> malachi.v1.FailureImpact
+	60,  // 84: malachi.v1.FailureImpact.stops:type_name -> malachi.v1.RedundancyCounts
+	113, // 85: malachi.v1.Broker.absent:type_name -> google.protobuf.Duration
+	105, // 86: malachi.v1.Broker.addresses:type_name -> malachi.v1.Broker.AddressesEntry
+	106, // 87: malachi.v1.Broker.attributes:type_name -> malachi.v1.Broker.AttributesEntry
+	110, // 88: malachi.v1.ListBlockedRangesRequest.page:type_name -> malachi.v1.PageRequest
+	64,  // 89: malachi.v1.ListBlockedRangesResponse.ranges:type_name -> malachi.v1.BlockedRange
+	113, // 90: malachi.v1.PolicySettings.segment_max_age:type_name -> google.protobuf.Duration
+	68,  // 91: malachi.v1.PolicySettings.retention_max_age:type_name -> malachi.v1.MaxAge
+	69,  // 92: malachi.v1.PolicySettings.retention_max_bytes:type_name -> malachi.v1.MaxBytes
+	113, // 93: malachi.v1.PolicySettings.tiering_delay:type_name -> google.protobuf.Duration
+	68,  // 94: malachi.v1.PolicySettings.local_retention_max_age:type_name -> malachi.v1.MaxAge
+	69,  // 95: malachi.v1.PolicySettings.local_retention_max_bytes:type_name -> malachi.v1.MaxBytes
+	69,  // 96: malachi.v1.PolicySettings.split_bytes_per_second:type_name -> malachi.v1.MaxBytes
+	70,  // 97: malachi.v1.PolicySettings.split_records_per_second:type_name -> malachi.v1.MaxCount
+	68,  // 98: malachi.v1.PolicySettings.merge_after:type_name -> malachi.v1.MaxAge
+	68,  // 99: malachi.v1.PolicySettings.group_max_idle:type_name -> malachi.v1.MaxAge
+	68,  // 100: malachi.v1.PolicySettings.tombstone_retention:type_name -> malachi.v1.MaxAge
+	113, // 101: malachi.v1.MaxAge.max:type_name -> google.protobuf.Duration
+	67,  // 102: malachi.v1.Policy.settings:type_name -> malachi.v1.PolicySettings
+	67,  // 103: malachi.v1.Policy.effective:type_name -> malachi.v1.PolicySettings
+	107, // 104: malachi.v1.Policy.origins:type_name -> malachi.v1.Policy.OriginsEntry
+	110, // 105: malachi.v1.ListPoliciesRequest.page:type_name -> malachi.v1.PageRequest
+	71,  // 106: malachi.v1.ListPoliciesResponse.policies:type_name -> malachi.v1.Policy
+	67,  // 107: malachi.v1.CreatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	71,  // 108: malachi.v1.CreatePolicyResponse.policy:type_name -> malachi.v1.Policy
+	84,  // 109: malachi.v1.CreatePolicyResponse.reductions:type_name -> malachi.v1.Reductions
+	71,  // 110: malachi.v1.DescribePolicyResponse.policy:type_name -> malachi.v1.Policy
+	67,  // 111: malachi.v1.UpdatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	71,  // 112: malachi.v1.UpdatePolicyResponse.policy:type_name -> malachi.v1.Policy
+	84,  // 113: malachi.v1.UpdatePolicyResponse.reductions:type_name -> malachi.v1.Reductions
+	67,  // 114: malachi.v1.PreviewPolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	110, // 115: malachi.v1.PreviewPolicyRequest.page:type_name -> malachi.v1.PageRequest
+	82,  // 116: malachi.v1.PreviewPolicyRequest.assume:type_name -> malachi.v1.PreviewPolicyRequest
+	86,  // 117: malachi.v1.PreviewPolicyResponse.topics:type_name -> malachi.v1.PolicyEffect
+	84,  // 118: malachi.v1.PreviewPolicyResponse.reductions:type_name -> malachi.v1.Reductions
+	35,  // 119: malachi.v1.PreviewPolicyResponse.risks:type_name -> malachi.v1.Risk
+	67,  // 120: malachi.v1.PreviewPolicyResponse.suggested_settings:type_name -> malachi.v1.PolicySettings
+	85,  // 121: malachi.v1.Reductions.topics:type_name -> malachi.v1.Reduction
+	108, // 122: malachi.v1.Reduction.hold_end_time:type_name -> google.protobuf.Timestamp
+	88,  // 123: malachi.v1.PolicyEffect.deleted:type_name -> malachi.v1.SegmentSum
+	88,  // 124: malachi.v1.PolicyEffect.uploaded:type_name -> malachi.v1.SegmentSum
+	88,  // 125: malachi.v1.PolicyEffect.evicted:type_name -> malachi.v1.SegmentSum
+	87,  // 126: malachi.v1.PolicyEffect.compaction:type_name -> malachi.v1.CompactionEstimate
+	62,  // 127: malachi.v1.SetBrokerStateResponse.broker:type_name -> malachi.v1.Broker
+	51,  // 128: malachi.v1.ResolveSegmentResponse.segment:type_name -> malachi.v1.Segment
+	95,  // 129: malachi.v1.ResolveSegmentResponse.copies:type_name -> malachi.v1.SegmentCopy
+	8,   // 130: malachi.v1.AdminService.CreateTopic:input_type -> malachi.v1.CreateTopicRequest
+	10,  // 131: malachi.v1.AdminService.ListTopics:input_type -> malachi.v1.ListTopicsRequest
+	12,  // 132: malachi.v1.AdminService.DescribeTopic:input_type -> malachi.v1.DescribeTopicRequest
+	17,  // 133: malachi.v1.AdminService.GetTopicStats:input_type -> malachi.v1.GetTopicStatsRequest
+	22,  // 134: malachi.v1.AdminService.GetClusterStats:input_type -> malachi.v1.GetClusterStatsRequest
+	117, // 135: malachi.v1.AdminService.GetStorageMap:input_type -> malachi.v1.GetStorageMapRequest
+	30,  // 136: malachi.v1.AdminService.UpdateTopic:input_type -> malachi.v1.UpdateTopicRequest
+	33,  // 137: malachi.v1.AdminService.PreviewTopic:input_type -> malachi.v1.PreviewTopicRequest
+	36,  // 138: malachi.v1.AdminService.DeleteTopic:input_type -> malachi.v1.DeleteTopicRequest
+	38,  // 139: malachi.v1.AdminService.ListDeletedTopics:input_type -> malachi.v1.ListDeletedTopicsRequest
+	41,  // 140: malachi.v1.AdminService.UndeleteTopic:input_type -> malachi.v1.UndeleteTopicRequest
+	43,  // 141: malachi.v1.AdminService.PurgeTopic:input_type -> malachi.v1.PurgeTopicRequest
+	45,  // 142: malachi.v1.AdminService.RollTopic:input_type -> malachi.v1.RollTopicRequest
+	47,  // 143: malachi.v1.AdminService.TrimTopic:input_type -> malachi.v1.TrimTopicRequest
+	49,  // 144: malachi.v1.AdminService.ListSegments:input_type -> malachi.v1.ListSegmentsRequest
+	65,  // 145: malachi.v1.AdminService.ListBlockedRanges:input_type -> malachi.v1.ListBlockedRangesRequest
+	52,  // 146: malachi.v1.AdminService.GetClusterStatus:input_type -> malachi.v1.GetClusterStatusRequest
+	72,  // 147: malachi.v1.AdminService.ListPolicies:input_type -> malachi.v1.ListPoliciesRequest
+	74,  // 148: malachi.v1.AdminService.CreatePolicy:input_type -> malachi.v1.CreatePolicyRequest
+	76,  // 149: malachi.v1.AdminService.DescribePolicy:input_type -> malachi.v1.DescribePolicyRequest
+	78,  // 150: malachi.v1.AdminService.UpdatePolicy:input_type -> malachi.v1.UpdatePolicyRequest
+	80,  // 151: malachi.v1.AdminService.DeletePolicy:input_type -> malachi.v1.DeletePolicyRequest
+	82,  // 152: malachi.v1.AdminService.PreviewPolicy:input_type -> malachi.v1.PreviewPolicyRequest
+	89,  // 153: malachi.v1.AdminService.SetBrokerState:input_type -> malachi.v1.SetBrokerStateRequest
+	91,  // 154: malachi.v1.AdminService.ClearFailed:input_type -> malachi.v1.ClearFailedRequest
+	93,  // 155: malachi.v1.AdminService.ResolveSegment:input_type -> malachi.v1.ResolveSegmentRequest
+	26,  // 156: malachi.v1.AdminService.SplitRange:input_type -> malachi.v1.SplitRangeRequest
+	28,  // 157: malachi.v1.AdminService.MergeRanges:input_type -> malachi.v1.MergeRangesRequest
+	96,  // 158: malachi.v1.AdminService.RaiseLevel:input_type -> malachi.v1.RaiseLevelRequest
+	118, // 159: malachi.v1.AdminService.ListVnodes:input_type -> malachi.v1.ListVnodesRequest
+	119, // 160: malachi.v1.AdminService.SplitVnode:input_type -> malachi.v1.SplitVnodeRequest
+	120, // 161: malachi.v1.AdminService.AddVnode:input_type -> malachi.v1.AddVnodeRequest
+	121, // 162: malachi.v1.AdminService.CancelVnodeSplit:input_type -> malachi.v1.CancelVnodeSplitRequest
+	122, // 163: malachi.v1.AdminService.GetTieringStatus:input_type -> malachi.v1.GetTieringStatusRequest
+	123, // 164: malachi.v1.AdminService.SetTieringPaused:input_type -> malachi.v1.SetTieringPausedRequest
+	124, // 165: malachi.v1.AdminService.ReclaimBucket:input_type -> malachi.v1.ReclaimBucketRequest
+	125, // 166: malachi.v1.AdminService.MoveBucket:input_type -> malachi.v1.MoveBucketRequest
+	126, // 167: malachi.v1.AdminService.FlushTopic:input_type -> malachi.v1.FlushTopicRequest
+	127, // 168: malachi.v1.AdminService.FlushMetadata:input_type -> malachi.v1.FlushMetadataRequest
+	128, // 169: malachi.v1.AdminService.SweepBuckets:input_type -> malachi.v1.SweepBucketsRequest
+	129, // 170: malachi.v1.AdminService.PlanRestore:input_type -> malachi.v1.PlanRestoreRequest
+	130, // 171: malachi.v1.AdminService.RestorePolicies:input_type -> malachi.v1.RestorePoliciesRequest
+	131, // 172: malachi.v1.AdminService.RestoreTopic:input_type -> malachi.v1.RestoreTopicRequest
+	132, // 173: malachi.v1.AdminService.AdoptTopic:input_type -> malachi.v1.AdoptTopicRequest
+	9,   // 174: malachi.v1.AdminService.CreateTopic:output_type -> malachi.v1.CreateTopicResponse
+	11,  // 175: malachi.v1.AdminService.ListTopics:output_type -> malachi.v1.ListTopicsResponse
+	13,  // 176: malachi.v1.AdminService.DescribeTopic:output_type -> malachi.v1.DescribeTopicResponse
+	18,  // 177: malachi.v1.AdminService.GetTopicStats:output_type -> malachi.v1.GetTopicStatsResponse
+	23,  // 178: malachi.v1.AdminService.GetClusterStats:output_type -> malachi.v1.GetClusterStatsResponse
+	133, // 179: malachi.v1.AdminService.GetStorageMap:output_type -> malachi.v1.GetStorageMapResponse
+	32,  // 180: malachi.v1.AdminService.UpdateTopic:output_type -> malachi.v1.UpdateTopicResponse
+	34,  // 181: malachi.v1.AdminService.PreviewTopic:output_type -> malachi.v1.PreviewTopicResponse
+	37,  // 182: malachi.v1.AdminService.DeleteTopic:output_type -> malachi.v1.DeleteTopicResponse
+	39,  // 183: malachi.v1.AdminService.ListDeletedTopics:output_type -> malachi.v1.ListDeletedTopicsResponse
+	42,  // 184: malachi.v1.AdminService.UndeleteTopic:output_type -> malachi.v1.UndeleteTopicResponse
+	44,  // 185: malachi.v1.AdminService.PurgeTopic:output_type -> malachi.v1.PurgeTopicResponse
+	46,  // 186: malachi.v1.AdminService.RollTopic:output_type -> malachi.v1.RollTopicResponse
+	48,  // 187: malachi.v1.AdminService.TrimTopic:output_type -> malachi.v1.TrimTopicResponse
+	50,  // 188: malachi.v1.AdminService.ListSegments:output_type -> malachi.v1.ListSegmentsResponse
+	66,  // 189: malachi.v1.AdminService.ListBlockedRanges:output_type -> malachi.v1.ListBlockedRangesResponse
+	53,  // 190: malachi.v1.AdminService.GetClusterStatus:output_type -> malachi.v1.GetClusterStatusResponse
+	73,  // 191: malachi.v1.AdminService.ListPolicies:output_type -> malachi.v1.ListPoliciesResponse
+	75,  // 192: malachi.v1.AdminService.CreatePolicy:output_type -> malachi.v1.CreatePolicyResponse
+	77,  // 193: malachi.v1.AdminService.DescribePolicy:output_type -> malachi.v1.DescribePolicyResponse
+	79,  // 194: malachi.v1.AdminService.UpdatePolicy:output_type -> malachi.v1.UpdatePolicyResponse
+	81,  // 195: malachi.v1.AdminService.DeletePolicy:output_type -> malachi.v1.DeletePolicyResponse
+	83,  // 196: malachi.v1.AdminService.PreviewPolicy:output_type -> malachi.v1.PreviewPolicyResponse
+	90,  // 197: malachi.v1.AdminService.SetBrokerState:output_type -> malachi.v1.SetBrokerStateResponse
+	92,  // 198: malachi.v1.AdminService.ClearFailed:output_type -> malachi.v1.ClearFailedResponse
+	94,  // 199: malachi.v1.AdminService.ResolveSegment:output_type -> malachi.v1.ResolveSegmentResponse
+	27,  // 200: malachi.v1.AdminService.SplitRange:output_type -> malachi.v1.SplitRangeResponse
+	29,  // 201: malachi.v1.AdminService.MergeRanges:output_type -> malachi.v1.MergeRangesResponse
+	97,  // 202: malachi.v1.AdminService.RaiseLevel:output_type -> malachi.v1.RaiseLevelResponse
+	134, // 203: malachi.v1.AdminService.ListVnodes:output_type -> malachi.v1.ListVnodesResponse
+	135, // 204: malachi.v1.AdminService.SplitVnode:output_type -> malachi.v1.SplitVnodeResponse
+	136, // 205: malachi.v1.AdminService.AddVnode:output_type -> malachi.v1.AddVnodeResponse
+	137, // 206: malachi.v1.AdminService.CancelVnodeSplit:output_type -> malachi.v1.CancelVnodeSplitResponse
+	138, // 207: malachi.v1.AdminService.GetTieringStatus:output_type -> malachi.v1.GetTieringStatusResponse
+	139, // 208: malachi.v1.AdminService.SetTieringPaused:output_type -> malachi.v1.SetTieringPausedResponse
+	140, // 209: malachi.v1.AdminService.ReclaimBucket:output_type -> malachi.v1.ReclaimBucketResponse
+	141, // 210: malachi.v1.AdminService.MoveBucket:output_type -> malachi.v1.MoveBucketResponse
+	142, // 211: malachi.v1.AdminService.FlushTopic:output_type -> malachi.v1.FlushTopicResponse
+	143, // 212: malachi.v1.AdminService.FlushMetadata:output_type -> malachi.v1.FlushMetadataResponse
+	144, // 213: malachi.v1.AdminService.SweepBuckets:output_type -> malachi.v1.SweepBucketsResponse
+	145, // 214: malachi.v1.AdminService.PlanRestore:output_type -> malachi.v1.PlanRestoreResponse
+	146, // 215: malachi.v1.AdminService.RestorePolicies:output_type -> malachi.v1.RestorePoliciesResponse
+	147, // 216: malachi.v1.AdminService.RestoreTopic:output_type -> malachi.v1.RestoreTopicResponse
+	148, // 217: malachi.v1.AdminService.AdoptTopic:output_type -> malachi.v1.AdoptTopicResponse
+	174, // [174:218] is the sub-list for method output_type
+	130, // [130:174] is the sub-list for method input_type
+	130, // [130:130] is the sub-list for extension type_name
+	130, // [130:130] is the sub-list for extension extendee
+	0,   // [0:130] is the sub-list for field type_name
 }
 
 func init() { file_malachi_v1_admin_proto_init() }
@@ -8486,35 +8705,35 @@ func file_malachi_v1_admin_proto_init() {
 	file_malachi_v1_storagemap_proto_init()
 	file_malachi_v1_tiering_proto_init()
 	file_malachi_v1_vnode_proto_init()
-	file_malachi_v1_admin_proto_msgTypes[6].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[8].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[12].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[18].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[23].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[44].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[60].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[61].OneofWrappers = []any{
+	file_malachi_v1_admin_proto_msgTypes[7].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[9].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[13].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[19].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[24].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[45].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[61].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[62].OneofWrappers = []any{
 		(*MaxAge_Off)(nil),
 		(*MaxAge_Max)(nil),
 	}
-	file_malachi_v1_admin_proto_msgTypes[62].OneofWrappers = []any{
+	file_malachi_v1_admin_proto_msgTypes[63].OneofWrappers = []any{
 		(*MaxBytes_Off)(nil),
 		(*MaxBytes_Max)(nil),
 	}
-	file_malachi_v1_admin_proto_msgTypes[63].OneofWrappers = []any{
+	file_malachi_v1_admin_proto_msgTypes[64].OneofWrappers = []any{
 		(*MaxCount_Off)(nil),
 		(*MaxCount_Max)(nil),
 	}
-	file_malachi_v1_admin_proto_msgTypes[86].OneofWrappers = []any{}
 	file_malachi_v1_admin_proto_msgTypes[87].OneofWrappers = []any{}
 	file_malachi_v1_admin_proto_msgTypes[88].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[89].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_v1_admin_proto_rawDesc), len(file_malachi_v1_admin_proto_rawDesc)),
-			NumEnums:      5,
-			NumMessages:   101,
+			NumEnums:      6,
+			NumMessages:   102,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

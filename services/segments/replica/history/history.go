@@ -106,7 +106,7 @@ func (h *History) FindCached(id storage.SegmentID, end storage.End) *producers.T
 func (h *History) askPrimary(ctx context.Context, seg *metadata.Segment, end storage.End) *producers.Table {
 	planned := []metadata.SealReason{
 		metadata.SealSize, metadata.SealAge, metadata.SealFlush, metadata.SealSplit, metadata.SealMerge,
-		metadata.SealDrain,
+		metadata.SealDrain, metadata.SealBalance,
 	}
 	if len(seg.Replicas) == 0 || seg.Primary() == h.cfg.Self || !slices.Contains(planned, seg.SealReason) {
 		return nil

@@ -2040,8 +2040,11 @@ type UpdatePolicy struct {
 	ValidateValues *bool `protobuf:"varint,32,opt,name=validate_values,json=validateValues,proto3,oneof" json:"validate_values,omitempty"`
 	// From level 21.
 	RecordMaxBytes *uint64 `protobuf:"varint,33,opt,name=record_max_bytes,json=recordMaxBytes,proto3,oneof" json:"record_max_bytes,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// From level 23.
+	SplitForConsumers *bool        `protobuf:"varint,34,opt,name=split_for_consumers,json=splitForConsumers,proto3,oneof" json:"split_for_consumers,omitempty"`
+	MergeAfter        *PolicyBound `protobuf:"bytes,35,opt,name=merge_after,json=mergeAfter,proto3" json:"merge_after,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *UpdatePolicy) Reset() {
@@ -2303,6 +2306,20 @@ func (x *UpdatePolicy) GetRecordMaxBytes() uint64 {
 		return *x.RecordMaxBytes
 	}
 	return 0
+}
+
+func (x *UpdatePolicy) GetSplitForConsumers() bool {
+	if x != nil && x.SplitForConsumers != nil {
+		return *x.SplitForConsumers
+	}
+	return false
+}
+
+func (x *UpdatePolicy) GetMergeAfter() *PolicyBound {
+	if x != nil {
+		return x.MergeAfter
+	}
+	return nil
 }
 
 // A limit: off, or a value in bytes, nanoseconds or records, which may be 0.
@@ -2967,9 +2984,11 @@ type RootSnapshot struct {
 	// Nonces of recently canceled splits, oldest first; from level 5.
 	CanceledSplits [][]byte `protobuf:"bytes,27,rep,name=canceled_splits,json=canceledSplits,proto3" json:"canceled_splits,omitempty"`
 	// Unset until access control is first changed; from level 6.
-	Access        *AccessRecord `protobuf:"bytes,28,opt,name=access,proto3" json:"access,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Access *AccessRecord `protobuf:"bytes,28,opt,name=access,proto3" json:"access,omitempty"`
+	// The feature level at which the cluster was created, or 0 if that was below 23.
+	BootstrapLevel uint32 `protobuf:"varint,40,opt,name=bootstrap_level,json=bootstrapLevel,proto3" json:"bootstrap_level,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *RootSnapshot) Reset() {
@@ -3128,6 +3147,13 @@ func (x *RootSnapshot) GetAccess() *AccessRecord {
 	return nil
 }
 
+func (x *RootSnapshot) GetBootstrapLevel() uint32 {
+	if x != nil {
+		return x.BootstrapLevel
+	}
+	return 0
+}
+
 var File_malachi_internal_v1_root_proto protoreflect.FileDescriptor
 
 const file_malachi_internal_v1_root_proto_rawDesc = "" +
@@ -3259,7 +3285,7 @@ const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"\x0eRetireReplicas\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x06R\x02id\x12+\n" +
 	"\x11expect_generation\x18\x02 \x01(\rR\x10expectGeneration\x12\x0e\n" +
-	"\x02to\x18\x03 \x01(\rR\x02to\"\x9f\x0f\n" +
+	"\x02to\x18\x03 \x01(\rR\x02to\"\xaf\x10\n" +
 	"\fUpdatePolicy\x12\x14\n" +
 	"\x05nonce\x18\x01 \x01(\fR\x05nonce\x12%\n" +
 	"\x0eexpect_version\x18\x02 \x01(\x04R\rexpectVersion\x122\n" +
@@ -3299,7 +3325,10 @@ const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"\tconfirmed\x18\x1e \x01(\bR\tconfirmed\x12(\n" +
 	"\rvalidate_keys\x18\x1f \x01(\bH\rR\fvalidateKeys\x88\x01\x01\x12,\n" +
 	"\x0fvalidate_values\x18  \x01(\bH\x0eR\x0evalidateValues\x88\x01\x01\x12-\n" +
-	"\x10record_max_bytes\x18! \x01(\x04H\x0fR\x0erecordMaxBytes\x88\x01\x01B\x15\n" +
+	"\x10record_max_bytes\x18! \x01(\x04H\x0fR\x0erecordMaxBytes\x88\x01\x01\x123\n" +
+	"\x13split_for_consumers\x18\" \x01(\bH\x10R\x11splitForConsumers\x88\x01\x01\x12A\n" +
+	"\vmerge_after\x18# \x01(\v2 .malachi.internal.v1.PolicyBoundR\n" +
+	"mergeAfterB\x15\n" +
 	"\x13_replication_factorB\x0f\n" +
 	"\r_min_replicasB\f\n" +
 	"\n" +
@@ -3318,7 +3347,8 @@ const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"\v_compactionB\x10\n" +
 	"\x0e_validate_keysB\x12\n" +
 	"\x10_validate_valuesB\x13\n" +
-	"\x11_record_max_bytes\"5\n" +
+	"\x11_record_max_bytesB\x16\n" +
+	"\x14_split_for_consumers\"5\n" +
 	"\vPolicyBound\x12\x10\n" +
 	"\x03off\x18\x01 \x01(\bR\x03off\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value\"_\n" +
@@ -3378,7 +3408,7 @@ const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"generation\x18\x0e \x01(\rR\n" +
 	"generation\x12\x1d\n" +
 	"\n" +
-	"ready_boot\x18\x0f \x01(\x04R\treadyBoot\"\x84\x06\n" +
+	"ready_boot\x18\x0f \x01(\x04R\treadyBoot\"\xad\x06\n" +
 	"\fRootSnapshot\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\rR\x05level\x12\x1d\n" +
 	"\n" +
@@ -3400,7 +3430,8 @@ const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"\bgiven_up\x18\x10 \x03(\x06R\agivenUp\x12(\n" +
 	"\x10last_split_vnode\x18\x1a \x01(\rR\x0elastSplitVnode\x12'\n" +
 	"\x0fcanceled_splits\x18\x1b \x03(\fR\x0ecanceledSplits\x129\n" +
-	"\x06access\x18\x1c \x01(\v2!.malachi.internal.v1.AccessRecordR\x06accessJ\x04\b\t\x10\n" +
+	"\x06access\x18\x1c \x01(\v2!.malachi.internal.v1.AccessRecordR\x06access\x12'\n" +
+	"\x0fbootstrap_level\x18( \x01(\rR\x0ebootstrapLevelJ\x04\b\t\x10\n" +
 	"*h\n" +
 	"\vBrokerState\x12\x1c\n" +
 	"\x18BROKER_STATE_UNSPECIFIED\x10\x00\x12\x19\n" +
@@ -3530,26 +3561,27 @@ var file_malachi_internal_v1_root_proto_depIdxs = []int32{
 	27, // 36: malachi.internal.v1.UpdatePolicy.split_records_per_second:type_name -> malachi.internal.v1.PolicyBound
 	27, // 37: malachi.internal.v1.UpdatePolicy.group_max_idle:type_name -> malachi.internal.v1.PolicyBound
 	27, // 38: malachi.internal.v1.UpdatePolicy.tombstone_retention:type_name -> malachi.internal.v1.PolicyBound
-	26, // 39: malachi.internal.v1.PolicyRecord.settings:type_name -> malachi.internal.v1.UpdatePolicy
-	30, // 40: malachi.internal.v1.PolicyRecord.held:type_name -> malachi.internal.v1.HeldChange
-	26, // 41: malachi.internal.v1.HeldChange.undo:type_name -> malachi.internal.v1.UpdatePolicy
-	31, // 42: malachi.internal.v1.HeldChange.limit_change:type_name -> malachi.internal.v1.LimitChange
-	3,  // 43: malachi.internal.v1.RootResult.outcome:type_name -> malachi.internal.v1.RootOutcome
-	37, // 44: malachi.internal.v1.VnodeRecord.arcs:type_name -> malachi.internal.v1.HashArc
-	15, // 45: malachi.internal.v1.VnodeRecord.split:type_name -> malachi.internal.v1.SplitRecord
-	17, // 46: malachi.internal.v1.BrokerRecord.addresses:type_name -> malachi.internal.v1.Address
-	0,  // 47: malachi.internal.v1.BrokerRecord.state:type_name -> malachi.internal.v1.BrokerState
-	38, // 48: malachi.internal.v1.BrokerRecord.attributes:type_name -> malachi.internal.v1.Label
-	33, // 49: malachi.internal.v1.RootSnapshot.vnodes:type_name -> malachi.internal.v1.VnodeRecord
-	34, // 50: malachi.internal.v1.RootSnapshot.brokers:type_name -> malachi.internal.v1.BrokerRecord
-	29, // 51: malachi.internal.v1.RootSnapshot.policies:type_name -> malachi.internal.v1.PolicyRecord
-	10, // 52: malachi.internal.v1.RootSnapshot.buckets:type_name -> malachi.internal.v1.BucketRecord
-	39, // 53: malachi.internal.v1.RootSnapshot.access:type_name -> malachi.internal.v1.AccessRecord
-	54, // [54:54] is the sub-list for method output_type
-	54, // [54:54] is the sub-list for method input_type
-	54, // [54:54] is the sub-list for extension type_name
-	54, // [54:54] is the sub-list for extension extendee
-	0,  // [0:54] is the sub-list for field type_name
+	27, // 39: malachi.internal.v1.UpdatePolicy.merge_after:type_name -> malachi.internal.v1.PolicyBound
+	26, // 40: malachi.internal.v1.PolicyRecord.settings:type_name -> malachi.internal.v1.UpdatePolicy
+	30, // 41: malachi.internal.v1.PolicyRecord.held:type_name -> malachi.internal.v1.HeldChange
+	26, // 42: malachi.internal.v1.HeldChange.undo:type_name -> malachi.internal.v1.UpdatePolicy
+	31, // 43: malachi.internal.v1.HeldChange.limit_change:type_name -> malachi.internal.v1.LimitChange
+	3,  // 44: malachi.internal.v1.RootResult.outcome:type_name -> malachi.internal.v1.RootOutcome
+	37, // 45: malachi.internal.v1.VnodeRecord.arcs:type_name -> malachi.internal.v1.HashArc
+	15, // 46: malachi.internal.v1.VnodeRecord.split:type_name -> malachi.internal.v1.SplitRecord
+	17, // 47: malachi.internal.v1.BrokerRecord.addresses:type_name -> malachi.internal.v1.Address
+	0,  // 48: malachi.internal.v1.BrokerRecord.state:type_name -> malachi.internal.v1.BrokerState
+	38, // 49: malachi.internal.v1.BrokerRecord.attributes:type_name -> malachi.internal.v1.Label
+	33, // 50: malachi.internal.v1.RootSnapshot.vnodes:type_name -> malachi.internal.v1.VnodeRecord
+	34, // 51: malachi.internal.v1.RootSnapshot.brokers:type_name -> malachi.internal.v1.BrokerRecord
+	29, // 52: malachi.internal.v1.RootSnapshot.policies:type_name -> malachi.internal.v1.PolicyRecord
+	10, // 53: malachi.internal.v1.RootSnapshot.buckets:type_name -> malachi.internal.v1.BucketRecord
+	39, // 54: malachi.internal.v1.RootSnapshot.access:type_name -> malachi.internal.v1.AccessRecord
+	55, // [55:55] is the sub-list for method output_type
+	55, // [55:55] is the sub-list for method input_type
+	55, // [55:55] is the sub-list for extension type_name
+	55, // [55:55] is the sub-list for extension extendee
+	0,  // [0:55] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_root_proto_init() }
