@@ -44,6 +44,8 @@ var themes = map[string]theme{
 	"commits": {"t0 t1 t2", `stage, stage, stage, end, end, end, send WRITER TOPIC transact replies|lost,
 		send WRITER TOPIC transact|conditional replies, follow TOPIC pipeline, transact, roll, ranges, check, release,
 		hold staging|commit|kafka-commit|position TOPIC POINT DURATION, lose-quorum, kill holder, power-loss, wait 6s`},
+	"demand": {"t1", `surge, lull, skew, follow, follow, follow, send, send, stage, end, produce-if, transact, members,
+		kafka-members, ranges, split, check, release, power-loss, kill, cut, add-broker`},
 	"retries": {"t0 t1 t2", `send, send, send, send, send, roll, roll, ranges, split, partitions, compact, flush, evict,
 		kill, power-loss, restart, cut, release, follow, check, replay`},
 	"overlaps": {"t0 t1 t1 t2", `hold, hold, hold, follow, produce, produce, send, tombstone, erase, trim, roll, ranges,
@@ -90,6 +92,11 @@ var motifs = map[string][]string{
 		`produce t1 KEY 8, compact t1, check-rewritten t1, restore, produce t1 KEY 1, adopt, day, check t1`,
 	},
 	"transactions": {`flood-lanes`, `fill-disks`},
+	"demand": {
+		`follow TOPIC group|feed|pipeline, stage WRITER TOPIC, send WRITER TOPIC transact|conditional lost, surge,
+		release, lull, check`,
+		`ranges t0 4, follow t2 kafka, follow, send WRITER TOPIC sdk|kafka lost, skew, release, check`,
+	},
 	"retries": {
 		`send WRITER TOPIC sdk|http|kafka|conditional lost, roll TOPIC, roll TOPIC, power-loss, release`,
 		`ranges TOPIC 2|4, send WRITER TOPIC sdk|http|kafka|conditional lost, ranges TOPIC 1|2|4, release`,
@@ -133,6 +140,7 @@ var requiredLimits = map[string][]string{
 	"commits":      {"transaction.round-bytes"},
 	"transactions": {"transaction.lanes", "disk-reserve"},
 	"histories":    {"fold-segments"},
+	"demand":       {"split-after-seconds", "balance.roll-seconds"},
 }
 
 // costlyKinds take about a CPU second each, so a script has at most maxCostlySteps of them.

@@ -134,6 +134,9 @@ var kinds = []kind{
 	{"delete-policy table|events force|force|force|plain", 2, (*run).deletePolicy, "DeletePolicy"},
 	{"ranges ANY 1|2|4", 4, (*run).setRanges, ""},
 	{"split TOPIC 0|1|2|3 stay|merge", 3, (*run).splitRange, "SplitRange MergeRanges"},
+	{"surge TOPIC 5s|5s|20s", 1, (*run).surge, ""},
+	{"lull TOPIC", 1, (*run).lull, ""},
+	{"skew", 1, (*run).skew, ""},
 	{"partitions ANY 0|2|3|4 native|kafka", 6, (*run).setPartitions, "kafka/CreatePartitions"},
 	{"partitioner TOPIC murmur2|xxhash", 2, (*run).setPartitioner, ""},
 

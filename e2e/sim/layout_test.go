@@ -3,6 +3,7 @@ package sim
 import (
 	"slices"
 
+	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/sim/model"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
@@ -27,12 +28,17 @@ func (r *run) splitRange(s step) string {
 		return "the ranges are changing"
 	}
 	parent := active[number(s[2])%len(active)].Id
-	children := call(r, r.admin.SplitRange, &v1.SplitRangeRequest{Topic: t.Name, Range: parent}).GetRanges()
-	if s[3] == "merge" {
+	split, err := try(r, r.admin.SplitRange, &v1.SplitRangeRequest{Topic: t.Name, Range: parent})
+	if err == nil && s[3] == "merge" {
 		r.send(t, r.newRecords(t, "k0", len(keys), model.Native)...)
-		siblings := []string{children[0].Id, children[1].Id}
-		call(r, r.admin.MergeRanges, &v1.MergeRangesRequest{Topic: t.Name, Ranges: siblings})
+		siblings := []string{split.Ranges[0].Id, split.Ranges[1].Id}
+		_, err = try(r, r.admin.MergeRanges, &v1.MergeRangesRequest{Topic: t.Name, Ranges: siblings})
 	}
+	mayBeOvertaken := r.limits["split-after-seconds"] > 0 && mayResize(t)
+	if err != nil && mayBeOvertaken && client.AsError("", err).Reason == v1.Reason_CONFLICT {
+		return "an automatic change came first"
+	}
+	r.must(err)
 	return ""
 }
 
