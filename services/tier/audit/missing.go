@@ -19,6 +19,8 @@ import (
 const (
 	// missingRetryInterval is the minimum time between repair attempts for one object.
 	missingRetryInterval = time.Minute
+	// forgetInterval is how often the findings are compared with the metadata.
+	forgetInterval = 30 * time.Second
 	// missingQueueSize bounds the repair queue. The next check finds any overflow.
 	missingQueueSize = 256
 )
@@ -51,12 +53,18 @@ func (s *Service) ReportMissing(id storage.SegmentID) {
 	}
 }
 
-// repairMissingLoop processes the queue of missing objects.
+// repairMissingLoop processes the queue of missing objects, and forgets the findings that a repair
+// has made obsolete.
 func (s *Service) repairMissingLoop(ctx context.Context) {
+	tick := time.NewTicker(forgetInterval)
+	defer tick.Stop()
+	var confirmed map[storage.SegmentID]bool
 	for {
 		select {
 		case <-ctx.Done():
 			return
+		case <-tick.C:
+			confirmed = s.forgetReplaced(ctx, confirmed)
 		case id := <-s.missing.ids:
 			jobs.Try(ctx, jobs.Topic(id.Range.Topic), func() {
 				if err := s.repairMissing(ctx, id); err != nil && ctx.Err() == nil {
@@ -65,6 +73,25 @@ func (s *Service) repairMissingLoop(ctx context.Context) {
 			})
 		}
 	}
+}
+
+// forgetReplaced drops the findings about objects that have been replaced, possibly by another
+// broker. The status cannot tell that once the segment is folded, and would report it as missing.
+// The result holds the folded segments whose findings still apply. Pass it to the next call, so
+// that their pages are read only once.
+func (s *Service) forgetReplaced(ctx context.Context, confirmed map[storage.SegmentID]bool) map[storage.SegmentID]bool {
+	next := map[storage.SegmentID]bool{}
+	for id := range s.BadObjects() {
+		t := s.topics.Active(id.Range.Topic)
+		isFolded := t != nil && t.FoldedAt(id) != nil
+		if isFolded && confirmed[id] {
+			next[id] = true
+		} else if seg := s.lookupTiered(ctx, id); seg != nil {
+			s.findings.forgetEarlier(seg)
+			next[id] = isFolded
+		}
+	}
+	return next
 }
 
 // objectExists reports whether the segment's object exists with the recorded size. On error the

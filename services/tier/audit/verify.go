@@ -76,6 +76,17 @@ func (p *findings) setMissing(seg *metadata.Segment, missing bool) {
 	}
 }
 
+// forgetEarlier drops the findings about the earlier objects of a segment.
+func (p *findings) forgetEarlier(seg *metadata.Segment) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for _, attempts := range []map[storage.SegmentID]uint32{p.corrupt, p.missing} {
+		if attempts[seg.ID] < seg.Object.Attempt {
+			delete(attempts, seg.ID)
+		}
+	}
+}
+
 // BadObjects returns, by segment, the upload attempts whose objects were found corrupt or missing.
 func (s *Service) BadObjects() map[storage.SegmentID]uint32 {
 	p := &s.findings
