@@ -22,6 +22,8 @@ import (
 // one record in each interval, whose size follows from the rate.
 type topic struct {
 	name string
+	// policy defaults to "default".
+	policy string
 	// ranges is the initial number of ranges or Kafka partitions. Default 1.
 	ranges int
 	// slices defaults to ranges, and must equal it for Kafka. A range can split only if it has
@@ -69,7 +71,7 @@ func (r *rig) addTopic(spec topic) *load {
 	spec.slices = cmp.Or(spec.slices, spec.ranges)
 	spec.keys = cmp.Or(spec.keys, 1)
 	spec.interval = cmp.Or(spec.interval, 5*time.Second)
-	req := &v1.CreateTopicRequest{Name: spec.name, Nonce: spec.name}
+	req := &v1.CreateTopicRequest{Name: spec.name, Nonce: spec.name, Policy: spec.policy}
 	if r.options.kafka {
 		req.KafkaPartitions = int32(spec.ranges)
 	} else {
