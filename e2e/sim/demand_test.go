@@ -68,8 +68,9 @@ func (r *run) lull(s step) string {
 	if t == nil {
 		return "no topic has split automatically"
 	}
+	before := r.describe(t).Topic.ActiveRanges
 	return r.repeatUntil(func() { r.world.Sleep(demandPause) }, func() bool {
-		return r.describe(t).Topic.GetLastAutomaticResize().GetCause() == v1.AutomaticResize_QUIET
+		return r.describe(t).Topic.ActiveRanges < before
 	})
 }
 
