@@ -32,8 +32,8 @@ type Deps struct {
 	// goroutine calls it every few seconds.
 	ReloadRepairRate func() (uint64, error)
 	// ReadReplicas returns the replica count that Config.StatefulSet wants, or 0 if it does not
-	// exist. An error is worth a retry if it wraps storage.ErrUnavailable. It can be nil without that
-	// setting.
+	// exist. An error is worth a retry if it wraps storage.ErrUnavailable. It can be nil without
+	// that setting.
 	ReadReplicas func(context.Context) (int, error)
 	// UnderTest makes a job's panic end the process, so that the test fails. It also keeps the
 	// broker's health independent of how full the host's disk is.

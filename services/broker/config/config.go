@@ -77,8 +77,8 @@ type Config struct {
 	// Slot names this broker's place in its deployment, such as a pod name. A broker with a new
 	// data directory replaces the offline broker that had its slot. Default: none.
 	Slot string
-	// StatefulSet names the Kubernetes StatefulSet whose scale this broker follows. Slot must be the
-	// name of its pod. Default: none.
+	// StatefulSet names the Kubernetes StatefulSet whose scale this broker follows. Slot must be
+	// the name of its pod. Default: none.
 	StatefulSet string
 	// TLS names PEM files. A certificate enables TLS on the API and operations ports, and a CA also
 	// enables mTLS between brokers. GossipKeys is a file of gossip encryption keys.

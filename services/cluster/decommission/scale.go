@@ -20,8 +20,8 @@ const scalePatience = 30 * time.Second
 type ScaleDeps struct {
 	Self             storage.BrokerID
 	StatefulSet, Pod string
-	// ReadReplicas returns the count that the StatefulSet wants, or 0 if it does not exist. An error
-	// is worth a retry if it wraps storage.ErrUnavailable.
+	// ReadReplicas returns the count that the StatefulSet wants, or 0 if it does not exist. An
+	// error is worth a retry if it wraps storage.ErrUnavailable.
 	ReadReplicas func(context.Context) (int, error)
 	ReadState    func(context.Context) (*root.State, error)
 	SetState     func(context.Context, storage.BrokerID, root.BrokerState) error

@@ -418,9 +418,9 @@ func (s *Service) partitionReplicas(seg *metadata.Segment, brokers brokerMap) (s
 
 // verifyOtherReplicas reports whether enough intact replicas remain after a drop. It reads them,
 // because a listed broker may have been offline at the seal, or its replica may have become
-// corrupt. If this broker can verify the object, one replica is enough, and an evicted segment needs
-// none. Neither does an expired one. It trusts cmd.Wanted, as the state machine does, so the caller
-// must have confirmed the policy.
+// corrupt. If this broker can verify the object, one replica is enough, and an evicted segment
+// needs none. Neither does an expired one. It trusts cmd.Wanted, as the state machine does, so the
+// caller must have confirmed the policy.
 func (s *Service) verifyOtherReplicas(ctx context.Context, seg *metadata.Segment, cmd *metadata.UpdateReplicas) bool {
 	if seg.DeleteTime() != 0 {
 		return true

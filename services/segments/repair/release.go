@@ -56,8 +56,8 @@ func decideRelease(r rebuild) release {
 	case !r.hasObject:
 		return release{waits: mayWait && r.awaitsUpload}
 	}
-	// Most consumers read the recent segments, so a failure does not reduce their replicas. The lost
-	// replicas come first, so that a replica that is kept can be read.
+	// Most consumers read the recent segments, so a failure does not reduce their replicas. The
+	// lost replicas come first, so that a replica that is kept can be read.
 	evictable := r.departing
 	if !r.isRecent {
 		evictable = slices.Concat(r.lost, r.departing)
