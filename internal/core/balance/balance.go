@@ -18,7 +18,7 @@ import (
 const (
 	// bound is the load up to which the hash decides. rollBound is the load above which segments
 	// are rolled early. The gap keeps the noise of a rate from undoing a placement.
-	bound, rollBound = 1.1, 1.15
+	bound, rollBound = 1.1, 1.18
 	// minExchange is what an exchange must gain, and minRoll is what an early roll must gain.
 	minExchange, minRoll = 0.03, 0.08
 	// minRate is the rate below which a range is left to the hash.
