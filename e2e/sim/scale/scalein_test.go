@@ -10,13 +10,19 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
-// The history is younger than an hour, which is the worst case: older segments are never copied.
+// A third of the history is younger than an hour, and so must keep a replica. How much of that is
+// copied varies, because balanced ranges can keep all their replicas on the brokers that leave.
 func TestDecommissionCopiesLittleOfAnUploadedHistory(t *testing.T) {
 	inv.Covers(t, "INV-T20")
 	skipIfShort(t)
 	simulate(t, options{brokers: 6, founders: 3}, func(r *rig) {
 		l := r.addTopic(topic{name: "t", ranges: 16, rate: 300})
-		r.Sleep(4 * time.Minute)
+		r.Sleep(3 * time.Minute)
+		r.switchOff()
+		r.Sleep(time.Hour)
+		r.switchOn()
+		recent := time.Now()
+		r.Sleep(90 * time.Second)
 
 		leaving := r.Brokers()[3:]
 		var held float64
@@ -43,7 +49,8 @@ func TestDecommissionCopiesLittleOfAnUploadedHistory(t *testing.T) {
 		}
 
 		for _, s := range r.listSegments("t") {
-			if s.GetState() == v1.Segment_SEALED && len(s.GetReplicas()) == 0 {
+			isRecent := s.GetState() == v1.Segment_SEALED && s.GetSealTime().AsTime().After(recent)
+			if isRecent && len(s.GetReplicas()) == 0 {
 				r.t.Errorf("segment %s has no replica, although it was sealed within the last hour", s.GetId())
 			}
 		}
