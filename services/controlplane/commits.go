@@ -24,7 +24,8 @@ const forwardElections = 2
 var errNotProposed = errors.New("the commit was not proposed")
 
 // findWaitingCommit returns how long a command may wait for others. That is 0 unless it is the
-// commit of a consumer, and many others commit in the same shard.
+// commit of a native member, and many others commit in the same shard. A leader that was paused can
+// propose its batch long after the callers have given up, which no other command may outlast.
 func (r *vnodeReplica) findWaitingCommit(cmd metadata.Command) (*metadata.ChangeGroups, time.Duration) {
 	commit, ok := cmd.(*metadata.ChangeGroups)
 	if !ok || len(commit.Changes) != 1 || !commit.Changes[0].IsCommit() {
@@ -56,8 +57,8 @@ func (c *Core) gatherCommit(
 	return c.proposeVnode(ctx, r, commit, storage.RangeID{})
 }
 
-// forwardCommit returns a result, errNotProposed or storage.ErrOutcomeUnknown. It never repeats a
-// commit that may have arrived: the first copy could be applied later, and undo a reset.
+// forwardCommit returns a result, errNotProposed or storage.ErrOutcomeUnknown. It leaves the
+// retry of a commit that may have arrived to the client.
 func (c *Core) forwardCommit(
 	ctx context.Context, r *vnodeReplica, leader storage.BrokerID, req *intrav1.GatherRequest,
 ) (metadata.Result, error) {

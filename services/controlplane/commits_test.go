@@ -89,3 +89,12 @@ func TestCommitIsRepeatedOnlyIfTheLeaderCannotHaveIt(t *testing.T) {
 		}
 	}
 }
+
+// A paused leader can propose a batch after a later reset, which a Kafka commit would undo.
+func TestKafkaCommitsAreNeverGathered(t *testing.T) {
+	store := group.Change{Kind: group.Store, Member: group.MemberID{1}}
+	cmd := &metadata.ChangeGroups{Changes: []metadata.GroupChange{{Change: store}}}
+	if commit, _ := new(vnodeReplica).findWaitingCommit(cmd); commit != nil {
+		t.Errorf("got the commit %+v to gather, want none", commit)
+	}
+}

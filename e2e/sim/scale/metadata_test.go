@@ -56,30 +56,26 @@ func (r *rig) countCommits() (commits uint64) {
 
 func TestCommitsShareCommandsAndSurviveTheLeader(t *testing.T) {
 	skipIfShort(t)
-	for name, o := range map[string]options{"native": {}, "kafka": {kafka: true}} {
-		t.Run(name, func(t *testing.T) {
-			simulate(t, o, func(r *rig) {
-				const members = 60
-				r.addCommitters(5, members/5/2)
-				r.Sleep(10 * time.Second)
-				check := func() {
-					if commands, commits := r.measureCommands(5 * time.Second); commands > 22 || commits < 0.8*members {
-						r.t.Errorf("got %.0f commands for %.0f commits, want at most 22 for about %d",
-							commands, commits, members)
-					}
-				}
-				check()
+	simulate(t, options{}, func(r *rig) {
+		const members = 60
+		r.addCommitters(5, members/5/2)
+		r.Sleep(10 * time.Second)
+		check := func() {
+			if commands, commits := r.measureCommands(5 * time.Second); commands > 22 || commits < 0.8*members {
+				r.t.Errorf("got %.0f commands for %.0f commits, want at most 22 for about %d",
+					commands, commits, members)
+			}
+		}
+		check()
 
-				groups := r.readStatus().GetGroups()
-				leader := r.findBroker(groups[len(groups)-1].GetLeader())
-				r.Kill(leader)
-				r.Sleep(5 * time.Second)
-				leader.Start()
-				r.Sleep(20 * time.Second)
-				check()
-			})
-		})
-	}
+		groups := r.readStatus().GetGroups()
+		leader := r.findBroker(groups[len(groups)-1].GetLeader())
+		r.Kill(leader)
+		r.Sleep(5 * time.Second)
+		leader.Start()
+		r.Sleep(20 * time.Second)
+		check()
+	})
 }
 
 func (r *rig) findBroker(id string) *world.Broker {

@@ -118,11 +118,9 @@ const (
 
 // Change is one change of a group.
 type Change struct {
-	Kind Kind
-	Time storage.Time
-	// Member is that of a Join, Heartbeat, Leave or Evict. A Store ignores it, but can have one to
-	// tell its consumer from others.
-	Member MemberID
+	Kind   Kind
+	Time   storage.Time
+	Member MemberID // of Join, Heartbeat, Leave and Evict
 	// Name and SessionMS are the new member's (Join).
 	Name      string
 	SessionMS uint32
@@ -153,10 +151,10 @@ type Change struct {
 	Copies bool
 }
 
-// IsCommit reports whether the change is one that a consumer repeats while it runs.
-func (c *Change) IsCommit() bool {
-	return (c.Kind == Heartbeat || c.Kind == Store) && !c.Member.IsZero()
-}
+// IsCommit reports whether the change is the periodic commit of a native member. Such a change is
+// harmless however late it is applied, because its member and generation fence it. A Kafka commit
+// has no such fence, and could undo a later reset.
+func (c *Change) IsCommit() bool { return c.Kind == Heartbeat && !c.Member.IsZero() }
 
 // Commit is an offset up to which a member has processed a range.
 type Commit struct {

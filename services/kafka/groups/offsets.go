@@ -3,13 +3,11 @@ package groups
 import (
 	"cmp"
 	"context"
-	"encoding/binary"
 	"errors"
 	"slices"
 	"sync"
 	"time"
 
-	"github.com/cespare/xxhash/v2"
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
@@ -219,8 +217,7 @@ func (s *Service) storeOffsets(
 	partitions []kmsg.OffsetCommitRequestTopicPartition,
 ) error {
 	// Even an unchanged commit must end the copy of the group's offsets from a mirror's source.
-	changed := w.isUnjoined || w.stored.Copied
-	change := group.Change{Kind: group.Store, Member: identifyCommitter(c)}
+	change, changed := group.Change{Kind: group.Store}, w.isUnjoined || w.stored.Copied
 	for _, p := range partitions {
 		if checkOffset(w.topic, p.Partition, p.Metadata) == nil {
 			o := group.Offset{Partition: p.Partition, Next: p.Offset, Metadata: orEmpty(p.Metadata)}
@@ -250,13 +247,6 @@ func (s *Service) storeOffsets(
 		s.deps.LogReset(ctx, w.topic, name, w.stored, change, err)
 	}
 	return err
-}
-
-// identifyCommitter names a consumer after its connection, because it need not have joined its
-// group. The name only decides how long its commits may wait for others.
-func identifyCommitter(c *kafka.Call) (id group.MemberID) {
-	binary.LittleEndian.PutUint64(id[:], xxhash.Sum64String(c.Peer))
-	return id
 }
 
 // mayBeReset tells a tool's commit from those of a consumer that has not joined its group. The
