@@ -333,6 +333,20 @@ func TestQuietRangesMergeAfterADay(t *testing.T) {
 	}
 }
 
+func TestLagOnEitherSiblingPreventsAMerge(t *testing.T) {
+	for lagging := range 2 {
+		m := newModel()
+		m.split(storage.Slice{}, true)
+		m.Groups = []Group{{Name: "workers", Backlog: map[storage.RangeID]uint64{m.Ranges[lagging].ID: 1}}}
+		m.Policy.MergeAfter = time.Minute
+		for now := step; now < time.Hour; now += step {
+			if change := m.history.Decide(&m.Topic, now); change.Cause != 0 {
+				t.Fatalf("with a lag on range %d: got %+v, want no change", lagging, change)
+			}
+		}
+	}
+}
+
 func TestInterruptionsNeverHastenAMerge(t *testing.T) {
 	inv.Covers(t, "INV-Q9")
 	for name, interrupt := range map[string]func(*model){

@@ -51,24 +51,49 @@ func (w *world) run(d time.Duration) {
 	}
 }
 
-// The topic gets no writes, so only the scan can find it.
+// start runs the service for a topic that has been split automatically. The topic gets no writes,
+// so only the scan can find it.
+func start(t *testing.T, adjust func(*root.Policy)) (*world, *metadata.Topic) {
+	w := &world{
+		Cluster: fakecluster.New(t, fakecluster.BrokerA), rates: &traffic.Snapshot{}, updated: make(chan struct{}),
+	}
+	rate := tiering.Max[uint64](1000)
+	policy := root.Policy{
+		MaxRanges: 8, MergeAfter: tiering.Max(mergeAfter), SplitBytesPerSecond: rate, SplitRecordsPerSecond: rate,
+	}
+	adjust(&policy)
+	w.State.Policies = []root.NamedPolicy{{Name: root.DefaultPolicy, Policy: policy}}
+	topic := w.AddTopic("orders")
+	if _, err := w.replace(t.Context(), demand.Decision{Cause: demand.CauseBytes}, topic.Owners()[0].ID); err != nil {
+		t.Fatal(err)
+	}
+	s := New(Config{Self: fakecluster.BrokerA, SplitAfter: time.Minute}, Deps{
+		ControlPlane: w, Rates: w, Replace: w.replace, Logger: slog.New(slog.DiscardHandler),
+	})
+	go s.Run(t.Context())
+	return w, topic
+}
+
+func TestNothingMergesWhileASplitRateIsOff(t *testing.T) {
+	inv.Covers(t, "INV-Q9")
+	for name, turnOff := range map[string]func(*root.Policy){
+		"bytes":   func(p *root.Policy) { p.SplitBytesPerSecond.On = false },
+		"records": func(p *root.Policy) { p.SplitRecordsPerSecond.On = false },
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			w, topic := start(t, turnOff)
+			w.run(2 * mergeAfter)
+			if n := len(w.Topic(topic.UID).Owners()); n != 2 {
+				t.Errorf("without a rate for %s: got %d ranges, want 2", name, n)
+			}
+		})
+	}
+}
+
 func TestIdleTopicMergesAfterOneCoordinatorHasWatchedItThroughout(t *testing.T) {
 	inv.Covers(t, "INV-Q9")
 	synctest.Test(t, func(t *testing.T) {
-		w := &world{
-			Cluster: fakecluster.New(t, fakecluster.BrokerA), rates: &traffic.Snapshot{}, updated: make(chan struct{}),
-		}
-		policy := root.Policy{MaxRanges: 8, MergeAfter: tiering.Max(mergeAfter)}
-		w.State.Policies = []root.NamedPolicy{{Name: root.DefaultPolicy, Policy: policy}}
-		topic := w.AddTopic("orders")
-		if _, err := w.replace(t.Context(), demand.Decision{Cause: demand.CauseBytes}, topic.Owners()[0].ID); err != nil {
-			t.Fatal(err)
-		}
-		s := New(Config{Self: fakecluster.BrokerA, SplitAfter: time.Minute}, Deps{
-			ControlPlane: w, Rates: w, Replace: w.replace, Logger: slog.New(slog.DiscardHandler),
-		})
-		go s.Run(t.Context())
-
+		w, topic := start(t, func(*root.Policy) {})
 		w.run(mergeAfter / 2)
 		w.Do(func() { w.Self = fakecluster.BrokerB })
 		w.run(10 * time.Second)

@@ -43,7 +43,8 @@ func (s *Service) findPolicy(t *metadata.Topic) demand.Policy {
 		},
 		SplitAfter: s.cfg.SplitAfter, MaxRanges: p.MaxRanges, SplitForConsumers: p.SplitForConsumers,
 	}
-	if p.MergeAfter.On {
+	// Without a rate, nothing says that a range is quiet, and traffic could not undo a wrong merge.
+	if p.MergeAfter.On && p.SplitBytesPerSecond.On && p.SplitRecordsPerSecond.On {
 		out.MergeAfter = p.MergeAfter.Value
 	}
 	return out
