@@ -65,6 +65,11 @@ func (l *Load) HasOverload(brokers []placement.Broker) bool {
 	return false
 }
 
+// MinRate returns the rate below which a range of this load is left to the hash.
+func (l *Load) MinRate(brokers []placement.Broker) float64 {
+	return minRate * l.asPrimary.all / countUsable(brokers)
+}
+
 func countUsable(brokers []placement.Broker) (n float64) {
 	for _, b := range brokers {
 		if b.Usable() {

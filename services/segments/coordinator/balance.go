@@ -69,7 +69,11 @@ func (c *Coordinator) listMovable() (all []movable) {
 	}
 	newest := storage.Time(c.deps.Now().Add(-balance.MinRollAge()).UnixNano())
 	leaders := c.listLeaders(placement.ByID(brokers))
+	minRate := l.total.MinRate(brokers)
 	for id, s := range l.shares {
+		if s.rate < minRate { // there can be very many, and planning a roll hashes all brokers
+			continue
+		}
 		if _, isPlanned := l.plans[id]; isPlanned || !s.isSteady || !c.isCoordinatorOf(id.Topic) {
 			continue
 		}
