@@ -374,6 +374,9 @@ func (s *Service) parseTopicUpdate(
 	if err := validateResize(req); err != nil {
 		return u, err
 	}
+	if err := s.checkMinRanges(ctx, req); err != nil {
+		return u, err
+	}
 	return u, s.checkNotResizingMirror(ctx, req)
 }
 

@@ -12,6 +12,7 @@ import (
 	"github.com/malachilog/malachi/services/admin/resize"
 	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/api/rpc"
+	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/policy/topicconfig"
@@ -151,11 +152,11 @@ func (s *Service) resizeTopic(
 	if req.KafkaPartitions != nil {
 		err = job.Run(ctx, resize.ToPartitions(int(req.GetKafkaPartitions())))
 	}
-	if err == nil { // first, so that no automatic merge undoes a part of the resize
-		job.Topic, err = s.setMinRanges(ctx, job.Topic, req)
-	}
 	if err == nil && req.Ranges != nil {
 		err = job.Run(ctx, resize.ToRanges(int(req.GetRanges())))
+	}
+	if err == nil { // last, so that a resize that is refused leaves no minimum
+		job.Topic, err = s.setMinRanges(ctx, job.Topic, req)
 	}
 	if err != nil {
 		return nil, err
@@ -166,17 +167,36 @@ func (s *Service) resizeTopic(
 	}, nil
 }
 
+// checkMinRanges refuses a minimum that cannot apply, before the request has changed anything.
+func (s *Service) checkMinRanges(ctx context.Context, req *v1.UpdateTopicRequest) error {
+	if req.MinRanges == nil {
+		return nil
+	}
+	t, err := s.readTopic(ctx, req.GetName())
+	if err != nil {
+		return err
+	}
+	if req.GetKafkaPartitions() > 0 || (t.IsPinned() && req.KafkaPartitions == nil) {
+		return rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil,
+			"min_ranges applies only to elastic topics, because Kafka partitions never merge")
+	}
+	cp := s.deps.ControlPlane
+	return controlplane.CheckLevel(ctx, storage.LevelDemand, cp.CachedState(), cp.ReadState)
+}
+
 // setMinRanges stops automatic merges at the number of ranges that a request asks for, if any.
 func (s *Service) setMinRanges(
 	ctx context.Context, t *metadata.Topic, req *v1.UpdateTopicRequest,
 ) (*metadata.Topic, error) {
 	n := int(req.GetMinRanges())
-	// Below the level, no split is recorded as automatic, so none can be undone. A partitioned
-	// topic is about to refuse the resize.
-	if n == 0 && s.deps.ControlPlane.CachedState().Level >= storage.LevelDemand && !t.IsPinned() {
+	// Below the level, no split is recorded as automatic, so none can be undone.
+	if n == 0 && s.deps.ControlPlane.CachedState().Level >= storage.LevelDemand {
 		n = int(req.GetRanges())
 	}
-	if n == 0 || n == t.MinRanges {
+	if t.IsPinned() { // the conversion has merged the ranges that were asked for
+		n = 1
+	}
+	if n == 0 || n == max(t.MinRanges, 1) {
 		return t, nil
 	}
 	return s.deps.ControlPlane.SetMinRanges(ctx, t, n)

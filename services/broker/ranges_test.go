@@ -207,3 +207,30 @@ func TestPipelinedProducerKeepsOrderAcrossResize(t *testing.T) {
 		t.Errorf("read %v, written %v", read, written)
 	}
 }
+
+func TestMinimumOfRangesFollowsWhatWasAskedFor(t *testing.T) {
+	t.Parallel()
+	admin := clienttest.Start(t).Client(t, "orders").Admin()
+	for _, step := range []struct {
+		request   *v1.UpdateTopicRequest
+		isRefused bool
+		want      int32
+	}{
+		{&v1.UpdateTopicRequest{Ranges: new(int32(2))}, false, 2},
+		{&v1.UpdateTopicRequest{MinRanges: new(int32(0))}, true, 2},
+		{&v1.UpdateTopicRequest{MinRanges: new(int32(5))}, false, 5},
+		{&v1.UpdateTopicRequest{KafkaPartitions: new(int32(2))}, false, 1},
+		{&v1.UpdateTopicRequest{MinRanges: new(int32(4))}, true, 1},
+		{&v1.UpdateTopicRequest{Ranges: new(int32(4))}, true, 1},
+		{&v1.UpdateTopicRequest{KafkaPartitions: new(int32(0)), Ranges: new(int32(4))}, false, 4},
+	} {
+		step.request.Name = "orders"
+		if _, err := admin.UpdateTopic(t.Context(), step.request); (err != nil) != step.isRefused {
+			t.Fatalf("%v: got the error %v, want refused %v", step.request, err, step.isRefused)
+		}
+		found, err := admin.DescribeTopic(t.Context(), &v1.DescribeTopicRequest{Name: "orders"})
+		if got := found.GetTopic().GetMinRanges(); err != nil || got != step.want {
+			t.Errorf("%v: got a minimum of %d and the error %v, want %d", step.request, got, err, step.want)
+		}
+	}
+}

@@ -242,14 +242,15 @@ Kafka's tools see them; -o wide adds its ranges.`,
 
 // addResizeRows says what the cluster last did to a topic's ranges, and why.
 func addResizeRows(t *v1.Topic, row func(...any)) {
-	last := t.GetLastAutomaticResize()
-	if last == nil {
-		return
+	last, hasMinimum := t.GetLastAutomaticResize(), t.GetMinRanges() > 1
+	if last != nil || hasMinimum {
+		row()
 	}
-	row()
-	row(fmt.Sprintf("Last automatic resize: %d to %d ranges at %s, because %s.",
-		last.GetRangesBefore(), last.GetRangesAfter(), terminal.Cell(last.GetTime()), last.GetReason()))
-	if t.GetMinRanges() > 1 {
+	if last != nil {
+		row(fmt.Sprintf("Last automatic resize: %d to %d ranges at %s, because %s.",
+			last.GetRangesBefore(), last.GetRangesAfter(), terminal.Cell(last.GetTime()), last.GetReason()))
+	}
+	if hasMinimum {
 		row(fmt.Sprintf("Automatic merges stop at %d ranges.", t.GetMinRanges()))
 	}
 }
