@@ -7,6 +7,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
@@ -35,7 +36,9 @@ func policyTable(p *v1.Policy) func(row func(...any)) {
 	return func(row func(...any)) {
 		row("SETTING", "VALUE", "FROM")
 		for _, f := range settings.All {
-			row(f.Name, f.Text(p.GetEffective()), p.GetOrigins()[f.Name])
+			if f.IsSet(p.GetEffective()) { // an older broker does not know every setting
+				row(f.Name, f.Text(p.GetEffective()), p.GetOrigins()[f.Name])
+			}
 		}
 		row("quorum", p.GetQuorum(), "replication_factor and acks")
 		row("version", p.GetVersion())
@@ -198,7 +201,7 @@ key. Both always need confirmation or --yes.`,
 			err = checkSupported(set, resp.GetPolicy())
 		}
 		if err != nil {
-			return err
+			return explainUnsupported(cmd, args[0], set, err)
 		}
 		repeat := "repeat the command with --yes"
 		if confirmed { // an earlier change holds the topics
@@ -219,6 +222,21 @@ func checkSupported(sent *v1.PolicySettings, saved *v1.Policy) error {
 		}
 	}
 	return nil
+}
+
+// explainUnsupported adds the cause to the error of a broker that knows none of the settings of an
+// update, and therefore sees nothing to change.
+func explainUnsupported(cmd *cobra.Command, name string, sent *v1.PolicySettings, failure error) error {
+	if client.AsError("", failure).Reason != v1.Reason_INVALID_ARGUMENT {
+		return failure
+	}
+	found, err := describePolicy(cmd, name)
+	for _, f := range settings.All {
+		if err == nil && f.IsSet(sent) && !f.IsSet(found.GetPolicy().GetEffective()) {
+			return fmt.Errorf("the broker's version does not support %s; upgrade the cluster: %w", f.Name, failure)
+		}
+	}
+	return failure
 }
 
 func newPolicyPreview(std terminal.Streams) *cobra.Command {
