@@ -82,7 +82,7 @@ func (b *Broker) listSealedSizes() (sizes []telemetry.TopicSize) {
 			continue
 		}
 		for _, t := range b.cp.CachedTopics(vnode) {
-			if bytes := stats.CountSealedBytes(t); bytes > 0 {
+			if bytes := stats.CountSealedBytes(t); bytes > 0 && !t.IsStaging() {
 				sizes = append(sizes, telemetry.TopicSize{Topic: t.Name, Bytes: bytes})
 			}
 		}
@@ -98,7 +98,7 @@ func (b *Broker) listOpenSizes() (sizes []telemetry.TopicSize) {
 		}
 	}
 	for uid, bytes := range byTopic {
-		if t, exists := b.cp.CachedTopicByUID(uid); exists && t.State == metadata.TopicActive {
+		if t, exists := b.cp.CachedTopicByUID(uid); exists && t.State == metadata.TopicActive && !t.IsStaging() {
 			sizes = append(sizes, telemetry.TopicSize{Topic: t.Name, Bytes: bytes})
 		}
 	}
