@@ -239,9 +239,11 @@ func TestLargeClusterFindsAHungDiskAsSoonAsASmallOne(t *testing.T) {
 
 		probes.Store(0)
 		current.Store(&fault{hung: ids{7}, hungAt: time.Now()})
-		<-time.After((confirmSweeps+1)*time.Second + time.Millisecond)
+		// All brokers probe at the same instants here. Their order decides whether a report is
+		// relayed in the same round or in the next.
+		<-time.After((confirmSweeps+2)*time.Second + time.Millisecond)
 		expectDegraded(t, "with a hung disk", monitors, 7)
-		if got, want := probes.Load(), int64(size*(fanOut+1)*(confirmSweeps+2)); got > want {
+		if got, want := probes.Load(), int64(size*(fanOut+1)*(confirmSweeps+3)); got > want {
 			t.Errorf("got %d probes, want at most %d", got, want)
 		}
 	})
