@@ -55,6 +55,7 @@ var pureImports = map[string]bool{
 	"google.golang.org/protobuf/proto": true,
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1":        true,
 	"github.com/malachilog/malachi/internal/core/access":           true,
+	"github.com/malachilog/malachi/internal/core/demand":           true, // a shard only stores a Decision
 	"github.com/malachilog/malachi/internal/core/fairshare":        true,
 	"github.com/malachilog/malachi/internal/core/frontier":         true,
 	"github.com/malachilog/malachi/internal/core/group":            true,

@@ -41,6 +41,8 @@ func TestEveryFieldHasAKey(t *testing.T) {
 		switch f.Name {
 		case "Version": // of the build
 		case "ResponseBytes": // for tests
+		case "StatefulSet": // as kubectl spells it
+			want["statefulset"] = true
 		case "TLS", "OIDC", "SchemaRegistry":
 			for _, of := range reflect.VisibleFields(f.Type) {
 				want[snake(f.Name)+"_"+snake(of.Name)] = true
