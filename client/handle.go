@@ -40,7 +40,7 @@ type HandleConfig struct {
 	// Concurrency is how many records are handled at a time: up to 1,024, default 1. Above 1, the
 	// records of a key keep their order, and those without a key have none. The member commits
 	// below its oldest unfinished record, and gets at most 10,000 records ahead of it. A record
-	// that waits for its retry delays only its key. If records fail close together, as in an
+	// that waits for its retry delays only its key. If most records fail, as in an
 	// outage, each also keeps its handler. A rebalance delays only the ranges that move.
 	// Concurrency cannot be combined with BeforeCommit.
 	Concurrency int

@@ -116,10 +116,10 @@ func TestOutageUsesTheAttemptsOfOneRecordForEachHandler(t *testing.T) {
 			}
 			return nil
 		})
-		// The first failure could be a bad record.
-		if err != nil || failed != handlers+1 || g.committed != records {
+		// The first seven failures could be bad records.
+		if err != nil || failed != handlers+7 || g.committed != records {
 			t.Errorf("%d records failed and %d are committed, want %d and %d: %v",
-				failed, g.committed, handlers+1, records, err)
+				failed, g.committed, handlers+7, records, err)
 		}
 	})
 }

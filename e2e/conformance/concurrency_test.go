@@ -14,7 +14,7 @@ import (
 var concurrent = protocol.Job{MaxAttempts: 2, Concurrency: 3}
 
 // As many keys fail as there are handlers, and more records follow them than the backlog holds. The
-// bad records are scattered, because failures in a row are an outage.
+// bad records are too few to be an outage.
 func backoffsDelayOnlyTheirKeys(t *trial) {
 	const rounds, failing = 8, 3
 	t.createTopic(1)

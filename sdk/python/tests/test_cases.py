@@ -51,9 +51,9 @@ class Case:
                     tasks.add(task := _scheduler.Task("", SLICES["L"], None, 0), 1)
                     assert tasks.start() is task
                     tasks.finish(task)
-            case ["fail-many", count, size]:
+            case ["fail-many", count, size, gap]:
                 for _ in range(int(count)):
-                    self.change(["succeed", "4"])
+                    self.change(["succeed", gap])
                     tasks.add(task := _scheduler.Task("", SLICES["L"], None, int(size)), 1)
                     assert tasks.start() is task
                     tasks.back_off(task)
@@ -92,8 +92,9 @@ MUTATIONS = {
     "an offered range continues": (" or where not in releasable", ""),
     "an old page of a released range is handled": ("generation < since", "False"),
     "backoffs take any memory": (" and not too_large", ""),
-    "an outage frees the handlers": ("keeps_handler = self._doubt > 0", "keeps_handler = False"),
-    "an outage has no backlog": ("self._is_outage = True", "pass"),
+    "an outage frees the handlers": ("keeps_handler = True", "keeps_handler = False"),
+    "an outage has no backlog": ("self._is_confirmed = True", "pass"),
+    "seven bad records are an outage": ("_OUTAGE_LEAD = 8", "_OUTAGE_LEAD = 7"),
 }
 
 

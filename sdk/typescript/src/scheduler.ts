@@ -12,8 +12,8 @@
  * to its commit.
  *
  * The backoffs of a bad record free their handler. In an outage of the handler's database, that
- * would let the whole window use its attempts at once. So a task whose first attempt fails soon
- * after another keeps its handler, until first attempts succeed again.
+ * would let the whole window use its attempts at once. So once failed first attempts lead successful
+ * ones by eight, the failing tasks keep their handlers, until successes have made up the lead.
  *
  * This is a port of Go's internal/core/group/member, and runs sdk/testdata/members.txt.
  */
@@ -24,8 +24,8 @@ export const maxWindow = 10_000;
 const maxWindowBytes = 64 << 20;
 /** Bounds the tasks that wait for their key. */
 const backlogPerHandler = 4;
-/** So many first attempts must succeed in a row before a failure counts as a bad record. */
-const healthyRun = 4;
+/** An outage begins when failed first attempts lead successful ones by so many. */
+const outageLead = 8;
 /** The most releases that a broker takes in one call. */
 const maxOffers = 16;
 
@@ -105,14 +105,15 @@ export class Scheduler<M> {
   /** They wait for their key, and its first task has not failed. */
   readonly #waiting = new Set<Task<M>>();
 
-  /** The successes that are missing for a healthy run. */
-  #doubt = 0;
+  /** Of failed over successful first attempts, from 0 to outageLead. */
+  #lead = 0;
+  #isOutage = false;
   /** They back off, and keep their handler. */
   #resting: Task<M>[] = [];
-  /** The unfinished tasks that have failed since the last healthy run. */
+  /** The unfinished tasks that have failed since the lead was 0. */
   readonly #suspects = new Set<Task<M>>();
-  /** Failures have come in a row, and cannot be those of one bad key. */
-  #isOutage = false;
+  /** The outage's failures cannot be those of one bad key. */
+  #isConfirmed = false;
 
   draining = false;
   #generation = 0n;
@@ -144,7 +145,7 @@ export class Scheduler<M> {
   #isBacklogFull(): boolean {
     let backlog = this.#waiting.size;
     // In an outage, reading past a frequent key would only find more records that fail.
-    if (this.#isOutage) for (const { key } of this.#suspects) backlog += (this.#queues.get(key)?.length ?? 1) - 1;
+    if (this.#isConfirmed) for (const { key } of this.#suspects) backlog += (this.#queues.get(key)?.length ?? 1) - 1;
     return backlog >= backlogPerHandler * this.limit;
   }
 
@@ -189,7 +190,7 @@ export class Scheduler<M> {
     const task = this.#ready[0];
     if (!task || this.#countTaken() >= this.limit) return undefined;
     // The keys that the member has found past a full backlog take turns in an outage.
-    if (this.#isOutage && !task.failed && this.#countTaken() > 0 && this.#isBacklogFull()) return undefined;
+    if (this.#isConfirmed && !task.failed && this.#countTaken() > 0 && this.#isBacklogFull()) return undefined;
     this.#ready.shift();
     this.#running++;
     task.started = true;
@@ -202,6 +203,8 @@ export class Scheduler<M> {
     this.backingOff++;
     // The retries of scattered bad records can all fail at once, so only first attempts count.
     if (!task.failed) this.#noteFirstFailure(task);
+    // Bad records from before the outage keep no handler, or they would delay the recovery.
+    if (this.#isOutage && this.#suspects.has(task)) task.keepsHandler = true;
     if (task.keepsHandler) this.#resting.push(task);
     // Otherwise the key's later tasks would soon stop all other keys.
     for (const later of this.#queues.get(task.key) ?? []) this.#waiting.delete(later);
@@ -209,17 +212,18 @@ export class Scheduler<M> {
 
   #noteFirstFailure(task: Task<M>): void {
     task.failed = true;
-    task.keepsHandler = this.#doubt > 0;
     // A resting task is first in its key's queue, so it has another key than this task.
-    if (this.#doubt === healthyRun && this.#resting.length > 0) this.#isOutage = true;
-    this.#doubt = healthyRun;
+    if (this.#lead === outageLead && this.#resting.length > 0) this.#isConfirmed = true;
+    this.#lead = Math.min(this.#lead + 1, outageLead);
+    if (this.#lead === outageLead) this.#isOutage = true;
     this.#suspects.add(task);
   }
 
   #noteFirstSuccess(): void {
-    this.#doubt = Math.max(this.#doubt - 1, 0);
-    if (this.#doubt > 0) return;
+    this.#lead = Math.max(this.#lead - 1, 0);
+    if (this.#lead > 0) return;
     this.#isOutage = false;
+    this.#isConfirmed = false;
     this.#suspects.clear();
     const freed = this.#resting.shift();
     if (freed) freed.keepsHandler = false;

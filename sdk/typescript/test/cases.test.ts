@@ -41,9 +41,9 @@ function startCase(
     finish: forEachTask((task) => tasks.finish(task)),
     "back-off": forEachTask((task) => tasks.backOff(task)),
     retry: forEachTask((task) => tasks.retry(task)),
-    "fail-many"(count, bytes) {
+    "fail-many"(count, bytes, gap) {
       for (let i = 0; i < Number(count); i++) {
-        succeed("4");
+        succeed(gap);
         tasks.add({ ...find("L-1"), bytes: Number(bytes) }, 1n);
         tasks.backOff(tasks.start() ?? assert.fail("the task does not start"));
       }
@@ -98,8 +98,9 @@ const schedulerMutations: Record<string, Mutation> = {
   "an offered range continues": [" || !releasable.includes(slice)", "", /line/],
   "an old page of a released range is handled": ["generation < since", "false", /line/],
   "backoffs take any memory": [" && !tooLarge", "", /line/],
-  "an outage frees the handlers": ["keepsHandler = this.#doubt > 0", "keepsHandler = false", /line/],
-  "an outage has no backlog": ["this.#isOutage = true", "this.#isOutage = false", /line/],
+  "an outage frees the handlers": ["keepsHandler = true", "keepsHandler = false", /line/],
+  "an outage has no backlog": ["this.#isConfirmed = true", "this.#isConfirmed = false", /line/],
+  "seven bad records are an outage": ["outageLead = 8", "outageLead = 7", /line/],
 };
 simulate("src/scheduler.ts", (module: typeof schedulers) => runCases(module, searches), schedulerMutations, 1);
 

@@ -50,7 +50,7 @@ func (c *sharedCase) runStep(op string, args []string) (out []string) {
 		}
 	case "fail-many":
 		for range parseNumber(args[0]) {
-			c.runStep("succeed", []string{"4"})
+			c.runStep("succeed", args[2:])
 			c.tasks.add(&Task{Bytes: parseNumber(args[1])}, 1)
 			c.tasks.backOff(c.tasks.start())
 		}

@@ -6,33 +6,40 @@ import "slices"
 // handler's database, that would let the whole window use its attempts at once, and become dead
 // letters. The two cases differ in the results of first attempts:
 //
-//   - A task that fails soon after another keeps its handler during its backoffs. In an outage, at
-//     most one task for each handler then uses its attempts at a time.
-//   - Once first attempts succeed again, each success frees one kept handler.
+//   - An outage begins when failures lead successes by outageLead. The tasks that have built up the
+//     lead, and those that fail later, then keep their handlers during their backoffs. At most one
+//     task for each handler uses its attempts at a time.
+//   - It ends when successes have made up the lead. Each success then frees one kept handler.
 //
 // Retries say nothing about an outage, because those of scattered bad records can come all at once.
 
-// healthyRun is the number of first attempts that must succeed in a row before a failure counts as
-// a bad record. A few lucky calls in an outage do not reach it.
-const healthyRun = 4
+// outageLead is so large that scattered bad records rarely reach it: about once in 50 million
+// records if a tenth are bad. It does not depend on the number of handlers. Once all of them are
+// kept, no first attempt runs that could show a mistake.
+const outageLead = 8
 
 type outage struct {
-	doubt   int     // the successes that are missing for a healthy run
-	resting []*Task // they back off, and keep their handler
-	// suspects are the unfinished tasks that have failed since the last healthy run.
+	lead     int // of failed over successful first attempts, from 0 to outageLead
+	isOutage bool
+	resting  []*Task // they back off, and keep their handler
+	// suspects are the unfinished tasks that have failed since the lead was 0.
 	suspects []*Task
-	// isConfirmed means that failures have come in a row, and cannot be those of one bad key.
+	// isConfirmed means that the outage's failures cannot be those of one bad key.
 	isConfirmed bool
 }
 
 // noteFailure must precede the first change of t.failed.
 func (o *outage) noteFailure(t *Task) {
 	if !t.failed {
-		t.keepsHandler = o.doubt > 0
 		// A resting task is first in its key's queue, so it has another key than t.
-		o.isConfirmed = o.isConfirmed || (o.doubt == healthyRun && len(o.resting) > 0)
-		o.doubt = healthyRun
+		o.isConfirmed = o.isConfirmed || (o.lead == outageLead && len(o.resting) > 0)
+		o.lead = min(o.lead+1, outageLead)
+		o.isOutage = o.isOutage || o.lead == outageLead
 		o.suspects = append(o.suspects, t)
+	}
+	// Bad records from before the outage keep no handler, or they would delay the recovery.
+	if o.isOutage && slices.Contains(o.suspects, t) {
+		t.keepsHandler = true
 	}
 	if t.keepsHandler {
 		o.resting = append(o.resting, t)
@@ -44,11 +51,11 @@ func (o *outage) noteFinish(t *Task) {
 		o.suspects = removeTask(o.suspects, t)
 		return
 	}
-	o.doubt = max(o.doubt-1, 0)
-	if o.doubt > 0 {
+	o.lead = max(o.lead-1, 0)
+	if o.lead > 0 {
 		return
 	}
-	o.suspects, o.isConfirmed = nil, false
+	o.suspects, o.isOutage, o.isConfirmed = nil, false, false
 	if len(o.resting) > 0 {
 		o.resting[0].keepsHandler = false
 		o.resting = o.resting[1:]

@@ -8,16 +8,18 @@ import (
 	"github.com/malachilog/malachi/internal/testutil/testseed"
 )
 
-// A workload is an endless backlog in virtual time. Each attempt takes a tick, and each record has
-// three attempts.
+// A workload is an endless backlog in virtual time. Each attempt takes a tick.
 type workload struct {
 	handlers int
+	attempts int
 	keyOf    func(record int) []byte
 	fails    func(record, tick int) bool
 	ticks    int
 }
 
 const backoffTicks = 100
+
+var poolSizes = []int{1, 2, 4, 8, 32}
 
 // run returns the numbers of handled records and of dead letters. With keepsAll, each backoff keeps
 // its handler and its key's backlog, as if the handler had retried by itself.
@@ -33,7 +35,7 @@ func (w workload) run(keepsAll bool) (handled, dead int) {
 			case !w.fails(a.record, tick):
 				handled++
 				c.finish(t)
-			case a.made == 3:
+			case a.made == w.attempts:
 				dead++
 				c.finish(t)
 			default:
@@ -75,17 +77,18 @@ func TestOutageMakesNoMoreDeadLettersThanRetriesInTheHandler(t *testing.T) {
 		"a hot key":    func(n int) []byte { return name(n * (n % 10 / 9)) },
 	}
 	for layout, keyOf := range layouts {
-		for _, handlers := range []int{2, 8, 32} {
+		for _, handlers := range poolSizes {
 			for _, start := range []int{0, 50} {
-				for _, luckyPercent := range []int{0, 10} {
-					w := workload{handlers: handlers, keyOf: keyOf, ticks: 100 * backoffTicks}
+				for _, c := range []struct{ attempts, luckyPercent int }{{3, 0}, {3, 10}, {10, 0}} {
+					luckyPercent := c.luckyPercent
+					w := workload{handlers: handlers, attempts: c.attempts, keyOf: keyOf, ticks: 100 * backoffTicks}
 					w.fails = func(n, tick int) bool { return tick >= start && draw(n, tick, 100) >= luckyPercent }
 					_, limit := w.run(true)
 					// The first failures could be bad records, and the lucky calls differ.
-					limit += handlers + 2*limit*luckyPercent/100
+					limit += outageLead - 1 + handlers + 2*limit*luckyPercent/100
 					if _, got := w.run(false); got > limit {
-						t.Errorf("%s, %d handlers, from tick %d, %d%% succeed: got %d dead letters, want at most %d",
-							layout, handlers, start, luckyPercent, got, limit)
+						t.Fatalf("%s, %d handlers, from tick %d, %+v: got %d dead letters, want at most %d",
+							layout, handlers, start, c, got, limit)
 					}
 				}
 			}
@@ -94,21 +97,32 @@ func TestOutageMakesNoMoreDeadLettersThanRetriesInTheHandler(t *testing.T) {
 }
 
 func TestScatteredBadRecordsDelayNoOthers(t *testing.T) {
-	seed := testseed.For(t)
-	isBad := map[string]func(n int) bool{
-		"every sixth": func(n int) bool { return n%6 == 0 },
-		"one in 20":   func(n int) bool { return rand.New(rand.NewPCG(seed, uint64(n))).IntN(20) == 0 },
+	// The draws are fixed, because a rare one does look like an outage.
+	oneIn := func(n int) func(int) bool {
+		return func(record int) bool { return rand.New(rand.NewPCG(1, uint64(record))).IntN(n) == 0 }
 	}
-	for pattern, isBad := range isBad {
-		for _, handlers := range []int{8, 32} {
-			w := workload{
-				handlers: handlers, ticks: 10 * backoffTicks,
-				keyOf: func(int) []byte { return nil }, fails: func(n, _ int) bool { return isBad(n) },
-			}
-			// The attempts of the bad records take up to three eighths of the handlers' time.
-			want := w.ticks * handlers * 6 / 10
-			if got, _ := w.run(false); got < want {
-				t.Errorf("%s, %d handlers: handled %d records, want at least %d", pattern, handlers, got, want)
+	patterns := map[string]func(record int) bool{
+		"every third":      func(n int) bool { return n%3 == 0 },
+		"seven in a row":   func(n int) bool { return n%50 < 7 },
+		"one in 10, drawn": oneIn(10),
+		"one in 20, drawn": oneIn(20),
+	}
+	for pattern, isBad := range patterns {
+		for _, handlers := range poolSizes {
+			for _, attempts := range []int{3, 10} {
+				// The run is too short to fill the window.
+				w := workload{handlers: handlers, attempts: attempts, ticks: maxWindow / handlers}
+				w.keyOf = func(int) []byte { return nil }
+				made := 0
+				w.fails = func(n, _ int) bool {
+					made++
+					return isBad(n)
+				}
+				w.run(false)
+				if want := (w.ticks - 1) * handlers; made != want {
+					t.Errorf("%s, %d handlers, %d attempts each: made %d attempts, want %d with no idle handler",
+						pattern, handlers, attempts, made, want)
+				}
 			}
 		}
 	}

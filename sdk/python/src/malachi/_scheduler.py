@@ -11,8 +11,8 @@ an offer has failed, the member drains instead: it holds the whole keyspace, and
 commit.
 
 The backoffs of a bad record free their handler. In an outage of the handler's database, that would
-let the whole window use its attempts at once. So a task whose first attempt fails soon after another
-keeps its handler, until first attempts succeed again.
+let the whole window use its attempts at once. So once failed first attempts lead successful ones by
+eight, the failing tasks keep their handlers, until successes have made up the lead.
 
 This is a port of Go's internal/core/group/member, and runs sdk/testdata/members.txt.
 """
@@ -34,8 +34,8 @@ MAX_WINDOW = 10_000
 _MAX_WINDOW_BYTES = 64 << 20
 # Bounds the tasks that wait for their key.
 _BACKLOG_PER_HANDLER = 4
-# So many first attempts must succeed in a row before a failure counts as a bad record.
-_HEALTHY_RUN = 4
+# An outage begins when failed first attempts lead successful ones by so many.
+_OUTAGE_LEAD = 8
 # The most releases that a broker takes in one call.
 _MAX_OFFERS = 16
 
@@ -88,10 +88,11 @@ class Scheduler(Generic[P]):
         self._ready: deque[Task[P]] = deque()  # they wait only for a handler
         self._waiting: set[Task[P]] = set()  # for their key, unless its first task has failed
 
-        self._doubt = 0  # the successes that are missing for a healthy run
+        self._lead = 0  # of failed over successful first attempts, from 0 to _OUTAGE_LEAD
+        self._is_outage = False
         self._resting: list[Task[P]] = []  # they back off, and keep their handler
-        self._suspects: set[Task[P]] = set()  # unfinished, and have failed since the last healthy run
-        self._is_outage = False  # failures have come in a row, and cannot be those of one bad key
+        self._suspects: set[Task[P]] = set()  # unfinished, and have failed since the lead was 0
+        self._is_confirmed = False  # the outage's failures cannot be those of one bad key
 
         self.draining = False
         self.generation = 0  # of the last plan
@@ -116,7 +117,7 @@ class Scheduler(Generic[P]):
     @property
     def _is_backlog_full(self) -> bool:
         backlog = len(self._waiting)
-        if self._is_outage:  # reading past a frequent key would only find more records that fail
+        if self._is_confirmed:  # reading past a frequent key would only find more records that fail
             backlog += sum(len(self._queues[task.key]) - 1 for task in self._suspects if task.key is not None)
         return backlog >= _BACKLOG_PER_HANDLER * self.limit
 
@@ -161,7 +162,7 @@ class Scheduler(Generic[P]):
         if not self._ready or self._taken >= self.limit:
             return None
         # The keys that the member has found past a full backlog take turns in an outage.
-        if self._is_outage and not self._ready[0].failed and self._taken > 0 and self._is_backlog_full:
+        if self._is_confirmed and not self._ready[0].failed and self._taken > 0 and self._is_backlog_full:
             return None
         task = self._ready.popleft()
         self._running += 1
@@ -174,6 +175,8 @@ class Scheduler(Generic[P]):
         self.backing_off += 1
         if not task.failed:  # the retries of scattered bad records can all fail at once
             self._note_first_failure(task)
+        if self._is_outage and task in self._suspects:  # earlier bad records would delay the recovery
+            task.keeps_handler = True
         if task.keeps_handler:
             self._resting.append(task)
         if task.key is not None:  # or the key's later tasks would soon stop all other keys
@@ -181,18 +184,19 @@ class Scheduler(Generic[P]):
 
     def _note_first_failure(self, task: Task[P]) -> None:
         task.failed = True
-        task.keeps_handler = self._doubt > 0
         # A resting task is first in its key's queue, so it has another key than this task.
-        if self._doubt == _HEALTHY_RUN and self._resting:
+        if self._lead == _OUTAGE_LEAD and self._resting:
+            self._is_confirmed = True
+        self._lead = min(self._lead + 1, _OUTAGE_LEAD)
+        if self._lead == _OUTAGE_LEAD:
             self._is_outage = True
-        self._doubt = _HEALTHY_RUN
         self._suspects.add(task)
 
     def _note_first_success(self) -> None:
-        self._doubt = max(self._doubt - 1, 0)
-        if self._doubt > 0:
+        self._lead = max(self._lead - 1, 0)
+        if self._lead > 0:
             return
-        self._is_outage = False
+        self._is_outage = self._is_confirmed = False
         self._suspects.clear()
         if self._resting:
             self._resting.pop(0).keeps_handler = False
