@@ -82,6 +82,8 @@ func TestChartKeepsTheLiveScaleInAnUpgrade(t *testing.T) {
 func TestChartRejectsScalingThatCannotWork(t *testing.T) {
 	for values, refusal := range map[string]string{
 		"stopWait=0":              "time for its decommission",
+		"replicas=1":              "set replicas: 3 or more",
+		"replicas=2":              "set replicas: 3 or more",
 		"slots=false":             "needs its slot",
 		"image.tag=0.7.0":         "requires version 0.8.0",
 		"config.statefulset=logs": "set scaling.enabled instead",

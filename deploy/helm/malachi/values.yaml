@@ -1,5 +1,5 @@
 # Number of brokers, 1 to 64. Decommission the highest ordinals before you lower it. With
-# scaling.enabled, this is only the number at the installation.
+# scaling.enabled, this is only the number at the installation, and must be at least 3.
 replicas: 3
 
 # Lets `kubectl scale` or an autoscaler set the number of brokers. A pod that they remove

@@ -134,7 +134,8 @@ func TestStatefulSetShrinksAndGrowsAgain(t *testing.T) {
 			}
 			files := strings.Join(listFiles(b.Data), " ")
 			hasSalvage := strings.Contains(files, former[n]+".lost/salvage/records")
-			if strings.Contains(files, ".decommissioned") || hasSalvage != (n == 5) {
+			if strings.Contains(files, ".decommissioned") || hasSalvage != (n == 5) ||
+				strings.Contains(files, ".lost/") != hasSalvage {
 				s.t.Errorf("pod %d has the files %s", n, files)
 			}
 		}
@@ -238,6 +239,79 @@ func TestPodOfALostBrokerKeepsItsVolume(t *testing.T) {
 		}
 		if m, err := datadir.ReadMarker(all[1].Data.FS()); err != nil || m.Broker != former {
 			s.t.Errorf("the volume belongs to broker %q (%v), want %s, which was declared lost", m.Broker, err, former)
+		}
+	})
+}
+
+func TestPodKeepsRecordsThatWereDeclaredLost(t *testing.T) {
+	inv.Covers(t, "INV-Z8")
+	simulateStatefulSet(t, 4, func(s *statefulSet) {
+		s.setReplicas(1)
+		s.newLedger(topic, 16, "").writeRounds(1)
+		last := s.Brokers()[3]
+		former := idOf(last)
+		stranded := slices.DeleteFunc(s.listSegments(topic, v1.Segment_OPEN), func(seg *v1.Segment) bool {
+			return seg.GetReplicas()[0] != former
+		})
+		if len(stranded) == 0 {
+			s.t.Fatal("the last pod has no segment")
+		}
+		// The other brokers see the same after a scale-in that is cut off at once.
+		s.Kill(last)
+		s.setState(former, "decommissioning")
+		for _, seg := range stranded {
+			req := &v1.ResolveSegmentRequest{Topic: topic, Segment: seg.GetId()}
+			s.until("the advice is to start the broker", func() bool {
+				res, err := s.admin().ResolveSegment(s.ctx, req)
+				return err == nil && strings.HasPrefix(res.GetAdvice(), "broker "+former+" stopped before")
+			})
+			req.GiveUp = true
+			call(s.fixture, s.admin().ResolveSegment, req)
+		}
+		s.until("the broker is removed", func() bool { return len(s.listMembers()) == 3 })
+
+		s.scaleOut(4)
+		s.until("the pod warns", func() bool { return s.hasLogged(last, "may hold records that were declared lost") })
+		if files := strings.Join(listFiles(last.Data), " "); !strings.Contains(files, former+".lost/segments/") {
+			s.t.Errorf("got the files %s, want the replicas of broker %s", files, former)
+		}
+	})
+}
+
+func TestDecommissionedFounderJoinsInsteadOfBootstrapping(t *testing.T) {
+	skipIfShort(t)
+	simulate(t, setup{readReplicas: func(context.Context) (int, error) { return 4, nil }}, func(f *fixture) {
+		first := f.Brokers()[0]
+		f.start(f.addStopped(1)...)
+		former, cluster := idOf(first), f.statusAt(first).GetClusterId()
+		f.setState(former, "decommissioning")
+		f.until("the broker is removed", func() bool { return first.IsRemoved() && !first.IsRunning() })
+
+		// These are the settings of a pod that was installed alone.
+		own := first.Config.Founders[:1]
+		c := &first.Config
+		c.StatefulSet, c.Slot, c.StopWait = "logs", "logs-0", time.Hour
+		c.Founders, c.BootstrapExpect, c.Join, first.ExactJoin = own, 1, own, true
+		f.start(first)
+		if got := f.statusAt(first).GetClusterId(); got != cluster || idOf(first) == former {
+			f.t.Errorf("got broker %s of cluster %s, want a new broker of cluster %s", idOf(first), got, cluster)
+		}
+	})
+}
+
+func TestThreeFoundersLoseTheirVolumesOneAtATime(t *testing.T) {
+	skipIfShort(t)
+	simulate(t, setup{slots: true}, func(f *fixture) {
+		all := f.Brokers()
+		cluster := f.statusAt(all[0]).GetClusterId()
+		for n, b := range all {
+			b.BlankDisks()
+			b.ExactJoin, b.Config.Join = true, b.Config.Founders
+			b.Start()
+			f.await("the pod is ready", func() error { return f.getReadyz(b) })
+			if got := f.statusAt(b).GetClusterId(); got != cluster {
+				f.t.Fatalf("pod %d is in cluster %s, want %s", n, got, cluster)
+			}
 		}
 	})
 }

@@ -86,6 +86,8 @@ func (s *ScaleIn) step(ctx context.Context, stopping bool) (scalein.Action, erro
 		Stopping: stopping, Began: s.deps.Began(),
 	}
 	if !scale.Matters() {
+		_, obstacle := scalein.Decide(scale, scalein.Cluster{})
+		s.warnOfObstacle(ctx, obstacle)
 		return scalein.None, scaleErr
 	}
 	ctx, cancel := context.WithTimeout(ctx, readTimeout)
@@ -95,9 +97,7 @@ func (s *ScaleIn) step(ctx context.Context, stopping bool) (scalein.Action, erro
 		return scalein.None, err
 	}
 	action, obstacle := scalein.Decide(scale, describeCluster(st, s.deps.Self))
-	if obstacle != "" {
-		s.warn(ctx, "this pod is removed, but its broker remains a member of the cluster", obstacle)
-	}
+	s.warnOfObstacle(ctx, obstacle)
 	switch action {
 	case scalein.Begin:
 		return action, s.begin(ctx, replicas)
@@ -139,6 +139,12 @@ func (s *ScaleIn) cancel(ctx context.Context, st *root.State) error {
 		s.deps.Logger.InfoContext(ctx, "cancelled the decommission of this broker, because the scale has changed")
 	}
 	return s.deps.SetBegan(false)
+}
+
+func (s *ScaleIn) warnOfObstacle(ctx context.Context, obstacle string) {
+	if obstacle != "" {
+		s.warn(ctx, "this pod is removed, but its broker remains a member of the cluster", obstacle)
+	}
 }
 
 // warn logs each reason once in a row, because steps repeat quickly.

@@ -185,6 +185,16 @@ func canDeclareLost(seg *metadata.Segment, online, offline, lost []storage.Broke
 		"--give-up discards the records that only they held", len(lost), seg.N())
 }
 
+// adviseStartFirst qualifies the advice to accept a loss. A decommission does not prove that a disk
+// is lost, because a scale-in starts one without an operator.
+func adviseStartFirst(leaving []storage.BrokerID, advice string) string {
+	if len(leaving) == 0 {
+		return advice
+	}
+	return "broker " + joinBrokerIDs(leaving) + " stopped before its decommission was complete, and may hold " +
+		"more data: start it, or scale its StatefulSet out again. Only if its disk is lost: " + advice
+}
+
 func joinBrokerIDs(brokers []storage.BrokerID) string {
 	out := make([]string, 0, len(brokers))
 	for _, b := range brokers {

@@ -127,6 +127,9 @@ func (s *Service) resolveSealed(
 	}
 	h := s.inspectReplicas(ctx, seg)
 	out := h.buildResolution(seg)
+	if out.CanLoseFrom != nil {
+		out.Advice = adviseStartFirst(s.listLeaving(out.Replicas), out.Advice)
+	}
 	if lostFrom == nil {
 		return out, nil
 	}
@@ -213,6 +216,17 @@ func (s *Service) isDecommissioned(b storage.BrokerID) bool {
 	return !known || rec.State == root.BrokerDecommissioning
 }
 
+// listLeaving returns the unreachable brokers that are decommissioning, and can therefore return.
+func (s *Service) listLeaving(replicas []ReplicaState) (out []storage.BrokerID) {
+	for _, r := range replicas {
+		rec, known := s.deps.ControlPlane.CachedState().Broker(r.Broker)
+		if !r.Reached && known && rec.State == root.BrokerDecommissioning {
+			out = append(out, r.Broker)
+		}
+	}
+	return out
+}
+
 // maxSizeChecks limits the intact segments that FindIncomplete asks about. Repair removes them from
 // its candidates.
 const maxSizeChecks = 32
@@ -274,6 +288,9 @@ func (s *Service) resolveOpen(ctx context.Context, seg *metadata.Segment, giveUp
 	}
 	may, advice := canDeclareLost(seg, online, offline, lost)
 	out.Advice = advice
+	if may {
+		out.Advice = adviseStartFirst(s.listLeaving(out.Replicas), advice)
+	}
 	if !giveUp {
 		return out, nil
 	}

@@ -53,6 +53,7 @@ func TestLossIsRecordedOnlyBeyondLongestReplica(t *testing.T) {
 		w.UpdateBroker(brokerC, func(b *root.Broker) { b.State = root.BrokerDecommissioning })
 		refused(offset(4), storage.ErrInvalid, "--lost-from 6") // broker B holds more
 		refused(offset(7), storage.ErrInvalid, "--lost-from 6") // no replica holds that much
+		refused(offset(4), storage.ErrInvalid, "c3 stopped before its decommission was complete")
 		w.Do(func() { w.Brokers[brokerB].Verified = holds(10, 1000, 78) })
 		refused(offset(6), storage.ErrConflict, "does not match the metadata")
 

@@ -172,6 +172,10 @@ Every template that iterates over a map of the values starts with this.
   {{- if regexMatch `^v?0\.[0-7]\.` (.Values.image.tag | default "") }}
     {{- fail (printf "scaling.enabled: requires version 0.8.0 of the image, but image.tag is %s: remove one of the two" .Values.image.tag) }}
   {{- end }}
+  {{- /* The first `replicas` pods stay the founders. If all of them are empty, they bootstrap. */}}
+  {{- if lt (int .Values.replicas) 3 }}
+    {{- fail (printf "scaling.enabled: requires at least 3 replicas, but replicas is %d, so a pod with an empty volume could bootstrap a second cluster: set replicas: 3 or more; in an existing release, do that in an upgrade before you enable scaling" (int .Values.replicas)) }}
+  {{- end }}
   {{- if not (and (include "malachi.slots" .) (include "malachi.stopWait" . | int)) }}
     {{- fail "scaling.enabled: a pod needs its slot, and time for its decommission: set slots: true and stopWait: 3600" }}
   {{- end }}

@@ -58,8 +58,10 @@ func (s Scale) removes(pod string) bool {
 }
 
 // Matters reports whether Decide could return more than None. Otherwise the metadata need not be
-// read, so an ordinary restart does not depend on a quorum.
-func (s Scale) Matters() bool { return s.Began || (s.Stopping && s.removes(s.Pod)) }
+// read, so neither an ordinary restart nor a scale to zero depends on a quorum.
+func (s Scale) Matters() bool {
+	return s.Began || (s.Stopping && s.removes(s.Pod) && s.Replicas >= MinBrokers)
+}
 
 // Cluster is the result of a linearizable read.
 type Cluster struct {
@@ -81,9 +83,12 @@ const (
 )
 
 // Decide returns the next action. For None and Cancel, it also says why a broker whose pod is
-// removed remains a member.
+// removed remains a member. The cluster may be empty unless the scale Matters.
 func Decide(s Scale, c Cluster) (_ Action, obstacle string) {
 	if !s.Matters() {
+		if s.Stopping && s.removes(s.Pod) {
+			return None, findObstacle(s, c)
+		}
 		return None, ""
 	}
 	isDecommissioning := false

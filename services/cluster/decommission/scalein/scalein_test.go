@@ -48,6 +48,7 @@ func TestOnlyAScaleInThatLeavesEnoughBrokersDecommissions(t *testing.T) {
 		"scaled up again":              {states: "AAAD", replicas: 4, began: true, want: Cancel},
 		"returned after a cut-off":     {states: "AAAD", replicas: 4, running: true, began: true, want: Cancel},
 		"scaled further down":          {states: "AAAD", replicas: 0, began: true, want: Cancel, hasObstacle: true},
+		"scaled to two":                {states: "AAAD", replicas: 2, began: true, want: Cancel, hasObstacle: true},
 		"operator's, restart":          {states: "AAAD", replicas: 4, want: None},
 		"operator's, scale-in":         {states: "AAAD", replicas: 3, want: Await},
 		"operator's, scale to zero":    {states: "AAAD", replicas: 0, want: None, hasObstacle: true},
@@ -60,6 +61,19 @@ func TestOnlyAScaleInThatLeavesEnoughBrokersDecommissions(t *testing.T) {
 		if got != c.want || (obstacle != "") != c.hasObstacle {
 			t.Errorf("%s: got action %d and the obstacle %q, want %d and %v",
 				name, got, obstacle, c.want, c.hasObstacle)
+		}
+	}
+}
+
+func TestScaleBelowThreeNeedsTheMetadataOnlyToCancel(t *testing.T) {
+	for replicas, want := range []bool{false, false, false, true, false} {
+		scale := Scale{StatefulSet: "logs", Pod: "logs-3", Replicas: replicas, Known: true, Stopping: true}
+		if got := scale.Matters(); got != want {
+			t.Errorf("%d replicas: got %v, want %v", replicas, got, want)
+		}
+		scale.Began = true
+		if !scale.Matters() {
+			t.Errorf("%d replicas: a decommission that has begun does not matter", replicas)
 		}
 	}
 }
