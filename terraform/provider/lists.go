@@ -48,6 +48,7 @@ var lists = []list{
 			"initial_ranges":      "Number of ranges at creation.",
 			"policy":              "Name of the topic's policy.",
 			"active_ranges":       "Number of ranges that accept writes.",
+			"min_ranges":          "Number of ranges at which automatic merges stop, or 0 if none was set.",
 			"kafka_partitions":    "Number of Kafka partitions, or 0 for an elastic topic.",
 			"partitioner":         "How Malachi's writers choose the Kafka partition of a key.",
 			"overrides":           "Settings that replace those of the policy, such as `retention.ms`.",

@@ -129,7 +129,8 @@ func typeText(t attr.Type) string {
 func TestDataSourcesExposeEveryField(t *testing.T) {
 	omitted := map[string][]string{
 		"malachi_cluster": {"brokers", "groups", "copies", "redundancy", "health", "next_page_token"},
-		"malachi_topics":  {"stats"}, // only the CLI sets it
+		// Only the CLI sets the statistics, and the last resize is an event, not a property.
+		"malachi_topics": {"stats", "last_automatic_resize"},
 	}
 	for _, l := range lists {
 		fields := l.message.ProtoReflect().Descriptor().Fields()
