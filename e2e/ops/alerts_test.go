@@ -226,6 +226,14 @@ func TestPanelsAndAlertsHaveTheirMetrics(t *testing.T) {
 		"malachi_kafka_request_duration_seconds_bucket": {"api", "le"},
 	}
 	has[copierMetric] = nil
+	// These exist only during their faults, which a scenario of the simulated cluster causes.
+	has["malachi_topic_hot_range_percent"] = []string{"topic", "range", "partition"}
+	has["malachi_group_stuck_range_lag_seconds"] = []string{"topic", "group", "range", "partition"}
+	testcluster.Call(t, c.Admin().RollTopic, &v1.RollTopicRequest{Topic: "orders"}) // for its sealed bytes
+	testcluster.Call(t, c.Admin().CreateTopic, &v1.CreateTopicRequest{Name: "open", Nonce: "the test's own"})
+	if err := c.Produce(ctx, "open", client.Record{Value: []byte("milk")}); err != nil {
+		t.Fatal(err)
+	}
 	testwait.NoError(t, "all metrics exist", func() error {
 		for _, b := range cluster.Brokers {
 			scrape(t, b.OpsURL(), has)
