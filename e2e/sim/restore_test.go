@@ -223,6 +223,13 @@ func (r *run) watchSettings(target string) (check func()) {
 			was := policies[i].Effective
 			now := call(r, r.admin.DescribePolicy, &v1.DescribePolicyRequest{Name: policies[i].Name}).Policy.Effective
 			was.TieringBucket = now.TieringBucket
+			// An upgraded source has other built-in values than the new cluster.
+			if policies[i].Origins["merge_after"] == "built in" {
+				was.MergeAfter = now.MergeAfter
+			}
+			if policies[i].Origins["split_for_consumers"] == "built in" {
+				was.SplitForConsumers = now.SplitForConsumers
+			}
 			if !proto.Equal(now, was) {
 				r.violate("surprise", "the policy %s had %v, and after its restore %v", policies[i].Name, was, now)
 			}
