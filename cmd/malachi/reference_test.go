@@ -319,7 +319,7 @@ complete, and the time of a failover or a shutdown grows with the ranges. See
 
 Keep a cluster below about 30 brokers, because every broker replicates all metadata. This is a
 design guideline and is not enforced. Adding metadata shards does not raise it. The largest simulated
-clusters had 30 brokers with 1,000 committing group members, and 100 idle brokers: see the
+clusters had 30 brokers with 1,000 native group members, and 100 idle brokers: see the
 [measurements](measurements.md#messages-by-cluster-size). These costs grow with the number of
 brokers:
 
