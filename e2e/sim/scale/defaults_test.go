@@ -289,7 +289,7 @@ func (r *rig) corruptReplica(s *v1.Segment) (checkRepaired func() error) {
 	r.must(errors.Join(err, file.Sync(), file.Close()))
 	return func() error {
 		if got, err := readByte(); err != nil || got != intact {
-			return fmt.Errorf("the replica of %s on %s is still corrupt (%v)", s.GetId(), b.Name, err)
+			return errors.Join(fmt.Errorf("the replica of %s on %s is still corrupt", s.GetId(), b.Name), err)
 		}
 		return nil
 	}

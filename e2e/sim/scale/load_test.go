@@ -57,9 +57,7 @@ type load struct {
 
 	mu        sync.Mutex
 	rate      float64
-	work      time.Duration
 	processed []int // records, by member
-	slowest   time.Duration
 	failures  []error
 }
 
@@ -79,7 +77,7 @@ func (r *rig) addTopic(spec topic) *load {
 	}
 	call(r, r.Client.Admin().CreateTopic, req)
 
-	l := &load{rig: r, topic: spec, rate: spec.rate, work: spec.work}
+	l := &load{rig: r, topic: spec, rate: spec.rate}
 	r.loads = append(r.loads, l)
 	send := l.newProducer()
 	for slice := range spec.slices {
@@ -123,13 +121,6 @@ func (l *load) setRate(rate float64) {
 // stop stops the writes, until the next setRate. The consumers continue.
 func (l *load) stop() { l.setRate(0) }
 
-// setWork changes the time that a consumer takes for each record.
-func (l *load) setWork(work time.Duration) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	l.work = work
-}
-
 // takeProcessed returns how many records each member has processed since the last call.
 func (l *load) takeProcessed() []int {
 	l.mu.Lock()
@@ -137,15 +128,6 @@ func (l *load) takeProcessed() []int {
 	processed := l.processed
 	l.processed = make([]int, len(processed))
 	return processed
-}
-
-// takeSlowestWrite returns the duration of the longest write that has ended since the last call.
-func (l *load) takeSlowestWrite() time.Duration {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	slowest := l.slowest
-	l.slowest = 0
-	return slowest
 }
 
 func (l *load) addFailure(err error) {
@@ -204,21 +186,17 @@ func (l *load) produce(slice int, send sendFunc, rng *rand.Rand) {
 		}
 		size := rate * megabyte / shrink * spec.interval.Seconds() / float64(spec.slices)
 		size *= 0.8 + 0.4*rng.Float64() // real ranges do not fill in step either
-		began := time.Now()
 		l.sent.Add(1)
-		send(slice, keys[i%len(keys)], make([]byte, int(size)), func(err error) { l.finishWrite(began, err) })
+		send(slice, keys[i%len(keys)], make([]byte, int(size)), l.finishWrite)
 	}
 }
 
-func (l *load) finishWrite(began time.Time, err error) {
+func (l *load) finishWrite(err error) {
 	if err != nil {
 		l.addFailure(fmt.Errorf("write: %w", err))
 		return
 	}
 	l.acked.Add(1)
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	l.slowest = max(l.slowest, time.Since(began))
 }
 
 // findKeys returns count keys in one of several equal slices of the key space.
@@ -261,9 +239,7 @@ func (l *load) startConsumer(group string, onRecord func()) {
 	r := l.rig
 	extra := rand.N(l.topic.stagger + 1)
 	process := func() {
-		l.mu.Lock()
-		work := l.work + extra
-		l.mu.Unlock()
+		work := l.topic.work + extra
 		if work == 0 || pause.For(r.ctx, work) == nil {
 			onRecord()
 			l.delivered.Add(1)
