@@ -60,7 +60,6 @@ func TestCommitIsRepeatedOnlyIfTheLeaderCannotHaveIt(t *testing.T) {
 	}
 	follower.routes.Load().find("orders").committers.Record(crowd, time.Now().Add(time.Hour)) // so that it lasts
 
-	var stored int64
 	for i, tc := range []struct {
 		name          string
 		failure, want error
@@ -71,21 +70,28 @@ func TestCommitIsRepeatedOnlyIfTheLeaderCannotHaveIt(t *testing.T) {
 		{"a broken connection", &net.OpError{Op: "read", Err: io.EOF}, storage.ErrOutcomeUnknown},
 	} {
 		link.err, link.calls = tc.failure, 0
-		offset := int64(i + 1)
-		member := group.MemberID{byte(offset)}
-		store := group.Change{Kind: group.Store, Member: member, Offsets: group.Offsets{{Next: offset}}}
-		g, err := follower.ChangeGroup(t.Context(),
-			metadata.GroupChange{TopicName: "orders", Topic: topic.UID, Group: "g", Change: store})
+		member := group.MemberID{byte(i + 1)}
+		change := func(c group.Change) (*group.Group, error) {
+			return follower.ChangeGroup(t.Context(),
+				metadata.GroupChange{TopicName: "orders", Topic: topic.UID, Group: "g", Change: c})
+		}
+		start := metadata.Lineage{Topic: topic}.Beginning().Positions
+		join := group.Change{Kind: group.Join, Member: member, SessionMS: group.MaxSessionMS, Start: start}
+		if _, err := change(join); err != nil {
+			t.Fatal(err)
+		}
+		g, err := change(group.Change{Kind: group.Heartbeat, Member: member})
 		if !errors.Is(err, tc.want) || link.calls != 1 {
 			t.Fatalf("%s: got %v after %d calls, want %v after one", tc.name, err, link.calls, tc.want)
 		}
-		if err == nil {
-			stored = offset
-		} else if _, g, err = follower.ReadGroup(t.Context(), "orders", "g"); err != nil {
-			t.Fatal(err)
+		isApplied := err == nil
+		if !isApplied {
+			if _, g, err = follower.ReadGroup(t.Context(), "orders", "g"); err != nil {
+				t.Fatal(err)
+			}
 		}
-		if g == nil || g.Offsets.Find(0).Next != stored {
-			t.Errorf("%s: got group %+v, want offset %d", tc.name, g, stored)
+		if g == nil || (g.Members[i].Heartbeats > 0) != isApplied {
+			t.Errorf("%s: got group %+v, want the commit applied: %v", tc.name, g, isApplied)
 		}
 	}
 }

@@ -72,8 +72,8 @@ func TestNewBrokersGetTheirShare(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			simulate(t, options{kafka: c.kafka}, func(r *rig) {
 				const ranges, window = 16, 5 * time.Second
-				// A member reads from one broker, so even an ideal spread of eight members can leave
-				// three of six brokers with 75% of their share.
+				// A member reads from one broker, so even an ideal spread of eight members can
+				// leave three of six brokers with 75% of their share.
 				r.addTopic(topic{name: "t", ranges: ranges, rate: 50, interval: window / 2, members: ranges})
 				// The first segments have just rolled, so only early rolls can reach the target.
 				r.Sleep(90*time.Second + time.Duration(r.seed%3)*10*time.Second)
