@@ -124,7 +124,7 @@ test("a Kafka group has one row and one page for all its topics", async ({ ui, p
 
   await expect(new Producer(client, "ordres").send({ value: "v" })).rejects.toThrow();
   await ui.go("/");
-  await expect(ui.rows("backlogs").first()).toHaveText(/^billingrefundsno members3/);
+  await expect(ui.rows("backlogs").first()).toHaveText(/^billing refundsno members3/);
   await expect(ui.rows("refusals").filter({ hasText: "ordres" }).first()).toContainText("TOPIC_NOT_FOUND");
   await expect(ui.fact("Refused calls")).toHaveText(/^[1-9]/);
   await ui.inspect("overview-clients");
