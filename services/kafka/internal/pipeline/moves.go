@@ -6,9 +6,9 @@ import "time"
 // the leader. By then all brokers name the same leader, and a short change of leaders is over.
 const MoveAfter = 10 * time.Second
 
-// Moves decides when a connection's client is told that a partition has another leader. Clients
-// would otherwise learn that at their next metadata refresh, minutes later. The zero value is
-// empty.
+// Moves decides when to notify the client of a connection that a partition has another leader.
+// Clients would otherwise learn that at their next metadata refresh, minutes later. The zero value
+// is empty.
 type Moves struct{ forwarded map[Partition]forwarding }
 
 type forwarding struct {
