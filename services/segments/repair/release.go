@@ -6,6 +6,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/malachilog/malachi/internal/core/placement"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 )
@@ -23,6 +24,7 @@ type rebuild struct {
 	// that must move and cannot be read.
 	departing, lost []storage.BrokerID
 
+	staysReadable     bool // one of the staying replicas is on an available broker
 	hasObject         bool // and the object does not predate a recorded loss
 	isLast            bool // no later sealed segment of the range has records
 	isRecent          bool
@@ -74,7 +76,13 @@ func decideRelease(r rebuild) release {
 		// evicts its own replica, because the bucket's URL may lead it to another store.
 		return release{evicts: true, drop: r.lost}
 	}
-	return release{evicts: true, keep: keep, drop: evictable[:r.replicas-keep]}
+	drop := evictable[:r.replicas-keep]
+	if !r.staysReadable && len(r.departing) > 0 && len(drop) == len(evictable) {
+		// No remaining replica could be read. An ordinary drop removes the last departing one, once
+		// it has verified another.
+		drop = drop[:len(drop)-1]
+	}
+	return release{evicts: true, keep: keep, drop: drop}
 }
 
 // planRelease returns what happens instead of a planned change.
@@ -99,6 +107,7 @@ func (s *Service) describeRebuild(
 		replicas:          len(seg.Replicas),
 		staying:           len(stay),
 		wanted:            seg.WantedReplicas(replicationFactor),
+		staysReadable:     len(placement.Select(stay, brokers, placement.Broker.Available)) > 0,
 		hasObject:         seg.Object != nil && !seg.Outdated(),
 		isLast:            isLastWithData(rng, seg),
 		isRecent:          isRecent(seg),
@@ -150,6 +159,10 @@ func (s *Service) releaseReplicas(
 	})
 	if err != nil {
 		return err
+	}
+	// DropLocal ignores the version if the target is low enough already. The next scan plans again.
+	if uint64(current.ReplicaVersion) != planned.ExpectVersion+1 {
+		return nil
 	}
 	for _, b := range r.drop {
 		drop := *planned

@@ -146,6 +146,52 @@ func TestWorkingBrokersEvictTheLastReplicasThemselves(t *testing.T) {
 	}
 }
 
+func TestEvictionLeavesAReplicaThatCanBeRead(t *testing.T) {
+	inv.Covers(t, "INV-T20")
+	for name, offline := range map[string]storage.BrokerID{"it leaves too": brokerF, "it stays": brokerA} {
+		w, topic := newShrinkingWorld(t)
+		seg := w.addSealedAgo(topic, retryWindow/2, brokerD, brokerE, offline)
+		w.Upload(topic, seg)
+		w.addSealedAgo(topic, 0, brokerA, brokerB, brokerC)
+		takeOffline(offline)(w)
+		s := w.service()
+		s.dropReplicas(t.Context(), s.listTopics(true))
+		if got, want := w.Segment(seg.ID).Replicas, (ids{brokerE, offline}); !slices.Equal(got, want) {
+			t.Errorf("a broker is offline, and %s: got the replicas %v, want %v", name, got, want)
+		}
+		delete(w.Absent, brokerA)
+		w.runScans(s)
+		if got := w.Segment(seg.ID).Replicas; len(got) != 1 || s.isDecommissioned(got[0]) {
+			t.Errorf("%s: got the replicas %v in the end, want one on a broker that stays", name, got)
+		}
+	}
+}
+
+func TestEvictionDropsNothingAfterAConcurrentChange(t *testing.T) {
+	w, topic := newShrinkingWorld(t)
+	seg := w.addSealedAgo(topic, 2*retryWindow, brokerD, brokerA, brokerB)
+	w.Upload(topic, seg)
+	w.addSealedAgo(topic, 0, brokerA, brokerB, brokerC)
+	s := w.service()
+	// While the object is being read, the brokers that stay evict their replicas.
+	s.deps.CheckObject = func(_ context.Context, seg *metadata.Segment) error {
+		now := w.MustApply(&metadata.DropLocal{
+			TopicName: topic.Name, Topic: topic.UID, Segment: seg.ID, ExpectVersion: uint64(seg.ReplicaVersion),
+		}).Segment
+		for _, b := range (ids{brokerA, brokerB}) {
+			now = w.MustApply(&metadata.UpdateReplicas{
+				TopicName: topic.Name, Topic: topic.UID, Segment: seg.ID, ExpectVersion: uint64(now.ReplicaVersion),
+				Change: metadata.ReplicaDrop, Broker: b,
+			}).Segment
+		}
+		return nil
+	}
+	s.dropReplicas(t.Context(), s.listTopics(true))
+	if got := w.Segment(seg.ID).Replicas; !slices.Equal(got, ids{brokerD}) {
+		t.Errorf("got the replicas %v, want the last one to be left to its broker", got)
+	}
+}
+
 func TestOneBadObjectCausesOneCopy(t *testing.T) {
 	w, topic := newShrinkingWorld(t)
 	var all []*metadata.Segment
