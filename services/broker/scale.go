@@ -59,7 +59,8 @@ func (e decommissionedError) Unwrap() error { return e.error }
 // refused alike, but may hold the last copy of some records.
 func (b *Broker) explainDecommission(ctx context.Context, err error) error {
 	isRefused := errors.Is(err, storage.ErrDataDirRefused) || errors.Is(err, ErrRemoved)
-	if b.cfg.StatefulSet == "" || b.node == nil || !isRefused {
+	// Only a broker that has joined knows its peers.
+	if b.cfg.StatefulSet == "" || b.members == nil || !isRefused {
 		return err
 	}
 	if a, askErr := b.node.FetchReplicaNumbers(ctx, decommissionCheckTimeout); askErr == nil && a.Decommissioned {

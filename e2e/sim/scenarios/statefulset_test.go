@@ -2,6 +2,7 @@ package scenarios
 
 import (
 	"context"
+	"crypto/rand"
 	"errors"
 	"fmt"
 	"slices"
@@ -240,6 +241,18 @@ func TestPodOfALostBrokerKeepsItsVolume(t *testing.T) {
 		if m, err := datadir.ReadMarker(all[1].Data.FS()); err != nil || m.Broker != former {
 			s.t.Errorf("the volume belongs to broker %q (%v), want %s, which was declared lost", m.Broker, err, former)
 		}
+	})
+}
+
+func TestPodReportsThatItsJoinWasRefused(t *testing.T) {
+	simulateStatefulSet(t, 3, func(s *statefulSet) {
+		// The volume is a snapshot of another pod's, from before that pod joined.
+		pod := s.addStopped(1)[0]
+		dir, err := datadir.Open(pod.Data.FS(), rand.Reader)
+		s.must(err)
+		_, err = dir.Update(func(m *datadir.Marker) { m.Broker = idOf(s.Brokers()[0]) })
+		s.must(errors.Join(err, dir.Close()))
+		s.requireRefusal(pod.StartToFail()(), "refuses this broker")
 	})
 }
 
