@@ -66,6 +66,29 @@ func TestMissingObjectIsReuploadedBeforeEviction(t *testing.T) {
 	})
 }
 
+// Once the segment is folded, the status would report any remaining finding as a missing object.
+func TestFindingIsForgottenOnceItsObjectIsReplaced(t *testing.T) {
+	Bubble(t, func(t *testing.T, w *World) {
+		w.ScrubInterval = 10_000 * time.Hour
+		topic := w.CreateTopic("orders", 1)
+		seg := w.Seal(topic, 0, 2, BrokerA, BrokerB)
+		w.StartAll()
+		w.Await("all in the bucket", w.Tiered)
+		w.EmptyBucket()
+		w.Brokers[BrokerC].Service.Audit.ReportMissing(seg.ID)
+		w.Await("uploaded again", func() bool {
+			object := w.Topic(topic.UID).Segment(seg.ID).Object
+			return object != nil && object.Attempt > 1
+		})
+		Pass(time.Minute)
+		for id, b := range w.Brokers {
+			if got := b.Service.Audit.BadObjects(); len(got) > 0 {
+				t.Errorf("broker %s: got the findings %v, want none", id, got)
+			}
+		}
+	})
+}
+
 // The object is replaced, under a new key, only if a valid replica exists.
 func TestCorruptObjectIsReuploaded(t *testing.T) {
 	inv.Covers(t, "INV-T10")
