@@ -88,7 +88,13 @@ func (w *workers) runAttempt(t *member.Task) (backoff time.Duration) {
 		default:
 		}
 	})
+	if t.RepeatsBackoff {
+		err = nil
+		return t.Turnaround
+	}
+	start := time.Now()
 	backoff, err = t.Job.(job)()
+	t.Turnaround = time.Since(start) + backoff
 	return backoff
 }
 

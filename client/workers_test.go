@@ -124,6 +124,41 @@ func TestOutageUsesTheAttemptsOfOneRecordForEachHandler(t *testing.T) {
 	})
 }
 
+func TestEachHandlerRetriesOneRecordAtATimeInAnOutage(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const records, handlers = 200, 2
+		g, m := startFakeGroup(t, 0, GroupConfig{})
+		for i := range records {
+			if err := m.client.Produce(t.Context(), "t", Record{Key: []byte{byte(i)}}); err != nil {
+				t.Fatal(err)
+			}
+		}
+		// A record succeeds at its first retry, so that no dead-letter topic is needed.
+		var attempts [records]int
+		var retries []time.Time
+		cfg := HandleConfig{Concurrency: handlers, MinBackoff: time.Minute, MaxBackoff: time.Minute}
+		err := m.Handle(t.Context(), cfg, func(_ context.Context, r Record) (err error) {
+			g.set(func() {
+				if attempts[r.Key[0]]++; attempts[r.Key[0]] == 1 {
+					err = errors.New("connection refused")
+				} else {
+					retries = append(retries, time.Now())
+				}
+			})
+			return err
+		})
+		if err != nil || len(retries) != records {
+			t.Fatalf("got %d retries, want %d: %v", len(retries), records, err)
+		}
+		// Jitter can halve a backoff.
+		for i := range records - handlers {
+			if gap := retries[i+handlers].Sub(retries[i]); gap < cfg.MinBackoff/2 {
+				t.Fatalf("retry %d came %v after retry %d, want a backoff between them", i+handlers, gap, i)
+			}
+		}
+	})
+}
+
 func TestWorkTimeoutAppliesToEachConcurrentRecord(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var lost error

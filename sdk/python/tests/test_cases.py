@@ -27,7 +27,7 @@ class Case:
         tasks = self.tasks
         match words:
             case ["start"]:
-                return [task.progress for task in iter(tasks.start, None)]
+                return [f"({t.progress})" if t.repeats_backoff else t.progress for t in iter(tasks.start, None)]
             case ["processed"]:
                 return list(tasks.take_processed())
             case ["room" | "rewind" as op]:
@@ -92,7 +92,9 @@ MUTATIONS = {
     "an offered range continues": (" or where not in releasable", ""),
     "an old page of a released range is handled": ("generation < since", "False"),
     "backoffs take any memory": (" and not too_large", ""),
-    "an outage frees the handlers": ("keeps_handler = True", "keeps_handler = False"),
+    "an outage frees the handlers": ("self._is_outage = True", "pass"),
+    "all suspects have a turn": ("return not self._turns or", "return True or"),
+    "a turn begins with the retry": ("repeats_backoff = True", "repeats_backoff = False"),
     "an outage has no backlog": ("self._is_confirmed = True", "pass"),
     "seven bad records are an outage": ("_OUTAGE_LEAD = 8", "_OUTAGE_LEAD = 7"),
 }

@@ -12,8 +12,10 @@
  * to its commit.
  *
  * The backoffs of a bad record free their handler. In an outage of the handler's database, that
- * would let the whole window use its attempts at once. So once failed first attempts lead successful
- * ones by eight, the failing tasks keep their handlers, until successes have made up the lead.
+ * would let the whole window use its attempts at once. So a failed task is a suspect until
+ * successful first attempts have made up the lead of the failed ones. A suspect needs a turn to
+ * retry, and there are only as many turns as tasks could run if each backoff kept its handler. Once
+ * the lead reaches eight, each suspect also keeps a handler, which bounds their number.
  *
  * This is a port of Go's internal/core/group/member, and runs sdk/testdata/members.txt.
  */
@@ -78,8 +80,10 @@ export interface Task<M> extends Work {
   failed?: boolean;
   finished?: boolean;
   parked?: boolean;
-  /** During its backoffs. */
-  keepsHandler?: boolean;
+  /** When it starts, the driver makes no attempt, and backs off for `turnaroundMs`. */
+  repeatsBackoff?: boolean;
+  /** Of the last attempt and its backoff. It belongs to the driver. */
+  turnaroundMs?: number;
 }
 
 export interface Ownership {
@@ -94,6 +98,7 @@ export class Scheduler<M> {
   readonly limit: number;
   /** In the order of delivery, from the oldest unfinished task. */
   readonly window: Task<M>[] = [];
+  /** Including the deferred tasks. */
   backingOff = 0;
   #bytes = 0;
   #unfinished = 0;
@@ -108,10 +113,14 @@ export class Scheduler<M> {
   /** Of failed over successful first attempts, from 0 to outageLead. */
   #lead = 0;
   #isOutage = false;
-  /** They back off, and keep their handler. */
-  #resting: Task<M>[] = [];
   /** The unfinished tasks that have failed since the lead was 0. */
   readonly #suspects = new Set<Task<M>>();
+  /** The number of suspects that are not running. */
+  #resting = 0;
+  /** The suspects that may retry. */
+  readonly #turns = new Set<Task<M>>();
+  /** The suspects that have ended a backoff without a turn. */
+  readonly #deferred: Task<M>[] = [];
   /** The outage's failures cannot be those of one bad key. */
   #isConfirmed = false;
 
@@ -134,18 +143,23 @@ export class Scheduler<M> {
     const backlog = backlogPerHandler * this.limit;
     const hasIdleHandler = this.#countTaken() + this.#ready.length < this.limit;
     const tooLarge = this.#bytes >= maxWindowBytes && this.#unfinished >= this.limit + backlog;
-    return hasIdleHandler && !this.#isBacklogFull() && this.window.length < maxWindow && !tooLarge;
+    // In an outage, reading past a frequent key would only find more records that fail.
+    return hasIdleHandler && !this.#isBacklogFull(this.#isConfirmed) && this.window.length < maxWindow && !tooLarge;
   }
 
   /** Returns the number of handlers that run a task, or are kept for one. */
   #countTaken(): number {
-    return this.#running + this.#resting.length;
+    return this.#running + (this.#isOutage ? this.#resting : 0);
   }
 
-  #isBacklogFull(): boolean {
+  /** A full backlog allows one turn: the member has found other keys only by reading on. */
+  #hasFreeTurn(): boolean {
+    return this.#turns.size === 0 || (this.#turns.size < this.limit && !this.#isBacklogFull(true));
+  }
+
+  #isBacklogFull(withSuspects: boolean): boolean {
     let backlog = this.#waiting.size;
-    // In an outage, reading past a frequent key would only find more records that fail.
-    if (this.#isConfirmed) for (const { key } of this.#suspects) backlog += (this.#queues.get(key)?.length ?? 1) - 1;
+    if (withSuspects) for (const { key } of this.#suspects) backlog += (this.#queues.get(key)?.length ?? 1) - 1;
     return backlog >= backlogPerHandler * this.limit;
   }
 
@@ -188,11 +202,12 @@ export class Scheduler<M> {
   /** Returns the next task to attempt. The attempt ends with `finish` or `backOff`. */
   start(): Task<M> | undefined {
     const task = this.#ready[0];
-    if (!task || this.#countTaken() >= this.limit) return undefined;
-    // The keys that the member has found past a full backlog take turns in an outage.
-    if (this.#isConfirmed && !task.failed && this.#countTaken() > 0 && this.#isBacklogFull()) return undefined;
+    if (!task || this.#running >= this.limit) return undefined;
+    // A task with a turn ignores the kept handlers, or the suspects would wait for each other.
+    if (!this.#turns.has(task) && this.#countTaken() >= this.limit) return undefined;
     this.#ready.shift();
     this.#running++;
+    if (this.#suspects.has(task)) this.#resting--;
     task.started = true;
     return task;
   }
@@ -201,43 +216,61 @@ export class Scheduler<M> {
   backOff(task: Task<M>): void {
     this.#running--;
     this.backingOff++;
-    // The retries of scattered bad records can all fail at once, so only first attempts count.
-    if (!task.failed) this.#noteFirstFailure(task);
-    // Bad records from before the outage keep no handler, or they would delay the recovery.
-    if (this.#isOutage && this.#suspects.has(task)) task.keepsHandler = true;
-    if (task.keepsHandler) this.#resting.push(task);
+    task.repeatsBackoff = false;
     // Otherwise the key's later tasks would soon stop all other keys.
     for (const later of this.#queues.get(task.key) ?? []) this.#waiting.delete(later);
+    // The retries of scattered bad records can all fail at once, so only first attempts count.
+    if (!task.failed) this.#noteFirstFailure(task);
+    if (!this.#suspects.has(task)) return;
+    this.#resting++;
+    if (this.#hasFreeTurn()) this.#turns.add(task);
   }
 
   #noteFirstFailure(task: Task<M>): void {
     task.failed = true;
-    // A resting task is first in its key's queue, so it has another key than this task.
-    if (this.#lead === outageLead && this.#resting.length > 0) this.#isConfirmed = true;
+    // A suspect is first in its key's queue, so it has another key than this task.
+    if (this.#lead === outageLead && this.#suspects.size > 0) this.#isConfirmed = true;
     this.#lead = Math.min(this.#lead + 1, outageLead);
     if (this.#lead === outageLead) this.#isOutage = true;
     this.#suspects.add(task);
   }
 
-  #noteFirstSuccess(): void {
-    this.#lead = Math.max(this.#lead - 1, 0);
-    if (this.#lead > 0) return;
-    this.#isOutage = false;
-    this.#isConfirmed = false;
-    this.#suspects.clear();
-    const freed = this.#resting.shift();
-    if (freed) freed.keepsHandler = false;
+  #noteFinish(task: Task<M>): void {
+    this.#suspects.delete(task);
+    this.#turns.delete(task);
+    if (!task.failed) this.#lead = Math.max(this.#lead - 1, 0);
+    if (this.#lead === 0) {
+      this.backingOff -= this.#deferred.length;
+      this.#ready.push(...this.#deferred.splice(0));
+      this.#suspects.clear();
+      this.#turns.clear();
+      this.#isOutage = this.#isConfirmed = false;
+      this.#resting = 0;
+    }
+    this.#passTurns();
+  }
+
+  #passTurns(): void {
+    for (let task = this.#deferred[0]; task && this.#hasFreeTurn(); task = this.#deferred[0]) {
+      this.#deferred.shift();
+      this.#turns.add(task);
+      task.repeatsBackoff = true; // a turn that began with the retry would make a dead letter too soon
+      this.retry(task);
+    }
   }
 
   retry(task: Task<M>): void {
-    this.backingOff--;
-    if (!task.keepsHandler) {
+    if (this.#turns.has(task)) {
+      // It goes first, because the other ready tasks may wait for the handler that it keeps.
+      this.backingOff--;
+      this.#ready.unshift(task);
+    } else if (this.#suspects.has(task)) {
+      this.#deferred.push(task);
+      this.#passTurns();
+    } else {
+      this.backingOff--;
       this.#ready.push(task);
-      return;
     }
-    // It goes first, so that no other task takes its handler.
-    this.#resting = this.#resting.filter((other) => other !== task);
-    this.#ready.unshift(task);
   }
 
   finish(task: Task<M>): void {
@@ -253,8 +286,7 @@ export class Scheduler<M> {
     this.#running--;
     this.#countHeld(task, -1);
     this.#markFinished(task);
-    this.#suspects.delete(task);
-    if (!task.failed) this.#noteFirstSuccess();
+    this.#noteFinish(task);
   }
 
   #markFinished(task: Task<M>): void {

@@ -7,6 +7,14 @@ export type Outcome = "handled" | "dead" | "abandoned";
 /** Makes the next attempt at a record. A number is the backoff before another, in milliseconds. */
 export type Job = () => Promise<Outcome | number>;
 
+async function runJob(task: Task<Mark>): ReturnType<Job> {
+  if (task.repeatsBackoff) return task.turnaroundMs ?? 0;
+  const start = performance.now();
+  const result = await (task.job as Job)();
+  if (typeof result === "number") task.turnaroundMs = performance.now() - start + result;
+  return result;
+}
+
 /** Runs the attempts that a member's state machine starts. */
 export class Workers {
   /** No further attempt starts. */
@@ -48,7 +56,7 @@ export class Workers {
 
   async #runAttempt(state: Member<unknown>, task: Task<Mark>): Promise<void> {
     try {
-      const result = await (task.job as Job)();
+      const result = await runJob(task);
       if (typeof result === "number") this.#backOff(state, task, result);
       else if (result !== "abandoned") state.finishTask(task);
       else if (!state.lost) this.halted = true; // an evicted member rejoins instead

@@ -44,13 +44,15 @@ function startCase(
     "fail-many"(count, bytes, gap) {
       for (let i = 0; i < Number(count); i++) {
         succeed(gap);
-        tasks.add({ ...find("L-1"), bytes: Number(bytes) }, 1n);
+        tasks.add({ end: "", slice: "0/1", key: undefined, bytes: Number(bytes) }, 1n);
         tasks.backOff(tasks.start() ?? assert.fail("the task does not start"));
       }
     },
     start() {
       const started = [];
-      for (let task = tasks.start(); task; task = tasks.start()) started.push(task.end);
+      for (let task = tasks.start(); task; task = tasks.start()) {
+        started.push(task.repeatsBackoff ? `(${task.end})` : task.end);
+      }
       return started;
     },
     processed: () => tasks.takeProcessed().map(({ end }) => end),
@@ -98,7 +100,9 @@ const schedulerMutations: Record<string, Mutation> = {
   "an offered range continues": [" || !releasable.includes(slice)", "", /line/],
   "an old page of a released range is handled": ["generation < since", "false", /line/],
   "backoffs take any memory": [" && !tooLarge", "", /line/],
-  "an outage frees the handlers": ["keepsHandler = true", "keepsHandler = false", /line/],
+  "an outage frees the handlers": ["this.#isOutage = true", "this.#isOutage = false", /line/],
+  "all suspects have a turn": ["this.#turns.size === 0", "true", /line/],
+  "a turn begins with the retry": ["repeatsBackoff = true", "repeatsBackoff = false", /line/],
   "an outage has no backlog": ["this.#isConfirmed = true", "this.#isConfirmed = false", /line/],
   "seven bad records are an outage": ["outageLead = 8", "outageLead = 7", /line/],
 };

@@ -56,7 +56,11 @@ func (c *sharedCase) runStep(op string, args []string) (out []string) {
 		}
 	case "start":
 		for t := c.tasks.start(); t != nil; t = c.tasks.start() {
-			out = append(out, t.fetched)
+			if t.RepeatsBackoff {
+				out = append(out, "("+t.fetched+")")
+			} else {
+				out = append(out, t.fetched)
+			}
 		}
 	case "processed":
 		for _, t := range c.tasks.takeProcessed() {

@@ -21,11 +21,11 @@ const backoffTicks = 100
 
 var poolSizes = []int{1, 2, 4, 8, 32}
 
-// run returns the numbers of handled records and of dead letters. With keepsAll, each backoff keeps
-// its handler and its key's backlog, as if the handler had retried by itself.
-func (w workload) run(keepsAll bool) (handled, dead int) {
+// run returns the number of dead letters up to each tick. With keepsAll, each backoff keeps its
+// handler and its key's backlog, as if the handler had retried by itself.
+func (w workload) run(keepsAll bool) (deadBy []int) {
 	type attempts struct{ record, made int }
-	c, records := newScheduler(w.handlers), 0
+	c, records, dead := newScheduler(w.handlers), 0, 0
 	running, retries := []*Task(nil), map[int][]*Task{}
 	for tick := range w.ticks {
 		for _, t := range running {
@@ -33,7 +33,6 @@ func (w workload) run(keepsAll bool) (handled, dead int) {
 			a.made++
 			switch {
 			case !w.fails(a.record, tick):
-				handled++
 				c.finish(t)
 			case a.made == w.attempts:
 				dead++
@@ -58,10 +57,16 @@ func (w workload) run(keepsAll bool) (handled, dead int) {
 			c.add(&Task{Key: w.keyOf(records), Job: &attempts{record: records}}, 1)
 		}
 		for t := c.start(); t != nil; t = c.start() {
-			running = append(running, t)
+			if t.RepeatsBackoff {
+				c.backOff(t)
+				retries[tick+1+backoffTicks] = append(retries[tick+1+backoffTicks], t)
+			} else {
+				running = append(running, t)
+			}
 		}
+		deadBy = append(deadBy, dead)
 	}
-	return handled, dead
+	return deadBy
 }
 
 func TestOutageMakesNoMoreDeadLettersThanRetriesInTheHandler(t *testing.T) {
@@ -79,17 +84,45 @@ func TestOutageMakesNoMoreDeadLettersThanRetriesInTheHandler(t *testing.T) {
 	for layout, keyOf := range layouts {
 		for _, handlers := range poolSizes {
 			for _, start := range []int{0, 50} {
-				for _, c := range []struct{ attempts, luckyPercent int }{{3, 0}, {3, 10}, {10, 0}} {
+				for _, c := range []struct{ attempts, luckyPercent int }{{2, 0}, {3, 0}, {10, 0}, {3, 10}} {
 					luckyPercent := c.luckyPercent
 					w := workload{handlers: handlers, attempts: c.attempts, keyOf: keyOf, ticks: 100 * backoffTicks}
 					w.fails = func(n, tick int) bool { return tick >= start && draw(n, tick, 100) >= luckyPercent }
-					_, limit := w.run(true)
-					// The first failures could be bad records, and the lucky calls differ.
-					limit += outageLead - 1 + handlers + 2*limit*luckyPercent/100
-					if _, got := w.run(false); got > limit {
-						t.Fatalf("%s, %d handlers, from tick %d, %+v: got %d dead letters, want at most %d",
-							layout, handlers, start, c, got, limit)
+					limits := w.run(true)
+					// The outage could end at any tick.
+					for tick, got := range w.run(false) {
+						limit := limits[tick]
+						if luckyPercent > 0 { // the lucky calls differ, and can clear the first suspects
+							limit += outageLead - 1 + handlers + 2*limit*luckyPercent/100
+						}
+						if got > limit {
+							t.Fatalf("%s, %d handlers, from tick %d, %+v: got %d dead letters by tick %d, want at most %d",
+								layout, handlers, start, c, got, tick, limit)
+						}
 					}
+				}
+			}
+		}
+	}
+}
+
+func TestAllHandlersWorkAgainAfterAnOutage(t *testing.T) {
+	for _, handlers := range poolSizes {
+		for _, attempts := range []int{2, 3, 10} {
+			for _, end := range []int{10, 5*backoffTicks + 10} {
+				// The suspects take turns, and each needs one more backoff at most.
+				w := workload{handlers: handlers, attempts: attempts, ticks: end + (outageLead+2)*backoffTicks}
+				w.keyOf = func(n int) []byte { return fmt.Append(nil, n) }
+				busy := 0
+				w.fails = func(_, tick int) bool {
+					if tick == w.ticks-1 {
+						busy++
+					}
+					return tick < end
+				}
+				w.run(false)
+				if busy != handlers {
+					t.Errorf("%d attempts, outage until tick %d: got %d busy handlers, want %d", attempts, end, busy, handlers)
 				}
 			}
 		}

@@ -30,7 +30,7 @@ type scheduler struct {
 	ready      []*Task            // they wait only for a handler
 	waiting    map[*Task]bool     // for their key, unless its first task has failed
 	running    int
-	backingOff int
+	backingOff int // including the deferred tasks
 
 	outage
 	handover
@@ -39,6 +39,7 @@ type scheduler struct {
 func newScheduler(limit int) *scheduler {
 	return &scheduler{
 		limit: limit, queues: map[string][]*Task{}, waiting: map[*Task]bool{},
+		outage:   outage{suspects: map[*Task]bool{}, turns: map[*Task]bool{}},
 		handover: handover{gone: map[storage.Slice]uint64{}},
 	}
 }
@@ -47,18 +48,23 @@ func newScheduler(limit int) *scheduler {
 func (c *scheduler) hasRoom() bool {
 	hasIdleHandler := c.countTaken()+len(c.ready) < c.limit
 	isTooLarge := c.bytes >= maxWindowBytes && c.unfinished >= (1+backlogPerHandler)*c.limit
-	return hasIdleHandler && !c.isBacklogFull() && len(c.window) < maxWindow && !isTooLarge
+	// In an outage, reading past a frequent key would only find more records that fail.
+	return hasIdleHandler && !c.isBacklogFull(c.isConfirmed) && len(c.window) < maxWindow && !isTooLarge
 }
 
 // countTaken returns the number of handlers that run a task, or are kept for one.
-func (c *scheduler) countTaken() int { return c.running + len(c.resting) }
+func (c *scheduler) countTaken() int {
+	if c.isOutage {
+		return c.running + c.resting
+	}
+	return c.running
+}
 
-// isBacklogFull also counts the tasks behind the suspects in an outage. Otherwise the member
-// would read past a frequent key, only to find more records that fail.
-func (c *scheduler) isBacklogFull() bool {
+// isBacklogFull counts the waiting tasks, and optionally those that follow a suspect of their key.
+func (c *scheduler) isBacklogFull(withSuspects bool) bool {
 	backlog := len(c.waiting)
-	if c.isConfirmed {
-		for _, t := range c.suspects {
+	if withSuspects {
+		for t := range c.suspects {
 			if t.Key != nil {
 				backlog += len(c.queues[string(t.Key)]) - 1
 			}
@@ -67,15 +73,10 @@ func (c *scheduler) isBacklogFull() bool {
 	return backlog >= backlogPerHandler*c.limit
 }
 
-// canStart reports whether the first ready task may start.
+// canStart reports whether the first ready task may start. A task with a turn ignores the kept
+// handlers, or the suspects would wait for each other.
 func (c *scheduler) canStart() bool {
-	if len(c.ready) == 0 || c.countTaken() >= c.limit {
-		return false
-	}
-	// The member may have read past a full backlog before the outage was confirmed. The keys that
-	// it has found there take turns.
-	mustWait := c.isConfirmed && !c.ready[0].failed && c.countTaken() > 0 && c.isBacklogFull()
-	return !mustWait
+	return len(c.ready) > 0 && c.running < c.limit && (c.turns[c.ready[0]] || c.countTaken() < c.limit)
 }
 
 // isBusy reports whether a task is running, or can start.
@@ -122,6 +123,9 @@ func (c *scheduler) start() *Task {
 	t := c.ready[0]
 	c.ready = c.ready[1:]
 	c.running++
+	if c.suspects[t] {
+		c.resting--
+	}
 	t.started = true
 	return t
 }
@@ -131,25 +135,13 @@ func (c *scheduler) start() *Task {
 func (c *scheduler) backOff(t *Task) {
 	c.running--
 	c.backingOff++
-	c.noteFailure(t)
-	t.failed = true
 	if t.Key != nil {
 		for _, later := range c.queues[string(t.Key)] {
 			delete(c.waiting, later)
 		}
 	}
-}
-
-// retry ends the backoff of a task.
-func (c *scheduler) retry(t *Task) {
-	c.backingOff--
-	if !t.keepsHandler {
-		c.ready = append(c.ready, t)
-		return
-	}
-	// It goes first, so that no other task takes its handler.
-	c.resting = removeTask(c.resting, t)
-	c.ready = slices.Insert(c.ready, 0, t)
+	c.noteFailure(t)
+	t.failed, t.RepeatsBackoff = true, false
 }
 
 // finish ends a running task, and lets the next task of its key start.
@@ -158,7 +150,7 @@ func (c *scheduler) finish(t *Task) {
 	c.running--
 	c.countHeld(t, -1)
 	c.markFinished(t)
-	c.noteFinish(t)
+	defer c.noteFinish(t) // it needs the new backlog
 	if key == nil {
 		return
 	}

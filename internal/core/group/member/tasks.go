@@ -2,6 +2,7 @@ package member
 
 import (
 	"slices"
+	"time"
 
 	"github.com/malachilog/malachi/storage"
 )
@@ -13,6 +14,11 @@ type Task struct {
 	Bytes int    // the size of the record
 	Job   any    // belongs to the driver
 
+	// RepeatsBackoff means that the driver must make no attempt when the task starts. It calls
+	// BackOffTask, and waits for Turnaround. See outage.
+	RepeatsBackoff bool
+	Turnaround     time.Duration // of the last attempt and its backoff; belongs to the driver
+
 	item    Item
 	fetched string // the end of its page
 	next    string // if not empty, the cursor of a page that begins before any later task
@@ -21,8 +27,6 @@ type Task struct {
 	failed   bool // an attempt has
 	finished bool
 	parked   bool // see handover
-
-	keepsHandler bool // during its backoffs; see outage
 
 	workStart storage.Time
 }

@@ -11,8 +11,10 @@ an offer has failed, the member drains instead: it holds the whole keyspace, and
 commit.
 
 The backoffs of a bad record free their handler. In an outage of the handler's database, that would
-let the whole window use its attempts at once. So once failed first attempts lead successful ones by
-eight, the failing tasks keep their handlers, until successes have made up the lead.
+let the whole window use its attempts at once. So a failed task is a suspect until successful first
+attempts have made up the lead of the failed ones. A suspect needs a turn to retry, and there are
+only as many turns as tasks could run if each backoff kept its handler. Once the lead reaches eight,
+each suspect also keeps a handler, which bounds their number.
 
 This is a port of Go's internal/core/group/member, and runs sdk/testdata/members.txt.
 """
@@ -71,7 +73,8 @@ class Task(Generic[P]):
     failed: bool = False  # an attempt has
     finished: bool = False
     parked: bool = False
-    keeps_handler: bool = False  # during its backoffs
+    repeats_backoff: bool = False  # when it starts, the driver makes no attempt, and backs off for `turnaround`
+    turnaround: float = 0  # the seconds of the last attempt and its backoff; belongs to the driver
 
 
 class Scheduler(Generic[P]):
@@ -80,7 +83,7 @@ class Scheduler(Generic[P]):
     def __init__(self, limit: int) -> None:
         self.limit = limit
         self.window: deque[Task[P]] = deque()  # in the order of delivery, from the oldest unfinished task
-        self.backing_off = 0
+        self.backing_off = 0  # including the deferred tasks
         self._bytes = 0  # of the window
         self._unfinished = 0
         self._running = 0
@@ -90,9 +93,11 @@ class Scheduler(Generic[P]):
 
         self._lead = 0  # of failed over successful first attempts, from 0 to _OUTAGE_LEAD
         self._is_outage = False
-        self._resting: list[Task[P]] = []  # they back off, and keep their handler
-        self._suspects: set[Task[P]] = set()  # unfinished, and have failed since the lead was 0
         self._is_confirmed = False  # the outage's failures cannot be those of one bad key
+        self._suspects: set[Task[P]] = set()  # unfinished, and have failed since the lead was 0
+        self._resting = 0  # the suspects that are not running
+        self._turns: set[Task[P]] = set()  # the suspects that may retry
+        self._deferred: deque[Task[P]] = deque()  # the suspects that have ended a backoff without a turn
 
         self.draining = False
         self.generation = 0  # of the last plan
@@ -107,17 +112,23 @@ class Scheduler(Generic[P]):
         backlog = _BACKLOG_PER_HANDLER * self.limit
         has_idle_handler = self._taken + len(self._ready) < self.limit
         too_large = self._bytes >= _MAX_WINDOW_BYTES and self._unfinished >= self.limit + backlog
-        return has_idle_handler and not self._is_backlog_full and len(self.window) < MAX_WINDOW and not too_large
+        # In an outage, reading past a frequent key would only find more records that fail.
+        is_full = self._is_backlog_full(with_suspects=self._is_confirmed)
+        return has_idle_handler and not is_full and len(self.window) < MAX_WINDOW and not too_large
 
     @property
     def _taken(self) -> int:
         """The number of handlers that run a task, or are kept for one."""
-        return self._running + len(self._resting)
+        return self._running + (self._resting if self._is_outage else 0)
 
     @property
-    def _is_backlog_full(self) -> bool:
+    def _has_free_turn(self) -> bool:
+        """A full backlog allows one turn: the member has found other keys only by reading on."""
+        return not self._turns or (len(self._turns) < self.limit and not self._is_backlog_full(with_suspects=True))
+
+    def _is_backlog_full(self, *, with_suspects: bool) -> bool:
         backlog = len(self._waiting)
-        if self._is_confirmed:  # reading past a frequent key would only find more records that fail
+        if with_suspects:
             backlog += sum(len(self._queues[task.key]) - 1 for task in self._suspects if task.key is not None)
         return backlog >= _BACKLOG_PER_HANDLER * self.limit
 
@@ -159,13 +170,15 @@ class Scheduler(Generic[P]):
 
     def start(self) -> Task[P] | None:
         """Return the next task to attempt. The attempt ends with `finish` or `back_off`."""
-        if not self._ready or self._taken >= self.limit:
+        if not self._ready or self._running >= self.limit:
             return None
-        # The keys that the member has found past a full backlog take turns in an outage.
-        if self._is_confirmed and not self._ready[0].failed and self._taken > 0 and self._is_backlog_full:
+        # A task with a turn ignores the kept handlers, or the suspects would wait for each other.
+        if self._ready[0] not in self._turns and self._taken >= self.limit:
             return None
         task = self._ready.popleft()
         self._running += 1
+        if task in self._suspects:
+            self._resting -= 1
         task.started = True
         return task
 
@@ -173,53 +186,68 @@ class Scheduler(Generic[P]):
         """End a failed attempt until `retry`. The task stays first in its key's queue."""
         self._running -= 1
         self.backing_off += 1
-        if not task.failed:  # the retries of scattered bad records can all fail at once
-            self._note_first_failure(task)
-        if self._is_outage and task in self._suspects:  # earlier bad records would delay the recovery
-            task.keeps_handler = True
-        if task.keeps_handler:
-            self._resting.append(task)
+        task.repeats_backoff = False
         if task.key is not None:  # or the key's later tasks would soon stop all other keys
             self._waiting.difference_update(self._queues[task.key])
+        if not task.failed:  # the retries of scattered bad records can all fail at once
+            self._note_first_failure(task)
+        if task in self._suspects:
+            self._resting += 1
+            if self._has_free_turn:
+                self._turns.add(task)
 
     def _note_first_failure(self, task: Task[P]) -> None:
         task.failed = True
-        # A resting task is first in its key's queue, so it has another key than this task.
-        if self._lead == _OUTAGE_LEAD and self._resting:
+        # A suspect is first in its key's queue, so it has another key than this task.
+        if self._lead == _OUTAGE_LEAD and self._suspects:
             self._is_confirmed = True
         self._lead = min(self._lead + 1, _OUTAGE_LEAD)
         if self._lead == _OUTAGE_LEAD:
             self._is_outage = True
         self._suspects.add(task)
 
-    def _note_first_success(self) -> None:
-        self._lead = max(self._lead - 1, 0)
-        if self._lead > 0:
-            return
-        self._is_outage = self._is_confirmed = False
-        self._suspects.clear()
-        if self._resting:
-            self._resting.pop(0).keeps_handler = False
+    def _note_finish(self, task: Task[P]) -> None:
+        self._suspects.discard(task)
+        self._turns.discard(task)
+        if not task.failed:
+            self._lead = max(self._lead - 1, 0)
+        if self._lead == 0:
+            self._ready.extend(self._deferred)
+            self.backing_off -= len(self._deferred)
+            self._deferred.clear()
+            self._suspects.clear()
+            self._turns.clear()
+            self._is_outage = self._is_confirmed = False
+            self._resting = 0
+        self._pass_turns()
+
+    def _pass_turns(self) -> None:
+        while self._deferred and self._has_free_turn:
+            task = self._deferred.popleft()
+            self._turns.add(task)
+            task.repeats_backoff = True  # a turn that began with the retry would make a dead letter too soon
+            self.retry(task)
 
     def retry(self, task: Task[P]) -> None:
-        self.backing_off -= 1
-        if not task.keeps_handler:
+        if task in self._turns:  # it goes first, because the other ready tasks may wait for its kept handler
+            self.backing_off -= 1
+            self._ready.appendleft(task)
+        elif task in self._suspects:
+            self._deferred.append(task)
+            self._pass_turns()
+        else:
+            self.backing_off -= 1
             self._ready.append(task)
-            return
-        # It goes first, so that no other task takes its handler.
-        self._resting.remove(task)
-        self._ready.appendleft(task)
 
     def finish(self, task: Task[P]) -> None:
-        key = task.key
+        if task.key is not None:
+            self._advance_queue(task, task.key)
         self._running -= 1
         self._count_held(task, -1)
         self._mark_finished(task)
-        self._suspects.discard(task)
-        if not task.failed:
-            self._note_first_success()
-        if key is None:
-            return
+        self._note_finish(task)
+
+    def _advance_queue(self, task: Task[P], key: bytes) -> None:
         later = self._queues[key]
         later.popleft()
         if not later:

@@ -34,6 +34,17 @@ class _Attempt:
     task: Task[Progress] = field(compare=False)
 
 
+async def _run_job(task: Task[Progress]) -> Backoff | bool:
+    if task.repeats_backoff:
+        return Backoff(task.turnaround)
+    job: Job = task.job
+    start = time.monotonic()
+    result = await job()
+    if isinstance(result, Backoff):
+        task.turnaround = time.monotonic() - start + result.seconds
+    return result
+
+
 class Workers:
     """Runs the attempts that a member's state machine starts. A backoff holds no thread."""
 
@@ -95,12 +106,11 @@ class Workers:
             await self._run_attempt(attempt)
 
     async def _run_attempt(self, attempt: _Attempt) -> None:
-        job: Job = attempt.task.job
         result: Backoff | bool = False
         with self._changed.lock:
             self._running[attempt.task] = None if self._runtime is THREADS else asyncio.current_task()
         with self._halt_on_failure():
-            result = not self.halted and await job()
+            result = not self.halted and await _run_job(attempt.task)
         with self._changed.lock, self._halt_on_failure():
             del self._running[attempt.task]
             self._active -= 1
