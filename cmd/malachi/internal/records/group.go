@@ -184,8 +184,9 @@ func commitWritten(ctx context.Context, m *client.Member) error {
 func (r *reader) reportAssignment(group string, a client.Assigned) {
 	switch {
 	case a.Ranges == 0 && a.Coming == 0 && a.Members > 1:
-		terminal.Say(r.std.Err, "malachi: group %s has more members than %s has ranges, "+
-			"so this one is idle; see malachi topic update %s --ranges N", group, r.topic, r.topic)
+		// Only the broker knows the remedy: the topic may have partitions, or have split already.
+		terminal.Say(r.std.Err, "malachi: group %s has more members than ranges of %s to read now, "+
+			"so this one is idle; see %s", group, r.topic, shell.FormatGroupCommand("describe", r.topic, group))
 	case a.Ranges == 0:
 		terminal.Say(r.std.Err, "malachi: group %s: waiting for other members to release %s of %s",
 			group, terminal.Count(int64(a.Coming), "range"), r.topic)

@@ -6,6 +6,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
@@ -39,5 +40,15 @@ func TestAdviceForAStalledKafkaMemberNamesAnyGroup(t *testing.T) {
 			reset.Flag("skip").Value.String() != "2" {
 			t.Errorf("%s has the arguments %q: %v", command, got, err)
 		}
+	}
+}
+
+func TestIdleMemberPointsToItsGroupInsteadOfAdvisingAResize(t *testing.T) {
+	var out strings.Builder
+	r := reader{std: terminal.Streams{Err: &out}, topic: "orders"}
+	r.reportAssignment("billing", client.Assigned{Members: 3})
+	const want = "is idle; see malachi group describe orders billing\n"
+	if got := out.String(); !strings.HasSuffix(got, want) || strings.Contains(got, "--ranges") {
+		t.Errorf("got %q, want it to end with %q, and not to advise --ranges", got, want)
 	}
 }
