@@ -10,7 +10,7 @@ import "slices"
 //   - A suspect needs a turn to retry, and keeps it until it finishes. There are only as many turns
 //     as tasks could run if each backoff kept its handler, and a turn lasts for all attempts and
 //     backoffs of its task. That bounds the dead letters. A turn takes no handler from other tasks.
-//   - Once the lead reaches outageLead, each suspect also keeps a handler. That bounds the suspects.
+//   - Once the lead reaches outageLead, each suspect also keeps a handler, so few more can fail.
 //
 // Retries say nothing about an outage, because those of scattered bad records can come all at once.
 

@@ -92,7 +92,10 @@ func TestOutageMakesNoMoreDeadLettersThanRetriesInTheHandler(t *testing.T) {
 					// The outage could end at any tick.
 					for tick, got := range w.run(false) {
 						limit := limits[tick]
-						if luckyPercent > 0 { // the lucky calls differ, and can clear the first suspects
+						if luckyPercent > 0 {
+							// Lucky calls differ, and can clear suspects.
+							// Only the total is stable.
+							limit = limits[w.ticks-1]
 							limit += outageLead - 1 + handlers + 2*limit*luckyPercent/100
 						}
 						if got > limit {
