@@ -128,8 +128,9 @@ func adviseIdle(t *metadata.Topic, g *group.Group) string {
 			cause, t.Name, members, otherwise)
 	}
 	ranges := 1 << bits.Len(uint(members-1)) // a power of two
-	return fmt.Sprintf("%s: add ranges for new records with `malachi topic update %s --ranges %d`, %s",
-		cause, t.Name, ranges, otherwise)
+	const automatic = "With the policy setting split_for_consumers, ranges also split when the group falls behind"
+	return fmt.Sprintf("%s: add permanent ranges for new records with `malachi topic update %s --ranges %d`, %s. %s",
+		cause, t.Name, ranges, otherwise, automatic)
 }
 
 // ResetGroup sets a group's position, creating the group if needed.
