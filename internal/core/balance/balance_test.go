@@ -296,3 +296,35 @@ func TestOnlyAReturnedBrokerMustSettle(t *testing.T) {
 		}
 	}
 }
+
+func TestCoordinatorsTakeTurns(t *testing.T) {
+	inv.Covers(t, "INV-Q6")
+	rng := rand.New(rand.NewPCG(testseed.For(t), 4))
+	for count := 1; count <= 16; count++ {
+		var coordinators []storage.BrokerID
+		for _, b := range newBrokers(rng, count, "a") {
+			coordinators = append(coordinators, b.ID)
+		}
+		now := time.Unix(1_800_000_000, rng.Int64N(int64(TurnCycle)))
+		var waits []time.Duration
+		for _, self := range slices.Clone(coordinators) {
+			rng.Shuffle(count, func(i, j int) { coordinators[i], coordinators[j] = coordinators[j], coordinators[i] })
+			wait := UntilTurn(self, coordinators, now)
+			if next := UntilTurn(
+				self,
+				coordinators,
+				now.Add(wait),
+			); wait <= 0 || wait > TurnCycle ||
+				next != TurnCycle {
+				t.Fatalf("got a turn after %v and the next %v later, want one in every %v", wait, next, TurnCycle)
+			}
+			waits = append(waits, wait)
+		}
+		slices.Sort(waits)
+		for i := 1; i < count; i++ {
+			if want := TurnCycle / time.Duration(count); waits[i]-waits[i-1] < want {
+				t.Fatalf("got turns after %v, want them at least %v apart", waits, want)
+			}
+		}
+	}
+}

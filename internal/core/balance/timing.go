@@ -29,6 +29,17 @@ func IsInTenure(id storage.RangeID, created, now storage.Time) bool {
 	return (uint64(created)+offset)/uint64(tenure) == (uint64(now)+offset)/uint64(tenure)
 }
 
+// TurnCycle is the period in which each coordinator has one turn to roll segments.
+const TurnCycle = 2 * time.Second
+
+// UntilTurn returns the time until the next turn of one of the coordinators. The turns are spread
+// evenly over the cycle, in the order of the IDs, so coordinators need only their clocks to agree.
+func UntilTurn(self storage.BrokerID, coordinators []storage.BrokerID, now time.Time) time.Duration {
+	rank := slices.Index(slices.Sorted(slices.Values(coordinators)), self)
+	offset := TurnCycle * time.Duration(rank) / time.Duration(len(coordinators))
+	return TurnCycle - (time.Duration(now.UnixNano())-offset)%TurnCycle
+}
+
 // Calm watches whether the brokers are stable enough to move ranges between them. The zero value
 // has seen nothing. It is not safe for concurrent use.
 type Calm struct {

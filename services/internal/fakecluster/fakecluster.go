@@ -410,6 +410,11 @@ func (w *Cluster) Vnodes() []uint32 { return []uint32{0} }
 // Leader fakes the control plane method.
 func (w *Cluster) Leader(uint32) bool { return true }
 
+// LeaderOf fakes the control plane method.
+func (w *Cluster) LeaderOf(uint32) (storage.BrokerID, bool) {
+	return w.CoordinatorOf(storage.TopicUID{})
+}
+
 // Full fakes the control plane method.
 func (w *Cluster) Full() <-chan struct{} { return nil }
 

@@ -3,33 +3,18 @@ package coordinator
 import (
 	"cmp"
 	"context"
-	"math/rand/v2"
 	"slices"
-	"time"
 
 	"github.com/malachilog/malachi/internal/core/balance"
 	"github.com/malachilog/malachi/internal/core/placement"
 	"github.com/malachilog/malachi/internal/jobs"
-	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/replication"
 )
 
-const (
-	// Coordinators look for early rolls at random times between these intervals. Each then usually
-	// sees the rolls of the others in the metadata before it chooses its own.
-	minBalanceInterval, maxBalanceInterval = time.Second, 2 * time.Second
-	// maxEarlyRolls limits the early rolls of one round.
-	maxEarlyRolls = 32
-)
-
-// balanceLoop rolls segments early while the brokers are calm and one of them is overloaded.
-func (c *Coordinator) balanceLoop(ctx context.Context) {
-	for pause.For(ctx, minBalanceInterval+rand.N(maxBalanceInterval-minBalanceInterval)) == nil {
-		c.rollEarly(ctx)
-	}
-}
+// maxEarlyRolls limits the early rolls of one turn.
+const maxEarlyRolls = 32
 
 // rollEarly seals the open segments whose ranges are better placed elsewhere.
 func (c *Coordinator) rollEarly(ctx context.Context) {
@@ -67,7 +52,6 @@ func (c *Coordinator) listMovable() (all []movable) {
 	if !c.observeCalm(brokers) || !l.total.HasOverload(brokers) {
 		return nil
 	}
-	newest := storage.Time(c.deps.Now().Add(-balance.MinRollAge()).UnixNano())
 	leaders := c.listLeaders(placement.ByID(brokers))
 	minRate := l.total.MinRate(brokers)
 	for id, s := range l.shares {
@@ -78,7 +62,7 @@ func (c *Coordinator) listMovable() (all []movable) {
 			continue
 		}
 		t, r, err := c.findActiveRange(id)
-		if err != nil || r.Open == nil || r.Open.CreateTime > newest {
+		if err != nil || r.Open == nil || c.isYoung(r.Open) {
 			continue
 		}
 		isForwarded := t.Partitions.Count > 0 && len(leaders) > 0 &&
@@ -95,6 +79,10 @@ func (c *Coordinator) listMovable() (all []movable) {
 		return 1
 	})
 	return all
+}
+
+func (c *Coordinator) isYoung(seg *metadata.Segment) bool {
+	return seg.CreateTime > storage.Time(c.deps.Now().Add(-balance.MinRollAge()).UnixNano())
 }
 
 // planEarlyRoll reports whether moving a range now is worth a roll. If so, it has planned the move.

@@ -148,6 +148,68 @@ func TestNoEarlyRollWithoutAReliableLoad(t *testing.T) {
 	}
 }
 
+func TestOnlyBusyRangesWaitForTheTurnToRollForAge(t *testing.T) {
+	inv.Covers(t, "INV-Q6")
+	for name, c := range map[string]struct {
+		rate      float64
+		age       time.Duration
+		why       replication.Reason
+		wantsTurn bool
+	}{
+		"a busy range":        {1 << 20, time.Minute, replication.ReasonAge, true},
+		"a trickle":           {1000, time.Minute, replication.ReasonAge, false},
+		"a short maximum age": {1 << 20, time.Second, replication.ReasonAge, false},
+		"a full segment":      {1 << 20, time.Minute, replication.ReasonSize, false},
+	} {
+		bubble(t, func(t *testing.T) {
+			o := newCrowd(t, false)
+			o.setRates(c.rate, true)
+			after(c.age)
+			o.all(func(b *fakecluster.Broker) { b.FenceResponse.End += 10 })
+			open := o.rangeOf(o.ranges[0]).Open
+			if err := o.c.handleSealRequest(open.ID, c.why, open.Primary()); err != nil {
+				t.Fatal(err)
+			}
+			synctest.Wait()
+			if got := o.c.stillOpen(open.ID); got != c.wantsTurn {
+				t.Errorf("%s: got open %v before the turn, want %v", name, got, c.wantsTurn)
+			}
+			o.c.rollAged()
+			synctest.Wait()
+			if o.c.stillOpen(open.ID) {
+				t.Errorf("%s: got an open segment after the turn, want it sealed", name)
+			}
+		})
+	}
+}
+
+func TestSegmentThatWaitsForATurnIsStillSealed(t *testing.T) {
+	for name, then := range map[string]func(*crowd, storage.SegmentID){
+		"an urgent request": func(o *crowd, id storage.SegmentID) { o.c.RequestSeal(id, replication.ReasonFlush) },
+		"no turn comes": func(o *crowd, id storage.SegmentID) {
+			after(balance.TurnCycle + sealRequestInterval)
+			o.c.RequestSeal(id, replication.ReasonAge)
+		},
+	} {
+		bubble(t, func(t *testing.T) {
+			o := newCrowd(t, false)
+			after(time.Minute)
+			o.all(func(b *fakecluster.Broker) { b.FenceResponse.End += 10 })
+			id := o.rangeOf(o.ranges[0]).Open.ID
+			o.c.RequestSeal(id, replication.ReasonAge)
+			synctest.Wait()
+			if !o.c.stillOpen(id) {
+				t.Fatalf("%s: got a sealed segment at once, want it to wait", name)
+			}
+			then(o, id)
+			synctest.Wait()
+			if o.c.stillOpen(id) {
+				t.Errorf("%s: got an open segment, want it sealed", name)
+			}
+		})
+	}
+}
+
 func (o *crowd) rollAll(why replication.Reason) {
 	o.all(func(b *fakecluster.Broker) { b.FenceResponse.End += 10 })
 	for _, id := range o.ranges {

@@ -89,6 +89,7 @@ type Topics interface {
 	CachedDeleting(vnode uint32) []*metadata.Topic
 	Vnodes() []uint32
 	Leader(vnode uint32) bool
+	LeaderOf(vnode uint32) (storage.BrokerID, bool)
 	CoordinatorOf(storage.TopicUID) (storage.BrokerID, bool)
 }
 
@@ -183,8 +184,8 @@ type Coordinator struct {
 	changes          map[storage.RangeID]chan struct{} // closed when the range's split or merge ends
 	eagerOpens       chan struct{}                     // limits concurrent background opens
 	avoid            map[storage.RangeID]map[storage.BrokerID]avoidance
-	stopping         map[storage.BrokerID]avoidance  // avoided for all ranges
-	sealRequestedAt  map[storage.SegmentID]time.Time // time of the last seal request
+	stopping         map[storage.BrokerID]avoidance // avoided for all ranges
+	sealRequestedAt  map[sealRequest]time.Time
 	requestsPrunedAt time.Time
 	changedAt        time.Time // see noteChange
 
@@ -210,14 +211,14 @@ func New(cfg Config, deps Deps) *Coordinator {
 		opens:           make(chan struct{}, cfg.Workers),
 		extends:         make(chan struct{}, maxExtends),
 		running:         make(chan struct{}),
-		loads:           loads{plans: map[storage.RangeID]plan{}},
+		loads:           loads{plans: map[storage.RangeID]plan{}, aged: map[storage.SegmentID]time.Time{}},
 		blocked:         map[storage.RangeID]string{},
 		eagerOpens:      make(chan struct{}, cfg.Workers),
 		busy:            map[string]bool{},
 		changes:         map[storage.RangeID]chan struct{}{},
 		avoid:           map[storage.RangeID]map[storage.BrokerID]avoidance{},
 		stopping:        map[storage.BrokerID]avoidance{},
-		sealRequestedAt: map[storage.SegmentID]time.Time{},
+		sealRequestedAt: map[sealRequest]time.Time{},
 		unconfirmed:     map[storage.SegmentID]string{},
 		failingSince:    map[storage.BrokerID]time.Time{},
 		inReserve:       map[storage.RangeID]int{},

@@ -30,6 +30,7 @@ type loads struct {
 	shares map[storage.RangeID]share // empty while loads decide nothing
 	topics map[storage.TopicUID]bool // of the shares
 	plans  map[storage.RangeID]plan
+	aged   map[storage.SegmentID]time.Time // since when each waits; see holdForTurn
 	calm   balance.Calm
 }
 

@@ -159,7 +159,7 @@ func TestLaterRangeRollsBeforeItsMaximumSize(t *testing.T) {
 			load := replica.Load{Segment: id, Bytes: root.DefaultSegmentMaxBytes / 16 * 15, Opened: time.Now()}
 			c.deps.Local = servedSegments{loads: []replica.Load{load}}
 			c.rollDueSegments(t.Context())
-			if _, got := c.sealRequestedAt[id]; got != want {
+			if _, got := c.sealRequestedAt[sealRequest{segment: id}]; got != want {
 				t.Errorf("range %d: a seal was requested is %v", seq, got)
 			}
 		})

@@ -148,13 +148,20 @@ var requestableReasons = []replication.Reason{
 // sealRequestInterval is the minimum time between seal requests for one segment.
 const sealRequestInterval = 500 * time.Millisecond
 
+// sealRequest identifies repeated requests. A request for age is repeated until its coordinator's
+// turn, so it must not suppress an urgent one.
+type sealRequest struct {
+	segment  storage.SegmentID
+	isForAge bool
+}
+
 // RequestSeal asks the coordinator of a segment to seal it. It does not block, and drops repeated
 // requests.
 func (c *Coordinator) RequestSeal(id storage.SegmentID, why replication.Reason) {
 	lock := locks.Acquire(&c.mu)
 	defer lock.Release()
-	now := c.deps.Now()
-	if now.Sub(c.sealRequestedAt[id]) < sealRequestInterval {
+	now, request := c.deps.Now(), sealRequest{segment: id, isForAge: why == replication.ReasonAge}
+	if now.Sub(c.sealRequestedAt[request]) < sealRequestInterval {
 		lock.Release()
 		return
 	}
@@ -162,10 +169,10 @@ func (c *Coordinator) RequestSeal(id storage.SegmentID, why replication.Reason) 
 		c.requestsPrunedAt = now
 		maps.DeleteFunc(
 			c.sealRequestedAt,
-			func(_ storage.SegmentID, at time.Time) bool { return now.Sub(at) >= sealRequestInterval },
+			func(_ sealRequest, at time.Time) bool { return now.Sub(at) >= sealRequestInterval },
 		)
 	}
-	c.sealRequestedAt[id] = now
+	c.sealRequestedAt[request] = now
 	lock.Release()
 	c.spawn(func(ctx context.Context) {
 		if err := c.sendSealRequest(ctx, id, why); err != nil && ctx.Err() == nil {
@@ -203,6 +210,9 @@ func (c *Coordinator) handleSealRequest(id storage.SegmentID, why replication.Re
 		return fmt.Errorf("topic %s is coordinated elsewhere: %w", id.Range.Topic, storage.ErrStaleRoute)
 	}
 	if !c.stillOpen(id) {
+		return nil
+	}
+	if why == replication.ReasonAge && c.holdForTurn(id) {
 		return nil
 	}
 	if why == replication.ReasonDrain { // the sender is stopping or full, which affects every range
