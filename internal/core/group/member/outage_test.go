@@ -99,8 +99,8 @@ func TestOutageMakesNoMoreDeadLettersThanRetriesInTheHandler(t *testing.T) {
 							limit += outageLead - 1 + handlers + 2*limit*luckyPercent/100
 						}
 						if got > limit {
-							t.Fatalf("%s, %d handlers, from tick %d, %+v: got %d dead letters by tick %d, want at most %d",
-								layout, handlers, start, c, got, tick, limit)
+							t.Fatalf("%s, %d handlers, from tick %d, %+v: got %d dead letters by tick %d, "+
+								"want at most %d", layout, handlers, start, c, got, tick, limit)
 						}
 					}
 				}
@@ -125,7 +125,8 @@ func TestAllHandlersWorkAgainAfterAnOutage(t *testing.T) {
 				}
 				w.run(false)
 				if busy != handlers {
-					t.Errorf("%d attempts, outage until tick %d: got %d busy handlers, want %d", attempts, end, busy, handlers)
+					t.Errorf("%d attempts, outage until tick %d: got %d busy handlers, want %d",
+						attempts, end, busy, handlers)
 				}
 			}
 		}
