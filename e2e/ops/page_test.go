@@ -67,6 +67,7 @@ var procedures = []struct {
 	{"Remove brokers", []string{`has left the cluster`}},
 	{"Delete old records", []string{`deleted 0 records`, `would delete up to`, `sealed \d+ segment`}},
 	{"Scale a topic", nil},
+	{"Hot keys", []string{`(?m)^ +\d+ `}},
 	{"Split a metadata shard (vnode)", []string{`(?m)^16 +active `, `(?m)^17 +active `, ` VNODE\n`}},
 	{
 		"Lost quorum",

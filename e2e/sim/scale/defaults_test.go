@@ -150,25 +150,30 @@ func (r *rig) runPeriod(p period) {
 		}
 	}
 	reported := map[string]bool{}
-	runUntil := func(d time.Duration) {
+	// Between a scrub and its repair, the status rightly warns of the damage that the test has caused.
+	// With isDamaged, a warning therefore counts only if it is still there a minute later.
+	var previous map[string]error
+	runUntil := func(d time.Duration, isDamaged bool) {
 		for time.Since(began) < d {
 			r.Sleep(time.Minute)
-			for subject, err := range r.listWarnings(time.Since(began)) {
-				if !reported[subject] {
+			warnings := r.listWarnings(time.Since(began))
+			for subject, err := range warnings {
+				if !reported[subject] && (!isDamaged || previous[subject] != nil) {
 					report("the status", err)
+					reported[subject] = true
 				}
-				reported[subject] = true
 			}
+			previous = warnings
 		}
 	}
 	for pace := range paces {
 		r.abandonGroup(pace + "-aging")
 	}
-	runUntil(2 * time.Minute)
+	runUntil(2*time.Minute, false)
 	checkRepairs := r.causeDamage(p.followsStart)
-	runUntil(8 * time.Minute)
+	runUntil(8*time.Minute, true)
 	report("repairs", checkRepairs())
-	runUntil(p.length)
+	runUntil(p.length, false)
 
 	for pace := range paces {
 		report(pace+": uploads", r.checkUploads(pace+"-history"))
