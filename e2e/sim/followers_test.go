@@ -47,9 +47,14 @@ func (f *follower) listSeen() []model.Seen {
 	return slices.Clone(f.seen)
 }
 
-// startMembers runs two members. The second joins later, and so causes a rebalance.
+// startMembers usually runs two members. The second joins later, and so causes a rebalance.
 func (r *run) startMembers(f *follower, work func() error) {
-	for _, delay := range []time.Duration{0, time.Duration(r.rng.IntN(3000)) * time.Millisecond} {
+	delays := []time.Duration{0, time.Duration(r.rng.IntN(3000)) * time.Millisecond}
+	// The model's few keys split a topic only once, and two members would keep it from merging.
+	if r.limits["split-after-seconds"] > 0 && !r.isOneIn(3) {
+		delays = delays[:1]
+	}
+	for _, delay := range delays {
 		f.members.Go(func() {
 			r.world.Sleep(delay)
 			if err := work(); f.ctx.Err() == nil {
