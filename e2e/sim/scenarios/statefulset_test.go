@@ -284,10 +284,10 @@ func TestPodKeepsRecordsThatWereDeclaredLost(t *testing.T) {
 		s.until("the broker is removed", func() bool { return len(s.listMembers()) == 3 })
 
 		s.scaleOut(4)
-		s.until("the pod warns", func() bool { return s.hasLogged(last, "may hold records that were declared lost") })
 		if files := strings.Join(listFiles(last.Data), " "); !strings.Contains(files, former+".lost/segments/") {
-			s.t.Errorf("got the files %s, want the replicas of broker %s", files, former)
+			s.t.Fatalf("got the files %s, want the replicas of broker %s", files, former)
 		}
+		s.until("the pod warns", func() bool { return s.hasLogged(last, "may hold records that were declared lost") })
 	})
 }
 

@@ -223,6 +223,15 @@ func TestBusyRangeKeepsItsPrimaryAcrossRolls(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		o := newCrowd(t, false)
 		o.run(time.Minute)
+		// The other ranges fit only on their present brokers. This one would fit on any.
+		uid := o.AddTopic("light").UID
+		light := o.Topic(uid).Owners()[0].ID
+		if _, err := o.c.EnsureOpenSegment(t.Context(), uid, light); err != nil {
+			t.Fatal(err)
+		}
+		o.ranges = append(o.ranges, light)
+		o.setRates(1<<20, true)
+		o.Do(func() { o.Traffic.Ranges[light] = traffic.Reading{Mean: traffic.Rate{Bytes: 1 << 16}, IsSteady: true} })
 		changes, last := 0, map[storage.RangeID]storage.BrokerID{}
 		for range 30 {
 			o.run(8 * time.Second)
@@ -235,7 +244,7 @@ func TestBusyRangeKeepsItsPrimaryAcrossRolls(t *testing.T) {
 				last[id] = primary
 			}
 		}
-		if got := o.countPrimaries(); changes > len(o.ranges) || slices.Max(got) > 2 {
+		if got := o.countPrimaries(); changes > len(o.ranges) || slices.Min(got) < 2 {
 			t.Errorf("got %d changes of primaries and the counts %v, want at most one for each range and even counts",
 				changes, got)
 		}

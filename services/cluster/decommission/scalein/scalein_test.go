@@ -51,6 +51,7 @@ func TestOnlyAScaleInThatLeavesEnoughBrokersDecommissions(t *testing.T) {
 		"scaled to two":                {states: "AAAD", replicas: 2, began: true, want: Cancel, hasObstacle: true},
 		"operator's, restart":          {states: "AAAD", replicas: 4, want: None},
 		"operator's, scale-in":         {states: "AAAD", replicas: 3, want: Await},
+		"operator's, below the factor": {states: "AAAAAD", replicas: 4, factor: 5, want: None, hasObstacle: true},
 		"operator's, scale to zero":    {states: "AAAD", replicas: 0, want: None, hasObstacle: true},
 	} {
 		scale := Scale{
