@@ -150,7 +150,7 @@ func (r *rig) runPeriod(p period) {
 		}
 	}
 	reported := map[string]bool{}
-	// Between a scrub and its repair, the status rightly warns of the damage that the test has caused.
+	// Until its repair, the status rightly warns of the damage that the test has caused.
 	// With isDamaged, a warning therefore counts only if it is still there a minute later.
 	var previous map[string]error
 	runUntil := func(d time.Duration, isDamaged bool) {
