@@ -43,7 +43,8 @@ func (i *identity) set(id Identity) {
 	}
 	// The last value of a key wins.
 	attrs = append(resource.Default().Attributes(), attrs...)
-	i.current.Store(resource.NewSchemaless(append(attrs, resource.Environment().Attributes()...)...))
+	attrs = append(attrs, resource.Environment().Attributes()...)
+	i.current.Store(resource.NewSchemaless(new(fitter).attributes(attrs)...))
 }
 
 // Identify sets the resource of everything that is exported from now on.
@@ -72,17 +73,19 @@ func (i *identity) Collect(out chan<- prometheus.Metric) {
 	}
 }
 
-// apply gives an export the current resource, and adds the cluster to each point.
+// apply gives an export the current resource. It adds the cluster to each point, and repairs the
+// point's text.
 func (i *identity) apply(m *metricdata.ResourceMetrics) {
 	m.Resource = i.current.Load()
 	cluster, isKnown := m.Resource.Set().Value(clusterKey)
-	if !isKnown {
-		return
-	}
 	for _, scoped := range m.ScopeMetrics {
 		for _, one := range scoped.Metrics {
 			forEachPoint(one.Data, func(attrs *attribute.Set) {
-				*attrs = attribute.NewSet(append(attrs.ToSlice(), clusterKey.String(cluster.AsString()))...)
+				fitted := new(fitter).attributes(attrs.ToSlice())
+				if isKnown {
+					fitted = append(fitted, clusterKey.String(cluster.AsString()))
+				}
+				*attrs = attribute.NewSet(fitted...)
 			})
 		}
 	}

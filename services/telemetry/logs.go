@@ -9,6 +9,7 @@ import (
 	"sync/atomic"
 
 	"go.opentelemetry.io/contrib/bridges/otelslog"
+	"go.opentelemetry.io/otel/attribute"
 	"go.opentelemetry.io/otel/exporters/otlp/otlplog/otlploggrpc"
 	"go.opentelemetry.io/otel/exporters/otlp/otlplog/otlploghttp"
 	sdklog "go.opentelemetry.io/otel/sdk/log"
@@ -118,6 +119,18 @@ func (l *logs) attach(r *resource.Resource) {
 
 // Export implements sdklog.Exporter. It never fails.
 func (l *logs) Export(ctx context.Context, lines []sdklog.Record) error {
-	l.guard.send(ctx, func() error { return l.Exporter.Export(ctx, lines) })
+	l.guard.send(ctx, func() error { return exportFitted(ctx, lines, fitLine, l.Exporter.Export) })
 	return nil
+}
+
+func fitLine(f *fitter, line sdklog.Record) sdklog.Record {
+	line = line.Clone() // the processor owns the original
+	line.SetBody(f.value(line.Body()))
+	attrs := make([]attribute.KeyValue, 0, line.AttributesLen())
+	line.WalkAttributes(func(a attribute.KeyValue) bool {
+		attrs = append(attrs, a)
+		return true
+	})
+	line.SetAttributes(f.attributes(attrs)...)
+	return line
 }

@@ -58,7 +58,8 @@ func (w *exportGuard) send(ctx context.Context, do func() error) {
 	w.reached.Store(err == nil)
 	if err != nil {
 		if !w.closing.Load() && w.claimWarning() {
-			w.log.WarnContext(ctx, w.signal+" do not reach the OpenTelemetry collector; retrying", "error", err)
+			w.log.WarnContext(ctx, w.signal+" do not reach the OpenTelemetry collector; "+
+				"each export that fails is dropped", "error", err)
 		}
 		return
 	}
@@ -119,7 +120,7 @@ func (p *push) newReader(ctx context.Context, others ...sdk.Producer) sdk.Reader
 	} else if text != "" {
 		warnIgnored(ctx, p.guard.log, variable, text, "a number of milliseconds, such as 15000")
 	}
-	options := []sdk.PeriodicReaderOption{sdk.WithInterval(interval)}
+	options := []sdk.PeriodicReaderOption{sdk.WithInterval(interval), sdk.WithMaxExportBatchSize(maxPointsPerRequest)}
 	for _, producer := range others {
 		options = append(options, sdk.WithProducer(producer))
 	}

@@ -64,21 +64,35 @@ func newTraces(ctx context.Context, id *identity, outages *outages, names *topic
 
 // ExportSpans implements sdktrace.SpanExporter. It never fails.
 func (t *Traces) ExportSpans(ctx context.Context, spans []sdktrace.ReadOnlySpan) error {
-	identified := make([]sdktrace.ReadOnlySpan, len(spans))
-	for i, s := range spans {
-		identified[i] = identifiedSpan{s, t.identity.current.Load()}
-	}
-	t.guard.send(ctx, func() error { return t.SpanExporter.ExportSpans(ctx, identified) })
+	t.guard.send(ctx, func() error { return exportFitted(ctx, spans, t.fitSpan, t.SpanExporter.ExportSpans) })
 	return nil
 }
 
-// identifiedSpan replaces the provider's resource, which is fixed before the broker knows its ID.
-type identifiedSpan struct {
-	sdktrace.ReadOnlySpan
-	resource *resource.Resource
+func (t *Traces) fitSpan(f *fitter, s sdktrace.ReadOnlySpan) sdktrace.ReadOnlySpan {
+	// A client chooses the trace state, which can have 16 KiB. The SDK has checked that it is ASCII.
+	f.bytes += len(s.SpanContext().TraceState().String())
+	status := s.Status()
+	status.Description = f.text(status.Description)
+	return fittedSpan{
+		ReadOnlySpan: s, resource: t.identity.current.Load(),
+		name: f.text(s.Name()), status: status, attributes: f.attributes(s.Attributes()),
+	}
 }
 
-func (s identifiedSpan) Resource() *resource.Resource { return s.resource }
+// fittedSpan replaces the text of a span, which has no events or links. It also replaces the
+// provider's resource, which is fixed before the broker knows its ID.
+type fittedSpan struct {
+	sdktrace.ReadOnlySpan
+	resource   *resource.Resource
+	name       string
+	status     sdktrace.Status
+	attributes []attribute.KeyValue
+}
+
+func (s fittedSpan) Resource() *resource.Resource     { return s.resource }
+func (s fittedSpan) Name() string                     { return s.name }
+func (s fittedSpan) Status() sdktrace.Status          { return s.status }
+func (s fittedSpan) Attributes() []attribute.KeyValue { return s.attributes }
 
 // start begins a span if its source has the budget. The sampler may still decline it.
 func (t *Traces) start(
