@@ -106,9 +106,18 @@ func TestStreamsPassProxies(t *testing.T) {
 	res := subscribe("application/connect+json")
 	frames := bufio.NewReader(res.Body)
 	frames.Discard(5)
-	if first, err := frames.ReadString('}'); !strings.Contains(first, `"cursor"`) ||
-		res.Header.Get("X-Accel-Buffering") != "no" {
-		t.Errorf("first message %q, headers %v: %v", first, res.Header, err)
+	if first, err := frames.ReadString('}'); !strings.Contains(first, `"cursor"`) {
+		t.Errorf("first message %q: %v", first, err)
+	}
+	events, err := http.Get(s.URL() + "/v1/topics/t/events?key=k")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer events.Body.Close()
+	for _, h := range []http.Header{res.Header, subscribe("application/grpc-web+json").Header, events.Header} {
+		if h.Get("X-Accel-Buffering") != "no" || h.Get("Cache-Control") != "no-store, no-transform" {
+			t.Errorf("a proxy would buffer or compress a stream with the headers %v", h)
+		}
 	}
 	if text, _ := io.ReadAll(subscribe("application/json").Body); !bytes.Contains(text, []byte("waitMs")) {
 		t.Errorf("plain JSON: %q", text)

@@ -121,7 +121,7 @@ func (e *EventWriter) write(lines []byte) error {
 		e.started = true
 		e.w.Header().Set("Content-Type", "text/event-stream")
 		e.w.Header().Set("X-Content-Type-Options", "nosniff")
-		e.w.Header().Set("X-Accel-Buffering", "no") // nginx buffers streams by default
+		markAsStream(e.w.Header().Set)
 		delay := minReconnectDelay + rand.N(maxReconnectDelay-minReconnectDelay)
 		if _, err := fmt.Fprintf(e.w, "retry: %d\n", delay.Milliseconds()); err != nil {
 			return err

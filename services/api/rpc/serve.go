@@ -108,7 +108,7 @@ func (s *server) intercept(next connect.ServerFunc) connect.ServerFunc {
 			info.ResponseHeader().Set("Cache-Control", "no-store")
 		}
 		if call.Stream {
-			info.ResponseHeader().Set("X-Accel-Buffering", "no") // nginx buffers streams by default
+			markAsStream(info.ResponseHeader().Set)
 		}
 		err := s.serve(ctx, call, info.ResponseHeader(), func(ctx context.Context, ticket *admission.Ticket) error {
 			s.advertiseServers(info, ticket)
@@ -128,6 +128,14 @@ func (s *server) intercept(next connect.ServerFunc) connect.ServerFunc {
 		}
 		return attachResults(ctx, ce)
 	}
+}
+
+// markAsStream sets the headers with which proxies forward each part of a response at once. Every
+// streamed response must have them.
+func markAsStream(setHeader func(name, value string)) {
+	// A proxy that compresses, such as webpack's or Next.js's, holds data until it has a full block.
+	setHeader("Cache-Control", "no-store, no-transform")
+	setHeader("X-Accel-Buffering", "no") // nginx buffers responses by default
 }
 
 // serve runs an RPC or a Route: it admits the call, recovers from panics, and logs and counts the
