@@ -76,6 +76,8 @@ func (s *State) Identify(p *Proof, adminKeys []KeyHash, now storage.Time) (c Cal
 		return c, errExpiredToken
 	case p.Kind == ByToken && p.secret != s.secret:
 		return c, errUnknownToken
+	case p.Kind == ByToken && p.Key == KeyHash{}: // even if a placeholder in a configuration has that hash
+		return c, errKeylessToken
 	case p.Kind == 0:
 		c.Users = []*User{noGrants}
 		if u := s.User(Anonymous); u != nil {
@@ -268,5 +270,7 @@ var (
 		"`Authorization: Bearer`")
 	errMalformedToken = Unauthenticated("the token is malformed: copy it again")
 	errUnknownToken   = Unauthenticated("the token was revoked, altered, or issued by another cluster: get a new one")
-	errExpiredToken   = &Denial{Cause: TokenExpired, Text: "the token has expired: get a new one"}
+	errKeylessToken   = Unauthenticated("the token was created without an API key, while access control was off: " +
+		"create a new one with a key")
+	errExpiredToken = &Denial{Cause: TokenExpired, Text: "the token has expired: get a new one"}
 )

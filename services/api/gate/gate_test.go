@@ -279,6 +279,38 @@ func TestCallThatSpansAModeChangeIsChecked(t *testing.T) {
 	})
 }
 
+// An application can use its token route on a development broker, which has no keys.
+func TestTokenWithoutAKeyWorksOnlyInTheOpenMode(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := newWorld(t)
+		w.cfg.AdminKeys = []access.KeyHash{{}} // a placeholder must not adopt such tokens
+		token, err := access.Token{
+			Expires: storage.Time(time.Now().Add(time.Hour).UnixNano()), Scope: access.Grants{{Action: access.Admin}},
+		}.Sign(w.committed.Load().Secret())
+		w.want(err, 0)
+		callWithToken := func(route string, request any) error {
+			call := callOf("", route)
+			call.Header = http.Header{"Authorization": {"Bearer " + token}}
+			ctx, pass, err := w.begin(call, request, 0)
+			if err != nil {
+				return err
+			}
+			return pass.End(ctx, nil)
+		}
+		const refused = v1.Reason_UNAUTHENTICATED
+		for mode, want := range map[access.Mode]struct{ create, use v1.Reason }{
+			access.Open: {}, access.Audit: {create: refused}, access.Enforce: {refused, refused},
+		} {
+			w.apply(access.Change{Mode: mode})
+			request := &v1.CreateTokenRequest{AllGrants: true}
+			w.want(w.call("", api.AccessServiceCreateTokenProcedure, request, 0), want.create)
+			w.want(w.call("unknown", api.AccessServiceCreateTokenProcedure, request, 0), refused)
+			w.want(callWithToken(api.FetchServiceFetchProcedure, &v1.FetchRequest{Topic: "t"}), want.use)
+			w.want(callWithToken(api.AccessServicePutUserProcedure, &v1.PutUserRequest{}), refused)
+		}
+	})
+}
+
 // A caller can also hold back its request until after its key has expired. A long poll that was
 // requested in time may still finish.
 func TestCredentialMustBeValidWhenTheRequestIsComplete(t *testing.T) {

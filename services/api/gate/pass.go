@@ -309,6 +309,9 @@ func (p *pass) decide(ctx context.Context) (unmet access.Need, err error) {
 	if p.caller, err = st.Identify(p.proof, p.gate.cfg.AdminKeys, storage.Time(now.UnixNano())); err != nil {
 		return unmet, err
 	}
+	if p.rule.keyless && p.mode == access.Open && p.caller.Kind == 0 {
+		return unmet, nil
+	}
 	for _, n := range p.needs {
 		if err := p.caller.Check(n); err != nil {
 			return n, err

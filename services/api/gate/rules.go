@@ -35,6 +35,7 @@ type rule struct {
 
 	public      bool // no credential is needed
 	everyMode   bool // enforced in the open and audit modes too
+	keyless     bool // despite everyMode, the open mode admits a caller without a credential
 	audited     bool // it changes something, and is written to the audit log
 	commits     bool // it commits and renews a session, so it is served in debt, without records
 	listsTopics bool // the handler shows only topics and groups for which the caller has one of actions
@@ -317,8 +318,13 @@ var rules = map[string]*rule{
 	api.AdminServiceUndeleteTopicProcedure:     admin, // the name may now belong to another team
 	api.AdminServicePurgeTopicProcedure:        admin,
 
-	api.AccessServiceWhoAmIProcedure:          {public: true, everyMode: true},
-	api.AccessServiceCreateTokenProcedure:     {check: checkTokenRequest, everyMode: true, audited: true},
+	api.AccessServiceWhoAmIProcedure: {public: true, everyMode: true},
+	api.AccessServiceCreateTokenProcedure: {
+		check:     checkTokenRequest,
+		everyMode: true,
+		keyless:   true,
+		audited:   true,
+	},
 	api.AccessServicePutUserProcedure:         changeAccess,
 	api.AccessServiceDeleteUserProcedure:      changeAccess,
 	api.AccessServiceSetAccessProcedure:       changeAccess,

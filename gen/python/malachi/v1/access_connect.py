@@ -45,6 +45,7 @@ class AccessService(Protocol):
     async def create_token(self, request: CreateTokenRequest, ctx: RequestContext[CreateTokenRequest, CreateTokenResponse], /) -> CreateTokenResponse:
         """
         Issues a short-lived token with some of the caller's grants. The caller must use an API key.
+        In the open mode, a caller without a credential gets a token that works only in that mode.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -262,6 +263,7 @@ class AccessServiceClient(ConnectClient):
     ) -> CreateTokenResponse:
         """
         Issues a short-lived token with some of the caller's grants. The caller must use an API key.
+        In the open mode, a caller without a credential gets a token that works only in that mode.
         """
         return await self.execute_unary(
             request=request,
@@ -461,6 +463,7 @@ class AccessServiceSync(Protocol):
     def create_token(self, request: CreateTokenRequest, ctx: RequestContext[CreateTokenRequest, CreateTokenResponse], /) -> CreateTokenResponse:
         """
         Issues a short-lived token with some of the caller's grants. The caller must use an API key.
+        In the open mode, a caller without a credential gets a token that works only in that mode.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -676,6 +679,7 @@ class AccessServiceClientSync(ConnectClientSync):
     ) -> CreateTokenResponse:
         """
         Issues a short-lived token with some of the caller's grants. The caller must use an API key.
+        In the open mode, a caller without a credential gets a token that works only in that mode.
         """
         return self.execute_unary(
             request=request,
