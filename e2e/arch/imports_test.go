@@ -43,7 +43,7 @@ var clientImports = map[string][]string{
 	},
 	"client/clienttest": {"client", "gen/go/malachi/v1/...", "internal/core/access", "services/broker"},
 	"terraform": {
-		"terraform/...", "client", "gen/go/malachi/v1/...", "services/host/transport",
+		"terraform/...", "client", "gen/go/malachi/v1/...", "services/host/keyfile",
 		"internal/pause", "internal/schema/schemaclient", "internal/settings", "internal/values", "internal/version",
 		// To validate names, grants and schemas while planning.
 		"services/controlplane/metadata", "internal/core/access", "internal/core/partition", "storage",

@@ -43,7 +43,7 @@ var layers = [][]string{
 	{"services/controlplane"},
 
 	{"services/host/transport", "services/host/clock"},
-	{"services/host/machine"},
+	{"services/host/machine", "services/host/keyfile"},
 
 	// The libraries.
 	{"tiering"},

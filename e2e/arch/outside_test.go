@@ -52,7 +52,8 @@ var allowedOutside = map[string]string{
 	"services/api/rpc/peer.go":                          "http.Transport net.Dialer tls.Dialer",
 	"services/tier/buckets/buckets.go":                  "bucketurl.Open bucketurl.OpenExisting",
 	// Such a default, and the operator's certificates and keys.
-	"services/host/transport/transport.go": "net.Dialer os.Open os.Stat",
+	"services/host/transport/transport.go": "net.Dialer os.Stat",
+	"services/host/keyfile/keyfile.go":     "os.Open",
 	// The identity provider and its keys.
 	"services/api/oidc/oidc.go": "http.Transport",
 	"services/api/oidc/keys.go": "os.Open",

@@ -20,7 +20,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/internal/values"
-	"github.com/malachilog/malachi/services/host/transport"
+	"github.com/malachilog/malachi/services/host/keyfile"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -105,7 +105,7 @@ func (c *cluster) open(m providerModel) (attribute string, err error) {
 	scheme := "http"
 	cfg := client.Config{}
 	if file != "" {
-		roots, err := transport.LoadCAs(file)
+		roots, err := keyfile.LoadCAs(file)
 		if err != nil {
 			return "tls_ca", fmt.Errorf("tls_ca: %w", err)
 		}

@@ -20,7 +20,7 @@ import (
 
 	"github.com/malachilog/malachi/internal/testutil/testhost"
 	"github.com/malachilog/malachi/internal/testutil/testport"
-	"github.com/malachilog/malachi/services/host/transport"
+	"github.com/malachilog/malachi/services/host/keyfile"
 )
 
 // prepareLocalModule returns the required arguments of the module, and the first of six free ports.
@@ -138,7 +138,7 @@ output "kafka" {
 	t.Setenv("MALACHI_TLS_CA", ca)
 	w.plan(nothing) // the topic is still there
 
-	roots, err := transport.LoadCAs(ca)
+	roots, err := keyfile.LoadCAs(ca)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -9,6 +9,8 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
+
+	"github.com/malachilog/malachi/services/host/keyfile"
 )
 
 // maxKeys bounds the keys of a file.
@@ -26,7 +28,7 @@ type KeyFile struct {
 	stamps stamps
 }
 
-// OpenKeys reads the file. Errors: *FileError.
+// OpenKeys reads the file. Errors: *keyfile.Error.
 func OpenKeys(path string, deps Deps) (*KeyFile, error) {
 	k := &KeyFile{path: path, deps: deps.withDefaults(), stamps: statFiles(path)}
 	keys, err := readKeys(path)
@@ -40,7 +42,7 @@ func OpenKeys(path string, deps Deps) (*KeyFile, error) {
 
 func readKeys(path string) ([][]byte, error) {
 	const what = "gossip keys"
-	b, err := readFile(what, path)
+	b, err := keyfile.Read(what, path)
 	if err != nil {
 		return nil, err
 	}
@@ -50,7 +52,7 @@ func readKeys(path string) ([][]byte, error) {
 			continue
 		}
 		bad := func(fault string) ([][]byte, error) {
-			return nil, &FileError{
+			return nil, &keyfile.Error{
 				What:   what,
 				Path:   path,
 				Fault:  fmt.Sprintf("line %d %s", i+1, fault),
@@ -74,7 +76,7 @@ func readKeys(path string) ([][]byte, error) {
 		keys = append(keys, key)
 	}
 	if len(keys) == 0 {
-		return nil, &FileError{
+		return nil, &keyfile.Error{
 			What: what, Path: path, Fault: "it holds no key", Advice: "make one with: openssl rand -base64 32",
 		}
 	}
@@ -116,7 +118,7 @@ func (k *KeyFile) Run(ctx context.Context, use func([][]byte) error) error {
 	return reloadLoop(ctx, func() { _, _ = k.Reload(use) }) // Reload has logged it
 }
 
-// Check validates the files as startup would, and reports each problem as a *FileError. host and
+// Check validates the files as startup would, and reports each problem as a *keyfile.Error. host and
 // names are as in Source.RequireHost and Source.RequireBrokerNames.
 func Check(files Files, host string, names []string, gossipKeys string) error {
 	var faults []error

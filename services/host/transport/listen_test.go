@@ -14,6 +14,7 @@ import (
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/services/host/keyfile"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -69,7 +70,7 @@ func TestKeyFile(t *testing.T) {
 		reload(false, fault)
 		reload(false, "")
 		_, err := OpenKeys(path, Deps{})
-		var fe *FileError
+		var fe *keyfile.Error
 		if !errors.As(err, &fe) || !errors.Is(err, storage.ErrInvalid) || !strings.Contains(err.Error(), fault) {
 			t.Errorf("want %q: %v", fault, err)
 		}

@@ -1,6 +1,10 @@
 package transport
 
-import "crypto/tls"
+import (
+	"crypto/tls"
+
+	"github.com/malachilog/malachi/services/host/keyfile"
+)
 
 // openPublic opens the public certificate as a source of its own, so that a fault in either
 // certificate cannot hold up the renewal of the other.
@@ -14,7 +18,7 @@ func (s *Source) checkSelectable(m *material) error {
 	if !s.isPublic || len(m.cert.Leaf.DNSNames) > 0 {
 		return nil
 	}
-	return &FileError{
+	return &keyfile.Error{
 		What:   "certificate",
 		Path:   s.files.Cert,
 		Fault:  "it has no DNS name, and clients select the public certificate by name",

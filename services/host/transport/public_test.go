@@ -7,6 +7,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/malachilog/malachi/services/host/keyfile"
 )
 
 const publicName = "feeds.example.com"
@@ -65,7 +67,7 @@ func TestEachCertificateIsRenewedWhileTheOtherIsInvalid(t *testing.T) {
 		t.Helper()
 		put(t, invalid, []byte("truncated"))
 		changed, err := s.Reload()
-		if fault, _ := errors.AsType[*FileError](err); !changed || fault == nil || fault.Path != invalid {
+		if fault, _ := errors.AsType[*keyfile.Error](err); !changed || fault == nil || fault.Path != invalid {
 			t.Fatalf("the reload returns %t and %v, want an error about %s", changed, err, invalid)
 		}
 	}

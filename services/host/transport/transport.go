@@ -18,7 +18,6 @@ import (
 	"encoding/pem"
 	"errors"
 	"fmt"
-	"io"
 	"log/slog"
 	"net"
 	"net/http"
@@ -29,14 +28,13 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/malachilog/malachi/services/host/keyfile"
 	"github.com/malachilog/malachi/storage"
 )
 
 const (
 	// reloadInterval is how often files are checked for changes.
 	reloadInterval = 3 * time.Second
-	// maxFileBytes bounds what is read of a file.
-	maxFileBytes = 1 << 20
 	// expiryWarning is how long before a certificate expires the daily warning starts.
 	expiryWarning = 7 * 24 * time.Hour
 	// handshakeTimeout limits outgoing handshakes.
@@ -54,33 +52,6 @@ type Files struct {
 	// PublicCert and PublicKey are optional. Clients get this certificate if they ask for one of
 	// its names. It needs no relation to the CAs, and brokers never use it with each other.
 	PublicCert, PublicKey string
-}
-
-// FileError describes an unusable file and how to fix it.
-type FileError struct {
-	// What is the kind of file: "certificate", "private key", "CA" or "gossip keys".
-	What string
-	Path string
-	// Fault is what is wrong, Advice what to do.
-	Fault, Advice string
-	Cause         error
-}
-
-// Error is one line.
-func (e *FileError) Error() string {
-	path := e.Path
-	if path == "" {
-		path = "(none)"
-	}
-	return fmt.Sprintf("%s file %s: %s: %s", e.What, path, e.Fault, e.Advice)
-}
-
-// Unwrap is storage.ErrInvalid, and the cause if there is one.
-func (e *FileError) Unwrap() []error {
-	if e.Cause == nil {
-		return []error{storage.ErrInvalid}
-	}
-	return []error{storage.ErrInvalid, e.Cause}
 }
 
 // Deps are the collaborators of a Source or KeyFile.
@@ -130,7 +101,7 @@ type Source struct {
 	lastExpiryWarning time.Time
 }
 
-// Open reads the files. Errors: *FileError.
+// Open reads the files. Errors: *keyfile.Error.
 func Open(files Files, deps Deps) (*Source, error) {
 	s := &Source{files: files, deps: deps.withDefaults()}
 	err := s.loadFirst()
@@ -156,16 +127,16 @@ func (s *Source) loadFirst() error {
 
 // load reads and checks the files against each other.
 func (s *Source) load() (*material, error) {
-	certPEM, err := readFile("certificate", s.files.Cert)
+	certPEM, err := keyfile.Read("certificate", s.files.Cert)
 	if err != nil {
 		return nil, err
 	}
-	keyPEM, err := readFile("private key", s.files.Key)
+	keyPEM, err := keyfile.Read("private key", s.files.Key)
 	if err != nil {
 		return nil, err
 	}
 	if !hasBlock(certPEM, "CERTIFICATE") {
-		return nil, &FileError{
+		return nil, &keyfile.Error{
 			What:   "certificate",
 			Path:   s.files.Cert,
 			Fault:  "it holds no PEM certificate",
@@ -174,14 +145,14 @@ func (s *Source) load() (*material, error) {
 	}
 	pair, err := tls.X509KeyPair(certPEM, keyPEM)
 	if err != nil { // the library's error contains no key material
-		return nil, &FileError{
+		return nil, &keyfile.Error{
 			What: "private key", Path: s.files.Key, Fault: "it does not match certificate " + s.files.Cert,
 			Advice: "use the certificate's key, as unencrypted PEM", Cause: err,
 		}
 	}
 	if pair.Leaf == nil {
 		if pair.Leaf, err = x509.ParseCertificate(pair.Certificate[0]); err != nil {
-			return nil, &FileError{
+			return nil, &keyfile.Error{
 				What: "certificate", Path: s.files.Cert, Fault: "it does not parse", Advice: "reissue it", Cause: err,
 			}
 		}
@@ -190,14 +161,14 @@ func (s *Source) load() (*material, error) {
 	// A missed renewal of the public certificate must not keep the cluster from starting.
 	mayBeExpired := s.isPublic && s.current.Load() == nil
 	if now := s.deps.Now(); now.After(pair.Leaf.NotAfter) && !mayBeExpired {
-		return nil, &FileError{
+		return nil, &keyfile.Error{
 			What:   "certificate",
 			Path:   s.files.Cert,
 			Fault:  "it expired on " + pair.Leaf.NotAfter.UTC().Format(time.RFC3339),
 			Advice: "renew it",
 		}
 	} else if now.Before(pair.Leaf.NotBefore) {
-		return nil, &FileError{
+		return nil, &keyfile.Error{
 			What:   "certificate",
 			Path:   s.files.Cert,
 			Fault:  "it is not valid before " + pair.Leaf.NotBefore.UTC().Format(time.RFC3339),
@@ -206,7 +177,7 @@ func (s *Source) load() (*material, error) {
 	}
 	var clientCAs []byte
 	if s.files.ClientCA != "" {
-		if m.clientRoots, clientCAs, err = loadCAs(s.files.ClientCA, "clients"); err != nil {
+		if m.clientRoots, clientCAs, err = keyfile.ReadCAs(s.files.ClientCA, "clients"); err != nil {
 			return nil, err
 		}
 	}
@@ -223,7 +194,7 @@ func (s *Source) load() (*material, error) {
 }
 
 // RequireHost requires the current and all reloaded certificates to be valid for host, a name or IP
-// address. Errors: *FileError.
+// address. Errors: *keyfile.Error.
 func (s *Source) RequireHost(host string) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -240,7 +211,7 @@ func (s *Source) checkHostname(m *material) error {
 	if err == nil {
 		return nil
 	}
-	return &FileError{
+	return &keyfile.Error{
 		What:   "certificate",
 		Path:   s.files.Cert,
 		Fault:  fmt.Sprintf("it is not valid for %s, this broker's advertised host (%v)", s.host, err),
@@ -249,33 +220,10 @@ func (s *Source) checkHostname(m *material) error {
 	}
 }
 
-// LoadCAs reads the certificates of a PEM file. Errors: *FileError.
-func LoadCAs(path string) (*x509.CertPool, error) {
-	roots, _, err := loadCAs(path, "brokers")
-	return roots, err
-}
-
-func loadCAs(path, holders string) (_ *x509.CertPool, file []byte, _ error) {
-	b, err := readFile("CA", path)
-	if err != nil {
-		return nil, nil, err
-	}
-	roots := x509.NewCertPool()
-	if !roots.AppendCertsFromPEM(b) {
-		return nil, nil, &FileError{
-			What:   "CA",
-			Path:   path,
-			Fault:  "it holds no PEM certificate",
-			Advice: "use the certificate of the CA that signs the " + holders + "' certificates",
-		}
-	}
-	return roots, b, nil
-}
-
 // loadAndVerifyCAs loads the CA file and checks that peers with the same CAs will accept this
 // certificate.
 func (s *Source) loadAndVerifyCAs(m *material) error {
-	roots, err := LoadCAs(s.files.CA)
+	roots, err := keyfile.LoadCAs(s.files.CA)
 	if err != nil {
 		return err
 	}
@@ -289,7 +237,7 @@ func (s *Source) loadAndVerifyCAs(m *material) error {
 			Roots: m.roots, Intermediates: between, CurrentTime: s.deps.Now(), KeyUsages: []x509.ExtKeyUsage{use.key},
 		})
 		if err != nil {
-			return &FileError{
+			return &keyfile.Error{
 				What: "certificate",
 				Path: s.files.Cert,
 				Fault: fmt.Sprintf("as a %s certificate it is not accepted by the CAs in %s (%v)",
@@ -405,11 +353,11 @@ func (s *Source) mutualServer(accepted func(tls.ConnectionState) error) *tls.Con
 
 // RequireBrokerNames accepts only peers whose certificate has one of these names or addresses, such
 // as *.brokers.example.net. An empty list allows any. Call it before the first connection. It
-// returns a *FileError if this broker's certificate has none.
+// returns a *keyfile.Error if this broker's certificate has none.
 func (s *Source) RequireBrokerNames(names []string) error {
 	s.names = names
 	if leaf := s.current.Load().cert.Leaf; len(names) > 0 && !hasName(leaf, names) {
-		return &FileError{
+		return &keyfile.Error{
 			What:   "certificate",
 			Path:   s.files.Cert,
 			Fault:  "it has none of the broker_names " + strings.Join(names, ", "),
@@ -530,34 +478,6 @@ func explainHandshakeError(addr string, err error) error {
 func (s *Source) Transport() *http.Transport {
 	s.mustBeMutual()
 	return &http.Transport{DialTLSContext: s.Dial, TLSClientConfig: &tls.Config{MinVersion: tls.VersionTLS12}}
-}
-
-// readFile reads a whole file, bounded.
-func readFile(what, path string) (b []byte, err error) {
-	fail := func(fault, advice string, cause error) ([]byte, error) {
-		return nil, &FileError{What: what, Path: path, Fault: fault, Advice: advice, Cause: cause}
-	}
-	if path == "" {
-		return fail("no path is set", "set one", nil)
-	}
-	f, err := os.Open(path)
-	switch {
-	case errors.Is(err, os.ErrNotExist):
-		return fail("it does not exist", "create it, or correct the path", err)
-	case errors.Is(err, os.ErrPermission):
-		return fail("permission denied", "let the broker's user read it", err)
-	case err != nil:
-		return fail("it can't be opened", "see the cause: "+err.Error(), err)
-	}
-	defer func() { err = errors.Join(err, f.Close()) }()
-	b, err = io.ReadAll(io.LimitReader(f, maxFileBytes+1))
-	if err != nil {
-		return fail("it can't be read", "see the cause: "+err.Error(), err)
-	}
-	if len(b) > maxFileBytes {
-		return fail(fmt.Sprintf("it is larger than %d bytes", maxFileBytes), "name the right file", storage.ErrTooLarge)
-	}
-	return b, nil
 }
 
 func hasBlock(b []byte, kind string) bool {

@@ -32,6 +32,7 @@ import (
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
 	"github.com/malachilog/malachi/services/api/rpc"
+	"github.com/malachilog/malachi/services/host/keyfile"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -470,7 +471,7 @@ func TestFilesThatCannotBeUsed(t *testing.T) {
 			put(t, f.Key, k)
 		},
 		"it is larger than 1048576 bytes": func(f *Files) {
-			put(t, f.CA, make([]byte, maxFileBytes+1))
+			put(t, f.CA, make([]byte, keyfile.MaxBytes+1))
 		},
 		"CA file": func(f *Files) {
 			put(t, f.CA, []byte("x"))
@@ -494,7 +495,7 @@ func TestFilesThatCannotBeUsed(t *testing.T) {
 		f := issue(t, ours, want{name: "a"})
 		spoil(&f)
 		_, err := Open(f, deps)
-		var fe *FileError
+		var fe *keyfile.Error
 		if !errors.As(err, &fe) || !errors.Is(err, storage.ErrInvalid) || !strings.Contains(err.Error(), fault) ||
 			strings.Contains(err.Error(), "\n") {
 			t.Errorf("want %q: %v", fault, err)
@@ -594,7 +595,7 @@ func TestCertificateMustBeForTheAdvertisedName(t *testing.T) {
 		t.Error(err)
 	}
 	for _, host := range []string{"broker2", "10.0.0.1"} {
-		var fault *FileError
+		var fault *keyfile.Error
 		if err := Check(files, host, nil, ""); !errors.As(err, &fault) ||
 			!strings.Contains(err.Error(), "not valid for "+host) {
 			t.Errorf("%s: got %v, want a certificate that is not valid for that host", host, err)

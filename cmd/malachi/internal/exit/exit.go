@@ -17,7 +17,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/access"
 	"github.com/malachilog/malachi/services/broker"
-	"github.com/malachilog/malachi/services/host/transport"
+	"github.com/malachilog/malachi/services/host/keyfile"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -103,7 +103,7 @@ func Code(err error) int {
 	if _, ok := errors.AsType[UsageError](err); ok {
 		return WrongUsage
 	}
-	if _, ok := errors.AsType[*transport.FileError](err); ok { // even a missing TLS file is a configuration error
+	if _, ok := errors.AsType[*keyfile.Error](err); ok { // even a missing TLS file is a configuration error
 		return WrongUsage
 	}
 	if e, ok := errors.AsType[*client.Error](err); ok {

@@ -30,7 +30,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/values"
-	"github.com/malachilog/malachi/services/host/transport"
+	"github.com/malachilog/malachi/services/host/keyfile"
 )
 
 const (
@@ -144,7 +144,7 @@ func (at target) tlsConfig() (*tls.Config, error) {
 	if at.ca == "" {
 		return nil, nil
 	}
-	roots, err := transport.LoadCAs(at.ca)
+	roots, err := keyfile.LoadCAs(at.ca)
 	if err != nil {
 		return nil, err
 	}
@@ -170,7 +170,7 @@ func (at target) configure(cmd *cobra.Command, cfg client.Config) (_ client.Conf
 	}
 	cfg.ReloadCAs = nil
 	if at.ca != "" {
-		cfg.ReloadCAs = func() (*x509.CertPool, error) { return transport.LoadCAs(at.ca) }
+		cfg.ReloadCAs = func() (*x509.CertPool, error) { return keyfile.LoadCAs(at.ca) }
 	}
 	cfg.HTTPClient = findHTTPClient(cmd)
 	cfg.Zone, _ = FlagOrEnv(cmd, "zone", "MALACHI_ZONE")
