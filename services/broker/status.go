@@ -94,7 +94,8 @@ func (b *Broker) newOpsView() *ops.Broker {
 	return &ops.Broker{
 		ID: b.self, Console: b.consoleURL(), RaftDir: b.cfg.RaftPath(),
 		ControlPlane: b.cp, Health: b.health, Presence: b.presence, Store: b.store,
-		Running: b.ready.Load, RaftFull: b.raftFull.Load, Settled: b.repair.Upkeep.Settled,
+		Running:  func() bool { return b.ready.Load() && b.tier.HasLocatedBucket() },
+		RaftFull: b.raftFull.Load, Settled: b.repair.Upkeep.Settled,
 		Slot: b.slot, Survey: b.surveyor().Cached,
 		GossipFault: b.gossipFault, DiskSpace: b.readDiskSpace,
 		UnderReplicated: func() int {

@@ -45,6 +45,8 @@ func (b *Broker) newTier(keeper *salvage.Keeper, pacer *pacing.Pacer) *tier.Serv
 		Compact:          compactor.Config{MaxKeys: uint64(b.memory.CompactionKeys)},
 		Reads:            coldread.Config{CacheBytes: b.memory.BucketCache, InFlightBytes: b.memory.BucketReads},
 		MaxVerifying:     b.memory.VerifiedUploads,
+
+		BucketMovesWithData: b.cfg.BucketMovesWithData,
 	}, tier.Deps{
 		ControlPlane: b.cp, Disk: disk, Policy: b.tierPolicy, Clock: b.clock.Fault, Logger: b.log,
 		Open: b.openBucket, Examine: examineBucket, Observe: b.telemetry.Requested,

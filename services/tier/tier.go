@@ -30,6 +30,7 @@ import (
 	"context"
 	"log/slog"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/malachilog/malachi/internal/backedge"
@@ -65,6 +66,8 @@ type Config struct {
 	// Bucket is the URL of the default bucket. If empty, only topics whose policy names a bucket
 	// are tiered.
 	Bucket string
+	// BucketMovesWithData makes Run record a move if the default bucket had another URL before.
+	BucketMovesWithData bool
 	// EphemeralAddress is set if the broker's RPC address changes on restart and must not be
 	// published.
 	EphemeralAddress bool
@@ -115,6 +118,8 @@ type ControlPlane interface {
 	CheckContact(topic string) error
 	// MoveBucket records a bucket's new location.
 	MoveBucket(context.Context, root.MoveBucket) error
+	// PauseTiering pauses or resumes tiering.
+	PauseTiering(ctx context.Context, paused bool) error
 }
 
 // Disk gives access to this broker's segment replicas.
@@ -170,6 +175,8 @@ type Service struct {
 	cfg  Config
 	deps Deps
 	log  *slog.Logger
+
+	located atomic.Bool // followBucket has returned
 
 	recordedTrims sync.Map // by topic UID, the last version that recordTrim has written
 	failedRecords sync.Map // by bucket URL, when tryRecordTrim has last timed out
@@ -298,6 +305,9 @@ const shutdownTimeout = 5 * time.Second
 // Run runs the jobs until ctx is done, then closes the buckets. It abandons hung calls after
 // shutdownTimeout.
 func (s *Service) Run(ctx context.Context) {
+	if s.cfg.BucketMovesWithData {
+		s.followBucket(ctx)
+	}
 	var running jobs.Group
 	running.Start(ctx, "manifest-sync", s.Manifests.Run)
 	running.Start(ctx, "watermark", s.Backup.Run)

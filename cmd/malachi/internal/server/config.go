@@ -22,7 +22,7 @@ import (
 	"github.com/malachilog/malachi/internal/core/access"
 	"github.com/malachilog/malachi/internal/values"
 	"github.com/malachilog/malachi/services/broker"
-	"github.com/malachilog/malachi/services/host/transport"
+	"github.com/malachilog/malachi/services/host/keyfile"
 	"github.com/malachilog/malachi/services/telemetry"
 	"github.com/malachilog/malachi/storage"
 )
@@ -41,6 +41,19 @@ type serverConfig struct {
 	// the file.
 	environ map[string]string
 	given   []Setting
+	values  map[string]string // the text of each given key, including secrets
+}
+
+// exportOTelDefaults sets the OTEL_ variables that the configuration implies, unless they are set.
+func (c serverConfig) exportOTelDefaults() error {
+	for name, value := range c.otel {
+		if os.Getenv(name) == "" {
+			if err := os.Setenv(name, value); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
 }
 
 // Setting is one key that a configuration sets.
@@ -70,7 +83,7 @@ func (c serverConfig) environmentHint(fault string) string {
 
 // annotateStartError adds environmentHint to TLS file and port errors.
 func (c serverConfig) annotateStartError(err error) error {
-	if _, file := errors.AsType[*transport.FileError](err); file || errors.Is(err, broker.ErrPortInUse) {
+	if _, file := errors.AsType[*keyfile.Error](err); file || errors.Is(err, broker.ErrPortInUse) {
 		if by := c.environmentHint(err.Error()); by != "" {
 			return fmt.Errorf("%w%s", err, by)
 		}
@@ -348,19 +361,37 @@ func sizeSetter(set func(*serverConfig, uint64)) func(*serverConfig, string) err
 // loadConfig reads an optional YAML file and applies MALACHI_<KEY> overrides. It reports all
 // unknown keys and invalid values together, as exit.Faults in an exit.UsageError.
 func loadConfig(path string, environ []string) (serverConfig, error) {
-	cfg := serverConfig{
-		Config: broker.Config{EagerHeads: true}, environ: map[string]string{}, otel: map[string]string{},
+	cfg, bad, err := parseConfig(path, environ)
+	if err != nil {
+		return cfg, err
+	}
+	if err := cfg.Validate(); err != nil {
+		for _, line := range strings.Split(err.Error(), "\n") {
+			bad.Add("%s%s", strings.TrimSuffix(line, ": "+storage.ErrInvalid.Error()), cfg.environmentHint(line))
+		}
+	}
+	if len(bad.List) > 0 {
+		return cfg, exit.AsUsage(bad)
+	}
+	return cfg, nil
+}
+
+// parseConfig checks each setting on its own, so the configuration may be incomplete. err means that
+// the file or the environment is unreadable.
+func parseConfig(path string, environ []string) (cfg serverConfig, bad exit.Faults, err error) {
+	cfg = serverConfig{
+		Config:  broker.Config{EagerHeads: true},
+		environ: map[string]string{}, otel: map[string]string{}, values: map[string]string{},
 	}
 	k := koanf.New("\x00") // keys are flat, so use a delimiter that none contains
 	if path != "" {
 		if err := checkFile(path); err != nil {
-			return cfg, err
+			return cfg, bad, err
 		}
 		if err := k.Load(file.Provider(path), yamlText{}); err != nil {
-			return cfg, exit.Usage("configuration %s: %s", path, strings.Join(strings.Fields(err.Error()), " "))
+			return cfg, bad, exit.Usage("configuration %s: %s", path, strings.Join(strings.Fields(err.Error()), " "))
 		}
 	}
-	var bad exit.Faults
 	names := keyNames()
 	for _, key := range k.Keys() {
 		if !slices.Contains(names, key) {
@@ -370,7 +401,7 @@ func loadConfig(path string, environ []string) (serverConfig, error) {
 	}
 	fromEnv, err := readEnv(environ, names, &bad)
 	if err != nil {
-		return cfg, err
+		return cfg, bad, err
 	}
 	for _, s := range settings {
 		value, source := k.Get(s.key), s.key
@@ -401,19 +432,12 @@ func loadConfig(path string, environ []string) (serverConfig, error) {
 		}
 		shown := access.Redact(word)
 		cfg.given = append(cfg.given, Setting{s.key, shown, origin})
+		cfg.values[s.key] = word
 		if err := s.set(&cfg, word); err != nil {
 			bad.Add("%s %q: %v", source, shown, err)
 		}
 	}
-	if err := cfg.Validate(); err != nil {
-		for _, line := range strings.Split(err.Error(), "\n") {
-			bad.Add("%s%s", strings.TrimSuffix(line, ": "+storage.ErrInvalid.Error()), cfg.environmentHint(line))
-		}
-	}
-	if len(bad.List) > 0 {
-		return cfg, exit.AsUsage(bad)
-	}
-	return cfg, nil
+	return cfg, bad, nil
 }
 
 // ReadConfig returns the broker configuration from a file and the environment.
@@ -448,12 +472,18 @@ func checkFile(path string) error {
 	return nil
 }
 
-// foreignEnv matches MALACHI_ variables that are not broker settings: those of the CLI and tests,
-// and those that Kubernetes and Docker set for a service named malachi.
-var foreignEnv = regexp.MustCompile(
-	`^(SERVER|PROFILE|ZONE|CLUSTER_ID|KEY|KEY_FILE|ALLOW_PLAINTEXT|MUTATE|` +
-		`(.*_)?(SERVICE_HOST|SERVICE_PORT(_.*)?|PORT(_[0-9]+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)?))$`,
-)
+// foreignEnv matches the MALACHI_ variables that are not broker settings. It must not match a name
+// that someone could set to protect a broker or its data, such as ADMIN_KEY, PASSWORD or BUCKET_URL.
+var foreignEnv = regexp.MustCompile(`^(` + strings.Join([]string{
+	// The CLI and tests.
+	`SERVER|PROFILE|ZONE|CLUSTER_ID|KEY|KEY_FILE|ALLOW_PLAINTEXT|MUTATE`,
+	// Kubernetes and Docker, for a service named malachi.
+	`(.*_)?(SERVICE_HOST|SERVICE_PORT(_.*)?|PORT(_[0-9]+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)?)`,
+	// Dockerfiles and scripts that install Malachi.
+	`((CLI|SDK|CHART|PROVIDER)_)?VERSION|RELEASE|COMMIT|TAG|IMAGE(_.*)?|CONTAINER|SHA256|CHECKSUM|HOME|BIN`,
+	// Applications that share a .env file with their broker.
+	`((API|BASE|SERVER|CONSOLE|DOWNLOAD)_)?UR[LI]|HOST|ADDR|ADDRESS|ENDPOINT|SERVERS|BROKERS|TOPIC|GROUP`,
+}, "|") + `)$`)
 
 // readEnv returns the settings in the environment. Unknown MALACHI_ variables are errors, so that a
 // typo does not silently select the default.

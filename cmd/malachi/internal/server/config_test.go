@@ -41,6 +41,7 @@ func TestEveryFieldHasAKey(t *testing.T) {
 		switch f.Name {
 		case "Version": // of the build
 		case "ResponseBytes": // for tests
+		case "BucketMovesWithData": // for malachi dev
 		case "StatefulSet": // as kubectl spells it
 			want["statefulset"] = true
 		case "TLS", "OIDC", "SchemaRegistry":
@@ -117,6 +118,25 @@ func TestExampleMarksTheSharedSettings(t *testing.T) {
 	slices.Sort(marked)
 	if want := slices.Sorted(maps.Keys(defaults)); !slices.Equal(marked, want) {
 		t.Errorf("the example marks %v, want %v", marked, want)
+	}
+}
+
+func TestOnlyHarmlessForeignVariablesAreIgnored(t *testing.T) {
+	for names, isIgnored := range map[string]bool{
+		"VERSION IMAGE IMAGE_TAG TAG CHART_VERSION SHA256 HOME BIN URL API_URL HOST ENDPOINT TOPIC":        true,
+		"ADMIN_KEY API_KEY PASSWORD TOKEN BUCKET_URL DATA_DIR S3_ENDPOINT OTLP_URL TLS_VERSION VERSIONS X": false,
+	} {
+		for name := range strings.FieldsSeq(names) {
+			_, err := loadConfig("", []string{"MALACHI_DATA=/a", "MALACHI_" + name + "=x"})
+			if (err == nil) != isIgnored {
+				t.Errorf("MALACHI_%s: got the error %v, want it ignored: %t", name, err, isIgnored)
+			}
+		}
+	}
+	for _, key := range keyNames() {
+		if foreignEnv.MatchString(strings.ToUpper(key)) {
+			t.Errorf("the restart command would omit the setting %s", key)
+		}
 	}
 }
 

@@ -24,17 +24,17 @@ import (
 	"github.com/malachilog/malachi/internal/values"
 	"github.com/malachilog/malachi/services/broker"
 	"github.com/malachilog/malachi/services/broker/memory"
-	"github.com/malachilog/malachi/services/host/transport"
 )
 
 type devFlags struct {
 	version                                     string // of this build
 	data, api, ops, readyFile, logLevel, bucket string
-	kafka                                       string
+	kafka, config                               string
 	nodes, zones                                int
 	memory                                      int // bytes for each broker; 0 means the default
 	kafkaAutoCreate                             bool
 	hosts, adminKeys                            []string
+	settings                                    map[string]string // those of --config that have no flag
 }
 
 // devNodesDir is the default directory with --nodes, separate from that of a single broker.
@@ -55,14 +55,21 @@ command printed at startup.
 --zones 3 assigns the nodes to the zones a, b and c in turn. To rehearse a zone
 failure, run stop-zone and start-zone in another terminal.
 
+--config names a file with any settings of malachi server, such as
+allowed_origins. Flags override the file. MALACHI_ variables are ignored.
+
 Other ports follow the API port: with --api :5000, the operations port is 5001,
 and a cluster also uses 5002 to 5004.`,
 		Example: `  malachi dev
+  malachi dev --config dev.yaml
   malachi dev --nodes 3
   malachi dev --nodes 6 --zones 3
   malachi dev --data /tmp/malachi --api :0 --ready-file /tmp/malachi.json`,
 		Args: flags.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
+			if err := f.readConfig(cmd.Flags()); err != nil {
+				return err
+			}
 			if f.nodes != 1 && !cmd.Flags().Changed("data") {
 				f.data = devNodesDir
 			}
@@ -83,6 +90,7 @@ and a cluster also uses 5002 to 5004.`,
 		},
 	}
 	fl := cmd.Flags()
+	fl.VarP(flags.Path(&f.config, ""), "config", "c", "`FILE` with settings of malachi server")
 	fl.Var(flags.Path(&f.data, "malachi-data"),
 		"data", "data directory, created if missing; --nodes changes the default to "+devNodesDir)
 	fl.StringVar(&f.api, "api", "127.0.0.1:4040", "API address; port 0 picks a free port")
@@ -151,22 +159,17 @@ func runDev(ctx context.Context, f devFlags, std terminal.Streams) error {
 	if f.data == "" {
 		return exit.Usage("--data is empty: name a directory")
 	}
-	if name := envPrefix + "SCHEMA_REGISTRY_URL"; os.Getenv(name) != "" { // only flags configure dev
-		terminal.Say(
-			std.Err,
-			"%s is ignored, because dev uses the built-in registry. Use malachi server for that.",
-			name,
-		)
+	if name := envPrefix + "SCHEMA_REGISTRY_URL"; os.Getenv(name) != "" && f.settings["schema_registry_url"] == "" {
+		terminal.Say(std.Err, "%s is ignored, so dev uses the built-in registry. "+
+			"Set schema_registry_url in a file, and pass that with --config.", name)
 	}
 	if f.ops == "" {
 		if f.ops, err = offsetPort(f.api, 1); err != nil {
 			return err
 		}
 	}
-	for _, addr := range []string{defaultToLoopback(f.api), defaultToLoopback(f.ops), f.kafka} {
-		if host, _, err := net.SplitHostPort(addr); err == nil && !transport.IsLoopback(host) {
-			return exit.Usage("%s: dev serves only loopback; for others use malachi server", addr)
-		}
+	if err := requireLoopback(defaultToLoopback(f.api), defaultToLoopback(f.ops), f.kafka); err != nil {
+		return err
 	}
 	adminKeys, err := parseAdminKeys(f.adminKeys)
 	if err != nil {
@@ -181,8 +184,9 @@ func runDev(ctx context.Context, f devFlags, std terminal.Streams) error {
 		}
 		return runDevCluster(ctx, f, std)
 	}
-	return launch{
-		cfg: broker.Config{
+	cfg := serverConfig{
+		otel: map[string]string{},
+		Config: broker.Config{
 			Data:            f.data,
 			API:             defaultToLoopback(f.api),
 			Ops:             defaultToLoopback(f.ops),
@@ -200,10 +204,19 @@ func runDev(ctx context.Context, f devFlags, std terminal.Streams) error {
 			AllowedHosts:    f.hosts,
 			AdminKeys:       adminKeys,
 
+			BucketMovesWithData:   f.hasOwnBucket(),
 			KafkaAutoCreate:       f.kafkaAutoCreate,
 			KafkaIgnoreGuarantees: true, // so that the declarations of a production cluster apply
 		},
-		level: level, readyFile: f.readyFile,
+	}
+	if err := f.applySettings(&cfg); err != nil {
+		return err
+	}
+	if err := cfg.exportOTelDefaults(); err != nil {
+		return err
+	}
+	return launch{
+		cfg: cfg.Config, level: level, readyFile: f.readyFile,
 		restart: func(b *broker.Broker) string { return f.restartCommand(b) },
 		greet:   func(b *broker.Broker) { f.printGreeting(b, std) },
 	}.run(ctx, std)
@@ -216,6 +229,9 @@ func (f devFlags) chooseMemory() uint64 {
 
 // noBucket is the value of --bucket that disables tiered storage.
 const noBucket = "none"
+
+// hasOwnBucket reports whether the bucket is the one in the data directory.
+func (f devFlags) hasOwnBucket() bool { return f.bucket == "" }
 
 // bucketURL returns the URL from --bucket, by default a subdirectory of the data directory.
 func (f devFlags) bucketURL() string {
@@ -233,8 +249,13 @@ func (f devFlags) restartCommand(b *broker.Broker) string {
 	words := []string{
 		files.Program(), "dev", "--data", files.Absolute(f.data), "--api", b.APIAddr(), "--ops", b.OpsAddr(),
 	}
+	if f.config != "" {
+		words = append(words, "--config", files.Absolute(f.config))
+	}
 	if f.kafka != "" {
 		words = append(words, "--kafka", b.KafkaAddr())
+	} else if f.config != "" { // the file may have an address that a flag overrode
+		words = append(words, "--kafka", "none")
 	}
 	if f.kafkaAutoCreate {
 		words = append(words, "--kafka-auto-create")
@@ -291,7 +312,7 @@ func (f devFlags) printKeyHint(std terminal.Streams) {
 
 // printGreeting prints example commands that can be pasted into a shell.
 func (f devFlags) printGreeting(b *broker.Broker, std terminal.Streams) {
-	api := "http://" + b.APIAddr()
+	api, _ := b.URLs()
 	m := shellCommandName()
 	if api != session.DefaultServer || os.Getenv("MALACHI_SERVER") != "" {
 		m += " --server " + api

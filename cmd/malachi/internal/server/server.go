@@ -27,7 +27,7 @@ func newServer(std terminal.Streams, version string) *cobra.Command {
 	var (
 		config, readyFile string
 		end               string
-		check             bool
+		check, devBucket  bool
 	)
 	cmd := &cobra.Command{
 		Use:   "server",
@@ -44,6 +44,8 @@ are errors.`,
 		"ready-file", "write the broker's addresses to this `FILE` when it is ready")
 	cmd.Flags().StringVar(&end,
 		"end-with", "", "shut down when the lock on this `FILE` is released; used by malachi dev --nodes")
+	cmd.Flags().BoolVar(&devBucket,
+		"dev-bucket", false, "the bucket moves with the data directory; used by malachi dev --nodes")
 	cmd.Flags().BoolVar(&check, "check", false, "check the configuration and exit")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		if cmd.Flags().Changed("config") && config == "" {
@@ -56,7 +58,7 @@ are errors.`,
 		if err != nil {
 			return err
 		}
-		cfg.Version = version
+		cfg.Version, cfg.BucketMovesWithData = version, devBucket
 		cfg.Memory = cmp.Or(cfg.Memory, DefaultMemory(1))
 		if check {
 			if err := cfg.Check(cmd.Context()); err != nil {
@@ -65,12 +67,8 @@ are errors.`,
 			terminal.Say(std.Err, "configuration is valid")
 			return nil
 		}
-		for name, value := range cfg.otel {
-			if os.Getenv(name) == "" {
-				if err := os.Setenv(name, value); err != nil {
-					return err
-				}
-			}
+		if err := cfg.exportOTelDefaults(); err != nil {
+			return err
 		}
 		ctx := cmd.Context()
 		if end != "" {

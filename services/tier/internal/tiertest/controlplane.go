@@ -203,6 +203,11 @@ func (w *World) SameBucket(_ context.Context, url, as string) error {
 // MoveBucket implements tier.ControlPlane.
 func (w *World) MoveBucket(_ context.Context, c root.MoveBucket) error { return w.try(&c) }
 
+// PauseTiering implements tier.ControlPlane.
+func (w *World) PauseTiering(_ context.Context, paused bool) error {
+	return w.try(&root.PauseTiering{ExpectVersion: w.CachedState().TieringVersion, Paused: paused})
+}
+
 func (w *World) try(cmd root.Command) error {
 	w.mu.Lock()
 	defer w.mu.Unlock()

@@ -53,6 +53,9 @@ type World struct {
 	Mounted atomic.Pointer[memstore.Store] // over what was there
 	Policy  tiering.Policy
 	Buckets map[string]string // by topic, in place of the policy's
+	// DefaultBucket is Config.Bucket, by default mem:/, and FollowsBucket is Config.BucketMovesWithData.
+	DefaultBucket string
+	FollowsBucket bool
 	// RecordKey, if not nil, returns the key of the record at an offset.
 	RecordKey func(storage.Offset) []byte
 
@@ -153,12 +156,14 @@ func (b *Broker) Start() {
 	service := tier.New(tier.Config{
 		Self:          b.ID,
 		Cluster:       b.Cluster,
-		Bucket:        "mem:/",
+		Bucket:        cmp.Or(b.DefaultBucket, "mem:/"),
 		Grace:         b.Grace,
 		SweepInterval: cmp.Or(b.SweepInterval, 10*time.Minute),
 		ScrubInterval: b.ScrubInterval,
 		Fold:          b.Fold,
 		Compact:       b.Compact,
+
+		BucketMovesWithData: b.FollowsBucket,
 	}, tier.Deps{
 		ControlPlane: b, Disk: b, Policy: b.policyOf, Clock: b.clockProblem,
 		SeeObject: b.ask, Gone: b.gone,
