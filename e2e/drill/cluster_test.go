@@ -1,3 +1,5 @@
+//go:build linux
+
 // Package drill runs brokers as separate processes, injects faults, and compares what consumers
 // read with a ledger of acknowledged records. A drill fails if its fault did not take effect. Tests
 // that need no real process, signal, network or disk belong in e2e/sim.

@@ -2,6 +2,7 @@ package broker_test
 
 import (
 	"compress/gzip"
+	"errors"
 	"io"
 	"net/http"
 	"regexp"
@@ -90,4 +91,17 @@ func TestConsoleCanBeDisabled(t *testing.T) {
 		strings.Contains(health, api) {
 		t.Errorf("status %d\n%s\n%s", status, root, health)
 	}
+}
+
+func answerOf(t *testing.T, url string) (int, string) {
+	t.Helper()
+	res, err := http.Get(url)
+	if err != nil {
+		t.Fatal(err)
+	}
+	b, err := io.ReadAll(res.Body)
+	if err := errors.Join(err, res.Body.Close()); err != nil {
+		t.Fatal(err)
+	}
+	return res.StatusCode, string(b)
 }

@@ -3,8 +3,6 @@ package broker_test
 import (
 	"crypto/rand"
 	"encoding/binary"
-	"errors"
-	"io"
 	"net/http"
 	"os"
 	"strings"
@@ -38,19 +36,6 @@ func smallDisk(t *testing.T, size string) string {
 		}
 	})
 	return dir
-}
-
-func answerOf(t *testing.T, url string) (int, string) {
-	t.Helper()
-	res, err := http.Get(url)
-	if err != nil {
-		t.Fatal(err)
-	}
-	b, err := io.ReadAll(res.Body)
-	if err := errors.Join(err, res.Body.Close()); err != nil {
-		t.Fatal(err)
-	}
-	return res.StatusCode, string(b)
 }
 
 // Fills a real file system. Writes fail with a retryable error until a topic is deleted.
