@@ -1,11 +1,8 @@
 package terminal
 
 import (
-	"errors"
 	"io"
 	"os"
-
-	"golang.org/x/sys/unix"
 )
 
 // OnUnread calls f when the read end of the pipe w is closed, which an idle writer would not
@@ -19,17 +16,8 @@ func OnUnread(w io.Writer, f func()) {
 		return
 	}
 	go func() {
-		ask := []unix.PollFd{{Fd: int32(file.Fd())}} // with no events, only errors wake the poll
-		for {
-			_, err := unix.Poll(ask, -1)
-			switch {
-			case errors.Is(err, unix.EINTR):
-			case err != nil:
-				return
-			case ask[0].Revents&(unix.POLLERR|unix.POLLHUP) != 0:
-				f()
-				return
-			}
+		if awaitUnread(file.Fd()) == nil {
+			f()
 		}
 	}()
 }
