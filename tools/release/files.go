@@ -2,6 +2,8 @@ package main
 
 import (
 	"archive/tar"
+	"archive/zip"
+	"bytes"
 	"cmp"
 	"compress/gzip"
 	"context"
@@ -70,9 +72,39 @@ func writeTarball(path, dir string, items []item, at time.Time) error {
 	return errors.Join(writeTar(z, items, at), z.Close(), f.Close())
 }
 
-// archives builds the tarballs with the binaries and their supporting files.
+// writeProviderZip writes the archive of a target that has only the provider.
+func (r *release) writeProviderZip(t target) error {
+	var archive bytes.Buffer
+	z := zip.NewWriter(&archive)
+	for _, source := range []string{r.provider(t), filepath.Join(r.root, "LICENSE"), r.licencesPath()} {
+		content, err := os.ReadFile(source)
+		if err != nil {
+			return err
+		}
+		entry, err := z.CreateHeader(&zip.FileHeader{Name: filepath.Base(source), Method: zip.Deflate, Modified: r.made})
+		if err != nil {
+			return err
+		}
+		if _, err := entry.Write(content); err != nil {
+			return err
+		}
+	}
+	if err := z.Close(); err != nil {
+		return err
+	}
+	name := fmt.Sprintf("%s_%s_%s_%s.zip", providerName, r.version, t.os, t.arch)
+	return os.WriteFile(filepath.Join(r.out, name), archive.Bytes(), 0o644)
+}
+
+// archives builds the archives with the binaries and their supporting files.
 func (r *release) archives(context.Context) error {
 	for _, t := range r.targets {
+		if !t.hasBroker() {
+			if err := r.writeProviderZip(t); err != nil {
+				return err
+			}
+			continue
+		}
 		items := []item{
 			{name: "malachi", source: r.binary(t), mode: 0o755},
 			{name: providerName, source: r.provider(t), mode: 0o755},

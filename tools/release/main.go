@@ -46,6 +46,11 @@ type target struct{ os, arch string }
 // host is this machine.
 var host = target{runtime.GOOS, runtime.GOARCH}
 
+// hasBroker reports whether the broker and the CLI run on a target. The provider runs on all.
+func (t target) hasBroker() bool { return t.os != "windows" }
+
+const defaultTargets = "linux/amd64,linux/arm64,darwin/amd64,darwin/arm64,windows/amd64"
+
 func (t target) String() string { return t.os + "/" + t.arch }
 
 func main() {
@@ -53,7 +58,7 @@ func main() {
 	var targets string
 	flag.StringVar(&r.root, "root", "..", "root `DIR` of the repository")
 	flag.StringVar(&r.out, "out", "../dist", "output `DIR`; its contents are deleted first")
-	flag.StringVar(&targets, "targets", "linux/amd64,linux/arm64,darwin/amd64,darwin/arm64", "what to build for")
+	flag.StringVar(&targets, "targets", defaultTargets, "what to build for")
 	flag.StringVar(&r.vulndb, "vulndb", "latest", "`VERSION` of the vulnerability database")
 	flag.StringVar(&r.maintainer, "maintainer", os.Getenv("MAINTAINER"),
 		"the packages' maintainer, as `'NAME <EMAIL>'` (default: $MAINTAINER, or "+defaultMaintainer+")")
@@ -74,9 +79,9 @@ func main() {
 func (r *release) run(ctx context.Context, targets string) (err error) {
 	for word := range strings.SplitSeq(targets, ",") {
 		system, arch, ok := strings.Cut(word, "/")
-		if !ok || !slices.Contains([]string{"linux", "darwin"}, system) ||
+		if !ok || !slices.Contains([]string{"linux", "darwin", "windows"}, system) ||
 			!slices.Contains([]string{"amd64", "arm64"}, arch) {
-			return fmt.Errorf("target %q: want linux or darwin, a slash, and amd64 or arm64", word)
+			return fmt.Errorf("target %q: want linux, darwin or windows, a slash, and amd64 or arm64", word)
 		}
 		r.targets = append(r.targets, target{system, arch})
 	}
@@ -179,15 +184,22 @@ const providerName = "terraform-provider-malachi"
 
 // provider returns the path of a target's Terraform provider.
 func (r *release) provider(t target) string {
-	return filepath.Join(filepath.Dir(r.binary(t)), providerName)
+	path := filepath.Join(filepath.Dir(r.binary(t)), providerName)
+	if t.os == "windows" {
+		return path + ".exe"
+	}
+	return path
 }
 
-// programs returns the main packages to build.
-func (r *release) programs() []string {
-	if r.imageAndChart {
-		return []string{"./cmd/malachi"}
+// programs returns the main packages to build for a target.
+func (r *release) programs(t target) (packages []string) {
+	if t.hasBroker() {
+		packages = append(packages, "./cmd/malachi")
 	}
-	return []string{"./cmd/malachi", "./terraform/provider/cmd/" + providerName}
+	if !r.imageAndChart {
+		packages = append(packages, "./terraform/provider/cmd/"+providerName)
+	}
+	return packages
 }
 
 // file is the path of a file of the release.
@@ -205,7 +217,7 @@ func (r *release) binaries(ctx context.Context) error {
 		cmd := r.command(ctx, "go", "build", "-buildvcs=false", "-trimpath", "-ldflags",
 			"-w -X github.com/malachilog/malachi/internal/version.commit="+r.commit,
 			"-o", filepath.Dir(r.binary(t))+"/")
-		cmd.Args = append(cmd.Args, r.programs()...)
+		cmd.Args = append(cmd.Args, r.programs(t)...)
 		cmd.Env = append(os.Environ(), "CGO_ENABLED=0", "GOOS="+t.os, "GOARCH="+t.arch, "GOWORK=off")
 		if out, err := cmd.CombinedOutput(); err != nil {
 			return fmt.Errorf("%s: %w: %s", t, err, out)

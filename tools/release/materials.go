@@ -77,7 +77,7 @@ func (r *release) modules(ctx context.Context) ([]*module, error) {
 	for _, t := range r.targets {
 		cmd := r.command(ctx, "go", "list", "-deps", "-f",
 			"{{with .Module}}{{if not .Main}}{{.Path}}\t{{.Version}}\t{{.Dir}}\t{{$.Dir}}{{end}}{{end}}")
-		cmd.Args = append(cmd.Args, r.programs()...)
+		cmd.Args = append(cmd.Args, r.programs(t)...)
 		cmd.Env = append(os.Environ(), "CGO_ENABLED=0", "GOOS="+t.os, "GOARCH="+t.arch, "GOWORK=off")
 		out, err := cmd.Output()
 		if err != nil {
@@ -236,7 +236,11 @@ func (r *release) vulnerabilities(ctx context.Context) error {
 		return err
 	}
 	for _, t := range r.targets {
-		for _, program := range []string{r.binary(t), r.provider(t)} {
+		programs := []string{r.provider(t)}
+		if t.hasBroker() {
+			programs = append(programs, r.binary(t))
+		}
+		for _, program := range programs {
 			if err := scanBinary(ctx, db, program); err != nil {
 				return fmt.Errorf("%s for %s: %w", filepath.Base(program), t, err)
 			}

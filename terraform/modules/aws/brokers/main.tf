@@ -49,7 +49,7 @@ variable "per_zone" {
 
 variable "image" {
   type        = string
-  description = "ID of a Debian or Ubuntu AMI."
+  description = "ID of a Debian AMI."
 }
 
 variable "instance_type" {

@@ -30,17 +30,14 @@ func run(args []string) error {
 	if err != nil {
 		return err
 	}
-	home, err := os.UserHomeDir()
+	pluginDir, err := provider.PluginDir()
 	if err != nil {
 		return err
 	}
-	installed, err := provider.Install(binary, home, version.Number())
+	installed, err := provider.Install(binary, pluginDir, version.Number())
 	if err != nil {
 		return err
 	}
-	fmt.Printf(
-		"Installed %s\nRun `terraform init`, with -upgrade if the configuration has used another build.\n",
-		installed,
-	)
+	fmt.Printf("Installed %s\n%s", installed, provider.InstallAdvice(pluginDir))
 	return nil
 }
