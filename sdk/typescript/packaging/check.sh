@@ -3,7 +3,7 @@
 # Checks that the packed package loads and type-checks in CommonJS projects. Run it through
 # `make sdk-package-check`.
 set -euo pipefail
-package=$(realpath "$1")
+package=$(cd "$(dirname "$1")" && pwd)/$(basename "$1")
 project=$(mktemp -d)
 trap 'rm -rf "$project"' EXIT
 cp "$(dirname "$0")"/{package.json,package-lock.json,*.cjs,*.ts} "$project"
