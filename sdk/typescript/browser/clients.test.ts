@@ -1,17 +1,15 @@
 import assert from "node:assert/strict";
-import { test } from "node:test";
+import { test, type TestContext } from "node:test";
 import { AccessService, Client, Code, Reason, text } from "../src/index.js";
-import { skip, startNginx, until } from "./programs.js";
-import { type ClientName, expectValues, numbered, startSite, topic } from "./site.js";
+import { skip, startDevServer, startFirefox, startNginx, until } from "./programs.js";
+import { type ClientName, expectValues, numbered, type Site, startSite, topic } from "./site.js";
 
 const stock: ClientName[] = ["grpc-web", "Connect-ES", "Connect-ES over gRPC-Web", "EventSource"];
 const resuming: ClientName[] = ["client.feed", "client.feed over gRPC-Web", "the guide's EventSource wrapper"];
 
-test("pages of another origin", { skip }, async (t) => {
-  const site = await startSite(t);
-  const proxy = await startNginx(t, site.broker.url);
-
-  for (const [route, server] of Object.entries({ directly: site.broker.url, "behind nginx": proxy })) {
+/** Checks each stock client with each server, which `routes` lists by its description. */
+async function checkStockClients(t: TestContext, site: Site, routes: Record<string, string>): Promise<void> {
+  for (const [route, server] of Object.entries(routes)) {
     for (const name of stock) {
       await t.test(`${name} reads and follows its key ${route}`, async () => {
         const key = crypto.randomUUID();
@@ -33,6 +31,18 @@ test("pages of another origin", { skip }, async (t) => {
       });
     }
   }
+}
+
+test("pages of another origin", { skip }, async (t) => {
+  const site = await startSite(t);
+  const proxy = await startNginx(t, site.broker.url);
+
+  await checkStockClients(t, site, {
+    directly: site.broker.url,
+    "behind nginx": proxy,
+    "behind Vite": await startDevServer(t, "vite", site.broker.url),
+    "behind webpack": await startDevServer(t, "webpack", site.broker.url),
+  });
 
   await t.test("feeds behind nginx outlast their tokens and a killed broker", async () => {
     await site.write("ann", numbered(0, 60));
@@ -88,5 +98,27 @@ test("pages of another origin", { skip }, async (t) => {
     await expectValues(page, ["fetched", "streamed"]);
     await site.client.service(AccessService).setAccess({ revokeTokens: true });
     await expectValues(page, ["fetched", "streamed", `error ${Code.Unauthenticated}`]);
+  });
+});
+
+test("pages in Firefox", { skip }, async (t) => {
+  const site = await startSite(t, startFirefox);
+  await checkStockClients(t, site, {
+    directly: site.broker.url,
+    "behind webpack": await startDevServer(t, "webpack", site.broker.url),
+  });
+
+  // A bare EventSource is left out: Firefox closes it if a reconnection finds the broker down.
+  await t.test("feeds outlast a killed broker", async () => {
+    await site.write("ann", numbered(0, 10));
+    const token = await site.issueToken("ann");
+    const pages = await Promise.all(
+      resuming.map((name) => site.open(name, site.broker.url, "ann", () => Promise.resolve(token))),
+    );
+    for (const page of pages) await expectValues(page, numbered(0, 10));
+    await site.broker.stop("SIGKILL");
+    await site.broker.start();
+    await site.write("ann", numbered(10, 20));
+    for (const page of pages) await expectValues(page, numbered(0, 20));
   });
 });

@@ -1,4 +1,4 @@
-// Runs in Chromium. Each client uses its default settings, and lists the values that it receives.
+// Runs in the browser. Each client uses its default settings, and lists the values that it receives.
 import { create, type DescMessage, type DescMethod, fromBinary, type MessageShape, toBinary } from "@bufbuild/protobuf";
 import { ConnectError, createClient, type Transport } from "@connectrpc/connect";
 import { createConnectTransport, createGrpcWebTransport } from "@connectrpc/connect-web";

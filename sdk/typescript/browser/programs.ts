@@ -7,7 +7,7 @@ import { tmpdir } from "node:os";
 import { delimiter, join } from "node:path";
 import type { TestContext } from "node:test";
 import { setTimeout } from "node:timers/promises";
-import { type Browser, chromium } from "playwright-core";
+import { type Browser, chromium, firefox } from "playwright-core";
 
 /** The limit of each wait. Only a failing test reaches it. */
 export const timeout = 120_000;
@@ -18,7 +18,7 @@ function findProgram(name: string): string | undefined {
     .find(existsSync);
 }
 
-const missing = ["chromium", "nginx"].find((name) => !findProgram(name));
+const missing = ["chromium", "firefox-esr", "nginx"].find((name) => !findProgram(name));
 /** The reason to skip the browser tests, or false. With CI=true, they fail instead. */
 export const skip = missing && process.env.CI !== "true" ? `BROWSER NOT TESTED: ${missing} is not on the PATH` : false;
 
@@ -33,6 +33,15 @@ export async function until(subject: string, isTrue: () => boolean): Promise<voi
 export async function startChromium(t: TestContext): Promise<Browser> {
   const executablePath = findProgram("chromium") ?? "chromium";
   const browser = await chromium.launch({ executablePath, args: ["--disable-gpu", "--disable-quic"] });
+  t.after(() => browser.close());
+  return browser;
+}
+
+/** Starts an unmodified Firefox, which cannot resolve any name but localhost. */
+export async function startFirefox(t: TestContext): Promise<Browser> {
+  const executablePath = findProgram("firefox-esr") ?? "firefox-esr";
+  const firefoxUserPrefs = { "network.dns.disabled": true };
+  const browser = await firefox.launch({ channel: "moz-firefox", executablePath, firefoxUserPrefs });
   t.after(() => browser.close());
   return browser;
 }
@@ -75,4 +84,23 @@ export async function startNginx(t: TestContext, upstream: string): Promise<stri
   });
   await until("nginx listens", () => existsSync(join(directory, "pid")));
   return `http://${address}`;
+}
+
+/** Returns the URL of a front-end development server that forwards the API to a broker. */
+export async function startDevServer(t: TestContext, name: "vite" | "webpack", upstream: string): Promise<string> {
+  const port = String(await findPort());
+  const server = spawn(process.execPath, [`${name}.js`, port, upstream], {
+    cwd: "browser/servers",
+    stdio: ["ignore", "pipe", "inherit"],
+  });
+  const exit = once(server, "exit");
+  t.after(async () => {
+    server.kill("SIGKILL");
+    await exit;
+  });
+  let printed = "";
+  server.stdout.on("data", (text: Buffer) => (printed += text.toString()));
+  await until(`${name} listens`, () => printed.includes("listening") || server.exitCode !== null);
+  if (server.exitCode !== null) throw new Error(`${name} has exited: ${printed}`);
+  return `http://127.0.0.1:${port}`;
 }

@@ -25,11 +25,11 @@ export interface Site {
   open(name: ClientName, server: string, key: string, getToken: () => Promise<string>): Promise<Page>;
 }
 
-export async function startSite(t: TestContext): Promise<Site> {
+export async function startSite(t: TestContext, startBrowser = startChromium): Promise<Site> {
   const broker = new LocalBroker();
   t.after(() => broker.remove());
   broker.url = `http://127.0.0.1:${await findPort()}`;
-  const [browser, origin] = await Promise.all([startChromium(t), servePage(t), broker.start()]);
+  const [browser, origin] = await Promise.all([startBrowser(t), servePage(t), broker.start()]);
   const profile = await browser.newContext();
   const client = new Client({ servers: [broker.url], credential: broker.adminKey });
   await client.service(AdminService).createTopic({ name: topic, initialRanges: 4 });
