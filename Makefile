@@ -7,6 +7,9 @@ export GOTOOLCHAIN := go1.27.3
 # A release has no DWARF data; a debugger such as dlv makes its own build.
 export GOFLAGS := -buildvcs=false -trimpath -gcflags=all=-dwarf=false
 export CGO_ENABLED := 0
+# The path of a clone can contain spaces and quotes. Recipes therefore use relative paths, or else
+# this variable of the shell in double quotes, and never $(CURDIR).
+export REPO_ROOT := $(CURDIR)
 
 VERSION := $(shell cat internal/version/VERSION)
 COMMIT := $(shell git describe --always --dirty --abbrev=12 --exclude='*' 2>/dev/null)
@@ -28,7 +31,7 @@ WITH_BROKER = TEST_MALACHI_BUILD=$$(go list -export -deps -f '{{.BuildID}}' ./cm
 
 .PHONY: help
 help: ## list the targets
-	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9-]+):[^#]*## /\1\t/' | expand -t 18
+	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | awk -F ':[^#]*## ' '{ printf "%-17s %s\n", $$1, $$2 }'
 
 .PHONY: build
 build: ## build bin/malachi
@@ -41,8 +44,8 @@ run: build ## run a broker on this machine: data in ./malachi-data, API and cons
 
 S3_SERVER ?= $(or $(shell command -v minio),.tools/versitygw)
 .PHONY: run-s3
-run-s3: build bin/demo $(S3_SERVER) ## run a broker that uploads to a local S3 server (minio if on PATH, else versitygw), data in ./malachi-s3
-	./bin/demo s3 -malachi ./bin/malachi -s3-server $(S3_SERVER)
+run-s3: build bin/demo $(filter .tools/%,$(S3_SERVER)) ## run a broker that uploads to a local S3 server (minio if on PATH, else versitygw), data in ./malachi-s3
+	./bin/demo s3 -malachi ./bin/malachi -s3-server "$(S3_SERVER)"
 
 .PHONY: stack
 stack: build bin/collector .tools/minio ## run three brokers with access control, MinIO, Prometheus and a collector as processes, data in ./malachi-stack; SMOKE=1 tests them and exits
@@ -51,15 +54,15 @@ stack: build bin/collector .tools/minio ## run three brokers with access control
 .PHONY: stack-test
 stack-test: build bin/collector .tools/minio ## test the stack on free ports, and all dashboards and alerts over OTLP and by scraping
 	go test -count=1 -vet=off ./e2e/stack -args -stack
-	go test -count=1 -vet=off -timeout 20m -run '^TestDashboards$$' ./e2e/ops -args -programs=$(CURDIR)/bin
+	go test -count=1 -vet=off -timeout 20m -run '^TestDashboards$$' ./e2e/ops -args -programs="$$REPO_ROOT"/bin
 
 MDBOOK ?= .tools/mdbook
 .PHONY: docs
-docs: $(MDBOOK) ## build the manual as a site with search, bin/site/index.html (micromamba, or MDBOOK=/path/to/mdbook)
+docs: $(filter .tools/%,$(MDBOOK)) ## build the manual as a site with search, bin/site/index.html (micromamba, or MDBOOK=/path/to/mdbook)
 	rm -rf .cache/site
 	go run ./cmd/site .cache/site
-	$(MDBOOK) build docs 2>&1 | awk '{ print } /WARN/ { failed = 1 } END { exit failed }'
-	@echo "Open $(CURDIR)/bin/site/index.html in a browser."
+	"$(MDBOOK)" build docs 2>&1 | awk '{ print } /WARN/ { failed = 1 } END { exit failed }'
+	@echo "Open $$REPO_ROOT/bin/site/index.html in a browser."
 
 .PHONY: dashboards
 dashboards: ## generate deploy/grafana from deploy/dashboards
@@ -103,7 +106,7 @@ terraform-install: terraform-provider ## install the Terraform provider for this
 	bin/plugins/*/*/*/*/*/terraform-provider-malachi_v* install
 
 # gotestsum prints only the output of failed tests. .ci/run sets TEST_REPORTS to find the slowest.
-GO_TEST = $(CURDIR)/.tools/gotestsum --format pkgname --format-hide-empty-pkg --hide-summary skipped \
+GO_TEST = "$$REPO_ROOT"/.tools/gotestsum --format pkgname --format-hide-empty-pkg --hide-summary skipped \
   $(if $(TEST_REPORTS),--jsonfile "$$(mktemp $(TEST_REPORTS)/XXXXXX)") -- -vet=off -timeout 20m $(TEST_FLAGS)
 # On a busy machine, the Java programs of e2e/kafka alone take over ten minutes.
 GO_TEST += $(if $(ALL),$(if $(findstring -timeout,$(TEST_FLAGS)),,-timeout 40m))
@@ -197,25 +200,37 @@ bench: build ## measure against this machine's limits (minutes; figures go to do
 	./bin/malachi bench suite
 
 KEYCLOAK_VERSION := 26.7.3
-KEYCLOAK_HOME ?= $(CURDIR)/.tools/keycloak-$(KEYCLOAK_VERSION)
+KEYCLOAK_HOME ?= .tools/keycloak-$(KEYCLOAK_VERSION)
 .PHONY: keycloak-test
 keycloak-test: $(KEYCLOAK_HOME)/.built ## sign in at a real Keycloak on loopback (Java 17, Maven, npm; minutes)
-	KEYCLOAK_HOME=$(KEYCLOAK_HOME) go test -count=1 -timeout 15m -run TestKeycloak ./e2e/oidc
+	KEYCLOAK_HOME="$(abspath $(KEYCLOAK_HOME))" go test -count=1 -timeout 15m -run TestKeycloak ./e2e/oidc
 
 $(KEYCLOAK_HOME)/.built:
-	mvn -B -q dependency:copy -Dartifact=org.keycloak:keycloak-quarkus-dist:$(KEYCLOAK_VERSION):tar.gz -DoutputDirectory=$(@D)
+	mvn -B -q dependency:copy -Dartifact=org.keycloak:keycloak-quarkus-dist:$(KEYCLOAK_VERSION):tar.gz -DoutputDirectory="$(abspath $(@D))"
 	cd $(@D) && tar -xzf *.tar.gz --strip-components=1 && rm *.tar.gz && bin/kc.sh build --db=dev-file
 	@touch $@
 
 .PHONY: quickstarts
 quickstarts: .tools/gotestsum .tools/grpcurl sdk-packages ## run examples/ and the quick starts of docs/develop/clients.md (python3, node, npm, chromium)
-	PATH=$(CURDIR)/.tools:$$PATH SDK_PACKAGES=$(abspath $(SDK_OUT)) $(GO_TEST) -count=1 ./e2e/clients
+	PATH="$$REPO_ROOT/.tools:$$PATH" SDK_PACKAGES="$(abspath $(SDK_OUT))" $(GO_TEST) -count=1 ./e2e/clients
 
 # Reads the files of `malachi export` in its tests. Needs python3.
 DUCKDB_VERSION := 2.0.0
 .tools/duckdb: .tools/versions/duckdb/$(DUCKDB_VERSION)
 	python3 -m venv $@ && $@/bin/pip install -q --only-binary :all: duckdb==$(DUCKDB_VERSION) || { rm -rf $@; exit 1; }
 	@touch $@
+
+# No Mac or Windows machine is needed. Vet also compiles the tests.
+.PHONY: other-systems
+other-systems: .tools/sdk-python ## type-check everything for macOS, and the provider and the SDKs for Windows
+	GOOS=darwin GOARCH=arm64 go vet ./...
+	GOOS=windows GOARCH=amd64 go build ./client ./client/tracing ./terraform/provider/...
+	for system in darwin win32; do \
+	  $(PY_BIN)/mypy --config-file sdk/python/pyproject.toml --cache-dir .cache/mypy-$$system --platform $$system sdk/python/src || exit; done
+
+.PHONY: laptop-test
+laptop-test: .tools/tofu ## run the README in zsh, from a source archive in a path with a space, and check a Windows clone (the README's ports; ALL=1 includes make test)
+	go test -count=1 -vet=off -timeout 90m -v $(if $(ALL),,-short) ./e2e/laptop -args -laptop
 
 include tools/tools.mk sdk/sdk.mk console/console.mk
 
@@ -225,7 +240,7 @@ modules: .tools/gotestsum ## vet and test the modules that are not part of the r
 	cd deploy && go vet ./... && $(GO_TEST) -count=1 ./...
 	cd tools && go vet ./release && $(GO_TEST) -count=1 ./release
 
-TARGETS ?= linux/amd64,linux/arm64,darwin/amd64,darwin/arm64
+TARGETS ?= linux/amd64,linux/arm64,darwin/amd64,darwin/arm64,windows/amd64
 .PHONY: release
 release: ## archives, packages, images, chart, SDKs and checksums in dist/; refuses licences and known vulnerabilities (TARGETS=linux/amd64 for fewer; MAINTAINER='Name <email>')
 	cd tools && go run ./release -targets $(TARGETS) -out ../dist
@@ -258,14 +273,14 @@ include e2e/sim/sim.mk e2e/containers/containers.mk
 
 .PHONY: zone-traffic
 zone-traffic: build ## count the bytes on the links between three zones (root, tc)
-	CI=true go test -count=1 -v -exec $(CURDIR)/e2e/drill/isolate.sh -run '^TestZoneTraffic$$' ./e2e/drill -args \
-	  -broker=$(abspath bin/malachi) -zone-traffic
+	CI=true go test -count=1 -v -exec "'$$REPO_ROOT/e2e/drill/isolate.sh'" -run '^TestZoneTraffic$$' ./e2e/drill -args \
+	  -broker="$(abspath bin/malachi)" -zone-traffic
 
 DURATION ?= 3m
 .PHONY: chaos
 chaos: $(if $(BROKER),,build) $(if $(NO_S3),,.tools/versitygw) ## random faults on a cluster (root, strace): DURATION=30m SEED=n TOPOLOGY=a,b,c,a,b FAULTS=kill,pause NO_S3=1 BROKER=binary
-	CI=true go test -count=1 -timeout 0 -v -exec $(CURDIR)/e2e/drill/isolate.sh -run '^TestChaos$$' ./e2e/drill -args \
-	  -broker=$(abspath $(or $(BROKER),bin/malachi)) -chaos.duration=$(DURATION) -chaos.seed=$(SEED) \
+	CI=true go test -count=1 -timeout 0 -v -exec "'$$REPO_ROOT/e2e/drill/isolate.sh'" -run '^TestChaos$$' ./e2e/drill -args \
+	  -broker="$(abspath $(or $(BROKER),bin/malachi))" -chaos.duration=$(DURATION) -chaos.seed=$(SEED) \
 	  -chaos.topology=$(TOPOLOGY) -chaos.faults=$(FAULTS) $(if $(NO_S3),-chaos.no-s3)
 
 .PHONY: soak

@@ -1,5 +1,5 @@
 # The web console. Its bundle is committed, so only these targets need Node.js.
-CONSOLE_BIN := $(CURDIR)/console/node_modules/.bin
+CONSOLE_BIN := "$$REPO_ROOT"/console/node_modules/.bin
 
 console/node_modules e2e/oidc/node_modules: %/node_modules: %/package-lock.json
 	cd $* && npm ci --ignore-scripts --no-audit --no-fund --loglevel=error

@@ -7,9 +7,9 @@ cd "$(dirname "$0")/.."
 data=${DATA:-$PWD/malachi-stack} api=${API_PORT:-4040} s3=${S3_PORT:-7071} prometheus=${PROMETHEUS_PORT:-9090} otlp=${OTLP_PORT:-4318}
 export AWS_ACCESS_KEY_ID=malachi-dev AWS_SECRET_ACCESS_KEY=malachi-dev-secret MALACHI_SERVER=127.0.0.1:$api,127.0.0.1:$((api + 100)),127.0.0.1:$((api + 200))
 
-pids=()
-ended() { # stop the brokers first, so that they can finish their uploads
-  for pid in $(printf '%s\n' "${pids[@]}" | tac); do
+pids= # the newest first: the brokers must stop first, so that they can finish their uploads
+ended() {
+  for pid in $pids; do
     if kill "$pid" 2>/dev/null; then wait "$pid" || true; fi
   done
 }
@@ -28,7 +28,7 @@ soon() { # retry a command until it succeeds
 mkdir -p "$data/buckets/malachi"
 MINIO_ROOT_USER=$AWS_ACCESS_KEY_ID MINIO_ROOT_PASSWORD=$AWS_SECRET_ACCESS_KEY MINIO_UPDATE=off MINIO_BROWSER=off \
   .tools/minio server "$data/buckets" --address "127.0.0.1:$s3" --quiet >"$data/minio.log" 2>&1 &
-pids+=($!)
+pids="$! $pids"
 soon curl -fs "http://127.0.0.1:$s3/minio/health/ready"
 
 export MALACHI_KEY_FILE=$data/admin.key
@@ -45,18 +45,18 @@ rule_files: ["$PWD/deploy/prometheus/alerts.yaml"]
 END
   prometheus --config.file="$data/prometheus.yaml" --storage.tsdb.path="$data/prometheus" \
     --web.listen-address="127.0.0.1:$prometheus" --web.enable-remote-write-receiver >"$data/prometheus.log" 2>&1 &
-  pids+=($!)
+  pids="$! $pids"
   echo "Prometheus: http://127.0.0.1:$prometheus"
 else
   echo "There is no Prometheus on the PATH, so the dashboards get no data: see docs/start/local-development.md"
 fi
 
 ./bin/collector "${collector[@]}" --config "yaml:receivers::otlp::protocols: {grpc: {endpoint: 127.0.0.1:$((otlp - 1))}, http: {endpoint: 127.0.0.1:$otlp}}" >"$data/collector.log" 2>&1 &
-pids+=($!)
+pids="$! $pids"
 echo "Traces and logs: $data/collector.log"
 
 OTEL_EXPORTER_OTLP_ENDPOINT=http://127.0.0.1:$otlp ./bin/malachi dev --nodes 3 --admin-keys "$(./bin/malachi key hash "$data/admin.key")" --data "$data/brokers" --api "127.0.0.1:$api" --bucket "s3://malachi?path_style=true&endpoint=http://127.0.0.1:$s3" >"$data/brokers.log" 2>&1 &
-pids+=($!)
+pids="$! $pids"
 for i in 0 1 2; do soon curl -fs "http://127.0.0.1:$((api + 100 * i + 1))/readyz"; done
 ./bin/malachi cluster status
 if [ -z "${SMOKE:-}" ]; then
@@ -71,7 +71,7 @@ The brokers are ready. To generate traffic for the dashboards, run this in anoth
 Console: http://127.0.0.1:$api/ (sign in with the key in that file)
 Press Ctrl-C to stop.
 END
-  wait "${pids[-1]}"
+  wait $!
   exit
 fi
 
@@ -79,7 +79,7 @@ test "$(curl -s -o /dev/null -w '%{http_code}' "http://127.0.0.1:$((api + 1))/me
 ./bin/malachi topic create stack --ranges 2
 seq 1000 | ./bin/malachi produce stack
 ./bin/malachi tiering flush stack
-test "$(./bin/malachi consume stack --exit-at-end 2>/dev/null | wc -l)" = 1000
+test "$(./bin/malachi consume stack --exit-at-end 2>/dev/null | wc -l)" -eq 1000
 find "$data/buckets/malachi" -name '*.seg' | grep -q .
 reported() { curl -fsG "http://127.0.0.1:$prometheus/api/v1/query" --data-urlencode 'query=sum(malachi_ready_ratio)' | grep -q '"3"\]'; }
 ! command -v prometheus >/dev/null || soon reported

@@ -1,7 +1,7 @@
-# The TypeScript and Python SDKs. These targets need Node.js 20 and Python 3.11.
+# The TypeScript and Python SDKs. These targets need Node.js 20 or newer, and Python 3.11.
 TS := sdk/typescript
-TS_BIN := $(CURDIR)/$(TS)/node_modules/.bin
-PY_BIN := $(CURDIR)/.tools/sdk-python/bin
+TS_BIN := "$$REPO_ROOT"/$(TS)/node_modules/.bin
+PY_BIN := "$$REPO_ROOT"/.tools/sdk-python/bin
 PY_SOURCES := sdk/python examples/python
 RUFF := $(PY_BIN)/ruff --config=sdk/python/pyproject.toml
 SDK_OUT ?= bin/sdk
@@ -9,8 +9,8 @@ SDK_OUT ?= bin/sdk
 COMMIT_TIME = $(shell TZ=UTC0 git log -1 --no-show-signature --format=%cd --date=format-local:%Y%m%d%H%M%S)
 SDK_VERSION ?= $(if $(COMMIT),$(VERSION:-dev=-dev.$(COMMIT_TIME)+$(subst -,.,$(COMMIT))),$(VERSION))
 
-$(TS)/node_modules: $(TS)/package-lock.json
-	cd $(TS) && npm ci --ignore-scripts --no-audit --no-fund --loglevel=error
+$(TS)/node_modules $(TS)/browser/servers/node_modules: %/node_modules: %/package-lock.json
+	cd $* && npm ci --ignore-scripts --no-audit --no-fund --loglevel=error
 	@touch $@
 
 .tools/sdk-python: sdk/python/requirements-dev.txt
@@ -28,7 +28,7 @@ $(TS)/dist/index.js: $(TS)/node_modules $(wildcard $(TS)/*.json $(TS)/src/*.ts g
 
 .PHONY: sdk-packages
 sdk-packages: sdk-compile .tools/sdk-python ## build the npm package and the wheel into bin/sdk
-	PATH="$(PY_BIN):$$PATH" sdk/package.sh '$(SDK_VERSION)' '$(SDK_OUT)'
+	PATH=$(PY_BIN):"$$PATH" sdk/package.sh '$(SDK_VERSION)' '$(SDK_OUT)'
 
 .PHONY: sdk-package-check
 sdk-package-check: sdk-packages ## check the npm package with Jest, attw and tsc, as CommonJS projects use it
@@ -54,30 +54,30 @@ bin/chat/main.mjs: $(TS)/dist/index.js $(wildcard $(CHAT)/*)
 	$(BUNDLE_CHAT) --minify --loader:.html=copy --outdir=$(@D) $(CHAT)/page.ts $(CHAT)/index.html $(CHAT)/style.css
 	$(BUNDLE_CHAT) --platform=node --outfile=$@ $(CHAT)/main.ts
 
-run-chat sdk-test: export MALACHI_BIN ?= $(CURDIR)/bin/malachi
+run-chat sdk-test: export MALACHI_BIN ?= $(REPO_ROOT)/bin/malachi
 
 .PHONY: run-chat
 run-chat: build bin/chat/main.mjs ## run the example of docs/develop/feeds.md and a temporary broker: a chat on localhost:4080 (node; PORT=4080)
 	node bin/chat/main.mjs
 
 .PHONY: sdk-test
-sdk-test: build sdk-compile bin/chat/main.mjs .tools/sdk-python ## run the SDKs' unit tests, simulations and transaction tests, and the browser clients (chromium, nginx)
+sdk-test: build sdk-compile bin/chat/main.mjs .tools/sdk-python $(TS)/browser/servers/node_modules ## run the SDKs' unit tests, simulations and transaction tests, and the browser clients (chromium, firefox-esr, nginx)
 	cd $(TS) && npm test -s && npm run -s test:browser
 	cd sdk/python && $(PY_BIN)/pytest -q --durations=3
 
 .PHONY: conformance
 conformance: .tools/gotestsum sdk-packages ## run all three SDKs against real brokers (chromium, nginx): NAME=Conformance/kill picks some
-	SDK_PACKAGES=$(abspath $(SDK_OUT)) $(GO_TEST) -count=1 -run 'Test$(NAME)' ./e2e/conformance
+	SDK_PACKAGES="$(abspath $(SDK_OUT))" $(GO_TEST) -count=1 -run 'Test$(NAME)' ./e2e/conformance
 
 .PHONY: sdk-compat
 sdk-compat: .tools/gotestsum sdk-packages ## run the SDKs against a broker of 0.7.0, and its SDKs against this broker
-	SDK_PACKAGES=$(abspath $(SDK_OUT)) $(GO_TEST) -count=1 -run TestRelease ./e2e/conformance -args -release=a977fe51
+	SDK_PACKAGES="$(abspath $(SDK_OUT))" $(GO_TEST) -count=1 -run TestRelease ./e2e/conformance -args -release=a977fe51
 
 .PHONY: python-apps
 python-apps: .tools/gotestsum sdk-packages ## run the Python SDK under gunicorn, uvicorn, Celery, multiprocessing and OpenTelemetry
-	SDK_PACKAGES=$(abspath $(SDK_OUT)) $(GO_TEST) -count=1 -run TestPythonApps ./e2e/conformance -args -python-apps
+	SDK_PACKAGES="$(abspath $(SDK_OUT))" $(GO_TEST) -count=1 -run TestPythonApps ./e2e/conformance -args -python-apps
 
 .PHONY: benchsdk
 benchsdk: sdk-packages ## compare the throughput and the busy handlers of the three SDKs on one broker (RUNS=5, RECORDS=200000, NAME=BusyHandlers)
-	SDK_PACKAGES=$(abspath $(SDK_OUT)) go test -count=1 -timeout 30m -v -run 'Test($(or $(NAME),Throughput|BusyHandlers))' ./e2e/conformance \
-	  -args -runs=$(or $(RUNS),5) $(if $(RECORDS),-records=$(RECORDS)) -baseline=$(abspath $(BASELINE))
+	SDK_PACKAGES="$(abspath $(SDK_OUT))" go test -count=1 -timeout 30m -v -run 'Test($(or $(NAME),Throughput|BusyHandlers))' ./e2e/conformance \
+	  -args -runs=$(or $(RUNS),5) $(if $(RECORDS),-records=$(RECORDS)) -baseline="$(abspath $(BASELINE))"

@@ -7,7 +7,7 @@
 # Usage: $(eval $(call go_tool,NAME,PACKAGE,VERSION))
 define go_tool
 .tools/$(1): .tools/versions/$(1)/$(3)
-	GOBIN=$(CURDIR)/.tools go install $(2)@$(3)
+	GOBIN="$$$$REPO_ROOT"/.tools go install $(2)@$(3)
 	@touch $$@
 endef
 
@@ -36,7 +36,7 @@ AWS_PROVIDER_VERSION := 6.46.0
 	ln -f .tools/conda/bin/minio $@ && touch $@
 
 .tools/minio-client: .tools/versions/minio-client/$(MINIO_CLIENT_VERSION)
-	$(CONDA) -p $(CURDIR)/$@ minio-client=$(MINIO_CLIENT_VERSION) && touch $@
+	$(CONDA) -p "$$REPO_ROOT"/$@ minio-client=$(MINIO_CLIENT_VERSION) && touch $@
 
 MDBOOK_VERSION := 0.5.2
 .tools/mdbook: .tools/versions/mdbook/$(MDBOOK_VERSION)
@@ -47,9 +47,14 @@ MDBOOK_VERSION := 0.5.2
 AZURITE_VERSION := 3.37.0
 AZURITE_NODE_VERSION := 22
 .tools/azurite: .tools/versions/azurite/$(AZURITE_VERSION)-$(AZURITE_NODE_VERSION)
-	$(CONDA) -p $(CURDIR)/$@ nodejs=$(AZURITE_NODE_VERSION) && npm install --prefix $@ --ignore-scripts \
+	$(CONDA) -p "$$REPO_ROOT"/$@ nodejs=$(AZURITE_NODE_VERSION) && npm install --prefix $@ --ignore-scripts \
 	  --no-audit --no-fund --loglevel=error azurite@$(AZURITE_VERSION) || { rm -rf $@; exit 1; }
 	@touch $@
+
+OPENTOFU_VERSION := 1.11.5
+.tools/tofu: .tools/versions/tofu/$(OPENTOFU_VERSION)
+	$(CONDA) -p .tools/conda-tofu opentofu=$(OPENTOFU_VERSION)
+	ln -f .tools/conda-tofu/bin/tofu $@ && touch $@
 
 # A helm on PATH works too.
 .tools/helm: .tools/versions/helm/$(HELM_VERSION)
@@ -98,11 +103,11 @@ tools/node_modules/.bin/buf: tools/package-lock.json
 .tools/kafka .tools/kafka-java .tools/kafka-mirror .tools/kafka-flink .tools/avro-java .tools/apicurio-java:
 	rm -rf $@
 	mvn -q -B -f $< org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies \
-	  -DoutputDirectory=$(CURDIR)/$@ || { rm -rf $@; exit 1; }
+	  -DoutputDirectory="$$REPO_ROOT"/$@ || { rm -rf $@; exit 1; }
 
 .tools/java-worker: examples/java/pom.xml $(wildcard examples/java/src/main/java/* proto/malachi/v1/*)
 	rm -rf $@
-	mvn -q -B -f $< -Dtarget=$(CURDIR)/$@ compile || { rm -rf $@; exit 1; }
+	mvn -q -B -f $< -Dtarget="$$REPO_ROOT"/$@ compile || { rm -rf $@; exit 1; }
 
 CONFLUENT_KAFKA_VERSION := 2.16.2
 KAFKA_PYTHON_VERSION := 3.0.13
@@ -132,14 +137,14 @@ KAFKAJS_VERSION := 2.2.4
 	@touch $@
 
 .tools/sarama: $(wildcard e2e/kafka/testdata/sarama/*)
-	go build -C $(<D) -o $(CURDIR)/$@ .
+	go build -C $(<D) -o "$$REPO_ROOT"/$@ .
 
 # go install refuses this module, because it has a replace directive.
 KAFKA_PROVIDER_VERSION := v0.13.1
 KAFKA_PROVIDER := github.com/Mongey/terraform-provider-kafka@$(KAFKA_PROVIDER_VERSION)
 .tools/terraform-provider-kafka: .tools/versions/terraform-provider-kafka/$(KAFKA_PROVIDER_VERSION)
 	go mod download $(KAFKA_PROVIDER)
-	go build -C "$$(go list -m -f '{{.Dir}}' $(KAFKA_PROVIDER))" -o $(CURDIR)/$@ .
+	go build -C "$$(go list -m -f '{{.Dir}}' $(KAFKA_PROVIDER))" -o "$$REPO_ROOT"/$@ .
 	@touch $@
 
 KAFKA_PROGRAMS := kafka kafka-java kafka-mirror kafka-flink kafka-python kafkajs kaskade sarama terraform-provider-kafka

@@ -2,7 +2,8 @@
 // the records read differ from those acknowledged.
 //
 // "demo kill" kills and restarts the broker during a load. "demo tier" uploads all records, deletes
-// the disk and restores from the bucket. "demo s3" runs a broker and an S3 server until Ctrl-C.
+// the disk and restores from the bucket. "demo s3" runs a broker and an S3 server until Ctrl-C, and
+// loads generated records instead.
 package main
 
 import (

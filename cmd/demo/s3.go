@@ -134,17 +134,13 @@ func awaitS3Server(ctx context.Context, address string, ended <-chan struct{}) e
 	}
 }
 
-// loadAndWatch configures small segments, loads the history, prints example commands, and watches
+// loadAndWatch configures small segments, loads a sample, prints example commands, and watches
 // the bucket.
 func loadAndWatch(ctx context.Context, o options, b *brokerProcess) (err error) {
 	cmd := exec.CommandContext(ctx, o.malachi, "--server", b.node.API,
 		"policy", "update", "default", "--segment-max-bytes", "1MiB", "--segment-max-age", "20s")
 	if out, err := cmd.CombinedOutput(); err != nil {
 		return fmt.Errorf("make segments small: %w: %s", err, out)
-	}
-	history, err := readHistory(ctx, o.repo, true)
-	if err != nil {
-		return err
 	}
 	c, err := client.New(client.Config{Servers: []string{b.node.API}})
 	if err != nil {
@@ -153,15 +149,15 @@ func loadAndWatch(ctx context.Context, o options, b *brokerProcess) (err error) 
 	defer func() { err = errors.Join(err, c.Close(context.WithoutCancel(ctx))) }()
 	if _, err := c.Admin().CreateTopic(ctx, &v1.CreateTopicRequest{Name: topic}); err == nil {
 		// Otherwise an earlier run loaded it.
-		if _, err := produceHistory(ctx, c, history, 0, len(history), nil, nil); err != nil {
+		if _, err := produceHistory(ctx, c, generateSample(), 0, sampleRecords, nil, nil); err != nil {
 			return err
 		}
 	}
 	fmt.Printf(`
 Segments are sealed at 1 MiB or after 20 seconds, and uploaded to a local %[3]s.
-The topic %[1]q holds this repository's history.
+The topic %[1]q holds generated page views.
 
-  %[2]s topic storage %[1]s      where each segment is, and what it waits for
+  %[2]s topic storage %[1]s
   %[2]s tiering status
   export AWS_ACCESS_KEY_ID=%[4]s AWS_SECRET_ACCESS_KEY=%[5]s
   %[2]s doctor bucket '%[6]s'

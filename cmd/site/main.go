@@ -7,6 +7,7 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"maps"
 	"os"
@@ -53,11 +54,25 @@ func writeSources(ctx context.Context, dir string) error {
 	return nil
 }
 
-// listTracked returns the files that git tracks. Other files in a clone can hold secrets.
-func listTracked(ctx context.Context, root string) ([]string, error) {
-	out, err := exec.CommandContext(ctx, "git", "-C", root, "ls-files", "-z").Output()
+// listTracked returns the files that git tracks. Other files in a clone can hold secrets. In a source
+// archive, it returns the files that git would not ignore.
+func listTracked(ctx context.Context, root string) (_ []string, err error) {
+	list := exec.CommandContext(ctx, "git", "-C", root, "ls-files", "-z")
+	if _, missing := os.Stat(filepath.Join(root, ".git")); missing != nil {
+		var empty string
+		if empty, err = os.MkdirTemp("", "site-"); err != nil {
+			return nil, err
+		}
+		defer func() { err = errors.Join(err, os.RemoveAll(empty)) }()
+		if err := exec.CommandContext(ctx, "git", "init", "--quiet", "--bare", empty).Run(); err != nil {
+			return nil, fmt.Errorf("create an empty git repository: %w", err)
+		}
+		list.Args = append(list.Args, "--others", "--exclude-standard")
+		list.Env = append(os.Environ(), "GIT_DIR="+empty, "GIT_WORK_TREE=.")
+	}
+	out, err := list.Output()
 	if err != nil {
-		return nil, fmt.Errorf("list the files of the git clone: %w", err)
+		return nil, fmt.Errorf("list the source files with git: %w", err)
 	}
 	return strings.Split(string(out), "\x00"), nil
 }

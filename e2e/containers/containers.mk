@@ -4,7 +4,7 @@ COREDNS_VERSION := 1.8.4
 COMPOSE_VERSION := 2.40.1
 MC_VERSION := 2025.08.13.08.35.41
 .tools/containers: .tools/versions/containers/$(KUBERNETES_VERSION)-$(COREDNS_VERSION)-$(COMPOSE_VERSION)-$(MC_VERSION)
-	$(CONDA) -p $(CURDIR)/$@ kubernetes-client=$(KUBERNETES_VERSION) coredns=$(COREDNS_VERSION) \
+	$(CONDA) -p "$$REPO_ROOT"/$@ kubernetes-client=$(KUBERNETES_VERSION) coredns=$(COREDNS_VERSION) \
 	  docker-compose=$(COMPOSE_VERSION) minio-client=$(MC_VERSION) || { rm -rf $@; exit 1; }
 	@touch $@
 
@@ -57,11 +57,11 @@ CONTAINER_TEST = go test -count=1 -vet=off -v -parallel 4 -timeout 20m $(if $(ca
 kubernetes-test: build container-images ## test the chart on the built-in node (root), or with KUBECONFIG=file LOAD_IMAGE='kind load image-archive'; NAME=regexp selects tests
 ifeq ($(call explicit,KUBECONFIG),)
 kubernetes-test: container-programs
-	$(CONTAINER_TEST) -exec '$(CURDIR)/e2e/containers/node.sh kubernetes' ./e2e/containers/kubernetes
+	$(CONTAINER_TEST) -exec "'$$REPO_ROOT/e2e/containers/node.sh' kubernetes" ./e2e/containers/kubernetes
 else
 kubernetes-test: .tools/containers .tools/helm
 	$(if $(call explicit,LOAD_IMAGE),,$(error KUBECONFIG needs LOAD_IMAGE, such as 'kind load image-archive'))
-	PATH="$(CURDIR)/.tools/containers/bin:$(CURDIR)/.tools/conda-helm/bin:$$PATH" TEST_LOAD_IMAGE="$$LOAD_IMAGE" \
+	PATH="$$REPO_ROOT/.tools/containers/bin:$$REPO_ROOT/.tools/conda-helm/bin:$$PATH" TEST_LOAD_IMAGE="$$LOAD_IMAGE" \
 	  TEST_KUBECONFIG='$(abspath $(KUBECONFIG))' $(CONTAINER_TEST) ./e2e/containers/kubernetes
 endif
 
@@ -69,7 +69,7 @@ endif
 compose-test: build $(IMAGES)/current $(IMAGES)/tools.tar ## test the Compose file and the image on the built-in engine (root), or with DOCKER_HOST=unix:///var/run/docker.sock
 ifeq ($(call explicit,DOCKER_HOST),)
 compose-test: container-programs
-	$(CONTAINER_TEST) -exec '$(CURDIR)/e2e/containers/node.sh docker' ./e2e/containers/compose
+	$(CONTAINER_TEST) -exec "'$$REPO_ROOT/e2e/containers/node.sh' docker" ./e2e/containers/compose
 else
 compose-test:
 	TEST_DOCKER_HOST='$(DOCKER_HOST)' TEST_DOCKER_BUILT_IN= $(CONTAINER_TEST) ./e2e/containers/compose

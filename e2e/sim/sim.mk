@@ -7,7 +7,7 @@
 	[ ! -e $@ ] || mv $@ $@.old
 	mv $@.new $@ && rm -rf $@.old
 
-EXACT_GO := GOROOT= GOTOOLCHAIN=local $(CURDIR)/.tools/exactgo/bin/go
+EXACT_GO := GOROOT= GOTOOLCHAIN=local "$$REPO_ROOT"/.tools/exactgo/bin/go
 SIM_TOOLS := $(if $(STOCK),,.tools/exactgo)
 SIM_TEST := $(if $(STOCK),go,$(EXACT_GO)) test -count=1 -vet=off -timeout 0 -v
 sim-cluster sim-mutations: STEPS = 60
@@ -32,9 +32,9 @@ sim-cluster: $(SIM_TOOLS) ## simulate a whole cluster against its model: SEED=n 
 SWITCHES ?= e2e/sim/testdata/switches.txt
 .PHONY: sim-mutations
 sim-mutations: $(SIM_TOOLS) ## check that random seeds detect mutation switches (an hour): SEED=n SEEDS=500 SWITCHES=file
-	rm -rf .cache/switches && go run ./e2e/inv/invcheck -overlay $(CURDIR)/.cache/switches
+	rm -rf .cache/switches && go run ./e2e/inv/invcheck -overlay "$$REPO_ROOT"/.cache/switches
 	$(SIM_TEST) -overlay .cache/switches/overlay.json -run '^TestSeedsDetectMutations$$' ./e2e/sim -args \
-	  -sim.seed=$(SEED) -sim.seeds=$(or $(SEEDS),500) -sim.steps=$(STEPS) -sim.switches=$(abspath $(SWITCHES))
+	  -sim.seed=$(SEED) -sim.seeds=$(or $(SEEDS),500) -sim.steps=$(STEPS) -sim.switches="$(abspath $(SWITCHES))"
 
 .PHONY: sim-scenarios
 sim-scenarios: ## run the scenarios on simulated clusters: NAME=Linearizable SEED=n SEEDS=20 LOGS=true
