@@ -59,7 +59,7 @@ func TestSingleBrokerExamplesWork(t *testing.T) {
 			_, yaml, _ := strings.Cut(rest, "```yaml\n")
 			yaml, _, _ = strings.Cut(yaml, "```")
 			own := strings.NewReplacer("127.0.0.1:4040", ports[0], "127.0.0.1:5040", ports[1], "--api :5040",
-				"--api "+ports[1]+" --ops 127.0.0.1:0", "# in two terminals", "&")
+				"--api "+ports[1]+" --ops 127.0.0.1:0", "--group billing\n", "--group billing &\n")
 			run(t, dir,
 				own.Replace("exec > ../printed.out 2>&1; ln -s ../bin bin; export MALACHI_SERVER="+ports[0]+"\n"+
 					"malachi dev --data malachi-data --api "+ports[0]+
