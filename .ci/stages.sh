@@ -29,7 +29,7 @@ with_apt() (
   "$@"
 ) 9>"$logs/apt-lock"
 
-browser() { package chromium chromium && package nginx nginx-light; }
+browser() { package chromium chromium && package firefox-esr firefox-esr && package nginx nginx-light; }
 
 fault_tools() { [ "$(id -u)" = 0 ] && package strace strace && package tc iproute2; }
 
@@ -173,6 +173,10 @@ deployment_programs() {
   need "the local stack" make .tools/minio
 }
 
+laptop_programs() {
+  package zsh zsh && package curl curl && package prometheus prometheus && command -v terraform && make .tools/tofu
+}
+
 # Names everything that is missing. A machine that cannot run the node downloads nothing for it.
 container_programs() {
   local pair status=0
@@ -191,6 +195,7 @@ stage_programs() {
   deployment_programs
   need "the documentation site" make .tools/mdbook
   need "the container tests" container_programs
+  need "the README's test" laptop_programs
 }
 
 stage_long() {
@@ -209,6 +214,13 @@ stage_containers() {
   if grep -qs "^SKIPPED in $name:" "$logs/skipped"; then return; fi
   compile make container-images
   make --jobs 2 --keep-going --output-sync kubernetes-test compose-test
+}
+
+stage_laptop() {
+  compile make other-systems
+  need "the README's test" laptop_programs
+  if grep -qs "^SKIPPED in $name:" "$logs/skipped"; then return; fi
+  make laptop-test
 }
 
 stage_site() {

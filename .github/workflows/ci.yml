@@ -51,6 +51,7 @@ jobs:
           - long
           - sim
           - deployments
+          - laptop
           - quickstarts
           - site
           - chaos-long
@@ -59,6 +60,31 @@ jobs:
     uses: ./.github/workflows/stage.yml
     with:
       stage: ${{ matrix.stage }}
+
+  # The README's commands, including all of `make test`, with the system's bash, make and zsh.
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-go@v6
+        with:
+          go-version-file: go.mod
+      - uses: actions/setup-node@v5
+        with:
+          node-version: 24
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - uses: mamba-org/setup-micromamba@v2
+      - uses: hashicorp/setup-terraform@v3
+        with:
+          terraform_version: "1.11"
+          terraform_wrapper: false
+      - run: brew install prometheus
+      - run: make laptop-test ALL=1
 
   # The built-in node needs cgroup v1, so this job runs the stage's targets on kind and Docker.
   containers:

@@ -38,5 +38,6 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
       - uses: hashicorp/setup-terraform@v3
         with:
+          terraform_version: "1.11"
           terraform_wrapper: false
       - run: .ci/run "$STAGE"

@@ -64,7 +64,7 @@ func TestFullCheckReportsEveryFailureAndResumes(t *testing.T) {
 	if got := run(".ci/run resume"); got != "generated long race sim" {
 		t.Errorf("resumed with %q", got)
 	}
-	const haveOwnCaches = "build build-race e2e long mutations packages programs race site test "
+	const haveOwnCaches = "build build-race e2e laptop long mutations packages programs race site test "
 	for file, stages := range map[string]string{
 		"docs/page.md":            "",
 		"docs/develop/clients.md": "quickstarts",
@@ -173,6 +173,7 @@ func TestChildProcessesHaveDeclaredInputs(t *testing.T) {
 		"storage/vfs", "terraform/modules", "terraform/provider", "e2e/sim/hardware",
 		// They run with -count=1, and .ci/inputs.sh has their inputs.
 		"e2e/clients", "e2e/conformance", "e2e/stack", "e2e/containers/compose", "e2e/containers/kubernetes",
+		"e2e/laptop",
 	}
 	for _, p := range load(t) {
 		var source strings.Builder

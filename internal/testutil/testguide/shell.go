@@ -1,6 +1,7 @@
 package testguide
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"os/exec"
@@ -14,6 +15,7 @@ const Timeout = 12 * time.Minute
 // Shell is a reader's terminal. Unlike a reader's, it ends a script at the first command that
 // fails.
 type Shell struct {
+	Program string // bash, which is the default, or zsh
 	Dir     string
 	Env     []string
 	Prelude string // precedes every script, for example with the guide's functions
@@ -21,7 +23,7 @@ type Shell struct {
 
 // Command returns the command that runs a script. The end of ctx kills it with its children.
 func (s Shell) Command(ctx context.Context, script string) *exec.Cmd {
-	cmd := exec.CommandContext(ctx, "bash", "-eo", "pipefail", "-c", s.Prelude+"\n"+script)
+	cmd := exec.CommandContext(ctx, cmp.Or(s.Program, "bash"), "-eo", "pipefail", "-c", s.Prelude+"\n"+script)
 	cmd.Dir = s.Dir
 	cmd.Env = s.Env
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
