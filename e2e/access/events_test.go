@@ -36,7 +36,7 @@ func (s *eventSource) connect() error {
 		return err
 	}
 	t.Cleanup(func() { _ = res.Body.Close() })
-	if res.StatusCode != http.StatusOK || res.Header.Get("Content-Type") != "text/event-stream" {
+	if res.StatusCode != http.StatusOK || res.Header.Get("Content-Type") != "text/event-stream; charset=utf-8" {
 		t.Fatalf("status %d, %v", res.StatusCode, res.Header)
 	}
 	s.in = eventtest.NewReader(res.Body)

@@ -170,7 +170,7 @@ func TestRetryableErrorsDoNotEndAnEventSource(t *testing.T) {
 			var deps rpc.Deps
 			cause(s, k, &deps)
 			got := requestEvents(t, s, deps, "key=a", page.GetCursor())
-			if got.Code != http.StatusOK || got.Header().Get("Content-Type") != "text/event-stream" {
+			if got.Code != http.StatusOK || got.Header().Get("Content-Type") != "text/event-stream; charset=utf-8" {
 				t.Fatalf("%v: status %d, %v", reason, got.Code, got.Header())
 			}
 			e := got.lastEvent()

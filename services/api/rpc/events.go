@@ -1,6 +1,7 @@
 package rpc
 
 import (
+	"bytes"
 	"context"
 	"fmt"
 	"math/rand/v2"
@@ -93,6 +94,7 @@ func (e *EventWriter) Send(ctx context.Context, name, id string, message proto.M
 	if err != nil {
 		return fmt.Errorf("encode event: %w", err)
 	}
+	event = escapeLineBreaks(event)
 	e.ticket.KeepEncoded(cap(event)) // a stalled client holds only the encoded form
 	if err := e.deliver(ctx, append(event, "\n\n"...)); err != nil {
 		return err
@@ -119,7 +121,7 @@ func (e *EventWriter) deliver(ctx context.Context, lines []byte) error {
 func (e *EventWriter) write(lines []byte) error {
 	if !e.started {
 		e.started = true
-		e.w.Header().Set("Content-Type", "text/event-stream")
+		e.w.Header().Set("Content-Type", "text/event-stream; charset=utf-8") // or Python assumes Latin-1
 		e.w.Header().Set("X-Content-Type-Options", "nosniff")
 		markAsStream(e.w.Header().Set)
 		delay := minReconnectDelay + rand.N(maxReconnectDelay-minReconnectDelay)
@@ -149,7 +151,7 @@ func (e *EventWriter) fail(err error) {
 	}
 	// A client may forget its last ID if the first event of a connection has none.
 	event := append(beginEvent(nil, name, e.lastID), encodeJSONError(err, "")...)
-	_ = e.write(append(event, "\n\n"...)) // a failure means that the client has gone
+	_ = e.write(append(escapeLineBreaks(event), "\n\n"...)) // a failure means that the client has gone
 }
 
 // beginEvent appends the start of an event, up to its data.
@@ -161,4 +163,15 @@ func beginEvent(event []byte, name, id string) []byte {
 		event = fmt.Appendf(event, "id: %s\n", id)
 	}
 	return append(event, "data: "...)
+}
+
+// escapeLineBreaks escapes the characters that JSON allows in a string, but at which the line readers
+// of some languages would cut an event. Only the strings of an event's data can contain them.
+func escapeLineBreaks(event []byte) []byte {
+	for _, c := range [...]rune{'\u0085', '\u2028', '\u2029'} {
+		if bytes.ContainsRune(event, c) {
+			event = bytes.ReplaceAll(event, []byte(string(c)), fmt.Appendf(nil, `\u%04x`, c))
+		}
+	}
+	return event
 }
