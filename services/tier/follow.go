@@ -3,18 +3,19 @@ package tier
 import (
 	"context"
 	"errors"
-	"fmt"
 	"slices"
 	"time"
 
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/tier/claim"
-	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
 
 const (
+	// An attempt can fail because another broker of the cluster makes the same move, or because of
+	// an election. An error that lasts for all attempts needs an operator.
+	followAttempts      = 50
 	followRetryInterval = 100 * time.Millisecond
 	// resumeTimeout limits how long a broker that stops during a move tries to resume tiering.
 	resumeTimeout = 2 * time.Second
@@ -34,24 +35,29 @@ func (s *Service) followBucket(ctx context.Context) {
 		return
 	}
 	var hasPaused bool
-	for {
-		err := s.tryFollowBucket(ctx, &hasPaused)
-		// Another broker of the cluster may be making the same move, or there may be no quorum yet.
-		isTemporary := errors.Is(err, storage.ErrUnavailable) || errors.Is(err, storage.ErrOutcomeUnknown) ||
-			(errors.Is(err, storage.ErrConflict) && !errors.Is(err, claim.ErrTaken))
-		if err != nil && !isTemporary && ctx.Err() == nil {
-			s.log.WarnContext(ctx, "cannot record the new location of the bucket; see `malachi tiering move --help`",
-				"bucket", s.cfg.Bucket, "error", err)
-		}
-		if !isTemporary || pause.For(ctx, followRetryInterval) != nil {
-			break
-		}
+	if err := retryFollowing(ctx, func() error { return s.tryFollowBucket(ctx, &hasPaused) }); err != nil {
+		s.log.WarnContext(ctx, "cannot record the new location of the bucket; see `malachi tiering move --help`",
+			"bucket", s.cfg.Bucket, "error", err)
 	}
-	if hasPaused {
-		resume, cancel := context.WithTimeout(context.WithoutCancel(ctx), resumeTimeout)
-		defer cancel()
-		if err := s.deps.ControlPlane.PauseTiering(resume, false); err != nil {
-			s.log.WarnContext(ctx, "tiering may still be paused; run `malachi tiering resume`", "error", err)
+	if !hasPaused {
+		return
+	}
+	// The next start could not tell this pause from an operator's, so a shutdown waits briefly.
+	resuming, cancel := context.WithCancel(context.WithoutCancel(ctx))
+	defer cancel()
+	defer context.AfterFunc(ctx, func() { time.AfterFunc(resumeTimeout, cancel) })()
+	resume := func() error { return s.deps.ControlPlane.PauseTiering(resuming, false) }
+	if err := retryFollowing(resuming, resume); err != nil {
+		s.log.WarnContext(ctx, "tiering may still be paused; run `malachi tiering resume`", "error", err)
+	}
+}
+
+// retryFollowing repeats a step until it succeeds, and otherwise returns its last error.
+func retryFollowing(ctx context.Context, step func() error) error {
+	for attempt := 1; ; attempt++ {
+		err := step()
+		if err == nil || attempt == followAttempts || pause.For(ctx, followRetryInterval) != nil {
+			return err
 		}
 	}
 }
@@ -73,9 +79,11 @@ func (s *Service) tryFollowBucket(ctx context.Context, hasPaused *bool) error {
 			return err
 		}
 	}
-	moved, err := s.MoveBucket(ctx, Move{From: former, To: s.cfg.Bucket})
-	if err == nil && !moved.Done {
-		return fmt.Errorf("it lacks %d objects of %s", moved.Missing.Count, former)
+	// Missing objects are no reason to keep using the former location, which is gone or not ours.
+	moved, err := s.MoveBucket(ctx, Move{From: former, To: s.cfg.Bucket, WithoutMissing: true})
+	if err == nil && moved.Missing.Count > 0 {
+		s.log.WarnContext(ctx, "the bucket lacks objects that it had in its former location",
+			"bucket", s.cfg.Bucket, "former", former, "objects", moved.Missing.Count)
 	}
 	return err
 }

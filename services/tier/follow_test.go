@@ -7,6 +7,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/tier"
 	. "github.com/malachilog/malachi/services/tier/internal/tiertest"
+	"github.com/malachilog/malachi/tiering"
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
 )
 
@@ -41,6 +42,22 @@ func TestCopiedBucketIsFollowedWithoutWritingToTheOriginal(t *testing.T) {
 		expectUploadsAtCurrentURL(t, w, topic)
 		if writes(w.Store) != before {
 			t.Error("the original was written to")
+		}
+	})
+}
+
+func TestCopyThatLacksAnObjectIsStillFollowed(t *testing.T) {
+	Bubble(t, func(t *testing.T, w *World) {
+		topic := uploadAndCopy(t, w)
+		sealed := w.Topic(topic.UID).Ranges()[0].Sealed[0]
+		missing := tiering.Name{Segment: sealed.ID, Base: sealed.Base, Attempt: 1}.Key(ClusterID)
+		w.Others[currentURL], w.FollowsBucket = CopyOf(t, w.Store, missing), true
+		before := writes(w.Store)
+		w.StartAll()
+		Pass(time.Minute)
+		if st := w.CachedState(); st.TieringPaused || writes(w.Store) != before {
+			t.Errorf("paused: %t, buckets: %+v; want no pause, and no write to the original",
+				st.TieringPaused, st.Buckets)
 		}
 	})
 }
