@@ -510,7 +510,8 @@ func testListPages(t *testing.T, b objectstore.Bucket) {
 
 // testListOrder checks that keys are in byte order, not directory order.
 func testListOrder(t *testing.T, b objectstore.Bucket) {
-	want := []string{"A", "a-b/x", "a.b", "a/b/c", "a/b1", "a0", "a=", "aa"}
+	// On macOS, a file "A" would collide with the directory "a".
+	want := []string{"B", "a-b/x", "a.b", "a/b/c", "a/b1", "a0", "a=", "aa"}
 	for _, key := range want {
 		put(t, b, key, nil)
 	}
