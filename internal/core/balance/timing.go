@@ -48,7 +48,7 @@ type Calm struct {
 	failed map[storage.BrokerID]bool // has been usable, and then was not
 }
 
-// Observe records the brokers, and reports whether they are calm. Call it about once a second.
+// Observe records the brokers, and reports whether they are calm. Call it in every TurnCycle.
 //
 // A broker that has returned may fail again, so it must settle first. A broker that has just joined
 // was added for its capacity, and need not.

@@ -45,7 +45,7 @@ class AccessService(Protocol):
     async def create_token(self, request: CreateTokenRequest, ctx: RequestContext[CreateTokenRequest, CreateTokenResponse], /) -> CreateTokenResponse:
         """
         Issues a short-lived token with some of the caller's grants. The caller must use an API key.
-        In the open mode, a caller without a credential gets a token that works only in that mode.
+        In the open mode, a caller without a credential gets a token, which the enforce mode refuses.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -263,7 +263,7 @@ class AccessServiceClient(ConnectClient):
     ) -> CreateTokenResponse:
         """
         Issues a short-lived token with some of the caller's grants. The caller must use an API key.
-        In the open mode, a caller without a credential gets a token that works only in that mode.
+        In the open mode, a caller without a credential gets a token, which the enforce mode refuses.
         """
         return await self.execute_unary(
             request=request,
@@ -463,7 +463,7 @@ class AccessServiceSync(Protocol):
     def create_token(self, request: CreateTokenRequest, ctx: RequestContext[CreateTokenRequest, CreateTokenResponse], /) -> CreateTokenResponse:
         """
         Issues a short-lived token with some of the caller's grants. The caller must use an API key.
-        In the open mode, a caller without a credential gets a token that works only in that mode.
+        In the open mode, a caller without a credential gets a token, which the enforce mode refuses.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -679,7 +679,7 @@ class AccessServiceClientSync(ConnectClientSync):
     ) -> CreateTokenResponse:
         """
         Issues a short-lived token with some of the caller's grants. The caller must use an API key.
-        In the open mode, a caller without a credential gets a token that works only in that mode.
+        In the open mode, a caller without a credential gets a token, which the enforce mode refuses.
         """
         return self.execute_unary(
             request=request,

@@ -1754,7 +1754,7 @@ export const AccessService: GenService<{
   },
   /**
    * Issues a short-lived token with some of the caller's grants. The caller must use an API key.
-   * In the open mode, a caller without a credential gets a token that works only in that mode.
+   * In the open mode, a caller without a credential gets a token, which the enforce mode refuses.
    *
    * @generated from rpc malachi.v1.AccessService.CreateToken
    */

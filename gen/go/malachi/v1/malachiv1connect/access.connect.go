@@ -120,7 +120,7 @@ type AccessServiceClient interface {
 	// Describes the caller and how to sign in. It needs no credential, but rejects an invalid one.
 	WhoAmI(context.Context, *v1.WhoAmIRequest) (*v1.WhoAmIResponse, error)
 	// Issues a short-lived token with some of the caller's grants. The caller must use an API key.
-	// In the open mode, a caller without a credential gets a token that works only in that mode.
+	// In the open mode, a caller without a credential gets a token, which the enforce mode refuses.
 	CreateToken(context.Context, *v1.CreateTokenRequest) (*v1.CreateTokenResponse, error)
 	// Creates or replaces a user. It succeeds without a change if the stored user is identical.
 	PutUser(context.Context, *v1.PutUserRequest) (*v1.PutUserResponse, error)
@@ -151,7 +151,7 @@ type AccessServiceHandler interface {
 	// Describes the caller and how to sign in. It needs no credential, but rejects an invalid one.
 	WhoAmI(context.Context, *v1.WhoAmIRequest) (*v1.WhoAmIResponse, error)
 	// Issues a short-lived token with some of the caller's grants. The caller must use an API key.
-	// In the open mode, a caller without a credential gets a token that works only in that mode.
+	// In the open mode, a caller without a credential gets a token, which the enforce mode refuses.
 	CreateToken(context.Context, *v1.CreateTokenRequest) (*v1.CreateTokenResponse, error)
 	// Creates or replaces a user. It succeeds without a change if the stored user is identical.
 	PutUser(context.Context, *v1.PutUserRequest) (*v1.PutUserResponse, error)
