@@ -387,6 +387,11 @@ func restoreFrozenBucket(t *testing.T, version string) {
 // checkLaterFormats checks what the releases since 0.4.0 have added.
 func checkLaterFormats(t *testing.T, b *broker, c *client.Client, before releasedState, restored bool) {
 	t.Helper()
+	// Until then, the broker refuses an undelete and postpones whatever deletes data.
+	testwait.Until(t, "the broker has corrected its timestamps for the archive's age", func() bool {
+		status, err := c.Admin().GetTieringStatus(t.Context(), &v1.GetTieringStatusRequest{})
+		return err == nil && status.GetClock() == ""
+	})
 	if before.Level >= keyedLevel {
 		checkKeyedTopics(t, b, c, restored)
 	}
