@@ -2,13 +2,16 @@ package main
 
 import (
 	"archive/tar"
+	"archive/zip"
 	"bytes"
 	"compress/gzip"
 	"crypto/sha256"
 	"debug/elf"
+	"debug/pe"
 	"errors"
 	"fmt"
 	"io"
+	"io/fs"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -119,14 +122,14 @@ func run(t *testing.T, env []string, name string, args ...string) string {
 	return strings.TrimSpace(string(out))
 }
 
-// TestRelease builds a release for the host architecture and checks each artifact.
+// TestRelease builds a release for the host and for Windows, and checks each artifact.
 func TestRelease(t *testing.T) {
 	if runtime.GOOS != "linux" {
 		t.Skip("packages and images require Linux")
 	}
 	out := t.TempDir()
 	r := release{root: "../..", out: out, vulndb: vulndb, maintainer: maintainer}
-	if err := r.run(t.Context(), "linux/"+runtime.GOARCH); err != nil {
+	if err := r.run(t.Context(), "linux/"+runtime.GOARCH+",windows/amd64"); err != nil {
 		t.Fatal(err)
 	}
 	sums, err := os.ReadFile(filepath.Join(out, "SHA256SUMS"))
@@ -163,6 +166,7 @@ func TestRelease(t *testing.T) {
 		}
 	}
 	checkArchive(t, files[".tar.gz"])
+	checkWindowsArchive(t, files["_windows_amd64.zip"])
 	checkImage(t, r.file(r.targets[0], ".image.tar"), r.number+"+"+r.commit[:12])
 	checkChartImage(t, files[".tgz"], r.file(r.targets[0], ".image.tar"))
 	checkDebian(t, r.file(r.targets[0], ".deb"))
@@ -230,6 +234,26 @@ func checkArchive(t *testing.T, archive []byte) {
 	}
 	if len(names) != 12 {
 		t.Errorf("the archive has %v", names)
+	}
+}
+
+// checkWindowsArchive checks that the archive has the licences and a provider for Windows.
+func checkWindowsArchive(t *testing.T, archive []byte) {
+	t.Helper()
+	z, err := zip.NewReader(bytes.NewReader(archive), int64(len(archive)))
+	if err != nil {
+		t.Fatal(err)
+	}
+	names, err := fs.Glob(z, "*")
+	if want := []string{"LICENSE", "THIRD-PARTY-LICENSES", providerName + ".exe"}; !slices.Equal(names, want) {
+		t.Fatalf("the Windows archive has %v, want %v: %v", names, want, err)
+	}
+	provider, err := fs.ReadFile(z, providerName+".exe")
+	if err != nil {
+		t.Fatal(err)
+	}
+	if f, err := pe.NewFile(bytes.NewReader(provider)); err != nil || f.Machine != pe.IMAGE_FILE_MACHINE_AMD64 {
+		t.Errorf("the provider is not a Windows program for amd64: %v", err)
 	}
 }
 
