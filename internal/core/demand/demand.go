@@ -11,6 +11,7 @@
 package demand
 
 import (
+	"slices"
 	"time"
 
 	"github.com/malachilog/malachi/internal/core/traffic"
@@ -175,6 +176,12 @@ func (h *History) ListRangesToSample() (ids []storage.RangeID) {
 		ids = append(ids, id)
 	}
 	return ids
+}
+
+// AwaitsSplit reports whether a split may follow from what Decide has seen. If not, a topic that
+// cannot merge needs no decision until its next write, and its history can be dropped.
+func (h *History) AwaitsSplit(t *Topic) bool {
+	return len(h.streaks) > 0 || slices.ContainsFunc(t.Groups, t.isCrowded)
 }
 
 // room returns how many more splits the topic can have.

@@ -1,8 +1,9 @@
 // Package autoresize splits and merges the ranges of the topics that this broker coordinates, as
 // package demand decides.
 //
-// It watches the topics that are written, and those that have automatically split ranges. Other
-// topics cost nothing. What it has seen is only in memory. Run owns all goroutines.
+// It watches the topics that are being written, that may soon split, or that have automatically
+// split ranges. Other topics cost nothing. What it has seen is only in memory. Run owns all
+// goroutines.
 package autoresize
 
 import (
@@ -77,8 +78,9 @@ func New(cfg Config, deps Deps) *Service { return &Service{cfg: cfg, deps: deps}
 
 // watched is the state of a topic that is watched.
 type watched struct {
-	history    demand.History
-	isChanging atomic.Bool
+	history     demand.History
+	awaitsSplit bool // after the last decision
+	isChanging  atomic.Bool
 }
 
 // visit is one topic in one round.
@@ -136,8 +138,10 @@ func (s *Service) listVisits(
 	ctx context.Context, topics map[storage.TopicUID]*watched, rates *traffic.Snapshot,
 ) (visits []*visit) {
 	isWritten := map[storage.TopicUID]bool{}
-	for id := range rates.Ranges {
-		isWritten[id.Topic] = true
+	for id, reading := range rates.Ranges {
+		if reading.Latest != (traffic.Rate{}) {
+			isWritten[id.Topic] = true
+		}
 	}
 	uids := maps.Clone(isWritten)
 	for uid := range topics {
@@ -145,7 +149,7 @@ func (s *Service) listVisits(
 	}
 	for uid := range uids {
 		t := s.findElasticTopic(uid)
-		if t == nil || (!isWritten[uid] && !hasAutomaticRanges(t)) {
+		if t == nil || (!isWritten[uid] && !topics[uid].awaitsSplit && !hasAutomaticRanges(t)) {
 			// A coordinator that regains a topic starts over, because it has missed its reports.
 			delete(topics, uid)
 			continue
@@ -178,6 +182,7 @@ func (s *Service) decide(ctx context.Context, visits []*visit, now time.Duration
 	for _, v := range visits {
 		jobs.Try(ctx, jobs.Topic(v.topic.UID), func() {
 			change := v.history.Decide(&v.state, now)
+			v.awaitsSplit = v.history.AwaitsSplit(&v.state)
 			sampled = append(sampled, v.history.ListRangesToSample()...)
 			if change.Cause == 0 || v.isChanging.Swap(true) {
 				return

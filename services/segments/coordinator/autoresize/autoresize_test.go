@@ -9,6 +9,7 @@ import (
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/internal/core/demand"
+	"github.com/malachilog/malachi/internal/core/group"
 	"github.com/malachilog/malachi/internal/core/traffic"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -18,19 +19,32 @@ import (
 	"github.com/malachilog/malachi/tiering"
 )
 
-const mergeAfter = time.Hour
+const (
+	mergeAfter = time.Hour
+	period     = 5 * time.Second
+)
 
-// world is an idle cluster without consumer groups, whose time passes only in run.
+// world is a cluster whose time passes only in run.
 type world struct {
 	*fakecluster.Cluster
 	rates   *traffic.Snapshot
 	updated chan struct{}
+	groups  []controlplane.NamedGroup // of every topic
+	visits  map[storage.TopicUID]int
 }
 
-func (*world) CachedGroupsOf(storage.TopicUID) []controlplane.NamedGroup { return nil }
-func (w *world) Snapshot() *traffic.Snapshot                             { return w.rates }
-func (w *world) Updated() <-chan struct{}                                { return w.updated }
-func (*world) SetSampled([]storage.RangeID)                              {}
+func (w *world) CachedGroupsOf(uid storage.TopicUID) []controlplane.NamedGroup {
+	w.visits[uid]++
+	return w.groups
+}
+
+func (w *world) Snapshot() *traffic.Snapshot { return w.rates }
+func (w *world) Updated() <-chan struct{}    { return w.updated }
+func (*world) SetSampled([]storage.RangeID)  {}
+
+func countNoBacklogs(_ context.Context, groups []controlplane.NamedGroup) []map[storage.RangeID]uint64 {
+	return make([]map[storage.RangeID]uint64, len(groups))
+}
 
 func (w *world) replace(ctx context.Context, d demand.Decision, ids ...storage.RangeID) ([]storage.RangeID, error) {
 	t, err := w.ReplaceRanges(ctx, metadata.ReplaceRanges{
@@ -43,9 +57,8 @@ func (w *world) replace(ctx context.Context, d demand.Decision, ids ...storage.R
 }
 
 func (w *world) run(d time.Duration) {
-	const period = 5 * time.Second
 	for range d / period {
-		w.rates = &traffic.Snapshot{At: w.rates.At + period}
+		w.rates = &traffic.Snapshot{At: w.rates.At + period, Ranges: w.rates.Ranges}
 		w.updated <- struct{}{}
 		synctest.Wait()
 	}
@@ -56,6 +69,7 @@ func (w *world) run(d time.Duration) {
 func start(t *testing.T, adjust func(*root.Policy)) (*world, *metadata.Topic) {
 	w := &world{
 		Cluster: fakecluster.New(t, fakecluster.BrokerA), rates: &traffic.Snapshot{}, updated: make(chan struct{}),
+		visits: map[storage.TopicUID]int{},
 	}
 	rate := tiering.Max[uint64](1000)
 	policy := root.Policy{
@@ -68,7 +82,8 @@ func start(t *testing.T, adjust func(*root.Policy)) (*world, *metadata.Topic) {
 		t.Fatal(err)
 	}
 	s := New(Config{Self: fakecluster.BrokerA, SplitAfter: time.Minute}, Deps{
-		ControlPlane: w, Rates: w, Replace: w.replace, Logger: slog.New(slog.DiscardHandler),
+		ControlPlane: w, Rates: w, Replace: w.replace, CountBacklogs: countNoBacklogs,
+		Logger: slog.New(slog.DiscardHandler),
 	})
 	go s.Run(t.Context())
 	return w, topic
@@ -107,4 +122,30 @@ func TestIdleTopicMergesAfterOneCoordinatorHasWatchedItThroughout(t *testing.T) 
 			t.Errorf("got %d ranges, want 1", n)
 		}
 	})
+}
+
+func TestTopicIsWatchedBetweenWritesOnlyIfItMaySplit(t *testing.T) {
+	for name, c := range map[string]struct {
+		bytesPerSecond      float64
+		members, wantVisits int
+	}{
+		"a small write":                   {bytesPerSecond: 1, members: 1, wantVisits: 1},
+		"a burst, until its window fails": {bytesPerSecond: 1001, members: 1, wantVisits: 3},
+		"a group with idle members":       {bytesPerSecond: 1, members: 8, wantVisits: 13},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			w, _ := start(t, func(p *root.Policy) { p.SplitForConsumers = true })
+			w.groups = []controlplane.NamedGroup{{Name: "workers", Group: &group.Group{
+				Members: make([]group.Member, c.members),
+			}}}
+			id, rate := w.AddTopic("jobs").Owners()[0].ID, traffic.Rate{Bytes: c.bytesPerSecond, Records: 1}
+			w.rates = &traffic.Snapshot{Ranges: map[storage.RangeID]traffic.Reading{id: {Latest: rate, Mean: rate}}}
+			w.run(period)
+			w.rates = &traffic.Snapshot{At: period, Ranges: map[storage.RangeID]traffic.Reading{id: {Mean: rate}}}
+			w.run(12 * period)
+			if got := w.visits[id.Topic]; got != c.wantVisits {
+				t.Errorf("%s: got %d visits, want %d", name, got, c.wantVisits)
+			}
+		})
+	}
 }
