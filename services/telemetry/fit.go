@@ -1,8 +1,8 @@
 package telemetry
 
-// This file makes exports acceptable to a collector. Protobuf refuses a whole request for one string
-// that is not UTF-8, and a receiver refuses a request that is too large. Names and error texts come
-// from clients, so both are handled here, after the last place that could add one.
+// This file makes exports acceptable to a collector. Protobuf refuses a whole request for one
+// string that is not UTF-8, and a receiver refuses a request that is too large. Names and error
+// texts come from clients, so both are handled here, after the last place that could add one.
 
 import (
 	"context"
@@ -18,9 +18,6 @@ const (
 	// maxRequestBytes is half of the 4 MiB that a gRPC receiver accepts by default. The other half
 	// covers the resource, and any error in the estimated sizes.
 	maxRequestBytes = 2 << 20
-	// maxPointsPerRequest lets each point have 2 KiB of maxRequestBytes. A point with the longest
-	// names needs less than half of that.
-	maxPointsPerRequest = 1000
 	// maxItemText limits the text of one log line, span or point, so that it always fits a request.
 	maxItemText = 1 << 20
 

@@ -1,6 +1,7 @@
 package telemetry
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -9,6 +10,8 @@ import (
 	"net"
 	"net/http"
 	"net/http/httptest"
+	"regexp"
+	"strconv"
 	"strings"
 	"sync"
 	"testing"
@@ -31,13 +34,15 @@ const latin1, repaired = "m\xfcnchen", "m\uFFFDnchen"
 
 // receiver counts the strings in the requests that it accepts.
 type receiver struct {
-	mu      sync.Mutex
-	strings map[string]int
+	mu       sync.Mutex // a test holds it to make the receiver slow
+	strings  map[string]int
+	requests int
 }
 
 func (r *receiver) accept(request proto.Message) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+	r.requests++
 	_ = protorange.Range(request.ProtoReflect(), func(path protopath.Values) error {
 		if s, isString := path.Index(-1).Value.Interface().(string); isString {
 			r.strings[s]++
@@ -181,6 +186,67 @@ func TestMetricsOfTheMostTopicsWithTheLongestNamesArrive(t *testing.T) {
 		mustFlush(t, m.provider.ForceFlush)
 		if got, want := r.count(" topic"), maxSeries*len(counters); got != want || r.count(repaired) == 0 {
 			t.Errorf("got %d points and %d repaired attributes, want %d and some", got, r.count(repaired), want)
+		}
+	})
+}
+
+// Requests are sent one after another, so many small ones would delay the next export.
+func TestMetricsOfOrdinaryTopicsTakeOneRequest(t *testing.T) {
+	withReceivers(t, func(t *testing.T, r *receiver) {
+		m := opened(t, 1000)
+		for i := range 500 {
+			m.Produced(uid(i), 1, 1, "ok", 0)
+		}
+		mustFlush(t, m.provider.ForceFlush)
+		if r.count("orders") < 1000 || r.requests != 1 {
+			t.Errorf("got %d points of groups in %d requests, want one request", r.count("orders"), r.requests)
+		}
+	})
+}
+
+func TestRefusedRequestFailsTheExportButNotItsOtherRequests(t *testing.T) {
+	refused, sent := errors.New("refused"), 0
+	fill := func(f *fitter, item int) int {
+		f.bytes = maxRequestBytes
+		return item
+	}
+	err := exportFitted(t.Context(), []int{1, 2, 3}, fill, func(context.Context, []int) error {
+		if sent++; sent == 1 {
+			return refused
+		}
+		return nil
+	})
+	if !errors.Is(err, refused) || sent != 3 {
+		t.Errorf("got %v after %d requests, want the refusal after 3", err, sent)
+	}
+}
+
+func TestWhatASlowCollectorMissesIsCounted(t *testing.T) {
+	withReceivers(t, func(t *testing.T, r *receiver) {
+		const items = 2 * defaultQueueSize
+		var warnings bytes.Buffer
+		lines := NewLog(slog.NewTextHandler(io.Discard, nil))
+		m := openedAs(t, 0, Config{Log: lines})
+		m.logs.guard.log = slog.New(slog.NewJSONHandler(&warnings, nil)) // the signals share it
+		r.mu.Lock()
+		for range items {
+			slog.New(lines).Info("one of the logs")
+			_, span := m.traces.tracer.Start(t.Context(), "one of the traces")
+			span.End()
+		}
+		r.mu.Unlock()
+		mustFlush(t, m.logs.processor.ForceFlush)
+		mustFlush(t, m.traces.provider.ForceFlush)
+		for _, signal := range []string{"logs", "traces"} {
+			dropped := 0
+			warning := regexp.MustCompile(`accept ` + signal + ` .*"dropped":(\d+)`)
+			for _, match := range warning.FindAllStringSubmatch(warnings.String(), -1) {
+				n, _ := strconv.Atoi(match[1])
+				dropped += n
+			}
+			if arrived := r.count("one of the " + signal); dropped == 0 || arrived+dropped != items {
+				t.Errorf("%s: %d arrived and %d were logged as dropped, want %d in all", signal, arrived, dropped, items)
+			}
 		}
 	})
 }

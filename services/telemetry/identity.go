@@ -73,52 +73,18 @@ func (i *identity) Collect(out chan<- prometheus.Metric) {
 	}
 }
 
-// apply gives an export the current resource. It adds the cluster to each point, and repairs the
-// point's text.
+// apply gives an export the current resource, and adds the cluster to each point.
 func (i *identity) apply(m *metricdata.ResourceMetrics) {
 	m.Resource = i.current.Load()
 	cluster, isKnown := m.Resource.Set().Value(clusterKey)
+	if !isKnown {
+		return
+	}
 	for _, scoped := range m.ScopeMetrics {
 		for _, one := range scoped.Metrics {
 			forEachPoint(one.Data, func(attrs *attribute.Set) {
-				fitted := new(fitter).attributes(attrs.ToSlice())
-				if isKnown {
-					fitted = append(fitted, clusterKey.String(cluster.AsString()))
-				}
-				*attrs = attribute.NewSet(fitted...)
+				*attrs = attribute.NewSet(append(attrs.ToSlice(), clusterKey.String(cluster.AsString()))...)
 			})
 		}
-	}
-}
-
-// forEachPoint visits the attributes of all kinds of data that a broker exports.
-func forEachPoint(data metricdata.Aggregation, visit func(*attribute.Set)) {
-	switch data := data.(type) {
-	case metricdata.Gauge[int64]:
-		forEachNumber(data.DataPoints, visit)
-	case metricdata.Gauge[float64]:
-		forEachNumber(data.DataPoints, visit)
-	case metricdata.Sum[int64]:
-		forEachNumber(data.DataPoints, visit)
-	case metricdata.Sum[float64]:
-		forEachNumber(data.DataPoints, visit)
-	case metricdata.Histogram[float64]:
-		for i := range data.DataPoints {
-			visit(&data.DataPoints[i].Attributes)
-		}
-	case metricdata.ExponentialHistogram[float64]:
-		for i := range data.DataPoints {
-			visit(&data.DataPoints[i].Attributes)
-		}
-	case metricdata.Summary:
-		for i := range data.DataPoints {
-			visit(&data.DataPoints[i].Attributes)
-		}
-	}
-}
-
-func forEachNumber[N int64 | float64](points []metricdata.DataPoint[N], visit func(*attribute.Set)) {
-	for i := range points {
-		visit(&points[i].Attributes)
 	}
 }

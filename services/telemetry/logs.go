@@ -85,6 +85,7 @@ func (l *Log) WithGroup(name string) slog.Handler {
 type logs struct {
 	sdklog.Exporter
 	guard     exportGuard
+	backlog   *backlog
 	processor sdklog.Processor
 	source    *Log
 }
@@ -104,7 +105,8 @@ func newLogs(ctx context.Context, id *identity, outages *outages) (*logs, error)
 	if err != nil {
 		return nil, err
 	}
-	l.processor = sdklog.NewBatchProcessor(l)
+	l.backlog = newBacklog("OTEL_BLRP_MAX_QUEUE_SIZE")
+	l.processor = lineQueue{sdklog.NewBatchProcessor(l, sdklog.WithMaxQueueSize(l.backlog.size)), l.backlog}
 	l.attach(id.current.Load())
 	return l, nil
 }
@@ -119,7 +121,9 @@ func (l *logs) attach(r *resource.Resource) {
 
 // Export implements sdklog.Exporter. It never fails.
 func (l *logs) Export(ctx context.Context, lines []sdklog.Record) error {
-	l.guard.send(ctx, func() error { return exportFitted(ctx, lines, fitLine, l.Exporter.Export) })
+	l.backlog.send(ctx, &l.guard, len(lines), func() error {
+		return exportFitted(ctx, lines, fitLine, l.Exporter.Export)
+	})
 	return nil
 }
 

@@ -120,7 +120,7 @@ func (p *push) newReader(ctx context.Context, others ...sdk.Producer) sdk.Reader
 	} else if text != "" {
 		warnIgnored(ctx, p.guard.log, variable, text, "a number of milliseconds, such as 15000")
 	}
-	options := []sdk.PeriodicReaderOption{sdk.WithInterval(interval), sdk.WithMaxExportBatchSize(maxPointsPerRequest)}
+	options := []sdk.PeriodicReaderOption{sdk.WithInterval(interval)}
 	for _, producer := range others {
 		options = append(options, sdk.WithProducer(producer))
 	}
@@ -205,6 +205,6 @@ func CheckEndpoint(s string) error {
 // Export implements sdk.Exporter. It never fails.
 func (p *push) Export(ctx context.Context, m *metricdata.ResourceMetrics) error {
 	p.identity.apply(m)
-	p.guard.send(ctx, func() error { return p.Exporter.Export(ctx, m) })
+	p.guard.send(ctx, func() error { return exportMetrics(ctx, m, p.Exporter.Export) })
 	return nil
 }

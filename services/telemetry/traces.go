@@ -26,6 +26,7 @@ import (
 type Traces struct {
 	sdktrace.SpanExporter
 	guard    exportGuard
+	backlog  *backlog
 	provider *sdktrace.TracerProvider
 	tracer   trace.Tracer
 	topics   *topicCollector
@@ -57,19 +58,24 @@ func newTraces(ctx context.Context, id *identity, outages *outages, names *topic
 	warnUnlessRatio(ctx, outages.log, "OTEL_TRACES_SAMPLER_ARG")
 	sampler := os.Getenv("OTEL_TRACES_SAMPLER")
 	t.followsParent = sampler == "" || strings.HasPrefix(sampler, "parentbased_")
-	t.provider = sdktrace.NewTracerProvider(sdktrace.WithBatcher(t))
+	t.backlog = newBacklog("OTEL_BSP_MAX_QUEUE_SIZE")
+	queue := spanQueue{sdktrace.NewBatchSpanProcessor(t, sdktrace.WithMaxQueueSize(t.backlog.size)), t.backlog}
+	t.provider = sdktrace.NewTracerProvider(sdktrace.WithSpanProcessor(queue))
 	t.tracer = t.provider.Tracer(scope)
 	return t, nil
 }
 
 // ExportSpans implements sdktrace.SpanExporter. It never fails.
 func (t *Traces) ExportSpans(ctx context.Context, spans []sdktrace.ReadOnlySpan) error {
-	t.guard.send(ctx, func() error { return exportFitted(ctx, spans, t.fitSpan, t.SpanExporter.ExportSpans) })
+	t.backlog.send(ctx, &t.guard, len(spans), func() error {
+		return exportFitted(ctx, spans, t.fitSpan, t.SpanExporter.ExportSpans)
+	})
 	return nil
 }
 
 func (t *Traces) fitSpan(f *fitter, s sdktrace.ReadOnlySpan) sdktrace.ReadOnlySpan {
-	// A client chooses the trace state, which can have 16 KiB. The SDK has checked that it is ASCII.
+	// A client chooses the trace state, which can have 16 KiB. The SDK has checked that it is
+	// ASCII.
 	f.bytes += len(s.SpanContext().TraceState().String())
 	status := s.Status()
 	status.Description = f.text(status.Description)
