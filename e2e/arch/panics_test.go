@@ -171,6 +171,7 @@ func TestGoroutinesAreSupervised(t *testing.T) {
 		"services/api/rpc/batchserver.go":           recovers,
 		"services/api/rpc/stall/stall.go":           cancels,
 		"services/tier/backup/backup.go":            cancels,
+		"services/tier/follow.go":                   cancels,
 		"services/tier/tier.go":                     "it closes the buckets at shutdown",
 		"services/transactions/transactions.go":     guards,
 		"tiering/coldread/coldread.go":              passesOn,

@@ -50,8 +50,8 @@ func (b *Broker) newTier(keeper *salvage.Keeper, pacer *pacing.Pacer) *tier.Serv
 	}, tier.Deps{
 		ControlPlane: b.cp, Disk: disk, Policy: b.tierPolicy, Clock: b.clock.Fault, Logger: b.log,
 		Open: b.openBucket, Examine: examineBucket, Observe: b.telemetry.Requested,
-		SpareRate: b.repairRate.SpareRate,
-		Gone:      b.isAbsent, Unfit: func(id storage.BrokerID) bool { return b.isDegraded(id) || b.isReadOnly(id) },
+		SpareRate: b.repairRate.SpareRate, IsBucketOfOriginal: b.cfg.IsBucketOfOriginal,
+		Gone: b.isAbsent, Unfit: func(id storage.BrokerID) bool { return b.isDegraded(id) || b.isReadOnly(id) },
 		SeeObject: func(
 			ctx context.Context, id storage.BrokerID, seg storage.SegmentID, attempt uint32, replace bool,
 		) (bool, error) {

@@ -14,9 +14,10 @@ import (
 
 const (
 	// An attempt can fail because another broker of the cluster makes the same move, or because of
-	// an election. An error that lasts for all attempts needs an operator.
-	followAttempts      = 50
-	followRetryInterval = 100 * time.Millisecond
+	// an election. An error that lasts for quickAttempts needs an operator.
+	quickAttempts      = 50
+	quickRetryInterval = 100 * time.Millisecond
+	slowRetryInterval  = 5 * time.Second
 	// resumeTimeout limits how long a broker that stops during a move tries to resume tiering.
 	resumeTimeout = 2 * time.Second
 )
@@ -26,38 +27,44 @@ const (
 func (s *Service) HasLocatedBucket() bool { return !s.cfg.BucketMovesWithData || s.located.Load() }
 
 // followBucket records the move of a default bucket that was renamed or copied with the data
-// directory. It must return before any job starts: after a copy, the former location belongs to the
-// original, and a claim there would stop the original's uploads.
+// directory. It returns only when that is done, or ctx is. No job may start earlier: after a copy,
+// the former location belongs to the original, whose objects a job could delete.
 func (s *Service) followBucket(ctx context.Context) {
 	defer s.located.Store(true)
-	// The usual start needs no quorum, so that a broker with a full disk still becomes ready.
-	if !slices.ContainsFunc(s.deps.ControlPlane.CachedState().Buckets, s.isClaimedElsewhere) {
-		return
-	}
 	var hasPaused bool
-	if err := retryFollowing(ctx, func() error { return s.tryFollowBucket(ctx, &hasPaused) }); err != nil {
-		s.log.WarnContext(ctx, "cannot record the new location of the bucket; see `malachi tiering move --help`",
-			"bucket", s.cfg.Bucket, "error", err)
+	// The usual start needs no quorum, so that a broker with a full disk still becomes ready.
+	if slices.ContainsFunc(s.deps.ControlPlane.CachedState().Buckets, s.isClaimedElsewhere) {
+		s.retryFollowing(ctx, "record the new location of the bucket", func() error {
+			return s.tryFollowBucket(ctx, &hasPaused)
+		})
 	}
 	if !hasPaused {
+		if s.deps.ControlPlane.CachedState().TieringPaused { // perhaps by a broker that was killed here
+			s.log.InfoContext(ctx, "tiering is paused; if it stays paused, run `malachi tiering resume`")
+		}
 		return
 	}
 	// The next start could not tell this pause from an operator's, so a shutdown waits briefly.
 	resuming, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	defer cancel()
 	defer context.AfterFunc(ctx, func() { time.AfterFunc(resumeTimeout, cancel) })()
-	resume := func() error { return s.deps.ControlPlane.PauseTiering(resuming, false) }
-	if err := retryFollowing(resuming, resume); err != nil {
-		s.log.WarnContext(ctx, "tiering may still be paused; run `malachi tiering resume`", "error", err)
-	}
+	s.retryFollowing(resuming, "resume tiering", func() error {
+		return s.deps.ControlPlane.PauseTiering(resuming, false)
+	})
 }
 
-// retryFollowing repeats a step until it succeeds, and otherwise returns its last error.
-func retryFollowing(ctx context.Context, step func() error) error {
+// retryFollowing repeats a step until it succeeds or ctx is done.
+func (s *Service) retryFollowing(ctx context.Context, what string, step func() error) {
+	interval := quickRetryInterval
 	for attempt := 1; ; attempt++ {
 		err := step()
-		if err == nil || attempt == followAttempts || pause.For(ctx, followRetryInterval) != nil {
-			return err
+		if err == nil || pause.For(ctx, interval) != nil {
+			return
+		}
+		if attempt == quickAttempts {
+			s.log.WarnContext(ctx, "cannot "+what+"; the broker retries, and is not ready until it succeeds",
+				"bucket", s.cfg.Bucket, "error", err)
+			interval = slowRetryInterval
 		}
 	}
 }
@@ -71,6 +78,14 @@ func (s *Service) tryFollowBucket(ctx context.Context, hasPaused *bool) error {
 	}
 	former, err := s.findFormerURL(ctx, st)
 	if former == "" || err != nil {
+		return err
+	}
+	// A copy can lack the bucket's directory, which this creates.
+	created, err := s.deps.Open(ctx, s.cfg.Bucket, true)
+	if err != nil {
+		return err
+	}
+	if err := created.Close(); err != nil {
 		return err
 	}
 	if !st.TieringPaused {
@@ -88,11 +103,17 @@ func (s *Service) tryFollowBucket(ctx context.Context, hasPaused *bool) error {
 	return err
 }
 
-// findFormerURL returns the URL under which the metadata has the default bucket's latest claim, or
-// "" if that is its current URL. A claim's token is random, so no other bucket can match.
+// findFormerURL returns the URL under which the metadata has the default bucket's claim, or "" if
+// that is its current URL. After a copy, the original folder shows which one it is, whatever the
+// copy lacks. After a rename, the claim's token does: it is random, so no other bucket can match.
 func (s *Service) findFormerURL(ctx context.Context, st *root.State) (_ string, err error) {
+	for _, known := range st.Buckets {
+		if s.isClaimedElsewhere(known) && s.deps.IsBucketOfOriginal(known.URL, s.cfg.Cluster) {
+			return known.URL, nil
+		}
+	}
 	b, err := s.Buckets.OpenExisting(ctx, s.cfg.Bucket)
-	if errors.Is(err, objectstore.ErrNoBucket) { // the first start
+	if errors.Is(err, objectstore.ErrNoBucket) { // the first start with this bucket
 		return "", nil
 	} else if err != nil {
 		return "", err
@@ -113,7 +134,8 @@ func (s *Service) findFormerURL(ctx context.Context, st *root.State) (_ string, 
 	return "", nil
 }
 
-// isClaimedElsewhere reports whether a record has a claim under another URL than the default bucket's.
+// isClaimedElsewhere reports whether a record has a claim under another URL than the default
+// bucket's.
 func (s *Service) isClaimedElsewhere(b root.Bucket) bool {
 	return b.URL != s.cfg.Bucket && b.Claim.Epoch > 0
 }

@@ -8,6 +8,7 @@ import (
 	"github.com/malachilog/malachi/services/tier"
 	. "github.com/malachilog/malachi/services/tier/internal/tiertest"
 	"github.com/malachilog/malachi/tiering"
+	"github.com/malachilog/malachi/tiering/objectstore"
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
 )
 
@@ -60,6 +61,35 @@ func TestCopyThatLacksAnObjectIsStillFollowed(t *testing.T) {
 				st.TieringPaused, st.Buckets)
 		}
 	})
+}
+
+func TestCopyWithoutItsClaimNeverWritesToTheOriginal(t *testing.T) {
+	for fault, wantFollowed := range map[string]bool{"no bucket": true, "no claim": true, "an empty claim": false} {
+		t.Run(fault, func(t *testing.T) {
+			Bubble(t, func(t *testing.T, w *World) {
+				uploadAndCopy(t, w)
+				claim := w.CachedState().Claim(formerURL).Key(ClusterID)
+				copied := CopyOf(t, w.Store, claim)
+				switch fault {
+				case "no bucket":
+					copied = memstore.New(memstore.Config{})
+				case "an empty claim":
+					_, err := copied.Put(t.Context(), claim, objectstore.ContentOf(nil), objectstore.PutOptions{})
+					must(t, err)
+				}
+				w.Others[currentURL], w.FollowsBucket, w.OriginalBucket = copied, true, formerURL
+				before := writes(w.Store)
+				w.StartAll()
+				Pass(10 * time.Minute)
+				isFollowed := w.CachedState().Location(formerURL).URL == currentURL
+				isReady := w.Brokers[BrokerA].Service.HasLocatedBucket()
+				if writes(w.Store) != before || isFollowed != wantFollowed || isReady != isFollowed {
+					t.Errorf("wrote to the original: %t, followed: %t, ready: %t",
+						writes(w.Store) != before, isFollowed, isReady)
+				}
+			})
+		})
+	}
 }
 
 func TestFollowingABucketKeepsAnOperatorsPause(t *testing.T) {

@@ -158,8 +158,8 @@ func (s *Service) shouldKeepTargetClaim(
 	ctx context.Context, st *root.State, b objectstore.Bucket, m Move,
 ) (keep bool, err error) {
 	c := st.Claim(st.Location(m.From).URL)
-	// A broker that has started with the new URL has made it an alias, which only shares the source's
-	// claim. That claim must be carried over, because the move removes it from the source.
+	// A broker that has started with the new URL has made it an alias, which only shares the
+	// source's claim. That claim must be carried over, because the move removes it from the source.
 	if own := st.Claim(m.To); own.Epoch > 0 && own != c {
 		if at, last, err := claim.ReadAt(ctx, b, s.Buckets.Cluster, own.Epoch); err != nil ||
 			(last && at.Token == own.Token) {

@@ -138,6 +138,8 @@ type Deps struct {
 	Policy func(*metadata.Topic) tiering.Policy
 	// Clock returns the reason to distrust this broker's clock, or "".
 	Clock func() string
+	// IsBucketOfOriginal is config.Config.IsBucketOfOriginal, for Config.BucketMovesWithData.
+	IsBucketOfOriginal func(url string, cluster storage.ClusterID) bool
 	// Gone reports whether a broker is down.
 	Gone func(storage.BrokerID) bool
 	// Unfit, if not nil, reports whether a broker runs but has a broken link, or a hung, full or
@@ -307,6 +309,10 @@ const shutdownTimeout = 5 * time.Second
 func (s *Service) Run(ctx context.Context) {
 	if s.cfg.BucketMovesWithData {
 		s.followBucket(ctx)
+	}
+	if ctx.Err() != nil { // the move may not be recorded
+		s.Buckets.Close()
+		return
 	}
 	var running jobs.Group
 	running.Start(ctx, "manifest-sync", s.Manifests.Run)

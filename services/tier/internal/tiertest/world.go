@@ -53,9 +53,12 @@ type World struct {
 	Mounted atomic.Pointer[memstore.Store] // over what was there
 	Policy  tiering.Policy
 	Buckets map[string]string // by topic, in place of the policy's
-	// DefaultBucket is Config.Bucket, by default mem:/, and FollowsBucket is Config.BucketMovesWithData.
+	// DefaultBucket is Config.Bucket, by default mem:/, and FollowsBucket is
+	// Config.BucketMovesWithData.
 	DefaultBucket string
 	FollowsBucket bool
+	// OriginalBucket is the URL for which Deps.IsBucketOfOriginal is true.
+	OriginalBucket string
 	// RecordKey, if not nil, returns the key of the record at an offset.
 	RecordKey func(storage.Offset) []byte
 
@@ -167,7 +170,8 @@ func (b *Broker) Start() {
 	}, tier.Deps{
 		ControlPlane: b, Disk: b, Policy: b.policyOf, Clock: b.clockProblem,
 		SeeObject: b.ask, Gone: b.gone,
-		Close: func(id storage.SegmentID) { b.Do(func() { b.asked = append(b.asked, id) }) },
+		IsBucketOfOriginal: func(url string, _ storage.ClusterID) bool { return url == b.OriginalBucket },
+		Close:              func(id storage.SegmentID) { b.Do(func() { b.asked = append(b.asked, id) }) },
 		Seek: func(ctx context.Context, t *metadata.Topic, r *metadata.Range, at storage.Time) (storage.Offset, error) {
 			return b.Fetcher().SeekRange(ctx, t, r, at)
 		},
