@@ -269,16 +269,22 @@ func intSetter(field func(*serverConfig) *int) func(*serverConfig, string) error
 
 func listSetter(field func(*serverConfig) *[]string) func(*serverConfig, string) error {
 	return func(c *serverConfig, s string) error {
-		for word := range strings.SplitSeq(s, ",") {
-			if word = strings.TrimSpace(word); word != "" { // allow a trailing comma
-				*field(c) = append(*field(c), word)
-			}
-		}
+		*field(c) = append(*field(c), splitList(s)...)
 		if len(*field(c)) == 0 {
 			return fmt.Errorf("want a list of addresses")
 		}
 		return nil
 	}
+}
+
+// splitList returns the items of a comma-separated list, which may have a trailing comma.
+func splitList(s string) (items []string) {
+	for item := range strings.SplitSeq(s, ",") {
+		if item = strings.TrimSpace(item); item != "" {
+			items = append(items, item)
+		}
+	}
+	return items
 }
 
 // parseAttributes reads name=value pairs.
@@ -376,8 +382,8 @@ func loadConfig(path string, environ []string) (serverConfig, error) {
 	return cfg, nil
 }
 
-// parseConfig checks each setting on its own, so the configuration may be incomplete. err means that
-// the file or the environment is unreadable.
+// parseConfig checks each setting on its own, so the configuration may be incomplete. err means
+// that the file or the environment is unreadable.
 func parseConfig(path string, environ []string) (cfg serverConfig, bad exit.Faults, err error) {
 	cfg = serverConfig{
 		Config:  broker.Config{EagerHeads: true},
@@ -473,7 +479,8 @@ func checkFile(path string) error {
 }
 
 // foreignEnv matches the MALACHI_ variables that are not broker settings. It must not match a name
-// that someone could set to protect a broker or its data, such as ADMIN_KEY, PASSWORD or BUCKET_URL.
+// that someone could set to protect a broker or its data, such as ADMIN_KEY, PASSWORD or
+// BUCKET_URL.
 var foreignEnv = regexp.MustCompile(`^(` + strings.Join([]string{
 	// The CLI and tests.
 	`SERVER|PROFILE|ZONE|CLUSTER_ID|KEY|KEY_FILE|ALLOW_PLAINTEXT|MUTATE`,
@@ -482,7 +489,8 @@ var foreignEnv = regexp.MustCompile(`^(` + strings.Join([]string{
 	// Dockerfiles and scripts that install Malachi.
 	`((CLI|SDK|CHART|PROVIDER)_)?VERSION|RELEASE|COMMIT|TAG|IMAGE(_.*)?|CONTAINER|SHA256|CHECKSUM|HOME|BIN`,
 	// Applications that share a .env file with their broker.
-	`((API|BASE|SERVER|CONSOLE|DOWNLOAD)_)?UR[LI]|HOST|ADDR|ADDRESS|ENDPOINT|SERVERS|BROKERS|TOPIC|GROUP`,
+	`((API|BASE|SERVER|CONSOLE|DOWNLOAD)_)?UR[LI]|HOST|ADDR|ADDRESS|ENDPOINT|TOPIC`,
+	`KAFKA_URL|(KAFKA_)?(BOOTSTRAP_)?(SERVERS|BROKERS)|(CONSUMER_)?GROUP(_ID)?`,
 }, "|") + `)$`)
 
 // readEnv returns the settings in the environment. Unknown MALACHI_ variables are errors, so that a

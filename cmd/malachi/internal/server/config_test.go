@@ -124,6 +124,7 @@ func TestExampleMarksTheSharedSettings(t *testing.T) {
 func TestOnlyHarmlessForeignVariablesAreIgnored(t *testing.T) {
 	for names, isIgnored := range map[string]bool{
 		"VERSION IMAGE IMAGE_TAG TAG CHART_VERSION SHA256 HOME BIN URL API_URL HOST ENDPOINT TOPIC":        true,
+		"KAFKA_URL KAFKA_BROKERS BOOTSTRAP_SERVERS SERVERS GROUP GROUP_ID CONSUMER_GROUP":                  true,
 		"ADMIN_KEY API_KEY PASSWORD TOKEN BUCKET_URL DATA_DIR S3_ENDPOINT OTLP_URL TLS_VERSION VERSIONS X": false,
 	} {
 		for name := range strings.FieldsSeq(names) {

@@ -16,12 +16,14 @@ import (
 
 // perNodeKeys are the settings that dev chooses for each node of a cluster.
 var perNodeKeys = []string{
-	"raft_dir", "rpc", "raft", "gossip", "kafka_advertise", "kafka_listeners",
-	"bootstrap", "bootstrap_expect", "founders", "join", "slot", "statefulset",
+	"raft_dir", "rpc", "raft", "gossip", "kafka_advertise", "kafka_listeners", "bootstrap", "slot", "statefulset",
 }
 
-// readConfig reads the file of --config. A setting that has a flag becomes that flag's value, unless
-// the command line has one, so that both forms behave alike. The others go to f.settings.
+// joiningKeys are the settings that would make a broker wait for others that dev has not started.
+var joiningKeys = []string{"bootstrap_expect", "founders", "join"}
+
+// readConfig reads the file of --config. A setting that has a flag becomes that flag's value,
+// unless the command line has one, so that both forms behave alike. The others go to f.settings.
 func (f *devFlags) readConfig(set *pflag.FlagSet) error {
 	if f.config == "" {
 		if set.Changed("config") {
@@ -39,7 +41,12 @@ func (f *devFlags) readConfig(set *pflag.FlagSet) error {
 	f.settings = map[string]string{}
 	for _, key := range slices.Sorted(maps.Keys(cfg.values)) {
 		value := cfg.values[key]
+		if slices.Contains(listKeys, key) { // a flag would keep the spaces and the empty items
+			value = strings.Join(splitList(value), ",")
+		}
 		switch flag := set.Lookup(strings.ReplaceAll(key, "_", "-")); {
+		case slices.Contains(joiningKeys, key), key == "bootstrap" && !cfg.Bootstrap:
+			bad.Add("%s: dev creates its own cluster: remove it from %s, or use malachi server", key, f.config)
 		case f.nodes != 1 && slices.Contains(perNodeKeys, key):
 			bad.Add("%s: with --nodes, dev sets it for each node: remove it from %s", key, f.config)
 		case flag == nil:
