@@ -54,8 +54,8 @@ func writeSources(ctx context.Context, dir string) error {
 	return nil
 }
 
-// listTracked returns the files that git tracks. Other files in a clone can hold secrets. In a source
-// archive, it returns the files that git would not ignore.
+// listTracked returns the files that git tracks. Other files in a clone can hold secrets. In a
+// source archive, it returns the files that git would not ignore.
 func listTracked(ctx context.Context, root string) (_ []string, err error) {
 	list := exec.CommandContext(ctx, "git", "-C", root, "ls-files", "-z")
 	if _, missing := os.Stat(filepath.Join(root, ".git")); missing != nil {

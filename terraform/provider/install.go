@@ -46,8 +46,8 @@ func Install(binary, pluginDir, version string) (string, error) {
 	return installed, os.WriteFile(installed, content, 0o750) //nolint:gosec // it is a program
 }
 
-// InstallAdvice says what to run after Install. Its commands work in POSIX shells, in cmd.exe and in
-// PowerShell, and with tofu in place of terraform.
+// InstallAdvice says what to run after Install. Its commands work in POSIX shells, in cmd.exe and
+// in PowerShell, and with tofu in place of terraform.
 func InstallAdvice(pluginDir string) string {
 	return `Run "terraform init", with -upgrade if the configuration has used another version.
 If its lock file has this version from another build, first add this build's checksum:

@@ -39,8 +39,8 @@ func (s Secret) sign(claims []byte) []byte {
 // must be allowed both by Scope and by the current grants of the key's user.
 type Token struct {
 	// Key is zero if the token was created without a credential, which the open mode allows so that
-	// an application runs unchanged in development. Such a token identifies nobody, and so is refused
-	// wherever access control is enforced.
+	// an application runs unchanged in development. Such a token identifies nobody, and so is
+	// refused wherever access control is enforced.
 	Key     KeyHash
 	Expires storage.Time
 	Subject string

@@ -165,8 +165,9 @@ func beginEvent(event []byte, name, id string) []byte {
 	return append(event, "data: "...)
 }
 
-// escapeLineBreaks escapes the characters that JSON allows in a string, but at which the line readers
-// of some languages would cut an event. Only the strings of an event's data can contain them.
+// escapeLineBreaks escapes the characters that JSON allows in a string, but at which the line
+// readers of some languages would cut an event. Only the strings of an event's data can contain
+// them.
 func escapeLineBreaks(event []byte) []byte {
 	for _, c := range [...]rune{'\u0085', '\u2028', '\u2029'} {
 		if bytes.ContainsRune(event, c) {

@@ -133,7 +133,8 @@ func (s *server) intercept(next connect.ServerFunc) connect.ServerFunc {
 // markAsStream sets the headers with which proxies forward each part of a response at once. Every
 // streamed response must have them.
 func markAsStream(setHeader func(name, value string)) {
-	// A proxy that compresses, such as webpack's or Next.js's, holds data until it has a full block.
+	// A proxy that compresses, such as webpack's or Next.js's, holds data until it has a full
+	// block.
 	setHeader("Cache-Control", "no-store, no-transform")
 	setHeader("X-Accel-Buffering", "no") // nginx buffers responses by default
 }

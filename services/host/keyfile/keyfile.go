@@ -76,8 +76,8 @@ func LoadCAs(path string) (*x509.CertPool, error) {
 	return roots, err
 }
 
-// ReadCAs is LoadCAs that also returns the file. holders names who has the certificates that the CAs
-// sign, for the advice in an error.
+// ReadCAs is LoadCAs that also returns the file. holders names who has the certificates that the
+// CAs sign, for the advice in an error.
 func ReadCAs(path, holders string) (_ *x509.CertPool, file []byte, _ error) {
 	b, err := Read("CA", path)
 	if err != nil {

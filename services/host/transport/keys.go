@@ -118,8 +118,8 @@ func (k *KeyFile) Run(ctx context.Context, use func([][]byte) error) error {
 	return reloadLoop(ctx, func() { _, _ = k.Reload(use) }) // Reload has logged it
 }
 
-// Check validates the files as startup would, and reports each problem as a *keyfile.Error. host and
-// names are as in Source.RequireHost and Source.RequireBrokerNames.
+// Check validates the files as startup would, and reports each problem as a *keyfile.Error. host
+// and names are as in Source.RequireHost and Source.RequireBrokerNames.
 func Check(files Files, host string, names []string, gossipKeys string) error {
 	var faults []error
 	if files != (Files{}) {
