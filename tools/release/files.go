@@ -81,7 +81,8 @@ func (r *release) writeProviderZip(t target) error {
 		if err != nil {
 			return err
 		}
-		entry, err := z.CreateHeader(&zip.FileHeader{Name: filepath.Base(source), Method: zip.Deflate, Modified: r.made})
+		header := &zip.FileHeader{Name: filepath.Base(source), Method: zip.Deflate, Modified: r.made}
+		entry, err := z.CreateHeader(header)
 		if err != nil {
 			return err
 		}
