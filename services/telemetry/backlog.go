@@ -46,9 +46,13 @@ func (b *backlog) admit() bool {
 func (b *backlog) send(ctx context.Context, guard *exportGuard, items int, export func() error) {
 	b.waiting.Add(-int64(items))
 	guard.send(ctx, export)
-	if !guard.reached.Load() {
-		return
+	if guard.reached.Load() {
+		b.logDrops(ctx, guard)
 	}
+}
+
+// logDrops logs the drops since its last call.
+func (b *backlog) logDrops(ctx context.Context, guard *exportGuard) {
 	if dropped := b.dropped.Swap(0); dropped > 0 {
 		guard.log.WarnContext(ctx, "the OpenTelemetry collector did not accept "+guard.signal+" in time; "+
 			"some were not exported", "dropped", dropped, "what_to_do", "speed up the collector, or raise "+b.variable)

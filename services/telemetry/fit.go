@@ -16,7 +16,7 @@ import (
 
 const (
 	// maxRequestBytes is half of the 4 MiB that a gRPC receiver accepts by default. The other half
-	// covers the resource, and any error in the estimated sizes.
+	// covers the resource, the buckets of histograms, and any error in the estimated sizes.
 	maxRequestBytes = 2 << 20
 	// maxItemText limits the text of one log line, span or point, so that it always fits a request.
 	maxItemText = 1 << 20

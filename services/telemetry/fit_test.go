@@ -134,7 +134,7 @@ func mustFlush(t *testing.T, flush func(context.Context) error) {
 
 func TestInvalidTextDropsNoLogLine(t *testing.T) {
 	withReceivers(t, func(t *testing.T, r *receiver) {
-		lines := NewLog(slog.NewTextHandler(io.Discard, nil))
+		lines := NewLog(slog.NewTextHandler(new(strings.Builder), nil))
 		m, log := openedAs(t, 0, Config{Log: lines}), slog.New(lines)
 		log.Info("before")
 		log.Info(latin1)
@@ -155,7 +155,7 @@ func TestInvalidTextDropsNoLogLine(t *testing.T) {
 
 func TestLargeLogLinesArrive(t *testing.T) {
 	withReceivers(t, func(t *testing.T, r *receiver) {
-		lines := NewLog(slog.NewTextHandler(io.Discard, nil))
+		lines := NewLog(slog.NewTextHandler(new(strings.Builder), nil))
 		m, log := openedAs(t, 0, Config{Log: lines}), slog.New(lines)
 		for range 100 {
 			log.Info("large", "request", strings.Repeat("x", 100_000)+" whole")
@@ -225,7 +225,7 @@ func TestWhatASlowCollectorMissesIsCounted(t *testing.T) {
 	withReceivers(t, func(t *testing.T, r *receiver) {
 		const items = 2 * defaultQueueSize
 		var warnings bytes.Buffer
-		lines := NewLog(slog.NewTextHandler(io.Discard, nil))
+		lines := NewLog(slog.NewTextHandler(new(strings.Builder), nil))
 		m := openedAs(t, 0, Config{Log: lines})
 		m.logs.guard.log = slog.New(slog.NewJSONHandler(&warnings, nil)) // the signals share it
 		r.mu.Lock()
@@ -245,7 +245,7 @@ func TestWhatASlowCollectorMissesIsCounted(t *testing.T) {
 				dropped += n
 			}
 			if arrived := r.count("one of the " + signal); dropped == 0 || arrived+dropped != items {
-				t.Errorf("%s: %d arrived and %d were logged as dropped, want %d in all", signal, arrived, dropped, items)
+				t.Errorf("%s: %d arrived and %d were dropped, want %d in all", signal, arrived, dropped, items)
 			}
 		}
 	})

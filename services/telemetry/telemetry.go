@@ -356,9 +356,11 @@ func (t *Telemetry) Handler() http.Handler {
 func (t *Telemetry) Close(ctx context.Context) error {
 	if t.logs != nil {
 		t.logs.guard.close(ctx, t.logs.processor.Shutdown)
+		t.logs.backlog.logDrops(ctx, &t.logs.guard)
 	}
 	if t.traces != nil {
 		t.traces.guard.close(ctx, t.traces.provider.Shutdown)
+		t.traces.backlog.logDrops(ctx, &t.traces.guard)
 	}
 	if t.push == nil {
 		return t.provider.Shutdown(ctx)
