@@ -37,6 +37,7 @@ func (b *Broker) newTier(keeper *salvage.Keeper, pacer *pacing.Pacer) *tier.Serv
 		Self:             b.self,
 		Cluster:          b.cp.CachedState().Cluster,
 		Bucket:           b.cfg.Bucket,
+		DevBucket:        b.cfg.DevBucket,
 		EphemeralAddress: strings.HasSuffix(b.cfg.RPC, ":0"),
 		ProducerExpiry:   b.cfg.ProducerExpiry,
 		Grace:            b.cfg.DeleteGrace,
@@ -45,8 +46,6 @@ func (b *Broker) newTier(keeper *salvage.Keeper, pacer *pacing.Pacer) *tier.Serv
 		Compact:          compactor.Config{MaxKeys: uint64(b.memory.CompactionKeys)},
 		Reads:            coldread.Config{CacheBytes: b.memory.BucketCache, InFlightBytes: b.memory.BucketReads},
 		MaxVerifying:     b.memory.VerifiedUploads,
-
-		BucketMovesWithData: b.cfg.BucketMovesWithData,
 	}, tier.Deps{
 		ControlPlane: b.cp, Disk: disk, Policy: b.tierPolicy, Clock: b.clock.Fault, Logger: b.log,
 		Open: b.openBucket, Examine: examineBucket, Observe: b.telemetry.Requested,

@@ -22,11 +22,11 @@ const (
 	resumeTimeout = 2 * time.Second
 )
 
-// HasLocatedBucket reports whether the jobs use the default bucket's current location. It is false
-// only at the start, with Config.BucketMovesWithData.
-func (s *Service) HasLocatedBucket() bool { return !s.cfg.BucketMovesWithData || s.located.Load() }
+// HasLocatedBucket reports whether the jobs use the current location of Config.DevBucket. It is
+// false only at the start of a development broker.
+func (s *Service) HasLocatedBucket() bool { return s.cfg.DevBucket == "" || s.located.Load() }
 
-// followBucket records the move of a default bucket that was renamed or copied with the data
+// followBucket records the move of Config.DevBucket, if it was renamed or copied with the data
 // directory. It returns only when that is done, or ctx is. No job may start earlier: after a copy,
 // the former location belongs to the original, whose objects a job could delete.
 func (s *Service) followBucket(ctx context.Context) {
@@ -40,7 +40,7 @@ func (s *Service) followBucket(ctx context.Context) {
 	}
 	if !hasPaused {
 		if s.deps.ControlPlane.CachedState().TieringPaused { // perhaps by a broker that was killed here
-			s.log.InfoContext(ctx, "tiering is paused; if it stays paused, run `malachi tiering resume`")
+			s.log.InfoContext(ctx, "tiering is paused; `malachi tiering resume` resumes it")
 		}
 		return
 	}
@@ -63,7 +63,7 @@ func (s *Service) retryFollowing(ctx context.Context, what string, step func() e
 		}
 		if attempt == quickAttempts {
 			s.log.WarnContext(ctx, "cannot "+what+"; the broker retries, and is not ready until it succeeds",
-				"bucket", s.cfg.Bucket, "error", err)
+				"bucket", s.cfg.DevBucket, "error", err)
 			interval = slowRetryInterval
 		}
 	}
@@ -81,7 +81,7 @@ func (s *Service) tryFollowBucket(ctx context.Context, hasPaused *bool) error {
 		return err
 	}
 	// A copy can lack the bucket's directory, which this creates.
-	created, err := s.deps.Open(ctx, s.cfg.Bucket, true)
+	created, err := s.deps.Open(ctx, s.cfg.DevBucket, true)
 	if err != nil {
 		return err
 	}
@@ -95,24 +95,24 @@ func (s *Service) tryFollowBucket(ctx context.Context, hasPaused *bool) error {
 		}
 	}
 	// Missing objects are no reason to keep using the former location, which is gone or not ours.
-	moved, err := s.MoveBucket(ctx, Move{From: former, To: s.cfg.Bucket, WithoutMissing: true})
+	moved, err := s.MoveBucket(ctx, Move{From: former, To: s.cfg.DevBucket, WithoutMissing: true})
 	if err == nil && moved.Missing.Count > 0 {
 		s.log.WarnContext(ctx, "the bucket lacks objects that it had in its former location",
-			"bucket", s.cfg.Bucket, "former", former, "objects", moved.Missing.Count)
+			"bucket", s.cfg.DevBucket, "former", former, "objects", moved.Missing.Count)
 	}
 	return err
 }
 
-// findFormerURL returns the URL under which the metadata has the default bucket's claim, or "" if
-// that is its current URL. After a copy, the original folder shows which one it is, whatever the
-// copy lacks. After a rename, the claim's token does: it is random, so no other bucket can match.
+// findFormerURL returns the URL that Config.DevBucket has in the metadata, or "" if it has not
+// moved. A copy finds that URL by the original's marker. A renamed folder finds it by the claim's
+// token, which is random, so no other bucket can match.
 func (s *Service) findFormerURL(ctx context.Context, st *root.State) (_ string, err error) {
 	for _, known := range st.Buckets {
 		if s.isClaimedElsewhere(known) && s.deps.IsBucketOfOriginal(known.URL, s.cfg.Cluster) {
 			return known.URL, nil
 		}
 	}
-	b, err := s.Buckets.OpenExisting(ctx, s.cfg.Bucket)
+	b, err := s.Buckets.OpenExisting(ctx, s.cfg.DevBucket)
 	if errors.Is(err, objectstore.ErrNoBucket) { // the first start with this bucket
 		return "", nil
 	} else if err != nil {
@@ -134,8 +134,7 @@ func (s *Service) findFormerURL(ctx context.Context, st *root.State) (_ string, 
 	return "", nil
 }
 
-// isClaimedElsewhere reports whether a record has a claim under another URL than the default
-// bucket's.
+// isClaimedElsewhere reports whether a bucket has a claim, and is none of the configured ones.
 func (s *Service) isClaimedElsewhere(b root.Bucket) bool {
-	return b.URL != s.cfg.Bucket && b.Claim.Epoch > 0
+	return b.URL != s.cfg.DevBucket && b.URL != s.cfg.Bucket && b.Claim.Epoch > 0
 }

@@ -38,7 +38,7 @@ func TestCopiedBucketIsFollowedWithoutWritingToTheOriginal(t *testing.T) {
 	Bubble(t, func(t *testing.T, w *World) {
 		topic := uploadAndCopy(t, w)
 		before := writes(w.Store)
-		w.FollowsBucket = true
+		w.DevBucket = currentURL
 		w.StartAll()
 		expectUploadsAtCurrentURL(t, w, topic)
 		if writes(w.Store) != before {
@@ -52,7 +52,7 @@ func TestCopyThatLacksAnObjectIsStillFollowed(t *testing.T) {
 		topic := uploadAndCopy(t, w)
 		sealed := w.Topic(topic.UID).Ranges()[0].Sealed[0]
 		missing := tiering.Name{Segment: sealed.ID, Base: sealed.Base, Attempt: 1}.Key(ClusterID)
-		w.Others[currentURL], w.FollowsBucket = CopyOf(t, w.Store, missing), true
+		w.Others[currentURL], w.DevBucket = CopyOf(t, w.Store, missing), currentURL
 		before := writes(w.Store)
 		w.StartAll()
 		Pass(time.Minute)
@@ -77,7 +77,7 @@ func TestCopyWithoutItsClaimNeverWritesToTheOriginal(t *testing.T) {
 					_, err := copied.Put(t.Context(), claim, objectstore.ContentOf(nil), objectstore.PutOptions{})
 					must(t, err)
 				}
-				w.Others[currentURL], w.FollowsBucket, w.OriginalBucket = copied, true, formerURL
+				w.Others[currentURL], w.DevBucket, w.OriginalBucket = copied, currentURL, formerURL
 				before := writes(w.Store)
 				w.StartAll()
 				Pass(10 * time.Minute)
@@ -96,7 +96,7 @@ func TestFollowingABucketKeepsAnOperatorsPause(t *testing.T) {
 	Bubble(t, func(t *testing.T, w *World) {
 		uploadAndCopy(t, w)
 		must(t, w.PauseTiering(t.Context(), true))
-		w.FollowsBucket = true
+		w.DevBucket = currentURL
 		w.StartAll()
 		Pass(time.Minute)
 		if st := w.CachedState(); !st.TieringPaused || st.Location(formerURL).URL != currentURL {
@@ -108,7 +108,7 @@ func TestFollowingABucketKeepsAnOperatorsPause(t *testing.T) {
 func TestUnrelatedBucketIsNotFollowed(t *testing.T) {
 	Bubble(t, func(t *testing.T, w *World) {
 		uploadAndCopy(t, w)
-		w.Others[currentURL], w.FollowsBucket = memstore.New(memstore.Config{}), true
+		w.Others[currentURL], w.DevBucket = memstore.New(memstore.Config{}), currentURL
 		w.StartAll()
 		Pass(time.Minute)
 		st := w.CachedState()

@@ -66,8 +66,8 @@ type Config struct {
 	// Bucket is the URL of the default bucket. If empty, only topics whose policy names a bucket
 	// are tiered.
 	Bucket string
-	// BucketMovesWithData makes Run record a move if the default bucket had another URL before.
-	BucketMovesWithData bool
+	// DevBucket is empty, or the URL of a bucket that may have moved. Run records the move.
+	DevBucket string
 	// EphemeralAddress is set if the broker's RPC address changes on restart and must not be
 	// published.
 	EphemeralAddress bool
@@ -138,7 +138,7 @@ type Deps struct {
 	Policy func(*metadata.Topic) tiering.Policy
 	// Clock returns the reason to distrust this broker's clock, or "".
 	Clock func() string
-	// IsBucketOfOriginal is config.Config.IsBucketOfOriginal, for Config.BucketMovesWithData.
+	// IsBucketOfOriginal is config.Config.IsBucketOfOriginal, for Config.DevBucket.
 	IsBucketOfOriginal func(url string, cluster storage.ClusterID) bool
 	// Gone reports whether a broker is down.
 	Gone func(storage.BrokerID) bool
@@ -307,7 +307,7 @@ const shutdownTimeout = 5 * time.Second
 // Run runs the jobs until ctx is done, then closes the buckets. It abandons hung calls after
 // shutdownTimeout.
 func (s *Service) Run(ctx context.Context) {
-	if s.cfg.BucketMovesWithData {
+	if s.cfg.DevBucket != "" {
 		s.followBucket(ctx)
 	}
 	if ctx.Err() != nil { // the move may not be recorded

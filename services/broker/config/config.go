@@ -124,9 +124,9 @@ type Config struct {
 	// Bucket is the URL of the bucket that sealed segments go to, unless a topic's policy names
 	// another. Empty: they stay on the brokers' disks.
 	Bucket string
-	// BucketMovesWithData is for a development broker, whose Bucket is a directory that is renamed
-	// or copied together with Data. The broker then records the bucket's move when it starts.
-	BucketMovesWithData bool
+	// DevBucket is the URL of a development broker's own bucket, a directory that is renamed or
+	// copied together with Data. The broker records such a move when it starts.
+	DevBucket string
 	// AllowedBuckets lists the bucket and directory URLs, besides Bucket, that API callers may use
 	// in policies and restores. Default: any.
 	AllowedBuckets []string

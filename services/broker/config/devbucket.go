@@ -9,11 +9,11 @@ import (
 	"github.com/malachilog/malachi/storage/vfs"
 )
 
-// IsBucketOfOriginal reports whether a bucket is in the folder from which Data and Bucket were
-// copied: a data directory of the same cluster lies beside it, just as Data lies beside Bucket. It
-// is for BucketMovesWithData, and only reads.
+// IsBucketOfOriginal reports whether a bucket is in the folder from which Data and DevBucket were
+// copied: a data directory of the same cluster lies beside it, just as Data lies beside DevBucket.
+// It only reads.
 func (c Config) IsBucketOfOriginal(bucket string, cluster storage.ClusterID) bool {
-	own, ownErr := url.Parse(c.Bucket)
+	own, ownErr := url.Parse(c.DevBucket)
 	other, otherErr := url.Parse(bucket)
 	if ownErr != nil || otherErr != nil || own.Scheme != "dir" || other.Scheme != "dir" {
 		return false
@@ -30,7 +30,7 @@ func (c Config) IsBucketOfOriginal(bucket string, cluster storage.ClusterID) boo
 	if err != nil {
 		return false
 	}
-	defer fs.Close()
 	marker, err := datadir.ReadMarker(fs)
+	_ = fs.Close() // nothing was written
 	return err == nil && marker.Cluster == cluster.String()
 }

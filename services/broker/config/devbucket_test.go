@@ -7,6 +7,7 @@ import (
 	"path/filepath"
 	"testing"
 
+	_ "github.com/malachilog/malachi/internal/testutil/testenv"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/datadir"
 	"github.com/malachilog/malachi/storage/vfs"
@@ -37,7 +38,7 @@ func TestOnlyTheOriginalsOwnBucketIsRecognized(t *testing.T) {
 		root := t.TempDir()
 		createDataDir(t, filepath.Join(root, "original", data), ours)
 		createDataDir(t, filepath.Join(root, "unrelated", data), foreign)
-		c := Config{Data: filepath.Join(root, "copy", data), Bucket: "dir:" + root + "/copy/bucket"}
+		c := Config{Data: filepath.Join(root, "copy", data), DevBucket: "dir:" + root + "/copy/bucket"}
 		for url, want := range map[string]bool{
 			"dir:" + root + "/original/bucket":  true,
 			"dir:" + root + "/original/second":  false,

@@ -41,7 +41,7 @@ func TestEveryFieldHasAKey(t *testing.T) {
 		switch f.Name {
 		case "Version": // of the build
 		case "ResponseBytes": // for tests
-		case "BucketMovesWithData": // for malachi dev
+		case "DevBucket": // for malachi dev
 		case "StatefulSet": // as kubectl spells it
 			want["statefulset"] = true
 		case "TLS", "OIDC", "SchemaRegistry":

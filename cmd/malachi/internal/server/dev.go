@@ -204,7 +204,7 @@ func runDev(ctx context.Context, f devFlags, std terminal.Streams) error {
 			AllowedHosts:    f.hosts,
 			AdminKeys:       adminKeys,
 
-			BucketMovesWithData:   f.hasOwnBucket(),
+			DevBucket:             f.ownBucketURL(),
 			KafkaAutoCreate:       f.kafkaAutoCreate,
 			KafkaIgnoreGuarantees: true, // so that the declarations of a production cluster apply
 		},
@@ -230,8 +230,11 @@ func (f devFlags) chooseMemory() uint64 {
 // noBucket is the value of --bucket that disables tiered storage.
 const noBucket = "none"
 
-// hasOwnBucket reports whether the bucket is the one in the data directory.
-func (f devFlags) hasOwnBucket() bool { return f.bucket == "" }
+// ownBucketURL returns the URL of the bucket in the data directory. Earlier runs may have used it,
+// even if --bucket names another.
+func (f devFlags) ownBucketURL() string {
+	return (&url.URL{Scheme: "dir", OmitHost: true, Path: filepath.Join(files.Absolute(f.data), "bucket")}).String()
+}
 
 // bucketURL returns the URL from --bucket, by default a subdirectory of the data directory.
 func (f devFlags) bucketURL() string {
@@ -239,7 +242,7 @@ func (f devFlags) bucketURL() string {
 	case noBucket:
 		return ""
 	case "":
-		return (&url.URL{Scheme: "dir", OmitHost: true, Path: filepath.Join(files.Absolute(f.data), "bucket")}).String()
+		return f.ownBucketURL()
 	}
 	return f.bucket
 }

@@ -33,7 +33,7 @@ type devNode struct {
 	dataDir, config, ready, log string
 	api, ops, rpc, raft, gossip string
 	kafka                       string
-	hasOwnBucket                bool // see devFlags.hasOwnBucket
+	ownBucket                   string // see devFlags.ownBucketURL
 	cmd                         *exec.Cmd
 	exited                      chan struct{}
 	err                         error
@@ -125,7 +125,7 @@ func planNodes(f devFlags, ports *freeport.Set) ([]*devNode, error) {
 		}
 	}
 	for i := range f.nodes {
-		n := &devNode{number: i + 1, zone: f.zoneOf(i), hasOwnBucket: f.hasOwnBucket()}
+		n := &devNode{number: i + 1, zone: f.zoneOf(i), ownBucket: f.ownBucketURL()}
 		n.dataDir = nodeDir(f.data, n.number)
 		n.config = n.dataDir + ".yaml"
 		n.ready = n.dataDir + ".ready"
@@ -208,10 +208,8 @@ func (n *devNode) start(std terminal.Streams) error {
 	if err := os.Remove(n.ready); err != nil && !errors.Is(err, os.ErrNotExist) {
 		return err
 	}
-	n.cmd = exec.Command(files.Program(), "server", "--config", n.config, "--ready-file", n.ready)
-	if n.hasOwnBucket {
-		n.cmd.Args = append(n.cmd.Args, "--dev-bucket")
-	}
+	n.cmd = exec.Command(files.Program(),
+		"server", "--config", n.config, "--ready-file", n.ready, "--dev-bucket", n.ownBucket)
 	out := &prefixWriter{w: std.Err, prefix: fmt.Sprintf("node%d | ", n.number)}
 	n.cmd.Stdout, n.cmd.Stderr = out, out
 	n.cmd.SysProcAttr = process.Apart(syscall.SIGTERM)

@@ -26,8 +26,8 @@ func Commands(std terminal.Streams, version string) []*cobra.Command {
 func newServer(std terminal.Streams, version string) *cobra.Command {
 	var (
 		config, readyFile string
-		end               string
-		check, devBucket  bool
+		end, devBucket    string
+		check             bool
 	)
 	cmd := &cobra.Command{
 		Use:   "server",
@@ -44,8 +44,8 @@ are errors.`,
 		"ready-file", "write the broker's addresses to this `FILE` when it is ready")
 	cmd.Flags().StringVar(&end,
 		"end-with", "", "shut down when the lock on this `FILE` is released; used by malachi dev --nodes")
-	cmd.Flags().BoolVar(&devBucket,
-		"dev-bucket", false, "the bucket moves with the data directory; used by malachi dev --nodes")
+	cmd.Flags().StringVar(&devBucket,
+		"dev-bucket", "", "`URL` of a bucket that moves with the data directory; used by malachi dev --nodes")
 	cmd.Flags().BoolVar(&check, "check", false, "check the configuration and exit")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		if cmd.Flags().Changed("config") && config == "" {
@@ -58,7 +58,7 @@ are errors.`,
 		if err != nil {
 			return err
 		}
-		cfg.Version, cfg.BucketMovesWithData = version, devBucket
+		cfg.Version, cfg.DevBucket = version, devBucket
 		cfg.Memory = cmp.Or(cfg.Memory, DefaultMemory(1))
 		if check {
 			if err := cfg.Check(cmd.Context()); err != nil {

@@ -53,10 +53,8 @@ type World struct {
 	Mounted atomic.Pointer[memstore.Store] // over what was there
 	Policy  tiering.Policy
 	Buckets map[string]string // by topic, in place of the policy's
-	// DefaultBucket is Config.Bucket, by default mem:/, and FollowsBucket is
-	// Config.BucketMovesWithData.
-	DefaultBucket string
-	FollowsBucket bool
+	// DefaultBucket is Config.Bucket, by default mem:/, and DevBucket is Config.DevBucket.
+	DefaultBucket, DevBucket string
 	// OriginalBucket is the URL for which Deps.IsBucketOfOriginal is true.
 	OriginalBucket string
 	// RecordKey, if not nil, returns the key of the record at an offset.
@@ -165,8 +163,7 @@ func (b *Broker) Start() {
 		ScrubInterval: b.ScrubInterval,
 		Fold:          b.Fold,
 		Compact:       b.Compact,
-
-		BucketMovesWithData: b.FollowsBucket,
+		DevBucket:     b.DevBucket,
 	}, tier.Deps{
 		ControlPlane: b, Disk: b, Policy: b.policyOf, Clock: b.clockProblem,
 		SeeObject: b.ask, Gone: b.gone,
