@@ -37,7 +37,10 @@ export async function startChromium(t: TestContext): Promise<Browser> {
   return browser;
 }
 
-/** Starts an unmodified Firefox, which cannot resolve any name but localhost. */
+/**
+ * Starts an unmodified Firefox, which cannot resolve any name but localhost. Playwright is pinned
+ * below 1.65, which sends a command that Firefox ESR 153 lacks.
+ */
 export async function startFirefox(t: TestContext): Promise<Browser> {
   const executablePath = findProgram("firefox-esr") ?? "firefox-esr";
   const firefoxUserPrefs = { "network.dns.disabled": true };
