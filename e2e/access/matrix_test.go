@@ -210,7 +210,8 @@ func TestEveryRPCNeedsItsGrant(t *testing.T) {
 				} else {
 					want = connect.CodePermissionDenied
 				}
-				if slices.Contains(names, name) ||
+				isKeylessToken := mode == v1.AccessMode_OPEN && m.Name() == "CreateToken" && name == "anonymous"
+				if slices.Contains(names, name) || isKeylessToken ||
 					(mode != v1.AccessMode_ENFORCE && m.Parent().Name() != "AccessService") {
 					want = 0
 				}
