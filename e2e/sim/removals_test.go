@@ -195,7 +195,7 @@ func (r *run) expireRounds(t *model.Topic, old []round) {
 func (r *run) checkAgeOfCopy(t *model.Topic) {
 	args, check := r.prepareCopy(t, model.EarlierCopy)
 	began, copied := time.Now(), &model.Topic{Name: args[len(args)-1]}
-	r.command(commandTime, args)
+	r.restoreWhileRunning(args, began, true)
 	before := len(r.listSeen(copied, client.ConsumeConfig{}))
 	r.world.Sleep(segmentMaxAge * 2 / 3)
 	if now := len(r.listSeen(copied, client.ConsumeConfig{})); now < before && time.Since(began) < t.Keeps().Age {

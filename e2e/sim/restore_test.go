@@ -292,10 +292,21 @@ func (r *run) misdirect(step) string {
 func (r *run) restoreCopy(s step) string {
 	isIdle := s[1] != "busy" && len(r.activities) == 0
 	args, check := r.prepareCopy(r.model.Topic(s[1]), model.Copy)
+	flushed := time.Now()
 	r.interruptRestore(args, s[2])
-	r.command(commandTime, args, r.acceptRisks(isIdle)...)
+	r.restoreWhileRunning(args, flushed, isIdle)
 	check()
 	return ""
+}
+
+// restoreWhileRunning runs a restore from the bucket of a running cluster. Even if the clients are
+// idle, the brokers may upload a control batch after the flush, which a restore cannot tell from a
+// record. Only such an upload, or a fault, then permits a risk.
+func (r *run) restoreWhileRunning(args []string, flushed time.Time, isIdle bool) {
+	hasRisks := r.command(commandTime, args, exitRisks) != 0
+	if hasRisks && r.acceptRisks(isIdle && !r.hasUploadsAfter(flushed)) == nil {
+		r.violate("restore", "%s reports a risk after a clean flush", step(args))
+	}
 }
 
 // prepareCopy returns the command that restores a copy, and a function that checks and deletes it.
