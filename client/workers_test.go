@@ -116,9 +116,10 @@ func TestOutageUsesTheAttemptsOfOneRecordForEachHandler(t *testing.T) {
 			}
 			return nil
 		})
-		// The first seven failures could be bad records.
-		if err != nil || failed != handlers+7 || g.committed != records {
-			t.Errorf("%d records failed and %d are committed, want %d and %d: %v",
+		// The first seven failures could be bad records. At the eighth, any number of the other
+		// handlers may have begun a record.
+		if err != nil || failed < 8 || failed > handlers+7 || g.committed != records {
+			t.Errorf("%d records failed and %d are committed, want 8 to %d, and %d: %v",
 				failed, g.committed, handlers+7, records, err)
 		}
 	})
