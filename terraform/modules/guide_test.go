@@ -53,10 +53,11 @@ func TestGuideInstallsTheProviderBesideAWS(t *testing.T) {
 	w := workspace{t, startEmulator(t, "."), t.TempDir()}.with("TF_REATTACH_PROVIDERS=")
 	testhost.DependOn(t, "../provider", "../../Makefile")
 	home := w.shell(`printf %s "$HOME"`)
+	installation := testguide.Read(t, "../../docs/terraform.md").Section("Installing the provider").Language("sh")
 	// The go command keeps its own directories.
 	workspace{t, append(os.Environ(), "NEW_HOME="+home), "../.."}.shell(
 		`export GOPATH=$(go env GOPATH) GOCACHE=$(go env GOCACHE) GOENV=$(go env GOENV) HOME=$NEW_HOME` + "\n" +
-			readBlocks(t, "Installing the provider", "sh"))
+			installation.Containing("make terraform-install").Join(t))
 	// Tests reach no registry, so the AWS provider comes from another directory that Terraform
 	// searches.
 	check(t, os.Mkdir(filepath.Join(w.dir, "terraform.d"), 0o700))
@@ -65,6 +66,7 @@ func TestGuideInstallsTheProviderBesideAWS(t *testing.T) {
 provider "aws" { region = "eu-central-1" }
 resource "aws_secretsmanager_secret" "orders" { name = malachi_topic.orders.name }`)
 	w.terraform("init")
+	w.shell(installation.Containing("providers lock").Join(t))
 	if o := w.succeed("apply", "-auto-approve"); len(o.actions) != 4 {
 		t.Errorf("got the changes %v, want three of Malachi and one of AWS", o.actions)
 	}
