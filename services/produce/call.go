@@ -84,6 +84,7 @@ type call struct {
 	onResult       func() // see job
 
 	sharesGoroutine bool // with other calls, which a wait would delay
+	hasQueued       bool // a write waits for Deps.Flush
 	topicDeleted    bool // a write was rejected for that reason
 
 	lookingUp   map[storage.RangeID]bool // ranges with a segment lookup in progress
@@ -154,6 +155,15 @@ func (c *call) sendRound(ctx context.Context, round []*write) {
 	for _, w := range round { // in order
 		c.sendWrite(ctx, w)
 	}
+	c.flushQueued()
+}
+
+// flushQueued starts the writes that share an fsync. Calls that share a goroutine leave that to it.
+func (c *call) flushQueued() {
+	if c.hasQueued && !c.sharesGoroutine {
+		c.s.deps.Flush()
+	}
+	c.hasQueued = false
 }
 
 // finish is run after the first round.

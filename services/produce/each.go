@@ -125,11 +125,23 @@ func (s *Service) mayWait(item *Item) bool {
 	case item.Transcoded != nil:
 		return s.deps.Cluster.CachedState().Level < storage.LevelKafkaProducers || s.isJustConverted(t)
 	}
-	return t.Partitions.Count > 0 || (s.deps.Former != nil && s.deps.Former.HasRecentChange(t, false)) ||
-		slices.ContainsFunc(item.Batches, func(b []byte) bool {
-			h, err := batch.ParseHeader(b)
-			return err == nil && (h.Version > 1 || h.Pinned)
-		})
+	return slices.ContainsFunc(item.Batches, func(b []byte) bool {
+		h, err := batch.ParseHeader(b)
+		return err == nil && s.mayWaitForPlacement(t, &h)
+	})
+}
+
+// mayWaitForPlacement is mayWait for a native batch. As with a Kafka batch, the one write that
+// first marks or examines the keys of a partitioned topic can delay the other items.
+func (s *Service) mayWaitForPlacement(t *metadata.Topic, h *batch.Header) bool {
+	if h.Pinned { // it deletes no key elsewhere, and a retry of it has the same partition
+		isUnknown := int(numberOf(h)) >= t.Partitions.Count
+		return isUnknown || s.deps.Cluster.CachedState().Level < storage.LevelPartitioners
+	}
+	mayHaveTombstones := h.Version > 1
+	mayBeResent := s.deps.Former != nil && s.deps.Former.HasRecentChange(t, false)
+	needsSearch := isOpen(t) || (t.Partitions.Count > 1 && s.observe(t).HasMisplacedKeys())
+	return mayHaveTombstones || mayBeResent || needsSearch
 }
 
 func (s *Service) mayBeOversized(t *metadata.Topic, item *Item) bool {

@@ -4,6 +4,8 @@ import (
 	"context"
 	"fmt"
 	"runtime"
+	"slices"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -11,6 +13,7 @@ import (
 
 	"github.com/malachilog/malachi/internal/panics"
 	"github.com/malachilog/malachi/services/api/admission"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/segments/replica/wire"
 	"github.com/malachilog/malachi/storage"
 )
@@ -156,6 +159,68 @@ func TestPanicOfASegmentLookupReachesItsRequest(t *testing.T) {
 		caught := panics.Catch(func() { _, _ = w.service().Append(t.Context(), admission.Internal(), "t", request) })
 		if caught == nil || caught.Value != "injected" || time.Since(began) > 0 {
 			t.Errorf("got %v after %v", caught, time.Since(began))
+		}
+	})
+}
+
+// countFlushes makes s store its batches only when they are flushed. It returns how many batches
+// each flush has stored.
+func countFlushes(s *Service) *[]int {
+	var mu sync.Mutex
+	var queued []func(wire.Appended, error)
+	sizes := new([]int)
+	s.deps.Queue = func(_ storage.SegmentID, _ []byte, done func(wire.Appended, error)) error {
+		mu.Lock()
+		defer mu.Unlock()
+		queued = append(queued, done)
+		return nil
+	}
+	s.deps.Flush = func() {
+		mu.Lock()
+		defer mu.Unlock()
+		for _, done := range queued {
+			done(wire.Appended{}, nil)
+		}
+		if len(queued) > 0 {
+			*sizes, queued = append(*sizes, len(queued)), nil
+		}
+	}
+	return sizes
+}
+
+func TestBundleForAPartitionedTopicSharesOneFlush(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p := newPlacedTopic(t, 1)
+		p.w.must(&metadata.OpenSegment{
+			TopicName: "p", Topic: p.uid, Range: storage.RangeID{Topic: p.uid}, Nonce: p.w.nonce(), Header: []byte("h"),
+			Replicas: []storage.BrokerID{self}, Quorum: 1, ReplicationFactor: 1, PrimaryBoot: 1, Time: 2,
+		})
+		s := p.w.service()
+		flushes := countFlushes(s)
+		items := make([]Item, 5)
+		for i := range items {
+			items[i].Topic, items[i].Batches = "p", [][]byte{p.w.batch(fmt.Sprint(i), fmt.Sprint("k", i))}
+		}
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		s.AppendEach(ctx, admission.Internal(), items, func([]int) {})
+		if !slices.Equal(*flushes, []int{len(items)}) || items[0].Err != nil {
+			t.Errorf("got flushes of %v batches and the error %v, want one of all", *flushes, items[0].Err)
+		}
+	})
+}
+
+func TestRequestForSeveralRangesSharesOneFlush(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := newWorld(t, 2)
+		w.roll(w.rangeAt(0))
+		w.roll(w.rangeAt(1))
+		s := w.service()
+		flushes := countFlushes(s)
+		request := Request{Batches: [][]byte{w.batch("both", w.keyIn(0), w.keyIn(1))}}
+		_, err := s.Append(t.Context(), admission.Internal(), "t", request)
+		if !slices.Equal(*flushes, []int{2}) || err != nil {
+			t.Errorf("got flushes of %v batches and the error %v, want one of both", *flushes, err)
 		}
 	})
 }

@@ -82,6 +82,7 @@ func (c *call) sendWrite(ctx context.Context, w *write) {
 			c.queueRetry(w)
 			return
 		}
+		c.flushQueued()
 		if err := c.order.Await(ctx, head.ID); err != nil {
 			c.rejectWrite(w, wrapBlocked(err))
 			return
@@ -209,7 +210,9 @@ func (c *call) appendToPrimary(ctx context.Context, r *metadata.Range, head *met
 	}
 	var err error
 	done := func(a wire.Appended, err error) { c.postResult(appendResult{w, a, err}) }
-	if deps := &c.s.deps; c.sharesGoroutine && deps.Queue != nil && head.Primary() == deps.Self {
+	isOneOfMany := c.sharesGoroutine || w.parent != nil || len(c.writes) > 1
+	if deps := &c.s.deps; isOneOfMany && deps.Queue != nil && head.Primary() == deps.Self {
+		c.hasQueued = true
 		err = deps.Queue(head.ID, w.data, done)
 	} else {
 		err = deps.Router.Append(head, w.data, done)
