@@ -10,7 +10,6 @@ import (
 	"time"
 
 	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/internal/pause"
 )
 
 // A request costs more than a small batch. While many lanes wait for one broker, their batches
@@ -20,7 +19,7 @@ import (
 const (
 	// bundleAbove is the number of batches in flight to a broker above which they are bundled.
 	bundleAbove = 8
-	// bundleLinger is how long a bundle waits for more batches.
+	// bundleLinger is how long a bundle waits for more batches, unless it is part of a burst.
 	bundleLinger = time.Millisecond
 	// bundlePause is how long a broker gets no bundles after one has failed.
 	bundlePause = 10 * time.Second
@@ -49,6 +48,7 @@ type bundle struct {
 	request malachiv1.ProduceManyRequest
 	lanes   []chan<- bundledResult // by batch; nil once it has its result
 	bytes   int                    // of the batches
+	burst   *burst                 // of its first batch, or nil
 }
 
 // bundledResult has either the broker's result for a batch, or the error of the whole call.
@@ -73,7 +73,7 @@ func (c *Client) joinBundle(s *server, topicName string, p *pendingBatch) <-chan
 	}
 	b := s.bundler.open
 	if b == nil || len(b.lanes) == maxBundleBatches || b.bytes+p.builder.Bytes() > maxBundleBytes {
-		b = &bundle{}
+		b = &bundle{burst: p.burst}
 		s.bundler.open = b
 		c.start(func(ctx context.Context) { c.sendBundle(ctx, s, b) })
 	}
@@ -87,7 +87,7 @@ func (c *Client) joinBundle(s *server, topicName string, p *pendingBatch) <-chan
 
 // sendBundle closes b after its linger, and gives each of its lanes a result.
 func (c *Client) sendBundle(ctx context.Context, s *server, b *bundle) {
-	_ = pause.For(ctx, bundleLinger) // the call reports a closed client
+	b.burst.linger(ctx)
 	// Compressing a burst can take longer than the linger. The lanes that only wait for a core run
 	// first, and join this bundle instead of starting the next.
 	runtime.Gosched()
@@ -155,11 +155,12 @@ func (l *lane) submitBatch(
 		return f.result, f.err
 	}
 	c := l.topic.client
-	busy := s.bundler.inFlight.Add(1) > bundleAbove || s.bundler.wasBusy.Load()
+	busy := s.bundler.inFlight.Add(1) > bundleAbove || s.bundler.wasBusy.Load() || p.burst != nil
 	defer s.bundler.inFlight.Add(-1)
 	firstAttempt := p.entries[0].failed == nil
 	if busy && firstAttempt && p.builder.Bytes() < largeBatchBytes && time.Until(deadline) > c.cfg.RequestTimeout {
 		if done := c.joinBundle(s, l.topic.name, p); done != nil {
+			p.leaveBurst()
 			r := <-done
 			if r.err == nil || r.err.Temporary() {
 				return r.result, r.err
@@ -167,6 +168,7 @@ func (l *lane) submitBatch(
 			l.recordFailure(p, r.err)
 		}
 	}
+	p.leaveBurst()
 	l.outgoing.Batches[0] = p.wire
 	return c.callProduce(ctx, &l.watchdog, s, &l.outgoing, deadline)
 }

@@ -3,15 +3,18 @@ package client
 import (
 	"context"
 	"errors"
+	"fmt"
 	"net/http"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"connectrpc.com/connect/v2"
 
 	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/storage/batch"
 )
 
 // bundlingServer answers a bundle with the given results and error.
@@ -128,4 +131,54 @@ func TestBurstIsBundledFromItsFirstBatchUntilTheLoadDrops(t *testing.T) {
 		}
 		c.brokers.all[0].bundler.inFlight.Store(0)
 	}
+}
+
+// acceptingServer stores nothing, and counts the batches that arrive in bundles.
+type acceptingServer struct {
+	*fake
+	bundled atomic.Int32
+}
+
+func (s *acceptingServer) ProduceMany(
+	_ context.Context, req *malachiv1.ProduceManyRequest, stream malachiv1connect.BundleServiceProduceManyServerStream,
+) error {
+	var out malachiv1.ProduceManyResponse
+	for i, data := range req.GetBatches() {
+		h, err := batch.ParseHeader(data)
+		if err != nil {
+			return err
+		}
+		s.bundled.Add(1)
+		out.Results = append(out.Results, &malachiv1.ProduceResult{Index: int32(i), RecordCount: int32(h.Records)})
+	}
+	return stream.Send(&out)
+}
+
+func TestAllBatchesOfACallToManyRangesAreBundled(t *testing.T) {
+	s := &acceptingServer{fake: newFake(4)}
+	c := open(t, s.serveAs(t, s), func(cfg *Config) { cfg.DeliveryTimeout = time.Hour })
+	c.brokers.all[0].bundler.lastSucceeded = true
+	var records []Record
+	for i := range 1000 {
+		records = append(records, Record{Key: fmt.Append(nil, i)})
+	}
+	err := c.Produce(t.Context(), "t", records...)
+	if alone := s.sent(); err != nil || len(alone) > 0 || s.bundled.Load() <= bundleAbove {
+		t.Errorf("got %d bundled batches, %d alone, and the error %v", s.bundled.Load(), len(alone), err)
+	}
+}
+
+func TestBundleWaitsForTheLastLaneOfItsBurst(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		for _, building := range []time.Duration{0, 5 * time.Millisecond, time.Second} {
+			b := &burst{done: make(chan struct{})}
+			b.left.Store(2)
+			b.leave()
+			time.AfterFunc(building, b.leave)
+			began := time.Now()
+			if b.linger(t.Context()); time.Since(began) != min(building, maxBurstWait) {
+				t.Errorf("a lane that takes %v delayed the bundle by %v", building, time.Since(began))
+			}
+		}
+	})
 }

@@ -31,6 +31,7 @@ type pendingBatch struct {
 	done     chan struct{} // created by flush; closed once all results are delivered
 	wire     []byte        // the built batch, in builder or packed
 	packed   []byte
+	burst    *burst // set while the batch is open, and cleared by the lane's goroutine
 
 	// See pipeline.go.
 	filled   bool    // it was sealed because of its size
@@ -220,6 +221,7 @@ func (l *lane) run(ctx context.Context) {
 			return
 		}
 		result := l.sendWithRetries(ctx, p)
+		p.leaveBurst() // in case it was never submitted
 		l.completeBatch(p, result)
 	}
 }

@@ -352,6 +352,7 @@ func (ls *heldLanes) hold(l *lane) {
 }
 
 func (ls *heldLanes) release() {
+	startBurst(*ls)
 	for _, l := range *ls {
 		l.release()
 	}
