@@ -289,7 +289,7 @@ func (n *network) servePeerServices(b *Broker) {
 		intrav1connect.RegisterCoordinatorServiceHandler(s, coordinatorServer{
 			coordinator.NewServer(b.coord), repair.ResolveHandler{Service: b.repair},
 		})
-	}, replicas.Stream()))
+	}, replicas.Stream(), replicas.EndsStream()))
 }
 
 func (n *network) close() (errs []error) {

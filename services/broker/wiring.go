@@ -90,6 +90,7 @@ func (b *Broker) newReplicas() *replica.Service {
 	return replica.New(replica.Config{
 		Self: b.self, Boot: b.boot, ProducerExpiry: b.cfg.ProducerExpiry,
 		MaxKept: b.memory.Lagging, MaxReceived: b.memory.Received, MaxInflightAll: b.memory.Uncommitted,
+		MaxFollowed: b.memory.Followed,
 	}, replica.Deps{
 		Store: b.store, Logger: b.log, Peers: b.net.peers, StillOpen: b.stillOpen,
 		Notes:              b.notes,
@@ -169,6 +170,7 @@ func (b *Broker) newRepair(healer *healing.Healer, keeper *salvage.Keeper, pacer
 func (b *Broker) newRouter(zoneMap *zones.Map) *router.Router {
 	return router.New(router.Config{Self: b.self, Boot: b.boot, ReadBytes: b.memory.PeerReads}, router.Deps{
 		Local:       b.replicas,
+		Followed:    b.replicas,
 		Store:       b.store,
 		Peers:       b.net.peers,
 		AppendIf:    b.conditional.Append,

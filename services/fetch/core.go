@@ -32,6 +32,7 @@ type Options struct {
 
 	records  int    // the most that the sink takes, or 0 if that is unknown
 	isStream bool   // the page is one of many in the same call
+	isFiller bool   // the page goes into a window, whose filler watches the range
 	hintSeed uint32 // see serving.Consumer
 }
 

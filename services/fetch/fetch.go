@@ -259,7 +259,7 @@ func (s *Service) readPage(
 	watchLater := r.Wait > 0 && len(f.Positions) > 1 && !s.allRangesNotify(t, b.selectPositions(t, f))
 	// A long poll skips remote ranges that recently had no new data, because their watches will
 	// wake it.
-	for waited := r.Wait >= pollInterval; ; watchLater = false {
+	for waited := r.Wait >= pollInterval || r.isFiller; ; watchLater = false {
 		// Watch before reading: what arrives in between wakes the wait.
 		w, t, err := s.watchLatest(t, b.selectPositions(t, f), (r.Wait > 0 && !watchLater) || inGrace)
 		if err != nil {

@@ -214,7 +214,7 @@ func (f *filler) read(ctx context.Context) (added int, err error) {
 	if open := findOpen(t, from); open == nil || f.s.deps.Replicas.Grown(open, from.Offset) {
 		ctx, cancel := context.WithTimeout(ctx, grace)
 		defer cancel()
-		options := Options{MaxBytes: scanReadBytes, Part: Part{Uncounted: true}}
+		options := Options{MaxBytes: scanReadBytes, Part: Part{Uncounted: true}, isFiller: true}
 		next, result, err = f.s.ReadRange(ctx, f.ticket, t, from, options, sink)
 	}
 	switch {

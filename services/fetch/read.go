@@ -390,7 +390,7 @@ func (s *Service) readRanges(
 		}
 		// At the first remote range, ask for the ends of the later ranges too, with one call to
 		// each primary. That is not done earlier, because local ranges may fill the page.
-		mayGather := k >= gathered && k < n-1 && s.deps.Tails != nil && !b.feed.stopsAtWindow
+		mayGather := k >= gathered && s.deps.Tails != nil && !b.feed.stopsAtWindow
 		if mayGather && s.findRemote(t, f.Positions[i], b) != nil {
 			gathered = min(k+tailsPerRound, n)
 			s.gatherTails(ctx, t, f, i, gathered-k, b)

@@ -21,6 +21,7 @@ type Tails interface {
 	ReadTails(
 		ctx context.Context, open []*metadata.Segment, from []storage.Offset, maxBytes, maxRecords int, inZone bool,
 	) ([]wire.End, [][]reader.Batch)
+	IsStreamed(seg *metadata.Segment) bool
 	FindLocalEnd(seg *metadata.Segment, from storage.Offset) (_ storage.End, ok bool)
 	ReadBelow(
 		ctx context.Context, seg *metadata.Segment, from storage.Offset, committed storage.End, maxBytes int,
@@ -78,7 +79,8 @@ func (s *Service) gatherTails(
 			open, from = append(open, seg), append(from, p.Offset)
 		}
 	}
-	if len(open) < 2 { // a plain read also takes one round trip
+	// For one segment, a plain read takes one call too.
+	if len(open) == 0 || (len(open) == 1 && !s.deps.Tails.IsStreamed(open[0])) {
 		return
 	}
 	room := max(b.room(), 0)
@@ -109,9 +111,10 @@ func (s *Service) findWatchedEnd(seg *metadata.Segment, at storage.Offset, b *pa
 		return 0, false
 	case !s.deps.Replicas.Grown(seg, at):
 		return storage.EndBefore(at), true
-	case b.opts.Part.Cursor == nil:
-		// The watch can lack the newest writes. A group member gets them with its next poll. Other
-		// callers may fetch only once, so they get either nothing of a range, or all of it.
+	case b.opts.Part.Cursor == nil && !b.opts.isStream && !b.opts.isFiller:
+		// The watch can lack the newest writes. A group member gets them with its next poll, and a
+		// stream or a window with its next page. Other callers may fetch only once, so they get
+		// either nothing of a range, or all of it.
 		return 0, false
 	}
 	return s.deps.Tails.FindLocalEnd(seg, at)

@@ -68,6 +68,8 @@ func (p *primaries) ReadTails(
 	return ends, batches
 }
 
+func (*primaries) IsStreamed(*metadata.Segment) bool { return false }
+
 func (p *primaries) FindLocalEnd(_ *metadata.Segment, from storage.Offset) (storage.End, bool) {
 	return p.committed, p.isLocal && p.committed.Holds(from)
 }

@@ -20,6 +20,7 @@ type Plan struct {
 	Journal  int64 // appended, and not yet in the segment files
 	Received int64 // replication requests that wait for the disk
 	Lagging  int64 // batches that are kept for followers
+	Followed int64 // the newest batches of followed segments, for consumers
 	// Uncommitted bounds the appends that wait for a quorum. It overlaps with Requests, which
 	// covers neither forwarded appends nor those whose callers have left.
 	Uncommitted int64
@@ -58,6 +59,7 @@ func Divide(total uint64) Plan {
 		Journal:  min(n/16, 64*mib),
 		Received: min(n/8, 256*mib),
 		Lagging:  min(n/32, 128*mib),
+		Followed: min(n/64, 64*mib),
 
 		Uncommitted: min(n/16*3, 256*mib),
 

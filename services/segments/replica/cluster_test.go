@@ -147,7 +147,7 @@ func (c *cluster) start(b *node, cfg Config, boot storage.Boot) {
 	}
 	b.Service = New(cfg, deps)
 	b.router = router.New(router.Config{Self: b.id, Boot: boot, ProduceDeadline: cfg.ProduceDeadline}, router.Deps{
-		Local: b.Service, Store: store, Peers: peers, RequestSeal: deps.RequestSeal,
+		Local: b.Service, Followed: b.Service, Store: store, Peers: peers, RequestSeal: deps.RequestSeal,
 		Impaired: func(storage.BrokerID) bool { return c.impaired.Load() }, Damaged: func(storage.SegmentID) {},
 		Near:  func(other storage.BrokerID) bool { return other%2 == b.id%2 }, // two zones
 		Level: func() storage.Level { return storage.CurrentLevel },
@@ -160,7 +160,8 @@ func (c *cluster) start(b *node, cfg Config, boot storage.Boot) {
 	stream := replicas.Stream()
 	handler := rpc.PeerHandler(slog.New(slog.DiscardHandler), b.id, func(s *connect.Server) {
 		intrav1connect.RegisterReplicaServiceHandler(s, replicas)
-	}, rpc.Upgrade{Protocol: wire.StreamProtocol, Serve: func(c net.Conn) { stream.Serve(gatedConn{c, b}) }})
+	}, rpc.Upgrade{Protocol: wire.StreamProtocol, Serve: func(c net.Conn) { stream.Serve(gatedConn{c, b}) }},
+		replicas.EndsStream())
 	server := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		b.gate.RLock() // one that is cut hangs here
 		func() { defer b.gate.RUnlock() }()

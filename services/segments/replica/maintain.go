@@ -73,6 +73,7 @@ func (s *Service) maintainLoop(ctx context.Context) {
 func (s *Service) runMaintenance() {
 	s.Flush() // in case a caller of Queue waits for a slow disk
 	now, failed := s.deps.Now(), s.deps.Store.Failed()
+	s.trimFollowed(now)
 	kept := int64(0)
 	keeping := int64(0)
 	for _, p := range s.maintained.takeAll() {

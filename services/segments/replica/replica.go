@@ -60,6 +60,9 @@ type Config struct {
 	MaxKept int64
 	// MaxReceived bounds the bytes from all primaries that wait for the disk. Default 256 MiB.
 	MaxReceived int64
+	// MaxFollowed bounds the batches of followed segments that are cached for consumers. Default
+	// 64 MiB.
+	MaxFollowed int64
 	// TableIntervalBytes is the number of bytes after which the producer table is rewritten. It
 	// bounds the read that restores the table. Default 256 MiB.
 	TableIntervalBytes int64
@@ -88,6 +91,9 @@ func (c *Config) setDefaults() {
 	}
 	if c.MaxKept == 0 {
 		c.MaxKept = 128 << 20
+	}
+	if c.MaxFollowed == 0 {
+		c.MaxFollowed = 64 << 20
 	}
 	if c.TableIntervalBytes == 0 {
 		c.TableIntervalBytes = sizes.Get[int64]("replica.table-bytes", 256<<20)
@@ -164,6 +170,7 @@ type Service struct {
 	maintained, metered primarySet    // due for runMaintenance and Traffic
 	unnoted             primarySet    // due for noteCommits
 	notesDue            chan struct{}
+	followed            *followedTails
 	followerBufferBytes int64 // current limit per follower and segment; owned by Run
 	// Each has one slot per duplicate that is being compared with its original.
 	localComparisons, sealedComparisons chan struct{}
@@ -202,6 +209,7 @@ func New(cfg Config, deps Deps) *Service {
 		cfg:                 cfg,
 		deps:                deps,
 		full:                make(chan struct{}, 1),
+		followed:            newFollowedTails(),
 		notesDue:            make(chan struct{}, 1),
 		localComparisons:    make(chan struct{}, maxComparisons),
 		sealedComparisons:   make(chan struct{}, maxComparisons),

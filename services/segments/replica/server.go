@@ -42,6 +42,12 @@ func (v *Server) Stream() rpc.Upgrade {
 	return rpc.Upgrade{Protocol: wire.StreamProtocol, Serve: serve}
 }
 
+// EndsStream returns the primary's end of the stream of committed ends.
+func (v *Server) EndsStream() rpc.Upgrade {
+	serve := func(conn net.Conn) { wire.PushEnds(v.s.work.Context(), conn, v.s) }
+	return rpc.Upgrade{Protocol: wire.EndsProtocol, Serve: serve}
+}
+
 // Ship appends batches from a primary. It queues those of all segments in order, and then waits for
 // the fsync.
 func (v *Server) Ship(ctx context.Context, req *intrav1.ShipRequest) (*intrav1.ShipResponse, error) {
@@ -111,6 +117,7 @@ func (s *Service) appendAsFollower(
 			return s.endForRejection(id, err), err
 		}
 		end = h.End()
+		s.followed.add(held, id, &h, b, s.cfg.MaxFollowed)
 	}
 	return end, nil
 }

@@ -51,12 +51,35 @@ func (r *Router) ReadTails(
 			segments[k] = open[i]
 			req.Tails = append(req.Tails, r.newTailQuery(open[i], from[i], inZone))
 		}
+		if confirmed := r.confirmFollowedEnds(ctx, segments); confirmed != nil {
+			for k, i := range indexes[primary] {
+				ends[i].Committed = confirmed[k] // InZone.ReadBelow finds the batches on this broker
+			}
+			return
+		}
 		r.askForTails(ctx, segments, req, func(k int, end wire.End, got []reader.Batch) {
 			i := indexes[primary][k]
 			ends[i], batches[i] = end, got
 		})
 	})
 	return ends, batches
+}
+
+// IsStreamed reports whether ReadTails is likely to need no call for a remote open segment, because
+// this broker follows it and a stream has its end.
+func (r *Router) IsStreamed(seg *metadata.Segment) bool {
+	return r.isFollowing(seg) && r.tails.isStreamed(seg.ID)
+}
+
+// confirmFollowedEnds returns the current ends of one primary's segments through their stream. It
+// returns nil unless this broker follows all of them. It gives up early, to leave time for a call.
+func (r *Router) confirmFollowedEnds(ctx context.Context, segments []*metadata.Segment) []storage.End {
+	if slices.ContainsFunc(segments, func(seg *metadata.Segment) bool { return !r.isFollowing(seg) }) {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, r.chooseTimeout(segments[0].Primary())/5)
+	defer cancel()
+	return r.tails.confirmEnds(ctx, segments)
 }
 
 func (r *Router) newTailQuery(seg *metadata.Segment, from storage.Offset, inZone bool) *intrav1.TailQuery {

@@ -3,8 +3,8 @@
 //
 // An open segment is written and read at its primary. A sealed segment is read from the nearest
 // replica, or else from object storage. Appends to a remote primary are batched (forward.go), and
-// consumers that wait on the segments of one primary share long polls (tails.go). InZone reads
-// open segments from a follower instead, if that keeps the records in this broker's zone (zone.go).
+// consumers that wait on the segments of one primary share a stream (tails.go). InZone reads open
+// segments from a follower instead, if that keeps the records in this broker's zone (zone.go).
 // A fetch of many ranges asks each primary once (gather.go).
 //
 // Run owns all goroutines. A Router keeps no durable state and is safe for concurrent use.
@@ -55,6 +55,13 @@ type Local interface {
 	Watch(storage.SegmentID, tasks.Waker) (cancel func())
 }
 
+// Followed has the newest batches of the segments that this broker follows. See replica.Service
+// for the contracts.
+type Followed interface {
+	ReadFollowed(seg *metadata.Segment, from storage.Offset, committed storage.End, maxBytes int) []reader.Batch
+	FindFollowedEnd(seg *metadata.Segment, from storage.Offset) (_ storage.End, ok bool)
+}
+
 // Store reads this broker's replicas. See rangelog.Store for the contracts.
 type Store interface {
 	DurableEnd(storage.SegmentID) storage.End
@@ -79,6 +86,8 @@ type Deps struct {
 	Local Local
 	Store Store
 	Peers *rpc.Peers
+	// Followed is optional.
+	Followed Followed
 	// AppendIf is conditional.Service.Append of this broker.
 	AppendIf func(context.Context, *intrav1.AppendIfRequest) (*intrav1.AppendIfResponse, error)
 	// Cold is nil without tiered storage.
@@ -120,6 +129,9 @@ func New(cfg Config, deps Deps) *Router {
 		poll: r.pollPrimary, start: r.work.Start, supervisor: deps.Supervisor,
 		canShare:  func() bool { return deps.Level() >= storage.LevelSharedTails },
 		bySegment: map[storage.SegmentID]*tail{}, byPrimary: map[storage.BrokerID][]*tailList{},
+
+		connect: r.connectToPrimary, reportFailure: r.reportPrimaryFailure,
+		streams: map[storage.BrokerID]*endStream{}, polledUntil: map[storage.BrokerID]time.Time{},
 	}
 	return r
 }

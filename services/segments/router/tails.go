@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"math/rand/v2"
+	"net"
 	"slices"
 	"sync"
 	"time"
@@ -31,8 +32,12 @@ const (
 var tailsPerPoll = sizes.Get("router.tails-per-poll", 32)
 
 // tails tracks the committed ends of remote open segments for all local consumers. The segments of
-// one primary share their long polls.
+// one primary share a stream (endstream.go), or else long polls.
 type tails struct {
+	// connect opens a stream to a primary. If it is nil, all primaries are polled.
+	connect func(context.Context, storage.BrokerID) (net.Conn, error)
+	// reportFailure receives the failures of streams.
+	reportFailure func(storage.SegmentID, error)
 	// poll makes one call. It returns an end for each segment, or the error of the whole call.
 	poll func(context.Context, tailPoll) ([]wire.End, error)
 	// canShare reports whether every primary accepts a poll of several segments.
@@ -41,9 +46,11 @@ type tails struct {
 
 	supervisor *jobs.Supervisor
 
-	mu        sync.Mutex
-	bySegment map[storage.SegmentID]*tail
-	byPrimary map[storage.BrokerID][]*tailList
+	mu          sync.Mutex
+	bySegment   map[storage.SegmentID]*tail
+	byPrimary   map[storage.BrokerID][]*tailList
+	streams     map[storage.BrokerID]*endStream
+	polledUntil map[storage.BrokerID]time.Time // the primaries that have refused a stream
 }
 
 // tail is the state of one segment.
@@ -51,12 +58,14 @@ type tail struct {
 	id      storage.SegmentID
 	waiting map[tasks.Waker]storage.End // the end that each watcher has seen
 	end     storage.End
-	known   bool // the last poll succeeded and returned end
-	failed  bool // the last poll failed
+	known   bool // the last result was end
+	failed  bool // the last result was an error
 	isUsed  bool // it has been watched or read from since its last result
 	// due is when the tail needs a result even without a change. A new tail needs one at once.
 	due     time.Time
 	backoff pause.Backoff
+	stream  *endStream // nil if it is polled
+	number  uint32     // in the stream
 }
 
 // tailList holds the tails of one long poll.
@@ -100,14 +109,24 @@ func (s *tails) watchSegment(seg *metadata.Segment, beyond storage.End, c tasks.
 	}
 }
 
-// addTail starts to poll for a segment. The caller must hold mu.
+// addTail starts to track a segment. The caller must hold mu.
 func (s *tails) addTail(seg *metadata.Segment) *tail {
 	t := &tail{
 		id: seg.ID, waiting: map[tasks.Waker]storage.End{},
 		backoff: pause.Backoff{First: firstTailPause, Max: tailPause},
 	}
 	s.bySegment[t.id] = t
-	list := s.chooseList(seg.Primary())
+	if primary := seg.Primary(); s.connect != nil && !time.Now().Before(s.polledUntil[primary]) {
+		s.addToStream(primary, t)
+	} else {
+		s.addToList(primary, t)
+	}
+	return t
+}
+
+// addToList starts to poll for a tail. The caller must hold mu.
+func (s *tails) addToList(primary storage.BrokerID, t *tail) {
+	list := s.chooseList(primary)
 	list.tails = append(list.tails, t)
 	// A goroutine that waits is replaced. Its successor starts with a call that does not wait, and
 	// is not replaced during that call, so new tails cannot keep the others from their results.
@@ -116,7 +135,6 @@ func (s *tails) addTail(seg *metadata.Segment) *tail {
 		loop := list.loop
 		s.start(func(ctx context.Context) { s.pollLoop(ctx, list, loop) }) // fails only at shutdown
 	}
-	return t
 }
 
 // chooseList returns a list of a primary that has room for a tail. The caller must hold mu.
@@ -134,8 +152,8 @@ func (s *tails) chooseList(primary storage.BrokerID) *tailList {
 	return list
 }
 
-// useEnd returns the committed end that the last poll of a segment has reported, if any. The polls
-// then continue for its next result.
+// useEnd returns the committed end that a segment's primary has last reported, if any. The segment
+// then stays tracked.
 func (s *tails) useEnd(id storage.SegmentID) (_ storage.End, known bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -147,7 +165,7 @@ func (s *tails) useEnd(id storage.SegmentID) (_ storage.End, known bool) {
 	return t.end, true
 }
 
-// mayHaveOffset returns false only if the last poll showed that the segment ends before the offset.
+// mayHaveOffset returns false only if the last result showed that the segment ends before it.
 func (s *tails) mayHaveOffset(id storage.SegmentID, at storage.Offset) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()

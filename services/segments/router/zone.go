@@ -3,6 +3,7 @@ package router
 import (
 	"context"
 	"errors"
+	"slices"
 	"sync"
 	"time"
 
@@ -50,6 +51,11 @@ func (r InZone) ReadBelow(
 	ctx context.Context, seg *metadata.Segment, from storage.Offset, committed storage.End, maxBytes int,
 	alloc func(n int) []byte,
 ) ([]reader.Batch, storage.End, error) {
+	if r.isFollowing(seg) {
+		if got := r.deps.Followed.ReadFollowed(seg, from, committed, min(maxBytes, maxFollowerBytes)); len(got) > 0 {
+			return got, committed, nil
+		}
+	}
 	if follower, ok := r.findFollower(seg); ok {
 		got := r.readFollower(ctx, followerRead{follower, seg.ID, from, committed, min(maxBytes, maxFollowerBytes)})
 		if len(got) > 0 {
@@ -66,12 +72,30 @@ func (r InZone) ReadBelow(
 // if ReadBelow can serve from an offset below it without a remote call. Like a result of Grown, it
 // can lack recent writes.
 func (r InZone) FindLocalEnd(seg *metadata.Segment, from storage.Offset) (_ storage.End, ok bool) {
+	if !slices.Contains(seg.Replicas[1:], r.cfg.Self) {
+		return 0, false
+	}
+	end, known := r.tails.useEnd(seg.ID)
+	if !known || !end.Holds(from) {
+		return 0, false
+	}
+	if r.isFollowing(seg) {
+		// Committed batches that have not arrived yet are for the next pass, which Grown allows.
+		if cached, ok := r.deps.Followed.FindFollowedEnd(seg, from); ok {
+			return min(end, cached), true
+		}
+	}
 	// Each read of a slow disk would wait before it asks the primary, one range after another.
 	if follower, ok := r.findFollower(seg); !ok || follower != r.cfg.Self || r.lagging.has(follower) {
 		return 0, false
 	}
-	end, known := r.tails.useEnd(seg.ID)
-	return end, known && end.Holds(from) && r.deps.Store.DurableEnd(seg.ID) >= end
+	return end, r.deps.Store.DurableEnd(seg.ID) >= end
+}
+
+// isFollowing reports whether this broker can cache an open segment of another primary.
+func (r *Router) isFollowing(seg *metadata.Segment) bool {
+	isOpen := seg.State == metadata.SegmentOpen
+	return r.deps.Followed != nil && isOpen && slices.Contains(seg.Replicas[1:], r.cfg.Self)
 }
 
 func (r *Router) findFollower(seg *metadata.Segment) (storage.BrokerID, bool) {

@@ -3,6 +3,7 @@ package router
 import (
 	"context"
 	"log/slog"
+	"net"
 	"slices"
 	"testing"
 	"testing/synctest"
@@ -11,6 +12,7 @@ import (
 	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/internal/tasks"
+	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/segments/replica/wire"
 	"github.com/malachilog/malachi/storage"
@@ -159,10 +161,18 @@ func TestBackgroundReadsSurvivePanics(t *testing.T) {
 			}
 			return []wire.End{{Committed: storage.End(6 + polls)}}, nil
 		}
+		connections := 0
+		r.tails.connect = func(context.Context, storage.BrokerID) (net.Conn, error) {
+			if connections++; connections == 1 {
+				panic("injected")
+			}
+			return nil, rpc.ErrNoUpgrade
+		}
+		r.tails.reportFailure = func(storage.SegmentID, error) {}
 		r.tails.canShare = func() bool { return true }
 		r.tails.watchSegment(remoteSegment(1), 7, tasks.Signal(grown))
 		<-grown
-		if got := supervisor.ListJobs(); len(got) != 2 {
+		if got := supervisor.ListJobs(); len(got) != 3 {
 			t.Errorf("reported: %+v", got)
 		}
 	})

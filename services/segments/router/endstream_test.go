@@ -1,0 +1,231 @@
+package router
+
+import (
+	"context"
+	"errors"
+	"net"
+	"slices"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/internal/tasks"
+	"github.com/malachilog/malachi/services/api/rpc"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/segments/replica/wire"
+	"github.com/malachilog/malachi/storage"
+)
+
+// streamingPrimary serves streams with the real pusher. Its polls are those of remotePrimary.
+type streamingPrimary struct {
+	*remotePrimary
+	watchers    map[storage.SegmentID]map[tasks.Waker]bool
+	refusal     error // of every connection
+	connections []net.Conn
+	reported    []storage.SegmentID
+	isMuted     atomic.Bool // its pushes are lost
+}
+
+func streamFromPrimary(t *testing.T) (*streamingPrimary, *tails) {
+	polled, s := watchPrimary(t, true)
+	p := &streamingPrimary{remotePrimary: polled, watchers: map[storage.SegmentID]map[tasks.Waker]bool{}}
+	s.streams, s.polledUntil = map[storage.BrokerID]*endStream{}, map[storage.BrokerID]time.Time{}
+	s.reportFailure = func(id storage.SegmentID, _ error) { p.change(func() { p.reported = append(p.reported, id) }) }
+	s.connect = func(ctx context.Context, _ storage.BrokerID) (_ net.Conn, err error) {
+		near, far := net.Pipe()
+		p.change(func() { p.connections, err = append(p.connections, far), p.refusal })
+		if err == nil {
+			go wire.PushEnds(ctx, mutableConn{far, &p.isMuted}, p)
+		}
+		return near, err
+	}
+	return p, s
+}
+
+// mutableConn discards what is written while it is muted.
+type mutableConn struct {
+	net.Conn
+	isMuted *atomic.Bool
+}
+
+func (c mutableConn) Write(b []byte) (int, error) {
+	if c.isMuted.Load() {
+		return len(b), nil
+	}
+	return c.Conn.Write(b)
+}
+
+func (p *streamingPrimary) Committed(id storage.SegmentID) (storage.End, error) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if end, ok := p.ends[id]; ok {
+		return end.Committed, end.Err
+	}
+	return 7, nil
+}
+
+func (p *streamingPrimary) Watch(id storage.SegmentID, c tasks.Waker) func() {
+	p.change(func() {
+		if p.watchers[id] == nil {
+			p.watchers[id] = map[tasks.Waker]bool{}
+		}
+		p.watchers[id][c] = true
+	})
+	return func() { p.change(func() { delete(p.watchers[id], c) }) }
+}
+
+// commit changes the end of a segment. As replica.Service does, it ends the watches of a segment
+// that is opened.
+func (p *streamingPrimary) commit(segment int, end wire.End) {
+	id := remoteSegment(segment).ID
+	p.change(func() {
+		for c := range p.watchers[id] {
+			c.Wake()
+		}
+		if errors.Is(p.ends[id].Err, storage.ErrUnknownSegment) {
+			clear(p.watchers[id])
+		}
+		p.ends[id] = end
+	})
+	synctest.Wait()
+}
+
+func (p *streamingPrimary) countWatchers() (n int) {
+	p.change(func() {
+		for _, watchers := range p.watchers {
+			n += len(watchers)
+		}
+	})
+	return n
+}
+
+func TestSegmentsOfAPrimaryShareOneStream(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p, s := streamFromPrimary(t)
+		woken := watchSegments(s, 200)
+		synctest.Sleep(10 * wire.EndsHeartbeat)
+		p.commit(42, wire.End{Committed: 8})
+		end, _ := s.useEnd(remoteSegment(42).ID)
+		if got := listWoken(woken); !slices.Equal(got, []int{42}) || end != 8 {
+			t.Errorf("the segments %v were woken, and the end is %d; want only 42, and 8", got, end)
+		}
+		if len(p.connections) != 1 || p.asked != 0 || len(p.reported) != 0 {
+			t.Errorf("got %d connections, %d polls and %d failures, want only one connection",
+				len(p.connections), p.asked, len(p.reported))
+		}
+	})
+}
+
+func TestFailedStreamMakesItsEndsUnknown(t *testing.T) {
+	inv.Covers(t, "INV-C1")
+	for name, fail := range map[string]func(*streamingPrimary){
+		"closed": func(p *streamingPrimary) { p.connections[0].Close() },
+		"silent": func(p *streamingPrimary) {
+			p.isMuted.Store(true)
+			synctest.Sleep(wire.EndsHeartbeat + wire.ReadTimeout)
+			p.isMuted.Store(false)
+		},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			p, s := streamFromPrimary(t)
+			woken, id := watchSegments(s, 2), remoteSegment(1).ID
+			synctest.Wait()
+			p.change(func() { p.refusal = net.ErrClosed })
+			fail(p)
+			synctest.Sleep(time.Millisecond)
+			if got := listWoken(woken); len(got) != 2 || !s.mayHaveOffset(id, 100) || len(p.reported) != 2 {
+				t.Fatalf("%s: %v were woken, and %d reported; want both, and unknown ends", name, got, len(p.reported))
+			}
+			woken = watchSegments(s, 2)
+			p.change(func() { p.refusal, p.ends[id] = nil, wire.End{Committed: 9} })
+			synctest.Sleep(2 * tailPause)
+			if got := listWoken(woken); !slices.Equal(got, []int{1}) {
+				t.Errorf("%s: after the reconnection, %v were woken, want 1", name, got)
+			}
+		})
+	}
+}
+
+func TestConfirmedEndIncludesACommitThatWasNotPushed(t *testing.T) {
+	inv.Covers(t, "INV-C1")
+	synctest.Test(t, func(t *testing.T) {
+		p, s := streamFromPrimary(t)
+		watchSegments(s, 2)
+		synctest.Wait()
+		// The producer has its acknowledgement, but the watchers have not been woken yet.
+		p.change(func() { p.ends[remoteSegment(2).ID] = wire.End{Committed: 9} })
+		both := []*metadata.Segment{remoteSegment(1), remoteSegment(2)}
+		if got := s.confirmEnds(t.Context(), both); !slices.Equal(got, []storage.End{7, 9}) {
+			t.Errorf("got the ends %v, want 7 and 9", got)
+		}
+		if got := s.confirmEnds(t.Context(), append(both, remoteSegment(3))); got != nil {
+			t.Errorf("with a segment that is not watched, got %v, want none", got)
+		}
+		p.change(func() { p.ends[remoteSegment(2).ID] = wire.End{Err: storage.ErrFenced} })
+		if got := s.confirmEnds(t.Context(), both); got != nil {
+			t.Errorf("with a segment that is fenced, got %v, want none", got)
+		}
+	})
+}
+
+func TestSegmentIsPushedAfterItsOpening(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p, s := streamFromPrimary(t)
+		p.commit(1, wire.End{Err: storage.ErrUnknownSegment})
+		watchSegments(s, 1)
+		synctest.Wait()
+		p.commit(1, wire.End{Committed: 7})
+		woken := watchSegments(s, 1)
+		if p.commit(1, wire.End{Committed: 8}); len(listWoken(woken)) != 1 {
+			t.Error("a commit after the opening woke nobody")
+		}
+	})
+}
+
+func TestRefusedSegmentKeepsWakingItsWatchers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p, s := streamFromPrimary(t)
+		p.commit(1, wire.End{Err: storage.ErrFenced})
+		for range 5 {
+			woken := watchSegments(s, 1)
+			if synctest.Sleep(tailPause); len(listWoken(woken)) != 1 {
+				t.Fatal("a watcher of a fenced segment was not woken")
+			}
+		}
+	})
+}
+
+func TestPrimaryThatRefusesTheStreamIsPolled(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p, s := streamFromPrimary(t)
+		p.refusal = rpc.ErrNoUpgrade
+		watchSegments(s, 1)
+		synctest.Wait()
+		woken := watchSegments(s, 2)
+		synctest.Wait()
+		p.commit(1, wire.End{Committed: 8})
+		if got := listWoken(woken); !slices.Equal(got, []int{1}) || len(p.connections) != 1 || len(p.reported) > 0 {
+			t.Errorf("%v were woken after %d connections and %d failures; want 1, after one connection",
+				got, len(p.connections), len(p.reported))
+		}
+	})
+}
+
+func TestUnusedStreamEnds(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p, s := streamFromPrimary(t)
+		signal := tasks.Signal(make(chan struct{}, 1))
+		s.watchSegment(remoteSegment(1), 7, signal)()
+		cancel := s.watchSegment(remoteSegment(2), 7, signal)
+		if synctest.Sleep(3 * wire.EndsHeartbeat); p.countWatchers() != 1 {
+			t.Errorf("the primary has %d watches, want only that of the segment in use", p.countWatchers())
+		}
+		cancel()
+		synctest.Sleep(3 * wire.EndsHeartbeat)
+		if p.countWatchers() != 0 || len(s.streams)+len(s.bySegment) != 0 || len(p.reported) != 0 {
+			t.Errorf("%d watches, %d streams and %d failures are left", p.countWatchers(), len(s.streams), len(p.reported))
+		}
+	})
+}
