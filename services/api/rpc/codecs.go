@@ -43,7 +43,7 @@ type produceRequest interface {
 	GetRecords() []*v1.Record
 }
 
-// jsonCodec is Connect's, with large requests bounded.
+// jsonCodec is Connect's, with large requests bounded, and with faster code for records.
 type jsonCodec struct {
 	*connectproto.JSONCodec
 	gunzip gunzip
@@ -80,12 +80,10 @@ func (c jsonCodec) decodeBounded(ctx context.Context, src io.Reader, msg any) er
 			`or send the bytes as base64 in {"data":"..."}`)
 	}
 	small := buf.Len() < largeRequestBytes
-	if !small || mayHoldJSON(buf.Bytes()) {
-		switch req := msg.(type) {
-		case produceRequest:
-			return c.decodeProduce(buf.Bytes(), req, storage.MaxBatchRecords)
-		case *v1.TransactRequest:
-			return c.decodeTransact(buf.Bytes(), req)
+	if hasRecords, err := c.decodeRecords(buf.Bytes(), msg); hasRecords {
+		// protojson explains the faults of a small request, with their line and column.
+		if err == nil || !small || mayHoldJSON(buf.Bytes()) {
+			return err
 		}
 	}
 	if small {
@@ -95,6 +93,17 @@ func (c jsonCodec) decodeBounded(ctx context.Context, src io.Reader, msg any) er
 		return tooLarge(storage.LimitFields)
 	}
 	return c.JSONCodec.UnmarshalRead(ctx, buf, msg)
+}
+
+// decodeRecords decodes a request, if it is of a kind that has records.
+func (c jsonCodec) decodeRecords(data []byte, msg any) (hasRecords bool, _ error) {
+	switch req := msg.(type) {
+	case produceRequest:
+		return true, c.decodeProduce(data, req, storage.MaxBatchRecords)
+	case *v1.TransactRequest:
+		return true, c.decodeTransact(data, req)
+	}
+	return false, nil
 }
 
 // binaryCodec bounds large binary requests in the same way, because an empty message also takes
@@ -194,11 +203,19 @@ func countFields(data []byte, msg any) error {
 // decodeProduce decodes up to limit records, one at a time.
 func (c jsonCodec) decodeProduce(data []byte, req produceRequest, limit int) error {
 	var records []*v1.Record
-	err := c.decodeWithList(data, req, "records", func(raw jsontext.Value) error {
+	reader := recordReader{input: data}
+	err := c.decodeWithList(data, req, "records", func(dec *jsontext.Decoder) error {
+		reader.dec = dec
+		r, raw, err := reader.readNext()
+		if err != nil {
+			return err
+		}
 		if len(records) == limit {
 			return tooLarge(storage.LimitRecords)
 		}
-		r, err := c.decodeRecord(raw)
+		if r == nil {
+			r, err = c.decodeRecord(raw)
+		}
 		if _, typed := errors.AsType[*Error](err); typed || errors.Is(err, storage.ErrTooLarge) {
 			return InRecord(len(records), err)
 		}
@@ -222,12 +239,16 @@ func (c jsonCodec) decodeProduce(data []byte, req produceRequest, limit int) err
 func (c jsonCodec) decodeTransact(data []byte, req *v1.TransactRequest) error {
 	var writes []*v1.TopicWrite
 	room := storage.MaxBatchRecords
-	err := c.decodeWithList(data, req, "writes", func(raw jsontext.Value) error {
+	err := c.decodeWithList(data, req, "writes", func(dec *jsontext.Decoder) error {
+		raw, err := dec.ReadValue()
+		if err != nil {
+			return err
+		}
 		if len(writes) == storage.LimitTransactionTopics.Max {
 			return tooLarge(storage.LimitTransactionTopics)
 		}
 		w := &v1.TopicWrite{}
-		err := c.decodeProduce(raw, w, room)
+		err = c.decodeProduce(raw, w, room)
 		writes, room = append(writes, w), room-len(w.Records)
 		return err
 	})
@@ -235,9 +256,11 @@ func (c jsonCodec) decodeTransact(data []byte, req *v1.TransactRequest) error {
 	return err
 }
 
-// decodeWithList passes each element of one list to add, and leaves the other fields to the
-// protobuf library.
-func (c jsonCodec) decodeWithList(data []byte, req proto.Message, list string, add func(jsontext.Value) error) error {
+// decodeWithList has add read each element of one list, and leaves the other fields to the protobuf
+// library.
+func (c jsonCodec) decodeWithList(
+	data []byte, req proto.Message, list string, add func(*jsontext.Decoder) error,
+) error {
 	dec := jsontext.NewDecoder(bytes.NewBuffer(data))
 	if dec.PeekKind() != jsontext.KindBeginObject {
 		return c.UnmarshalOptions.Unmarshal(data, req)
@@ -293,13 +316,10 @@ func copyToken(to *jsontext.Encoder, from *jsontext.Decoder) error {
 	return to.WriteToken(t)
 }
 
-func readElements(dec *jsontext.Decoder, add func(jsontext.Value) error) error {
+func readElements(dec *jsontext.Decoder, add func(*jsontext.Decoder) error) error {
 	_, err := dec.ReadToken()
 	for err == nil && dec.PeekKind() != jsontext.KindEndArray {
-		var raw jsontext.Value
-		if raw, err = dec.ReadValue(); err == nil {
-			err = add(raw)
-		}
+		err = add(dec)
 	}
 	if err == nil {
 		_, err = dec.ReadToken()

@@ -10,7 +10,6 @@ import (
 	"time"
 
 	"connectrpc.com/connect/v2"
-	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
@@ -90,7 +89,7 @@ type EventWriter struct {
 func (e *EventWriter) Send(ctx context.Context, name, id string, message proto.Message) error {
 	buffer, release := admission.Borrow(eventBufferBytes)
 	defer release()
-	event, err := protojson.MarshalOptions{}.MarshalAppend(beginEvent(buffer[:0], name, id), message)
+	event, err := appendResponse(beginEvent(buffer[:0], name, id), message)
 	if err != nil {
 		return fmt.Errorf("encode event: %w", err)
 	}
