@@ -10,6 +10,7 @@ from typing import Literal
 from connectrpc.code import Code
 from protobuf import Oneof
 
+from ._codec import to_message
 from ._connection import GET_ROUTES, Connection, method
 from ._errors import STATE_LEVEL, ConditionFailedError, MalachiError, check_type, invalid, needs_level
 from ._process import check_fork, reset_after_fork
@@ -82,7 +83,7 @@ class ConditionalWriter:
                 record, size = encode_record(new.value, key, new.headers, new.time, new.tombstone)
                 if self._tracer:
                     spans.append(trace_record(self._tracer, topic, record, size)[1])
-                request.records.append(record)
+                request.records.append(to_message(record))
             return await self._send(request, cancel)
         except BaseException as error:
             failure = error

@@ -16,6 +16,7 @@ from protobuf.wkt import Timestamp
 from ._ahead import Ahead
 from ._base import AsyncClientBase, BaseClient, SyncClientBase, connection_of
 from ._brokers import Affinity
+from ._codec import FetchedPage
 from ._connection import method
 from ._errors import MalachiError, check_callbacks, check_count, check_type, invalid
 from ._fetch import get_cursor, open_page, suggests_backlog
@@ -24,9 +25,9 @@ from ._records import Record, to_timestamp
 from ._runtime import run
 from ._wait import Cancel, backoff, raise_if_canceled
 from .v1.common_pb import Encoding, Gap
-from .v1.fetch_pb import FetchRequest, FetchResponse, StartPosition
+from .v1.fetch_pb import FetchRequest, StartPosition
 
-_FETCH = method("FetchService", "Fetch", FetchRequest, FetchResponse)
+_FETCH = method("FetchService", "Fetch", FetchRequest, FetchedPage)
 
 # The long poll is short because a hung broker is noticed only once a poll is overdue.
 POLL_WAIT_MS = 1000
@@ -120,7 +121,7 @@ class BaseConsumer:
         self._filter = filter
         self._on_gap = on_gap
         self._cancel = cancel
-        self._ahead: dict[str, Ahead[FetchResponse]] = {}  # at most one, by its cursor
+        self._ahead: dict[str, Ahead[FetchedPage]] = {}  # at most one, by its cursor
         self._affinity = Affinity()
         self._request = FetchRequest(
             topic=topic,
@@ -153,10 +154,11 @@ class BaseConsumer:
         if finished:
             self.cursor = finished.cursor
         while True:
-            page = await self._fetch()
+            fetched = await self._fetch()
+            page, runtime = fetched.message, self._connection.runtime
             if page.server:
                 self._connection.move(self._affinity, page.server, self._cancel)
-            records = await open_page(self._connection.runtime, page, self._on_gap, self._request.decode, self._filter)
+            records = await open_page(runtime, page, fetched.records, self._on_gap, self._request.decode, self._filter)
             if suggests_backlog(records, self._request.max_records, self._request.max_bytes):
                 await self._fetch_ahead(page.cursor)
             # If matches are rare, a saved cursor would otherwise fall behind the topic's retention.
@@ -176,7 +178,7 @@ class BaseConsumer:
         self._ahead = {cursor: ahead}
         await connection.runtime.share()  # sends it, even if the loop's body never waits
 
-    async def _fetch(self) -> FetchResponse:
+    async def _fetch(self) -> FetchedPage:
         """Fetch a page. With an end, repeat until there is progress or the end is confirmed."""
         ahead = self._ahead.pop(self.cursor, None)
         if ahead and (early := await ahead.take(self._cancel)) and early.records:
@@ -188,7 +190,7 @@ class BaseConsumer:
             page = await self._connection.call(
                 _FETCH, self._request, cancel=self._cancel, attempt_timeout=timeout, affinity=self._affinity
             )
-            if not self._exit_at_end or page.at_tail or page.cursor != self.cursor:
+            if not self._exit_at_end or page.message.at_tail or page.message.cursor != self.cursor:
                 return page
             await self._connection.runtime.sleep(backoff(failures), self._cancel)
         raise MalachiError(Code.UNAVAILABLE, "no broker could confirm the end of the topic")

@@ -38,10 +38,15 @@ async def get_cursor(
 
 
 async def open_page(
-    runtime: Runtime, page: FetchResponse | ReadLastResponse, on_gap: OnGap, decode: bool, filter: Filter | None = None
+    runtime: Runtime,
+    page: FetchResponse | ReadLastResponse,
+    records: list[Record],
+    on_gap: OnGap,
+    decode: bool,
+    filter: Filter | None = None,
 ) -> list[Record]:
     """Report the gaps of a page with the DATA encoding, and return its matching records."""
-    if decode and page.decoding is None and (page.records or page.has_field("scanned_bytes")):
+    if decode and page.decoding is None and (records or page.has_field("scanned_bytes")):
         raise MalachiError(Code.UNIMPLEMENTED, "the broker has ignored decode: upgrade it to 0.5.0 or later")
     if filter and filter._contains and page.decoding and page.decoding.failed and not filter._has_warned:
         filter._has_warned = True
@@ -55,7 +60,6 @@ async def open_page(
             logger.warning("compaction removed unread tombstones: rebuild the consumer's state")
         elif not gap.has_field("offsets"):  # only a lookup in Kafka partitions reports such a trim
             logger.warning("a newer record of the key may have been trimmed from range %s", gap.range)
-    records = [Record(record) for record in page.records]
     if filter and not page.has_field("scanned_bytes"):  # older brokers ignore the filter
         return [record for record in records if filter._matches(record)]
     return records
@@ -87,7 +91,8 @@ async def find_last(
         if fail_on_gap and any(gap.kind == Gap.Kind.TRIMMED for gap in page.gaps):
             message = "the key's last record may have been trimmed: omit fail_on_gap to get an older one"
             raise MalachiError(Code.DATA_LOSS, message, reason=Reason.DATA_TRIMMED)
-        if records := await open_page(connection.runtime, page, on_gap, decode, by_key):
+        found = [Record(record) for record in page.records]
+        if records := await open_page(connection.runtime, page, found, on_gap, decode, by_key):
             return records[-1]
         if not page.has_older:
             return None

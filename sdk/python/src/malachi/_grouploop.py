@@ -13,6 +13,7 @@ from typing import ClassVar, Literal
 from connectrpc.code import Code
 
 from ._base import BaseClient, connection_of
+from ._codec import FetchedPage
 from ._connection import GET_ROUTES, method
 from ._consumer import Start, start_position
 from ._errors import MalachiError, check_callbacks, check_count, check_range, check_type, invalid
@@ -262,14 +263,15 @@ class BaseGroupConsumer:
             await self._runtime.sleep(min(self._idle_polls / 10, 1, wait), cancel)
             wait = 0
         ahead = await current.take_ahead(cancel)
-        request, response = ahead or (request, await current.poll(request, self._end, wait, cancel))
-        if not response:
+        request, polled = ahead or (request, await current.poll(request, self._end, wait, cancel))
+        if not polled:
             return
-        page = response.page or FetchResponse(cursor=request.cursor)
+        fetched = polled.page or FetchedPage(FetchResponse(cursor=request.cursor), [])
+        response, page = polled.message, fetched.message
         self._idle_polls = self._idle_polls + 1 if page.cursor == request.cursor else 0
-        records = await open_page(self._runtime, page, self._on_gap, self._template.decode)
+        records = await open_page(self._runtime, page, fetched.records, self._on_gap, self._template.decode)
         last = self._exit_at_end and bool(page.at_tail) and not (response.assignment and response.assignment.coming)
-        accepted = Page(page.cursor, records, locate_records(page), bool(page.gaps), response.split_pending, last)
+        accepted = Page(page.cursor, records, locate_records(fetched), bool(page.gaps), response.split_pending, last)
         accepted.generation = response.assignment.generation if response.assignment else 0
         accepted.can_interleave = response.can_interleave
         with current.lock:

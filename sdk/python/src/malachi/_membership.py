@@ -10,6 +10,7 @@ from connectrpc.method import MethodInfo
 
 from ._ahead import Ahead
 from ._brokers import Affinity
+from ._codec import FetchedPage, PolledPage
 from ._connection import Connection, method
 from ._consumer import POLL_WAIT_MS
 from ._errors import MalachiError
@@ -19,10 +20,10 @@ from ._scheduler import Slice
 from ._wait import Cancel, When, lease_clock
 from .v1 import group_pb as pb
 from .v1.common_pb import Reason
-from .v1.fetch_pb import Delivered, FetchResponse
+from .v1.fetch_pb import Delivered
 from .v1.produce_pb import KeySlice
 
-_POLL = method("GroupService", "Poll", pb.PollRequest, pb.PollResponse)
+_POLL = method("GroupService", "Poll", pb.PollRequest, PolledPage)
 _HEARTBEAT = method("GroupService", "Heartbeat", pb.HeartbeatRequest, pb.HeartbeatResponse)
 _COMMIT = method("GroupService", "Commit", pb.CommitRequest, pb.CommitResponse)
 _LEAVE = method("GroupService", "Leave", pb.LeaveRequest, pb.LeaveResponse)
@@ -30,7 +31,7 @@ _LEAVE = method("GroupService", "Leave", pb.LeaveRequest, pb.LeaveResponse)
 # The size of a page while a loop over single records waits for a backlog.
 _BACKLOG_PAGE_RECORDS = 4000
 
-Renewal = TypeVar("Renewal", pb.PollResponse, pb.HeartbeatResponse, pb.CommitResponse)
+Renewal = TypeVar("Renewal", PolledPage, pb.HeartbeatResponse, pb.CommitResponse)
 
 
 class Membership:
@@ -51,7 +52,7 @@ class Membership:
         self._join_interrupted = False
         self._ended = False
         self._affinity = Affinity()
-        self._ahead: tuple[Request, Ahead[pb.PollResponse]] | None = None
+        self._ahead: tuple[Request, Ahead[PolledPage]] | None = None
         self._starved = False  # the application has finished a page before the next one arrived
         self._changed = connection.runtime.monitor()
 
@@ -77,7 +78,7 @@ class Membership:
             message.max_records = _BACKLOG_PAGE_RECORDS
         self._ahead = request, Ahead(self._connection.runtime, lambda cancel: self._call(_POLL, message, None, cancel))
 
-    async def take_ahead(self, cancel: Cancel | None) -> tuple[Request, pb.PollResponse] | None:
+    async def take_ahead(self, cancel: Cancel | None) -> tuple[Request, PolledPage] | None:
         """Return the poll that was sent ahead, if it can stand in for the next one."""
         if not self._ahead:
             return None
@@ -98,7 +99,7 @@ class Membership:
         """Continue at a recommended broker, or at a random one."""
         self._connection.move(self._affinity, server, When(lambda: self._ended))
 
-    async def poll(self, request: Request, end: str, wait: float, cancel: Cancel | None) -> pb.PollResponse | None:
+    async def poll(self, request: Request, end: str, wait: float, cancel: Cancel | None) -> PolledPage | None:
         message = self._build_poll(request, end, wait)
         self._polling, self._join_interrupted = True, not request.member
         try:
@@ -150,7 +151,8 @@ class Membership:
             request = self.state.build_request()
         if self._join_interrupted:  # a join under the same name replaces the member whose ID is unknown
             with contextlib.suppress(MalachiError):  # it has nothing to commit, and its session expires
-                request.member = (await self._connection.call(_POLL, self._template, retry_timeout=0)).member
+                joined = await self._connection.call(_POLL, self._template, retry_timeout=0)
+                request.member = joined.message.member
         if not request.member or self.state.lost:
             return
         try:
@@ -210,12 +212,12 @@ class Membership:
         return response
 
 
-def locate_records(page: FetchResponse) -> list[Place]:
+def locate_records(page: FetchedPage) -> list[Place]:
     """Return the place of each record, or none if the spans do not cover the page."""
-    if sum(max(span.records, 0) for span in page.spans) != len(page.records):
+    if sum(max(span.records, 0) for span in page.message.spans) != len(page.records):
         return []
     places: list[Place] = []
-    for span in page.spans:
+    for span in page.message.spans:
         where = _decode_slice(span.slice)
         places += [(where, end) for end in range(span.offset + 1, span.offset + span.records + 1)]
     return places

@@ -17,6 +17,7 @@ from typing import ClassVar, Self, TypeAlias
 from connectrpc.code import Code
 
 from ._base import AsyncClientBase, BaseClient, SyncClientBase, connection_of
+from ._codec import ProduceBatch
 from ._compression import Compressor
 from ._connection import GET_ROUTES, method
 from ._errors import (
@@ -32,14 +33,14 @@ from ._errors import (
 )
 from ._lane import Evidence, Expire, Lane, Outcome, Send, Wait
 from ._process import call_at_exit, check_fork, reset_after_fork
-from ._records import NO_VALUE, Data, Headers, encode_record, find_refusal, logger
+from ._records import NO_VALUE, Data, Headers, OutgoingRecord, encode_record, find_refusal, logger
 from ._runtime import THREADS, run
 from ._tracer import EndSpan, trace_record
 from ._wait import Cancel, Throttle, When, backoff, raise_if_canceled
-from .v1.common_pb import Reason, Record
+from .v1.common_pb import Reason
 from .v1.produce_pb import GetRoutesRequest, ProduceRequest, ProduceResponse
 
-_PRODUCE = method("ProduceService", "Produce", ProduceRequest, ProduceResponse)
+_PRODUCE = method("ProduceService", "Produce", ProduceBatch, ProduceResponse)
 
 # From this feature level, every broker deduplicates by producer and sequence.
 _IDEMPOTENT_LEVEL = 6
@@ -52,7 +53,7 @@ OnResult: TypeAlias = Callable[[MalachiError | None], object]
 
 @dataclass(slots=True)
 class _Pending:
-    record: Record
+    record: OutgoingRecord
     size: int
     on_result: OnResult | None
     end_span: EndSpan | None = None
@@ -170,7 +171,7 @@ class BaseProducer:
             failure, self._failure = self._failure, None
         return failure
 
-    async def _send(self, record: Record, size: int, key: Data | None, cancel: Cancel | None) -> None:
+    async def _send(self, record: OutgoingRecord, size: int, key: Data | None, cancel: Cancel | None) -> None:
         results: list[MalachiError | None] = []
         abandoned = False
 
@@ -196,7 +197,9 @@ class BaseProducer:
         if results[0]:
             raise results[0]
 
-    def _prepare(self, record: Record, size: int, cancel: Cancel | None, on_result: OnResult | None) -> _Pending:
+    def _prepare(
+        self, record: OutgoingRecord, size: int, cancel: Cancel | None, on_result: OnResult | None
+    ) -> _Pending:
         check_fork()
         if cancel is not None:
             raise_if_canceled(cancel)
@@ -221,7 +224,7 @@ class BaseProducer:
         return self._buffered_bytes <= 0 or self._buffered_bytes + pending.size <= self._max_buffered_bytes
 
     def _try_add(self, pending: _Pending, key: Data | None) -> bool:
-        if pending.record.has_field("to_partition"):
+        if pending.record.to_partition is not None:
             place = pending.record.to_partition
         else:
             place = zlib.crc32(key.encode() if isinstance(key, str) else key or b"")
@@ -431,14 +434,15 @@ class BaseProducer:
                 feature = "a tombstone" if needed == STATE_LEVEL else "a named partition or a tombstone without a key"
                 raise needs_level(needed, f"batches with {feature}")
             idempotent = level >= _IDEMPOTENT_LEVEL
-            request = ProduceRequest(topic=self._topic, records=[p.record for p in step.items], allow_partial=True)
+            request = ProduceRequest(topic=self._topic, allow_partial=True)
             if idempotent:
                 request.producer, request.sequence = track.producer, step.sequence + track.skipped
             if step.after is not None:
                 request.after_sequence = step.after and step.after + track.skipped
                 request.broker = step.broker
+            batch = ProduceBatch(request, [p.record for p in step.items])
             response = await self._connection.call(
-                _PRODUCE, request, retry_timeout=0, at_most_once=True, compressor=self._compressor
+                _PRODUCE, batch, retry_timeout=0, at_most_once=True, compressor=self._compressor
             )
             faults = _errors_by_record(response, count)
             broker = response.results[0].broker
@@ -674,9 +678,9 @@ def _call_back(callback: OnResult, error: MalachiError | None) -> None:
         logger.exception("on_result raised an exception")
 
 
-def _level_of(record: Record) -> int:
+def _level_of(record: OutgoingRecord) -> int:
     """Return the feature level that a record needs, or 0."""
-    if record.has_field("to_partition") or (record.tombstone and record.key is None):
+    if record.to_partition is not None or (record.tombstone and record.key is None):
         return PLACE_LEVEL
     return STATE_LEVEL if record.tombstone else 0
 

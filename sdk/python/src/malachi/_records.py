@@ -1,17 +1,17 @@
-"""Conversion between records and their wire form."""
+"""The records that are read and written, and the checks of the latter."""
 
 import logging
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 from datetime import datetime
-from typing import Literal, TypeAlias
+from typing import Literal, Self, TypeAlias
 
 from connectrpc.code import Code
 from protobuf import Oneof
 from protobuf.wkt import Timestamp
 
 from ._errors import MalachiError, check_count, check_type, invalid
-from .v1 import common_pb
-from .v1.common_pb import Header, Payload, Reason
+from .v1.common_pb import Payload, Reason
 from .v1.fetch_pb import FetchedRecord, SchemaUse
 
 Data: TypeAlias = bytes | bytearray | memoryview | str
@@ -42,19 +42,35 @@ NULL: bytes = _Null()
 class Record:
     """A stored record."""
 
-    __slots__ = ("_wire",)
+    __slots__ = ("_encoded", "_key", "_message", "_value")
 
     def __init__(self, wire: FetchedRecord) -> None:
-        self._wire = wire
+        self._key: bytes | None = None
+        self._value: bytes | None = None
+        self._encoded = b""
+        self._message: FetchedRecord | None = wire
+
+    @classmethod
+    def _from_parts(cls, key: bytes | None, value: bytes | None, encoded: bytes) -> Self:
+        """`encoded` has all other fields, and the key or the value if that is None here."""
+        record = cls.__new__(cls)
+        record._key, record._value, record._encoded, record._message = key, value, encoded, None
+        return record
+
+    @property
+    def _wire(self) -> FetchedRecord:
+        if self._message is None:
+            self._message = FetchedRecord.from_binary(self._encoded)
+        return self._message
 
     @property
     def key(self) -> bytes | None:
         """None if the record has no key."""
-        return _bytes_of(self._wire.key)
+        return _bytes_of(self._wire.key) if self._key is None else self._key
 
     @property
     def value(self) -> bytes:
-        return _bytes_of(self._wire.value) or b""
+        return (_bytes_of(self._wire.value) or b"") if self._value is None else self._value
 
     @property
     def headers(self) -> list[tuple[str, bytes]]:
@@ -101,6 +117,18 @@ class Record:
         return f"Record(key={self.key!r}, {content}, headers={self.headers!r})"
 
 
+@dataclass(slots=True)
+class OutgoingRecord:
+    """A record that has passed the checks of `encode_record`."""
+
+    key: bytes | None
+    value: bytes
+    headers: list[tuple[str, bytes]]
+    time: Timestamp | None
+    tombstone: bool
+    to_partition: int | None
+
+
 class _NoValue(bytes):
     """The default of `value`, which only a tombstone may omit."""
 
@@ -120,59 +148,57 @@ def encode_record(
     time: datetime | Timestamp | None,
     tombstone: bool,
     to_partition: int | None = None,
-) -> tuple[common_pb.Record, int]:
-    """Copy a record into its wire form, and estimate its encoded size.
+) -> tuple[OutgoingRecord, int]:
+    """Copy a record, and estimate its encoded size.
 
     It checks the limits that no topic can raise, because one invalid record would fail its whole
     batch.
     """
     require_value(value, tombstone)
     value = to_bytes("value", value)
-    record, size = common_pb.Record(value=to_payload(value)), len(value)
+    size = len(value)
     if tombstone:
         check_type("tombstone", tombstone, bool, "True or False")
         if value:
             raise invalid("a tombstone cannot have a value")
-        record = common_pb.Record(tombstone=True)
     if to_partition is not None:
         check_count("to_partition", to_partition, 0, 2047)
-        record.to_partition = to_partition
     if key is not None:
         key = to_bytes("key", key)
-        record.key = to_payload(key)
         size += _check_limit("key size", len(key), _MAX_KEY_BYTES)
-    count = 0
+    pairs: list[tuple[str, bytes]] = []
     if headers:
         check_type("headers", headers, Iterable, "a dict or a list of pairs")
         for header in headers.items() if isinstance(headers, Mapping) else headers:
             if not isinstance(header, tuple | list) or len(header) != 2:
                 raise invalid("headers has an element that is not a pair: use a dict or a list of pairs")
             name, data = header
-            encoded = to_bytes("header value", data)
+            encoded = to_bytes("header value", data)  # NULL stays itself
             size += len(to_bytes("header key", name)) + len(encoded)
             if not isinstance(name, str):
                 raise invalid(f"the record's header key is {name!r}: use str")
-            record.headers.append(Header(key=name, value=to_payload(encoded), null=isinstance(data, _Null)))
-        count = _check_limit("header count", len(record.headers), _MAX_HEADERS)
-    if time is not None:
-        record.time = time if isinstance(time, Timestamp) else to_timestamp("the record's time", time)
-    return record, _check_limit("size", size, _MAX_BYTES) + _FRAMING_BYTES * (1 + count)
+            pairs.append((name, encoded))
+        _check_limit("header count", len(pairs), _MAX_HEADERS)
+    if time is not None and not isinstance(time, Timestamp):
+        time = to_timestamp("the record's time", time)
+    record = OutgoingRecord(key, value, pairs, time, tombstone, to_partition)
+    return record, _check_limit("size", size, _MAX_BYTES) + _FRAMING_BYTES * (1 + len(pairs))
 
 
-def describe_excess(record: common_pb.Record, size: int) -> str:
+def describe_excess(record: OutgoingRecord, size: int) -> str:
     """Return the first default limit that a result of `encode_record` exceeds, if any."""
     if size <= _DEFAULT_KEY_BYTES and not record.headers:
         return ""
-    longest_name = max((len(header.key.encode()) for header in record.headers), default=0)
+    longest_name = max((len(name.encode()) for name, _ in record.headers), default=0)
     return (
-        _describe_limit("key size", len(_bytes_of(record.key) or b""), _DEFAULT_KEY_BYTES)
+        _describe_limit("key size", len(record.key or b""), _DEFAULT_KEY_BYTES)
         or _describe_limit("header count", len(record.headers), _DEFAULT_HEADERS)
         or _describe_limit("header key size", longest_name, _DEFAULT_HEADER_KEY_BYTES)
         or _describe_limit("size", _count_content(record, size), _DEFAULT_BYTES)
     )
 
 
-def find_refusal(record: common_pb.Record, size: int, topic_limit: int) -> MalachiError | None:
+def find_refusal(record: OutgoingRecord, size: int, topic_limit: int) -> MalachiError | None:
     """Return why a topic refuses a large record. Brokers before 0.6.0 report a limit of 0."""
     excess = describe_excess(record, size)
     if not excess:
@@ -184,11 +210,11 @@ def find_refusal(record: common_pb.Record, size: int, topic_limit: int) -> Malac
     return _too_large(f"{too_long or excess}: {advice}")
 
 
-def _count_content(record: common_pb.Record, size: int) -> int:
+def _count_content(record: OutgoingRecord, size: int) -> int:
     return size - _FRAMING_BYTES * (1 + len(record.headers))
 
 
-def add_headers(record: common_pb.Record, size: int, headers: Mapping[str, bytes]) -> int | None:
+def add_headers(record: OutgoingRecord, size: int, headers: Mapping[str, bytes]) -> int | None:
     """Add to a result of `encode_record`, and return its new size, or None if there is no room.
 
     The headers never make a record large.
@@ -199,13 +225,13 @@ def add_headers(record: common_pb.Record, size: int, headers: Mapping[str, bytes
     size += sum(len(name) + len(value) + _FRAMING_BYTES for name, value in headers.items())
     if count > max_headers or size - _FRAMING_BYTES * (1 + count) > max_bytes:
         return None
-    record.headers.extend(Header(key=name, value=to_payload(value)) for name, value in headers.items())
+    record.headers.extend(headers.items())
     return size
 
 
 def encode_dead_letter(
     topic: str, group: str, record: Record, attempts: int, cause: Exception | str
-) -> tuple[common_pb.Record, int]:
+) -> tuple[OutgoingRecord, int]:
     """Like `encode_record`. It adds headers about the failure, or logs them if there is no room."""
     if any(schema and not schema.error for schema in (record.key_schema, record.value_schema)):
         raise invalid(NO_DECODED_LETTERS)

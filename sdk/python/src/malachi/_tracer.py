@@ -4,8 +4,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Protocol, TypeAlias, runtime_checkable
 
-from ._records import Record, _bytes_of, add_headers
-from .v1 import common_pb
+from ._records import OutgoingRecord, Record, add_headers
 
 EndSpan: TypeAlias = Callable[[BaseException | None], None]
 
@@ -19,8 +18,7 @@ class Tracer(Protocol):
         """Return the span in which a handler runs."""
 
 
-def trace_record(tracer: Tracer, topic: str, record: common_pb.Record, size: int) -> tuple[int, EndSpan]:
+def trace_record(tracer: Tracer, topic: str, record: OutgoingRecord, size: int) -> tuple[int, EndSpan]:
     """Start a record's span, and add its context if it fits. Return the record's new size."""
-    headers = [(header.key, _bytes_of(header.value) or b"") for header in record.headers]
-    added, end_span = tracer.start_send(topic, headers)
+    added, end_span = tracer.start_send(topic, list(record.headers))
     return add_headers(record, size, added) or size, end_span

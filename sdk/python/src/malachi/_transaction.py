@@ -11,11 +11,12 @@ from typing import TypeAlias
 
 from connectrpc.code import Code
 
+from ._codec import to_message
 from ._conditional import NewRecord
 from ._connection import GET_ROUTES, Connection, method
 from ._errors import TRANSACTION_LEVEL, MalachiError, check_type, invalid, needs_level
 from ._process import check_fork, reset_after_fork
-from ._records import NO_VALUE, Data, Headers, Record, encode_dead_letter, encode_record
+from ._records import NO_VALUE, Data, Headers, OutgoingRecord, Record, encode_dead_letter, encode_record
 from ._runtime import run
 from ._tracer import EndSpan, Tracer, trace_record
 from ._wait import Cancel, When, raise_if_canceled
@@ -72,14 +73,14 @@ class Output:
         source = self._position or pb.TransactPosition()
         self._add(topic, *encode_dead_letter(source.topic, source.group, record, 1, cause))
 
-    def _add(self, topic: str, record: common_pb.Record, size: int) -> None:
+    def _add(self, topic: str, record: OutgoingRecord, size: int) -> None:
         if self._sealed:
             raise MalachiError(Code.FAILED_PRECONDITION, "the handler has returned: add its output before it does")
         check_type("topic", topic, str, "a string")
         if self._tracer:
             size, end_span = trace_record(self._tracer, topic, record, size)
             self._spans.append(end_span)
-        self._topics.setdefault(topic, []).append(record)
+        self._topics.setdefault(topic, []).append(to_message(record))
         self._bytes += size
 
     def _add_all(self, writes: Writes) -> None:

@@ -1,0 +1,178 @@
+"""Records as protobuf bytes, without a message object for each.
+
+Building and parsing those objects would take half of a client's time. The generated code still
+handles everything around the records.
+"""
+
+from dataclasses import dataclass
+from typing import Self
+
+from ._records import NULL, OutgoingRecord, Record
+from .v1 import common_pb
+from .v1.fetch_pb import FetchedRecord, FetchResponse
+from .v1.group_pb import Assignment, PollResponse
+from .v1.produce_pb import ProduceRequest
+
+# The tags of the length-delimited fields 1 to 4.
+_FIELD_1, _FIELD_2, _FIELD_3, _FIELD_4 = b"\x0a", b"\x12", b"\x1a", b"\x22"
+_HEADER_IS_NULL, _IS_TOMBSTONE, _TO_PARTITION = b"\x18\x01", b"\x30\x01", b"\x40"
+_VARINT, _FIXED_64, _DELIMITED, _FIXED_32 = 0, 1, 2, 5
+
+
+def _encode_varint(n: int) -> bytes:
+    if n < 0x80:
+        return n.to_bytes()
+    if n < 0x4000:
+        return bytes((n & 0x7F | 0x80, n >> 7))
+    return (n & 0x7F | 0x80).to_bytes() + _encode_varint(n >> 7)
+
+
+def _encode_field(tag: bytes, content: bytes) -> bytes:
+    return tag + _encode_varint(len(content)) + content
+
+
+def _begin_payload(tag: bytes, data: bytes) -> bytes:
+    """Return the bytes that precede data in a field whose value is `Payload(data=data)`."""
+    size = _encode_varint(len(data))
+    return tag + _encode_varint(1 + len(size) + len(data)) + _FIELD_1 + size
+
+
+def _encode_header(name: str, value: bytes) -> bytes:
+    key = _encode_field(_FIELD_1, name.encode()) if name else b""
+    null = _HEADER_IS_NULL if isinstance(value, type(NULL)) else b""
+    return _encode_field(_FIELD_3, key + _begin_payload(_FIELD_2, value) + value + null)
+
+
+def encode_outgoing(record: OutgoingRecord) -> bytes:
+    """Return the encoding of a `malachi.v1.Record`."""
+    parts = [] if record.key is None else [_begin_payload(_FIELD_1, record.key), record.key]
+    if not record.tombstone:
+        parts += (_begin_payload(_FIELD_2, record.value), record.value)
+    for name, value in record.headers:
+        parts.append(_encode_header(name, value))
+    if record.time is not None:
+        parts.append(_encode_field(_FIELD_4, record.time.to_binary()))
+    if record.tombstone:
+        parts.append(_IS_TOMBSTONE)
+    if record.to_partition is not None:
+        parts += (_TO_PARTITION, _encode_varint(record.to_partition))
+    return b"".join(parts)
+
+
+def to_message(record: OutgoingRecord) -> common_pb.Record:
+    return common_pb.Record.from_binary(encode_outgoing(record))
+
+
+@dataclass(slots=True)
+class ProduceBatch:
+    """A `ProduceRequest`, whose records are kept beside its message."""
+
+    message: ProduceRequest
+    records: list[OutgoingRecord]
+
+    def to_binary(self) -> bytes:
+        parts = [self.message.to_binary()]  # fields may come in any order
+        for record in self.records:
+            encoded = encode_outgoing(record)
+            parts += (_FIELD_2, _encode_varint(len(encoded)), encoded)
+        return b"".join(parts)
+
+
+def _read_varint(data: bytes, at: int) -> tuple[int, int]:
+    """Return a number, and the position after it."""
+    first = data[at]
+    if first < 0x80:
+        return first, at + 1
+    n = first & 0x7F
+    for shift in range(7, 70, 7):
+        at += 1
+        n |= (data[at] & 0x7F) << shift
+        if data[at] < 0x80:
+            return n, at + 1
+    raise ValueError("a varint is too long")
+
+
+def _split_fields(data: bytes, tag: bytes) -> tuple[list[bytes], bytes]:
+    """Return the contents of the fields with a length-delimited tag, and the other fields."""
+    contents: list[bytes] = []
+    others: list[bytes] = []
+    at, wanted = 0, tag[0]
+    try:
+        while at < len(data):
+            start = at
+            found, at = _read_varint(data, at)
+            kind = found & 7
+            if kind == _DELIMITED:
+                size, at = _read_varint(data, at)
+            elif kind == _VARINT:
+                size, at = 0, _read_varint(data, at)[1]
+            elif kind in (_FIXED_64, _FIXED_32):
+                size = 8 if kind == _FIXED_64 else 4
+            else:
+                raise ValueError(f"a field has the wire type {kind}")
+            at += size
+            if found == wanted:
+                contents.append(data[at - size : at])
+            else:
+                others.append(data[start:at])
+    except IndexError:
+        at = len(data) + 1
+    if at > len(data):
+        raise ValueError("the message is truncated")
+    return contents, b"".join(others)
+
+
+def _read_payload(data: bytes, at: int, tag: int) -> tuple[bytes | None, int]:
+    """Read a field with a tag and a `Payload(data=...)`. For another field, return None and at."""
+    if len(data) - at < 4 or data[at] != tag:
+        return None, at
+    size, start = _read_varint(data, at + 1)
+    end = start + size
+    if size < 2 or end > len(data) or data[start] != _FIELD_1[0]:
+        return None, at
+    size, start = _read_varint(data, start + 1)
+    return (data[start:end], end) if start + size == end else (None, at)
+
+
+def _decode_record(data: bytes) -> Record:
+    """Decode the key and the value, which brokers send first. The rest is decoded on demand."""
+    try:
+        key, at = _read_payload(data, 0, _FIELD_1[0])
+        value, at = _read_payload(data, at, _FIELD_2[0])
+    except IndexError:
+        return Record(FetchedRecord.from_binary(data))  # which says what is wrong
+    return Record._from_parts(key, value, data[at:])
+
+
+@dataclass(slots=True)
+class FetchedPage:
+    """A `FetchResponse`, whose records are kept beside its message."""
+
+    message: FetchResponse
+    records: list[Record]
+
+    @classmethod
+    def from_binary(cls, data: bytes) -> Self:
+        records, others = _split_fields(data, _FIELD_1)
+        return cls(FetchResponse.from_binary(others), [_decode_record(record) for record in records])
+
+
+@dataclass(slots=True)
+class PolledPage:
+    """A `PollResponse`, whose page is kept beside its message."""
+
+    message: PollResponse
+    page: FetchedPage | None
+
+    @classmethod
+    def from_binary(cls, data: bytes) -> Self:
+        pages, others = _split_fields(data, _FIELD_2)
+        return cls(PollResponse.from_binary(others), FetchedPage.from_binary(b"".join(pages)) if pages else None)
+
+    @property
+    def assignment(self) -> Assignment | None:
+        return self.message.assignment
+
+    @property
+    def alive_ms(self) -> int:
+        return self.message.alive_ms
