@@ -253,7 +253,7 @@ bin/benchpeers:
 PLAN ?=
 plan_needs = $(if $(findstring $(1),$(or $(PLAN),$(1))),.tools/$(2))
 PEER_TOOLS := $(call plan_needs,nats,nats-server) $(call plan_needs,kafka,kafka) $(call plan_needs,steady,versitygw) \
-  $(foreach workload,mixed lz4 zstd,$(call plan_needs,$(workload),versitygw))
+  $(foreach workload,mixed lz4 zstd members trickle elastic,$(call plan_needs,$(workload),versitygw))
 .PHONY: benchpeers
 benchpeers: build bin/benchpeers $(PEER_TOOLS) ## compare three brokers with Kafka, NATS and a bare quorum loop (Linux, an hour): PLAN='w1,w2:malachi,loop' RUNS=3 ARGS=-h DISK_CAP=150000000
 	$(if $(DISK_CAP),e2e/bench/capped-disk.sh $(DISK_CAP)) bin/benchpeers -json bin/benchpeers$(DISK_CAP:%=-%).jsonl \

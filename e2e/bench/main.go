@@ -35,6 +35,9 @@ Workloads:
   w4        100 B records, 1,000 in flight
   lz4, zstd compressed JSON to 36 partitions, with TLS, three groups, a replay and
             an upload; the Go SDK uses S2 in place of LZ4
+  members   the writes of lz4, read by three groups of four members
+  trickle   the batches of lz4, one every 6 ms, with three groups
+  elastic   the records of lz4 to 32 ranges by their keys, with three groups
   steady    the load of w2 while segments are uploaded and evicted
   idle      memory and CPU with -topics topics of one record each
   backlog   reading -backlog bytes after a restart, and again from the cache

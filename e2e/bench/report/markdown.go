@@ -108,6 +108,10 @@ func (rs Results) Markdown() string {
 		ratios("Malachi's figure divided by that of each system", Malachi, mainColumns()),
 		figures("Compressed JSON: CPU seconds of the servers per GB", eventColumns()),
 		ratios("Compressed JSON: Malachi with a Kafka client, divided by each system", MalachiKafka, eventColumns()),
+		figures("Consumer groups: CPU seconds of the servers per GB", []column{
+			{"four members", "members", CPUPerGB}, {"single batches", "trickle", CPUPerGB},
+			{"elastic topic", "elastic", CPUPerGB},
+		}),
 		figures("Acknowledgement p99, ms", writeColumns(P99)),
 		figures("Device bytes per payload byte", writeColumns(Amplification)),
 		figures("CPU time of the servers per record, µs", writeColumns(CPUPerRecord)),

@@ -18,6 +18,9 @@ type Event struct {
 	Key, Value []byte
 }
 
+// NoPartition is the partition of an event in an elastic topic.
+const NoPartition = -1
+
 // EventStore is a cluster that takes compressed batches for the partitions of a topic.
 type EventStore interface {
 	Cluster
@@ -142,7 +145,10 @@ func (m *Malachi) OpenEvents(topic string, usesZstd bool) (EventClient, error) {
 func (n nativeEvents) Write(ctx context.Context, events []Event) error {
 	records := make([]client.Record, len(events))
 	for i, e := range events {
-		records[i] = client.Record{ToPartition: &events[i].Partition, Key: e.Key, Value: e.Value}
+		records[i] = client.Record{Key: e.Key, Value: e.Value}
+		if e.Partition != NoPartition {
+			records[i].ToPartition = &events[i].Partition
+		}
 	}
 	return n.producer.Produce(ctx, n.topic, records...)
 }
@@ -153,7 +159,12 @@ func (n nativeEvents) Read(ctx context.Context, group string, f func(Event) bool
 		return err
 	}
 	defer closeClient(c)
-	pass := func(r client.Record) bool { return f(Event{*r.Partition, r.Key, r.Value}) }
+	pass := func(r client.Record) bool {
+		if r.Partition == nil {
+			return f(Event{NoPartition, r.Key, r.Value})
+		}
+		return f(Event{*r.Partition, r.Key, r.Value})
+	}
 	if group == "" {
 		consumer, err := c.Consume(n.topic, client.ConsumeConfig{})
 		if err != nil {

@@ -76,6 +76,12 @@ func All() []Workload {
 		{Name: "w5", Run: many.measure},
 		{Name: "lz4", Events: true, Targets: eventStores, Run: eventLoad{}.measure},
 		{Name: "zstd", Events: true, Targets: eventStores, Run: eventLoad{usesZstd: true}.measure},
+		{Name: "members", Events: true, Targets: eventStores, Run: groupLoad{members: 4}.measure},
+		{Name: "trickle", Events: true, Targets: eventStores, Run: groupLoad{members: 1, isTrickle: true}.measure},
+		{
+			Name: "elastic", Events: true, Targets: []string{report.Malachi},
+			Run: groupLoad{members: 1, isElastic: true}.measure,
+		},
 		{Name: "t1", Transactions: true, Run: closedLoop{producers: 1, size: 1024, inFlight: 1}.inTransactions(0)},
 		{Name: "t2", Partitions: true, Run: pipelined().inTransactions(100 * time.Millisecond)},
 		{Name: "t5", Transactions: true, Run: many.inTransactions(0)},
