@@ -166,6 +166,7 @@ func TestGoroutinesAreSupervised(t *testing.T) {
 		"services/produce/retrydedup/retrydedup.go": forgets,
 		"services/segments/router/forward.go":       "it forwards appends, which is a part of replication",
 		"services/segments/router/router.go":        "its tasks forward appends, or use a Guard",
+		"services/segments/router/endstream.go":     guards,
 		"services/segments/router/zone.go":          guards,
 		"services/api/rpc/batch.go":                 batches,
 		"services/api/rpc/batchserver.go":           recovers,
