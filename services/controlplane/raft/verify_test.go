@@ -90,6 +90,12 @@ func TestNoPowerLossLooksLikeDamage(t *testing.T) {
 		if op.Kind == memfs.OpSync || rng.IntN(8) == 0 {
 			images[files.CrashClone(func(memfs.Unit) bool { return rng.IntN(3) > 0 })] = op
 		}
+		// Chance seldom loses one name and keeps everything that depends on it.
+		for _, lost := range files.Unsynced() {
+			if op.Kind == memfs.OpSyncDir && lost.Kind == memfs.UnitEntry {
+				images[files.CrashClone(func(u memfs.Unit) bool { return u != lost })] = op
+			}
+		}
 	})
 	commandSizes := []int{10, 300_000, 1_100_000, 2000, 1_100_000, 2000}
 	for range 2 {

@@ -5,8 +5,8 @@
 // shrinks and the write is retried. Once the reserve is exhausted, writes block until space is
 // freed. Other write errors and failed syncs are never retried.
 //
-// The file system hook that does this also finds snapshots after the directory has moved, and
-// reports the fsyncs of the log store.
+// The file system hook that does this also finds snapshots after the directory has moved, reports
+// the fsyncs of the log store, and adds one that the store omits.
 //
 // A Reserve is safe for concurrent use. The file holds no data, so its state after a crash does not
 // matter.

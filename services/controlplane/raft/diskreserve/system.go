@@ -193,7 +193,7 @@ func (s raftFiles) Link(from, to string) error {
 
 // Rename implements raftfs.FS.
 func (s raftFiles) Rename(from, to string) error {
-	return withReserve(s.reserveFor(to), func() error { return s.FS.Rename(from, to) })
+	return rename[raftfs.File](s.reserveFor(to), s.FS, from, to)
 }
 
 // MkdirAll implements raftfs.FS.
@@ -248,7 +248,7 @@ func (s logFiles) Link(from, to string) error {
 
 // Rename implements logfs.FS.
 func (s logFiles) Rename(from, to string) error {
-	return withReserve(reserveFor(to), func() error { return s.FS.Rename(from, to) })
+	return rename[logfs.File](reserveFor(to), s.FS, from, to)
 }
 
 // MkdirAll implements logfs.FS.
