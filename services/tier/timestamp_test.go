@@ -26,6 +26,8 @@ func TestSearchByTimestampReadsFewObjectsOfALongHistory(t *testing.T) {
 			w.SealBatches(topic, 0, w.BuildBatch(batch.Options{}, batch.Record{Time: a}, batch.Record{Time: b}))
 			times = append(times, a, b)
 		}
+		// The uploads finish in any order. A fold before the last one would leave pages part full.
+		w.Fold.After = 5 * time.Minute
 		w.StartAll()
 		w.Await("folded", func() bool { return w.CountFolded(topic) > segments-8 && w.Tiered() })
 		search := func(s *fetch.Service, least storage.Time) (gets int) {
