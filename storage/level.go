@@ -300,4 +300,7 @@ const (
 	// LevelBalance lets load decide placements: all brokers report their traffic, a segment can be
 	// sealed for balance, and a partition can record its Kafka leader.
 	LevelBalance Level = 23
+	// LevelCachedPolls lets brokers serve polls from recent metadata, because all of them delay a
+	// revocation until that has expired (group.Group.Settled).
+	LevelCachedPolls Level = 23
 )

@@ -3,6 +3,7 @@ package controlplane
 import (
 	"context"
 	"fmt"
+	"time"
 
 	"github.com/malachilog/malachi/internal/core/group"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -60,6 +61,26 @@ func (c ConsumerGroups) ReadGroup(ctx context.Context, topic, name string) (*met
 		return nil, nil, err
 	}
 	return t, rewindOutdated(t, v.Group(metadata.GroupID{Topic: t.UID, Name: name})), nil
+}
+
+// RecentGroup returns a native group and its topic from the cache, if the cache has every change
+// that is older than maxAge. Otherwise the group is nil, as it is if the cache does not have it.
+func (c ConsumerGroups) RecentGroup(topic, name string, maxAge time.Duration) (*metadata.Topic, *group.Group) {
+	r := c.core.routes.Load().find(topic)
+	if r == nil || c.core.checkRunning() != nil {
+		return nil, nil
+	}
+	// The monotonic clock stops during a suspend, and the wall clock can jump back.
+	confirmed, now := r.confirmed.Load(), time.Now()
+	if confirmed == nil || max(now.Sub(*confirmed), now.Sub(confirmed.Round(0))) >= maxAge {
+		return nil, nil
+	}
+	v := r.view.Load()
+	t, outcome := v.Topic(topic)
+	if outcome != metadata.OutcomeOK {
+		return nil, nil
+	}
+	return t, v.Group(metadata.GroupID{Topic: t.UID, Name: name})
 }
 
 // CachedGroup finds a group in what this broker has applied, or nil.

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -117,10 +118,12 @@ func (c *Core) readRoot(ctx context.Context) (*root.State, error) {
 
 // readVnode is a linearizable read of a vnode.
 func (c *Core) readVnode(ctx context.Context, r *vnodeReplica) (*metadata.View, error) {
+	began := time.Now()
 	v, err := c.read(ctx, r.shard)
 	if err != nil {
 		return nil, err
 	}
+	r.confirmed.Store(&began)
 	r.stale.Store(false)
 	return v.(*metadata.View), nil
 }

@@ -66,6 +66,9 @@ type vnodeReplica struct {
 	stale   atomic.Bool   // the last probe of its leader failed, and no read has succeeded since
 	settled atomic.Bool   // a read has succeeded since the start
 	leader  atomic.Uint64 // replica id; 0: none is known
+	// confirmed is the start of a linearizable read that has succeeded, or nil. The view has every
+	// change from before that time, because it never goes back.
+	confirmed atomic.Pointer[time.Time]
 
 	committers gather.Committers
 	commits    gather.Batcher

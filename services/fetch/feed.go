@@ -67,7 +67,7 @@ func (s *Service) readFeedPage(ctx context.Context, t *metadata.Topic, f *fronti
 	inGrace := false // a range was blocked, and the wait has been extended to blockedGrace
 	backoff := pause.Backoff{First: time.Millisecond, Max: pollInterval}
 	for {
-		_, t, err := s.watchLatest(t, f, false)
+		t, err := s.findLatest(t)
 		if err != nil {
 			return err
 		}
@@ -146,7 +146,7 @@ func (s *Service) waitAtWindows(
 	if isBlocked && len(wake) > 0 { // the window may have a record that the feed cannot reach yet
 		_ = pause.For(ctx, min(recheckAfter, blockedPause))
 	}
-	more, err = s.waitForChange(ctx, &b.opts.Part, watches{records: wake}, waiting, recheckAfter)
+	more, err = s.waitForChange(ctx, &b.opts.Part, wake, nil, waiting, recheckAfter)
 	return more, nil, err
 }
 

@@ -254,39 +254,44 @@ func (s *Service) readPage(
 	defer waiting.Stop()
 	inGrace := false // a range was blocked, and the wait has been extended to blockedGrace
 	backoff := pause.Backoff{First: time.Millisecond, Max: blockedPause}
-	// Watches of remote ranges cost calls as long as they grow. A consumer of many busy ranges
+	if b.watches = r.Part.Watchlist; b.watches == nil {
+		b.watches = new(Watchlist)
+		defer b.watches.Close()
+	}
+	topicChanged, done := s.deps.Topics.Changed(t.UID) // before the topic is read, so that no change is missed
+	defer done()
+	// Watches of remote ranges cost messages as long as they grow. A consumer of many busy ranges
 	// never waits, so it watches only after a pass has found nothing.
-	watchLater := r.Wait > 0 && len(f.Positions) > 1 && !s.allRangesNotify(t, b.selectPositions(t, f))
+	watchLater := r.Wait > 0 && len(f.Positions) > 1 && !s.allRangesNotify(t, f, b)
 	// A long poll skips remote ranges that recently had no new data, because their watches will
 	// wake it.
 	for waited := r.Wait >= pollInterval || r.isFiller; ; watchLater = false {
-		// Watch before reading: what arrives in between wakes the wait.
-		w, t, err := s.watchLatest(t, b.selectPositions(t, f), (r.Wait > 0 && !watchLater) || inGrace)
+		t, err := s.findLatest(t)
 		if err != nil {
 			return err
+		}
+		b.watches.validate(t)
+		if (r.Wait > 0 && !watchLater) || inGrace {
+			s.watchPositions(b.watches, t, f, func(p frontier.Position) bool { return b.wants(t, p) })
 		}
 		b.reset(ctx)
 		b.onlyGrown = waited
 		blocked, err := s.readRanges(ctx, t, f, b)
 		if err != nil {
-			w.cancel()
 			return err
 		}
 		if !b.empty() {
-			w.cancel()
 			return s.completePage(ctx, t, f, b, blocked)
 		}
 		// Once no range is blocked, a scan that has advanced returns its progress, and does not use
 		// the rest of the grace.
 		scanIsOverdue := inGrace && blocked == nil && b.scanned > 0 && time.Until(deadline) <= 0
 		if r.Part.reachedEnd(t, f) || scanIsOverdue {
-			w.cancel()
 			return s.emptyPage(ctx, t, f, b)
 		}
 		// A broker without contact to the metadata leader would not learn of new segments, and
 		// would return empty pages without end (INV-C15).
 		if err := s.deps.Topics.CheckContact(t.Name); err != nil {
-			w.cancel()
 			return err
 		}
 		// A range is briefly blocked between two segments. Even a fetch without a wait reads again,
@@ -294,7 +299,6 @@ func (s *Service) readPage(
 		if blocked != nil && !inGrace {
 			inGrace = true
 			waiting.Reset(max(time.Until(deadline), blockedGrace))
-			w.cancel()
 			continue
 		}
 		if watchLater {
@@ -302,16 +306,15 @@ func (s *Service) readPage(
 			continue
 		}
 		// A watch fires at once while its segment has records that this page cannot take.
-		if blocked != nil && len(w.records) > 0 {
+		if blocked != nil && len(b.watches.woken) > 0 {
 			_ = pause.For(ctx, backoff.Next())
 		}
 		// Poll if a range could become readable without firing a watch.
 		recheckAfter := maxWait
-		if blocked != nil || !s.allRangesNotify(t, b.selectPositions(t, f)) {
+		if blocked != nil || !s.allRangesNotify(t, f, b) {
 			recheckAfter = pollInterval
 		}
-		more, err := s.waitForChange(ctx, &r.Part, w, waiting, recheckAfter)
-		w.cancel()
+		more, err := s.waitForChange(ctx, &r.Part, b.watches.woken, topicChanged, waiting, recheckAfter)
 		waited = true
 		if err != nil {
 			return err
@@ -369,9 +372,9 @@ func (r *Part) reachedEnd(t *metadata.Topic, f *frontier.Frontier) bool {
 // awaitApplied briefly waits for committed records to become readable and adds them, so that the
 // page includes writes acknowledged before the fetch.
 func (s *Service) awaitApplied(ctx context.Context, t *metadata.Topic, f *frontier.Frontier, b *pageBuilder) error {
-	var w watches
-	s.watchSegments(&w, t, b.selectPositions(t, f))
-	defer w.cancel()
+	var watches Watchlist
+	s.watchPositions(&watches, t, f, func(p frontier.Position) bool { return b.wants(t, p) })
+	defer watches.Close()
 	timeout := time.NewTimer(applyGrace)
 	defer timeout.Stop()
 	for {
@@ -380,7 +383,7 @@ func (s *Service) awaitApplied(ctx context.Context, t *metadata.Topic, f *fronti
 			return err
 		}
 		select {
-		case <-w.records:
+		case <-watches.woken:
 		case <-timeout.C: // the page is valid, and the cursor resumes after it
 			return nil
 		case <-ctx.Done():
@@ -391,15 +394,15 @@ func (s *Service) awaitApplied(ctx context.Context, t *metadata.Topic, f *fronti
 
 // waitForChange blocks until there may be new data (true) or the wait is over (false).
 func (s *Service) waitForChange(
-	ctx context.Context, part *Part, w watches, waiting *time.Timer, recheckAfter time.Duration,
+	ctx context.Context, part *Part, records, topic <-chan struct{}, waiting *time.Timer, recheckAfter time.Duration,
 ) (bool, error) {
 	recheck := time.NewTimer(recheckAfter)
 	defer recheck.Stop()
 	for {
 		select {
-		case <-w.records:
+		case <-records:
 			return true, nil
-		case <-w.topic:
+		case <-topic:
 			return true, nil
 		case <-recheck.C:
 			return true, nil
@@ -418,57 +421,13 @@ func (s *Service) waitForChange(
 	}
 }
 
-// allRangesNotify reports whether new records in any of f's ranges will wake the fetch, because
-// this broker is the primary or has a watch there.
-func (s *Service) allRangesNotify(t *metadata.Topic, f *frontier.Frontier) bool {
-	return !slices.ContainsFunc(f.Positions, func(p frontier.Position) bool {
-		r := t.Range(p.Range)
-		return r != nil && r.Open != nil && r.Open.Primary() != s.deps.Self && s.deps.Replicas.Grown(r.Open, p.Offset)
-	})
-}
-
-// watches holds the subscriptions of one long poll.
-type watches struct {
-	records chan struct{}
-	topic   <-chan struct{}
-	cancels []func()
-}
-
-func (w watches) cancel() {
-	for _, c := range w.cancels {
-		c()
-	}
-}
-
-// watchLatest returns the newest cached version of a topic and, if wait is set,
-// watches it. It subscribes first, so that no change falls in between.
-func (s *Service) watchLatest(t *metadata.Topic, f *frontier.Frontier, wait bool) (watches, *metadata.Topic, error) {
-	var w watches
-	if wait {
-		changed, done := s.deps.Topics.Changed(t.UID)
-		w = watches{topic: changed, cancels: []func(){done}}
-	}
+// findLatest returns the newest cached version of a topic.
+func (s *Service) findLatest(t *metadata.Topic) (*metadata.Topic, error) {
 	latest, err := s.deps.Topics.CachedActiveTopic(t.UID)
 	if err != nil {
-		w.cancel()
-		return w, nil, fmt.Errorf("topic %s: %w", t.Name, err)
+		return nil, fmt.Errorf("topic %s: %w", t.Name, err)
 	}
-	if wait {
-		s.watchSegments(&w, latest, f)
-	}
-	return w, latest, nil
-}
-
-func (s *Service) watchSegments(w *watches, t *metadata.Topic, f *frontier.Frontier) {
-	w.records = make(chan struct{}, 1)
-	for _, p := range f.Positions {
-		if r := t.Range(p.Range); r != nil && r.Open != nil {
-			w.cancels = append(
-				w.cancels,
-				s.deps.Replicas.Watch(r.Open, storage.EndBefore(p.Offset), tasks.Signal(w.records)),
-			)
-		}
-	}
+	return latest, nil
 }
 
 // finishPage completes the result, and reports the page to the metrics.

@@ -145,13 +145,17 @@ func (f *filler) backfill(ctx context.Context, r *metadata.Range, end storage.Of
 // readOrWait reads the next records, or else waits for a change. It reports whether to continue.
 func (f *filler) readOrWait(ctx context.Context, backoff *pause.Backoff) bool {
 	from := f.position()
-	at := &frontier.Frontier{Positions: []frontier.Position{from}}
 	// Watch before reading: what arrives in between wakes the wait.
-	watched, t, err := f.s.watchLatest(f.topic, at, true)
+	topicChanged, done := f.s.deps.Topics.Changed(f.id.Topic)
+	defer done()
+	t, err := f.s.findLatest(f.topic)
 	if err != nil {
 		return false
 	}
-	defer watched.cancel()
+	var watches Watchlist
+	at := &frontier.Frontier{Positions: []frontier.Position{from}}
+	f.s.watchPositions(&watches, t, at, func(frontier.Position) bool { return true })
+	defer watches.Close()
 	r := t.Range(f.id)
 	if r == nil || r.Restored || (r.State == metadata.RangeSealed && !r.SealedEnd.Holds(from.Offset)) {
 		return false
@@ -173,14 +177,14 @@ func (f *filler) readOrWait(ctx context.Context, backoff *pause.Backoff) bool {
 		_ = pause.For(ctx, backoff.Next())
 	}
 	recheckAfter := expiryInterval
-	if err != nil || !f.s.allRangesNotify(t, at) {
+	if err != nil || !f.s.willNotify(t, from) {
 		recheckAfter = pollInterval
 	}
 	recheck := time.NewTimer(recheckAfter)
 	defer recheck.Stop()
 	select {
-	case <-watched.records:
-	case <-watched.topic:
+	case <-watches.woken:
+	case <-topicChanged:
 	case <-recheck.C:
 	case <-ctx.Done():
 	}

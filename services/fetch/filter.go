@@ -105,7 +105,12 @@ func (b *pageBuilder) selectPositions(t *metadata.Topic, f *frontier.Frontier) *
 	if !b.opts.Filter.HasKey() {
 		return f
 	}
-	return new(f.Select(func(p frontier.Position) bool { return mayMatchAt(b.scanner, t, p) }))
+	return new(f.Select(func(p frontier.Position) bool { return b.wants(t, p) }))
+}
+
+// wants reports whether a position can have records for the page.
+func (b *pageBuilder) wants(t *metadata.Topic, p frontier.Position) bool {
+	return b.scanner == nil || mayMatchAt(b.scanner, t, p)
 }
 
 // skipOtherKeys moves the positions that cannot hold the filter's key as far as the metadata

@@ -23,6 +23,8 @@ type Part struct {
 	Cursor func(f frontier.Frontier, records int) (string, error)
 	// ChooseServer, if not nil, returns the broker that should serve the next page, or 0 for any.
 	ChooseServer func(*metadata.Topic) storage.BrokerID
+	// Watchlist, if not nil, keeps the watches for the reader's next page.
+	Watchlist *Watchlist
 	// Shared gives each range with a local backlog a share of the page.
 	Shared bool
 	// End, if not nil, is where reading stops.

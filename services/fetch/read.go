@@ -275,6 +275,7 @@ type pageBuilder struct {
 	sink   Sink
 	// buffers holds the batches that are read. A scan releases them before each further read.
 	buffers *admission.Ticket
+	watches *Watchlist // nil for a feed
 
 	// These are used only with a filter.
 	scanner        *filter.Scanner
@@ -301,6 +302,7 @@ type pageBuilder struct {
 	onlyGrown    bool                       // skip open segments without new data
 	unresponsive map[storage.BrokerID]error // primaries that timed out for this page
 	tails        map[storage.SegmentID]tail // of the current pass
+	foundEnd     frontier.Position          // the last position that was at the end of its range
 	lastGapEnd   frontier.Position          // position after the last reported lost span
 }
 
@@ -309,6 +311,7 @@ func (b *pageBuilder) reset(ctx context.Context) {
 	*b = pageBuilder{
 		opts: b.opts, ticket: b.ticket, sink: b.sink, buffers: b.buffers, scanner: b.scanner, began: time.Now(),
 		memory: b.memory, memoryLimit: b.memory.Limit(), hasScanned: b.hasScanned, feed: b.feed, trace: b.trace,
+		watches: b.watches,
 		scanned: b.scanned, // the attempts of a long poll share one budget
 	}
 	b.allowance, _ = b.ticket.Allowance()
@@ -355,6 +358,11 @@ func (b *pageBuilder) progress() int {
 	return b.records
 }
 
+// skips reports whether a pass leaves out the position with index i.
+func (b *pageBuilder) skips(t *metadata.Topic, f *frontier.Frontier, i int) bool {
+	return (b.onlyGrown && b.watches.isQuiet(i, &f.Positions[i])) || !b.wants(t, f.Positions[i])
+}
+
 // readRanges fills the page in one round-robin pass over the positions. The next page starts after
 // the last range that had data, so none starves. blocked explains a range that could not be read;
 // the page is still valid.
@@ -385,7 +393,7 @@ func (s *Service) readRanges(
 	b.beginRound(n)
 	for k := range n {
 		i := (first + k) % n
-		if b.scanner != nil && !mayMatchAt(b.scanner, t, f.Positions[i]) {
+		if b.skips(t, f, i) {
 			continue
 		}
 		// At the first remote range, ask for the ends of the later ranges too, with one call to
@@ -405,6 +413,8 @@ func (s *Service) readRanges(
 		}
 		var gap *rpc.Error
 		switch {
+		case err == nil && b.foundEnd == f.Positions[i]:
+			s.markQuiet(b.watches, i, &f.Positions[i])
 		case err == nil:
 		case errors.As(err, &gap) && gap.Reason == v1.Reason_RANGE_BLOCKED:
 			// The other ranges continue. The caller must still learn of this one, or an empty page
@@ -495,6 +505,7 @@ func (s *Service) readLog(
 		if seg == nil {
 			// No segment has the offset. Either p is at the end of the range, or the cache is
 			// stale, or the cursor is past the end. checkEnd tells these apart.
+			b.foundEnd = *p
 			return s.checkEnd(ctx, t, f, p, r.SealedEnd)
 		}
 		skipped, err := b.skipDeclaredLoss(r, seg, p)
@@ -508,6 +519,7 @@ func (s *Service) readLog(
 		// call to its primary. That watch wakes the poll if records arrive.
 		_, isKnown := b.tails[seg.ID]
 		if !isKnown && b.onlyGrown && seg.State == metadata.SegmentOpen && !s.deps.Replicas.Grown(seg, p.Offset) {
+			b.foundEnd = *p
 			return nil
 		}
 		got, limit, err := s.readSegment(ctx, b, seg, p.Offset)
@@ -516,6 +528,7 @@ func (s *Service) readLog(
 				fmt.Errorf("fetch from topic %s: %w", t.Name, s.confirmMissingObject(ctx, t, seg, err)))
 		}
 		if !limit.Holds(p.Offset) {
+			b.foundEnd = *p
 			return s.checkEnd(ctx, t, f, p, limit)
 		}
 		if len(got) == 0 {

@@ -59,7 +59,8 @@ func (s *Service) stream(ctx context.Context, req *v1.SubscribeRequest, send fun
 		return err
 	}
 	ticket := admission.From(ctx)
-	r.isStream = true
+	r.isStream, r.Part.Watchlist = true, new(Watchlist)
+	defer r.Part.Watchlist.Close()
 	// The first page does not wait, so that the client has a cursor to resume from.
 	first := r
 	first.Wait = 0

@@ -54,7 +54,7 @@ func (s *Service) findRemote(t *metadata.Topic, p frontier.Position, b *pageBuil
 	if seg == nil || seg.Primary() == s.deps.Self || b.unresponsive[seg.Primary()] != nil {
 		return nil
 	}
-	if p.Offset >= b.opts.Part.endOffset(t, p) || (b.scanner != nil && !mayMatchAt(b.scanner, t, p)) {
+	if p.Offset >= b.opts.Part.endOffset(t, p) || !b.wants(t, p) {
 		return nil
 	}
 	return seg
@@ -64,11 +64,15 @@ func (s *Service) findRemote(t *metadata.Topic, p frontier.Position, b *pageBuil
 func (s *Service) gatherTails(
 	ctx context.Context, t *metadata.Topic, f *frontier.Frontier, first, n int, b *pageBuilder,
 ) {
-	b.tails = make(map[storage.SegmentID]tail, n)
+	b.tails = map[storage.SegmentID]tail{}
 	var open []*metadata.Segment
 	var from []storage.Offset
 	for k := range n {
-		p := f.Positions[(first+k)%len(f.Positions)]
+		i := (first + k) % len(f.Positions)
+		if b.skips(t, f, i) {
+			continue
+		}
+		p := f.Positions[i]
 		seg := s.findRemote(t, p, b)
 		if seg == nil {
 			continue

@@ -1,8 +1,8 @@
 // Package groups implements the public GroupService for consumer groups.
 //
 // All group state is in the metadata, so any broker can serve any member. Each call starts with a
-// linearizable read, so a lagging broker never serves a range that was reassigned. Package
-// internal/core/group holds the rules.
+// linearizable read, which long polls can share, so a lagging broker never serves a range that its
+// member has released. Package internal/core/group holds the rules.
 package groups
 
 import (
@@ -42,6 +42,7 @@ type Records interface {
 	ChangeGroup(ctx context.Context, change metadata.GroupChange) (*group.Group, error)
 	ReadGroups(ctx context.Context, topic, prefix, after string, limit int) ([]controlplane.NamedGroup, bool, error)
 	ReadAll(context.Context) (*metadata.Catalog, error)
+	RecentGroup(topic, name string, maxAge time.Duration) (*metadata.Topic, *group.Group)
 	CachedGroup(id metadata.GroupID) *group.Group
 	CachedTopicByUID(uid storage.TopicUID) (*metadata.Topic, bool)
 	GroupChanged(id metadata.GroupID) (changed <-chan struct{}, done func())
@@ -75,11 +76,13 @@ type Deps struct {
 
 // Service implements malachiv1connect.GroupServiceHandler.
 type Service struct {
-	deps       Deps
-	heartbeats heartbeatCache
-	paces      paceCache
-	lags       lagCache
-	progress   progress
+	deps        Deps
+	heartbeats  heartbeatCache
+	paces       paceCache
+	lags        lagCache
+	progress    progress
+	lastPolls   lastPollCache
+	revocations revocationCache
 
 	livenessMu sync.Mutex
 	liveness   group.Liveness
@@ -92,6 +95,7 @@ func New(deps Deps) *Service {
 	}
 	return &Service{
 		deps: deps, lags: lagCache{wake: make(chan struct{}, 1)}, progress: progress{seed: maphash.MakeSeed()},
+		revocations: revocationCache{began: time.Now()},
 	}
 }
 
@@ -106,6 +110,8 @@ type member struct {
 	pace  group.Pace    // in a poll: measured when the call arrived
 
 	inheritsPace bool
+	derived      derived      // read it with recall
+	issued       group.Cursor // the last cursor that this call has encoded
 }
 
 func (m *member) lineage() metadata.Lineage { return metadata.Lineage{Topic: m.topic} }
@@ -144,13 +150,21 @@ func (m *member) goneError() error {
 	}
 }
 
-// findMember parses a member ID and loads its state.
-func (s *Service) findMember(ctx context.Context, topic, name, id string) (*member, error) {
+// parseMember returns a member whose topic and group are not loaded yet.
+func parseMember(name, id string) (*member, error) {
 	b, err := hex.DecodeString(id)
 	if err != nil || len(b) != len(group.MemberID{}) {
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "member %.40q: want the ID returned by Poll or Join", id)
 	}
-	m := &member{name: name, id: group.MemberID(b)}
+	return &member{name: name, id: group.MemberID(b)}, nil
+}
+
+// findMember parses a member ID and loads its state.
+func (s *Service) findMember(ctx context.Context, topic, name, id string) (*member, error) {
+	m, err := parseMember(name, id)
+	if err != nil {
+		return nil, err
+	}
 	return m, s.refreshMember(ctx, topic, m)
 }
 
@@ -164,7 +178,7 @@ func (s *Service) refreshMember(ctx context.Context, topic string, m *member) er
 		return groupNotFoundError(topic, m.name)
 	}
 	m.topic = t
-	return m.setGroup(g)
+	return s.takeGroup(ctx, m, g)
 }
 
 func groupNotFoundError(topic, name string) error {
@@ -216,7 +230,7 @@ func (s *Service) join(ctx context.Context, req *v1.JoinRequest) (*member, error
 	if err != nil {
 		return nil, fmt.Errorf("join group %.250q: %w", m.name, err)
 	}
-	if err := s.adoptGroup(m, g); err != nil {
+	if err := s.adoptGroup(ctx, m, g); err != nil {
 		return nil, err
 	}
 	m.alive = s.heartbeats.recordHeartbeat(m, began)
@@ -264,15 +278,15 @@ func (s *Service) commitAndHeartbeat(ctx context.Context, m *member, kind group.
 		return nil
 	}
 	m.alive = s.heartbeats.recordHeartbeat(m, arrived)
-	return s.adoptGroup(m, g)
+	return s.adoptGroup(ctx, m, g)
 }
 
-// adoptGroup is setGroup for the result of a change. It also takes a topic that is as new.
-func (s *Service) adoptGroup(m *member, g *group.Group) error {
+// adoptGroup is takeGroup for the result of a change. It also takes a topic that is as new.
+func (s *Service) adoptGroup(ctx context.Context, m *member, g *group.Group) error {
 	if t, ok := s.deps.Records.CachedTopicByUID(m.topic.UID); ok {
 		m.topic = t
 	}
-	return m.setGroup(g)
+	return s.takeGroup(ctx, m, g)
 }
 
 // parseMemberCursor decodes and validates a member's cursor. An empty cursor means the committed
@@ -319,6 +333,14 @@ func (s *Service) parseCommit(ctx context.Context, m *member, cursor string, req
 }
 
 func encodeAssignment(m *member) *v1.Assignment {
+	known := m.recall()
+	if known.assignment == nil {
+		known.assignment = buildAssignment(m)
+	}
+	return known.assignment
+}
+
+func buildAssignment(m *member) *v1.Assignment {
 	out := &v1.Assignment{
 		Generation:   m.group.Generation,
 		Version:      m.group.Version,

@@ -28,7 +28,9 @@ type cluster struct {
 	twice   bool
 	before  func() // is called before the next change is applied
 	now     time.Time
-	lookups int // of groups in the cache
+	lookups int            // of groups in the cache
+	reads   int            // linearizable ones
+	recent  *metadata.View // what RecentGroup returns, or nil
 
 	topicChanges, groupChanges, groupTopicChanges, membershipChanges watch.Hub
 }
@@ -145,7 +147,15 @@ func (c *cluster) WatchGroupsByTopic() *watch.Watcher { return c.groupTopicChang
 func (c *cluster) WatchKafkaGroups() *watch.Watcher   { return c.membershipChanges.Watch() }
 
 func (c *cluster) ReadGroup(_ context.Context, _, name string) (*metadata.Topic, *group.Group, error) {
+	c.reads++
 	return c.machine.View().TopicByUID(topic), c.CachedGroup(metadata.GroupID{Topic: topic, Name: name}), nil
+}
+
+func (c *cluster) RecentGroup(string, string, time.Duration) (*metadata.Topic, *group.Group) {
+	if c.recent == nil {
+		return nil, nil
+	}
+	return c.recent.TopicByUID(topic), c.recent.Group(metadata.GroupID{Topic: topic, Name: "bills"})
 }
 
 func (c *cluster) NewNonce() (metadata.Nonce, error) {

@@ -50,7 +50,13 @@ func (s *Service) Poll(ctx context.Context, req *v1.PollRequest) (*v1.PollRespon
 			return nil, err
 		}
 	}
-	out, err := s.servePoll(ctx, req, page)
+	var out *v1.PollResponse
+	var err error
+	if req.GetMember() == "" {
+		out, err = s.joinByPoll(ctx, req)
+	} else {
+		out, err = s.servePoll(ctx, req, page)
+	}
 	if err != nil {
 		return nil, err
 	}
@@ -58,67 +64,109 @@ func (s *Service) Poll(ctx context.Context, req *v1.PollRequest) (*v1.PollRespon
 	return out, nil
 }
 
-// servePoll is Poll after its validation. A poll commits first, then takes over any new ranges, and
-// only then reads.
+// joinByPoll returns a cursor and no records. A member can commit part of a page only if it has the
+// cursor before that page.
+func (s *Service) joinByPoll(ctx context.Context, req *v1.PollRequest) (*v1.PollResponse, error) {
+	if req.GetCursor() != "" || req.GetWorked() != "" || len(req.GetDelivered()) > 0 {
+		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil,
+			"a cursor requires its member: send both from the same response, or neither to join")
+	}
+	m, err := s.join(ctx, &v1.JoinRequest{
+		Topic:     req.GetTopic(),
+		Group:     req.GetGroup(),
+		Start:     req.GetStart(),
+		Name:      req.GetName(),
+		SessionMs: req.GetSessionMs(),
+	})
+	if err != nil {
+		return nil, err
+	}
+	cursor, err := s.issueFirstCursor(ctx, m)
+	if err != nil {
+		return nil, err
+	}
+	return newPollResponse(m, &v1.FetchResponse{Cursor: cursor}), nil
+}
+
+// pollCursors says how far a member has fetched, and how far it has processed.
+type pollCursors struct{ read, processed group.Cursor }
+
+// continues reports whether a request continues the member's last poll.
+func (m *member) continues(req *v1.PollRequest) bool {
+	last := m.recall()
+	return last.cursor != "" && req.GetCursor() == last.cursor && req.GetWorked() == last.worked &&
+		len(req.GetDelivered()) == 0
+}
+
+func (s *Service) parsePoll(ctx context.Context, m *member, req *v1.PollRequest) (c pollCursors, err error) {
+	if m.continues(req) {
+		return m.recall().next, nil
+	}
+	if c.read, err = s.parseMemberCursor(m, req.GetCursor()); err != nil {
+		return c, err
+	}
+	c.processed = c.read // unless the member says otherwise
+	if req.GetWorked() != "" || len(req.GetDelivered()) > 0 {
+		c.processed, err = s.parseCommit(ctx, m, req.GetWorked(), req)
+	}
+	return c, err
+}
+
+func (m *member) planPoll(req *v1.PollRequest, c pollCursors) group.PollPlan {
+	if m.continues(req) {
+		return group.ContinuePoll(c.read)
+	}
+	return group.PlanPoll(m.group, c.read, c.processed, m.lineage())
+}
+
+// prepareNextPoll lets the next poll continue this one, which has returned a cursor.
+func (m *member) prepareNextPoll(req *v1.PollRequest, c pollCursors, plan *group.PollPlan, cursor string) {
+	// Without `worked`, the next poll has another processed position.
+	if plan.CanContinue() && req.GetWorked() != "" && len(req.GetDelivered()) == 0 {
+		known := m.recall()
+		known.cursor, known.worked, known.next = cursor, req.GetWorked(), pollCursors{m.issued, c.processed}
+	}
+}
+
+// servePoll is Poll for a member that has joined.
 func (s *Service) servePoll(ctx context.Context, req *v1.PollRequest, page *v1.FetchRequest) (*v1.PollResponse, error) {
-	// A join returns a cursor and no records. A member can commit part of a page only if it has the
-	// cursor before that page.
-	if req.GetMember() == "" {
-		if req.GetCursor() != "" || req.GetWorked() != "" || len(req.GetDelivered()) > 0 {
-			return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil,
-				"a cursor requires its member: send both from the same response, or neither to join")
-		}
-		m, err := s.join(ctx, &v1.JoinRequest{
-			Topic:     req.GetTopic(),
-			Group:     req.GetGroup(),
-			Start:     req.GetStart(),
-			Name:      req.GetName(),
-			SessionMs: req.GetSessionMs(),
-		})
-		if err != nil {
-			return nil, err
-		}
-		cursor, err := s.issueFirstCursor(ctx, m)
-		if err != nil {
-			return nil, err
-		}
-		return newPollResponse(m, &v1.FetchResponse{Cursor: cursor}), nil
-	}
-	m, err := s.findMember(ctx, req.GetTopic(), req.GetGroup(), req.GetMember())
+	m, err := parseMember(req.GetGroup(), req.GetMember())
 	if err != nil {
 		return nil, err
 	}
-	read, err := s.parseMemberCursor(m, req.GetCursor())
+	var part fetch.Part
+	if isLongPoll(req) {
+		last := s.lastPolls.take(m.id)
+		defer s.lastPolls.keep(m, last)
+		m.derived, part.Watchlist = last.derived, &last.watches
+	}
+	cursors, err := s.loadPoller(ctx, m, req)
 	if err != nil {
 		return nil, err
 	}
-	arrived := s.deps.Now()
+	return s.commitAndRead(ctx, m, req, cursors, page, part)
+}
+
+// commitAndRead commits first, then takes over any new ranges, and only then reads.
+func (s *Service) commitAndRead(
+	ctx context.Context, m *member, req *v1.PollRequest, cursors pollCursors, page *v1.FetchRequest, part fetch.Part,
+) (*v1.PollResponse, error) {
+	read, arrived := cursors.read, s.deps.Now()
 	isSlow := s.isPaced() && !read.Pace.IsPrompt(arrived.UnixMilli())
 	m.pace = s.paces.measure(m, read, arrived)
-	// read is how far the member has fetched, and processed how far it has processed. Unless it
-	// says otherwise, it has processed all that it has fetched.
-	processed := read
-	if req.GetWorked() != "" || len(req.GetDelivered()) > 0 {
-		if processed, err = s.parseCommit(ctx, m, req.GetWorked(), req); err != nil {
-			return nil, err
-		}
-	}
 	crowded, err := parseCrowded(req.GetCrowded())
 	if err != nil {
 		return nil, err
 	}
-	var end *frontier.Frontier
 	if req.GetEnd() != "" {
-		end = new(frontier.Frontier)
-		if *end, err = s.deps.Fetch.ParseCursor(m.topic, req.GetEnd()); err != nil {
+		part.End = new(frontier.Frontier)
+		if *part.End, err = s.deps.Fetch.ParseCursor(m.topic, req.GetEnd()); err != nil {
 			return nil, err
 		}
 	}
 	// The commit also renews the session, and releases the revoked ranges that the member has
 	// finished.
-	err = s.commitWithRetry(ctx, m, group.Heartbeat, func() []group.Commit {
-		return group.PlanPoll(m.group, read, processed, m.lineage()).Commits
-	})
+	err = s.commitWithRetry(ctx, m, group.Heartbeat, func() []group.Commit { return m.planPoll(req, cursors).Commits })
 	if err != nil {
 		return nil, err
 	}
@@ -132,7 +180,7 @@ func (s *Service) servePoll(ctx context.Context, req *v1.PollRequest, page *v1.F
 		return newPollResponse(m, &v1.FetchResponse{Cursor: cursor}), err
 	}
 	// Plan again, because the commit and the wait can have changed the assignment.
-	plan := group.PlanPoll(m.group, read, processed, m.lineage())
+	plan := m.planPoll(req, cursors)
 	if plan.NeedsNewCursor(read) {
 		return s.emptyPollResponse(m, &plan)
 	}
@@ -142,8 +190,12 @@ func (s *Service) servePoll(ctx context.Context, req *v1.PollRequest, page *v1.F
 		}
 		page.MaxRecords = int32(m.pace.ChoosePageSize(m.group, m.id))
 	}
-	part := fetch.Part{End: end, Shared: isSlow || req.GetShareRanges(), ChooseServer: m.chooseServer}
-	return s.readPage(ctx, m, &plan, page, part, crowded)
+	part.Shared, part.ChooseServer = isSlow || req.GetShareRanges(), m.chooseServer
+	out, err := s.readPage(ctx, m, &plan, page, part, crowded)
+	if err == nil {
+		m.prepareNextPoll(req, cursors, &plan, out.GetPage().GetCursor())
+	}
+	return out, err
 }
 
 func parseCrowded(list []*v1.KeySlice) (map[storage.Slice]bool, error) {
@@ -175,9 +227,9 @@ func (s *Service) emptyPollResponse(m *member, plan *group.PollPlan) (*v1.PollRe
 
 func encodeMemberCursor(m *member, plan *group.PollPlan, f frontier.Frontier, pace group.Pace) (string, error) {
 	f.Topic = m.topic.UID
-	p := plan.Cursor(m.group, m.id, f)
-	p.Pace = pace
-	return p.Encode()
+	m.issued = plan.Cursor(m.group, m.id, f)
+	m.issued.Pace = pace
+	return m.issued.Encode()
 }
 
 func newPollResponse(m *member, page *v1.FetchResponse) *v1.PollResponse {
@@ -228,15 +280,20 @@ func (s *Service) readPage(
 	if err != nil {
 		return nil, err
 	}
-	committed := committedFrontier(m.topic, m.group)
 	mayInherit := page.GetWantAtTail() && s.mayInheritRanges(m, plan)
 	if mayInherit && out.GetAtTail() {
-		*out.AtTail = s.deps.Fetch.IsAtEnd(ctx, m.topic, committed, part.End)
+		*out.AtTail = s.deps.Fetch.IsAtEnd(ctx, m.topic, committedFrontier(m.topic, m.group), part.End)
 	}
 	resp := newPollResponse(m, out)
 	resp.CanInterleave = true
-	resp.SplitPending = len(m.group.Members) > 1 && !plan.ReadsWithin(committed)
+	resp.SplitPending = len(m.group.Members) > 1 && m.isSplitPending(plan)
 	return resp, nil
+}
+
+// isSplitPending reports whether the member reads ranges that the group has not entered yet.
+func (m *member) isSplitPending(plan *group.PollPlan) bool {
+	// Usually the group's own positions answer that, which saves a look at those of other members.
+	return !plan.ReadsCommittedRanges(m.group) && !plan.ReadsWithin(committedFrontier(m.topic, m.group))
 }
 
 // fetchUncrowded reads the crowded ranges only if the others return no records. The first read is

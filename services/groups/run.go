@@ -34,6 +34,7 @@ func (s *Service) sampleLoop(ctx context.Context) {
 	defer changes.close()
 	for pause.For(ctx, sampleEvery) == nil {
 		s.sampleProgress(ctx, changes)
+		s.lastPolls.expire()
 	}
 }
 

@@ -13,6 +13,17 @@ import (
 // chooseServer returns the broker that should serve the member, or 0 for any. It depends on the
 // assignment, and not on the ranges of one page, which vary.
 func (m *member) chooseServer(t *metadata.Topic) storage.BrokerID {
+	if t != m.topic { // it has changed during the poll
+		return m.computeServer(t)
+	}
+	known := m.recall()
+	if known.server == nil {
+		known.server = new(m.computeServer(t))
+	}
+	return *known.server
+}
+
+func (m *member) computeServer(t *metadata.Topic) storage.BrokerID {
 	// Most members of a large group have one range, and need not look at the others.
 	if own := listConsumers(t, m.group, []group.Member{m.info})[0]; !own.HasChoice() {
 		return own.Choose()

@@ -50,6 +50,8 @@ type PollPlan struct {
 	// gained: the member has got a position since its cursor was issued. If the member has owned it
 	// before, the cursor can still name it.
 	gained bool
+	// continues: the plan is from ContinuePoll.
+	continues bool
 }
 
 // PlanPoll plans the poll of a member that has fetched up to read and processed up to processed.
@@ -58,9 +60,7 @@ func PlanPoll(g *Group, read, processed Cursor, v frontier.View) PollPlan {
 		return p.Owner == read.Member && p.Since > read.Generation
 	})}
 	fetched, finished := read.ownedFrontier(g, v), processed.ownedFrontier(g, v)
-	isRevoked := func(p frontier.Position) bool {
-		return g.anyOverlaps(p.Slice, func(r Position) bool { return !r.Next.IsZero() })
-	}
+	isRevoked := func(p frontier.Position) bool { return g.anyOverlaps(p.Slice, isRevoked) }
 	for _, p := range finished.Positions {
 		// Release only revoked positions: a delayed command could otherwise release one from which
 		// the member has fetched more.
@@ -89,6 +89,14 @@ func PlanPoll(g *Group, read, processed Cursor, v frontier.View) PollPlan {
 	}
 	return plan
 }
+
+// CanContinue reports whether the member's next poll can use ContinuePoll, provided that it has the
+// cursor that this poll returns and the same processed position, and that neither the group nor the
+// topic has changed.
+func (s *PollPlan) CanContinue() bool { return len(s.Commits) == 0 && len(s.Held) == 0 }
+
+// ContinuePoll returns the same plan as PlanPoll, without looking at any position.
+func ContinuePoll(read Cursor) PollPlan { return PollPlan{Read: read.Frontier, continues: true} }
 
 // Omit returns a plan that leaves the positions with these slices unread. It returns nil if that
 // would be none of them, or all.
@@ -123,6 +131,9 @@ func (g *Group) anyOverlaps(s storage.Slice, match func(Position) bool) bool {
 // and no records. A member can only commit part of a page if the cursor before
 // that page names all of its ranges.
 func (s *PollPlan) NeedsNewCursor(read Cursor) bool {
+	if s.continues {
+		return false
+	}
 	releases := slices.ContainsFunc(s.Commits, func(w Commit) bool { return w.Idle }) // with its next poll
 	return releases || s.Unconfirmed || s.gained || !s.ReadsWithin(read.Frontier)
 }
@@ -133,6 +144,21 @@ func (s *PollPlan) ReadsWithin(f frontier.Frontier) bool {
 		_, ok := f.FindOffset(p)
 		return !ok
 	})
+}
+
+// ReadsCommittedRanges reports whether g has a position in every range that the member reads next.
+func (s *PollPlan) ReadsCommittedRanges(g *Group) bool {
+	rest := g.Positions // both lists are in keyspace order
+	for i := range s.Read.Positions {
+		p := &s.Read.Positions[i]
+		for len(rest) > 0 && rest[0].Slice != p.Slice {
+			rest = rest[1:]
+		}
+		if len(rest) == 0 || rest[0].Range != p.Range {
+			return false
+		}
+	}
+	return true
 }
 
 // ListCommits returns the processed positions that the group has yet to record. None is released,

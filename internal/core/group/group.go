@@ -64,6 +64,7 @@ type Group struct {
 	Origin     storage.Time // when a native group's position was last set; see Change.SetsOrigin
 	Copied     bool         // all Offsets come from changes with Change.Copies
 	Checkpoint Offsets      // of a copied group; see storeCheckpoint
+	Settled    uint64       // the last generation without a revoked position; see Change.TracksSettled
 }
 
 // Limits of a group.
@@ -141,6 +142,9 @@ type Change struct {
 	FindsRepeats bool
 	// SetsOrigin maintains Group.Origin. The feature level decides it.
 	SetsOrigin bool
+	// TracksSettled makes a member's change start to maintain Group.Settled, which is 0 until then.
+	// The feature level decides it.
+	TracksSettled bool
 	// Offsets are those of a Kafka group (Store, Restore, Checkpoint).
 	Offsets Offsets
 	// Replaced has the offsets that the proposer read before it checked the committer's generation
@@ -197,7 +201,7 @@ func Apply(g *Group, c *Change, v frontier.View) (*Group, error) {
 		}
 		return nil, nil
 	}
-	e := edit{Group: g, topic: v}
+	e := edit{Group: g, topic: v, tracksSettled: c.TracksSettled && !c.Member.IsZero()}
 	if err := e.applyChange(c); err != nil {
 		return nil, err
 	}
@@ -216,14 +220,18 @@ func (e *edit) finish() *Group {
 	if e.reassigned {
 		e.Generation++
 	}
+	if (e.tracksSettled || e.Settled != 0) && !slices.ContainsFunc(e.Positions, isRevoked) {
+		e.Settled = e.Generation
+	}
 	return e.Group
 }
 
 // edit applies a change to a copy of the state.
 type edit struct {
 	*Group
-	topic      frontier.View
-	reassigned bool
+	topic         frontier.View
+	reassigned    bool
+	tracksSettled bool
 }
 
 func (e *edit) applyChange(c *Change) error {

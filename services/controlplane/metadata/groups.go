@@ -271,6 +271,7 @@ func (s *state) planGroupChange(c *GroupChange, apply func(old, next groupEntry)
 	change := c.Change
 	change.CountCrashes, change.SetsOrigin = s.level >= storage.LevelCrashCounts, s.level >= storage.LevelTransactions
 	change.FindsRepeats = s.level >= storage.LevelRepeatedCrashes
+	change.TracksSettled = s.level >= storage.LevelCachedPolls
 	// A backup does not record which groups of a mirror have committed here. Most have not, so all
 	// are restored as copies of the source's groups.
 	change.Copies = c.Copies || (c.Kind == group.Restore && t.IsMirror())
@@ -392,7 +393,7 @@ func groupToProto(e groupEntry) *intrav1.GroupRecord {
 	}
 	p.IdleSince, p.Owner = int64(e.idleSince), uint64(e.owner)
 	p.Offsets, p.Origin = g.Offsets.ToProto(), int64(g.Origin)
-	p.Copied = g.Copied
+	p.Copied, p.Settled = g.Copied, g.Settled
 	p.Checkpoint = g.Checkpoint.ToProto()
 	place := map[group.MemberID]uint32{}
 	for i, m := range g.Members {
@@ -421,7 +422,7 @@ func (r *frameReader) readGroups(st *state, n uint64) error {
 		id := GroupID{storage.TopicUID(d.id(p.TopicUid)), p.Name}
 		g := &group.Group{Version: p.Version, Generation: p.Generation, Committed: storage.Time(p.Committed)}
 		g.Offsets, g.Origin = group.OffsetsFromProto(p.Offsets), storage.Time(p.Origin)
-		g.Copied = p.Copied
+		g.Copied, g.Settled = p.Copied, p.Settled
 		g.Checkpoint = group.OffsetsFromProto(p.Checkpoint)
 		for _, m := range p.Members {
 			g.Members = append(g.Members, group.Member{

@@ -1946,7 +1946,9 @@ type GroupRecord struct {
 	// All its offsets come from the source of a mirror; from level 21.
 	Copied bool `protobuf:"varint,12,opt,name=copied,proto3" json:"copied,omitempty"`
 	// The offsets of a copied group with which all mirrors had caught up; from level 22.
-	Checkpoint    []*KafkaOffset `protobuf:"bytes,13,rep,name=checkpoint,proto3" json:"checkpoint,omitempty"`
+	Checkpoint []*KafkaOffset `protobuf:"bytes,13,rep,name=checkpoint,proto3" json:"checkpoint,omitempty"`
+	// The last generation without a revoked position; from level 23.
+	Settled       uint64 `protobuf:"varint,14,opt,name=settled,proto3" json:"settled,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2070,6 +2072,13 @@ func (x *GroupRecord) GetCheckpoint() []*KafkaOffset {
 		return x.Checkpoint
 	}
 	return nil
+}
+
+func (x *GroupRecord) GetSettled() uint64 {
+	if x != nil {
+		return x.Settled
+	}
+	return 0
 }
 
 // Marks the memberless groups of a topic as idle, and deletes those that have been idle for
@@ -8474,7 +8483,7 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x0eWorkedPosition\x123\n" +
 	"\x02at\x18\x01 \x01(\v2#.malachi.internal.v1.CursorPositionR\x02at\x12\x12\n" +
 	"\x04idle\x18\x02 \x01(\bR\x04idle\x12\x18\n" +
-	"\aattempt\x18\x03 \x01(\bR\aattempt\"\xf7\x03\n" +
+	"\aattempt\x18\x03 \x01(\bR\aattempt\"\x91\x04\n" +
 	"\vGroupRecord\x12\x1b\n" +
 	"\ttopic_uid\x18\x01 \x01(\fR\btopicUid\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x18\n" +
@@ -8494,7 +8503,8 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x06copied\x18\f \x01(\bR\x06copied\x12@\n" +
 	"\n" +
 	"checkpoint\x18\r \x03(\v2 .malachi.internal.v1.KafkaOffsetR\n" +
-	"checkpoint\"\xaf\x01\n" +
+	"checkpoint\x12\x18\n" +
+	"\asettled\x18\x0e \x01(\x04R\asettled\"\xaf\x01\n" +
 	"\fExpireGroups\x12\x1d\n" +
 	"\n" +
 	"topic_name\x18\x01 \x01(\tR\ttopicName\x12\x1b\n" +
