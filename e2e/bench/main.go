@@ -50,6 +50,7 @@ Workloads:
 
 Workloads in which each page follows one key:
   feeds-10, feeds-4k, feeds-10k  CPU per write, with that many pages
+  feeds-key                      CPU per write, with 500 pages that follow the same key
   feeds-idle                     memory and CPU of 4,000 idle pages on 256 ranges
   feeds-kill                     CPU for 10,000 pages that resume after a kill
 

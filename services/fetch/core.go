@@ -34,6 +34,9 @@ type Options struct {
 	isStream bool   // the page is one of many in the same call
 	isFiller bool   // the page goes into a window, whose filler watches the range
 	hintSeed uint32 // see serving.Consumer
+
+	waited  earlierWait // of a feed
+	receipt *receipt    // if not nil, it is filled in for a feed's page
 }
 
 // Sink takes the batches of one page, in the form of any protocol.
@@ -102,7 +105,7 @@ func (s *Service) Read(
 			next := *f // a failed attempt must not move the cursor
 			next.Positions = slices.Clone(f.Positions)
 			*b = pageBuilder{opts: o, ticket: ticket, memory: memory, sink: sink, buffers: ticket}
-			b.trace = s.tracePage(t.UID, o.Part)
+			b.trace = s.tracePage(t.UID, &o)
 			if o.Filter != nil {
 				b.scanner, b.buffers = filter.NewScanner(o.Filter), ticket.Temporary()
 				defer b.buffers.ReleaseResponse()
@@ -135,6 +138,10 @@ func (s *Service) Read(
 		}
 	}
 	s.chargePage(ticket, b) // before the page is sent, which a stalled consumer never lets finish
+	if r := o.receipt; r != nil && err == nil {
+		r.records, r.bytes, r.scanned, r.values = b.records, b.bytes, b.result.Scanned, b.feed.page.values
+		r.isFromWindows = b.scanned == b.feed.fromWindows
+	}
 	return b.result, err
 }
 

@@ -43,7 +43,7 @@ type feed struct {
 func (s *Service) newFeed(o *Options, sink Sink) feed {
 	selector, isByKey := window.SelectorOf(o.Filter)
 	page, isPublic := sink.(*protoPage)
-	if !isByKey || !isPublic || o.Part.End != nil || o.Part.Cursor != nil || s.deps.Admission == nil {
+	if !isByKey || !isPublic || o.Part.End != nil || o.Part.Cursor != nil || !s.hasWindows() {
 		return feed{}
 	}
 	return feed{
@@ -57,9 +57,10 @@ func (s *Service) readFeedPage(ctx context.Context, t *metadata.Topic, f *fronti
 	if err := b.ticket.ReserveFeed(len(f.Positions)); err != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeout(ctx, b.opts.Wait+grace)
+	wait := max(b.opts.Wait-b.opts.waited.took, 0)
+	ctx, cancel := context.WithTimeout(ctx, wait+grace)
 	defer cancel()
-	waiting, deadline := time.NewTimer(b.opts.Wait), time.Now().Add(b.opts.Wait)
+	waiting, deadline := time.NewTimer(wait), time.Now().Add(wait)
 	defer waiting.Stop()
 	if !b.feed.stopsAtWindow {
 		s.awaitWindows(ctx, t, f, b)
@@ -86,7 +87,7 @@ func (s *Service) readFeedPage(ctx context.Context, t *metadata.Topic, f *fronti
 			return err
 		}
 		if blocked == nil && time.Until(deadline) <= 0 {
-			return s.emptyPage(ctx, t, f, b)
+			return s.endWait(ctx, t, f, b, b.opts.waited.failure)
 		}
 		if blocked == nil {
 			b.feed.stopsAtWindow = true
@@ -136,7 +137,8 @@ func (s *Service) waitAtWindows(
 	isBlocked bool, waiting *time.Timer, backoff *pause.Backoff,
 ) (more bool, failure, err error) {
 	wake := make(chan struct{}, 1)
-	parked, hasAll := s.park(t, f, b, tasks.Signal(wake))
+	isWanted := func(p frontier.Position) bool { return b.wants(t, p) }
+	parked, hasAll := s.park(nil, t, f, isWanted, b.feed.selector, b.ticket.Zone(), tasks.Signal(wake))
 	defer func() { failure = s.leave(parked) }()
 	recheckAfter := maxWait + grace
 	// No window wakes a position that is behind it, or that waits for the other parent of a merge.
@@ -150,14 +152,16 @@ func (s *Service) waitAtWindows(
 	return more, nil, err
 }
 
-// park parks the positions that can have records for the feed, as far as windows reach them.
+// park parks the wanted positions, as far as windows reach them. It appends them to parked, which
+// must be empty.
 func (s *Service) park(
-	t *metadata.Topic, f *frontier.Frontier, b *pageBuilder, waker window.Waker,
-) (parked []parking, hasAll bool) {
-	zone, wanted := b.ticket.Zone(), 0
+	parked []parking, t *metadata.Topic, f *frontier.Frontier, isWanted func(frontier.Position) bool,
+	selector window.Selector, zone string, waker window.Waker,
+) (_ []parking, hasAll bool) {
+	wanted := 0
 	for i := range f.Positions {
 		p := &f.Positions[i]
-		if !mayMatchAt(b.scanner, t, *p) {
+		if !isWanted(*p) {
 			continue
 		}
 		wanted++
@@ -166,12 +170,20 @@ func (s *Service) park(
 			continue
 		}
 		s.windows.withLock(func() {
-			if waiter := w.Park(b.feed.selector, p.Offset, waker); waiter != nil {
+			if waiter := w.Park(selector, p.Offset, waker); waiter != nil {
 				parked = append(parked, parking{p, w, waiter})
 			}
 		})
 	}
 	return parked, len(parked) == wanted
+}
+
+// isAnyWoken reports whether a window has ended the wait of any parked position.
+func (s *Service) isAnyWoken(parked []parking) (isWoken bool) {
+	s.windows.withLock(func() {
+		isWoken = slices.ContainsFunc(parked, func(p parking) bool { return p.window.HasWoken(p.waiter) })
+	})
+	return isWoken
 }
 
 // leave advances the parked positions, and returns the lasting failure of any of their windows.

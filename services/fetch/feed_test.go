@@ -160,6 +160,7 @@ type follower struct {
 	fakecluster.Caller
 	stall chan struct{} // if not nil, the client accepts no page until it is closed
 	got   string
+	last  *v1.FetchResponse
 	err   error
 
 	charged atomic.Int64
@@ -188,6 +189,7 @@ func (l *liveLog) follow(req *v1.SubscribeRequest) *follower {
 				<-f.stall
 			}
 			f.got += joinValues(page)
+			f.last = page
 			ticket.Sent(ctx, len(page.GetCursor()))
 			return nil
 		})

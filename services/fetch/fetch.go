@@ -334,7 +334,7 @@ func (s *Service) completePage(
 			return err
 		}
 	}
-	f.Resolve(metadata.Lineage{Topic: t}) // or the next page would have to return only a cursor
+	enterChildren(t, f) // or the next page would have to return only a cursor
 	s.finishPage(t, f, b)
 	return nil
 }

@@ -63,7 +63,11 @@ func (f *filler) run(ctx context.Context) {
 }
 
 func (f *filler) isUseful(ctx context.Context) (isUseful bool) {
-	f.s.windows.withLock(func() { isUseful = f.window.Expire(time.Now()) })
+	now := time.Now()
+	f.s.windows.withLock(func() {
+		f.s.windows.shared.dropExpired(now)
+		isUseful = f.window.Expire(now)
+	})
 	return isUseful && ctx.Err() == nil
 }
 

@@ -93,9 +93,10 @@ func scanCost(s *filter.Scanner, h *batch.Header) int {
 
 // mayMatchAt reports whether a position can lead to a match. A pinned range can hold any key.
 func mayMatchAt(s *filter.Scanner, t *metadata.Topic, p frontier.Position) bool {
-	if s.MayMatchIn(p.Slice) {
-		return true
-	}
+	return s.MayMatchIn(p.Slice) || isPinned(t, p)
+}
+
+func isPinned(t *metadata.Topic, p frontier.Position) bool {
 	r := t.Range(p.Range)
 	return r != nil && r.Partition.Pinned
 }

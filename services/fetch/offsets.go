@@ -28,7 +28,7 @@ func (s *Service) ReadRange(
 		return from.Offset, Result{}, errResponseFull
 	}
 	b := &pageBuilder{opts: o, ticket: ticket, memory: memory, sink: sink, buffers: ticket}
-	b.trace = s.tracePage(t.UID, o.Part)
+	b.trace = s.tracePage(t.UID, &o)
 	for again := true; again; again = b.awaitMemory(ctx, err) {
 		b.reset(ctx)
 		err = s.readPosition(ctx, t, &f, &f.Positions[0], b)

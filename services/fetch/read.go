@@ -358,6 +358,16 @@ func (b *pageBuilder) progress() int {
 	return b.records
 }
 
+// enterChildren is Frontier.Resolve, with less work for each range in the usual case that none of
+// them has ended.
+func enterChildren(t *metadata.Topic, f *frontier.Frontier) (moved bool) {
+	hasEnded := func(p frontier.Position) bool {
+		r := t.Range(p.Range)
+		return r == nil || r.State == metadata.RangeSealed
+	}
+	return (f.Key != nil || slices.ContainsFunc(f.Positions, hasEnded)) && f.Resolve(metadata.Lineage{Topic: t})
+}
+
 // skips reports whether a pass leaves out the position with index i.
 func (b *pageBuilder) skips(t *metadata.Topic, f *frontier.Frontier, i int) bool {
 	return (b.onlyGrown && b.watches.isQuiet(i, &f.Positions[i])) || !b.wants(t, f.Positions[i])
@@ -376,7 +386,7 @@ func (s *Service) readRanges(
 	// A page may have records only of the ranges that the preceding cursor names: see
 	// advanceByDelivered. A cursor that has entered other ranges is therefore returned first,
 	// without records.
-	if moved := f.Resolve(metadata.Lineage{Topic: t}) || len(b.result.Gaps) > gapsBefore; moved {
+	if moved := enterChildren(t, f) || len(b.result.Gaps) > gapsBefore; moved {
 		b.moved = true
 		return nil, nil
 	}
@@ -441,7 +451,7 @@ func (s *Service) readRanges(
 	}
 	s.shareRest(ctx, t, f, b)
 	if b.scanner != nil && b.empty() {
-		b.moved = f.Resolve(metadata.Lineage{Topic: t}) // a range has ended without a match
+		b.moved = enterChildren(t, f) // a range has ended without a match
 		b.releaseScan()
 	}
 	return blocked, nil

@@ -6,8 +6,11 @@ import (
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/internal/core/frontier"
+	"github.com/malachilog/malachi/internal/core/window"
 	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/api/rpc"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
 )
 
 // Subscribe streams pages, and heartbeats while there is nothing. It ends with an error that says
@@ -48,38 +51,77 @@ func (s *Service) parseSubscription(ctx context.Context, req *v1.SubscribeReques
 	return r, nil
 }
 
-// stream passes the pages of a subscription to send, for any protocol, until something fails.
+// subscription is the state of a stream.
+type subscription struct {
+	service *Service
+	ticket  *admission.Ticket
+	req     request
+	topic   *metadata.Topic
+	at      frontier.Frontier
+	send    func(*v1.FetchResponse) error
+}
+
+// stream passes the pages of a subscription to send, for any protocol, until something fails. Other
+// streams can get the same pages, so send must not modify them.
 func (s *Service) stream(ctx context.Context, req *v1.SubscribeRequest, send func(*v1.FetchResponse) error) error {
-	r, err := s.parseSubscription(ctx, req)
+	sub := &subscription{service: s, ticket: admission.From(ctx), send: send}
+	if err := sub.start(ctx, req); err != nil {
+		return err
+	}
+	if selector, isByKey := window.SelectorOf(sub.req.Filter); isByKey && s.hasWindows() {
+		audience, leave := s.joinAudience(ctx, req, sub.ticket.Zone())
+		defer leave()
+		return sub.ticket.WhileHealthy(ctx, func(ctx context.Context) error {
+			return sub.followFeed(ctx, selector, audience)
+		})
+	}
+	sub.req.Part.Watchlist = new(Watchlist)
+	defer sub.req.Part.Watchlist.Close()
+	for {
+		if err := sub.sendPage(ctx, sub.req); err != nil {
+			return err
+		}
+	}
+}
+
+// start sends the first page. That does not wait, so that the client has a cursor to resume from.
+func (sub *subscription) start(ctx context.Context, req *v1.SubscribeRequest) (err error) {
+	s := sub.service
+	if sub.req, err = s.parseSubscription(ctx, req); err != nil {
+		return err
+	}
+	sub.req.isStream = true
+	sub.topic, sub.at, err = s.resolveStart(ctx, req.GetTopic(), req.GetCursor(), req.GetStart(), sub.req.scope)
 	if err != nil {
 		return err
 	}
-	t, f, err := s.resolveStart(ctx, req.GetTopic(), req.GetCursor(), req.GetStart(), r.scope)
-	if err != nil {
-		return err
-	}
-	ticket := admission.From(ctx)
-	r.isStream, r.Part.Watchlist = true, new(Watchlist)
-	defer r.Part.Watchlist.Close()
-	// The first page does not wait, so that the client has a cursor to resume from.
-	first := r
+	first := sub.req
 	first.Wait = 0
-	for next := first; ; next = r {
-		page, err := s.fetchPage(ctx, ticket, t, &f, next)
-		if err != nil && ticket.HasTimedOut() && ctx.Err() == nil { // a shortage only delays a stream
-			page = &v1.FetchResponse{}
-			page.Cursor, err = f.Token()
-		}
-		if err != nil {
-			return err
-		}
-		if err := send(page); err != nil {
-			return err
-		}
-		if err := s.checkDraining(); err != nil {
-			return err
-		}
+	return sub.sendPage(ctx, first)
+}
+
+func (sub *subscription) sendPage(ctx context.Context, r request) error {
+	return sub.deliver(sub.readPage(ctx, r))
+}
+
+func (sub *subscription) readPage(ctx context.Context, r request) (*v1.FetchResponse, error) {
+	page, err := sub.service.fetchPage(ctx, sub.ticket, sub.topic, &sub.at, r)
+	if err != nil && sub.ticket.HasTimedOut() && ctx.Err() == nil { // a shortage only delays a stream
+		page = &v1.FetchResponse{}
+		page.Cursor, err = sub.at.Token()
 	}
+	return page, err
+}
+
+// deliver sends the result of readPage, and returns an error if the stream must end.
+func (sub *subscription) deliver(page *v1.FetchResponse, err error) error {
+	if err != nil {
+		return err
+	}
+	if err := sub.send(page); err != nil {
+		return err
+	}
+	return sub.service.checkDraining()
 }
 
 // checkDraining returns the error that ends a stream when the broker shuts down.

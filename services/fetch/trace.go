@@ -23,11 +23,37 @@ type pageTrace struct {
 	topic  storage.TopicUID
 }
 
-func (s *Service) tracePage(topic storage.TopicUID, part Part) pageTrace {
-	if part.Uncounted {
+func (s *Service) tracePage(topic storage.TopicUID, o *Options) pageTrace {
+	switch {
+	case o.Part.Uncounted || s.deps.Tracer == nil:
 		return pageTrace{}
+	case o.receipt != nil:
+		o.receipt.traces = nil // of a failed attempt
+		return pageTrace{tracer: traceRecorder{s.deps.Tracer, o.receipt}, topic: topic}
 	}
 	return pageTrace{tracer: s.deps.Tracer, topic: topic}
+}
+
+// traceRecorder also keeps its calls, which the other feeds of a shared page repeat. Such a page
+// comes from windows, whose records never change.
+type traceRecorder struct {
+	Tracer
+	receipt *receipt
+}
+
+func (r traceRecorder) FetchedBatch(
+	topic storage.TopicUID, b []byte, isDelivered func(storage.Offset) bool, began time.Time,
+) {
+	r.record(began, func(t Tracer, began time.Time) { t.FetchedBatch(topic, b, isDelivered, began) })
+}
+
+func (r traceRecorder) FetchedRecord(topic storage.TopicUID, record batch.Record, began time.Time) {
+	r.record(began, func(t Tracer, began time.Time) { t.FetchedRecord(topic, record, began) })
+}
+
+func (r traceRecorder) record(began time.Time, trace func(Tracer, time.Time)) {
+	r.receipt.traces = append(r.receipt.traces, trace)
+	trace(r.Tracer, began)
 }
 
 // traceTaken reports the part of a batch that the sink has taken, after skip offsets.
@@ -46,6 +72,7 @@ func (b *pageBuilder) traceMatches(e *reader.Batch, indexes []uint32) {
 		return
 	}
 	base := e.Header.Base
+	indexes = slices.Clone(indexes) // the scanner reuses them, and a traceRecorder keeps isMatch
 	isMatch := func(o storage.Offset) bool {
 		_, found := slices.BinarySearch(indexes, uint32(o-base))
 		return found

@@ -31,6 +31,7 @@ type windowSet struct {
 	mu      sync.Mutex // also guards every rangeWindow
 	pool    *window.Pool
 	byRange map[storage.RangeID]*rangeWindow
+	shared  sharedPages
 }
 
 // rangeWindow is a window that a filler keeps up to date.
@@ -49,12 +50,15 @@ func newWindowSet(maxBytes int, calls *admission.Controller) *windowSet {
 		fillers: tasks.NewGroup(),
 		pool:    window.NewPool(sizes.Get("fetch.feed-window-bytes", maxBytes)),
 		byRange: map[storage.RangeID]*rangeWindow{},
+		shared:  sharedPages{audiences: map[string]*audience{}, maxBytes: maxBytes / 8},
 	}
 	if calls != nil {
 		ws.reads = calls.WithOwnBudget(int64(maxBytes / 2))
 	}
 	return ws
 }
+
+func (s *Service) hasWindows() bool { return s.deps.Admission != nil }
 
 func (ws *windowSet) withLock(do func()) {
 	ws.mu.Lock()
@@ -97,6 +101,7 @@ func (s *Service) runWindow(ctx context.Context, t *metadata.Topic, id storage.R
 	}
 	s.windows.withLock(func() {
 		delete(s.windows.byRange, id)
+		s.windows.shared.dropAll() // no other filler may be left to drop its pages
 		w.Close()
 	})
 }
@@ -111,6 +116,7 @@ func (s *Service) Run(ctx context.Context) {
 // pass. On return, no window holds or accepts a record that this pass has erased (INV-E4).
 func (s *Service) PurgeWindows(t *metadata.Topic) {
 	s.windows.withLock(func() {
+		s.windows.shared.dropAll()
 		for id, w := range s.windows.byRange {
 			if id.Topic == t.UID {
 				w.NotePasses(t.Compaction.Finished)

@@ -42,6 +42,7 @@ func newCluster(t testing.TB, ranges int) (*cluster, *Service) {
 	c.apply(&metadata.InitVnode{
 		Cluster: storage.ClusterID{1}, RingVersion: 1, Arcs: []metadata.Arc{{First: 0, Last: ^uint64(0)}},
 	})
+	c.apply(&metadata.AdoptLevel{Level: storage.CurrentLevel})
 	c.apply(&metadata.CreateTopic{Nonce: metadata.Nonce{1}, UID: topic, Name: "orders", InitialRanges: ranges, Time: 1})
 	return c, New(Deps{
 		Records: c, Fetch: fetch.New(fetch.Deps{Topics: c}), Logger: slog.New(slog.DiscardHandler),

@@ -71,6 +71,7 @@ func goals() []goal {
 		{"CPU per write against 10 feeds", "feeds-10k", CPUPerWrite, Malachi, "feeds-10:" + Malachi, atMost, 1.5},
 		{"CPU per write against NATS with fsync", "feeds-4k", CPUPerWrite, Malachi, NATSFsync, atMost, 2},
 		{"the same with 500 recipients", "feeds-4k", CPUPerWideWrite, Malachi, NATSFsync, atMost, 0.5},
+		{"CPU per write against NATS with fsync", "feeds-key", CPUPerWrite, Malachi, NATSFsync, atMost, 1},
 		{"resident KiB per feed", "feeds-idle", KiBPerFeed, Malachi, "", atMost, 64},
 		{"added cores", "feeds-idle", FeedCores, Malachi, "", atMost, 0.03},
 		{"CPU per page, ms", "feeds-kill", CPUPerPage, Malachi, "", atMost, 2},

@@ -151,6 +151,7 @@ func (rs Results) Markdown() string {
 		figures("Live feeds", []column{
 			{"CPU per write with 10 feeds, ms", "feeds-10", CPUPerWrite}, {"4,000 feeds", "feeds-4k", CPUPerWrite},
 			{"10,000 feeds", "feeds-10k", CPUPerWrite}, {"500 recipients of 4,000", "feeds-4k", CPUPerWideWrite},
+			{"500 feeds of one key", "feeds-key", CPUPerWrite},
 			{"KiB per feed", "feeds-idle", KiBPerFeed}, {"cores of 4,000 idle feeds", "feeds-idle", FeedCores},
 			{"CPU per reconnection, ms", "feeds-kill", CPUPerPage},
 		}),

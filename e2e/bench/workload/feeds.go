@@ -118,14 +118,24 @@ func (a *audience) measureStep(servers []*target.Process, step func() error) (cp
 	return after.serverCPU - before.serverCPU, after.residentBytes - before.residentBytes, errors.Join(stepErr, err)
 }
 
-// measureWrites returns the CPU milliseconds for a write and its deliveries, one write at a time.
+// measureWrites is measureDeliveries for writes that have one record for each of their recipients.
 func (a *audience) measureWrites(ctx context.Context, recipients int, duration time.Duration) (float64, error) {
+	return a.measureDeliveries(ctx, recipients, duration, func(write int) []string {
+		first := write % (len(a.keys) / recipients) * recipients
+		return a.keys[first : first+recipients]
+	})
+}
+
+// measureDeliveries returns the CPU milliseconds for a write and its deliveries, one write at a
+// time.
+func (a *audience) measureDeliveries(
+	ctx context.Context, recipients int, duration time.Duration, getKeys func(write int) []string,
+) (float64, error) {
 	writes := 0
 	cpu, _, err := a.measureStep(a.cluster.Nodes(), func() error {
 		for end := time.Now().Add(duration); writes == 0 || time.Now().Before(end); writes++ {
-			first := writes % (len(a.keys) / recipients) * recipients
 			a.awaited.Add(int64(recipients))
-			if err := a.write(ctx, a.keys[first:first+recipients]); err != nil {
+			if err := a.write(ctx, getKeys(writes)); err != nil {
 				return err
 			}
 			if err := a.awaitDeliveries(ctx); err != nil {
@@ -155,10 +165,35 @@ func (l feedLoad) measure(ctx context.Context, cfg Config, c target.Cluster) (re
 	if err == nil && l.pages >= manyRecipients {
 		m[report.CPUPerWideWrite], err = a.measureWrites(ctx, manyRecipients, cfg.Duration)
 	}
-	if extra := -a.awaited.Load(); err == nil && extra != 0 {
-		err = fmt.Errorf("%d records were delivered twice", extra)
+	return m, errors.Join(err, a.checkDeliveries())
+}
+
+// measureSharedKey reports the cost of a write that all pages receive, because they follow one key.
+func (l feedLoad) measureSharedKey(ctx context.Context, cfg Config, c target.Cluster) (report.Metrics, error) {
+	a, err := l.prepare(ctx, cfg, c)
+	if err != nil {
+		return nil, err
 	}
-	return m, err
+	for i := range a.feeds {
+		a.feeds[i].Key = a.keys[0]
+	}
+	defer a.disconnect()
+	if err := a.connect(ctx, c.Nodes()); err != nil {
+		return nil, err
+	}
+	getKeys := func(int) []string { return a.keys[:1] }
+	if _, err := a.measureDeliveries(ctx, l.pages, cfg.Warmup, getKeys); err != nil {
+		return nil, err
+	}
+	cpu, err := a.measureDeliveries(ctx, l.pages, cfg.Duration, getKeys)
+	return report.Metrics{report.CPUPerWrite: cpu}, errors.Join(err, a.checkDeliveries())
+}
+
+func (a *audience) checkDeliveries() error {
+	if extra := -a.awaited.Load(); extra > 0 {
+		return fmt.Errorf("%d records were delivered twice", extra)
+	}
+	return nil
 }
 
 // measureIdle reports what open feeds add to the CPU time and the memory of an idle cluster.

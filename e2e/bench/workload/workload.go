@@ -99,6 +99,7 @@ func All() []Workload {
 		{Name: "feeds-10", Targets: feedServers, Run: feedLoad{pages: 10, ranges: 1}.measure},
 		{Name: "feeds-4k", Targets: feedServers, Run: feedLoad{pages: 4000, ranges: 1}.measure},
 		{Name: "feeds-10k", Targets: feedServers, Run: feedLoad{pages: 10_000, ranges: 1}.measure},
+		{Name: "feeds-key", Targets: feedServers, Run: feedLoad{pages: manyRecipients, ranges: 1}.measureSharedKey},
 		{Name: "feeds-idle", Targets: feedServers, Run: feedLoad{pages: 4000, ranges: 256}.measureIdle},
 		{Name: "feeds-kill", Targets: onlyMalachi, Run: feedLoad{pages: 10_000, ranges: 1}.measureReconnection},
 	}

@@ -35,8 +35,10 @@ func (f *Frontier) Token() (string, error) {
 
 func (f *Frontier) toProto() *intrav1.Cursor {
 	m := &intrav1.Cursor{TopicUid: f.Topic[:], Rotation: f.Rotation, Since: f.Since}
-	for _, p := range f.Positions {
-		m.Positions = append(m.Positions, PositionToProto(p))
+	positions := make([]intrav1.CursorPosition, len(f.Positions)) // one allocation, because every page has a cursor
+	m.Positions = make([]*intrav1.CursorPosition, len(positions))
+	for i, p := range f.Positions {
+		m.Positions[i] = fillPosition(&positions[i], p)
 	}
 	return m
 }
@@ -44,13 +46,14 @@ func (f *Frontier) toProto() *intrav1.Cursor {
 // PositionToProto converts p to the form used in cursors and metadata, which store the topic
 // separately.
 func PositionToProto(p Position) *intrav1.CursorPosition {
-	return &intrav1.CursorPosition{
-		Timeline: uint64(p.Range.Timeline),
-		RangeSeq: p.Range.Seq,
-		Prefix:   p.Slice.Prefix,
-		Depth:    uint32(p.Slice.Depth),
-		Offset:   uint64(p.Offset),
-	}
+	return fillPosition(new(intrav1.CursorPosition), p)
+}
+
+func fillPosition(m *intrav1.CursorPosition, p Position) *intrav1.CursorPosition {
+	m.Timeline, m.RangeSeq = uint64(p.Range.Timeline), p.Range.Seq
+	m.Prefix, m.Depth = p.Slice.Prefix, uint32(p.Slice.Depth)
+	m.Offset = uint64(p.Offset)
+	return m
 }
 
 // PositionFromProto is the inverse of PositionToProto. It returns false if the slice is invalid.

@@ -153,8 +153,9 @@ type world struct {
 	*rapid.T
 	log     *log
 	now     storage.Time
-	record  *Group   // as the last change has left it
-	past    []*Group // each state that a broker may still believe in
+	record  *Group                  // as the last change has left it
+	past    []*Group                // each state that a broker may still believe in
+	ended   map[*Group]storage.Time // when each of them was replaced
 	members []*consumer
 	leaders [2]SessionTracker
 	durable map[storage.Position]int // how many records of each key the applications have stored
@@ -165,6 +166,8 @@ type world struct {
 	owners  map[uint64]string // who had what in a generation
 
 	concurrent bool // all members are
+	// revocations is what each of two brokers remembers.
+	revocations [2]map[MemberID]Revocation
 
 	// What a bucket has, each as it was when it was written.
 	manifest []bool
@@ -176,13 +179,14 @@ func newWorld(t *rapid.T) *world {
 	w := &world{T: t, log: &log{given: map[storage.Position]int{}}, owners: map[uint64]string{}}
 	w.durable = map[storage.Position]int{}
 	w.cursors = map[string]Cursor{}
+	w.ended, w.revocations = map[*Group]storage.Time{}, [2]map[MemberID]Revocation{{}, {}}
 	w.log.add(storage.Slice{})
 	w.manifest = w.log.ended()
 	return w
 }
 
 func (w *world) apply(c Change) error {
-	c.CountCrashes, c.FindsRepeats, c.Time = true, true, w.now+1
+	c.CountCrashes, c.FindsRepeats, c.TracksSettled, c.Time = true, true, true, w.now+1
 	g, err := Apply(w.record, &c, w.log)
 	if err != nil {
 		return err
@@ -197,7 +201,7 @@ func (w *world) apply(c Change) error {
 		}
 	}
 	w.assigned(g)
-	w.record = g
+	w.ended[w.record], w.record = w.now, g
 	w.past = append(w.past, g)
 	return nil
 }
@@ -409,6 +413,33 @@ func TestSimulatedMembersReleaseRangesWhileOthersContinue(t *testing.T) {
 				w.members = w.members[:len(w.members)-1]
 			}
 			w.all(nil, rapid.IntRange(1, 20).Draw(t, "steps"))
+		}
+		w.settle()
+	})
+}
+
+// Here members come and go without a pause, so that a lagging broker often has a settled state.
+func TestSimulatedPollsAtLaggingBrokersReturnNoReleasedRange(t *testing.T) {
+	inv.Covers(t, "INV-G1")
+	keys := []storage.Position{0, 1 << 62, 1 << 63, 3 << 62}
+	checkHistories(t, 5, func(t *rapid.T) {
+		w := newWorld(t)
+		w.log.split(w.log.ranges[0])
+		w.join("")
+		for range 40 {
+			w.log.append(rapid.SampledFrom(keys).Draw(t, "key"))
+			switch {
+			case w.drawFault("any fault", 10):
+				w.step(keys)
+			case !w.drawFault("a rebalance", 2):
+			case len(w.members) < 2:
+				w.join("")
+			default:
+				m := w.members[len(w.members)-1]
+				w.serveCommit(Leave, m.id, m.BuildRequest().Commit)
+				w.members = w.members[:len(w.members)-1]
+			}
+			w.all(nil, rapid.IntRange(1, 8).Draw(t, "steps"))
 		}
 		w.settle()
 	})

@@ -84,6 +84,12 @@ func (w *world) applyCall(kind Kind, id MemberID, worked []Commit) bool {
 	if err != nil && !errors.Is(err, ErrNoMember) {
 		w.Fatal(err)
 	}
+	if err == nil && w.record.HasRevoked(id) {
+		known := w.revocations[rapid.IntRange(0, 1).Draw(w.T, "broker")]
+		r := known[id]
+		w.now += r.Delay(w.record, w.now)
+		known[id] = r
+	}
 	return err == nil
 }
 
@@ -91,18 +97,53 @@ func (w *world) serveCommit(kind Kind, id MemberID, mark member.Mark) bool {
 	return w.applyCall(kind, id, ListCommits(w.record, w.decodeMark(id, mark), w.log))
 }
 
+func (w *world) decodePoll(id MemberID, req member.Request) (read, worked Cursor) {
+	read = w.decodeMark(id, member.Mark{Cursor: req.Cursor})
+	if req.Commit.Cursor == "" {
+		return read, read
+	}
+	return read, w.decodeMark(id, req.Commit)
+}
+
 // servePoll returns nil if the caller is no longer a member.
 func (w *world) servePoll(id MemberID, req member.Request, budget int) *response {
-	read := w.decodeMark(id, member.Mark{Cursor: req.Cursor})
-	worked := read
-	if req.Commit.Cursor != "" {
-		worked = w.decodeMark(id, req.Commit)
-	}
+	read, worked := w.decodePoll(id, req)
 	if !w.applyCall(Heartbeat, id, PlanPoll(w.record, read, worked, w.log).Commits) {
 		return nil
 	}
-	stand := PlanPoll(w.record, read, worked, w.log)
-	f, out := stand.Read, &response{group: w.record}
+	return w.readPage(w.record, read, worked, budget)
+}
+
+// serveLaggingPoll is servePoll at a broker whose state is outdated, but within its lease. It
+// returns nil if no such broker could answer without a linearizable read or a commit.
+func (w *world) serveLaggingPoll(id MemberID, req member.Request, budget int) *response {
+	read, worked := w.decodePoll(id, req)
+	for _, g := range w.past {
+		ended, hasEnded := w.ended[g]
+		isLeased := hasEnded && w.now-ended < ViewLease && g.AllowsCachedPoll(read)
+		isMember := slices.ContainsFunc(g.Members, func(m Member) bool { return m.ID == id })
+		if isLeased && isMember && len(PlanPoll(g, read, worked, w.log).Commits) == 0 {
+			return w.readPage(g, read, worked, budget)
+		}
+	}
+	return nil
+}
+
+// checkContinuation checks that the next poll needs no plan, if the last one says so.
+func (w *world) checkContinuation(g *Group, last *PollPlan, next, worked Cursor) {
+	if !last.CanContinue() {
+		return
+	}
+	got, want := ContinuePoll(next), PlanPoll(g, next, worked, w.log)
+	isSame := slices.Equal(got.Read.Positions, want.Read.Positions) && got.Read.Rotation == want.Read.Rotation
+	if !isSame || !want.CanContinue() || want.NeedsNewCursor(next) {
+		w.Fatalf("a poll continues with %+v, want %+v", got, want)
+	}
+}
+
+func (w *world) readPage(g *Group, read, worked Cursor, budget int) *response {
+	stand := PlanPoll(g, read, worked, w.log)
+	f, out := stand.Read, &response{group: g}
 	if stand.NeedsNewCursor(read) {
 		budget = 0
 	} else if out.gaps = w.skipLost(&f); len(out.gaps) > 0 {
@@ -120,9 +161,13 @@ func (w *world) servePoll(id MemberID, req member.Request, budget int) *response
 		}
 	}
 	f.Resolve(w.log)
+	next := stand.Cursor(g, read.Member, f)
+	if !stand.NeedsNewCursor(read) {
+		w.checkContinuation(g, &stand, next, worked)
+	}
 	out.Page = member.Page{
-		Cursor: w.encodeCursor(stand.Cursor(w.record, id, f)), HasRecords: len(out.records) > 0,
-		HasGaps: len(out.gaps) > 0, Last: budget > 0, Generation: w.record.Generation,
+		Cursor: w.encodeCursor(next), HasRecords: len(out.records) > 0,
+		HasGaps: len(out.gaps) > 0, Last: budget > 0, Generation: g.Generation,
 	}
 	return out
 }
@@ -206,6 +251,12 @@ func (w *world) sendPoll(m *consumer) {
 	req, budget := m.request, 9
 	if w.drawFault("small page", 2) {
 		budget = 2
+	}
+	// Such a poll renews no lease. A member that exits at the end never makes one.
+	if !m.exitsAtEnd && w.drawFault("lagging broker", 2) {
+		if m.response = w.serveLaggingPoll(m.id, req, budget); m.response != nil {
+			return
+		}
 	}
 	var out *response
 	if w.sendCall(m, func() bool { out = w.servePoll(m.id, req, budget); return out != nil }) == nil {

@@ -84,6 +84,9 @@ func (w *Window) Park(s Selector, at storage.Offset, waker Waker) *Waiter {
 	return x
 }
 
+// HasWoken reports whether the window has woken a parked feed.
+func (w *Window) HasWoken(x *Waiter) bool { return x.hit != noHit || w.isClosed }
+
 // Leave ends a wait, and returns the feed's new position. That is past the records of other keys,
 // even if the window has dropped them or has closed.
 func (w *Window) Leave(x *Waiter, now time.Time) storage.Offset {

@@ -59,6 +59,8 @@ type body struct {
 	extraDiscard time.Duration
 	read         int64
 	ended        bool
+
+	sharedEncoding *SharedEncoding // of the message that is being sent, or nil
 }
 
 // frame is the start of a gRPC request, which has no Content-Length.

@@ -87,15 +87,20 @@ type EventWriter struct {
 // Send sends one event. name is empty for an ordinary message. Neither name nor id may contain a
 // line break. JSON escapes those of the message, whose content therefore cannot forge an event.
 func (e *EventWriter) Send(ctx context.Context, name, id string, message proto.Message) error {
-	buffer, release := admission.Borrow(eventBufferBytes)
-	defer release()
-	event, err := appendResponse(beginEvent(buffer[:0], name, id), message)
+	var event []byte
+	var err error
+	if shared := bodyOf(ctx).sharedEncoding; shared != nil {
+		event, err = shared.encodeOnce(func() ([]byte, error) { return appendEvent(nil, name, id, message) })
+	} else {
+		buffer, release := admission.Borrow(eventBufferBytes)
+		defer release()
+		event, err = appendEvent(buffer[:0], name, id, message)
+		e.ticket.KeepEncoded(cap(event)) // a stalled client holds only the encoded form
+	}
 	if err != nil {
 		return fmt.Errorf("encode event: %w", err)
 	}
-	event = escapeLineBreaks(event)
-	e.ticket.KeepEncoded(cap(event)) // a stalled client holds only the encoded form
-	if err := e.deliver(ctx, append(event, "\n\n"...)); err != nil {
+	if err := e.deliver(ctx, event); err != nil {
 		return err
 	}
 	e.lastID = id // not earlier, or the event of a refusal would move the client past this one
@@ -151,6 +156,11 @@ func (e *EventWriter) fail(err error) {
 	// A client may forget its last ID if the first event of a connection has none.
 	event := append(beginEvent(nil, name, e.lastID), encodeJSONError(err, "")...)
 	_ = e.write(append(escapeLineBreaks(event), "\n\n"...)) // a failure means that the client has gone
+}
+
+func appendEvent(b []byte, name, id string, message proto.Message) ([]byte, error) {
+	event, err := appendResponse(beginEvent(b, name, id), message)
+	return append(escapeLineBreaks(event), "\n\n"...), err
 }
 
 // beginEvent appends the start of an event, up to its data.

@@ -26,11 +26,16 @@ func (c jsonCodec) MarshalWrite(ctx context.Context, dst io.Writer, msg any) err
 	if !isMessage || len(findRecords(m)) == 0 {
 		return c.JSONCodec.MarshalWrite(ctx, dst, msg)
 	}
-	var room []byte
-	if buffer, ok := dst.(interface{ AvailableBuffer() []byte }); ok {
-		room = buffer.AvailableBuffer()
+	var text []byte
+	var err error
+	if shared := bodyOf(ctx).sharedEncoding; shared != nil {
+		text, err = shared.encodeOnce(func() ([]byte, error) { return appendResponse(nil, m) })
+	} else {
+		if buffer, ok := dst.(interface{ AvailableBuffer() []byte }); ok {
+			text = buffer.AvailableBuffer()
+		}
+		text, err = appendResponse(text, m)
 	}
-	text, err := appendResponse(room, m)
 	if err == nil {
 		_, err = dst.Write(text)
 	}
