@@ -322,6 +322,10 @@ func TestPendingRevocationShortensPoll(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+		heartbeat := &v1.HeartbeatRequest{Topic: "orders", Group: "bills", Member: a.member}
+		if _, err := s.Heartbeat(t.Context(), heartbeat); err != nil { // the first call waits for the leases
+			t.Fatal(err)
+		}
 		began := time.Now()
 		out, err := s.Poll(t.Context(), &v1.PollRequest{
 			Topic: "orders", Group: "bills", Member: a.member, Cursor: read, Worked: a.cursor, WaitMs: 10_000,

@@ -26,10 +26,11 @@ func startSteadyReader(t *testing.T, ranges int) (*reader, func()) {
 
 func TestNextPollAllocatesNothingForUnchangedRanges(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		_, pollFew := startSteadyReader(t, 2)
-		_, pollMany := startSteadyReader(t, 256)
-		few, many := testing.AllocsPerRun(5, pollFew), testing.AllocsPerRun(5, pollMany)
-		if many > few+10 {
+		countAllocations := func(ranges int) float64 {
+			_, poll := startSteadyReader(t, ranges)
+			return testing.AllocsPerRun(3, poll)
+		}
+		if few, many := countAllocations(2), countAllocations(256); many > few+10 {
 			t.Errorf("a poll makes %.0f allocations with 2 ranges, and %.0f with 256", few, many)
 		}
 	})
