@@ -230,7 +230,7 @@ func (b *Broker) wireAPI(zoneMap *zones.Map) rpc.Services {
 	b.pages = pages
 	b.backEdges.pages.Bind(pages)
 	b.groups = groups.New(groups.Deps{
-		Records: b.cp, Fetch: pages, Logger: b.log,
+		Records: b.cp, Fetch: pages, Logger: b.log, LastPollBytes: int(b.memory.LastPolls),
 		Level: func() storage.Level { return b.cp.CachedState().Level },
 		Await: b.backEdges.awaitTransactions,
 	})
@@ -274,8 +274,8 @@ func (b *Broker) wireAPI(zoneMap *zones.Map) rpc.Services {
 		IsUncommitted:     b.replicas.IsUncommitted,
 		IsCongested:       b.replicas.IsCongested,
 		IsDiskSlow:        b.store.IsDiskSlow,
-		Queue:             b.replicas.Queue,
-		Flush:             b.replicas.Flush,
+		Queue:             b.router.Queue,
+		Flush:             b.router.Flush,
 		AssumePartitioner: b.cp.AssumePartitioner,
 		AddMisfits:        b.cp.AddMisfits,
 		ObserveCondition:  b.telemetry.ProducedIf,

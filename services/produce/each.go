@@ -132,7 +132,7 @@ func (s *Service) mayWait(item *Item) bool {
 }
 
 // mayWaitForPlacement is mayWait for a native batch. As with a Kafka batch, the one write that
-// first marks or examines the keys of a partitioned topic can delay the other items.
+// first marks the keys of a partitioned topic can delay the other items.
 func (s *Service) mayWaitForPlacement(t *metadata.Topic, h *batch.Header) bool {
 	if h.Pinned { // it deletes no key elsewhere, and a retry of it has the same partition
 		isUnknown := int(numberOf(h)) >= t.Partitions.Count
@@ -140,7 +140,7 @@ func (s *Service) mayWaitForPlacement(t *metadata.Topic, h *batch.Header) bool {
 	}
 	mayHaveTombstones := h.Version > 1
 	mayBeResent := s.deps.Former != nil && s.deps.Former.HasRecentChange(t, false)
-	needsSearch := isOpen(t) || (t.Partitions.Count > 1 && s.observe(t).HasMisplacedKeys())
+	needsSearch := isOpen(t) || (t.Partitions.Count > 1 && (s.observe(t).HasMisplacedKeys() || s.isExamDue(t)))
 	return mayHaveTombstones || mayBeResent || needsSearch
 }
 

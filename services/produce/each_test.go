@@ -124,7 +124,7 @@ func TestQueuedItemsAreFlushedBeforeAnyWait(t *testing.T) {
 		var queued []func(wire.Appended, error)
 		var flushes, stored atomic.Int32
 		s := w.service()
-		s.deps.Queue = func(_ storage.SegmentID, _ []byte, done func(wire.Appended, error)) error {
+		s.deps.Queue = func(_ *metadata.Segment, _ []byte, done func(wire.Appended, error)) error {
 			queued = append(queued, done)
 			return nil
 		}
@@ -169,7 +169,7 @@ func countFlushes(s *Service) *[]int {
 	var mu sync.Mutex
 	var queued []func(wire.Appended, error)
 	sizes := new([]int)
-	s.deps.Queue = func(_ storage.SegmentID, _ []byte, done func(wire.Appended, error)) error {
+	s.deps.Queue = func(_ *metadata.Segment, _ []byte, done func(wire.Appended, error)) error {
 		mu.Lock()
 		defer mu.Unlock()
 		queued = append(queued, done)

@@ -130,11 +130,20 @@ func (s *Service) checkNamedKeys(ctx context.Context, t *metadata.Topic, req *Re
 	s.NoteMisfits(ctx, t, check.Found)
 }
 
+// isExamDue reports whether examineEarlierKeys would read the topic.
+func (s *Service) isExamDue(t *metadata.Topic) bool {
+	if !t.Partitions.IsGuessed() || t.Partitions.Misfits != 0 {
+		return false
+	}
+	o := s.findObservation(t)
+	return o == nil || s.deps.Now().UnixNano() >= o.nextExam.Load()
+}
+
 // examineEarlierKeys applies the fit to keys that may have left no mark, because they were written
 // below storage.LevelMisfits. From that level on, one success is enough. It returns t, or a copy
 // with the misfits that it has found.
 func (s *Service) examineEarlierKeys(ctx context.Context, ticket *admission.Ticket, t *metadata.Topic) *metadata.Topic {
-	if !t.Partitions.IsGuessed() || t.Partitions.Misfits != 0 {
+	if !s.isExamDue(t) {
 		return t
 	}
 	o := s.ensureObservation(t)

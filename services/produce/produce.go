@@ -86,9 +86,9 @@ type Deps struct {
 	IsCongested func(storage.SegmentID) bool
 	// IsDiskSlow is rangelog.Store.IsDiskSlow. It may be nil.
 	IsDiskSlow func() bool
-	// Queue and Flush are those of replica.Service, or nil. They let the batches of one request
-	// share an fsync.
-	Queue func(id storage.SegmentID, b []byte, done func(wire.Appended, error)) error
+	// Queue and Flush are those of router.Router, or nil. They let the batches of one request share
+	// an fsync.
+	Queue func(seg *metadata.Segment, b []byte, done func(wire.Appended, error)) error
 	Flush func()
 	// Cluster is required for tombstones and conditional appends.
 	Cluster Cluster

@@ -211,9 +211,9 @@ func (c *call) appendToPrimary(ctx context.Context, r *metadata.Range, head *met
 	var err error
 	done := func(a wire.Appended, err error) { c.postResult(appendResult{w, a, err}) }
 	isOneOfMany := c.sharesGoroutine || w.parent != nil || len(c.writes) > 1
-	if deps := &c.s.deps; isOneOfMany && deps.Queue != nil && head.Primary() == deps.Self {
+	if deps := &c.s.deps; isOneOfMany && deps.Queue != nil {
 		c.hasQueued = true
-		err = deps.Queue(head.ID, w.data, done)
+		err = deps.Queue(head, w.data, done)
 	} else {
 		err = deps.Router.Append(head, w.data, done)
 	}

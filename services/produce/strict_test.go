@@ -105,11 +105,11 @@ func TestWriteFollowsARecreatedTopic(t *testing.T) {
 func TestItemThatFollowsARecreatedTopicIsNotLeftInTheQueue(t *testing.T) {
 	testRecreatedTopic(t, func(ctx context.Context, w *world) error {
 		s, items := w.service(), []Item{{Topic: "t", Request: Request{Batches: [][]byte{w.batch("a", "k")}}}}
-		s.deps.Queue = func(id storage.SegmentID, b []byte, done func(wire.Appended, error)) error {
-			if id.Range.Topic != topicUID {
+		s.deps.Queue = func(seg *metadata.Segment, b []byte, done func(wire.Appended, error)) error {
+			if seg.ID.Range.Topic != topicUID {
 				return nil // no flush follows
 			}
-			return w.Append(&metadata.Segment{ID: id}, b, done)
+			return w.Append(seg, b, done)
 		}
 		ctx, cancel := context.WithTimeout(ctx, time.Second)
 		defer cancel()

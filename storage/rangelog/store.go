@@ -417,6 +417,18 @@ func (s *Store) DurableEnd(id storage.SegmentID) storage.End {
 	return r.m.Durable()
 }
 
+// WrittenEnd returns the end of the batches in the file of an open replica. ok is false if the
+// segment has none here. It does no I/O.
+func (s *Store) WrittenEnd(id storage.SegmentID) (_ storage.End, ok bool) {
+	r := s.lookup(id)
+	if r == nil {
+		return 0, false
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.summary.End, r.m.State() == replication.StateOpen
+}
+
 // countControls returns the number of offsets without a record, in a summary of all batches.
 func countControls(t *segment.Summary) uint64 { return uint64(t.End.Next()-t.Base) - t.DataRecords }
 

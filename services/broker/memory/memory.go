@@ -17,6 +17,8 @@ type Plan struct {
 	Feeds   int64 // the budget of waiting feeds
 	Windows int64 // the recent records that feeds share
 
+	LastPolls int64 // what the next poll of a group's member can reuse
+
 	Journal  int64 // appended, and not yet in the segment files
 	Received int64 // replication requests that wait for the disk
 	Lagging  int64 // batches that are kept for followers
@@ -55,6 +57,8 @@ func Divide(total uint64) Plan {
 
 		Feeds:   n / 4,
 		Windows: n / 16,
+
+		LastPolls: n / 256,
 
 		Journal:  min(n/16, 64*mib),
 		Received: min(n/8, 256*mib),

@@ -27,8 +27,9 @@ func TestEveryPlanIsUsableAndFits(t *testing.T) {
 			t.Errorf("%d MiB: calls and feeds can take %d MiB", total/mib, calls/mib)
 		}
 		const keyEntryBytes, largeRepairs = 32, 3
-		sum := p.Requests + p.Responses + p.Journal + p.Received + p.Lagging + p.Followed + p.BucketCache + p.BucketReads +
-			p.KeyCache + p.KeyEntries*keyEntryBytes + int64(compaction.MapBytes(uint64(p.CompactionKeys))) +
+		sum := p.Requests + p.Responses + p.Journal + p.Received + p.Lagging + p.Followed + p.LastPolls +
+			p.BucketCache + p.BucketReads + p.KeyCache + p.KeyEntries*keyEntryBytes +
+			int64(compaction.MapBytes(uint64(p.CompactionKeys))) +
 			p.VerifiedUploads*storage.MaxBatchBytes + largeRepairs*p.RepairPieces*mib + 2*p.PeerReads
 		if sum > int64(total) {
 			t.Errorf("%d MiB: the bounds add up to %d MiB", total/mib, sum/mib)

@@ -18,8 +18,8 @@ const followedExpiry = 30 * time.Second
 // followedTails holds a tail cache for each followed segment that this broker's consumers read. A
 // read of the file would make the applier write the batches of all segments first.
 //
-// As at a primary, a batch leaves the cache when it has reached the file. An erasure rewrites only
-// sealed segments, so it never has to wait for a cache.
+// A batch leaves the cache at the first maintenance after it has reached the file. An erasure
+// rewrites only sealed segments, so it never has to wait for a cache.
 type followedTails struct {
 	mu        sync.Mutex
 	bySegment map[storage.SegmentID]*followedTail
@@ -124,8 +124,8 @@ func (s *Service) trimFollowed(now time.Time) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	for id, t := range f.filled {
-		if info, err := s.deps.Store.Info(id); err == nil && info.State == "open" {
-			f.change(id, t, func() { t.dropWritten(info.Written) })
+		if written, isOpen := s.deps.Store.WrittenEnd(id); isOpen {
+			f.change(id, t, func() { t.dropWritten(written) })
 		} else {
 			f.remove(id)
 		}

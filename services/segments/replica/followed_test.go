@@ -75,7 +75,8 @@ func TestFollowedBatchesLeaveMemory(t *testing.T) {
 	for i := range 2 {
 		follower.trimFollowed(time.Now().Add(time.Duration(i+1) * followedExpiry))
 	}
-	if c.must(c.brokers[0], seg, "unread"); follower.countFollowedBytes() > 0 {
+	c.must(c.brokers[0], seg, "unread")
+	if follower.countFollowedBytes() > 0 {
 		t.Error("a segment that nobody reads is still cached")
 	}
 }

@@ -169,17 +169,24 @@ func (v *Server) Forward(ctx context.Context, req *intrav1.ForwardRequest) (*int
 	}
 	outcomes := make(chan outcome, n)
 	leave := v.forwards.Enter(ctx, storage.BrokerID(req.GetFrom()), storage.Boot(req.GetBoot()), req.GetNumber())
+	submit := v.s.Append
+	if n > 1 { // they share an fsync
+		submit = v.s.Queue
+	}
 	for i, f := range req.GetBatches() {
 		id, err := rpc.ParseSegmentKey(f.GetSegment())
 		if err == nil {
 			_, err = batch.Verify(f.GetBatch()) // checked at every hop
 		}
 		if err == nil {
-			err = v.s.Append(id, f.GetBatch(), func(a wire.Appended, err error) { outcomes <- outcome{i, a, err} })
+			err = submit(id, f.GetBatch(), func(a wire.Appended, err error) { outcomes <- outcome{i, a, err} })
 		}
 		if err != nil {
 			outcomes <- outcome{i: i, err: err}
 		}
+	}
+	if n > 1 {
+		v.s.Flush()
 	}
 	leave()
 	out := &intrav1.ForwardResponse{Answers: make([]*intrav1.ForwardAnswer, n)}

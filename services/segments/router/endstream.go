@@ -159,7 +159,7 @@ func (s *tails) runConnection(ctx context.Context, e *endStream) error {
 	}
 	var reading sync.WaitGroup
 	defer reading.Wait()
-	defer conn.Close()
+	defer func() { _ = conn.Close() }()
 	defer context.AfterFunc(ctx, func() { _ = conn.Close() })() // ends a write that waits
 	renewDeadline(conn)
 	s.requestAllEnds(e)
@@ -291,15 +291,18 @@ func (s *tails) publishPushes(
 	return refusals, hasHeartbeat
 }
 
-// isStreamed reports whether a stream currently has the end of a segment.
-func (s *tails) isStreamed(id storage.SegmentID) bool {
+// findStreamedEnd returns the last pushed end of a segment, if a stream currently has it.
+func (s *tails) findStreamedEnd(id storage.SegmentID) (_ storage.End, ok bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.findStreamed(id) != nil
+	if t := s.findStreamed(id); t != nil {
+		return t.end, true
+	}
+	return 0, false
 }
 
-// findStreamed returns the tail of a segment for which isStreamed is true, or nil. The caller must
-// hold mu.
+// findStreamed returns the tail of a segment whose end a stream has, or nil. The caller must hold
+// mu.
 func (s *tails) findStreamed(id storage.SegmentID) *tail {
 	if t := s.bySegment[id]; t != nil && t.stream != nil && t.known {
 		return t

@@ -16,6 +16,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/segments/replica/wire"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/rangelog/reader"
 )
 
 // streamingPrimary serves streams with the real pusher. Its polls are those of remotePrimary.
@@ -178,7 +179,8 @@ func TestSegmentIsPushedAfterItsOpening(t *testing.T) {
 		synctest.Wait()
 		p.commit(1, wire.End{Committed: 7})
 		woken := watchSegments(s, 1)
-		if p.commit(1, wire.End{Committed: 8}); len(listWoken(woken)) != 1 {
+		p.commit(1, wire.End{Committed: 8})
+		if len(listWoken(woken)) != 1 {
 			t.Error("a commit after the opening woke nobody")
 		}
 	})
@@ -190,7 +192,8 @@ func TestRefusedSegmentKeepsWakingItsWatchers(t *testing.T) {
 		p.commit(1, wire.End{Err: storage.ErrFenced})
 		for range 5 {
 			woken := watchSegments(s, 1)
-			if synctest.Sleep(tailPause); len(listWoken(woken)) != 1 {
+			synctest.Sleep(tailPause)
+			if len(listWoken(woken)) != 1 {
 				t.Fatal("a watcher of a fenced segment was not woken")
 			}
 		}
@@ -219,13 +222,57 @@ func TestUnusedStreamEnds(t *testing.T) {
 		signal := tasks.Signal(make(chan struct{}, 1))
 		s.watchSegment(remoteSegment(1), 7, signal)()
 		cancel := s.watchSegment(remoteSegment(2), 7, signal)
-		if synctest.Sleep(3 * wire.EndsHeartbeat); p.countWatchers() != 1 {
+		synctest.Sleep(3 * wire.EndsHeartbeat)
+		if p.countWatchers() != 1 {
 			t.Errorf("the primary has %d watches, want only that of the segment in use", p.countWatchers())
 		}
 		cancel()
 		synctest.Sleep(3 * wire.EndsHeartbeat)
 		if p.countWatchers() != 0 || len(s.streams)+len(s.bySegment) != 0 || len(p.reported) != 0 {
-			t.Errorf("%d watches, %d streams and %d failures are left", p.countWatchers(), len(s.streams), len(p.reported))
+			t.Errorf("%d watches, %d streams and %d failures are left",
+				p.countWatchers(), len(s.streams), len(p.reported))
+		}
+	})
+}
+
+// cachedSegments is a follower that has the new batches of some segments in memory.
+type cachedSegments map[storage.SegmentID]bool
+
+func (c cachedSegments) FindFollowedEnd(seg *metadata.Segment, _ storage.Offset) (storage.End, bool) {
+	return 9, c[seg.ID]
+}
+
+func (cachedSegments) ReadFollowed(*metadata.Segment, storage.Offset, storage.End, int) []reader.Batch {
+	return nil
+}
+
+func TestBatchesThatAFollowerLacksShareOneCall(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p, s := streamFromPrimary(t)
+		watchSegments(s, 3)
+		synctest.Wait()
+		var open []*metadata.Segment
+		for i := 1; i <= 3; i++ {
+			seg := remoteSegment(i)
+			seg.State, seg.Replicas = metadata.SegmentOpen, []storage.BrokerID{seg.Primary(), 99}
+			open = append(open, seg)
+		}
+		r := New(Config{Self: 99}, Deps{
+			Followed: cachedSegments{open[1].ID: true},
+			Near:     func(storage.BrokerID) bool { return true },
+			Impaired: func(storage.BrokerID) bool { return false },
+		})
+		r.tails = s
+		all, from, ends := []int{0, 1, 2}, []storage.Offset{7, 7, 7}, make([]wire.End, 3)
+		p.change(func() { p.ends[open[1].ID], p.ends[open[2].ID] = wire.End{Committed: 9}, wire.End{Committed: 9} })
+		if rest := r.takeStreamedEnds(t.Context(), all, open, from, ends); !slices.Equal(rest, []int{2}) {
+			t.Errorf("the segments %v need a call, want only the one that has grown and is not cached", rest)
+		}
+		if ends[0].Committed != 7 || ends[1].Committed != 9 {
+			t.Errorf("got the ends %v, want 7 and 9", ends[:2])
+		}
+		if rest := r.takeStreamedEnds(t.Context(), all, open, from, ends); !slices.Equal(rest, all) {
+			t.Errorf("once a call is certain, it has the segments %v, want all", rest)
 		}
 	})
 }

@@ -66,12 +66,10 @@ type forwarder struct {
 	number   uint64
 }
 
-// forwardBatch queues a batch for a remote primary. done runs on another goroutine, and also
-// receives the errors that the remote Append returns.
-func (r *Router) forwardBatch(
-	to storage.BrokerID, id storage.SegmentID, b []byte, done func(wire.Appended, error),
-) error {
+// findForwarder returns the forwarder for a segment of a remote primary.
+func (r *Router) findForwarder(to storage.BrokerID, id storage.SegmentID) *forwarder {
 	r.mu.Lock()
+	defer r.mu.Unlock()
 	f := r.forwarders[forwarderKey{to, id}]
 	if f == nil {
 		f = r.forwarders[forwarderKey{to: to}]
@@ -80,33 +78,63 @@ func (r *Router) forwardBatch(
 		f = &forwarder{router: r, to: to}
 		r.forwarders[forwarderKey{to: to}] = f
 	}
-	r.mu.Unlock()
-	return f.enqueueBatch(forwardedBatch{id, b, done})
+	return f
 }
 
+// sendBatch queues a batch for the remote primary. Its done runs on another goroutine, and also
+// receives the errors that the remote Append returns.
+func (f *forwarder) sendBatch(b forwardedBatch) error {
+	if err := f.enqueueBatch(b); err != nil {
+		return err
+	}
+	f.flush()
+	return nil
+}
+
+// enqueueBatch is sendBatch for a batch that may wait for a flush.
 func (f *forwarder) enqueueBatch(b forwardedBatch) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	bound, flights := int64(maxQueuedBytes), MaxForwardsInFlight
+	bound := int64(maxQueuedBytes)
 	if f.isolated {
-		bound, flights = maxIsolatedBytes, maxIsolatedInFlight
+		bound = maxIsolatedBytes
 	}
 	if f.bytes > 0 && f.bytes+int64(len(b.data)) > bound {
 		return fmt.Errorf("%d bytes are queued for broker %s: %w", f.bytes, f.to, storage.ErrOverloaded)
-	}
-	if f.inFlight < flights {
-		if !f.router.work.Start(f.sendLoop) {
-			return storage.ErrClosed
-		}
-		f.inFlight++
 	}
 	f.queue = append(f.queue, b)
 	f.bytes += int64(len(b.data))
 	return nil
 }
 
+// flush starts a request for the queued batches, or leaves them to the next request that ends.
+func (f *forwarder) flush() {
+	for _, b := range f.startLoop() {
+		b.done(wire.Appended{}, storage.ErrClosed)
+	}
+}
+
+// startLoop starts a send loop, if there are batches and a free slot. After a shutdown, it returns
+// the batches instead.
+func (f *forwarder) startLoop() (unsent []forwardedBatch) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	slots := MaxForwardsInFlight
+	if f.isolated {
+		slots = maxIsolatedInFlight
+	}
+	switch {
+	case len(f.queue) == 0 || f.inFlight >= slots:
+	case f.router.work.Start(f.sendLoop):
+		f.inFlight++
+	default:
+		unsent, f.queue = f.queue, nil
+	}
+	return unsent
+}
+
 // beginRequest takes the batches of the next request. If there are none, it frees the loop's slot.
-func (f *forwarder) beginRequest() (taken []forwardedBatch, size int64, number uint64) {
+func (f *forwarder) beginRequest() (taken []forwardedBatch, size int64, number uint64, hasMore bool) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	taken, size = f.takeBatches()
@@ -115,15 +143,18 @@ func (f *forwarder) beginRequest() (taken []forwardedBatch, size int64, number u
 	} else {
 		f.number++
 	}
-	return taken, size, f.number
+	return taken, size, f.number, len(f.queue) > 0
 }
 
 // sendLoop sends queued batches until the queue is empty or the loop has lost its slot.
 func (f *forwarder) sendLoop(ctx context.Context) {
 	for {
-		taken, size, number := f.beginRequest()
+		taken, size, number, hasMore := f.beginRequest()
 		if len(taken) == 0 {
 			return
+		}
+		if hasMore {
+			f.flush()
 		}
 		inTime := true
 		if f.isolated {
@@ -162,12 +193,10 @@ func (f *forwarder) bypassSlowRequest(late []forwardedBatch) {
 		f.bytes -= int64(len(b.data))
 		return true
 	})
-	if len(f.queue) > 0 && f.inFlight < MaxForwardsInFlight && f.router.work.Start(f.sendLoop) {
-		f.inFlight++
-	}
 	lock.Release()
+	f.flush()
 	for _, b := range moved {
-		if err := isolated[b.id].enqueueBatch(b); err != nil {
+		if err := isolated[b.id].sendBatch(b); err != nil {
 			b.done(wire.Appended{}, err)
 		}
 	}

@@ -28,10 +28,11 @@ const (
 	tailSlack = 64 << 10
 )
 
-// ReadTails returns the committed ends of remote open segments, with one concurrent call to each
-// primary. For segments with little data from their offset on, it also returns those batches, up to
-// maxBytes in all. A primary stops adding segments at maxRecords, unless that is 0. inZone leaves
-// out the batches that a follower in this zone can serve.
+// ReadTails returns the committed ends of remote open segments, with one concurrent round trip to
+// each primary. For segments with little data from their offset on, it also returns those batches,
+// up to maxBytes in all, unless InZone.ReadBelow finds them on this broker. A primary stops adding
+// segments at maxRecords, unless that is 0. inZone leaves out the batches that a follower in this
+// zone can serve.
 func (r *Router) ReadTails(
 	ctx context.Context, open []*metadata.Segment, from []storage.Offset, maxBytes, maxRecords int, inZone bool,
 ) ([]wire.End, [][]reader.Batch) {
@@ -42,44 +43,72 @@ func (r *Router) ReadTails(
 	primaries := slices.Collect(maps.Keys(indexes))
 	ends, batches := make([]wire.End, len(open)), make([][]reader.Batch, len(open))
 	each.Run(len(primaries), len(primaries), func(n int) {
-		primary := primaries[n]
+		asked := r.takeStreamedEnds(ctx, indexes[primaries[n]], open, from, ends)
+		if len(asked) == 0 {
+			return
+		}
 		req := &intrav1.ReadTailsRequest{
 			MaxBytes: uint32(min(maxBytes/len(primaries), maxTailBytes)), MaxRecords: uint32(maxRecords),
 		}
-		segments := make([]*metadata.Segment, len(indexes[primary]))
-		for k, i := range indexes[primary] {
-			segments[k] = open[i]
+		for _, i := range asked {
 			req.Tails = append(req.Tails, r.newTailQuery(open[i], from[i], inZone))
 		}
-		if confirmed := r.confirmFollowedEnds(ctx, segments); confirmed != nil {
-			for k, i := range indexes[primary] {
-				ends[i].Committed = confirmed[k] // InZone.ReadBelow finds the batches on this broker
-			}
-			return
-		}
-		r.askForTails(ctx, segments, req, func(k int, end wire.End, got []reader.Batch) {
-			i := indexes[primary][k]
-			ends[i], batches[i] = end, got
+		r.askForTails(ctx, selectSegments(open, asked), req, func(k int, end wire.End, got []reader.Batch) {
+			ends[asked[k]], batches[asked[k]] = end, got
 		})
 	})
 	return ends, batches
 }
 
+func selectSegments(all []*metadata.Segment, indexes []int) []*metadata.Segment {
+	selected := make([]*metadata.Segment, len(indexes))
+	for k, i := range indexes {
+		selected[k] = all[i]
+	}
+	return selected
+}
+
 // IsStreamed reports whether ReadTails is likely to need no call for a remote open segment, because
 // this broker follows it and a stream has its end.
 func (r *Router) IsStreamed(seg *metadata.Segment) bool {
-	return r.isFollowing(seg) && r.tails.isStreamed(seg.ID)
+	_, isStreamed := r.tails.findStreamedEnd(seg.ID)
+	return isStreamed && r.isFollowing(seg)
 }
 
-// confirmFollowedEnds returns the current ends of one primary's segments through their stream. It
-// returns nil unless this broker follows all of them. It gives up early, to leave time for a call.
-func (r *Router) confirmFollowedEnds(ctx context.Context, segments []*metadata.Segment) []storage.End {
-	if slices.ContainsFunc(segments, func(seg *metadata.Segment) bool { return !r.isFollowing(seg) }) {
-		return nil
+// takeStreamedEnds sets the ends with some indexes, which belong to one primary, through its
+// stream. It returns the indexes that still need a call. Those include the segments whose new
+// batches this broker lacks, because reading them would otherwise take a call for each.
+func (r *Router) takeStreamedEnds(
+	ctx context.Context, indexes []int, open []*metadata.Segment, from []storage.Offset, ends []wire.End,
+) (rest []int) {
+	needsCall := func(i int, end storage.End) bool {
+		if !end.Holds(from[i]) {
+			return false
+		}
+		_, isLocal := r.findLocalPart(open[i], from[i], end)
+		return !isLocal
 	}
-	ctx, cancel := context.WithTimeout(ctx, r.chooseTimeout(segments[0].Primary())/5)
+	// If a call is needed anyway, a marker would only add a round trip.
+	if slices.ContainsFunc(indexes, func(i int) bool {
+		end, isStreamed := r.tails.findStreamedEnd(open[i].ID)
+		return !isStreamed || !r.isFollowing(open[i]) || needsCall(i, end)
+	}) {
+		return indexes
+	}
+	// Give up early, to leave time for the call.
+	ctx, cancel := context.WithTimeout(ctx, r.chooseTimeout(open[indexes[0]].Primary())/5)
 	defer cancel()
-	return r.tails.confirmEnds(ctx, segments)
+	confirmed := r.tails.confirmEnds(ctx, selectSegments(open, indexes))
+	if confirmed == nil {
+		return indexes
+	}
+	for k, i := range indexes {
+		ends[i].Committed = confirmed[k]
+		if needsCall(i, confirmed[k]) {
+			rest = append(rest, i)
+		}
+	}
+	return rest
 }
 
 func (r *Router) newTailQuery(seg *metadata.Segment, from storage.Offset, inZone bool) *intrav1.TailQuery {

@@ -14,11 +14,13 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"slices"
 	"sync"
 	"time"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/internal/jobs"
+	"github.com/malachilog/malachi/internal/locks"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/services/api/rpc"
@@ -43,6 +45,8 @@ type Config struct {
 // Local serves the segments whose primary is this broker. See replica.Service for the contracts.
 type Local interface {
 	Append(id storage.SegmentID, b []byte, done func(wire.Appended, error)) error
+	Queue(id storage.SegmentID, b []byte, done func(wire.Appended, error)) error
+	Flush()
 	ReadCommitted(
 		id storage.SegmentID, from storage.Offset, limit storage.End, maxBytes int, alloc func(n int) []byte,
 	) ([]reader.Batch, storage.End, error)
@@ -118,6 +122,7 @@ type Router struct {
 
 	mu         sync.Mutex
 	forwarders map[forwarderKey]*forwarder
+	unflushed  []*forwarder
 }
 
 // New returns a router. It does no I/O.
@@ -146,6 +151,7 @@ func (r *Router) Run(ctx context.Context) {
 	jobs.Run(ctx, "forwarder-cleanup", func(ctx context.Context) {
 		for pause.For(ctx, pruneInterval) == nil {
 			r.pruneForwarders(time.Now())
+			r.flushForwarders() // a caller may have panicked before its flush
 		}
 	})
 }
@@ -156,7 +162,42 @@ func (r *Router) Append(seg *metadata.Segment, b []byte, done func(wire.Appended
 	if seg.Primary() == r.cfg.Self {
 		return r.deps.Local.Append(seg.ID, b, done)
 	}
-	return r.forwardBatch(seg.Primary(), seg.ID, b, done)
+	return r.findForwarder(seg.Primary(), seg.ID).sendBatch(forwardedBatch{seg.ID, b, done})
+}
+
+// Queue is Append for one of many batches, which share a request to each primary and an fsync
+// there. The caller must call Flush after the last, and before it waits.
+func (r *Router) Queue(seg *metadata.Segment, b []byte, done func(wire.Appended, error)) error {
+	if seg.Primary() == r.cfg.Self {
+		return r.deps.Local.Queue(seg.ID, b, done)
+	}
+	f := r.findForwarder(seg.Primary(), seg.ID)
+	if err := f.enqueueBatch(forwardedBatch{seg.ID, b, done}); err != nil {
+		return err
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if !slices.Contains(r.unflushed, f) {
+		r.unflushed = append(r.unflushed, f)
+	}
+	return nil
+}
+
+// Flush starts to send and write the queued batches. It does not block.
+func (r *Router) Flush() {
+	r.flushForwarders()
+	r.deps.Local.Flush()
+}
+
+func (r *Router) flushForwarders() {
+	lock := locks.Acquire(&r.mu)
+	defer lock.Release()
+	unflushed := r.unflushed
+	r.unflushed = nil
+	lock.Release()
+	for _, f := range unflushed {
+		f.flush()
+	}
 }
 
 // reportPrimaryFailure requests a seal if err shows that the primary is unreachable or no longer

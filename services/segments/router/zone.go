@@ -79,8 +79,14 @@ func (r InZone) FindLocalEnd(seg *metadata.Segment, from storage.Offset) (_ stor
 	if !known || !end.Holds(from) {
 		return 0, false
 	}
+	// Committed batches that have not arrived yet are for the next pass, which Grown allows.
+	return r.findLocalPart(seg, from, end)
+}
+
+// findLocalPart returns how far ReadBelow can serve the committed batches of a followed segment
+// without a remote call, if it can serve the first of them.
+func (r *Router) findLocalPart(seg *metadata.Segment, from storage.Offset, end storage.End) (_ storage.End, ok bool) {
 	if r.isFollowing(seg) {
-		// Committed batches that have not arrived yet are for the next pass, which Grown allows.
 		if cached, ok := r.deps.Followed.FindFollowedEnd(seg, from); ok {
 			return min(end, cached), true
 		}
