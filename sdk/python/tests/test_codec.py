@@ -3,12 +3,14 @@
 import copy
 import pickle
 import random
+from numbers import Integral
+from typing import cast
 
 import pytest
 from protobuf.wkt import Timestamp
 
 from malachi import NULL, Record
-from malachi._codec import FetchedPage, PolledPage, ProduceBatch
+from malachi._codec import FetchedPage, PolledPage, ProduceBatch, to_message
 from malachi._records import encode_record, to_payload
 from malachi.v1 import common_pb
 from malachi.v1.common_pb import Header, Payload
@@ -91,3 +93,31 @@ def test_a_record_can_be_copied_and_pickled() -> None:
     record = FetchedPage.from_binary(build_page(3).to_binary()).records[0]
     copies = [pickle.loads(pickle.dumps(record)), copy.deepcopy(record)]
     assert [describe(other) for other in copies] == [describe(record)] * 2
+
+
+def test_pickles_are_those_of_version_0_7_0() -> None:
+    released = (
+        b"\x80\x04\x95m\x00\x00\x00\x00\x00\x00\x00\x8c\x10malachi._records\x94\x8c\x06Record\x94\x93\x94)\x81\x94N}"
+        b"\x94\x8c\x05_wire\x94\x8c\x13malachi.v1.fetch_pb\x94\x8c\rFetchedRecord\x94\x93\x94)\x81\x94C\r\n\x03\n\x01k"
+        b"\x12\x03\n\x01v2\x01a\x94bs\x86\x94b."
+    )
+    page = FetchResponse(records=[FetchedRecord(key=to_payload(b"k"), value=to_payload(b"v"), id="a")])
+    record = FetchedPage.from_binary(page.to_binary()).records[0]
+    assert pickle.dumps(record, 4) == released
+    assert describe(pickle.loads(released)) == describe(record)
+
+
+def test_a_partition_can_be_any_integral() -> None:
+    class Two:
+        def __index__(self) -> int:
+            return 2
+
+        def __le__(self, other: int) -> bool:
+            return other >= 2
+
+        def __ge__(self, other: int) -> bool:
+            return other <= 2
+
+    Integral.register(Two)
+    record, _ = encode_record(b"", None, (), None, False, cast("int", Two()))
+    assert to_message(record).to_partition == 2

@@ -16,6 +16,8 @@ from .v1.produce_pb import ProduceRequest
 # The tags of the length-delimited fields 1 to 4.
 _FIELD_1, _FIELD_2, _FIELD_3, _FIELD_4 = b"\x0a", b"\x12", b"\x1a", b"\x22"
 _HEADER_IS_NULL, _IS_TOMBSTONE, _TO_PARTITION = b"\x18\x01", b"\x30\x01", b"\x40"
+_TAG_1, _TAG_2 = _FIELD_1[0], _FIELD_2[0]
+_TRUNCATED = "the message is truncated"
 _VARINT, _FIXED_64, _DELIMITED, _FIXED_32 = 0, 1, 2, 5
 
 
@@ -118,30 +120,65 @@ def _split_fields(data: bytes, tag: bytes) -> tuple[list[bytes], bytes]:
     except IndexError:
         at = len(data) + 1
     if at > len(data):
-        raise ValueError("the message is truncated")
+        raise ValueError(_TRUNCATED)
     return contents, b"".join(others)
 
 
-def _read_payload(data: bytes, at: int, tag: int) -> tuple[bytes | None, int]:
-    """Read a field with a tag and a `Payload(data=...)`. For another field, return None and at."""
-    if len(data) - at < 4 or data[at] != tag:
-        return None, at
+def _decode_records(page: bytes) -> tuple[list[Record], int]:
+    """Decode the records at the start of a page, and return the position after them.
+
+    This loop is most of a consumer's time, so it calls no function for the usual sizes. It decodes
+    a key and a value that are `data`, which brokers send first. The rest is decoded on demand.
+    """
+    records: list[Record] = []
+    at, size, new_record = 0, len(page), Record.__new__
+    try:
+        while at < size and page[at] == _TAG_1:
+            if (length := page[at + 1]) < 0x80:
+                at += 2
+            elif (high := page[at + 2]) < 0x80:
+                length, at = length & 0x7F | high << 7, at + 3
+            else:
+                length, at = _read_varint(page, at + 1)
+            end = at + length
+            record = new_record(Record)
+            record._key = record._value = record._message = None
+            if end - at > 4 and page[at] == _TAG_1:
+                outer = page[at + 1]
+                if outer < 0x80 and page[at + 2] == _TAG_1 and page[at + 3] == outer - 2:
+                    record._key, at = page[at + 4 : at + 2 + outer], at + 2 + outer
+                else:
+                    record._key, at = _read_payload(page, at)
+            if end - at > 4 and page[at] == _TAG_2:
+                low, high = page[at + 1], page[at + 2]
+                if low < 0x80 and high == _TAG_1 and page[at + 3] == low - 2:
+                    record._value, at = page[at + 4 : at + 2 + low], at + 2 + low
+                elif (
+                    high < 0x80 <= low
+                    and page[at + 3] == _TAG_1
+                    and page[at + 4] >= 0x80 > page[at + 5]
+                    and (page[at + 4] & 0x7F | page[at + 5] << 7) == (outer := low & 0x7F | high << 7) - 3
+                ):
+                    record._value, at = page[at + 6 : at + 3 + outer], at + 3 + outer
+                else:
+                    record._value, at = _read_payload(page, at)
+            if not at <= end <= size:
+                raise ValueError(_TRUNCATED)
+            record._encoded, at = page[at:end], end
+            records.append(record)
+    except IndexError:
+        raise ValueError(_TRUNCATED) from None
+    return records, at
+
+
+def _read_payload(data: bytes, at: int) -> tuple[bytes | None, int]:
+    """Read a field whose value is `Payload(data=...)`. For another payload, return None and at."""
     size, start = _read_varint(data, at + 1)
     end = start + size
-    if size < 2 or end > len(data) or data[start] != _FIELD_1[0]:
+    if size < 2 or data[start] != _TAG_1:
         return None, at
     size, start = _read_varint(data, start + 1)
     return (data[start:end], end) if start + size == end else (None, at)
-
-
-def _decode_record(data: bytes) -> Record:
-    """Decode the key and the value, which brokers send first. The rest is decoded on demand."""
-    try:
-        key, at = _read_payload(data, 0, _FIELD_1[0])
-        value, at = _read_payload(data, at, _FIELD_2[0])
-    except IndexError:
-        return Record(FetchedRecord.from_binary(data))  # which says what is wrong
-    return Record._from_parts(key, value, data[at:])
 
 
 @dataclass(slots=True)
@@ -153,8 +190,11 @@ class FetchedPage:
 
     @classmethod
     def from_binary(cls, data: bytes) -> Self:
-        records, others = _split_fields(data, _FIELD_1)
-        return cls(FetchResponse.from_binary(others), [_decode_record(record) for record in records])
+        records, end = _decode_records(data)
+        message = FetchResponse.from_binary(data[end:])
+        records += map(Record, message.records)  # fields may come in any order
+        message.records.clear()
+        return cls(message, records)
 
 
 @dataclass(slots=True)

@@ -1,10 +1,12 @@
 """The records that are read and written, and the checks of the latter."""
 
+import copy
 import logging
+import operator
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Literal, Self, TypeAlias
+from typing import Literal, TypeAlias, cast
 
 from connectrpc.code import Code
 from protobuf import Oneof
@@ -23,6 +25,7 @@ _FRAMING_BYTES = 40
 _DEFAULT_BYTES, _DEFAULT_KEY_BYTES, _DEFAULT_HEADERS, _DEFAULT_HEADER_KEY_BYTES = 1 << 20, 64 << 10, 64, 256
 # The most that a topic can allow.
 _MAX_BYTES, _MAX_KEY_BYTES, _MAX_HEADERS = 7936 << 10, 1 << 20, 1 << 14
+_KEY_TAG = 0x0A  # an encoded record without this byte has no key
 _DEAD_LETTER_PREFIX = "malachi-dead-letter-"
 _MAX_ERROR_BYTES = 1024
 NO_DECODED_LETTERS = "a dead letter needs the stored bytes: remove decode, or the dead letters"
@@ -45,28 +48,39 @@ class Record:
     __slots__ = ("_encoded", "_key", "_message", "_value")
 
     def __init__(self, wire: FetchedRecord) -> None:
+        self._wire = wire
+
+    @property
+    def _wire(self) -> FetchedRecord:
+        """The fields that are not in `_key` and `_value`. `_codec` leaves them in `_encoded`."""
+        if self._message is None:
+            self._message = FetchedRecord.from_binary(self._encoded)
+        return self._message
+
+    @_wire.setter
+    def _wire(self, wire: FetchedRecord) -> None:
         self._key: bytes | None = None
         self._value: bytes | None = None
         self._encoded = b""
         self._message: FetchedRecord | None = wire
 
-    @classmethod
-    def _from_parts(cls, key: bytes | None, value: bytes | None, encoded: bytes) -> Self:
-        """`encoded` has all other fields, and the key or the value if that is None here."""
-        record = cls.__new__(cls)
-        record._key, record._value, record._encoded, record._message = key, value, encoded, None
-        return record
-
-    @property
-    def _wire(self) -> FetchedRecord:
-        if self._message is None:
-            self._message = FetchedRecord.from_binary(self._encoded)
-        return self._message
+    def __getstate__(self) -> tuple[object, dict[str, object]]:
+        """Return the state in the form that all versions of this package pickle and load."""
+        wire = copy.copy(self._wire)
+        if self._key is not None:
+            wire.key = to_payload(self._key)
+        if self._value is not None:
+            wire.value = to_payload(self._value)
+        attributes, slots = cast("tuple[object, dict[str, object]]", super().__getstate__())
+        of_subclass = {name: value for name, value in slots.items() if name not in Record.__slots__}
+        return attributes, {"_wire": wire, **of_subclass}
 
     @property
     def key(self) -> bytes | None:
         """None if the record has no key."""
-        return _bytes_of(self._wire.key) if self._key is None else self._key
+        if self._key is not None or (self._message is None and _KEY_TAG not in self._encoded):
+            return self._key
+        return _bytes_of(self._wire.key)
 
     @property
     def value(self) -> bytes:
@@ -95,7 +109,7 @@ class Record:
     @property
     def tombstone(self) -> bool:
         """Whether the record marks its key as deleted. Its value is then empty."""
-        return self._wire.tombstone
+        return not self._value and self._wire.tombstone
 
     @property
     def partition(self) -> int | None:
@@ -163,6 +177,7 @@ def encode_record(
             raise invalid("a tombstone cannot have a value")
     if to_partition is not None:
         check_count("to_partition", to_partition, 0, 2047)
+        to_partition = operator.index(to_partition)  # it can be any Integral, such as NumPy's
     if key is not None:
         key = to_bytes("key", key)
         size += _check_limit("key size", len(key), _MAX_KEY_BYTES)
@@ -174,15 +189,20 @@ def encode_record(
                 raise invalid("headers has an element that is not a pair: use a dict or a list of pairs")
             name, data = header
             encoded = to_bytes("header value", data)  # NULL stays itself
-            size += len(to_bytes("header key", name)) + len(encoded)
-            if not isinstance(name, str):
-                raise invalid(f"the record's header key is {name!r}: use str")
+            size += _measure_header_key(name) + len(encoded)
             pairs.append((name, encoded))
         _check_limit("header count", len(pairs), _MAX_HEADERS)
     if time is not None and not isinstance(time, Timestamp):
         time = to_timestamp("the record's time", time)
     record = OutgoingRecord(key, value, pairs, time, tombstone, to_partition)
     return record, _check_limit("size", size, _MAX_BYTES) + _FRAMING_BYTES * (1 + len(pairs))
+
+
+def _measure_header_key(name: str) -> int:
+    size = len(to_bytes("header key", name))
+    if not isinstance(name, str):
+        raise invalid(f"the record's header key is {name!r}: use str")
+    return size
 
 
 def describe_excess(record: OutgoingRecord, size: int) -> str:
@@ -222,10 +242,11 @@ def add_headers(record: OutgoingRecord, size: int, headers: Mapping[str, bytes])
     is_large = bool(describe_excess(record, size))
     max_headers, max_bytes = (_MAX_HEADERS, _MAX_BYTES) if is_large else (_DEFAULT_HEADERS, _DEFAULT_BYTES)
     count = len(record.headers) + len(headers)
-    size += sum(len(name) + len(value) + _FRAMING_BYTES for name, value in headers.items())
+    pairs = [(name, to_bytes("header value", value)) for name, value in headers.items()]
+    size += sum(_measure_header_key(name) + len(value) + _FRAMING_BYTES for name, value in pairs)
     if count > max_headers or size - _FRAMING_BYTES * (1 + count) > max_bytes:
         return None
-    record.headers.extend(headers.items())
+    record.headers += pairs
     return size
 
 
