@@ -176,7 +176,8 @@ func TestBundleWaitsForTheLastLaneOfItsBurst(t *testing.T) {
 			b.leave()
 			time.AfterFunc(building, b.leave)
 			began := time.Now()
-			if b.linger(t.Context()); time.Since(began) != min(building, maxBurstWait) {
+			b.linger(t.Context())
+			if time.Since(began) != min(building, maxBurstWait) {
 				t.Errorf("a lane that takes %v delayed the bundle by %v", building, time.Since(began))
 			}
 		}

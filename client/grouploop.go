@@ -295,7 +295,8 @@ func (l *groupLoop) startPoll(ctx context.Context, m *membership) {
 	l.polled = l.polls.request(ctx, latest.Cursor, func(ctx context.Context, cursor string, large bool) pollResult {
 		// A poll ahead commits the same flushed position. To the group it is a member that holds
 		// several pages or, if its page is dropped, a delayed request. If that releases a range,
-		// the retry of an earlier poll cannot return records of it: brokers read the latest group.
+		// the retry of an earlier poll cannot return records of it: a member learns of a revocation
+		// only when every broker would find it.
 		from := latest
 		from.Cursor = cursor
 		_ = pause.For(ctx, delay) // sendPoll reports a cancellation

@@ -156,6 +156,7 @@ func TestGoroutinesAreSupervised(t *testing.T) {
 		"services/broker/":                          "it owns the listeners, the store and the supervised loops",
 		"services/segments/coordinator/seal.go":     guards,
 		"services/fetch/windows.go":                 guards,
+		"services/fetch/feedstream.go":              "its timer only signals a channel",
 		"services/fetch/last.go":                    cancels,
 		"services/api/gate/pass.go":                 guards,
 		"services/kafka/api.go":                     cancels,

@@ -67,6 +67,7 @@ func (s *Service) readFeedPage(ctx context.Context, t *metadata.Topic, f *fronti
 	}
 	inGrace := false // a range was blocked, and the wait has been extended to blockedGrace
 	backoff := pause.Backoff{First: time.Millisecond, Max: pollInterval}
+	failure := b.opts.waited.failure // of the last wait
 	for {
 		t, err := s.findLatest(t)
 		if err != nil {
@@ -87,7 +88,7 @@ func (s *Service) readFeedPage(ctx context.Context, t *metadata.Topic, f *fronti
 			return err
 		}
 		if blocked == nil && time.Until(deadline) <= 0 {
-			return s.endWait(ctx, t, f, b, b.opts.waited.failure)
+			return s.endWait(ctx, t, f, b, failure)
 		}
 		if blocked == nil {
 			b.feed.stopsAtWindow = true
@@ -95,7 +96,8 @@ func (s *Service) readFeedPage(ctx context.Context, t *metadata.Topic, f *fronti
 			inGrace = true
 			waiting.Reset(max(time.Until(deadline), blockedGrace))
 		}
-		more, failure, err := s.waitAtWindows(ctx, t, f, b, blocked != nil, waiting, &backoff)
+		var more bool
+		more, failure, err = s.waitAtWindows(ctx, t, f, b, blocked != nil, waiting, &backoff)
 		if err != nil {
 			return err
 		}

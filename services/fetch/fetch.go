@@ -258,20 +258,25 @@ func (s *Service) readPage(
 		b.watches = new(Watchlist)
 		defer b.watches.Close()
 	}
-	topicChanged, done := s.deps.Topics.Changed(t.UID) // before the topic is read, so that no change is missed
-	defer done()
+	var topicChanged <-chan struct{}
+	var stopWatching func()
 	// Watches of remote ranges cost messages as long as they grow. A consumer of many busy ranges
 	// never waits, so it watches only after a pass has found nothing.
 	watchLater := r.Wait > 0 && len(f.Positions) > 1 && !s.allRangesNotify(t, f, b)
 	// A long poll skips remote ranges that recently had no new data, because their watches will
 	// wake it.
 	for waited := r.Wait >= pollInterval || r.isFiller; ; watchLater = false {
+		mayWait := (r.Wait > 0 && !watchLater) || inGrace
+		if mayWait && stopWatching == nil { // before the topic is read, so that no change is missed
+			topicChanged, stopWatching = s.deps.Topics.Changed(t.UID)
+			defer stopWatching()
+		}
 		t, err := s.findLatest(t)
 		if err != nil {
 			return err
 		}
 		b.watches.validate(t)
-		if (r.Wait > 0 && !watchLater) || inGrace {
+		if mayWait {
 			s.watchPositions(b.watches, t, f, func(p frontier.Position) bool { return b.wants(t, p) })
 		}
 		b.reset(ctx)

@@ -131,6 +131,9 @@ func (s *Service) joinAudience(ctx context.Context, req *v1.SubscribeRequest, zo
 // shared.
 func (f *feedStream) makeSharedPage(ctx context.Context, r request) (*v1.FetchResponse, *sharedPage, error) {
 	s := f.service
+	if t, err := s.findLatest(f.topic); err == nil { // the page reports an error
+		f.topic = t
+	}
 	made := &sharedPage{key: f.audience.keyAt(&f.at), topic: f.topic, from: cloneFrontier(f.at)}
 	r.receipt = &made.receipt
 	page, err := f.readPage(ctx, r)

@@ -14,8 +14,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// followLate returns a feed of the key "ann", whose client stalls at its first heartbeat until resume
-// is called.
+// followLate returns a feed of the key "ann", whose client stalls at its first heartbeat until
+// resume is called.
 func (l *liveLog) followLate() (_ *follower, resume func()) {
 	f := l.followKey("ann")
 	l.change(func() { f.stall = make(chan struct{}) })
@@ -76,7 +76,8 @@ func TestSharedPageServesNoDeletedRecord(t *testing.T) {
 		l.write("ann=private")
 		l.change(l.seal)
 		l.change(func() { l.apply(t, &metadata.TrimRange{TopicName: "t", Range: only.Range, Before: 1}) })
-		if resume(); late.got != "(TRIMMED)" {
+		resume()
+		if late.got != "(TRIMMED)" {
 			t.Errorf("after a trim, the feed has %q", late.got)
 		}
 	})
@@ -97,7 +98,8 @@ func TestSharedPagesEndWithAPurgeOrTheirLifetime(t *testing.T) {
 			l.followKey("ann")
 			l.write("ann=private")
 			before := measure()
-			if drop(l); before == 0 || measure() != 0 {
+			drop(l)
+			if before == 0 || measure() != 0 {
 				t.Errorf("%s: the pages had %d bytes, and have %d", name, before, measure())
 			}
 		})

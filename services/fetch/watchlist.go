@@ -15,9 +15,9 @@ import (
 const maxQuietTime = 10 * time.Second
 
 // Watchlist watches the open segments of one reader's positions. A position is quiet if a pass has
-// found it at the end of its range, and neither its watch has fired nor the topic has changed since.
-// A long poll skips quiet positions, so a reader that keeps its list between pages works only on
-// the ranges that have new records.
+// found it at the end of its range, and neither its watch has fired nor the topic has changed
+// since. A long poll skips quiet positions, so a reader that keeps its list between pages works
+// only on the ranges that have new records.
 //
 // The zero value is an empty list. It serves one call at a time, and must be closed.
 type Watchlist struct {
@@ -116,7 +116,8 @@ func (s *Service) watchPositions(
 	}
 }
 
-// markQuiet records that a pass has found position p, which has the index i, at the end of its range.
+// markQuiet records that a pass has found position p, which has the index i, at the end of its
+// range.
 func (s *Service) markQuiet(l *Watchlist, i int, p *frontier.Position) {
 	if w := l.find(i, p); w != nil {
 		w.isAtEnd = s.willNotify(l.topic, *p)

@@ -41,7 +41,8 @@ func withWatchedRanges(t *testing.T, test func(*testing.T, *watchedRanges)) {
 		s.deps.Replicas, s.deps.Tails = w, nil
 		w.poll()
 		test(t, w)
-		if w.list.Close(); len(w.wakers) > 0 {
+		w.list.Close()
+		if len(w.wakers) > 0 {
 			t.Errorf("%d watches remain after Close", len(w.wakers))
 		}
 	})

@@ -46,11 +46,12 @@ type rangeWindow struct {
 
 func newWindowSet(maxBytes int, calls *admission.Controller) *windowSet {
 	maxBytes = cmp.Or(maxBytes, defaultWindowBytes)
+	sharedBytes := maxBytes / 8
 	ws := &windowSet{
 		fillers: tasks.NewGroup(),
-		pool:    window.NewPool(sizes.Get("fetch.feed-window-bytes", maxBytes)),
+		pool:    window.NewPool(sizes.Get("fetch.feed-window-bytes", maxBytes-sharedBytes)),
 		byRange: map[storage.RangeID]*rangeWindow{},
-		shared:  sharedPages{audiences: map[string]*audience{}, maxBytes: maxBytes / 8},
+		shared:  sharedPages{audiences: map[string]*audience{}, maxBytes: sharedBytes},
 	}
 	if calls != nil {
 		ws.reads = calls.WithOwnBudget(int64(maxBytes / 2))
@@ -138,7 +139,7 @@ func (s *Service) MeasureWindows() WindowStats {
 	ws.mu.Lock()
 	defer ws.mu.Unlock()
 	return WindowStats{
-		Open: int64(len(ws.byRange)), Bytes: int64(ws.pool.Bytes()),
+		Open: int64(len(ws.byRange)), Bytes: int64(ws.pool.Bytes() + ws.shared.bytes),
 		FromWindows: ws.fromWindows.Load(), FromLog: ws.fromLog.Load(),
 	}
 }

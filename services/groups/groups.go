@@ -69,9 +69,11 @@ type Deps struct {
 	// Await is transaction.Coordinator.Await.
 	Await func(context.Context, transaction.Barrier) error
 	// Level returns the cached feature level.
-	Level  func() storage.Level
-	Logger *slog.Logger
-	Now    func() time.Time
+	Level func() storage.Level
+	// LastPollBytes is the memory for the results of members' last polls, or 0 for the default.
+	LastPollBytes int
+	Logger        *slog.Logger
+	Now           func() time.Time
 }
 
 // Service implements malachiv1connect.GroupServiceHandler.
@@ -96,6 +98,7 @@ func New(deps Deps) *Service {
 	return &Service{
 		deps: deps, lags: lagCache{wake: make(chan struct{}, 1)}, progress: progress{seed: maphash.MakeSeed()},
 		revocations: revocationCache{began: time.Now()},
+		lastPolls:   lastPollCache{maxSize: chooseLastPollSize(deps.LastPollBytes)},
 	}
 }
 

@@ -4,6 +4,7 @@ package groups
 // works only on the ranges that have changed.
 
 import (
+	"cmp"
 	"sync"
 	"time"
 
@@ -21,10 +22,10 @@ const (
 	lastPollLifetime = 5 * time.Second
 	// lastPollOverhead is the memory of a lastPoll without ranges, in units of one range.
 	lastPollOverhead = 4
+	bytesPerRange    = 512
+	// defaultLastPollBytes suits a broker with 2 GiB.
+	defaultLastPollBytes = 8 << 20
 )
-
-// maxRememberedRanges limits all last polls together. A range takes about 500 bytes.
-var maxRememberedRanges = sizes.Get("groups.remembered-ranges", 1<<15)
 
 // derived has the values that follow from one version of a topic and of a group. Each is unset
 // until a call needs it.
@@ -60,6 +61,11 @@ type lastPollCache struct {
 	mu       sync.Mutex
 	byMember map[group.MemberID]*lastPoll
 	size     int
+	maxSize  int
+}
+
+func chooseLastPollSize(maxBytes int) int {
+	return sizes.Get("groups.remembered-ranges", cmp.Or(maxBytes, defaultLastPollBytes)/bytesPerRange)
 }
 
 // take removes a member's last poll, so that concurrent calls do not share it. It returns an empty
@@ -90,7 +96,7 @@ func (c *lastPollCache) keep(m *member, last *lastPoll) {
 func (c *lastPollCache) add(id group.MemberID, last *lastPoll) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.byMember[id] != nil || c.size+last.size > maxRememberedRanges {
+	if c.byMember[id] != nil || c.size+last.size > c.maxSize {
 		return false
 	}
 	if c.byMember == nil {

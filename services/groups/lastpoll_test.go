@@ -74,11 +74,13 @@ func TestLastPollsAreBoundedAndExpire(t *testing.T) {
 			t.Fatalf("the cache has the size %d, want %d", cache.size, want)
 		}
 		<-time.After(lastPollLifetime)
-		if cache.expire(); cache.size != 0 || len(cache.byMember) != 0 {
+		cache.expire()
+		if cache.size != 0 || len(cache.byMember) != 0 {
 			t.Errorf("after its lifetime, the cache has %d entries of size %d", len(cache.byMember), cache.size)
 		}
-		cache.size = maxRememberedRanges - 8
-		if poll(); len(cache.byMember) != 0 {
+		cache.size = cache.maxSize - 8
+		poll()
+		if len(cache.byMember) != 0 {
 			t.Error("a full cache has taken another poll")
 		}
 	})

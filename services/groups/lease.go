@@ -15,8 +15,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// longPollMS is the least wait of a poll that may start from cached metadata. A shorter poll could
-// end before the cache has the segment of an acknowledged write.
+// longPollMS is the least wait_ms of a poll that may start from cached metadata. A caller with a
+// shorter wait may take an empty page for proof that it has read its own writes.
 const longPollMS = 1000
 
 const maxCachedRevocations = 1 << 14
@@ -31,7 +31,8 @@ func isLongPoll(req *v1.PollRequest) bool {
 func (s *Service) loadPoller(ctx context.Context, m *member, req *v1.PollRequest) (pollCursors, error) {
 	if isLongPoll(req) {
 		t, g := s.deps.Records.RecentGroup(req.GetTopic(), m.name, time.Duration(group.ViewLease))
-		if m.topic = t; m.setGroup(g) == nil && g.IsSettled() {
+		m.topic = t
+		if m.setGroup(g) == nil && g.IsSettled() {
 			if c, err := s.parsePoll(ctx, m, req); err == nil && g.AllowsCachedPoll(c.read) {
 				return c, nil
 			}

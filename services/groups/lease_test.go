@@ -1,6 +1,8 @@
 package groups
 
 import (
+	"bytes"
+	"errors"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -9,6 +11,8 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/group"
 	"github.com/malachilog/malachi/services/api/rpc"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/storage"
 )
 
 // send polls with the reader's member and cursor, and returns how many linearizable reads that
@@ -86,5 +90,20 @@ func TestMemberLearnsOfARevocationOnlyAfterTheLease(t *testing.T) {
 				}
 			}
 		})
+	}
+}
+
+// A replica that starts from a snapshot must delay a revocation like all others.
+func TestSnapshotHasTheSettledGeneration(t *testing.T) {
+	c, s := newCluster(t, 2)
+	(&reader{c: c, s: s}).poll()
+	(&reader{c: c, s: s}).poll()
+	var snapshot bytes.Buffer
+	restored := metadata.New(storage.CurrentLevel)
+	if err := errors.Join(c.machine.Snapshot().Write(&snapshot), restored.Restore(&snapshot)); err != nil {
+		t.Fatal(err)
+	}
+	if g := restored.View().Group(metadata.GroupID{Topic: topic, Name: "bills"}); g.Settled != 1 || g.Generation != 2 {
+		t.Errorf("generation %d was last settled in %d, want 2 and 1", g.Generation, g.Settled)
 	}
 }

@@ -60,7 +60,7 @@ func PlanPoll(g *Group, read, processed Cursor, v frontier.View) PollPlan {
 		return p.Owner == read.Member && p.Since > read.Generation
 	})}
 	fetched, finished := read.ownedFrontier(g, v), processed.ownedFrontier(g, v)
-	isRevoked := func(p frontier.Position) bool { return g.anyOverlaps(p.Slice, isRevoked) }
+	isRevoked := func(p frontier.Position) bool { return g.anyOverlaps(p.Slice, hasSuccessor) }
 	for _, p := range finished.Positions {
 		// Release only revoked positions: a delayed command could otherwise release one from which
 		// the member has fetched more.

@@ -220,7 +220,7 @@ func (e *edit) finish() *Group {
 	if e.reassigned {
 		e.Generation++
 	}
-	if (e.tracksSettled || e.Settled != 0) && !slices.ContainsFunc(e.Positions, isRevoked) {
+	if (e.tracksSettled || e.Settled != 0) && !slices.ContainsFunc(e.Positions, hasSuccessor) {
 		e.Settled = e.Generation
 	}
 	return e.Group

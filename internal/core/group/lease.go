@@ -32,12 +32,13 @@ func (g *Group) AllowsCachedPoll(read Cursor) bool {
 	return g.IsSettled() && read.Generation == g.Generation
 }
 
-func isRevoked(p Position) bool { return !p.Next.IsZero() }
+// hasSuccessor reports whether p is revoked.
+func hasSuccessor(p Position) bool { return !p.Next.IsZero() }
 
 // HasRevoked reports whether m must release a position.
 func (g *Group) HasRevoked(m MemberID) bool {
 	return !g.IsSettled() &&
-		slices.ContainsFunc(g.Positions, func(p Position) bool { return p.Owner == m && isRevoked(p) })
+		slices.ContainsFunc(g.Positions, func(p Position) bool { return p.Owner == m && hasSuccessor(p) })
 }
 
 // Revocation is what one broker remembers of the revoked ranges of one member. The zero value is

@@ -41,6 +41,7 @@ func FuzzRecordsAreReadAsByProtojson(f *testing.F) {
 		`{"headers":[{"key":"a","value":{"text":""}},{"null":true},{}]}`, `{"headers":[null]}`, `{"headers":{}}`,
 		`{"time":"2026-01-31T12:00:00Z"}`, `{"time":"2026-01-31T12:00:00.1234567891Z"}`, `{"time":"0000-01-01T00:00:00Z"}`,
 		`{"time":"2026-01-31T1:00:00.1234567891Z"}`, `{"time":"2026-01-31T12:00:00,5+01:00"}`, `{"tombstone":"true"}`,
+		`{"time":"2026-01-31T12:00:00.5-08:00"}`, `{"toPartition":-0}`, `{"toPartition":1e1}`, `{"toPartition":2147483648}`,
 		`{"toPartition":1}`, `{"to_partition":"1","key":{"text":"a"}}`, `{"key":{"text":"a"},}`, `{"key":{"text":"a"`,
 	} {
 		f.Add(`{"topic":"t", "records": [ {"value":{"text":"first"}} , ` + record + `]}`)
@@ -54,7 +55,7 @@ func FuzzRecordsAreReadAsByProtojson(f *testing.F) {
 				wantErr = storeJSONPayloads(r)
 			}
 		}
-		// A json payload has limits of its own, and protojson accepts a few numbers that are not JSON.
+		// A json payload has its own limits, and protojson accepts some invalid numbers.
 		isStricter := strings.Contains(fmt.Sprint(gotErr), "json payload") || !jsontext.Value(text).IsValid()
 		if gotErr != nil && isStricter {
 			return
@@ -66,7 +67,8 @@ func FuzzRecordsAreReadAsByProtojson(f *testing.F) {
 }
 
 func TestUsualRecordsAreReadDirectly(t *testing.T) {
-	text := []byte(`{"key": {"data": "YQ=="}, "value": {"json": {"a": 1}}, "time": "2026-01-31T12:00:00.5Z",
+	text := []byte(`{"key": {"data": "YQ=="}, "value": {"json": {"a": 1}}, "time": "2026-01-31T12:00:00.5+02:00",
+		"toPartition": 3,
 		"headers": [{"key": "a", "value": {"text": "\"b\""}}, {"key": "c", "null": true}], "tombstone": false}`)
 	reader := recordReader{input: text, dec: jsontext.NewDecoder(bytes.NewBuffer(text))}
 	if r, _, err := reader.readNext(); r == nil || err != nil {

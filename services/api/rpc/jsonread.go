@@ -4,8 +4,10 @@ package rpc
 // protojson. It never refuses a record: decodeRecord gets every other form, and reports all errors.
 
 import (
+	"bytes"
 	"encoding/base64"
 	"encoding/json/jsontext"
+	"strconv"
 	"time"
 
 	"google.golang.org/protobuf/types/known/timestamppb"
@@ -74,6 +76,17 @@ func (d *recordReader) readBool(into *bool) bool {
 	return *into || d.skip(jsontext.KindFalse)
 }
 
+// readInt32 understands only a number without a fraction or an exponent.
+func (d *recordReader) readInt32() (_ *int32, ok bool) {
+	if d.err != nil || d.dec.PeekKind() != jsontext.KindNumber {
+		return nil, false
+	}
+	var digits jsontext.Value
+	digits, d.err = d.dec.ReadValue()
+	n, err := strconv.ParseInt(string(digits), 10, 32)
+	return new(int32(n)), err == nil
+}
+
 // readRecord reads the members of a record, and the end of its object.
 func (d *recordReader) readRecord(r *v1.Record) bool {
 	for ok := true; ok; {
@@ -91,6 +104,8 @@ func (d *recordReader) readRecord(r *v1.Record) bool {
 			r.Time, ok = d.readTime()
 		case `"tombstone"`:
 			ok = d.readBool(&r.Tombstone)
+		case `"toPartition"`:
+			r.ToPartition, ok = d.readInt32()
 		default:
 			ok = false
 		}
@@ -172,14 +187,12 @@ func (d *recordReader) readJSON() (_ *v1.Payload_Data, ok bool) {
 	return &v1.Payload_Data{Data: data}, err == nil
 }
 
-// readTime understands only times in UTC, with at most nine digits of a second's fraction.
+// readTime understands only times with at most nine digits of a second's fraction, after a period.
 func (d *recordReader) readTime() (_ *timestamppb.Timestamp, ok bool) {
-	const seconds, longest = len("2006-01-02T15:04:05"), len("2006-01-02T15:04:05.999999999Z")
+	const seconds, longest = len("2006-01-02T15:04:05"), len("2006-01-02T15:04:05.999999999")
 	text, ok := d.readString()
-	if !ok || len(text) <= seconds || len(text) > longest || text[len(text)-1] != 'Z' {
-		return nil, false
-	}
-	if next := text[seconds]; next != '.' && next != 'Z' {
+	zone := bytes.LastIndexAny(text, "Z+-")
+	if !ok || zone < seconds || zone > longest || (zone > seconds && text[seconds] != '.') {
 		return nil, false
 	}
 	at, err := time.Parse(time.RFC3339Nano, string(text))
