@@ -100,7 +100,7 @@ func TestSnapshotHasTheSettledGeneration(t *testing.T) {
 	(&reader{c: c, s: s}).poll()
 	var snapshot bytes.Buffer
 	restored := metadata.New(storage.CurrentLevel)
-	if err := errors.Join(c.machine.Snapshot().Write(&snapshot), restored.Restore(&snapshot)); err != nil {
+	if err := errors.Join(c.machine.View().WriteSnapshot(&snapshot), restored.Restore(&snapshot)); err != nil {
 		t.Fatal(err)
 	}
 	if g := restored.View().Group(metadata.GroupID{Topic: topic, Name: "bills"}); g.Settled != 1 || g.Generation != 2 {

@@ -5,6 +5,7 @@ handles everything around the records.
 """
 
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Self
 
 from ._records import NULL, OutgoingRecord, Record
@@ -30,32 +31,39 @@ def _encode_varint(n: int) -> bytes:
 
 
 def _encode_field(tag: bytes, content: bytes) -> bytes:
-    return tag + _encode_varint(len(content)) + content
+    return _begin_field(tag, len(content)) + content
 
 
-def _begin_payload(tag: bytes, data: bytes) -> bytes:
-    """Return the bytes that precede data in a field whose value is `Payload(data=data)`."""
-    size = _encode_varint(len(data))
-    return tag + _encode_varint(1 + len(size) + len(data)) + _FIELD_1 + size
+@lru_cache(maxsize=4096)
+def _begin_field(tag: bytes, size: int) -> bytes:
+    return tag + _encode_varint(size)
+
+
+@lru_cache(maxsize=4096)
+def _begin_payload(tag: bytes, size: int) -> bytes:
+    """Return the bytes that precede the data in a field whose value is `Payload(data=...)`."""
+    inner = _FIELD_1 + _encode_varint(size)
+    return tag + _encode_varint(len(inner) + size) + inner
 
 
 def _encode_header(name: str, value: bytes) -> bytes:
     key = _encode_field(_FIELD_1, name.encode()) if name else b""
     null = _HEADER_IS_NULL if isinstance(value, type(NULL)) else b""
-    return _encode_field(_FIELD_3, key + _begin_payload(_FIELD_2, value) + value + null)
+    return _encode_field(_FIELD_3, key + _begin_payload(_FIELD_2, len(value)) + value + null)
 
 
 def encode_outgoing(record: OutgoingRecord) -> bytes:
     """Return the encoding of a `malachi.v1.Record`."""
-    parts = [] if record.key is None else [_begin_payload(_FIELD_1, record.key), record.key]
-    if not record.tombstone:
-        parts += (_begin_payload(_FIELD_2, record.value), record.value)
+    key, value = record.key, record.value
+    parts = [] if key is None else [_begin_payload(_FIELD_1, len(key)), key]
+    if record.tombstone:
+        parts.append(_IS_TOMBSTONE)
+    else:
+        parts += (_begin_payload(_FIELD_2, len(value)), value)
     for name, value in record.headers:
         parts.append(_encode_header(name, value))
     if record.time is not None:
         parts.append(_encode_field(_FIELD_4, record.time.to_binary()))
-    if record.tombstone:
-        parts.append(_IS_TOMBSTONE)
     if record.to_partition is not None:
         parts += (_TO_PARTITION, _encode_varint(record.to_partition))
     return b"".join(parts)
@@ -76,7 +84,7 @@ class ProduceBatch:
         parts = [self.message.to_binary()]  # fields may come in any order
         for record in self.records:
             encoded = encode_outgoing(record)
-            parts += (_FIELD_2, _encode_varint(len(encoded)), encoded)
+            parts += (_begin_field(_FIELD_2, len(encoded)), encoded)
         return b"".join(parts)
 
 

@@ -137,7 +137,7 @@ class OutgoingRecord:
 
     key: bytes | None
     value: bytes
-    headers: list[tuple[str, bytes]]
+    headers: tuple[tuple[str, bytes], ...]
     time: Timestamp | None
     tombstone: bool
     to_partition: int | None
@@ -194,7 +194,7 @@ def encode_record(
         _check_limit("header count", len(pairs), _MAX_HEADERS)
     if time is not None and not isinstance(time, Timestamp):
         time = to_timestamp("the record's time", time)
-    record = OutgoingRecord(key, value, pairs, time, tombstone, to_partition)
+    record = OutgoingRecord(key, value, tuple(pairs), time, tombstone, to_partition)
     return record, _check_limit("size", size, _MAX_BYTES) + _FRAMING_BYTES * (1 + len(pairs))
 
 
@@ -246,7 +246,7 @@ def add_headers(record: OutgoingRecord, size: int, headers: Mapping[str, bytes])
     size += sum(_measure_header_key(name) + len(value) + _FRAMING_BYTES for name, value in pairs)
     if count > max_headers or size - _FRAMING_BYTES * (1 + count) > max_bytes:
         return None
-    record.headers += pairs
+    record.headers += tuple(pairs)
     return size
 
 
