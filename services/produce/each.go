@@ -140,8 +140,12 @@ func (s *Service) mayWaitForPlacement(t *metadata.Topic, h *batch.Header) bool {
 	}
 	mayHaveTombstones := h.Version > 1
 	mayBeResent := s.deps.Former != nil && s.deps.Former.HasRecentChange(t, false)
-	needsSearch := isOpen(t) || (t.Partitions.Count > 1 && (s.observe(t).HasMisplacedKeys() || s.isExamDue(t)))
-	return mayHaveTombstones || mayBeResent || needsSearch
+	if mayHaveTombstones || mayBeResent || isOpen(t) {
+		return true
+	}
+	// Only a batch with keys starts the exam, so on a topic without keys it stays due.
+	startsExam := mayHaveKeys(h) && s.isExamDue(t)
+	return t.Partitions.Count > 1 && (startsExam || s.observe(t).HasMisplacedKeys())
 }
 
 func (s *Service) mayBeOversized(t *metadata.Topic, item *Item) bool {

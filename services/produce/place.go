@@ -177,9 +177,10 @@ func newBecomingElasticError(t *metadata.Topic) error {
 		"`malachi topic update %[1]s --kafka-partitions 0`: %w", t.Name, storage.ErrUnavailable)
 }
 
-// mayHaveKeys reports whether the topic's partitioner places a record of a write.
-func (w *write) mayHaveKeys() bool {
-	h := &w.header
+func (w *write) mayHaveKeys() bool { return mayHaveKeys(&w.header) }
+
+// mayHaveKeys reports whether the topic's partitioner places a record of a batch.
+func mayHaveKeys(h *batch.Header) bool {
 	return !h.Pinned && (h.Producer.IsZero() || h.Lowest != h.Highest || h.Lowest != h.KeylessPosition())
 }
 

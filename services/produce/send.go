@@ -210,8 +210,7 @@ func (c *call) appendToPrimary(ctx context.Context, r *metadata.Range, head *met
 	}
 	var err error
 	done := func(a wire.Appended, err error) { c.postResult(appendResult{w, a, err}) }
-	isOneOfMany := c.sharesGoroutine || w.parent != nil || len(c.writes) > 1
-	if deps := &c.s.deps; isOneOfMany && deps.Queue != nil {
+	if deps := &c.s.deps; c.mayQueue(w, head) {
 		c.hasQueued = true
 		err = deps.Queue(head, w.data, done)
 	} else {
@@ -226,6 +225,18 @@ func (c *call) appendToPrimary(ctx context.Context, r *metadata.Range, head *met
 		}
 	}
 	return err
+}
+
+// mayQueue reports whether a write may wait for a flush. The items of a bundle are independent, so
+// they do not share a request to a remote primary, which completes only with its slowest batch.
+func (c *call) mayQueue(w *write, head *metadata.Segment) bool {
+	if c.s.deps.Queue == nil {
+		return false
+	}
+	if c.sharesGoroutine {
+		return head.Primary() == c.s.deps.Self
+	}
+	return w.parent != nil || len(c.writes) > 1
 }
 
 // reportAppended tells the call's order once all its writes have their offsets in one segment.

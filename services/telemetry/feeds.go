@@ -14,7 +14,8 @@ func (s *instrumentSet) addFeeds(count func() int64, measure func() fetch.Window
 	}
 	open := s.newGauge("malachi.feeds.open", "{feed}", "Streams and long polls that follow a key or a key prefix.")
 	windows := s.newGauge("malachi.feeds.windows", "{range}", "Ranges whose recent records are kept for feeds.")
-	memory := s.newGauge("malachi.feeds.window.size", "By", "Memory of the recent records that are kept for feeds.")
+	memory := s.newGauge("malachi.feeds.window.size", "By",
+		"Memory of the recent records and shared pages that are kept for feeds.")
 	scanned := s.newCounter("malachi.feeds.scanned", "By",
 		"Bytes that feeds have examined, by source: their own records in a window, or all records in the log.")
 	s.reads = append(s.reads, func(o metric.Observer, _ *snapshot) {

@@ -81,8 +81,8 @@ func (r *Router) findForwarder(to storage.BrokerID, id storage.SegmentID) *forwa
 	return f
 }
 
-// sendBatch queues a batch for the remote primary. Its done runs on another goroutine, and also
-// receives the errors that the remote Append returns.
+// sendBatch queues a batch for the remote primary. Its done also receives the errors that the
+// remote Append returns. It runs on another goroutine, unless the router has shut down.
 func (f *forwarder) sendBatch(b forwardedBatch) error {
 	if err := f.enqueueBatch(b); err != nil {
 		return err
@@ -129,6 +129,9 @@ func (f *forwarder) startLoop() (unsent []forwardedBatch) {
 		f.inFlight++
 	default:
 		unsent, f.queue = f.queue, nil
+		for _, b := range unsent {
+			f.bytes -= int64(len(b.data))
+		}
 	}
 	return unsent
 }
