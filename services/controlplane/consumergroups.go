@@ -63,9 +63,9 @@ func (c ConsumerGroups) ReadGroup(ctx context.Context, topic, name string) (*met
 	return t, rewindOutdated(t, v.Group(metadata.GroupID{Topic: t.UID, Name: name})), nil
 }
 
-// RecentGroup returns a native group and its topic from the cache, if the cache has every change
-// that is older than maxAge. Otherwise the group is nil, as it is if the cache does not have it.
-func (c ConsumerGroups) RecentGroup(topic, name string, maxAge time.Duration) (*metadata.Topic, *group.Group) {
+// CachedRecentGroup returns a native group and its topic from the cache, if the cache has every
+// change that is older than maxAge. Otherwise the group is nil, as it is if the cache lacks it.
+func (c ConsumerGroups) CachedRecentGroup(topic, name string, maxAge time.Duration) (*metadata.Topic, *group.Group) {
 	r := c.core.routes.Load().find(topic)
 	if r == nil || c.core.checkRunning() != nil {
 		return nil, nil

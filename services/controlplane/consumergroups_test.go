@@ -23,13 +23,13 @@ func TestGroupIsRecentOnlyAfterARecentLinearizableRead(t *testing.T) {
 	if _, _, err := c.ReadGroup(t.Context(), "orders", "g"); err != nil {
 		t.Fatal(err)
 	}
-	if _, g := c.RecentGroup("orders", "g", time.Hour); g == nil {
+	if _, g := c.CachedRecentGroup("orders", "g", time.Hour); g == nil {
 		t.Error("after a read, the group is not recent")
 	}
-	if _, g := c.RecentGroup("orders", "g", 0); g != nil {
+	if _, g := c.CachedRecentGroup("orders", "g", 0); g != nil {
 		t.Error("the group is recent although the read is too old")
 	}
-	if _, g := c.RecentGroup("other", "g", time.Hour); g != nil {
+	if _, g := c.CachedRecentGroup("other", "g", time.Hour); g != nil {
 		t.Error("a topic that does not exist has a group")
 	}
 }

@@ -42,7 +42,7 @@ type Records interface {
 	ChangeGroup(ctx context.Context, change metadata.GroupChange) (*group.Group, error)
 	ReadGroups(ctx context.Context, topic, prefix, after string, limit int) ([]controlplane.NamedGroup, bool, error)
 	ReadAll(context.Context) (*metadata.Catalog, error)
-	RecentGroup(topic, name string, maxAge time.Duration) (*metadata.Topic, *group.Group)
+	CachedRecentGroup(topic, name string, maxAge time.Duration) (*metadata.Topic, *group.Group)
 	CachedGroup(id metadata.GroupID) *group.Group
 	CachedTopicByUID(uid storage.TopicUID) (*metadata.Topic, bool)
 	GroupChanged(id metadata.GroupID) (changed <-chan struct{}, done func())

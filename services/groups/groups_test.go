@@ -30,7 +30,7 @@ type cluster struct {
 	now     time.Time
 	lookups int            // of groups in the cache
 	reads   int            // linearizable ones
-	recent  *metadata.View // what RecentGroup returns, or nil
+	recent  *metadata.View // what CachedRecentGroup returns, or nil
 
 	topicChanges, groupChanges, groupTopicChanges, membershipChanges watch.Hub
 }
@@ -152,7 +152,7 @@ func (c *cluster) ReadGroup(_ context.Context, _, name string) (*metadata.Topic,
 	return c.machine.View().TopicByUID(topic), c.CachedGroup(metadata.GroupID{Topic: topic, Name: name}), nil
 }
 
-func (c *cluster) RecentGroup(string, string, time.Duration) (*metadata.Topic, *group.Group) {
+func (c *cluster) CachedRecentGroup(string, string, time.Duration) (*metadata.Topic, *group.Group) {
 	if c.recent == nil {
 		return nil, nil
 	}

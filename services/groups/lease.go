@@ -30,7 +30,7 @@ func isLongPoll(req *v1.PollRequest) bool {
 // linearizable read can refuse the member or its cursors (INV-C15).
 func (s *Service) loadPoller(ctx context.Context, m *member, req *v1.PollRequest) (pollCursors, error) {
 	if isLongPoll(req) {
-		t, g := s.deps.Records.RecentGroup(req.GetTopic(), m.name, time.Duration(group.ViewLease))
+		t, g := s.deps.Records.CachedRecentGroup(req.GetTopic(), m.name, time.Duration(group.ViewLease))
 		m.topic = t
 		if m.setGroup(g) == nil && g.IsSettled() {
 			if c, err := s.parsePoll(ctx, m, req); err == nil && g.AllowsCachedPoll(c.read) {
