@@ -101,5 +101,6 @@ func (f *feedStream) sendNext(ctx context.Context, waited earlierWait) error {
 		}
 		shared = made
 	}
-	return shared.encoding.Use(ctx, func() error { return f.deliver(shared.page, nil) })
+	page := shared.page
+	return shared.encoding.Use(ctx, func() error { return f.deliver(page, nil) })
 }

@@ -39,7 +39,7 @@ type sharedPage struct {
 	topic    *metadata.Topic
 	from, to frontier.Frontier
 	page     *v1.FetchResponse
-	encoding rpc.SharedEncoding
+	encoding *rpc.SharedEncoding // separate, so that a stalled client does not hold the page too
 	receipt
 	memory int // of the page and its encoding
 	madeAt time.Time
@@ -140,7 +140,7 @@ func (f *feedStream) makeSharedPage(ctx context.Context, r request) (*v1.FetchRe
 	if err != nil || made.records == 0 || !made.isFromWindows {
 		return page, nil, err
 	}
-	made.page, made.to = page, cloneFrontier(f.at)
+	made.page, made.to, made.encoding = page, cloneFrontier(f.at), new(rpc.SharedEncoding)
 	made.memory = f.ticket.CostOf(proto.Size(page)) + made.values*rpc.ValueBytes
 	s.windows.withLock(func() {
 		// The check is under the lock, so that PurgeWindows cannot miss a page that was read before

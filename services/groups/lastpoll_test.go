@@ -36,6 +36,16 @@ func TestNextPollAllocatesNothingForUnchangedRanges(t *testing.T) {
 	})
 }
 
+func TestNextPollExaminesANewProcessedCursor(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r, poll := startSteadyReader(t, 2)
+		poll()
+		if _, err := r.send(&v1.PollRequest{WaitMs: 1000, Worked: "not a cursor"}); err == nil {
+			t.Error("a poll has ignored its processed cursor, and so would not commit it")
+		}
+	})
+}
+
 func TestNextPollSeesChangesOfTheGroupAndTheTopic(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r, _ := startSteadyReader(t, 2)

@@ -95,11 +95,11 @@ func (e *EventWriter) Send(ctx context.Context, name, id string, message proto.M
 		buffer, release := admission.Borrow(eventBufferBytes)
 		defer release()
 		event, err = appendEvent(buffer[:0], name, id, message)
-		e.ticket.KeepEncoded(cap(event)) // a stalled client holds only the encoded form
 	}
 	if err != nil {
 		return fmt.Errorf("encode event: %w", err)
 	}
+	e.ticket.KeepEncoded(cap(event)) // a stalled client holds only the encoded form
 	if err := e.deliver(ctx, event); err != nil {
 		return err
 	}
