@@ -146,13 +146,14 @@ func (r *runner) start(ctx context.Context, c target.Cluster, dir string) error 
 }
 
 // warmUpJVM runs the write loads in turn, so that the JIT compiler sees the code of each. It gives
-// most of the time to w1, which makes the most requests. A cluster with TLS runs its own loads.
+// most of the time to w1, which makes the most requests. A cluster with TLS runs the two loads
+// that keep it busiest.
 func (r *runner) warmUpJVM(ctx context.Context, k *target.Kafka) error {
 	all := workload.All() // starts with w1 to w4
 	loads := []workload.Workload{all[0], all[1], all[0], all[2], all[0], all[3], all[0]}
 	duration := 3 * time.Second
 	if k.Secure {
-		loads = slices.DeleteFunc(all, func(w workload.Workload) bool { return !w.Events })
+		loads = slices.DeleteFunc(all, func(w workload.Workload) bool { return w.Name != "lz4" && w.Name != "zstd" })
 		duration = 10 * time.Second
 	}
 	for i, end := 0, time.Now().Add(r.jvmWarmup); time.Now().Before(end); i++ {
