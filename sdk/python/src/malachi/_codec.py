@@ -10,7 +10,7 @@ from typing import Self
 
 from ._records import NULL, OutgoingRecord, Record
 from .v1 import common_pb
-from .v1.fetch_pb import FetchedRecord, FetchResponse
+from .v1.fetch_pb import FetchResponse
 from .v1.group_pb import Assignment, PollResponse
 from .v1.produce_pb import ProduceRequest
 

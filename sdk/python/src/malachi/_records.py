@@ -46,6 +46,10 @@ class Record:
     """A stored record."""
 
     __slots__ = ("_encoded", "_key", "_message", "_value")
+    _encoded: bytes
+    _key: bytes | None
+    _message: FetchedRecord | None
+    _value: bytes | None
 
     def __init__(self, wire: FetchedRecord) -> None:
         self._wire = wire
@@ -59,10 +63,9 @@ class Record:
 
     @_wire.setter
     def _wire(self, wire: FetchedRecord) -> None:
-        self._key: bytes | None = None
-        self._value: bytes | None = None
+        self._key = self._value = None
         self._encoded = b""
-        self._message: FetchedRecord | None = wire
+        self._message = wire
 
     def __getstate__(self) -> tuple[object, dict[str, object]]:
         """Return the state in the form that all versions of this package pickle and load."""
