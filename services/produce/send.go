@@ -227,8 +227,8 @@ func (c *call) appendToPrimary(ctx context.Context, r *metadata.Range, head *met
 	return err
 }
 
-// mayQueue reports whether a write may wait for a flush. The items of a bundle are independent, so
-// they do not share a request to a remote primary, which completes only with its slowest batch.
+// mayQueue reports whether a write may wait for a flush. A request to a remote primary completes
+// only with its slowest batch, so the independent items of a bundle are not held back for one.
 func (c *call) mayQueue(w *write, head *metadata.Segment) bool {
 	if c.s.deps.Queue == nil {
 		return false
