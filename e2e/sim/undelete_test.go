@@ -13,7 +13,8 @@ import (
 
 // undelete deletes a topic with a history, and requires that an undelete returns all that was
 // flushed, nothing that was trimmed or erased, and a gap for the rest (INV-B4). After a drain, it
-// returns everything at the same Kafka offsets, even if the bucket failed at first (INV-B9).
+// returns everything at the same Kafka offsets, even if the bucket failed at first (INV-B9). A
+// cursor from before the deletion continues (INV-B11).
 func (r *run) undelete(s step) string {
 	r.heal(nil)
 	t, remove := r.createOwn(number(s[1]), &v1.PolicySettings{KeyIndex: new(r.isOneIn(2))})
@@ -30,6 +31,7 @@ func (r *run) undelete(s step) string {
 	r.send(t, unflushed...)
 
 	r.checkTopic(t) // the model learns the Kafka offsets
+	r.resumeCursor(step{"", t.Name, r.choose("3 all")})
 
 	uid := call(r, r.admin.DescribeTopic, &v1.DescribeTopicRequest{Name: t.Name}).GetTopic().GetUid()
 	req := &v1.DeleteTopicRequest{Name: t.Name}

@@ -49,7 +49,7 @@ func parseCursor(t *metadata.Topic, token string, scope keyScope) (frontier.Fron
 		return frontier.Frontier{}, fmt.Errorf("PARTITION@OFFSET can only start a Fetch, end one in the same "+
 			"partition, or reset a group: %w", frontier.ErrMalformed)
 	}
-	f, err := frontier.ParseAny(token, t.UID)
+	f, err := t.ParseCursor(token)
 	if err != nil {
 		return f, err
 	}

@@ -312,9 +312,12 @@ func (s *Service) readCommittedEnds(ctx context.Context, t *metadata.Topic) ([]s
 
 // rangeEndsAt converts a cursor to an end offset for each range of the topic.
 func rangeEndsAt(t *metadata.Topic, cursor string) (map[storage.RangeID]storage.End, error) {
-	f, err := frontier.Parse(cursor, t.UID)
+	f, err := t.ParseCursor(cursor)
 	if err != nil {
 		return nil, err
+	}
+	if f.Key != nil {
+		return nil, frontier.ErrKeyCursor
 	}
 	f.Join()
 	view := metadata.Lineage{Topic: t}

@@ -124,7 +124,7 @@ func (t *Topic) CheckSalvaged(salvaged []Seen) error {
 }
 
 // Undelete records that the topic was deleted and undeleted. It may lack only the given records
-// (INV-B4). Its groups continue, but its cursor does not. It keeps its Kafka offsets after a
+// (INV-B4). Its groups and its cursor continue (INV-B11). It keeps its Kafka offsets after a
 // complete drain (INV-B9), and otherwise they are all new.
 func (t *Topic) Undelete(unflushed []*Record, drained bool) {
 	for _, r := range unflushed {
@@ -137,5 +137,4 @@ func (t *Topic) Undelete(unflushed []*Record, drained bool) {
 		t.Renumber()
 	}
 	t.CompleteTrims()
-	t.Rewind(Cursor, true)
 }

@@ -86,7 +86,7 @@ func decodeToken(token string, version byte, m proto.Message) error {
 	}
 	b, err := base64.RawURLEncoding.DecodeString(token)
 	if err != nil || len(b) < 5 {
-		return fmt.Errorf("not a base64url token: %w", ErrMalformed)
+		return fmt.Errorf("the cursor is not base64url text: %w", ErrMalformed)
 	}
 	body, sum := b[:len(b)-4], binary.LittleEndian.Uint32(b[len(b)-4:])
 	if crc32.Checksum(body, castagnoli) != sum {
@@ -104,13 +104,25 @@ func decodeToken(token string, version byte, m proto.Message) error {
 		return fmt.Errorf("version %d: %w", body[0], ErrMalformed)
 	}
 	if err := proto.Unmarshal(body[1:], m); err != nil || len(m.ProtoReflect().GetUnknown()) > 0 {
-		return fmt.Errorf("cannot decode token: %w", ErrMalformed)
+		return fmt.Errorf("cannot decode the cursor: %w", ErrMalformed)
 	}
 	return nil
 }
 
+// OtherTopicError reports a cursor that another topic has issued. It matches ErrMalformed.
+type OtherTopicError struct {
+	Topic storage.TopicUID // of the cursor
+}
+
+func (e *OtherTopicError) Error() string {
+	return "the cursor belongs to another topic, or to a deleted topic of the same name: " + ErrMalformed.Error()
+}
+
+// Unwrap makes it an ErrMalformed.
+func (e *OtherTopicError) Unwrap() error { return ErrMalformed }
+
 // Parse decodes and validates an untrusted token for the given topic. Allocation is bounded by the
-// token's size. Errors: ErrMalformed, storage.ErrTooLarge.
+// token's size. Errors: ErrMalformed, which can be an *OtherTopicError, and storage.ErrTooLarge.
 func Parse(token string, topic storage.TopicUID) (Frontier, error) {
 	m := new(intrav1.Cursor)
 	if err := decodeToken(token, tokenVersion, m); err != nil {
@@ -142,12 +154,11 @@ func ParseAny(token string, topic storage.TopicUID) (Frontier, error) {
 
 func fromProto(m *intrav1.Cursor, topic storage.TopicUID) (Frontier, error) {
 	if len(m.GetTopicUid()) != len(topic) {
-		return Frontier{}, fmt.Errorf("cannot decode token: %w", ErrMalformed)
+		return Frontier{}, fmt.Errorf("cannot decode the cursor: %w", ErrMalformed)
 	}
 	f := Frontier{Topic: storage.TopicUID(m.GetTopicUid()), Rotation: m.GetRotation(), Since: m.GetSince()}
 	if f.Topic != topic {
-		return Frontier{}, fmt.Errorf("token belongs to another topic, or to a deleted topic of the same name: %w",
-			ErrMalformed)
+		return Frontier{}, &OtherTopicError{Topic: f.Topic}
 	}
 	if len(m.GetPositions()) > MaxPositions {
 		return Frontier{}, fmt.Errorf("%d positions: %w", len(m.GetPositions()), ErrMalformed)

@@ -22,14 +22,15 @@ func (p Cursor) Encode() (string, error) {
 	return p.MemberToken(&intrav1.MemberCursor{Member: p.Member[:], Generation: p.Generation, Pace: p.Pace.toProto()})
 }
 
-// ParseCursor decodes the output of Cursor.Encode. Errors are those of frontier.Parse.
+// ParseCursor decodes the output of Cursor.Encode. Errors are those of frontier.Parse. It refuses a
+// cursor from before an undelete, which returns a group without its members and generations.
 func ParseCursor(token string, topic storage.TopicUID) (Cursor, error) {
 	f, m, err := frontier.ParseMember(token, topic)
 	if err != nil {
 		return Cursor{}, err
 	}
 	if len(m.GetMember()) != len(MemberID{}) {
-		return Cursor{}, fmt.Errorf("cannot decode token: %w", frontier.ErrMalformed)
+		return Cursor{}, fmt.Errorf("cannot decode the cursor: %w", frontier.ErrMalformed)
 	}
 	return Cursor{
 		Member: MemberID(m.GetMember()), Generation: m.GetGeneration(), Pace: paceFromProto(m.GetPace()), Frontier: f,

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
-	"encoding/binary"
 	"errors"
 	"fmt"
 	"slices"
@@ -351,7 +350,7 @@ func (u *Undeleter) planUndelete(
 		return buckets.ToStorageError(err)
 	}
 	in.UID, in.Name = r.UID, want.As
-	in.Timeline = storage.Timeline(binary.LittleEndian.Uint64(r.UID[:]) | 1) // the random half
+	in.Timeline = metadata.UndeletedTimeline(r.UID, d.UID)
 	r.CreateTime = m.CreateTime
 	in.Now = u.topics.Now()
 	// If the bucket has lost the last manifests, m can be from before the seals of the drain.
