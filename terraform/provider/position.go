@@ -69,8 +69,8 @@ func (at position) explainRestore(m groupModel) string {
 		text += "To restore the group, run this command. If an undelete has moved the Kafka offsets, " +
 			"add the number that it printed to each offset:\n  " + at.undoCommand
 	default:
-		text += "To restore the group while the topic exists, run:\n  " + at.undoCommand +
-			"\nAn undeleted topic refuses that cursor. In that case, run this command, " + byTime
+		text += "To restore the group, run:\n  " + at.undoCommand +
+			"\nAfter an undelete, brokers older than 0.8.0 refuse that cursor. In that case, run this command, " + byTime
 	}
 	return text + "\nThen import the group before you apply again."
 }

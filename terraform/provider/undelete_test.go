@@ -117,11 +117,14 @@ func TestWarningsRestoreADeletedGroup(t *testing.T) {
 	w.configure(orders + billing)
 	w.terraform(0, "import", "malachi_group.billing", "orders/billing")
 	w.terraform(0, "plan", "-destroy", "-out=saved")
-	from, err := parseStart(findResets(t, w.terraform(0, "apply", "-no-color", "saved"), 2)[1])
+	destroyed := findResets(t, w.terraform(0, "apply", "-no-color", "saved"), 2)
+	from, err := parseStart(destroyed[1])
 	if err != nil {
 		t.Fatal(err)
 	}
 	undeleteOrders(t, c)
+	resetBilling(t, c, destroyed[0])
+	wantLag(t, c, 7)
 	if _, err := c.ResetGroup(t.Context(), "orders", "billing", client.GroupReset{To: from}); err != nil {
 		t.Fatal(err)
 	}

@@ -99,8 +99,8 @@ function Undelete({ deleted: { name, uid, undeletedAs } }: { deleted: DeletedTop
   return (
     <ActionForm submit="Undelete topic" action={(field) => undelete(field("name").trim())}>
       <p>
-        This restores the records and consumer groups that are in the bucket. Old cursors are refused, and erasures in
-        later topics of this name do not apply.
+        This restores the records and consumer groups that are in the bucket. Old cursors stay valid. Erasures in later
+        topics of this name do not apply.
       </p>
       <p>Stop its Kafka consumers first, because a running one can read the topic again.</p>
       <TextField

@@ -84,7 +84,7 @@ complete drain, the topic keeps its Kafka offsets, unless its name was used
 meanwhile. Otherwise they move up, so stop its Kafka consumers first: a running
 one can read the topic again.
 
-The topic gets a new UID, so its old cursors are refused. It is usable while the
+The topic gets a new UID, but its old cursors stay valid. It is usable while the
 command copies its objects. Repeat the command if it is interrupted.
 
 The exit code is 7 if records or groups may be missing, or if the copy is
