@@ -20,10 +20,10 @@ import (
 // cursor matches these 40 bits less often than a corrupt cursor matches its checksum.
 const sourceBits storage.Timeline = 0xffff_ffff_ff00_0000
 
-// UndeletedTimeline returns the timeline of the new ranges of the topic uid, which an undelete makes
-// of source. A UID links a topic only to the last deletion, whereas its ranges outlast all later
-// undeletes and restores. The low bits come from the random half of uid, so that two undeletes of
-// one deletion have different timelines. The result is not zero.
+// UndeletedTimeline returns the timeline of the new ranges of the topic uid, which an undelete
+// makes of source. A UID links a topic only to the last deletion, whereas its ranges outlast all
+// later undeletes and restores. The low bits come from the random half of uid, so that two
+// undeletes of one deletion have different timelines. The result is not zero.
 func UndeletedTimeline(uid, source storage.TopicUID) storage.Timeline {
 	random := storage.Timeline(binary.LittleEndian.Uint64(uid[:]))
 	return markSource(source) | random&^sourceBits | 1
