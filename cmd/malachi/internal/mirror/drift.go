@@ -8,7 +8,6 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/kafka/source"
 	"github.com/malachilog/malachi/tiering/policy/override"
@@ -19,18 +18,15 @@ import (
 func (c *clusters) describeDrift(
 	ctx context.Context, m *v1.Mirror, settings source.Configs, bounds []source.Bounds,
 ) (notes []string, _ error) {
-	described, err := session.Call(ctx, c.here, "describe topic", c.here.Admin().DescribeTopic,
-		&v1.DescribeTopicRequest{Name: m.GetTopic()})
+	current, err := c.describeSettings(ctx, m.GetTopic(), settings)
 	if err != nil {
 		return nil, err
 	}
-	current := described.GetTopic().GetOverrides()
-	differing, others := compareOverrides(chooseOverrides(settings), current)
-	maps.Copy(differing, others)
+	differing := listDifferences(settings, current)
 	if len(differing) > 0 {
 		var here []string
 		for _, name := range slices.Sorted(maps.Keys(differing)) {
-			value, isSet := current[name]
+			value, isSet := current.overrides[name]
 			if !isSet {
 				value = override.Inherit
 			}
@@ -44,6 +40,20 @@ func (c *clusters) describeDrift(
 			"delete the topic, and copy it again with --reuse-offsets", early))
 	}
 	return notes, nil
+}
+
+// listDifferences returns the overrides that give a mirror its source's settings. They include a
+// size limit only if the mirror's is too low.
+func listDifferences(settings source.Configs, current mirrorSettings) map[string]string {
+	differing := chooseOverrides(settings)
+	maps.DeleteFunc(differing, func(name, value string) bool {
+		return name == override.NameBytes || isSameValue(value, current.find(name))
+	})
+	widened := widenKeeping(current.findKeeping(), findKeeping(settings))
+	if limit := widened[override.NameBytes]; limit != "" && current.find(override.NameBytes) != "" {
+		differing[override.NameBytes] = limit
+	}
+	return differing
 }
 
 // listDeletedEarly returns the partitions that start after a source without a retention time. With

@@ -3,8 +3,8 @@
 //
 //   - run.go starts the loops of a copier. They share the state in runner.go under one mutex, and
 //     end with the command's context.
-//   - follow.go, layout.go and overrides.go follow topics, partitions and settings, and patterns.go
-//     selects them.
+//   - follow.go, layout.go and overrides.go follow topics, partitions and settings. patterns.go
+//     selects the topics, and keeping.go decides which changes of settings keep more.
 //   - fetch.go, queue.go and append.go move the records, and last.go finds where to compare them.
 //   - groups.go, checkpoint.go, starts.go and schemas.go copy group offsets, checkpoints, log
 //     starts and schemas, and stale.go finds the groups that the source has deleted or hides.

@@ -12,6 +12,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/kafka/source"
@@ -104,25 +105,65 @@ func chooseOverrides(settings source.Configs) map[string]string {
 	return chosen
 }
 
-// compareOverrides returns the source's settings that differ from the mirror's. A copier applies
-// the raised ones: they keep or allow more, or the mirror lacks them and they remove no record.
-func compareOverrides(wanted, current map[string]string) (raised, others map[string]string) {
-	raised, others = map[string]string{}, map[string]string{}
-	for name := range wanted {
-		want, isNumber := parseLimit(wanted[name])
-		have, hasNumber := parseLimit(current[name])
-		isSameSet := slices.Equal(parseSet(wanted[name]), parseSet(cmp.Or(current[name], findDefault(name))))
-		mayRise := name == override.NameMillis || name == override.NameMessageBytes
-		mayRemove := name == override.NameMillis || name == override.NameCleanup || name == override.NameTombstones
+// settingsChanges says how a mirror's settings differ from those of its source.
+type settingsChanges struct {
+	// widened make the mirror keep what its source keeps. They can differ from the source's values.
+	widened map[string]string
+	// added remove no record, and either allow more or are missing in the mirror.
+	added map[string]string
+	// others are the source's values that still differ afterwards. Only an operator applies them.
+	others map[string]string
+}
+
+func compareSettings(settings source.Configs, current mirrorSettings) settingsChanges {
+	c := settingsChanges{
+		widened: widenKeeping(current.findKeeping(), findKeeping(settings)),
+		added:   map[string]string{}, others: map[string]string{},
+	}
+	for name, value := range chooseOverrides(settings) {
+		want, isNumber := parseLimit(value)
+		have, hasNumber := parseLimit(current.overrides[name])
+		allowsMore := name == override.NameMessageBytes && isNumber && hasNumber && want > have
 		switch {
-		case isSameSet, name == override.NameBytes:
-		case mayRise && isNumber && hasNumber && want > have, current[name] == "" && !mayRemove:
-			raised[name] = wanted[name]
+		case isSameValue(value, cmp.Or(c.widened[name], current.find(name))), name == override.NameBytes:
+		case allowsMore, current.overrides[name] == "" && !isKeeping(name):
+			c.added[name] = value
 		default:
-			others[name] = wanted[name]
+			c.others[name] = value
 		}
 	}
-	return raised, others
+	return c
+}
+
+func isSameValue(a, b string) bool {
+	first, isNumber := parseLimit(a)
+	second, hasNumber := parseLimit(b)
+	return (isNumber && hasNumber && first == second) || slices.Equal(parseSet(a), parseSet(b))
+}
+
+// describeSettings returns what is needed to compare a mirror's settings with those of its source.
+func (c *clusters) describeSettings(ctx context.Context, name string, settings source.Configs) (mirrorSettings, error) {
+	req := &v1.DescribeTopicRequest{Name: name}
+	described, err := session.Call(ctx, c.here, "describe topic", c.here.Admin().DescribeTopic, req)
+	if err != nil {
+		return mirrorSettings{}, err
+	}
+	// Kafka's view costs more, and a mirror normally has these overrides from its creation.
+	own := described.GetTopic().GetOverrides()
+	isCompacted, _ := findCompaction(settings)
+	req.WithKafka = own[override.NameCleanup] == "" || own[override.NameMillis] == "" ||
+		own[override.NameBytes] == "" || (isCompacted && own[override.NameTombstones] == "")
+	if req.GetWithKafka() {
+		described, err = session.Call(ctx, c.here, "describe topic", c.here.Admin().DescribeTopic, req)
+	}
+	current := mirrorSettings{
+		overrides: described.GetTopic().GetOverrides(), inherited: map[string]string{},
+		metaVersion: described.GetTopic().GetMetaVersion(),
+	}
+	for _, s := range described.GetKafka().GetSettings() {
+		current.inherited[s.GetName()] = s.GetValue()
+	}
+	return current, err
 }
 
 // parseSet returns the distinct words of a list such as "delete, compact", in order.
@@ -145,33 +186,71 @@ func (r *runner) followSettings(ctx context.Context, t *topic, read source.Confi
 	if isUnchanged {
 		return
 	}
-	described, err := session.Call(ctx, r.here, "describe topic", r.here.Admin().DescribeTopic,
-		&v1.DescribeTopicRequest{Name: t.name})
-	raised, others := compareOverrides(chooseOverrides(read), described.GetTopic().GetOverrides())
-	if value, isRaised := raised[override.NameTimestampType]; err == nil && isRaised {
-		var routes *v1.GetRoutesResponse
-		routes, err = session.Call(ctx, r.here, "read the feature level", r.here.Routes, t.name)
-		if storage.Level(routes.GetLevel()) < storage.LevelCopiedTimes {
-			delete(raised, override.NameTimestampType)
-			others[override.NameTimestampType] = value
-		}
+	copied := map[string]string{}
+	changes, err := r.widenSettings(ctx, t)
+	if err == nil {
+		maps.Copy(copied, changes.widened)
+		// This is a second update, so that a refused setting cannot make the mirror lose records.
+		err = r.addSettings(ctx, t, changes)
 	}
-	if err == nil && len(raised) > 0 {
-		_, err = session.Call(ctx, r.here, "update topic", r.here.Admin().UpdateTopic,
-			&v1.UpdateTopicRequest{Name: t.name, Uid: t.uid, Overrides: raised})
+	if err == nil {
+		maps.Copy(copied, changes.added)
+	}
+	if len(copied) > 0 {
+		r.log.tell(subject, "copied "+formatSettings(copied))
 	}
 	if err != nil {
 		r.log.warn(ctx, subject, err)
 		t.settings.Err = err // the next round tries again
 		return
 	}
-	if len(raised) > 0 {
-		r.log.tell(subject, "copied "+formatSettings(raised))
-	}
-	if len(others) > 0 {
+	if len(changes.others) > 0 {
 		r.log.tell(subject, fmt.Sprintf("the source's differ, and are not copied: to apply them, run "+
-			"`malachi topic override %s %s`", t.name, formatSettings(others)))
+			"`malachi topic override %s %s`", t.name, formatSettings(changes.others)))
 	}
+}
+
+// widenSettings compares the settings, and applies the widened ones. The update is conditional,
+// because it could otherwise lower a limit that an operator has raised since the comparison.
+func (r *runner) widenSettings(ctx context.Context, t *topic) (settingsChanges, error) {
+	const attempts = 3 // --exit-at-end may have no next round
+	for attempt := 1; ; attempt++ {
+		current, err := r.describeSettings(ctx, t.name, t.settings)
+		if err != nil {
+			return settingsChanges{}, err
+		}
+		changes := compareSettings(t.settings, current)
+		if len(changes.widened) == 0 {
+			return changes, nil
+		}
+		_, err = session.Call(ctx, r.here, "update topic", r.here.Admin().UpdateTopic, &v1.UpdateTopicRequest{
+			Name: t.name, Uid: t.uid, ExpectMetaVersion: current.metaVersion, Overrides: changes.widened,
+		})
+		if exit.Code(err) != exit.Conflict || attempt == attempts {
+			return changes, err
+		}
+	}
+}
+
+// addSettings applies the added settings. It moves one that the feature level does not allow to
+// the others.
+func (r *runner) addSettings(ctx context.Context, t *topic, changes settingsChanges) error {
+	if value, isAdded := changes.added[override.NameTimestampType]; isAdded {
+		routes, err := session.Call(ctx, r.here, "read the feature level", r.here.Routes, t.name)
+		if err != nil {
+			return err
+		}
+		if storage.Level(routes.GetLevel()) < storage.LevelCopiedTimes {
+			delete(changes.added, override.NameTimestampType)
+			changes.others[override.NameTimestampType] = value
+		}
+	}
+	if len(changes.added) == 0 {
+		return nil
+	}
+	_, err := session.Call(ctx, r.here, "update topic", r.here.Admin().UpdateTopic,
+		&v1.UpdateTopicRequest{Name: t.name, Uid: t.uid, Overrides: changes.added})
+	return err
 }
 
 func formatSettings(settings map[string]string) string {

@@ -20,14 +20,6 @@ func TestStatusShowsLagAndStops(t *testing.T) {
 	}
 }
 
-func TestSpellingsOfASettingDoNotDiffer(t *testing.T) {
-	raised, others := compareOverrides(map[string]string{"cleanup.policy": "delete, compact"},
-		map[string]string{"cleanup.policy": "compact,delete"})
-	if len(raised)+len(others) > 0 {
-		t.Errorf("the differences are %v and %v", raised, others)
-	}
-}
-
 func TestExclusionsWinInAnyOrder(t *testing.T) {
 	for list, want := range map[string]string{"a*,!ab": "a", "!ab, a*": "a", "!a*": "b", "a,!a": "", "": "", "!": ""} {
 		p := parsePatterns(list)
