@@ -3,8 +3,8 @@
 // with Close.
 //
 //   - properties.go, settings.go and tls.go read a client's properties file.
-//   - topics.go and groups.go read metadata, offsets and settings, and version.go refuses a source
-//     that is too old.
+//   - topics.go and groups.go read metadata, offsets and settings, and transactions.go finds the
+//     open transactions of a Malachi source. version.go refuses a source that is too old.
 //   - fetch.go reads batches, and convert.go makes sparse batches of them. decode.go and legacy.go
 //     know their formats.
 package source
@@ -62,8 +62,9 @@ var ErrOutOfRange error = kerr.OffsetOutOfRange
 type Client struct {
 	kafka       *kgo.Client
 	connections *connections
-	// supportedID is the ID of the last cluster that has passed checkVersion.
-	supportedID atomic.Pointer[string]
+	// checked is the last cluster with an ID of Malachi's format that has passed checkVersion. It
+	// is nil if the last one had another ID.
+	checked atomic.Pointer[checkedCluster]
 }
 
 // connections counts the connections that each broker has accepted.

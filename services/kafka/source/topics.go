@@ -169,7 +169,14 @@ func (c *Client) ReadConfigs(ctx context.Context, topics []string) map[string]Co
 // Bounds are a partition's offsets, or the reason why they are unknown.
 type Bounds struct {
 	copier.Bounds
-	Err error
+	// HasStaged means that a Malachi source has an unfinished transaction for the partition, whose
+	// records have no offsets yet. Only ReadFinalBounds sets it, and the next two fields.
+	HasStaged bool
+	// Transactions has the IDs of those transactions, as far as the user may see them.
+	Transactions []string
+	// HidesTransactions means that a Malachi source does not say whether HasStaged is true.
+	HidesTransactions bool
+	Err               error
 }
 
 // place identifies a partition in a response.

@@ -14,13 +14,22 @@ import (
 // levelFeature is a feature of Kafka that Malachi lists from feature level 21.
 const levelFeature = "group.version"
 
+// checkedCluster is what checkVersion has learned about a cluster.
+type checkedCluster struct {
+	id                            string
+	isMalachi, describesProducers bool
+}
+
 // checkVersion returns ErrTooOld for a Malachi cluster that may have brokers before 0.6.0. Those
 // answer a fetch for a deleted topic's ID with the records of the next topic of that name. The
 // feature level covers all brokers and never falls, so one check of one broker is enough.
 func (c *Client) checkVersion(ctx context.Context, clusterID string) error {
-	supported := c.supportedID.Load()
+	checked := c.checked.Load()
 	_, otherFormat := storage.ParseClusterID(clusterID)
-	if otherFormat != nil || (supported != nil && *supported == clusterID) {
+	if otherFormat != nil {
+		c.checked.Store(nil)
+	}
+	if otherFormat != nil || (checked != nil && checked.id == clusterID) {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
@@ -34,16 +43,21 @@ func (c *Client) checkVersion(ctx context.Context, clusterID string) error {
 	if err != nil {
 		return explain("read the versions", err)
 	}
+	hasAPI := func(key kmsg.Key) bool {
+		return slices.ContainsFunc(res.ApiKeys, func(api kmsg.ApiVersionsResponseApiKey) bool {
+			return api.ApiKey == key.Int16()
+		})
+	}
 	// Kafka can be given an ID of Malachi's format, but every version since 0.11 has this API.
-	isKafka := slices.ContainsFunc(res.ApiKeys, func(api kmsg.ApiVersionsResponseApiKey) bool {
-		return api.ApiKey == kmsg.OffsetForLeaderEpoch.Int16()
-	})
+	isKafka := hasAPI(kmsg.OffsetForLeaderEpoch)
 	hasLevel := slices.ContainsFunc(res.FinalizedFeatures, func(f kmsg.ApiVersionsResponseFinalizedFeature) bool {
 		return f.Name == levelFeature
 	})
 	if !isKafka && !hasLevel {
 		return ErrTooOld
 	}
-	c.supportedID.Store(&clusterID)
+	c.checked.Store(&checkedCluster{
+		id: clusterID, isMalachi: !isKafka, describesProducers: hasAPI(kmsg.DescribeProducers),
+	})
 	return nil
 }

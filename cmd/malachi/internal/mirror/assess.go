@@ -197,6 +197,10 @@ func (s assessor) assessEnds(t *assessedTopic, began storage.Time) error {
 	if len(t.bounds) > len(t.mirror.GetPartitions()) {
 		t.add(kindPartitions, "the source has %d partitions: run the copier to add them", len(t.bounds))
 	}
+	if slices.ContainsFunc(t.bounds, func(b source.Bounds) bool { return b.HidesTransactions }) {
+		t.add(kindUnchecked, "the source does not show its open transactions: check that `malachi transaction list` "+
+			"is empty there")
+	}
 	if s.watches == nil {
 		s.watches = watches{}
 	}
@@ -208,7 +212,7 @@ func (s assessor) assessEnds(t *assessedTopic, began storage.Time) error {
 		case v == copier.Ahead:
 			t.add(kindStopped, "%s", explainAhead(at, t.bounds[number]))
 		default:
-			t.add(kindBehind, "%s", explainVerdict(v, at))
+			t.add(kindBehind, "%s", explainVerdict(v, at, t.bounds[number]))
 		}
 	}
 	return err

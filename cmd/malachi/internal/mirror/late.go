@@ -160,7 +160,7 @@ func (l *lateAppender) appendSpan(ctx context.Context, s *lateSpan) error {
 		}
 	}
 	if s.next < s.bounds.High {
-		return refuse("%s", explainVerdict(copier.InTransaction, s.place))
+		return refuse("%s", explainVerdict(copier.InTransaction, s.place, s.bounds))
 	}
 	return nil
 }

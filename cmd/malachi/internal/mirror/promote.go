@@ -12,6 +12,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/core/mirror/copier"
 	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/services/host/machine"
 	"github.com/malachilog/malachi/services/kafka/source"
@@ -265,16 +266,22 @@ func (p *promoter) checkEnds(ctx context.Context, ends copiedEnds) (complete []*
 	return complete, nil
 }
 
-// showMovedEnds names and counts the partitions whose source does not end at the copied end.
+// showMovedEnds names and counts the partitions whose source does not end at the copied end, or
+// has a transaction that will move its end.
 func (p *promoter) showMovedEnds(m *v1.Mirror, ends []int64) (moved int) {
 	for number, b := range p.bounds[m.GetTopic()] {
 		end := findLateEnd(m, ends, number)
-		if b.High == end {
+		at := place{m.GetTopic(), int32(number)}
+		switch {
+		case b.High != end:
+			p.log.tellOnce(fmt.Sprintf("partition %s was copied up to offset %d, but its source now ends at %d",
+				at, end, b.High))
+		case b.HasStaged:
+			p.log.tellOnce(explainVerdict(copier.InTransaction, at, b))
+		default:
 			continue
 		}
 		moved++
-		p.log.tellOnce(fmt.Sprintf("partition %s/%d was copied up to offset %d, but its source now ends at %d",
-			m.GetTopic(), number, end, b.High))
 	}
 	return moved
 }

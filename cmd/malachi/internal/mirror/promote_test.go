@@ -9,6 +9,7 @@ import (
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/mirror/copier"
+	"github.com/malachilog/malachi/services/kafka/source"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -22,7 +23,7 @@ func TestUnknownEndIsNeitherEqualNorDifferent(t *testing.T) {
 }
 
 func TestAdviceOnAnOpenTransactionWarnsOfFlinksLoss(t *testing.T) {
-	advice := explainVerdict(copier.InTransaction, place{"t", 0})
+	advice := explainVerdict(copier.InTransaction, place{"t", 0}, source.Bounds{})
 	if !strings.Contains(advice, "loses records") || !strings.Contains(advice, "flink stop") {
 		t.Errorf("got %q, want a warning of lost records, and the command for Flink", advice)
 	}

@@ -3,8 +3,10 @@ package mirror
 import (
 	"context"
 	"fmt"
+	"slices"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/core/mirror/copier"
 	"github.com/malachilog/malachi/internal/core/partition"
 	"github.com/malachilog/malachi/services/kafka/source"
 )
@@ -62,6 +64,9 @@ func (c *clusters) assessPromoted(ctx context.Context, cluster *source.Cluster, 
 	if len(grown) > 0 {
 		t.add(kindLateRecords, "its source has records that were not copied, at the offsets %s: stop its producers, "+
 			"and run `malachi mirror append-late %s --from FILE`", joinSome(grown), t.name)
+	}
+	if i := slices.IndexFunc(t.bounds, func(b source.Bounds) bool { return b.HasStaged }); i >= 0 {
+		t.add(kindLateRecords, "%s", explainVerdict(copier.InTransaction, place{t.name, int32(i)}, t.bounds[i]))
 	}
 	return c.assessGroups(ctx, t)
 }

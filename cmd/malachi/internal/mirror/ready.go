@@ -9,6 +9,7 @@ import (
 	"maps"
 	"math"
 	"slices"
+	"strconv"
 	"time"
 
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
@@ -95,7 +96,11 @@ func (w watches) observe(
 		if w[at] == nil {
 			w[at] = &copier.Promotion{}
 		}
-		verdicts = append(verdicts, w[at].Observe(began, now(), end, b.Bounds))
+		verdict := w[at].Observe(began, now(), end, b.Bounds)
+		if b.HasStaged {
+			verdict = max(verdict, copier.InTransaction)
+		}
+		verdicts = append(verdicts, verdict)
 		lag += b.High - end
 	}
 	return verdicts, lag, nil
@@ -145,7 +150,7 @@ func (p *promoter) readBounds(ctx context.Context, cluster *source.Cluster, mirr
 		}
 	}
 	p.bounds = map[string][]source.Bounds{}
-	for i, b := range p.source.ReadBounds(ctx, partitions) {
+	for i, b := range p.source.ReadFinalBounds(ctx, partitions) {
 		topic := partitions[i].Topic
 		p.bounds[topic] = append(p.bounds[topic], b)
 		err = cmp.Or(err, b.Err)
@@ -246,7 +251,7 @@ func (p *promoter) observe(
 			}
 			if verdict > worst {
 				worst = verdict
-				obstacle = explainVerdict(verdict, at)
+				obstacle = explainVerdict(verdict, at, bounds[number])
 			}
 		}
 	}
@@ -271,18 +276,30 @@ func explainAhead(at place, b source.Bounds) string {
 	return fmt.Sprintf("partition %s: %s", at, cause)
 }
 
-func explainVerdict(v copier.Verdict, at place) string {
+func explainVerdict(v copier.Verdict, at place, b source.Bounds) string {
 	switch v {
 	case copier.Moving:
 		return fmt.Sprintf("the source of partition %s is still growing: stop its producers", at)
 	case copier.InTransaction:
-		return fmt.Sprintf("the source of partition %s has an open transaction: let its producer end it. Aborting a "+
-			"Flink sink's transaction, or letting it time out, loses records: resume that job, and stop it with "+
-			"`flink stop`", at)
+		return fmt.Sprintf("the source of partition %s has an open transaction%s: let its producer end it. Aborting "+
+			"a Flink sink's transaction, or letting it time out, loses records: resume that job, and stop it with "+
+			"`flink stop`", at, formatTransactions(b))
 	case copier.Lagging:
 		return fmt.Sprintf("partition %s is behind its source: keep `malachi mirror run` running", at)
 	}
 	return "the source's ends must stand still for five seconds"
+}
+
+// formatTransactions returns the known IDs of a partition's open transactions, after a space.
+func formatTransactions(b source.Bounds) string {
+	if len(b.Transactions) == 0 {
+		return ""
+	}
+	var quoted []string
+	for _, id := range b.Transactions {
+		quoted = append(quoted, strconv.Quote(id))
+	}
+	return " (" + joinSome(quoted) + ")"
 }
 
 func checkPromotable(cluster *source.Cluster, m *v1.Mirror) error {

@@ -92,7 +92,7 @@ func (c *clusters) retryConfigs(
 // they can still have results for some partitions.
 func (c *clusters) retryBounds(ctx context.Context, m *v1.Mirror) (bounds []source.Bounds, _ error) {
 	err := c.retrySource(ctx, []*v1.Mirror{m}, func(cluster *source.Cluster) error {
-		bounds = c.source.ReadBounds(ctx, cluster.Topics[m.GetTopic()].Partitions)
+		bounds = c.source.ReadFinalBounds(ctx, cluster.Topics[m.GetTopic()].Partitions)
 		for _, b := range bounds {
 			if b.Err != nil {
 				return b.Err
