@@ -152,6 +152,104 @@ func TestCopierFollowsOnlySettingsThatKeepMore(t *testing.T) {
 	})
 }
 
+func TestMirrorStopsCompactingWithItsSource(t *testing.T) {
+	inv.Covers(t, "INV-B35")
+	skipIfShort(t)
+	simulate(t, setup{brokers: 1, bucket: true}, func(source *fixture) {
+		s := source.newStandby(1)
+		source.override("cleanup.policy", "compact")
+		source.override("retention.ms", "3600000")
+		s.catchUp(0, "")
+		s.requireOverride("cleanup.policy", "compact")
+		source.override("cleanup.policy", "delete")
+		source.sendWithKafka([]*kgo.Record{{Key: s.first[0].Key, Value: []byte("second")}})
+		s.catchUp(0, "", "copied cleanup.policy=delete retention.ms=-1", "topic override t retention.ms=3600000")
+		described := call(s.fixture, s.admin().DescribeTopic, &v1.DescribeTopicRequest{Name: topic})
+		if got := described.GetTopic().GetKeeps(); got != "all records" {
+			s.t.Errorf("the mirror keeps %s, want all records", got)
+		}
+		s.expect(0, "mirror status --compare"+s.from, "11 equal")
+	})
+}
+
+func TestCopierComparesTheRetentionThatAMirrorInherits(t *testing.T) {
+	inv.Covers(t, "INV-B35")
+	simulateStandby(t, func(s *standby) {
+		s.setDefaults(&v1.PolicySettings{RetentionMaxAge: maxAge(2 * time.Hour)})
+		s.override("retention.ms", "inherit")
+		s.source.override("retention.ms", "3600000")
+		s.catchUp(0, "")
+		s.requireOverride("retention.ms", "")
+		s.source.override("retention.ms", "10800000")
+		s.catchUp(0, "")
+		s.requireOverride("retention.ms", "10800000")
+	})
+}
+
+func TestPromotionWaitsForATransactionOfAMalachiSource(t *testing.T) {
+	inv.Covers(t, "INV-B36")
+	skipIfShort(t)
+	simulate(t, setup{brokers: 1}, func(source *fixture) {
+		s := source.newStandby(2)
+		defer s.startCopier(s.properties)()
+		s.awaitCopy(20)
+		k := source.connectKafkaProducer(kgo.TransactionalID("sink"), kgo.TransactionTimeout(10*time.Minute))
+		source.must(source.stageKafka(k, 1, "staged"))
+		const obstacle = `partition t/1 has an open transaction ("sink")`
+		s.expect(8, "mirror promote t --dry-run --groups="+s.from, obstacle)
+		s.expect(5, "mirror promote t --yes"+s.from, obstacle, "nothing was promoted")
+
+		source.must(k.EndTransaction(source.within(time.Minute), kgo.TryCommit))
+		s.expect(0, "mirror promote t --yes"+s.from)
+		s.requireSameRecords(s.fetchAll(2), source.fetchAll(2))
+
+		source.must(source.stageKafka(k, 1, "late"))
+		s.expect(0, "mirror status"+s.from, obstacle, "cannot be turned off")
+		s.expect(7, "mirror promote t --yes"+s.from, obstacle)
+	})
+}
+
+// poseAsMalachi makes the fake a Malachi source that responds to DescribeProducers with a code.
+// With a nil code, it lacks that API.
+func (k *fakeKafka) poseAsMalachi(code *kerr.Error) {
+	k.change(func(state *fakeState) { state.clusterID = strings.Repeat("a", 32) })
+	k.intercept(func(_ kmsg.Request, res kmsg.Response) {
+		switch res := res.(type) {
+		case *kmsg.ApiVersionsResponse:
+			res.FinalizedFeatures = []kmsg.ApiVersionsResponseFinalizedFeature{{Name: "group.version"}}
+			if code != nil {
+				res.ApiKeys = append(res.ApiKeys,
+					kmsg.ApiVersionsResponseApiKey{ApiKey: kmsg.DescribeProducers.Int16()})
+			}
+		case *kmsg.DescribeProducersResponse:
+			res.Topics = []kmsg.DescribeProducersResponseTopic{
+				{Topic: topic, Partitions: []kmsg.DescribeProducersResponseTopicPartition{{ErrorCode: code.Code}}},
+			}
+		}
+	})
+}
+
+func TestPromotionNotesASourceThatHidesItsTransactions(t *testing.T) {
+	for name, code := range map[string]*kerr.Error{"lacks": nil, "refuses": kerr.TopicAuthorizationFailed} {
+		t.Run(name, func(t *testing.T) {
+			simulateFakeSource(t, 1, func(k *fakeKafka, s *standby) {
+				k.poseAsMalachi(code)
+				s.catchUp(0, "")
+				s.expect(0, "mirror promote t --groups="+s.from, "does not show its open transactions")
+			})
+		})
+	}
+}
+
+func TestPromotionFailsWhileTheSourcesTransactionsAreUnavailable(t *testing.T) {
+	inv.Covers(t, "INV-B36")
+	simulateFakeSource(t, 1, func(k *fakeKafka, s *standby) {
+		k.poseAsMalachi(kerr.NotLeaderForPartition)
+		s.catchUp(0, "")
+		s.expect(6, "mirror promote t --yes --groups="+s.from, "read the open transactions", "nothing was promoted")
+	})
+}
+
 func TestChangedCleanupPolicyIsShownAndNeedsConfirmation(t *testing.T) {
 	skipIfShort(t)
 	simulate(t, setup{brokers: 1, bucket: true}, func(source *fixture) {
