@@ -303,4 +303,16 @@ const (
 	// LevelCachedPolls lets brokers serve polls from recent metadata, because all of them delay a
 	// revocation until that has expired (group.Group.Settled).
 	LevelCachedPolls Level = 23
+	// LevelAdoptionJob marks the restored topics that adopt their objects in the background
+	// (metadata.Topic.Adopts).
+	LevelAdoptionJob Level = 23
+	// LevelDeletedSources keeps in a tombstone whose objects the topic read
+	// (metadata.Tombstone.Sources).
+	LevelDeletedSources Level = 23
+	// LevelReplacedTopics lets an import replace a topic that has never held a record
+	// (metadata.Topic.Replaces).
+	LevelReplacedTopics Level = 23
+	// LevelSealedUsers backs up the users to the bucket, and restores them (root.SetSealingKey and
+	// root.RestoreUsers).
+	LevelSealedUsers Level = 23
 )

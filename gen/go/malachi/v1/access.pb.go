@@ -2025,8 +2025,10 @@ type ListUsersRequest struct {
 	AcceptDeny bool `protobuf:"varint,3,opt,name=accept_deny,json=acceptDeny,proto3" json:"accept_deny,omitempty"`
 	// With `name`: also return `stored_bytes`. Brokers before 0.8.0 ignore this field in binary requests.
 	WithStoredBytes bool `protobuf:"varint,4,opt,name=with_stored_bytes,json=withStoredBytes,proto3" json:"with_stored_bytes,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// Also return `restored_version`. Brokers before 0.8.0 ignore this field in binary requests.
+	WithRestoredVersion bool `protobuf:"varint,5,opt,name=with_restored_version,json=withRestoredVersion,proto3" json:"with_restored_version,omitempty"`
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *ListUsersRequest) Reset() {
@@ -2087,6 +2089,13 @@ func (x *ListUsersRequest) GetWithStoredBytes() bool {
 	return false
 }
 
+func (x *ListUsersRequest) GetWithRestoredVersion() bool {
+	if x != nil {
+		return x.WithRestoredVersion
+	}
+	return false
+}
+
 type ListUsersResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Users []*User                `protobuf:"bytes,1,rep,name=users,proto3" json:"users,omitempty"`
@@ -2098,9 +2107,12 @@ type ListUsersResponse struct {
 	OtherDenyAcls []*Acl `protobuf:"bytes,4,rep,name=other_deny_acls,json=otherDenyAcls,proto3" json:"other_deny_acls,omitempty"`
 	// With `with_stored_bytes`: the total size of the topics that the user may manage, as in TopicStats.
 	// It lacks the open segments of brokers that do not respond.
-	StoredBytes   *uint64 `protobuf:"varint,5,opt,name=stored_bytes,json=storedBytes,proto3,oneof" json:"stored_bytes,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	StoredBytes *uint64 `protobuf:"varint,5,opt,name=stored_bytes,json=storedBytes,proto3,oneof" json:"stored_bytes,omitempty"`
+	// With `with_restored_version`: the `version` of each user that a restore has brought back, and that
+	// has not changed since. Unset if no restore has brought back users.
+	RestoredVersion *uint64 `protobuf:"varint,6,opt,name=restored_version,json=restoredVersion,proto3,oneof" json:"restored_version,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *ListUsersResponse) Reset() {
@@ -2164,6 +2176,13 @@ func (x *ListUsersResponse) GetOtherDenyAcls() []*Acl {
 func (x *ListUsersResponse) GetStoredBytes() uint64 {
 	if x != nil && x.StoredBytes != nil {
 		return *x.StoredBytes
+	}
+	return 0
+}
+
+func (x *ListUsersResponse) GetRestoredVersion() uint64 {
+	if x != nil && x.RestoredVersion != nil {
+		return *x.RestoredVersion
 	}
 	return 0
 }
@@ -2980,21 +2999,24 @@ const file_malachi_v1_access_proto_rawDesc = "" +
 	"\tkeep_acls\x18\x03 \x01(\bR\bkeepAclsB\x11\n" +
 	"\x0f_expect_version\"E\n" +
 	"\x12DeleteUserResponse\x12/\n" +
-	"\x13unconfirmed_brokers\x18\x01 \x03(\tR\x12unconfirmedBrokers\"\xa0\x01\n" +
+	"\x13unconfirmed_brokers\x18\x01 \x03(\tR\x12unconfirmedBrokers\"\xd4\x01\n" +
 	"\x10ListUsersRequest\x12+\n" +
 	"\x04page\x18\x01 \x01(\v2\x17.malachi.v1.PageRequestR\x04page\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1f\n" +
 	"\vaccept_deny\x18\x03 \x01(\bR\n" +
 	"acceptDeny\x12*\n" +
-	"\x11with_stored_bytes\x18\x04 \x01(\bR\x0fwithStoredBytes\"\x85\x02\n" +
+	"\x11with_stored_bytes\x18\x04 \x01(\bR\x0fwithStoredBytes\x122\n" +
+	"\x15with_restored_version\x18\x05 \x01(\bR\x13withRestoredVersion\"\xca\x02\n" +
 	"\x11ListUsersResponse\x12&\n" +
 	"\x05users\x18\x01 \x03(\v2\x10.malachi.v1.UserR\x05users\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12.\n" +
 	"\n" +
 	"other_acls\x18\x03 \x03(\v2\x0f.malachi.v1.AclR\totherAcls\x127\n" +
 	"\x0fother_deny_acls\x18\x04 \x03(\v2\x0f.malachi.v1.AclR\rotherDenyAcls\x12&\n" +
-	"\fstored_bytes\x18\x05 \x01(\x04H\x00R\vstoredBytes\x88\x01\x01B\x0f\n" +
-	"\r_stored_bytes\"\xc9\x01\n" +
+	"\fstored_bytes\x18\x05 \x01(\x04H\x00R\vstoredBytes\x88\x01\x01\x12.\n" +
+	"\x10restored_version\x18\x06 \x01(\x04H\x01R\x0frestoredVersion\x88\x01\x01B\x0f\n" +
+	"\r_stored_bytesB\x13\n" +
+	"\x11_restored_version\"\xc9\x01\n" +
 	"\x11ChangeAclsRequest\x12'\n" +
 	"\x06create\x18\x01 \x03(\v2\x0f.malachi.v1.AclR\x06create\x12'\n" +
 	"\x06delete\x18\x02 \x03(\v2\x0f.malachi.v1.AclR\x06delete\x120\n" +

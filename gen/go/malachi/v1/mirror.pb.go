@@ -1494,9 +1494,12 @@ type RewindMirrorGroupsRequest struct {
 	// The topic's UID.
 	Uid string `protobuf:"bytes,2,opt,name=uid,proto3" json:"uid,omitempty"`
 	// Only list the groups. This is also possible before the promotion.
-	DryRun        bool `protobuf:"varint,3,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	DryRun bool `protobuf:"varint,3,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	// Leave a partition without a checkpoint where it is, instead of moving it to the log start.
+	// Brokers before 0.8.0 ignore this field in binary requests.
+	OnlyToCheckpoints bool `protobuf:"varint,4,opt,name=only_to_checkpoints,json=onlyToCheckpoints,proto3" json:"only_to_checkpoints,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *RewindMirrorGroupsRequest) Reset() {
@@ -1550,6 +1553,13 @@ func (x *RewindMirrorGroupsRequest) GetDryRun() bool {
 	return false
 }
 
+func (x *RewindMirrorGroupsRequest) GetOnlyToCheckpoints() bool {
+	if x != nil {
+		return x.OnlyToCheckpoints
+	}
+	return false
+}
+
 // RewoundGroup is a copied group that is past its checkpoint.
 type RewoundGroup struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1557,7 +1567,8 @@ type RewoundGroup struct {
 	Group string `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
 	// How many offsets it moves back, in all partitions together.
 	Offsets int64 `protobuf:"varint,2,opt,name=offsets,proto3" json:"offsets,omitempty"`
-	// It has no checkpoint in some partition, and moves to the log start there.
+	// It has no checkpoint in some partition, and moves to the log start there or, with
+	// `only_to_checkpoints`, stays.
 	LacksCheckpoint bool `protobuf:"varint,3,opt,name=lacks_checkpoint,json=lacksCheckpoint,proto3" json:"lacks_checkpoint,omitempty"`
 	// Set if the group is not known to be rewound, as in CopyGroupsResponse.
 	Error         *ProduceError `protobuf:"bytes,4,opt,name=error,proto3" json:"error,omitempty"`
@@ -1628,9 +1639,11 @@ type RewindMirrorGroupsResponse struct {
 	// By name. It is empty for a topic that was promoted without `source_lost`.
 	Groups []*RewoundGroup `protobuf:"bytes,1,rep,name=groups,proto3" json:"groups,omitempty"`
 	// The cluster's feature level allows checkpoints.
-	CanRewind     bool `protobuf:"varint,2,opt,name=can_rewind,json=canRewind,proto3" json:"can_rewind,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	CanRewind bool `protobuf:"varint,2,opt,name=can_rewind,json=canRewind,proto3" json:"can_rewind,omitempty"`
+	// The broker has applied `only_to_checkpoints`.
+	OnlyToCheckpoints bool `protobuf:"varint,3,opt,name=only_to_checkpoints,json=onlyToCheckpoints,proto3" json:"only_to_checkpoints,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *RewindMirrorGroupsResponse) Reset() {
@@ -1673,6 +1686,13 @@ func (x *RewindMirrorGroupsResponse) GetGroups() []*RewoundGroup {
 func (x *RewindMirrorGroupsResponse) GetCanRewind() bool {
 	if x != nil {
 		return x.CanRewind
+	}
+	return false
+}
+
+func (x *RewindMirrorGroupsResponse) GetOnlyToCheckpoints() bool {
+	if x != nil {
+		return x.OnlyToCheckpoints
 	}
 	return false
 }
@@ -1928,20 +1948,22 @@ const file_malachi_v1_mirror_proto_rawDesc = "" +
 	"\vsource_lost\x18\x03 \x01(\bR\n" +
 	"sourceLost\"E\n" +
 	"\x15PromoteMirrorResponse\x12,\n" +
-	"\x12copied_end_offsets\x18\x01 \x03(\x03R\x10copiedEndOffsets\"\\\n" +
+	"\x12copied_end_offsets\x18\x01 \x03(\x03R\x10copiedEndOffsets\"\x8c\x01\n" +
 	"\x19RewindMirrorGroupsRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\tR\x03uid\x12\x17\n" +
-	"\adry_run\x18\x03 \x01(\bR\x06dryRun\"\x99\x01\n" +
+	"\adry_run\x18\x03 \x01(\bR\x06dryRun\x12.\n" +
+	"\x13only_to_checkpoints\x18\x04 \x01(\bR\x11onlyToCheckpoints\"\x99\x01\n" +
 	"\fRewoundGroup\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x18\n" +
 	"\aoffsets\x18\x02 \x01(\x03R\aoffsets\x12)\n" +
 	"\x10lacks_checkpoint\x18\x03 \x01(\bR\x0flacksCheckpoint\x12.\n" +
-	"\x05error\x18\x04 \x01(\v2\x18.malachi.v1.ProduceErrorR\x05error\"m\n" +
+	"\x05error\x18\x04 \x01(\v2\x18.malachi.v1.ProduceErrorR\x05error\"\x9d\x01\n" +
 	"\x1aRewindMirrorGroupsResponse\x120\n" +
 	"\x06groups\x18\x01 \x03(\v2\x18.malachi.v1.RewoundGroupR\x06groups\x12\x1d\n" +
 	"\n" +
-	"can_rewind\x18\x02 \x01(\bR\tcanRewind\"t\n" +
+	"can_rewind\x18\x02 \x01(\bR\tcanRewind\x12.\n" +
+	"\x13only_to_checkpoints\x18\x03 \x01(\bR\x11onlyToCheckpoints\"t\n" +
 	"\x16AppendLateBatchRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\tR\x03uid\x12\x1c\n" +

@@ -23,6 +23,62 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+type UsersBackupStatus_State int32
+
+const (
+	// The bucket cannot be read.
+	UsersBackupStatus_STATE_UNSPECIFIED UsersBackupStatus_State = 0
+	// The backup has every change.
+	UsersBackupStatus_CURRENT UsersBackupStatus_State = 1
+	// The backup lacks a change.
+	UsersBackupStatus_OLD UsersBackupStatus_State = 2
+	// The bucket has no usable backup.
+	UsersBackupStatus_MISSING UsersBackupStatus_State = 3
+)
+
+// Enum value maps for UsersBackupStatus_State.
+var (
+	UsersBackupStatus_State_name = map[int32]string{
+		0: "STATE_UNSPECIFIED",
+		1: "CURRENT",
+		2: "OLD",
+		3: "MISSING",
+	}
+	UsersBackupStatus_State_value = map[string]int32{
+		"STATE_UNSPECIFIED": 0,
+		"CURRENT":           1,
+		"OLD":               2,
+		"MISSING":           3,
+	}
+)
+
+func (x UsersBackupStatus_State) Enum() *UsersBackupStatus_State {
+	p := new(UsersBackupStatus_State)
+	*p = x
+	return p
+}
+
+func (x UsersBackupStatus_State) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (UsersBackupStatus_State) Descriptor() protoreflect.EnumDescriptor {
+	return file_malachi_v1_tiering_proto_enumTypes[0].Descriptor()
+}
+
+func (UsersBackupStatus_State) Type() protoreflect.EnumType {
+	return &file_malachi_v1_tiering_proto_enumTypes[0]
+}
+
+func (x UsersBackupStatus_State) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use UsersBackupStatus_State.Descriptor instead.
+func (UsersBackupStatus_State) EnumDescriptor() ([]byte, []int) {
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{34, 0}
+}
+
 // The location of an uploaded segment.
 type StoredObject struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -168,8 +224,15 @@ type GetTieringStatusResponse struct {
 	BackupAge *durationpb.Duration `protobuf:"bytes,15,opt,name=backup_age,json=backupAge,proto3" json:"backup_age,omitempty"`
 	// Highest age at which the responding broker seals segments for the backup. Unset if it is off.
 	BackupInterval *durationpb.Duration `protobuf:"bytes,16,opt,name=backup_interval,json=backupInterval,proto3" json:"backup_interval,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// Number of restored or undeleted topics whose adoption has not finished. No topic needs the
+	// source of a restore once this and `foreign_segments` are 0.
+	AdoptingTopics uint64 `protobuf:"varint,17,opt,name=adopting_topics,json=adoptingTopics,proto3" json:"adopting_topics,omitempty"`
+	// Total size of the `foreign_segments`.
+	ForeignBytes uint64 `protobuf:"varint,18,opt,name=foreign_bytes,json=foreignBytes,proto3" json:"foreign_bytes,omitempty"`
+	// Unset if the cluster has no users or ACLs, has no bucket, or is below feature level 23.
+	UsersBackup   *UsersBackupStatus `protobuf:"bytes,19,opt,name=users_backup,json=usersBackup,proto3" json:"users_backup,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *GetTieringStatusResponse) Reset() {
@@ -310,6 +373,27 @@ func (x *GetTieringStatusResponse) GetBackupAge() *durationpb.Duration {
 func (x *GetTieringStatusResponse) GetBackupInterval() *durationpb.Duration {
 	if x != nil {
 		return x.BackupInterval
+	}
+	return nil
+}
+
+func (x *GetTieringStatusResponse) GetAdoptingTopics() uint64 {
+	if x != nil {
+		return x.AdoptingTopics
+	}
+	return 0
+}
+
+func (x *GetTieringStatusResponse) GetForeignBytes() uint64 {
+	if x != nil {
+		return x.ForeignBytes
+	}
+	return 0
+}
+
+func (x *GetTieringStatusResponse) GetUsersBackup() *UsersBackupStatus {
+	if x != nil {
+		return x.UsersBackup
 	}
 	return nil
 }
@@ -1285,7 +1369,9 @@ type PlanRestoreRequest struct {
 	// As in RestoreTopicRequest.
 	AcceptOlderState bool `protobuf:"varint,25,opt,name=accept_older_state,json=acceptOlderState,proto3" json:"accept_older_state,omitempty"`
 	// As in RestoreTopicRequest.
-	RestoreId     string `protobuf:"bytes,26,opt,name=restore_id,json=restoreId,proto3" json:"restore_id,omitempty"`
+	RestoreId string `protobuf:"bytes,26,opt,name=restore_id,json=restoreId,proto3" json:"restore_id,omitempty"`
+	// The earliest `rewind_time` of all pages of an earlier plan, as in RestoreTopicRequest.
+	RewindTime    *timestamppb.Timestamp `protobuf:"bytes,27,opt,name=rewind_time,json=rewindTime,proto3" json:"rewind_time,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1411,6 +1497,13 @@ func (x *PlanRestoreRequest) GetRestoreId() string {
 	return ""
 }
 
+func (x *PlanRestoreRequest) GetRewindTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.RewindTime
+	}
+	return nil
+}
+
 type PlanRestoreResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// ID of the source cluster.
@@ -1438,6 +1531,14 @@ type PlanRestoreResponse struct {
 	CompleteTime *timestamppb.Timestamp `protobuf:"bytes,9,opt,name=complete_time,json=completeTime,proto3" json:"complete_time,omitempty"`
 	// Names of the topics that had records, but have no manifest in the bucket. Set on the last page.
 	MissingTopics []string `protobuf:"bytes,10,rep,name=missing_topics,json=missingTopics,proto3" json:"missing_topics,omitempty"`
+	// The time of the newest watermark that all topics of this page reach. It is the Unix epoch if
+	// there is none, and unset if the source was below feature level 21.
+	RewindTime *timestamppb.Timestamp `protobuf:"bytes,11,opt,name=rewind_time,json=rewindTime,proto3" json:"rewind_time,omitempty"`
+	// The users that RestorePolicies would restore with the caller's admin key. Set on the last page.
+	// If there are none although the source had some, a notice says why.
+	Users *RestoredUsers `protobuf:"bytes,12,opt,name=users,proto3" json:"users,omitempty"`
+	// This cluster adopts restored topics in the background, which needs feature level 23.
+	Adopts        bool `protobuf:"varint,13,opt,name=adopts,proto3" json:"adopts,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1540,6 +1641,27 @@ func (x *PlanRestoreResponse) GetMissingTopics() []string {
 		return x.MissingTopics
 	}
 	return nil
+}
+
+func (x *PlanRestoreResponse) GetRewindTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.RewindTime
+	}
+	return nil
+}
+
+func (x *PlanRestoreResponse) GetUsers() *RestoredUsers {
+	if x != nil {
+		return x.Users
+	}
+	return nil
+}
+
+func (x *PlanRestoreResponse) GetAdopts() bool {
+	if x != nil {
+		return x.Adopts
+	}
+	return false
 }
 
 // A topic that has to be restored from another bucket.
@@ -1663,7 +1785,9 @@ type RestorableTopic struct {
 	// Later records may be lost, so native consumers get a LOST gap at the end of each range.
 	EndsWithGap bool `protobuf:"varint,18,opt,name=ends_with_gap,json=endsWithGap,proto3" json:"ends_with_gap,omitempty"`
 	// Set if the request has `complete_time`.
-	Risks         *RestoreRisks `protobuf:"bytes,19,opt,name=risks,proto3" json:"risks,omitempty"`
+	Risks *RestoreRisks `protobuf:"bytes,19,opt,name=risks,proto3" json:"risks,omitempty"`
+	// With `rewind_time`: the groups that can still skip input whose output is lost, and why.
+	RewindRemarks []*GroupRisk `protobuf:"bytes,20,rep,name=rewind_remarks,json=rewindRemarks,proto3" json:"rewind_remarks,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1827,6 +1951,13 @@ func (x *RestorableTopic) GetEndsWithGap() bool {
 func (x *RestorableTopic) GetRisks() *RestoreRisks {
 	if x != nil {
 		return x.Risks
+	}
+	return nil
+}
+
+func (x *RestorableTopic) GetRewindRemarks() []*GroupRisk {
+	if x != nil {
+		return x.RewindRemarks
 	}
 	return nil
 }
@@ -2222,7 +2353,9 @@ type RestorePoliciesResponse struct {
 	// Policies that could not be created.
 	Failed []*PolicyFault `protobuf:"bytes,3,rep,name=failed,proto3" json:"failed,omitempty"`
 	// Human-readable remarks, such as why `default` was not changed.
-	Notices       []string `protobuf:"bytes,4,rep,name=notices,proto3" json:"notices,omitempty"`
+	Notices []string `protobuf:"bytes,4,rep,name=notices,proto3" json:"notices,omitempty"`
+	// Set if the call has restored the source's users.
+	Users         *RestoredUsers `protobuf:"bytes,5,opt,name=users,proto3" json:"users,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2281,6 +2414,13 @@ func (x *RestorePoliciesResponse) GetFailed() []*PolicyFault {
 func (x *RestorePoliciesResponse) GetNotices() []string {
 	if x != nil {
 		return x.Notices
+	}
+	return nil
+}
+
+func (x *RestorePoliciesResponse) GetUsers() *RestoredUsers {
+	if x != nil {
+		return x.Users
 	}
 	return nil
 }
@@ -2362,9 +2502,15 @@ type RestoreTopicRequest struct {
 	AcceptOlderState bool `protobuf:"varint,23,opt,name=accept_older_state,json=acceptOlderState,proto3" json:"accept_older_state,omitempty"`
 	// Optional random text of up to 64 bytes that all calls of one restore share. A broker then
 	// reuses its listing of a topic for up to 15 minutes, unless the topic has a newer manifest.
-	RestoreId     string `protobuf:"bytes,24,opt,name=restore_id,json=restoreId,proto3" json:"restore_id,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	RestoreId string `protobuf:"bytes,24,opt,name=restore_id,json=restoreId,proto3" json:"restore_id,omitempty"`
+	// The earliest `rewind_time` of all pages of the plan. The consumer groups resume where they stood
+	// then. Unlike with `rewind_groups`, which takes precedence, a group or partition without a
+	// position at that time stays where it is, and `rewind_remarks` names it.
+	RewindTime *timestamppb.Timestamp `protobuf:"bytes,25,opt,name=rewind_time,json=rewindTime,proto3" json:"rewind_time,omitempty"`
+	// Keep reading the source's objects, instead of copying them in the background. Ignored with `as`.
+	WithoutAdoption bool `protobuf:"varint,26,opt,name=without_adoption,json=withoutAdoption,proto3" json:"without_adoption,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *RestoreTopicRequest) Reset() {
@@ -2474,6 +2620,20 @@ func (x *RestoreTopicRequest) GetRestoreId() string {
 	return ""
 }
 
+func (x *RestoreTopicRequest) GetRewindTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.RewindTime
+	}
+	return nil
+}
+
+func (x *RestoreTopicRequest) GetWithoutAdoption() bool {
+	if x != nil {
+		return x.WithoutAdoption
+	}
+	return false
+}
+
 type RestoreTopicResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Topic         *RestorableTopic       `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
@@ -2518,6 +2678,151 @@ func (x *RestoreTopicResponse) GetTopic() *RestorableTopic {
 	return nil
 }
 
+// The sealed backup of the users, grants and ACLs in the cluster's bucket.
+type UsersBackupStatus struct {
+	state protoimpl.MessageState  `protogen:"open.v1"`
+	State UsersBackupStatus_State `protobuf:"varint,1,opt,name=state,proto3,enum=malachi.v1.UsersBackupStatus_State" json:"state,omitempty"`
+	// When the backup was written.
+	Time *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=time,proto3" json:"time,omitempty"`
+	// The IDs of the admin keys that open it.
+	KeyIds []string `protobuf:"bytes,3,rep,name=key_ids,json=keyIds,proto3" json:"key_ids,omitempty"`
+	// Human-readable cause and remedy, unless the backup is current.
+	Problem       string `protobuf:"bytes,4,opt,name=problem,proto3" json:"problem,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *UsersBackupStatus) Reset() {
+	*x = UsersBackupStatus{}
+	mi := &file_malachi_v1_tiering_proto_msgTypes[34]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *UsersBackupStatus) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*UsersBackupStatus) ProtoMessage() {}
+
+func (x *UsersBackupStatus) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_tiering_proto_msgTypes[34]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use UsersBackupStatus.ProtoReflect.Descriptor instead.
+func (*UsersBackupStatus) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{34}
+}
+
+func (x *UsersBackupStatus) GetState() UsersBackupStatus_State {
+	if x != nil {
+		return x.State
+	}
+	return UsersBackupStatus_STATE_UNSPECIFIED
+}
+
+func (x *UsersBackupStatus) GetTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.Time
+	}
+	return nil
+}
+
+func (x *UsersBackupStatus) GetKeyIds() []string {
+	if x != nil {
+		return x.KeyIds
+	}
+	return nil
+}
+
+func (x *UsersBackupStatus) GetProblem() string {
+	if x != nil {
+		return x.Problem
+	}
+	return ""
+}
+
+// The users that a restore brings back.
+type RestoredUsers struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Number of users.
+	Users uint64 `protobuf:"varint,1,opt,name=users,proto3" json:"users,omitempty"`
+	// Number of Kafka ACLs.
+	Acls uint64 `protobuf:"varint,2,opt,name=acls,proto3" json:"acls,omitempty"`
+	// When the source wrote their backup. Later changes are lost.
+	BackupTime *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=backup_time,json=backupTime,proto3" json:"backup_time,omitempty"`
+	// The cluster enforces access control afterwards.
+	Enforced      bool `protobuf:"varint,4,opt,name=enforced,proto3" json:"enforced,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RestoredUsers) Reset() {
+	*x = RestoredUsers{}
+	mi := &file_malachi_v1_tiering_proto_msgTypes[35]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RestoredUsers) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RestoredUsers) ProtoMessage() {}
+
+func (x *RestoredUsers) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_tiering_proto_msgTypes[35]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RestoredUsers.ProtoReflect.Descriptor instead.
+func (*RestoredUsers) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{35}
+}
+
+func (x *RestoredUsers) GetUsers() uint64 {
+	if x != nil {
+		return x.Users
+	}
+	return 0
+}
+
+func (x *RestoredUsers) GetAcls() uint64 {
+	if x != nil {
+		return x.Acls
+	}
+	return 0
+}
+
+func (x *RestoredUsers) GetBackupTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.BackupTime
+	}
+	return nil
+}
+
+func (x *RestoredUsers) GetEnforced() bool {
+	if x != nil {
+		return x.Enforced
+	}
+	return false
+}
+
 type AdoptTopicRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Topic name.
@@ -2528,7 +2833,7 @@ type AdoptTopicRequest struct {
 
 func (x *AdoptTopicRequest) Reset() {
 	*x = AdoptTopicRequest{}
-	mi := &file_malachi_v1_tiering_proto_msgTypes[34]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2540,7 +2845,7 @@ func (x *AdoptTopicRequest) String() string {
 func (*AdoptTopicRequest) ProtoMessage() {}
 
 func (x *AdoptTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_tiering_proto_msgTypes[34]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2553,7 +2858,7 @@ func (x *AdoptTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdoptTopicRequest.ProtoReflect.Descriptor instead.
 func (*AdoptTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{34}
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *AdoptTopicRequest) GetTopic() string {
@@ -2575,7 +2880,7 @@ type AdoptTopicResponse struct {
 
 func (x *AdoptTopicResponse) Reset() {
 	*x = AdoptTopicResponse{}
-	mi := &file_malachi_v1_tiering_proto_msgTypes[35]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2587,7 +2892,7 @@ func (x *AdoptTopicResponse) String() string {
 func (*AdoptTopicResponse) ProtoMessage() {}
 
 func (x *AdoptTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_tiering_proto_msgTypes[35]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2600,7 +2905,7 @@ func (x *AdoptTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdoptTopicResponse.ProtoReflect.Descriptor instead.
 func (*AdoptTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{35}
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *AdoptTopicResponse) GetSegments() uint64 {
@@ -2628,7 +2933,7 @@ const file_malachi_v1_tiering_proto_rawDesc = "" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x14\n" +
 	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12\x18\n" +
 	"\aforeign\x18\x04 \x01(\bR\aforeign\"\x19\n" +
-	"\x17GetTieringStatusRequest\"\x8d\x06\n" +
+	"\x17GetTieringStatusRequest\"\x9d\a\n" +
 	"\x18GetTieringStatusResponse\x12\x16\n" +
 	"\x06paused\x18\x01 \x01(\bR\x06paused\x12\x14\n" +
 	"\x05clock\x18\x02 \x01(\tR\x05clock\x12)\n" +
@@ -2647,7 +2952,10 @@ const file_malachi_v1_tiering_proto_rawDesc = "" +
 	"\rcomplete_time\x18\x0e \x01(\v2\x1a.google.protobuf.TimestampR\fcompleteTime\x128\n" +
 	"\n" +
 	"backup_age\x18\x0f \x01(\v2\x19.google.protobuf.DurationR\tbackupAge\x12B\n" +
-	"\x0fbackup_interval\x18\x10 \x01(\v2\x19.google.protobuf.DurationR\x0ebackupInterval\"M\n" +
+	"\x0fbackup_interval\x18\x10 \x01(\v2\x19.google.protobuf.DurationR\x0ebackupInterval\x12'\n" +
+	"\x0fadopting_topics\x18\x11 \x01(\x04R\x0eadoptingTopics\x12#\n" +
+	"\rforeign_bytes\x18\x12 \x01(\x04R\fforeignBytes\x12@\n" +
+	"\fusers_backup\x18\x13 \x01(\v2\x1d.malachi.v1.UsersBackupStatusR\vusersBackup\"M\n" +
 	"\aBadPage\x12\x16\n" +
 	"\x06bucket\x18\x01 \x01(\tR\x06bucket\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x18\n" +
@@ -2704,7 +3012,7 @@ const file_malachi_v1_tiering_proto_rawDesc = "" +
 	"ObjectNote\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12\x10\n" +
-	"\x03why\x18\x03 \x01(\tR\x03why\"\xff\x03\n" +
+	"\x03why\x18\x03 \x01(\tR\x03why\"\xbc\x04\n" +
 	"\x12PlanRestoreRequest\x12\x12\n" +
 	"\x04from\x18\x01 \x01(\tR\x04from\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\tR\acluster\x12)\n" +
@@ -2719,7 +3027,9 @@ const file_malachi_v1_tiering_proto_rawDesc = "" +
 	"\fwith_deleted\x18\x18 \x01(\bR\vwithDeleted\x12,\n" +
 	"\x12accept_older_state\x18\x19 \x01(\bR\x10acceptOlderState\x12\x1d\n" +
 	"\n" +
-	"restore_id\x18\x1a \x01(\tR\trestoreId\"\xbf\x03\n" +
+	"restore_id\x18\x1a \x01(\tR\trestoreId\x12;\n" +
+	"\vrewind_time\x18\x1b \x01(\v2\x1a.google.protobuf.TimestampR\n" +
+	"rewindTime\"\xc5\x04\n" +
 	"\x13PlanRestoreResponse\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\tR\acluster\x123\n" +
 	"\x06topics\x18\x02 \x03(\v2\x1b.malachi.v1.RestorableTopicR\x06topics\x12\x1a\n" +
@@ -2731,14 +3041,18 @@ const file_malachi_v1_tiering_proto_rawDesc = "" +
 	"\x12transaction_advice\x18\b \x01(\tR\x11transactionAdvice\x12?\n" +
 	"\rcomplete_time\x18\t \x01(\v2\x1a.google.protobuf.TimestampR\fcompleteTime\x12%\n" +
 	"\x0emissing_topics\x18\n" +
-	" \x03(\tR\rmissingTopics\"\xa3\x01\n" +
+	" \x03(\tR\rmissingTopics\x12;\n" +
+	"\vrewind_time\x18\v \x01(\v2\x1a.google.protobuf.TimestampR\n" +
+	"rewindTime\x12/\n" +
+	"\x05users\x18\f \x01(\v2\x19.malachi.v1.RestoredUsersR\x05users\x12\x16\n" +
+	"\x06adopts\x18\r \x01(\bR\x06adopts\"\xa3\x01\n" +
 	"\fOmittedTopic\x12\x10\n" +
 	"\x03uid\x18\x01 \x01(\tR\x03uid\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12;\n" +
 	"\vcreate_time\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\n" +
 	"createTime\x12\x16\n" +
 	"\x06bucket\x18\x04 \x01(\tR\x06bucket\x12\x18\n" +
-	"\acommand\x18\x05 \x01(\tR\acommand\"\xd1\x05\n" +
+	"\acommand\x18\x05 \x01(\tR\acommand\"\x8f\x06\n" +
 	"\x0fRestorableTopic\x12\x10\n" +
 	"\x03uid\x18\x01 \x01(\tR\x03uid\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12%\n" +
@@ -2760,7 +3074,8 @@ const file_malachi_v1_tiering_proto_rawDesc = "" +
 	"\rcomplete_time\x18\x10 \x01(\v2\x1a.google.protobuf.TimestampR\fcompleteTime\x12D\n" +
 	"\x10last_upload_time\x18\x11 \x01(\v2\x1a.google.protobuf.TimestampR\x0elastUploadTime\x12\"\n" +
 	"\rends_with_gap\x18\x12 \x01(\bR\vendsWithGap\x12.\n" +
-	"\x05risks\x18\x13 \x01(\v2\x18.malachi.v1.RestoreRisksR\x05risks\"\x93\x01\n" +
+	"\x05risks\x18\x13 \x01(\v2\x18.malachi.v1.RestoreRisksR\x05risks\x12<\n" +
+	"\x0erewind_remarks\x18\x14 \x03(\v2\x15.malachi.v1.GroupRiskR\rrewindRemarks\"\x93\x01\n" +
 	"\fRestoreRisks\x12)\n" +
 	"\x04torn\x18\x01 \x03(\v2\x15.malachi.v1.TornRangeR\x04torn\x12-\n" +
 	"\x06groups\x18\x02 \x03(\v2\x15.malachi.v1.GroupRiskR\x06groups\x12)\n" +
@@ -2784,15 +3099,16 @@ const file_malachi_v1_tiering_proto_rawDesc = "" +
 	"\x03why\x18\x04 \x01(\tR\x03why\"F\n" +
 	"\x16RestorePoliciesRequest\x12\x12\n" +
 	"\x04from\x18\x01 \x01(\tR\x04from\x12\x18\n" +
-	"\acluster\x18\x02 \x01(\tR\acluster\"\x92\x01\n" +
+	"\acluster\x18\x02 \x01(\tR\acluster\"\xc3\x01\n" +
 	"\x17RestorePoliciesResponse\x12\x18\n" +
 	"\acreated\x18\x01 \x03(\tR\acreated\x12\x12\n" +
 	"\x04kept\x18\x02 \x03(\tR\x04kept\x12/\n" +
 	"\x06failed\x18\x03 \x03(\v2\x17.malachi.v1.PolicyFaultR\x06failed\x12\x18\n" +
-	"\anotices\x18\x04 \x03(\tR\anotices\"3\n" +
+	"\anotices\x18\x04 \x03(\tR\anotices\x12/\n" +
+	"\x05users\x18\x05 \x01(\v2\x19.malachi.v1.RestoredUsersR\x05users\"3\n" +
 	"\vPolicyFault\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
-	"\x03why\x18\x02 \x01(\tR\x03why\"\xa4\x03\n" +
+	"\x03why\x18\x02 \x01(\tR\x03why\"\x8c\x04\n" +
 	"\x13RestoreTopicRequest\x12\x12\n" +
 	"\x04from\x18\x01 \x01(\tR\x04from\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\tR\acluster\x12\x10\n" +
@@ -2805,9 +3121,28 @@ const file_malachi_v1_tiering_proto_rawDesc = "" +
 	"\fwith_deleted\x18\x16 \x01(\bR\vwithDeleted\x12,\n" +
 	"\x12accept_older_state\x18\x17 \x01(\bR\x10acceptOlderState\x12\x1d\n" +
 	"\n" +
-	"restore_id\x18\x18 \x01(\tR\trestoreId\"I\n" +
+	"restore_id\x18\x18 \x01(\tR\trestoreId\x12;\n" +
+	"\vrewind_time\x18\x19 \x01(\v2\x1a.google.protobuf.TimestampR\n" +
+	"rewindTime\x12)\n" +
+	"\x10without_adoption\x18\x1a \x01(\bR\x0fwithoutAdoption\"I\n" +
 	"\x14RestoreTopicResponse\x121\n" +
-	"\x05topic\x18\x01 \x01(\v2\x1b.malachi.v1.RestorableTopicR\x05topic\")\n" +
+	"\x05topic\x18\x01 \x01(\v2\x1b.malachi.v1.RestorableTopicR\x05topic\"\xf4\x01\n" +
+	"\x11UsersBackupStatus\x129\n" +
+	"\x05state\x18\x01 \x01(\x0e2#.malachi.v1.UsersBackupStatus.StateR\x05state\x12.\n" +
+	"\x04time\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x04time\x12\x17\n" +
+	"\akey_ids\x18\x03 \x03(\tR\x06keyIds\x12\x18\n" +
+	"\aproblem\x18\x04 \x01(\tR\aproblem\"A\n" +
+	"\x05State\x12\x15\n" +
+	"\x11STATE_UNSPECIFIED\x10\x00\x12\v\n" +
+	"\aCURRENT\x10\x01\x12\a\n" +
+	"\x03OLD\x10\x02\x12\v\n" +
+	"\aMISSING\x10\x03\"\x92\x01\n" +
+	"\rRestoredUsers\x12\x14\n" +
+	"\x05users\x18\x01 \x01(\x04R\x05users\x12\x12\n" +
+	"\x04acls\x18\x02 \x01(\x04R\x04acls\x12;\n" +
+	"\vbackup_time\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\n" +
+	"backupTime\x12\x1a\n" +
+	"\benforced\x18\x04 \x01(\bR\benforced\")\n" +
 	"\x11AdoptTopicRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\"F\n" +
 	"\x12AdoptTopicResponse\x12\x1a\n" +
@@ -2826,88 +3161,102 @@ func file_malachi_v1_tiering_proto_rawDescGZIP() []byte {
 	return file_malachi_v1_tiering_proto_rawDescData
 }
 
-var file_malachi_v1_tiering_proto_msgTypes = make([]protoimpl.MessageInfo, 36)
+var file_malachi_v1_tiering_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
+var file_malachi_v1_tiering_proto_msgTypes = make([]protoimpl.MessageInfo, 38)
 var file_malachi_v1_tiering_proto_goTypes = []any{
-	(*StoredObject)(nil),             // 0: malachi.v1.StoredObject
-	(*GetTieringStatusRequest)(nil),  // 1: malachi.v1.GetTieringStatusRequest
-	(*GetTieringStatusResponse)(nil), // 2: malachi.v1.GetTieringStatusResponse
-	(*BadPage)(nil),                  // 3: malachi.v1.BadPage
-	(*BucketStatus)(nil),             // 4: malachi.v1.BucketStatus
-	(*SetTieringPausedRequest)(nil),  // 5: malachi.v1.SetTieringPausedRequest
-	(*SetTieringPausedResponse)(nil), // 6: malachi.v1.SetTieringPausedResponse
-	(*ReclaimBucketRequest)(nil),     // 7: malachi.v1.ReclaimBucketRequest
-	(*ReclaimBucketResponse)(nil),    // 8: malachi.v1.ReclaimBucketResponse
-	(*MoveBucketRequest)(nil),        // 9: malachi.v1.MoveBucketRequest
-	(*MoveBucketResponse)(nil),       // 10: malachi.v1.MoveBucketResponse
-	(*FlushTopicRequest)(nil),        // 11: malachi.v1.FlushTopicRequest
-	(*FlushTopicResponse)(nil),       // 12: malachi.v1.FlushTopicResponse
-	(*FlushMetadataRequest)(nil),     // 13: malachi.v1.FlushMetadataRequest
-	(*FlushMetadataResponse)(nil),    // 14: malachi.v1.FlushMetadataResponse
-	(*SweepBucketsRequest)(nil),      // 15: malachi.v1.SweepBucketsRequest
-	(*SweepBucketsResponse)(nil),     // 16: malachi.v1.SweepBucketsResponse
-	(*BucketSweep)(nil),              // 17: malachi.v1.BucketSweep
-	(*ObjectSum)(nil),                // 18: malachi.v1.ObjectSum
-	(*ObjectNote)(nil),               // 19: malachi.v1.ObjectNote
-	(*PlanRestoreRequest)(nil),       // 20: malachi.v1.PlanRestoreRequest
-	(*PlanRestoreResponse)(nil),      // 21: malachi.v1.PlanRestoreResponse
-	(*OmittedTopic)(nil),             // 22: malachi.v1.OmittedTopic
-	(*RestorableTopic)(nil),          // 23: malachi.v1.RestorableTopic
-	(*RestoreRisks)(nil),             // 24: malachi.v1.RestoreRisks
-	(*TornRange)(nil),                // 25: malachi.v1.TornRange
-	(*GroupRisk)(nil),                // 26: malachi.v1.GroupRisk
-	(*TopicTransactions)(nil),        // 27: malachi.v1.TopicTransactions
-	(*RestoreHole)(nil),              // 28: malachi.v1.RestoreHole
-	(*RestorePoliciesRequest)(nil),   // 29: malachi.v1.RestorePoliciesRequest
-	(*RestorePoliciesResponse)(nil),  // 30: malachi.v1.RestorePoliciesResponse
-	(*PolicyFault)(nil),              // 31: malachi.v1.PolicyFault
-	(*RestoreTopicRequest)(nil),      // 32: malachi.v1.RestoreTopicRequest
-	(*RestoreTopicResponse)(nil),     // 33: malachi.v1.RestoreTopicResponse
-	(*AdoptTopicRequest)(nil),        // 34: malachi.v1.AdoptTopicRequest
-	(*AdoptTopicResponse)(nil),       // 35: malachi.v1.AdoptTopicResponse
-	(*durationpb.Duration)(nil),      // 36: google.protobuf.Duration
-	(*timestamppb.Timestamp)(nil),    // 37: google.protobuf.Timestamp
-	(*PageRequest)(nil),              // 38: malachi.v1.PageRequest
+	(UsersBackupStatus_State)(0),     // 0: malachi.v1.UsersBackupStatus.State
+	(*StoredObject)(nil),             // 1: malachi.v1.StoredObject
+	(*GetTieringStatusRequest)(nil),  // 2: malachi.v1.GetTieringStatusRequest
+	(*GetTieringStatusResponse)(nil), // 3: malachi.v1.GetTieringStatusResponse
+	(*BadPage)(nil),                  // 4: malachi.v1.BadPage
+	(*BucketStatus)(nil),             // 5: malachi.v1.BucketStatus
+	(*SetTieringPausedRequest)(nil),  // 6: malachi.v1.SetTieringPausedRequest
+	(*SetTieringPausedResponse)(nil), // 7: malachi.v1.SetTieringPausedResponse
+	(*ReclaimBucketRequest)(nil),     // 8: malachi.v1.ReclaimBucketRequest
+	(*ReclaimBucketResponse)(nil),    // 9: malachi.v1.ReclaimBucketResponse
+	(*MoveBucketRequest)(nil),        // 10: malachi.v1.MoveBucketRequest
+	(*MoveBucketResponse)(nil),       // 11: malachi.v1.MoveBucketResponse
+	(*FlushTopicRequest)(nil),        // 12: malachi.v1.FlushTopicRequest
+	(*FlushTopicResponse)(nil),       // 13: malachi.v1.FlushTopicResponse
+	(*FlushMetadataRequest)(nil),     // 14: malachi.v1.FlushMetadataRequest
+	(*FlushMetadataResponse)(nil),    // 15: malachi.v1.FlushMetadataResponse
+	(*SweepBucketsRequest)(nil),      // 16: malachi.v1.SweepBucketsRequest
+	(*SweepBucketsResponse)(nil),     // 17: malachi.v1.SweepBucketsResponse
+	(*BucketSweep)(nil),              // 18: malachi.v1.BucketSweep
+	(*ObjectSum)(nil),                // 19: malachi.v1.ObjectSum
+	(*ObjectNote)(nil),               // 20: malachi.v1.ObjectNote
+	(*PlanRestoreRequest)(nil),       // 21: malachi.v1.PlanRestoreRequest
+	(*PlanRestoreResponse)(nil),      // 22: malachi.v1.PlanRestoreResponse
+	(*OmittedTopic)(nil),             // 23: malachi.v1.OmittedTopic
+	(*RestorableTopic)(nil),          // 24: malachi.v1.RestorableTopic
+	(*RestoreRisks)(nil),             // 25: malachi.v1.RestoreRisks
+	(*TornRange)(nil),                // 26: malachi.v1.TornRange
+	(*GroupRisk)(nil),                // 27: malachi.v1.GroupRisk
+	(*TopicTransactions)(nil),        // 28: malachi.v1.TopicTransactions
+	(*RestoreHole)(nil),              // 29: malachi.v1.RestoreHole
+	(*RestorePoliciesRequest)(nil),   // 30: malachi.v1.RestorePoliciesRequest
+	(*RestorePoliciesResponse)(nil),  // 31: malachi.v1.RestorePoliciesResponse
+	(*PolicyFault)(nil),              // 32: malachi.v1.PolicyFault
+	(*RestoreTopicRequest)(nil),      // 33: malachi.v1.RestoreTopicRequest
+	(*RestoreTopicResponse)(nil),     // 34: malachi.v1.RestoreTopicResponse
+	(*UsersBackupStatus)(nil),        // 35: malachi.v1.UsersBackupStatus
+	(*RestoredUsers)(nil),            // 36: malachi.v1.RestoredUsers
+	(*AdoptTopicRequest)(nil),        // 37: malachi.v1.AdoptTopicRequest
+	(*AdoptTopicResponse)(nil),       // 38: malachi.v1.AdoptTopicResponse
+	(*durationpb.Duration)(nil),      // 39: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil),    // 40: google.protobuf.Timestamp
+	(*PageRequest)(nil),              // 41: malachi.v1.PageRequest
 }
 var file_malachi_v1_tiering_proto_depIdxs = []int32{
-	36, // 0: malachi.v1.GetTieringStatusResponse.oldest_waiting:type_name -> google.protobuf.Duration
-	4,  // 1: malachi.v1.GetTieringStatusResponse.buckets:type_name -> malachi.v1.BucketStatus
-	3,  // 2: malachi.v1.GetTieringStatusResponse.bad_pages:type_name -> malachi.v1.BadPage
-	36, // 3: malachi.v1.GetTieringStatusResponse.folded_audit_age:type_name -> google.protobuf.Duration
-	37, // 4: malachi.v1.GetTieringStatusResponse.complete_time:type_name -> google.protobuf.Timestamp
-	36, // 5: malachi.v1.GetTieringStatusResponse.backup_age:type_name -> google.protobuf.Duration
-	36, // 6: malachi.v1.GetTieringStatusResponse.backup_interval:type_name -> google.protobuf.Duration
-	18, // 7: malachi.v1.MoveBucketResponse.missing:type_name -> malachi.v1.ObjectSum
-	17, // 8: malachi.v1.SweepBucketsResponse.buckets:type_name -> malachi.v1.BucketSweep
-	18, // 9: malachi.v1.BucketSweep.live:type_name -> malachi.v1.ObjectSum
-	18, // 10: malachi.v1.BucketSweep.removed:type_name -> malachi.v1.ObjectSum
-	18, // 11: malachi.v1.BucketSweep.waiting:type_name -> malachi.v1.ObjectSum
-	18, // 12: malachi.v1.BucketSweep.unknown:type_name -> malachi.v1.ObjectSum
-	18, // 13: malachi.v1.BucketSweep.strange:type_name -> malachi.v1.ObjectSum
-	18, // 14: malachi.v1.BucketSweep.failed:type_name -> malachi.v1.ObjectSum
-	19, // 15: malachi.v1.ObjectSum.objects:type_name -> malachi.v1.ObjectNote
-	38, // 16: malachi.v1.PlanRestoreRequest.page:type_name -> malachi.v1.PageRequest
-	37, // 17: malachi.v1.PlanRestoreRequest.complete_time:type_name -> google.protobuf.Timestamp
-	23, // 18: malachi.v1.PlanRestoreResponse.topics:type_name -> malachi.v1.RestorableTopic
-	22, // 19: malachi.v1.PlanRestoreResponse.omitted:type_name -> malachi.v1.OmittedTopic
-	37, // 20: malachi.v1.PlanRestoreResponse.complete_time:type_name -> google.protobuf.Timestamp
-	37, // 21: malachi.v1.OmittedTopic.create_time:type_name -> google.protobuf.Timestamp
-	28, // 22: malachi.v1.RestorableTopic.holes:type_name -> malachi.v1.RestoreHole
-	37, // 23: malachi.v1.RestorableTopic.create_time:type_name -> google.protobuf.Timestamp
-	27, // 24: malachi.v1.RestorableTopic.transactions:type_name -> malachi.v1.TopicTransactions
-	37, // 25: malachi.v1.RestorableTopic.complete_time:type_name -> google.protobuf.Timestamp
-	37, // 26: malachi.v1.RestorableTopic.last_upload_time:type_name -> google.protobuf.Timestamp
-	24, // 27: malachi.v1.RestorableTopic.risks:type_name -> malachi.v1.RestoreRisks
-	25, // 28: malachi.v1.RestoreRisks.torn:type_name -> malachi.v1.TornRange
-	26, // 29: malachi.v1.RestoreRisks.groups:type_name -> malachi.v1.GroupRisk
-	37, // 30: malachi.v1.TopicTransactions.oldest_upload_time:type_name -> google.protobuf.Timestamp
-	31, // 31: malachi.v1.RestorePoliciesResponse.failed:type_name -> malachi.v1.PolicyFault
-	37, // 32: malachi.v1.RestoreTopicRequest.complete_time:type_name -> google.protobuf.Timestamp
-	23, // 33: malachi.v1.RestoreTopicResponse.topic:type_name -> malachi.v1.RestorableTopic
-	34, // [34:34] is the sub-list for method output_type
-	34, // [34:34] is the sub-list for method input_type
-	34, // [34:34] is the sub-list for extension type_name
-	34, // [34:34] is the sub-list for extension extendee
-	0,  // [0:34] is the sub-list for field type_name
+	39, // 0: malachi.v1.GetTieringStatusResponse.oldest_waiting:type_name -> google.protobuf.Duration
+	5,  // 1: malachi.v1.GetTieringStatusResponse.buckets:type_name -> malachi.v1.BucketStatus
+	4,  // 2: malachi.v1.GetTieringStatusResponse.bad_pages:type_name -> malachi.v1.BadPage
+	39, // 3: malachi.v1.GetTieringStatusResponse.folded_audit_age:type_name -> google.protobuf.Duration
+	40, // 4: malachi.v1.GetTieringStatusResponse.complete_time:type_name -> google.protobuf.Timestamp
+	39, // 5: malachi.v1.GetTieringStatusResponse.backup_age:type_name -> google.protobuf.Duration
+	39, // 6: malachi.v1.GetTieringStatusResponse.backup_interval:type_name -> google.protobuf.Duration
+	35, // 7: malachi.v1.GetTieringStatusResponse.users_backup:type_name -> malachi.v1.UsersBackupStatus
+	19, // 8: malachi.v1.MoveBucketResponse.missing:type_name -> malachi.v1.ObjectSum
+	18, // 9: malachi.v1.SweepBucketsResponse.buckets:type_name -> malachi.v1.BucketSweep
+	19, // 10: malachi.v1.BucketSweep.live:type_name -> malachi.v1.ObjectSum
+	19, // 11: malachi.v1.BucketSweep.removed:type_name -> malachi.v1.ObjectSum
+	19, // 12: malachi.v1.BucketSweep.waiting:type_name -> malachi.v1.ObjectSum
+	19, // 13: malachi.v1.BucketSweep.unknown:type_name -> malachi.v1.ObjectSum
+	19, // 14: malachi.v1.BucketSweep.strange:type_name -> malachi.v1.ObjectSum
+	19, // 15: malachi.v1.BucketSweep.failed:type_name -> malachi.v1.ObjectSum
+	20, // 16: malachi.v1.ObjectSum.objects:type_name -> malachi.v1.ObjectNote
+	41, // 17: malachi.v1.PlanRestoreRequest.page:type_name -> malachi.v1.PageRequest
+	40, // 18: malachi.v1.PlanRestoreRequest.complete_time:type_name -> google.protobuf.Timestamp
+	40, // 19: malachi.v1.PlanRestoreRequest.rewind_time:type_name -> google.protobuf.Timestamp
+	24, // 20: malachi.v1.PlanRestoreResponse.topics:type_name -> malachi.v1.RestorableTopic
+	23, // 21: malachi.v1.PlanRestoreResponse.omitted:type_name -> malachi.v1.OmittedTopic
+	40, // 22: malachi.v1.PlanRestoreResponse.complete_time:type_name -> google.protobuf.Timestamp
+	40, // 23: malachi.v1.PlanRestoreResponse.rewind_time:type_name -> google.protobuf.Timestamp
+	36, // 24: malachi.v1.PlanRestoreResponse.users:type_name -> malachi.v1.RestoredUsers
+	40, // 25: malachi.v1.OmittedTopic.create_time:type_name -> google.protobuf.Timestamp
+	29, // 26: malachi.v1.RestorableTopic.holes:type_name -> malachi.v1.RestoreHole
+	40, // 27: malachi.v1.RestorableTopic.create_time:type_name -> google.protobuf.Timestamp
+	28, // 28: malachi.v1.RestorableTopic.transactions:type_name -> malachi.v1.TopicTransactions
+	40, // 29: malachi.v1.RestorableTopic.complete_time:type_name -> google.protobuf.Timestamp
+	40, // 30: malachi.v1.RestorableTopic.last_upload_time:type_name -> google.protobuf.Timestamp
+	25, // 31: malachi.v1.RestorableTopic.risks:type_name -> malachi.v1.RestoreRisks
+	27, // 32: malachi.v1.RestorableTopic.rewind_remarks:type_name -> malachi.v1.GroupRisk
+	26, // 33: malachi.v1.RestoreRisks.torn:type_name -> malachi.v1.TornRange
+	27, // 34: malachi.v1.RestoreRisks.groups:type_name -> malachi.v1.GroupRisk
+	40, // 35: malachi.v1.TopicTransactions.oldest_upload_time:type_name -> google.protobuf.Timestamp
+	32, // 36: malachi.v1.RestorePoliciesResponse.failed:type_name -> malachi.v1.PolicyFault
+	36, // 37: malachi.v1.RestorePoliciesResponse.users:type_name -> malachi.v1.RestoredUsers
+	40, // 38: malachi.v1.RestoreTopicRequest.complete_time:type_name -> google.protobuf.Timestamp
+	40, // 39: malachi.v1.RestoreTopicRequest.rewind_time:type_name -> google.protobuf.Timestamp
+	24, // 40: malachi.v1.RestoreTopicResponse.topic:type_name -> malachi.v1.RestorableTopic
+	0,  // 41: malachi.v1.UsersBackupStatus.state:type_name -> malachi.v1.UsersBackupStatus.State
+	40, // 42: malachi.v1.UsersBackupStatus.time:type_name -> google.protobuf.Timestamp
+	40, // 43: malachi.v1.RestoredUsers.backup_time:type_name -> google.protobuf.Timestamp
+	44, // [44:44] is the sub-list for method output_type
+	44, // [44:44] is the sub-list for method input_type
+	44, // [44:44] is the sub-list for extension type_name
+	44, // [44:44] is the sub-list for extension extendee
+	0,  // [0:44] is the sub-list for field type_name
 }
 
 func init() { file_malachi_v1_tiering_proto_init() }
@@ -2921,13 +3270,14 @@ func file_malachi_v1_tiering_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_v1_tiering_proto_rawDesc), len(file_malachi_v1_tiering_proto_rawDesc)),
-			NumEnums:      0,
-			NumMessages:   36,
+			NumEnums:      1,
+			NumMessages:   38,
 			NumExtensions: 0,
 			NumServices:   0,
 		},
 		GoTypes:           file_malachi_v1_tiering_proto_goTypes,
 		DependencyIndexes: file_malachi_v1_tiering_proto_depIdxs,
+		EnumInfos:         file_malachi_v1_tiering_proto_enumTypes,
 		MessageInfos:      file_malachi_v1_tiering_proto_msgTypes,
 	}.Build()
 	File_malachi_v1_tiering_proto = out.File

@@ -1110,7 +1110,7 @@ class PromoteMirrorResponse(Message[_PromoteMirrorResponseFields]):
 
         copied_end_offsets: list[int]
 
-_RewindMirrorGroupsRequestFields: TypeAlias = Literal["topic", "uid", "dry_run"]
+_RewindMirrorGroupsRequestFields: TypeAlias = Literal["topic", "uid", "dry_run", "only_to_checkpoints"]
 
 class RewindMirrorGroupsRequest(Message[_RewindMirrorGroupsRequestFields]):
     """
@@ -1137,9 +1137,16 @@ class RewindMirrorGroupsRequest(Message[_RewindMirrorGroupsRequestFields]):
             ```proto
             bool dry_run = 3;
             ```
+        only_to_checkpoints:
+            Leave a partition without a checkpoint where it is, instead of moving it to the log start.
+            Brokers before 0.8.0 ignore this field in binary requests.
+
+            ```proto
+            bool only_to_checkpoints = 4;
+            ```
     """
 
-    __slots__ = ("topic", "uid", "dry_run")
+    __slots__ = ("topic", "uid", "dry_run", "only_to_checkpoints")
 
     if TYPE_CHECKING:
 
@@ -1149,12 +1156,14 @@ class RewindMirrorGroupsRequest(Message[_RewindMirrorGroupsRequestFields]):
             topic: str = "",
             uid: str = "",
             dry_run: bool = False,
+            only_to_checkpoints: bool = False,
         ) -> None:
             pass
 
         topic: str
         uid: str
         dry_run: bool
+        only_to_checkpoints: bool
 
 _RewoundGroupFields: TypeAlias = Literal["group", "offsets", "lacks_checkpoint", "error"]
 
@@ -1180,7 +1189,8 @@ class RewoundGroup(Message[_RewoundGroupFields]):
             int64 offsets = 2;
             ```
         lacks_checkpoint:
-            It has no checkpoint in some partition, and moves to the log start there.
+            It has no checkpoint in some partition, and moves to the log start there or, with
+            `only_to_checkpoints`, stays.
 
             ```proto
             bool lacks_checkpoint = 3;
@@ -1212,7 +1222,7 @@ class RewoundGroup(Message[_RewoundGroupFields]):
         lacks_checkpoint: bool
         error: ProduceError | None
 
-_RewindMirrorGroupsResponseFields: TypeAlias = Literal["groups", "can_rewind"]
+_RewindMirrorGroupsResponseFields: TypeAlias = Literal["groups", "can_rewind", "only_to_checkpoints"]
 
 class RewindMirrorGroupsResponse(Message[_RewindMirrorGroupsResponseFields]):
     """
@@ -1233,9 +1243,15 @@ class RewindMirrorGroupsResponse(Message[_RewindMirrorGroupsResponseFields]):
             ```proto
             bool can_rewind = 2;
             ```
+        only_to_checkpoints:
+            The broker has applied `only_to_checkpoints`.
+
+            ```proto
+            bool only_to_checkpoints = 3;
+            ```
     """
 
-    __slots__ = ("groups", "can_rewind")
+    __slots__ = ("groups", "can_rewind", "only_to_checkpoints")
 
     if TYPE_CHECKING:
 
@@ -1244,11 +1260,13 @@ class RewindMirrorGroupsResponse(Message[_RewindMirrorGroupsResponseFields]):
             *,
             groups: list[RewoundGroup] | None = None,
             can_rewind: bool = False,
+            only_to_checkpoints: bool = False,
         ) -> None:
             pass
 
         groups: list[RewoundGroup]
         can_rewind: bool
+        only_to_checkpoints: bool
 
 _AppendLateBatchRequestFields: TypeAlias = Literal["topic", "uid", "partition", "batch"]
 
@@ -1344,7 +1362,7 @@ class AppendLateBatchResponse(Message[_AppendLateBatchResponseFields]):
 
 
 _DESC = file_desc(
-    b'\n\x17malachi/v1/mirror.proto\x12\nmalachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto"\xb7\x01\n\x0fMirrorPartition\x12\x1c\n\tpartition\x18\x01 \x01(\x05R\tpartition\x12!\n\x0cstart_offset\x18\x02 \x01(\x03R\x0bstartOffset\x12"\n\nend_offset\x18\x03 \x01(\x03H\x00R\tendOffset\x88\x01\x01\x120\n\x06report\x18\x04 \x01(\x0b2\x18.malachi.v1.MirrorReportR\x06reportB\r\n\x0b_end_offset"\xc5\x03\n\x0cMirrorReport\x12\x1c\n\tpartition\x18\x01 \x01(\x05R\tpartition\x12*\n\x11source_end_offset\x18\x02 \x01(\x03R\x0fsourceEndOffset\x12+\n\x03lag\x18\x03 \x01(\x0b2\x19.google.protobuf.DurationR\x03lag\x121\n\x04stop\x18\x04 \x01(\x0e2\x1d.malachi.v1.MirrorReport.StopR\x04stop\x12\x1f\n\x0bstop_offset\x18\x05 \x01(\x03R\nstopOffset\x12\x1b\n\tstop_text\x18\x06 \x01(\tR\x08stopText\x12\x1d\n\nfirst_copy\x18\x07 \x01(\x08R\tfirstCopy"\xad\x01\n\x04Stop\x12\x14\n\x10STOP_UNSPECIFIED\x10\x00\x12\x13\n\x0fSOURCE_REPLACED\x10\x01\x12\x12\n\x0eSOURCE_DELETED\x10\x02\x12\x11\n\rSOURCE_BEHIND\x10\x03\x12\x0c\n\x08DIVERGED\x10\x04\x12\x07\n\x03GAP\x10\x05\x12\x15\n\x11TOMBSTONES_MISSED\x10\x06\x12\x12\n\x0eRECORD_REFUSED\x10\x07\x12\x11\n\rSOURCE_DENIED\x10\x08"\xa1\x03\n\x06Mirror\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x12/\n\x06origin\x18\x03 \x01(\x0b2\x17.malachi.v1.TopicMirrorR\x06origin\x12;\n\npartitions\x18\x04 \x03(\x0b2\x1b.malachi.v1.MirrorPartitionR\npartitions\x12+\n\x03age\x18\x05 \x01(\x0b2\x19.google.protobuf.DurationR\x03age\x128\n\nreport_age\x18\x06 \x01(\x0b2\x19.google.protobuf.DurationR\treportAge\x12!\n\x0cmoved_groups\x18\x07 \x03(\tR\x0bmovedGroups\x12,\n\x12copied_end_offsets\x18\x08 \x03(\x03R\x10copiedEndOffsets\x12(\n\x10late_end_offsets\x18\t \x03(\x03R\x0elateEndOffsets\x12\x1f\n\x0bsource_lost\x18\n \x01(\x08R\nsourceLost"\xfe\x02\n\x13CreateMirrorRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12%\n\x0esource_cluster\x18\x02 \x01(\tR\rsourceCluster\x12&\n\x0fsource_topic_id\x18\x03 \x01(\tR\rsourceTopicId\x12#\n\rstart_offsets\x18\x04 \x03(\x03R\x0cstartOffsets\x12\x16\n\x06policy\x18\x05 \x01(\tR\x06policy\x12L\n\toverrides\x18\x06 \x03(\x0b2..malachi.v1.CreateMirrorRequest.OverridesEntryR\toverrides\x12#\n\rreuse_offsets\x18\x07 \x01(\x08R\x0creuseOffsets\x12\x14\n\x05nonce\x18\x08 \x01(\tR\x05nonce\x1a<\n\x0eOverridesEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x028\x01"B\n\x14CreateMirrorResponse\x12*\n\x06mirror\x18\x01 \x01(\x0b2\x12.malachi.v1.MirrorR\x06mirror"Q\n\x12CheckMirrorRequest\x12;\n\x08creation\x18\x01 \x01(\x0b2\x1f.malachi.v1.CreateMirrorRequestR\x08creation"\x15\n\x13CheckMirrorResponse"W\n\x12ListMirrorsRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12+\n\x04page\x18\x02 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page"k\n\x13ListMirrorsResponse\x12,\n\x07mirrors\x18\x01 \x03(\x0b2\x12.malachi.v1.MirrorR\x07mirrors\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken"b\n\x0bCopiedBatch\x12\x1f\n\x0btopic_index\x18\x01 \x01(\x05R\ntopicIndex\x12\x1c\n\tpartition\x18\x02 \x01(\x05R\tpartition\x12\x14\n\x05batch\x18\x03 \x01(\x0cR\x05batch"s\n\x12CopyBatchesRequest\x12\x16\n\x06topics\x18\x01 \x03(\tR\x06topics\x12\x12\n\x04uids\x18\x02 \x03(\tR\x04uids\x121\n\x07batches\x18\x03 \x03(\x0b2\x17.malachi.v1.CopiedBatchR\x07batches"\xaf\x01\n\x13CopyBatchesResponse\x12C\n\x06errors\x18\x01 \x03(\x0b2+.malachi.v1.CopyBatchesResponse.ErrorsEntryR\x06errors\x1aS\n\x0bErrorsEntry\x12\x10\n\x03key\x18\x01 \x01(\x05R\x03key\x12.\n\x05value\x18\x02 \x01(\x0b2\x18.malachi.v1.ProduceErrorR\x05value:\x028\x01"`\n\x0cCopiedOffset\x12\x1c\n\tpartition\x18\x01 \x01(\x05R\tpartition\x12\x16\n\x06offset\x18\x02 \x01(\x03R\x06offset\x12\x1a\n\x08metadata\x18\x03 \x01(\x0cR\x08metadata"\xab\x01\n\x0bCopiedGroup\x12\x14\n\x05group\x18\x01 \x01(\tR\x05group\x122\n\x07offsets\x18\x02 \x03(\x0b2\x18.malachi.v1.CopiedOffsetR\x07offsets\x12\x18\n\x07deleted\x18\x03 \x01(\x08R\x07deleted\x128\n\ncheckpoint\x18\x04 \x03(\x0b2\x18.malachi.v1.CopiedOffsetR\ncheckpoint"\x95\x01\n\x11CopyGroupsRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x12/\n\x06groups\x18\x03 \x03(\x0b2\x17.malachi.v1.CopiedGroupR\x06groups\x12\'\n\x0fafter_promotion\x18\x04 \x01(\x08R\x0eafterPromotion"\xad\x01\n\x12CopyGroupsResponse\x12B\n\x06errors\x18\x01 \x03(\x0b2*.malachi.v1.CopyGroupsResponse.ErrorsEntryR\x06errors\x1aS\n\x0bErrorsEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12.\n\x05value\x18\x02 \x01(\x0b2\x18.malachi.v1.ProduceErrorR\x05value:\x028\x01"d\n\x1aAddMirrorPartitionsRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x12\x1e\n\npartitions\x18\x03 \x01(\x05R\npartitions"\x1d\n\x1bAddMirrorPartitionsResponse"q\n\x13ReportMirrorRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x122\n\x07reports\x18\x03 \x03(\x0b2\x18.malachi.v1.MirrorReportR\x07reports"\x16\n\x14ReportMirrorResponse"_\n\x14PromoteMirrorRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x12\x1f\n\x0bsource_lost\x18\x03 \x01(\x08R\nsourceLost"E\n\x15PromoteMirrorResponse\x12,\n\x12copied_end_offsets\x18\x01 \x03(\x03R\x10copiedEndOffsets"\\\n\x19RewindMirrorGroupsRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x12\x17\n\x07dry_run\x18\x03 \x01(\x08R\x06dryRun"\x99\x01\n\x0cRewoundGroup\x12\x14\n\x05group\x18\x01 \x01(\tR\x05group\x12\x18\n\x07offsets\x18\x02 \x01(\x03R\x07offsets\x12)\n\x10lacks_checkpoint\x18\x03 \x01(\x08R\x0flacksCheckpoint\x12.\n\x05error\x18\x04 \x01(\x0b2\x18.malachi.v1.ProduceErrorR\x05error"m\n\x1aRewindMirrorGroupsResponse\x120\n\x06groups\x18\x01 \x03(\x0b2\x18.malachi.v1.RewoundGroupR\x06groups\x12\x1d\n\ncan_rewind\x18\x02 \x01(\x08R\tcanRewind"t\n\x16AppendLateBatchRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x12\x1c\n\tpartition\x18\x03 \x01(\x05R\tpartition\x12\x14\n\x05batch\x18\x04 \x01(\x0cR\x05batch"]\n\x17AppendLateBatchResponse\x12\x1f\n\x0bnext_offset\x18\x01 \x01(\x03R\nnextOffset\x12!\n\x0crecord_count\x18\x02 \x01(\x05R\x0brecordCount2\xfb\x06\n\rMirrorService\x12Q\n\x0cCreateMirror\x12\x1f.malachi.v1.CreateMirrorRequest\x1a .malachi.v1.CreateMirrorResponse\x12S\n\x0bCheckMirror\x12\x1e.malachi.v1.CheckMirrorRequest\x1a\x1f.malachi.v1.CheckMirrorResponse"\x03\x90\x02\x01\x12S\n\x0bListMirrors\x12\x1e.malachi.v1.ListMirrorsRequest\x1a\x1f.malachi.v1.ListMirrorsResponse"\x03\x90\x02\x01\x12N\n\x0bCopyBatches\x12\x1e.malachi.v1.CopyBatchesRequest\x1a\x1f.malachi.v1.CopyBatchesResponse\x12K\n\nCopyGroups\x12\x1d.malachi.v1.CopyGroupsRequest\x1a\x1e.malachi.v1.CopyGroupsResponse\x12f\n\x13AddMirrorPartitions\x12&.malachi.v1.AddMirrorPartitionsRequest\x1a\'.malachi.v1.AddMirrorPartitionsResponse\x12Q\n\x0cReportMirror\x12\x1f.malachi.v1.ReportMirrorRequest\x1a .malachi.v1.ReportMirrorResponse\x12T\n\rPromoteMirror\x12 .malachi.v1.PromoteMirrorRequest\x1a!.malachi.v1.PromoteMirrorResponse\x12c\n\x12RewindMirrorGroups\x12%.malachi.v1.RewindMirrorGroupsRequest\x1a&.malachi.v1.RewindMirrorGroupsResponse\x12Z\n\x0fAppendLateBatch\x12".malachi.v1.AppendLateBatchRequest\x1a#.malachi.v1.AppendLateBatchResponseB;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
+    b'\n\x17malachi/v1/mirror.proto\x12\nmalachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto"\xb7\x01\n\x0fMirrorPartition\x12\x1c\n\tpartition\x18\x01 \x01(\x05R\tpartition\x12!\n\x0cstart_offset\x18\x02 \x01(\x03R\x0bstartOffset\x12"\n\nend_offset\x18\x03 \x01(\x03H\x00R\tendOffset\x88\x01\x01\x120\n\x06report\x18\x04 \x01(\x0b2\x18.malachi.v1.MirrorReportR\x06reportB\r\n\x0b_end_offset"\xc5\x03\n\x0cMirrorReport\x12\x1c\n\tpartition\x18\x01 \x01(\x05R\tpartition\x12*\n\x11source_end_offset\x18\x02 \x01(\x03R\x0fsourceEndOffset\x12+\n\x03lag\x18\x03 \x01(\x0b2\x19.google.protobuf.DurationR\x03lag\x121\n\x04stop\x18\x04 \x01(\x0e2\x1d.malachi.v1.MirrorReport.StopR\x04stop\x12\x1f\n\x0bstop_offset\x18\x05 \x01(\x03R\nstopOffset\x12\x1b\n\tstop_text\x18\x06 \x01(\tR\x08stopText\x12\x1d\n\nfirst_copy\x18\x07 \x01(\x08R\tfirstCopy"\xad\x01\n\x04Stop\x12\x14\n\x10STOP_UNSPECIFIED\x10\x00\x12\x13\n\x0fSOURCE_REPLACED\x10\x01\x12\x12\n\x0eSOURCE_DELETED\x10\x02\x12\x11\n\rSOURCE_BEHIND\x10\x03\x12\x0c\n\x08DIVERGED\x10\x04\x12\x07\n\x03GAP\x10\x05\x12\x15\n\x11TOMBSTONES_MISSED\x10\x06\x12\x12\n\x0eRECORD_REFUSED\x10\x07\x12\x11\n\rSOURCE_DENIED\x10\x08"\xa1\x03\n\x06Mirror\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x12/\n\x06origin\x18\x03 \x01(\x0b2\x17.malachi.v1.TopicMirrorR\x06origin\x12;\n\npartitions\x18\x04 \x03(\x0b2\x1b.malachi.v1.MirrorPartitionR\npartitions\x12+\n\x03age\x18\x05 \x01(\x0b2\x19.google.protobuf.DurationR\x03age\x128\n\nreport_age\x18\x06 \x01(\x0b2\x19.google.protobuf.DurationR\treportAge\x12!\n\x0cmoved_groups\x18\x07 \x03(\tR\x0bmovedGroups\x12,\n\x12copied_end_offsets\x18\x08 \x03(\x03R\x10copiedEndOffsets\x12(\n\x10late_end_offsets\x18\t \x03(\x03R\x0elateEndOffsets\x12\x1f\n\x0bsource_lost\x18\n \x01(\x08R\nsourceLost"\xfe\x02\n\x13CreateMirrorRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12%\n\x0esource_cluster\x18\x02 \x01(\tR\rsourceCluster\x12&\n\x0fsource_topic_id\x18\x03 \x01(\tR\rsourceTopicId\x12#\n\rstart_offsets\x18\x04 \x03(\x03R\x0cstartOffsets\x12\x16\n\x06policy\x18\x05 \x01(\tR\x06policy\x12L\n\toverrides\x18\x06 \x03(\x0b2..malachi.v1.CreateMirrorRequest.OverridesEntryR\toverrides\x12#\n\rreuse_offsets\x18\x07 \x01(\x08R\x0creuseOffsets\x12\x14\n\x05nonce\x18\x08 \x01(\tR\x05nonce\x1a<\n\x0eOverridesEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x028\x01"B\n\x14CreateMirrorResponse\x12*\n\x06mirror\x18\x01 \x01(\x0b2\x12.malachi.v1.MirrorR\x06mirror"Q\n\x12CheckMirrorRequest\x12;\n\x08creation\x18\x01 \x01(\x0b2\x1f.malachi.v1.CreateMirrorRequestR\x08creation"\x15\n\x13CheckMirrorResponse"W\n\x12ListMirrorsRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12+\n\x04page\x18\x02 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page"k\n\x13ListMirrorsResponse\x12,\n\x07mirrors\x18\x01 \x03(\x0b2\x12.malachi.v1.MirrorR\x07mirrors\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken"b\n\x0bCopiedBatch\x12\x1f\n\x0btopic_index\x18\x01 \x01(\x05R\ntopicIndex\x12\x1c\n\tpartition\x18\x02 \x01(\x05R\tpartition\x12\x14\n\x05batch\x18\x03 \x01(\x0cR\x05batch"s\n\x12CopyBatchesRequest\x12\x16\n\x06topics\x18\x01 \x03(\tR\x06topics\x12\x12\n\x04uids\x18\x02 \x03(\tR\x04uids\x121\n\x07batches\x18\x03 \x03(\x0b2\x17.malachi.v1.CopiedBatchR\x07batches"\xaf\x01\n\x13CopyBatchesResponse\x12C\n\x06errors\x18\x01 \x03(\x0b2+.malachi.v1.CopyBatchesResponse.ErrorsEntryR\x06errors\x1aS\n\x0bErrorsEntry\x12\x10\n\x03key\x18\x01 \x01(\x05R\x03key\x12.\n\x05value\x18\x02 \x01(\x0b2\x18.malachi.v1.ProduceErrorR\x05value:\x028\x01"`\n\x0cCopiedOffset\x12\x1c\n\tpartition\x18\x01 \x01(\x05R\tpartition\x12\x16\n\x06offset\x18\x02 \x01(\x03R\x06offset\x12\x1a\n\x08metadata\x18\x03 \x01(\x0cR\x08metadata"\xab\x01\n\x0bCopiedGroup\x12\x14\n\x05group\x18\x01 \x01(\tR\x05group\x122\n\x07offsets\x18\x02 \x03(\x0b2\x18.malachi.v1.CopiedOffsetR\x07offsets\x12\x18\n\x07deleted\x18\x03 \x01(\x08R\x07deleted\x128\n\ncheckpoint\x18\x04 \x03(\x0b2\x18.malachi.v1.CopiedOffsetR\ncheckpoint"\x95\x01\n\x11CopyGroupsRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x12/\n\x06groups\x18\x03 \x03(\x0b2\x17.malachi.v1.CopiedGroupR\x06groups\x12\'\n\x0fafter_promotion\x18\x04 \x01(\x08R\x0eafterPromotion"\xad\x01\n\x12CopyGroupsResponse\x12B\n\x06errors\x18\x01 \x03(\x0b2*.malachi.v1.CopyGroupsResponse.ErrorsEntryR\x06errors\x1aS\n\x0bErrorsEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12.\n\x05value\x18\x02 \x01(\x0b2\x18.malachi.v1.ProduceErrorR\x05value:\x028\x01"d\n\x1aAddMirrorPartitionsRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x12\x1e\n\npartitions\x18\x03 \x01(\x05R\npartitions"\x1d\n\x1bAddMirrorPartitionsResponse"q\n\x13ReportMirrorRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x122\n\x07reports\x18\x03 \x03(\x0b2\x18.malachi.v1.MirrorReportR\x07reports"\x16\n\x14ReportMirrorResponse"_\n\x14PromoteMirrorRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x12\x1f\n\x0bsource_lost\x18\x03 \x01(\x08R\nsourceLost"E\n\x15PromoteMirrorResponse\x12,\n\x12copied_end_offsets\x18\x01 \x03(\x03R\x10copiedEndOffsets"\x8c\x01\n\x19RewindMirrorGroupsRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x12\x17\n\x07dry_run\x18\x03 \x01(\x08R\x06dryRun\x12.\n\x13only_to_checkpoints\x18\x04 \x01(\x08R\x11onlyToCheckpoints"\x99\x01\n\x0cRewoundGroup\x12\x14\n\x05group\x18\x01 \x01(\tR\x05group\x12\x18\n\x07offsets\x18\x02 \x01(\x03R\x07offsets\x12)\n\x10lacks_checkpoint\x18\x03 \x01(\x08R\x0flacksCheckpoint\x12.\n\x05error\x18\x04 \x01(\x0b2\x18.malachi.v1.ProduceErrorR\x05error"\x9d\x01\n\x1aRewindMirrorGroupsResponse\x120\n\x06groups\x18\x01 \x03(\x0b2\x18.malachi.v1.RewoundGroupR\x06groups\x12\x1d\n\ncan_rewind\x18\x02 \x01(\x08R\tcanRewind\x12.\n\x13only_to_checkpoints\x18\x03 \x01(\x08R\x11onlyToCheckpoints"t\n\x16AppendLateBatchRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n\x03uid\x18\x02 \x01(\tR\x03uid\x12\x1c\n\tpartition\x18\x03 \x01(\x05R\tpartition\x12\x14\n\x05batch\x18\x04 \x01(\x0cR\x05batch"]\n\x17AppendLateBatchResponse\x12\x1f\n\x0bnext_offset\x18\x01 \x01(\x03R\nnextOffset\x12!\n\x0crecord_count\x18\x02 \x01(\x05R\x0brecordCount2\xfb\x06\n\rMirrorService\x12Q\n\x0cCreateMirror\x12\x1f.malachi.v1.CreateMirrorRequest\x1a .malachi.v1.CreateMirrorResponse\x12S\n\x0bCheckMirror\x12\x1e.malachi.v1.CheckMirrorRequest\x1a\x1f.malachi.v1.CheckMirrorResponse"\x03\x90\x02\x01\x12S\n\x0bListMirrors\x12\x1e.malachi.v1.ListMirrorsRequest\x1a\x1f.malachi.v1.ListMirrorsResponse"\x03\x90\x02\x01\x12N\n\x0bCopyBatches\x12\x1e.malachi.v1.CopyBatchesRequest\x1a\x1f.malachi.v1.CopyBatchesResponse\x12K\n\nCopyGroups\x12\x1d.malachi.v1.CopyGroupsRequest\x1a\x1e.malachi.v1.CopyGroupsResponse\x12f\n\x13AddMirrorPartitions\x12&.malachi.v1.AddMirrorPartitionsRequest\x1a\'.malachi.v1.AddMirrorPartitionsResponse\x12Q\n\x0cReportMirror\x12\x1f.malachi.v1.ReportMirrorRequest\x1a .malachi.v1.ReportMirrorResponse\x12T\n\rPromoteMirror\x12 .malachi.v1.PromoteMirrorRequest\x1a!.malachi.v1.PromoteMirrorResponse\x12c\n\x12RewindMirrorGroups\x12%.malachi.v1.RewindMirrorGroupsRequest\x1a&.malachi.v1.RewindMirrorGroupsResponse\x12Z\n\x0fAppendLateBatch\x12".malachi.v1.AppendLateBatchRequest\x1a#.malachi.v1.AppendLateBatchResponseB;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
     [
         duration_pb.desc(),
         common_pb.desc(),

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import Literal, NoReturn, TYPE_CHECKING, TypeAlias
 
-from protobuf import Message
+from protobuf import Enum, Message
 from protobuf._codegen import file_desc
 from protobuf.wkt.google.protobuf import duration_pb, timestamp_pb
 
@@ -97,7 +97,7 @@ class GetTieringStatusRequest(Message[_GetTieringStatusRequestFields]):
         ) -> None:
             pass
 
-_GetTieringStatusResponseFields: TypeAlias = Literal["paused", "clock", "waiting_segments", "waiting_bytes", "oldest_waiting", "stored_segments", "stored_bytes", "buckets", "missing_objects", "folded_segments", "bad_pages", "folded_audit_age", "foreign_segments", "complete_time", "backup_age", "backup_interval"]
+_GetTieringStatusResponseFields: TypeAlias = Literal["paused", "clock", "waiting_segments", "waiting_bytes", "oldest_waiting", "stored_segments", "stored_bytes", "buckets", "missing_objects", "folded_segments", "bad_pages", "folded_audit_age", "foreign_segments", "complete_time", "backup_age", "backup_interval", "adopting_topics", "foreign_bytes", "users_backup"]
 
 class GetTieringStatusResponse(Message[_GetTieringStatusResponseFields]):
     """
@@ -205,9 +205,28 @@ class GetTieringStatusResponse(Message[_GetTieringStatusResponseFields]):
             ```proto
             optional google.protobuf.Duration backup_interval = 16;
             ```
+        adopting_topics:
+            Number of restored or undeleted topics whose adoption has not finished. No topic needs the
+            source of a restore once this and `foreign_segments` are 0.
+
+            ```proto
+            uint64 adopting_topics = 17;
+            ```
+        foreign_bytes:
+            Total size of the `foreign_segments`.
+
+            ```proto
+            uint64 foreign_bytes = 18;
+            ```
+        users_backup:
+            Unset if the cluster has no users or ACLs, has no bucket, or is below feature level 23.
+
+            ```proto
+            optional malachi.v1.UsersBackupStatus users_backup = 19;
+            ```
     """
 
-    __slots__ = ("paused", "clock", "waiting_segments", "waiting_bytes", "oldest_waiting", "stored_segments", "stored_bytes", "buckets", "missing_objects", "folded_segments", "bad_pages", "folded_audit_age", "foreign_segments", "complete_time", "backup_age", "backup_interval")
+    __slots__ = ("paused", "clock", "waiting_segments", "waiting_bytes", "oldest_waiting", "stored_segments", "stored_bytes", "buckets", "missing_objects", "folded_segments", "bad_pages", "folded_audit_age", "foreign_segments", "complete_time", "backup_age", "backup_interval", "adopting_topics", "foreign_bytes", "users_backup")
 
     if TYPE_CHECKING:
 
@@ -230,6 +249,9 @@ class GetTieringStatusResponse(Message[_GetTieringStatusResponseFields]):
             complete_time: Timestamp | None = None,
             backup_age: Duration | None = None,
             backup_interval: Duration | None = None,
+            adopting_topics: int = 0,
+            foreign_bytes: int = 0,
+            users_backup: UsersBackupStatus | None = None,
         ) -> None:
             pass
 
@@ -249,6 +271,9 @@ class GetTieringStatusResponse(Message[_GetTieringStatusResponseFields]):
         complete_time: Timestamp | None
         backup_age: Duration | None
         backup_interval: Duration | None
+        adopting_topics: int
+        foreign_bytes: int
+        users_backup: UsersBackupStatus | None
 
 _BadPageFields: TypeAlias = Literal["bucket", "key", "problem"]
 
@@ -892,7 +917,7 @@ class ObjectNote(Message[_ObjectNoteFields]):
         bytes: int
         why: str
 
-_PlanRestoreRequestFields: TypeAlias = Literal["from", "cluster", "without_policies", "topic", "without_unreachable", "page", "as", "complete_time", "rewind_groups", "ignore_schema_conflicts", "with_deleted", "accept_older_state", "restore_id"]
+_PlanRestoreRequestFields: TypeAlias = Literal["from", "cluster", "without_policies", "topic", "without_unreachable", "page", "as", "complete_time", "rewind_groups", "ignore_schema_conflicts", "with_deleted", "accept_older_state", "restore_id", "rewind_time"]
 
 class PlanRestoreRequest(Message[_PlanRestoreRequestFields]):
     """
@@ -980,9 +1005,15 @@ class PlanRestoreRequest(Message[_PlanRestoreRequestFields]):
             ```proto
             string restore_id = 26;
             ```
+        rewind_time:
+            The earliest `rewind_time` of all pages of an earlier plan, as in RestoreTopicRequest.
+
+            ```proto
+            optional google.protobuf.Timestamp rewind_time = 27;
+            ```
     """
 
-    __slots__ = ("from_", "cluster", "without_policies", "topic", "without_unreachable", "page", "as_", "complete_time", "rewind_groups", "ignore_schema_conflicts", "with_deleted", "accept_older_state", "restore_id")
+    __slots__ = ("from_", "cluster", "without_policies", "topic", "without_unreachable", "page", "as_", "complete_time", "rewind_groups", "ignore_schema_conflicts", "with_deleted", "accept_older_state", "restore_id", "rewind_time")
 
     if TYPE_CHECKING:
 
@@ -1002,6 +1033,7 @@ class PlanRestoreRequest(Message[_PlanRestoreRequestFields]):
             with_deleted: bool = False,
             accept_older_state: bool = False,
             restore_id: str = "",
+            rewind_time: Timestamp | None = None,
         ) -> None:
             pass
 
@@ -1018,8 +1050,9 @@ class PlanRestoreRequest(Message[_PlanRestoreRequestFields]):
         with_deleted: bool
         accept_older_state: bool
         restore_id: str
+        rewind_time: Timestamp | None
 
-_PlanRestoreResponseFields: TypeAlias = Literal["cluster", "topics", "policies", "next_page_token", "opens_protected_data", "omitted", "notices", "transaction_advice", "complete_time", "missing_topics"]
+_PlanRestoreResponseFields: TypeAlias = Literal["cluster", "topics", "policies", "next_page_token", "opens_protected_data", "omitted", "notices", "transaction_advice", "complete_time", "missing_topics", "rewind_time", "users", "adopts"]
 
 class PlanRestoreResponse(Message[_PlanRestoreResponseFields]):
     """
@@ -1092,9 +1125,29 @@ class PlanRestoreResponse(Message[_PlanRestoreResponseFields]):
             ```proto
             repeated string missing_topics = 10;
             ```
+        rewind_time:
+            The time of the newest watermark that all topics of this page reach. It is the Unix epoch if
+            there is none, and unset if the source was below feature level 21.
+
+            ```proto
+            optional google.protobuf.Timestamp rewind_time = 11;
+            ```
+        users:
+            The users that RestorePolicies would restore with the caller's admin key. Set on the last page.
+            If there are none although the source had some, a notice says why.
+
+            ```proto
+            optional malachi.v1.RestoredUsers users = 12;
+            ```
+        adopts:
+            This cluster adopts restored topics in the background, which needs feature level 23.
+
+            ```proto
+            bool adopts = 13;
+            ```
     """
 
-    __slots__ = ("cluster", "topics", "policies", "next_page_token", "opens_protected_data", "omitted", "notices", "transaction_advice", "complete_time", "missing_topics")
+    __slots__ = ("cluster", "topics", "policies", "next_page_token", "opens_protected_data", "omitted", "notices", "transaction_advice", "complete_time", "missing_topics", "rewind_time", "users", "adopts")
 
     if TYPE_CHECKING:
 
@@ -1111,6 +1164,9 @@ class PlanRestoreResponse(Message[_PlanRestoreResponseFields]):
             transaction_advice: str = "",
             complete_time: Timestamp | None = None,
             missing_topics: list[str] | None = None,
+            rewind_time: Timestamp | None = None,
+            users: RestoredUsers | None = None,
+            adopts: bool = False,
         ) -> None:
             pass
 
@@ -1124,6 +1180,9 @@ class PlanRestoreResponse(Message[_PlanRestoreResponseFields]):
         transaction_advice: str
         complete_time: Timestamp | None
         missing_topics: list[str]
+        rewind_time: Timestamp | None
+        users: RestoredUsers | None
+        adopts: bool
 
 _OmittedTopicFields: TypeAlias = Literal["uid", "name", "create_time", "bucket", "command"]
 
@@ -1189,7 +1248,7 @@ class OmittedTopic(Message[_OmittedTopicFields]):
         bucket: str
         command: str
 
-_RestorableTopicFields: TypeAlias = Literal["uid", "name", "not_restorable", "segments", "records", "bytes", "holes", "deleted", "note", "kept", "groups", "create_time", "already_restored", "notice", "transactions", "complete_time", "last_upload_time", "ends_with_gap", "risks"]
+_RestorableTopicFields: TypeAlias = Literal["uid", "name", "not_restorable", "segments", "records", "bytes", "holes", "deleted", "note", "kept", "groups", "create_time", "already_restored", "notice", "transactions", "complete_time", "last_upload_time", "ends_with_gap", "risks", "rewind_remarks"]
 
 class RestorableTopic(Message[_RestorableTopicFields]):
     """
@@ -1310,9 +1369,15 @@ class RestorableTopic(Message[_RestorableTopicFields]):
             ```proto
             optional malachi.v1.RestoreRisks risks = 19;
             ```
+        rewind_remarks:
+            With `rewind_time`: the groups that can still skip input whose output is lost, and why.
+
+            ```proto
+            repeated malachi.v1.GroupRisk rewind_remarks = 20;
+            ```
     """
 
-    __slots__ = ("uid", "name", "not_restorable", "segments", "records", "bytes", "holes", "deleted", "note", "kept", "groups", "create_time", "already_restored", "notice", "transactions", "complete_time", "last_upload_time", "ends_with_gap", "risks")
+    __slots__ = ("uid", "name", "not_restorable", "segments", "records", "bytes", "holes", "deleted", "note", "kept", "groups", "create_time", "already_restored", "notice", "transactions", "complete_time", "last_upload_time", "ends_with_gap", "risks", "rewind_remarks")
 
     if TYPE_CHECKING:
 
@@ -1338,6 +1403,7 @@ class RestorableTopic(Message[_RestorableTopicFields]):
             last_upload_time: Timestamp | None = None,
             ends_with_gap: bool = False,
             risks: RestoreRisks | None = None,
+            rewind_remarks: list[GroupRisk] | None = None,
         ) -> None:
             pass
 
@@ -1360,6 +1426,7 @@ class RestorableTopic(Message[_RestorableTopicFields]):
         last_upload_time: Timestamp | None
         ends_with_gap: bool
         risks: RestoreRisks | None
+        rewind_remarks: list[GroupRisk]
 
 _RestoreRisksFields: TypeAlias = Literal["torn", "groups", "restarted_groups"]
 
@@ -1643,7 +1710,7 @@ class RestorePoliciesRequest(Message[_RestorePoliciesRequestFields]):
         from_: str
         cluster: str
 
-_RestorePoliciesResponseFields: TypeAlias = Literal["created", "kept", "failed", "notices"]
+_RestorePoliciesResponseFields: TypeAlias = Literal["created", "kept", "failed", "notices", "users"]
 
 class RestorePoliciesResponse(Message[_RestorePoliciesResponseFields]):
     """
@@ -1676,9 +1743,15 @@ class RestorePoliciesResponse(Message[_RestorePoliciesResponseFields]):
             ```proto
             repeated string notices = 4;
             ```
+        users:
+            Set if the call has restored the source's users.
+
+            ```proto
+            optional malachi.v1.RestoredUsers users = 5;
+            ```
     """
 
-    __slots__ = ("created", "kept", "failed", "notices")
+    __slots__ = ("created", "kept", "failed", "notices", "users")
 
     if TYPE_CHECKING:
 
@@ -1689,6 +1762,7 @@ class RestorePoliciesResponse(Message[_RestorePoliciesResponseFields]):
             kept: list[str] | None = None,
             failed: list[PolicyFault] | None = None,
             notices: list[str] | None = None,
+            users: RestoredUsers | None = None,
         ) -> None:
             pass
 
@@ -1696,6 +1770,7 @@ class RestorePoliciesResponse(Message[_RestorePoliciesResponseFields]):
         kept: list[str]
         failed: list[PolicyFault]
         notices: list[str]
+        users: RestoredUsers | None
 
 _PolicyFaultFields: TypeAlias = Literal["name", "why"]
 
@@ -1733,7 +1808,7 @@ class PolicyFault(Message[_PolicyFaultFields]):
         name: str
         why: str
 
-_RestoreTopicRequestFields: TypeAlias = Literal["from", "cluster", "uid", "as", "without_unreachable", "complete_time", "rewind_groups", "ignore_schema_conflicts", "with_deleted", "accept_older_state", "restore_id"]
+_RestoreTopicRequestFields: TypeAlias = Literal["from", "cluster", "uid", "as", "without_unreachable", "complete_time", "rewind_groups", "ignore_schema_conflicts", "with_deleted", "accept_older_state", "restore_id", "rewind_time", "without_adoption"]
 
 class RestoreTopicRequest(Message[_RestoreTopicRequestFields]):
     """
@@ -1809,9 +1884,23 @@ class RestoreTopicRequest(Message[_RestoreTopicRequestFields]):
             ```proto
             string restore_id = 24;
             ```
+        rewind_time:
+            The earliest `rewind_time` of all pages of the plan. The consumer groups resume where they stood
+            then. Unlike with `rewind_groups`, which takes precedence, a group or partition without a
+            position at that time stays where it is, and `rewind_remarks` names it.
+
+            ```proto
+            optional google.protobuf.Timestamp rewind_time = 25;
+            ```
+        without_adoption:
+            Keep reading the source's objects, instead of copying them in the background. Ignored with `as`.
+
+            ```proto
+            bool without_adoption = 26;
+            ```
     """
 
-    __slots__ = ("from_", "cluster", "uid", "as_", "without_unreachable", "complete_time", "rewind_groups", "ignore_schema_conflicts", "with_deleted", "accept_older_state", "restore_id")
+    __slots__ = ("from_", "cluster", "uid", "as_", "without_unreachable", "complete_time", "rewind_groups", "ignore_schema_conflicts", "with_deleted", "accept_older_state", "restore_id", "rewind_time", "without_adoption")
 
     if TYPE_CHECKING:
 
@@ -1829,6 +1918,8 @@ class RestoreTopicRequest(Message[_RestoreTopicRequestFields]):
             with_deleted: bool = False,
             accept_older_state: bool = False,
             restore_id: str = "",
+            rewind_time: Timestamp | None = None,
+            without_adoption: bool = False,
         ) -> None:
             pass
 
@@ -1843,6 +1934,8 @@ class RestoreTopicRequest(Message[_RestoreTopicRequestFields]):
         with_deleted: bool
         accept_older_state: bool
         restore_id: str
+        rewind_time: Timestamp | None
+        without_adoption: bool
 
 _RestoreTopicResponseFields: TypeAlias = Literal["topic"]
 
@@ -1871,6 +1964,154 @@ class RestoreTopicResponse(Message[_RestoreTopicResponseFields]):
             pass
 
         topic: RestorableTopic | None
+
+_UsersBackupStatusFields: TypeAlias = Literal["state", "time", "key_ids", "problem"]
+
+class UsersBackupStatus(Message[_UsersBackupStatusFields]):
+    """
+    The sealed backup of the users, grants and ACLs in the cluster's bucket.
+
+    ```proto
+    message malachi.v1.UsersBackupStatus
+    ```
+
+    Attributes:
+        state:
+            ```proto
+            malachi.v1.UsersBackupStatus.State state = 1;
+            ```
+        time:
+            When the backup was written.
+
+            ```proto
+            optional google.protobuf.Timestamp time = 2;
+            ```
+        key_ids:
+            The IDs of the admin keys that open it.
+
+            ```proto
+            repeated string key_ids = 3;
+            ```
+        problem:
+            Human-readable cause and remedy, unless the backup is current.
+
+            ```proto
+            string problem = 4;
+            ```
+    """
+
+    __slots__ = ("state", "time", "key_ids", "problem")
+
+    if TYPE_CHECKING:
+
+        def __init__(
+            self,
+            *,
+            state: UsersBackupStatus.State | None = None,
+            time: Timestamp | None = None,
+            key_ids: list[str] | None = None,
+            problem: str = "",
+        ) -> None:
+            pass
+
+        state: UsersBackupStatus.State
+        time: Timestamp | None
+        key_ids: list[str]
+        problem: str
+
+    class State(Enum):
+        """
+        ```proto
+        enum malachi.v1.UsersBackupStatus.State
+        ```
+
+        Attributes:
+            UNSPECIFIED:
+                The bucket cannot be read.
+
+                ```proto
+                STATE_UNSPECIFIED = 0
+                ```
+            CURRENT:
+                The backup has every change.
+
+                ```proto
+                CURRENT = 1
+                ```
+            OLD:
+                The backup lacks a change.
+
+                ```proto
+                OLD = 2
+                ```
+            MISSING:
+                The bucket has no usable backup.
+
+                ```proto
+                MISSING = 3
+                ```
+        """
+
+        UNSPECIFIED = 0
+        CURRENT = 1
+        OLD = 2
+        MISSING = 3
+
+_RestoredUsersFields: TypeAlias = Literal["users", "acls", "backup_time", "enforced"]
+
+class RestoredUsers(Message[_RestoredUsersFields]):
+    """
+    The users that a restore brings back.
+
+    ```proto
+    message malachi.v1.RestoredUsers
+    ```
+
+    Attributes:
+        users:
+            Number of users.
+
+            ```proto
+            uint64 users = 1;
+            ```
+        acls:
+            Number of Kafka ACLs.
+
+            ```proto
+            uint64 acls = 2;
+            ```
+        backup_time:
+            When the source wrote their backup. Later changes are lost.
+
+            ```proto
+            optional google.protobuf.Timestamp backup_time = 3;
+            ```
+        enforced:
+            The cluster enforces access control afterwards.
+
+            ```proto
+            bool enforced = 4;
+            ```
+    """
+
+    __slots__ = ("users", "acls", "backup_time", "enforced")
+
+    if TYPE_CHECKING:
+
+        def __init__(
+            self,
+            *,
+            users: int = 0,
+            acls: int = 0,
+            backup_time: Timestamp | None = None,
+            enforced: bool = False,
+        ) -> None:
+            pass
+
+        users: int
+        acls: int
+        backup_time: Timestamp | None
+        enforced: bool
 
 _AdoptTopicRequestFields: TypeAlias = Literal["topic"]
 
@@ -1942,7 +2183,7 @@ class AdoptTopicResponse(Message[_AdoptTopicResponseFields]):
 
 
 _DESC = file_desc(
-    b'\n\x18malachi/v1/tiering.proto\x12\nmalachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto"h\n\x0cStoredObject\x12\x16\n\x06bucket\x18\x01 \x01(\tR\x06bucket\x12\x10\n\x03key\x18\x02 \x01(\tR\x03key\x12\x14\n\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12\x18\n\x07foreign\x18\x04 \x01(\x08R\x07foreign"\x19\n\x17GetTieringStatusRequest"\x8d\x06\n\x18GetTieringStatusResponse\x12\x16\n\x06paused\x18\x01 \x01(\x08R\x06paused\x12\x14\n\x05clock\x18\x02 \x01(\tR\x05clock\x12)\n\x10waiting_segments\x18\x03 \x01(\x04R\x0fwaitingSegments\x12#\n\rwaiting_bytes\x18\x04 \x01(\x04R\x0cwaitingBytes\x12@\n\x0eoldest_waiting\x18\x05 \x01(\x0b2\x19.google.protobuf.DurationR\roldestWaiting\x12\'\n\x0fstored_segments\x18\x06 \x01(\x04R\x0estoredSegments\x12!\n\x0cstored_bytes\x18\x07 \x01(\x04R\x0bstoredBytes\x122\n\x07buckets\x18\x08 \x03(\x0b2\x18.malachi.v1.BucketStatusR\x07buckets\x12\'\n\x0fmissing_objects\x18\t \x01(\x04R\x0emissingObjects\x12\'\n\x0ffolded_segments\x18\n \x01(\x04R\x0efoldedSegments\x120\n\tbad_pages\x18\x0b \x03(\x0b2\x13.malachi.v1.BadPageR\x08badPages\x12C\n\x10folded_audit_age\x18\x0c \x01(\x0b2\x19.google.protobuf.DurationR\x0efoldedAuditAge\x12)\n\x10foreign_segments\x18\r \x01(\x04R\x0fforeignSegments\x12?\n\rcomplete_time\x18\x0e \x01(\x0b2\x1a.google.protobuf.TimestampR\x0ccompleteTime\x128\n\nbackup_age\x18\x0f \x01(\x0b2\x19.google.protobuf.DurationR\tbackupAge\x12B\n\x0fbackup_interval\x18\x10 \x01(\x0b2\x19.google.protobuf.DurationR\x0ebackupInterval"M\n\x07BadPage\x12\x16\n\x06bucket\x18\x01 \x01(\tR\x06bucket\x12\x10\n\x03key\x18\x02 \x01(\tR\x03key\x12\x18\n\x07problem\x18\x03 \x01(\tR\x07problem"\xb5\x01\n\x0cBucketStatus\x12\x10\n\x03url\x18\x01 \x01(\tR\x03url\x12\x18\n\x07failing\x18\x02 \x01(\tR\x07failing\x12\x1d\n\nbytes_read\x18\x03 \x01(\x04R\tbytesRead\x12\x14\n\x05fault\x18\x04 \x01(\tR\x05fault\x12\x1d\n\nread_fault\x18\x05 \x01(\tR\treadFault\x12%\n\x0eread_throttled\x18\x06 \x01(\x08R\rreadThrottled"1\n\x17SetTieringPausedRequest\x12\x16\n\x06paused\x18\x01 \x01(\x08R\x06paused"\x1a\n\x18SetTieringPausedResponse"(\n\x14ReclaimBucketRequest\x12\x10\n\x03url\x18\x01 \x01(\tR\x03url"\x17\n\x15ReclaimBucketResponse"y\n\x11MoveBucketRequest\x12\x12\n\x04from\x18\x01 \x01(\tR\x04from\x12\x0e\n\x02to\x18\x02 \x01(\tR\x02to\x12\x17\n\x07dry_run\x18\x03 \x01(\x08R\x06dryRun\x12\'\n\x0fwithout_missing\x18\x04 \x01(\x08R\x0ewithoutMissing"\x8d\x01\n\x12MoveBucketResponse\x12\x1a\n\x08segments\x18\x01 \x01(\x04R\x08segments\x12\x14\n\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12/\n\x07missing\x18\x03 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x07missing\x12\x14\n\x05moved\x18\x04 \x01(\x08R\x05moved"A\n\x11FlushTopicRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n\x06cursor\x18\x02 \x01(\tR\x06cursor"\x14\n\x12FlushTopicResponse"\x16\n\x14FlushMetadataRequest"\x17\n\x15FlushMetadataResponse".\n\x13SweepBucketsRequest\x12\x17\n\x07dry_run\x18\x01 \x01(\x08R\x06dryRun"I\n\x14SweepBucketsResponse\x121\n\x07buckets\x18\x01 \x03(\x0b2\x17.malachi.v1.BucketSweepR\x07buckets"\xd9\x02\n\x0bBucketSweep\x12\x16\n\x06bucket\x18\x01 \x01(\tR\x06bucket\x12)\n\x04live\x18\x02 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x04live\x12/\n\x07removed\x18\x03 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x07removed\x12/\n\x07waiting\x18\x04 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x07waiting\x12/\n\x07unknown\x18\x05 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x07unknown\x12/\n\x07strange\x18\x06 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x07strange\x12-\n\x06failed\x18\x07 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x06failed\x12\x14\n\x05fault\x18\x08 \x01(\tR\x05fault"i\n\tObjectSum\x12\x14\n\x05count\x18\x01 \x01(\x04R\x05count\x12\x14\n\x05bytes\x18\x02 \x01(\x04R\x05bytes\x120\n\x07objects\x18\x03 \x03(\x0b2\x16.malachi.v1.ObjectNoteR\x07objects"F\n\nObjectNote\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12\x10\n\x03why\x18\x03 \x01(\tR\x03why"\xff\x03\n\x12PlanRestoreRequest\x12\x12\n\x04from\x18\x01 \x01(\tR\x04from\x12\x18\n\x07cluster\x18\x02 \x01(\tR\x07cluster\x12)\n\x10without_policies\x18\x03 \x01(\x08R\x0fwithoutPolicies\x12\x14\n\x05topic\x18\x04 \x01(\tR\x05topic\x12/\n\x13without_unreachable\x18\x05 \x01(\x08R\x12withoutUnreachable\x12+\n\x04page\x18\x06 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page\x12\x0e\n\x02as\x18\x07 \x01(\tR\x02as\x12?\n\rcomplete_time\x18\x08 \x01(\x0b2\x1a.google.protobuf.TimestampR\x0ccompleteTime\x12#\n\rrewind_groups\x18\t \x01(\x08R\x0crewindGroups\x126\n\x17ignore_schema_conflicts\x18\x17 \x01(\x08R\x15ignoreSchemaConflicts\x12!\n\x0cwith_deleted\x18\x18 \x01(\x08R\x0bwithDeleted\x12,\n\x12accept_older_state\x18\x19 \x01(\x08R\x10acceptOlderState\x12\x1d\n\nrestore_id\x18\x1a \x01(\tR\trestoreId"\xbf\x03\n\x13PlanRestoreResponse\x12\x18\n\x07cluster\x18\x01 \x01(\tR\x07cluster\x123\n\x06topics\x18\x02 \x03(\x0b2\x1b.malachi.v1.RestorableTopicR\x06topics\x12\x1a\n\x08policies\x18\x03 \x03(\tR\x08policies\x12&\n\x0fnext_page_token\x18\x04 \x01(\tR\rnextPageToken\x120\n\x14opens_protected_data\x18\x05 \x01(\x08R\x12opensProtectedData\x122\n\x07omitted\x18\x06 \x03(\x0b2\x18.malachi.v1.OmittedTopicR\x07omitted\x12\x18\n\x07notices\x18\x07 \x03(\tR\x07notices\x12-\n\x12transaction_advice\x18\x08 \x01(\tR\x11transactionAdvice\x12?\n\rcomplete_time\x18\t \x01(\x0b2\x1a.google.protobuf.TimestampR\x0ccompleteTime\x12%\n\x0emissing_topics\x18\n \x03(\tR\rmissingTopics"\xa3\x01\n\x0cOmittedTopic\x12\x10\n\x03uid\x18\x01 \x01(\tR\x03uid\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name\x12;\n\x0bcreate_time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampR\ncreateTime\x12\x16\n\x06bucket\x18\x04 \x01(\tR\x06bucket\x12\x18\n\x07command\x18\x05 \x01(\tR\x07command"\xd1\x05\n\x0fRestorableTopic\x12\x10\n\x03uid\x18\x01 \x01(\tR\x03uid\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name\x12%\n\x0enot_restorable\x18\x03 \x01(\tR\rnotRestorable\x12\x1a\n\x08segments\x18\x04 \x01(\x04R\x08segments\x12\x18\n\x07records\x18\x05 \x01(\x04R\x07records\x12\x14\n\x05bytes\x18\x06 \x01(\x04R\x05bytes\x12-\n\x05holes\x18\x07 \x03(\x0b2\x17.malachi.v1.RestoreHoleR\x05holes\x12\x18\n\x07deleted\x18\x08 \x01(\x08R\x07deleted\x12\x12\n\x04note\x18\t \x01(\tR\x04note\x12\x12\n\x04kept\x18\n \x01(\tR\x04kept\x12\x16\n\x06groups\x18\x0b \x01(\x04R\x06groups\x12;\n\x0bcreate_time\x18\x0c \x01(\x0b2\x1a.google.protobuf.TimestampR\ncreateTime\x12)\n\x10already_restored\x18\r \x01(\x08R\x0falreadyRestored\x12\x16\n\x06notice\x18\x0e \x01(\tR\x06notice\x12A\n\x0ctransactions\x18\x0f \x01(\x0b2\x1d.malachi.v1.TopicTransactionsR\x0ctransactions\x12?\n\rcomplete_time\x18\x10 \x01(\x0b2\x1a.google.protobuf.TimestampR\x0ccompleteTime\x12D\n\x10last_upload_time\x18\x11 \x01(\x0b2\x1a.google.protobuf.TimestampR\x0elastUploadTime\x12"\n\rends_with_gap\x18\x12 \x01(\x08R\x0bendsWithGap\x12.\n\x05risks\x18\x13 \x01(\x0b2\x18.malachi.v1.RestoreRisksR\x05risks"\x93\x01\n\x0cRestoreRisks\x12)\n\x04torn\x18\x01 \x03(\x0b2\x15.malachi.v1.TornRangeR\x04torn\x12-\n\x06groups\x18\x02 \x03(\x0b2\x15.malachi.v1.GroupRiskR\x06groups\x12)\n\x10restarted_groups\x18\x03 \x03(\tR\x0frestartedGroups"M\n\tTornRange\x12\x14\n\x05range\x18\x01 \x01(\tR\x05range\x12\x12\n\x04from\x18\x02 \x01(\x04R\x04from\x12\x16\n\x06cursor\x18\x03 \x01(\tR\x06cursor"3\n\tGroupRisk\x12\x14\n\x05group\x18\x01 \x01(\tR\x05group\x12\x10\n\x03why\x18\x02 \x01(\tR\x03why"\xa3\x01\n\x11TopicTransactions\x12\x16\n\x06output\x18\x01 \x01(\x08R\x06output\x12\x14\n\x05input\x18\x02 \x01(\x08R\x05input\x12\x16\n\x06groups\x18\x03 \x03(\tR\x06groups\x12H\n\x12oldest_upload_time\x18\x04 \x01(\x0b2\x1a.google.protobuf.TimestampR\x10oldestUploadTime"Y\n\x0bRestoreHole\x12\x14\n\x05range\x18\x01 \x01(\tR\x05range\x12\x12\n\x04from\x18\x02 \x01(\x04R\x04from\x12\x0e\n\x02to\x18\x03 \x01(\x04R\x02to\x12\x10\n\x03why\x18\x04 \x01(\tR\x03why"F\n\x16RestorePoliciesRequest\x12\x12\n\x04from\x18\x01 \x01(\tR\x04from\x12\x18\n\x07cluster\x18\x02 \x01(\tR\x07cluster"\x92\x01\n\x17RestorePoliciesResponse\x12\x18\n\x07created\x18\x01 \x03(\tR\x07created\x12\x12\n\x04kept\x18\x02 \x03(\tR\x04kept\x12/\n\x06failed\x18\x03 \x03(\x0b2\x17.malachi.v1.PolicyFaultR\x06failed\x12\x18\n\x07notices\x18\x04 \x03(\tR\x07notices"3\n\x0bPolicyFault\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n\x03why\x18\x02 \x01(\tR\x03why"\xa4\x03\n\x13RestoreTopicRequest\x12\x12\n\x04from\x18\x01 \x01(\tR\x04from\x12\x18\n\x07cluster\x18\x02 \x01(\tR\x07cluster\x12\x10\n\x03uid\x18\x03 \x01(\tR\x03uid\x12\x0e\n\x02as\x18\x04 \x01(\tR\x02as\x12/\n\x13without_unreachable\x18\x05 \x01(\x08R\x12withoutUnreachable\x12?\n\rcomplete_time\x18\x06 \x01(\x0b2\x1a.google.protobuf.TimestampR\x0ccompleteTime\x12#\n\rrewind_groups\x18\x07 \x01(\x08R\x0crewindGroups\x126\n\x17ignore_schema_conflicts\x18\x15 \x01(\x08R\x15ignoreSchemaConflicts\x12!\n\x0cwith_deleted\x18\x16 \x01(\x08R\x0bwithDeleted\x12,\n\x12accept_older_state\x18\x17 \x01(\x08R\x10acceptOlderState\x12\x1d\n\nrestore_id\x18\x18 \x01(\tR\trestoreId"I\n\x14RestoreTopicResponse\x121\n\x05topic\x18\x01 \x01(\x0b2\x1b.malachi.v1.RestorableTopicR\x05topic")\n\x11AdoptTopicRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic"F\n\x12AdoptTopicResponse\x12\x1a\n\x08segments\x18\x01 \x01(\x04R\x08segments\x12\x14\n\x05bytes\x18\x02 \x01(\x04R\x05bytesB;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
+    b'\n\x18malachi/v1/tiering.proto\x12\nmalachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto"h\n\x0cStoredObject\x12\x16\n\x06bucket\x18\x01 \x01(\tR\x06bucket\x12\x10\n\x03key\x18\x02 \x01(\tR\x03key\x12\x14\n\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12\x18\n\x07foreign\x18\x04 \x01(\x08R\x07foreign"\x19\n\x17GetTieringStatusRequest"\x9d\x07\n\x18GetTieringStatusResponse\x12\x16\n\x06paused\x18\x01 \x01(\x08R\x06paused\x12\x14\n\x05clock\x18\x02 \x01(\tR\x05clock\x12)\n\x10waiting_segments\x18\x03 \x01(\x04R\x0fwaitingSegments\x12#\n\rwaiting_bytes\x18\x04 \x01(\x04R\x0cwaitingBytes\x12@\n\x0eoldest_waiting\x18\x05 \x01(\x0b2\x19.google.protobuf.DurationR\roldestWaiting\x12\'\n\x0fstored_segments\x18\x06 \x01(\x04R\x0estoredSegments\x12!\n\x0cstored_bytes\x18\x07 \x01(\x04R\x0bstoredBytes\x122\n\x07buckets\x18\x08 \x03(\x0b2\x18.malachi.v1.BucketStatusR\x07buckets\x12\'\n\x0fmissing_objects\x18\t \x01(\x04R\x0emissingObjects\x12\'\n\x0ffolded_segments\x18\n \x01(\x04R\x0efoldedSegments\x120\n\tbad_pages\x18\x0b \x03(\x0b2\x13.malachi.v1.BadPageR\x08badPages\x12C\n\x10folded_audit_age\x18\x0c \x01(\x0b2\x19.google.protobuf.DurationR\x0efoldedAuditAge\x12)\n\x10foreign_segments\x18\r \x01(\x04R\x0fforeignSegments\x12?\n\rcomplete_time\x18\x0e \x01(\x0b2\x1a.google.protobuf.TimestampR\x0ccompleteTime\x128\n\nbackup_age\x18\x0f \x01(\x0b2\x19.google.protobuf.DurationR\tbackupAge\x12B\n\x0fbackup_interval\x18\x10 \x01(\x0b2\x19.google.protobuf.DurationR\x0ebackupInterval\x12\'\n\x0fadopting_topics\x18\x11 \x01(\x04R\x0eadoptingTopics\x12#\n\rforeign_bytes\x18\x12 \x01(\x04R\x0cforeignBytes\x12@\n\x0cusers_backup\x18\x13 \x01(\x0b2\x1d.malachi.v1.UsersBackupStatusR\x0busersBackup"M\n\x07BadPage\x12\x16\n\x06bucket\x18\x01 \x01(\tR\x06bucket\x12\x10\n\x03key\x18\x02 \x01(\tR\x03key\x12\x18\n\x07problem\x18\x03 \x01(\tR\x07problem"\xb5\x01\n\x0cBucketStatus\x12\x10\n\x03url\x18\x01 \x01(\tR\x03url\x12\x18\n\x07failing\x18\x02 \x01(\tR\x07failing\x12\x1d\n\nbytes_read\x18\x03 \x01(\x04R\tbytesRead\x12\x14\n\x05fault\x18\x04 \x01(\tR\x05fault\x12\x1d\n\nread_fault\x18\x05 \x01(\tR\treadFault\x12%\n\x0eread_throttled\x18\x06 \x01(\x08R\rreadThrottled"1\n\x17SetTieringPausedRequest\x12\x16\n\x06paused\x18\x01 \x01(\x08R\x06paused"\x1a\n\x18SetTieringPausedResponse"(\n\x14ReclaimBucketRequest\x12\x10\n\x03url\x18\x01 \x01(\tR\x03url"\x17\n\x15ReclaimBucketResponse"y\n\x11MoveBucketRequest\x12\x12\n\x04from\x18\x01 \x01(\tR\x04from\x12\x0e\n\x02to\x18\x02 \x01(\tR\x02to\x12\x17\n\x07dry_run\x18\x03 \x01(\x08R\x06dryRun\x12\'\n\x0fwithout_missing\x18\x04 \x01(\x08R\x0ewithoutMissing"\x8d\x01\n\x12MoveBucketResponse\x12\x1a\n\x08segments\x18\x01 \x01(\x04R\x08segments\x12\x14\n\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12/\n\x07missing\x18\x03 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x07missing\x12\x14\n\x05moved\x18\x04 \x01(\x08R\x05moved"A\n\x11FlushTopicRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n\x06cursor\x18\x02 \x01(\tR\x06cursor"\x14\n\x12FlushTopicResponse"\x16\n\x14FlushMetadataRequest"\x17\n\x15FlushMetadataResponse".\n\x13SweepBucketsRequest\x12\x17\n\x07dry_run\x18\x01 \x01(\x08R\x06dryRun"I\n\x14SweepBucketsResponse\x121\n\x07buckets\x18\x01 \x03(\x0b2\x17.malachi.v1.BucketSweepR\x07buckets"\xd9\x02\n\x0bBucketSweep\x12\x16\n\x06bucket\x18\x01 \x01(\tR\x06bucket\x12)\n\x04live\x18\x02 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x04live\x12/\n\x07removed\x18\x03 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x07removed\x12/\n\x07waiting\x18\x04 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x07waiting\x12/\n\x07unknown\x18\x05 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x07unknown\x12/\n\x07strange\x18\x06 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x07strange\x12-\n\x06failed\x18\x07 \x01(\x0b2\x15.malachi.v1.ObjectSumR\x06failed\x12\x14\n\x05fault\x18\x08 \x01(\tR\x05fault"i\n\tObjectSum\x12\x14\n\x05count\x18\x01 \x01(\x04R\x05count\x12\x14\n\x05bytes\x18\x02 \x01(\x04R\x05bytes\x120\n\x07objects\x18\x03 \x03(\x0b2\x16.malachi.v1.ObjectNoteR\x07objects"F\n\nObjectNote\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12\x10\n\x03why\x18\x03 \x01(\tR\x03why"\xbc\x04\n\x12PlanRestoreRequest\x12\x12\n\x04from\x18\x01 \x01(\tR\x04from\x12\x18\n\x07cluster\x18\x02 \x01(\tR\x07cluster\x12)\n\x10without_policies\x18\x03 \x01(\x08R\x0fwithoutPolicies\x12\x14\n\x05topic\x18\x04 \x01(\tR\x05topic\x12/\n\x13without_unreachable\x18\x05 \x01(\x08R\x12withoutUnreachable\x12+\n\x04page\x18\x06 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page\x12\x0e\n\x02as\x18\x07 \x01(\tR\x02as\x12?\n\rcomplete_time\x18\x08 \x01(\x0b2\x1a.google.protobuf.TimestampR\x0ccompleteTime\x12#\n\rrewind_groups\x18\t \x01(\x08R\x0crewindGroups\x126\n\x17ignore_schema_conflicts\x18\x17 \x01(\x08R\x15ignoreSchemaConflicts\x12!\n\x0cwith_deleted\x18\x18 \x01(\x08R\x0bwithDeleted\x12,\n\x12accept_older_state\x18\x19 \x01(\x08R\x10acceptOlderState\x12\x1d\n\nrestore_id\x18\x1a \x01(\tR\trestoreId\x12;\n\x0brewind_time\x18\x1b \x01(\x0b2\x1a.google.protobuf.TimestampR\nrewindTime"\xc5\x04\n\x13PlanRestoreResponse\x12\x18\n\x07cluster\x18\x01 \x01(\tR\x07cluster\x123\n\x06topics\x18\x02 \x03(\x0b2\x1b.malachi.v1.RestorableTopicR\x06topics\x12\x1a\n\x08policies\x18\x03 \x03(\tR\x08policies\x12&\n\x0fnext_page_token\x18\x04 \x01(\tR\rnextPageToken\x120\n\x14opens_protected_data\x18\x05 \x01(\x08R\x12opensProtectedData\x122\n\x07omitted\x18\x06 \x03(\x0b2\x18.malachi.v1.OmittedTopicR\x07omitted\x12\x18\n\x07notices\x18\x07 \x03(\tR\x07notices\x12-\n\x12transaction_advice\x18\x08 \x01(\tR\x11transactionAdvice\x12?\n\rcomplete_time\x18\t \x01(\x0b2\x1a.google.protobuf.TimestampR\x0ccompleteTime\x12%\n\x0emissing_topics\x18\n \x03(\tR\rmissingTopics\x12;\n\x0brewind_time\x18\x0b \x01(\x0b2\x1a.google.protobuf.TimestampR\nrewindTime\x12/\n\x05users\x18\x0c \x01(\x0b2\x19.malachi.v1.RestoredUsersR\x05users\x12\x16\n\x06adopts\x18\r \x01(\x08R\x06adopts"\xa3\x01\n\x0cOmittedTopic\x12\x10\n\x03uid\x18\x01 \x01(\tR\x03uid\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name\x12;\n\x0bcreate_time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampR\ncreateTime\x12\x16\n\x06bucket\x18\x04 \x01(\tR\x06bucket\x12\x18\n\x07command\x18\x05 \x01(\tR\x07command"\x8f\x06\n\x0fRestorableTopic\x12\x10\n\x03uid\x18\x01 \x01(\tR\x03uid\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name\x12%\n\x0enot_restorable\x18\x03 \x01(\tR\rnotRestorable\x12\x1a\n\x08segments\x18\x04 \x01(\x04R\x08segments\x12\x18\n\x07records\x18\x05 \x01(\x04R\x07records\x12\x14\n\x05bytes\x18\x06 \x01(\x04R\x05bytes\x12-\n\x05holes\x18\x07 \x03(\x0b2\x17.malachi.v1.RestoreHoleR\x05holes\x12\x18\n\x07deleted\x18\x08 \x01(\x08R\x07deleted\x12\x12\n\x04note\x18\t \x01(\tR\x04note\x12\x12\n\x04kept\x18\n \x01(\tR\x04kept\x12\x16\n\x06groups\x18\x0b \x01(\x04R\x06groups\x12;\n\x0bcreate_time\x18\x0c \x01(\x0b2\x1a.google.protobuf.TimestampR\ncreateTime\x12)\n\x10already_restored\x18\r \x01(\x08R\x0falreadyRestored\x12\x16\n\x06notice\x18\x0e \x01(\tR\x06notice\x12A\n\x0ctransactions\x18\x0f \x01(\x0b2\x1d.malachi.v1.TopicTransactionsR\x0ctransactions\x12?\n\rcomplete_time\x18\x10 \x01(\x0b2\x1a.google.protobuf.TimestampR\x0ccompleteTime\x12D\n\x10last_upload_time\x18\x11 \x01(\x0b2\x1a.google.protobuf.TimestampR\x0elastUploadTime\x12"\n\rends_with_gap\x18\x12 \x01(\x08R\x0bendsWithGap\x12.\n\x05risks\x18\x13 \x01(\x0b2\x18.malachi.v1.RestoreRisksR\x05risks\x12<\n\x0erewind_remarks\x18\x14 \x03(\x0b2\x15.malachi.v1.GroupRiskR\rrewindRemarks"\x93\x01\n\x0cRestoreRisks\x12)\n\x04torn\x18\x01 \x03(\x0b2\x15.malachi.v1.TornRangeR\x04torn\x12-\n\x06groups\x18\x02 \x03(\x0b2\x15.malachi.v1.GroupRiskR\x06groups\x12)\n\x10restarted_groups\x18\x03 \x03(\tR\x0frestartedGroups"M\n\tTornRange\x12\x14\n\x05range\x18\x01 \x01(\tR\x05range\x12\x12\n\x04from\x18\x02 \x01(\x04R\x04from\x12\x16\n\x06cursor\x18\x03 \x01(\tR\x06cursor"3\n\tGroupRisk\x12\x14\n\x05group\x18\x01 \x01(\tR\x05group\x12\x10\n\x03why\x18\x02 \x01(\tR\x03why"\xa3\x01\n\x11TopicTransactions\x12\x16\n\x06output\x18\x01 \x01(\x08R\x06output\x12\x14\n\x05input\x18\x02 \x01(\x08R\x05input\x12\x16\n\x06groups\x18\x03 \x03(\tR\x06groups\x12H\n\x12oldest_upload_time\x18\x04 \x01(\x0b2\x1a.google.protobuf.TimestampR\x10oldestUploadTime"Y\n\x0bRestoreHole\x12\x14\n\x05range\x18\x01 \x01(\tR\x05range\x12\x12\n\x04from\x18\x02 \x01(\x04R\x04from\x12\x0e\n\x02to\x18\x03 \x01(\x04R\x02to\x12\x10\n\x03why\x18\x04 \x01(\tR\x03why"F\n\x16RestorePoliciesRequest\x12\x12\n\x04from\x18\x01 \x01(\tR\x04from\x12\x18\n\x07cluster\x18\x02 \x01(\tR\x07cluster"\xc3\x01\n\x17RestorePoliciesResponse\x12\x18\n\x07created\x18\x01 \x03(\tR\x07created\x12\x12\n\x04kept\x18\x02 \x03(\tR\x04kept\x12/\n\x06failed\x18\x03 \x03(\x0b2\x17.malachi.v1.PolicyFaultR\x06failed\x12\x18\n\x07notices\x18\x04 \x03(\tR\x07notices\x12/\n\x05users\x18\x05 \x01(\x0b2\x19.malachi.v1.RestoredUsersR\x05users"3\n\x0bPolicyFault\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n\x03why\x18\x02 \x01(\tR\x03why"\x8c\x04\n\x13RestoreTopicRequest\x12\x12\n\x04from\x18\x01 \x01(\tR\x04from\x12\x18\n\x07cluster\x18\x02 \x01(\tR\x07cluster\x12\x10\n\x03uid\x18\x03 \x01(\tR\x03uid\x12\x0e\n\x02as\x18\x04 \x01(\tR\x02as\x12/\n\x13without_unreachable\x18\x05 \x01(\x08R\x12withoutUnreachable\x12?\n\rcomplete_time\x18\x06 \x01(\x0b2\x1a.google.protobuf.TimestampR\x0ccompleteTime\x12#\n\rrewind_groups\x18\x07 \x01(\x08R\x0crewindGroups\x126\n\x17ignore_schema_conflicts\x18\x15 \x01(\x08R\x15ignoreSchemaConflicts\x12!\n\x0cwith_deleted\x18\x16 \x01(\x08R\x0bwithDeleted\x12,\n\x12accept_older_state\x18\x17 \x01(\x08R\x10acceptOlderState\x12\x1d\n\nrestore_id\x18\x18 \x01(\tR\trestoreId\x12;\n\x0brewind_time\x18\x19 \x01(\x0b2\x1a.google.protobuf.TimestampR\nrewindTime\x12)\n\x10without_adoption\x18\x1a \x01(\x08R\x0fwithoutAdoption"I\n\x14RestoreTopicResponse\x121\n\x05topic\x18\x01 \x01(\x0b2\x1b.malachi.v1.RestorableTopicR\x05topic"\xf4\x01\n\x11UsersBackupStatus\x129\n\x05state\x18\x01 \x01(\x0e2#.malachi.v1.UsersBackupStatus.StateR\x05state\x12.\n\x04time\x18\x02 \x01(\x0b2\x1a.google.protobuf.TimestampR\x04time\x12\x17\n\x07key_ids\x18\x03 \x03(\tR\x06keyIds\x12\x18\n\x07problem\x18\x04 \x01(\tR\x07problem"A\n\x05State\x12\x15\n\x11STATE_UNSPECIFIED\x10\x00\x12\x0b\n\x07CURRENT\x10\x01\x12\x07\n\x03OLD\x10\x02\x12\x0b\n\x07MISSING\x10\x03"\x92\x01\n\rRestoredUsers\x12\x14\n\x05users\x18\x01 \x01(\x04R\x05users\x12\x12\n\x04acls\x18\x02 \x01(\x04R\x04acls\x12;\n\x0bbackup_time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampR\nbackupTime\x12\x1a\n\x08enforced\x18\x04 \x01(\x08R\x08enforced")\n\x11AdoptTopicRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic"F\n\x12AdoptTopicResponse\x12\x1a\n\x08segments\x18\x01 \x01(\x04R\x08segments\x12\x14\n\x05bytes\x18\x02 \x01(\x04R\x05bytesB;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
     [
         duration_pb.desc(),
         timestamp_pb.desc(),
@@ -1983,6 +2224,9 @@ _DESC = file_desc(
         "PolicyFault": PolicyFault,
         "RestoreTopicRequest": RestoreTopicRequest,
         "RestoreTopicResponse": RestoreTopicResponse,
+        "UsersBackupStatus": UsersBackupStatus,
+        "UsersBackupStatus.State": UsersBackupStatus.State,
+        "RestoredUsers": RestoredUsers,
         "AdoptTopicRequest": AdoptTopicRequest,
         "AdoptTopicResponse": AdoptTopicResponse,
     },

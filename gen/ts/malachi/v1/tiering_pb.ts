@@ -2,8 +2,8 @@
 // @generated from file malachi/v1/tiering.proto (package malachi.v1, syntax proto3)
 /* eslint-disable */
 
-import type { GenFile, GenMessage } from "@bufbuild/protobuf/codegenv2";
-import { fileDesc, messageDesc } from "@bufbuild/protobuf/codegenv2";
+import type { GenEnum, GenFile, GenMessage } from "@bufbuild/protobuf/codegenv2";
+import { enumDesc, fileDesc, messageDesc } from "@bufbuild/protobuf/codegenv2";
 import type { Duration, Timestamp } from "@bufbuild/protobuf/wkt";
 import { file_google_protobuf_duration, file_google_protobuf_timestamp } from "@bufbuild/protobuf/wkt";
 import type { PageRequest } from "./common_pb.js";
@@ -14,7 +14,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file malachi/v1/tiering.proto.
  */
 export const file_malachi_v1_tiering: GenFile = /*@__PURE__*/
-  fileDesc("ChhtYWxhY2hpL3YxL3RpZXJpbmcucHJvdG8SCm1hbGFjaGkudjEiSwoMU3RvcmVkT2JqZWN0Eg4KBmJ1Y2tldBgBIAEoCRILCgNrZXkYAiABKAkSDQoFYnl0ZXMYAyABKAQSDwoHZm9yZWlnbhgEIAEoCCIZChdHZXRUaWVyaW5nU3RhdHVzUmVxdWVzdCK2BAoYR2V0VGllcmluZ1N0YXR1c1Jlc3BvbnNlEg4KBnBhdXNlZBgBIAEoCBINCgVjbG9jaxgCIAEoCRIYChB3YWl0aW5nX3NlZ21lbnRzGAMgASgEEhUKDXdhaXRpbmdfYnl0ZXMYBCABKAQSMQoOb2xkZXN0X3dhaXRpbmcYBSABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SFwoPc3RvcmVkX3NlZ21lbnRzGAYgASgEEhQKDHN0b3JlZF9ieXRlcxgHIAEoBBIpCgdidWNrZXRzGAggAygLMhgubWFsYWNoaS52MS5CdWNrZXRTdGF0dXMSFwoPbWlzc2luZ19vYmplY3RzGAkgASgEEhcKD2ZvbGRlZF9zZWdtZW50cxgKIAEoBBImCgliYWRfcGFnZXMYCyADKAsyEy5tYWxhY2hpLnYxLkJhZFBhZ2USMwoQZm9sZGVkX2F1ZGl0X2FnZRgMIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIYChBmb3JlaWduX3NlZ21lbnRzGA0gASgEEjEKDWNvbXBsZXRlX3RpbWUYDiABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEi0KCmJhY2t1cF9hZ2UYDyABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SMgoPYmFja3VwX2ludGVydmFsGBAgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uIjcKB0JhZFBhZ2USDgoGYnVja2V0GAEgASgJEgsKA2tleRgCIAEoCRIPCgdwcm9ibGVtGAMgASgJInsKDEJ1Y2tldFN0YXR1cxILCgN1cmwYASABKAkSDwoHZmFpbGluZxgCIAEoCRISCgpieXRlc19yZWFkGAMgASgEEg0KBWZhdWx0GAQgASgJEhIKCnJlYWRfZmF1bHQYBSABKAkSFgoOcmVhZF90aHJvdHRsZWQYBiABKAgiKQoXU2V0VGllcmluZ1BhdXNlZFJlcXVlc3QSDgoGcGF1c2VkGAEgASgIIhoKGFNldFRpZXJpbmdQYXVzZWRSZXNwb25zZSIjChRSZWNsYWltQnVja2V0UmVxdWVzdBILCgN1cmwYASABKAkiFwoVUmVjbGFpbUJ1Y2tldFJlc3BvbnNlIlcKEU1vdmVCdWNrZXRSZXF1ZXN0EgwKBGZyb20YASABKAkSCgoCdG8YAiABKAkSDwoHZHJ5X3J1bhgDIAEoCBIXCg93aXRob3V0X21pc3NpbmcYBCABKAgibAoSTW92ZUJ1Y2tldFJlc3BvbnNlEhAKCHNlZ21lbnRzGAEgASgEEg0KBWJ5dGVzGAIgASgEEiYKB21pc3NpbmcYAyABKAsyFS5tYWxhY2hpLnYxLk9iamVjdFN1bRINCgVtb3ZlZBgEIAEoCCIyChFGbHVzaFRvcGljUmVxdWVzdBINCgV0b3BpYxgBIAEoCRIOCgZjdXJzb3IYAiABKAkiFAoSRmx1c2hUb3BpY1Jlc3BvbnNlIhYKFEZsdXNoTWV0YWRhdGFSZXF1ZXN0IhcKFUZsdXNoTWV0YWRhdGFSZXNwb25zZSImChNTd2VlcEJ1Y2tldHNSZXF1ZXN0Eg8KB2RyeV9ydW4YASABKAgiQAoUU3dlZXBCdWNrZXRzUmVzcG9uc2USKAoHYnVja2V0cxgBIAMoCzIXLm1hbGFjaGkudjEuQnVja2V0U3dlZXAimAIKC0J1Y2tldFN3ZWVwEg4KBmJ1Y2tldBgBIAEoCRIjCgRsaXZlGAIgASgLMhUubWFsYWNoaS52MS5PYmplY3RTdW0SJgoHcmVtb3ZlZBgDIAEoCzIVLm1hbGFjaGkudjEuT2JqZWN0U3VtEiYKB3dhaXRpbmcYBCABKAsyFS5tYWxhY2hpLnYxLk9iamVjdFN1bRImCgd1bmtub3duGAUgASgLMhUubWFsYWNoaS52MS5PYmplY3RTdW0SJgoHc3RyYW5nZRgGIAEoCzIVLm1hbGFjaGkudjEuT2JqZWN0U3VtEiUKBmZhaWxlZBgHIAEoCzIVLm1hbGFjaGkudjEuT2JqZWN0U3VtEg0KBWZhdWx0GAggASgJIlIKCU9iamVjdFN1bRINCgVjb3VudBgBIAEoBBINCgVieXRlcxgCIAEoBBInCgdvYmplY3RzGAMgAygLMhYubWFsYWNoaS52MS5PYmplY3ROb3RlIjUKCk9iamVjdE5vdGUSCwoDa2V5GAEgASgJEg0KBWJ5dGVzGAIgASgEEgsKA3doeRgDIAEoCSLdAgoSUGxhblJlc3RvcmVSZXF1ZXN0EgwKBGZyb20YASABKAkSDwoHY2x1c3RlchgCIAEoCRIYChB3aXRob3V0X3BvbGljaWVzGAMgASgIEg0KBXRvcGljGAQgASgJEhsKE3dpdGhvdXRfdW5yZWFjaGFibGUYBSABKAgSJQoEcGFnZRgGIAEoCzIXLm1hbGFjaGkudjEuUGFnZVJlcXVlc3QSCgoCYXMYByABKAkSMQoNY29tcGxldGVfdGltZRgIIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASFQoNcmV3aW5kX2dyb3VwcxgJIAEoCBIfChdpZ25vcmVfc2NoZW1hX2NvbmZsaWN0cxgXIAEoCBIUCgx3aXRoX2RlbGV0ZWQYGCABKAgSGgoSYWNjZXB0X29sZGVyX3N0YXRlGBkgASgIEhIKCnJlc3RvcmVfaWQYGiABKAkivwIKE1BsYW5SZXN0b3JlUmVzcG9uc2USDwoHY2x1c3RlchgBIAEoCRIrCgZ0b3BpY3MYAiADKAsyGy5tYWxhY2hpLnYxLlJlc3RvcmFibGVUb3BpYxIQCghwb2xpY2llcxgDIAMoCRIXCg9uZXh0X3BhZ2VfdG9rZW4YBCABKAkSHAoUb3BlbnNfcHJvdGVjdGVkX2RhdGEYBSABKAgSKQoHb21pdHRlZBgGIAMoCzIYLm1hbGFjaGkudjEuT21pdHRlZFRvcGljEg8KB25vdGljZXMYByADKAkSGgoSdHJhbnNhY3Rpb25fYWR2aWNlGAggASgJEjEKDWNvbXBsZXRlX3RpbWUYCSABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEhYKDm1pc3NpbmdfdG9waWNzGAogAygJInsKDE9taXR0ZWRUb3BpYxILCgN1aWQYASABKAkSDAoEbmFtZRgCIAEoCRIvCgtjcmVhdGVfdGltZRgDIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASDgoGYnVja2V0GAQgASgJEg8KB2NvbW1hbmQYBSABKAkilAQKD1Jlc3RvcmFibGVUb3BpYxILCgN1aWQYASABKAkSDAoEbmFtZRgCIAEoCRIWCg5ub3RfcmVzdG9yYWJsZRgDIAEoCRIQCghzZWdtZW50cxgEIAEoBBIPCgdyZWNvcmRzGAUgASgEEg0KBWJ5dGVzGAYgASgEEiYKBWhvbGVzGAcgAygLMhcubWFsYWNoaS52MS5SZXN0b3JlSG9sZRIPCgdkZWxldGVkGAggASgIEgwKBG5vdGUYCSABKAkSDAoEa2VwdBgKIAEoCRIOCgZncm91cHMYCyABKAQSLwoLY3JlYXRlX3RpbWUYDCABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEhgKEGFscmVhZHlfcmVzdG9yZWQYDSABKAgSDgoGbm90aWNlGA4gASgJEjMKDHRyYW5zYWN0aW9ucxgPIAEoCzIdLm1hbGFjaGkudjEuVG9waWNUcmFuc2FjdGlvbnMSMQoNY29tcGxldGVfdGltZRgQIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASNAoQbGFzdF91cGxvYWRfdGltZRgRIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASFQoNZW5kc193aXRoX2dhcBgSIAEoCBInCgVyaXNrcxgTIAEoCzIYLm1hbGFjaGkudjEuUmVzdG9yZVJpc2tzInQKDFJlc3RvcmVSaXNrcxIjCgR0b3JuGAEgAygLMhUubWFsYWNoaS52MS5Ub3JuUmFuZ2USJQoGZ3JvdXBzGAIgAygLMhUubWFsYWNoaS52MS5Hcm91cFJpc2sSGAoQcmVzdGFydGVkX2dyb3VwcxgDIAMoCSI4CglUb3JuUmFuZ2USDQoFcmFuZ2UYASABKAkSDAoEZnJvbRgCIAEoBBIOCgZjdXJzb3IYAyABKAkiJwoJR3JvdXBSaXNrEg0KBWdyb3VwGAEgASgJEgsKA3doeRgCIAEoCSJ6ChFUb3BpY1RyYW5zYWN0aW9ucxIOCgZvdXRwdXQYASABKAgSDQoFaW5wdXQYAiABKAgSDgoGZ3JvdXBzGAMgAygJEjYKEm9sZGVzdF91cGxvYWRfdGltZRgEIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXAiQwoLUmVzdG9yZUhvbGUSDQoFcmFuZ2UYASABKAkSDAoEZnJvbRgCIAEoBBIKCgJ0bxgDIAEoBBILCgN3aHkYBCABKAkiNwoWUmVzdG9yZVBvbGljaWVzUmVxdWVzdBIMCgRmcm9tGAEgASgJEg8KB2NsdXN0ZXIYAiABKAkicgoXUmVzdG9yZVBvbGljaWVzUmVzcG9uc2USDwoHY3JlYXRlZBgBIAMoCRIMCgRrZXB0GAIgAygJEicKBmZhaWxlZBgDIAMoCzIXLm1hbGFjaGkudjEuUG9saWN5RmF1bHQSDwoHbm90aWNlcxgEIAMoCSIoCgtQb2xpY3lGYXVsdBIMCgRuYW1lGAEgASgJEgsKA3doeRgCIAEoCSKbAgoTUmVzdG9yZVRvcGljUmVxdWVzdBIMCgRmcm9tGAEgASgJEg8KB2NsdXN0ZXIYAiABKAkSCwoDdWlkGAMgASgJEgoKAmFzGAQgASgJEhsKE3dpdGhvdXRfdW5yZWFjaGFibGUYBSABKAgSMQoNY29tcGxldGVfdGltZRgGIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASFQoNcmV3aW5kX2dyb3VwcxgHIAEoCBIfChdpZ25vcmVfc2NoZW1hX2NvbmZsaWN0cxgVIAEoCBIUCgx3aXRoX2RlbGV0ZWQYFiABKAgSGgoSYWNjZXB0X29sZGVyX3N0YXRlGBcgASgIEhIKCnJlc3RvcmVfaWQYGCABKAkiQgoUUmVzdG9yZVRvcGljUmVzcG9uc2USKgoFdG9waWMYASABKAsyGy5tYWxhY2hpLnYxLlJlc3RvcmFibGVUb3BpYyIiChFBZG9wdFRvcGljUmVxdWVzdBINCgV0b3BpYxgBIAEoCSI1ChJBZG9wdFRvcGljUmVzcG9uc2USEAoIc2VnbWVudHMYASABKAQSDQoFYnl0ZXMYAiABKARCO1o5Z2l0aHViLmNvbS9tYWxhY2hpbG9nL21hbGFjaGkvZ2VuL2dvL21hbGFjaGkvdjE7bWFsYWNoaXYxYgZwcm90bzM", [file_google_protobuf_duration, file_google_protobuf_timestamp, file_malachi_v1_common]);
+  fileDesc("ChhtYWxhY2hpL3YxL3RpZXJpbmcucHJvdG8SCm1hbGFjaGkudjEiSwoMU3RvcmVkT2JqZWN0Eg4KBmJ1Y2tldBgBIAEoCRILCgNrZXkYAiABKAkSDQoFYnl0ZXMYAyABKAQSDwoHZm9yZWlnbhgEIAEoCCIZChdHZXRUaWVyaW5nU3RhdHVzUmVxdWVzdCKbBQoYR2V0VGllcmluZ1N0YXR1c1Jlc3BvbnNlEg4KBnBhdXNlZBgBIAEoCBINCgVjbG9jaxgCIAEoCRIYChB3YWl0aW5nX3NlZ21lbnRzGAMgASgEEhUKDXdhaXRpbmdfYnl0ZXMYBCABKAQSMQoOb2xkZXN0X3dhaXRpbmcYBSABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SFwoPc3RvcmVkX3NlZ21lbnRzGAYgASgEEhQKDHN0b3JlZF9ieXRlcxgHIAEoBBIpCgdidWNrZXRzGAggAygLMhgubWFsYWNoaS52MS5CdWNrZXRTdGF0dXMSFwoPbWlzc2luZ19vYmplY3RzGAkgASgEEhcKD2ZvbGRlZF9zZWdtZW50cxgKIAEoBBImCgliYWRfcGFnZXMYCyADKAsyEy5tYWxhY2hpLnYxLkJhZFBhZ2USMwoQZm9sZGVkX2F1ZGl0X2FnZRgMIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIYChBmb3JlaWduX3NlZ21lbnRzGA0gASgEEjEKDWNvbXBsZXRlX3RpbWUYDiABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEi0KCmJhY2t1cF9hZ2UYDyABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SMgoPYmFja3VwX2ludGVydmFsGBAgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhcKD2Fkb3B0aW5nX3RvcGljcxgRIAEoBBIVCg1mb3JlaWduX2J5dGVzGBIgASgEEjMKDHVzZXJzX2JhY2t1cBgTIAEoCzIdLm1hbGFjaGkudjEuVXNlcnNCYWNrdXBTdGF0dXMiNwoHQmFkUGFnZRIOCgZidWNrZXQYASABKAkSCwoDa2V5GAIgASgJEg8KB3Byb2JsZW0YAyABKAkiewoMQnVja2V0U3RhdHVzEgsKA3VybBgBIAEoCRIPCgdmYWlsaW5nGAIgASgJEhIKCmJ5dGVzX3JlYWQYAyABKAQSDQoFZmF1bHQYBCABKAkSEgoKcmVhZF9mYXVsdBgFIAEoCRIWCg5yZWFkX3Rocm90dGxlZBgGIAEoCCIpChdTZXRUaWVyaW5nUGF1c2VkUmVxdWVzdBIOCgZwYXVzZWQYASABKAgiGgoYU2V0VGllcmluZ1BhdXNlZFJlc3BvbnNlIiMKFFJlY2xhaW1CdWNrZXRSZXF1ZXN0EgsKA3VybBgBIAEoCSIXChVSZWNsYWltQnVja2V0UmVzcG9uc2UiVwoRTW92ZUJ1Y2tldFJlcXVlc3QSDAoEZnJvbRgBIAEoCRIKCgJ0bxgCIAEoCRIPCgdkcnlfcnVuGAMgASgIEhcKD3dpdGhvdXRfbWlzc2luZxgEIAEoCCJsChJNb3ZlQnVja2V0UmVzcG9uc2USEAoIc2VnbWVudHMYASABKAQSDQoFYnl0ZXMYAiABKAQSJgoHbWlzc2luZxgDIAEoCzIVLm1hbGFjaGkudjEuT2JqZWN0U3VtEg0KBW1vdmVkGAQgASgIIjIKEUZsdXNoVG9waWNSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg4KBmN1cnNvchgCIAEoCSIUChJGbHVzaFRvcGljUmVzcG9uc2UiFgoURmx1c2hNZXRhZGF0YVJlcXVlc3QiFwoVRmx1c2hNZXRhZGF0YVJlc3BvbnNlIiYKE1N3ZWVwQnVja2V0c1JlcXVlc3QSDwoHZHJ5X3J1bhgBIAEoCCJAChRTd2VlcEJ1Y2tldHNSZXNwb25zZRIoCgdidWNrZXRzGAEgAygLMhcubWFsYWNoaS52MS5CdWNrZXRTd2VlcCKYAgoLQnVja2V0U3dlZXASDgoGYnVja2V0GAEgASgJEiMKBGxpdmUYAiABKAsyFS5tYWxhY2hpLnYxLk9iamVjdFN1bRImCgdyZW1vdmVkGAMgASgLMhUubWFsYWNoaS52MS5PYmplY3RTdW0SJgoHd2FpdGluZxgEIAEoCzIVLm1hbGFjaGkudjEuT2JqZWN0U3VtEiYKB3Vua25vd24YBSABKAsyFS5tYWxhY2hpLnYxLk9iamVjdFN1bRImCgdzdHJhbmdlGAYgASgLMhUubWFsYWNoaS52MS5PYmplY3RTdW0SJQoGZmFpbGVkGAcgASgLMhUubWFsYWNoaS52MS5PYmplY3RTdW0SDQoFZmF1bHQYCCABKAkiUgoJT2JqZWN0U3VtEg0KBWNvdW50GAEgASgEEg0KBWJ5dGVzGAIgASgEEicKB29iamVjdHMYAyADKAsyFi5tYWxhY2hpLnYxLk9iamVjdE5vdGUiNQoKT2JqZWN0Tm90ZRILCgNrZXkYASABKAkSDQoFYnl0ZXMYAiABKAQSCwoDd2h5GAMgASgJIo4DChJQbGFuUmVzdG9yZVJlcXVlc3QSDAoEZnJvbRgBIAEoCRIPCgdjbHVzdGVyGAIgASgJEhgKEHdpdGhvdXRfcG9saWNpZXMYAyABKAgSDQoFdG9waWMYBCABKAkSGwoTd2l0aG91dF91bnJlYWNoYWJsZRgFIAEoCBIlCgRwYWdlGAYgASgLMhcubWFsYWNoaS52MS5QYWdlUmVxdWVzdBIKCgJhcxgHIAEoCRIxCg1jb21wbGV0ZV90aW1lGAggASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIVCg1yZXdpbmRfZ3JvdXBzGAkgASgIEh8KF2lnbm9yZV9zY2hlbWFfY29uZmxpY3RzGBcgASgIEhQKDHdpdGhfZGVsZXRlZBgYIAEoCBIaChJhY2NlcHRfb2xkZXJfc3RhdGUYGSABKAgSEgoKcmVzdG9yZV9pZBgaIAEoCRIvCgtyZXdpbmRfdGltZRgbIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXAiqgMKE1BsYW5SZXN0b3JlUmVzcG9uc2USDwoHY2x1c3RlchgBIAEoCRIrCgZ0b3BpY3MYAiADKAsyGy5tYWxhY2hpLnYxLlJlc3RvcmFibGVUb3BpYxIQCghwb2xpY2llcxgDIAMoCRIXCg9uZXh0X3BhZ2VfdG9rZW4YBCABKAkSHAoUb3BlbnNfcHJvdGVjdGVkX2RhdGEYBSABKAgSKQoHb21pdHRlZBgGIAMoCzIYLm1hbGFjaGkudjEuT21pdHRlZFRvcGljEg8KB25vdGljZXMYByADKAkSGgoSdHJhbnNhY3Rpb25fYWR2aWNlGAggASgJEjEKDWNvbXBsZXRlX3RpbWUYCSABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEhYKDm1pc3NpbmdfdG9waWNzGAogAygJEi8KC3Jld2luZF90aW1lGAsgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIoCgV1c2VycxgMIAEoCzIZLm1hbGFjaGkudjEuUmVzdG9yZWRVc2VycxIOCgZhZG9wdHMYDSABKAgiewoMT21pdHRlZFRvcGljEgsKA3VpZBgBIAEoCRIMCgRuYW1lGAIgASgJEi8KC2NyZWF0ZV90aW1lGAMgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIOCgZidWNrZXQYBCABKAkSDwoHY29tbWFuZBgFIAEoCSLDBAoPUmVzdG9yYWJsZVRvcGljEgsKA3VpZBgBIAEoCRIMCgRuYW1lGAIgASgJEhYKDm5vdF9yZXN0b3JhYmxlGAMgASgJEhAKCHNlZ21lbnRzGAQgASgEEg8KB3JlY29yZHMYBSABKAQSDQoFYnl0ZXMYBiABKAQSJgoFaG9sZXMYByADKAsyFy5tYWxhY2hpLnYxLlJlc3RvcmVIb2xlEg8KB2RlbGV0ZWQYCCABKAgSDAoEbm90ZRgJIAEoCRIMCgRrZXB0GAogASgJEg4KBmdyb3VwcxgLIAEoBBIvCgtjcmVhdGVfdGltZRgMIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASGAoQYWxyZWFkeV9yZXN0b3JlZBgNIAEoCBIOCgZub3RpY2UYDiABKAkSMwoMdHJhbnNhY3Rpb25zGA8gASgLMh0ubWFsYWNoaS52MS5Ub3BpY1RyYW5zYWN0aW9ucxIxCg1jb21wbGV0ZV90aW1lGBAgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBI0ChBsYXN0X3VwbG9hZF90aW1lGBEgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIVCg1lbmRzX3dpdGhfZ2FwGBIgASgIEicKBXJpc2tzGBMgASgLMhgubWFsYWNoaS52MS5SZXN0b3JlUmlza3MSLQoOcmV3aW5kX3JlbWFya3MYFCADKAsyFS5tYWxhY2hpLnYxLkdyb3VwUmlzayJ0CgxSZXN0b3JlUmlza3MSIwoEdG9ybhgBIAMoCzIVLm1hbGFjaGkudjEuVG9yblJhbmdlEiUKBmdyb3VwcxgCIAMoCzIVLm1hbGFjaGkudjEuR3JvdXBSaXNrEhgKEHJlc3RhcnRlZF9ncm91cHMYAyADKAkiOAoJVG9yblJhbmdlEg0KBXJhbmdlGAEgASgJEgwKBGZyb20YAiABKAQSDgoGY3Vyc29yGAMgASgJIicKCUdyb3VwUmlzaxINCgVncm91cBgBIAEoCRILCgN3aHkYAiABKAkiegoRVG9waWNUcmFuc2FjdGlvbnMSDgoGb3V0cHV0GAEgASgIEg0KBWlucHV0GAIgASgIEg4KBmdyb3VwcxgDIAMoCRI2ChJvbGRlc3RfdXBsb2FkX3RpbWUYBCABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wIkMKC1Jlc3RvcmVIb2xlEg0KBXJhbmdlGAEgASgJEgwKBGZyb20YAiABKAQSCgoCdG8YAyABKAQSCwoDd2h5GAQgASgJIjcKFlJlc3RvcmVQb2xpY2llc1JlcXVlc3QSDAoEZnJvbRgBIAEoCRIPCgdjbHVzdGVyGAIgASgJIpwBChdSZXN0b3JlUG9saWNpZXNSZXNwb25zZRIPCgdjcmVhdGVkGAEgAygJEgwKBGtlcHQYAiADKAkSJwoGZmFpbGVkGAMgAygLMhcubWFsYWNoaS52MS5Qb2xpY3lGYXVsdBIPCgdub3RpY2VzGAQgAygJEigKBXVzZXJzGAUgASgLMhkubWFsYWNoaS52MS5SZXN0b3JlZFVzZXJzIigKC1BvbGljeUZhdWx0EgwKBG5hbWUYASABKAkSCwoDd2h5GAIgASgJIuYCChNSZXN0b3JlVG9waWNSZXF1ZXN0EgwKBGZyb20YASABKAkSDwoHY2x1c3RlchgCIAEoCRILCgN1aWQYAyABKAkSCgoCYXMYBCABKAkSGwoTd2l0aG91dF91bnJlYWNoYWJsZRgFIAEoCBIxCg1jb21wbGV0ZV90aW1lGAYgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIVCg1yZXdpbmRfZ3JvdXBzGAcgASgIEh8KF2lnbm9yZV9zY2hlbWFfY29uZmxpY3RzGBUgASgIEhQKDHdpdGhfZGVsZXRlZBgWIAEoCBIaChJhY2NlcHRfb2xkZXJfc3RhdGUYFyABKAgSEgoKcmVzdG9yZV9pZBgYIAEoCRIvCgtyZXdpbmRfdGltZRgZIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASGAoQd2l0aG91dF9hZG9wdGlvbhgaIAEoCCJCChRSZXN0b3JlVG9waWNSZXNwb25zZRIqCgV0b3BpYxgBIAEoCzIbLm1hbGFjaGkudjEuUmVzdG9yYWJsZVRvcGljItYBChFVc2Vyc0JhY2t1cFN0YXR1cxIyCgVzdGF0ZRgBIAEoDjIjLm1hbGFjaGkudjEuVXNlcnNCYWNrdXBTdGF0dXMuU3RhdGUSKAoEdGltZRgCIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASDwoHa2V5X2lkcxgDIAMoCRIPCgdwcm9ibGVtGAQgASgJIkEKBVN0YXRlEhUKEVNUQVRFX1VOU1BFQ0lGSUVEEAASCwoHQ1VSUkVOVBABEgcKA09MRBACEgsKB01JU1NJTkcQAyJvCg1SZXN0b3JlZFVzZXJzEg0KBXVzZXJzGAEgASgEEgwKBGFjbHMYAiABKAQSLwoLYmFja3VwX3RpbWUYAyABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEhAKCGVuZm9yY2VkGAQgASgIIiIKEUFkb3B0VG9waWNSZXF1ZXN0Eg0KBXRvcGljGAEgASgJIjUKEkFkb3B0VG9waWNSZXNwb25zZRIQCghzZWdtZW50cxgBIAEoBBINCgVieXRlcxgCIAEoBEI7WjlnaXRodWIuY29tL21hbGFjaGlsb2cvbWFsYWNoaS9nZW4vZ28vbWFsYWNoaS92MTttYWxhY2hpdjFiBnByb3RvMw", [file_google_protobuf_duration, file_google_protobuf_timestamp, file_malachi_v1_common]);
 
 /**
  * The location of an uploaded segment.
@@ -187,6 +187,28 @@ export type GetTieringStatusResponse = Message<"malachi.v1.GetTieringStatusRespo
    * @generated from field: google.protobuf.Duration backup_interval = 16;
    */
   backupInterval?: Duration | undefined;
+
+  /**
+   * Number of restored or undeleted topics whose adoption has not finished. No topic needs the
+   * source of a restore once this and `foreign_segments` are 0.
+   *
+   * @generated from field: uint64 adopting_topics = 17;
+   */
+  adoptingTopics: bigint;
+
+  /**
+   * Total size of the `foreign_segments`.
+   *
+   * @generated from field: uint64 foreign_bytes = 18;
+   */
+  foreignBytes: bigint;
+
+  /**
+   * Unset if the cluster has no users or ACLs, has no bucket, or is below feature level 23.
+   *
+   * @generated from field: malachi.v1.UsersBackupStatus users_backup = 19;
+   */
+  usersBackup?: UsersBackupStatus | undefined;
 };
 
 /**
@@ -751,6 +773,13 @@ export type PlanRestoreRequest = Message<"malachi.v1.PlanRestoreRequest"> & {
    * @generated from field: string restore_id = 26;
    */
   restoreId: string;
+
+  /**
+   * The earliest `rewind_time` of all pages of an earlier plan, as in RestoreTopicRequest.
+   *
+   * @generated from field: google.protobuf.Timestamp rewind_time = 27;
+   */
+  rewindTime?: Timestamp | undefined;
 };
 
 /**
@@ -837,6 +866,29 @@ export type PlanRestoreResponse = Message<"malachi.v1.PlanRestoreResponse"> & {
    * @generated from field: repeated string missing_topics = 10;
    */
   missingTopics: string[];
+
+  /**
+   * The time of the newest watermark that all topics of this page reach. It is the Unix epoch if
+   * there is none, and unset if the source was below feature level 21.
+   *
+   * @generated from field: google.protobuf.Timestamp rewind_time = 11;
+   */
+  rewindTime?: Timestamp | undefined;
+
+  /**
+   * The users that RestorePolicies would restore with the caller's admin key. Set on the last page.
+   * If there are none although the source had some, a notice says why.
+   *
+   * @generated from field: malachi.v1.RestoredUsers users = 12;
+   */
+  users?: RestoredUsers | undefined;
+
+  /**
+   * This cluster adopts restored topics in the background, which needs feature level 23.
+   *
+   * @generated from field: bool adopts = 13;
+   */
+  adopts: boolean;
 };
 
 /**
@@ -1029,6 +1081,13 @@ export type RestorableTopic = Message<"malachi.v1.RestorableTopic"> & {
    * @generated from field: malachi.v1.RestoreRisks risks = 19;
    */
   risks?: RestoreRisks | undefined;
+
+  /**
+   * With `rewind_time`: the groups that can still skip input whose output is lost, and why.
+   *
+   * @generated from field: repeated malachi.v1.GroupRisk rewind_remarks = 20;
+   */
+  rewindRemarks: GroupRisk[];
 };
 
 /**
@@ -1273,6 +1332,13 @@ export type RestorePoliciesResponse = Message<"malachi.v1.RestorePoliciesRespons
    * @generated from field: repeated string notices = 4;
    */
   notices: string[];
+
+  /**
+   * Set if the call has restored the source's users.
+   *
+   * @generated from field: malachi.v1.RestoredUsers users = 5;
+   */
+  users?: RestoredUsers | undefined;
 };
 
 /**
@@ -1387,6 +1453,22 @@ export type RestoreTopicRequest = Message<"malachi.v1.RestoreTopicRequest"> & {
    * @generated from field: string restore_id = 24;
    */
   restoreId: string;
+
+  /**
+   * The earliest `rewind_time` of all pages of the plan. The consumer groups resume where they stood
+   * then. Unlike with `rewind_groups`, which takes precedence, a group or partition without a
+   * position at that time stays where it is, and `rewind_remarks` names it.
+   *
+   * @generated from field: google.protobuf.Timestamp rewind_time = 25;
+   */
+  rewindTime?: Timestamp | undefined;
+
+  /**
+   * Keep reading the source's objects, instead of copying them in the background. Ignored with `as`.
+   *
+   * @generated from field: bool without_adoption = 26;
+   */
+  withoutAdoption: boolean;
 };
 
 /**
@@ -1414,6 +1496,127 @@ export const RestoreTopicResponseSchema: GenMessage<RestoreTopicResponse> = /*@_
   messageDesc(file_malachi_v1_tiering, 33);
 
 /**
+ * The sealed backup of the users, grants and ACLs in the cluster's bucket.
+ *
+ * @generated from message malachi.v1.UsersBackupStatus
+ */
+export type UsersBackupStatus = Message<"malachi.v1.UsersBackupStatus"> & {
+  /**
+   * @generated from field: malachi.v1.UsersBackupStatus.State state = 1;
+   */
+  state: UsersBackupStatus_State;
+
+  /**
+   * When the backup was written.
+   *
+   * @generated from field: google.protobuf.Timestamp time = 2;
+   */
+  time?: Timestamp | undefined;
+
+  /**
+   * The IDs of the admin keys that open it.
+   *
+   * @generated from field: repeated string key_ids = 3;
+   */
+  keyIds: string[];
+
+  /**
+   * Human-readable cause and remedy, unless the backup is current.
+   *
+   * @generated from field: string problem = 4;
+   */
+  problem: string;
+};
+
+/**
+ * Describes the message malachi.v1.UsersBackupStatus.
+ * Use `create(UsersBackupStatusSchema)` to create a new message.
+ */
+export const UsersBackupStatusSchema: GenMessage<UsersBackupStatus> = /*@__PURE__*/
+  messageDesc(file_malachi_v1_tiering, 34);
+
+/**
+ * @generated from enum malachi.v1.UsersBackupStatus.State
+ */
+export enum UsersBackupStatus_State {
+  /**
+   * The bucket cannot be read.
+   *
+   * @generated from enum value: STATE_UNSPECIFIED = 0;
+   */
+  STATE_UNSPECIFIED = 0,
+
+  /**
+   * The backup has every change.
+   *
+   * @generated from enum value: CURRENT = 1;
+   */
+  CURRENT = 1,
+
+  /**
+   * The backup lacks a change.
+   *
+   * @generated from enum value: OLD = 2;
+   */
+  OLD = 2,
+
+  /**
+   * The bucket has no usable backup.
+   *
+   * @generated from enum value: MISSING = 3;
+   */
+  MISSING = 3,
+}
+
+/**
+ * Describes the enum malachi.v1.UsersBackupStatus.State.
+ */
+export const UsersBackupStatus_StateSchema: GenEnum<UsersBackupStatus_State> = /*@__PURE__*/
+  enumDesc(file_malachi_v1_tiering, 34, 0);
+
+/**
+ * The users that a restore brings back.
+ *
+ * @generated from message malachi.v1.RestoredUsers
+ */
+export type RestoredUsers = Message<"malachi.v1.RestoredUsers"> & {
+  /**
+   * Number of users.
+   *
+   * @generated from field: uint64 users = 1;
+   */
+  users: bigint;
+
+  /**
+   * Number of Kafka ACLs.
+   *
+   * @generated from field: uint64 acls = 2;
+   */
+  acls: bigint;
+
+  /**
+   * When the source wrote their backup. Later changes are lost.
+   *
+   * @generated from field: google.protobuf.Timestamp backup_time = 3;
+   */
+  backupTime?: Timestamp | undefined;
+
+  /**
+   * The cluster enforces access control afterwards.
+   *
+   * @generated from field: bool enforced = 4;
+   */
+  enforced: boolean;
+};
+
+/**
+ * Describes the message malachi.v1.RestoredUsers.
+ * Use `create(RestoredUsersSchema)` to create a new message.
+ */
+export const RestoredUsersSchema: GenMessage<RestoredUsers> = /*@__PURE__*/
+  messageDesc(file_malachi_v1_tiering, 35);
+
+/**
  * @generated from message malachi.v1.AdoptTopicRequest
  */
 export type AdoptTopicRequest = Message<"malachi.v1.AdoptTopicRequest"> & {
@@ -1430,7 +1633,7 @@ export type AdoptTopicRequest = Message<"malachi.v1.AdoptTopicRequest"> & {
  * Use `create(AdoptTopicRequestSchema)` to create a new message.
  */
 export const AdoptTopicRequestSchema: GenMessage<AdoptTopicRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_tiering, 34);
+  messageDesc(file_malachi_v1_tiering, 36);
 
 /**
  * @generated from message malachi.v1.AdoptTopicResponse
@@ -1456,5 +1659,5 @@ export type AdoptTopicResponse = Message<"malachi.v1.AdoptTopicResponse"> & {
  * Use `create(AdoptTopicResponseSchema)` to create a new message.
  */
 export const AdoptTopicResponseSchema: GenMessage<AdoptTopicResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_tiering, 35);
+  messageDesc(file_malachi_v1_tiering, 37);
 

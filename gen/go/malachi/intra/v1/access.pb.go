@@ -339,6 +339,171 @@ func (x *ChangeAccess) GetDeleteAcls() []*AclRecord {
 	return nil
 }
 
+// Stores or drops the key that seals the backup of users for one admin key. Level 23.
+type SetSealingKey struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The hash of the admin key.
+	AdminKey []byte `protobuf:"bytes,1,opt,name=admin_key,json=adminKey,proto3" json:"admin_key,omitempty"`
+	// 32 bytes, or empty to drop the key.
+	Key           []byte `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SetSealingKey) Reset() {
+	*x = SetSealingKey{}
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SetSealingKey) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SetSealingKey) ProtoMessage() {}
+
+func (x *SetSealingKey) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SetSealingKey.ProtoReflect.Descriptor instead.
+func (*SetSealingKey) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_access_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *SetSealingKey) GetAdminKey() []byte {
+	if x != nil {
+		return x.AdminKey
+	}
+	return nil
+}
+
+func (x *SetSealingKey) GetKey() []byte {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
+// Gives a cluster without users those of a backup. Level 23.
+type RestoreUsers struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Expected version of the whole access state, for compare-and-set.
+	ExpectVersion uint64 `protobuf:"varint,1,opt,name=expect_version,json=expectVersion,proto3" json:"expect_version,omitempty"`
+	// Its secret is used only if the cluster has none.
+	Access        *AccessRecord `protobuf:"bytes,2,opt,name=access,proto3" json:"access,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RestoreUsers) Reset() {
+	*x = RestoreUsers{}
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RestoreUsers) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RestoreUsers) ProtoMessage() {}
+
+func (x *RestoreUsers) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RestoreUsers.ProtoReflect.Descriptor instead.
+func (*RestoreUsers) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_access_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *RestoreUsers) GetExpectVersion() uint64 {
+	if x != nil {
+		return x.ExpectVersion
+	}
+	return 0
+}
+
+func (x *RestoreUsers) GetAccess() *AccessRecord {
+	if x != nil {
+		return x.Access
+	}
+	return nil
+}
+
+// The sealed content of the object USERS. Level 23.
+type UsersBackup struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The feature level of the cluster.
+	Level uint32 `protobuf:"varint,1,opt,name=level,proto3" json:"level,omitempty"`
+	// It has no secret.
+	Access        *AccessRecord `protobuf:"bytes,2,opt,name=access,proto3" json:"access,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *UsersBackup) Reset() {
+	*x = UsersBackup{}
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *UsersBackup) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*UsersBackup) ProtoMessage() {}
+
+func (x *UsersBackup) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use UsersBackup.ProtoReflect.Descriptor instead.
+func (*UsersBackup) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_access_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *UsersBackup) GetLevel() uint32 {
+	if x != nil {
+		return x.Level
+	}
+	return 0
+}
+
+func (x *UsersBackup) GetAccess() *AccessRecord {
+	if x != nil {
+		return x.Access
+	}
+	return nil
+}
+
 // The access state in a root snapshot. Level 6.
 type AccessRecord struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
@@ -355,7 +520,7 @@ type AccessRecord struct {
 
 func (x *AccessRecord) Reset() {
 	*x = AccessRecord{}
-	mi := &file_malachi_internal_v1_access_proto_msgTypes[5]
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -367,7 +532,7 @@ func (x *AccessRecord) String() string {
 func (*AccessRecord) ProtoMessage() {}
 
 func (x *AccessRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_access_proto_msgTypes[5]
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -380,7 +545,7 @@ func (x *AccessRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessRecord.ProtoReflect.Descriptor instead.
 func (*AccessRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_access_proto_rawDescGZIP(), []int{5}
+	return file_malachi_internal_v1_access_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *AccessRecord) GetVersion() uint64 {
@@ -437,7 +602,7 @@ type AclRecord struct {
 
 func (x *AclRecord) Reset() {
 	*x = AclRecord{}
-	mi := &file_malachi_internal_v1_access_proto_msgTypes[6]
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -449,7 +614,7 @@ func (x *AclRecord) String() string {
 func (*AclRecord) ProtoMessage() {}
 
 func (x *AclRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_access_proto_msgTypes[6]
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -462,7 +627,7 @@ func (x *AclRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AclRecord.ProtoReflect.Descriptor instead.
 func (*AclRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_access_proto_rawDescGZIP(), []int{6}
+	return file_malachi_internal_v1_access_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *AclRecord) GetPrincipal() string {
@@ -535,7 +700,7 @@ type UserRecord struct {
 
 func (x *UserRecord) Reset() {
 	*x = UserRecord{}
-	mi := &file_malachi_internal_v1_access_proto_msgTypes[7]
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -547,7 +712,7 @@ func (x *UserRecord) String() string {
 func (*UserRecord) ProtoMessage() {}
 
 func (x *UserRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_access_proto_msgTypes[7]
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -560,7 +725,7 @@ func (x *UserRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UserRecord.ProtoReflect.Descriptor instead.
 func (*UserRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_access_proto_rawDescGZIP(), []int{7}
+	return file_malachi_internal_v1_access_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *UserRecord) GetName() string {
@@ -662,7 +827,7 @@ type PasswordRecord struct {
 
 func (x *PasswordRecord) Reset() {
 	*x = PasswordRecord{}
-	mi := &file_malachi_internal_v1_access_proto_msgTypes[8]
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -674,7 +839,7 @@ func (x *PasswordRecord) String() string {
 func (*PasswordRecord) ProtoMessage() {}
 
 func (x *PasswordRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_access_proto_msgTypes[8]
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -687,7 +852,7 @@ func (x *PasswordRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PasswordRecord.ProtoReflect.Descriptor instead.
 func (*PasswordRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_access_proto_rawDescGZIP(), []int{8}
+	return file_malachi_internal_v1_access_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *PasswordRecord) GetMechanism() uint32 {
@@ -737,7 +902,7 @@ type GrantRecord struct {
 
 func (x *GrantRecord) Reset() {
 	*x = GrantRecord{}
-	mi := &file_malachi_internal_v1_access_proto_msgTypes[9]
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -749,7 +914,7 @@ func (x *GrantRecord) String() string {
 func (*GrantRecord) ProtoMessage() {}
 
 func (x *GrantRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_access_proto_msgTypes[9]
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -762,7 +927,7 @@ func (x *GrantRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GrantRecord.ProtoReflect.Descriptor instead.
 func (*GrantRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_access_proto_rawDescGZIP(), []int{9}
+	return file_malachi_internal_v1_access_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *GrantRecord) GetAction() uint32 {
@@ -797,7 +962,7 @@ type KeyRecord struct {
 
 func (x *KeyRecord) Reset() {
 	*x = KeyRecord{}
-	mi := &file_malachi_internal_v1_access_proto_msgTypes[10]
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -809,7 +974,7 @@ func (x *KeyRecord) String() string {
 func (*KeyRecord) ProtoMessage() {}
 
 func (x *KeyRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_access_proto_msgTypes[10]
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -822,7 +987,7 @@ func (x *KeyRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyRecord.ProtoReflect.Descriptor instead.
 func (*KeyRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_access_proto_rawDescGZIP(), []int{10}
+	return file_malachi_internal_v1_access_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *KeyRecord) GetHash() []byte {
@@ -855,7 +1020,7 @@ type TokenClaims struct {
 
 func (x *TokenClaims) Reset() {
 	*x = TokenClaims{}
-	mi := &file_malachi_internal_v1_access_proto_msgTypes[11]
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -867,7 +1032,7 @@ func (x *TokenClaims) String() string {
 func (*TokenClaims) ProtoMessage() {}
 
 func (x *TokenClaims) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_access_proto_msgTypes[11]
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -880,7 +1045,7 @@ func (x *TokenClaims) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TokenClaims.ProtoReflect.Descriptor instead.
 func (*TokenClaims) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_access_proto_rawDescGZIP(), []int{11}
+	return file_malachi_internal_v1_access_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *TokenClaims) GetKey() []byte {
@@ -931,7 +1096,7 @@ type KeyLimitClaims struct {
 
 func (x *KeyLimitClaims) Reset() {
 	*x = KeyLimitClaims{}
-	mi := &file_malachi_internal_v1_access_proto_msgTypes[12]
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -943,7 +1108,7 @@ func (x *KeyLimitClaims) String() string {
 func (*KeyLimitClaims) ProtoMessage() {}
 
 func (x *KeyLimitClaims) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_access_proto_msgTypes[12]
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -956,7 +1121,7 @@ func (x *KeyLimitClaims) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyLimitClaims.ProtoReflect.Descriptor instead.
 func (*KeyLimitClaims) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_access_proto_rawDescGZIP(), []int{12}
+	return file_malachi_internal_v1_access_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *KeyLimitClaims) GetGrants() []*GrantRecord {
@@ -1013,7 +1178,16 @@ const file_malachi_internal_v1_access_proto_rawDesc = "" +
 	"\vcreate_acls\x18\x06 \x03(\v2\x1e.malachi.internal.v1.AclRecordR\n" +
 	"createAcls\x12?\n" +
 	"\vdelete_acls\x18\a \x03(\v2\x1e.malachi.internal.v1.AclRecordR\n" +
-	"deleteAcls\"\xbf\x01\n" +
+	"deleteAcls\">\n" +
+	"\rSetSealingKey\x12\x1b\n" +
+	"\tadmin_key\x18\x01 \x01(\fR\badminKey\x12\x10\n" +
+	"\x03key\x18\x02 \x01(\fR\x03key\"p\n" +
+	"\fRestoreUsers\x12%\n" +
+	"\x0eexpect_version\x18\x01 \x01(\x04R\rexpectVersion\x129\n" +
+	"\x06access\x18\x02 \x01(\v2!.malachi.internal.v1.AccessRecordR\x06access\"^\n" +
+	"\vUsersBackup\x12\x14\n" +
+	"\x05level\x18\x01 \x01(\rR\x05level\x129\n" +
+	"\x06access\x18\x02 \x01(\v2!.malachi.internal.v1.AccessRecordR\x06access\"\xbf\x01\n" +
 	"\fAccessRecord\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\x12\x12\n" +
 	"\x04mode\x18\x02 \x01(\rR\x04mode\x12\x16\n" +
@@ -1087,49 +1261,54 @@ func file_malachi_internal_v1_access_proto_rawDescGZIP() []byte {
 	return file_malachi_internal_v1_access_proto_rawDescData
 }
 
-var file_malachi_internal_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
+var file_malachi_internal_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
 var file_malachi_internal_v1_access_proto_goTypes = []any{
 	(*ConfirmAccessRequest)(nil),   // 0: malachi.internal.v1.ConfirmAccessRequest
 	(*ConfirmAccessResponse)(nil),  // 1: malachi.internal.v1.ConfirmAccessResponse
 	(*GetAccessUsageRequest)(nil),  // 2: malachi.internal.v1.GetAccessUsageRequest
 	(*GetAccessUsageResponse)(nil), // 3: malachi.internal.v1.GetAccessUsageResponse
 	(*ChangeAccess)(nil),           // 4: malachi.internal.v1.ChangeAccess
-	(*AccessRecord)(nil),           // 5: malachi.internal.v1.AccessRecord
-	(*AclRecord)(nil),              // 6: malachi.internal.v1.AclRecord
-	(*UserRecord)(nil),             // 7: malachi.internal.v1.UserRecord
-	(*PasswordRecord)(nil),         // 8: malachi.internal.v1.PasswordRecord
-	(*GrantRecord)(nil),            // 9: malachi.internal.v1.GrantRecord
-	(*KeyRecord)(nil),              // 10: malachi.internal.v1.KeyRecord
-	(*TokenClaims)(nil),            // 11: malachi.internal.v1.TokenClaims
-	(*KeyLimitClaims)(nil),         // 12: malachi.internal.v1.KeyLimitClaims
-	nil,                            // 13: malachi.internal.v1.GetAccessUsageResponse.OidcMissingKeysEntry
-	(*v1.Denial)(nil),              // 14: malachi.v1.Denial
-	(*v1.KeyUse)(nil),              // 15: malachi.v1.KeyUse
+	(*SetSealingKey)(nil),          // 5: malachi.internal.v1.SetSealingKey
+	(*RestoreUsers)(nil),           // 6: malachi.internal.v1.RestoreUsers
+	(*UsersBackup)(nil),            // 7: malachi.internal.v1.UsersBackup
+	(*AccessRecord)(nil),           // 8: malachi.internal.v1.AccessRecord
+	(*AclRecord)(nil),              // 9: malachi.internal.v1.AclRecord
+	(*UserRecord)(nil),             // 10: malachi.internal.v1.UserRecord
+	(*PasswordRecord)(nil),         // 11: malachi.internal.v1.PasswordRecord
+	(*GrantRecord)(nil),            // 12: malachi.internal.v1.GrantRecord
+	(*KeyRecord)(nil),              // 13: malachi.internal.v1.KeyRecord
+	(*TokenClaims)(nil),            // 14: malachi.internal.v1.TokenClaims
+	(*KeyLimitClaims)(nil),         // 15: malachi.internal.v1.KeyLimitClaims
+	nil,                            // 16: malachi.internal.v1.GetAccessUsageResponse.OidcMissingKeysEntry
+	(*v1.Denial)(nil),              // 17: malachi.v1.Denial
+	(*v1.KeyUse)(nil),              // 18: malachi.v1.KeyUse
 }
 var file_malachi_internal_v1_access_proto_depIdxs = []int32{
-	14, // 0: malachi.internal.v1.GetAccessUsageResponse.denials:type_name -> malachi.v1.Denial
-	15, // 1: malachi.internal.v1.GetAccessUsageResponse.keys:type_name -> malachi.v1.KeyUse
-	13, // 2: malachi.internal.v1.GetAccessUsageResponse.oidc_missing_keys:type_name -> malachi.internal.v1.GetAccessUsageResponse.OidcMissingKeysEntry
-	7,  // 3: malachi.internal.v1.ChangeAccess.put:type_name -> malachi.internal.v1.UserRecord
-	6,  // 4: malachi.internal.v1.ChangeAccess.create_acls:type_name -> malachi.internal.v1.AclRecord
-	6,  // 5: malachi.internal.v1.ChangeAccess.delete_acls:type_name -> malachi.internal.v1.AclRecord
-	7,  // 6: malachi.internal.v1.AccessRecord.users:type_name -> malachi.internal.v1.UserRecord
-	6,  // 7: malachi.internal.v1.AccessRecord.acls:type_name -> malachi.internal.v1.AclRecord
-	9,  // 8: malachi.internal.v1.UserRecord.grants:type_name -> malachi.internal.v1.GrantRecord
-	10, // 9: malachi.internal.v1.UserRecord.keys:type_name -> malachi.internal.v1.KeyRecord
-	8,  // 10: malachi.internal.v1.UserRecord.passwords:type_name -> malachi.internal.v1.PasswordRecord
-	9,  // 11: malachi.internal.v1.TokenClaims.grants:type_name -> malachi.internal.v1.GrantRecord
-	12, // 12: malachi.internal.v1.TokenClaims.key_limit:type_name -> malachi.internal.v1.KeyLimitClaims
-	9,  // 13: malachi.internal.v1.KeyLimitClaims.grants:type_name -> malachi.internal.v1.GrantRecord
-	0,  // 14: malachi.internal.v1.AccessPeerService.ConfirmAccess:input_type -> malachi.internal.v1.ConfirmAccessRequest
-	2,  // 15: malachi.internal.v1.AccessPeerService.GetAccessUsage:input_type -> malachi.internal.v1.GetAccessUsageRequest
-	1,  // 16: malachi.internal.v1.AccessPeerService.ConfirmAccess:output_type -> malachi.internal.v1.ConfirmAccessResponse
-	3,  // 17: malachi.internal.v1.AccessPeerService.GetAccessUsage:output_type -> malachi.internal.v1.GetAccessUsageResponse
-	16, // [16:18] is the sub-list for method output_type
-	14, // [14:16] is the sub-list for method input_type
-	14, // [14:14] is the sub-list for extension type_name
-	14, // [14:14] is the sub-list for extension extendee
-	0,  // [0:14] is the sub-list for field type_name
+	17, // 0: malachi.internal.v1.GetAccessUsageResponse.denials:type_name -> malachi.v1.Denial
+	18, // 1: malachi.internal.v1.GetAccessUsageResponse.keys:type_name -> malachi.v1.KeyUse
+	16, // 2: malachi.internal.v1.GetAccessUsageResponse.oidc_missing_keys:type_name -> malachi.internal.v1.GetAccessUsageResponse.OidcMissingKeysEntry
+	10, // 3: malachi.internal.v1.ChangeAccess.put:type_name -> malachi.internal.v1.UserRecord
+	9,  // 4: malachi.internal.v1.ChangeAccess.create_acls:type_name -> malachi.internal.v1.AclRecord
+	9,  // 5: malachi.internal.v1.ChangeAccess.delete_acls:type_name -> malachi.internal.v1.AclRecord
+	8,  // 6: malachi.internal.v1.RestoreUsers.access:type_name -> malachi.internal.v1.AccessRecord
+	8,  // 7: malachi.internal.v1.UsersBackup.access:type_name -> malachi.internal.v1.AccessRecord
+	10, // 8: malachi.internal.v1.AccessRecord.users:type_name -> malachi.internal.v1.UserRecord
+	9,  // 9: malachi.internal.v1.AccessRecord.acls:type_name -> malachi.internal.v1.AclRecord
+	12, // 10: malachi.internal.v1.UserRecord.grants:type_name -> malachi.internal.v1.GrantRecord
+	13, // 11: malachi.internal.v1.UserRecord.keys:type_name -> malachi.internal.v1.KeyRecord
+	11, // 12: malachi.internal.v1.UserRecord.passwords:type_name -> malachi.internal.v1.PasswordRecord
+	12, // 13: malachi.internal.v1.TokenClaims.grants:type_name -> malachi.internal.v1.GrantRecord
+	15, // 14: malachi.internal.v1.TokenClaims.key_limit:type_name -> malachi.internal.v1.KeyLimitClaims
+	12, // 15: malachi.internal.v1.KeyLimitClaims.grants:type_name -> malachi.internal.v1.GrantRecord
+	0,  // 16: malachi.internal.v1.AccessPeerService.ConfirmAccess:input_type -> malachi.internal.v1.ConfirmAccessRequest
+	2,  // 17: malachi.internal.v1.AccessPeerService.GetAccessUsage:input_type -> malachi.internal.v1.GetAccessUsageRequest
+	1,  // 18: malachi.internal.v1.AccessPeerService.ConfirmAccess:output_type -> malachi.internal.v1.ConfirmAccessResponse
+	3,  // 19: malachi.internal.v1.AccessPeerService.GetAccessUsage:output_type -> malachi.internal.v1.GetAccessUsageResponse
+	18, // [18:20] is the sub-list for method output_type
+	16, // [16:18] is the sub-list for method input_type
+	16, // [16:16] is the sub-list for extension type_name
+	16, // [16:16] is the sub-list for extension extendee
+	0,  // [0:16] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_access_proto_init() }
@@ -1143,7 +1322,7 @@ func file_malachi_internal_v1_access_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_internal_v1_access_proto_rawDesc), len(file_malachi_internal_v1_access_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   14,
+			NumMessages:   17,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -176,8 +176,12 @@ type ExamineResponse struct {
 	// The values of the settings that must agree between brokers, by name. A value that can hold a
 	// secret is replaced by a digest.
 	SharedSettings map[string]string `protobuf:"bytes,80,rep,name=shared_settings,json=sharedSettings,proto3" json:"shared_settings,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// The number of topics whose adoption keeps failing, and the name and the error of one.
+	FailingAdoptions     uint64 `protobuf:"varint,90,opt,name=failing_adoptions,json=failingAdoptions,proto3" json:"failing_adoptions,omitempty"`
+	FailingAdoptionTopic string `protobuf:"bytes,91,opt,name=failing_adoption_topic,json=failingAdoptionTopic,proto3" json:"failing_adoption_topic,omitempty"`
+	FailingAdoptionError string `protobuf:"bytes,92,opt,name=failing_adoption_error,json=failingAdoptionError,proto3" json:"failing_adoption_error,omitempty"`
+	unknownFields        protoimpl.UnknownFields
+	sizeCache            protoimpl.SizeCache
 }
 
 func (x *ExamineResponse) Reset() {
@@ -418,6 +422,27 @@ func (x *ExamineResponse) GetSharedSettings() map[string]string {
 		return x.SharedSettings
 	}
 	return nil
+}
+
+func (x *ExamineResponse) GetFailingAdoptions() uint64 {
+	if x != nil {
+		return x.FailingAdoptions
+	}
+	return 0
+}
+
+func (x *ExamineResponse) GetFailingAdoptionTopic() string {
+	if x != nil {
+		return x.FailingAdoptionTopic
+	}
+	return ""
+}
+
+func (x *ExamineResponse) GetFailingAdoptionError() string {
+	if x != nil {
+		return x.FailingAdoptionError
+	}
+	return ""
 }
 
 // A background job that has panicked recently.
@@ -864,7 +889,7 @@ const file_malachi_internal_v1_diagnosis_proto_rawDesc = "" +
 	"\n" +
 	"#malachi/internal/v1/diagnosis.proto\x12\x13malachi.internal.v1\x1a\x16malachi/v1/admin.proto\"+\n" +
 	"\x0eExamineRequest\x12\x19\n" +
-	"\bfor_stop\x18\x01 \x01(\bR\aforStop\"\x89\x0e\n" +
+	"\bfor_stop\x18\x01 \x01(\bR\aforStop\"\xa2\x0f\n" +
 	"\x0fExamineResponse\x12\x1b\n" +
 	"\tnot_ready\x18\x01 \x01(\tR\bnotReady\x12\x1f\n" +
 	"\vclock_fault\x18\x02 \x01(\tR\n" +
@@ -901,7 +926,10 @@ const file_malachi_internal_v1_diagnosis_proto_rawDesc = "" +
 	"\x0erefused_writes\x18G \x01(\x04R\rrefusedWrites\x124\n" +
 	"\brefusals\x18H \x03(\v2\x18.malachi.v1.RefusedCallsR\brefusals\x124\n" +
 	"\bbacklogs\x18I \x03(\v2\x18.malachi.v1.GroupBacklogR\bbacklogs\x12a\n" +
-	"\x0fshared_settings\x18P \x03(\v28.malachi.internal.v1.ExamineResponse.SharedSettingsEntryR\x0esharedSettings\x1a?\n" +
+	"\x0fshared_settings\x18P \x03(\v28.malachi.internal.v1.ExamineResponse.SharedSettingsEntryR\x0esharedSettings\x12+\n" +
+	"\x11failing_adoptions\x18Z \x01(\x04R\x10failingAdoptions\x124\n" +
+	"\x16failing_adoption_topic\x18[ \x01(\tR\x14failingAdoptionTopic\x124\n" +
+	"\x16failing_adoption_error\x18\\ \x01(\tR\x14failingAdoptionError\x1a?\n" +
 	"\x11BucketFaultsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1aA\n" +

@@ -544,6 +544,7 @@ type MetadataCommand struct {
 	//	*MetadataCommand_AddMisfits
 	//	*MetadataCommand_EndDrain
 	//	*MetadataCommand_SetMinRanges
+	//	*MetadataCommand_EndAdoption
 	Body          isMetadataCommand_Body `protobuf_oneof:"body"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -971,6 +972,15 @@ func (x *MetadataCommand) GetSetMinRanges() *SetMinRanges {
 	return nil
 }
 
+func (x *MetadataCommand) GetEndAdoption() *EndAdoption {
+	if x != nil {
+		if x, ok := x.Body.(*MetadataCommand_EndAdoption); ok {
+			return x.EndAdoption
+		}
+	}
+	return nil
+}
+
 type isMetadataCommand_Body interface {
 	isMetadataCommand_Body()
 }
@@ -1150,6 +1160,10 @@ type MetadataCommand_SetMinRanges struct {
 	SetMinRanges *SetMinRanges `protobuf:"bytes,51,opt,name=set_min_ranges,json=setMinRanges,proto3,oneof"`
 }
 
+type MetadataCommand_EndAdoption struct {
+	EndAdoption *EndAdoption `protobuf:"bytes,52,opt,name=end_adoption,json=endAdoption,proto3,oneof"`
+}
+
 func (*MetadataCommand_InitVnode) isMetadataCommand_Body() {}
 
 func (*MetadataCommand_GiveArc) isMetadataCommand_Body() {}
@@ -1233,6 +1247,8 @@ func (*MetadataCommand_AddMisfits) isMetadataCommand_Body() {}
 func (*MetadataCommand_EndDrain) isMetadataCommand_Body() {}
 
 func (*MetadataCommand_SetMinRanges) isMetadataCommand_Body() {}
+
+func (*MetadataCommand_EndAdoption) isMetadataCommand_Body() {}
 
 // Extends a range's timestamp index. Level 21.
 type AddTimeMarks struct {
@@ -3145,12 +3161,14 @@ func (x *EndDrain) GetSavedGroups() bool {
 
 // The Go type metadata.Drain describes the fields. Level 22.
 type DrainRecord struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Ended         bool                   `protobuf:"varint,1,opt,name=ended,proto3" json:"ended,omitempty"`
-	SavedRecords  bool                   `protobuf:"varint,2,opt,name=saved_records,json=savedRecords,proto3" json:"saved_records,omitempty"`
-	SavedGroups   bool                   `protobuf:"varint,3,opt,name=saved_groups,json=savedGroups,proto3" json:"saved_groups,omitempty"`
-	NameReused    bool                   `protobuf:"varint,4,opt,name=name_reused,json=nameReused,proto3" json:"name_reused,omitempty"`
-	Bucket        string                 `protobuf:"bytes,5,opt,name=bucket,proto3" json:"bucket,omitempty"`
+	state        protoimpl.MessageState `protogen:"open.v1"`
+	Ended        bool                   `protobuf:"varint,1,opt,name=ended,proto3" json:"ended,omitempty"`
+	SavedRecords bool                   `protobuf:"varint,2,opt,name=saved_records,json=savedRecords,proto3" json:"saved_records,omitempty"`
+	SavedGroups  bool                   `protobuf:"varint,3,opt,name=saved_groups,json=savedGroups,proto3" json:"saved_groups,omitempty"`
+	NameReused   bool                   `protobuf:"varint,4,opt,name=name_reused,json=nameReused,proto3" json:"name_reused,omitempty"`
+	Bucket       string                 `protobuf:"bytes,5,opt,name=bucket,proto3" json:"bucket,omitempty"`
+	// From level 23.
+	Unadopted     bool `protobuf:"varint,6,opt,name=unadopted,proto3" json:"unadopted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3218,6 +3236,13 @@ func (x *DrainRecord) GetBucket() string {
 		return x.Bucket
 	}
 	return ""
+}
+
+func (x *DrainRecord) GetUnadopted() bool {
+	if x != nil {
+		return x.Unadopted
+	}
+	return false
 }
 
 // Ends the grace period of a deleted topic. Level 22.
@@ -6612,8 +6637,11 @@ type TopicRecord struct {
 	// From level 19.
 	Transactions uint32 `protobuf:"varint,27,opt,name=transactions,proto3" json:"transactions,omitempty"`
 	// From level 23.
-	MinRanges     uint32         `protobuf:"varint,50,opt,name=min_ranges,json=minRanges,proto3" json:"min_ranges,omitempty"`
-	LastDecision  *RangeDecision `protobuf:"bytes,51,opt,name=last_decision,json=lastDecision,proto3" json:"last_decision,omitempty"`
+	MinRanges    uint32         `protobuf:"varint,50,opt,name=min_ranges,json=minRanges,proto3" json:"min_ranges,omitempty"`
+	LastDecision *RangeDecision `protobuf:"bytes,51,opt,name=last_decision,json=lastDecision,proto3" json:"last_decision,omitempty"`
+	Adopts       bool           `protobuf:"varint,52,opt,name=adopts,proto3" json:"adopts,omitempty"`
+	// Only while the topic is being imported.
+	Replaces      []byte `protobuf:"bytes,53,opt,name=replaces,proto3" json:"replaces,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -6837,6 +6865,20 @@ func (x *TopicRecord) GetLastDecision() *RangeDecision {
 	return nil
 }
 
+func (x *TopicRecord) GetAdopts() bool {
+	if x != nil {
+		return x.Adopts
+	}
+	return false
+}
+
+func (x *TopicRecord) GetReplaces() []byte {
+	if x != nil {
+		return x.Replaces
+	}
+	return nil
+}
+
 type TombstoneRecord struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
 	Uid         []byte                 `protobuf:"bytes,1,opt,name=uid,proto3" json:"uid,omitempty"`
@@ -6846,9 +6888,11 @@ type TombstoneRecord struct {
 	DeleteTime  int64                  `protobuf:"fixed64,5,opt,name=delete_time,json=deleteTime,proto3" json:"delete_time,omitempty"`
 	MetaVersion uint64                 `protobuf:"varint,6,opt,name=meta_version,json=metaVersion,proto3" json:"meta_version,omitempty"`
 	// From level 22.
-	DeleteGrace   int64        `protobuf:"varint,7,opt,name=delete_grace,json=deleteGrace,proto3" json:"delete_grace,omitempty"`
-	Purged        bool         `protobuf:"varint,8,opt,name=purged,proto3" json:"purged,omitempty"`
-	Drain         *DrainRecord `protobuf:"bytes,9,opt,name=drain,proto3" json:"drain,omitempty"`
+	DeleteGrace int64        `protobuf:"varint,7,opt,name=delete_grace,json=deleteGrace,proto3" json:"delete_grace,omitempty"`
+	Purged      bool         `protobuf:"varint,8,opt,name=purged,proto3" json:"purged,omitempty"`
+	Drain       *DrainRecord `protobuf:"bytes,9,opt,name=drain,proto3" json:"drain,omitempty"`
+	// The UIDs of this cluster's topics whose objects the topic read; from level 23.
+	Sources       [][]byte `protobuf:"bytes,10,rep,name=sources,proto3" json:"sources,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -6942,6 +6986,13 @@ func (x *TombstoneRecord) GetPurged() bool {
 func (x *TombstoneRecord) GetDrain() *DrainRecord {
 	if x != nil {
 		return x.Drain
+	}
+	return nil
+}
+
+func (x *TombstoneRecord) GetSources() [][]byte {
+	if x != nil {
+		return x.Sources
 	}
 	return nil
 }
@@ -8362,11 +8413,64 @@ func (x *TopicHold) GetInheritedMaxBytes() uint64 {
 	return 0
 }
 
+// Records that a restored topic owns all its objects. Level 23.
+type EndAdoption struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Uid           []byte                 `protobuf:"bytes,2,opt,name=uid,proto3" json:"uid,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EndAdoption) Reset() {
+	*x = EndAdoption{}
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[79]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EndAdoption) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EndAdoption) ProtoMessage() {}
+
+func (x *EndAdoption) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[79]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EndAdoption.ProtoReflect.Descriptor instead.
+func (*EndAdoption) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{79}
+}
+
+func (x *EndAdoption) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *EndAdoption) GetUid() []byte {
+	if x != nil {
+		return x.Uid
+	}
+	return nil
+}
+
 var File_malachi_internal_v1_metadata_proto protoreflect.FileDescriptor
 
 const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\n" +
-	"\"malachi/internal/v1/metadata.proto\x12\x13malachi.internal.v1\x1a$malachi/internal/v1/compaction.proto\x1a malachi/internal/v1/cursor.proto\x1a$malachi/internal/v1/kafkagroup.proto\x1a malachi/internal/v1/schema.proto\x1a%malachi/internal/v1/transaction.proto\"\xcf\x17\n" +
+	"\"malachi/internal/v1/metadata.proto\x12\x13malachi.internal.v1\x1a$malachi/internal/v1/compaction.proto\x1a malachi/internal/v1/cursor.proto\x1a$malachi/internal/v1/kafkagroup.proto\x1a malachi/internal/v1/schema.proto\x1a%malachi/internal/v1/transaction.proto\"\x96\x18\n" +
 	"\x0fMetadataCommand\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\rR\x05level\x12?\n" +
 	"\n" +
@@ -8419,7 +8523,8 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\vadd_misfits\x18, \x01(\v2\x1f.malachi.internal.v1.AddMisfitsH\x00R\n" +
 	"addMisfits\x12<\n" +
 	"\tend_drain\x182 \x01(\v2\x1d.malachi.internal.v1.EndDrainH\x00R\bendDrain\x12I\n" +
-	"\x0eset_min_ranges\x183 \x01(\v2!.malachi.internal.v1.SetMinRangesH\x00R\fsetMinRangesB\x06\n" +
+	"\x0eset_min_ranges\x183 \x01(\v2!.malachi.internal.v1.SetMinRangesH\x00R\fsetMinRanges\x12E\n" +
+	"\fend_adoption\x184 \x01(\v2 .malachi.internal.v1.EndAdoptionH\x00R\vendAdoptionB\x06\n" +
 	"\x04body\"\xab\x01\n" +
 	"\fAddTimeMarks\x12\x1d\n" +
 	"\n" +
@@ -8605,14 +8710,15 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\bEndDrain\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\fR\x03uid\x12!\n" +
-	"\fsaved_groups\x18\x03 \x01(\bR\vsavedGroups\"\xa4\x01\n" +
+	"\fsaved_groups\x18\x03 \x01(\bR\vsavedGroups\"\xc2\x01\n" +
 	"\vDrainRecord\x12\x14\n" +
 	"\x05ended\x18\x01 \x01(\bR\x05ended\x12#\n" +
 	"\rsaved_records\x18\x02 \x01(\bR\fsavedRecords\x12!\n" +
 	"\fsaved_groups\x18\x03 \x01(\bR\vsavedGroups\x12\x1f\n" +
 	"\vname_reused\x18\x04 \x01(\bR\n" +
 	"nameReused\x12\x16\n" +
-	"\x06bucket\x18\x05 \x01(\tR\x06bucket\"2\n" +
+	"\x06bucket\x18\x05 \x01(\tR\x06bucket\x12\x1c\n" +
+	"\tunadopted\x18\x06 \x01(\bR\tunadopted\"2\n" +
 	"\n" +
 	"PurgeTopic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
@@ -8941,7 +9047,7 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\bsegments\x18\x01 \x03(\v2\".malachi.internal.v1.SegmentRecordR\bsegments\"H\n" +
 	"\rAppliedUpdate\x12\x14\n" +
 	"\x05nonce\x18\x01 \x01(\fR\x05nonce\x12!\n" +
-	"\fmeta_version\x18\x02 \x01(\x04R\vmetaVersion\"\xf3\b\n" +
+	"\fmeta_version\x18\x02 \x01(\x04R\vmetaVersion\"\xa7\t\n" +
 	"\vTopicRecord\x12\x10\n" +
 	"\x03uid\x18\x01 \x01(\fR\x03uid\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
@@ -8977,7 +9083,9 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\ftransactions\x18\x1b \x01(\rR\ftransactions\x12\x1d\n" +
 	"\n" +
 	"min_ranges\x182 \x01(\rR\tminRanges\x12G\n" +
-	"\rlast_decision\x183 \x01(\v2\".malachi.internal.v1.RangeDecisionR\flastDecision\"\xa7\x02\n" +
+	"\rlast_decision\x183 \x01(\v2\".malachi.internal.v1.RangeDecisionR\flastDecision\x12\x16\n" +
+	"\x06adopts\x184 \x01(\bR\x06adopts\x12\x1a\n" +
+	"\breplaces\x185 \x01(\fR\breplaces\"\xc1\x02\n" +
 	"\x0fTombstoneRecord\x12\x10\n" +
 	"\x03uid\x18\x01 \x01(\fR\x03uid\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
@@ -8988,7 +9096,9 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\fmeta_version\x18\x06 \x01(\x04R\vmetaVersion\x12!\n" +
 	"\fdelete_grace\x18\a \x01(\x03R\vdeleteGrace\x12\x16\n" +
 	"\x06purged\x18\b \x01(\bR\x06purged\x126\n" +
-	"\x05drain\x18\t \x01(\v2 .malachi.internal.v1.DrainRecordR\x05drain\"\x88\x03\n" +
+	"\x05drain\x18\t \x01(\v2 .malachi.internal.v1.DrainRecordR\x05drain\x12\x18\n" +
+	"\asources\x18\n" +
+	" \x03(\fR\asources\"\x88\x03\n" +
 	"\x16MetadataSnapshotHeader\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\rR\x05level\x12\x14\n" +
 	"\x05vnode\x18\x02 \x01(\rR\x05vnode\x12!\n" +
@@ -9119,7 +9229,10 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\b_max_ageB\f\n" +
 	"\n" +
 	"_max_bytesB\x16\n" +
-	"\x14_tombstone_retention*\xf9\x02\n" +
+	"\x14_tombstone_retention\"3\n" +
+	"\vEndAdoption\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
+	"\x03uid\x18\x02 \x01(\fR\x03uid*\xf9\x02\n" +
 	"\x0fGroupChangeKind\x12!\n" +
 	"\x1dGROUP_CHANGE_KIND_UNSPECIFIED\x10\x00\x12\x1a\n" +
 	"\x16GROUP_CHANGE_KIND_JOIN\x10\x01\x12\x19\n" +
@@ -9210,7 +9323,7 @@ func file_malachi_internal_v1_metadata_proto_rawDescGZIP() []byte {
 }
 
 var file_malachi_internal_v1_metadata_proto_enumTypes = make([]protoimpl.EnumInfo, 7)
-var file_malachi_internal_v1_metadata_proto_msgTypes = make([]protoimpl.MessageInfo, 79)
+var file_malachi_internal_v1_metadata_proto_msgTypes = make([]protoimpl.MessageInfo, 80)
 var file_malachi_internal_v1_metadata_proto_goTypes = []any{
 	(GroupChangeKind)(0),           // 0: malachi.internal.v1.GroupChangeKind
 	(SealReason)(0),                // 1: malachi.internal.v1.SealReason
@@ -9298,18 +9411,19 @@ var file_malachi_internal_v1_metadata_proto_goTypes = []any{
 	(*RangePartition)(nil),         // 83: malachi.internal.v1.RangePartition
 	(*TopicOverrides)(nil),         // 84: malachi.internal.v1.TopicOverrides
 	(*TopicHold)(nil),              // 85: malachi.internal.v1.TopicHold
-	(*PutKafkaGroup)(nil),          // 86: malachi.internal.v1.PutKafkaGroup
-	(*PutTransaction)(nil),         // 87: malachi.internal.v1.PutTransaction
-	(*ExpireTransactions)(nil),     // 88: malachi.internal.v1.ExpireTransactions
-	(*StorePositions)(nil),         // 89: malachi.internal.v1.StorePositions
-	(*SchemaEdit)(nil),             // 90: malachi.internal.v1.SchemaEdit
-	(*CursorPosition)(nil),         // 91: malachi.internal.v1.CursorPosition
-	(*KafkaOffset)(nil),            // 92: malachi.internal.v1.KafkaOffset
-	(*CompactedSegment)(nil),       // 93: malachi.internal.v1.CompactedSegment
-	(*RangeCompaction)(nil),        // 94: malachi.internal.v1.RangeCompaction
-	(*RetiredObjects)(nil),         // 95: malachi.internal.v1.RetiredObjects
-	(*TopicCompaction)(nil),        // 96: malachi.internal.v1.TopicCompaction
-	(*ErasureRecord)(nil),          // 97: malachi.internal.v1.ErasureRecord
+	(*EndAdoption)(nil),            // 86: malachi.internal.v1.EndAdoption
+	(*PutKafkaGroup)(nil),          // 87: malachi.internal.v1.PutKafkaGroup
+	(*PutTransaction)(nil),         // 88: malachi.internal.v1.PutTransaction
+	(*ExpireTransactions)(nil),     // 89: malachi.internal.v1.ExpireTransactions
+	(*StorePositions)(nil),         // 90: malachi.internal.v1.StorePositions
+	(*SchemaEdit)(nil),             // 91: malachi.internal.v1.SchemaEdit
+	(*CursorPosition)(nil),         // 92: malachi.internal.v1.CursorPosition
+	(*KafkaOffset)(nil),            // 93: malachi.internal.v1.KafkaOffset
+	(*CompactedSegment)(nil),       // 94: malachi.internal.v1.CompactedSegment
+	(*RangeCompaction)(nil),        // 95: malachi.internal.v1.RangeCompaction
+	(*RetiredObjects)(nil),         // 96: malachi.internal.v1.RetiredObjects
+	(*TopicCompaction)(nil),        // 97: malachi.internal.v1.TopicCompaction
+	(*ErasureRecord)(nil),          // 98: malachi.internal.v1.ErasureRecord
 }
 var file_malachi_internal_v1_metadata_proto_depIdxs = []int32{
 	22,  // 0: malachi.internal.v1.MetadataCommand.init_vnode:type_name -> malachi.internal.v1.InitVnode
@@ -9342,11 +9456,11 @@ var file_malachi_internal_v1_metadata_proto_depIdxs = []int32{
 	51,  // 27: malachi.internal.v1.MetadataCommand.unfold:type_name -> malachi.internal.v1.Unfold
 	11,  // 28: malachi.internal.v1.MetadataCommand.set_key_runs:type_name -> malachi.internal.v1.SetKeyRuns
 	74,  // 29: malachi.internal.v1.MetadataCommand.compact:type_name -> malachi.internal.v1.Compact
-	86,  // 30: malachi.internal.v1.MetadataCommand.put_kafka_group:type_name -> malachi.internal.v1.PutKafkaGroup
-	87,  // 31: malachi.internal.v1.MetadataCommand.put_transaction:type_name -> malachi.internal.v1.PutTransaction
-	88,  // 32: malachi.internal.v1.MetadataCommand.expire_transactions:type_name -> malachi.internal.v1.ExpireTransactions
-	89,  // 33: malachi.internal.v1.MetadataCommand.store_positions:type_name -> malachi.internal.v1.StorePositions
-	90,  // 34: malachi.internal.v1.MetadataCommand.edit_schemas:type_name -> malachi.internal.v1.SchemaEdit
+	87,  // 30: malachi.internal.v1.MetadataCommand.put_kafka_group:type_name -> malachi.internal.v1.PutKafkaGroup
+	88,  // 31: malachi.internal.v1.MetadataCommand.put_transaction:type_name -> malachi.internal.v1.PutTransaction
+	89,  // 32: malachi.internal.v1.MetadataCommand.expire_transactions:type_name -> malachi.internal.v1.ExpireTransactions
+	90,  // 33: malachi.internal.v1.MetadataCommand.store_positions:type_name -> malachi.internal.v1.StorePositions
+	91,  // 34: malachi.internal.v1.MetadataCommand.edit_schemas:type_name -> malachi.internal.v1.SchemaEdit
 	10,  // 35: malachi.internal.v1.MetadataCommand.trim_range:type_name -> malachi.internal.v1.TrimRange
 	8,   // 36: malachi.internal.v1.MetadataCommand.add_time_marks:type_name -> malachi.internal.v1.AddTimeMarks
 	25,  // 37: malachi.internal.v1.MetadataCommand.promote_mirror:type_name -> malachi.internal.v1.PromoteMirror
@@ -9354,108 +9468,109 @@ var file_malachi_internal_v1_metadata_proto_depIdxs = []int32{
 	32,  // 39: malachi.internal.v1.MetadataCommand.add_misfits:type_name -> malachi.internal.v1.AddMisfits
 	29,  // 40: malachi.internal.v1.MetadataCommand.end_drain:type_name -> malachi.internal.v1.EndDrain
 	40,  // 41: malachi.internal.v1.MetadataCommand.set_min_ranges:type_name -> malachi.internal.v1.SetMinRanges
-	34,  // 42: malachi.internal.v1.AddTimeMarks.range:type_name -> malachi.internal.v1.RangeKey
-	9,   // 43: malachi.internal.v1.AddTimeMarks.marks:type_name -> malachi.internal.v1.TimeMark
-	34,  // 44: malachi.internal.v1.TrimRange.range:type_name -> malachi.internal.v1.RangeKey
-	34,  // 45: malachi.internal.v1.SetKeyRuns.range:type_name -> malachi.internal.v1.RangeKey
-	12,  // 46: malachi.internal.v1.SetKeyRuns.keys:type_name -> malachi.internal.v1.KeyRuns
-	13,  // 47: malachi.internal.v1.KeyRuns.runs:type_name -> malachi.internal.v1.KeyRun
-	15,  // 48: malachi.internal.v1.ChangeGroups.changes:type_name -> malachi.internal.v1.GroupChange
-	0,   // 49: malachi.internal.v1.GroupChange.kind:type_name -> malachi.internal.v1.GroupChangeKind
-	91,  // 50: malachi.internal.v1.GroupChange.start:type_name -> malachi.internal.v1.CursorPosition
-	16,  // 51: malachi.internal.v1.GroupChange.worked:type_name -> malachi.internal.v1.WorkedPosition
-	92,  // 52: malachi.internal.v1.GroupChange.offsets:type_name -> malachi.internal.v1.KafkaOffset
-	92,  // 53: malachi.internal.v1.GroupChange.replaced:type_name -> malachi.internal.v1.KafkaOffset
-	91,  // 54: malachi.internal.v1.WorkedPosition.at:type_name -> malachi.internal.v1.CursorPosition
-	19,  // 55: malachi.internal.v1.GroupRecord.members:type_name -> malachi.internal.v1.GroupMember
-	20,  // 56: malachi.internal.v1.GroupRecord.positions:type_name -> malachi.internal.v1.GroupPosition
-	92,  // 57: malachi.internal.v1.GroupRecord.offsets:type_name -> malachi.internal.v1.KafkaOffset
-	92,  // 58: malachi.internal.v1.GroupRecord.checkpoint:type_name -> malachi.internal.v1.KafkaOffset
-	91,  // 59: malachi.internal.v1.GroupPosition.at:type_name -> malachi.internal.v1.CursorPosition
-	23,  // 60: malachi.internal.v1.InitVnode.arcs:type_name -> malachi.internal.v1.HashArc
-	26,  // 61: malachi.internal.v1.CreateTopic.labels:type_name -> malachi.internal.v1.Label
-	84,  // 62: malachi.internal.v1.CreateTopic.overrides:type_name -> malachi.internal.v1.TopicOverrides
-	85,  // 63: malachi.internal.v1.CreateTopic.hold:type_name -> malachi.internal.v1.TopicHold
-	82,  // 64: malachi.internal.v1.CreateTopic.mirror:type_name -> malachi.internal.v1.MirrorRecord
-	26,  // 65: malachi.internal.v1.UpdateTopic.labels:type_name -> malachi.internal.v1.Label
-	84,  // 66: malachi.internal.v1.UpdateTopic.overrides:type_name -> malachi.internal.v1.TopicOverrides
-	85,  // 67: malachi.internal.v1.UpdateTopic.hold:type_name -> malachi.internal.v1.TopicHold
-	34,  // 68: malachi.internal.v1.SegmentKey.range:type_name -> malachi.internal.v1.RangeKey
-	34,  // 69: malachi.internal.v1.OpenSegment.range:type_name -> malachi.internal.v1.RangeKey
-	35,  // 70: malachi.internal.v1.SealSegment.segment:type_name -> malachi.internal.v1.SegmentKey
-	1,   // 71: malachi.internal.v1.SealSegment.reason:type_name -> malachi.internal.v1.SealReason
-	36,  // 72: malachi.internal.v1.SealSegment.next:type_name -> malachi.internal.v1.OpenSegment
-	34,  // 73: malachi.internal.v1.ReplaceRanges.ranges:type_name -> malachi.internal.v1.RangeKey
-	37,  // 74: malachi.internal.v1.ReplaceRanges.seals:type_name -> malachi.internal.v1.SealSegment
-	39,  // 75: malachi.internal.v1.ReplaceRanges.decision:type_name -> malachi.internal.v1.RangeDecision
-	35,  // 76: malachi.internal.v1.UpdateReplicas.segment:type_name -> malachi.internal.v1.SegmentKey
-	2,   // 77: malachi.internal.v1.UpdateReplicas.change:type_name -> malachi.internal.v1.ReplicaChange
-	35,  // 78: malachi.internal.v1.ResolveSegment.segment:type_name -> malachi.internal.v1.SegmentKey
-	62,  // 79: malachi.internal.v1.ResolveSegment.places:type_name -> malachi.internal.v1.LostPlace
-	35,  // 80: malachi.internal.v1.RaiseAttempt.segment:type_name -> malachi.internal.v1.SegmentKey
-	35,  // 81: malachi.internal.v1.MarkTiered.segment:type_name -> malachi.internal.v1.SegmentKey
-	35,  // 82: malachi.internal.v1.ForgetObject.segment:type_name -> malachi.internal.v1.SegmentKey
-	35,  // 83: malachi.internal.v1.DropLocal.segment:type_name -> malachi.internal.v1.SegmentKey
-	34,  // 84: malachi.internal.v1.AdvanceStart.range:type_name -> malachi.internal.v1.RangeKey
-	34,  // 85: malachi.internal.v1.ForgetSegments.range:type_name -> malachi.internal.v1.RangeKey
-	34,  // 86: malachi.internal.v1.Fold.range:type_name -> malachi.internal.v1.RangeKey
-	57,  // 87: malachi.internal.v1.Fold.entry:type_name -> malachi.internal.v1.SegmentRecord
-	34,  // 88: malachi.internal.v1.Unfold.range:type_name -> malachi.internal.v1.RangeKey
-	57,  // 89: malachi.internal.v1.Unfold.entries:type_name -> malachi.internal.v1.SegmentRecord
-	67,  // 90: malachi.internal.v1.ImportTopic.topic:type_name -> malachi.internal.v1.TopicRecord
-	64,  // 91: malachi.internal.v1.ImportTopic.ranges:type_name -> malachi.internal.v1.RangeRecord
-	34,  // 92: malachi.internal.v1.ImportSegments.range:type_name -> malachi.internal.v1.RangeKey
-	57,  // 93: malachi.internal.v1.ImportSegments.segments:type_name -> malachi.internal.v1.SegmentRecord
-	3,   // 94: malachi.internal.v1.MetadataResult.outcome:type_name -> malachi.internal.v1.Outcome
-	57,  // 95: malachi.internal.v1.MetadataResult.segment:type_name -> malachi.internal.v1.SegmentRecord
-	57,  // 96: malachi.internal.v1.MetadataResult.next:type_name -> malachi.internal.v1.SegmentRecord
-	56,  // 97: malachi.internal.v1.MetadataResult.groups:type_name -> malachi.internal.v1.GroupResult
-	3,   // 98: malachi.internal.v1.GroupResult.outcome:type_name -> malachi.internal.v1.Outcome
-	4,   // 99: malachi.internal.v1.SegmentRecord.state:type_name -> malachi.internal.v1.SegmentState
-	1,   // 100: malachi.internal.v1.SegmentRecord.seal_reason:type_name -> malachi.internal.v1.SealReason
-	61,  // 101: malachi.internal.v1.SegmentRecord.loss:type_name -> malachi.internal.v1.LossRecord
-	60,  // 102: malachi.internal.v1.SegmentRecord.object:type_name -> malachi.internal.v1.ObjectRecord
-	58,  // 103: malachi.internal.v1.SegmentRecord.folded:type_name -> malachi.internal.v1.FoldedRecord
-	93,  // 104: malachi.internal.v1.SegmentRecord.compacted:type_name -> malachi.internal.v1.CompactedSegment
-	59,  // 105: malachi.internal.v1.FoldedRecord.span:type_name -> malachi.internal.v1.PageSpan
-	62,  // 106: malachi.internal.v1.LossRecord.places:type_name -> malachi.internal.v1.LostPlace
-	34,  // 107: malachi.internal.v1.RangeParent.range:type_name -> malachi.internal.v1.RangeKey
-	5,   // 108: malachi.internal.v1.RangeRecord.state:type_name -> malachi.internal.v1.RangeState
-	63,  // 109: malachi.internal.v1.RangeRecord.parents:type_name -> malachi.internal.v1.RangeParent
-	12,  // 110: malachi.internal.v1.RangeRecord.keys:type_name -> malachi.internal.v1.KeyRuns
-	94,  // 111: malachi.internal.v1.RangeRecord.compaction:type_name -> malachi.internal.v1.RangeCompaction
-	95,  // 112: malachi.internal.v1.RangeRecord.retired:type_name -> malachi.internal.v1.RetiredObjects
-	83,  // 113: malachi.internal.v1.RangeRecord.partition:type_name -> malachi.internal.v1.RangePartition
-	9,   // 114: malachi.internal.v1.RangeRecord.times:type_name -> malachi.internal.v1.TimeMark
-	57,  // 115: malachi.internal.v1.SegmentRecords.segments:type_name -> malachi.internal.v1.SegmentRecord
-	26,  // 116: malachi.internal.v1.TopicRecord.labels:type_name -> malachi.internal.v1.Label
-	6,   // 117: malachi.internal.v1.TopicRecord.state:type_name -> malachi.internal.v1.TopicState
-	30,  // 118: malachi.internal.v1.TopicRecord.drain:type_name -> malachi.internal.v1.DrainRecord
-	66,  // 119: malachi.internal.v1.TopicRecord.updates:type_name -> malachi.internal.v1.AppliedUpdate
-	96,  // 120: malachi.internal.v1.TopicRecord.compaction:type_name -> malachi.internal.v1.TopicCompaction
-	81,  // 121: malachi.internal.v1.TopicRecord.partitions:type_name -> malachi.internal.v1.TopicPartitions
-	84,  // 122: malachi.internal.v1.TopicRecord.overrides:type_name -> malachi.internal.v1.TopicOverrides
-	85,  // 123: malachi.internal.v1.TopicRecord.hold:type_name -> malachi.internal.v1.TopicHold
-	39,  // 124: malachi.internal.v1.TopicRecord.last_decision:type_name -> malachi.internal.v1.RangeDecision
-	30,  // 125: malachi.internal.v1.TombstoneRecord.drain:type_name -> malachi.internal.v1.DrainRecord
-	23,  // 126: malachi.internal.v1.MetadataSnapshotHeader.arcs:type_name -> malachi.internal.v1.HashArc
-	23,  // 127: malachi.internal.v1.GiveArc.arc:type_name -> malachi.internal.v1.HashArc
-	97,  // 128: malachi.internal.v1.Compact.request_erasure:type_name -> malachi.internal.v1.ErasureRecord
-	75,  // 129: malachi.internal.v1.Compact.begin_pass:type_name -> malachi.internal.v1.BeginPass
-	76,  // 130: malachi.internal.v1.Compact.replace_segments:type_name -> malachi.internal.v1.ReplaceSegments
-	78,  // 131: malachi.internal.v1.Compact.finish_pass:type_name -> malachi.internal.v1.FinishPass
-	80,  // 132: malachi.internal.v1.Compact.complete_erasures:type_name -> malachi.internal.v1.CompleteErasures
-	34,  // 133: malachi.internal.v1.ReplaceSegments.range:type_name -> malachi.internal.v1.RangeKey
-	57,  // 134: malachi.internal.v1.ReplaceSegments.entry:type_name -> malachi.internal.v1.SegmentRecord
-	77,  // 135: malachi.internal.v1.ReplaceSegments.erased:type_name -> malachi.internal.v1.ErasedRecords
-	79,  // 136: malachi.internal.v1.FinishPass.ranges:type_name -> malachi.internal.v1.FinishedRange
-	34,  // 137: malachi.internal.v1.FinishedRange.range:type_name -> malachi.internal.v1.RangeKey
-	82,  // 138: malachi.internal.v1.TopicPartitions.mirror:type_name -> malachi.internal.v1.MirrorRecord
-	139, // [139:139] is the sub-list for method output_type
-	139, // [139:139] is the sub-list for method input_type
-	139, // [139:139] is the sub-list for extension type_name
-	139, // [139:139] is the sub-list for extension extendee
-	0,   // [0:139] is the sub-list for field type_name
+	86,  // 42: malachi.internal.v1.MetadataCommand.end_adoption:type_name -> malachi.internal.v1.EndAdoption
+	34,  // 43: malachi.internal.v1.AddTimeMarks.range:type_name -> malachi.internal.v1.RangeKey
+	9,   // 44: malachi.internal.v1.AddTimeMarks.marks:type_name -> malachi.internal.v1.TimeMark
+	34,  // 45: malachi.internal.v1.TrimRange.range:type_name -> malachi.internal.v1.RangeKey
+	34,  // 46: malachi.internal.v1.SetKeyRuns.range:type_name -> malachi.internal.v1.RangeKey
+	12,  // 47: malachi.internal.v1.SetKeyRuns.keys:type_name -> malachi.internal.v1.KeyRuns
+	13,  // 48: malachi.internal.v1.KeyRuns.runs:type_name -> malachi.internal.v1.KeyRun
+	15,  // 49: malachi.internal.v1.ChangeGroups.changes:type_name -> malachi.internal.v1.GroupChange
+	0,   // 50: malachi.internal.v1.GroupChange.kind:type_name -> malachi.internal.v1.GroupChangeKind
+	92,  // 51: malachi.internal.v1.GroupChange.start:type_name -> malachi.internal.v1.CursorPosition
+	16,  // 52: malachi.internal.v1.GroupChange.worked:type_name -> malachi.internal.v1.WorkedPosition
+	93,  // 53: malachi.internal.v1.GroupChange.offsets:type_name -> malachi.internal.v1.KafkaOffset
+	93,  // 54: malachi.internal.v1.GroupChange.replaced:type_name -> malachi.internal.v1.KafkaOffset
+	92,  // 55: malachi.internal.v1.WorkedPosition.at:type_name -> malachi.internal.v1.CursorPosition
+	19,  // 56: malachi.internal.v1.GroupRecord.members:type_name -> malachi.internal.v1.GroupMember
+	20,  // 57: malachi.internal.v1.GroupRecord.positions:type_name -> malachi.internal.v1.GroupPosition
+	93,  // 58: malachi.internal.v1.GroupRecord.offsets:type_name -> malachi.internal.v1.KafkaOffset
+	93,  // 59: malachi.internal.v1.GroupRecord.checkpoint:type_name -> malachi.internal.v1.KafkaOffset
+	92,  // 60: malachi.internal.v1.GroupPosition.at:type_name -> malachi.internal.v1.CursorPosition
+	23,  // 61: malachi.internal.v1.InitVnode.arcs:type_name -> malachi.internal.v1.HashArc
+	26,  // 62: malachi.internal.v1.CreateTopic.labels:type_name -> malachi.internal.v1.Label
+	84,  // 63: malachi.internal.v1.CreateTopic.overrides:type_name -> malachi.internal.v1.TopicOverrides
+	85,  // 64: malachi.internal.v1.CreateTopic.hold:type_name -> malachi.internal.v1.TopicHold
+	82,  // 65: malachi.internal.v1.CreateTopic.mirror:type_name -> malachi.internal.v1.MirrorRecord
+	26,  // 66: malachi.internal.v1.UpdateTopic.labels:type_name -> malachi.internal.v1.Label
+	84,  // 67: malachi.internal.v1.UpdateTopic.overrides:type_name -> malachi.internal.v1.TopicOverrides
+	85,  // 68: malachi.internal.v1.UpdateTopic.hold:type_name -> malachi.internal.v1.TopicHold
+	34,  // 69: malachi.internal.v1.SegmentKey.range:type_name -> malachi.internal.v1.RangeKey
+	34,  // 70: malachi.internal.v1.OpenSegment.range:type_name -> malachi.internal.v1.RangeKey
+	35,  // 71: malachi.internal.v1.SealSegment.segment:type_name -> malachi.internal.v1.SegmentKey
+	1,   // 72: malachi.internal.v1.SealSegment.reason:type_name -> malachi.internal.v1.SealReason
+	36,  // 73: malachi.internal.v1.SealSegment.next:type_name -> malachi.internal.v1.OpenSegment
+	34,  // 74: malachi.internal.v1.ReplaceRanges.ranges:type_name -> malachi.internal.v1.RangeKey
+	37,  // 75: malachi.internal.v1.ReplaceRanges.seals:type_name -> malachi.internal.v1.SealSegment
+	39,  // 76: malachi.internal.v1.ReplaceRanges.decision:type_name -> malachi.internal.v1.RangeDecision
+	35,  // 77: malachi.internal.v1.UpdateReplicas.segment:type_name -> malachi.internal.v1.SegmentKey
+	2,   // 78: malachi.internal.v1.UpdateReplicas.change:type_name -> malachi.internal.v1.ReplicaChange
+	35,  // 79: malachi.internal.v1.ResolveSegment.segment:type_name -> malachi.internal.v1.SegmentKey
+	62,  // 80: malachi.internal.v1.ResolveSegment.places:type_name -> malachi.internal.v1.LostPlace
+	35,  // 81: malachi.internal.v1.RaiseAttempt.segment:type_name -> malachi.internal.v1.SegmentKey
+	35,  // 82: malachi.internal.v1.MarkTiered.segment:type_name -> malachi.internal.v1.SegmentKey
+	35,  // 83: malachi.internal.v1.ForgetObject.segment:type_name -> malachi.internal.v1.SegmentKey
+	35,  // 84: malachi.internal.v1.DropLocal.segment:type_name -> malachi.internal.v1.SegmentKey
+	34,  // 85: malachi.internal.v1.AdvanceStart.range:type_name -> malachi.internal.v1.RangeKey
+	34,  // 86: malachi.internal.v1.ForgetSegments.range:type_name -> malachi.internal.v1.RangeKey
+	34,  // 87: malachi.internal.v1.Fold.range:type_name -> malachi.internal.v1.RangeKey
+	57,  // 88: malachi.internal.v1.Fold.entry:type_name -> malachi.internal.v1.SegmentRecord
+	34,  // 89: malachi.internal.v1.Unfold.range:type_name -> malachi.internal.v1.RangeKey
+	57,  // 90: malachi.internal.v1.Unfold.entries:type_name -> malachi.internal.v1.SegmentRecord
+	67,  // 91: malachi.internal.v1.ImportTopic.topic:type_name -> malachi.internal.v1.TopicRecord
+	64,  // 92: malachi.internal.v1.ImportTopic.ranges:type_name -> malachi.internal.v1.RangeRecord
+	34,  // 93: malachi.internal.v1.ImportSegments.range:type_name -> malachi.internal.v1.RangeKey
+	57,  // 94: malachi.internal.v1.ImportSegments.segments:type_name -> malachi.internal.v1.SegmentRecord
+	3,   // 95: malachi.internal.v1.MetadataResult.outcome:type_name -> malachi.internal.v1.Outcome
+	57,  // 96: malachi.internal.v1.MetadataResult.segment:type_name -> malachi.internal.v1.SegmentRecord
+	57,  // 97: malachi.internal.v1.MetadataResult.next:type_name -> malachi.internal.v1.SegmentRecord
+	56,  // 98: malachi.internal.v1.MetadataResult.groups:type_name -> malachi.internal.v1.GroupResult
+	3,   // 99: malachi.internal.v1.GroupResult.outcome:type_name -> malachi.internal.v1.Outcome
+	4,   // 100: malachi.internal.v1.SegmentRecord.state:type_name -> malachi.internal.v1.SegmentState
+	1,   // 101: malachi.internal.v1.SegmentRecord.seal_reason:type_name -> malachi.internal.v1.SealReason
+	61,  // 102: malachi.internal.v1.SegmentRecord.loss:type_name -> malachi.internal.v1.LossRecord
+	60,  // 103: malachi.internal.v1.SegmentRecord.object:type_name -> malachi.internal.v1.ObjectRecord
+	58,  // 104: malachi.internal.v1.SegmentRecord.folded:type_name -> malachi.internal.v1.FoldedRecord
+	94,  // 105: malachi.internal.v1.SegmentRecord.compacted:type_name -> malachi.internal.v1.CompactedSegment
+	59,  // 106: malachi.internal.v1.FoldedRecord.span:type_name -> malachi.internal.v1.PageSpan
+	62,  // 107: malachi.internal.v1.LossRecord.places:type_name -> malachi.internal.v1.LostPlace
+	34,  // 108: malachi.internal.v1.RangeParent.range:type_name -> malachi.internal.v1.RangeKey
+	5,   // 109: malachi.internal.v1.RangeRecord.state:type_name -> malachi.internal.v1.RangeState
+	63,  // 110: malachi.internal.v1.RangeRecord.parents:type_name -> malachi.internal.v1.RangeParent
+	12,  // 111: malachi.internal.v1.RangeRecord.keys:type_name -> malachi.internal.v1.KeyRuns
+	95,  // 112: malachi.internal.v1.RangeRecord.compaction:type_name -> malachi.internal.v1.RangeCompaction
+	96,  // 113: malachi.internal.v1.RangeRecord.retired:type_name -> malachi.internal.v1.RetiredObjects
+	83,  // 114: malachi.internal.v1.RangeRecord.partition:type_name -> malachi.internal.v1.RangePartition
+	9,   // 115: malachi.internal.v1.RangeRecord.times:type_name -> malachi.internal.v1.TimeMark
+	57,  // 116: malachi.internal.v1.SegmentRecords.segments:type_name -> malachi.internal.v1.SegmentRecord
+	26,  // 117: malachi.internal.v1.TopicRecord.labels:type_name -> malachi.internal.v1.Label
+	6,   // 118: malachi.internal.v1.TopicRecord.state:type_name -> malachi.internal.v1.TopicState
+	30,  // 119: malachi.internal.v1.TopicRecord.drain:type_name -> malachi.internal.v1.DrainRecord
+	66,  // 120: malachi.internal.v1.TopicRecord.updates:type_name -> malachi.internal.v1.AppliedUpdate
+	97,  // 121: malachi.internal.v1.TopicRecord.compaction:type_name -> malachi.internal.v1.TopicCompaction
+	81,  // 122: malachi.internal.v1.TopicRecord.partitions:type_name -> malachi.internal.v1.TopicPartitions
+	84,  // 123: malachi.internal.v1.TopicRecord.overrides:type_name -> malachi.internal.v1.TopicOverrides
+	85,  // 124: malachi.internal.v1.TopicRecord.hold:type_name -> malachi.internal.v1.TopicHold
+	39,  // 125: malachi.internal.v1.TopicRecord.last_decision:type_name -> malachi.internal.v1.RangeDecision
+	30,  // 126: malachi.internal.v1.TombstoneRecord.drain:type_name -> malachi.internal.v1.DrainRecord
+	23,  // 127: malachi.internal.v1.MetadataSnapshotHeader.arcs:type_name -> malachi.internal.v1.HashArc
+	23,  // 128: malachi.internal.v1.GiveArc.arc:type_name -> malachi.internal.v1.HashArc
+	98,  // 129: malachi.internal.v1.Compact.request_erasure:type_name -> malachi.internal.v1.ErasureRecord
+	75,  // 130: malachi.internal.v1.Compact.begin_pass:type_name -> malachi.internal.v1.BeginPass
+	76,  // 131: malachi.internal.v1.Compact.replace_segments:type_name -> malachi.internal.v1.ReplaceSegments
+	78,  // 132: malachi.internal.v1.Compact.finish_pass:type_name -> malachi.internal.v1.FinishPass
+	80,  // 133: malachi.internal.v1.Compact.complete_erasures:type_name -> malachi.internal.v1.CompleteErasures
+	34,  // 134: malachi.internal.v1.ReplaceSegments.range:type_name -> malachi.internal.v1.RangeKey
+	57,  // 135: malachi.internal.v1.ReplaceSegments.entry:type_name -> malachi.internal.v1.SegmentRecord
+	77,  // 136: malachi.internal.v1.ReplaceSegments.erased:type_name -> malachi.internal.v1.ErasedRecords
+	79,  // 137: malachi.internal.v1.FinishPass.ranges:type_name -> malachi.internal.v1.FinishedRange
+	34,  // 138: malachi.internal.v1.FinishedRange.range:type_name -> malachi.internal.v1.RangeKey
+	82,  // 139: malachi.internal.v1.TopicPartitions.mirror:type_name -> malachi.internal.v1.MirrorRecord
+	140, // [140:140] is the sub-list for method output_type
+	140, // [140:140] is the sub-list for method input_type
+	140, // [140:140] is the sub-list for extension type_name
+	140, // [140:140] is the sub-list for extension extendee
+	0,   // [0:140] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_metadata_proto_init() }
@@ -9511,6 +9626,7 @@ func file_malachi_internal_v1_metadata_proto_init() {
 		(*MetadataCommand_AddMisfits)(nil),
 		(*MetadataCommand_EndDrain)(nil),
 		(*MetadataCommand_SetMinRanges)(nil),
+		(*MetadataCommand_EndAdoption)(nil),
 	}
 	file_malachi_internal_v1_metadata_proto_msgTypes[20].OneofWrappers = []any{}
 	file_malachi_internal_v1_metadata_proto_msgTypes[31].OneofWrappers = []any{}
@@ -9530,7 +9646,7 @@ func file_malachi_internal_v1_metadata_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_internal_v1_metadata_proto_rawDesc), len(file_malachi_internal_v1_metadata_proto_rawDesc)),
 			NumEnums:      7,
-			NumMessages:   79,
+			NumMessages:   80,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -283,6 +283,8 @@ type RootCommand struct {
 	//	*RootCommand_CancelSplit
 	//	*RootCommand_FinishSplit
 	//	*RootCommand_ChangeAccess
+	//	*RootCommand_SetSealingKey
+	//	*RootCommand_RestoreUsers
 	Body          isRootCommand_Body `protobuf_oneof:"body"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -512,6 +514,24 @@ func (x *RootCommand) GetChangeAccess() *ChangeAccess {
 	return nil
 }
 
+func (x *RootCommand) GetSetSealingKey() *SetSealingKey {
+	if x != nil {
+		if x, ok := x.Body.(*RootCommand_SetSealingKey); ok {
+			return x.SetSealingKey
+		}
+	}
+	return nil
+}
+
+func (x *RootCommand) GetRestoreUsers() *RestoreUsers {
+	if x != nil {
+		if x, ok := x.Body.(*RootCommand_RestoreUsers); ok {
+			return x.RestoreUsers
+		}
+	}
+	return nil
+}
+
 type isRootCommand_Body interface {
 	isRootCommand_Body()
 }
@@ -596,6 +616,15 @@ type RootCommand_ChangeAccess struct {
 	ChangeAccess *ChangeAccess `protobuf:"bytes,30,opt,name=change_access,json=changeAccess,proto3,oneof"`
 }
 
+type RootCommand_SetSealingKey struct {
+	// From level 23.
+	SetSealingKey *SetSealingKey `protobuf:"bytes,31,opt,name=set_sealing_key,json=setSealingKey,proto3,oneof"`
+}
+
+type RootCommand_RestoreUsers struct {
+	RestoreUsers *RestoreUsers `protobuf:"bytes,32,opt,name=restore_users,json=restoreUsers,proto3,oneof"`
+}
+
 func (*RootCommand_Found) isRootCommand_Body() {}
 
 func (*RootCommand_ConfirmVnode) isRootCommand_Body() {}
@@ -635,6 +664,10 @@ func (*RootCommand_CancelSplit) isRootCommand_Body() {}
 func (*RootCommand_FinishSplit) isRootCommand_Body() {}
 
 func (*RootCommand_ChangeAccess) isRootCommand_Body() {}
+
+func (*RootCommand_SetSealingKey) isRootCommand_Body() {}
+
+func (*RootCommand_RestoreUsers) isRootCommand_Body() {}
 
 // Bootstraps the cluster. It applies only once.
 type Found struct {
@@ -2987,8 +3020,12 @@ type RootSnapshot struct {
 	Access *AccessRecord `protobuf:"bytes,28,opt,name=access,proto3" json:"access,omitempty"`
 	// The feature level at which the cluster was created, or 0 if that was below 23.
 	BootstrapLevel uint32 `protobuf:"varint,40,opt,name=bootstrap_level,json=bootstrapLevel,proto3" json:"bootstrap_level,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// Sorted by hash; from level 23.
+	SealingKeys []*SetSealingKey `protobuf:"bytes,41,rep,name=sealing_keys,json=sealingKeys,proto3" json:"sealing_keys,omitempty"`
+	// The version of the access state that RestoreUsers has produced, or 0; from level 23.
+	RestoredAccessVersion uint64 `protobuf:"varint,42,opt,name=restored_access_version,json=restoredAccessVersion,proto3" json:"restored_access_version,omitempty"`
+	unknownFields         protoimpl.UnknownFields
+	sizeCache             protoimpl.SizeCache
 }
 
 func (x *RootSnapshot) Reset() {
@@ -3154,11 +3191,25 @@ func (x *RootSnapshot) GetBootstrapLevel() uint32 {
 	return 0
 }
 
+func (x *RootSnapshot) GetSealingKeys() []*SetSealingKey {
+	if x != nil {
+		return x.SealingKeys
+	}
+	return nil
+}
+
+func (x *RootSnapshot) GetRestoredAccessVersion() uint64 {
+	if x != nil {
+		return x.RestoredAccessVersion
+	}
+	return 0
+}
+
 var File_malachi_internal_v1_root_proto protoreflect.FileDescriptor
 
 const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"\n" +
-	"\x1emalachi/internal/v1/root.proto\x12\x13malachi.internal.v1\x1a malachi/internal/v1/access.proto\x1a\"malachi/internal/v1/metadata.proto\"\xd0\v\n" +
+	"\x1emalachi/internal/v1/root.proto\x12\x13malachi.internal.v1\x1a malachi/internal/v1/access.proto\x1a\"malachi/internal/v1/metadata.proto\"\xe8\f\n" +
 	"\vRootCommand\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\rR\x05level\x122\n" +
 	"\x05found\x18\x02 \x01(\v2\x1a.malachi.internal.v1.FoundH\x00R\x05found\x12H\n" +
@@ -3183,7 +3234,9 @@ const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"startSplit\x12E\n" +
 	"\fcancel_split\x18\x1c \x01(\v2 .malachi.internal.v1.CancelSplitH\x00R\vcancelSplit\x12E\n" +
 	"\ffinish_split\x18\x1d \x01(\v2 .malachi.internal.v1.FinishSplitH\x00R\vfinishSplit\x12H\n" +
-	"\rchange_access\x18\x1e \x01(\v2!.malachi.internal.v1.ChangeAccessH\x00R\fchangeAccessB\x06\n" +
+	"\rchange_access\x18\x1e \x01(\v2!.malachi.internal.v1.ChangeAccessH\x00R\fchangeAccess\x12L\n" +
+	"\x0fset_sealing_key\x18\x1f \x01(\v2\".malachi.internal.v1.SetSealingKeyH\x00R\rsetSealingKey\x12H\n" +
+	"\rrestore_users\x18  \x01(\v2!.malachi.internal.v1.RestoreUsersH\x00R\frestoreUsersB\x06\n" +
 	"\x04body\"\xd0\x01\n" +
 	"\x05Found\x12\x1d\n" +
 	"\n" +
@@ -3408,7 +3461,7 @@ const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"generation\x18\x0e \x01(\rR\n" +
 	"generation\x12\x1d\n" +
 	"\n" +
-	"ready_boot\x18\x0f \x01(\x04R\treadyBoot\"\xad\x06\n" +
+	"ready_boot\x18\x0f \x01(\x04R\treadyBoot\"\xac\a\n" +
 	"\fRootSnapshot\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\rR\x05level\x12\x1d\n" +
 	"\n" +
@@ -3431,7 +3484,9 @@ const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"\x10last_split_vnode\x18\x1a \x01(\rR\x0elastSplitVnode\x12'\n" +
 	"\x0fcanceled_splits\x18\x1b \x03(\fR\x0ecanceledSplits\x129\n" +
 	"\x06access\x18\x1c \x01(\v2!.malachi.internal.v1.AccessRecordR\x06access\x12'\n" +
-	"\x0fbootstrap_level\x18( \x01(\rR\x0ebootstrapLevelJ\x04\b\t\x10\n" +
+	"\x0fbootstrap_level\x18( \x01(\rR\x0ebootstrapLevel\x12E\n" +
+	"\fsealing_keys\x18) \x03(\v2\".malachi.internal.v1.SetSealingKeyR\vsealingKeys\x126\n" +
+	"\x17restored_access_version\x18* \x01(\x04R\x15restoredAccessVersionJ\x04\b\t\x10\n" +
 	"*h\n" +
 	"\vBrokerState\x12\x1c\n" +
 	"\x18BROKER_STATE_UNSPECIFIED\x10\x00\x12\x19\n" +
@@ -3517,9 +3572,11 @@ var file_malachi_internal_v1_root_proto_goTypes = []any{
 	(*BrokerRecord)(nil),   // 34: malachi.internal.v1.BrokerRecord
 	(*RootSnapshot)(nil),   // 35: malachi.internal.v1.RootSnapshot
 	(*ChangeAccess)(nil),   // 36: malachi.internal.v1.ChangeAccess
-	(*HashArc)(nil),        // 37: malachi.internal.v1.HashArc
-	(*Label)(nil),          // 38: malachi.internal.v1.Label
-	(*AccessRecord)(nil),   // 39: malachi.internal.v1.AccessRecord
+	(*SetSealingKey)(nil),  // 37: malachi.internal.v1.SetSealingKey
+	(*RestoreUsers)(nil),   // 38: malachi.internal.v1.RestoreUsers
+	(*HashArc)(nil),        // 39: malachi.internal.v1.HashArc
+	(*Label)(nil),          // 40: malachi.internal.v1.Label
+	(*AccessRecord)(nil),   // 41: malachi.internal.v1.AccessRecord
 }
 var file_malachi_internal_v1_root_proto_depIdxs = []int32{
 	5,  // 0: malachi.internal.v1.RootCommand.found:type_name -> malachi.internal.v1.Found
@@ -3542,46 +3599,49 @@ var file_malachi_internal_v1_root_proto_depIdxs = []int32{
 	13, // 17: malachi.internal.v1.RootCommand.cancel_split:type_name -> malachi.internal.v1.CancelSplit
 	14, // 18: malachi.internal.v1.RootCommand.finish_split:type_name -> malachi.internal.v1.FinishSplit
 	36, // 19: malachi.internal.v1.RootCommand.change_access:type_name -> malachi.internal.v1.ChangeAccess
-	8,  // 20: malachi.internal.v1.ClaimBucket.last:type_name -> malachi.internal.v1.BucketClaim
-	8,  // 21: malachi.internal.v1.ClaimBucket.next:type_name -> malachi.internal.v1.BucketClaim
-	8,  // 22: malachi.internal.v1.BucketRecord.claim:type_name -> malachi.internal.v1.BucketClaim
-	37, // 23: malachi.internal.v1.SplitRecord.arc:type_name -> malachi.internal.v1.HashArc
-	17, // 24: malachi.internal.v1.RegisterBroker.addresses:type_name -> malachi.internal.v1.Address
-	38, // 25: malachi.internal.v1.RegisterBroker.attributes:type_name -> malachi.internal.v1.Label
-	17, // 26: malachi.internal.v1.AdmitBroker.addresses:type_name -> malachi.internal.v1.Address
-	38, // 27: malachi.internal.v1.AdmitBroker.attributes:type_name -> malachi.internal.v1.Label
-	0,  // 28: malachi.internal.v1.SetBrokerState.to:type_name -> malachi.internal.v1.BrokerState
-	1,  // 29: malachi.internal.v1.UpdatePolicy.acks:type_name -> malachi.internal.v1.PolicyAcks
-	2,  // 30: malachi.internal.v1.UpdatePolicy.placement:type_name -> malachi.internal.v1.PolicyPlacement
-	27, // 31: malachi.internal.v1.UpdatePolicy.retention_max_age:type_name -> malachi.internal.v1.PolicyBound
-	27, // 32: malachi.internal.v1.UpdatePolicy.retention_max_bytes:type_name -> malachi.internal.v1.PolicyBound
-	27, // 33: malachi.internal.v1.UpdatePolicy.local_retention_max_age:type_name -> malachi.internal.v1.PolicyBound
-	27, // 34: malachi.internal.v1.UpdatePolicy.local_retention_max_bytes:type_name -> malachi.internal.v1.PolicyBound
-	27, // 35: malachi.internal.v1.UpdatePolicy.split_bytes_per_second:type_name -> malachi.internal.v1.PolicyBound
-	27, // 36: malachi.internal.v1.UpdatePolicy.split_records_per_second:type_name -> malachi.internal.v1.PolicyBound
-	27, // 37: malachi.internal.v1.UpdatePolicy.group_max_idle:type_name -> malachi.internal.v1.PolicyBound
-	27, // 38: malachi.internal.v1.UpdatePolicy.tombstone_retention:type_name -> malachi.internal.v1.PolicyBound
-	27, // 39: malachi.internal.v1.UpdatePolicy.merge_after:type_name -> malachi.internal.v1.PolicyBound
-	26, // 40: malachi.internal.v1.PolicyRecord.settings:type_name -> malachi.internal.v1.UpdatePolicy
-	30, // 41: malachi.internal.v1.PolicyRecord.held:type_name -> malachi.internal.v1.HeldChange
-	26, // 42: malachi.internal.v1.HeldChange.undo:type_name -> malachi.internal.v1.UpdatePolicy
-	31, // 43: malachi.internal.v1.HeldChange.limit_change:type_name -> malachi.internal.v1.LimitChange
-	3,  // 44: malachi.internal.v1.RootResult.outcome:type_name -> malachi.internal.v1.RootOutcome
-	37, // 45: malachi.internal.v1.VnodeRecord.arcs:type_name -> malachi.internal.v1.HashArc
-	15, // 46: malachi.internal.v1.VnodeRecord.split:type_name -> malachi.internal.v1.SplitRecord
-	17, // 47: malachi.internal.v1.BrokerRecord.addresses:type_name -> malachi.internal.v1.Address
-	0,  // 48: malachi.internal.v1.BrokerRecord.state:type_name -> malachi.internal.v1.BrokerState
-	38, // 49: malachi.internal.v1.BrokerRecord.attributes:type_name -> malachi.internal.v1.Label
-	33, // 50: malachi.internal.v1.RootSnapshot.vnodes:type_name -> malachi.internal.v1.VnodeRecord
-	34, // 51: malachi.internal.v1.RootSnapshot.brokers:type_name -> malachi.internal.v1.BrokerRecord
-	29, // 52: malachi.internal.v1.RootSnapshot.policies:type_name -> malachi.internal.v1.PolicyRecord
-	10, // 53: malachi.internal.v1.RootSnapshot.buckets:type_name -> malachi.internal.v1.BucketRecord
-	39, // 54: malachi.internal.v1.RootSnapshot.access:type_name -> malachi.internal.v1.AccessRecord
-	55, // [55:55] is the sub-list for method output_type
-	55, // [55:55] is the sub-list for method input_type
-	55, // [55:55] is the sub-list for extension type_name
-	55, // [55:55] is the sub-list for extension extendee
-	0,  // [0:55] is the sub-list for field type_name
+	37, // 20: malachi.internal.v1.RootCommand.set_sealing_key:type_name -> malachi.internal.v1.SetSealingKey
+	38, // 21: malachi.internal.v1.RootCommand.restore_users:type_name -> malachi.internal.v1.RestoreUsers
+	8,  // 22: malachi.internal.v1.ClaimBucket.last:type_name -> malachi.internal.v1.BucketClaim
+	8,  // 23: malachi.internal.v1.ClaimBucket.next:type_name -> malachi.internal.v1.BucketClaim
+	8,  // 24: malachi.internal.v1.BucketRecord.claim:type_name -> malachi.internal.v1.BucketClaim
+	39, // 25: malachi.internal.v1.SplitRecord.arc:type_name -> malachi.internal.v1.HashArc
+	17, // 26: malachi.internal.v1.RegisterBroker.addresses:type_name -> malachi.internal.v1.Address
+	40, // 27: malachi.internal.v1.RegisterBroker.attributes:type_name -> malachi.internal.v1.Label
+	17, // 28: malachi.internal.v1.AdmitBroker.addresses:type_name -> malachi.internal.v1.Address
+	40, // 29: malachi.internal.v1.AdmitBroker.attributes:type_name -> malachi.internal.v1.Label
+	0,  // 30: malachi.internal.v1.SetBrokerState.to:type_name -> malachi.internal.v1.BrokerState
+	1,  // 31: malachi.internal.v1.UpdatePolicy.acks:type_name -> malachi.internal.v1.PolicyAcks
+	2,  // 32: malachi.internal.v1.UpdatePolicy.placement:type_name -> malachi.internal.v1.PolicyPlacement
+	27, // 33: malachi.internal.v1.UpdatePolicy.retention_max_age:type_name -> malachi.internal.v1.PolicyBound
+	27, // 34: malachi.internal.v1.UpdatePolicy.retention_max_bytes:type_name -> malachi.internal.v1.PolicyBound
+	27, // 35: malachi.internal.v1.UpdatePolicy.local_retention_max_age:type_name -> malachi.internal.v1.PolicyBound
+	27, // 36: malachi.internal.v1.UpdatePolicy.local_retention_max_bytes:type_name -> malachi.internal.v1.PolicyBound
+	27, // 37: malachi.internal.v1.UpdatePolicy.split_bytes_per_second:type_name -> malachi.internal.v1.PolicyBound
+	27, // 38: malachi.internal.v1.UpdatePolicy.split_records_per_second:type_name -> malachi.internal.v1.PolicyBound
+	27, // 39: malachi.internal.v1.UpdatePolicy.group_max_idle:type_name -> malachi.internal.v1.PolicyBound
+	27, // 40: malachi.internal.v1.UpdatePolicy.tombstone_retention:type_name -> malachi.internal.v1.PolicyBound
+	27, // 41: malachi.internal.v1.UpdatePolicy.merge_after:type_name -> malachi.internal.v1.PolicyBound
+	26, // 42: malachi.internal.v1.PolicyRecord.settings:type_name -> malachi.internal.v1.UpdatePolicy
+	30, // 43: malachi.internal.v1.PolicyRecord.held:type_name -> malachi.internal.v1.HeldChange
+	26, // 44: malachi.internal.v1.HeldChange.undo:type_name -> malachi.internal.v1.UpdatePolicy
+	31, // 45: malachi.internal.v1.HeldChange.limit_change:type_name -> malachi.internal.v1.LimitChange
+	3,  // 46: malachi.internal.v1.RootResult.outcome:type_name -> malachi.internal.v1.RootOutcome
+	39, // 47: malachi.internal.v1.VnodeRecord.arcs:type_name -> malachi.internal.v1.HashArc
+	15, // 48: malachi.internal.v1.VnodeRecord.split:type_name -> malachi.internal.v1.SplitRecord
+	17, // 49: malachi.internal.v1.BrokerRecord.addresses:type_name -> malachi.internal.v1.Address
+	0,  // 50: malachi.internal.v1.BrokerRecord.state:type_name -> malachi.internal.v1.BrokerState
+	40, // 51: malachi.internal.v1.BrokerRecord.attributes:type_name -> malachi.internal.v1.Label
+	33, // 52: malachi.internal.v1.RootSnapshot.vnodes:type_name -> malachi.internal.v1.VnodeRecord
+	34, // 53: malachi.internal.v1.RootSnapshot.brokers:type_name -> malachi.internal.v1.BrokerRecord
+	29, // 54: malachi.internal.v1.RootSnapshot.policies:type_name -> malachi.internal.v1.PolicyRecord
+	10, // 55: malachi.internal.v1.RootSnapshot.buckets:type_name -> malachi.internal.v1.BucketRecord
+	41, // 56: malachi.internal.v1.RootSnapshot.access:type_name -> malachi.internal.v1.AccessRecord
+	37, // 57: malachi.internal.v1.RootSnapshot.sealing_keys:type_name -> malachi.internal.v1.SetSealingKey
+	58, // [58:58] is the sub-list for method output_type
+	58, // [58:58] is the sub-list for method input_type
+	58, // [58:58] is the sub-list for extension type_name
+	58, // [58:58] is the sub-list for extension extendee
+	0,  // [0:58] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_root_proto_init() }
@@ -3612,6 +3672,8 @@ func file_malachi_internal_v1_root_proto_init() {
 		(*RootCommand_CancelSplit)(nil),
 		(*RootCommand_FinishSplit)(nil),
 		(*RootCommand_ChangeAccess)(nil),
+		(*RootCommand_SetSealingKey)(nil),
+		(*RootCommand_RestoreUsers)(nil),
 	}
 	file_malachi_internal_v1_root_proto_msgTypes[22].OneofWrappers = []any{}
 	type x struct{}
