@@ -44,3 +44,16 @@ func (c *Core) ChangeAccess(
 		}
 	}
 }
+
+// SetSealingKey stores or drops a sealing key. Errors: *LevelError, storage.ErrTooLarge,
+// storage.ErrUnavailable, storage.ErrOutcomeUnknown.
+func (c *Core) SetSealingKey(ctx context.Context, k access.SealingKey) error {
+	return c.applyRoot(ctx, &root.SetSealingKey{SealingKey: k})
+}
+
+// RestoreUsers gives a cluster without users those of a backup. Errors: *LevelError,
+// storage.ErrConflict (which can be with this same command), storage.ErrUnavailable,
+// storage.ErrOutcomeUnknown.
+func (c *Core) RestoreUsers(ctx context.Context, cmd root.RestoreUsers) error {
+	return c.applyRoot(ctx, &cmd)
+}

@@ -56,6 +56,7 @@ type Gate struct {
 	refresh *refresh.Shared
 	audit   *auditLog
 	usage   usage
+	secrets adminSecrets
 
 	epoch        atomic.Pointer[epoch]
 	eventStreams subjectStreams
@@ -85,6 +86,7 @@ func New(cfg Config, deps Deps) *Gate {
 		hashing: make(chan struct{}, max(1, runtime.GOMAXPROCS(0)/4)),
 		refresh: refresh.New(refresh.Config{Interval: 100 * time.Millisecond, Timeout: 2 * time.Second}, deps.Refresh),
 	}
+	g.secrets.learned = make(chan struct{}, 1)
 	g.eventStreams.open = map[subject]int{}
 	g.epoch.Store(newEpoch())
 	return g

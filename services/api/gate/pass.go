@@ -65,6 +65,7 @@ func (p *pass) admit(ctx context.Context) (context.Context, error) {
 		p.releaseLimits()
 		return nil, err
 	}
+	ctx = p.noteAdminKey(ctx)
 	if p.rule.everyMode {
 		ctx = context.WithValue(ctx, callerKey{}, p)
 	}

@@ -120,9 +120,12 @@ type State struct {
 	TieringVersion uint64
 	// Buckets are those that this cluster has written to, by URL.
 	Buckets []Bucket
-	// Access holds the users, the access mode and the token secret. It is never written to a
-	// bucket.
-	Access access.State
+	// Access holds the users, the access mode and the token secret. A bucket gets it only without
+	// that secret, and sealed with the SealingKeys, which are sorted by their admin keys.
+	Access      access.State
+	SealingKeys []access.SealingKey
+	// RestoredAccessVersion is the version of Access that RestoreUsers has produced, or 0.
+	RestoredAccessVersion uint64
 
 	policyNonces   []metadata.Nonce // of the newest changes, oldest first
 	bootstrapLevel storage.Level    // 0 if it was below storage.LevelDemand

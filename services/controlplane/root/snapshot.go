@@ -42,6 +42,10 @@ func (s *Snapshot) Write(w io.Writer) error {
 		p.Vnodes = append(p.Vnodes, r)
 	}
 	p.Access = s.st.Access.Record()
+	p.RestoredAccessVersion = s.st.RestoredAccessVersion
+	for _, k := range s.st.SealingKeys {
+		p.SealingKeys = append(p.SealingKeys, sealingKeyToProto(k))
+	}
 	p.BootstrapLevel = uint32(s.st.bootstrapLevel)
 	p.LastSplitVnode = s.st.Ring.lastSplit
 	for _, n := range s.st.Ring.canceled {
@@ -157,6 +161,10 @@ func readSnapshot(in io.Reader, understood storage.Level) (*State, storage.Level
 	st.Buckets = d.decodeBuckets(p.Buckets)
 	if st.Access, err = access.StateOf(p.Access); err != nil {
 		return nil, 0, err
+	}
+	st.RestoredAccessVersion = p.RestoredAccessVersion
+	for _, k := range p.SealingKeys {
+		st.SealingKeys = append(st.SealingKeys, d.decodeSetSealingKey(k).SealingKey)
 	}
 	d.bad = d.bad || !st.allowsCountsOf(&p)
 	switch {
