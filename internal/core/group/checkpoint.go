@@ -42,13 +42,14 @@ type Rewind struct {
 	// To has the offsets that change, and Distance is the sum of the changes.
 	To       Offsets
 	Distance int64
-	// LacksCheckpoint means that a partition returns to its log start for lack of a checkpoint.
+	// LacksCheckpoint means that a partition has no checkpoint, and is past its log start.
 	LacksCheckpoint bool
 }
 
 // PlanRewind takes the log start of each partition. It moves no offset below that, where a consumer
 // could reset itself to the end. A group that has committed in this cluster stays where it is.
-func (g *Group) PlanRewind(starts []int64) (r Rewind) {
+// With onlyToCheckpoints, so does a partition without a checkpoint.
+func (g *Group) PlanRewind(starts []int64, onlyToCheckpoints bool) (r Rewind) {
 	if !g.Copied {
 		return r
 	}
@@ -58,10 +59,14 @@ func (g *Group) PlanRewind(starts []int64) (r Rewind) {
 		}
 		to := g.Checkpoint.Find(current.Partition)
 		to.Next = max(to.Next, starts[current.Partition])
-		if to.Next < current.Next {
+		if to.Next >= current.Next {
+			continue
+		}
+		hasCheckpoint := g.Checkpoint.Has(current.Partition)
+		r.LacksCheckpoint = r.LacksCheckpoint || !hasCheckpoint
+		if hasCheckpoint || !onlyToCheckpoints {
 			r.To = append(r.To, to)
 			r.Distance += current.Next - to.Next
-			r.LacksCheckpoint = r.LacksCheckpoint || !g.Checkpoint.Has(current.Partition)
 		}
 	}
 	return r

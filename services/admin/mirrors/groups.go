@@ -181,7 +181,7 @@ func (s *Service) RewindMirrorGroups(
 	if err := cmp.Or(levelErr, checkPromoted(t)); err != nil && !req.GetDryRun() {
 		return nil, err
 	}
-	out := &v1.RewindMirrorGroupsResponse{CanRewind: levelErr == nil}
+	out := &v1.RewindMirrorGroupsResponse{CanRewind: levelErr == nil, OnlyToCheckpoints: req.GetOnlyToCheckpoints()}
 	if !t.HasCopiedHead() && !hasLostSource(t) {
 		return out, nil
 	}
@@ -191,7 +191,7 @@ func (s *Service) RewindMirrorGroups(
 	}
 	var changes []group.Change
 	for _, g := range s.cp.CachedGroupsOf(t.UID) {
-		if r := g.PlanRewind(starts); len(r.To) > 0 {
+		if r := g.PlanRewind(starts, req.GetOnlyToCheckpoints()); len(r.To) > 0 || r.LacksCheckpoint {
 			changes = append(changes, group.Change{Kind: group.Store, Offsets: r.To})
 			out.Groups = append(out.Groups,
 				&v1.RewoundGroup{Group: g.Name, Offsets: r.Distance, LacksCheckpoint: r.LacksCheckpoint})
@@ -201,6 +201,9 @@ func (s *Service) RewindMirrorGroups(
 		return out, nil
 	}
 	each.Run(len(changes), concurrency, func(i int) {
+		if len(changes[i].Offsets) == 0 {
+			return
+		}
 		if err := s.moveGroup(ctx, t, out.Groups[i].GetGroup(), changes[i]); err != nil {
 			out.Groups[i].Error = describeError(err)
 		}

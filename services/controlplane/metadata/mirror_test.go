@@ -267,7 +267,7 @@ func TestCheckpointIsStoredAndNeverPassesItsGroup(t *testing.T) {
 		changeMirrorGroup(t, m, "g", group.Change{Kind: c.kind, Offsets: group.Offsets{{Next: c.offset}}, Copies: true})
 		m = reload(t, m.View())
 		g := m.View().Group(GroupID{uid(1), "g"})
-		if got := g.Offsets.With(g.PlanRewind([]int64{c.start}).To).Find(0).Next; got != c.wants {
+		if got := g.Offsets.With(g.PlanRewind([]int64{c.start}, false).To).Find(0).Next; got != c.wants {
 			t.Errorf("after change %d, the group resumes at %d, want %d", i, got, c.wants)
 		}
 	}

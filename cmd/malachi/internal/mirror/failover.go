@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
@@ -16,10 +17,23 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
+// rewindMode says which groups a failover moves back.
+type rewindMode int
+
+const (
+	// rewindKnown is the default. It moves groups only to their checkpoints, and neither prevents
+	// the failover nor changes its exit code.
+	rewindKnown rewindMode = iota
+	// rewindAll also moves the partitions without a checkpoint, to their log starts.
+	rewindAll
+	rewindNone
+)
+
 // failOver promotes without the source.
 func (p *promoter) failOver(ctx context.Context) error {
+	isRequired := p.rewind == rewindAll
 	err := p.showGroupsAtRisk(ctx)
-	if p.isDryRun || (err != nil && p.rewinds) {
+	if p.isDryRun || (err != nil && isRequired) {
 		return err
 	}
 	p.log.warn(ctx, "the groups at risk are unknown", err) // that must not prevent a failover
@@ -28,39 +42,67 @@ func (p *promoter) failOver(ctx context.Context) error {
 	if len(pending) == 0 {
 		question = "Rewind the groups?"
 	}
-	if err := flags.Confirm(ctx, p.std, p.yes || (len(pending) == 0 && !p.rewinds), question); err != nil {
+	if err := flags.Confirm(ctx, p.std, p.yes || (len(pending) == 0 && !isRequired), question); err != nil {
 		return err
 	}
-	if _, err := p.promote(ctx); err != nil || !p.rewinds {
+	// After a partial promotion, the repeated command rewinds the groups of all topics.
+	if _, err := p.promote(ctx); err != nil || p.rewind == rewindNone {
 		return err
 	}
-	results, err := p.rewindGroups(ctx, false)
-	for i, m := range p.mirrors {
-		for _, g := range results[i].GetGroups() {
-			subject := fmt.Sprintf("group %s in topic %s", g.GetGroup(), m.GetTopic())
-			if g.GetError() == nil {
-				terminal.Say(p.std.Out, "rewound %s %s", subject, describeRewind(g))
-			} else {
-				err = errors.Join(err, fmt.Errorf("%s: %s", subject, g.GetError().GetMessage()))
-			}
-		}
+	err = p.rewindAndReport(ctx)
+	if err != nil && isRequired {
+		return fmt.Errorf("promoted, but not all groups are rewound: repeat the command: %w: %w", err, exit.ErrPartly)
 	}
 	if err != nil {
-		return fmt.Errorf("promoted, but not all groups are rewound: repeat the command: %w: %w", err, exit.ErrPartly)
+		terminal.Say(p.std.Err, "malachi: not all groups are rewound, so they may skip input: repeat the command: %s",
+			exit.Message(err))
 	}
 	return nil
 }
 
-// rewindGroups returns the result of each mirror, or nil for one that has failed.
+func (p *promoter) rewindAndReport(ctx context.Context) error {
+	results, err := p.rewindGroups(ctx, false)
+	for i, m := range p.mirrors {
+		for _, g := range results[i].GetGroups() {
+			subject := fmt.Sprintf("group %s in topic %s", g.GetGroup(), m.GetTopic())
+			if g.GetError() != nil {
+				err = errors.Join(err, fmt.Errorf("%s: %s", subject, g.GetError().GetMessage()))
+			} else if g.GetOffsets() > 0 {
+				terminal.Say(p.std.Out, "rewound %s %s", subject, describeRewind(g, results[i]))
+			}
+		}
+	}
+	return err
+}
+
+// rewindGroups returns the result of each mirror, or nil for one that has failed or is left as it is.
 func (p *promoter) rewindGroups(ctx context.Context, isDryRun bool) ([]*v1.RewindMirrorGroupsResponse, error) {
 	results := make([]*v1.RewindMirrorGroupsResponse, len(p.mirrors))
 	errs := make([]error, len(p.mirrors))
 	each.Run(len(p.mirrors), concurrency, func(i int) {
 		m := p.mirrors[i]
-		results[i], errs[i] = session.Call(ctx, p.here, "rewind groups", p.here.Mirrors().RewindMirrorGroups,
-			&v1.RewindMirrorGroupsRequest{Topic: m.GetTopic(), Uid: m.GetUid(), DryRun: isDryRun})
+		call := func(isDryRun bool) (*v1.RewindMirrorGroupsResponse, error) {
+			return session.Call(ctx, p.here, "rewind groups", p.here.Mirrors().RewindMirrorGroups,
+				&v1.RewindMirrorGroupsRequest{
+					Topic: m.GetTopic(), Uid: m.GetUid(), DryRun: isDryRun, OnlyToCheckpoints: p.rewind == rewindKnown,
+				})
+		}
+		if !isDryRun && p.rewind == rewindKnown {
+			if plan, err := call(true); err != nil || !canRewindKnown(plan) {
+				errs[i] = err
+				return
+			}
+		}
+		results[i], errs[i] = call(isDryRun)
 	})
 	return results, cmp.Or(errs...)
+}
+
+// canRewindKnown reports whether a rewind moves no group to its log start. Brokers before 0.8.0
+// would do that wherever a checkpoint is missing.
+func canRewindKnown(plan *v1.RewindMirrorGroupsResponse) bool {
+	restarts := !plan.GetOnlyToCheckpoints() && slices.ContainsFunc(plan.GetGroups(), (*v1.RewoundGroup).GetLacksCheckpoint)
+	return plan.GetCanRewind() && !restarts
 }
 
 // showGroupsAtRisk names the groups that are past their checkpoints.
@@ -71,18 +113,13 @@ func (p *promoter) showGroupsAtRisk(ctx context.Context) error {
 	}
 	atRisk := 0
 	for i, m := range p.mirrors {
-		canRewind := results[i].GetCanRewind()
-		if p.rewinds && !canRewind {
+		if p.rewind == rewindAll && !results[i].GetCanRewind() {
 			return refuse("--rewind-groups needs the checkpoints of feature level %d: promote without it, and use "+
 				"`malachi group reset`", storage.LevelMirrorCheckpoints)
 		}
 		for _, g := range results[i].GetGroups() {
-			remedy := "move it back with `malachi group reset`"
-			if canRewind {
-				remedy = "--rewind-groups moves it back " + describeRewind(g)
-			}
 			terminal.Say(p.std.Err, "malachi: topic %s: group %s may skip input whose output was not copied: %s",
-				m.GetTopic(), g.GetGroup(), remedy)
+				m.GetTopic(), g.GetGroup(), p.describeRemedy(g, results[i]))
 			atRisk++
 		}
 	}
@@ -92,9 +129,24 @@ func (p *promoter) showGroupsAtRisk(ctx context.Context) error {
 	return nil
 }
 
-func describeRewind(g *v1.RewoundGroup) string {
+func (p *promoter) describeRemedy(g *v1.RewoundGroup, plan *v1.RewindMirrorGroupsResponse) string {
+	switch {
+	case !plan.GetCanRewind():
+		return "move it back with `malachi group reset`"
+	case p.rewind != rewindKnown || !canRewindKnown(plan):
+		return "--rewind-groups moves it back " + describeRewind(g, plan)
+	case g.GetOffsets() == 0:
+		return "it stays where it is for lack of a checkpoint, and --rewind-groups moves it to the log start"
+	}
+	return "the failover moves it back " + describeRewind(g, plan)
+}
+
+func describeRewind(g *v1.RewoundGroup, in *v1.RewindMirrorGroupsResponse) string {
 	text := "by " + terminal.Count(g.GetOffsets(), "offset")
-	if g.GetLacksCheckpoint() {
+	switch {
+	case g.GetLacksCheckpoint() && in.GetOnlyToCheckpoints():
+		text += ", except where it has no checkpoint"
+	case g.GetLacksCheckpoint():
 		text += ", to the log start where it has no checkpoint"
 	}
 	return text

@@ -27,9 +27,10 @@ func refuse(format string, args ...any) error {
 // promoter promotes some mirrors together.
 type promoter struct {
 	*clusters
-	std                    terminal.Streams
-	yes, isDryRun, rewinds bool
-	mirrors                []*v1.Mirror // as they were last listed before the promotion
+	std           terminal.Streams
+	yes, isDryRun bool
+	rewind        rewindMode
+	mirrors       []*v1.Mirror // as they were last listed before the promotion
 	// acceptedNotes has the findings that the user has confirmed.
 	acceptedNotes map[string]bool
 	// The source as it was last read. Bounds are by topic and partition.
@@ -39,7 +40,7 @@ type promoter struct {
 
 func newPromote(std terminal.Streams, network machine.Network) *cobra.Command {
 	var f sourceFlags
-	var all, isLost bool
+	var all, isLost, rewinds bool
 	p := &promoter{std: std}
 	cmd := &cobra.Command{
 		Use: "promote [TOPIC...]", Short: "Make mirrors ordinary topics",
@@ -58,12 +59,12 @@ After a failure or an interrupt, repeat the command before producers start here.
 
 With --source-lost, records that were not copied are lost, and new records get
 far higher offsets. The command prints where the copy of each partition ends.
-It names the groups whose output may be lost, and --rewind-groups moves them
-back, so that they repeat work instead of skipping it. A topic that was already
-promoted with --from keeps its offsets. The command names such a topic, and
-exits with 5 if there is no other.`,
+It moves groups back to their checkpoints, so that they repeat work instead of
+skipping it, and names those that have none. A topic that was already promoted
+with --from keeps its offsets. The command names such a topic, and exits with 5
+if there is no other.`,
 		Example: "  malachi mirror promote orders --from kafka.properties\n" +
-			"  malachi mirror promote --all --source-lost --rewind-groups",
+			"  malachi mirror promote --all --source-lost",
 		ValidArgsFunction: session.CompleteTopic,
 		RunE: func(cmd *cobra.Command, names []string) error {
 			switch {
@@ -71,8 +72,13 @@ exits with 5 if there is no other.`,
 				return exit.Usage("either name the topics, or pass --all or --topics")
 			case isLost == (f.from != ""):
 				return exit.Usage("pass either --from FILE, or --source-lost if the source cannot be reached any more")
-			case p.rewinds && !isLost:
+			case rewinds && !isLost:
 				return exit.Usage("--rewind-groups needs --source-lost: a planned promotion loses no output")
+			}
+			if rewinds {
+				p.rewind = rewindAll
+			} else if cmd.Flags().Changed("rewind-groups") {
+				p.rewind = rewindNone
 			}
 			c, err := f.open(cmd, network, names...)
 			if err != nil {
@@ -86,8 +92,8 @@ exits with 5 if there is no other.`,
 	f.addAssessed(cmd)
 	cmd.Flags().BoolVar(&all, "all", false, "promote all mirrors; with --from, all those of that cluster")
 	cmd.Flags().BoolVar(&isLost, "source-lost", false, "promote without checking the source")
-	cmd.Flags().BoolVar(&p.rewinds, "rewind-groups", false,
-		"with --source-lost, move groups back to the commits with which all mirrors had caught up")
+	cmd.Flags().BoolVar(&rewinds, "rewind-groups", false,
+		"with --source-lost, also restart the groups that have no checkpoint; =false moves no group")
 	cmd.Flags().BoolVar(&p.isDryRun, "dry-run", false, "list the obstacles or the groups at risk, and change nothing")
 	cmd.Flags().BoolVarP(&p.yes, "yes", "y", false, "do not ask for confirmation")
 	return cmd

@@ -50,7 +50,7 @@ func TestRewoundPipelineSkipsNoInput(t *testing.T) {
 				}
 				g, calls = next, slices.Delete(calls, i, i+1)
 			}
-			resumed := g.Offsets.With(g.PlanRewind([]int64{0}).To).Find(0).Next
+			resumed := g.Offsets.With(g.PlanRewind([]int64{0}, false).To).Find(0).Next
 			if resumed > copied {
 				t.Fatalf("the group resumes at %d, but the output ends at %d", resumed, copied)
 			}
