@@ -92,6 +92,7 @@ type Deps struct {
 	Tier         Tier
 	Restore      Restore
 	Undeleter    Undeleter
+	Users        Users
 	Compactor    Compactor
 	Kafka        Kafka
 	Examiner     *Examiner

@@ -20,7 +20,6 @@ import (
 	"github.com/malachilog/malachi/services/admin/diagnosis"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/tier/compactor"
-	"github.com/malachilog/malachi/services/tier/restore"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -44,16 +43,21 @@ func (s *Service) GetClusterStatus(
 	e := diagnosis.Evidence{MinReplicas: policy.EffectiveMinReplicas(), TieringPaused: s.deps.Tier.Paused()}
 	e.DefaultReplicas = policy.ReplicationFactor
 	for t := range s.deps.ControlPlane.CachedTopicsOfAllShards() {
-		if p, _ := s.deps.ControlPlane.CachedState().PolicyOf(t); s.cannotCompact(p) {
+		p, _ := s.deps.ControlPlane.CachedState().PolicyOf(t)
+		if s.cannotCompact(p) {
 			e.Uncompacted = append(e.Uncompacted, t.Name)
 		}
 		for _, text := range warnOfMisplacedKeys(t) {
 			e.Misplaced = append(e.Misplaced, diagnosis.TopicWarning{Topic: t.Name, Text: text})
 		}
-		if restore.NeedsAdoption(t) {
+		switch {
+		case t.Adopts && cmp.Or(p.TieringBucket, s.deps.OwnBucket) != "":
+			e.Adopting = append(e.Adopting, t.Name)
+		case t.Borrows():
 			e.Unadopted = append(e.Unadopted, t.Name)
 		}
 	}
+	e.UnsealedUsers = s.deps.Tier.ExplainUnsealedUsers()
 	e.Holds = firstReductions(s.deps.ControlPlane.CachedHolds())
 	e.Drains = s.listDrains()
 	e.Shortage = s.deps.Examiner.Shortage()
@@ -162,6 +166,10 @@ func (x *Examiner) examineSelf(ctx context.Context) *intrav1.ExamineResponse {
 	}
 	if n := len(tier.FailingBackups); n > 0 {
 		out.FailingBackups, out.FailingBackup = uint64(n), tier.FailingBackups[0]
+	}
+	if all := tier.FailingAdoptions; len(all) > 0 {
+		out.FailingAdoptions = uint64(len(all))
+		out.FailingAdoptionTopic, out.FailingAdoptionError = all[0].Topic, all[0].Why
 	}
 	x.ExamineResources(out)
 	for _, b := range tier.Buckets {

@@ -17,8 +17,8 @@ import (
 	"github.com/malachilog/malachi/services/kafka"
 	"github.com/malachilog/malachi/services/produce"
 	"github.com/malachilog/malachi/services/segments/coordinator"
+	"github.com/malachilog/malachi/services/segments/repair"
 	"github.com/malachilog/malachi/services/segments/repair/healing"
-	"github.com/malachilog/malachi/services/segments/repair/upkeep"
 	"github.com/malachilog/malachi/services/segments/replica"
 	"github.com/malachilog/malachi/services/segments/router"
 	"github.com/malachilog/malachi/services/telemetry/ops"
@@ -82,9 +82,9 @@ type backEdges struct {
 	// coordinator seals segments for the replicas and tiered storage, and fences a deleted topic
 	// for the control plane before the topic's name is reused.
 	coordinator backedge.Ref[coordinator.Coordinator]
-	// upkeep repairs the corrupt replicas that tiered storage finds, and seals local replicas for
-	// an erasure.
-	upkeep backedge.Ref[upkeep.Upkeep]
+	// repair rebuilds the corrupt replicas that tiered storage finds, gives up those of a drain,
+	// and seals local replicas for an erasure.
+	repair backedge.Ref[repair.Service]
 	// router reads sealed segments for the replicas, and the ends of open segments for tiered
 	// storage.
 	router backedge.Ref[router.Router]
@@ -144,7 +144,11 @@ func (e *backEdges) fenceTopic(ctx context.Context, t *metadata.Topic) error {
 	return e.coordinator.Get().FenceTopic(ctx, t)
 }
 
-func (e *backEdges) finishReplicas(ctx context.Context) { e.upkeep.Get().Finish(ctx) }
+func (e *backEdges) finishReplicas(ctx context.Context) { e.repair.Get().Upkeep.Finish(ctx) }
+
+func (e *backEdges) giveUpDrain(ctx context.Context, t *metadata.Topic) (uint64, error) {
+	return e.repair.Get().GiveUpDrain(ctx, t)
+}
 
 func (e *backEdges) readSegment(
 	ctx context.Context, seg *metadata.Segment, from storage.Offset, maxBytes int, alloc func(n int) []byte,

@@ -12,7 +12,7 @@ func (b *Broker) newDiskSpace() *diskspace.Service {
 		Self: b.self, ControlPlane: b.cp, Store: b.store, Logger: b.log,
 		Peers: b.listPeers, Policy: b.tier.Topics.Policy, FailingBuckets: b.listFailingBuckets,
 		Paused:         b.tier.Topics.Paused,
-		ListIncomplete: func() map[storage.SegmentID]bool { return b.backEdges.upkeep.Get().ListIncomplete() },
+		ListIncomplete: func() map[storage.SegmentID]bool { return b.backEdges.repair.Get().Upkeep.ListIncomplete() },
 		RequestSeal:    func(id storage.SegmentID) { b.coord.RequestSeal(id, replication.ReasonFlush) },
 	})
 }

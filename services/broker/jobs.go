@@ -52,6 +52,7 @@ func (b *Broker) startJobs(ctx context.Context, loops *errgroup.Group) {
 	start("health-metrics", b.healthWatch.Run)
 	start("group-lag", b.groups.RunLagLoop)
 	start("stream-authorization", b.watchAccess)
+	start("sealing-keys", b.users.RunSealing)
 	start("shortage-log", b.logShortages)
 	if b.deps.ReloadRepairRate != nil {
 		start("config-reload", b.reloadRepairRate)

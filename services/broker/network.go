@@ -285,6 +285,7 @@ func (n *network) servePeerServices(b *Broker) {
 		intrav1connect.RegisterTrafficServiceHandler(s, b.rates)
 		intrav1connect.RegisterKeyIndexServiceHandler(s, b.keyIndex)
 		intrav1connect.RegisterCompactionServiceHandler(s, b.tier.Compact)
+		intrav1connect.RegisterAdoptionServiceHandler(s, b.tier.Restore)
 		intrav1connect.RegisterDiagnosisServiceHandler(s, b.examiner)
 		intrav1connect.RegisterCoordinatorServiceHandler(s, coordinatorServer{
 			coordinator.NewServer(b.coord), repair.ResolveHandler{Service: b.repair},

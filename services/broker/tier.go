@@ -20,6 +20,7 @@ import (
 	"github.com/malachilog/malachi/services/tier/compactor"
 	"github.com/malachilog/malachi/services/tier/fold"
 	"github.com/malachilog/malachi/services/tier/keys"
+	"github.com/malachilog/malachi/services/tier/restore"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/rangelog"
 	"github.com/malachilog/malachi/storage/replication"
@@ -41,6 +42,7 @@ func (b *Broker) newTier(keeper *salvage.Keeper, pacer *pacing.Pacer) *tier.Serv
 		EphemeralAddress: strings.HasSuffix(b.cfg.RPC, ":0"),
 		ProducerExpiry:   b.cfg.ProducerExpiry,
 		Grace:            b.cfg.DeleteGrace,
+		AdminKeys:        b.cfg.AdminKeys,
 		Backup:           backup.Config{Interval: b.cfg.BackupInterval},
 		Fold:             fold.Config{Segments: b.cfg.FoldSegments, After: b.cfg.FoldAfter},
 		Compact:          compactor.Config{MaxKeys: uint64(b.memory.CompactionKeys)},
@@ -60,12 +62,17 @@ func (b *Broker) newTier(keeper *salvage.Keeper, pacer *pacing.Pacer) *tier.Serv
 			}
 			return r.SeeObject(ctx, seg, attempt, replace)
 		},
+		AdoptionPeer: func(id storage.BrokerID) (restore.Peer, error) {
+			peer, err := b.net.peers.Client(id)
+			return intrav1connect.NewAdoptionServiceClient(peer), err
+		},
 		ReadTransactions: b.cp.ReadTransactions,
 
 		Close:          func(id storage.SegmentID) { b.backEdges.requestSeal(id, replication.ReasonFlush) },
 		Seek:           b.backEdges.seekRange,
 		ReadServedEnds: b.backEdges.readServedEnds,
 		Committed:      b.backEdges.readCommittedEnd,
+		GiveUpDrain:    b.backEdges.giveUpDrain,
 
 		Compaction: compactor.Broker{
 			Store: b.store, Yield: pacer.Yield,
@@ -156,7 +163,7 @@ func (c tierDisk) Check(seg *metadata.Segment) error {
 }
 
 // Damaged implements tier.Disk.
-func (c tierDisk) Damaged(id storage.SegmentID) { c.backEdges.upkeep.Get().Damaged(id) }
+func (c tierDisk) Damaged(id storage.SegmentID) { c.backEdges.repair.Get().Upkeep.Damaged(id) }
 
 // Drop implements tier.Disk.
 func (c tierDisk) Drop(ctx context.Context, id storage.SegmentID) error {

@@ -76,7 +76,7 @@ func (b *Broker) wireDataPath(zoneMap *zones.Map) {
 	b.backEdges.space.Bind(b.space)
 
 	b.repair = b.newRepair(healer, keeper, pacer)
-	b.backEdges.upkeep.Bind(b.repair.Upkeep)
+	b.backEdges.repair.Bind(b.repair)
 
 	b.conditional = conditional.New(conditional.Deps{Primaries: b.replicas, Narrow: b.backEdges.narrowQuery})
 	b.router = b.newRouter(zoneMap)
@@ -299,6 +299,7 @@ func (b *Broker) wireAPI(zoneMap *zones.Map) rpc.Services {
 		Tier:         b.tier,
 		Restore:      b.tier.Restore,
 		Undeleter:    b.tier.Undeleter,
+		Users:        b.users,
 		PurgeTopic:   b.tier.Sweep.PurgeTopic,
 		NewKeySource: pages.NewKeySource,
 		Logger:       b.log,
@@ -360,17 +361,20 @@ func (b *Broker) registerGauges() error {
 		Tier: func() telemetry.Tier {
 			st := b.tier.Status()
 			return telemetry.Tier{
-				WaitingBytes:   st.Bytes,
-				BacklogGrowth:  st.BacklogGrowth,
-				StoredBytes:    st.TieredBytes,
-				Oldest:         st.Oldest,
-				OldestDrain:    st.OldestDrain,
-				BackupAge:      b.tier.Backup.Age(),
-				FailingBackups: len(st.FailingBackups),
-				Missing:        st.Missing,
-				Folded:         st.Folded,
-				FoldedAudit:    st.FoldedAudit,
-				Trusted:        st.Clock == "",
+				WaitingBytes:     st.Bytes,
+				BacklogGrowth:    st.BacklogGrowth,
+				StoredBytes:      st.TieredBytes,
+				Oldest:           st.Oldest,
+				OldestDrain:      st.OldestDrain,
+				BackupAge:        b.tier.Backup.Age(),
+				FailingBackups:   len(st.FailingBackups),
+				Adopting:         st.Adopting,
+				FailingAdoptions: len(st.FailingAdoptions),
+				ForeignBytes:     st.ForeignBytes,
+				Missing:          st.Missing,
+				Folded:           st.Folded,
+				FoldedAudit:      st.FoldedAudit,
+				Trusted:          st.Clock == "",
 			}
 		},
 		Short: func() (int, int64) {

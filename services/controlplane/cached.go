@@ -64,6 +64,12 @@ func (c TopicCache) CachedDeleting(vnode uint32) []*metadata.Topic {
 	return c.collect(vnode, (*metadata.View).Deleting)
 }
 
+// CachedTopicsWithDrains is CachedTopics, followed by the draining topics. These are the topics
+// whose replicas hold records that the cluster has promised to keep.
+func (c TopicCache) CachedTopicsWithDrains(vnode uint32) []*metadata.Topic {
+	return c.collect(vnode, (*metadata.View).TopicsWithDrains)
+}
+
 func (c TopicCache) collect(vnode uint32, each func(*metadata.View, func(*metadata.Topic) bool)) []*metadata.Topic {
 	var out []*metadata.Topic
 	c.core.routes.Load().List(vnode, each, func(_ *metadata.View, t *metadata.Topic) bool {

@@ -51,7 +51,7 @@ func (c Topics) ImportTopic(
 	if err != nil {
 		return nil, fmt.Errorf("import topic %.250q: %w", t.Name, err)
 	}
-	got, err := c.claimName(ctx, t.Name, t.Nonce, &metadata.FinishImport{
+	got, err := c.claimName(ctx, t.Name, t.Nonce, t.Replaces, &metadata.FinishImport{
 		TopicName: t.Name, Topic: t.UID, Nonce: t.Nonce,
 	})
 	if err != nil {

@@ -140,6 +140,9 @@ func (m *vnodeApplier) Apply(cmd []byte) (raft.Result, error) {
 	default:
 		m.segments = append(m.segments, res.Segment.ID, res.Next.ID)
 	}
+	if !res.Replaced.IsZero() {
+		m.topics = append(m.topics, res.Replaced)
+	}
 	if len(res.Committers) > 0 {
 		m.r.committers.Record(res.Committers, time.Now())
 	}

@@ -108,7 +108,7 @@ func (c Topics) createTopic(ctx context.Context, n NewTopic) (*metadata.Topic, e
 		return nil, err
 	}
 	return c.core.quota.Apply(ctx, c.core, quota.Change{Topic: n.Name, Initial: max(cmd.InitialRanges, n.Partitions)},
-		func() (*metadata.Topic, error) { return c.claimName(ctx, n.Name, cmd.Nonce, cmd) })
+		func() (*metadata.Topic, error) { return c.claimName(ctx, n.Name, cmd.Nonce, storage.TopicUID{}, cmd) })
 }
 
 // planTopic validates a new topic, and returns the command that creates it.
@@ -217,8 +217,9 @@ func (c Topics) listActiveBrokers() (ids []storage.BrokerID) {
 // claimName proposes a command that gives a name to a topic, after fencing the
 // deleted topics that had the name. A broker with stale metadata still resolves
 // the name to one of those, and would acknowledge writes there (INV-P11).
+// replaces is zero, or metadata.Topic.Replaces.
 func (c Topics) claimName(
-	ctx context.Context, name string, nonce metadata.Nonce, cmd metadata.Command,
+	ctx context.Context, name string, nonce metadata.Nonce, replaces storage.TopicUID, cmd metadata.Command,
 ) (*metadata.Topic, error) {
 	ctx, cancel := c.core.host.WithCommandTimeout(ctx)
 	defer cancel()
@@ -227,7 +228,7 @@ func (c Topics) claimName(
 		return nil, err
 	}
 	// Decided here: a proposal could land right after the holder's deletion.
-	if holder != nil && holder.Nonce != nonce && !view.HasCreated(name, nonce) {
+	if holder != nil && holder.UID != replaces && holder.Nonce != nonce && !view.HasCreated(name, nonce) {
 		return nil, storage.ErrTopicExists
 	}
 	fenced := map[storage.TopicUID]bool{}
@@ -450,6 +451,26 @@ func (c Topics) ReplaceRanges(ctx context.Context, cmd metadata.ReplaceRanges) (
 func (c Topics) ReadTopic(ctx context.Context, name string) (*metadata.Topic, error) {
 	_, t, err := c.core.readTopic(ctx, name)
 	return t, err
+}
+
+// TopicReader is what Reread needs.
+type TopicReader interface {
+	ReadTopic(ctx context.Context, name string) (*metadata.Topic, error)
+	CachedTopicByUID(storage.TopicUID) (*metadata.Topic, bool)
+}
+
+// Reread is a linearizable read of the topic t, which may be active or draining. Errors as
+// Topics.ReadTopic.
+func Reread(ctx context.Context, r TopicReader, t *metadata.Topic) (*metadata.Topic, error) {
+	now, err := r.ReadTopic(ctx, t.Name)
+	if (err == nil && now.UID == t.UID) || (err != nil && !errors.Is(err, storage.ErrTopicNotFound)) {
+		return now, err
+	}
+	// A draining topic has no name, but the read has brought the cache of its shard up to date.
+	if now, ok := r.CachedTopicByUID(t.UID); ok && now.IsDraining() {
+		return now, nil
+	}
+	return nil, fmt.Errorf("topic %s was deleted: %w", t.Name, storage.ErrTopicNotFound)
 }
 
 // MaxList bounds one ListTopics.

@@ -98,6 +98,10 @@ type Tier struct {
 	Folded  int // segments
 	// FailingBackups counts the metadata objects that this broker keeps failing to write.
 	FailingBackups int
+	// Adopting counts the cluster's unfinished adoptions, and FailingAdoptions those that keep
+	// failing on this broker. ForeignBytes is the size of the objects in the source of a restore.
+	Adopting, FailingAdoptions int
+	ForeignBytes               uint64
 	// FoldedAudit is the age of the last complete check of the objects of folded segments.
 	FoldedAudit time.Duration
 	Trusted     bool // this broker's clock
@@ -277,6 +281,14 @@ func (t *Telemetry) Observe(g Gauges) error {
 	s.addGauge("malachi.tier.failing_backups", "{object}",
 		"Backups of topics, groups, policies and schemas that this broker has failed to write for over a minute.",
 		func(l *snapshot) int64 { return int64(l.tier.FailingBackups) })
+	s.addGauge("malachi.tier.adopting_topics", "{topic}",
+		"Restored or undeleted topics in the cluster whose adoption has not finished.",
+		func(l *snapshot) int64 { return int64(l.tier.Adopting) })
+	s.addGauge("malachi.tier.foreign", "By", "Size of the objects that topics read from the source of a restore.",
+		func(l *snapshot) int64 { return int64(l.tier.ForeignBytes) })
+	s.addGauge("malachi.tier.failing_adoptions", "{topic}",
+		"Topics that this broker has failed to adopt for over a minute.",
+		func(l *snapshot) int64 { return int64(l.tier.FailingAdoptions) })
 	s.addGauge("malachi.tier.folded", "{segment}", "Segments whose metadata entries are in pages in the bucket.",
 		func(l *snapshot) int64 { return int64(l.tier.Folded) })
 	s.addGauge("malachi.tier.folded_audit_age", "s",

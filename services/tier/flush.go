@@ -13,6 +13,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/tier/buckets"
 	"github.com/malachilog/malachi/services/tier/claim"
+	"github.com/malachilog/malachi/services/tier/drain"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -42,12 +43,24 @@ func (s *Service) Flush(ctx context.Context, name string, progress func(FlushPro
 	return s.FlushTo(ctx, name, "", progress)
 }
 
-// FlushMetadata writes the policies and all deletions of topics to the buckets, and then a
-// watermark. See manifests.Service.Flush. It seals segments only in topics that pass mayFlush.
+// FlushMetadata writes the policies, the users and all deletions of topics to the buckets, and then
+// a watermark. See manifests.Service.Flush. Last, it waits for the drains, so that one that is stuck
+// holds up nothing else. It seals segments and waits only in topics that pass mayFlush.
 func (s *Service) FlushMetadata(ctx context.Context, mayFlush func(topic string) bool) error {
 	if err := s.Manifests.Flush(ctx); err != nil {
 		return err
 	}
+	if err := s.recordFlush(ctx, mayFlush); err != nil {
+		return err
+	}
+	err := s.Drain.Await(ctx, mayFlush)
+	if unfinished, ok := errors.AsType[*drain.UnfinishedError](err); ok {
+		return &UnfinishedError{Remaining: unfinished.Error(), error: err}
+	}
+	return err
+}
+
+func (s *Service) recordFlush(ctx context.Context, mayFlush func(topic string) bool) error {
 	return s.Backup.RecordFlush(ctx, mayFlush, func(ctx context.Context, name string, onProgress func()) error {
 		fewest := math.MaxInt
 		return s.Flush(ctx, name, func(p FlushProgress) {

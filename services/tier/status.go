@@ -9,6 +9,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/watch"
 	"github.com/malachilog/malachi/services/tier/buckets"
+	"github.com/malachilog/malachi/services/tier/manifests"
 	"github.com/malachilog/malachi/services/tier/restore"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/page"
@@ -30,8 +31,13 @@ type Status struct {
 	// Tiered and TieredBytes count the uploaded segments.
 	Tiered      int
 	TieredBytes uint64
-	// Foreign counts the uploaded segments that are still in the source of a restore.
-	Foreign int
+	// Foreign and ForeignBytes count the uploaded segments that are still in the source of a restore.
+	Foreign      int
+	ForeignBytes uint64
+	// Adopting counts the topics whose adoption is unfinished.
+	Adopting int
+	// FailingAdoptions is empty except on the broker that runs them.
+	FailingAdoptions []restore.FailingAdoption
 	// Folded counts the uploaded segments whose entries are in pages.
 	Folded int
 	// FoldedAudit is the age of this broker's last complete check of their objects.
@@ -53,7 +59,7 @@ func (s *Service) Status() Status {
 	out := Status{
 		Clock: s.Topics.ClockFault(), BadPages: s.Buckets.BadPages(), FoldedAudit: s.Audit.FoldedRoundAge(),
 		FailingBackups: append(s.Manifests.ListFailing(), s.Backup.ListFailing()...),
-		BacklogGrowth:  s.Upload.BacklogGrowth(),
+		BacklogGrowth:  s.Upload.BacklogGrowth(), FailingAdoptions: s.Restore.ListFailingAdoptions(),
 	}
 	out.Missing = len(out.BadPages)
 	now := s.Topics.Now()
@@ -66,6 +72,7 @@ func (s *Service) Status() Status {
 	oldest := storage.Time(0)
 	for t := range s.Topics.All() {
 		oldest = s.addTopicStatus(&out, t, bad, oldest)
+		out.addAdoption(t)
 	}
 	// The backlog of a deleted topic is discarded unless it is uploaded in time.
 	for _, t := range s.Topics.ListDraining(watch.Changes{All: true}) {
@@ -73,6 +80,9 @@ func (s *Service) Status() Status {
 		oldest = s.addTopicStatus(&draining, t, bad, oldest)
 		out.Waiting += draining.Waiting
 		out.Bytes += draining.Bytes
+		if t.Adopts {
+			out.addAdoption(t)
+		}
 		out.OldestDrain = max(out.OldestDrain, time.Duration(now-t.DeleteTime))
 	}
 	if oldest != 0 {
@@ -80,6 +90,15 @@ func (s *Service) Status() Status {
 	}
 	out.Buckets = s.Buckets.Status()
 	return out
+}
+
+func (st *Status) addAdoption(t *metadata.Topic) {
+	objects, bytes := restore.MeasureForeign(t)
+	st.Foreign += objects
+	st.ForeignBytes += bytes
+	if t.Adopts {
+		st.Adopting++
+	}
 }
 
 // addTopicStatus adds the segments of a topic to out. bad has the attempts of the missing or
@@ -106,7 +125,6 @@ func (s *Service) addTopicStatus(
 				seg.DeleteTime() == 0 {
 				out.Missing++
 			}
-			out.Foreign += restore.CountForeign(seg)
 			switch f := seg.Folded(); {
 			case f != nil:
 				out.Folded += int(f.Segments)
@@ -176,4 +194,21 @@ func (s *Service) Locations(t *metadata.Topic, segments []*metadata.Segment) map
 		out[seg.ID] = p
 	}
 	return out
+}
+
+// CheckUsersBackup is manifests.Service.CheckUsers.
+func (s *Service) CheckUsersBackup(ctx context.Context) *manifests.UsersBackup {
+	return s.Manifests.CheckUsers(ctx)
+}
+
+// ExplainUnsealedUsers is manifests.Service.ExplainUnsealed.
+func (s *Service) ExplainUnsealedUsers() string { return s.Manifests.ExplainUnsealed() }
+
+// ReadStatus is Status after an attempt to bring the cache up to date. Operators remove the source
+// of a restore because of it, and a stale cache could lack the restored topics.
+func (s *Service) ReadStatus(ctx context.Context) Status {
+	ctx, cancel := context.WithTimeout(ctx, time.Second)
+	defer cancel()
+	_, _ = s.deps.ControlPlane.ReadAll(ctx) // the status must also work without a quorum
+	return s.Status()
 }

@@ -12,7 +12,7 @@
 //   - sweep garbage-collects data that the metadata marks for deletion.
 //   - audit finds and repairs missing or corrupt objects.
 //   - rebuild replaces missing and corrupt pages.
-//   - restore recovers topics from a bucket.
+//   - restore recovers topics from a bucket, and copies their objects into this cluster's.
 //
 // The jobs share the packages buckets, claim and topics. tiering.NewPlan plans their work from the
 // metadata alone, so a crash needs no recovery beyond planning again.
@@ -34,6 +34,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/internal/backedge"
+	"github.com/malachilog/malachi/internal/core/access"
 	"github.com/malachilog/malachi/internal/core/transaction"
 	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/sizes"
@@ -81,6 +82,8 @@ type Config struct {
 	// ScrubInterval is the interval between checks of each object. Default 1 day. If the store has
 	// no checksums, objects are read in full every seventh interval.
 	ScrubInterval time.Duration
+	// AdminKeys are the keys for which this broker seals the backup of users.
+	AdminKeys []access.KeyHash
 	// Backup holds the backup interval.
 	Backup backup.Config
 	// Fold controls when segment entries move into pages.
@@ -165,6 +168,10 @@ type Deps struct {
 	Examine func(ctx context.Context, b objectstore.Bucket) string
 	// Compaction is compactor.Deps.Broker.
 	Compaction compactor.Broker
+	// GiveUpDrain is repair.Service.GiveUpDrain.
+	GiveUpDrain func(context.Context, *metadata.Topic) (lastBytes uint64, _ error)
+	// AdoptionPeer is restore.Deps.Peer.
+	AdoptionPeer func(storage.BrokerID) (restore.Peer, error)
 	// SpareRate is upload.Deps.SpareRate.
 	SpareRate func() float64
 	// Observe, if not nil, is called for every bucket request.
@@ -241,7 +248,7 @@ func New(cfg Config, deps Deps) *Service {
 		},
 	})
 	s.Manifests = manifests.New(manifests.Config{
-		EphemeralAddress: cfg.EphemeralAddress, RewriteInterval: cfg.ScrubInterval,
+		EphemeralAddress: cfg.EphemeralAddress, RewriteInterval: cfg.ScrubInterval, AdminKeys: cfg.AdminKeys,
 	}, manifests.Deps{
 		Topics: s.Topics, Buckets: s.Buckets, ControlPlane: cp, OnSynced: s.Sweep.RemoveDeleted, Logger: log,
 	})
@@ -291,10 +298,12 @@ func New(cfg Config, deps Deps) *Service {
 	s.Rebuild = &rebuild.Service{Topics: s.Topics, Buckets: s.Buckets, Fold: s.Fold, Logger: log}
 	s.Restore = restore.New(restore.Deps{
 		Topics: s.Topics, Buckets: s.Buckets, Upload: s.Upload, Fold: s.Fold, Rebuild: s.Rebuild, ControlPlane: cp,
-		WriteManifest: s.Manifests.WriteTopic, Logger: log,
+		WriteManifest: s.Manifests.WriteTopic, Peer: deps.AdoptionPeer, Logger: log,
+		HasOpenRecords: s.hasOpenRecords, Seal: s.sealAndWait,
 	})
 	s.Drain = drain.New(drain.Deps{
 		Topics: s.Topics, Manifests: s.Manifests, ControlPlane: cp, Disk: deps.Disk, Logger: log,
+		ClaimLost: s.Buckets.ClaimLost, GiveUpReplicas: deps.GiveUpDrain,
 	})
 	s.Undeleter = restore.NewUndeleter(s.Restore, cfg.Grace)
 	return s
@@ -319,6 +328,7 @@ func (s *Service) Run(ctx context.Context) {
 	running.Start(ctx, "watermark", s.Backup.Run)
 	running.Start(ctx, "upload", s.Upload.Run)
 	running.Start(ctx, "topic-drain", s.Drain.Run)
+	running.Start(ctx, "adoption", s.Restore.RunAdoptions)
 	running.Start(ctx, "metadata-folding", s.Fold.Run)
 	running.Start(ctx, "page-rebuild", s.Rebuild.Run)
 	// Each of these starts several jobs.

@@ -29,6 +29,12 @@ func (s *Service) Roll(ctx context.Context, name string) (sealed int, err error)
 	return len(open), s.sealAndWait(ctx, t, open)
 }
 
+// hasOpenRecords reports whether any open segment of a topic holds committed records.
+func (s *Service) hasOpenRecords(ctx context.Context, t *metadata.Topic) (bool, error) {
+	open, err := s.findNonEmptyOpen(ctx, t)
+	return len(open) > 0, err
+}
+
 // findNonEmptyOpen returns the open segments that hold committed records.
 func (s *Service) findNonEmptyOpen(ctx context.Context, t *metadata.Topic) (open []storage.SegmentID, err error) {
 	ranges := t.Ranges()

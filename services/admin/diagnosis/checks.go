@@ -208,6 +208,17 @@ func (a *assessment) checkBackups() {
 	}
 }
 
+func (a *assessment) checkAdoptions() {
+	for _, b := range a.Status.GetBrokers() {
+		if r := a.Reports[b.GetId()]; r.GetFailingAdoptions() > 0 {
+			c := a.add("MalachiAdoptionFails", "The adoption is failing in %s, starting with %s.",
+				count(r.GetFailingAdoptions(), "topic"), r.GetFailingAdoptionTopic())
+			c.Topic, c.Detail = r.GetFailingAdoptionTopic(), r.GetFailingAdoptionError()
+			return // after a change of leader, two brokers can report the same topics
+		}
+	}
+}
+
 // checkCompaction reports failures only if nothing found so far can explain them.
 func (a *assessment) checkCompaction() {
 	explained := len(a.live) < len(a.Status.GetBrokers()) || a.leaderless > 0 ||

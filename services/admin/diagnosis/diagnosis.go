@@ -37,8 +37,11 @@ type Evidence struct {
 	Holds *v1.Reductions
 	// Drains lists the deleted topics that are draining.
 	Drains []Drain
-	// Unadopted lists the restored topics that still read their source's objects.
-	Unadopted []string
+	// Adopting and Unadopted list the restored topics that still read their source's objects. The
+	// cluster is copying those of the former.
+	Adopting, Unadopted []string
+	// UnsealedUsers says why the users cannot be backed up, or is empty.
+	UnsealedUsers string
 	// Misplaced lists the topics whose writers place keys differently.
 	Misplaced []TopicWarning
 	// Incomplete lists the sealed segments without a complete replica.
@@ -83,6 +86,7 @@ func Assess(e Evidence) *v1.ClusterHealth {
 	a.checkHosts()
 	a.checkTiering()
 	a.checkDrains()
+	a.checkAdoptions()
 	a.checkCompaction()
 	a.checkHolds()
 	a.checkGroups()
@@ -205,6 +209,9 @@ func (a *assessment) describeSettings() (text string) {
 	if n := len(a.Uncompacted); n > 0 {
 		text += fmt.Sprintf(" Without a bucket, nothing is compacted in %s, starting with %s.",
 			count(n, "topic"), slices.Min(a.Uncompacted))
+	}
+	if n := len(a.Adopting); n > 0 {
+		text += fmt.Sprintf(" The adoption of %s is unfinished, so keep the source of the restore.", count(n, "topic"))
 	}
 	if n := len(a.Unadopted); n > 0 {
 		text += fmt.Sprintf(" The source of a restore can still delete the records of %s, starting with %s: run "+

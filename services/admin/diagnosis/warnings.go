@@ -17,6 +17,10 @@ type TopicWarning struct{ Topic, Text string }
 // difference, and would never end if it waited for a healthy cluster.
 func (a *assessment) addWarnings(out *v1.ClusterHealth) {
 	out.Warnings = slices.Concat(a.compareSettings(), a.warnOfMisplacedKeys())
+	if a.UnsealedUsers != "" {
+		text := "The backup of the users is missing or old, because " + a.UnsealedUsers + "."
+		out.Warnings = append(out.Warnings, &v1.HealthCause{Setting: "admin_keys", Text: text})
+	}
 	for _, w := range out.Warnings {
 		out.Summary += " " + w.GetText()
 	}

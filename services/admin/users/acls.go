@@ -45,7 +45,7 @@ func (s *Service) ChangeAcls(ctx context.Context, req *v1.ChangeAclsRequest) (*v
 	out := &v1.ChangeAclsResponse{DenyApplied: len(req.GetCreateDeny())+len(req.GetDeleteDeny()) > 0}
 	// Even if nothing has changed, this can be the retry of an unconfirmed revocation.
 	if len(req.GetDelete())+len(req.GetCreateDeny()) > 0 {
-		out.UnconfirmedBrokers = s.confirm(ctx, st.Version())
+		out.UnconfirmedBrokers = s.Confirm(ctx, st.Version())
 	}
 	return out, nil
 }

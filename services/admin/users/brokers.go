@@ -59,8 +59,8 @@ func (s *Service) askBrokers(
 	return failed
 }
 
-// confirm waits until all brokers have applied a version, and returns those that did not in time.
-func (s *Service) confirm(ctx context.Context, version uint64) []string {
+// Confirm waits until all brokers have applied a version, and returns those that did not in time.
+func (s *Service) Confirm(ctx context.Context, version uint64) []string {
 	return s.askBrokers(ctx,
 		func(ctx context.Context, _ storage.BrokerID, b intrav1connect.AccessPeerServiceHandler) error {
 			for {

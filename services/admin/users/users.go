@@ -1,7 +1,7 @@
 // Package users implements the AccessService: users, ACLs, tokens, the access mode and its status.
 //
 // Package gate has authorized each call before it arrives here. Changes are durable in the root
-// group when they return. The service keeps no state, and its goroutines end with their call.
+// group when they return. The service keeps no state. RunSealing is its only background job.
 package users
 
 import (
@@ -42,6 +42,7 @@ type ControlPlane interface {
 	CachedState() *root.State
 	ReadState(context.Context) (*root.State, error)
 	ChangeAccess(context.Context, func(*access.State) (*access.Change, error)) (*access.State, error)
+	SetSealingKey(context.Context, access.SealingKey) error
 }
 
 // Issuers reports on the OIDC issuers and their tokens. See oidc.Verifier.
@@ -226,7 +227,7 @@ func (s *Service) PutUser(ctx context.Context, req *v1.PutUserRequest) (*v1.PutU
 	}
 	out := &v1.PutUserResponse{User: userToProto(st, st.User(user.Name))}
 	if revokes {
-		out.UnconfirmedBrokers = s.confirm(ctx, st.Version())
+		out.UnconfirmedBrokers = s.Confirm(ctx, st.Version())
 	}
 	return out, nil
 }
@@ -297,7 +298,7 @@ func (s *Service) DeleteUser(ctx context.Context, req *v1.DeleteUserRequest) (*v
 	if err != nil {
 		return nil, err
 	}
-	return &v1.DeleteUserResponse{UnconfirmedBrokers: s.confirm(ctx, st.Version())}, nil
+	return &v1.DeleteUserResponse{UnconfirmedBrokers: s.Confirm(ctx, st.Version())}, nil
 }
 
 // maxPageBytes keeps a page of large users below the message limit of clients.
@@ -329,6 +330,9 @@ func (s *Service) ListUsers(ctx context.Context, req *v1.ListUsersRequest) (*v1.
 		}
 		out.Users = append(out.Users, userToProto(&st.Access, u))
 		bytes += proto.Size(out.Users[i])
+	}
+	if req.GetWithRestoredVersion() && st.RestoredAccessVersion != 0 {
+		out.RestoredVersion = new(st.RestoredAccessVersion)
 	}
 	if req.GetWithStoredBytes() && req.GetName() != "" {
 		out.StoredBytes = new(s.countStoredBytes(ctx, &st.Access, users[0]))
@@ -376,7 +380,7 @@ func (s *Service) SetAccess(ctx context.Context, req *v1.SetAccessRequest) (*v1.
 	}
 	out := &v1.SetAccessResponse{Mode: v1.AccessMode(st.Mode())}
 	if goal.Mode == access.Enforce || req.GetRevokeTokens() {
-		out.UnconfirmedBrokers = s.confirm(ctx, st.Version())
+		out.UnconfirmedBrokers = s.Confirm(ctx, st.Version())
 	}
 	return out, nil
 }

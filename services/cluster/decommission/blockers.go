@@ -28,15 +28,10 @@ func (s *Service) findBlockers(b root.Broker) (out blockers) {
 	}
 	brokers := s.deps.Brokers()
 	for _, v := range s.deps.ControlPlane.Vnodes() {
-		topics := s.deps.ControlPlane.CachedTopics(v)
+		topics := s.deps.ControlPlane.CachedTopicsWithDrains(v)
 		open, sealed := countReplicas(b.ID, topics)
 		out.open += open
 		out.sealed += sealed
-		for _, t := range s.deps.ControlPlane.CachedDeleting(v) {
-			if t.IsDraining() { // repair does not move these replicas, so the removal waits for their upload
-				out.sealed += t.CountUnsavedOn(b.ID)
-			}
-		}
 		out.unplaceable += countUnplaceable(b.ID, topics, brokers, s.replicationFactorOf)
 	}
 	if b.State == root.BrokerDraining {
@@ -66,12 +61,13 @@ func (s *Service) findOfflineHolders(id storage.BrokerID, brokers []placement.Br
 		both := func(t *metadata.Topic) bool {
 			return slices.ContainsFunc(t.Ranges(), func(rng *metadata.Range) bool {
 				return slices.ContainsFunc(rng.Sealed, func(seg *metadata.Segment) bool {
-					return seg.HasData() && slices.Contains(seg.Replicas, id) && slices.Contains(seg.Replicas, o.ID)
+					isShared := slices.Contains(seg.Replicas, id) && slices.Contains(seg.Replicas, o.ID)
+					return isShared && t.NeedsReplicas(seg)
 				})
 			})
 		}
 		if slices.ContainsFunc(s.deps.ControlPlane.Vnodes(), func(v uint32) bool {
-			return slices.ContainsFunc(s.deps.ControlPlane.CachedTopics(v), both)
+			return slices.ContainsFunc(s.deps.ControlPlane.CachedTopicsWithDrains(v), both)
 		}) {
 			out = append(out, o.ID)
 		}
@@ -109,7 +105,7 @@ func countUnplaceable(
 				n++
 			}
 			for _, seg := range rng.Sealed {
-				mustMove := seg.HasData() && slices.Contains(seg.Replicas, id)
+				mustMove := t.NeedsReplicas(seg) && slices.Contains(seg.Replicas, id)
 				if mustMove && seg.WantedReplicas(copies(t)) > countEligible(seg) {
 					n++
 				}

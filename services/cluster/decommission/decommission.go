@@ -33,8 +33,7 @@ const (
 type ControlPlane interface {
 	CachedState() *root.State
 	Vnodes() []uint32
-	CachedTopics(vnode uint32) []*metadata.Topic
-	CachedDeleting(vnode uint32) []*metadata.Topic
+	CachedTopicsWithDrains(vnode uint32) []*metadata.Topic
 	CachedPolicyOf(*metadata.Topic) (p root.Policy, resolved bool)
 	RaftGroups() []controlplane.RaftGroupStatus
 	ReadAll(context.Context) (*metadata.Catalog, error)
@@ -116,15 +115,9 @@ func checkNoReplicas(
 	if err != nil {
 		return err
 	}
-	if open, closed := countReplicas(id, slices.Collect(all.Topics())); open+closed > 0 {
+	if open, closed := countReplicas(id, slices.Collect(all.TopicsWithDrains())); open+closed > 0 {
 		return fmt.Errorf("the broker still holds %d open and %d sealed segments: %w",
 			open, closed, storage.ErrConflict)
-	}
-	for _, d := range all.ListDeletions() {
-		if d.Drain.IsRunning() && d.Topic.CountUnsavedOn(id) > 0 {
-			return fmt.Errorf("the broker holds records that the deleted topic %s has yet to upload: %w",
-				d.Name, storage.ErrConflict)
-		}
 	}
 	return nil
 }

@@ -135,7 +135,7 @@ func (s *Slot) observe(ctx context.Context) (o succession.Observation) {
 	}
 	o.Fresh, o.Improvable = true, survey.Repairable().Total()
 	s.describePeers(o.Peers) // the cache is now as fresh as the survey, and shows a peer that has just started
-	topics := slices.Collect(all.Topics())
+	topics := slices.Collect(all.TopicsWithDrains())
 	for i, p := range o.Peers {
 		open, sealed := countReplicas(p.ID, topics)
 		o.Peers[i].Critical, o.Peers[i].Replicas = survey.HeldBy(p.ID).Total(), open+sealed

@@ -111,11 +111,15 @@ func (s *Survey) countTopic(t *metadata.Topic) {
 		return policy.WithReplication(int(seg.ReplicationFactor), int(seg.Quorum))
 	}
 	for _, r := range t.Owners() {
-		if r.Open == nil && t.IsStaging() { // few of its partitions are ever used
+		// Few partitions of the staging topic are ever used, and a draining topic opens no segment.
+		if r.Open == nil && (t.IsStaging() || t.IsDraining()) {
 			continue
 		}
 		p := policyOf(r.Open)
-		next := p.PlacementRules()
+		var next placement.Rules
+		if !t.IsDraining() {
+			next = p.PlacementRules()
+		}
 		c := class{goal: placement.Goal{SpreadBy: p.SpreadBy}, minReplicas: next.Min}
 		if next.Hard {
 			c.minDomains = next.MinDomains
@@ -129,7 +133,7 @@ func (s *Survey) countTopic(t *metadata.Topic) {
 	}
 	for _, r := range t.Ranges() {
 		for _, seg := range r.Sealed {
-			if DependsOnReplicas(seg) {
+			if t.NeedsReplicas(seg) && DependsOnReplicas(seg) {
 				complete := placement.OmitIncomplete(seg.ID, seg.Replicas, s.brokers)
 				s.count(class{goal: policyOf(seg).Goal(), needed: 1}.with(complete), Counts{Sealed: 1})
 			}

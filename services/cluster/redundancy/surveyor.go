@@ -17,7 +17,7 @@ type ControlPlane interface {
 	CachedPolicyOf(*metadata.Topic) (p root.Policy, resolved bool)
 	CachedVoters() [][]storage.BrokerID
 	Vnodes() []uint32
-	CachedTopics(vnode uint32) []*metadata.Topic
+	CachedTopicsWithDrains(vnode uint32) []*metadata.Topic
 	ReadVoters(context.Context) ([][]storage.BrokerID, error)
 	ReadAll(context.Context) (*metadata.Catalog, error)
 }
@@ -33,7 +33,7 @@ type Surveyor struct {
 func (s Surveyor) Cached() *Survey {
 	return s.survey(s.ControlPlane.CachedVoters(), func(yield func(*metadata.Topic) bool) {
 		for _, v := range s.ControlPlane.Vnodes() {
-			for _, t := range s.ControlPlane.CachedTopics(v) {
+			for _, t := range s.ControlPlane.CachedTopicsWithDrains(v) {
 				if !yield(t) {
 					return
 				}
@@ -53,7 +53,7 @@ func (s Surveyor) Read(ctx context.Context) (*Survey, *metadata.Catalog, error) 
 	if err != nil {
 		return nil, nil, fmt.Errorf("survey the topics: %w", err)
 	}
-	return s.survey(voters, all.Topics()), all, nil
+	return s.survey(voters, all.TopicsWithDrains()), all, nil
 }
 
 func (s Surveyor) survey(voters [][]storage.BrokerID, topics iter.Seq[*metadata.Topic]) *Survey {

@@ -145,6 +145,8 @@ func (d *decoder) decodeBody(p *intrav1.MetadataCommand, st *state) Command {
 		return d.decodeAddMisfits(b.AddMisfits)
 	case *intrav1.MetadataCommand_SetMinRanges:
 		return d.decodeSetMinRanges(b.SetMinRanges)
+	case *intrav1.MetadataCommand_EndAdoption:
+		return d.decodeEndAdoption(b.EndAdoption)
 	}
 	return nil
 }

@@ -89,6 +89,8 @@ type Result struct {
 	Unwatched   bool          // only transactions or schemas have changed; not in Raft results
 	// Committers has the member of each commit in ChangeGroups. It is not in Raft results.
 	Committers []group.MemberID
+	// Replaced is the topic that FinishImport may have deleted. It is not in Raft results.
+	Replaced storage.TopicUID
 }
 
 // State limits. A command that would exceed one is rejected with OutcomeLimit.

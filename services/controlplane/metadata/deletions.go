@@ -24,6 +24,8 @@ type Deletion struct {
 	Saved     Saved
 	Grace     Grace
 	Drain     Drain
+	// Sources is as in Tombstone.
+	Sources []storage.TopicUID
 }
 
 // Saved says which of a topic's records were in a bucket when its replicas were discarded.
@@ -73,7 +75,7 @@ func (c *Catalog) ListDeletions() (all []Deletion) {
 				all = append(all, Deletion{
 					UID: t.UID, Name: t.Name, Time: t.DeleteTime, FinalVersion: t.MetaVersion, Topic: t,
 					Recovered: t.DeleteNonce == t.Nonce, Saved: findSaved(t.DeleteNonce, t.Drain),
-					Grace: t.Grace, Drain: t.Drain,
+					Grace: t.Grace, Drain: t.Drain, Sources: t.listSources(v.st.cluster),
 				})
 			}
 		}
@@ -82,7 +84,7 @@ func (c *Catalog) ListDeletions() (all []Deletion) {
 				all = append(all, Deletion{
 					UID: t.UID, Name: t.Name, Time: t.DeleteTime, FinalVersion: t.MetaVersion - 1,
 					Recovered: t.DeleteNonce == t.Nonce, Saved: findSaved(t.DeleteNonce, t.Drain),
-					Grace: t.Grace, Drain: t.Drain,
+					Grace: t.Grace, Drain: t.Drain, Sources: t.Sources,
 				})
 			}
 			return true
@@ -126,13 +128,20 @@ func SelectCopies(all []Deletion, uid storage.TopicUID) (copies []Deletion) {
 	return copies
 }
 
-// LaterDeletions holds, for each undelete's source, when the last grace period ends among the
-// deleted topics that were made from it. The key is the first half of the source's UID, which is
-// known even if its tombstone is gone.
-type LaterDeletions map[[halfUID]byte]storage.Time
+// LaterDeletions holds, for each topic whose objects a deleted topic may read, the one of those
+// whose grace period ends last. The key is the first half of the source's UID, which an undeleted
+// UID shows even if the source's tombstone is gone.
+type LaterDeletions map[[halfUID]byte]LaterDeletion
 
-// FindLaterDeletions follows each series of undeletes back to its first topic. fallback is as in
-// Grace.End.
+// LaterDeletion is a deleted topic that keeps the objects of another until End.
+type LaterDeletion struct {
+	UID  storage.TopicUID
+	Name string
+	End  storage.Time
+}
+
+// FindLaterDeletions finds the Sources of each deletion. It also follows each series of undeletes
+// back to its first topic, because older tombstones have no Sources. fallback is as in Grace.End.
 func FindLaterDeletions(all []Deletion, fallback storage.Time) LaterDeletions {
 	sourceOf := map[[halfUID]byte][halfUID]byte{}
 	for _, d := range all {
@@ -141,16 +150,24 @@ func FindLaterDeletions(all []Deletion, fallback storage.Time) LaterDeletions {
 	later := LaterDeletions{}
 	for _, d := range all {
 		source, found := [halfUID]byte(d.UID[halfUID:]), true
-		end := d.Grace.End(d.Time, fallback)
-		for found && later[source] < end {
-			later[source] = end
+		reader := LaterDeletion{d.UID, d.Name, d.Grace.End(d.Time, fallback)}
+		for found && later[source].End < reader.End {
+			later[source] = reader
 			source, found = sourceOf[source]
+		}
+	}
+	for _, d := range all { // afterwards, because the loop above stops at a source that is kept
+		reader := LaterDeletion{d.UID, d.Name, d.Grace.End(d.Time, fallback)}
+		for _, uid := range d.Sources {
+			if later.Find(uid).End < reader.End {
+				later[[halfUID]byte(uid[:halfUID])] = reader
+			}
 		}
 	}
 	return later
 }
 
-// Find returns the time for a topic, or 0.
-func (l LaterDeletions) Find(source storage.TopicUID) storage.Time {
+// Find returns the entry of a topic, or the zero value.
+func (l LaterDeletions) Find(source storage.TopicUID) LaterDeletion {
 	return l[[halfUID]byte(source[:halfUID])]
 }

@@ -1,7 +1,7 @@
 package metadata
 
 import (
-	"slices"
+	"reflect"
 	"testing"
 
 	"github.com/malachilog/malachi/storage"
@@ -12,7 +12,7 @@ func TestCopiesAreLinkedThroughAnyNumberOfUndeletes(t *testing.T) {
 	second := UndeletedUID(storage.TopicUID{2}, first)
 	sibling := UndeletedUID(storage.TopicUID{3}, first)
 	all := []Deletion{{UID: second}, {UID: first}, {UID: sibling}, {UID: storage.TopicUID{4}}}
-	if got := SelectCopies(all, UndeletedUID(storage.TopicUID{5}, second)); !slices.Equal(got, all[:3]) {
+	if got := SelectCopies(all, UndeletedUID(storage.TopicUID{5}, second)); !reflect.DeepEqual(got, all[:3]) {
 		t.Errorf("got %v, want %v", got, all[:3])
 	}
 	if got := SelectCopies(all, storage.TopicUID{6}); got != nil {

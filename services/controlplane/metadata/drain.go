@@ -9,14 +9,16 @@ import (
 )
 
 // Drain is the phase after a deletion in which a topic saves its remaining records and its groups
-// to the bucket. A draining topic has no name and opens no segment. It accepts seals and uploads,
-// and keeps its groups unchanged. The zero value belongs to a deletion without a drain.
+// to the bucket. A draining topic has no name and opens no segment. It accepts seals, uploads
+// and repairs, and keeps its groups unchanged. The zero value belongs to a deletion without a drain.
 type Drain struct {
 	Started, Ended bool
 	// SavedRecords means that every segment was sealed and uploaded when the drain ended.
 	SavedRecords bool
 	// SavedGroups means that the bucket has the last position of every group.
 	SavedGroups bool
+	// Unadopted means that the topic still read another cluster's objects when the drain ended.
+	Unadopted bool
 	// NameReused means that another topic may have had the name since the deletion.
 	NameReused bool
 	// Bucket is the URL to which the topic was tiered at its deletion, before any bucket move. It
@@ -28,7 +30,9 @@ type Drain struct {
 func (d Drain) IsRunning() bool { return d.Started && !d.Ended }
 
 // IsAbandoned reports whether the drain has ended before the bucket had all records and groups.
-func (d Drain) IsAbandoned() bool { return d.Ended && (!d.SavedRecords || !d.SavedGroups) }
+func (d Drain) IsAbandoned() bool {
+	return d.Ended && (!d.SavedRecords || !d.SavedGroups || d.Unadopted)
+}
 
 // KeepsOffsets reports whether an undelete can use the topic's Kafka offsets again. Its ends are
 // then exact, and no client can have seen a later offset under its name.
@@ -40,7 +44,7 @@ func (d Drain) toProto() *intrav1.DrainRecord {
 	}
 	return &intrav1.DrainRecord{
 		Ended: d.Ended, SavedRecords: d.SavedRecords, SavedGroups: d.SavedGroups, NameReused: d.NameReused,
-		Bucket: d.Bucket,
+		Bucket: d.Bucket, Unadopted: d.Unadopted,
 	}
 }
 
@@ -50,6 +54,7 @@ func drainFromProto(p *intrav1.DrainRecord) Drain {
 		Ended:        p.GetEnded(),
 		SavedRecords: p.GetSavedRecords(),
 		SavedGroups:  p.GetSavedGroups(),
+		Unadopted:    p.GetUnadopted(),
 		NameReused:   p.GetNameReused(),
 		Bucket:       p.GetBucket(),
 	}
@@ -101,14 +106,10 @@ func (t *Topic) IsSaved() bool {
 	return true
 }
 
-// CountUnsavedOn counts the unsaved segments that have a replica on a broker.
-func (t *Topic) CountUnsavedOn(b storage.BrokerID) (n int) {
-	for seg := range t.Unsaved {
-		if slices.Contains(seg.Replicas, b) {
-			n++
-		}
-	}
-	return n
+// NeedsReplicas reports whether the replicas of a sealed segment are kept, repaired and counted. A
+// draining topic deletes them as soon as the segment has an object: see isDrainedReplica.
+func (t *Topic) NeedsReplicas(seg *Segment) bool {
+	return seg.HasData() && (!t.IsDraining() || seg.AwaitsUpload())
 }
 
 // EndDrain ends the drain of a deleted topic, which makes all its files and objects obsolete. It is
@@ -160,6 +161,8 @@ func (s *state) endDrain(t *Topic, savedGroups bool) *Topic {
 	next.Drain.Ended = true
 	next.Drain.SavedRecords = t.IsSaved()
 	next.Drain.SavedGroups = savedGroups || !hasGroups
+	next.Drain.Unadopted = t.Adopts && t.borrowsOutside(s.cluster)
+	next.Adopts = false
 	s.put(&next)
 	s.discardTopic(&next)
 	return &next

@@ -33,12 +33,18 @@ func HashEntries(entries ...*Segment) EntriesHash {
 // findLiveRange is findRange for an active topic. It also returns a conflict for the caller to
 // complete.
 func (s *state) findLiveRange(name string, uid storage.TopicUID, id storage.RangeID) (*Topic, *Range, Result) {
+	return s.findRangeIf(name, uid, id, func(t *Topic) bool { return t.State == TopicActive })
+}
+
+func (s *state) findRangeIf(
+	name string, uid storage.TopicUID, id storage.RangeID, isLive func(*Topic) bool,
+) (*Topic, *Range, Result) {
 	t, r, refused := s.findRange(name, uid, id)
 	if t == nil {
 		return nil, nil, refused
 	}
 	res := Result{Outcome: OutcomeConflict, UID: t.UID, MetaVersion: t.MetaVersion}
-	if t.State != TopicActive {
+	if !isLive(t) {
 		res.Detail = "the topic is not active"
 		return nil, nil, res
 	}
@@ -166,7 +172,9 @@ func (d *decoder) decodeUnfold(p *intrav1.Unfold) *Unfold {
 }
 
 func (c *Unfold) apply(s *state) Result {
-	t, r, res := s.findLiveRange(c.TopicName, c.Topic, c.Range)
+	t, r, res := s.findRangeIf(c.TopicName, c.Topic, c.Range, func(t *Topic) bool {
+		return t.State == TopicActive || (t.IsDraining() && t.Adopts) // an adoption copies plain entries
+	})
 	if t == nil {
 		return res
 	}

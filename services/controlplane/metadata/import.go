@@ -11,8 +11,8 @@ import (
 // not visible by name until FinishImport. A retry with the same nonce is a no-op; a different nonce
 // restarts the import. A UID of an existing or deleted topic is rejected.
 type ImportTopic struct {
-	// Only UID, Name, Nonce, CreateTime, RestoreTime, InitialRanges, Compaction, Partitions and
-	// Settings are used.
+	// Only UID, Name, Nonce, CreateTime, RestoreTime, InitialRanges, Compaction, Partitions, Adopts,
+	// Replaces and Settings are used.
 	Topic  *Topic
 	Ranges []*Range
 }
@@ -86,7 +86,7 @@ func (c *ImportTopic) apply(s *state) Result {
 	case old == nil && s.byUID.Len() >= s.rules().maxTopics:
 		return reject(OutcomeLimit, "the metadata shard has reached its topic limit")
 	}
-	if e, taken := s.byName.Get(nameEntry{name: t.Name}); taken {
+	if e, taken := s.byName.Get(nameEntry{name: t.Name}); taken && e.topic.UID != t.Replaces {
 		return Result{
 			Outcome: OutcomeExists, UID: e.topic.UID, MetaVersion: e.topic.MetaVersion, Detail: "the name is taken",
 		}
@@ -105,6 +105,8 @@ func (c *ImportTopic) apply(s *state) Result {
 		InitialRanges: t.InitialRanges,
 		Compaction:    t.Compaction,
 		Partitions:    t.Partitions,
+		Adopts:        t.Adopts,
+		Replaces:      t.Replaces,
 		MetaVersion:   1,
 		State:         TopicImporting,
 		ranges:        c.Ranges,
@@ -279,8 +281,8 @@ func checkImportedSegment(r *Range, seg *Segment) string {
 	return ""
 }
 
-// FinishImport activates an imported topic if its ranges are complete and its name is free. Abort
-// discards it instead. Nonce identifies the import.
+// FinishImport activates an imported topic if its ranges are complete and its name is free, or held
+// by the unused topic that it replaces. Abort discards it instead. Nonce identifies the import.
 type FinishImport struct {
 	TopicName string
 	Topic     storage.TopicUID
@@ -335,7 +337,8 @@ func (c *FinishImport) apply(s *state) Result {
 		s.byUID.Delete(uidEntry{uid: t.UID})
 		return topicResult(t, false)
 	}
-	if e, taken := s.byName.Get(nameEntry{name: t.Name}); taken {
+	e, taken := s.byName.Get(nameEntry{name: t.Name})
+	if taken && !t.canReplace(e.topic) {
 		return Result{
 			Outcome: OutcomeExists, UID: e.topic.UID, MetaVersion: e.topic.MetaVersion, Detail: "the name is taken",
 		}
@@ -353,6 +356,10 @@ func (c *FinishImport) apply(s *state) Result {
 	next := *t
 	next.MetaVersion++
 	next.State = TopicActive
+	next.Replaces = storage.TopicUID{}
+	if taken {
+		s.replaceUnused(e.topic, &next)
+	}
 	if !s.resumesOffsets(t) {
 		s.startAtFloor(&next, 0)
 	}
@@ -360,5 +367,7 @@ func (c *FinishImport) apply(s *state) Result {
 	s.importing.Delete(uidEntry{uid: t.UID})
 	s.put(&next)
 	s.nonces.ReplaceOrInsert(nonceEntry{name: t.Name, nonce: t.Nonce, uid: t.UID})
-	return topicResult(&next, false)
+	res = topicResult(&next, false)
+	res.Replaced = t.Replaces
+	return res
 }

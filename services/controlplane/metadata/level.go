@@ -33,6 +33,8 @@ func (t *Topic) requiredLevel() storage.Level {
 		levelIf(t.Compaction.NeedsLevelRequests(), storage.LevelErasureRequests),
 		levelIf(t.Partitions.Misfits != 0, storage.LevelMisfits),
 		levelIf(t.MinRanges > 0 || t.LastDecision != nil, storage.LevelDemand),
+		levelIf(t.Adopts, storage.LevelAdoptionJob),
+		levelIf(!t.Replaces.IsZero(), storage.LevelReplacedTopics),
 	)
 }
 

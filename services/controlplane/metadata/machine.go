@@ -251,3 +251,13 @@ func (v *View) Topics(yield func(*Topic) bool) {
 func (v *View) Deleting(yield func(*Topic) bool) {
 	v.st.deleting.Ascend(func(e uidEntry) bool { return yield(e.topic) })
 }
+
+// TopicsWithDrains calls yield for each active and then each draining topic until it returns false.
+func (v *View) TopicsWithDrains(yield func(*Topic) bool) {
+	for t := range v.Topics {
+		if !yield(t) {
+			return
+		}
+	}
+	v.Deleting(func(t *Topic) bool { return !t.IsDraining() || yield(t) })
+}

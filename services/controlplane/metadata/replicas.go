@@ -348,7 +348,7 @@ func (t *Topic) CountReplicasOn(b storage.BrokerID) (open, closed int) {
 			open++
 		}
 		for _, seg := range rng.Sealed {
-			if seg.HasData() && slices.Contains(seg.Replicas, b) {
+			if t.NeedsReplicas(seg) && slices.Contains(seg.Replicas, b) {
 				closed++
 			}
 		}

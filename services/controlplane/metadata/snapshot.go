@@ -116,12 +116,7 @@ func (w *frameWriter) writeState(st *state) {
 		return w.err == nil
 	})
 	st.tombs.Ascend(func(e tombEntry) bool {
-		t := e.tomb
-		w.writeFrame(frameTombstone, &intrav1.TombstoneRecord{
-			Uid: t.UID[:], Name: t.Name, Nonce: t.Nonce[:], DeleteNonce: t.DeleteNonce[:],
-			DeleteTime: int64(t.DeleteTime), MetaVersion: t.MetaVersion,
-			DeleteGrace: int64(t.Grace.Period), Purged: t.Grace.Purged, Drain: t.Drain.toProto(),
-		})
+		w.writeFrame(frameTombstone, e.tomb.toProto())
 		return w.err == nil
 	})
 	w.writeCompacted(st)
@@ -147,7 +142,8 @@ func topicToProto(t *Topic) *intrav1.TopicRecord {
 		DeleteTime: int64(t.DeleteTime), Ranges: uint32(len(t.ranges)), CreatedWith: t.createdWith,
 		RestoreTime: int64(t.RestoreTime), CorrectedUntil: int64(t.CorrectedUntil), Compaction: t.Compaction.ToProto(),
 		Partitions: t.Partitions.ToProto(), DeleteGrace: int64(t.Grace.Period), Purged: t.Grace.Purged,
-		Drain: t.Drain.toProto(), MinRanges: uint32(t.MinRanges), LastDecision: decisionToProto(t.LastDecision)}
+		Drain: t.Drain.toProto(), MinRanges: uint32(t.MinRanges), LastDecision: decisionToProto(t.LastDecision),
+		Adopts: t.Adopts, Replaces: optionalUID(t.Replaces)}
 	topicconfig.ToProto(t.Settings, p)
 	if !t.DeleteNonce.IsZero() {
 		p.DeleteNonce = t.DeleteNonce[:]
@@ -375,6 +371,9 @@ func (r *frameReader) readTombstone(st *state) error {
 	t := &Tombstone{UID: storage.TopicUID(d.id(p.Uid)), Name: p.Name, Nonce: Nonce(d.id(p.Nonce)),
 		DeleteNonce: Nonce(d.id(p.DeleteNonce)), DeleteTime: storage.Time(p.DeleteTime), MetaVersion: p.MetaVersion,
 		Grace: Grace{storage.Time(p.DeleteGrace), p.Purged}, Drain: drainFromProto(p.Drain)}
+	for _, uid := range p.Sources {
+		t.Sources = append(t.Sources, storage.TopicUID(d.id(uid)))
+	}
 	if d.bad {
 		return corrupt("tombstone")
 	}
@@ -467,6 +466,8 @@ func (d *decoder) decodeTopic(p *intrav1.TopicRecord) *Topic {
 		Partitions:     partition.TopicFromProto(p.Partitions),
 		MinRanges:      int(p.MinRanges),
 		LastDecision:   decisionFromProto(p.LastDecision),
+		Adopts:         p.Adopts,
+		Replaces:       d.optionalUID(p.Replaces),
 	}
 	if len(p.DeleteNonce) > 0 {
 		t.DeleteNonce = Nonce(d.id(p.DeleteNonce))

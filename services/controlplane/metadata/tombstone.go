@@ -19,6 +19,21 @@ type Tombstone struct {
 	Grace       Grace
 	Drain       Drain
 	MetaVersion uint64
+	// Sources are this cluster's topics whose objects the topic read. An undelete needs those too.
+	// It is empty below storage.LevelDeletedSources.
+	Sources []storage.TopicUID
+}
+
+func (t *Tombstone) toProto() *intrav1.TombstoneRecord {
+	p := &intrav1.TombstoneRecord{
+		Uid: t.UID[:], Name: t.Name, Nonce: t.Nonce[:], DeleteNonce: t.DeleteNonce[:],
+		DeleteTime: int64(t.DeleteTime), MetaVersion: t.MetaVersion,
+		DeleteGrace: int64(t.Grace.Period), Purged: t.Grace.Purged, Drain: t.Drain.toProto(),
+	}
+	for _, uid := range t.Sources {
+		p.Sources = append(p.Sources, uid[:])
+	}
+	return p
 }
 
 type tombEntry struct {
@@ -89,6 +104,9 @@ func (c *ForgetTopic) apply(s *state) Result {
 	}
 	tomb := &Tombstone{UID: t.UID, Name: t.Name, Nonce: t.Nonce, DeleteNonce: t.DeleteNonce, DeleteTime: t.DeleteTime,
 		MetaVersion: t.MetaVersion + 1, Grace: t.Grace, Drain: t.Drain}
+	if s.level >= storage.LevelDeletedSources {
+		tomb.Sources = t.listSources(s.cluster)
+	}
 	s.byUID.Delete(uidEntry{uid: t.UID})
 	s.deleting.Delete(uidEntry{uid: t.UID})
 	s.addTombstone(tomb)

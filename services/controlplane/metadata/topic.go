@@ -448,6 +448,11 @@ type Topic struct {
 	Partitions     partition.Topic
 	MinRanges      int              // see SetMinRanges
 	LastDecision   *demand.Decision // the last automatic split or merge, or nil
+	// Adopts means that the cluster is copying the topic's foreign objects. It lasts until
+	// EndAdoption, or until the topic is deleted and no longer draining.
+	Adopts bool
+	// Replaces is zero, or the unused topic that has the name of this imported one: see canReplace.
+	Replaces storage.TopicUID
 	topicconfig.Settings
 
 	createdWith uint64 // hash of the settings at creation

@@ -395,9 +395,16 @@ func (c *DeleteTopic) apply(s *state) Result {
 			Outcome: OutcomeProtected, UID: t.UID, MetaVersion: t.MetaVersion, Detail: "deletion_protection is set",
 		}
 	}
+	return topicResult(s.deleteTopic(t, c), false)
+}
+
+// deleteTopic applies a deletion that has been accepted, and returns the deleted topic.
+func (s *state) deleteTopic(t *Topic, c *DeleteTopic) *Topic {
 	next := *t
 	next.MetaVersion++
 	next.State = TopicDeleting
+	// This cluster keeps its own objects for the undelete, so only those of another are copied.
+	next.Adopts = t.Adopts && c.Drain && t.borrowsOutside(s.cluster)
 	next.DeleteNonce = c.Nonce
 	next.DeleteTime = c.Time
 	next.Grace = Grace{Period: c.Grace}
@@ -408,5 +415,5 @@ func (c *DeleteTopic) apply(s *state) Result {
 		s.discardTopic(t)
 	}
 	s.nonces.ReplaceOrInsert(nonceEntry{name: t.Name, nonce: c.Nonce, delete: true, uid: t.UID})
-	return topicResult(&next, false)
+	return &next
 }

@@ -185,12 +185,26 @@ type Cache interface {
 
 // Topics iterates over the active topics among those that are due. all yields every active topic.
 func Topics(due watch.Changes, cache Cache, all iter.Seq[*metadata.Topic]) iter.Seq[*metadata.Topic] {
+	return selectDue(due, cache, all, func(t *metadata.Topic) bool { return t.State == metadata.TopicActive })
+}
+
+// TopicsWithDrains is like Topics, and also yields the draining ones. A loop that maintains
+// replicas needs those too.
+func TopicsWithDrains(due watch.Changes, cache Cache, all iter.Seq[*metadata.Topic]) iter.Seq[*metadata.Topic] {
+	return selectDue(due, cache, all, func(t *metadata.Topic) bool {
+		return t.State == metadata.TopicActive || t.IsDraining()
+	})
+}
+
+func selectDue(
+	due watch.Changes, cache Cache, all iter.Seq[*metadata.Topic], isSelected func(*metadata.Topic) bool,
+) iter.Seq[*metadata.Topic] {
 	if due.All {
 		return all
 	}
 	return func(yield func(*metadata.Topic) bool) {
 		for _, uid := range due.Topics {
-			if t, ok := cache.CachedTopicByUID(uid); ok && t.State == metadata.TopicActive && !yield(t) {
+			if t, ok := cache.CachedTopicByUID(uid); ok && isSelected(t) && !yield(t) {
 				return
 			}
 		}

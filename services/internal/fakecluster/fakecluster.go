@@ -381,6 +381,11 @@ func (w *Cluster) CachedTopics(uint32) []*metadata.Topic {
 	return slices.Collect(w.View().Topics)
 }
 
+// CachedTopicsWithDrains fakes the control plane method.
+func (w *Cluster) CachedTopicsWithDrains(vnode uint32) []*metadata.Topic {
+	return append(w.CachedTopics(vnode), slices.DeleteFunc(w.CachedDeleting(vnode), (*metadata.Topic).IsDiscarded)...)
+}
+
 // ReadTopic fakes the control plane method.
 func (w *Cluster) ReadTopic(_ context.Context, name string) (*metadata.Topic, error) {
 	w.Mu.Lock()

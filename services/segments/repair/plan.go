@@ -14,6 +14,7 @@ import (
 	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/cluster/redundancy"
+	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/controlplane/watch"
@@ -157,7 +158,7 @@ func (s *Service) newPolicyRefresher(ctx context.Context) func(*metadata.Topic) 
 		err, wasRead := results[t.UID]
 		if !wasRead {
 			if _, err = readState(); err == nil {
-				_, err = cp.ReadTopic(ctx, t.Name)
+				_, err = controlplane.Reread(ctx, cp, t)
 			}
 			results[t.UID] = err
 			if err != nil {
@@ -167,6 +168,9 @@ func (s *Service) newPolicyRefresher(ctx context.Context) func(*metadata.Topic) 
 		}
 		if err != nil {
 			return nil, err
+		}
+		if now, ok := cp.CachedTopicByUID(t.UID); ok && now.IsDraining() {
+			return now, nil
 		}
 		return cp.CachedActiveTopic(t.UID)
 	}
@@ -209,7 +213,7 @@ func (s *Service) takeUnsettled(ctx context.Context, queue *workqueue.Queue) (ou
 		brokers[id] = b
 	}
 	changes := queue.Take([]any{workqueue.ReadConditions(cp), brokers})
-	for t, seg := range upkeep.Sealed(workqueue.Topics(changes, cp, s.listTopics(true))) {
+	for t, seg := range upkeep.Sealed(workqueue.TopicsWithDrains(changes, cp, s.listTopics(true))) {
 		if (len(out) > 0 && out[len(out)-1] == t.UID) || !s.isCoordinatorOf(t.UID) {
 			continue
 		}
@@ -228,7 +232,7 @@ func (s *Service) takeUnsettled(ctx context.Context, queue *workqueue.Queue) (ou
 
 // listCached iterates over the current state of topics.
 func (s *Service) listCached(uids []storage.TopicUID) iter.Seq[*metadata.Topic] {
-	return workqueue.Topics(watch.Changes{Topics: uids}, s.deps.ControlPlane, nil)
+	return workqueue.TopicsWithDrains(watch.Changes{Topics: uids}, s.deps.ControlPlane, nil)
 }
 
 // isUrgent reports whether a producer's retry may be waiting for a segment. It waits until a thin
@@ -266,6 +270,9 @@ func dropsReplica(seg *metadata.Segment, cmd *metadata.UpdateReplicas) bool {
 func (s *Service) planReplicaChange(
 	t *metadata.Topic, seg *metadata.Segment, brokers brokerMap, incomingBytes uint64,
 ) *metadata.UpdateReplicas {
+	if t.IsDraining() {
+		brokers = markShortAsFull(brokers, seg)
+	}
 	stay, leave := s.partitionReplicas(seg, brokers)
 	policy := s.effectivePolicy(t, seg, len(stay))
 	step := func(change metadata.ReplicaChange, b storage.BrokerID) *metadata.UpdateReplicas {

@@ -7,7 +7,7 @@
 //   - On every broker, package upkeep brings the local disk in line with the metadata and scrubs
 //     it. It uses package healing to rebuild a replica, and package salvage to keep the records
 //     that a cluster recovery left out. If the disk has no room for a replica, withdraw.go removes
-//     the broker from the replica set.
+//     the broker from the replica set. drain.go does so for a draining topic on a full disk.
 //   - If data is lost everywhere, loss.go determines the extent and resolve.go lets an operator
 //     accept the loss.
 //
@@ -49,7 +49,7 @@ type ControlPlane interface {
 	Vnodes() []uint32
 	Leader(vnode uint32) bool
 	CoordinatorOf(storage.TopicUID) (storage.BrokerID, bool)
-	CachedTopics(vnode uint32) []*metadata.Topic
+	CachedTopicsWithDrains(vnode uint32) []*metadata.Topic
 	CachedActiveTopic(storage.TopicUID) (*metadata.Topic, error)
 	CachedPolicyOf(*metadata.Topic) (p root.Policy, resolved bool)
 	CachedState() *root.State
@@ -170,14 +170,15 @@ func (s *Service) isCoordinatorOf(uid storage.TopicUID) bool {
 	return ok && b == s.cfg.Self
 }
 
-// listTopics iterates over the cached topics, or with led only those that this broker coordinates.
+// listTopics iterates over the active and draining topics in the cache, or with led only those that
+// this broker coordinates.
 func (s *Service) listTopics(led bool) iter.Seq[*metadata.Topic] {
 	return func(yield func(*metadata.Topic) bool) {
 		for _, v := range s.deps.ControlPlane.Vnodes() {
 			if led && !s.deps.ControlPlane.Leader(v) {
 				continue
 			}
-			for _, t := range s.deps.ControlPlane.CachedTopics(v) {
+			for _, t := range s.deps.ControlPlane.CachedTopicsWithDrains(v) {
 				if !yield(t) {
 					return
 				}

@@ -253,7 +253,8 @@ func (s *Service) FindIncomplete(ctx context.Context) (out []Incomplete) {
 		if ctx.Err() != nil {
 			break
 		}
-		if seg.Object != nil || seg.DeleteTime() != 0 || !slices.ContainsFunc(seg.Replicas, isLost) {
+		// No loss can be accepted in a draining topic. Its drain is reported as stuck instead.
+		if t.IsDraining() || seg.Object != nil || seg.DeleteTime() != 0 || !slices.ContainsFunc(seg.Replicas, isLost) {
 			continue
 		}
 		mayBeComplete := func(b storage.BrokerID) bool {

@@ -40,6 +40,15 @@ func (s *Service) withdrawReplica(
 			return err
 		}
 	}
+	err := s.leaveReplicaSet(ctx, t, seg)
+	if err == nil && isListed {
+		s.log.WarnContext(ctx, "gave up an incomplete replica for lack of disk space; a broker with room will copy it",
+			"topic", t.Name, "segment", seg.ID.String())
+	}
+	return err
+}
+
+func (s *Service) leaveReplicaSet(ctx context.Context, t *metadata.Topic, seg *metadata.Segment) error {
 	_, err := s.deps.ControlPlane.UpdateReplicas(ctx, metadata.UpdateReplicas{
 		TopicName:     t.Name,
 		Topic:         t.UID,
@@ -49,10 +58,6 @@ func (s *Service) withdrawReplica(
 		Broker:        s.cfg.Self,
 		Wanted:        1, // the drop is meant to leave fewer replicas than the policy asks for
 	})
-	if err == nil && isListed {
-		s.log.WarnContext(ctx, "gave up an incomplete replica for lack of disk space; a broker with room will copy it",
-			"topic", t.Name, "segment", seg.ID.String())
-	}
 	return err
 }
 

@@ -49,14 +49,18 @@ type backlog struct {
 	drains int
 }
 
-// isWorthDiscarding reports whether a drain with so many bytes must be given up. Drains that are
+// isWorthDiscarding reports whether a broker gives up so many bytes of one drain. Drains that are
 // larger than the average go first, until the rest hold less than an eighth of the free space.
+// Drains that could free almost none of the missing space stay, because something else has filled
+// the disk.
 func (d disk) isWorthDiscarding(bytes uint64, all backlog) bool {
-	return all.bytes >= d.free/8 && bytes*uint64(all.drains) >= all.bytes
+	const usefulShare = 64
+	isUseful := all.bytes >= d.free/8 && all.bytes >= d.toFree/usefulShare
+	return isUseful && bytes*uint64(all.drains) >= all.bytes
 }
 
 // findReasonToGiveUp returns why the broker must end the drain although records or groups may be
-// unsaved, or "".
+// unsaved, or "". For outOfSpace, it is enough to give up this broker's replicas.
 func (s situation) findReasonToGiveUp() string {
 	switch {
 	case s.leads && s.isUntiered:

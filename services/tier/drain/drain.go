@@ -1,7 +1,7 @@
 // Package drain ends the drains of deleted topics: see metadata.Drain. The segment coordinator
 // seals a draining topic, and package upload uploads it. Here, the topic's coordinator backs up its
-// groups, and ends the drain once the bucket has everything. Any broker that needs the disk space
-// ends it sooner.
+// groups, and ends the drain once the bucket has everything. A broker that needs the disk space
+// gives up its own replicas, and ends the drain only if no other broker has the records.
 //
 // Run owns the goroutines. No progress is stored, because every step can be repeated after a crash
 // or by another coordinator.
@@ -37,6 +37,7 @@ const (
 type ControlPlane interface {
 	EndDrain(context.Context, metadata.EndDrain) error
 	ReadState(context.Context) (*root.State, error)
+	ReadAll(context.Context) (*metadata.Catalog, error)
 }
 
 // Disk is this broker's storage. See tier.Disk for the contracts.
@@ -52,7 +53,11 @@ type Deps struct {
 	Manifests    *manifests.Service
 	ControlPlane ControlPlane
 	Disk         Disk
-	Logger       *slog.Logger
+	// ClaimLost is buckets.Buckets.ClaimLost.
+	ClaimLost func(url string) bool
+	// GiveUpReplicas is repair.Service.GiveUpDrain.
+	GiveUpReplicas func(context.Context, *metadata.Topic) (lastBytes uint64, _ error)
+	Logger         *slog.Logger
 }
 
 // Service follows every draining topic on one broker.
@@ -180,7 +185,7 @@ func (d *drain) saveAndEnd(ctx context.Context, t *metadata.Topic) (done bool, _
 		d.groupsAt.Store(&at)
 	}
 	// The cache is enough: a draining topic opens no segment, and forgets no object.
-	if !t.IsSaved() {
+	if !t.IsSaved() || t.Adopts {
 		return false, nil
 	}
 	if err := d.deps.Manifests.WriteDrained(ctx, t); err != nil {
@@ -189,8 +194,8 @@ func (d *drain) saveAndEnd(ctx context.Context, t *metadata.Topic) (done bool, _
 	return true, d.proposeEnd(ctx, t)
 }
 
-func (d *drain) locateBucket(t *metadata.Topic) root.Location {
-	return d.topics.Location(d.topics.Policy(t).Bucket)
+func (s *Service) locateBucket(t *metadata.Topic) root.Location {
+	return s.topics.Location(s.topics.Policy(t).Bucket)
 }
 
 // hasSavedGroups is false again after a bucket move, because the copy can be older than the backup.
@@ -210,12 +215,41 @@ func (d *drain) giveUpIfDue(ctx context.Context, t *metadata.Topic) (done bool, 
 	if why == "" {
 		return false, nil
 	}
+	if why == outOfSpace {
+		if mustEnd, err := d.freeSpace(ctx, t); !mustEnd || err != nil {
+			return false, err
+		}
+	}
 	if err := d.proposeEnd(ctx, t); err != nil {
 		return false, err
 	}
 	d.deps.Logger.WarnContext(ctx, "gave up the drain of a deleted topic; an undelete can lack records and groups",
 		"topic", t.Name, "uid", t.UID.String(), "why", why)
 	return true, nil
+}
+
+// freeSpace gives up the replicas that other brokers have too. It reports whether the rest are
+// worth the end of the drain, which discards them on all brokers.
+func (d *drain) freeSpace(ctx context.Context, t *metadata.Topic) (mustEnd bool, _ error) {
+	lastBytes, err := d.deps.GiveUpReplicas(ctx, t)
+	if t = d.topics.Draining(d.uid); err != nil || t == nil {
+		return false, err
+	}
+	for seg := range t.Unsaved { // a seal can need space, and no other broker has this segment
+		if seg.State == metadata.SegmentOpen && slices.Equal(seg.Replicas, []storage.BrokerID{d.topics.Self}) {
+			lastBytes += d.measureReplica(seg)
+		}
+	}
+	if lastBytes == 0 {
+		return false, nil
+	}
+	all := d.setShare(backlog{bytes: lastBytes, drains: 1})
+	return d.measureDisk().isWorthDiscarding(lastBytes, all), nil
+}
+
+func (d *drain) measureDisk() disk {
+	free, _ := d.deps.Disk.FreeBytes() // if it is unknown, there is nothing to free
+	return disk{free: free, toFree: d.deps.Disk.SpaceToFree()}
 }
 
 func (d *drain) observe(t *metadata.Topic) situation {
@@ -228,8 +262,7 @@ func (d *drain) observe(t *metadata.Topic) situation {
 		trustsClock:    d.topics.ClockFault() == "",
 		isUntiered:     policy.Resolved && !policy.Tiering, // a deleted policy can be created again
 	}
-	free, _ := d.deps.Disk.FreeBytes() // if it is unknown, there is nothing to free
-	space := disk{free: free, toFree: d.deps.Disk.SpaceToFree()}
+	space := d.measureDisk()
 	if !space.isShort() {
 		d.shortSince = time.Time{}
 		d.setShare(backlog{})
@@ -258,17 +291,20 @@ func (d *drain) setShare(share backlog) backlog {
 // measureShare sums up this broker's replicas of a topic that have no object.
 func (d *drain) measureShare(t *metadata.Topic) (share backlog) {
 	for seg := range t.Unsaved {
-		if !slices.Contains(seg.Replicas, d.topics.Self) {
-			continue
-		}
-		share.drains = 1
-		if seg.State != metadata.SegmentOpen {
-			share.bytes += seg.DataBytes
-		} else if info, err := d.deps.Disk.Info(seg.ID); err == nil {
-			share.bytes += uint64(info.Queued)
+		if slices.Contains(seg.Replicas, d.topics.Self) {
+			share.drains = 1
+			share.bytes += d.measureReplica(seg)
 		}
 	}
 	return share
+}
+
+func (d *drain) measureReplica(seg *metadata.Segment) uint64 {
+	if seg.State != metadata.SegmentOpen {
+		return seg.DataBytes
+	}
+	info, _ := d.deps.Disk.Info(seg.ID) // a missing replica takes no space
+	return uint64(info.Queued)
 }
 
 func (d *drain) proposeEnd(ctx context.Context, t *metadata.Topic) error {

@@ -21,6 +21,7 @@ import (
 
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/internal/sizes"
+	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/controlplane/workqueue"
@@ -54,7 +55,7 @@ func (c Config) WithDefaults() Config {
 type ControlPlane interface {
 	Tier(context.Context, metadata.TierCommand) (*metadata.Segment, error)
 	ReadState(context.Context) (*root.State, error)
-	ReadTopic(ctx context.Context, name string) (*metadata.Topic, error)
+	controlplane.TopicReader
 }
 
 // Deps are a Service's collaborators.

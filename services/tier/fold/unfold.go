@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 
+	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 )
@@ -40,11 +41,7 @@ func (s *Service) Unfold(ctx context.Context, t *metadata.Topic, id storage.Segm
 	if err := s.Replace(ctx, t, folded, entries...); err != nil {
 		return nil, err
 	}
-	now, err := s.deps.ControlPlane.ReadTopic(ctx, t.Name)
-	if err == nil && now.UID != t.UID {
-		return nil, fmt.Errorf("topic %s was deleted and recreated: %w", t.Name, storage.ErrTopicNotFound)
-	}
-	return now, err
+	return controlplane.Reread(ctx, s.deps.ControlPlane, t)
 }
 
 // Replace proposes metadata.Unfold for a folded entry of t.

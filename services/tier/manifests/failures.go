@@ -21,6 +21,7 @@ const (
 	ofPolicies  = "policies"
 	ofDeletions = "topic deletions"
 	ofSchemas   = "schemas"
+	ofUsers     = "users"
 )
 
 // backup identifies metadata that a restore needs: a topic's, or the cluster's in one bucket.

@@ -137,7 +137,7 @@ func (s *Service) flushTopics(ctx context.Context, b *buckets.Bucket, url string
 	return writes.Wait()
 }
 
-// flushCluster writes the schemas, the brokers, the rights and the policies.
+// flushCluster writes the schemas, the brokers, the rights, the users and the policies.
 func (s *Service) flushCluster(ctx context.Context, b *buckets.Bucket, url string) error {
 	if err := s.verifySchemas(ctx, b, s.deps.ControlPlane.CachedSchemas()); err != nil {
 		return err
@@ -149,6 +149,11 @@ func (s *Service) flushCluster(ctx context.Context, b *buckets.Bucket, url strin
 	}
 	if url == s.topics.Bucket && s.topics.CachedState().Access.Version() > 0 {
 		if err := s.writeRights(ctx, b); err != nil { // a delayed PUT can have left an older version
+			return err
+		}
+	}
+	if url == s.findUsersBucket(s.topics.CachedState()) {
+		if err := s.writeUsers(ctx, b); err != nil {
 			return err
 		}
 	}

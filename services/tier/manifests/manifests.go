@@ -4,6 +4,8 @@
 //
 // The schema registry is backed up to every bucket: after it changes, and before an upload.
 //
+// The users are backed up, sealed, only to the default bucket.
+//
 // Consumer group positions are backed up only to the bucket of the topic's policy. A restore from
 // another bucket yields older positions.
 //
@@ -17,10 +19,12 @@ package manifests
 import (
 	"context"
 	"log/slog"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/singleflight"
 
+	"github.com/malachilog/malachi/internal/core/access"
 	"github.com/malachilog/malachi/internal/core/group/membership"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/internal/schema/registry"
@@ -41,6 +45,8 @@ type Config struct {
 	// RewriteInterval is the interval for verifying unchanged backups, in case the store has lost
 	// or damaged them.
 	RewriteInterval time.Duration
+	// AdminKeys are this broker's. It seals the users only for those.
+	AdminKeys []access.KeyHash
 }
 
 // ControlPlane provides linearizable reads, so that a deposed leader cannot write different content
@@ -86,6 +92,7 @@ type Service struct {
 	// Deletions and bucket moves have their own queues, so that they never delay a backup.
 	syncs, removals, moves workQueue
 	ensuring               singleflight.Group // see EnsureManifest
+	checkedUsers           atomic.Pointer[checkedUsers]
 }
 
 // New returns the service. It does no I/O.

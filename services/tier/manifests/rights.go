@@ -164,15 +164,21 @@ func (s *Service) writeRights(ctx context.Context, b objectstore.Bucket) error {
 // ReadRights returns what a cluster has last written to a bucket. Errors: storage.ErrCorrupt, and
 // those of objectstore.
 func ReadRights(ctx context.Context, b objectstore.Bucket, c storage.ClusterID) (Rights, error) {
-	body, _, err := b.Get(ctx, rightsKey(c), objectstore.Whole)
+	file, err := readWhole(ctx, b, rightsKey(c), 2*access.MaxStateBytes)
 	if err != nil {
 		return Rights{}, err
 	}
-	file, err := io.ReadAll(io.LimitReader(body, 2*access.MaxStateBytes))
-	if err = errors.Join(err, body.Close()); err != nil {
-		return Rights{}, err
-	}
 	return decodeRights(file)
+}
+
+// readWhole returns up to limit bytes of an object.
+func readWhole(ctx context.Context, b objectstore.Bucket, key string, limit int64) ([]byte, error) {
+	body, _, err := b.Get(ctx, key, objectstore.Whole)
+	if err != nil {
+		return nil, err
+	}
+	file, err := io.ReadAll(io.LimitReader(body, limit))
+	return file, errors.Join(err, body.Close())
 }
 
 func (r Rights) has(digest uint64) bool {

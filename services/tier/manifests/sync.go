@@ -40,11 +40,14 @@ type syncer struct {
 	fullScans     uint64
 
 	// Owned by the worker that syncs the cluster manifest.
-	cluster manifestState
-	brokers []string // last written addresses
-	access  uint64   // the version of the access state, when the manifest was last written
-	others  map[root.Location]clusterState
-	schemas map[root.Location]manifestState // the last verified backup of the schema registry
+	cluster    manifestState
+	brokers    []string // last written addresses
+	access     uint64   // the version of the access state, when the manifest was last written
+	others     map[root.Location]clusterState
+	users      usersState
+	usersAt    time.Time
+	usersRetry pause.Breaker
+	schemas    map[root.Location]manifestState // the last verified backup of the schema registry
 
 	// Owned by the worker that flushes moved buckets.
 	flushed map[root.Location]bool // the destinations of moves that have all tombstones
@@ -94,6 +97,7 @@ const syncFailure = "failed to sync metadata to a bucket"
 func (s *Service) runSync(ctx context.Context, uid storage.TopicUID) {
 	if uid == clusterKey {
 		s.warn(ctx, syncFailure, "policies", errors.Join(s.syncCluster(ctx), s.syncOtherBuckets(ctx)))
+		s.warn(ctx, syncFailure, "users", s.syncUsers(ctx))
 		s.warn(ctx, syncFailure, "schemas", s.syncSchemas(ctx))
 		return
 	}

@@ -10,10 +10,10 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/tier/buckets"
 	"github.com/malachilog/malachi/services/tier/fold"
-	"github.com/malachilog/malachi/services/tier/topics"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering"
 	"github.com/malachilog/malachi/tiering/objectstore"
@@ -31,35 +31,51 @@ var errPaused = fmt.Errorf("cannot copy objects while tiering is paused: run `ma
 // needsSource reports whether a segment still depends on its restore source. It must not be
 // reported as copied then, or the operator might delete the source.
 func (s *Service) needsSource(was *metadata.Segment) bool {
-	t := s.topics.Active(was.ID.Range.Topic)
+	t := s.findRetained(was.ID.Range.Topic)
 	if t == nil {
 		return false
 	}
 	seg := cmp.Or(t.SegmentOrCompacted(was.ID), t.FoldedAt(was.ID)) // this view may precede the unfold
-	return seg != nil && isForeign(seg)
+	return seg != nil && seg.IsForeign()
+}
+
+// findRetained returns an active or draining topic from the cache, or nil.
+func (s *Service) findRetained(uid storage.TopicUID) *metadata.Topic {
+	return cmp.Or(s.topics.Active(uid), s.topics.Draining(uid))
 }
 
 // Adopt copies a restored topic's objects into this cluster's bucket, so that the topic no longer
-// depends on its source. It can be resumed, and skips corrupt or missing objects. Errors:
-// storage.ErrTopicNotFound, ErrInvalid (no destination bucket), ErrConflict (tiering is paused, the
-// policy names the source, or a concurrent adoption), ErrCorrupt (objects were skipped),
-// ErrTooLarge (folded segments were skipped, because the topic has too many entries),
-// ErrUnavailable.
+// depends on its source. If the cluster adopts the topic anyway, Adopt waits for that. It can be
+// resumed, and skips corrupt or missing objects. Errors: storage.ErrTopicNotFound, ErrInvalid (no
+// destination bucket), ErrConflict (tiering is paused, the policy names the source, or a concurrent
+// adoption), ErrCorrupt (objects were skipped), ErrTooLarge (folded segments were skipped, because
+// the topic has too many entries), ErrUnavailable.
 func (s *Service) Adopt(ctx context.Context, name string, progress func(Adopted)) error {
 	t, err := s.deps.ControlPlane.ReadTopic(ctx, name)
 	if err == nil {
-		_, err = s.deps.ControlPlane.ReadState(ctx) // the refusals below are final
+		_, err = s.deps.ControlPlane.ReadState(ctx) // the refusals are final
 	}
 	if err != nil {
 		return err
 	}
-	total, foreign := 0, false
-	for seg := range topics.SealedSegments(t) {
-		if isForeign(seg) {
-			total, foreign = total+countObjects(seg), true
-		}
+	if !t.Adopts {
+		return s.copyForeign(ctx, t, progress)
 	}
-	if !foreign {
+	// Two brokers that copy one object would keep superseding each other's uploads.
+	copied, err := s.awaitJob(ctx, t)
+	if err == nil && progress != nil {
+		progress(copied)
+	}
+	return err
+}
+
+// copyForeign is Adopt on this broker. t and the cached state must come from linearizable reads.
+func (s *Service) copyForeign(ctx context.Context, t *metadata.Topic, progress func(Adopted)) error {
+	name, total := t.Name, 0
+	for seg := range t.Foreign {
+		total += countObjects(seg)
+	}
+	if !t.Borrows() {
 		return s.recordAdoption(ctx, t) // an earlier call may have failed at this step
 	}
 	if url := s.topics.PolicyOf(t).Bucket; s.topics.NamesSource(t, url) {
@@ -87,37 +103,46 @@ func (s *Service) Adopt(ctx context.Context, name string, progress func(Adopted)
 	return s.recordAdoption(ctx, t)
 }
 
-// recordAdoption replaces the manifest that names the source, which may be deleted next.
+// recordAdoption replaces the manifest that names the source, which may be deleted next. It clears
+// the topic's mark only afterwards, so the job repeats this step after a crash.
 func (s *Service) recordAdoption(ctx context.Context, t *metadata.Topic) error {
-	url := s.topics.Policy(t).Bucket
-	if t.RestoreTime == 0 || url == "" || s.topics.Paused() || s.topics.NamesSource(t, url) {
+	switch url := s.topics.Policy(t).Bucket; {
+	case t.RestoreTime == 0 || url == "" || s.topics.NamesSource(t, url):
+	case s.topics.Draining(t.UID) != nil: // the end of the drain writes the manifest
+	case s.topics.Paused() && t.Adopts:
+		return fmt.Errorf("adopt topic %s: %w", t.Name, errPaused)
+	case !s.topics.Paused():
+		if _, err := s.deps.WriteManifest(ctx, t.Name, t.UID); err != nil {
+			return fmt.Errorf("adopt topic %s: write its manifest: %w", t.Name, buckets.ToStorageError(err))
+		}
+	}
+	if !t.Adopts {
 		return nil
 	}
-	if _, err := s.deps.WriteManifest(ctx, t.Name, t.UID); err != nil {
-		return fmt.Errorf("adopt topic %s: write its manifest: %w", t.Name, buckets.ToStorageError(err))
+	if _, err := s.deps.ControlPlane.Tier(ctx, &metadata.EndAdoption{Name: t.Name, UID: t.UID}); err != nil {
+		return fmt.Errorf("adopt topic %s: %w", t.Name, err)
 	}
 	return nil
 }
 
-// isForeign reports whether an unexpired entry's object or page is in a restore source.
-func isForeign(seg *metadata.Segment) bool {
-	at := seg.Location()
-	return at != nil && at.Origin != nil && seg.DeleteTime() == 0
-}
-
-// NeedsAdoption reports whether a topic still reads objects of the source of its restore.
-func NeedsAdoption(t *metadata.Topic) bool {
-	return t.RestoreTime != 0 && slices.ContainsFunc(t.Ranges(), func(r *metadata.Range) bool {
-		return slices.ContainsFunc(r.Sealed, isForeign)
+// markForAdoption lets the job adopt a topic that is about to be imported with these ranges.
+func markForAdoption(t *metadata.Topic, ranges []*metadata.Range, level storage.Level) {
+	t.Adopts = level >= storage.LevelAdoptionJob && slices.ContainsFunc(ranges, func(r *metadata.Range) bool {
+		return slices.ContainsFunc(r.Sealed, (*metadata.Segment).IsForeign)
 	})
 }
 
-// CountForeign returns how many objects of an entry Adopt would copy.
-func CountForeign(seg *metadata.Segment) int {
-	if !isForeign(seg) {
-		return 0
+// MeasureForeign returns the number and the size of the objects that Adopt would copy.
+func MeasureForeign(t *metadata.Topic) (objects int, bytes uint64) {
+	for seg := range t.Foreign {
+		objects += countObjects(seg)
+		if f := seg.Folded(); f != nil {
+			bytes += f.ObjectBytes
+		} else {
+			bytes += seg.Object.Bytes
+		}
 	}
-	return countObjects(seg)
+	return objects, bytes
 }
 
 // countObjects returns the number of segment objects that an entry with a place stands for.
@@ -128,7 +153,7 @@ func countObjects(seg *metadata.Segment) int {
 	return 1
 }
 
-// adoption is one call of Adopt.
+// adoption is one call of copyForeign.
 type adoption struct {
 	*Service
 	t        *metadata.Topic // read again after each unfold
@@ -159,12 +184,15 @@ func (a *adoption) adoptRange(ctx context.Context, copies *objectstore.Pipeline,
 		t := a.t
 		rest := t.Range(id).Sealed
 		rest = rest[sort.Search(len(rest), func(i int) bool { return rest[i].LastSeq() >= seq }):]
-		i := slices.IndexFunc(rest, isForeign)
+		i := slices.IndexFunc(rest, (*metadata.Segment).IsForeign)
 		if i < 0 {
 			return nil
 		}
 		seg := rest[i]
-		var err error
+		err := a.deps.Upload.Yield(ctx)
+		if err != nil {
+			return err
+		}
 		if seg.Folded() == nil {
 			// One buffer is for the download, and one for the upload.
 			err = copies.Add(2*buckets.BufferBytes(seg), func(ctx context.Context) func() error {
@@ -217,12 +245,15 @@ func (a *adoption) copyObject(ctx context.Context, t *metadata.Topic, seg *metad
 		if err := pause.For(ctx, backoff.Next()); err != nil {
 			return err
 		}
-		read, readErr := a.deps.ControlPlane.ReadTopic(ctx, t.Name)
-		if readErr != nil || read.UID != t.UID {
+		read, readErr := controlplane.Reread(ctx, a.deps.ControlPlane, t)
+		if errors.Is(readErr, storage.ErrTopicNotFound) {
+			return readErr
+		}
+		if readErr != nil {
 			break
 		}
 		now := read.SegmentOrCompacted(seg.ID)
-		if now == nil || !isForeign(now) {
+		if now == nil || !now.IsForeign() {
 			break
 		}
 		err = a.deps.Upload.Copy(ctx, a.to, read, now, a.policy)
@@ -240,7 +271,7 @@ const maxAdoptEntries = metadata.MaxSegments * 9 / 10
 // unfoldNext unfolds the first segments of a folded entry, from their footers if its page is lost.
 // It succeeds if the entry has changed, whoever changed it.
 func (a *adoption) unfoldNext(ctx context.Context, folded *metadata.Segment) error {
-	if now := cmp.Or(a.topics.Active(a.t.UID), a.t); now.Segments() >= maxAdoptEntries {
+	if now := cmp.Or(a.findRetained(a.t.UID), a.t); now.Segments() >= maxAdoptEntries {
 		return fmt.Errorf("the topic has %d metadata entries, too many to unfold more; retry once the copied "+
 			"segments are folded, or trim those that cannot be copied: %w", now.Segments(), storage.ErrTooLarge)
 	}
@@ -252,9 +283,9 @@ func (a *adoption) unfoldNext(ctx context.Context, folded *metadata.Segment) err
 	if errors.Is(err, storage.ErrCorrupt) {
 		err = cmp.Or(a.deps.Rebuild.Repair(ctx, a.t, folded), err)
 	}
-	t, readErr := a.deps.ControlPlane.ReadTopic(ctx, a.t.Name)
-	if readErr != nil || t.UID != a.t.UID {
-		return cmp.Or(readErr, storage.ErrTopicNotFound)
+	t, readErr := controlplane.Reread(ctx, a.deps.ControlPlane, a.t)
+	if readErr != nil {
+		return readErr
 	}
 	a.t = t
 	if now := t.FoldedAt(folded.ID); now == nil || now.DeleteTime() != 0 ||

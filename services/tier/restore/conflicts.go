@@ -7,7 +7,6 @@ import (
 
 	"github.com/malachilog/malachi/internal/schema"
 	"github.com/malachilog/malachi/internal/schema/registry"
-	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -68,15 +67,4 @@ func (c schemaConflicts) explain(r *Restorable) string {
 	slices.Sort(ids)
 	return "its records can decode into wrong values, because the schema IDs " + listSome(slices.Compact(ids)) +
 		" name other schemas here; restore it into another cluster, or pass --ignore-schemas"
-}
-
-// noteTakenName adds a notice to a preview if another topic has the name. holder may be nil.
-func (r *Restorable) noteTakenName(holder *metadata.Topic) {
-	if holder == nil {
-		return
-	}
-	if r.Notice != "" {
-		r.Notice += "; "
-	}
-	r.Notice += "it will NOT be restored while this cluster has another topic named " + holder.Name
 }

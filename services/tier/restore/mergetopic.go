@@ -28,6 +28,7 @@ func (m *merger) mergeTopic(own *metadata.Topic, found *backup) (_ *metadata.Top
 		t.State = metadata.TopicDeleting
 		t.DeleteNonce = t.Nonce // see metadata.Deletion.Recovered
 		t.DeleteTime = m.Now
+		t.Adopts = false
 		t.MetaVersion = m.nextVersion(state.MetaVersion)
 		return &t, Addition{Deleted: true}, nil
 	}
@@ -69,6 +70,9 @@ func (m *merger) mergeTopic(own *metadata.Topic, found *backup) (_ *metadata.Top
 		if err := rm.mergeRange(); err != nil {
 			return nil, added, fmt.Errorf("topic %s: %w", t.Name, err)
 		}
+	}
+	if added.New { // no manifest says whether its adoption was declined
+		markForAdoption(t, ranges, m.level)
 	}
 	t = t.WithRecoveredRanges(ranges, m.Now)
 	if err := manifests.FromTopic(state.Cluster, t).Check(); err != nil {

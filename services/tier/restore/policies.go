@@ -146,7 +146,11 @@ func (s *Service) Policies(ctx context.Context, url string, cluster storage.Clus
 	if err != nil {
 		return RestoredPolicies{}, err
 	}
-	result, err := s.createPolicies(ctx, src, src.all)
+	local, err := s.readTargetFor(ctx, url, cluster, src)
+	if err != nil {
+		return RestoredPolicies{}, err
+	}
+	result, err := s.createPolicies(ctx, local, src, src.all)
 	result.Notices = append(result.Notices, notices...)
 	return result, err
 }
@@ -158,7 +162,11 @@ func (s *Service) restorePolicyOf(ctx context.Context, src sourcePolicies, r *Re
 	if _, exists := s.topics.CachedState().NamedPolicy(name); exists {
 		return nil
 	}
-	result, err := s.createPolicies(ctx, src, src.named(name))
+	local, err := s.readTarget(ctx)
+	if err != nil {
+		return err
+	}
+	result, err := s.createPolicies(ctx, local, src, src.named(name))
 	if _, exists := s.topics.CachedState().NamedPolicy(name); exists || err != nil {
 		return err // a concurrent restore may have created it
 	}
@@ -173,14 +181,10 @@ func (s *Service) restorePolicyOf(ctx context.Context, src sourcePolicies, r *Re
 
 // createPolicies restores the selected source policies.
 func (s *Service) createPolicies(
-	ctx context.Context, src sourcePolicies, selected []manifest.Policy,
+	ctx context.Context, local target, src sourcePolicies, selected []manifest.Policy,
 ) (RestoredPolicies, error) {
-	local, err := s.readTarget(ctx)
-	if err != nil {
-		return RestoredPolicies{}, err
-	}
 	return src.restore(local.state, selected, func(u controlplane.PolicyUpdate) (*root.State, error) {
-		u.Check = func(c root.Change) error { return checkNoReduction(c, u, local.topics) }
+		u.Check = func(c root.Change) error { return checkNoReduction(c, u, local.staying) }
 		_, err := s.deps.ControlPlane.UpdatePolicy(ctx, u)
 		return s.topics.CachedState(), err
 	})
@@ -190,7 +194,9 @@ func (s *Service) createPolicies(
 type target struct {
 	state  *root.State
 	topics []*metadata.Topic
-	now    storage.Time
+	// staying are the topics that the restore does not replace.
+	staying []*metadata.Topic
+	now     storage.Time
 }
 
 func (s *Service) readTarget(ctx context.Context) (target, error) {
@@ -205,7 +211,7 @@ func (s *Service) readTarget(ctx context.Context) (target, error) {
 	// Any transactional client creates the staging topic, so it does not mean that the cluster is
 	// in use.
 	existing := slices.DeleteFunc(slices.Collect(all.Topics()), (*metadata.Topic).IsStaging)
-	return target{st, existing, s.topics.Now()}, nil
+	return target{state: st, topics: existing, staying: existing, now: s.topics.Now()}, nil
 }
 
 // withPolicies simulates createPolicies.
@@ -213,7 +219,7 @@ func (t target) withPolicies(src sourcePolicies, selected []manifest.Policy) (ta
 	result, _ := src.restore(t.state, selected, func(u controlplane.PolicyUpdate) (*root.State, error) {
 		next, err := dryRun(t.state, u)
 		if err == nil {
-			err = checkNoReduction(root.Change{Before: t.state, After: next, Time: t.now}, u, t.topics)
+			err = checkNoReduction(root.Change{Before: t.state, After: next, Time: t.now}, u, t.staying)
 		}
 		if err == nil {
 			t.state = next

@@ -11,7 +11,6 @@ import (
 
 	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
-	"github.com/malachilog/malachi/services/tier/topics"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering"
 	"github.com/malachilog/malachi/tiering/manifest"
@@ -44,7 +43,7 @@ func (s *Service) Plans(
 	if err != nil {
 		return nil, err
 	}
-	local, err := s.readTarget(ctx)
+	local, err := s.readTargetFor(ctx, url, cluster, src)
 	if err != nil {
 		return nil, err
 	}
@@ -94,7 +93,7 @@ func (s *Service) Plans(
 				r.Plan, r.Why = nil, storage.Text(err)
 			} else {
 				r.noteSubjects(with.state, as)
-				r.noteTakenName(byName[cmp.Or(as, r.Name)])
+				s.noteTakenName(planning, r, byName[cmp.Or(as, r.Name)])
 			}
 			return nil
 		})
@@ -158,10 +157,8 @@ func (s *Service) isRestoreOf(t *metadata.Topic, planned *manifest.Topic, copied
 		(t.UID == planned.UID) != (!copied && planned.Cluster != s.buckets.Cluster) {
 		return false
 	}
-	for seg := range topics.SealedSegments(t) {
-		if copied && isForeign(seg) {
-			return true
-		}
+	if copied && t.Borrows() {
+		return true
 	}
 	return !slices.ContainsFunc(planned.Ranges, func(r manifest.Range) bool {
 		r.ID.Topic = t.UID
@@ -183,9 +180,9 @@ type Summary struct {
 	// HasWatermarks is set if the source's feature level has them.
 	HasWatermarks bool
 	// Missing names the topics that had records, but have no manifest. Limit is the latest
-	// Options.CompleteTime that they permit.
-	Missing []string
-	Limit   storage.Time
+	// Options.CompleteTime that they permit, and RewindLimit the latest Options.RewindTime.
+	Missing            []string
+	Limit, RewindLimit storage.Time
 }
 
 // Omitted is a topic that is only in another of the source's buckets.
@@ -218,7 +215,7 @@ func (s *Service) Summarize(
 	if err != nil || !whole {
 		return out, err
 	}
-	local, err := s.readTarget(ctx)
+	local, err := s.readTargetFor(ctx, url, cluster, src)
 	if err != nil {
 		return out, err
 	}

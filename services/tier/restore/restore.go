@@ -1,7 +1,7 @@
 // Package restore recovers topics and policies from a bucket. Gather reads a topic's objects
 // without writing. Plan, a pure function, combines them with the latest manifest and lists every
-// hole. Service records the result in the metadata. Objects are read from the source until they are
-// adopted.
+// hole. Service records the result in the metadata. Objects are read from the source until a
+// background job has adopted them.
 //
 // Folded entries are compared with their pages and the bucket's listing, and restored as they are.
 // Only segments that need a decision of their own, such as a hole, become plain entries.
@@ -13,14 +13,15 @@
 // The source's watermarks show until when a plan is complete, which transactions may be torn, and
 // where groups can resume without skipping input: see package watermark.
 //
-// A restore changes nothing for the topics that exist, and never writes to the source's buckets. A
-// restored topic gets overrides if it would otherwise not keep what it kept in the source.
+// A restore replaces a topic that has never held a record, and changes nothing for the other topics
+// that exist. It never writes to the source's buckets. A restored topic gets overrides if it would
+// otherwise not keep what it kept in the source.
 //
 // Cluster recovery uses the same plan: SurveyBuckets reads the cluster's own buckets, and
 // Survey.Merge combines them with a surviving broker's state.
 //
-// No goroutine outlives a call, and there is no persistent state. Each topic is restored
-// atomically.
+// RunAdoptions owns the only goroutines that outlive a call. All persistent state is in the
+// metadata. Each topic is restored atomically, and so are the users.
 package restore
 
 import (
@@ -36,6 +37,7 @@ import (
 	"sync/atomic"
 
 	"github.com/malachilog/malachi/internal/core/group"
+	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/internal/schema/registry"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -57,8 +59,9 @@ import (
 // ControlPlane records what is restored.
 type ControlPlane interface {
 	ReadState(context.Context) (*root.State, error)
-	// ReadTopic is a linearizable read of a topic.
-	ReadTopic(ctx context.Context, name string) (*metadata.Topic, error)
+	controlplane.TopicReader
+	Tier(context.Context, metadata.TierCommand) (*metadata.Segment, error)
+	RestoreUsers(context.Context, root.RestoreUsers) error
 	ReadAll(context.Context) (*metadata.Catalog, error)
 	ReadGroups(
 		ctx context.Context, topic, prefix, after string, limit int,
@@ -83,7 +86,13 @@ type Deps struct {
 	ControlPlane ControlPlane
 	// WriteManifest is manifests.Service.WriteTopic.
 	WriteManifest func(ctx context.Context, name string, uid storage.TopicUID) (uint64, error)
-	Logger        *slog.Logger
+	// HasOpenRecords reports whether any open segment of a topic holds committed records.
+	HasOpenRecords func(context.Context, *metadata.Topic) (bool, error)
+	// Seal seals open segments of a topic, and waits for that.
+	Seal func(context.Context, *metadata.Topic, []storage.SegmentID) error
+	// Peer returns a client of another broker.
+	Peer   func(storage.BrokerID) (Peer, error)
+	Logger *slog.Logger
 }
 
 // Service restores topics and policies into this cluster.
@@ -98,11 +107,16 @@ type Service struct {
 
 	watermarks watermarkCache
 	listings   listingCache
+
+	adoptions *adoptionQueue
+	warnings  pause.Limiter
 }
 
 // New returns the service. It does no I/O.
 func New(deps Deps) *Service {
-	return &Service{deps: deps, log: deps.Logger, topics: deps.Topics, buckets: deps.Buckets}
+	return &Service{
+		deps: deps, log: deps.Logger, topics: deps.Topics, buckets: deps.Buckets, adoptions: newAdoptionQueue(),
+	}
 }
 
 // Restorable describes what can be restored of a topic.
@@ -128,6 +142,10 @@ type Restorable struct {
 	CompleteTime storage.Time
 	// Limit is the latest Options.CompleteTime that this topic permits. Only Plans sets it.
 	Limit storage.Time
+	// RewindLimit is the same for Options.RewindTime.
+	RewindLimit storage.Time
+	// RewindRemarks names the groups that can skip input despite Options.RewindTime.
+	RewindRemarks []GroupRisk
 	// Risks is set if Options.CompleteTime is.
 	Risks *Risks
 	// extents is what the bucket has, even if this cluster refuses the topic.
@@ -163,6 +181,11 @@ type Options struct {
 	CompleteTime *storage.Time
 	// RewindGroups resumes the consumer groups where they stood at CompleteTime.
 	RewindGroups bool
+	// RewindTime, if not nil, is the lowest RewindLimit of all topics and the summary of a preview.
+	// Unless RewindGroups is set, the groups that had a position at that time resume there.
+	RewindTime *storage.Time
+	// WithoutAdoption keeps reading the source's objects. It does not apply with As.
+	WithoutAdoption bool
 	// WithDeleted restores a topic that the source has deleted. AcceptOlderState does so even if
 	// the bucket may lack the topic's last trims and erasures.
 	WithDeleted, AcceptOlderState bool
@@ -559,15 +582,18 @@ func (s *Service) Topic(
 	r.noteSubjects(s.topics.CachedState(), want.As)
 	t, ranges := toMetadata(r.Plan)
 	t.RestoreTime = s.topics.Now()
-	if t.Nonce, err = s.deps.ControlPlane.NewNonce(); err != nil {
-		return r, err
+	if want.As != "" || !want.WithoutAdoption {
+		markForAdoption(t, ranges, s.topics.CachedState().Level)
 	}
 	if err := s.checkNotErasing(ctx, uid, t); err != nil {
 		return r, err
 	}
 	// The import takes several commands, and only the last makes the topic visible. After a crash,
 	// a repeated call replaces the unfinished import.
-	if err := s.importTopic(ctx, t, ranges, &r, s.listOwnSources(url, ref, ranges)); err != nil {
+	err = s.takeName(ctx, t, uid, func() error {
+		return s.importTopic(ctx, t, ranges, &r, s.listOwnSources(url, ref, ranges))
+	})
+	if err != nil {
 		return r, err
 	}
 	s.log.InfoContext(ctx, "topic restored", "topic", t.Name, "uid", t.UID.String(), "from", url,

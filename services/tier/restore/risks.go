@@ -52,15 +52,9 @@ func (t *Topic) applyWatermark(w *watermark.Watermark, uid storage.TopicUID, rew
 	if !rewind && t.State.Transactions == 0 {
 		return out, nil
 	}
-	atWatermark := map[string]manifest.GroupPosition{}
-	if file := w.Find(uid).Groups; len(file) > 0 {
-		backup, err := manifest.DecodeGroups(file)
-		if err != nil {
-			return nil, fmt.Errorf("consumer groups of topic %s in a watermark: %w", t.State.Name, err)
-		}
-		for _, g := range backup.Groups {
-			atWatermark[g.Name] = moveToTopic(g, t.State.UID)
-		}
+	atWatermark, err := t.readGroupsAt(w, uid)
+	if err != nil {
+		return nil, err
 	}
 	bare, ranges := toMetadata(t)
 	restored := bare.WithRecoveredRanges(ranges, 0)
@@ -100,6 +94,21 @@ func (t *Topic) applyWatermark(w *watermark.Watermark, uid storage.TopicUID, rew
 		}
 	}
 	return out, nil
+}
+
+// readGroupsAt returns, by name, the positions that a watermark has for the source topic uid.
+func (t *Topic) readGroupsAt(w *watermark.Watermark, uid storage.TopicUID) (map[string]manifest.GroupPosition, error) {
+	positions := map[string]manifest.GroupPosition{}
+	if file := w.Find(uid).Groups; len(file) > 0 {
+		backup, err := manifest.DecodeGroups(file)
+		if err != nil {
+			return nil, fmt.Errorf("consumer groups of topic %s in a watermark: %w", t.State.Name, err)
+		}
+		for _, g := range backup.Groups {
+			positions[g.Name] = moveToTopic(g, t.State.UID)
+		}
+	}
+	return positions, nil
 }
 
 func describeTorn(restored *metadata.Topic, from map[storage.RangeID]storage.Offset) (out []Torn) {

@@ -173,7 +173,7 @@ func describeLeftOut(m registry.Merged) (notices []string) {
 	return notices
 }
 
-func listSome[T string | schema.ID](all []T) string {
+func listSome[T string | schema.ID | int32](all []T) string {
 	const limit = 20
 	if len(all) > limit {
 		return fmt.Sprintf("%v and %d more", all[:limit], len(all)-limit)

@@ -122,9 +122,10 @@ type Undeleted struct {
 }
 
 // Undelete restores the deleted topic with a name and a UID. A zero UID selects the name's last
-// deletion. Of want, it uses As, Allow and OnOpen. The caller should then call Adopt. A repeated
-// call sets AlreadyRestored. Errors: storage.ErrTopicNotFound, ErrTopicExists, ErrConflict with the
-// obstacle, ErrUnavailable (also if the topic is still draining), ErrOutcomeUnknown.
+// deletion. Of want, it uses As, Allow and OnOpen. Below storage.LevelAdoptionJob, the caller should
+// then call Adopt. A repeated call sets AlreadyRestored. Errors: storage.ErrTopicNotFound,
+// ErrTopicExists, ErrConflict with the obstacle, ErrUnavailable (also if the topic is still
+// draining), ErrOutcomeUnknown.
 func (u *Undeleter) Undelete(
 	ctx context.Context, name string, uid storage.TopicUID, want Options,
 ) (out Undeleted, _ error) {
@@ -494,6 +495,7 @@ func (u *Undeleter) selectFinalState(d metadata.Deletion, found []remnants) (*ma
 func (u *Undeleter) importUndeleted(ctx context.Context, d metadata.Deletion, out *Undeleted) (err error) {
 	t, ranges := toMetadata(out.Plan)
 	t.RestoreTime = u.topics.Now()
+	markForAdoption(t, ranges, u.topics.CachedState().Level)
 	out.Kept = describeKeptAndHeld(u.topics.CachedState(), t, out.Plan.Bytes, t.RestoreTime)
 	if t.Nonce, err = u.deps.ControlPlane.NewNonce(); err != nil {
 		return err

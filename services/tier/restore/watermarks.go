@@ -60,6 +60,8 @@ type history struct {
 	newest *watermark.Watermark
 	// chosen is the watermark of Options.CompleteTime, or nil.
 	chosen *watermark.Watermark
+	// rewindTo is the watermark of Options.RewindTime, or nil.
+	rewindTo *watermark.Watermark
 	// level is the feature level that the source's objects need. It is only exact if this cluster
 	// has a lower one.
 	level storage.Level
@@ -95,6 +97,9 @@ func (s *Service) readHistory(
 	if err == nil && want.CompleteTime != nil {
 		// A source that still runs may have deleted it. An older one only repeats and reports more.
 		h.chosen, err = h.findNewest(ctx, *want.CompleteTime, acceptAny)
+	}
+	if err == nil && want.RewindTime != nil && !want.RewindGroups {
+		h.rewindTo, err = h.findNewest(ctx, *want.RewindTime, acceptAny)
 	}
 	return h, err
 }
@@ -166,6 +171,26 @@ func (h *history) compareTopic(ctx context.Context, in Input, r *Restorable, wan
 		}
 	}
 	r.noteReached(h.newest)
+	// The risks come first, so that they are the same with and without this rewind.
+	if err := h.findRisks(r, want, isFlushedCopy, in.EndsWithGap); err != nil || h.rewindTo == nil {
+		return err
+	}
+	to, isFlushed := h.locateTopic(h.rewindTo, r, in.EndsWithGap)
+	return r.rewindKnownGroups(to, isFlushed)
+}
+
+// locateTopic returns w as it applies to the bucket of r, and whether r ends at a flush and has no
+// record that is newer than w. The watermark is older than the flush if another topic has lost
+// records.
+func (h *history) locateTopic(w *watermark.Watermark, r *Restorable, endsWithGap bool) (*watermark.Watermark, bool) {
+	if r.isFromCopy(h.url) {
+		w = w.ForCopy()
+	}
+	return w, !endsWithGap && r.extents.EndAtFlush(w.Find(r.UID), h.newest.Find(r.UID))
+}
+
+// findRisks sets the Risks of r, if the caller has chosen a watermark.
+func (h *history) findRisks(r *Restorable, want Options, isFlushedCopy, endsWithGap bool) (err error) {
 	if h.chosen == nil {
 		return nil
 	}
@@ -176,12 +201,7 @@ func (h *history) compareTopic(ctx context.Context, in Input, r *Restorable, wan
 	if !r.noteReached(h.chosen) && isRequired(h.chosen, r.UID, r.isTransactional(), want) {
 		r.addNote("it is not complete until the time of the plan, so transactions and pipelines may lack more")
 	}
-	chosen := h.chosen
-	if r.isFromCopy(h.url) {
-		chosen = chosen.ForCopy()
-	}
-	// The watermark is older than the topic's flush if another topic has lost records.
-	isFlushed := !in.EndsWithGap && r.extents.EndAtFlush(chosen.Find(m.UID), h.newest.Find(m.UID))
+	chosen, isFlushed := h.locateTopic(h.chosen, r, endsWithGap)
 	r.Risks, err = r.Plan.applyWatermark(chosen, r.UID, want.RewindGroups, isFlushed)
 	return err
 }
@@ -204,7 +224,7 @@ func isRequired(w *watermark.Watermark, uid storage.TopicUID, isTransactional bo
 	return !t.Elsewhere && (want.RewindGroups || isTransactional || t.Transactions != 0)
 }
 
-// findCompleteTimes sets the CompleteTime and Limit of each topic.
+// findCompleteTimes sets the CompleteTime, Limit and RewindLimit of each topic.
 func (h *history) findCompleteTimes(ctx context.Context, all []Restorable, want Options) error {
 	_, err := h.findNewest(ctx, storage.Never, func(w *watermark.Watermark) (isDone bool) {
 		isDone = true
@@ -214,6 +234,9 @@ func (h *history) findCompleteTimes(ctx context.Context, all []Restorable, want 
 			if reaches || !isRequired(w, r.UID, r.isTransactional(), want) {
 				r.Limit = max(r.Limit, w.Time)
 			}
+			if reaches || !isRequired(w, r.UID, false, Options{RewindGroups: true}) {
+				r.RewindLimit = max(r.RewindLimit, w.Time)
+			}
 			isDone = isDone && (reaches || w.Find(r.UID).Elsewhere)
 		}
 		return isDone
@@ -221,7 +244,7 @@ func (h *history) findCompleteTimes(ctx context.Context, all []Restorable, want 
 	return err
 }
 
-// summarizeWatermarks sets the Limit of a summary. With whole, it finds the topics that have no
+// summarizeWatermarks sets the limits of a summary. With whole, it finds the topics that have no
 // manifest, which a copy of the bucket can receive last.
 func (s *Service) summarizeWatermarks(
 	ctx context.Context, url string, cluster storage.ClusterID, want Options, whole bool, out *Summary,
@@ -230,7 +253,7 @@ func (s *Service) summarizeWatermarks(
 	if err != nil || len(h.refs) == 0 {
 		return err
 	}
-	out.HasWatermarks, out.Limit = true, h.newest.Time
+	out.HasWatermarks, out.Limit, out.RewindLimit = true, h.newest.Time, h.newest.Time
 	if !whole {
 		return nil
 	}
@@ -248,13 +271,22 @@ func (s *Service) summarizeWatermarks(
 			missing, out.Missing = append(missing, t.UID), append(out.Missing, t.Name)
 		}
 	}
+	if out.Limit, err = h.findLimit(ctx, missing, want); err != nil {
+		return err
+	}
+	out.RewindLimit, err = h.findLimit(ctx, missing, Options{RewindGroups: true})
+	return err
+}
+
+// findLimit returns the time of the newest watermark that requires no record of the missing topics.
+func (h *history) findLimit(ctx context.Context, missing []storage.TopicUID, want Options) (storage.Time, error) {
 	w, err := h.findNewest(ctx, storage.Never, func(w *watermark.Watermark) bool {
 		return !slices.ContainsFunc(missing, func(uid storage.TopicUID) bool {
 			return len(w.Find(uid).Ranges) > 0 && isRequired(w, uid, false, want)
 		})
 	})
-	if err == nil {
-		out.Limit = w.Time
+	if err != nil {
+		return 0, err
 	}
-	return err
+	return w.Time, nil
 }

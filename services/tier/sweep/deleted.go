@@ -93,7 +93,7 @@ func (s *Service) planRemoval(
 				// A restored topic may still read the object in place. Finding out needs a
 				// linearizable read of all shards, during which tiering may be paused.
 				if lent == nil {
-					if lent, err = s.readBorrowed(ctx); err != nil || s.topics.Paused() {
+					if lent, err = s.readBorrowed(ctx, nil); err != nil || s.topics.Paused() {
 						return err
 					}
 				}
@@ -147,6 +147,9 @@ func (s *Service) deleteObjects(ctx context.Context, url string, objects []expir
 func (s *Service) listObjects(
 	ctx context.Context, entry *metadata.Segment, lent *borrowed,
 ) (keys []string, kept bool, _ error) {
+	if lent.deleted.Find(entry.ID.Range.Topic).End > s.topics.Now() {
+		return nil, true, nil
+	}
 	segs := []*metadata.Segment{entry}
 	if entry.State == metadata.SegmentFolded {
 		p, err := s.buckets.Page(ctx, entry)

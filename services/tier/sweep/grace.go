@@ -19,7 +19,6 @@ import (
 // gracePeriods says how long the objects of deleted topics stay, whichever broker sweeps (INV-B7).
 type gracePeriods struct {
 	deletions map[storage.TopicUID]metadata.Deletion
-	later     metadata.LaterDeletions
 	fallback  storage.Time // this broker's setting
 }
 
@@ -35,19 +34,17 @@ func (s *Service) readGracePeriods(ctx context.Context) (*gracePeriods, error) {
 	for _, d := range deletions {
 		g.deletions[d.UID] = d
 	}
-	g.later = metadata.FindLaterDeletions(deletions, g.fallback)
 	return g, nil
 }
 
 // apply sets the end of the grace period in a verdict on an object of a deleted topic. topic is the
-// verdict on the topic, which must not be older than v.
-func (g *gracePeriods) apply(uid storage.TopicUID, v, topic verdict) verdict {
+// verdict on the topic, which must not be older than v. keptUntil is when the last deleted topic
+// that reads its objects can no longer be undeleted, or 0.
+func (g *gracePeriods) apply(uid storage.TopicUID, v, topic verdict, keptUntil storage.Time) verdict {
 	if topic.DeleteReason == "" {
 		return v
 	}
-	// If the topic was undeleted and deleted again, the second topic may never have copied the
-	// objects, and its own undelete then needs them.
-	end := g.later.Find(uid)
+	end := keptUntil
 	if d, isListed := g.deletions[uid]; isListed {
 		end = max(end, d.Grace.End(d.Time, g.fallback))
 	} else if !topic.Since.IsZero() { // it was deleted during this sweep
@@ -55,16 +52,6 @@ func (g *gracePeriods) apply(uid storage.TopicUID, v, topic verdict) verdict {
 	}
 	v.GraceEnd = time.Unix(0, int64(end))
 	return v
-}
-
-// findLastToEnd returns the deletion that determines g.later for a topic, or the zero value.
-func (g *gracePeriods) findLastToEnd(source storage.TopicUID) metadata.Deletion {
-	for _, d := range metadata.SelectCopies(slices.Collect(maps.Values(g.deletions)), source) {
-		if d.Grace.End(d.Time, g.fallback) == g.later.Find(source) {
-			return d
-		}
-	}
-	return metadata.Deletion{}
 }
 
 // listKeptCopies returns the deleted topics that share records with a topic, and whose grace
@@ -128,7 +115,7 @@ func (s *Service) PurgeTopic(ctx context.Context, name string, uid storage.Topic
 // checkPurge refuses a purge that would leave objects. Their safety does not depend on it, because
 // every sweep checks the same conditions.
 func (s *Service) checkPurge(ctx context.Context, periods *gracePeriods, name string, uid storage.TopicUID) error {
-	lent, err := s.readBorrowed(ctx)
+	lent, err := s.readBorrowed(ctx, periods)
 	switch {
 	case err != nil:
 		return err
@@ -137,10 +124,10 @@ func (s *Service) checkPurge(ctx context.Context, periods *gracePeriods, name st
 	case lent.readers[uid] != "":
 		return fmt.Errorf("topic %s still reads its objects: run `malachi restore adopt` first: %w",
 			lent.readers[uid], storage.ErrConflict)
-	case periods.later.Find(uid) > s.topics.Now():
-		last := periods.findLastToEnd(uid)
-		return fmt.Errorf("it was undeleted and deleted again, and another undelete can need its objects: "+
-			"first purge the later topic with `malachi topic purge %s --uid %s`: %w",
+	case lent.deleted.Find(uid).End > s.topics.Now():
+		last := lent.deleted.Find(uid)
+		return fmt.Errorf("a topic that was undeleted or restored from it is deleted too, and an undelete can need "+
+			"its objects: first purge the later topic with `malachi topic purge %s --uid %s`: %w",
 			last.Name, last.UID, storage.ErrConflict)
 	}
 	return s.checkDeleteAllowed()

@@ -192,13 +192,19 @@ func (s *Service) prepareSweep(
 	if err != nil {
 		return nil, none, err
 	}
-	withGrace := func(uid storage.TopicUID, v verdict) verdict { return periods.apply(uid, v, s.classifyTopic(uid)) }
-	lent, err := s.readBorrowed(ctx)
+	lent, err := s.readBorrowed(ctx, periods)
 	if err == nil && !dryRun {
 		err = s.checkDeleteAllowed()
 	}
 	if err != nil {
 		return nil, none, err
+	}
+	withGrace := func(uid storage.TopicUID, v verdict) verdict {
+		topic, keptUntil := s.classifyTopic(uid), lent.deleted.Find(uid).End
+		if topic.DeleteReason == "" && v.DeleteReason != "" && keptUntil > s.topics.Now() {
+			return verdict{Live: true, Lent: true} // the source is active, and has no grace period to prolong
+		}
+		return periods.apply(uid, v, topic, keptUntil)
 	}
 	folded := &foldedObjects{read: s.buckets.Page}
 	judge := func(n tiering.Name) verdict {

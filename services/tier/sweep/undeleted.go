@@ -33,7 +33,7 @@ var errCopyRemains = errors.New("the topic was undeleted, and its deleted copy m
 type WaitError struct{ graceEnd time.Time }
 
 func (e *WaitError) Error() string {
-	return fmt.Sprintf("%v: the first sweep after %s deletes it, if `malachi restore adopt` has nothing to copy",
+	return fmt.Sprintf("%v: the first sweep after %s deletes it, if the topic has adopted its objects by then",
 		errCopyRemains, e.graceEnd.UTC().Format(time.RFC3339))
 }
 

@@ -20,6 +20,7 @@ import (
 type ControlPlane interface {
 	Vnodes() []uint32
 	Leader(vnode uint32) bool
+	LeaderOf(vnode uint32) (storage.BrokerID, bool)
 	CoordinatorOf(storage.TopicUID) (storage.BrokerID, bool)
 	CachedTopics(vnode uint32) []*metadata.Topic
 	CachedDeleting(vnode uint32) []*metadata.Topic
@@ -205,6 +206,14 @@ func (v *View) Leads(uid storage.TopicUID) bool {
 func (v *View) LeadsCluster() bool {
 	vs := v.Vnodes()
 	return len(vs) > 0 && v.Leader(slices.Min(vs))
+}
+
+// FindClusterLeader returns the broker for which LeadsCluster is true, as far as this one knows.
+func (v *View) FindClusterLeader() (_ storage.BrokerID, known bool) {
+	if vs := v.Vnodes(); len(vs) > 0 {
+		return v.LeaderOf(slices.Min(vs))
+	}
+	return 0, false
 }
 
 // RankWorkers yields the live brokers among candidates in the order in which they should take a

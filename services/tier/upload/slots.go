@@ -2,8 +2,10 @@ package upload
 
 import (
 	"cmp"
+	"context"
 	"time"
 
+	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/tier/buckets"
 	"github.com/malachilog/malachi/storage"
@@ -30,9 +32,10 @@ const (
 
 // slots are those of one running upload.
 type slots struct {
-	bucket *buckets.Bucket
-	count  int
-	slow   time.Duration // see slowUpload
+	bucket    *buckets.Bucket
+	count     int
+	slow      time.Duration // see slowUpload
+	overdueAt time.Time     // see overdueAfter
 }
 
 // acquireSlot marks an upload as running if any slot is free, so that small segments cannot starve
@@ -44,7 +47,7 @@ func (u *queue) acquireSlot(seg *metadata.Segment, b *buckets.Bucket, now time.T
 		return false
 	}
 	slow := slowUpload * time.Duration(max(seg.DataBytes/usualBytes, 1))
-	u.busy[seg.ID] = slots{b, int(min(1+seg.DataBytes/slotBytes, maxSlots)), slow}
+	u.busy[seg.ID] = slots{b, int(min(1+seg.DataBytes/slotBytes, maxSlots)), slow, u.since[seg.ID].Add(overdueAfter)}
 	return true
 }
 
@@ -90,4 +93,32 @@ func (u *queue) releaseSlot(id storage.SegmentID, worked bool, took time.Duratio
 		default:
 		}
 	}
+}
+
+// isBehind reports whether uploads could use more than they get: a window is full, or one is
+// working on a backlog. Uploads that cannot run, or whose bucket fails, would gain nothing.
+func (u *queue) isBehind(now time.Time) bool {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	for _, held := range u.busy {
+		isFull := u.countSlots(held.bucket) >= cmp.Or(u.windows[held.bucket], firstWindow)
+		if !held.bucket.IsFailing(now) && (isFull || now.After(held.overdueAt)) {
+			return true
+		}
+	}
+	return u.countRunning(now, nil) >= maxConcurrent
+}
+
+// A copy yields for up to maxYield, so that it continues slowly on a broker that is always behind.
+const maxYield, yieldPoll = 10 * time.Second, 100 * time.Millisecond
+
+// Yield waits while this broker's uploads are behind, because their records are in no bucket yet.
+// It is for work that copies objects. Errors: those of ctx.
+func (s *Service) Yield(ctx context.Context) error {
+	for began := time.Now(); s.queue.isBehind(time.Now()) && time.Since(began) < maxYield; {
+		if err := pause.For(ctx, yieldPoll); err != nil {
+			return err
+		}
+	}
+	return nil
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/internal/jobs"
 	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/watch"
 	"github.com/malachilog/malachi/services/controlplane/workqueue"
@@ -158,7 +159,7 @@ func (u *Upkeep) Heal(ctx context.Context, topics watch.Changes) HealResult {
 	var repairs []repair
 	// The loop visits segments in the metadata, and not files, so it never deletes a replica only
 	// because the metadata does not mention it (INV-R8).
-	for t, seg := range listSealed(workqueue.Topics(topics, u.deps.ControlPlane, u.deps.Topics), topics) {
+	for t, seg := range listSealed(workqueue.TopicsWithDrains(topics, u.deps.ControlPlane, u.deps.Topics), topics) {
 		isListed := slices.Contains(seg.Replicas, u.deps.Self)
 		isIncoming := slices.Contains(seg.Incoming(), u.deps.Self)
 		needsRebuild := isListed && (!held[seg.ID] || damaged[seg.ID])
@@ -340,8 +341,8 @@ func (u *Upkeep) runRepairs(ctx context.Context, repairs []repair, urgent func()
 // confirmReassigned checks with a linearizable read that a sealed segment has no replica on this
 // broker. After a restart, the cache can be older than the assignment that created the replica.
 func (u *Upkeep) confirmReassigned(ctx context.Context, t *metadata.Topic, id storage.SegmentID) bool {
-	now, err := u.deps.ControlPlane.ReadTopic(ctx, t.Name)
-	if err != nil || now.UID != t.UID {
+	now, err := controlplane.Reread(ctx, u.deps.ControlPlane, t)
+	if err != nil {
 		return false
 	}
 	seg := now.Segment(id)

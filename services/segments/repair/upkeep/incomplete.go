@@ -55,13 +55,13 @@ func (u *Upkeep) ListIncomplete() map[storage.SegmentID]bool {
 	return maps.Clone(u.incomplete.ids)
 }
 
-// findRetained returns a segment from the cache, or nil if it is expired, deleted or folded.
+// findRetained returns a segment from the cache, or nil if it is expired, discarded or folded.
 func (u *Upkeep) findRetained(id storage.SegmentID) *metadata.Segment {
 	t, ok := u.deps.ControlPlane.CachedTopicByUID(id.Range.Topic)
-	if !ok || t.State == metadata.TopicDeleting {
+	if !ok || t.IsDiscarded() {
 		return nil
 	}
-	if seg := t.Segment(id); seg != nil && seg.DeleteTime() == 0 {
+	if seg := t.Segment(id); seg != nil && seg.DeleteTime() == 0 && (!t.IsDraining() || seg.Object == nil) {
 		return seg
 	}
 	return nil

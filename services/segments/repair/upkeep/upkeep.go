@@ -99,7 +99,7 @@ type Deps struct {
 	Self         storage.BrokerID
 	Boot         storage.Boot
 	ControlPlane ControlPlane
-	Topics       iter.Seq[*metadata.Topic] // all cached topics
+	Topics       iter.Seq[*metadata.Topic] // all cached topics, active or draining
 	Own          Replicas
 	Local        Local
 	Healer       Healer
@@ -149,7 +149,7 @@ func (u *Upkeep) Run(ctx context.Context) error {
 	return nil
 }
 
-// Sealed iterates over the non-empty sealed segments of topics.
+// Sealed iterates over the sealed segments of topics that need replicas.
 func Sealed(topics iter.Seq[*metadata.Topic]) iter.Seq2[*metadata.Topic, *metadata.Segment] {
 	return listSealed(topics, watch.Changes{All: true})
 }
@@ -160,7 +160,7 @@ func listSealed(topics iter.Seq[*metadata.Topic], changes watch.Changes) iter.Se
 		for t := range topics {
 			for r := range workqueue.Ranges(changes, t) {
 				for _, seg := range r.Sealed {
-					if seg.HasData() && !yield(t, seg) {
+					if t.NeedsReplicas(seg) && !yield(t, seg) {
 						return
 					}
 				}

@@ -81,6 +81,9 @@ func (b *Broker) Leader(uint32) bool {
 	return b.Coordinator == b.ID
 }
 
+// LeaderOf implements tier.ControlPlane.
+func (w *World) LeaderOf(uint32) (storage.BrokerID, bool) { return w.CoordinatorOf(storage.TopicUID{}) }
+
 // CoordinatorOf implements tier.ControlPlane.
 func (w *World) CoordinatorOf(storage.TopicUID) (storage.BrokerID, bool) {
 	w.mu.Lock()
@@ -207,6 +210,9 @@ func (w *World) MoveBucket(_ context.Context, c root.MoveBucket) error { return 
 func (w *World) PauseTiering(_ context.Context, paused bool) error {
 	return w.try(&root.PauseTiering{ExpectVersion: w.CachedState().TieringVersion, Paused: paused})
 }
+
+// RestoreUsers implements tier.ControlPlane.
+func (w *World) RestoreUsers(_ context.Context, c root.RestoreUsers) error { return w.try(&c) }
 
 func (w *World) try(cmd root.Command) error {
 	w.mu.Lock()

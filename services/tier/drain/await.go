@@ -1,0 +1,77 @@
+package drain
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/tier/buckets"
+	"github.com/malachilog/malachi/services/tier/claim"
+	"github.com/malachilog/malachi/storage"
+)
+
+// awaitPoll is how often Await looks at the drains.
+const awaitPoll = 100 * time.Millisecond
+
+// Await waits until the buckets have the records and groups of the topics that were draining at the
+// call and pass isWanted. It does not wait for an adoption, as a flush of an active topic does not.
+// Errors: storage.ErrConflict (tiering is paused, or a clone owns the bucket), and
+// storage.ErrUnavailable, which is an *UnfinishedError if ctx has ended.
+func (s *Service) Await(ctx context.Context, isWanted func(topic string) bool) error {
+	all, err := s.deps.ControlPlane.ReadAll(ctx)
+	if err != nil {
+		return err
+	}
+	var waiting []storage.TopicUID
+	for t := range all.TopicsWithDrains() {
+		if t.IsDraining() && isWanted(t.Name) {
+			waiting = append(waiting, t.UID)
+		}
+	}
+	for len(waiting) > 0 {
+		t := s.topics.Draining(waiting[0])
+		switch {
+		case t == nil || !s.topics.Policy(t).Tiering:
+			waiting = waiting[1:]
+		case s.topics.Paused():
+			return fmt.Errorf("flush the deleted topic %s: tiering is paused: run `malachi tiering resume`: %w",
+				t.Name, storage.ErrConflict)
+		case s.deps.ClaimLost(s.topics.Policy(t).Bucket):
+			return fmt.Errorf("flush the deleted topic %s: %w", t.Name, claim.TakenError(s.topics.Policy(t).Bucket))
+		case t.Adopts && t.IsSaved():
+			if err := s.saveAdopting(ctx, t); err != nil {
+				return fmt.Errorf("flush the deleted topic %s: %w", t.Name, buckets.ToStorageError(err))
+			}
+			waiting = waiting[1:]
+		case pause.For(ctx, awaitPoll) != nil:
+			return &UnfinishedError{t.Name, len(waiting), len(slices.Collect(t.Unsaved))}
+		}
+	}
+	return nil
+}
+
+// saveAdopting writes what the end of the drain would, which can be much later.
+func (s *Service) saveAdopting(ctx context.Context, t *metadata.Topic) error {
+	if err := s.deps.Manifests.WriteDrainingGroups(ctx, s.locateBucket(t), t); err != nil {
+		return err
+	}
+	return s.deps.Manifests.WriteDrained(ctx, t)
+}
+
+// UnfinishedError reports the drains that Await was still waiting for. Its text changes whenever
+// they make progress.
+type UnfinishedError struct {
+	first            string
+	topics, segments int
+}
+
+func (e *UnfinishedError) Error() string {
+	return fmt.Sprintf("%d deleted topics are still draining, starting with %s, which has %d segments to upload: "+
+		"see `malachi tiering status`", e.topics, e.first, e.segments)
+}
+
+// Unwrap returns storage.ErrUnavailable.
+func (*UnfinishedError) Unwrap() error { return storage.ErrUnavailable }
