@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
@@ -35,27 +36,34 @@ type restoreFlags struct {
 	id          string // see PlanRestoreRequest.RestoreId
 	withDeleted bool
 	asks        restoreQuestions
+	// rewindsKnown means that the groups are rewound by default, as far as their positions at
+	// rewindTime are known.
+	rewindsKnown bool
+	rewindTime   *timestamppb.Timestamp
+	// declinesAdoption is set by --adopt=false.
+	declinesAdoption bool
 }
 
 func newRestore(std terminal.Streams) *cobra.Command {
 	var f restoreFlags
 	cmd := &cobra.Command{
 		Use: "restore --from URL", Short: "Restore topics from a bucket", Args: flags.Subcommand,
-		Long: `Restore policies, topics and consumer groups from another cluster's bucket,
-which is only read. The command shows a plan and asks for confirmation. Without
---yes, it also asks whether to import users, rewind groups and adopt the topics.
+		Long: `Restore policies, users, topics and consumer groups from another cluster's
+bucket, which is only read. The command shows a plan and asks for confirmation.
+Run it with an admin key of the source, which opens the backup of the users.
 A deleted topic is restored only if --topic names it.
 
-Existing topics are not affected, and restored ones keep what they kept in the
-source. If the command is interrupted, run it again. Exit code 7 means that
-something was left out or is incomplete, or that transactions may be torn.
+A topic that has never held a record is replaced. Other existing topics are not
+affected, and restored ones keep what they kept in the source. If the command is
+interrupted, run it again. Exit code 7 means that something was left out or is
+incomplete, or that transactions may be torn.
 
-The plan shows until when each topic is complete. --rewind-groups resumes all
-consumer groups as of the earliest of those times, so that pipelines produce
-their lost output again. They can also repeat output that was restored.
+The plan shows until when each topic is complete. Without --topic, consumer
+groups resume as of the earliest of those times, so that pipelines produce their
+lost output again. They can also repeat output that was restored.
 
-Restored topics read from the source bucket until --adopt or
-"malachi restore adopt" has copied them.`,
+The cluster then copies the restored topics into its own bucket. Keep the source
+bucket until "malachi tiering status" no longer shows an adoption.`,
 		Example: `  malachi restore --from 's3://my-logs/malachi?region=eu-central-1'
   malachi restore --from dir:/backup --topic orders --as orders-old`,
 	}
@@ -70,8 +78,10 @@ Restored topics read from the source bucket until --adopt or
 		"permanently omit segments that are in other, unreachable buckets")
 	fl.BoolVar(&f.ignoreSchemas, "ignore-schemas", false,
 		"restore topics even if their schema IDs name other schemas in this cluster")
-	fl.BoolVar(&f.adopt, "adopt", false, "then copy the restored topics into this cluster's bucket")
-	fl.BoolVar(&f.rewindGroups, "rewind-groups", false, "resume consumer groups from before the first lost record")
+	fl.BoolVar(&f.adopt, "adopt", false,
+		"wait until the restored topics are copied into this cluster's bucket; =false copies nothing")
+	fl.BoolVar(&f.rewindGroups, "rewind-groups", false,
+		"also rewind with --topic, and restart groups without an earlier position; =false moves no group")
 	fl.BoolVar(&f.acceptOlderState, "accept-older-state", false,
 		"restore a deleted --topic even if trimmed or erased records can return")
 	fl.BoolVarP(&f.yes, "yes", "y", false, "skip the confirmation")
@@ -96,6 +106,8 @@ Restored topics read from the source bucket until --adopt or
 		if terminal.Is(std.In) && !f.yes && !f.plan {
 			f.asks = restoreQuestions{users: true, rewind: !fl.Changed("rewind-groups"), adopt: !fl.Changed("adopt")}
 		}
+		f.rewindsKnown = !fl.Changed("rewind-groups") && f.topic == ""
+		f.declinesAdoption = fl.Changed("adopt") && !f.adopt
 		f.id = rand.Text()
 		f.from = bucketurl.Absolute(f.from)
 		return session.With(cmd, func(s *session.Session) error {
@@ -144,8 +156,11 @@ func runRestore(ctx context.Context, s *session.Session, f restoreFlags, format 
 	if plan, err = askRestoreQuestions(ctx, s, &f, plan, std); err != nil {
 		return err
 	}
+	if f.rewindsKnown {
+		f.rewindTime = plan.GetRewindTime()
+	}
 	err = terminal.Show(std.Out, format, plan, func(row func(...any)) { restoreTable(plan, row) })
-	for _, notice := range slices.Concat(plan.GetNotices(), describeCompleteness(plan, f.rewindGroups)) {
+	for _, notice := range slices.Concat(plan.GetNotices(), describeUsers(plan), describeCompleteness(plan, f)) {
 		terminal.Say(std.Err, "%s", notice)
 	}
 	if warning := warnOfTornTransactions(plan); warning != "" {
@@ -165,26 +180,71 @@ func runRestore(ctx context.Context, s *session.Session, f restoreFlags, format 
 	defer watchBuckets(ctx, s, &std).stop()
 	var faults []error
 	if f.topic == "" {
-		resp, err := session.Call(ctx, s, "restore policies", s.Admin().RestorePolicies, &v1.RestorePoliciesRequest{
-			From: f.from, Cluster: plan.GetCluster(),
-		})
-		if err != nil {
+		if faults, err = restorePolicies(ctx, s, f, plan, std); err != nil {
 			return err
-		}
-		if len(resp.GetKept()) > 0 {
-			terminal.Say(std.Err, "existing policies were not changed: %s", strings.Join(resp.GetKept(), ", "))
-		}
-		for _, notice := range resp.GetNotices() {
-			if !slices.Contains(plan.GetNotices(), notice) {
-				terminal.Say(std.Err, "%s", notice)
-			}
-		}
-		for _, p := range resp.GetFailed() {
-			faults = append(faults, fmt.Errorf("policy %s was not restored: %s", p.GetName(), p.GetWhy()))
 		}
 	}
 	faults = append(faults, restoreTopics(ctx, s, f, plan, std)...)
 	return reportProblems(plan, faults, std)
+}
+
+// restorePolicies restores the policies and the users. It returns a fault for each missing policy.
+func restorePolicies(
+	ctx context.Context, s *session.Session, f restoreFlags, plan *v1.PlanRestoreResponse, std terminal.Streams,
+) (faults []error, _ error) {
+	resp, err := session.Call(ctx, s, "restore policies", s.Admin().RestorePolicies, &v1.RestorePoliciesRequest{
+		From: f.from, Cluster: plan.GetCluster(),
+	})
+	if err != nil {
+		return nil, err
+	}
+	if len(resp.GetKept()) > 0 {
+		terminal.Say(std.Err, "existing policies were not changed: %s", strings.Join(resp.GetKept(), ", "))
+	}
+	for _, notice := range resp.GetNotices() {
+		if !slices.Contains(plan.GetNotices(), notice) {
+			terminal.Say(std.Err, "%s", notice)
+		}
+	}
+	for _, p := range resp.GetFailed() {
+		faults = append(faults, fmt.Errorf("policy %s was not restored: %s", p.GetName(), p.GetWhy()))
+	}
+	if users := resp.GetUsers(); users != nil {
+		terminal.Say(std.Err, "restored %s", countUsers(users))
+	} else if plan.GetUsers().GetEnforced() {
+		return faults, checkEnforced(ctx, s)
+	}
+	return faults, nil
+}
+
+// checkEnforced stops a restore whose plan has promised access control, and whose call has not
+// reported any users. An earlier try of that call may have restored them.
+func checkEnforced(ctx context.Context, s *session.Session) error {
+	me, err := session.Call(ctx, s, "read the access mode", s.Access().WhoAmI, &v1.WhoAmIRequest{})
+	if err == nil && me.GetMode() != v1.AccessMode_ENFORCE {
+		return fmt.Errorf("no topic was restored, because the planned users were not, and the topics would be open "+
+			"to everyone: repeat the command to see the new plan: %w", storage.ErrConflict)
+	}
+	return err
+}
+
+func countUsers(u *v1.RestoredUsers) string {
+	text := terminal.Count(u.GetUsers(), "user")
+	if u.GetAcls() > 0 {
+		text += " and " + terminal.Count(u.GetAcls(), "Kafka ACL")
+	}
+	return text + ", as of " + formatBackupTime(u.GetBackupTime())
+}
+
+func describeUsers(plan *v1.PlanRestoreResponse) []string {
+	switch users := plan.GetUsers(); {
+	case users == nil:
+		return nil
+	case users.GetEnforced():
+		return []string{"The restore brings back " + countUsers(users) + ". Access control is enforced."}
+	default:
+		return []string{"The restore brings back " + countUsers(users) + ". Access control is not enforced."}
+	}
 }
 
 const noManifest = "it had records, but the bucket has no manifest of it"
@@ -241,7 +301,7 @@ func restoreTable(plan *v1.PlanRestoreResponse, row func(...any)) {
 		for _, name := range t.GetRisks().GetRestartedGroups() {
 			row("", "", "", "", "", "", "group "+name+" restarts at the earliest record where it has no safe position")
 		}
-		for _, note := range append(describeTransactionRoles(t), describeRisks(t)...) {
+		for _, note := range slices.Concat(describeTransactionRoles(t), describeRisks(t), describeRewind(t)) {
 			row("", "", "", "", "", "", note)
 		}
 		for _, h := range t.GetHoles() {
@@ -370,6 +430,9 @@ func restoreTopics(
 		if restored.GetNotice() != t.GetNotice() && restored.GetNotice() != "" {
 			terminal.Say(std.Err, "topic %s: %s", t.GetName(), restored.GetNotice())
 		}
+		for _, remark := range describeRewind(restored) { // no fault, because nobody has asked for the rewind
+			terminal.Say(std.Err, "topic %s: %s", t.GetName(), remark)
+		}
 		groups, verb := "", "restored"
 		if t.GetAlreadyRestored() {
 			verb = "already restored"
@@ -385,9 +448,14 @@ func restoreTopics(
 			"record"), terminal.Count(restored.GetBytes(), "byte"), groups, restored.GetKept())
 	}
 	terminal.Say(std.Err, "%s restored", terminal.Count(done, "topic"))
-	if done > 0 && f.as == "" && f.adopt {
+	switch {
+	case done == 0 || f.as != "":
+	case f.adopt:
 		faults = append(faults, adoptRestored(ctx, s, std, results)...)
-	} else if done > 0 && f.as == "" {
+	case plan.GetAdopts() && !f.declinesAdoption:
+		terminal.Say(std.Err, "The cluster is copying them into its own bucket, if it has one. Keep %s until "+
+			"`malachi tiering status` no longer shows an adoption.", f.from)
+	default:
 		terminal.Say(std.Err, "They are read from %s until `malachi restore adopt` has copied them.", f.from)
 		terminal.Say(std.Err, "If the source cluster still runs, adopt them now: its retention, compaction and "+
 			"erasures delete the objects that they read.")
@@ -409,8 +477,11 @@ func explainRestoreError(err error, as string) string {
 
 func newRestoreAdopt(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
-		Use:               "adopt [TOPIC]",
-		Short:             "Copy restored topics into this cluster's own bucket",
+		Use:   "adopt [TOPIC]",
+		Short: "Copy restored topics into this cluster's own bucket",
+		Long: `Copy restored topics into this cluster's own bucket, and wait until that is done.
+The cluster does so by itself, unless the restore had --adopt=false, or ran
+below feature level 23.`,
 		Args:              flags.ArgsBetween(0, 1),
 		ValidArgsFunction: session.CompleteTopic,
 	}

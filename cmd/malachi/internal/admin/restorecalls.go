@@ -38,10 +38,11 @@ func planRestore(
 		WithoutUnreachable: f.withoutUnreachable, Page: &v1.PageRequest{PageSize: planPage},
 		IgnoreSchemaConflicts: f.ignoreSchemas, CompleteTime: complete, RewindGroups: f.rewindGroups,
 		WithDeleted: f.withDeleted, AcceptOlderState: f.acceptOlderState, RestoreId: f.id,
+		RewindTime: f.rewindTime,
 	}
 	var planned []*v1.RestorableTopic
 	var advice string
-	var earliest *timestamppb.Timestamp
+	var earliest, rewindTime *timestamppb.Timestamp
 	for began := time.Now(); ; {
 		stop := terminal.ShowProgress(std.Err, func() string {
 			return fmt.Sprintf("planning, %v", time.Since(began).Round(time.Second))
@@ -53,8 +54,9 @@ func planRestore(
 		}
 		if req.GetPage().GetPageToken() != "" {
 			page.CompleteTime = chooseEarlier(earliest, page.GetCompleteTime())
+			page.RewindTime = chooseEarlier(rewindTime, page.GetRewindTime())
 		}
-		earliest = page.GetCompleteTime()
+		earliest, rewindTime = page.GetCompleteTime(), page.GetRewindTime()
 		planned = append(planned, page.GetTopics()...)
 		advice = cmp.Or(advice, page.GetTransactionAdvice())
 		if page.GetNextPageToken() == "" {
@@ -115,6 +117,7 @@ func restoreTopic(
 				WithoutUnreachable: f.withoutUnreachable, IgnoreSchemaConflicts: f.ignoreSchemas,
 				CompleteTime: plan.GetCompleteTime(), RewindGroups: f.rewindGroups,
 				WithDeleted: t.GetDeleted(), AcceptOlderState: f.acceptOlderState, RestoreId: f.id,
+				RewindTime: f.rewindTime, WithoutAdoption: f.declinesAdoption,
 			})
 		e, ok := errors.AsType[*client.Error](err)
 		isComplete := ok && e.Reason == v1.Reason_TOPIC_EXISTS // another restore has added them

@@ -13,11 +13,12 @@ import (
 )
 
 // restoreQuestions holds the choices that the operator has left open, and can make on a terminal.
+// A restore of a whole bucket asks them only if the source or this cluster is too old to decide.
 type restoreQuestions struct{ users, rewind, adopt bool }
 
 const (
-	explainUsers = `The bucket has no users. To import them now, and to enforce their grants,
-name a file from "malachi user export".`
+	explainUsers = `The restore brings back no users. To import them now, and to enforce their
+grants, name a file from "malachi user export".`
 	explainRewind = `The last records of some topics may be lost. A consumer group that writes its
 results to a topic would then skip the input whose output is lost. A rewind prevents
 that, but repeats some output. It cannot be added after the restore.`
@@ -34,24 +35,26 @@ func askRestoreQuestions(
 	if !slices.ContainsFunc(plan.GetTopics(), isRestorable) {
 		return plan, nil
 	}
-	if f.asks.users {
+	if f.asks.users && plan.GetUsers() == nil {
 		if err := offerUsers(ctx, s, plan, std); err != nil {
 			return nil, err
 		}
 	}
-	if f.asks.rewind && maySkipInput(plan, *f) {
+	rewindsByDefault := f.rewindsKnown && plan.GetRewindTime() != nil
+	if f.asks.rewind && !rewindsByDefault && maySkipInput(plan, *f) {
 		terminal.Say(std.Err, explainRewind)
 		if f.rewindGroups, err = flags.Ask(ctx, std, "Rewind the consumer groups (--rewind-groups)?"); err != nil {
 			return nil, err
 		}
 	}
-	if f.asks.adopt && f.as == "" {
+	if f.asks.adopt && f.as == "" && !plan.GetAdopts() {
 		terminal.Say(std.Err, explainAdoption)
 		if f.adopt, err = flags.Ask(ctx, std, "Adopt them after the restore (--adopt)?"); err != nil {
 			return nil, err
 		}
 	}
 	if f.asks.rewind && f.rewindGroups {
+		f.rewindsKnown = false
 		return planSelected(ctx, s, *f, std)
 	}
 	return plan, nil
@@ -94,6 +97,9 @@ func offerUsers(
 	}
 	if !lacksUsers {
 		return nil
+	}
+	for _, notice := range plan.GetNotices() { // one of them can say which key opens their backup
+		terminal.Say(std.Err, "%s", notice)
 	}
 	terminal.Say(std.Err, explainUsers)
 	path, err := flags.Prompt(ctx, std, "File of users, or nothing to skip:")

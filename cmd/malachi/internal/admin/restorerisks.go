@@ -28,9 +28,12 @@ func planWithRisks(
 	if plan.GetCompleteTime() == nil && f.rewindGroups {
 		return nil, exit.Usage("--rewind-groups needs a source at feature level 21, and brokers of 0.6.0 or later")
 	}
+	if f.rewindsKnown {
+		f.rewindTime = plan.GetRewindTime()
+	}
 	isTransactional := func(t *v1.RestorableTopic) bool { return t.GetTransactions() != nil }
 	if plan.GetCompleteTime() == nil || (!f.rewindGroups && !slices.ContainsFunc(plan.GetTopics(), isTransactional)) {
-		return plan, nil
+		return planRewind(ctx, s, f, plan, std)
 	}
 	if f.topic != "" { // its transactions and the output of its groups also depend on the others
 		all := f
@@ -47,6 +50,23 @@ func planWithRisks(
 		return nil, exit.Usage("some brokers are older than 0.6.0: finish the upgrade, or name a newer one in --server")
 	}
 	plan.CompleteTime, plan.TransactionAdvice = complete, ""
+	plan.RewindTime = cmp.Or(f.rewindTime, plan.GetRewindTime())
+	return plan, nil
+}
+
+// planRewind plans a restore without risks again, if the default rewind can concern its groups.
+func planRewind(
+	ctx context.Context, s *session.Session, f restoreFlags, plan *v1.PlanRestoreResponse, std terminal.Streams,
+) (*v1.PlanRestoreResponse, error) {
+	hasGroups := func(t *v1.RestorableTopic) bool { return t.GetGroups() > 0 && !t.GetAlreadyRestored() }
+	if f.rewindTime == nil || !slices.ContainsFunc(plan.GetTopics(), hasGroups) {
+		return plan, nil
+	}
+	plan, err := planRestore(ctx, s, f, nil, std)
+	if err != nil {
+		return nil, err
+	}
+	plan.RewindTime = f.rewindTime // a source that still runs can have a newer one by now
 	return plan, nil
 }
 
@@ -66,7 +86,8 @@ func formatBackupTime(t *timestamppb.Timestamp) string {
 }
 
 // describeCompleteness says what a plan may lack, and where its groups resume.
-func describeCompleteness(plan *v1.PlanRestoreResponse, rewinds bool) (lines []string) {
+func describeCompleteness(plan *v1.PlanRestoreResponse, f restoreFlags) (lines []string) {
+	rewinds := f.rewindGroups
 	var complete *timestamppb.Timestamp
 	topics, gaps, groups := 0, 0, uint64(0)
 	for _, t := range plan.GetTopics() {
@@ -100,6 +121,8 @@ func describeCompleteness(plan *v1.PlanRestoreResponse, rewinds bool) (lines []s
 			explainRestart(plan))
 	case rewinds:
 		lines = append(lines, "Consumer groups resume as of "+formatBackupTime(plan.GetCompleteTime())+".")
+	case f.rewindTime.GetSeconds() > 0:
+		lines = append(lines, "Consumer groups resume as of "+formatBackupTime(f.rewindTime)+".")
 	case gaps > 0:
 		lines = append(lines, "Consumer groups can skip input whose output is lost. --rewind-groups prevents that.")
 	}
@@ -132,6 +155,17 @@ func describeRisks(t *v1.RestorableTopic) (lines []string) {
 		lines = append(lines, line)
 	}
 	for _, g := range t.GetRisks().GetGroups() {
+		lines = append(lines, "group "+g.GetGroup()+": "+g.GetWhy())
+	}
+	return lines
+}
+
+// describeRewind returns a line for each group that can skip input despite the default rewind.
+func describeRewind(t *v1.RestorableTopic) (lines []string) {
+	if t.GetAlreadyRestored() { // its groups are not moved again
+		return nil
+	}
+	for _, g := range t.GetRewindRemarks() {
 		lines = append(lines, "group "+g.GetGroup()+": "+g.GetWhy())
 	}
 	return lines

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 	"time"
 
 	"connectrpc.com/connect/v2"
@@ -39,8 +40,11 @@ func newTieringStatus(std terminal.Streams) *cobra.Command {
 			row("paused", resp.GetPaused())
 			row("stored", terminal.Count(resp.GetStoredSegments(), "segment")+", "+terminal.Count(resp.GetStoredBytes(),
 				"byte"))
+			if n := resp.GetAdoptingTopics(); n > 0 {
+				row("adoption", "unfinished in "+terminal.Count(n, "topic"))
+			}
 			if n := resp.GetForeignSegments(); n > 0 {
-				row("not adopted", terminal.Count(n, "segment"))
+				row("not adopted", describeForeign(n, resp.GetForeignBytes()))
 			}
 			if resp.GetFoldedSegments() > 0 {
 				row("folded", terminal.Count(resp.GetFoldedSegments(), "segment"))
@@ -58,6 +62,9 @@ func newTieringStatus(std terminal.Streams) *cobra.Command {
 			}
 			if interval := resp.GetBackupInterval(); interval != nil && len(resp.GetBuckets()) > 0 {
 				row("backup interval", interval.AsDuration())
+			}
+			if users := resp.GetUsersBackup(); users != nil {
+				row("users backup", describeUsersBackup(users))
 			}
 			if resp.GetMissingObjects() > 0 {
 				row("missing objects", resp.GetMissingObjects())
@@ -90,6 +97,25 @@ func newTieringStatus(std terminal.Streams) *cobra.Command {
 	return cmd
 }
 
+func describeForeign(segments, bytes uint64) string {
+	if bytes == 0 { // brokers before 0.8.0 do not report it
+		return terminal.Count(segments, "segment")
+	}
+	return terminal.Count(segments, "segment") + ", " + terminal.Count(bytes, "byte")
+}
+
+func describeUsersBackup(b *v1.UsersBackupStatus) string {
+	switch b.GetState() {
+	case v1.UsersBackupStatus_CURRENT:
+		return "current, and opened by the admin key " + strings.Join(b.GetKeyIds(), " or ")
+	case v1.UsersBackupStatus_OLD:
+		return "OLD, from " + formatBackupTime(b.GetTime()) + ": " + b.GetProblem()
+	case v1.UsersBackupStatus_MISSING:
+		return "MISSING: " + b.GetProblem()
+	}
+	return "unknown: " + b.GetProblem()
+}
+
 // explainOldBackup returns what the cluster fails to back up, or "". Only the broker that writes
 // the watermarks knows, so it takes the cause from the cluster's health.
 func explainOldBackup(cmd *cobra.Command, status *v1.GetTieringStatusResponse) string {
@@ -120,7 +146,8 @@ func newTieringFlush(std terminal.Streams) *cobra.Command {
 		Use: "flush [TOPIC]", Short: "Upload all acknowledged records now", ValidArgsFunction: session.CompleteTopic,
 		Long: `Seal the open segments of one or all topics, and wait until the bucket has every
 acknowledged record. Missing objects are uploaded again from local copies.
-Without TOPIC, also wait until the buckets record all deletions of topics.
+Without TOPIC, also wait until the buckets have the users, all deletions of
+topics, and the last records of deleted topics.
 
 Of a topic's folded segments, a flush checks only the metadata pages, the oldest
 object, and objects that are known to be missing. A background audit checks the

@@ -41,7 +41,10 @@ certificates work again, including any that were revoked since the export.
 A user that exists and differs is skipped unless --replace is given, and the
 exit code is 7. The file's Kafka ACLs are created too, but an existing user gets
 new ALLOW ACLs only with --replace. DENY ACLs are always created, and first.
-Users and ACLs that are not in the file stay as they are.`,
+Users and ACLs that are not in the file stay as they are.
+
+A user that "malachi restore" has brought back, and that is unchanged since, is
+kept without --replace. That is no failure.`,
 		Example: "  malachi user import users.json",
 	}
 	replace := cmd.Flags().Bool("replace", false, "overwrite existing users")
@@ -59,9 +62,8 @@ func Import(ctx context.Context, s *session.Session, std terminal.Streams, path 
 	}
 	var existing existingUsers // with --replace, none needs protection
 	acls := listBackupACLs(backup)
-	if !replace && len(acls) > 0 {
-		existing, err = readExistingUsers(ctx, s)
-		if err != nil {
+	if !replace {
+		if existing, err = readExistingUsers(ctx, s, len(acls) > 0); err != nil {
 			return err
 		}
 	}
@@ -77,7 +79,12 @@ func Import(ctx context.Context, s *session.Session, std terminal.Streams, path 
 	users, imported := backup.GetUsers(), 0
 	for _, u := range users {
 		resp, err := importUser(ctx, s, u, existing, replace)
+		isSkipped := errors.Is(err, client.ErrUserExists) || errors.Is(err, errWouldGain)
 		switch {
+		case isSkipped && existing.restored[u.GetName()]: // the file can have what was revoked since
+			imported++
+			terminal.Say(std.Err, "malachi: kept %s as the restore has brought it back; --replace overwrites it",
+				u.GetName())
 		case errors.Is(err, client.ErrUserExists):
 			terminal.Say(std.Err, "malachi: skipped %s, which exists and differs", u.GetName())
 		case errors.Is(err, errWouldGain):
@@ -89,6 +96,10 @@ func Import(ctx context.Context, s *session.Session, std terminal.Streams, path 
 			return fmt.Errorf("user %s: %w", u.GetName(), err)
 		default:
 			imported++
+			if len(existing.restored) > 0 && !existing.principals[access.PrincipalOf(u.GetName())] {
+				terminal.Say(std.Err, "malachi: created %s, which the restored backup lacks: if it had been deleted "+
+					"on purpose, delete it again", u.GetName())
+			}
 			unconfirmed = append(unconfirmed, resp.GetUnconfirmedBrokers()...)
 		}
 	}
@@ -96,7 +107,10 @@ func Import(ctx context.Context, s *session.Session, std terminal.Streams, path 
 		return fmt.Errorf("imported %d of %d users; --replace overwrites the others: %w",
 			imported, len(users), exit.ErrPartly)
 	}
-	if skipped := len(backup.GetOtherAcls()) - len(others); skipped > 0 {
+	if skipped := len(backup.GetOtherAcls()) - len(others); skipped > 0 && len(existing.restored) > 0 {
+		terminal.Say(std.Err, "malachi: skipped %s that the restored backup lacks; --replace creates them",
+			terminal.Count(skipped, "Kafka ACL"))
+	} else if skipped > 0 {
 		return fmt.Errorf("skipped %s that would give existing users more access; --replace creates them: %w",
 			terminal.Count(skipped, "Kafka ACL"), exit.ErrPartly)
 	}
@@ -112,12 +126,23 @@ func Import(ctx context.Context, s *session.Session, std terminal.Streams, path 
 type existingUsers struct {
 	principals map[string]bool
 	acls       access.ACLs
+	// restored has the names of the users that a restore has brought back, and that are unchanged.
+	restored map[string]bool
 }
 
-func readExistingUsers(ctx context.Context, s *session.Session) (existingUsers, error) {
+// readExistingUsers reads nothing more for a file without ACLs, unless a restore has brought users.
+func readExistingUsers(ctx context.Context, s *session.Session, hasACLs bool) (existingUsers, error) {
+	first, err := session.Call(ctx, s, "list users", s.Access().ListUsers,
+		&v1.ListUsersRequest{Page: &v1.PageRequest{PageSize: 1}, AcceptDeny: true, WithRestoredVersion: true})
+	if err != nil || (!hasACLs && first.RestoredVersion == nil) {
+		return existingUsers{}, err
+	}
 	current, err := readBackup(ctx, s)
-	e := existingUsers{principals: map[string]bool{}, acls: listBackupACLs(current)}
+	e := existingUsers{principals: map[string]bool{}, acls: listBackupACLs(current), restored: map[string]bool{}}
 	for _, u := range current.GetUsers() {
+		if first.RestoredVersion != nil && u.GetVersion() == first.GetRestoredVersion() {
+			e.restored[u.GetName()] = true
+		}
 		e.principals[access.PrincipalOf(u.GetName())] = true
 		for _, subject := range u.GetCertificates().GetSubjects() {
 			e.principals[access.PrincipalPrefix+subject] = true
