@@ -5,8 +5,10 @@ import (
 	"strings"
 	"time"
 
+	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
 	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/host/clock"
@@ -20,7 +22,6 @@ import (
 	"github.com/malachilog/malachi/services/tier/compactor"
 	"github.com/malachilog/malachi/services/tier/fold"
 	"github.com/malachilog/malachi/services/tier/keys"
-	"github.com/malachilog/malachi/services/tier/restore"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/rangelog"
 	"github.com/malachilog/malachi/storage/replication"
@@ -62,9 +63,15 @@ func (b *Broker) newTier(keeper *salvage.Keeper, pacer *pacing.Pacer) *tier.Serv
 			}
 			return r.SeeObject(ctx, seg, attempt, replace)
 		},
-		AdoptionPeer: func(id storage.BrokerID) (restore.Peer, error) {
+		AwaitAdoptionAt: func(
+			ctx context.Context, id storage.BrokerID, req *intrav1.AwaitAdoptionRequest,
+		) (*intrav1.AwaitAdoptionResponse, error) {
 			peer, err := b.net.peers.Client(id)
-			return intrav1connect.NewAdoptionServiceClient(peer), err
+			if err != nil {
+				return nil, err
+			}
+			resp, err := intrav1connect.NewAdoptionServiceClient(peer).AwaitAdoption(ctx, req)
+			return resp, rpc.PeerCallError(ctx, id, err)
 		},
 		ReadTransactions: b.cp.ReadTransactions,
 

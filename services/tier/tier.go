@@ -170,8 +170,8 @@ type Deps struct {
 	Compaction compactor.Broker
 	// GiveUpDrain is repair.Service.GiveUpDrain.
 	GiveUpDrain func(context.Context, *metadata.Topic) (lastBytes uint64, _ error)
-	// AdoptionPeer is restore.Deps.Peer.
-	AdoptionPeer func(storage.BrokerID) (restore.Peer, error)
+	// AwaitAdoptionAt is restore.Deps.AwaitAt.
+	AwaitAdoptionAt restore.AwaitAt
 	// SpareRate is upload.Deps.SpareRate.
 	SpareRate func() float64
 	// Observe, if not nil, is called for every bucket request.
@@ -298,7 +298,7 @@ func New(cfg Config, deps Deps) *Service {
 	s.Rebuild = &rebuild.Service{Topics: s.Topics, Buckets: s.Buckets, Fold: s.Fold, Logger: log}
 	s.Restore = restore.New(restore.Deps{
 		Topics: s.Topics, Buckets: s.Buckets, Upload: s.Upload, Fold: s.Fold, Rebuild: s.Rebuild, ControlPlane: cp,
-		WriteManifest: s.Manifests.WriteTopic, Peer: deps.AdoptionPeer, Logger: log,
+		WriteManifest: s.Manifests.WriteTopic, AwaitAt: deps.AwaitAdoptionAt, Logger: log,
 		HasOpenRecords: s.hasOpenRecords, Seal: s.sealAndWait,
 	})
 	s.Drain = drain.New(drain.Deps{

@@ -39,7 +39,7 @@ func (p *pass) noteAdminKey(ctx context.Context) context.Context {
 		default:
 		}
 	}
-	if p.rule.flow != unlimited {
+	if p.rule.flow != 0 {
 		return ctx
 	}
 	return context.WithValue(ctx, adminSecretKey{}, secret)

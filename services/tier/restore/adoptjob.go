@@ -7,7 +7,6 @@ import (
 	"time"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
-	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/internal/jobs"
@@ -19,8 +18,10 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Peer is the broker that runs the cluster's adoptions.
-type Peer = intrav1connect.AdoptionServiceHandler
+// AwaitAt calls AwaitAdoption on another broker. Its errors match the sentinels of that call.
+type AwaitAt func(
+	context.Context, storage.BrokerID, *intrav1.AwaitAdoptionRequest,
+) (*intrav1.AwaitAdoptionResponse, error)
 
 // RunAdoptions adopts the topics that have metadata.Topic.Adopts, until ctx is done (INV-A4). Only
 // the leader of the first metadata shard copies, so that the limit applies to the whole cluster. The
@@ -131,10 +132,6 @@ func (s *Service) askLeader(
 	case leader == s.topics.Self:
 		return s.AwaitAdoption(ctx, req)
 	}
-	peer, err := s.deps.Peer(leader)
-	if err != nil {
-		return nil, err
-	}
 	// A leader that hangs would never respond, so the call ends when another takes over.
 	callCtx, cancel := context.WithCancelCause(ctx)
 	var watcher each.Group
@@ -147,14 +144,14 @@ func (s *Service) askLeader(
 			}
 		}
 	})
-	resp, err := peer.AwaitAdoption(callCtx, req)
+	resp, err := s.deps.AwaitAt(callCtx, leader, req)
 	if err != nil && errors.Is(context.Cause(callCtx), errAdoptsElsewhere) {
 		return nil, errAdoptsElsewhere
 	}
 	return resp, err
 }
 
-// AwaitAdoption implements Peer.
+// AwaitAdoption implements intrav1connect.AdoptionServiceHandler.
 func (s *Service) AwaitAdoption(
 	ctx context.Context, req *intrav1.AwaitAdoptionRequest,
 ) (*intrav1.AwaitAdoptionResponse, error) {

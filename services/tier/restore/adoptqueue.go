@@ -27,13 +27,21 @@ type adoptionResult struct {
 	err    error
 }
 
+// adoptionWaiter is a caller that waits for a topic.
+type adoptionWaiter struct {
+	result chan adoptionResult
+	// hasSeenStart means that an attempt has begun since the call. An earlier one can fail for a
+	// reason that the caller has removed.
+	hasSeenStart bool
+}
+
 // queuedAdoption is a topic that has metadata.Topic.Adopts, or a caller that waits for it.
 type queuedAdoption struct {
 	topic *metadata.Topic
 	order uint64 // lower goes first
 	// isDue means that the topic is marked, and has a bucket or nothing left to copy.
 	isDue   bool
-	waiters []chan<- adoptionResult
+	waiters []*adoptionWaiter
 	stop    context.CancelFunc // nil unless an attempt is running
 	copied  Adopted
 
@@ -114,17 +122,18 @@ func (q *adoptionQueue) listTopics() []storage.TopicUID {
 	return slices.Collect(maps.Keys(q.byTopic))
 }
 
-// addWaiter returns the result of the topic's running or next attempt. The caller must call leave.
+// addWaiter returns the result of the topic's next attempt, or the success of the running one. The
+// caller must call leave.
 func (q *adoptionQueue) addWaiter(t *metadata.Topic) (_ <-chan adoptionResult, leave func()) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	a, result := q.put(t), make(chan adoptionResult, 1)
-	a.waiters = append(a.waiters, result)
+	a, waiter := q.put(t), &adoptionWaiter{result: make(chan adoptionResult, 1)}
+	a.waiters = append(a.waiters, waiter)
 	q.notify()
-	return result, func() {
+	return waiter.result, func() {
 		q.mu.Lock()
 		defer q.mu.Unlock()
-		a.waiters = slices.DeleteFunc(a.waiters, func(w chan<- adoptionResult) bool { return w == result })
+		a.waiters = slices.DeleteFunc(a.waiters, func(w *adoptionWaiter) bool { return w == waiter })
 	}
 }
 
@@ -158,6 +167,9 @@ func (q *adoptionQueue) schedule(now time.Time, isPaused bool, start func(*metad
 		if a.stop == nil && free > 0 {
 			a.stop = start(a.topic)
 			free--
+			for _, w := range a.waiters {
+				w.hasSeenStart = true
+			}
 		}
 	}
 }
@@ -168,8 +180,10 @@ func (q *adoptionQueue) stopAll() {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	for uid, a := range q.byTopic {
-		a.respond(adoptionResult{err: errAdoptsElsewhere})
-		a.failingSince = time.Time{}
+		for _, w := range a.waiters {
+			w.result <- adoptionResult{err: errAdoptsElsewhere}
+		}
+		a.waiters, a.failingSince = nil, time.Time{}
 		if a.stop != nil {
 			a.stop()
 		} else if !a.isDue {
@@ -179,13 +193,6 @@ func (q *adoptionQueue) stopAll() {
 }
 
 var errAdoptsElsewhere = fmt.Errorf("another broker runs the adoptions: %w", storage.ErrStaleRoute)
-
-func (a *queuedAdoption) respond(r adoptionResult) {
-	for _, w := range a.waiters {
-		w <- r
-	}
-	a.waiters = nil
-}
 
 // finish records the end of an attempt. One that was stopped has no result, and is repeated.
 func (q *adoptionQueue) finish(uid storage.TopicUID, now time.Time, r adoptionResult, wasStopped bool) {
@@ -211,7 +218,15 @@ func (q *adoptionQueue) finish(uid storage.TopicUID, now time.Time, r adoptionRe
 			a.failingSince = now
 		}
 	}
-	a.respond(adoptionResult{a.copied, r.err})
+	var remaining []*adoptionWaiter
+	for _, w := range a.waiters {
+		if r.err == nil || w.hasSeenStart {
+			w.result <- adoptionResult{a.copied, r.err}
+		} else {
+			remaining = append(remaining, w)
+		}
+	}
+	a.waiters = remaining
 }
 
 // noteProgress records that an attempt has copied an object, so its topic is not stuck.

@@ -184,7 +184,7 @@ func (s *Service) createPolicies(
 	ctx context.Context, local target, src sourcePolicies, selected []manifest.Policy,
 ) (RestoredPolicies, error) {
 	return src.restore(local.state, selected, func(u controlplane.PolicyUpdate) (*root.State, error) {
-		u.Check = func(c root.Change) error { return checkNoReduction(c, u, local.staying) }
+		u.Check = func(c root.Change) error { return checkNoReduction(c, u, local.listStaying()) }
 		_, err := s.deps.ControlPlane.UpdatePolicy(ctx, u)
 		return s.topics.CachedState(), err
 	})
@@ -194,9 +194,13 @@ func (s *Service) createPolicies(
 type target struct {
 	state  *root.State
 	topics []*metadata.Topic
-	// staying are the topics that the restore does not replace.
-	staying []*metadata.Topic
-	now     storage.Time
+	// replaced has those of the topics that the restore replaces.
+	replaced map[storage.TopicUID]bool
+	now      storage.Time
+}
+
+func (t target) listStaying() []*metadata.Topic {
+	return slices.DeleteFunc(slices.Clone(t.topics), func(own *metadata.Topic) bool { return t.replaced[own.UID] })
 }
 
 func (s *Service) readTarget(ctx context.Context) (target, error) {
@@ -211,7 +215,7 @@ func (s *Service) readTarget(ctx context.Context) (target, error) {
 	// Any transactional client creates the staging topic, so it does not mean that the cluster is
 	// in use.
 	existing := slices.DeleteFunc(slices.Collect(all.Topics()), (*metadata.Topic).IsStaging)
-	return target{state: st, topics: existing, staying: existing, now: s.topics.Now()}, nil
+	return target{state: st, topics: existing, now: s.topics.Now()}, nil
 }
 
 // withPolicies simulates createPolicies.
@@ -219,7 +223,7 @@ func (t target) withPolicies(src sourcePolicies, selected []manifest.Policy) (ta
 	result, _ := src.restore(t.state, selected, func(u controlplane.PolicyUpdate) (*root.State, error) {
 		next, err := dryRun(t.state, u)
 		if err == nil {
-			err = checkNoReduction(root.Change{Before: t.state, After: next, Time: t.now}, u, t.staying)
+			err = checkNoReduction(root.Change{Before: t.state, After: next, Time: t.now}, u, t.listStaying())
 		}
 		if err == nil {
 			t.state = next

@@ -89,10 +89,9 @@ type Deps struct {
 	// HasOpenRecords reports whether any open segment of a topic holds committed records.
 	HasOpenRecords func(context.Context, *metadata.Topic) (bool, error)
 	// Seal seals open segments of a topic, and waits for that.
-	Seal func(context.Context, *metadata.Topic, []storage.SegmentID) error
-	// Peer returns a client of another broker.
-	Peer   func(storage.BrokerID) (Peer, error)
-	Logger *slog.Logger
+	Seal    func(context.Context, *metadata.Topic, []storage.SegmentID) error
+	AwaitAt AwaitAt
+	Logger  *slog.Logger
 }
 
 // Service restores topics and policies into this cluster.

@@ -98,7 +98,8 @@ func (t *Topic) listUnknownPartitions(
 	}
 	withRecords := map[int32]bool{}
 	for id, have := range t.extents {
-		if id.Topic = restored.UID; !isFlushed && have.End.Holds(have.Start) {
+		id.Topic = restored.UID
+		if !isFlushed && have.End.Holds(have.Start) {
 			withRecords[restored.Range(id).Partition.Number] = true
 		}
 	}

@@ -140,11 +140,9 @@ func (s *Service) readTargetFor(
 			isReplaced[i], _ = s.isUnused(ctx, t) // after an error, it counts as used
 		}
 	})
-	local.staying = nil
+	local.replaced = map[storage.TopicUID]bool{}
 	for i, t := range local.topics {
-		if !isReplaced[i] {
-			local.staying = append(local.staying, t)
-		}
+		local.replaced[t.UID] = isReplaced[i]
 	}
 	return local, nil
 }

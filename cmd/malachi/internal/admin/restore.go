@@ -480,8 +480,7 @@ func newRestoreAdopt(std terminal.Streams) *cobra.Command {
 		Use:   "adopt [TOPIC]",
 		Short: "Copy restored topics into this cluster's own bucket",
 		Long: `Copy restored topics into this cluster's own bucket, and wait until that is done.
-The cluster does so by itself, unless the restore had --adopt=false, or ran
-below feature level 23.`,
+The cluster does so by itself, unless the restore had --adopt=false.`,
 		Args:              flags.ArgsBetween(0, 1),
 		ValidArgsFunction: session.CompleteTopic,
 	}

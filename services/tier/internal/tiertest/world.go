@@ -17,6 +17,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/controlplane/watch"
@@ -166,7 +167,7 @@ func (b *Broker) Start() {
 		DevBucket:     b.DevBucket,
 	}, tier.Deps{
 		ControlPlane: b, Disk: b, Policy: b.policyOf, Clock: b.clockProblem,
-		SeeObject: b.ask, Gone: b.gone,
+		SeeObject: b.ask, Gone: b.gone, AwaitAdoptionAt: b.awaitAdoptionAt,
 		IsBucketOfOriginal: func(url string, _ storage.ClusterID) bool { return url == b.OriginalBucket },
 		Close:              func(id storage.SegmentID) { b.Do(func() { b.asked = append(b.asked, id) }) },
 		Seek: func(ctx context.Context, t *metadata.Topic, r *metadata.Range, at storage.Time) (storage.Offset, error) {
@@ -408,6 +409,17 @@ func (w *World) ask(
 		return false, storage.ErrUnavailable
 	}
 	return other.Audit.SeeObject(ctx, seg, attempt, replace)
+}
+
+func (w *World) awaitAdoptionAt(
+	ctx context.Context, id storage.BrokerID, req *intrav1.AwaitAdoptionRequest,
+) (*intrav1.AwaitAdoptionResponse, error) {
+	var other *tier.Service
+	w.Do(func() { other = w.Brokers[id].Service })
+	if other == nil {
+		return nil, storage.ErrUnavailable
+	}
+	return other.Restore.AwaitAdoption(ctx, req)
 }
 
 func (w *World) gone(id storage.BrokerID) bool {
