@@ -60,14 +60,15 @@ func TestReleasedLogsReplayIdentically(t *testing.T) {
 			return rootMachine{root.New(storage.CurrentLevel)}
 		}, &intrav1.RootCommand{},
 			[]protoreflect.Name{"set_level", "give_up_brokers", "start_split", "cancel_split", "finish_split",
-				"change_access"}},
+				"change_access", "set_sealing_key", "restore_users"}},
 		"0.1.0-metadata": {func() replayable {
 			return vnodeMachine{metadata.New(storage.CurrentLevel)}
 		}, &intrav1.MetadataCommand{},
 			[]protoreflect.Name{"adopt_level", "replace_ranges", "change_groups", "expire_groups", "fold", "unfold",
 				"give_arc", "take_arc", "drop_arc", "set_key_runs", "compact", "put_kafka_group",
 				"put_transaction", "expire_transactions", "store_positions", "edit_schemas", "trim_range",
-				"add_time_marks", "promote_mirror", "purge_topic", "add_misfits", "end_drain", "set_min_ranges"}},
+				"add_time_marks", "promote_mirror", "purge_topic", "add_misfits", "end_drain", "set_min_ranges",
+				"end_adoption"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			applied := replayReleased(t, "testdata/"+name+".gz", c.fresh, c.command)

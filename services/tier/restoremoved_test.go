@@ -15,7 +15,6 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/recovery"
 	"github.com/malachilog/malachi/services/controlplane/root"
-	. "github.com/malachilog/malachi/services/tier/internal/tiertest"
 	"github.com/malachilog/malachi/services/tier/restore"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/objectstore"
@@ -108,6 +107,7 @@ func TestPlanSaysThatANameIsTaken(t *testing.T) {
 		defer n.KillAll()
 		uid := storage.TopicUID{0x77}
 		n.MustApply(&metadata.CreateTopic{Name: "clicks", UID: uid, Nonce: n.NextNonce(), InitialRanges: 1})
+		n.Seal(n.Topic(uid), 0, 1)
 		n.StartAll()
 		s := n.Brokers[BrokerA].Service.Restore
 		for as, isTaken := range map[string]bool{"": true, "free": false} {

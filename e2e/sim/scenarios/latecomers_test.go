@@ -159,9 +159,12 @@ func TestFailoverRewindsAGroupWhoseOutputIsMissing(t *testing.T) {
 
 		const failOver = "mirror promote --all --source-lost --yes"
 		s.expect(0, failOver+" --rewind-groups --dry-run", "group g may skip", "by 4 offsets", "no checkpoint")
-		s.expect(0, failOver, "promoted topic t", "group g may skip")
+		s.expect(0, failOver+" --rewind-groups=false", "promoted topic t", "group g may skip")
 		s.requireOffsets("g", "0@8")
-		s.expect(0, failOver+" --rewind-groups", "rewound group g")
+		s.expect(0, failOver, "rewound group g", "group new may skip", "it stays where it is")
+		s.requireOffsets("g", "0@4")
+		s.requireOffsets("new", "0@3")
+		s.expect(0, failOver+" --rewind-groups", "rewound group new")
 		s.expect(0, failOver+" --rewind-groups", "no copied group is past")
 
 		s.expect(5, "mirror move-group g"+s.from, "--source-lost")
@@ -209,7 +212,7 @@ func TestFailoverRewindsAGroupWhoseOutputHasNoMirrorYet(t *testing.T) {
 		process(3)
 		s.requireText(stop().Stderr, "topic "+output+": not copied yet")
 		s.requireOffsets("g", "0@3")
-		s.expect(0, "mirror promote t --source-lost --rewind-groups --yes")
+		s.expect(0, "mirror promote t --source-lost --yes")
 		s.requireOffsets("g", "0@1")
 	})
 }

@@ -90,3 +90,48 @@ func TestRewindRestartsAPartitionOnlyIfOutputMayBeLost(t *testing.T) {
 		})
 	}
 }
+
+// The group g had committed only its first partition at the flush, and the group late nothing.
+func TestPlainRestoreRewindsOnlyToKnownPositions(t *testing.T) {
+	inv.Covers(t, "INV-B2")
+	simulate(t, oneTiered, func(f *fixture) {
+		call(f, f.admin().CreateTopic, &v1.CreateTopicRequest{Name: topic, Nonce: topic, KafkaPartitions: 2})
+		f.createTopic("output", 1, "")
+		f.sendWithKafka(numbered(0, 10, 2))
+		f.commitPartition(0, 2)
+		f.run("tiering", "flush")
+		f.writeValue("output", "lost", 1)
+		f.commitPartition(0, 5)
+		f.commitPartition(1, 4)
+		f.commitOffset(3, "late")
+		f.flush() // the positions, but not the output
+		f.PowerLoss(f.Running()...)
+		from := f.Cluster.Bucket.URL
+		requireOffsets := func(n *fixture, want ...int64) {
+			f.t.Helper()
+			if got := n.fetchOffsets(0, 1); !slices.Equal(got, want) {
+				f.t.Errorf("the group has the offsets %v, want %v", got, want)
+			}
+			n.requireOffsets("late", "0@3")
+		}
+
+		n := f.newCluster(oneTiered)
+		n.expect(0, "restore --yes --from "+from, "Consumer groups resume as of",
+			"group g: no earlier position is known in partitions [1]", "group late: no earlier position is known, so")
+		requireOffsets(n, 2, 4)
+		n.commitPartition(0, 4)
+		n.expect(0, "restore --yes --from "+from, "already restored")
+		requireOffsets(n, 4, 4)
+
+		for _, flags := range []string{"--rewind-groups=false", "--topic t"} {
+			n = f.newCluster(oneTiered)
+			n.expect(0, "restore --yes --from "+from+" "+flags)
+			requireOffsets(n, 5, 4)
+		}
+		n = f.newCluster(oneTiered)
+		for _, planned := range call(n, n.admin().PlanRestore, &v1.PlanRestoreRequest{From: from}).GetTopics() {
+			call(n, n.admin().RestoreTopic, &v1.RestoreTopicRequest{From: from, Uid: planned.GetUid()})
+		}
+		requireOffsets(n, 5, 4)
+	})
+}

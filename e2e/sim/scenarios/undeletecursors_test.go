@@ -42,7 +42,8 @@ func (f *fixture) fetchChat(req *v1.FetchRequest) (words, cursor string) {
 	for {
 		page := call(f, f.fetcher().Fetch, req)
 		all = appendChat(all, page)
-		if req.Cursor = page.GetCursor(); page.GetAtTail() {
+		req.Cursor = page.GetCursor()
+		if page.GetAtTail() {
 			return strings.Join(all, " "), req.GetCursor()
 		}
 	}

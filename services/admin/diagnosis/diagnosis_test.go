@@ -179,6 +179,9 @@ var cases = []struct {
 	{"DEGRADED CertificateEnds", "in 1d", []fault{reports(&report{CertificateLeftSeconds: proto.Int64(86400)})}},
 	{"DEGRADED CertificateEnds", "expired", []fault{reports(&report{CertificateLeftSeconds: proto.Int64(-1)})}},
 	{"DEGRADED BackupIncomplete", "2 metadata objects", []fault{reports(&report{FailingBackups: 2})}},
+	{"DEGRADED AdoptionFails", "failing in 2 topics, starting with orders", []fault{
+		reports(&report{FailingAdoptions: 2, FailingAdoptionTopic: "orders"}),
+	}},
 	{"DEGRADED ObjectsMissing", "1 object", []fault{reports(&report{MissingObjects: 1})}},
 	{"DEGRADED CompactionFails", "2 topics", []fault{reports(&report{
 		Compaction: &intrav1.CompactionBacklog{FailingTopics: 2, FailingTopic: "t"},

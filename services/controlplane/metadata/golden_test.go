@@ -222,8 +222,11 @@ func goldenLogs() map[string][]Command {
 		"level22-drain":        goldenDrainCommands(),
 		"level22-grace":        goldenGraceCommands(),
 		"level22-misfits":      goldenMisfitCommands(),
+		"level23-adoption":     goldenAdoptionCommands(),
 		"level23-balance":      goldenBalanceCommands(),
 		"level23-demand":       goldenDemandCommands(),
+		"level23-replacement":  goldenReplacementCommands(),
+		"level23-sources":      goldenSourcesCommands(),
 	}
 }
 

@@ -1,6 +1,7 @@
 package upload
 
 import (
+	"context"
 	"encoding/binary"
 	"strconv"
 	"testing"
@@ -160,6 +161,46 @@ func TestLargeSegmentsAreNotTakenForASlowLink(t *testing.T) {
 	if u.windows[b] <= firstWindow {
 		t.Errorf("the window has %d slots", u.windows[b])
 	}
+}
+
+// emptyPlane knows of no bucket.
+type emptyPlane struct{ topics.ControlPlane }
+
+func (emptyPlane) CachedState() *root.State { return &root.State{} }
+
+func TestCopiesYieldToAFullWindowAndToABacklog(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := New(Deps{Disk: crowdedDisk{}})
+		b, err := buckets.New(storage.ClusterID{1}, buckets.Deps{
+			Topics: &topics.View{ControlPlane: emptyPlane{}},
+			Open:   func(context.Context, string, bool) (buckets.Opened, error) { return nil, nil }, // it gets no request
+		}).Get(t.Context(), "mem:/")
+		if err != nil {
+			t.Fatal(err)
+		}
+		var next metadata.Segment
+		startUpload := func() bool {
+			next.ID.Seq++
+			s.queue.since[next.ID] = time.Now()
+			return s.queue.acquireSlot(&next, b, time.Now())
+		}
+		requireWait := func(when string, want time.Duration) {
+			t.Helper()
+			began := time.Now()
+			if err := s.Yield(t.Context()); err != nil || time.Since(began) != want {
+				t.Errorf("%s, a copy waits for %v with the error %v, want %v", when, time.Since(began), err, want)
+			}
+		}
+		startUpload()
+		requireWait("beside one recent upload", 0)
+		time.Sleep(overdueAfter + 1)
+		requireWait("beside an overdue upload", maxYield)
+		s.queue.releaseSlot(next.ID, true, 0)
+		requireWait("without uploads", 0)
+		for startUpload() {
+		}
+		requireWait("beside a full window", maxYield)
+	})
 }
 
 func TestOnlyALastingRiseOfTheBacklogIsGrowth(t *testing.T) {

@@ -1,0 +1,221 @@
+package scenarios
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/malachilog/malachi/e2e/inv"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/tiering/objectstore/memstore"
+)
+
+var oneTiered = setup{brokers: 1, bucket: true}
+
+func (f *fixture) readTieringStatus() *v1.GetTieringStatusResponse {
+	return call(f, f.admin().GetTieringStatus, &v1.GetTieringStatusRequest{})
+}
+
+// requireAdopted requires that the status soon says that no topic needs the source of a restore.
+func (f *fixture) requireAdopted(limit time.Duration) {
+	f.t.Helper()
+	f.requireWithin(limit, "the adoption finishes", func() bool {
+		status := f.readTieringStatus()
+		return status.GetAdoptingTopics() == 0 && status.GetForeignSegments() == 0
+	})
+}
+
+// loseNumbered writes n records in segments of ten, flushes them, and destroys the cluster.
+func (f *fixture) loseNumbered(n int) (from string) {
+	f.createNumbered(10, "")
+	for i := 10; i < n; i += 10 {
+		f.roll()
+		f.sendWithKafka(numbered(i, i+10, 2))
+	}
+	f.run("tiering", "flush")
+	f.PowerLoss(f.Running()...)
+	return f.Cluster.Bucket.URL
+}
+
+func TestRestoredTopicAdoptsItsObjectsThroughCrashes(t *testing.T) {
+	inv.Covers(t, "INV-A4")
+	simulate(t, oneTiered, func(f *fixture) {
+		from := f.loseNumbered(100)
+		n := f.newCluster(setup{bucket: true})
+		n.requireExit(n.restoreFrom(from), 0, "The cluster is copying them")
+		for range 3 {
+			n.PowerLoss(n.Running()...)
+			n.start(n.Brokers()...)
+			n.Sleep(n.pickDuration(time.Second))
+		}
+		n.requireAdopted(time.Minute)
+		f.Cluster.Bucket.Vanish()
+		n.requireNumbered(100)
+
+		// The new bucket is complete by itself, without a flush.
+		n.PowerLoss(n.Running()...)
+		last := f.newCluster(oneTiered)
+		last.requireExit(last.restoreFrom(n.Cluster.Bucket.URL), 0, "1 topic restored")
+		last.requireNumbered(100)
+	})
+}
+
+func TestAPIAdoptsByDefault(t *testing.T) {
+	inv.Covers(t, "INV-A4")
+	simulate(t, oneTiered, func(f *fixture) {
+		from := f.loseNumbered(20)
+		n := f.newCluster(oneTiered)
+		uid := call(n, n.admin().PlanRestore, &v1.PlanRestoreRequest{From: from}).GetTopics()[0].GetUid()
+		call(n, n.admin().RestoreTopic, &v1.RestoreTopicRequest{From: from, Uid: uid})
+		n.requireAdopted(time.Minute)
+		f.Cluster.Bucket.Vanish()
+		n.requireNumbered(20)
+	})
+}
+
+func TestAdoptionWaitsForTheOperatorIfItIsDeclinedOrUnsupported(t *testing.T) {
+	older := setup{brokers: 1, bucket: true, level: storage.LevelAdoptionJob - 1}
+	for name, c := range map[string]struct {
+		cluster setup
+		flags   []string
+	}{
+		"declined":    {oneTiered, []string{"--adopt=false"}},
+		"older level": {older, nil},
+	} {
+		t.Run(name, func(t *testing.T) {
+			simulate(t, c.cluster, func(f *fixture) {
+				from := f.loseNumbered(20)
+				n := f.newCluster(c.cluster)
+				n.requireExit(n.restoreFrom(from, c.flags...), 0, "until `malachi restore adopt` has copied them")
+				n.Sleep(time.Minute)
+				if status := n.readTieringStatus(); status.GetForeignSegments() != 4 || status.GetAdoptingTopics() != 0 {
+					f.t.Errorf("got the status %v, want 4 foreign segments and no adoption", status)
+				}
+				n.expect(0, "restore adopt")
+				f.Cluster.Bucket.Vanish()
+				n.requireNumbered(20)
+			})
+		})
+	}
+}
+
+func TestFailingAdoptionIsShownAndRetried(t *testing.T) {
+	inv.Covers(t, "INV-A4")
+	simulate(t, oneTiered, func(f *fixture) {
+		from := f.loseNumbered(20)
+		n := f.newCluster(setup{bucket: true})
+		n.expect(0, "tiering pause")
+		n.requireExit(n.restoreFrom(from), 0, "")
+		n.expect(5, "restore adopt", "tiering is paused")
+		f.Cluster.Bucket.Inject(memstore.Fault{Kind: memstore.Denied403, Op: memstore.Get})
+		n.expect(0, "tiering resume")
+		n.requireWithin(5*time.Minute, "the status names the failure", func() bool {
+			return strings.Contains(n.describeHealth(), "The adoption is failing in 1 topic, starting with t.")
+		})
+		n.expect(0, "tiering status", "unfinished in 1 topic", "4 segments")
+		f.Cluster.Bucket.Heal()
+		n.requireAdopted(10 * time.Minute)
+		if health := n.describeHealth(); strings.Contains(health, "adoption") {
+			f.t.Errorf("got %q after the adoption", health)
+		}
+	})
+}
+
+func TestAdoptCommandWaitsForTheJobAtEveryBroker(t *testing.T) {
+	simulate(t, oneTiered, func(f *fixture) {
+		from := f.loseNumbered(50)
+		for i := range 3 {
+			n := f.newCluster(setup{bucket: true})
+			n.requireExit(n.restoreFrom(from), 0, "")
+			call(n, n.adminOf(n.Running()[i]).AdoptTopic, &v1.AdoptTopicRequest{Topic: topic})
+			if status := n.readTieringStatus(); status.GetForeignSegments() != 0 || status.GetAdoptingTopics() != 0 {
+				f.t.Errorf("got the status %v after AdoptTopic at broker %d", status, i)
+			}
+			n.PowerLoss(n.Running()...)
+		}
+	})
+}
+
+func TestFourTopicsAdoptAtATime(t *testing.T) {
+	simulate(t, oneTiered, func(f *fixture) {
+		for i := range 6 {
+			name := fmt.Sprint("t", i)
+			f.createTopic(name, 1, "")
+			f.writeValue(name, "v", 1)
+		}
+		f.run("tiering", "flush")
+		f.PowerLoss(f.Running()...)
+		n := f.newCluster(setup{bucket: true})
+		n.expect(0, "tiering pause")
+		n.requireExit(n.restoreFrom(f.Cluster.Bucket.URL), 0, "6 topics restored")
+		for _, restored := range call(n, n.admin().ListTopics, &v1.ListTopicsRequest{}).GetTopics() {
+			prefix := f.formatPrefixOf(restored.GetUid())
+			f.Cluster.Bucket.Inject(memstore.Fault{Kind: memstore.HangBefore, Op: memstore.Get, Prefix: prefix, Times: 1})
+		}
+		n.expect(0, "tiering resume")
+		n.Sleep(3 * time.Second)
+		if reads := f.Cluster.Bucket.Heal(); reads != 4 {
+			f.t.Errorf("%d topics are reading their source, want 4", reads)
+		}
+		n.requireAdopted(5 * time.Minute)
+	})
+}
+
+func TestDeletedTopicFinishesItsAdoption(t *testing.T) {
+	inv.Covers(t, "INV-A4", "INV-B9")
+	simulate(t, oneTiered, func(f *fixture) {
+		from := f.loseNumbered(30)
+		n := f.newCluster(setup{bucket: true})
+		n.expect(0, "tiering pause")
+		n.requireExit(n.restoreFrom(from), 0, "")
+		n.deleteTopic()
+		if status := n.readTieringStatus(); status.GetAdoptingTopics() != 1 {
+			f.t.Errorf("got the status %v, want the adoption of the deleted topic", status)
+		}
+		n.expect(0, "tiering resume")
+		n.requireAdopted(time.Minute)
+		n.until("the drain ends", func() bool { return !n.isDraining() })
+		f.Cluster.Bucket.Vanish()
+		n.expect(0, "topic undelete t")
+		n.requireAdopted(time.Minute)
+		n.requireNumbered(30)
+	})
+}
+
+// Retention or a deletion removes the original, after the copy that borrows from it was deleted.
+func TestDeletedCopyKeepsWhatItBorrows(t *testing.T) {
+	inv.Covers(t, "INV-B7")
+	for name, remove := range map[string]func(*fixture){
+		"trimmed": func(f *fixture) { f.expect(0, "topic trim t --all --yes") },
+		"purged": func(f *fixture) {
+			f.deleteFlushed(topic)
+			f.expect(5, "topic purge t --yes", "topic purge copy")
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			simulate(t, oneTiered, func(f *fixture) {
+				uid := f.createNumbered(10, "")
+				f.run("tiering", "flush")
+				f.failUploads()
+				_, err := f.admin().RestoreTopic(f.within(callTimeout), &v1.RestoreTopicRequest{
+					From: f.Cluster.Bucket.URL, Cluster: f.Client.Cluster(), Uid: uid, As: "copy",
+				})
+				if err == nil {
+					f.t.Fatal(errNoFault)
+				}
+				f.expect(0, "topic delete --yes copy")
+				f.Cluster.Bucket.Heal()
+				f.until("the drain ends", func() bool { return !f.isDraining() })
+				remove(f)
+				f.Sleep(2 * time.Hour)
+				f.run("sweep")
+				f.expect(0, "topic undelete copy")
+				if got := f.readNames("copy").sum(); got != 10 {
+					f.t.Errorf("the undeleted copy has %d records, want 10", got)
+				}
+			})
+		})
+	}
+}
