@@ -2998,7 +2998,7 @@ type DeletedTopic struct {
 	// Set while the topic is draining: when the brokers discard what they have not uploaded.
 	DrainDeadline *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=drain_deadline,json=drainDeadline,proto3" json:"drain_deadline,omitempty"`
 	// The brokers gave up the drain before the bucket had all records and groups. An undelete then
-	// lacks some of them, or is refused.
+	// lacks some of them, is refused, or needs the source of the topic's restore.
 	DrainAbandoned bool `protobuf:"varint,7,opt,name=drain_abandoned,json=drainAbandoned,proto3" json:"drain_abandoned,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache

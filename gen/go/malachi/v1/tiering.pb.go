@@ -1513,8 +1513,9 @@ type PlanRestoreResponse struct {
 	Policies []string `protobuf:"bytes,3,rep,name=policies,proto3" json:"policies,omitempty"`
 	// Token for the next page; empty on the last page.
 	NextPageToken string `protobuf:"bytes,4,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
-	// The source cluster has enforced access control and this cluster does not, so everyone who can
-	// reach it could read and delete the restored topics.
+	// The source cluster has enforced access control, and this cluster will not do so after the
+	// restore, so everyone who can reach it could read and delete the restored topics. It takes the
+	// restored `users` into account only on the last page.
 	OpensProtectedData bool `protobuf:"varint,5,opt,name=opens_protected_data,json=opensProtectedData,proto3" json:"opens_protected_data,omitempty"`
 	// Topics that are only in the source's other buckets, and not in this cluster. Set on the last
 	// page.

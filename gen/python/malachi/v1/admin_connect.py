@@ -103,7 +103,8 @@ class AdminService(Protocol):
     async def undelete_topic(self, request: UndeleteTopicRequest, ctx: RequestContext[UndeleteTopicRequest, UndeleteTopicResponse], /) -> UndeleteTopicResponse:
         """
         UndeleteTopic restores a deleted topic and its groups from the cluster's buckets, with a new UID.
-        The topic is usable on return. Call AdoptTopic next, so that the old objects can be deleted. A
+        The topic is usable on return. From feature level 23, the cluster then copies its objects in the
+        background. Below that level, call AdoptTopic next, so that the old objects can be deleted. A
         repeated call changes nothing. If the topic is draining, the call waits for a few seconds, and
         then fails with UNAVAILABLE.
         """
@@ -292,7 +293,8 @@ class AdminService(Protocol):
     async def flush_metadata(self, request: FlushMetadataRequest, ctx: RequestContext[FlushMetadataRequest, FlushMetadataResponse], /) -> FlushMetadataResponse:
         """
         FlushMetadata waits until the buckets have the policies, and the deletion of every topic that
-        was deleted before the call.
+        was deleted before the call. From 0.8.0, it also waits for the records and groups of the draining
+        topics that the caller may flush. From feature level 23, it writes the backup of the users.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -313,21 +315,27 @@ class AdminService(Protocol):
     async def restore_policies(self, request: RestorePoliciesRequest, ctx: RequestContext[RestorePoliciesRequest, RestorePoliciesResponse], /) -> RestorePoliciesResponse:
         """
         RestorePolicies creates the policies from a bucket that do not exist in this cluster, without
-        their `tiering_bucket`. It skips a policy that would make an existing topic keep less.
+        their `tiering_bucket`. It skips a policy that would make an existing topic keep less. From
+        feature level 23, it also restores the users, grants, ACLs and access mode, if the call presents
+        an admin key of the source, and this cluster has no users, ACLs or records of its own. It never
+        relaxes the access mode.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
     async def restore_topic(self, request: RestoreTopicRequest, ctx: RequestContext[RestoreTopicRequest, RestoreTopicResponse], /) -> RestoreTopicResponse:
         """
         RestoreTopic restores one topic from a bucket. The restored ranges are sealed, and new records
-        go to new ranges.
+        go to new ranges. From feature level 23, it replaces a topic of that name that has never held a
+        record and has as many Kafka partitions, and the cluster copies the objects in the background.
+        Groups are rewound only with `rewind_time` or `rewind_groups`.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
     async def adopt_topic(self, request: AdoptTopicRequest, ctx: RequestContext[AdoptTopicRequest, AdoptTopicResponse], /) -> AdoptTopicResponse:
         """
         AdoptTopic copies a restored topic's objects into this cluster's bucket, so that the source is
-        no longer needed.
+        no longer needed. If the cluster is already adopting the topic, the call moves it to the front
+        of the queue, and waits for the result.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -1106,7 +1114,8 @@ class AdminServiceClient(ConnectClient):
     ) -> UndeleteTopicResponse:
         """
         UndeleteTopic restores a deleted topic and its groups from the cluster's buckets, with a new UID.
-        The topic is usable on return. Call AdoptTopic next, so that the old objects can be deleted. A
+        The topic is usable on return. From feature level 23, the cluster then copies its objects in the
+        background. Below that level, call AdoptTopic next, so that the old objects can be deleted. A
         repeated call changes nothing. If the topic is draining, the call waits for a few seconds, and
         then fails with UNAVAILABLE.
         """
@@ -1787,7 +1796,8 @@ class AdminServiceClient(ConnectClient):
     ) -> FlushMetadataResponse:
         """
         FlushMetadata waits until the buckets have the policies, and the deletion of every topic that
-        was deleted before the call.
+        was deleted before the call. From 0.8.0, it also waits for the records and groups of the draining
+        topics that the caller may flush. From feature level 23, it writes the backup of the users.
         """
         return await self.execute_unary(
             request=request,
@@ -1859,7 +1869,10 @@ class AdminServiceClient(ConnectClient):
     ) -> RestorePoliciesResponse:
         """
         RestorePolicies creates the policies from a bucket that do not exist in this cluster, without
-        their `tiering_bucket`. It skips a policy that would make an existing topic keep less.
+        their `tiering_bucket`. It skips a policy that would make an existing topic keep less. From
+        feature level 23, it also restores the users, grants, ACLs and access mode, if the call presents
+        an admin key of the source, and this cluster has no users, ACLs or records of its own. It never
+        relaxes the access mode.
         """
         return await self.execute_unary(
             request=request,
@@ -1883,7 +1896,9 @@ class AdminServiceClient(ConnectClient):
     ) -> RestoreTopicResponse:
         """
         RestoreTopic restores one topic from a bucket. The restored ranges are sealed, and new records
-        go to new ranges.
+        go to new ranges. From feature level 23, it replaces a topic of that name that has never held a
+        record and has as many Kafka partitions, and the cluster copies the objects in the background.
+        Groups are rewound only with `rewind_time` or `rewind_groups`.
         """
         return await self.execute_unary(
             request=request,
@@ -1907,7 +1922,8 @@ class AdminServiceClient(ConnectClient):
     ) -> AdoptTopicResponse:
         """
         AdoptTopic copies a restored topic's objects into this cluster's bucket, so that the source is
-        no longer needed.
+        no longer needed. If the cluster is already adopting the topic, the call moves it to the front
+        of the queue, and waits for the result.
         """
         return await self.execute_unary(
             request=request,
@@ -1993,7 +2009,8 @@ class AdminServiceSync(Protocol):
     def undelete_topic(self, request: UndeleteTopicRequest, ctx: RequestContext[UndeleteTopicRequest, UndeleteTopicResponse], /) -> UndeleteTopicResponse:
         """
         UndeleteTopic restores a deleted topic and its groups from the cluster's buckets, with a new UID.
-        The topic is usable on return. Call AdoptTopic next, so that the old objects can be deleted. A
+        The topic is usable on return. From feature level 23, the cluster then copies its objects in the
+        background. Below that level, call AdoptTopic next, so that the old objects can be deleted. A
         repeated call changes nothing. If the topic is draining, the call waits for a few seconds, and
         then fails with UNAVAILABLE.
         """
@@ -2182,7 +2199,8 @@ class AdminServiceSync(Protocol):
     def flush_metadata(self, request: FlushMetadataRequest, ctx: RequestContext[FlushMetadataRequest, FlushMetadataResponse], /) -> FlushMetadataResponse:
         """
         FlushMetadata waits until the buckets have the policies, and the deletion of every topic that
-        was deleted before the call.
+        was deleted before the call. From 0.8.0, it also waits for the records and groups of the draining
+        topics that the caller may flush. From feature level 23, it writes the backup of the users.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -2203,21 +2221,27 @@ class AdminServiceSync(Protocol):
     def restore_policies(self, request: RestorePoliciesRequest, ctx: RequestContext[RestorePoliciesRequest, RestorePoliciesResponse], /) -> RestorePoliciesResponse:
         """
         RestorePolicies creates the policies from a bucket that do not exist in this cluster, without
-        their `tiering_bucket`. It skips a policy that would make an existing topic keep less.
+        their `tiering_bucket`. It skips a policy that would make an existing topic keep less. From
+        feature level 23, it also restores the users, grants, ACLs and access mode, if the call presents
+        an admin key of the source, and this cluster has no users, ACLs or records of its own. It never
+        relaxes the access mode.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
     def restore_topic(self, request: RestoreTopicRequest, ctx: RequestContext[RestoreTopicRequest, RestoreTopicResponse], /) -> RestoreTopicResponse:
         """
         RestoreTopic restores one topic from a bucket. The restored ranges are sealed, and new records
-        go to new ranges.
+        go to new ranges. From feature level 23, it replaces a topic of that name that has never held a
+        record and has as many Kafka partitions, and the cluster copies the objects in the background.
+        Groups are rewound only with `rewind_time` or `rewind_groups`.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
     def adopt_topic(self, request: AdoptTopicRequest, ctx: RequestContext[AdoptTopicRequest, AdoptTopicResponse], /) -> AdoptTopicResponse:
         """
         AdoptTopic copies a restored topic's objects into this cluster's bucket, so that the source is
-        no longer needed.
+        no longer needed. If the cluster is already adopting the topic, the call moves it to the front
+        of the queue, and waits for the result.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -2994,7 +3018,8 @@ class AdminServiceClientSync(ConnectClientSync):
     ) -> UndeleteTopicResponse:
         """
         UndeleteTopic restores a deleted topic and its groups from the cluster's buckets, with a new UID.
-        The topic is usable on return. Call AdoptTopic next, so that the old objects can be deleted. A
+        The topic is usable on return. From feature level 23, the cluster then copies its objects in the
+        background. Below that level, call AdoptTopic next, so that the old objects can be deleted. A
         repeated call changes nothing. If the topic is draining, the call waits for a few seconds, and
         then fails with UNAVAILABLE.
         """
@@ -3675,7 +3700,8 @@ class AdminServiceClientSync(ConnectClientSync):
     ) -> FlushMetadataResponse:
         """
         FlushMetadata waits until the buckets have the policies, and the deletion of every topic that
-        was deleted before the call.
+        was deleted before the call. From 0.8.0, it also waits for the records and groups of the draining
+        topics that the caller may flush. From feature level 23, it writes the backup of the users.
         """
         return self.execute_unary(
             request=request,
@@ -3747,7 +3773,10 @@ class AdminServiceClientSync(ConnectClientSync):
     ) -> RestorePoliciesResponse:
         """
         RestorePolicies creates the policies from a bucket that do not exist in this cluster, without
-        their `tiering_bucket`. It skips a policy that would make an existing topic keep less.
+        their `tiering_bucket`. It skips a policy that would make an existing topic keep less. From
+        feature level 23, it also restores the users, grants, ACLs and access mode, if the call presents
+        an admin key of the source, and this cluster has no users, ACLs or records of its own. It never
+        relaxes the access mode.
         """
         return self.execute_unary(
             request=request,
@@ -3771,7 +3800,9 @@ class AdminServiceClientSync(ConnectClientSync):
     ) -> RestoreTopicResponse:
         """
         RestoreTopic restores one topic from a bucket. The restored ranges are sealed, and new records
-        go to new ranges.
+        go to new ranges. From feature level 23, it replaces a topic of that name that has never held a
+        record and has as many Kafka partitions, and the cluster copies the objects in the background.
+        Groups are rewound only with `rewind_time` or `rewind_groups`.
         """
         return self.execute_unary(
             request=request,
@@ -3795,7 +3826,8 @@ class AdminServiceClientSync(ConnectClientSync):
     ) -> AdoptTopicResponse:
         """
         AdoptTopic copies a restored topic's objects into this cluster's bucket, so that the source is
-        no longer needed.
+        no longer needed. If the cluster is already adopting the topic, the call moves it to the front
+        of the queue, and waits for the result.
         """
         return self.execute_unary(
             request=request,

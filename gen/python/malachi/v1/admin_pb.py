@@ -2190,7 +2190,7 @@ class DeletedTopic(Message[_DeletedTopicFields]):
             ```
         drain_abandoned:
             The brokers gave up the drain before the bucket had all records and groups. An undelete then
-            lacks some of them, or is refused.
+            lacks some of them, is refused, or needs the source of the topic's restore.
 
             ```proto
             bool drain_abandoned = 7;

@@ -98,7 +98,8 @@ class MirrorService(Protocol):
     async def rewind_mirror_groups(self, request: RewindMirrorGroupsRequest, ctx: RequestContext[RewindMirrorGroupsRequest, RewindMirrorGroupsResponse], /) -> RewindMirrorGroupsResponse:
         """
         RewindMirrorGroups moves the copied groups of a topic back to their checkpoints, after a promotion
-        with `source_lost`. It can be repeated. Except for a dry run, it needs feature level 22.
+        with `source_lost`. A partition without a checkpoint moves to its log start, unless
+        `only_to_checkpoints` is set. It can be repeated. Except for a dry run, it needs feature level 22.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -465,7 +466,8 @@ class MirrorServiceClient(ConnectClient):
     ) -> RewindMirrorGroupsResponse:
         """
         RewindMirrorGroups moves the copied groups of a topic back to their checkpoints, after a promotion
-        with `source_lost`. It can be repeated. Except for a dry run, it needs feature level 22.
+        with `source_lost`. A partition without a checkpoint moves to its log start, unless
+        `only_to_checkpoints` is set. It can be repeated. Except for a dry run, it needs feature level 22.
         """
         return await self.execute_unary(
             request=request,
@@ -574,7 +576,8 @@ class MirrorServiceSync(Protocol):
     def rewind_mirror_groups(self, request: RewindMirrorGroupsRequest, ctx: RequestContext[RewindMirrorGroupsRequest, RewindMirrorGroupsResponse], /) -> RewindMirrorGroupsResponse:
         """
         RewindMirrorGroups moves the copied groups of a topic back to their checkpoints, after a promotion
-        with `source_lost`. It can be repeated. Except for a dry run, it needs feature level 22.
+        with `source_lost`. A partition without a checkpoint moves to its log start, unless
+        `only_to_checkpoints` is set. It can be repeated. Except for a dry run, it needs feature level 22.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -939,7 +942,8 @@ class MirrorServiceClientSync(ConnectClientSync):
     ) -> RewindMirrorGroupsResponse:
         """
         RewindMirrorGroups moves the copied groups of a topic back to their checkpoints, after a promotion
-        with `source_lost`. It can be repeated. Except for a dry run, it needs feature level 22.
+        with `source_lost`. A partition without a checkpoint moves to its log start, unless
+        `only_to_checkpoints` is set. It can be repeated. Except for a dry run, it needs feature level 22.
         """
         return self.execute_unary(
             request=request,

@@ -1084,8 +1084,9 @@ class PlanRestoreResponse(Message[_PlanRestoreResponseFields]):
             string next_page_token = 4;
             ```
         opens_protected_data:
-            The source cluster has enforced access control and this cluster does not, so everyone who can
-            reach it could read and delete the restored topics.
+            The source cluster has enforced access control, and this cluster will not do so after the
+            restore, so everyone who can reach it could read and delete the restored topics. It takes the
+            restored `users` into account only on the last page.
 
             ```proto
             bool opens_protected_data = 5;

@@ -1706,7 +1706,7 @@ export type DeletedTopic = Message<"malachi.v1.DeletedTopic"> & {
 
   /**
    * The brokers gave up the drain before the bucket had all records and groups. An undelete then
-   * lacks some of them, or is refused.
+   * lacks some of them, is refused, or needs the source of the topic's restore.
    *
    * @generated from field: bool drain_abandoned = 7;
    */
@@ -4463,7 +4463,8 @@ export const AdminService: GenService<{
   },
   /**
    * UndeleteTopic restores a deleted topic and its groups from the cluster's buckets, with a new UID.
-   * The topic is usable on return. Call AdoptTopic next, so that the old objects can be deleted. A
+   * The topic is usable on return. From feature level 23, the cluster then copies its objects in the
+   * background. Below that level, call AdoptTopic next, so that the old objects can be deleted. A
    * repeated call changes nothing. If the topic is draining, the call waits for a few seconds, and
    * then fails with UNAVAILABLE.
    *
@@ -4764,7 +4765,8 @@ export const AdminService: GenService<{
   },
   /**
    * FlushMetadata waits until the buckets have the policies, and the deletion of every topic that
-   * was deleted before the call.
+   * was deleted before the call. From 0.8.0, it also waits for the records and groups of the draining
+   * topics that the caller may flush. From feature level 23, it writes the backup of the users.
    *
    * @generated from rpc malachi.v1.AdminService.FlushMetadata
    */
@@ -4797,7 +4799,10 @@ export const AdminService: GenService<{
   },
   /**
    * RestorePolicies creates the policies from a bucket that do not exist in this cluster, without
-   * their `tiering_bucket`. It skips a policy that would make an existing topic keep less.
+   * their `tiering_bucket`. It skips a policy that would make an existing topic keep less. From
+   * feature level 23, it also restores the users, grants, ACLs and access mode, if the call presents
+   * an admin key of the source, and this cluster has no users, ACLs or records of its own. It never
+   * relaxes the access mode.
    *
    * @generated from rpc malachi.v1.AdminService.RestorePolicies
    */
@@ -4808,7 +4813,9 @@ export const AdminService: GenService<{
   },
   /**
    * RestoreTopic restores one topic from a bucket. The restored ranges are sealed, and new records
-   * go to new ranges.
+   * go to new ranges. From feature level 23, it replaces a topic of that name that has never held a
+   * record and has as many Kafka partitions, and the cluster copies the objects in the background.
+   * Groups are rewound only with `rewind_time` or `rewind_groups`.
    *
    * @generated from rpc malachi.v1.AdminService.RestoreTopic
    */
@@ -4819,7 +4826,8 @@ export const AdminService: GenService<{
   },
   /**
    * AdoptTopic copies a restored topic's objects into this cluster's bucket, so that the source is
-   * no longer needed.
+   * no longer needed. If the cluster is already adopting the topic, the call moves it to the front
+   * of the queue, and waits for the result.
    *
    * @generated from rpc malachi.v1.AdminService.AdoptTopic
    */

@@ -1119,7 +1119,8 @@ export const MirrorService: GenService<{
   },
   /**
    * RewindMirrorGroups moves the copied groups of a topic back to their checkpoints, after a promotion
-   * with `source_lost`. It can be repeated. Except for a dry run, it needs feature level 22.
+   * with `source_lost`. A partition without a checkpoint moves to its log start, unless
+   * `only_to_checkpoints` is set. It can be repeated. Except for a dry run, it needs feature level 22.
    *
    * @generated from rpc malachi.v1.MirrorService.RewindMirrorGroups
    */

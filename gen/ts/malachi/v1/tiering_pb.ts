@@ -820,8 +820,9 @@ export type PlanRestoreResponse = Message<"malachi.v1.PlanRestoreResponse"> & {
   nextPageToken: string;
 
   /**
-   * The source cluster has enforced access control and this cluster does not, so everyone who can
-   * reach it could read and delete the restored topics.
+   * The source cluster has enforced access control, and this cluster will not do so after the
+   * restore, so everyone who can reach it could read and delete the restored topics. It takes the
+   * restored `users` into account only on the last page.
    *
    * @generated from field: bool opens_protected_data = 5;
    */

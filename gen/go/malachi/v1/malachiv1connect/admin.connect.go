@@ -477,7 +477,8 @@ type AdminServiceClient interface {
 	// ListDeletedTopics lists the deletions that are recent enough for UndeleteTopic.
 	ListDeletedTopics(context.Context, *v1.ListDeletedTopicsRequest) (*v1.ListDeletedTopicsResponse, error)
 	// UndeleteTopic restores a deleted topic and its groups from the cluster's buckets, with a new UID.
-	// The topic is usable on return. Call AdoptTopic next, so that the old objects can be deleted. A
+	// The topic is usable on return. From feature level 23, the cluster then copies its objects in the
+	// background. Below that level, call AdoptTopic next, so that the old objects can be deleted. A
 	// repeated call changes nothing. If the topic is draining, the call waits for a few seconds, and
 	// then fails with UNAVAILABLE.
 	UndeleteTopic(context.Context, *v1.UndeleteTopicRequest) (*v1.UndeleteTopicResponse, error)
@@ -554,7 +555,8 @@ type AdminServiceClient interface {
 	// call is in the bucket.
 	FlushTopic(context.Context, *v1.FlushTopicRequest) (*v1.FlushTopicResponse, error)
 	// FlushMetadata waits until the buckets have the policies, and the deletion of every topic that
-	// was deleted before the call.
+	// was deleted before the call. From 0.8.0, it also waits for the records and groups of the draining
+	// topics that the caller may flush. From feature level 23, it writes the backup of the users.
 	FlushMetadata(context.Context, *v1.FlushMetadataRequest) (*v1.FlushMetadataResponse, error)
 	// SweepBuckets deletes objects that the metadata marks for deletion. Unknown objects are only
 	// reported.
@@ -563,13 +565,19 @@ type AdminServiceClient interface {
 	// available over HTTP GET because it contacts a URL that the caller chooses.
 	PlanRestore(context.Context, *v1.PlanRestoreRequest) (*v1.PlanRestoreResponse, error)
 	// RestorePolicies creates the policies from a bucket that do not exist in this cluster, without
-	// their `tiering_bucket`. It skips a policy that would make an existing topic keep less.
+	// their `tiering_bucket`. It skips a policy that would make an existing topic keep less. From
+	// feature level 23, it also restores the users, grants, ACLs and access mode, if the call presents
+	// an admin key of the source, and this cluster has no users, ACLs or records of its own. It never
+	// relaxes the access mode.
 	RestorePolicies(context.Context, *v1.RestorePoliciesRequest) (*v1.RestorePoliciesResponse, error)
 	// RestoreTopic restores one topic from a bucket. The restored ranges are sealed, and new records
-	// go to new ranges.
+	// go to new ranges. From feature level 23, it replaces a topic of that name that has never held a
+	// record and has as many Kafka partitions, and the cluster copies the objects in the background.
+	// Groups are rewound only with `rewind_time` or `rewind_groups`.
 	RestoreTopic(context.Context, *v1.RestoreTopicRequest) (*v1.RestoreTopicResponse, error)
 	// AdoptTopic copies a restored topic's objects into this cluster's bucket, so that the source is
-	// no longer needed.
+	// no longer needed. If the cluster is already adopting the topic, the call moves it to the front
+	// of the queue, and waits for the result.
 	AdoptTopic(context.Context, *v1.AdoptTopicRequest) (*v1.AdoptTopicResponse, error)
 }
 
@@ -605,7 +613,8 @@ type AdminServiceHandler interface {
 	// ListDeletedTopics lists the deletions that are recent enough for UndeleteTopic.
 	ListDeletedTopics(context.Context, *v1.ListDeletedTopicsRequest) (*v1.ListDeletedTopicsResponse, error)
 	// UndeleteTopic restores a deleted topic and its groups from the cluster's buckets, with a new UID.
-	// The topic is usable on return. Call AdoptTopic next, so that the old objects can be deleted. A
+	// The topic is usable on return. From feature level 23, the cluster then copies its objects in the
+	// background. Below that level, call AdoptTopic next, so that the old objects can be deleted. A
 	// repeated call changes nothing. If the topic is draining, the call waits for a few seconds, and
 	// then fails with UNAVAILABLE.
 	UndeleteTopic(context.Context, *v1.UndeleteTopicRequest) (*v1.UndeleteTopicResponse, error)
@@ -682,7 +691,8 @@ type AdminServiceHandler interface {
 	// call is in the bucket.
 	FlushTopic(context.Context, *v1.FlushTopicRequest) (*v1.FlushTopicResponse, error)
 	// FlushMetadata waits until the buckets have the policies, and the deletion of every topic that
-	// was deleted before the call.
+	// was deleted before the call. From 0.8.0, it also waits for the records and groups of the draining
+	// topics that the caller may flush. From feature level 23, it writes the backup of the users.
 	FlushMetadata(context.Context, *v1.FlushMetadataRequest) (*v1.FlushMetadataResponse, error)
 	// SweepBuckets deletes objects that the metadata marks for deletion. Unknown objects are only
 	// reported.
@@ -691,13 +701,19 @@ type AdminServiceHandler interface {
 	// available over HTTP GET because it contacts a URL that the caller chooses.
 	PlanRestore(context.Context, *v1.PlanRestoreRequest) (*v1.PlanRestoreResponse, error)
 	// RestorePolicies creates the policies from a bucket that do not exist in this cluster, without
-	// their `tiering_bucket`. It skips a policy that would make an existing topic keep less.
+	// their `tiering_bucket`. It skips a policy that would make an existing topic keep less. From
+	// feature level 23, it also restores the users, grants, ACLs and access mode, if the call presents
+	// an admin key of the source, and this cluster has no users, ACLs or records of its own. It never
+	// relaxes the access mode.
 	RestorePolicies(context.Context, *v1.RestorePoliciesRequest) (*v1.RestorePoliciesResponse, error)
 	// RestoreTopic restores one topic from a bucket. The restored ranges are sealed, and new records
-	// go to new ranges.
+	// go to new ranges. From feature level 23, it replaces a topic of that name that has never held a
+	// record and has as many Kafka partitions, and the cluster copies the objects in the background.
+	// Groups are rewound only with `rewind_time` or `rewind_groups`.
 	RestoreTopic(context.Context, *v1.RestoreTopicRequest) (*v1.RestoreTopicResponse, error)
 	// AdoptTopic copies a restored topic's objects into this cluster's bucket, so that the source is
-	// no longer needed.
+	// no longer needed. If the cluster is already adopting the topic, the call moves it to the front
+	// of the queue, and waits for the result.
 	AdoptTopic(context.Context, *v1.AdoptTopicRequest) (*v1.AdoptTopicResponse, error)
 }
 

@@ -152,7 +152,8 @@ type MirrorServiceClient interface {
 	// past the copied ends back to them.
 	PromoteMirror(context.Context, *v1.PromoteMirrorRequest) (*v1.PromoteMirrorResponse, error)
 	// RewindMirrorGroups moves the copied groups of a topic back to their checkpoints, after a promotion
-	// with `source_lost`. It can be repeated. Except for a dry run, it needs feature level 22.
+	// with `source_lost`. A partition without a checkpoint moves to its log start, unless
+	// `only_to_checkpoints` is set. It can be repeated. Except for a dry run, it needs feature level 22.
 	RewindMirrorGroups(context.Context, *v1.RewindMirrorGroupsRequest) (*v1.RewindMirrorGroupsResponse, error)
 	// AppendLateBatch appends records that the source has beyond the copy to the same partition of a
 	// promoted topic, where they get new offsets. The batch must begin at the partition's entry in
@@ -193,7 +194,8 @@ type MirrorServiceHandler interface {
 	// past the copied ends back to them.
 	PromoteMirror(context.Context, *v1.PromoteMirrorRequest) (*v1.PromoteMirrorResponse, error)
 	// RewindMirrorGroups moves the copied groups of a topic back to their checkpoints, after a promotion
-	// with `source_lost`. It can be repeated. Except for a dry run, it needs feature level 22.
+	// with `source_lost`. A partition without a checkpoint moves to its log start, unless
+	// `only_to_checkpoints` is set. It can be repeated. Except for a dry run, it needs feature level 22.
 	RewindMirrorGroups(context.Context, *v1.RewindMirrorGroupsRequest) (*v1.RewindMirrorGroupsResponse, error)
 	// AppendLateBatch appends records that the source has beyond the copy to the same partition of a
 	// promoted topic, where they get new offsets. The batch must begin at the partition's entry in
