@@ -109,6 +109,16 @@ func tiering() dashboard {
 				brokerGraph("Upload backlog", "bytes", "malachi_tier_waiting_bytes"),
 				brokerGraph("Growth of overdue uploads", "Bps", "malachi_tier_backlog_growth_bytes_per_second"),
 			},
+			heading("Adoption"),
+			{
+				graph("Topics to adopt", "short",
+					line("unfinished", highest(gauge("malachi_tier_adopting_topics"))),
+					line("failing", highest(gauge("malachi_tier_failing_adoptions")))).
+					describe("Restored or undeleted topics whose objects the cluster has yet to copy."),
+				graph("Bytes in the source of a restore", "bytes",
+					line("not adopted", highest(gauge("malachi_tier_foreign_bytes")))).
+					describe("Keep the source bucket until this and the topics to adopt are 0."),
+			},
 			heading("Requests and cost"),
 			{
 				graph("Requests by operation", "reqps", sumLines(rate(bucketRequests), "operation")),

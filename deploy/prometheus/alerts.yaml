@@ -180,6 +180,14 @@ groups:
         annotations:
           summary: "{{ $value }} metadata objects cannot be backed up"
           runbook: docs/alerts.md#malachibackupincomplete
+      - alert: MalachiAdoptionFails
+        # After a change of leader, two brokers can report the same topics.
+        expr: max by (malachi_cluster) (last_over_time(malachi_tier_failing_adoptions[90s])) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The adoption of {{ $value }} restored or undeleted topics is failing"
+          runbook: docs/alerts.md#malachiadoptionfails
       - alert: MalachiCompactionFails
         expr: sum by (malachi_cluster) (last_over_time(malachi_compaction_failing_topics[90s])) > 0
         for: 30m

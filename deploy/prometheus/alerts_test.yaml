@@ -29,6 +29,7 @@ tests:
       - {series: 'malachi_tier_backlog_growth_bytes_per_second{instance="a"}', values: '1000000x114 0 1000000x4'}
       - {series: 'malachi_tier_missing{instance="a"}', values: '1x120'}
       - {series: 'malachi_tier_failing_backups{instance="a"}', values: '1x120'}
+      - {series: 'malachi_tier_failing_adoptions{instance="a"}', values: '1x120'}
       - {series: 'malachi_compaction_failing_topics{instance="a"}', values: '1x120'}
       - {series: 'malachi_compaction_lag_seconds{instance="a"}', values: '90000x120'}
       - {series: 'malachi_erasure_oldest_incomplete_seconds{instance="a"}', values: '90000x120'}
@@ -55,6 +56,7 @@ tests:
         eval_time: 110m
         exp_samples:
           - {labels: '{alertname="MalachiAccessNotEnforced"}', value: 1}
+          - {labels: '{alertname="MalachiAdoptionFails"}', value: 1}
           - {labels: '{alertname="MalachiBackupIncomplete"}', value: 1}
           - {labels: '{alertname="MalachiBackupOld"}', value: 1}
           - {labels: '{alertname="MalachiBrokerDown"}', value: 1}
@@ -119,6 +121,7 @@ tests:
       - {series: 'malachi_tier_backlog_growth_bytes_per_second{instance="a"}', values: '0x114 1000000x5'}
       - {series: 'malachi_tier_missing{instance="a"}', values: '0x120'}
       - {series: 'malachi_tier_failing_backups{instance="a"}', values: '0x120'}
+      - {series: 'malachi_tier_failing_adoptions{instance="a"}', values: '0x120'}
       - {series: 'malachi_compaction_failing_topics{instance="a"}', values: '0x120'}
       - {series: 'malachi_compaction_lag_seconds{instance="a"}', values: '600x120'}
       - {series: 'malachi_erasure_oldest_incomplete_seconds{instance="a"}', values: '600x120'}
