@@ -64,7 +64,6 @@ func TestTerminalLeadsThroughARestore(t *testing.T) {
 		for _, turn := range [][2]string{
 			{"File of users", c.users},
 			{"(--rewind-groups)?", c.answer},
-			{"(--adopt)?", c.answer},
 			{"Restore this", "y"},
 		} {
 			s.await(t, turn[0])
@@ -73,8 +72,11 @@ func TestTerminalLeadsThroughARestore(t *testing.T) {
 		if got := s.ended(t, code); got != exit.OK {
 			t.Fatalf("%+v: exit %d:\n%s", c, got, s.text())
 		}
-		s.await(t, map[string]string{"y": "orders: copied", "n": "open to everyone. See"}[c.answer])
-		for _, result := range []string{"imported 1 user", "mode is enforce", "groups resume as of", "orders: copied"} {
+		s.await(t, "The cluster is copying them")
+		if c.answer == "n" {
+			s.await(t, "open to everyone. See")
+		}
+		for _, result := range []string{"imported 1 user", "mode is enforce", "groups resume as of"} {
 			if strings.Contains(s.text(), result) != (c.answer == "y") {
 				t.Errorf("%+v: wrong about %q:\n%s", c, result, s.text())
 			}

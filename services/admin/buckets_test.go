@@ -77,6 +77,12 @@ func (p *plans) Plans(
 	return nil, want.Allow("dir:/etc")
 }
 
+func (*plans) Users(
+	context.Context, string, storage.ClusterID, *access.AdminSecret, bool,
+) (restore.RestoredUsers, error) {
+	return restore.RestoredUsers{}, nil
+}
+
 func (*plans) Summarize(context.Context, string, storage.ClusterID, restore.Options, bool) (restore.Summary, error) {
 	return restore.Summary{}, nil
 }

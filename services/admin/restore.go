@@ -128,8 +128,7 @@ func (s *Service) PlanRestore(ctx context.Context, req *v1.PlanRestoreRequest) (
 		if err != nil {
 			return err
 		}
-		out.Cluster, out.MissingTopics = from.cluster.String(), summary.Missing
-		out.Adopts = s.deps.ControlPlane.CachedState().Level >= storage.LevelAdoptionJob
+		out.Cluster, out.MissingTopics, out.Adopts = from.cluster.String(), summary.Missing, summary.Adopts
 		out.CompleteTime, out.RewindTime = findCompleteTimes(plans, summary)
 		for _, p := range plans {
 			out.Topics = append(out.Topics, restorableToProto(p))
@@ -162,9 +161,12 @@ func (s *Service) planAccess(ctx context.Context, from source, withUsers bool, o
 		out.Users, out.Notices = restoredUsersToProto(users), append(out.Notices, users.Notices...)
 	}
 	protected, err := s.deps.Restore.IsProtected(ctx, from.url, from.cluster)
-	isEnforced := out.GetUsers().GetEnforced() || s.deps.ControlPlane.CachedState().Access.Mode() == access.Enforce
-	out.OpensProtectedData = protected && !isEnforced
+	out.OpensProtectedData = protected && !out.GetUsers().GetEnforced() && !s.isEnforced()
 	return err
+}
+
+func (s *Service) isEnforced() bool {
+	return s.deps.ControlPlane.CachedState().Access.Mode() == access.Enforce
 }
 
 func restoredUsersToProto(u restore.RestoredUsers) *v1.RestoredUsers {

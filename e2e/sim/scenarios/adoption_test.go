@@ -148,16 +148,17 @@ func TestFourTopicsAdoptAtATime(t *testing.T) {
 		f.run("tiering", "flush")
 		f.PowerLoss(f.Running()...)
 		n := f.newCluster(setup{bucket: true})
+		n.run("tiering", "flush")
 		n.expect(0, "tiering pause")
 		n.requireExit(n.restoreFrom(f.Cluster.Bucket.URL), 0, "6 topics restored")
 		for _, restored := range call(n, n.admin().ListTopics, &v1.ListTopicsRequest{}).GetTopics() {
-			prefix := f.formatPrefixOf(restored.GetUid())
-			f.Cluster.Bucket.Inject(memstore.Fault{Kind: memstore.HangBefore, Op: memstore.Get, Prefix: prefix, Times: 1})
+			prefix := n.formatPrefixOf(restored.GetUid())
+			n.Cluster.Bucket.Inject(memstore.Fault{Kind: memstore.HangBefore, Op: memstore.Put, Prefix: prefix, Times: 1})
 		}
 		n.expect(0, "tiering resume")
 		n.Sleep(3 * time.Second)
-		if reads := f.Cluster.Bucket.Heal(); reads != 4 {
-			f.t.Errorf("%d topics are reading their source, want 4", reads)
+		if copies := n.Cluster.Bucket.Heal(); copies != 4 {
+			f.t.Errorf("%d topics are copying an object, want 4", copies)
 		}
 		n.requireAdopted(5 * time.Minute)
 	})
@@ -187,11 +188,11 @@ func TestDeletedTopicFinishesItsAdoption(t *testing.T) {
 // Retention or a deletion removes the original, after the copy that borrows from it was deleted.
 func TestDeletedCopyKeepsWhatItBorrows(t *testing.T) {
 	inv.Covers(t, "INV-B7")
-	for name, remove := range map[string]func(*fixture){
-		"trimmed": func(f *fixture) { f.expect(0, "topic trim t --all --yes") },
-		"purged": func(f *fixture) {
+	for name, remove := range map[string]func(f *fixture, uid string){
+		"trimmed": func(f *fixture, _ string) { f.expect(0, "topic trim t --all --yes") },
+		"purged": func(f *fixture, uid string) {
 			f.deleteFlushed(topic)
-			f.expect(5, "topic purge t --yes", "topic purge copy")
+			f.expect(5, "topic purge t --yes --uid "+uid, "topic purge copy")
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -208,7 +209,7 @@ func TestDeletedCopyKeepsWhatItBorrows(t *testing.T) {
 				f.expect(0, "topic delete --yes copy")
 				f.Cluster.Bucket.Heal()
 				f.until("the drain ends", func() bool { return !f.isDraining() })
-				remove(f)
+				remove(f, uid)
 				f.Sleep(2 * time.Hour)
 				f.run("sweep")
 				f.expect(0, "topic undelete copy")

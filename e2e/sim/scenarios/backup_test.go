@@ -292,7 +292,8 @@ func TestRestoreReportsRisksUnlessFlushed(t *testing.T) {
 
 		work()
 		f.flush() // the position is now ahead of the output
-		n = restore(from, exitPartly, "group transfers: its position may not match")
+		restore(from, exitPartly, "group transfers: it is rewound, so it can repeat")
+		n = restore(from, exitPartly, "group transfers: its position may not match", "--rewind-groups=false")
 		n.requireExit(n.restoreFrom(from, "--rewind-groups"), exitPartly, "not at its rewound position")
 		n = restore(from, 0, "groups resume as of", "--rewind-groups")
 		n.must(n.transfer(n.within(world.Patience), true))

@@ -163,9 +163,10 @@ func purgeDuringRestore(t *testing.T, findsObjects bool) {
 	})
 }
 
+// A tombstone of the lower level does not name its sources, so nothing refuses their purge.
 func TestUndeleteIsRefusedIfItsBorrowedObjectsArePurged(t *testing.T) {
 	inv.Covers(t, "INV-B7")
-	simulate(t, setup{brokers: 1, bucket: true}, func(f *fixture) {
+	simulate(t, setup{brokers: 1, bucket: true, level: storage.LevelDeletedSources - 1}, func(f *fixture) {
 		uid := f.createNumbered(10, "")
 		f.flush()
 		// The copy keeps borrowing the objects, because it cannot write its own.

@@ -479,7 +479,7 @@ func newRestoreAdopt(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "adopt [TOPIC]",
 		Short: "Copy restored topics into this cluster's own bucket",
-		Long: `Copy restored topics into this cluster's own bucket, and wait until that is done.
+		Long: `Copy restored topics into this cluster's own bucket, and wait for the copies.
 The cluster does so by itself, unless the restore had --adopt=false.`,
 		Args:              flags.ArgsBetween(0, 1),
 		ValidArgsFunction: session.CompleteTopic,
