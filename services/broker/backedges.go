@@ -146,7 +146,7 @@ func (e *backEdges) fenceTopic(ctx context.Context, t *metadata.Topic) error {
 
 func (e *backEdges) finishReplicas(ctx context.Context) { e.repair.Get().Upkeep.Finish(ctx) }
 
-func (e *backEdges) giveUpDrain(ctx context.Context, t *metadata.Topic) (uint64, error) {
+func (e *backEdges) giveUpDrain(ctx context.Context, t *metadata.Topic) (bool, error) {
 	return e.repair.Get().GiveUpDrain(ctx, t)
 }
 

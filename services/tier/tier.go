@@ -169,7 +169,7 @@ type Deps struct {
 	// Compaction is compactor.Deps.Broker.
 	Compaction compactor.Broker
 	// GiveUpDrain is repair.Service.GiveUpDrain.
-	GiveUpDrain func(context.Context, *metadata.Topic) (lastBytes uint64, _ error)
+	GiveUpDrain func(context.Context, *metadata.Topic) (isLeaving bool, _ error)
 	// AwaitAdoptionAt is restore.Deps.AwaitAt.
 	AwaitAdoptionAt restore.AwaitAt
 	// SpareRate is upload.Deps.SpareRate.

@@ -391,8 +391,11 @@ func (w *Cluster) ReadTopic(_ context.Context, name string) (*metadata.Topic, er
 	w.Mu.Lock()
 	err := w.ReadErr
 	w.Mu.Unlock()
-	if t, outcome := w.View().Topic(name); err == nil && outcome == metadata.OutcomeOK {
+	switch t, outcome := w.View().Topic(name); {
+	case err == nil && outcome == metadata.OutcomeOK:
 		return t, nil
+	case err == nil && outcome == metadata.OutcomeNotFound:
+		return nil, storage.ErrTopicNotFound
 	}
 	return nil, errors.Join(err, storage.ErrUnavailable)
 }

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"maps"
 	"slices"
+	"time"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/segments/repair/healing"
@@ -12,58 +13,74 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
+// drainVerifyTimeout limits the read of another replica, so that a broker that hangs cannot keep a
+// disk full.
+const drainVerifyTimeout = 5 * time.Second
+
 // GiveUpDrain removes this broker from the replica sets of a draining topic, because it needs the
-// disk space. It keeps each replica until it has verified another one (INV-R1). It returns the size
-// of the replicas that are the last complete ones, which only the end of the drain can free. Other
-// replicas that stay, and an error, need another call.
-func (s *Service) GiveUpDrain(ctx context.Context, t *metadata.Topic) (lastBytes uint64, _ error) {
-	t, err := s.newPolicyRefresher(ctx)(t) // a broker that the cache lacks would count as removed
+// disk space. It keeps a sealed replica only if it is known to be the last complete one (INV-B8),
+// which only the end of the drain can free. isLeaving is false if it keeps all replicas.
+// Otherwise, upkeep is about to delete some files, and another call may give up more.
+//
+// It does not wait for a broker that cannot be read, because a deletion must free a disk within a
+// minute (INV-B10). The alternative is to end the drain, which discards that broker's replica too.
+func (s *Service) GiveUpDrain(ctx context.Context, t *metadata.Topic) (isLeaving bool, _ error) {
+	t, err := s.newPolicyRefresher(ctx)(t) // the cache may lack a replica that was just added
 	if err != nil {
-		return 0, err
+		return false, err
 	}
-	brokers, givenUp := s.brokersByID(), 0
+	brokers, silent, givenUp := s.brokersByID(), map[storage.BrokerID]bool{}, 0
+	defer func() {
+		if givenUp > 0 {
+			s.log.WarnContext(ctx, "gave up replicas of a deleted topic for lack of disk space; other brokers keep it",
+				"topic", t.Name, "uid", t.UID.String(), "segments", givenUp)
+		}
+	}()
 	for seg := range t.Unsaved {
-		if seg.State == metadata.SegmentOpen || !slices.Contains(seg.Replicas, s.cfg.Self) {
+		isHeld := seg.State != metadata.SegmentOpen && slices.Contains(seg.Replicas, s.cfg.Self)
+		if !isHeld || s.holdsLastReplica(ctx, seg, brokers, silent) {
 			continue
 		}
-		switch hasOther, isKnown := s.findOtherComplete(ctx, seg, brokers); {
-		case hasOther:
-			if err = s.leaveReplicaSet(ctx, t, seg); err == nil {
-				givenUp++
-			}
-		case isKnown:
-			lastBytes += upkeep.SizeOf(seg)
+		isLeaving = true
+		if err := ctx.Err(); err != nil { // a read that was interrupted says nothing about its broker
+			return true, err
 		}
-		// After a conflict, the broker whose replica was verified may have left too.
-		if err != nil && !errors.Is(err, storage.ErrConflict) {
-			return 0, err
+		// The command names the version of the replica set. Two brokers thus never both leave because
+		// each has verified the other's replica: one gets a conflict, and decides again.
+		switch err := s.leaveReplicaSet(ctx, t, seg); {
+		case err == nil:
+			givenUp++
+		case !errors.Is(err, storage.ErrConflict):
+			return true, err
 		}
 	}
-	if givenUp > 0 {
-		s.log.WarnContext(ctx, "gave up replicas of a deleted topic for lack of disk space; other brokers keep it",
-			"topic", t.Name, "uid", t.UID.String(), "segments", givenUp)
-	}
-	return lastBytes, nil
+	return isLeaving, nil
 }
 
-// findOtherComplete reads the other replicas of a segment until one is complete. isKnown is false
-// if one of them may be complete, but does not respond now.
-func (s *Service) findOtherComplete(
-	ctx context.Context, seg *metadata.Segment, brokers brokerMap,
-) (found, isKnown bool) {
-	recorded, isKnown := healing.Recorded(seg), true
-	for _, b := range seg.Replicas {
-		if b == s.cfg.Self {
+// holdsLastReplica reports whether every other replica of a segment is known to be lost or
+// incomplete. It adds a broker that does not respond to silent, so that it delays only one segment.
+func (s *Service) holdsLastReplica(
+	ctx context.Context, seg *metadata.Segment, brokers brokerMap, silent map[storage.BrokerID]bool,
+) bool {
+	recorded := healing.Recorded(seg)
+	for _, id := range seg.Replicas {
+		isOffline := s.deps.Absent(id) > 0
+		isLost := s.deps.ControlPlane.CachedState().WasRemoved(id) || (isOffline && s.shouldEvacuate(id, brokers))
+		if id == s.cfg.Self || isLost {
 			continue
 		}
-		prefix, err := s.verifyPrefix(ctx, b, seg.ID, recorded.End)
-		if err == nil && prefix.Found && prefix.Recorded == recorded {
-			return true, true
+		if isOffline || silent[id] {
+			return false
 		}
-		isLost := s.deps.Absent(b) > 0 && s.shouldEvacuate(b, brokers)
-		isKnown = isKnown && (err == nil || isLost || s.deps.ControlPlane.CachedState().WasRemoved(b))
+		read, cancel := context.WithTimeout(ctx, drainVerifyTimeout)
+		prefix, err := s.verifyPrefix(read, id, seg.ID, recorded.End)
+		cancel()
+		silent[id] = err != nil
+		if err != nil || (prefix.Found && prefix.Recorded == recorded) {
+			return false
+		}
 	}
-	return false, isKnown
+	return true
 }
 
 // markShortAsFull keeps a segment of a draining topic from the brokers that it would leave short of

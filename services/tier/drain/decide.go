@@ -10,6 +10,9 @@ const minTrial = 40 * time.Second
 // minShortage outlasts several rounds of eviction, which can free space without losing records.
 const minShortage = 15 * time.Second
 
+// removalTime outlasts the removal of the files of replicas that a broker has given up.
+const removalTime = 7 * time.Second
+
 // The reasons to give up a drain.
 const (
 	outOfTime  = "its time limit has passed"
@@ -51,12 +54,8 @@ type backlog struct {
 
 // isWorthDiscarding reports whether a broker gives up so many bytes of one drain. Drains that are
 // larger than the average go first, until the rest hold less than an eighth of the free space.
-// Drains that could free almost none of the missing space stay, because something else has filled
-// the disk.
 func (d disk) isWorthDiscarding(bytes uint64, all backlog) bool {
-	const usefulShare = 64
-	isUseful := all.bytes >= d.free/8 && all.bytes >= d.toFree/usefulShare
-	return isUseful && bytes*uint64(all.drains) >= all.bytes
+	return all.bytes >= d.free/8 && bytes*uint64(all.drains) >= all.bytes
 }
 
 // findReasonToGiveUp returns why the broker must end the drain although records or groups may be

@@ -45,6 +45,7 @@ type Disk interface {
 	SpaceToFree() uint64
 	FreeBytes() (_ uint64, known bool)
 	Info(storage.SegmentID) (rangelog.Info, error)
+	Drop(context.Context, storage.SegmentID) error
 }
 
 // Deps are a Service's collaborators.
@@ -56,7 +57,7 @@ type Deps struct {
 	// ClaimLost is buckets.Buckets.ClaimLost.
 	ClaimLost func(url string) bool
 	// GiveUpReplicas is repair.Service.GiveUpDrain.
-	GiveUpReplicas func(context.Context, *metadata.Topic) (lastBytes uint64, _ error)
+	GiveUpReplicas func(context.Context, *metadata.Topic) (isLeaving bool, _ error)
 	Logger         *slog.Logger
 }
 
@@ -67,8 +68,9 @@ type Service struct {
 	followed sync.Map // the keys are topic UIDs
 	warnings pause.Limiter
 
-	mu      sync.Mutex
-	backlog backlog // measured only while the broker is short of space
+	mu       sync.Mutex
+	backlog  backlog   // measured only while the broker is short of space
+	lastLeft time.Time // when the broker last gave up a replica
 }
 
 // New returns the service. It does no I/O.
@@ -110,15 +112,16 @@ type drain struct {
 	groupsAt  atomic.Pointer[root.Location] // where the groups were last saved
 
 	// Owned by giveUpIfDue.
-	shortSince time.Time // when the current shortage of space was first seen
-	share      backlog   // of Service.backlog
+	shortSince time.Time                  // when the current shortage of space was first seen
+	share      backlog                    // of Service.backlog
+	offered    map[storage.SegmentID]bool // the replicas that the broker may have given up
 }
 
 // followDrain returns when the drain has ended. Its steps run concurrently, so that a hung bucket
 // cannot keep the disk space, and a former bucket cannot delay an undelete.
 func (s *Service) followDrain(ctx context.Context, uid storage.TopicUID) {
 	defer s.followed.Delete(uid)
-	d := &drain{Service: s, uid: uid, firstSeen: time.Now()}
+	d := &drain{Service: s, uid: uid, firstSeen: time.Now(), offered: map[storage.SegmentID]bool{}}
 	defer d.setShare(backlog{})
 	var writers jobs.Group
 	defer writers.Wait()
@@ -127,6 +130,22 @@ func (s *Service) followDrain(ctx context.Context, uid storage.TopicUID) {
 	writers.Go(ctx, func() { d.repeatStep(ctx, d.recordDeletion) })
 	writers.Go(ctx, func() { d.repeatStep(ctx, d.saveAndEnd) })
 	d.repeatStep(ctx, d.giveUpIfDue)
+	d.removeGivenUp(ctx)
+}
+
+// removeGivenUp deletes the files that upkeep had not deleted by the end of the drain. The removal
+// of the topic visits only the listed replicas, and the sweep waits until the bucket has recorded it.
+func (d *drain) removeGivenUp(ctx context.Context) {
+	for id := range d.offered {
+		// A topic that the cache merely lacks has no reason (INV-R8).
+		if why, _ := d.topics.ObsoleteReason(metadata.Name{Segment: id}); why == "" || ctx.Err() != nil {
+			continue
+		}
+		if err := d.deps.Disk.Drop(ctx, id); err != nil && d.warnings.Allow("remove") {
+			d.deps.Logger.WarnContext(ctx, "failed to remove a replica of a deleted topic",
+				"segment", id.String(), "error", err)
+		}
+	}
 }
 
 // repeatStep calls step with the topic's latest state, until it is done or the drain has ended.
@@ -216,7 +235,7 @@ func (d *drain) giveUpIfDue(ctx context.Context, t *metadata.Topic) (done bool, 
 		return false, nil
 	}
 	if why == outOfSpace {
-		if mustEnd, err := d.freeSpace(ctx, t); !mustEnd || err != nil {
+		if mustEnd, err := d.freeSpace(ctx, t); !mustEnd {
 			return false, err
 		}
 	}
@@ -228,28 +247,22 @@ func (d *drain) giveUpIfDue(ctx context.Context, t *metadata.Topic) (done bool, 
 	return true, nil
 }
 
-// freeSpace gives up the replicas that other brokers have too. It reports whether the rest are
-// worth the end of the drain, which discards them on all brokers.
+// freeSpace gives up the replicas that other brokers have too. It reports whether only the end of
+// the drain can free more, which discards the topic's replicas on all brokers.
 func (d *drain) freeSpace(ctx context.Context, t *metadata.Topic) (mustEnd bool, _ error) {
-	lastBytes, err := d.deps.GiveUpReplicas(ctx, t)
-	if t = d.topics.Draining(d.uid); err != nil || t == nil {
-		return false, err
-	}
-	for seg := range t.Unsaved { // a seal can need space, and no other broker has this segment
-		if seg.State == metadata.SegmentOpen && slices.Equal(seg.Replicas, []storage.BrokerID{d.topics.Self}) {
-			lastBytes += d.measureReplica(seg)
+	for seg := range t.Unsaved {
+		if seg.State != metadata.SegmentOpen && slices.Contains(seg.Replicas, d.topics.Self) {
+			d.offered[seg.ID] = true
 		}
 	}
-	if lastBytes == 0 {
-		return false, nil
+	isLeaving, err := d.deps.GiveUpReplicas(ctx, t)
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if isLeaving {
+		d.lastLeft = time.Now()
 	}
-	all := d.setShare(backlog{bytes: lastBytes, drains: 1})
-	return d.measureDisk().isWorthDiscarding(lastBytes, all), nil
-}
-
-func (d *drain) measureDisk() disk {
-	free, _ := d.deps.Disk.FreeBytes() // if it is unknown, there is nothing to free
-	return disk{free: free, toFree: d.deps.Disk.SpaceToFree()}
+	// The files that were given up for any drain may be enough to end the shortage.
+	return err == nil && time.Since(d.lastLeft) >= removalTime, err
 }
 
 func (d *drain) observe(t *metadata.Topic) situation {
@@ -262,7 +275,8 @@ func (d *drain) observe(t *metadata.Topic) situation {
 		trustsClock:    d.topics.ClockFault() == "",
 		isUntiered:     policy.Resolved && !policy.Tiering, // a deleted policy can be created again
 	}
-	space := d.measureDisk()
+	free, _ := d.deps.Disk.FreeBytes() // if it is unknown, there is nothing to free
+	space := disk{free: free, toFree: d.deps.Disk.SpaceToFree()}
 	if !space.isShort() {
 		d.shortSince = time.Time{}
 		d.setShare(backlog{})
@@ -291,20 +305,17 @@ func (d *drain) setShare(share backlog) backlog {
 // measureShare sums up this broker's replicas of a topic that have no object.
 func (d *drain) measureShare(t *metadata.Topic) (share backlog) {
 	for seg := range t.Unsaved {
-		if slices.Contains(seg.Replicas, d.topics.Self) {
-			share.drains = 1
-			share.bytes += d.measureReplica(seg)
+		if !slices.Contains(seg.Replicas, d.topics.Self) {
+			continue
+		}
+		share.drains = 1
+		if seg.State != metadata.SegmentOpen {
+			share.bytes += seg.DataBytes
+		} else if info, err := d.deps.Disk.Info(seg.ID); err == nil {
+			share.bytes += uint64(info.Queued)
 		}
 	}
 	return share
-}
-
-func (d *drain) measureReplica(seg *metadata.Segment) uint64 {
-	if seg.State != metadata.SegmentOpen {
-		return seg.DataBytes
-	}
-	info, _ := d.deps.Disk.Info(seg.ID) // a missing replica takes no space
-	return uint64(info.Queued)
 }
 
 func (d *drain) proposeEnd(ctx context.Context, t *metadata.Topic) error {
