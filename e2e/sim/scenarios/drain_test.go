@@ -29,13 +29,24 @@ func (f *fixture) isDraining() bool {
 // countSegmentFiles counts a topic's replicas on all disks.
 func (f *fixture) countSegmentFiles(uid string) (n int) {
 	for _, b := range f.Brokers() {
-		for name := range b.Data.Files() {
-			if strings.Contains(name, uid) && strings.HasSuffix(name, ".seg") {
-				n++
-			}
+		n += countSegmentFilesOn(b, uid)
+	}
+	return n
+}
+
+func countSegmentFilesOn(b *world.Broker, uid string) (n int) {
+	for name := range b.Data.Files() {
+		if strings.Contains(name, uid) && strings.HasSuffix(name, ".seg") {
+			n++
 		}
 	}
 	return n
+}
+
+func (f *fixture) setAllFull(isFull bool) {
+	for _, b := range f.Brokers() {
+		b.Data.SetFull(isFull)
+	}
 }
 
 // failUploads leaves the bucket's claims and manifests working.
@@ -303,9 +314,9 @@ func (f *fixture) endStuckDrain(cause string) {
 		f.Sleep(2 * time.Minute)
 	case "space":
 		f.expectedErrors = []string{"storage", "disk"}
-		f.Brokers()[0].Data.SetFull(true)
-		f.Sleep(40 * time.Second)
-		f.Brokers()[0].Data.SetFull(false)
+		f.setAllFull(true)
+		f.Sleep(50 * time.Second)
+		f.setAllFull(false)
 	case "operator":
 		f.expect(2, "topic undelete t --end-drain", "uid")
 		call(f, f.admin().UndeleteTopic, &v1.UndeleteTopicRequest{Name: topic, Uid: uid, EndDrain: true})
@@ -364,9 +375,7 @@ func TestDeletionFreesAFullDiskWithinAMinute(t *testing.T) {
 				if hasHungBucket {
 					f.Cluster.Bucket.Inject(memstore.Fault{Kind: memstore.HangBefore})
 				}
-				for _, b := range f.Brokers() {
-					b.Data.SetFull(true)
-				}
+				f.setAllFull(true)
 				before, deadline := f.countSegmentFiles(uid), time.Now().Add(time.Minute)
 				f.deleteWithin(maxDeletionTime)
 				f.Sleep(time.Until(deadline))
@@ -446,12 +455,15 @@ func TestBucketRecordsTheDeletionOfADrainingTopic(t *testing.T) {
 func TestDecommissionWaitsForTheOnlyReplicaOfADrainingTopic(t *testing.T) {
 	inv.Covers(t, "INV-B8")
 	skipIfShort(t)
-	simulate(t, setup{brokers: 4, bucket: true}, func(f *fixture) {
+	simulate(t, setup{brokers: 4, bucket: true, configure: useSmallReserve}, func(f *fixture) {
 		f.setReplicas(1)
 		f.createNumbered(10, "")
 		holder := f.findPrimary(topic)
 		f.run("tiering", "pause")
 		f.deleteWithin(time.Second)
+		for _, b := range without(f.Brokers(), holder) {
+			f.addBallast(b, 2*smallReserve) // they accept writes, but a drain would leave them short
+		}
 		f.setState(holder.ID().String(), "decommissioning")
 		f.Sleep(time.Minute)
 		if holder.IsRemoved() {
