@@ -231,7 +231,7 @@ func (u *Upkeep) dropFolded(ctx context.Context, held map[storage.SegmentID]bool
 			continue
 		}
 		found = append(found, id)
-		if now, err := u.deps.ControlPlane.ReadTopic(ctx, t.Name); err == nil && now.FoldedAt(id) != nil {
+		if now, err := controlplane.Reread(ctx, u.deps.ControlPlane, t); err == nil && now.FoldedAt(id) != nil {
 			u.dropReassigned(ctx, id)
 		}
 	}
