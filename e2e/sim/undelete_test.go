@@ -44,6 +44,9 @@ func (r *run) undelete(s step) string {
 	}
 	deleted, err := try(r, r.admin.DeleteTopic, req)
 	r.must(ignoreNotFound(err))
+	if s[2] == "outage" && drains {
+		r.disturbDrain()
+	}
 	r.bucket.Heal()
 	var accepted []int
 	if deleted.GetFlushed() || drains {
@@ -76,4 +79,22 @@ func (r *run) undelete(s step) string {
 	r.checkTopic(t)
 	r.checkPositions(t)
 	return ""
+}
+
+// disturbDrain takes replicas from a deleted topic that cannot upload, which must lose nothing
+// (INV-B8).
+func (r *run) disturbDrain() {
+	running := r.cluster.Running()
+	switch b := running[r.rng.IntN(len(running))]; r.choose("none full-disk blank-disk") {
+	case "full-disk":
+		r.faulty = true
+		b.Data.SetFull(true)
+		r.world.Sleep(time.Minute)
+		r.heal(nil)
+	case "blank-disk":
+		r.awaitRedundancy()
+		b.BlankDisks()
+		b.Start()
+		r.awaitRedundancy()
+	}
 }
