@@ -44,7 +44,7 @@ func (s *Service) Flush(ctx context.Context, name string, progress func(FlushPro
 }
 
 // FlushMetadata writes the policies, the users and all deletions of topics to the buckets, and then
-// a watermark. See manifests.Service.Flush. Last, it waits for the drains, so that one that is stuck
+// a watermark. See manifests.Service.Flush. Last, it waits for the drains, so that a stuck one
 // holds up nothing else. It seals segments and waits only in topics that pass mayFlush.
 func (s *Service) FlushMetadata(ctx context.Context, mayFlush func(topic string) bool) error {
 	if err := s.Manifests.Flush(ctx); err != nil {

@@ -126,8 +126,9 @@ func TestFullBrokersGiveUpOnlyTheirOwnReplicasOfADrain(t *testing.T) {
 					f.requireFiles(time.Until(deadline), b, uid, 0)
 				}
 				f.Sleep(30 * time.Second)
-				if got, want := f.countSegmentFiles(uid), 2*(3-n); got != want || f.countShortSegments() != 2 {
-					f.t.Fatalf("got %d replicas and %d short segments, want %d and 2", got, f.countShortSegments(), want)
+				files, short := f.countSegmentFiles(uid), f.countShortSegments()
+				if want := 2 * (3 - n); files != want || short != 2 {
+					f.t.Fatalf("got %d replicas and %d short segments, want %d and 2", files, short, want)
 				}
 				full[0].Data.SetFull(false)
 				f.requireFiles(time.Minute, full[0], uid, 2)
@@ -147,7 +148,11 @@ func TestDrainEndsIfAllItsBrokersAreFull(t *testing.T) {
 		uid := f.startStuckDrain()
 		deadline := time.Now().Add(time.Minute - maxDeletionTime)
 		f.setAllFull(true)
-		f.requireWithin(time.Until(deadline), "all disks are freed", func() bool { return f.countSegmentFiles(uid) == 0 })
+		f.requireWithin(
+			time.Until(deadline),
+			"all disks are freed",
+			func() bool { return f.countSegmentFiles(uid) == 0 },
+		)
 		f.expect(0, "topic list --deleted", "abandoned")
 		f.setAllFull(false)
 		f.Cluster.Bucket.Heal()
@@ -226,14 +231,18 @@ func TestFlushWaitsForADrain(t *testing.T) {
 
 func TestFlushReportsADrainThatIsGivenUp(t *testing.T) {
 	inv.Covers(t, "INV-B9")
-	simulate(t, setup{bucket: true, configure: func(c *broker.Config) { c.DeleteGrace = time.Minute }}, func(f *fixture) {
-		f.startStuckDrain()
-		listed := call(f, f.admin().ListDeletedTopics, &v1.ListDeletedTopicsRequest{}).GetTopics()
-		f.Sleep(time.Until(listed[0].GetDrainDeadline().AsTime()) - 2*time.Second)
-		_, err := f.admin().FlushMetadata(f.within(world.Patience), &v1.FlushMetadataRequest{})
-		if err == nil || !strings.Contains(err.Error(), "given up") {
-			f.t.Errorf("got %v, want an error that the drain was given up", err)
-		}
-		f.expect(0, "tiering flush")
-	})
+	simulate(
+		t,
+		setup{bucket: true, configure: func(c *broker.Config) { c.DeleteGrace = time.Minute }},
+		func(f *fixture) {
+			f.startStuckDrain()
+			listed := call(f, f.admin().ListDeletedTopics, &v1.ListDeletedTopicsRequest{}).GetTopics()
+			f.Sleep(time.Until(listed[0].GetDrainDeadline().AsTime()) - 2*time.Second)
+			_, err := f.admin().FlushMetadata(f.within(world.Patience), &v1.FlushMetadataRequest{})
+			if err == nil || !strings.Contains(err.Error(), "given up") {
+				f.t.Errorf("got %v, want an error that the drain was given up", err)
+			}
+			f.expect(0, "tiering flush")
+		},
+	)
 }

@@ -45,8 +45,8 @@ func (s *Service) GiveUpDrain(ctx context.Context, t *metadata.Topic) (isLeaving
 		if err := ctx.Err(); err != nil { // a read that was interrupted says nothing about its broker
 			return true, err
 		}
-		// The command names the version of the replica set. Two brokers thus never both leave because
-		// each has verified the other's replica: one gets a conflict, and decides again.
+		// The command names the version of the replica set. Two brokers thus never both leave
+		// because each has verified the other's replica: one gets a conflict, and decides again.
 		switch err := s.leaveReplicaSet(ctx, t, seg); {
 		case err == nil:
 			givenUp++

@@ -134,7 +134,7 @@ func (s *Service) followDrain(ctx context.Context, uid storage.TopicUID) {
 }
 
 // removeGivenUp deletes the files that upkeep had not deleted by the end of the drain. The removal
-// of the topic visits only the listed replicas, and the sweep waits until the bucket has recorded it.
+// of the topic visits only the listed replicas, and the sweep waits for that removal.
 func (d *drain) removeGivenUp(ctx context.Context) {
 	for id := range d.offered {
 		// A topic that the cache merely lacks has no reason (INV-R8).
