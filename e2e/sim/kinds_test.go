@@ -34,7 +34,7 @@ var choiceNames = strings.NewReplacer(
 	"WRITER", "alice|bob", "WAY", "native|kafka|transact", "DURATION", "2s|8s|8s|35s",
 	"LAYOUT", "0|0|0|1|2|3|5",
 	"POINT", "0|1|2|3|4|5|6|7|8|9|10|11|12|13|14|15|16|17|18|19|20|21|22|23",
-	"TARGET", "empty|used|same-policies|source-bucket|unbound|used-names|compacting|expiring",
+	"TARGET", "empty|used|same-policies|source-bucket|unbound|used-names|unused-names|compacting|expiring",
 )
 
 var kinds = []kind{

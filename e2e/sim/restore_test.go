@@ -3,6 +3,7 @@ package sim
 import (
 	"bytes"
 	"context"
+	"fmt"
 	"maps"
 	"reflect"
 	"slices"
@@ -141,6 +142,10 @@ func (r *run) restore(s step) string {
 		}
 	}
 	args := []string{"restore", "--yes", "--from", from, "--cluster", cluster}
+	// A declined adoption lets the later steps meet borrowed objects.
+	if r.adoptsByItself = r.isOneIn(2); !r.adoptsByItself {
+		args = append(args, "--adopt=false")
+	}
 	if s[1] == "source-bucket" {
 		r.checkRestoreIntoSource(from, args)
 	}
@@ -271,7 +276,7 @@ func (r *run) misdirect(step) string {
 	i := slices.IndexFunc(r.sources, func(from *source) bool {
 		return len(segments) > 0 && from.objects[segments[0].GetObject().GetKey()] != nil
 	})
-	if i < 0 {
+	if i < 0 || r.adoptsByItself {
 		return "nothing is in another cluster's bucket"
 	}
 	r.nameSource(r.sources[i].bucket.URL, policy)
@@ -391,6 +396,13 @@ func (r *run) prepareTarget(history string) (check func()) {
 				t.AllowReusedOffsets()
 			}
 		}
+	case "unused-names": // as Terraform creates them
+		for _, t := range r.model.Topics {
+			if t.HasPolicy() {
+				call(r, r.admin.CreateTopic,
+					&v1.CreateTopicRequest{Name: t.Name, Nonce: t.Name, KafkaPartitions: int32(t.Partitions)})
+			}
+		}
 	case "compacting":
 		call(r, r.admin.UpdatePolicy,
 			&v1.UpdatePolicyRequest{Name: "default", Settings: &v1.PolicySettings{Compaction: new(true)}})
@@ -434,12 +446,18 @@ func (r *run) checkSurvivors() {
 	}
 }
 
-// adopt then deletes the source buckets, as the manual allows.
+// adopt waits for the adoption, or asks for it if it was declined. It then deletes the source
+// buckets, as the manual allows (INV-A4).
 func (r *run) adopt(step) string {
 	if len(r.sources) == 0 {
 		return "nothing is in another cluster's bucket"
 	}
-	r.command(commandTime, []string{"restore", "adopt"})
+	if r.adoptsByItself {
+		r.heal(nil)
+		r.await("the adoption finishes", r.checkAdopted)
+	} else {
+		r.command(commandTime, []string{"restore", "adopt"})
+	}
 	r.checkSources()
 	for _, s := range r.sources {
 		if !s.named {
@@ -448,6 +466,14 @@ func (r *run) adopt(step) string {
 	}
 	r.sources = nil
 	return ""
+}
+
+func (r *run) checkAdopted(ctx context.Context) error {
+	status, err := r.admin.GetTieringStatus(ctx, &v1.GetTieringStatusRequest{})
+	if err == nil && status.GetAdoptingTopics()+status.GetForeignSegments() > 0 {
+		return fmt.Errorf("the status is %v", status)
+	}
+	return err
 }
 
 func (r *run) checkSources() {
