@@ -69,9 +69,45 @@ func (s *Service) syncUsers(ctx context.Context) error {
 	return err
 }
 
-// writeUsers overwrites the sealed users, and continues as writeRights does. Without a sealing key,
-// the last backup stays, and a restore removes from it what the rights show to be revoked.
+// writeUsers writes the users to their bucket, and then to each other bucket that has had them. A
+// restore from there would otherwise bring back revoked keys. Such a bucket may no longer exist, so
+// its failure is only logged, and the next write tries again.
 func (s *Service) writeUsers(ctx context.Context, b *buckets.Bucket) error {
+	if err := s.putUsers(ctx, b); err != nil {
+		return err
+	}
+	st := s.topics.CachedState()
+	for _, url := range s.otherBuckets(st) {
+		if at := st.Location(url); at.URL != b.URL && s.checkAvailable(ctx, at) == nil {
+			s.warn(ctx, syncFailure, "users", s.updateFormerUsers(ctx, url))
+		}
+	}
+	return nil
+}
+
+// updateFormerUsers writes the users to a bucket only if it has a backup of them.
+func (s *Service) updateFormerUsers(ctx context.Context, url string) error {
+	ctx, cancel := context.WithTimeout(ctx, trimTimeout)
+	defer cancel()
+	b, err := s.buckets.Get(ctx, url)
+	if err != nil {
+		return err
+	}
+	// S3 may deny the request for a key that does not exist.
+	_, err = b.Head(ctx, userbackup.Key(s.buckets.Cluster))
+	if errors.Is(err, objectstore.ErrNotFound) || errors.Is(err, objectstore.ErrDenied) {
+		return nil
+	}
+	if err == nil {
+		err = s.putUsers(ctx, b)
+	}
+	b.FormerTopics.Observe(time.Now(), err)
+	return err
+}
+
+// putUsers overwrites the sealed users, and continues as writeRights does. Without a sealing key,
+// the last backup stays, and a restore removes from it what the rights show to be revoked.
+func (s *Service) putUsers(ctx context.Context, b *buckets.Bucket) error {
 	// The default bucket has got the rights already.
 	if b.URL != s.topics.Location(s.topics.Bucket).URL {
 		if err := s.writeRights(ctx, b); err != nil {
@@ -169,6 +205,9 @@ func (s *Service) CheckUsers(ctx context.Context) *UsersBackup {
 func (s *Service) checkUsers(ctx context.Context, st *root.State) (out UsersBackup, _ error) {
 	b, err := s.buckets.Get(ctx, s.findUsersBucket(st))
 	if err != nil {
+		return out, err
+	}
+	if _, err := b.Head(ctx, rightsKey(s.buckets.Cluster)); err != nil { // a restore needs both
 		return out, err
 	}
 	info, err := b.Head(ctx, userbackup.Key(s.buckets.Cluster))
