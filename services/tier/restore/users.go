@@ -83,7 +83,12 @@ func (s *Service) planUsers(
 	backup, err := manifests.ReadUsers(ctx, b, cluster)
 	switch {
 	case errors.Is(err, objectstore.ErrNotFound):
-		return out, nil, nil
+		// A cluster that enforces access control itself would get no other warning.
+		isProtected, err := s.IsProtected(ctx, url, cluster)
+		if err != nil || !isProtected || !st.AcceptsUsers() {
+			return out, nil, err
+		}
+		return out, nil, skipUsers("this bucket has no backup of them: see `malachi user import`")
 	case err != nil:
 		return out, nil, explainUnreadable("their backup", err)
 	case !st.AcceptsUsers():
