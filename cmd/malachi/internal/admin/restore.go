@@ -211,19 +211,20 @@ func restorePolicies(
 	}
 	if users := resp.GetUsers(); users != nil {
 		terminal.Say(std.Err, "restored %s", countUsers(users))
-	} else if plan.GetUsers().GetEnforced() {
+	}
+	if plan.GetUsers().GetEnforced() && !resp.GetUsers().GetEnforced() {
 		return faults, checkEnforced(ctx, s)
 	}
 	return faults, nil
 }
 
 // checkEnforced stops a restore whose plan has promised access control, and whose call has not
-// reported any users. An earlier try of that call may have restored them.
+// confirmed it. An earlier try of that call may have restored the users.
 func checkEnforced(ctx context.Context, s *session.Session) error {
 	me, err := session.Call(ctx, s, "read the access mode", s.Access().WhoAmI, &v1.WhoAmIRequest{})
 	if err == nil && me.GetMode() != v1.AccessMode_ENFORCE {
-		return fmt.Errorf("no topic was restored, because the planned users were not, and the topics would be open "+
-			"to everyone: repeat the command to see the new plan: %w", storage.ErrConflict)
+		return fmt.Errorf("no topic was restored, because access control is not enforced as planned: repeat the "+
+			"command to see the new plan: %w", storage.ErrConflict)
 	}
 	return err
 }
