@@ -52,6 +52,7 @@ type setup struct {
 	interceptJob  jobs.Interceptor
 	readReplicas  func(context.Context) (int, error)
 	level         storage.Level
+	key           string // of the fixture's client and commands
 }
 
 // scenario is one run of a test.
@@ -110,7 +111,7 @@ func simulate(t *testing.T, cluster setup, test func(*fixture)) {
 func (s *scenario) newCluster(cfg setup) *fixture {
 	s.clusters++
 	c, err := s.NewCluster(world.ClusterConfig{
-		Level: cfg.level, ReadReplicas: cfg.readReplicas,
+		Level: cfg.level, ReadReplicas: cfg.readReplicas, Key: cfg.key,
 		Name: string(rune('a' + s.clusters)), Brokers: cfg.brokers, Zones: cfg.zones, InterceptJob: cfg.interceptJob,
 		Configure: func(c *broker.Config) {
 			if !cfg.bucket {
