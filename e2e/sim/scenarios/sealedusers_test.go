@@ -166,7 +166,9 @@ func TestPlainRestoreBringsBackUsersAndEnforcement(t *testing.T) {
 			Keys: []*v1.ApiKey{{Hash: hashOf(adminKey).String()}},
 		}})
 		user := f.addUser()
-		acls := []*v1.Acl{{Principal: "User:app", ResourceType: v1.Acl_TOPIC, ResourceName: "x", Operation: v1.Acl_READ}}
+		acls := []*v1.Acl{
+			{Principal: "User:app", ResourceType: v1.Acl_TOPIC, ResourceName: "x", Operation: v1.Acl_READ},
+		}
 		call(f, f.Client.Access().ChangeAcls, &v1.ChangeAclsRequest{Create: acls, CreateDeny: acls})
 		f.putApp(appKey)
 		f.requireWithin(time.Minute, "the backup is current", func() bool {
@@ -187,7 +189,8 @@ func TestPlainRestoreBringsBackUsersAndEnforcement(t *testing.T) {
 		}
 		n.requireReaders("app")
 		n.requireValues(topic, "1")
-		listed := call(n, n.Client.Access().ListUsers, &v1.ListUsersRequest{AcceptDeny: true, WithRestoredVersion: true})
+		listed := call(n, n.Client.Access().ListUsers,
+			&v1.ListUsersRequest{AcceptDeny: true, WithRestoredVersion: true})
 		user.Version = listed.GetRestoredVersion()
 		n.requireUser(n.Running()[0], user)
 		if got := call(n, n.Client.Access().ListAcls, listACLs); !proto.Equal(got, wantACLs) {
@@ -233,7 +236,8 @@ func TestRestoreGoesOnIfItsKeyOpensNothing(t *testing.T) {
 		withKey := n.clientWith(n.Running()[0], rootKey).Admin()
 		call(n, withKey.PlanRestore, &v1.PlanRestoreRequest{From: from})
 		n.requireExit(n.restoreFrom(from), 0, notRestored)
-		if got := call(n, withKey.RestorePolicies, &v1.RestorePoliciesRequest{From: from}); got.GetUsers().GetUsers() != 1 {
+		got := call(n, withKey.RestorePolicies, &v1.RestorePoliciesRequest{From: from})
+		if got.GetUsers().GetUsers() != 1 {
 			f.t.Errorf("got %v, want one user", got)
 		}
 		n.requireReaders("app", "leaked")
@@ -250,7 +254,8 @@ func TestRestoreTakesNoUsersFromADamagedOrForgedBucket(t *testing.T) {
 		},
 		"this admin key does not open": func(f *fixture, id storage.ClusterID) { // the forger knows the hash
 			forged, err := new(access.State).Apply(access.Change{Put: &access.User{
-				Name: "forger", Keys: []access.Key{{Hash: hashOf(leakedKey)}}, Grants: access.Grants{{Action: access.Admin}},
+				Name: "forger", Keys: []access.Key{{Hash: hashOf(leakedKey)}},
+				Grants: access.Grants{{Action: access.Admin}},
 			}})
 			f.must(err)
 			hash := hashOf(rootKey)
@@ -306,7 +311,8 @@ func TestOutdatedBackupOfUsersLiftsNoDenial(t *testing.T) {
 		}})
 		f.fillSource()
 		key, outdated := f.findObject(f.Cluster.Bucket, "USERS")
-		call(f, f.Client.Access().PutUser, &v1.PutUserRequest{User: &v1.User{Name: "interns", Oidc: []string{"groups=x"}}})
+		call(f, f.Client.Access().PutUser,
+			&v1.PutUserRequest{User: &v1.User{Name: "interns", Oidc: []string{"groups=x"}}})
 		f.run("tiering", "flush")
 		f.PowerLoss(f.Running()...)
 		f.overwriteObject(key, outdated)
@@ -358,7 +364,8 @@ func TestAnonymousComesOnlyFromAnEnforcingSource(t *testing.T) {
 				result := n.restoreFrom(f.Cluster.Bucket.URL)
 				n.requireExit(result, 0, "Access control is enforced")
 				n.requireReaders(readers...)
-				if isTold := strings.Contains(result.Stderr, "anonymous callers"); isTold == (mode == v1.AccessMode_ENFORCE) {
+				isTold := strings.Contains(result.Stderr, "anonymous callers")
+				if isTold == (mode == v1.AccessMode_ENFORCE) {
 					f.t.Errorf("the omission is reported: %t, in:\n%s", isTold, result.Stderr)
 				}
 			})
@@ -573,7 +580,8 @@ func TestKeysAppearInNoBucketLogOrResponse(t *testing.T) {
 			secrets = append(secrets, key[:])
 			c.run("tiering", "flush")
 			c.requireUsersBackup(v1.UsersBackupStatus_CURRENT, "current")
-			shown = fmt.Appendln(shown, c.run("tiering", "status", "-o", "json"), c.run("cluster", "status", "-o", "json"))
+			shown = fmt.Appendln(shown, c.run("tiering", "status", "-o", "json"),
+				c.run("cluster", "status", "-o", "json"))
 			objects, err := c.Cluster.Bucket.Objects(f.ctx)
 			f.must(err)
 			for _, content := range objects {

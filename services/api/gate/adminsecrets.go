@@ -56,7 +56,8 @@ func AdminSecret(ctx context.Context) *access.AdminSecret {
 func (g *Gate) ListSealingKeys(cluster storage.ClusterID) (keys []access.SealingKey) {
 	for _, hash := range g.cfg.AdminKeys {
 		if secret, isKnown := g.secrets.byKey.Load(hash); isKnown {
-			keys = append(keys, access.SealingKey{Admin: hash, Key: secret.(*access.AdminSecret).DeriveSealingKey(cluster)})
+			key := secret.(*access.AdminSecret).DeriveSealingKey(cluster)
+			keys = append(keys, access.SealingKey{Admin: hash, Key: key})
 		}
 	}
 	return keys

@@ -34,7 +34,9 @@ func (s *Service) findUsersBucket(st *root.State) string {
 // listSealingKeys returns the stored keys whose admin keys this broker lists. A key that has been
 // removed thus opens no later backup, even while a broker that is down keeps it from being dropped.
 func (s *Service) listSealingKeys(st *root.State) []access.SealingKey {
-	return dropFrom(st.SealingKeys, func(k access.SealingKey) bool { return !slices.Contains(s.cfg.AdminKeys, k.Admin) })
+	return dropFrom(st.SealingKeys, func(k access.SealingKey) bool {
+		return !slices.Contains(s.cfg.AdminKeys, k.Admin)
+	})
 }
 
 func (s *Service) describeUsers(st *root.State) usersState {
@@ -194,7 +196,8 @@ func (s *Service) CheckUsers(ctx context.Context) *UsersBackup {
 	switch {
 	case errors.Is(err, objectstore.ErrNotFound):
 		out.Problem = cmp.Or(s.ExplainUnsealed(), "the bucket does not have it: run `malachi tiering flush`")
-	case errors.Is(err, userbackup.ErrWrongKey), errors.Is(err, storage.ErrCorrupt), errors.Is(err, storage.ErrNewerFormat):
+	case errors.Is(err, userbackup.ErrWrongKey), errors.Is(err, storage.ErrCorrupt),
+		errors.Is(err, storage.ErrNewerFormat):
 		out.Problem = cmp.Or(s.ExplainUnsealed(), "no admin key opens it: run `malachi tiering flush`")
 	case err != nil:
 		out.IsUnknown, out.Problem = true, "the bucket cannot be read: "+storage.Text(err)

@@ -133,11 +133,13 @@ func explainUnreadable(what string, err error) error {
 	return fmt.Errorf("read the users: %w", buckets.ToStorageError(err))
 }
 
-func openUsers(backup userbackup.Backup, cluster storage.ClusterID, secret *access.AdminSecret) (userbackup.Users, error) {
+func openUsers(
+	backup userbackup.Backup, cluster storage.ClusterID, secret *access.AdminSecret,
+) (userbackup.Users, error) {
 	keys := strings.Join(backup.KeyIDs(), " or ")
 	if secret == nil {
-		return userbackup.Users{}, skipUsers("the call has no key of this broker's admin_keys: list the source's admin "+
-			"key %s there, and run the restore with it", keys)
+		return userbackup.Users{}, skipUsers("the call has no key of this broker's admin_keys: list the source's "+
+			"admin key %s there, and run the restore with it", keys)
 	}
 	users, err := backup.Open(cluster, secret.DeriveSealingKey(cluster))
 	if errors.Is(err, userbackup.ErrWrongKey) {
@@ -170,7 +172,8 @@ func restrictUsers(
 		notices = append(notices, "the backup of the users lacks their last changes, of which only revocations "+
 			"and DENY ACLs are repeated")
 		if len(changed) > 0 {
-			notices = append(notices, "these users are deleted, or lose credentials, grants or ACLs: "+listSome(changed))
+			notices = append(notices,
+				"these users are deleted, or lose credentials, grants or ACLs: "+listSome(changed))
 		}
 	}
 	// Without enforcement, nobody has seen what these rights allow. Only the sealed mode counts.
