@@ -301,6 +301,10 @@ func (s *Service) RestorePolicies(
 		for _, name := range slices.Sorted(maps.Keys(result.Failed)) {
 			out.Failed = append(out.Failed, &v1.PolicyFault{Name: name, Why: result.Failed[name].Error()})
 		}
+		// Policies has read the current state.
+		if out.UsersDeferred = req.GetDeferUsers() && s.isEnforced(); out.UsersDeferred {
+			return nil
+		}
 		return s.restoreUsers(ctx, from, out)
 	})
 }

@@ -112,3 +112,35 @@ func TestWriteDuringAReplacementIsNotLost(t *testing.T) {
 		}
 	})
 }
+
+// The application keeps trying its key, and Terraform has created its topic again.
+func TestRunningApplicationDoesNotBlockTheRestoreOfAProtectedCluster(t *testing.T) {
+	simulate(t, protectedBy(rootKey, 1), func(f *fixture) {
+		f.fillSource()
+		call(f, f.Client.Access().PutUser, &v1.PutUserRequest{User: &v1.User{
+			Name: "writer", Grants: &v1.Grants{Write: []string{topic}},
+			Keys: []*v1.ApiKey{{Hash: hashOf(adminKey).String()}},
+		}})
+		f.run("tiering", "flush")
+		f.PowerLoss(f.Running()...)
+
+		n := f.newCluster(protectedBy(rootKey, 1))
+		n.createTopic(topic, 1, "")
+		var application sync.WaitGroup
+		application.Go(func() {
+			for n.ctx.Err() == nil {
+				sdk := n.clientWith(n.Running()[0], adminKey)
+				if sdk.Produce(n.within(callTimeout), topic, client.Record{Key: []byte("new")}) == nil {
+					return
+				}
+				time.Sleep(20 * time.Millisecond)
+			}
+		})
+		n.expect(0, "restore --yes --from "+f.Cluster.Bucket.URL, "1 topic restored", "restored 2 users")
+		application.Wait()
+		n.Client = n.newClient()
+		if got := n.readNames(topic); got.sum() != 2 {
+			f.t.Errorf("got the records %v, want the restored one and the new one", got)
+		}
+	})
+}

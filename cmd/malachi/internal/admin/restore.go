@@ -178,74 +178,24 @@ func runRestore(ctx context.Context, s *session.Session, f restoreFlags, format 
 		return err
 	}
 	defer watchBuckets(ctx, s, &std).stop()
-	var faults []error
-	if f.topic == "" {
-		if faults, err = restorePolicies(ctx, s, f, plan, std); err != nil {
-			return err
-		}
+	if f.topic != "" {
+		return reportProblems(plan, restoreTopics(ctx, s, f, plan, std), std)
 	}
-	faults = append(faults, restoreTopics(ctx, s, f, plan, std)...)
-	return reportProblems(plan, faults, std)
-}
-
-// restorePolicies restores the policies and the users. It returns a fault for each missing policy.
-func restorePolicies(
-	ctx context.Context, s *session.Session, f restoreFlags, plan *v1.PlanRestoreResponse, std terminal.Streams,
-) (faults []error, _ error) {
-	resp, err := session.Call(ctx, s, "restore policies", s.Admin().RestorePolicies, &v1.RestorePoliciesRequest{
-		From: f.from, Cluster: plan.GetCluster(),
-	})
+	policies, err := restorePolicies(ctx, s, f, plan, std)
 	if err != nil {
-		return nil, err
+		return err
 	}
-	if len(resp.GetKept()) > 0 {
-		terminal.Say(std.Err, "existing policies were not changed: %s", strings.Join(resp.GetKept(), ", "))
-	}
-	for _, notice := range resp.GetNotices() {
-		if !slices.Contains(plan.GetNotices(), notice) {
-			terminal.Say(std.Err, "%s", notice)
-		}
-	}
-	for _, p := range resp.GetFailed() {
+	var faults []error
+	for _, p := range policies.GetFailed() {
 		faults = append(faults, fmt.Errorf("policy %s was not restored: %s", p.GetName(), p.GetWhy()))
 	}
-	if users := resp.GetUsers(); users != nil {
-		terminal.Say(std.Err, "restored %s", countUsers(users))
+	faults = append(faults, restoreTopics(ctx, s, f, plan, std)...)
+	if policies.GetUsersDeferred() {
+		if err := restoreDeferredUsers(ctx, s, f, plan, policies, std); err != nil {
+			faults = append(faults, fmt.Errorf("the users were not restored: repeat the command: %w", err))
+		}
 	}
-	if plan.GetUsers().GetEnforced() && !resp.GetUsers().GetEnforced() {
-		return faults, checkEnforced(ctx, s)
-	}
-	return faults, nil
-}
-
-// checkEnforced stops a restore whose plan has promised access control, and whose call has not
-// confirmed it. An earlier try of that call may have restored the users.
-func checkEnforced(ctx context.Context, s *session.Session) error {
-	me, err := session.Call(ctx, s, "read the access mode", s.Access().WhoAmI, &v1.WhoAmIRequest{})
-	if err == nil && me.GetMode() != v1.AccessMode_ENFORCE {
-		return fmt.Errorf("no topic was restored, because access control is not enforced as planned: repeat the "+
-			"command to see the new plan: %w", storage.ErrConflict)
-	}
-	return err
-}
-
-func countUsers(u *v1.RestoredUsers) string {
-	text := terminal.Count(u.GetUsers(), "user")
-	if u.GetAcls() > 0 {
-		text += " and " + terminal.Count(u.GetAcls(), "Kafka ACL")
-	}
-	return text + ", as of " + formatBackupTime(u.GetBackupTime())
-}
-
-func describeUsers(plan *v1.PlanRestoreResponse) []string {
-	switch users := plan.GetUsers(); {
-	case users == nil:
-		return nil
-	case users.GetEnforced():
-		return []string{"The restore brings back " + countUsers(users) + ". Access control is enforced."}
-	default:
-		return []string{"The restore brings back " + countUsers(users) + ". Access control is not enforced."}
-	}
+	return reportProblems(plan, faults, std)
 }
 
 const noManifest = "it had records, but the bucket has no manifest of it"

@@ -2296,7 +2296,11 @@ type RestorePoliciesRequest struct {
 	// URL of the source bucket.
 	From string `protobuf:"bytes,1,opt,name=from,proto3" json:"from,omitempty"`
 	// ID of the source cluster.
-	Cluster       string `protobuf:"bytes,2,opt,name=cluster,proto3" json:"cluster,omitempty"`
+	Cluster string `protobuf:"bytes,2,opt,name=cluster,proto3" json:"cluster,omitempty"`
+	// Leave out the users if this cluster already enforces access control. Their applications then
+	// cannot write to an empty topic before the restore has replaced it. Brokers before 0.8.0 ignore
+	// this field in binary requests.
+	DeferUsers    bool `protobuf:"varint,3,opt,name=defer_users,json=deferUsers,proto3" json:"defer_users,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2345,6 +2349,13 @@ func (x *RestorePoliciesRequest) GetCluster() string {
 	return ""
 }
 
+func (x *RestorePoliciesRequest) GetDeferUsers() bool {
+	if x != nil {
+		return x.DeferUsers
+	}
+	return false
+}
+
 type RestorePoliciesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Names of the policies that were created.
@@ -2356,7 +2367,9 @@ type RestorePoliciesResponse struct {
 	// Human-readable remarks, such as why `default` was not changed.
 	Notices []string `protobuf:"bytes,4,rep,name=notices,proto3" json:"notices,omitempty"`
 	// Set if the call has restored the source's users.
-	Users         *RestoredUsers `protobuf:"bytes,5,opt,name=users,proto3" json:"users,omitempty"`
+	Users *RestoredUsers `protobuf:"bytes,5,opt,name=users,proto3" json:"users,omitempty"`
+	// `defer_users` has left out the users. Repeat the call without it after the last RestoreTopic.
+	UsersDeferred bool `protobuf:"varint,6,opt,name=users_deferred,json=usersDeferred,proto3" json:"users_deferred,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2424,6 +2437,13 @@ func (x *RestorePoliciesResponse) GetUsers() *RestoredUsers {
 		return x.Users
 	}
 	return nil
+}
+
+func (x *RestorePoliciesResponse) GetUsersDeferred() bool {
+	if x != nil {
+		return x.UsersDeferred
+	}
+	return false
 }
 
 type PolicyFault struct {
@@ -3097,16 +3117,19 @@ const file_malachi_v1_tiering_proto_rawDesc = "" +
 	"\x05range\x18\x01 \x01(\tR\x05range\x12\x12\n" +
 	"\x04from\x18\x02 \x01(\x04R\x04from\x12\x0e\n" +
 	"\x02to\x18\x03 \x01(\x04R\x02to\x12\x10\n" +
-	"\x03why\x18\x04 \x01(\tR\x03why\"F\n" +
+	"\x03why\x18\x04 \x01(\tR\x03why\"g\n" +
 	"\x16RestorePoliciesRequest\x12\x12\n" +
 	"\x04from\x18\x01 \x01(\tR\x04from\x12\x18\n" +
-	"\acluster\x18\x02 \x01(\tR\acluster\"\xc3\x01\n" +
+	"\acluster\x18\x02 \x01(\tR\acluster\x12\x1f\n" +
+	"\vdefer_users\x18\x03 \x01(\bR\n" +
+	"deferUsers\"\xea\x01\n" +
 	"\x17RestorePoliciesResponse\x12\x18\n" +
 	"\acreated\x18\x01 \x03(\tR\acreated\x12\x12\n" +
 	"\x04kept\x18\x02 \x03(\tR\x04kept\x12/\n" +
 	"\x06failed\x18\x03 \x03(\v2\x17.malachi.v1.PolicyFaultR\x06failed\x12\x18\n" +
 	"\anotices\x18\x04 \x03(\tR\anotices\x12/\n" +
-	"\x05users\x18\x05 \x01(\v2\x19.malachi.v1.RestoredUsersR\x05users\"3\n" +
+	"\x05users\x18\x05 \x01(\v2\x19.malachi.v1.RestoredUsersR\x05users\x12%\n" +
+	"\x0eusers_deferred\x18\x06 \x01(\bR\rusersDeferred\"3\n" +
 	"\vPolicyFault\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
 	"\x03why\x18\x02 \x01(\tR\x03why\"\x8c\x04\n" +
