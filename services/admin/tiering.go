@@ -166,8 +166,8 @@ func (s *Service) FlushTopic(ctx context.Context, req *v1.FlushTopicRequest) (*v
 	return &v1.FlushTopicResponse{}, nil
 }
 
-// FlushMetadata writes the policies, the users and the deletions of topics to the buckets, and waits
-// for the drains.
+// FlushMetadata writes the policies, the users and the deletions of topics to the buckets, and
+// waits for the drains.
 func (s *Service) FlushMetadata(ctx context.Context, _ *v1.FlushMetadataRequest) (*v1.FlushMetadataResponse, error) {
 	mayFlush := func(topic string) bool { // as for FlushTopic
 		need := access.Need{Actions: []access.Action{access.Manage, access.Operate}, Name: topic}

@@ -31,7 +31,8 @@ type Status struct {
 	// Tiered and TieredBytes count the uploaded segments.
 	Tiered      int
 	TieredBytes uint64
-	// Foreign and ForeignBytes count the uploaded segments that are still in the source of a restore.
+	// Foreign and ForeignBytes count the uploaded segments that are still in the source of a
+	// restore.
 	Foreign      int
 	ForeignBytes uint64
 	// Adopting counts the topics whose adoption is unfinished.

@@ -151,8 +151,8 @@ func (s *shop) awaitInvoices() {
 	})
 }
 
-// followFeed reads the feed of a key, as an EventSource does, until an event has a value. It returns
-// the data of all events, and the ID of the last one.
+// followFeed reads the feed of a key, as an EventSource does, until an event has a value. It
+// returns the data of all events, and the ID of the last one.
 func (s *shop) followFeed(lastID, until string) (data, id string) {
 	s.Helper()
 	url := s.brokers.Brokers[0].URL() + "/v1/topics/orders/events?key=ann"

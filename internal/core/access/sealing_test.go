@@ -12,7 +12,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// HMAC replaces a long salt by its hash, so a key in that position would be no better than its hash.
+// HMAC replaces a long salt by its hash, so a key in that position would be no better than its
+// hash.
 func TestSealingKeyDoesNotFollowFromThePublicHash(t *testing.T) {
 	inv.Covers(t, "INV-A5")
 	key, hash := testKey(1)

@@ -36,8 +36,8 @@ func (s *Service) RunSealing(ctx context.Context) {
 	}
 }
 
-// StoreSealingKeys stores the keys of the admin keys that have made a call at this broker, as far as
-// there is room. Errors: storage.ErrUnavailable, storage.ErrOutcomeUnknown.
+// StoreSealingKeys stores the keys of the admin keys that have made a call at this broker, as far
+// as there is room. Errors: storage.ErrUnavailable, storage.ErrOutcomeUnknown.
 func (s *Service) StoreSealingKeys(ctx context.Context) error {
 	st := s.deps.ControlPlane.CachedState()
 	if st.Level < storage.LevelSealedUsers {

@@ -10,7 +10,8 @@ import (
 
 // Drain is the phase after a deletion in which a topic saves its remaining records and its groups
 // to the bucket. A draining topic has no name and opens no segment. It accepts seals, uploads
-// and repairs, and keeps its groups unchanged. The zero value belongs to a deletion without a drain.
+// and repairs, and keeps its groups unchanged. The zero value belongs to a deletion without a
+// drain.
 type Drain struct {
 	Started, Ended bool
 	// SavedRecords means that every segment was sealed and uploaded when the drain ended.

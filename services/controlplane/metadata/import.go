@@ -11,8 +11,8 @@ import (
 // not visible by name until FinishImport. A retry with the same nonce is a no-op; a different nonce
 // restarts the import. A UID of an existing or deleted topic is rejected.
 type ImportTopic struct {
-	// Only UID, Name, Nonce, CreateTime, RestoreTime, InitialRanges, Compaction, Partitions, Adopts,
-	// Replaces and Settings are used.
+	// Only UID, Name, Nonce, CreateTime, RestoreTime, InitialRanges, Compaction, Partitions,
+	// Adopts, Replaces and Settings are used.
 	Topic  *Topic
 	Ranges []*Range
 }

@@ -8,7 +8,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// beginReplacement creates "orders" as topic 5, and imports topic 1 in its place, up to the last step.
+// beginReplacement creates "orders" as topic 5, and imports topic 1 in its place, up to the last
+// step.
 func beginReplacement() []Command {
 	begin := importTopic(10)
 	begin.Topic.RestoreTime, begin.Topic.Replaces = 960, uid(5)

@@ -139,7 +139,8 @@ func (s *Service) putUsers(ctx context.Context, b *buckets.Bucket) error {
 	}
 }
 
-// ReadUsers returns the backup of a cluster's users. Errors: those of userbackup.Parse and objectstore.
+// ReadUsers returns the backup of a cluster's users. Errors: those of userbackup.Parse and
+// objectstore.
 func ReadUsers(ctx context.Context, b objectstore.Bucket, c storage.ClusterID) (userbackup.Backup, error) {
 	file, err := readWhole(ctx, b, userbackup.Key(c), userbackup.MaxBytes)
 	if err != nil {

@@ -24,8 +24,9 @@ type AwaitAt func(
 ) (*intrav1.AwaitAdoptionResponse, error)
 
 // RunAdoptions adopts the topics that have metadata.Topic.Adopts, until ctx is done (INV-A4). Only
-// the leader of the first metadata shard copies, so that the limit applies to the whole cluster. The
-// marks and the copied objects are in the metadata, so the next leader continues where it stopped.
+// the leader of the first metadata shard copies, so that the limit applies to the whole cluster.
+// The marks and the copied objects are in the metadata, so the next leader continues where it
+// stopped.
 func (s *Service) RunAdoptions(ctx context.Context) {
 	var running jobs.Group
 	defer running.Wait()

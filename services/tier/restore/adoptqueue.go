@@ -18,7 +18,8 @@ import (
 // maxAdoptions limits the topics that a cluster adopts at a time. Each buffers objects in memory.
 const maxAdoptions = 4
 
-// The bounds of the delay after a failed attempt. An attempt reads every object that it cannot copy.
+// The bounds of the delay after a failed attempt. An attempt reads every object that it cannot
+// copy.
 const firstAdoptionRetry, lastAdoptionRetry = 5 * time.Second, 5 * time.Minute
 
 // adoptionResult is the outcome of one attempt. copied includes the earlier ones.

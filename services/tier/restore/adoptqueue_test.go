@@ -140,7 +140,8 @@ func TestQueueKeepsItsLimitAndFinishesAfterAnyHistory(t *testing.T) {
 			if len(running) == 0 {
 				continue
 			}
-			if id = running[rng.IntN(len(running))]; isHealed || rng.IntN(30) == 0 {
+			id = running[rng.IntN(len(running))]
+			if isHealed || rng.IntN(30) == 0 {
 				adopted[id] = true
 				d.end(id, nil)
 			} else {

@@ -70,8 +70,8 @@ func (r *Restorable) rewindKnownGroups(w *watermark.Watermark, isFlushed bool) e
 	return nil
 }
 
-// rewindOffsets returns a Kafka group's latest offsets, replaced by the earlier ones that are known.
-// It moves none below its partition's start, where a consumer could reset itself to the end.
+// rewindOffsets returns a Kafka group's latest offsets, replaced by the earlier ones that are
+// known. It moves none below its partition's start, where a consumer could reset itself to the end.
 func rewindOffsets(restored *metadata.Topic, earlier, latest group.Offsets) group.Offsets {
 	var moved group.Offsets
 	for _, o := range earlier {

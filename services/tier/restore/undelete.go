@@ -122,8 +122,8 @@ type Undeleted struct {
 }
 
 // Undelete restores the deleted topic with a name and a UID. A zero UID selects the name's last
-// deletion. Of want, it uses As, Allow and OnOpen. Below storage.LevelAdoptionJob, the caller should
-// then call Adopt. A repeated call sets AlreadyRestored. Errors: storage.ErrTopicNotFound,
+// deletion. Of want, it uses As, Allow and OnOpen. Below storage.LevelAdoptionJob, the caller
+// should then call Adopt. A repeated call sets AlreadyRestored. Errors: storage.ErrTopicNotFound,
 // ErrTopicExists, ErrConflict with the obstacle, ErrUnavailable (also if the topic is still
 // draining), ErrOutcomeUnknown.
 func (u *Undeleter) Undelete(

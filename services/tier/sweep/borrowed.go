@@ -19,7 +19,8 @@ type borrowed struct {
 	objects map[tiering.Name]bool
 	spans   map[storage.RangeID][]borrowedSpan // by the range in the keys
 	readers map[storage.TopicUID]string        // the name of one such topic, by the topic in the keys
-	// deleted has the deleted readers. A tombstone names no objects, so it keeps all of its source's.
+	// deleted has the deleted readers. A tombstone names no objects, so it keeps all of its
+	// source's.
 	deleted metadata.LaterDeletions
 }
 

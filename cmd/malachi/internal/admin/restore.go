@@ -192,7 +192,7 @@ func runRestore(ctx context.Context, s *session.Session, f restoreFlags, format 
 	faults = append(faults, restoreTopics(ctx, s, f, plan, std)...)
 	if policies.GetUsersDeferred() {
 		if err := restoreDeferredUsers(ctx, s, f, plan, policies, std); err != nil {
-			faults = append(faults, fmt.Errorf("the users were not restored: repeat the command: %w", err))
+			faults = append(faults, fmt.Errorf("the planned users were not restored: %w", err))
 		}
 	}
 	return reportProblems(plan, faults, std)

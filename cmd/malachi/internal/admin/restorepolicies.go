@@ -2,6 +2,7 @@ package admin
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -39,8 +40,18 @@ func restoreDeferredUsers(
 ) error {
 	resp, err := session.Call(ctx, s, "restore users", s.Admin().RestorePolicies,
 		&v1.RestorePoliciesRequest{From: f.from, Cluster: plan.GetCluster()})
-	if err == nil {
-		reportUsers(resp, slices.Concat(plan.GetNotices(), earlier.GetNotices()), std)
+	if err != nil {
+		return err
+	}
+	reportUsers(resp, slices.Concat(plan.GetNotices(), earlier.GetNotices()), std)
+	if resp.GetUsers() != nil {
+		return nil
+	}
+	// An earlier try of that call may have restored them.
+	listed, err := session.Call(ctx, s, "list users", s.Access().ListUsers,
+		&v1.ListUsersRequest{Page: &v1.PageRequest{PageSize: 1}, AcceptDeny: true, WithRestoredVersion: true})
+	if err == nil && listed.RestoredVersion == nil {
+		return errors.New("the cluster or the bucket has changed since the plan")
 	}
 	return err
 }

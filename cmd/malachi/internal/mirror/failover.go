@@ -75,7 +75,8 @@ func (p *promoter) rewindAndReport(ctx context.Context) error {
 	return err
 }
 
-// rewindGroups returns the result of each mirror, or nil for one that has failed or is left as it is.
+// rewindGroups returns the result of each mirror, or nil for one that has failed or is left as it
+// is.
 func (p *promoter) rewindGroups(ctx context.Context, isDryRun bool) ([]*v1.RewindMirrorGroupsResponse, error) {
 	results := make([]*v1.RewindMirrorGroupsResponse, len(p.mirrors))
 	errs := make([]error, len(p.mirrors))
