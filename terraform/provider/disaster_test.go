@@ -102,7 +102,11 @@ func (s *shop) order(ctx context.Context, value string) error {
 
 // bill writes an invoice for each order, in transactions.
 func (s *shop) bill(ctx context.Context, exitAtEnd bool) error {
-	m, err := s.app.ConsumeGroup("orders", "billing", client.GroupConfig{ExitAtEnd: exitAtEnd, OnGap: func(client.Gap) {}})
+	m, err := s.app.ConsumeGroup(
+		"orders",
+		"billing",
+		client.GroupConfig{ExitAtEnd: exitAtEnd, OnGap: func(client.Gap) {}},
+	)
 	if err != nil {
 		return err
 	}

@@ -90,7 +90,8 @@ func TestAdoptionWaitsForTheOperatorIfItIsDeclinedOrUnsupported(t *testing.T) {
 				n := f.newCluster(c.cluster)
 				n.requireExit(n.restoreFrom(from, c.flags...), 0, "until `malachi restore adopt` has copied them")
 				n.Sleep(time.Minute)
-				if status := n.readTieringStatus(); status.GetForeignSegments() != 4 || status.GetAdoptingTopics() != 0 {
+				if status := n.readTieringStatus(); status.GetForeignSegments() != 4 ||
+					status.GetAdoptingTopics() != 0 {
 					f.t.Errorf("got the status %v, want 4 foreign segments and no adoption", status)
 				}
 				n.expect(0, "restore adopt")
@@ -153,7 +154,9 @@ func TestFourTopicsAdoptAtATime(t *testing.T) {
 		n.requireExit(n.restoreFrom(f.Cluster.Bucket.URL), 0, "6 topics restored")
 		for _, restored := range call(n, n.admin().ListTopics, &v1.ListTopicsRequest{}).GetTopics() {
 			prefix := n.formatPrefixOf(restored.GetUid())
-			n.Cluster.Bucket.Inject(memstore.Fault{Kind: memstore.HangBefore, Op: memstore.Put, Prefix: prefix, Times: 1})
+			n.Cluster.Bucket.Inject(
+				memstore.Fault{Kind: memstore.HangBefore, Op: memstore.Put, Prefix: prefix, Times: 1},
+			)
 		}
 		n.expect(0, "tiering resume")
 		n.Sleep(3 * time.Second)

@@ -16,7 +16,12 @@ func importAdopting(from storage.ClusterID) []Command {
 	begin, seg := importTopic(10), importedSegment(1, 0, 30)
 	begin.Topic.RestoreTime, begin.Topic.Adopts = 960, true
 	seg.Object.Origin.Cluster = from
-	return []Command{&AdoptLevel{Level: storage.LevelAdoptionJob}, begin, importSegments(0, seg), finishImport(10, false)}
+	return []Command{
+		&AdoptLevel{Level: storage.LevelAdoptionJob},
+		begin,
+		importSegments(0, seg),
+		finishImport(10, false),
+	}
 }
 
 func copyImported() []Command {

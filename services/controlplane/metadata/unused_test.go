@@ -20,7 +20,13 @@ func beginReplacement() []Command {
 }
 
 func goldenReplacementCommands() []Command {
-	protect := &UpdateTopic{Name: "orders", UID: uid(5), Nonce: nonce(20), DeletionProtection: new(true), ExpectVersion: 1}
+	protect := &UpdateTopic{
+		Name:               "orders",
+		UID:                uid(5),
+		Nonce:              nonce(20),
+		DeletionProtection: new(true),
+		ExpectVersion:      1,
+	}
 	return slices.Concat([]Command{initCommand(everything)}, beginReplacement(), []Command{
 		protect, open("orders", 5, 0, 0, 11), finishImport(10, false), seal("orders", 5, 0, 0, 12),
 		finishImport(10, false), finishImport(10, false),

@@ -102,7 +102,8 @@ func (p *promoter) rewindGroups(ctx context.Context, isDryRun bool) ([]*v1.Rewin
 // canRewindKnown reports whether a rewind moves no group to its log start. Brokers before 0.8.0
 // would do that wherever a checkpoint is missing.
 func canRewindKnown(plan *v1.RewindMirrorGroupsResponse) bool {
-	restarts := !plan.GetOnlyToCheckpoints() && slices.ContainsFunc(plan.GetGroups(), (*v1.RewoundGroup).GetLacksCheckpoint)
+	restarts := !plan.GetOnlyToCheckpoints() &&
+		slices.ContainsFunc(plan.GetGroups(), (*v1.RewoundGroup).GetLacksCheckpoint)
 	return plan.GetCanRewind() && !restarts
 }
 
