@@ -57,6 +57,13 @@ func (s *Service) GetClusterStatus(
 			e.Unadopted = append(e.Unadopted, t.Name)
 		}
 	}
+	for _, vnode := range s.deps.ControlPlane.Vnodes() {
+		for _, t := range s.deps.ControlPlane.CachedDeleting(vnode) {
+			if t.Adopts {
+				e.Adopting = append(e.Adopting, t.Name)
+			}
+		}
+	}
 	e.UnsealedUsers = s.deps.Tier.ExplainUnsealedUsers()
 	e.Holds = firstReductions(s.deps.ControlPlane.CachedHolds())
 	e.Drains = s.listDrains()

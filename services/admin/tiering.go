@@ -51,20 +51,22 @@ func (s *Service) GetTieringStatus(
 ) (*v1.GetTieringStatusResponse, error) {
 	st := s.deps.Tier.ReadStatus(ctx)
 	out := &v1.GetTieringStatusResponse{
-		Paused:          s.deps.Tier.Paused(),
-		Clock:           st.Clock,
-		WaitingSegments: uint64(st.Waiting),
-		WaitingBytes:    st.Bytes,
-		OldestWaiting:   durationpb.New(st.Oldest),
-		ForeignSegments: uint64(st.Foreign),
-		ForeignBytes:    st.ForeignBytes,
-		AdoptingTopics:  uint64(st.Adopting),
-		UsersBackup:     usersBackupToProto(s.deps.Tier.CheckUsersBackup(ctx)),
-		StoredSegments:  uint64(st.Tiered),
-		StoredBytes:     st.TieredBytes,
-		MissingObjects:  uint64(st.Missing),
-		FoldedSegments:  uint64(st.Folded),
-		FoldedAuditAge:  durationpb.New(st.FoldedAudit),
+		Paused:             s.deps.Tier.Paused(),
+		Clock:              st.Clock,
+		WaitingSegments:    uint64(st.Waiting),
+		WaitingBytes:       st.Bytes,
+		OldestWaiting:      durationpb.New(st.Oldest),
+		ForeignSegments:    uint64(st.Foreign),
+		ForeignBytes:       st.ForeignBytes,
+		AdoptingTopics:     uint64(st.Adopting),
+		UnadoptedDeletions: uint64(st.UnadoptedDeletions),
+		Stale:              st.IsStale,
+		UsersBackup:        usersBackupToProto(s.deps.Tier.CheckUsersBackup(ctx)),
+		StoredSegments:     uint64(st.Tiered),
+		StoredBytes:        st.TieredBytes,
+		MissingObjects:     uint64(st.Missing),
+		FoldedSegments:     uint64(st.Folded),
+		FoldedAuditAge:     durationpb.New(st.FoldedAudit),
 	}
 	complete, interval := s.deps.Tier.ReadBackup(ctx)
 	if complete != 0 {

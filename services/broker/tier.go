@@ -2,6 +2,7 @@ package broker
 
 import (
 	"context"
+	"fmt"
 	"strings"
 	"time"
 
@@ -71,7 +72,10 @@ func (b *Broker) newTier(keeper *salvage.Keeper, pacer *pacing.Pacer) *tier.Serv
 				return nil, err
 			}
 			resp, err := intrav1connect.NewAdoptionServiceClient(peer).AwaitAdoption(ctx, req)
-			return resp, rpc.PeerCallError(ctx, id, err)
+			if err = rpc.PeerCallError(ctx, id, err); err != nil && !rpc.IsRelayed(err) && ctx.Err() == nil {
+				err = fmt.Errorf("%w: %w", storage.ErrStaleRoute, err)
+			}
+			return resp, err
 		},
 		ReadTransactions: b.cp.ReadTransactions,
 

@@ -37,6 +37,10 @@ type Status struct {
 	ForeignBytes uint64
 	// Adopting counts the topics whose adoption is unfinished.
 	Adopting int
+	// UnadoptedDeletions counts the deleted topics whose undelete needs the source of a restore.
+	// IsStale means that the metadata may be outdated. Only ReadStatus sets these two.
+	UnadoptedDeletions int
+	IsStale            bool
 	// FailingAdoptions is empty except on the broker that runs them.
 	FailingAdoptions []restore.FailingAdoption
 	// Folded counts the uploaded segments whose entries are in pages.
@@ -210,6 +214,10 @@ func (s *Service) ExplainUnsealedUsers() string { return s.Manifests.ExplainUnse
 func (s *Service) ReadStatus(ctx context.Context) Status {
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
-	_, _ = s.deps.ControlPlane.ReadAll(ctx) // the status must also work without a quorum
-	return s.Status()
+	all, err := s.deps.ControlPlane.ReadAll(ctx)
+	out := s.Status()
+	if out.IsStale = err != nil; !out.IsStale { // the status must also work without a quorum
+		out.UnadoptedDeletions = s.Undeleter.CountUnadopted(all)
+	}
+	return out
 }

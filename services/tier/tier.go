@@ -305,7 +305,7 @@ func New(cfg Config, deps Deps) *Service {
 		Topics: s.Topics, Manifests: s.Manifests, ControlPlane: cp, Disk: deps.Disk, Logger: log,
 		ClaimLost: s.Buckets.ClaimLost, GiveUpReplicas: deps.GiveUpDrain,
 	})
-	s.Undeleter = restore.NewUndeleter(s.Restore, cfg.Grace)
+	s.Undeleter = restore.NewUndeleter(s.Restore, cfg.Grace, s.Drain.SkipAdoption)
 	return s
 }
 

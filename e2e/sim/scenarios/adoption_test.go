@@ -39,6 +39,10 @@ func (f *fixture) loseNumbered(n int) (from string) {
 	return f.Cluster.Bucket.URL
 }
 
+func (f *fixture) findPlannedUID(from string) string {
+	return call(f, f.admin().PlanRestore, &v1.PlanRestoreRequest{From: from}).GetTopics()[0].GetUid()
+}
+
 func TestRestoredTopicAdoptsItsObjectsThroughCrashes(t *testing.T) {
 	inv.Covers(t, "INV-A4")
 	simulate(t, oneTiered, func(f *fixture) {
@@ -67,7 +71,7 @@ func TestAPIAdoptsByDefault(t *testing.T) {
 	simulate(t, oneTiered, func(f *fixture) {
 		from := f.loseNumbered(20)
 		n := f.newCluster(oneTiered)
-		uid := call(n, n.admin().PlanRestore, &v1.PlanRestoreRequest{From: from}).GetTopics()[0].GetUid()
+		uid := n.findPlannedUID(from)
 		call(n, n.admin().RestoreTopic, &v1.RestoreTopicRequest{From: from, Uid: uid})
 		n.requireAdopted(time.Minute)
 		f.Cluster.Bucket.Vanish()
@@ -139,6 +143,34 @@ func TestAdoptCommandWaitsForTheJobAtEveryBroker(t *testing.T) {
 	})
 }
 
+// One of the three brokers runs the adoptions.
+func TestAdoptCommandOutlastsAnyOtherBroker(t *testing.T) {
+	simulate(t, oneTiered, func(f *fixture) {
+		from := f.loseNumbered(20)
+		for i := range 3 {
+			n := f.newCluster(setup{bucket: true})
+			n.run("tiering", "flush")
+			n.Cluster.Bucket.Inject(memstore.Fault{
+				Kind: memstore.HangBefore, Op: memstore.Put, Prefix: n.formatPrefixOf(n.findPlannedUID(from)),
+			})
+			n.requireExit(n.restoreFrom(from), 0, "")
+			lost, asked := n.Running()[i], n.adminOf(n.Running()[(i+1)%3])
+			adopted := make(chan error, 1)
+			go func() {
+				_, err := asked.AdoptTopic(n.ctx, &v1.AdoptTopicRequest{Topic: topic})
+				adopted <- err
+			}()
+			n.Sleep(time.Second)
+			n.Cluster.Bucket.Heal()
+			n.Kill(lost)
+			if err := <-adopted; err != nil {
+				f.t.Errorf("got %v after the loss of broker %d", err, i)
+			}
+			n.PowerLoss(n.Running()...)
+		}
+	})
+}
+
 func TestFourTopicsAdoptAtATime(t *testing.T) {
 	simulate(t, oneTiered, func(f *fixture) {
 		for i := range 6 {
@@ -178,9 +210,9 @@ func TestDeletedTopicFinishesItsAdoption(t *testing.T) {
 		if status := n.readTieringStatus(); status.GetAdoptingTopics() != 1 {
 			f.t.Errorf("got the status %v, want the adoption of the deleted topic", status)
 		}
+		n.expect(5, "restore adopt", "tiering is paused")
 		n.expect(0, "tiering resume")
-		n.requireAdopted(time.Minute)
-		n.until("the drain ends", func() bool { return !n.isDraining() })
+		n.expect(0, "restore adopt")
 		f.Cluster.Bucket.Vanish()
 		n.expect(0, "topic undelete t")
 		n.requireAdopted(time.Minute)
@@ -222,4 +254,57 @@ func TestDeletedCopyKeepsWhatItBorrows(t *testing.T) {
 			})
 		})
 	}
+}
+
+// The bucket refuses the objects of the restored topic, but not those of the undeleted one.
+func TestUndeleteDoesNotWaitForAnAdoption(t *testing.T) {
+	simulate(t, oneTiered, func(f *fixture) {
+		from := f.loseNumbered(20)
+		n := f.newCluster(oneTiered)
+		n.run("tiering", "flush")
+		n.Cluster.Bucket.Inject(memstore.Fault{
+			Kind: memstore.Internal500, Op: memstore.Put, Prefix: n.formatPrefixOf(n.findPlannedUID(from)),
+		})
+		n.requireExit(n.restoreFrom(from), 0, "")
+		n.commitOffset(3, "g")
+		n.deleteTopic()
+		n.Sleep(time.Minute)
+		n.expect(0, "topic undelete t")
+		n.requireOffsets("g", "0@3")
+		n.requireAdopted(time.Minute)
+		f.Cluster.Bucket.Vanish()
+		n.requireNumbered(20)
+	})
+}
+
+func TestStatusShowsADeletedTopicThatNeedsTheSource(t *testing.T) {
+	inv.Covers(t, "INV-A4")
+	simulate(t, oneTiered, func(f *fixture) {
+		from := f.loseNumbered(10)
+		n := f.newCluster(oneTiered)
+		uid := n.findPlannedUID(from)
+		n.requireExit(n.restoreFrom(from, "--adopt=false"), 0, "")
+		n.requireExit(n.restoreFrom(from), 0, "until `malachi restore adopt` has copied them")
+		n.deleteFlushed(topic)
+		n.expect(0, "tiering status", "not adopted", "1 deleted topic")
+		n.expect(exitPartly, "restore adopt", "an undelete of 1 deleted topic needs the source")
+		n.expect(0, "topic purge t --yes --uid "+uid)
+		if status := n.run("tiering", "status"); strings.Contains(status, "adopt") {
+			f.t.Errorf("got this status after the purge:\n%s", status)
+		}
+	})
+}
+
+func TestStatusWithoutAQuorumDoesNotClaimThatAllIsAdopted(t *testing.T) {
+	inv.Covers(t, "INV-A4")
+	simulate(t, setup{bucket: true}, func(f *fixture) {
+		f.PowerLoss(f.Running()[1:]...)
+		if status := call(
+			f,
+			f.adminOf(f.Running()[0]).GetTieringStatus,
+			&v1.GetTieringStatusRequest{},
+		); !status.GetStale() {
+			f.t.Errorf("got the status %v, want it marked as stale", status)
+		}
+	})
 }

@@ -126,6 +126,7 @@ func TestPlainRestoreRewindsOnlyToKnownPositions(t *testing.T) {
 		for _, flags := range []string{"--rewind-groups=false", "--topic t"} {
 			n = f.newCluster(oneTiered)
 			n.expect(0, "restore --yes --from "+from+" "+flags)
+			n.expect(0, "restore --yes --from "+from, "group g: its topic is already restored, and the group is not")
 			requireOffsets(n, 5, 4)
 		}
 		n = f.newCluster(oneTiered)
@@ -133,5 +134,30 @@ func TestPlainRestoreRewindsOnlyToKnownPositions(t *testing.T) {
 			call(n, n.admin().RestoreTopic, &v1.RestoreTopicRequest{From: from, Uid: planned.GetUid()})
 		}
 		requireOffsets(n, 5, 4)
+	})
+}
+
+// After the watermark, an operator resets a native and a Kafka group, and deletes a third.
+func TestPlainRestoreMovesNoGroupForward(t *testing.T) {
+	inv.Covers(t, "INV-B2")
+	simulate(t, oneTiered, func(f *fixture) {
+		f.createNumbered(10, "")
+		f.createTopic("output", 1, "")
+		f.countInGroup(f.Client, topic, "replay")
+		f.commitOffset(5, "g", "gone")
+		f.run("tiering", "flush")
+		f.writeValue("output", "lost", 1)
+		f.expect(0, "group reset t replay --to earliest")
+		f.expect(0, "group delete t gone")
+		f.commitPartition(0, 1)
+		f.flush()
+		f.PowerLoss(f.Running()...)
+
+		n := f.newCluster(oneTiered)
+		n.expect(0, "restore --yes --from "+f.Cluster.Bucket.URL, "group gone: it is not in the last backup")
+		n.requireOffsets("g", "0@1")
+		if got := n.countInGroup(n.Client, topic, "replay"); got != 10 {
+			f.t.Errorf("the group that was reset reads %d records, want 10", got)
+		}
 	})
 }

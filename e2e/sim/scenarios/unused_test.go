@@ -1,9 +1,12 @@
 package scenarios
 
 import (
+	"context"
 	"sync"
 	"testing"
 	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/inv"
@@ -55,6 +58,12 @@ func TestRestoreKeepsATopicThatItCannotReplace(t *testing.T) {
 			f.sendWithKafka(numbered(0, 1, 2))
 			f.expect(0, "topic trim t --all --yes")
 		}, 0, "another topic named t"},
+		"consumed": {0, "2", func(f *fixture) {
+			assigned := make(chan struct{})
+			f.newKafka(kgo.ConsumerGroup("g"), kgo.ConsumeTopics(topic), kgo.OnPartitionsAssigned(
+				func(context.Context, *kgo.Client, map[string][]int32) { close(assigned) }))
+			<-assigned
+		}, 0, "the Kafka group g consumes"},
 		"other partitions": {0, "3", func(*fixture) {}, 0, "with 3 Kafka partitions instead of 2"},
 		"older level":      {storage.LevelReplacedTopics - 1, "2", func(*fixture) {}, 0, "another topic named t"},
 	} {
@@ -80,14 +89,11 @@ func TestWriteDuringAReplacementIsNotLost(t *testing.T) {
 	skipIfShort(t)
 	simulate(t, oneTiered, func(f *fixture) {
 		from := f.loseNumbered(10)
-		uid := ""
 		outcomes := map[bool]int{}
 		for delay := time.Duration(0); outcomes[true] < 3; delay += 60 * time.Millisecond {
 			n := f.newCluster(oneTiered)
 			n.expect(0, "topic create t --kafka-partitions 2")
-			if uid == "" {
-				uid = call(n, n.admin().PlanRestore, &v1.PlanRestoreRequest{From: from}).GetTopics()[0].GetUid()
-			}
+			uid := n.findPlannedUID(from)
 			var writer sync.WaitGroup
 			writer.Go(func() {
 				time.Sleep(delay)

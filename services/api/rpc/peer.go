@@ -114,6 +114,12 @@ type relayedError struct {
 func (e *relayedError) Error() string { return e.text }
 func (e *relayedError) Unwrap() error { return e.sentinels }
 
+// IsRelayed reports whether an error of PeerCallError is the other broker's response.
+func IsRelayed(err error) bool {
+	_, ok := errors.AsType[*relayedError](err)
+	return ok
+}
+
 // Refused returns the sentinel for a code, or storage.ErrUnavailable for an unknown code.
 func Refused(n intrav1.Refusal) error {
 	for _, r := range refusals {

@@ -35,8 +35,8 @@ func (t *Topic) Borrows() bool {
 	return false
 }
 
-// borrowsOutside reports whether the topic reads objects that a cluster does not control.
-func (t *Topic) borrowsOutside(cluster storage.ClusterID) bool {
+// BorrowsOutside reports whether the topic reads objects that a cluster does not control.
+func (t *Topic) BorrowsOutside(cluster storage.ClusterID) bool {
 	for seg := range t.Foreign {
 		if seg.Location().Origin.Cluster != cluster {
 			return true

@@ -64,11 +64,11 @@ func TestAdoptionEndsOnlyOnceTheTopicOwnsItsObjects(t *testing.T) {
 	}
 }
 
-func TestDrainThatEndsBeforeTheAdoptionIsAbandoned(t *testing.T) {
+func TestDrainRecordsThatTheTopicStillBorrows(t *testing.T) {
 	for name, c := range map[string]struct {
 		from                storage.ClusterID
 		during              []Command
-		adopts, isAbandoned bool
+		adopts, isUnadopted bool
 	}{
 		"copied":      {otherCluster, copyImported(), true, false},
 		"not copied":  {otherCluster, nil, true, true},
@@ -79,9 +79,9 @@ func TestDrainThatEndsBeforeTheAdoptionIsAbandoned(t *testing.T) {
 			t.Errorf("%s: the draining topic adopts: %t, want %t", name, got, c.adopts)
 		}
 		ended := topicOf(t, mustAll(t, m, append(c.during, endOrders())...), 1)
-		if ended.Adopts || ended.Drain.IsAbandoned() != c.isAbandoned {
-			t.Errorf("%s: got the drain %+v and the mark %t, want it abandoned: %t",
-				name, ended.Drain, ended.Adopts, c.isAbandoned)
+		if ended.Adopts || ended.Drain.Unadopted != c.isUnadopted {
+			t.Errorf("%s: got the drain %+v and the mark %t, want it unadopted: %t",
+				name, ended.Drain, ended.Adopts, c.isUnadopted)
 		}
 	}
 }

@@ -18,7 +18,8 @@ type Drain struct {
 	SavedRecords bool
 	// SavedGroups means that the bucket has the last position of every group.
 	SavedGroups bool
-	// Unadopted means that the topic still read another cluster's objects when the drain ended.
+	// Unadopted means that the topic still read another cluster's objects when the drain ended, so
+	// an undelete needs that cluster's bucket.
 	Unadopted bool
 	// NameReused means that another topic may have had the name since the deletion.
 	NameReused bool
@@ -32,7 +33,7 @@ func (d Drain) IsRunning() bool { return d.Started && !d.Ended }
 
 // IsAbandoned reports whether the drain has ended before the bucket had all records and groups.
 func (d Drain) IsAbandoned() bool {
-	return d.Ended && (!d.SavedRecords || !d.SavedGroups || d.Unadopted)
+	return d.Ended && (!d.SavedRecords || !d.SavedGroups)
 }
 
 // KeepsOffsets reports whether an undelete can use the topic's Kafka offsets again. Its ends are
@@ -162,7 +163,7 @@ func (s *state) endDrain(t *Topic, savedGroups bool) *Topic {
 	next.Drain.Ended = true
 	next.Drain.SavedRecords = t.IsSaved()
 	next.Drain.SavedGroups = savedGroups || !hasGroups
-	next.Drain.Unadopted = t.Adopts && t.borrowsOutside(s.cluster)
+	next.Drain.Unadopted = s.level >= storage.LevelAdoptionJob && t.BorrowsOutside(s.cluster)
 	next.Adopts = false
 	s.put(&next)
 	s.discardTopic(&next)

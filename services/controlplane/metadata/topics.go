@@ -404,7 +404,7 @@ func (s *state) deleteTopic(t *Topic, c *DeleteTopic) *Topic {
 	next.MetaVersion++
 	next.State = TopicDeleting
 	// This cluster keeps its own objects for the undelete, so only those of another are copied.
-	next.Adopts = t.Adopts && c.Drain && t.borrowsOutside(s.cluster)
+	next.Adopts = t.Adopts && c.Drain && t.BorrowsOutside(s.cluster)
 	next.DeleteNonce = c.Nonce
 	next.DeleteTime = c.Time
 	next.Grace = Grace{Period: c.Grace}

@@ -56,7 +56,7 @@ func (s *Service) readRunning(ctx context.Context, uids map[storage.TopicUID]boo
 		case !uids[d.UID]:
 		case d.Drain.IsRunning():
 			running = append(running, d.UID)
-		case !d.Drain.SavedRecords || !d.Drain.SavedGroups:
+		case d.Drain.IsAbandoned():
 			return nil, fmt.Errorf("flush the deleted topic %s: its drain was given up, so the bucket lacks its "+
 				"newest records or groups; flush again to accept that: %w", d.Name, storage.ErrConflict)
 		}
@@ -94,6 +94,15 @@ func (s *Service) awaitCached(
 		}
 	}
 	return gone, nil
+}
+
+// SkipAdoption ends a drain that has uploaded all records, and only waits for its adoption. Errors:
+// storage.ErrUnavailable, storage.ErrConflict, storage.ErrOutcomeUnknown.
+func (s *Service) SkipAdoption(ctx context.Context, t *metadata.Topic) error {
+	if err := s.saveAdopting(ctx, t); err != nil {
+		return buckets.ToStorageError(err)
+	}
+	return s.deps.ControlPlane.EndDrain(ctx, metadata.EndDrain{Name: t.Name, UID: t.UID, SavedGroups: true})
 }
 
 // saveAdopting writes what the end of the drain would, which can be much later.

@@ -218,7 +218,7 @@ func (a *adoption) count(ctx context.Context, seg *metadata.Segment, err error) 
 		a.log.ErrorContext(ctx, "an object of a restored topic cannot be copied",
 			"segment", seg.ID.String(), "bucket", seg.Location().Bucket, "error", err)
 		a.skipped += countObjects(seg)
-		a.firstSkipped = cmp.Or(a.firstSkipped, err)
+		a.firstSkipped = cmp.Or(a.firstSkipped, a.explainSkipped(seg, err))
 		return nil
 	case err != nil:
 		return err
@@ -230,6 +230,15 @@ func (a *adoption) count(ctx context.Context, seg *metadata.Segment, err error) 
 		a.progress(a.done)
 	}
 	return nil
+}
+
+// explainSkipped names the source's object, because the error of a copy names the destination.
+func (a *adoption) explainSkipped(seg *metadata.Segment, err error) error {
+	if seg.Folded() != nil {
+		return err
+	}
+	return fmt.Errorf("copy %s back, or run `malachi segment resolve %s %s`: %w",
+		a.buckets.Key(seg), a.t.Name, seg.ID, err)
 }
 
 // maxCopyAttempts ends an adoption whose copies of one segment keep being refused.

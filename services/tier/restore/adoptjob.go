@@ -18,7 +18,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// AwaitAt calls AwaitAdoption on another broker. Its errors match the sentinels of that call.
+// AwaitAt calls AwaitAdoption on another broker. Its errors match the sentinels of that call, or
+// storage.ErrStaleRoute if the broker is unreachable, because another will take over.
 type AwaitAt func(
 	context.Context, storage.BrokerID, *intrav1.AwaitAdoptionRequest,
 ) (*intrav1.AwaitAdoptionResponse, error)

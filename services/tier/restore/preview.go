@@ -114,9 +114,15 @@ func (s *Service) previewRepeat(ctx context.Context, url string, t *metadata.Top
 		r.addNote("this cluster's topic keeps holes that the bucket no longer has: " +
 			"to get those records, restore it again with --topic and --as")
 	}
-	if want.RewindGroups && r.Risks != nil {
-		if err := s.checkRewound(ctx, t, r); err != nil {
+	if isRequired := want.RewindGroups && r.Risks != nil; isRequired || want.RewindTime != nil {
+		unmoved, err := s.listUnmoved(ctx, t, r)
+		if err != nil {
 			return err
+		}
+		if isRequired {
+			r.Risks.Groups = append(r.Risks.Groups, unmoved...)
+		} else {
+			r.RewindRemarks = unmoved
 		}
 	}
 	if want.Topic == "" { // Policies adds the schemas

@@ -6,8 +6,10 @@ import (
 	"maps"
 	"slices"
 
+	"github.com/malachilog/malachi/internal/core/frontier"
 	"github.com/malachilog/malachi/internal/core/group"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/manifest"
 	"github.com/malachilog/malachi/tiering/watermark"
 )
@@ -17,7 +19,9 @@ const (
 	whyStays     = "no earlier position is known, so it stays where it is, and can skip input whose output is lost"
 	whyPartStays = "no earlier position is known in partitions %s, so it stays where it is there, " +
 		"and can skip input whose output is lost"
-	whyRewound = "it is rewound, so it can repeat the restored output of its transactions"
+	whyWasReset = "it was reset since, so it stays where it is, and can skip input whose output is lost"
+	whyReturns  = "it is not in the last backup of the groups: delete it again if that was intended"
+	whyRewound  = "it is rewound, so it can repeat the restored output of its transactions"
 )
 
 // rewindKnownGroups returns the planned groups to a watermark that the whole restore reaches, so
@@ -36,10 +40,21 @@ func (r *Restorable) rewindKnownGroups(w *watermark.Watermark, isFlushed bool) e
 	bare, ranges := toMetadata(t)
 	restored := bare.WithRecoveredRanges(ranges, 0)
 	remarks := map[string]string{}
+	for name := range rewound { // a replicated bucket can also lack the backup that has the group
+		remarks[name] = whyReturns
+	}
 	for _, latest := range t.Groups {
+		delete(remarks, latest.Name)
 		g, existed := rewound[latest.Name]
 		if !existed || (len(latest.Offsets) > 0) != (len(g.Offsets) > 0) {
 			rewound[latest.Name], remarks[latest.Name] = latest, whyStays
+			continue
+		}
+		if isBehind, isAhead := t.compareFrontiers(restored, latest, g); isBehind { // a rewind never skips
+			rewound[latest.Name] = latest
+			if isAhead {
+				remarks[latest.Name] = whyWasReset
+			}
 			continue
 		}
 		g.Generation = max(g.Generation, latest.Generation) // still fences the members of the source
@@ -70,15 +85,35 @@ func (r *Restorable) rewindKnownGroups(w *watermark.Watermark, isFlushed bool) e
 	return nil
 }
 
-// rewindOffsets returns a Kafka group's latest offsets, replaced by the earlier ones that are
-// known. It moves none below its partition's start, where a consumer could reset itself to the end.
+// compareFrontiers reports whether a native group's position a is before b in some restored range,
+// and whether it is after b in another.
+func (t *Topic) compareFrontiers(restored *metadata.Topic, a, b manifest.GroupPosition) (isBehind, isAhead bool) {
+	if len(a.Offsets) > 0 {
+		return false, false
+	}
+	view := metadata.Lineage{Topic: restored}
+	for id, have := range t.extents {
+		id.Topic = restored.UID
+		at := frontier.Position{Range: id, Slice: restored.Range(id).Slice}
+		findNext := func(g manifest.GroupPosition) storage.Offset {
+			return min(max(g.Frontier.Bound(at, view), have.Start), have.End.Next())
+		}
+		isBehind, isAhead = isBehind || findNext(a) < findNext(b), isAhead || findNext(a) > findNext(b)
+	}
+	return isBehind, isAhead
+}
+
+// rewindOffsets returns a Kafka group's latest offsets, replaced by the earlier ones that are known
+// and lower. It moves none below its partition's start, where a consumer could reset itself to the
+// end.
 func rewindOffsets(restored *metadata.Topic, earlier, latest group.Offsets) group.Offsets {
 	var moved group.Offsets
 	for _, o := range earlier {
-		if p := restored.Partition(o.Partition); p != nil {
-			o.Next = max(o.Next, min(p.Start(), latest.Find(o.Partition).Next))
+		last := latest.Find(o.Partition).Next
+		if p := restored.Partition(o.Partition); p != nil && last >= 0 && o.Next >= 0 {
+			o.Next = max(o.Next, p.Start())
 		}
-		if o.Next >= 0 {
+		if o.Next >= 0 && (last < 0 || o.Next < last) {
 			moved = append(moved, o)
 		}
 	}

@@ -223,11 +223,11 @@ func (t *Topic) lacksInput(restored *metadata.Topic, g manifest.GroupPosition, s
 	return false
 }
 
-// checkRewound adds a risk for each group that an earlier restore has left at another position.
-func (s *Service) checkRewound(ctx context.Context, local *metadata.Topic, r *Restorable) error {
+// listUnmoved returns the groups that an earlier restore has left at another position.
+func (s *Service) listUnmoved(ctx context.Context, local *metadata.Topic, r *Restorable) (out []GroupRisk, _ error) {
 	groups, _, err := s.deps.ControlPlane.ReadGroups(ctx, local.Name, "", "", math.MaxInt)
 	if err != nil {
-		return err
+		return nil, err
 	}
 	view := metadata.Lineage{Topic: local}
 	now := map[string]manifest.GroupPosition{}
@@ -240,8 +240,8 @@ func (s *Service) checkRewound(ctx context.Context, local *metadata.Topic, r *Re
 		g = moveToTopic(g, local.UID)
 		g.Frontier.Resolve(view)
 		if !isSamePosition(g, now[g.Name]) {
-			r.Risks.Groups = append(r.Risks.Groups, GroupRisk{g.Name, whyNotRewound})
+			out = append(out, GroupRisk{g.Name, whyNotRewound})
 		}
 	}
-	return nil
+	return out, nil
 }

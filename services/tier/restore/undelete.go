@@ -27,10 +27,30 @@ import (
 type Undeleter struct {
 	*Service
 	grace time.Duration
+	// skipAdoption is drain.Service.SkipAdoption.
+	skipAdoption func(context.Context, *metadata.Topic) error
 }
 
 // NewUndeleter returns an Undeleter for this broker's grace period.
-func NewUndeleter(s *Service, grace time.Duration) *Undeleter { return &Undeleter{s, grace} }
+func NewUndeleter(
+	s *Service, grace time.Duration, skipAdoption func(context.Context, *metadata.Topic) error,
+) *Undeleter {
+	return &Undeleter{s, grace, skipAdoption}
+}
+
+// CountUnadopted counts the deleted topics that can be undeleted only with the source of a restore,
+// and that no adoption will make independent of it.
+func (u *Undeleter) CountUnadopted(all *metadata.Catalog) (n int) {
+	restored := listRestoredTopics(all)
+	for _, d := range all.ListDeletions() {
+		isDeclined := d.Drain.IsRunning() && !d.Topic.Adopts && d.Topic.BorrowsOutside(u.buckets.Cluster)
+		isKept := d.Grace.End(d.Time, storage.Time(u.grace)) > u.topics.Now()
+		if (d.Drain.Unadopted || isDeclined) && isKept && findUndeleted(restored, d.UID) == nil {
+			n++
+		}
+	}
+	return n
+}
 
 // computeDeadline leaves the last tenth of the grace period for the import. A sweep that may delete
 // the objects begins after that, and so finds them borrowed.
@@ -209,11 +229,15 @@ func (u *Undeleter) awaitDrain(ctx context.Context, t *metadata.Topic) error {
 	if deadline, ok := ctx.Deadline(); ok {
 		limit = min(limit, time.Until(deadline)/2)
 	}
-	ctx, cancel := context.WithTimeout(ctx, limit)
+	waiting, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
-	for pause.For(ctx, drainPoll) == nil {
-		if u.topics.Draining(t.UID) == nil {
+	for pause.For(waiting, drainPoll) == nil {
+		now := u.topics.Draining(t.UID)
+		if now == nil {
 			return nil
+		}
+		if now.Adopts && now.IsSaved() { // the undeleted topic continues the adoption
+			return u.skipAdoption(ctx, now)
 		}
 	}
 	return fmt.Errorf("it is still uploading its last records and groups, at most until %s: retry, or discard "+

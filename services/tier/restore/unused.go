@@ -46,6 +46,18 @@ func (s *Service) explainKept(
 		return fmt.Sprintf("this cluster has an empty topic named %s with %d Kafka partitions instead of %d",
 			holder.Name, n, partitions), nil
 	}
+	all, err := s.deps.ControlPlane.ReadAll(ctx)
+	if err != nil {
+		return why, err
+	}
+	// Such a consumer would keep its position in the empty topic, and commit it over the restored
+	// one.
+	for name, members := range all.KafkaGroups {
+		if len(members.ListConsumers(holder.Name)) > 0 {
+			return fmt.Sprintf("the Kafka group %s consumes this cluster's empty topic %s: stop its members first",
+				name, holder.Name), nil
+		}
+	}
 	return "", nil
 }
 

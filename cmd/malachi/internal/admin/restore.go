@@ -19,6 +19,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
 )
@@ -63,7 +64,7 @@ groups resume as of the earliest of those times, so that pipelines produce their
 lost output again. They can also repeat output that was restored.
 
 The cluster then copies the restored topics into its own bucket. Keep the source
-bucket until "malachi tiering status" no longer shows an adoption.`,
+until "malachi tiering status" shows neither "adoption" nor "not adopted".`,
 		Example: `  malachi restore --from 's3://my-logs/malachi?region=eu-central-1'
   malachi restore --from dir:/backup --topic orders --as orders-old`,
 	}
@@ -403,9 +404,10 @@ func restoreTopics(
 	case done == 0 || f.as != "":
 	case f.adopt:
 		faults = append(faults, adoptRestored(ctx, s, std, results)...)
-	case plan.GetAdopts() && !f.declinesAdoption:
+	// An earlier restore may have declined the adoption.
+	case plan.GetAdopts() && !f.declinesAdoption && !slices.ContainsFunc(plan.GetTopics(), (*v1.RestorableTopic).GetAlreadyRestored):
 		terminal.Say(std.Err, "The cluster is copying them into its own bucket, if it has one. Keep %s until "+
-			"`malachi tiering status` no longer shows an adoption.", f.from)
+			"`malachi tiering status` shows neither \"adoption\" nor \"not adopted\".", f.from)
 	default:
 		terminal.Say(std.Err, "They are read from %s until `malachi restore adopt` has copied them.", f.from)
 		terminal.Say(std.Err, "If the source cluster still runs, adopt them now: its retention, compaction and "+
@@ -436,16 +438,53 @@ The cluster does so by itself, unless the restore had --adopt=false.`,
 		ValidArgsFunction: session.CompleteTopic,
 	}
 	cmd.RunE = session.RunE(func(ctx context.Context, s *session.Session, args []string) error {
-		if len(args) == 0 { // all topics, regardless of their policies
-			all, err := listTopics(ctx, s, "")
-			if err != nil {
-				return err
-			}
-			for _, t := range all {
-				args = append(args, t.GetName())
-			}
+		if len(args) > 0 {
+			return adoptTopics(ctx, s, std, args)
 		}
-		return adoptTopics(ctx, s, std, args)
+		all, err := listTopics(ctx, s, "") // regardless of their policies
+		if err != nil {
+			return err
+		}
+		for _, t := range all {
+			args = append(args, t.GetName())
+		}
+		if err := adoptTopics(ctx, s, std, args); err != nil {
+			return err
+		}
+		return awaitDeletedAdoptions(ctx, s, std)
 	})
 	return cmd
+}
+
+// awaitDeletedAdoptions returns nil once no deleted topic needs the source of a restore. The wait
+// ends with their drains at the latest.
+func awaitDeletedAdoptions(ctx context.Context, s *session.Session, std terminal.Streams) error {
+	for isFirst := true; ; isFirst = false {
+		status, err := session.Call(
+			ctx,
+			s,
+			"read the status",
+			s.Admin().GetTieringStatus,
+			&v1.GetTieringStatusRequest{},
+		)
+		switch {
+		case err != nil:
+			return err
+		case status.GetUnadoptedDeletions() > 0:
+			return fmt.Errorf("%w: an undelete of %s needs the source: keep it, or see `malachi topic list --deleted`",
+				exit.ErrPartly, terminal.Count(status.GetUnadoptedDeletions(), "deleted topic"))
+		case status.GetAdoptingTopics() == 0 && !status.GetStale():
+			return nil
+		case status.GetPaused():
+			return fmt.Errorf(
+				"deleted topics are not adopted while tiering is paused: run `malachi tiering resume`: %w",
+				storage.ErrConflict,
+			)
+		case isFirst:
+			terminal.Say(std.Err, "waiting for the adoption of deleted topics")
+		}
+		if err := pause.For(ctx, time.Second); err != nil {
+			return err
+		}
+	}
 }

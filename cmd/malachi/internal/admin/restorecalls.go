@@ -187,6 +187,9 @@ func adoptRestored(ctx context.Context, s *session.Session, std terminal.Streams
 	return nil
 }
 
+// maxAdoptionFaults limits the errors that adoptTopics reports.
+const maxAdoptionFaults = 5
+
 // adoptTopics adopts several topics at a time. One that fails does not stop the others.
 func adoptTopics(ctx context.Context, s *session.Session, std terminal.Streams, names []string) error {
 	watch := watchBuckets(ctx, s, &std)
@@ -216,6 +219,10 @@ func adoptTopics(ctx context.Context, s *session.Session, std terminal.Streams, 
 	_ = running.Wait() // the errors are in faults
 	stop()
 	watch.stop()
+	faults = slices.DeleteFunc(faults, func(err error) bool { return err == nil })
+	if more := len(faults) - maxAdoptionFaults; more > 0 { // they usually have one cause
+		faults = append(faults[:maxAdoptionFaults], errors.New("and "+terminal.Count(more, "more topic")))
+	}
 	err := errors.Join(faults...)
 	if err == nil && copied.Load() == 0 {
 		terminal.Say(std.Err, "nothing to copy: no segment is in another cluster's bucket")

@@ -58,7 +58,7 @@ func planWithRisks(
 func planRewind(
 	ctx context.Context, s *session.Session, f restoreFlags, plan *v1.PlanRestoreResponse, std terminal.Streams,
 ) (*v1.PlanRestoreResponse, error) {
-	hasGroups := func(t *v1.RestorableTopic) bool { return t.GetGroups() > 0 && !t.GetAlreadyRestored() }
+	hasGroups := func(t *v1.RestorableTopic) bool { return t.GetGroups() > 0 }
 	if f.rewindTime == nil || !slices.ContainsFunc(plan.GetTopics(), hasGroups) {
 		return plan, nil
 	}
@@ -123,7 +123,7 @@ func describeCompleteness(plan *v1.PlanRestoreResponse, f restoreFlags) (lines [
 		lines = append(lines, "Consumer groups resume as of "+formatBackupTime(plan.GetCompleteTime())+".")
 	case f.rewindTime.GetSeconds() > 0:
 		lines = append(lines, "Consumer groups resume as of "+formatBackupTime(f.rewindTime)+".")
-	case gaps > 0:
+	case gaps > 0, f.rewindsKnown && f.rewindTime == nil: // the brokers or the source are too old for the default
 		lines = append(lines, "Consumer groups can skip input whose output is lost. --rewind-groups prevents that.")
 	}
 	return lines
@@ -162,9 +162,6 @@ func describeRisks(t *v1.RestorableTopic) (lines []string) {
 
 // describeRewind returns a line for each group that can skip input despite the default rewind.
 func describeRewind(t *v1.RestorableTopic) (lines []string) {
-	if t.GetAlreadyRestored() { // its groups are not moved again
-		return nil
-	}
 	for _, g := range t.GetRewindRemarks() {
 		lines = append(lines, "group "+g.GetGroup()+": "+g.GetWhy())
 	}

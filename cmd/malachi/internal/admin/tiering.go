@@ -40,12 +40,7 @@ func newTieringStatus(std terminal.Streams) *cobra.Command {
 			row("paused", resp.GetPaused())
 			row("stored", terminal.Count(resp.GetStoredSegments(), "segment")+", "+terminal.Count(resp.GetStoredBytes(),
 				"byte"))
-			if n := resp.GetAdoptingTopics(); n > 0 {
-				row("adoption", "unfinished in "+terminal.Count(n, "topic"))
-			}
-			if n := resp.GetForeignSegments(); n > 0 {
-				row("not adopted", describeForeign(n, resp.GetForeignBytes()))
-			}
+			showAdoption(resp, row)
 			if resp.GetFoldedSegments() > 0 {
 				row("folded", terminal.Count(resp.GetFoldedSegments(), "segment"))
 				row("folded audit age", resp.GetFoldedAuditAge().AsDuration().Round(time.Second))
@@ -97,11 +92,26 @@ func newTieringStatus(std terminal.Streams) *cobra.Command {
 	return cmd
 }
 
-func describeForeign(segments, bytes uint64) string {
-	if bytes == 0 { // brokers before 0.8.0 do not report it
-		return terminal.Count(segments, "segment")
+// showAdoption adds no row once no topic needs the source of a restore.
+func showAdoption(status *v1.GetTieringStatusResponse, row func(...any)) {
+	if status.GetStale() {
+		row("adoption", "unknown, because the broker cannot read all metadata")
+	} else if n := status.GetAdoptingTopics(); n > 0 {
+		row("adoption", "unfinished in "+terminal.Count(n, "topic"))
 	}
-	return terminal.Count(segments, "segment") + ", " + terminal.Count(bytes, "byte")
+	var foreign []string
+	if n := status.GetForeignSegments(); n > 0 {
+		foreign = append(foreign, terminal.Count(n, "segment"))
+	}
+	if n := status.GetForeignBytes(); n > 0 { // brokers before 0.8.0 do not report it
+		foreign = append(foreign, terminal.Count(n, "byte"))
+	}
+	if n := status.GetUnadoptedDeletions(); n > 0 {
+		foreign = append(foreign, terminal.Count(n, "deleted topic"))
+	}
+	if len(foreign) > 0 {
+		row("not adopted", strings.Join(foreign, ", "))
+	}
 }
 
 func describeUsersBackup(b *v1.UsersBackupStatus) string {

@@ -225,12 +225,18 @@ type GetTieringStatusResponse struct {
 	// Highest age at which the responding broker seals segments for the backup. Unset if it is off.
 	BackupInterval *durationpb.Duration `protobuf:"bytes,16,opt,name=backup_interval,json=backupInterval,proto3" json:"backup_interval,omitempty"`
 	// Number of restored or undeleted topics whose adoption has not finished. No topic needs the
-	// source of a restore once this and `foreign_segments` are 0.
+	// source of a restore once this, `foreign_segments` and `unadopted_deletions` are 0, and `stale`
+	// is false.
 	AdoptingTopics uint64 `protobuf:"varint,17,opt,name=adopting_topics,json=adoptingTopics,proto3" json:"adopting_topics,omitempty"`
 	// Total size of the `foreign_segments`.
 	ForeignBytes uint64 `protobuf:"varint,18,opt,name=foreign_bytes,json=foreignBytes,proto3" json:"foreign_bytes,omitempty"`
 	// Unset if the cluster has no users or ACLs, has no bucket, or is below feature level 23.
-	UsersBackup   *UsersBackupStatus `protobuf:"bytes,19,opt,name=users_backup,json=usersBackup,proto3" json:"users_backup,omitempty"`
+	UsersBackup *UsersBackupStatus `protobuf:"bytes,19,opt,name=users_backup,json=usersBackup,proto3" json:"users_backup,omitempty"`
+	// Number of deleted topics whose undelete needs the source of a restore, until their grace period
+	// ends or they are purged.
+	UnadoptedDeletions uint64 `protobuf:"varint,20,opt,name=unadopted_deletions,json=unadoptedDeletions,proto3" json:"unadopted_deletions,omitempty"`
+	// The broker cannot read all metadata now, so the numbers may be outdated.
+	Stale         bool `protobuf:"varint,21,opt,name=stale,proto3" json:"stale,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -396,6 +402,20 @@ func (x *GetTieringStatusResponse) GetUsersBackup() *UsersBackupStatus {
 		return x.UsersBackup
 	}
 	return nil
+}
+
+func (x *GetTieringStatusResponse) GetUnadoptedDeletions() uint64 {
+	if x != nil {
+		return x.UnadoptedDeletions
+	}
+	return 0
+}
+
+func (x *GetTieringStatusResponse) GetStale() bool {
+	if x != nil {
+		return x.Stale
+	}
+	return false
 }
 
 // A page of segment entries that cannot be read. Reads of its segments fail until it is rebuilt.
@@ -2954,7 +2974,7 @@ const file_malachi_v1_tiering_proto_rawDesc = "" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x14\n" +
 	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12\x18\n" +
 	"\aforeign\x18\x04 \x01(\bR\aforeign\"\x19\n" +
-	"\x17GetTieringStatusRequest\"\x9d\a\n" +
+	"\x17GetTieringStatusRequest\"\xe4\a\n" +
 	"\x18GetTieringStatusResponse\x12\x16\n" +
 	"\x06paused\x18\x01 \x01(\bR\x06paused\x12\x14\n" +
 	"\x05clock\x18\x02 \x01(\tR\x05clock\x12)\n" +
@@ -2976,7 +2996,9 @@ const file_malachi_v1_tiering_proto_rawDesc = "" +
 	"\x0fbackup_interval\x18\x10 \x01(\v2\x19.google.protobuf.DurationR\x0ebackupInterval\x12'\n" +
 	"\x0fadopting_topics\x18\x11 \x01(\x04R\x0eadoptingTopics\x12#\n" +
 	"\rforeign_bytes\x18\x12 \x01(\x04R\fforeignBytes\x12@\n" +
-	"\fusers_backup\x18\x13 \x01(\v2\x1d.malachi.v1.UsersBackupStatusR\vusersBackup\"M\n" +
+	"\fusers_backup\x18\x13 \x01(\v2\x1d.malachi.v1.UsersBackupStatusR\vusersBackup\x12/\n" +
+	"\x13unadopted_deletions\x18\x14 \x01(\x04R\x12unadoptedDeletions\x12\x14\n" +
+	"\x05stale\x18\x15 \x01(\bR\x05stale\"M\n" +
 	"\aBadPage\x12\x16\n" +
 	"\x06bucket\x18\x01 \x01(\tR\x06bucket\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x18\n" +

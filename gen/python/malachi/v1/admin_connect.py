@@ -318,7 +318,7 @@ class AdminService(Protocol):
         their `tiering_bucket`. It skips a policy that would make an existing topic keep less. From
         feature level 23, it also restores the users, grants, ACLs and access mode, if the call presents
         an admin key of the source, and this cluster has no users, ACLs or records of its own. It never
-        relaxes the access mode.
+        relaxes the access mode. Set `defer_users` if applications are running.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -1872,7 +1872,7 @@ class AdminServiceClient(ConnectClient):
         their `tiering_bucket`. It skips a policy that would make an existing topic keep less. From
         feature level 23, it also restores the users, grants, ACLs and access mode, if the call presents
         an admin key of the source, and this cluster has no users, ACLs or records of its own. It never
-        relaxes the access mode.
+        relaxes the access mode. Set `defer_users` if applications are running.
         """
         return await self.execute_unary(
             request=request,
@@ -2224,7 +2224,7 @@ class AdminServiceSync(Protocol):
         their `tiering_bucket`. It skips a policy that would make an existing topic keep less. From
         feature level 23, it also restores the users, grants, ACLs and access mode, if the call presents
         an admin key of the source, and this cluster has no users, ACLs or records of its own. It never
-        relaxes the access mode.
+        relaxes the access mode. Set `defer_users` if applications are running.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -3776,7 +3776,7 @@ class AdminServiceClientSync(ConnectClientSync):
         their `tiering_bucket`. It skips a policy that would make an existing topic keep less. From
         feature level 23, it also restores the users, grants, ACLs and access mode, if the call presents
         an admin key of the source, and this cluster has no users, ACLs or records of its own. It never
-        relaxes the access mode.
+        relaxes the access mode. Set `defer_users` if applications are running.
         """
         return self.execute_unary(
             request=request,

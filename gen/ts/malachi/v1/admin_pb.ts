@@ -4802,7 +4802,7 @@ export const AdminService: GenService<{
    * their `tiering_bucket`. It skips a policy that would make an existing topic keep less. From
    * feature level 23, it also restores the users, grants, ACLs and access mode, if the call presents
    * an admin key of the source, and this cluster has no users, ACLs or records of its own. It never
-   * relaxes the access mode.
+   * relaxes the access mode. Set `defer_users` if applications are running.
    *
    * @generated from rpc malachi.v1.AdminService.RestorePolicies
    */

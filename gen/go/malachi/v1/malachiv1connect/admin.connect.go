@@ -568,7 +568,7 @@ type AdminServiceClient interface {
 	// their `tiering_bucket`. It skips a policy that would make an existing topic keep less. From
 	// feature level 23, it also restores the users, grants, ACLs and access mode, if the call presents
 	// an admin key of the source, and this cluster has no users, ACLs or records of its own. It never
-	// relaxes the access mode.
+	// relaxes the access mode. Set `defer_users` if applications are running.
 	RestorePolicies(context.Context, *v1.RestorePoliciesRequest) (*v1.RestorePoliciesResponse, error)
 	// RestoreTopic restores one topic from a bucket. The restored ranges are sealed, and new records
 	// go to new ranges. From feature level 23, it replaces a topic of that name that has never held a
@@ -704,7 +704,7 @@ type AdminServiceHandler interface {
 	// their `tiering_bucket`. It skips a policy that would make an existing topic keep less. From
 	// feature level 23, it also restores the users, grants, ACLs and access mode, if the call presents
 	// an admin key of the source, and this cluster has no users, ACLs or records of its own. It never
-	// relaxes the access mode.
+	// relaxes the access mode. Set `defer_users` if applications are running.
 	RestorePolicies(context.Context, *v1.RestorePoliciesRequest) (*v1.RestorePoliciesResponse, error)
 	// RestoreTopic restores one topic from a bucket. The restored ranges are sealed, and new records
 	// go to new ranges. From feature level 23, it replaces a topic of that name that has never held a
