@@ -15,6 +15,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/recovery"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	. "github.com/malachilog/malachi/services/tier/internal/tiertest"
 	"github.com/malachilog/malachi/services/tier/restore"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/objectstore"

@@ -39,7 +39,7 @@ func (r *Restorable) rewindKnownGroups(w *watermark.Watermark, isFlushed bool) e
 	}
 	bare, ranges := toMetadata(t)
 	restored := bare.WithRecoveredRanges(ranges, 0)
-	remarks := map[string]string{}
+	remarks, stays := map[string]string{}, map[string]bool{}
 	for name := range rewound { // a replicated bucket can also lack the backup that has the group
 		remarks[name] = whyReturns
 	}
@@ -47,11 +47,11 @@ func (r *Restorable) rewindKnownGroups(w *watermark.Watermark, isFlushed bool) e
 		delete(remarks, latest.Name)
 		g, existed := rewound[latest.Name]
 		if !existed || (len(latest.Offsets) > 0) != (len(g.Offsets) > 0) {
-			rewound[latest.Name], remarks[latest.Name] = latest, whyStays
+			rewound[latest.Name], remarks[latest.Name], stays[latest.Name] = latest, whyStays, true
 			continue
 		}
 		if isBehind, isAhead := t.compareFrontiers(restored, latest, g); isBehind { // a rewind never skips
-			rewound[latest.Name] = latest
+			rewound[latest.Name], stays[latest.Name] = latest, true
 			if isAhead {
 				remarks[latest.Name] = whyWasReset
 			}
@@ -77,7 +77,7 @@ func (r *Restorable) rewindKnownGroups(w *watermark.Watermark, isFlushed bool) e
 	}
 	if r.Risks != nil {
 		for i, risk := range r.Risks.Groups {
-			if risk.Why == whyUnmatched && remarks[risk.Group] != whyStays {
+			if risk.Why == whyUnmatched && !stays[risk.Group] {
 				r.Risks.Groups[i].Why = whyRewound
 			}
 		}

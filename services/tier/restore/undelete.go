@@ -162,7 +162,7 @@ func (u *Undeleter) Undelete(
 		return out, err
 	}
 	if d.Drain.IsRunning() { // the records that are still on their way would become permanent holes
-		if err := u.awaitDrain(ctx, d.Topic); err != nil {
+		if err := u.awaitDrain(ctx, all, d, want); err != nil {
 			return out, err
 		}
 		return u.Undelete(ctx, name, uid, want)
@@ -219,8 +219,9 @@ func mayLackGroups(d metadata.Deletion) bool {
 // An undelete waits up to drainWait, so that it need not be repeated after an ordinary deletion.
 const drainWait, drainPoll = 10 * time.Second, 50 * time.Millisecond
 
-// awaitDrain returns nil once the drain of t has ended.
-func (u *Undeleter) awaitDrain(ctx context.Context, t *metadata.Topic) error {
+// awaitDrain returns nil once the drain of d has ended.
+func (u *Undeleter) awaitDrain(ctx context.Context, all *metadata.Catalog, d metadata.Deletion, want Options) error {
+	t := d.Topic
 	// These obstacles also stop the drain, and only an operator can remove them.
 	if _, err := u.findDestination(manifests.FromTopic(u.buckets.Cluster, t)); err != nil {
 		return err
@@ -236,7 +237,10 @@ func (u *Undeleter) awaitDrain(ctx context.Context, t *metadata.Topic) error {
 		if now == nil {
 			return nil
 		}
-		if now.Adopts && now.IsSaved() { // the undeleted topic continues the adoption
+		if now.Adopts && now.IsSaved() { // the undeleted topic continues the adoption, so it must come to exist
+			if err := u.rehearseUndelete(ctx, all, d, want); err != nil {
+				return err
+			}
 			return u.skipAdoption(ctx, now)
 		}
 	}

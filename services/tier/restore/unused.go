@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/malachilog/malachi/internal/core/group/classic"
 	"github.com/malachilog/malachi/internal/each"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
@@ -53,7 +54,8 @@ func (s *Service) explainKept(
 	// Such a consumer would keep its position in the empty topic, and commit it over the restored
 	// one.
 	for name, members := range all.KafkaGroups {
-		if len(members.ListConsumers(holder.Name)) > 0 {
+		isConsumer := members.Table != nil || members.ProtocolType == classic.ConsumerType // unlike Connect's workers
+		if isConsumer && len(members.ListConsumers(holder.Name)) > 0 {
 			return fmt.Sprintf("the Kafka group %s consumes this cluster's empty topic %s: stop its members first",
 				name, holder.Name), nil
 		}

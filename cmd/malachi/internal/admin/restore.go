@@ -19,7 +19,6 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
 )
@@ -426,65 +425,4 @@ func explainRestoreError(err error, as string) string {
 			"created it, stop that client, copy the records that you need, delete the topic, and repeat this command"
 	}
 	return exit.Message(err)
-}
-
-func newRestoreAdopt(std terminal.Streams) *cobra.Command {
-	cmd := &cobra.Command{
-		Use:   "adopt [TOPIC]",
-		Short: "Copy restored topics into this cluster's own bucket",
-		Long: `Copy restored topics into this cluster's own bucket, and wait for the copies.
-The cluster does so by itself, unless the restore had --adopt=false.`,
-		Args:              flags.ArgsBetween(0, 1),
-		ValidArgsFunction: session.CompleteTopic,
-	}
-	cmd.RunE = session.RunE(func(ctx context.Context, s *session.Session, args []string) error {
-		if len(args) > 0 {
-			return adoptTopics(ctx, s, std, args)
-		}
-		all, err := listTopics(ctx, s, "") // regardless of their policies
-		if err != nil {
-			return err
-		}
-		for _, t := range all {
-			args = append(args, t.GetName())
-		}
-		if err := adoptTopics(ctx, s, std, args); err != nil {
-			return err
-		}
-		return awaitDeletedAdoptions(ctx, s, std)
-	})
-	return cmd
-}
-
-// awaitDeletedAdoptions returns nil once no deleted topic needs the source of a restore. The wait
-// ends with their drains at the latest.
-func awaitDeletedAdoptions(ctx context.Context, s *session.Session, std terminal.Streams) error {
-	for isFirst := true; ; isFirst = false {
-		status, err := session.Call(
-			ctx,
-			s,
-			"read the status",
-			s.Admin().GetTieringStatus,
-			&v1.GetTieringStatusRequest{},
-		)
-		switch {
-		case err != nil:
-			return err
-		case status.GetUnadoptedDeletions() > 0:
-			return fmt.Errorf("%w: an undelete of %s needs the source: keep it, or see `malachi topic list --deleted`",
-				exit.ErrPartly, terminal.Count(status.GetUnadoptedDeletions(), "deleted topic"))
-		case status.GetAdoptingTopics() == 0 && !status.GetStale():
-			return nil
-		case status.GetPaused():
-			return fmt.Errorf(
-				"deleted topics are not adopted while tiering is paused: run `malachi tiering resume`: %w",
-				storage.ErrConflict,
-			)
-		case isFirst:
-			terminal.Say(std.Err, "waiting for the adoption of deleted topics")
-		}
-		if err := pause.For(ctx, time.Second); err != nil {
-			return err
-		}
-	}
 }
