@@ -10,6 +10,7 @@ import (
 	"testing/synctest"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/core/access"
 	_ "github.com/malachilog/malachi/internal/testutil/testenv" // shared test set-up
 	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/services/tier/restore"

@@ -96,7 +96,7 @@ func TestWriteDuringAReplacementIsNotLost(t *testing.T) {
 			uid := n.findPlannedUID(from)
 			var writer sync.WaitGroup
 			writer.Go(func() {
-				time.Sleep(delay)
+				<-time.After(delay)
 				n.report(n.Client.Produce(n.within(time.Minute), topic, client.Record{Key: []byte("new")}))
 			})
 			_, err := n.admin().RestoreTopic(n.within(time.Minute), &v1.RestoreTopicRequest{From: from, Uid: uid})
@@ -139,7 +139,7 @@ func TestRunningApplicationDoesNotBlockTheRestoreOfAProtectedCluster(t *testing.
 				if sdk.Produce(n.within(callTimeout), topic, client.Record{Key: []byte("new")}) == nil {
 					return
 				}
-				time.Sleep(20 * time.Millisecond)
+				<-time.After(20 * time.Millisecond)
 			}
 		})
 		n.expect(0, "restore --yes --from "+f.Cluster.Bucket.URL, "1 topic restored", "restored 2 users")

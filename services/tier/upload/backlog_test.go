@@ -193,7 +193,7 @@ func TestCopiesYieldToAFullWindowAndToABacklog(t *testing.T) {
 		}
 		startUpload()
 		requireWait("beside one recent upload", 0)
-		time.Sleep(overdueAfter + 1)
+		<-time.After(overdueAfter + 1)
 		requireWait("beside an overdue upload", maxYield)
 		s.queue.releaseSlot(next.ID, true, 0)
 		requireWait("without uploads", 0)
