@@ -108,7 +108,7 @@ func TestPlanSaysThatANameIsTaken(t *testing.T) {
 		defer n.KillAll()
 		uid := storage.TopicUID{0x77}
 		n.MustApply(&metadata.CreateTopic{Name: "clicks", UID: uid, Nonce: n.NextNonce(), InitialRanges: 1})
-		n.Seal(n.Topic(uid), 0, 1)
+		n.Seal(n.Topic(uid), 0, 1, BrokerA)
 		n.StartAll()
 		s := n.Brokers[BrokerA].Service.Restore
 		for as, isTaken := range map[string]bool{"": true, "free": false} {
