@@ -143,9 +143,11 @@ func (r *run) restore(s step) string {
 	}
 	args := []string{"restore", "--yes", "--from", from, "--cluster", cluster}
 	// A declined adoption lets the later steps meet borrowed objects.
-	if r.adoptsByItself = r.isOneIn(2); !r.adoptsByItself {
+	declines := r.isOneIn(2)
+	if declines {
 		args = append(args, "--adopt=false")
 	}
+	r.adoptsByItself = !declines && r.level >= storage.LevelAdoptionJob
 	if s[1] == "source-bucket" {
 		r.checkRestoreIntoSource(from, args)
 	}
@@ -398,7 +400,7 @@ func (r *run) prepareTarget(history string) (check func()) {
 		}
 	case "unused-names": // as Terraform creates them
 		for _, t := range r.model.Topics {
-			if t.HasPolicy() {
+			if t.HasPolicy() && r.level >= storage.LevelReplacedTopics {
 				call(r, r.admin.CreateTopic,
 					&v1.CreateTopicRequest{Name: t.Name, Nonce: t.Name, KafkaPartitions: int32(t.Partitions)})
 			}
@@ -454,10 +456,13 @@ func (r *run) adopt(step) string {
 	}
 	if r.adoptsByItself {
 		r.heal(nil)
-		r.await("the adoption finishes", r.checkAdopted)
-	} else {
-		r.command(commandTime, []string{"restore", "adopt"})
+	} else if r.command(commandTime, []string{"restore", "adopt"}, exitPartly) != 0 {
+		// No step undeletes a restored topic, so the source can go all the same.
+		if call(r, r.admin.GetTieringStatus, &v1.GetTieringStatusRequest{}).GetUnadoptedDeletions() == 0 {
+			r.violate("source", "restore adopt is only partly done, although no deleted topic needs the source")
+		}
 	}
+	r.await("the adoption finishes", r.checkAdopted)
 	r.checkSources()
 	for _, s := range r.sources {
 		if !s.named {

@@ -52,7 +52,7 @@ type run struct {
 	inFlight       []*model.Record // those of startWriter
 	finalSubjects  map[string]subjectState
 	sources        []*source
-	adoptsByItself bool                 // the last restore has not declined the adoption
+	adoptsByItself bool                 // the topics of the last restore need no "restore adopt"
 	checked        map[model.Reader]int // records
 	members        sync.Mutex           // guards the model and checked while a group has several members
 }
