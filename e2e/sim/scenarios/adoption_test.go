@@ -8,6 +8,7 @@ import (
 
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/broker"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
 )
@@ -220,18 +221,14 @@ func TestDeletedTopicFinishesItsAdoption(t *testing.T) {
 	})
 }
 
-// Retention or a deletion removes the original, after the copy that borrows from it was deleted.
+// The original's objects become due while the copy that borrows them is deleted.
 func TestDeletedCopyKeepsWhatItBorrows(t *testing.T) {
 	inv.Covers(t, "INV-B7")
-	for name, remove := range map[string]func(f *fixture, uid string){
-		"trimmed": func(f *fixture, _ string) { f.expect(0, "topic trim t --all --yes") },
-		"purged": func(f *fixture, uid string) {
-			f.deleteFlushed(topic)
-			f.expect(5, "topic purge t --yes --uid "+uid, "topic purge copy")
-		},
-	} {
-		t.Run(name, func(t *testing.T) {
-			simulate(t, oneTiered, func(f *fixture) {
+	const grace = 20 * time.Minute
+	cluster := setup{brokers: 1, bucket: true, configure: func(c *broker.Config) { c.DeleteGrace = grace }}
+	for _, remove := range []string{"topic trim t --all --yes", "topic delete t --yes"} {
+		t.Run(strings.Fields(remove)[1], func(t *testing.T) {
+			simulate(t, cluster, func(f *fixture) {
 				uid := f.createNumbered(10, "")
 				f.run("tiering", "flush")
 				f.failUploads()
@@ -241,11 +238,14 @@ func TestDeletedCopyKeepsWhatItBorrows(t *testing.T) {
 				if err == nil {
 					f.t.Fatal(errNoFault)
 				}
-				f.expect(0, "topic delete --yes copy")
+				f.expect(0, remove)
+				f.Sleep(grace * 3 / 4)
+				f.deleteFlushed("copy")
 				f.Cluster.Bucket.Heal()
-				f.until("the drain ends", func() bool { return !f.isDraining() })
-				remove(f, uid)
-				f.Sleep(2 * time.Hour)
+				if strings.Contains(remove, "delete") {
+					f.expect(5, "topic purge t --yes --uid "+uid, "topic purge copy")
+				}
+				f.Sleep(grace * 3 / 4)
 				f.run("sweep")
 				f.expect(0, "topic undelete copy")
 				if got := f.readNames("copy").sum(); got != 10 {

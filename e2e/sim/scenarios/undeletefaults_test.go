@@ -365,7 +365,9 @@ func TestResetByAKafkaToolLogsItsUndoCommand(t *testing.T) {
 
 func TestTopicThatWasNeverCopiedCanBeUndeletedAgain(t *testing.T) {
 	inv.Covers(t, "INV-B4")
-	simulate(t, undeletable, func(f *fixture) {
+	withoutAdoptions := undeletable
+	withoutAdoptions.level = storage.LevelAdoptionJob - 1
+	simulate(t, withoutAdoptions, func(f *fixture) {
 		f.createNumbered(20, "")
 		for range 3 {
 			f.deleteFlushed(topic)
