@@ -2,6 +2,7 @@ package sim
 
 import (
 	"slices"
+	"time"
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/sim/model"
@@ -71,6 +72,7 @@ func (r *run) setPartitions(s step) string {
 		}
 		r.must(err)
 	}
+	r.awaitLayout()
 	t.SetLayout(n, t.Murmur2)
 	if t.Name == "busy" {
 		for _, record := range r.inFlight {
@@ -86,6 +88,11 @@ func (r *run) setPartitioner(s step) string {
 		return allElastic
 	}
 	call(r, r.admin.UpdateTopic, &v1.UpdateTopicRequest{Name: t.Name, Partitioner: &s[2]})
+	r.awaitLayout()
 	t.SetLayout(t.Partitions, s[2] == "murmur2")
 	return ""
 }
+
+// awaitLayout lets the other brokers apply a change that moves keys. Until then, they still place a
+// key as before, and the model would expect such a record to stay in order with later ones.
+func (r *run) awaitLayout() { r.world.Sleep(10 * time.Millisecond) }
