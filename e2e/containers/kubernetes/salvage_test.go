@@ -25,8 +25,10 @@ func TestSalvage(t *testing.T) {
 
 	s.step("write without logs-0")
 	s.follow("Maintenance mode", 0, "logs-1", "logs-0", "pod 1", "pod 0")
-	// With four replicas, a write needs all three running brokers.
-	s.run(`pod 1 policy update default --replication-factor 4; pod 1 topic create late`)
+	// With four replicas, a write needs all three running brokers. Without the delay, the last
+	// broker to stop can upload the segment that the first one has sealed, which leaves nothing to
+	// salvage.
+	s.run(`pod 1 policy update default --replication-factor 4 --tiering-delay 1h; pod 1 topic create late`)
 	s.run(forwardPort + `seq 3 | malachi produce late`)
 
 	s.step("recover on logs-0")
