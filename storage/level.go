@@ -14,6 +14,14 @@ type Level uint32
 // In an older cluster, the build writes at that cluster's level.
 const CurrentLevel Level = 23
 
+// LevelIf returns the level of a feature if it is used, and otherwise the first level.
+func LevelIf(isUsed bool, level Level) Level {
+	if isUsed {
+		return level
+	}
+	return FirstLevel
+}
+
 // Level 1, first written by 0.1.0.
 const (
 	// FirstLevel has the base feature set. It is also the level of data directories that have not
@@ -315,4 +323,17 @@ const (
 	// LevelSealedUsers backs up the users to the bucket, and restores them (root.SetSealingKey and
 	// root.RestoreUsers).
 	LevelSealedUsers Level = 23
+	// LevelGrowingFactor lets the replication factor of a new cluster follow its brokers, unless a
+	// policy sets one (root.RaiseFactor).
+	LevelGrowingFactor Level = 23
+	// LevelImpliedRetention turns off the retention that a policy does not name when its compaction
+	// is turned on (root.Settings.Implied).
+	LevelImpliedRetention Level = 23
+	// LevelDefaultMarkers gives the marker of a new erasure a retention if nobody has chosen one.
+	LevelDefaultMarkers Level = 23
+	// LevelEqualConversions gives a converted topic the defaults of one that was created with
+	// partitions (metadata.ReplaceRanges.SetsDefaults).
+	LevelEqualConversions Level = 23
+	// LevelSizeUnits stores a new max.message.bytes that has a unit as a number of bytes.
+	LevelSizeUnits Level = 23
 )

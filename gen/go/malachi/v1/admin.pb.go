@@ -80,7 +80,7 @@ func (x AutomaticResize_Cause) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use AutomaticResize_Cause.Descriptor instead.
 func (AutomaticResize_Cause) EnumDescriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{1, 0}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{2, 0}
 }
 
 type Range_State int32
@@ -135,7 +135,7 @@ func (x Range_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Range_State.Descriptor instead.
 func (Range_State) EnumDescriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{19, 0}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{20, 0}
 }
 
 type Risk_Kind int32
@@ -158,6 +158,8 @@ const (
 	Risk_INVALIDATES_OFFSETS Risk_Kind = 7
 	// The topic keeps fewer records if its change is applied before an assumed change.
 	Risk_DEPENDS_ON_ORDER Risk_Kind = 8
+	// An upgrade changes what the topic accepts or sends, which can stop its running clients.
+	Risk_AFFECTS_CLIENTS Risk_Kind = 9
 )
 
 // Enum value maps for Risk_Kind.
@@ -172,6 +174,7 @@ var (
 		6: "MOVES_COMPACTED_KEYS",
 		7: "INVALIDATES_OFFSETS",
 		8: "DEPENDS_ON_ORDER",
+		9: "AFFECTS_CLIENTS",
 	}
 	Risk_Kind_value = map[string]int32{
 		"KIND_UNSPECIFIED":     0,
@@ -183,6 +186,7 @@ var (
 		"MOVES_COMPACTED_KEYS": 6,
 		"INVALIDATES_OFFSETS":  7,
 		"DEPENDS_ON_ORDER":     8,
+		"AFFECTS_CLIENTS":      9,
 	}
 )
 
@@ -210,7 +214,7 @@ func (x Risk_Kind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Risk_Kind.Descriptor instead.
 func (Risk_Kind) EnumDescriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{29, 0}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{30, 0}
 }
 
 type Segment_State int32
@@ -265,7 +269,7 @@ func (x Segment_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Segment_State.Descriptor instead.
 func (Segment_State) EnumDescriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{45, 0}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{46, 0}
 }
 
 type ClusterHealth_State int32
@@ -320,7 +324,7 @@ func (x ClusterHealth_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ClusterHealth_State.Descriptor instead.
 func (ClusterHealth_State) EnumDescriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{48, 0}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{49, 0}
 }
 
 type ClusterHealth_Writes int32
@@ -376,7 +380,7 @@ func (x ClusterHealth_Writes) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ClusterHealth_Writes.Descriptor instead.
 func (ClusterHealth_Writes) EnumDescriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{48, 1}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{49, 1}
 }
 
 type Topic struct {
@@ -438,8 +442,11 @@ type Topic struct {
 	MinRanges int32 `protobuf:"varint,60,opt,name=min_ranges,json=minRanges,proto3" json:"min_ranges,omitempty"`
 	// The last automatic split or merge; unset if there was none at feature level 23 or later.
 	LastAutomaticResize *AutomaticResize `protobuf:"bytes,61,opt,name=last_automatic_resize,json=lastAutomaticResize,proto3" json:"last_automatic_resize,omitempty"`
-	unknownFields       protoimpl.UnknownFields
-	sizeCache           protoimpl.SizeCache
+	// How the topic differs from a new topic with the same settings. `upgrade` in UpdateTopic ends these
+	// differences.
+	LegacyBehaviors []*LegacyBehavior `protobuf:"bytes,62,rep,name=legacy_behaviors,json=legacyBehaviors,proto3" json:"legacy_behaviors,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *Topic) Reset() {
@@ -647,6 +654,77 @@ func (x *Topic) GetLastAutomaticResize() *AutomaticResize {
 	return nil
 }
 
+func (x *Topic) GetLegacyBehaviors() []*LegacyBehavior {
+	if x != nil {
+		return x.LegacyBehaviors
+	}
+	return nil
+}
+
+// A behavior that a topic has because of its history, and not because of its settings.
+type LegacyBehavior struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The Kafka setting that it concerns, such as `max.message.bytes`.
+	Setting string `protobuf:"bytes,1,opt,name=setting,proto3" json:"setting,omitempty"`
+	// What the topic does now, as text for people.
+	Current string `protobuf:"bytes,2,opt,name=current,proto3" json:"current,omitempty"`
+	// What it does after an upgrade, as text for people.
+	Upgraded      string `protobuf:"bytes,3,opt,name=upgraded,proto3" json:"upgraded,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LegacyBehavior) Reset() {
+	*x = LegacyBehavior{}
+	mi := &file_malachi_v1_admin_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LegacyBehavior) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LegacyBehavior) ProtoMessage() {}
+
+func (x *LegacyBehavior) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_admin_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LegacyBehavior.ProtoReflect.Descriptor instead.
+func (*LegacyBehavior) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *LegacyBehavior) GetSetting() string {
+	if x != nil {
+		return x.Setting
+	}
+	return ""
+}
+
+func (x *LegacyBehavior) GetCurrent() string {
+	if x != nil {
+		return x.Current
+	}
+	return ""
+}
+
+func (x *LegacyBehavior) GetUpgraded() string {
+	if x != nil {
+		return x.Upgraded
+	}
+	return ""
+}
+
 // A change of a topic's ranges that the cluster has made automatically.
 type AutomaticResize struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -666,7 +744,7 @@ type AutomaticResize struct {
 
 func (x *AutomaticResize) Reset() {
 	*x = AutomaticResize{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[1]
+	mi := &file_malachi_v1_admin_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -678,7 +756,7 @@ func (x *AutomaticResize) String() string {
 func (*AutomaticResize) ProtoMessage() {}
 
 func (x *AutomaticResize) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[1]
+	mi := &file_malachi_v1_admin_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -691,7 +769,7 @@ func (x *AutomaticResize) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AutomaticResize.ProtoReflect.Descriptor instead.
 func (*AutomaticResize) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{1}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *AutomaticResize) GetTime() *timestamppb.Timestamp {
@@ -763,7 +841,7 @@ type CreateTopicRequest struct {
 
 func (x *CreateTopicRequest) Reset() {
 	*x = CreateTopicRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[2]
+	mi := &file_malachi_v1_admin_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -775,7 +853,7 @@ func (x *CreateTopicRequest) String() string {
 func (*CreateTopicRequest) ProtoMessage() {}
 
 func (x *CreateTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[2]
+	mi := &file_malachi_v1_admin_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -788,7 +866,7 @@ func (x *CreateTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTopicRequest.ProtoReflect.Descriptor instead.
 func (*CreateTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{2}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *CreateTopicRequest) GetName() string {
@@ -870,7 +948,9 @@ func (x *CreateTopicRequest) GetMinKafkaOffset() int64 {
 
 type CreateTopicResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	Topic *Topic                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	// The topic. It repeats a `max.message.bytes` with the request's unit, although that is stored as
+	// bytes.
+	Topic *Topic `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
 	// With `if_not_exists`: the topic already existed, and its settings may differ from the request.
 	Existed       bool `protobuf:"varint,2,opt,name=existed,proto3" json:"existed,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -879,7 +959,7 @@ type CreateTopicResponse struct {
 
 func (x *CreateTopicResponse) Reset() {
 	*x = CreateTopicResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[3]
+	mi := &file_malachi_v1_admin_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -891,7 +971,7 @@ func (x *CreateTopicResponse) String() string {
 func (*CreateTopicResponse) ProtoMessage() {}
 
 func (x *CreateTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[3]
+	mi := &file_malachi_v1_admin_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -904,7 +984,7 @@ func (x *CreateTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTopicResponse.ProtoReflect.Descriptor instead.
 func (*CreateTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{3}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *CreateTopicResponse) GetTopic() *Topic {
@@ -933,7 +1013,7 @@ type ListTopicsRequest struct {
 
 func (x *ListTopicsRequest) Reset() {
 	*x = ListTopicsRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[4]
+	mi := &file_malachi_v1_admin_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -945,7 +1025,7 @@ func (x *ListTopicsRequest) String() string {
 func (*ListTopicsRequest) ProtoMessage() {}
 
 func (x *ListTopicsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[4]
+	mi := &file_malachi_v1_admin_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -958,7 +1038,7 @@ func (x *ListTopicsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTopicsRequest.ProtoReflect.Descriptor instead.
 func (*ListTopicsRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{4}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *ListTopicsRequest) GetPage() *PageRequest {
@@ -987,7 +1067,7 @@ type ListTopicsResponse struct {
 
 func (x *ListTopicsResponse) Reset() {
 	*x = ListTopicsResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[5]
+	mi := &file_malachi_v1_admin_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -999,7 +1079,7 @@ func (x *ListTopicsResponse) String() string {
 func (*ListTopicsResponse) ProtoMessage() {}
 
 func (x *ListTopicsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[5]
+	mi := &file_malachi_v1_admin_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1012,7 +1092,7 @@ func (x *ListTopicsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTopicsResponse.ProtoReflect.Descriptor instead.
 func (*ListTopicsResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{5}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *ListTopicsResponse) GetTopics() []*Topic {
@@ -1042,7 +1122,7 @@ type DescribeTopicRequest struct {
 
 func (x *DescribeTopicRequest) Reset() {
 	*x = DescribeTopicRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[6]
+	mi := &file_malachi_v1_admin_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1054,7 +1134,7 @@ func (x *DescribeTopicRequest) String() string {
 func (*DescribeTopicRequest) ProtoMessage() {}
 
 func (x *DescribeTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[6]
+	mi := &file_malachi_v1_admin_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1067,7 +1147,7 @@ func (x *DescribeTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeTopicRequest.ProtoReflect.Descriptor instead.
 func (*DescribeTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{6}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *DescribeTopicRequest) GetName() string {
@@ -1107,7 +1187,7 @@ type DescribeTopicResponse struct {
 
 func (x *DescribeTopicResponse) Reset() {
 	*x = DescribeTopicResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[7]
+	mi := &file_malachi_v1_admin_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1119,7 +1199,7 @@ func (x *DescribeTopicResponse) String() string {
 func (*DescribeTopicResponse) ProtoMessage() {}
 
 func (x *DescribeTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[7]
+	mi := &file_malachi_v1_admin_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1132,7 +1212,7 @@ func (x *DescribeTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeTopicResponse.ProtoReflect.Descriptor instead.
 func (*DescribeTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{7}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *DescribeTopicResponse) GetTopic() *Topic {
@@ -1187,7 +1267,7 @@ type KafkaTopic struct {
 
 func (x *KafkaTopic) Reset() {
 	*x = KafkaTopic{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[8]
+	mi := &file_malachi_v1_admin_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1199,7 +1279,7 @@ func (x *KafkaTopic) String() string {
 func (*KafkaTopic) ProtoMessage() {}
 
 func (x *KafkaTopic) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[8]
+	mi := &file_malachi_v1_admin_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1212,7 +1292,7 @@ func (x *KafkaTopic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KafkaTopic.ProtoReflect.Descriptor instead.
 func (*KafkaTopic) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{8}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *KafkaTopic) GetPartitions() []*KafkaPartition {
@@ -1262,7 +1342,7 @@ type KafkaPartition struct {
 
 func (x *KafkaPartition) Reset() {
 	*x = KafkaPartition{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[9]
+	mi := &file_malachi_v1_admin_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1274,7 +1354,7 @@ func (x *KafkaPartition) String() string {
 func (*KafkaPartition) ProtoMessage() {}
 
 func (x *KafkaPartition) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[9]
+	mi := &file_malachi_v1_admin_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1287,7 +1367,7 @@ func (x *KafkaPartition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KafkaPartition.ProtoReflect.Descriptor instead.
 func (*KafkaPartition) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{9}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *KafkaPartition) GetPartition() int32 {
@@ -1363,7 +1443,7 @@ type KafkaSetting struct {
 
 func (x *KafkaSetting) Reset() {
 	*x = KafkaSetting{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[10]
+	mi := &file_malachi_v1_admin_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1375,7 +1455,7 @@ func (x *KafkaSetting) String() string {
 func (*KafkaSetting) ProtoMessage() {}
 
 func (x *KafkaSetting) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[10]
+	mi := &file_malachi_v1_admin_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1388,7 +1468,7 @@ func (x *KafkaSetting) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KafkaSetting.ProtoReflect.Descriptor instead.
 func (*KafkaSetting) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{10}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *KafkaSetting) GetName() string {
@@ -1431,7 +1511,7 @@ type GetTopicStatsRequest struct {
 
 func (x *GetTopicStatsRequest) Reset() {
 	*x = GetTopicStatsRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[11]
+	mi := &file_malachi_v1_admin_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1443,7 +1523,7 @@ func (x *GetTopicStatsRequest) String() string {
 func (*GetTopicStatsRequest) ProtoMessage() {}
 
 func (x *GetTopicStatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[11]
+	mi := &file_malachi_v1_admin_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1456,7 +1536,7 @@ func (x *GetTopicStatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetTopicStatsRequest.ProtoReflect.Descriptor instead.
 func (*GetTopicStatsRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{11}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *GetTopicStatsRequest) GetTopics() []string {
@@ -1485,7 +1565,7 @@ type GetTopicStatsResponse struct {
 
 func (x *GetTopicStatsResponse) Reset() {
 	*x = GetTopicStatsResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[12]
+	mi := &file_malachi_v1_admin_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1497,7 +1577,7 @@ func (x *GetTopicStatsResponse) String() string {
 func (*GetTopicStatsResponse) ProtoMessage() {}
 
 func (x *GetTopicStatsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[12]
+	mi := &file_malachi_v1_admin_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1510,7 +1590,7 @@ func (x *GetTopicStatsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetTopicStatsResponse.ProtoReflect.Descriptor instead.
 func (*GetTopicStatsResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{12}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *GetTopicStatsResponse) GetTopics() []*TopicStats {
@@ -1555,7 +1635,7 @@ type TopicStats struct {
 
 func (x *TopicStats) Reset() {
 	*x = TopicStats{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[13]
+	mi := &file_malachi_v1_admin_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1567,7 +1647,7 @@ func (x *TopicStats) String() string {
 func (*TopicStats) ProtoMessage() {}
 
 func (x *TopicStats) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[13]
+	mi := &file_malachi_v1_admin_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1580,7 +1660,7 @@ func (x *TopicStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicStats.ProtoReflect.Descriptor instead.
 func (*TopicStats) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{13}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *TopicStats) GetTopic() string {
@@ -1650,7 +1730,7 @@ type RangeStats struct {
 
 func (x *RangeStats) Reset() {
 	*x = RangeStats{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[14]
+	mi := &file_malachi_v1_admin_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1662,7 +1742,7 @@ func (x *RangeStats) String() string {
 func (*RangeStats) ProtoMessage() {}
 
 func (x *RangeStats) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[14]
+	mi := &file_malachi_v1_admin_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1675,7 +1755,7 @@ func (x *RangeStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeStats.ProtoReflect.Descriptor instead.
 func (*RangeStats) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{14}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *RangeStats) GetRange() *RangeNumber {
@@ -1709,7 +1789,7 @@ type HotRange struct {
 
 func (x *HotRange) Reset() {
 	*x = HotRange{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[15]
+	mi := &file_malachi_v1_admin_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1721,7 +1801,7 @@ func (x *HotRange) String() string {
 func (*HotRange) ProtoMessage() {}
 
 func (x *HotRange) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[15]
+	mi := &file_malachi_v1_admin_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1734,7 +1814,7 @@ func (x *HotRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HotRange.ProtoReflect.Descriptor instead.
 func (*HotRange) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{15}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *HotRange) GetTopic() string {
@@ -1773,7 +1853,7 @@ type GetClusterStatsRequest struct {
 
 func (x *GetClusterStatsRequest) Reset() {
 	*x = GetClusterStatsRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[16]
+	mi := &file_malachi_v1_admin_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1785,7 +1865,7 @@ func (x *GetClusterStatsRequest) String() string {
 func (*GetClusterStatsRequest) ProtoMessage() {}
 
 func (x *GetClusterStatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[16]
+	mi := &file_malachi_v1_admin_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1798,7 +1878,7 @@ func (x *GetClusterStatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterStatsRequest.ProtoReflect.Descriptor instead.
 func (*GetClusterStatsRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{16}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{17}
 }
 
 type GetClusterStatsResponse struct {
@@ -1815,7 +1895,7 @@ type GetClusterStatsResponse struct {
 
 func (x *GetClusterStatsResponse) Reset() {
 	*x = GetClusterStatsResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[17]
+	mi := &file_malachi_v1_admin_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1827,7 +1907,7 @@ func (x *GetClusterStatsResponse) String() string {
 func (*GetClusterStatsResponse) ProtoMessage() {}
 
 func (x *GetClusterStatsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[17]
+	mi := &file_malachi_v1_admin_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1840,7 +1920,7 @@ func (x *GetClusterStatsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterStatsResponse.ProtoReflect.Descriptor instead.
 func (*GetClusterStatsResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{17}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *GetClusterStatsResponse) GetProduced() *Throughput {
@@ -1875,7 +1955,7 @@ type Throughput struct {
 
 func (x *Throughput) Reset() {
 	*x = Throughput{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[18]
+	mi := &file_malachi_v1_admin_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1887,7 +1967,7 @@ func (x *Throughput) String() string {
 func (*Throughput) ProtoMessage() {}
 
 func (x *Throughput) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[18]
+	mi := &file_malachi_v1_admin_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1900,7 +1980,7 @@ func (x *Throughput) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Throughput.ProtoReflect.Descriptor instead.
 func (*Throughput) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{18}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Throughput) GetRecordsPerSecond() float64 {
@@ -1952,7 +2032,7 @@ type Range struct {
 
 func (x *Range) Reset() {
 	*x = Range{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[19]
+	mi := &file_malachi_v1_admin_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1964,7 +2044,7 @@ func (x *Range) String() string {
 func (*Range) ProtoMessage() {}
 
 func (x *Range) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[19]
+	mi := &file_malachi_v1_admin_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1977,7 +2057,7 @@ func (x *Range) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Range.ProtoReflect.Descriptor instead.
 func (*Range) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{19}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Range) GetId() string {
@@ -2090,7 +2170,7 @@ type SplitRangeRequest struct {
 
 func (x *SplitRangeRequest) Reset() {
 	*x = SplitRangeRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[20]
+	mi := &file_malachi_v1_admin_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2102,7 +2182,7 @@ func (x *SplitRangeRequest) String() string {
 func (*SplitRangeRequest) ProtoMessage() {}
 
 func (x *SplitRangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[20]
+	mi := &file_malachi_v1_admin_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2115,7 +2195,7 @@ func (x *SplitRangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitRangeRequest.ProtoReflect.Descriptor instead.
 func (*SplitRangeRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{20}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *SplitRangeRequest) GetTopic() string {
@@ -2142,7 +2222,7 @@ type SplitRangeResponse struct {
 
 func (x *SplitRangeResponse) Reset() {
 	*x = SplitRangeResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[21]
+	mi := &file_malachi_v1_admin_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2154,7 +2234,7 @@ func (x *SplitRangeResponse) String() string {
 func (*SplitRangeResponse) ProtoMessage() {}
 
 func (x *SplitRangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[21]
+	mi := &file_malachi_v1_admin_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2167,7 +2247,7 @@ func (x *SplitRangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitRangeResponse.ProtoReflect.Descriptor instead.
 func (*SplitRangeResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{21}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *SplitRangeResponse) GetRanges() []*Range {
@@ -2189,7 +2269,7 @@ type MergeRangesRequest struct {
 
 func (x *MergeRangesRequest) Reset() {
 	*x = MergeRangesRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[22]
+	mi := &file_malachi_v1_admin_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2201,7 +2281,7 @@ func (x *MergeRangesRequest) String() string {
 func (*MergeRangesRequest) ProtoMessage() {}
 
 func (x *MergeRangesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[22]
+	mi := &file_malachi_v1_admin_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2214,7 +2294,7 @@ func (x *MergeRangesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MergeRangesRequest.ProtoReflect.Descriptor instead.
 func (*MergeRangesRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{22}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *MergeRangesRequest) GetTopic() string {
@@ -2240,7 +2320,7 @@ type MergeRangesResponse struct {
 
 func (x *MergeRangesResponse) Reset() {
 	*x = MergeRangesResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[23]
+	mi := &file_malachi_v1_admin_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2252,7 +2332,7 @@ func (x *MergeRangesResponse) String() string {
 func (*MergeRangesResponse) ProtoMessage() {}
 
 func (x *MergeRangesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[23]
+	mi := &file_malachi_v1_admin_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2265,7 +2345,7 @@ func (x *MergeRangesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MergeRangesResponse.ProtoReflect.Descriptor instead.
 func (*MergeRangesResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{23}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *MergeRangesResponse) GetRange() *Range {
@@ -2305,14 +2385,20 @@ type UpdateTopicRequest struct {
 	Uid string `protobuf:"bytes,22,opt,name=uid,proto3" json:"uid,omitempty"`
 	// Stops automatic merges at this many ranges, 1 to 2048, without splitting any. `ranges` also
 	// sets this minimum. Needs feature level 23.
-	MinRanges     *int32 `protobuf:"varint,23,opt,name=min_ranges,json=minRanges,proto3,oneof" json:"min_ranges,omitempty"`
+	MinRanges *int32 `protobuf:"varint,23,opt,name=min_ranges,json=minRanges,proto3,oneof" json:"min_ranges,omitempty"`
+	// Accepts overrides that make a protected topic keep less, and holds the deletion for a day, as for
+	// a policy. Otherwise they are refused. There is no hold if the request also has `confirm_deletion`,
+	// or removes the protection. It needs the grant `manage`. Brokers before 0.8.0 ignore it.
+	AllowHold bool `protobuf:"varint,24,opt,name=allow_hold,json=allowHold,proto3" json:"allow_hold,omitempty"`
+	// Ends the topic's `legacy_behaviors`. Brokers before 0.8.0 ignore it.
+	Upgrade       bool `protobuf:"varint,25,opt,name=upgrade,proto3" json:"upgrade,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *UpdateTopicRequest) Reset() {
 	*x = UpdateTopicRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[24]
+	mi := &file_malachi_v1_admin_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2324,7 +2410,7 @@ func (x *UpdateTopicRequest) String() string {
 func (*UpdateTopicRequest) ProtoMessage() {}
 
 func (x *UpdateTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[24]
+	mi := &file_malachi_v1_admin_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2337,7 +2423,7 @@ func (x *UpdateTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateTopicRequest.ProtoReflect.Descriptor instead.
 func (*UpdateTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{24}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *UpdateTopicRequest) GetName() string {
@@ -2424,6 +2510,20 @@ func (x *UpdateTopicRequest) GetMinRanges() int32 {
 	return 0
 }
 
+func (x *UpdateTopicRequest) GetAllowHold() bool {
+	if x != nil {
+		return x.AllowHold
+	}
+	return false
+}
+
+func (x *UpdateTopicRequest) GetUpgrade() bool {
+	if x != nil {
+		return x.Upgrade
+	}
+	return false
+}
+
 type LabelSet struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Labels        map[string]string      `protobuf:"bytes,1,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
@@ -2433,7 +2533,7 @@ type LabelSet struct {
 
 func (x *LabelSet) Reset() {
 	*x = LabelSet{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[25]
+	mi := &file_malachi_v1_admin_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2445,7 +2545,7 @@ func (x *LabelSet) String() string {
 func (*LabelSet) ProtoMessage() {}
 
 func (x *LabelSet) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[25]
+	mi := &file_malachi_v1_admin_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2458,7 +2558,7 @@ func (x *LabelSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LabelSet.ProtoReflect.Descriptor instead.
 func (*LabelSet) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{25}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *LabelSet) GetLabels() map[string]string {
@@ -2486,7 +2586,7 @@ type UpdateTopicResponse struct {
 
 func (x *UpdateTopicResponse) Reset() {
 	*x = UpdateTopicResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[26]
+	mi := &file_malachi_v1_admin_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2498,7 +2598,7 @@ func (x *UpdateTopicResponse) String() string {
 func (*UpdateTopicResponse) ProtoMessage() {}
 
 func (x *UpdateTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[26]
+	mi := &file_malachi_v1_admin_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2511,7 +2611,7 @@ func (x *UpdateTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateTopicResponse.ProtoReflect.Descriptor instead.
 func (*UpdateTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{26}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *UpdateTopicResponse) GetTopic() *Topic {
@@ -2562,7 +2662,7 @@ type PreviewTopicRequest struct {
 
 func (x *PreviewTopicRequest) Reset() {
 	*x = PreviewTopicRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[27]
+	mi := &file_malachi_v1_admin_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2574,7 +2674,7 @@ func (x *PreviewTopicRequest) String() string {
 func (*PreviewTopicRequest) ProtoMessage() {}
 
 func (x *PreviewTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[27]
+	mi := &file_malachi_v1_admin_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2587,7 +2687,7 @@ func (x *PreviewTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PreviewTopicRequest.ProtoReflect.Descriptor instead.
 func (*PreviewTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{27}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *PreviewTopicRequest) GetUpdate() *UpdateTopicRequest {
@@ -2618,7 +2718,7 @@ type PreviewTopicResponse struct {
 
 func (x *PreviewTopicResponse) Reset() {
 	*x = PreviewTopicResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[28]
+	mi := &file_malachi_v1_admin_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2630,7 +2730,7 @@ func (x *PreviewTopicResponse) String() string {
 func (*PreviewTopicResponse) ProtoMessage() {}
 
 func (x *PreviewTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[28]
+	mi := &file_malachi_v1_admin_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2643,7 +2743,7 @@ func (x *PreviewTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PreviewTopicResponse.ProtoReflect.Descriptor instead.
 func (*PreviewTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{28}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *PreviewTopicResponse) GetRisks() []*Risk {
@@ -2682,7 +2782,7 @@ type Risk struct {
 
 func (x *Risk) Reset() {
 	*x = Risk{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[29]
+	mi := &file_malachi_v1_admin_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2694,7 +2794,7 @@ func (x *Risk) String() string {
 func (*Risk) ProtoMessage() {}
 
 func (x *Risk) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[29]
+	mi := &file_malachi_v1_admin_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2707,7 +2807,7 @@ func (x *Risk) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Risk.ProtoReflect.Descriptor instead.
 func (*Risk) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{29}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *Risk) GetKind() Risk_Kind {
@@ -2747,7 +2847,7 @@ type DeleteTopicRequest struct {
 
 func (x *DeleteTopicRequest) Reset() {
 	*x = DeleteTopicRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[30]
+	mi := &file_malachi_v1_admin_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2759,7 +2859,7 @@ func (x *DeleteTopicRequest) String() string {
 func (*DeleteTopicRequest) ProtoMessage() {}
 
 func (x *DeleteTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[30]
+	mi := &file_malachi_v1_admin_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2772,7 +2872,7 @@ func (x *DeleteTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTopicRequest.ProtoReflect.Descriptor instead.
 func (*DeleteTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{30}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *DeleteTopicRequest) GetName() string {
@@ -2819,7 +2919,7 @@ type DeleteTopicResponse struct {
 
 func (x *DeleteTopicResponse) Reset() {
 	*x = DeleteTopicResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[31]
+	mi := &file_malachi_v1_admin_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2831,7 +2931,7 @@ func (x *DeleteTopicResponse) String() string {
 func (*DeleteTopicResponse) ProtoMessage() {}
 
 func (x *DeleteTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[31]
+	mi := &file_malachi_v1_admin_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2844,7 +2944,7 @@ func (x *DeleteTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTopicResponse.ProtoReflect.Descriptor instead.
 func (*DeleteTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{31}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *DeleteTopicResponse) GetFlushed() bool {
@@ -2887,7 +2987,7 @@ type ListDeletedTopicsRequest struct {
 
 func (x *ListDeletedTopicsRequest) Reset() {
 	*x = ListDeletedTopicsRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[32]
+	mi := &file_malachi_v1_admin_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2899,7 +2999,7 @@ func (x *ListDeletedTopicsRequest) String() string {
 func (*ListDeletedTopicsRequest) ProtoMessage() {}
 
 func (x *ListDeletedTopicsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[32]
+	mi := &file_malachi_v1_admin_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2912,7 +3012,7 @@ func (x *ListDeletedTopicsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListDeletedTopicsRequest.ProtoReflect.Descriptor instead.
 func (*ListDeletedTopicsRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{32}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *ListDeletedTopicsRequest) GetPage() *PageRequest {
@@ -2941,7 +3041,7 @@ type ListDeletedTopicsResponse struct {
 
 func (x *ListDeletedTopicsResponse) Reset() {
 	*x = ListDeletedTopicsResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[33]
+	mi := &file_malachi_v1_admin_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2953,7 +3053,7 @@ func (x *ListDeletedTopicsResponse) String() string {
 func (*ListDeletedTopicsResponse) ProtoMessage() {}
 
 func (x *ListDeletedTopicsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[33]
+	mi := &file_malachi_v1_admin_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2966,7 +3066,7 @@ func (x *ListDeletedTopicsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListDeletedTopicsResponse.ProtoReflect.Descriptor instead.
 func (*ListDeletedTopicsResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{33}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ListDeletedTopicsResponse) GetTopics() []*DeletedTopic {
@@ -3006,7 +3106,7 @@ type DeletedTopic struct {
 
 func (x *DeletedTopic) Reset() {
 	*x = DeletedTopic{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[34]
+	mi := &file_malachi_v1_admin_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3018,7 +3118,7 @@ func (x *DeletedTopic) String() string {
 func (*DeletedTopic) ProtoMessage() {}
 
 func (x *DeletedTopic) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[34]
+	mi := &file_malachi_v1_admin_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3031,7 +3131,7 @@ func (x *DeletedTopic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeletedTopic.ProtoReflect.Descriptor instead.
 func (*DeletedTopic) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{34}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *DeletedTopic) GetName() string {
@@ -3099,7 +3199,7 @@ type UndeleteTopicRequest struct {
 
 func (x *UndeleteTopicRequest) Reset() {
 	*x = UndeleteTopicRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[35]
+	mi := &file_malachi_v1_admin_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3111,7 +3211,7 @@ func (x *UndeleteTopicRequest) String() string {
 func (*UndeleteTopicRequest) ProtoMessage() {}
 
 func (x *UndeleteTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[35]
+	mi := &file_malachi_v1_admin_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3124,7 +3224,7 @@ func (x *UndeleteTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndeleteTopicRequest.ProtoReflect.Descriptor instead.
 func (*UndeleteTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{35}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *UndeleteTopicRequest) GetName() string {
@@ -3170,7 +3270,7 @@ type UndeleteTopicResponse struct {
 
 func (x *UndeleteTopicResponse) Reset() {
 	*x = UndeleteTopicResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[36]
+	mi := &file_malachi_v1_admin_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3182,7 +3282,7 @@ func (x *UndeleteTopicResponse) String() string {
 func (*UndeleteTopicResponse) ProtoMessage() {}
 
 func (x *UndeleteTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[36]
+	mi := &file_malachi_v1_admin_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3195,7 +3295,7 @@ func (x *UndeleteTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndeleteTopicResponse.ProtoReflect.Descriptor instead.
 func (*UndeleteTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{36}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *UndeleteTopicResponse) GetTopic() *RestorableTopic {
@@ -3231,7 +3331,7 @@ type PurgeTopicRequest struct {
 
 func (x *PurgeTopicRequest) Reset() {
 	*x = PurgeTopicRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[37]
+	mi := &file_malachi_v1_admin_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3243,7 +3343,7 @@ func (x *PurgeTopicRequest) String() string {
 func (*PurgeTopicRequest) ProtoMessage() {}
 
 func (x *PurgeTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[37]
+	mi := &file_malachi_v1_admin_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3256,7 +3356,7 @@ func (x *PurgeTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeTopicRequest.ProtoReflect.Descriptor instead.
 func (*PurgeTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{37}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *PurgeTopicRequest) GetName() string {
@@ -3288,7 +3388,7 @@ type PurgeTopicResponse struct {
 
 func (x *PurgeTopicResponse) Reset() {
 	*x = PurgeTopicResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[38]
+	mi := &file_malachi_v1_admin_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3300,7 +3400,7 @@ func (x *PurgeTopicResponse) String() string {
 func (*PurgeTopicResponse) ProtoMessage() {}
 
 func (x *PurgeTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[38]
+	mi := &file_malachi_v1_admin_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3313,7 +3413,7 @@ func (x *PurgeTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeTopicResponse.ProtoReflect.Descriptor instead.
 func (*PurgeTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{38}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *PurgeTopicResponse) GetObjects() uint64 {
@@ -3347,7 +3447,7 @@ type RollTopicRequest struct {
 
 func (x *RollTopicRequest) Reset() {
 	*x = RollTopicRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[39]
+	mi := &file_malachi_v1_admin_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3359,7 +3459,7 @@ func (x *RollTopicRequest) String() string {
 func (*RollTopicRequest) ProtoMessage() {}
 
 func (x *RollTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[39]
+	mi := &file_malachi_v1_admin_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3372,7 +3472,7 @@ func (x *RollTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RollTopicRequest.ProtoReflect.Descriptor instead.
 func (*RollTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{39}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *RollTopicRequest) GetTopic() string {
@@ -3392,7 +3492,7 @@ type RollTopicResponse struct {
 
 func (x *RollTopicResponse) Reset() {
 	*x = RollTopicResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[40]
+	mi := &file_malachi_v1_admin_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3404,7 +3504,7 @@ func (x *RollTopicResponse) String() string {
 func (*RollTopicResponse) ProtoMessage() {}
 
 func (x *RollTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[40]
+	mi := &file_malachi_v1_admin_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3417,7 +3517,7 @@ func (x *RollTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RollTopicResponse.ProtoReflect.Descriptor instead.
 func (*RollTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{40}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *RollTopicResponse) GetSegments() int32 {
@@ -3451,7 +3551,7 @@ type TrimTopicRequest struct {
 
 func (x *TrimTopicRequest) Reset() {
 	*x = TrimTopicRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[41]
+	mi := &file_malachi_v1_admin_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3463,7 +3563,7 @@ func (x *TrimTopicRequest) String() string {
 func (*TrimTopicRequest) ProtoMessage() {}
 
 func (x *TrimTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[41]
+	mi := &file_malachi_v1_admin_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3476,7 +3576,7 @@ func (x *TrimTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrimTopicRequest.ProtoReflect.Descriptor instead.
 func (*TrimTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{41}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *TrimTopicRequest) GetTopic() string {
@@ -3547,7 +3647,7 @@ type TrimTopicResponse struct {
 
 func (x *TrimTopicResponse) Reset() {
 	*x = TrimTopicResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[42]
+	mi := &file_malachi_v1_admin_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3559,7 +3659,7 @@ func (x *TrimTopicResponse) String() string {
 func (*TrimTopicResponse) ProtoMessage() {}
 
 func (x *TrimTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[42]
+	mi := &file_malachi_v1_admin_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3572,7 +3672,7 @@ func (x *TrimTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrimTopicResponse.ProtoReflect.Descriptor instead.
 func (*TrimTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{42}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *TrimTopicResponse) GetDeleted() *SegmentSum {
@@ -3624,7 +3724,7 @@ type ListSegmentsRequest struct {
 
 func (x *ListSegmentsRequest) Reset() {
 	*x = ListSegmentsRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[43]
+	mi := &file_malachi_v1_admin_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3636,7 +3736,7 @@ func (x *ListSegmentsRequest) String() string {
 func (*ListSegmentsRequest) ProtoMessage() {}
 
 func (x *ListSegmentsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[43]
+	mi := &file_malachi_v1_admin_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3649,7 +3749,7 @@ func (x *ListSegmentsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSegmentsRequest.ProtoReflect.Descriptor instead.
 func (*ListSegmentsRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{43}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *ListSegmentsRequest) GetTopic() string {
@@ -3684,7 +3784,7 @@ type ListSegmentsResponse struct {
 
 func (x *ListSegmentsResponse) Reset() {
 	*x = ListSegmentsResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[44]
+	mi := &file_malachi_v1_admin_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3696,7 +3796,7 @@ func (x *ListSegmentsResponse) String() string {
 func (*ListSegmentsResponse) ProtoMessage() {}
 
 func (x *ListSegmentsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[44]
+	mi := &file_malachi_v1_admin_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3709,7 +3809,7 @@ func (x *ListSegmentsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSegmentsResponse.ProtoReflect.Descriptor instead.
 func (*ListSegmentsResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{44}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *ListSegmentsResponse) GetSegments() []*Segment {
@@ -3767,7 +3867,7 @@ type Segment struct {
 
 func (x *Segment) Reset() {
 	*x = Segment{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[45]
+	mi := &file_malachi_v1_admin_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3779,7 +3879,7 @@ func (x *Segment) String() string {
 func (*Segment) ProtoMessage() {}
 
 func (x *Segment) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[45]
+	mi := &file_malachi_v1_admin_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3792,7 +3892,7 @@ func (x *Segment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Segment.ProtoReflect.Descriptor instead.
 func (*Segment) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{45}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *Segment) GetId() string {
@@ -3927,7 +4027,7 @@ type GetClusterStatusRequest struct {
 
 func (x *GetClusterStatusRequest) Reset() {
 	*x = GetClusterStatusRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[46]
+	mi := &file_malachi_v1_admin_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3939,7 +4039,7 @@ func (x *GetClusterStatusRequest) String() string {
 func (*GetClusterStatusRequest) ProtoMessage() {}
 
 func (x *GetClusterStatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[46]
+	mi := &file_malachi_v1_admin_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3952,7 +4052,7 @@ func (x *GetClusterStatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterStatusRequest.ProtoReflect.Descriptor instead.
 func (*GetClusterStatusRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{46}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *GetClusterStatusRequest) GetPage() *PageRequest {
@@ -3999,7 +4099,7 @@ type GetClusterStatusResponse struct {
 
 func (x *GetClusterStatusResponse) Reset() {
 	*x = GetClusterStatusResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[47]
+	mi := &file_malachi_v1_admin_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4011,7 +4111,7 @@ func (x *GetClusterStatusResponse) String() string {
 func (*GetClusterStatusResponse) ProtoMessage() {}
 
 func (x *GetClusterStatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[47]
+	mi := &file_malachi_v1_admin_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4024,7 +4124,7 @@ func (x *GetClusterStatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterStatusResponse.ProtoReflect.Descriptor instead.
 func (*GetClusterStatusResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{47}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *GetClusterStatusResponse) GetClusterId() string {
@@ -4143,7 +4243,7 @@ type ClusterHealth struct {
 
 func (x *ClusterHealth) Reset() {
 	*x = ClusterHealth{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[48]
+	mi := &file_malachi_v1_admin_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4155,7 +4255,7 @@ func (x *ClusterHealth) String() string {
 func (*ClusterHealth) ProtoMessage() {}
 
 func (x *ClusterHealth) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[48]
+	mi := &file_malachi_v1_admin_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4168,7 +4268,7 @@ func (x *ClusterHealth) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterHealth.ProtoReflect.Descriptor instead.
 func (*ClusterHealth) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{48}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *ClusterHealth) GetState() ClusterHealth_State {
@@ -4275,7 +4375,7 @@ type RefusedCalls struct {
 
 func (x *RefusedCalls) Reset() {
 	*x = RefusedCalls{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[49]
+	mi := &file_malachi_v1_admin_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4287,7 +4387,7 @@ func (x *RefusedCalls) String() string {
 func (*RefusedCalls) ProtoMessage() {}
 
 func (x *RefusedCalls) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[49]
+	mi := &file_malachi_v1_admin_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4300,7 +4400,7 @@ func (x *RefusedCalls) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RefusedCalls.ProtoReflect.Descriptor instead.
 func (*RefusedCalls) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{49}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *RefusedCalls) GetMethod() string {
@@ -4387,7 +4487,7 @@ type GroupBacklog struct {
 
 func (x *GroupBacklog) Reset() {
 	*x = GroupBacklog{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[50]
+	mi := &file_malachi_v1_admin_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4399,7 +4499,7 @@ func (x *GroupBacklog) String() string {
 func (*GroupBacklog) ProtoMessage() {}
 
 func (x *GroupBacklog) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[50]
+	mi := &file_malachi_v1_admin_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4412,7 +4512,7 @@ func (x *GroupBacklog) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupBacklog.ProtoReflect.Descriptor instead.
 func (*GroupBacklog) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{50}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *GroupBacklog) GetTopic() string {
@@ -4480,7 +4580,7 @@ type HealthCause struct {
 
 func (x *HealthCause) Reset() {
 	*x = HealthCause{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[51]
+	mi := &file_malachi_v1_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4492,7 +4592,7 @@ func (x *HealthCause) String() string {
 func (*HealthCause) ProtoMessage() {}
 
 func (x *HealthCause) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[51]
+	mi := &file_malachi_v1_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4505,7 +4605,7 @@ func (x *HealthCause) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HealthCause.ProtoReflect.Descriptor instead.
 func (*HealthCause) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{51}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *HealthCause) GetText() string {
@@ -4577,7 +4677,7 @@ type Redundancy struct {
 
 func (x *Redundancy) Reset() {
 	*x = Redundancy{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[52]
+	mi := &file_malachi_v1_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4589,7 +4689,7 @@ func (x *Redundancy) String() string {
 func (*Redundancy) ProtoMessage() {}
 
 func (x *Redundancy) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[52]
+	mi := &file_malachi_v1_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4602,7 +4702,7 @@ func (x *Redundancy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Redundancy.ProtoReflect.Descriptor instead.
 func (*Redundancy) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{52}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *Redundancy) GetImprovable() *RedundancyCounts {
@@ -4649,7 +4749,7 @@ type FailureImpact struct {
 
 func (x *FailureImpact) Reset() {
 	*x = FailureImpact{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[53]
+	mi := &file_malachi_v1_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4661,7 +4761,7 @@ func (x *FailureImpact) String() string {
 func (*FailureImpact) ProtoMessage() {}
 
 func (x *FailureImpact) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[53]
+	mi := &file_malachi_v1_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4674,7 +4774,7 @@ func (x *FailureImpact) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailureImpact.ProtoReflect.Descriptor instead.
 func (*FailureImpact) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{53}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *FailureImpact) GetName() string {
@@ -4713,7 +4813,7 @@ type RedundancyCounts struct {
 
 func (x *RedundancyCounts) Reset() {
 	*x = RedundancyCounts{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[54]
+	mi := &file_malachi_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4725,7 +4825,7 @@ func (x *RedundancyCounts) String() string {
 func (*RedundancyCounts) ProtoMessage() {}
 
 func (x *RedundancyCounts) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[54]
+	mi := &file_malachi_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4738,7 +4838,7 @@ func (x *RedundancyCounts) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RedundancyCounts.ProtoReflect.Descriptor instead.
 func (*RedundancyCounts) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{54}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *RedundancyCounts) GetRaftGroups() int64 {
@@ -4781,7 +4881,7 @@ type Copies struct {
 
 func (x *Copies) Reset() {
 	*x = Copies{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[55]
+	mi := &file_malachi_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4793,7 +4893,7 @@ func (x *Copies) String() string {
 func (*Copies) ProtoMessage() {}
 
 func (x *Copies) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[55]
+	mi := &file_malachi_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4806,7 +4906,7 @@ func (x *Copies) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Copies.ProtoReflect.Descriptor instead.
 func (*Copies) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{55}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *Copies) GetShortSegments() int64 {
@@ -4881,7 +4981,7 @@ type Broker struct {
 
 func (x *Broker) Reset() {
 	*x = Broker{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[56]
+	mi := &file_malachi_v1_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4893,7 +4993,7 @@ func (x *Broker) String() string {
 func (*Broker) ProtoMessage() {}
 
 func (x *Broker) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[56]
+	mi := &file_malachi_v1_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4906,7 +5006,7 @@ func (x *Broker) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Broker.ProtoReflect.Descriptor instead.
 func (*Broker) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{56}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *Broker) GetId() string {
@@ -5035,7 +5135,7 @@ type MetadataGroup struct {
 
 func (x *MetadataGroup) Reset() {
 	*x = MetadataGroup{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[57]
+	mi := &file_malachi_v1_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5047,7 +5147,7 @@ func (x *MetadataGroup) String() string {
 func (*MetadataGroup) ProtoMessage() {}
 
 func (x *MetadataGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[57]
+	mi := &file_malachi_v1_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5060,7 +5160,7 @@ func (x *MetadataGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetadataGroup.ProtoReflect.Descriptor instead.
 func (*MetadataGroup) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{57}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *MetadataGroup) GetVnode() int32 {
@@ -5119,7 +5219,7 @@ type BlockedRange struct {
 
 func (x *BlockedRange) Reset() {
 	*x = BlockedRange{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[58]
+	mi := &file_malachi_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5131,7 +5231,7 @@ func (x *BlockedRange) String() string {
 func (*BlockedRange) ProtoMessage() {}
 
 func (x *BlockedRange) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[58]
+	mi := &file_malachi_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5144,7 +5244,7 @@ func (x *BlockedRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BlockedRange.ProtoReflect.Descriptor instead.
 func (*BlockedRange) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{58}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *BlockedRange) GetTopic() string {
@@ -5178,7 +5278,7 @@ type ListBlockedRangesRequest struct {
 
 func (x *ListBlockedRangesRequest) Reset() {
 	*x = ListBlockedRangesRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[59]
+	mi := &file_malachi_v1_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5190,7 +5290,7 @@ func (x *ListBlockedRangesRequest) String() string {
 func (*ListBlockedRangesRequest) ProtoMessage() {}
 
 func (x *ListBlockedRangesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[59]
+	mi := &file_malachi_v1_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5203,7 +5303,7 @@ func (x *ListBlockedRangesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBlockedRangesRequest.ProtoReflect.Descriptor instead.
 func (*ListBlockedRangesRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{59}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *ListBlockedRangesRequest) GetPage() *PageRequest {
@@ -5226,7 +5326,7 @@ type ListBlockedRangesResponse struct {
 
 func (x *ListBlockedRangesResponse) Reset() {
 	*x = ListBlockedRangesResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[60]
+	mi := &file_malachi_v1_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5238,7 +5338,7 @@ func (x *ListBlockedRangesResponse) String() string {
 func (*ListBlockedRangesResponse) ProtoMessage() {}
 
 func (x *ListBlockedRangesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[60]
+	mi := &file_malachi_v1_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5251,7 +5351,7 @@ func (x *ListBlockedRangesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBlockedRangesResponse.ProtoReflect.Descriptor instead.
 func (*ListBlockedRangesResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{60}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *ListBlockedRangesResponse) GetRanges() []*BlockedRange {
@@ -5351,7 +5451,7 @@ type PolicySettings struct {
 
 func (x *PolicySettings) Reset() {
 	*x = PolicySettings{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[61]
+	mi := &file_malachi_v1_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5363,7 +5463,7 @@ func (x *PolicySettings) String() string {
 func (*PolicySettings) ProtoMessage() {}
 
 func (x *PolicySettings) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[61]
+	mi := &file_malachi_v1_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5376,7 +5476,7 @@ func (x *PolicySettings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicySettings.ProtoReflect.Descriptor instead.
 func (*PolicySettings) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{61}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *PolicySettings) GetReplicationFactor() int32 {
@@ -5589,7 +5689,7 @@ type MaxAge struct {
 
 func (x *MaxAge) Reset() {
 	*x = MaxAge{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[62]
+	mi := &file_malachi_v1_admin_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5601,7 +5701,7 @@ func (x *MaxAge) String() string {
 func (*MaxAge) ProtoMessage() {}
 
 func (x *MaxAge) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[62]
+	mi := &file_malachi_v1_admin_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5614,7 +5714,7 @@ func (x *MaxAge) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MaxAge.ProtoReflect.Descriptor instead.
 func (*MaxAge) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{62}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *MaxAge) GetBound() isMaxAge_Bound {
@@ -5673,7 +5773,7 @@ type MaxBytes struct {
 
 func (x *MaxBytes) Reset() {
 	*x = MaxBytes{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[63]
+	mi := &file_malachi_v1_admin_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5685,7 +5785,7 @@ func (x *MaxBytes) String() string {
 func (*MaxBytes) ProtoMessage() {}
 
 func (x *MaxBytes) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[63]
+	mi := &file_malachi_v1_admin_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5698,7 +5798,7 @@ func (x *MaxBytes) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MaxBytes.ProtoReflect.Descriptor instead.
 func (*MaxBytes) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{63}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *MaxBytes) GetBound() isMaxBytes_Bound {
@@ -5757,7 +5857,7 @@ type MaxCount struct {
 
 func (x *MaxCount) Reset() {
 	*x = MaxCount{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[64]
+	mi := &file_malachi_v1_admin_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5769,7 +5869,7 @@ func (x *MaxCount) String() string {
 func (*MaxCount) ProtoMessage() {}
 
 func (x *MaxCount) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[64]
+	mi := &file_malachi_v1_admin_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5782,7 +5882,7 @@ func (x *MaxCount) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MaxCount.ProtoReflect.Descriptor instead.
 func (*MaxCount) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{64}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *MaxCount) GetBound() isMaxCount_Bound {
@@ -5836,7 +5936,8 @@ type Policy struct {
 	Settings *PolicySettings `protobuf:"bytes,3,opt,name=settings,proto3" json:"settings,omitempty"`
 	// All settings after inheritance.
 	Effective *PolicySettings `protobuf:"bytes,4,opt,name=effective,proto3" json:"effective,omitempty"`
-	// Source of each effective setting: "policy", "default" or "built in".
+	// Source of each effective setting: "policy", "default" or "built in". It is "compaction" for a
+	// retention that is off because the policy has turned compaction on without naming it.
 	Origins map[string]string `protobuf:"bytes,5,rep,name=origins,proto3" json:"origins,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// Number of replicas that must fsync a write, derived from the settings.
 	Quorum int32 `protobuf:"varint,6,opt,name=quorum,proto3" json:"quorum,omitempty"`
@@ -5848,7 +5949,7 @@ type Policy struct {
 
 func (x *Policy) Reset() {
 	*x = Policy{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[65]
+	mi := &file_malachi_v1_admin_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5860,7 +5961,7 @@ func (x *Policy) String() string {
 func (*Policy) ProtoMessage() {}
 
 func (x *Policy) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[65]
+	mi := &file_malachi_v1_admin_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5873,7 +5974,7 @@ func (x *Policy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Policy.ProtoReflect.Descriptor instead.
 func (*Policy) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{65}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *Policy) GetName() string {
@@ -5935,7 +6036,7 @@ type ListPoliciesRequest struct {
 
 func (x *ListPoliciesRequest) Reset() {
 	*x = ListPoliciesRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[66]
+	mi := &file_malachi_v1_admin_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5947,7 +6048,7 @@ func (x *ListPoliciesRequest) String() string {
 func (*ListPoliciesRequest) ProtoMessage() {}
 
 func (x *ListPoliciesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[66]
+	mi := &file_malachi_v1_admin_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5960,7 +6061,7 @@ func (x *ListPoliciesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPoliciesRequest.ProtoReflect.Descriptor instead.
 func (*ListPoliciesRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{66}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *ListPoliciesRequest) GetPage() *PageRequest {
@@ -5982,7 +6083,7 @@ type ListPoliciesResponse struct {
 
 func (x *ListPoliciesResponse) Reset() {
 	*x = ListPoliciesResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[67]
+	mi := &file_malachi_v1_admin_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5994,7 +6095,7 @@ func (x *ListPoliciesResponse) String() string {
 func (*ListPoliciesResponse) ProtoMessage() {}
 
 func (x *ListPoliciesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[67]
+	mi := &file_malachi_v1_admin_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6007,7 +6108,7 @@ func (x *ListPoliciesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPoliciesResponse.ProtoReflect.Descriptor instead.
 func (*ListPoliciesResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{67}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *ListPoliciesResponse) GetPolicies() []*Policy {
@@ -6034,13 +6135,16 @@ type CreatePolicyRequest struct {
 	Nonce string `protobuf:"bytes,3,opt,name=nonce,proto3" json:"nonce,omitempty"`
 	// As in UpdatePolicyRequest. It matters only for the topics of a policy that was deleted by force.
 	ConfirmDeletion bool `protobuf:"varint,4,opt,name=confirm_deletion,json=confirmDeletion,proto3" json:"confirm_deletion,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// Names of settings to inherit. It matters only for the retention of a policy with compaction,
+	// which is otherwise off from feature level 23.
+	Unset         []string `protobuf:"bytes,5,rep,name=unset,proto3" json:"unset,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *CreatePolicyRequest) Reset() {
 	*x = CreatePolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[68]
+	mi := &file_malachi_v1_admin_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6052,7 +6156,7 @@ func (x *CreatePolicyRequest) String() string {
 func (*CreatePolicyRequest) ProtoMessage() {}
 
 func (x *CreatePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[68]
+	mi := &file_malachi_v1_admin_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6065,7 +6169,7 @@ func (x *CreatePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreatePolicyRequest.ProtoReflect.Descriptor instead.
 func (*CreatePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{68}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *CreatePolicyRequest) GetName() string {
@@ -6096,6 +6200,13 @@ func (x *CreatePolicyRequest) GetConfirmDeletion() bool {
 	return false
 }
 
+func (x *CreatePolicyRequest) GetUnset() []string {
+	if x != nil {
+		return x.Unset
+	}
+	return nil
+}
+
 type CreatePolicyResponse struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Policy *Policy                `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
@@ -6107,7 +6218,7 @@ type CreatePolicyResponse struct {
 
 func (x *CreatePolicyResponse) Reset() {
 	*x = CreatePolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[69]
+	mi := &file_malachi_v1_admin_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6119,7 +6230,7 @@ func (x *CreatePolicyResponse) String() string {
 func (*CreatePolicyResponse) ProtoMessage() {}
 
 func (x *CreatePolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[69]
+	mi := &file_malachi_v1_admin_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6132,7 +6243,7 @@ func (x *CreatePolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreatePolicyResponse.ProtoReflect.Descriptor instead.
 func (*CreatePolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{69}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *CreatePolicyResponse) GetPolicy() *Policy {
@@ -6159,7 +6270,7 @@ type DescribePolicyRequest struct {
 
 func (x *DescribePolicyRequest) Reset() {
 	*x = DescribePolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[70]
+	mi := &file_malachi_v1_admin_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6171,7 +6282,7 @@ func (x *DescribePolicyRequest) String() string {
 func (*DescribePolicyRequest) ProtoMessage() {}
 
 func (x *DescribePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[70]
+	mi := &file_malachi_v1_admin_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6184,7 +6295,7 @@ func (x *DescribePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribePolicyRequest.ProtoReflect.Descriptor instead.
 func (*DescribePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{70}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *DescribePolicyRequest) GetName() string {
@@ -6203,7 +6314,7 @@ type DescribePolicyResponse struct {
 
 func (x *DescribePolicyResponse) Reset() {
 	*x = DescribePolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[71]
+	mi := &file_malachi_v1_admin_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6215,7 +6326,7 @@ func (x *DescribePolicyResponse) String() string {
 func (*DescribePolicyResponse) ProtoMessage() {}
 
 func (x *DescribePolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[71]
+	mi := &file_malachi_v1_admin_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6228,7 +6339,7 @@ func (x *DescribePolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribePolicyResponse.ProtoReflect.Descriptor instead.
 func (*DescribePolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{71}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *DescribePolicyResponse) GetPolicy() *Policy {
@@ -6252,13 +6363,16 @@ type UpdatePolicyRequest struct {
 	// request is refused below feature level 16. It also lets compacted topics inherit a shorter
 	// retention, and ends the holds on earlier changes of the settings that the request names.
 	ConfirmDeletion bool `protobuf:"varint,5,opt,name=confirm_deletion,json=confirmDeletion,proto3" json:"confirm_deletion,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// The request makes the policy match a declaration, as in Terraform. A setting in `unset` then
+	// counts as never named, so a policy with compaction does not inherit that retention.
+	Declarative   bool `protobuf:"varint,6,opt,name=declarative,proto3" json:"declarative,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *UpdatePolicyRequest) Reset() {
 	*x = UpdatePolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[72]
+	mi := &file_malachi_v1_admin_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6270,7 +6384,7 @@ func (x *UpdatePolicyRequest) String() string {
 func (*UpdatePolicyRequest) ProtoMessage() {}
 
 func (x *UpdatePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[72]
+	mi := &file_malachi_v1_admin_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6283,7 +6397,7 @@ func (x *UpdatePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdatePolicyRequest.ProtoReflect.Descriptor instead.
 func (*UpdatePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{72}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *UpdatePolicyRequest) GetName() string {
@@ -6321,6 +6435,13 @@ func (x *UpdatePolicyRequest) GetConfirmDeletion() bool {
 	return false
 }
 
+func (x *UpdatePolicyRequest) GetDeclarative() bool {
+	if x != nil {
+		return x.Declarative
+	}
+	return false
+}
+
 type UpdatePolicyResponse struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Policy *Policy                `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
@@ -6332,7 +6453,7 @@ type UpdatePolicyResponse struct {
 
 func (x *UpdatePolicyResponse) Reset() {
 	*x = UpdatePolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[73]
+	mi := &file_malachi_v1_admin_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6344,7 +6465,7 @@ func (x *UpdatePolicyResponse) String() string {
 func (*UpdatePolicyResponse) ProtoMessage() {}
 
 func (x *UpdatePolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[73]
+	mi := &file_malachi_v1_admin_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6357,7 +6478,7 @@ func (x *UpdatePolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdatePolicyResponse.ProtoReflect.Descriptor instead.
 func (*UpdatePolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{73}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *UpdatePolicyResponse) GetPolicy() *Policy {
@@ -6387,7 +6508,7 @@ type DeletePolicyRequest struct {
 
 func (x *DeletePolicyRequest) Reset() {
 	*x = DeletePolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[74]
+	mi := &file_malachi_v1_admin_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6399,7 +6520,7 @@ func (x *DeletePolicyRequest) String() string {
 func (*DeletePolicyRequest) ProtoMessage() {}
 
 func (x *DeletePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[74]
+	mi := &file_malachi_v1_admin_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6412,7 +6533,7 @@ func (x *DeletePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeletePolicyRequest.ProtoReflect.Descriptor instead.
 func (*DeletePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{74}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *DeletePolicyRequest) GetName() string {
@@ -6444,7 +6565,7 @@ type DeletePolicyResponse struct {
 
 func (x *DeletePolicyResponse) Reset() {
 	*x = DeletePolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[75]
+	mi := &file_malachi_v1_admin_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6456,7 +6577,7 @@ func (x *DeletePolicyResponse) String() string {
 func (*DeletePolicyResponse) ProtoMessage() {}
 
 func (x *DeletePolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[75]
+	mi := &file_malachi_v1_admin_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6469,7 +6590,7 @@ func (x *DeletePolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeletePolicyResponse.ProtoReflect.Descriptor instead.
 func (*DeletePolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{75}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{76}
 }
 
 // Previews a policy change for all affected topics, or the binding of one topic to the policy.
@@ -6492,15 +6613,17 @@ type PreviewPolicyRequest struct {
 	// Omit `topics` from the response, which is faster. `page` then selects from `reductions`.
 	OnlyReductions bool `protobuf:"varint,8,opt,name=only_reductions,json=onlyReductions,proto3" json:"only_reductions,omitempty"`
 	// Changes to assume as already made, without validating them. Only their `name`, `settings`,
-	// `unset` and `topic` are used.
-	Assume        []*PreviewPolicyRequest `protobuf:"bytes,9,rep,name=assume,proto3" json:"assume,omitempty"`
+	// `unset`, `declarative` and `topic` are used.
+	Assume []*PreviewPolicyRequest `protobuf:"bytes,9,rep,name=assume,proto3" json:"assume,omitempty"`
+	// As in UpdatePolicyRequest.
+	Declarative   bool `protobuf:"varint,10,opt,name=declarative,proto3" json:"declarative,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *PreviewPolicyRequest) Reset() {
 	*x = PreviewPolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[76]
+	mi := &file_malachi_v1_admin_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6512,7 +6635,7 @@ func (x *PreviewPolicyRequest) String() string {
 func (*PreviewPolicyRequest) ProtoMessage() {}
 
 func (x *PreviewPolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[76]
+	mi := &file_malachi_v1_admin_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6525,7 +6648,7 @@ func (x *PreviewPolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PreviewPolicyRequest.ProtoReflect.Descriptor instead.
 func (*PreviewPolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{76}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *PreviewPolicyRequest) GetName() string {
@@ -6591,6 +6714,13 @@ func (x *PreviewPolicyRequest) GetAssume() []*PreviewPolicyRequest {
 	return nil
 }
 
+func (x *PreviewPolicyRequest) GetDeclarative() bool {
+	if x != nil {
+		return x.Declarative
+	}
+	return false
+}
+
 type PreviewPolicyResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Topics in which the change would cause deletions, uploads, evictions or compaction, by name.
@@ -6605,8 +6735,8 @@ type PreviewPolicyResponse struct {
 	Risks []*Risk `protobuf:"bytes,5,rep,name=risks,proto3" json:"risks,omitempty"`
 	// False from brokers before 0.7.0, which report no risks.
 	RisksAssessed bool `protobuf:"varint,6,opt,name=risks_assessed,json=risksAssessed,proto3" json:"risks_assessed,omitempty"`
-	// If the change turns compaction on: the settings to add to it, so that no inherited retention
-	// deletes the last record of a key.
+	// If the change turns compaction on below feature level 23: the settings to add to it, so that no
+	// inherited retention deletes the last record of a key.
 	SuggestedSettings *PolicySettings `protobuf:"bytes,7,opt,name=suggested_settings,json=suggestedSettings,proto3" json:"suggested_settings,omitempty"`
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
@@ -6614,7 +6744,7 @@ type PreviewPolicyResponse struct {
 
 func (x *PreviewPolicyResponse) Reset() {
 	*x = PreviewPolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[77]
+	mi := &file_malachi_v1_admin_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6626,7 +6756,7 @@ func (x *PreviewPolicyResponse) String() string {
 func (*PreviewPolicyResponse) ProtoMessage() {}
 
 func (x *PreviewPolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[77]
+	mi := &file_malachi_v1_admin_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6639,7 +6769,7 @@ func (x *PreviewPolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PreviewPolicyResponse.ProtoReflect.Descriptor instead.
 func (*PreviewPolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{77}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *PreviewPolicyResponse) GetTopics() []*PolicyEffect {
@@ -6708,7 +6838,7 @@ type Reductions struct {
 
 func (x *Reductions) Reset() {
 	*x = Reductions{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[78]
+	mi := &file_malachi_v1_admin_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6720,7 +6850,7 @@ func (x *Reductions) String() string {
 func (*Reductions) ProtoMessage() {}
 
 func (x *Reductions) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[78]
+	mi := &file_malachi_v1_admin_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6733,7 +6863,7 @@ func (x *Reductions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Reductions.ProtoReflect.Descriptor instead.
 func (*Reductions) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{78}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *Reductions) GetCount() int32 {
@@ -6785,7 +6915,7 @@ type Reduction struct {
 
 func (x *Reduction) Reset() {
 	*x = Reduction{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[79]
+	mi := &file_malachi_v1_admin_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6797,7 +6927,7 @@ func (x *Reduction) String() string {
 func (*Reduction) ProtoMessage() {}
 
 func (x *Reduction) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[79]
+	mi := &file_malachi_v1_admin_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6810,7 +6940,7 @@ func (x *Reduction) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Reduction.ProtoReflect.Descriptor instead.
 func (*Reduction) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{79}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *Reduction) GetTopic() string {
@@ -6873,7 +7003,7 @@ type PolicyEffect struct {
 
 func (x *PolicyEffect) Reset() {
 	*x = PolicyEffect{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[80]
+	mi := &file_malachi_v1_admin_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6885,7 +7015,7 @@ func (x *PolicyEffect) String() string {
 func (*PolicyEffect) ProtoMessage() {}
 
 func (x *PolicyEffect) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[80]
+	mi := &file_malachi_v1_admin_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6898,7 +7028,7 @@ func (x *PolicyEffect) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyEffect.ProtoReflect.Descriptor instead.
 func (*PolicyEffect) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{80}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *PolicyEffect) GetTopic() string {
@@ -6953,7 +7083,7 @@ type CompactionEstimate struct {
 
 func (x *CompactionEstimate) Reset() {
 	*x = CompactionEstimate{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[81]
+	mi := &file_malachi_v1_admin_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6965,7 +7095,7 @@ func (x *CompactionEstimate) String() string {
 func (*CompactionEstimate) ProtoMessage() {}
 
 func (x *CompactionEstimate) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[81]
+	mi := &file_malachi_v1_admin_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6978,7 +7108,7 @@ func (x *CompactionEstimate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompactionEstimate.ProtoReflect.Descriptor instead.
 func (*CompactionEstimate) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{81}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *CompactionEstimate) GetSampledRecords() uint64 {
@@ -7013,7 +7143,7 @@ type SegmentSum struct {
 
 func (x *SegmentSum) Reset() {
 	*x = SegmentSum{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[82]
+	mi := &file_malachi_v1_admin_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7025,7 +7155,7 @@ func (x *SegmentSum) String() string {
 func (*SegmentSum) ProtoMessage() {}
 
 func (x *SegmentSum) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[82]
+	mi := &file_malachi_v1_admin_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7038,7 +7168,7 @@ func (x *SegmentSum) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SegmentSum.ProtoReflect.Descriptor instead.
 func (*SegmentSum) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{82}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *SegmentSum) GetSegments() int64 {
@@ -7067,7 +7197,7 @@ type SetBrokerStateRequest struct {
 
 func (x *SetBrokerStateRequest) Reset() {
 	*x = SetBrokerStateRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[83]
+	mi := &file_malachi_v1_admin_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7079,7 +7209,7 @@ func (x *SetBrokerStateRequest) String() string {
 func (*SetBrokerStateRequest) ProtoMessage() {}
 
 func (x *SetBrokerStateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[83]
+	mi := &file_malachi_v1_admin_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7092,7 +7222,7 @@ func (x *SetBrokerStateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetBrokerStateRequest.ProtoReflect.Descriptor instead.
 func (*SetBrokerStateRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{83}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *SetBrokerStateRequest) GetBroker() string {
@@ -7118,7 +7248,7 @@ type SetBrokerStateResponse struct {
 
 func (x *SetBrokerStateResponse) Reset() {
 	*x = SetBrokerStateResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[84]
+	mi := &file_malachi_v1_admin_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7130,7 +7260,7 @@ func (x *SetBrokerStateResponse) String() string {
 func (*SetBrokerStateResponse) ProtoMessage() {}
 
 func (x *SetBrokerStateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[84]
+	mi := &file_malachi_v1_admin_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7143,7 +7273,7 @@ func (x *SetBrokerStateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetBrokerStateResponse.ProtoReflect.Descriptor instead.
 func (*SetBrokerStateResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{84}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *SetBrokerStateResponse) GetBroker() *Broker {
@@ -7163,7 +7293,7 @@ type ClearFailedRequest struct {
 
 func (x *ClearFailedRequest) Reset() {
 	*x = ClearFailedRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[85]
+	mi := &file_malachi_v1_admin_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7175,7 +7305,7 @@ func (x *ClearFailedRequest) String() string {
 func (*ClearFailedRequest) ProtoMessage() {}
 
 func (x *ClearFailedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[85]
+	mi := &file_malachi_v1_admin_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7188,7 +7318,7 @@ func (x *ClearFailedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClearFailedRequest.ProtoReflect.Descriptor instead.
 func (*ClearFailedRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{85}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *ClearFailedRequest) GetBroker() string {
@@ -7206,7 +7336,7 @@ type ClearFailedResponse struct {
 
 func (x *ClearFailedResponse) Reset() {
 	*x = ClearFailedResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[86]
+	mi := &file_malachi_v1_admin_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7218,7 +7348,7 @@ func (x *ClearFailedResponse) String() string {
 func (*ClearFailedResponse) ProtoMessage() {}
 
 func (x *ClearFailedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[86]
+	mi := &file_malachi_v1_admin_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7231,7 +7361,7 @@ func (x *ClearFailedResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClearFailedResponse.ProtoReflect.Descriptor instead.
 func (*ClearFailedResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{86}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{87}
 }
 
 type ResolveSegmentRequest struct {
@@ -7251,7 +7381,7 @@ type ResolveSegmentRequest struct {
 
 func (x *ResolveSegmentRequest) Reset() {
 	*x = ResolveSegmentRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[87]
+	mi := &file_malachi_v1_admin_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7263,7 +7393,7 @@ func (x *ResolveSegmentRequest) String() string {
 func (*ResolveSegmentRequest) ProtoMessage() {}
 
 func (x *ResolveSegmentRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[87]
+	mi := &file_malachi_v1_admin_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7276,7 +7406,7 @@ func (x *ResolveSegmentRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveSegmentRequest.ProtoReflect.Descriptor instead.
 func (*ResolveSegmentRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{87}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *ResolveSegmentRequest) GetTopic() string {
@@ -7323,7 +7453,7 @@ type ResolveSegmentResponse struct {
 
 func (x *ResolveSegmentResponse) Reset() {
 	*x = ResolveSegmentResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[88]
+	mi := &file_malachi_v1_admin_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7335,7 +7465,7 @@ func (x *ResolveSegmentResponse) String() string {
 func (*ResolveSegmentResponse) ProtoMessage() {}
 
 func (x *ResolveSegmentResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[88]
+	mi := &file_malachi_v1_admin_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7348,7 +7478,7 @@ func (x *ResolveSegmentResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveSegmentResponse.ProtoReflect.Descriptor instead.
 func (*ResolveSegmentResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{88}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{89}
 }
 
 func (x *ResolveSegmentResponse) GetSegment() *Segment {
@@ -7398,7 +7528,7 @@ type SegmentCopy struct {
 
 func (x *SegmentCopy) Reset() {
 	*x = SegmentCopy{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[89]
+	mi := &file_malachi_v1_admin_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7410,7 +7540,7 @@ func (x *SegmentCopy) String() string {
 func (*SegmentCopy) ProtoMessage() {}
 
 func (x *SegmentCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[89]
+	mi := &file_malachi_v1_admin_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7423,7 +7553,7 @@ func (x *SegmentCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SegmentCopy.ProtoReflect.Descriptor instead.
 func (*SegmentCopy) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{89}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{90}
 }
 
 func (x *SegmentCopy) GetBroker() string {
@@ -7471,7 +7601,7 @@ type RaiseLevelRequest struct {
 
 func (x *RaiseLevelRequest) Reset() {
 	*x = RaiseLevelRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[90]
+	mi := &file_malachi_v1_admin_proto_msgTypes[91]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7483,7 +7613,7 @@ func (x *RaiseLevelRequest) String() string {
 func (*RaiseLevelRequest) ProtoMessage() {}
 
 func (x *RaiseLevelRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[90]
+	mi := &file_malachi_v1_admin_proto_msgTypes[91]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7496,7 +7626,7 @@ func (x *RaiseLevelRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseLevelRequest.ProtoReflect.Descriptor instead.
 func (*RaiseLevelRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{90}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{91}
 }
 
 func (x *RaiseLevelRequest) GetLevel() int32 {
@@ -7516,7 +7646,7 @@ type RaiseLevelResponse struct {
 
 func (x *RaiseLevelResponse) Reset() {
 	*x = RaiseLevelResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[91]
+	mi := &file_malachi_v1_admin_proto_msgTypes[92]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7528,7 +7658,7 @@ func (x *RaiseLevelResponse) String() string {
 func (*RaiseLevelResponse) ProtoMessage() {}
 
 func (x *RaiseLevelResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[91]
+	mi := &file_malachi_v1_admin_proto_msgTypes[92]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7541,7 +7671,7 @@ func (x *RaiseLevelResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseLevelResponse.ProtoReflect.Descriptor instead.
 func (*RaiseLevelResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{91}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{92}
 }
 
 func (x *RaiseLevelResponse) GetLevel() int32 {
@@ -7556,7 +7686,7 @@ var File_malachi_v1_admin_proto protoreflect.FileDescriptor
 const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"\x16malachi/v1/admin.proto\x12\n" +
-	"malachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/access.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto\x1a\x1bmalachi/v1/storagemap.proto\x1a\x18malachi/v1/tiering.proto\x1a\x16malachi/v1/vnode.proto\"\xae\t\n" +
+	"malachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/access.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto\x1a\x1bmalachi/v1/storagemap.proto\x1a\x18malachi/v1/tiering.proto\x1a\x16malachi/v1/vnode.proto\"\xf5\t\n" +
 	"\x05Topic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\tR\x03uid\x12;\n" +
@@ -7585,13 +7715,18 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x06mirror\x18) \x01(\v2\x17.malachi.v1.TopicMirrorR\x06mirror\x12\x1d\n" +
 	"\n" +
 	"min_ranges\x18< \x01(\x05R\tminRanges\x12O\n" +
-	"\x15last_automatic_resize\x18= \x01(\v2\x1b.malachi.v1.AutomaticResizeR\x13lastAutomaticResize\x1a9\n" +
+	"\x15last_automatic_resize\x18= \x01(\v2\x1b.malachi.v1.AutomaticResizeR\x13lastAutomaticResize\x12E\n" +
+	"\x10legacy_behaviors\x18> \x03(\v2\x1a.malachi.v1.LegacyBehaviorR\x0flegacyBehaviors\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a<\n" +
 	"\x0eOverridesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xac\x02\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"`\n" +
+	"\x0eLegacyBehavior\x12\x18\n" +
+	"\asetting\x18\x01 \x01(\tR\asetting\x12\x18\n" +
+	"\acurrent\x18\x02 \x01(\tR\acurrent\x12\x1a\n" +
+	"\bupgraded\x18\x03 \x01(\tR\bupgraded\"\xac\x02\n" +
 	"\x0fAutomaticResize\x12.\n" +
 	"\x04time\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\x04time\x127\n" +
 	"\x05cause\x18\x02 \x01(\x0e2!.malachi.v1.AutomaticResize.CauseR\x05cause\x12#\n" +
@@ -7746,7 +7881,7 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n" +
 	"\x06ranges\x18\x02 \x03(\tR\x06ranges\">\n" +
 	"\x13MergeRangesResponse\x12'\n" +
-	"\x05range\x18\x01 \x01(\v2\x11.malachi.v1.RangeR\x05range\"\x9b\x05\n" +
+	"\x05range\x18\x01 \x01(\v2\x11.malachi.v1.RangeR\x05range\"\xd4\x05\n" +
 	"\x12UpdateTopicRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12.\n" +
 	"\x13expect_meta_version\x18\x02 \x01(\x04R\x11expectMetaVersion\x12,\n" +
@@ -7760,7 +7895,10 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\vpartitioner\x18\x15 \x01(\tH\x04R\vpartitioner\x88\x01\x01\x12\x10\n" +
 	"\x03uid\x18\x16 \x01(\tR\x03uid\x12\"\n" +
 	"\n" +
-	"min_ranges\x18\x17 \x01(\x05H\x05R\tminRanges\x88\x01\x01\x1a<\n" +
+	"min_ranges\x18\x17 \x01(\x05H\x05R\tminRanges\x88\x01\x01\x12\x1d\n" +
+	"\n" +
+	"allow_hold\x18\x18 \x01(\bR\tallowHold\x12\x18\n" +
+	"\aupgrade\x18\x19 \x01(\bR\aupgrade\x1a<\n" +
 	"\x0eOverridesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x16\n" +
@@ -7791,11 +7929,11 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"reductions\x18\x02 \x01(\v2\x16.malachi.v1.ReductionsR\n" +
 	"reductions\x12\x1a\n" +
-	"\bwarnings\x18\x03 \x03(\tR\bwarnings\"\xb6\x02\n" +
+	"\bwarnings\x18\x03 \x03(\tR\bwarnings\"\xcb\x02\n" +
 	"\x04Risk\x12)\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x15.malachi.v1.Risk.KindR\x04kind\x12\x12\n" +
 	"\x04text\x18\x02 \x01(\tR\x04text\x12#\n" +
-	"\rneeds_consent\x18\x03 \x01(\bR\fneedsConsent\"\xc9\x01\n" +
+	"\rneeds_consent\x18\x03 \x01(\bR\fneedsConsent\"\xde\x01\n" +
 	"\x04Kind\x12\x14\n" +
 	"\x10KIND_UNSPECIFIED\x10\x00\x12\x0e\n" +
 	"\n" +
@@ -7807,7 +7945,8 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"MOVES_KEYS\x10\x05\x12\x18\n" +
 	"\x14MOVES_COMPACTED_KEYS\x10\x06\x12\x17\n" +
 	"\x13INVALIDATES_OFFSETS\x10\a\x12\x14\n" +
-	"\x10DEPENDS_ON_ORDER\x10\b\"\xaa\x01\n" +
+	"\x10DEPENDS_ON_ORDER\x10\b\x12\x13\n" +
+	"\x0fAFFECTS_CLIENTS\x10\t\"\xaa\x01\n" +
 	"\x12DeleteTopicRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12.\n" +
 	"\x13expect_meta_version\x18\x02 \x01(\x04R\x11expectMetaVersion\x12\x10\n" +
@@ -8133,12 +8272,13 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x04page\x18\x01 \x01(\v2\x17.malachi.v1.PageRequestR\x04page\"n\n" +
 	"\x14ListPoliciesResponse\x12.\n" +
 	"\bpolicies\x18\x01 \x03(\v2\x12.malachi.v1.PolicyR\bpolicies\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xa2\x01\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xb8\x01\n" +
 	"\x13CreatePolicyRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x126\n" +
 	"\bsettings\x18\x02 \x01(\v2\x1a.malachi.v1.PolicySettingsR\bsettings\x12\x14\n" +
 	"\x05nonce\x18\x03 \x01(\tR\x05nonce\x12)\n" +
-	"\x10confirm_deletion\x18\x04 \x01(\bR\x0fconfirmDeletion\"z\n" +
+	"\x10confirm_deletion\x18\x04 \x01(\bR\x0fconfirmDeletion\x12\x14\n" +
+	"\x05unset\x18\x05 \x03(\tR\x05unset\"z\n" +
 	"\x14CreatePolicyResponse\x12*\n" +
 	"\x06policy\x18\x01 \x01(\v2\x12.malachi.v1.PolicyR\x06policy\x126\n" +
 	"\n" +
@@ -8147,13 +8287,14 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x15DescribePolicyRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\"D\n" +
 	"\x16DescribePolicyResponse\x12*\n" +
-	"\x06policy\x18\x01 \x01(\v2\x12.malachi.v1.PolicyR\x06policy\"\xc9\x01\n" +
+	"\x06policy\x18\x01 \x01(\v2\x12.malachi.v1.PolicyR\x06policy\"\xeb\x01\n" +
 	"\x13UpdatePolicyRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12%\n" +
 	"\x0eexpect_version\x18\x02 \x01(\x04R\rexpectVersion\x126\n" +
 	"\bsettings\x18\x03 \x01(\v2\x1a.malachi.v1.PolicySettingsR\bsettings\x12\x14\n" +
 	"\x05unset\x18\x04 \x03(\tR\x05unset\x12)\n" +
-	"\x10confirm_deletion\x18\x05 \x01(\bR\x0fconfirmDeletion\"z\n" +
+	"\x10confirm_deletion\x18\x05 \x01(\bR\x0fconfirmDeletion\x12 \n" +
+	"\vdeclarative\x18\x06 \x01(\bR\vdeclarative\"z\n" +
 	"\x14UpdatePolicyResponse\x12*\n" +
 	"\x06policy\x18\x01 \x01(\v2\x12.malachi.v1.PolicyR\x06policy\x126\n" +
 	"\n" +
@@ -8163,7 +8304,7 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12%\n" +
 	"\x0eexpect_version\x18\x02 \x01(\x04R\rexpectVersion\x12\x14\n" +
 	"\x05force\x18\x03 \x01(\bR\x05force\"\x16\n" +
-	"\x14DeletePolicyResponse\"\xe1\x02\n" +
+	"\x14DeletePolicyResponse\"\x83\x03\n" +
 	"\x14PreviewPolicyRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x126\n" +
 	"\bsettings\x18\x02 \x01(\v2\x1a.malachi.v1.PolicySettingsR\bsettings\x12\x14\n" +
@@ -8173,7 +8314,9 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x06create\x18\x06 \x01(\bR\x06create\x12)\n" +
 	"\x10confirm_deletion\x18\a \x01(\bR\x0fconfirmDeletion\x12'\n" +
 	"\x0fonly_reductions\x18\b \x01(\bR\x0eonlyReductions\x128\n" +
-	"\x06assume\x18\t \x03(\v2 .malachi.v1.PreviewPolicyRequestR\x06assume\"\xdf\x02\n" +
+	"\x06assume\x18\t \x03(\v2 .malachi.v1.PreviewPolicyRequestR\x06assume\x12 \n" +
+	"\vdeclarative\x18\n" +
+	" \x01(\bR\vdeclarative\"\xdf\x02\n" +
 	"\x15PreviewPolicyResponse\x120\n" +
 	"\x06topics\x18\x01 \x03(\v2\x18.malachi.v1.PolicyEffectR\x06topics\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x126\n" +
@@ -8316,7 +8459,7 @@ func file_malachi_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_malachi_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 6)
-var file_malachi_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 102)
+var file_malachi_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 103)
 var file_malachi_v1_admin_proto_goTypes = []any{
 	(AutomaticResize_Cause)(0),        // 0: malachi.v1.AutomaticResize.Cause
 	(Range_State)(0),                  // 1: malachi.v1.Range.State
@@ -8325,373 +8468,375 @@ var file_malachi_v1_admin_proto_goTypes = []any{
 	(ClusterHealth_State)(0),          // 4: malachi.v1.ClusterHealth.State
 	(ClusterHealth_Writes)(0),         // 5: malachi.v1.ClusterHealth.Writes
 	(*Topic)(nil),                     // 6: malachi.v1.Topic
-	(*AutomaticResize)(nil),           // 7: malachi.v1.AutomaticResize
-	(*CreateTopicRequest)(nil),        // 8: malachi.v1.CreateTopicRequest
-	(*CreateTopicResponse)(nil),       // 9: malachi.v1.CreateTopicResponse
-	(*ListTopicsRequest)(nil),         // 10: malachi.v1.ListTopicsRequest
-	(*ListTopicsResponse)(nil),        // 11: malachi.v1.ListTopicsResponse
-	(*DescribeTopicRequest)(nil),      // 12: malachi.v1.DescribeTopicRequest
-	(*DescribeTopicResponse)(nil),     // 13: malachi.v1.DescribeTopicResponse
-	(*KafkaTopic)(nil),                // 14: malachi.v1.KafkaTopic
-	(*KafkaPartition)(nil),            // 15: malachi.v1.KafkaPartition
-	(*KafkaSetting)(nil),              // 16: malachi.v1.KafkaSetting
-	(*GetTopicStatsRequest)(nil),      // 17: malachi.v1.GetTopicStatsRequest
-	(*GetTopicStatsResponse)(nil),     // 18: malachi.v1.GetTopicStatsResponse
-	(*TopicStats)(nil),                // 19: malachi.v1.TopicStats
-	(*RangeStats)(nil),                // 20: malachi.v1.RangeStats
-	(*HotRange)(nil),                  // 21: malachi.v1.HotRange
-	(*GetClusterStatsRequest)(nil),    // 22: malachi.v1.GetClusterStatsRequest
-	(*GetClusterStatsResponse)(nil),   // 23: malachi.v1.GetClusterStatsResponse
-	(*Throughput)(nil),                // 24: malachi.v1.Throughput
-	(*Range)(nil),                     // 25: malachi.v1.Range
-	(*SplitRangeRequest)(nil),         // 26: malachi.v1.SplitRangeRequest
-	(*SplitRangeResponse)(nil),        // 27: malachi.v1.SplitRangeResponse
-	(*MergeRangesRequest)(nil),        // 28: malachi.v1.MergeRangesRequest
-	(*MergeRangesResponse)(nil),       // 29: malachi.v1.MergeRangesResponse
-	(*UpdateTopicRequest)(nil),        // 30: malachi.v1.UpdateTopicRequest
-	(*LabelSet)(nil),                  // 31: malachi.v1.LabelSet
-	(*UpdateTopicResponse)(nil),       // 32: malachi.v1.UpdateTopicResponse
-	(*PreviewTopicRequest)(nil),       // 33: malachi.v1.PreviewTopicRequest
-	(*PreviewTopicResponse)(nil),      // 34: malachi.v1.PreviewTopicResponse
-	(*Risk)(nil),                      // 35: malachi.v1.Risk
-	(*DeleteTopicRequest)(nil),        // 36: malachi.v1.DeleteTopicRequest
-	(*DeleteTopicResponse)(nil),       // 37: malachi.v1.DeleteTopicResponse
-	(*ListDeletedTopicsRequest)(nil),  // 38: malachi.v1.ListDeletedTopicsRequest
-	(*ListDeletedTopicsResponse)(nil), // 39: malachi.v1.ListDeletedTopicsResponse
-	(*DeletedTopic)(nil),              // 40: malachi.v1.DeletedTopic
-	(*UndeleteTopicRequest)(nil),      // 41: malachi.v1.UndeleteTopicRequest
-	(*UndeleteTopicResponse)(nil),     // 42: malachi.v1.UndeleteTopicResponse
-	(*PurgeTopicRequest)(nil),         // 43: malachi.v1.PurgeTopicRequest
-	(*PurgeTopicResponse)(nil),        // 44: malachi.v1.PurgeTopicResponse
-	(*RollTopicRequest)(nil),          // 45: malachi.v1.RollTopicRequest
-	(*RollTopicResponse)(nil),         // 46: malachi.v1.RollTopicResponse
-	(*TrimTopicRequest)(nil),          // 47: malachi.v1.TrimTopicRequest
-	(*TrimTopicResponse)(nil),         // 48: malachi.v1.TrimTopicResponse
-	(*ListSegmentsRequest)(nil),       // 49: malachi.v1.ListSegmentsRequest
-	(*ListSegmentsResponse)(nil),      // 50: malachi.v1.ListSegmentsResponse
-	(*Segment)(nil),                   // 51: malachi.v1.Segment
-	(*GetClusterStatusRequest)(nil),   // 52: malachi.v1.GetClusterStatusRequest
-	(*GetClusterStatusResponse)(nil),  // 53: malachi.v1.GetClusterStatusResponse
-	(*ClusterHealth)(nil),             // 54: malachi.v1.ClusterHealth
-	(*RefusedCalls)(nil),              // 55: malachi.v1.RefusedCalls
-	(*GroupBacklog)(nil),              // 56: malachi.v1.GroupBacklog
-	(*HealthCause)(nil),               // 57: malachi.v1.HealthCause
-	(*Redundancy)(nil),                // 58: malachi.v1.Redundancy
-	(*FailureImpact)(nil),             // 59: malachi.v1.FailureImpact
-	(*RedundancyCounts)(nil),          // 60: malachi.v1.RedundancyCounts
-	(*Copies)(nil),                    // 61: malachi.v1.Copies
-	(*Broker)(nil),                    // 62: malachi.v1.Broker
-	(*MetadataGroup)(nil),             // 63: malachi.v1.MetadataGroup
-	(*BlockedRange)(nil),              // 64: malachi.v1.BlockedRange
-	(*ListBlockedRangesRequest)(nil),  // 65: malachi.v1.ListBlockedRangesRequest
-	(*ListBlockedRangesResponse)(nil), // 66: malachi.v1.ListBlockedRangesResponse
-	(*PolicySettings)(nil),            // 67: malachi.v1.PolicySettings
-	(*MaxAge)(nil),                    // 68: malachi.v1.MaxAge
-	(*MaxBytes)(nil),                  // 69: malachi.v1.MaxBytes
-	(*MaxCount)(nil),                  // 70: malachi.v1.MaxCount
-	(*Policy)(nil),                    // 71: malachi.v1.Policy
-	(*ListPoliciesRequest)(nil),       // 72: malachi.v1.ListPoliciesRequest
-	(*ListPoliciesResponse)(nil),      // 73: malachi.v1.ListPoliciesResponse
-	(*CreatePolicyRequest)(nil),       // 74: malachi.v1.CreatePolicyRequest
-	(*CreatePolicyResponse)(nil),      // 75: malachi.v1.CreatePolicyResponse
-	(*DescribePolicyRequest)(nil),     // 76: malachi.v1.DescribePolicyRequest
-	(*DescribePolicyResponse)(nil),    // 77: malachi.v1.DescribePolicyResponse
-	(*UpdatePolicyRequest)(nil),       // 78: malachi.v1.UpdatePolicyRequest
-	(*UpdatePolicyResponse)(nil),      // 79: malachi.v1.UpdatePolicyResponse
-	(*DeletePolicyRequest)(nil),       // 80: malachi.v1.DeletePolicyRequest
-	(*DeletePolicyResponse)(nil),      // 81: malachi.v1.DeletePolicyResponse
-	(*PreviewPolicyRequest)(nil),      // 82: malachi.v1.PreviewPolicyRequest
-	(*PreviewPolicyResponse)(nil),     // 83: malachi.v1.PreviewPolicyResponse
-	(*Reductions)(nil),                // 84: malachi.v1.Reductions
-	(*Reduction)(nil),                 // 85: malachi.v1.Reduction
-	(*PolicyEffect)(nil),              // 86: malachi.v1.PolicyEffect
-	(*CompactionEstimate)(nil),        // 87: malachi.v1.CompactionEstimate
-	(*SegmentSum)(nil),                // 88: malachi.v1.SegmentSum
-	(*SetBrokerStateRequest)(nil),     // 89: malachi.v1.SetBrokerStateRequest
-	(*SetBrokerStateResponse)(nil),    // 90: malachi.v1.SetBrokerStateResponse
-	(*ClearFailedRequest)(nil),        // 91: malachi.v1.ClearFailedRequest
-	(*ClearFailedResponse)(nil),       // 92: malachi.v1.ClearFailedResponse
-	(*ResolveSegmentRequest)(nil),     // 93: malachi.v1.ResolveSegmentRequest
-	(*ResolveSegmentResponse)(nil),    // 94: malachi.v1.ResolveSegmentResponse
-	(*SegmentCopy)(nil),               // 95: malachi.v1.SegmentCopy
-	(*RaiseLevelRequest)(nil),         // 96: malachi.v1.RaiseLevelRequest
-	(*RaiseLevelResponse)(nil),        // 97: malachi.v1.RaiseLevelResponse
-	nil,                               // 98: malachi.v1.Topic.LabelsEntry
-	nil,                               // 99: malachi.v1.Topic.OverridesEntry
-	nil,                               // 100: malachi.v1.CreateTopicRequest.LabelsEntry
-	nil,                               // 101: malachi.v1.CreateTopicRequest.OverridesEntry
-	nil,                               // 102: malachi.v1.UpdateTopicRequest.OverridesEntry
-	nil,                               // 103: malachi.v1.LabelSet.LabelsEntry
-	nil,                               // 104: malachi.v1.TrimTopicRequest.BeforeKafkaOffsetsEntry
-	nil,                               // 105: malachi.v1.Broker.AddressesEntry
-	nil,                               // 106: malachi.v1.Broker.AttributesEntry
-	nil,                               // 107: malachi.v1.Policy.OriginsEntry
-	(*timestamppb.Timestamp)(nil),     // 108: google.protobuf.Timestamp
-	(*TopicMirror)(nil),               // 109: malachi.v1.TopicMirror
-	(*PageRequest)(nil),               // 110: malachi.v1.PageRequest
-	(*RangeNumber)(nil),               // 111: malachi.v1.RangeNumber
-	(*KeySlice)(nil),                  // 112: malachi.v1.KeySlice
-	(*durationpb.Duration)(nil),       // 113: google.protobuf.Duration
-	(*RestorableTopic)(nil),           // 114: malachi.v1.RestorableTopic
-	(*StoredObject)(nil),              // 115: malachi.v1.StoredObject
-	(AccessMode)(0),                   // 116: malachi.v1.AccessMode
-	(*GetStorageMapRequest)(nil),      // 117: malachi.v1.GetStorageMapRequest
-	(*ListVnodesRequest)(nil),         // 118: malachi.v1.ListVnodesRequest
-	(*SplitVnodeRequest)(nil),         // 119: malachi.v1.SplitVnodeRequest
-	(*AddVnodeRequest)(nil),           // 120: malachi.v1.AddVnodeRequest
-	(*CancelVnodeSplitRequest)(nil),   // 121: malachi.v1.CancelVnodeSplitRequest
-	(*GetTieringStatusRequest)(nil),   // 122: malachi.v1.GetTieringStatusRequest
-	(*SetTieringPausedRequest)(nil),   // 123: malachi.v1.SetTieringPausedRequest
-	(*ReclaimBucketRequest)(nil),      // 124: malachi.v1.ReclaimBucketRequest
-	(*MoveBucketRequest)(nil),         // 125: malachi.v1.MoveBucketRequest
-	(*FlushTopicRequest)(nil),         // 126: malachi.v1.FlushTopicRequest
-	(*FlushMetadataRequest)(nil),      // 127: malachi.v1.FlushMetadataRequest
-	(*SweepBucketsRequest)(nil),       // 128: malachi.v1.SweepBucketsRequest
-	(*PlanRestoreRequest)(nil),        // 129: malachi.v1.PlanRestoreRequest
-	(*RestorePoliciesRequest)(nil),    // 130: malachi.v1.RestorePoliciesRequest
-	(*RestoreTopicRequest)(nil),       // 131: malachi.v1.RestoreTopicRequest
-	(*AdoptTopicRequest)(nil),         // 132: malachi.v1.AdoptTopicRequest
-	(*GetStorageMapResponse)(nil),     // 133: malachi.v1.GetStorageMapResponse
-	(*ListVnodesResponse)(nil),        // 134: malachi.v1.ListVnodesResponse
-	(*SplitVnodeResponse)(nil),        // 135: malachi.v1.SplitVnodeResponse
-	(*AddVnodeResponse)(nil),          // 136: malachi.v1.AddVnodeResponse
-	(*CancelVnodeSplitResponse)(nil),  // 137: malachi.v1.CancelVnodeSplitResponse
-	(*GetTieringStatusResponse)(nil),  // 138: malachi.v1.GetTieringStatusResponse
-	(*SetTieringPausedResponse)(nil),  // 139: malachi.v1.SetTieringPausedResponse
-	(*ReclaimBucketResponse)(nil),     // 140: malachi.v1.ReclaimBucketResponse
-	(*MoveBucketResponse)(nil),        // 141: malachi.v1.MoveBucketResponse
-	(*FlushTopicResponse)(nil),        // 142: malachi.v1.FlushTopicResponse
-	(*FlushMetadataResponse)(nil),     // 143: malachi.v1.FlushMetadataResponse
-	(*SweepBucketsResponse)(nil),      // 144: malachi.v1.SweepBucketsResponse
-	(*PlanRestoreResponse)(nil),       // 145: malachi.v1.PlanRestoreResponse
-	(*RestorePoliciesResponse)(nil),   // 146: malachi.v1.RestorePoliciesResponse
-	(*RestoreTopicResponse)(nil),      // 147: malachi.v1.RestoreTopicResponse
-	(*AdoptTopicResponse)(nil),        // 148: malachi.v1.AdoptTopicResponse
+	(*LegacyBehavior)(nil),            // 7: malachi.v1.LegacyBehavior
+	(*AutomaticResize)(nil),           // 8: malachi.v1.AutomaticResize
+	(*CreateTopicRequest)(nil),        // 9: malachi.v1.CreateTopicRequest
+	(*CreateTopicResponse)(nil),       // 10: malachi.v1.CreateTopicResponse
+	(*ListTopicsRequest)(nil),         // 11: malachi.v1.ListTopicsRequest
+	(*ListTopicsResponse)(nil),        // 12: malachi.v1.ListTopicsResponse
+	(*DescribeTopicRequest)(nil),      // 13: malachi.v1.DescribeTopicRequest
+	(*DescribeTopicResponse)(nil),     // 14: malachi.v1.DescribeTopicResponse
+	(*KafkaTopic)(nil),                // 15: malachi.v1.KafkaTopic
+	(*KafkaPartition)(nil),            // 16: malachi.v1.KafkaPartition
+	(*KafkaSetting)(nil),              // 17: malachi.v1.KafkaSetting
+	(*GetTopicStatsRequest)(nil),      // 18: malachi.v1.GetTopicStatsRequest
+	(*GetTopicStatsResponse)(nil),     // 19: malachi.v1.GetTopicStatsResponse
+	(*TopicStats)(nil),                // 20: malachi.v1.TopicStats
+	(*RangeStats)(nil),                // 21: malachi.v1.RangeStats
+	(*HotRange)(nil),                  // 22: malachi.v1.HotRange
+	(*GetClusterStatsRequest)(nil),    // 23: malachi.v1.GetClusterStatsRequest
+	(*GetClusterStatsResponse)(nil),   // 24: malachi.v1.GetClusterStatsResponse
+	(*Throughput)(nil),                // 25: malachi.v1.Throughput
+	(*Range)(nil),                     // 26: malachi.v1.Range
+	(*SplitRangeRequest)(nil),         // 27: malachi.v1.SplitRangeRequest
+	(*SplitRangeResponse)(nil),        // 28: malachi.v1.SplitRangeResponse
+	(*MergeRangesRequest)(nil),        // 29: malachi.v1.MergeRangesRequest
+	(*MergeRangesResponse)(nil),       // 30: malachi.v1.MergeRangesResponse
+	(*UpdateTopicRequest)(nil),        // 31: malachi.v1.UpdateTopicRequest
+	(*LabelSet)(nil),                  // 32: malachi.v1.LabelSet
+	(*UpdateTopicResponse)(nil),       // 33: malachi.v1.UpdateTopicResponse
+	(*PreviewTopicRequest)(nil),       // 34: malachi.v1.PreviewTopicRequest
+	(*PreviewTopicResponse)(nil),      // 35: malachi.v1.PreviewTopicResponse
+	(*Risk)(nil),                      // 36: malachi.v1.Risk
+	(*DeleteTopicRequest)(nil),        // 37: malachi.v1.DeleteTopicRequest
+	(*DeleteTopicResponse)(nil),       // 38: malachi.v1.DeleteTopicResponse
+	(*ListDeletedTopicsRequest)(nil),  // 39: malachi.v1.ListDeletedTopicsRequest
+	(*ListDeletedTopicsResponse)(nil), // 40: malachi.v1.ListDeletedTopicsResponse
+	(*DeletedTopic)(nil),              // 41: malachi.v1.DeletedTopic
+	(*UndeleteTopicRequest)(nil),      // 42: malachi.v1.UndeleteTopicRequest
+	(*UndeleteTopicResponse)(nil),     // 43: malachi.v1.UndeleteTopicResponse
+	(*PurgeTopicRequest)(nil),         // 44: malachi.v1.PurgeTopicRequest
+	(*PurgeTopicResponse)(nil),        // 45: malachi.v1.PurgeTopicResponse
+	(*RollTopicRequest)(nil),          // 46: malachi.v1.RollTopicRequest
+	(*RollTopicResponse)(nil),         // 47: malachi.v1.RollTopicResponse
+	(*TrimTopicRequest)(nil),          // 48: malachi.v1.TrimTopicRequest
+	(*TrimTopicResponse)(nil),         // 49: malachi.v1.TrimTopicResponse
+	(*ListSegmentsRequest)(nil),       // 50: malachi.v1.ListSegmentsRequest
+	(*ListSegmentsResponse)(nil),      // 51: malachi.v1.ListSegmentsResponse
+	(*Segment)(nil),                   // 52: malachi.v1.Segment
+	(*GetClusterStatusRequest)(nil),   // 53: malachi.v1.GetClusterStatusRequest
+	(*GetClusterStatusResponse)(nil),  // 54: malachi.v1.GetClusterStatusResponse
+	(*ClusterHealth)(nil),             // 55: malachi.v1.ClusterHealth
+	(*RefusedCalls)(nil),              // 56: malachi.v1.RefusedCalls
+	(*GroupBacklog)(nil),              // 57: malachi.v1.GroupBacklog
+	(*HealthCause)(nil),               // 58: malachi.v1.HealthCause
+	(*Redundancy)(nil),                // 59: malachi.v1.Redundancy
+	(*FailureImpact)(nil),             // 60: malachi.v1.FailureImpact
+	(*RedundancyCounts)(nil),          // 61: malachi.v1.RedundancyCounts
+	(*Copies)(nil),                    // 62: malachi.v1.Copies
+	(*Broker)(nil),                    // 63: malachi.v1.Broker
+	(*MetadataGroup)(nil),             // 64: malachi.v1.MetadataGroup
+	(*BlockedRange)(nil),              // 65: malachi.v1.BlockedRange
+	(*ListBlockedRangesRequest)(nil),  // 66: malachi.v1.ListBlockedRangesRequest
+	(*ListBlockedRangesResponse)(nil), // 67: malachi.v1.ListBlockedRangesResponse
+	(*PolicySettings)(nil),            // 68: malachi.v1.PolicySettings
+	(*MaxAge)(nil),                    // 69: malachi.v1.MaxAge
+	(*MaxBytes)(nil),                  // 70: malachi.v1.MaxBytes
+	(*MaxCount)(nil),                  // 71: malachi.v1.MaxCount
+	(*Policy)(nil),                    // 72: malachi.v1.Policy
+	(*ListPoliciesRequest)(nil),       // 73: malachi.v1.ListPoliciesRequest
+	(*ListPoliciesResponse)(nil),      // 74: malachi.v1.ListPoliciesResponse
+	(*CreatePolicyRequest)(nil),       // 75: malachi.v1.CreatePolicyRequest
+	(*CreatePolicyResponse)(nil),      // 76: malachi.v1.CreatePolicyResponse
+	(*DescribePolicyRequest)(nil),     // 77: malachi.v1.DescribePolicyRequest
+	(*DescribePolicyResponse)(nil),    // 78: malachi.v1.DescribePolicyResponse
+	(*UpdatePolicyRequest)(nil),       // 79: malachi.v1.UpdatePolicyRequest
+	(*UpdatePolicyResponse)(nil),      // 80: malachi.v1.UpdatePolicyResponse
+	(*DeletePolicyRequest)(nil),       // 81: malachi.v1.DeletePolicyRequest
+	(*DeletePolicyResponse)(nil),      // 82: malachi.v1.DeletePolicyResponse
+	(*PreviewPolicyRequest)(nil),      // 83: malachi.v1.PreviewPolicyRequest
+	(*PreviewPolicyResponse)(nil),     // 84: malachi.v1.PreviewPolicyResponse
+	(*Reductions)(nil),                // 85: malachi.v1.Reductions
+	(*Reduction)(nil),                 // 86: malachi.v1.Reduction
+	(*PolicyEffect)(nil),              // 87: malachi.v1.PolicyEffect
+	(*CompactionEstimate)(nil),        // 88: malachi.v1.CompactionEstimate
+	(*SegmentSum)(nil),                // 89: malachi.v1.SegmentSum
+	(*SetBrokerStateRequest)(nil),     // 90: malachi.v1.SetBrokerStateRequest
+	(*SetBrokerStateResponse)(nil),    // 91: malachi.v1.SetBrokerStateResponse
+	(*ClearFailedRequest)(nil),        // 92: malachi.v1.ClearFailedRequest
+	(*ClearFailedResponse)(nil),       // 93: malachi.v1.ClearFailedResponse
+	(*ResolveSegmentRequest)(nil),     // 94: malachi.v1.ResolveSegmentRequest
+	(*ResolveSegmentResponse)(nil),    // 95: malachi.v1.ResolveSegmentResponse
+	(*SegmentCopy)(nil),               // 96: malachi.v1.SegmentCopy
+	(*RaiseLevelRequest)(nil),         // 97: malachi.v1.RaiseLevelRequest
+	(*RaiseLevelResponse)(nil),        // 98: malachi.v1.RaiseLevelResponse
+	nil,                               // 99: malachi.v1.Topic.LabelsEntry
+	nil,                               // 100: malachi.v1.Topic.OverridesEntry
+	nil,                               // 101: malachi.v1.CreateTopicRequest.LabelsEntry
+	nil,                               // 102: malachi.v1.CreateTopicRequest.OverridesEntry
+	nil,                               // 103: malachi.v1.UpdateTopicRequest.OverridesEntry
+	nil,                               // 104: malachi.v1.LabelSet.LabelsEntry
+	nil,                               // 105: malachi.v1.TrimTopicRequest.BeforeKafkaOffsetsEntry
+	nil,                               // 106: malachi.v1.Broker.AddressesEntry
+	nil,                               // 107: malachi.v1.Broker.AttributesEntry
+	nil,                               // 108: malachi.v1.Policy.OriginsEntry
+	(*timestamppb.Timestamp)(nil),     // 109: google.protobuf.Timestamp
+	(*TopicMirror)(nil),               // 110: malachi.v1.TopicMirror
+	(*PageRequest)(nil),               // 111: malachi.v1.PageRequest
+	(*RangeNumber)(nil),               // 112: malachi.v1.RangeNumber
+	(*KeySlice)(nil),                  // 113: malachi.v1.KeySlice
+	(*durationpb.Duration)(nil),       // 114: google.protobuf.Duration
+	(*RestorableTopic)(nil),           // 115: malachi.v1.RestorableTopic
+	(*StoredObject)(nil),              // 116: malachi.v1.StoredObject
+	(AccessMode)(0),                   // 117: malachi.v1.AccessMode
+	(*GetStorageMapRequest)(nil),      // 118: malachi.v1.GetStorageMapRequest
+	(*ListVnodesRequest)(nil),         // 119: malachi.v1.ListVnodesRequest
+	(*SplitVnodeRequest)(nil),         // 120: malachi.v1.SplitVnodeRequest
+	(*AddVnodeRequest)(nil),           // 121: malachi.v1.AddVnodeRequest
+	(*CancelVnodeSplitRequest)(nil),   // 122: malachi.v1.CancelVnodeSplitRequest
+	(*GetTieringStatusRequest)(nil),   // 123: malachi.v1.GetTieringStatusRequest
+	(*SetTieringPausedRequest)(nil),   // 124: malachi.v1.SetTieringPausedRequest
+	(*ReclaimBucketRequest)(nil),      // 125: malachi.v1.ReclaimBucketRequest
+	(*MoveBucketRequest)(nil),         // 126: malachi.v1.MoveBucketRequest
+	(*FlushTopicRequest)(nil),         // 127: malachi.v1.FlushTopicRequest
+	(*FlushMetadataRequest)(nil),      // 128: malachi.v1.FlushMetadataRequest
+	(*SweepBucketsRequest)(nil),       // 129: malachi.v1.SweepBucketsRequest
+	(*PlanRestoreRequest)(nil),        // 130: malachi.v1.PlanRestoreRequest
+	(*RestorePoliciesRequest)(nil),    // 131: malachi.v1.RestorePoliciesRequest
+	(*RestoreTopicRequest)(nil),       // 132: malachi.v1.RestoreTopicRequest
+	(*AdoptTopicRequest)(nil),         // 133: malachi.v1.AdoptTopicRequest
+	(*GetStorageMapResponse)(nil),     // 134: malachi.v1.GetStorageMapResponse
+	(*ListVnodesResponse)(nil),        // 135: malachi.v1.ListVnodesResponse
+	(*SplitVnodeResponse)(nil),        // 136: malachi.v1.SplitVnodeResponse
+	(*AddVnodeResponse)(nil),          // 137: malachi.v1.AddVnodeResponse
+	(*CancelVnodeSplitResponse)(nil),  // 138: malachi.v1.CancelVnodeSplitResponse
+	(*GetTieringStatusResponse)(nil),  // 139: malachi.v1.GetTieringStatusResponse
+	(*SetTieringPausedResponse)(nil),  // 140: malachi.v1.SetTieringPausedResponse
+	(*ReclaimBucketResponse)(nil),     // 141: malachi.v1.ReclaimBucketResponse
+	(*MoveBucketResponse)(nil),        // 142: malachi.v1.MoveBucketResponse
+	(*FlushTopicResponse)(nil),        // 143: malachi.v1.FlushTopicResponse
+	(*FlushMetadataResponse)(nil),     // 144: malachi.v1.FlushMetadataResponse
+	(*SweepBucketsResponse)(nil),      // 145: malachi.v1.SweepBucketsResponse
+	(*PlanRestoreResponse)(nil),       // 146: malachi.v1.PlanRestoreResponse
+	(*RestorePoliciesResponse)(nil),   // 147: malachi.v1.RestorePoliciesResponse
+	(*RestoreTopicResponse)(nil),      // 148: malachi.v1.RestoreTopicResponse
+	(*AdoptTopicResponse)(nil),        // 149: malachi.v1.AdoptTopicResponse
 }
 var file_malachi_v1_admin_proto_depIdxs = []int32{
-	108, // 0: malachi.v1.Topic.create_time:type_name -> google.protobuf.Timestamp
-	98,  // 1: malachi.v1.Topic.labels:type_name -> malachi.v1.Topic.LabelsEntry
-	19,  // 2: malachi.v1.Topic.stats:type_name -> malachi.v1.TopicStats
-	99,  // 3: malachi.v1.Topic.overrides:type_name -> malachi.v1.Topic.OverridesEntry
-	108, // 4: malachi.v1.Topic.hold_end_time:type_name -> google.protobuf.Timestamp
-	109, // 5: malachi.v1.Topic.mirror:type_name -> malachi.v1.TopicMirror
-	7,   // 6: malachi.v1.Topic.last_automatic_resize:type_name -> malachi.v1.AutomaticResize
-	108, // 7: malachi.v1.AutomaticResize.time:type_name -> google.protobuf.Timestamp
-	0,   // 8: malachi.v1.AutomaticResize.cause:type_name -> malachi.v1.AutomaticResize.Cause
-	100, // 9: malachi.v1.CreateTopicRequest.labels:type_name -> malachi.v1.CreateTopicRequest.LabelsEntry
-	101, // 10: malachi.v1.CreateTopicRequest.overrides:type_name -> malachi.v1.CreateTopicRequest.OverridesEntry
-	6,   // 11: malachi.v1.CreateTopicResponse.topic:type_name -> malachi.v1.Topic
-	110, // 12: malachi.v1.ListTopicsRequest.page:type_name -> malachi.v1.PageRequest
-	6,   // 13: malachi.v1.ListTopicsResponse.topics:type_name -> malachi.v1.Topic
-	110, // 14: malachi.v1.DescribeTopicRequest.page:type_name -> malachi.v1.PageRequest
-	6,   // 15: malachi.v1.DescribeTopicResponse.topic:type_name -> malachi.v1.Topic
-	25,  // 16: malachi.v1.DescribeTopicResponse.ranges:type_name -> malachi.v1.Range
-	14,  // 17: malachi.v1.DescribeTopicResponse.kafka:type_name -> malachi.v1.KafkaTopic
-	15,  // 18: malachi.v1.KafkaTopic.partitions:type_name -> malachi.v1.KafkaPartition
-	16,  // 19: malachi.v1.KafkaTopic.settings:type_name -> malachi.v1.KafkaSetting
-	19,  // 20: malachi.v1.GetTopicStatsResponse.topics:type_name -> malachi.v1.TopicStats
-	24,  // 21: malachi.v1.TopicStats.produced:type_name -> malachi.v1.Throughput
-	24,  // 22: malachi.v1.TopicStats.fetched:type_name -> malachi.v1.Throughput
-	20,  // 23: malachi.v1.TopicStats.ranges:type_name -> malachi.v1.RangeStats
-	21,  // 24: malachi.v1.TopicStats.hot_range:type_name -> malachi.v1.HotRange
-	111, // 25: malachi.v1.RangeStats.range:type_name -> malachi.v1.RangeNumber
-	24,  // 26: malachi.v1.RangeStats.produced:type_name -> malachi.v1.Throughput
-	111, // 27: malachi.v1.HotRange.range:type_name -> malachi.v1.RangeNumber
-	24,  // 28: malachi.v1.HotRange.produced:type_name -> malachi.v1.Throughput
-	24,  // 29: malachi.v1.GetClusterStatsResponse.produced:type_name -> malachi.v1.Throughput
-	24,  // 30: malachi.v1.GetClusterStatsResponse.fetched:type_name -> malachi.v1.Throughput
-	112, // 31: malachi.v1.Range.slice:type_name -> malachi.v1.KeySlice
-	1,   // 32: malachi.v1.Range.state:type_name -> malachi.v1.Range.State
-	25,  // 33: malachi.v1.SplitRangeResponse.ranges:type_name -> malachi.v1.Range
-	25,  // 34: malachi.v1.MergeRangesResponse.range:type_name -> malachi.v1.Range
-	31,  // 35: malachi.v1.UpdateTopicRequest.labels:type_name -> malachi.v1.LabelSet
-	102, // 36: malachi.v1.UpdateTopicRequest.overrides:type_name -> malachi.v1.UpdateTopicRequest.OverridesEntry
-	103, // 37: malachi.v1.LabelSet.labels:type_name -> malachi.v1.LabelSet.LabelsEntry
-	6,   // 38: malachi.v1.UpdateTopicResponse.topic:type_name -> malachi.v1.Topic
-	84,  // 39: malachi.v1.UpdateTopicResponse.reductions:type_name -> malachi.v1.Reductions
-	30,  // 40: malachi.v1.PreviewTopicRequest.update:type_name -> malachi.v1.UpdateTopicRequest
-	82,  // 41: malachi.v1.PreviewTopicRequest.assume:type_name -> malachi.v1.PreviewPolicyRequest
-	35,  // 42: malachi.v1.PreviewTopicResponse.risks:type_name -> malachi.v1.Risk
-	84,  // 43: malachi.v1.PreviewTopicResponse.reductions:type_name -> malachi.v1.Reductions
-	2,   // 44: malachi.v1.Risk.kind:type_name -> malachi.v1.Risk.Kind
-	113, // 45: malachi.v1.DeleteTopicRequest.flush_timeout:type_name -> google.protobuf.Duration
-	108, // 46: malachi.v1.DeleteTopicResponse.undelete_deadline:type_name -> google.protobuf.Timestamp
-	108, // 47: malachi.v1.DeleteTopicResponse.drain_deadline:type_name -> google.protobuf.Timestamp
-	110, // 48: malachi.v1.ListDeletedTopicsRequest.page:type_name -> malachi.v1.PageRequest
-	40,  // 49: malachi.v1.ListDeletedTopicsResponse.topics:type_name -> malachi.v1.DeletedTopic
-	108, // 50: malachi.v1.DeletedTopic.delete_time:type_name -> google.protobuf.Timestamp
-	108, // 51: malachi.v1.DeletedTopic.undelete_deadline:type_name -> google.protobuf.Timestamp
-	108, // 52: malachi.v1.DeletedTopic.drain_deadline:type_name -> google.protobuf.Timestamp
-	114, // 53: malachi.v1.UndeleteTopicResponse.topic:type_name -> malachi.v1.RestorableTopic
-	108, // 54: malachi.v1.UndeleteTopicResponse.oldest_upload_time:type_name -> google.protobuf.Timestamp
-	40,  // 55: malachi.v1.PurgeTopicResponse.remaining_copies:type_name -> malachi.v1.DeletedTopic
-	108, // 56: malachi.v1.TrimTopicRequest.before:type_name -> google.protobuf.Timestamp
-	104, // 57: malachi.v1.TrimTopicRequest.before_kafka_offsets:type_name -> malachi.v1.TrimTopicRequest.BeforeKafkaOffsetsEntry
-	88,  // 58: malachi.v1.TrimTopicResponse.deleted:type_name -> malachi.v1.SegmentSum
-	110, // 59: malachi.v1.ListSegmentsRequest.page:type_name -> malachi.v1.PageRequest
-	51,  // 60: malachi.v1.ListSegmentsResponse.segments:type_name -> malachi.v1.Segment
-	3,   // 61: malachi.v1.Segment.state:type_name -> malachi.v1.Segment.State
-	108, // 62: malachi.v1.Segment.create_time:type_name -> google.protobuf.Timestamp
-	108, // 63: malachi.v1.Segment.seal_time:type_name -> google.protobuf.Timestamp
-	115, // 64: malachi.v1.Segment.object:type_name -> malachi.v1.StoredObject
-	110, // 65: malachi.v1.GetClusterStatusRequest.page:type_name -> malachi.v1.PageRequest
-	62,  // 66: malachi.v1.GetClusterStatusResponse.brokers:type_name -> malachi.v1.Broker
-	63,  // 67: malachi.v1.GetClusterStatusResponse.groups:type_name -> malachi.v1.MetadataGroup
-	61,  // 68: malachi.v1.GetClusterStatusResponse.copies:type_name -> malachi.v1.Copies
-	116, // 69: malachi.v1.GetClusterStatusResponse.access_mode:type_name -> malachi.v1.AccessMode
-	58,  // 70: malachi.v1.GetClusterStatusResponse.redundancy:type_name -> malachi.v1.Redundancy
-	54,  // 71: malachi.v1.GetClusterStatusResponse.health:type_name -> malachi.v1.ClusterHealth
-	4,   // 72: malachi.v1.ClusterHealth.state:type_name -> malachi.v1.ClusterHealth.State
-	5,   // 73: malachi.v1.ClusterHealth.writes:type_name -> malachi.v1.ClusterHealth.Writes
-	57,  // 74: malachi.v1.ClusterHealth.causes:type_name -> malachi.v1.HealthCause
-	55,  // 75: malachi.v1.ClusterHealth.refusals:type_name -> malachi.v1.RefusedCalls
-	56,  // 76: malachi.v1.ClusterHealth.lagging_groups:type_name -> malachi.v1.GroupBacklog
-	56,  // 77: malachi.v1.ClusterHealth.stopped_groups:type_name -> malachi.v1.GroupBacklog
-	57,  // 78: malachi.v1.ClusterHealth.warnings:type_name -> malachi.v1.HealthCause
-	21,  // 79: malachi.v1.ClusterHealth.hot_ranges:type_name -> malachi.v1.HotRange
-	111, // 80: malachi.v1.GroupBacklog.stuck_range:type_name -> malachi.v1.RangeNumber
-	60,  // 81: malachi.v1.Redundancy.improvable:type_name -> malachi.v1.RedundancyCounts
-	59,  // 82: malachi.v1.Redundancy.brokers:type_name -> malachi.v1.FailureImpact
-	59,  // 83: malachi.v1.Redundancy.zones:type_name -> malachi.v1.FailureImpact
-	60,  // 84: malachi.v1.FailureImpact.stops:type_name -> malachi.v1.RedundancyCounts
-	113, // 85: malachi.v1.Broker.absent:type_name -> google.protobuf.Duration
-	105, // 86: malachi.v1.Broker.addresses:type_name -> malachi.v1.Broker.AddressesEntry
-	106, // 87: malachi.v1.Broker.attributes:type_name -> malachi.v1.Broker.AttributesEntry
-	110, // 88: malachi.v1.ListBlockedRangesRequest.page:type_name -> malachi.v1.PageRequest
-	64,  // 89: malachi.v1.ListBlockedRangesResponse.ranges:type_name -> malachi.v1.BlockedRange
-	113, // 90: malachi.v1.PolicySettings.segment_max_age:type_name -> google.protobuf.Duration
-	68,  // 91: malachi.v1.PolicySettings.retention_max_age:type_name -> malachi.v1.MaxAge
-	69,  // 92: malachi.v1.PolicySettings.retention_max_bytes:type_name -> malachi.v1.MaxBytes
-	113, // 93: malachi.v1.PolicySettings.tiering_delay:type_name -> google.protobuf.Duration
-	68,  // 94: malachi.v1.PolicySettings.local_retention_max_age:type_name -> malachi.v1.MaxAge
-	69,  // 95: malachi.v1.PolicySettings.local_retention_max_bytes:type_name -> malachi.v1.MaxBytes
-	69,  // 96: malachi.v1.PolicySettings.split_bytes_per_second:type_name -> malachi.v1.MaxBytes
-	70,  // 97: malachi.v1.PolicySettings.split_records_per_second:type_name -> malachi.v1.MaxCount
-	68,  // 98: malachi.v1.PolicySettings.merge_after:type_name -> malachi.v1.MaxAge
-	68,  // 99: malachi.v1.PolicySettings.group_max_idle:type_name -> malachi.v1.MaxAge
-	68,  // 100: malachi.v1.PolicySettings.tombstone_retention:type_name -> malachi.v1.MaxAge
-	113, // 101: malachi.v1.MaxAge.max:type_name -> google.protobuf.Duration
-	67,  // 102: malachi.v1.Policy.settings:type_name -> malachi.v1.PolicySettings
-	67,  // 103: malachi.v1.Policy.effective:type_name -> malachi.v1.PolicySettings
-	107, // 104: malachi.v1.Policy.origins:type_name -> malachi.v1.Policy.OriginsEntry
-	110, // 105: malachi.v1.ListPoliciesRequest.page:type_name -> malachi.v1.PageRequest
-	71,  // 106: malachi.v1.ListPoliciesResponse.policies:type_name -> malachi.v1.Policy
-	67,  // 107: malachi.v1.CreatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	71,  // 108: malachi.v1.CreatePolicyResponse.policy:type_name -> malachi.v1.Policy
-	84,  // 109: malachi.v1.CreatePolicyResponse.reductions:type_name -> malachi.v1.Reductions
-	71,  // 110: malachi.v1.DescribePolicyResponse.policy:type_name -> malachi.v1.Policy
-	67,  // 111: malachi.v1.UpdatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	71,  // 112: malachi.v1.UpdatePolicyResponse.policy:type_name -> malachi.v1.Policy
-	84,  // 113: malachi.v1.UpdatePolicyResponse.reductions:type_name -> malachi.v1.Reductions
-	67,  // 114: malachi.v1.PreviewPolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	110, // 115: malachi.v1.PreviewPolicyRequest.page:type_name -> malachi.v1.PageRequest
-	82,  // 116: malachi.v1.PreviewPolicyRequest.assume:type_name -> malachi.v1.PreviewPolicyRequest
-	86,  // 117: malachi.v1.PreviewPolicyResponse.topics:type_name -> malachi.v1.PolicyEffect
-	84,  // 118: malachi.v1.PreviewPolicyResponse.reductions:type_name -> malachi.v1.Reductions
-	35,  // 119: malachi.v1.PreviewPolicyResponse.risks:type_name -> malachi.v1.Risk
-	67,  // 120: malachi.v1.PreviewPolicyResponse.suggested_settings:type_name -> malachi.v1.PolicySettings
-	85,  // 121: malachi.v1.Reductions.topics:type_name -> malachi.v1.Reduction
-	108, // 122: malachi.v1.Reduction.hold_end_time:type_name -> google.protobuf.Timestamp
-	88,  // 123: malachi.v1.PolicyEffect.deleted:type_name -> malachi.v1.SegmentSum
-	88,  // 124: malachi.v1.PolicyEffect.uploaded:type_name -> malachi.v1.SegmentSum
-	88,  // 125: malachi.v1.PolicyEffect.evicted:type_name -> malachi.v1.SegmentSum
-	87,  // 126: malachi.v1.PolicyEffect.compaction:type_name -> malachi.v1.CompactionEstimate
-	62,  // 127: malachi.v1.SetBrokerStateResponse.broker:type_name -> malachi.v1.Broker
-	51,  // 128: malachi.v1.ResolveSegmentResponse.segment:type_name -> malachi.v1.Segment
-	95,  // 129: malachi.v1.ResolveSegmentResponse.copies:type_name -> malachi.v1.SegmentCopy
-	8,   // 130: malachi.v1.AdminService.CreateTopic:input_type -> malachi.v1.CreateTopicRequest
-	10,  // 131: malachi.v1.AdminService.ListTopics:input_type -> malachi.v1.ListTopicsRequest
-	12,  // 132: malachi.v1.AdminService.DescribeTopic:input_type -> malachi.v1.DescribeTopicRequest
-	17,  // 133: malachi.v1.AdminService.GetTopicStats:input_type -> malachi.v1.GetTopicStatsRequest
-	22,  // 134: malachi.v1.AdminService.GetClusterStats:input_type -> malachi.v1.GetClusterStatsRequest
-	117, // 135: malachi.v1.AdminService.GetStorageMap:input_type -> malachi.v1.GetStorageMapRequest
-	30,  // 136: malachi.v1.AdminService.UpdateTopic:input_type -> malachi.v1.UpdateTopicRequest
-	33,  // 137: malachi.v1.AdminService.PreviewTopic:input_type -> malachi.v1.PreviewTopicRequest
-	36,  // 138: malachi.v1.AdminService.DeleteTopic:input_type -> malachi.v1.DeleteTopicRequest
-	38,  // 139: malachi.v1.AdminService.ListDeletedTopics:input_type -> malachi.v1.ListDeletedTopicsRequest
-	41,  // 140: malachi.v1.AdminService.UndeleteTopic:input_type -> malachi.v1.UndeleteTopicRequest
-	43,  // 141: malachi.v1.AdminService.PurgeTopic:input_type -> malachi.v1.PurgeTopicRequest
-	45,  // 142: malachi.v1.AdminService.RollTopic:input_type -> malachi.v1.RollTopicRequest
-	47,  // 143: malachi.v1.AdminService.TrimTopic:input_type -> malachi.v1.TrimTopicRequest
-	49,  // 144: malachi.v1.AdminService.ListSegments:input_type -> malachi.v1.ListSegmentsRequest
-	65,  // 145: malachi.v1.AdminService.ListBlockedRanges:input_type -> malachi.v1.ListBlockedRangesRequest
-	52,  // 146: malachi.v1.AdminService.GetClusterStatus:input_type -> malachi.v1.GetClusterStatusRequest
-	72,  // 147: malachi.v1.AdminService.ListPolicies:input_type -> malachi.v1.ListPoliciesRequest
-	74,  // 148: malachi.v1.AdminService.CreatePolicy:input_type -> malachi.v1.CreatePolicyRequest
-	76,  // 149: malachi.v1.AdminService.DescribePolicy:input_type -> malachi.v1.DescribePolicyRequest
-	78,  // 150: malachi.v1.AdminService.UpdatePolicy:input_type -> malachi.v1.UpdatePolicyRequest
-	80,  // 151: malachi.v1.AdminService.DeletePolicy:input_type -> malachi.v1.DeletePolicyRequest
-	82,  // 152: malachi.v1.AdminService.PreviewPolicy:input_type -> malachi.v1.PreviewPolicyRequest
-	89,  // 153: malachi.v1.AdminService.SetBrokerState:input_type -> malachi.v1.SetBrokerStateRequest
-	91,  // 154: malachi.v1.AdminService.ClearFailed:input_type -> malachi.v1.ClearFailedRequest
-	93,  // 155: malachi.v1.AdminService.ResolveSegment:input_type -> malachi.v1.ResolveSegmentRequest
-	26,  // 156: malachi.v1.AdminService.SplitRange:input_type -> malachi.v1.SplitRangeRequest
-	28,  // 157: malachi.v1.AdminService.MergeRanges:input_type -> malachi.v1.MergeRangesRequest
-	96,  // 158: malachi.v1.AdminService.RaiseLevel:input_type -> malachi.v1.RaiseLevelRequest
-	118, // 159: malachi.v1.AdminService.ListVnodes:input_type -> malachi.v1.ListVnodesRequest
-	119, // 160: malachi.v1.AdminService.SplitVnode:input_type -> malachi.v1.SplitVnodeRequest
-	120, // 161: malachi.v1.AdminService.AddVnode:input_type -> malachi.v1.AddVnodeRequest
-	121, // 162: malachi.v1.AdminService.CancelVnodeSplit:input_type -> malachi.v1.CancelVnodeSplitRequest
-	122, // 163: malachi.v1.AdminService.GetTieringStatus:input_type -> malachi.v1.GetTieringStatusRequest
-	123, // 164: malachi.v1.AdminService.SetTieringPaused:input_type -> malachi.v1.SetTieringPausedRequest
-	124, // 165: malachi.v1.AdminService.ReclaimBucket:input_type -> malachi.v1.ReclaimBucketRequest
-	125, // 166: malachi.v1.AdminService.MoveBucket:input_type -> malachi.v1.MoveBucketRequest
-	126, // 167: malachi.v1.AdminService.FlushTopic:input_type -> malachi.v1.FlushTopicRequest
-	127, // 168: malachi.v1.AdminService.FlushMetadata:input_type -> malachi.v1.FlushMetadataRequest
-	128, // 169: malachi.v1.AdminService.SweepBuckets:input_type -> malachi.v1.SweepBucketsRequest
-	129, // 170: malachi.v1.AdminService.PlanRestore:input_type -> malachi.v1.PlanRestoreRequest
-	130, // 171: malachi.v1.AdminService.RestorePolicies:input_type -> malachi.v1.RestorePoliciesRequest
-	131, // 172: malachi.v1.AdminService.RestoreTopic:input_type -> malachi.v1.RestoreTopicRequest
-	132, // 173: malachi.v1.AdminService.AdoptTopic:input_type -> malachi.v1.AdoptTopicRequest
-	9,   // 174: malachi.v1.AdminService.CreateTopic:output_type -> malachi.v1.CreateTopicResponse
-	11,  // 175: malachi.v1.AdminService.ListTopics:output_type -> malachi.v1.ListTopicsResponse
-	13,  // 176: malachi.v1.AdminService.DescribeTopic:output_type -> malachi.v1.DescribeTopicResponse
-	18,  // 177: malachi.v1.AdminService.GetTopicStats:output_type -> malachi.v1.GetTopicStatsResponse
-	23,  // 178: malachi.v1.AdminService.GetClusterStats:output_type -> malachi.v1.GetClusterStatsResponse
-	133, // 179: malachi.v1.AdminService.GetStorageMap:output_type -> malachi.v1.GetStorageMapResponse
-	32,  // 180: malachi.v1.AdminService.UpdateTopic:output_type -> malachi.v1.UpdateTopicResponse
-	34,  // 181: malachi.v1.AdminService.PreviewTopic:output_type -> malachi.v1.PreviewTopicResponse
-	37,  // 182: malachi.v1.AdminService.DeleteTopic:output_type -> malachi.v1.DeleteTopicResponse
-	39,  // 183: malachi.v1.AdminService.ListDeletedTopics:output_type -> malachi.v1.ListDeletedTopicsResponse
-	42,  // 184: malachi.v1.AdminService.UndeleteTopic:output_type -> malachi.v1.UndeleteTopicResponse
-	44,  // 185: malachi.v1.AdminService.PurgeTopic:output_type -> malachi.v1.PurgeTopicResponse
-	46,  // 186: malachi.v1.AdminService.RollTopic:output_type -> malachi.v1.RollTopicResponse
-	48,  // 187: malachi.v1.AdminService.TrimTopic:output_type -> malachi.v1.TrimTopicResponse
-	50,  // 188: malachi.v1.AdminService.ListSegments:output_type -> malachi.v1.ListSegmentsResponse
-	66,  // 189: malachi.v1.AdminService.ListBlockedRanges:output_type -> malachi.v1.ListBlockedRangesResponse
-	53,  // 190: malachi.v1.AdminService.GetClusterStatus:output_type -> malachi.v1.GetClusterStatusResponse
-	73,  // 191: malachi.v1.AdminService.ListPolicies:output_type -> malachi.v1.ListPoliciesResponse
-	75,  // 192: malachi.v1.AdminService.CreatePolicy:output_type -> malachi.v1.CreatePolicyResponse
-	77,  // 193: malachi.v1.AdminService.DescribePolicy:output_type -> malachi.v1.DescribePolicyResponse
-	79,  // 194: malachi.v1.AdminService.UpdatePolicy:output_type -> malachi.v1.UpdatePolicyResponse
-	81,  // 195: malachi.v1.AdminService.DeletePolicy:output_type -> malachi.v1.DeletePolicyResponse
-	83,  // 196: malachi.v1.AdminService.PreviewPolicy:output_type -> malachi.v1.PreviewPolicyResponse
-	90,  // 197: malachi.v1.AdminService.SetBrokerState:output_type -> malachi.v1.SetBrokerStateResponse
-	92,  // 198: malachi.v1.AdminService.ClearFailed:output_type -> malachi.v1.ClearFailedResponse
-	94,  // 199: malachi.v1.AdminService.ResolveSegment:output_type -> malachi.v1.ResolveSegmentResponse
-	27,  // 200: malachi.v1.AdminService.SplitRange:output_type -> malachi.v1.SplitRangeResponse
-	29,  // 201: malachi.v1.AdminService.MergeRanges:output_type -> malachi.v1.MergeRangesResponse
-	97,  // 202: malachi.v1.AdminService.RaiseLevel:output_type -> malachi.v1.RaiseLevelResponse
-	134, // 203: malachi.v1.AdminService.ListVnodes:output_type -> malachi.v1.ListVnodesResponse
-	135, // 204: malachi.v1.AdminService.SplitVnode:output_type -> malachi.v1.SplitVnodeResponse
-	136, // 205: malachi.v1.AdminService.AddVnode:output_type -> malachi.v1.AddVnodeResponse
-	137, // 206: malachi.v1.AdminService.CancelVnodeSplit:output_type -> malachi.v1.CancelVnodeSplitResponse
-	138, // 207: malachi.v1.AdminService.GetTieringStatus:output_type -> malachi.v1.GetTieringStatusResponse
-	139, // 208: malachi.v1.AdminService.SetTieringPaused:output_type -> malachi.v1.SetTieringPausedResponse
-	140, // 209: malachi.v1.AdminService.ReclaimBucket:output_type -> malachi.v1.ReclaimBucketResponse
-	141, // 210: malachi.v1.AdminService.MoveBucket:output_type -> malachi.v1.MoveBucketResponse
-	142, // 211: malachi.v1.AdminService.FlushTopic:output_type -> malachi.v1.FlushTopicResponse
-	143, // 212: malachi.v1.AdminService.FlushMetadata:output_type -> malachi.v1.FlushMetadataResponse
-	144, // 213: malachi.v1.AdminService.SweepBuckets:output_type -> malachi.v1.SweepBucketsResponse
-	145, // 214: malachi.v1.AdminService.PlanRestore:output_type -> malachi.v1.PlanRestoreResponse
-	146, // 215: malachi.v1.AdminService.RestorePolicies:output_type -> malachi.v1.RestorePoliciesResponse
-	147, // 216: malachi.v1.AdminService.RestoreTopic:output_type -> malachi.v1.RestoreTopicResponse
-	148, // 217: malachi.v1.AdminService.AdoptTopic:output_type -> malachi.v1.AdoptTopicResponse
-	174, // [174:218] is the sub-list for method output_type
-	130, // [130:174] is the sub-list for method input_type
-	130, // [130:130] is the sub-list for extension type_name
-	130, // [130:130] is the sub-list for extension extendee
-	0,   // [0:130] is the sub-list for field type_name
+	109, // 0: malachi.v1.Topic.create_time:type_name -> google.protobuf.Timestamp
+	99,  // 1: malachi.v1.Topic.labels:type_name -> malachi.v1.Topic.LabelsEntry
+	20,  // 2: malachi.v1.Topic.stats:type_name -> malachi.v1.TopicStats
+	100, // 3: malachi.v1.Topic.overrides:type_name -> malachi.v1.Topic.OverridesEntry
+	109, // 4: malachi.v1.Topic.hold_end_time:type_name -> google.protobuf.Timestamp
+	110, // 5: malachi.v1.Topic.mirror:type_name -> malachi.v1.TopicMirror
+	8,   // 6: malachi.v1.Topic.last_automatic_resize:type_name -> malachi.v1.AutomaticResize
+	7,   // 7: malachi.v1.Topic.legacy_behaviors:type_name -> malachi.v1.LegacyBehavior
+	109, // 8: malachi.v1.AutomaticResize.time:type_name -> google.protobuf.Timestamp
+	0,   // 9: malachi.v1.AutomaticResize.cause:type_name -> malachi.v1.AutomaticResize.Cause
+	101, // 10: malachi.v1.CreateTopicRequest.labels:type_name -> malachi.v1.CreateTopicRequest.LabelsEntry
+	102, // 11: malachi.v1.CreateTopicRequest.overrides:type_name -> malachi.v1.CreateTopicRequest.OverridesEntry
+	6,   // 12: malachi.v1.CreateTopicResponse.topic:type_name -> malachi.v1.Topic
+	111, // 13: malachi.v1.ListTopicsRequest.page:type_name -> malachi.v1.PageRequest
+	6,   // 14: malachi.v1.ListTopicsResponse.topics:type_name -> malachi.v1.Topic
+	111, // 15: malachi.v1.DescribeTopicRequest.page:type_name -> malachi.v1.PageRequest
+	6,   // 16: malachi.v1.DescribeTopicResponse.topic:type_name -> malachi.v1.Topic
+	26,  // 17: malachi.v1.DescribeTopicResponse.ranges:type_name -> malachi.v1.Range
+	15,  // 18: malachi.v1.DescribeTopicResponse.kafka:type_name -> malachi.v1.KafkaTopic
+	16,  // 19: malachi.v1.KafkaTopic.partitions:type_name -> malachi.v1.KafkaPartition
+	17,  // 20: malachi.v1.KafkaTopic.settings:type_name -> malachi.v1.KafkaSetting
+	20,  // 21: malachi.v1.GetTopicStatsResponse.topics:type_name -> malachi.v1.TopicStats
+	25,  // 22: malachi.v1.TopicStats.produced:type_name -> malachi.v1.Throughput
+	25,  // 23: malachi.v1.TopicStats.fetched:type_name -> malachi.v1.Throughput
+	21,  // 24: malachi.v1.TopicStats.ranges:type_name -> malachi.v1.RangeStats
+	22,  // 25: malachi.v1.TopicStats.hot_range:type_name -> malachi.v1.HotRange
+	112, // 26: malachi.v1.RangeStats.range:type_name -> malachi.v1.RangeNumber
+	25,  // 27: malachi.v1.RangeStats.produced:type_name -> malachi.v1.Throughput
+	112, // 28: malachi.v1.HotRange.range:type_name -> malachi.v1.RangeNumber
+	25,  // 29: malachi.v1.HotRange.produced:type_name -> malachi.v1.Throughput
+	25,  // 30: malachi.v1.GetClusterStatsResponse.produced:type_name -> malachi.v1.Throughput
+	25,  // 31: malachi.v1.GetClusterStatsResponse.fetched:type_name -> malachi.v1.Throughput
+	113, // 32: malachi.v1.Range.slice:type_name -> malachi.v1.KeySlice
+	1,   // 33: malachi.v1.Range.state:type_name -> malachi.v1.Range.State
+	26,  // 34: malachi.v1.SplitRangeResponse.ranges:type_name -> malachi.v1.Range
+	26,  // 35: malachi.v1.MergeRangesResponse.range:type_name -> malachi.v1.Range
+	32,  // 36: malachi.v1.UpdateTopicRequest.labels:type_name -> malachi.v1.LabelSet
+	103, // 37: malachi.v1.UpdateTopicRequest.overrides:type_name -> malachi.v1.UpdateTopicRequest.OverridesEntry
+	104, // 38: malachi.v1.LabelSet.labels:type_name -> malachi.v1.LabelSet.LabelsEntry
+	6,   // 39: malachi.v1.UpdateTopicResponse.topic:type_name -> malachi.v1.Topic
+	85,  // 40: malachi.v1.UpdateTopicResponse.reductions:type_name -> malachi.v1.Reductions
+	31,  // 41: malachi.v1.PreviewTopicRequest.update:type_name -> malachi.v1.UpdateTopicRequest
+	83,  // 42: malachi.v1.PreviewTopicRequest.assume:type_name -> malachi.v1.PreviewPolicyRequest
+	36,  // 43: malachi.v1.PreviewTopicResponse.risks:type_name -> malachi.v1.Risk
+	85,  // 44: malachi.v1.PreviewTopicResponse.reductions:type_name -> malachi.v1.Reductions
+	2,   // 45: malachi.v1.Risk.kind:type_name -> malachi.v1.Risk.Kind
+	114, // 46: malachi.v1.DeleteTopicRequest.flush_timeout:type_name -> google.protobuf.Duration
+	109, // 47: malachi.v1.DeleteTopicResponse.undelete_deadline:type_name -> google.protobuf.Timestamp
+	109, // 48: malachi.v1.DeleteTopicResponse.drain_deadline:type_name -> google.protobuf.Timestamp
+	111, // 49: malachi.v1.ListDeletedTopicsRequest.page:type_name -> malachi.v1.PageRequest
+	41,  // 50: malachi.v1.ListDeletedTopicsResponse.topics:type_name -> malachi.v1.DeletedTopic
+	109, // 51: malachi.v1.DeletedTopic.delete_time:type_name -> google.protobuf.Timestamp
+	109, // 52: malachi.v1.DeletedTopic.undelete_deadline:type_name -> google.protobuf.Timestamp
+	109, // 53: malachi.v1.DeletedTopic.drain_deadline:type_name -> google.protobuf.Timestamp
+	115, // 54: malachi.v1.UndeleteTopicResponse.topic:type_name -> malachi.v1.RestorableTopic
+	109, // 55: malachi.v1.UndeleteTopicResponse.oldest_upload_time:type_name -> google.protobuf.Timestamp
+	41,  // 56: malachi.v1.PurgeTopicResponse.remaining_copies:type_name -> malachi.v1.DeletedTopic
+	109, // 57: malachi.v1.TrimTopicRequest.before:type_name -> google.protobuf.Timestamp
+	105, // 58: malachi.v1.TrimTopicRequest.before_kafka_offsets:type_name -> malachi.v1.TrimTopicRequest.BeforeKafkaOffsetsEntry
+	89,  // 59: malachi.v1.TrimTopicResponse.deleted:type_name -> malachi.v1.SegmentSum
+	111, // 60: malachi.v1.ListSegmentsRequest.page:type_name -> malachi.v1.PageRequest
+	52,  // 61: malachi.v1.ListSegmentsResponse.segments:type_name -> malachi.v1.Segment
+	3,   // 62: malachi.v1.Segment.state:type_name -> malachi.v1.Segment.State
+	109, // 63: malachi.v1.Segment.create_time:type_name -> google.protobuf.Timestamp
+	109, // 64: malachi.v1.Segment.seal_time:type_name -> google.protobuf.Timestamp
+	116, // 65: malachi.v1.Segment.object:type_name -> malachi.v1.StoredObject
+	111, // 66: malachi.v1.GetClusterStatusRequest.page:type_name -> malachi.v1.PageRequest
+	63,  // 67: malachi.v1.GetClusterStatusResponse.brokers:type_name -> malachi.v1.Broker
+	64,  // 68: malachi.v1.GetClusterStatusResponse.groups:type_name -> malachi.v1.MetadataGroup
+	62,  // 69: malachi.v1.GetClusterStatusResponse.copies:type_name -> malachi.v1.Copies
+	117, // 70: malachi.v1.GetClusterStatusResponse.access_mode:type_name -> malachi.v1.AccessMode
+	59,  // 71: malachi.v1.GetClusterStatusResponse.redundancy:type_name -> malachi.v1.Redundancy
+	55,  // 72: malachi.v1.GetClusterStatusResponse.health:type_name -> malachi.v1.ClusterHealth
+	4,   // 73: malachi.v1.ClusterHealth.state:type_name -> malachi.v1.ClusterHealth.State
+	5,   // 74: malachi.v1.ClusterHealth.writes:type_name -> malachi.v1.ClusterHealth.Writes
+	58,  // 75: malachi.v1.ClusterHealth.causes:type_name -> malachi.v1.HealthCause
+	56,  // 76: malachi.v1.ClusterHealth.refusals:type_name -> malachi.v1.RefusedCalls
+	57,  // 77: malachi.v1.ClusterHealth.lagging_groups:type_name -> malachi.v1.GroupBacklog
+	57,  // 78: malachi.v1.ClusterHealth.stopped_groups:type_name -> malachi.v1.GroupBacklog
+	58,  // 79: malachi.v1.ClusterHealth.warnings:type_name -> malachi.v1.HealthCause
+	22,  // 80: malachi.v1.ClusterHealth.hot_ranges:type_name -> malachi.v1.HotRange
+	112, // 81: malachi.v1.GroupBacklog.stuck_range:type_name -> malachi.v1.RangeNumber
+	61,  // 82: malachi.v1.Redundancy.improvable:type_name -> malachi.v1.RedundancyCounts
+	60,  // 83: malachi.v1.Redundancy.brokers:type_name -> malachi.v1.FailureImpact
+	60,  // 84: malachi.v1.Redundancy.zones:type_name -> malachi.v1.FailureImpact
+	61,  // 85: malachi.v1.FailureImpact.stops:type_name -> malachi.v1.RedundancyCounts
+	114, // 86: malachi.v1.Broker.absent:type_name -> google.protobuf.Duration
+	106, // 87: malachi.v1.Broker.addresses:type_name -> malachi.v1.Broker.AddressesEntry
+	107, // 88: malachi.v1.Broker.attributes:type_name -> malachi.v1.Broker.AttributesEntry
+	111, // 89: malachi.v1.ListBlockedRangesRequest.page:type_name -> malachi.v1.PageRequest
+	65,  // 90: malachi.v1.ListBlockedRangesResponse.ranges:type_name -> malachi.v1.BlockedRange
+	114, // 91: malachi.v1.PolicySettings.segment_max_age:type_name -> google.protobuf.Duration
+	69,  // 92: malachi.v1.PolicySettings.retention_max_age:type_name -> malachi.v1.MaxAge
+	70,  // 93: malachi.v1.PolicySettings.retention_max_bytes:type_name -> malachi.v1.MaxBytes
+	114, // 94: malachi.v1.PolicySettings.tiering_delay:type_name -> google.protobuf.Duration
+	69,  // 95: malachi.v1.PolicySettings.local_retention_max_age:type_name -> malachi.v1.MaxAge
+	70,  // 96: malachi.v1.PolicySettings.local_retention_max_bytes:type_name -> malachi.v1.MaxBytes
+	70,  // 97: malachi.v1.PolicySettings.split_bytes_per_second:type_name -> malachi.v1.MaxBytes
+	71,  // 98: malachi.v1.PolicySettings.split_records_per_second:type_name -> malachi.v1.MaxCount
+	69,  // 99: malachi.v1.PolicySettings.merge_after:type_name -> malachi.v1.MaxAge
+	69,  // 100: malachi.v1.PolicySettings.group_max_idle:type_name -> malachi.v1.MaxAge
+	69,  // 101: malachi.v1.PolicySettings.tombstone_retention:type_name -> malachi.v1.MaxAge
+	114, // 102: malachi.v1.MaxAge.max:type_name -> google.protobuf.Duration
+	68,  // 103: malachi.v1.Policy.settings:type_name -> malachi.v1.PolicySettings
+	68,  // 104: malachi.v1.Policy.effective:type_name -> malachi.v1.PolicySettings
+	108, // 105: malachi.v1.Policy.origins:type_name -> malachi.v1.Policy.OriginsEntry
+	111, // 106: malachi.v1.ListPoliciesRequest.page:type_name -> malachi.v1.PageRequest
+	72,  // 107: malachi.v1.ListPoliciesResponse.policies:type_name -> malachi.v1.Policy
+	68,  // 108: malachi.v1.CreatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	72,  // 109: malachi.v1.CreatePolicyResponse.policy:type_name -> malachi.v1.Policy
+	85,  // 110: malachi.v1.CreatePolicyResponse.reductions:type_name -> malachi.v1.Reductions
+	72,  // 111: malachi.v1.DescribePolicyResponse.policy:type_name -> malachi.v1.Policy
+	68,  // 112: malachi.v1.UpdatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	72,  // 113: malachi.v1.UpdatePolicyResponse.policy:type_name -> malachi.v1.Policy
+	85,  // 114: malachi.v1.UpdatePolicyResponse.reductions:type_name -> malachi.v1.Reductions
+	68,  // 115: malachi.v1.PreviewPolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	111, // 116: malachi.v1.PreviewPolicyRequest.page:type_name -> malachi.v1.PageRequest
+	83,  // 117: malachi.v1.PreviewPolicyRequest.assume:type_name -> malachi.v1.PreviewPolicyRequest
+	87,  // 118: malachi.v1.PreviewPolicyResponse.topics:type_name -> malachi.v1.PolicyEffect
+	85,  // 119: malachi.v1.PreviewPolicyResponse.reductions:type_name -> malachi.v1.Reductions
+	36,  // 120: malachi.v1.PreviewPolicyResponse.risks:type_name -> malachi.v1.Risk
+	68,  // 121: malachi.v1.PreviewPolicyResponse.suggested_settings:type_name -> malachi.v1.PolicySettings
+	86,  // 122: malachi.v1.Reductions.topics:type_name -> malachi.v1.Reduction
+	109, // 123: malachi.v1.Reduction.hold_end_time:type_name -> google.protobuf.Timestamp
+	89,  // 124: malachi.v1.PolicyEffect.deleted:type_name -> malachi.v1.SegmentSum
+	89,  // 125: malachi.v1.PolicyEffect.uploaded:type_name -> malachi.v1.SegmentSum
+	89,  // 126: malachi.v1.PolicyEffect.evicted:type_name -> malachi.v1.SegmentSum
+	88,  // 127: malachi.v1.PolicyEffect.compaction:type_name -> malachi.v1.CompactionEstimate
+	63,  // 128: malachi.v1.SetBrokerStateResponse.broker:type_name -> malachi.v1.Broker
+	52,  // 129: malachi.v1.ResolveSegmentResponse.segment:type_name -> malachi.v1.Segment
+	96,  // 130: malachi.v1.ResolveSegmentResponse.copies:type_name -> malachi.v1.SegmentCopy
+	9,   // 131: malachi.v1.AdminService.CreateTopic:input_type -> malachi.v1.CreateTopicRequest
+	11,  // 132: malachi.v1.AdminService.ListTopics:input_type -> malachi.v1.ListTopicsRequest
+	13,  // 133: malachi.v1.AdminService.DescribeTopic:input_type -> malachi.v1.DescribeTopicRequest
+	18,  // 134: malachi.v1.AdminService.GetTopicStats:input_type -> malachi.v1.GetTopicStatsRequest
+	23,  // 135: malachi.v1.AdminService.GetClusterStats:input_type -> malachi.v1.GetClusterStatsRequest
+	118, // 136: malachi.v1.AdminService.GetStorageMap:input_type -> malachi.v1.GetStorageMapRequest
+	31,  // 137: malachi.v1.AdminService.UpdateTopic:input_type -> malachi.v1.UpdateTopicRequest
+	34,  // 138: malachi.v1.AdminService.PreviewTopic:input_type -> malachi.v1.PreviewTopicRequest
+	37,  // 139: malachi.v1.AdminService.DeleteTopic:input_type -> malachi.v1.DeleteTopicRequest
+	39,  // 140: malachi.v1.AdminService.ListDeletedTopics:input_type -> malachi.v1.ListDeletedTopicsRequest
+	42,  // 141: malachi.v1.AdminService.UndeleteTopic:input_type -> malachi.v1.UndeleteTopicRequest
+	44,  // 142: malachi.v1.AdminService.PurgeTopic:input_type -> malachi.v1.PurgeTopicRequest
+	46,  // 143: malachi.v1.AdminService.RollTopic:input_type -> malachi.v1.RollTopicRequest
+	48,  // 144: malachi.v1.AdminService.TrimTopic:input_type -> malachi.v1.TrimTopicRequest
+	50,  // 145: malachi.v1.AdminService.ListSegments:input_type -> malachi.v1.ListSegmentsRequest
+	66,  // 146: malachi.v1.AdminService.ListBlockedRanges:input_type -> malachi.v1.ListBlockedRangesRequest
+	53,  // 147: malachi.v1.AdminService.GetClusterStatus:input_type -> malachi.v1.GetClusterStatusRequest
+	73,  // 148: malachi.v1.AdminService.ListPolicies:input_type -> malachi.v1.ListPoliciesRequest
+	75,  // 149: malachi.v1.AdminService.CreatePolicy:input_type -> malachi.v1.CreatePolicyRequest
+	77,  // 150: malachi.v1.AdminService.DescribePolicy:input_type -> malachi.v1.DescribePolicyRequest
+	79,  // 151: malachi.v1.AdminService.UpdatePolicy:input_type -> malachi.v1.UpdatePolicyRequest
+	81,  // 152: malachi.v1.AdminService.DeletePolicy:input_type -> malachi.v1.DeletePolicyRequest
+	83,  // 153: malachi.v1.AdminService.PreviewPolicy:input_type -> malachi.v1.PreviewPolicyRequest
+	90,  // 154: malachi.v1.AdminService.SetBrokerState:input_type -> malachi.v1.SetBrokerStateRequest
+	92,  // 155: malachi.v1.AdminService.ClearFailed:input_type -> malachi.v1.ClearFailedRequest
+	94,  // 156: malachi.v1.AdminService.ResolveSegment:input_type -> malachi.v1.ResolveSegmentRequest
+	27,  // 157: malachi.v1.AdminService.SplitRange:input_type -> malachi.v1.SplitRangeRequest
+	29,  // 158: malachi.v1.AdminService.MergeRanges:input_type -> malachi.v1.MergeRangesRequest
+	97,  // 159: malachi.v1.AdminService.RaiseLevel:input_type -> malachi.v1.RaiseLevelRequest
+	119, // 160: malachi.v1.AdminService.ListVnodes:input_type -> malachi.v1.ListVnodesRequest
+	120, // 161: malachi.v1.AdminService.SplitVnode:input_type -> malachi.v1.SplitVnodeRequest
+	121, // 162: malachi.v1.AdminService.AddVnode:input_type -> malachi.v1.AddVnodeRequest
+	122, // 163: malachi.v1.AdminService.CancelVnodeSplit:input_type -> malachi.v1.CancelVnodeSplitRequest
+	123, // 164: malachi.v1.AdminService.GetTieringStatus:input_type -> malachi.v1.GetTieringStatusRequest
+	124, // 165: malachi.v1.AdminService.SetTieringPaused:input_type -> malachi.v1.SetTieringPausedRequest
+	125, // 166: malachi.v1.AdminService.ReclaimBucket:input_type -> malachi.v1.ReclaimBucketRequest
+	126, // 167: malachi.v1.AdminService.MoveBucket:input_type -> malachi.v1.MoveBucketRequest
+	127, // 168: malachi.v1.AdminService.FlushTopic:input_type -> malachi.v1.FlushTopicRequest
+	128, // 169: malachi.v1.AdminService.FlushMetadata:input_type -> malachi.v1.FlushMetadataRequest
+	129, // 170: malachi.v1.AdminService.SweepBuckets:input_type -> malachi.v1.SweepBucketsRequest
+	130, // 171: malachi.v1.AdminService.PlanRestore:input_type -> malachi.v1.PlanRestoreRequest
+	131, // 172: malachi.v1.AdminService.RestorePolicies:input_type -> malachi.v1.RestorePoliciesRequest
+	132, // 173: malachi.v1.AdminService.RestoreTopic:input_type -> malachi.v1.RestoreTopicRequest
+	133, // 174: malachi.v1.AdminService.AdoptTopic:input_type -> malachi.v1.AdoptTopicRequest
+	10,  // 175: malachi.v1.AdminService.CreateTopic:output_type -> malachi.v1.CreateTopicResponse
+	12,  // 176: malachi.v1.AdminService.ListTopics:output_type -> malachi.v1.ListTopicsResponse
+	14,  // 177: malachi.v1.AdminService.DescribeTopic:output_type -> malachi.v1.DescribeTopicResponse
+	19,  // 178: malachi.v1.AdminService.GetTopicStats:output_type -> malachi.v1.GetTopicStatsResponse
+	24,  // 179: malachi.v1.AdminService.GetClusterStats:output_type -> malachi.v1.GetClusterStatsResponse
+	134, // 180: malachi.v1.AdminService.GetStorageMap:output_type -> malachi.v1.GetStorageMapResponse
+	33,  // 181: malachi.v1.AdminService.UpdateTopic:output_type -> malachi.v1.UpdateTopicResponse
+	35,  // 182: malachi.v1.AdminService.PreviewTopic:output_type -> malachi.v1.PreviewTopicResponse
+	38,  // 183: malachi.v1.AdminService.DeleteTopic:output_type -> malachi.v1.DeleteTopicResponse
+	40,  // 184: malachi.v1.AdminService.ListDeletedTopics:output_type -> malachi.v1.ListDeletedTopicsResponse
+	43,  // 185: malachi.v1.AdminService.UndeleteTopic:output_type -> malachi.v1.UndeleteTopicResponse
+	45,  // 186: malachi.v1.AdminService.PurgeTopic:output_type -> malachi.v1.PurgeTopicResponse
+	47,  // 187: malachi.v1.AdminService.RollTopic:output_type -> malachi.v1.RollTopicResponse
+	49,  // 188: malachi.v1.AdminService.TrimTopic:output_type -> malachi.v1.TrimTopicResponse
+	51,  // 189: malachi.v1.AdminService.ListSegments:output_type -> malachi.v1.ListSegmentsResponse
+	67,  // 190: malachi.v1.AdminService.ListBlockedRanges:output_type -> malachi.v1.ListBlockedRangesResponse
+	54,  // 191: malachi.v1.AdminService.GetClusterStatus:output_type -> malachi.v1.GetClusterStatusResponse
+	74,  // 192: malachi.v1.AdminService.ListPolicies:output_type -> malachi.v1.ListPoliciesResponse
+	76,  // 193: malachi.v1.AdminService.CreatePolicy:output_type -> malachi.v1.CreatePolicyResponse
+	78,  // 194: malachi.v1.AdminService.DescribePolicy:output_type -> malachi.v1.DescribePolicyResponse
+	80,  // 195: malachi.v1.AdminService.UpdatePolicy:output_type -> malachi.v1.UpdatePolicyResponse
+	82,  // 196: malachi.v1.AdminService.DeletePolicy:output_type -> malachi.v1.DeletePolicyResponse
+	84,  // 197: malachi.v1.AdminService.PreviewPolicy:output_type -> malachi.v1.PreviewPolicyResponse
+	91,  // 198: malachi.v1.AdminService.SetBrokerState:output_type -> malachi.v1.SetBrokerStateResponse
+	93,  // 199: malachi.v1.AdminService.ClearFailed:output_type -> malachi.v1.ClearFailedResponse
+	95,  // 200: malachi.v1.AdminService.ResolveSegment:output_type -> malachi.v1.ResolveSegmentResponse
+	28,  // 201: malachi.v1.AdminService.SplitRange:output_type -> malachi.v1.SplitRangeResponse
+	30,  // 202: malachi.v1.AdminService.MergeRanges:output_type -> malachi.v1.MergeRangesResponse
+	98,  // 203: malachi.v1.AdminService.RaiseLevel:output_type -> malachi.v1.RaiseLevelResponse
+	135, // 204: malachi.v1.AdminService.ListVnodes:output_type -> malachi.v1.ListVnodesResponse
+	136, // 205: malachi.v1.AdminService.SplitVnode:output_type -> malachi.v1.SplitVnodeResponse
+	137, // 206: malachi.v1.AdminService.AddVnode:output_type -> malachi.v1.AddVnodeResponse
+	138, // 207: malachi.v1.AdminService.CancelVnodeSplit:output_type -> malachi.v1.CancelVnodeSplitResponse
+	139, // 208: malachi.v1.AdminService.GetTieringStatus:output_type -> malachi.v1.GetTieringStatusResponse
+	140, // 209: malachi.v1.AdminService.SetTieringPaused:output_type -> malachi.v1.SetTieringPausedResponse
+	141, // 210: malachi.v1.AdminService.ReclaimBucket:output_type -> malachi.v1.ReclaimBucketResponse
+	142, // 211: malachi.v1.AdminService.MoveBucket:output_type -> malachi.v1.MoveBucketResponse
+	143, // 212: malachi.v1.AdminService.FlushTopic:output_type -> malachi.v1.FlushTopicResponse
+	144, // 213: malachi.v1.AdminService.FlushMetadata:output_type -> malachi.v1.FlushMetadataResponse
+	145, // 214: malachi.v1.AdminService.SweepBuckets:output_type -> malachi.v1.SweepBucketsResponse
+	146, // 215: malachi.v1.AdminService.PlanRestore:output_type -> malachi.v1.PlanRestoreResponse
+	147, // 216: malachi.v1.AdminService.RestorePolicies:output_type -> malachi.v1.RestorePoliciesResponse
+	148, // 217: malachi.v1.AdminService.RestoreTopic:output_type -> malachi.v1.RestoreTopicResponse
+	149, // 218: malachi.v1.AdminService.AdoptTopic:output_type -> malachi.v1.AdoptTopicResponse
+	175, // [175:219] is the sub-list for method output_type
+	131, // [131:175] is the sub-list for method input_type
+	131, // [131:131] is the sub-list for extension type_name
+	131, // [131:131] is the sub-list for extension extendee
+	0,   // [0:131] is the sub-list for field type_name
 }
 
 func init() { file_malachi_v1_admin_proto_init() }
@@ -8705,35 +8850,35 @@ func file_malachi_v1_admin_proto_init() {
 	file_malachi_v1_storagemap_proto_init()
 	file_malachi_v1_tiering_proto_init()
 	file_malachi_v1_vnode_proto_init()
-	file_malachi_v1_admin_proto_msgTypes[7].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[9].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[13].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[19].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[24].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[45].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[61].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[62].OneofWrappers = []any{
+	file_malachi_v1_admin_proto_msgTypes[8].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[10].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[14].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[20].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[25].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[46].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[62].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[63].OneofWrappers = []any{
 		(*MaxAge_Off)(nil),
 		(*MaxAge_Max)(nil),
 	}
-	file_malachi_v1_admin_proto_msgTypes[63].OneofWrappers = []any{
+	file_malachi_v1_admin_proto_msgTypes[64].OneofWrappers = []any{
 		(*MaxBytes_Off)(nil),
 		(*MaxBytes_Max)(nil),
 	}
-	file_malachi_v1_admin_proto_msgTypes[64].OneofWrappers = []any{
+	file_malachi_v1_admin_proto_msgTypes[65].OneofWrappers = []any{
 		(*MaxCount_Off)(nil),
 		(*MaxCount_Max)(nil),
 	}
-	file_malachi_v1_admin_proto_msgTypes[87].OneofWrappers = []any{}
 	file_malachi_v1_admin_proto_msgTypes[88].OneofWrappers = []any{}
 	file_malachi_v1_admin_proto_msgTypes[89].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[90].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_v1_admin_proto_rawDesc), len(file_malachi_v1_admin_proto_rawDesc)),
 			NumEnums:      6,
-			NumMessages:   102,
+			NumMessages:   103,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -253,7 +253,8 @@ type EraseKeyRequest struct {
 	// With `decoded_key`: erase even if the schemas of some keys are not available.
 	AcceptUndecoded bool `protobuf:"varint,9,opt,name=accept_undecoded,json=acceptUndecoded,proto3" json:"accept_undecoded,omitempty"`
 	// How long the tombstone stays after the records are removed, instead of the policy's
-	// `tombstone_retention`. It needs feature level 22. Brokers before 0.7.0 ignore it.
+	// `tombstone_retention`. It needs feature level 22. Brokers before 0.7.0 ignore it. From level 23,
+	// the default is a week while no policy or override sets a retention for tombstones.
 	MarkerRetention *durationpb.Duration `protobuf:"bytes,10,opt,name=marker_retention,json=markerRetention,proto3" json:"marker_retention,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache

@@ -154,7 +154,8 @@ class EraseKeyRequest(Message[_EraseKeyRequestFields]):
             ```
         marker_retention:
             How long the tombstone stays after the records are removed, instead of the policy's
-            `tombstone_retention`. It needs feature level 22. Brokers before 0.7.0 ignore it.
+            `tombstone_retention`. It needs feature level 22. Brokers before 0.7.0 ignore it. From level 23,
+            the default is a week while no policy or override sets a retention for tombstones.
 
             ```proto
             optional google.protobuf.Duration marker_retention = 10;

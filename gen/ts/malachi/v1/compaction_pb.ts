@@ -127,7 +127,8 @@ export type EraseKeyRequest = Message<"malachi.v1.EraseKeyRequest"> & {
 
   /**
    * How long the tombstone stays after the records are removed, instead of the policy's
-   * `tombstone_retention`. It needs feature level 22. Brokers before 0.7.0 ignore it.
+   * `tombstone_retention`. It needs feature level 22. Brokers before 0.7.0 ignore it. From level 23,
+   * the default is a week while no policy or override sets a retention for tombstones.
    *
    * @generated from field: google.protobuf.Duration marker_retention = 10;
    */

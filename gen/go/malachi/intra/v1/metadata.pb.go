@@ -3861,7 +3861,9 @@ type ReplaceRanges struct {
 	// With `partitions`; from level 21.
 	Time int64 `protobuf:"fixed64,8,opt,name=time,proto3" json:"time,omitempty"`
 	// Set if the change is automatic; from level 23.
-	Decision      *RangeDecision `protobuf:"bytes,9,opt,name=decision,proto3" json:"decision,omitempty"`
+	Decision *RangeDecision `protobuf:"bytes,9,opt,name=decision,proto3" json:"decision,omitempty"`
+	// With `partitions` 1: give the topic the defaults of a new partitioned topic; from level 23.
+	SetsDefaults  bool `protobuf:"varint,10,opt,name=sets_defaults,json=setsDefaults,proto3" json:"sets_defaults,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3957,6 +3959,13 @@ func (x *ReplaceRanges) GetDecision() *RangeDecision {
 		return x.Decision
 	}
 	return nil
+}
+
+func (x *ReplaceRanges) GetSetsDefaults() bool {
+	if x != nil {
+		return x.SetsDefaults
+	}
+	return false
 }
 
 // Why the ranges of a topic were split or merged automatically. Level 23.
@@ -8777,7 +8786,7 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x04next\x18\r \x01(\v2 .malachi.internal.v1.OpenSegmentR\x04next\x12\x12\n" +
 	"\x04gone\x18\x0e \x03(\x06R\x04gone\x12\x1a\n" +
 	"\bcontrols\x18\x0f \x01(\rR\bcontrols\x12\x16\n" +
-	"\x06unused\x18\x10 \x01(\x04R\x06unused\"\x8d\x03\n" +
+	"\x06unused\x18\x10 \x01(\x04R\x06unused\"\xb2\x03\n" +
 	"\rReplaceRanges\x12\x1d\n" +
 	"\n" +
 	"topic_name\x18\x01 \x01(\tR\ttopicName\x12\x1b\n" +
@@ -8790,7 +8799,9 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"partitions\x88\x01\x01\x120\n" +
 	"\x14unless_updated_after\x18\a \x01(\x04R\x12unlessUpdatedAfter\x12\x12\n" +
 	"\x04time\x18\b \x01(\x10R\x04time\x12>\n" +
-	"\bdecision\x18\t \x01(\v2\".malachi.internal.v1.RangeDecisionR\bdecisionB\r\n" +
+	"\bdecision\x18\t \x01(\v2\".malachi.internal.v1.RangeDecisionR\bdecision\x12#\n" +
+	"\rsets_defaults\x18\n" +
+	" \x01(\bR\fsetsDefaultsB\r\n" +
 	"\v_partitions\"\xaf\x01\n" +
 	"\rRangeDecision\x12\x12\n" +
 	"\x04time\x18\x01 \x01(\x10R\x04time\x12\x14\n" +

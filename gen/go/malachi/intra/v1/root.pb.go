@@ -285,6 +285,7 @@ type RootCommand struct {
 	//	*RootCommand_ChangeAccess
 	//	*RootCommand_SetSealingKey
 	//	*RootCommand_RestoreUsers
+	//	*RootCommand_RaiseFactor
 	Body          isRootCommand_Body `protobuf_oneof:"body"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -532,6 +533,15 @@ func (x *RootCommand) GetRestoreUsers() *RestoreUsers {
 	return nil
 }
 
+func (x *RootCommand) GetRaiseFactor() *RaiseFactor {
+	if x != nil {
+		if x, ok := x.Body.(*RootCommand_RaiseFactor); ok {
+			return x.RaiseFactor
+		}
+	}
+	return nil
+}
+
 type isRootCommand_Body interface {
 	isRootCommand_Body()
 }
@@ -625,6 +635,10 @@ type RootCommand_RestoreUsers struct {
 	RestoreUsers *RestoreUsers `protobuf:"bytes,32,opt,name=restore_users,json=restoreUsers,proto3,oneof"`
 }
 
+type RootCommand_RaiseFactor struct {
+	RaiseFactor *RaiseFactor `protobuf:"bytes,33,opt,name=raise_factor,json=raiseFactor,proto3,oneof"`
+}
+
 func (*RootCommand_Found) isRootCommand_Body() {}
 
 func (*RootCommand_ConfirmVnode) isRootCommand_Body() {}
@@ -668,6 +682,8 @@ func (*RootCommand_ChangeAccess) isRootCommand_Body() {}
 func (*RootCommand_SetSealingKey) isRootCommand_Body() {}
 
 func (*RootCommand_RestoreUsers) isRootCommand_Body() {}
+
+func (*RootCommand_RaiseFactor) isRootCommand_Body() {}
 
 // Bootstraps the cluster. It applies only once.
 type Found struct {
@@ -2076,8 +2092,11 @@ type UpdatePolicy struct {
 	// From level 23.
 	SplitForConsumers *bool        `protobuf:"varint,34,opt,name=split_for_consumers,json=splitForConsumers,proto3,oneof" json:"split_for_consumers,omitempty"`
 	MergeAfter        *PolicyBound `protobuf:"bytes,35,opt,name=merge_after,json=mergeAfter,proto3" json:"merge_after,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// From level 23: the limit is off because of `compaction`, and the policy's author has not named it.
+	ImpliesMaxAge   bool `protobuf:"varint,36,opt,name=implies_max_age,json=impliesMaxAge,proto3" json:"implies_max_age,omitempty"`
+	ImpliesMaxBytes bool `protobuf:"varint,37,opt,name=implies_max_bytes,json=impliesMaxBytes,proto3" json:"implies_max_bytes,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *UpdatePolicy) Reset() {
@@ -2353,6 +2372,20 @@ func (x *UpdatePolicy) GetMergeAfter() *PolicyBound {
 		return x.MergeAfter
 	}
 	return nil
+}
+
+func (x *UpdatePolicy) GetImpliesMaxAge() bool {
+	if x != nil {
+		return x.ImpliesMaxAge
+	}
+	return false
+}
+
+func (x *UpdatePolicy) GetImpliesMaxBytes() bool {
+	if x != nil {
+		return x.ImpliesMaxBytes
+	}
+	return false
 }
 
 // A limit: off, or a value in bytes, nanoseconds or records, which may be 0.
@@ -3024,8 +3057,10 @@ type RootSnapshot struct {
 	SealingKeys []*SetSealingKey `protobuf:"bytes,41,rep,name=sealing_keys,json=sealingKeys,proto3" json:"sealing_keys,omitempty"`
 	// The version of the access state that RestoreUsers has produced, or 0; from level 23.
 	RestoredAccessVersion uint64 `protobuf:"varint,42,opt,name=restored_access_version,json=restoredAccessVersion,proto3" json:"restored_access_version,omitempty"`
-	unknownFields         protoimpl.UnknownFields
-	sizeCache             protoimpl.SizeCache
+	// The replication factor that "default" inherits, or 0 if the cluster was created below level 23.
+	BuiltInFactor uint32 `protobuf:"varint,43,opt,name=built_in_factor,json=builtInFactor,proto3" json:"built_in_factor,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RootSnapshot) Reset() {
@@ -3205,11 +3240,55 @@ func (x *RootSnapshot) GetRestoredAccessVersion() uint64 {
 	return 0
 }
 
+func (x *RootSnapshot) GetBuiltInFactor() uint32 {
+	if x != nil {
+		return x.BuiltInFactor
+	}
+	return 0
+}
+
+// Raises the replication factor that "default" inherits; from level 23.
+type RaiseFactor struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RaiseFactor) Reset() {
+	*x = RaiseFactor{}
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[32]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RaiseFactor) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RaiseFactor) ProtoMessage() {}
+
+func (x *RaiseFactor) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[32]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RaiseFactor.ProtoReflect.Descriptor instead.
+func (*RaiseFactor) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{32}
+}
+
 var File_malachi_internal_v1_root_proto protoreflect.FileDescriptor
 
 const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"\n" +
-	"\x1emalachi/internal/v1/root.proto\x12\x13malachi.internal.v1\x1a malachi/internal/v1/access.proto\x1a\"malachi/internal/v1/metadata.proto\"\xe8\f\n" +
+	"\x1emalachi/internal/v1/root.proto\x12\x13malachi.internal.v1\x1a malachi/internal/v1/access.proto\x1a\"malachi/internal/v1/metadata.proto\"\xaf\r\n" +
 	"\vRootCommand\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\rR\x05level\x122\n" +
 	"\x05found\x18\x02 \x01(\v2\x1a.malachi.internal.v1.FoundH\x00R\x05found\x12H\n" +
@@ -3236,7 +3315,8 @@ const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"\ffinish_split\x18\x1d \x01(\v2 .malachi.internal.v1.FinishSplitH\x00R\vfinishSplit\x12H\n" +
 	"\rchange_access\x18\x1e \x01(\v2!.malachi.internal.v1.ChangeAccessH\x00R\fchangeAccess\x12L\n" +
 	"\x0fset_sealing_key\x18\x1f \x01(\v2\".malachi.internal.v1.SetSealingKeyH\x00R\rsetSealingKey\x12H\n" +
-	"\rrestore_users\x18  \x01(\v2!.malachi.internal.v1.RestoreUsersH\x00R\frestoreUsersB\x06\n" +
+	"\rrestore_users\x18  \x01(\v2!.malachi.internal.v1.RestoreUsersH\x00R\frestoreUsers\x12E\n" +
+	"\fraise_factor\x18! \x01(\v2 .malachi.internal.v1.RaiseFactorH\x00R\vraiseFactorB\x06\n" +
 	"\x04body\"\xd0\x01\n" +
 	"\x05Found\x12\x1d\n" +
 	"\n" +
@@ -3338,7 +3418,7 @@ const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"\x0eRetireReplicas\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x06R\x02id\x12+\n" +
 	"\x11expect_generation\x18\x02 \x01(\rR\x10expectGeneration\x12\x0e\n" +
-	"\x02to\x18\x03 \x01(\rR\x02to\"\xaf\x10\n" +
+	"\x02to\x18\x03 \x01(\rR\x02to\"\x83\x11\n" +
 	"\fUpdatePolicy\x12\x14\n" +
 	"\x05nonce\x18\x01 \x01(\fR\x05nonce\x12%\n" +
 	"\x0eexpect_version\x18\x02 \x01(\x04R\rexpectVersion\x122\n" +
@@ -3381,7 +3461,9 @@ const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"\x10record_max_bytes\x18! \x01(\x04H\x0fR\x0erecordMaxBytes\x88\x01\x01\x123\n" +
 	"\x13split_for_consumers\x18\" \x01(\bH\x10R\x11splitForConsumers\x88\x01\x01\x12A\n" +
 	"\vmerge_after\x18# \x01(\v2 .malachi.internal.v1.PolicyBoundR\n" +
-	"mergeAfterB\x15\n" +
+	"mergeAfter\x12&\n" +
+	"\x0fimplies_max_age\x18$ \x01(\bR\rimpliesMaxAge\x12*\n" +
+	"\x11implies_max_bytes\x18% \x01(\bR\x0fimpliesMaxBytesB\x15\n" +
 	"\x13_replication_factorB\x0f\n" +
 	"\r_min_replicasB\f\n" +
 	"\n" +
@@ -3461,7 +3543,7 @@ const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"generation\x18\x0e \x01(\rR\n" +
 	"generation\x12\x1d\n" +
 	"\n" +
-	"ready_boot\x18\x0f \x01(\x04R\treadyBoot\"\xac\a\n" +
+	"ready_boot\x18\x0f \x01(\x04R\treadyBoot\"\xd4\a\n" +
 	"\fRootSnapshot\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\rR\x05level\x12\x1d\n" +
 	"\n" +
@@ -3486,8 +3568,10 @@ const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"\x06access\x18\x1c \x01(\v2!.malachi.internal.v1.AccessRecordR\x06access\x12'\n" +
 	"\x0fbootstrap_level\x18( \x01(\rR\x0ebootstrapLevel\x12E\n" +
 	"\fsealing_keys\x18) \x03(\v2\".malachi.internal.v1.SetSealingKeyR\vsealingKeys\x126\n" +
-	"\x17restored_access_version\x18* \x01(\x04R\x15restoredAccessVersionJ\x04\b\t\x10\n" +
-	"*h\n" +
+	"\x17restored_access_version\x18* \x01(\x04R\x15restoredAccessVersion\x12&\n" +
+	"\x0fbuilt_in_factor\x18+ \x01(\rR\rbuiltInFactorJ\x04\b\t\x10\n" +
+	"\"\r\n" +
+	"\vRaiseFactor*h\n" +
 	"\vBrokerState\x12\x1c\n" +
 	"\x18BROKER_STATE_UNSPECIFIED\x10\x00\x12\x19\n" +
 	"\x15BROKER_STATE_DRAINING\x10\x01\x12 \n" +
@@ -3533,7 +3617,7 @@ func file_malachi_internal_v1_root_proto_rawDescGZIP() []byte {
 }
 
 var file_malachi_internal_v1_root_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_malachi_internal_v1_root_proto_msgTypes = make([]protoimpl.MessageInfo, 32)
+var file_malachi_internal_v1_root_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
 var file_malachi_internal_v1_root_proto_goTypes = []any{
 	(BrokerState)(0),       // 0: malachi.internal.v1.BrokerState
 	(PolicyAcks)(0),        // 1: malachi.internal.v1.PolicyAcks
@@ -3571,12 +3655,13 @@ var file_malachi_internal_v1_root_proto_goTypes = []any{
 	(*VnodeRecord)(nil),    // 33: malachi.internal.v1.VnodeRecord
 	(*BrokerRecord)(nil),   // 34: malachi.internal.v1.BrokerRecord
 	(*RootSnapshot)(nil),   // 35: malachi.internal.v1.RootSnapshot
-	(*ChangeAccess)(nil),   // 36: malachi.internal.v1.ChangeAccess
-	(*SetSealingKey)(nil),  // 37: malachi.internal.v1.SetSealingKey
-	(*RestoreUsers)(nil),   // 38: malachi.internal.v1.RestoreUsers
-	(*HashArc)(nil),        // 39: malachi.internal.v1.HashArc
-	(*Label)(nil),          // 40: malachi.internal.v1.Label
-	(*AccessRecord)(nil),   // 41: malachi.internal.v1.AccessRecord
+	(*RaiseFactor)(nil),    // 36: malachi.internal.v1.RaiseFactor
+	(*ChangeAccess)(nil),   // 37: malachi.internal.v1.ChangeAccess
+	(*SetSealingKey)(nil),  // 38: malachi.internal.v1.SetSealingKey
+	(*RestoreUsers)(nil),   // 39: malachi.internal.v1.RestoreUsers
+	(*HashArc)(nil),        // 40: malachi.internal.v1.HashArc
+	(*Label)(nil),          // 41: malachi.internal.v1.Label
+	(*AccessRecord)(nil),   // 42: malachi.internal.v1.AccessRecord
 }
 var file_malachi_internal_v1_root_proto_depIdxs = []int32{
 	5,  // 0: malachi.internal.v1.RootCommand.found:type_name -> malachi.internal.v1.Found
@@ -3598,50 +3683,51 @@ var file_malachi_internal_v1_root_proto_depIdxs = []int32{
 	12, // 16: malachi.internal.v1.RootCommand.start_split:type_name -> malachi.internal.v1.StartSplit
 	13, // 17: malachi.internal.v1.RootCommand.cancel_split:type_name -> malachi.internal.v1.CancelSplit
 	14, // 18: malachi.internal.v1.RootCommand.finish_split:type_name -> malachi.internal.v1.FinishSplit
-	36, // 19: malachi.internal.v1.RootCommand.change_access:type_name -> malachi.internal.v1.ChangeAccess
-	37, // 20: malachi.internal.v1.RootCommand.set_sealing_key:type_name -> malachi.internal.v1.SetSealingKey
-	38, // 21: malachi.internal.v1.RootCommand.restore_users:type_name -> malachi.internal.v1.RestoreUsers
-	8,  // 22: malachi.internal.v1.ClaimBucket.last:type_name -> malachi.internal.v1.BucketClaim
-	8,  // 23: malachi.internal.v1.ClaimBucket.next:type_name -> malachi.internal.v1.BucketClaim
-	8,  // 24: malachi.internal.v1.BucketRecord.claim:type_name -> malachi.internal.v1.BucketClaim
-	39, // 25: malachi.internal.v1.SplitRecord.arc:type_name -> malachi.internal.v1.HashArc
-	17, // 26: malachi.internal.v1.RegisterBroker.addresses:type_name -> malachi.internal.v1.Address
-	40, // 27: malachi.internal.v1.RegisterBroker.attributes:type_name -> malachi.internal.v1.Label
-	17, // 28: malachi.internal.v1.AdmitBroker.addresses:type_name -> malachi.internal.v1.Address
-	40, // 29: malachi.internal.v1.AdmitBroker.attributes:type_name -> malachi.internal.v1.Label
-	0,  // 30: malachi.internal.v1.SetBrokerState.to:type_name -> malachi.internal.v1.BrokerState
-	1,  // 31: malachi.internal.v1.UpdatePolicy.acks:type_name -> malachi.internal.v1.PolicyAcks
-	2,  // 32: malachi.internal.v1.UpdatePolicy.placement:type_name -> malachi.internal.v1.PolicyPlacement
-	27, // 33: malachi.internal.v1.UpdatePolicy.retention_max_age:type_name -> malachi.internal.v1.PolicyBound
-	27, // 34: malachi.internal.v1.UpdatePolicy.retention_max_bytes:type_name -> malachi.internal.v1.PolicyBound
-	27, // 35: malachi.internal.v1.UpdatePolicy.local_retention_max_age:type_name -> malachi.internal.v1.PolicyBound
-	27, // 36: malachi.internal.v1.UpdatePolicy.local_retention_max_bytes:type_name -> malachi.internal.v1.PolicyBound
-	27, // 37: malachi.internal.v1.UpdatePolicy.split_bytes_per_second:type_name -> malachi.internal.v1.PolicyBound
-	27, // 38: malachi.internal.v1.UpdatePolicy.split_records_per_second:type_name -> malachi.internal.v1.PolicyBound
-	27, // 39: malachi.internal.v1.UpdatePolicy.group_max_idle:type_name -> malachi.internal.v1.PolicyBound
-	27, // 40: malachi.internal.v1.UpdatePolicy.tombstone_retention:type_name -> malachi.internal.v1.PolicyBound
-	27, // 41: malachi.internal.v1.UpdatePolicy.merge_after:type_name -> malachi.internal.v1.PolicyBound
-	26, // 42: malachi.internal.v1.PolicyRecord.settings:type_name -> malachi.internal.v1.UpdatePolicy
-	30, // 43: malachi.internal.v1.PolicyRecord.held:type_name -> malachi.internal.v1.HeldChange
-	26, // 44: malachi.internal.v1.HeldChange.undo:type_name -> malachi.internal.v1.UpdatePolicy
-	31, // 45: malachi.internal.v1.HeldChange.limit_change:type_name -> malachi.internal.v1.LimitChange
-	3,  // 46: malachi.internal.v1.RootResult.outcome:type_name -> malachi.internal.v1.RootOutcome
-	39, // 47: malachi.internal.v1.VnodeRecord.arcs:type_name -> malachi.internal.v1.HashArc
-	15, // 48: malachi.internal.v1.VnodeRecord.split:type_name -> malachi.internal.v1.SplitRecord
-	17, // 49: malachi.internal.v1.BrokerRecord.addresses:type_name -> malachi.internal.v1.Address
-	0,  // 50: malachi.internal.v1.BrokerRecord.state:type_name -> malachi.internal.v1.BrokerState
-	40, // 51: malachi.internal.v1.BrokerRecord.attributes:type_name -> malachi.internal.v1.Label
-	33, // 52: malachi.internal.v1.RootSnapshot.vnodes:type_name -> malachi.internal.v1.VnodeRecord
-	34, // 53: malachi.internal.v1.RootSnapshot.brokers:type_name -> malachi.internal.v1.BrokerRecord
-	29, // 54: malachi.internal.v1.RootSnapshot.policies:type_name -> malachi.internal.v1.PolicyRecord
-	10, // 55: malachi.internal.v1.RootSnapshot.buckets:type_name -> malachi.internal.v1.BucketRecord
-	41, // 56: malachi.internal.v1.RootSnapshot.access:type_name -> malachi.internal.v1.AccessRecord
-	37, // 57: malachi.internal.v1.RootSnapshot.sealing_keys:type_name -> malachi.internal.v1.SetSealingKey
-	58, // [58:58] is the sub-list for method output_type
-	58, // [58:58] is the sub-list for method input_type
-	58, // [58:58] is the sub-list for extension type_name
-	58, // [58:58] is the sub-list for extension extendee
-	0,  // [0:58] is the sub-list for field type_name
+	37, // 19: malachi.internal.v1.RootCommand.change_access:type_name -> malachi.internal.v1.ChangeAccess
+	38, // 20: malachi.internal.v1.RootCommand.set_sealing_key:type_name -> malachi.internal.v1.SetSealingKey
+	39, // 21: malachi.internal.v1.RootCommand.restore_users:type_name -> malachi.internal.v1.RestoreUsers
+	36, // 22: malachi.internal.v1.RootCommand.raise_factor:type_name -> malachi.internal.v1.RaiseFactor
+	8,  // 23: malachi.internal.v1.ClaimBucket.last:type_name -> malachi.internal.v1.BucketClaim
+	8,  // 24: malachi.internal.v1.ClaimBucket.next:type_name -> malachi.internal.v1.BucketClaim
+	8,  // 25: malachi.internal.v1.BucketRecord.claim:type_name -> malachi.internal.v1.BucketClaim
+	40, // 26: malachi.internal.v1.SplitRecord.arc:type_name -> malachi.internal.v1.HashArc
+	17, // 27: malachi.internal.v1.RegisterBroker.addresses:type_name -> malachi.internal.v1.Address
+	41, // 28: malachi.internal.v1.RegisterBroker.attributes:type_name -> malachi.internal.v1.Label
+	17, // 29: malachi.internal.v1.AdmitBroker.addresses:type_name -> malachi.internal.v1.Address
+	41, // 30: malachi.internal.v1.AdmitBroker.attributes:type_name -> malachi.internal.v1.Label
+	0,  // 31: malachi.internal.v1.SetBrokerState.to:type_name -> malachi.internal.v1.BrokerState
+	1,  // 32: malachi.internal.v1.UpdatePolicy.acks:type_name -> malachi.internal.v1.PolicyAcks
+	2,  // 33: malachi.internal.v1.UpdatePolicy.placement:type_name -> malachi.internal.v1.PolicyPlacement
+	27, // 34: malachi.internal.v1.UpdatePolicy.retention_max_age:type_name -> malachi.internal.v1.PolicyBound
+	27, // 35: malachi.internal.v1.UpdatePolicy.retention_max_bytes:type_name -> malachi.internal.v1.PolicyBound
+	27, // 36: malachi.internal.v1.UpdatePolicy.local_retention_max_age:type_name -> malachi.internal.v1.PolicyBound
+	27, // 37: malachi.internal.v1.UpdatePolicy.local_retention_max_bytes:type_name -> malachi.internal.v1.PolicyBound
+	27, // 38: malachi.internal.v1.UpdatePolicy.split_bytes_per_second:type_name -> malachi.internal.v1.PolicyBound
+	27, // 39: malachi.internal.v1.UpdatePolicy.split_records_per_second:type_name -> malachi.internal.v1.PolicyBound
+	27, // 40: malachi.internal.v1.UpdatePolicy.group_max_idle:type_name -> malachi.internal.v1.PolicyBound
+	27, // 41: malachi.internal.v1.UpdatePolicy.tombstone_retention:type_name -> malachi.internal.v1.PolicyBound
+	27, // 42: malachi.internal.v1.UpdatePolicy.merge_after:type_name -> malachi.internal.v1.PolicyBound
+	26, // 43: malachi.internal.v1.PolicyRecord.settings:type_name -> malachi.internal.v1.UpdatePolicy
+	30, // 44: malachi.internal.v1.PolicyRecord.held:type_name -> malachi.internal.v1.HeldChange
+	26, // 45: malachi.internal.v1.HeldChange.undo:type_name -> malachi.internal.v1.UpdatePolicy
+	31, // 46: malachi.internal.v1.HeldChange.limit_change:type_name -> malachi.internal.v1.LimitChange
+	3,  // 47: malachi.internal.v1.RootResult.outcome:type_name -> malachi.internal.v1.RootOutcome
+	40, // 48: malachi.internal.v1.VnodeRecord.arcs:type_name -> malachi.internal.v1.HashArc
+	15, // 49: malachi.internal.v1.VnodeRecord.split:type_name -> malachi.internal.v1.SplitRecord
+	17, // 50: malachi.internal.v1.BrokerRecord.addresses:type_name -> malachi.internal.v1.Address
+	0,  // 51: malachi.internal.v1.BrokerRecord.state:type_name -> malachi.internal.v1.BrokerState
+	41, // 52: malachi.internal.v1.BrokerRecord.attributes:type_name -> malachi.internal.v1.Label
+	33, // 53: malachi.internal.v1.RootSnapshot.vnodes:type_name -> malachi.internal.v1.VnodeRecord
+	34, // 54: malachi.internal.v1.RootSnapshot.brokers:type_name -> malachi.internal.v1.BrokerRecord
+	29, // 55: malachi.internal.v1.RootSnapshot.policies:type_name -> malachi.internal.v1.PolicyRecord
+	10, // 56: malachi.internal.v1.RootSnapshot.buckets:type_name -> malachi.internal.v1.BucketRecord
+	42, // 57: malachi.internal.v1.RootSnapshot.access:type_name -> malachi.internal.v1.AccessRecord
+	38, // 58: malachi.internal.v1.RootSnapshot.sealing_keys:type_name -> malachi.internal.v1.SetSealingKey
+	59, // [59:59] is the sub-list for method output_type
+	59, // [59:59] is the sub-list for method input_type
+	59, // [59:59] is the sub-list for extension type_name
+	59, // [59:59] is the sub-list for extension extendee
+	0,  // [0:59] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_root_proto_init() }
@@ -3674,6 +3760,7 @@ func file_malachi_internal_v1_root_proto_init() {
 		(*RootCommand_ChangeAccess)(nil),
 		(*RootCommand_SetSealingKey)(nil),
 		(*RootCommand_RestoreUsers)(nil),
+		(*RootCommand_RaiseFactor)(nil),
 	}
 	file_malachi_internal_v1_root_proto_msgTypes[22].OneofWrappers = []any{}
 	type x struct{}
@@ -3682,7 +3769,7 @@ func file_malachi_internal_v1_root_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_internal_v1_root_proto_rawDesc), len(file_malachi_internal_v1_root_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   32,
+			NumMessages:   33,
 			NumExtensions: 0,
 			NumServices:   0,
 		},
