@@ -38,6 +38,8 @@ type Policy struct {
 	// keeps a tombstone.
 	Compaction         bool
 	TombstoneRetention Limit[time.Duration]
+	// SetsTombstones means that TombstoneRetention was chosen, even if it is off.
+	SetsTombstones bool
 	// Bucket and StorageClass select the upload destination. The plan does not depend on them.
 	Bucket, StorageClass string
 }

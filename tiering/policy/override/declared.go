@@ -192,7 +192,10 @@ func (d Declared) ListInert() (names []string) {
 func (d Declared) ListWarnings() (texts []string) {
 	for name, value := range d.All {
 		s, _ := FindSetting(name)
-		if wanted := s.describeWanted(value); wanted != "" {
+		if _, hasUnit := ResolveSizeUnit(value); hasUnit && name == NameMessageBytes {
+			texts = append(texts, fmt.Sprintf("%s %.40q is ignored, because it was declared with a unit below feature "+
+				"level %d: declare a whole number, or run `malachi topic upgrade`", name, value, storage.LevelSizeUnits))
+		} else if wanted := s.describeWanted(value); wanted != "" {
 			texts = append(texts, fmt.Sprintf("%s %.40q is invalid, and is ignored: want %s", name, value, wanted))
 		}
 	}

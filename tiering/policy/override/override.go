@@ -98,13 +98,14 @@ type Set struct {
 	FormerPartitions uint32
 	Declared         Declared
 	// KafkaSizes makes the topic limit Kafka batches as Kafka does: see Sizes. From
-	// storage.LevelLargeRecords, a new partitioned topic has it, and AfterDeclaring sets it.
+	// storage.LevelLargeRecords, a new partitioned topic has it. AfterDeclaring and AfterConversion
+	// set it.
 	KafkaSizes bool
 	// OwnTombstones makes NameTombstones replace the policy's tombstone retention in a compacted
 	// topic. AfterDeclaring sets it.
 	OwnTombstones bool
 	// KafkaCodecs means that the consumers have the codecs that their libraries normally include.
-	// From storage.LevelTopicCodecs, a new partitioned topic has it.
+	// From storage.LevelTopicCodecs, a new partitioned topic has it. AfterConversion sets it.
 	KafkaCodecs bool
 	// OwnCompression means that all consumers have the codecs that NameCompression asks for.
 	// AfterDeclaring sets it.

@@ -2,6 +2,9 @@ package override
 
 import (
 	"fmt"
+	"strings"
+	"unicode"
+	"unicode/utf8"
 
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
@@ -21,6 +24,28 @@ var LimitMessage = storage.Limit{Name: "message_bytes", Subject: "Kafka batch", 
 func DeclaresSize(changes map[string]string) bool {
 	value, given := changes[NameMessageBytes]
 	return given && value != Inherit
+}
+
+// ResolveSizeUnit returns a value of NameMessageBytes as a number of bytes, if it has a unit.
+func ResolveSizeUnit(text string) (bytes string, hasUnit bool) {
+	if last, _ := utf8.DecodeLastRuneInString(strings.TrimSpace(text)); !unicode.IsLetter(last) {
+		return text, false
+	}
+	bytes, err := parseBytes(text)
+	if err != nil {
+		return text, false
+	}
+	return bytes, true
+}
+
+// ResolveUnits replaces a new size with a unit by its bytes, in changes for s.With. Earlier levels
+// store such a size without effect, and it must stay so when a tool repeats it.
+func (s Set) ResolveUnits(changes map[string]string, level storage.Level) {
+	text := changes[NameMessageBytes]
+	bytes, hasUnit := ResolveSizeUnit(text)
+	if hasUnit && level >= storage.LevelSizeUnits && text != s.Declared.Find(NameMessageBytes) {
+		changes[NameMessageBytes] = bytes
+	}
 }
 
 // HasDormantSize reports whether NameMessageBytes is declared, but has no effect yet.

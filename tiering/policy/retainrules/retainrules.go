@@ -48,12 +48,13 @@ func (r Rules) KeepsLessThan(other Rules) bool { return r.Union(other) != r }
 // Union returns rules that keep every record that either keeps.
 func (r Rules) Union(other Rules) Rules {
 	return Rules{
-		Age: wider(r.Age, other.Age), Bytes: wider(r.Bytes, other.Bytes),
-		Compaction: min(r.Compaction, other.Compaction), Tombstones: wider(r.Tombstones, other.Tombstones),
+		Age: Wider(r.Age, other.Age), Bytes: Wider(r.Bytes, other.Bytes),
+		Compaction: min(r.Compaction, other.Compaction), Tombstones: Wider(r.Tombstones, other.Tombstones),
 	}
 }
 
-func wider[T ~int64 | ~uint64](a, b tiering.Limit[T]) tiering.Limit[T] {
+// Wider returns the limit that keeps more.
+func Wider[T ~int64 | ~uint64](a, b tiering.Limit[T]) tiering.Limit[T] {
 	switch {
 	case !a.On, b.On && a.Value >= b.Value:
 		return a
