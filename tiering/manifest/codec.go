@@ -33,6 +33,7 @@ const (
 	newestTopicVersion = level22Version
 	heldVersion        = 2 // of a cluster with held changes
 	limitsVersion      = 3 // of a cluster with changes of limits that compacted topics inherit
+	factorVersion      = 4 // of a cluster with a built-in replication factor
 	kindTopic          = 1
 	kindCluster        = 2
 	kindGroups         = 3
@@ -109,11 +110,15 @@ func DecodeCluster(b []byte) (*Cluster, error) {
 	return c, nil
 }
 
-// settingsVersion returns the version of a topic manifest whose settings require a feature level.
-func settingsVersion(level storage.Level) uint16 {
+// topicVersion returns the version of a topic manifest that requires a feature level.
+func topicVersion(level storage.Level) uint16 {
 	switch level {
 	case storage.FirstLevel:
 		return formatVersion
+	case storage.LevelFolding:
+		return foldedVersion
+	case storage.LevelCompaction:
+		return compactedVersion
 	case storage.LevelPartitions:
 		return partitionedVersion
 	case storage.LevelHolds:
@@ -129,7 +134,7 @@ func settingsVersion(level storage.Level) uint16 {
 	case storage.LevelInheritedHolds:
 		return level22Version
 	}
-	panic(fmt.Sprintf("manifest: settingsVersion has no case for feature level %d", level))
+	panic(fmt.Sprintf("manifest: topicVersion has no case for feature level %d", level))
 }
 
 // encodeFile serializes body with a header and CRC.
@@ -162,7 +167,7 @@ func decodeFile(b []byte, kind uint16, body proto.Message) error {
 	le := binary.LittleEndian
 	n := len(b)
 	newest := [...]uint16{
-		kindTopic: newestTopicVersion, kindCluster: limitsVersion, kindGroups: transactionalGroupsVersion,
+		kindTopic: newestTopicVersion, kindCluster: factorVersion, kindGroups: transactionalGroupsVersion,
 		kindSchemas: formatVersion, kindWatermark: formatVersion,
 	}[kind]
 	switch {
@@ -504,6 +509,7 @@ func (d *decoder) group(p *intrav1.GroupFrontier, topic storage.TopicUID) Group 
 
 func clusterToProto(c *Cluster) *intrav1.ClusterManifest {
 	p := &intrav1.ClusterManifest{ClusterId: c.Cluster[:], Version: c.Version, Level: uint32(c.Level)}
+	p.BuiltInFactor = uint32(c.BuiltInFactor)
 	for i := range c.Policies {
 		pp := &intrav1.ManifestPolicy{
 			Name:    c.Policies[i].Name,
@@ -525,6 +531,7 @@ func clusterToProto(c *Cluster) *intrav1.ClusterManifest {
 func clusterFromProto(p *intrav1.ClusterManifest) (*Cluster, error) {
 	d := &decoder{}
 	c := &Cluster{Cluster: d.id(p.ClusterId), Version: p.Version, Level: storage.Level(p.Level)}
+	c.BuiltInFactor = int(p.BuiltInFactor)
 	for _, pp := range p.Policies {
 		pol := Policy{Name: pp.Name, Version: pp.Version, Held: pp.Held}
 		for _, sp := range pp.Settings {

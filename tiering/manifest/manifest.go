@@ -9,7 +9,6 @@ package manifest
 
 import (
 	"fmt"
-	"slices"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/internal/core/frontier"
@@ -243,48 +242,26 @@ func (t *Topic) PageKey(r storage.RangeID, f *Folded) string {
 	return f.Page.Key(cluster, r)
 }
 
-// formatVersion returns the lowest file version that can hold t. It depends only on the content, so
-// that every writer of a snapshot produces the same file.
-func (t *Topic) formatVersion() uint16 {
-	version := max(t.layoutVersion(), settingsVersion(topicconfig.Level(t.Settings)))
-	if t.Compaction.NeedsLevelMarkers() ||
-		slices.ContainsFunc(t.Ranges, func(r Range) bool { return r.Trimmed > 0 || r.ExpiredUntil != 0 }) {
-		return max(version, level21Version)
-	}
-	return version
-}
-
-// layoutVersion returns the version that t requires apart from its settings.
-func (t *Topic) layoutVersion() uint16 {
-	if t.Compaction.NeedsLevelRequests() || t.Partitions.Misfits != 0 {
-		return level22Version
-	}
-	if t.Partitions.NeedsLevelChoice() {
-		return level21Version
-	}
-	if t.Partitions.UsesPartitioner() || t.HasReplacedBytes() {
-		return partitionerVersion
-	}
-	if t.Partitions.Epoch > 0 {
-		return partitionedVersion
-	}
-	if t.Compaction.Attempt > 0 {
-		return compactedVersion
-	}
+// Level returns the feature level that is required to store t.
+func (t *Topic) Level() storage.Level {
+	level := topicconfig.TopicLevel(t.Settings, &t.Compaction, t.Partitions)
 	for i := range t.Ranges {
-		if slices.ContainsFunc(t.Ranges[i].Segments, func(s Segment) bool { return s.Folded != nil }) {
-			return foldedVersion
+		r := &t.Ranges[i]
+		level = max(level,
+			storage.LevelIf(r.Trimmed > 0, storage.LevelExactTrims),
+			storage.LevelIf(r.ExpiredUntil != 0, storage.LevelPartitionerChoice))
+		for k := range r.Segments {
+			level = max(level,
+				storage.LevelIf(r.Segments[k].Folded != nil, storage.LevelFolding),
+				storage.LevelIf(r.Segments[k].Compacted.HasReplacedBytes(), storage.LevelReplacedBytes))
 		}
 	}
-	return formatVersion
+	return level
 }
 
-// HasReplacedBytes reports whether a segment needs storage.LevelReplacedBytes.
-func (t *Topic) HasReplacedBytes() bool {
-	return slices.ContainsFunc(t.Ranges, func(r Range) bool {
-		return slices.ContainsFunc(r.Segments, func(s Segment) bool { return s.Compacted.HasReplacedBytes() })
-	})
-}
+// formatVersion returns the lowest file version that can hold t. It depends only on the content, so
+// that every writer of a snapshot produces the same file.
+func (t *Topic) formatVersion() uint16 { return topicVersion(t.Level()) }
 
 // Range returns the range of this id, or nil. It looks through all of them.
 func (t *Topic) Range(id storage.RangeID) *Range {
@@ -302,6 +279,8 @@ type Cluster struct {
 	Version  uint64 // starts at 1 and increases with each change
 	Level    storage.Level
 	Policies []Policy // by name
+	// BuiltInFactor is as in root.State.BuiltInFactor.
+	BuiltInFactor int
 }
 
 // Policy is a policy as it was set, by the names of its fields. A field that is not there is unset.
@@ -313,6 +292,9 @@ type Policy struct {
 }
 
 func (c *Cluster) formatVersion() uint16 {
+	if c.BuiltInFactor != 0 {
+		return factorVersion
+	}
 	version := uint16(formatVersion)
 	for _, p := range c.Policies {
 		for _, change := range p.Held {

@@ -416,6 +416,17 @@ func TestCheckRejectsInconsistentTopics(t *testing.T) {
 	}
 }
 
+// Released versions would report the unknown field as corruption, and restore without the policies.
+func TestBuiltInFactorHasItsOwnVersion(t *testing.T) {
+	c := sampleCluster()
+	c.BuiltInFactor = 3
+	file := encode(t, c)
+	got, err := DecodeCluster(file)
+	if version := binary.LittleEndian.Uint16(file[8:]); err != nil || got.BuiltInFactor != 3 || version != 4 {
+		t.Errorf("got %+v in version %d, %v; want the factor 3 in version 4", got, version, err)
+	}
+}
+
 // TestUnsetOffAndZeroStayApart through writing and reading.
 func TestUnsetOffAndZeroStayApart(t *testing.T) {
 	inv.Covers(t, "INV-O1")

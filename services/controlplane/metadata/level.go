@@ -13,25 +13,15 @@ import (
 // reject them.
 func LevelOf(cmd Command) storage.Level { return cmd.requiredLevel() }
 
-// levelIf returns the level of a feature if it is used, and otherwise the first level.
-func levelIf(isUsed bool, level storage.Level) storage.Level {
-	if isUsed {
-		return level
-	}
-	return storage.FirstLevel
-}
+// levelIf shortens the commands' lists of levels.
+func levelIf(isUsed bool, level storage.Level) storage.Level { return storage.LevelIf(isUsed, level) }
 
-// requiredLevel returns the feature level that storing a topic requires, without its ranges.
+// requiredLevel returns the feature level that storing a topic requires, without its ranges. It
+// adds what a manifest does not have, or does not depend on.
 func (t *Topic) requiredLevel() storage.Level {
 	return max(
-		topicconfig.Level(t.Settings),
-		levelIf(t.Compaction.Attempt > 0, storage.LevelCompaction), // it can have compacted segments
+		topicconfig.TopicLevel(t.Settings, &t.Compaction, t.Partitions),
 		levelIf(t.needsPartitionLevel(), storage.LevelPartitions),
-		levelIf(t.Partitions.UsesPartitioner(), storage.LevelPartitioners),
-		levelIf(t.Partitions.NeedsLevelChoice(), storage.LevelPartitionerChoice),
-		levelIf(t.Compaction.NeedsLevelMarkers(), storage.LevelExpiringMarkers),
-		levelIf(t.Compaction.NeedsLevelRequests(), storage.LevelErasureRequests),
-		levelIf(t.Partitions.Misfits != 0, storage.LevelMisfits),
 		levelIf(t.MinRanges > 0 || t.LastDecision != nil, storage.LevelDemand),
 		levelIf(t.Adopts, storage.LevelAdoptionJob),
 		levelIf(!t.Replaces.IsZero(), storage.LevelReplacedTopics),

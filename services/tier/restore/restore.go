@@ -52,6 +52,7 @@ import (
 	"github.com/malachilog/malachi/tiering/manifest"
 	"github.com/malachilog/malachi/tiering/objectstore"
 	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
+	"github.com/malachilog/malachi/tiering/policy/retainrules"
 	"github.com/malachilog/malachi/tiering/policy/topicconfig"
 	"github.com/malachilog/malachi/tiering/watermark"
 )
@@ -359,37 +360,12 @@ func (s *Service) planGathered(
 	return out, err
 }
 
-// levelOfTopic returns the feature level that a topic's segment entries and settings need.
+// levelOfTopic returns the feature level that a topic needs here. It gets a new hold, which has its
+// own check.
 func levelOfTopic(m *manifest.Topic) storage.Level {
-	switch {
-	case m.Overrides.NeedsLevelCodecs():
-		return storage.LevelTopicCodecs
-	case m.Overrides.OwnTombstones:
-		return storage.LevelOwnTombstones
-	case m.Compaction.NeedsLevelRequests() || m.Partitions.Misfits != 0:
-		return max(storage.LevelErasureRequests, storage.LevelMisfits, m.Overrides.Declared.Level())
-	case m.Overrides.KafkaSizes:
-		return max(storage.LevelLargeRecords, m.Overrides.Declared.Level())
-	case slices.ContainsFunc(m.Ranges, func(r manifest.Range) bool { return r.Trimmed > 0 }):
-		return max(storage.LevelExactTrims, m.Overrides.Declared.Level())
-	case m.Compaction.NeedsLevelMarkers():
-		return max(storage.LevelExpiringMarkers, m.Overrides.Declared.Level())
-	case m.Partitions.NeedsLevelChoice():
-		return max(storage.LevelPartitionerChoice, m.Overrides.Declared.Level())
-	case m.Overrides.Declared.Level() >= storage.LevelSchemas:
-		return m.Overrides.Declared.Level()
-	case m.Transactions != 0:
-		return storage.LevelTransactions
-	case m.Overrides.Declared != "":
-		return storage.LevelDeclaredSettings
-	case m.Partitions.UsesPartitioner():
-		return storage.LevelPartitioners
-	case m.HasReplacedBytes():
-		return storage.LevelReplacedBytes
-	case hasLiveFolded(m):
-		return storage.LevelFolding
-	}
-	return 0
+	restored := *m
+	restored.Hold = retainrules.Hold{}
+	return restored.Level()
 }
 
 // readGroups reads a topic's consumer group backup. An unreadable backup only adds a note.

@@ -9,7 +9,6 @@ import (
 	"slices"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
-	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/policy/override"
 	"github.com/malachilog/malachi/tiering/policy/retainrules"
 )
@@ -76,57 +75,6 @@ func ifChanged[T comparable](next *T, current T) *T {
 		return nil
 	}
 	return next
-}
-
-// Level returns the feature level that is required to store s.
-func Level(s Settings) storage.Level {
-	switch { // highest level first
-	case s.Hold.Inherited != retainrules.Inherited{}:
-		return storage.LevelInheritedHolds
-	case s.Overrides.OwnTombstones:
-		return storage.LevelOwnTombstones
-	case s.Overrides.NeedsLevelCodecs():
-		return storage.LevelTopicCodecs
-	case s.Overrides.KafkaSizes:
-		return storage.LevelLargeRecords
-	case s.Overrides.Declared.Level() >= storage.LevelSchemas:
-		return s.Overrides.Declared.Level()
-	case s.Transactions != 0:
-		return storage.LevelTransactions
-	case s.Overrides.Declared != "":
-		return storage.LevelDeclaredSettings
-	case !s.Hold.IsZero():
-		return storage.LevelHolds
-	case !s.Overrides.IsZero():
-		return storage.LevelPartitions
-	}
-	return storage.FirstLevel
-}
-
-// UpdateLevel returns the feature level that is required to apply u. A field requires its level
-// even if it sets the zero value, because an older version would ignore it.
-func UpdateLevel(u Update) storage.Level {
-	switch { // highest level first
-	case u.Hold.Inherited != retainrules.Inherited{}:
-		return storage.LevelInheritedHolds
-	case u.Overrides != nil && u.Overrides.OwnTombstones:
-		return storage.LevelOwnTombstones
-	case u.Overrides != nil && u.Overrides.NeedsLevelCodecs():
-		return storage.LevelTopicCodecs
-	case u.Overrides != nil && u.Overrides.KafkaSizes:
-		return storage.LevelLargeRecords
-	case u.Overrides != nil && u.Overrides.Declared.Level() >= storage.LevelSchemas:
-		return u.Overrides.Declared.Level()
-	case u.Transactions != 0:
-		return storage.LevelTransactions
-	case u.Overrides != nil && u.Overrides.Declared != "":
-		return storage.LevelDeclaredSettings
-	case !u.Hold.IsZero():
-		return storage.LevelHolds
-	case u.Overrides != nil:
-		return storage.LevelPartitions
-	}
-	return storage.FirstLevel
 }
 
 // Bounds are the limits that the metadata defines for each feature level.
