@@ -432,6 +432,8 @@ func (c Topics) ReplaceRanges(ctx context.Context, cmd metadata.ReplaceRanges) (
 	if cmd.Partitions != nil && c.hasChoices() {
 		cmd.Time = c.core.now()
 	}
+	cmd.SetsDefaults = cmd.Converts() && *cmd.Partitions == 1 &&
+		c.core.CachedState().Level >= storage.LevelEqualConversions
 	isForConsumers := cmd.Decision != nil && cmd.Decision.Cause == demand.CauseConsumers
 	change := quota.Change{Topic: cmd.TopicName, StopsAtHalf: isForConsumers}
 	if !cmd.Converts() {

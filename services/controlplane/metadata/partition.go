@@ -276,6 +276,9 @@ func (t *Topic) placeSuccessors(c *ReplaceRanges, added []*Range) bool {
 		added[0].Partition.Pinned = parent.Partition.Pinned && added[0].Slice.Depth > 0
 	case *c.Partitions == 1:
 		added[0].Partition.Pinned = true
+		if c.SetsDefaults {
+			t.setConversionDefaults()
+		}
 		return t.numberHistory(added[0].ID)
 	default:
 		added[0].Partition = t.Partitions.Continue(parent.Partition, parent.SealedEnd)
@@ -285,6 +288,18 @@ func (t *Topic) placeSuccessors(c *ReplaceRanges, added []*Range) bool {
 		t.Partitions.Count++
 	}
 	return true
+}
+
+// setConversionDefaults makes an unpublished topic that is about to be partitioned behave like one
+// that was created so.
+func (t *Topic) setConversionDefaults() {
+	p := &t.Partitions
+	t.Overrides = t.Overrides.AfterConversion(p.Epoch > 0)
+	// No partitioner has placed a key yet. A transaction that was checked while the topic was
+	// elastic could, however, publish its keys without waiting for the choice.
+	if p.Epoch == 0 && p.HasDefaultPartitioner() && !t.Transactions.Has(topicconfig.Output) {
+		p.Choice = partition.Open
+	}
 }
 
 // numberHistory puts all ranges of an unpublished topic into partition 0. Parents come first, which

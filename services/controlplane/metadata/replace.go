@@ -29,6 +29,9 @@ type ReplaceRanges struct {
 	// Decision is set if the change is automatic. An automatic merge is refused unless it undoes an
 	// automatic split and keeps the topic's MinRanges.
 	Decision *demand.Decision
+	// SetsDefaults, in a conversion to one partition, gives the topic the defaults of one that was
+	// created with partitions.
+	SetsDefaults bool
 }
 
 // IsOvertaken reports whether t violates UnlessUpdatedAfter. That is final, because a topic always
@@ -45,6 +48,7 @@ func (c *ReplaceRanges) requiredLevel() storage.Level {
 		levelIf(c.Time != 0, storage.LevelPartitionerChoice),
 		levelIf(c.UnlessUpdatedAfter != 0, storage.LevelLayoutFence),
 		levelIf(c.Decision != nil, storage.LevelDemand),
+		levelIf(c.SetsDefaults, storage.LevelEqualConversions),
 	)
 }
 
@@ -61,6 +65,7 @@ func (c *ReplaceRanges) encodeTo(p *intrav1.MetadataCommand) {
 		UnlessUpdatedAfter: c.UnlessUpdatedAfter,
 		Time:               int64(c.Time),
 		Decision:           decisionToProto(c.Decision),
+		SetsDefaults:       c.SetsDefaults,
 	}
 	for _, id := range c.Ranges {
 		body.Ranges = append(body.Ranges, rangeKey(id))
@@ -75,7 +80,7 @@ func (d *decoder) decodeReplaceRanges(p *intrav1.ReplaceRanges) *ReplaceRanges {
 	c := &ReplaceRanges{
 		TopicName: p.TopicName, Topic: storage.TopicUID(d.id(p.TopicUid)), AtMost: p.AtMost, Partitions: p.Partitions,
 		UnlessUpdatedAfter: p.UnlessUpdatedAfter, Time: storage.Time(p.Time),
-		Decision: decisionFromProto(p.Decision),
+		Decision: decisionFromProto(p.Decision), SetsDefaults: p.SetsDefaults,
 	}
 	for _, id := range p.Ranges {
 		c.Ranges = append(c.Ranges, d.rangeID(id))
