@@ -28,7 +28,7 @@ type Cluster interface {
 	// ReadState is a linearizable read of the root state.
 	ReadState(context.Context) (*root.State, error)
 	UpdatePolicy(context.Context, controlplane.PolicyUpdate) (root.Policy, error)
-	PreviewPolicy(context.Context, controlplane.PolicyUpdate, ...*root.UpdatePolicy) (root.Change, error)
+	PreviewPolicy(context.Context, controlplane.PolicyUpdate, ...controlplane.PolicyUpdate) (root.Change, error)
 	ReadOrCachedTopics(context.Context) (_ iter.Seq[*metadata.Topic], complete bool)
 	DeletePolicy(ctx context.Context, name string, expectVersion uint64) error
 	SetBrokerState(ctx context.Context, id storage.BrokerID, state root.BrokerState) error

@@ -19,7 +19,7 @@ func policyToProto(st *root.State, p root.NamedPolicy) *v1.Policy {
 	out := &v1.Policy{
 		Name:      p.Name,
 		Version:   p.Version,
-		Settings:  settingsToProto(p.Settings),
+		Settings:  settingsToProto(p.Settings.Named()),
 		Effective: settingsToProto(p.Values()),
 		Origins:   map[string]string{},
 		Quorum:    int32(p.Quorum()),
@@ -106,7 +106,7 @@ func (s *Service) CreatePolicy(ctx context.Context, req *v1.CreatePolicyRequest)
 	if err := metadata.ValidPolicyName(req.GetName()); err != nil {
 		return nil, &rpc.Error{Reason: v1.Reason_INVALID_ARGUMENT, Cause: err}
 	}
-	set, err := parsePolicyChange(req.GetName(), req.GetSettings(), nil)
+	set, err := parsePolicyChange(req.GetName(), req.GetSettings(), req.GetUnset())
 	if err != nil {
 		return nil, err
 	}
@@ -118,7 +118,8 @@ func (s *Service) CreatePolicy(ctx context.Context, req *v1.CreatePolicyRequest)
 		nonce = nonceOf(req.GetName() + "\x00" + req.GetNonce()) // scope the nonce to this policy
 	}
 	reductions, err := s.changePolicy(ctx, controlplane.PolicyUpdate{
-		Name: req.GetName(), Create: true, Settings: set, Nonce: nonce, Consent: s.consent(req.GetConfirmDeletion()),
+		Name: req.GetName(), Create: true, Settings: set, Unset: req.GetUnset(), Nonce: nonce,
+		Consent: s.consent(req.GetConfirmDeletion()),
 	})
 	if err != nil {
 		return nil, err
@@ -138,7 +139,7 @@ func (s *Service) UpdatePolicy(ctx context.Context, req *v1.UpdatePolicyRequest)
 	}
 	reductions, err := s.changePolicy(ctx, controlplane.PolicyUpdate{
 		Name: req.GetName(), ExpectVersion: req.GetExpectVersion(), Settings: set, Unset: req.GetUnset(),
-		Consent: s.consent(req.GetConfirmDeletion()),
+		IsDeclarative: req.GetDeclarative(), Consent: s.consent(req.GetConfirmDeletion()),
 	})
 	if err != nil {
 		return nil, err

@@ -43,6 +43,9 @@ func TestSettingsRoundTripThroughJSON(t *testing.T) {
 	check("nothing", root.Settings{})
 	for i := range whole.NumField() {
 		of := whole.Field(i)
+		if of.Name == "Implied" { // clients see it only as an origin
+			continue
+		}
 		put := func(name string, change func(reflect.Value)) {
 			v := reflect.New(of.Type.Elem())
 			change(v.Elem())

@@ -65,7 +65,7 @@ func (s *Service) PreviewPolicy(ctx context.Context, req *v1.PreviewPolicyReques
 // parseAssumed returns up to limit assumed changes: those of policies, and the policies by topic.
 func parseAssumed(
 	changes []*v1.PreviewPolicyRequest, limit int,
-) (updates []*root.UpdatePolicy, bindings map[string]string, _ error) {
+) (updates []controlplane.PolicyUpdate, bindings map[string]string, _ error) {
 	if n := len(changes); n > limit {
 		return nil, nil, fmt.Errorf("assume has %d changes: want at most %d: %w", n, limit, storage.ErrInvalid)
 	}
@@ -78,7 +78,9 @@ func parseAssumed(
 		if a.GetTopic() != "" {
 			bindings[a.GetTopic()] = a.GetName()
 		} else {
-			updates = append(updates, &root.UpdatePolicy{Name: a.GetName(), Change: set, Unset: a.GetUnset()})
+			updates = append(updates, controlplane.PolicyUpdate{
+				Name: a.GetName(), Settings: set, Unset: a.GetUnset(), IsDeclarative: a.GetDeclarative(),
+			})
 		}
 	}
 	return updates, bindings, nil
@@ -96,7 +98,7 @@ func (s *Service) startPreview(ctx context.Context, req *v1.PreviewPolicyRequest
 	}
 	if p.Change, err = s.deps.Cluster.PreviewPolicy(ctx, controlplane.PolicyUpdate{
 		Name: req.GetName(), Create: req.GetCreate(), Settings: set, Unset: req.GetUnset(),
-		Consent: controlplane.Consent{Confirmed: req.GetConfirmDeletion()},
+		IsDeclarative: req.GetDeclarative(), Consent: controlplane.Consent{Confirmed: req.GetConfirmDeletion()},
 	}, assumed...); err != nil {
 		return nil, err
 	}

@@ -87,6 +87,7 @@ func (p *preview) listPolicyRisks() (risks []*v1.Risk) {
 // suggestSettings turns off each limit that a policy would only inherit when its compaction is
 // turned on, unless the request asks to inherit it. That includes a limit that is off now: a hold
 // covers neither a confirmed change of "default", nor the topics that are created after a change.
+// From storage.LevelImpliedRetention, the update itself has turned those limits off.
 func (p *preview) suggestSettings() *v1.PolicySettings {
 	was, _ := p.Before.NamedPolicy(p.req.GetName())
 	will, _ := p.After.NamedPolicy(p.req.GetName())

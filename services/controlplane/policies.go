@@ -19,6 +19,10 @@ type PolicyUpdate struct {
 	ExpectVersion uint64 // 0 matches any version
 	root.Settings
 	Unset []string // names of settings that are inherited from here on
+	// IsDeclarative is as in root.State.ImplyRetention.
+	IsDeclarative bool
+	// IsCopy means that the settings come from a stored policy, so that nothing more is implied.
+	IsCopy bool
 	// Nonce makes a retry idempotent while the update is among the most recent changes. It is
 	// generated if zero.
 	Nonce metadata.Nonce
@@ -33,6 +37,9 @@ func (u PolicyUpdate) command(st *root.State, now storage.Time) *root.UpdatePoli
 	cmd := &root.UpdatePolicy{
 		Name: u.Name, Create: u.Create, Change: u.Settings, Unset: u.Unset, ExpectVersion: st.PolicyVersion,
 	}
+	if !u.IsCopy {
+		st.ImplyRetention(cmd, u.IsDeclarative)
+	}
 	if st.Level >= storage.LevelHolds && u.MayDelete() {
 		cmd.Confirmed = u.Confirmed
 		if u.ClockFault == "" { // a wrong time could end other holds
@@ -40,6 +47,15 @@ func (u PolicyUpdate) command(st *root.State, now storage.Time) *root.UpdatePoli
 		}
 	}
 	return cmd
+}
+
+// Assume returns the state after updates that are only planned, without validating them.
+func Assume(st *root.State, updates ...PolicyUpdate) *root.State {
+	commands := make([]*root.UpdatePolicy, len(updates))
+	for i, u := range updates {
+		commands[i] = u.command(st, 0)
+	}
+	return st.WithUpdates(commands)
 }
 
 // MayDelete reports whether the update can make a topic keep less.
@@ -98,7 +114,7 @@ func (c Policies) dryRun(st *root.State, u PolicyUpdate) (*root.UpdatePolicy, ro
 // PreviewPolicy returns the change that an update would make after the assumed ones, and changes
 // nothing. Errors as UpdatePolicy.
 func (c Policies) PreviewPolicy(
-	ctx context.Context, u PolicyUpdate, assumed ...*root.UpdatePolicy,
+	ctx context.Context, u PolicyUpdate, assumed ...PolicyUpdate,
 ) (change root.Change, err error) {
 	var st *root.State
 	if err = c.checkLevel(ctx, u); err == nil {
@@ -106,7 +122,7 @@ func (c Policies) PreviewPolicy(
 	}
 	if err == nil {
 		u.Nonce = metadata.Nonce{1}
-		_, change, err = c.dryRun(st.WithUpdates(assumed), u)
+		_, change, err = c.dryRun(Assume(st, assumed...), u)
 	}
 	if err != nil {
 		return change, fmt.Errorf("preview policy %.250q: %w", u.Name, err)

@@ -116,6 +116,9 @@ func (rc *Reconciler) reconcileGroup(ctx context.Context, r raft.LocalReplica) b
 			ch, waits = rc.planChange(ctx, r, self, v)
 		}
 		rc.groups.updateView(r.Shard, func(v *groupView) { v.waits = waits })
+		if ch.Kind == voters.None && r.Shard == raft.RootShard {
+			rc.raiseFactor(ctx, v.members)
+		}
 		if ch.Kind == voters.None {
 			if ch = rc.planLeaderBalance(r.Shard, v, waits); ch.Kind == voters.None {
 				v, _ = rc.groups.getView(r.Shard)

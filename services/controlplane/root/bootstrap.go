@@ -82,7 +82,7 @@ func (c *Found) apply(s *State) (*State, Result) {
 	if c.Level >= storage.LevelDemand {
 		empty.bootstrapLevel = c.Level
 	}
-	next := empty.withInitialPolicy(c.Brokers)
+	next := empty.withFoundingFactor(c.Brokers)
 	next.Cluster, next.BootstrapNonce = c.Cluster, c.Nonce
 	if c.AccessSecret != (access.Secret{}) {
 		next.Access = access.Enforcing(c.AccessSecret)

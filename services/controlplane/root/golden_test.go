@@ -119,6 +119,7 @@ func TestGoldenLog(t *testing.T) {
 	golden(t, "testdata/level15-groups.golden", goldenGroupGrantCommands())
 	golden(t, "testdata/level16-holds.golden", goldenHoldCommands())
 	golden(t, "testdata/level23-sealing.golden", goldenSealingCommands())
+	golden(t, "testdata/level23-defaults.golden", goldenDefaultCommands())
 }
 
 func golden(t *testing.T, path string, commands []Command) {

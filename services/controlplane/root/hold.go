@@ -3,9 +3,11 @@ package root
 import (
 	"cmp"
 	"slices"
+	"time"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/tiering"
 	"github.com/malachilog/malachi/tiering/policy/retainrules"
 )
 
@@ -178,6 +180,11 @@ func (c Change) protectedHoldAfter(before, after *metadata.Topic, confirmed bool
 	h := retainrules.Hold{PolicyVersion: c.After.PolicyVersion}
 	switch was, will := c.Before.KeepingOf(before, c.Time), c.After.KeepingOf(after, c.Time); {
 	case confirmed:
+	case will.Configured.Compaction != retainrules.CompactionOff &&
+		after.Overrides.Declared.CompactionLag() < before.Overrides.Declared.CompactionLag():
+		// Rules have no lag, so the topic keeps its superseded records by not being compacted.
+		h.Rules, h.End = was.Enforced, c.Time+storage.Time(retainrules.HoldDuration)
+		h.Rules.Compaction, h.Rules.Tombstones = retainrules.CompactionOff, tiering.Limit[time.Duration]{}
 	case will.Configured.KeepsLessThan(was.Configured), will.Lasting.KeepsLessThan(was.Lasting):
 		// This change keeps less, and starts a new hold.
 		h.Rules, h.End = was.Enforced, c.Time+storage.Time(retainrules.HoldDuration)

@@ -122,6 +122,13 @@ func TestMirrorKeepsItsTombstonesUntilItsPromotion(t *testing.T) {
 	if got := (Policy{}).withOverrides(topic).TombstoneRetention; got.On {
 		t.Errorf("a mirror keeps tombstones for %v, want no limit", got.Value)
 	}
+	for policy, want := range map[time.Duration]time.Duration{time.Second: 5 * time.Second, time.Hour: time.Hour} {
+		if got := (Policy{TombstoneRetention: tiering.Max(policy)}).withOverrides(
+			topic,
+		).TombstoneRetention; got.Value != want {
+			t.Errorf("under a policy with %v, a mirror keeps tombstones for %+v, want %v", policy, got, want)
+		}
+	}
 	topic.Partitions.Mirror.State = partition.Promoted
 	if got := (Policy{}).withOverrides(topic).TombstoneRetention; got != tiering.Max(5*time.Second) {
 		t.Errorf("a promoted mirror keeps tombstones for %+v, want 5s", got)

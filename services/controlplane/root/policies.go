@@ -1,6 +1,7 @@
 package root
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"strings"
@@ -11,6 +12,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering"
 	"github.com/malachilog/malachi/tiering/policy/override"
+	"github.com/malachilog/malachi/tiering/policy/retainrules"
 )
 
 // MaxPolicies bounds the policies of a cluster.
@@ -24,6 +26,8 @@ type NamedPolicy struct {
 
 	held   []heldChange // oldest first
 	limits limitHistory
+	// outgrownMinimum is derived: see ignoreOutgrownMinimum.
+	outgrownMinimum int
 }
 
 // validateNamedPolicy returns all problems with a policy's explicit and effective values.
@@ -117,10 +121,13 @@ func (p Policy) withOverrides(t *metadata.Topic) Policy {
 	if !t.Overrides.IsZero() {
 		own := t.Overrides.Apply(p.Tiers(), t.Partitions.Count, p.SegmentMaxBytes)
 		p.RetentionMaxAge, p.RetentionMaxBytes, p.Compaction = own.RetentionAge, own.RetentionBytes, own.Compaction
-		// A mirror's consumers have yet to move here, and must still find its tombstones.
-		if !t.IsMirror() {
-			p.TombstoneRetention = own.TombstoneRetention
+		// A mirror's consumers have yet to move here, and must still find its tombstones. Its
+		// override, which is its source's value, can therefore only keep them longer.
+		if t.IsMirror() {
+			own.TombstoneRetention = retainrules.Wider(own.TombstoneRetention, p.TombstoneRetention)
 		}
+		p.TombstoneRetention = own.TombstoneRetention
+		p.setsTombstones = p.setsTombstones || (t.Overrides.OwnTombstones && p.Compaction)
 		p.applyDeclared(t.Overrides.Declared)
 	}
 	return p
@@ -143,10 +150,13 @@ func (s *State) NamedPolicy(name string) (NamedPolicy, bool) {
 	return s.Policies[i], true
 }
 
-// Origin returns the source of a setting's effective value: "policy", "default" or "built in".
+// Origin returns the source of a setting's effective value: "compaction" for an implied limit,
+// or else "policy", "default" or "built in".
 func (s *State) Origin(p NamedPolicy, setting string) string {
 	def, _ := s.NamedPolicy(DefaultPolicy)
 	switch {
+	case p.Settings.Implied.has(setting):
+		return "compaction"
 	case p.Settings.Sets(setting):
 		return "policy"
 	case def.Settings.Sets(setting):
@@ -164,32 +174,29 @@ func (s *State) policyIndex(name string) (int, bool) {
 	})
 }
 
-// withPolicies returns the state with these policies and recomputes their effective values.
+// withPolicies returns the state with these policies. It recomputes their effective values in all.
 func (s *State) withPolicies(all []NamedPolicy, version uint64) *State {
 	next := *s
 	next.Policies, next.PolicyVersion, next.highestFactor = all, version, 0
-	def := s.builtIn()
+	def, base := s.builtIn(), Settings{}
 	if i, ok := next.policyIndex(DefaultPolicy); ok {
-		def = all[i].Settings.applyTo(def)
+		base = all[i].Settings
+		def = base.applyTo(def)
 	}
 	for i := range all {
 		version := all[i].Version
 		all[i].Policy = all[i].Settings.applyTo(def)
 		all[i].Version = version
+		own := &all[i].Settings
+		inheritsFactor := s.builtInFactor != 0 && cmp.Or(own.ReplicationFactor, base.ReplicationFactor) == nil
+		all[i].ignoreOutgrownMinimum(inheritsFactor)
+		all[i].setsTombstones = cmp.Or(own.TombstoneRetention, base.TombstoneRetention) != nil
 		next.highestFactor = max(next.highestFactor, all[i].ReplicationFactor)
 		if all[i].Name == DefaultPolicy {
 			next.Policy = all[i].Policy
 		}
 	}
 	return &next
-}
-
-// withInitialPolicy returns the state with the default policy for a cluster of n initial brokers.
-func (s *State) withInitialPolicy(n int) *State {
-	rf := min(s.rules().foundingFactor, max(1, n))
-	return s.withPolicies([]NamedPolicy{
-		{Name: DefaultPolicy, Settings: Settings{ReplicationFactor: &rf}, Policy: Policy{Version: 1}},
-	}, 1)
 }
 
 // requirements describes the brokers that a policy requires to open a segment.
@@ -257,7 +264,9 @@ func (s *State) validateChangedPolicies(next *State, changed string) (Outcome, s
 	var faults, shortages []string
 	for _, p := range next.Policies {
 		i, exists := s.policyIndex(p.Name)
-		if exists && s.Policies[i].Policy == p.Policy {
+		if s.isOutgrownMinimumNew(p) {
+			p.MinReplicas = p.outgrownMinimum // so that it is refused
+		} else if exists && s.Policies[i].Policy == p.Policy {
 			continue
 		}
 		for _, f := range next.rules().validateNamedPolicy(p) {
@@ -325,6 +334,9 @@ func (c *UpdatePolicy) requiredLevel() storage.Level {
 	if c.Time != 0 || c.Confirmed {
 		level = storage.LevelHolds
 	}
+	if c.Change.Implied != (Implied{}) {
+		level = storage.LevelImpliedRetention
+	}
 	for _, f := range settings {
 		if f.has(&c.Change) || slices.Contains(c.Unset, f.name) {
 			level = max(level, f.since)
@@ -341,6 +353,7 @@ func policyUpdateToProto(c *UpdatePolicy) *intrav1.UpdatePolicy {
 	p := &intrav1.UpdatePolicy{
 		Nonce: nonceToProto(c.Nonce, false), ExpectVersion: c.ExpectVersion, Name: c.Name, Create: c.Create,
 		Unset: c.Unset, Time: int64(c.Time), Confirmed: c.Confirmed,
+		ImpliesMaxAge: c.Change.Implied[retainrules.ByAge], ImpliesMaxBytes: c.Change.Implied[retainrules.BySize],
 	}
 	for f := range c.Change.PairWith(p) {
 		switch v := f.Setting.(type) {
@@ -372,6 +385,7 @@ func (d *decoder) decodeUpdatePolicy(p *intrav1.UpdatePolicy) *UpdatePolicy {
 		Nonce: d.optionalNonce(p.Nonce), ExpectVersion: p.ExpectVersion, Name: p.Name, Create: p.Create, Unset: p.Unset,
 		Time: storage.Time(p.Time), Confirmed: p.Confirmed,
 	}
+	c.Change.Implied = Implied{retainrules.ByAge: p.ImpliesMaxAge, retainrules.BySize: p.ImpliesMaxBytes}
 	for f := range c.Change.PairWith(p) {
 		switch v := f.Setting.(type) {
 		case **bool:

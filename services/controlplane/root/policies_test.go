@@ -48,7 +48,7 @@ func settingsUpTo(level storage.Level) Settings {
 func TestSettingsAreInheritedIndependently(t *testing.T) {
 	inv.Covers(t, "INV-O1")
 	whole := reflect.TypeFor[Settings]()
-	if whole.NumField() != len(settings) {
+	if whole.NumField() != len(settings)+1 { // Implied
 		t.Fatalf("%d settings have names, there are %d", len(settings), whole.NumField())
 	}
 	every := reflect.ValueOf(everySetting())

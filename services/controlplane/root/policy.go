@@ -92,6 +92,8 @@ type Policy struct {
 	RecordMaxBytes uint64
 
 	unresolved bool
+	// setsTombstones is as in tiering.Policy.
+	setsTombstones bool
 }
 
 // Tiers returns the settings for the tiering planner. The caller sets ProducerExpiry.
@@ -99,7 +101,7 @@ func (p Policy) Tiers() tiering.Policy {
 	return tiering.Policy{
 		Resolved: !p.unresolved, Tiering: p.Tiering, Delay: p.TieringDelay, RetentionAge: p.RetentionMaxAge,
 		RetentionBytes: p.RetentionMaxBytes, LocalAge: p.LocalRetentionMaxAge, LocalBytes: p.LocalRetentionMaxBytes,
-		Compaction: p.Compaction, TombstoneRetention: p.TombstoneRetention,
+		Compaction: p.Compaction, TombstoneRetention: p.TombstoneRetention, SetsTombstones: p.setsTombstones,
 	}
 }
 

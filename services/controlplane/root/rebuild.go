@@ -16,6 +16,9 @@ func (s *State) SetClaim(url string, c tiering.Claim) {
 	s.putBucket(b)
 }
 
+// RaiseBuiltInFactor repeats a RaiseFactor that an unpublished state may have missed.
+func (s *State) RaiseBuiltInFactor(to int) { s.builtInFactor = max(s.builtInFactor, to) }
+
 // Snapshot prepares a snapshot of an edited state.
 func (s *State) Snapshot() *Snapshot { return &Snapshot{s, s.Level} }
 

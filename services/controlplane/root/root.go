@@ -129,6 +129,7 @@ type State struct {
 
 	policyNonces   []metadata.Nonce // of the newest changes, oldest first
 	bootstrapLevel storage.Level    // 0 if it was below storage.LevelDemand
+	builtInFactor  int              // 0 if the bootstrap was below storage.LevelGrowingFactor
 }
 
 // WasRemoved reports whether a broker was permanently removed from the cluster.

@@ -1,6 +1,7 @@
 package root
 
 import (
+	"cmp"
 	"time"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -100,6 +101,7 @@ func levelTwentyThree() rules {
 func (s *State) builtIn() Policy {
 	p, atBootstrap := s.rules().builtIn, rulesOf(s.bootstrapLevel).builtIn
 	p.SplitForConsumers, p.MergeAfter = atBootstrap.SplitForConsumers, atBootstrap.MergeAfter
+	p.ReplicationFactor = cmp.Or(s.builtInFactor, p.ReplicationFactor)
 	return p
 }
 

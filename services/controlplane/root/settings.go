@@ -46,6 +46,9 @@ type Settings struct {
 	ValidateKeys           *bool                         `name:"validate_keys" level:"20"`
 	ValidateValues         *bool                         `name:"validate_values" level:"20"`
 	RecordMaxBytes         *uint64                       `name:"record_max_bytes" level:"21"`
+
+	// Implied is not a setting, but qualifies the two retention limits.
+	Implied Implied
 }
 
 // setting describes one field of Settings.
@@ -60,6 +63,9 @@ var settings = describeSettings()
 
 func describeSettings() (all []setting) {
 	for f := range reflect.TypeFor[Settings]().Fields() {
+		if f.Type == reflect.TypeFor[Implied]() {
+			continue
+		}
 		level, err := strconv.Atoi(f.Tag.Get("level"))
 		inPolicy, ok := reflect.TypeFor[Policy]().FieldByName(f.Name)
 		if err != nil || !ok {
@@ -131,6 +137,12 @@ func (s Settings) Change(c Settings, unset []string) Settings {
 		} else if f.has(&c) {
 			f.in(&s).Set(f.in(&c))
 		}
+	}
+	for limit := range s.Implied {
+		if c.setsLimit(limit) {
+			s.Implied[limit] = c.Implied[limit]
+		}
+		s.Implied[limit] = s.Implied[limit] && s.setsLimit(limit)
 	}
 	return s
 }

@@ -46,7 +46,7 @@ func (s *Snapshot) Write(w io.Writer) error {
 	for _, k := range s.st.SealingKeys {
 		p.SealingKeys = append(p.SealingKeys, sealingKeyToProto(k))
 	}
-	p.BootstrapLevel = uint32(s.st.bootstrapLevel)
+	p.BootstrapLevel, p.BuiltInFactor = uint32(s.st.bootstrapLevel), uint32(s.st.builtInFactor)
 	p.LastSplitVnode = s.st.Ring.lastSplit
 	for _, n := range s.st.Ring.canceled {
 		p.CanceledSplits = append(p.CanceledSplits, n[:])
@@ -131,6 +131,7 @@ func readSnapshot(in io.Reader, understood storage.Level) (*State, storage.Level
 		TieringPaused:  p.TieringPaused,
 		TieringVersion: p.TieringVersion,
 		bootstrapLevel: storage.Level(p.BootstrapLevel),
+		builtInFactor:  int(p.BuiltInFactor),
 	}
 	if len(p.ClusterId) == 16 && len(p.FoundNonce) == 16 {
 		st.Cluster, st.BootstrapNonce = storage.ClusterID(p.ClusterId), metadata.Nonce(p.FoundNonce)
@@ -166,7 +167,7 @@ func readSnapshot(in io.Reader, understood storage.Level) (*State, storage.Level
 	for _, k := range p.SealingKeys {
 		st.SealingKeys = append(st.SealingKeys, d.decodeSetSealingKey(k).SealingKey)
 	}
-	d.bad = d.bad || !st.allowsCountsOf(&p)
+	d.bad = d.bad || !st.allowsCountsOf(&p) || st.builtInFactor > st.rules().foundingFactor
 	switch {
 	case p.PolicyVersion != 0:
 		st = d.decodePolicies(&p, st)

@@ -3,6 +3,7 @@ package root
 import (
 	"fmt"
 	"strconv"
+	"strings"
 	"time"
 
 	"github.com/malachilog/malachi/storage"
@@ -53,6 +54,9 @@ func (s Settings) Texts() []Text {
 		}
 		out = append(out, t)
 	}
+	if s.Implied != (Implied{}) {
+		out = append(out, Text{Name: impliedName, Text: strings.Join(s.Implied.listNames(), ",")})
+	}
 	return out
 }
 
@@ -60,6 +64,10 @@ func (s Settings) Texts() []Text {
 // or unknown setting.
 func ParseSettings(texts []Text) (s Settings, err error) {
 	for _, t := range texts {
+		if t.Name == impliedName {
+			s.Implied = parseImplied(t.Text)
+			continue
+		}
 		i := settingIndex(t.Name)
 		if i < 0 {
 			return s, fmt.Errorf("setting %.40q is not known: %w", t.Name, storage.ErrInvalid)
