@@ -1,7 +1,6 @@
 package admin
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -24,7 +23,7 @@ type Compactor interface {
 	CheckErasable(ctx context.Context, topic string, uid storage.TopicUID) (*metadata.Topic, error)
 	Erase(ctx context.Context, t *metadata.Topic, markerRetention time.Duration, keys ...compactor.Key) (uint64, error)
 	ReadActivity(context.Context, *metadata.Topic) (*intrav1.CompactionActivity, error)
-	MarkerRetention(*metadata.Topic) time.Duration
+	MarkerRetention(t *metadata.Topic, stored storage.Time) time.Duration
 }
 
 // readTopicWithUID reads a topic, which must have the UID unless that is empty.
@@ -71,7 +70,7 @@ func (s *Service) GetCompaction(ctx context.Context, req *v1.GetCompactionReques
 	if at := t.Compaction.FinishTime; at != 0 {
 		out.LastPassTime = rpc.Timestamp(at)
 	}
-	if out.Erasures, err = selectErasures(t, req.GetErasureId(), s.deps.Compactor.MarkerRetention(t)); err != nil {
+	if out.Erasures, err = selectErasures(t, req.GetErasureId(), s.deps.Compactor.MarkerRetention); err != nil {
 		return nil, err
 	}
 	if len(out.Erasures) > 0 {
@@ -99,13 +98,15 @@ func (s *Service) addCompactionActivity(ctx context.Context, t *metadata.Topic, 
 }
 
 // selectErasures returns the erasure with an ID, or all that are remembered if it is 0.
-func selectErasures(t *metadata.Topic, id uint64, markerRetention time.Duration) (out []*v1.Erasure, _ error) {
+func selectErasures(
+	t *metadata.Topic, id uint64, markerRetention func(*metadata.Topic, storage.Time) time.Duration,
+) (out []*v1.Erasure, _ error) {
 	all := t.Compaction.Erasures
 	for _, e := range all {
 		if id == 0 || id == e.ID {
 			listed := erasureToProto(e)
 			set := t.Compaction.FindMarkerSet(&e)
-			retention := cmp.Or(e.MarkerRetention, storage.Time(markerRetention))
+			retention := storage.Time(markerRetention(t, e.MarkerRetention))
 			if e.MarkerState == compaction.MarkerExpiring && retention == 0 {
 				listed.Marker = v1.Erasure_KEPT
 			} else if set != nil {

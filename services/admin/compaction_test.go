@@ -4,6 +4,7 @@ import (
 	"context"
 	"strings"
 	"testing"
+	"time"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
@@ -24,12 +25,17 @@ func TestForgottenErasureIsCompleteAndUnknownOneIsNot(t *testing.T) {
 	for id, want := range map[uint64]v1.Erasure_State{
 		4: v1.Erasure_COMPLETE, 5: v1.Erasure_COMPLETE, 6: v1.Erasure_PURGING, 7: v1.Erasure_REWRITING,
 	} {
-		if got, err := selectErasures(topicWithErasures(), id, 0); err != nil || len(got) != 1 || got[0].State != want {
+		if got, err := selectErasures(
+			topicWithErasures(),
+			id,
+			keepMarkers,
+		); err != nil || len(got) != 1 ||
+			got[0].State != want {
 			t.Errorf("erasure %d: %v, %v", id, got, err)
 		}
 	}
 	for _, topic := range []*metadata.Topic{topicWithErasures(), {}} {
-		if got, err := selectErasures(topic, 8, 0); err == nil {
+		if got, err := selectErasures(topic, 8, keepMarkers); err == nil {
 			t.Errorf("an erasure that was never requested: %v", got)
 		}
 	}
@@ -63,3 +69,5 @@ func TestTenantSeesACompactionFailureWithoutItsDetails(t *testing.T) {
 		}
 	}
 }
+
+func keepMarkers(*metadata.Topic, storage.Time) time.Duration { return 0 }

@@ -108,7 +108,7 @@ func (s *Service) checkErasure(
 	}
 	if !t.Compaction.HasRoomFor(storage.Time(req.GetMarkerRetention().AsDuration())) {
 		return nil, rpc.Fail(v1.Reason_CONFLICT, nil, "the markers of topic %s already have %d different values of "+
-			"marker_retention: use one of those", t.Name, compaction.MaxRetentions)
+			"marker_retention, which can include the default: use one of those", t.Name, compaction.MaxRetentions)
 	}
 	cp := s.deps.ControlPlane
 	return t, controlplane.CheckLevel(ctx, storage.LevelErasureRequests, cp.CachedState(), cp.ReadState)

@@ -117,7 +117,8 @@ type Erasure struct {
 	// Request is a random number that the erasures of one call share, and Removed counts the values
 	// that passes have removed for all of them. Both are 0 below storage.LevelErasureRequests.
 	Request, Removed uint64
-	// MarkerRetention, unless it is 0, applies to the marker instead of the topic's policy.
+	// MarkerRetention applies to the marker instead of the topic's policy, unless it is 0 or
+	// DefaultRetention.
 	MarkerRetention storage.Time
 }
 

@@ -60,8 +60,8 @@ type Key struct {
 }
 
 // Erase starts the erasure of all records that some keys have now, and returns its ID. t must come
-// from CheckErasable. markerRetention is as in compaction.Erasure, and the caller checks its level.
-// After an error, a key may be deleted but not erased; repeating the call is safe.
+// from CheckErasable. markerRetention is 0 for the default; the caller checks the level of any
+// other. After an error, a key may be deleted but not erased; repeating the call is safe.
 //
 // Each key gets one erasure for each partition. The ID is that of the last to complete.
 func (s *Service) Erase(
@@ -71,6 +71,12 @@ func (s *Service) Erase(
 	if len(t.Compaction.Incomplete())+needed > compaction.MaxErasures {
 		return 0, fmt.Errorf("the key's encodings need %d erasures, and topic %s can have only %d at a time: "+
 			"erase the forms of a dry run one by one: %w", needed, t.Name, compaction.MaxErasures, storage.ErrConflict)
+	}
+	// Without room for the default, the marker follows only the policy, which is better than a
+	// refusal.
+	if markerRetention == 0 && t.Compaction.HasRoomFor(compaction.DefaultRetention) &&
+		s.topics.CachedState().Level >= storage.LevelDefaultMarkers {
+		markerRetention = time.Duration(compaction.DefaultRetention)
 	}
 	var request uint64
 	if s.topics.CachedState().Level >= storage.LevelErasureRequests {

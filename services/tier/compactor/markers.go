@@ -1,7 +1,6 @@
 package compactor
 
 import (
-	"cmp"
 	"context"
 	"slices"
 	"time"
@@ -14,25 +13,32 @@ import (
 	"github.com/malachilog/malachi/tiering"
 )
 
-// An erase marker holds its key, so a later pass removes it, even without compaction. That needs
-// tombstone_retention or a retention in the request, because a Kafka consumer cannot be told that
-// it has missed a deletion.
+// An erase marker holds its key, so a later pass removes it, even without compaction. It first
+// waits for its retention and for every consumer group, because a Kafka consumer cannot be told
+// that it has missed a deletion.
 //
 // The erasure has left no earlier value in the marker's range or an ancestor. Another partition can
 // still have one, if the request failed halfway, overlapped a write, or was partly lost in a
 // restore. The pass therefore searches for such values.
 
-// minMarkerRetention limits how often markers cause a pass, which can read the whole topic.
+// minMarkerRetention limits how often markers cause a pass, which can read the whole topic. It is
+// also the default.
 var minMarkerRetention = time.Duration(sizes.Get("compaction.marker-seconds", 7*24*60*60)) * time.Second
 
-// MarkerRetention returns how long erase markers age under a topic's policy, or 0 if they stay.
-func (s *Service) MarkerRetention(t *metadata.Topic) time.Duration {
-	return markerRetention(s.topics.Policy(t))
+// MarkerRetention returns how long an erase marker with a stored retention ages in a topic, or 0 if
+// it stays.
+func (s *Service) MarkerRetention(t *metadata.Topic, stored storage.Time) time.Duration {
+	return markerRetention(s.topics.Policy(t), stored)
 }
 
-func markerRetention(p tiering.Policy) time.Duration {
-	if p.TombstoneRetention.On {
+func markerRetention(p tiering.Policy, stored storage.Time) time.Duration {
+	switch {
+	case stored != 0 && stored != compaction.DefaultRetention:
+		return time.Duration(stored)
+	case p.TombstoneRetention.On:
 		return max(minMarkerRetention, p.TombstoneRetention.Value)
+	case stored == compaction.DefaultRetention && p.Resolved && !p.SetsTombstones:
+		return minMarkerRetention
 	}
 	return 0
 }
@@ -42,7 +48,7 @@ func (p *plan) isMarkerSetDue(set *compaction.MarkerSet) bool {
 	if !slices.ContainsFunc(p.topic.Ranges(), hasMarker) {
 		return true // retention has deleted them, so the pass only forgets the set
 	}
-	retention := cmp.Or(time.Duration(set.Retention), markerRetention(p.policy))
+	retention := markerRetention(p.policy, set.Retention)
 	if retention == 0 {
 		return false
 	}

@@ -38,11 +38,31 @@ func (f *fixture) expireMarkersAfter(days int) {
 
 func TestMarkerStaysUntilATombstoneRetentionIsSet(t *testing.T) {
 	bubble(t, func(_ *testing.T, f *fixture) {
+		f.Root.Level = storage.LevelDefaultMarkers - 1
 		f.StartAll()
 		f.erase("a")
 		f.skipDays(30)
 		f.expect("-a")
 		f.expireMarkersAfter(1)
+		f.skipDays(0)
+		f.expect()
+	})
+}
+
+func TestStalePolicyRemovesNoMarker(t *testing.T) {
+	inv.Covers(t, "INV-C15")
+	bubble(t, func(_ *testing.T, f *fixture) {
+		f.expires, f.Policy.Compaction = true, false
+		f.StartAll()
+		f.erase("a")
+		f.awaitRequests()
+		f.KillAll()
+		Pass(8 * 24 * time.Hour)
+		f.CatchUp = func() { f.Policy.SetsTombstones = true }
+		f.StartAll()
+		Pass(2 * time.Minute)
+		f.expect("-a")
+		f.Do(func() { f.CatchUp, f.Policy.SetsTombstones = nil, false })
 		f.skipDays(0)
 		f.expect()
 	})
@@ -194,7 +214,7 @@ func TestEachMarkerHasTheRetentionOfItsRequest(t *testing.T) {
 	inv.Covers(t, "INV-K3")
 	bubble(t, func(_ *testing.T, f *fixture) {
 		const day = 24 * time.Hour
-		f.expires, f.Policy.Compaction = true, false
+		f.expires, f.Policy.Compaction, f.Policy.SetsTombstones = true, false, true
 		f.StartAll()
 		for i, retention := range []time.Duration{0, 2 * day, 10 * day, 0, 2 * day} {
 			f.eraseWithRetention(fmt.Sprint(i), retention)

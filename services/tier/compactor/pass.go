@@ -135,7 +135,8 @@ func (p *pass) checkCurrent(t *metadata.Topic) error {
 		return errStopped
 	}
 	if was, now := p.plan.policy, p.topics.Policy(t); now.Compaction != was.Compaction ||
-		now.TombstoneRetention != was.TombstoneRetention || now.Bucket != was.Bucket ||
+		now.TombstoneRetention != was.TombstoneRetention || now.SetsTombstones != was.SetsTombstones ||
+		now.Bucket != was.Bucket ||
 		t.Overrides.Declared.CompactionLag() > p.plan.topic.Overrides.Declared.CompactionLag() {
 		return errStopped
 	}

@@ -65,8 +65,8 @@ func (s *Service) describeHold(t *metadata.Topic) string {
 	if k.Enforced.Compaction == k.Configured.Compaction {
 		return ""
 	}
-	return fmt.Sprintf("its compaction was turned on without confirmation, and is held until %s: to start now, run "+
-		"`malachi topic bind %s %s --yes`", time.Unix(0, int64(k.HoldEnd)).UTC().Format(time.RFC3339), t.Name, policyOf(t))
+	return fmt.Sprintf("its compaction was turned on, or its lag shortened, without confirmation, and is held until "+
+		"%s: to start now, run `malachi topic bind %s %s --yes`", time.Unix(0, int64(k.HoldEnd)).UTC().Format(time.RFC3339), t.Name, policyOf(t))
 }
 
 // readRewritable reads a topic, and checks that a pass could run on it.
