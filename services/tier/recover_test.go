@@ -278,3 +278,26 @@ func TestRecoveryRefillsAVnodeFromTheBucket(t *testing.T) {
 		}
 	})
 }
+
+func TestRecoveryRepeatsARaiseOfTheFactorThatTheSurvivorMissed(t *testing.T) {
+	inv.Covers(t, "INV-A7")
+	Bubble(t, func(t *testing.T, w *World) {
+		w.Root.Level = storage.LevelGrowingFactor
+		w.CompleteRoot()
+		w.Root.RaiseBuiltInFactor(1)
+		topic := w.CreateTopic("orders", 1)
+		old := recovery.Metadata{Root: w.CachedState(), Vnodes: map[uint32]*metadata.View{0: w.View()}}
+		w.Root.RaiseBuiltInFactor(3)
+		w.Root.PolicyVersion++
+		w.Seal(topic, 0, 3, BrokerB)
+		w.StartAll()
+		if err := w.Brokers[BrokerB].Service.Flush(t.Context(), topic.Name, nil); err != nil {
+			t.Fatal(err)
+		}
+		w.KillAll()
+		recoverFrom(w, old, restore.Survivor{Disk: survivorDisk{}}, nil)
+		if got := w.Root.BuiltInFactor(); got != 3 {
+			t.Errorf("the recovered factor is %d, want 3", got)
+		}
+	})
+}

@@ -181,7 +181,12 @@ func (s *Service) putNote(ctx context.Context, b *buckets.Bucket, key, format st
 
 // clusterManifest converts the cluster state to its manifest form.
 func clusterManifest(cluster storage.ClusterID, st *root.State) *manifest.Cluster {
-	m := &manifest.Cluster{Cluster: cluster, Version: st.PolicyVersion, Level: st.Level}
+	m := &manifest.Cluster{
+		Cluster:       cluster,
+		Version:       st.PolicyVersion,
+		Level:         st.Level,
+		BuiltInFactor: st.BuiltInFactor(),
+	}
 	for _, p := range st.Policies {
 		out := manifest.Policy{Name: p.Name, Version: p.Version, Held: p.Held()}
 		for _, t := range p.Settings.Texts() {

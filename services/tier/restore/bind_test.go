@@ -56,7 +56,7 @@ func stateWith(level storage.Level, policies map[string]root.Settings) *root.Sta
 }
 
 func backUp(st *root.State) sourcePolicies {
-	m := &manifest.Cluster{Level: st.Level}
+	m := &manifest.Cluster{Level: st.Level, BuiltInFactor: st.BuiltInFactor()}
 	for _, p := range st.Policies {
 		out := manifest.Policy{Name: p.Name}
 		for _, t := range p.Settings.Texts() {
@@ -142,6 +142,36 @@ func TestRestoredPolicyInheritsNoShorterTombstoneRetention(t *testing.T) {
 	here, did := here.withPolicies(src, src.all)
 	if p, _ := here.state.NamedPolicy("table"); !p.Compaction || p.TombstoneRetention.On {
 		t.Errorf("got %+v, %+v; want Compaction and not On", p, did)
+	}
+}
+
+func TestRestoredPolicyKeepsTheMarkersThatItsSourceKept(t *testing.T) {
+	inv.Covers(t, "INV-F2")
+	src := backUp(stateWith(storage.CurrentLevel, map[string]root.Settings{
+		root.DefaultPolicy: {TombstoneRetention: &tiering.Limit[time.Duration]{}}, "events": {},
+	}))
+	here := target{state: stateWith(storage.CurrentLevel, map[string]root.Settings{
+		root.DefaultPolicy: {KeyIndex: new(true)},
+	})}
+	here, did := here.withPolicies(src, src.all)
+	if p, _ := here.state.NamedPolicy("events"); p.Settings.TombstoneRetention == nil || p.TombstoneRetention.On {
+		t.Errorf("got %+v, %+v; want tombstone_retention set to off", p, did)
+	}
+}
+
+func TestPoliciesWithAnOutgrownMinimumAreRestored(t *testing.T) {
+	grown := stateWith(storage.CurrentLevel, map[string]root.Settings{
+		root.DefaultPolicy: {MinReplicas: new(1), KeyIndex: new(true)},
+		"outgrown":         {MinReplicas: new(1)},
+		"quorum":           {MinReplicas: new(2)},
+	})
+	grown.RaiseBuiltInFactor(3)
+	src := backUp(grown)
+	here := target{state: stateWith(storage.CurrentLevel, map[string]root.Settings{root.DefaultPolicy: {}})}
+	here, did := here.withPolicies(src, src.all)
+	quorum, _ := here.state.NamedPolicy("quorum")
+	if len(did.Created) != 3 || quorum.MinReplicas != 2 {
+		t.Errorf("got %+v, and the minimum %d; want three policies, and 2", did, quorum.MinReplicas)
 	}
 }
 

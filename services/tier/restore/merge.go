@@ -144,6 +144,7 @@ func (m *merger) mergeRoot() (*root.State, error) {
 	st := *old
 	st.Level = m.level
 	if newer := m.newerPolicies(); newer != nil {
+		st.RaiseBuiltInFactor(m.cluster.BuiltInFactor) // the policies may be valid only with it
 		st.Policies = nil
 		for _, p := range newer {
 			settings, err := parseSettings(p, nil)

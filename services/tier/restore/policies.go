@@ -72,7 +72,9 @@ func newSourcePolicies(m *manifest.Cluster) sourcePolicies {
 			break
 		}
 	}
-	state := (&root.State{Level: m.Level}).WithUpdates(updates)
+	state := &root.State{Level: m.Level}
+	state.RaiseBuiltInFactor(m.BuiltInFactor)
+	state = state.WithUpdates(updates)
 	held := map[string][]*intrav1.HeldChange{}
 	for _, p := range all {
 		held[p.Name] = p.Held
@@ -325,29 +327,44 @@ func (src sourcePolicies) updateFor(
 	st *root.State, p manifest.Policy,
 ) (u controlplane.PolicyUpdate, taken bool, err error) {
 	local, exists := st.NamedPolicy(p.Name)
-	u.Name, u.Create = p.Name, !exists
+	u.Name, u.Create, u.IsCopy = p.Name, !exists, true
 	if exists {
 		if p.Name != root.DefaultPolicy || isModified(local.Settings) {
 			return u, true, nil
 		}
-		u.Settings, err = parseSettings(p, placementSettings)
+		u.Settings, err = src.parseToCopy(p, placementSettings)
 		if slices.Equal(local.Settings.Change(u.Settings, nil).Texts(), local.Settings.Texts()) {
 			u.Settings = root.Settings{}
 		}
 		return u, false, err
 	}
-	u.Settings, err = parseSettings(p, []string{bucketSetting})
+	u.Settings, err = src.parseToCopy(p, []string{bucketSetting})
 	if err != nil || p.Name == root.DefaultPolicy {
 		return u, false, err
 	}
 	u.Settings = src.skippedDefault(st).Change(u.Settings, nil)
+	if st.Level < storage.LevelImpliedRetention { // the limits stay off, as if they had been named
+		u.Implied = root.Implied{}
+	}
 	// No override could correct a shorter retention of tombstones that the policy inherits here.
+	// Erase markers also have one if nothing is set.
 	sourcePolicy, _ := src.state.NamedPolicy(p.Name)
 	inherited := retainrules.Rules{Tombstones: st.Policy.TombstoneRetention}
-	if inherited.KeepsLessThan(retainrules.Rules{Tombstones: sourcePolicy.TombstoneRetention}) {
+	losesChoice := sourcePolicy.Tiers().SetsTombstones && !st.Policy.Tiers().SetsTombstones
+	if losesChoice || inherited.KeepsLessThan(retainrules.Rules{Tombstones: sourcePolicy.TombstoneRetention}) {
 		u.TombstoneRetention = &sourcePolicy.TombstoneRetention
 	}
 	return u, false, nil
+}
+
+// parseToCopy is parseSettings without a min_replicas that the source's replication factor has
+// outgrown. It had no effect there, and no update may set it.
+func (src sourcePolicies) parseToCopy(p manifest.Policy, skip []string) (root.Settings, error) {
+	settings, err := parseSettings(p, skip)
+	if inSource, exists := src.state.NamedPolicy(p.Name); exists && inSource.MinReplicas == 0 {
+		settings.MinReplicas = nil
+	}
+	return settings, err
 }
 
 // skippedDefault returns the settings of the source's "default" if only existing topics, or the
