@@ -29,9 +29,10 @@ import (
 // admins.
 // It is written independently of the broker's rules. Every RPC must be in it.
 var allowed = map[string]string{
-	"Produce ProduceMany": "write",
-	"ProduceIf":           "", // it needs both write and read
-	"Fetch Subscribe GetCursor ReadLast ResolveKey":  "read consume other-group token",
+	"Produce ProduceMany":                            "write",
+	"ProduceIf":                                      "", // it needs both write and read
+	"Fetch Subscribe ReadLast ResolveKey":            "read consume other-group token",
+	"GetCursor":                                      "read consume other-group manage token",
 	"GetRoutes DescribeTopic GetTopicStats":          "write read consume other-group manage view operate token",
 	"Poll Join Heartbeat Commit Leave GetAssignment": "consume",
 	"Reconcile ResetGroup DeleteGroup":               "consume manage",

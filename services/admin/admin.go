@@ -171,6 +171,10 @@ func (s *Service) CreateTopic(ctx context.Context, req *v1.CreateTopicRequest) (
 	described := s.describeTopic(ctx, t)
 	if !existed { // the overrides are the caller's own, even if its ACLs do not show settings
 		described.Overrides = t.Overrides.Texts()
+		// The Terraform provider of 0.7.0 fails unless the response repeats a size with its unit.
+		if size := req.GetOverrides()[override.NameMessageBytes]; size != "" && size != override.Inherit {
+			described.Overrides[override.NameMessageBytes] = size
+		}
 	}
 	return &v1.CreateTopicResponse{Topic: described, Existed: existed}, nil
 }
@@ -196,7 +200,7 @@ func (s *Service) describeTopic(ctx context.Context, t *metadata.Topic) *v1.Topi
 	}
 	st := s.deps.ControlPlane.CachedState()
 	policy, _ := st.PolicyOf(t)
-	out.Compacted = policy.Compaction
+	out.Compacted, out.LegacyBehaviors = policy.Compaction, listLegacyBehaviors(st, t)
 	addKeeping(out, st, t)
 	out.Warnings = append(out.Warnings, s.listCleanupObstacles(st, t)...)
 	out.Warnings = append(out.Warnings, warnOfMisplacedKeys(t)...)
@@ -356,10 +360,8 @@ func (s *Service) parseTopicUpdate(
 		u.Labels = &labels
 	}
 	u.Policy = req.Policy
-	if req.Policy != nil || len(req.GetOverrides()) > 0 {
-		u.DeriveOverrides = func(t *metadata.Topic) (override.Set, error) {
-			return s.updateOverrides(ctx, t, *cmp.Or(req.Policy, &t.Policy), req.GetOverrides())
-		}
+	if req.Policy != nil || len(req.GetOverrides()) > 0 || req.GetUpgrade() {
+		u.DeriveOverrides = func(t *metadata.Topic) (override.Set, error) { return s.updateOverrides(ctx, t, req) }
 	}
 	if req.Partitioner != nil {
 		p, err := partition.ParsePartitioner(req.GetPartitioner())

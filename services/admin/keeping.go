@@ -146,7 +146,7 @@ func listTopicWarnings(st *root.State, t *metadata.Topic) (out []string) {
 	}
 	if t.Overrides.HasDormantSize() {
 		out = append(out, fmt.Sprintf("%s of topic %s has no effect, because it was declared below feature level %d: "+
-			"at that level, declare it again with `malachi topic override`",
+			"at that level, run `malachi topic upgrade %[2]s`",
 			override.NameMessageBytes, t.Name, storage.LevelLargeRecords))
 	}
 	for _, s := range t.Overrides.Declared.ListShortfalls(effective.Guarantees()) {
@@ -157,7 +157,7 @@ func listTopicWarnings(st *root.State, t *metadata.Topic) (out []string) {
 	}
 	if t.Overrides.HasDormantTombstones() {
 		out = append(out, fmt.Sprintf("%s of topic %s has no effect, because it was declared below feature level %d: "+
-			"at that level, change it, or remove it and set it again, with `malachi topic override`",
+			"at that level, run `malachi topic upgrade %[2]s`",
 			override.NameTombstones, t.Name, storage.LevelOwnTombstones))
 	}
 	p, _ := st.NamedPolicy(t.Policy)

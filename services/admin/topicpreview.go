@@ -42,8 +42,8 @@ func (s *Service) PreviewTopic(ctx context.Context, req *v1.PreviewTopicRequest)
 	if err != nil {
 		return nil, err
 	}
-	change := root.Change{Before: st, After: st.WithUpdates(assumed), Time: now()}
-	next, err := s.applySettings(ctx, change.After, t, u, update.GetOverrides())
+	change := root.Change{Before: st, After: controlplane.Assume(st, assumed...), Time: now()}
+	next, err := s.applySettings(ctx, change.After, t, u, update)
 	if err != nil {
 		return nil, fmt.Errorf("topic %s: %w", t.Name, err)
 	}
@@ -56,6 +56,12 @@ func (s *Service) PreviewTopic(ctx context.Context, req *v1.PreviewTopicRequest)
 		if r, less := change.Compare(t, next); less {
 			out.Reductions = firstReductions([]root.Reduction{r})
 		}
+	}
+	if update.GetUpgrade() {
+		for _, risk := range out.Risks { // the request names no setting, so its author may not expect them
+			risk.NeedsConsent = true
+		}
+		out.Risks = append(out.Risks, listUpgradeRisks(st, t)...)
 	}
 	if admission.From(ctx).Permits(access.Need{Actions: toSeeSettings, Name: t.Name}) {
 		out.Warnings = listTopicWarnings(change.After, next)
@@ -70,7 +76,7 @@ func (s *Service) PreviewTopic(ctx context.Context, req *v1.PreviewTopicRequest)
 
 // applySettings returns a copy of t with the settings of an update, or the update's error.
 func (s *Service) applySettings(
-	ctx context.Context, st *root.State, t *metadata.Topic, u controlplane.TopicUpdate, overrides map[string]string,
+	ctx context.Context, st *root.State, t *metadata.Topic, u controlplane.TopicUpdate, req *v1.UpdateTopicRequest,
 ) (_ *metadata.Topic, err error) {
 	if err := u.Check(t); err != nil {
 		return nil, err
@@ -84,13 +90,13 @@ func (s *Service) applySettings(
 	if _, exists := st.NamedPolicy(next.Policy); !exists && u.Policy != nil {
 		return nil, fmt.Errorf("policy %s: %w", next.Policy, storage.ErrPolicyNotFound)
 	}
-	if next.Overrides, err = gate.ApplyOverrides(ctx, s.deps.Cluster, t.Overrides, overrides); err != nil {
+	if next.Overrides, err = s.deriveOverrides(ctx, t, req); err != nil {
 		return nil, err
 	}
 	if needs := topicconfig.Level(next.Settings); needs > st.Level && next.Overrides != t.Overrides {
 		return nil, &controlplane.LevelError{Needs: needs, Cluster: st.Level}
 	}
-	if next.Overrides.KeepsLike(t.Overrides) {
+	if next.Overrides.KeepsLike(t.Overrides) || allowsHold(ctx, req, access.Manage, access.View) {
 		return &next, nil
 	}
 	return &next, gate.CheckProtectionIn(st, t, next.Policy, next.Overrides)
@@ -98,13 +104,13 @@ func (s *Service) applySettings(
 
 // listOrderRisks returns a risk if a topic's change deletes records only while some of the assumed
 // changes are missing.
-func listOrderRisks(c root.Change, assumed []*root.UpdatePolicy, before, after *metadata.Topic) []*v1.Risk {
+func listOrderRisks(c root.Change, assumed []controlplane.PolicyUpdate, before, after *metadata.Topic) []*v1.Risk {
 	if before.DeletionProtection && after.DeletionProtection { // such an order is refused or held
 		return nil
 	}
 	interim := []*root.State{c.Before}
-	for i := range assumed {
-		interim = append(interim, c.Before.WithUpdates(assumed[i:i+1]))
+	for _, u := range assumed {
+		interim = append(interim, controlplane.Assume(c.Before, u))
 	}
 	was, will := c.Before.KeepingOf(before, c.Time).Configured, c.After.KeepingOf(after, c.Time).Configured
 	for _, st := range interim {

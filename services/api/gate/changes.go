@@ -78,7 +78,7 @@ func onTopicUpdate(_ []access.Action, request any, _ admission.Call) (needs []ac
 	addsPartitions := r.GetKafkaPartitions() > 0 &&
 		setsOnly(r, "name", "uid", "expect_meta_version", "kafka_partitions")
 	changesSettings := len(r.GetOverrides()) > 0 && !hasNativeOverride(r.GetOverrides()) &&
-		setsOnly(r, "name", "uid", "expect_meta_version", "overrides")
+		setsOnly(r, "name", "uid", "expect_meta_version", "overrides", "allow_hold")
 	_, reassigns := r.GetOverrides()[override.NameReplicas]
 	switch {
 	case addsPartitions:

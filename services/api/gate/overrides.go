@@ -76,13 +76,17 @@ func ApplyOverrides(
 	if err != nil {
 		return before, err
 	}
-	set, err := before.With(changes)
 	dependsOnLevel := override.DeclaresSize(changes) || changes[override.NameTombstones] != "" ||
 		changes[override.NameCompression] != ""
-	if err != nil || !dependsOnLevel {
-		return set, err
+	if !dependsOnLevel {
+		return before.With(changes)
 	}
 	state, err := cluster.ReadState(ctx) // the level may just have been raised
+	if err != nil {
+		return before, err
+	}
+	before.ResolveUnits(changes, state.Level)
+	set, err := before.With(changes)
 	if err != nil {
 		return set, err
 	}

@@ -215,7 +215,8 @@ var rules = map[string]*rule{
 	api.FetchServiceFetchProcedure:     read,
 	api.FetchServiceSubscribeProcedure: read,
 	api.FetchServiceReadLastProcedure:  read,
-	api.FetchServiceGetCursorProcedure: {actions: access.ToRead, needs: onTopic},
+	// A cursor shows no record, and clients get one to reset a group.
+	api.FetchServiceGetCursorProcedure: {actions: slices.Concat(access.ToRead, anyOf(access.Manage)), needs: onTopic},
 
 	api.FetchServiceResolveKeyProcedure: read,
 

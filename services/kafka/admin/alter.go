@@ -63,6 +63,7 @@ func (s service) plan(
 	if isRepeated && !t.Overrides.KafkaSizes {
 		delete(c, override.NameMessageBytes)
 	}
+	t.Overrides.ResolveUnits(c, state.Level)
 	set, err := c.applyTo(t.Overrides)
 	if err != nil {
 		return set, err
