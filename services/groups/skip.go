@@ -29,18 +29,22 @@ func (s *Service) skipRecord(ctx context.Context, req *v1.ResetGroupRequest) (*v
 			"offset after the record, or run `%s`",
 			req.GetGroup(), shell.FormatGroupCommand("reset", t.Name, req.GetGroup(), "--skip", "PARTITION"))
 	}
+	// A group without members stays at the end of a range that has been split or merged since.
+	stored := committedFrontier(t, g)
 	f := committedFrontier(t, g)
+	hasSuccessors := f.Resolve(metadata.Lineage{Topic: t})
 	isRange := strings.Contains(req.GetSkip(), "/") // record IDs are in base64url
-	var before frontier.Position
+	var candidates []frontier.Position
 	if isRange {
-		before, err = findRangeToSkip(f, req)
+		candidates, err = findRangeToSkip(stored, f, req)
 	} else {
-		before, err = s.findRecordToSkip(ctx, t, f, req)
+		candidates = make([]frontier.Position, 1)
+		candidates[0], err = s.findRecordToSkip(ctx, t, f, req)
 	}
 	if err != nil {
 		return nil, err
 	}
-	record, after, err := s.readNextRecord(ctx, t, before)
+	record, before, after, err := s.readFirstRecord(ctx, t, candidates)
 	if err != nil {
 		return nil, err
 	}
@@ -54,30 +58,32 @@ func (s *Service) skipRecord(ctx context.Context, req *v1.ResetGroupRequest) (*v
 	if out.Cursor, err = f.Token(); err != nil {
 		return nil, err
 	}
+	if hasSuccessors && !req.GetDryRun() { // any change moves the group to them, and Skip needs it there
+		if _, err := s.deps.Records.ChangeGroup(ctx, metadata.GroupChange{
+			TopicName: t.Name, Topic: t.UID, Group: req.GetGroup(), Change: group.Change{Kind: group.Rebalance},
+		}); err != nil {
+			return nil, fmt.Errorf("reset group %.250q: %w", req.GetGroup(), err)
+		}
+	}
 	change := group.Change{Kind: group.Skip, Start: []frontier.Position{before, after}, Force: req.GetForce()}
 	return out, s.applyReset(ctx, t, req, change, out)
 }
 
-// findRangeToSkip returns the committed position of the range that a request names.
-func findRangeToSkip(committed frontier.Frontier, req *v1.ResetGroupRequest) (none frontier.Position, _ error) {
+// findRangeToSkip returns the position in the range that a request names or, if the group has
+// finished that range, the positions in its successors. resolved is stored with those successors.
+func findRangeToSkip(stored, resolved frontier.Frontier, req *v1.ResetGroupRequest) ([]frontier.Position, error) {
 	if !req.GetDryRun() {
-		return none, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "`skip` accepts a range ID only with `dry_run`, "+
+		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "`skip` accepts a range ID only with `dry_run`, "+
 			"because a retry would skip a second record: send the ID of the record that the dry run returns")
 	}
-	i := slices.IndexFunc(
-		committed.Positions,
-		func(p frontier.Position) bool { return p.Range.String() == req.GetSkip() },
-	)
-	if i < 0 {
-		return none, rpc.Fail(
-			v1.Reason_CONFLICT,
-			nil,
-			"the group has no position in range %.80q: `%s` lists its ranges",
-			req.GetSkip(),
-			shell.FormatGroupCommand("describe", req.GetTopic(), req.GetGroup()),
-		)
+	for _, p := range slices.Concat(resolved.Positions, stored.Positions) {
+		if p.Range.String() == req.GetSkip() {
+			from, to := resolved.FindOverlap(p.Slice)
+			return resolved.Positions[from:to], nil
+		}
 	}
-	return committed.Positions[i], nil
+	return nil, rpc.Fail(v1.Reason_CONFLICT, nil, "the group has no position in range %.80q: `%s` lists its ranges",
+		req.GetSkip(), shell.FormatGroupCommand("describe", req.GetTopic(), req.GetGroup()))
 }
 
 // findRecordToSkip returns the committed position whose next record is the one that a request
@@ -106,20 +112,25 @@ func recordNotWaitingError(req *v1.ResetGroupRequest) error {
 		shell.FormatGroupCommand("reset", req.GetTopic(), req.GetGroup(), "--skip", "RANGE", "--dry-run"))
 }
 
-// readNextRecord returns the first record of a range from a position on, and the position after it.
-func (s *Service) readNextRecord(
-	ctx context.Context, t *metadata.Topic, at frontier.Position,
-) (*v1.FetchedRecord, frontier.Position, error) {
-	from := frontier.Frontier{Topic: t.UID, Positions: []frontier.Position{at}}
+// readFirstRecord returns the next record at the first position that has one in its range, with
+// the positions before and after it.
+func (s *Service) readFirstRecord(
+	ctx context.Context, t *metadata.Topic, positions []frontier.Position,
+) (_ *v1.FetchedRecord, before, after frontier.Position, _ error) {
 	asMember := fetch.Part{Cursor: func(frontier.Frontier, int) (string, error) { return "", nil }} // to get spans
-	page, err := s.deps.Fetch.Page(ctx, t, from, &v1.FetchRequest{MaxRecords: 1, Encoding: v1.Encoding_TEXT}, asMember)
-	if err != nil {
-		return nil, at, err
+	for _, before = range positions {
+		from := frontier.Frontier{Topic: t.UID, Positions: []frontier.Position{before}}
+		req := &v1.FetchRequest{MaxRecords: 1, Encoding: v1.Encoding_TEXT}
+		page, err := s.deps.Fetch.Page(ctx, t, from, req, asMember)
+		if err != nil {
+			return nil, before, before, err
+		}
+		if len(page.GetRecords()) > 0 {
+			after = before
+			after.Offset = storage.Offset(page.GetSpans()[0].GetOffset() + 1)
+			return page.GetRecords()[0], before, after, nil
+		}
 	}
-	if len(page.GetRecords()) == 0 {
-		return nil, at, rpc.Fail(v1.Reason_CONFLICT, nil,
-			"the group has committed all records of range %s, so there is none to skip", at.Range)
-	}
-	at.Offset = storage.Offset(page.GetSpans()[0].GetOffset() + 1)
-	return page.GetRecords()[0], at, nil
+	return nil, before, before, rpc.Fail(v1.Reason_CONFLICT, nil,
+		"the group has committed all records of range %s, so there is none to skip", before.Range)
 }
