@@ -128,7 +128,8 @@ func (s *Server) describeTransactions(
 }
 
 // describeProducers serves DescribeProducers. It lists only the producers of unfinished
-// transactions, which have no offsets in the partition yet.
+// transactions, which have no offsets in the partition yet. That includes native ones, because the
+// promotion of a mirror must wait for them too.
 func (s *Server) describeProducers(
 	ctx context.Context, c *Call, req *kmsg.DescribeProducersRequest, res *kmsg.DescribeProducersResponse,
 ) error {
@@ -162,7 +163,7 @@ func listWriters(
 	table *transaction.Table, topic storage.TopicUID, number int32,
 ) (out []kmsg.DescribeProducersResponseTopicPartitionActiveProducer) {
 	for r := range table.Unfinished("") {
-		if t := r.FindTarget(topic); t != nil && !r.Native && (t.Has(number) || t.Has(transaction.ByKey)) {
+		if t := r.FindTarget(topic); t != nil && (r.Native || t.Has(number) || t.Has(transaction.ByKey)) {
 			out = append(out, kmsg.DescribeProducersResponseTopicPartitionActiveProducer{
 				ProducerID:            r.Producer,
 				ProducerEpoch:         int32(r.Epoch),

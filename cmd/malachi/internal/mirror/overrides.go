@@ -93,6 +93,10 @@ func chooseOverrides(settings source.Configs) map[string]string {
 			chosen[name] = value
 		}
 	}
+	// A Malachi source reports a size with a unit only if it ignores that size.
+	if _, hasUnit := override.ResolveSizeUnit(chosen[override.NameMessageBytes]); hasUnit {
+		delete(chosen, override.NameMessageBytes)
+	}
 	// Kafka takes every negative retention, and an empty cleanup policy, to keep all records.
 	cleanup, hasCleanup := settings.Values[override.NameCleanup]
 	hasEmptyCleanup := hasCleanup && cleanup == ""
