@@ -58,7 +58,7 @@ type GroupConfig struct {
 	// its ranges. After an error the records stay uncommitted, and it is retried.
 	// ErrRecordFailed from Client.Flush is final instead: the member returns to its
 	// last commit, and the loop ends with that error.
-	// With CommitManual it runs only for a rebalance, and may call Member.Commit.
+	// With CommitExplicit it runs only for a rebalance, and may call Member.Commit.
 	BeforeCommit func() error
 	// OnLost, if not nil, must discard the application's buffered output: the
 	// uncommitted records are redelivered, and another member may already have
@@ -91,10 +91,15 @@ const (
 	// CommitAuto commits processed records periodically. A record is processed
 	// when the loop asks for the next one and its context has not ended.
 	CommitAuto CommitMode = iota
-	// CommitManual commits when Member.Commit is called. A rebalance needs a commit,
+	// CommitManual is CommitExplicit, except that Member.Commit after the loop also
+	// commits the record at which the loop stopped, even if it has failed.
+	//
+	// Deprecated: Use CommitExplicit.
+	CommitManual
+	// CommitExplicit commits when Member.Commit is called. A rebalance needs a commit,
 	// so it calls GroupConfig.BeforeCommit and commits. Without BeforeCommit it waits
 	// for up to a session; then the uncommitted records are redelivered.
-	CommitManual
+	CommitExplicit
 )
 
 // Assigned summarizes a member's assignment.
@@ -144,7 +149,7 @@ func (c *Client) ConsumeGroup(topicName, group string, cfg GroupConfig) (*Member
 		return nil, fmt.Errorf("group %s: a member cannot start at an offset of one partition: %w", group, ErrInvalid)
 	case cfg.Session != 0 && (cfg.Session < time.Second || cfg.Session > 10*time.Minute):
 		return nil, fmt.Errorf("group %s: Session is %v, want 1s to 10m: %w", group, cfg.Session, storage.ErrInvalid)
-	case cfg.CommitEvery < 0 || cfg.Commit < CommitAuto || cfg.Commit > CommitManual:
+	case cfg.CommitEvery < 0 || cfg.Commit < CommitAuto || cfg.Commit > CommitExplicit:
 		return nil, fmt.Errorf("group %s: CommitEvery is %v and Commit %d: %w",
 			group, cfg.CommitEvery, cfg.Commit, storage.ErrInvalid)
 	case cfg.WorkTimeout < 0:
@@ -183,16 +188,20 @@ func (c *Client) ResetGroup(
 	ctx context.Context, topicName, group string, r GroupReset,
 ) (*malachiv1.ResetGroupResponse, error) {
 	at, err := c.Consume(topicName, ConsumeConfig{From: r.To})
-	if err == nil {
+	if err != nil {
+		return nil, err
+	}
+	req := &malachiv1.ResetGroupRequest{Topic: topicName, Group: group, Force: r.Force, DryRun: r.DryRun}
+	if at.start != nil { // brokers before 0.8.0 turn it into a cursor only for a caller who may read
+		req.To, err = &malachiv1.ResetGroupRequest_Start{Start: at.start}, c.discoverBrokers(ctx, topicName)
+	} else {
 		err = at.resolveStart(ctx, c.cfg.RequestTimeout)
+		req.To = &malachiv1.ResetGroupRequest_Cursor{Cursor: at.cursor}
 	}
 	if err != nil {
 		return nil, err
 	}
-	resp, err := c.groups.ResetGroup(ctx, &malachiv1.ResetGroupRequest{
-		Topic: topicName, Group: group, To: &malachiv1.ResetGroupRequest_Cursor{Cursor: at.cursor}, Force: r.Force,
-		DryRun: r.DryRun,
-	})
+	resp, err := c.groups.ResetGroup(ctx, req)
 	if err != nil {
 		return nil, r.To.explainRefusal(AsError("reset group", err))
 	}
@@ -205,7 +214,7 @@ func (c *Client) ResetGroup(
 // Delivery is at least once. A record is redelivered, here or to another member,
 // if the loop breaks, returns, panics or is cancelled while handling it, or if
 // the member loses its ranges before the record is committed. Records may be
-// called again: it resumes after the last processed record, or with CommitManual
+// called again: it resumes after the last processed record, or with CommitExplicit
 // after the last commit. Call Leave when done.
 func (m *Member) Records(ctx context.Context) iter.Seq2[Record, error] {
 	return func(yield func(Record, error) bool) {
@@ -263,8 +272,8 @@ func (m *Member) Stop() { m.stop() }
 
 // Commit commits the records yielded so far and returns when the group has
 // recorded them. Inside the loop that includes the latest record. After the
-// loop, the record at which it stopped is included only with CommitManual, and
-// never after a panic. An error of reason MEMBER_GONE means that the member has
+// loop, the record at which it stopped is left out, except with CommitManual and
+// without a panic. An error of reason MEMBER_GONE means that the member has
 // lost its ranges and the records are redelivered.
 func (m *Member) Commit(ctx context.Context) error { return m.commit(ctx, (*member.State).Acknowledge) }
 
@@ -348,7 +357,7 @@ func (m *Member) resetMembership() {
 		state: member.New(member.Config{
 			Session: storage.Time(m.cfg.Session), CommitEvery: storage.Time(m.cfg.CommitEvery),
 			WorkTimeout: storage.Time(m.cfg.WorkTimeout),
-			Manual:      m.cfg.Commit == CommitManual, CanFlush: m.cfg.BeforeCommit != nil,
+			Manual:      m.cfg.Commit != CommitAuto, CanFlush: m.cfg.BeforeCommit != nil,
 		}),
 	})
 	m.dropped = old != nil && queryState(old, (*member.State).HasUnflushed)

@@ -265,6 +265,9 @@ func (l *groupLoop) runDelivery(m *membership, item member.Item, deliver func() 
 	outcome := member.Failed // stays so if it panics
 	defer m.updateState(func(s *member.State) { s.EndDelivery(outcome) })
 	outcome, err = deliver()
+	if outcome == member.Stopped && l.cfg.Commit == CommitExplicit { // the record may be why the loop was left
+		outcome = member.Failed
+	}
 	return err
 }
 

@@ -71,7 +71,7 @@ func (m *Member) Handle(ctx context.Context, cfg HandleConfig, handler func(cont
 	case cfg.Concurrency > 1 && m.cfg.BeforeCommit != nil:
 		return fmt.Errorf("group %s: concurrent handlers must wait for their own output, so remove BeforeCommit: %w",
 			m.group, ErrInvalid)
-	case m.cfg.Commit == CommitManual:
+	case m.cfg.Commit != CommitAuto:
 		return fmt.Errorf("group %s: Handle commits by itself, so use CommitAuto: %w", m.group, ErrInvalid)
 	case cfg.DeadLetterTopic == m.reader.topic:
 		return fmt.Errorf("group %s: use another topic than its own for dead letters: %w", m.group, ErrInvalid)

@@ -64,7 +64,7 @@ func (o *Output) AddDeadLetter(topic string, r Record, cause error) {
 func (m *Member) Process(
 	ctx context.Context, handler func(ctx context.Context, batch []Record, out *Output) error,
 ) (err error) {
-	if m.cfg.Commit == CommitManual || m.cfg.BeforeCommit != nil {
+	if m.cfg.Commit != CommitAuto || m.cfg.BeforeCommit != nil {
 		return fmt.Errorf("group %s: Process commits each batch, so use CommitAuto without BeforeCommit: %w",
 			m.group, ErrInvalid)
 	}

@@ -105,10 +105,36 @@ func TestConsumerStopsWhenCancelled(t *testing.T) {
 	expectValues(t, newMember(t, c, "bills", from), 0, "") // From does not move an existing group
 }
 
+// commitManual stays in use, because released programs depend on it.
+const commitManual = client.CommitManual //nolint:staticcheck // see above
+
+func TestExplicitCommitLeavesOutTheRecordOfTheBreak(t *testing.T) {
+	t.Parallel()
+	_, c := startOrders(t, 1, 6)
+	cfg := client.GroupConfig{Commit: client.CommitExplicit}
+	for _, want := range []string{"0 1 2", "2 3 4"} {
+		m := newMember(t, c, "bills", cfg)
+		expectValues(t, m, 3, want)
+		requireOK(t, m.Commit(t.Context()))
+		requireOK(t, m.Leave(t.Context()))
+	}
+	// Inside the loop, a commit includes the current record. Nothing else commits.
+	m := newMember(t, c, "bills", cfg)
+	for r, err := range m.Records(t.Context()) {
+		requireOK(t, err)
+		if string(r.Value) == "5" {
+			break
+		}
+		requireOK(t, m.Commit(t.Context()))
+	}
+	requireOK(t, m.Leave(t.Context()))
+	expectValues(t, newMember(t, c, "bills", client.GroupConfig{ExitAtEnd: true}), 0, "5")
+}
+
 func TestManualCommitAfterBreak(t *testing.T) {
 	t.Parallel()
 	_, c := startOrders(t, 1, 6)
-	m := newMember(t, c, "bills", client.GroupConfig{Commit: client.CommitManual})
+	m := newMember(t, c, "bills", client.GroupConfig{Commit: commitManual})
 	for _, want := range []string{"0 1 2", "3 4 5"} {
 		expectValues(t, m, 3, want)
 		requireOK(t, m.Commit(t.Context()))
@@ -119,7 +145,7 @@ func TestCommitFinishedLeavesOutTheRecordOfTheBreak(t *testing.T) {
 	t.Parallel()
 	_, c := startOrders(t, 1, 6)
 	for _, want := range []string{"0 1 2", "2 3 4"} {
-		m := newMember(t, c, "bills", client.GroupConfig{Commit: client.CommitManual})
+		m := newMember(t, c, "bills", client.GroupConfig{Commit: commitManual})
 		expectValues(t, m, 3, want)
 		requireOK(t, m.CommitFinished(t.Context()))
 		requireOK(t, m.Leave(t.Context()))

@@ -76,7 +76,7 @@ func (r *run) commitAlone(commit func(context.Context) error) func() error {
 func (r *run) consumeInGroup(s step) string {
 	t, ctx, received := r.model.Topic(s[1]), r.newContext(), 0
 	member, err := r.client.ConsumeGroup(t.Name, nativeGroup,
-		client.GroupConfig{Name: "member0", Session: sessionTimeout, ExitAtEnd: true, Commit: client.CommitManual})
+		client.GroupConfig{Name: "member0", Session: sessionTimeout, ExitAtEnd: true, Commit: client.CommitExplicit})
 	r.must(err)
 	defer member.Leave(ctx) // if that fails, the next member replaces it
 	began := time.Now()
@@ -97,7 +97,7 @@ func (r *run) consumeInGroup(s step) string {
 func (r *run) skipInGroup(s step) string {
 	t, ctx := r.model.Topic(s[1]), r.newContext()
 	member, err := r.client.ConsumeGroup(t.Name, nativeGroup, client.GroupConfig{
-		Name: "member0", Session: sessionTimeout, ExitAtEnd: true, Commit: client.CommitManual, IDs: true,
+		Name: "member0", Session: sessionTimeout, ExitAtEnd: true, Commit: client.CommitExplicit, IDs: true,
 	})
 	r.must(err)
 	defer member.Leave(ctx) // if that fails, the next member replaces it
@@ -143,7 +143,7 @@ func (r *run) shareGroup(s step) string {
 	var delivered sync.Map
 	r.runMembers(s, func(ctx context.Context, name string, dies bool) error {
 		member, err := r.client.ConsumeGroup(t.Name, nativeGroup,
-			client.GroupConfig{Name: name, Session: sessionTimeout, Commit: client.CommitManual})
+			client.GroupConfig{Name: name, Session: sessionTimeout, Commit: client.CommitExplicit})
 		if err != nil {
 			return err
 		}

@@ -224,7 +224,7 @@ func (j *job) consumeGroup(ctx context.Context) (err error) {
 		ExitAtEnd: j.ExitAtEnd,
 	}
 	if j.Manual {
-		cfg.Commit = client.CommitManual
+		cfg.Commit = client.CommitExplicit
 	}
 	if j.Output != "" {
 		cfg.BeforeCommit = func() error { return j.client.Flush(context.WithoutCancel(ctx)) }
