@@ -430,11 +430,14 @@ func settingsOf(t *testing.T, policies []json.RawMessage) (out []json.RawMessage
 	t.Helper()
 	for _, p := range policies {
 		var keep struct {
-			Name     string          `json:"name"`
-			Settings json.RawMessage `json:"settings"`
+			Name     string                     `json:"name"`
+			Settings map[string]json.RawMessage `json:"settings"`
 		}
 		if err := json.Unmarshal(p, &keep); err != nil {
 			t.Fatal(err)
+		}
+		if keep.Name == "default" { // a restore leaves its factor to the new cluster
+			delete(keep.Settings, "replicationFactor")
 		}
 		b, err := json.Marshal(keep)
 		if err != nil {

@@ -52,7 +52,13 @@ func TestLargeRecordsWaitForANewDeclarationAndStopReleasedClients(t *testing.T) 
 	c := connect(t, "s2", b)
 	testcluster.Call(t, c.Admin().RaiseLevel, &v1.RaiseLevelRequest{Level: int32(storage.LevelLargeRecords)})
 	requireRefusal("before the size is declared again")
-	if warnings := strings.Join(describeTopic(t, c, "t").GetWarnings(), ""); !strings.Contains(warnings, "declare it") {
+	if warnings := strings.Join(
+		describeTopic(t, c, "t").GetWarnings(),
+		"",
+	); !strings.Contains(
+		warnings,
+		"topic upgrade t",
+	) {
 		t.Errorf("the warnings are %q", warnings)
 	}
 	b.malachi(newer, declare...)

@@ -27,9 +27,9 @@ func newTopicErase(std terminal.Streams) *cobra.Command {
 		Use: "erase TOPIC", SuggestFor: []string{"forget", "delete-key"},
 		Short: "Erase all records of a key",
 		Long: `Remove all records of a key from the brokers and the bucket, and leave a
-tombstone, which holds the key until --marker-retention or the policy's
-tombstone_retention removes it. This cannot be undone, and needs confirmation or
---yes. The topic needs a bucket, but not compaction.
+tombstone. That holds the key for a week, unless --marker-retention or the
+policy's tombstone_retention gives another time. The erasure cannot be undone,
+and needs confirmation or --yes. The topic needs a bucket, but not compaction.
 
 --key takes the key as consume --decode shows it, and a string needs no quotes.
 If the topic's keys have schemas, or with --scan, the broker scans the topic,
@@ -108,8 +108,24 @@ type eraser struct {
 	key     []byte
 }
 
-var errOldBroker = fmt.Errorf("nothing was erased, because the broker is older than 0.7.0: upgrade it, "+
-	"or use the CLI of its version: %w", storage.ErrConflict)
+var errOldBroker = fmt.Errorf("nothing was erased, because keys with a schema, --scan and --marker-retention need "+
+	"a broker of version 0.7.0: upgrade it, or use the CLI of its version: %w", storage.ErrConflict)
+
+// planAtOldBroker is plan for a broker that can only erase the given bytes.
+func (e *eraser) planAtOldBroker(
+	ctx context.Context, req *v1.EraseKeyRequest, probe codec.Probe,
+) (*v1.EraseKeyResponse, error) {
+	if probe.IsEncoded || req.GetScan() || req.GetKeyType() != "" || req.GetMarkerRetention() != nil {
+		return nil, errOldBroker
+	}
+	plan, err := session.Call(ctx, e.session, "erase key", e.session.Compaction().EraseKey,
+		&v1.EraseKeyRequest{Topic: e.topic, Key: codec.Data(e.key), DryRun: true})
+	if err != nil {
+		return nil, err
+	}
+	plan.Forms = []*v1.KeyForm{{Key: e.key}}
+	return plan, nil
+}
 
 // plan makes a dry run, and prints its warnings.
 func (e *eraser) plan(ctx context.Context, req *v1.EraseKeyRequest) (*v1.EraseKeyResponse, error) {
@@ -121,9 +137,10 @@ func (e *eraser) plan(ctx context.Context, req *v1.EraseKeyRequest) (*v1.EraseKe
 		e.session.Compaction().EraseKey, req)
 	stop()
 	// An older broker returns no forms, and takes a decoded key for a missing one.
-	isRefused := exit.Code(err) == exit.WrongUsage && codec.ProbeKeys(ctx, e.session, e.topic).IsOldBroker
-	if isRefused || (err == nil && len(plan.GetForms()) == 0) {
-		return nil, errOldBroker
+	if exit.Code(err) == exit.WrongUsage || (err == nil && len(plan.GetForms()) == 0) {
+		if probe := codec.ProbeKeys(ctx, e.session, e.topic); probe.IsOldBroker || err == nil {
+			return e.planAtOldBroker(ctx, req, probe)
+		}
 	}
 	hints := codec.Hints{
 		v1.KeyProblem_PARTIAL:         "--scan finds all",

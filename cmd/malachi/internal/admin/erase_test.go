@@ -17,7 +17,7 @@ import (
 	_ "github.com/malachilog/malachi/internal/testutil/testenv" // shared test set-up
 )
 
-func TestErasureChangesNothingAtAnOlderBroker(t *testing.T) {
+func TestErasureChangesNothingIfAnOlderBrokerWouldIgnoreAnOption(t *testing.T) {
 	t.Setenv("HOME", t.TempDir())
 	broker := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		var req v1.EraseKeyRequest
@@ -29,10 +29,12 @@ func TestErasureChangesNothingAtAnOlderBroker(t *testing.T) {
 	}))
 	defer broker.Close()
 	t.Setenv("MALACHI_SERVER", broker.URL)
-	cmd := newTopicErase(terminal.Streams{Err: io.Discard})
-	cmd.SetArgs([]string{"t", "--key", "anna", "--yes"})
-	if err := cmd.ExecuteContext(t.Context()); !errors.Is(err, errOldBroker) {
-		t.Errorf("got %v, want %v", err, errOldBroker)
+	for _, option := range []string{"--scan", "--key-type=Customer", "--marker-retention=1h"} {
+		cmd := newTopicErase(terminal.Streams{Err: io.Discard})
+		cmd.SetArgs([]string{"t", "--key", "anna", "--yes", option})
+		if err := cmd.ExecuteContext(t.Context()); !errors.Is(err, errOldBroker) {
+			t.Errorf("%s: got %v, want %v", option, err, errOldBroker)
+		}
 	}
 }
 

@@ -46,7 +46,7 @@ A change that can delete records needs confirmation or --yes.`,
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		req := &v1.UpdateTopicRequest{Name: args[0], Overrides: parseOverrides(args[1:])}
-		previewed, err := review.previewTopic(req, review.yes)
+		previewed, err := review.previewTopic(req)
 		if err != nil {
 			return err
 		}

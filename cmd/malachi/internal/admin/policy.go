@@ -73,7 +73,7 @@ func newPolicyCreate(std terminal.Streams) *cobra.Command {
 			return err
 		}
 		resp, err := session.CallAdmin(cmd, "create policy", api.CreatePolicy, &v1.CreatePolicyRequest{
-			Name: args[0], Settings: set, ConfirmDeletion: confirmed,
+			Name: args[0], Settings: set, Unset: unset, ConfirmDeletion: confirmed,
 		})
 		if err == nil {
 			err = checkSupported(set, resp.GetPolicy())

@@ -18,8 +18,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-var errNoPreview = fmt.Errorf("nothing was changed, because a broker before 0.7.0 cannot list the risks of this "+
-	"change: upgrade the cluster, or use the CLI of its version: %w", storage.ErrConflict)
+var errNoPreview = fmt.Errorf("--dry-run needs a broker of version 0.7.0 or later: upgrade the cluster: %w",
+	storage.ErrConflict)
 
 // preview is the broker's assessment of a change.
 type preview interface {
@@ -53,12 +53,9 @@ func (r *review) canConfirm() bool { return r.yes || terminal.Is(r.std.In) }
 func (r *review) previewPolicy(req *v1.PreviewPolicyRequest) (*v1.PreviewPolicyResponse, error) {
 	req.ConfirmDeletion, req.OnlyReductions = r.canConfirm(), !r.dryRun
 	r.isUnconfirmed = !req.GetConfirmDeletion()
-	resp, err := session.CallAdmin(r.cmd, "preview the change", api.PreviewPolicy, req)
+	resp, err := r.assessPolicy(req)
 	if err != nil {
 		return nil, err
-	}
-	if !resp.GetRisksAssessed() && (!r.yes || r.dryRun || req.GetSettings().GetCompaction()) {
-		return nil, errNoPreview
 	}
 	if proto.Size(resp.GetSuggestedSettings()) == 0 {
 		return resp, nil
@@ -71,20 +68,36 @@ func (r *review) previewPolicy(req *v1.PreviewPolicyRequest) (*v1.PreviewPolicyR
 		}
 	}
 	proto.Merge(req.Settings, resp.GetSuggestedSettings())
-	return session.CallAdmin(r.cmd, "preview the change", api.PreviewPolicy, req)
+	return r.assessPolicy(req)
 }
 
-// previewTopic returns nil for an older broker if the user has accepted every risk.
-func (r *review) previewTopic(req *v1.UpdateTopicRequest, acceptsAll bool) (*v1.PreviewTopicResponse, error) {
-	r.isUnconfirmed = req.Policy != nil && !req.GetConfirmDeletion()
-	resp, err := session.CallAdmin(r.cmd, "preview the change", api.PreviewTopic, &v1.PreviewTopicRequest{Update: req})
-	if e, ok := errors.AsType[*client.Error](err); ok && e.Code == connect.CodeUnimplemented {
-		if acceptsAll && !r.dryRun {
-			return nil, nil
-		}
+func (r *review) assessPolicy(req *v1.PreviewPolicyRequest) (*v1.PreviewPolicyResponse, error) {
+	resp, err := session.CallAdmin(r.cmd, "preview the change", api.PreviewPolicy, req)
+	switch {
+	case err != nil || resp.GetRisksAssessed():
+		return resp, err
+	case r.dryRun:
 		return nil, errNoPreview
 	}
-	return resp, err
+	return resp, oldBroker{r.cmd}.assessPolicy(req, resp)
+}
+
+// previewTopic can rewrite the overrides of req for an older broker.
+func (r *review) previewTopic(req *v1.UpdateTopicRequest) (*v1.PreviewTopicResponse, error) {
+	r.isUnconfirmed = req.Policy != nil && !req.GetConfirmDeletion()
+	resp, err := session.CallAdmin(r.cmd, "preview the change", api.PreviewTopic, &v1.PreviewTopicRequest{Update: req})
+	switch {
+	case !isUnimplemented(err):
+		return resp, err
+	case r.dryRun:
+		return nil, errNoPreview
+	}
+	return oldBroker{r.cmd}.assessTopic(req, r.canConfirm())
+}
+
+func isUnimplemented(err error) bool {
+	e, ok := errors.AsType[*client.Error](err)
+	return ok && e.Code == connect.CodeUnimplemented
 }
 
 // show prints a preview as the result of a dry run.

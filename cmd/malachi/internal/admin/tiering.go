@@ -8,7 +8,6 @@ import (
 	"strings"
 	"time"
 
-	"connectrpc.com/connect/v2"
 	"github.com/spf13/cobra"
 
 	"github.com/malachilog/malachi/client"
@@ -246,7 +245,7 @@ func flushMetadata(ctx context.Context, s *session.Session, std terminal.Streams
 	return repeatFlush(ctx, std, func() error {
 		req := &v1.FlushMetadataRequest{}
 		_, err := session.CallWithTimeout(ctx, s, flushCallTimeout, "flush the deletions", s.Admin().FlushMetadata, req)
-		if e, ok := errors.AsType[*client.Error](err); ok && e.Code == connect.CodeUnimplemented {
+		if isUnimplemented(err) {
 			terminal.Say(std.Err, "the broker is older than 0.5.0, so the bucket may still lack deletions of topics")
 			return nil
 		}

@@ -43,7 +43,7 @@ func Commands(std terminal.Streams, deps broker.Deps) []*cobra.Command {
 func newTopic(std terminal.Streams) *cobra.Command {
 	return flags.Group("topic", "Create, list, describe, update and delete topics",
 		newTopicCreate(std), newTopicList(std), newTopicDescribe(std), newTopicUpdate(std), newTopicBind(std),
-		newTopicOverride(std),
+		newTopicOverride(std), newTopicUpgrade(std),
 		newTopicStorage(std), newTopicRoll(std), newTopicTrim(std), newTopicCompact(std),
 		newTopicErase(std), newTopicDelete(std), newTopicUndelete(std), newTopicPurge(std))
 }
@@ -226,6 +226,7 @@ Kafka's tools see them; -o wide adds its ranges.`,
 			}
 			addPartitionRows(resp, row)
 			addSettingRows(resp, row)
+			addLegacyRows(resp.GetTopic(), row)
 			addResizeRows(resp.GetTopic(), row)
 			addKeepingRows(resp.GetTopic(), row)
 			addValidationRows(ctx, s, resp.GetTopic(), row)
@@ -332,7 +333,7 @@ topic's Kafka producers do. Existing records stay in their partitions.`,
 			if len(set)+len(unset) > 0 {
 				req.Labels = &v1.LabelSet{Labels: set}
 			}
-			previewed, err := review.previewTopic(req, false)
+			previewed, err := review.previewTopic(req)
 			if err != nil {
 				return err
 			}
@@ -380,7 +381,7 @@ func confirmTopicUpdate(r *review, req *v1.UpdateTopicRequest, moveKeys bool) er
 	if req.KafkaPartitions == nil && req.Partitioner == nil && !unprotects {
 		return nil
 	}
-	previewed, err := r.previewTopic(req, r.yes && (moveKeys || req.GetKafkaPartitions() == 0))
+	previewed, err := r.previewTopic(req)
 	if err != nil {
 		return err
 	}
@@ -450,7 +451,7 @@ Turning compaction on, or a retention of 0, always needs confirmation or --yes.`
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		req := &v1.UpdateTopicRequest{Name: args[0], Policy: &args[1], ConfirmDeletion: review.canConfirm()}
-		previewed, err := review.previewTopic(req, review.yes)
+		previewed, err := review.previewTopic(req)
 		if err != nil {
 			return err
 		}

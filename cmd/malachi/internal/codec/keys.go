@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"iter"
 	"slices"
 	"strings"
 	"time"
@@ -25,6 +26,8 @@ const (
 	probeTimeout = 8 * time.Second
 	// subjectTimeout limits a lookup whose failure is no error.
 	subjectTimeout = 3 * time.Second
+	// sampleRecords is how many records at each end of a topic show whether its keys have schemas.
+	sampleRecords = 100
 )
 
 // PartialWarning starts a warning about a Probe that is partial.
@@ -48,13 +51,41 @@ func ProbeKeys(ctx context.Context, s *session.Session, topic string) Probe {
 	if exit.Code(err) == exit.Denied {
 		return Probe{IsEncoded: HasKeySubject(ctx, s, topic)}
 	}
-	e, isCall := errors.AsType[*client.Error](err)
+	if e, isCall := errors.AsType[*client.Error](err); isCall && e.Code == connect.CodeUnimplemented {
+		return Probe{IsOldBroker: true, IsEncoded: HasKeySubject(ctx, s, topic) || sampleEncodedKeys(ctx, s, topic)}
+	}
 	isPartial := func(w *v1.KeyProblem) bool { return w.GetKind() == v1.KeyProblem_PARTIAL }
 	return Probe{
-		IsEncoded:   res.HasEncodedKeys,
-		IsOldBroker: isCall && e.Code == connect.CodeUnimplemented,
-		IsPartial:   exit.Code(err) == exit.Unavailable || slices.ContainsFunc(res.Warnings, isPartial),
+		IsEncoded: res.HasEncodedKeys,
+		IsPartial: exit.Code(err) == exit.Unavailable || slices.ContainsFunc(res.Warnings, isPartial),
 	}
+}
+
+// sampleEncodedKeys looks for a key with a schema at both ends of a topic, as a newer broker does.
+// An outage counts as a find, so that no command takes such keys for plain ones.
+func sampleEncodedKeys(ctx context.Context, s *session.Session, topic string) bool {
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+	defer cancel()
+	hasEncodedKey := func(records iter.Seq2[client.Record, error]) bool {
+		seen := 0
+		for r, err := range records {
+			if err != nil {
+				return ctx.Err() != nil || exit.Code(err) == exit.Unavailable
+			}
+			if HasEncodedKey(&r) {
+				return true
+			}
+			seen++
+			if seen == sampleRecords {
+				break
+			}
+		}
+		return false
+	}
+	ignoreGap := func(client.Gap) {}
+	oldest, err := s.Consume(topic, client.ConsumeConfig{ExitAtEnd: true, MaxRecords: sampleRecords, OnGap: ignoreGap})
+	return err == nil && (hasEncodedKey(oldest.Records(ctx)) ||
+		hasEncodedKey(s.Search(ctx, topic, client.SearchConfig{Limit: sampleRecords, OnGap: ignoreGap})))
 }
 
 // HasKeySubject reports whether the caller sees the subject TOPIC-key, or an outage leaves that

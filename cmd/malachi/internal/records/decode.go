@@ -111,7 +111,11 @@ func (l *lookup) read(ctx context.Context, s *session.Session) (iter.Seq2[client
 		return readForm(key), nil
 	}
 	// A plain key is read page by page, which shows the progress.
-	if !l.scan && (!l.output.decode || codec.ProbeKeys(ctx, s, l.topic) == codec.Probe{}) {
+	var probe codec.Probe
+	if !l.scan && l.output.decode {
+		probe = codec.ProbeKeys(ctx, s, l.topic)
+	}
+	if !l.scan && !probe.IsEncoded && !probe.IsPartial {
 		return readForm(l.key), nil
 	}
 	found, err := l.resolve(ctx, s)

@@ -16,7 +16,7 @@ import (
 // sendTombstones is send for --tombstone. It deletes each form of the key that has a value, because
 // compaction compares stored bytes.
 func (j *job) sendTombstones(ctx context.Context, given client.Record) error {
-	if probe := codec.ProbeKeys(ctx, j.session, j.topic); !probe.IsEncoded && !probe.IsOldBroker {
+	if probe := codec.ProbeKeys(ctx, j.session, j.topic); !probe.IsEncoded {
 		if probe.IsPartial {
 			terminal.Say(j.stderr, "malachi: %s: if the keys have one, repeat the command later", codec.PartialWarning)
 		}

@@ -220,6 +220,9 @@ func requestLike(t *v1.Topic) *v1.CreateTopicRequest {
 	// consumers a codec that they lack.
 	delete(req.Overrides, override.NameTombstones)
 	delete(req.Overrides, override.NameCompression)
+	if _, hasUnit := override.ResolveSizeUnit(req.Overrides[override.NameMessageBytes]); hasUnit {
+		delete(req.Overrides, override.NameMessageBytes) // it had no effect, and would have one here
+	}
 	if req.KafkaPartitions == 0 {
 		req.InitialRanges = t.GetInitialRanges()
 	} else {
