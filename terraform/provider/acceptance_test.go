@@ -578,7 +578,7 @@ resource "malachi_group" "billing" {
   group = "billing"
 }`)
 	w.wants(w.plan(failed), `Error: max_ranges "4": the broker at `+web.URL+` is too old for this setting`,
-		"Error: list groups: the server at "+web.URL+" does not implement this call")
+		"Error: describe group: the server at "+web.URL+" does not implement this call")
 
 	hcl := "resource \"malachi_topic\" \"orders\" {\n  name = \"orders\"\n  ranges = %d\n" +
 		"  deletion_protection = false\n}\n"
@@ -604,8 +604,8 @@ func (lower) GetClusterStatus(context.Context, *v1.GetClusterStatusRequest) (*v1
 	return &v1.GetClusterStatusResponse{Level: 1}, nil
 }
 
-func (empty) ListGroups(context.Context, *v1.ListGroupsRequest) (*v1.ListGroupsResponse, error) {
-	return &v1.ListGroupsResponse{}, nil
+func (empty) DescribeGroup(context.Context, *v1.DescribeGroupRequest) (*v1.DescribeGroupResponse, error) {
+	return nil, rpc.Fail(v1.Reason_GROUP_NOT_FOUND, nil, "the group does not exist")
 }
 
 func TestPlanRequiresFeatureLevel(t *testing.T) {
@@ -643,7 +643,7 @@ output "some" {
   value = data.malachi_topics.some.topics[*].name
 }
 output "policy" {
-  value = { for p in data.malachi_storage_policies.all.policies : p.name => [p.settings.replication_factor, p.settings.segment_max_age, p.effective.segment_max_age, p.origins.acks] }
+  value = { for p in data.malachi_storage_policies.all.policies : p.name => [p.effective.replication_factor, p.settings.segment_max_age, p.effective.segment_max_age, p.origins.acks] }
 }
 output "broker" {
   value = [for b in data.malachi_brokers.all.brokers : "${b.state}-${b.alive}" if b.disk_free_bytes > 0 && b.addresses.api != ""]

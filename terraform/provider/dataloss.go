@@ -3,7 +3,6 @@ package provider
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -17,9 +16,6 @@ import (
 
 // maxNamedTopics limits the topics in a warning.
 const maxNamedTopics = 10
-
-var errNoPreview = errors.New("a broker before 0.7.0 cannot list the risks of this change: " +
-	"upgrade the cluster, or use the provider of its version")
 
 // changeKey identifies a planned change of a policy, or of a topic's binding.
 type changeKey struct{ policy, topic string }
@@ -69,10 +65,22 @@ func (c *cluster) recordPlannedChange(r *v1.PreviewPolicyRequest) (earlier []*v1
 }
 
 func (c *cluster) preview(ctx context.Context, call *v1.PreviewPolicyRequest) (*v1.PreviewPolicyResponse, error) {
-	return callWithRetry(ctx, c, callTimeout, "preview policy",
+	resp, err := callWithRetry(ctx, c, callTimeout, "preview policy",
 		func(ctx context.Context) (*v1.PreviewPolicyResponse, error) {
 			return c.Admin().PreviewPolicy(ctx, call)
 		})
+	if err == nil && !resp.GetRisksAssessed() { // brokers before 0.7.0 report only the reductions
+		if resp.GetReductions().GetCount() > 0 {
+			resp.Risks = append(resp.Risks, &v1.Risk{Kind: v1.Risk_KEEPS_LESS, Text: "topics would keep fewer records"})
+		}
+		if call.GetSettings().GetCompaction() {
+			resp.Risks = append(resp.Risks, &v1.Risk{
+				Kind: v1.Risk_STARTS_COMPACTION,
+				Text: "compaction deletes all but the last record of each key in the topics of policy " + call.GetName(),
+			})
+		}
+	}
+	return resp, err
 }
 
 // planDataLoss validates a change, and warns of the records that it deletes, alone or after the
@@ -84,9 +92,6 @@ func (c *cluster) planDataLoss(
 	alone, err := c.preview(ctx, call)
 	if err != nil {
 		return err
-	}
-	if !alone.GetRisksAssessed() {
-		return errNoPreview
 	}
 	warnOfRisks(diags, what, alone.GetRisks(), alone.GetReductions())
 	warnOfDeletions(diags, what, alone)

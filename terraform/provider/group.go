@@ -136,14 +136,14 @@ func (g *group) planCreate(ctx context.Context, m groupModel, diags *diag.Diagno
 	if g.cluster.isManaged("group", m.Topic.ValueString(), m.Group.ValueString()) {
 		return
 	}
-	resp, answered, err := callIfReachable(ctx, g.cluster, diags, "list groups",
-		func(ctx context.Context) (*v1.ListGroupsResponse, error) { return g.list(ctx, m) })
+	_, answered, err := callIfReachable(ctx, g.cluster, diags, "describe group",
+		func(ctx context.Context) (*v1.DescribeGroupResponse, error) { return g.describe(ctx, m) })
 	switch {
 	case !answered:
-	case err != nil && reasonOf(err) != v1.Reason_TOPIC_NOT_FOUND:
-		diags.AddError(errorText(err), "")
-	case m.isListedIn(resp):
+	case err == nil:
 		m.reportNameTaken(diags)
+	case !isGroupAbsent(err):
+		diags.AddError(errorText(err), "")
 	default:
 		g.cluster.requireLevel(ctx, storage.LevelConsumerGroups, diags)
 	}
@@ -163,15 +163,10 @@ func (m groupModel) reportNameTaken(diags *diag.Diagnostics) {
 			name, topic), "")
 }
 
-// list returns the first group with the name as a prefix, which is the group itself if it exists.
-func (g *group) list(ctx context.Context, m groupModel) (*v1.ListGroupsResponse, error) {
-	return g.cluster.Groups().ListGroups(ctx, &v1.ListGroupsRequest{
-		Topic: m.Topic.ValueString(), Prefix: m.Group.ValueString(), Page: &v1.PageRequest{PageSize: 1},
-	})
-}
-
-func (m groupModel) isListedIn(r *v1.ListGroupsResponse) bool {
-	return len(r.GetGroups()) > 0 && r.GetGroups()[0].GetName() == m.Group.ValueString()
+// describe fetches a group without retries.
+func (g *group) describe(ctx context.Context, m groupModel) (*v1.DescribeGroupResponse, error) {
+	return g.cluster.Groups().DescribeGroup(ctx,
+		&v1.DescribeGroupRequest{Topic: m.Topic.ValueString(), Group: m.Group.ValueString()})
 }
 
 // needsReset reports whether the start position changed. An imported state has none.
@@ -197,14 +192,15 @@ func (g *group) reset(ctx context.Context, m groupModel, dryRun bool, diags *dia
 	return nil
 }
 
-// exists reports whether the group and its topic exist.
+// exists reports whether the group and its topic exist. A list could not tell, because it omits the
+// groups that the caller may not see.
 func (g *group) exists(ctx context.Context, m groupModel, diags *diag.Diagnostics) bool {
-	resp, err := callWithRetry(ctx, g.cluster, callTimeout, "list groups",
-		func(ctx context.Context) (*v1.ListGroupsResponse, error) { return g.list(ctx, m) })
-	if err != nil && reasonOf(err) != v1.Reason_TOPIC_NOT_FOUND {
+	_, err := callWithRetry(ctx, g.cluster, callTimeout, "describe group",
+		func(ctx context.Context) (*v1.DescribeGroupResponse, error) { return g.describe(ctx, m) })
+	if err != nil && !isGroupAbsent(err) {
 		diags.AddError(errorText(err), "")
 	}
-	return m.isListedIn(resp)
+	return err == nil
 }
 
 // Create implements resource.Resource.

@@ -57,6 +57,7 @@ var lists = []list{
 			"keeps":               "Which records the topic's policy and overrides keep.",
 			"hold_end_time":       "When the hold on an unconfirmed change ends; null without a hold.",
 			"warnings":            "Settings that may not do what their author expects.",
+			"legacy_behaviors":    "Settings whose effect depends on its history, until `malachi topic upgrade`.",
 
 			"partitioner_provisional": "Whether the first native record with a key will still choose the partitioner.",
 			"has_misplaced_keys":      "Whether a writer has put a key into another partition than the partitioner chooses.",
@@ -284,7 +285,7 @@ func valueOf(f protoreflect.FieldDescriptor, v protoreflect.Value, has bool) att
 	case f.IsList():
 		all := []attr.Value{}
 		for i := range v.List().Len() {
-			all = append(all, types.StringValue(v.List().Get(i).String()))
+			all = append(all, types.StringValue(formatElement(v.List().Get(i))))
 		}
 		return types.ListValueMust(types.StringType, all)
 	}
@@ -325,4 +326,14 @@ func valueOf(f protoreflect.FieldDescriptor, v protoreflect.Value, has bool) att
 		}
 	}
 	return types.StringNull()
+}
+
+// formatElement names a legacy behavior by its setting.
+func formatElement(v protoreflect.Value) string {
+	if m, ok := v.Interface().(protoreflect.Message); ok {
+		if behavior, ok := m.Interface().(*v1.LegacyBehavior); ok {
+			return behavior.GetSetting()
+		}
+	}
+	return v.String()
 }

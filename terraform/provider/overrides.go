@@ -65,7 +65,7 @@ func diffOverrides(now, next types.Map) map[string]string {
 	for name, before := range normalizeOverrides(now) {
 		if after, isKept := changes[name]; !isKept {
 			changes[name] = override.Inherit
-		} else if after == before {
+		} else if isSameOverride(name, before, after) {
 			delete(changes, name)
 		}
 	}
@@ -79,16 +79,28 @@ func refreshOverrides(state types.Map, stored map[string]string) types.Map {
 	out, normal := maps.Clone(stored), normalizeOverrides(state)
 	for spelled, text := range knownOverrides(state) {
 		name := override.StoredName(spelled)
-		if value, isSet := stored[name]; isSet && value == normal[name] {
+		if value, isSet := stored[name]; isSet && isSameOverride(name, value, normal[name]) {
 			delete(out, name)
 			out[spelled] = text
 		}
 	}
 	// The meaning of compaction = "on" depends on the retention, which can have changed.
-	if !maps.Equal(normalizeOverrides(stringMap(out)), stored) {
-		return stringMap(stored)
+	refreshed := normalizeOverrides(stringMap(out))
+	for name, value := range stored {
+		if len(refreshed) != len(stored) || !isSameOverride(name, value, refreshed[name]) {
+			return stringMap(stored)
+		}
 	}
 	return stringMap(out)
+}
+
+// isSameOverride reports whether a broker that has a value would keep it if it were sent another.
+// It stores a new size as bytes. A stored size with a unit has no effect, so it equals only itself.
+func isSameOverride(name, stored, sent string) bool {
+	if name == override.NameMessageBytes && sent != stored {
+		sent, _ = override.ResolveSizeUnit(sent)
+	}
+	return sent == stored
 }
 
 // sameOverrides plans no change if the overrides are not managed, or differ only in spelling.

@@ -99,7 +99,7 @@ func TestPlanChecksOverrides(t *testing.T) {
 		true))
 	w.wants(w.plan(failed), "want a duration", `"retention.bytes" has no value`, `"flush.ms" has no value`)
 	w.configure(ordersWithOverrides(`{ "cleanup.policy" = "compact" }`, false))
-	w.wants(w.plan(failed), "turn the topic's deletion protection off first")
+	w.wants(w.plan(changes), "Topic orders keeps the last record of each key, instead of all records.")
 	w.configure(ordersWithOverrides(`{ "retention.days" = 7 }`, true))
 	w.wants(w.plan(failed), "not a supported topic setting")
 

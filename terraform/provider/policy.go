@@ -15,6 +15,7 @@ import (
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema/planmodifier"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema/stringplanmodifier"
 	"github.com/hashicorp/terraform-plugin-framework/schema/validator"
+	"github.com/hashicorp/terraform-plugin-framework/tfsdk"
 	"github.com/hashicorp/terraform-plugin-framework/types"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
@@ -63,7 +64,8 @@ func (*policy) Schema(_ context.Context, _ resource.SchemaRequest, resp *resourc
 	}
 	resp.Schema = schema.Schema{
 		Description: "A policy. Unset attributes are inherited from `default`, " +
-			"which always exists. Import a policy by its name.",
+			"which always exists. At the newest feature level, a policy that turns compaction on inherits no " +
+			"retention. Import a policy by its name.",
 		Attributes: attributes,
 	}
 }
@@ -154,6 +156,9 @@ func readPolicyModel(ctx context.Context, from attributes, diags *diag.Diagnosti
 			w.unknown = w.unknown || (v != nil && v.IsUnknown())
 			continue
 		}
+		if _, isState := from.(tfsdk.State); isState && attributeText(v) == inherited {
+			v = types.StringValue("0") // any value makes the next update remove the setting
+		}
 		if err := f.Parse(w.set, attributeText(v)); err != nil {
 			diags.AddAttributeError(at, fmt.Sprintf("%s %.100q: %s", f.Name, attributeText(v), errorText(err)), "")
 		}
@@ -226,7 +231,11 @@ func (p *policy) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest,
 	if diags.HasError() {
 		return
 	}
-	call := &v1.PreviewPolicyRequest{Name: next.name.ValueString(), Create: !next.name.Equal(now.name)}
+	call := &v1.PreviewPolicyRequest{
+		Name:        next.name.ValueString(),
+		Create:      !next.name.Equal(now.name),
+		Declarative: true,
+	}
 	if next.unknown {
 		p.cluster.recordPlannedChange(call)
 		diags.AddWarning(fmt.Sprintf("policy %s has settings that are known after the apply: "+
@@ -311,7 +320,7 @@ func (p *policy) Create(ctx context.Context, req resource.CreateRequest, resp *r
 		return
 	}
 	call := &v1.CreatePolicyRequest{Name: next.name.ValueString(), Settings: next.set, Nonce: rand.Text()}
-	_, err := callWithRetry(ctx, p.cluster, callTimeout, "create policy",
+	created, err := callWithRetry(ctx, p.cluster, callTimeout, "create policy",
 		func(ctx context.Context) (*v1.CreatePolicyResponse, error) {
 			return p.cluster.Admin().CreatePolicy(ctx, call)
 		})
@@ -320,6 +329,7 @@ func (p *policy) Create(ctx context.Context, req resource.CreateRequest, resp *r
 		return
 	}
 	p.cluster.clearPlannedChange(changeKey{policy: call.GetName()})
+	resp.Diagnostics.Append(storeImplied(ctx, resp.Private, listImplied(created.GetPolicy()))...)
 	resp.State.Raw = req.Plan.Raw // nothing of a policy is computed
 }
 
@@ -341,7 +351,13 @@ func (p *policy) Read(ctx context.Context, req resource.ReadRequest, resp *resou
 		return
 	}
 	p.cluster.markManaged("policy", name.ValueString())
+	implied := append(loadImplied(ctx, req.Private), listImplied(found)...)
+	resp.Diagnostics.Append(storeImplied(ctx, resp.Private, implied)...)
 	for _, f := range settings.All {
+		if hasStartedToInherit(found, f.Name, implied) {
+			resp.Diagnostics.Append(resp.State.SetAttribute(ctx, path.Root(f.Name), inherited)...)
+			continue
+		}
 		var v attr.Value
 		resp.Diagnostics.Append(req.State.GetAttribute(ctx, path.Root(f.Name), &v)...)
 		if set := f.IsSet(found.GetSettings()); v == nil || v.IsNull() == set ||
@@ -359,7 +375,7 @@ func (p *policy) Update(ctx context.Context, req resource.UpdateRequest, resp *r
 	if resp.Diagnostics.HasError() {
 		return
 	}
-	call := &v1.UpdatePolicyRequest{Name: next.name.ValueString()}
+	call := &v1.UpdatePolicyRequest{Name: next.name.ValueString(), Declarative: true}
 	call.Settings, call.Unset = diffSettings(now.set, next.set)
 	updated, err := callWithRetry(ctx, p.cluster, callTimeout, "update policy",
 		func(ctx context.Context) (*v1.UpdatePolicyResponse, error) {
@@ -370,6 +386,11 @@ func (p *policy) Update(ctx context.Context, req resource.UpdateRequest, resp *r
 		return
 	}
 	p.cluster.clearPlannedChange(changeKey{policy: call.GetName()})
+	implied := listImplied(updated.GetPolicy())
+	if updated.GetPolicy().GetSettings().GetCompaction() { // a saved plan may have missed some drift
+		implied = append(implied, loadImplied(ctx, req.Private)...)
+	}
+	resp.Diagnostics.Append(storeImplied(ctx, resp.Private, implied)...)
 	// Topics may have been created or bound since the plan.
 	if r := updated.GetReductions(); r.GetCount() > 0 {
 		resp.Diagnostics.AddWarning(

@@ -33,11 +33,7 @@ func (m groupModel) formatReset(to string) string {
 func (g *group) readPosition(ctx context.Context, m groupModel) (_ position, exists bool) {
 	asked := time.Now()
 	found, err := callWithRetry(ctx, g.cluster, planTimeout, "describe group",
-		func(ctx context.Context) (*v1.DescribeGroupResponse, error) {
-			return g.cluster.Groups().DescribeGroup(ctx, &v1.DescribeGroupRequest{
-				Topic: m.Topic.ValueString(), Group: m.Group.ValueString(),
-			})
-		})
+		func(ctx context.Context) (*v1.DescribeGroupResponse, error) { return g.describe(ctx, m) })
 	at := position{isKafka: found.GetKafka(), backlogStart: earliest}
 	if err != nil {
 		return at, !isGroupAbsent(err)

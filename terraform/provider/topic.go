@@ -184,7 +184,7 @@ func (t *topic) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, 
 		}
 		t.planPartitions(ctx, now, next, call, &resp.Diagnostics)
 		if proto.Size(call) > 0 {
-			call.Name = now.Name.ValueString()
+			call.Name, call.AllowHold = now.Name.ValueString(), len(call.GetOverrides()) > 0
 			if !next.Policy.IsUnknown() && !next.Policy.Equal(now.Policy) {
 				call.Policy = next.Policy.ValueStringPointer()
 			}
@@ -498,6 +498,7 @@ func (t *topic) update(ctx context.Context, now, next topicModel, merge bool, di
 	}
 	if proto.Size(call) > 0 {
 		call.Name, call.Uid = now.Name.ValueString(), found.GetTopic().GetUid()
+		call.AllowHold = len(call.GetOverrides()) > 0
 		var updated *v1.UpdateTopicResponse
 		updated, err = callWithRetry(ctx, t.cluster, timeout, "update topic",
 			func(ctx context.Context) (*v1.UpdateTopicResponse, error) {

@@ -3,6 +3,7 @@ package provider
 import (
 	"context"
 	"errors"
+	"fmt"
 	"maps"
 	"slices"
 
@@ -55,7 +56,13 @@ func (c *cluster) checkTopicChange(ctx context.Context, change topicChange, diag
 	preview, err := callWithRetry(ctx, c, callTimeout, "preview topic",
 		func(ctx context.Context) (*v1.PreviewTopicResponse, error) { return c.Admin().PreviewTopic(ctx, call) })
 	if e, ok := errors.AsType[*client.Error](err); ok && e.Code == connect.CodeUnimplemented {
-		err = errNoPreview
+		if len(change.update.GetOverrides()) > 0 || change.update.KafkaPartitions != nil {
+			diags.AddWarning(
+				fmt.Sprintf("the change of topic %s was not checked for data loss", change.update.GetName()),
+				"A broker before 0.7.0 cannot list the risks of overrides and partitions.",
+			)
+		}
+		return
 	}
 	if err != nil && reasonOf(err) != v1.Reason_POLICY_NOT_FOUND { // planBind has warned of that
 		diags.AddError(errorText(err), "")
