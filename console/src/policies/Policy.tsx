@@ -106,7 +106,7 @@ function SettingRow(props: {
       </div>
       <strong>{visible(printSetting(policy.effective, field) || "automatic")}</strong>
       <Badge tone={origin === "policy" ? "good" : "neutral"}>
-        {{ policy: "set here", default: "from default" }[origin] ?? origin}
+        {{ policy: "set here", default: "from default", compaction: "off for compaction" }[origin] ?? origin}
       </Badge>
       {onEdit &&
         (options ? (
@@ -117,7 +117,12 @@ function SettingRow(props: {
             ))}
           </select>
         ) : (
-          <input placeholder="inherit" spellCheck={false} autoComplete="off" {...control} />
+          <input
+            placeholder={origin === "compaction" ? "off" : "inherit"}
+            spellCheck={false}
+            autoComplete="off"
+            {...control}
+          />
         ))}
     </div>
   );

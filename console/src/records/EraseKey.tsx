@@ -64,7 +64,7 @@ export function EraseKey({ topic: { name: topic, uid } }: { topic: Topic }): Rea
       <TextField
         label="Marker retention"
         name="retention"
-        hint="Such as 3d. By default, the policy's tombstone_retention."
+        hint="Such as 3d. By default, the policy's tombstone_retention, or else a week."
       />
       <Checkbox label="Scan the whole topic, even if its keys seem to have no schema" name="scan" />
     </ActionForm>
