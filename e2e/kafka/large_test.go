@@ -38,8 +38,8 @@ func (c *cluster) connectLarge(codec kgo.CompressionCodec, options ...kgo.Opt) *
 func TestNewPartitionedTopicStoresWhatKafkaStoresByDefault(t *testing.T) {
 	inv.Covers(t, "INV-P14")
 	t.Parallel()
-	c := start(t, testcluster.New(t, 1), "existing")
-	c.repartition("existing", 1)
+	c := start(t, testcluster.New(t, 1), "elastic", "converted")
+	c.repartition("converted", 1)
 	c.createPartitioned("new", 1)
 	k := c.connectLarge(kgo.GzipCompression())
 	send := func(topic string, r kgo.Record) error {
@@ -53,14 +53,15 @@ func TestNewPartitionedTopicStoresWhatKafkaStoresByDefault(t *testing.T) {
 		{Key: randomBytes(1_000_000)},
 	}
 	for i, want := range []error{kerr.MessageTooLarge, kerr.InvalidRecord, kerr.InvalidRecord, kerr.InvalidRecord} {
-		wantError(t, send("existing", records[i]), want)
+		wantError(t, send("elastic", records[i]), want)
+		check(t, send("converted", records[i]))
 		check(t, send("new", records[i]))
 	}
 	wantError(t, send("new", kgo.Record{Value: randomBytes(1<<20 + 1)}), kerr.MessageTooLarge)
 	wantError(t, send("new", kgo.Record{Value: make([]byte, 9<<20)}), kerr.MessageTooLarge)
 	wantError(t, send("new", kgo.Record{Headers: make([]kgo.RecordHeader, 1<<14+1)}), kerr.InvalidRecord)
 
-	c.wantCount("existing", 0)
+	c.wantCount("elastic", 0)
 	for i, got := range c.poll(c.connect(kgo.ConsumeTopics("new")), len(records)) {
 		want := records[i]
 		hasSameBytes := bytes.Equal(got.Key, want.Key) && bytes.Equal(got.Value, want.Value)

@@ -129,7 +129,7 @@ var kinds = []kind{
 	{"move-retention table|events 15s|1h", 1, (*run).moveRetention, ""},
 	{"override TOPIC retention.ms=5000|retention.ms=-1|retention.ms=inherit|cleanup.policy=compact|" +
 		"delete.retention.ms=5000|delete.retention.ms=inherit|" +
-		"cleanup.policy=delete|cleanup.policy=inherit|min.compaction.lag.ms=2000 native|kafka|kafka-all", 4,
+		"cleanup.policy=delete|cleanup.policy=inherit|min.compaction.lag.ms=2000 native|held|kafka|kafka-all", 4,
 		(*run).override, "kafka/IncrementalAlterConfigs kafka/AlterConfigs"},
 	{"delete-policy table|events force|force|force|plain", 2, (*run).deletePolicy, "DeletePolicy"},
 	{"ranges ANY 1|2|4", 4, (*run).setRanges, ""},

@@ -432,6 +432,12 @@ func (r *run) checkSurvivors() {
 	r.apply(model.Change{}, func() {
 		clear(r.model.Policies)
 		for _, p := range policies {
+			if p.Origins["retention_max_age"] == "compaction" {
+				p.Settings.RetentionMaxAge = p.Effective.RetentionMaxAge
+			}
+			if p.Origins["retention_max_bytes"] == "compaction" {
+				p.Settings.RetentionMaxBytes = p.Effective.RetentionMaxBytes
+			}
 			r.model.Policies[p.Name] = toModelPolicy(p.Settings)
 		}
 		for _, got := range topics {

@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"cmp"
 	"context"
 	"maps"
 	"slices"
@@ -137,7 +138,17 @@ func (r *run) createPolicy(name string) {
 	settings := initialPolicies[name]
 	change := r.preview(&v1.PreviewPolicyRequest{Name: name, Settings: settings, Create: true})
 	call(r, r.admin.CreatePolicy, &v1.CreatePolicyRequest{Name: name, Settings: settings, Nonce: r.uniqueName("nonce")})
-	r.apply(change, func() { r.model.Policies[name] = toModelPolicy(settings) })
+	r.apply(change, func() { r.setPolicy(name, toModelPolicy(settings)) })
+}
+
+// setPolicy changes the model. Turning compaction on turns off the limits that a policy inherits.
+func (r *run) setPolicy(name string, p model.Policy) {
+	compacts := func(p model.Policy) bool { return p.Compaction != nil && *p.Compaction }
+	startsCompaction := compacts(p) && !compacts(r.model.Policies[name])
+	if startsCompaction && name != "default" && r.level >= storage.LevelImpliedRetention {
+		p.Age, p.Bytes = cmp.Or(p.Age, model.Unlimited), cmp.Or(p.Bytes, model.Unlimited)
+	}
+	r.model.Policies[name] = p
 }
 
 // deletePolicy flushes first, because the uploads of the policy's topics stop.
@@ -186,7 +197,7 @@ func (r *run) updatePolicy(s step) string {
 	change.OnlyLimits = s[0] != "compaction"
 	call(r, r.admin.UpdatePolicy,
 		&v1.UpdatePolicyRequest{Name: name, Settings: settings, Unset: unset, ConfirmDeletion: confirmed})
-	r.apply(change, func() { r.model.Policies[name] = policy })
+	r.apply(change, func() { r.setPolicy(name, policy) })
 	return ""
 }
 
@@ -245,7 +256,8 @@ func toModelPolicy(s *v1.PolicySettings) model.Policy {
 func (r *run) override(s step) string {
 	t := r.model.Topic(s[1])
 	name, value, _ := strings.Cut(s[2], "=")
-	update := &v1.UpdateTopicRequest{Name: t.Name, Overrides: map[string]string{name: value}}
+	update := &v1.UpdateTopicRequest{Name: t.Name, Overrides: map[string]string{name: value}, AllowHold: s[3] == "held"}
+	change := model.Change{Sent: time.Now()}
 	preview, refusal := try(r, r.admin.PreviewTopic, &v1.PreviewTopicRequest{Update: update})
 	var err error
 	switch s[3] {
@@ -256,7 +268,7 @@ func (r *run) override(s step) string {
 	default:
 		_, err = try(r, r.admin.UpdateTopic, update)
 	}
-	if t.Protected && r.isRefused(err) {
+	if t.Protected && !update.AllowHold && r.isRefused(err) {
 		if refusal == nil {
 			r.violate("surprise", "the preview has allowed an override that %s refuses: %v", t.Name, err)
 		}
@@ -264,8 +276,7 @@ func (r *run) override(s step) string {
 	}
 	r.must(err)
 	r.must(refusal)
-	var change model.Change
-	if len(preview.GetRisks()) > 0 && !t.Protected {
+	if len(preview.GetRisks()) > 0 && (!t.Protected || update.AllowHold) {
 		change.Shown = []string{t.Name}
 	}
 	r.apply(change, func() {

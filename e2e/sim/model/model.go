@@ -32,6 +32,8 @@ type Cluster struct {
 	Registry Registry
 	// MarkerAge is the age from which an erase marker can expire, if its policy has a TombstoneAge.
 	MarkerAge time.Duration
+	// MarkersExpire means that a new marker also expires if no setting mentions tombstones.
+	MarkersExpire bool
 
 	now     func() time.Time
 	written int
@@ -115,8 +117,10 @@ type Record struct {
 	route   Route // never Native
 	pinned  bool  // its writer has chosen the partition
 	marker  bool  // an erasure has written it, so readers cannot identify it
-	expires bool  // retention or a trim can remove it
-	cleaned bool  // compaction or an erasure can remove it
+	// expiresByDefault means that the marker also expires if no setting mentions tombstones.
+	expiresByDefault bool
+	expires          bool // retention or a trim can remove it
+	cleaned          bool // compaction or an erasure can remove it
 	// outdated means that nothing but a later record of its key permits its removal.
 	outdated bool
 	trimmed  bool // a trim has reported its removal
@@ -321,6 +325,7 @@ func (t *Topic) Erase(key string) []*Record {
 	erased := t.listKey(key)
 	marker := t.Write(key, "", Native)
 	marker.marker, marker.fate = true, may
+	marker.expiresByDefault = t.cluster.MarkersExpire
 	for _, r := range erased {
 		r.clean()
 	}

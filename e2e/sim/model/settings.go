@@ -103,8 +103,18 @@ func (t *Topic) Effective() Keeps {
 	return k
 }
 
-// markerAge returns the age from which the topic's erase markers can expire.
-func (t *Topic) markerAge() time.Duration {
+// leavesMarkersOpen reports whether no setting says how long the topic keeps tombstones.
+func (t *Topic) leavesMarkersOpen() bool {
+	own, base := t.cluster.Policies[t.Policy], t.cluster.Policies["default"]
+	hasOverride := t.Overrides.TombstoneAge != 0 && t.Effective().Compacts
+	return own.TombstoneAge == 0 && base.TombstoneAge == 0 && !hasOverride
+}
+
+// markerAge returns the age from which an erase marker can expire.
+func (t *Topic) markerAge(r *Record) time.Duration {
+	if r.expiresByDefault && t.leavesMarkersOpen() {
+		return t.cluster.MarkerAge
+	}
 	if !t.HasPolicy() {
 		return Unlimited
 	}
@@ -203,7 +213,7 @@ func (t *Topic) permitRemovals() {
 		if age >= keeps.Age || size > keeps.Bytes {
 			r.expire()
 		}
-		isOldMarker := r.marker && age >= t.markerAge()
+		isOldMarker := r.marker && age >= t.markerAge(r)
 		if isOldMarker || (keeps.Compacts && age >= keeps.TombstoneAge && t.mayPurge(r)) {
 			r.clean()
 		} else if keeps.Compacts && slices.ContainsFunc(later[r.Key], supersedes) {

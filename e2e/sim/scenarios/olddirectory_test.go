@@ -122,6 +122,7 @@ func TestSalvageWarnsOfChangesThatItCannotCompare(t *testing.T) {
 		if !strings.Contains(out, "new UID") || strings.Contains(out, "erasure") {
 			f.t.Errorf("want only a warning about the UID:\n%s", out)
 		}
+		f.run("policy", "update", "default", "--tombstone-retention", "off") // the marker is then not tracked
 		f.run("topic", "erase", topic, "--key", "k", "--yes", "--wait")
 		if out := f.run("cluster", "salvage", dir, "--plan"); !strings.Contains(out, "1 later erasure") {
 			f.t.Errorf("want a warning about the erasure:\n%s", out)

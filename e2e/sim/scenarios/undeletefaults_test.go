@@ -178,7 +178,7 @@ func TestGroupsWithRunningMembersResumeAfterAnUndelete(t *testing.T) {
 		k := f.newKafka(options...)
 		f.poll(k, 10)
 		f.must(k.CommitUncommittedOffsets(f.ctx))
-		member, err := f.Client.ConsumeGroup(topic, "native", client.GroupConfig{Commit: client.CommitManual})
+		member, err := f.Client.ConsumeGroup(topic, "native", client.GroupConfig{Commit: client.CommitExplicit})
 		f.must(err)
 		first := string(numbered(10, 11, 2)[0].Value)
 		ctx, seen := f.within(time.Minute), map[string]bool{}
