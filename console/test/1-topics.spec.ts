@@ -123,11 +123,12 @@ test("turning compaction on turns off only an inherited retention", async ({ ui,
   await ui.open(`/policies/${name}`);
   await page.getByRole("combobox", { name: "compaction", exact: true }).selectOption("on");
   await ui.button("Preview").click();
-  await expect(ui.dialog).toContainText("The inherited retention is turned off");
+  await expect(ui.dialog).toContainText("Compaction deletes all but the last record of each key");
   await ui.button("Apply").click();
   await expect(ui.dialog).toBeHidden();
+  await expect(page.getByRole("group", { name: "Setting retention_max_age" })).toContainText("off for compaction");
   const { policy } = await cluster.admin.describePolicy({ name });
-  expect(policy?.settings?.retentionMaxAge?.bound.case).toBe("off");
+  expect(policy?.effective?.retentionMaxAge?.bound.case).toBe("off");
   expect(policy?.settings?.retentionMaxBytes?.bound.case).toBe("max");
   await cluster.admin.deletePolicy({ name });
 });

@@ -201,7 +201,7 @@ test("a policy change is previewed before it deletes anything", async ({ ui, pag
   await page.getByRole("link", { name: "week" }).click();
   const row = (name: string) => page.getByRole("group", { name: `Setting ${name}` });
   await expect(row("retention_max_age")).toContainText("7dset here");
-  await expect(row("replication_factor")).toContainText("3from default");
+  await expect(row("replication_factor")).toContainText("3built in");
   await expect(row("acks")).toContainText("quorumbuilt in");
 
   await row("retention_max_bytes").getByRole("textbox").fill("1 potato");
