@@ -87,8 +87,8 @@ func (f *fixture) parseSettings(text string) (set *v1.PolicySettings, unset []st
 }
 
 func (f *fixture) createPolicy(name, changes string) {
-	set, _ := f.parseSettings("retention_max_age=off " + changes)
-	testcluster.Call(f.T, f.admin.CreatePolicy, &v1.CreatePolicyRequest{Name: name, Settings: set})
+	set, unset := f.parseSettings("retention_max_age=off " + changes)
+	testcluster.Call(f.T, f.admin.CreatePolicy, &v1.CreatePolicyRequest{Name: name, Settings: set, Unset: unset})
 }
 
 // prepare creates the policies, the topic and the records of a request.

@@ -176,7 +176,7 @@ func TestEveryClientShowsTheSameRisksAndLeavesTheSameRecords(t *testing.T) {
 		{"curl", startCurl, true, 31},
 		{"CLI", startCLI, true, 31},
 		{"console", startConsole, true, 23},
-		{"Terraform", startTerraform, true, 25},
+		{"Terraform", startTerraform, true, 23},
 		{"Kafka", startKafka, false, 12},
 	} {
 		t.Run(c.name, func(t *testing.T) {
