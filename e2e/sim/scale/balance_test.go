@@ -60,8 +60,11 @@ func TestSkewedLoadEvensOut(t *testing.T) {
 				late := r.countEarlyRolls(time.Now().Add(-5 * time.Minute))
 				r.t.Logf("the busiest broker over the mean, by minute: %.2f as a primary, %.2f as a replica; "+
 					"%d early rolls, %d in the last five minutes", primaries, replicas, r.countEarlyRolls(began), late)
-				if findLastingPeak(primaries) > c.want || findLastingPeak(replicas) > 1.2 {
+				if findLastingPeak(primaries[2:]) > c.want || findLastingPeak(replicas) > 1.2 {
 					r.t.Errorf("want at most %v as a primary, and 1.2 as a replica", c.want)
+				}
+				if findLastingPeak(primaries) > 1.25 {
+					r.t.Error("want at most 1.25 as a primary before the segments have rolled for age")
 				}
 				if late > 0 {
 					r.t.Error("want no early roll in the last five minutes")
