@@ -16,8 +16,10 @@ import (
 
 // followLate returns a feed of the key "ann", whose client stalls at its first heartbeat until
 // resume is called.
-func (l *liveLog) followLate() (_ *follower, resume func()) {
-	f := l.followKey("ann")
+func (l *liveLog) followLate() (_ *follower, resume func()) { return l.delay(l.followKey("ann")) }
+
+// delay stalls a feed in a heartbeat, until resume is called.
+func (l *liveLog) delay(f *follower) (_ *follower, resume func()) {
 	l.change(func() { f.stall = make(chan struct{}) })
 	l.passTime(defaultHeartbeat)
 	return f, func() {
@@ -52,12 +54,14 @@ func TestFeedTakesNoPageOfAnotherRequestOrPosition(t *testing.T) {
 	withLiveLog(t, 0, func(t *testing.T, l *liveLog) {
 		contains := filterKey("ann")
 		contains.Contains = filterKey("c").Key
-		filtered := l.follow(&v1.SubscribeRequest{Filter: contains})
+		// This feed is late too, so that it meets the others' pages in any order of the goroutines.
+		filtered, resumeFiltered := l.delay(l.follow(&v1.SubscribeRequest{Filter: contains}))
 		others := []*follower{l.followKey("ann"), l.followKey("ann"), l.followKey("bob"), l.followKey("bob")}
 		late, resume := l.followLate()
 		l.write("ann=a", "bob=b")
 		l.write("ann=c")
 		resume()
+		resumeFiltered()
 		got := []string{filtered.got, late.got}
 		for _, f := range others {
 			got = append(got, f.got)

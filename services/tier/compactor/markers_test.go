@@ -49,7 +49,7 @@ func TestMarkerStaysUntilATombstoneRetentionIsSet(t *testing.T) {
 	})
 }
 
-func TestStalePolicyRemovesNoMarker(t *testing.T) {
+func TestPassStopsWhenASettingKeepsItsMarkers(t *testing.T) {
 	inv.Covers(t, "INV-C15")
 	bubble(t, func(_ *testing.T, f *fixture) {
 		f.expires, f.Policy.Compaction = true, false
@@ -58,11 +58,16 @@ func TestStalePolicyRemovesNoMarker(t *testing.T) {
 		f.awaitRequests()
 		f.KillAll()
 		Pass(8 * 24 * time.Hour)
-		f.CatchUp = func() { f.Policy.SetsTombstones = true }
+		f.LoseResponse = func(cmd metadata.Command) bool {
+			if _, isOfPass := cmd.(*metadata.Compact); isOfPass {
+				f.Policy.SetsTombstones = true
+			}
+			return false
+		}
 		f.StartAll()
 		Pass(2 * time.Minute)
 		f.expect("-a")
-		f.Do(func() { f.CatchUp, f.Policy.SetsTombstones = nil, false })
+		f.Do(func() { f.LoseResponse, f.Policy.SetsTombstones = nil, false })
 		f.skipDays(0)
 		f.expect()
 	})
