@@ -189,8 +189,8 @@ func startTerraform(f *fixture) sender {
 		if r.consent == confirmed || r.action == "erase" || r.action == "purge" {
 			return nil
 		}
-		// Terraform cannot make a policy with compaction inherit a retention. It also asks for a hold
-		// where other clients have an override refused, which the provider's own tests cover.
+		// Terraform cannot make a policy with compaction inherit a retention. It also asks for a
+		// hold where other clients have an override refused, which the provider's tests cover.
 		if r.name == "table-inherits" || r.name == "protected-override" {
 			return nil
 		}
