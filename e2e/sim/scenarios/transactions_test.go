@@ -247,9 +247,6 @@ func TestResumedPublicationRepeatsNothing(t *testing.T) {
 		f.flush()
 		restart(f, 24*time.Hour)
 	}
-	awaitValues := func(f *fixture, n int) {
-		f.until("the record is deleted", func() bool { records, _ := f.readAll(topic); return len(records) == n })
-	}
 	for name, c := range map[string]struct {
 		meanwhile func(*fixture)
 		want      string
@@ -265,7 +262,11 @@ func TestResumedPublicationRepeatsNothing(t *testing.T) {
 		"retention": {func(f *fixture) {
 			f.setDefaults(&v1.PolicySettings{RetentionMaxAge: maxAge(time.Hour)})
 			day(f)
-			awaitValues(f, 0)
+			// A repeated record would be new, and would therefore stay for another hour.
+			f.requireWithin(10*time.Minute, "the topic is empty", func() bool {
+				records, _ := f.readAll(topic)
+				return len(records) == 0
+			})
 		}, ""},
 		"compaction": {func(f *fixture) {
 			f.setDefaults(&v1.PolicySettings{Compaction: new(true)})
