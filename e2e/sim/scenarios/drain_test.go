@@ -237,7 +237,7 @@ func TestDrainClaimsABucketThatHasNeverWorked(t *testing.T) {
 
 func TestDrainFollowsAMovedBucket(t *testing.T) {
 	inv.Covers(t, "INV-B9")
-	simulate(t, undeletable, func(f *fixture) {
+	simulate(t, setup{bucket: true}, func(f *fixture) {
 		f.expect(0, "policy create brief")
 		f.createNumbered(10, "brief")
 		from, to := f.Cluster.Bucket, f.World.Bucket("moved")
