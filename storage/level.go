@@ -336,4 +336,10 @@ const (
 	LevelEqualConversions Level = 23
 	// LevelSizeUnits stores a new max.message.bytes that has a unit as a number of bytes.
 	LevelSizeUnits Level = 23
+	// LevelKeyScopes lets a token name several record keys, and write them (access.KeyScope).
+	LevelKeyScopes Level = 23
+	// LevelSubjectRevocations revokes the tokens of one subject (access.Revocation).
+	LevelSubjectRevocations Level = 23
+	// LevelKeysFeeds allows feeds of several keys, and their cursors (frontier.KeysToken).
+	LevelKeysFeeds Level = 23
 )

@@ -46,6 +46,9 @@ var (
 	LimitFilterHeaders = Limit{"filter_headers", "filter", "headers", 16}
 )
 
+// LimitFeedKeys limits the keys that one stream follows.
+var LimitFeedKeys = Limit{"feed_keys", "feed", "keys", 64}
+
 // The limits of an ingestion request.
 var (
 	LimitBody        = Limit{"body_bytes", "uncompressed body", "bytes", 64 << 20}

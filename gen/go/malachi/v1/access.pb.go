@@ -1325,7 +1325,7 @@ type WhoAmIResponse struct {
 	Claims []string `protobuf:"bytes,9,rep,name=claims,proto3" json:"claims,omitempty"`
 	// Why an OIDC token may match fewer users than expected, as text for people.
 	Hints []string `protobuf:"bytes,10,rep,name=hints,proto3" json:"hints,omitempty"`
-	// Set if the credential is a token that can read only some record keys.
+	// Set if the credential is a token that was created with `read_keys`.
 	ReadKeys *ReadKeys `protobuf:"bytes,11,opt,name=read_keys,json=readKeys,proto3" json:"read_keys,omitempty"`
 	// The broker's `cluster_name` setting. While the mode is ENFORCE, it needs a credential.
 	ClusterName string `protobuf:"bytes,12,opt,name=cluster_name,json=clusterName,proto3" json:"cluster_name,omitempty"`
@@ -1336,7 +1336,9 @@ type WhoAmIResponse struct {
 	Permissions *Permissions `protobuf:"bytes,14,opt,name=permissions,proto3" json:"permissions,omitempty"`
 	// The DENY ACLs that limit `grants` and `acls`. They are omitted for a token that has only some
 	// grants, although they limit it too. While the mode is ENFORCE, they need a credential.
-	DenyAcls      []*Acl `protobuf:"bytes,15,rep,name=deny_acls,json=denyAcls,proto3" json:"deny_acls,omitempty"`
+	DenyAcls []*Acl `protobuf:"bytes,15,rep,name=deny_acls,json=denyAcls,proto3" json:"deny_acls,omitempty"`
+	// Set if the credential is a token that was created with `keys`.
+	Keys          *TokenKeys `protobuf:"bytes,16,opt,name=keys,proto3" json:"keys,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1476,6 +1478,13 @@ func (x *WhoAmIResponse) GetDenyAcls() []*Acl {
 	return nil
 }
 
+func (x *WhoAmIResponse) GetKeys() *TokenKeys {
+	if x != nil {
+		return x.Keys
+	}
+	return nil
+}
+
 // How to sign in with OIDC.
 type OidcSettings struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1569,17 +1578,19 @@ func (x *OidcSettings) GetPrompt() string {
 
 type CreateTokenRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The caller must have each of these grants. Set exactly one of this, `all_grants` and
-	// `read_keys`.
+	// The caller must have each of these grants. Set exactly one of this, `all_grants`, `keys`
+	// and `read_keys`.
 	Grants *Grants `protobuf:"bytes,1,opt,name=grants,proto3" json:"grants,omitempty"`
 	// Give the token whatever grants the caller's user has at the time of each call.
 	AllGrants bool `protobuf:"varint,2,opt,name=all_grants,json=allGrants,proto3" json:"all_grants,omitempty"`
 	// 1 second to 12 hours; the default is 15 minutes.
 	Lifetime *durationpb.Duration `protobuf:"bytes,3,opt,name=lifetime,proto3" json:"lifetime,omitempty"`
-	// Who the token is for, up to 256 bytes. It appears in the audit log.
+	// Who the token is for, up to 256 bytes. It appears in the audit log, and RevokeSubject names it.
 	Subject string `protobuf:"bytes,4,opt,name=subject,proto3" json:"subject,omitempty"`
-	// Let the token read only some record keys. It needs feature level 10.
-	ReadKeys      *ReadKeys `protobuf:"bytes,5,opt,name=read_keys,json=readKeys,proto3" json:"read_keys,omitempty"`
+	// Let the token read only one record key or prefix. It needs feature level 10.
+	ReadKeys *ReadKeys `protobuf:"bytes,5,opt,name=read_keys,json=readKeys,proto3" json:"read_keys,omitempty"`
+	// Let the token read some record keys, and write others. It needs feature level 23.
+	Keys          *TokenKeys `protobuf:"bytes,6,opt,name=keys,proto3" json:"keys,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1649,6 +1660,132 @@ func (x *CreateTokenRequest) GetReadKeys() *ReadKeys {
 	return nil
 }
 
+func (x *CreateTokenRequest) GetKeys() *TokenKeys {
+	if x != nil {
+		return x.Keys
+	}
+	return nil
+}
+
+// The record keys that a token can use. Set at least one of the fields.
+type TokenKeys struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Each read must name keys or a prefix within this set, and cannot use the RAW encoding.
+	Read *KeySet `protobuf:"bytes,1,opt,name=read,proto3" json:"read,omitempty"`
+	// Each record must have a key within this set, and can neither be a tombstone nor name a partition.
+	// The token needs a `subject`, which the broker stores in each record's header `malachi-subject`.
+	Write         *KeySet `protobuf:"bytes,2,opt,name=write,proto3" json:"write,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TokenKeys) Reset() {
+	*x = TokenKeys{}
+	mi := &file_malachi_v1_access_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TokenKeys) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TokenKeys) ProtoMessage() {}
+
+func (x *TokenKeys) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_access_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TokenKeys.ProtoReflect.Descriptor instead.
+func (*TokenKeys) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *TokenKeys) GetRead() *KeySet {
+	if x != nil {
+		return x.Read
+	}
+	return nil
+}
+
+func (x *TokenKeys) GetWrite() *KeySet {
+	if x != nil {
+		return x.Write
+	}
+	return nil
+}
+
+// Some record keys of some topics. It needs a topic, and a key or a prefix.
+type KeySet struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Topic names or patterns, as in `Grants`.
+	Topics []string   `protobuf:"bytes,1,rep,name=topics,proto3" json:"topics,omitempty"`
+	Keys   []*Payload `protobuf:"bytes,2,rep,name=keys,proto3" json:"keys,omitempty"`
+	// A prefix must not be empty.
+	KeyPrefixes   []*Payload `protobuf:"bytes,3,rep,name=key_prefixes,json=keyPrefixes,proto3" json:"key_prefixes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KeySet) Reset() {
+	*x = KeySet{}
+	mi := &file_malachi_v1_access_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KeySet) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KeySet) ProtoMessage() {}
+
+func (x *KeySet) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_access_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KeySet.ProtoReflect.Descriptor instead.
+func (*KeySet) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *KeySet) GetTopics() []string {
+	if x != nil {
+		return x.Topics
+	}
+	return nil
+}
+
+func (x *KeySet) GetKeys() []*Payload {
+	if x != nil {
+		return x.Keys
+	}
+	return nil
+}
+
+func (x *KeySet) GetKeyPrefixes() []*Payload {
+	if x != nil {
+		return x.KeyPrefixes
+	}
+	return nil
+}
+
 // A `read` grant that is limited to some record keys. Each read must have a filter whose `key` or
 // `key_prefix` is within the limit, and cannot use the RAW encoding.
 type ReadKeys struct {
@@ -1666,7 +1803,7 @@ type ReadKeys struct {
 
 func (x *ReadKeys) Reset() {
 	*x = ReadKeys{}
-	mi := &file_malachi_v1_access_proto_msgTypes[13]
+	mi := &file_malachi_v1_access_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1678,7 +1815,7 @@ func (x *ReadKeys) String() string {
 func (*ReadKeys) ProtoMessage() {}
 
 func (x *ReadKeys) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[13]
+	mi := &file_malachi_v1_access_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1691,7 +1828,7 @@ func (x *ReadKeys) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadKeys.ProtoReflect.Descriptor instead.
 func (*ReadKeys) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{13}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ReadKeys) GetTopics() []string {
@@ -1756,7 +1893,7 @@ type CreateTokenResponse struct {
 
 func (x *CreateTokenResponse) Reset() {
 	*x = CreateTokenResponse{}
-	mi := &file_malachi_v1_access_proto_msgTypes[14]
+	mi := &file_malachi_v1_access_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1768,7 +1905,7 @@ func (x *CreateTokenResponse) String() string {
 func (*CreateTokenResponse) ProtoMessage() {}
 
 func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[14]
+	mi := &file_malachi_v1_access_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1781,7 +1918,7 @@ func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenResponse.ProtoReflect.Descriptor instead.
 func (*CreateTokenResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{14}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *CreateTokenResponse) GetToken() string {
@@ -1798,6 +1935,107 @@ func (x *CreateTokenResponse) GetExpireTime() *timestamppb.Timestamp {
 	return nil
 }
 
+type RevokeSubjectRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// As in CreateTokenRequest. It must not be empty.
+	Subject string `protobuf:"bytes,1,opt,name=subject,proto3" json:"subject,omitempty"`
+	// The user whose keys have created the tokens. An admin must set it. For other callers, the
+	// default is their own user.
+	User          string `protobuf:"bytes,2,opt,name=user,proto3" json:"user,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RevokeSubjectRequest) Reset() {
+	*x = RevokeSubjectRequest{}
+	mi := &file_malachi_v1_access_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RevokeSubjectRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RevokeSubjectRequest) ProtoMessage() {}
+
+func (x *RevokeSubjectRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_access_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RevokeSubjectRequest.ProtoReflect.Descriptor instead.
+func (*RevokeSubjectRequest) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *RevokeSubjectRequest) GetSubject() string {
+	if x != nil {
+		return x.Subject
+	}
+	return ""
+}
+
+func (x *RevokeSubjectRequest) GetUser() string {
+	if x != nil {
+		return x.User
+	}
+	return ""
+}
+
+type RevokeSubjectResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The brokers that did not confirm the change within 5 seconds. They accept the tokens until they
+	// reconnect.
+	UnconfirmedBrokers []string `protobuf:"bytes,1,rep,name=unconfirmed_brokers,json=unconfirmedBrokers,proto3" json:"unconfirmed_brokers,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
+}
+
+func (x *RevokeSubjectResponse) Reset() {
+	*x = RevokeSubjectResponse{}
+	mi := &file_malachi_v1_access_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RevokeSubjectResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RevokeSubjectResponse) ProtoMessage() {}
+
+func (x *RevokeSubjectResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_access_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RevokeSubjectResponse.ProtoReflect.Descriptor instead.
+func (*RevokeSubjectResponse) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{18}
+}
+
+func (x *RevokeSubjectResponse) GetUnconfirmedBrokers() []string {
+	if x != nil {
+		return x.UnconfirmedBrokers
+	}
+	return nil
+}
+
 type PutUserRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	User  *User                  `protobuf:"bytes,1,opt,name=user,proto3" json:"user,omitempty"`
@@ -1810,7 +2048,7 @@ type PutUserRequest struct {
 
 func (x *PutUserRequest) Reset() {
 	*x = PutUserRequest{}
-	mi := &file_malachi_v1_access_proto_msgTypes[15]
+	mi := &file_malachi_v1_access_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1822,7 +2060,7 @@ func (x *PutUserRequest) String() string {
 func (*PutUserRequest) ProtoMessage() {}
 
 func (x *PutUserRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[15]
+	mi := &file_malachi_v1_access_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1835,7 +2073,7 @@ func (x *PutUserRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutUserRequest.ProtoReflect.Descriptor instead.
 func (*PutUserRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{15}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *PutUserRequest) GetUser() *User {
@@ -1865,7 +2103,7 @@ type PutUserResponse struct {
 
 func (x *PutUserResponse) Reset() {
 	*x = PutUserResponse{}
-	mi := &file_malachi_v1_access_proto_msgTypes[16]
+	mi := &file_malachi_v1_access_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1877,7 +2115,7 @@ func (x *PutUserResponse) String() string {
 func (*PutUserResponse) ProtoMessage() {}
 
 func (x *PutUserResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[16]
+	mi := &file_malachi_v1_access_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1890,7 +2128,7 @@ func (x *PutUserResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutUserResponse.ProtoReflect.Descriptor instead.
 func (*PutUserResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{16}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *PutUserResponse) GetUser() *User {
@@ -1921,7 +2159,7 @@ type DeleteUserRequest struct {
 
 func (x *DeleteUserRequest) Reset() {
 	*x = DeleteUserRequest{}
-	mi := &file_malachi_v1_access_proto_msgTypes[17]
+	mi := &file_malachi_v1_access_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1933,7 +2171,7 @@ func (x *DeleteUserRequest) String() string {
 func (*DeleteUserRequest) ProtoMessage() {}
 
 func (x *DeleteUserRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[17]
+	mi := &file_malachi_v1_access_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1946,7 +2184,7 @@ func (x *DeleteUserRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteUserRequest.ProtoReflect.Descriptor instead.
 func (*DeleteUserRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{17}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *DeleteUserRequest) GetName() string {
@@ -1980,7 +2218,7 @@ type DeleteUserResponse struct {
 
 func (x *DeleteUserResponse) Reset() {
 	*x = DeleteUserResponse{}
-	mi := &file_malachi_v1_access_proto_msgTypes[18]
+	mi := &file_malachi_v1_access_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1992,7 +2230,7 @@ func (x *DeleteUserResponse) String() string {
 func (*DeleteUserResponse) ProtoMessage() {}
 
 func (x *DeleteUserResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[18]
+	mi := &file_malachi_v1_access_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2005,7 +2243,7 @@ func (x *DeleteUserResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteUserResponse.ProtoReflect.Descriptor instead.
 func (*DeleteUserResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{18}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *DeleteUserResponse) GetUnconfirmedBrokers() []string {
@@ -2033,7 +2271,7 @@ type ListUsersRequest struct {
 
 func (x *ListUsersRequest) Reset() {
 	*x = ListUsersRequest{}
-	mi := &file_malachi_v1_access_proto_msgTypes[19]
+	mi := &file_malachi_v1_access_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2045,7 +2283,7 @@ func (x *ListUsersRequest) String() string {
 func (*ListUsersRequest) ProtoMessage() {}
 
 func (x *ListUsersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[19]
+	mi := &file_malachi_v1_access_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2058,7 +2296,7 @@ func (x *ListUsersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListUsersRequest.ProtoReflect.Descriptor instead.
 func (*ListUsersRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{19}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ListUsersRequest) GetPage() *PageRequest {
@@ -2117,7 +2355,7 @@ type ListUsersResponse struct {
 
 func (x *ListUsersResponse) Reset() {
 	*x = ListUsersResponse{}
-	mi := &file_malachi_v1_access_proto_msgTypes[20]
+	mi := &file_malachi_v1_access_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2129,7 +2367,7 @@ func (x *ListUsersResponse) String() string {
 func (*ListUsersResponse) ProtoMessage() {}
 
 func (x *ListUsersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[20]
+	mi := &file_malachi_v1_access_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2142,7 +2380,7 @@ func (x *ListUsersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListUsersResponse.ProtoReflect.Descriptor instead.
 func (*ListUsersResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{20}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ListUsersResponse) GetUsers() []*User {
@@ -2203,7 +2441,7 @@ type ChangeAclsRequest struct {
 
 func (x *ChangeAclsRequest) Reset() {
 	*x = ChangeAclsRequest{}
-	mi := &file_malachi_v1_access_proto_msgTypes[21]
+	mi := &file_malachi_v1_access_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2215,7 +2453,7 @@ func (x *ChangeAclsRequest) String() string {
 func (*ChangeAclsRequest) ProtoMessage() {}
 
 func (x *ChangeAclsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[21]
+	mi := &file_malachi_v1_access_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2228,7 +2466,7 @@ func (x *ChangeAclsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeAclsRequest.ProtoReflect.Descriptor instead.
 func (*ChangeAclsRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{21}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ChangeAclsRequest) GetCreate() []*Acl {
@@ -2272,7 +2510,7 @@ type ChangeAclsResponse struct {
 
 func (x *ChangeAclsResponse) Reset() {
 	*x = ChangeAclsResponse{}
-	mi := &file_malachi_v1_access_proto_msgTypes[22]
+	mi := &file_malachi_v1_access_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2284,7 +2522,7 @@ func (x *ChangeAclsResponse) String() string {
 func (*ChangeAclsResponse) ProtoMessage() {}
 
 func (x *ChangeAclsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[22]
+	mi := &file_malachi_v1_access_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2297,7 +2535,7 @@ func (x *ChangeAclsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeAclsResponse.ProtoReflect.Descriptor instead.
 func (*ChangeAclsResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{22}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ChangeAclsResponse) GetUnconfirmedBrokers() []string {
@@ -2328,7 +2566,7 @@ type ListAclsRequest struct {
 
 func (x *ListAclsRequest) Reset() {
 	*x = ListAclsRequest{}
-	mi := &file_malachi_v1_access_proto_msgTypes[23]
+	mi := &file_malachi_v1_access_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2340,7 +2578,7 @@ func (x *ListAclsRequest) String() string {
 func (*ListAclsRequest) ProtoMessage() {}
 
 func (x *ListAclsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[23]
+	mi := &file_malachi_v1_access_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2353,7 +2591,7 @@ func (x *ListAclsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListAclsRequest.ProtoReflect.Descriptor instead.
 func (*ListAclsRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{23}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ListAclsRequest) GetPage() *PageRequest {
@@ -2391,7 +2629,7 @@ type ListAclsResponse struct {
 
 func (x *ListAclsResponse) Reset() {
 	*x = ListAclsResponse{}
-	mi := &file_malachi_v1_access_proto_msgTypes[24]
+	mi := &file_malachi_v1_access_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2403,7 +2641,7 @@ func (x *ListAclsResponse) String() string {
 func (*ListAclsResponse) ProtoMessage() {}
 
 func (x *ListAclsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[24]
+	mi := &file_malachi_v1_access_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2416,7 +2654,7 @@ func (x *ListAclsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListAclsResponse.ProtoReflect.Descriptor instead.
 func (*ListAclsResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{24}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ListAclsResponse) GetAcls() []*Acl {
@@ -2451,7 +2689,7 @@ type SetAccessRequest struct {
 
 func (x *SetAccessRequest) Reset() {
 	*x = SetAccessRequest{}
-	mi := &file_malachi_v1_access_proto_msgTypes[25]
+	mi := &file_malachi_v1_access_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2463,7 +2701,7 @@ func (x *SetAccessRequest) String() string {
 func (*SetAccessRequest) ProtoMessage() {}
 
 func (x *SetAccessRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[25]
+	mi := &file_malachi_v1_access_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2476,7 +2714,7 @@ func (x *SetAccessRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetAccessRequest.ProtoReflect.Descriptor instead.
 func (*SetAccessRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{25}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *SetAccessRequest) GetMode() AccessMode {
@@ -2505,7 +2743,7 @@ type SetAccessResponse struct {
 
 func (x *SetAccessResponse) Reset() {
 	*x = SetAccessResponse{}
-	mi := &file_malachi_v1_access_proto_msgTypes[26]
+	mi := &file_malachi_v1_access_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2517,7 +2755,7 @@ func (x *SetAccessResponse) String() string {
 func (*SetAccessResponse) ProtoMessage() {}
 
 func (x *SetAccessResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[26]
+	mi := &file_malachi_v1_access_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2530,7 +2768,7 @@ func (x *SetAccessResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetAccessResponse.ProtoReflect.Descriptor instead.
 func (*SetAccessResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{26}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *SetAccessResponse) GetMode() AccessMode {
@@ -2555,7 +2793,7 @@ type GetAccessStatusRequest struct {
 
 func (x *GetAccessStatusRequest) Reset() {
 	*x = GetAccessStatusRequest{}
-	mi := &file_malachi_v1_access_proto_msgTypes[27]
+	mi := &file_malachi_v1_access_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2567,7 +2805,7 @@ func (x *GetAccessStatusRequest) String() string {
 func (*GetAccessStatusRequest) ProtoMessage() {}
 
 func (x *GetAccessStatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[27]
+	mi := &file_malachi_v1_access_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2580,7 +2818,7 @@ func (x *GetAccessStatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAccessStatusRequest.ProtoReflect.Descriptor instead.
 func (*GetAccessStatusRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{27}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{31}
 }
 
 type GetAccessStatusResponse struct {
@@ -2601,7 +2839,7 @@ type GetAccessStatusResponse struct {
 
 func (x *GetAccessStatusResponse) Reset() {
 	*x = GetAccessStatusResponse{}
-	mi := &file_malachi_v1_access_proto_msgTypes[28]
+	mi := &file_malachi_v1_access_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2613,7 +2851,7 @@ func (x *GetAccessStatusResponse) String() string {
 func (*GetAccessStatusResponse) ProtoMessage() {}
 
 func (x *GetAccessStatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[28]
+	mi := &file_malachi_v1_access_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2626,7 +2864,7 @@ func (x *GetAccessStatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAccessStatusResponse.ProtoReflect.Descriptor instead.
 func (*GetAccessStatusResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{28}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *GetAccessStatusResponse) GetMode() AccessMode {
@@ -2685,7 +2923,7 @@ type Denial struct {
 
 func (x *Denial) Reset() {
 	*x = Denial{}
-	mi := &file_malachi_v1_access_proto_msgTypes[29]
+	mi := &file_malachi_v1_access_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2697,7 +2935,7 @@ func (x *Denial) String() string {
 func (*Denial) ProtoMessage() {}
 
 func (x *Denial) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[29]
+	mi := &file_malachi_v1_access_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2710,7 +2948,7 @@ func (x *Denial) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Denial.ProtoReflect.Descriptor instead.
 func (*Denial) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{29}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *Denial) GetUser() string {
@@ -2774,7 +3012,7 @@ type KeyUse struct {
 
 func (x *KeyUse) Reset() {
 	*x = KeyUse{}
-	mi := &file_malachi_v1_access_proto_msgTypes[30]
+	mi := &file_malachi_v1_access_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2786,7 +3024,7 @@ func (x *KeyUse) String() string {
 func (*KeyUse) ProtoMessage() {}
 
 func (x *KeyUse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[30]
+	mi := &file_malachi_v1_access_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2799,7 +3037,7 @@ func (x *KeyUse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyUse.ProtoReflect.Descriptor instead.
 func (*KeyUse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{30}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *KeyUse) GetUser() string {
@@ -2934,7 +3172,7 @@ const file_malachi_v1_access_proto_rawDesc = "" +
 	"\tSEE_GROUP\x10\x0f\x12\x0f\n" +
 	"\vRESET_GROUP\x10\x10\x12\x0f\n" +
 	"\vSEE_SCHEMAS\x10\x11\x12\x12\n" +
-	"\x0eCHANGE_SUBJECT\x10\x12\"\xcc\x05\n" +
+	"\x0eCHANGE_SUBJECT\x10\x12\"\xf7\x05\n" +
 	"\x0eWhoAmIResponse\x12*\n" +
 	"\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12E\n" +
 	"\n" +
@@ -2954,7 +3192,8 @@ const file_malachi_v1_access_proto_rawDesc = "" +
 	"\fcluster_name\x18\f \x01(\tR\vclusterName\x12#\n" +
 	"\x04acls\x18\r \x03(\v2\x0f.malachi.v1.AclR\x04acls\x129\n" +
 	"\vpermissions\x18\x0e \x01(\v2\x17.malachi.v1.PermissionsR\vpermissions\x12,\n" +
-	"\tdeny_acls\x18\x0f \x03(\v2\x0f.malachi.v1.AclR\bdenyAcls\"W\n" +
+	"\tdeny_acls\x18\x0f \x03(\v2\x0f.malachi.v1.AclR\bdenyAcls\x12)\n" +
+	"\x04keys\x18\x10 \x01(\v2\x15.malachi.v1.TokenKeysR\x04keys\"W\n" +
 	"\n" +
 	"Credential\x12\x1a\n" +
 	"\x16CREDENTIAL_UNSPECIFIED\x10\x00\x12\a\n" +
@@ -2968,14 +3207,22 @@ const file_malachi_v1_access_proto_rawDesc = "" +
 	"\baudience\x18\x03 \x01(\tR\baudience\x12\x16\n" +
 	"\x06scopes\x18\x04 \x03(\tR\x06scopes\x12#\n" +
 	"\rclient_secret\x18\x05 \x01(\tR\fclientSecret\x12\x16\n" +
-	"\x06prompt\x18\x06 \x01(\tR\x06prompt\"\xe3\x01\n" +
+	"\x06prompt\x18\x06 \x01(\tR\x06prompt\"\x8e\x02\n" +
 	"\x12CreateTokenRequest\x12*\n" +
 	"\x06grants\x18\x01 \x01(\v2\x12.malachi.v1.GrantsR\x06grants\x12\x1d\n" +
 	"\n" +
 	"all_grants\x18\x02 \x01(\bR\tallGrants\x125\n" +
 	"\blifetime\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\blifetime\x12\x18\n" +
 	"\asubject\x18\x04 \x01(\tR\asubject\x121\n" +
-	"\tread_keys\x18\x05 \x01(\v2\x14.malachi.v1.ReadKeysR\breadKeys\"\x89\x01\n" +
+	"\tread_keys\x18\x05 \x01(\v2\x14.malachi.v1.ReadKeysR\breadKeys\x12)\n" +
+	"\x04keys\x18\x06 \x01(\v2\x15.malachi.v1.TokenKeysR\x04keys\"]\n" +
+	"\tTokenKeys\x12&\n" +
+	"\x04read\x18\x01 \x01(\v2\x12.malachi.v1.KeySetR\x04read\x12(\n" +
+	"\x05write\x18\x02 \x01(\v2\x12.malachi.v1.KeySetR\x05write\"\x81\x01\n" +
+	"\x06KeySet\x12\x16\n" +
+	"\x06topics\x18\x01 \x03(\tR\x06topics\x12'\n" +
+	"\x04keys\x18\x02 \x03(\v2\x13.malachi.v1.PayloadR\x04keys\x126\n" +
+	"\fkey_prefixes\x18\x03 \x03(\v2\x13.malachi.v1.PayloadR\vkeyPrefixes\"\x89\x01\n" +
 	"\bReadKeys\x12\x16\n" +
 	"\x06topics\x18\x01 \x03(\tR\x06topics\x12'\n" +
 	"\x03key\x18\x02 \x01(\v2\x13.malachi.v1.PayloadH\x00R\x03key\x124\n" +
@@ -2985,7 +3232,12 @@ const file_malachi_v1_access_proto_rawDesc = "" +
 	"\x13CreateTokenResponse\x12\x14\n" +
 	"\x05token\x18\x01 \x01(\tR\x05token\x12;\n" +
 	"\vexpire_time\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\n" +
-	"expireTime\"u\n" +
+	"expireTime\"D\n" +
+	"\x14RevokeSubjectRequest\x12\x18\n" +
+	"\asubject\x18\x01 \x01(\tR\asubject\x12\x12\n" +
+	"\x04user\x18\x02 \x01(\tR\x04user\"H\n" +
+	"\x15RevokeSubjectResponse\x12/\n" +
+	"\x13unconfirmed_brokers\x18\x01 \x03(\tR\x12unconfirmedBrokers\"u\n" +
 	"\x0ePutUserRequest\x12$\n" +
 	"\x04user\x18\x01 \x01(\v2\x10.malachi.v1.UserR\x04user\x12*\n" +
 	"\x0eexpect_version\x18\x02 \x01(\x04H\x00R\rexpectVersion\x88\x01\x01B\x11\n" +
@@ -3075,10 +3327,11 @@ const file_malachi_v1_access_proto_rawDesc = "" +
 	"\x0eScramMechanism\x12\x1f\n" +
 	"\x1bSCRAM_MECHANISM_UNSPECIFIED\x10\x00\x12\x11\n" +
 	"\rSCRAM_SHA_256\x10\x01\x12\x11\n" +
-	"\rSCRAM_SHA_512\x10\x022\xc9\x05\n" +
+	"\rSCRAM_SHA_512\x10\x022\x9f\x06\n" +
 	"\rAccessService\x12D\n" +
 	"\x06WhoAmI\x12\x19.malachi.v1.WhoAmIRequest\x1a\x1a.malachi.v1.WhoAmIResponse\"\x03\x90\x02\x01\x12N\n" +
-	"\vCreateToken\x12\x1e.malachi.v1.CreateTokenRequest\x1a\x1f.malachi.v1.CreateTokenResponse\x12B\n" +
+	"\vCreateToken\x12\x1e.malachi.v1.CreateTokenRequest\x1a\x1f.malachi.v1.CreateTokenResponse\x12T\n" +
+	"\rRevokeSubject\x12 .malachi.v1.RevokeSubjectRequest\x1a!.malachi.v1.RevokeSubjectResponse\x12B\n" +
 	"\aPutUser\x12\x1a.malachi.v1.PutUserRequest\x1a\x1b.malachi.v1.PutUserResponse\x12K\n" +
 	"\n" +
 	"DeleteUser\x12\x1d.malachi.v1.DeleteUserRequest\x1a\x1e.malachi.v1.DeleteUserResponse\x12M\n" +
@@ -3102,7 +3355,7 @@ func file_malachi_v1_access_proto_rawDescGZIP() []byte {
 }
 
 var file_malachi_v1_access_proto_enumTypes = make([]protoimpl.EnumInfo, 7)
-var file_malachi_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 31)
+var file_malachi_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 35)
 var file_malachi_v1_access_proto_goTypes = []any{
 	(ClusterRole)(0),                // 0: malachi.v1.ClusterRole
 	(AccessMode)(0),                 // 1: malachi.v1.AccessMode
@@ -3124,28 +3377,32 @@ var file_malachi_v1_access_proto_goTypes = []any{
 	(*WhoAmIResponse)(nil),          // 17: malachi.v1.WhoAmIResponse
 	(*OidcSettings)(nil),            // 18: malachi.v1.OidcSettings
 	(*CreateTokenRequest)(nil),      // 19: malachi.v1.CreateTokenRequest
-	(*ReadKeys)(nil),                // 20: malachi.v1.ReadKeys
-	(*CreateTokenResponse)(nil),     // 21: malachi.v1.CreateTokenResponse
-	(*PutUserRequest)(nil),          // 22: malachi.v1.PutUserRequest
-	(*PutUserResponse)(nil),         // 23: malachi.v1.PutUserResponse
-	(*DeleteUserRequest)(nil),       // 24: malachi.v1.DeleteUserRequest
-	(*DeleteUserResponse)(nil),      // 25: malachi.v1.DeleteUserResponse
-	(*ListUsersRequest)(nil),        // 26: malachi.v1.ListUsersRequest
-	(*ListUsersResponse)(nil),       // 27: malachi.v1.ListUsersResponse
-	(*ChangeAclsRequest)(nil),       // 28: malachi.v1.ChangeAclsRequest
-	(*ChangeAclsResponse)(nil),      // 29: malachi.v1.ChangeAclsResponse
-	(*ListAclsRequest)(nil),         // 30: malachi.v1.ListAclsRequest
-	(*ListAclsResponse)(nil),        // 31: malachi.v1.ListAclsResponse
-	(*SetAccessRequest)(nil),        // 32: malachi.v1.SetAccessRequest
-	(*SetAccessResponse)(nil),       // 33: malachi.v1.SetAccessResponse
-	(*GetAccessStatusRequest)(nil),  // 34: malachi.v1.GetAccessStatusRequest
-	(*GetAccessStatusResponse)(nil), // 35: malachi.v1.GetAccessStatusResponse
-	(*Denial)(nil),                  // 36: malachi.v1.Denial
-	(*KeyUse)(nil),                  // 37: malachi.v1.KeyUse
-	(*timestamppb.Timestamp)(nil),   // 38: google.protobuf.Timestamp
-	(*durationpb.Duration)(nil),     // 39: google.protobuf.Duration
-	(*Payload)(nil),                 // 40: malachi.v1.Payload
-	(*PageRequest)(nil),             // 41: malachi.v1.PageRequest
+	(*TokenKeys)(nil),               // 20: malachi.v1.TokenKeys
+	(*KeySet)(nil),                  // 21: malachi.v1.KeySet
+	(*ReadKeys)(nil),                // 22: malachi.v1.ReadKeys
+	(*CreateTokenResponse)(nil),     // 23: malachi.v1.CreateTokenResponse
+	(*RevokeSubjectRequest)(nil),    // 24: malachi.v1.RevokeSubjectRequest
+	(*RevokeSubjectResponse)(nil),   // 25: malachi.v1.RevokeSubjectResponse
+	(*PutUserRequest)(nil),          // 26: malachi.v1.PutUserRequest
+	(*PutUserResponse)(nil),         // 27: malachi.v1.PutUserResponse
+	(*DeleteUserRequest)(nil),       // 28: malachi.v1.DeleteUserRequest
+	(*DeleteUserResponse)(nil),      // 29: malachi.v1.DeleteUserResponse
+	(*ListUsersRequest)(nil),        // 30: malachi.v1.ListUsersRequest
+	(*ListUsersResponse)(nil),       // 31: malachi.v1.ListUsersResponse
+	(*ChangeAclsRequest)(nil),       // 32: malachi.v1.ChangeAclsRequest
+	(*ChangeAclsResponse)(nil),      // 33: malachi.v1.ChangeAclsResponse
+	(*ListAclsRequest)(nil),         // 34: malachi.v1.ListAclsRequest
+	(*ListAclsResponse)(nil),        // 35: malachi.v1.ListAclsResponse
+	(*SetAccessRequest)(nil),        // 36: malachi.v1.SetAccessRequest
+	(*SetAccessResponse)(nil),       // 37: malachi.v1.SetAccessResponse
+	(*GetAccessStatusRequest)(nil),  // 38: malachi.v1.GetAccessStatusRequest
+	(*GetAccessStatusResponse)(nil), // 39: malachi.v1.GetAccessStatusResponse
+	(*Denial)(nil),                  // 40: malachi.v1.Denial
+	(*KeyUse)(nil),                  // 41: malachi.v1.KeyUse
+	(*timestamppb.Timestamp)(nil),   // 42: google.protobuf.Timestamp
+	(*durationpb.Duration)(nil),     // 43: google.protobuf.Duration
+	(*Payload)(nil),                 // 44: malachi.v1.Payload
+	(*PageRequest)(nil),             // 45: malachi.v1.PageRequest
 }
 var file_malachi_v1_access_proto_depIdxs = []int32{
 	0,  // 0: malachi.v1.Grants.cluster:type_name -> malachi.v1.ClusterRole
@@ -3161,68 +3418,76 @@ var file_malachi_v1_access_proto_depIdxs = []int32{
 	11, // 10: malachi.v1.Passwords.scram:type_name -> malachi.v1.ScramVerifier
 	2,  // 11: malachi.v1.Passwords.plain:type_name -> malachi.v1.ScramMechanism
 	2,  // 12: malachi.v1.ScramVerifier.mechanism:type_name -> malachi.v1.ScramMechanism
-	38, // 13: malachi.v1.ApiKey.expire_time:type_name -> google.protobuf.Timestamp
+	42, // 13: malachi.v1.ApiKey.expire_time:type_name -> google.protobuf.Timestamp
 	5,  // 14: malachi.v1.Permissions.allowed:type_name -> malachi.v1.Permissions.Action
 	5,  // 15: malachi.v1.Permissions.audited:type_name -> malachi.v1.Permissions.Action
 	1,  // 16: malachi.v1.WhoAmIResponse.mode:type_name -> malachi.v1.AccessMode
 	6,  // 17: malachi.v1.WhoAmIResponse.credential:type_name -> malachi.v1.WhoAmIResponse.Credential
 	7,  // 18: malachi.v1.WhoAmIResponse.grants:type_name -> malachi.v1.Grants
-	38, // 19: malachi.v1.WhoAmIResponse.expire_time:type_name -> google.protobuf.Timestamp
+	42, // 19: malachi.v1.WhoAmIResponse.expire_time:type_name -> google.protobuf.Timestamp
 	18, // 20: malachi.v1.WhoAmIResponse.oidc:type_name -> malachi.v1.OidcSettings
-	20, // 21: malachi.v1.WhoAmIResponse.read_keys:type_name -> malachi.v1.ReadKeys
+	22, // 21: malachi.v1.WhoAmIResponse.read_keys:type_name -> malachi.v1.ReadKeys
 	9,  // 22: malachi.v1.WhoAmIResponse.acls:type_name -> malachi.v1.Acl
 	16, // 23: malachi.v1.WhoAmIResponse.permissions:type_name -> malachi.v1.Permissions
 	9,  // 24: malachi.v1.WhoAmIResponse.deny_acls:type_name -> malachi.v1.Acl
-	7,  // 25: malachi.v1.CreateTokenRequest.grants:type_name -> malachi.v1.Grants
-	39, // 26: malachi.v1.CreateTokenRequest.lifetime:type_name -> google.protobuf.Duration
-	20, // 27: malachi.v1.CreateTokenRequest.read_keys:type_name -> malachi.v1.ReadKeys
-	40, // 28: malachi.v1.ReadKeys.key:type_name -> malachi.v1.Payload
-	40, // 29: malachi.v1.ReadKeys.key_prefix:type_name -> malachi.v1.Payload
-	38, // 30: malachi.v1.CreateTokenResponse.expire_time:type_name -> google.protobuf.Timestamp
-	8,  // 31: malachi.v1.PutUserRequest.user:type_name -> malachi.v1.User
-	8,  // 32: malachi.v1.PutUserResponse.user:type_name -> malachi.v1.User
-	41, // 33: malachi.v1.ListUsersRequest.page:type_name -> malachi.v1.PageRequest
-	8,  // 34: malachi.v1.ListUsersResponse.users:type_name -> malachi.v1.User
-	9,  // 35: malachi.v1.ListUsersResponse.other_acls:type_name -> malachi.v1.Acl
-	9,  // 36: malachi.v1.ListUsersResponse.other_deny_acls:type_name -> malachi.v1.Acl
-	9,  // 37: malachi.v1.ChangeAclsRequest.create:type_name -> malachi.v1.Acl
-	9,  // 38: malachi.v1.ChangeAclsRequest.delete:type_name -> malachi.v1.Acl
-	9,  // 39: malachi.v1.ChangeAclsRequest.create_deny:type_name -> malachi.v1.Acl
-	9,  // 40: malachi.v1.ChangeAclsRequest.delete_deny:type_name -> malachi.v1.Acl
-	41, // 41: malachi.v1.ListAclsRequest.page:type_name -> malachi.v1.PageRequest
-	9,  // 42: malachi.v1.ListAclsResponse.acls:type_name -> malachi.v1.Acl
-	9,  // 43: malachi.v1.ListAclsResponse.deny_acls:type_name -> malachi.v1.Acl
-	1,  // 44: malachi.v1.SetAccessRequest.mode:type_name -> malachi.v1.AccessMode
-	1,  // 45: malachi.v1.SetAccessResponse.mode:type_name -> malachi.v1.AccessMode
-	1,  // 46: malachi.v1.GetAccessStatusResponse.mode:type_name -> malachi.v1.AccessMode
-	36, // 47: malachi.v1.GetAccessStatusResponse.denials:type_name -> malachi.v1.Denial
-	37, // 48: malachi.v1.GetAccessStatusResponse.keys:type_name -> malachi.v1.KeyUse
-	7,  // 49: malachi.v1.Denial.missing:type_name -> malachi.v1.Grants
-	38, // 50: malachi.v1.Denial.last_time:type_name -> google.protobuf.Timestamp
-	38, // 51: malachi.v1.KeyUse.last_time:type_name -> google.protobuf.Timestamp
-	15, // 52: malachi.v1.AccessService.WhoAmI:input_type -> malachi.v1.WhoAmIRequest
-	19, // 53: malachi.v1.AccessService.CreateToken:input_type -> malachi.v1.CreateTokenRequest
-	22, // 54: malachi.v1.AccessService.PutUser:input_type -> malachi.v1.PutUserRequest
-	24, // 55: malachi.v1.AccessService.DeleteUser:input_type -> malachi.v1.DeleteUserRequest
-	26, // 56: malachi.v1.AccessService.ListUsers:input_type -> malachi.v1.ListUsersRequest
-	28, // 57: malachi.v1.AccessService.ChangeAcls:input_type -> malachi.v1.ChangeAclsRequest
-	30, // 58: malachi.v1.AccessService.ListAcls:input_type -> malachi.v1.ListAclsRequest
-	32, // 59: malachi.v1.AccessService.SetAccess:input_type -> malachi.v1.SetAccessRequest
-	34, // 60: malachi.v1.AccessService.GetAccessStatus:input_type -> malachi.v1.GetAccessStatusRequest
-	17, // 61: malachi.v1.AccessService.WhoAmI:output_type -> malachi.v1.WhoAmIResponse
-	21, // 62: malachi.v1.AccessService.CreateToken:output_type -> malachi.v1.CreateTokenResponse
-	23, // 63: malachi.v1.AccessService.PutUser:output_type -> malachi.v1.PutUserResponse
-	25, // 64: malachi.v1.AccessService.DeleteUser:output_type -> malachi.v1.DeleteUserResponse
-	27, // 65: malachi.v1.AccessService.ListUsers:output_type -> malachi.v1.ListUsersResponse
-	29, // 66: malachi.v1.AccessService.ChangeAcls:output_type -> malachi.v1.ChangeAclsResponse
-	31, // 67: malachi.v1.AccessService.ListAcls:output_type -> malachi.v1.ListAclsResponse
-	33, // 68: malachi.v1.AccessService.SetAccess:output_type -> malachi.v1.SetAccessResponse
-	35, // 69: malachi.v1.AccessService.GetAccessStatus:output_type -> malachi.v1.GetAccessStatusResponse
-	61, // [61:70] is the sub-list for method output_type
-	52, // [52:61] is the sub-list for method input_type
-	52, // [52:52] is the sub-list for extension type_name
-	52, // [52:52] is the sub-list for extension extendee
-	0,  // [0:52] is the sub-list for field type_name
+	20, // 25: malachi.v1.WhoAmIResponse.keys:type_name -> malachi.v1.TokenKeys
+	7,  // 26: malachi.v1.CreateTokenRequest.grants:type_name -> malachi.v1.Grants
+	43, // 27: malachi.v1.CreateTokenRequest.lifetime:type_name -> google.protobuf.Duration
+	22, // 28: malachi.v1.CreateTokenRequest.read_keys:type_name -> malachi.v1.ReadKeys
+	20, // 29: malachi.v1.CreateTokenRequest.keys:type_name -> malachi.v1.TokenKeys
+	21, // 30: malachi.v1.TokenKeys.read:type_name -> malachi.v1.KeySet
+	21, // 31: malachi.v1.TokenKeys.write:type_name -> malachi.v1.KeySet
+	44, // 32: malachi.v1.KeySet.keys:type_name -> malachi.v1.Payload
+	44, // 33: malachi.v1.KeySet.key_prefixes:type_name -> malachi.v1.Payload
+	44, // 34: malachi.v1.ReadKeys.key:type_name -> malachi.v1.Payload
+	44, // 35: malachi.v1.ReadKeys.key_prefix:type_name -> malachi.v1.Payload
+	42, // 36: malachi.v1.CreateTokenResponse.expire_time:type_name -> google.protobuf.Timestamp
+	8,  // 37: malachi.v1.PutUserRequest.user:type_name -> malachi.v1.User
+	8,  // 38: malachi.v1.PutUserResponse.user:type_name -> malachi.v1.User
+	45, // 39: malachi.v1.ListUsersRequest.page:type_name -> malachi.v1.PageRequest
+	8,  // 40: malachi.v1.ListUsersResponse.users:type_name -> malachi.v1.User
+	9,  // 41: malachi.v1.ListUsersResponse.other_acls:type_name -> malachi.v1.Acl
+	9,  // 42: malachi.v1.ListUsersResponse.other_deny_acls:type_name -> malachi.v1.Acl
+	9,  // 43: malachi.v1.ChangeAclsRequest.create:type_name -> malachi.v1.Acl
+	9,  // 44: malachi.v1.ChangeAclsRequest.delete:type_name -> malachi.v1.Acl
+	9,  // 45: malachi.v1.ChangeAclsRequest.create_deny:type_name -> malachi.v1.Acl
+	9,  // 46: malachi.v1.ChangeAclsRequest.delete_deny:type_name -> malachi.v1.Acl
+	45, // 47: malachi.v1.ListAclsRequest.page:type_name -> malachi.v1.PageRequest
+	9,  // 48: malachi.v1.ListAclsResponse.acls:type_name -> malachi.v1.Acl
+	9,  // 49: malachi.v1.ListAclsResponse.deny_acls:type_name -> malachi.v1.Acl
+	1,  // 50: malachi.v1.SetAccessRequest.mode:type_name -> malachi.v1.AccessMode
+	1,  // 51: malachi.v1.SetAccessResponse.mode:type_name -> malachi.v1.AccessMode
+	1,  // 52: malachi.v1.GetAccessStatusResponse.mode:type_name -> malachi.v1.AccessMode
+	40, // 53: malachi.v1.GetAccessStatusResponse.denials:type_name -> malachi.v1.Denial
+	41, // 54: malachi.v1.GetAccessStatusResponse.keys:type_name -> malachi.v1.KeyUse
+	7,  // 55: malachi.v1.Denial.missing:type_name -> malachi.v1.Grants
+	42, // 56: malachi.v1.Denial.last_time:type_name -> google.protobuf.Timestamp
+	42, // 57: malachi.v1.KeyUse.last_time:type_name -> google.protobuf.Timestamp
+	15, // 58: malachi.v1.AccessService.WhoAmI:input_type -> malachi.v1.WhoAmIRequest
+	19, // 59: malachi.v1.AccessService.CreateToken:input_type -> malachi.v1.CreateTokenRequest
+	24, // 60: malachi.v1.AccessService.RevokeSubject:input_type -> malachi.v1.RevokeSubjectRequest
+	26, // 61: malachi.v1.AccessService.PutUser:input_type -> malachi.v1.PutUserRequest
+	28, // 62: malachi.v1.AccessService.DeleteUser:input_type -> malachi.v1.DeleteUserRequest
+	30, // 63: malachi.v1.AccessService.ListUsers:input_type -> malachi.v1.ListUsersRequest
+	32, // 64: malachi.v1.AccessService.ChangeAcls:input_type -> malachi.v1.ChangeAclsRequest
+	34, // 65: malachi.v1.AccessService.ListAcls:input_type -> malachi.v1.ListAclsRequest
+	36, // 66: malachi.v1.AccessService.SetAccess:input_type -> malachi.v1.SetAccessRequest
+	38, // 67: malachi.v1.AccessService.GetAccessStatus:input_type -> malachi.v1.GetAccessStatusRequest
+	17, // 68: malachi.v1.AccessService.WhoAmI:output_type -> malachi.v1.WhoAmIResponse
+	23, // 69: malachi.v1.AccessService.CreateToken:output_type -> malachi.v1.CreateTokenResponse
+	25, // 70: malachi.v1.AccessService.RevokeSubject:output_type -> malachi.v1.RevokeSubjectResponse
+	27, // 71: malachi.v1.AccessService.PutUser:output_type -> malachi.v1.PutUserResponse
+	29, // 72: malachi.v1.AccessService.DeleteUser:output_type -> malachi.v1.DeleteUserResponse
+	31, // 73: malachi.v1.AccessService.ListUsers:output_type -> malachi.v1.ListUsersResponse
+	33, // 74: malachi.v1.AccessService.ChangeAcls:output_type -> malachi.v1.ChangeAclsResponse
+	35, // 75: malachi.v1.AccessService.ListAcls:output_type -> malachi.v1.ListAclsResponse
+	37, // 76: malachi.v1.AccessService.SetAccess:output_type -> malachi.v1.SetAccessResponse
+	39, // 77: malachi.v1.AccessService.GetAccessStatus:output_type -> malachi.v1.GetAccessStatusResponse
+	68, // [68:78] is the sub-list for method output_type
+	58, // [58:68] is the sub-list for method input_type
+	58, // [58:58] is the sub-list for extension type_name
+	58, // [58:58] is the sub-list for extension extendee
+	0,  // [0:58] is the sub-list for field type_name
 }
 
 func init() { file_malachi_v1_access_proto_init() }
@@ -3231,20 +3496,20 @@ func file_malachi_v1_access_proto_init() {
 		return
 	}
 	file_malachi_v1_common_proto_init()
-	file_malachi_v1_access_proto_msgTypes[13].OneofWrappers = []any{
+	file_malachi_v1_access_proto_msgTypes[15].OneofWrappers = []any{
 		(*ReadKeys_Key)(nil),
 		(*ReadKeys_KeyPrefix)(nil),
 	}
-	file_malachi_v1_access_proto_msgTypes[15].OneofWrappers = []any{}
-	file_malachi_v1_access_proto_msgTypes[17].OneofWrappers = []any{}
-	file_malachi_v1_access_proto_msgTypes[20].OneofWrappers = []any{}
+	file_malachi_v1_access_proto_msgTypes[19].OneofWrappers = []any{}
+	file_malachi_v1_access_proto_msgTypes[21].OneofWrappers = []any{}
+	file_malachi_v1_access_proto_msgTypes[24].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_v1_access_proto_rawDesc), len(file_malachi_v1_access_proto_rawDesc)),
 			NumEnums:      7,
-			NumMessages:   31,
+			NumMessages:   35,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -19,7 +19,7 @@ from connectrpc.server import ConnectASGIApplication, ConnectWSGIApplication, DE
 from protobuf import DescService
 
 from . import access_pb
-from .access_pb import ChangeAclsRequest, ChangeAclsResponse, CreateTokenRequest, CreateTokenResponse, DeleteUserRequest, DeleteUserResponse, GetAccessStatusRequest, GetAccessStatusResponse, ListAclsRequest, ListAclsResponse, ListUsersRequest, ListUsersResponse, PutUserRequest, PutUserResponse, SetAccessRequest, SetAccessResponse, WhoAmIRequest, WhoAmIResponse
+from .access_pb import ChangeAclsRequest, ChangeAclsResponse, CreateTokenRequest, CreateTokenResponse, DeleteUserRequest, DeleteUserResponse, GetAccessStatusRequest, GetAccessStatusResponse, ListAclsRequest, ListAclsResponse, ListUsersRequest, ListUsersResponse, PutUserRequest, PutUserResponse, RevokeSubjectRequest, RevokeSubjectResponse, SetAccessRequest, SetAccessResponse, WhoAmIRequest, WhoAmIResponse
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Iterable, Mapping
@@ -46,6 +46,14 @@ class AccessService(Protocol):
         """
         Issues a short-lived token with some of the caller's grants. The caller must use an API key.
         In the open mode, a caller without a credential gets a token, which the enforce mode refuses.
+        """
+        raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
+
+    async def revoke_subject(self, request: RevokeSubjectRequest, ctx: RequestContext[RevokeSubjectRequest, RevokeSubjectResponse], /) -> RevokeSubjectResponse:
+        """
+        Revokes the tokens that a user has created for one subject, and ends their streams. Tokens that
+        are created after it has returned work. The caller must use an API key of that user, or be an
+        admin. It needs feature level 23. Brokers before 0.8.0 return `unimplemented`.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -132,6 +140,17 @@ class AccessServiceASGIApplication(ConnectASGIApplication[AccessService]):
                         stream_type=StreamType.UNARY,
                     ),
                     function=svc.create_token,
+                ),
+                "/malachi.v1.AccessService/RevokeSubject": Endpoint.unary(
+                    method=MethodInfo(
+                        name="RevokeSubject",
+                        service_name="malachi.v1.AccessService",
+                        input=RevokeSubjectRequest,
+                        output=RevokeSubjectResponse,
+                        idempotency_level=IdempotencyLevel.UNKNOWN,
+                        stream_type=StreamType.UNARY,
+                    ),
+                    function=svc.revoke_subject,
                 ),
                 "/malachi.v1.AccessService/PutUser": Endpoint.unary(
                     method=MethodInfo(
@@ -272,6 +291,31 @@ class AccessServiceClient(ConnectClient):
                 service_name="malachi.v1.AccessService",
                 input=CreateTokenRequest,
                 output=CreateTokenResponse,
+                idempotency_level=IdempotencyLevel.UNKNOWN,
+                stream_type=StreamType.UNARY,
+            ),
+            headers=headers,
+            timeout_ms=timeout_ms,
+        )
+    async def revoke_subject(
+        self,
+        request: RevokeSubjectRequest,
+        *,
+        headers: Headers | Mapping[str, str] | None = None, 
+        timeout_ms: int | None = None,
+    ) -> RevokeSubjectResponse:
+        """
+        Revokes the tokens that a user has created for one subject, and ends their streams. Tokens that
+        are created after it has returned work. The caller must use an API key of that user, or be an
+        admin. It needs feature level 23. Brokers before 0.8.0 return `unimplemented`.
+        """
+        return await self.execute_unary(
+            request=request,
+            method=MethodInfo(
+                name="RevokeSubject",
+                service_name="malachi.v1.AccessService",
+                input=RevokeSubjectRequest,
+                output=RevokeSubjectResponse,
                 idempotency_level=IdempotencyLevel.UNKNOWN,
                 stream_type=StreamType.UNARY,
             ),
@@ -467,6 +511,14 @@ class AccessServiceSync(Protocol):
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
+    def revoke_subject(self, request: RevokeSubjectRequest, ctx: RequestContext[RevokeSubjectRequest, RevokeSubjectResponse], /) -> RevokeSubjectResponse:
+        """
+        Revokes the tokens that a user has created for one subject, and ends their streams. Tokens that
+        are created after it has returned work. The caller must use an API key of that user, or be an
+        admin. It needs feature level 23. Brokers before 0.8.0 return `unimplemented`.
+        """
+        raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
+
     def put_user(self, request: PutUserRequest, ctx: RequestContext[PutUserRequest, PutUserResponse], /) -> PutUserResponse:
         """
         Creates or replaces a user. It succeeds without a change if the stored user is identical.
@@ -548,6 +600,17 @@ class AccessServiceWSGIApplication(ConnectWSGIApplication):
                         stream_type=StreamType.UNARY,
                     ),
                     function=service.create_token,
+                ),
+                "/malachi.v1.AccessService/RevokeSubject": EndpointSync.unary(
+                    method=MethodInfo(
+                        name="RevokeSubject",
+                        service_name="malachi.v1.AccessService",
+                        input=RevokeSubjectRequest,
+                        output=RevokeSubjectResponse,
+                        idempotency_level=IdempotencyLevel.UNKNOWN,
+                        stream_type=StreamType.UNARY,
+                    ),
+                    function=service.revoke_subject,
                 ),
                 "/malachi.v1.AccessService/PutUser": EndpointSync.unary(
                     method=MethodInfo(
@@ -688,6 +751,31 @@ class AccessServiceClientSync(ConnectClientSync):
                 service_name="malachi.v1.AccessService",
                 input=CreateTokenRequest,
                 output=CreateTokenResponse,
+                idempotency_level=IdempotencyLevel.UNKNOWN,
+                stream_type=StreamType.UNARY,
+            ),
+            headers=headers,
+            timeout_ms=timeout_ms,
+        )
+    def revoke_subject(
+        self,
+        request: RevokeSubjectRequest,
+        *,
+        headers: Headers | Mapping[str, str] | None = None, 
+        timeout_ms: int | None = None,
+    ) -> RevokeSubjectResponse:
+        """
+        Revokes the tokens that a user has created for one subject, and ends their streams. Tokens that
+        are created after it has returned work. The caller must use an API key of that user, or be an
+        admin. It needs feature level 23. Brokers before 0.8.0 return `unimplemented`.
+        """
+        return self.execute_unary(
+            request=request,
+            method=MethodInfo(
+                name="RevokeSubject",
+                service_name="malachi.v1.AccessService",
+                input=RevokeSubjectRequest,
+                output=RevokeSubjectResponse,
                 idempotency_level=IdempotencyLevel.UNKNOWN,
                 stream_type=StreamType.UNARY,
             ),

@@ -917,7 +917,7 @@ class Permissions(Message[_PermissionsFields]):
         SEE_SCHEMAS = 17
         CHANGE_SUBJECT = 18
 
-_WhoAmIResponseFields: TypeAlias = Literal["mode", "credential", "users", "grants", "key_id", "subject", "expire_time", "oidc", "claims", "hints", "read_keys", "cluster_name", "acls", "permissions", "deny_acls"]
+_WhoAmIResponseFields: TypeAlias = Literal["mode", "credential", "users", "grants", "key_id", "subject", "expire_time", "oidc", "claims", "hints", "read_keys", "cluster_name", "acls", "permissions", "deny_acls", "keys"]
 
 class WhoAmIResponse(Message[_WhoAmIResponseFields]):
     """
@@ -984,7 +984,7 @@ class WhoAmIResponse(Message[_WhoAmIResponseFields]):
             repeated string hints = 10;
             ```
         read_keys:
-            Set if the credential is a token that can read only some record keys.
+            Set if the credential is a token that was created with `read_keys`.
 
             ```proto
             optional malachi.v1.ReadKeys read_keys = 11;
@@ -1015,9 +1015,15 @@ class WhoAmIResponse(Message[_WhoAmIResponseFields]):
             ```proto
             repeated malachi.v1.Acl deny_acls = 15;
             ```
+        keys:
+            Set if the credential is a token that was created with `keys`.
+
+            ```proto
+            optional malachi.v1.TokenKeys keys = 16;
+            ```
     """
 
-    __slots__ = ("mode", "credential", "users", "grants", "key_id", "subject", "expire_time", "oidc", "claims", "hints", "read_keys", "cluster_name", "acls", "permissions", "deny_acls")
+    __slots__ = ("mode", "credential", "users", "grants", "key_id", "subject", "expire_time", "oidc", "claims", "hints", "read_keys", "cluster_name", "acls", "permissions", "deny_acls", "keys")
 
     if TYPE_CHECKING:
 
@@ -1039,6 +1045,7 @@ class WhoAmIResponse(Message[_WhoAmIResponseFields]):
             acls: list[Acl] | None = None,
             permissions: Permissions | None = None,
             deny_acls: list[Acl] | None = None,
+            keys: TokenKeys | None = None,
         ) -> None:
             pass
 
@@ -1057,6 +1064,7 @@ class WhoAmIResponse(Message[_WhoAmIResponseFields]):
         acls: list[Acl]
         permissions: Permissions | None
         deny_acls: list[Acl]
+        keys: TokenKeys | None
 
     class Credential(Enum):
         """
@@ -1175,7 +1183,7 @@ class OidcSettings(Message[_OidcSettingsFields]):
         client_secret: str
         prompt: str
 
-_CreateTokenRequestFields: TypeAlias = Literal["grants", "all_grants", "lifetime", "subject", "read_keys"]
+_CreateTokenRequestFields: TypeAlias = Literal["grants", "all_grants", "lifetime", "subject", "read_keys", "keys"]
 
 class CreateTokenRequest(Message[_CreateTokenRequestFields]):
     """
@@ -1185,8 +1193,8 @@ class CreateTokenRequest(Message[_CreateTokenRequestFields]):
 
     Attributes:
         grants:
-            The caller must have each of these grants. Set exactly one of this, `all_grants` and
-            `read_keys`.
+            The caller must have each of these grants. Set exactly one of this, `all_grants`, `keys`
+            and `read_keys`.
 
             ```proto
             optional malachi.v1.Grants grants = 1;
@@ -1204,20 +1212,26 @@ class CreateTokenRequest(Message[_CreateTokenRequestFields]):
             optional google.protobuf.Duration lifetime = 3;
             ```
         subject:
-            Who the token is for, up to 256 bytes. It appears in the audit log.
+            Who the token is for, up to 256 bytes. It appears in the audit log, and RevokeSubject names it.
 
             ```proto
             string subject = 4;
             ```
         read_keys:
-            Let the token read only some record keys. It needs feature level 10.
+            Let the token read only one record key or prefix. It needs feature level 10.
 
             ```proto
             optional malachi.v1.ReadKeys read_keys = 5;
             ```
+        keys:
+            Let the token read some record keys, and write others. It needs feature level 23.
+
+            ```proto
+            optional malachi.v1.TokenKeys keys = 6;
+            ```
     """
 
-    __slots__ = ("grants", "all_grants", "lifetime", "subject", "read_keys")
+    __slots__ = ("grants", "all_grants", "lifetime", "subject", "read_keys", "keys")
 
     if TYPE_CHECKING:
 
@@ -1229,6 +1243,7 @@ class CreateTokenRequest(Message[_CreateTokenRequestFields]):
             lifetime: Duration | None = None,
             subject: str = "",
             read_keys: ReadKeys | None = None,
+            keys: TokenKeys | None = None,
         ) -> None:
             pass
 
@@ -1237,6 +1252,94 @@ class CreateTokenRequest(Message[_CreateTokenRequestFields]):
         lifetime: Duration | None
         subject: str
         read_keys: ReadKeys | None
+        keys: TokenKeys | None
+
+_TokenKeysFields: TypeAlias = Literal["read", "write"]
+
+class TokenKeys(Message[_TokenKeysFields]):
+    """
+    The record keys that a token can use. Set at least one of the fields.
+
+    ```proto
+    message malachi.v1.TokenKeys
+    ```
+
+    Attributes:
+        read:
+            Each read must name keys or a prefix within this set, and cannot use the RAW encoding.
+
+            ```proto
+            optional malachi.v1.KeySet read = 1;
+            ```
+        write:
+            Each record must have a key within this set, and can neither be a tombstone nor name a partition.
+            The token needs a `subject`, which the broker stores in each record's header `malachi-subject`.
+
+            ```proto
+            optional malachi.v1.KeySet write = 2;
+            ```
+    """
+
+    __slots__ = ("read", "write")
+
+    if TYPE_CHECKING:
+
+        def __init__(
+            self,
+            *,
+            read: KeySet | None = None,
+            write: KeySet | None = None,
+        ) -> None:
+            pass
+
+        read: KeySet | None
+        write: KeySet | None
+
+_KeySetFields: TypeAlias = Literal["topics", "keys", "key_prefixes"]
+
+class KeySet(Message[_KeySetFields]):
+    """
+    Some record keys of some topics. It needs a topic, and a key or a prefix.
+
+    ```proto
+    message malachi.v1.KeySet
+    ```
+
+    Attributes:
+        topics:
+            Topic names or patterns, as in `Grants`.
+
+            ```proto
+            repeated string topics = 1;
+            ```
+        keys:
+            ```proto
+            repeated malachi.v1.Payload keys = 2;
+            ```
+        key_prefixes:
+            A prefix must not be empty.
+
+            ```proto
+            repeated malachi.v1.Payload key_prefixes = 3;
+            ```
+    """
+
+    __slots__ = ("topics", "keys", "key_prefixes")
+
+    if TYPE_CHECKING:
+
+        def __init__(
+            self,
+            *,
+            topics: list[str] | None = None,
+            keys: list[Payload] | None = None,
+            key_prefixes: list[Payload] | None = None,
+        ) -> None:
+            pass
+
+        topics: list[str]
+        keys: list[Payload]
+        key_prefixes: list[Payload]
 
 _ReadKeysFields: TypeAlias = Literal["topics", "key", "key_prefix"]
 
@@ -1314,6 +1417,76 @@ class CreateTokenResponse(Message[_CreateTokenResponseFields]):
 
         token: str
         expire_time: Timestamp | None
+
+_RevokeSubjectRequestFields: TypeAlias = Literal["subject", "user"]
+
+class RevokeSubjectRequest(Message[_RevokeSubjectRequestFields]):
+    """
+    ```proto
+    message malachi.v1.RevokeSubjectRequest
+    ```
+
+    Attributes:
+        subject:
+            As in CreateTokenRequest. It must not be empty.
+
+            ```proto
+            string subject = 1;
+            ```
+        user:
+            The user whose keys have created the tokens. An admin must set it. For other callers, the
+            default is their own user.
+
+            ```proto
+            string user = 2;
+            ```
+    """
+
+    __slots__ = ("subject", "user")
+
+    if TYPE_CHECKING:
+
+        def __init__(
+            self,
+            *,
+            subject: str = "",
+            user: str = "",
+        ) -> None:
+            pass
+
+        subject: str
+        user: str
+
+_RevokeSubjectResponseFields: TypeAlias = Literal["unconfirmed_brokers"]
+
+class RevokeSubjectResponse(Message[_RevokeSubjectResponseFields]):
+    """
+    ```proto
+    message malachi.v1.RevokeSubjectResponse
+    ```
+
+    Attributes:
+        unconfirmed_brokers:
+            The brokers that did not confirm the change within 5 seconds. They accept the tokens until they
+            reconnect.
+
+            ```proto
+            repeated string unconfirmed_brokers = 1;
+            ```
+    """
+
+    __slots__ = ("unconfirmed_brokers",)
+
+    if TYPE_CHECKING:
+
+        def __init__(
+            self,
+            *,
+            unconfirmed_brokers: list[str] | None = None,
+        ) -> None:
+            pass
+
+        unconfirmed_brokers: list[str]
 
 _PutUserRequestFields: TypeAlias = Literal["user", "expect_version"]
 
@@ -2167,7 +2340,7 @@ class ScramMechanism(Enum):
 
 
 _DESC = file_desc(
-    b'\n\x17malachi/v1/access.proto\x12\nmalachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto"\x81\x02\n\x06Grants\x12\x14\n\x05write\x18\x01 \x03(\tR\x05write\x12\x12\n\x04read\x18\x02 \x03(\tR\x04read\x12\x18\n\x07consume\x18\x03 \x03(\tR\x07consume\x12\x16\n\x06manage\x18\x04 \x03(\tR\x06manage\x12\x16\n\x06policy\x18\x05 \x03(\tR\x06policy\x121\n\x07cluster\x18\x06 \x01(\x0e2\x17.malachi.v1.ClusterRoleR\x07cluster\x12\x14\n\x05group\x18\x07 \x03(\tR\x05group\x12 \n\x0btransaction\x18\x08 \x03(\tR\x0btransaction\x12\x18\n\x07subject\x18\t \x03(\tR\x07subject"\x92\x03\n\x04User\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12*\n\x06grants\x18\x02 \x01(\x0b2\x12.malachi.v1.GrantsR\x06grants\x12&\n\x04keys\x18\x03 \x03(\x0b2\x12.malachi.v1.ApiKeyR\x04keys\x12.\n\x06limits\x18\x04 \x01(\x0b2\x16.malachi.v1.UserLimitsR\x06limits\x12\x12\n\x04oidc\x18\x05 \x03(\tR\x04oidc\x12\x18\n\x07version\x18\x06 \x01(\x04R\x07version\x123\n\tpasswords\x18\x07 \x01(\x0b2\x15.malachi.v1.PasswordsR\tpasswords\x12<\n\x0ccertificates\x18\x08 \x01(\x0b2\x18.malachi.v1.CertificatesR\x0ccertificates\x12#\n\x04acls\x18\t \x03(\x0b2\x0f.malachi.v1.AclR\x04acls\x12,\n\tdeny_acls\x18\n \x03(\x0b2\x0f.malachi.v1.AclR\x08denyAcls"\x93\x04\n\x03Acl\x12\x1c\n\tprincipal\x18\x01 \x01(\tR\tprincipal\x12A\n\rresource_type\x18\x02 \x01(\x0e2\x1c.malachi.v1.Acl.ResourceTypeR\x0cresourceType\x12#\n\rresource_name\x18\x03 \x01(\tR\x0cresourceName\x12\x1a\n\x08prefixed\x18\x04 \x01(\x08R\x08prefixed\x127\n\toperation\x18\x05 \x01(\x0e2\x19.malachi.v1.Acl.OperationR\toperation"f\n\x0cResourceType\x12\x1d\n\x19RESOURCE_TYPE_UNSPECIFIED\x10\x00\x12\t\n\x05TOPIC\x10\x02\x12\t\n\x05GROUP\x10\x03\x12\x0b\n\x07CLUSTER\x10\x04\x12\x14\n\x10TRANSACTIONAL_ID\x10\x05"\xc8\x01\n\tOperation\x12\x19\n\x15OPERATION_UNSPECIFIED\x10\x00\x12\x07\n\x03ALL\x10\x02\x12\x08\n\x04READ\x10\x03\x12\t\n\x05WRITE\x10\x04\x12\n\n\x06CREATE\x10\x05\x12\n\n\x06DELETE\x10\x06\x12\t\n\x05ALTER\x10\x07\x12\x0c\n\x08DESCRIBE\x10\x08\x12\x12\n\x0eCLUSTER_ACTION\x10\t\x12\x14\n\x10DESCRIBE_CONFIGS\x10\n\x12\x11\n\rALTER_CONFIGS\x10\x0b\x12\x14\n\x10IDEMPOTENT_WRITE\x10\x0c"n\n\tPasswords\x12/\n\x05scram\x18\x01 \x03(\x0b2\x19.malachi.v1.ScramVerifierR\x05scram\x120\n\x05plain\x18\x02 \x01(\x0e2\x1a.malachi.v1.ScramMechanismR\x05plain"\xbb\x01\n\rScramVerifier\x128\n\tmechanism\x18\x01 \x01(\x0e2\x1a.malachi.v1.ScramMechanismR\tmechanism\x12\x1e\n\niterations\x18\x02 \x01(\rR\niterations\x12\x12\n\x04salt\x18\x03 \x01(\x0cR\x04salt\x12\x1d\n\nstored_key\x18\x04 \x01(\x0cR\tstoredKey\x12\x1d\n\nserver_key\x18\x05 \x01(\x0cR\tserverKey"*\n\x0cCertificates\x12\x1a\n\x08subjects\x18\x01 \x03(\tR\x08subjects"i\n\x06ApiKey\x12\x12\n\x04hash\x18\x01 \x01(\tR\x04hash\x12;\n\x0bexpire_time\x18\x02 \x01(\x0b2\x1a.google.protobuf.TimestampR\nexpireTime\x12\x0e\n\x02id\x18\x03 \x01(\tR\x02id"\xab\x01\n\nUserLimits\x123\n\x16write_bytes_per_second\x18\x01 \x01(\x04R\x13writeBytesPerSecond\x121\n\x15read_bytes_per_second\x18\x02 \x01(\x04R\x12readBytesPerSecond\x12\x1d\n\nopen_calls\x18\x03 \x01(\rR\topenCalls\x12\x16\n\x06ranges\x18\x04 \x01(\rR\x06ranges"b\n\rWhoAmIRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group\x12%\n\x0eschema_subject\x18\x03 \x01(\tR\rschemaSubject"\x8f\x04\n\x0bPermissions\x128\n\x07allowed\x18\x01 \x03(\x0e2\x1e.malachi.v1.Permissions.ActionR\x07allowed\x128\n\x07audited\x18\x02 \x03(\x0e2\x1e.malachi.v1.Permissions.ActionR\x07audited\x12\x1a\n\x08policies\x18\x03 \x03(\tR\x08policies"\xef\x02\n\x06Action\x12\x16\n\x12ACTION_UNSPECIFIED\x10\x00\x12\x10\n\x0cVIEW_CLUSTER\x10\x01\x12\x13\n\x0fOPERATE_CLUSTER\x10\x02\x12\x16\n\x12ADMINISTER_CLUSTER\x10\x03\x12\x10\n\x0cMANAGE_USERS\x10\x04\x12\x10\n\x0cSEE_POLICIES\x10\x05\x12\r\n\tSEE_TOPIC\x10\x06\x12\x11\n\rINSPECT_TOPIC\x10\x07\x12\x10\n\x0cCREATE_TOPIC\x10\x08\x12\x10\n\x0cMANAGE_TOPIC\x10\t\x12\x12\n\x0eADD_PARTITIONS\x10\n\x12\x14\n\x10CHANGE_OVERRIDES\x10\x0b\x12\x10\n\x0cDELETE_TOPIC\x10\x0c\x12\x10\n\x0cREAD_RECORDS\x10\r\x12\x11\n\rWRITE_RECORDS\x10\x0e\x12\r\n\tSEE_GROUP\x10\x0f\x12\x0f\n\x0bRESET_GROUP\x10\x10\x12\x0f\n\x0bSEE_SCHEMAS\x10\x11\x12\x12\n\x0eCHANGE_SUBJECT\x10\x12"\xcc\x05\n\x0eWhoAmIResponse\x12*\n\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12E\n\ncredential\x18\x02 \x01(\x0e2%.malachi.v1.WhoAmIResponse.CredentialR\ncredential\x12\x14\n\x05users\x18\x03 \x03(\tR\x05users\x12*\n\x06grants\x18\x04 \x01(\x0b2\x12.malachi.v1.GrantsR\x06grants\x12\x15\n\x06key_id\x18\x05 \x01(\tR\x05keyId\x12\x18\n\x07subject\x18\x06 \x01(\tR\x07subject\x12;\n\x0bexpire_time\x18\x07 \x01(\x0b2\x1a.google.protobuf.TimestampR\nexpireTime\x12,\n\x04oidc\x18\x08 \x01(\x0b2\x18.malachi.v1.OidcSettingsR\x04oidc\x12\x16\n\x06claims\x18\t \x03(\tR\x06claims\x12\x14\n\x05hints\x18\n \x03(\tR\x05hints\x121\n\tread_keys\x18\x0b \x01(\x0b2\x14.malachi.v1.ReadKeysR\x08readKeys\x12!\n\x0ccluster_name\x18\x0c \x01(\tR\x0bclusterName\x12#\n\x04acls\x18\r \x03(\x0b2\x0f.malachi.v1.AclR\x04acls\x129\n\x0bpermissions\x18\x0e \x01(\x0b2\x17.malachi.v1.PermissionsR\x0bpermissions\x12,\n\tdeny_acls\x18\x0f \x03(\x0b2\x0f.malachi.v1.AclR\x08denyAcls"W\n\nCredential\x12\x1a\n\x16CREDENTIAL_UNSPECIFIED\x10\x00\x12\x07\n\x03KEY\x10\x01\x12\t\n\x05TOKEN\x10\x02\x12\x08\n\x04OIDC\x10\x03\x12\x0f\n\x0bCERTIFICATE\x10\x04"\xb4\x01\n\x0cOidcSettings\x12\x16\n\x06issuer\x18\x01 \x01(\tR\x06issuer\x12\x1b\n\tclient_id\x18\x02 \x01(\tR\x08clientId\x12\x1a\n\x08audience\x18\x03 \x01(\tR\x08audience\x12\x16\n\x06scopes\x18\x04 \x03(\tR\x06scopes\x12#\n\rclient_secret\x18\x05 \x01(\tR\x0cclientSecret\x12\x16\n\x06prompt\x18\x06 \x01(\tR\x06prompt"\xe3\x01\n\x12CreateTokenRequest\x12*\n\x06grants\x18\x01 \x01(\x0b2\x12.malachi.v1.GrantsR\x06grants\x12\x1d\n\nall_grants\x18\x02 \x01(\x08R\tallGrants\x125\n\x08lifetime\x18\x03 \x01(\x0b2\x19.google.protobuf.DurationR\x08lifetime\x12\x18\n\x07subject\x18\x04 \x01(\tR\x07subject\x121\n\tread_keys\x18\x05 \x01(\x0b2\x14.malachi.v1.ReadKeysR\x08readKeys"\x89\x01\n\x08ReadKeys\x12\x16\n\x06topics\x18\x01 \x03(\tR\x06topics\x12\'\n\x03key\x18\x02 \x01(\x0b2\x13.malachi.v1.PayloadH\x00R\x03key\x124\n\nkey_prefix\x18\x03 \x01(\x0b2\x13.malachi.v1.PayloadH\x00R\tkeyPrefixB\x06\n\x04keys"h\n\x13CreateTokenResponse\x12\x14\n\x05token\x18\x01 \x01(\tR\x05token\x12;\n\x0bexpire_time\x18\x02 \x01(\x0b2\x1a.google.protobuf.TimestampR\nexpireTime"u\n\x0ePutUserRequest\x12$\n\x04user\x18\x01 \x01(\x0b2\x10.malachi.v1.UserR\x04user\x12*\n\x0eexpect_version\x18\x02 \x01(\x04H\x00R\rexpectVersion\x88\x01\x01B\x11\n\x0f_expect_version"h\n\x0fPutUserResponse\x12$\n\x04user\x18\x01 \x01(\x0b2\x10.malachi.v1.UserR\x04user\x12/\n\x13unconfirmed_brokers\x18\x02 \x03(\tR\x12unconfirmedBrokers"\x83\x01\n\x11DeleteUserRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12*\n\x0eexpect_version\x18\x02 \x01(\x04H\x00R\rexpectVersion\x88\x01\x01\x12\x1b\n\tkeep_acls\x18\x03 \x01(\x08R\x08keepAclsB\x11\n\x0f_expect_version"E\n\x12DeleteUserResponse\x12/\n\x13unconfirmed_brokers\x18\x01 \x03(\tR\x12unconfirmedBrokers"\xd4\x01\n\x10ListUsersRequest\x12+\n\x04page\x18\x01 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name\x12\x1f\n\x0baccept_deny\x18\x03 \x01(\x08R\nacceptDeny\x12*\n\x11with_stored_bytes\x18\x04 \x01(\x08R\x0fwithStoredBytes\x122\n\x15with_restored_version\x18\x05 \x01(\x08R\x13withRestoredVersion"\xca\x02\n\x11ListUsersResponse\x12&\n\x05users\x18\x01 \x03(\x0b2\x10.malachi.v1.UserR\x05users\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12.\n\nother_acls\x18\x03 \x03(\x0b2\x0f.malachi.v1.AclR\totherAcls\x127\n\x0fother_deny_acls\x18\x04 \x03(\x0b2\x0f.malachi.v1.AclR\rotherDenyAcls\x12&\n\x0cstored_bytes\x18\x05 \x01(\x04H\x00R\x0bstoredBytes\x88\x01\x01\x12.\n\x10restored_version\x18\x06 \x01(\x04H\x01R\x0frestoredVersion\x88\x01\x01B\x0f\n\r_stored_bytesB\x13\n\x11_restored_version"\xc9\x01\n\x11ChangeAclsRequest\x12\'\n\x06create\x18\x01 \x03(\x0b2\x0f.malachi.v1.AclR\x06create\x12\'\n\x06delete\x18\x02 \x03(\x0b2\x0f.malachi.v1.AclR\x06delete\x120\n\x0bcreate_deny\x18\x03 \x03(\x0b2\x0f.malachi.v1.AclR\ncreateDeny\x120\n\x0bdelete_deny\x18\x04 \x03(\x0b2\x0f.malachi.v1.AclR\ndeleteDeny"h\n\x12ChangeAclsResponse\x12/\n\x13unconfirmed_brokers\x18\x01 \x03(\tR\x12unconfirmedBrokers\x12!\n\x0cdeny_applied\x18\x02 \x01(\x08R\x0bdenyApplied"}\n\x0fListAclsRequest\x12+\n\x04page\x18\x01 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page\x12\x1c\n\tprincipal\x18\x02 \x01(\tR\tprincipal\x12\x1f\n\x0baccept_deny\x18\x03 \x01(\x08R\nacceptDeny"\x8d\x01\n\x10ListAclsResponse\x12#\n\x04acls\x18\x01 \x03(\x0b2\x0f.malachi.v1.AclR\x04acls\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12,\n\tdeny_acls\x18\x03 \x03(\x0b2\x0f.malachi.v1.AclR\x08denyAcls"c\n\x10SetAccessRequest\x12*\n\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12#\n\rrevoke_tokens\x18\x02 \x01(\x08R\x0crevokeTokens"p\n\x11SetAccessResponse\x12*\n\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12/\n\x13unconfirmed_brokers\x18\x02 \x03(\tR\x12unconfirmedBrokers"\x18\n\x16GetAccessStatusRequest"\xe8\x01\n\x17GetAccessStatusResponse\x12*\n\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12,\n\x07denials\x18\x02 \x03(\x0b2\x12.malachi.v1.DenialR\x07denials\x12&\n\x04keys\x18\x03 \x03(\x0b2\x12.malachi.v1.KeyUseR\x04keys\x12/\n\x13unreachable_brokers\x18\x04 \x03(\tR\x12unreachableBrokers\x12\x1a\n\x08warnings\x18\x05 \x03(\tR\x08warnings"\xeb\x01\n\x06Denial\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x18\n\x07address\x18\x02 \x01(\tR\x07address\x12,\n\x07missing\x18\x03 \x01(\x0b2\x12.malachi.v1.GrantsR\x07missing\x12\x18\n\x07message\x18\x04 \x01(\tR\x07message\x12\x1c\n\tprocedure\x18\x05 \x01(\tR\tprocedure\x12\x14\n\x05count\x18\x06 \x01(\x04R\x05count\x127\n\tlast_time\x18\x07 \x01(\x0b2\x1a.google.protobuf.TimestampR\x08lastTime"l\n\x06KeyUse\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x15\n\x06key_id\x18\x02 \x01(\tR\x05keyId\x127\n\tlast_time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampR\x08lastTime*M\n\x0bClusterRole\x12\x1c\n\x18CLUSTER_ROLE_UNSPECIFIED\x10\x00\x12\x08\n\x04VIEW\x10\x01\x12\x0b\n\x07OPERATE\x10\x02\x12\t\n\x05ADMIN\x10\x03*K\n\nAccessMode\x12\x1b\n\x17ACCESS_MODE_UNSPECIFIED\x10\x00\x12\x08\n\x04OPEN\x10\x01\x12\t\n\x05AUDIT\x10\x02\x12\x0b\n\x07ENFORCE\x10\x03*W\n\x0eScramMechanism\x12\x1f\n\x1bSCRAM_MECHANISM_UNSPECIFIED\x10\x00\x12\x11\n\rSCRAM_SHA_256\x10\x01\x12\x11\n\rSCRAM_SHA_512\x10\x022\xc9\x05\n\rAccessService\x12D\n\x06WhoAmI\x12\x19.malachi.v1.WhoAmIRequest\x1a\x1a.malachi.v1.WhoAmIResponse"\x03\x90\x02\x01\x12N\n\x0bCreateToken\x12\x1e.malachi.v1.CreateTokenRequest\x1a\x1f.malachi.v1.CreateTokenResponse\x12B\n\x07PutUser\x12\x1a.malachi.v1.PutUserRequest\x1a\x1b.malachi.v1.PutUserResponse\x12K\n\nDeleteUser\x12\x1d.malachi.v1.DeleteUserRequest\x1a\x1e.malachi.v1.DeleteUserResponse\x12M\n\tListUsers\x12\x1c.malachi.v1.ListUsersRequest\x1a\x1d.malachi.v1.ListUsersResponse"\x03\x90\x02\x01\x12K\n\nChangeAcls\x12\x1d.malachi.v1.ChangeAclsRequest\x1a\x1e.malachi.v1.ChangeAclsResponse\x12J\n\x08ListAcls\x12\x1b.malachi.v1.ListAclsRequest\x1a\x1c.malachi.v1.ListAclsResponse"\x03\x90\x02\x01\x12H\n\tSetAccess\x12\x1c.malachi.v1.SetAccessRequest\x1a\x1d.malachi.v1.SetAccessResponse\x12_\n\x0fGetAccessStatus\x12".malachi.v1.GetAccessStatusRequest\x1a#.malachi.v1.GetAccessStatusResponse"\x03\x90\x02\x01B;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
+    b'\n\x17malachi/v1/access.proto\x12\nmalachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto"\x81\x02\n\x06Grants\x12\x14\n\x05write\x18\x01 \x03(\tR\x05write\x12\x12\n\x04read\x18\x02 \x03(\tR\x04read\x12\x18\n\x07consume\x18\x03 \x03(\tR\x07consume\x12\x16\n\x06manage\x18\x04 \x03(\tR\x06manage\x12\x16\n\x06policy\x18\x05 \x03(\tR\x06policy\x121\n\x07cluster\x18\x06 \x01(\x0e2\x17.malachi.v1.ClusterRoleR\x07cluster\x12\x14\n\x05group\x18\x07 \x03(\tR\x05group\x12 \n\x0btransaction\x18\x08 \x03(\tR\x0btransaction\x12\x18\n\x07subject\x18\t \x03(\tR\x07subject"\x92\x03\n\x04User\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12*\n\x06grants\x18\x02 \x01(\x0b2\x12.malachi.v1.GrantsR\x06grants\x12&\n\x04keys\x18\x03 \x03(\x0b2\x12.malachi.v1.ApiKeyR\x04keys\x12.\n\x06limits\x18\x04 \x01(\x0b2\x16.malachi.v1.UserLimitsR\x06limits\x12\x12\n\x04oidc\x18\x05 \x03(\tR\x04oidc\x12\x18\n\x07version\x18\x06 \x01(\x04R\x07version\x123\n\tpasswords\x18\x07 \x01(\x0b2\x15.malachi.v1.PasswordsR\tpasswords\x12<\n\x0ccertificates\x18\x08 \x01(\x0b2\x18.malachi.v1.CertificatesR\x0ccertificates\x12#\n\x04acls\x18\t \x03(\x0b2\x0f.malachi.v1.AclR\x04acls\x12,\n\tdeny_acls\x18\n \x03(\x0b2\x0f.malachi.v1.AclR\x08denyAcls"\x93\x04\n\x03Acl\x12\x1c\n\tprincipal\x18\x01 \x01(\tR\tprincipal\x12A\n\rresource_type\x18\x02 \x01(\x0e2\x1c.malachi.v1.Acl.ResourceTypeR\x0cresourceType\x12#\n\rresource_name\x18\x03 \x01(\tR\x0cresourceName\x12\x1a\n\x08prefixed\x18\x04 \x01(\x08R\x08prefixed\x127\n\toperation\x18\x05 \x01(\x0e2\x19.malachi.v1.Acl.OperationR\toperation"f\n\x0cResourceType\x12\x1d\n\x19RESOURCE_TYPE_UNSPECIFIED\x10\x00\x12\t\n\x05TOPIC\x10\x02\x12\t\n\x05GROUP\x10\x03\x12\x0b\n\x07CLUSTER\x10\x04\x12\x14\n\x10TRANSACTIONAL_ID\x10\x05"\xc8\x01\n\tOperation\x12\x19\n\x15OPERATION_UNSPECIFIED\x10\x00\x12\x07\n\x03ALL\x10\x02\x12\x08\n\x04READ\x10\x03\x12\t\n\x05WRITE\x10\x04\x12\n\n\x06CREATE\x10\x05\x12\n\n\x06DELETE\x10\x06\x12\t\n\x05ALTER\x10\x07\x12\x0c\n\x08DESCRIBE\x10\x08\x12\x12\n\x0eCLUSTER_ACTION\x10\t\x12\x14\n\x10DESCRIBE_CONFIGS\x10\n\x12\x11\n\rALTER_CONFIGS\x10\x0b\x12\x14\n\x10IDEMPOTENT_WRITE\x10\x0c"n\n\tPasswords\x12/\n\x05scram\x18\x01 \x03(\x0b2\x19.malachi.v1.ScramVerifierR\x05scram\x120\n\x05plain\x18\x02 \x01(\x0e2\x1a.malachi.v1.ScramMechanismR\x05plain"\xbb\x01\n\rScramVerifier\x128\n\tmechanism\x18\x01 \x01(\x0e2\x1a.malachi.v1.ScramMechanismR\tmechanism\x12\x1e\n\niterations\x18\x02 \x01(\rR\niterations\x12\x12\n\x04salt\x18\x03 \x01(\x0cR\x04salt\x12\x1d\n\nstored_key\x18\x04 \x01(\x0cR\tstoredKey\x12\x1d\n\nserver_key\x18\x05 \x01(\x0cR\tserverKey"*\n\x0cCertificates\x12\x1a\n\x08subjects\x18\x01 \x03(\tR\x08subjects"i\n\x06ApiKey\x12\x12\n\x04hash\x18\x01 \x01(\tR\x04hash\x12;\n\x0bexpire_time\x18\x02 \x01(\x0b2\x1a.google.protobuf.TimestampR\nexpireTime\x12\x0e\n\x02id\x18\x03 \x01(\tR\x02id"\xab\x01\n\nUserLimits\x123\n\x16write_bytes_per_second\x18\x01 \x01(\x04R\x13writeBytesPerSecond\x121\n\x15read_bytes_per_second\x18\x02 \x01(\x04R\x12readBytesPerSecond\x12\x1d\n\nopen_calls\x18\x03 \x01(\rR\topenCalls\x12\x16\n\x06ranges\x18\x04 \x01(\rR\x06ranges"b\n\rWhoAmIRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05group\x18\x02 \x01(\tR\x05group\x12%\n\x0eschema_subject\x18\x03 \x01(\tR\rschemaSubject"\x8f\x04\n\x0bPermissions\x128\n\x07allowed\x18\x01 \x03(\x0e2\x1e.malachi.v1.Permissions.ActionR\x07allowed\x128\n\x07audited\x18\x02 \x03(\x0e2\x1e.malachi.v1.Permissions.ActionR\x07audited\x12\x1a\n\x08policies\x18\x03 \x03(\tR\x08policies"\xef\x02\n\x06Action\x12\x16\n\x12ACTION_UNSPECIFIED\x10\x00\x12\x10\n\x0cVIEW_CLUSTER\x10\x01\x12\x13\n\x0fOPERATE_CLUSTER\x10\x02\x12\x16\n\x12ADMINISTER_CLUSTER\x10\x03\x12\x10\n\x0cMANAGE_USERS\x10\x04\x12\x10\n\x0cSEE_POLICIES\x10\x05\x12\r\n\tSEE_TOPIC\x10\x06\x12\x11\n\rINSPECT_TOPIC\x10\x07\x12\x10\n\x0cCREATE_TOPIC\x10\x08\x12\x10\n\x0cMANAGE_TOPIC\x10\t\x12\x12\n\x0eADD_PARTITIONS\x10\n\x12\x14\n\x10CHANGE_OVERRIDES\x10\x0b\x12\x10\n\x0cDELETE_TOPIC\x10\x0c\x12\x10\n\x0cREAD_RECORDS\x10\r\x12\x11\n\rWRITE_RECORDS\x10\x0e\x12\r\n\tSEE_GROUP\x10\x0f\x12\x0f\n\x0bRESET_GROUP\x10\x10\x12\x0f\n\x0bSEE_SCHEMAS\x10\x11\x12\x12\n\x0eCHANGE_SUBJECT\x10\x12"\xf7\x05\n\x0eWhoAmIResponse\x12*\n\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12E\n\ncredential\x18\x02 \x01(\x0e2%.malachi.v1.WhoAmIResponse.CredentialR\ncredential\x12\x14\n\x05users\x18\x03 \x03(\tR\x05users\x12*\n\x06grants\x18\x04 \x01(\x0b2\x12.malachi.v1.GrantsR\x06grants\x12\x15\n\x06key_id\x18\x05 \x01(\tR\x05keyId\x12\x18\n\x07subject\x18\x06 \x01(\tR\x07subject\x12;\n\x0bexpire_time\x18\x07 \x01(\x0b2\x1a.google.protobuf.TimestampR\nexpireTime\x12,\n\x04oidc\x18\x08 \x01(\x0b2\x18.malachi.v1.OidcSettingsR\x04oidc\x12\x16\n\x06claims\x18\t \x03(\tR\x06claims\x12\x14\n\x05hints\x18\n \x03(\tR\x05hints\x121\n\tread_keys\x18\x0b \x01(\x0b2\x14.malachi.v1.ReadKeysR\x08readKeys\x12!\n\x0ccluster_name\x18\x0c \x01(\tR\x0bclusterName\x12#\n\x04acls\x18\r \x03(\x0b2\x0f.malachi.v1.AclR\x04acls\x129\n\x0bpermissions\x18\x0e \x01(\x0b2\x17.malachi.v1.PermissionsR\x0bpermissions\x12,\n\tdeny_acls\x18\x0f \x03(\x0b2\x0f.malachi.v1.AclR\x08denyAcls\x12)\n\x04keys\x18\x10 \x01(\x0b2\x15.malachi.v1.TokenKeysR\x04keys"W\n\nCredential\x12\x1a\n\x16CREDENTIAL_UNSPECIFIED\x10\x00\x12\x07\n\x03KEY\x10\x01\x12\t\n\x05TOKEN\x10\x02\x12\x08\n\x04OIDC\x10\x03\x12\x0f\n\x0bCERTIFICATE\x10\x04"\xb4\x01\n\x0cOidcSettings\x12\x16\n\x06issuer\x18\x01 \x01(\tR\x06issuer\x12\x1b\n\tclient_id\x18\x02 \x01(\tR\x08clientId\x12\x1a\n\x08audience\x18\x03 \x01(\tR\x08audience\x12\x16\n\x06scopes\x18\x04 \x03(\tR\x06scopes\x12#\n\rclient_secret\x18\x05 \x01(\tR\x0cclientSecret\x12\x16\n\x06prompt\x18\x06 \x01(\tR\x06prompt"\x8e\x02\n\x12CreateTokenRequest\x12*\n\x06grants\x18\x01 \x01(\x0b2\x12.malachi.v1.GrantsR\x06grants\x12\x1d\n\nall_grants\x18\x02 \x01(\x08R\tallGrants\x125\n\x08lifetime\x18\x03 \x01(\x0b2\x19.google.protobuf.DurationR\x08lifetime\x12\x18\n\x07subject\x18\x04 \x01(\tR\x07subject\x121\n\tread_keys\x18\x05 \x01(\x0b2\x14.malachi.v1.ReadKeysR\x08readKeys\x12)\n\x04keys\x18\x06 \x01(\x0b2\x15.malachi.v1.TokenKeysR\x04keys"]\n\tTokenKeys\x12&\n\x04read\x18\x01 \x01(\x0b2\x12.malachi.v1.KeySetR\x04read\x12(\n\x05write\x18\x02 \x01(\x0b2\x12.malachi.v1.KeySetR\x05write"\x81\x01\n\x06KeySet\x12\x16\n\x06topics\x18\x01 \x03(\tR\x06topics\x12\'\n\x04keys\x18\x02 \x03(\x0b2\x13.malachi.v1.PayloadR\x04keys\x126\n\x0ckey_prefixes\x18\x03 \x03(\x0b2\x13.malachi.v1.PayloadR\x0bkeyPrefixes"\x89\x01\n\x08ReadKeys\x12\x16\n\x06topics\x18\x01 \x03(\tR\x06topics\x12\'\n\x03key\x18\x02 \x01(\x0b2\x13.malachi.v1.PayloadH\x00R\x03key\x124\n\nkey_prefix\x18\x03 \x01(\x0b2\x13.malachi.v1.PayloadH\x00R\tkeyPrefixB\x06\n\x04keys"h\n\x13CreateTokenResponse\x12\x14\n\x05token\x18\x01 \x01(\tR\x05token\x12;\n\x0bexpire_time\x18\x02 \x01(\x0b2\x1a.google.protobuf.TimestampR\nexpireTime"D\n\x14RevokeSubjectRequest\x12\x18\n\x07subject\x18\x01 \x01(\tR\x07subject\x12\x12\n\x04user\x18\x02 \x01(\tR\x04user"H\n\x15RevokeSubjectResponse\x12/\n\x13unconfirmed_brokers\x18\x01 \x03(\tR\x12unconfirmedBrokers"u\n\x0ePutUserRequest\x12$\n\x04user\x18\x01 \x01(\x0b2\x10.malachi.v1.UserR\x04user\x12*\n\x0eexpect_version\x18\x02 \x01(\x04H\x00R\rexpectVersion\x88\x01\x01B\x11\n\x0f_expect_version"h\n\x0fPutUserResponse\x12$\n\x04user\x18\x01 \x01(\x0b2\x10.malachi.v1.UserR\x04user\x12/\n\x13unconfirmed_brokers\x18\x02 \x03(\tR\x12unconfirmedBrokers"\x83\x01\n\x11DeleteUserRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12*\n\x0eexpect_version\x18\x02 \x01(\x04H\x00R\rexpectVersion\x88\x01\x01\x12\x1b\n\tkeep_acls\x18\x03 \x01(\x08R\x08keepAclsB\x11\n\x0f_expect_version"E\n\x12DeleteUserResponse\x12/\n\x13unconfirmed_brokers\x18\x01 \x03(\tR\x12unconfirmedBrokers"\xd4\x01\n\x10ListUsersRequest\x12+\n\x04page\x18\x01 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name\x12\x1f\n\x0baccept_deny\x18\x03 \x01(\x08R\nacceptDeny\x12*\n\x11with_stored_bytes\x18\x04 \x01(\x08R\x0fwithStoredBytes\x122\n\x15with_restored_version\x18\x05 \x01(\x08R\x13withRestoredVersion"\xca\x02\n\x11ListUsersResponse\x12&\n\x05users\x18\x01 \x03(\x0b2\x10.malachi.v1.UserR\x05users\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12.\n\nother_acls\x18\x03 \x03(\x0b2\x0f.malachi.v1.AclR\totherAcls\x127\n\x0fother_deny_acls\x18\x04 \x03(\x0b2\x0f.malachi.v1.AclR\rotherDenyAcls\x12&\n\x0cstored_bytes\x18\x05 \x01(\x04H\x00R\x0bstoredBytes\x88\x01\x01\x12.\n\x10restored_version\x18\x06 \x01(\x04H\x01R\x0frestoredVersion\x88\x01\x01B\x0f\n\r_stored_bytesB\x13\n\x11_restored_version"\xc9\x01\n\x11ChangeAclsRequest\x12\'\n\x06create\x18\x01 \x03(\x0b2\x0f.malachi.v1.AclR\x06create\x12\'\n\x06delete\x18\x02 \x03(\x0b2\x0f.malachi.v1.AclR\x06delete\x120\n\x0bcreate_deny\x18\x03 \x03(\x0b2\x0f.malachi.v1.AclR\ncreateDeny\x120\n\x0bdelete_deny\x18\x04 \x03(\x0b2\x0f.malachi.v1.AclR\ndeleteDeny"h\n\x12ChangeAclsResponse\x12/\n\x13unconfirmed_brokers\x18\x01 \x03(\tR\x12unconfirmedBrokers\x12!\n\x0cdeny_applied\x18\x02 \x01(\x08R\x0bdenyApplied"}\n\x0fListAclsRequest\x12+\n\x04page\x18\x01 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page\x12\x1c\n\tprincipal\x18\x02 \x01(\tR\tprincipal\x12\x1f\n\x0baccept_deny\x18\x03 \x01(\x08R\nacceptDeny"\x8d\x01\n\x10ListAclsResponse\x12#\n\x04acls\x18\x01 \x03(\x0b2\x0f.malachi.v1.AclR\x04acls\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12,\n\tdeny_acls\x18\x03 \x03(\x0b2\x0f.malachi.v1.AclR\x08denyAcls"c\n\x10SetAccessRequest\x12*\n\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12#\n\rrevoke_tokens\x18\x02 \x01(\x08R\x0crevokeTokens"p\n\x11SetAccessResponse\x12*\n\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12/\n\x13unconfirmed_brokers\x18\x02 \x03(\tR\x12unconfirmedBrokers"\x18\n\x16GetAccessStatusRequest"\xe8\x01\n\x17GetAccessStatusResponse\x12*\n\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12,\n\x07denials\x18\x02 \x03(\x0b2\x12.malachi.v1.DenialR\x07denials\x12&\n\x04keys\x18\x03 \x03(\x0b2\x12.malachi.v1.KeyUseR\x04keys\x12/\n\x13unreachable_brokers\x18\x04 \x03(\tR\x12unreachableBrokers\x12\x1a\n\x08warnings\x18\x05 \x03(\tR\x08warnings"\xeb\x01\n\x06Denial\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x18\n\x07address\x18\x02 \x01(\tR\x07address\x12,\n\x07missing\x18\x03 \x01(\x0b2\x12.malachi.v1.GrantsR\x07missing\x12\x18\n\x07message\x18\x04 \x01(\tR\x07message\x12\x1c\n\tprocedure\x18\x05 \x01(\tR\tprocedure\x12\x14\n\x05count\x18\x06 \x01(\x04R\x05count\x127\n\tlast_time\x18\x07 \x01(\x0b2\x1a.google.protobuf.TimestampR\x08lastTime"l\n\x06KeyUse\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x15\n\x06key_id\x18\x02 \x01(\tR\x05keyId\x127\n\tlast_time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampR\x08lastTime*M\n\x0bClusterRole\x12\x1c\n\x18CLUSTER_ROLE_UNSPECIFIED\x10\x00\x12\x08\n\x04VIEW\x10\x01\x12\x0b\n\x07OPERATE\x10\x02\x12\t\n\x05ADMIN\x10\x03*K\n\nAccessMode\x12\x1b\n\x17ACCESS_MODE_UNSPECIFIED\x10\x00\x12\x08\n\x04OPEN\x10\x01\x12\t\n\x05AUDIT\x10\x02\x12\x0b\n\x07ENFORCE\x10\x03*W\n\x0eScramMechanism\x12\x1f\n\x1bSCRAM_MECHANISM_UNSPECIFIED\x10\x00\x12\x11\n\rSCRAM_SHA_256\x10\x01\x12\x11\n\rSCRAM_SHA_512\x10\x022\x9f\x06\n\rAccessService\x12D\n\x06WhoAmI\x12\x19.malachi.v1.WhoAmIRequest\x1a\x1a.malachi.v1.WhoAmIResponse"\x03\x90\x02\x01\x12N\n\x0bCreateToken\x12\x1e.malachi.v1.CreateTokenRequest\x1a\x1f.malachi.v1.CreateTokenResponse\x12T\n\rRevokeSubject\x12 .malachi.v1.RevokeSubjectRequest\x1a!.malachi.v1.RevokeSubjectResponse\x12B\n\x07PutUser\x12\x1a.malachi.v1.PutUserRequest\x1a\x1b.malachi.v1.PutUserResponse\x12K\n\nDeleteUser\x12\x1d.malachi.v1.DeleteUserRequest\x1a\x1e.malachi.v1.DeleteUserResponse\x12M\n\tListUsers\x12\x1c.malachi.v1.ListUsersRequest\x1a\x1d.malachi.v1.ListUsersResponse"\x03\x90\x02\x01\x12K\n\nChangeAcls\x12\x1d.malachi.v1.ChangeAclsRequest\x1a\x1e.malachi.v1.ChangeAclsResponse\x12J\n\x08ListAcls\x12\x1b.malachi.v1.ListAclsRequest\x1a\x1c.malachi.v1.ListAclsResponse"\x03\x90\x02\x01\x12H\n\tSetAccess\x12\x1c.malachi.v1.SetAccessRequest\x1a\x1d.malachi.v1.SetAccessResponse\x12_\n\x0fGetAccessStatus\x12".malachi.v1.GetAccessStatusRequest\x1a#.malachi.v1.GetAccessStatusResponse"\x03\x90\x02\x01B;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
     [
         duration_pb.desc(),
         timestamp_pb.desc(),
@@ -2191,8 +2364,12 @@ _DESC = file_desc(
         "WhoAmIResponse.Credential": WhoAmIResponse.Credential,
         "OidcSettings": OidcSettings,
         "CreateTokenRequest": CreateTokenRequest,
+        "TokenKeys": TokenKeys,
+        "KeySet": KeySet,
         "ReadKeys": ReadKeys,
         "CreateTokenResponse": CreateTokenResponse,
+        "RevokeSubjectRequest": RevokeSubjectRequest,
+        "RevokeSubjectResponse": RevokeSubjectResponse,
         "PutUserRequest": PutUserRequest,
         "PutUserResponse": PutUserResponse,
         "DeleteUserRequest": DeleteUserRequest,

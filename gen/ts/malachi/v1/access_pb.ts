@@ -14,7 +14,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file malachi/v1/access.proto.
  */
 export const file_malachi_v1_access: GenFile = /*@__PURE__*/
-  fileDesc("ChdtYWxhY2hpL3YxL2FjY2Vzcy5wcm90bxIKbWFsYWNoaS52MSK1AQoGR3JhbnRzEg0KBXdyaXRlGAEgAygJEgwKBHJlYWQYAiADKAkSDwoHY29uc3VtZRgDIAMoCRIOCgZtYW5hZ2UYBCADKAkSDgoGcG9saWN5GAUgAygJEigKB2NsdXN0ZXIYBiABKA4yFy5tYWxhY2hpLnYxLkNsdXN0ZXJSb2xlEg0KBWdyb3VwGAcgAygJEhMKC3RyYW5zYWN0aW9uGAggAygJEg8KB3N1YmplY3QYCSADKAkivgIKBFVzZXISDAoEbmFtZRgBIAEoCRIiCgZncmFudHMYAiABKAsyEi5tYWxhY2hpLnYxLkdyYW50cxIgCgRrZXlzGAMgAygLMhIubWFsYWNoaS52MS5BcGlLZXkSJgoGbGltaXRzGAQgASgLMhYubWFsYWNoaS52MS5Vc2VyTGltaXRzEgwKBG9pZGMYBSADKAkSDwoHdmVyc2lvbhgGIAEoBBIoCglwYXNzd29yZHMYByABKAsyFS5tYWxhY2hpLnYxLlBhc3N3b3JkcxIuCgxjZXJ0aWZpY2F0ZXMYCCABKAsyGC5tYWxhY2hpLnYxLkNlcnRpZmljYXRlcxIdCgRhY2xzGAkgAygLMg8ubWFsYWNoaS52MS5BY2wSIgoJZGVueV9hY2xzGAogAygLMg8ubWFsYWNoaS52MS5BY2wi1wMKA0FjbBIRCglwcmluY2lwYWwYASABKAkSMwoNcmVzb3VyY2VfdHlwZRgCIAEoDjIcLm1hbGFjaGkudjEuQWNsLlJlc291cmNlVHlwZRIVCg1yZXNvdXJjZV9uYW1lGAMgASgJEhAKCHByZWZpeGVkGAQgASgIEiwKCW9wZXJhdGlvbhgFIAEoDjIZLm1hbGFjaGkudjEuQWNsLk9wZXJhdGlvbiJmCgxSZXNvdXJjZVR5cGUSHQoZUkVTT1VSQ0VfVFlQRV9VTlNQRUNJRklFRBAAEgkKBVRPUElDEAISCQoFR1JPVVAQAxILCgdDTFVTVEVSEAQSFAoQVFJBTlNBQ1RJT05BTF9JRBAFIsgBCglPcGVyYXRpb24SGQoVT1BFUkFUSU9OX1VOU1BFQ0lGSUVEEAASBwoDQUxMEAISCAoEUkVBRBADEgkKBVdSSVRFEAQSCgoGQ1JFQVRFEAUSCgoGREVMRVRFEAYSCQoFQUxURVIQBxIMCghERVNDUklCRRAIEhIKDkNMVVNURVJfQUNUSU9OEAkSFAoQREVTQ1JJQkVfQ09ORklHUxAKEhEKDUFMVEVSX0NPTkZJR1MQCxIUChBJREVNUE9URU5UX1dSSVRFEAwiYAoJUGFzc3dvcmRzEigKBXNjcmFtGAEgAygLMhkubWFsYWNoaS52MS5TY3JhbVZlcmlmaWVyEikKBXBsYWluGAIgASgOMhoubWFsYWNoaS52MS5TY3JhbU1lY2hhbmlzbSKIAQoNU2NyYW1WZXJpZmllchItCgltZWNoYW5pc20YASABKA4yGi5tYWxhY2hpLnYxLlNjcmFtTWVjaGFuaXNtEhIKCml0ZXJhdGlvbnMYAiABKA0SDAoEc2FsdBgDIAEoDBISCgpzdG9yZWRfa2V5GAQgASgMEhIKCnNlcnZlcl9rZXkYBSABKAwiIAoMQ2VydGlmaWNhdGVzEhAKCHN1YmplY3RzGAEgAygJIlMKBkFwaUtleRIMCgRoYXNoGAEgASgJEi8KC2V4cGlyZV90aW1lGAIgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIKCgJpZBgDIAEoCSJvCgpVc2VyTGltaXRzEh4KFndyaXRlX2J5dGVzX3Blcl9zZWNvbmQYASABKAQSHQoVcmVhZF9ieXRlc19wZXJfc2Vjb25kGAIgASgEEhIKCm9wZW5fY2FsbHMYAyABKA0SDgoGcmFuZ2VzGAQgASgNIkUKDVdob0FtSVJlcXVlc3QSDQoFdG9waWMYASABKAkSDQoFZ3JvdXAYAiABKAkSFgoOc2NoZW1hX3N1YmplY3QYAyABKAki8wMKC1Blcm1pc3Npb25zEi8KB2FsbG93ZWQYASADKA4yHi5tYWxhY2hpLnYxLlBlcm1pc3Npb25zLkFjdGlvbhIvCgdhdWRpdGVkGAIgAygOMh4ubWFsYWNoaS52MS5QZXJtaXNzaW9ucy5BY3Rpb24SEAoIcG9saWNpZXMYAyADKAki7wIKBkFjdGlvbhIWChJBQ1RJT05fVU5TUEVDSUZJRUQQABIQCgxWSUVXX0NMVVNURVIQARITCg9PUEVSQVRFX0NMVVNURVIQAhIWChJBRE1JTklTVEVSX0NMVVNURVIQAxIQCgxNQU5BR0VfVVNFUlMQBBIQCgxTRUVfUE9MSUNJRVMQBRINCglTRUVfVE9QSUMQBhIRCg1JTlNQRUNUX1RPUElDEAcSEAoMQ1JFQVRFX1RPUElDEAgSEAoMTUFOQUdFX1RPUElDEAkSEgoOQUREX1BBUlRJVElPTlMQChIUChBDSEFOR0VfT1ZFUlJJREVTEAsSEAoMREVMRVRFX1RPUElDEAwSEAoMUkVBRF9SRUNPUkRTEA0SEQoNV1JJVEVfUkVDT1JEUxAOEg0KCVNFRV9HUk9VUBAPEg8KC1JFU0VUX0dST1VQEBASDwoLU0VFX1NDSEVNQVMQERISCg5DSEFOR0VfU1VCSkVDVBASIsYECg5XaG9BbUlSZXNwb25zZRIkCgRtb2RlGAEgASgOMhYubWFsYWNoaS52MS5BY2Nlc3NNb2RlEjkKCmNyZWRlbnRpYWwYAiABKA4yJS5tYWxhY2hpLnYxLldob0FtSVJlc3BvbnNlLkNyZWRlbnRpYWwSDQoFdXNlcnMYAyADKAkSIgoGZ3JhbnRzGAQgASgLMhIubWFsYWNoaS52MS5HcmFudHMSDgoGa2V5X2lkGAUgASgJEg8KB3N1YmplY3QYBiABKAkSLwoLZXhwaXJlX3RpbWUYByABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEiYKBG9pZGMYCCABKAsyGC5tYWxhY2hpLnYxLk9pZGNTZXR0aW5ncxIOCgZjbGFpbXMYCSADKAkSDQoFaGludHMYCiADKAkSJwoJcmVhZF9rZXlzGAsgASgLMhQubWFsYWNoaS52MS5SZWFkS2V5cxIUCgxjbHVzdGVyX25hbWUYDCABKAkSHQoEYWNscxgNIAMoCzIPLm1hbGFjaGkudjEuQWNsEiwKC3Blcm1pc3Npb25zGA4gASgLMhcubWFsYWNoaS52MS5QZXJtaXNzaW9ucxIiCglkZW55X2FjbHMYDyADKAsyDy5tYWxhY2hpLnYxLkFjbCJXCgpDcmVkZW50aWFsEhoKFkNSRURFTlRJQUxfVU5TUEVDSUZJRUQQABIHCgNLRVkQARIJCgVUT0tFThACEggKBE9JREMQAxIPCgtDRVJUSUZJQ0FURRAEInoKDE9pZGNTZXR0aW5ncxIOCgZpc3N1ZXIYASABKAkSEQoJY2xpZW50X2lkGAIgASgJEhAKCGF1ZGllbmNlGAMgASgJEg4KBnNjb3BlcxgEIAMoCRIVCg1jbGllbnRfc2VjcmV0GAUgASgJEg4KBnByb21wdBgGIAEoCSKzAQoSQ3JlYXRlVG9rZW5SZXF1ZXN0EiIKBmdyYW50cxgBIAEoCzISLm1hbGFjaGkudjEuR3JhbnRzEhIKCmFsbF9ncmFudHMYAiABKAgSKwoIbGlmZXRpbWUYAyABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SDwoHc3ViamVjdBgEIAEoCRInCglyZWFkX2tleXMYBSABKAsyFC5tYWxhY2hpLnYxLlJlYWRLZXlzInEKCFJlYWRLZXlzEg4KBnRvcGljcxgBIAMoCRIiCgNrZXkYAiABKAsyEy5tYWxhY2hpLnYxLlBheWxvYWRIABIpCgprZXlfcHJlZml4GAMgASgLMhMubWFsYWNoaS52MS5QYXlsb2FkSABCBgoEa2V5cyJVChNDcmVhdGVUb2tlblJlc3BvbnNlEg0KBXRva2VuGAEgASgJEi8KC2V4cGlyZV90aW1lGAIgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcCJgCg5QdXRVc2VyUmVxdWVzdBIeCgR1c2VyGAEgASgLMhAubWFsYWNoaS52MS5Vc2VyEhsKDmV4cGVjdF92ZXJzaW9uGAIgASgESACIAQFCEQoPX2V4cGVjdF92ZXJzaW9uIk4KD1B1dFVzZXJSZXNwb25zZRIeCgR1c2VyGAEgASgLMhAubWFsYWNoaS52MS5Vc2VyEhsKE3VuY29uZmlybWVkX2Jyb2tlcnMYAiADKAkiZAoRRGVsZXRlVXNlclJlcXVlc3QSDAoEbmFtZRgBIAEoCRIbCg5leHBlY3RfdmVyc2lvbhgCIAEoBEgAiAEBEhEKCWtlZXBfYWNscxgDIAEoCEIRCg9fZXhwZWN0X3ZlcnNpb24iMQoSRGVsZXRlVXNlclJlc3BvbnNlEhsKE3VuY29uZmlybWVkX2Jyb2tlcnMYASADKAkilgEKEExpc3RVc2Vyc1JlcXVlc3QSJQoEcGFnZRgBIAEoCzIXLm1hbGFjaGkudjEuUGFnZVJlcXVlc3QSDAoEbmFtZRgCIAEoCRITCgthY2NlcHRfZGVueRgDIAEoCBIZChF3aXRoX3N0b3JlZF9ieXRlcxgEIAEoCBIdChV3aXRoX3Jlc3RvcmVkX3ZlcnNpb24YBSABKAgi/AEKEUxpc3RVc2Vyc1Jlc3BvbnNlEh8KBXVzZXJzGAEgAygLMhAubWFsYWNoaS52MS5Vc2VyEhcKD25leHRfcGFnZV90b2tlbhgCIAEoCRIjCgpvdGhlcl9hY2xzGAMgAygLMg8ubWFsYWNoaS52MS5BY2wSKAoPb3RoZXJfZGVueV9hY2xzGAQgAygLMg8ubWFsYWNoaS52MS5BY2wSGQoMc3RvcmVkX2J5dGVzGAUgASgESACIAQESHQoQcmVzdG9yZWRfdmVyc2lvbhgGIAEoBEgBiAEBQg8KDV9zdG9yZWRfYnl0ZXNCEwoRX3Jlc3RvcmVkX3ZlcnNpb24ioQEKEUNoYW5nZUFjbHNSZXF1ZXN0Eh8KBmNyZWF0ZRgBIAMoCzIPLm1hbGFjaGkudjEuQWNsEh8KBmRlbGV0ZRgCIAMoCzIPLm1hbGFjaGkudjEuQWNsEiQKC2NyZWF0ZV9kZW55GAMgAygLMg8ubWFsYWNoaS52MS5BY2wSJAoLZGVsZXRlX2RlbnkYBCADKAsyDy5tYWxhY2hpLnYxLkFjbCJHChJDaGFuZ2VBY2xzUmVzcG9uc2USGwoTdW5jb25maXJtZWRfYnJva2VycxgBIAMoCRIUCgxkZW55X2FwcGxpZWQYAiABKAgiYAoPTGlzdEFjbHNSZXF1ZXN0EiUKBHBhZ2UYASABKAsyFy5tYWxhY2hpLnYxLlBhZ2VSZXF1ZXN0EhEKCXByaW5jaXBhbBgCIAEoCRITCgthY2NlcHRfZGVueRgDIAEoCCJuChBMaXN0QWNsc1Jlc3BvbnNlEh0KBGFjbHMYASADKAsyDy5tYWxhY2hpLnYxLkFjbBIXCg9uZXh0X3BhZ2VfdG9rZW4YAiABKAkSIgoJZGVueV9hY2xzGAMgAygLMg8ubWFsYWNoaS52MS5BY2wiTwoQU2V0QWNjZXNzUmVxdWVzdBIkCgRtb2RlGAEgASgOMhYubWFsYWNoaS52MS5BY2Nlc3NNb2RlEhUKDXJldm9rZV90b2tlbnMYAiABKAgiVgoRU2V0QWNjZXNzUmVzcG9uc2USJAoEbW9kZRgBIAEoDjIWLm1hbGFjaGkudjEuQWNjZXNzTW9kZRIbChN1bmNvbmZpcm1lZF9icm9rZXJzGAIgAygJIhgKFkdldEFjY2Vzc1N0YXR1c1JlcXVlc3QitQEKF0dldEFjY2Vzc1N0YXR1c1Jlc3BvbnNlEiQKBG1vZGUYASABKA4yFi5tYWxhY2hpLnYxLkFjY2Vzc01vZGUSIwoHZGVuaWFscxgCIAMoCzISLm1hbGFjaGkudjEuRGVuaWFsEiAKBGtleXMYAyADKAsyEi5tYWxhY2hpLnYxLktleVVzZRIbChN1bnJlYWNoYWJsZV9icm9rZXJzGAQgAygJEhAKCHdhcm5pbmdzGAUgAygJIq4BCgZEZW5pYWwSDAoEdXNlchgBIAEoCRIPCgdhZGRyZXNzGAIgASgJEiMKB21pc3NpbmcYAyABKAsyEi5tYWxhY2hpLnYxLkdyYW50cxIPCgdtZXNzYWdlGAQgASgJEhEKCXByb2NlZHVyZRgFIAEoCRINCgVjb3VudBgGIAEoBBItCglsYXN0X3RpbWUYByABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wIlUKBktleVVzZRIMCgR1c2VyGAEgASgJEg4KBmtleV9pZBgCIAEoCRItCglsYXN0X3RpbWUYAyABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wKk0KC0NsdXN0ZXJSb2xlEhwKGENMVVNURVJfUk9MRV9VTlNQRUNJRklFRBAAEggKBFZJRVcQARILCgdPUEVSQVRFEAISCQoFQURNSU4QAypLCgpBY2Nlc3NNb2RlEhsKF0FDQ0VTU19NT0RFX1VOU1BFQ0lGSUVEEAASCAoET1BFThABEgkKBUFVRElUEAISCwoHRU5GT1JDRRADKlcKDlNjcmFtTWVjaGFuaXNtEh8KG1NDUkFNX01FQ0hBTklTTV9VTlNQRUNJRklFRBAAEhEKDVNDUkFNX1NIQV8yNTYQARIRCg1TQ1JBTV9TSEFfNTEyEAIyyQUKDUFjY2Vzc1NlcnZpY2USRAoGV2hvQW1JEhkubWFsYWNoaS52MS5XaG9BbUlSZXF1ZXN0GhoubWFsYWNoaS52MS5XaG9BbUlSZXNwb25zZSIDkAIBEk4KC0NyZWF0ZVRva2VuEh4ubWFsYWNoaS52MS5DcmVhdGVUb2tlblJlcXVlc3QaHy5tYWxhY2hpLnYxLkNyZWF0ZVRva2VuUmVzcG9uc2USQgoHUHV0VXNlchIaLm1hbGFjaGkudjEuUHV0VXNlclJlcXVlc3QaGy5tYWxhY2hpLnYxLlB1dFVzZXJSZXNwb25zZRJLCgpEZWxldGVVc2VyEh0ubWFsYWNoaS52MS5EZWxldGVVc2VyUmVxdWVzdBoeLm1hbGFjaGkudjEuRGVsZXRlVXNlclJlc3BvbnNlEk0KCUxpc3RVc2VycxIcLm1hbGFjaGkudjEuTGlzdFVzZXJzUmVxdWVzdBodLm1hbGFjaGkudjEuTGlzdFVzZXJzUmVzcG9uc2UiA5ACARJLCgpDaGFuZ2VBY2xzEh0ubWFsYWNoaS52MS5DaGFuZ2VBY2xzUmVxdWVzdBoeLm1hbGFjaGkudjEuQ2hhbmdlQWNsc1Jlc3BvbnNlEkoKCExpc3RBY2xzEhsubWFsYWNoaS52MS5MaXN0QWNsc1JlcXVlc3QaHC5tYWxhY2hpLnYxLkxpc3RBY2xzUmVzcG9uc2UiA5ACARJICglTZXRBY2Nlc3MSHC5tYWxhY2hpLnYxLlNldEFjY2Vzc1JlcXVlc3QaHS5tYWxhY2hpLnYxLlNldEFjY2Vzc1Jlc3BvbnNlEl8KD0dldEFjY2Vzc1N0YXR1cxIiLm1hbGFjaGkudjEuR2V0QWNjZXNzU3RhdHVzUmVxdWVzdBojLm1hbGFjaGkudjEuR2V0QWNjZXNzU3RhdHVzUmVzcG9uc2UiA5ACAUI7WjlnaXRodWIuY29tL21hbGFjaGlsb2cvbWFsYWNoaS9nZW4vZ28vbWFsYWNoaS92MTttYWxhY2hpdjFiBnByb3RvMw", [file_google_protobuf_duration, file_google_protobuf_timestamp, file_malachi_v1_common]);
+  fileDesc("ChdtYWxhY2hpL3YxL2FjY2Vzcy5wcm90bxIKbWFsYWNoaS52MSK1AQoGR3JhbnRzEg0KBXdyaXRlGAEgAygJEgwKBHJlYWQYAiADKAkSDwoHY29uc3VtZRgDIAMoCRIOCgZtYW5hZ2UYBCADKAkSDgoGcG9saWN5GAUgAygJEigKB2NsdXN0ZXIYBiABKA4yFy5tYWxhY2hpLnYxLkNsdXN0ZXJSb2xlEg0KBWdyb3VwGAcgAygJEhMKC3RyYW5zYWN0aW9uGAggAygJEg8KB3N1YmplY3QYCSADKAkivgIKBFVzZXISDAoEbmFtZRgBIAEoCRIiCgZncmFudHMYAiABKAsyEi5tYWxhY2hpLnYxLkdyYW50cxIgCgRrZXlzGAMgAygLMhIubWFsYWNoaS52MS5BcGlLZXkSJgoGbGltaXRzGAQgASgLMhYubWFsYWNoaS52MS5Vc2VyTGltaXRzEgwKBG9pZGMYBSADKAkSDwoHdmVyc2lvbhgGIAEoBBIoCglwYXNzd29yZHMYByABKAsyFS5tYWxhY2hpLnYxLlBhc3N3b3JkcxIuCgxjZXJ0aWZpY2F0ZXMYCCABKAsyGC5tYWxhY2hpLnYxLkNlcnRpZmljYXRlcxIdCgRhY2xzGAkgAygLMg8ubWFsYWNoaS52MS5BY2wSIgoJZGVueV9hY2xzGAogAygLMg8ubWFsYWNoaS52MS5BY2wi1wMKA0FjbBIRCglwcmluY2lwYWwYASABKAkSMwoNcmVzb3VyY2VfdHlwZRgCIAEoDjIcLm1hbGFjaGkudjEuQWNsLlJlc291cmNlVHlwZRIVCg1yZXNvdXJjZV9uYW1lGAMgASgJEhAKCHByZWZpeGVkGAQgASgIEiwKCW9wZXJhdGlvbhgFIAEoDjIZLm1hbGFjaGkudjEuQWNsLk9wZXJhdGlvbiJmCgxSZXNvdXJjZVR5cGUSHQoZUkVTT1VSQ0VfVFlQRV9VTlNQRUNJRklFRBAAEgkKBVRPUElDEAISCQoFR1JPVVAQAxILCgdDTFVTVEVSEAQSFAoQVFJBTlNBQ1RJT05BTF9JRBAFIsgBCglPcGVyYXRpb24SGQoVT1BFUkFUSU9OX1VOU1BFQ0lGSUVEEAASBwoDQUxMEAISCAoEUkVBRBADEgkKBVdSSVRFEAQSCgoGQ1JFQVRFEAUSCgoGREVMRVRFEAYSCQoFQUxURVIQBxIMCghERVNDUklCRRAIEhIKDkNMVVNURVJfQUNUSU9OEAkSFAoQREVTQ1JJQkVfQ09ORklHUxAKEhEKDUFMVEVSX0NPTkZJR1MQCxIUChBJREVNUE9URU5UX1dSSVRFEAwiYAoJUGFzc3dvcmRzEigKBXNjcmFtGAEgAygLMhkubWFsYWNoaS52MS5TY3JhbVZlcmlmaWVyEikKBXBsYWluGAIgASgOMhoubWFsYWNoaS52MS5TY3JhbU1lY2hhbmlzbSKIAQoNU2NyYW1WZXJpZmllchItCgltZWNoYW5pc20YASABKA4yGi5tYWxhY2hpLnYxLlNjcmFtTWVjaGFuaXNtEhIKCml0ZXJhdGlvbnMYAiABKA0SDAoEc2FsdBgDIAEoDBISCgpzdG9yZWRfa2V5GAQgASgMEhIKCnNlcnZlcl9rZXkYBSABKAwiIAoMQ2VydGlmaWNhdGVzEhAKCHN1YmplY3RzGAEgAygJIlMKBkFwaUtleRIMCgRoYXNoGAEgASgJEi8KC2V4cGlyZV90aW1lGAIgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIKCgJpZBgDIAEoCSJvCgpVc2VyTGltaXRzEh4KFndyaXRlX2J5dGVzX3Blcl9zZWNvbmQYASABKAQSHQoVcmVhZF9ieXRlc19wZXJfc2Vjb25kGAIgASgEEhIKCm9wZW5fY2FsbHMYAyABKA0SDgoGcmFuZ2VzGAQgASgNIkUKDVdob0FtSVJlcXVlc3QSDQoFdG9waWMYASABKAkSDQoFZ3JvdXAYAiABKAkSFgoOc2NoZW1hX3N1YmplY3QYAyABKAki8wMKC1Blcm1pc3Npb25zEi8KB2FsbG93ZWQYASADKA4yHi5tYWxhY2hpLnYxLlBlcm1pc3Npb25zLkFjdGlvbhIvCgdhdWRpdGVkGAIgAygOMh4ubWFsYWNoaS52MS5QZXJtaXNzaW9ucy5BY3Rpb24SEAoIcG9saWNpZXMYAyADKAki7wIKBkFjdGlvbhIWChJBQ1RJT05fVU5TUEVDSUZJRUQQABIQCgxWSUVXX0NMVVNURVIQARITCg9PUEVSQVRFX0NMVVNURVIQAhIWChJBRE1JTklTVEVSX0NMVVNURVIQAxIQCgxNQU5BR0VfVVNFUlMQBBIQCgxTRUVfUE9MSUNJRVMQBRINCglTRUVfVE9QSUMQBhIRCg1JTlNQRUNUX1RPUElDEAcSEAoMQ1JFQVRFX1RPUElDEAgSEAoMTUFOQUdFX1RPUElDEAkSEgoOQUREX1BBUlRJVElPTlMQChIUChBDSEFOR0VfT1ZFUlJJREVTEAsSEAoMREVMRVRFX1RPUElDEAwSEAoMUkVBRF9SRUNPUkRTEA0SEQoNV1JJVEVfUkVDT1JEUxAOEg0KCVNFRV9HUk9VUBAPEg8KC1JFU0VUX0dST1VQEBASDwoLU0VFX1NDSEVNQVMQERISCg5DSEFOR0VfU1VCSkVDVBASIusECg5XaG9BbUlSZXNwb25zZRIkCgRtb2RlGAEgASgOMhYubWFsYWNoaS52MS5BY2Nlc3NNb2RlEjkKCmNyZWRlbnRpYWwYAiABKA4yJS5tYWxhY2hpLnYxLldob0FtSVJlc3BvbnNlLkNyZWRlbnRpYWwSDQoFdXNlcnMYAyADKAkSIgoGZ3JhbnRzGAQgASgLMhIubWFsYWNoaS52MS5HcmFudHMSDgoGa2V5X2lkGAUgASgJEg8KB3N1YmplY3QYBiABKAkSLwoLZXhwaXJlX3RpbWUYByABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEiYKBG9pZGMYCCABKAsyGC5tYWxhY2hpLnYxLk9pZGNTZXR0aW5ncxIOCgZjbGFpbXMYCSADKAkSDQoFaGludHMYCiADKAkSJwoJcmVhZF9rZXlzGAsgASgLMhQubWFsYWNoaS52MS5SZWFkS2V5cxIUCgxjbHVzdGVyX25hbWUYDCABKAkSHQoEYWNscxgNIAMoCzIPLm1hbGFjaGkudjEuQWNsEiwKC3Blcm1pc3Npb25zGA4gASgLMhcubWFsYWNoaS52MS5QZXJtaXNzaW9ucxIiCglkZW55X2FjbHMYDyADKAsyDy5tYWxhY2hpLnYxLkFjbBIjCgRrZXlzGBAgASgLMhUubWFsYWNoaS52MS5Ub2tlbktleXMiVwoKQ3JlZGVudGlhbBIaChZDUkVERU5USUFMX1VOU1BFQ0lGSUVEEAASBwoDS0VZEAESCQoFVE9LRU4QAhIICgRPSURDEAMSDwoLQ0VSVElGSUNBVEUQBCJ6CgxPaWRjU2V0dGluZ3MSDgoGaXNzdWVyGAEgASgJEhEKCWNsaWVudF9pZBgCIAEoCRIQCghhdWRpZW5jZRgDIAEoCRIOCgZzY29wZXMYBCADKAkSFQoNY2xpZW50X3NlY3JldBgFIAEoCRIOCgZwcm9tcHQYBiABKAki2AEKEkNyZWF0ZVRva2VuUmVxdWVzdBIiCgZncmFudHMYASABKAsyEi5tYWxhY2hpLnYxLkdyYW50cxISCgphbGxfZ3JhbnRzGAIgASgIEisKCGxpZmV0aW1lGAMgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEg8KB3N1YmplY3QYBCABKAkSJwoJcmVhZF9rZXlzGAUgASgLMhQubWFsYWNoaS52MS5SZWFkS2V5cxIjCgRrZXlzGAYgASgLMhUubWFsYWNoaS52MS5Ub2tlbktleXMiUAoJVG9rZW5LZXlzEiAKBHJlYWQYASABKAsyEi5tYWxhY2hpLnYxLktleVNldBIhCgV3cml0ZRgCIAEoCzISLm1hbGFjaGkudjEuS2V5U2V0ImYKBktleVNldBIOCgZ0b3BpY3MYASADKAkSIQoEa2V5cxgCIAMoCzITLm1hbGFjaGkudjEuUGF5bG9hZBIpCgxrZXlfcHJlZml4ZXMYAyADKAsyEy5tYWxhY2hpLnYxLlBheWxvYWQicQoIUmVhZEtleXMSDgoGdG9waWNzGAEgAygJEiIKA2tleRgCIAEoCzITLm1hbGFjaGkudjEuUGF5bG9hZEgAEikKCmtleV9wcmVmaXgYAyABKAsyEy5tYWxhY2hpLnYxLlBheWxvYWRIAEIGCgRrZXlzIlUKE0NyZWF0ZVRva2VuUmVzcG9uc2USDQoFdG9rZW4YASABKAkSLwoLZXhwaXJlX3RpbWUYAiABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wIjUKFFJldm9rZVN1YmplY3RSZXF1ZXN0Eg8KB3N1YmplY3QYASABKAkSDAoEdXNlchgCIAEoCSI0ChVSZXZva2VTdWJqZWN0UmVzcG9uc2USGwoTdW5jb25maXJtZWRfYnJva2VycxgBIAMoCSJgCg5QdXRVc2VyUmVxdWVzdBIeCgR1c2VyGAEgASgLMhAubWFsYWNoaS52MS5Vc2VyEhsKDmV4cGVjdF92ZXJzaW9uGAIgASgESACIAQFCEQoPX2V4cGVjdF92ZXJzaW9uIk4KD1B1dFVzZXJSZXNwb25zZRIeCgR1c2VyGAEgASgLMhAubWFsYWNoaS52MS5Vc2VyEhsKE3VuY29uZmlybWVkX2Jyb2tlcnMYAiADKAkiZAoRRGVsZXRlVXNlclJlcXVlc3QSDAoEbmFtZRgBIAEoCRIbCg5leHBlY3RfdmVyc2lvbhgCIAEoBEgAiAEBEhEKCWtlZXBfYWNscxgDIAEoCEIRCg9fZXhwZWN0X3ZlcnNpb24iMQoSRGVsZXRlVXNlclJlc3BvbnNlEhsKE3VuY29uZmlybWVkX2Jyb2tlcnMYASADKAkilgEKEExpc3RVc2Vyc1JlcXVlc3QSJQoEcGFnZRgBIAEoCzIXLm1hbGFjaGkudjEuUGFnZVJlcXVlc3QSDAoEbmFtZRgCIAEoCRITCgthY2NlcHRfZGVueRgDIAEoCBIZChF3aXRoX3N0b3JlZF9ieXRlcxgEIAEoCBIdChV3aXRoX3Jlc3RvcmVkX3ZlcnNpb24YBSABKAgi/AEKEUxpc3RVc2Vyc1Jlc3BvbnNlEh8KBXVzZXJzGAEgAygLMhAubWFsYWNoaS52MS5Vc2VyEhcKD25leHRfcGFnZV90b2tlbhgCIAEoCRIjCgpvdGhlcl9hY2xzGAMgAygLMg8ubWFsYWNoaS52MS5BY2wSKAoPb3RoZXJfZGVueV9hY2xzGAQgAygLMg8ubWFsYWNoaS52MS5BY2wSGQoMc3RvcmVkX2J5dGVzGAUgASgESACIAQESHQoQcmVzdG9yZWRfdmVyc2lvbhgGIAEoBEgBiAEBQg8KDV9zdG9yZWRfYnl0ZXNCEwoRX3Jlc3RvcmVkX3ZlcnNpb24ioQEKEUNoYW5nZUFjbHNSZXF1ZXN0Eh8KBmNyZWF0ZRgBIAMoCzIPLm1hbGFjaGkudjEuQWNsEh8KBmRlbGV0ZRgCIAMoCzIPLm1hbGFjaGkudjEuQWNsEiQKC2NyZWF0ZV9kZW55GAMgAygLMg8ubWFsYWNoaS52MS5BY2wSJAoLZGVsZXRlX2RlbnkYBCADKAsyDy5tYWxhY2hpLnYxLkFjbCJHChJDaGFuZ2VBY2xzUmVzcG9uc2USGwoTdW5jb25maXJtZWRfYnJva2VycxgBIAMoCRIUCgxkZW55X2FwcGxpZWQYAiABKAgiYAoPTGlzdEFjbHNSZXF1ZXN0EiUKBHBhZ2UYASABKAsyFy5tYWxhY2hpLnYxLlBhZ2VSZXF1ZXN0EhEKCXByaW5jaXBhbBgCIAEoCRITCgthY2NlcHRfZGVueRgDIAEoCCJuChBMaXN0QWNsc1Jlc3BvbnNlEh0KBGFjbHMYASADKAsyDy5tYWxhY2hpLnYxLkFjbBIXCg9uZXh0X3BhZ2VfdG9rZW4YAiABKAkSIgoJZGVueV9hY2xzGAMgAygLMg8ubWFsYWNoaS52MS5BY2wiTwoQU2V0QWNjZXNzUmVxdWVzdBIkCgRtb2RlGAEgASgOMhYubWFsYWNoaS52MS5BY2Nlc3NNb2RlEhUKDXJldm9rZV90b2tlbnMYAiABKAgiVgoRU2V0QWNjZXNzUmVzcG9uc2USJAoEbW9kZRgBIAEoDjIWLm1hbGFjaGkudjEuQWNjZXNzTW9kZRIbChN1bmNvbmZpcm1lZF9icm9rZXJzGAIgAygJIhgKFkdldEFjY2Vzc1N0YXR1c1JlcXVlc3QitQEKF0dldEFjY2Vzc1N0YXR1c1Jlc3BvbnNlEiQKBG1vZGUYASABKA4yFi5tYWxhY2hpLnYxLkFjY2Vzc01vZGUSIwoHZGVuaWFscxgCIAMoCzISLm1hbGFjaGkudjEuRGVuaWFsEiAKBGtleXMYAyADKAsyEi5tYWxhY2hpLnYxLktleVVzZRIbChN1bnJlYWNoYWJsZV9icm9rZXJzGAQgAygJEhAKCHdhcm5pbmdzGAUgAygJIq4BCgZEZW5pYWwSDAoEdXNlchgBIAEoCRIPCgdhZGRyZXNzGAIgASgJEiMKB21pc3NpbmcYAyABKAsyEi5tYWxhY2hpLnYxLkdyYW50cxIPCgdtZXNzYWdlGAQgASgJEhEKCXByb2NlZHVyZRgFIAEoCRINCgVjb3VudBgGIAEoBBItCglsYXN0X3RpbWUYByABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wIlUKBktleVVzZRIMCgR1c2VyGAEgASgJEg4KBmtleV9pZBgCIAEoCRItCglsYXN0X3RpbWUYAyABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wKk0KC0NsdXN0ZXJSb2xlEhwKGENMVVNURVJfUk9MRV9VTlNQRUNJRklFRBAAEggKBFZJRVcQARILCgdPUEVSQVRFEAISCQoFQURNSU4QAypLCgpBY2Nlc3NNb2RlEhsKF0FDQ0VTU19NT0RFX1VOU1BFQ0lGSUVEEAASCAoET1BFThABEgkKBUFVRElUEAISCwoHRU5GT1JDRRADKlcKDlNjcmFtTWVjaGFuaXNtEh8KG1NDUkFNX01FQ0hBTklTTV9VTlNQRUNJRklFRBAAEhEKDVNDUkFNX1NIQV8yNTYQARIRCg1TQ1JBTV9TSEFfNTEyEAIynwYKDUFjY2Vzc1NlcnZpY2USRAoGV2hvQW1JEhkubWFsYWNoaS52MS5XaG9BbUlSZXF1ZXN0GhoubWFsYWNoaS52MS5XaG9BbUlSZXNwb25zZSIDkAIBEk4KC0NyZWF0ZVRva2VuEh4ubWFsYWNoaS52MS5DcmVhdGVUb2tlblJlcXVlc3QaHy5tYWxhY2hpLnYxLkNyZWF0ZVRva2VuUmVzcG9uc2USVAoNUmV2b2tlU3ViamVjdBIgLm1hbGFjaGkudjEuUmV2b2tlU3ViamVjdFJlcXVlc3QaIS5tYWxhY2hpLnYxLlJldm9rZVN1YmplY3RSZXNwb25zZRJCCgdQdXRVc2VyEhoubWFsYWNoaS52MS5QdXRVc2VyUmVxdWVzdBobLm1hbGFjaGkudjEuUHV0VXNlclJlc3BvbnNlEksKCkRlbGV0ZVVzZXISHS5tYWxhY2hpLnYxLkRlbGV0ZVVzZXJSZXF1ZXN0Gh4ubWFsYWNoaS52MS5EZWxldGVVc2VyUmVzcG9uc2USTQoJTGlzdFVzZXJzEhwubWFsYWNoaS52MS5MaXN0VXNlcnNSZXF1ZXN0Gh0ubWFsYWNoaS52MS5MaXN0VXNlcnNSZXNwb25zZSIDkAIBEksKCkNoYW5nZUFjbHMSHS5tYWxhY2hpLnYxLkNoYW5nZUFjbHNSZXF1ZXN0Gh4ubWFsYWNoaS52MS5DaGFuZ2VBY2xzUmVzcG9uc2USSgoITGlzdEFjbHMSGy5tYWxhY2hpLnYxLkxpc3RBY2xzUmVxdWVzdBocLm1hbGFjaGkudjEuTGlzdEFjbHNSZXNwb25zZSIDkAIBEkgKCVNldEFjY2VzcxIcLm1hbGFjaGkudjEuU2V0QWNjZXNzUmVxdWVzdBodLm1hbGFjaGkudjEuU2V0QWNjZXNzUmVzcG9uc2USXwoPR2V0QWNjZXNzU3RhdHVzEiIubWFsYWNoaS52MS5HZXRBY2Nlc3NTdGF0dXNSZXF1ZXN0GiMubWFsYWNoaS52MS5HZXRBY2Nlc3NTdGF0dXNSZXNwb25zZSIDkAIBQjtaOWdpdGh1Yi5jb20vbWFsYWNoaWxvZy9tYWxhY2hpL2dlbi9nby9tYWxhY2hpL3YxO21hbGFjaGl2MWIGcHJvdG8z", [file_google_protobuf_duration, file_google_protobuf_timestamp, file_malachi_v1_common]);
 
 /**
  * What a caller may do. Grants only allow. A pattern is a name, a prefix followed by `*`, or `*`.
@@ -838,7 +838,7 @@ export type WhoAmIResponse = Message<"malachi.v1.WhoAmIResponse"> & {
   hints: string[];
 
   /**
-   * Set if the credential is a token that can read only some record keys.
+   * Set if the credential is a token that was created with `read_keys`.
    *
    * @generated from field: malachi.v1.ReadKeys read_keys = 11;
    */
@@ -873,6 +873,13 @@ export type WhoAmIResponse = Message<"malachi.v1.WhoAmIResponse"> & {
    * @generated from field: repeated malachi.v1.Acl deny_acls = 15;
    */
   denyAcls: Acl[];
+
+  /**
+   * Set if the credential is a token that was created with `keys`.
+   *
+   * @generated from field: malachi.v1.TokenKeys keys = 16;
+   */
+  keys?: TokenKeys | undefined;
 };
 
 /**
@@ -989,8 +996,8 @@ export const OidcSettingsSchema: GenMessage<OidcSettings> = /*@__PURE__*/
  */
 export type CreateTokenRequest = Message<"malachi.v1.CreateTokenRequest"> & {
   /**
-   * The caller must have each of these grants. Set exactly one of this, `all_grants` and
-   * `read_keys`.
+   * The caller must have each of these grants. Set exactly one of this, `all_grants`, `keys`
+   * and `read_keys`.
    *
    * @generated from field: malachi.v1.Grants grants = 1;
    */
@@ -1011,18 +1018,25 @@ export type CreateTokenRequest = Message<"malachi.v1.CreateTokenRequest"> & {
   lifetime?: Duration | undefined;
 
   /**
-   * Who the token is for, up to 256 bytes. It appears in the audit log.
+   * Who the token is for, up to 256 bytes. It appears in the audit log, and RevokeSubject names it.
    *
    * @generated from field: string subject = 4;
    */
   subject: string;
 
   /**
-   * Let the token read only some record keys. It needs feature level 10.
+   * Let the token read only one record key or prefix. It needs feature level 10.
    *
    * @generated from field: malachi.v1.ReadKeys read_keys = 5;
    */
   readKeys?: ReadKeys | undefined;
+
+  /**
+   * Let the token read some record keys, and write others. It needs feature level 23.
+   *
+   * @generated from field: malachi.v1.TokenKeys keys = 6;
+   */
+  keys?: TokenKeys | undefined;
 };
 
 /**
@@ -1031,6 +1045,68 @@ export type CreateTokenRequest = Message<"malachi.v1.CreateTokenRequest"> & {
  */
 export const CreateTokenRequestSchema: GenMessage<CreateTokenRequest> = /*@__PURE__*/
   messageDesc(file_malachi_v1_access, 12);
+
+/**
+ * The record keys that a token can use. Set at least one of the fields.
+ *
+ * @generated from message malachi.v1.TokenKeys
+ */
+export type TokenKeys = Message<"malachi.v1.TokenKeys"> & {
+  /**
+   * Each read must name keys or a prefix within this set, and cannot use the RAW encoding.
+   *
+   * @generated from field: malachi.v1.KeySet read = 1;
+   */
+  read?: KeySet | undefined;
+
+  /**
+   * Each record must have a key within this set, and can neither be a tombstone nor name a partition.
+   * The token needs a `subject`, which the broker stores in each record's header `malachi-subject`.
+   *
+   * @generated from field: malachi.v1.KeySet write = 2;
+   */
+  write?: KeySet | undefined;
+};
+
+/**
+ * Describes the message malachi.v1.TokenKeys.
+ * Use `create(TokenKeysSchema)` to create a new message.
+ */
+export const TokenKeysSchema: GenMessage<TokenKeys> = /*@__PURE__*/
+  messageDesc(file_malachi_v1_access, 13);
+
+/**
+ * Some record keys of some topics. It needs a topic, and a key or a prefix.
+ *
+ * @generated from message malachi.v1.KeySet
+ */
+export type KeySet = Message<"malachi.v1.KeySet"> & {
+  /**
+   * Topic names or patterns, as in `Grants`.
+   *
+   * @generated from field: repeated string topics = 1;
+   */
+  topics: string[];
+
+  /**
+   * @generated from field: repeated malachi.v1.Payload keys = 2;
+   */
+  keys: Payload[];
+
+  /**
+   * A prefix must not be empty.
+   *
+   * @generated from field: repeated malachi.v1.Payload key_prefixes = 3;
+   */
+  keyPrefixes: Payload[];
+};
+
+/**
+ * Describes the message malachi.v1.KeySet.
+ * Use `create(KeySetSchema)` to create a new message.
+ */
+export const KeySetSchema: GenMessage<KeySet> = /*@__PURE__*/
+  messageDesc(file_malachi_v1_access, 14);
 
 /**
  * A `read` grant that is limited to some record keys. Each read must have a filter whose `key` or
@@ -1073,7 +1149,7 @@ export type ReadKeys = Message<"malachi.v1.ReadKeys"> & {
  * Use `create(ReadKeysSchema)` to create a new message.
  */
 export const ReadKeysSchema: GenMessage<ReadKeys> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 13);
+  messageDesc(file_malachi_v1_access, 15);
 
 /**
  * @generated from message malachi.v1.CreateTokenResponse
@@ -1099,7 +1175,54 @@ export type CreateTokenResponse = Message<"malachi.v1.CreateTokenResponse"> & {
  * Use `create(CreateTokenResponseSchema)` to create a new message.
  */
 export const CreateTokenResponseSchema: GenMessage<CreateTokenResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 14);
+  messageDesc(file_malachi_v1_access, 16);
+
+/**
+ * @generated from message malachi.v1.RevokeSubjectRequest
+ */
+export type RevokeSubjectRequest = Message<"malachi.v1.RevokeSubjectRequest"> & {
+  /**
+   * As in CreateTokenRequest. It must not be empty.
+   *
+   * @generated from field: string subject = 1;
+   */
+  subject: string;
+
+  /**
+   * The user whose keys have created the tokens. An admin must set it. For other callers, the
+   * default is their own user.
+   *
+   * @generated from field: string user = 2;
+   */
+  user: string;
+};
+
+/**
+ * Describes the message malachi.v1.RevokeSubjectRequest.
+ * Use `create(RevokeSubjectRequestSchema)` to create a new message.
+ */
+export const RevokeSubjectRequestSchema: GenMessage<RevokeSubjectRequest> = /*@__PURE__*/
+  messageDesc(file_malachi_v1_access, 17);
+
+/**
+ * @generated from message malachi.v1.RevokeSubjectResponse
+ */
+export type RevokeSubjectResponse = Message<"malachi.v1.RevokeSubjectResponse"> & {
+  /**
+   * The brokers that did not confirm the change within 5 seconds. They accept the tokens until they
+   * reconnect.
+   *
+   * @generated from field: repeated string unconfirmed_brokers = 1;
+   */
+  unconfirmedBrokers: string[];
+};
+
+/**
+ * Describes the message malachi.v1.RevokeSubjectResponse.
+ * Use `create(RevokeSubjectResponseSchema)` to create a new message.
+ */
+export const RevokeSubjectResponseSchema: GenMessage<RevokeSubjectResponse> = /*@__PURE__*/
+  messageDesc(file_malachi_v1_access, 18);
 
 /**
  * @generated from message malachi.v1.PutUserRequest
@@ -1124,7 +1247,7 @@ export type PutUserRequest = Message<"malachi.v1.PutUserRequest"> & {
  * Use `create(PutUserRequestSchema)` to create a new message.
  */
 export const PutUserRequestSchema: GenMessage<PutUserRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 15);
+  messageDesc(file_malachi_v1_access, 19);
 
 /**
  * @generated from message malachi.v1.PutUserResponse
@@ -1151,7 +1274,7 @@ export type PutUserResponse = Message<"malachi.v1.PutUserResponse"> & {
  * Use `create(PutUserResponseSchema)` to create a new message.
  */
 export const PutUserResponseSchema: GenMessage<PutUserResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 16);
+  messageDesc(file_malachi_v1_access, 20);
 
 /**
  * @generated from message malachi.v1.DeleteUserRequest
@@ -1183,7 +1306,7 @@ export type DeleteUserRequest = Message<"malachi.v1.DeleteUserRequest"> & {
  * Use `create(DeleteUserRequestSchema)` to create a new message.
  */
 export const DeleteUserRequestSchema: GenMessage<DeleteUserRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 17);
+  messageDesc(file_malachi_v1_access, 21);
 
 /**
  * @generated from message malachi.v1.DeleteUserResponse
@@ -1202,7 +1325,7 @@ export type DeleteUserResponse = Message<"malachi.v1.DeleteUserResponse"> & {
  * Use `create(DeleteUserResponseSchema)` to create a new message.
  */
 export const DeleteUserResponseSchema: GenMessage<DeleteUserResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 18);
+  messageDesc(file_malachi_v1_access, 22);
 
 /**
  * @generated from message malachi.v1.ListUsersRequest
@@ -1248,7 +1371,7 @@ export type ListUsersRequest = Message<"malachi.v1.ListUsersRequest"> & {
  * Use `create(ListUsersRequestSchema)` to create a new message.
  */
 export const ListUsersRequestSchema: GenMessage<ListUsersRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 19);
+  messageDesc(file_malachi_v1_access, 23);
 
 /**
  * @generated from message malachi.v1.ListUsersResponse
@@ -1302,7 +1425,7 @@ export type ListUsersResponse = Message<"malachi.v1.ListUsersResponse"> & {
  * Use `create(ListUsersResponseSchema)` to create a new message.
  */
 export const ListUsersResponseSchema: GenMessage<ListUsersResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 20);
+  messageDesc(file_malachi_v1_access, 24);
 
 /**
  * @generated from message malachi.v1.ChangeAclsRequest
@@ -1342,7 +1465,7 @@ export type ChangeAclsRequest = Message<"malachi.v1.ChangeAclsRequest"> & {
  * Use `create(ChangeAclsRequestSchema)` to create a new message.
  */
 export const ChangeAclsRequestSchema: GenMessage<ChangeAclsRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 21);
+  messageDesc(file_malachi_v1_access, 25);
 
 /**
  * @generated from message malachi.v1.ChangeAclsResponse
@@ -1369,7 +1492,7 @@ export type ChangeAclsResponse = Message<"malachi.v1.ChangeAclsResponse"> & {
  * Use `create(ChangeAclsResponseSchema)` to create a new message.
  */
 export const ChangeAclsResponseSchema: GenMessage<ChangeAclsResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 22);
+  messageDesc(file_malachi_v1_access, 26);
 
 /**
  * @generated from message malachi.v1.ListAclsRequest
@@ -1401,7 +1524,7 @@ export type ListAclsRequest = Message<"malachi.v1.ListAclsRequest"> & {
  * Use `create(ListAclsRequestSchema)` to create a new message.
  */
 export const ListAclsRequestSchema: GenMessage<ListAclsRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 23);
+  messageDesc(file_malachi_v1_access, 27);
 
 /**
  * @generated from message malachi.v1.ListAclsResponse
@@ -1434,7 +1557,7 @@ export type ListAclsResponse = Message<"malachi.v1.ListAclsResponse"> & {
  * Use `create(ListAclsResponseSchema)` to create a new message.
  */
 export const ListAclsResponseSchema: GenMessage<ListAclsResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 24);
+  messageDesc(file_malachi_v1_access, 28);
 
 /**
  * @generated from message malachi.v1.SetAccessRequest
@@ -1458,7 +1581,7 @@ export type SetAccessRequest = Message<"malachi.v1.SetAccessRequest"> & {
  * Use `create(SetAccessRequestSchema)` to create a new message.
  */
 export const SetAccessRequestSchema: GenMessage<SetAccessRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 25);
+  messageDesc(file_malachi_v1_access, 29);
 
 /**
  * @generated from message malachi.v1.SetAccessResponse
@@ -1484,7 +1607,7 @@ export type SetAccessResponse = Message<"malachi.v1.SetAccessResponse"> & {
  * Use `create(SetAccessResponseSchema)` to create a new message.
  */
 export const SetAccessResponseSchema: GenMessage<SetAccessResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 26);
+  messageDesc(file_malachi_v1_access, 30);
 
 /**
  * @generated from message malachi.v1.GetAccessStatusRequest
@@ -1497,7 +1620,7 @@ export type GetAccessStatusRequest = Message<"malachi.v1.GetAccessStatusRequest"
  * Use `create(GetAccessStatusRequestSchema)` to create a new message.
  */
 export const GetAccessStatusRequestSchema: GenMessage<GetAccessStatusRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 27);
+  messageDesc(file_malachi_v1_access, 31);
 
 /**
  * @generated from message malachi.v1.GetAccessStatusResponse
@@ -1543,7 +1666,7 @@ export type GetAccessStatusResponse = Message<"malachi.v1.GetAccessStatusRespons
  * Use `create(GetAccessStatusResponseSchema)` to create a new message.
  */
 export const GetAccessStatusResponseSchema: GenMessage<GetAccessStatusResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 28);
+  messageDesc(file_malachi_v1_access, 32);
 
 /**
  * Repeated denials of one caller for one cause.
@@ -1602,7 +1725,7 @@ export type Denial = Message<"malachi.v1.Denial"> & {
  * Use `create(DenialSchema)` to create a new message.
  */
 export const DenialSchema: GenMessage<Denial> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 29);
+  messageDesc(file_malachi_v1_access, 33);
 
 /**
  * The most recent use of an API key or of one of its tokens.
@@ -1631,7 +1754,7 @@ export type KeyUse = Message<"malachi.v1.KeyUse"> & {
  * Use `create(KeyUseSchema)` to create a new message.
  */
 export const KeyUseSchema: GenMessage<KeyUse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 30);
+  messageDesc(file_malachi_v1_access, 34);
 
 /**
  * Each role includes the previous one.
@@ -1777,6 +1900,18 @@ export const AccessService: GenService<{
     methodKind: "unary";
     input: typeof CreateTokenRequestSchema;
     output: typeof CreateTokenResponseSchema;
+  },
+  /**
+   * Revokes the tokens that a user has created for one subject, and ends their streams. Tokens that
+   * are created after it has returned work. The caller must use an API key of that user, or be an
+   * admin. It needs feature level 23. Brokers before 0.8.0 return `unimplemented`.
+   *
+   * @generated from rpc malachi.v1.AccessService.RevokeSubject
+   */
+  revokeSubject: {
+    methodKind: "unary";
+    input: typeof RevokeSubjectRequestSchema;
+    output: typeof RevokeSubjectResponseSchema;
   },
   /**
    * Creates or replaces a user. It succeeds without a change if the stored user is identical.

@@ -254,8 +254,10 @@ type ChangeAccess struct {
 	// A new token secret of 32 bytes, or empty.
 	Secret []byte `protobuf:"bytes,5,opt,name=secret,proto3" json:"secret,omitempty"`
 	// Deletions apply first. Level 21.
-	CreateAcls    []*AclRecord `protobuf:"bytes,6,rep,name=create_acls,json=createAcls,proto3" json:"create_acls,omitempty"`
-	DeleteAcls    []*AclRecord `protobuf:"bytes,7,rep,name=delete_acls,json=deleteAcls,proto3" json:"delete_acls,omitempty"`
+	CreateAcls []*AclRecord `protobuf:"bytes,6,rep,name=create_acls,json=createAcls,proto3" json:"create_acls,omitempty"`
+	DeleteAcls []*AclRecord `protobuf:"bytes,7,rep,name=delete_acls,json=deleteAcls,proto3" json:"delete_acls,omitempty"`
+	// Level 23.
+	Revoke        *RevocationRecord `protobuf:"bytes,8,opt,name=revoke,proto3" json:"revoke,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -335,6 +337,13 @@ func (x *ChangeAccess) GetCreateAcls() []*AclRecord {
 func (x *ChangeAccess) GetDeleteAcls() []*AclRecord {
 	if x != nil {
 		return x.DeleteAcls
+	}
+	return nil
+}
+
+func (x *ChangeAccess) GetRevoke() *RevocationRecord {
+	if x != nil {
+		return x.Revoke
 	}
 	return nil
 }
@@ -513,9 +522,13 @@ type AccessRecord struct {
 	// Sorted by name.
 	Users []*UserRecord `protobuf:"bytes,4,rep,name=users,proto3" json:"users,omitempty"`
 	// Sorted by `principal`, by `deny`, and then by the other fields in order. Level 21.
-	Acls          []*AclRecord `protobuf:"bytes,5,rep,name=acls,proto3" json:"acls,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Acls []*AclRecord `protobuf:"bytes,5,rep,name=acls,proto3" json:"acls,omitempty"`
+	// Sorted by user, and then by subject. Level 23.
+	Revocations []*RevocationRecord `protobuf:"bytes,6,rep,name=revocations,proto3" json:"revocations,omitempty"`
+	// How many of the latest changes have only revoked a subject. Level 23.
+	TrailingRevocations uint64 `protobuf:"varint,7,opt,name=trailing_revocations,json=trailingRevocations,proto3" json:"trailing_revocations,omitempty"`
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *AccessRecord) Reset() {
@@ -581,6 +594,20 @@ func (x *AccessRecord) GetAcls() []*AclRecord {
 		return x.Acls
 	}
 	return nil
+}
+
+func (x *AccessRecord) GetRevocations() []*RevocationRecord {
+	if x != nil {
+		return x.Revocations
+	}
+	return nil
+}
+
+func (x *AccessRecord) GetTrailingRevocations() uint64 {
+	if x != nil {
+		return x.TrailingRevocations
+	}
+	return 0
 }
 
 // A Kafka ACL that allows or denies an operation from any host. Level 21.
@@ -1013,9 +1040,13 @@ type TokenClaims struct {
 	Subject string         `protobuf:"bytes,3,opt,name=subject,proto3" json:"subject,omitempty"`
 	Grants  []*GrantRecord `protobuf:"bytes,4,rep,name=grants,proto3" json:"grants,omitempty"`
 	// Set instead of `grants`, so that a broker that does not know the limit allows nothing.
-	KeyLimit      *KeyLimitClaims `protobuf:"bytes,5,opt,name=key_limit,json=keyLimit,proto3" json:"key_limit,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	KeyLimit *KeyLimitClaims `protobuf:"bytes,5,opt,name=key_limit,json=keyLimit,proto3" json:"key_limit,omitempty"`
+	// Set instead of `grants`, for the same reason.
+	KeyScope *KeyScopeClaims `protobuf:"bytes,6,opt,name=key_scope,json=keyScope,proto3" json:"key_scope,omitempty"`
+	// The time of the subject's revocation when the token was created, if it had one.
+	AfterRevocation int64 `protobuf:"fixed64,7,opt,name=after_revocation,json=afterRevocation,proto3" json:"after_revocation,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *TokenClaims) Reset() {
@@ -1083,6 +1114,20 @@ func (x *TokenClaims) GetKeyLimit() *KeyLimitClaims {
 	return nil
 }
 
+func (x *TokenClaims) GetKeyScope() *KeyScopeClaims {
+	if x != nil {
+		return x.KeyScope
+	}
+	return nil
+}
+
+func (x *TokenClaims) GetAfterRevocation() int64 {
+	if x != nil {
+		return x.AfterRevocation
+	}
+	return 0
+}
+
 // The grants of a token that can read only some record keys. Since feature level 10.
 type KeyLimitClaims struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
@@ -1145,6 +1190,122 @@ func (x *KeyLimitClaims) GetPrefix() bool {
 	return false
 }
 
+// The grants of a token that can read some record keys and write others. Level 23.
+type KeyScopeClaims struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Grants []*GrantRecord         `protobuf:"bytes,1,rep,name=grants,proto3" json:"grants,omitempty"`
+	// Each is a byte of flags, and then a key: 1 read, 2 write, 4 the key is a prefix.
+	Keys          [][]byte `protobuf:"bytes,2,rep,name=keys,proto3" json:"keys,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KeyScopeClaims) Reset() {
+	*x = KeyScopeClaims{}
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[16]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KeyScopeClaims) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KeyScopeClaims) ProtoMessage() {}
+
+func (x *KeyScopeClaims) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[16]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KeyScopeClaims.ProtoReflect.Descriptor instead.
+func (*KeyScopeClaims) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_access_proto_rawDescGZIP(), []int{16}
+}
+
+func (x *KeyScopeClaims) GetGrants() []*GrantRecord {
+	if x != nil {
+		return x.Grants
+	}
+	return nil
+}
+
+func (x *KeyScopeClaims) GetKeys() [][]byte {
+	if x != nil {
+		return x.Keys
+	}
+	return nil
+}
+
+// Revokes the tokens that a user has created for one subject. Level 23.
+type RevocationRecord struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	User  string                 `protobuf:"bytes,1,opt,name=user,proto3" json:"user,omitempty"`
+	// The first 16 bytes of the subject's SHA-256.
+	Subject       []byte `protobuf:"bytes,2,opt,name=subject,proto3" json:"subject,omitempty"`
+	Time          int64  `protobuf:"fixed64,3,opt,name=time,proto3" json:"time,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RevocationRecord) Reset() {
+	*x = RevocationRecord{}
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RevocationRecord) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RevocationRecord) ProtoMessage() {}
+
+func (x *RevocationRecord) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RevocationRecord.ProtoReflect.Descriptor instead.
+func (*RevocationRecord) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_access_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *RevocationRecord) GetUser() string {
+	if x != nil {
+		return x.User
+	}
+	return ""
+}
+
+func (x *RevocationRecord) GetSubject() []byte {
+	if x != nil {
+		return x.Subject
+	}
+	return nil
+}
+
+func (x *RevocationRecord) GetTime() int64 {
+	if x != nil {
+		return x.Time
+	}
+	return 0
+}
+
 var File_malachi_internal_v1_access_proto protoreflect.FileDescriptor
 
 const file_malachi_internal_v1_access_proto_rawDesc = "" +
@@ -1168,7 +1329,7 @@ const file_malachi_internal_v1_access_proto_rawDesc = "" +
 	"\tclient_ca\x18\b \x01(\bR\bclientCa\x1aB\n" +
 	"\x14OidcMissingKeysEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xae\x02\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xed\x02\n" +
 	"\fChangeAccess\x12%\n" +
 	"\x0eexpect_version\x18\x01 \x01(\x04R\rexpectVersion\x121\n" +
 	"\x03put\x18\x02 \x01(\v2\x1f.malachi.internal.v1.UserRecordR\x03put\x12\x16\n" +
@@ -1178,7 +1339,8 @@ const file_malachi_internal_v1_access_proto_rawDesc = "" +
 	"\vcreate_acls\x18\x06 \x03(\v2\x1e.malachi.internal.v1.AclRecordR\n" +
 	"createAcls\x12?\n" +
 	"\vdelete_acls\x18\a \x03(\v2\x1e.malachi.internal.v1.AclRecordR\n" +
-	"deleteAcls\">\n" +
+	"deleteAcls\x12=\n" +
+	"\x06revoke\x18\b \x01(\v2%.malachi.internal.v1.RevocationRecordR\x06revoke\">\n" +
 	"\rSetSealingKey\x12\x1b\n" +
 	"\tadmin_key\x18\x01 \x01(\fR\badminKey\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\"p\n" +
@@ -1187,13 +1349,15 @@ const file_malachi_internal_v1_access_proto_rawDesc = "" +
 	"\x06access\x18\x02 \x01(\v2!.malachi.internal.v1.AccessRecordR\x06access\"^\n" +
 	"\vUsersBackup\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\rR\x05level\x129\n" +
-	"\x06access\x18\x02 \x01(\v2!.malachi.internal.v1.AccessRecordR\x06access\"\xbf\x01\n" +
+	"\x06access\x18\x02 \x01(\v2!.malachi.internal.v1.AccessRecordR\x06access\"\xbb\x02\n" +
 	"\fAccessRecord\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\x12\x12\n" +
 	"\x04mode\x18\x02 \x01(\rR\x04mode\x12\x16\n" +
 	"\x06secret\x18\x03 \x01(\fR\x06secret\x125\n" +
 	"\x05users\x18\x04 \x03(\v2\x1f.malachi.internal.v1.UserRecordR\x05users\x122\n" +
-	"\x04acls\x18\x05 \x03(\v2\x1e.malachi.internal.v1.AclRecordR\x04acls\"\xa7\x01\n" +
+	"\x04acls\x18\x05 \x03(\v2\x1e.malachi.internal.v1.AclRecordR\x04acls\x12G\n" +
+	"\vrevocations\x18\x06 \x03(\v2%.malachi.internal.v1.RevocationRecordR\vrevocations\x121\n" +
+	"\x14trailing_revocations\x18\a \x01(\x04R\x13trailingRevocations\"\xa7\x01\n" +
 	"\tAclRecord\x12\x1c\n" +
 	"\tprincipal\x18\x01 \x01(\tR\tprincipal\x12\x1a\n" +
 	"\bresource\x18\x02 \x01(\rR\bresource\x12\x1a\n" +
@@ -1234,17 +1398,26 @@ const file_malachi_internal_v1_access_proto_rawDesc = "" +
 	"\x05group\x18\x03 \x01(\tR\x05group\"9\n" +
 	"\tKeyRecord\x12\x12\n" +
 	"\x04hash\x18\x01 \x01(\fR\x04hash\x12\x18\n" +
-	"\aexpires\x18\x02 \x01(\x10R\aexpires\"\xcf\x01\n" +
+	"\aexpires\x18\x02 \x01(\x10R\aexpires\"\xbc\x02\n" +
 	"\vTokenClaims\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x18\n" +
 	"\aexpires\x18\x02 \x01(\x10R\aexpires\x12\x18\n" +
 	"\asubject\x18\x03 \x01(\tR\asubject\x128\n" +
 	"\x06grants\x18\x04 \x03(\v2 .malachi.internal.v1.GrantRecordR\x06grants\x12@\n" +
-	"\tkey_limit\x18\x05 \x01(\v2#.malachi.internal.v1.KeyLimitClaimsR\bkeyLimit\"t\n" +
+	"\tkey_limit\x18\x05 \x01(\v2#.malachi.internal.v1.KeyLimitClaimsR\bkeyLimit\x12@\n" +
+	"\tkey_scope\x18\x06 \x01(\v2#.malachi.internal.v1.KeyScopeClaimsR\bkeyScope\x12)\n" +
+	"\x10after_revocation\x18\a \x01(\x10R\x0fafterRevocation\"t\n" +
 	"\x0eKeyLimitClaims\x128\n" +
 	"\x06grants\x18\x01 \x03(\v2 .malachi.internal.v1.GrantRecordR\x06grants\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x16\n" +
-	"\x06prefix\x18\x03 \x01(\bR\x06prefix2\xe6\x01\n" +
+	"\x06prefix\x18\x03 \x01(\bR\x06prefix\"^\n" +
+	"\x0eKeyScopeClaims\x128\n" +
+	"\x06grants\x18\x01 \x03(\v2 .malachi.internal.v1.GrantRecordR\x06grants\x12\x12\n" +
+	"\x04keys\x18\x02 \x03(\fR\x04keys\"T\n" +
+	"\x10RevocationRecord\x12\x12\n" +
+	"\x04user\x18\x01 \x01(\tR\x04user\x12\x18\n" +
+	"\asubject\x18\x02 \x01(\fR\asubject\x12\x12\n" +
+	"\x04time\x18\x03 \x01(\x10R\x04time2\xe6\x01\n" +
 	"\x11AccessPeerService\x12f\n" +
 	"\rConfirmAccess\x12).malachi.internal.v1.ConfirmAccessRequest\x1a*.malachi.internal.v1.ConfirmAccessResponse\x12i\n" +
 	"\x0eGetAccessUsage\x12*.malachi.internal.v1.GetAccessUsageRequest\x1a+.malachi.internal.v1.GetAccessUsageResponseB?Z=github.com/malachilog/malachi/gen/go/malachi/intra/v1;intrav1b\x06proto3"
@@ -1261,7 +1434,7 @@ func file_malachi_internal_v1_access_proto_rawDescGZIP() []byte {
 	return file_malachi_internal_v1_access_proto_rawDescData
 }
 
-var file_malachi_internal_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
+var file_malachi_internal_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
 var file_malachi_internal_v1_access_proto_goTypes = []any{
 	(*ConfirmAccessRequest)(nil),   // 0: malachi.internal.v1.ConfirmAccessRequest
 	(*ConfirmAccessResponse)(nil),  // 1: malachi.internal.v1.ConfirmAccessResponse
@@ -1279,36 +1452,42 @@ var file_malachi_internal_v1_access_proto_goTypes = []any{
 	(*KeyRecord)(nil),              // 13: malachi.internal.v1.KeyRecord
 	(*TokenClaims)(nil),            // 14: malachi.internal.v1.TokenClaims
 	(*KeyLimitClaims)(nil),         // 15: malachi.internal.v1.KeyLimitClaims
-	nil,                            // 16: malachi.internal.v1.GetAccessUsageResponse.OidcMissingKeysEntry
-	(*v1.Denial)(nil),              // 17: malachi.v1.Denial
-	(*v1.KeyUse)(nil),              // 18: malachi.v1.KeyUse
+	(*KeyScopeClaims)(nil),         // 16: malachi.internal.v1.KeyScopeClaims
+	(*RevocationRecord)(nil),       // 17: malachi.internal.v1.RevocationRecord
+	nil,                            // 18: malachi.internal.v1.GetAccessUsageResponse.OidcMissingKeysEntry
+	(*v1.Denial)(nil),              // 19: malachi.v1.Denial
+	(*v1.KeyUse)(nil),              // 20: malachi.v1.KeyUse
 }
 var file_malachi_internal_v1_access_proto_depIdxs = []int32{
-	17, // 0: malachi.internal.v1.GetAccessUsageResponse.denials:type_name -> malachi.v1.Denial
-	18, // 1: malachi.internal.v1.GetAccessUsageResponse.keys:type_name -> malachi.v1.KeyUse
-	16, // 2: malachi.internal.v1.GetAccessUsageResponse.oidc_missing_keys:type_name -> malachi.internal.v1.GetAccessUsageResponse.OidcMissingKeysEntry
+	19, // 0: malachi.internal.v1.GetAccessUsageResponse.denials:type_name -> malachi.v1.Denial
+	20, // 1: malachi.internal.v1.GetAccessUsageResponse.keys:type_name -> malachi.v1.KeyUse
+	18, // 2: malachi.internal.v1.GetAccessUsageResponse.oidc_missing_keys:type_name -> malachi.internal.v1.GetAccessUsageResponse.OidcMissingKeysEntry
 	10, // 3: malachi.internal.v1.ChangeAccess.put:type_name -> malachi.internal.v1.UserRecord
 	9,  // 4: malachi.internal.v1.ChangeAccess.create_acls:type_name -> malachi.internal.v1.AclRecord
 	9,  // 5: malachi.internal.v1.ChangeAccess.delete_acls:type_name -> malachi.internal.v1.AclRecord
-	8,  // 6: malachi.internal.v1.RestoreUsers.access:type_name -> malachi.internal.v1.AccessRecord
-	8,  // 7: malachi.internal.v1.UsersBackup.access:type_name -> malachi.internal.v1.AccessRecord
-	10, // 8: malachi.internal.v1.AccessRecord.users:type_name -> malachi.internal.v1.UserRecord
-	9,  // 9: malachi.internal.v1.AccessRecord.acls:type_name -> malachi.internal.v1.AclRecord
-	12, // 10: malachi.internal.v1.UserRecord.grants:type_name -> malachi.internal.v1.GrantRecord
-	13, // 11: malachi.internal.v1.UserRecord.keys:type_name -> malachi.internal.v1.KeyRecord
-	11, // 12: malachi.internal.v1.UserRecord.passwords:type_name -> malachi.internal.v1.PasswordRecord
-	12, // 13: malachi.internal.v1.TokenClaims.grants:type_name -> malachi.internal.v1.GrantRecord
-	15, // 14: malachi.internal.v1.TokenClaims.key_limit:type_name -> malachi.internal.v1.KeyLimitClaims
-	12, // 15: malachi.internal.v1.KeyLimitClaims.grants:type_name -> malachi.internal.v1.GrantRecord
-	0,  // 16: malachi.internal.v1.AccessPeerService.ConfirmAccess:input_type -> malachi.internal.v1.ConfirmAccessRequest
-	2,  // 17: malachi.internal.v1.AccessPeerService.GetAccessUsage:input_type -> malachi.internal.v1.GetAccessUsageRequest
-	1,  // 18: malachi.internal.v1.AccessPeerService.ConfirmAccess:output_type -> malachi.internal.v1.ConfirmAccessResponse
-	3,  // 19: malachi.internal.v1.AccessPeerService.GetAccessUsage:output_type -> malachi.internal.v1.GetAccessUsageResponse
-	18, // [18:20] is the sub-list for method output_type
-	16, // [16:18] is the sub-list for method input_type
-	16, // [16:16] is the sub-list for extension type_name
-	16, // [16:16] is the sub-list for extension extendee
-	0,  // [0:16] is the sub-list for field type_name
+	17, // 6: malachi.internal.v1.ChangeAccess.revoke:type_name -> malachi.internal.v1.RevocationRecord
+	8,  // 7: malachi.internal.v1.RestoreUsers.access:type_name -> malachi.internal.v1.AccessRecord
+	8,  // 8: malachi.internal.v1.UsersBackup.access:type_name -> malachi.internal.v1.AccessRecord
+	10, // 9: malachi.internal.v1.AccessRecord.users:type_name -> malachi.internal.v1.UserRecord
+	9,  // 10: malachi.internal.v1.AccessRecord.acls:type_name -> malachi.internal.v1.AclRecord
+	17, // 11: malachi.internal.v1.AccessRecord.revocations:type_name -> malachi.internal.v1.RevocationRecord
+	12, // 12: malachi.internal.v1.UserRecord.grants:type_name -> malachi.internal.v1.GrantRecord
+	13, // 13: malachi.internal.v1.UserRecord.keys:type_name -> malachi.internal.v1.KeyRecord
+	11, // 14: malachi.internal.v1.UserRecord.passwords:type_name -> malachi.internal.v1.PasswordRecord
+	12, // 15: malachi.internal.v1.TokenClaims.grants:type_name -> malachi.internal.v1.GrantRecord
+	15, // 16: malachi.internal.v1.TokenClaims.key_limit:type_name -> malachi.internal.v1.KeyLimitClaims
+	16, // 17: malachi.internal.v1.TokenClaims.key_scope:type_name -> malachi.internal.v1.KeyScopeClaims
+	12, // 18: malachi.internal.v1.KeyLimitClaims.grants:type_name -> malachi.internal.v1.GrantRecord
+	12, // 19: malachi.internal.v1.KeyScopeClaims.grants:type_name -> malachi.internal.v1.GrantRecord
+	0,  // 20: malachi.internal.v1.AccessPeerService.ConfirmAccess:input_type -> malachi.internal.v1.ConfirmAccessRequest
+	2,  // 21: malachi.internal.v1.AccessPeerService.GetAccessUsage:input_type -> malachi.internal.v1.GetAccessUsageRequest
+	1,  // 22: malachi.internal.v1.AccessPeerService.ConfirmAccess:output_type -> malachi.internal.v1.ConfirmAccessResponse
+	3,  // 23: malachi.internal.v1.AccessPeerService.GetAccessUsage:output_type -> malachi.internal.v1.GetAccessUsageResponse
+	22, // [22:24] is the sub-list for method output_type
+	20, // [20:22] is the sub-list for method input_type
+	20, // [20:20] is the sub-list for extension type_name
+	20, // [20:20] is the sub-list for extension extendee
+	0,  // [0:20] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_access_proto_init() }
@@ -1322,7 +1501,7 @@ func file_malachi_internal_v1_access_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_internal_v1_access_proto_rawDesc), len(file_malachi_internal_v1_access_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   17,
+			NumMessages:   19,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -371,6 +371,60 @@ func (x *KeyCursor) GetAt() *Cursor {
 	return nil
 }
 
+// KeysCursor is the body of the cursor of a feed of several keys; from level 23.
+type KeysCursor struct {
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	TopicUid []byte                 `protobuf:"bytes,1,opt,name=topic_uid,json=topicUid,proto3" json:"topic_uid,omitempty"`
+	// They have no topic UID of their own.
+	Keys          []*KeyCursor `protobuf:"bytes,2,rep,name=keys,proto3" json:"keys,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KeysCursor) Reset() {
+	*x = KeysCursor{}
+	mi := &file_malachi_internal_v1_cursor_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KeysCursor) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KeysCursor) ProtoMessage() {}
+
+func (x *KeysCursor) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_cursor_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KeysCursor.ProtoReflect.Descriptor instead.
+func (*KeysCursor) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_cursor_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *KeysCursor) GetTopicUid() []byte {
+	if x != nil {
+		return x.TopicUid
+	}
+	return nil
+}
+
+func (x *KeysCursor) GetKeys() []*KeyCursor {
+	if x != nil {
+		return x.Keys
+	}
+	return nil
+}
+
 var File_malachi_internal_v1_cursor_proto protoreflect.FileDescriptor
 
 const file_malachi_internal_v1_cursor_proto_rawDesc = "" +
@@ -403,7 +457,11 @@ const file_malachi_internal_v1_cursor_proto_rawDesc = "" +
 	"fastest_ms\x18\x04 \x01(\rR\tfastestMs\"S\n" +
 	"\tKeyCursor\x12\x19\n" +
 	"\bkey_hash\x18\x01 \x01(\x06R\akeyHash\x12+\n" +
-	"\x02at\x18\x02 \x01(\v2\x1b.malachi.internal.v1.CursorR\x02atB?Z=github.com/malachilog/malachi/gen/go/malachi/intra/v1;intrav1b\x06proto3"
+	"\x02at\x18\x02 \x01(\v2\x1b.malachi.internal.v1.CursorR\x02at\"]\n" +
+	"\n" +
+	"KeysCursor\x12\x1b\n" +
+	"\ttopic_uid\x18\x01 \x01(\fR\btopicUid\x122\n" +
+	"\x04keys\x18\x02 \x03(\v2\x1e.malachi.internal.v1.KeyCursorR\x04keysB?Z=github.com/malachilog/malachi/gen/go/malachi/intra/v1;intrav1b\x06proto3"
 
 var (
 	file_malachi_internal_v1_cursor_proto_rawDescOnce sync.Once
@@ -417,24 +475,26 @@ func file_malachi_internal_v1_cursor_proto_rawDescGZIP() []byte {
 	return file_malachi_internal_v1_cursor_proto_rawDescData
 }
 
-var file_malachi_internal_v1_cursor_proto_msgTypes = make([]protoimpl.MessageInfo, 5)
+var file_malachi_internal_v1_cursor_proto_msgTypes = make([]protoimpl.MessageInfo, 6)
 var file_malachi_internal_v1_cursor_proto_goTypes = []any{
 	(*Cursor)(nil),         // 0: malachi.internal.v1.Cursor
 	(*CursorPosition)(nil), // 1: malachi.internal.v1.CursorPosition
 	(*MemberCursor)(nil),   // 2: malachi.internal.v1.MemberCursor
 	(*MemberPace)(nil),     // 3: malachi.internal.v1.MemberPace
 	(*KeyCursor)(nil),      // 4: malachi.internal.v1.KeyCursor
+	(*KeysCursor)(nil),     // 5: malachi.internal.v1.KeysCursor
 }
 var file_malachi_internal_v1_cursor_proto_depIdxs = []int32{
 	1, // 0: malachi.internal.v1.Cursor.positions:type_name -> malachi.internal.v1.CursorPosition
 	0, // 1: malachi.internal.v1.MemberCursor.at:type_name -> malachi.internal.v1.Cursor
 	3, // 2: malachi.internal.v1.MemberCursor.pace:type_name -> malachi.internal.v1.MemberPace
 	0, // 3: malachi.internal.v1.KeyCursor.at:type_name -> malachi.internal.v1.Cursor
-	4, // [4:4] is the sub-list for method output_type
-	4, // [4:4] is the sub-list for method input_type
-	4, // [4:4] is the sub-list for extension type_name
-	4, // [4:4] is the sub-list for extension extendee
-	0, // [0:4] is the sub-list for field type_name
+	4, // 4: malachi.internal.v1.KeysCursor.keys:type_name -> malachi.internal.v1.KeyCursor
+	5, // [5:5] is the sub-list for method output_type
+	5, // [5:5] is the sub-list for method input_type
+	5, // [5:5] is the sub-list for extension type_name
+	5, // [5:5] is the sub-list for extension extendee
+	0, // [0:5] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_cursor_proto_init() }
@@ -448,7 +508,7 @@ func file_malachi_internal_v1_cursor_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_internal_v1_cursor_proto_rawDesc), len(file_malachi_internal_v1_cursor_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   5,
+			NumMessages:   6,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -28,6 +28,9 @@ const (
 	AccessServiceWhoAmIProcedure = "/malachi.v1.AccessService/WhoAmI"
 	// AccessServiceCreateTokenProcedure is the procedure name of the AccessService's CreateToken RPC.
 	AccessServiceCreateTokenProcedure = "/malachi.v1.AccessService/CreateToken"
+	// AccessServiceRevokeSubjectProcedure is the procedure name of the AccessService's RevokeSubject
+	// RPC.
+	AccessServiceRevokeSubjectProcedure = "/malachi.v1.AccessService/RevokeSubject"
 	// AccessServicePutUserProcedure is the procedure name of the AccessService's PutUser RPC.
 	AccessServicePutUserProcedure = "/malachi.v1.AccessService/PutUser"
 	// AccessServiceDeleteUserProcedure is the procedure name of the AccessService's DeleteUser RPC.
@@ -59,6 +62,13 @@ var (
 			StreamType: connect.StreamTypeUnary,
 			Schema:     v1.File_malachi_v1_access_proto.Services().ByName("AccessService").Methods().ByName("CreateToken"),
 			Procedure:  AccessServiceCreateTokenProcedure,
+		}
+	})
+	accessServiceRevokeSubjectSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType: connect.StreamTypeUnary,
+			Schema:     v1.File_malachi_v1_access_proto.Services().ByName("AccessService").Methods().ByName("RevokeSubject"),
+			Procedure:  AccessServiceRevokeSubjectProcedure,
 		}
 	})
 	accessServicePutUserSpec = sync.OnceValue(func() connect.Spec {
@@ -122,6 +132,10 @@ type AccessServiceClient interface {
 	// Issues a short-lived token with some of the caller's grants. The caller must use an API key.
 	// In the open mode, a caller without a credential gets a token, which the enforce mode refuses.
 	CreateToken(context.Context, *v1.CreateTokenRequest) (*v1.CreateTokenResponse, error)
+	// Revokes the tokens that a user has created for one subject, and ends their streams. Tokens that
+	// are created after it has returned work. The caller must use an API key of that user, or be an
+	// admin. It needs feature level 23. Brokers before 0.8.0 return `unimplemented`.
+	RevokeSubject(context.Context, *v1.RevokeSubjectRequest) (*v1.RevokeSubjectResponse, error)
 	// Creates or replaces a user. It succeeds without a change if the stored user is identical.
 	PutUser(context.Context, *v1.PutUserRequest) (*v1.PutUserResponse, error)
 	// Deletes a user, which revokes all its credentials.
@@ -153,6 +167,10 @@ type AccessServiceHandler interface {
 	// Issues a short-lived token with some of the caller's grants. The caller must use an API key.
 	// In the open mode, a caller without a credential gets a token, which the enforce mode refuses.
 	CreateToken(context.Context, *v1.CreateTokenRequest) (*v1.CreateTokenResponse, error)
+	// Revokes the tokens that a user has created for one subject, and ends their streams. Tokens that
+	// are created after it has returned work. The caller must use an API key of that user, or be an
+	// admin. It needs feature level 23. Brokers before 0.8.0 return `unimplemented`.
+	RevokeSubject(context.Context, *v1.RevokeSubjectRequest) (*v1.RevokeSubjectResponse, error)
 	// Creates or replaces a user. It succeeds without a change if the stored user is identical.
 	PutUser(context.Context, *v1.PutUserRequest) (*v1.PutUserResponse, error)
 	// Deletes a user, which revokes all its credentials.
@@ -178,6 +196,7 @@ func RegisterAccessServiceHandler(server *connect.Server, svc AccessServiceHandl
 	server.Register(
 		connect.Method{Spec: accessServiceWhoAmISpec(), Handler: adapter.whoAmI},
 		connect.Method{Spec: accessServiceCreateTokenSpec(), Handler: adapter.createToken},
+		connect.Method{Spec: accessServiceRevokeSubjectSpec(), Handler: adapter.revokeSubject},
 		connect.Method{Spec: accessServicePutUserSpec(), Handler: adapter.putUser},
 		connect.Method{Spec: accessServiceDeleteUserSpec(), Handler: adapter.deleteUser},
 		connect.Method{Spec: accessServiceListUsersSpec(), Handler: adapter.listUsers},
@@ -197,6 +216,10 @@ func (UnimplementedAccessServiceHandler) WhoAmI(context.Context, *v1.WhoAmIReque
 
 func (UnimplementedAccessServiceHandler) CreateToken(context.Context, *v1.CreateTokenRequest) (*v1.CreateTokenResponse, error) {
 	return nil, connect.NewError(connect.CodeUnimplemented, "malachi.v1.AccessService.CreateToken is not implemented")
+}
+
+func (UnimplementedAccessServiceHandler) RevokeSubject(context.Context, *v1.RevokeSubjectRequest) (*v1.RevokeSubjectResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, "malachi.v1.AccessService.RevokeSubject is not implemented")
 }
 
 func (UnimplementedAccessServiceHandler) PutUser(context.Context, *v1.PutUserRequest) (*v1.PutUserResponse, error) {
@@ -242,6 +265,14 @@ func (c *accessServiceClient) WhoAmI(ctx context.Context, req *v1.WhoAmIRequest)
 func (c *accessServiceClient) CreateToken(ctx context.Context, req *v1.CreateTokenRequest) (*v1.CreateTokenResponse, error) {
 	var res v1.CreateTokenResponse
 	if err := c.client.CallUnary(ctx, accessServiceCreateTokenSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *accessServiceClient) RevokeSubject(ctx context.Context, req *v1.RevokeSubjectRequest) (*v1.RevokeSubjectResponse, error) {
+	var res v1.RevokeSubjectResponse
+	if err := c.client.CallUnary(ctx, accessServiceRevokeSubjectSpec(), req, &res); err != nil {
 		return nil, err
 	}
 	return &res, nil
@@ -323,6 +354,18 @@ func (h accessServiceHandler) createToken(ctx context.Context, _ connect.Spec, s
 		return err
 	}
 	res, err := h.svc.CreateToken(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h accessServiceHandler) revokeSubject(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.RevokeSubjectRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.RevokeSubject(ctx, &req)
 	if err != nil {
 		return err
 	}
