@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/internal/core/access"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/recovery"
@@ -13,6 +14,7 @@ import (
 	. "github.com/malachilog/malachi/services/tier/internal/tiertest"
 	"github.com/malachilog/malachi/services/tier/restore"
 	"github.com/malachilog/malachi/tiering/objectstore"
+	"github.com/malachilog/malachi/tiering/objectstore/memstore"
 )
 
 func changeAccess(w *World, changes ...access.Change) *root.State {
@@ -106,6 +108,36 @@ func TestRecoveryDoesNotReturnAReplacedPasswordToPlain(t *testing.T) {
 		must(t, w.Brokers[BrokerA].Service.FlushMetadata(t.Context(), anyTopic))
 		if got, _ := recoverAccess(w, stale); len(got.User("ann").Passwords) > 0 {
 			t.Error("PLAIN accepts the old password again")
+		}
+	})
+}
+
+func TestRecoveryEndsAllTokensIfItsSurvivorMissedTheRevocationOfASubject(t *testing.T) {
+	inv.Covers(t, "INV-E9")
+	Bubble(t, func(t *testing.T, w *World) {
+		w.CompleteRoot()
+		w.StartAll()
+		stale := changeAccess(w, access.Change{Secret: access.Secret{1}})
+		informed := changeAccess(w, access.Change{Revoke: &access.Revocation{User: "web", Time: 1}})
+		changeAccess(w, access.Change{Mode: access.Enforce})
+		if got, _ := recoverAccess(w, stale); got.Secret() == stale.Access.Secret() {
+			t.Error("the revoked tokens work again")
+		}
+		if got, _ := recoverAccess(w, informed); got.Secret() != stale.Access.Secret() || got.SumRevocations() == 0 {
+			t.Error("a survivor that knows the revocation has lost it, or its secret")
+		}
+	})
+}
+
+func TestRevocationOfASubjectRewritesOnlyTheRights(t *testing.T) {
+	Bubble(t, func(t *testing.T, w *World) {
+		w.CompleteRoot()
+		w.StartAll()
+		changeAccess(w, access.Change{Secret: access.Secret{1}})
+		before := w.Store.Calls(memstore.Put)
+		changeAccess(w, access.Change{Revoke: &access.Revocation{User: "web", Time: 1}})
+		if puts := w.Store.Calls(memstore.Put) - before; puts != 1 {
+			t.Errorf("%d objects were written, want 1", puts)
 		}
 	})
 }

@@ -1,6 +1,7 @@
 package access
 
 import (
+	"errors"
 	"fmt"
 	"slices"
 
@@ -26,7 +27,9 @@ type Proof struct {
 	Key     KeyHash // the key, or the key that created the token
 	Subject string
 	Expires storage.Time // 0: never
-	// KeyLimit is set for a token that can read only some records.
+	// Keys is set for a token that can use only some records. KeyLimit is also set if the token
+	// was created with one.
+	Keys     *KeyScope
 	KeyLimit *KeyLimit
 
 	// These are of an OIDC token.
@@ -38,6 +41,8 @@ type Proof struct {
 	scope  Grants // of a token
 	secret Secret // that the token was verified with
 	login  *login // of a password
+
+	afterRevocation storage.Time // see Token
 }
 
 // AdminKeyUser is the user of the keys in a broker's configuration. No stored user can have this
@@ -98,6 +103,9 @@ func (s *State) Identify(p *Proof, adminKeys []KeyHash, now storage.Time) (c Cal
 			return c, Unauthenticated("the API key %s has expired: ask an admin for a new one", p.Key.ID())
 		}
 	}
+	if err == nil && s.isRevoked(c) {
+		return Caller{Proof: p}, errRevokedToken
+	}
 	if err == nil && len(s.acls) > 0 {
 		c.acls = s.findACLs(c)
 	}
@@ -156,6 +164,9 @@ func (c Caller) CheckDeleting(a ACL) error {
 
 // isNarrowed reports whether the credential is a token with only some of its user's rights.
 func (c Caller) isNarrowed() bool { return c.Kind == ByToken && !c.scope.Meet(toAdminister) }
+
+// IsAdmin reports whether the caller has the admin grant.
+func (c Caller) IsAdmin() bool { return c.May(toAdminister) }
 
 // ACLs returns the ACLs that apply to the caller. A token with only some grants gets none, although
 // they can allow and deny its calls.
@@ -252,6 +263,8 @@ type Denial struct {
 	// Grant is the missing grant, if any. Grantable means that adding it to the user would help.
 	Grant     Grant
 	Grantable bool
+	// OfKeys means that the token does not name a record key.
+	OfKeys bool
 }
 
 func (d *Denial) Error() string { return d.Text }
@@ -265,11 +278,15 @@ func notPermitted(format string, args ...any) *Denial {
 	return &Denial{Cause: NotPermitted, Text: fmt.Sprintf(format, args...)}
 }
 
+// IsRevokedSubject reports whether err refuses a token because its subject was revoked.
+func IsRevokedSubject(err error) bool { return errors.Is(err, errRevokedToken) }
+
 var (
 	errNoCredential = Unauthenticated("this call needs a credential: send an API key or token as " +
 		"`Authorization: Bearer`")
 	errMalformedToken = Unauthenticated("the token is malformed: copy it again")
 	errUnknownToken   = Unauthenticated("the token was revoked, altered, or issued by another cluster: get a new one")
+	errRevokedToken   = Unauthenticated("the tokens of this subject were revoked: get a new one")
 	errKeylessToken   = Unauthenticated("the token was created without an API key, while access control was off: " +
 		"create a new one with a key")
 	errExpiredToken = &Denial{Cause: TokenExpired, Text: "the token has expired: get a new one"}

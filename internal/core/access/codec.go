@@ -21,6 +21,9 @@ func (c Change) Record() *intrav1.ChangeAccess {
 	if c.Put != nil {
 		r.Put = c.Put.record()
 	}
+	if c.Revoke != nil {
+		r.Revoke = c.Revoke.record()
+	}
 	return r
 }
 
@@ -30,6 +33,9 @@ func ChangeOf(r *intrav1.ChangeAccess) (c Change, err error) {
 	c.CreateACLs, c.DeleteACLs = aclsOf(r.GetCreateAcls()), aclsOf(r.GetDeleteAcls())
 	if c.Secret, err = SecretOf(r.GetSecret()); err == nil && r.GetPut() != nil {
 		c.Put, err = userOf(r.GetPut())
+	}
+	if err == nil && r.GetRevoke() != nil {
+		c.Revoke, err = revocationOf(r.GetRevoke())
 	}
 	return c, err
 }
@@ -43,17 +49,21 @@ func (s *State) Record() *intrav1.AccessRecord {
 	for _, u := range s.users {
 		r.Users = append(r.Users, u.record())
 	}
-	r.Acls = aclRecords(s.acls)
+	r.Acls, r.Revocations = aclRecords(s.acls), s.revoked.records()
+	r.TrailingRevocations = s.trailingRevocations
 	return r
 }
 
 // StateOf is the inverse of State.Record. Errors: storage.ErrCorrupt.
 func StateOf(r *intrav1.AccessRecord) (State, error) {
 	secret, err := SecretOf(r.GetSecret())
-	if err != nil || r.GetMode() > uint32(Enforce) {
+	if err != nil || r.GetMode() > uint32(Enforce) || r.GetTrailingRevocations() > r.GetVersion() {
 		return State{}, errMalformed
 	}
-	s := State{version: r.GetVersion(), mode: Mode(r.GetMode()), secret: secret}
+	s := State{
+		version: r.GetVersion(), mode: Mode(r.GetMode()), secret: secret,
+		trailingRevocations: r.GetTrailingRevocations(),
+	}
 	for _, stored := range r.GetUsers() {
 		u, err := userOf(stored)
 		if err != nil || s.User(u.Name) != nil || u.Version > s.version || s.add(u.sorted()) != nil {
@@ -62,6 +72,9 @@ func StateOf(r *intrav1.AccessRecord) (State, error) {
 	}
 	if s.changeACLs(aclsOf(r.GetAcls()), nil) != nil {
 		return State{}, errMalformed
+	}
+	if s.revoked, err = revocationsOf(r.GetRevocations()); err != nil {
+		return State{}, err
 	}
 	return s, nil
 }

@@ -55,6 +55,7 @@ func (s *State) WithUsersOf(backup *State) (State, error) {
 	r := &intrav1.AccessRecord{
 		Version: s.version + 1, Mode: uint32(max(s.Mode(), backup.Mode())),
 		Secret: cmp.Or(s.secret, backup.secret).Bytes(), Acls: aclRecords(backup.acls),
+		Revocations: s.revoked.records(),
 	}
 	for _, u := range backup.users {
 		stored := u.record()

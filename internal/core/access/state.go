@@ -28,6 +28,9 @@ type State struct {
 	users   []*User // by name
 	acls    ACLs
 	bytes   int
+	revoked revocations
+	// trailingRevocations is how many of the latest changes have only revoked a subject.
+	trailingRevocations uint64
 
 	byKey   map[KeyHash]*User
 	byClaim map[string][]*User // by the indexTerm of each condition
@@ -41,6 +44,10 @@ func Enforcing(secret Secret) State { return State{version: 1, mode: Enforce, se
 
 // Version increases with every change.
 func (s *State) Version() uint64 { return s.version }
+
+// UsersVersion is the version after the last change that was more than the revocation of a subject.
+// Every logout can be such a revocation, so what does not depend on them follows this version.
+func (s *State) UsersVersion() uint64 { return s.version - s.trailingRevocations }
 
 // Mode returns the mode.
 func (s *State) Mode() Mode { return max(s.mode, Open) }
@@ -100,6 +107,7 @@ type Change struct {
 	Secret        Secret
 	// DeleteACLs need not exist, and CreateACLs may. Deletions apply first.
 	CreateACLs, DeleteACLs []ACL
+	Revoke                 *Revocation
 }
 
 // Level returns the feature level that the change requires.
@@ -111,7 +119,12 @@ func (c Change) Level() storage.Level {
 	for _, a := range slices.Concat(c.CreateACLs, c.DeleteACLs) {
 		level = max(level, a.Level())
 	}
-	return level
+	return max(level, storage.LevelIf(c.Revoke != nil, storage.LevelSubjectRevocations))
+}
+
+func (c Change) onlyRevokes() bool {
+	changesUsers := c.Put != nil || c.Delete != "" || len(c.CreateACLs)+len(c.DeleteACLs) > 0
+	return c.Revoke != nil && !changesUsers && c.Mode == 0 && c.Secret == (Secret{})
 }
 
 // Apply returns the state after a change. Errors: storage.ErrConflict if the version differs,
@@ -125,6 +138,17 @@ func (s *State) Apply(c Change) (State, error) {
 	}
 	next := *s
 	next.version++
+	if c.Revoke != nil {
+		var err error
+		if next.revoked, err = s.revoked.with(*c.Revoke); err != nil {
+			return State{}, err
+		}
+	}
+	if c.onlyRevokes() {
+		next.trailingRevocations++
+		return next, nil
+	}
+	next.trailingRevocations = 0
 	if c.Mode != 0 {
 		next.mode = c.Mode
 	}

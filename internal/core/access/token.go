@@ -1,13 +1,12 @@
 package access
 
 import (
-	"bytes"
 	"crypto/hmac"
 	"crypto/sha256"
 	"encoding/base64"
 	"fmt"
-	"slices"
 	"strings"
+	"time"
 	"unicode/utf8"
 
 	"google.golang.org/protobuf/proto"
@@ -21,6 +20,8 @@ const (
 	// MaxTokenBytes keeps a token within the header limits of common proxies.
 	MaxTokenBytes = 4096
 	MaxSubject    = 256
+	// MaxTokenLifetime cannot grow, because revocations are kept only as long.
+	MaxTokenLifetime = 12 * time.Hour
 )
 
 // Secret signs the tokens of a cluster. The zero value means that there is none.
@@ -45,29 +46,22 @@ type Token struct {
 	Expires storage.Time
 	Subject string
 	Scope   Grants
-	// KeyLimit, if not nil, limits the records that the token can read. It needs
-	// storage.LevelKeyLimits.
+	// At most one of these is set. KeyLimit limits the records that the token can read, and needs
+	// storage.LevelKeyLimits. Keys also limits those that it can write, and needs
+	// storage.LevelKeyScopes.
 	KeyLimit *KeyLimit
+	Keys     *KeyScope
+	// AfterRevocation is the result of State.FindRevocation for the token's user and subject.
+	AfterRevocation storage.Time
 }
 
-// KeyLimit is one record key, or all keys with a prefix.
-type KeyLimit struct {
-	Key    []byte
-	Prefix bool
-}
-
-// Covers reports whether a filter by a key and a key prefix can match only keys within the limit.
-// Either is nil if the filter does not have it.
-func (l *KeyLimit) Covers(key, prefix []byte) bool {
-	if key != nil { // even without matches, the scanned bytes would reveal another key's writes
-		return bytes.Equal(key, l.Key) || (l.Prefix && bytes.HasPrefix(key, l.Key))
-	}
-	return l.Prefix && prefix != nil && bytes.HasPrefix(prefix, l.Key)
-}
-
-// OnlyReadsKeys reports whether the credential can do nothing but read within a key limit.
-func (p *Proof) OnlyReadsKeys() bool {
-	return p.KeyLimit != nil && !slices.ContainsFunc(p.scope, func(g Grant) bool { return g.Action != Read })
+// Level returns the feature level from which all brokers understand the token.
+func (t Token) Level() storage.Level {
+	return max(
+		t.Scope.GroupsLevel(),
+		storage.LevelIf(t.KeyLimit != nil, storage.LevelKeyLimits),
+		storage.LevelIf(t.Keys != nil, storage.LevelKeyScopes),
+	)
 }
 
 // Sign returns the text of the token: the prefix, and its claims and their HMAC-SHA-256 in base64.
@@ -78,16 +72,23 @@ func (t Token) Sign(secret Secret) (string, error) {
 		return "", invalid("a token needs a secret, an expiry time and at least one grant")
 	case len(t.Subject) > MaxSubject || !utf8.ValidString(t.Subject) || Redact(t.Subject) != t.Subject:
 		return "", invalid("subject: want a name of at most %d bytes that contains no credential", MaxSubject)
+	case t.Keys != nil && len(t.Keys.Write) > 0 && t.Subject == "":
+		return "", invalid("a token that writes some keys needs a subject, which tells readers who wrote a record")
 	}
 	if err := t.Scope.validate(MaxGrants); err != nil {
 		return "", err
 	}
 	m := &intrav1.TokenClaims{Key: t.Key[:], Expires: int64(t.Expires), Subject: t.Subject}
+	m.AfterRevocation = int64(t.AfterRevocation)
 	advice := "request fewer grants"
-	if l := t.KeyLimit; l != nil {
+	switch l := t.KeyLimit; {
+	case t.Keys != nil:
+		m.KeyScope = &intrav1.KeyScopeClaims{Grants: t.Scope.records(), Keys: t.Keys.encode()}
+		advice = "name fewer or shorter keys, or a prefix"
+	case l != nil:
 		m.KeyLimit = &intrav1.KeyLimitClaims{Grants: t.Scope.records(), Key: l.Key, Prefix: l.Prefix}
 		advice += " or a shorter key"
-	} else {
+	default:
 		m.Grants = t.Scope.records()
 	}
 	claims, err := proto.Marshal(m)
@@ -123,10 +124,17 @@ func ProveToken(text string, secret Secret) (*Proof, error) {
 	}
 	p := &Proof{
 		Kind: ByToken, Key: KeyHash(claims.Key), Expires: storage.Time(claims.Expires), Subject: claims.Subject,
-		scope: grantsOf(claims.Grants), secret: secret,
+		scope: grantsOf(claims.Grants), secret: secret, afterRevocation: storage.Time(claims.AfterRevocation),
 	}
 	if l := claims.KeyLimit; l != nil {
 		p.scope, p.KeyLimit = grantsOf(l.Grants), &KeyLimit{Key: l.Key, Prefix: l.Prefix}
+		p.Keys = &KeyScope{Read: KeySet{*p.KeyLimit}}
+	}
+	if s := claims.KeyScope; s != nil {
+		p.scope, p.KeyLimit = grantsOf(s.Grants), nil
+		if p.Keys, ok = decodeKeyScope(s.Keys); !ok {
+			return nil, errMalformedToken
+		}
 	}
 	return p, nil
 }

@@ -120,6 +120,7 @@ func TestGoldenLog(t *testing.T) {
 	golden(t, "testdata/level16-holds.golden", goldenHoldCommands())
 	golden(t, "testdata/level23-sealing.golden", goldenSealingCommands())
 	golden(t, "testdata/level23-defaults.golden", goldenDefaultCommands())
+	golden(t, "testdata/level23-revocations.golden", goldenRevocationCommands())
 }
 
 func golden(t *testing.T, path string, commands []Command) {

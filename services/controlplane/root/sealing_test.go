@@ -111,3 +111,14 @@ func TestSnapshotKeepsSealingKeysAndTheRestoredVersion(t *testing.T) {
 		t.Errorf("got %v and version %d, want %v and 2", got.SealingKeys, got.RestoredAccessVersion, want)
 	}
 }
+
+func goldenRevocationCommands() []Command {
+	revoke := func(version uint64, subject string, at storage.Time) Command {
+		entry := &access.Revocation{User: "web", Subject: access.HashSubject(subject), Time: at}
+		return &ChangeAccess{access.Change{ExpectVersion: version, Revoke: entry}}
+	}
+	return []Command{
+		foundAt(23, 1), revoke(0, "ann", 5), revoke(0, "ann", 5), revoke(1, "ben", 9), revoke(2, "ann", 3),
+		revoke(3, "eve", 0), revoke(3, "eve", 6+storage.Time(access.RevocationLifetime)),
+	}
+}

@@ -47,9 +47,9 @@ func (s *Service) syncCluster(ctx context.Context) error {
 	if s.topics.Bucket == "" || !s.topics.LeadsCluster() {
 		return nil
 	}
-	same := last.version == done.version && last.to == done.to && s.syncer.access == st.Access.Version() &&
-		slices.Equal(s.syncer.brokers, s.brokerAddresses(st))
-	if same && s.isRecent(last.at) {
+	isCurrent := last.version == done.version && last.to == done.to && s.syncer.access >= st.Access.UsersVersion() &&
+		slices.Equal(s.syncer.brokers, s.brokerAddresses(st)) && s.isRecent(last.at)
+	if isCurrent && s.syncer.access == st.Access.Version() {
 		return nil
 	}
 	b, err := s.buckets.Get(ctx, s.topics.Bucket)
@@ -59,8 +59,10 @@ func (s *Service) syncCluster(ctx context.Context) error {
 	if b.ClusterManifests.IsOpen(time.Now()) || s.buckets.ClaimLost(b.URL) {
 		return nil
 	}
-	brokers, err := s.writeBrokers(ctx, b)
-	if err == nil {
+	brokers := s.syncer.brokers
+	if isCurrent { // only subjects have been revoked, which changes nothing but the rights
+		done = last
+	} else if brokers, err = s.writeBrokers(ctx, b); err == nil {
 		err = s.putCluster(ctx, b, st)
 	}
 	if err == nil && st.Access.Version() > 0 {

@@ -41,8 +41,14 @@ func computeDigest(b []byte) uint64 {
 	return binary.BigEndian.Uint64(sum[:])
 }
 
+// digestSecret covers the revoked subjects too. A survivor that has missed one therefore gets a new
+// secret, which ends all tokens.
 func digestSecret(st *access.State) uint64 {
-	return computeDigest(fmt.Appendf(nil, "secret %x", st.Secret().Bytes()))
+	text := fmt.Appendf(nil, "secret %x", st.Secret().Bytes())
+	if sum := st.SumRevocations(); sum != 0 {
+		text = fmt.Appendf(text, " %d", sum)
+	}
+	return computeDigest(text)
 }
 
 func digestACL(a access.ACL) uint64 {
@@ -141,12 +147,17 @@ func decodeRights(file []byte) (Rights, error) {
 }
 
 // writeRights overwrites the object, and can thus overtake another writer with a newer state. It
-// therefore continues until the state after its write is the one that it wrote.
+// therefore continues until the state after its write is the one that it wrote. Revocations of
+// subjects may never pause, so after a few writes it leaves further ones to the next sync.
 func (s *Service) writeRights(ctx context.Context, b objectstore.Bucket) error {
-	for written := uint64(0); ; {
+	const maxWrites = 3
+	for writes, written := 0, uint64(0); ; writes++ {
 		st, err := s.deps.ControlPlane.ReadState(ctx)
 		if err != nil || st.Access.Version() == written {
 			return err
+		}
+		if writes >= maxWrites && st.Access.UsersVersion() <= written {
+			return nil
 		}
 		file, err := encodeRights(&st.Access)
 		if err != nil {

@@ -40,14 +40,15 @@ type syncer struct {
 	fullScans     uint64
 
 	// Owned by the worker that syncs the cluster manifest.
-	cluster    manifestState
-	brokers    []string // last written addresses
-	access     uint64   // the version of the access state, when the manifest was last written
-	others     map[root.Location]clusterState
-	users      usersState
-	usersAt    time.Time
-	usersRetry pause.Breaker
-	schemas    map[root.Location]manifestState // the last verified backup of the schema registry
+	cluster     manifestState
+	brokers     []string // last written addresses
+	access      uint64   // the version of the access state, when the manifest was last written
+	others      map[root.Location]clusterState
+	users       usersState
+	usersAt     time.Time
+	usersAccess uint64 // the version of the access state, when the users' bucket last got the rights
+	usersRetry  pause.Breaker
+	schemas     map[root.Location]manifestState // the last verified backup of the schema registry
 
 	// Owned by the worker that flushes moved buckets.
 	flushed map[root.Location]bool // the destinations of moves that have all tombstones

@@ -40,7 +40,7 @@ func (s *Service) listSealingKeys(st *root.State) []access.SealingKey {
 }
 
 func (s *Service) describeUsers(st *root.State) usersState {
-	out := usersState{version: st.Access.Version(), to: st.Location(s.findUsersBucket(st))}
+	out := usersState{version: st.Access.UsersVersion(), to: st.Location(s.findUsersBucket(st))}
 	for _, k := range s.listSealingKeys(st) {
 		out.keys += k.Admin.ID()
 	}
@@ -52,7 +52,10 @@ func (s *Service) describeUsers(st *root.State) usersState {
 func (s *Service) syncUsers(ctx context.Context) error {
 	st := s.topics.CachedState()
 	url, want := s.findUsersBucket(st), s.describeUsers(st)
-	if url == "" || !s.topics.LeadsCluster() || (s.syncer.users == want && s.isRecent(s.syncer.usersAt)) {
+	isCurrent := s.syncer.users == want && s.isRecent(s.syncer.usersAt)
+	// The default bucket gets the revoked subjects from syncCluster.
+	hasRights := url == s.topics.Bucket || s.syncer.usersAccess == st.Access.Version()
+	if url == "" || !s.topics.LeadsCluster() || (isCurrent && hasRights) {
 		return nil
 	}
 	b, err := s.buckets.Get(ctx, url)
@@ -62,13 +65,21 @@ func (s *Service) syncUsers(ctx context.Context) error {
 	if s.syncer.usersRetry.IsOpen(time.Now()) || s.buckets.ClaimLost(b.URL) {
 		return nil
 	}
-	err = s.writeUsers(ctx, b)
+	if isCurrent {
+		err = s.writeRights(ctx, b)
+	} else {
+		err = s.writeUsers(ctx, b)
+	}
 	s.syncer.usersRetry.Observe(time.Now(), err)
 	s.failures.observe(backup{kind: ofUsers, in: want.to}, err)
-	if err == nil {
+	if err != nil {
+		return err
+	}
+	s.syncer.usersAccess = st.Access.Version()
+	if !isCurrent {
 		s.syncer.users, s.syncer.usersAt = want, time.Now()
 	}
-	return err
+	return nil
 }
 
 // writeUsers writes the users to their bucket, and then to each other bucket that has had them. A
@@ -237,7 +248,7 @@ func (s *Service) checkUsers(ctx context.Context, st *root.State) (out UsersBack
 		return out, err
 	}
 	now.UsersBackup = UsersBackup{Exists: true, Time: users.Time, KeyIDs: backup.KeyIDs()}
-	if users.Access.Version() < st.Access.Version() {
+	if users.Access.Version() < st.Access.UsersVersion() {
 		now.Problem = "it lacks the last changes: run `malachi tiering flush`"
 	} else if strings.Join(now.KeyIDs, "") == now.of.keys { // otherwise it is about to be replaced
 		s.checkedUsers.Store(&now)

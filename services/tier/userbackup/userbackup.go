@@ -57,7 +57,7 @@ func Seal(cluster storage.ClusterID, u Users, keys []access.SealingKey) ([]byte,
 	if record == nil || len(keys) == 0 || len(keys) > math.MaxUint8 {
 		return nil, fmt.Errorf("seal the users: no users, or %d keys: %w", len(keys), storage.ErrInvalid)
 	}
-	record.Secret = nil // the tokens of a lost cluster end with it
+	record.Secret, record.Revocations = nil, nil // the tokens of a lost cluster end with it
 	plain, err := proto.Marshal(&intrav1.UsersBackup{Level: uint32(u.Level), Access: record})
 	if err != nil {
 		return nil, fmt.Errorf("seal the users: %w", err)
