@@ -2,7 +2,7 @@
 // plain HTTP, and OpenTelemetry logs over OTLP. It converts requests and passes them to the produce
 // service.
 //
-//   - records.go is POST /v1/topics/{topic}/records.
+//   - records.go is POST /v1/topics/{topic}/records, and cloudevents.go its form for one event.
 //   - otlp.go is OTLP over HTTP and gRPC, transcode.go decodes OTLP/JSON, and otlpjson.go converts
 //     log records to the JSON that is stored.
 //   - limit.go applies the topic's size limit.

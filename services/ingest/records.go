@@ -2,6 +2,7 @@ package ingest
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/json"
 	"encoding/json/jsontext"
 	"errors"
@@ -14,9 +15,11 @@ import (
 	"strings"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/core/access"
 	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/services/ingest/textinput"
+	"github.com/malachilog/malachi/services/produce"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 )
@@ -163,7 +166,7 @@ func stopAtLine(line func() int, err error) error { return wrapLineError(line(),
 
 // skipLine is a lineHandler that skips every invalid line.
 func (r *rejections) skipLine(line func() int, err error) error {
-	if errors.As(err, new(*rpc.Error)) { // an error of the produce service
+	if isOfRequest(err) {
 		return err
 	}
 	r.add(err, func() string { return storage.Text(wrapLineError(line(), err)) })
@@ -205,6 +208,9 @@ func (s *service) serveRecords(w http.ResponseWriter, r *http.Request, read func
 	if err != nil {
 		return err
 	}
+	if isCloudEvent(r) {
+		return s.serveCloudEvent(w, r, opts, read)
+	}
 	form, err := parseFormat(mediaType(r))
 	if err != nil {
 		return err
@@ -237,18 +243,9 @@ func (s *service) serveRecords(w http.ResponseWriter, r *http.Request, read func
 	if err != nil {
 		return err
 	}
-	encode, err := s.appender.NewEncoder(r.Context(), r.PathValue("topic"))
-	if err != nil {
-		return wrapProduceError(err, false)
-	}
-	limit, err := s.findLimit(r.Context(), r.PathValue("topic"))
-	if err != nil {
-		return err
-	}
 	var res recordsResponse
-	res.Stored, err = s.store(r.Context(), r.PathValue("topic"), func(emit func(batch.Record) error) error {
+	res.Stored, err = s.storeEncoded(r, func(emit func(batch.Record) error, limit *recordLimit) error {
 		skipped = unreadable // the text may be read twice
-		emit = encodeBefore(emit, encode, limit)
 		each := func(value []byte) error {
 			if err := decoded.Check(value); err != nil {
 				return err
@@ -272,9 +269,49 @@ func (s *service) serveRecords(w http.ResponseWriter, r *http.Request, read func
 	if warning != nil {
 		res.Warning = "the body was stored line by line, but " + warning.Error()
 	}
+	res.write(w, r)
+	return nil
+}
+
+func (res recordsResponse) write(w http.ResponseWriter, r *http.Request) {
+	if awaitsReplyEvent(r) {
+		return
+	}
 	w.Header().Set("Content-Type", "application/json")
 	_ = json.NewEncoder(w).Encode(res) // the sender retries without a response
-	return nil
+}
+
+// storeEncoded is store for the topic in a request's path. It gives each record the topic's
+// schemas, and then applies the rules for tokens, so that one refused record stores nothing.
+func (s *service) storeEncoded(
+	r *http.Request, records func(emit func(batch.Record) error, limit *recordLimit) error,
+) (int, error) {
+	ctx, topic := r.Context(), r.PathValue("topic")
+	encode, err := s.appender.NewEncoder(ctx, topic)
+	if err != nil {
+		return 0, wrapProduceError(err, false)
+	}
+	limit, err := s.findLimit(ctx, topic)
+	if err != nil {
+		return 0, err
+	}
+	author := produce.FindAuthor(ctx, admission.From(ctx))
+	return s.store(ctx, topic, func(emit func(batch.Record) error) error {
+		return records(encodeBefore(signBefore(emit, author, limit), encode, limit), limit)
+	})
+}
+
+// signBefore makes emit sign each record first, unless author is nil.
+func signBefore(emit func(batch.Record) error, author *produce.Author, limit *recordLimit) func(batch.Record) error {
+	if author == nil {
+		return emit
+	}
+	return func(r batch.Record) error {
+		if err := cmp.Or(author.Sign(&r), limit.check(&r)); err != nil {
+			return err
+		}
+		return emit(r)
+	}
 }
 
 // encodeBefore makes emit encode each record first, unless encode is nil. It bounds how much the
@@ -381,17 +418,25 @@ func dropBlankLines(value []byte) []byte {
 	return out
 }
 
-// wrapLineError attributes invalid input to a line. Errors of the produce service pass unchanged.
+// isOfRequest reports whether an error is a denial, or comes from the produce service. No line is
+// to blame for it.
+func isOfRequest(err error) bool {
+	return errors.As(err, new(*rpc.Error)) || errors.As(err, new(*access.Denial))
+}
+
+// wrapLineError attributes invalid input to a line.
 func wrapLineError(line int, err error) error {
-	if errors.As(err, new(*rpc.Error)) {
+	return wrapRecordError(fmt.Sprintf("line %d", line), map[string]string{"line": strconv.Itoa(line)}, err)
+}
+
+// wrapRecordError attributes invalid input to a place. Errors of the whole request pass unchanged.
+func wrapRecordError(place string, metadata map[string]string, err error) error {
+	if isOfRequest(err) {
 		return err
 	}
 	reason := v1.Reason_INVALID_RECORD
 	if errors.Is(err, storage.ErrTooLarge) {
 		reason = v1.Reason_LIMIT_EXCEEDED
 	}
-	return &rpc.Error{
-		Reason: reason, Text: fmt.Sprintf("line %d", line), Cause: err,
-		Metadata: map[string]string{"line": strconv.Itoa(line)},
-	}
+	return &rpc.Error{Reason: reason, Text: place, Cause: err, Metadata: metadata}
 }

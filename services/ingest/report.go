@@ -40,7 +40,8 @@ type Metrics interface {
 }
 
 // Reporter counts and logs rejected records and refused requests, which many senders do not show.
-// It is safe for concurrent use. A nil Reporter reports nothing.
+// It leaves out the mistakes of a site's visitors, who get the response and must not be able to
+// raise an alert. It is safe for concurrent use. A nil Reporter reports nothing.
 type Reporter struct {
 	log      *slog.Logger
 	metrics  Metrics
@@ -74,7 +75,7 @@ func (r *rejections) add(err error, describe func() string) {
 
 // rejected reports the records that a successful request left out.
 func (r *Reporter) rejected(ctx context.Context, topic string, records rejections) {
-	if r == nil || records.count() == 0 {
+	if r == nil || records.count() == 0 || rpc.IsOfVisitor(ctx) {
 		return
 	}
 	r.metrics.IngestRejected(causeInvalid, records.invalid)
@@ -109,6 +110,9 @@ func (r *Reporter) refused(ctx context.Context, topic string, err error) {
 		cause = causeNotFound
 	case code == connect.CodeInternal:
 		cause = causeInternal
+	}
+	if cause != causeInternal && rpc.IsOfVisitor(ctx) {
+		return
 	}
 	r.metrics.IngestRefused(cause)
 	r.warn(ctx, "an ingestion request was refused", cause, topic, text)

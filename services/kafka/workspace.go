@@ -4,6 +4,7 @@ import (
 	"errors"
 	"time"
 
+	"github.com/malachilog/malachi/internal/core/access"
 	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/kafka/records"
 	"github.com/malachilog/malachi/services/produce"
@@ -37,6 +38,9 @@ func (s *Server) newWorkspace(ticket *admission.Ticket) *workspace {
 	space.importer = records.Importer{
 		Decoders: s.decoders, Reserve: space.reserve, Borrow: space.borrow, Now: storage.Time(time.Now().UnixNano()),
 		AllowsVerbatim: s.deps.ControlPlane.CachedState().Level >= storage.LevelVerbatimBatches,
+	}
+	if ticket.Token() != nil {
+		space.importer.IsReserved = access.IsSubjectHeader // INV-E8
 	}
 	return space
 }

@@ -144,6 +144,9 @@ func (j *job) admit(ctx context.Context, topic string) (err error) {
 	if err := s.checkWritable(ctx, j.ticket, topic, j.req); err != nil {
 		return err
 	}
+	if err := FindAuthor(ctx, j.ticket).signRequest(j.req); err != nil {
+		return err
+	}
 	scope := j.ticket.ProducerScope()
 	if scope != "" && !j.req.BrokerNamed && s.deps.Level() >= storage.LevelScopedProducers {
 		j.req.scope = scope

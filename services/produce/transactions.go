@@ -78,6 +78,9 @@ func (s *Service) PlaceRecords(
 	ctx context.Context, ticket *admission.Ticket, t *metadata.Topic, records []*v1.Record,
 ) (_ []Part, warning string, _ error) {
 	req := &Request{Records: protoRecords(records), named: listNamed(records)}
+	if err := FindAuthor(ctx, ticket).signRequest(req); err != nil {
+		return nil, "", err
+	}
 	if _, err := s.checkNamed(ctx, t, req); err != nil {
 		return nil, "", err
 	}

@@ -55,6 +55,12 @@ func (c *Caller) Authorize(_ context.Context, need access.Need) error {
 // Permits implements admission.Pass.
 func (c *Caller) Permits(need access.Need) bool { return c.Grants.Meet(need) }
 
+// Deny implements admission.Pass.
+func (*Caller) Deny(_ context.Context, denial *access.Denial) error { return denial }
+
+// WeighFeed implements admission.Pass.
+func (*Caller) WeighFeed(int64) error { return nil }
+
 // Allowance implements admission.Pass.
 func (c *Caller) Allowance() (int, time.Duration) { return cmp.Or(c.Rate, math.MaxInt), 0 }
 

@@ -90,6 +90,8 @@ func (c *cramped) Admit(ctx context.Context, _ admission.Call) (context.Context,
 func (*cramped) Terms() admission.Terms                       { return admission.Terms{} }
 func (*cramped) Received(context.Context, any) error          { return nil }
 func (*cramped) Authorize(context.Context, access.Need) error { return nil }
+func (*cramped) Deny(context.Context, *access.Denial) error   { return nil }
+func (*cramped) WeighFeed(int64) error                        { return nil }
 func (*cramped) Permits(access.Need) bool                     { return true }
 func (*cramped) Sending(context.Context) error                { return nil }
 func (*cramped) Allowance() (int, time.Duration)              { return 1 << 30, 0 }

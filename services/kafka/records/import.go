@@ -77,6 +77,8 @@ type Importer struct {
 	Borrow func(bytes int) []byte
 	// AllowsVerbatim means that the cluster has storage.LevelVerbatimBatches.
 	AllowsVerbatim bool
+	// IsReserved, if not nil, names the headers that are dropped.
+	IsReserved func(header []byte) bool
 	// Now is the time of records without a timestamp.
 	Now storage.Time
 	// Decoded counts the uncompressed bytes so far, including those of refused batches.
@@ -90,6 +92,7 @@ type Importer struct {
 
 	buffer     []byte
 	isOneFrame bool // package compression has filled the buffer
+	hasDropped bool // a header of the current batch
 	record     batch.Record
 }
 
@@ -112,7 +115,9 @@ func (im *Importer) Import(b []byte, to Target) ([]byte, error) {
 	src := source{
 		payload: payload, count: int(be.Uint32(b[offCount:])), firstTime: int64(be.Uint64(b[offFirstTime:])),
 		now: im.Now, timestamps: to.Timestamps, record: &im.record, reserve: im.Reserve,
+		isReserved: im.IsReserved, hasDropped: &im.hasDropped,
 	}
+	im.hasDropped = false
 	options, keyless := batch.Options{Pinned: to.Pinned}, storage.Position(rand.Uint64())
 	if to.Pinned {
 		options.Slice = partition.WidestSlice(to.Partition)
@@ -136,7 +141,7 @@ func (im *Importer) Import(b []byte, to Target) ([]byte, error) {
 	}
 	var verbatim batch.VerbatimBuilder
 	section := batch.Section{Records: uint32(src.count), BaseMillis: src.firstTime, Codec: codec, Data: b[HeaderBytes:]}
-	if im.AllowsVerbatim && im.isOneFrame && verbatim.Add(section, payload) {
+	if im.AllowsVerbatim && im.isOneFrame && !im.hasDropped && verbatim.Add(section, payload) {
 		return verbatim.Build(options, keyless)
 	}
 	// A batch that is valid but not standard is rebuilt, so that every consumer can read it.
@@ -246,6 +251,8 @@ type source struct {
 	timestamps TimestampRules
 	record     *batch.Record // receives each record in turn
 	reserve    func(bytes int) error
+	isReserved func(header []byte) bool // may be nil
+	hasDropped *bool
 }
 
 // maxStoredBytes bounds the records in a rebuilt batch, in which only a time delta can grow.
@@ -289,6 +296,10 @@ func (s source) decodeRecord(b []byte, r *batch.Record) error {
 	}
 	for range headers {
 		key, value := in.VarintBytes(), in.VarintBytes()
+		if s.isReserved != nil && s.isReserved(key) {
+			*s.hasDropped = true
+			continue
+		}
 		r.Headers = append(r.Headers, batch.RecordHeader{Key: key, Value: value, Null: value == nil})
 	}
 	if !in.Ok() || len(in.Src) > 0 || headers < 0 {
