@@ -252,7 +252,7 @@ func limitsPage(*testing.T) string {
 		storage.LimitRecord, storage.LimitKey, storage.LimitHeaders, storage.LimitHeaderKey, storage.LimitJSONDepth,
 		storage.LimitJSONItems,
 		storage.LimitRecords, storage.LimitBatch, storage.LimitRequest, storage.LimitFields, storage.LimitCursor,
-		storage.LimitFilter, storage.LimitFilterHeaders,
+		storage.LimitFilter, storage.LimitFilterHeaders, storage.LimitFeedKeys,
 		storage.LimitTransactionTopics, storage.LimitTransactionalID, transaction.LimitRecord,
 		schema.LimitBytes, schema.LimitReferences, schema.LimitNesting, schema.LimitDepth, schema.LimitSteps,
 		schema.LimitJSON, registry.LimitSubject, registry.LimitVersions, avro.LimitName, protobuf.LimitName,

@@ -88,7 +88,7 @@ func (b *Broker) newUsers() *users.Service {
 		ClusterName: b.cfg.ClusterName, ClientCA: b.cfg.TLS.ClientCA != "",
 	}, users.Deps{
 		ControlPlane: b.cp, Gate: b.gate, Peers: b.net.peers, Issuers: b.oidc,
-		Topics: b.cp.CachedTopicsOfAllShards, MeasureRanges: b.stats.MeasureRanges,
+		Topics: b.cp.CachedTopicsOfAllShards, MeasureRanges: b.stats.MeasureRanges, ClockFault: b.clock.Fault,
 	})
 }
 

@@ -48,6 +48,7 @@ var publicServices = []string{
 	malachiv1connect.GroupServiceName, malachiv1connect.AccessServiceName, malachiv1connect.BundleServiceName,
 	malachiv1connect.ConditionalServiceName, malachiv1connect.CompactionServiceName,
 	malachiv1connect.TransactionServiceName, malachiv1connect.SchemaServiceName, malachiv1connect.MirrorServiceName,
+	malachiv1connect.FeedServiceName,
 }
 
 // startFrontend starts serving both ports.

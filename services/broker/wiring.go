@@ -9,6 +9,7 @@ import (
 	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/services/cluster/decommission"
 	"github.com/malachilog/malachi/services/cluster/zones"
+	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/fetch"
 	"github.com/malachilog/malachi/services/groups"
@@ -222,10 +223,13 @@ func (b *Broker) wireAPI(zoneMap *zones.Map) rpc.Services {
 		GetSchema:       b.schemas.GetSchema,
 		ObserveDecoding: b.telemetry.Decoded,
 		Level:           func() storage.Level { return b.cp.CachedState().Level },
-		Blocked:         b.coord.Blocked,
-		Closing:         b.closing,
-		Observe:         b.telemetry.Fetched,
-		Tracer:          b.listTraceHooks().fetch,
+		CheckLevel: func(ctx context.Context, needs storage.Level) error {
+			return controlplane.CheckLevel(ctx, needs, b.cp.CachedState(), b.cp.ReadState)
+		},
+		Blocked: b.coord.Blocked,
+		Closing: b.closing,
+		Observe: b.telemetry.Fetched,
+		Tracer:  b.listTraceHooks().fetch,
 	})
 	b.pages = pages
 	b.backEdges.pages.Bind(pages)
@@ -324,6 +328,7 @@ func (b *Broker) wireAPI(zoneMap *zones.Map) rpc.Services {
 		Bundle:      appender,
 		Conditional: appender,
 		Fetch:       pages,
+		Feed:        pages,
 		Group:       b.groups,
 		Access:      b.users,
 		Compaction:  adminAPI,

@@ -28,12 +28,6 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Token lifetimes.
-const (
-	DefaultTokenLifetime = 15 * time.Minute
-	MaxTokenLifetime     = 12 * time.Hour
-)
-
 // measuredTopics limits the topics of one call between brokers.
 const measuredTopics = 1000
 
@@ -72,16 +66,21 @@ type Deps struct {
 	// Topics yields the cached topics, and MeasureRanges is that of package stats.
 	Topics        func() iter.Seq[*metadata.Topic]
 	MeasureRanges func(context.Context, []*metadata.Topic) map[storage.RangeID]uint64
+	// ClockFault returns the reason to distrust this broker's clock, or "".
+	ClockFault func() string
 }
 
 // Service implements the public AccessService and the AccessPeerService.
 type Service struct {
-	cfg  Config
-	deps Deps
+	cfg      Config
+	deps     Deps
+	revoking chan struct{} // held during a revocation
 }
 
 // New returns a service.
-func New(cfg Config, deps Deps) *Service { return &Service{cfg: cfg, deps: deps} }
+func New(cfg Config, deps Deps) *Service {
+	return &Service{cfg: cfg, deps: deps, revoking: make(chan struct{}, 1)}
+}
 
 // WhoAmI describes the caller.
 func (s *Service) WhoAmI(ctx context.Context, req *v1.WhoAmIRequest) (*v1.WhoAmIResponse, error) {
@@ -94,9 +93,9 @@ func (s *Service) WhoAmI(ctx context.Context, req *v1.WhoAmIRequest) (*v1.WhoAmI
 		ExpireTime: timeToProto(earlier(c.Expires, c.KeyExpires)),
 		Oidc:       s.cfg.OIDC,
 		Claims:     c.Claims,
-		ReadKeys:   gate.ReadKeysToProto(c),
 		Hints:      s.deps.Issuers.Explain(c.Proof),
 	}
+	out.ReadKeys, out.Keys = gate.KeysToProto(c)
 	out.Acls, out.DenyAcls = gate.ACLsToProto(c.ACLs())
 	if out.Mode != v1.AccessMode_ENFORCE || out.Credential != v1.WhoAmIResponse_CREDENTIAL_UNSPECIFIED {
 		out.ClusterName = s.cfg.ClusterName
@@ -123,54 +122,6 @@ func earlier(a, b storage.Time) storage.Time {
 		return a + b
 	}
 	return min(a, b)
-}
-
-// CreateToken signs a token. It needs no quorum, once the cluster has a secret.
-func (s *Service) CreateToken(ctx context.Context, req *v1.CreateTokenRequest) (*v1.CreateTokenResponse, error) {
-	scope, limit, err := gate.ParseTokenScope(req)
-	if err == nil && limit != nil {
-		err = s.checkLevel(ctx, storage.LevelKeyLimits)
-	}
-	if err == nil && scope.GroupsLevel() > 0 {
-		err = s.checkLevel(ctx, scope.GroupsLevel())
-	}
-	if err != nil {
-		return nil, err
-	}
-	if req.GetAllGrants() == (len(scope) > 0) {
-		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "give the token either some grants, or all_grants")
-	}
-	if req.GetAllGrants() {
-		scope = access.Grants{{Action: access.Admin}}
-	}
-	lifetime := DefaultTokenLifetime
-	if req.GetLifetime() != nil {
-		if lifetime = req.GetLifetime().AsDuration(); lifetime < time.Second || lifetime > MaxTokenLifetime {
-			return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "token lifetime %v: want 1s to 12h", lifetime)
-		}
-	}
-	st := &s.deps.ControlPlane.CachedState().Access
-	if st.Secret() == (access.Secret{}) {
-		st, err = s.change(ctx, func(st *access.State) (*access.Change, error) {
-			if st.Secret() != (access.Secret{}) {
-				return nil, nil
-			}
-			return &access.Change{}, nil
-		})
-		if err != nil {
-			return nil, err
-		}
-	}
-	c := gate.Caller(ctx)
-	token := access.Token{
-		Key: c.Key, Subject: req.GetSubject(), Scope: scope.Sorted(), KeyLimit: limit,
-		Expires: earlier(storage.Time(time.Now().Add(lifetime).UnixNano()), c.KeyExpires),
-	}
-	text, err := token.Sign(st.Secret())
-	if err != nil {
-		return nil, err
-	}
-	return &v1.CreateTokenResponse{Token: text, ExpireTime: timeToProto(token.Expires)}, nil
 }
 
 // checkLevel fails if the cluster is below a feature level. It needs a quorum only to fail.

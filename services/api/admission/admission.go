@@ -52,6 +52,8 @@ type Call struct {
 	Zone string
 	// Request is the *http.Request of an HTTP route, whose names are known before its body.
 	Request any
+	// MeasureHead, if not nil, returns the size of the request's URL and headers.
+	MeasureHead func() int
 	// Stream means that the call can send more than one response.
 	Stream bool
 	// Public means that the route bypasses the gate, so that every caller is a guest.
@@ -99,8 +101,10 @@ type Terms struct {
 	ProducerScope string
 	// Expires is when the caller's credential expires, or 0.
 	Expires storage.Time
-	// KeyLimit is set if the caller may read only some keys.
-	KeyLimit *access.KeyLimit
+	// Keys is set if the caller may use only some keys.
+	Keys *access.KeyScope
+	// Token is the caller's token in every mode, or nil.
+	Token *access.Proof
 }
 
 // Gate identifies, authorizes and meters calls. Package gate implements it.
@@ -118,6 +122,11 @@ type Pass interface {
 	// Received authorizes a decoded request. Authorize adds one more need to the call.
 	Received(ctx context.Context, request any) error
 	Authorize(context.Context, access.Need) error
+	// Deny records a denial that only the handler can decide, and returns it if the mode enforces
+	// it.
+	Deny(context.Context, *access.Denial) error
+	// WeighFeed returns an error if the caller may not hold a feed with that much memory.
+	WeighFeed(bytes int64) error
 	// Permits reports whether the caller meets a need, by the cached grants. It audits nothing.
 	Permits(access.Need) bool
 	// Sending authorizes the call again before a response.
@@ -142,6 +151,8 @@ func (p fixedTerms) Terms() Terms                               { return Terms(p
 func (fixedTerms) Reconsider(context.Context) error             { return nil }
 func (fixedTerms) Received(context.Context, any) error          { return nil }
 func (fixedTerms) Authorize(context.Context, access.Need) error { return nil }
+func (fixedTerms) Deny(context.Context, *access.Denial) error   { return nil }
+func (fixedTerms) WeighFeed(int64) error                        { return nil }
 func (fixedTerms) Permits(access.Need) bool                     { return true }
 func (fixedTerms) Sending(context.Context) error                { return nil }
 func (fixedTerms) Allowance() (int, time.Duration)              { return math.MaxInt, 0 }

@@ -141,6 +141,15 @@ func (t *Ticket) Sending(ctx context.Context) error { return t.pass.Sending(ctx)
 // caller in debt, which could otherwise never repay it.
 func (t *Ticket) Waive() { t.charged = math.MaxInt }
 
+// Discard ends a response of a stream that is not sent, so that the next is charged on its own.
+func (t *Ticket) Discard() {
+	t.ReleaseResponse()
+	t.charged = 0
+	if t.HasToken() {
+		t.pass.SetCatchUp(false)
+	}
+}
+
 // IsFollowing reports whether the call is a stream that reads records, and has sent a response.
 func (t *Ticket) IsFollowing() bool { return t.isFollowing }
 

@@ -36,9 +36,9 @@ type Ticket struct {
 	page     *Page // of the current read, or nil
 
 	authorized  bool
-	isFollowing bool  // see IsFollowing
-	feedBytes   int64 // see ReserveFeed
-	charged     int   // for the request, or for the current response
+	isFollowing bool // see IsFollowing
+	feed        feedHold
+	charged     int // for the request, or for the current response
 }
 
 type ticketKey struct{}
@@ -238,8 +238,16 @@ func (t *Ticket) Permits(need access.Need) bool { return t.pass.Permits(need) }
 // MayReadKey reports whether the caller's token covers a stored key, or all keys if that is nil. It
 // checks no grant.
 func (t *Ticket) MayReadKey(key []byte) bool {
-	limit := t.pass.Terms().KeyLimit
-	return limit == nil || limit.Covers(key, nil)
+	keys := t.pass.Terms().Keys
+	return keys == nil || keys.Read.Covers(key, nil)
+}
+
+// Token returns the caller's token in every mode, or nil if it has another credential.
+func (t *Ticket) Token() *access.Proof { return t.pass.Terms().Token }
+
+// Deny records a denial, and returns it unless the access mode lets the call pass.
+func (t *Ticket) Deny(ctx context.Context, denial *access.Denial) error {
+	return t.pass.Deny(ctx, denial)
 }
 
 // Expires returns when the caller's credential expires, or 0.

@@ -1,6 +1,6 @@
 package gate
 
-// This file has the rules that apply only to the route for server-sent events.
+// This file has the rules that apply only to the streams of web pages.
 
 import (
 	"context"
@@ -10,6 +10,7 @@ import (
 	"time"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	api "github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/internal/core/access"
 	"github.com/malachilog/malachi/services/api/rpc"
 )
@@ -19,8 +20,12 @@ const eventsRoute = "GET /v1/topics/{topic}/events"
 // MaxEventStreams is how many event streams one token subject may have open on a broker.
 const MaxEventStreams = 100
 
+// bytesPerStream is the memory for which a feed counts as one more stream. The holder of one token
+// could otherwise fill the budget of feeds with a few huge requests.
+const bytesPerStream = 256 << 10
+
 var errURLCredential = &access.Denial{Cause: access.NotPermitted, Text: "proxies log URLs, so a URL may have only " +
-	"a token that was created with read_keys: send any other credential in the Authorization header"}
+	"a token that can only read some keys: send any other credential in the Authorization header"}
 
 // proveURLToken accepts only a token whose leak would reveal a few keys for a short time.
 func (p *pass) proveURLToken(ctx context.Context, st *access.State) (*access.Proof, error) {
@@ -48,36 +53,63 @@ type subjectStreams struct {
 	open map[subject]int
 }
 
-func (s *subjectStreams) tryAcquire(who subject) bool {
+// tryGrow raises the count of one stream. A subject's only stream can have any count.
+func (s *subjectStreams) tryGrow(who subject, from, to int) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.open[who] >= MaxEventStreams {
+	if others := s.open[who] - from; others > 0 && others+to > MaxEventStreams {
 		return false
 	}
-	s.open[who]++
+	s.open[who] += to - from
 	return true
 }
 
-func (s *subjectStreams) release(who subject) {
+func (s *subjectStreams) release(who subject, count int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.open[who]--
+	s.open[who] -= count
 	if s.open[who] == 0 {
 		delete(s.open, who)
 	}
 }
 
+// isEventStream leaves out Subscribe and Fetch, unless the token is of a kind that 0.7.0 did not
+// have. Those RPCs were released without a limit.
+func (p *pass) isEventStream() bool {
+	switch p.call.Route {
+	case eventsRoute, api.FeedServiceFollowProcedure:
+		return true
+	case api.FetchServiceSubscribeProcedure, api.FetchServiceFetchProcedure:
+		return p.caller.HasKeyScope()
+	}
+	return false
+}
+
 // countEventStream keeps the holder of one token from using up the streams of all the others. The
 // caller holds mu.
 func (p *pass) countEventStream() error {
-	if p.call.Route != eventsRoute || !p.hasLimits() || p.caller.Kind != access.ByToken {
+	if !p.hasLimits() || p.caller.Kind != access.ByToken || !p.isEventStream() {
 		return nil
 	}
 	who := subject{user: p.caller.Name(), name: p.caller.Subject}
 	if who.name == "" {
 		who.token = strings.Fields(p.authorization)[1] // it has been proved to be a scheme and a token
 	}
-	if !p.gate.eventStreams.tryAcquire(who) {
+	return p.countAs(who, 1)
+}
+
+// WeighFeed implements admission.Pass.
+func (p *pass) WeighFeed(bytes int64) error {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if count := 1 + int(bytes/bytesPerStream); p.subject != nil && count > p.streams {
+		return p.countAs(*p.subject, count)
+	}
+	return nil
+}
+
+func (p *pass) countAs(who subject, count int) error {
+	if !p.gate.eventStreams.tryGrow(who, p.streams, count) {
 		p.gate.usage.meter(who.user).totals.throttled.Add(1)
 		return &rpc.Error{
 			Reason: v1.Reason_OVERLOADED, Retry: time.Second, Metadata: map[string]string{"limit": "event_streams"},
@@ -85,6 +117,6 @@ func (p *pass) countEventStream() error {
 				"or give each user's token its own subject", MaxEventStreams),
 		}
 	}
-	p.subject = &who
+	p.subject, p.streams = &who, count
 	return nil
 }

@@ -7,6 +7,7 @@ import (
 	"net/http/httptest"
 	"net/url"
 	"slices"
+	"strconv"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -218,6 +219,59 @@ func TestEventStreamsAreLimitedForEachSubject(t *testing.T) {
 		}
 		if calls := w.usage.meter("u").open.Load(); calls != 0 || len(w.eventStreams.open) != 0 {
 			t.Errorf("%d calls and %d subjects are still counted", calls, len(w.eventStreams.open))
+		}
+	})
+}
+
+func TestLargeFeedsCountAsSeveralStreams(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := newWorld(t)
+		w.apply(user("u", access.Limits{}, access.Read))
+		var tickets []*admission.Ticket
+		open := func(subject string, positions int) error {
+			_, ticket, err := w.openFeed(w.signFeedToken(func(t *access.Token) { t.Subject = subject }))
+			if err != nil {
+				return err
+			}
+			tickets = append(tickets, ticket)
+			return ticket.ReserveKeysFeed(2, positions)
+		}
+		const tenMiB = 32 << 10
+		w.want(open("ann", tenMiB), 0)
+		w.want(open("ann", tenMiB), 0)
+		if err := open("ann", tenMiB); detailOf(err).GetMetadata()["limit"] != "event_streams" {
+			t.Errorf("the third large feed of a subject: %v", err)
+		}
+		w.want(open("ann", 2), 0)
+		w.want(open("bob", 3*tenMiB), 0)
+		w.want(open("bob", 2), v1.Reason_OVERLOADED)
+		for _, ticket := range tickets {
+			w.want(ticket.End(t.Context(), nil), 0)
+		}
+		if len(w.eventStreams.open) != 0 {
+			t.Errorf("streams are still counted: %v", w.eventStreams.open)
+		}
+	})
+}
+
+func TestBurstOfRevocationsChecksEachStreamTwice(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := newWorld(t)
+		w.apply(user("u", access.Limits{}, access.Read))
+		w.watchState()
+		ctx, _, err := w.openFeed(w.signFeedToken(func(t *access.Token) { t.Subject = "99" }))
+		w.want(err, 0)
+		epochs := map[*epoch]bool{}
+		for i := range 100 {
+			subject := access.HashSubject(strconv.Itoa(i))
+			w.announce(access.Change{Revoke: &access.Revocation{User: "u", Subject: subject, Time: 1}})
+			synctest.Sleep(time.Millisecond)
+			epochs[w.epoch.Load()] = true
+		}
+		synctest.Sleep(time.Second)
+		if len(epochs) != 1 || ctx.Err() == nil {
+			t.Errorf("%d checks during the burst, want 1; after it, the revoked stream has the error %v",
+				len(epochs), ctx.Err())
 		}
 	})
 }

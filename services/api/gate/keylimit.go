@@ -1,10 +1,10 @@
 package gate
 
 import (
-	"fmt"
 	"net/http"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	api "github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/internal/core/access"
 	"github.com/malachilog/malachi/services/api/rpc"
 	"github.com/malachilog/malachi/storage"
@@ -13,51 +13,44 @@ import (
 // keyRoute returns the last record of the key in its path.
 const keyRoute = "GET /v1/topics/{topic}/keys/{key...}"
 
-// ParseTokenScope returns what a requested token would allow. Errors: storage.ErrInvalid,
-// storage.ErrTooLarge, *rpc.Error.
-func ParseTokenScope(req *v1.CreateTokenRequest) (access.Grants, *access.KeyLimit, error) {
-	grants, err := ParseGrants(req.GetGrants())
-	m := req.GetReadKeys()
-	if err != nil || m == nil {
-		return grants, nil, err
-	}
-	if len(grants) > 0 || req.GetAllGrants() {
-		return nil, nil, fmt.Errorf("a token with read_keys can have no other grants: create two tokens: %w",
-			storage.ErrInvalid)
-	}
-	limit, key := &access.KeyLimit{}, m.GetKey()
-	if key == nil {
-		limit.Prefix, key = true, m.GetKeyPrefix()
-	}
-	if limit.Key, err = rpc.Bytes(key); err != nil {
-		return nil, nil, err
-	}
-	if limit.Key == nil || (limit.Prefix && len(limit.Key) == 0) || len(m.GetTopics()) == 0 {
-		return nil, nil, fmt.Errorf("read_keys needs topics, and a key or a key prefix that is not empty: %w",
-			storage.ErrInvalid)
-	}
-	grants, err = ParseGrants(&v1.Grants{Read: m.GetTopics()})
-	return grants, limit, err
+// keyedRoutes are open to a token with an access.KeyScope, besides the reads that checkReadKeys
+// knows. The handlers of the writes check each record (INV-E7), and the other calls say nothing
+// about keys. Transactions are closed, because one subject could use up its user's transactional
+// IDs.
+var keyedRoutes = map[string]bool{
+	api.ProduceServiceProduceProcedure:   true,
+	"POST /v1/topics/{topic}/records":    true,
+	api.ProduceServiceGetRoutesProcedure: true,
+	api.FetchServiceGetCursorProcedure:   true,
+	api.AccessServiceWhoAmIProcedure:     true,
 }
 
-// ReadKeysToProto describes the key limit of a caller, or returns nil if it has none.
-func ReadKeysToProto(c access.Caller) *v1.ReadKeys {
-	if c.KeyLimit == nil {
+// checkKeys denies a call unless it stays within the keys of the caller's token. It denies routes
+// that it does not know, so a new path is closed to such tokens until it is added.
+func (p *pass) checkKeys() (err error) {
+	switch c := p.caller; {
+	case c.Keys == nil || p.request == nil || p.hasCheckedKeys:
 		return nil
+	case p.rule.flow == reads:
+		err = checkReadKeys(c.Keys.Read, p.call.Route, p.request)
+	case (c.HasKeyScope() || p.rule.flow == writes) && !keyedRoutes[p.call.Route]:
+		err = &access.Denial{Cause: access.NotPermitted, Text: "the token is limited to some keys, so it can only " +
+			"read their records, and write them with Produce or the route /v1/topics/TOPIC/records"}
 	}
-	key := rpc.Payload(append([]byte{}, c.KeyLimit.Key...), v1.Encoding_TEXT)
-	m := &v1.ReadKeys{Topics: GrantsToProto(c.Grants()).GetRead(), Keys: &v1.ReadKeys_Key{Key: key}}
-	if c.KeyLimit.Prefix {
-		m.Keys = &v1.ReadKeys_KeyPrefix{KeyPrefix: key}
-	}
-	return m
+	p.hasCheckedKeys = err == nil // a stream is authorized again for each page
+	return err
 }
 
-// checkKeyLimit denies a read unless its own filter keeps it within the limit (INV-K5). It denies
-// requests that it does not know, so a new read path is closed to such tokens until it is added.
-func checkKeyLimit(limit *access.KeyLimit, route string, request any) error {
+// checkReadKeys denies a read unless its own filter keeps it within the set (INV-K5).
+func checkReadKeys(allowed access.KeySet, route string, request any) error {
 	var key, prefix []byte
 	switch r := request.(type) {
+	case *v1.FollowRequest:
+		for _, m := range r.GetKeys()[:min(len(r.GetKeys()), storage.LimitFeedKeys.Max)] { // or it fails
+			if key, _ = rpc.Bytes(m); !allowed.Covers(key, nil) {
+				break
+			}
+		}
 	case interface {
 		GetFilter() *v1.Filter
 		GetEncoding() v1.Encoding
@@ -77,19 +70,9 @@ func checkKeyLimit(limit *access.KeyLimit, route string, request any) error {
 			key = append([]byte{}, r.PathValue("key")...)
 		}
 	}
-	if limit.Covers(key, prefix) {
+	if allowed.Covers(key, prefix) {
 		return nil
 	}
-	return &access.Denial{Cause: access.NotPermitted, Text: "the token is limited to some keys: " +
+	return &access.Denial{Cause: access.NotPermitted, OfKeys: true, Text: "the token is limited to some keys: " +
 		"filter by a key or key prefix within the limit that `malachi whoami` shows"}
-}
-
-// checkAllKeys keeps a token with a key limit from conditional appends, whose refusals describe a
-// record. CreateToken gives such a token no write grant, but the owner of a key can sign its own.
-func checkAllKeys(caller access.Caller, _ any) error {
-	if caller.KeyLimit == nil {
-		return nil
-	}
-	return &access.Denial{Cause: access.NotPermitted, Text: "the token is limited to some keys, so it cannot " +
-		"append conditionally: use one with the grants `write` and `read`"}
 }

@@ -56,6 +56,7 @@ type meter struct {
 	changes, lookups bucket
 	// catchUps has the read rate too: see admission.Ticket.AwaitScan.
 	catchUps bucket
+	subjects subjectRates
 	open     atomic.Int64
 	totals   *totals
 }
@@ -149,6 +150,7 @@ func (u *usage) listKeys() (out []KeyUse) {
 
 func (u *usage) forgetDeleted(st *access.State, adminKeys []access.KeyHash) {
 	for name, m := range u.meters.Range {
+		m.(*meter).subjects.forgetIdle(time.Now())
 		if name == access.AdminKeyUser || st.User(name.(string)) != nil {
 			continue
 		}
@@ -176,17 +178,20 @@ type rate struct {
 	bytes  uint64 // per second; 0 is unlimited
 	bucket *bucket
 	total  *atomic.Int64
+	// subjects is set for the records that the user writes.
+	subjects *subjectRates
 }
 
 // rateOf returns the caller's write or read rate, for calls with or without records.
 func (p *pass) rateOf(flow admission.Flow, records bool) rate {
 	m, limits := p.gate.usage.meter(p.caller.Name()), p.caller.Users[0].Limits
-	r, calls := rate{"read_bytes_per_second", limits.ReadRate, &m.read, &m.totals.read}, &m.lookups
+	r, calls := rate{"read_bytes_per_second", limits.ReadRate, &m.read, &m.totals.read, nil}, &m.lookups
 	if flow == writes {
-		r, calls = rate{"write_bytes_per_second", limits.WriteRate, &m.written, &m.totals.written}, &m.changes
+		r = rate{"write_bytes_per_second", limits.WriteRate, &m.written, &m.totals.written, &m.subjects}
+		calls = &m.changes
 	}
 	if !records {
-		r.bucket = calls
+		r.bucket, r.subjects = calls, nil
 	} else if flow == reads && p.isCatchUp {
 		r.bucket = &m.catchUps
 	}
@@ -208,7 +213,13 @@ func (r rate) charge(bytes int) time.Duration {
 	if r.bytes == 0 {
 		return 0
 	}
-	return r.bucket.charge(bytes, r.bytes, time.Now())
+	now := time.Now()
+	if r.subjects != nil {
+		if repaid := r.subjects.collect(now); repaid > 0 {
+			r.bucket.charge(repaid, r.bytes, time.Time{}) // it was spread over the time since the last charge
+		}
+	}
+	return r.bucket.charge(bytes, r.bytes, now)
 }
 
 // refuseDebt returns an error while the caller is in debt.
@@ -228,7 +239,11 @@ func (p *pass) Charge(bytes int) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.isMetered() && p.rule.flow != 0 {
-		p.rateOf(p.rule.flow, true).charge(bytes)
+		r, due := p.rateOf(p.rule.flow, true), p.chargeSubject(bytes)
+		r.charge(due)
+		if due < bytes {
+			r.total.Add(int64(bytes - due))
+		}
 	}
 }
 
@@ -294,6 +309,9 @@ func (p *pass) checkLimits() error {
 		if err := p.refuseDebt(p.rateOf(p.rule.flow, true)); err != nil {
 			return err
 		}
+	}
+	if err := p.refuseSubjectDebt(); err != nil {
+		return err
 	}
 	limit := p.caller.Users[0].Limits.OpenCalls
 	if limit == 0 || p.call.Nested {

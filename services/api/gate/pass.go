@@ -25,6 +25,7 @@ type pass struct {
 	authorization string
 	open          *meter   // where the call counts as open, or nil
 	subject       *subject // for whom it counts as an event stream, or nil
+	streams       int      // as how many
 
 	// mu is held while authorizing, because a stream is also checked by recheck.
 	mu        sync.Mutex
@@ -39,6 +40,9 @@ type pass struct {
 	refreshed bool // an itemized call has read the current state, which serves all its items
 	excused   bool // the call would have ended in the enforce mode, so it needs no further checks
 	hasItem   bool // an itemized call was allowed an item; without one it has changed nothing
+
+	hasCheckedKeys bool // checkKeys has passed the request
+	subjectCharge  int  // see chargeSubject
 
 	stopRecheck func() // nil unless the call is a stream of reads
 	cancel      context.CancelFunc
@@ -104,10 +108,11 @@ func (p *pass) Terms() admission.Terms {
 	// In every mode, so that an attempt and its retry agree.
 	if p.caller.Proof != nil && p.caller.Kind == access.ByToken {
 		terms.ProducerScope = p.caller.Name() + "\x00" + p.caller.Subject + "\x00"
+		terms.Token = p.caller.Proof
 	}
 	terms.Expires = p.findExpiry()
 	if p.mode == access.Enforce && p.caller.Proof != nil {
-		terms.KeyLimit = p.caller.KeyLimit
+		terms.Keys = p.caller.Keys
 	}
 	if p.rule.flow != unlimited {
 		terms.Flow = p.rule.flow
@@ -152,11 +157,14 @@ func (p *pass) Received(ctx context.Context, request any) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.began = time.Now() // a caller can hold back its request for any time
-	p.request, p.refreshed = request, false
+	p.request, p.refreshed, p.hasCheckedKeys = request, false, false
 	if p.rule.needs != nil {
 		p.needs = p.rule.needs(p.rule.actions, request, p.call)
 	}
 	if err := cmp.Or(p.authorize(ctx), p.rule.checkTopicNames(p.needs...)); err != nil {
+		return err
+	}
+	if err := p.refuseSubjectDebt(); err != nil {
 		return err
 	}
 	return p.chargeCall()
@@ -193,6 +201,20 @@ func (p *pass) authorizeItem(ctx context.Context, need access.Need) error {
 		p.needs = append(met, need)
 	}
 	return err
+}
+
+// Deny implements admission.Pass.
+func (p *pass) Deny(ctx context.Context, denial *access.Denial) error {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if !p.recorded && p.mode != access.Open {
+		p.recorded = true
+		p.gate.audit.logDenial(ctx, p.caller, p.call, access.Need{}, denial, p.mode)
+	}
+	if p.isEnforced() {
+		return denial
+	}
+	return nil
 }
 
 // Permits implements admission.Pass.
@@ -241,7 +263,7 @@ func (p *pass) releaseLimits() {
 		p.open.open.Add(-1)
 	}
 	if p.subject != nil {
-		p.gate.eventStreams.release(*p.subject)
+		p.gate.eventStreams.release(*p.subject, p.streams)
 	}
 }
 
@@ -318,10 +340,8 @@ func (p *pass) decide(ctx context.Context) (unmet access.Need, err error) {
 			return n, err
 		}
 	}
-	if p.caller.KeyLimit != nil && p.rule.flow == reads && p.request != nil {
-		if err := checkKeyLimit(p.caller.KeyLimit, p.call.Route, p.request); err != nil {
-			return unmet, err
-		}
+	if err := p.checkKeys(); err != nil {
+		return unmet, err
 	}
 	if err := p.checkHeaders(); err != nil || p.request == nil || p.rule.check == nil {
 		return unmet, err

@@ -148,9 +148,7 @@ var rules = map[string]*rule{
 	api.BundleServiceProduceManyProcedure: {
 		actions: access.ToWrite, needs: onEachTopic, check: checkBatches, flow: writes,
 	},
-	api.ConditionalServiceProduceIfProcedure: {
-		actions: access.ToWrite, needs: onReadableTopic, check: checkAllKeys, flow: writes,
-	},
+	api.ConditionalServiceProduceIfProcedure: {actions: access.ToWrite, needs: onReadableTopic, flow: writes},
 	api.ProduceServiceGetRoutesProcedure: {
 		actions: anyOf(access.Write, access.Read, access.Manage, access.View, access.TopicDescribe),
 		needs:   ifNamed(onTopic),
@@ -215,6 +213,7 @@ var rules = map[string]*rule{
 	api.FetchServiceFetchProcedure:     read,
 	api.FetchServiceSubscribeProcedure: read,
 	api.FetchServiceReadLastProcedure:  read,
+	api.FeedServiceFollowProcedure:     read,
 	// A cursor shows no record, and clients get one to reset a group.
 	api.FetchServiceGetCursorProcedure: {actions: slices.Concat(access.ToRead, anyOf(access.Manage)), needs: onTopic},
 
@@ -326,6 +325,11 @@ var rules = map[string]*rule{
 		keyless:   true,
 		audited:   true,
 	},
+	// A subject could otherwise prevent its own ban, by holding all open calls of its user.
+	api.AccessServiceRevokeSubjectProcedure: {
+		check: checkRevocation, everyMode: true, keyless: true, audited: true, flow: unlimited,
+	},
+
 	api.AccessServicePutUserProcedure:         changeAccess,
 	api.AccessServiceDeleteUserProcedure:      changeAccess,
 	api.AccessServiceSetAccessProcedure:       changeAccess,
@@ -562,25 +566,13 @@ func checkBatches(caller access.Caller, request any) error {
 	return nil
 }
 
-// checkTokenRequest requires a key that has each of the requested grants.
-func checkTokenRequest(caller access.Caller, request any) error {
-	if caller.Kind != access.ByKey {
-		return &access.Denial{Cause: access.NotPermitted, Text: "only an API key can create tokens"}
-	}
-	grants, _, _ := ParseTokenScope(request.(*v1.CreateTokenRequest)) // the handler reports errors
-	for _, g := range grants {
-		if err := caller.Check(g.Need()); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
 // resourceOf names what an administrative request is about, for the audit log.
 func resourceOf(request any) string {
 	switch r := request.(type) {
 	case *v1.PutUserRequest:
 		return r.GetUser().GetName()
+	case *v1.RevokeSubjectRequest:
+		return r.GetSubject()
 	case *v1.RestoreTopicRequest:
 		return cmp.Or(r.GetAs(), r.GetUid())
 	case *http.Request:

@@ -6,7 +6,13 @@ package gate
 import (
 	"context"
 	"time"
+
+	"github.com/malachilog/malachi/internal/pause"
 )
+
+// minEpoch limits how often all streams are checked, because each logout can change the state. No
+// record is sent meanwhile to a caller without rights: see pass.Sending.
+const minEpoch = 500 * time.Millisecond
 
 // epoch is the time between two changes of the access state.
 type epoch struct {
@@ -22,9 +28,8 @@ func newEpoch() *epoch {
 // WatchState authorizes all streams again after each change of the access state, until ctx is done.
 // changed must be signaled whenever Deps.State may have a new result.
 func (g *Gate) WatchState(ctx context.Context, changed <-chan struct{}) {
+	version := g.startEpoch()
 	for {
-		version := g.deps.State().Version()
-		g.epoch.Swap(newEpoch()).end()
 		for g.deps.State().Version() == version {
 			select {
 			case <-changed:
@@ -32,7 +37,18 @@ func (g *Gate) WatchState(ctx context.Context, changed <-chan struct{}) {
 				return
 			}
 		}
+		version = g.startEpoch()
+		if pause.For(ctx, minEpoch) != nil {
+			return
+		}
 	}
+}
+
+// startEpoch ends the current epoch, and returns a version that all streams are checked against.
+func (g *Gate) startEpoch() (version uint64) {
+	version = g.deps.State().Version()
+	g.epoch.Swap(newEpoch()).end()
+	return version
 }
 
 // scheduleRecheck calls recheck when an epoch ends or the credential expires. The epoch must have

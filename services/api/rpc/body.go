@@ -36,6 +36,7 @@ var errNotAdmitted = errors.New("read a request body before its admission")
 // body is the body of an HTTP request. It can be read only with a ticket, which accounts for it.
 type body struct {
 	io.ReadCloser
+	request *http.Request // nil outside a call
 	control *http.ResponseController
 	size    int64 // -1: unknown
 	http1   bool
@@ -75,7 +76,7 @@ type bodyKey struct{}
 // guardBodies puts every request body behind admission, also on routes that never read it.
 func guardBodies(h http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		b := &body{ReadCloser: r.Body, size: r.ContentLength, ended: true}
+		b := &body{ReadCloser: r.Body, request: r, size: r.ContentLength, ended: true}
 		r = r.WithContext(context.WithValue(r.Context(), bodyKey{}, b))
 		if r.Body != nil && r.Body != http.NoBody && r.ContentLength != 0 {
 			b.control, b.http1, b.ended = http.NewResponseController(w), r.ProtoMajor == 1, false
@@ -103,17 +104,39 @@ func IsGuest(ctx context.Context) bool {
 	return ticket != nil && ticket.IsGuest()
 }
 
+// IsOfVisitor reports whether the request that ctx belongs to has a token for some record keys.
+// Sites give such tokens to their visitors.
+func IsOfVisitor(ctx context.Context) bool {
+	ticket := bodyOf(ctx).ticket
+	return ticket != nil && ticket.Token() != nil && ticket.Token().Keys != nil
+}
+
 // admit passes a call through admission, and lets its body be read.
 func (b *body) admit(
 	ctx context.Context, c *admission.Controller, call admission.Call,
 ) (context.Context, *admission.Ticket, error) {
 	call.Size, call.Certificates = b.size, b.certificates
+	if b.request != nil {
+		call.MeasureHead = b.measureHead
+	}
 	ctx, ticket, err := c.Admit(ctx, call)
 	b.ctx, b.ticket, b.admitted = ctx, ticket, time.Now()
 	if limit, ok := errors.AsType[*storage.LimitError](err); ok && limit.Limit != storage.LimitGuest {
 		b.extraDiscard = time.Duration(min(b.size, 2*int64(limit.Max))/discardRate) * time.Second
 	}
 	return ctx, ticket, wrapRefusal(err)
+}
+
+// measureHead returns the memory of the request's URL and headers.
+func (b *body) measureHead() int {
+	const entryOverhead = 16 // which copies multiply: see admission.Ticket.ReserveFeed
+	n := len(b.request.RequestURI)
+	for name, values := range b.request.Header {
+		for _, v := range values {
+			n += len(name) + len(v) + entryOverhead
+		}
+	}
+	return n
 }
 
 // extendDeadline renews the idle timeout only when half of it has passed, because a body takes many

@@ -279,6 +279,8 @@ func classify(err error) (connect.Code, string, *v1.ErrorDetail, bool) {
 		detail := &v1.ErrorDetail{Reason: denials[d.Cause]}
 		if d.Grant.Action != 0 {
 			detail.Metadata = map[string]string{"grant": d.Grant.String()}
+		} else if d.OfKeys {
+			detail.Metadata = map[string]string{"limit": "token_keys"}
 		}
 		return codes[detail.Reason], d.Text, detail, true
 	}

@@ -42,6 +42,7 @@ type Services struct {
 	Produce     malachiv1connect.ProduceServiceHandler
 	Bundle      malachiv1connect.BundleServiceHandler
 	Fetch       malachiv1connect.FetchServiceHandler
+	Feed        malachiv1connect.FeedServiceHandler
 	Admin       malachiv1connect.AdminServiceHandler
 	Group       malachiv1connect.GroupServiceHandler
 	Access      malachiv1connect.AccessServiceHandler
@@ -143,6 +144,8 @@ func newRouter(s Services, d Deps) *router {
 	malachiv1connect.RegisterSchemaServiceHandler(server, cmp.Or[malachiv1connect.SchemaServiceHandler](
 		s.Schema, malachiv1connect.UnimplementedSchemaServiceHandler{}))
 	malachiv1connect.RegisterFetchServiceHandler(server, s.Fetch)
+	malachiv1connect.RegisterFeedServiceHandler(server,
+		cmp.Or[malachiv1connect.FeedServiceHandler](s.Feed, malachiv1connect.UnimplementedFeedServiceHandler{}))
 	malachiv1connect.RegisterAdminServiceHandler(server, s.Admin)
 	malachiv1connect.RegisterGroupServiceHandler(server, s.Group)
 	malachiv1connect.RegisterAccessServiceHandler(server,
@@ -172,7 +175,7 @@ func newRouter(s Services, d Deps) *router {
 			switch spec.Procedure {
 			case malachiv1connect.ProduceServiceProduceProcedure, malachiv1connect.FetchServiceFetchProcedure,
 				malachiv1connect.FetchServiceSubscribeProcedure, malachiv1connect.GroupServicePollProcedure,
-				malachiv1connect.BundleServiceProduceManyProcedure,
+				malachiv1connect.BundleServiceProduceManyProcedure, malachiv1connect.FeedServiceFollowProcedure,
 				malachiv1connect.ConditionalServiceProduceIfProcedure:
 				// Producers already compress batches, and gzip makes these responses many times
 				// slower. compressPages handles JSON pages.

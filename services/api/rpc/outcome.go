@@ -9,6 +9,7 @@ import (
 	"connectrpc.com/connect/v2"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/core/access"
 	"github.com/malachilog/malachi/services/api/admission"
 )
 
@@ -34,13 +35,15 @@ func NoteFailure(o *admission.Outcome, topic string, err error) {
 }
 
 // isPlannedEnd reports whether a stream of records has lasted as long as its caller's token or
-// deadline allows. Such a stream has no last record, so this is its normal end. ticket may be nil.
+// deadline allows, or until a logout. Such a stream has no last record, so this is its normal end.
+// ticket may be nil.
 func isPlannedEnd(ticket *admission.Ticket, err error) bool {
 	if ticket == nil || !ticket.IsFollowing() {
 		return false
 	}
 	_, _, detail, _ := Describe(err)
-	return detail.GetReason() == v1.Reason_TOKEN_EXPIRED || detail.GetReason() == v1.Reason_DEADLINE
+	reason := detail.GetReason()
+	return reason == v1.Reason_TOKEN_EXPIRED || reason == v1.Reason_DEADLINE || access.IsRevokedSubject(err)
 }
 
 // CallTracer continues the trace that a request names, if any. end may be nil.

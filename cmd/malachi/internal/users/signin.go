@@ -58,6 +58,15 @@ func identityTable(me *v1.WhoAmIResponse) func(row func(...any)) {
 			row()
 			row(describeKeyLimit(me.GetReadKeys()))
 		}
+		if keys := me.GetKeys(); keys != nil {
+			row()
+			if keys.GetRead() != nil {
+				row(describeKeySet("reads", keys.GetRead()))
+			}
+			if keys.GetWrite() != nil {
+				row(describeKeySet("writes", keys.GetWrite()))
+			}
+		}
 		addACLRows(gate.ACLsIn(me), row)
 		if matchesNoUser(me) {
 			row()
