@@ -13,6 +13,7 @@ import (
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/core/access"
+	"github.com/malachilog/malachi/internal/core/frontier"
 	"github.com/malachilog/malachi/services/api/admission"
 	"github.com/malachilog/malachi/services/api/rpc"
 )
@@ -39,8 +40,8 @@ func (s *Service) parseEventFeed(r *http.Request, query url.Values) (_ rpc.Event
 		HeartbeatMs: int32(eventHeartbeat / time.Millisecond),
 	}
 	switch {
-	case len(query["key"])+len(query["key_prefix"]) != 1:
-		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "set either one key or one key_prefix")
+	case query.Has("key") == query.Has("key_prefix") || len(query["key_prefix"]) > 1:
+		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "set either one key_prefix, or key once for each key")
 	case query.Has("start") && query.Has("last"):
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "set either start or last, not both")
 	case req.Encoding == v1.Encoding_ENCODING_UNSPECIFIED || req.Encoding == v1.Encoding_RAW:
@@ -55,6 +56,10 @@ func (s *Service) parseEventFeed(r *http.Request, query url.Values) (_ rpc.Event
 		if err != nil || feed.last < 1 || feed.last > maxLastRecords {
 			return nil, badParameter(query, "last", "1 to "+strconv.Itoa(maxLastRecords))
 		}
+	}
+	// The last key of a feed that had several continues from their cursor.
+	if keys := query["key"]; len(keys) > 1 || (len(keys) == 1 && frontier.IsKeysToken(req.Cursor)) {
+		return feed.withKeys(keys), nil
 	}
 	return feed, nil
 }
@@ -94,8 +99,40 @@ func (e *eventFeed) Stream(ctx context.Context, out *rpc.EventWriter) error {
 	if err := admission.From(ctx).ReserveFeed(1); err != nil {
 		return err
 	}
+	send := newEventSender(ctx, out)
+	if e.last == 0 || e.req.Cursor != "" {
+		return e.service.stream(ctx, e.req, send)
+	}
+	found, err := e.readHistory(ctx, out)
+	if err != nil {
+		return err
+	}
+	e.req.Cursor = found.page.Cursor
+	if err := send(found.page); err != nil {
+		return err
+	}
+	return e.service.stream(ctx, e.req, send)
+}
+
+func (e *eventFeed) readHistory(ctx context.Context, out *rpc.EventWriter) (*history, error) {
+	search := &historySearch{req: &v1.ReadLastRequest{
+		Topic: e.req.Topic, Count: int32(e.last), Filter: e.req.Filter, Encoding: e.req.Encoding,
+		KeyCursor: e.req.KeyCursor,
+	}}
+	for {
+		if found, err := e.service.searchHistory(ctx, search); found != nil || err != nil {
+			return found, err
+		}
+		if err := cmp.Or(out.KeepAlive(ctx), e.service.checkDraining()); err != nil {
+			return nil, err
+		}
+	}
+}
+
+// newEventSender returns a function that sends each page as an event.
+func newEventSender(ctx context.Context, out *rpc.EventWriter) func(*v1.FetchResponse) error {
 	isFirst := true
-	send := func(page *v1.FetchResponse) error {
+	return func(page *v1.FetchResponse) error {
 		// A named event moves the browser's last ID even without a listener, so it must have
 		// neither records nor gaps.
 		name := ""
@@ -106,75 +143,33 @@ func (e *eventFeed) Stream(ctx context.Context, out *rpc.EventWriter) error {
 		return out.Send(ctx, name, page.Cursor,
 			&v1.FetchResponse{Records: page.Records, Gaps: page.Gaps, Cursor: page.Cursor})
 	}
-	if e.last == 0 || e.req.Cursor != "" {
-		return e.service.stream(ctx, e.req, send)
-	}
-	page, err := e.readHistory(ctx, out)
-	if err != nil {
-		return err
-	}
-	e.req.Cursor = page.Cursor
-	if err := send(page); err != nil {
-		return err
-	}
-	return e.service.stream(ctx, e.req, send)
 }
 
-// readHistory returns the first page of a feed that begins with its last records. If one ReadLast
-// finds them all, they are on that page. Otherwise the page has only the cursor before the oldest,
-// and the stream reads them again from there, so that a feed never holds more than one page.
-func (e *eventFeed) readHistory(ctx context.Context, out *rpc.EventWriter) (*v1.FetchResponse, error) {
-	req := &v1.ReadLastRequest{
-		Topic: e.req.Topic, Count: int32(e.last), Filter: e.req.Filter, Encoding: e.req.Encoding,
-		KeyCursor: e.req.KeyCursor,
-	}
-	for first := new(v1.FetchResponse); ; {
-		found, err := e.readLast(ctx, req, out)
-		if err != nil {
-			return nil, err
-		}
-		req.Count -= int32(len(found.Records))
-		isComplete := req.Count == 0 || !found.HasOlder
-		if isComplete && req.Before == "" {
-			return &v1.FetchResponse{Records: found.Records, Gaps: found.Gaps, Cursor: found.Cursor}, nil
-		}
-		first.Cursor = cmp.Or(first.Cursor, found.Cursor)
-		if len(found.Records) > 0 || len(found.Gaps) > 0 {
-			first.Cursor = found.StartCursor
-		}
-		if !found.HasOlder {
-			first.Gaps = found.Gaps // they can precede the cursor, where the stream would not meet them
-		}
-		if isComplete {
-			return first, nil
-		}
-		req.Before = found.StartCursor
-		if err := e.keepAlive(ctx, out); err != nil {
-			return nil, err
-		}
-	}
+// keysEventFeed is an eventFeed of several keys.
+type keysEventFeed struct {
+	service *Service
+	req     *v1.FollowRequest
 }
 
-// readLast is ReadLast that waits for its turn for any time. A search has no event ID, so after an
-// error it would begin again, and at a low read rate it might never finish.
-func (e *eventFeed) readLast(
-	ctx context.Context, req *v1.ReadLastRequest, out *rpc.EventWriter,
-) (*v1.ReadLastResponse, error) {
-	for {
-		found, err := e.service.ReadLast(ctx, req)
-		if err == nil || !admission.From(ctx).HasTimedOut() || ctx.Err() != nil {
-			return found, err
-		}
-		if err := e.keepAlive(ctx, out); err != nil {
-			return nil, err
-		}
+func (e *eventFeed) withKeys(keys []string) *keysEventFeed {
+	req := &v1.FollowRequest{
+		Topic: e.req.Topic, Cursor: e.req.Cursor, Last: int32(e.last), Encoding: e.req.Encoding,
+		HeartbeatMs: e.req.HeartbeatMs,
 	}
+	if e.last == 0 {
+		req.Start = e.req.Start
+	}
+	for _, key := range keys {
+		req.Keys = append(req.Keys, &v1.Payload{Form: &v1.Payload_Data{Data: []byte(key)}})
+	}
+	return &keysEventFeed{e.service, req}
 }
 
-// keepAlive ends one step of a search.
-func (e *eventFeed) keepAlive(ctx context.Context, out *rpc.EventWriter) error {
-	if err := out.KeepAlive(ctx); err != nil {
-		return err
-	}
-	return e.service.checkDraining()
+// Request implements rpc.EventSource.
+func (e *keysEventFeed) Request() any { return e.req }
+
+// Stream implements rpc.EventSource.
+func (e *keysEventFeed) Stream(ctx context.Context, out *rpc.EventWriter) error {
+	send := newEventSender(ctx, out)
+	return e.service.followKeys(ctx, e.req, func(m *v1.FollowResponse) error { return send(m.Page) })
 }

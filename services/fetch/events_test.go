@@ -207,6 +207,8 @@ func (p *indebtedToken) Admit(ctx context.Context, _ admission.Call) (context.Co
 	return ctx, p, nil
 }
 
+func (*indebtedToken) WeighFeed(int64) error { return nil }
+
 func (*indebtedToken) Terms() admission.Terms {
 	return admission.Terms{Account: admission.Account{Owner: "web", Tokens: true}, Flow: admission.Reads}
 }
@@ -251,7 +253,7 @@ func TestInvalidEventRequestsAreRefused(t *testing.T) {
 			}
 		}
 		for _, query := range []string{
-			"", "key=a&key=b", "key=a&key_prefix=a", "key=a&last=0", "key=a&last=1001", "key=a&last=x",
+			"", "key_prefix=a&key_prefix=b", "key=a&key_prefix=a", "key=a&last=0", "key=a&last=1001", "key=a&last=x",
 			"key=a&cursor=%",
 			"key=a&last=1&start=latest", "key=a&start=yesterday", "key=a&encoding=raw", "key=a&encoding=xml",
 		} {

@@ -65,7 +65,7 @@ func (s *Service) readFeedPage(ctx context.Context, t *metadata.Topic, f *fronti
 	if !b.feed.stopsAtWindow {
 		s.awaitWindows(ctx, t, f, b)
 	}
-	inGrace := false // a range was blocked, and the wait has been extended to blockedGrace
+	inGrace := b.opts.waited.hasUsedGrace // a range was blocked, and the wait was extended to blockedGrace
 	backoff := pause.Backoff{First: time.Millisecond, Max: pollInterval}
 	failure := b.opts.waited.failure // of the last wait
 	for {
@@ -180,21 +180,33 @@ func (s *Service) park(
 	return parked, len(parked) == wanted
 }
 
+// hasWoken reports whether the window has ended the wait. The caller holds the windows' lock.
+func (p parking) hasWoken() bool { return p.window.HasWoken(p.waiter) }
+
 // isAnyWoken reports whether a window has ended the wait of any parked position.
 func (s *Service) isAnyWoken(parked []parking) (isWoken bool) {
-	s.windows.withLock(func() {
-		isWoken = slices.ContainsFunc(parked, func(p parking) bool { return p.window.HasWoken(p.waiter) })
-	})
+	s.windows.withLock(func() { isWoken = slices.ContainsFunc(parked, parking.hasWoken) })
 	return isWoken
 }
 
-// leave advances the parked positions, and returns the lasting failure of any of their windows.
+// advanceParked moves the parked positions over the records of other keys, and returns the lasting
+// failure of any of their windows. The caller holds the windows' lock.
+func advanceParked(parked []parking) (failure error) {
+	since := time.Now().Add(-blockedGrace)
+	for _, p := range parked {
+		p.position.Offset = p.window.FindPosition(p.waiter)
+		failure = cmp.Or(failure, p.window.FindFailure(since))
+	}
+	return failure
+}
+
+// leave is advanceParked that also ends the wait.
 func (s *Service) leave(parked []parking) (failure error) {
 	now := time.Now()
 	s.windows.withLock(func() {
+		failure = advanceParked(parked)
 		for _, p := range parked {
-			p.position.Offset = p.window.Leave(p.waiter, now)
-			failure = cmp.Or(failure, p.window.FindFailure(now.Add(-blockedGrace)))
+			p.window.Leave(p.waiter, now)
 		}
 	})
 	return failure

@@ -29,6 +29,8 @@ type feedStream struct {
 type earlierWait struct {
 	took    time.Duration
 	failure error // of a window: see waitAtWindows
+	// hasUsedGrace means that the call has already waited for a blocked range.
+	hasUsedGrace bool
 }
 
 // followFeed sends the pages of a feed until something fails.
@@ -58,8 +60,7 @@ func (f *feedStream) awaitChange(ctx context.Context) earlierWait {
 		return earlierWait{}
 	}
 	f.topic = t
-	key := f.req.scope.key
-	isWanted := func(p frontier.Position) bool { return key == nil || p.Slice.Holds(*key) || isPinned(t, p) }
+	isWanted := func(p frontier.Position) bool { return f.req.scope.mayBeAt(t, p) }
 	var hasAll bool
 	f.parked, hasAll = s.park(f.parked[:0], t, &f.at, isWanted, f.selector, f.ticket.Zone(), tasks.Signal(f.wake))
 	if hasAll {
@@ -67,7 +68,7 @@ func (f *feedStream) awaitChange(ctx context.Context) earlierWait {
 	}
 	failure := s.leave(f.parked)
 	clear(f.parked)
-	return earlierWait{time.Since(f.sentAt), failure}
+	return earlierWait{took: time.Since(f.sentAt), failure: failure}
 }
 
 // sleep returns when a window has woken the feed, a heartbeat is due, or the stream must end.

@@ -126,6 +126,8 @@ type Deps struct {
 	Servers func() []string
 	// Level returns the cluster's feature level. It is required for requests with `key_cursor`.
 	Level func() storage.Level
+	// CheckLevel fails if the cluster is below a feature level. It is required for Follow.
+	CheckLevel func(context.Context, storage.Level) error
 	// Blocked returns the reason why a range is blocked, or "".
 	Blocked func(storage.RangeID) string
 	// Closing is closed when the broker drains: waits and streams end.
@@ -138,7 +140,7 @@ type Deps struct {
 	Tracer Tracer
 }
 
-// Service implements malachiv1connect.FetchServiceHandler.
+// Service implements the handlers of FetchService and FeedService.
 type Service struct {
 	deps         Deps
 	lastSlots    *slots.Pool   // limits concurrent ReadLast calls, and thereby their memory
@@ -252,7 +254,7 @@ func (s *Service) readPage(
 	defer cancel()
 	waiting, deadline := time.NewTimer(r.Wait), time.Now().Add(r.Wait)
 	defer waiting.Stop()
-	inGrace := false // a range was blocked, and the wait has been extended to blockedGrace
+	inGrace := b.opts.waited.hasUsedGrace // a range was blocked, and the wait was extended to blockedGrace
 	backoff := pause.Backoff{First: time.Millisecond, Max: blockedPause}
 	if b.watches = r.Part.Watchlist; b.watches == nil {
 		b.watches = new(Watchlist)

@@ -57,3 +57,8 @@ func (k keyScope) convert(t *metadata.Topic, f *frontier.Frontier) {
 
 // needs reports whether the call's cursor must have an exact position for the keys of a slice.
 func (k keyScope) needs(keys storage.Slice) bool { return !k.converts || keys.Holds(*k.key) }
+
+// mayBeAt reports whether a position can lead to records of the call's key.
+func (k keyScope) mayBeAt(t *metadata.Topic, p frontier.Position) bool {
+	return k.key == nil || p.Slice.Holds(*k.key) || isPinned(t, p)
+}

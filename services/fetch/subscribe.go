@@ -105,10 +105,17 @@ func (sub *subscription) sendPage(ctx context.Context, r request) error {
 }
 
 func (sub *subscription) readPage(ctx context.Context, r request) (*v1.FetchResponse, error) {
-	page, err := sub.service.fetchPage(ctx, sub.ticket, sub.topic, &sub.at, r)
-	if err != nil && sub.ticket.HasTimedOut() && ctx.Err() == nil { // a shortage only delays a stream
+	return sub.service.readStreamPage(ctx, sub.ticket, sub.topic, &sub.at, r)
+}
+
+// readStreamPage is fetchPage for a stream, which a shortage only delays.
+func (s *Service) readStreamPage(
+	ctx context.Context, ticket *admission.Ticket, t *metadata.Topic, at *frontier.Frontier, r request,
+) (*v1.FetchResponse, error) {
+	page, err := s.fetchPage(ctx, ticket, t, at, r)
+	if err != nil && ticket.HasTimedOut() && ctx.Err() == nil {
 		page = &v1.FetchResponse{}
-		page.Cursor, err = sub.at.Token()
+		page.Cursor, err = at.Token()
 	}
 	return page, err
 }

@@ -19,6 +19,7 @@ const (
 	tokenVersion  = 1
 	memberVersion = 2
 	keyVersion    = 3
+	keysVersion   = 4
 )
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
@@ -98,6 +99,8 @@ func decodeToken(token string, version byte, m proto.Message) error {
 		return fmt.Errorf("only Poll and Commit accept a consumer group member's cursor: %w", ErrMalformed)
 	case keyVersion:
 		return ErrKeyCursor
+	case keysVersion:
+		return errKeysCursor
 	case tokenVersion:
 		return fmt.Errorf("expected a consumer group member's cursor, as returned by Poll: %w", ErrMalformed)
 	default:

@@ -87,13 +87,16 @@ func (w *Window) Park(s Selector, at storage.Offset, waker Waker) *Waiter {
 // HasWoken reports whether the window has woken a parked feed.
 func (w *Window) HasWoken(x *Waiter) bool { return x.hit != noHit || w.isClosed }
 
-// Leave ends a wait, and returns the feed's new position. That is past the records of other keys,
-// even if the window has dropped them or has closed.
+// FindPosition returns how far a parked feed has come. That is past the records of other keys, even
+// if the window has dropped them or has closed.
+func (w *Window) FindPosition(x *Waiter) storage.Offset { return max(x.from, min(x.hit, w.to)) }
+
+// Leave ends a wait, and returns the result of FindPosition.
 func (w *Window) Leave(x *Waiter, now time.Time) storage.Offset {
 	w.parked--
 	w.removeWaiter(x)
 	w.noteUse(now)
-	return max(x.from, min(x.hit, w.to))
+	return w.FindPosition(x)
 }
 
 // removeWaiter does not search the list, because thousands of feeds can follow the same key.
